@@ -1,5 +1,5 @@
-//! Generates the protobuf types and services. A compiler written in Rust reads the .proto files, so
-//! nobody needs protoc.
+//! Generates the protobuf types and services. The .proto files are compiled by protox, which is written in Rust, so
+//! protoc is not required.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use prost::Message as _;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Asked at run time: the checkout may have been moved since this was compiled.
+    // Read the variable at run time, because the checkout may have been moved since this script was compiled.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
-    // The folder lies outside this crate: without this line an edit would rebuild nothing.
+    // The directory is outside this crate, so without this line an edit would not trigger a rebuild.
     println!("cargo:rerun-if-changed={}", root.display());
     let mut files = Vec::new();
-    collect(&root, &mut files)?;
+    collect_proto_files(&root, &mut files)?;
     files.sort();
     let mut compiler = protox::Compiler::new([&root])?;
     compiler.include_source_info(true).include_imports(true).open_files(&files)?;
@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .emit_rerun_if_changed(false)
         .btree_map(".")
-        // Large, and mostly absent.
+        // These fields are large and usually absent.
         .boxed(".cluster.types.v1.ContainerSpec.options")
         .boxed(".cluster.types.v1.TaskConditions.closed_ports")
         .bytes(".cluster.raft")
@@ -35,7 +35,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Generates the table of `src/versions.rs`: each field that has the option `since`, or leads to such a field.
+/// Generates the table for `src/versions.rs`: each field that has the option `since`, or whose message type contains
+/// such a field.
 fn versioned_fields(pool: &DescriptorPool) -> String {
     let option = pool
         .get_extension_by_name("cluster.types.v1.since")
@@ -44,7 +45,7 @@ fn versioned_fields(pool: &DescriptorPool) -> String {
         field.options().get_extension(&option).as_enum_number().unwrap_or(0)
     };
     let type_name = |field: &FieldDescriptor| {
-        field.kind().as_message().map_or(String::new(), |it| it.full_name().into())
+        field.kind().as_message().map_or(String::new(), |message| message.full_name().into())
     };
     let all: Vec<FieldDescriptor> =
         pool.all_messages().flat_map(|message| message.fields().collect::<Vec<_>>()).collect();
@@ -72,12 +73,12 @@ fn versioned_fields(pool: &DescriptorPool) -> String {
     }
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+fn collect_proto_files(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         println!("cargo:rerun-if-changed={}", path.display());
         if path.is_dir() {
-            collect(&path, files)?;
+            collect_proto_files(&path, files)?;
         } else if path.extension().is_some_and(|extension| extension == "proto") {
             files.push(path);
         }

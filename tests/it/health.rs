@@ -1,16 +1,16 @@
-//! Probes, host ports, draining connections, self-fencing: what workers do by themselves.
+//! Behaviour that workers implement locally: probes, host ports, connection draining and self-fencing.
 
 use std::time::{Duration, Instant};
 
-use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
+use cluster_lab::ExecTarget;
+use cluster_tests::cluster::SHORT_TIMEOUT;
 use cluster_tests::{Cluster, http, until};
 
-/// Readiness turns traffic, liveness restarts, the image's HEALTHCHECK counts.
+/// The readiness probe controls traffic, the liveness probe restarts the task, and the image's HEALTHCHECK applies.
 #[test]
-fn readiness_turns_traffic_and_liveness_restarts() {
+fn readiness_gates_traffic_and_liveness_restarts() {
     let cluster = Cluster::up("health", 1, 2);
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--name",
@@ -31,72 +31,74 @@ fn readiness_turns_traffic_and_liveness_restarts() {
         "1",
         "web:1",
     ]);
-    let before = cluster.wait_running("web", 1, SOON);
+    let before = cluster.wait_running("web", 1, SHORT_TIMEOUT);
     let address = cluster.address(&before[0].node);
-    until("an answer", SOON, || cluster.get(address, 80, "/"));
-    cluster.get(address, 80, "/unready").expect("told");
-    until("no more traffic", SOON, || match cluster.get(address, 80, "/") {
-        Ok(_) => Err("still answers".to_owned()),
+    until("a response", SHORT_TIMEOUT, || cluster.get(address, 80, "/"));
+    cluster.get(address, 80, "/unready").expect("the server accepts the request");
+    until("no more traffic", SHORT_TIMEOUT, || match cluster.get(address, 80, "/") {
+        Ok(_) => Err("still responds".to_owned()),
         Err(_) => Ok(()),
     });
     let still = cluster.running("web");
     assert_eq!(still[0].id, before[0].id, "readiness restarts nothing");
-    let ps = cluster.good(&["service", "ps", "web"]);
+    let ps = cluster.ctl_ok(&["service", "ps", "web"]);
     assert!(ps.contains("not ready"), "{ps}");
-    // From inside it is told to be ready again.
-    ready_again(&cluster, &before[0].node);
-    until("traffic again", SOON, || cluster.get(address, 80, "/"));
-    cluster.get(address, 80, "/unhealthy").expect("told");
-    let (after, _) = until("a new task", SOON, || {
+    // The task gets no traffic, so it is made ready from inside its own network namespace.
+    mark_ready(&cluster, &before[0].node);
+    until("traffic again", SHORT_TIMEOUT, || cluster.get(address, 80, "/"));
+    cluster.get(address, 80, "/unhealthy").expect("the server accepts the request");
+    let (after, _) = until("a new task", SHORT_TIMEOUT, || {
         let running = cluster.running("web");
-        let new = running.len() == 1 && running[0].id != before[0].id;
-        if new { Ok(running) } else { Err(format!("{running:?}")) }
+        let replaced = running.len() == 1 && running[0].id != before[0].id;
+        if replaced { Ok(running) } else { Err(format!("{running:?}")) }
     });
     let dead = cluster.tasks("web").into_iter().find(|task| task.id == before[0].id);
     let dead = dead.expect("history");
     assert_eq!(dead.observed, "failed");
     assert!(dead.error.contains("unhealthy"), "{dead:?} {after:?}");
 
-    // The image's own check.
-    cluster.good(&["service", "create", "--name", "own", "--publish", "81:80", "web:checked"]);
-    let before = cluster.wait_running("own", 1, SOON);
+    // The image's own HEALTHCHECK applies.
+    cluster.ctl_ok(&["service", "create", "--name", "own", "--publish", "81:80", "web:checked"]);
+    let before = cluster.wait_running("own", 1, SHORT_TIMEOUT);
     let address = cluster.address(&before[0].node);
-    until("told", SOON, || cluster.get(address, 81, "/unhealthy"));
-    until("replaced", SOON, || {
+    until("the server accepts the request", SHORT_TIMEOUT, || {
+        cluster.get(address, 81, "/unhealthy")
+    });
+    until("replaced", SHORT_TIMEOUT, || {
         let running = cluster.running("own");
-        let new = running.len() == 1 && running[0].id != before[0].id;
-        if new { Ok(()) } else { Err(format!("{:?}", cluster.tasks("own"))) }
+        let replaced = running.len() == 1 && running[0].id != before[0].id;
+        if replaced { Ok(()) } else { Err(format!("{:?}", cluster.tasks("own"))) }
     });
 }
 
-/// Tells the server on a node, in its container's own network, to be ready.
-fn ready_again(cluster: &Cluster, node: &str) {
+/// Makes the example server on `node` ready, with a request from inside its container's network namespace.
+fn mark_ready(cluster: &Cluster, node: &str) {
     let processes = cluster.lab().processes(node).expect("processes");
     let server = processes
         .iter()
         .find(|process| process.argv.first().is_some_and(|program| program == "/web"))
         .expect("the server");
     let net = format!("--net=/proc/{}/ns/net", server.pid);
-    let told = std::process::Command::new("nsenter")
+    let output = std::process::Command::new("nsenter")
         .args([net.as_str(), "--", "bash", "-c"])
         .arg("exec 3<>/dev/tcp/127.0.0.1/80; printf 'GET /readied HTTP/1.1\\r\\nHost: web\\r\\nConnection: close\\r\\n\\r\\n' >&3; cat <&3")
         .output()
         .expect("nsenter runs");
-    assert!(String::from_utf8_lossy(&told.stdout).contains("200"), "{told:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("200"), "{output:?}");
 }
 
-/// A check that hangs is killed with its children; a slow start is not killed.
+/// A health check that hangs is killed together with its children. A task that starts slowly is not killed.
 #[test]
-fn a_hanging_check_leaves_nothing_and_a_slow_start_is_waited_for() {
+fn hung_check_is_killed_and_slow_start_tolerated() {
     let cluster = Cluster::up("hang", 1, 1);
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--detach",
         "--name",
         "hang",
         "--health-cmd",
-        // Without a shell, which the image has not.
+        // The exec form is needed because the image has no shell.
         r#"["/web", "hang"]"#,
         "--health-interval",
         "200ms",
@@ -108,32 +110,32 @@ fn a_hanging_check_leaves_nothing_and_a_slow_start_is_waited_for() {
         "none",
         "web:1",
     ]);
-    // While the container lives: at most the check under way, never those before it.
-    let looked = std::time::Instant::now();
-    let mut seen = 0;
-    while looked.elapsed() < Duration::from_millis(1500) {
+    // While the container runs, only the processes of the current check may exist.
+    let started = std::time::Instant::now();
+    let mut max_hanging = 0;
+    while started.elapsed() < Duration::from_millis(1500) {
         let processes = cluster.lab().processes("worker-1").unwrap_or_default();
         let hanging =
             processes.iter().filter(|process| process.argv.iter().any(|arg| arg == "hang"));
         let hanging = hanging.count();
         assert!(hanging <= 4, "{hanging} processes of checks are left: {processes:?}");
-        seen = seen.max(hanging);
+        max_hanging = max_hanging.max(hanging);
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(seen > 0, "the check was made");
-    until("it fails", SOON, || {
+    assert!(max_hanging > 0, "the check never ran");
+    until("the task fails", SHORT_TIMEOUT, || {
         let tasks = cluster.tasks("hang");
         match tasks.first() {
             Some(task) if task.observed == "failed" => Ok(()),
             _ => Err(format!("{tasks:?}")),
         }
     });
-    until("no hanging process", SOON, || {
+    until("no hanging process", SHORT_TIMEOUT, || {
         let processes = cluster.lab().processes("worker-1").expect("processes");
         let left = processes.iter().filter(|process| process.argv.iter().any(|arg| arg == "hang"));
         if left.count() == 0 { Ok(()) } else { Err(format!("{processes:?}")) }
     });
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--name",
@@ -154,13 +156,13 @@ fn a_hanging_check_leaves_nothing_and_a_slow_start_is_waited_for() {
         "100",
         "web:1",
     ]);
-    assert_eq!(cluster.tasks("slow").len(), 1, "it was never restarted");
+    assert_eq!(cluster.tasks("slow").len(), 1, "the task was restarted");
 }
 
 #[test]
-fn host_ports_are_the_nodes_own() {
+fn host_port_serves_only_the_local_task() {
     let cluster = Cluster::up("hostport", 1, 2);
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--detach",
@@ -172,27 +174,29 @@ fn host_ports_are_the_nodes_own() {
         "mode=host,published=8080,target=80",
         "web:1",
     ]);
-    let running = cluster.wait_running("web", 2, SOON);
+    let running = cluster.wait_running("web", 2, SHORT_TIMEOUT);
     assert_ne!(running[0].node, running[1].node);
     for task in &running {
         let address = cluster.address(&task.node);
-        let (body, _) = until("the node's own task", SOON, || cluster.get(address, 8080, "/"));
+        let (body, _) =
+            until("the node's own task", SHORT_TIMEOUT, || cluster.get(address, 8080, "/"));
         assert!(body.1.contains(&task.id), "{body:?}");
     }
-    until("the third says why", SOON, || {
+    until("the third task reports the port conflict", SHORT_TIMEOUT, || {
         let tasks = cluster.tasks("web");
-        let waits = tasks.iter().any(|task| task.node.is_empty() && task.message.contains("8080"));
-        if waits { Ok(()) } else { Err(format!("{tasks:?}")) }
+        let is_pending =
+            tasks.iter().any(|task| task.node.is_empty() && task.message.contains("8080"));
+        if is_pending { Ok(()) } else { Err(format!("{tasks:?}")) }
     });
-    let explained = cluster.good(&["explain", "web"]);
+    let explained = cluster.ctl_ok(&["explain", "web"]);
     assert!(explained.contains("8080"), "{explained}");
 }
 
-/// An open request is answered to its end although its task leaves, up to the drain timeout.
+/// A request in flight completes although its task is being stopped, within the drain timeout.
 #[test]
-fn open_requests_end_before_the_signal() {
+fn in_flight_requests_finish_before_the_stop_signal() {
     let cluster = Cluster::up("drainconn", 1, 2);
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--name",
@@ -207,21 +211,21 @@ fn open_requests_end_before_the_signal() {
         "IGNORE_TERM=1",
         "web:1",
     ]);
-    let before = cluster.wait_running("web", 1, SOON);
+    let before = cluster.wait_running("web", 1, SHORT_TIMEOUT);
     let address = cluster.address(&before[0].node);
-    until("an answer", SOON, || cluster.get(address, 80, "/"));
-    let slow = cluster.lab().inside(Place::Client, move || {
+    until("a response", SHORT_TIMEOUT, || cluster.get(address, 80, "/"));
+    let slow = cluster.lab().in_netns(ExecTarget::Client, move || {
         std::thread::spawn(move || {
-            (http::get_within(address, 80, "/slow?ms=3000", SOON), Instant::now())
+            (http::get_with_timeout(address, 80, "/slow?ms=3000", SHORT_TIMEOUT), Instant::now())
         })
     });
     let slow = slow.expect("inside the lab");
     std::thread::sleep(Duration::from_millis(500));
-    cluster.good(&["service", "scale", "--detach", "web=0"]);
-    let (answer, _) = slow.join().expect("the request ends");
-    let (status, body) = answer.expect("it was answered to its end");
+    cluster.ctl_ok(&["service", "scale", "--detach", "web=0"]);
+    let (response, _) = slow.join().expect("the request ends");
+    let (status, body) = response.expect("the response is complete");
     assert_eq!(status, 200, "{body}");
-    until("the task is gone", SOON, || {
+    until("the task is gone", SHORT_TIMEOUT, || {
         let tasks = cluster.tasks("web");
         let alive = tasks.iter().filter(|task| task.observed == "running").count();
         if alive == 0 { Ok(()) } else { Err(format!("{tasks:?}")) }

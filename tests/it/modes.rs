@@ -3,46 +3,47 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::SHORT_TIMEOUT;
 use cluster_tests::{Cluster, Task, until};
 
-fn nodes(tasks: &[Task]) -> BTreeSet<String> {
+fn node_names(tasks: &[Task]) -> BTreeSet<String> {
     tasks.iter().map(|task| task.node.clone()).collect()
 }
 
-fn names(names: &[&str]) -> BTreeSet<String> {
-    names.iter().map(|name| (*name).to_owned()).collect()
+fn name_set(name_set: &[&str]) -> BTreeSet<String> {
+    name_set.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn wait_on(cluster: &Cluster, service: &str, wanted: &[&str]) -> Vec<Task> {
-    until(&format!("{service} on {wanted:?}"), SOON, || {
+fn wait_running_on(cluster: &Cluster, service: &str, expected: &[&str]) -> Vec<Task> {
+    until(&format!("{service} on {expected:?}"), SHORT_TIMEOUT, || {
         let running = cluster.running(service);
-        let there = running.len() == wanted.len() && nodes(&running) == names(wanted);
-        if there { Ok(running) } else { Err(format!("{running:?}")) }
+        let matches = running.len() == expected.len() && node_names(&running) == name_set(expected);
+        if matches { Ok(running) } else { Err(format!("{running:?}")) }
     })
     .0
 }
 
-/// One a node, also on nodes that come; a drained node loses its own, nobody gets it.
+/// A global service has one task per node, including nodes that come up later. The task of a drained node is not
+/// rescheduled.
 #[test]
-fn a_global_service_follows_the_nodes() {
+fn global_service_follows_node_changes() {
     let cluster = Cluster::up("global", 1, 3);
     cluster.lab().kill("worker-3").expect("power-off");
-    until("worker-3 is down", SOON, || {
-        let ran = cluster.good(&["node", "inspect", "worker-3", "--output", "json"]);
-        if ran.contains("down") { Ok(()) } else { Err(ran) }
+    until("worker-3 is down", SHORT_TIMEOUT, || {
+        let output = cluster.ctl_ok(&["node", "inspect", "worker-3", "--output", "json"]);
+        if output.contains("down") { Ok(()) } else { Err(output) }
     });
-    cluster.good(&["service", "create", "--mode", "global", "--name", "agent", "web:1"]);
-    let first = wait_on(&cluster, "agent", &["worker-1", "worker-2"]);
+    cluster.ctl_ok(&["service", "create", "--mode", "global", "--name", "agent", "web:1"]);
+    let first = wait_running_on(&cluster, "agent", &["worker-1", "worker-2"]);
     cluster.lab().start("worker-3").expect("power-on");
-    wait_on(&cluster, "agent", &["worker-1", "worker-2", "worker-3"]);
+    wait_running_on(&cluster, "agent", &["worker-1", "worker-2", "worker-3"]);
 
-    cluster.good(&["node", "update", "--availability", "drain", "worker-2"]);
-    wait_on(&cluster, "agent", &["worker-1", "worker-3"]);
-    // Paused: it keeps its task, an update does not reach it.
-    cluster.good(&["node", "update", "--availability", "pause", "worker-1"]);
-    cluster.good(&["service", "update", "--detach", "--image", "web:2", "agent"]);
-    until("worker-3 has the update", SOON, || {
+    cluster.ctl_ok(&["node", "update", "--availability", "drain", "worker-2"]);
+    wait_running_on(&cluster, "agent", &["worker-1", "worker-3"]);
+    // A paused node keeps its task, and does not receive the update.
+    cluster.ctl_ok(&["node", "update", "--availability", "pause", "worker-1"]);
+    cluster.ctl_ok(&["service", "update", "--detach", "--image", "web:2", "agent"]);
+    until("worker-3 has the update", SHORT_TIMEOUT, || {
         let tasks = cluster.json(&["service", "ps", "agent"]);
         let all = tasks.as_array().cloned().unwrap_or_default();
         let updated = all.iter().any(|task| {
@@ -55,20 +56,20 @@ fn a_global_service_follows_the_nodes() {
     let kept = cluster.running("agent").into_iter().find(|task| task.node == "worker-1");
     let kept = kept.expect("the paused node keeps its task");
     assert!(first.iter().any(|task| task.id == kept.id), "{kept:?}");
-    cluster.good(&["node", "update", "--availability", "active", "worker-2"]);
-    wait_on(&cluster, "agent", &["worker-1", "worker-2", "worker-3"]);
-    cluster.bad(
+    cluster.ctl_ok(&["node", "update", "--availability", "active", "worker-2"]);
+    wait_running_on(&cluster, "agent", &["worker-1", "worker-2", "worker-3"]);
+    cluster.ctl_fails(
         2,
         &["--replicas"],
         &["service", "create", "--mode", "global", "--replicas", "2", "--name", "no", "web:1"],
     );
 }
 
-/// Never more than two at once, exactly seven completions, also across a leader's end.
+/// The job runs at most two tasks at once and completes exactly seven, also across a leader failover.
 #[test]
-fn a_job_completes_exactly_as_often_as_asked() {
+fn job_completes_exactly_the_requested_count() {
     let cluster = Cluster::up("job", 3, 2);
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--detach",
@@ -86,9 +87,9 @@ fn a_job_completes_exactly_as_often_as_asked() {
     ]);
     let mut killed = false;
     until("seven completions", Duration::from_secs(60), || {
-        let ran = cluster.ctl(&["service", "ps", "seven", "--output", "json"]);
-        let Ok(tasks) = serde_json::from_str::<serde_json::Value>(&ran.stdout) else {
-            return Err(format!("{ran:?}"));
+        let output = cluster.ctl(&["service", "ps", "seven", "--output", "json"]);
+        let Ok(tasks) = serde_json::from_str::<serde_json::Value>(&output.stdout) else {
+            return Err(format!("{output:?}"));
         };
         let all = tasks.as_array().cloned().unwrap_or_default();
         let count = |state: &str| all.iter().filter(|t| t["observed_state"] == state).count();
@@ -103,18 +104,18 @@ fn a_job_completes_exactly_as_often_as_asked() {
         if complete == 7 { Ok(()) } else { Err(format!("{tasks}")) }
     });
     assert!(killed, "the leader was killed in the middle");
-    let complete = |wanted: usize| {
+    let assert_complete = |expected: usize| {
         let tasks = cluster.tasks("seven");
         let slots: BTreeSet<u64> =
             tasks.iter().filter(|task| task.observed == "complete").map(|task| task.slot).collect();
-        assert_eq!(slots.len(), wanted, "{tasks:#?}");
+        assert_eq!(slots.len(), expected, "{tasks:#?}");
     };
-    complete(7);
-    // Again: an update raises the run.
-    cluster.good(&["service", "update", "--force", "seven"]);
-    complete(7);
-    // Failures are tried again by policy, and a job that cannot succeed says so.
-    let ran = cluster.ctl(&[
+    assert_complete(7);
+    // A forced update runs the job again.
+    cluster.ctl_ok(&["service", "update", "--force", "seven"]);
+    assert_complete(7);
+    // Failed tasks are retried according to the restart policy, and a job that cannot succeed reports an error.
+    let output = cluster.ctl(&[
         "service",
         "create",
         "--mode",
@@ -129,9 +130,9 @@ fn a_job_completes_exactly_as_often_as_asked() {
         "1",
         "web:1",
     ]);
-    assert_eq!(ran.code, 1, "{ran:?}");
-    // What takes too long is ended; what has ended removes itself.
-    cluster.good(&[
+    assert_eq!(output.code, 1, "{output:?}");
+    // A job is terminated after its maximum run duration, and removed after its TTL.
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--detach",
@@ -145,22 +146,22 @@ fn a_job_completes_exactly_as_often_as_asked() {
         "1s",
         "web:1",
     ]);
-    until("the long job is gone", SOON, || {
-        let services = cluster.good(&["service", "ls"]);
+    until("the long job is gone", SHORT_TIMEOUT, || {
+        let services = cluster.ctl_ok(&["service", "ls"]);
         if services.contains("long") { Err(services) } else { Ok(()) }
     });
 }
 
-/// A minute's launch happens once although the leader dies around it.
+/// A scheduled launch happens exactly once, although the leader dies just before it is due.
 #[test]
-fn a_schedule_launches_once_a_minute_whoever_leads() {
+fn schedule_launches_once_across_leader_failover() {
     let cluster = Cluster::up("cron", 3, 1);
-    cluster.bad(
+    cluster.ctl_fails(
         1,
         &["--schedule", "minute"],
         &["service", "create", "--schedule", "61 * * * *", "--name", "bad", "web:1"],
     );
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--schedule",
@@ -172,30 +173,30 @@ fn a_schedule_launches_once_a_minute_whoever_leads() {
         "web:1",
     ]);
     let launched = |cluster: &Cluster| -> Vec<String> {
-        let ran = cluster.ctl(&["service", "ls", "--output", "json"]);
-        let services: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
+        let output = cluster.ctl(&["service", "ls", "--output", "json"]);
+        let services: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let all = services.as_array().cloned().unwrap_or_default();
         all.iter()
             .filter_map(|service| service["name"].as_str().map(str::to_owned))
             .filter(|name| name.starts_with("tick-"))
             .collect()
     };
-    // Five seconds before the full minute the leader goes.
+    // Kill the leader three seconds before the full minute.
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a date");
-    let into = now.as_secs() % 60;
-    let wait = if into < 57 { 57 - into } else { 117 - into };
+    let second = now.as_secs() % 60;
+    let wait = if second < 57 { 57 - second } else { 117 - second };
     std::thread::sleep(Duration::from_secs(wait));
     let before = launched(&cluster).len();
     let leader = cluster.leader();
     cluster.lab().kill(&leader).expect("power-off");
-    until("the launch", SOON, || {
+    until("the launch", SHORT_TIMEOUT, || {
         let names = launched(&cluster);
         if names.len() == before + 1 { Ok(()) } else { Err(format!("{names:?}")) }
     });
     std::thread::sleep(Duration::from_secs(5));
     assert_eq!(launched(&cluster).len(), before + 1, "launched once");
-    cluster.good(&["service", "rm", "tick"]);
-    until("the launches go with it", SOON, || {
+    cluster.ctl_ok(&["service", "rm", "tick"]);
+    until("the launches are removed with the service", SHORT_TIMEOUT, || {
         let names = launched(&cluster);
         if names.is_empty() { Ok(()) } else { Err(format!("{names:?}")) }
     });

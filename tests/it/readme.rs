@@ -1,75 +1,75 @@
-//! The tour of README.md, typed as it is written, on machines as people have them.
+//! Runs the tour of README.md verbatim, on realistic host configurations.
 
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::SHORT_TIMEOUT;
 use cluster_tests::{Cluster, until};
 
-use crate::manual::pages::Page;
-use crate::manual::shell::Shell;
+use crate::manual::pages::ManualPage;
+use crate::manual::shell::UserShell;
 
-const UP: &str = "clusterctl lab up ";
+const LAB_UP: &str = "clusterctl lab up ";
 
-/// A shell, and the commands of the tour that it has not typed yet.
-struct Reader {
-    shell: Shell,
+/// A shell, and the commands of the tour that have not run yet.
+struct TourRunner {
+    shell: UserShell,
     commands: std::vec::IntoIter<String>,
-    /// More options for `lab up`.
-    machines: String,
+    /// Additional options for `lab up`.
+    lab_options: String,
 }
 
-impl Reader {
-    fn new(machines: String) -> Self {
-        let blocks = Page::read("README.md").blocks();
+impl TourRunner {
+    fn new(lab_options: String) -> Self {
+        let blocks = ManualPage::read("README.md").blocks();
         let tour = blocks.iter().find(|block| block.info == "sh tour").expect("a tour");
-        Self { shell: Shell::new(), commands: tour.commands().into_iter(), machines }
+        Self { shell: UserShell::new(), commands: tour.commands().into_iter(), lab_options }
     }
 
-    /// Types the tour up to the command that begins with `wanted`; returns that command's output.
-    fn continue_to(&mut self, wanted: &str) -> String {
+    /// Runs the tour up to and including the command that begins with `prefix`. Returns that command's output.
+    fn run_until(&mut self, prefix: &str) -> String {
         loop {
             let command = self.commands.next();
-            let command = command.unwrap_or_else(|| panic!("README.md has no `{wanted}…` here"));
-            let more = if command.starts_with(UP) { self.machines.as_str() } else { "" };
-            let output = self.shell.succeed(&format!("{command}{more}"));
-            if command.starts_with(wanted) {
+            let command = command.unwrap_or_else(|| panic!("README.md has no `{prefix}…` here"));
+            let extra = if command.starts_with(LAB_UP) { self.lab_options.as_str() } else { "" };
+            let output = self.shell.run_ok(&format!("{command}{extra}"));
+            if command.starts_with(prefix) {
                 return output;
             }
         }
     }
 }
 
-/// `machines`: the options of `lab up` that describe them.
-fn tour(name: &str, machines: &str) {
-    let mut reader = Reader::new(format!(" --name {name} {machines}"));
-    let cluster = Cluster::started(name, || {
-        let output = reader.continue_to(UP);
+/// Runs the whole tour. `lab_options` are the options of `lab up` that configure the hosts.
+fn run_tour(name: &str, lab_options: &str) {
+    let mut runner = TourRunner::new(format!(" --name {name} {lab_options}"));
+    let cluster = Cluster::adopt(name, || {
+        let output = runner.run_until(LAB_UP);
         assert!(output.contains("3 managers, 2 workers") && output.contains("web:1"), "{output}");
     });
 
-    let page = reader.continue_to("curl ");
+    let page = runner.run_until("curl ");
     assert!(page.contains("version 1\n") && page.contains("service shop_web\n"), "{page}");
-    reader.continue_to("clusterctl lab kill worker-1 ");
-    // The page waits for an idle machine.
-    until("both replicas run on the other worker", SOON, || {
-        let listed = reader.shell.succeed("clusterctl stack ps shop");
-        let run = |line: &&str| line.contains("worker-2") && line.contains("running");
-        if listed.lines().filter(run).count() == 2 { Ok(()) } else { Err(listed) }
+    runner.run_until("clusterctl lab kill worker-1 ");
+    // The README's delay is only long enough on an idle host.
+    until("both replicas run on the other worker", SHORT_TIMEOUT, || {
+        let listed = runner.shell.run_ok("clusterctl stack ps shop");
+        let is_running = |line: &&str| line.contains("worker-2") && line.contains("running");
+        if listed.lines().filter(is_running).count() == 2 { Ok(()) } else { Err(listed) }
     });
-    reader.continue_to("sed ");
-    let page = reader.shell.succeed("curl --cacert ca.pem https://shop.localhost:8443/");
+    runner.run_until("sed ");
+    let page = runner.shell.run_ok("curl --cacert ca.pem https://shop.localhost:8443/");
     assert!(page.contains("version 2\n"), "{page}");
-    reader.continue_to("clusterctl lab down");
-    assert_eq!(reader.commands.next(), None, "README.md has more commands");
-    let left = reader.shell.succeed("clusterctl lab ls --output json");
-    assert!(!left.contains(name), "{left}");
+    runner.run_until("clusterctl lab down");
+    assert_eq!(runner.commands.next(), None, "README.md has more commands");
+    let labs = runner.shell.run_ok("clusterctl lab ls --output json");
+    assert!(!labs.contains(name), "{labs}");
     drop(cluster);
 }
 
 #[test]
-fn the_readmes_tour_runs_on_machines_with_two_addresses_and_another_date() {
-    tour("tour-secondary", "--secondary-ip --clock-offset -2h");
+fn tour_works_with_secondary_addresses_and_clock_skew() {
+    run_tour("tour-secondary", "--secondary-ip --clock-offset -2h");
 }
 
 #[test]
-fn the_readmes_tour_runs_on_machines_with_ipv6_alone() {
-    tour("tour-ipv6", "--ip-family ipv6");
+fn tour_works_with_ipv6_only() {
+    run_tour("tour-ipv6", "--ip-family ipv6");
 }

@@ -1,34 +1,34 @@
-//! Ways out after most managers are lost, as drills on real daemons.
+//! Disaster recovery after a loss of quorum, on real daemons.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
+use cluster_lab::ExecTarget;
+use cluster_tests::cluster::SHORT_TIMEOUT;
 use cluster_tests::image::load_busybox;
-use cluster_tests::manager::{Folder, context_of, ctl};
-use cluster_tests::{Cluster, Ran, Task, until};
+use cluster_tests::manager::{ManagerDir, context_for_all, ctl};
+use cluster_tests::{Cluster, CommandOutput, Task, until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// State hash and index, as the asked manager holds them.
-fn standing(ran: &Ran) -> (String, u64) {
-    assert_eq!(ran.code, 0, "{ran:?}");
-    let info: Value = serde_json::from_str(&ran.stdout).expect("JSON");
+/// Extracts the state hash and log index from the output of `cluster info`.
+fn hash_and_index(output: &CommandOutput) -> (String, u64) {
+    assert_eq!(output.code, 0, "{output:?}");
+    let info: Value = serde_json::from_str(&output.stdout).expect("JSON");
     let hash = info["state_hash"].as_str().expect("a hash").to_owned();
     assert_eq!(hash.len(), 64, "{info}");
     (hash, info["index"].as_u64().expect("an index"))
 }
 
 const INFO: [&str; 4] = ["cluster", "info", "--output", "json"];
-const STALE: [&str; 5] = ["cluster", "info", "--output", "json", "--stale"];
+const STALE_INFO: [&str; 5] = ["cluster", "info", "--output", "json", "--stale"];
 
-fn services(context: &Path) -> Vec<String> {
-    let ran = ctl(context, &["service", "ls", "--output", "json"]);
-    assert_eq!(ran.code, 0, "{ran:?}");
-    let rows: Value = serde_json::from_str(&ran.stdout).expect("JSON");
+fn service_names(context: &Path) -> Vec<String> {
+    let output = ctl(context, &["service", "ls", "--output", "json"]);
+    assert_eq!(output.code, 0, "{output:?}");
+    let rows: Value = serde_json::from_str(&output.stdout).expect("JSON");
     let name = |row: &Value| row["name"].as_str().unwrap_or_default().to_owned();
     let mut names: Vec<String> = rows.as_array().into_iter().flatten().map(name).collect();
     names.sort();
@@ -36,40 +36,41 @@ fn services(context: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_survivor_begins_anew_and_old_managers_cannot_come_back() {
-    let [one, two, three, four] = [Folder::new(), Folder::new(), Folder::new(), Folder::new()];
-    let first = one.start(&["--bootstrap"]);
-    let second = two.join(&one, "m2", &[]);
-    let third = three.join(&one, "m3", &[]);
+fn survivor_recovers_and_old_managers_cannot_rejoin() {
+    let [dir1, dir2, dir3, dir4] =
+        [ManagerDir::new(), ManagerDir::new(), ManagerDir::new(), ManagerDir::new()];
+    let first = dir1.start(&["--bootstrap"]);
+    let second = dir2.join(&dir1, "m2", &[]);
+    let third = dir3.join(&dir1, "m3", &[]);
     for name in ["a", "b", "c"] {
-        first.write(name);
+        first.create_service(name);
     }
-    // An event that came later would be in the survivor's log, and not in what it shows.
+    // Wait for both events. A later one could be in the survivor's log but not in the state that it reports.
     cluster_tests::eventually(
-        "both readings of the token are events",
-        cluster_tests::cluster::SOON,
-        || first.good(&["events", "--kind", "access"]).matches("join token").count() == 2,
+        "both reads of the join token are recorded",
+        cluster_tests::cluster::SHORT_TIMEOUT,
+        || first.ctl_ok(&["events", "--kind", "access"]).matches("join token").count() == 2,
     );
     drop((second, third));
-    // No majority: nothing can be agreed on, and what is held can still be read.
-    let ran = first.ctl(&["service", "ls"]);
-    assert_eq!(ran.code, 3, "{ran:?}");
+    // Without a quorum, consistent requests fail, but stale reads still work.
+    let output = first.ctl(&["service", "ls"]);
+    assert_eq!(output.code, 3, "{output:?}");
     let listed = first.ctl(&["manager", "ls"]);
     assert!(listed.stderr.contains("cluster-manager recover"), "{listed:?}");
-    let (hash, index) = standing(&first.ctl(&STALE));
-    let data = one.data().display().to_string();
+    let (hash, index) = hash_and_index(&first.ctl(&STALE_INFO));
+    let data = dir1.data().display().to_string();
     let recover = ["recover", "--data-dir", &data, "--from-data"];
-    let busy = one.run(&recover);
+    let busy = dir1.run(&recover);
     assert!(busy.code == 1 && busy.stderr.contains("stop its manager first"), "{busy:?}");
     drop(first);
 
-    // First what it would do, and nothing else.
-    let foretold = one.run(&recover);
-    assert_eq!((foretold.code, foretold.stderr.as_str()), (0, ""), "{foretold:?}");
-    let kept = format!("index {index}");
+    // Without `--yes`, the command only prints its plan.
+    let plan = dir1.run(&recover);
+    assert_eq!((plan.code, plan.stderr.as_str()), (0, ""), "{plan:?}");
+    let index_text = format!("index {index}");
     for text in [
         hash.as_str(),
-        &kept,
+        &index_text,
         "3 services",
         "lost:",
         "manager m2",
@@ -77,116 +78,120 @@ fn a_survivor_begins_anew_and_old_managers_cannot_come_back() {
         "only voter",
         "--yes",
     ] {
-        assert!(foretold.stdout.contains(text), "does not say `{text}`: {}", foretold.stdout);
+        assert!(plan.stdout.contains(text), "does not contain `{text}`: {}", plan.stdout);
     }
-    let done = one.run(&[&recover[..], &["--yes"]].concat());
+    let done = dir1.run(&[&recover[..], &["--yes"]].concat());
     assert_eq!(done.code, 0, "{done:?}");
     assert!(
         done.stdout.contains(&format!("Recovered: state hash {hash} as of index {index}")),
         "{done:?}"
     );
-    let first = one.start(&[]);
-    let context = one.file("admin.json");
-    assert_eq!(services(&context), ["a", "b", "c"]);
-    let (_, later) = standing(&first.ctl(&INFO));
-    assert!(later > index + 1_000_000, "{later} does not begin far above {index}");
+    let first = dir1.start(&[]);
+    let context = dir1.file("admin.json");
+    assert_eq!(service_names(&context), ["a", "b", "c"]);
+    let (_, new_index) = hash_and_index(&first.ctl(&INFO));
+    assert!(new_index > index + 1_000_000, "{new_index} does not begin far above {index}");
 
-    // The others come back with their old folders. They were a majority once; they learn that they
-    // are out, and end.
-    let old = [two.spawn(&["--name", "m2"]), three.spawn(&["--name", "m3"])];
+    // The other managers restart with their old data directories. Although they once formed a quorum, they learn that
+    // they were removed, and exit.
+    let old = [dir2.spawn(&["--name", "m2"]), dir3.spawn(&["--name", "m3"])];
     for manager in old {
-        let ended = manager.ended();
-        assert_eq!(ended.code, 0, "{ended:?}");
-        assert!(ended.stderr.contains("no longer in the cluster"), "{ended:?}");
+        let exit = manager.wait_for_exit();
+        assert_eq!(exit.code, 0, "{exit:?}");
+        assert!(exit.stderr.contains("no longer in the cluster"), "{exit:?}");
     }
-    first.write("d");
-    // With an empty folder one may join again, under its old name.
-    let joined = four.join(&one, "m2", &[]);
-    let members = first.good(&["manager", "ls", "--quiet"]);
+    first.create_service("d");
+    // With an empty data directory, a manager can rejoin under its old name.
+    let joined = dir4.join(&dir1, "m2", &[]);
+    let members = first.ctl_ok(&["manager", "ls", "--quiet"]);
     assert_eq!(members.lines().count(), 2, "{members}");
     drop((first, joined));
-    // And all of it is durable.
-    let (_first, _joined) = (one.spawn(&[]), four.spawn(&["--name", "m2"]));
-    let both = context_of(&one, &[&one, &four]);
-    until("both are back", SOON, || {
-        let ran = ctl(&both, &["service", "ls", "--quiet"]);
-        if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}")) }
+    // The recovered cluster survives a restart.
+    let (_first, _joined) = (dir1.spawn(&[]), dir4.spawn(&["--name", "m2"]));
+    let both = context_for_all(&dir1, &[&dir1, &dir4]);
+    until("both are back", SHORT_TIMEOUT, || {
+        let output = ctl(&both, &["service", "ls", "--quiet"]);
+        if output.code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
     });
-    assert_eq!(services(&both), ["a", "b", "c", "d"]);
+    assert_eq!(service_names(&both), ["a", "b", "c", "d"]);
 }
 
 #[test]
-fn a_recovery_that_is_interrupted_is_finished_at_the_next_start() {
-    let one = Folder::new();
-    let first = one.start(&["--bootstrap"]);
-    first.write("a");
+fn interrupted_recovery_completes_at_next_start() {
+    let dir1 = ManagerDir::new();
+    let first = dir1.start(&["--bootstrap"]);
+    first.create_service("a");
     first.stop();
-    let data = one.data().display().to_string();
-    let done = one.run(&["recover", "--data-dir", &data, "--from-data", "--yes"]);
+    let data = dir1.data().display().to_string();
+    let done = dir1.run(&["recover", "--data-dir", &data, "--from-data", "--yes"]);
     assert_eq!(done.code, 0, "{done:?}");
-    // As if the power had gone in the middle of the swap: some of it is back where it was made.
-    let made = one.file("recovered");
-    std::fs::create_dir(&made).expect("a folder");
+    // Simulate a power cut in the middle of the swap: some files are still in the staging directory.
+    let staging = dir1.file("recovered");
+    std::fs::create_dir(&staging).expect("a directory");
     for name in ["identity.json", "recovery.json"] {
-        std::fs::rename(one.file(name), made.join(name)).expect("moved back");
+        std::fs::rename(dir1.file(name), staging.join(name)).expect("moved back");
     }
-    let first = one.start(&[]);
-    assert!(first.told().contains("finished a recovery"), "{}", first.told());
+    let first = dir1.start(&[]);
+    assert!(first.read_log().contains("finished a recovery"), "{}", first.read_log());
     assert_eq!(first.services(), ["a"]);
-    assert!(!made.exists() && !one.file("recovery.json").exists());
+    assert!(!staging.exists() && !dir1.file("recovery.json").exists());
 }
 
 #[test]
-fn a_snapshot_begins_a_cluster_anew() {
-    let [one, two] = [Folder::new(), Folder::new()];
-    let first = one.start(&["--bootstrap"]);
-    first.write("a");
-    first.write("b");
-    let file = one.data().parent().expect("a folder").join("c.snapshot");
+fn snapshot_restores_into_a_new_data_dir() {
+    let [dir1, dir2] = [ManagerDir::new(), ManagerDir::new()];
+    let first = dir1.start(&["--bootstrap"]);
+    first.create_service("a");
+    first.create_service("b");
+    let file = dir1.data().parent().expect("a directory").join("c.snapshot");
     let file = file.to_str().expect("a path");
-    let (hash, index) = standing(&first.ctl(&INFO));
-    first.good(&["cluster", "snapshot", "save", file]);
+    let (hash, index) = hash_and_index(&first.ctl(&INFO));
+    first.ctl_ok(&["cluster", "snapshot", "save", file]);
     let view: Value = serde_json::from_str(
-        &first.good(&["cluster", "snapshot", "inspect", "--output", "json", file]),
+        &first.ctl_ok(&["cluster", "snapshot", "inspect", "--output", "json", file]),
     )
     .expect("JSON");
     assert_eq!(
         (view["state_hash"].as_str(), view["index"].as_u64()),
         (Some(hash.as_str()), Some(index))
     );
-    first.write("too-late");
+    first.create_service("too-late");
     first.stop();
 
-    let (data, address) = (two.data().display().to_string(), two.address());
-    let line =
+    let (data, address) = (dir2.data().display().to_string(), dir2.address());
+    let args =
         ["cluster", "snapshot", "restore", file, "--data-dir", &data, "--advertise", &address];
-    let foretold = ctl(Path::new("/nonexistent"), &line);
-    assert_eq!(foretold.code, 0, "{foretold:?}");
+    let plan = ctl(Path::new("/nonexistent"), &args);
+    assert_eq!(plan.code, 0, "{plan:?}");
     for text in [hash.as_str(), "2 services", "every change after index", "manager m1"] {
-        assert!(foretold.stdout.contains(text), "does not say `{text}`: {foretold:?}");
+        assert!(plan.stdout.contains(text), "does not contain `{text}`: {plan:?}");
     }
-    let done = ctl(Path::new("/nonexistent"), &[&line[..], &["--name", "m7", "--yes"]].concat());
+    let done = ctl(Path::new("/nonexistent"), &[&args[..], &["--name", "m7", "--yes"]].concat());
     assert_eq!(done.code, 0, "{done:?}");
     assert!(done.stdout.contains(&hash), "{done:?}");
-    let again = ctl(Path::new("/nonexistent"), &[&line[..], &["--yes"]].concat());
+    let again = ctl(Path::new("/nonexistent"), &[&args[..], &["--yes"]].concat());
     assert!(again.code == 1 && again.stderr.contains("belongs to a manager already"), "{again:?}");
-    let restored = two.start(&["--name", "m7"]);
+    let restored = dir2.start(&["--name", "m7"]);
     assert_eq!(restored.services(), ["a", "b"]);
-    restored.write("c");
-    // The old one is told that it is out.
-    let context = one.file("admin.json");
+    restored.create_service("c");
+    // The administrator's old context still works with the restored manager.
+    let context = dir1.file("admin.json");
     let text = std::fs::read_to_string(&context).expect("the old context");
-    let text = text.replace(&one.address(), &two.address());
+    let text = text.replace(&dir1.address(), &dir2.address());
     std::fs::write(&context, text).expect("the old context");
-    assert_eq!(services(&context), ["a", "b", "c"], "the administrator's old certificate is good");
+    assert_eq!(
+        service_names(&context),
+        ["a", "b", "c"],
+        "the administrator's old certificate is still valid"
+    );
 
-    let damaged = one.data().parent().expect("a folder").join("damaged");
+    let damaged = dir1.data().parent().expect("a directory").join("damaged");
     let mut bytes = std::fs::read(file).expect("the file");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&damaged, &bytes).expect("a damaged copy");
-    let fresh = Folder::new();
-    let ran = fresh.run(&[
+    let fresh = ManagerDir::new();
+    let output = fresh.run(&[
         "recover",
         "--data-dir",
         &fresh.data().display().to_string(),
@@ -196,15 +201,15 @@ fn a_snapshot_begins_a_cluster_anew() {
         &address,
         "--yes",
     ]);
-    assert!(ran.code == 1 && ran.stderr.contains("damaged at offset"), "{ran:?}");
+    assert!(output.code == 1 && output.stderr.contains("damaged at offset"), "{output:?}");
 }
 
-fn ids(tasks: &[Task]) -> BTreeSet<String> {
+fn task_ids(tasks: &[Task]) -> BTreeSet<String> {
     tasks.iter().map(|task| task.id.clone()).collect()
 }
 
-/// The pids of all container processes that run the example server.
-fn servers(cluster: &Cluster) -> BTreeSet<i32> {
+/// Returns the PIDs of the example server's processes on all workers.
+fn server_pids(cluster: &Cluster) -> BTreeSet<i32> {
     let mut pids = BTreeSet::new();
     for (worker, _) in cluster.workers() {
         let processes = cluster.lab().processes(&worker).expect("the node's processes");
@@ -215,90 +220,97 @@ fn servers(cluster: &Cluster) -> BTreeSet<i32> {
     pids
 }
 
-fn on(cluster: &Cluster, node: &str, args: &[&str]) -> Ran {
+fn run_manager_on(cluster: &Cluster, node: &str, args: &[&str]) -> CommandOutput {
     let program = cluster_tests::install::bin_dir().join("cluster-manager");
     let mut argv = vec![program.display().to_string()];
     argv.extend(args.iter().map(|arg| (*arg).to_owned()));
-    cluster.lab().exec_output(Place::Node(node), &argv).expect("the program runs").into()
+    cluster.lab().exec_output(ExecTarget::Node(node), &argv).expect("the program runs").into()
 }
 
 fn wait_ready(cluster: &Cluster, workers: u64) -> Duration {
-    until("all workers are ready", SOON, || {
-        let ran = cluster.ctl(&INFO);
-        let info: Value = serde_json::from_str(&ran.stdout).map_err(|_| format!("{ran:?}"))?;
+    until("all workers are ready", SHORT_TIMEOUT, || {
+        let output = cluster.ctl(&INFO);
+        let info: Value =
+            serde_json::from_str(&output.stdout).map_err(|_| format!("{output:?}"))?;
         if info["workers_ready"] == workers { Ok(()) } else { Err(format!("{info}")) }
     })
     .1
 }
 
-/// The drill of docs/recovery.md.
+/// Follows the procedure in docs/recovery.md.
 #[test]
-fn after_a_lost_majority_containers_run_on_and_new_managers_join() {
+fn containers_survive_quorum_loss_and_recovery() {
     let cluster = Cluster::up("recover", 3, 2);
     let lab = cluster.lab();
     let tasks = cluster.serve_web(4);
-    let pids = servers(&cluster);
+    let pids = server_pids(&cluster);
     assert_eq!(pids.len(), 4);
 
-    // Two managers are lost for good.
+    // Two managers are lost permanently.
     for node in ["manager-2", "manager-3"] {
         lab.kill(node).expect("power-off");
-        std::fs::remove_dir_all(lab.data_path(node)).expect("its disk is gone");
+        std::fs::remove_dir_all(lab.data_path(node)).expect("the data directory is discarded");
     }
-    let ran = cluster.ctl(&["service", "ls"]);
-    assert_eq!(ran.code, 3, "{ran:?}");
-    let (hash, index) = standing(&cluster.ctl(&STALE));
+    let output = cluster.ctl(&["service", "ls"]);
+    assert_eq!(output.code, 3, "{output:?}");
+    let (hash, index) = hash_and_index(&cluster.ctl(&STALE_INFO));
     lab.kill_agent("manager-1").expect("the survivor is stopped");
     let data = lab.data_path("manager-1").display().to_string();
-    let recovered =
-        on(&cluster, "manager-1", &["recover", "--data-dir", &data, "--from-data", "--yes"]);
+    let recovered = run_manager_on(
+        &cluster,
+        "manager-1",
+        &["recover", "--data-dir", &data, "--from-data", "--yes"],
+    );
     assert_eq!(recovered.code, 0, "{recovered:?}");
     println!("{}", recovered.stdout);
-    let same = format!("Recovered: state hash {hash} as of index {index}");
-    assert!(recovered.stdout.contains(&same), "{recovered:?}");
+    let expected = format!("Recovered: state hash {hash} as of index {index}");
+    assert!(recovered.stdout.contains(&expected), "{recovered:?}");
     lab.start_agent("manager-1").expect("the survivor starts");
-    let back = wait_ready(&cluster, 2);
-    println!("both workers were ready {back:?} after the start");
-    let after = cluster.wait_running("web", 4, SOON);
-    assert_eq!(ids(&after), ids(&tasks), "a task was restarted");
-    assert_eq!(servers(&cluster), pids, "a container was restarted");
-    // They take orders, and the balancers follow.
-    cluster.good(&["service", "scale", "web=5"]);
-    let five = cluster.wait_running("web", 5, SOON);
-    assert!(ids(&tasks).is_subset(&ids(&five)) && pids.is_subset(&servers(&cluster)));
+    let took = wait_ready(&cluster, 2);
+    println!("both workers were ready {took:?} after the start");
+    let after = cluster.wait_running("web", 4, SHORT_TIMEOUT);
+    assert_eq!(task_ids(&after), task_ids(&tasks), "a task was restarted");
+    assert_eq!(server_pids(&cluster), pids, "a container was restarted");
+    // The workers accept new assignments, and the load balancers are updated.
+    cluster.ctl_ok(&["service", "scale", "web=5"]);
+    let scaled = cluster.wait_running("web", 5, SHORT_TIMEOUT);
+    assert!(
+        task_ids(&tasks).is_subset(&task_ids(&scaled)) && pids.is_subset(&server_pids(&cluster))
+    );
     for (_, address) in cluster.workers() {
-        cluster.wait_answers(address, 80, &ids(&five), SOON);
+        cluster.wait_for_backends(address, 80, &task_ids(&scaled), SHORT_TIMEOUT);
     }
 
-    // Fresh ones join in place of the lost.
+    // New managers join to replace the lost ones.
     for node in ["manager-2", "manager-3"] {
         lab.start(node).expect("power on");
     }
-    until("three voters", SOON, || {
-        let ran = cluster.ctl(&["manager", "ls", "--output", "json"]);
-        let rows: Value = serde_json::from_str(&ran.stdout).map_err(|_| format!("{ran:?}"))?;
+    until("three voters", SHORT_TIMEOUT, || {
+        let output = cluster.ctl(&["manager", "ls", "--output", "json"]);
+        let rows: Value =
+            serde_json::from_str(&output.stdout).map_err(|_| format!("{output:?}"))?;
         let rows = rows.as_array().cloned().unwrap_or_default();
         let voters = rows.iter().filter(|row| row["voter"] == true && row["heard"] == true);
         if voters.count() == 3 && rows.len() == 3 { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     let old = cluster.leader();
     lab.kill(&old).expect("power-off");
-    until("a write survives the leader", SOON, || {
-        let ran = cluster.ctl(&["service", "scale", "--detach", "web=4"]);
-        if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}")) }
+    until("a write survives the leader", SHORT_TIMEOUT, || {
+        let output = cluster.ctl(&["service", "scale", "--detach", "web=4"]);
+        if output.code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
     });
-    cluster.wait_running("web", 4, SOON);
+    cluster.wait_running("web", 4, SHORT_TIMEOUT);
 }
 
-/// The only manager loses its disk, and begins anew from a file.
-fn restore(cluster: &Cluster, file: &str) {
+/// Discards the data directory of the only manager, and restores the manager from a snapshot file.
+fn restore_snapshot(cluster: &Cluster, file: &str) {
     let lab = cluster.lab();
     lab.kill_agent("manager-1").expect("the manager is stopped");
     let data = lab.data_path("manager-1");
-    std::fs::rename(&data, data.with_extension("lost")).expect("its disk is gone");
+    std::fs::rename(&data, data.with_extension("lost")).expect("the data directory is discarded");
     let (data, address) =
         (data.display().to_string(), format!("{}:7100", cluster.address("manager-1")));
-    let line = [
+    let args = [
         "recover",
         "--data-dir",
         &data,
@@ -309,98 +321,113 @@ fn restore(cluster: &Cluster, file: &str) {
         "--name",
         "manager-1",
     ];
-    let recovered = on(cluster, "manager-1", &[&line[..], &["--yes"]].concat());
+    let recovered = run_manager_on(cluster, "manager-1", &[&args[..], &["--yes"]].concat());
     assert_eq!(recovered.code, 0, "{recovered:?}");
     lab.start_agent("manager-1").expect("the manager starts");
     wait_ready(cluster, 2);
 }
 
 #[test]
-fn a_restored_snapshot_takes_over_what_still_runs() {
+fn restored_cluster_adopts_running_tasks() {
     let cluster = Cluster::up("restore", 1, 2);
     let tasks = cluster.serve_web(2);
-    let pids = servers(&cluster);
-    cluster.good(&["service", "create", "--name", "frail", "--restart-delay", "0s", "web:1"]);
-    let known = ids(&cluster.wait_running("frail", 1, SOON));
-    let frail: Vec<i32> = servers(&cluster).difference(&pids).copied().collect();
-    cluster.good(&["service", "create", "--name", "dropped", "web:1"]);
-    let file = cluster.lab().folder().join("web.snapshot").display().to_string();
-    cluster.good(&["cluster", "snapshot", "save", &file]);
-    // After the snapshot: tasks that it says run have ended, one with its service, the other in favour of another.
-    cluster.good(&["service", "rm", "dropped"]);
+    let pids = server_pids(&cluster);
+    cluster.ctl_ok(&["service", "create", "--name", "frail", "--restart-delay", "0s", "web:1"]);
+    let snapshot_tasks = task_ids(&cluster.wait_running("frail", 1, SHORT_TIMEOUT));
+    let frail: Vec<i32> = server_pids(&cluster).difference(&pids).copied().collect();
+    cluster.ctl_ok(&["service", "create", "--name", "dropped", "web:1"]);
+    let file = cluster.lab().dir().join("web.snapshot").display().to_string();
+    cluster.ctl_ok(&["cluster", "snapshot", "save", &file]);
+    // Stop two tasks that the snapshot lists as running: one is removed with its service, and the other is replaced.
+    cluster.ctl_ok(&["service", "rm", "dropped"]);
     for pid in frail {
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("the container's process ends");
     }
-    until("the task is replaced", SOON, || {
-        let now = ids(&cluster.running("frail"));
-        if now.len() == 1 && now != known { Ok(()) } else { Err(format!("{now:?}")) }
+    until("the task is replaced", SHORT_TIMEOUT, || {
+        let current = task_ids(&cluster.running("frail"));
+        if current.len() == 1 && current != snapshot_tasks {
+            Ok(())
+        } else {
+            Err(format!("{current:?}"))
+        }
     });
-    // And another service, which the restored cluster will not know.
-    cluster.good(&["service", "create", "--name", "late", "--replicas", "2", "web:1"]);
-    cluster.wait_running("late", 2, SOON);
-    let (old, _) = until("only what is wanted runs", SOON, || match servers(&cluster) {
-        old if old.len() == 5 => Ok(old),
-        old => Err(format!("{old:?}")),
-    });
+    // Create a service that the restored cluster will not know.
+    cluster.ctl_ok(&["service", "create", "--name", "late", "--replicas", "2", "web:1"]);
+    cluster.wait_running("late", 2, SHORT_TIMEOUT);
+    let (old, _) =
+        until("only the desired containers run", SHORT_TIMEOUT, || match server_pids(&cluster) {
+            old if old.len() == 5 => Ok(old),
+            old => Err(format!("{old:?}")),
+        });
 
-    restore(&cluster, &file);
-    let after = cluster.wait_running("web", 2, SOON);
-    assert_eq!(ids(&after), ids(&tasks), "a task was restarted");
-    until("what it does not know is stopped, what had ended begins anew", SOON, || {
-        let now = servers(&cluster);
-        let new = now.difference(&old).count();
-        let rest: BTreeSet<i32> = now.intersection(&old).copied().collect();
-        let frail = ids(&cluster.running("frail"));
-        let is_anew = new == 2 && frail.len() == 1 && frail != known;
-        if is_anew && rest == pids { Ok(()) } else { Err(format!("{now:?}, {frail:?}")) }
+    restore_snapshot(&cluster, &file);
+    let after = cluster.wait_running("web", 2, SHORT_TIMEOUT);
+    assert_eq!(task_ids(&after), task_ids(&tasks), "a task was restarted");
+    until("unknown tasks are stopped and missing tasks are restarted", SHORT_TIMEOUT, || {
+        let current = server_pids(&cluster);
+        let new = current.difference(&old).count();
+        let survivors: BTreeSet<i32> = current.intersection(&old).copied().collect();
+        let frail = task_ids(&cluster.running("frail"));
+        let is_restarted = new == 2 && frail.len() == 1 && frail != snapshot_tasks;
+        if is_restarted && survivors == pids {
+            Ok(())
+        } else {
+            Err(format!("{current:?}, {frail:?}"))
+        }
     });
     for (_, address) in cluster.workers() {
-        cluster.wait_answers(address, 80, &ids(&tasks), SOON);
+        cluster.wait_for_backends(address, 80, &task_ids(&tasks), SHORT_TIMEOUT);
     }
-    cluster.good(&["service", "scale", "web=3"]);
-    let three = cluster.wait_running("web", 3, SOON);
+    cluster.ctl_ok(&["service", "scale", "web=3"]);
+    let scaled = cluster.wait_running("web", 3, SHORT_TIMEOUT);
     for (_, address) in cluster.workers() {
-        cluster.wait_answers(address, 80, &ids(&three), SOON);
+        cluster.wait_for_backends(address, 80, &task_ids(&scaled), SHORT_TIMEOUT);
     }
 }
 
-/// As docs/recovery.md says: it is neither lost nor replaced by an empty folder, and people can bring it back.
+/// As docs/recovery.md describes, the moved data is neither lost nor replaced by an empty directory, and an operator
+/// can copy it back.
 #[test]
-fn data_that_moved_after_the_snapshot_is_brought_back() {
+fn volume_moved_after_snapshot_can_be_recovered() {
     let cluster = Cluster::up("restore-data", 1, 2);
     load_busybox(cluster.lab());
     let create = ["service", "create", "--name", "app", "--stop-grace-period", "0s"];
     let options = ["--mount", "source=data,target=/data", "--entrypoint", "/busybox", "box:1"];
-    cluster.good(&[&create[..], &options, &["sleep", "1000000"]].concat());
-    let sh = |line: &str| cluster.ctl(&["exec", "app", "--", "/busybox", "sh", "-c", line]);
+    cluster.ctl_ok(&[&create[..], &options, &["sleep", "1000000"]].concat());
+    let sh = |args: &str| cluster.ctl(&["exec", "app", "--", "/busybox", "sh", "-c", args]);
     assert_eq!(sh("echo old > /data/file").code, 0);
-    let file = cluster.lab().folder().join("data.snapshot").display().to_string();
-    cluster.good(&["cluster", "snapshot", "save", &file]);
+    let file = cluster.lab().dir().join("data.snapshot").display().to_string();
+    cluster.ctl_ok(&["cluster", "snapshot", "save", &file]);
     let home = cluster.json(&["volume", "inspect", "data"])["parts"][0]["node"].clone();
     let other = if home == "worker-1" { "worker-2" } else { "worker-1" };
-    cluster.good(&["volume", "move", "data/1", other]);
-    until("new data is written there", SOON, || match sh("echo new > /data/file") {
-        ran if ran.code == 0 => Ok(()),
-        ran => Err(format!("{ran:?}")),
+    cluster.ctl_ok(&["volume", "move", "data/1", other]);
+    until("new data is written on the other node", SHORT_TIMEOUT, || {
+        match sh("echo new > /data/file") {
+            output if output.code == 0 => Ok(()),
+            output => Err(format!("{output:?}")),
+        }
     });
 
-    restore(&cluster, &file);
-    let (folder, _) = until("its task says where the data should be", SOON, || {
-        let listed = cluster.good(&["service", "ps", "--no-trunc", "app"]);
-        let named =
-            listed.split_once("put it back into ").and_then(|(_, rest)| rest.split_once(','));
-        named.map(|(folder, _)| folder.to_owned()).ok_or(listed.clone())
+    restore_snapshot(&cluster, &file);
+    let (dir, _) = until("the task reports the expected directory", SHORT_TIMEOUT, || {
+        let listed = cluster.ctl_ok(&["service", "ps", "--no-trunc", "app"]);
+        let parsed = listed
+            .split_once("put it back into ")
+            .and_then(|(_, survivors)| survivors.split_once(','));
+        parsed.map(|(dir, _)| dir.to_owned()).ok_or(listed.clone())
     });
     let volumes = std::fs::read_dir(cluster.lab().data_path(other).join("parts")).expect("parts");
     let volume = volumes.map(|volume| volume.expect("read").path()).next().expect("a volume");
     let copy = volume.join("1-2");
-    let aside = Path::new(&folder).with_extension("coming");
-    std::fs::create_dir_all(aside.parent().expect("a volume")).expect("made");
-    let copied = std::process::Command::new("cp").arg("-a").args([&copy, &aside]).status();
-    assert!(copied.expect("cp starts").success(), "{copy:?} to {aside:?}");
-    std::fs::rename(aside, folder).expect("complete");
-    until("the task goes on with it", SOON, || match sh("/busybox cat /data/file") {
-        ran if ran.stdout == "new\n" => Ok(()),
-        ran => Err(format!("{ran:?}")),
+    let staging = Path::new(&dir).with_extension("coming");
+    std::fs::create_dir_all(staging.parent().expect("a volume")).expect("created");
+    let copied = std::process::Command::new("cp").arg("-a").args([&copy, &staging]).status();
+    assert!(copied.expect("cp starts").success(), "{copy:?} to {staging:?}");
+    std::fs::rename(staging, dir).expect("renamed");
+    until("the task reads the recovered data", SHORT_TIMEOUT, || {
+        match sh("/busybox cat /data/file") {
+            output if output.stdout == "new\n" => Ok(()),
+            output => Err(format!("{output:?}")),
+        }
     });
 }

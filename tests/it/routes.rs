@@ -1,10 +1,11 @@
-//! Routes, as visitors meet them: curl, h2load, Python's WebSocket and gRPC clients and Chromium ask the workers of a
-//! lab, and Pebble issues certificates.
+//! Routes from a client's point of view. curl, h2load, Python's WebSocket and gRPC clients and Chromium send requests
+//! to the workers of a lab, and Pebble issues certificates.
 //!
-//! Each scenario shares one lab between its checks. Times are printed; only generous bounds on them are asserted.
+//! The checks of each scenario share one lab. Durations are printed, and only generous bounds on them are asserted.
 
 mod acme;
 mod bad_releases;
+mod curl;
 mod hooks;
 mod load;
 mod pebble;
@@ -12,103 +13,106 @@ mod requests;
 mod rollouts;
 mod stacks;
 mod streams;
-mod visitor;
 mod workers;
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use cluster_lab::{Place, Process};
+use cluster_lab::{ExecTarget, NodeProcess};
 use cluster_tests::Cluster;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// `service create` of `web:1`.
-fn create(cluster: &Cluster, name: &str, options: &[&str]) {
-    cluster.good(&[&["service", "create", "--name", name], options, &["web:1"]].concat());
+/// Creates a service from the image `web:1`.
+fn create_service(cluster: &Cluster, name: &str, options: &[&str]) {
+    cluster.ctl_ok(&[&["service", "create", "--name", name], options, &["web:1"]].concat());
 }
 
-/// The rows of `route ls` for a host.
-fn listed(cluster: &Cluster, host: &str) -> Vec<Value> {
+/// Returns the rows of `route ls` for a host.
+fn routes_for_host(cluster: &Cluster, host: &str) -> Vec<Value> {
     let all = cluster.json(&["route", "ls"]);
     all.as_array().expect("a list").iter().filter(|row| row["host"] == host).cloned().collect()
 }
 
-/// The processes of a worker that answer on ports 80 and 443.
-fn ingresses(cluster: &Cluster, worker: &str) -> Vec<Process> {
+/// Returns a worker's ingress processes, which serve ports 80 and 443.
+fn ingress_processes(cluster: &Cluster, worker: &str) -> Vec<NodeProcess> {
     let mut processes = cluster.lab().processes(worker).expect("the node's processes");
     processes.retain(|process| process.argv.get(1).is_some_and(|verb| verb == "ingress"));
     processes
 }
 
-fn crash(process: &Process) {
+fn kill_process(process: &NodeProcess) {
     kill(Pid::from_raw(process.pid), Signal::SIGKILL).expect("the process is killed");
 }
 
-/// Writes a file that goes with the lab; returns its path.
-fn file(cluster: &Cluster, name: &str, text: &str) -> String {
-    let path = cluster.lab().folder().join(name);
-    std::fs::write(&path, text).expect("a file in the lab's folder");
+/// Writes a file into the lab's directory, so that it is removed with the lab. Returns its path.
+fn write_lab_file(cluster: &Cluster, name: &str, text: &str) -> String {
+    let path = cluster.lab().dir().join(name);
+    std::fs::write(&path, text).expect("a file in the lab's directory");
     path.display().to_string()
 }
 
-/// Gives a name an address, for the client and all nodes.
+/// Adds an entry to the hosts file of the client and of all nodes.
 fn add_host(cluster: &Cluster, name: &str, address: std::net::IpAddr) {
-    // In place: the file is mounted over /etc/hosts.
+    // Append in place, because the file is bind-mounted over /etc/hosts.
     let mut file = std::fs::File::options();
-    let mut file = file.append(true).open(cluster.lab().folder().join("hosts")).expect("the hosts");
+    let mut file =
+        file.append(true).open(cluster.lab().dir().join("hosts")).expect("the hosts file");
     std::io::Write::write_all(&mut file, format!("{address} {name}\n").as_bytes()).expect("a line");
 }
 
-/// A command of the client. Nothing of this machine's environment, such as a proxy, reaches it.
-fn client(cluster: &Cluster, argv: &[&str]) -> Command {
-    let mut command = cluster.lab().command(Place::Client, argv).expect("a command in the lab");
+/// Builds a command that runs in the lab's client namespace. It inherits none of the host's environment, such as proxy
+/// settings.
+fn client_command(cluster: &Cluster, argv: &[&str]) -> Command {
+    let mut command =
+        cluster.lab().command(ExecTarget::Client, argv).expect("a command in the lab");
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-    command.env("HOME", cluster.lab().folder()).stdin(Stdio::null());
+    command.env("HOME", cluster.lab().dir()).stdin(Stdio::null());
     command
 }
 
-/// A program that runs beside a scenario, until this is dropped.
-struct Running(Child);
+/// A background process that is killed on drop.
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A certificate and its key, as files that `openssl` made.
-struct Pair {
+/// The paths of a certificate and its key, generated by `openssl`.
+struct CertificateFiles {
     certificate: String,
     key: String,
 }
 
-impl Pair {
-    fn authority(cluster: &Cluster, name: &str) -> Self {
-        Self::make(cluster.lab().folder().join(name), name, &[])
+impl CertificateFiles {
+    fn create_ca(cluster: &Cluster, name: &str) -> Self {
+        Self::generate(cluster.lab().dir().join(name), name, &[])
     }
 
-    /// For a server; `alternative` is such as `DNS:example.com`.
-    fn sign(&self, name: &str, alternative: &str) -> Self {
-        let alternative = format!("subjectAltName={alternative}");
+    /// Issues a server certificate. `alt_name` is a subject alternative name such as `DNS:example.com`.
+    fn sign(&self, name: &str, alt_name: &str) -> Self {
+        let alt_name = format!("subjectAltName={alt_name}");
         let signer = ["-CA", &self.certificate, "-CAkey", &self.key];
-        let extensions = ["-addext", "basicConstraints=critical,CA:FALSE", "-addext", &alternative];
-        Self::make(
+        let extensions = ["-addext", "basicConstraints=critical,CA:FALSE", "-addext", &alt_name];
+        Self::generate(
             PathBuf::from(&self.key).with_file_name(name),
             name,
             &[signer, extensions].concat(),
         )
     }
 
-    fn make(stem: PathBuf, name: &str, options: &[&str]) -> Self {
-        let [certificate, key] = ["pem", "key"].map(|end| format!("{}.{end}", stem.display()));
+    fn generate(stem: PathBuf, name: &str, options: &[&str]) -> Self {
+        let [certificate, key] =
+            ["pem", "key"].map(|extension| format!("{}.{extension}", stem.display()));
         let mut openssl = Command::new("openssl");
         openssl.args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc".split(' '));
         openssl.args(["-subj", &format!("/CN={name}"), "-out", &certificate, "-keyout", &key]);
-        let made = openssl.args(options).output().expect("openssl runs");
-        assert!(made.status.success(), "{made:?}");
+        let output = openssl.args(options).output().expect("openssl runs");
+        assert!(output.status.success(), "{output:?}");
         Self { certificate, key }
     }
 }

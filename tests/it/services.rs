@@ -1,15 +1,15 @@
-//! The life of a service: create, reach, scale, update, read logs, remove.
+//! The lifecycle of a service: create, reach, scale, update, read logs and remove.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster_tests::cluster::{HANG_TIMEOUT, SOON};
+use cluster_tests::cluster::{HANG_TIMEOUT, SHORT_TIMEOUT};
 use cluster_tests::{Cluster, eventually, until};
 
 #[test]
-fn a_service_is_created_reached_scaled_updated_and_removed() {
+fn service_is_created_scaled_updated_and_removed() {
     let cluster = Cluster::up("svc", 3, 3);
-    let id = cluster.good(&[
+    let id = cluster.ctl_ok(&[
         "service",
         "create",
         "--name",
@@ -26,7 +26,7 @@ fn a_service_is_created_reached_scaled_updated_and_removed() {
     ]);
     assert_eq!(id.trim().len(), 13, "create prints the id and nothing else: {id:?}");
 
-    // Both replicas answer on every worker's address.
+    // Both replicas are reachable on every worker's address.
     let tasks = cluster.wait_running("web", 2, HANG_TIMEOUT);
     let nodes: BTreeSet<&str> = tasks.iter().map(|task| task.node.as_str()).collect();
     assert_eq!(nodes.len(), 2, "spread over nodes: {tasks:?}");
@@ -34,39 +34,39 @@ fn a_service_is_created_reached_scaled_updated_and_removed() {
     let workers = cluster.workers();
     assert_eq!(workers.len(), 3);
     for (_, address) in &workers {
-        cluster.wait_answers(*address, 80, &ids, HANG_TIMEOUT);
+        cluster.wait_for_backends(*address, 80, &ids, HANG_TIMEOUT);
     }
 
-    // Scaling keeps what runs.
-    cluster.good(&["service", "scale", "web=5"]);
-    let five = cluster.wait_running("web", 5, HANG_TIMEOUT);
-    assert!(ids.iter().all(|id| five.iter().any(|task| task.id == *id)), "{five:?}");
-    cluster.good(&["service", "scale", "web=2"]);
+    // Scaling up keeps the running tasks.
+    cluster.ctl_ok(&["service", "scale", "web=5"]);
+    let scaled = cluster.wait_running("web", 5, HANG_TIMEOUT);
+    assert!(ids.iter().all(|id| scaled.iter().any(|task| task.id == *id)), "{scaled:?}");
+    cluster.ctl_ok(&["service", "scale", "web=2"]);
     cluster.wait_running("web", 2, HANG_TIMEOUT);
 
-    // An update replaces every task; the port stays.
+    // An update replaces every task, and the port stays published.
     let (_, before) = cluster.must_get(workers[0].1, 80, "/version");
-    cluster.good(&["service", "update", "--image", "web:2", "web"]);
+    cluster.ctl_ok(&["service", "update", "--image", "web:2", "web"]);
     let after = cluster.wait_running("web", 2, HANG_TIMEOUT);
     assert!(after.iter().all(|task| !ids.contains(&task.id)));
     let (_, version) = cluster.must_get(workers[0].1, 80, "/version");
     assert_ne!(before, version);
 
-    // Logs of all replicas, through any manager.
+    // The logs of all replicas are available through any manager.
     let ids: BTreeSet<String> = after.iter().map(|task| task.id.clone()).collect();
-    cluster.wait_answers(workers[0].1, 80, &ids, HANG_TIMEOUT);
+    cluster.wait_for_backends(workers[0].1, 80, &ids, HANG_TIMEOUT);
     until("log lines of both replicas", HANG_TIMEOUT, || {
-        let logs = cluster.good(&["service", "logs", "web"]);
+        let logs = cluster.ctl_ok(&["service", "logs", "web"]);
         let seen = [1, 2].iter().filter(|slot| logs.contains(&format!("web.{slot}"))).count();
         if seen == 2 { Ok(()) } else { Err(logs) }
     });
 
-    // Inspect and ls tell the same.
+    // The service is listed until it is removed.
     let services = cluster.json(&["service", "ls"]);
     assert_eq!(services[0]["name"], "web");
-    let removed = cluster.good(&["service", "rm", "web"]);
+    let removed = cluster.ctl_ok(&["service", "rm", "web"]);
     assert!(!removed.is_empty());
-    eventually("the port no longer answers", HANG_TIMEOUT, || {
+    eventually("the port no longer responds", HANG_TIMEOUT, || {
         cluster.get(workers[0].1, 80, "/").is_err()
     });
     eventually("no container is left", HANG_TIMEOUT, || {
@@ -75,13 +75,13 @@ fn a_service_is_created_reached_scaled_updated_and_removed() {
             !processes.iter().any(|process| process.argv.iter().any(|arg| arg.contains("/web")))
         })
     });
-    cluster.bad(1, &["E0102"], &["service", "inspect", "web"]);
+    cluster.ctl_fails(1, &["E0102"], &["service", "inspect", "web"]);
 }
 
 #[test]
-fn a_task_that_cannot_be_placed_says_why_and_goes_when_it_can() {
+fn pending_task_reports_reason_and_is_scheduled_later() {
     let cluster = Cluster::up("place", 1, 2);
-    cluster.good(&[
+    cluster.ctl_ok(&[
         "service",
         "create",
         "--detach",
@@ -91,26 +91,26 @@ fn a_task_that_cannot_be_placed_says_why_and_goes_when_it_can() {
         "node.labels.rack==a",
         "web:1",
     ]);
-    until("the reason in service ps", SOON, || {
+    until("the reason in service ps", SHORT_TIMEOUT, || {
         let tasks = cluster.tasks("picky");
         match tasks.first() {
             Some(task) if task.message.contains("node.labels.rack==a") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    cluster.good(&["node", "update", "--label-add", "rack=a", "worker-2"]);
-    let tasks = cluster.wait_running("picky", 1, SOON);
+    cluster.ctl_ok(&["node", "update", "--label-add", "rack=a", "worker-2"]);
+    let tasks = cluster.wait_running("picky", 1, SHORT_TIMEOUT);
     assert_eq!(tasks[0].node, "worker-2");
 
-    // Drain moves it, which the constraint forbids: pending again, with the reason.
-    cluster.good(&["service", "update", "--constraint-rm", "node.labels.rack==a", "picky"]);
-    let tasks = cluster.wait_running("picky", 1, SOON);
+    // Once the constraint is removed, a drain moves the task to the other node.
+    cluster.ctl_ok(&["service", "update", "--constraint-rm", "node.labels.rack==a", "picky"]);
+    let tasks = cluster.wait_running("picky", 1, SHORT_TIMEOUT);
     let (from, to) = match tasks[0].node.as_str() {
         "worker-1" => ("worker-1", "worker-2"),
         _ => ("worker-2", "worker-1"),
     };
-    cluster.good(&["node", "update", "--availability", "drain", from]);
-    until("the task moved", SOON, || {
+    cluster.ctl_ok(&["node", "update", "--availability", "drain", from]);
+    until("the task moved", SHORT_TIMEOUT, || {
         let running = cluster.running("picky");
         if running.len() == 1 && running[0].node == to {
             Ok(())
@@ -118,27 +118,29 @@ fn a_task_that_cannot_be_placed_says_why_and_goes_when_it_can() {
             Err(format!("{running:?}"))
         }
     });
-    // Back to active moves nothing back.
-    cluster.good(&["node", "update", "--availability", "active", from]);
+    // Reactivating the node does not move the task back.
+    cluster.ctl_ok(&["node", "update", "--availability", "active", from]);
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(cluster.running("picky")[0].node, to);
     ports_belong_to_one_service(&cluster);
 }
 
 fn ports_belong_to_one_service(cluster: &Cluster) {
-    cluster.good(&["service", "create", "--name", "first", "--publish", "8080:80", "web:1"]);
-    cluster.bad(
+    cluster.ctl_ok(&["service", "create", "--name", "first", "--publish", "8080:80", "web:1"]);
+    cluster.ctl_fails(
         1,
         &["E0104", "first", "8080"],
         &["service", "create", "--name", "second", "--publish", "8080:80", "web:1"],
     );
-    // Choosing is the managers' business when only the target is named.
-    cluster.good(&["service", "create", "--name", "third", "--publish", "80", "web:1"]);
+    // If only the target port is given, the managers allocate the published port.
+    cluster.ctl_ok(&["service", "create", "--name", "third", "--publish", "80", "web:1"]);
     let port = cluster.json(&["service", "inspect", "third"]);
     let text = port.to_string();
     assert!(text.contains("30000"), "{text}");
     let address = cluster.address("worker-1");
-    eventually("the chosen port answers", SOON, || cluster.get(address, 30000, "/").is_ok());
-    cluster.good(&["service", "rm", "first", "third"]);
-    cluster.good(&["service", "create", "--name", "second", "--publish", "8080:80", "web:1"]);
+    eventually("the allocated port responds", SHORT_TIMEOUT, || {
+        cluster.get(address, 30000, "/").is_ok()
+    });
+    cluster.ctl_ok(&["service", "rm", "first", "third"]);
+    cluster.ctl_ok(&["service", "create", "--name", "second", "--publish", "8080:80", "web:1"]);
 }

@@ -1,102 +1,108 @@
-//! Commands, flags and environment variables, as the programs' own help tells them.
+//! Lists commands, flags and environment variables by parsing the binaries' help output.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::lists::{Lines, NEEDS, Source};
+use crate::lists::{BuildArtifacts, LineSet, REQUIRES_MARKER};
 
-const PROGRAMS: [&str; 3] = ["clusterctl", "cluster-manager", "cluster-worker"];
+const BINARIES: [&str; 3] = ["clusterctl", "cluster-manager", "cluster-worker"];
 
-/// Options that a release showed and that are hidden now: program, option, variable and a value.
-const HIDDEN: [[&str; 4]; 2] = [
+/// Options that a release documented and that are now hidden. Each has a binary, a flag, a variable and a valid value.
+const HIDDEN_OPTIONS: [[&str; 4]; 2] = [
     ["cluster-worker", "bridge", "CLUSTER_WORKER_BRIDGE", "VALUE"],
     ["cluster-worker", "runtime", "CLUSTER_WORKER_RUNTIME", "embedded"],
 ];
 
-pub fn lines(source: &Source) -> Lines {
-    let mut lines = Lines::new();
-    for program in PROGRAMS {
-        of_command(&source.programs, &[program], &mut lines);
+pub fn lines(build: &BuildArtifacts) -> LineSet {
+    let mut lines = LineSet::new();
+    for program in BINARIES {
+        add_command(&build.bin_dir, &[program], &mut lines);
     }
-    for option in HIDDEN {
-        of_hidden(&source.programs, option, &mut lines);
+    for option in HIDDEN_OPTIONS {
+        add_hidden_option(&build.bin_dir, option, &mut lines);
     }
     lines
 }
 
-/// The help does not show these, so the program is tried. Neither call gets beyond its command line.
-fn of_hidden(programs: &Path, [program, name, variable, value]: [&str; 4], lines: &mut Lines) {
+/// Adds the lines for a hidden option by running the binary with it. Both invocations exit while parsing their
+/// arguments.
+fn add_hidden_option(
+    bin_dir: &Path,
+    [program, name, variable, value]: [&str; 4],
+    lines: &mut LineSet,
+) {
     let command = || {
-        let mut command = Command::new(programs.join(program));
+        let mut command = Command::new(bin_dir.join(program));
         command.env_clear();
         command
     };
     let flag = format!("{program} --{name}");
-    let given = command().arg(format!("--{name}={value}")).arg("-h").output();
-    if given.expect("the program runs").status.success() {
+    let with_flag = command().arg(format!("--{name}={value}")).arg("-h").output();
+    if with_flag.expect("the program runs").status.success() {
         lines.extend([format!("{flag}=VALUE"), format!("{flag}={value}")]);
     }
-    // No option accepts what is not UTF-8, so a program that reads the variable refuses it.
-    let set = command().env(variable, OsStr::from_bytes(b"\xff")).output();
-    if String::from_utf8_lossy(&set.expect("the program runs").stderr).contains("invalid") {
+    // No option accepts invalid UTF-8, so a binary that reads the variable fails with an error.
+    let with_variable = command().env(variable, OsStr::from_bytes(b"\xff")).output();
+    if String::from_utf8_lossy(&with_variable.expect("the program runs").stderr).contains("invalid")
+    {
         lines.insert(format!("{flag} reads {variable}"));
     }
 }
 
-/// A command and all below it.
-fn of_command(programs: &Path, words: &[&str], lines: &mut Lines) {
-    let help = help(programs, words);
+/// Adds the lines for a command and, recursively, its subcommands.
+fn add_command(bin_dir: &Path, words: &[&str], lines: &mut LineSet) {
+    let help = read_help(bin_dir, words);
     let command = words.join(" ");
     lines.insert(command.clone());
-    let usage = usage(&help);
+    let usage = first_usage(&help);
     let usage = usage.strip_prefix(&command).unwrap_or_else(|| panic!("{command}: {usage}"));
-    arguments(&command, usage, lines);
+    add_arguments(&command, usage, lines);
     for option in options(&help) {
-        of_option(&command, &option, lines);
+        add_option(&command, &option, lines);
     }
     for name in subcommands(&help) {
-        of_command(programs, &[words, &[name]].concat(), lines);
+        add_command(bin_dir, &[words, &[name]].concat(), lines);
     }
 }
 
-fn help(programs: &Path, words: &[&str]) -> String {
-    let mut command = Command::new(programs.join(words[0]));
-    // Without variables, which the help would show the values of.
+fn read_help(bin_dir: &Path, words: &[&str]) -> String {
+    let mut command = Command::new(bin_dir.join(words[0]));
+    // Clear the environment, because the help would show the variables' values.
     let output =
         command.args(&words[1..]).arg("-h").env_clear().output().expect("the program runs");
     assert!(output.status.success(), "{words:?} -h: {output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("a string")
 }
 
-/// The first form of a call.
-fn usage(help: &str) -> &str {
+/// Returns the first usage line.
+fn first_usage(help: &str) -> &str {
     let (_, rest) = help.split_once("Usage: ").expect("a usage");
     rest.lines().next().unwrap_or_default()
 }
 
 fn subcommands(help: &str) -> Vec<&str> {
-    let below = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
-    let lines = below.lines().take_while(|line| !line.is_empty());
-    // Further lines of a description are indented more.
+    let section = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
+    let lines = section.lines().take_while(|line| !line.is_empty());
+    // Continuation lines of a description are indented further.
     let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !matches!(*name, "" | "help")).collect()
 }
 
-/// An option with its description, in one line.
+/// Returns each option with its description, joined into one line.
 fn options(help: &str) -> Vec<String> {
     let mut options: Vec<String> = Vec::new();
-    let mut inside = false;
+    let mut in_option = false;
     for line in help.lines() {
         let text = line.trim_start();
-        // Descriptions begin further to the right, and may begin with a dash, too.
+        // Descriptions are indented further, and may also begin with a dash.
         if text.starts_with('-') && line.len() - text.len() <= 6 {
             options.push(text.to_owned());
-            inside = true;
+            in_option = true;
         } else if text.is_empty() || line == text {
-            inside = false;
-        } else if let Some(last) = options.last_mut().filter(|_| inside) {
+            in_option = false;
+        } else if let Some(last) = options.last_mut().filter(|_| in_option) {
             last.push(' ');
             last.push_str(text);
         }
@@ -104,7 +110,7 @@ fn options(help: &str) -> Vec<String> {
     options
 }
 
-fn of_option(command: &str, option: &str, lines: &mut Lines) {
+fn add_option(command: &str, option: &str, lines: &mut LineSet) {
     let (short, rest) = match option.split_once(", --") {
         Some((short, rest)) if short.len() == 2 => (Some(short), rest),
         _ => (None, option.trim_start_matches("--")),
@@ -131,10 +137,10 @@ fn of_option(command: &str, option: &str, lines: &mut Lines) {
     }
 }
 
-/// What a call has to give, and how many arguments it may.
-fn arguments(command: &str, usage: &str, lines: &mut Lines) {
-    let mut place = 0;
-    let mut words = parts(usage).into_iter().peekable();
+/// Adds the lines for a command's required arguments, and for the number of positional arguments that it accepts.
+fn add_arguments(command: &str, usage: &str, lines: &mut LineSet) {
+    let mut position = 0;
+    let mut words = split_usage(usage).into_iter().peekable();
     while let Some(word) = words.next() {
         let optional = word.starts_with('[');
         let inner = word.trim_end_matches("...").trim_matches(['[', ']', '<', '>']);
@@ -145,32 +151,35 @@ fn arguments(command: &str, usage: &str, lines: &mut Lines) {
             words.next_if(|next| {
                 next.starts_with('<') && !next.contains("--") && word.starts_with("--")
             });
-            let ways: Vec<&str> = inner
+            let alternatives: Vec<&str> = inner
                 .split('|')
-                .filter_map(|way| way.trim_start_matches('<').split(' ').next())
+                .filter_map(|alternative| alternative.trim_start_matches('<').split(' ').next())
                 .collect();
-            lines.extend((!optional).then(|| format!("{command}{NEEDS}{}", ways.join("|"))));
+            lines.extend(
+                (!optional)
+                    .then(|| format!("{command}{REQUIRES_MARKER}{}", alternatives.join("|"))),
+            );
             continue;
         }
-        place += 1;
-        lines.insert(format!("{command} takes argument {place}"));
+        position += 1;
+        lines.insert(format!("{command} takes argument {position}"));
         lines.extend(word.ends_with("...").then(|| format!("{command} takes more arguments")));
-        lines.extend((!optional).then(|| format!("{command}{NEEDS}argument {place}")));
+        lines.extend((!optional).then(|| format!("{command}{REQUIRES_MARKER}argument {position}")));
     }
 }
 
-/// The words of a usage; what stands in brackets is one.
-fn parts(usage: &str) -> Vec<String> {
+/// Splits a usage line into words. A bracketed group counts as one word.
+fn split_usage(usage: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut depth = 0_i32;
-    for letter in usage.chars() {
-        match letter {
+    for character in usage.chars() {
+        match character {
             '<' | '[' => depth += 1,
             '>' | ']' => depth -= 1,
             _ => {}
         }
         match parts.last_mut() {
-            Some(part) if letter != ' ' || depth > 0 => part.push(letter),
+            Some(part) if character != ' ' || depth > 0 => part.push(character),
             _ => parts.push(String::new()),
         }
     }
@@ -179,10 +188,10 @@ fn parts(usage: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_a_call_needs_is_read_from_its_usage() {
+fn required_arguments_are_parsed_from_usage() {
     let read = |usage: &str| {
-        let mut lines = Lines::new();
-        arguments("x", usage, &mut lines);
+        let mut lines = LineSet::new();
+        add_arguments("x", usage, &mut lines);
         lines.into_iter().collect::<Vec<_>>().join(", ")
     };
     assert_eq!(read("[OPTIONS] <COMMAND>"), "");

@@ -1,6 +1,6 @@
-//! What scripts and other programs rely on, as lists of lines. A later release has every line of an earlier
-//! one; it may have more. Lines with ` needs ` are the other way round: they may go, and none may come for a
-//! command that was there without it. The list of a release holds what none before it had.
+//! The interfaces that scripts and other programs rely on, as lists of lines. A later release must have every line of
+//! an earlier one, and may add more. Lines with ` needs ` describe required arguments and follow the opposite rule:
+//! they may be removed, but not added to an existing command. A release's file holds only the lines that are new in it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,43 +8,44 @@ use std::path::{Path, PathBuf};
 
 use cluster_tests::install;
 
-use crate::alone::alone;
-use crate::{answers, commands, failures, protocol};
+use crate::isolated_network::run_isolated;
+use crate::{commands, exit_codes, json_output, protocol};
 
-/// Where a release is looked at.
-pub struct Source {
-    /// The folder of its programs.
-    pub programs: PathBuf,
-    /// Its folder `proto`.
-    pub protocol: PathBuf,
+/// The binaries and protobuf files of a build, from which the lists are computed.
+pub struct BuildArtifacts {
+    /// The directory of the binaries.
+    pub bin_dir: PathBuf,
+    /// The `proto` directory.
+    pub proto_dir: PathBuf,
 }
 
-impl Source {
-    pub fn today() -> Self {
+impl BuildArtifacts {
+    pub fn current() -> Self {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        Self { programs: install::bin_dir(), protocol: root.join("proto") }
+        Self { bin_dir: install::bin_dir(), proto_dir: root.join("proto") }
     }
 }
 
-pub type Lines = BTreeSet<String>;
+pub type LineSet = BTreeSet<String>;
 
-/// One kind of promise.
-pub struct List {
+/// The list for one kind of interface.
+pub struct CompatibilityList {
     pub file: &'static str,
-    lines: fn(&Source) -> Lines,
-    /// Whom a broken line hurts, and what to do instead.
-    rule: &'static str,
+    lines: fn(&BuildArtifacts) -> LineSet,
+    /// The advice that is printed on failure: who is affected by a broken line, and how to stay compatible.
+    advice: &'static str,
 }
 
-impl List {
-    pub fn of(&self, source: &Source) -> Lines {
-        alone(|| (self.lines)(source))
+impl CompatibilityList {
+    pub fn compute(&self, build: &BuildArtifacts) -> LineSet {
+        run_isolated(|| (self.lines)(build))
     }
 
-    /// What each release brought, by the file that says so.
-    pub fn kept(&self) -> Vec<(PathBuf, Lines)> {
+    /// Returns the recorded lines of each release, with the path of their file.
+    pub fn recorded(&self) -> Vec<(PathBuf, LineSet)> {
         let releases = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("promises"));
-        let paths = releases.expect("this folder").map(|entry| entry.expect("an entry").path());
+        let paths =
+            releases.expect("the fixture directory").map(|entry| entry.expect("an entry").path());
         let files = paths.map(|release| release.join(self.file)).filter(|file| file.is_file());
         let read = |file: PathBuf| {
             let text = fs::read_to_string(&file).expect("a list");
@@ -54,96 +55,101 @@ impl List {
     }
 }
 
-pub const LISTS: [List; 4] = [
-    List {
+pub const LISTS: [CompatibilityList; 4] = [
+    CompatibilityList {
         file: "protocol.txt",
         lines: protocol::lines,
-        rule: "Programs of two releases talk to each other during an upgrade. Fields, enum values and calls \
-               keep their numbers, names, types and labels: add a new one, and go on filling the old one.",
+        advice: "Programs of two releases talk to each other during an upgrade. Fields, enum values and RPCs \
+               keep their numbers, names, types and labels: add a new one, and keep filling the old one.",
     },
-    List {
+    CompatibilityList {
         file: "commands.txt",
         lines: commands::lines,
-        rule: "Scripts and units call these. A command, flag or variable that has a better name now stays as \
-               an alias; a value that is needed now gets a default.",
+        advice: "Scripts and units call these. A command, flag or variable that has a better name now stays as \
+               an alias; a value that is now required gets a default.",
     },
-    List {
+    CompatibilityList {
         file: "answers.txt",
-        lines: answers::lines,
-        rule: "Scripts read these fields of `--output json`. Add a field beside the old one, which keeps its \
-               name, its type and its words.",
+        lines: json_output::lines,
+        advice: "Scripts read these fields of `--output json`. Add a field beside the old one, which keeps its \
+               name, its type and its values.",
     },
-    List {
+    CompatibilityList {
         file: "failures.txt",
-        lines: failures::lines,
-        rule: "Scripts tell failures apart by exit code and error code. A new kind of failure gets a new error \
-               code; those there are keep their meaning.",
+        lines: exit_codes::lines,
+        advice: "Scripts distinguish failures by exit code and error code. A new kind of failure gets a new error \
+               code; existing codes keep their meaning.",
     },
 ];
 
-/// What of `kept` is not offered any more, and what is asked for that was not.
-fn broken(kept: &Lines, now: &Lines) -> Vec<String> {
-    let gone = kept.iter().filter(|line| !line.contains(NEEDS) && !now.contains(*line));
+/// Lists the recorded lines that are missing now, and the requirements that were added to existing commands.
+fn breaking_changes(recorded: &LineSet, current: &LineSet) -> Vec<String> {
+    let gone =
+        recorded.iter().filter(|line| !line.contains(REQUIRES_MARKER) && !current.contains(*line));
     let gone = gone.map(|line| format!("gone: {line}"));
-    let asked = now.iter().filter(|line| {
-        line.split_once(NEEDS).is_some_and(|(command, choice)| {
-            kept.contains(command) && !kept.iter().any(|old| asks_the_same(old, command, choice))
+    let required = current.iter().filter(|line| {
+        line.split_once(REQUIRES_MARKER).is_some_and(|(command, choice)| {
+            recorded.contains(command)
+                && !recorded.iter().any(|old| is_implied_by(old, command, choice))
         })
     });
-    gone.chain(asked.map(|line| format!("new: {line}"))).collect()
+    gone.chain(required.map(|line| format!("new: {line}"))).collect()
 }
 
-pub const NEEDS: &str = " needs ";
+pub const REQUIRES_MARKER: &str = " needs ";
 
-/// Whether whatever satisfied the old line satisfies the new one: a choice may have more ways.
-fn asks_the_same(old: &str, command: &str, choice: &str) -> bool {
-    let ways: BTreeSet<&str> = choice.split('|').collect();
-    old.split_once(NEEDS)
-        .is_some_and(|(of, old)| of == command && old.split('|').all(|way| ways.contains(way)))
+/// Returns whether every invocation that satisfied the old requirement satisfies the new one, which may have more
+/// alternatives.
+fn is_implied_by(old: &str, command: &str, choice: &str) -> bool {
+    let alternatives: BTreeSet<&str> = choice.split('|').collect();
+    old.split_once(REQUIRES_MARKER).is_some_and(|(old_command, old)| {
+        old_command == command
+            && old.split('|').all(|alternative| alternatives.contains(alternative))
+    })
 }
 
-fn keeps(list: &List) {
-    let now = list.of(&Source::today());
-    let kept = list.kept();
-    assert!(!kept.is_empty(), "no {} is kept of any release", list.file);
-    for (path, lines) in kept {
-        let broken = broken(&lines, &now);
-        let (path, rule) = (path.display(), list.rule);
-        assert!(broken.is_empty(), "{path} is not kept.\n{rule}\n{}", broken.join("\n"));
+fn assert_compatible(list: &CompatibilityList) {
+    let current = list.compute(&BuildArtifacts::current());
+    let recorded = list.recorded();
+    assert!(!recorded.is_empty(), "no {} is recorded for any release", list.file);
+    for (path, lines) in recorded {
+        let changes = breaking_changes(&lines, &current);
+        let (path, advice) = (path.display(), list.advice);
+        assert!(changes.is_empty(), "{path} is violated.\n{advice}\n{}", changes.join("\n"));
     }
 }
 
 #[test]
-fn the_protocol_only_grows() {
-    keeps(&LISTS[0]);
+fn protocol_is_backward_compatible() {
+    assert_compatible(&LISTS[0]);
 }
 
 #[test]
-fn commands_flags_and_variables_only_grow() {
-    keeps(&LISTS[1]);
+fn commands_flags_and_variables_are_backward_compatible() {
+    assert_compatible(&LISTS[1]);
 }
 
 #[test]
-fn json_answers_only_grow() {
-    keeps(&LISTS[2]);
+fn json_output_is_backward_compatible() {
+    assert_compatible(&LISTS[2]);
 }
 
 #[test]
-fn failures_keep_their_codes() {
-    keeps(&LISTS[3]);
+fn exit_and_error_codes_are_stable() {
+    assert_compatible(&LISTS[3]);
 }
 
 #[test]
-fn a_line_that_goes_or_asks_for_more_is_found() {
-    let lines = |text: &str| text.lines().map(str::to_owned).collect::<Lines>();
-    let kept = lines("ls\nls --all\nrm\nrm needs --all|--one");
-    assert_eq!(broken(&kept, &kept), [""; 0]);
+fn removed_lines_and_new_requirements_are_detected() {
+    let lines = |text: &str| text.lines().map(str::to_owned).collect::<LineSet>();
+    let recorded = lines("ls\nls --all\nrm\nrm needs --all|--one");
+    assert_eq!(breaking_changes(&recorded, &recorded), [""; 0]);
     let more = lines("ls\nls --all\nls --new\nrm\nrm needs --all|--one|--two\nup\nup needs --new");
-    assert_eq!(broken(&kept, &more), [""; 0]);
-    assert_eq!(broken(&kept, &lines("ls\nls --all\nrm")), [""; 0]);
+    assert_eq!(breaking_changes(&recorded, &more), [""; 0]);
+    assert_eq!(breaking_changes(&recorded, &lines("ls\nls --all\nrm")), [""; 0]);
     let less = lines("ls\nls needs --new\nrm\nrm needs --all");
     assert_eq!(
-        broken(&kept, &less),
+        breaking_changes(&recorded, &less),
         ["gone: ls --all", "new: ls needs --new", "new: rm needs --all"]
     );
 }

@@ -1,18 +1,18 @@
-//! What users and older programs rely on, release by release: folders that a release wrote open whole, and
-//! what it offered is still there. docs/upgrades.md says what is promised.
+//! Backward compatibility with each release: its data directories still open without loss, and its interfaces still
+//! exist. docs/upgrades.md lists the guarantees.
 //!
-//! `tests/promises/VERSION` holds what is kept of a release; `keep` makes it. `lab.tar.gz`, `locked.tar.gz` and
-//! `cluster.snapshot` are its folders and a saved snapshot, and `said.json` their objects as it printed them. Each
-//! `.txt` file is the list of the module with that name.
+//! `tests/promises/VERSION` holds the fixtures of a release, which the module `record` creates. `lab.tar.gz` and
+//! `locked.tar.gz` are its data directories, `cluster.snapshot` is a saved snapshot, and `said.json` has their objects
+//! as the release printed them. Each `.txt` file is one of the compatibility lists in the module `lists`.
 
-mod alone;
-mod answers;
 mod commands;
-mod everything;
-mod failures;
-mod folders;
-mod keep;
-mod kept;
+mod data_dirs;
+mod exit_codes;
+mod fake_manager;
+mod fixtures;
+mod isolated_network;
+mod json_output;
 mod lists;
 mod protocol;
+mod record;
 mod volumes;

@@ -1,4 +1,4 @@
-//! The gRPC definitions as lines: calls, fields, values of enums, and what is reserved.
+//! Lists the gRPC definitions as lines: RPCs, fields, enum values, and reserved numbers and names.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,63 +8,63 @@ use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, ServiceDescriptorProto,
 };
 
-use crate::lists::{Lines, Source};
+use crate::lists::{BuildArtifacts, LineSet};
 
-pub fn lines(source: &Source) -> Lines {
+pub fn lines(build: &BuildArtifacts) -> LineSet {
     let mut files = Vec::new();
-    collect(&source.protocol, &mut files);
-    let set = protox::compile(&files, [&source.protocol]).expect("the definitions compile");
-    let mut lines = Lines::new();
-    // Those of protobuf itself are not ours.
+    collect_proto_files(&build.proto_dir, &mut files);
+    let set = protox::compile(&files, [&build.proto_dir]).expect("the definitions compile");
+    let mut lines = LineSet::new();
+    // Skip protobuf's own well-known types.
     for file in set.file.iter().filter(|file| file.package().starts_with("cluster.")) {
         for service in &file.service {
-            of_service(file.package(), service, &mut lines);
+            add_service(file.package(), service, &mut lines);
         }
         for message in &file.message_type {
-            of_message(file.package(), message, &mut lines);
+            add_message(file.package(), message, &mut lines);
         }
         for values in &file.enum_type {
-            of_enum(file.package(), values, &mut lines);
+            add_enum(file.package(), values, &mut lines);
         }
     }
     lines
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).expect("the folder of definitions") {
+fn collect_proto_files(dir: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).expect("the proto directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            collect(&path, files);
+            collect_proto_files(&path, files);
         } else if path.extension().is_some_and(|extension| extension == "proto") {
             files.push(path);
         }
     }
 }
 
-fn of_service(package: &str, service: &ServiceDescriptorProto, lines: &mut Lines) {
+fn add_service(package: &str, service: &ServiceDescriptorProto, lines: &mut LineSet) {
     let stream = |streams| if streams { "stream " } else { "" };
-    lines.extend(service.method.iter().map(|call| {
+    lines.extend(service.method.iter().map(|method| {
         format!(
             "{package}.{}.{}: {}{} -> {}{}",
             service.name(),
-            call.name(),
-            stream(call.client_streaming()),
-            call.input_type(),
-            stream(call.server_streaming()),
-            call.output_type()
+            method.name(),
+            stream(method.client_streaming()),
+            method.input_type(),
+            stream(method.server_streaming()),
+            method.output_type()
         )
     }));
 }
 
-fn of_message(outer: &str, message: &DescriptorProto, lines: &mut Lines) {
-    let name = format!("{outer}.{}", message.name());
+fn add_message(scope: &str, message: &DescriptorProto, lines: &mut LineSet) {
+    let name = format!("{scope}.{}", message.name());
     lines.insert(name.clone());
     for field in &message.field {
         lines.insert(format!(
             "{name} {} = {}: {}",
             field.name(),
             field.number(),
-            kind(message, field)
+            field_type(message, field)
         ));
     }
     let numbers = message.reserved_range.iter().flat_map(|range| range.start()..range.end());
@@ -75,15 +75,15 @@ fn of_message(outer: &str, message: &DescriptorProto, lines: &mut Lines) {
         .iter()
         .filter(|inner| !inner.options.as_ref().is_some_and(|o| o.map_entry()))
     {
-        of_message(&name, inner, lines);
+        add_message(&name, inner, lines);
     }
     for values in &message.enum_type {
-        of_enum(&name, values, lines);
+        add_enum(&name, values, lines);
     }
 }
 
-fn of_enum(outer: &str, values: &EnumDescriptorProto, lines: &mut Lines) {
-    let name = format!("{outer}.{}", values.name());
+fn add_enum(scope: &str, values: &EnumDescriptorProto, lines: &mut LineSet) {
+    let name = format!("{scope}.{}", values.name());
     lines.extend(
         values.value.iter().map(|value| format!("{name} {} = {}", value.name(), value.number())),
     );
@@ -92,23 +92,23 @@ fn of_enum(outer: &str, values: &EnumDescriptorProto, lines: &mut Lines) {
     lines.extend(values.reserved_name.iter().map(|value| format!("{name} reserves {value}")));
 }
 
-/// Type and label, as they are written in a definition.
-fn kind(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+/// Returns a field's label and type as they are written in a `.proto` file.
+fn field_type(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     if let Some(entry) = map_entry(message, field) {
-        let [key, value] = [0, 1].map(|at| type_name(&entry.field[at]));
+        let [key, value] = [0, 1].map(|index| type_name(&entry.field[index]));
         return format!("map<{key}, {value}>");
     }
-    let choice = field.oneof_index.and_then(|at| usize::try_from(at).ok());
-    let choice = choice.map_or("", |at| message.oneof_decl[at].name());
-    match (field.label(), field.proto3_optional(), choice) {
+    let oneof = field.oneof_index.and_then(|index| usize::try_from(index).ok());
+    let oneof = oneof.map_or("", |index| message.oneof_decl[index].name());
+    match (field.label(), field.proto3_optional(), oneof) {
         (Label::Repeated, ..) => format!("repeated {}", type_name(field)),
         (_, true, _) => format!("optional {}", type_name(field)),
         (_, false, "") => type_name(field),
-        (_, false, choice) => format!("{} of {choice}", type_name(field)),
+        (_, false, oneof) => format!("{} of {oneof}", type_name(field)),
     }
 }
 
-/// The pair of which a map is made.
+/// Returns the entry message of a map field, or `None` for other fields.
 pub fn map_entry<'a>(
     message: &'a DescriptorProto,
     field: &FieldDescriptorProto,

@@ -1,4 +1,4 @@
-//! Lets the simulated source of randomness be found by those who look for it at run time.
+//! Exports the simulation's `getrandom`, so that code that looks up the symbol at run time finds it.
 
 fn main() {
     println!("cargo:rustc-link-arg=-Wl,--export-dynamic-symbol=getrandom");

@@ -1,11 +1,11 @@
-//! Docker's programs against our cluster, and applications that move in from a real Docker.
-#![allow(clippy::unwrap_used)] // A test that cannot go on has failed.
+//! Tests of Docker's clients against our cluster, and of importing applications from a real Docker daemon.
+#![allow(clippy::unwrap_used)] // A panic is the right way to fail a test.
 
 mod api;
 mod clients;
 mod containers;
 mod import;
-mod moving;
+mod migration;
 mod objects;
 mod services;
 mod sockets;

@@ -1,15 +1,15 @@
-//! Other people's software: each image is run as its manual says, gets real requests, is killed,
-//! restarted, updated and stopped, and must have its data each time.
+//! Tests with third-party software. Each image runs as its documentation describes and serves real requests. It is then
+//! killed, restarted, updated and stopped, and must keep its data each time.
 //!
 //! The suites `software`, `data` and `docker` of `cargo xtask test` build the images and run these tests.
 
 mod apps;
-mod data;
+mod base_images;
 mod docker;
-mod durable;
+mod durability;
 mod machine;
 mod moves;
-mod plain;
 mod routes;
 mod stacks;
+mod stateful;
 mod web;

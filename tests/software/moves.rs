@@ -1,13 +1,13 @@
-//! A database at work while operators do theirs.
+//! Tests a database under load while its service, its volume and its node are changed.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::machine::Machine;
+use crate::machine::TestMachine;
 
-/// Answers each POST with the number of a row that the database has on its disk, and GET with all numbers.
-const FRONT: &str = r#"
+/// A web server that responds to a POST with the ID of a newly committed row, and to a GET with all IDs.
+const FRONTEND_SCRIPT: &str = r#"
 import http.server, psycopg
 DATABASE = "host=db user=postgres password=open connect_timeout=2 tcp_user_timeout=1000"
 class Web(http.server.BaseHTTPRequestHandler):
@@ -27,29 +27,30 @@ class Web(http.server.BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 http.server.ThreadingHTTPServer(("", 8000), Web).serve_forever()
 "#;
-const DATA: &str = "/var/lib/postgresql/data";
-/// People wait so long without a complaint.
-const OUTAGE_MAX: Duration = Duration::from_secs(5);
+const DATA_DIR: &str = "/var/lib/postgresql/data";
+/// The longest outage that users are assumed to tolerate.
+const MAX_OUTAGE: Duration = Duration::from_secs(5);
 
-fn numbers(text: &str) -> BTreeSet<u64> {
+fn parse_ids(text: &str) -> BTreeSet<u64> {
     text.split_whitespace().filter_map(|number| number.parse().ok()).collect()
 }
 
-/// Writes without a pause, and notes how long it was refused.
+/// Inserts rows continuously through the web server, and records the longest time without a successful request.
 #[derive(Default)]
-struct Writer {
-    is_over: AtomicBool,
+struct HttpWriter {
+    stop_flag: AtomicBool,
     count: AtomicUsize,
     outage_ms: AtomicU64,
 }
 
-impl Writer {
-    fn run(&self, machine: &Machine) -> BTreeSet<u64> {
+impl HttpWriter {
+    fn run(&self, machine: &TestMachine) -> BTreeSet<u64> {
         let (mut written, mut last) = (BTreeSet::new(), Instant::now());
-        while !self.is_over.load(Ordering::Relaxed) {
+        while !self.stop_flag.load(Ordering::Relaxed) {
             if let Ok(number) = machine.curl(80, &["--data", "x", "--max-time", "1"], "/") {
-                written.extend(numbers(&number));
-                let outage_ms = u64::try_from(last.elapsed().as_millis()).expect("short");
+                written.extend(parse_ids(&number));
+                let outage_ms =
+                    u64::try_from(last.elapsed().as_millis()).expect("the outage fits in a u64");
                 self.outage_ms.fetch_max(outage_ms, Ordering::Relaxed);
                 self.count.store(written.len(), Ordering::Relaxed);
                 last = Instant::now();
@@ -58,72 +59,73 @@ impl Writer {
         written
     }
 
-    /// The longest outage up to now.
-    fn goes_on(&self, machine: &Machine) -> Duration {
-        let so_far = self.count.load(Ordering::Relaxed);
-        machine.wait("people write again", || match self.count.load(Ordering::Relaxed) {
-            now if now >= so_far + 20 => Ok(()),
-            now => Err(format!("{now} rows after {so_far}")),
+    /// Waits for 20 more rows, and returns the longest outage since the previous call.
+    fn wait_for_progress(&self, machine: &TestMachine) -> Duration {
+        let initial = self.count.load(Ordering::Relaxed);
+        machine.wait_until("writes succeed again", || match self.count.load(Ordering::Relaxed) {
+            now if now >= initial + 20 => Ok(()),
+            now => Err(format!("{now} rows after {initial}")),
         });
         Duration::from_millis(self.outage_ms.swap(0, Ordering::Relaxed))
     }
 }
 
-/// Every row that somebody was told of is there, and nobody waited long.
+/// Every acknowledged row must exist at the end, and no outage may exceed [`MAX_OUTAGE`].
 #[test]
-fn postgres_loses_no_row_whatever_is_done_to_its_node_and_its_data() {
-    let machine = Machine::several("moves", 3, &["postgres", "guestbook"]);
+fn postgres_loses_no_rows_during_node_and_volume_operations() {
+    let machine = TestMachine::with_workers("moves", 3, &["postgres", "guestbook"]);
     let cluster = &machine.cluster;
-    let mount = format!("source=rows,target={DATA},size=300M");
+    let mount = format!("source=rows,target={DATA_DIR},size=300M");
     let password = ["--env", "POSTGRES_PASSWORD=open"];
-    let place = ["--mount", &mount, "--constraint", "node.hostname!=worker-1"];
-    machine.create("db", &[&place[..], &password, &["postgres:15"]].concat());
+    let db_args = ["--mount", &mount, "--constraint", "node.hostname!=worker-1"];
+    machine.create_service("db", &[&db_args[..], &password, &["postgres:15"]].concat());
     let front = ["--publish", "80:8000", "--constraint", "node.hostname==worker-1"];
-    let program = ["--stop-grace-period", "1s", "guestbook:1", "python3", "-c", FRONT];
-    machine.create("front", &[&front[..], &program].concat());
+    let program = ["--stop-grace-period", "1s", "guestbook:1", "python3", "-c", FRONTEND_SCRIPT];
+    machine.create_service("front", &[&front[..], &program].concat());
     let node = || cluster.running("db").into_iter().next().map(|task| task.node);
-    let is_on = |wanted: &str| {
-        machine.wait(&format!("the database runs on {wanted}"), || match node() {
-            Some(node) if node == wanted => Ok(()),
+    let wait_for_node = |expected: &str| {
+        machine.wait_until(&format!("the database runs on {expected}"), || match node() {
+            Some(node) if node == expected => Ok(()),
             node => Err(format!("{node:?}")),
         });
     };
-    let room = || {
-        let line = ["exec", "db", "--", "df", "--output=size", "--block-size=1M", DATA];
-        let said = cluster.good(&line);
-        said.lines().last().and_then(|size| size.trim().parse::<u64>().ok()).expect("a size")
+    let volume_size_mib = || {
+        let args = ["exec", "db", "--", "df", "--output=size", "--block-size=1M", DATA_DIR];
+        let output = cluster.ctl_ok(&args);
+        output.lines().last().and_then(|size| size.trim().parse::<u64>().ok()).expect("a size")
     };
-    let writer = Writer::default();
+    let writer = HttpWriter::default();
     let (written, outages) = std::thread::scope(|scope| {
-        let writing = scope.spawn(|| writer.run(&machine));
+        let writer_thread = scope.spawn(|| writer.run(&machine));
         let mut outages = Vec::new();
-        let mut after = |what: &'static str| outages.push((what, writer.goes_on(&machine)));
-        after("the start");
+        let mut record_outage =
+            |operation: &'static str| outages.push((operation, writer.wait_for_progress(&machine)));
+        record_outage("the start");
         let home = node().expect("a task");
         let other = if home == "worker-2" { "worker-3" } else { "worker-2" };
-        cluster.good(&["service", "update", "--env-add", "ROUND=2", "db"]);
-        after("an update");
-        cluster.good(&["volume", "update", "--size", "400M", "rows"]);
-        after("more room, as far as the kernel gives it to a volume in use");
-        cluster.good(&["service", "restart", "db"]);
-        after("a restart");
-        assert!(room() > 300, "{} MiB", room());
-        cluster.good(&["volume", "move", "rows/1", other]);
-        is_on(other);
-        after("a move");
-        cluster.good(&["node", "drain", other]);
-        is_on(&home);
-        after("a drain");
+        cluster.ctl_ok(&["service", "update", "--env-add", "ROUND=2", "db"]);
+        record_outage("an update");
+        cluster.ctl_ok(&["volume", "update", "--size", "400M", "rows"]);
+        record_outage("a resize, online if the kernel supports it");
+        cluster.ctl_ok(&["service", "restart", "db"]);
+        record_outage("a restart");
+        assert!(volume_size_mib() > 300, "{} MiB", volume_size_mib());
+        cluster.ctl_ok(&["volume", "move", "rows/1", other]);
+        wait_for_node(other);
+        record_outage("a move");
+        cluster.ctl_ok(&["node", "drain", other]);
+        wait_for_node(&home);
+        record_outage("a drain");
         cluster.lab().kill(&home).expect("power-off");
-        cluster.lab().start(&home).expect("it starts again");
-        after("a reboot");
-        writer.is_over.store(true, Ordering::Relaxed);
-        (writing.join().expect("the writer ends"), outages)
+        cluster.lab().start(&home).expect("the node starts again");
+        record_outage("a reboot");
+        writer.stop_flag.store(true, Ordering::Relaxed);
+        (writer_thread.join().expect("the writer exits"), outages)
     });
-    let there = numbers(&machine.curl(80, &[], "/").expect("all rows"));
-    let lost: Vec<&u64> = written.difference(&there).collect();
+    let stored = parse_ids(&machine.curl(80, &[], "/").expect("all rows"));
+    let lost: Vec<&u64> = written.difference(&stored).collect();
     assert!(lost.is_empty() && written.len() > 100, "of {} rows: {lost:?}", written.len());
     eprintln!("{} rows; the longest outages: {outages:?}", written.len());
-    let long = outages.iter().skip(1).find(|(_, outage)| *outage > OUTAGE_MAX);
-    assert!(long.is_none(), "{outages:?}");
+    let too_long = outages.iter().skip(1).find(|(_, outage)| *outage > MAX_OUTAGE);
+    assert!(too_long.is_none(), "{outages:?}");
 }

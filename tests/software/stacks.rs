@@ -1,12 +1,12 @@
-//! Compose files as they are, on three workers.
+//! Tests that deploy unmodified Compose files on three workers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::apps::{BLOG_TITLE, install_wordpress};
-use crate::machine::{Machine, has};
+use crate::machine::{TestMachine, ensure_contains};
 
-const BOOK: &str = r#"
+const GUEST_BOOK_COMPOSE: &str = r#"
 x-database: &database postgresql://postgres:${PASSWORD}@db/postgres
 
 services:
@@ -40,7 +40,7 @@ volumes:
   names:
 "#;
 
-fn front(header: &str) -> String {
+fn nginx_config(header: &str) -> String {
     format!(
         "server {{\n\
          listen 80;\n\
@@ -50,57 +50,60 @@ fn front(header: &str) -> String {
     )
 }
 
-/// PostgreSQL, a migration, a Python application and nginx: each is killed, the database's node is drained, and nginx
-/// gets another configuration while people read.
+/// The stack has PostgreSQL, a migration job, a Python application and nginx. The test kills each service, drains the
+/// database's node, and changes the nginx configuration while a client sends requests.
 #[test]
-fn a_guest_book_is_deployed_from_its_compose_file() {
-    let machine = Machine::several("stack", 3, &["postgres", "guestbook", "nginx"]);
+fn guest_book_stack_survives_kills_drain_and_redeploy() {
+    let machine = TestMachine::with_workers("stack", 3, &["postgres", "guestbook", "nginx"]);
     let cluster = &machine.cluster;
-    let compose = machine.file("compose.yaml", BOOK).display().to_string();
-    machine.file(".env", "PASSWORD=open\n");
-    machine.file("front.conf", &front("one"));
-    let deploy = || cluster.good(&["stack", "deploy", "-c", &compose, "shop"]);
+    let compose = machine.write_file("compose.yaml", GUEST_BOOK_COMPOSE).display().to_string();
+    machine.write_file(".env", "PASSWORD=open\n");
+    machine.write_file("front.conf", &nginx_config("one"));
+    let deploy = || cluster.ctl_ok(&["stack", "deploy", "-c", &compose, "shop"]);
     deploy();
-    machine.wait("a guest signs", || {
-        has(&machine.curl(80, &["--data", "name=Ada"], "/")?, "thank you")
+    machine.wait_until("an entry is added", || {
+        ensure_contains(&machine.curl(80, &["--data", "name=Ada"], "/")?, "thank you")
     });
-    let names = || has(&machine.curl(80, &[], "/")?, "Ada");
+    let check_entry = || ensure_contains(&machine.curl(80, &[], "/")?, "Ada");
     for service in ["shop_front", "shop_book", "shop_db"] {
-        machine.kill(service);
-        machine.wait(&format!("the names after {service} was killed"), names);
+        machine.kill_task(service);
+        machine.wait_until(&format!("the entry is served after {service} was killed"), check_entry);
     }
 
     let node = cluster.running("shop_db").remove(0).node;
-    cluster.good(&["node", "drain", &node]);
-    machine.wait("the names on another node", || {
-        let elsewhere = cluster.running("shop_db").iter().any(|task| task.node != node);
-        if elsewhere { names() } else { Err(format!("the database is on {node}")) }
+    cluster.ctl_ok(&["node", "drain", &node]);
+    machine.wait_until("the entry is served from another node", || {
+        let has_moved = cluster.running("shop_db").iter().any(|task| task.node != node);
+        if has_moved { check_entry() } else { Err(format!("the database is on {node}")) }
     });
-    cluster.good(&["node", "undrain", &node]);
+    cluster.ctl_ok(&["node", "undrain", &node]);
 
-    let is_over = AtomicBool::new(false);
+    let stop_flag = AtomicBool::new(false);
     let failed = std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             let mut failed = Vec::new();
-            while !is_over.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 failed.extend(machine.curl(80, &[], "/healthz").err());
                 std::thread::sleep(Duration::from_millis(20));
             }
             failed
         });
-        machine.file("front.conf", &front("two"));
+        machine.write_file("front.conf", &nginx_config("two"));
         let deployed = cluster.ctl(&["stack", "deploy", "-c", &compose, "shop"]);
-        is_over.store(true, Ordering::Relaxed);
+        stop_flag.store(true, Ordering::Relaxed);
         assert_eq!(deployed.code, 0, "{deployed:?}");
-        reader.join().expect("the reader ends")
+        reader.join().expect("the reader exits")
     });
     assert_eq!(failed, Vec::<String>::new());
-    has(&machine.curl(80, &["--include"], "/healthz").expect("an answer"), "X-Shop: two")
-        .expect("new");
-    names().expect("the names are there");
+    ensure_contains(
+        &machine.curl(80, &["--include"], "/healthz").expect("a response"),
+        "X-Shop: two",
+    )
+    .expect("the new configuration is active");
+    check_entry().expect("the entry is served");
 }
 
-const BLOG: &str = "
+const BLOG_COMPOSE: &str = "
 services:
   proxy:
     image: nginx:1
@@ -132,23 +135,23 @@ volumes: {wordpress: , db: }
 ";
 
 #[test]
-fn wordpress_is_deployed_from_its_compose_file() {
-    let machine = Machine::several("blog", 3, &["mariadb", "wordpress", "nginx"]);
-    let compose = machine.file("compose.yaml", BLOG).display().to_string();
-    machine.file("front.conf", &front("one"));
-    machine.cluster.good(&["stack", "deploy", "-c", &compose, "blog"]);
+fn wordpress_stack_survives_kills_and_drain() {
+    let machine = TestMachine::with_workers("blog", 3, &["mariadb", "wordpress", "nginx"]);
+    let compose = machine.write_file("compose.yaml", BLOG_COMPOSE).display().to_string();
+    machine.write_file("front.conf", &nginx_config("one"));
+    machine.cluster.ctl_ok(&["stack", "deploy", "-c", &compose, "blog"]);
     install_wordpress(&machine);
-    let page = || has(&machine.curl(80, &["--location"], "/")?, BLOG_TITLE);
+    let check_page = || ensure_contains(&machine.curl(80, &["--location"], "/")?, BLOG_TITLE);
     for service in ["blog_proxy", "blog_wordpress", "blog_db"] {
-        machine.kill(service);
-        machine.wait(&format!("the page after {service} was killed"), page);
+        machine.kill_task(service);
+        machine.wait_until(&format!("the page after {service} was killed"), check_page);
     }
     let node = machine.cluster.running("blog_db").remove(0).node;
-    machine.cluster.good(&["node", "drain", &node]);
-    machine.wait("the page after the database has moved", page);
+    machine.cluster.ctl_ok(&["node", "drain", &node]);
+    machine.wait_until("the page after the database has moved", check_page);
 }
 
-const QUEUE: &str = r#"
+const QUEUE_COMPOSE: &str = r#"
 services:
   web:
     image: guestbook:1
@@ -197,29 +200,31 @@ configs:
 volumes: {names: }
 "#;
 
-/// What people ask for on one node is done on another.
+/// A web service enqueues jobs in Redis, and a worker service processes them, across nodes.
 #[test]
-fn a_queue_is_deployed_from_its_compose_file() {
-    let machine = Machine::several("queue", 3, &["redis", "guestbook"]);
-    let compose = machine.file("compose.yaml", QUEUE).display().to_string();
-    machine.cluster.good(&["stack", "deploy", "-c", &compose, "hello"]);
+fn queue_stack_survives_kills_and_drain() {
+    let machine = TestMachine::with_workers("queue", 3, &["redis", "guestbook"]);
+    let compose = machine.write_file("compose.yaml", QUEUE_COMPOSE).display().to_string();
+    machine.cluster.ctl_ok(&["stack", "deploy", "-c", &compose, "hello"]);
     let greet = |name: &str| {
-        machine
-            .wait(&format!("{name} comes"), || machine.curl(80, &["--data", name], "/").map(drop));
-        machine.wait(&format!("{name} is greeted"), || {
-            has(&machine.curl(80, &[], "/")?, &format!("Hello {name}."))
+        machine.wait_until(&format!("{name} is enqueued"), || {
+            machine.curl(80, &["--data", name], "/").map(drop)
+        });
+        machine.wait_until(&format!("{name} is greeted"), || {
+            ensure_contains(&machine.curl(80, &[], "/")?, &format!("Hello {name}."))
         });
     };
     greet("Ada");
     for (service, name) in
         [("hello_web", "Grace"), ("hello_worker", "Edsger"), ("hello_queue", "Barbara")]
     {
-        machine.kill(service);
+        machine.kill_task(service);
         greet(name);
     }
-    // Redis saves its keys when it is asked to end, and they follow it.
+    // Redis saves its keys on a graceful shutdown, and the volume moves with the task.
     let node = machine.cluster.running("hello_queue").remove(0).node;
-    machine.cluster.good(&["node", "drain", &node]);
+    machine.cluster.ctl_ok(&["node", "drain", &node]);
     greet("Frances");
-    has(&machine.curl(80, &[], "/").expect("greetings"), "Hello Barbara.").expect("it is there");
+    ensure_contains(&machine.curl(80, &[], "/").expect("greetings"), "Hello Barbara.")
+        .expect("the greeting is kept");
 }

@@ -1,4 +1,4 @@
-//! The plainest HTTP client: one GET on one connection, bounded.
+//! A minimal HTTP client: one GET request per connection, with timeouts.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -8,28 +8,30 @@ use crate::wait::slowdown;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Status and body. Call it inside the client's namespace.
+/// Sends a GET request, and returns the status and the body. Call it inside the client's network namespace.
 pub fn get(address: IpAddr, port: u16, path: &str) -> Result<(u16, String), String> {
-    get_within(address, port, path, TIMEOUT * slowdown())
+    get_with_timeout(address, port, path, TIMEOUT * slowdown())
 }
 
-/// As [`get`], with a patience of one's own.
-pub fn get_within(
+/// Like [`get`], with a custom read timeout.
+pub fn get_with_timeout(
     address: IpAddr,
     port: u16,
     path: &str,
-    patience: Duration,
+    read_timeout: Duration,
 ) -> Result<(u16, String), String> {
-    let text = |error: std::io::Error| error.to_string();
+    let to_message = |error: std::io::Error| error.to_string();
     let server = SocketAddr::from((address, port));
-    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT * slowdown()).map_err(text)?;
-    stream.set_read_timeout(Some(patience)).map_err(text)?;
+    let mut stream =
+        TcpStream::connect_timeout(&server, TIMEOUT * slowdown()).map_err(to_message)?;
+    stream.set_read_timeout(Some(read_timeout)).map_err(to_message)?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).map_err(text)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).map_err(text)?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("the answer has no end of head")?;
+    stream.write_all(request.as_bytes()).map_err(to_message)?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).map_err(to_message)?;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) =
+        response.split_once("\r\n\r\n").ok_or("the response has incomplete headers")?;
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or("no status")?;
     Ok((status, body.to_owned()))
 }

@@ -1,4 +1,4 @@
-//! Small images made in memory, good and bad ones.
+//! Builds small OCI images in memory, both valid and malformed ones.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -11,7 +11,8 @@ pub fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// A tar archive of files, under names that no careful writer would give them if so asked.
+/// Builds a tar archive. The paths are written without validation, so tests can use paths that a careful tar writer
+/// would reject.
 pub fn tar(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (path, content) in files {
@@ -29,15 +30,15 @@ pub fn tar(files: &[(&str, &[u8])]) -> Vec<u8> {
     builder.into_inner().expect("an archive")
 }
 
-/// An image of one layer for one platform.
+/// An image with one layer, for one platform.
 #[derive(Clone)]
-pub struct Image {
+pub struct TestImage {
     pub layer: Vec<u8>,
     pub config: Vec<u8>,
     pub manifest: Vec<u8>,
 }
 
-impl Image {
+impl TestImage {
     pub fn new(architecture: &str, layer: Vec<u8>) -> Self {
         let config = json!({
             "architecture": architecture,
@@ -63,18 +64,20 @@ impl Image {
         Self { layer, config, manifest: manifest.to_string().into_bytes() }
     }
 
-    /// The example web server, with these variables, and exposing only this port, on which it listens.
+    /// Returns the example web server with these environment variables. It listens on `port`, and exposes only that
+    /// port.
     pub fn web(port: u16, variables: &[&str]) -> Self {
         let archive = std::fs::read(crate::install::web_archive()).expect("the archive");
         let mut files = BTreeMap::new();
-        for entry in tar::Archive::new(archive.as_slice()).entries().expect("its files") {
+        for entry in tar::Archive::new(archive.as_slice()).entries().expect("the archive's entries")
+        {
             let (mut entry, mut bytes) = (entry.expect("a file"), Vec::new());
-            entry.read_to_end(&mut bytes).expect("its content");
-            files.insert(entry.path().expect("its name").display().to_string(), bytes);
+            entry.read_to_end(&mut bytes).expect("the entry's content");
+            files.insert(entry.path().expect("the entry's path").display().to_string(), bytes);
         }
         let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).expect("JSON");
-        let blob = |described: &Value| {
-            let digest = described["digest"].as_str().expect("a digest");
+        let blob = |descriptor: &Value| {
+            let digest = descriptor["digest"].as_str().expect("a digest");
             &files[&digest.replacen("sha256:", "blobs/sha256/", 1)]
         };
         let mut manifest = parse(blob(&parse(&files["index.json"])["manifests"][0]));
@@ -88,14 +91,14 @@ impl Image {
         Self { layer, config, manifest: manifest.to_string().into_bytes() }
     }
 
-    /// Loads it on a lab's workers under this name.
+    /// Loads the image on a lab's workers under this name.
     pub fn load(&self, lab: &cluster_lab::Lab, name: &str) {
         let archive = tempfile::NamedTempFile::new().expect("a file");
-        self.archive(archive.path(), name, |_| {});
+        self.write_archive(archive.path(), name, |_| {});
         lab.load_image(archive.path()).expect("the image loads");
     }
 
-    /// An image for this machine.
+    /// Returns an image for the host's architecture.
     pub fn native(layer: Vec<u8>) -> Self {
         Self::new(native_architecture(), layer)
     }
@@ -104,12 +107,12 @@ impl Image {
         [&self.layer, &self.config, &self.manifest]
     }
 
-    /// Writes an OCI archive that carries the image under this name; `change` may spoil its files.
-    pub fn archive(
+    /// Writes an OCI archive with the image under this name. `modify` may corrupt the archive's files first.
+    pub fn write_archive(
         &self,
         path: &Path,
         name: &str,
-        change: impl FnOnce(&mut BTreeMap<String, Vec<u8>>),
+        modify: impl FnOnce(&mut BTreeMap<String, Vec<u8>>),
     ) {
         let index = json!({
             "schemaVersion": 2,
@@ -127,36 +130,36 @@ impl Image {
         for blob in self.blobs() {
             files.insert(blob_file(blob), blob.clone());
         }
-        change(&mut files);
+        modify(&mut files);
         let files: Vec<(&str, &[u8])> =
             files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         std::fs::write(path, tar(&files)).expect("the archive is written");
     }
 }
 
-/// Loads an image `box:1` into a lab, which runs busybox as `/busybox`.
+/// Loads the image `box:1`, which has busybox at `/busybox`.
 pub fn load_busybox(lab: &cluster_lab::Lab) {
-    load_box(lab, "box:1", &[]);
+    load_busybox_with(lab, "box:1", &[]);
 }
 
-/// Loads an image `curl:1`: beside busybox it has curl and `getent`, which find names as most programs do.
-/// Those that are linked static, as busybox is, cannot.
+/// Loads the image `curl:1` with busybox, curl and `getent`. The last two resolve names as most programs do, which
+/// statically linked binaries such as busybox cannot.
 pub fn load_curl(lab: &cluster_lab::Lab) {
     load_programs(lab, "curl:1", &["/usr/bin/curl", "/usr/bin/getent"]);
 }
 
-/// Loads an image with busybox, and these programs of this machine with their libraries.
+/// Loads an image with busybox, and with these binaries of the host and their shared libraries.
 pub fn load_programs(lab: &cluster_lab::Lab, name: &str, programs: &[&str]) {
-    let needed = std::process::Command::new("ldd").args(programs).output().expect("ldd");
-    let needed = String::from_utf8(needed.stdout).expect("paths");
-    let libraries = needed.split_whitespace().filter(|word| word.starts_with('/'));
+    let ldd_output = std::process::Command::new("ldd").args(programs).output().expect("ldd");
+    let ldd_output = String::from_utf8(ldd_output.stdout).expect("paths");
+    let libraries = ldd_output.split_whitespace().filter(|word| word.starts_with('/'));
     let files: std::collections::BTreeSet<&str> =
         libraries.map(|path| path.trim_end_matches(':')).chain(programs.iter().copied()).collect();
-    load_box(lab, name, &files.into_iter().collect::<Vec<_>>());
+    load_busybox_with(lab, name, &files.into_iter().collect::<Vec<_>>());
 }
 
-/// busybox, and files of this machine at the same paths.
-fn load_box(lab: &cluster_lab::Lab, name: &str, files: &[&str]) {
+/// Loads an image with busybox, and with these files of the host at the same paths.
+fn load_busybox_with(lab: &cluster_lab::Lab, name: &str, files: &[&str]) {
     let program = std::fs::read(cluster_test_programs::require("busybox")).expect("busybox");
     let mut layer = tar::Builder::new(Vec::new());
     let mut add = |path: &str, bytes: &[u8]| {
@@ -169,15 +172,15 @@ fn load_box(lab: &cluster_lab::Lab, name: &str, files: &[&str]) {
     for path in files {
         add(path, &std::fs::read(path).expect("a file of this machine"));
     }
-    Image::native(layer.into_inner().expect("a layer")).load(lab, name);
+    TestImage::native(layer.into_inner().expect("a layer")).load(lab, name);
 }
 
-/// Where an OCI layout keeps a blob.
+/// Returns the path of a blob in an OCI layout.
 pub fn blob_file(blob: &[u8]) -> String {
     digest(blob).replacen("sha256:", "blobs/sha256/", 1)
 }
 
-/// This machine's architecture as images name it.
+/// Returns the OCI name of the host's architecture.
 pub fn native_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "aarch64" => "arm64",

@@ -1,12 +1,12 @@
-//! Where the programs under test are.
+//! Locates the binaries, images and directories that the tests use.
 
 use std::path::{Path, PathBuf};
 
-/// The folder of the built programs: the one that holds this test's own.
+/// Returns the build directory with the binaries under test, which is found relative to the test's own executable.
 pub fn bin_dir() -> PathBuf {
     let test = std::env::current_exe().expect("the path of this test");
-    let deps = test.parent().expect("a folder");
-    let dir = deps.parent().expect("the profile's folder").to_owned();
+    let deps = test.parent().expect("the `deps` directory");
+    let dir = deps.parent().expect("the profile's directory").to_owned();
     for program in ["cluster-manager", "cluster-worker", "cluster-shim", "clusterctl"] {
         let path = dir.join(program);
         assert!(
@@ -18,16 +18,16 @@ pub fn bin_dir() -> PathBuf {
     dir
 }
 
-/// The packed example web server.
+/// Returns the path of the example web server's image archive.
 pub fn web_archive() -> PathBuf {
     let dir = bin_dir();
-    let target = dir.parent().expect("the target folder");
+    let target = dir.parent().expect("the target directory");
     let archive = target.join("images/web.tar");
     assert!(archive.exists(), "{} is missing; make it with `cargo xtask image`", archive.display());
     archive
 }
 
-/// A folder for one test's labs, on a file system that overlayfs can use.
+/// Returns the base directory for labs, on a file system that supports overlayfs.
 pub fn lab_base() -> &'static Path {
     Path::new("/var/tmp/cluster-tests")
 }

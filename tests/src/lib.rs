@@ -1,19 +1,20 @@
-//! The harness of the black-box tests: a lab of real daemons, driven through `clusterctl` as a user
-//! would, watched through its JSON, through HTTP, and through the kernel's list of processes.
+//! The harness of the black-box tests. It runs a lab of real daemons, drives it through `clusterctl` as a user would,
+//! and observes it through JSON output, HTTP requests and the kernel's process list.
 //!
-//! Waits are bounded and on values. A lab that a test leaves is taken down and must leave nothing.
+//! Every wait polls for a condition and has a timeout. When a test ends, its lab is removed and must leave no resources
+//! behind.
 
 pub mod cluster;
 pub mod data;
+pub mod fake_systemd;
 pub mod http;
 pub mod image;
 pub mod install;
 pub mod manager;
 pub mod released;
 pub mod traffic;
-pub mod unit;
 pub mod wait;
 
-pub use cluster::{Cluster, Ran, Task};
-pub use traffic::Traffic;
+pub use cluster::{Cluster, CommandOutput, Task};
+pub use traffic::TrafficGenerator;
 pub use wait::{eventually, until};

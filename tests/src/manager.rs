@@ -1,4 +1,4 @@
-//! One manager on loopback, without a lab: for what its data folder and its flags do to it.
+//! Runs single managers on the loopback interface, without a lab, for tests of their data directory and their flags.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
@@ -8,21 +8,21 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::cluster::{Ran, SOON};
+use crate::cluster::{CommandOutput, SHORT_TIMEOUT};
 use crate::{install, until};
 
-/// A data folder and a port of the machine's choice. It may lie on a file system of its own, which
-/// only the managers started here see.
-pub struct Folder {
+/// The data directory of a manager, and a port that the kernel chose for it. The directory may be on its own file
+/// system, which only the managers that are started from it can see.
+pub struct ManagerDir {
     root: TempDir,
     port: u16,
-    mounts: Option<Mounts>,
+    mounts: Option<MountNamespace>,
 }
 
 /// A process that keeps a private mount namespace alive until its stdin is closed.
-struct Mounts(Child);
+struct MountNamespace(Child);
 
-impl Mounts {
+impl MountNamespace {
     fn run(&self, script: &str, path: &Path) {
         let status = Command::new("nsenter")
             .args(["-t", &self.0.id().to_string(), "-m", "sh", "-ec", script, "sh"])
@@ -32,60 +32,60 @@ impl Mounts {
     }
 }
 
-impl Drop for Mounts {
+impl Drop for MountNamespace {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         let _ = self.0.wait();
     }
 }
 
-impl Folder {
-    #[expect(clippy::new_without_default, reason = "it asks the machine for a port")]
+impl ManagerDir {
+    #[expect(clippy::new_without_default, reason = "it allocates a port")]
     pub fn new() -> Self {
-        let root = tempfile::tempdir().expect("a folder");
-        fs::create_dir(root.path().join("data")).expect("the data folder");
-        // Nothing else here asks for this port before the manager does.
+        let root = tempfile::tempdir().expect("a temporary directory");
+        fs::create_dir(root.path().join("data")).expect("the data directory is created");
+        // The port is released again. Nothing else in the tests requests it before the manager binds it.
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("the port").port();
         Self { root, port, mounts: None }
     }
 
-    /// A folder on a file system in memory, of this size.
-    pub fn of_size(size: &str) -> Self {
-        let mut folder = Self::new();
+    /// Creates the directory on a tmpfs of this size.
+    pub fn with_size(size: &str) -> Self {
+        let mut dir = Self::new();
         let script = "mount -t tmpfs -o size=\"$2\" tmpfs \"$1\" && echo mounted && exec cat";
         let mut holder = Command::new("unshare")
             .args(["--mount", "--propagation", "private", "sh", "-ec", script, "sh"])
-            .arg(folder.data())
+            .arg(dir.data())
             .arg(size)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("unshare runs");
         let mut line = String::new();
-        let out = holder.stdout.take().expect("its output");
-        BufReader::new(out).read_line(&mut line).expect("its answer");
-        folder.mounts = Some(Mounts(holder));
+        let out = holder.stdout.take().expect("stdout is piped");
+        BufReader::new(out).read_line(&mut line).expect("the script prints a line");
+        dir.mounts = Some(MountNamespace(holder));
         assert_eq!(line.trim(), "mounted");
-        folder
+        dir
     }
 
-    /// Changes options of the folder's own file system, such as `size=64m` or `ro`.
+    /// Changes the mount options of the directory's tmpfs, such as `size=64m` or `ro`.
     pub fn remount(&self, options: &str) {
-        let mounts = self.mounts.as_ref().expect("a file system of its own");
+        let mounts = self.mounts.as_ref().expect("the directory has its own tmpfs");
         mounts.run(&format!("mount -o remount,{options} \"$1\""), &self.data());
     }
 
-    /// The folder's path for the manager.
+    /// Returns the path of the data directory as the manager sees it.
     pub fn data(&self) -> PathBuf {
         self.root.path().join("data")
     }
 
-    /// A file of the folder as this process reaches it.
+    /// Returns the path through which this process reaches a file in the data directory.
     pub fn file(&self, name: &str) -> PathBuf {
         let path = self.data().join(name);
         match &self.mounts {
-            Some(Mounts(holder)) => {
+            Some(MountNamespace(holder)) => {
                 let inside = path.strip_prefix("/").expect("an absolute path");
                 Path::new("/proc").join(holder.id().to_string()).join("root").join(inside)
             }
@@ -97,17 +97,17 @@ impl Folder {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Another address of this machine, as after a move.
+    /// Returns a different loopback address, to simulate a manager whose address has changed.
     pub fn moved_address(&self) -> String {
         format!("127.0.0.2:{}", self.port)
     }
 
-    /// On this machine, where nothing listens.
-    pub fn nobodys_address(&self) -> String {
+    /// Returns a loopback address on which nothing listens.
+    pub fn unused_address(&self) -> String {
         format!("127.0.0.3:{}", self.port)
     }
 
-    /// The first segment of the log.
+    /// Returns the path of the first segment of the Raft log.
     pub fn segment(&self) -> PathBuf {
         self.file("raft/log/00000000000000000001.log")
     }
@@ -115,7 +115,7 @@ impl Folder {
     fn command(&self, args: &[&str]) -> Command {
         let program = install::bin_dir().join("cluster-manager");
         let mut command = match &self.mounts {
-            Some(Mounts(holder)) => {
+            Some(MountNamespace(holder)) => {
                 let mut command = Command::new("nsenter");
                 command.args(["-t", &holder.id().to_string(), "-m"]).arg(program);
                 command
@@ -135,181 +135,194 @@ impl Folder {
         command
     }
 
-    /// Starts a manager, which may or may not live.
-    pub fn spawn(&self, args: &[&str]) -> Manager<'_> {
+    /// Starts a manager without checking that it stays up.
+    pub fn spawn(&self, args: &[&str]) -> ManagerProcess<'_> {
         let log = self.root.path().join("stderr");
-        let stderr = File::create(&log).expect("a file for its log");
+        let stderr = File::create(&log).expect("the log file is created");
         let mut command = self.command(args);
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn();
-        Manager { folder: self, child: child.expect("the manager starts"), log }
+        ManagerProcess { dir: self, child: child.expect("the manager starts"), log }
     }
 
-    /// Starts a manager and waits until it answers; it is the only one of its cluster.
-    pub fn start(&self, args: &[&str]) -> Manager<'_> {
+    /// Starts the only manager of a cluster, and waits until it responds.
+    pub fn start(&self, args: &[&str]) -> ManagerProcess<'_> {
         let mut manager = self.spawn(args);
-        until("the manager answers", SOON, || {
-            assert!(!manager.has_ended(), "the manager ended: {}", manager.told());
-            let ran = manager.ctl(&["cluster", "info"]);
-            if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}\n{}", manager.told())) }
+        until("the manager responds", SHORT_TIMEOUT, || {
+            assert!(!manager.has_exited(), "the manager exited: {}", manager.read_log());
+            let output = manager.ctl(&["cluster", "info"]);
+            if output.code == 0 {
+                Ok(())
+            } else {
+                Err(format!("{output:?}\n{}", manager.read_log()))
+            }
         });
         manager
     }
 
-    /// Runs a subcommand of the manager's program to its end.
-    pub fn run(&self, args: &[&str]) -> Ran {
+    /// Runs a subcommand of `cluster-manager` to completion.
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
         let program = install::bin_dir().join("cluster-manager");
         let mut command = Command::new(program);
-        command.args(args).stdin(Stdio::null()).output().expect("the manager's program").into()
+        command.args(args).stdin(Stdio::null()).output().expect("cluster-manager runs").into()
     }
 
-    /// Starts a manager that joins the one in `first`, and waits until it is a member.
-    pub fn join(&self, first: &Folder, name: &str, more: &[&str]) -> Manager<'_> {
+    /// Starts a manager that joins the manager of `first`, and waits until it is a member.
+    pub fn join(&self, first: &ManagerDir, name: &str, extra_args: &[&str]) -> ManagerProcess<'_> {
         let context = first.file("admin.json");
-        let ran = ctl(&context, &["cluster", "token", "--role", "manager", "--quiet"]);
-        assert_eq!(ran.code, 0, "{ran:?}");
-        let (address, token) = (first.address(), ran.stdout.trim().to_owned());
+        let output = ctl(&context, &["cluster", "token", "--role", "manager", "--quiet"]);
+        assert_eq!(output.code, 0, "{output:?}");
+        let (address, token) = (first.address(), output.stdout.trim().to_owned());
         let args = ["--join", &address, "--token", &token, "--name", name];
-        let mut manager = self.spawn(&[&args, more].concat());
-        until("the manager is a member", SOON, || {
-            assert!(!manager.has_ended(), "the manager ended: {}", manager.told());
-            let told = manager.told();
-            if told.contains("manager ready") { Ok(()) } else { Err(told) }
+        let mut manager = self.spawn(&[&args, extra_args].concat());
+        until("the manager is a member", SHORT_TIMEOUT, || {
+            assert!(!manager.has_exited(), "the manager exited: {}", manager.read_log());
+            let log = manager.read_log();
+            if log.contains("manager ready") { Ok(()) } else { Err(log) }
         });
         manager
     }
 
-    /// Starts a manager that must end by itself, with an error that says each of these.
-    pub fn refused(&self, args: &[&str], says: &[&str]) {
-        let ran = self.spawn(args).ended();
-        let shown: Vec<String> = args.iter().map(|arg| arg.chars().take(80).collect()).collect();
-        assert!(matches!(ran.code, 1 | 2 | 4), "{shown:?}: {ran:?}");
-        let error = ran.stderr.find("error: ").map_or("", |at| &ran.stderr[at..]);
-        for text in says {
-            assert!(error.contains(text), "{shown:?} does not say `{text}`: {}", ran.stderr);
+    /// Starts a manager, and asserts that it exits with an error that contains each of `messages`.
+    pub fn assert_start_fails(&self, args: &[&str], messages: &[&str]) {
+        let output = self.spawn(args).wait_for_exit();
+        let short_args: Vec<String> =
+            args.iter().map(|arg| arg.chars().take(80).collect()).collect();
+        assert!(matches!(output.code, 1 | 2 | 4), "{short_args:?}: {output:?}");
+        let error = output.stderr.find("error: ").map_or("", |index| &output.stderr[index..]);
+        for text in messages {
+            assert!(
+                error.contains(text),
+                "{short_args:?} did not print `{text}`: {}",
+                output.stderr
+            );
         }
     }
 }
 
-/// A manager that was started; killed when dropped.
-pub struct Manager<'a> {
-    folder: &'a Folder,
+/// A running manager. It is killed on drop.
+pub struct ManagerProcess<'a> {
+    dir: &'a ManagerDir,
     child: Child,
     log: PathBuf,
 }
 
-impl Manager<'_> {
-    /// What it wrote to its log so far.
-    pub fn told(&self) -> String {
+impl ManagerProcess<'_> {
+    /// Returns the manager's log output so far.
+    pub fn read_log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    pub fn has_ended(&mut self) -> bool {
-        self.child.try_wait().expect("its state").is_some()
+    pub fn has_exited(&mut self) -> bool {
+        self.child.try_wait().expect("the exit status is polled").is_some()
     }
 
-    /// Waits until it has ended by itself.
-    pub fn ended(mut self) -> Ran {
-        let status = until("the manager ends by itself", SOON, || {
-            self.child.try_wait().expect("its state").ok_or_else(|| self.told())
+    /// Waits until the manager exits on its own.
+    pub fn wait_for_exit(mut self) -> CommandOutput {
+        let status = until("the manager exits", SHORT_TIMEOUT, || {
+            self.child.try_wait().expect("the exit status is polled").ok_or_else(|| self.read_log())
         });
-        Ran { code: status.0.code().unwrap_or(-1), stdout: String::new(), stderr: self.told() }
+        CommandOutput {
+            code: status.0.code().unwrap_or(-1),
+            stdout: String::new(),
+            stderr: self.read_log(),
+        }
     }
 
-    /// Asks it to stop, which it must do by itself and soon.
+    /// Sends SIGTERM, and asserts that the manager exits promptly with code 0.
     pub fn stop(self) {
         let pid = self.child.id().to_string();
         let status = Command::new("kill").arg(pid).status();
         assert!(status.expect("kill runs").success());
-        let ran = self.ended();
-        assert_eq!(ran.code, 0, "{ran:?}");
+        let output = self.wait_for_exit();
+        assert_eq!(output.code, 0, "{output:?}");
     }
 
-    /// Runs `clusterctl` as its administrator.
-    pub fn ctl(&self, args: &[&str]) -> Ran {
-        ctl(&self.folder.file("admin.json"), args)
+    /// Runs `clusterctl` with the manager's admin context.
+    pub fn ctl(&self, args: &[&str]) -> CommandOutput {
+        ctl(&self.dir.file("admin.json"), args)
     }
 
-    pub fn good(&self, args: &[&str]) -> String {
-        let ran = self.ctl(args);
-        assert_eq!(ran.code, 0, "clusterctl {args:?}: {ran:?}\n{}", self.told());
-        ran.stdout
+    pub fn ctl_ok(&self, args: &[&str]) -> String {
+        let output = self.ctl(args);
+        assert_eq!(output.code, 0, "clusterctl {args:?}: {output:?}\n{}", self.read_log());
+        output.stdout
     }
 
-    /// Writes something that must still be there later.
-    pub fn write(&self, name: &str) {
-        self.good(&["service", "create", "--detach", "--name", name, "--replicas", "0", "web:1"]);
+    /// Creates a service without replicas, as a write whose persistence a test can check later.
+    pub fn create_service(&self, name: &str) {
+        self.ctl_ok(&["service", "create", "--detach", "--name", name, "--replicas", "0", "web:1"]);
     }
 
-    /// Names of all services.
+    /// Returns the names of all services.
     pub fn services(&self) -> Vec<String> {
         self.names("service")
     }
 
-    /// Names of all nodes. A search in the listed text would find short names in random IDs too.
+    /// Returns the names of all nodes. A substring search in the table would also match short names inside random IDs.
     pub fn nodes(&self) -> Vec<String> {
         self.names("node")
     }
 
     fn names(&self, kind: &str) -> Vec<String> {
-        let text = self.good(&[kind, "ls", "--output", "json"]);
+        let text = self.ctl_ok(&[kind, "ls", "--output", "json"]);
         let listed: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
-        listed.iter().map(|known| known["name"].as_str().unwrap_or_default().to_owned()).collect()
+        listed.iter().map(|object| object["name"].as_str().unwrap_or_default().to_owned()).collect()
     }
 }
 
-impl Drop for Manager<'_> {
+impl Drop for ManagerProcess<'_> {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Somebody with contexts of their own.
-pub struct User(TempDir);
+/// A user of `clusterctl` with a separate configuration directory, and therefore separate contexts.
+pub struct CliUser(TempDir);
 
-impl User {
-    #[expect(clippy::new_without_default, reason = "it makes a folder")]
+impl CliUser {
+    #[expect(clippy::new_without_default, reason = "it creates a directory")]
     pub fn new() -> Self {
-        Self(tempfile::tempdir().expect("a folder"))
+        Self(tempfile::tempdir().expect("a temporary directory"))
     }
 
-    /// Where a context of this name is kept.
+    /// Returns the path of the context file with this name.
     pub fn context(&self, name: &str) -> PathBuf {
         self.0.path().join("contexts").join(format!("{name}.json"))
     }
 
-    /// `clusterctl` with the current context, to be run.
+    /// Builds a `clusterctl` command that uses the user's current context.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(install::bin_dir().join("clusterctl"));
         command.env("CLUSTERCTL_CONFIG", self.0.path()).args(args).stdin(Stdio::null());
         command
     }
 
-    pub fn ctl(&self, args: &[&str]) -> Ran {
+    pub fn ctl(&self, args: &[&str]) -> CommandOutput {
         self.command(args).output().expect("clusterctl runs").into()
     }
 
-    pub fn good(&self, args: &[&str]) -> String {
-        let ran = self.ctl(args);
-        assert_eq!(ran.code, 0, "clusterctl {args:?}: {ran:?}");
-        ran.stdout
+    pub fn ctl_ok(&self, args: &[&str]) -> String {
+        let output = self.ctl(args);
+        assert_eq!(output.code, 0, "clusterctl {args:?}: {output:?}");
+        output.stdout
     }
 }
 
-/// The administrator's context of `first`, with the addresses of all of these; in `first`'s folder.
-pub fn context_of(first: &Folder, all: &[&Folder]) -> PathBuf {
+/// Writes a copy of the admin context of `first` that lists the addresses of `all`, and returns its path.
+pub fn context_for_all(first: &ManagerDir, all: &[&ManagerDir]) -> PathBuf {
     let text = fs::read(first.file("admin.json")).expect("the context");
     let mut context: serde_json::Value = serde_json::from_slice(&text).expect("JSON");
-    context["managers"] = all.iter().map(|folder| folder.address()).collect();
+    context["managers"] = all.iter().map(|dir| dir.address()).collect();
     let path = first.root.path().join("all.json");
-    fs::write(&path, context.to_string()).expect("the context of all");
+    fs::write(&path, context.to_string()).expect("the context is written");
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    fs::set_permissions(&path, private).expect("its mode");
+    fs::set_permissions(&path, private).expect("the mode is set");
     path
 }
 
 /// Runs `clusterctl` with a context file.
-pub fn ctl(context: &Path, args: &[&str]) -> Ran {
+pub fn ctl(context: &Path, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(install::bin_dir().join("clusterctl"));
     command.arg("--context-file").arg(context).args(args).stdin(Stdio::null());
     command.output().expect("clusterctl runs").into()

@@ -1,9 +1,9 @@
-//! Programs of earlier releases, for tests that run them, and folders of programs that are exchanged one
-//! by one, as an upgrade of packages does it.
+//! Provides the binaries of earlier releases to tests, and replaces the binaries in a directory one by one, as a
+//! package upgrade does.
 //!
-//! `$CLUSTER_RELEASED`, or `../shared/released` beside the repository, holds a folder for each release,
-//! named by its commit, with its programs or with `programs.tar.xz`, which is unpacked once, into the target
-//! folder.
+//! `$CLUSTER_RELEASED`, or `../shared/released` next to the repository, has one directory for each release, named after
+//! its commit. That directory contains either the binaries or `programs.tar.xz`, which is unpacked once into the target
+//! directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,22 +13,22 @@ use nix::fcntl::{Flock, FlockArg};
 
 use crate::install;
 
-/// The versions whose promises are kept, oldest first, and their commits. Only this table pairs the two: the
-/// programs of the first three print "0.1.0" for `--version`.
+/// The releases whose compatibility promises are tested, oldest first, with their commits. Only this table maps
+/// versions to commits: the binaries of the first three all print "0.1.0" for `--version`.
 pub const ALL: [(&str, &str); 4] = [
     ("0.1.0", "40552f7"),
     ("0.2.0", "8f49519"),
-    // A state of the main branch between 0.2.0 and 0.3.0.
+    // A commit on the main branch between 0.2.0 and 0.3.0.
     ("0.3.0-dev.1", "a5ac24b"),
     ("0.3.0", "1178763"),
 ];
 
-/// What runs on nodes.
+/// The binaries that run on nodes.
 pub const DAEMONS: [&str; 3] = ["cluster-manager", "cluster-worker", "cluster-shim"];
 
-/// The commit of a version in [`ALL`].
+/// Returns the commit of a version in [`ALL`].
 pub fn commit(version: &str) -> &'static str {
-    let found = ALL.iter().find(|(known, _)| *known == version);
+    let found = ALL.iter().find(|(release, _)| *release == version);
     found.unwrap_or_else(|| panic!("version {version} is not in `released::ALL`")).1
 }
 
@@ -38,51 +38,53 @@ pub fn recording(version: &str) -> PathBuf {
     std::env::var_os("CLUSTER_RELEASED").map_or_else(default, PathBuf::from).join(commit(version))
 }
 
-/// The folder with the programs of a version; `None`, and a note on stderr, if they are missing.
-pub fn programs(version: &str) -> Option<PathBuf> {
+/// Returns the directory with the binaries of a version. If they are missing, prints a `SKIPPED` line and returns
+/// `None`.
+pub fn release_bin_dir(version: &str) -> Option<PathBuf> {
     let commit = commit(version);
-    let place = recording(version);
-    if place.join("clusterctl").exists() {
-        return Some(place);
+    let source = recording(version);
+    if source.join("clusterctl").exists() {
+        return Some(source);
     }
-    let packed = place.join("programs.tar.xz");
-    if !packed.is_file() {
+    let archive_path = source.join("programs.tar.xz");
+    if !archive_path.is_file() {
         eprintln!(
             "SKIPPED: there are no programs of release {version} at {}; CLUSTER_RELEASED names another folder",
-            packed.display()
+            archive_path.display()
         );
         return None;
     }
     let bin = install::bin_dir();
-    let folder = bin.parent().expect("the target folder").join("released").join(commit);
+    let dir = bin.parent().expect("the target directory").join("released").join(commit);
     // Tests of the same release run at the same time, and only one of them may unpack it.
-    let archive = fs::File::open(&packed).expect("the archive opens");
+    let archive = fs::File::open(&archive_path).expect("the archive opens");
     let _lock = Flock::lock(archive, FlockArg::LockExclusive).expect("the archive is locked");
-    if !folder.is_dir() {
-        let partial = folder.with_extension("partial");
+    if !dir.is_dir() {
+        let partial = dir.with_extension("partial");
         let _ = fs::remove_dir_all(&partial);
-        unpack(&packed, &partial);
-        fs::rename(&partial, &folder).expect("the programs get their place");
+        unpack(&archive_path, &partial);
+        fs::rename(&partial, &dir).expect("the unpacked directory is renamed");
     }
-    Some(folder)
+    Some(dir)
 }
 
-/// Unpacks an archive, attributes and owners included, into a folder that is made for it.
-pub fn unpack(archive: &Path, folder: &Path) {
-    fs::create_dir_all(folder).expect("a folder to unpack to");
+/// Unpacks an archive into `dir`, which is created if necessary. Preserves owners and extended attributes.
+pub fn unpack(archive: &Path, dir: &Path) {
+    fs::create_dir_all(dir).expect("the directory is created");
     let mut tar = Command::new("tar");
     tar.args(["--numeric-owner", "--xattrs", "--xattrs-include=*", "-xf"]).arg(archive);
-    let status = tar.arg("-C").arg(folder).status().expect("tar runs");
+    let status = tar.arg("-C").arg(dir).status().expect("tar runs");
     assert!(status.success(), "{} cannot be unpacked: {status}", archive.display());
 }
 
-/// Puts links to programs of `from` into `folder`, in place of those that were there. What runs, runs on.
-pub fn link(folder: &Path, names: &[&str], from: &Path) {
-    fs::create_dir_all(folder).expect("the folder of programs");
+/// Replaces the named binaries in `dir` with symbolic links to the binaries in `from`. Running processes are not
+/// affected.
+pub fn link_binaries(dir: &Path, names: &[&str], from: &Path) {
+    fs::create_dir_all(dir).expect("the directory is created");
     for name in names {
-        let new = folder.join(format!("{name}.new"));
+        let new = dir.join(format!("{name}.new"));
         let _ = fs::remove_file(&new);
         std::os::unix::fs::symlink(from.join(name), &new).expect("a link");
-        fs::rename(&new, folder.join(name)).expect("the link gets its place");
+        fs::rename(&new, dir.join(name)).expect("the link is renamed");
     }
 }

@@ -1,31 +1,31 @@
-//! The body of a snapshot file: blocks of `length | checksum | bytes`, closed by an empty one. Saved snapshots and
-//! the managers' own (`cluster_raft`) share this format.
+//! The body of a snapshot file: a sequence of `length | checksum | payload` blocks, terminated by an empty block. Saved
+//! snapshots and the managers' Raft snapshots (`cluster_raft`) share this format.
 //!
-//! The checksum covers the block's number too, so that blocks cannot change places. With a [`Cipher`] the bytes of
-//! each block are sealed, including the empty block, so that the end cannot be forged.
+//! The checksum also covers the block number, so reordered blocks are detected. With a [`BlockCipher`], every payload
+//! is encrypted and authenticated, including that of the empty block, so the end marker cannot be forged.
 
 use std::io::{self, Read, Write};
 
-/// Payload of a block.
-pub const BLOCK: usize = 256 * 1024;
-/// Length and checksum.
-pub const HEAD: usize = 8;
+/// Maximum size of a block's plaintext payload.
+pub const BLOCK_PAYLOAD_BYTES: usize = 256 * 1024;
+/// Size of a block header: length and checksum.
+pub const BLOCK_HEADER_BYTES: usize = 8;
 
-/// Why a body was not read. Offsets are those of the block in the file.
+/// An error in reading a snapshot body. `offset` is the file offset of the affected block.
 #[derive(Debug)]
-pub enum Error {
+pub enum BlockError {
     Io(io::Error),
-    CutShort { offset: u64 },
-    Damaged { offset: u64, what: &'static str },
+    Truncated { offset: u64 },
+    Corrupt { offset: u64, reason: &'static str },
 }
 
 /// Encrypts the blocks of one file.
-pub trait Cipher: Send + Sync {
-    /// Bytes that sealing adds to a block.
+pub trait BlockCipher: Send + Sync {
+    /// Returns the number of bytes that encryption adds to a block.
     fn overhead(&self) -> usize;
-    /// Seals `block[start..]` in place.
+    /// Encrypts and authenticates `block[start..]` in place.
     fn seal(&self, number: u64, block: &mut Vec<u8>, start: usize);
-    /// Opens a block in place; `None` if it was not sealed here under this number.
+    /// Decrypts a block in place. Returns `None` if it was not encrypted for this file with this block number.
     fn unseal(&self, number: u64, block: &mut Vec<u8>) -> Option<()>;
 }
 
@@ -36,55 +36,56 @@ pub fn checksum(number: u64, bytes: &[u8]) -> u32 {
     sum.finalize()
 }
 
-/// Reads until the buffer is full or the input ends. Returns how much was read.
-pub(crate) fn fill(input: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut got = 0;
-    while got < buffer.len() {
-        match input.read(&mut buffer[got..]) {
+/// Reads until the buffer is full or the input ends. Returns the number of bytes read.
+pub(crate) fn read_up_to(input: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match input.read(&mut buffer[filled..]) {
             Ok(0) => break,
-            Ok(more) => got += more,
+            Ok(count) => filled += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(got)
+    Ok(filled)
 }
 
 pub struct BlockWriter<W> {
     out: W,
-    number: u64,
-    /// Head and payload of the block being filled.
+    block_number: u64,
+    /// Header and payload of the block that is being filled.
     block: Vec<u8>,
-    cipher: Option<Box<dyn Cipher>>,
+    cipher: Option<Box<dyn BlockCipher>>,
 }
 
 impl<W: Write> BlockWriter<W> {
-    pub fn new(out: W, cipher: Option<Box<dyn Cipher>>) -> Self {
-        Self { out, number: 0, block: vec![0; HEAD], cipher }
+    pub fn new(out: W, cipher: Option<Box<dyn BlockCipher>>) -> Self {
+        Self { out, block_number: 0, block: vec![0; BLOCK_HEADER_BYTES], cipher }
     }
 
-    fn end_block(&mut self) -> io::Result<()> {
+    fn write_block(&mut self) -> io::Result<()> {
         if let Some(cipher) = &self.cipher {
-            cipher.seal(self.number, &mut self.block, HEAD);
+            cipher.seal(self.block_number, &mut self.block, BLOCK_HEADER_BYTES);
         }
-        let payload = &self.block[HEAD..];
+        let payload = &self.block[BLOCK_HEADER_BYTES..];
         let len = u32::try_from(payload.len()).map_err(io::Error::other)?;
-        let sum = checksum(self.number, payload);
+        let sum = checksum(self.block_number, payload);
         self.block[..4].copy_from_slice(&len.to_le_bytes());
-        self.block[4..HEAD].copy_from_slice(&sum.to_le_bytes());
+        self.block[4..BLOCK_HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
         let written = self.out.write_all(&self.block);
-        self.number += 1;
-        // Also after a failure: buffers above write the rest when they are dropped.
-        self.block.truncate(HEAD);
+        self.block_number += 1;
+        // Reset the block even after a failure, because buffered writers that wrap this writer flush when they are
+        // dropped.
+        self.block.truncate(BLOCK_HEADER_BYTES);
         written
     }
 
-    /// Closes the body and returns the output.
+    /// Writes the remaining data and the end marker, and returns the output.
     pub fn finish(mut self) -> io::Result<W> {
-        if self.block.len() > HEAD {
-            self.end_block()?;
+        if self.block.len() > BLOCK_HEADER_BYTES {
+            self.write_block()?;
         }
-        self.end_block()?;
+        self.write_block()?;
         self.out.flush()?;
         Ok(self.out)
     }
@@ -92,12 +93,12 @@ impl<W: Write> BlockWriter<W> {
 
 impl<W: Write> Write for BlockWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = (HEAD + BLOCK - self.block.len()).min(bytes.len());
-        self.block.extend_from_slice(&bytes[..taken]);
-        if self.block.len() == HEAD + BLOCK {
-            self.end_block()?;
+        let count = (BLOCK_HEADER_BYTES + BLOCK_PAYLOAD_BYTES - self.block.len()).min(bytes.len());
+        self.block.extend_from_slice(&bytes[..count]);
+        if self.block.len() == BLOCK_HEADER_BYTES + BLOCK_PAYLOAD_BYTES {
+            self.write_block()?;
         }
-        Ok(taken)
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -107,81 +108,96 @@ impl<W: Write> Write for BlockWriter<W> {
 
 pub struct BlockReader<R> {
     input: R,
-    at: u64,
-    number: u64,
+    offset: u64,
+    block_number: u64,
     block: Vec<u8>,
-    used: usize,
+    consumed: usize,
     ended: bool,
-    error: Option<Error>,
-    cipher: Option<Box<dyn Cipher>>,
+    error: Option<BlockError>,
+    cipher: Option<Box<dyn BlockCipher>>,
 }
 
 impl<R: Read> BlockReader<R> {
-    /// `at`: where in its file the input stands, for errors.
-    pub fn new(input: R, at: u64, cipher: Option<Box<dyn Cipher>>) -> Self {
-        Self { input, at, number: 0, block: Vec::new(), used: 0, ended: false, error: None, cipher }
+    /// Creates a reader. `offset` is the position of `input` in its file, and is used in errors.
+    pub fn new(input: R, offset: u64, cipher: Option<Box<dyn BlockCipher>>) -> Self {
+        Self {
+            input,
+            offset,
+            block_number: 0,
+            block: Vec::new(),
+            consumed: 0,
+            ended: false,
+            error: None,
+            cipher,
+        }
     }
 
-    /// Reads the next block; an empty one ends the body.
-    fn next_block(&mut self) -> Result<(), Error> {
-        let mut head = [0; HEAD];
-        self.take(&mut head)?;
-        let number =
-            |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let (size, stated) = (number(0) as usize, number(4));
-        let offset = self.at;
-        let damaged = |what| Error::Damaged { offset, what };
-        if size > BLOCK + self.cipher.as_ref().map_or(0, |cipher| cipher.overhead()) {
-            return Err(damaged("a block is longer than blocks are"));
+    /// Reads the next block. An empty block marks the end of the body.
+    fn next_block(&mut self) -> Result<(), BlockError> {
+        let mut header = [0; BLOCK_HEADER_BYTES];
+        self.read_input(&mut header)?;
+        let read_u32 = |index: usize| {
+            u32::from_le_bytes([
+                header[index],
+                header[index + 1],
+                header[index + 2],
+                header[index + 3],
+            ])
+        };
+        let (size, stored_checksum) = (read_u32(0) as usize, read_u32(4));
+        let offset = self.offset;
+        let corrupt = |reason| BlockError::Corrupt { offset, reason };
+        if size > BLOCK_PAYLOAD_BYTES + self.cipher.as_ref().map_or(0, |cipher| cipher.overhead()) {
+            return Err(corrupt("a block exceeds the maximum size"));
         }
         let mut block = std::mem::take(&mut self.block);
         block.resize(size, 0);
-        self.take(&mut block)?;
-        if checksum(self.number, &block) != stated {
-            return Err(damaged("the block's checksum does not match"));
+        self.read_input(&mut block)?;
+        if checksum(self.block_number, &block) != stored_checksum {
+            return Err(corrupt("the block's checksum does not match"));
         }
         if let Some(cipher) = &self.cipher {
-            let foreign = || damaged("the block is not what was encrypted here");
-            cipher.unseal(self.number, &mut block).ok_or_else(foreign)?;
+            let decrypt_error = || corrupt("the block fails authenticated decryption");
+            cipher.unseal(self.block_number, &mut block).ok_or_else(decrypt_error)?;
         }
-        self.at += (HEAD + size) as u64;
-        self.number += 1;
-        self.used = 0;
+        self.offset += (BLOCK_HEADER_BYTES + size) as u64;
+        self.block_number += 1;
+        self.consumed = 0;
         self.ended = block.is_empty();
         self.block = block;
         Ok(())
     }
 
-    fn take(&mut self, buffer: &mut [u8]) -> Result<(), Error> {
-        let got = fill(&mut self.input, buffer).map_err(Error::Io)?;
-        if got < buffer.len() {
-            return Err(Error::CutShort { offset: self.at });
+    fn read_input(&mut self, buffer: &mut [u8]) -> Result<(), BlockError> {
+        let filled = read_up_to(&mut self.input, buffer).map_err(BlockError::Io)?;
+        if filled < buffer.len() {
+            return Err(BlockError::Truncated { offset: self.offset });
         }
         Ok(())
     }
 
-    /// What made `read` fail; it says more than the error of a decoder above.
-    pub fn take_error(&mut self) -> Option<Error> {
+    /// Returns the error that made `read` fail. It is more specific than the error of a decoder that wraps this reader.
+    pub fn take_error(&mut self) -> Option<BlockError> {
         self.error.take()
     }
 
-    /// The decoder is done: nothing may be left.
-    pub fn expect_end(&mut self) -> Result<(), Error> {
-        if !self.ended && self.used == self.block.len() {
+    /// Verifies that no data remains after the decoder has finished.
+    pub fn expect_end(&mut self) -> Result<(), BlockError> {
+        if !self.ended && self.consumed == self.block.len() {
             self.next_block()?;
         }
-        let more = fill(&mut self.input, &mut [0]).map_err(Error::Io)?;
-        if !self.ended || more > 0 {
-            return Err(Error::Damaged {
-                offset: self.at,
-                what: "data follows the end of the state",
+        let trailing = read_up_to(&mut self.input, &mut [0]).map_err(BlockError::Io)?;
+        if !self.ended || trailing > 0 {
+            return Err(BlockError::Corrupt {
+                offset: self.offset,
+                reason: "data follows the end of the state",
             });
         }
         Ok(())
     }
 
-    /// Checks all blocks and the end, without decoding.
-    pub fn check_all(mut self) -> Result<(), Error> {
+    /// Verifies all blocks and the end marker without decoding the payload.
+    pub fn check_all(mut self) -> Result<(), BlockError> {
         while !self.ended {
             self.next_block()?;
         }
@@ -191,21 +207,21 @@ impl<R: Read> BlockReader<R> {
 
 impl<R: Read> Read for BlockReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        // A caller that reads on after an error gets nothing more.
+        // After an error, all further reads fail too.
         if self.error.is_some() {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        if self.used == self.block.len()
+        if self.consumed == self.block.len()
             && !self.ended
             && let Err(error) = self.next_block()
         {
             self.error = Some(error);
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let left = &self.block[self.used..];
-        let taken = left.len().min(out.len());
-        out[..taken].copy_from_slice(&left[..taken]);
-        self.used += taken;
-        Ok(taken)
+        let remaining = &self.block[self.consumed..];
+        let count = remaining.len().min(out.len());
+        out[..count].copy_from_slice(&remaining[..count]);
+        self.consumed += count;
+        Ok(count)
     }
 }

@@ -1,35 +1,36 @@
-//! For the fuzz target of this crate, under the feature `fuzzing` alone: checksums keep a fuzzer out,
-//! not an attacker, so they are made to hold.
+//! Support for this crate's fuzz target (feature `fuzzing`). Checksums would stop a fuzzer but not an attacker, so they
+//! are recomputed for fuzzed input.
 
-use super::{FIXED, MAGIC};
-use crate::blocks::{HEAD, checksum};
+use super::{MAGIC, PREAMBLE_BYTES};
+use crate::blocks::{BLOCK_HEADER_BYTES, checksum};
 
-/// Gives a file the magic and the checksums that its bytes should have.
-pub fn mend(bytes: &mut [u8]) {
-    if bytes.len() < FIXED {
+/// Overwrites the magic number and all checksums of a file with valid values.
+pub fn fix_checksums(bytes: &mut [u8]) {
+    if bytes.len() < PREAMBLE_BYTES {
         return;
     }
     bytes[..8].copy_from_slice(MAGIC);
-    let number = |bytes: &[u8], at: usize| {
-        u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize
+    let read_u32 = |bytes: &[u8], offset: usize| {
+        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+            as usize
     };
-    let end = FIXED.saturating_add(number(bytes, 12)).min(bytes.len());
+    let end = PREAMBLE_BYTES.saturating_add(read_u32(bytes, 12)).min(bytes.len());
     let mut sum = crc32fast::Hasher::new();
     sum.update(&bytes[8..16]);
-    sum.update(&bytes[FIXED..end]);
-    bytes[16..FIXED].copy_from_slice(&sum.finalize().to_le_bytes());
-    let mut at = end;
+    sum.update(&bytes[PREAMBLE_BYTES..end]);
+    bytes[16..PREAMBLE_BYTES].copy_from_slice(&sum.finalize().to_le_bytes());
+    let mut offset = end;
     for block in 0.. {
-        let body = at + HEAD;
+        let body = offset + BLOCK_HEADER_BYTES;
         if body > bytes.len() {
             return;
         }
-        let end = body.saturating_add(number(bytes, at)).min(bytes.len());
+        let end = body.saturating_add(read_u32(bytes, offset)).min(bytes.len());
         let sum = checksum(block, &bytes[body..end]);
-        bytes[at + 4..body].copy_from_slice(&sum.to_le_bytes());
+        bytes[offset + 4..body].copy_from_slice(&sum.to_le_bytes());
         if end == body {
             return;
         }
-        at = end;
+        offset = end;
     }
 }

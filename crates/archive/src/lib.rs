@@ -1,13 +1,14 @@
-//! A cluster's whole state as one file that people keep: what `cluster snapshot save` and the
-//! managers' schedule write, `cluster snapshot inspect` shows, and `cluster-manager recover` starts
-//! from.
+//! The file format for backups of the complete cluster state. `cluster snapshot save` and the managers' snapshot
+//! schedule write these files, `cluster snapshot inspect` displays them, and `cluster-manager recover` restores from
+//! them.
 //!
-//! A file is a magic, a checked header in JSON (so that it may grow), and a zstd stream of the
-//! encoded state, cut into blocks that carry their own checksums, closed by an empty one. The
-//! header holds the state's hash, so a file that reads at all is the state it says it is.
-//! It needs no key and nothing else to be read: anyone who has it has the cluster's secrets.
+//! A file consists of a magic number, a checksummed header in JSON (so that fields can be added), and a zstd stream of
+//! the encoded state. The stream is split into checksummed blocks and terminated by an empty block. The header contains
+//! the state's hash, so a successful read proves that the state matches the header. The file is self-contained and
+//! unencrypted: anyone who has it has the cluster's secrets.
 //!
-//! Never here: the managers' own log and snapshots (`cluster_raft`, which shares only [`blocks`]), networks, clocks.
+//! This crate uses no network and no clock. The managers' Raft log and snapshots are in `cluster_raft`, which shares
+//! only [`blocks`].
 
 pub mod blocks;
 #[cfg(feature = "fuzzing")]
@@ -23,36 +24,36 @@ use cluster_model::{ClusterVersion, State};
 use serde::{Deserialize, Serialize};
 
 use blocks::{BlockReader, BlockWriter};
-use hash::Hashing;
+use hash::HashWriter;
 pub use hash::state_hash;
 
 const MAGIC: &[u8; 8] = b"CLUSTSNP";
-/// Format that this program writes, and the newest it reads.
-const FORMAT: u32 = 1;
-/// Magic, format, length of the header, checksum.
-const FIXED: usize = 8 + 4 + 4 + 4;
-/// Bound of the header: a few managers with their addresses.
-const HEADER_LIMIT: usize = 1 << 20;
-/// Fast; the state is mostly small numbers and repeats.
-const LEVEL: i32 = 3;
-/// Fields go to and come from the compressor together, so many bytes at a time: most are of one byte.
-const FIELDS: usize = 64 << 10;
+/// The format version that this binary writes, and the newest version that it reads.
+const FORMAT_VERSION: u32 = 1;
+/// Size of the fixed preamble: magic number, format version, header length and checksum.
+const PREAMBLE_BYTES: usize = 8 + 4 + 4 + 4;
+/// Maximum size of the JSON header, which mostly lists a few managers and their addresses.
+const MAX_HEADER_BYTES: usize = 1 << 20;
+/// A fast zstd level is sufficient, because the state consists mostly of small numbers and repeated values.
+const COMPRESSION_LEVEL: i32 = 3;
+/// Size of the buffer between postcard and zstd. Most fields are a single byte, so they are passed in batches.
+const CODEC_BUFFER_BYTES: usize = 64 << 10;
 
-/// What a file states about itself.
+/// The metadata of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct ArchiveHeader {
     pub cluster_id: String,
     pub cluster_name: String,
-    /// When it was written, milliseconds since 1970.
+    /// The creation time, in milliseconds since the Unix epoch.
     pub created_at_ms: u64,
-    /// Log index of the last entry in it, and that entry's term.
+    /// Raft index of the last log entry in the snapshot. `term` is the term of that entry.
     pub index: u64,
     pub term: u64,
-    /// Version of the program that wrote it.
+    /// Version of the binary that wrote the file.
     pub program: String,
     /// SHA-256 of the state, see [`state_hash`].
     pub state_hash: String,
-    /// The managers then.
+    /// The cluster's managers at the time of the snapshot.
     pub managers: Vec<SavedManager>,
 }
 
@@ -63,17 +64,17 @@ pub struct SavedManager {
     pub address: String,
 }
 
-impl Header {
-    /// Describes a state at a log position. The hash is computed here.
-    pub fn of(
+impl ArchiveHeader {
+    /// Creates the header for a state at the given log position, and computes the state's hash.
+    pub fn from_state(
         state: &State,
         (term, index): (u64, u64),
         created_at_ms: u64,
         program: &str,
-    ) -> Result<Self, Error> {
-        let cluster = state.cluster().ok_or(Error::NoCluster)?;
-        let member =
-            |(id, manager): (&cluster_model::NodeId, &cluster_model::Manager)| SavedManager {
+    ) -> Result<Self, ArchiveError> {
+        let cluster = state.cluster().ok_or(ArchiveError::NoCluster)?;
+        let to_saved =
+            |(id, manager): (&cluster_model::NodeId, &cluster_model::ManagerMember)| SavedManager {
                 id: id.to_string(),
                 name: manager.name.clone(),
                 address: manager.address.clone(),
@@ -86,33 +87,35 @@ impl Header {
             term,
             program: program.to_owned(),
             state_hash: state_hash(state)?,
-            managers: cluster.managers.iter().map(member).collect(),
+            managers: cluster.managers.iter().map(to_saved).collect(),
         })
     }
 }
 
-/// Why a file cannot be read, or a state not written.
+/// An error in reading or writing a snapshot file.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("cannot {doing}")]
+pub enum ArchiveError {
+    #[error("cannot {operation}")]
     Io {
-        doing: &'static str,
+        operation: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("this is no snapshot of a cluster: it begins with something else")]
+    #[error("this is not a cluster snapshot: the magic number does not match")]
     NotASnapshot,
     #[error(
-        "the snapshot is from a newer version (format {found}, this program knows up to {known}); \
+        "the snapshot is from a newer version (format {found}, this program knows up to {supported}); \
          use the newer program"
     )]
-    Newer { found: u32, known: u32 },
-    #[error("the snapshot is damaged at offset {offset}: {what}; take another copy")]
-    Damaged { offset: u64, what: &'static str },
+    UnsupportedFormat { found: u32, supported: u32 },
+    #[error("the snapshot is damaged at offset {offset}: {reason}; take another copy")]
+    Corrupt { offset: u64, reason: &'static str },
     #[error("the snapshot was cut short at offset {offset}; take another copy")]
-    CutShort { offset: u64 },
-    #[error("the snapshot's state hashes to {found}, its header says {stated}; take another copy")]
-    OtherState { found: String, stated: String },
+    Truncated { offset: u64 },
+    #[error(
+        "the snapshot's state hashes to {found}, its header says {expected}; take another copy"
+    )]
+    HashMismatch { found: String, expected: String },
     #[error("the state cannot be encoded")]
     Encode(#[source] FormatError),
     #[error("the snapshot's state cannot be understood by this program")]
@@ -121,136 +124,153 @@ pub enum Error {
     NoCluster,
 }
 
-/// Writes a file. `out` is written to in pieces of some 256 KiB.
-pub fn write(header: &Header, state: &State, mut out: impl Write) -> Result<(), Error> {
-    let io = |source| Error::Io { doing: "write the snapshot", source };
-    let text = serde_json::to_vec(header).map_err(|error| io(io::Error::other(error)))?;
-    let len = u32::try_from(text.len()).unwrap_or(u32::MAX);
-    let mut fixed = Vec::with_capacity(FIXED + text.len());
-    fixed.extend_from_slice(MAGIC);
-    fixed.extend_from_slice(&FORMAT.to_le_bytes());
-    fixed.extend_from_slice(&len.to_le_bytes());
+/// Writes a snapshot file. `out` receives writes of about 256 KiB.
+pub fn write(
+    header: &ArchiveHeader,
+    state: &State,
+    mut out: impl Write,
+) -> Result<(), ArchiveError> {
+    let io_error = |source| ArchiveError::Io { operation: "write the snapshot", source };
+    let json = serde_json::to_vec(header).map_err(|error| io_error(io::Error::other(error)))?;
+    let len = u32::try_from(json.len()).unwrap_or(u32::MAX);
+    let mut preamble = Vec::with_capacity(PREAMBLE_BYTES + json.len());
+    preamble.extend_from_slice(MAGIC);
+    preamble.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
+    preamble.extend_from_slice(&len.to_le_bytes());
     let mut sum = crc32fast::Hasher::new();
-    sum.update(&fixed[8..]);
-    sum.update(&text);
-    fixed.extend_from_slice(&sum.finalize().to_le_bytes());
-    fixed.extend_from_slice(&text);
-    out.write_all(&fixed).map_err(io)?;
+    sum.update(&preamble[8..]);
+    sum.update(&json);
+    preamble.extend_from_slice(&sum.finalize().to_le_bytes());
+    preamble.extend_from_slice(&json);
+    out.write_all(&preamble).map_err(io_error)?;
     let mut blocks = BlockWriter::new(out, None);
-    let packer = zstd::Encoder::new(&mut blocks, LEVEL).map_err(io)?;
-    let mut fields = BufWriter::with_capacity(FIELDS, packer);
-    format::encode_state(state, &mut fields).map_err(|error| match error {
-        FormatError::Io(source) => io(source),
-        error => Error::Encode(error),
+    let encoder = zstd::Encoder::new(&mut blocks, COMPRESSION_LEVEL).map_err(io_error)?;
+    let mut buffered = BufWriter::with_capacity(CODEC_BUFFER_BYTES, encoder);
+    format::encode_state(state, &mut buffered).map_err(|error| match error {
+        FormatError::Io(source) => io_error(source),
+        error => ArchiveError::Encode(error),
     })?;
-    let packer = fields.into_inner().map_err(|error| io(error.into_error()))?;
-    packer.finish().map_err(io)?;
-    blocks.finish().map(drop).map_err(io)
+    let encoder = buffered.into_inner().map_err(|error| io_error(error.into_error()))?;
+    encoder.finish().map_err(io_error)?;
+    blocks.finish().map(drop).map_err(io_error)
 }
 
-/// Reads and checks the header only.
-pub fn read_header(mut input: impl Read) -> Result<Header, Error> {
-    header(&mut input).map(|(header, _)| header)
+/// Reads and verifies only the header.
+pub fn read_header(mut input: impl Read) -> Result<ArchiveHeader, ArchiveError> {
+    parse_header(&mut input).map(|(header, _)| header)
 }
 
-/// Reads and checks a whole file: every block, the end, and the hash.
-pub fn read(input: impl Read) -> Result<(Header, State), Error> {
-    body(input, decode)
+/// Reads a complete file, and verifies every block, the end marker and the state hash.
+pub fn read(input: impl Read) -> Result<(ArchiveHeader, State), ArchiveError> {
+    read_verified(input, decode)
 }
 
-/// Checks as much as [`read`], and understands nothing of the state: a newer program may have written it.
-pub fn check(input: impl Read) -> Result<Header, Error> {
+/// Verifies a file like [`read`] but without decoding the state, so it also works for states that a newer binary wrote.
+pub fn check(input: impl Read) -> Result<ArchiveHeader, ArchiveError> {
     let hash = |blocks: &mut BlockReader<_>| {
-        let mut unpacked = Hashing::new(zstd::Decoder::new(blocks).map_err(reading)?);
-        io::copy(&mut unpacked, &mut io::sink()).map_err(reading)?;
-        Ok((unpacked.finish(), ()))
+        let mut decompressed = HashWriter::new(zstd::Decoder::new(blocks).map_err(read_error)?);
+        io::copy(&mut decompressed, &mut io::sink()).map_err(read_error)?;
+        Ok((decompressed.finish(), ()))
     };
-    body(input, hash).map(|(header, ())| header)
+    read_verified(input, hash).map(|(header, ())| header)
 }
 
-/// `read` returns the hash of the state, and what it decoded.
-fn body<R: Read, T>(
+/// Reads the header, passes the body to `read`, and verifies the result. `read` returns the state hash and the decoded
+/// value.
+fn read_verified<R: Read, T>(
     mut input: R,
-    read: impl FnOnce(&mut BlockReader<R>) -> Result<(String, T), Error>,
-) -> Result<(Header, T), Error> {
-    let (header, at) = header(&mut input)?;
-    let mut blocks = BlockReader::new(input, at, None);
-    let done = read(&mut blocks);
-    // A bad block stops the decoder with a vaguer error than its own.
+    read: impl FnOnce(&mut BlockReader<R>) -> Result<(String, T), ArchiveError>,
+) -> Result<(ArchiveHeader, T), ArchiveError> {
+    let (header, offset) = parse_header(&mut input)?;
+    let mut blocks = BlockReader::new(input, offset, None);
+    let result = read(&mut blocks);
+    // Prefer the block error, because the decoder reports a bad block with a less specific error.
     if let Some(error) = blocks.take_error() {
         return Err(error.into());
     }
-    let (found, made) = done?;
+    let (found, value) = result?;
     blocks.expect_end()?;
     if found != header.state_hash {
-        return Err(Error::OtherState { found, stated: header.state_hash });
+        return Err(ArchiveError::HashMismatch { found, expected: header.state_hash });
     }
-    Ok((header, made))
+    Ok((header, value))
 }
 
-impl From<blocks::Error> for Error {
-    fn from(error: blocks::Error) -> Self {
+impl From<blocks::BlockError> for ArchiveError {
+    fn from(error: blocks::BlockError) -> Self {
         match error {
-            blocks::Error::Io(source) => reading(source),
-            blocks::Error::CutShort { offset } => Self::CutShort { offset },
-            blocks::Error::Damaged { offset, what } => Self::Damaged { offset, what },
+            blocks::BlockError::Io(source) => read_error(source),
+            blocks::BlockError::Truncated { offset } => Self::Truncated { offset },
+            blocks::BlockError::Corrupt { offset, reason: what } => {
+                Self::Corrupt { offset, reason: what }
+            }
         }
     }
 }
 
-fn reading(source: io::Error) -> Error {
-    Error::Io { doing: "read the snapshot", source }
+fn read_error(source: io::Error) -> ArchiveError {
+    ArchiveError::Io { operation: "read the snapshot", source }
 }
 
-fn header(input: &mut impl Read) -> Result<(Header, u64), Error> {
-    let mut fixed = [0; FIXED];
-    let got = blocks::fill(input, &mut fixed).map_err(reading)?;
-    if got < 8 || &fixed[..8] != MAGIC {
-        return Err(Error::NotASnapshot);
+fn parse_header(input: &mut impl Read) -> Result<(ArchiveHeader, u64), ArchiveError> {
+    let mut preamble = [0; PREAMBLE_BYTES];
+    let filled = blocks::read_up_to(input, &mut preamble).map_err(read_error)?;
+    if filled < 8 || &preamble[..8] != MAGIC {
+        return Err(ArchiveError::NotASnapshot);
     }
-    if got < FIXED {
-        return Err(Error::CutShort { offset: got as u64 });
+    if filled < PREAMBLE_BYTES {
+        return Err(ArchiveError::Truncated { offset: filled as u64 });
     }
-    let number =
-        |at: usize| u32::from_le_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
-    let (format, len, stated) = (number(8), number(12) as usize, number(16));
-    let damaged = |what| Error::Damaged { offset: 8, what };
-    if len > HEADER_LIMIT {
-        return Err(damaged("the header's length is impossible"));
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes([
+            preamble[offset],
+            preamble[offset + 1],
+            preamble[offset + 2],
+            preamble[offset + 3],
+        ])
+    };
+    let (format, len, expected) = (read_u32(8), read_u32(12) as usize, read_u32(16));
+    let corrupt = |reason| ArchiveError::Corrupt { offset: 8, reason };
+    if len > MAX_HEADER_BYTES {
+        return Err(corrupt("the header's length exceeds the limit"));
     }
-    let mut text = vec![0; len];
-    let got = blocks::fill(input, &mut text).map_err(reading)?;
-    if got < len {
-        return Err(Error::CutShort { offset: (FIXED + got) as u64 });
+    let mut json = vec![0; len];
+    let filled = blocks::read_up_to(input, &mut json).map_err(read_error)?;
+    if filled < len {
+        return Err(ArchiveError::Truncated { offset: (PREAMBLE_BYTES + filled) as u64 });
     }
     let mut sum = crc32fast::Hasher::new();
-    sum.update(&fixed[8..16]);
-    sum.update(&text);
-    if sum.finalize() != stated {
-        return Err(damaged("the header's checksum does not match"));
+    sum.update(&preamble[8..16]);
+    sum.update(&json);
+    if sum.finalize() != expected {
+        return Err(corrupt("the header's checksum does not match"));
     }
-    if format > FORMAT {
-        return Err(Error::Newer { found: format, known: FORMAT });
+    if format > FORMAT_VERSION {
+        return Err(ArchiveError::UnsupportedFormat { found: format, supported: FORMAT_VERSION });
     }
     let header =
-        serde_json::from_slice(&text).map_err(|_| damaged("the header has other fields"))?;
-    Ok((header, (FIXED + len) as u64))
+        serde_json::from_slice(&json).map_err(|_| corrupt("the header cannot be parsed"))?;
+    Ok((header, (PREAMBLE_BYTES + len) as u64))
 }
 
 /// Returns the state and the hash of its bytes. A later release may encode the same state differently.
-fn decode<R: Read>(blocks: &mut BlockReader<R>) -> Result<(String, State), Error> {
-    let unpacked = Hashing::new(zstd::Decoder::new(blocks).map_err(reading)?);
-    let mut unpacked = BufReader::with_capacity(FIELDS, unpacked);
-    let state = format::decode_state(&mut unpacked).map_err(|error| match error {
-        FormatError::Newer(found) => {
-            Error::Newer { found: found.into(), known: ClusterVersion::CURRENT.into() }
-        }
-        error => Error::Decode(error),
+fn decode<R: Read>(blocks: &mut BlockReader<R>) -> Result<(String, State), ArchiveError> {
+    let decompressed = HashWriter::new(zstd::Decoder::new(blocks).map_err(read_error)?);
+    let mut decompressed = BufReader::with_capacity(CODEC_BUFFER_BYTES, decompressed);
+    let state = format::decode_state(&mut decompressed).map_err(|error| match error {
+        FormatError::Newer(found) => ArchiveError::UnsupportedFormat {
+            found: found.into(),
+            supported: ClusterVersion::CURRENT.into(),
+        },
+        error => ArchiveError::Decode(error),
     })?;
-    // The stream's own end is read too, so that all blocks are looked at.
-    let more = blocks::fill(&mut unpacked, &mut [0]).map_err(reading)?;
-    if more > 0 {
-        return Err(Error::Damaged { offset: 0, what: "data follows the end of the state" });
+    // Read to the end of the zstd stream, so that all blocks are verified.
+    let trailing = blocks::read_up_to(&mut decompressed, &mut [0]).map_err(read_error)?;
+    if trailing > 0 {
+        return Err(ArchiveError::Corrupt {
+            offset: 0,
+            reason: "data follows the end of the state",
+        });
     }
-    Ok((unpacked.into_inner().finish(), state))
+    Ok((decompressed.into_inner().finish(), state))
 }

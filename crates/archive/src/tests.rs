@@ -2,12 +2,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use cluster_model::cluster::{Cluster, Secret};
-use cluster_model::{Command, Manager, NodeId, State};
+use cluster_model::{Command, ManagerMember, NodeId, State};
 
 use super::*;
 
-fn state(nodes: u64) -> State {
-    let manager = Manager { name: "m1".into(), address: "10.0.0.1:7100".into(), joined_at_ms: 5 };
+fn sample_state(nodes: u64) -> State {
+    let manager =
+        ManagerMember { name: "m1".into(), address: "10.0.0.1:7100".into(), joined_at_ms: 5 };
     let cluster = Cluster {
         name: "prod".into(),
         created_at_ms: 5,
@@ -28,19 +29,19 @@ fn state(nodes: u64) -> State {
     state
 }
 
-fn file(nodes: u64) -> (Header, State, Vec<u8>) {
-    let state = state(nodes);
-    let header = Header::of(&state, (3, 1 + nodes), 9, "0.1.0").unwrap();
+fn sample_file(nodes: u64) -> (ArchiveHeader, State, Vec<u8>) {
+    let state = sample_state(nodes);
+    let header = ArchiveHeader::from_state(&state, (3, 1 + nodes), 9, "0.1.0").unwrap();
     let mut bytes = Vec::new();
     write(&header, &state, &mut bytes).unwrap();
     (header, state, bytes)
 }
 
 #[test]
-fn what_is_written_is_read_again_with_the_same_hash() {
-    // The larger one takes several blocks.
+fn round_trip_preserves_state_and_hash() {
+    // The largest state spans several blocks.
     for nodes in [0, 3, 40_000] {
-        let (header, state, bytes) = file(nodes);
+        let (header, state, bytes) = sample_file(nodes);
         let (read_header, read_state) = read(bytes.as_slice()).unwrap();
         assert_eq!((&read_header, &read_state), (&header, &state));
         assert_eq!(state_hash(&read_state).unwrap(), header.state_hash);
@@ -49,31 +50,31 @@ fn what_is_written_is_read_again_with_the_same_hash() {
 }
 
 #[test]
-fn other_states_have_other_hashes() {
-    assert_ne!(state_hash(&state(1)).unwrap(), state_hash(&state(2)).unwrap());
+fn different_states_have_different_hashes() {
+    assert_ne!(state_hash(&sample_state(1)).unwrap(), state_hash(&sample_state(2)).unwrap());
 }
 
 #[test]
-fn any_flipped_bit_and_any_cut_is_noticed() {
-    let (_, _, bytes) = file(20);
-    for at in 0..bytes.len() {
+fn bit_flips_and_truncation_are_detected() {
+    let (_, _, bytes) = sample_file(20);
+    for offset in 0..bytes.len() {
         let mut flipped = bytes.clone();
-        flipped[at] ^= 1 << (at % 8);
-        assert!(read(flipped.as_slice()).is_err(), "a flip at {at} of {}", bytes.len());
-        assert!(read(&bytes[..at]).is_err(), "a cut at {at}");
-        let unseen = check(flipped.as_slice()).is_ok() || check(&bytes[..at]).is_ok();
-        assert!(!unseen, "a check sees neither a flip nor a cut at {at}");
+        flipped[offset] ^= 1 << (offset % 8);
+        assert!(read(flipped.as_slice()).is_err(), "bit flip at {offset} of {}", bytes.len());
+        assert!(read(&bytes[..offset]).is_err(), "truncation at {offset}");
+        let undetected = check(flipped.as_slice()).is_ok() || check(&bytes[..offset]).is_ok();
+        assert!(!undetected, "check missed a bit flip or truncation at {offset}");
     }
     let mut longer = bytes.clone();
     longer.push(0);
-    assert!(matches!(read(longer.as_slice()), Err(Error::Damaged { .. })));
-    assert!(matches!(read(&b"hello"[..]), Err(Error::NotASnapshot)));
-    assert!(matches!(read(&bytes[..12]), Err(Error::CutShort { .. })));
+    assert!(matches!(read(longer.as_slice()), Err(ArchiveError::Corrupt { .. })));
+    assert!(matches!(read(&b"hello"[..]), Err(ArchiveError::NotASnapshot)));
+    assert!(matches!(read(&bytes[..12]), Err(ArchiveError::Truncated { .. })));
 }
 
 #[test]
-fn a_newer_format_is_named() {
-    let (_, _, mut bytes) = file(0);
+fn newer_format_is_reported_as_newer() {
+    let (_, _, mut bytes) = sample_file(0);
     bytes[8] = 2;
     let len = u32::from_le_bytes(bytes[12..16].try_into().unwrap()) as usize;
     let mut sum = crc32fast::Hasher::new();
@@ -84,27 +85,28 @@ fn a_newer_format_is_named() {
     assert!(error.to_string().contains("newer"), "{error}");
 }
 
-/// What this release writes, every later one must read. `UPDATE_GOLDEN=1` writes the file anew.
+/// All later releases must be able to read the files of this release. `UPDATE_GOLDEN=1` regenerates the golden file.
 #[test]
-fn a_frozen_file_reads_as_ever() {
+fn golden_file_remains_readable() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/snapshot-1.hex");
-    let (header, state, bytes) = file(3);
+    let (header, state, bytes) = sample_file(3);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, hex::encode(&bytes)).unwrap();
     }
-    let frozen = hex::decode(std::fs::read_to_string(&path).unwrap().trim()).unwrap();
-    let (read_header, read_state) = read(frozen.as_slice()).unwrap();
+    let golden = hex::decode(std::fs::read_to_string(&path).unwrap().trim()).unwrap();
+    let (read_header, read_state) = read(golden.as_slice()).unwrap();
     assert_eq!((read_header, read_state), (header, state));
 }
 
-/// Of a state that no program of ours will ever know. `clusterctl` saves it all the same.
+/// The golden file has a state format that no release will ever support. `clusterctl` must still be able to save such a
+/// snapshot.
 #[test]
-fn a_file_can_be_checked_by_programs_that_do_not_know_its_state() {
+fn check_accepts_unknown_state_format() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/unknown-state.hex");
-    let (header, _, known) = file(3);
+    let (header, _, known) = sample_file(3);
     assert_eq!(check(known.as_slice()).unwrap(), header);
     let unknown = hex::decode(std::fs::read_to_string(&path).unwrap().trim()).unwrap();
-    assert!(matches!(read(unknown.as_slice()), Err(Error::Newer { .. })));
+    assert!(matches!(read(unknown.as_slice()), Err(ArchiveError::UnsupportedFormat { .. })));
     assert_eq!(check(unknown.as_slice()).unwrap(), header);
 }

@@ -1,11 +1,11 @@
-//! The connection to a cluster: to the first manager that responds, and to the next when that one fails.
+//! The connection to a cluster. It uses the first manager that responds, and fails over to the next.
 //!
-//! *Flow.* The context's managers are dialled in its order, the next one as soon as the one before fails or is slow;
-//! the first whose certificate and first bytes check out is used. Each response carries the managers' addresses;
-//! nothing else is remembered between processes.
+//! *Flow.* The context's managers are dialled in order, and the next attempt starts as soon as the previous one fails
+//! or is slow. The first manager whose certificate and first bytes are valid is used. Each response carries the
+//! managers' addresses; nothing else is persisted between processes.
 //!
-//! *Guarantees.* A request is sent again, to another manager, only when it is certain that it changed nothing; a write
-//! whose outcome is unknown is reported as such. No field is sent to a manager of an earlier release that would ignore it.
+//! *Guarantees.* A request is retried on another manager only if it certainly had no effect. A write whose outcome is
+//! unknown is reported as such. A field is never sent to an older manager that would ignore it.
 
 mod calls;
 mod dial;
@@ -36,41 +36,41 @@ use crate::contexts::{self, Selection};
 use crate::error::{Error, Exit};
 
 type Control = ControlClient<Channel>;
-/// A response of any type, which lets all calls share one compiled retry loop.
+/// A type-erased response, so that all RPCs share one compiled retry loop.
 type AnyMessage = Box<dyn Any + Send>;
 /// One attempt to send a request to one manager.
 type Attempt = BoxFuture<'static, Result<Response<AnyMessage>, Status>>;
 
-/// Lists are paged, so no response is longer than this.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The first wait before a request is sent again to a busy manager; each further one is twice as long.
-const BUSY_PAUSE: Duration = Duration::from_millis(200);
-/// How long it may take to learn why a connection broke.
-const REFUSAL_WITHIN: Duration = Duration::from_secs(2);
-/// Messages to a program in a task that may wait for the connection.
-const EXEC_QUEUE: usize = 4;
-const LOOK_BEFORE_REPEATING: &str =
+/// Maximum size of a response. Lists are paginated, so no response exceeds it.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Initial back-off before a request to a busy manager is retried. It doubles with each retry.
+const BUSY_INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+/// Timeout for checking whether a connection broke because the user was revoked.
+const REVOCATION_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of exec messages that are queued for sending.
+const EXEC_QUEUE_CAPACITY: usize = 4;
+const UNKNOWN_OUTCOME_HINT: &str =
     "the change may or may not have happened; look before repeating it";
 
-/// A connection to the managers of one cluster, made at the first request.
+/// A connection to the managers of one cluster. It is established on the first request.
 ///
-/// A request that certainly changed nothing is repeated with another manager. A write whose outcome is unknown is
-/// never repeated: it returns an [`Error`] whose hint says so.
+/// A request that certainly had no effect is retried on another manager. A write whose outcome is unknown is never
+/// retried: it returns an [`Error`] whose hint explains this.
 pub struct Client {
     tls: TlsClient,
     context: Context,
-    /// The context's file, if it may be changed automatically.
+    /// Path of the context's file, if the client may update it automatically.
     file: Option<PathBuf>,
     clock: Clock,
-    /// Only grows, so that indexes stay valid.
+    /// Addresses of the managers. The list is append-only, so that indexes stay valid.
     managers: Vec<String>,
     timeout: Duration,
-    /// The manager in use, by its index in the list.
+    /// The current manager: its index in `managers`, and its gRPC client.
     current: Option<(usize, Control)>,
-    /// How much that manager understands, once it has responded.
+    /// Feature version of the current manager, known after its first response.
     manager_version: Option<ClusterVersion>,
-    /// Managers that responded but could not serve.
-    useless: Vec<usize>,
+    /// Indexes of the managers that accepted a connection but could not serve a request.
+    failed_managers: Vec<usize>,
     /// Whether the certificate was already checked for renewal.
     checked_expiry: bool,
 }
@@ -82,15 +82,16 @@ enum CallKind {
 }
 
 impl Client {
-    /// A client with the selected context. If that is a stored one, its file is kept up to date: with the managers'
-    /// addresses, and with a renewed certificate. `timeout` bounds the search for a manager, and each response.
+    /// Creates a client for the selected context. If the context is in the user's store, its file is kept up to date
+    /// with the managers' addresses and with renewed certificates. `timeout` applies to finding a manager, and to each
+    /// response.
     pub fn open(selection: &Selection, timeout: Duration) -> Result<Self, Error> {
         let file = selection.path()?;
         let client = Self::new(&contexts::load(&file)?, timeout)?;
         Ok(Self { file: contexts::is_kept_here(&file).then_some(file), ..client })
     }
 
-    /// As [`Self::open`], with a context in memory: no file is read or written.
+    /// Like [`Self::open`], but for a context in memory. No file is read or written.
     pub fn new(context: &Context, timeout: Duration) -> Result<Self, Error> {
         let identity = context.identity().map_err(|error| Error::caused(&error))?;
         let identity = TlsIdentity::new(identity).map_err(|error| Error::caused(&error))?;
@@ -103,38 +104,38 @@ impl Client {
             timeout,
             current: None,
             manager_version: None,
-            useless: Vec::new(),
+            failed_managers: Vec::new(),
             checked_expiry: false,
         })
     }
 
-    /// Lets responses set this clock, so that several clients share one.
+    /// Makes responses update the given clock, so that several clients can share it.
     #[must_use]
     pub fn with_clock(self, clock: &Clock) -> Self {
         Self { clock: clock.clone(), ..self }
     }
 
-    /// The context, with the addresses that managers have sent since it was read.
+    /// Returns the context, including the addresses that managers have sent since it was loaded.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The cluster's time, as of the last response.
+    /// Returns the cluster's clock, which each response updates.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
 
-    /// Takes the time and the managers' addresses from the headers of a response.
-    fn learn(&mut self, headers: &MetadataMap) {
-        time::told(headers).into_iter().for_each(|now_ms| self.clock.set(now_ms));
-        self.manager_version = Some(version::of_manager(headers));
-        let header = headers.get(contacts::KEY).and_then(|header| header.to_str().ok());
+    /// Updates the clock, the manager's version and the managers' addresses from the headers of a response.
+    fn update_from_headers(&mut self, headers: &MetadataMap) {
+        time::from_headers(headers).into_iter().for_each(|now_ms| self.clock.set(now_ms));
+        self.manager_version = Some(version::from_headers(headers));
+        let header = headers.get(contacts::HEADER).and_then(|header| header.to_str().ok());
         let addresses = contacts::decode(header.unwrap_or_default());
         if !self.context.learn(&addresses) {
             return;
         }
         if let Some(file) = &self.file {
-            contexts::keep_managers(file, &addresses);
+            contexts::save_managers(file, &addresses);
         }
         let new = addresses.into_iter().filter(|address| !self.managers.contains(address));
         self.managers.extend(new.collect::<Vec<_>>());
@@ -144,40 +145,40 @@ impl Client {
         if let Some((_, control)) = &self.current {
             return Ok(control.clone());
         }
-        let (place, channel) = self.dial().await?;
-        let control = ControlClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        self.current = Some((place, control.clone()));
+        let (index, channel) = self.dial().await?;
+        let control = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        self.current = Some((index, control.clone()));
         Ok(control)
     }
 
-    /// Forgets the manager in use, so that the next request goes to another.
+    /// Disconnects from the current manager, so that the next request goes to another one.
     pub fn leave_manager(&mut self) {
-        if let Some((place, _)) = self.current.take() {
-            self.useless.push(place);
+        if let Some((index, _)) = self.current.take() {
+            self.failed_managers.push(index);
         }
         self.manager_version = None;
     }
 
-    /// Refuses fields that the manager in use would ignore. If it has not yet reported how much it understands, another
-    /// request finds that out.
-    async fn check(
+    /// Rejects fields that the current manager would ignore. If the manager's version is not known yet, an extra
+    /// request fetches it.
+    async fn check_version(
         &mut self,
         control: &Control,
         requirement: Option<&VersionRequirement>,
     ) -> Result<(), Status> {
         let Some(requirement) = requirement else { return Ok(()) };
         let manager = match self.manager_version {
-            Some(known) => known,
+            Some(version) => version,
             None => {
                 let request = pb::GetClusterRequest { stale: true, ..Default::default() };
                 let response = control.clone().get_cluster(request).await?;
-                *self.manager_version.insert(version::of_manager(response.metadata()))
+                *self.manager_version.insert(version::from_headers(response.metadata()))
             }
         };
         version::check(requirement, manager).map_err(Status::from)
     }
 
-    /// The attempts of `send` must return an `A`.
+    /// Sends a request with retries. `send` must produce a response of type `A`.
     async fn call<Q: Clone + Sync, A: 'static>(
         &mut self,
         kind: CallKind,
@@ -196,84 +197,85 @@ impl Client {
         requirement: Option<VersionRequirement>,
         send: &(dyn Fn(Control) -> Attempt + Sync),
     ) -> Result<AnyMessage, Error> {
-        let mut last: Option<Error> = None;
-        let (begun, limit) = (Instant::now(), self.timeout);
-        let mut pause = BUSY_PAUSE;
-        let mut asked = 0;
-        while asked < self.managers.len().max(1) {
+        let mut last_error: Option<Error> = None;
+        let (start, timeout) = (Instant::now(), self.timeout);
+        let mut backoff = BUSY_INITIAL_BACKOFF;
+        let mut attempts = 0;
+        while attempts < self.managers.len().max(1) {
             let control = match self.control().await {
                 Ok(control) => control,
-                // A manager's own error is more useful than that the others cannot be reached.
-                Err(error) => return Err(last.unwrap_or(error)),
+                // An error that a manager returned is more useful than the failure to reach the remaining managers.
+                Err(error) => return Err(last_error.unwrap_or(error)),
             };
-            let sent = async {
-                self.check(&control, requirement.as_ref()).await?;
+            let result = async {
+                self.check_version(&control, requirement.as_ref()).await?;
                 send(control).await
             };
-            let sent = tokio::time::timeout(limit, sent).await;
-            let status = match sent {
+            let result = tokio::time::timeout(timeout, result).await;
+            let status = match result {
                 Ok(Ok(response)) => {
-                    self.learn(response.metadata());
-                    Box::pin(self.keep_fresh()).await;
+                    self.update_from_headers(response.metadata());
+                    Box::pin(self.renew_if_due()).await;
                     return Ok(response.into_inner());
                 }
                 Ok(Err(status)) => status,
-                Err(_) => return Err(self.no_response(kind)),
+                Err(_) => return Err(self.timeout_error(kind)),
             };
-            // Nothing was done, and the other managers are just as busy.
-            if code_of(&status) == Some(Code::Busy) && begun.elapsed() + pause < self.timeout {
-                tokio::time::sleep(pause).await;
-                pause *= 2;
+            // The request had no effect. Retry on the same manager, because the other managers are just as busy.
+            if code_of(&status) == Some(Code::Busy) && start.elapsed() + backoff < self.timeout {
+                tokio::time::sleep(backoff).await;
+                backoff *= 2;
                 continue;
             }
-            asked += 1;
-            let error = self.describe(kind, &status);
-            if !changed_nothing(kind, &status) {
+            attempts += 1;
+            let error = self.convert_status(kind, &status);
+            if !is_safe_to_retry(kind, &status) {
                 return Err(error);
             }
-            last = Some(error);
+            last_error = Some(error);
             self.leave_manager();
         }
-        Err(last.unwrap_or_else(|| Error::unreachable("the context names no manager")))
+        Err(last_error.unwrap_or_else(|| Error::unreachable("the context names no manager")))
     }
 
     fn address(&self) -> &str {
-        let place = self.current.as_ref().map(|(place, _)| *place);
-        place.and_then(|place| self.managers.get(place)).map_or("the manager", String::as_str)
+        let index = self.current.as_ref().map(|(index, _)| *index);
+        index.and_then(|index| self.managers.get(index)).map_or("the manager", String::as_str)
     }
 
-    fn no_response(&self, kind: CallKind) -> Error {
+    fn timeout_error(&self, kind: CallKind) -> Error {
         let message = format!("{} did not answer within {:?}", self.address(), self.timeout);
         let error = Error::timed_out(message);
         match kind {
-            CallKind::Write => error.hint(LOOK_BEFORE_REPEATING),
+            CallKind::Write => error.hint(UNKNOWN_OUTCOME_HINT),
             CallKind::Read => error.hint("allow more time with --timeout, or read with --stale"),
         }
     }
 
-    /// A status from a manager, or from the connection when it carries none of our codes.
-    fn describe(&self, kind: CallKind, status: &Status) -> Error {
-        let broken = code_of(status).is_none()
+    /// Converts a status to an error. A status without one of our error codes may come from the transport instead of a
+    /// manager.
+    fn convert_status(&self, kind: CallKind, status: &Status) -> Error {
+        let is_broken = code_of(status).is_none()
             && matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown);
         if let Some(cause) = find_connect_error(status) {
             return Error { exit: Exit::Unreachable, ..Error::caused(cause) };
         }
-        if !broken {
+        if !is_broken {
             return Error::from_status(status);
         }
         let error = Error::unreachable(format!("the connection to {} broke", self.address()))
             .cause(status.message().to_owned());
-        if kind == CallKind::Write { error.hint(LOOK_BEFORE_REPEATING) } else { error }
+        if kind == CallKind::Write { error.hint(UNKNOWN_OUTCOME_HINT) } else { error }
     }
 }
 
-/// Whether the request can be sent to another manager without doing anything twice.
-fn changed_nothing(kind: CallKind, status: &Status) -> bool {
+/// Returns whether the request can be retried on another manager without being executed twice.
+fn is_safe_to_retry(kind: CallKind, status: &Status) -> bool {
     if find_connect_error(status).is_some() {
         return true;
     }
     match code_of(status) {
-        // While managers are being upgraded, another one may know it.
+        // During an upgrade, another manager may already support the request.
         Some(Code::NoLeader | Code::Stopping | Code::OlderManager) => true,
         Some(_) => false,
         None => kind == CallKind::Read && status.code() == tonic::Code::Unavailable,
@@ -281,31 +283,33 @@ fn changed_nothing(kind: CallKind, status: &Status) -> bool {
 }
 
 impl Client {
-    /// Replaces the error of a broken connection by its reason, if the user was revoked: managers close such a user's
-    /// connections, and return the reason at the next request.
-    pub async fn or_refusal<T>(&mut self, done: Result<T, Error>) -> Result<T, Error> {
-        let Err(broken) = done else { return done };
-        if broken.exit != Exit::Unreachable || broken.code.is_some() {
-            return Err(broken);
+    /// Replaces a broken-connection error with the revocation error, if the user was revoked. Managers close the
+    /// connections of a revoked user, and report the reason only on the next request.
+    pub async fn or_refusal<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
+        let Err(original) = result else { return result };
+        if original.exit != Exit::Unreachable || original.code.is_some() {
+            return Err(original);
         }
         self.leave_manager();
-        // A manager may admit a user before it has applied the revocation, but not after an up-to-date read.
-        let ask = async {
+        // A manager may accept the user until it has applied the revocation. The first, linearizable read makes it
+        // catch up, so the second is rejected.
+        let probe = async {
             self.get_cluster(pb::GetClusterRequest::default()).await?;
             self.get_cluster(pb::GetClusterRequest::default()).await
         };
-        let asked = tokio::time::timeout(REFUSAL_WITHIN, ask).await;
-        let refusal = asked.ok().and_then(Result::err);
-        Err(refusal.filter(|error| error.code == Some(Code::Revoked)).unwrap_or(broken))
+        let outcome = tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, probe).await;
+        let probe_error = outcome.ok().and_then(Result::err);
+        Err(probe_error.filter(|error| error.code == Some(Code::Revoked)).unwrap_or(original))
     }
 
-    /// Starts a program in a task, and returns the streams to it and from it. Both stay with this one manager.
+    /// Starts a program in a task, and returns its input and output streams. The streams do not fail over to another
+    /// manager.
     pub async fn exec(
         &mut self,
         start: pb::ExecStart,
     ) -> Result<(mpsc::Sender<pb::ExecRequest>, Streaming<pb::ExecResponse>), Error> {
-        fn begin(mut control: Control, start: pb::ExecStart) -> Attempt {
-            let (input, queued) = mpsc::channel(EXEC_QUEUE);
+        fn send_start(mut control: Control, start: pb::ExecStart) -> Attempt {
+            let (input, queued) = mpsc::channel(EXEC_QUEUE_CAPACITY);
             // The queue is still empty, so this cannot fail.
             let _ = input.try_send(pb::ExecRequest { item: Some(Item::Start(start)) });
             Box::pin(async move {
@@ -313,18 +317,19 @@ impl Client {
                 Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
             })
         }
-        let begun = Box::pin(self.call(CallKind::Write, None, start, begin)).await;
-        self.or_refusal(begun).await
+        let result = Box::pin(self.call(CallKind::Write, None, start, send_start)).await;
+        self.or_refusal(result).await
     }
 
-    /// Sends an archive of images. It can be read only once, so no other manager is tried. No timeout applies.
+    /// Uploads an image archive. The archive can be read only once, so the request is not retried on another manager.
+    /// No timeout applies.
     pub async fn load_images(
         &mut self,
-        parts: mpsc::Receiver<pb::LoadImagesRequest>,
+        chunks: mpsc::Receiver<pb::LoadImagesRequest>,
     ) -> Result<Streaming<pb::LoadImagesResponse>, Error> {
         let mut control = self.control().await?;
-        let responses = control.load_images(ReceiverStream::new(parts)).await;
-        let responses = responses.map_err(|status| self.describe(CallKind::Write, &status));
+        let responses = control.load_images(ReceiverStream::new(chunks)).await;
+        let responses = responses.map_err(|status| self.convert_status(CallKind::Write, &status));
         self.or_refusal(responses.map(Response::into_inner)).await
     }
 }
@@ -334,11 +339,12 @@ mod tests {
     use super::*;
     use crate::testing::{ca, context};
 
-    /// Programs want to use a client in tasks of their own, which needs futures that are `Send`.
+    /// Programs use a client in spawned tasks, which requires its futures to be `Send`.
     #[tokio::test]
-    async fn a_client_works_in_a_spawned_task() {
-        let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let context = context(&ca("c1"), "test", vec![frozen.local_addr().unwrap().to_string()]);
+    async fn client_works_in_spawned_task() {
+        let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let context =
+            context(&ca("c1"), "test", vec![unresponsive.local_addr().unwrap().to_string()]);
         let mut client = Client::new(&context, Duration::from_millis(100)).unwrap();
         let listed = tokio::spawn(async move { client.all_services(false).await }).await.unwrap();
         assert_eq!(listed.unwrap_err().exit, Exit::Unreachable);

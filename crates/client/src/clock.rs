@@ -1,25 +1,25 @@
-//! The cluster's time, from which ages are counted. Managers send it with each response; this machine's clock may
-//! differ.
+//! The cluster's time, from which ages are computed. Managers send it with each response, because the local clock may
+//! be skewed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The cluster's time; until the first response, this machine's. Clones share it.
+/// A clock that follows the cluster's time, and the local time until the first response. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Clock {
-    ahead_ms: Arc<AtomicI64>,
+    offset_ms: Arc<AtomicI64>,
 }
 
 impl Clock {
     pub(crate) fn set(&self, now_ms: u64) {
-        let ahead = i128::from(now_ms) - i128::from(local_ms());
-        self.ahead_ms.store(i64::try_from(ahead).unwrap_or_default(), Ordering::Relaxed);
+        let offset = i128::from(now_ms) - i128::from(local_ms());
+        self.offset_ms.store(i64::try_from(offset).unwrap_or_default(), Ordering::Relaxed);
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
-        local_ms().saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
+        local_ms().saturating_add_signed(self.offset_ms.load(Ordering::Relaxed))
     }
 }
 

@@ -1,8 +1,9 @@
-//! Where contexts are stored, and which one is used. A context names the managers of a cluster, and holds its CA and a
-//! user's certificate and key.
+//! Stores contexts, and selects the one to use. A context lists the managers of a cluster, and holds the cluster's CA
+//! and a user's certificate and key.
 //!
-//! `$CLUSTERCTL_CONFIG`, or `clusterctl` in `$XDG_CONFIG_HOME` (`~/.config`), holds `contexts/<name>.json` and
-//! `current`, the name of the one used by default. The files hold keys, so folder and files are the owner's only.
+//! The store is the directory `$CLUSTERCTL_CONFIG`, or `clusterctl` in `$XDG_CONFIG_HOME` (`~/.config`). It contains
+//! `contexts/<name>.json`, and the file `current` with the name of the default context. The files contain private keys,
+//! so only the owner can access them and their directory.
 
 use std::ffi::OsString;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -10,55 +11,56 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use cluster_identity::Context;
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 use rustix::fs::FlockOperation;
 
 use crate::error::Error;
 
-const NO_CONTEXT: &str = "import the context file that a manager wrote with \
+const NO_CONTEXT_HINT: &str = "import the context file that a manager wrote with \
     `clusterctl context import DATA-DIR/admin.json`, or start a lab with `clusterctl lab up`";
 
-/// The file in which managers keep the first administrator's context. Lists of users show its certificate under this name.
+/// Name of the file in which managers store the first administrator's context. User lists show its certificate under
+/// this name.
 pub const ADMIN_FILE: &str = "admin.json";
 
-/// The folder of all contexts.
+/// A directory of stored contexts.
 pub struct Store {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Store {
-    /// The store that `clusterctl` uses.
+    /// Returns the current user's store, which `clusterctl` uses.
     pub fn of_user() -> Result<Self, Error> {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let config = set("XDG_CONFIG_HOME").map(PathBuf::from);
-        let folder = match (set("CLUSTERCTL_CONFIG"), folder(config, set("HOME"))) {
-            (Some(folder), _) => PathBuf::from(folder),
-            (None, Some(folder)) => folder,
+        let env_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+        let config = env_var("XDG_CONFIG_HOME").map(PathBuf::from);
+        let dir = match (env_var("CLUSTERCTL_CONFIG"), store_dir(config, env_var("HOME"))) {
+            (Some(dir), _) => PathBuf::from(dir),
+            (None, Some(dir)) => dir,
             (None, None) => {
                 return Err(Error::usage("there is no home folder to keep contexts in")
                     .hint("set HOME or CLUSTERCTL_CONFIG, or use --context-file"));
             }
         };
-        Ok(Self { folder })
+        Ok(Self { dir })
     }
 
     #[cfg(test)]
-    pub(crate) fn at(folder: &Path) -> Self {
-        Self { folder: folder.to_owned() }
+    pub(crate) fn at(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
     }
 
-    /// Where it is.
+    /// Returns the store's directory.
     pub fn folder(&self) -> &Path {
-        &self.folder
+        &self.dir
     }
 
-    /// All names, sorted.
+    /// Returns the names of all stored contexts, sorted.
     pub fn names(&self) -> Result<Vec<String>, Error> {
-        let folder = self.folder.join("contexts");
-        let entries = match fs::read_dir(&folder) {
+        let dir = self.dir.join("contexts");
+        let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(failed("reading", &folder, &error)),
+            Err(error) => return Err(io_error("reading", &dir, &error)),
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
@@ -68,13 +70,14 @@ impl Store {
         Ok(names)
     }
 
-    /// The name of the default context: the one that was chosen, or else the only one.
+    /// Returns the name of the default context. If none was set and exactly one context is stored, that context is the
+    /// default.
     pub fn current(&self) -> Result<Option<String>, Error> {
-        let path = self.folder.join("current");
+        let path = self.dir.join("current");
         match fs::read_to_string(&path) {
             Ok(name) if !name.trim().is_empty() => Ok(Some(name.trim().to_owned())),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(failed("reading", &path, &error))
+                Err(io_error("reading", &path, &error))
             }
             _ => {
                 let mut names = self.names()?;
@@ -86,10 +89,10 @@ impl Store {
     /// Makes a stored context the default.
     pub fn set_current(&self, name: &str) -> Result<(), Error> {
         self.require(name)?;
-        let (path, partial) = (self.folder.join("current"), self.folder.join("current.partial"));
+        let (path, partial) = (self.dir.join("current"), self.dir.join("current.partial"));
         fs::write(&partial, format!("{name}\n"))
             .and_then(|()| fs::rename(&partial, &path))
-            .map_err(|error| failed("writing", &path, &error))
+            .map_err(|error| io_error("writing", &path, &error))
     }
 
     /// Reads a stored context.
@@ -98,23 +101,23 @@ impl Store {
         load(&self.path(name))
     }
 
-    /// Stores a context under its name. One of another cluster is overwritten only with `replace`.
+    /// Stores a context under its name. An existing context of a different cluster is overwritten only with `replace`.
     pub fn save(&self, context: &Context, replace: bool) -> Result<(), Error> {
         let path = self.path(&context.name);
-        let before = Context::load(&path);
-        if !replace && before.is_ok_and(|before| before.cluster_id != context.cluster_id) {
+        let existing = Context::load(&path);
+        if !replace && existing.is_ok_and(|before| before.cluster_id != context.cluster_id) {
             return Err(Error::refused(format!(
                 "there is a context `{}` already, of another cluster",
                 context.name
             ))
             .hint("choose another name with --name, or remove it with `clusterctl context rm`"));
         }
-        let folder = self.folder.join("contexts");
+        let dir = self.dir.join("contexts");
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&folder)
-            .map_err(|error| failed("creating", &folder, &error))?;
+            .create(&dir)
+            .map_err(|error| io_error("creating", &dir, &error))?;
         write(&path, context)
     }
 
@@ -122,63 +125,65 @@ impl Store {
     pub fn remove(&self, name: &str) -> Result<(), Error> {
         self.require(name)?;
         let path = self.path(name);
-        fs::remove_file(&path).map_err(|error| failed("removing", &path, &error))?;
-        let current = self.folder.join("current");
+        fs::remove_file(&path).map_err(|error| io_error("removing", &path, &error))?;
+        let current = self.dir.join("current");
         let was_current = fs::read_to_string(&current).is_ok_and(|text| text.trim() == name);
         if was_current {
-            fs::remove_file(&current).map_err(|error| failed("removing", &current, &error))?;
+            fs::remove_file(&current).map_err(|error| io_error("removing", &current, &error))?;
         }
         Ok(())
     }
 
-    /// The file of a context, whether or not it exists.
+    /// Returns the path of a context's file, whether or not it exists.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.join("contexts").join(format!("{name}.json"))
+        self.dir.join("contexts").join(format!("{name}.json"))
     }
 
-    /// Whether a file is one of these contexts.
-    fn holds(&self, path: &Path) -> bool {
-        path.parent() == Some(&self.folder.join("contexts"))
+    /// Returns whether the path is in this store's directory of contexts.
+    fn contains(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.dir.join("contexts"))
     }
 
     fn require(&self, name: &str) -> Result<(), Error> {
-        let known = self.names()?;
-        if known.iter().any(|other| other == name) {
+        let names = self.names()?;
+        if names.iter().any(|other| other == name) {
             return Ok(());
         }
-        let error = Error::refused(format!("there is no context `{}`", shown(name)));
-        Err(if known.is_empty() {
-            error.hint(NO_CONTEXT)
+        let error = Error::refused(format!("there is no context `{}`", excerpt(name)));
+        Err(if names.is_empty() {
+            error.hint(NO_CONTEXT_HINT)
         } else {
-            error.hint(format!("there are {}", known.join(", ")))
+            error.hint(format!("there are {}", names.join(", ")))
         })
     }
 }
 
-/// Where a user's contexts are by the XDG Base Directory Specification, which wants relative paths ignored. Those
-/// that lie below `~/.config` stay in use until there are others.
-fn folder(config: Option<PathBuf>, home: Option<OsString>) -> Option<PathBuf> {
+/// Returns the store's directory according to the XDG Base Directory Specification, which requires relative paths to be
+/// ignored. Existing contexts below `~/.config` stay in use until `$XDG_CONFIG_HOME` has contexts of its own.
+fn store_dir(config: Option<PathBuf>, home: Option<OsString>) -> Option<PathBuf> {
     const NAME: &str = "clusterctl";
-    let usual = home.map(|home| PathBuf::from(home).join(".config").join(NAME));
-    let chosen = config.filter(|config| config.is_absolute()).map(|config| config.join(NAME));
-    let has_contexts = |folder: &PathBuf| folder.join("contexts").is_dir();
-    match (chosen, usual) {
-        (Some(chosen), Some(usual)) if !has_contexts(&chosen) && has_contexts(&usual) => {
-            Some(usual)
+    let default_dir = home.map(|home| PathBuf::from(home).join(".config").join(NAME));
+    let xdg_dir = config.filter(|config| config.is_absolute()).map(|config| config.join(NAME));
+    let has_contexts = |dir: &PathBuf| dir.join("contexts").is_dir();
+    match (xdg_dir, default_dir) {
+        (Some(xdg_dir), Some(default_dir))
+            if !has_contexts(&xdg_dir) && has_contexts(&default_dir) =>
+        {
+            Some(default_dir)
         }
-        (chosen, usual) => chosen.or(usual),
+        (xdg_dir, default_dir) => xdg_dir.or(default_dir),
     }
 }
 
-/// Which context to use. By default, the one that `clusterctl` uses without flags.
+/// Selects a context. The default selects the same context as `clusterctl` without flags.
 ///
-/// The first of these counts: `file`, `name`, `$CLUSTERCTL_CONTEXT_FILE`, `$CLUSTERCTL_CONTEXT`, the current context of
-/// the user's [`Store`].
+/// The order of precedence is `file`, `name`, `$CLUSTERCTL_CONTEXT_FILE`, `$CLUSTERCTL_CONTEXT`, and the current
+/// context of the user's [`Store`].
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    /// A context file anywhere.
+    /// Path of a context file, which may be outside the store.
     pub file: Option<PathBuf>,
-    /// A context of the user's [`Store`].
+    /// Name of a context in the user's [`Store`].
     pub name: Option<String>,
 }
 
@@ -188,36 +193,37 @@ impl Selection {
         load(&self.path()?)
     }
 
-    /// As [`Self::load`], but returns none if nothing selects a context and none is stored.
+    /// Like [`Self::load`], but returns `None` if no context is selected and none is stored.
     pub fn find(&self) -> Result<Option<Context>, Error> {
-        self.chosen()?.map(|path| load(&path)).transpose()
+        self.resolve()?.map(|path| load(&path)).transpose()
     }
 
-    /// The file of the selected context.
+    /// Returns the path of the selected context's file.
     pub fn path(&self) -> Result<PathBuf, Error> {
-        let unknown = || Error::refused("no cluster is known here").hint(NO_CONTEXT);
-        self.chosen()?.ok_or_else(unknown)
+        let unknown = || Error::refused("no cluster is known here").hint(NO_CONTEXT_HINT);
+        self.resolve()?.ok_or_else(unknown)
     }
 
-    fn chosen(&self) -> Result<Option<PathBuf>, Error> {
-        let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    fn resolve(&self) -> Result<Option<PathBuf>, Error> {
+        let env_var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         if let Some(path) = &self.file {
             return Ok(Some(path.clone()));
         }
-        let known = |store: Store, name: &str| store.require(name).map(|()| Some(store.path(name)));
+        let stored_path =
+            |store: Store, name: &str| store.require(name).map(|()| Some(store.path(name)));
         if let Some(name) = &self.name {
-            return known(Store::of_user()?, name);
+            return stored_path(Store::of_user()?, name);
         }
-        if let Some(path) = set("CLUSTERCTL_CONTEXT_FILE") {
+        if let Some(path) = env_var("CLUSTERCTL_CONTEXT_FILE") {
             return Ok(Some(PathBuf::from(path)));
         }
         let store = Store::of_user()?;
-        let name = match set("CLUSTERCTL_CONTEXT") {
+        let name = match env_var("CLUSTERCTL_CONTEXT") {
             Some(name) => Some(name),
             None => store.current()?,
         };
         match name {
-            Some(name) => known(store, &name),
+            Some(name) => stored_path(store, &name),
             None if store.names()?.is_empty() => Ok(None),
             None => Err(Error::refused("there are several contexts and none is current")
                 .hint("choose one with `clusterctl context use NAME` or --context NAME")),
@@ -230,23 +236,23 @@ pub fn load(path: &Path) -> Result<Context, Error> {
     Context::load(path).map_err(|error| Error::caused(&error))
 }
 
-/// Replaces a context file, under a lock where the file system has locks.
+/// Replaces a context file, under a lock if the file system supports locking.
 pub fn write(path: &Path, context: &Context) -> Result<(), Error> {
     let _lock = lock(path);
     context.save(path).map_err(|error| Error::caused(&error))
 }
 
-/// Whether a context file may be changed automatically: those in the user's [`Store`] may, all others may not.
+/// Returns whether a context file may be updated automatically. Only files in the user's [`Store`] may be.
 pub fn is_kept_here(path: &Path) -> bool {
-    // Root with a user's home would take the file away from the user.
-    let own = rustix::process::geteuid().as_raw();
-    Store::of_user().is_ok_and(|store| store.holds(path))
-        && fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == own)
+    // If root ran with another user's `HOME`, rewriting the file would make root its owner.
+    let uid = rustix::process::geteuid().as_raw();
+    Store::of_user().is_ok_and(|store| store.contains(path))
+        && fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == uid)
 }
 
-/// Stores the addresses of managers that a response carried. A context that cannot be written still works, and the
-/// next client receives the same addresses.
-pub(crate) fn keep_managers(path: &Path, addresses: &[String]) {
+/// Saves the managers' addresses from a response. Write errors are ignored: the context still works, and the next
+/// client receives the same addresses.
+pub(crate) fn save_managers(path: &Path, addresses: &[String]) {
     let _lock = lock(path);
     if let Ok(mut context) = Context::load(path)
         && context.learn(addresses)
@@ -255,26 +261,26 @@ pub(crate) fn keep_managers(path: &Path, addresses: &[String]) {
     }
 }
 
-/// Stores a renewed certificate, unless the old one was replaced meanwhile.
-pub(crate) fn keep_renewed(path: &Path, before: &Context, fresh: Context) {
+/// Saves a renewed certificate, unless the old one was replaced in the meantime.
+pub(crate) fn save_renewed(path: &Path, old: &Context, fresh: Context) {
     let _lock = lock(path);
-    if let Ok(kept) = Context::load(path)
-        && kept.chain_pem == before.chain_pem
+    if let Ok(stored) = Context::load(path)
+        && stored.chain_pem == old.chain_pem
     {
-        let Context { name, managers, learned, .. } = kept;
+        let Context { name, managers, learned, .. } = stored;
         let _ = Context { name, managers, learned, ..fresh }.save(path);
     }
 }
 
-/// Locks the folder, since the file itself is replaced.
+/// Locks the parent directory, because a write replaces the file itself.
 fn lock(path: &Path) -> Option<fs::File> {
-    let folder = fs::File::open(path.parent()?).ok()?;
-    rustix::fs::flock(&folder, FlockOperation::LockExclusive).ok()?;
-    Some(folder)
+    let dir = fs::File::open(path.parent()?).ok()?;
+    rustix::fs::flock(&dir, FlockOperation::LockExclusive).ok()?;
+    Some(dir)
 }
 
-fn failed(doing: &str, path: &Path, error: &io::Error) -> Error {
-    Error::refused(format!("{doing} {}", path.display())).cause(error.to_string())
+fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
+    Error::refused(format!("{action} {}", path.display())).cause(error.to_string())
 }
 
 #[cfg(test)]
@@ -283,17 +289,21 @@ mod tests {
     use crate::testing::{ca, context};
 
     #[test]
-    fn contexts_are_kept_chosen_and_forgotten() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
+    fn store_saves_selects_and_removes_contexts() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::at(dir.path());
         assert_eq!(store.current().unwrap(), None);
         assert!(store.load("a").unwrap_err().hint.unwrap().contains("import"));
 
         let authority = ca("c1");
         store.save(&context(&authority, "a", vec!["127.0.0.1:1".into()]), false).unwrap();
-        assert_eq!(store.current().unwrap().as_deref(), Some("a"), "the only one");
+        assert_eq!(
+            store.current().unwrap().as_deref(),
+            Some("a"),
+            "a single context is the default"
+        );
         store.save(&context(&authority, "b", vec!["127.0.0.1:1".into()]), false).unwrap();
-        assert_eq!(store.current().unwrap(), None, "two, and none chosen");
+        assert_eq!(store.current().unwrap(), None, "two contexts have no implicit default");
         store.set_current("b").unwrap();
         assert_eq!(store.current().unwrap().as_deref(), Some("b"));
         assert_eq!(store.load("b").unwrap().name, "b");
@@ -305,9 +315,9 @@ mod tests {
     }
 
     #[test]
-    fn another_clusters_context_is_not_overwritten_by_accident() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
+    fn overwriting_context_of_other_cluster_requires_replace() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::at(dir.path());
         let address = || vec!["127.0.0.1:1".to_owned()];
         store.save(&context(&ca("c1"), "a", address()), false).unwrap();
         let other = context(&ca("c2"), "a", address());
@@ -317,43 +327,48 @@ mod tests {
     }
 
     #[test]
-    fn contexts_are_where_the_user_keeps_settings_and_older_ones_are_found() {
+    fn store_follows_xdg_and_falls_back_to_existing_contexts() {
         let root = tempfile::tempdir().unwrap();
         let (home, config) = (root.path().join("home"), root.path().join("config"));
-        let of = |config: Option<&Path>| {
-            folder(config.map(Path::to_owned), Some(home.clone().into_os_string()))
+        let dir_for = |config: Option<&Path>| {
+            store_dir(config.map(Path::to_owned), Some(home.clone().into_os_string()))
         };
-        let usual = home.join(".config/clusterctl");
-        assert_eq!(of(None), Some(usual.clone()));
-        assert_eq!(of(Some(Path::new("relative"))), Some(usual.clone()), "to be ignored");
-        assert_eq!(of(Some(&config)), Some(config.join("clusterctl")));
-        assert_eq!(folder(Some(config.clone()), None), Some(config.join("clusterctl")));
-        fs::create_dir_all(usual.join("contexts")).unwrap();
-        assert_eq!(of(Some(&config)), Some(usual), "where the contexts are");
+        let default_dir = home.join(".config/clusterctl");
+        assert_eq!(dir_for(None), Some(default_dir.clone()));
+        assert_eq!(
+            dir_for(Some(Path::new("relative"))),
+            Some(default_dir.clone()),
+            "relative paths are ignored"
+        );
+        assert_eq!(dir_for(Some(&config)), Some(config.join("clusterctl")));
+        assert_eq!(store_dir(Some(config.clone()), None), Some(config.join("clusterctl")));
+        fs::create_dir_all(default_dir.join("contexts")).unwrap();
+        assert_eq!(dir_for(Some(&config)), Some(default_dir), "existing contexts win");
         fs::create_dir_all(config.join("clusterctl/contexts")).unwrap();
-        assert_eq!(of(Some(&config)), Some(config.join("clusterctl")));
+        assert_eq!(dir_for(Some(&config)), Some(config.join("clusterctl")));
     }
 
     #[test]
-    fn a_renewed_certificate_takes_the_place_of_the_one_it_came_from_only() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
+    fn renewal_replaces_only_the_original_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::at(dir.path());
         let authority = ca("c1");
-        let make = |managers: &[&str]| {
-            context(&authority, "a", managers.iter().map(|one| (*one).to_owned()).collect())
+        let new_context = |managers: &[&str]| {
+            context(&authority, "a", managers.iter().map(|address| (*address).to_owned()).collect())
         };
-        let (old, fresh, other) = (make(&["a:1"]), make(&["a:1"]), make(&["b:1"]));
+        let (old, fresh, other) =
+            (new_context(&["a:1"]), new_context(&["a:1"]), new_context(&["b:1"]));
         store.save(&old, false).unwrap();
         let path = store.path("a");
         let mut moved = old.clone();
         assert!(moved.learn(&["a:1".into(), "c:1".into()]));
         moved.save(&path).unwrap();
-        keep_renewed(&path, &old, fresh.clone());
-        let kept = store.load("a").unwrap();
-        assert_eq!((&kept.chain_pem, kept.contacts().len()), (&fresh.chain_pem, 2));
-        // Somebody imported another one meanwhile.
+        save_renewed(&path, &old, fresh.clone());
+        let stored = store.load("a").unwrap();
+        assert_eq!((&stored.chain_pem, stored.contacts().len()), (&fresh.chain_pem, 2));
+        // A different context was imported during the renewal.
         other.save(&path).unwrap();
-        keep_renewed(&path, &old, fresh);
+        save_renewed(&path, &old, fresh);
         assert_eq!(store.load("a").unwrap().chain_pem, other.chain_pem);
     }
 }

@@ -1,4 +1,4 @@
-//! A failure as the user sees it: what went wrong, why, what to do next, and the exit code.
+//! The error type that users see: a message, its causes, a hint and an exit code.
 
 use std::fmt;
 
@@ -6,25 +6,26 @@ use cluster_wire::Code;
 use cluster_wire::error::{code_of, hint_of, missing_rpc};
 use tonic::Status;
 
-/// The kind of a failure, which decides the exit code of `clusterctl`. The numbers are promised to scripts.
+/// The kind of an error, which determines the exit code of `clusterctl`. The codes are stable, so scripts can rely on
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Refused, not found, or did not converge.
+    /// The request was rejected, the object was not found, or the change did not converge.
     Refused,
-    /// The command line cannot be right.
+    /// The command line is invalid.
     Usage,
     /// No manager can be reached, or the managers have no leader.
     Unreachable,
-    /// No response, or no convergence, in time.
+    /// The timeout expired before a response arrived or the change converged.
     TimedOut,
-    /// The reader of the output closed it: not an error, and nothing is printed.
+    /// The reader closed the output (broken pipe). This is not an error, and nothing is printed.
     ReaderLeft,
-    /// This signal ended the program early; the exit code is the one that shells use.
+    /// The program was interrupted by this signal. The exit code is 128 plus the signal, as in shells.
     Interrupted(i32),
 }
 
 impl Exit {
-    /// The exit code.
+    /// Returns the exit code.
     pub fn code(self) -> i32 {
         match self {
             Exit::ReaderLeft => 0,
@@ -37,18 +38,18 @@ impl Exit {
     }
 }
 
-/// Printed as `error[E0104]: message`, the causes, `hint: …`.
+/// An error for users. It is printed as `error[E0104]: message`, followed by the causes and `hint: …`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// The kind of failure.
+    /// The kind of error.
     pub exit: Exit,
     /// The managers' stable error code, if they sent one; docs/errors.md lists all.
     pub code: Option<Code>,
-    /// What went wrong.
+    /// The description of the error.
     pub message: String,
-    /// Why, from the outermost cause to the innermost.
+    /// The causes, from the outermost to the innermost.
     pub causes: Vec<String>,
-    /// What to do next.
+    /// The suggested next step.
     pub hint: Option<String>,
 }
 
@@ -57,37 +58,37 @@ impl Error {
         Self { exit, code: None, message: message.into(), causes: Vec::new(), hint: None }
     }
 
-    /// An error of kind [`Exit::Refused`].
+    /// Creates an error of kind [`Exit::Refused`].
     pub fn refused(message: impl Into<String>) -> Self {
         Self::new(Exit::Refused, message)
     }
 
-    /// An error of kind [`Exit::Usage`].
+    /// Creates an error of kind [`Exit::Usage`].
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// An error of kind [`Exit::Unreachable`].
+    /// Creates an error of kind [`Exit::Unreachable`].
     pub fn unreachable(message: impl Into<String>) -> Self {
         Self::new(Exit::Unreachable, message)
     }
 
-    /// An error of kind [`Exit::TimedOut`].
+    /// Creates an error of kind [`Exit::TimedOut`].
     pub fn timed_out(message: impl Into<String>) -> Self {
         Self::new(Exit::TimedOut, message)
     }
 
-    /// An error of kind [`Exit::Interrupted`].
+    /// Creates an error of kind [`Exit::Interrupted`].
     pub fn interrupted(signal: i32) -> Self {
         Self::new(Exit::Interrupted(signal), "interrupted")
     }
 
-    /// An error of kind [`Exit::ReaderLeft`].
+    /// Creates an error of kind [`Exit::ReaderLeft`].
     pub fn reader_left() -> Self {
         Self::new(Exit::ReaderLeft, "the reader of the output closed it")
     }
 
-    /// Sets what to do next.
+    /// Sets the suggested next step.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -101,15 +102,15 @@ impl Error {
         self
     }
 
-    /// A library's error with all its causes.
+    /// Converts a library's error, including its chain of causes.
     pub fn caused(error: &(dyn std::error::Error + 'static)) -> Self {
         let mut report = Self::refused(error.to_string());
-        let behind = std::iter::successors(error.source(), |error| error.source());
-        report.causes.extend(behind.map(ToString::to_string));
+        let sources = std::iter::successors(error.source(), |error| error.source());
+        report.causes.extend(sources.map(ToString::to_string));
         report
     }
 
-    /// The error that a manager returned, or that the connection broke during a response.
+    /// Converts a gRPC status, which either a manager returned or a broken connection caused.
     pub fn from_status(status: &Status) -> Self {
         let code = code_of(status);
         if code.is_none() && std::error::Error::source(status).is_some() {
@@ -125,8 +126,8 @@ impl Error {
             (None, _) => Exit::Refused,
         };
         let message = match (status.message(), missing_rpc(status)) {
-            (_, Some(call)) => {
-                format!("the managers are of an earlier release, which cannot do this ({call})")
+            (_, Some(rpc)) => {
+                format!("the managers are of an earlier release, which cannot do this ({rpc})")
             }
             ("", None) => format!("the manager answered: {}", status.code()),
             (text, None) => text.to_owned(),
@@ -145,26 +146,26 @@ impl std::error::Error for Error {}
 
 #[cfg(test)]
 mod tests {
-    use cluster_wire::Failure;
+    use cluster_wire::ApiError;
 
     use super::*;
 
     #[test]
-    fn a_status_keeps_code_and_hint() {
-        let error = Error::from_status(&Failure::new(Code::PortTaken, "port 80 is taken").into());
+    fn from_status_keeps_code_and_hint() {
+        let error = Error::from_status(&ApiError::new(Code::PortTaken, "port 80 is taken").into());
         assert_eq!((error.exit, error.code), (Exit::Refused, Some(Code::PortTaken)));
         assert!(error.hint.unwrap().contains("another port"));
     }
 
     #[test]
     fn exit_codes_distinguish_kinds_of_failure() {
-        let exit = |code| Error::from_status(&Failure::new(code, "x").into()).exit.code();
+        let exit = |code| Error::from_status(&ApiError::new(code, "x").into()).exit.code();
         assert_eq!(exit(Code::NotFound), 1);
         assert_eq!(exit(Code::InvalidField), 1);
         assert_eq!(exit(Code::NoLeader), 3);
         assert_eq!(exit(Code::UnknownOutcome), 4);
         assert_eq!(Error::from_status(&Status::unavailable("gone")).exit.code(), 3);
-        // gRPC calls it unknown when a connection breaks under a stream.
+        // gRPC reports the code Unknown when a connection breaks during a stream.
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         assert_eq!(Error::from_status(&Status::from_error(Box::new(broken))).exit.code(), 3);
     }

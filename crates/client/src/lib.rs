@@ -1,13 +1,13 @@
-//! A client of a cluster's API, for `clusterctl` and for other programs.
+//! A client for the cluster's API, used by `clusterctl` and available to other programs.
 //!
-//! A [`Client`] has one method for each call of `proto/control/v1/control.proto`. It finds a manager, moves to another
-//! when that one fails, and repeats a request only where that is safe. [`contexts`] finds the managers' addresses and
-//! the user's certificate, [`view`] has objects as `--output json` prints them. `examples/client` is a whole program.
+//! A [`Client`] has one method for each RPC of `proto/control/v1/control.proto`. It finds a manager, fails over to
+//! another one, and retries a request only if that is safe. [`contexts`] loads the managers' addresses and the user's
+//! certificate, and [`view`] defines the objects that `--output json` prints. `examples/client` is a complete program.
 //!
-//! Later releases add fields to the protobuf messages, so build a request with `..Default::default()`, and match a response
-//! with `..`.
+//! Later releases add fields to the protobuf messages, so build a request with `..Default::default()`, and match a
+//! response with `..`.
 //!
-//! What never lives here: parsing of command lines, printing, and rules of the cluster.
+//! This crate contains no command-line parsing, printing or domain rules.
 #![warn(missing_docs)]
 
 mod client;
@@ -16,7 +16,7 @@ pub mod contexts;
 mod error;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-#[allow(missing_docs)] // Most fields are those of the protobuf messages, and are described there.
+#[allow(missing_docs)] // Most fields mirror the protobuf messages, and are documented there.
 pub mod view;
 
 pub use cluster_identity::Context;

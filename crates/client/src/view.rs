@@ -1,5 +1,5 @@
-//! Objects as `--output json` shows them. Names and types here are promised to scripts: fields may be added, never
-//! renamed, removed or retyped. Absent texts are empty, absent numbers null.
+//! The objects that `--output json` prints. Scripts rely on these names and types: fields may be added, but never
+//! renamed, removed or given another type. An absent string is empty, and an absent number is null.
 
 mod alerts;
 mod data;
@@ -28,7 +28,7 @@ pub use self::task::{TaskView, task_name};
 pub use self::usage::{FailuresView, InUseView, NodeUsageView, ServiceUsageView, TaskUsageView};
 
 cluster_wire::state_fields! {
-    TaskView { desired_state: Desired, observed_state: Observed }
+    TaskView { desired_state: DesiredState, observed_state: ObservedState }
     RolloutView { kind: RolloutKind, state: RolloutState }
     RunView { outcome: JobOutcome }
     NodeView { role: NodeRole, manager_status: ManagerStatus }

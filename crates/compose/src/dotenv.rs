@@ -1,69 +1,70 @@
-//! `.env` and `env_file`, as Compose reads them: quotes are no part of a value, and variables are filled in.
+//! Parses `.env` and `env_file` files as Compose does: quotes are removed from values, and variables are interpolated.
 
-use crate::variables::{Known, fill};
+use crate::interpolation::{VariableLookup, interpolate};
 
-/// A variable, and its value; without one it is taken from outside.
-pub type Pair = (String, Option<String>);
+/// A variable's name and value. A variable without a value is inherited from the caller's environment.
+pub type EnvPair = (String, Option<String>);
 
-/// What a file says.
+/// The contents of a parsed env file.
 #[derive(Debug, Default)]
-pub struct Variables {
-    pub pairs: Vec<Pair>,
-    /// Names that values use and nobody knows, with the line.
+pub struct EnvFile {
+    pub pairs: Vec<EnvPair>,
+    /// Variables that values refer to but that are not set, each with its line number.
     pub unset: Vec<(usize, String)>,
 }
 
-/// All variables, or what is wrong with a line: its number and words. `known` comes before what the file says
-/// itself, as with Compose.
-pub fn read(text: &str, known: Known<'_>) -> Result<Variables, (usize, String)> {
-    let mut pairs: Vec<Pair> = Vec::new();
+/// Parses an env file, or returns the number of the first invalid line with an error message. As in Compose, `lookup`
+/// takes precedence over the file's own definitions.
+pub fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<EnvFile, (usize, String)> {
+    let mut pairs: Vec<EnvPair> = Vec::new();
     let mut unset = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
-        let number = text[..text.len() - rest.len()].matches('\n').count() + 1;
+        let line_number = text[..text.len() - rest.len()].matches('\n').count() + 1;
         let (line, after) = rest.split_once('\n').unwrap_or((rest, ""));
         let trimmed = line.trim();
         if trimmed.is_empty() || trimmed.starts_with('#') {
             rest = after;
             continue;
         }
-        let begins = line.len() - line.trim_start().len();
+        let indent = line.len() - line.trim_start().len();
         let exported =
-            line[begins..].strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
-        let body = exported.unwrap_or(&line[begins..]);
+            line[indent..].strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
+        let body = exported.unwrap_or(&line[indent..]);
         let Some(end) = body.find(['=', ':']) else {
-            check(body.trim()).map_err(|problem| (number, problem))?;
+            check_key(body.trim()).map_err(|message| (line_number, message))?;
             pairs.push((body.trim().to_owned(), None));
             rest = after;
             continue;
         };
         let key = body[..end].trim();
-        check(key).map_err(|problem| (number, problem))?;
-        // A value in quotes may have several lines.
+        check_key(key).map_err(|message| (line_number, message))?;
+        // A quoted value may span several lines.
         let value = &rest[line.len() - body.len() + end + 1..];
-        let (raw, following) =
-            raw(value).map_err(|problem| (number, format!("{key}: {problem}")))?;
-        let so_far = |name: &str| {
-            let own = || pairs.iter().rev().find(|(key, _)| key == name)?.1.clone();
-            known(name).or_else(own)
+        let (raw, remaining) =
+            parse_value(value).map_err(|message| (line_number, format!("{key}: {message}")))?;
+        let resolve = |name: &str| {
+            let from_file = || pairs.iter().rev().find(|(key, _)| key == name)?.1.clone();
+            lookup(name).or_else(from_file)
         };
         let value = match raw {
-            Raw::AsItIs(value) => value,
-            Raw::Open(value) => {
+            RawValue::Literal(value) => value,
+            RawValue::Interpolated(value) => {
                 let mut names = Vec::new();
-                let filled = fill(&with_lone_dollars(&value), &so_far, &mut names);
-                unset.extend(names.into_iter().map(|name| (number, name)));
-                filled.map_err(|problem| (number, format!("{key}: {problem}")))?
+                let interpolated = interpolate(&escape_lone_dollars(&value), &resolve, &mut names);
+                unset.extend(names.into_iter().map(|name| (line_number, name)));
+                interpolated.map_err(|message| (line_number, format!("{key}: {message}")))?
             }
         };
         pairs.push((key.to_owned(), Some(value)));
-        rest = following;
+        rest = remaining;
     }
-    Ok(Variables { pairs, unset })
+    Ok(EnvFile { pairs, unset })
 }
 
-/// Passwords and patterns have dollar signs that begin no variable: here they stand for themselves.
-fn with_lone_dollars(value: &str) -> String {
+/// Escapes dollar signs that do not start a variable, as in passwords and regular expressions, so that they stay
+/// literal.
+fn escape_lone_dollars(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     let mut characters = value.chars().peekable();
     while let Some(c) = characters.next() {
@@ -80,59 +81,60 @@ fn with_lone_dollars(value: &str) -> String {
     text
 }
 
-fn check(key: &str) -> Result<(), String> {
-    match key.is_empty() || key.contains(char::is_whitespace) {
-        true => Err(format!("`{key}` is not the name of a variable; write KEY=VALUE")),
-        false => Ok(()),
+fn check_key(key: &str) -> Result<(), String> {
+    if key.is_empty() || key.contains(char::is_whitespace) {
+        Err(format!("`{key}` is not the name of a variable; write KEY=VALUE"))
+    } else {
+        Ok(())
     }
 }
 
-enum Raw {
-    AsItIs(String),
-    /// Variables in it are filled in.
-    Open(String),
+enum RawValue {
+    Literal(String),
+    /// Variables in the value must be interpolated.
+    Interpolated(String),
 }
 
-/// The value that a text begins with, and the lines after it.
-fn raw(text: &str) -> Result<(Raw, &str), String> {
-    let begun = text.trim_start_matches([' ', '\t']);
-    if let Some(quoted) = begun.strip_prefix('\'') {
-        let (value, rest) = in_single_quotes(quoted)?;
-        return Ok((Raw::AsItIs(value), after_quote(rest)?));
+/// Parses the value at the start of `text`, and returns it with the remaining lines.
+fn parse_value(text: &str) -> Result<(RawValue, &str), String> {
+    let trimmed = text.trim_start_matches([' ', '\t']);
+    if let Some(quoted) = trimmed.strip_prefix('\'') {
+        let (value, rest) = parse_single_quoted(quoted)?;
+        return Ok((RawValue::Literal(value), skip_rest_of_line(rest)?));
     }
-    if let Some(quoted) = begun.strip_prefix('"') {
-        let (value, rest) = in_double_quotes(quoted)?;
-        return Ok((Raw::Open(value), after_quote(rest)?));
+    if let Some(quoted) = trimmed.strip_prefix('"') {
+        let (value, rest) = parse_double_quoted(quoted)?;
+        return Ok((RawValue::Interpolated(value), skip_rest_of_line(rest)?));
     }
-    // Only behind a blank a comment begins: colours and passwords may well begin with this sign.
+    // A `#` starts a comment only after whitespace, because colours and passwords may begin with it.
     let (line, rest) = text.split_once('\n').unwrap_or((text, ""));
     let comment = line.find(" #").or(line.find("\t#"));
     let value = line[..comment.unwrap_or(line.len())].trim();
-    Ok((Raw::Open(value.to_owned()), rest))
+    Ok((RawValue::Interpolated(value.to_owned()), rest))
 }
 
-/// The lines after one whose value has ended.
-fn after_quote(text: &str) -> Result<&str, String> {
+/// Checks that only a comment follows the closing quote, and returns the remaining lines.
+fn skip_rest_of_line(text: &str) -> Result<&str, String> {
     let (line, rest) = text.split_once('\n').unwrap_or((text, ""));
-    let left = line.trim();
-    match left.is_empty() || left.starts_with('#') {
-        true => Ok(rest),
-        // It may be the end of a password, so it is not shown.
-        false => {
-            let problem =
-                "has text after the closing quote; write `\\` before a quote inside the value";
-            Err(problem.to_owned())
-        }
+    let trailing = line.trim();
+    if trailing.is_empty() || trailing.starts_with('#') {
+        Ok(rest)
+    } else {
+        // The trailing text may be part of a password, so the error omits it.
+
+        let message =
+            "has text after the closing quote; write `\\` before a quote inside the value";
+        Err(message.to_owned())
     }
 }
 
-/// As it is, but for `\'`.
-fn in_single_quotes(quoted: &str) -> Result<(String, &str), String> {
+/// Parses a single-quoted value, in which `\'` is the only escape sequence.
+fn parse_single_quoted(quoted: &str) -> Result<(String, &str), String> {
     let mut value = String::new();
     let mut is_escaped = false;
-    for (at, c) in quoted.char_indices() {
+    for (index, c) in quoted.char_indices() {
         match (is_escaped, c) {
-            (false, '\'') => return Ok((value, &quoted[at + 1..])),
+            (false, '\'') => return Ok((value, &quoted[index + 1..])),
             (false, '\\') => is_escaped = true,
             _ => {
                 if is_escaped && c != '\'' {
@@ -146,12 +148,12 @@ fn in_single_quotes(quoted: &str) -> Result<(String, &str), String> {
     Err("a `'` is not closed; `\\'` is one within the value".to_owned())
 }
 
-fn in_double_quotes(quoted: &str) -> Result<(String, &str), String> {
+fn parse_double_quoted(quoted: &str) -> Result<(String, &str), String> {
     let mut value = String::new();
     let mut characters = quoted.char_indices().peekable();
-    while let Some((at, c)) = characters.next() {
+    while let Some((index, c)) = characters.next() {
         match c {
-            '"' => return Ok((value, &quoted[at + 1..])),
+            '"' => return Ok((value, &quoted[index + 1..])),
             '\\' => match characters.next() {
                 Some((_, 'a')) => value.push('\u{7}'),
                 Some((_, 'b')) => value.push('\u{8}'),
@@ -162,15 +164,15 @@ fn in_double_quotes(quoted: &str) -> Result<(String, &str), String> {
                 Some((_, 'v')) => value.push('\u{b}'),
                 Some((_, '$')) => value.push_str("$$"),
                 Some((_, c @ ('"' | '\\'))) => value.push(c),
-                // A character by its number, in up to three digits.
+                // An octal escape of up to three digits.
                 Some((_, '0')) => {
-                    let mut number = 0;
+                    let mut code_point = 0;
                     for _ in 0..3 {
                         let digit = characters.next_if(|(_, c)| c.is_digit(8));
                         let Some(digit) = digit.and_then(|(_, c)| c.to_digit(8)) else { break };
-                        number = number * 8 + digit;
+                        code_point = code_point * 8 + digit;
                     }
-                    value.extend(char::from_u32(number));
+                    value.extend(char::from_u32(code_point));
                 }
                 Some((_, c)) => value.extend(['\\', c]),
                 None => break,
@@ -186,21 +188,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dollar_sign_that_begins_no_variable_is_one() {
-        let unset = read("A=1\nB=pa$word\n", &|_| None).unwrap().unset;
+    fn lone_dollar_sign_stays_literal() {
+        let unset = parse("A=1\nB=pa$word\n", &|_| None).unwrap().unset;
         assert_eq!(unset, [(2, "word".to_owned())]);
         let text = "A=^https?://(localhost)(:[0-9]+)?$\nB=pa$5word\nC=\"$ $$ $A\"\n";
-        let pairs = read(text, &|name| (name == "A").then(|| "a".to_owned())).unwrap().pairs;
+        let pairs = parse(text, &|name| (name == "A").then(|| "a".to_owned())).unwrap().pairs;
         let values: Vec<_> = pairs.into_iter().filter_map(|(_, value)| value).collect();
         assert_eq!(values, ["^https?://(localhost)(:[0-9]+)?$", "pa$5word", "$ $ a"]);
     }
 
     #[test]
-    fn values_are_without_quotes_and_comments() {
+    fn quotes_and_comments_are_stripped() {
         let text = "# c\nA=1 # note\nexport B = \"x ${A}\\n\"\nC='${A} #'\nD=\n\nE\nF=\"one\ntwo\"\nG=${HOME}/$A\nH=a#b\nI: y\nJ=\"\\$5\"\n";
-        let known = |name: &str| (name == "HOME").then(|| "/root".to_owned());
-        let read = read(text, &known).unwrap().pairs;
-        let wanted = [
+        let lookup = |name: &str| (name == "HOME").then(|| "/root".to_owned());
+        let parsed = parse(text, &lookup).unwrap().pairs;
+        let expected = [
             ("A", Some("1")),
             ("B", Some("x 1\n")),
             ("C", Some("${A} #")),
@@ -212,15 +214,15 @@ mod tests {
             ("I", Some("y")),
             ("J", Some("$5")),
         ];
-        let read: Vec<_> =
-            read.iter().map(|(key, value)| (key.as_str(), value.as_deref())).collect();
-        assert_eq!(read, wanted);
+        let parsed: Vec<_> =
+            parsed.iter().map(|(key, value)| (key.as_str(), value.as_deref())).collect();
+        assert_eq!(parsed, expected);
     }
 
-    /// "Syntax for environment files" in Docker's manual, and the tests of compose-go.
+    /// The cases come from "Syntax for environment files" in Docker's manual and from the tests of compose-go.
     #[test]
-    fn only_behind_a_blank_a_comment_begins() {
-        for (line, wanted) in [
+    fn comment_starts_only_after_whitespace() {
+        for (line, expected) in [
             ("VAR=#ff8800", "#ff8800"),
             ("VAR=VAL # comment", "VAL"),
             ("VAR=VAL# not a comment", "VAL# not a comment"),
@@ -234,23 +236,26 @@ mod tests {
             (r#"VAR="Z\aZ\bZ\fZ\nZ\rZ\tZ\vZ\\Z\0123Z""#, "Z\u{7}Z\u{8}Z\u{c}Z\nZ\rZ\tZ\u{b}Z\\ZSZ"),
             (r#"VAR="\x07""#, r"\x07"),
         ] {
-            let pairs = read(&format!("{line}\nNEXT=1\n"), &|_| None).unwrap().pairs;
+            let pairs = parse(&format!("{line}\nNEXT=1\n"), &|_| None).unwrap().pairs;
             let values: Vec<_> = pairs.into_iter().filter_map(|(_, value)| value).collect();
-            assert_eq!(values, [wanted, "1"], "{line}");
+            assert_eq!(values, [expected, "1"], "{line}");
         }
     }
 
     #[test]
-    fn mistakes_have_their_line() {
-        for (text, line, wanted) in [
+    fn errors_include_the_line_number() {
+        for (text, line, expected) in [
             ("A=1\nB='it's'\n", 2, "B: has text after"),
             ("B=\"a\"b\n", 1, "B: has text after"),
             ("A=1\nB='x\n", 2, "not closed"),
             ("A=1\nset X Y\n", 2, "KEY=VALUE"),
             ("A=${B\n", 1, "A: a `${`"),
         ] {
-            let (number, problem) = read(text, &|_| None).unwrap_err();
-            assert!(number == line && problem.contains(wanted), "{text}: {number} {problem}");
+            let (line_number, message) = parse(text, &|_| None).unwrap_err();
+            assert!(
+                line_number == line && message.contains(expected),
+                "{text}: {line_number} {message}"
+            );
         }
     }
 }

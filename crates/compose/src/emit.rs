@@ -1,74 +1,76 @@
-//! A tree as YAML, such that reading it gives the same tree.
+//! Serializes a tree as YAML that parses back to the same tree.
 
 use std::fmt::Write as _;
 
-use crate::node::{Map, Node, Value};
-use crate::scalar::reads_otherwise;
+use crate::node::{YamlMap, YamlNode, YamlValue};
+use crate::scalar::needs_quotes;
 
-pub fn emit(root: &Node) -> String {
+pub fn emit(root: &YamlNode) -> String {
     let mut text = String::new();
     match &root.value {
-        Value::Map(map) => block(map, 0, &mut text),
+        YamlValue::YamlMap(map) => write_map(map, 0, &mut text),
         _ => {
-            value(root, 0, &mut text);
+            write_value(root, 0, &mut text);
         }
     }
     text
 }
 
-fn block(map: &Map, indent: usize, text: &mut String) {
-    for (place, (key, node)) in map.iter().enumerate() {
-        // The first key of a list's item stands behind its dash.
-        let margin = if place == 0 && text.ends_with("- ") { 0 } else { indent };
-        let _ = write!(text, "{:margin$}{}:", "", written(key, false));
-        value(node, indent, text);
+fn write_map(map: &YamlMap, indent: usize, text: &mut String) {
+    for (index, (key, node)) in map.iter().enumerate() {
+        // The first key of a list item goes on the same line as the dash.
+        let padding = if index == 0 && text.ends_with("- ") { 0 } else { indent };
+        let _ = write!(text, "{:padding$}{}:", "", quote_if_needed(key, false));
+        write_value(node, indent, text);
     }
 }
 
-/// What stands behind a key, up to the end of its line or block.
-fn value(node: &Node, indent: usize, text: &mut String) {
+/// Writes the value that follows a key, up to the end of its line or block.
+fn write_value(node: &YamlNode, indent: usize, text: &mut String) {
     match &node.value {
-        Value::Null => text.push('\n'),
-        Value::Plain(plain) => {
-            let _ = writeln!(text, " {}", scalar(plain, true));
+        YamlValue::Null => text.push('\n'),
+        YamlValue::Plain(plain) => {
+            let _ = writeln!(text, " {}", format_scalar(plain, true));
         }
-        Value::Quoted(quoted) => {
-            let _ = writeln!(text, " {}", scalar(quoted, false));
+        YamlValue::Quoted(quoted) => {
+            let _ = writeln!(text, " {}", format_scalar(quoted, false));
         }
-        Value::Map(map) if map.is_empty() => text.push_str(" {}\n"),
-        Value::List(items) if items.is_empty() => text.push_str(" []\n"),
-        Value::Map(map) => {
+        YamlValue::YamlMap(map) if map.is_empty() => text.push_str(" {}\n"),
+        YamlValue::List(items) if items.is_empty() => text.push_str(" []\n"),
+        YamlValue::YamlMap(map) => {
             text.push('\n');
-            block(map, indent + 2, text);
+            write_map(map, indent + 2, text);
         }
-        Value::List(items) => {
+        YamlValue::List(items) => {
             text.push('\n');
             for item in items {
                 let _ = write!(text, "{:1$}-", "", indent + 2);
                 match &item.value {
-                    Value::Map(map) if !map.is_empty() => {
+                    YamlValue::YamlMap(map) if !map.is_empty() => {
                         text.push(' ');
-                        block(map, indent + 4, text);
+                        write_map(map, indent + 4, text);
                     }
-                    _ => value(item, indent + 2, text),
+                    _ => write_value(item, indent + 2, text),
                 }
             }
         }
     }
 }
 
-/// `$` is doubled, because variables are filled in again; keys have none.
-fn scalar(text: &str, is_plain: bool) -> String {
-    written(&text.replace('$', "$$"), is_plain)
+/// Formats a scalar value. `$` is doubled because values, unlike keys, are interpolated again when the output is
+/// loaded.
+fn format_scalar(text: &str, is_plain: bool) -> String {
+    quote_if_needed(&text.replace('$', "$$"), is_plain)
 }
 
-/// With quotes where YAML, or a reader of numbers and switches, would see something else.
-fn written(text: &str, is_plain: bool) -> String {
-    let begins = |c: char| c.is_ascii_alphanumeric() || "/._~".contains(c);
-    let inside = |c: char| c.is_ascii_alphanumeric() || "/._~-+=@$,:".contains(c);
-    let is_simple = text.starts_with(begins) && text.chars().all(inside) && !text.ends_with(':');
+/// Quotes the text if it would otherwise be parsed as YAML syntax, or as a number or boolean that it is not.
+fn quote_if_needed(text: &str, is_plain: bool) -> String {
+    let is_safe_start = |c: char| c.is_ascii_alphanumeric() || "/._~".contains(c);
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "/._~-+=@$,:".contains(c);
+    let is_simple =
+        text.starts_with(is_safe_start) && text.chars().all(is_safe) && !text.ends_with(':');
     if is_simple
-        && (is_plain || !reads_otherwise(text))
+        && (is_plain || !needs_quotes(text))
         && text != "~"
         && !text.eq_ignore_ascii_case("null")
     {
@@ -81,7 +83,7 @@ fn written(text: &str, is_plain: bool) -> String {
             '\\' => quoted.push_str("\\\\"),
             '\n' => quoted.push_str("\\n"),
             '\t' => quoted.push_str("\\t"),
-            // YAML 1.1 takes the first two for line breaks, and allows the others in no file.
+            // YAML 1.1 treats U+2028 and U+2029 as line breaks, and does not allow the other characters.
             c if c.is_control() || "\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(c) => {
                 let _ = write!(quoted, "\\u{:04x}", u32::from(c));
             }

@@ -1,29 +1,29 @@
-//! Compose files in, specs out.
+//! Converts Compose files to cluster specs.
 //!
-//! *Flow.* [`load`] makes one tree of several files, in which every part knows its file and line: it reads each text
-//! with `yaml`, fills in `variables`, makes forms `long`, follows `extends` and `include`, and lets `merge` add the
-//! next file. [`stack::read`] turns that tree into the specs of services, networks, secrets and configs. Single values
-//! are parsed by [`cluster_values`].
+//! *Flow.* [`load`] merges several files into one tree, in which every node records its file and line. For each file,
+//! it parses the text (`yaml`), substitutes variables (`interpolation`), expands short syntax (`long_syntax`), resolves
+//! `extends` and `include`, and merges the result into the earlier files (`merge`). [`stack::read`] converts that tree
+//! to the specs of services, networks, secrets and configs. Single values are parsed by [`cluster_values`].
 //!
-//! What never lives here: connections to a cluster, and printing. The caller opens the Compose files; only [`stack`]
-//! reads the files that they name beside them.
+//! This crate does not connect to a cluster and prints nothing. The caller opens the Compose files; only [`stack`]
+//! reads the local files that they refer to.
 
 mod dotenv;
 mod emit;
+mod interpolation;
 mod load;
-mod long;
+mod long_syntax;
 mod merge;
-mod needed;
 mod node;
 mod paths;
+mod prune;
 mod scalar;
 pub mod stack;
-mod variables;
 mod yaml;
 
-pub use dotenv::read as read_env_file;
+pub use dotenv::parse as read_env_file;
 pub use emit::emit;
-pub use load::{Loaded, Outside, Source, Unset, load};
-pub use needed::keep_services;
-pub use node::{Map, Node, Problem, SourcePlace, Value};
-pub use scalar::{Meaning, meaning};
+pub use load::{ComposeSource, LoadContext, LoadedProject, UnsetVariable, load};
+pub use node::{ComposeError, SourceLocation, YamlMap, YamlNode, YamlValue};
+pub use prune::keep_services;
+pub use scalar::{ResolvedScalar, resolve_scalar};

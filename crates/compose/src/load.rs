@@ -1,341 +1,378 @@
-//! From texts to one tree.
+//! Loads Compose files into one merged tree, and resolves `extends` and `include`.
 
 use std::sync::Arc;
 
-use crate::merge::{merge, merge_below, merge_service, settle, unite};
-use crate::node::{Map, Node, Problem, SourcePlace, Value};
-use crate::variables::{Known, fill, with_hashes_kept};
-use crate::{dotenv, long, paths, yaml};
+use crate::interpolation::{VariableLookup, escape_password_hashes, interpolate};
+use crate::merge::{dedup_lists, merge, merge_service, merge_with_priority, remove_reset_nodes};
+use crate::node::{ComposeError, SourceLocation, YamlMap, YamlNode, YamlValue};
+use crate::{dotenv, long_syntax, paths, yaml};
 
-/// Files that include or extend each other in a circle end here.
-const DEPTH_MAX: usize = 16;
+/// Maximum nesting depth of `include` and `extends`. The limit stops cycles.
+const MAX_DEPTH: usize = 16;
 
 /// A file that was named on the command line.
-pub struct Source {
-    /// As errors call it.
+pub struct ComposeSource {
+    /// The file name shown in errors.
     pub name: String,
     pub text: String,
 }
 
-/// What lies outside of the files.
-pub struct Outside<'a> {
+/// The loader's access to environment variables and to other files.
+pub struct LoadContext<'a> {
     pub variables: &'a dyn Fn(&str) -> Option<String>,
-    /// Reads a file by its path from the project's folder; else says why not.
-    pub read: &'a dyn Fn(&str) -> Result<String, String>,
+    /// Reads a file by its path relative to the project directory, or returns an error message.
+    pub read_file: &'a dyn Fn(&str) -> Result<String, String>,
 }
 
 /// A variable that is not set and has no default.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unset {
+pub struct UnsetVariable {
     pub name: String,
-    /// Where it is first used.
-    pub place: SourcePlace,
-    /// How a `$` that begins no variable is written there.
-    pub dollar: &'static str,
+    /// The location of the first use.
+    pub location: SourceLocation,
+    /// Advice on how to write a literal `$` in that kind of file.
+    pub escape_hint: &'static str,
 }
 
-impl Unset {
-    /// In files of variables.
-    pub const IN_QUOTES: &'static str = "put the value in single quotes";
-    /// In Compose files.
-    pub const DOUBLED: &'static str = "write `$$`";
+impl UnsetVariable {
+    /// The escape hint for env files.
+    pub const ENV_FILE_HINT: &'static str = "put the value in single quotes";
+    /// The escape hint for Compose files.
+    pub const COMPOSE_FILE_HINT: &'static str = "write `$$`";
 
-    pub fn effect(&self) -> String {
-        let Self { name, dollar, .. } = self;
+    pub fn message(&self) -> String {
+        let Self { name, escape_hint: dollar, .. } = self;
         format!("variable {name} is not set, so it is empty; to keep the `$`, {dollar}")
     }
 }
 
 #[derive(Debug)]
-pub struct Loaded {
-    pub root: Node,
-    pub unset: Vec<Unset>,
+pub struct LoadedProject {
+    pub root: YamlNode,
+    pub unset: Vec<UnsetVariable>,
 }
 
-/// Puts the files together, later ones on top.
-pub fn load(sources: &[Source], outside: &Outside<'_>) -> Result<Loaded, Problem> {
-    let mut loader = Loader { read: outside.read, unset: Vec::new() };
-    let mut root: Option<Node> = None;
+/// Loads and merges the files. Later files override earlier ones.
+pub fn load(
+    sources: &[ComposeSource],
+    context: &LoadContext<'_>,
+) -> Result<LoadedProject, ComposeError> {
+    let mut loader = ProjectLoader { read_file: context.read_file, unset: Vec::new() };
+    let mut root: Option<YamlNode> = None;
     for source in sources {
-        let file = File { name: source.name.as_str().into(), folder: String::new(), depth: 0 };
-        let more = loader.file(&source.text, &file, outside.variables)?;
+        let file = FileInfo { name: source.name.as_str().into(), dir: String::new(), depth: 0 };
+        let overlay = loader.file(&source.text, &file, context.variables)?;
         match &mut root {
-            Some(root) => merge(root, more),
-            None => root = Some(more),
+            Some(root) => merge(root, overlay),
+            None => root = Some(overlay),
         }
     }
-    let place = SourcePlace { file: "".into(), line: 0 };
-    let mut root = root.unwrap_or_else(|| Node::new(Value::Map(Map::default()), place));
-    settle(&mut root);
+    let location = SourceLocation { file: "".into(), line: 0 };
+    let mut root =
+        root.unwrap_or_else(|| YamlNode::new(YamlValue::YamlMap(YamlMap::default()), location));
+    remove_reset_nodes(&mut root);
     if let Some(root) = root.map_mut() {
-        unite(root);
+        dedup_lists(root);
     }
-    Ok(Loaded { root, unset: loader.unset })
+    Ok(LoadedProject { root, unset: loader.unset })
 }
 
-struct Loader<'a> {
-    read: &'a dyn Fn(&str) -> Result<String, String>,
-    unset: Vec<Unset>,
+struct ProjectLoader<'a> {
+    read_file: &'a dyn Fn(&str) -> Result<String, String>,
+    unset: Vec<UnsetVariable>,
 }
 
-/// Where a text comes from.
-struct File {
+/// The name, base directory and nesting depth of a file that is being loaded.
+struct FileInfo {
     name: Arc<str>,
-    /// From the project's.
-    folder: String,
+    /// The base directory for the file's relative paths, itself relative to the project directory.
+    dir: String,
     depth: usize,
 }
 
-impl File {
-    /// Another file that this one names.
-    fn beside(&self, path: &str) -> Self {
-        let path = paths::join(&self.folder, path);
-        Self { folder: paths::folder_of(&path), name: path.into(), depth: self.depth + 1 }
+impl FileInfo {
+    /// Resolves a path in this file to the file that it refers to.
+    fn resolve(&self, path: &str) -> Self {
+        let path = paths::join(&self.dir, path);
+        Self { dir: paths::parent_dir(&path), name: path.into(), depth: self.depth + 1 }
     }
 }
 
-impl Loader<'_> {
-    fn file(&mut self, text: &str, file: &File, known: Known<'_>) -> Result<Node, Problem> {
-        let mut whole = self.document(text, file, known)?;
-        // Services may extend those that are included.
-        if let Some(include) = whole.map_mut().and_then(|root| root.remove("include")) {
-            whole = self.include(&include, whole, file, known)?;
+impl ProjectLoader<'_> {
+    fn file(
+        &mut self,
+        text: &str,
+        file: &FileInfo,
+        lookup: VariableLookup<'_>,
+    ) -> Result<YamlNode, ComposeError> {
+        let mut tree = self.parse_file(text, file, lookup)?;
+        // Includes are resolved first, because a service may extend an included service.
+        if let Some(include) = tree.map_mut().and_then(|root| root.remove("include")) {
+            tree = self.resolve_includes(&include, tree, file, lookup)?;
         }
-        if let Some(root) = whole.map_mut() {
-            self.extend(root, file, known)?;
+        if let Some(root) = tree.map_mut() {
+            self.resolve_extends(root, file, lookup)?;
         }
-        Ok(whole)
+        Ok(tree)
     }
 
-    /// As it is written, with variables and without other files.
-    fn document(&mut self, text: &str, file: &File, known: Known<'_>) -> Result<Node, Problem> {
-        let mut whole: Option<Node> = None;
+    /// Parses, interpolates and normalizes one file, without resolving `extends` or `include`.
+    fn parse_file(
+        &mut self,
+        text: &str,
+        file: &FileInfo,
+        lookup: VariableLookup<'_>,
+    ) -> Result<YamlNode, ComposeError> {
+        let mut tree: Option<YamlNode> = None;
         for mut document in yaml::parse(text, &file.name)? {
-            self.fill(&mut document, "", known)?;
-            let Value::Map(root) = &mut document.value else {
+            self.interpolate_node(&mut document, "", lookup)?;
+            let YamlValue::YamlMap(root) = &mut document.value else {
                 if document.is_null() {
                     continue;
                 }
                 return Err(
-                    document.problem("is no Compose file: it has no keys, such as `services:`")
+                    document.error("is no Compose file: it has no keys, such as `services:`")
                 );
             };
-            long::file(root)?;
-            paths::rebase(root, &file.folder);
-            match &mut whole {
-                Some(whole) => merge(whole, document),
-                None => whole = Some(document),
+            long_syntax::expand_file(root)?;
+            paths::rebase(root, &file.dir);
+            match &mut tree {
+                Some(tree) => merge(tree, document),
+                None => tree = Some(document),
             }
         }
-        let place = SourcePlace { file: file.name.clone(), line: 1 };
-        whole.ok_or_else(|| Problem::new(place, "is empty"))
+        let location = SourceLocation { file: file.name.clone(), line: 1 };
+        tree.ok_or_else(|| ComposeError::new(location, "is empty"))
     }
 
-    /// `key`: the nearest one above the node.
-    fn fill(&mut self, node: &mut Node, key: &str, known: Known<'_>) -> Result<(), Problem> {
-        let place = node.place.clone();
+    /// Interpolates all values under `node`. `key` is the nearest enclosing key.
+    fn interpolate_node(
+        &mut self,
+        node: &mut YamlNode,
+        key: &str,
+        lookup: VariableLookup<'_>,
+    ) -> Result<(), ComposeError> {
+        let location = node.location.clone();
         match &mut node.value {
-            Value::Plain(text) | Value::Quoted(text) if text.contains('$') => {
+            YamlValue::Plain(text) | YamlValue::Quoted(text) if text.contains('$') => {
                 let mut unset = Vec::new();
-                let filled = fill(&with_hashes_kept(key, text), known, &mut unset);
-                let filled = filled.map_err(|problem| Problem::new(place.clone(), problem))?;
-                // Whatever a variable holds is text.
-                node.value = Value::Quoted(filled);
+                let result = interpolate(&escape_password_hashes(key, text), lookup, &mut unset);
+                let result =
+                    result.map_err(|reason| ComposeError::new(location.clone(), reason))?;
+                // An interpolated value is always a string.
+                node.value = YamlValue::Quoted(result);
                 for name in unset {
-                    if self.unset.iter().all(|known| known.name != name) {
-                        let (place, dollar) = (place.clone(), Unset::DOUBLED);
-                        self.unset.push(Unset { name, place, dollar });
+                    if self.unset.iter().all(|seen| seen.name != name) {
+                        let (location, escape_hint) =
+                            (location.clone(), UnsetVariable::COMPOSE_FILE_HINT);
+                        self.unset.push(UnsetVariable { name, location, escape_hint });
                     }
                 }
                 Ok(())
             }
-            Value::List(items) => items.iter_mut().try_for_each(|item| self.fill(item, key, known)),
-            Value::Map(map) => {
-                map.iter_mut().try_for_each(|(key, node)| self.fill(node, key, known))
+            YamlValue::List(items) => {
+                items.iter_mut().try_for_each(|item| self.interpolate_node(item, key, lookup))
+            }
+            YamlValue::YamlMap(map) => {
+                map.iter_mut().try_for_each(|(key, node)| self.interpolate_node(node, key, lookup))
             }
             _ => Ok(()),
         }
     }
 
-    fn open(&self, node: &Node, file: &File) -> Result<String, Problem> {
-        if file.depth > DEPTH_MAX {
-            return Err(node.problem("files include or extend each other in a circle"));
+    fn read_nested(&self, node: &YamlNode, file: &FileInfo) -> Result<String, ComposeError> {
+        if file.depth > MAX_DEPTH {
+            return Err(node.error("files include or extend each other in a circle"));
         }
-        (self.read)(&file.name).map_err(|why| node.problem(format!("{}: {why}", file.name)))
+        (self.read_file)(&file.name).map_err(|error| node.error(format!("{}: {error}", file.name)))
     }
 
-    /// `extends`: a service on top of another one.
-    fn extend(&mut self, root: &mut Map, file: &File, known: Known<'_>) -> Result<(), Problem> {
-        let Some(Value::Map(services)) = root.get("services").map(|node| node.value.clone()) else {
+    /// Resolves `extends`, which merges a service onto a base service, for all services.
+    fn resolve_extends(
+        &mut self,
+        root: &mut YamlMap,
+        file: &FileInfo,
+        lookup: VariableLookup<'_>,
+    ) -> Result<(), ComposeError> {
+        let Some(YamlValue::YamlMap(services)) =
+            root.get("services").map(|node| node.value.clone())
+        else {
             return Ok(());
         };
-        let mut done = Map::default();
+        let mut resolved = YamlMap::default();
         for (name, node) in services.iter() {
-            let whole = self.extended(name, node, &services, file, known, 0)?;
-            done.put(name, whole);
+            let tree = self.extend_service(name, node, &services, file, lookup, 0)?;
+            resolved.insert(name, tree);
         }
         if let Some(node) = root.get_mut("services") {
-            node.value = Value::Map(done);
+            node.value = YamlValue::YamlMap(resolved);
         }
         Ok(())
     }
 
-    fn extended(
+    fn extend_service(
         &mut self,
         name: &str,
-        node: &Node,
-        services: &Map,
-        file: &File,
-        known: Known<'_>,
+        node: &YamlNode,
+        services: &YamlMap,
+        file: &FileInfo,
+        lookup: VariableLookup<'_>,
         depth: usize,
-    ) -> Result<Node, Problem> {
+    ) -> Result<YamlNode, ComposeError> {
         let mut node = node.clone();
         let Some(extends) = node.map_mut().and_then(|map| map.remove("extends")) else {
             return Ok(node);
         };
-        if depth > DEPTH_MAX {
-            return Err(extends.problem(format!("services.{name}.extends: leads back to itself")));
+        if depth > MAX_DEPTH {
+            return Err(extends.error(format!("services.{name}.extends: leads back to itself")));
         }
         let map = extends.map();
-        let wanted = extends.text().or(map.and_then(|map| map.text("service")));
-        let wanted = wanted.ok_or_else(|| {
-            extends.problem(format!(
-                "services.{name}.extends: names no service; write `service: NAME`"
-            ))
+        let base_name = extends.text().or(map.and_then(|map| map.text("service")));
+        let base_name = base_name.ok_or_else(|| {
+            extends
+                .error(format!("services.{name}.extends: names no service; write `service: NAME`"))
         })?;
         let missing = || {
             extends
-                .problem(format!("services.{name}.extends: there is no service `{wanted}` there"))
+                .error(format!("services.{name}.extends: there is no service `{base_name}` there"))
         };
         let mut base = match map.and_then(|map| map.text("file")) {
             None => {
-                let base = services.get(wanted).ok_or_else(missing)?;
-                self.extended(wanted, base, services, file, known, depth + 1)?
+                let base = services.get(base_name).ok_or_else(missing)?;
+                self.extend_service(base_name, base, services, file, lookup, depth + 1)?
             }
             Some(path) => {
-                // Only what this service needs of it: files may well extend each other's services.
-                let file = file.beside(path);
-                let text = self.open(&extends, &file)?;
-                let other = self.document(&text, &file, known)?;
+                // Resolve only the base service, because files may extend each other's services.
+                let file = file.resolve(path);
+                let text = self.read_nested(&extends, &file)?;
+                let other = self.parse_file(&text, &file, lookup)?;
                 let services = other.map().and_then(|root| root.get("services")?.map());
-                match services.and_then(|services| Some((services, services.get(wanted)?))) {
+                match services.and_then(|services| Some((services, services.get(base_name)?))) {
                     Some((services, base)) => {
-                        self.extended(wanted, base, services, &file, known, depth + 1)?
+                        self.extend_service(base_name, base, services, &file, lookup, depth + 1)?
                     }
-                    // It may include the service.
+                    // The base service may come from an `include` of that file.
                     None => {
-                        let other = self.file(&text, &file, known)?;
+                        let other = self.file(&text, &file, lookup)?;
                         let services = other.map().and_then(|root| root.get("services")?.map());
                         services
-                            .and_then(|services| services.get(wanted))
+                            .and_then(|services| services.get(base_name))
                             .cloned()
                             .ok_or_else(missing)?
                     }
                 }
             }
         };
-        let place = node.place.clone();
+        let location = node.location.clone();
         merge_service(&mut base, node, name);
-        Ok(Node { place, ..base })
+        Ok(YamlNode { location, ..base })
     }
 
-    /// The file itself has the last word, before what it includes first.
-    fn include(
+    /// Resolves `include`. The including file takes precedence, followed by the included files in their listed order.
+    fn resolve_includes(
         &mut self,
-        include: &Node,
-        whole: Node,
-        file: &File,
-        known: Known<'_>,
-    ) -> Result<Node, Problem> {
-        let Value::List(items) = &include.value else {
-            return Err(include.problem("include: write a list of files"));
+        include: &YamlNode,
+        tree: YamlNode,
+        file: &FileInfo,
+        lookup: VariableLookup<'_>,
+    ) -> Result<YamlNode, ComposeError> {
+        let YamlValue::List(items) = &include.value else {
+            return Err(include.error("include: write a list of files"));
         };
-        let mut all: Option<Node> = None;
+        let mut merged: Option<YamlNode> = None;
         for item in items {
-            let mut included: Option<Node> = None;
-            let listed = item.map().and_then(|map| map.get("path")).unwrap_or(item);
-            let listed: Vec<&Node> = match &listed.value {
-                Value::List(paths) => paths.iter().collect(),
-                _ => vec![listed],
+            let mut included: Option<YamlNode> = None;
+            let entries = item.map().and_then(|map| map.get("path")).unwrap_or(item);
+            let entries: Vec<&YamlNode> = match &entries.value {
+                YamlValue::List(paths) => paths.iter().collect(),
+                _ => vec![entries],
             };
-            // Paths count from the first file's folder, as they do on the command line.
+            // As on the command line, relative paths start at the first file's directory.
             let project = item.map().and_then(|map| map.text("project_directory"));
-            let first = listed.first().and_then(|node| node.text()).unwrap_or_default();
-            let folder = match project {
-                Some(project) => paths::join(&file.folder, project),
-                None => file.beside(first).folder,
+            let first = entries.first().and_then(|node| node.text()).unwrap_or_default();
+            let dir = match project {
+                Some(project) => paths::join(&file.dir, project),
+                None => file.resolve(first).dir,
             };
-            for node in listed {
+            for node in entries {
                 let path =
-                    node.text().ok_or_else(|| node.problem("include: write the path of a file"))?;
+                    node.text().ok_or_else(|| node.error("include: write the path of a file"))?;
                 if path.contains("://") || path.starts_with("git@") {
-                    let problem = format!(
+                    let message = format!(
                         "include: `{path}` is not on this machine; download it, and name the file"
                     );
-                    return Err(node.problem(problem));
+                    return Err(node.error(message));
                 }
-                let other = File { folder: folder.clone(), ..file.beside(path) };
-                let own = self.variables_of(&other, item, file, known)?;
-                let both = |name: &str| {
-                    let of_file = || own.iter().rev().find(|(key, _)| key == name)?.1.clone();
-                    known(name).or_else(of_file)
+                let other = FileInfo { dir: dir.clone(), ..file.resolve(path) };
+                let file_vars = self.include_variables(&other, item, file, lookup)?;
+                let combined = |name: &str| {
+                    let from_file =
+                        || file_vars.iter().rev().find(|(key, _)| key == name)?.1.clone();
+                    lookup(name).or_else(from_file)
                 };
-                let text = self.open(node, &other)?;
-                let more = self.file(&text, &other, &both)?;
+                let text = self.read_nested(node, &other)?;
+                let overlay = self.file(&text, &other, &combined)?;
                 match &mut included {
-                    Some(included) => merge(included, more),
-                    None => included = Some(more),
+                    Some(included) => merge(included, overlay),
+                    None => included = Some(overlay),
                 }
             }
             if let Some(mut included) = included {
-                // Its own name is that of the application that it is elsewhere.
+                // The `name` of an included file identifies its own project, not this stack.
                 if let Some(root) = included.map_mut() {
                     root.retain(|key, _| !["name", "version"].contains(&key));
                 }
-                all = Some(match all {
-                    Some(all) => merge_below(all, included),
+                merged = Some(match merged {
+                    Some(merged) => merge_with_priority(merged, included),
                     None => included,
                 });
             }
         }
-        let Some(mut all) = all else { return Ok(whole) };
-        merge(&mut all, whole);
-        Ok(all)
+        let Some(mut merged) = merged else { return Ok(tree) };
+        merge(&mut merged, tree);
+        Ok(merged)
     }
 
-    /// Those of the `.env` beside an included file, or of those that `env_file` names: later ones count.
-    fn variables_of(
+    /// Returns the variables for an included file, from the files in `env_file` or else from the `.env` in its
+    /// directory. Later definitions win.
+    fn include_variables(
         &self,
-        other: &File,
-        item: &Node,
-        file: &File,
-        known: Known<'_>,
-    ) -> Result<Vec<dotenv::Pair>, Problem> {
-        let named = item.map().and_then(|map| map.get("env_file"));
-        let listed = match named.map(|node| &node.value) {
-            Some(Value::List(items)) => items.iter().filter_map(Node::text).collect(),
-            _ => named.and_then(Node::text).into_iter().collect::<Vec<_>>(),
+        other: &FileInfo,
+        item: &YamlNode,
+        file: &FileInfo,
+        lookup: VariableLookup<'_>,
+    ) -> Result<Vec<dotenv::EnvPair>, ComposeError> {
+        let env_file = item.map().and_then(|map| map.get("env_file"));
+        let entries = match env_file.map(|node| &node.value) {
+            Some(YamlValue::List(items)) => items.iter().filter_map(YamlNode::text).collect(),
+            _ => env_file.and_then(YamlNode::text).into_iter().collect::<Vec<_>>(),
         };
-        if listed.is_empty() {
-            let path = paths::join(&other.folder, ".env");
-            let Ok(text) = (self.read)(&path) else { return Ok(Vec::new()) };
-            return variables(&path, &text, known);
+        if entries.is_empty() {
+            let path = paths::join(&other.dir, ".env");
+            let Ok(text) = (self.read_file)(&path) else { return Ok(Vec::new()) };
+            return parse_env_pairs(&path, &text, lookup);
         }
-        let mut all = Vec::new();
-        for path in listed {
-            let path = paths::join(&file.folder, path);
-            let text = (self.read)(&path);
-            let text = text.map_err(|why| item.problem(format!("include: {path}: {why}")))?;
-            all.extend(variables(&path, &text, known)?);
+        let mut pairs = Vec::new();
+        for path in entries {
+            let path = paths::join(&file.dir, path);
+            let text = (self.read_file)(&path);
+            let text = text.map_err(|error| item.error(format!("include: {path}: {error}")))?;
+            pairs.extend(parse_env_pairs(&path, &text, lookup)?);
         }
-        Ok(all)
+        Ok(pairs)
     }
 }
 
-fn variables(path: &str, text: &str, known: Known<'_>) -> Result<Vec<dotenv::Pair>, Problem> {
-    let place = |line| SourcePlace { file: path.into(), line };
-    let read = dotenv::read(text, known);
-    read.map(|read| read.pairs).map_err(|(line, problem)| Problem::new(place(line), problem))
+fn parse_env_pairs(
+    path: &str,
+    text: &str,
+    lookup: VariableLookup<'_>,
+) -> Result<Vec<dotenv::EnvPair>, ComposeError> {
+    let location = |line| SourceLocation { file: path.into(), line };
+    let parsed = dotenv::parse(text, lookup);
+    parsed
+        .map(|parsed| parsed.pairs)
+        .map_err(|(line, reason)| ComposeError::new(location(line), reason))
 }
 
 #[cfg(test)]

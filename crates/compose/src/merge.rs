@@ -1,138 +1,141 @@
-//! A further file on top of what the ones before it say.
+//! Merges an override file into the files before it.
 //!
-//! Which rule holds is a matter of where a key stands, never of its name alone: a service may be called `command`.
+//! The merge rule depends on a key's full path, never on its name alone, because a service may be called `command`.
 
-use crate::node::{Map, Node, Onto, Value};
+use crate::node::{MergeMode, YamlMap, YamlNode, YamlValue};
 
-/// Blocks are joined key by key, most lists are added to, and everything else is replaced.
-pub fn merge(base: &mut Node, over: Node) {
-    join(base, over, &mut Vec::new());
+/// Merges `overlay` into `base`. Maps are merged key by key, most lists are appended to, and all other values are
+/// replaced.
+pub fn merge(base: &mut YamlNode, overlay: YamlNode) {
+    merge_at(base, overlay, &mut Vec::new());
 }
 
-/// The same for a service alone, under its name.
-pub fn merge_service(base: &mut Node, over: Node, name: &str) {
-    join(base, over, &mut vec!["services".to_owned(), name.to_owned()]);
+/// Like [`merge`], for the definition of the single service `name`.
+pub fn merge_service(base: &mut YamlNode, overlay: YamlNode, name: &str) {
+    merge_at(base, overlay, &mut vec!["services".to_owned(), name.to_owned()]);
 }
 
-/// Two files of which the first has the last word, and its parts before the other's.
-pub fn merge_below(first: Node, mut other: Node) -> Node {
+/// Merges two files so that `first` takes precedence and its entries come first.
+pub fn merge_with_priority(first: YamlNode, mut other: YamlNode) -> YamlNode {
     let order = first.clone();
     merge(&mut other, first);
-    sort(&mut other, &order);
+    sort_sections(&mut other, &order);
     other
 }
 
-/// Sections and their parts as another file has them; what it has not comes last.
-fn sort(node: &mut Node, order: &Node) {
+/// Sorts the top-level sections and their entries as in `order`. Keys that `order` lacks come last.
+fn sort_sections(node: &mut YamlNode, order: &YamlNode) {
     let (Some(map), Some(order)) = (node.map_mut(), order.map()) else { return };
-    map.sort_as(order);
+    map.sort_like(order);
     for (key, section) in map.iter_mut() {
-        if let (Some(parts), Some(order)) = (section.map_mut(), order.get(key).and_then(Node::map))
+        if let (Some(entries), Some(order)) =
+            (section.map_mut(), order.get(key).and_then(YamlNode::map))
         {
-            parts.sort_as(order);
+            entries.sort_like(order);
         }
     }
 }
 
-/// Takes out what `!reset` marks.
-pub fn settle(node: &mut Node) {
+/// Removes the nodes that are tagged `!reset`.
+pub fn remove_reset_nodes(node: &mut YamlNode) {
     match &mut node.value {
-        Value::Map(map) => {
-            map.retain(|_, node| node.onto != Onto::Remove);
-            map.iter_mut().for_each(|(_, node)| settle(node));
+        YamlValue::YamlMap(map) => {
+            map.retain(|_, node| node.merge_mode != MergeMode::Reset);
+            map.iter_mut().for_each(|(_, node)| remove_reset_nodes(node));
         }
-        Value::List(items) => {
-            items.retain(|node| node.onto != Onto::Remove);
-            items.iter_mut().for_each(settle);
+        YamlValue::List(items) => {
+            items.retain(|node| node.merge_mode != MergeMode::Reset);
+            items.iter_mut().for_each(remove_reset_nodes);
         }
         _ => {}
     }
 }
 
-fn join(base: &mut Node, over: Node, path: &mut Vec<String>) {
-    if over.onto != Onto::Join {
-        *base = over;
+fn merge_at(base: &mut YamlNode, overlay: YamlNode, path: &mut Vec<String>) {
+    if overlay.merge_mode != MergeMode::Merge {
+        *base = overlay;
         return;
     }
-    // Begins anew, also on top of what the files before have.
-    if base.onto == Onto::Remove && !over.is_null() {
-        *base = Node { onto: Onto::Replace, ..over };
+    // A value that follows `!reset` also replaces the values of all earlier files.
+    if base.merge_mode == MergeMode::Reset && !overlay.is_null() {
+        *base = YamlNode { merge_mode: MergeMode::Override, ..overlay };
         return;
     }
-    let rule = Rule::at(path, base, &over);
-    match (&mut base.value, over.value) {
-        // A variable without a value takes it from outside, and an empty command is the image's.
-        (value, Value::Null) if rule != Rule::Join => {
-            *value = Value::Null;
-            base.place = over.place;
+    let rule = MergeRule::for_path(path, base, &overlay);
+    match (&mut base.value, overlay.value) {
+        // A variable without a value is inherited from the environment, and an empty command selects the image's
+        // default.
+        (value, YamlValue::Null) if rule != MergeRule::Merge => {
+            *value = YamlValue::Null;
+            base.location = overlay.location;
         }
-        // Any other key without a value says nothing new.
-        (_, Value::Null) => {}
-        (Value::Map(map), Value::Map(more)) if rule != Rule::Replace => {
-            for (key, node) in more.iter() {
+        // Any other key without a value leaves the base unchanged.
+        (_, YamlValue::Null) => {}
+        (YamlValue::YamlMap(map), YamlValue::YamlMap(extra)) if rule != MergeRule::Replace => {
+            for (key, node) in extra.iter() {
                 match map.get_mut(key) {
                     Some(old) => {
                         path.push(key.to_owned());
-                        join(old, node.clone(), path);
+                        merge_at(old, node.clone(), path);
                         path.pop();
                     }
-                    None => map.put(key, node.clone()),
+                    None => map.insert(key, node.clone()),
                 }
             }
         }
-        (Value::List(items), Value::List(more)) if rule != Rule::Replace => {
+        (YamlValue::List(items), YamlValue::List(extra)) if rule != MergeRule::Replace => {
             let key = match path.as_slice() {
                 [first, _, key] if first == "services" => key.clone(),
                 _ => String::new(),
             };
-            more.into_iter().for_each(|node| add(&key, items, node));
+            extra.into_iter().for_each(|node| upsert_item(&key, items, node));
         }
         (_, value) => {
             base.value = value;
-            base.place = over.place;
+            base.location = overlay.location;
         }
     }
 }
 
-/// What becomes of a value when a later file has another one at the same place.
+/// The rule for merging a value with a later file's value at the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rule {
-    Join,
-    /// As a whole, also by nothing.
+enum MergeRule {
+    Merge,
+    /// The later value replaces the whole earlier value, even if it is null.
     Replace,
-    /// One of the pairs that a list could say as well: its key alone says something, too.
-    Pair,
+    /// An entry of a `KEY=VALUE` map. A key without a value is meaningful, and overrides the earlier value.
+    KeyValue,
 }
 
-impl Rule {
-    fn at(path: &[String], base: &Node, over: &Node) -> Self {
+impl MergeRule {
+    fn for_path(path: &[String], base: &YamlNode, overlay: &YamlNode) -> Self {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         match path[..] {
             // A command makes sense only as a whole.
             ["services", _, "command" | "entrypoint"] | ["services", _, "healthcheck", "test"] => {
-                Rule::Replace
+                MergeRule::Replace
             }
-            // A network that gets another range of addresses does not keep the old one.
-            ["networks", _, "ipam", "config"] => Rule::Replace,
-            // Options of one log driver mean nothing to another.
-            ["services", _, "logging"] if !over.is_null() => {
-                let driver = |node: &Node| Some(node.map()?.text("driver")?.to_owned());
-                match (driver(base), driver(over)) {
-                    (Some(old), Some(new)) if old != new => Rule::Replace,
-                    _ => Rule::Join,
+            // A new subnet replaces the old one.
+            ["networks", _, "ipam", "config"] => MergeRule::Replace,
+            // The options of one log driver do not apply to another driver.
+            ["services", _, "logging"] if !overlay.is_null() => {
+                let driver = |node: &YamlNode| Some(node.map()?.text("driver")?.to_owned());
+                match (driver(base), driver(overlay)) {
+                    (Some(old), Some(new)) if old != new => MergeRule::Replace,
+                    _ => MergeRule::Merge,
                 }
             }
             ["services", _, "environment" | "labels" | "annotations" | "sysctls", _]
             | ["services", _, "build", "args" | "labels", _]
             | ["services", _, "deploy", "labels", _]
-            | ["networks" | "volumes", _, "labels", _] => Rule::Pair,
-            _ => Rule::Join,
+            | ["networks" | "volumes", _, "labels", _] => MergeRule::KeyValue,
+            _ => MergeRule::Merge,
         }
     }
 }
 
-/// Lists of services in which each thing may stand once.
-const UNIQUE: [&str; 14] = [
+/// The lists of a service that must not contain duplicates.
+const UNIQUE_LISTS: [&str; 14] = [
     "cap_add",
     "cap_drop",
     "configs",
@@ -149,55 +152,56 @@ const UNIQUE: [&str; 14] = [
     "volumes",
 ];
 
-/// Of what a service gets twice at one place, the last counts, and stands where the first did.
-pub fn unite(root: &mut Map) {
-    let Some(services) = root.get_mut("services").and_then(Node::map_mut) else { return };
+/// Removes duplicates from the services' lists. The last duplicate wins, and takes the position of the first.
+pub fn dedup_lists(root: &mut YamlMap) {
+    let Some(services) = root.get_mut("services").and_then(YamlNode::map_mut) else { return };
     for (_, service) in services.iter_mut() {
-        for key in UNIQUE {
+        for key in UNIQUE_LISTS {
             let items = service.map_mut().and_then(|service| service.get_mut(key));
-            let Some(Value::List(items)) = items.map(|node| &mut node.value) else { continue };
+            let Some(YamlValue::List(items)) = items.map(|node| &mut node.value) else { continue };
             for node in std::mem::take(items) {
-                add(key, items, node);
+                upsert_item(key, items, node);
             }
         }
     }
 }
 
-fn add(key: &str, items: &mut Vec<Node>, node: Node) {
-    match items.iter_mut().find(|old| is_same(key, old, &node)) {
+fn upsert_item(key: &str, items: &mut Vec<YamlNode>, node: YamlNode) {
+    match items.iter_mut().find(|old| is_duplicate(key, old, &node)) {
         Some(old) => *old = node,
         None => items.push(node),
     }
 }
 
-/// Whether a part of a service's list takes the place of an earlier one.
-fn is_same(key: &str, old: &Node, new: &Node) -> bool {
-    match (subject(key, old), subject(key, new)) {
+/// Returns whether an item of a service's list overrides an earlier item.
+fn is_duplicate(key: &str, old: &YamlNode, new: &YamlNode) -> bool {
+    match (item_identity(key, old), item_identity(key, new)) {
         (Some(old), Some(new)) => old == new,
-        _ => old.says_as(new),
+        _ => old.has_same_value(new),
     }
 }
 
-/// What a part of a list is about, where there is more to say of it.
-fn subject(key: &str, node: &Node) -> Option<String> {
-    let part = |name: &str| node.map()?.text(name);
-    let or = |name: &str, usual: &str| part(name).unwrap_or(usual).to_owned();
+/// Returns the value that identifies a list item, such as a mount's target. `None` means that the whole item is
+/// compared.
+fn item_identity(key: &str, node: &YamlNode) -> Option<String> {
+    let field = |name: &str| node.map()?.text(name);
+    let field_or = |name: &str, fallback: &str| field(name).unwrap_or(fallback).to_owned();
     match key {
-        "volumes" => part("target").map(|target| target.trim_end_matches('/').to_owned()),
+        "volumes" => field("target").map(|target| target.trim_end_matches('/').to_owned()),
         "ports" => {
-            let (host, protocol) = (or("host_ip", "0.0.0.0"), or("protocol", "tcp"));
-            Some(format!("{host}:{}:{}/{protocol}", or("published", ""), part("target")?))
+            let (host, protocol) = (field_or("host_ip", "0.0.0.0"), field_or("protocol", "tcp"));
+            Some(format!("{host}:{}:{}/{protocol}", field_or("published", ""), field("target")?))
         }
         "secrets" | "configs" => {
-            let target = part("target").or(part("source"))?;
-            let folder = if key == "secrets" { "/run/secrets/" } else { "/" };
-            let is_whole = target.starts_with('/');
-            Some(if is_whole { target.to_owned() } else { format!("{folder}{target}") })
+            let target = field("target").or(field("source"))?;
+            let dir = if key == "secrets" { "/run/secrets/" } else { "/" };
+            let is_absolute = target.starts_with('/');
+            Some(if is_absolute { target.to_owned() } else { format!("{dir}{target}") })
         }
-        "env_file" => part("path").map(str::to_owned),
+        "env_file" => field("path").map(str::to_owned),
         "devices" => match node.text() {
             Some(text) => text.split(':').nth(1).or(Some(text)).map(str::to_owned),
-            None => part("target").or(part("source")).map(str::to_owned),
+            None => field("target").or(field("source")).map(str::to_owned),
         },
         "tmpfs" => node.text()?.split(':').next().map(str::to_owned),
         _ => None,

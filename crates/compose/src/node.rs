@@ -1,175 +1,175 @@
-//! The tree.
+//! The YAML tree of a Compose file, with the source location of each node.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::scalar::{Meaning, meaning};
+use crate::scalar::{ResolvedScalar, resolve_scalar};
 
-/// Where something is written.
+/// A file name and line number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SourcePlace {
+pub struct SourceLocation {
     pub file: Arc<str>,
-    /// The first is 1.
+    /// The line number, starting at 1.
     pub line: usize,
 }
 
-impl fmt::Display for SourcePlace {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file, self.line)
     }
 }
 
-/// What is wrong, and where. Says what to write instead.
+/// An error in a Compose file, with its location. The message suggests a fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {problem}")]
-pub struct Problem {
-    pub place: SourcePlace,
-    pub problem: String,
-    /// The key of a service that the file refers to but does not deploy, if that is the problem.
+#[error("{location}: {message}")]
+pub struct ComposeError {
+    pub location: SourceLocation,
+    pub message: String,
+    /// The key of the service, if the error is a reference to a service that the file does not deploy.
     pub absent_service: Option<String>,
 }
 
-impl Problem {
-    pub fn new(place: SourcePlace, problem: impl Into<String>) -> Self {
-        Self { place, problem: problem.into(), absent_service: None }
+impl ComposeError {
+    pub fn new(location: SourceLocation, message: impl Into<String>) -> Self {
+        Self { location, message: message.into(), absent_service: None }
     }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Node {
-    pub value: Value,
-    pub place: SourcePlace,
-    pub onto: Onto,
+pub struct YamlNode {
+    pub value: YamlValue,
+    pub location: SourceLocation,
+    pub merge_mode: MergeMode,
 }
 
-/// What becomes of the same part of an earlier file.
+/// The way a node is merged with the node at the same path in an earlier file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Onto {
+pub enum MergeMode {
     #[default]
-    Join,
-    /// `!override`
-    Replace,
-    /// `!reset`
-    Remove,
+    Merge,
+    /// The node is tagged `!override`, and replaces the earlier node.
+    Override,
+    /// The node is tagged `!reset`, and removes the earlier node.
+    Reset,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Value {
+pub enum YamlValue {
     Null,
-    /// Without quotes: it may stand for a number or a switch.
+    /// An unquoted scalar, which may be a number or a boolean.
     Plain(String),
     Quoted(String),
-    List(Vec<Node>),
-    Map(Map),
+    List(Vec<YamlNode>),
+    YamlMap(YamlMap),
 }
 
-impl Node {
-    pub fn new(value: Value, place: SourcePlace) -> Self {
-        Self { value, place, onto: Onto::Join }
+impl YamlNode {
+    pub fn new(value: YamlValue, location: SourceLocation) -> Self {
+        Self { value, location, merge_mode: MergeMode::Merge }
     }
 
     pub fn text(&self) -> Option<&str> {
         match &self.value {
-            Value::Plain(text) | Value::Quoted(text) => Some(text),
+            YamlValue::Plain(text) | YamlValue::Quoted(text) => Some(text),
             _ => None,
         }
     }
 
-    /// What a program gets where the file has to say a text: without quotes, `True` is `true`, and `1.10` is 1.1.
-    pub fn printed(&self) -> Option<String> {
+    /// Converts a scalar to a string as Compose does: unquoted `True` becomes `true`, and `1.10` becomes `1.1`.
+    pub fn canonical_text(&self) -> Option<String> {
         match &self.value {
-            Value::Quoted(text) => Some(text.clone()),
-            Value::Plain(text) => Some(match meaning(text) {
-                Meaning::Text => text.clone(),
-                Meaning::Switch(is_on) => is_on.to_string(),
-                Meaning::Number(number) => number,
+            YamlValue::Quoted(text) => Some(text.clone()),
+            YamlValue::Plain(text) => Some(match resolve_scalar(text) {
+                ResolvedScalar::Text => text.clone(),
+                ResolvedScalar::Bool(value) => value.to_string(),
+                ResolvedScalar::Number(number) => number,
             }),
             _ => None,
         }
     }
 
-    /// Whether both say the same, wherever they are written.
-    pub fn says_as(&self, other: &Node) -> bool {
+    /// Returns whether both nodes have equal values, regardless of their locations.
+    pub fn has_same_value(&self, other: &YamlNode) -> bool {
         match (&self.value, &other.value) {
-            (Value::List(ours), Value::List(theirs)) => {
-                ours.len() == theirs.len()
-                    && ours.iter().zip(theirs).all(|(ours, theirs)| ours.says_as(theirs))
+            (YamlValue::List(left), YamlValue::List(right)) => {
+                left.len() == right.len()
+                    && left.iter().zip(right).all(|(left, right)| left.has_same_value(right))
             }
-            (Value::Map(ours), Value::Map(theirs)) => {
-                let is_there = |(key, node): (&str, &Node)| {
-                    theirs.get(key).is_some_and(|one| node.says_as(one))
+            (YamlValue::YamlMap(left), YamlValue::YamlMap(right)) => {
+                let has_equal_entry = |(key, node): (&str, &YamlNode)| {
+                    right.get(key).is_some_and(|found| node.has_same_value(found))
                 };
-                ours.entries.len() == theirs.entries.len() && ours.iter().all(is_there)
+                left.entries.len() == right.entries.len() && left.iter().all(has_equal_entry)
             }
-            (Value::Null, Value::Null) => true,
+            (YamlValue::Null, YamlValue::Null) => true,
             _ => self.text().is_some() && self.text() == other.text(),
         }
     }
 
-    pub fn map(&self) -> Option<&Map> {
+    pub fn map(&self) -> Option<&YamlMap> {
         match &self.value {
-            Value::Map(map) => Some(map),
+            YamlValue::YamlMap(map) => Some(map),
             _ => None,
         }
     }
 
-    pub fn list(&self) -> Option<&[Node]> {
+    pub fn list(&self) -> Option<&[YamlNode]> {
         match &self.value {
-            Value::List(items) => Some(items),
+            YamlValue::List(items) => Some(items),
             _ => None,
         }
     }
 
-    pub fn map_mut(&mut self) -> Option<&mut Map> {
+    pub fn map_mut(&mut self) -> Option<&mut YamlMap> {
         match &mut self.value {
-            Value::Map(map) => Some(map),
+            YamlValue::YamlMap(map) => Some(map),
             _ => None,
         }
     }
 
     pub fn is_null(&self) -> bool {
-        self.value == Value::Null
+        self.value == YamlValue::Null
     }
 
-    pub fn problem(&self, problem: impl Into<String>) -> Problem {
-        Problem::new(self.place.clone(), problem)
+    pub fn error(&self, error: impl Into<String>) -> ComposeError {
+        ComposeError::new(self.location.clone(), error)
     }
 
-    /// A part that this one says in a shorter form.
-    pub fn made(&self, value: Value) -> Self {
-        Self::new(value, self.place.clone())
+    /// Creates a node at this node's location, for example when its short syntax is expanded.
+    pub fn with_value(&self, value: YamlValue) -> Self {
+        Self::new(value, self.location.clone())
     }
 
-    pub fn made_text(&self, text: impl Into<String>) -> Self {
-        self.made(Value::Quoted(text.into()))
+    pub fn with_text(&self, text: impl Into<String>) -> Self {
+        self.with_value(YamlValue::Quoted(text.into()))
     }
 }
 
-/// Keys in the order of the file.
+/// A map that keeps its keys in the order of the file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Map {
-    entries: Vec<(String, Node)>,
+pub struct YamlMap {
+    entries: Vec<(String, YamlNode)>,
     /// The position of each key in `entries`.
     positions: BTreeMap<String, usize>,
 }
 
-impl Map {
-    pub fn get(&self, key: &str) -> Option<&Node> {
+impl YamlMap {
+    pub fn get(&self, key: &str) -> Option<&YamlNode> {
         Some(&self.entries[*self.positions.get(key)?].1)
     }
 
-    pub fn get_mut(&mut self, key: &str) -> Option<&mut Node> {
+    pub fn get_mut(&mut self, key: &str) -> Option<&mut YamlNode> {
         Some(&mut self.entries[*self.positions.get(key)?].1)
     }
 
-    /// The text of a key, if it has one.
+    /// Returns the value of a key, if it is a scalar.
     pub fn text(&self, key: &str) -> Option<&str> {
-        self.get(key).and_then(Node::text)
+        self.get(key).and_then(YamlNode::text)
     }
 
-    /// Replaces what the key had, at its place.
-    pub fn put(&mut self, key: impl Into<String>, node: Node) {
+    /// Inserts an entry. An existing key keeps its position.
+    pub fn insert(&mut self, key: impl Into<String>, node: YamlNode) {
         let key = key.into();
         match self.get_mut(&key) {
             Some(old) => *old = node,
@@ -180,36 +180,36 @@ impl Map {
         }
     }
 
-    /// Before all others.
-    pub fn put_first(&mut self, key: &str, node: Node) {
+    /// Inserts an entry before all other entries.
+    pub fn insert_first(&mut self, key: &str, node: YamlNode) {
         self.remove(key);
         self.entries.insert(0, (key.to_owned(), node));
         self.reindex();
     }
 
-    pub fn remove(&mut self, key: &str) -> Option<Node> {
+    pub fn remove(&mut self, key: &str) -> Option<YamlNode> {
         let (_, node) = self.entries.remove(*self.positions.get(key)?);
         self.reindex();
         Some(node)
     }
 
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &Node)> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &YamlNode)> {
         self.entries.iter().map(|(key, node)| (key.as_str(), node))
     }
 
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&str, &mut Node)> {
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&str, &mut YamlNode)> {
         self.entries.iter_mut().map(|(key, node)| (key.as_str(), node))
     }
 
-    pub fn retain(&mut self, mut keep: impl FnMut(&str, &Node) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&str, &YamlNode) -> bool) {
         self.entries.retain(|(key, node)| keep(key, node));
         self.reindex();
     }
 
-    /// In the order that another map has; keys that it has not come last.
-    pub fn sort_as(&mut self, order: &Map) {
-        let place = |key: &str| order.positions.get(key).copied();
-        self.entries.sort_by_cached_key(|(key, _)| place(key).unwrap_or(usize::MAX));
+    /// Sorts the keys as in `order`. Keys that `order` lacks come last.
+    pub fn sort_like(&mut self, order: &YamlMap) {
+        let position = |key: &str| order.positions.get(key).copied();
+        self.entries.sort_by_cached_key(|(key, _)| position(key).unwrap_or(usize::MAX));
         self.reindex();
     }
 
@@ -225,8 +225,8 @@ impl Map {
     }
 }
 
-impl<K: Into<String>> FromIterator<(K, Node)> for Map {
-    fn from_iter<T: IntoIterator<Item = (K, Node)>>(entries: T) -> Self {
+impl<K: Into<String>> FromIterator<(K, YamlNode)> for YamlMap {
+    fn from_iter<T: IntoIterator<Item = (K, YamlNode)>>(entries: T) -> Self {
         let entries = entries.into_iter().map(|(key, node)| (key.into(), node)).collect();
         let mut map = Self { entries, positions: BTreeMap::new() };
         map.reindex();

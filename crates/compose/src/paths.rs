@@ -1,104 +1,104 @@
-//! Paths count from the folder of the project's first file; those of included and extended files from their own.
+//! Resolves relative paths. They start at the directory of the project's first file, except in included and extended
+//! files, where they start at that file's directory.
 
-use crate::node::{Map, Node, Value};
+use crate::node::{YamlMap, YamlNode, YamlValue};
 
-/// Makes the paths of a file from another folder count from the project's. They still begin with a dot.
-pub fn rebase(root: &mut Map, folder: &str) {
-    if folder.is_empty() {
+/// Rewrites the paths of a file in `dir` to be relative to the project directory. Relative paths still begin with a
+/// dot.
+pub fn rebase(root: &mut YamlMap, dir: &str) {
+    if dir.is_empty() {
         return;
     }
-    if let Some(services) = root.get_mut("services").and_then(Node::map_mut) {
+    if let Some(services) = root.get_mut("services").and_then(YamlNode::map_mut) {
         for (_, node) in services.iter_mut() {
             let Some(service) = node.map_mut() else { continue };
-            rebase_service(service, folder);
+            rebase_service(service, dir);
         }
     }
     for kind in ["secrets", "configs"] {
-        let Some(objects) = root.get_mut(kind).and_then(Node::map_mut) else { continue };
+        let Some(objects) = root.get_mut(kind).and_then(YamlNode::map_mut) else { continue };
         for (_, node) in objects.iter_mut() {
-            within(node, "file", folder);
+            rebase_key(node, "file", dir);
         }
     }
 }
 
-fn rebase_service(service: &mut Map, folder: &str) {
+fn rebase_service(service: &mut YamlMap, dir: &str) {
     if let Some(build) = service.get_mut("build") {
-        let here = build.made_text(".");
+        let current_dir = build.with_text(".");
         if let Some(build) = build.map_mut() {
             if build.get("context").is_none() {
-                build.put("context", here);
+                build.insert("context", current_dir);
             }
-            let others = build.get_mut("additional_contexts").and_then(Node::map_mut);
-            for (_, node) in others.into_iter().flat_map(|others| others.iter_mut()) {
-                move_to(node, folder);
+            let contexts = build.get_mut("additional_contexts").and_then(YamlNode::map_mut);
+            for (_, node) in contexts.into_iter().flat_map(|contexts| contexts.iter_mut()) {
+                rebase_path(node, dir);
             }
         }
-        within(build, "context", folder);
+        rebase_key(build, "context", dir);
     }
     let files = service.get_mut("label_file").map(|node| &mut node.value);
-    if let Some(Value::List(files)) = files {
-        files.iter_mut().for_each(|node| move_to(node, folder));
+    if let Some(YamlValue::List(files)) = files {
+        files.iter_mut().for_each(|node| rebase_path(node, dir));
     }
     for (key, path) in [("env_file", "path"), ("volumes", "source")] {
-        let Some(Value::List(items)) = service.get_mut(key).map(|node| &mut node.value) else {
+        let Some(YamlValue::List(items)) = service.get_mut(key).map(|node| &mut node.value) else {
             continue;
         };
         for item in items {
-            let is_name =
+            let is_named_volume =
                 key == "volumes" && item.map().and_then(|map| map.text("type")) != Some("bind");
-            if !is_name {
-                within(item, path, folder);
+            if !is_named_volume {
+                rebase_key(item, path, dir);
             }
         }
     }
 }
 
-fn within(node: &mut Node, key: &str, folder: &str) {
+fn rebase_key(node: &mut YamlNode, key: &str, dir: &str) {
     let Some(node) = node.map_mut().and_then(|map| map.get_mut(key)) else { return };
-    move_to(node, folder);
+    rebase_path(node, dir);
 }
 
-fn move_to(node: &mut Node, folder: &str) {
-    if let Some(text) = node.text().filter(|text| !is_address(text)) {
-        node.value = Value::Quoted(join(folder, text));
+fn rebase_path(node: &mut YamlNode, dir: &str) {
+    if let Some(text) = node.text().filter(|text| !is_remote(text)) {
+        node.value = YamlValue::Quoted(join(dir, text));
     }
 }
 
-/// Whether something is built from another place than a folder of this machine.
-fn is_address(text: &str) -> bool {
+/// Returns whether a build context is a URL, a Git repository or a service, rather than a local directory.
+fn is_remote(text: &str) -> bool {
     text.contains("://")
-        || ["git@", "github.com/", "service:"].iter().any(|it| text.starts_with(it))
+        || ["git@", "github.com/", "service:"].iter().any(|prefix| text.starts_with(prefix))
 }
 
-/// A path that is written in a file of this folder. Both are `""` or relative to the same place.
-pub fn join(folder: &str, path: &str) -> String {
-    if path.starts_with(['/', '~']) || folder.is_empty() {
+/// Resolves `path`, which appears in a file in `dir`. An empty `dir` is the project directory.
+pub fn join(dir: &str, path: &str) -> String {
+    if path.starts_with(['/', '~']) || dir.is_empty() {
         return path.to_owned();
     }
-    let mut parts: Vec<&str> = Vec::new();
-    for part in folder.split('/').chain(path.split('/')) {
-        match part {
+    let mut components: Vec<&str> = Vec::new();
+    for component in dir.split('/').chain(path.split('/')) {
+        match component {
             "" | "." => {}
-            ".." if parts.last().is_some_and(|last| *last != "..") => {
-                parts.pop();
+            ".." if components.last().is_some_and(|last| *last != "..") => {
+                components.pop();
             }
-            part => parts.push(part),
+            component => components.push(component),
         }
     }
-    let joined = parts.join("/");
-    match folder.starts_with('/') {
+    let joined = components.join("/");
+    match dir.starts_with('/') {
         true => format!("/{joined}"),
         false if joined.starts_with("..") => joined,
         false => format!("./{joined}"),
     }
 }
 
-/// The folder of a file; empty for one beside the project's.
-pub fn folder_of(path: &str) -> String {
-    let folder = path
-        .rsplit_once('/')
-        .map_or("", |(folder, _)| if folder.is_empty() { "/" } else { folder });
-    if folder == "." { String::new() } else { folder.to_owned() }
+/// Returns the directory of a file, or an empty string for a file in the project directory.
+pub fn parent_dir(path: &str) -> String {
+    let dir = path.rsplit_once('/').map_or("", |(dir, _)| if dir.is_empty() { "/" } else { dir });
+    if dir == "." { String::new() } else { dir.to_owned() }
 }
 
 #[cfg(test)]
@@ -106,8 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_put_together() {
-        for (folder, path, wanted) in [
+    fn join_normalizes_relative_paths() {
+        for (dir, path, expected) in [
             ("", "./a", "./a"),
             ("sub", "./a", "./sub/a"),
             ("./sub", "../a", "./a"),
@@ -116,10 +116,10 @@ mod tests {
             ("/srv", "a", "/srv/a"),
             ("sub", "/etc/hosts", "/etc/hosts"),
         ] {
-            assert_eq!(join(folder, path), wanted, "{folder} {path}");
+            assert_eq!(join(dir, path), expected, "{dir} {path}");
         }
         assert_eq!(
-            (folder_of("./a.yaml"), folder_of("x/y/a.yaml")),
+            (parent_dir("./a.yaml"), parent_dir("x/y/a.yaml")),
             (String::new(), "x/y".to_owned())
         );
     }

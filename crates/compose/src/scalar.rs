@@ -1,54 +1,54 @@
-//! What text without quotes stands for, by the rules of Compose's own reader: switches are `true` and `false` alone,
-//! and numbers are also those of YAML 1.1, such as `0123` and `1_000`.
+//! Resolves the type of unquoted scalars as Compose's YAML parser does. Only `true` and `false` are booleans, and
+//! numbers include YAML 1.1 forms such as `0123` and `1_000`.
 
-/// What a text without quotes is.
+/// The resolved type and value of an unquoted scalar.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Meaning {
+pub enum ResolvedScalar {
     Text,
-    Switch(bool),
-    /// As Compose prints it where a text is wanted.
+    Bool(bool),
+    /// A number, formatted as Compose formats it where a string is expected.
     Number(String),
 }
 
-pub fn meaning(text: &str) -> Meaning {
+pub fn resolve_scalar(text: &str) -> ResolvedScalar {
     match text {
-        "true" | "True" | "TRUE" => return Meaning::Switch(true),
-        "false" | "False" | "FALSE" => return Meaning::Switch(false),
-        ".nan" | ".NaN" | ".NAN" => return Meaning::Number("NaN".to_owned()),
+        "true" | "True" | "TRUE" => return ResolvedScalar::Bool(true),
+        "false" | "False" | "FALSE" => return ResolvedScalar::Bool(false),
+        ".nan" | ".NaN" | ".NAN" => return ResolvedScalar::Number("NaN".to_owned()),
         ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => {
-            return Meaning::Number("+Inf".to_owned());
+            return ResolvedScalar::Number("+Inf".to_owned());
         }
-        "-.inf" | "-.Inf" | "-.INF" => return Meaning::Number("-Inf".to_owned()),
+        "-.inf" | "-.Inf" | "-.INF" => return ResolvedScalar::Number("-Inf".to_owned()),
         _ => {}
     }
     let number = match text.chars().next() {
-        Some('.') => fraction(text),
+        Some('.') => canonical_float(text),
         Some('+' | '-' | '0'..='9') => {
             let plain = text.replace('_', "");
-            whole(&plain).or_else(|| fraction(&plain))
+            canonical_integer(&plain).or_else(|| canonical_float(&plain))
         }
         _ => None,
     };
-    number.map_or(Meaning::Text, Meaning::Number)
+    number.map_or(ResolvedScalar::Text, ResolvedScalar::Number)
 }
 
-/// Whether some reader of YAML would take a text for something else, if it had no quotes.
-pub fn reads_otherwise(text: &str) -> bool {
-    const WORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
-    let is_moment = || {
+/// Returns whether some YAML parser would read the unquoted text as a type other than string.
+pub fn needs_quotes(text: &str) -> bool {
+    const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+    let is_timestamp = || {
         text.starts_with(|c: char| c.is_ascii_digit())
             && text.contains(['-', ':'])
             && text.chars().all(|c| c.is_ascii_digit() || "-:.+TtZz".contains(c))
     };
-    meaning(text) != Meaning::Text
+    resolve_scalar(text) != ResolvedScalar::Text
         || text.parse::<f64>().is_ok()
         || text.starts_with("0x")
         || text.starts_with('~')
-        || WORDS.contains(&text.to_ascii_lowercase().as_str())
-        || is_moment()
+        || KEYWORDS.contains(&text.to_ascii_lowercase().as_str())
+        || is_timestamp()
 }
 
-fn whole(text: &str) -> Option<String> {
+fn canonical_integer(text: &str) -> Option<String> {
     let (is_negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -60,28 +60,29 @@ fn whole(text: &str) -> Option<String> {
         _ if digits.len() > 1 && digits.starts_with('0') => (&digits[1..], 8),
         _ => (digits, 10),
     };
-    // A second sign would be taken for a part of the digits.
+    // `from_str_radix` would accept a second sign.
     let value = u64::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+'))?;
-    match is_negative {
-        false => Some(value.to_string()),
-        true => (value <= i64::MIN.unsigned_abs()).then(|| match value {
+    if is_negative {
+        (value <= i64::MIN.unsigned_abs()).then(|| match value {
             0 => "0".to_owned(),
             value => format!("-{value}"),
-        }),
+        })
+    } else {
+        Some(value.to_string())
     }
 }
 
-fn fraction(text: &str) -> Option<String> {
-    let is_written = text.chars().all(|c| c.is_ascii_digit() || "+-.eE".contains(c));
-    let value: f64 = text.parse().ok().filter(|value: &f64| is_written && value.is_finite())?;
-    let short = format!("{value:e}");
-    let (digits, power) = short.split_once('e')?;
-    let power: i32 = power.parse().ok()?;
-    Some(match power {
+fn canonical_float(text: &str) -> Option<String> {
+    let is_numeric = text.chars().all(|c| c.is_ascii_digit() || "+-.eE".contains(c));
+    let value: f64 = text.parse().ok().filter(|value: &f64| is_numeric && value.is_finite())?;
+    let scientific = format!("{value:e}");
+    let (digits, exponent) = scientific.split_once('e')?;
+    let exponent: i32 = exponent.parse().ok()?;
+    Some(match exponent {
         -4..=20 => value.to_string(),
         _ => {
-            let sign = if power < 0 { '-' } else { '+' };
-            format!("{digits}e{sign}{:02}", power.abs())
+            let sign = if exponent < 0 { '-' } else { '+' };
+            format!("{digits}e{sign}{:02}", exponent.abs())
         }
     })
 }
@@ -90,10 +91,10 @@ fn fraction(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// What Compose gives a program for `KEY: TEXT` under `environment`.
+    /// The expected values are the ones that Compose passes to a container for `KEY: TEXT` under `environment`.
     #[test]
-    fn numbers_are_printed_as_compose_prints_them() {
-        for (text, wanted) in [
+    fn numbers_are_formatted_like_compose() {
+        for (text, expected) in [
             ("0123", "83"),
             ("0o17", "15"),
             ("0x1F", "31"),
@@ -112,14 +113,14 @@ mod tests {
             ("18446744073709551615", "18446744073709551615"),
             ("99999999999999999999", "100000000000000000000"),
         ] {
-            assert_eq!(meaning(text), Meaning::Number(wanted.to_owned()), "{text}");
+            assert_eq!(resolve_scalar(text), ResolvedScalar::Number(expected.to_owned()), "{text}");
         }
     }
 
     #[test]
-    fn only_true_and_false_are_switches_and_the_rest_is_text() {
-        assert_eq!(meaning("True"), Meaning::Switch(true));
-        assert_eq!(meaning("FALSE"), Meaning::Switch(false));
+    fn only_true_and_false_are_booleans() {
+        assert_eq!(resolve_scalar("True"), ResolvedScalar::Bool(true));
+        assert_eq!(resolve_scalar("FALSE"), ResolvedScalar::Bool(false));
         for text in [
             "yes",
             "on",
@@ -136,18 +137,18 @@ mod tests {
             "",
             "é",
         ] {
-            assert_eq!(meaning(text), Meaning::Text, "{text}");
+            assert_eq!(resolve_scalar(text), ResolvedScalar::Text, "{text}");
         }
     }
 
     #[test]
-    fn texts_that_look_like_something_else_need_quotes() {
+    fn ambiguous_strings_need_quotes() {
         for text in ["000123", "False", "1_000", "2020-01-01", "22:22", "yes", "~/x", "nan", "1e3"]
         {
-            assert!(reads_otherwise(text), "{text}");
+            assert!(needs_quotes(text), "{text}");
         }
         for text in ["127.0.0.1", "nginx:1.27", "./data", "a-b", "1.2.3"] {
-            assert!(!reads_otherwise(text), "{text}");
+            assert!(!needs_quotes(text), "{text}");
         }
     }
 }

@@ -1,31 +1,31 @@
-//! What a Compose file asks of a cluster, as values: services, networks, secrets and configs.
+//! Converts a loaded Compose file to a stack: the specs of its services, networks, secrets and configs.
 //!
-//! *Flow.* [`crate::load`] has read the files into one tree, and [`read`] goes through its keys. No key is dropped
-//! silently: it is honoured, reported in `notices`, or refused with its line. `beside` reads the files that lie beside
-//! the Compose file. `clusterctl` compares the result with what the cluster has.
+//! *Flow.* [`crate::load`] merges the files into one tree, and [`read`] processes its keys. No key is dropped silently:
+//! each is applied, reported in `notices`, or rejected with its line number. `local_files` reads the files that the
+//! Compose file refers to. `clusterctl` then compares the stack with the cluster's state.
 
 mod addresses;
-mod beside;
 mod container;
+mod data_dirs;
 mod deploy;
 mod deployed;
-mod ends;
 mod environment;
 mod expose;
-mod folders;
+mod field;
 mod gpus;
 mod health;
+mod jobs;
 mod keys;
-mod link;
+mod local_files;
 mod mounts;
 mod networks;
 mod objects;
 mod order;
-mod part;
+mod relations;
 mod routes;
 mod secrets;
 mod service;
-mod shared;
+mod shared_volumes;
 mod templates;
 mod traefik;
 
@@ -36,100 +36,107 @@ use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
 use cluster_values::protection::ProtectionChange;
-pub use cluster_values::stack::{EXPOSE_LABEL, LABEL};
+pub use cluster_values::stack::{EXPOSE_LABEL, STACK_LABEL};
 
 pub use self::deployed::COMPOSE_RULES_LABEL;
-use self::objects::Objects;
+use self::field::{YamlField, unknown_key};
+use self::objects::StackObjects;
 pub use self::order::{DEPENDS_ON_LABEL, stop_groups};
-use self::part::{Part, unknown};
-pub use self::routes::{Share, excludes, is_web_port, problem as routing_problem};
+pub use self::routes::{
+    WebPortUsage, is_web_port, routes_conflict, validation_error as routing_problem,
+};
 pub use self::service::is_node_local;
 pub use self::traefik::rule as traefik_rule;
-use crate::{Node, Problem, SourcePlace};
+use crate::{ComposeError, SourceLocation, YamlNode};
 
-const KEYS: [&str; 8] =
+const TOP_LEVEL_KEYS: [&str; 8] =
     ["services", "networks", "volumes", "secrets", "configs", "models", "name", "version"];
 
-/// Workers that were started with `--allow-privileged` report this label; others refuse such tasks.
-const PRIVILEGED: &str = "engine.labels.privileged exists";
+/// Selects workers that were started with `--allow-privileged`. Other workers reject privileged tasks.
+const PRIVILEGED_CONSTRAINT: &str = "engine.labels.privileged exists";
 
 #[derive(Debug)]
 pub struct Stack {
     pub name: String,
-    /// In the order of their dependencies.
+    /// The services (the stack's members), in dependency order.
     pub services: Vec<StackService>,
     pub networks: Vec<CreateNetworkRequest>,
     pub files: Vec<StoredFile>,
-    pub externals: Vec<External>,
-    /// The keys of `driver_opts` that protect volumes, by the volumes' names. Mounts have them for new volumes.
+    pub externals: Vec<ExternalObject>,
+    /// The data protection settings from `driver_opts`, by volume name. For new volumes, the mounts carry the same
+    /// settings.
     pub protection: BTreeMap<String, ProtectionChange>,
-    /// Names of services that the file has, and that their profiles leave out.
-    pub left_out: Vec<String>,
-    /// Keys of the file's own Traefiks, whose place routes take.
-    pub replaced: Vec<String>,
-    pub notices: Vec<Notice>,
-    /// What the stack needs but this machine lacks, such as a file.
-    pub missing: Vec<Problem>,
+    /// The names of services whose profiles are not active.
+    pub disabled_services: Vec<String>,
+    /// The keys of the file's Traefik services that are replaced by routes.
+    pub replaced_proxies: Vec<String>,
+    pub notices: Vec<StackNotice>,
+    /// Errors for prerequisites that are missing on this host, such as a file.
+    pub missing: Vec<ComposeError>,
 }
 
 impl Stack {
-    /// Whether a service of the file is deployed, or routes do its work.
-    pub fn has(&self, key: &str) -> bool {
-        self.services.iter().map(|member| &member.key).chain(&self.replaced).any(|it| it == key)
+    /// Returns whether a service of the file is deployed or replaced by routes.
+    pub fn has_service(&self, key: &str) -> bool {
+        self.services
+            .iter()
+            .map(|member| &member.key)
+            .chain(&self.replaced_proxies)
+            .any(|other| other == key)
     }
 }
 
-/// A deviation from what the file says.
+/// A warning that the deployment differs from the Compose file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
-    /// Line and key; empty for the whole file.
-    pub at: String,
-    pub effect: String,
+pub struct StackNotice {
+    /// The file, line and key. Empty if the notice applies to the whole file.
+    pub location: String,
+    pub message: String,
 }
 
 /// A service of the stack.
 #[derive(Clone, Debug)]
 pub struct StackService {
-    /// Its key in the file.
+    /// The service's key in the file.
     pub key: String,
-    pub place: SourcePlace,
-    /// Where its keys are.
-    pub keys: Vec<(String, SourcePlace)>,
+    pub location: SourceLocation,
+    /// The location of each key in the service's definition.
+    pub key_locations: Vec<(String, SourceLocation)>,
     pub spec: pb::ServiceSpec,
-    /// From `x-routes` and `x-scaling`, or from Traefik's labels.
+    /// Routes and scaling, from `x-routes` and `x-scaling` or from Traefik labels.
     pub routing: pb::Routing,
-    /// Whether the file sets the number of replicas; if not, an existing service keeps its number.
+    /// Whether the file sets the number of replicas. If not, an existing service keeps its current number.
     pub has_replicas: bool,
-    /// The conditions that must hold before it starts.
-    pub after: Vec<Dependency>,
-    /// Whether it wants nodes that managers run on, or others.
-    pub beside_managers: Option<bool>,
-    /// Its image is built first.
-    pub build: Option<Build>,
-    /// From `pull_policy`; none: the command line decides.
-    pub resolve: Option<Resolve>,
+    /// The dependencies that must be met before the service starts.
+    pub dependencies: Vec<ServiceDependency>,
+    /// Placement by role: `true` for nodes that also run a manager, `false` for all other nodes, `None` for any node.
+    pub on_manager_nodes: Option<bool>,
+    /// The build settings, if the image must be built first.
+    pub build: Option<BuildConfig>,
+    /// The policy from `pull_policy`. If `None`, the command line decides.
+    pub resolve: Option<ResolvePolicy>,
 }
 
-/// When an image's tag is resolved to a digest.
+/// The policy for resolving an image tag to a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resolve {
+pub enum ResolvePolicy {
     Always,
     Changed,
     Never,
 }
 
-/// How an image is built.
+/// The settings for building an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Build {
-    /// A folder of this machine, or an address that the builder understands.
+pub struct BuildConfig {
+    /// A local directory, or a URL that the builder supports.
     pub context: String,
     pub dockerfile: Option<String>,
-    /// The text of the Dockerfile, in place of a file.
+    /// The contents of an inline Dockerfile.
     pub inline: Option<String>,
-    /// NAME=PATH of further folders that it copies from.
+    /// Additional build contexts, as `NAME=PATH`.
     pub contexts: Vec<String>,
     pub target: Option<String>,
-    /// KEY=VALUE
+    /// Build arguments, as `KEY=VALUE`.
     pub args: Vec<String>,
 }
 
@@ -144,8 +151,8 @@ impl StackService {
         matches!(self.spec.mode(), Mode::Global | Mode::GlobalJob)
     }
 
-    /// Whether it is not known to be a job, but is not restarted after a successful exit.
-    pub fn may_end(&self) -> bool {
+    /// Returns whether the service is not a job, but is still not restarted after a successful exit.
+    pub fn may_exit(&self) -> bool {
         use pb::restart_policy::Condition;
         let restart = self.spec.task.as_ref().and_then(|task| task.restart).unwrap_or_default();
         !self.is_job() && matches!(restart.condition(), Condition::OnFailure | Condition::None)
@@ -153,25 +160,25 @@ impl StackService {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dependency {
-    /// A key in the file.
-    pub on: String,
-    pub until: Until,
-    /// If false, the service also starts without it.
+pub struct ServiceDependency {
+    /// The key of the service that is depended on.
+    pub service: String,
+    pub condition: DependencyCondition,
+    /// If false, the dependent service starts even without this dependency.
     pub is_required: bool,
 }
 
-impl Dependency {
-    /// A dependency on the start of a service.
+impl ServiceDependency {
+    /// Creates a required dependency on the start of a service.
     pub fn on_start_of(key: &str) -> Self {
-        Self { on: key.to_owned(), until: Until::Started, is_required: true }
+        Self { service: key.to_owned(), condition: DependencyCondition::Started, is_required: true }
     }
 }
 
-/// What a service waits for, as Compose's conditions have it.
+/// The `condition` of a `depends_on` entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Until {
-    /// Its program has started, even if it fails afterwards.
+pub enum DependencyCondition {
+    /// The service's process has started, even if it fails afterwards.
     Started,
     Healthy,
     Completed,
@@ -184,15 +191,15 @@ pub struct StoredFile {
     pub name: String,
     pub content: Vec<u8>,
     pub template: bool,
-    pub place: SourcePlace,
+    pub location: SourceLocation,
 }
 
 /// An object that must already exist in the cluster.
 #[derive(Clone, Debug)]
-pub struct External {
+pub struct ExternalObject {
     pub kind: ExternalKind,
     pub name: String,
-    pub place: SourcePlace,
+    pub location: SourceLocation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,178 +209,186 @@ pub enum ExternalKind {
     File(FileKind),
 }
 
-/// What [`read`] needs beside the tree.
-pub struct Surroundings<'a> {
+/// The inputs of [`read`] other than the tree: command-line options and the cluster's state.
+pub struct StackContext<'a> {
     /// The stack's name.
     pub name: &'a str,
-    /// The folder that relative paths start from.
-    pub folder: &'a Path,
+    /// The base directory for relative paths.
+    pub dir: &'a Path,
     pub variables: &'a dyn Fn(&str) -> Option<String>,
     pub profiles: &'a [String],
     /// Whether images with a `build` key will be built.
     pub builds: bool,
-    /// The volumes that the cluster has; empty if it was not asked.
+    /// The cluster's volumes. Empty if the cluster was not queried.
     pub volumes: &'a BTreeSet<String>,
-    /// Its services; empty if it was not asked.
-    /// They must be sorted by name.
+    /// The cluster's services, which must be sorted by name. Empty if the cluster was not queried.
     pub services: &'a [pb::Service],
-    /// Whether the stack's services that the file no longer has will be removed.
+    /// Whether the stack's services that are no longer in the file will be removed.
     pub prunes: bool,
-    /// False if a manager is known to be of a release without writable secrets.
+    /// False if a manager is known to run a release without writable secrets.
     pub allows_writable_secrets: bool,
 }
 
 /// Returns the objects that the tree describes.
-pub fn read(root: &Node, around: &Surroundings<'_>) -> Result<Stack, Problem> {
-    let whole = Part::whole(root);
-    let mut stack = read_without(root, around, &[])?;
-    let mut translation = traefik::translate(&whole, &stack, around);
-    // Once more, so that what only Traefik needs is left out with it.
+pub fn read(root: &YamlNode, context: &StackContext<'_>) -> Result<Stack, ComposeError> {
+    let top_level = YamlField::root(root);
+    let mut stack = read_excluding(root, context, &[])?;
+    let mut translation = traefik::translate(&top_level, &stack, context);
+    // Convert again without Traefik, so that the objects that only Traefik uses are omitted too.
     if !translation.replaced.is_empty() {
-        match read_without(root, around, &translation.replaced) {
-            Ok(without) => stack = without,
-            Err(Problem { place, .. }) => {
-                let effect =
+        match read_excluding(root, context, &translation.replaced) {
+            Ok(reduced) => stack = reduced,
+            Err(ComposeError { location: place, .. }) => {
+                let message =
                     "needs the file's own Traefik, so that stays, and its labels make no routes";
-                translation =
-                    traefik::untouched(Notice { at: place.to_string(), effect: effect.into() });
+                translation = traefik::no_routes(StackNotice {
+                    location: place.to_string(),
+                    message: message.into(),
+                });
             }
         }
     }
     stack.notices.extend(translation.notices);
     for member in &mut stack.services {
-        let own = translation.routes.iter().filter(|(key, _)| *key == member.key);
-        member.routing.routes.extend(own.map(|(_, route)| route.clone()));
-        if let Some(part) = whole.get("services").and_then(|services| services.get(&member.key)) {
-            routes::check(&part, member)?;
+        let matching = translation.routes.iter().filter(|(key, _)| *key == member.key);
+        member.routing.routes.extend(matching.map(|(_, route)| route.clone()));
+        if let Some(field) =
+            top_level.get("services").and_then(|services| services.get(&member.key))
+        {
+            routes::check(&field, member)?;
         }
     }
     Ok(stack)
 }
 
-/// The volumes that stand for existing folders beside the file which services write. With these among
-/// [`Surroundings::volumes`], the file is read as it is once those folders were imported, whatever their size.
-pub fn written_folders(root: &Node, around: &Surroundings<'_>) -> BTreeSet<String> {
-    let whole = Part::whole(root);
-    let objects = Objects::new(&whole, around);
-    whole.get("services").map(|services| folders::written(&services, &objects)).unwrap_or_default()
+/// Returns the volume names for the existing local directories that services write to. With these names in
+/// [`StackContext::volumes`], the file is converted as it will be after the directories are imported, regardless of
+/// their size.
+pub fn writable_dir_volumes(root: &YamlNode, context: &StackContext<'_>) -> BTreeSet<String> {
+    let top_level = YamlField::root(root);
+    let objects = StackObjects::new(&top_level, context);
+    top_level
+        .get("services")
+        .map(|services| data_dirs::writable_volumes(&services, &objects))
+        .unwrap_or_default()
 }
 
-/// `replaced`: keys of services that are left out, and that nothing waits for.
-fn read_without(
-    root: &Node,
-    around: &Surroundings<'_>,
+/// Converts the tree without the services in `replaced`, and drops the dependencies on them.
+fn read_excluding(
+    root: &YamlNode,
+    context: &StackContext<'_>,
     replaced: &[String],
-) -> Result<Stack, Problem> {
-    let whole = Part::whole(root);
+) -> Result<Stack, ComposeError> {
+    let top_level = YamlField::root(root);
     let mut notices = Vec::new();
-    for (key, part) in whole.entries()? {
-        if KEYS.contains(&key) {
+    for (key, field) in top_level.entries()? {
+        if TOP_LEVEL_KEYS.contains(&key) {
             continue;
         }
-        let is_service = part.get("image").or(part.get("build")).is_some();
+        let is_service = field.get("image").or(field.get("build")).is_some();
         if key == "jobs" {
-            return Err(part.refuse("write each as a service with `restart: \"no\"`"));
+            return Err(field.error("write each as a service with `restart: \"no\"`"));
         }
-        return Err(match whole.get("services") {
-            None if is_service => part.refuse(
-                "is a service as the first Compose files had them; put all services below a line `services:`",
+        return Err(match top_level.get("services") {
+            None if is_service => field.error(
+                "is a service in the version 1 Compose format; put all services below a line `services:`",
             ),
-            _ => unknown(&part, &KEYS),
+            _ => unknown_key(&field, &TOP_LEVEL_KEYS),
         });
     }
-    let Some(services) = whole.get("services") else {
-        return Err(root.problem("has no `services:`, so there is nothing to run"));
+    let Some(services) = top_level.get("services") else {
+        return Err(root.error("has no `services:`, so there is nothing to run"));
     };
-    let mut chosen = chosen(&services, around.profiles, &mut notices)?;
-    let is_replaced = |key: &str| replaced.iter().any(|known| known == key);
-    chosen.retain(|(key, _)| !is_replaced(key));
-    let mut objects = Objects::new(&whole, around);
+    let mut selected = select_by_profile(&services, context.profiles, &mut notices)?;
+    let is_replaced = |key: &str| replaced.iter().any(|other| other == key);
+    selected.retain(|(key, _)| !is_replaced(key));
+    let mut objects = StackObjects::new(&top_level, context);
     let mut members = Vec::new();
-    let owners = addresses::owners(&services);
-    for (key, part) in &chosen {
-        let mut member = service::read(key, part, &mut objects, &mut notices)?;
-        member.after.retain(|dependency| !is_replaced(&dependency.on));
-        routes::read(part, &mut member, &mut notices)?;
+    let owners = addresses::static_addresses(&services);
+    for (key, field) in &selected {
+        let mut member = service::read(key, field, &mut objects, &mut notices)?;
+        member.dependencies.retain(|dependency| !is_replaced(&dependency.service));
+        routes::read(field, &mut member, &mut notices)?;
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
-        addresses::replace(&owners, part, container, &mut notices);
-        let devices = gpus::read(part, &mut notices)?;
+        addresses::replace_static_addresses(&owners, field, container, &mut notices);
+        let devices = gpus::read(field, &mut notices)?;
         task.constraints.extend(gpus::constraints(&devices));
         let options = container.options.get_or_insert_default();
         options.devices.extend(devices);
         if options.privileged {
-            task.constraints.push(PRIVILEGED.to_owned());
+            task.constraints.push(PRIVILEGED_CONSTRAINT.to_owned());
         }
         members.push(member);
     }
-    link::link(&services, &chosen, &mut members)?;
-    notices.extend(mounts::of_several(&chosen));
-    ends::decide(&chosen, &mut members, &mut notices);
-    notices.extend(shared::decide(&chosen, &mut members, around.volumes));
+    relations::resolve_references(&services, &selected, &mut members)?;
+    notices.extend(mounts::shared_bind_notices(&selected));
+    jobs::apply_exit_policies(&selected, &mut members, &mut notices);
+    notices.extend(shared_volumes::configure_sharing(&selected, &mut members, context.volumes));
     for member in &mut members {
         let mounts_socket = objects.socket_users.contains(&member.key);
-        deployed::label_rules(member, around.services, mounts_socket);
+        deployed::add_rules_label(member, context.services, mounts_socket);
         if let Some(service) = services.get(&member.key) {
             expose::add_label(&service, member);
         }
     }
-    let missing = objects.missing();
-    let chosen: BTreeSet<&str> = chosen.iter().map(|(key, _)| *key).collect();
-    let is_out = |key: &&str| !is_replaced(key) && !chosen.contains(key);
+    let missing = objects.take_missing();
+    let selected: BTreeSet<&str> = selected.iter().map(|(key, _)| *key).collect();
+    let is_disabled = |key: &&str| !is_replaced(key) && !selected.contains(key);
     let keys = services.services()?.into_iter().map(|(key, _)| key);
-    let left_out = keys.filter(is_out).map(|key| objects.own_name(key)).collect();
+    let disabled_services = keys.filter(is_disabled).map(|key| objects.scoped_name(key)).collect();
     let protection = std::mem::take(&mut objects.protection);
-    let (networks, mut files, externals) = objects.used(&mut notices)?;
-    templates::name_files(&mut files, &members)?;
-    let mut services = order::by_dependency(members)?;
+    let (networks, mut files, externals) = objects.into_used(&mut notices)?;
+    templates::resolve_references(&mut files, &members)?;
+    let mut services = order::sort_by_dependency(members)?;
     order::label_dependencies(&mut services);
     Ok(Stack {
-        name: around.name.to_owned(),
+        name: context.name.to_owned(),
         services,
         networks,
         files,
         externals,
         protection,
-        left_out,
-        replaced: replaced.to_vec(),
+        disabled_services,
+        replaced_proxies: replaced.to_vec(),
         notices,
         missing,
     })
 }
 
-/// The services without a profile, and those of the chosen profiles.
-fn chosen<'a>(
-    services: &Part<'a>,
+/// Returns the services that have no profile or an active profile.
+fn select_by_profile<'a>(
+    services: &YamlField<'a>,
     profiles: &[String],
-    notices: &mut Vec<Notice>,
-) -> Result<Vec<(&'a str, Part<'a>)>, Problem> {
-    let (mut chosen, mut out, mut of) = (Vec::new(), Vec::new(), Vec::new());
-    for (key, part) in services.services()? {
-        let own = match part.get("profiles") {
-            Some(own) => own.texts()?,
+    notices: &mut Vec<StackNotice>,
+) -> Result<Vec<(&'a str, YamlField<'a>)>, ComposeError> {
+    let (mut selected, mut disabled, mut inactive) = (Vec::new(), Vec::new(), Vec::new());
+    for (key, field) in services.services()? {
+        let service_profiles = match field.get("profiles") {
+            Some(service_profiles) => service_profiles.texts()?,
             None => Vec::new(),
         };
-        let is_wanted = |own: &String| profiles.iter().any(|wanted| wanted == own || wanted == "*");
-        if own.is_empty() || own.iter().any(is_wanted) {
-            chosen.push((key, part));
+        let is_active =
+            |profile: &String| profiles.iter().any(|active| active == profile || active == "*");
+        if service_profiles.is_empty() || service_profiles.iter().any(is_active) {
+            selected.push((key, field));
         } else {
-            out.push(key);
-            of.extend(own);
+            disabled.push(key);
+            inactive.extend(service_profiles);
         }
     }
-    if !out.is_empty() {
-        of.sort();
-        of.dedup();
-        let out = out.join(", ");
-        let way_in = match of.as_slice() {
-            [one] => format!("--profile {one} adds them"),
+    if !disabled.is_empty() {
+        inactive.sort();
+        inactive.dedup();
+        let disabled = disabled.join(", ");
+        let hint = match inactive.as_slice() {
+            [profile] => format!("--profile {profile} adds them"),
             several => format!("--profile NAME adds those of {}", several.join(", ")),
         };
-        let effect = format!("left out for their profiles: {out}; {way_in}");
-        notices.push(Notice { at: String::new(), effect });
+        let message = format!("left out for their profiles: {disabled}; {hint}");
+        notices.push(StackNotice { location: String::new(), message });
     }
-    Ok(chosen)
+    Ok(selected)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! YAML as a tree: anchors and `<<` resolved, keys given twice refused.
+//! Parses YAML into a tree. Resolves anchors and `<<` merge keys, and rejects duplicate keys.
 
-mod mistakes;
+mod diagnostics;
 
 use std::collections::HashMap;
 use std::io::BufRead;
@@ -8,215 +8,223 @@ use std::sync::Arc;
 
 use libyaml_safer::{Encoding, EventData as Event, Mark, Parser, ScalarStyle};
 
-use self::mistakes::Stop;
-use crate::node::{Map, Node, Onto, Problem, SourcePlace, Value};
+use self::diagnostics::ParseFailure;
+use crate::node::{ComposeError, MergeMode, SourceLocation, YamlMap, YamlNode, YamlValue};
 
-/// Anchors can make a small file huge; no Compose file comes near.
-const NODES_MAX: usize = 200_000;
-const DEPTH_MAX: usize = 60;
+/// Maximum number of nodes, because aliases can expand a small file enormously. Real Compose files stay far below it.
+const MAX_NODES: usize = 200_000;
+const MAX_DEPTH: usize = 60;
 
-/// The documents of a text.
-pub fn parse(text: &str, file: &Arc<str>) -> Result<Vec<Node>, Problem> {
+/// Parses all YAML documents in `text`.
+pub fn parse(text: &str, file: &Arc<str>) -> Result<Vec<YamlNode>, ComposeError> {
     let mut parser = Parser::new();
     parser.set_encoding(Encoding::Utf8);
-    // The scanner wants a line to end, also the last.
-    let ended = format!("{text}\n");
-    let mut bytes = ended.as_bytes();
+    // The scanner requires a newline after the last line.
+    let terminated = format!("{text}\n");
+    let mut bytes = terminated.as_bytes();
     parser.set_input_string(&mut bytes);
-    let mut reader = Reader { parser, text, file, anchors: HashMap::new(), nodes: 0 };
+    let mut builder = TreeBuilder { parser, text, file, anchors: HashMap::new(), node_count: 0 };
     let mut documents = Vec::new();
     loop {
-        match reader.next()? {
+        match builder.next_event()? {
             (Event::StreamEnd, _) => return Ok(documents),
             (
                 Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. },
                 _,
             ) => {}
-            (event, line) => documents.push(reader.node(event, line, 0)?),
+            (event, line) => documents.push(builder.read_node(event, line, 0)?),
         }
     }
 }
 
-struct Reader<'a, R> {
+struct TreeBuilder<'a, R> {
     parser: Parser<R>,
     text: &'a str,
     file: &'a Arc<str>,
-    /// With how many nodes each has.
-    anchors: HashMap<String, (Node, usize)>,
-    nodes: usize,
+    /// The anchored nodes by name, each with the number of nodes in its subtree.
+    anchors: HashMap<String, (YamlNode, usize)>,
+    node_count: usize,
 }
 
-impl<R: BufRead> Reader<'_, R> {
-    fn next(&mut self) -> Result<(Event, usize), Problem> {
-        let event = self.parser.parse().map_err(|error| self.explain(&error))?;
-        Ok((event.data, line(event.start_mark)))
+impl<R: BufRead> TreeBuilder<'_, R> {
+    fn next_event(&mut self) -> Result<(Event, usize), ComposeError> {
+        let event = self.parser.parse().map_err(|error| self.explain_error(&error))?;
+        Ok((event.data, line_number(event.start_mark)))
     }
 
-    fn at(&self, line: usize) -> SourcePlace {
-        SourcePlace { file: self.file.clone(), line }
+    fn location(&self, line: usize) -> SourceLocation {
+        SourceLocation { file: self.file.clone(), line }
     }
 
-    fn refuse(&self, line: usize, problem: impl Into<String>) -> Problem {
-        Problem::new(self.at(line), problem)
+    fn error(&self, line: usize, message: impl Into<String>) -> ComposeError {
+        ComposeError::new(self.location(line), message)
     }
 
-    fn count(&mut self, more: usize, line: usize) -> Result<(), Problem> {
-        self.nodes += more;
-        match self.nodes > NODES_MAX {
-            true => {
-                Err(self.refuse(line, format!("anchors make this more than {NODES_MAX} parts")))
-            }
-            false => Ok(()),
+    fn count_nodes(&mut self, count: usize, line: usize) -> Result<(), ComposeError> {
+        self.node_count += count;
+        if self.node_count > MAX_NODES {
+            Err(self.error(line, format!("anchors make this more than {MAX_NODES} parts")))
+        } else {
+            Ok(())
         }
     }
 
-    fn node(&mut self, event: Event, line: usize, depth: usize) -> Result<Node, Problem> {
-        if depth > DEPTH_MAX {
-            return Err(self.refuse(line, format!("is nested deeper than {DEPTH_MAX} levels")));
+    fn read_node(
+        &mut self,
+        event: Event,
+        line: usize,
+        depth: usize,
+    ) -> Result<YamlNode, ComposeError> {
+        if depth > MAX_DEPTH {
+            return Err(self.error(line, format!("is nested deeper than {MAX_DEPTH} levels")));
         }
-        self.count(1, line)?;
-        let before = self.nodes;
+        self.count_nodes(1, line)?;
+        let before = self.node_count;
         let (anchor, tag, value) = match event {
             Event::Alias { anchor } => {
-                let known = self.anchors.get(&anchor).cloned();
-                let (node, size) = known.ok_or_else(|| {
-                    let is_there = self.text.contains(&format!("&{anchor}"));
-                    self.refuse(line, match is_there {
-                        true => "an anchor cannot be used within itself, nor before it".to_owned(),
-                        false => format!(
+                let anchored = self.anchors.get(&anchor).cloned();
+                let (node, size) = anchored.ok_or_else(|| {
+                    let is_defined = self.text.contains(&format!("&{anchor}"));
+                    self.error(line, if is_defined {
+"an anchor cannot be used within itself, nor before it".to_owned()
+} else {
+format!(
                             "there is no `&{anchor}` that `*{anchor}` stands for; a text that begins with `*` needs quotes"
-                        ),
-                    })
+                        )
+})
                 })?;
-                self.count(size, line)?;
-                return Ok(Node { place: self.at(line), ..node });
+                self.count_nodes(size, line)?;
+                return Ok(YamlNode { location: self.location(line), ..node });
             }
             Event::Scalar { value, style, anchor, tag, .. } => {
-                let value = scalar(value, style, tag.as_deref());
+                let value = scalar_value(value, style, tag.as_deref());
                 (anchor, tag, value)
             }
             Event::SequenceStart { anchor, tag, .. } => {
-                (anchor, tag, Value::List(self.list(depth)?))
+                (anchor, tag, YamlValue::List(self.read_list(depth)?))
             }
-            Event::MappingStart { anchor, tag, .. } => (anchor, tag, Value::Map(self.map(depth)?)),
-            _ => return Err(self.refuse(line, "a value is missing here")),
+            Event::MappingStart { anchor, tag, .. } => {
+                (anchor, tag, YamlValue::YamlMap(self.read_map(depth)?))
+            }
+            _ => return Err(self.error(line, "a value is missing here")),
         };
-        let onto = match tag.as_deref() {
-            Some("!reset") => Onto::Remove,
-            Some("!override") => Onto::Replace,
+        let merge_mode = match tag.as_deref() {
+            Some("!reset") => MergeMode::Reset,
+            Some("!override") => MergeMode::Override,
             Some("!merge") => {
-                let problem = "`!merge` is not known here; write the whole list, with `!override`";
-                return Err(self.refuse(line, problem));
+                let message = "`!merge` is not known here; write the whole list, with `!override`";
+                return Err(self.error(line, message));
             }
-            _ => Onto::Join,
+            _ => MergeMode::Merge,
         };
-        let node = Node { value, place: self.at(line), onto };
+        let node = YamlNode { value, location: self.location(line), merge_mode };
         if let Some(anchor) = anchor {
-            self.anchors.insert(anchor, (node.clone(), self.nodes - before + 1));
+            self.anchors.insert(anchor, (node.clone(), self.node_count - before + 1));
         }
         Ok(node)
     }
 
-    fn list(&mut self, depth: usize) -> Result<Vec<Node>, Problem> {
+    fn read_list(&mut self, depth: usize) -> Result<Vec<YamlNode>, ComposeError> {
         let mut items = Vec::new();
         loop {
-            match self.next()? {
+            match self.next_event()? {
                 (Event::SequenceEnd, _) => return Ok(items),
-                (event, line) => items.push(self.node(event, line, depth + 1)?),
+                (event, line) => items.push(self.read_node(event, line, depth + 1)?),
             }
         }
     }
 
-    fn map(&mut self, depth: usize) -> Result<Map, Problem> {
-        let mut map = Map::default();
-        let mut merged: Vec<Node> = Vec::new();
+    fn read_map(&mut self, depth: usize) -> Result<YamlMap, ComposeError> {
+        let mut map = YamlMap::default();
+        let mut merged: Vec<YamlNode> = Vec::new();
         loop {
-            let (key, line) = match self.next()? {
+            let (key, line) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
                 (Event::Scalar { value, style: ScalarStyle::Plain, .. }, line)
-                    if mistakes::has_hard_blank(&value) =>
+                    if diagnostics::has_misplaced_nbsp(&value) =>
                 {
-                    return Err(self.refuse(line, mistakes::HARD_BLANK));
+                    return Err(self.error(line, diagnostics::NBSP_MESSAGE));
                 }
                 (Event::Scalar { value, .. }, line) => (value, line),
-                (_, line) => return Err(self.refuse(line, "a key has to be text")),
+                (_, line) => return Err(self.error(line, "a key has to be text")),
             };
-            let (event, at) = self.next()?;
-            let mut node = self.node(event, at, depth + 1)?;
-            // `image:` and such a blank are no key to YAML, but a text.
-            if matches!(&node.value, Value::Plain(text) if is_joined(text)) {
-                return Err(self.refuse(at, mistakes::HARD_BLANK));
+            let (event, value_line) = self.next_event()?;
+            let mut node = self.read_node(event, value_line, depth + 1)?;
+            // YAML parses `image:` followed by a no-break space as a string, not as a key.
+            if matches!(&node.value, YamlValue::Plain(text) if is_pair_with_nbsp(text)) {
+                return Err(self.error(value_line, diagnostics::NBSP_MESSAGE));
             }
-            // Errors about a block lead to its key.
-            node.place.line = line;
+            // Errors about a value point to the line of its key.
+            node.location.line = line;
             if key == "<<" {
                 merged.push(node);
                 continue;
             }
             if let Some(first) = map.get(&key) {
-                let problem = format!("`{key}` is given twice, first in line {}", first.place.line);
-                return Err(self.refuse(line, problem));
+                let message =
+                    format!("`{key}` is given twice, first in line {}", first.location.line);
+                return Err(self.error(line, message));
             }
-            map.put(key, node);
+            map.insert(key, node);
         }
         for node in merged {
-            add(&mut map, node)?;
+            apply_merge_key(&mut map, node)?;
         }
         Ok(map)
     }
 
-    fn explain(&self, error: &libyaml_safer::Error) -> Problem {
+    fn explain_error(&self, error: &libyaml_safer::Error) -> ComposeError {
         let mark = error.problem_mark();
-        let stop = Stop {
-            line: mark.map_or(1, line),
+        let failure = ParseFailure {
+            line: mark.map_or(1, line_number),
             column: mark.and_then(|mark| usize::try_from(mark.column).ok()).unwrap_or_default(),
             problem: error.problem(),
             context: error.context().unwrap_or_default(),
-            began: error.context_mark().map_or(1, line),
+            context_line: error.context_mark().map_or(1, line_number),
         };
-        match mistakes::explain(self.text, &stop) {
-            Some((line, problem)) => self.refuse(line, problem),
-            None => self.refuse(stop.line, format!("is no YAML: {}", stop.problem)),
+        match diagnostics::explain(self.text, &failure) {
+            Some((line, message)) => self.error(line, message),
+            None => self.error(failure.line, format!("is no YAML: {}", failure.problem)),
         }
     }
 }
 
-/// What `<<` brings in: keys that the map does not have itself.
-fn add(map: &mut Map, node: Node) -> Result<(), Problem> {
+/// Applies a `<<` merge key: adds the entries whose keys the map does not have yet.
+fn apply_merge_key(map: &mut YamlMap, node: YamlNode) -> Result<(), ComposeError> {
     match node.value {
-        Value::Map(more) => {
-            for (key, value) in more.iter() {
+        YamlValue::YamlMap(source) => {
+            for (key, value) in source.iter() {
                 if map.get(key).is_none() {
-                    map.put(key, value.clone());
+                    map.insert(key, value.clone());
                 }
             }
             Ok(())
         }
-        Value::List(nodes) => nodes.into_iter().try_for_each(|node| add(map, node)),
-        Value::Null => Ok(()),
-        _ => Err(node.problem("`<<` needs a block, such as `<<: *common`")),
+        YamlValue::List(nodes) => nodes.into_iter().try_for_each(|node| apply_merge_key(map, node)),
+        YamlValue::Null => Ok(()),
+        _ => Err(node.error("`<<` needs a block, such as `<<: *common`")),
     }
 }
 
-/// Whether a text was meant as a key and its value.
-fn is_joined(text: &str) -> bool {
+/// Returns whether a string was meant as a key and a value, but has a no-break space after the colon.
+fn is_pair_with_nbsp(text: &str) -> bool {
     let key = text.split_once(":\u{a0}").map(|(key, _)| key);
     key.is_some_and(|key| key.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c)))
 }
 
-/// People count from 1.
-fn line(mark: Mark) -> usize {
+/// Converts the parser's zero-based line to a line number that starts at 1.
+fn line_number(mark: Mark) -> usize {
     usize::try_from(mark.line).unwrap_or(usize::MAX).saturating_add(1)
 }
 
-fn scalar(text: String, style: ScalarStyle, tag: Option<&str>) -> Value {
-    let is_text = tag == Some("tag:yaml.org,2002:str");
-    if style != ScalarStyle::Plain || is_text {
-        return Value::Quoted(text);
+fn scalar_value(text: String, style: ScalarStyle, tag: Option<&str>) -> YamlValue {
+    let is_string = tag == Some("tag:yaml.org,2002:str");
+    if style != ScalarStyle::Plain || is_string {
+        return YamlValue::Quoted(text);
     }
     match text.as_str() {
-        "" | "~" | "null" | "Null" | "NULL" => Value::Null,
-        _ => Value::Plain(text),
+        "" | "~" | "null" | "Null" | "NULL" => YamlValue::Null,
+        _ => YamlValue::Plain(text),
     }
 }
 
@@ -224,28 +232,28 @@ fn scalar(text: String, style: ScalarStyle, tag: Option<&str>) -> Value {
 mod tests {
     use super::*;
 
-    fn one(text: &str) -> Result<Node, Problem> {
+    fn parse_one(text: &str) -> Result<YamlNode, ComposeError> {
         parse(text, &"c.yaml".into()).map(|mut documents| documents.remove(0))
     }
 
-    fn said(text: &str) -> String {
-        one(text).unwrap_err().to_string()
+    fn error_of(text: &str) -> String {
+        parse_one(text).unwrap_err().to_string()
     }
 
     #[test]
-    fn blocks_are_put_together_where_they_are_used() {
+    fn anchors_and_merge_keys_are_resolved() {
         let text = "x: &x\n  a: 1\n  b: 2\ny:\n  b: 3\n  <<: [*x, {c: 4, a: 9}]\nz: *x\n";
-        let root = one(text).unwrap();
+        let root = parse_one(text).unwrap();
         let y = root.map().unwrap().get("y").unwrap().map().unwrap();
         assert_eq!((y.text("a"), y.text("b"), y.text("c")), (Some("1"), Some("3"), Some("4")));
-        assert_eq!(root.map().unwrap().get("z").unwrap().place.line, 7);
-        assert_eq!(y.get("a").unwrap().place.line, 2);
+        assert_eq!(root.map().unwrap().get("z").unwrap().location.line, 7);
+        assert_eq!(y.get("a").unwrap().location.line, 2);
     }
 
     #[test]
-    fn scalars_are_text_but_for_null() {
-        let root =
-            one("a: 0440\nb: 22:22\nc: yes\nd: ~\ne: \"\"\nf: 1.10\ng: !!str null\n").unwrap();
+    fn scalars_stay_strings_except_null() {
+        let root = parse_one("a: 0440\nb: 22:22\nc: yes\nd: ~\ne: \"\"\nf: 1.10\ng: !!str null\n")
+            .unwrap();
         let map = root.map().unwrap();
         for (key, text) in
             [("a", "0440"), ("b", "22:22"), ("c", "yes"), ("f", "1.10"), ("g", "null")]
@@ -257,33 +265,38 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_with_their_line() {
+    fn syntax_errors_include_the_line_number() {
         assert!(
-            said("a: 1\nb: 2\na: 3\n").starts_with("c.yaml:3: `a` is given twice, first in line 1")
+            error_of("a: 1\nb: 2\na: 3\n")
+                .starts_with("c.yaml:3: `a` is given twice, first in line 1")
         );
         assert!(
-            said("a:\n\tb: 1\n").contains("c.yaml:2: is indented with a tab"),
+            error_of("a:\n\tb: 1\n").contains("c.yaml:2: is indented with a tab"),
             "{}",
-            said("a:\n\tb: 1\n")
+            error_of("a:\n\tb: 1\n")
         );
         let path = "a: 1\nb: \"C:\\Users\\me\"\n";
         assert!(
-            said(path).contains("c.yaml:2") && said(path).contains("single quotes"),
+            error_of(path).contains("c.yaml:2") && error_of(path).contains("single quotes"),
             "{}",
-            said(path)
+            error_of(path)
         );
-        let open = "a:\n  b: \"nginx\n  c: \"1\"\n";
-        assert!(said(open).starts_with("c.yaml:2: has a `\"` without"), "{}", said(open));
-        assert!(said("a: [1, 2\nb: 3\n").starts_with("c.yaml:1: has a `[` without"));
-        assert!(said("? [a]\n: 1\n").contains("has to be text"));
-        assert!(said("a: &a\n  b: *a\n").contains("within itself"));
+        let unclosed = "a:\n  b: \"nginx\n  c: \"1\"\n";
+        assert!(
+            error_of(unclosed).starts_with("c.yaml:2: has a `\"` without"),
+            "{}",
+            error_of(unclosed)
+        );
+        assert!(error_of("a: [1, 2\nb: 3\n").starts_with("c.yaml:1: has a `[` without"));
+        assert!(error_of("? [a]\n: 1\n").contains("has to be text"));
+        assert!(error_of("a: &a\n  b: *a\n").contains("within itself"));
     }
 
-    /// The most frequent ones, each with the line that has to be changed.
+    /// Each of the most common mistakes is reported with the line that must be changed.
     #[test]
-    fn what_people_write_by_mistake_is_said_in_their_words() {
+    fn common_mistakes_get_specific_messages() {
         let web = "services:\n  web:\n    image: nginx\n";
-        for (text, wanted) in [
+        for (text, expected) in [
             (
                 format!("{web}   ports: [a]\n"),
                 "c.yaml:4: is indented by 3 blanks, `image` above it by 4",
@@ -336,36 +349,36 @@ mod tests {
             ),
             (format!("{web}```\n"), "c.yaml:4: is no part of the file"),
         ] {
-            let said = said(&text);
-            assert!(said.starts_with(wanted), "{text}{said}");
+            let error = error_of(&text);
+            assert!(error.starts_with(expected), "{text}{error}");
         }
         let title = "a: \"Prix\u{a0}: 5\"\nb: Prix\u{a0}net\n";
-        assert_eq!(one(title).unwrap().map().unwrap().text("b"), Some("Prix\u{a0}net"));
+        assert_eq!(parse_one(title).unwrap().map().unwrap().text("b"), Some("Prix\u{a0}net"));
     }
 
     #[test]
-    fn tags_may_stand_alone() {
-        let root = one("{a: !reset, b: 1}").unwrap();
-        assert_eq!(root.map().unwrap().get("a").unwrap().onto, Onto::Remove);
-        assert!(said("a: \"x\\").contains("c.yaml:1"));
+    fn tag_without_a_value_is_accepted() {
+        let root = parse_one("{a: !reset, b: 1}").unwrap();
+        assert_eq!(root.map().unwrap().get("a").unwrap().merge_mode, MergeMode::Reset);
+        assert!(error_of("a: \"x\\").contains("c.yaml:1"));
     }
 
     #[test]
-    fn brackets_may_end_where_their_key_begins() {
-        let root = one("a:\n  b: [\n    1,\n  ]\n  c: 2\n").unwrap();
+    fn closing_bracket_may_align_with_its_key() {
+        let root = parse_one("a:\n  b: [\n    1,\n  ]\n  c: 2\n").unwrap();
         let a = root.map().unwrap().get("a").unwrap().map().unwrap();
         assert_eq!(a.text("c"), Some("2"));
     }
 
     #[test]
-    fn anchors_cannot_grow_without_end() {
+    fn alias_expansion_and_nesting_are_bounded() {
         let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
         for level in 1..9 {
             let uses = vec![format!("*a{}", level - 1); 10].join(", ");
             text += &format!("a{level}: &a{level} [{uses}]\n");
         }
-        assert!(said(&text).contains("anchors make this more"));
+        assert!(error_of(&text).contains("anchors make this more"));
         let deep = format!("a: {}{}", "[".repeat(500), "]".repeat(500));
-        assert!(one(&deep).is_err());
+        assert!(parse_one(&deep).is_err());
     }
 }

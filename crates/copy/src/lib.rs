@@ -1,8 +1,8 @@
-//! Files on their way into containers and out of them, as tar streams. The same code packs and unpacks at
-//! both ends, so that both keep the same: modes, times, symbolic and hard links.
+//! Copies files into and out of containers as tar streams. Both ends use this code, so both preserve the same
+//! attributes: modes, timestamps, symlinks and hard links.
 //!
-//! What never lives here: where paths are looked up. The shim calls this inside of a container's root,
-//! `clusterctl` outside of any.
+//! The caller determines the root against which paths are resolved: the shim calls this crate inside a container's
+//! root, and `clusterctl` calls it outside any container.
 
 mod pack;
 #[cfg(test)]
@@ -13,28 +13,28 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use pack::pack;
-pub use unpack::{UNFINISHED, unpack};
+pub use unpack::{TEMP_FILE_PREFIX, unpack};
 
-/// What was being done to which file.
+/// An I/O error together with the operation and the path that it affected.
 #[derive(Debug, thiserror::Error)]
 #[error("{action} {}", path.display())]
-pub struct Error {
+pub struct CopyError {
     action: &'static str,
     path: PathBuf,
     #[source]
     source: io::Error,
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn error_context(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CopyError {
     let path = path.to_owned();
-    move |source| Error { action, path, source: first_cause(source) }
+    move |source| CopyError { action, path, source: root_cause(source) }
 }
 
-/// Without what the archive's library says around it.
-fn first_cause(error: io::Error) -> io::Error {
+/// Returns the underlying OS error, if there is one, without the context that the `tar` crate wraps around it.
+fn root_cause(error: io::Error) -> io::Error {
     let mut cause: &(dyn std::error::Error + 'static) = &error;
-    while let Some(behind) = cause.source() {
-        cause = behind;
+    while let Some(inner) = cause.source() {
+        cause = inner;
     }
     match cause.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error) {
         Some(code) => io::Error::from_raw_os_error(code),
@@ -42,40 +42,41 @@ fn first_cause(error: io::Error) -> io::Error {
     }
 }
 
-/// Says how many files of other kinds were left out.
-pub fn left_out(count: u64) -> String {
+/// Formats the notice about the number of special files that were skipped.
+pub fn skipped_files_notice(count: u64) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} device{plural}, socket{plural} or pipe{plural} left out")
 }
 
-/// What a path leads to.
+/// The type of file that a path resolves to, following symlinks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Folder,
-    /// Anything else that is there.
+pub enum PathKind {
+    Directory,
+    /// Any existing file that is not a directory.
     File,
-    Nothing,
+    Missing,
 }
 
-impl Kind {
-    pub fn of(path: &Path) -> Self {
+impl PathKind {
+    pub fn from_path(path: &Path) -> Self {
         match std::fs::metadata(path) {
-            Ok(found) if found.is_dir() => Self::Folder,
+            Ok(metadata) if metadata.is_dir() => Self::Directory,
             Ok(_) => Self::File,
-            Err(_) => Self::Nothing,
+            Err(_) => Self::Missing,
         }
     }
 }
 
-/// Links that are followed, as the kernel does it.
-const LINKS_MAX: usize = 40;
+/// Maximum number of symlinks to follow, the same as the kernel's limit.
+const MAX_SYMLINKS: usize = 40;
 
-/// Where something of this name is written: a link is followed to its end, which may not be there yet.
-pub fn end_of_links(path: &Path) -> Result<PathBuf, Error> {
-    let mut end = path.to_owned();
-    for _ in 0..=LINKS_MAX {
-        let Ok(next) = std::fs::read_link(&end) else { return Ok(end) };
-        end = end.parent().unwrap_or(Path::new("")).join(next);
+/// Returns the path that a write to `path` would reach: follows a symlink chain to its final target, which need not
+/// exist.
+pub fn resolve_symlinks(path: &Path) -> Result<PathBuf, CopyError> {
+    let mut target = path.to_owned();
+    for _ in 0..=MAX_SYMLINKS {
+        let Ok(next) = std::fs::read_link(&target) else { return Ok(target) };
+        target = target.parent().unwrap_or(Path::new("")).join(next);
     }
-    Err(failed("following", path)(io::Error::from_raw_os_error(libc::ELOOP)))
+    Err(error_context("following", path)(io::Error::from_raw_os_error(libc::ELOOP)))
 }

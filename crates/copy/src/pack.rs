@@ -1,4 +1,4 @@
-//! Packing a file or a folder with all that is in it.
+//! Packs a file or a directory tree into a tar stream.
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata, OpenOptions};
@@ -8,40 +8,40 @@ use std::path::{Path, PathBuf};
 
 use tar::{Builder, EntryType, Header};
 
-use crate::{Error, failed};
+use crate::{CopyError, error_context};
 
-/// Packs what `path` leads to under `name`; `.` stands for the content of a folder alone. With `follow`, a
-/// link at `path` itself is followed; links in a folder never are. Answers how many devices, sockets and the
-/// like were left out.
-pub fn pack(path: &Path, name: &Path, follow: bool, out: impl Write) -> Result<u64, Error> {
-    let mut packer = Packer { out: Builder::new(out), links: HashMap::new(), left_out: 0 };
-    let found = if follow { fs::metadata(path) } else { fs::symlink_metadata(path) };
-    // A stack of our own: folders may be nested deeper than ours is.
-    let mut waiting = vec![(path.to_owned(), name.to_owned(), found)];
-    while let Some((path, name, found)) = waiting.pop() {
-        let metadata = found.map_err(failed("reading", &path))?;
-        packer.add(&path, &name, &metadata).map_err(failed("packing", &path))?;
+/// Packs `path` under the archive name `name`; the name `.` packs only the contents of a directory. With `follow`, a
+/// symlink at `path` itself is followed; symlinks inside a directory never are. Returns the number of skipped special
+/// files, such as devices and sockets.
+pub fn pack(path: &Path, name: &Path, follow: bool, out: impl Write) -> Result<u64, CopyError> {
+    let mut packer = TarPacker { out: Builder::new(out), hard_links: HashMap::new(), skipped: 0 };
+    let stat_result = if follow { fs::metadata(path) } else { fs::symlink_metadata(path) };
+    // Use an explicit stack, because recursion could overflow on deeply nested directories.
+    let mut pending = vec![(path.to_owned(), name.to_owned(), stat_result)];
+    while let Some((path, name, stat_result)) = pending.pop() {
+        let metadata = stat_result.map_err(error_context("reading", &path))?;
+        packer.add(&path, &name, &metadata).map_err(error_context("packing", &path))?;
         if metadata.is_dir() {
-            let inside = fs::read_dir(&path).map_err(failed("reading", &path))?;
-            for entry in inside {
-                let entry = entry.map_err(failed("reading", &path))?;
-                waiting.push((entry.path(), name.join(entry.file_name()), entry.metadata()));
+            let children = fs::read_dir(&path).map_err(error_context("reading", &path))?;
+            for entry in children {
+                let entry = entry.map_err(error_context("reading", &path))?;
+                pending.push((entry.path(), name.join(entry.file_name()), entry.metadata()));
             }
         }
     }
-    let ended = packer.out.into_inner().and_then(|mut out| out.flush());
-    ended.map_err(failed("packing", path))?;
-    Ok(packer.left_out)
+    let finished = packer.out.into_inner().and_then(|mut out| out.flush());
+    finished.map_err(error_context("packing", path))?;
+    Ok(packer.skipped)
 }
 
-struct Packer<W: Write> {
+struct TarPacker<W: Write> {
     out: Builder<W>,
-    /// Where files with several names were packed first, by device and number.
-    links: HashMap<(u64, u64), PathBuf>,
-    left_out: u64,
+    /// The first archive name of each file with several hard links, by device and inode number.
+    hard_links: HashMap<(u64, u64), PathBuf>,
+    skipped: u64,
 }
 
-impl<W: Write> Packer<W> {
+impl<W: Write> TarPacker<W> {
     fn add(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
         let mut header = Header::new_gnu();
         header.set_metadata(metadata);
@@ -54,22 +54,23 @@ impl<W: Write> Packer<W> {
             return self.out.append_link(&mut header, name, fs::read_link(path)?);
         }
         if !metadata.is_file() {
-            self.left_out += 1;
+            self.skipped += 1;
             return Ok(());
         }
         if metadata.nlink() > 1 {
-            let number = (metadata.dev(), metadata.ino());
-            if let Some(first) = self.links.get(&number) {
+            let inode = (metadata.dev(), metadata.ino());
+            if let Some(first) = self.hard_links.get(&inode) {
                 header.set_entry_type(EntryType::Link);
                 header.set_size(0);
                 return self.out.append_link(&mut header, name, first);
             }
-            self.links.insert(number, name.to_owned());
+            self.hard_links.insert(inode, name.to_owned());
         }
-        // It may have become something else meanwhile, which must not keep us.
+        // Open without blocking, because the file may have been replaced (by a FIFO, for example) since its metadata
+        // was read.
         let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let size = metadata.len();
-        // One that grows or shrinks while it is read keeps the size that was said.
+        // If the file grows or shrinks while it is read, truncate or pad it to the size in the header.
         let content = file.take(size).chain(io::repeat(0)).take(size);
         self.out.append_data(&mut header, name, content)
     }

@@ -5,9 +5,9 @@ use std::os::unix::net::UnixListener;
 use super::*;
 
 #[test]
-fn a_folder_arrives_as_it_was_under_its_new_name() {
-    let place = tempfile::tempdir().expect("a folder");
-    let (from, to) = (place.path().join("from"), place.path().join("to"));
+fn directory_round_trip_preserves_modes_and_links() {
+    let temp = tempfile::tempdir().expect("tempdir");
+    let (from, to) = (temp.path().join("from"), temp.path().join("to"));
     fs::create_dir_all(from.join("deep/er")).expect("mkdir");
     fs::create_dir(&to).expect("mkdir");
     fs::write(from.join("run"), "#!").expect("write");
@@ -28,47 +28,47 @@ fn a_folder_arrives_as_it_was_under_its_new_name() {
     assert_eq!(fs::read_link(to.join("deep/er/link")).expect("link"), Path::new("/no/where"));
     assert_eq!(fs::read(to.join(&long)).expect("long"), vec![7; 100_000]);
 
-    // Of the content alone, and of a file.
-    for (path, name, found) in [(from.clone(), ".", "run"), (from.join("run"), "ran", "ran")] {
-        let to = tempfile::tempdir().expect("a folder");
+    // Copy only the contents of a directory, and then a single file.
+    for (path, name, expected) in [(from.clone(), ".", "run"), (from.join("run"), "ran", "ran")] {
+        let to = tempfile::tempdir().expect("tempdir");
         let mut archive = Vec::new();
         pack(&path, Path::new(name), false, &mut archive).expect("packed");
         unpack(archive.as_slice(), to.path(), false).expect("unpacked");
-        assert_eq!(Kind::of(&to.path().join(found)), Kind::File);
+        assert_eq!(PathKind::from_path(&to.path().join(expected)), PathKind::File);
     }
 }
 
 #[test]
-fn an_archive_does_not_get_out_of_its_folder() {
-    let place = tempfile::tempdir().expect("a folder");
-    let (inside, outside) = (place.path().join("inside"), place.path().join("outside"));
+fn archive_cannot_escape_the_target_directory() {
+    let temp = tempfile::tempdir().expect("tempdir");
+    let (inside, outside) = (temp.path().join("inside"), temp.path().join("outside"));
     fs::create_dir(&inside).expect("mkdir");
     fs::create_dir(&outside).expect("mkdir");
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Symlink);
     header.set_size(0);
-    archive.append_link(&mut header, "way", &outside).expect("a link");
+    archive.append_link(&mut header, "link", &outside).expect("a link");
     let mut header = tar::Header::new_gnu();
     header.set_size(4);
-    archive.append_data(&mut header, "way/out", &b"here"[..]).expect("a file");
+    archive.append_data(&mut header, "link/out", &b"here"[..]).expect("a file");
     let archive = archive.into_inner().expect("an archive");
     assert!(unpack(archive.as_slice(), &inside, false).is_err());
     assert_eq!(fs::read_dir(&outside).expect("outside").count(), 0);
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("a folder").flatten();
+fn file_names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("read_dir").flatten();
     let mut names: Vec<_> =
-        entries.map(|entry| entry.file_name().into_string().expect("text")).collect();
+        entries.map(|entry| entry.file_name().into_string().expect("UTF-8")).collect();
     names.sort();
     names
 }
 
 #[test]
-fn what_breaks_off_leaves_what_was_there() {
-    let place = tempfile::tempdir().expect("a folder");
-    let (from, to) = (place.path().join("from"), place.path().join("to"));
+fn truncated_archive_leaves_existing_file_intact() {
+    let temp = tempfile::tempdir().expect("tempdir");
+    let (from, to) = (temp.path().join("from"), temp.path().join("to"));
     fs::create_dir(&from).expect("mkdir");
     fs::create_dir(&to).expect("mkdir");
     fs::write(from.join("backup"), vec![1; 50_000]).expect("write");
@@ -76,19 +76,19 @@ fn what_breaks_off_leaves_what_was_there() {
     let mut archive = Vec::new();
     pack(&from.join("backup"), Path::new("backup"), false, &mut archive).expect("packed");
     for length in [600, 30_000, 50_000] {
-        assert!(unpack(&archive[..length], &to, false).is_err(), "{length} bytes are not all");
-        assert_eq!(fs::read(to.join("backup")).expect("it is there"), b"the good one");
-        assert_eq!(names(&to), ["backup"]);
+        assert!(unpack(&archive[..length], &to, false).is_err(), "truncated to {length} bytes");
+        assert_eq!(fs::read(to.join("backup")).expect("read"), b"the good one");
+        assert_eq!(file_names(&to), ["backup"]);
     }
     unpack(archive.as_slice(), &to, false).expect("unpacked");
-    assert_eq!(fs::read(to.join("backup")).expect("it is there"), vec![1; 50_000]);
-    assert_eq!(names(&to), ["backup"]);
+    assert_eq!(fs::read(to.join("backup")).expect("read"), vec![1; 50_000]);
+    assert_eq!(file_names(&to), ["backup"]);
 }
 
 #[test]
-fn a_second_copy_replaces_files_and_links_but_no_folder_and_no_device() {
-    let place = tempfile::tempdir().expect("a folder");
-    let (from, to) = (place.path().join("from"), place.path().join("to"));
+fn unpack_replaces_files_but_not_directories_or_devices() {
+    let temp = tempfile::tempdir().expect("tempdir");
+    let (from, to) = (temp.path().join("from"), temp.path().join("to"));
     fs::create_dir(&from).expect("mkdir");
     fs::create_dir(&to).expect("mkdir");
     fs::write(from.join("one"), "1").expect("write");
@@ -98,45 +98,46 @@ fn a_second_copy_replaces_files_and_links_but_no_folder_and_no_device() {
     pack(&from, Path::new("."), false, &mut archive).expect("packed");
     for _ in 0..2 {
         unpack(archive.as_slice(), &to, false).expect("unpacked");
-        assert_eq!(names(&to), ["link", "one", "two"]);
-        let number = |name: &str| fs::metadata(to.join(name)).expect(name).ino();
-        assert!(number("one") == number("two") && number("one") == number("link"));
+        assert_eq!(file_names(&to), ["link", "one", "two"]);
+        let inode = |name: &str| fs::metadata(to.join(name)).expect(name).ino();
+        assert!(inode("one") == inode("two") && inode("one") == inode("link"));
     }
 
     let mut archive = Vec::new();
     pack(&from.join("one"), Path::new("there"), false, &mut archive).expect("packed");
     fs::create_dir(to.join("there")).expect("mkdir");
     assert!(unpack(archive.as_slice(), &to, false).is_err());
-    fs::remove_dir(to.join("there")).expect("still a folder");
-    // Like /dev/null; only root may make one, and not everywhere.
+    fs::remove_dir(to.join("there")).expect("still a directory");
+    // Create a device like /dev/null. Only root may do that, and not in every environment.
     let device = [to.join("there").into_os_string(), "c".into(), "1".into(), "3".into()];
-    let made = std::process::Command::new("mknod").args(device).output();
-    if made.is_ok_and(|made| made.status.success()) {
+    let mknod = std::process::Command::new("mknod").args(device).output();
+    if mknod.is_ok_and(|mknod| mknod.status.success()) {
         let error = unpack(archive.as_slice(), &to, false).expect_err("a device");
         assert_eq!(error.to_string(), format!("writing {}", to.join("there").display()));
-        assert!(fs::symlink_metadata(to.join("there")).is_ok_and(|found| !found.is_file()));
+        assert!(fs::symlink_metadata(to.join("there")).is_ok_and(|metadata| !metadata.is_file()));
     }
 }
 
 #[test]
-fn who_writes_to_a_link_writes_where_it_leads() {
-    let place = tempfile::tempdir().expect("a folder");
-    let at = |name: &str| place.path().join(name);
-    fs::write(at("file"), "").expect("write");
-    symlink("file", at("near")).expect("link");
-    symlink(at("near"), at("far")).expect("link");
-    symlink("not/yet", at("new")).expect("link");
-    for (path, end) in [("file", "file"), ("far", "file"), ("new", "not/yet"), ("none", "none")] {
-        assert_eq!(end_of_links(&at(path)).expect(path), at(end), "{path}");
+fn symlink_chain_resolves_to_final_target() {
+    let temp = tempfile::tempdir().expect("tempdir");
+    let path_of = |name: &str| temp.path().join(name);
+    fs::write(path_of("file"), "").expect("write");
+    symlink("file", path_of("near")).expect("link");
+    symlink(path_of("near"), path_of("far")).expect("link");
+    symlink("not/yet", path_of("new")).expect("link");
+    for (path, target) in [("file", "file"), ("far", "file"), ("new", "not/yet"), ("none", "none")]
+    {
+        assert_eq!(resolve_symlinks(&path_of(path)).expect(path), path_of(target), "{path}");
     }
-    symlink("round", at("round")).expect("link");
-    assert!(end_of_links(&at("round")).is_err());
+    symlink("round", path_of("round")).expect("link");
+    assert!(resolve_symlinks(&path_of("round")).is_err());
 }
 
 #[test]
-fn what_is_missing_is_named() {
+fn error_names_the_missing_path() {
     let missing = Path::new("/no/such/file");
-    let error = pack(missing, Path::new("x"), false, Vec::new()).expect_err("nothing there");
+    let error = pack(missing, Path::new("x"), false, Vec::new()).expect_err("the path is missing");
     assert_eq!(error.to_string(), "reading /no/such/file");
     assert!(unpack(&[][..], missing, false).is_err());
 }

@@ -1,5 +1,5 @@
-//! Unpacking, so that a file that is there is lost only to a whole successor: each one is written under
-//! another name and gets its own at the end.
+//! Unpacks a tar stream. Each file is written under a temporary name and then renamed, so an existing file is only ever
+//! replaced by a complete file.
 
 use std::collections::hash_map::RandomState;
 use std::fs;
@@ -10,81 +10,83 @@ use std::path::{Component, Path, PathBuf};
 
 use tar::{Archive, Entry, EntryType};
 
-use crate::{Error, Kind, failed};
+use crate::{CopyError, PathKind, error_context};
 
-/// How files are called that have not arrived whole. One stays behind if the machine stops meanwhile.
-pub const UNFINISHED: &str = ".unfinished-copy-";
+/// Name prefix of the temporary files. A temporary file is left behind if the host stops during a copy.
+pub const TEMP_FILE_PREFIX: &str = ".unfinished-copy-";
 
-/// Unpacks into a folder that is there. Nothing of the archive, whoever made it, gets out of that folder.
-/// With `owners` files belong to whom the archive says, otherwise to us. Answers how many devices and pipes
-/// were left out.
-pub fn unpack(archive: impl Read, folder: &Path, owners: bool) -> Result<u64, Error> {
-    if Kind::of(folder) != Kind::Folder {
-        return Err(failed("unpacking into", folder)(io::ErrorKind::NotADirectory.into()));
+/// Unpacks an archive into an existing directory. No entry can escape that directory, even in an untrusted archive.
+/// With `preserve_owners`, files get the owners recorded in the archive; otherwise they belong to the current user.
+/// Returns the number of skipped devices and FIFOs.
+pub fn unpack(archive: impl Read, dir: &Path, preserve_owners: bool) -> Result<u64, CopyError> {
+    if PathKind::from_path(dir) != PathKind::Directory {
+        return Err(error_context("unpacking into", dir)(io::ErrorKind::NotADirectory.into()));
     }
     let mut archive = Archive::new(archive);
     archive.set_preserve_permissions(true);
-    archive.set_preserve_ownerships(owners);
-    let left_out = entries(&mut archive, folder)?;
-    // Whoever writes shall not see a closed pipe for what follows the archive's end.
-    io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(failed("reading for", folder))?;
-    Ok(left_out)
+    archive.set_preserve_ownerships(preserve_owners);
+    let skipped = unpack_entries(&mut archive, dir)?;
+    // Drain the data after the end of the archive, so that the writer does not get a broken pipe.
+    io::copy(&mut archive.into_inner(), &mut io::sink())
+        .map_err(error_context("reading the archive for", dir))?;
+    Ok(skipped)
 }
 
-fn entries(archive: &mut Archive<impl Read>, folder: &Path) -> Result<u64, Error> {
-    let reading = || failed("unpacking into", folder);
-    let folder = folder.canonicalize().map_err(reading())?;
-    let mut left_out = 0;
-    // They come last, the deepest first: their modes may keep us out of them.
-    let mut folders = Vec::new();
-    for entry in archive.entries().map_err(reading())? {
-        let mut entry = entry.map_err(reading())?;
+fn unpack_entries(archive: &mut Archive<impl Read>, dir: &Path) -> Result<u64, CopyError> {
+    let unpack_error = || error_context("unpacking into", dir);
+    let dir = dir.canonicalize().map_err(unpack_error())?;
+    let mut skipped = 0;
+    // Directories are unpacked last, deepest first, because their modes may deny write access.
+    let mut directories = Vec::new();
+    for entry in archive.entries().map_err(unpack_error())? {
+        let mut entry = entry.map_err(unpack_error())?;
         match entry.header().entry_type() {
-            EntryType::Directory => folders.push(entry),
-            EntryType::Block | EntryType::Char | EntryType::Fifo => left_out += 1,
-            // Said of the files that follow; the library knows it.
+            EntryType::Directory => directories.push(entry),
+            EntryType::Block | EntryType::Char | EntryType::Fifo => skipped += 1,
+            // A global PAX header holds metadata for the following entries and is not a file.
             EntryType::XGlobalHeader => {}
-            // So old archives mark folders.
+            // Old archives mark directories with a trailing slash.
             _ if entry.path_bytes().ends_with(b"/") => {
-                entry.unpack_in(&folder).map_err(reading())?;
+                entry.unpack_in(&dir).map_err(unpack_error())?;
             }
-            _ => file(&mut entry, &folder)?,
+            _ => unpack_file(&mut entry, &dir)?,
         }
     }
-    folders.sort_by(|a, b| b.path_bytes().cmp(&a.path_bytes()));
-    for mut inner in folders {
-        inner.unpack_in(&folder).map_err(reading())?;
+    directories.sort_by(|a, b| b.path_bytes().cmp(&a.path_bytes()));
+    for mut directory in directories {
+        directory.unpack_in(&dir).map_err(unpack_error())?;
     }
-    Ok(left_out)
+    Ok(skipped)
 }
 
-/// A file, a link, or one more name of a file that came before.
-fn file(entry: &mut Entry<'_, impl Read>, folder: &Path) -> Result<(), Error> {
-    let said = entry.path().map_err(failed("unpacking into", folder))?.into_owned();
-    let Some(path) = inside(folder, &said) else { return Ok(()) };
-    let writing = || failed("writing", &path);
-    let parent = path.parent().unwrap_or(folder);
-    reach(folder, parent).map_err(writing())?;
-    let is_device = |found: fs::Metadata| {
-        found.file_type().is_char_device() || found.file_type().is_block_device()
+/// Unpacks a regular file, a symlink, or a hard link to an earlier entry.
+fn unpack_file(entry: &mut Entry<'_, impl Read>, dir: &Path) -> Result<(), CopyError> {
+    let entry_path = entry.path().map_err(error_context("unpacking into", dir))?.into_owned();
+    let Some(path) = safe_join(dir, &entry_path) else { return Ok(()) };
+    let write_error = || error_context("writing", &path);
+    let parent = path.parent().unwrap_or(dir);
+    create_dir_within(dir, parent).map_err(write_error())?;
+    let is_device = |metadata: fs::Metadata| {
+        metadata.file_type().is_char_device() || metadata.file_type().is_block_device()
     };
     if fs::symlink_metadata(&path).is_ok_and(is_device) {
-        return Err(writing()(io::Error::other("it is a device")));
+        return Err(write_error()(io::Error::other("it is a device")));
     }
-    let part = Part::beside(parent);
+    let temp = TempFile::new_in(parent);
     if entry.header().entry_type() == EntryType::Link {
-        let first = entry.link_name().map_err(writing())?.unwrap_or_default();
-        let Some(first) = inside(folder, &first) else { return Ok(()) };
-        reach(folder, first.parent().unwrap_or(folder)).map_err(writing())?;
-        fs::hard_link(first, &part.0).map_err(writing())?;
+        let target = entry.link_name().map_err(write_error())?.unwrap_or_default();
+        let Some(target) = safe_join(dir, &target) else { return Ok(()) };
+        create_dir_within(dir, target.parent().unwrap_or(dir)).map_err(write_error())?;
+        fs::hard_link(target, &temp.0).map_err(write_error())?;
     } else {
-        entry.unpack(&part.0).map_err(writing())?;
+        entry.unpack(&temp.0).map_err(write_error())?;
     }
-    fs::rename(&part.0, &path).map_err(said_of_mounts).map_err(writing())
+    fs::rename(&temp.0, &path).map_err(explain_busy_mount).map_err(write_error())
 }
 
-/// The kernel calls a file that something is mounted on busy, as if it would be free some time.
-fn said_of_mounts(error: io::Error) -> io::Error {
+/// Replaces `EBUSY` with a clear message. The kernel returns it for a mount point, where "busy" wrongly suggests a
+/// transient error.
+fn explain_busy_mount(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(libc::EBUSY) => io::Error::other(
             "it is mounted from elsewhere, as configs and secrets are, and cannot be replaced",
@@ -93,49 +95,49 @@ fn said_of_mounts(error: io::Error) -> io::Error {
     }
 }
 
-/// Where an archive's path is in this folder; none for one that leads out of it, or to the folder itself.
-fn inside(folder: &Path, path: &Path) -> Option<PathBuf> {
-    let mut found = folder.to_owned();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => found.push(name),
+/// Joins an archive path to `dir`. Returns `None` if the path contains `..` or resolves to `dir` itself.
+fn safe_join(dir: &Path, path: &Path) -> Option<PathBuf> {
+    let mut joined = dir.to_owned();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => joined.push(name),
             Component::ParentDir => return None,
             Component::Prefix(_) | Component::RootDir | Component::CurDir => {}
         }
     }
-    (found != folder).then_some(found)
+    (joined != dir).then_some(joined)
 }
 
-/// Makes a folder below this one, unless links lead elsewhere.
-fn reach(folder: &Path, wanted: &Path) -> io::Result<()> {
-    let mut known = wanted.ancestors();
-    let Some(known) = known.find(|path| path.symlink_metadata().is_ok()) else {
+/// Creates the directory `path` below `dir`. Fails if a symlink would lead outside `dir`.
+fn create_dir_within(dir: &Path, path: &Path) -> io::Result<()> {
+    let mut ancestors = path.ancestors();
+    let Some(existing) = ancestors.find(|ancestor| ancestor.symlink_metadata().is_ok()) else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    if !known.canonicalize()?.starts_with(folder) {
-        let message = format!("{} leads out of {}", known.display(), folder.display());
+    if !existing.canonicalize()?.starts_with(dir) {
+        let message = format!("{} leads out of {}", existing.display(), dir.display());
         return Err(io::Error::other(message));
     }
-    if !known.is_dir() {
-        return Err(io::Error::other(format!("{} is no folder", known.display())));
+    if !existing.is_dir() {
+        return Err(io::Error::other(format!("{} is not a directory", existing.display())));
     }
-    fs::create_dir_all(wanted)
+    fs::create_dir_all(path)
 }
 
-/// A file on its way, gone unless it gets its own name.
-struct Part(PathBuf);
+/// A temporary file that is removed on drop unless it has been renamed.
+struct TempFile(PathBuf);
 
-impl Part {
-    fn beside(folder: &Path) -> Self {
-        // Each has keys of its own, from the system's random numbers.
+impl TempFile {
+    fn new_in(dir: &Path) -> Self {
+        // Each `RandomState` has its own keys, seeded from the operating system's random source.
         let number = RandomState::new().build_hasher().finish();
-        Self(folder.join(format!("{UNFINISHED}{number:016x}")))
+        Self(dir.join(format!("{TEMP_FILE_PREFIX}{number:016x}")))
     }
 }
 
-impl Drop for Part {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // Gone already when all went well, but for a file that had this very name before.
+        // After a successful rename the file is already gone, unless the destination was a hard link to the same inode.
         let _ = fs::remove_file(&self.0);
     }
 }

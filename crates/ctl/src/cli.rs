@@ -1,4 +1,4 @@
-//! Parsing of the command line. Nouns and verbs are in [`crate::commands`], the options of all commands in
+//! Command-line parsing. The subcommands are defined in [`crate::commands`], and the global options in
 //! [`crate::invocation`].
 
 use std::ffi::OsString;
@@ -8,11 +8,11 @@ use clap::{CommandFactory as _, Parser};
 use cluster_input::quote::shortened;
 
 use crate::commands::Command;
-use crate::docker_words;
-use crate::invocation::Global;
+use crate::docker_hints;
+use crate::invocation::GlobalArgs;
 
-/// Characters of a refused value that are shown.
-const VALUE_SHOWN: usize = 120;
+/// Maximum number of characters of an invalid value that an error message shows.
+const MAX_VALUE_CHARS: usize = 120;
 
 /// Run and manage services on a cluster.
 #[derive(Debug, Parser)]
@@ -26,57 +26,58 @@ const VALUE_SHOWN: usize = 120;
 )]
 pub struct Cli {
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     #[command(subcommand)]
     pub command: Command,
 }
 
 impl Cli {
-    /// Parses a command line, also one in Docker's words.
-    pub fn parse_words(
-        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    /// Parses a command line. If that fails, translates Docker's commands and flags to ours and tries again.
+    pub fn parse_args(
+        args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
-        let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
-        let mut error = match Self::try_parse_from(&words) {
+        let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+        let mut error = match Self::try_parse_from(&args) {
             Ok(cli) => return Ok(cli),
             Err(error) => error,
         };
-        let text = |word: OsString| word.into_string().ok();
-        if let Some(mut line) = words.into_iter().map(text).collect::<Option<Vec<String>>>() {
+        let to_utf8 = |word: OsString| word.into_string().ok();
+        if let Some(mut line) = args.into_iter().map(to_utf8).collect::<Option<Vec<String>>>() {
             let root = Self::command();
-            for _ in 0..docker_words::TRANSLATIONS_MAX {
-                let Some(ours) = docker_words::ours(&root, &line, &error) else { break };
-                line = ours;
+            for _ in 0..docker_hints::TRANSLATIONS_MAX {
+                let Some(translated) = docker_hints::translate(&root, &line, &error) else { break };
+                line = translated;
                 error = match Self::try_parse_from(&line) {
                     Ok(cli) => return Ok(cli),
                     Err(error) => error,
                 };
             }
-            docker_words::advise(&root, &line, &mut error);
+            docker_hints::add_hint(&root, &line, &mut error);
         }
-        Err(tidied(error))
+        Err(simplify_error(error))
     }
 }
 
-/// Removes noise from an error: most of a very long value, and lists of flags that were not given.
-fn tidied(mut error: clap::Error) -> clap::Error {
+/// Shortens a parse error: truncates a very long value, and replaces the list of all flags that conflict with `--pause`
+/// or `--resume` by a summary.
+fn simplify_error(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg] {
         if let Some(ContextValue::String(text)) = error.get(kind)
-            && text.chars().count() > VALUE_SHOWN
+            && text.chars().count() > MAX_VALUE_CHARS
         {
-            let text = shortened(text, VALUE_SHOWN);
+            let text = shortened(text, MAX_VALUE_CHARS);
             error.insert(kind, ContextValue::String(text));
         }
     }
-    let steers = matches!(
+    let is_pause_or_resume = matches!(
         error.get(ContextKind::InvalidArg),
         Some(ContextValue::String(flag)) if flag == "--pause" || flag == "--resume"
     );
     if let Some(ContextValue::Strings(_)) = error.get(ContextKind::PriorArg)
-        && steers
+        && is_pause_or_resume
     {
-        let others = "flags that change the service".to_owned();
-        error.insert(ContextKind::PriorArg, ContextValue::String(others));
+        let summary = "flags that change the service".to_owned();
+        error.insert(ContextKind::PriorArg, ContextValue::String(summary));
     }
     error
 }

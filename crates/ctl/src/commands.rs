@@ -1,4 +1,4 @@
-//! The nouns of the command line, and what each verb does: one file per noun and verb, with its arguments.
+//! The top-level commands and their dispatch. Each command and subcommand has its own file, with its arguments.
 
 pub mod alert;
 pub mod cluster;
@@ -33,146 +33,147 @@ pub mod volume;
 use clap::Subcommand;
 use cluster_client::Error;
 
-use crate::invocation::{Invocation, wait};
+use crate::invocation::{Invocation, block_on};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Manage services
     #[command(subcommand)]
-    Service(service::Verb),
+    Service(service::ServiceCommand),
     /// Run applications of several services, from Compose files
     #[command(subcommand)]
-    Stack(stack::Verb),
+    Stack(stack::StackCommand),
     /// Manage routes: hosts and paths that lead to services, and their certificates
     #[command(subcommand)]
-    Route(route::Verb),
+    Route(route::RouteCommand),
     /// Manage nodes
     #[command(subcommand)]
-    Node(node::Verb),
+    Node(node::NodeCommand),
     /// Manage images on the workers
     #[command(subcommand)]
-    Image(image::Verb),
+    Image(image::ImageCommand),
     /// Manage networks, in which services find each other by name
     #[command(subcommand)]
-    Network(network::Verb),
+    Network(network::NetworkCommand),
     /// Manage volumes: data that outlives the tasks that use it
     #[command(subcommand)]
-    Volume(volume::Verb),
+    Volume(volume::VolumeCommand),
     /// Manage secrets: files that only the tasks of services can read
     #[command(subcommand)]
-    Secret(secrets::SecretVerb),
+    Secret(secrets::SecretCommand),
     /// Manage configs: files that are mounted into tasks
     #[command(subcommand)]
-    Config(secrets::ConfigVerb),
+    Config(secrets::ConfigCommand),
     /// Manage registry logins
     #[command(subcommand)]
-    Registry(registry::Verb),
+    Registry(registry::RegistryCommand),
     /// Manage log targets: where the output of tasks is forwarded to
     #[command(subcommand)]
-    LogTarget(log_target::Verb),
+    LogTarget(log_target::LogTargetCommand),
     /// Let Prometheus read the metrics of containers, nodes and managers
     #[command(subcommand)]
-    Metrics(metrics::Verb),
+    Metrics(metrics::MetricsCommand),
     /// Manage alerts: who is told when something is wrong
     #[command(subcommand)]
-    Alert(alert::Verb),
+    Alert(alert::AlertCommand),
     /// Manage managers, which hold the cluster's state
     #[command(subcommand)]
-    Manager(manager::Verb),
+    Manager(manager::ManagerCommand),
     /// Manage the cluster: settings, join tokens, certificates and snapshots
     #[command(subcommand)]
-    Cluster(cluster::Verb),
+    Cluster(cluster::ClusterCommand),
     /// Take over what runs on Docker
     #[command(subcommand)]
-    Import(import::Verb),
+    Import(import::ImportCommand),
     /// Run a program in a running task
-    Exec(exec::Args),
+    Exec(exec::ExecArgs),
     /// Copy files to or from a running task
-    Cp(cp::Args),
+    Cp(cp::CpArgs),
     /// Run a program once, such as a migration
-    Run(Box<run::Args>),
+    Run(Box<run::RunArgs>),
     /// Show what services, or the tasks of one, use
     ///
     /// 100% is one core. LIMIT is the share of its limit that the fullest task uses. `-` was not
     /// measured, and `+` marks a sum that lacks tasks.
-    Top(top::Args),
+    Top(top::TopArgs),
     /// Explain why a task runs where it does, or why it waits
-    Explain(explain::Args),
-    Events(Box<events::Args>),
-    DockerApi(docker_api::Args),
+    Explain(explain::ExplainArgs),
+    Events(Box<events::EventsArgs>),
+    DockerApi(docker_api::DockerApiArgs),
     /// Manage contexts: the clusters that you connect to
     #[command(subcommand)]
-    Context(context::Verb),
+    Context(context::ContextCommand),
     /// Run a test cluster on this machine
     #[command(subcommand)]
-    Lab(lab::Verb),
+    Lab(lab::LabCommand),
     /// Check whether this machine can be a manager or a worker
     ///
     /// Each check reports what it found, why it matters and how to fix it. Nothing is changed. Exit
     /// codes: 0 all checks passed, perhaps with warnings; 1 a check failed; 5 no check failed, but
     /// a worker would be degraded.
-    Doctor(Box<doctor::Args>),
+    Doctor(Box<doctor::DoctorArgs>),
     /// Print a shell completion script
-    Completions(completions::Args),
+    Completions(completions::CompletionsArgs),
 
-    // Docker's names for verbs that the nouns above also have.
+    // Docker-compatible aliases of subcommands that the commands above already have.
     /// List the tasks of all services
     #[command(hide = true)]
-    Ps(ps::Args),
+    Ps(ps::PsArgs),
     /// Show everything about a service or a node
     #[command(hide = true)]
-    Inspect(inspect::Args),
+    Inspect(inspect::ObjectInspectArgs),
     /// Print the versions of this program and of the cluster
     #[command(hide = true)]
-    Version(version::Args),
+    Version(version::VersionArgs),
 }
 
 /// Runs the command, and returns the exit code.
 pub fn run(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
-    let code = act(command, invocation)?;
-    // These have no use for a cluster, or are about the context itself.
-    let is_elsewhere = matches!(
+    let code = dispatch(command, invocation)?;
+    // These commands need no cluster or manage contexts themselves, so they do not warn of an expiring certificate.
+    let skips_warning = matches!(
         command,
         Command::Context(_) | Command::Lab(_) | Command::Doctor(_) | Command::Completions(_)
     );
-    if !is_elsewhere && let Some(warning) = context::expiry::warning(&invocation.global.selection())
+    if !skips_warning
+        && let Some(warning) = context::expiry::warning(&invocation.global.selection())
     {
-        invocation.printer.say(&warning);
+        invocation.printer.message(&warning);
     }
     Ok(code)
 }
 
-fn act(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
+fn dispatch(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
     match command {
-        Command::Service(verb) => wait(service::run(verb, invocation)).map(|()| 0),
-        Command::Stack(verb) => wait(stack::run(verb, invocation)).map(|()| 0),
-        Command::Route(verb) => wait(route::run(verb, invocation)).map(|()| 0),
-        Command::Node(verb) => wait(node::run(verb, invocation)).map(|()| 0),
-        Command::Manager(verb) => wait(manager::run(verb, invocation)).map(|()| 0),
-        Command::Metrics(verb) => wait(metrics::run(verb, invocation)).map(|()| 0),
-        Command::Image(verb) => wait(image::run(verb, invocation)).map(|()| 0),
-        Command::Import(verb) => wait(import::run(verb, invocation)).map(|()| 0),
-        Command::Secret(verb) => wait(secrets::run_secret(verb, invocation)).map(|()| 0),
-        Command::Config(verb) => wait(secrets::run_config(verb, invocation)).map(|()| 0),
-        Command::Network(verb) => wait(network::run(verb, invocation)).map(|()| 0),
-        Command::Volume(verb) => wait(volume::run(verb, invocation)).map(|()| 0),
-        Command::Registry(verb) => wait(registry::run(verb, invocation)).map(|()| 0),
-        Command::LogTarget(verb) => wait(log_target::run(verb, invocation)).map(|()| 0),
-        Command::Alert(verb) => wait(alert::run(verb, invocation)).map(|()| 0),
-        Command::Cluster(verb) => wait(cluster::run(verb, invocation)).map(|()| 0),
-        Command::Cp(args) => wait(cp::run(args, invocation)).map(|()| 0),
-        Command::Exec(args) => wait(exec::run(args, invocation)),
-        Command::Run(args) => wait(run::run(args, invocation)),
-        Command::Events(args) => wait(events::run(args, invocation)).map(|()| 0),
-        Command::DockerApi(args) => wait(docker_api::run(args, invocation)).map(|()| 0),
-        Command::Top(args) => wait(top::run(args, invocation)).map(|()| 0),
-        Command::Explain(args) => wait(explain::run(args, invocation)).map(|()| 0),
-        Command::Context(verb) => wait(context::run(verb, invocation)).map(|()| 0),
+        Command::Service(verb) => block_on(service::run(verb, invocation)).map(|()| 0),
+        Command::Stack(verb) => block_on(stack::run(verb, invocation)).map(|()| 0),
+        Command::Route(verb) => block_on(route::run(verb, invocation)).map(|()| 0),
+        Command::Node(verb) => block_on(node::run(verb, invocation)).map(|()| 0),
+        Command::Manager(verb) => block_on(manager::run(verb, invocation)).map(|()| 0),
+        Command::Metrics(verb) => block_on(metrics::run(verb, invocation)).map(|()| 0),
+        Command::Image(verb) => block_on(image::run(verb, invocation)).map(|()| 0),
+        Command::Import(verb) => block_on(import::run(verb, invocation)).map(|()| 0),
+        Command::Secret(verb) => block_on(secrets::run_secret(verb, invocation)).map(|()| 0),
+        Command::Config(verb) => block_on(secrets::run_config(verb, invocation)).map(|()| 0),
+        Command::Network(verb) => block_on(network::run(verb, invocation)).map(|()| 0),
+        Command::Volume(verb) => block_on(volume::run(verb, invocation)).map(|()| 0),
+        Command::Registry(verb) => block_on(registry::run(verb, invocation)).map(|()| 0),
+        Command::LogTarget(verb) => block_on(log_target::run(verb, invocation)).map(|()| 0),
+        Command::Alert(verb) => block_on(alert::run(verb, invocation)).map(|()| 0),
+        Command::Cluster(verb) => block_on(cluster::run(verb, invocation)).map(|()| 0),
+        Command::Cp(args) => block_on(cp::run(args, invocation)).map(|()| 0),
+        Command::Exec(args) => block_on(exec::run(args, invocation)),
+        Command::Run(args) => block_on(run::run(args, invocation)),
+        Command::Events(args) => block_on(events::run(args, invocation)).map(|()| 0),
+        Command::DockerApi(args) => block_on(docker_api::run(args, invocation)).map(|()| 0),
+        Command::Top(args) => block_on(top::run(args, invocation)).map(|()| 0),
+        Command::Explain(args) => block_on(explain::run(args, invocation)).map(|()| 0),
+        Command::Context(verb) => block_on(context::run(verb, invocation)).map(|()| 0),
         Command::Lab(verb) => lab::run(verb, invocation),
-        Command::Ps(args) => wait(ps::run(args, invocation)).map(|()| 0),
-        Command::Inspect(args) => wait(inspect::run(args, invocation)).map(|()| 0),
-        Command::Version(args) => wait(version::run(args, invocation)).map(|()| 0),
-        Command::Doctor(args) => wait(doctor::run(args, invocation)),
+        Command::Ps(args) => block_on(ps::run(args, invocation)).map(|()| 0),
+        Command::Inspect(args) => block_on(inspect::run(args, invocation)).map(|()| 0),
+        Command::Version(args) => block_on(version::run(args, invocation)).map(|()| 0),
+        Command::Doctor(args) => block_on(doctor::run(args, invocation)),
         Command::Completions(args) => completions::run(args, invocation).map(|()| 0),
     }
 }

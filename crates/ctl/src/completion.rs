@@ -1,5 +1,5 @@
-//! Completion by shells. Their script asks this program at each tab, so that it knows the names of
-//! services, nodes and contexts, too.
+//! Shell completion. The shell's script calls this binary on every Tab, so that the names of services, nodes and
+//! contexts can be completed too.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -13,93 +13,98 @@ use cluster_client::{Client, Error};
 use cluster_pb::control::v1::ListVolumesRequest;
 
 use crate::cli::Cli;
-use crate::commands::completions::VARIABLE;
+use crate::commands::completions::COMPLETE_ENV_VAR;
 pub use crate::commands::completions::script;
 use crate::commands::stack::stack_of;
-use crate::invocation::wait;
+use crate::invocation::block_on;
 
-/// The shell blocks meanwhile.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for fetching names from the cluster. It is short because the shell blocks in the meantime.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What an argument names.
+/// The kind of object that an argument names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum CompletionKind {
     Service,
-    /// `SERVICE=N`
+    /// An argument of the form `SERVICE=N`.
     Scale,
     Node,
     Stack,
-    /// Of a route.
+    /// The host name of a route.
     Host,
-    /// Of a volume.
+    /// A part of a volume.
     Part,
     Context,
 }
 
-/// If a shell asks for completions, prints them and ends the program.
-pub fn complete_if_asked() {
-    CompleteEnv::with_factory(|| with_names(Cli::command())).var(VARIABLE).complete();
+/// If a shell invoked this binary for completions, prints them and exits.
+pub fn complete_if_requested() {
+    CompleteEnv::with_factory(|| with_name_completion(Cli::command()))
+        .var(COMPLETE_ENV_VAR)
+        .complete();
 }
 
-fn with_names(command: Command) -> Command {
-    let noun = command.get_name().to_owned();
-    let named = command.mut_args(|arg| match kind(&noun, &arg) {
-        Some(kind) => arg.add(ArgValueCandidates::new(move || names(kind))),
+fn with_name_completion(command: Command) -> Command {
+    let command_name = command.get_name().to_owned();
+    let with_candidates = command.mut_args(|arg| match completion_kind(&command_name, &arg) {
+        Some(kind) => arg.add(ArgValueCandidates::new(move || candidates(kind))),
         None => arg,
     });
-    named.mut_subcommands(with_names)
+    with_candidates.mut_subcommands(with_name_completion)
 }
 
-fn kind(noun: &str, arg: &Arg) -> Option<Kind> {
+fn completion_kind(command_name: &str, arg: &Arg) -> Option<CompletionKind> {
     let value = arg.get_value_names().unwrap_or_default().first().map(|name| name.as_str());
     match (arg.get_id().as_str(), value) {
-        ("targets", Some("SERVICE=N")) => Some(Kind::Scale),
+        ("targets", Some("SERVICE=N")) => Some(CompletionKind::Scale),
         ("service" | "services", _) | (_, Some("SERVICE|TASK" | "SERVICE|TASK|STACK")) => {
-            Some(Kind::Service)
+            Some(CompletionKind::Service)
         }
-        ("node" | "nodes", _) => Some(Kind::Node),
-        ("host", Some("HOST")) if arg.is_positional() => Some(Kind::Host),
-        (_, Some("VOLUME[/PART]")) => Some(Kind::Part),
-        ("stack" | "stacks", _) => Some(Kind::Stack),
-        ("context" | "contexts", _) => Some(Kind::Context),
-        ("name", _) if arg.is_positional() && ["use", "show"].contains(&noun) => {
-            Some(Kind::Context)
+        ("node" | "nodes", _) => Some(CompletionKind::Node),
+        ("host", Some("HOST")) if arg.is_positional() => Some(CompletionKind::Host),
+        (_, Some("VOLUME[/PART]")) => Some(CompletionKind::Part),
+        ("stack" | "stacks", _) => Some(CompletionKind::Stack),
+        ("context" | "contexts", _) => Some(CompletionKind::Context),
+        ("name", _) if arg.is_positional() && ["use", "show"].contains(&command_name) => {
+            Some(CompletionKind::Context)
         }
         _ => None,
     }
 }
 
-/// Returns nothing if the cluster does not respond: a shell has no place to show errors.
-fn names(kind: Kind) -> Vec<CompletionCandidate> {
+/// Returns the names to offer, or none if the cluster does not respond, because completion cannot display errors.
+fn candidates(kind: CompletionKind) -> Vec<CompletionCandidate> {
     let names = match kind {
-        Kind::Context => Store::of_user().and_then(|store| store.names()),
-        Kind::Service | Kind::Scale | Kind::Node | Kind::Stack | Kind::Host | Kind::Part => {
-            wait(of_cluster(kind))
-        }
+        CompletionKind::Context => Store::of_user().and_then(|store| store.names()),
+        CompletionKind::Service
+        | CompletionKind::Scale
+        | CompletionKind::Node
+        | CompletionKind::Stack
+        | CompletionKind::Host
+        | CompletionKind::Part => block_on(fetch_names(kind)),
     };
     names.unwrap_or_default().into_iter().map(CompletionCandidate::new).collect()
 }
 
-async fn of_cluster(kind: Kind) -> Result<Vec<String>, Error> {
-    let selection = selection(std::env::args_os().skip_while(|word| word != "--"));
-    let mut client = Client::open(&selection, PATIENCE)?;
-    let look = async {
+async fn fetch_names(kind: CompletionKind) -> Result<Vec<String>, Error> {
+    let selection = parse_selection(std::env::args_os().skip_while(|word| word != "--"));
+    let mut client = Client::open(&selection, LOOKUP_TIMEOUT)?;
+    let lookup = async {
         Ok(match kind {
-            Kind::Node => {
+            CompletionKind::Node => {
                 let nodes = client.all_nodes(true).await?;
                 nodes.into_iter().map(|node| node.name).collect()
             }
-            Kind::Stack => {
+            CompletionKind::Stack => {
                 let services = client.all_services(true).await?;
                 let stacks = services.iter().filter_map(stack_of).map(str::to_owned);
                 stacks.collect::<BTreeSet<_>>().into_iter().collect()
             }
-            Kind::Host => {
+            CompletionKind::Host => {
                 let routes = client.all_routes("", true).await?.routes;
                 let hosts = routes.into_iter().filter_map(|status| Some(status.route?.host));
                 hosts.collect::<BTreeSet<_>>().into_iter().collect()
             }
-            Kind::Part => {
+            CompletionKind::Part => {
                 let request = ListVolumesRequest { stale: true, measured: false };
                 let volumes = client.list_volumes(request).await?.volumes;
                 let parts = volumes.iter().flat_map(|volume| {
@@ -110,24 +115,24 @@ async fn of_cluster(kind: Kind) -> Result<Vec<String>, Error> {
             _ => {
                 let services = client.all_services(true).await?;
                 let names = services.into_iter().filter_map(|service| service.spec);
-                let end = if kind == Kind::Scale { "=" } else { "" };
-                names.map(|spec| spec.name + end).collect()
+                let suffix = if kind == CompletionKind::Scale { "=" } else { "" };
+                names.map(|spec| spec.name + suffix).collect()
             }
         })
     };
-    let late = |_| Error::timed_out("the cluster's names");
-    tokio::time::timeout(PATIENCE, look).await.map_err(late)?
+    let timed_out = |_| Error::timed_out("the cluster's names");
+    tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.map_err(timed_out)?
 }
 
-/// The context that the line so far selects.
-fn selection(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Selection {
+/// Returns the context that the partial command line selects.
+fn parse_selection(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Selection {
     let mut selection = Selection::default();
     let words: Vec<String> =
         words.map(|word| word.as_ref().to_string_lossy().into_owned()).collect();
-    for (place, word) in words.iter().enumerate() {
+    for (index, word) in words.iter().enumerate() {
         let (flag, value) = match word.split_once('=') {
             Some((flag, value)) => (flag, Some(value.to_owned())),
-            None => (word.as_str(), words.get(place + 1).cloned()),
+            None => (word.as_str(), words.get(index + 1).cloned()),
         };
         match flag {
             "--context" => selection.name = value,
@@ -142,35 +147,35 @@ fn selection(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Selection {
 mod tests {
     use super::*;
 
-    fn kinds(command: &Command, path: &str, found: &mut Vec<(String, Kind)>) {
+    fn collect_kinds(command: &Command, path: &str, found: &mut Vec<(String, CompletionKind)>) {
         for arg in command.get_arguments().filter(|arg| !arg.is_global_set()) {
-            if let Some(kind) = kind(command.get_name(), arg) {
+            if let Some(kind) = completion_kind(command.get_name(), arg) {
                 found.push((path.to_owned(), kind));
             }
         }
         for verb in command.get_subcommands() {
-            kinds(verb, format!("{path} {}", verb.get_name()).trim_start(), found);
+            collect_kinds(verb, format!("{path} {}", verb.get_name()).trim_start(), found);
         }
     }
 
     #[test]
-    fn verbs_complete_what_they_act_on() {
+    fn commands_complete_names_of_their_objects() {
         let mut found = Vec::new();
-        kinds(&Cli::command(), "", &mut found);
+        collect_kinds(&Cli::command(), "", &mut found);
         for (verb, kind) in [
-            ("service ps", Kind::Service),
-            ("service update", Kind::Service),
-            ("service logs", Kind::Service),
-            ("service scale", Kind::Scale),
-            ("explain", Kind::Service),
-            ("node drain", Kind::Node),
-            ("node rm", Kind::Node),
-            ("context use", Kind::Context),
-            ("context rm", Kind::Context),
-            ("stack rm", Kind::Stack),
-            ("volume backup", Kind::Part),
-            ("volume restore", Kind::Part),
-            ("volume restore", Kind::Node),
+            ("service ps", CompletionKind::Service),
+            ("service update", CompletionKind::Service),
+            ("service logs", CompletionKind::Service),
+            ("service scale", CompletionKind::Scale),
+            ("explain", CompletionKind::Service),
+            ("node drain", CompletionKind::Node),
+            ("node rm", CompletionKind::Node),
+            ("context use", CompletionKind::Context),
+            ("context rm", CompletionKind::Context),
+            ("stack rm", CompletionKind::Stack),
+            ("volume backup", CompletionKind::Part),
+            ("volume restore", CompletionKind::Part),
+            ("volume restore", CompletionKind::Node),
         ] {
             assert!(found.contains(&(verb.to_owned(), kind)), "{verb}: {found:?}");
         }
@@ -180,10 +185,10 @@ mod tests {
     }
 
     #[test]
-    fn the_context_of_the_line_counts() {
-        let of = |line: &str| selection(line.split(' ')).name;
-        assert_eq!(of("-- clusterctl --context a service ps").as_deref(), Some("a"));
-        assert_eq!(of("-- clusterctl service ps --context=b x").as_deref(), Some("b"));
-        assert_eq!(of("-- clusterctl service ps"), None);
+    fn completion_uses_context_from_the_command_line() {
+        let context_name = |line: &str| parse_selection(line.split(' ')).name;
+        assert_eq!(context_name("-- clusterctl --context a service ps").as_deref(), Some("a"));
+        assert_eq!(context_name("-- clusterctl service ps --context=b x").as_deref(), Some("b"));
+        assert_eq!(context_name("-- clusterctl service ps"), None);
     }
 }

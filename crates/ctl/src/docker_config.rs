@@ -1,5 +1,5 @@
-//! Logins that `docker login` stored on this machine: in Docker's `config.json`, or with a credential
-//! helper that it names.
+//! Reads the registry logins that `docker login` stored on this host, either in Docker's `config.json` or in a
+//! credential helper that the file names.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,34 +12,35 @@ use cluster_client::Error;
 use cluster_pb::control::v1::Credentials;
 use serde::Deserialize;
 
-/// Docker Hub's name in the file.
-const HUB: &str = "https://index.docker.io/v1/";
-/// As user name: the secret is an identity token.
-const TOKEN_USER: &str = "<token>";
-const BYTES_MAX: u64 = 4 << 20;
-/// How helpers say that they know no login; anything else is a failure.
-const NO_LOGIN: &str = "credentials not found";
+/// The key for Docker Hub in `config.json`.
+const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
+/// The user name with which a helper marks its secret as an identity token.
+const IDENTITY_TOKEN_USER: &str = "<token>";
+const CONFIG_BYTES_MAX: u64 = 4 << 20;
+/// The message of a helper that has no login for a registry. Any other error is a failure.
+const NOT_FOUND_MESSAGE: &str = "credentials not found";
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// Helpers that keep what `docker login` was given. Others fetch something new each time.
-const KEYCHAINS: [&str; 5] = ["desktop", "osxkeychain", "pass", "secretservice", "wincred"];
-/// Azure has tokens of 3 hours for all who log in.
-const AZURE: &str = ".azurecr.";
-/// Users whose passwords end after some hours: of Amazon, Google and Azure.
-const FLEETING: [&str; 3] = ["AWS", "oauth2accesstoken", "00000000-0000-0000-0000-000000000000"];
+/// Helpers that store the credentials given to `docker login`. Other helpers fetch new credentials on each call.
+const KEYCHAIN_HELPERS: [&str; 5] = ["desktop", "osxkeychain", "pass", "secretservice", "wincred"];
+/// Identifies Azure registries, whose identity tokens expire after 3 hours for all users.
+const AZURE_HOST_PATTERN: &str = ".azurecr.";
+/// The user names of Amazon, Google and Azure whose passwords expire after a few hours.
+const SHORT_LIVED_USERS: [&str; 3] =
+    ["AWS", "oauth2accesstoken", "00000000-0000-0000-0000-000000000000"];
 
-/// Docker reads and writes `null` for what is empty.
+/// Docker's `config.json`. The fields are optional because Docker reads and writes `null` for empty values.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Config {
-    auths: Option<BTreeMap<String, Option<Entry>>>,
+struct DockerConfig {
+    auths: Option<BTreeMap<String, Option<AuthEntry>>>,
     creds_store: Option<String>,
     cred_helpers: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Entry {
+struct AuthEntry {
     /// `user:password` in Base64.
     auth: Option<String>,
     username: Option<String>,
@@ -48,56 +49,58 @@ struct Entry {
     registrytoken: Option<String>,
 }
 
-/// A login as Docker has it.
+/// A registry login from Docker's configuration.
 #[derive(Debug, PartialEq)]
-pub struct Login {
+pub struct DockerLogin {
     pub credentials: Credentials,
-    /// Good for some hours alone.
-    pub is_fleeting: bool,
+    /// Whether the credentials expire after a few hours.
+    pub is_short_lived: bool,
 }
 
-/// What to say about one that is.
-pub fn warn_fleeting(registry: &str) -> String {
+/// Returns the warning for a login that expires after a few hours.
+pub fn short_lived_warning(registry: &str) -> String {
     format!(
         "warning: this login for {registry} ends after some hours, and pulls will fail then: log in again \
          with a timer, or let workers fetch logins with --registry-helper (docs/images.md)"
     )
 }
 
-/// Whether passwords of this user end after some hours.
-pub fn is_fleeting(username: &str) -> bool {
-    FLEETING.contains(&username)
+/// Returns whether this user's passwords expire after a few hours.
+pub fn is_short_lived_user(username: &str) -> bool {
+    SHORT_LIVED_USERS.contains(&username)
 }
 
-/// A registry as people and Docker write it: `https://index.docker.io/v1/` is `docker.io`.
-pub fn registry_name(text: &str) -> String {
+/// Normalizes a registry name as users and Docker write it: `https://index.docker.io/v1/` becomes `docker.io`.
+pub fn normalize_registry(text: &str) -> String {
     let text = text.trim().trim_start_matches("https://").trim_start_matches("http://");
     let text = text.trim_end_matches('/');
     let (host, path) = text.split_once('/').unwrap_or((text, ""));
     match (host, path) {
-        // Its address for logins is not the one for images.
+        // Docker Hub's login address differs from its name in image references.
         ("index.docker.io" | "registry-1.docker.io", "" | "v1" | "v2") => "docker.io".to_owned(),
         (host, "v1" | "v2") => host.to_owned(),
         _ => text.to_owned(),
     }
 }
 
-/// What a credential helper says.
+/// The output of a credential helper.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Helped {
+struct HelperCredentials {
     username: String,
     secret: String,
 }
 
-/// The login for a registry, if Docker has one. `registry` may go on with the path of a repository.
-pub fn credentials(registry: &str) -> Result<Option<Login>, Error> {
-    let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
+/// Returns Docker's login for a registry, if there is one. `registry` may be followed by a repository path.
+pub fn load_login(registry: &str) -> Result<Option<DockerLogin>, Error> {
+    let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".docker"));
-    let Some(path) = folder.or_else(home).map(|folder| folder.join("config.json")) else {
+    let Some(path) = dir.or_else(home).map(|dir| dir.join("config.json")) else {
         return Ok(None);
     };
-    let text = match File::open(&path).and_then(|file| cluster_input::text::read(file, BYTES_MAX)) {
+    let text = match File::open(&path)
+        .and_then(|file| cluster_input::text::read(file, CONFIG_BYTES_MAX))
+    {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => {
@@ -106,60 +109,61 @@ pub fn credentials(registry: &str) -> Result<Option<Login>, Error> {
             );
         }
     };
-    let config: Config = serde_json::from_str(&text).map_err(|error| {
+    let config: DockerConfig = serde_json::from_str(&text).map_err(|error| {
         Error::refused(format!("{} is not Docker's configuration", path.display()))
             .cause(error.to_string())
     })?;
-    find(&config, registry, ask_helper)
+    find_login(&config, registry, run_helper)
 }
 
-fn find(
-    config: &Config,
+fn find_login(
+    config: &DockerConfig,
     registry: &str,
-    ask: impl Fn(&str, &str) -> Result<Option<Helped>, Error>,
-) -> Result<Option<Login>, Error> {
+    query_helper: impl Fn(&str, &str) -> Result<Option<HelperCredentials>, Error>,
+) -> Result<Option<DockerLogin>, Error> {
     let host = registry.split('/').next().unwrap_or_default();
-    let server = if host == "docker.io" { HUB } else { host };
+    let server = if host == "docker.io" { DOCKER_HUB_KEY } else { host };
     let helpers = config.cred_helpers.as_ref();
-    let helper = helpers.and_then(|known| known.get(server).or_else(|| known.get(host)));
+    let helper = helpers.and_then(|by_host| by_host.get(server).or_else(|| by_host.get(host)));
     let helper = helper.or(config.creds_store.as_ref()).map_or("", String::as_str);
     if !helper.is_empty()
-        && let Some(Helped { username, secret }) = ask(helper, server)?
+        && let Some(HelperCredentials { username, secret }) = query_helper(helper, server)?
     {
-        // In WSL it is a program of Windows.
-        let is_kept = KEYCHAINS.contains(&helper.trim_end_matches(".exe"));
+        // Under WSL the helper is a Windows executable.
+        let is_keychain = KEYCHAIN_HELPERS.contains(&helper.trim_end_matches(".exe"));
         let credentials = match username.as_str() {
-            TOKEN_USER => Credentials { identity_token: secret, ..Credentials::default() },
+            IDENTITY_TOKEN_USER => Credentials { identity_token: secret, ..Credentials::default() },
             _ => Credentials { username, password: secret, ..Credentials::default() },
         };
-        let is_fleeting = !is_kept || ends_soon(host, &credentials);
-        return Ok(Some(Login { credentials, is_fleeting }));
+        let is_short_lived = !is_keychain || expires_soon(host, &credentials);
+        return Ok(Some(DockerLogin { credentials, is_short_lived }));
     }
-    let entry = config.auths.as_ref().and_then(|auths| entry(auths, registry));
+    let entry = config.auths.as_ref().and_then(|auths| best_match(auths, registry));
     Ok(entry.map(|credentials| {
-        let is_fleeting = ends_soon(host, &credentials);
-        Login { credentials, is_fleeting }
+        let is_short_lived = expires_soon(host, &credentials);
+        DockerLogin { credentials, is_short_lived }
     }))
 }
 
-fn ends_soon(host: &str, credentials: &Credentials) -> bool {
+fn expires_soon(host: &str, credentials: &Credentials) -> bool {
     let is_token = !credentials.identity_token.is_empty();
-    is_fleeting(&credentials.username) || (is_token && host.contains(AZURE))
+    is_short_lived_user(&credentials.username) || (is_token && host.contains(AZURE_HOST_PATTERN))
 }
 
-/// Podman keeps logins for parts of a registry, too: the longest path that fits counts.
-fn entry(auths: &BTreeMap<String, Option<Entry>>, registry: &str) -> Option<Credentials> {
-    let fitting = auths.iter().filter_map(|(name, entry)| {
-        let name = registry_name(name);
+/// Returns the credentials of the entry with the longest matching path. Podman also stores logins for paths within a
+/// registry.
+fn best_match(auths: &BTreeMap<String, Option<AuthEntry>>, registry: &str) -> Option<Credentials> {
+    let matching = auths.iter().filter_map(|(name, entry)| {
+        let name = normalize_registry(name);
         let rest = registry.strip_prefix(&name)?;
         let is_within = rest.is_empty() || rest.starts_with('/');
         Some((name.len(), entry.as_ref()?.credentials()?)).filter(|_| is_within)
     });
-    fitting.max_by_key(|(length, _)| *length).map(|(_, credentials)| credentials)
+    matching.max_by_key(|(length, _)| *length).map(|(_, credentials)| credentials)
 }
 
-impl Entry {
-    /// None of an entry whose secret a helper keeps.
+impl AuthEntry {
+    /// Returns `None` if the entry has no secret, which is the case when a helper stores it.
     fn credentials(&self) -> Option<Credentials> {
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
         let decoded =
@@ -177,20 +181,20 @@ impl Entry {
             (&mut credentials.registry_token, text(&self.registrytoken)),
             (&mut credentials.password, password),
         ];
-        let (place, secret) = secrets.into_iter().find(|(_, secret)| !secret.is_empty())?;
-        *place = secret;
+        let (field, secret) = secrets.into_iter().find(|(_, secret)| !secret.is_empty())?;
+        *field = secret;
         Some(credentials)
     }
 }
 
 /// Runs `docker-credential-NAME get`.
-fn ask_helper(name: &str, server: &str) -> Result<Option<Helped>, Error> {
-    let program = format!("docker-credential-{name}");
+fn run_helper(name: &str, server: &str) -> Result<Option<HelperCredentials>, Error> {
+    let executable = format!("docker-credential-{name}");
     let failed = |error: std::io::Error| {
-        Error::refused(format!("running {program}, which Docker's configuration names"))
+        Error::refused(format!("running {executable}, which Docker's configuration names"))
             .cause(error.to_string())
     };
-    let mut helper = Command::new(&program)
+    let mut helper = Command::new(&executable)
         .arg("get")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -201,26 +205,26 @@ fn ask_helper(name: &str, server: &str) -> Result<Option<Helped>, Error> {
         // A helper that does not read its input may still print a login.
         let _ = stdin.write_all(server.as_bytes());
     }
-    let answer = helper.wait_with_output().map_err(failed)?;
-    answer_of(&answer).map_err(|problem| {
-        Error::refused(format!("{program}, which Docker's configuration names, gives no login"))
+    let output = helper.wait_with_output().map_err(failed)?;
+    parse_helper_output(&output).map_err(|problem| {
+        Error::refused(format!("{executable}, which Docker's configuration names, gives no login"))
             .cause(problem)
     })
 }
 
-/// None: it knows no login, as it says in these words. Other errors are on standard output, too, where a secret would
-/// be as well.
-fn answer_of(answer: &Output) -> Result<Option<Helped>, String> {
-    let text = String::from_utf8_lossy(&answer.stdout);
-    match answer.status.success() {
+/// Parses a helper's output. Returns `None` if the helper has no login. Helpers print errors to stdout, where a secret
+/// would be too, so output that may contain a secret is not quoted in the error.
+fn parse_helper_output(output: &Output) -> Result<Option<HelperCredentials>, String> {
+    let text = String::from_utf8_lossy(&output.stdout);
+    match output.status.success() {
         true => {
-            let helped: Helped = serde_json::from_str(&text)
+            let login: HelperCredentials = serde_json::from_str(&text)
                 .map_err(|_| "it says something else than a login".to_owned())?;
-            Ok(Some(helped).filter(|helped| !helped.secret.is_empty()))
+            Ok(Some(login).filter(|login| !login.secret.is_empty()))
         }
-        false if text.contains(NO_LOGIN) => Ok(None),
+        false if text.contains(NOT_FOUND_MESSAGE) => Ok(None),
         false if text.trim().is_empty() || text.contains('{') => {
-            Err(format!("it ended with {}", answer.status))
+            Err(format!("it ended with {}", output.status))
         }
         false => Err(text.trim().chars().take(MESSAGE_CHARS_MAX).collect()),
     }
@@ -230,16 +234,16 @@ fn answer_of(answer: &Output) -> Result<Option<Helped>, String> {
 mod tests {
     use super::*;
 
-    fn config(text: &str) -> Config {
+    fn config(text: &str) -> DockerConfig {
         serde_json::from_str(text).unwrap()
     }
 
-    fn no_helper(_: &str, _: &str) -> Result<Option<Helped>, Error> {
+    fn no_helper(_: &str, _: &str) -> Result<Option<HelperCredentials>, Error> {
         panic!("there is no helper")
     }
 
     #[test]
-    fn logins_are_read_as_docker_writes_them() {
+    fn logins_are_read_from_docker_config() {
         // me:secret
         let config = config(
             r#"{"auths": {"https://index.docker.io/v1/": {"auth": "bWU6c2VjcmV0"},
@@ -247,7 +251,7 @@ mod tests {
                           "kept.example": {}},
                 "HttpHeaders": {"User-Agent": "x"}}"#,
         );
-        let find = |registry| find(&config, registry, no_helper).unwrap();
+        let find = |registry| find_login(&config, registry, no_helper).unwrap();
         let hub = find("docker.io/library/web").unwrap().credentials;
         assert_eq!((hub.username.as_str(), hub.password.as_str()), ("me", "secret"));
         let token = find("ghcr.io").unwrap().credentials;
@@ -257,22 +261,22 @@ mod tests {
     }
 
     #[test]
-    fn docker_hub_is_known_by_all_of_its_names() {
+    fn docker_hub_matches_all_of_its_names() {
         for name in
             ["https://index.docker.io/v1", "index.docker.io", "docker.io", "registry-1.docker.io"]
         {
             let config =
                 config(&format!(r#"{{"auths": {{"{name}": {{"auth": "bWU6c2VjcmV0"}}}}}}"#));
-            let hub = find(&config, "docker.io/library/web", no_helper).unwrap();
+            let hub = find_login(&config, "docker.io/library/web", no_helper).unwrap();
             assert_eq!(hub.unwrap().credentials.username, "me", "{name}");
         }
         let empty = config(r#"{"auths": null, "credHelpers": null, "credsStore": null}"#);
-        assert_eq!(find(&empty, "docker.io", no_helper).unwrap(), None);
+        assert_eq!(find_login(&empty, "docker.io", no_helper).unwrap(), None);
     }
 
-    /// As Podman writes them: containers-auth.json(5).
+    /// Podman writes such entries; see containers-auth.json(5).
     #[test]
-    fn a_login_for_a_part_of_a_registry_is_for_that_part() {
+    fn longest_matching_repository_path_wins() {
         let config = config(
             r#"{"auths": {"r.example/a": {"username": "alice", "password": "x"},
                           "r.example/b": {"username": "bob", "password": "x"},
@@ -286,7 +290,7 @@ mod tests {
             ("r.example/d", None),
             ("r.example", None),
         ] {
-            let found = find(&config, registry, no_helper).unwrap();
+            let found = find_login(&config, registry, no_helper).unwrap();
             assert_eq!(
                 found.map(|login| login.credentials.username).as_deref(),
                 user,
@@ -296,41 +300,41 @@ mod tests {
     }
 
     #[test]
-    fn helpers_are_asked_first() {
+    fn registry_helper_overrides_default_store() {
         let config = config(r#"{"credsStore": "store", "credHelpers": {"ghcr.io": "own"}}"#);
-        let ask = |helper: &str, server: &str| {
-            let username = if helper == "own" { TOKEN_USER } else { "me" }.to_owned();
-            Ok(Some(Helped { username, secret: format!("{helper} for {server}") }))
+        let query_helper = |helper: &str, server: &str| {
+            let username = if helper == "own" { IDENTITY_TOKEN_USER } else { "me" }.to_owned();
+            Ok(Some(HelperCredentials { username, secret: format!("{helper} for {server}") }))
         };
-        let own = find(&config, "ghcr.io/team/app", ask).unwrap().unwrap();
-        assert_eq!(own.credentials.identity_token, "own for ghcr.io");
-        let hub = find(&config, "docker.io", ask).unwrap().unwrap();
-        assert_eq!(hub.credentials.password, format!("store for {HUB}"));
+        let ghcr = find_login(&config, "ghcr.io/team/app", query_helper).unwrap().unwrap();
+        assert_eq!(ghcr.credentials.identity_token, "own for ghcr.io");
+        let hub = find_login(&config, "docker.io", query_helper).unwrap().unwrap();
+        assert_eq!(hub.credentials.password, format!("store for {DOCKER_HUB_KEY}"));
     }
 
-    /// As docker-credential-helpers has it: what went wrong is on standard output.
+    /// The helpers of docker-credential-helpers print their errors to stdout.
     #[test]
-    fn a_helper_that_fails_is_not_one_without_a_login() {
+    fn helper_failure_differs_from_missing_login() {
         use std::os::unix::process::ExitStatusExt as _;
-        let says = |code: i32, text: &str| {
+        let parse = |code: i32, text: &str| {
             let status = std::process::ExitStatus::from_raw(code << 8);
-            let answer = Output { status, stdout: text.into(), stderr: Vec::new() };
-            answer_of(&answer).map(|helped| helped.map(|helped| helped.secret))
+            let output = Output { status, stdout: text.into(), stderr: Vec::new() };
+            parse_helper_output(&output).map(|login| login.map(|login| login.secret))
         };
         let login = r#"{"ServerURL":"r.example","Username":"me","Secret":"s3cret"}"#;
-        assert_eq!(says(0, login), Ok(Some("s3cret".to_owned())));
-        assert_eq!(says(0, r#"{"Username":"","Secret":""}"#), Ok(None));
-        assert_eq!(says(1, "credentials not found in native keychain\n"), Ok(None));
-        assert_eq!(says(1, "the keychain is locked\n"), Err("the keychain is locked".to_owned()));
+        assert_eq!(parse(0, login), Ok(Some("s3cret".to_owned())));
+        assert_eq!(parse(0, r#"{"Username":"","Secret":""}"#), Ok(None));
+        assert_eq!(parse(1, "credentials not found in native keychain\n"), Ok(None));
+        assert_eq!(parse(1, "the keychain is locked\n"), Err("the keychain is locked".to_owned()));
         for (code, text) in [(1, login), (1, ""), (0, "s3cret")] {
-            let problem = says(code, text).unwrap_err();
+            let problem = parse(code, text).unwrap_err();
             assert!(problem.starts_with("it ") && !problem.contains("s3cret"), "{problem}");
         }
     }
 
     #[test]
-    fn logins_that_end_after_hours_are_known() {
-        for (helper, username, is_fleeting) in [
+    fn short_lived_logins_are_detected() {
+        for (helper, username, is_short_lived) in [
             ("ecr-login", "AWS", true),
             ("gcloud", "_dcgcloud_token", true),
             ("osxkeychain", "me", false),
@@ -339,31 +343,37 @@ mod tests {
             ("desktop.exe", "me", false),
         ] {
             let config = config(&format!(r#"{{"credsStore": "{helper}"}}"#));
-            let ask = |_: &str, _: &str| {
-                Ok(Some(Helped { username: username.to_owned(), secret: "x".to_owned() }))
+            let query_helper = |_: &str, _: &str| {
+                Ok(Some(HelperCredentials {
+                    username: username.to_owned(),
+                    secret: "x".to_owned(),
+                }))
             };
-            let login = find(&config, "r.example", ask).unwrap().unwrap();
-            assert_eq!(login.is_fleeting, is_fleeting, "{helper}, {username}");
+            let login = find_login(&config, "r.example", query_helper).unwrap().unwrap();
+            assert_eq!(login.is_short_lived, is_short_lived, "{helper}, {username}");
         }
-        // `az acr login` leaves an identity token, in whichever store is used.
+        // `az acr login` saves an identity token in whichever store is configured.
         let config = config(r#"{"credsStore": "desktop"}"#);
-        let ask = |_: &str, _: &str| {
-            Ok(Some(Helped { username: TOKEN_USER.to_owned(), secret: "x".to_owned() }))
+        let query_helper = |_: &str, _: &str| {
+            Ok(Some(HelperCredentials {
+                username: IDENTITY_TOKEN_USER.to_owned(),
+                secret: "x".to_owned(),
+            }))
         };
-        let find = |registry| find(&config, registry, ask).unwrap().unwrap();
-        assert!(find("me.azurecr.io").is_fleeting && !find("r.example").is_fleeting);
+        let find = |registry| find_login(&config, registry, query_helper).unwrap().unwrap();
+        assert!(find("me.azurecr.io").is_short_lived && !find("r.example").is_short_lived);
     }
 
     #[test]
-    fn registries_are_known_by_their_host_and_path() {
-        for (typed, meant) in [
+    fn registry_names_are_normalized() {
+        for (input, expected) in [
             ("https://index.docker.io/v1/", "docker.io"),
             ("docker.io", "docker.io"),
             ("https://ghcr.io", "ghcr.io"),
             ("http://localhost:5000/v2/", "localhost:5000"),
             ("registry.example.com/team/", "registry.example.com/team"),
         ] {
-            assert_eq!(registry_name(typed), meant, "{typed}");
+            assert_eq!(normalize_registry(input), expected, "{input}");
         }
     }
 }

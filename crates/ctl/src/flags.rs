@@ -1,24 +1,24 @@
-//! Values of flags that need `clap`, files or this process's environment. All others are parsed in
+//! Parsers for flag values that need `clap`, files or the process environment. All other values are parsed in
 //! [`cluster_values`].
 
+mod boolean;
 mod environment;
 mod pem;
 mod secrets;
-mod switch;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use cluster_compose::stack::Resolve;
+use cluster_compose::stack::ResolvePolicy;
 
-pub use self::environment::environment;
-pub use self::pem::{pem, text_file};
-pub use self::secrets::secret_content;
-pub use self::switch::switch;
+pub use self::boolean::bool_parser;
+pub use self::environment::build_environment;
+pub use self::pem::{read_pem, read_text_file};
+pub use self::secrets::read_secret_content;
 
-/// `--resolve-image`
-pub fn resolve() -> impl TypedValueParser<Value = Resolve> {
+/// Returns the value parser for `--resolve-image`.
+pub fn resolve_image_parser() -> impl TypedValueParser<Value = ResolvePolicy> {
     PossibleValuesParser::new(["always", "changed", "never"]).map(|word| match word.as_str() {
-        "always" => Resolve::Always,
-        "changed" => Resolve::Changed,
-        _ => Resolve::Never,
+        "always" => ResolvePolicy::Always,
+        "changed" => ResolvePolicy::Changed,
+        _ => ResolvePolicy::Never,
     })
 }

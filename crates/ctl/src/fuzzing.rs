@@ -1,25 +1,25 @@
-//! What fuzz targets call of this program: every parser of a single flag, and the whole command
-//! line. The module exists under the feature `fuzzing` alone.
+//! Entry points for the fuzz targets: every flag value parser, and the complete command-line parser. The module is
+//! compiled only with the `fuzzing` feature.
 
 use cluster_values::{
-    amount, constraint, container, duration, environment, label, moment, mount, placement, port,
-    probe, protection, route, schedule, template, words,
+    amount, constraint, container, duration, environment, label, mount, placement, port, probe,
+    protection, route, schedule, shell_words, template, timestamp,
 };
 
 use crate::cli::Cli;
 use crate::{filter, local_time, output};
 
-/// Longest complaint about one value. Users' text in it is cut.
-const COMPLAINT_MAX: usize = 600;
+/// Maximum length of the error message for one value. User input in the message is truncated.
+const ERROR_CHARS_MAX: usize = 600;
 
-type Parser = fn(&str) -> Result<(), String>;
+type ValueParser = fn(&str) -> Result<(), String>;
 
 macro_rules! parsers {
     ($($path:path),* $(,)?) => { &[$((stringify!($path), |text| $path(text).map(drop))),*] };
 }
 
-/// By name.
-pub const PARSERS: &[(&str, Parser)] = parsers![
+/// All value parsers, with their names.
+pub const PARSERS: &[(&str, ValueParser)] = parsers![
     amount::attempts,
     amount::bytes,
     amount::count,
@@ -30,10 +30,10 @@ pub const PARSERS: &[(&str, Parser)] = parsers![
     amount::ratio,
     amount::replicas,
     amount::replicas_or_range,
-    amount::share,
+    amount::count_or_percent,
     amount::tail,
     constraint::constraint,
-    constraint::existing,
+    constraint::constraint_to_remove,
     container::capability,
     container::host,
     container::log_option,
@@ -43,19 +43,19 @@ pub const PARSERS: &[(&str, Parser)] = parsers![
     duration::delay,
     duration::duration,
     duration::milliseconds,
-    duration::span,
-    duration::span_above_zero,
-    duration::span_from_zero,
-    filter::filter,
+    duration::optional_millis,
+    duration::optional_nonzero_millis,
+    duration::optional_millis_with_zero,
+    filter::parse_filter,
     label::label,
-    local_time::time,
-    moment::since,
+    local_time::parse_time,
+    timestamp::since,
     mount::mount,
-    output::shape,
+    output::parse_format,
     placement::affinity,
     placement::anti_affinity,
     placement::disconnect,
-    placement::generic,
+    placement::generic_resource,
     placement::preference,
     port::port,
     port::publish,
@@ -68,48 +68,50 @@ pub const PARSERS: &[(&str, Parser)] = parsers![
     protection::max_loss,
     protection::snapshots,
     route::host,
-    route::range,
+    route::ip_range,
     route::route,
     schedule::schedule,
     template::hostname,
-    words::words,
+    shell_words::split_words,
 ];
 
-/// Gives `text` to every parser. Each error must be one line of bounded length.
-pub fn values(text: &str) {
+/// Passes `text` to every parser. Each error must be one line of bounded length.
+pub fn check_value_parsers(text: &str) {
     for (name, parser) in PARSERS {
-        if let Err(complaint) = parser(text) {
-            judge(name, &complaint);
+        if let Err(message) = parser(text) {
+            assert_valid_message(name, &message);
         }
     }
 }
 
-fn judge(name: &str, complaint: &str) {
-    let length = complaint.chars().count();
-    assert!((1..=COMPLAINT_MAX).contains(&length), "{name}: {length} characters");
-    assert!(!complaint.contains(char::is_control), "{name}: {complaint:?}");
+fn assert_valid_message(name: &str, message: &str) {
+    let length = message.chars().count();
+    assert!((1..=ERROR_CHARS_MAX).contains(&length), "{name}: {length} characters");
+    assert!(!message.contains(char::is_control), "{name}: {message:?}");
 }
 
-/// A file for `--env-file`, as its bytes.
-pub fn env_file(bytes: &[u8]) {
+/// Parses the raw bytes of an `--env-file`, and checks the resulting variables and messages.
+pub fn check_env_file(bytes: &[u8]) {
     let text = match cluster_input::text::decode(bytes) {
         Ok(text) => text,
-        Err(error) => return judge("a text file", &error.to_string()),
+        Err(error) => return assert_valid_message("a text file", &error.to_string()),
     };
-    match environment::file::lines(&text) {
+    match environment::file::parse_lines(&text) {
         Ok(lines) => {
             assert!(lines.iter().all(|line| !line.pair.contains('\n')), "a variable has one line");
-            environment::file::doubts(&lines).iter().for_each(|doubt| judge("a doubt", doubt));
+            environment::file::summarize_warnings(&lines)
+                .iter()
+                .for_each(|warning| assert_valid_message("a doubt", warning));
         }
-        Err((_, problem)) => judge("an environment file", &problem),
+        Err((_, problem)) => assert_valid_message("an environment file", &problem),
     }
 }
 
-/// Parses a command line, without the program's name.
-pub fn command_line(words: &[&str]) {
+/// Parses a command line, given without the binary's name.
+pub fn check_command_line(words: &[&str]) {
     let words = std::iter::once("clusterctl").chain(words.iter().copied());
-    if let Err(error) = Cli::parse_words(words) {
-        // Rendering is part of what a user meets.
+    if let Err(error) = Cli::parse_args(words) {
+        // Users see the rendered error, so rendering is fuzzed too.
         let _ = error.render().to_string();
     }
 }

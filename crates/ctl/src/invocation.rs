@@ -1,4 +1,4 @@
-//! What every command gets beside its own arguments, and how commands are run.
+//! The state that every command receives besides its own arguments, and helpers for running commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use futures::future::LocalBoxFuture;
 
 use crate::output::Printer;
 
-/// One run of the program.
+/// The shared state of one `clusterctl` run.
 pub struct Invocation {
     pub printer: Printer,
-    pub global: Global,
+    pub global: GlobalArgs,
     /// The cluster's time, as of the last response to any client of this run.
     pub clock: Clock,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
+pub struct GlobalArgs {
     /// Context of the cluster to use [env: CLUSTERCTL_CONTEXT; default: the current one]
     #[arg(long, global = true, value_name = "NAME", conflicts_with = "context_file")]
     pub context: Option<String>,
@@ -35,61 +35,62 @@ pub struct Global {
 }
 
 impl Invocation {
-    /// A client of the cluster that the command is about.
+    /// Opens a client for the cluster of the selected context.
     pub fn client(&self) -> Result<Client, Error> {
         Ok(Client::open(&self.global.selection(), self.global.timeout)?.with_clock(&self.clock))
     }
 }
 
-impl Global {
+impl GlobalArgs {
     pub fn selection(&self) -> Selection {
         Selection { file: self.context_file.clone(), name: self.context.clone() }
     }
 }
 
-/// Runs `work` on this thread, and its connections on another: this one blocks for as long as nobody reads its
-/// output, and managers drop a client that does not respond for some seconds.
-pub fn wait<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+/// Runs `work` on this thread, and its connections on a worker thread. This thread blocks while its output is not being
+/// read, and managers drop a client that does not respond for a few seconds.
+pub fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .map_err(|error| Error::refused("starting the runtime").cause(error.to_string()))?;
     // The box keeps tokio's code from being compiled once for each command.
-    let done = runtime.block_on(Box::pin(work) as LocalBoxFuture<_>);
-    // Looking up a name may still be under way; nobody waits for it any more.
+    let result = runtime.block_on(Box::pin(work) as LocalBoxFuture<_>);
+    // A DNS lookup may still be running; do not wait for it.
     runtime.shutdown_background();
-    done
+    result
 }
 
-/// Acts on each of several objects: all are tried, each failure is reported, and the first decides the exit code.
+/// Runs `action` on every object, even after a failure. Each failure is reported, and the first one determines the exit
+/// code.
 pub async fn for_each<T>(
     invocation: &mut Invocation,
     objects: &[T],
-    mut act: impl AsyncFnMut(&mut Invocation, &T) -> Result<(), Error>,
+    mut action: impl AsyncFnMut(&mut Invocation, &T) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut first: Option<Error> = None;
-    let last = objects.len().saturating_sub(1);
-    for (place, object) in objects.iter().enumerate() {
-        if let Err(error) = act(invocation, object).await {
-            match first {
-                None if place == last => return Err(error),
+    let mut first_error: Option<Error> = None;
+    let last_index = objects.len().saturating_sub(1);
+    for (index, object) in objects.iter().enumerate() {
+        if let Err(error) = action(invocation, object).await {
+            match first_error {
+                None if index == last_index => return Err(error),
                 None => {
                     invocation.printer.error(&error);
-                    first = Some(error);
+                    first_error = Some(error);
                 }
                 Some(_) => invocation.printer.error(&error),
             }
         }
     }
-    match first {
+    match first_error {
         None => Ok(()),
-        Some(first) => Err(Error {
+        Some(first_error) => Err(Error {
             message: format!("some of {} objects could not be processed", objects.len()),
             code: None,
             causes: Vec::new(),
             hint: None,
-            exit: first.exit,
+            exit: first_error.exit,
         }),
     }
 }

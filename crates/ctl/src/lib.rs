@@ -1,25 +1,26 @@
-//! `clusterctl`: the command line of a cluster, for people and scripts.
+//! `clusterctl`: the cluster's command-line client, for interactive use and scripts.
 //!
-//! *Flow.* Arguments become a request: `cluster_values` and `flags` parse single flags, and
-//! `commands/<noun>/<verb>` builds the request. [`cluster_client`] sends it to a manager and shapes the response into
+//! *Flow.* Arguments become a request: `cluster_values` and `flags` parse individual flags, and
+//! `commands/<noun>/<verb>` builds the request. [`cluster_client`] sends it to a manager and converts the response into
 //! views, which `output` prints. Data goes to stdout, messages to stderr.
 //!
-//! What never lives here: rules of the cluster. A spec is checked here too, so that errors can name the flag, but with
-//! the model's rules, and the managers check it again. `clusterctl lab` is a shell over `cluster-lab`.
+//! The cluster's rules do not belong in this crate. Specs are validated here too, so that errors can name the flag, but
+//! with the model's rules, and the managers validate them again. `clusterctl lab` is a thin wrapper around
+//! `cluster-lab`.
 
 mod cli;
 mod commands;
 pub mod completion;
-mod consent;
+mod confirmation;
 mod docker_config;
-mod docker_words;
+mod docker_hints;
 mod filter;
 mod flags;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod hosts;
 mod invocation;
 mod local_time;
-mod machines;
 mod output;
 mod progress;
 mod signals;
@@ -37,25 +38,25 @@ pub use crate::cli::Cli;
 use crate::invocation::Invocation;
 use crate::output::Printer;
 
-/// The whole program.
+/// The entry point of the `clusterctl` binary.
 pub fn main() -> ExitCode {
-    if let Some(code) = hidden_lab_command() {
-        return code_of(code);
+    if let Some(code) = run_hidden_lab_command() {
+        return to_exit_code(code);
     }
     if let Some(code) = commands::import::helper::hidden_main() {
-        return code_of(code);
+        return to_exit_code(code);
     }
-    completion::complete_if_asked();
+    completion::complete_if_requested();
     let args: Vec<OsString> = std::env::args_os().collect();
-    let cli = match Cli::parse_words(args) {
+    let cli = match Cli::parse_args(args) {
         Ok(cli) => cli,
-        // Prints itself; help and version count as success, the rest as wrong usage.
+        // Clap prints the error. Help and version exit with success, everything else with a usage error.
         Err(error) => error.exit(),
     };
-    code_of(run(cli, Printer::for_process()))
+    to_exit_code(run(cli, Printer::for_process()))
 }
 
-/// Runs one command to its end; the exit code.
+/// Runs one command to completion and returns its exit code.
 pub(crate) fn run(cli: Cli, printer: Printer) -> i32 {
     let mut invocation = Invocation { printer, global: cli.global, clock: Clock::default() };
     match commands::run(&cli.command, &mut invocation) {
@@ -67,9 +68,9 @@ pub(crate) fn run(cli: Cli, printer: Printer) -> i32 {
     }
 }
 
-/// The lab starts this program as its nodes' first process and the like. It wants to be alone in
-/// the process: no runtime, no thread before it.
-fn hidden_lab_command() -> Option<i32> {
+/// Runs a hidden `lab __…` command, if the arguments name one. The lab re-executes this binary for helpers such as a
+/// node's init process. They need a single-threaded process, so no runtime or thread may be started first.
+fn run_hidden_lab_command() -> Option<i32> {
     let args: Vec<String> = std::env::args().skip(1).take(2).collect();
     match args.as_slice() {
         [noun, name] if noun == "lab" && name.starts_with("__") => {
@@ -80,6 +81,6 @@ fn hidden_lab_command() -> Option<i32> {
     }
 }
 
-fn code_of(code: i32) -> ExitCode {
+fn to_exit_code(code: i32) -> ExitCode {
     ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1))
 }

@@ -1,4 +1,4 @@
-//! The program `clusterctl`; everything is in the library.
+//! The `clusterctl` binary. All logic is in the library.
 
 fn main() -> std::process::ExitCode {
     cluster_ctl::main()

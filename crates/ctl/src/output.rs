@@ -1,10 +1,9 @@
-//! The one place that prints: data to stdout, talk to stderr.
+//! All output goes through this module: data to stdout, messages to stderr.
 //!
-//! Invariants: a reader of stdout that leaves is a normal end; a reader of stderr that leaves is
-//! nobody's loss; colour and cursor movement go to terminals only, and never with `NO_COLOR` set
-//! (colour) or `TERM=dumb` (both).
+//! Invariants: a broken pipe on stdout is a normal exit, and write errors on stderr are ignored. Colour and cursor
+//! movement are used only on terminals. `NO_COLOR` disables colour, and `TERM=dumb` disables both.
 
-mod shape;
+mod docker_format;
 mod table;
 
 use std::io::{self, IsTerminal, Write};
@@ -17,25 +16,25 @@ use serde::Serialize;
 use terminal_size::{Height, Width, terminal_size_of};
 
 #[cfg(feature = "fuzzing")]
-pub use self::shape::shape;
-pub use self::shape::{Choice, Focus};
-pub use self::table::{Table, pairs};
+pub use self::docker_format::parse_format;
+pub use self::docker_format::{DockerInspectArgs, DockerListArgs};
+pub use self::table::{Table, format_pairs};
 
-/// What lists and inspections look like.
+/// The output format of list and inspect commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    // For people.
+pub enum OutputFormat {
+    // Human-readable.
     Table,
-    // For programs: stable names, snake_case.
+    // Machine-readable, with stable snake_case field names.
     Json,
 }
 
-/// Arguments of everything that shows objects.
+/// Flags of all commands that print objects.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Show {
+pub struct OutputArgs {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    pub output: Format,
+    pub output: OutputFormat,
 
     /// Print ids only
     #[arg(long, short)]
@@ -46,9 +45,9 @@ pub struct Show {
     pub stale: bool,
 }
 
-impl Show {
-    /// One object as it is asked for: its name alone, as JSON, or described for people.
-    pub fn one<T: Serialize>(
+impl OutputArgs {
+    /// Prints one object in the requested form: only its name, JSON, or a human-readable description.
+    pub fn print_object<T: Serialize>(
         &self,
         printer: &mut Printer,
         name: &str,
@@ -57,120 +56,125 @@ impl Show {
     ) -> Result<(), Error> {
         match (self.quiet, self.output) {
             (true, _) => printer.data(name),
-            (false, Format::Json) => printer.json(view),
-            (false, Format::Table) => printer.raw(describe(view).as_bytes()),
+            (false, OutputFormat::Json) => printer.json(view),
+            (false, OutputFormat::Table) => printer.raw(describe(view).as_bytes()),
         }
     }
 }
 
-/// Columns and rows of a terminal's window.
-type Window = (usize, usize);
+/// The size of a terminal, as columns and rows.
+type WindowSize = (usize, usize);
 
-struct Stream {
-    to: Box<dyn Write>,
-    terminal: bool,
+struct OutputStream {
+    writer: Box<dyn Write>,
+    is_terminal: bool,
     color: bool,
-    /// Asked each time: people resize windows.
-    window: Box<dyn Fn() -> Option<Window>>,
+    /// Queries the terminal size. It is not cached, because the window may be resized.
+    window_size: Box<dyn Fn() -> Option<WindowSize>>,
 }
 
-impl Stream {
-    fn window(&self) -> Option<Window> {
-        if self.terminal { (self.window)() } else { None }
+impl OutputStream {
+    fn window_size(&self) -> Option<WindowSize> {
+        if self.is_terminal { (self.window_size)() } else { None }
     }
 }
 
-fn window_of(stream: impl AsFd) -> Option<Window> {
+fn query_window_size(stream: impl AsFd) -> Option<WindowSize> {
     let (Width(columns), Height(rows)) = terminal_size_of(stream)?;
-    // Some terminals say 0, as serial lines do.
+    // Some terminals, such as serial consoles, report a size of 0.
     (columns > 0 && rows > 0).then_some((columns.into(), rows.into()))
 }
 
 pub struct Printer {
-    out: Stream,
-    err: Stream,
-    /// Lines of the live picture now on the terminal.
-    drawn: usize,
-    /// Reads a line that a person types; none: nobody is there.
-    keyboard: Option<Box<dyn FnMut() -> String>>,
+    out: OutputStream,
+    err: OutputStream,
+    /// Number of lines of the live display that are currently on the terminal.
+    drawn_lines: usize,
+    /// Reads a line of user input. `None` if the session is not interactive.
+    read_line: Option<Box<dyn FnMut() -> String>>,
 }
 
 impl Printer {
     pub fn for_process() -> Self {
-        let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        let color = !set("NO_COLOR") && !dumb;
+        let color = !is_set("NO_COLOR") && !dumb;
         let out_is_terminal = io::stdout().is_terminal();
         let err_is_terminal = io::stderr().is_terminal();
         Self {
-            out: Stream {
-                to: Box::new(io::stdout()),
-                terminal: out_is_terminal && !dumb,
+            out: OutputStream {
+                writer: Box::new(io::stdout()),
+                is_terminal: out_is_terminal && !dumb,
                 color: color && out_is_terminal,
-                window: Box::new(|| window_of(io::stdout())),
+                window_size: Box::new(|| query_window_size(io::stdout())),
             },
-            err: Stream {
-                to: Box::new(io::stderr()),
-                terminal: err_is_terminal && !dumb,
+            err: OutputStream {
+                writer: Box::new(io::stderr()),
+                is_terminal: err_is_terminal && !dumb,
                 color: color && err_is_terminal,
-                window: Box::new(|| window_of(io::stderr())),
+                window_size: Box::new(|| query_window_size(io::stderr())),
             },
-            drawn: 0,
-            keyboard: (err_is_terminal && io::stdin().is_terminal()).then(|| {
+            drawn_lines: 0,
+            read_line: (err_is_terminal && io::stdin().is_terminal()).then(|| {
                 Box::new(|| io::stdin().lines().next().and_then(Result::ok).unwrap_or_default())
                     as _
             }),
         }
     }
 
-    /// Prints into the given writers.
+    /// Creates a printer that writes to the given writers.
     #[cfg(test)]
-    pub fn to(out: Box<dyn Write>, err: Box<dyn Write>, terminal: bool) -> Self {
-        let stream = |to| Stream { to, terminal, color: terminal, window: Box::new(|| None) };
-        Self { out: stream(out), err: stream(err), drawn: 0, keyboard: None }
+    pub fn with_writers(out: Box<dyn Write>, err: Box<dyn Write>, is_terminal: bool) -> Self {
+        let stream = |writer| OutputStream {
+            writer,
+            is_terminal,
+            color: is_terminal,
+            window_size: Box::new(|| None),
+        };
+        Self { out: stream(out), err: stream(err), drawn_lines: 0, read_line: None }
     }
 
-    /// As if a person typed this at each question.
+    /// Simulates a user who types `line` at every prompt.
     #[cfg(test)]
-    pub fn answering(self, line: &'static str) -> Self {
-        Self { keyboard: Some(Box::new(|| line.to_owned())), ..self }
+    pub fn with_input(self, line: &'static str) -> Self {
+        Self { read_line: Some(Box::new(|| line.to_owned())), ..self }
     }
 
-    /// As if both streams went to a window of so many columns and rows.
+    /// Simulates a terminal of the given size on both streams.
     #[cfg(test)]
-    pub fn in_window(mut self, window: Window) -> Self {
-        self.out.window = Box::new(move || Some(window));
-        self.err.window = Box::new(move || Some(window));
+    pub fn with_window_size(mut self, window: WindowSize) -> Self {
+        self.out.window_size = Box::new(move || Some(window));
+        self.err.window_size = Box::new(move || Some(window));
         self
     }
 
-    /// Whether a person looks at stderr, so that lines may be drawn over.
-    pub fn is_live(&self) -> bool {
-        self.err.terminal
+    /// Returns whether stderr is a terminal, so that lines can be redrawn in place.
+    pub fn can_redraw(&self) -> bool {
+        self.err.is_terminal
     }
 
-    /// Columns and rows of the terminal that stdout goes to, if it does.
-    pub fn window(&self) -> Option<Window> {
-        self.out.window()
+    /// Returns the terminal size if stdout is a terminal.
+    pub fn window_size(&self) -> Option<WindowSize> {
+        self.out.window_size()
     }
 
-    /// One line of data.
+    /// Prints one line of data to stdout.
     pub fn data(&mut self, line: &str) -> Result<(), Error> {
         self.raw(format!("{line}\n").as_bytes())
     }
 
-    /// Bytes of data as they are.
+    /// Writes bytes to stdout unchanged.
     pub fn raw(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let written = self.out.to.write_all(bytes).and_then(|()| self.out.to.flush());
+        let written = self.out.writer.write_all(bytes).and_then(|()| self.out.writer.flush());
         written.map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => Error::reader_left(),
             _ => Error::refused("writing to stdout").cause(error.to_string()),
         })
     }
 
-    /// What a container wrote to its stderr.
+    /// Forwards a container's stderr output unchanged.
     pub fn raw_err(&mut self, bytes: &[u8]) {
-        let _ = self.err.to.write_all(bytes).and_then(|()| self.err.to.flush());
+        let _ = self.err.writer.write_all(bytes).and_then(|()| self.err.writer.flush());
     }
 
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Error> {
@@ -180,60 +184,60 @@ impl Printer {
     }
 
     pub fn table(&mut self, table: &Table) -> Result<(), Error> {
-        let text = match self.out.window() {
-            Some((columns, _)) => table.fitting(columns),
+        let text = match self.out.window_size() {
+            Some((columns, _)) => table.render_for_width(columns),
             None => table.to_string(),
         };
         self.raw(text.as_bytes())
     }
 
-    /// A live picture stands there, which the next one replaces.
+    /// Returns whether a live display is on the terminal, which the next `draw` overwrites.
     pub fn has_drawn(&self) -> bool {
-        self.drawn > 0
+        self.drawn_lines > 0
     }
 
-    /// One line of talk. Replaces the live picture, if there is one.
-    pub fn say(&mut self, line: &str) {
-        self.drawn = 0;
-        let _ = writeln!(self.err.to, "{line}");
+    /// Prints one message line to stderr. This ends the live display: the next `draw` starts below the message.
+    pub fn message(&mut self, line: &str) {
+        self.drawn_lines = 0;
+        let _ = writeln!(self.err.writer, "{line}");
     }
 
-    /// A person's answer; none if there is nobody to ask.
-    pub fn ask(&mut self, question: &str) -> Option<String> {
-        let keyboard = self.keyboard.as_mut()?;
-        let _ = write!(self.err.to, "{question}").and_then(|()| self.err.to.flush());
-        Some(keyboard())
+    /// Prints a question and returns the user's reply, or `None` if the session is not interactive.
+    pub fn prompt(&mut self, question: &str) -> Option<String> {
+        let read_line = self.read_line.as_mut()?;
+        let _ = write!(self.err.writer, "{question}").and_then(|()| self.err.writer.flush());
+        Some(read_line())
     }
 
-    /// Lines that the live picture may have; the cursor needs one below it.
-    pub fn room(&self) -> usize {
-        self.err.window().map_or(usize::MAX, |(_, rows)| rows.saturating_sub(1).max(1))
+    /// Returns the maximum number of lines of the live display. One terminal row is reserved for the cursor.
+    pub fn max_live_lines(&self) -> usize {
+        self.err.window_size().map_or(usize::MAX, |(_, rows)| rows.saturating_sub(1).max(1))
     }
 
-    /// Draws lines over those drawn before. What the window has no room for is left out.
+    /// Redraws the live display in place. Lines that do not fit the terminal are omitted.
     pub fn draw(&mut self, lines: &[String]) {
-        let columns = self.err.window().map_or(usize::MAX, |(columns, _)| columns);
-        let room = self.room();
+        let columns = self.err.window_size().map_or(usize::MAX, |(columns, _)| columns);
+        let max_lines = self.max_live_lines();
         let mut lines: Vec<String> = lines.iter().map(|line| shortened(line, columns)).collect();
-        if lines.len() > room {
-            let more = lines.len() - room + 1;
-            lines.truncate(room - 1);
-            lines.push(shortened(&format!("… and {more} more lines"), columns));
+        if lines.len() > max_lines {
+            let omitted = lines.len() - max_lines + 1;
+            lines.truncate(max_lines - 1);
+            lines.push(shortened(&format!("… and {omitted} more lines"), columns));
         }
         let mut text = String::new();
-        if self.drawn > 0 {
-            text.push_str(&format!("\x1b[{}A", self.drawn));
+        if self.drawn_lines > 0 {
+            text.push_str(&format!("\x1b[{}A", self.drawn_lines));
         }
-        // Wide letters and a window that shrinks meanwhile must not wrap lines either: otherwise the
-        // way back up would be unknown.
+        // Disable auto-wrap: wide characters or a shrinking window could still wrap a line, and the next redraw would
+        // not know how far to move the cursor up.
         text.push_str("\r\x1b[J\x1b[?7l");
         for line in &lines {
             text.push_str(line);
             text.push('\n');
         }
         text.push_str("\x1b[?7h");
-        self.drawn = lines.len();
-        let _ = self.err.to.write_all(text.as_bytes()).and_then(|()| self.err.to.flush());
+        self.drawn_lines = lines.len();
+        let _ = self.err.writer.write_all(text.as_bytes()).and_then(|()| self.err.writer.flush());
     }
 
     pub fn error(&mut self, error: &Error) {
@@ -250,8 +254,8 @@ impl Printer {
         if let Some(hint) = error.hint.as_ref().filter(|hint| !hint.is_empty()) {
             text.push_str(&format!("{cyan}hint{plain}: {}\n", one_line(hint)));
         }
-        self.drawn = 0;
-        let _ = self.err.to.write_all(text.as_bytes());
+        self.drawn_lines = 0;
+        let _ = self.err.writer.write_all(text.as_bytes());
     }
 }
 
@@ -260,11 +264,11 @@ mod tests {
     use cluster_wire::Code;
 
     use super::*;
-    use crate::testing::Captured;
+    use crate::testing::CapturedOutput;
 
-    struct Closed;
+    struct ClosedPipe;
 
-    impl Write for Closed {
+    impl Write for ClosedPipe {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::BrokenPipe.into())
         }
@@ -274,9 +278,9 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_leaves_is_a_normal_end() {
-        let err = Captured::default();
-        let mut printer = Printer::to(Box::new(Closed), Box::new(err.clone()), false);
+    fn broken_stdout_pipe_is_a_normal_exit() {
+        let err = CapturedOutput::default();
+        let mut printer = Printer::with_writers(Box::new(ClosedPipe), Box::new(err.clone()), false);
         let error = printer.data("x").unwrap_err();
         assert_eq!(error.exit.code(), 0);
         printer.error(&error);
@@ -285,7 +289,7 @@ mod tests {
 
     #[test]
     fn errors_have_code_causes_and_hint() {
-        let (mut printer, out, err) = Captured::printer(false);
+        let (mut printer, out, err) = CapturedOutput::printer(false);
         let mut error = Error::refused("port 80 is taken").cause("by web").hint("take another");
         error.code = Some(Code::PortTaken);
         printer.error(&error);
@@ -297,18 +301,18 @@ mod tests {
     }
 
     #[test]
-    fn the_live_picture_is_drawn_over_itself() {
-        let (mut printer, _, err) = Captured::printer(true);
+    fn live_display_is_redrawn_in_place() {
+        let (mut printer, _, err) = CapturedOutput::printer(true);
         printer.draw(&["a".to_owned(), "b".to_owned()]);
         printer.draw(&["c".to_owned()]);
         assert_eq!(err.text(), "\r\x1b[J\x1b[?7la\nb\n\x1b[?7h\x1b[2A\r\x1b[J\x1b[?7lc\n\x1b[?7h");
     }
 
     #[test]
-    fn the_live_picture_fits_the_window() {
-        let (printer, _, err) = Captured::printer(true);
-        let mut printer = printer.in_window((8, 4));
-        assert_eq!(printer.room(), 3);
+    fn live_display_is_truncated_to_the_terminal() {
+        let (printer, _, err) = CapturedOutput::printer(true);
+        let mut printer = printer.with_window_size((8, 4));
+        assert_eq!(printer.max_live_lines(), 3);
         let lines: Vec<String> = (1..=5).map(|slot| format!("slot {slot}: running")).collect();
         printer.draw(&lines);
         printer.draw(&lines[..1]);

@@ -1,12 +1,13 @@
-//! How far a service is from what was asked: a pure function of what the managers told.
+//! Tracks a service's convergence to its desired state, as a pure function of the states that the managers report.
 //!
-//! *Flow.* [`Tracker::observe`] takes each state of the service and its tasks with the moment it
-//! came; [`Tracker::verdict`] says whether to go on waiting; [`Tracker::picture`] is what people
-//! see, drawn by [`draw`].
-//! *Guarantees.* It never waits for ever while nothing happens: a slot that stands still for the
-//! patience given, or that failed [`FAILURES_MAX`] times, ends the wait with the reason.
+//! *Flow.* [`ProgressTracker::observe`] takes each state of the service and its tasks, with its time of arrival.
+//! [`ProgressTracker::verdict`] decides whether to keep waiting. [`ProgressTracker::view`] returns the data for the
+//! progress display, which [`render`] turns into lines.
+//!
+//! *Guarantees.* The wait never continues indefinitely without progress: a slot that is stalled for the stall timeout,
+//! or that failed [`FAILURES_MAX`] times, ends it with the reason.
 
-pub mod draw;
+pub mod render;
 mod rollout;
 mod slot;
 
@@ -15,264 +16,277 @@ use std::time::{Duration, Instant};
 
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
-use cluster_wire::states::{HasState, JobOutcome, Observed};
+use cluster_wire::states::{HasState, JobOutcome, ObservedState};
 
-pub use self::rollout::Before;
-use self::rollout::Moving;
-use self::slot::{Seen, Slot, fills, has_failed, slot_numbers, stops, stuck};
+use self::rollout::RolloutTracker;
+pub use self::rollout::ServiceBaseline;
+use self::slot::{
+    SlotProgress, SlotTasks, has_failed, is_stopping, occupies_slot, slot_numbers, stall_reason,
+};
 
-/// Failures of one slot after which it is not expected to run.
+/// Number of failures after which a slot is no longer expected to run.
 const FAILURES_MAX: usize = 3;
-/// Once a task has failed, new ones must stay up for ten times as long, but no longer than this for it.
+/// After a task has failed, the settle time is multiplied by ten, but not raised above this limit.
 const SETTLE_AFTER_FAILURE_MAX: Duration = Duration::from_secs(10);
-/// Slots looked at one by one; of larger services the managers show no more tasks than about
-/// this, and the counts on the service tell the rest.
+/// Maximum number of slots that are tracked individually. For larger services the managers send only about this many
+/// tasks, and the service's counters cover the rest.
 const SLOTS_MAX: u32 = 1500;
-/// How long a service with a slot for each node may show no task at all before that is believed.
-const NO_NODES_AFTER: Duration = Duration::from_secs(2);
-/// Workers take a program for ready after ten seconds, also if nobody in it listens on the port that its image names.
-const LISTENING_MAX: Duration = Duration::from_secs(15);
-/// Of services that do not say otherwise.
-const GRACE_USUAL: Duration = Duration::from_secs(10);
-/// Nobody waits here for longer, whatever a service allows.
+/// How long a global service must have no tasks before it counts as having no eligible node.
+const NO_NODES_SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Minimum stall timeout for a task that does not listen on its image's port yet. Workers mark such a task ready after
+/// ten seconds anyway.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Stop grace period of services that do not set one.
+const DEFAULT_STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Upper bound on the wait for a task to stop, regardless of the service's settings.
 const STOP_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
-const EXHAUSTED: &str = "restart policy allows no further attempt";
+const RESTARTS_EXHAUSTED: &str = "restart policy allows no further attempt";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProgressVerdict {
-    /// Look again when something comes, or at this moment.
+    /// Check again on the next update, or at `until` at the latest.
     Waiting {
         until: Option<Instant>,
     },
     Converged,
-    /// As far as it goes without a user's word: canaries wait for promotion.
-    Awaiting,
-    /// An update that was paused before the change still is.
+    /// The rollout needs user action: its canaries are waiting for promotion.
+    AwaitingPromotion,
+    /// An update that was paused before the change is still paused.
     StillPaused {
         reason: String,
     },
-    /// Programs end by themselves, and well: they are no service's.
-    Ending {
+    /// Tasks exit successfully on their own, so the workload is a job rather than a service.
+    TasksExit {
         reason: String,
     },
-    /// Tasks fail: more time alone will not help.
+    /// Tasks are failing, and waiting longer will not help.
     Failing {
         reason: String,
-        /// What the user can do now, if the service is not simply as asked.
-        ways_on: Option<String>,
+        /// A hint for the user, if a rollout was paused or rolled back.
+        next_steps: Option<String>,
     },
-    /// Nothing moves.
+    /// The wait timed out.
     Stuck {
         reason: String,
     },
 }
 
-/// What one slot shows.
+/// The progress line of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct SlotLine {
     pub slot: u32,
-    /// The slot's node, of services with a slot for each.
+    /// The slot's node. Only global services set this.
     pub node: String,
     pub state: String,
-    /// Where it runs, why it waits.
+    /// The node that runs the task, and the reason why it is waiting.
     pub detail: String,
-    /// What failed last. Whoever waits sees it; the end of the wait tells it for good.
+    /// The most recent failure. It appears only in the live display, because the final error message repeats it.
     pub failure: String,
 }
 
-cluster_wire::state_fields! { Line { state: Observed } }
+cluster_wire::state_fields! { SlotLine { state: ObservedState } }
 
-/// What people see.
+/// The data for the progress display.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Picture {
-    pub wanted: u32,
+pub struct ProgressView {
+    pub desired: u32,
     pub running: u32,
-    /// Tasks of older revisions or of slots that are no longer wanted.
-    pub leaving: u32,
-    /// Of jobs: slots that are done.
+    /// Number of tasks that must stop, because their revision is outdated or their slot is surplus.
+    pub to_stop: u32,
+    /// Number of completed slots. Only jobs set this.
     pub completed: Option<u32>,
-    /// What an update waits for or ends with.
+    /// The status line of the rollout; may be empty.
     pub rollout: String,
-    pub lines: Vec<Line>,
-    /// What is waited for although all run.
-    pub watched: String,
+    pub lines: Vec<SlotLine>,
+    /// A note on the settle time, shown once all tasks are running.
+    pub settle_note: String,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// How long a slot may stand still.
-    pub patience: Duration,
-    /// How long a health check may take to say what it finds of a program that has begun.
-    pub check: Duration,
+pub struct WaitLimits {
+    /// How long a slot may make no progress.
+    pub stall_timeout: Duration,
+    /// How long the health check of a started task may take to report a result.
+    pub health_check_timeout: Duration,
     /// How long a started task of a rollout may stay not ready. The rollout usually fails before that.
-    pub rollout_start: Duration,
+    pub rollout_start_timeout: Duration,
     /// How long to wait for a job. `None` waits until it ends.
-    pub job: Option<Duration>,
-    /// How long all replicas must stay running before that is believed: a program that cannot
-    /// work mostly ends within moments.
-    pub settle: Duration,
-    /// Tasks that end well have done what they are for, although the service is no job.
-    pub may_end: bool,
-    /// It is enough that each slot's program has begun.
+    pub job_timeout: Option<Duration>,
+    /// How long all replicas must keep running before the service counts as converged. A broken container usually exits
+    /// shortly after its start.
+    pub settle_time: Duration,
+    /// Whether a task that exits successfully counts as done, although the service is not a job.
+    pub may_exit: bool,
+    /// Whether it is enough that each slot's task has started.
     pub only_started: bool,
 }
 
 #[derive(Debug)]
-pub struct Tracker {
-    limits: Limits,
-    began: Instant,
-    /// Failures of this revision from before do not count: somebody knew of them.
+pub struct ProgressTracker {
+    limits: WaitLimits,
+    started_at: Instant,
+    /// The revision before the change. Its earlier failures do not count, because the user already knew of them.
     revision_before: Option<u32>,
     known_failures: Option<BTreeSet<String>>,
-    seen: bool,
+    has_observed: bool,
     /// The service as it was last observed.
     service: pb::Service,
     mode: Mode,
-    wanted: u32,
+    desired: u32,
     running: u32,
-    leaving: u32,
+    to_stop: u32,
     completed: u32,
-    /// Of jobs: how the run ended.
+    /// The outcome of the run, if the service is a job.
     outcome: Option<JobOutcome>,
-    moving: Moving,
-    /// When anything moved last: slots that wait for their turn in an update move with the others.
-    moved: Instant,
-    slots: BTreeMap<u32, Slot>,
+    rollout: RolloutTracker,
+    /// The time of the last progress in any slot. Slots that wait for their turn in an update are timed from it.
+    last_progress_at: Instant,
+    slots: BTreeMap<u32, SlotProgress>,
     all_running_since: Option<Instant>,
-    /// How long a task that is asked to end may take.
+    /// How long a task may take to stop.
     stop_time: Duration,
-    /// Slots that run on as they did before the change: they have nothing to prove.
-    proven: BTreeSet<u32>,
-    in_doubt: bool,
+    /// Slots that have kept running since before the change, and so need no settle time.
+    stable_slots: BTreeSet<u32>,
+    is_unstable: bool,
     any_failed: bool,
 }
 
-impl Tracker {
-    /// `before`: the service before the change, if it existed.
-    pub fn new(limits: Limits, before: Before, now: Instant) -> Self {
+impl ProgressTracker {
+    /// Creates a tracker. `baseline` describes the service before the change, if it existed.
+    pub fn new(limits: WaitLimits, baseline: ServiceBaseline, now: Instant) -> Self {
         Self {
             limits,
-            began: now,
-            revision_before: before.revision,
-            in_doubt: before.in_doubt,
+            started_at: now,
+            revision_before: baseline.revision,
+            is_unstable: baseline.is_unstable,
             known_failures: None,
-            seen: false,
+            has_observed: false,
             service: pb::Service::default(),
             mode: Mode::Unspecified,
-            wanted: 0,
+            desired: 0,
             running: 0,
-            leaving: 0,
+            to_stop: 0,
             completed: 0,
             outcome: None,
-            moving: Moving::new(before),
-            moved: now,
+            rollout: RolloutTracker::new(baseline),
+            last_progress_at: now,
             slots: BTreeMap::new(),
             all_running_since: None,
             stop_time: Duration::ZERO,
-            proven: BTreeSet::new(),
+            stable_slots: BTreeSet::new(),
             any_failed: false,
         }
     }
 
     pub fn observe(&mut self, service: &pb::Service, tasks: &[pb::Task], now: Instant) {
-        let is_first = !self.seen;
-        self.seen = true;
+        let is_first = !self.has_observed;
+        self.has_observed = true;
         self.service.clone_from(service);
         self.mode = service.spec.as_ref().map_or(Mode::Unspecified, pb::ServiceSpec::mode);
-        self.wanted = service.desired;
+        self.desired = service.desired;
         self.stop_time = stop_time(service.spec.as_ref());
         self.completed = service.completed;
         self.outcome = service.run.as_ref().and_then(HasState::typed);
-        self.moving.observe(service);
-        // Of several revisions that run the same, the service counts none as outdated.
-        let current = |task: &&pb::Task| {
-            task.revision == service.revision || (service.outdated == 0 && fills(task))
+        self.rollout.observe(service);
+        // If an older revision has an equivalent task spec, the service does not count its tasks as outdated.
+        let is_current = |task: &&pb::Task| {
+            task.revision == service.revision || (service.outdated == 0 && occupies_slot(task))
         };
-        let leaving = self.count_leaving(tasks, current);
-        if leaving != self.leaving {
-            self.moved = now;
+        let to_stop = self.count_to_stop(tasks, is_current);
+        if to_stop != self.to_stop {
+            self.last_progress_at = now;
         }
-        self.leaving = leaving;
+        self.to_stop = to_stop;
         let revision_before = self.revision_before;
-        let may_end = self.is_job() || self.limits.may_end;
-        // A task that completed did what it was for.
+        let may_exit = self.is_job() || self.limits.may_exit;
+        // If tasks may exit, a successful exit is not a failure.
         let has_failed =
-            |task: &pb::Task| has_failed(task) && !(may_end && task.is(Observed::Complete));
-        let known = self.known_failures.get_or_insert_with(|| {
-            let before = revision_before == Some(service.revision);
-            let ended = tasks.iter().filter(current).filter(|task| before && has_failed(task));
+            |task: &pb::Task| has_failed(task) && !(may_exit && task.is(ObservedState::Complete));
+        let ignored_failures = self.known_failures.get_or_insert_with(|| {
+            let same_revision = revision_before == Some(service.revision);
+            let ended =
+                tasks.iter().filter(is_current).filter(|task| same_revision && has_failed(task));
             ended.map(|task| task.id.clone()).collect()
         });
-        let shown = service.desired.min(SLOTS_MAX);
-        let mut by_slot: BTreeMap<u32, Seen<'_>> = BTreeMap::new();
-        let numbers = slot_numbers(tasks, shown);
+        let tracked = service.desired.min(SLOTS_MAX);
+        let mut by_slot: BTreeMap<u32, SlotTasks<'_>> = BTreeMap::new();
+        let numbers = slot_numbers(tasks, tracked);
         for task in tasks.iter().filter(|task| numbers.contains(&task.slot)) {
-            let seen = by_slot.entry(task.slot).or_default();
-            seen.stopping = seen.stopping.or(Some(task).filter(|task| stops(task)));
-            if !current(&task) {
-                seen.outdated = seen.outdated.or(Some(task)).filter(|task| fills(task));
+            let slot_tasks = by_slot.entry(task.slot).or_default();
+            slot_tasks.stopping =
+                slot_tasks.stopping.or(Some(task).filter(|task| is_stopping(task)));
+            if !is_current(&task) {
+                slot_tasks.outdated =
+                    slot_tasks.outdated.or(Some(task)).filter(|task| occupies_slot(task));
                 continue;
             }
-            seen.current.push(task);
-            if has_failed(task) && !known.contains(&task.id) {
-                seen.failed.push(task);
+            slot_tasks.current.push(task);
+            if has_failed(task) && !ignored_failures.contains(&task.id) {
+                slot_tasks.failed.push(task);
             }
         }
         self.slots.retain(|slot, _| numbers.contains(slot));
         for slot in numbers {
-            let seen = by_slot.remove(&slot).unwrap_or_default();
-            let seen = Seen { has_end: self.is_job(), ..seen };
-            if self.slots.entry(slot).or_insert_with(|| Slot::new(slot, now)).observe(&seen, now) {
-                self.moved = now;
+            let slot_tasks = by_slot.remove(&slot).unwrap_or_default();
+            let slot_tasks = SlotTasks { is_job: self.is_job(), ..slot_tasks };
+            if self
+                .slots
+                .entry(slot)
+                .or_insert_with(|| SlotProgress::new(slot, now))
+                .observe(&slot_tasks, now)
+            {
+                self.last_progress_at = now;
             }
         }
         let running = self.slots.iter().filter(|(_, slot)| slot.running).map(|(number, _)| *number);
         let ran_before = is_first && revision_before == Some(service.revision);
-        self.proven = match ran_before && !self.in_doubt {
-            true => running.collect(),
-            false => running.filter(|number| self.proven.contains(number)).collect(),
+        self.stable_slots = if ran_before && !self.is_unstable {
+            running.collect()
+        } else {
+            running.filter(|number| self.stable_slots.contains(number)).collect()
         };
-        self.count_running(service, shown == service.desired, now);
+        self.count_running(service, tracked == service.desired, now);
     }
 
     pub fn service(&self) -> &pb::Service {
         &self.service
     }
 
-    /// Tasks of older revisions, and slots beyond those that are wanted.
-    fn count_leaving(&self, tasks: &[pb::Task], current: impl Fn(&&pb::Task) -> bool) -> u32 {
-        let old = count(tasks.iter().filter(|task| fills(task) && !current(task)));
+    /// Counts the tasks of older revisions, plus the slots beyond the desired number.
+    fn count_to_stop(&self, tasks: &[pb::Task], is_current: impl Fn(&&pb::Task) -> bool) -> u32 {
+        let old = count_u32(tasks.iter().filter(|task| occupies_slot(task) && !is_current(task)));
         let slots: BTreeSet<u32> = tasks
             .iter()
-            .filter(|task| fills(task))
-            .filter(&current)
+            .filter(|task| occupies_slot(task))
+            .filter(&is_current)
             .map(|task| task.slot)
             .collect();
-        old + count(slots.into_iter()).saturating_sub(self.wanted)
+        old + count_u32(slots.into_iter()).saturating_sub(self.desired)
     }
 
-    fn count_running(&mut self, service: &pb::Service, all_shown: bool, now: Instant) {
+    fn count_running(&mut self, service: &pb::Service, all_tracked: bool, now: Instant) {
         self.any_failed |= self.slots.values().any(|slot| !slot.failed.is_empty());
-        self.running = match all_shown {
-            true => count(self.slots.values().filter(|slot| self.is_good(slot))),
-            false => service.running.saturating_sub(service.outdated),
+        self.running = if all_tracked {
+            count_u32(self.slots.values().filter(|slot| self.is_satisfied(slot)))
+        } else {
+            service.running.saturating_sub(service.outdated)
         };
-        let all = self.leaving == 0
-            && self.running >= self.wanted
-            && self.slots.values().all(|slot| self.is_good(slot));
-        self.all_running_since = match (all, self.all_running_since) {
+        let all_running = self.to_stop == 0
+            && self.running >= self.desired
+            && self.slots.values().all(|slot| self.is_satisfied(slot));
+        self.all_running_since = match (all_running, self.all_running_since) {
             (false, _) => None,
             (true, since) => Some(since.unwrap_or(now)),
         };
     }
 
-    /// It runs, or is over as it should be.
-    fn is_good(&self, slot: &Slot) -> bool {
-        slot.running || self.has_ended(slot) || self.limits.only_started && slot.started
+    /// Returns whether the slot is running, has exited as allowed, or has started if that is enough.
+    fn is_satisfied(&self, slot: &SlotProgress) -> bool {
+        slot.running || self.is_finished(slot) || self.limits.only_started && slot.started
     }
 
-    fn has_ended(&self, slot: &Slot) -> bool {
-        self.limits.may_end && slot.done && slot.exhausted
+    fn is_finished(&self, slot: &SlotProgress) -> bool {
+        self.limits.may_exit && slot.done && slot.restarts_exhausted
     }
 
     fn is_job(&self) -> bool {
@@ -280,8 +294,8 @@ impl Tracker {
     }
 
     pub fn verdict(&self, now: Instant) -> ProgressVerdict {
-        if !self.seen {
-            let until = self.began + self.limits.patience;
+        if !self.has_observed {
+            let until = self.started_at + self.limits.stall_timeout;
             if now < until {
                 return ProgressVerdict::Waiting { until: Some(until) };
             }
@@ -292,19 +306,19 @@ impl Tracker {
         if self.is_job() {
             return self.job_verdict(now);
         }
-        if let Some(verdict) = self.moving.verdict() {
+        if let Some(verdict) = self.rollout.verdict() {
             return verdict;
         }
         if let Some(since) = self.all_running_since {
-            return self.settled(since, now);
+            return self.settle_verdict(since, now);
         }
-        // What fails is the update's business while it lasts: its policy says what comes of it.
-        if !self.moving.is_active()
-            && let Some(verdict) = self.failing()
+        // While a rollout is active, its failure policy decides how failed tasks are handled.
+        if !self.rollout.is_active()
+            && let Some(verdict) = self.failure_verdict()
         {
             return verdict;
         }
-        self.patience(now)
+        self.stall_verdict(now)
     }
 
     fn job_verdict(&self, now: Instant) -> ProgressVerdict {
@@ -317,29 +331,29 @@ impl Tracker {
             }
             Some(JobOutcome::Failed) => {
                 let reason = format!("the job failed{}", last.unwrap_or_default());
-                ProgressVerdict::Failing { reason, ways_on: None }
+                ProgressVerdict::Failing { reason, next_steps: None }
             }
             Some(JobOutcome::TimedOut) => ProgressVerdict::Failing {
                 reason: "the job ran longer than --max-run-duration allows".to_owned(),
-                ways_on: None,
+                next_steps: None,
             },
-            // No node takes it: the wait would last until one joins.
-            _ if self.mode == Mode::GlobalJob && self.wanted == 0 => {
-                self.settled(self.all_running_since.unwrap_or(now), now)
+            // No node is eligible, so the wait would otherwise last until one joins.
+            _ if self.mode == Mode::GlobalJob && self.desired == 0 => {
+                self.settle_verdict(self.all_running_since.unwrap_or(now), now)
             }
-            _ => self.unfinished_job(now),
+            _ => self.unfinished_job_verdict(now),
         }
     }
 
-    fn unfinished_job(&self, now: Instant) -> ProgressVerdict {
-        let verdict = self.patience(now);
-        let deadline = self.limits.job.and_then(|limit| self.began.checked_add(limit));
+    fn unfinished_job_verdict(&self, now: Instant) -> ProgressVerdict {
+        let verdict = self.stall_verdict(now);
+        let deadline = self.limits.job_timeout.and_then(|limit| self.started_at.checked_add(limit));
         let (ProgressVerdict::Waiting { until }, Some(deadline)) = (&verdict, deadline) else {
             return verdict;
         };
         if now < deadline {
             return ProgressVerdict::Waiting {
-                until: Some(until.map_or(deadline, |it| it.min(deadline))),
+                until: Some(until.map_or(deadline, |at| at.min(deadline))),
             };
         }
         ProgressVerdict::Stuck {
@@ -347,123 +361,131 @@ impl Tracker {
         }
     }
 
-    fn settled(&self, since: Instant, now: Instant) -> ProgressVerdict {
-        if self.moving.is_active() {
-            // Watched for the policy's monitor time; the managers end that.
+    fn settle_verdict(&self, since: Instant, now: Instant) -> ProgressVerdict {
+        if self.rollout.is_active() {
+            // The managers monitor the rollout for the time that its policy sets, and then complete it.
             return ProgressVerdict::Waiting { until: None };
         }
-        let settle = self.settle();
-        match now >= since + settle {
-            true => ProgressVerdict::Converged,
-            false => ProgressVerdict::Waiting { until: Some(since + settle) },
+        let settle = self.required_settle_time();
+        if now >= since + settle {
+            ProgressVerdict::Converged
+        } else {
+            ProgressVerdict::Waiting { until: Some(since + settle) }
         }
     }
 
-    /// How long all must have been running.
-    fn settle(&self) -> Duration {
-        let once = self.limits.settle;
-        let has_nothing_to_prove =
-            |(number, slot): (&u32, &Slot)| self.proven.contains(number) || self.has_ended(slot);
-        match (self.mode, self.wanted) {
-            (Mode::Global | Mode::GlobalJob, 0) => NO_NODES_AFTER,
-            // Nothing has to prove itself where nothing is wanted.
+    /// Returns how long all tasks must have been running.
+    fn required_settle_time(&self) -> Duration {
+        let base = self.limits.settle_time;
+        let needs_no_settling = |(number, slot): (&u32, &SlotProgress)| {
+            self.stable_slots.contains(number) || self.is_finished(slot)
+        };
+        match (self.mode, self.desired) {
+            (Mode::Global | Mode::GlobalJob, 0) => NO_NODES_SETTLE_TIME,
+            // A service without replicas needs no settle time.
             (_, 0) => Duration::ZERO,
-            _ if self.slots.iter().all(has_nothing_to_prove) => Duration::ZERO,
-            _ if self.any_failed => (once * 10).min(once.max(SETTLE_AFTER_FAILURE_MAX)),
-            _ => once,
+            _ if self.slots.iter().all(needs_no_settling) => Duration::ZERO,
+            _ if self.any_failed => (base * 10).min(base.max(SETTLE_AFTER_FAILURE_MAX)),
+            _ => base,
         }
     }
 
-    fn watched(&self) -> String {
-        let settle = self.settle();
-        let all_run = self.wanted > 0 && self.all_running_since.is_some();
-        match all_run && !self.moving.is_active() && settle >= Duration::from_secs(1) {
-            true => format!("all run; they must stay up for {} s", settle.as_secs()),
-            false => String::new(),
+    fn settle_note(&self) -> String {
+        let settle = self.required_settle_time();
+        let all_run = self.desired > 0 && self.all_running_since.is_some();
+        if all_run && !self.rollout.is_active() && settle >= Duration::from_secs(1) {
+            format!("all run; they must stay up for {} s", settle.as_secs())
+        } else {
+            String::new()
         }
     }
 
-    fn failing(&self) -> Option<ProgressVerdict> {
-        let is_spent = |slot: &Slot| slot.exhausted && !self.has_ended(slot);
-        let spent = self.slots.iter().find(|(_, slot)| is_spent(slot));
-        let (number, slot) = spent
+    fn failure_verdict(&self) -> Option<ProgressVerdict> {
+        let is_exhausted = |slot: &SlotProgress| slot.restarts_exhausted && !self.is_finished(slot);
+        let exhausted_slot = self.slots.iter().find(|(_, slot)| is_exhausted(slot));
+        let (number, slot) = exhausted_slot
             .or_else(|| self.slots.iter().find(|(_, slot)| slot.failed.len() >= FAILURES_MAX))?;
         let (times, last) = (slot.failed.len(), &slot.last_failure);
-        let reason = match (spent, slot.ended_well) {
-            (Some(_), _) => format!("slot {number}: {last}; its {EXHAUSTED}"),
+        let reason = match (exhausted_slot, slot.exited_cleanly) {
+            (Some(_), _) => format!("slot {number}: {last}; its {RESTARTS_EXHAUSTED}"),
             (None, true) => format!("slot {number} ended {times} times, last: {last}"),
             (None, false) => format!("slot {number} failed {times} times, last: {last}"),
         };
-        Some(match slot.ended_well {
-            true => ProgressVerdict::Ending { reason },
-            false => ProgressVerdict::Failing { reason, ways_on: None },
+        Some(if slot.exited_cleanly {
+            ProgressVerdict::TasksExit { reason }
+        } else {
+            ProgressVerdict::Failing { reason, next_steps: None }
         })
     }
 
-    /// The slot that stands still for longest decides.
-    fn patience(&self, now: Instant) -> ProgressVerdict {
-        // Some waits are asked for: a turn in an update or among a job's tasks, a back-off, a job's
-        // own time.
-        let asked_for = |slot: &Slot| match (self.is_job(), self.moving.is_active()) {
-            (true, _) => slot.waits_its_turn || slot.waits_for_start || slot.done,
-            (false, true) => slot.waits_its_turn,
+    /// Applies the stall timeout to the slot that has been stalled the longest.
+    fn stall_verdict(&self, now: Instant) -> ProgressVerdict {
+        // Some waits are expected and do not count as a stall: a slot's turn in an update or job, a job's restart
+        // back-off, and a job's run time.
+        let is_expected_wait = |slot: &SlotProgress| match (self.is_job(), self.rollout.is_active())
+        {
+            (true, _) => slot.awaits_turn || slot.awaits_start || slot.done,
+            (false, true) => slot.awaits_turn,
             (false, false) => false,
         };
-        let still = |slot: &Slot| match (slot.waits_its_turn, slot.waits_for_stop) {
-            (true, _) => self.moved,
-            (false, true) => slot.since + self.stop_time,
-            (false, false) => slot.since,
+        let stalled_since = |slot: &SlotProgress| match (slot.awaits_turn, slot.awaits_stop) {
+            (true, _) => self.last_progress_at,
+            (false, true) => slot.last_progress_at + self.stop_time,
+            (false, false) => slot.last_progress_at,
         };
-        let behind = self.slots.iter().filter(|(_, slot)| !slot.running && !asked_for(slot));
-        let mut patience = self.limits.patience;
-        let (since, reason) = match behind.min_by_key(|(_, slot)| still(slot)) {
+        let stalled =
+            self.slots.iter().filter(|(_, slot)| !slot.running && !is_expected_wait(slot));
+        let mut timeout = self.limits.stall_timeout;
+        let (since, reason) = match stalled.min_by_key(|(_, slot)| stalled_since(slot)) {
             Some((number, slot)) => {
-                if slot.is_checked {
-                    patience = patience.max(self.limits.check);
+                if slot.awaits_health_check {
+                    timeout = timeout.max(self.limits.health_check_timeout);
                 }
-                if slot.is_checked && self.moving.is_active() {
-                    patience = patience.max(self.limits.rollout_start);
+                if slot.awaits_health_check && self.rollout.is_active() {
+                    timeout = timeout.max(self.limits.rollout_start_timeout);
                 }
                 if slot.awaits_listener {
-                    patience = patience.max(LISTENING_MAX);
+                    timeout = timeout.max(LISTEN_TIMEOUT);
                 }
-                (still(slot), stuck(*number, slot))
+                (stalled_since(slot), stall_reason(*number, slot))
             }
-            None if self.is_job() || self.moving.is_active() => {
+            None if self.is_job() || self.rollout.is_active() => {
                 return ProgressVerdict::Waiting { until: None };
             }
-            None => (self.moved, draw::overall(&self.picture())),
+            None => (self.last_progress_at, render::summary_line(&self.view())),
         };
-        if now >= since + patience {
+        if now >= since + timeout {
             return ProgressVerdict::Stuck { reason };
         }
-        ProgressVerdict::Waiting { until: Some(since + patience) }
+        ProgressVerdict::Waiting { until: Some(since + timeout) }
     }
 
-    /// What people see while they wait.
-    pub fn picture(&self) -> Picture {
-        let is_shown = |slot: &&Slot| !(self.is_job() && (slot.waits_its_turn || slot.done));
-        Picture {
-            wanted: self.wanted,
+    /// Returns the data for the progress display.
+    pub fn view(&self) -> ProgressView {
+        let is_shown = |slot: &&SlotProgress| !(self.is_job() && (slot.awaits_turn || slot.done));
+        ProgressView {
+            desired: self.desired,
             running: self.running,
-            leaving: self.leaving,
+            to_stop: self.to_stop,
             completed: self.is_job().then_some(self.completed),
-            rollout: self.moving.describe(),
-            watched: self.watched(),
+            rollout: self.rollout.describe(),
+            settle_note: self.settle_note(),
             lines: self.slots.values().filter(is_shown).map(|slot| slot.line.clone()).collect(),
         }
     }
 }
 
-/// Grace after the stop signal, and before it the time for open connections.
+/// Returns how long a task may take to stop: the connection drain timeout plus the stop grace period.
 fn stop_time(spec: Option<&pb::ServiceSpec>) -> Duration {
-    let Some(task) = spec.and_then(|spec| spec.task.as_ref()) else { return GRACE_USUAL };
+    let Some(task) = spec.and_then(|spec| spec.task.as_ref()) else {
+        return DEFAULT_STOP_GRACE_PERIOD;
+    };
     let grace = task.container.as_ref().and_then(|container| container.stop_grace_period_ms);
-    let grace = grace.map_or(GRACE_USUAL, Duration::from_millis);
+    let grace = grace.map_or(DEFAULT_STOP_GRACE_PERIOD, Duration::from_millis);
     grace.saturating_add(Duration::from_millis(task.drain_timeout_ms)).min(STOP_TIME_MAX)
 }
 
-fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+fn count_u32<T>(items: impl Iterator<Item = T>) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 

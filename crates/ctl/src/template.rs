@@ -1,7 +1,8 @@
-//! Templates of Go, as far as people use them with `--format`: fields, `json`, `join`, `upper` and the
-//! like, pipes, `if`, `range`, literal text. Data is JSON.
+//! The subset of Go templates that is commonly used with `--format`: fields, functions such as `json`, `join` and
+//! `upper`, pipes, `if`, `range` and literal text. The data is JSON.
 //!
-//! What is missing is refused when the line is parsed: variables, brackets, `with`, `define`, `printf`.
+//! Unsupported syntax is rejected when the command line is parsed: variables, parentheses, `with`, `define` and
+//! `printf`.
 
 pub mod docker;
 mod functions;
@@ -9,184 +10,196 @@ mod render;
 
 use serde_json::Value;
 
-use self::functions::Function;
+use self::functions::TemplateFunction;
 
 #[derive(Clone, Debug)]
-pub struct Template(Vec<Node>);
+pub struct Template(Vec<TemplateNode>);
 
 #[derive(Clone, Debug)]
-enum Node {
+enum TemplateNode {
     Text(String),
     Print(Pipeline),
-    If { on: Pipeline, then: Vec<Node>, otherwise: Vec<Node> },
-    Range { over: Pipeline, each: Vec<Node>, otherwise: Vec<Node> },
+    If { condition: Pipeline, then: Vec<TemplateNode>, otherwise: Vec<TemplateNode> },
+    Range { collection: Pipeline, body: Vec<TemplateNode>, otherwise: Vec<TemplateNode> },
 }
 
-/// Each call gets the result of the one before as its last operand.
-type Pipeline = Vec<Call>;
+/// A sequence of calls. Each call receives the previous result as its last operand.
+type Pipeline = Vec<PipelineCall>;
 
 #[derive(Clone, Debug)]
-struct Call {
-    /// None: the operand itself.
-    function: Option<Function>,
+struct PipelineCall {
+    /// `None` if the call consists of a single operand, which is then its result.
+    function: Option<TemplateFunction>,
     operands: Vec<Operand>,
 }
 
 #[derive(Clone, Debug)]
 enum Operand {
-    /// `.Spec.Name`; empty: `.`
+    /// A field path such as `.Spec.Name`. The empty path is `.`.
     Field(Vec<String>),
     Literal(Value),
 }
 
-/// Text between actions, and actions.
-enum Piece<'a> {
+/// A lexical token: literal text, or the content of a `{{…}}` action.
+enum TemplateToken<'a> {
     Text(&'a str),
     Action(&'a str),
 }
 
-type Pieces<'a> = std::vec::IntoIter<Piece<'a>>;
+type TokenIter<'a> = std::vec::IntoIter<TemplateToken<'a>>;
 
-/// `if` within `if`.
+/// Maximum nesting depth of `if` and `range`.
 const DEPTH_MAX: usize = 20;
 
-/// What ended a list of nodes.
+/// The token that ended a list of nodes.
 #[derive(PartialEq, Eq)]
-enum Last {
-    Text,
+enum BlockTerminator {
+    Eof,
     Else,
     End,
 }
 
 impl Template {
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut pieces = pieces(text)?.into_iter();
-        match nodes(&mut pieces, 0)? {
-            (nodes, Last::Text) => Ok(Self(nodes)),
+        let mut tokens = tokenize(text)?.into_iter();
+        match parse_nodes(&mut tokens, 0)? {
+            (nodes, BlockTerminator::Eof) => Ok(Self(nodes)),
             _ => Err("`end` or `else` without `if` or `range`".to_owned()),
         }
     }
 }
 
 impl Template {
-    /// The names after a single dot, wherever they stand.
+    /// Returns the first name of every field path in the template, including nested blocks.
     pub fn fields(&self) -> Vec<&str> {
         let mut names = Vec::new();
-        fields(&self.0, &mut names);
+        collect_fields(&self.0, &mut names);
         names
     }
 }
 
-fn fields<'a>(nodes: &'a [Node], names: &mut Vec<&'a str>) {
+fn collect_fields<'a>(nodes: &'a [TemplateNode], names: &mut Vec<&'a str>) {
     for node in nodes {
-        let (pipeline, inner): (&Pipeline, [&[Node]; 2]) = match node {
-            Node::Text(_) => continue,
-            Node::Print(pipeline) => (pipeline, [&[], &[]]),
-            Node::If { on, then, otherwise } => (on, [then, otherwise]),
-            Node::Range { over, each, otherwise } => (over, [each, otherwise]),
+        let (pipeline, inner): (&Pipeline, [&[TemplateNode]; 2]) = match node {
+            TemplateNode::Text(_) => continue,
+            TemplateNode::Print(pipeline) => (pipeline, [&[], &[]]),
+            TemplateNode::If { condition: on, then, otherwise } => (on, [then, otherwise]),
+            TemplateNode::Range { collection: over, body: each, otherwise } => {
+                (over, [each, otherwise])
+            }
         };
         for operand in pipeline.iter().flat_map(|call| &call.operands) {
             if let Operand::Field(path) = operand {
                 names.extend(path.first().map(String::as_str));
             }
         }
-        inner.into_iter().for_each(|nodes| fields(nodes, names));
+        inner.into_iter().for_each(|nodes| collect_fields(nodes, names));
     }
 }
 
-fn pieces(text: &str) -> Result<Vec<Piece<'_>>, String> {
-    let mut pieces = Vec::new();
+fn tokenize(text: &str) -> Result<Vec<TemplateToken<'_>>, String> {
+    let mut tokens = Vec::new();
     let mut rest = text;
-    let mut trims = false;
+    let mut trim_next = false;
     loop {
         let begin = rest.find("{{");
         let mut before = &rest[..begin.unwrap_or(rest.len())];
-        if trims {
+        if trim_next {
             before = before.trim_start();
         }
         let Some(begin) = begin else {
-            pieces.push(Piece::Text(before));
-            return Ok(pieces);
+            tokens.push(TemplateToken::Text(before));
+            return Ok(tokens);
         };
         let after = &rest[begin + 2..];
         let end = after.find("}}").ok_or("`{{` without `}}`")?;
         let mut action = &after[..end];
-        if let Some(trimming) = action.strip_prefix("- ") {
-            (before, action) = (before.trim_end(), trimming);
+        if let Some(stripped) = action.strip_prefix("- ") {
+            (before, action) = (before.trim_end(), stripped);
         }
-        trims = action.ends_with(" -");
-        pieces.push(Piece::Text(before));
-        pieces.push(Piece::Action(action.strip_suffix(" -").unwrap_or(action).trim()));
+        trim_next = action.ends_with(" -");
+        tokens.push(TemplateToken::Text(before));
+        tokens.push(TemplateToken::Action(action.strip_suffix(" -").unwrap_or(action).trim()));
         rest = &after[end + 2..];
     }
 }
 
-fn nodes(pieces: &mut Pieces<'_>, depth: usize) -> Result<(Vec<Node>, Last), String> {
+fn parse_nodes(
+    tokens: &mut TokenIter<'_>,
+    depth: usize,
+) -> Result<(Vec<TemplateNode>, BlockTerminator), String> {
     if depth > DEPTH_MAX {
         return Err(format!("`if` and `range` are more than {DEPTH_MAX} deep"));
     }
     let mut nodes = Vec::new();
-    while let Some(piece) = pieces.next() {
-        let action = match piece {
-            Piece::Text("") => continue,
-            Piece::Text(text) => {
-                nodes.push(Node::Text(text.to_owned()));
+    while let Some(token) = tokens.next() {
+        let action = match token {
+            TemplateToken::Text("") => continue,
+            TemplateToken::Text(text) => {
+                nodes.push(TemplateNode::Text(text.to_owned()));
                 continue;
             }
-            Piece::Action(action) => action,
+            TemplateToken::Action(action) => action,
         };
         let (word, rest) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
         nodes.push(match word {
-            "end" => return Ok((nodes, Last::End)),
-            "else" if rest.is_empty() => return Ok((nodes, Last::Else)),
-            "if" | "range" => block(word, pipeline(rest)?, pieces, depth + 1)?,
-            _ => Node::Print(pipeline(action)?),
+            "end" => return Ok((nodes, BlockTerminator::End)),
+            "else" if rest.is_empty() => return Ok((nodes, BlockTerminator::Else)),
+            "if" | "range" => parse_block(word, parse_pipeline(rest)?, tokens, depth + 1)?,
+            _ => TemplateNode::Print(parse_pipeline(action)?),
         });
     }
-    Ok((nodes, Last::Text))
+    Ok((nodes, BlockTerminator::Eof))
 }
 
-fn block(word: &str, on: Pipeline, pieces: &mut Pieces<'_>, depth: usize) -> Result<Node, String> {
-    let (then, mut end) = nodes(pieces, depth)?;
+fn parse_block(
+    word: &str,
+    argument: Pipeline,
+    tokens: &mut TokenIter<'_>,
+    depth: usize,
+) -> Result<TemplateNode, String> {
+    let (then, mut end) = parse_nodes(tokens, depth)?;
     let mut otherwise = Vec::new();
-    if end == Last::Else {
-        (otherwise, end) = nodes(pieces, depth)?;
+    if end == BlockTerminator::Else {
+        (otherwise, end) = parse_nodes(tokens, depth)?;
     }
-    if end != Last::End {
+    if end != BlockTerminator::End {
         return Err(format!("`{word}` without `end`"));
     }
     Ok(match word {
-        "if" => Node::If { on, then, otherwise },
-        _ => Node::Range { over: on, each: then, otherwise },
+        "if" => TemplateNode::If { condition: argument, then, otherwise },
+        _ => TemplateNode::Range { collection: argument, body: then, otherwise },
     })
 }
 
-fn pipeline(text: &str) -> Result<Pipeline, String> {
+fn parse_pipeline(text: &str) -> Result<Pipeline, String> {
     let mut calls = vec![Vec::new()];
-    for word in words(text)? {
+    for word in split_words(text)? {
         match (word, calls.last_mut()) {
             ("|", _) => calls.push(Vec::new()),
             (word, Some(call)) => call.push(word),
             (_, None) => {}
         }
     }
-    calls.into_iter().map(|words| call(&words)).collect()
+    calls.into_iter().map(|words| parse_call(&words)).collect()
 }
 
-fn call(words: &[&str]) -> Result<Call, String> {
+fn parse_call(words: &[&str]) -> Result<PipelineCall, String> {
     let (first, rest) = words.split_first().ok_or("`{{}}` is empty")?;
-    match operand(first) {
-        Ok(operand) if rest.is_empty() => Ok(Call { function: None, operands: vec![operand] }),
+    match parse_operand(first) {
+        Ok(operand) if rest.is_empty() => {
+            Ok(PipelineCall { function: None, operands: vec![operand] })
+        }
         Ok(_) => Err(format!("`{first}` is no function")),
         Err(_) => {
-            let operands = rest.iter().map(|word| operand(word)).collect::<Result<_, _>>()?;
-            Ok(Call { function: Some(Function::named(first)?), operands })
+            let operands = rest.iter().map(|word| parse_operand(word)).collect::<Result<_, _>>()?;
+            Ok(PipelineCall { function: Some(TemplateFunction::from_name(first)?), operands })
         }
     }
 }
 
-/// Words at blanks; a text in quotes is one.
-fn words(text: &str) -> Result<Vec<&str>, String> {
+/// Splits an action at whitespace and `|`. A quoted string is one word.
+fn split_words(text: &str) -> Result<Vec<&str>, String> {
     let mut words = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -204,12 +217,14 @@ fn words(text: &str) -> Result<Vec<&str>, String> {
     Ok(words)
 }
 
-fn operand(word: &str) -> Result<Operand, String> {
+fn parse_operand(word: &str) -> Result<Operand, String> {
     if let Some(path) = word.strip_prefix('.') {
         let names = path.split('.').map(str::to_owned);
         return match path {
             "" => Ok(Operand::Field(Vec::new())),
-            _ if names.clone().all(|name| is_name(&name)) => Ok(Operand::Field(names.collect())),
+            _ if names.clone().all(|name| is_identifier(&name)) => {
+                Ok(Operand::Field(names.collect()))
+            }
             _ => Err(format!("`{word}` is no field")),
         };
     }
@@ -221,7 +236,7 @@ fn operand(word: &str) -> Result<Operand, String> {
     Ok(Operand::Literal(Value::from(number)))
 }
 
-fn is_name(text: &str) -> bool {
+fn is_identifier(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || c == '_')
 }
 

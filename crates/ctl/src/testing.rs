@@ -1,4 +1,4 @@
-//! Fixtures of this crate's tests.
+//! Fixtures for this crate's tests.
 
 pub mod fake;
 
@@ -10,19 +10,19 @@ use std::rc::Rc;
 use cluster_client::Context;
 pub use cluster_client::testing::{ca, context, member};
 
-use self::fake::{FakeManager, Script};
+use self::fake::{FakeManager, ManagerScript};
 use crate::Cli;
 use crate::output::Printer;
 
 /// A writer whose text can be read afterwards.
 #[derive(Clone, Default)]
-pub struct Captured(Rc<RefCell<Vec<u8>>>);
+pub struct CapturedOutput(Rc<RefCell<Vec<u8>>>);
 
-impl Captured {
-    /// A printer with what it writes to stdout and stderr.
-    pub fn printer(terminal: bool) -> (Printer, Captured, Captured) {
-        let (out, err) = (Captured::default(), Captured::default());
-        let printer = Printer::to(Box::new(out.clone()), Box::new(err.clone()), terminal);
+impl CapturedOutput {
+    /// Returns a printer together with its captured stdout and stderr.
+    pub fn printer(terminal: bool) -> (Printer, CapturedOutput, CapturedOutput) {
+        let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
+        let printer = Printer::with_writers(Box::new(out.clone()), Box::new(err.clone()), terminal);
         (printer, out, err)
     }
 
@@ -31,7 +31,7 @@ impl Captured {
     }
 }
 
-impl Write for Captured {
+impl Write for CapturedOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.borrow_mut().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -42,46 +42,51 @@ impl Write for Captured {
     }
 }
 
-/// What a whole command line did.
+/// The exit code, stdout and stderr of one command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CliOutput {
     pub code: i32,
     pub out: String,
     pub err: String,
 }
 
-/// Runs `clusterctl` with these words against a context, on this thread.
-pub fn clusterctl(context: &Context, words: &[&str]) -> Ran {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("context.json");
+/// Runs `clusterctl` with the given arguments and context, on this thread.
+pub fn clusterctl(context: &Context, args: &[&str]) -> CliOutput {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("context.json");
     context.save(&file).unwrap();
     let file = file.to_string_lossy().into_owned();
-    let line = ["clusterctl", "--context-file", &file].into_iter().chain(words.iter().copied());
-    let (printer, out, err) = Captured::printer(false);
-    let code = crate::run(Cli::parse_words(line).unwrap(), printer);
-    Ran { code, out: out.text(), err: err.text() }
+    let line = ["clusterctl", "--context-file", &file].into_iter().chain(args.iter().copied());
+    let (printer, out, err) = CapturedOutput::printer(false);
+    let code = crate::run(Cli::parse_args(line).unwrap(), printer);
+    CliOutput { code, out: out.text(), err: err.text() }
 }
 
-/// The same against a scripted manager.
-pub fn run(script: Script, words: &[&str]) -> (Ran, FakeManager) {
+/// Runs `clusterctl` against a new scripted manager.
+pub fn run(script: ManagerScript, args: &[&str]) -> (CliOutput, FakeManager) {
     let ca = ca("c1");
     let manager = FakeManager::start(&ca, script);
     let context = context(&ca, "test", vec![manager.address.to_string()]);
-    (clusterctl(&context, words), manager)
+    (clusterctl(&context, args), manager)
 }
 
-/// Signals reach a whole process, and so does a test about them: it runs once more, alone. False: this is that run.
-pub fn runs_alone_instead(test: &str) -> bool {
-    const ALONE: &str = "CLUSTERCTL_TEST_ALONE";
-    if std::env::var_os(ALONE).is_some() {
+/// Re-runs a test alone in a child process, because signals affect the whole process. Returns true in the parent, once
+/// the child has passed, and false in the child.
+pub fn rerun_in_subprocess(test: &str) -> bool {
+    const SUBPROCESS_ENV: &str = "CLUSTERCTL_TEST_ALONE";
+    if std::env::var_os(SUBPROCESS_ENV).is_some() {
         return false;
     }
-    let program = std::env::current_exe().unwrap();
-    // Signals that a shell or `nohup` made this run ignore are delivered there.
-    let mut alone = Command::new("env");
-    alone.arg("--default-signal").arg(program).args(["--exact", test]).env(ALONE, "1");
-    let ran = alone.output().unwrap();
-    let said = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success() && said.contains("1 passed"), "{said}");
+    let executable = std::env::current_exe().unwrap();
+    // Reset the signals that a shell or `nohup` set to ignored, so that the child receives them.
+    let mut command = Command::new("env");
+    command
+        .arg("--default-signal")
+        .arg(executable)
+        .args(["--exact", test])
+        .env(SUBPROCESS_ENV, "1");
+    let output = command.output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
     true
 }

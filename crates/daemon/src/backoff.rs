@@ -1,5 +1,5 @@
-//! Exponential back-off with full jitter: each delay is anywhere between 0 and a bound that
-//! doubles up to a cap, so that clients that failed together do not come back together.
+//! Exponential back-off with full jitter. Each delay is random between 0 and an upper bound that doubles up to a cap,
+//! so clients that failed together do not retry together.
 
 use std::time::Duration;
 
@@ -8,41 +8,43 @@ use rand::{Rng, SeedableRng};
 
 #[derive(Debug)]
 pub struct Backoff {
-    first: Duration,
+    initial: Duration,
     cap: Duration,
     attempt: u32,
     rng: StdRng,
 }
 
 impl Backoff {
-    /// Bounds `first`, twice that, … up to `cap`; seeded by the system.
-    pub fn new(first: Duration, cap: Duration) -> Self {
-        Self::with_rng(first, cap, StdRng::from_rng(&mut rand::rng()))
+    /// Creates a back-off whose upper bound starts at `initial` and doubles up to `cap`. The jitter is seeded randomly.
+    pub fn new(initial: Duration, cap: Duration) -> Self {
+        Self::with_rng(initial, cap, StdRng::from_rng(&mut rand::rng()))
     }
 
-    /// As [`Backoff::new`], with delays that depend on `rng` only.
-    pub fn with_rng(first: Duration, cap: Duration, rng: StdRng) -> Self {
-        Self { first, cap: cap.max(first), attempt: 0, rng }
+    /// Like [`Backoff::new`], but the delays are determined by `rng`.
+    pub fn with_rng(initial: Duration, cap: Duration, rng: StdRng) -> Self {
+        Self { initial, cap: cap.max(initial), attempt: 0, rng }
     }
 
-    /// The next delay to wait. Never ends; who wants to give up counts [`Backoff::attempts`].
+    /// Returns the next delay. There is no retry limit; a caller that needs a limit checks [`Backoff::attempts`].
     pub fn next_delay(&mut self) -> Duration {
         let bound = self.bound();
         self.attempt = self.attempt.saturating_add(1);
         bound.mul_f64(self.rng.random_range(0.0..=1.0))
     }
 
-    /// The largest delay that [`Backoff::next_delay`] can return now.
+    /// Returns the largest delay that the next call of [`Backoff::next_delay`] can return.
     pub fn bound(&self) -> Duration {
-        self.first.saturating_mul(1u32.checked_shl(self.attempt).unwrap_or(u32::MAX)).min(self.cap)
+        self.initial
+            .saturating_mul(1u32.checked_shl(self.attempt).unwrap_or(u32::MAX))
+            .min(self.cap)
     }
 
-    /// Delays asked for since the start or the last [`Backoff::reset`].
+    /// Returns the number of delays since creation or the last [`Backoff::reset`].
     pub fn attempts(&self) -> u32 {
         self.attempt
     }
 
-    /// After a success: the next failure is a first one again.
+    /// Resets the upper bound to its initial value. Call this after a success.
     pub fn reset(&mut self) {
         self.attempt = 0;
     }
@@ -77,20 +79,20 @@ mod tests {
     }
 
     #[test]
-    fn jitter_is_full_and_follows_the_seed() {
+    fn jitter_is_full_and_deterministic_per_seed() {
         let delays = |seed| {
             let mut backoff = seeded(seed);
             (0..200).map(|_| backoff.next_delay()).collect::<Vec<_>>()
         };
         assert_eq!(delays(7), delays(7));
         assert_ne!(delays(7), delays(8));
-        let late = &delays(7)[10..];
-        assert!(late.iter().any(|delay| *delay < Duration::from_millis(300)));
-        assert!(late.iter().any(|delay| *delay > Duration::from_millis(1700)));
+        let capped = &delays(7)[10..];
+        assert!(capped.iter().any(|delay| *delay < Duration::from_millis(300)));
+        assert!(capped.iter().any(|delay| *delay > Duration::from_millis(1700)));
     }
 
     #[test]
-    fn a_cap_below_the_first_delay_does_not_shrink_it() {
+    fn cap_below_initial_delay_is_ignored() {
         let backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(1));
         assert_eq!(backoff.bound(), Duration::from_secs(5));
     }

@@ -1,14 +1,13 @@
-//! Work that blocks: files, compression, long computations.
+//! Runs blocking work, such as file I/O, compression and long computations, from async code.
 
 use std::any::Any;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
-/// Runs `work` where it delays no other task. On a runtime of one thread it runs at once: there it
-/// delays the others wherever it runs, and what happens next depends on nothing but the program,
-/// which simulations need.
-pub async fn blocking<T: Send + 'static>(
+/// Runs `work` on the blocking thread pool, so that it does not delay other tasks. On a current-thread runtime, where
+/// it would delay other tasks anyway, it runs inline. This keeps simulations deterministic.
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     let runtime = Handle::current();
@@ -18,7 +17,7 @@ pub async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Tokio's task code is compiled once for each type of closure, so all closures and results are boxed.
+/// Boxes the closure and its result, because Tokio's task code is otherwise compiled once for each closure type.
 async fn spawn_erased<T: Send + 'static>(
     runtime: &Handle,
     work: impl FnOnce() -> T + Send + 'static,
@@ -28,14 +27,13 @@ async fn spawn_erased<T: Send + 'static>(
     Ok(*result.downcast().expect("the closure returns a T"))
 }
 
-/// Where long work is done that may wait while everything else has its turn. By default beside
-/// everything else, as [`blocking`] does.
+/// Runs long, low-priority blocking work. By default it has no threads of its own and behaves like [`run_blocking`].
 #[derive(Clone, Debug, Default)]
-pub struct Background(Option<Handle>);
+pub struct BackgroundExecutor(Option<Handle>);
 
-impl Background {
-    /// On the threads of this runtime, which are expected to step back for all others.
-    pub fn on(runtime: Handle) -> Self {
+impl BackgroundExecutor {
+    /// Creates an executor that uses the threads of `runtime`, which are expected to have a low scheduling priority.
+    pub fn new(runtime: Handle) -> Self {
         Self(Some(runtime))
     }
 
@@ -45,7 +43,7 @@ impl Background {
     ) -> Result<T, JoinError> {
         match &self.0 {
             Some(runtime) => spawn_erased(runtime, work).await,
-            None => blocking(work).await,
+            None => run_blocking(work).await,
         }
     }
 }

@@ -1,11 +1,11 @@
-//! What this binary is, for `--version` and the first log line.
+//! Build information of this binary, for `--version` and the first log line.
 
 use std::fmt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BuildInfo {
     pub version: &'static str,
-    /// `unknown` unless CLUSTER_BUILD_COMMIT was set while building.
+    /// The value of `CLUSTER_BUILD_COMMIT` at build time, or `unknown`.
     pub commit: &'static str,
     pub profile: &'static str,
     pub target: &'static str,
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line() {
+    fn build_info_displays_on_one_line() {
         let text = build_info().to_string();
         assert!(text.starts_with(env!("CARGO_PKG_VERSION")) && !text.contains('\n'), "{text}");
     }

@@ -1,15 +1,15 @@
-//! What every daemon of ours needs and nobody wants to write twice: telemetry, metrics, a supervised tree
-//! of tasks, shutdown on signals, back-off, a lock on the data directory, durable small files,
-//! options from the environment, memory that is free again, mutexes, the date, Unix sockets, and notifications to systemd.
+//! Infrastructure shared by all daemons: logging, metrics, task supervision, shutdown signals, back-off, the data
+//! directory lock, atomic file writes, options from environment variables, memory management, mutexes, wall-clock time,
+//! Unix sockets and systemd notifications.
 //!
-//! Nothing here knows what a cluster is. The crate depends on none of ours.
+//! This crate contains no cluster logic and depends on no other crate of the workspace.
 
 mod backoff;
 mod blocking;
 mod build;
-mod chain;
 mod date;
-pub mod fsx;
+mod error_chain;
+pub mod fs_util;
 mod lock;
 pub mod memory;
 mod merge;
@@ -25,12 +25,12 @@ pub mod telemetry;
 pub mod unix;
 
 pub use backoff::Backoff;
-pub use blocking::{Background, blocking};
+pub use blocking::{BackgroundExecutor, run_blocking};
 pub use build::{BuildInfo, build_info};
-pub use chain::chain;
-pub use date::{date_ms, since_epoch};
-pub use lock::{DataDirLock, Error as LockError};
+pub use date::{since_epoch, unix_time_ms};
+pub use error_chain::error_chain;
+pub use lock::{DataDirLock, LockError};
 pub use merge::merge_sorted;
 pub use mutex::lock;
-pub use scope::{Failure, OnError, Outcome, Scope, Stuck};
+pub use scope::{DrainTimeoutError, OnError, Scope, ScopeFailure, SupervisedOutput};
 pub use slowdown::{test_slowdown, test_slowdown_from};

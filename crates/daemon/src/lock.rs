@@ -1,4 +1,4 @@
-//! One process per data directory.
+//! A file lock that ensures that only one process uses a data directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -11,7 +11,7 @@ use nix::fcntl::{Flock, FlockArg};
 const FILE_NAME: &str = "LOCK";
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum LockError {
     #[error("another process (pid {pid}) is using {}", dir.display())]
     InUse { dir: PathBuf, pid: String },
     #[error("creating the data directory {}", dir.display())]
@@ -27,14 +27,14 @@ pub enum Error {
         source: io::Error,
     },
     #[error("removing unfinished files from the data directory {}", dir.display())]
-    Sweep {
+    Cleanup {
         dir: PathBuf,
         #[source]
         source: io::Error,
     },
 }
 
-/// Holds `DIR/LOCK` until dropped; the kernel lets go of it however the process ends.
+/// An exclusive lock on `DIR/LOCK`, held until dropped. The kernel releases it if the process exits for any reason.
 #[derive(Debug)]
 pub struct DataDirLock {
     dir: PathBuf,
@@ -42,16 +42,16 @@ pub struct DataDirLock {
 }
 
 impl DataDirLock {
-    /// Creates `dir` (private to its owner) where it is missing and takes its lock, at once or not
-    /// at all.
-    pub fn acquire(dir: &Path) -> Result<Self, Error> {
+    /// Creates `dir` with mode 0700 if it is missing, and locks it. Fails immediately if another process holds the
+    /// lock.
+    pub fn acquire(dir: &Path) -> Result<Self, LockError> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(dir)
-            .map_err(|source| Error::Create { dir: dir.to_owned(), source })?;
-        let failed = |source| Error::Lock { dir: dir.to_owned(), source };
-        // Not truncated before it is ours: the pid in it is the holder's.
+            .map_err(|source| LockError::Create { dir: dir.to_owned(), source })?;
+        let to_error = |source| LockError::Lock { dir: dir.to_owned(), source };
+        // The file must not be truncated before it is locked, because it contains the pid of the lock holder.
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -59,17 +59,18 @@ impl DataDirLock {
             .truncate(false)
             .mode(0o600)
             .open(dir.join(FILE_NAME))
-            .map_err(failed)?;
+            .map_err(to_error)?;
         let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(file) => file,
             Err((file, Errno::EWOULDBLOCK)) => {
-                return Err(Error::InUse { dir: dir.to_owned(), pid: holder(file) });
+                return Err(LockError::InUse { dir: dir.to_owned(), pid: read_holder_pid(file) });
             }
-            Err((_, errno)) => return Err(failed(errno.into())),
+            Err((_, errno)) => return Err(to_error(errno.into())),
         };
-        write_pid(&mut file).map_err(failed)?;
-        // Whoever was writing there is gone.
-        crate::fsx::sweep(dir).map_err(|source| Error::Sweep { dir: dir.to_owned(), source })?;
+        write_pid(&mut file).map_err(to_error)?;
+        // Temporary files are safe to remove, because the process that wrote them no longer holds the lock.
+        crate::fs_util::remove_temp_files(dir)
+            .map_err(|source| LockError::Cleanup { dir: dir.to_owned(), source })?;
         Ok(Self { dir: dir.to_owned(), _file: file })
     }
 
@@ -84,8 +85,8 @@ fn write_pid(file: &mut File) -> io::Result<()> {
     writeln!(file, "{}", std::process::id())
 }
 
-/// The pid in the file; the holder may be between locking it and writing it.
-fn holder(file: File) -> String {
+/// Returns the pid in the lock file, or `unknown`. The holder may have locked the file but not yet written its pid.
+fn read_holder_pid(file: File) -> String {
     let mut text = String::new();
     let read = file.take(32).read_to_string(&mut text);
     match text.trim() {
@@ -99,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_is_told_who_holds_it() {
+    fn second_acquire_fails_with_holder_pid() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("a/b");
         let held = DataDirLock::acquire(&dir).unwrap();
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_left_by_a_dead_process_does_not_lock() {
+    fn stale_lock_file_does_not_block() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE_NAME), "999999999 and some older text\n").unwrap();
         let _held = DataDirLock::acquire(dir.path()).unwrap();
@@ -121,28 +122,28 @@ mod tests {
         assert_eq!(text, format!("{}\n", std::process::id()));
     }
 
-    /// A crash between writing a key and naming it must not leave it there for ever.
+    /// A crash between writing a key and renaming its file must not leave the key on disk forever.
     #[test]
-    fn what_a_crash_left_half_written_is_removed() {
+    fn acquire_removes_leftover_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
-        let left = [".identity.json.00ff00ff00ff00ff.tmp", ".keys.json.12-0-00ff00ff.tmp"];
+        let leftovers = [".identity.json.00ff00ff00ff00ff.tmp", ".keys.json.12-0-00ff00ff.tmp"];
         let kept = [".hidden", "identity.json", "notes.tmp"];
-        for name in left.iter().chain(&kept) {
+        for name in leftovers.iter().chain(&kept) {
             fs::write(dir.path().join(name), "key").unwrap();
         }
         let _held = DataDirLock::acquire(dir.path()).unwrap();
-        let there = |name: &&&str| dir.path().join(name).exists();
-        assert_eq!(left.iter().filter(there).count(), 0);
-        assert_eq!(kept.iter().filter(there).count(), kept.len());
+        let exists = |name: &&&str| dir.path().join(name).exists();
+        assert_eq!(leftovers.iter().filter(exists).count(), 0);
+        assert_eq!(kept.iter().filter(exists).count(), kept.len());
     }
 
     #[test]
-    fn a_file_in_place_of_the_directory_is_named() {
+    fn file_at_directory_path_is_reported() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("file");
         fs::write(&path, b"").unwrap();
         let error = DataDirLock::acquire(&path).unwrap_err();
-        assert!(matches!(error, Error::Create { .. }), "{error:?}");
+        assert!(matches!(error, LockError::Create { .. }), "{error:?}");
         assert!(error.to_string().contains("file"), "{error}");
     }
 }

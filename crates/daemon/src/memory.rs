@@ -1,21 +1,22 @@
-//! This process's memory: what the allocator has of it without need, and who may read it.
+//! Process memory: returns unused heap to the kernel, and prevents memory dumps.
 
 use std::io;
 
-/// Gives freed memory back to the kernel. Whoever allocates meanwhile may wait for some milliseconds,
-/// so this is for quiet moments. The allocator does it by itself only for what lies at the end.
-pub fn give_back() {
+/// Returns freed heap memory to the kernel. By itself, the allocator releases only the top of the heap. Concurrent
+/// allocations may block for several milliseconds, so call this when the process is idle.
+pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     #[expect(unsafe_code, reason = "there is no safe function for it")]
-    // SAFETY: takes no pointer; it may be called at any time, from any thread.
+    // SAFETY: `malloc_trim` takes no pointer, and may be called at any time from any thread.
     unsafe {
         libc::malloc_trim(0);
     }
 }
 
-/// Keys and secrets are in it: keeps it out of core dumps, which systems collect on their disks, and from other
-/// programs of the same user. Programs that this one starts are as any.
-pub fn keep_private() -> io::Result<()> {
+/// Marks the process as non-dumpable, because its memory contains keys and secrets. This prevents core dumps, which
+/// hosts store on disk, and access by other processes of the same user. Binaries that this process executes are not
+/// affected.
+pub fn disable_dumps() -> io::Result<()> {
     Ok(nix::sys::prctl::set_dumpable(false)?)
 }
 
@@ -24,8 +25,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_reads_it() {
-        keep_private().unwrap();
+    fn process_becomes_non_dumpable() {
+        disable_dumps().unwrap();
         assert!(!nix::sys::prctl::get_dumpable().unwrap());
     }
 }

@@ -8,24 +8,25 @@ use futures::stream::{self, BoxStream, Fuse, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep};
 
-/// The total time for which endless streams may delay each other. Otherwise a busy stream whose clock is behind would
-/// delay the others for ever.
-const TOTAL_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Maximum total time for which endless streams may delay each other. Without it, a busy stream whose clock is behind
+/// would delay the other streams forever.
+const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
 
 /// Merges streams that are each sorted by `key`. For equal keys, the earlier stream comes first.
 ///
-/// Without `idle_timeout`, the result is fully sorted, and it begins only when `streams` has ended. With it, streams may
-/// be endless and may be added at any time: one that delays the others for that long is never waited for again.
+/// Without `idle_timeout`, the output is fully sorted, and starts only after `streams` has ended. With `idle_timeout`,
+/// streams may be endless and may be added at any time. A stream that delays the output for that long is marked idle,
+/// and the merge never waits for it again.
 pub fn merge_sorted<T: Send + 'static>(
     streams: BoxStream<'static, BoxStream<'static, T>>,
     key: fn(&T) -> u64,
     idle_timeout: Option<Duration>,
 ) -> BoxStream<'static, T> {
-    let merge = Merge {
+    let merge = MergeState {
         streams: streams.enumerate().boxed().fuse(),
         key,
         idle_timeout,
-        wait_left: TOTAL_WAIT_MAX,
+        wait_left: MAX_TOTAL_WAIT,
         heads: BTreeMap::new(),
         awaited: FuturesUnordered::new(),
         idle: FuturesUnordered::new(),
@@ -33,35 +34,36 @@ pub fn merge_sorted<T: Send + 'static>(
     stream::unfold(merge, |mut merge| async { Some((merge.next().await?, merge)) }).fuse().boxed()
 }
 
-/// A stream and its number.
-type Source<T> = (usize, BoxStream<'static, T>);
-type Read<T> = BoxFuture<'static, Option<(T, Source<T>)>>;
+/// A stream and its index.
+type IndexedStream<T> = (usize, BoxStream<'static, T>);
+type PendingRead<T> = BoxFuture<'static, Option<(T, IndexedStream<T>)>>;
 
-struct Merge<T> {
-    streams: Fuse<BoxStream<'static, Source<T>>>,
+struct MergeState<T> {
+    streams: Fuse<BoxStream<'static, IndexedStream<T>>>,
     key: fn(&T) -> u64,
     idle_timeout: Option<Duration>,
     wait_left: Duration,
-    /// The next item of each source that has one, and whether that source has been idle.
-    heads: BTreeMap<(u64, usize), (T, Source<T>, bool)>,
+    /// The buffered next item of each stream, and whether that stream is marked idle.
+    heads: BTreeMap<(u64, usize), (T, IndexedStream<T>, bool)>,
     /// The reads that must finish before an item is returned.
-    awaited: FuturesUnordered<Read<T>>,
-    idle: FuturesUnordered<Read<T>>,
+    awaited: FuturesUnordered<PendingRead<T>>,
+    idle: FuturesUnordered<PendingRead<T>>,
 }
 
-impl<T: Send + 'static> Merge<T> {
+impl<T: Send + 'static> MergeState<T> {
     async fn next(&mut self) -> Option<T> {
         loop {
             let has_head = !self.heads.is_empty();
             let expects_streams = self.idle_timeout.is_none() && !self.streams.is_done();
             let is_ready = has_head && self.awaited.is_empty() && !expects_streams;
-            let timeout = self.idle_timeout.filter(|_| has_head).map(|it| it.min(self.wait_left));
+            let timeout =
+                self.idle_timeout.filter(|_| has_head).map(|limit| limit.min(self.wait_left));
             let started = Instant::now();
             tokio::select! {
                 biased;
-                source = self.streams.next(), if !self.streams.is_done() => self.awaited.extend(source.map(read)),
-                Some(head) = self.awaited.next() => self.store(head, false),
-                Some(head) = self.idle.next() => self.store(head, true),
+                source = self.streams.next(), if !self.streams.is_done() => self.awaited.extend(source.map(read_next)),
+                Some(head) = self.awaited.next() => self.store_head(head, false),
+                Some(head) = self.idle.next() => self.store_head(head, true),
                 () = std::future::ready(()), if is_ready => break,
                 () = async { sleep(timeout.unwrap_or_default()).await }, if timeout.is_some() => {
                     self.idle.extend(std::mem::take(&mut self.awaited));
@@ -74,18 +76,18 @@ impl<T: Send + 'static> Merge<T> {
         }
         let (_, (item, source, is_idle)) = self.heads.pop_first()?;
         let reads = if is_idle { &self.idle } else { &self.awaited };
-        reads.push(read(source));
+        reads.push(read_next(source));
         Some(item)
     }
 
-    fn store(&mut self, head: Option<(T, Source<T>)>, is_idle: bool) {
+    fn store_head(&mut self, head: Option<(T, IndexedStream<T>)>, is_idle: bool) {
         if let Some((item, source)) = head {
             self.heads.insert(((self.key)(&item), source.0), (item, source, is_idle));
         }
     }
 }
 
-fn read<T: Send + 'static>(mut source: Source<T>) -> Read<T> {
+fn read_next<T: Send + 'static>(mut source: IndexedStream<T>) -> PendingRead<T> {
     async { Some((source.1.next().await?, source)) }.boxed()
 }
 
@@ -95,38 +97,39 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(100);
 
-    fn slow(
+    fn slow_stream(
         items: impl Iterator<Item = u64> + Send + 'static,
-        pause: Duration,
+        delay: Duration,
     ) -> BoxStream<'static, u64> {
-        stream::iter(items).then(move |item| sleep(pause).map(move |()| item)).boxed()
+        stream::iter(items).then(move |item| sleep(delay).map(move |()| item)).boxed()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn finite_streams_are_sorted_however_late_they_are() {
+    async fn finite_streams_are_sorted_despite_delays() {
         let streams = [
             stream::iter([1, 3, 5]).boxed(),
             stream::empty().boxed(),
-            slow((0..5).step_by(2), TOTAL_WAIT_MAX),
+            slow_stream((0..5).step_by(2), MAX_TOTAL_WAIT),
         ];
-        let streams = stream::iter(streams).then(|it| sleep(TOTAL_WAIT_MAX).map(|()| it));
-        let merged: Vec<u64> = merge_sorted(streams.boxed(), |it| *it, None).collect().await;
+        let streams = stream::iter(streams).then(|source| sleep(MAX_TOTAL_WAIT).map(|()| source));
+        let merged: Vec<u64> = merge_sorted(streams.boxed(), |item| *item, None).collect().await;
         assert_eq!(merged, [0, 1, 2, 3, 4, 5]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn backlog_of_endless_streams_is_sorted() {
-        let streams = [stream::iter(20..22).boxed(), slow(0..20, TIMEOUT / 2)];
-        let streams = stream::iter(streams.map(|it| it.chain(stream::pending()).boxed()));
+        let streams = [stream::iter(20..22).boxed(), slow_stream(0..20, TIMEOUT / 2)];
+        let streams = stream::iter(streams.map(|source| source.chain(stream::pending()).boxed()));
         let merged =
-            merge_sorted(streams.chain(stream::pending()).boxed(), |it| *it, Some(TIMEOUT));
+            merge_sorted(streams.chain(stream::pending()).boxed(), |item| *item, Some(TIMEOUT));
         assert_eq!(merged.take(22).collect::<Vec<_>>().await, Vec::from_iter(0..22));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn busy_stream_with_a_slow_clock_does_not_block_the_others() {
-        let streams = stream::iter([stream::iter([u64::MAX]).boxed(), slow(0.., TIMEOUT / 2)]);
-        let merged = merge_sorted(streams.boxed(), |it| *it, Some(TIMEOUT));
+    async fn stream_with_slow_clock_cannot_starve_others() {
+        let streams =
+            stream::iter([stream::iter([u64::MAX]).boxed(), slow_stream(0.., TIMEOUT / 2)]);
+        let merged = merge_sorted(streams.boxed(), |item| *item, Some(TIMEOUT));
         assert!(merged.take(200).collect::<Vec<_>>().await.contains(&u64::MAX));
     }
 }

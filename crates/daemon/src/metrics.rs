@@ -1,11 +1,11 @@
-//! Counters, gauges and histograms of a process, and their text in Prometheus' format 0.0.4.
+//! Counters, gauges and histograms, rendered in the Prometheus text format 0.0.4.
 //!
-//! A crate declares its metrics in its `metrics.rs`, with [`metrics!`](crate::metrics!), and tests them with
-//! [`problems`]. A [`Registry`] is a value and no global, because tests and the simulation run many nodes in one
-//! process. Counting is one relaxed atomic addition; only registering and rendering take a lock.
+//! Each crate declares its metrics in its `metrics.rs` with [`metrics!`](crate::metrics!), and tests them with
+//! [`lint_metrics`]. A [`MetricsRegistry`] is not a global, because tests and the simulation run many nodes in one
+//! process. Incrementing a counter is one relaxed atomic addition. Only registration and rendering take a lock.
 //!
-//! Registered series are never removed, so their label values must come from a small, fixed set. Others are written
-//! into an [`Exposition`] at each scrape.
+//! Registered series are never removed, so their label values must come from a small, fixed set. Dynamic series are
+//! instead added to an [`Exposition`] at each scrape.
 
 mod exposition;
 mod histogram;
@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::lock;
-use exposition::Float;
-pub use exposition::{Exposition, Labels};
+use exposition::PrometheusFloat;
+pub use exposition::{Exposition, LabelSet};
 pub use histogram::Histogram;
 
-/// What a name ends with, before a counter's `_total`: a base unit, the things that are counted, or a state.
+/// Allowed suffixes of a metric name, before a counter's `_total`: a base unit, the counted objects, or a state.
 const UNITS: &[&str] = &[
     "bytes",
     "seconds",
@@ -53,7 +53,7 @@ pub enum MetricKind {
     Counter,
     Gauge,
     Histogram,
-    /// Only for names that other programs have given no type.
+    /// Used only for metrics that other software exports without a type.
     Untyped,
 }
 
@@ -66,14 +66,15 @@ pub struct Metric {
     pub help: &'static str,
 }
 
-/// Declares a constant [`Metric`] for each entry, with the doc comment as its help, and `ALL` with all of them.
+/// Declares a [`Metric`] constant for each entry, with the doc comment as its help text, and a list `ALL` of these
+/// constants.
 ///
 /// ```
 /// cluster_daemon::metrics! {
 ///     /// Bytes that were copied.
 ///     COPIED: Counter "demo_copied_bytes_total" ["direction"];
 /// }
-/// assert!(cluster_daemon::metrics::problems("demo_", ALL).is_empty());
+/// assert!(cluster_daemon::metrics::lint_metrics("demo_", ALL).is_empty());
 /// ```
 #[macro_export]
 macro_rules! metrics {
@@ -92,7 +93,7 @@ macro_rules! metrics {
     };
 }
 
-/// One series that only grows. Clones share it.
+/// A monotonically increasing counter. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub struct Counter(Arc<AtomicU64>);
 
@@ -107,54 +108,55 @@ impl Counter {
     }
 }
 
-/// The series of one process. Clones share them.
+/// The registered series of one process. Clones share the same registry.
 #[derive(Clone, Default)]
-pub struct Registry(Arc<Mutex<BTreeMap<&'static str, Family>>>);
+pub struct MetricsRegistry(Arc<Mutex<BTreeMap<&'static str, MetricFamily>>>);
 
 #[derive(Clone)]
-struct Family {
+struct MetricFamily {
     metric: &'static Metric,
-    series: BTreeMap<Labels, Series>,
+    series: BTreeMap<LabelSet, SeriesValue>,
 }
 
 #[derive(Clone)]
-enum Series {
+enum SeriesValue {
     Counter(Counter),
     Gauge(Arc<dyn Fn() -> f64 + Send + Sync>),
     Histogram(Histogram),
 }
 
-impl Registry {
-    /// The counter with these values of the metric's labels; the same one for the same values.
+impl MetricsRegistry {
+    /// Returns the counter with these label values, and registers it on first use.
     ///
     /// # Panics
-    /// If the metric is no counter or has another number of labels, or if another one has its name.
+    /// Panics if the metric is not a counter, if the number of label values is wrong, or if a different metric has the
+    /// same name.
     pub fn counter(&self, metric: &'static Metric, values: &[&str]) -> Counter {
         let mut families = lock(&self.0);
-        let series = series_of(&mut families, metric, MetricKind::Counter);
-        let new = || Series::Counter(Counter::default());
-        match series.entry(Labels::of(metric, values)).or_insert_with(new) {
-            Series::Counter(counter) => counter.clone(),
-            _ => unreachable!("the series of a family are of its kind"),
+        let series = family_series(&mut families, metric, MetricKind::Counter);
+        let new = || SeriesValue::Counter(Counter::default());
+        match series.entry(LabelSet::for_metric(metric, values)).or_insert_with(new) {
+            SeriesValue::Counter(counter) => counter.clone(),
+            _ => unreachable!("all series of a family have the same kind"),
         }
     }
 
-    /// As [`Registry::counter`], for durations.
+    /// Like [`MetricsRegistry::counter`], for a histogram of durations.
     pub fn histogram(&self, metric: &'static Metric, values: &[&str]) -> Histogram {
         let mut families = lock(&self.0);
-        let series = series_of(&mut families, metric, MetricKind::Histogram);
-        let new = || Series::Histogram(Histogram::default());
-        match series.entry(Labels::of(metric, values)).or_insert_with(new) {
-            Series::Histogram(histogram) => histogram.clone(),
-            _ => unreachable!("the series of a family are of its kind"),
+        let series = family_series(&mut families, metric, MetricKind::Histogram);
+        let new = || SeriesValue::Histogram(Histogram::default());
+        match series.entry(LabelSet::for_metric(metric, values)).or_insert_with(new) {
+            SeriesValue::Histogram(histogram) => histogram.clone(),
+            _ => unreachable!("all series of a family have the same kind"),
         }
     }
 
-    /// A gauge whose value is read at each rendering, so it costs nothing in between. It replaces an earlier one
-    /// with the same values.
+    /// Registers a gauge that calls `read` at each rendering, so it costs nothing between scrapes. It replaces an
+    /// earlier gauge with the same label values.
     ///
     /// # Panics
-    /// As [`Registry::counter`].
+    /// Panics under the same conditions as [`MetricsRegistry::counter`].
     pub fn gauge(
         &self,
         metric: &'static Metric,
@@ -162,23 +164,25 @@ impl Registry {
         read: impl Fn() -> f64 + Send + Sync + 'static,
     ) {
         let mut families = lock(&self.0);
-        let series = series_of(&mut families, metric, MetricKind::Gauge);
-        series.insert(Labels::of(metric, values), Series::Gauge(Arc::new(read)));
+        let series = family_series(&mut families, metric, MetricKind::Gauge);
+        series.insert(LabelSet::for_metric(metric, values), SeriesValue::Gauge(Arc::new(read)));
     }
 
-    /// All series, sorted by name and labels.
+    /// Renders all series, sorted by name and labels.
     pub fn render(&self) -> String {
-        // A copy: gauges may take locks of their own.
+        // The families are copied to release the lock, because gauge callbacks may take other locks.
         let families = lock(&self.0).clone();
-        let (mut text, none) = (Exposition::default(), Labels::default());
-        for Family { metric, series } in families.into_values() {
+        let (mut text, no_labels) = (Exposition::default(), LabelSet::default());
+        for MetricFamily { metric, series } in families.into_values() {
             for (labels, series) in &series {
                 match series {
-                    Series::Counter(counter) => {
-                        text.line(metric, "", [labels, &none], counter.get())
+                    SeriesValue::Counter(counter) => {
+                        text.write_sample(metric, "", [labels, &no_labels], counter.get())
                     }
-                    Series::Gauge(read) => text.line(metric, "", [labels, &none], Float(read())),
-                    Series::Histogram(histogram) => histogram.write(&mut text, metric, labels),
+                    SeriesValue::Gauge(read) => {
+                        text.write_sample(metric, "", [labels, &no_labels], PrometheusFloat(read()))
+                    }
+                    SeriesValue::Histogram(histogram) => histogram.write(&mut text, metric, labels),
                 }
             }
         }
@@ -186,32 +190,33 @@ impl Registry {
     }
 }
 
-impl fmt::Debug for Registry {
+impl fmt::Debug for MetricsRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(lock(&self.0).keys()).finish()
     }
 }
 
-fn series_of<'a>(
-    families: &'a mut BTreeMap<&'static str, Family>,
+fn family_series<'a>(
+    families: &'a mut BTreeMap<&'static str, MetricFamily>,
     metric: &'static Metric,
     kind: MetricKind,
-) -> &'a mut BTreeMap<Labels, Series> {
-    assert_eq!(metric.kind, kind, "the kind of {}", metric.name);
-    let family = families.entry(metric.name).or_insert(Family { metric, series: BTreeMap::new() });
-    assert_eq!(family.metric, metric, "two metrics have one name");
+) -> &'a mut BTreeMap<LabelSet, SeriesValue> {
+    assert_eq!(metric.kind, kind, "wrong kind for metric {}", metric.name);
+    let family =
+        families.entry(metric.name).or_insert(MetricFamily { metric, series: BTreeMap::new() });
+    assert_eq!(family.metric, metric, "duplicate metric name");
     &mut family.series
 }
 
-/// What is wrong with these declarations, for tests: each name must be unique and in snake case, begin with
-/// `prefix`, and end with a unit, followed by `_total` for a counter.
-pub fn problems(prefix: &str, metrics: &[&Metric]) -> Vec<String> {
+/// Returns the naming violations in these declarations, for use in tests. Each name must be unique, be in snake case,
+/// start with `prefix`, and end with a unit, followed by `_total` for a counter.
+pub fn lint_metrics(prefix: &str, metrics: &[&Metric]) -> Vec<String> {
     let is_snake_case = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_lowercase())
             && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'))
     };
     let mut names = BTreeSet::new();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for &&Metric { name, kind, labels, help } in metrics {
         let stem = name.strip_suffix("_total");
         let unit = stem.unwrap_or(name).rsplit('_').next().unwrap_or_default();
@@ -221,7 +226,7 @@ pub fn problems(prefix: &str, metrics: &[&Metric]) -> Vec<String> {
             (is_snake_case(name), "is not in snake case"),
             (
                 stem.is_some() == (kind == MetricKind::Counter),
-                "only counters, and all, end in _total",
+                "must end in _total if and only if it is a counter",
             ),
             (UNITS.contains(&unit), "does not end with a known unit"),
             (
@@ -229,12 +234,12 @@ pub fn problems(prefix: &str, metrics: &[&Metric]) -> Vec<String> {
                 "has a label that is not in snake case",
             ),
             (BTreeSet::from_iter(labels).len() == labels.len(), "has a label twice"),
-            (help.ends_with('.'), "its help is no sentence"),
+            (help.ends_with('.'), "has a help text that does not end with a period"),
         ];
-        let broken = rules.into_iter().filter(|(holds, _)| !holds);
-        found.extend(broken.map(|(_, problem)| format!("{name}: {problem}")));
+        let broken = rules.into_iter().filter(|(passed, _)| !passed);
+        violations.extend(broken.map(|(_, problem)| format!("{name}: {problem}")));
     }
-    found
+    violations
 }
 
 #[cfg(test)]
@@ -252,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_counts_everything_up_to_its_bound() {
-        let registry = Registry::default();
+    fn histogram_buckets_are_cumulative() {
+        let registry = MetricsRegistry::default();
         for ms in [1, 2, 60_000] {
             registry.histogram(WAIT, &["disk"]).observe(std::time::Duration::from_millis(ms));
         }
@@ -267,15 +272,15 @@ mod tests {
             r#"demo_wait_seconds_sum{for="disk"} 60.003"#,
             r#"demo_wait_seconds_count{for="disk"} 3"#,
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} in {text}");
+            assert!(text.lines().any(|actual| actual == line), "{line} in {text}");
         }
     }
 
     #[test]
     fn samples_of_a_scrape_are_grouped_by_metric() {
-        let (mut text, shared) = (Exposition::default(), Labels::new([("name", "web.1")]));
-        text.add_with(OPEN, &shared, &[], 1.0);
-        text.add_with(COPIED, &shared, &["a", "b"], 2.5);
+        let (mut text, shared) = (Exposition::default(), LabelSet::new([("name", "web.1")]));
+        text.add_with_labels(OPEN, &shared, &[], 1.0);
+        text.add_with_labels(COPIED, &shared, &["a", "b"], 2.5);
         text.add(OPEN, &[], 3.0);
         let text = text.to_string();
         let samples: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).collect();
@@ -286,7 +291,7 @@ mod tests {
 
     #[test]
     fn series_are_grouped_sorted_and_escaped() {
-        let registry = Registry::default();
+        let registry = MetricsRegistry::default();
         registry.counter(COPIED, &["z", "a\\b\"c\nd"]).add(u64::MAX);
         registry.gauge(OPEN, &[], || 1.5);
         registry.counter(COPIED, &["a", ""]).add(2);
@@ -303,8 +308,8 @@ demo_copied_bytes_total{from="z",to="a\\b\"c\nd"} 18446744073709551615
     }
 
     #[test]
-    fn values_that_are_no_numbers_have_the_names_of_the_format() {
-        let registry = Registry::default();
+    fn nan_and_infinity_use_prometheus_spelling() {
+        let registry = MetricsRegistry::default();
         let values = [(f64::NAN, "NaN"), (f64::INFINITY, "+Inf"), (f64::NEG_INFINITY, "-Inf")];
         for (value, text) in values {
             registry.gauge(OPEN, &[], move || value);
@@ -313,18 +318,18 @@ demo_copied_bytes_total{from="z",to="a\\b\"c\nd"} 18446744073709551615
     }
 
     #[test]
-    #[should_panic(expected = "two metrics have one name")]
-    fn two_crates_cannot_register_one_name() {
-        let registry = Registry::default();
+    #[should_panic(expected = "duplicate metric name")]
+    fn duplicate_metric_name_panics() {
+        let registry = MetricsRegistry::default();
         registry.gauge(OPEN, &[], || 0.0);
         registry.gauge(const { &Metric { help: "Something else.", ..*OPEN } }, &[], || 0.0);
     }
 
     #[test]
-    fn each_rule_for_declarations_is_checked() {
-        assert_eq!(problems("demo_", ALL), Vec::<String>::new());
-        assert_eq!(problems("demo_", &[OPEN, OPEN]), ["demo_connections: is declared twice"]);
-        for (wrong, problem) in [
+    fn lint_reports_each_violated_rule() {
+        assert_eq!(lint_metrics("demo_", ALL), Vec::<String>::new());
+        assert_eq!(lint_metrics("demo_", &[OPEN, OPEN]), ["demo_connections: is declared twice"]);
+        for (invalid, problem) in [
             (Metric { name: "other_connections", ..*OPEN }, "prefix"),
             (Metric { name: "demo_Open_connections", ..*OPEN }, "snake case"),
             (Metric { name: "demo_connections_total", ..*OPEN }, "_total"),
@@ -334,8 +339,8 @@ demo_copied_bytes_total{from="z",to="a\\b\"c\nd"} 18446744073709551615
             (Metric { labels: &["a", "a"], ..*OPEN }, "label twice"),
             (Metric { help: "", ..*OPEN }, "help"),
         ] {
-            let found = problems("demo_", &[&wrong]);
-            assert!(found.len() == 1 && found[0].contains(problem), "{found:?}");
+            let violations = lint_metrics("demo_", &[&invalid]);
+            assert!(violations.len() == 1 && violations[0].contains(problem), "{violations:?}");
         }
     }
 }

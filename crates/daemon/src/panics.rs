@@ -1,5 +1,5 @@
-//! Panics as log lines, each once: a supervised task's panic is reported by its scope, with the
-//! place that the hook noted; any other by the hook. Every panic also goes into the node's panic record.
+//! Logs each panic exactly once. The panic of a supervised task is logged by its scope, with the location that the
+//! panic hook saved. The hook logs all other panics. Every panic is also appended to the node's panic record.
 
 mod record;
 
@@ -8,21 +8,21 @@ use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 
 pub use record::{
-    FILE_NAME, PATH_VARIABLE, Panic, child_environment, read, recent, record_in,
-    record_with_parent, record_with_parent_in_open_file, recorded,
+    FILE_NAME, PATH_VARIABLE, PanicEntry, child_environment, read, recent, record_in_data_dir,
+    record_in_parent_file, record_in_preopened_file, recorded,
 };
 
 thread_local! {
     static SUPERVISED: Cell<bool> = const { Cell::new(false) };
-    static PLACE: RefCell<Option<String>> = const { RefCell::new(None) };
+    static PANIC_LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Sends panics to the log instead of stderr's plain text, which would break a JSON log.
+/// Installs a hook that logs panics. The default hook prints plain text to stderr, which would corrupt a JSON log.
 pub(crate) fn log_panics() {
     panic::set_hook(Box::new(|info| {
         let place = info.location().map(ToString::to_string);
         if SUPERVISED.get() {
-            PLACE.set(place);
+            PANIC_LOCATION.set(place);
             return;
         }
         tracing::error!(
@@ -35,23 +35,23 @@ pub(crate) fn log_panics() {
 }
 
 fn describe(info: &PanicHookInfo<'_>) -> String {
-    message(info.payload()).to_owned()
+    payload_message(info.payload()).to_owned()
 }
 
-/// Runs `poll` as part of a supervised task; a panic comes back as its message and place.
-pub(crate) fn catch<T>(poll: impl FnOnce() -> T) -> Result<T, String> {
-    let before = SUPERVISED.replace(true);
-    // The future is dropped after a panic and never polled again, so nobody sees what it left
-    // half-done except through its own shared state.
+/// Runs `poll` as part of a supervised task. A panic is returned as an error with its message and location.
+pub(crate) fn catch_supervised<T>(poll: impl FnOnce() -> T) -> Result<T, String> {
+    let was_supervised = SUPERVISED.replace(true);
+    // After a panic the future is dropped without being polled again, so its incomplete work is observable only through
+    // state that it shares.
     let result = panic::catch_unwind(AssertUnwindSafe(poll));
-    SUPERVISED.set(before);
-    result.map_err(|payload| match PLACE.take() {
-        Some(place) => format!("panicked at {place}: {}", message(&*payload)),
-        None => format!("panicked: {}", message(&*payload)),
+    SUPERVISED.set(was_supervised);
+    result.map_err(|payload| match PANIC_LOCATION.take() {
+        Some(location) => format!("panicked at {location}: {}", payload_message(&*payload)),
+        None => format!("panicked: {}", payload_message(&*payload)),
     })
 }
 
-fn message(payload: &(dyn Any + Send)) -> &str {
+fn payload_message(payload: &(dyn Any + Send)) -> &str {
     payload
         .downcast_ref::<&str>()
         .copied()

@@ -1,11 +1,11 @@
-//! The supervised task tree: every task has an owner that ends it, and a failure that counts.
+//! Task supervision: every async task belongs to a scope, which stops it and handles its failure.
 //!
-//! A [`Scope`] owns the tasks spawned on it and its child scopes' tasks. Cancelling or dropping it
-//! ends them all; [`Scope::drain`] waits until they are gone, for a bounded time. A task that
-//! fails or panics is logged once, here, and then its [`OnError`] decides.
+//! A [`Scope`] owns the tasks spawned on it and on its child scopes. Cancelling or dropping the scope stops them all,
+//! and [`Scope::drain`] waits for them with a timeout. When a task fails or panics, the scope logs the error once and
+//! applies the task's [`OnError`] policy.
 //!
-//! What never lives here: signals (see `shutdown`) and the order in which a daemon takes its parts
-//! down, which is the order in which its main drains scopes.
+//! This module does not handle signals (see `shutdown`) or define the shutdown order. A daemon's `main` does that by
+//! the order in which it drains its scopes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,94 +23,94 @@ use crate::backoff::Backoff;
 use crate::lock;
 use crate::panics;
 
-/// A task that ran this long before it failed starts its back-off anew.
-const STEADY_AFTER: Duration = Duration::from_secs(60);
+/// The restart back-off is reset if a task ran for this long before it failed.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
-/// What a failed task means for the daemon.
+/// The policy for a task that fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnError {
-    /// Logged; the others go on.
+    /// Logs the error. Other tasks keep running.
     Log,
-    /// Logged; [`Scope::failed`] of the whole tree fires and main ends the process.
+    /// Logs the error and completes [`Scope::failed`] in the whole tree, so that `main` terminates the process.
     Shutdown,
 }
 
-/// What a supervised future returns: nothing, or a result whose error counts as a failure.
-pub trait Outcome {
+/// The output of a supervised future: either `()`, or a `Result` whose error counts as a failure.
+pub trait SupervisedOutput {
     fn into_error(self) -> Option<anyhow::Error>;
 }
 
-impl Outcome for () {
+impl SupervisedOutput for () {
     fn into_error(self) -> Option<anyhow::Error> {
         None
     }
 }
 
-/// Names `!`, the type of an endless loop, which stable Rust does not let us write. Public for the
-/// compiler only: nothing exports it.
-pub trait Returns {
+/// Gives access to the never type `!` of an endless loop, which stable Rust cannot name directly. The trait is public
+/// only to satisfy the compiler, and is not exported.
+pub trait FnReturnType {
     type Value;
 }
 
-impl<T> Returns for fn() -> T {
+impl<T> FnReturnType for fn() -> T {
     type Value = T;
 }
 
-impl Outcome for <fn() -> ! as Returns>::Value {
+impl SupervisedOutput for <fn() -> ! as FnReturnType>::Value {
     fn into_error(self) -> Option<anyhow::Error> {
         self
     }
 }
 
-impl<E: Into<anyhow::Error>> Outcome for Result<(), E> {
+impl<E: Into<anyhow::Error>> SupervisedOutput for Result<(), E> {
     fn into_error(self) -> Option<anyhow::Error> {
         self.err().map(Into::into)
     }
 }
 
-/// The failure of a task with [`OnError::Shutdown`]. Already logged.
+/// The failure of a task with [`OnError::Shutdown`]. It has already been logged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("task {kind} of scope {scope} failed: {error}")]
-pub struct Failure {
+pub struct ScopeFailure {
     pub scope: String,
     pub kind: &'static str,
-    /// The error with its causes, or the panic.
+    /// The error with its causes, or the panic message.
     pub error: String,
 }
 
-/// Tasks that did not end within [`Scope::drain`]'s deadline. They were aborted.
+/// The tasks that were aborted because they did not stop within the timeout of [`Scope::drain`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("tasks did not end in time: {}", kinds.join(", "))]
-pub struct Stuck {
+pub struct DrainTimeoutError {
     pub kinds: Vec<&'static str>,
 }
 
-/// Owner of tasks. Not clonable: the owner is one. Tasks that spawn others do it through a
-/// [`Scope::child`] given to them, or an `Arc` of a scope.
+/// The owner of a group of tasks. It is not `Clone`, so that there is a single owner. A task that spawns other tasks
+/// receives a [`Scope::child`] or an `Arc<Scope>`.
 pub struct Scope {
-    inner: Arc<Inner>,
+    inner: Arc<ScopeInner>,
 }
 
-struct Inner {
+struct ScopeInner {
     path: String,
     token: CancellationToken,
-    parent: Option<Arc<Inner>>,
-    running: Mutex<BTreeMap<u64, Running>>,
+    parent: Option<Arc<ScopeInner>>,
+    running: Mutex<BTreeMap<u64, RunningTask>>,
     emptied: Notify,
     next_id: Arc<AtomicU64>,
-    failed: watch::Sender<Option<Failure>>,
+    failed: watch::Sender<Option<ScopeFailure>>,
 }
 
-struct Running {
+struct RunningTask {
     kind: &'static str,
     abort: Option<AbortHandle>,
 }
 
 impl Scope {
-    /// The root of a process's tree.
+    /// Creates the root scope of a process.
     pub fn root(name: &str) -> Self {
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ScopeInner {
                 path: name.to_owned(),
                 token: CancellationToken::new(),
                 parent: None,
@@ -122,11 +122,12 @@ impl Scope {
         }
     }
 
-    /// A scope that ends with this one, or earlier on its own: "term 5".
+    /// Creates a child scope, for example "term 5". It is cancelled with this scope, and can also be cancelled on its
+    /// own.
     pub fn child(&self, name: &str) -> Self {
         let parent = &self.inner;
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ScopeInner {
                 path: format!("{}/{name}", parent.path),
                 token: parent.token.child_token(),
                 parent: Some(parent.clone()),
@@ -138,10 +139,10 @@ impl Scope {
         }
     }
 
-    /// Runs `task` until it ends or the scope is cancelled, when it is dropped at its next await.
+    /// Runs `task` until it completes. If the scope is cancelled first, the task is dropped at its next await point.
     pub fn spawn<F>(&self, kind: &'static str, on_error: OnError, task: F)
     where
-        F: Future<Output: Outcome> + Send + 'static,
+        F: Future<Output: SupervisedOutput> + Send + 'static,
     {
         self.spawn_erased(kind, on_error, erase(task));
     }
@@ -151,20 +152,20 @@ impl Scope {
         self.start(kind, async move {
             let run = supervise(task);
             if let Some(Err(error)) = token.run_until_cancelled(run).await {
-                inner.report(kind, on_error, &error);
+                inner.report_failure(kind, on_error, &error);
             }
         });
     }
 
-    /// As [`Scope::spawn`] for a task that must end in its own way: it gets the token, and only
-    /// the deadline of [`Scope::drain`] cuts it off.
+    /// Like [`Scope::spawn`], for a task that shuts down gracefully. The task receives the cancellation token, and is
+    /// aborted only when [`Scope::drain`] times out.
     pub fn spawn_cooperative<F>(
         &self,
         kind: &'static str,
         on_error: OnError,
         task: impl FnOnce(CancellationToken) -> F,
     ) where
-        F: Future<Output: Outcome> + Send + 'static,
+        F: Future<Output: SupervisedOutput> + Send + 'static,
     {
         self.spawn_cooperative_erased(kind, on_error, erase(task(self.inner.token.clone())));
     }
@@ -173,38 +174,38 @@ impl Scope {
         let inner = self.inner.clone();
         self.start(kind, async move {
             if let Err(error) = supervise(task).await {
-                inner.report(kind, on_error, &error);
+                inner.report_failure(kind, on_error, &error);
             }
         });
     }
 
-    /// Runs the future that `make` gives, and a new one after each failure, waiting `backoff`.
-    /// Ends when one succeeds or the scope is cancelled.
+    /// Runs a future from `factory`, and restarts it with `backoff` after each failure. Stops when a run succeeds or
+    /// the scope is cancelled.
     pub fn spawn_restarting<F>(
         &self,
         kind: &'static str,
         backoff: Backoff,
-        mut make: impl FnMut() -> F + Send + 'static,
+        mut factory: impl FnMut() -> F + Send + 'static,
     ) where
-        F: Future<Output: Outcome> + Send + 'static,
+        F: Future<Output: SupervisedOutput> + Send + 'static,
     {
-        self.spawn_restarting_erased(kind, backoff, Box::new(move || erase(make())));
+        self.spawn_restarting_erased(kind, backoff, Box::new(move || erase(factory())));
     }
 
     fn spawn_restarting_erased(
         &self,
         kind: &'static str,
         mut backoff: Backoff,
-        mut make: Box<dyn FnMut() -> ErasedTask + Send>,
+        mut factory: Box<dyn FnMut() -> ErasedTask + Send>,
     ) {
         let (token, inner) = (self.inner.token.clone(), self.inner.clone());
         self.start(kind, async move {
             let run = async {
                 loop {
                     let started = Instant::now();
-                    // `make` is guarded too: it may panic like the future it makes.
-                    let Err(error) = supervise(async { make().await }).await else { return };
-                    if started.elapsed() >= STEADY_AFTER {
+                    // The call to `factory` is supervised too, because it may also panic.
+                    let Err(error) = supervise(async { factory().await }).await else { return };
+                    if started.elapsed() >= BACKOFF_RESET_AFTER {
                         backoff.reset();
                     }
                     let delay = backoff.next_delay();
@@ -223,12 +224,12 @@ impl Scope {
         });
     }
 
-    /// For what watches the scope's end without being one of its tasks.
+    /// Returns the cancellation token, for code that watches the scope without being one of its tasks.
     pub fn token(&self) -> CancellationToken {
         self.inner.token.clone()
     }
 
-    /// Asks every task of this scope and its children to end, and returns at once.
+    /// Cancels all tasks of this scope and its children, without waiting for them.
     pub fn cancel(&self) {
         self.inner.token.cancel();
     }
@@ -238,20 +239,20 @@ impl Scope {
     }
 
     /// Completes when a task with [`OnError::Shutdown`], anywhere in the tree, has failed.
-    pub async fn failed(&self) -> Failure {
+    pub async fn failed(&self) -> ScopeFailure {
         let mut failed = self.inner.failed.subscribe();
         match failed.wait_for(Option::is_some).await.map(|failure| (*failure).clone()) {
             Ok(Some(failure)) => failure,
-            // The sender lives as long as `self`, and the predicate asked for a value.
+            // This cannot happen: the sender lives as long as `self`, and the predicate guarantees `Some`.
             _ => std::future::pending().await,
         }
     }
 
-    /// Cancels and waits until every task of this scope and its children is gone; what is left at
-    /// the deadline is aborted and named.
-    pub async fn drain(&self, deadline: Duration) -> Result<(), Stuck> {
+    /// Cancels all tasks of this scope and its children, and waits for them to stop. Tasks that still run after
+    /// `timeout` are aborted and listed in the error.
+    pub async fn drain(&self, timeout: Duration) -> Result<(), DrainTimeoutError> {
         self.cancel();
-        if tokio::time::timeout(deadline, self.inner.wait_empty()).await.is_ok() {
+        if tokio::time::timeout(timeout, self.inner.wait_empty()).await.is_ok() {
             return Ok(());
         }
         let running = lock(&self.inner.running);
@@ -262,10 +263,10 @@ impl Scope {
         for abort in running.values().filter_map(|task| task.abort.as_ref()) {
             abort.abort();
         }
-        Err(Stuck { kinds })
+        Err(DrainTimeoutError { kinds })
     }
 
-    /// Tasks that are running here and in child scopes, by kind.
+    /// Returns the kind of each task that is running in this scope or its children.
     pub fn running(&self) -> Vec<&'static str> {
         let running = lock(&self.inner.running);
         running.values().map(|task| task.kind).collect()
@@ -273,18 +274,22 @@ impl Scope {
 
     fn start(&self, kind: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         if self.inner.token.is_cancelled() {
-            tracing::debug!(scope = self.inner.path, kind, "task not started: its scope has ended");
+            tracing::debug!(
+                scope = self.inner.path,
+                kind,
+                "task not started because its scope is cancelled"
+            );
             return;
         }
-        let entry = Entry::new(self.inner.clone(), kind);
-        let id = entry.id;
+        let guard = RegistrationGuard::new(self.inner.clone(), kind);
+        let id = guard.id;
         let handle = tokio::spawn(async move {
-            // Dropped with the future, so aborting removes the entry too.
-            let _entry = entry;
+            // The guard is dropped with the future, so an aborted task is deregistered too.
+            let _guard = guard;
             task.await;
         });
         let abort = handle.abort_handle();
-        for scope in self.inner.ancestry() {
+        for scope in self.inner.self_and_ancestors() {
             scope.with_running(|running| {
                 if let Some(task) = running.get_mut(&id) {
                     task.abort = Some(abort.clone());
@@ -306,20 +311,20 @@ impl fmt::Debug for Scope {
     }
 }
 
-impl Inner {
-    /// This scope and all above it.
-    fn ancestry(&self) -> impl Iterator<Item = &Self> {
+impl ScopeInner {
+    /// Iterates over this scope and its ancestors.
+    fn self_and_ancestors(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |scope| scope.parent.as_deref())
     }
 
-    fn with_running<T>(&self, act: impl FnOnce(&mut BTreeMap<u64, Running>) -> T) -> T {
-        act(&mut lock(&self.running))
+    fn with_running<T>(&self, f: impl FnOnce(&mut BTreeMap<u64, RunningTask>) -> T) -> T {
+        f(&mut lock(&self.running))
     }
 
     async fn wait_empty(&self) {
         loop {
             let mut emptied = pin!(self.emptied.notified());
-            // Listen first, look second: an end in between is not missed.
+            // Register for the notification before checking, so that a task that exits in between is not missed.
             emptied.as_mut().enable();
             if self.with_running(|running| running.is_empty()) {
                 return;
@@ -328,11 +333,11 @@ impl Inner {
         }
     }
 
-    fn report(&self, kind: &'static str, on_error: OnError, error: &str) {
+    fn report_failure(&self, kind: &'static str, on_error: OnError, error: &str) {
         tracing::error!(scope = self.path, kind, ?on_error, error, "task failed");
         if on_error == OnError::Shutdown {
-            let failure = Failure { scope: self.path.clone(), kind, error: error.to_owned() };
-            // The first failure is the cause; later ones are often its consequence.
+            let failure = ScopeFailure { scope: self.path.clone(), kind, error: error.to_owned() };
+            // Only the first failure is kept, because later failures are often its consequence.
             self.failed.send_if_modified(|current| {
                 let first = current.is_none();
                 current.get_or_insert(failure);
@@ -342,25 +347,25 @@ impl Inner {
     }
 }
 
-/// A task's place in the lists of its scope and of all above, for as long as its future exists.
-struct Entry {
-    scope: Arc<Inner>,
+/// Keeps a task registered in its scope and all ancestors for as long as its future exists.
+struct RegistrationGuard {
+    scope: Arc<ScopeInner>,
     id: u64,
 }
 
-impl Entry {
-    fn new(scope: Arc<Inner>, kind: &'static str) -> Self {
+impl RegistrationGuard {
+    fn new(scope: Arc<ScopeInner>, kind: &'static str) -> Self {
         let id = scope.next_id.fetch_add(1, Ordering::Relaxed);
-        for above in scope.ancestry() {
-            above.with_running(|running| running.insert(id, Running { kind, abort: None }));
+        for ancestor in scope.self_and_ancestors() {
+            ancestor.with_running(|running| running.insert(id, RunningTask { kind, abort: None }));
         }
         Self { scope, id }
     }
 }
 
-impl Drop for Entry {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
-        for scope in self.scope.ancestry() {
+        for scope in self.scope.self_and_ancestors() {
             let empty = scope.with_running(|running| {
                 running.remove(&self.id);
                 running.is_empty()
@@ -372,10 +377,10 @@ impl Drop for Entry {
     }
 }
 
-/// Polls `task` with panics caught; the error text has the whole chain of causes.
+/// Runs `task` and catches its panics. The returned error text includes all causes.
 async fn supervise(task: impl Future<Output = Option<anyhow::Error>>) -> Result<(), String> {
     let mut task = pin!(task);
-    let error = poll_fn(|cx| match panics::catch(|| task.as_mut().poll(cx)) {
+    let error = poll_fn(|cx| match panics::catch_supervised(|| task.as_mut().poll(cx)) {
         Ok(poll) => poll.map(Ok),
         Err(panic) => std::task::Poll::Ready(Err(panic)),
     })
@@ -383,13 +388,14 @@ async fn supervise(task: impl Future<Output = Option<anyhow::Error>>) -> Result<
     error.map_or(Ok(()), |error| Err(format!("{error:#}")))
 }
 
-/// A task that returns its error, if any. With a single task type, the supervising code is compiled only once.
+/// A type-erased task that returns its error, if any. With a single task type, the supervision code is compiled only
+/// once.
 type ErasedTask = Pin<Box<dyn Future<Output = Option<anyhow::Error>> + Send>>;
 
-fn erase(task: impl Future<Output: Outcome> + Send + 'static) -> ErasedTask {
-    // An async block around the task would reserve memory for it twice, and there are thousands of sessions.
+fn erase(task: impl Future<Output: SupervisedOutput> + Send + 'static) -> ErasedTask {
+    // Wrapping the task in an async block would store it twice, which matters with thousands of sessions.
     let mut task = Box::pin(task);
-    Box::pin(poll_fn(move |cx| task.as_mut().poll(cx).map(Outcome::into_error)))
+    Box::pin(poll_fn(move |cx| task.as_mut().poll(cx).map(SupervisedOutput::into_error)))
 }
 
 #[cfg(test)]

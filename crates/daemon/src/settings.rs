@@ -1,6 +1,6 @@
-//! Options from the environment, as unit files and files of `/etc/default` give them.
+//! Daemon options from environment variables, as set by systemd units and files in `/etc/default`.
 //!
-//! Every long option of a daemon has a variable, and the command line wins over it.
+//! Every long option of a daemon has an environment variable. The command line takes precedence over it.
 
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -8,14 +8,15 @@ use std::time::Duration;
 use clap::builder::Resettable;
 use clap::{ArgAction, Command};
 
-/// The variable of a long option: `listen` of `CLUSTER_MANAGER` is `CLUSTER_MANAGER_LISTEN`.
-pub fn variable(prefix: &str, option: &str) -> String {
+/// Returns the variable name for a long option: `listen` with the prefix `CLUSTER_MANAGER` gives
+/// `CLUSTER_MANAGER_LISTEN`.
+pub fn env_var_name(prefix: &str, option: &str) -> String {
     format!("{prefix}_{}", option.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Lets variables that say nothing count as not given: those that are empty, and flags that are
-/// `false`, which would otherwise stand against options that exclude them.
-pub fn from_environment(command: Command) -> Command {
+/// Treats empty variables, and flag variables that are `false`, as unset. Otherwise they would conflict with mutually
+/// exclusive options.
+pub fn ignore_empty_env_vars(command: Command) -> Command {
     command.mut_args(|arg| {
         let is_flag = matches!(arg.get_action(), ArgAction::SetTrue);
         let value = arg.get_env().and_then(std::env::var_os);
@@ -28,23 +29,25 @@ pub fn from_environment(command: Command) -> Command {
     })
 }
 
-/// Long options of a daemon's own command line that have no variable, or not the expected one, each
-/// with what it has. `others` have names of their own.
-pub fn unnamed(command: &Command, prefix: &str, others: &[(&str, &str)]) -> Vec<String> {
+/// Returns a message for each long option whose environment variable is missing or has an unexpected name. `exceptions`
+/// lists the options that do not follow the naming convention, with their variables.
+pub fn lint_env_vars(command: &Command, prefix: &str, exceptions: &[(&str, &str)]) -> Vec<String> {
     let options = command.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
-    let own = options.filter(|(_, long)| !matches!(*long, "help" | "version"));
-    own.filter_map(|(arg, long)| {
-        let other = others.iter().find(|(option, _)| *option == long);
-        let expected = other.map_or_else(|| variable(prefix, long), |(_, name)| (*name).to_owned());
-        let found = arg.get_env();
-        (found != Some(OsStr::new(&expected)))
-            .then(|| format!("--{long}: {found:?}, not {expected}"))
-    })
-    .collect()
+    let checked = options.filter(|(_, long)| !matches!(*long, "help" | "version"));
+    checked
+        .filter_map(|(arg, long)| {
+            let exception = exceptions.iter().find(|(option, _)| *option == long);
+            let expected = exception
+                .map_or_else(|| env_var_name(prefix, long), |(_, name)| (*name).to_owned());
+            let actual = arg.get_env();
+            (actual != Some(OsStr::new(&expected)))
+                .then(|| format!("--{long}: {actual:?}, not {expected}"))
+        })
+        .collect()
 }
 
-/// `3s`, `500ms`, `1m`.
-pub fn duration(text: &str) -> Result<Duration, String> {
+/// Parses a duration such as `3s`, `500ms` or `1m`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let number: u64 =
@@ -57,9 +60,9 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The same; a number without a unit is in seconds.
-pub fn duration_or_seconds(text: &str) -> Result<Duration, String> {
-    text.parse().map(Duration::from_secs).or_else(|_| duration(text))
+/// Like [`parse_duration`], but a number without a unit means seconds.
+pub fn parse_duration_or_seconds(text: &str) -> Result<Duration, String> {
+    text.parse().map(Duration::from_secs).or_else(|_| parse_duration(text))
 }
 
 #[cfg(test)]
@@ -70,9 +73,9 @@ mod tests {
 
     use super::*;
 
-    /// Set for a copy of this test program, which looks at its own environment.
-    const PART: &str = "CLUSTER_TEST_PART";
-    const NAME: &str = "settings::tests::variables_that_say_nothing_are_not_given";
+    /// This variable is set only in the subprocess that the test spawns, and contains the expected result.
+    const CHILD_ENV: &str = "CLUSTER_TEST_PART";
+    const TEST_NAME: &str = "settings::tests::empty_and_false_variables_count_as_unset";
 
     fn command() -> Command {
         let flag = Arg::new("found").long("found").env("T_FOUND").action(ArgAction::SetTrue);
@@ -81,14 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_say_nothing_are_not_given() {
-        if let Ok(expected) = std::env::var(PART) {
-            let matches = from_environment(command()).try_get_matches_from(["t"]);
-            let seen = matches.map_or_else(
+    fn empty_and_false_variables_count_as_unset() {
+        if let Ok(expected) = std::env::var(CHILD_ENV) {
+            let matches = ignore_empty_env_vars(command()).try_get_matches_from(["t"]);
+            let actual = matches.map_or_else(
                 |error| error.kind().to_string(),
                 |m| format!("{} {:?}", m.get_flag("found"), m.get_one::<String>("join")),
             );
-            assert_eq!(seen, expected);
+            assert_eq!(actual, expected);
             return;
         }
         for (found, join, expected) in [
@@ -101,31 +104,31 @@ mod tests {
                 "an argument cannot be used with one or more of the other specified arguments",
             ),
         ] {
-            let mut copy = Process::new(std::env::current_exe().unwrap());
-            copy.args(["--exact", NAME]).env(PART, expected);
-            let output = copy.env("T_FOUND", found).env("T_JOIN", join).output().unwrap();
+            let mut child = Process::new(std::env::current_exe().unwrap());
+            child.args(["--exact", TEST_NAME]).env(CHILD_ENV, expected);
+            let output = child.env("T_FOUND", found).env("T_JOIN", join).output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
         }
     }
 
     #[test]
-    fn durations_need_a_unit_unless_seconds_are_meant() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("3s"), Ok(Duration::from_secs(3)));
-        for wrong in ["", "3", "s", "3h", "-1s"] {
-            assert!(duration(wrong).is_err(), "{wrong}");
+    fn durations_parse_with_required_or_optional_unit() {
+        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
+        assert_eq!(parse_duration("3s"), Ok(Duration::from_secs(3)));
+        for invalid in ["", "3", "s", "3h", "-1s"] {
+            assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
-        assert_eq!(duration_or_seconds("120"), Ok(Duration::from_secs(120)));
-        assert_eq!(duration_or_seconds("2m"), Ok(Duration::from_secs(120)));
-        assert!(duration_or_seconds("2h").is_err());
+        assert_eq!(parse_duration_or_seconds("120"), Ok(Duration::from_secs(120)));
+        assert_eq!(parse_duration_or_seconds("2m"), Ok(Duration::from_secs(120)));
+        assert!(parse_duration_or_seconds("2h").is_err());
     }
 
     #[test]
-    fn options_without_their_variable_are_named() {
+    fn missing_or_misnamed_variables_are_reported() {
         let command = command().arg(Arg::new("odd").long("odd-one")).arg(Arg::new("word"));
-        assert_eq!(unnamed(&command, "T", &[]), ["--odd-one: None, not T_ODD_ONE"]);
-        let others = [("join", "OTHER"), ("odd-one", "X")];
-        let found = unnamed(&command, "T", &others);
-        assert_eq!(found, ["--join: Some(\"T_JOIN\"), not OTHER", "--odd-one: None, not X"]);
+        assert_eq!(lint_env_vars(&command, "T", &[]), ["--odd-one: None, not T_ODD_ONE"]);
+        let exceptions = [("join", "OTHER"), ("odd-one", "X")];
+        let problems = lint_env_vars(&command, "T", &exceptions);
+        assert_eq!(problems, ["--join: Some(\"T_JOIN\"), not OTHER", "--odd-one: None, not X"]);
     }
 }

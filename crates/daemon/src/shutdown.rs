@@ -1,4 +1,4 @@
-//! The two ways in which an operator or an init system asks a daemon to end.
+//! Handles SIGTERM and SIGINT, with which an operator or an init system stops a daemon.
 
 use std::fmt;
 use std::io;
@@ -6,12 +6,12 @@ use std::io;
 use tokio::signal::unix::{self, SignalKind};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Signal {
+pub enum ShutdownSignal {
     Terminate,
     Interrupt,
 }
 
-impl fmt::Display for Signal {
+impl fmt::Display for ShutdownSignal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Terminate => "SIGTERM",
@@ -22,34 +22,35 @@ impl fmt::Display for Signal {
 
 #[derive(Debug, thiserror::Error)]
 #[error("listening for {signal}")]
-pub struct Error {
-    signal: Signal,
+pub struct SignalError {
+    signal: ShutdownSignal,
     #[source]
     source: io::Error,
 }
 
-/// Listens from the moment it exists, so that a signal during start-up is not lost.
+/// Receives shutdown signals. It listens from its creation, so a signal during start-up is not lost.
 #[derive(Debug)]
-pub struct Signals {
+pub struct SignalListener {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
-impl Signals {
-    /// Must be called inside a tokio runtime.
-    pub fn listen() -> Result<Self, Error> {
-        let listen = |signal, kind| unix::signal(kind).map_err(|source| Error { signal, source });
+impl SignalListener {
+    /// Installs the signal handlers. This must be called inside a Tokio runtime.
+    pub fn listen() -> Result<Self, SignalError> {
+        let listen =
+            |signal, kind| unix::signal(kind).map_err(|source| SignalError { signal, source });
         Ok(Self {
-            terminate: listen(Signal::Terminate, SignalKind::terminate())?,
-            interrupt: listen(Signal::Interrupt, SignalKind::interrupt())?,
+            terminate: listen(ShutdownSignal::Terminate, SignalKind::terminate())?,
+            interrupt: listen(ShutdownSignal::Interrupt, SignalKind::interrupt())?,
         })
     }
 
-    /// The next signal. A second one, during the drain, is the request to stop waiting.
-    pub async fn recv(&mut self) -> Signal {
+    /// Waits for the next signal. A second signal during graceful shutdown requests an immediate exit.
+    pub async fn recv(&mut self) -> ShutdownSignal {
         tokio::select! {
-            _ = self.terminate.recv() => Signal::Terminate,
-            _ = self.interrupt.recv() => Signal::Interrupt,
+            _ = self.terminate.recv() => ShutdownSignal::Terminate,
+            _ = self.interrupt.recv() => ShutdownSignal::Interrupt,
         }
     }
 }
@@ -61,15 +62,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_signals_arrive_even_when_sent_before_the_wait() {
-        let mut signals = Signals::listen().unwrap();
+    async fn signals_raised_before_recv_are_delivered() {
+        let mut signals = SignalListener::listen().unwrap();
         for (sent, expected) in
-            [(Sent::SIGTERM, Signal::Terminate), (Sent::SIGINT, Signal::Interrupt)]
+            [(Sent::SIGTERM, ShutdownSignal::Terminate), (Sent::SIGINT, ShutdownSignal::Interrupt)]
         {
             raise(sent).unwrap();
             let hang_timeout = std::time::Duration::from_secs(60);
-            let got = tokio::time::timeout(hang_timeout, signals.recv()).await.unwrap();
-            assert_eq!(got, expected);
+            let received = tokio::time::timeout(hang_timeout, signals.recv()).await.unwrap();
+            assert_eq!(received, expected);
         }
     }
 }

@@ -1,73 +1,73 @@
-//! What a daemon tells the service manager that started it: that it is ready, what it is doing, that
-//! it ends, and that it still goes round.
+//! Notifications to systemd (`sd_notify`): readiness, status, shutdown and watchdog pings.
 //!
-//! Without NOTIFY_SOCKET, which systemd sets for units of `Type=notify`, nothing here does anything.
-//! The watchdog belongs on the runtime of the daemon's core: a thread of its own would go on saying
-//! that all is well while nothing is.
+//! All functions are no-ops without `NOTIFY_SOCKET`, which systemd sets for units with `Type=notify`. Run the watchdog
+//! on the daemon's main runtime: a dedicated thread would keep sending pings while the daemon is stuck.
 
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio::time::MissedTickBehavior;
 
-/// Variables by which the service manager is found. Not for children, which are not the service.
-pub const VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
-/// Signs of life within the time after which the daemon counts as dead: two may be late.
-const SIGNS: u32 = 3;
+/// Environment variables of the notification protocol. Child processes must not inherit them, because they are not the
+/// service.
+pub const NOTIFY_ENV_VARS: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
+/// Number of pings per watchdog timeout, so that two pings may be late.
+const PINGS_PER_TIMEOUT: u32 = 3;
 
-/// The start is complete. May be said again; only the status counts then.
+/// Reports that start-up is complete. Repeated calls only update the status.
 pub fn ready(status: &str) {
-    say(&[NotifyState::Ready, NotifyState::Status(status)]);
+    notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// What it is doing, in words, for `systemctl status`. One line.
+/// Sets the one-line status that `systemctl status` shows.
 pub fn status(status: &str) {
-    say(&[NotifyState::Status(status)]);
+    notify(&[NotifyState::Status(status)]);
 }
 
-/// The end has begun.
+/// Reports that shutdown has begun.
 pub fn stopping(status: &str) {
-    say(&[NotifyState::Stopping, NotifyState::Status(status)]);
+    notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
-/// The start or stop that is under way may take so long from now on, whatever the unit says.
-pub fn extend(by: Duration) {
-    say(&[NotifyState::ExtendTimeoutUsec(u32::try_from(by.as_micros()).unwrap_or(u32::MAX))]);
+/// Allows the current start or stop to take `duration` from now, regardless of the unit's timeout.
+pub fn extend_timeout(duration: Duration) {
+    notify(&[NotifyState::ExtendTimeoutUsec(
+        u32::try_from(duration.as_micros()).unwrap_or(u32::MAX),
+    )]);
 }
 
-/// Gives a sign of life for as long as `alive` answers that it is. An answer that does not come is
-/// none: `alive` should ask what would be stuck with the daemon. Returns at once when nobody wants
-/// signs of life.
-pub async fn watchdog<F>(mut alive: impl FnMut() -> F)
+/// Sends watchdog pings while `health_check` returns true. A check that hangs also stops the pings, so it should
+/// exercise the components that can get stuck. Returns immediately if the watchdog is disabled.
+pub async fn run_watchdog<F>(mut health_check: impl FnMut() -> F)
 where
     F: Future<Output = bool>,
 {
     let Some(limit) = sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero()) else {
         return;
     };
-    let mut signs = tokio::time::interval(limit / SIGNS);
-    signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut silent = false;
+    let mut interval = tokio::time::interval(limit / PINGS_PER_TIMEOUT);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut warned = false;
     loop {
-        signs.tick().await;
-        let is_alive = alive().await;
+        interval.tick().await;
+        let is_alive = health_check().await;
         if is_alive {
-            say(&[NotifyState::Watchdog]);
-        } else if !silent {
-            tracing::warn!(?limit, "stuck: the service manager gets no sign of life");
+            notify(&[NotifyState::Watchdog]);
+        } else if !warned {
+            tracing::warn!(?limit, "health check failed; withholding systemd watchdog pings");
         }
-        silent = !is_alive;
+        warned = !is_alive;
     }
 }
 
-/// After how long without a sign of life the service manager ends the daemon.
-pub fn watchdog_limit() -> Option<Duration> {
+/// Returns the time without a ping after which systemd kills the daemon.
+pub fn watchdog_timeout() -> Option<Duration> {
     sd_notify::watchdog_enabled()
 }
 
-fn say(states: &[NotifyState<'_>]) {
+fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "the service manager could not be told");
+        tracing::debug!(%error, "failed to notify systemd");
     }
 }
 
@@ -81,19 +81,19 @@ mod tests {
 
     use super::*;
 
-    /// Only stops a test that hangs.
+    /// This timeout only stops a hung test.
     const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-    /// Names the part that a copy of this test program plays.
-    const PART: &str = "CLUSTER_TEST_PART";
-    const NAME: &str = "systemd::tests::the_service_manager_hears_everything_in_order";
+    /// This variable makes a subprocess of the test binary act as the daemon.
+    const CHILD_ENV: &str = "CLUSTER_TEST_PART";
+    const TEST_NAME: &str = "systemd::tests::notifications_are_sent_in_order";
 
-    /// Plays the daemon. Its core goes round four times and is stuck then.
-    async fn daemon() {
+    /// Simulates a daemon that passes four health checks and then hangs.
+    async fn fake_daemon() {
         ready("serving");
         status("in session");
-        let (rounds, is_stuck) = (AtomicU32::new(0), Notify::new());
-        let watch = watchdog(|| async {
-            if rounds.fetch_add(1, Ordering::SeqCst) >= 4 {
+        let (checks, is_stuck) = (AtomicU32::new(0), Notify::new());
+        let watch = run_watchdog(|| async {
+            if checks.fetch_add(1, Ordering::SeqCst) >= 4 {
                 stopping("stuck");
                 is_stuck.notify_one();
                 std::future::pending::<()>().await;
@@ -110,12 +110,13 @@ mod tests {
         }
     }
 
-    /// The environment of a process is fixed when it starts, so the daemon is one of its own.
-    fn copy(socket: Option<&std::path::Path>) -> Command {
+    /// Builds the command that runs the fake daemon. It needs its own process, because the environment is set at
+    /// process start.
+    fn daemon_command(socket: Option<&std::path::Path>) -> Command {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", NAME]).env(PART, "daemon");
+        command.args(["--exact", TEST_NAME]).env(CHILD_ENV, "daemon");
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        for variable in VARIABLES {
+        for variable in NOTIFY_ENV_VARS {
             command.env_remove(variable);
         }
         if let Some(socket) = socket {
@@ -125,35 +126,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_service_manager_hears_everything_in_order() {
-        if std::env::var_os(PART).is_some() {
-            return daemon().await;
+    async fn notifications_are_sent_in_order() {
+        if std::env::var_os(CHILD_ENV).is_some() {
+            return fake_daemon().await;
         }
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify.sock");
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-        let mut child = copy(Some(&path)).spawn().unwrap();
-        let heard = || {
+        let mut child = daemon_command(Some(&path)).spawn().unwrap();
+        let receive = || {
             let mut bytes = [0; 256];
             let count = socket.recv(&mut bytes).unwrap();
             String::from_utf8(bytes[..count].to_vec()).unwrap()
         };
-        assert_eq!(heard(), "READY=1\nSTATUS=serving\n");
-        assert_eq!(heard(), "STATUS=in session\n");
+        assert_eq!(receive(), "READY=1\nSTATUS=serving\n");
+        assert_eq!(receive(), "STATUS=in session\n");
         for _ in 0..4 {
-            assert_eq!(heard(), "WATCHDOG=1\n");
+            assert_eq!(receive(), "WATCHDOG=1\n");
         }
-        assert_eq!(heard(), "STOPPING=1\nSTATUS=stuck\n");
+        assert_eq!(receive(), "STOPPING=1\nSTATUS=stuck\n");
         assert!(child.wait().unwrap().success());
-        // Whoever is stuck gives no sign.
+        // A stuck daemon sends no more pings.
         socket.set_nonblocking(true).unwrap();
         assert!(socket.recv(&mut [0; 256]).is_err());
     }
 
     #[tokio::test]
-    async fn without_a_service_manager_nothing_happens() {
-        let Ok(ended) = copy(None).status() else { panic!("the copy did not start") };
-        assert!(ended.success());
+    async fn notifications_are_noops_without_systemd() {
+        let Ok(exit_status) = daemon_command(None).status() else {
+            panic!("failed to start the subprocess")
+        };
+        assert!(exit_status.success());
     }
 }

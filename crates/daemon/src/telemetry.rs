@@ -1,4 +1,4 @@
-//! Logs: to stderr, as text for people or JSON for programs, or to the journal of systemd.
+//! Logging setup: text or JSON on stderr, or structured entries in the systemd journal.
 
 mod journal;
 
@@ -12,50 +12,53 @@ use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-use self::journal::{Journal, SOCKET};
+use self::journal::{JOURNALD_SOCKET, JournalLayer};
 use crate::panics;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
     Text,
     Json,
-    /// To the journal of systemd
+    /// Log to the systemd journal
     Journal,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum TelemetryError {
     #[error("RUST_LOG={text:?} is not a log filter")]
     BadFilter {
         text: String,
         #[source]
         source: ParseError,
     },
-    #[error("starting the log: it was already started")]
-    AlreadyStarted,
+    #[error("logging is already initialized")]
+    AlreadyInitialized,
 }
 
-/// Starts logging for this process; panics are logged too. RUST_LOG wins over `default_filter`
-/// (such as `info`).
-pub fn init(format: LogFormat, default_filter: &str) -> Result<(), Error> {
+/// Initializes logging for this process, including panics. `RUST_LOG` overrides `default_filter` (such as `info`).
+pub fn init(format: LogFormat, default_filter: &str) -> Result<(), TelemetryError> {
     let text = match std::env::var("RUST_LOG") {
         Ok(text) if !text.trim().is_empty() => text,
         _ => default_filter.to_owned(),
     };
-    let filter = EnvFilter::try_new(&text).map_err(|source| Error::BadFilter { text, source })?;
+    let filter =
+        EnvFilter::try_new(&text).map_err(|source| TelemetryError::BadFilter { text, source })?;
     let color = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let journal = (format == LogFormat::Journal).then(|| Journal::connect(Path::new(SOCKET)));
+    let journal =
+        (format == LogFormat::Journal).then(|| JournalLayer::connect(Path::new(JOURNALD_SOCKET)));
     let subscriber = match journal {
         Some(Ok(journal)) => Box::new(tracing_subscriber::registry().with(filter).with(journal)),
-        // Without a journal, whoever collects stderr may know levels too.
-        _ => subscriber(format, filter, color, std::io::stderr),
+        // If the journal is unavailable, its format falls back to stderr with priority prefixes, which a collector may
+        // parse.
+        _ => build_subscriber(format, filter, color, std::io::stderr),
     };
-    tracing::subscriber::set_global_default(subscriber).map_err(|_| Error::AlreadyStarted)?;
+    tracing::subscriber::set_global_default(subscriber)
+        .map_err(|_| TelemetryError::AlreadyInitialized)?;
     panics::log_panics();
     Ok(())
 }
 
-fn subscriber<W>(
+fn build_subscriber<W>(
     format: LogFormat,
     filter: EnvFilter,
     color: bool,
@@ -70,34 +73,39 @@ where
         LogFormat::Text => Box::new(builder.finish()),
         LogFormat::Json => Box::new(builder.json().flatten_event(true).finish()),
         LogFormat::Journal => Box::new(
-            builder.map_writer(Leveled).with_ansi(false).with_level(false).without_time().finish(),
+            builder
+                .map_writer(PriorityPrefix)
+                .with_ansi(false)
+                .with_level(false)
+                .without_time()
+                .finish(),
         ),
     }
 }
 
-/// Puts the level in front of each line as systemd reads it: `<4>` is a warning.
-struct Leveled<M>(M);
+/// Prefixes each line with its syslog priority in the form that systemd parses, for example `<4>` for a warning.
+struct PriorityPrefix<M>(M);
 
-struct LeveledLine<W> {
+struct PriorityWriter<W> {
     writer: W,
     level: &'static str,
 }
 
-impl<'w, M: MakeWriter<'w>> MakeWriter<'w> for Leveled<M> {
-    type Writer = LeveledLine<M::Writer>;
+impl<'w, M: MakeWriter<'w>> MakeWriter<'w> for PriorityPrefix<M> {
+    type Writer = PriorityWriter<M::Writer>;
 
     fn make_writer(&'w self) -> Self::Writer {
-        LeveledLine { writer: self.0.make_writer(), level: "6" }
+        PriorityWriter { writer: self.0.make_writer(), level: "6" }
     }
 
     fn make_writer_for(&'w self, metadata: &Metadata<'_>) -> Self::Writer {
         let level = journal::priority(*metadata.level());
-        LeveledLine { writer: self.0.make_writer_for(metadata), level }
+        PriorityWriter { writer: self.0.make_writer_for(metadata), level }
     }
 }
 
-impl<W: Write> Write for LeveledLine<W> {
-    /// An event comes in one piece, and its lines may be several.
+impl<W: Write> Write for PriorityWriter<W> {
+    /// Each call receives one whole event, which may span several lines.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut event = Vec::with_capacity(bytes.len() + 16);
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
@@ -120,9 +128,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Sink(Arc<Mutex<Vec<u8>>>);
+    struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Sink {
+    impl io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -133,35 +141,36 @@ mod tests {
         }
     }
 
-    fn logged(format: LogFormat, filter: &str) -> String {
-        let sink = Sink::default();
-        let writer = sink.clone();
-        let subscriber = subscriber(format, EnvFilter::new(filter), false, move || writer.clone());
+    fn capture_logs(format: LogFormat, filter: &str) -> String {
+        let buffer = LogBuffer::default();
+        let writer = buffer.clone();
+        let subscriber =
+            build_subscriber(format, EnvFilter::new(filter), false, move || writer.clone());
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(node_id = "abc", "node joined");
             tracing::debug!("quiet");
         });
-        String::from_utf8(sink.0.lock().unwrap().clone()).unwrap()
+        String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap()
     }
 
     #[test]
-    fn text_and_json_carry_the_fields_and_respect_the_filter() {
-        let text = logged(LogFormat::Text, "info");
+    fn text_and_json_include_fields_and_respect_filter() {
+        let text = capture_logs(LogFormat::Text, "info");
         assert!(text.contains("node joined") && text.contains("node_id=\"abc\""), "{text}");
         assert!(!text.contains("quiet"));
-        let json = logged(LogFormat::Json, "info");
+        let json = capture_logs(LogFormat::Json, "info");
         assert!(json.contains(r#""message":"node joined""#), "{json}");
         assert!(json.contains(r#""node_id":"abc""#) && json.lines().count() == 1, "{json}");
-        assert!(logged(LogFormat::Text, "debug").contains("quiet"));
-        assert_eq!(logged(LogFormat::Text, "error"), "");
+        assert!(capture_logs(LogFormat::Text, "debug").contains("quiet"));
+        assert_eq!(capture_logs(LogFormat::Text, "error"), "");
     }
 
     #[test]
-    fn the_journal_learns_the_level_and_has_its_own_time() {
-        let lines = logged(LogFormat::Journal, "debug");
+    fn journal_fallback_has_priority_and_no_timestamp() {
+        let lines = capture_logs(LogFormat::Journal, "debug");
         let lines: Vec<&str> = lines.lines().collect();
-        let here = "cluster_daemon::telemetry::tests";
-        assert_eq!(lines[0], format!("<6>{here}: node joined node_id=\"abc\""));
-        assert_eq!(lines[1], format!("<7>{here}: quiet"));
+        let target = "cluster_daemon::telemetry::tests";
+        assert_eq!(lines[0], format!("<6>{target}: node joined node_id=\"abc\""));
+        assert_eq!(lines[1], format!("<7>{target}: quiet"));
     }
 }

@@ -1,4 +1,4 @@
-//! Unix sockets for one other user.
+//! Unix sockets that are restricted to one other user.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -8,21 +8,22 @@ use std::path::Path;
 
 use tokio::net::{UnixListener, UnixStream};
 
-/// Listens at a path of any length, in a folder that the user cannot write to. An earlier socket is replaced in one
-/// step, so that somebody listens at every moment.
-pub fn listen_for(path: &Path, uid: u32) -> io::Result<UnixListener> {
-    let folder = File::open(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
-    let new = format!("/proc/self/fd/{}/{}.new", folder.as_raw_fd(), std::process::id());
-    // Left by a process that died here.
-    let _ = fs::remove_file(&new);
-    let listener = UnixListener::bind(&new)?;
-    fs::set_permissions(&new, Permissions::from_mode(0o600))?;
-    chown(&new, Some(uid), None)?;
-    fs::rename(&new, path)?;
+/// Listens on a socket at `path` that is owned by `uid` and has mode 0600. The path may exceed the usual length limit,
+/// and its directory must not be writable by that user. An existing socket is replaced atomically, so there is always a
+/// listener.
+pub fn listen_for_uid(path: &Path, uid: u32) -> io::Result<UnixListener> {
+    let dir = File::open(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+    let temp_path = format!("/proc/self/fd/{}/{}.new", dir.as_raw_fd(), std::process::id());
+    // A process that crashed in this function may have left the file behind.
+    let _ = fs::remove_file(&temp_path);
+    let listener = UnixListener::bind(&temp_path)?;
+    fs::set_permissions(&temp_path, Permissions::from_mode(0o600))?;
+    chown(&temp_path, Some(uid), None)?;
+    fs::rename(&temp_path, path)?;
     Ok(listener)
 }
 
-/// Whether this user has connected.
-pub fn is_of(stream: &UnixStream, uid: u32) -> bool {
+/// Returns whether the peer of `stream` runs as `uid`.
+pub fn is_peer_uid(stream: &UnixStream, uid: u32) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == uid)
 }

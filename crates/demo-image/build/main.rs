@@ -1,4 +1,4 @@
-//! Compiles the example web server, alone and static, and packs it.
+//! Build script: compiles the example web server as a standalone static binary and packs it into an image archive.
 
 mod pack;
 
@@ -10,31 +10,31 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 fn main() -> Result<()> {
-    let out = PathBuf::from(variable("OUT_DIR")?);
-    let source = Path::new(&variable("CARGO_MANIFEST_DIR")?).join("../../examples/web/src");
+    let out = PathBuf::from(cargo_env("OUT_DIR")?);
+    let source = Path::new(&cargo_env("CARGO_MANIFEST_DIR")?).join("../../examples/web/src");
     for watched in [Path::new("build"), &source] {
         println!("cargo::rerun-if-changed={}", watched.display());
     }
     let archive = match compile(&source, &out.join("web")) {
         Ok(binary) => pack::archive(&binary)?,
-        // The programs are worth building without it.
+        // The demo image is optional, so do not fail the build.
         Err(error) => {
-            println!("cargo::warning=there will be no demo image: {error:#}");
+            println!("cargo::warning=building without the demo image: {error:#}");
             Vec::new()
         }
     };
     fs::write(out.join("web.tar"), archive).context("writing the archive")
 }
 
-/// It uses the standard library alone, so the compiler is all it takes; as a dependency it would get
-/// the flags of everything else.
+/// Compiles the server by calling rustc directly, which works because it uses only the standard library. As a Cargo
+/// dependency it would inherit the workspace's compiler flags.
 fn compile(source: &Path, binary: &Path) -> Result<Vec<u8>> {
-    let mut rustc = Command::new(variable("RUSTC")?);
+    let mut rustc = Command::new(cargo_env("RUSTC")?);
     rustc
-        .args(["--crate-name", "web", "--edition", "2024", "--target", &variable("TARGET")?])
+        .args(["--crate-name", "web", "--edition", "2024", "--target", &cargo_env("TARGET")?])
         .args(["-C", "opt-level=3", "-C", "lto=fat", "-C", "codegen-units=1"])
         .args(["-C", "target-feature=+crt-static", "-C", "strip=symbols"])
-        // Panics name files; those of the machine that builds are nobody's business.
+        // Panic messages contain source paths, which must not reveal directories of the build host.
         .arg(format!("--remap-path-prefix={}=examples/web/src", source.display()));
     if let Ok(linker) = env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
@@ -46,14 +46,16 @@ fn compile(source: &Path, binary: &Path) -> Result<Vec<u8>> {
         .output()
         .context("running rustc")?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let first =
-            said.lines().find(|line| line.starts_with("error")).unwrap_or("it said nothing");
-        bail!("the example web server cannot be linked static ({first}); is libc.a installed?");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let first_error =
+            stderr.lines().find(|line| line.starts_with("error")).unwrap_or("no error message");
+        bail!(
+            "failed to link the example web server statically ({first_error}); is libc.a installed?"
+        );
     }
-    fs::read(binary).context("reading the program")
+    fs::read(binary).context("reading the binary")
 }
 
-fn variable(name: &str) -> Result<String> {
+fn cargo_env(name: &str) -> Result<String> {
     env::var(name).with_context(|| format!("{name} is not set; cargo sets it"))
 }

@@ -1,4 +1,4 @@
-//! Packs the server into one archive with a layer and a configuration for each version.
+//! Packs the server into one image archive with a shared layer and one image configuration per version.
 //!
 //! The archive is deterministic (fixed times, owners and order) and carries both an OCI layout
 //! and the `manifest.json` of `docker save`, so that old Docker versions load it too.
@@ -11,11 +11,11 @@ use flate2::{Compression, GzBuilder};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-const VERSIONS: [&str; 3] = ["1", "2", CHECKED];
-/// The one with a health check: every second, three failures are too many.
-const CHECKED: &str = "checked";
-const SECOND_NANOS: u64 = 1_000_000_000;
-/// Reproducible archives carry no clock; some tools dislike 1970, so a fixed later day.
+const VERSIONS: [&str; 3] = ["1", "2", HEALTHCHECK_VERSION];
+/// The version with a health check, which runs every second and fails after three attempts.
+const HEALTHCHECK_VERSION: &str = "checked";
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+/// A fixed modification time keeps the archive reproducible. It is later than 1970, which some tools handle badly.
 const MTIME: u64 = 1_735_689_600;
 const CREATED: &str = "2025-01-01T00:00:00Z";
 const PASSWD: &str = "root:x:0:0:root:/:/web\n\
@@ -24,12 +24,12 @@ const PASSWD: &str = "root:x:0:0:root:/:/web\n\
 const GROUP: &str = "root:x:0:\nweb:x:1000:\nnogroup:x:65534:\n";
 
 /// One content-addressed blob of the layout.
-struct Blob {
+struct OciBlob {
     bytes: Vec<u8>,
     hex: String,
 }
 
-impl Blob {
+impl OciBlob {
     fn new(bytes: Vec<u8>) -> Self {
         let hex = hex::encode(Sha256::digest(&bytes));
         Self { bytes, hex }
@@ -52,17 +52,17 @@ impl Blob {
     }
 }
 
-/// The whole archive around this program.
+/// Builds the complete image archive for the server binary.
 pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
     let tar = layer(binary)?;
     let diff_id = format!("sha256:{}", hex::encode(Sha256::digest(&tar)));
-    let layer = Blob::new(gzip(&tar)?);
+    let layer = OciBlob::new(gzip(&tar)?);
     let mut index = Vec::new();
-    let mut docker = Vec::new();
+    let mut docker_manifests = Vec::new();
     let mut blobs = Vec::new();
     for version in VERSIONS {
-        let config = Blob::json(&config(version, &diff_id)?)?;
-        let manifest = Blob::json(&json!({
+        let config = OciBlob::json(&config(version, &diff_id)?)?;
+        let manifest = OciBlob::json(&json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "config": config.descriptor("application/vnd.oci.image.config.v1+json"),
@@ -75,7 +75,7 @@ pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
             "io.containerd.image.name": format!("docker.io/library/web:{version}"),
         });
         index.push(descriptor);
-        docker.push(json!({
+        docker_manifests.push(json!({
             "Config": config.path(),
             "RepoTags": [format!("web:{version}")],
             "Layers": [layer.path()],
@@ -84,7 +84,7 @@ pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
     }
     blobs.push(layer);
 
-    // Sorted by name, as a directory would be; a map also drops blobs that are equal.
+    // The map sorts the files by name and deduplicates identical blobs.
     let mut files: BTreeMap<String, Vec<u8>> =
         blobs.into_iter().map(|blob| (blob.path(), blob.bytes)).collect();
     files.insert(
@@ -99,14 +99,14 @@ pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
             "manifests": index,
         }))?,
     );
-    files.insert("manifest.json".into(), serde_json::to_vec(&docker)?);
+    files.insert("manifest.json".into(), serde_json::to_vec(&docker_manifests)?);
     write_archive(&files)
 }
 
 fn write_archive(files: &BTreeMap<String, Vec<u8>>) -> Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
-    for folder in ["blobs/", "blobs/sha256/"] {
-        tar.append_data(&mut header(tar::EntryType::Directory, 0o755, 0), folder, [].as_slice())?;
+    for dir in ["blobs/", "blobs/sha256/"] {
+        tar.append_data(&mut header(tar::EntryType::Directory, 0o755, 0), dir, [].as_slice())?;
     }
     for (path, bytes) in files {
         let mut header = header(tar::EntryType::Regular, 0o644, bytes.len());
@@ -115,7 +115,7 @@ fn write_archive(files: &BTreeMap<String, Vec<u8>>) -> Result<Vec<u8>> {
     tar.into_inner().context("writing the archive")
 }
 
-/// The only layer: the server, somewhere to write, and names for the users one may run it as.
+/// Builds the only layer: the server, a writable `/tmp`, and entries for the users and groups that it may run as.
 fn layer(binary: &[u8]) -> Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
     for (path, mode) in [("etc/", 0o755), ("tmp/", 0o1777)] {
@@ -164,18 +164,18 @@ fn config(version: &str, diff_id: &str) -> Result<Value> {
         "rootfs": {"type": "layers", "diff_ids": [diff_id]},
         "history": [{"created": CREATED, "created_by": "cargo xtask image"}],
     });
-    if version == CHECKED {
+    if version == HEALTHCHECK_VERSION {
         config["config"]["Healthcheck"] = json!({
             "Test": ["CMD", "/web", "check"],
-            "Interval": SECOND_NANOS,
-            "Timeout": SECOND_NANOS,
+            "Interval": NANOS_PER_SECOND,
+            "Timeout": NANOS_PER_SECOND,
             "Retries": 3,
         });
     }
     Ok(config)
 }
 
-/// The name OCI gives to the architecture we build for.
+/// Returns the OCI name of the target architecture.
 fn architecture() -> Result<&'static str> {
     match std::env::var("CARGO_CFG_TARGET_ARCH").as_deref() {
         Ok("x86_64") => Ok("amd64"),

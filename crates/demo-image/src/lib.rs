@@ -1,13 +1,13 @@
-//! The images of the example web server (`examples/web`), packed when this crate is built: `web:1` and
-//! `web:2`, which differ only in the version they answer, and `web:checked`, which has a HEALTHCHECK.
+//! Images of the example web server (`examples/web`), packed when this crate is built. `web:1` and `web:2` differ only
+//! in the version that they report, and `web:checked` has a HEALTHCHECK.
 //!
-//! `clusterctl lab up` puts them on a lab's workers, `cargo xtask image` writes them to a file. They are
-//! one archive of about 700 kB, since all three share their only layer.
+//! `clusterctl lab up` loads the images on a lab's workers, and `cargo xtask image` writes them to a file. All three
+//! share their only layer, so they fit in one archive of about 700 kB.
 
-const PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/web.tar"));
+const ARCHIVE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/web.tar"));
 
-/// The archive, an OCI layout that old versions of Docker load too. `None` where the C library for static
-/// programs was missing when this was built; the build says so.
+/// Returns the image archive, an OCI layout that old Docker versions can load too. Returns `None` if the static C
+/// library was missing at build time, in which case the build printed a warning.
 pub fn archive() -> Option<&'static [u8]> {
-    (!PACKED.is_empty()).then_some(PACKED)
+    (!ARCHIVE.is_empty()).then_some(ARCHIVE)
 }

@@ -1,28 +1,31 @@
-//! What a caller may do. Users may do all; a task may do what its service was granted.
+//! Authorization. Users have full access; a task is limited to the scope that its service was granted.
 
-mod visit;
+mod admission;
 
 use cluster_model::spec::DOCKER_API_SCOPES;
 use cluster_wire::legacy::without_check_output;
 use http::StatusCode;
 
-pub use self::visit::{Answer, Grants, TaskSocket, Visit};
-use crate::error::Error;
+pub use self::admission::{GrantSource, ResponseKind, TaskConnection, TaskSocket};
+use crate::error::DockerError;
 
+/// Level of access to the Docker API. Each scope includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
-    /// Lists, objects and events, without the values of variables.
+pub enum AccessScope {
+    /// Allows listing and inspecting objects and reading events. Values of environment variables are redacted.
     Discover,
-    /// All that changes nothing: also logs, figures and configs.
+    /// Allows all read-only requests, including logs, statistics and configs.
     View,
+    /// Allows all requests, including writes.
     Manage,
 }
 
-impl Scope {
-    /// From the service's label; a value that is not known grants nothing.
-    pub fn granted(label: Option<&str>) -> Self {
-        let named = [Self::View, Self::Manage].into_iter().find(|it| Some(it.name()) == label);
-        named.unwrap_or(Self::Discover)
+impl AccessScope {
+    /// Parses the value of the service's label. A missing or unknown value gives the lowest scope.
+    pub fn from_label(label: Option<&str>) -> Self {
+        let parsed =
+            [Self::View, Self::Manage].into_iter().find(|scope| Some(scope.name()) == label);
+        parsed.unwrap_or(Self::Discover)
     }
 
     fn name(self) -> &'static str {
@@ -30,77 +33,80 @@ impl Scope {
     }
 }
 
-/// What the cluster says of a task and its socket at one moment.
+/// The access that the cluster state currently grants to a task's Docker socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Grant {
-    /// The name of the service that holds it.
+pub struct AccessGrant {
+    /// Name of the service that holds the grant.
     pub service: String,
-    pub granted: Scope,
+    pub granted_scope: AccessScope,
+    /// Whether the socket is mounted read-only, which caps the scope at `View`.
     pub read_only: bool,
     pub task_id: String,
     pub node_id: String,
-    /// Its service has a task on each node, and these add up what they find.
+    /// Whether the service is global. Such a service aggregates per-node results, so each task sees only its own node.
     pub is_global: bool,
 }
 
-impl Grant {
-    pub fn scope(&self) -> Scope {
-        self.granted.min(if self.read_only { Scope::View } else { Scope::Manage })
+impl AccessGrant {
+    pub fn effective_scope(&self) -> AccessScope {
+        self.granted_scope.min(if self.read_only { AccessScope::View } else { AccessScope::Manage })
     }
 
-    fn admit(self, needs: Scope) -> Result<Rights, Error> {
-        let scope = self.scope();
+    fn authorize(self, required: AccessScope) -> Result<CallerRights, DockerError> {
+        let scope = self.effective_scope();
         let Self { service, read_only, task_id, node_id, is_global, .. } = self;
-        if scope >= needs {
+        if scope >= required {
             let (task_id, node_id) = (Some(task_id), Some(node_id));
-            return Ok(Rights { scope, task_id, node_id, is_local: is_global });
+            return Ok(CallerRights { scope, task_id, node_id, is_node_scoped: is_global });
         }
-        let (has, needs_name) = (scope.name(), needs.name());
+        let (actual_name, required_name) = (scope.name(), required.name());
         let mut message = format!(
-            "this needs the scope {needs_name}, and the socket of service {service} has {has}. Use \
-             clusterctl service update --docker-api {needs_name} {service}"
+            "this needs the scope {required_name}, and the socket of service {service} has {actual_name}. Use \
+             clusterctl service update --docker-api {required_name} {service}"
         );
-        if read_only && needs == Scope::Manage {
+        if read_only && required == AccessScope::Manage {
             message.push_str(", and remove :ro from the socket's mount in the Compose file");
         }
-        Err(Error::new(StatusCode::FORBIDDEN, message))
+        Err(DockerError::new(StatusCode::FORBIDDEN, message))
     }
 }
 
+/// The permissions that apply to one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rights {
-    pub scope: Scope,
-    /// The caller, if it is a task.
+pub struct CallerRights {
+    pub scope: AccessScope,
+    /// ID of the calling task, or `None` for a user.
     pub task_id: Option<String>,
-    /// The node on which the caller runs, if it is a task.
+    /// ID of the calling task's node, or `None` for a user.
     pub node_id: Option<String>,
-    /// It sees the containers of that node alone.
-    pub is_local: bool,
+    /// Whether the caller sees only the containers on `node_id`.
+    pub is_node_scoped: bool,
 }
 
-impl Rights {
-    pub const OF_USERS: Self =
-        Self { scope: Scope::Manage, task_id: None, node_id: None, is_local: false };
+impl CallerRights {
+    /// Full access, which every user has.
+    pub const UNRESTRICTED: Self =
+        Self { scope: AccessScope::Manage, task_id: None, node_id: None, is_node_scoped: false };
 
-    pub fn sees_containers_of(&self, node_id: &str) -> bool {
-        !self.is_local || self.node_id.as_deref() == Some(node_id)
+    pub fn can_see_containers_on(&self, node_id: &str) -> bool {
+        !self.is_node_scoped || self.node_id.as_deref() == Some(node_id)
     }
 
-    /// The node whose containers are all that the caller sees.
-    pub fn only_node(&self) -> Option<&str> {
-        self.node_id.as_deref().filter(|_| self.is_local)
+    /// Returns the node to which the caller's view of containers is restricted, if any.
+    pub fn scoped_node(&self) -> Option<&str> {
+        self.node_id.as_deref().filter(|_| self.is_node_scoped)
     }
 
-    /// The message of a task or rollout as the caller may see it. After the exit code of a failed check stands what that
-    /// printed, which can hold the values of variables.
+    /// Redacts a task's or rollout's message for the scope `discover`. The output of a failed health check follows its
+    /// exit code in the message, and can contain values of environment variables.
     pub fn message<'a>(&self, message: &'a str) -> &'a str {
-        if self.scope == Scope::Discover { without_check_output(message) } else { message }
+        if self.scope == AccessScope::Discover { without_check_output(message) } else { message }
     }
 
-    /// `KEY=VALUE` as the caller may see it.
+    /// Masks the value of a `KEY=VALUE` environment variable for the scope `discover`.
     pub fn variable(&self, variable: &str) -> String {
         match variable.split_once('=') {
-            Some((key, _)) if self.scope == Scope::Discover => format!("{key}=***"),
+            Some((key, _)) if self.scope == AccessScope::Discover => format!("{key}=***"),
             _ => variable.to_owned(),
         }
     }

@@ -1,16 +1,17 @@
-//! The part of the cluster's API that Docker's is made of.
+//! The subset of the cluster API on which the Docker API is implemented.
 //!
-//! The generated trait `Control` has some eighty calls, and its streams can only come from a connection. This one lets
-//! `clusterctl` give a client, and a manager its own handlers.
+//! The generated gRPC trait `Control` has about eighty methods, and its streams can only come from a connection. The
+//! smaller trait in this module is implemented by `clusterctl` with a gRPC client, and by a manager with its own
+//! handlers.
 
 use cluster_pb::control::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 
-pub type Streamed<T> = BoxStream<'static, Result<T, Failure>>;
+pub type RpcStream<T> = BoxStream<'static, Result<T, ApiError>>;
 
-/// Calls a macro with the calls that have one request and one response, as `name(Request) -> Response;`.
+/// Invokes a macro with the list of unary RPCs, each written as `name(Request) -> Response;`.
 #[macro_export]
 macro_rules! with_calls {
     ($each:ident) => {
@@ -45,26 +46,26 @@ macro_rules! with_calls {
 
 macro_rules! declare {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
-        /// Each method is the RPC of its name.
+        /// Client for the cluster API. Each method calls the RPC of the same name.
         #[async_trait::async_trait]
         pub trait Control: Send + Sync + 'static {
-            $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, Failure>;)*
+            $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, ApiError>;)*
 
             async fn watch(
                 &self,
                 request: pb::WatchRequest,
-            ) -> Result<Streamed<pb::WatchResponse>, Failure>;
+            ) -> Result<RpcStream<pb::WatchResponse>, ApiError>;
 
             async fn logs(
                 &self,
                 request: pb::LogsRequest,
-            ) -> Result<Streamed<pb::LogsResponse>, Failure>;
+            ) -> Result<RpcStream<pb::LogsResponse>, ApiError>;
 
-            /// Returns the ways to the program and from it.
+            /// Starts a process in a container, and returns the request sender and the response stream.
             async fn exec(
                 &self,
                 start: pb::ExecStart,
-            ) -> Result<(mpsc::Sender<pb::ExecRequest>, Streamed<pb::ExecResponse>), Failure>;
+            ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError>;
         }
     };
 }

@@ -1,15 +1,15 @@
-//! A refusal as Docker's clients expect it: a status and one message. Many of them search the message for words.
+//! Errors as Docker's clients expect them: an HTTP status and one message. Many clients match on the message's text.
 
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use http::StatusCode;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Error {
+pub struct DockerError {
     pub status: StatusCode,
     pub message: String,
 }
 
-impl Error {
+impl DockerError {
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
@@ -18,25 +18,28 @@ impl Error {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// For the objects of a swarm; containers and images have other words.
+    /// Uses Docker's wording for Swarm objects. Containers and images have different messages.
     pub fn not_found(kind: &str, name: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format!("{kind} {name} not found"))
     }
 
-    /// `docker inspect` goes on to the next kind of object after these words.
-    pub fn unsupported(what: &str, instead: &str) -> Self {
-        Self::new(StatusCode::NOT_IMPLEMENTED, format!("not supported: {what}. Use {instead}"))
+    /// `docker inspect` recognizes this wording and continues with the next object type.
+    pub fn unsupported(feature: &str, alternative: &str) -> Self {
+        Self::new(
+            StatusCode::NOT_IMPLEMENTED,
+            format!("not supported: {feature}. Use {alternative}"),
+        )
     }
 
-    /// Clients read the object again and retry when the message ends like this.
+    /// Reports a version conflict. Clients recognize the end of this message, read the object again and retry.
     pub fn out_of_sequence() -> Self {
         let message = "the object has changed since it was read: update out of sequence";
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 }
 
-impl From<Failure> for Error {
-    fn from(Failure { code, message, .. }: Failure) -> Self {
+impl From<ApiError> for DockerError {
+    fn from(ApiError { code, message, .. }: ApiError) -> Self {
         let status = match code {
             Code::VersionMoved => return Self::out_of_sequence(),
             Code::NameTaken => {

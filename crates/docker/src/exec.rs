@@ -1,8 +1,8 @@
-//! Programs in containers. A client first describes one, then starts it, and at last asks for its exit code.
+//! The `exec` endpoints. A client creates an exec instance, starts it, and finally inspects it for the exit code.
 //!
-//! Unlike in Docker, a program ends when its client leaves, and a detached one when this server does.
+//! Unlike in Docker, a process is killed when its client disconnects, and a detached process when this server stops.
 
-pub mod records;
+pub mod instances;
 mod relay;
 
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 
-use self::records::{Exec, Progress};
-use self::relay::Relay;
-use crate::call::Call;
+use self::instances::{ExecInstance, ExecState};
+use self::relay::ExecRelay;
 use crate::containers;
-use crate::error::Error;
-use crate::frames::Framing;
+use crate::context::RequestContext;
+use crate::error::DockerError;
+use crate::frames::StreamFraming;
 use crate::ids;
 use crate::reply::{self, Reply};
 use crate::route::routes;
@@ -36,20 +36,20 @@ routes! {
     GET "/exec/{}/json" Manage => inspect;
 }
 
-/// Until the client says another.
-const USUAL_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
-const OUTPUT_BYTES: usize = 64 << 10;
-/// How long a client may take to close a connection whose program has ended.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+/// Terminal size that applies until the client sets one.
+const DEFAULT_TERMINAL_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+/// Time that a client has to close the connection after the process has exited.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Create {
+struct ExecCreateBody {
     attach_stdin: bool,
     attach_stdout: bool,
     attach_stderr: bool,
     tty: bool,
-    /// Rows and columns.
+    /// Terminal size as rows and columns.
     console_size: [u32; 2],
     privileged: bool,
     cmd: Vec<String>,
@@ -60,84 +60,90 @@ struct Create {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Start {
+struct ExecStartBody {
     detach: bool,
     tty: bool,
     console_size: [u32; 2],
 }
 
-fn size([rows, columns]: [u32; 2]) -> Option<TerminalSize> {
+fn terminal_size([rows, columns]: [u32; 2]) -> Option<TerminalSize> {
     (rows > 0 && columns > 0).then_some(TerminalSize { rows, columns })
 }
 
-async fn create(mut call: Call) -> Result<Reply, Error> {
-    let asked: Create = call.body().await?;
-    let objects = call.objects().await?;
-    let container = containers::find_running(&objects, &call.rights, &call.name)?;
-    if asked.cmd.first().is_none_or(String::is_empty) {
-        return Err(Error::invalid("No exec command specified: field Cmd names no program"));
+async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let body: ExecCreateBody = ctx.body().await?;
+    let objects = ctx.objects().await?;
+    let container = containers::find_running(&objects, &ctx.rights, &ctx.name)?;
+    if body.cmd.first().is_none_or(String::is_empty) {
+        return Err(DockerError::invalid("No exec command specified: field Cmd names no program"));
     }
-    if asked.privileged {
-        let instead = "`clusterctl service update --cap-add` for the whole task";
-        return Err(Error::unsupported("more rights for one program (field Privileged)", instead));
+    if body.privileged {
+        let alternative = "`clusterctl service update --cap-add` for the whole task";
+        return Err(DockerError::unsupported(
+            "more rights for one program (field Privileged)",
+            alternative,
+        ));
     }
     let start = ExecStart {
         target: container.task.id.clone(),
-        args: asked.cmd,
-        // Docker's CLI sends a bare name for a variable that the user lacks.
-        env: asked.env.into_iter().filter(|variable| variable.contains('=')).collect(),
-        user: asked.user,
-        workdir: asked.working_dir,
-        input: asked.attach_stdin,
-        terminal: asked.tty.then(|| size(asked.console_size).unwrap_or(USUAL_SIZE)),
+        args: body.cmd,
+        // Docker's CLI sends a name without a value for a variable that is unset in the user's environment.
+        env: body.env.into_iter().filter(|variable| variable.contains('=')).collect(),
+        user: body.user,
+        workdir: body.working_dir,
+        input: body.attach_stdin,
+        terminal: body
+            .tty
+            .then(|| terminal_size(body.console_size).unwrap_or(DEFAULT_TERMINAL_SIZE)),
         ..Default::default()
     };
-    let exec = Exec::new(start, asked.attach_stdout, asked.attach_stderr);
-    Ok(reply::created(json!({ "Id": call.engine.execs.add(&call.rights, exec)? })))
+    let exec = ExecInstance::new(start, body.attach_stdout, body.attach_stderr);
+    Ok(reply::created(json!({ "Id": ctx.engine.execs.add(&ctx.rights, exec)? })))
 }
 
-async fn start(mut call: Call) -> Result<Reply, Error> {
-    let asked: Start = call.body().await?;
-    let exec = call.engine.execs.get(&call.rights, &call.name)?;
-    let container = ids::container(&exec.start.target);
-    containers::find_running(&*call.objects().await?, &call.rights, &container)?;
-    if let Some(size) = size(asked.console_size) {
+async fn start(mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let body: ExecStartBody = ctx.body().await?;
+    let exec = ctx.engine.execs.get(&ctx.rights, &ctx.name)?;
+    let container = ids::container_id(&exec.start.target);
+    containers::find_running(&*ctx.objects().await?, &ctx.rights, &container)?;
+    if let Some(size) = terminal_size(body.console_size) {
         exec.size.send_replace(size);
     }
-    let framing = Framing { is_terminal: asked.tty };
-    let relay = Relay::claim(exec.clone(), call.control.clone(), framing)?;
-    let content_type = framing.content_type(call.version);
-    if asked.detach {
-        detached(relay, &exec).await
-    } else if call.header("upgrade").is_some() {
-        Ok(upgraded(relay, call, content_type))
+    let framing = StreamFraming { is_terminal: body.tty };
+    let relay = ExecRelay::claim(exec.clone(), ctx.control.clone(), framing)?;
+    let content_type = framing.content_type(ctx.version);
+    if body.detach {
+        start_detached(relay, &exec).await
+    } else if ctx.header("upgrade").is_some() {
+        Ok(start_upgraded(relay, ctx, content_type))
     } else {
-        Ok(without_input(relay, content_type))
+        Ok(start_without_input(relay, content_type))
     }
 }
 
-async fn detached(relay: Relay, exec: &Exec) -> Result<Reply, Error> {
+async fn start_detached(relay: ExecRelay, exec: &ExecInstance) -> Result<Reply, DockerError> {
     tokio::spawn(relay.run(io::empty(), io::sink()));
-    let mut progress = exec.progress.subscribe();
-    match progress.wait_for(|it| *it != Progress::Starting).await.as_deref() {
-        Ok(Progress::Ended { refusal: Some(why), .. }) => Err(Error::invalid(why)),
+    let mut progress = exec.state.subscribe();
+    match progress.wait_for(|state| *state != ExecState::Starting).await.as_deref() {
+        Ok(ExecState::Ended { start_error: Some(reason), .. }) => Err(DockerError::invalid(reason)),
         _ => Ok(reply::empty(StatusCode::OK)),
     }
 }
 
-/// The connection becomes the program's streams. It starts only then: some clients lose what comes with the headers.
-fn upgraded(relay: Relay, mut call: Call, content_type: &'static str) -> Reply {
-    let upgrade = hyper::upgrade::on(&mut call.request);
+/// Upgrades the connection and relays the process's streams over it. The process starts only after the upgrade, because
+/// some clients lose output that arrives together with the headers.
+fn start_upgraded(relay: ExecRelay, mut ctx: RequestContext, content_type: &'static str) -> Reply {
+    let upgrade = hyper::upgrade::on(&mut ctx.request);
     tokio::spawn(async move {
         let Ok(connection) = upgrade.await else { return };
         let (mut input, mut output) = io::split(TokioIo::new(connection));
         relay.run(&mut input, &mut output).await;
-        // To close a connection with unread input would reset it, and the client would report that.
+        // Closing a connection with unread input would reset it, and the client would report an error.
         let close = async {
             output.shutdown().await?;
             io::copy(&mut input, &mut io::sink()).await
         };
-        let _ = tokio::time::timeout(CLOSE_WITHIN, close).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     });
     let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
     reply.extensions_mut().insert(ReasonPhrase::from_static(b"UPGRADED"));
@@ -147,45 +153,46 @@ fn upgraded(relay: Relay, mut call: Call, content_type: &'static str) -> Reply {
     reply
 }
 
-/// Without an upgrade the server keeps the connection, so the program finds its input at its end.
-fn without_input(relay: Relay, content_type: &'static str) -> Reply {
-    let (written, output) = io::duplex(OUTPUT_BYTES);
+/// Streams the output in the response body. Without an upgrade the client cannot send input, so stdin is at EOF.
+fn start_without_input(relay: ExecRelay, content_type: &'static str) -> Reply {
+    let (reader, output) = io::duplex(OUTPUT_BUFFER_BYTES);
     tokio::spawn(relay.run(io::empty(), output));
-    let parts = stream::unfold(written, |mut written| async {
-        let mut part = BytesMut::with_capacity(OUTPUT_BYTES);
-        written.read_buf(&mut part).await.ok().filter(|length| *length > 0)?;
-        Some((Ok::<Bytes, Error>(part.freeze()), written))
+    let chunks = stream::unfold(reader, |mut reader| async {
+        let mut chunk = BytesMut::with_capacity(OUTPUT_BUFFER_BYTES);
+        reader.read_buf(&mut chunk).await.ok().filter(|length| *length > 0)?;
+        Some((Ok::<Bytes, DockerError>(chunk.freeze()), reader))
     });
-    let mut reply = reply::stream(content_type, parts);
-    // Not in chunks, since clients may read the bare connection.
+    let mut reply = reply::stream(content_type, chunks);
+    // HTTP/1.0 disables chunked encoding, because clients may read directly from the connection.
     *reply.version_mut() = Version::HTTP_10;
     reply
 }
 
-async fn resize(call: Call) -> Result<Reply, Error> {
-    let exec = call.engine.execs.get(&call.rights, &call.name)?;
-    let cells = |name: &str| {
-        let cells = call.parameter(name).and_then(|cells| cells.parse().ok());
-        cells.ok_or_else(|| Error::invalid(format!("invalid parameter {name}: give a number")))
+async fn resize(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let exec = ctx.engine.execs.get(&ctx.rights, &ctx.name)?;
+    let dimension = |name: &str| {
+        let value = ctx.query_param(name).and_then(|value| value.parse().ok());
+        value
+            .ok_or_else(|| DockerError::invalid(format!("invalid parameter {name}: give a number")))
     };
-    if let Some(size) = size([cells("h")?, cells("w")?]) {
+    if let Some(size) = terminal_size([dimension("h")?, dimension("w")?]) {
         exec.size.send_replace(size);
     }
     Ok(reply::empty(StatusCode::OK))
 }
 
-async fn inspect(call: Call) -> Result<Reply, Error> {
-    let exec: Arc<Exec> = call.engine.execs.get(&call.rights, &call.name)?;
-    let (is_running, exit_code) = match *exec.progress.borrow() {
-        Progress::Created => (false, None),
-        Progress::Starting | Progress::Running => (true, None),
-        Progress::Ended { exit_code, .. } => (false, Some(exit_code)),
+async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let exec: Arc<ExecInstance> = ctx.engine.execs.get(&ctx.rights, &ctx.name)?;
+    let (is_running, exit_code) = match *exec.state.borrow() {
+        ExecState::Created => (false, None),
+        ExecState::Starting | ExecState::Running => (true, None),
+        ExecState::Ended { exit_code, .. } => (false, Some(exit_code)),
     };
     let start = &exec.start;
-    // Docker's library for Python reads `ExitCode` also while the program runs.
+    // docker-py reads `ExitCode` even while the process is running.
     Ok(reply::with_nulls(&json!({
-        "ID": call.name,
-        "ContainerID": ids::container(&start.target),
+        "ID": ctx.name,
+        "ContainerID": ids::container_id(&start.target),
         "Running": is_running,
         "ExitCode": exit_code,
         "ProcessConfig": {
@@ -196,8 +203,8 @@ async fn inspect(call: Call) -> Result<Reply, Error> {
             "user": start.user,
         },
         "OpenStdin": start.input,
-        "OpenStdout": exec.wants_stdout,
-        "OpenStderr": exec.wants_stderr,
+        "OpenStdout": exec.attach_stdout,
+        "OpenStderr": exec.attach_stderr,
         "CanRemove": false,
         "DetachKeys": "",
         "Pid": 0,

@@ -1,4 +1,5 @@
-//! Secrets and configs. Docker's have one content for ever; of ours it sees the newest version.
+//! Secret and config endpoints. Docker's secrets and configs are immutable; ours are versioned, and clients see the
+//! latest version.
 
 mod private;
 
@@ -14,134 +15,146 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::access::Scope;
-use crate::call::Call;
-use crate::error::Error;
+use crate::access::AccessScope;
+use crate::context::RequestContext;
+use crate::error::DockerError;
 use crate::ids;
 use crate::reply::{self, Reply};
 use crate::route::routes;
-use crate::time::moment;
+use crate::time::format_time;
 
 routes! {
-    GET "/secrets" View => |call| list(Secret, call);
-    GET "/secrets/{}" View => |call| inspect(Secret, call);
-    POST "/secrets/create" Manage => |call| create(Secret, call);
-    POST "/secrets/{}/update" Manage => |call| update(Secret, call);
-    DELETE "/secrets/{}" Manage => |call| remove(Secret, call);
-    GET "/configs" View => |call| list(Config, call);
-    GET "/configs/{}" View => |call| inspect(Config, call);
-    POST "/configs/create" Manage => |call| create(Config, call);
-    POST "/configs/{}/update" Manage => |call| update(Config, call);
-    DELETE "/configs/{}" Manage => |call| remove(Config, call);
+    GET "/secrets" View => |ctx| list(Secret, ctx);
+    GET "/secrets/{}" View => |ctx| inspect(Secret, ctx);
+    POST "/secrets/create" Manage => |ctx| create(Secret, ctx);
+    POST "/secrets/{}/update" Manage => |ctx| update(Secret, ctx);
+    DELETE "/secrets/{}" Manage => |ctx| remove(Secret, ctx);
+    GET "/configs" View => |ctx| list(Config, ctx);
+    GET "/configs/{}" View => |ctx| inspect(Config, ctx);
+    POST "/configs/create" Manage => |ctx| create(Config, ctx);
+    POST "/configs/{}/update" Manage => |ctx| update(Config, ctx);
+    DELETE "/configs/{}" Manage => |ctx| remove(Config, ctx);
 }
 
-const READS_AT_ONCE: usize = 4;
-const TEMPLATING: &str = "golang";
+const MAX_CONCURRENT_READS: usize = 4;
+const TEMPLATE_DRIVER: &str = "golang";
 
-/// Without `Debug`: it holds a secret.
+/// Request body for a secret or config. It does not implement `Debug`, because it may hold a secret.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Spec {
+struct FileSpec {
     name: String,
     labels: BTreeMap<String, String>,
     data: Option<String>,
-    driver: Driver,
-    templating: Driver,
+    driver: DriverRef,
+    templating: DriverRef,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Driver {
+struct DriverRef {
     name: String,
 }
 
-impl Spec {
-    fn content(&self) -> Result<Option<Vec<u8>>, Error> {
-        // Go skips the line breaks that the program `base64` writes.
+impl FileSpec {
+    fn content(&self) -> Result<Option<Vec<u8>>, DockerError> {
+        // Go's decoder ignores the line breaks that the `base64` command writes.
         let decoded =
             self.data.as_ref().map(|data| STANDARD.decode(data.replace(['\r', '\n'], "")));
-        decoded.transpose().map_err(|_| Error::invalid("field Data: encode it as base64"))
+        decoded.transpose().map_err(|_| DockerError::invalid("field Data: encode it as base64"))
     }
 }
 
-fn word(kind: FileKind) -> &'static str {
+fn kind_name(kind: FileKind) -> &'static str {
     if kind == Secret { "secret" } else { "config" }
 }
 
-/// Files have no version as objects; the time of their last change serves.
+/// Returns the time of the last change, which stands in for the object version that files lack.
 fn version(file: &pb::StoredFile) -> u64 {
     file.updated_at_ms
 }
 
-async fn find(kind: FileKind, call: &Call, wanted: &str) -> Result<pb::StoredFile, Error> {
-    let files = call.engine.lists.files(kind).await?;
-    let candidates = files.iter().map(|file| (ids::file(kind, file.id), &file.name, file));
-    crate::find::find(word(kind), wanted, candidates).cloned()
+async fn find(
+    kind: FileKind,
+    ctx: &RequestContext,
+    query: &str,
+) -> Result<pb::StoredFile, DockerError> {
+    let files = ctx.engine.lists.files(kind).await?;
+    let candidates = files.iter().map(|file| (ids::file_id(kind, file.id), &file.name, file));
+    crate::find::find(kind_name(kind), query, candidates).cloned()
 }
 
 /// Whether the caller may read the content of this config.
-async fn may_read(call: &Call, config: &pb::StoredFile) -> Result<bool, Error> {
-    if call.rights.scope == Scope::Manage {
+async fn may_read(ctx: &RequestContext, config: &pb::StoredFile) -> Result<bool, DockerError> {
+    if ctx.rights.scope == AccessScope::Manage {
         return Ok(true);
     }
-    let objects = call.objects().await?;
+    let objects = ctx.objects().await?;
     Ok(!private::is_private(config, &objects))
 }
 
-/// None: it was removed since it was listed.
-async fn shown(kind: FileKind, call: &Call, file: pb::StoredFile) -> Result<Option<Value>, Error> {
+/// Renders a secret or config as Docker's JSON. Returns `None` if a config was removed after it was listed.
+async fn to_json(
+    kind: FileKind,
+    ctx: &RequestContext,
+    file: pb::StoredFile,
+) -> Result<Option<Value>, DockerError> {
     let mut data = None;
-    if kind == Config && may_read(call, &file).await? {
+    if kind == Config && may_read(ctx, &file).await? {
         let request = pb::ReadConfigRequest { name: file.name.clone(), version: 0 };
-        match call.control.read_config(request).await {
+        match ctx.control.read_config(request).await {
             Err(failure) if failure.code == Code::NotFound => return Ok(None),
-            read => data = Some(STANDARD.encode(read?.content)),
+            response => data = Some(STANDARD.encode(response?.content)),
         }
     }
     Ok(Some(json!({
-        "ID": ids::file(kind, file.id),
+        "ID": ids::file_id(kind, file.id),
         "Version": { "Index": version(&file) },
-        "CreatedAt": moment(file.created_at_ms),
-        "UpdatedAt": moment(file.updated_at_ms),
+        "CreatedAt": format_time(file.created_at_ms),
+        "UpdatedAt": format_time(file.updated_at_ms),
         "Spec": {
             "Name": file.name,
             "Labels": file.labels,
             "Data": data,
-            "Templating": file.template.then(|| json!({ "Name": TEMPLATING })),
+            "Templating": file.template.then(|| json!({ "Name": TEMPLATE_DRIVER })),
         },
     })))
 }
 
-async fn list(kind: FileKind, call: Call) -> Result<Reply, Error> {
-    let filters = call.filters(&["id", "label", "name", "names"])?;
-    let mut files = Vec::clone(&*call.engine.lists.files(kind).await?);
+async fn list(kind: FileKind, ctx: RequestContext) -> Result<Reply, DockerError> {
+    let filters = ctx.filters(&["id", "label", "name", "names"])?;
+    let mut files = Vec::clone(&*ctx.engine.lists.files(kind).await?);
     files.retain(|file| {
-        filters.admit_prefix("id", &ids::file(kind, file.id))
-            && filters.admit_prefix("name", &file.name)
-            && filters.admit_equal("names", &file.name)
-            && filters.admit_labels("label", &file.labels)
+        filters.matches_prefix("id", &ids::file_id(kind, file.id))
+            && filters.matches_prefix("name", &file.name)
+            && filters.matches_exact("names", &file.name)
+            && filters.matches_labels("label", &file.labels)
     });
-    let all = futures::stream::iter(files).map(|file| shown(kind, &call, file));
-    let all: Vec<Option<Value>> = all.buffered(READS_AT_ONCE).try_collect().await?;
-    Ok(reply::list(all.into_iter().flatten()))
+    let rendered = futures::stream::iter(files).map(|file| to_json(kind, &ctx, file));
+    let rendered: Vec<Option<Value>> =
+        rendered.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+    Ok(reply::list(rendered.into_iter().flatten()))
 }
 
-async fn inspect(kind: FileKind, call: Call) -> Result<Reply, Error> {
-    let shown = shown(kind, &call, find(kind, &call, &call.name).await?).await?;
-    shown.map(reply::ok).ok_or_else(|| Error::not_found(word(kind), &call.name))
+async fn inspect(kind: FileKind, ctx: RequestContext) -> Result<Reply, DockerError> {
+    let rendered = to_json(kind, &ctx, find(kind, &ctx, &ctx.name).await?).await?;
+    rendered.map(reply::ok).ok_or_else(|| DockerError::not_found(kind_name(kind), &ctx.name))
 }
 
-async fn create(kind: FileKind, mut call: Call) -> Result<Reply, Error> {
-    let spec: Spec = call.body().await?;
+async fn create(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let spec: FileSpec = ctx.body().await?;
     if !spec.driver.name.is_empty() {
-        return Err(Error::invalid("field Driver: there are no plugins; send the content as Data"));
+        return Err(DockerError::invalid(
+            "field Driver: there are no plugins; send the content as Data",
+        ));
     }
-    if !["", TEMPLATING].contains(&spec.templating.name.as_str()) {
-        return Err(Error::invalid(format!("field Templating.Name: use {TEMPLATING}")));
+    if !["", TEMPLATE_DRIVER].contains(&spec.templating.name.as_str()) {
+        return Err(DockerError::invalid(format!("field Templating.Name: use {TEMPLATE_DRIVER}")));
     }
     let content = spec.content()?.filter(|content| !content.is_empty());
-    let content = content.ok_or_else(|| Error::invalid("field Data: give at least one byte"))?;
-    let (name, template) = (spec.name, spec.templating.name == TEMPLATING);
+    let content =
+        content.ok_or_else(|| DockerError::invalid("field Data: give at least one byte"))?;
+    let (name, template) = (spec.name, spec.templating.name == TEMPLATE_DRIVER);
     let request = pb::CreateFileRequest {
         kind: kind.into(),
         name: name.clone(),
@@ -149,48 +162,48 @@ async fn create(kind: FileKind, mut call: Call) -> Result<Reply, Error> {
         content,
         template,
     };
-    let created = call.control.create_file(request).await;
-    call.engine.lists.forget().await;
+    let created = ctx.control.create_file(request).await;
+    ctx.engine.lists.invalidate().await;
     created?;
-    let files = call.engine.lists.files(kind).await?;
+    let files = ctx.engine.lists.files(kind).await?;
     let file = files.iter().find(|file| file.name == name);
-    let file = file.ok_or_else(|| Error::not_found(word(kind), &name))?;
-    Ok(reply::created(json!({ "ID": ids::file(kind, file.id) })))
+    let file = file.ok_or_else(|| DockerError::not_found(kind_name(kind), &name))?;
+    Ok(reply::created(json!({ "ID": ids::file_id(kind, file.id) })))
 }
 
-/// `docker stack deploy` sends the content again each time, and relies on the refusal of another one.
-async fn update(kind: FileKind, mut call: Call) -> Result<Reply, Error> {
-    let (read, spec): (u64, Spec) = (call.read_version()?, call.body().await?);
-    call.engine.lists.forget().await;
-    let file = find(kind, &call, &call.name).await?;
-    if read != version(&file) {
-        return Err(Error::out_of_sequence());
+/// Updates only the labels. `docker stack deploy` resends the content every time, and relies on an error if it differs.
+async fn update(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let (expected_version, spec): (u64, FileSpec) = (ctx.object_version()?, ctx.body().await?);
+    ctx.engine.lists.invalidate().await;
+    let file = find(kind, &ctx, &ctx.name).await?;
+    if expected_version != version(&file) {
+        return Err(DockerError::out_of_sequence());
     }
-    let only_labels = Error::invalid(format!(
+    let immutable_error = DockerError::invalid(format!(
         "only updates to Labels are allowed; store a new content with `clusterctl {} update {}`",
-        word(kind),
+        kind_name(kind),
         file.name
     ));
     if spec.name != file.name {
-        return Err(only_labels);
+        return Err(immutable_error);
     }
     let (content, labels) = (spec.content()?, spec.labels);
     let request = pb::LabelFileRequest { kind: kind.into(), name: file.name, labels, content };
-    let labelled = call.control.label_file(request).await;
-    call.engine.lists.forget().await;
-    match labelled {
+    let result = ctx.control.label_file(request).await;
+    ctx.engine.lists.invalidate().await;
+    match result {
         Ok(_) => Ok(reply::empty(StatusCode::OK)),
-        Err(failure) if failure.code == Code::Immutable => Err(only_labels),
+        Err(failure) if failure.code == Code::Immutable => Err(immutable_error),
         Err(failure) => Err(failure.into()),
     }
 }
 
-async fn remove(kind: FileKind, call: Call) -> Result<Reply, Error> {
-    call.engine.lists.forget().await;
-    let name = find(kind, &call, &call.name).await?.name;
+async fn remove(kind: FileKind, ctx: RequestContext) -> Result<Reply, DockerError> {
+    ctx.engine.lists.invalidate().await;
+    let name = find(kind, &ctx, &ctx.name).await?.name;
     let request = pb::RemoveFileRequest { kind: kind.into(), name, ..Default::default() };
-    let removed = call.control.remove_file(request).await;
-    call.engine.lists.forget().await;
+    let removed = ctx.control.remove_file(request).await;
+    ctx.engine.lists.invalidate().await;
     removed?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }

@@ -1,44 +1,54 @@
-//! Ids as Docker's programs need them.
+//! Converts our IDs to the formats that Docker's clients expect.
 
 use cluster_model::TaskId;
 use cluster_pb::types::v1::FileKind;
 use sha2::{Digest, Sha256};
 
-/// As in a swarm.
+/// Length of a secret or config ID, as in Swarm.
 const FILE_ID_LENGTH: usize = 25;
-/// The digits of a container's id that hold its task's id.
-const HEAD_LENGTH: usize = 16;
+/// Number of leading hex digits of a container ID that encode the task ID.
+const TASK_PREFIX_LENGTH: usize = 16;
 
-/// Docker shows 12 characters, and the tasks of one plan differ only in the 13th. Reversed twice, an id is ours again.
-pub fn task(id: &str) -> String {
+/// Converts a task ID to or from its Docker form by reversing it. Docker displays 12 characters, and our IDs for the
+/// tasks of one plan differ only in the 13th.
+pub fn reverse_task_id(id: &str) -> String {
     id.chars().rev().collect()
 }
 
-/// 64 hexadecimal digits: the bits of our task's id reversed, so that the first ones differ, and then a hash.
-pub fn container(task_id: &str) -> String {
-    format!("{:016x}{}", head(task_id), hex::encode(&Sha256::digest(task_id)[HEAD_LENGTH / 2..]))
+/// Returns a container ID of 64 hex digits: the bit-reversed task ID, so that the leading digits differ, followed by a
+/// hash.
+pub fn container_id(task_id: &str) -> String {
+    format!(
+        "{:016x}{}",
+        task_prefix(task_id),
+        hex::encode(&Sha256::digest(task_id)[TASK_PREFIX_LENGTH / 2..])
+    )
 }
 
-fn head(task_id: &str) -> u64 {
+fn task_prefix(task_id: &str) -> u64 {
     task_id.parse().map_or(0, |TaskId(bits)| bits.reverse_bits())
 }
 
-/// Whether the id of a task's container begins so. It is asked of all tasks, and hashes only for one whose head fits.
-pub fn container_begins(task_id: &str, start: &str) -> bool {
-    let digits = head(task_id).to_be_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.zip(start.chars()).all(|(own, wanted)| wanted.to_digit(16) == Some(u32::from(own)))
-        && container(task_id).starts_with(start)
+/// Returns whether the task's container ID starts with `prefix`. This is called for every task, so the hash is computed
+/// only if the leading digits match.
+pub fn container_id_has_prefix(task_id: &str, prefix: &str) -> bool {
+    let digits =
+        task_prefix(task_id).to_be_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits
+        .zip(prefix.chars())
+        .all(|(actual, expected)| expected.to_digit(16) == Some(u32::from(actual)))
+        && container_id(task_id).starts_with(prefix)
 }
 
-/// Our id of the only task whose container's id can begin so. None for fewer than 16 digits.
-pub fn task_of_container(id: &str) -> Option<String> {
-    let bits = u64::from_str_radix(id.get(..HEAD_LENGTH)?, 16).ok()?;
+/// Decodes our task ID from a container ID or a prefix of it. Returns `None` for fewer than 16 digits.
+pub fn task_id_from_container(id: &str) -> Option<String> {
+    let bits = u64::from_str_radix(id.get(..TASK_PREFIX_LENGTH)?, 16).ok()?;
     Some(TaskId(bits.reverse_bits()).to_string())
 }
 
-/// Of a secret or config, from `StoredFile.id` or `FileUse.file`. Those are small numbers, and Docker's users name
-/// objects by the first characters.
-pub fn file(kind: FileKind, number: u64) -> String {
+/// Returns the ID of a secret or config, given `StoredFile.id` or `FileUse.file`. The number is hashed because it is
+/// small, and Docker's users refer to objects by ID prefix.
+pub fn file_id(kind: FileKind, number: u64) -> String {
     let hash = Sha256::digest(format!("{} {number}", kind.as_str_name()));
     hex::encode(hash).chars().take(FILE_ID_LENGTH).collect()
 }
@@ -48,12 +58,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_of_one_plan_differ_in_what_docker_shows() {
-        let [one, next] =
-            [0x1234_5678_9abc_def0, 0x1234_5678_9abc_def1].map(|it| TaskId(it).to_string());
-        assert_ne!(task(&one)[..12], task(&next)[..12]);
-        assert_ne!(container(&one)[..12], container(&next)[..12]);
-        assert_eq!(container(&one).len(), 64);
-        assert_eq!(task_of_container(&container(&one)), Some(one));
+    fn consecutive_tasks_have_distinct_short_ids() {
+        let [first, second] =
+            [0x1234_5678_9abc_def0, 0x1234_5678_9abc_def1].map(|bits| TaskId(bits).to_string());
+        assert_ne!(reverse_task_id(&first)[..12], reverse_task_id(&second)[..12]);
+        assert_ne!(container_id(&first)[..12], container_id(&second)[..12]);
+        assert_eq!(container_id(&first).len(), 64);
+        assert_eq!(task_id_from_container(&container_id(&first)), Some(first));
     }
 }

@@ -1,6 +1,7 @@
-//! Reads JSON as Go does, because clients rely on it: names of fields in any case, and `null` as absent.
+//! Deserializes JSON as Go does, because clients rely on that: field names are case-insensitive, and `null` means
+//! absent.
 //!
-//! Structures need `#[serde(default)]`, and cannot use `flatten`. An error names the path of its field.
+//! Structs need `#[serde(default)]` and cannot use `flatten`. Errors include the path of the offending field.
 
 use std::cell::Cell;
 
@@ -8,37 +9,38 @@ use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
 use serde_json::Value;
 
-use crate::error::Error;
+use crate::error::DockerError;
 
-pub fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
+pub fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, DockerError> {
     let is_located = Cell::new(false);
-    let field = Field { value, path: String::new(), is_located: &is_located };
-    T::deserialize(field).map_err(|error| Error::invalid(error.to_string()))
+    let field = LenientDeserializer { value, path: String::new(), is_located: &is_located };
+    T::deserialize(field).map_err(|error| DockerError::invalid(error.to_string()))
 }
 
-struct Field<'a> {
+struct LenientDeserializer<'a> {
     value: &'a Value,
     path: String,
     /// Whether a field has already added its path to the error.
     is_located: &'a Cell<bool>,
 }
 
-impl<'a> Field<'a> {
-    fn below(&self, name: &str, value: &'a Value) -> Self {
-        let dot = if self.path.is_empty() || name.starts_with('[') { "" } else { "." };
-        Self { value, path: format!("{}{dot}{name}", self.path), is_located: self.is_located }
+impl<'a> LenientDeserializer<'a> {
+    fn child(&self, name: &str, value: &'a Value) -> Self {
+        let separator = if self.path.is_empty() || name.starts_with('[') { "" } else { "." };
+        Self { value, path: format!("{}{separator}{name}", self.path), is_located: self.is_located }
     }
 
-    /// The innermost field names itself; those around it pass the error on.
-    fn named(&self, error: serde_json::Error) -> serde_json::Error {
-        match self.path.is_empty() || self.is_located.replace(true) {
-            true => error,
-            false => serde_json::Error::custom(format!("field {}: {error}", self.path)),
+    /// Prefixes the error with this field's path, unless a nested field has already done so.
+    fn add_path(&self, error: serde_json::Error) -> serde_json::Error {
+        if self.path.is_empty() || self.is_located.replace(true) {
+            error
+        } else {
+            serde_json::Error::custom(format!("field {}: {error}", self.path))
         }
     }
 }
 
-impl<'de> IntoDeserializer<'de, serde_json::Error> for Field<'de> {
+impl<'de> IntoDeserializer<'de, serde_json::Error> for LenientDeserializer<'de> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -46,51 +48,52 @@ impl<'de> IntoDeserializer<'de, serde_json::Error> for Field<'de> {
     }
 }
 
-impl<'de> Deserializer<'de> for Field<'de> {
+impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
     type Error = serde_json::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
-        let read = match self.value {
+        let result = match self.value {
             Value::Array(items) => {
-                let item = |(place, item)| self.below(&format!("[{place}]"), item);
+                let item = |(index, item)| self.child(&format!("[{index}]"), item);
                 visitor.visit_seq(SeqDeserializer::new(items.iter().enumerate().map(item)))
             }
             Value::Object(fields) => {
-                let fields = fields.iter().map(|(key, it)| (key.as_str(), self.below(key, it)));
+                let fields =
+                    fields.iter().map(|(key, nested)| (key.as_str(), self.child(key, nested)));
                 visitor.visit_map(MapDeserializer::new(fields))
             }
-            plain => plain.deserialize_any(visitor),
+            scalar => scalar.deserialize_any(visitor),
         };
-        read.map_err(|error| self.named(error))
+        result.map_err(|error| self.add_path(error))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        known: &'static [&'static str],
+        field_names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Self::Error> {
         let Value::Object(fields) = self.value else {
-            return Err(self.named(serde_json::Error::custom("expected an object")));
+            return Err(self.add_path(serde_json::Error::custom("expected an object")));
         };
-        let present = fields.iter().filter(|(_, value)| !value.is_null());
-        let fields = present.map(|(key, value)| {
-            let name = known.iter().copied().find(|name| name.eq_ignore_ascii_case(key));
-            (name.unwrap_or(key), self.below(key, value))
+        let non_null = fields.iter().filter(|(_, value)| !value.is_null());
+        let fields = non_null.map(|(key, value)| {
+            let name = field_names.iter().copied().find(|name| name.eq_ignore_ascii_case(key));
+            (name.unwrap_or(key), self.child(key, value))
         });
-        visitor.visit_map(MapDeserializer::new(fields)).map_err(|error| self.named(error))
+        visitor.visit_map(MapDeserializer::new(fields)).map_err(|error| self.add_path(error))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
         if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    /// In a list or a map, `null` is the empty string.
+    /// Treats `null` in a list or a map as the empty string.
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
         if self.value.is_null() { visitor.visit_str("") } else { self.deserialize_any(visitor) }
     }
 
-    /// Without going through it: each field below would get a path.
+    /// Skips the value without traversing it, which would allocate a path for each nested field.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
         visitor.visit_unit()
     }
@@ -111,22 +114,23 @@ mod tests {
 
     #[derive(Debug, Default, PartialEq, serde::Deserialize)]
     #[serde(default, rename_all = "PascalCase")]
-    struct Sample {
+    struct SampleBody {
         labels: BTreeMap<String, String>,
-        inner: Vec<Sample>,
+        inner: Vec<SampleBody>,
         count: u32,
     }
 
     #[test]
-    fn fields_have_any_case_but_keys_of_maps_keep_theirs() {
+    fn field_names_ignore_case_but_map_keys_keep_it() {
         let sent = json!({ "labels": { "aB": null }, "COUNT": 2, "Inner": null, "New": 1 });
         let labels = [("aB".to_owned(), String::new())].into();
-        assert_eq!(read(&sent), Ok(Sample { labels, inner: Vec::new(), count: 2 }));
+        assert_eq!(from_value(&sent), Ok(SampleBody { labels, inner: Vec::new(), count: 2 }));
     }
 
     #[test]
-    fn an_error_names_its_field_once() {
-        let error = read::<Sample>(&json!({ "Inner": [{}, { "Count": "x" }] })).unwrap_err();
+    fn error_contains_field_path_once() {
+        let error =
+            from_value::<SampleBody>(&json!({ "Inner": [{}, { "Count": "x" }] })).unwrap_err();
         assert_eq!(error.message, "field Inner[1].Count: invalid type: string \"x\", expected u32");
     }
 }

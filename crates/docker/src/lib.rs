@@ -1,13 +1,14 @@
-//! Docker's Engine API, as a translation over ours.
+//! The Docker Engine API, implemented as a translation layer over the cluster API.
 //!
-//! An [`Engine`] answers connections that `clusterctl docker-api` or a manager hands it. `server` finds the `route` of a
-//! request, whose handler reads the `mirror` or calls [`Control`]. Each module of handlers lists its own routes.
+//! A [`DockerEngine`] serves the connections that `clusterctl docker-api` or a manager passes to it. `server` finds the
+//! `route` of each request, and the route's handler reads the `mirror` or calls [`Control`]. Each handler module
+//! declares its own routes.
 //!
-//! What never lives here: sockets, certificates, and rules of the cluster.
+//! Sockets, certificates and the cluster's business rules do not belong in this crate.
 
 mod access;
-mod call;
 mod containers;
+mod context;
 mod control;
 mod error;
 mod events;
@@ -21,7 +22,7 @@ pub mod fuzzing;
 mod ids;
 mod images;
 mod lenient;
-mod lists;
+mod list_cache;
 mod logs;
 mod mirror;
 mod networks;
@@ -44,8 +45,8 @@ mod time;
 mod unsupported;
 mod volumes;
 
-pub use access::{Grant, Grants, Scope, TaskSocket, Visit};
-pub use control::{Control, Streamed};
-pub use logs::Printed;
-pub use server::{Caller, Engine};
+pub use access::{AccessGrant, AccessScope, GrantSource, TaskConnection, TaskSocket};
+pub use control::{Control, RpcStream};
+pub use logs::LogDeduplicator;
+pub use server::{CallerContext, DockerEngine};
 pub use spec::{AS_SENT_LABEL, PREVIOUS_LABEL};

@@ -1,9 +1,9 @@
-//! The output of services, tasks and containers.
+//! Log endpoints for services, tasks and containers.
 //!
-//! *On failure*: lines that may be missing are named at the end of the stream, as an error, which is what a swarm does.
+//! *On failure*: if lines may be missing, the stream ends with an error that gives the reason, as in Swarm.
 
+mod dedup;
 mod lines;
-mod printed;
 
 use std::collections::HashMap;
 
@@ -12,39 +12,39 @@ use cluster_pb::control::v1::{LogLine, LogSearch, LogsRequest};
 use futures::stream;
 use jiff::Timestamp;
 
-use self::lines::Lines;
-use crate::call::Call;
-use crate::containers::{self, Container};
-use crate::error::Error;
-use crate::frames::{Channel, Framing};
-use crate::mirror::Mirror;
+use self::lines::LogReader;
+use crate::containers::{self, TaskContainer};
+use crate::context::RequestContext;
+use crate::error::DockerError;
+use crate::frames::{StreamChannel, StreamFraming};
+use crate::mirror::ClusterMirror;
 use crate::reply::{self, Reply};
 use crate::route::routes;
 use crate::time::NANOS_PER_MS;
 use crate::{ids, tasks};
 
-pub use printed::Printed;
+pub use dedup::LogDeduplicator;
 
 routes! {
-    GET "/services/{}/logs" View => of_service;
-    GET "/tasks/{}/logs" View => of_task;
-    GET "/containers/{}/logs" View => of_container;
+    GET "/services/{}/logs" View => service_logs;
+    GET "/tasks/{}/logs" View => task_logs;
+    GET "/containers/{}/logs" View => container_logs;
 }
 
-/// Tasks whose details are remembered.
-const TASKS_MAX: usize = 10_000;
+/// Maximum number of tasks whose details string is cached.
+const MAX_CACHED_TASKS: usize = 10_000;
 
-/// Whose lines are wanted.
-struct Subject {
+/// The service, task or container whose logs are requested.
+struct LogSource {
     request: LogsRequest,
-    framing: Framing,
-    /// None for a container, whose lines have no details.
+    framing: StreamFraming,
+    /// `None` for a container, whose lines carry no details.
     service_id: Option<String>,
 }
 
-/// Which lines the client wants, and how.
+/// The line selection and formatting that the client requested.
 #[derive(Debug)]
-struct Wanted {
+struct LogRequestOptions {
     stdout: bool,
     stderr: bool,
     timestamps: bool,
@@ -53,91 +53,102 @@ struct Wanted {
     until_nanos: Option<u64>,
 }
 
-async fn of_service(call: Call) -> Result<Reply, Error> {
-    let objects = call.objects().await?;
-    let service = objects.find_service(&call.name)?;
-    // A service with a schedule runs nothing itself.
+async fn service_logs(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let objects = ctx.objects().await?;
+    let service = objects.find_service(&ctx.name)?;
+    // A scheduled service has no tasks of its own, so its most recently launched job is used.
     let launched = objects.services.values().filter(|job| job.parent_id == service.id);
     let service = launched.max_by_key(|job| job.created_at_ms).map_or(service, |job| &**job);
     let spec = objects.revision(&service.id, service.revision);
     let options = spec.and_then(|spec| spec.container.as_ref()?.options.as_ref());
-    let subject = Subject {
+    let source = LogSource {
         request: LogsRequest { service: service.id.clone(), ..Default::default() },
-        framing: Framing { is_terminal: options.is_some_and(|options| options.tty) },
+        framing: StreamFraming { is_terminal: options.is_some_and(|options| options.tty) },
         service_id: Some(service.id.clone()),
     };
-    send(call, subject).await
+    stream_logs(ctx, source).await
 }
 
-async fn of_task(call: Call) -> Result<Reply, Error> {
-    let objects = call.objects().await?;
-    let task = tasks::find(&objects, &call.name)?;
+async fn task_logs(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let objects = ctx.objects().await?;
+    let task = tasks::find(&objects, &ctx.name)?;
     let service_id = Some(task.service_id.clone());
-    send(call, Subject { service_id, ..Subject::of(&Container::of(&objects, task)) }).await
+    stream_logs(
+        ctx,
+        LogSource { service_id, ..LogSource::from_container(&TaskContainer::new(&objects, task)) },
+    )
+    .await
 }
 
-async fn of_container(call: Call) -> Result<Reply, Error> {
-    let subject =
-        Subject::of(&containers::find(&*call.objects().await?, &call.rights, &call.name)?);
-    send(call, subject).await
+async fn container_logs(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let source = LogSource::from_container(&containers::find(
+        &*ctx.objects().await?,
+        &ctx.rights,
+        &ctx.name,
+    )?);
+    stream_logs(ctx, source).await
 }
 
-impl Subject {
-    fn of(container: &Container) -> Self {
+impl LogSource {
+    fn from_container(container: &TaskContainer) -> Self {
         let request = LogsRequest { task: container.task.id.clone(), ..Default::default() };
-        Self { request, framing: Framing { is_terminal: container.options.tty }, service_id: None }
+        Self {
+            request,
+            framing: StreamFraming { is_terminal: container.options.tty },
+            service_id: None,
+        }
     }
 }
 
-async fn send(call: Call, subject: Subject) -> Result<Reply, Error> {
-    let Subject { request, framing, service_id } = subject;
-    let wanted = Wanted::of(&call)?;
+async fn stream_logs(ctx: RequestContext, source: LogSource) -> Result<Reply, DockerError> {
+    let LogSource { request, framing, service_id } = source;
+    let options = LogRequestOptions::from_request(&ctx)?;
     let until =
         |nanos: u64| LogSearch { until_ms: (nanos / NANOS_PER_MS).max(1), ..Default::default() };
     let request = LogsRequest {
-        follow: call.is_set("follow"),
-        // `all`, and as in Docker whatever else is no count.
-        tail: call.parameter("tail").and_then(|tail| tail.parse().ok()),
-        since_ms: wanted.since_nanos / NANOS_PER_MS,
-        search: wanted.until_nanos.map(until),
+        follow: ctx.is_set("follow"),
+        // As in Docker, any value that is not a number, such as `all`, selects all lines.
+        tail: ctx.query_param("tail").and_then(|tail| tail.parse().ok()),
+        since_ms: options.since_nanos / NANOS_PER_MS,
+        search: options.until_nanos.map(until),
         ..request
     };
-    let lines = Lines::open(call.control.clone(), request).await?;
-    let details = service_id.filter(|_| wanted.details).map(|service_id| Details {
-        mirror: call.engine.mirror.clone(),
+    let lines = LogReader::open(ctx.control.clone(), request).await?;
+    let details = service_id.filter(|_| options.details).map(|service_id| TaskDetails {
+        mirror: ctx.engine.mirror.clone(),
         service_id,
-        known: HashMap::new(),
+        cache: HashMap::new(),
     });
-    let writer = Writer { lines, wanted, framing, details };
-    let frames = stream::unfold(Progress::Going(Box::new(writer)), Progress::next);
-    Ok(reply::stream(framing.content_type(call.version), frames))
+    let writer = LogWriter { lines, options, framing, details };
+    let frames = stream::unfold(LogStreamState::Streaming(Box::new(writer)), LogStreamState::next);
+    Ok(reply::stream(framing.content_type(ctx.version), frames))
 }
 
-impl Wanted {
-    fn of(call: &Call) -> Result<Self, Error> {
-        let (stdout, stderr) = (call.is_set("stdout"), call.is_set("stderr"));
+impl LogRequestOptions {
+    fn from_request(ctx: &RequestContext) -> Result<Self, DockerError> {
+        let (stdout, stderr) = (ctx.is_set("stdout"), ctx.is_set("stderr"));
         if !stdout && !stderr {
-            return Err(Error::invalid(
+            return Err(DockerError::invalid(
                 "you must choose at least one stream: stdout=1 or stderr=1",
             ));
         }
         Ok(Self {
             stdout,
             stderr,
-            timestamps: call.is_set("timestamps"),
-            details: call.is_set("details"),
-            since_nanos: call.moment_nanos("since")?.unwrap_or(0),
-            until_nanos: call.moment_nanos("until")?.filter(|nanos| *nanos > 0),
+            timestamps: ctx.is_set("timestamps"),
+            details: ctx.is_set("details"),
+            since_nanos: ctx.timestamp_param("since")?.unwrap_or(0),
+            until_nanos: ctx.timestamp_param("until")?.filter(|nanos| *nanos > 0),
         })
     }
 
-    /// None: the line is not wanted. Managers select by whole milliseconds.
-    fn channel(&self, line: &LogLine) -> Option<Channel> {
-        let is_in_time =
+    /// Returns the line's channel, or `None` if the line is filtered out. Managers filter only by whole milliseconds.
+    fn channel(&self, line: &LogLine) -> Option<StreamChannel> {
+        let is_in_range =
             (self.since_nanos..=self.until_nanos.unwrap_or(u64::MAX)).contains(&line.unix_nanos);
         match line.stream.as_str() {
-            "stderr" => (is_in_time && self.stderr).then_some(Channel::Stderr),
-            _ => (is_in_time && self.stdout).then_some(Channel::Stdout),
+            "stderr" => (is_in_range && self.stderr).then_some(StreamChannel::Stderr),
+            _ => (is_in_range && self.stdout).then_some(StreamChannel::Stdout),
         }
     }
 
@@ -148,82 +159,88 @@ impl Wanted {
     }
 }
 
-/// What `docker service logs` needs to name the task of each line.
-struct Details {
-    mirror: Mirror,
+/// Builds the details (node, service and task IDs) from which `docker service logs` derives each line's task name.
+struct TaskDetails {
+    mirror: ClusterMirror,
     service_id: String,
-    known: HashMap<String, String>,
+    cache: HashMap<String, String>,
 }
 
-impl Details {
-    async fn of(&mut self, line: &LogLine) -> &str {
-        if !self.known.contains_key(&line.task_id) {
-            // The client will ask for the task, and gives up if it is unknown.
-            self.mirror.until(|objects| objects.tasks.contains_key(&line.task_id)).await;
+impl TaskDetails {
+    async fn for_line(&mut self, line: &LogLine) -> &str {
+        if !self.cache.contains_key(&line.task_id) {
+            // Wait until the mirror has the task: the client will inspect it, and aborts if it is not found.
+            self.mirror.wait_until(|objects| objects.tasks.contains_key(&line.task_id)).await;
             let objects = self.mirror.objects().await.unwrap_or_default();
             let node_id = objects.tasks.get(&line.task_id).map_or("", |task| &task.node_id);
             let details = format!(
                 "com.docker.swarm.node.id={node_id},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
                 self.service_id,
-                ids::task(&line.task_id)
+                ids::reverse_task_id(&line.task_id)
             );
-            if self.known.len() >= TASKS_MAX {
-                self.known.clear();
+            if self.cache.len() >= MAX_CACHED_TASKS {
+                self.cache.clear();
             }
-            self.known.insert(line.task_id.clone(), details);
+            self.cache.insert(line.task_id.clone(), details);
         }
-        self.known.get(&line.task_id).map_or("", String::as_str)
+        self.cache.get(&line.task_id).map_or("", String::as_str)
     }
 }
 
-struct Writer {
-    lines: Lines,
-    wanted: Wanted,
-    framing: Framing,
-    details: Option<Details>,
+struct LogWriter {
+    lines: LogReader,
+    options: LogRequestOptions,
+    framing: StreamFraming,
+    details: Option<TaskDetails>,
 }
 
-impl Writer {
-    async fn frame(&mut self) -> Result<Option<Bytes>, Error> {
+impl LogWriter {
+    async fn next_frame(&mut self) -> Result<Option<Bytes>, DockerError> {
         while let Some(line) = self.lines.next().await? {
-            let Some(channel) = self.wanted.channel(&line) else { continue };
+            let Some(channel) = self.options.channel(&line) else { continue };
             let details = match &mut self.details {
-                Some(details) => details.of(&line).await,
+                Some(details) => details.for_line(&line).await,
                 None => "",
             };
-            let prefix = self.wanted.prefix(&line, details);
+            let prefix = self.options.prefix(&line, details);
             let text = line.text.strip_suffix(b"\n").unwrap_or(&line.text);
             return Ok(Some(self.framing.frame(channel, &[prefix.as_bytes(), text, b"\n"])));
         }
         Ok(None)
     }
 
-    fn failure(&self, why: &str) -> Bytes {
-        self.framing.frame(Channel::Failure, &[b"incomplete log stream: ", why.as_bytes(), b"\n"])
+    fn error_frame(&self, reason: &str) -> Bytes {
+        self.framing.frame(
+            StreamChannel::SystemError,
+            &[b"incomplete log stream: ", reason.as_bytes(), b"\n"],
+        )
     }
 }
 
-enum Progress {
-    Going(Box<Writer>),
-    /// Not all clients know frames with a failure, so the connection breaks after that one.
-    Broken(Error),
-    Over,
+enum LogStreamState {
+    Streaming(Box<LogWriter>),
+    /// An error frame was sent. The connection is aborted next, because not all clients understand error frames.
+    Failed(DockerError),
+    Finished,
 }
 
-impl Progress {
-    async fn next(self) -> Option<(Result<Bytes, Error>, Self)> {
+impl LogStreamState {
+    async fn next(self) -> Option<(Result<Bytes, DockerError>, Self)> {
         match self {
-            Self::Going(mut writer) => match writer.frame().await {
-                Ok(Some(frame)) => Some((Ok(frame), Self::Going(writer))),
-                Ok(None) => Some((Ok(writer.failure(&writer.lines.missing()?)), Self::Over)),
-                Err(error) => Some((Ok(writer.failure(&error.message)), Self::Broken(error))),
+            Self::Streaming(mut writer) => match writer.next_frame().await {
+                Ok(Some(frame)) => Some((Ok(frame), Self::Streaming(writer))),
+                Ok(None) => Some((
+                    Ok(writer.error_frame(&writer.lines.incomplete_reason()?)),
+                    Self::Finished,
+                )),
+                Err(error) => Some((Ok(writer.error_frame(&error.message)), Self::Failed(error))),
             },
-            Self::Broken(error) => {
-                // The server sends what it has only while it waits for more.
+            Self::Failed(error) => {
+                // Yield so that the error frame is sent: the server flushes only while the body is pending.
                 tokio::task::yield_now().await;
-                Some((Err(error), Self::Over))
+                Some((Err(error), Self::Finished))
             }
-            Self::Over => None,
+            Self::Finished => None,
         }
     }
 }
@@ -233,8 +250,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_nine_decimals_then_details_and_is_chosen_by_the_nanosecond() {
-        let wanted = Wanted {
+    fn lines_are_prefixed_and_filtered_with_nanosecond_precision() {
+        let options = LogRequestOptions {
             stdout: true,
             stderr: false,
             timestamps: true,
@@ -248,12 +265,12 @@ mod tests {
             ..Default::default()
         };
         let first = line("stdout", 1_500_000_000);
-        assert_eq!(wanted.prefix(&first, "a=b"), "1970-01-01T00:00:01.500000000Z a=b ");
-        assert_eq!(wanted.channel(&first), Some(Channel::Stdout));
+        assert_eq!(options.prefix(&first, "a=b"), "1970-01-01T00:00:01.500000000Z a=b ");
+        assert_eq!(options.channel(&first), Some(StreamChannel::Stdout));
         for (stream, nanos) in
             [("stderr", 1_500_000_000), ("stdout", 1_499_999_999), ("stdout", 1_500_000_002)]
         {
-            assert_eq!(wanted.channel(&line(stream, nanos)), None);
+            assert_eq!(options.channel(&line(stream, nanos)), None);
         }
     }
 }

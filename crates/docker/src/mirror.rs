@@ -1,142 +1,149 @@
-//! A copy of the cluster's services, tasks and workers that follows `Watch`, so that clients which poll cost the managers
-//! nothing.
+//! A local mirror of the cluster's services, tasks and workers. It is updated through `Watch`, so that polling clients
+//! put no load on the managers.
 //!
-//! *On failure* the copy is dropped and read anew: requests wait for it, and never get an old one. It is also dropped
-//! when nobody has asked for a while.
+//! *On failure* the snapshot is discarded and reloaded. Requests wait for the new snapshot and never get a stale one.
+//! The snapshot is also discarded after a period without requests.
 
-mod objects;
+mod snapshot;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cluster_pb::control::v1::WatchRequest;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::StreamExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::control::Control;
-use crate::error::Error;
+use crate::error::DockerError;
 
-pub use objects::Objects;
+pub use snapshot::ClusterSnapshot;
 
-/// Long enough for an election.
-const READ_WITHIN: Duration = Duration::from_secs(15);
-const SHOWN_WITHIN: Duration = Duration::from_secs(3);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// More than the period of programs that poll: Traefik's is 15 s, Prometheus' a minute.
-const UNUSED_MAX: Duration = Duration::from_secs(150);
+/// Maximum time that a request waits for a snapshot. This is long enough for a leader election.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15);
+const WRITE_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Time without requests after which the watch stops. This exceeds common polling intervals: 15 s for Traefik and one
+/// minute for Prometheus.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[derive(Clone)]
-pub struct Mirror(Arc<Inner>);
+pub struct ClusterMirror(Arc<MirrorInner>);
 
-struct Inner {
+struct MirrorInner {
     control: Arc<dyn Control>,
-    copy: watch::Sender<Copy>,
-    /// None: nothing follows the cluster.
-    last_asked: Mutex<Option<Instant>>,
+    state: watch::Sender<MirrorState>,
+    /// Time of the last request, or `None` if the watch task is not running.
+    last_used: Mutex<Option<Instant>>,
 }
 
 #[derive(Clone)]
-enum Copy {
-    Coming,
-    Current(Arc<Objects>),
-    Failed(Failure),
+enum MirrorState {
+    Loading,
+    Current(Arc<ClusterSnapshot>),
+    Failed(ApiError),
 }
 
-impl Mirror {
+impl ClusterMirror {
     pub fn new(control: Arc<dyn Control>) -> Self {
-        let copy = watch::Sender::new(Copy::Coming);
-        Self(Arc::new(Inner { control, copy, last_asked: Mutex::new(None) }))
+        let state = watch::Sender::new(MirrorState::Loading);
+        Self(Arc::new(MirrorInner { control, state, last_used: Mutex::new(None) }))
     }
 
-    pub async fn objects(&self) -> Result<Arc<Objects>, Error> {
-        self.first(READ_WITHIN, |_| true).await
+    pub async fn objects(&self) -> Result<Arc<ClusterSnapshot>, DockerError> {
+        self.wait_for_snapshot(SNAPSHOT_TIMEOUT, |_| true).await
     }
 
-    /// Waits until a write shows, so that its author reads it. The write has happened, so this cannot fail.
-    pub async fn until(&self, shows: impl Fn(&Objects) -> bool) {
-        let _ = self.first(SHOWN_WITHIN, shows).await;
+    /// Waits until a write is visible in the mirror, so that the client reads its own write. Errors are ignored,
+    /// because the write has already succeeded.
+    pub async fn wait_until(&self, is_visible: impl Fn(&ClusterSnapshot) -> bool) {
+        let _ = self.wait_for_snapshot(WRITE_VISIBILITY_TIMEOUT, is_visible).await;
     }
 
-    /// The next copy that differs from this one.
-    pub async fn after(&self, seen: &Objects) -> Result<Arc<Objects>, Error> {
+    /// Waits for a snapshot whose index differs from that of `seen`.
+    pub async fn next_snapshot(
+        &self,
+        seen: &ClusterSnapshot,
+    ) -> Result<Arc<ClusterSnapshot>, DockerError> {
         loop {
-            // Asking again keeps the copy in use.
-            let next = self.first(READ_WITHIN, |objects| objects.index != seen.index).await;
-            if next.is_ok() || !matches!(*self.0.copy.borrow(), Copy::Current(_)) {
+            // Each iteration resets the idle timeout.
+            let next = self
+                .wait_for_snapshot(SNAPSHOT_TIMEOUT, |objects| objects.index != seen.index)
+                .await;
+            if next.is_ok() || !matches!(*self.0.state.borrow(), MirrorState::Current(_)) {
                 return next;
             }
         }
     }
 
-    async fn first(
+    async fn wait_for_snapshot(
         &self,
-        within: Duration,
-        fits: impl Fn(&Objects) -> bool,
-    ) -> Result<Arc<Objects>, Error> {
-        if self.0.last_asked().replace(Instant::now()).is_none() {
-            tokio::spawn(self.0.clone().follow());
+        max_wait: Duration,
+        predicate: impl Fn(&ClusterSnapshot) -> bool,
+    ) -> Result<Arc<ClusterSnapshot>, DockerError> {
+        if self.0.last_used().replace(Instant::now()).is_none() {
+            tokio::spawn(self.0.clone().run_watch());
         }
-        let mut copies = self.0.copy.subscribe();
-        let is_final = |copy: &Copy| match copy {
-            Copy::Coming => false,
-            Copy::Current(objects) => fits(objects),
-            Copy::Failed(failure) => !failure.code.is_retryable(),
+        let mut states = self.0.state.subscribe();
+        let is_final = |state: &MirrorState| match state {
+            MirrorState::Loading => false,
+            MirrorState::Current(objects) => predicate(objects),
+            MirrorState::Failed(failure) => !failure.code.is_retryable(),
         };
-        let copy = timeout(within, copies.wait_for(is_final)).await;
-        let copy = copy.ok().and_then(Result::ok).map(|copy| copy.clone());
-        match copy.unwrap_or_else(|| self.0.copy.borrow().clone()) {
-            Copy::Current(objects) if fits(&objects) => Ok(objects),
-            Copy::Failed(failure) => Err(failure.into()),
+        let state = timeout(max_wait, states.wait_for(is_final)).await;
+        let state = state.ok().and_then(Result::ok).map(|state| state.clone());
+        match state.unwrap_or_else(|| self.0.state.borrow().clone()) {
+            MirrorState::Current(objects) if predicate(&objects) => Ok(objects),
+            MirrorState::Failed(failure) => Err(failure.into()),
             _ => {
-                Err(Failure::new(Code::Busy, "no manager has sent the cluster's state yet").into())
+                Err(ApiError::new(Code::Busy, "no manager has sent the cluster's state yet").into())
             }
         }
     }
 }
 
-impl Inner {
-    fn last_asked(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last_asked.lock().unwrap_or_else(PoisonError::into_inner)
+impl MirrorInner {
+    fn last_used(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last_used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn follow(self: Arc<Self>) {
-        let again_and_again = async {
+    async fn run_watch(self: Arc<Self>) {
+        let watch_loop = async {
             loop {
-                let failure = self.read().await.err();
-                self.copy.send_replace(failure.map_or(Copy::Coming, Copy::Failed));
-                sleep(RETRY_PAUSE).await;
+                let failure = self.watch_once().await.err();
+                self.state.send_replace(failure.map_or(MirrorState::Loading, MirrorState::Failed));
+                sleep(RETRY_DELAY).await;
             }
         };
         tokio::select! {
-            () = again_and_again => {}
-            () = self.unused() => {}
+            () = watch_loop => {}
+            () = self.wait_until_idle() => {}
         }
     }
 
-    async fn unused(&self) {
+    async fn wait_until_idle(&self) {
         loop {
-            sleep(UNUSED_MAX).await;
-            let mut last_asked = self.last_asked();
-            if last_asked.is_none_or(|at| at.elapsed() >= UNUSED_MAX) {
-                self.copy.send_replace(Copy::Coming);
-                *last_asked = None;
+            sleep(IDLE_TIMEOUT).await;
+            let mut last_used = self.last_used();
+            if last_used.is_none_or(|at| at.elapsed() >= IDLE_TIMEOUT) {
+                self.state.send_replace(MirrorState::Loading);
+                *last_used = None;
                 return;
             }
         }
     }
 
-    async fn read(&self) -> Result<(), Failure> {
+    async fn watch_once(&self) -> Result<(), ApiError> {
         let request =
             WatchRequest { objects: true, revisions: true, follow: true, ..Default::default() };
         let mut responses = self.control.watch(request).await?;
-        let mut objects = Objects::default();
+        let mut objects = ClusterSnapshot::default();
         while let Some(response) = responses.next().await.transpose()? {
             let is_current = response.current;
             objects.apply(response);
             if is_current {
-                self.copy.send_replace(Copy::Current(Arc::new(objects.clone())));
+                self.state.send_replace(MirrorState::Current(Arc::new(objects.clone())));
             }
         }
         Ok(())

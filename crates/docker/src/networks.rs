@@ -1,4 +1,5 @@
-//! Networks: ours as overlay networks, and the four that every Docker engine of a swarm has.
+//! Network endpoints. The cluster's networks appear as overlay networks, next to the four that every Swarm node
+//! predefines.
 
 pub mod prune;
 pub mod spec;
@@ -11,12 +12,12 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::call::Call;
-use crate::error::Error;
-use crate::filters::Filters;
+use crate::context::RequestContext;
+use crate::error::DockerError;
+use crate::filters::QueryFilters;
 use crate::reply::{self, Reply};
 use crate::route::routes;
-use crate::time::moment;
+use crate::time::format_time;
 
 routes! {
     GET "/networks" Discover => list;
@@ -26,14 +27,15 @@ routes! {
     DELETE "/networks/{}" Manage => remove;
 }
 
-/// No task is in it: published ports need no network here. Programs look for it to leave it out.
+/// ID of the `ingress` network. No task is attached to it, because published ports need no network here, but clients
+/// look it up in order to exclude it.
 pub const INGRESS_ID: &str = "1ngress000000000000000000";
 pub const HOST_ID: &str = "f001000000000000000000000000000000000000000000000000000000000000";
 pub const NONE_ID: &str = "f002000000000000000000000000000000000000000000000000000000000000";
-/// Nothing can join it.
+/// ID of the `bridge` network, to which nothing can attach.
 pub const BRIDGE_ID: &str = "f003000000000000000000000000000000000000000000000000000000000000";
 
-/// Id, name and driver.
+/// ID, name and driver of each predefined network.
 const PREDEFINED: [(&str, &str, &str); 4] = [
     (INGRESS_ID, "ingress", "overlay"),
     (HOST_ID, "host", "host"),
@@ -41,28 +43,31 @@ const PREDEFINED: [(&str, &str, &str); 4] = [
     (BRIDGE_ID, "bridge", "bridge"),
 ];
 
-/// Longer than most tasks take to stop, and shorter than the minute after which docker-py gives up.
-const TASKS_END_WITHIN: Duration = Duration::from_secs(50);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum time that a removal waits for tasks to stop. Most tasks stop sooner, and docker-py times out after one
+/// minute.
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(50);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Among the cluster's networks and the predefined ones.
-pub fn find(networks: &[pb::Network], wanted: &str) -> Result<pb::Network, Error> {
+/// Finds a network among the cluster's networks and the predefined networks.
+pub fn find(networks: &[pb::Network], query: &str) -> Result<pb::Network, DockerError> {
     let predefined = predefined(networks);
     let all = networks.iter().chain(&predefined);
-    crate::find::find("network", wanted, all.map(|it| (&it.id, &it.name, it))).cloned()
+    crate::find::find("network", query, all.map(|entry| (&entry.id, &entry.name, entry))).cloned()
 }
 
-/// `clusterctl` can create networks called `ingress` and `bridge`, which then have these names.
+/// Returns the predefined networks, except for any that are shadowed: `clusterctl` can create networks named `ingress`
+/// and `bridge`.
 fn predefined(networks: &[pb::Network]) -> Vec<pb::Network> {
-    let created_at_ms = networks.iter().map(|it| it.created_at_ms).min().unwrap_or(0);
-    let free = PREDEFINED.iter().filter(|(_, name, _)| networks.iter().all(|it| it.name != *name));
+    let created_at_ms = networks.iter().map(|entry| entry.created_at_ms).min().unwrap_or(0);
+    let unshadowed =
+        PREDEFINED.iter().filter(|(_, name, _)| networks.iter().all(|entry| entry.name != *name));
     let network = |&(id, name, _): &(&str, &str, &str)| pb::Network {
         id: id.into(),
         name: name.into(),
         created_at_ms,
         ..Default::default()
     };
-    free.map(network).collect()
+    unshadowed.map(network).collect()
 }
 
 fn driver(network: &pb::Network) -> &'static str {
@@ -74,115 +79,120 @@ fn scope(network: &pb::Network) -> &'static str {
 }
 
 fn is_permanent(network: &pb::Network) -> bool {
-    network.name == cluster_model::network::DEFAULT
+    network.name == cluster_model::network::DEFAULT_NETWORK
         || PREDEFINED.iter().any(|(id, ..)| *id == network.id)
 }
 
-fn shown(network: &pb::Network) -> Value {
-    let (labels, mut sent) = spec::split(&network.labels);
+fn to_json(network: &pb::Network) -> Value {
+    let (labels, mut extras) = spec::split_labels(&network.labels);
     if network.encrypted == Some(true) {
-        sent.options.entry(spec::ENCRYPTED.into()).or_default();
+        extras.options.entry(spec::ENCRYPTED_OPTION.into()).or_default();
     }
-    let range = |it: &String| json!({ "Subnet": it, "Gateway": sent.gateways.get(it) });
+    let range =
+        |subnet: &String| json!({ "Subnet": subnet, "Gateway": extras.gateways.get(subnet) });
     let ranges: Value = network.subnets.iter().map(range).collect();
     json!({
         "Name": network.name,
         "Id": network.id,
-        "Created": moment(network.created_at_ms),
+        "Created": format_time(network.created_at_ms),
         "Scope": scope(network),
         "Driver": driver(network),
         "EnableIPv4": true,
         "EnableIPv6": network.ipv6,
         "IPAM": { "Driver": "default", "Options": {}, "Config": ranges },
         "Internal": network.internal,
-        "Attachable": sent.attachable,
+        "Attachable": extras.attachable,
         "Ingress": network.id == INGRESS_ID,
         "ConfigFrom": { "Network": "" },
         "ConfigOnly": false,
-        // Ansible would try to disconnect each one that its playbook does not name.
+        // This stays empty, because Ansible would try to disconnect every container that its playbook does not list.
         "Containers": {},
-        "Options": sent.options,
+        "Options": extras.options,
         "Labels": labels,
     })
 }
 
-fn is_admitted(network: &pb::Network, filters: &Filters, dangling: Option<bool>) -> bool {
+fn matches_filters(network: &pb::Network, filters: &QueryFilters, dangling: Option<bool>) -> bool {
     let is_dangling = network.services.is_empty() && !is_permanent(network);
-    filters.admit_part("name", &network.name)
-        && filters.admit_part("id", &network.id)
-        && filters.admit_labels("label", &network.labels)
-        && filters.admit_equal("driver", driver(network))
-        && filters.admit_equal("scope", scope(network))
-        && filters.admit_equal("type", if scope(network) == "local" { "builtin" } else { "custom" })
-        && dangling.is_none_or(|wanted| wanted == is_dangling)
+    filters.matches_substring("name", &network.name)
+        && filters.matches_substring("id", &network.id)
+        && filters.matches_labels("label", &network.labels)
+        && filters.matches_exact("driver", driver(network))
+        && filters.matches_exact("scope", scope(network))
+        && filters
+            .matches_exact("type", if scope(network) == "local" { "builtin" } else { "custom" })
+        && dangling.is_none_or(|expected| expected == is_dangling)
 }
 
-async fn list(call: Call) -> Result<Reply, Error> {
-    let filters = call.filters(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
-    let dangling = filters.truth("dangling")?;
-    let networks = call.engine.lists.networks().await?;
+async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let filters = ctx.filters(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
+    let dangling = filters.bool_value("dangling")?;
+    let networks = ctx.engine.lists.networks().await?;
     let predefined = predefined(&networks);
     let all = networks.iter().chain(&predefined);
-    Ok(reply::list(all.filter(|it| is_admitted(it, &filters, dangling)).map(shown)))
+    Ok(reply::list(all.filter(|network| matches_filters(network, &filters, dangling)).map(to_json)))
 }
 
-async fn inspect(call: Call) -> Result<Reply, Error> {
-    let network = find(&call.engine.lists.networks().await?, &call.name)?;
-    let mut shown = shown(&network);
-    match call.parameter("scope").as_deref() {
+async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let network = find(&ctx.engine.lists.networks().await?, &ctx.name)?;
+    let mut rendered = to_json(&network);
+    match ctx.query_param("scope").as_deref() {
         // For `service create --network host`, the CLI looks among the swarm's networks.
-        Some("swarm") => shown["Scope"] = "swarm".into(),
-        Some(wanted) if wanted != scope(&network) => {
-            return Err(Error::not_found("network", &call.name));
+        Some("swarm") => rendered["Scope"] = "swarm".into(),
+        Some(expected) if expected != scope(&network) => {
+            return Err(DockerError::not_found("network", &ctx.name));
         }
         _ => {}
     }
-    Ok(reply::ok(shown))
+    Ok(reply::ok(rendered))
 }
 
-async fn create(mut call: Call) -> Result<Reply, Error> {
-    let spec: spec::Spec = call.body().await?;
+async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let spec: spec::NetworkCreateBody = ctx.body().await?;
     if PREDEFINED.iter().any(|(_, name, _)| *name == spec.name) {
         let message = format!("{} is a pre-defined network and cannot be created", spec.name);
-        return Err(Error::new(StatusCode::FORBIDDEN, message));
+        return Err(DockerError::new(StatusCode::FORBIDDEN, message));
     }
-    let (request, mut warnings) = spec.request()?;
+    let (request, mut warnings) = spec.into_request()?;
     let name = request.name.clone();
-    let created = call.control.create_network(request).await;
-    call.engine.lists.forget().await;
+    let created = ctx.control.create_network(request).await;
+    ctx.engine.lists.invalidate().await;
     let created = created.map_err(|failure| match failure.code {
-        // Scripts search for these words.
-        Code::NameTaken => {
-            Error::new(StatusCode::CONFLICT, format!("network with name {name} already exists"))
-        }
+        // Scripts match on this message.
+        Code::NameTaken => DockerError::new(
+            StatusCode::CONFLICT,
+            format!("network with name {name} already exists"),
+        ),
         _ => failure.into(),
     })?;
     warnings.extend(created.warnings);
     Ok(reply::created(json!({ "Id": created.id, "Warning": warnings.join("; ") })))
 }
 
-/// `docker stack rm` removes a network right after its services, whose tasks keep it until they have stopped.
-async fn remove(call: Call) -> Result<Reply, Error> {
-    call.engine.lists.forget().await;
-    let network = find(&call.engine.lists.networks().await?, &call.name)?;
+/// Removes a network, retrying while only stopping tasks use it. `docker stack rm` removes a network immediately after
+/// its services, whose tasks hold the network until they have stopped.
+async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
+    ctx.engine.lists.invalidate().await;
+    let network = find(&ctx.engine.lists.networks().await?, &ctx.name)?;
     if is_permanent(&network) {
         let message = format!("{} is a pre-defined network and cannot be removed", network.name);
-        return Err(Error::new(StatusCode::FORBIDDEN, message));
+        return Err(DockerError::new(StatusCode::FORBIDDEN, message));
     }
-    let objects = call.objects().await?;
-    let mut names = objects.services.values().filter_map(|it| Some(&it.spec.as_ref()?.name));
+    let objects = ctx.objects().await?;
+    let mut names =
+        objects.services.values().filter_map(|service| Some(&service.spec.as_ref()?.name));
     let has_services = names.any(|name| network.services.contains(name));
-    let deadline = Instant::now() + TASKS_END_WITHIN;
+    let deadline = Instant::now() + TASK_STOP_TIMEOUT;
     loop {
         let request = pb::RemoveNetworkRequest { network: network.id.clone() };
-        let removed = call.control.remove_network(request).await;
+        let removed = ctx.control.remove_network(request).await;
         let is_in_use = removed.as_ref().is_err_and(|failure| failure.code == Code::NetworkInUse);
         if !is_in_use || has_services || Instant::now() >= deadline {
-            call.engine.lists.forget().await;
+            ctx.engine.lists.invalidate().await;
             removed?;
             return Ok(reply::empty(StatusCode::NO_CONTENT));
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -191,10 +201,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_of_the_cluster_hides_the_predefined_one_of_its_name() {
-        let own = [pb::Network { id: "x".into(), name: "bridge".into(), ..Default::default() }];
-        assert_eq!(shown(&find(&own, "bridge").unwrap())["Driver"], "overlay");
-        assert_eq!(shown(&find(&[], "bridge").unwrap())["Driver"], "bridge");
-        assert_eq!(find(&own, HOST_ID).unwrap().name, "host");
+    fn cluster_network_shadows_predefined_network() {
+        let networks =
+            [pb::Network { id: "x".into(), name: "bridge".into(), ..Default::default() }];
+        assert_eq!(to_json(&find(&networks, "bridge").unwrap())["Driver"], "overlay");
+        assert_eq!(to_json(&find(&[], "bridge").unwrap())["Driver"], "bridge");
+        assert_eq!(find(&networks, HOST_ID).unwrap().name, "host");
     }
 }

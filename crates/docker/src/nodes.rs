@@ -1,6 +1,6 @@
 //! Nodes: list, inspect, update and remove.
 
-mod machines;
+mod swarm_node;
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use cluster_pb::control::v1 as pb;
 use http::StatusCode;
 use serde::Deserialize;
 
-use crate::access::Rights;
-use crate::call::Call;
-use crate::error::Error;
-use crate::mirror::Objects;
+use crate::access::CallerRights;
+use crate::context::RequestContext;
+use crate::error::DockerError;
+use crate::mirror::ClusterSnapshot;
 use crate::reply::{self, Reply};
 use crate::route::routes;
 
-pub use machines::{Machine, has_manager_beside};
+pub use swarm_node::{SwarmNode, has_colocated_manager};
 
 routes! {
     GET "/nodes" Discover => list;
@@ -26,132 +26,150 @@ routes! {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Spec {
+struct NodeUpdateBody {
     name: String,
     labels: BTreeMap<String, String>,
     role: String,
     availability: String,
 }
 
-pub fn all<'a>(objects: &'a Objects, cluster: &'a pb::GetClusterResponse) -> Vec<Machine<'a>> {
-    machines::all(objects.workers.values().map(|worker| &**worker), &cluster.managers)
-}
-
-/// The node that the caller takes for the one it talks to.
-///
-/// A task gets its own: Dozzle and Portainer's agent tell their instances apart by it. A user gets a manager, the same
-/// one after an election, and if possible one that runs tasks, because scripts label it to place services there.
-pub fn own<'a>(machines: &[Machine<'a>], rights: &Rights) -> Option<Machine<'a>> {
-    let mut machines = machines.iter().copied();
-    match &rights.node_id {
-        Some(id) => machines.find(|machine| machine.id() == id),
-        None => machines
-            .filter(|machine| machine.manager().is_some())
-            .min_by_key(|machine| (machine.worker().is_none(), machine.name())),
-    }
-}
-
-/// Traefik asks for the node of each task, by its id: that goes through no other nodes.
-pub fn look_up<'a>(
-    objects: &'a Objects,
+pub fn all<'a>(
+    objects: &'a ClusterSnapshot,
     cluster: &'a pb::GetClusterResponse,
-    wanted: &str,
-) -> Result<Machine<'a>, Error> {
-    match objects.workers.get(wanted) {
-        Some(worker) if !machines::has_manager_beside(worker, &cluster.managers) => {
-            Ok(Machine::Worker(worker))
-        }
-        _ => find(&all(objects, cluster), wanted),
+) -> Vec<SwarmNode<'a>> {
+    swarm_node::all(objects.workers.values().map(|worker| &**worker), &cluster.managers)
+}
+
+/// Returns the node that is presented to the caller as the local Docker host.
+///
+/// A task gets its own node, because Dozzle and Portainer's agent identify their instances by node. A user gets a
+/// manager that does not change with elections. A manager that runs tasks is preferred, because scripts label this node
+/// to place services on it.
+pub fn local_node<'a>(nodes: &[SwarmNode<'a>], rights: &CallerRights) -> Option<SwarmNode<'a>> {
+    let mut nodes = nodes.iter().copied();
+    match &rights.node_id {
+        Some(id) => nodes.find(|node| node.id() == id),
+        None => nodes
+            .filter(|node| node.manager().is_some())
+            .min_by_key(|node| (node.worker().is_none(), node.name())),
     }
 }
 
-/// A machine also answers to the id and the name of its manager.
-fn find<'a>(machines: &[Machine<'a>], wanted: &str) -> Result<Machine<'a>, Error> {
-    let candidates = machines.iter().map(|it| (it.id(), it.name(), *it));
-    let mut found = crate::find::find("node", wanted, candidates);
+/// Finds a node. Lookup by worker ID avoids scanning all nodes, because Traefik does it for every task.
+pub fn look_up<'a>(
+    objects: &'a ClusterSnapshot,
+    cluster: &'a pb::GetClusterResponse,
+    query: &str,
+) -> Result<SwarmNode<'a>, DockerError> {
+    match objects.workers.get(query) {
+        Some(worker) if !swarm_node::has_colocated_manager(worker, &cluster.managers) => {
+            Ok(SwarmNode::Worker(worker))
+        }
+        _ => find(&all(objects, cluster), query),
+    }
+}
+
+/// Finds a node by ID or name, falling back to the ID and name of the node's manager.
+fn find<'a>(nodes: &[SwarmNode<'a>], query: &str) -> Result<SwarmNode<'a>, DockerError> {
+    let candidates = nodes.iter().map(|entry| (entry.id(), entry.name(), *entry));
+    let mut found = crate::find::find("node", query, candidates);
     if found.as_ref().is_err_and(|error| error.status == StatusCode::NOT_FOUND) {
-        let managers = machines.iter().filter_map(|it| Some((it.manager()?, *it)));
-        found =
-            crate::find::find("node", wanted, managers.map(|(it, all)| (&it.id, &it.name, all)));
+        let managers = nodes.iter().filter_map(|entry| Some((entry.manager()?, *entry)));
+        found = crate::find::find(
+            "node",
+            query,
+            managers.map(|(entry, node)| (&entry.id, &entry.name, node)),
+        );
     }
     found
 }
 
-async fn list(call: Call) -> Result<Reply, Error> {
-    let filters = call.filters(&["id", "label", "membership", "name", "node.label", "role"])?;
-    for (name, known) in [("role", ["manager", "worker"]), ("membership", ["accepted", "pending"])]
+async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let filters = ctx.filters(&["id", "label", "membership", "name", "node.label", "role"])?;
+    for (name, allowed) in
+        [("role", ["manager", "worker"]), ("membership", ["accepted", "pending"])]
     {
-        if let Some(value) = filters.values(name).iter().find(|it| !known.contains(&it.as_str())) {
-            let known = known.join(" or ");
-            return Err(Error::invalid(format!("invalid filter '{name}={value}'; use {known}")));
+        if let Some(value) =
+            filters.values(name).iter().find(|text| !allowed.contains(&text.as_str()))
+        {
+            let allowed = allowed.join(" or ");
+            return Err(DockerError::invalid(format!(
+                "invalid filter '{name}={value}'; use {allowed}"
+            )));
         }
     }
-    let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    let machines = all(&objects, &cluster).into_iter().filter(|machine| {
-        filters.admit_prefix("id", machine.id())
-            && filters.admit_prefix("name", machine.name())
-            && filters.admit_equal("role", machine.role())
-            && filters.admit_equal("membership", "accepted")
-            && filters.admit_labels("label", machine.engine_labels())
-            && filters.admit_labels("node.label", machine.labels())
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
+    let nodes = all(&objects, &cluster).into_iter().filter(|node| {
+        filters.matches_prefix("id", node.id())
+            && filters.matches_prefix("name", node.name())
+            && filters.matches_exact("role", node.role())
+            && filters.matches_exact("membership", "accepted")
+            && filters.matches_labels("label", node.engine_labels())
+            && filters.matches_labels("node.label", node.labels())
     });
-    Ok(reply::list(machines.map(|machine| machine.shown(&cluster))))
+    Ok(reply::list(nodes.map(|node| node.to_json(&cluster))))
 }
 
-async fn inspect(call: Call) -> Result<Reply, Error> {
-    let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    let machine = look_up(&objects, &cluster, &call.name)?;
-    let mut shown = machine.shown(&cluster);
-    // A task's socket answers as a manager does, and `/info` says so. Portainer's agent then reads this field of its
-    // own node, and crashes without it.
-    if machine.manager().is_none() && call.rights.node_id.as_deref() == Some(machine.id()) {
+async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
+    let node = look_up(&objects, &cluster, &ctx.name)?;
+    let mut rendered = node.to_json(&cluster);
+    // A task's socket behaves like a manager's, and `/info` reports that. Portainer's agent then reads this field of
+    // its own node, and crashes if it is missing.
+    if node.manager().is_none() && ctx.rights.node_id.as_deref() == Some(node.id()) {
         let leader = cluster.managers.iter().find(|manager| manager.leader);
         let address = leader.map_or("", |leader| &leader.address);
-        shown["ManagerStatus"] = machines::manager_status(false, true, address);
+        rendered["ManagerStatus"] = swarm_node::manager_status(false, true, address);
     }
-    Ok(reply::ok(shown))
+    Ok(reply::ok(rendered))
 }
 
-async fn update(mut call: Call) -> Result<Reply, Error> {
-    let (version, spec): (u64, Spec) = (call.read_version()?, call.body().await?);
-    let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    if let Some(request) = change(look_up(&objects, &cluster, &call.name)?, version, spec)? {
+async fn update(mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let (version, spec): (u64, NodeUpdateBody) = (ctx.object_version()?, ctx.body().await?);
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
+    if let Some(request) =
+        build_update_request(look_up(&objects, &cluster, &ctx.name)?, version, spec)?
+    {
         let id = request.id.clone();
-        let version = call.control.update_node(request).await?.version;
-        let shows = |now: &Objects| now.workers.get(&id).is_none_or(|it| it.version >= version);
-        call.engine.mirror.until(shows).await;
+        let version = ctx.control.update_node(request).await?.version;
+        let is_visible = |snapshot: &ClusterSnapshot| {
+            snapshot.workers.get(&id).is_none_or(|worker| worker.version >= version)
+        };
+        ctx.engine.mirror.wait_until(is_visible).await;
     }
     Ok(reply::empty(StatusCode::OK))
 }
 
-/// None: a manager without a worker stays as it is.
-fn change(
-    machine: Machine,
+/// Builds the update request. Returns `None` for a manager without a worker if the spec changes nothing.
+fn build_update_request(
+    node: SwarmNode,
     version: u64,
-    spec: Spec,
-) -> Result<Option<pb::UpdateNodeRequest>, Error> {
-    let name = machine.name();
-    match (spec.role.to_lowercase().as_str(), machine.manager()) {
+    spec: NodeUpdateBody,
+) -> Result<Option<pb::UpdateNodeRequest>, DockerError> {
+    let name = node.name();
+    match (spec.role.to_lowercase().as_str(), node.manager()) {
         ("manager", Some(_)) | ("worker", None) => {}
         ("manager", None) => {
-            let instead = "`cluster-manager join` on its machine; `clusterctl cluster token \
+            let alternative = "`cluster-manager join` on its machine; `clusterctl cluster token \
                            manager` prints the command";
-            return Err(Error::unsupported("promoting a worker", instead));
+            return Err(DockerError::unsupported("promoting a worker", alternative));
         }
         ("worker", Some(manager)) => {
-            let instead = format!("`clusterctl manager rm {}`", manager.name);
-            return Err(Error::unsupported("demoting a manager", &instead));
+            let alternative = format!("`clusterctl manager rm {}`", manager.name);
+            return Err(DockerError::unsupported("demoting a manager", &alternative));
         }
         (role, _) => {
-            return Err(Error::invalid(format!("invalid Role '{role}': use manager or worker")));
+            return Err(DockerError::invalid(format!(
+                "invalid Role '{role}': use manager or worker"
+            )));
         }
     }
     if !spec.name.is_empty() && spec.name != name {
         let message = format!("field Name: node {name} keeps the name that it joined with");
-        return Err(Error::invalid(message));
+        return Err(DockerError::invalid(message));
     }
     let (availability, labels) = (spec.availability.to_lowercase(), spec.labels);
-    match machine.worker() {
+    match node.worker() {
         Some(worker) => {
             let id = worker.id.clone();
             Ok(Some(pb::UpdateNodeRequest {
@@ -162,29 +180,29 @@ fn change(
                 ..Default::default()
             }))
         }
-        None if availability == machine.availability() && labels.is_empty() => Ok(None),
-        None => Err(Error::invalid(format!(
+        None if availability == node.availability() && labels.is_empty() => Ok(None),
+        None => Err(DockerError::invalid(format!(
             "node {name} is a manager without a worker: it runs no tasks and has no labels; run \
              `cluster-worker join` on its machine"
         ))),
     }
 }
 
-async fn remove(call: Call) -> Result<Reply, Error> {
-    call.engine.lists.forget().await;
-    let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    let machine = look_up(&objects, &cluster, &call.name)?;
-    // As in a swarm, not even by force.
-    if let Some(manager) = machine.manager() {
-        return Err(Error::invalid(format!(
+async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
+    ctx.engine.lists.invalidate().await;
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
+    let node = look_up(&objects, &cluster, &ctx.name)?;
+    // As in Swarm, a manager cannot be removed, even with `force`.
+    if let Some(manager) = node.manager() {
+        return Err(DockerError::invalid(format!(
             "node {} is a cluster manager; remove the manager with `clusterctl manager rm {}`",
-            machine.name(),
+            node.name(),
             manager.name
         )));
     }
-    let request = pb::RemoveNodeRequest { node: machine.id().into(), force: call.is_set("force") };
-    let id = call.control.remove_node(request).await?.id;
-    call.engine.mirror.until(|now| !now.workers.contains_key(&id)).await;
+    let request = pb::RemoveNodeRequest { node: node.id().into(), force: ctx.is_set("force") };
+    let id = ctx.control.remove_node(request).await?.id;
+    ctx.engine.mirror.wait_until(|snapshot| !snapshot.workers.contains_key(&id)).await;
     Ok(reply::empty(StatusCode::OK))
 }
 
@@ -195,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_has_its_own_node_and_a_user_a_manager_that_runs_tasks() {
+    fn local_node_is_tasks_node_or_manager_with_worker() {
         let worker = |name: &str| Node { id: name.into(), name: name.into(), ..Default::default() };
         let manager = |name: &str| pb::ManagerStatus { name: name.into(), ..Default::default() };
         let (a, z, m1, m2) = (worker("a"), worker("z"), manager("m1"), manager("m2"));
-        let machines = [Machine::Worker(&a), Machine::Manager(&m1), Machine::Both(&z, &m2)];
-        let of_task = Rights { node_id: Some("a".into()), ..Rights::OF_USERS };
-        assert_eq!(own(&machines, &of_task).unwrap().name(), "a");
-        assert_eq!(own(&machines, &Rights::OF_USERS).unwrap().name(), "z");
-        assert_eq!(find(&machines, "m2").unwrap().name(), "z");
+        let nodes = [SwarmNode::Worker(&a), SwarmNode::Manager(&m1), SwarmNode::Both(&z, &m2)];
+        let task_rights = CallerRights { node_id: Some("a".into()), ..CallerRights::UNRESTRICTED };
+        assert_eq!(local_node(&nodes, &task_rights).unwrap().name(), "a");
+        assert_eq!(local_node(&nodes, &CallerRights::UNRESTRICTED).unwrap().name(), "z");
+        assert_eq!(find(&nodes, "m2").unwrap().name(), "z");
     }
 }

@@ -1,4 +1,4 @@
-//! The forms of an answer.
+//! Constructors for HTTP responses.
 
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt};
@@ -9,88 +9,89 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Value, json};
 
-use crate::error::Error;
+use crate::error::DockerError;
 
-/// Clients compare it whole: with a charset behind it, they print an error's JSON instead of its message.
+/// The JSON content type. Clients compare it exactly: with a charset suffix, they print an error's JSON instead of its
+/// message.
 pub const JSON: &str = "application/json";
-const ITEMS_AT_ONCE: usize = 256;
+const ITEMS_PER_CHUNK: usize = 256;
 
 pub type Reply = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
 
 pub fn empty(status: StatusCode) -> Reply {
-    whole(status, Bytes::new())
+    buffered(status, Bytes::new())
 }
 
 pub fn ok(value: Value) -> Reply {
     with_status(StatusCode::OK, value)
 }
 
-/// For the rare field that clients expect also where it has no value.
+/// Returns JSON that keeps its `null` fields, for the few fields that clients expect even without a value.
 pub fn with_nulls(value: &Value) -> Reply {
-    typed(whole(StatusCode::OK, format!("{value}\n").into()), JSON)
+    with_content_type(buffered(StatusCode::OK, format!("{value}\n").into()), JSON)
 }
 
 pub fn list(values: impl IntoIterator<Item = Value>) -> Reply {
-    typed(whole(StatusCode::OK, part_of_list(values, true, true)), JSON)
+    with_content_type(buffered(StatusCode::OK, list_chunk(values, true, true)), JSON)
 }
 
-/// For lists that grow with the cluster. A part is made when the client has room for it, and other work goes on between
-/// two. `show` gives a value for each item of a part.
-pub fn long_list<T: Send + 'static>(
+/// Streams a list whose length grows with the cluster. Each chunk is rendered when the client is ready for it, and the
+/// task yields between chunks. `render` returns one value for each item of a chunk.
+pub fn chunked_list<T: Send + 'static>(
     items: Vec<T>,
-    show: impl Fn(&[T]) -> Vec<Value> + Send + 'static,
+    render: impl Fn(&[T]) -> Vec<Value> + Send + 'static,
 ) -> Reply {
-    if items.len() <= ITEMS_AT_ONCE {
-        return list(show(&items));
+    if items.len() <= ITEMS_PER_CHUNK {
+        return list(render(&items));
     }
-    let starts = futures::stream::iter((0..items.len()).step_by(ITEMS_AT_ONCE));
+    let starts = futures::stream::iter((0..items.len()).step_by(ITEMS_PER_CHUNK));
     let starts = starts.then(|start| tokio::task::yield_now().map(move |()| start));
-    let part = move |start: usize| {
-        let end = items.len().min(start + ITEMS_AT_ONCE);
-        Ok(part_of_list(show(&items[start..end]), start == 0, end == items.len()))
+    let chunk = move |start: usize| {
+        let end = items.len().min(start + ITEMS_PER_CHUNK);
+        Ok(list_chunk(render(&items[start..end]), start == 0, end == items.len()))
     };
-    stream(JSON, starts.map(part))
+    stream(JSON, starts.map(chunk))
 }
 
-fn part_of_list(values: impl IntoIterator<Item = Value>, is_first: bool, is_last: bool) -> Bytes {
-    let mut part = Vec::from(if is_first { "[" } else { "" });
-    for (place, mut value) in values.into_iter().enumerate() {
-        if place > 0 || !is_first {
-            part.push(b',');
+fn list_chunk(values: impl IntoIterator<Item = Value>, is_first: bool, is_last: bool) -> Bytes {
+    let mut chunk = Vec::from(if is_first { "[" } else { "" });
+    for (index, mut value) in values.into_iter().enumerate() {
+        if index > 0 || !is_first {
+            chunk.push(b',');
         }
         drop_nulls(&mut value);
         // A `Value` always serializes.
-        let _ = serde_json::to_writer(&mut part, &value);
+        let _ = serde_json::to_writer(&mut chunk, &value);
     }
-    part.extend(if is_last { "]\n" } else { "" }.bytes());
-    part.into()
+    chunk.extend(if is_last { "]\n" } else { "" }.bytes());
+    chunk.into()
 }
 
 pub fn created(value: Value) -> Reply {
     with_status(StatusCode::CREATED, value)
 }
 
-pub fn refusal(error: &Error) -> Reply {
+pub fn from_error(error: &DockerError) -> Reply {
     with_status(error.status, json!({ "message": error.message }))
 }
 
 pub fn text(text: &'static str) -> Reply {
-    typed(whole(StatusCode::OK, text.into()), "text/plain; charset=utf-8")
+    with_content_type(buffered(StatusCode::OK, text.into()), "text/plain; charset=utf-8")
 }
 
-/// The headers go at once, and each part when it is there. An error breaks the connection, so that no client takes
-/// what it got for all.
+/// Sends the headers immediately, and each chunk as it becomes available. An error aborts the connection, so that the
+/// client does not mistake a truncated body for a complete one.
 pub fn stream(
     content_type: &'static str,
-    parts: impl Stream<Item = Result<Bytes, Error>> + Send + 'static,
+    chunks: impl Stream<Item = Result<Bytes, DockerError>> + Send + 'static,
 ) -> Reply {
-    let frames =
-        parts.map(|part| part.map(Frame::data).map_err(|it| std::io::Error::other(it.message)));
-    typed(Response::new(StreamBody::new(frames).boxed_unsync()), content_type)
+    let frames = chunks
+        .map(|chunk| chunk.map(Frame::data).map_err(|error| std::io::Error::other(error.message)));
+    with_content_type(Response::new(StreamBody::new(frames).boxed_unsync()), content_type)
 }
 
-/// One line of JSON, in which no field is `null`: what is absent is left out.
-pub fn line(mut value: Value) -> Bytes {
+/// Serializes `value` as one line of JSON, omitting `null` fields.
+pub fn json_line(mut value: Value) -> Bytes {
     drop_nulls(&mut value);
     // A `Value` always serializes.
     let mut line = serde_json::to_vec(&value).unwrap_or_default();
@@ -110,16 +111,16 @@ pub fn drop_nulls(value: &mut Value) {
 }
 
 fn with_status(status: StatusCode, value: Value) -> Reply {
-    typed(whole(status, line(value)), JSON)
+    with_content_type(buffered(status, json_line(value)), JSON)
 }
 
-fn whole(status: StatusCode, body: Bytes) -> Reply {
+fn buffered(status: StatusCode, body: Bytes) -> Reply {
     let mut reply = Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync());
     *reply.status_mut() = status;
     reply
 }
 
-fn typed(mut reply: Reply, content_type: &'static str) -> Reply {
+fn with_content_type(mut reply: Reply, content_type: &'static str) -> Reply {
     reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     reply
 }
@@ -129,17 +130,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_long_list_comes_in_parts_that_make_one_list() {
-        for (length, parts) in
-            [(0, 1), (ITEMS_AT_ONCE, 1), (2 * ITEMS_AT_ONCE, 2), (2 * ITEMS_AT_ONCE + 1, 3)]
+    async fn chunks_concatenate_to_one_json_list() {
+        for (length, chunks) in
+            [(0, 1), (ITEMS_PER_CHUNK, 1), (2 * ITEMS_PER_CHUNK, 2), (2 * ITEMS_PER_CHUNK + 1, 3)]
         {
-            let show =
-                |part: &[usize]| part.iter().map(|it| json!({ "N": it, "No": null })).collect();
-            let body = long_list((0..length).collect(), show).into_body().into_data_stream();
+            let render = |chunk: &[usize]| {
+                chunk.iter().map(|number| json!({ "N": number, "No": null })).collect()
+            };
+            let body = chunked_list((0..length).collect(), render).into_body().into_data_stream();
             let sent: Vec<Bytes> = body.map(Result::unwrap).collect().await;
-            let wanted: Value = (0..length).map(|it| json!({ "N": it })).collect();
-            assert_eq!(serde_json::from_slice::<Value>(&sent.concat()).unwrap(), wanted);
-            assert_eq!(sent.len(), parts);
+            let expected: Value = (0..length).map(|number| json!({ "N": number })).collect();
+            assert_eq!(serde_json::from_slice::<Value>(&sent.concat()).unwrap(), expected);
+            assert_eq!(sent.len(), chunks);
         }
     }
 }

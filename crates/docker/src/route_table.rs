@@ -1,8 +1,8 @@
 //! The routes of all handler modules.
 
-use crate::route::Route;
+use crate::route::ApiRoute;
 
-const ALL: &[&[Route]] = &[
+const ALL: &[&[ApiRoute]] = &[
     crate::containers::ROUTES,
     crate::events::ROUTES,
     crate::exec::ROUTES,
@@ -19,7 +19,7 @@ const ALL: &[&[Route]] = &[
     crate::volumes::ROUTES,
 ];
 
-pub fn all() -> impl Iterator<Item = &'static Route> {
+pub fn all() -> impl Iterator<Item = &'static ApiRoute> {
     ALL.iter().copied().flatten()
 }
 
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_route_is_there_twice() {
+    fn routes_are_unique() {
         let mut seen = BTreeSet::new();
         for route in all() {
             assert!(seen.insert((route.method.as_str(), route.path)), "{}", route.path);

@@ -1,4 +1,4 @@
-//! Answers the requests of one connection.
+//! The HTTP server, which serves the requests of one connection.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,111 +11,129 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::access::{Answer, Rights, Visit};
-use crate::call::Call;
+use crate::access::{CallerRights, ResponseKind, TaskConnection};
+use crate::context::RequestContext;
 use crate::control::Control;
-use crate::error::Error;
-use crate::lists::Lists;
-use crate::mirror::Mirror;
+use crate::error::DockerError;
+use crate::list_cache::ListCache;
+use crate::mirror::ClusterMirror;
 use crate::quotes;
 use crate::reply::{self, Reply};
-use crate::route::{self, Route};
+use crate::route::{self, ApiRoute};
 use crate::route_table;
-use crate::shared::Shared;
+use crate::shared::EngineState;
 
-/// Until the head of a task's next request is complete. More than the period of programs that poll.
-const TASK_IDLE_MAX: Duration = Duration::from_secs(120);
-/// Also bounds the head of a request.
+/// Timeout for receiving the headers of a task's next request. This exceeds the polling interval of clients.
+const TASK_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Buffer size for a task's connection, which also limits the size of request headers.
 const TASK_BUFFER_BYTES: usize = 64 << 10;
 
-pub trait Connection: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+pub trait ClientStream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Connection for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> ClientStream for T {}
 
-/// One for a process: all connections share its copy of the cluster.
+/// The Docker API server. A process has one instance, so that all connections share one mirror of the cluster.
 #[derive(Clone)]
-pub struct Engine(Arc<Shared>);
+pub struct DockerEngine(Arc<EngineState>);
 
-/// Who is at the other end of a connection.
+/// The identity of a connection's client.
 #[derive(Clone)]
-pub struct Caller {
-    /// Acts in their name.
+pub struct CallerContext {
+    /// Client for the cluster API that acts on behalf of the caller.
     pub control: Arc<dyn Control>,
 }
 
-impl Engine {
-    /// Nothing is read until a request needs it.
+impl DockerEngine {
+    /// Creates the engine. Cluster state is loaded when a request first needs it.
     pub fn new(control: Arc<dyn Control>) -> Self {
-        let (mirror, lists) = (Mirror::new(control.clone()), Lists::new(control));
-        let (image_configs, execs, meters) = Default::default();
-        Self(Arc::new(Shared { mirror, lists, image_configs, execs, meters }))
+        let (mirror, lists) = (ClusterMirror::new(control.clone()), ListCache::new(control));
+        let (image_configs, execs, usage_counters) = Default::default();
+        Self(Arc::new(EngineState { mirror, lists, image_configs, execs, usage_counters }))
     }
 
-    /// For a user, who may do all.
-    pub async fn serve(&self, connection: impl Connection, caller: Caller) {
-        let Ok(connection) = quotes::encoded(connection).await else { return };
-        self.answer_all(http1::Builder::new(), connection, caller, None).await;
+    /// Serves a user's connection, with full access.
+    pub async fn serve(&self, connection: impl ClientStream, caller: CallerContext) {
+        let Ok(connection) = quotes::encode_request_line(connection).await else { return };
+        self.serve_http(http1::Builder::new(), connection, caller, None).await;
     }
 
-    /// For a task. Close the connection when [`Visit::withdrawn`] says so, and when the task has hung up: the end of its
-    /// input ends no answer.
-    pub async fn serve_task(&self, connection: impl Connection, caller: Caller, visit: Arc<Visit>) {
+    /// Serves a task's connection. The caller must close the connection when [`TaskConnection::revoked`] returns, and
+    /// when the task disconnects: EOF on the input does not end a response.
+    pub async fn serve_task(
+        &self,
+        connection: impl ClientStream,
+        caller: CallerContext,
+        task_connection: Arc<TaskConnection>,
+    ) {
         let mut http = http1::Builder::new();
         http.half_close(true).max_buf_size(TASK_BUFFER_BYTES);
-        http.timer(TokioTimer::new()).header_read_timeout(TASK_IDLE_MAX);
-        let begun = tokio::time::timeout(TASK_IDLE_MAX, quotes::encoded(connection)).await;
-        let Ok(Ok(connection)) = begun else { return };
-        self.answer_all(http, connection, caller, Some(visit)).await;
+        http.timer(TokioTimer::new()).header_read_timeout(TASK_IDLE_TIMEOUT);
+        let prepared =
+            tokio::time::timeout(TASK_IDLE_TIMEOUT, quotes::encode_request_line(connection)).await;
+        let Ok(Ok(connection)) = prepared else { return };
+        self.serve_http(http, connection, caller, Some(task_connection)).await;
     }
 
-    async fn answer_all(
+    async fn serve_http(
         &self,
         mut http: http1::Builder,
-        connection: impl Connection,
-        caller: Caller,
-        visit: Option<Arc<Visit>>,
+        connection: impl ClientStream,
+        caller: CallerContext,
+        task_connection: Option<Arc<TaskConnection>>,
     ) {
         let engine = self.0.clone();
         let service = service_fn(move |request| {
-            let answer = answer(engine.clone(), caller.clone(), visit.clone(), request);
+            let response =
+                handle_request(engine.clone(), caller.clone(), task_connection.clone(), request);
             async {
-                Ok::<_, Infallible>(signed(answer.await.unwrap_or_else(|it| reply::refusal(&it))))
+                Ok::<_, Infallible>(with_docker_headers(
+                    response.await.unwrap_or_else(|error| reply::from_error(&error)),
+                ))
             }
         });
         // Scripts search the headers for `Api-Version`.
         http.title_case_headers(true);
-        // Only the client could use the news that its connection broke.
+        // Connection errors are ignored, because they matter only to the client.
         let _ = http.serve_connection(TokioIo::new(connection), service).with_upgrades().await;
     }
 }
 
-async fn answer(
-    engine: Arc<Shared>,
-    Caller { control }: Caller,
-    visit: Option<Arc<Visit>>,
+async fn handle_request(
+    engine: Arc<EngineState>,
+    CallerContext { control }: CallerContext,
+    task_connection: Option<Arc<TaskConnection>>,
     request: Request<Incoming>,
-) -> Result<Reply, Error> {
-    let (version, path) = route::version(request.uri().path())?;
+) -> Result<Reply, DockerError> {
+    let (version, path) = route::split_version(request.uri().path())?;
     let (route, name) = route::find(route_table::all(), request.method(), path)
-        .ok_or_else(|| Error::new(StatusCode::NOT_FOUND, "page not found"))?;
-    let call = Call { engine, control, rights: Rights::OF_USERS, version, name, request };
-    let Some(visit) = visit else { return (route.handler)(call).await };
-    let (rights, pass) = visit.admit(route.needs, kind_of_answer(route, &call)).await?;
-    Ok(visit.accompany((route.handler)(Call { rights, ..call }).await?, pass))
+        .ok_or_else(|| DockerError::new(StatusCode::NOT_FOUND, "page not found"))?;
+    let ctx = RequestContext {
+        engine,
+        control,
+        rights: CallerRights::UNRESTRICTED,
+        version,
+        name,
+        request,
+    };
+    let Some(task_connection) = task_connection else { return (route.handler)(ctx).await };
+    let (rights, permit) =
+        task_connection.admit(route.required_scope, response_kind(route, &ctx)).await?;
+    Ok(task_connection
+        .attach_permit((route.handler)(RequestContext { rights, ..ctx }).await?, permit))
 }
 
-fn kind_of_answer(route: &Route, call: &Call) -> Answer {
+fn response_kind(route: &ApiRoute, ctx: &RequestContext) -> ResponseKind {
     match route.path.rsplit('/').next() {
-        Some("events" | "logs" | "start" | "wait") => Answer::Stream,
-        Some("stats") if call.switch("stream").unwrap_or(true) => Answer::Statistics,
-        _ => Answer::Whole,
+        Some("events" | "logs" | "start" | "wait") => ResponseKind::Stream,
+        Some("stats") if ctx.bool_param("stream").unwrap_or(true) => ResponseKind::StatsStream,
+        _ => ResponseKind::Unary,
     }
 }
 
-/// Clients take the version from any answer to their first request, also from a refusal.
-fn signed(mut reply: Reply) -> Reply {
+/// Adds Docker's standard headers. Clients negotiate the version from their first response, even if it is an error.
+fn with_docker_headers(mut reply: Reply) -> Reply {
     let headers = reply.headers_mut();
-    if let Ok(version) = HeaderValue::try_from(format!("1.{}", route::VERSION)) {
+    if let Ok(version) = HeaderValue::try_from(format!("1.{}", route::API_VERSION)) {
         headers.insert("api-version", version);
     }
     headers.insert("ostype", HeaderValue::from_static("linux"));

@@ -1,4 +1,4 @@
-//! Services: the handlers. `spec` translates, and `view` adds how a service stands.
+//! Service endpoints. `spec` translates service specs, and `view` adds a service's status.
 
 mod view;
 mod warnings;
@@ -8,13 +8,13 @@ use cluster_pb::types::v1::{FileKind, Service};
 use http::StatusCode;
 use serde_json::json;
 
-use self::view::View;
-use crate::call::Call;
-use crate::error::Error;
+use self::view::ServiceRenderer;
+use crate::context::RequestContext;
+use crate::error::DockerError;
 use crate::registry;
 use crate::reply::{self, Reply};
 use crate::route::routes;
-use crate::spec::{self, Known, Spec, Written};
+use crate::spec::{self, PreparedSpec, ReferencedObjects, Spec};
 
 routes! {
     GET "/services" Discover => list;
@@ -24,194 +24,212 @@ routes! {
     DELETE "/services/{}" Manage => remove;
 }
 
-/// From this API on, clients look tags up themselves, and a tag without a digest is meant to stay one.
-const CLIENTS_PIN_SINCE: u32 = 30;
+/// From this minor API version on, clients resolve tags themselves, so a tag without a digest must stay unpinned.
+const CLIENT_PINNING_MIN_VERSION: u32 = 30;
 
-async fn list(call: Call) -> Result<Reply, Error> {
-    let filters = call.filters(&["id", "label", "mode", "name", "runtime"])?;
-    let (objects, networks) = (call.objects().await?, call.engine.lists.networks().await?);
-    let has_status = call.is_set("status");
-    let admitted = objects.services.values().filter(|service| {
+async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let filters = ctx.filters(&["id", "label", "mode", "name", "runtime"])?;
+    let (objects, networks) = (ctx.objects().await?, ctx.engine.lists.networks().await?);
+    let include_status = ctx.is_set("status");
+    let matching = objects.services.values().filter(|service| {
         service.spec.as_ref().is_some_and(|spec| {
-            filters.admit_prefix("id", &service.id)
-                && filters.admit_prefix("name", &spec.name)
-                && filters.admit_equal("mode", view::mode(spec))
-                && filters.admit_equal("runtime", "container")
+            filters.matches_prefix("id", &service.id)
+                && filters.matches_prefix("name", &spec.name)
+                && filters.matches_exact("mode", view::mode(spec))
+                && filters.matches_exact("runtime", "container")
                 && (filters.values("label").is_empty()
-                    || filters.admit_labels("label", &spec::labels(spec)))
+                    || filters.matches_labels("label", &spec::user_labels(spec)))
         })
     });
-    let (admitted, rights): (Vec<_>, _) = (admitted.cloned().collect(), call.rights);
-    Ok(reply::long_list(admitted, move |services| {
-        let view = View { objects: &objects, networks: &networks, rights: &rights };
-        let show = |service: &Service| {
-            let mut shown = view.service(service, false);
-            if has_status {
-                shown["ServiceStatus"] = view::status(service);
+    let (matching, rights): (Vec<_>, _) = (matching.cloned().collect(), ctx.rights);
+    Ok(reply::chunked_list(matching, move |services| {
+        let view = ServiceRenderer { objects: &objects, networks: &networks, rights: &rights };
+        let render = |service: &Service| {
+            let mut rendered = view.service(service, false);
+            if include_status {
+                rendered["ServiceStatus"] = view::status(service);
             }
-            shown
+            rendered
         };
-        services.iter().map(|service| show(service)).collect()
+        services.iter().map(|service| render(service)).collect()
     }))
 }
 
-async fn inspect(call: Call) -> Result<Reply, Error> {
-    let (objects, networks) = (call.objects().await?, call.engine.lists.networks().await?);
-    let view = View { objects: &objects, networks: &networks, rights: &call.rights };
-    Ok(reply::ok(view.service(objects.find_service(&call.name)?, call.is_set("insertDefaults"))))
+async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let (objects, networks) = (ctx.objects().await?, ctx.engine.lists.networks().await?);
+    let view = ServiceRenderer { objects: &objects, networks: &networks, rights: &ctx.rights };
+    Ok(reply::ok(view.service(objects.find_service(&ctx.name)?, ctx.is_set("insertDefaults"))))
 }
 
-/// Gives `translate` the networks, secrets and configs as they are now.
-async fn with_known<T>(
-    call: &Call,
-    translate: impl FnOnce(&Known<'_>) -> Result<T, Error>,
-) -> Result<T, Error> {
-    let lists = &call.engine.lists;
-    lists.forget().await;
+/// Calls `translate` with freshly fetched networks, secrets and configs.
+async fn with_referenced_objects<T>(
+    ctx: &RequestContext,
+    translate: impl FnOnce(&ReferencedObjects<'_>) -> Result<T, DockerError>,
+) -> Result<T, DockerError> {
+    let lists = &ctx.engine.lists;
+    lists.invalidate().await;
     let (networks, secrets, configs) = futures::try_join!(
         lists.networks(),
         lists.files(FileKind::Secret),
         lists.files(FileKind::Config)
     )?;
-    translate(&Known { networks: &networks, secrets: &secrets, configs: &configs })
+    translate(&ReferencedObjects { networks: &networks, secrets: &secrets, configs: &configs })
 }
 
-async fn create(mut call: Call) -> Result<Reply, Error> {
-    let mut sent: Spec = call.body().await?;
+async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    let mut sent: Spec = ctx.body().await?;
     if sent.name.is_empty() {
-        sent.name = made_up_name();
+        sent.name = generate_name();
     }
-    let mut written = with_known(&call, |known| spec::create(sent, known)).await?;
-    prepare_image(&call, &mut written, None).await?;
-    let Written { spec, mut warnings, .. } = written;
-    let keep_tag = call.version >= CLIENTS_PIN_SINCE;
+    let mut prepared = with_referenced_objects(&ctx, |refs| spec::create(sent, refs)).await?;
+    prepare_image(&ctx, &mut prepared, None).await?;
+    let PreparedSpec { spec, mut warnings, .. } = prepared;
+    let keep_tag = ctx.version >= CLIENT_PINNING_MIN_VERSION;
     let request = pb::CreateServiceRequest { spec: Some(spec), keep_tag, ..Default::default() };
-    let created = call.control.create_service(request).await.map_err(spec::in_their_words)?;
-    call.engine.mirror.until(|objects| objects.index >= created.version).await;
+    let created = ctx.control.create_service(request).await.map_err(spec::to_docker_error)?;
+    ctx.engine.mirror.wait_until(|objects| objects.index >= created.version).await;
     warnings.extend(created.warnings);
-    warnings.extend(warnings::after_write(&call, &created.id).await);
+    warnings.extend(warnings::after_write(&ctx, &created.id).await);
     Ok(reply::created(json!({ "ID": created.id, "Warnings": warnings })))
 }
 
-fn made_up_name() -> String {
+fn generate_name() -> String {
     use std::hash::{BuildHasher, RandomState};
     format!("service-{:08x}", RandomState::new().hash_one(()) >> 32)
 }
 
-/// Stores the login that came along. A new digest that only says what its tag leads to is stored apart from the name:
-/// else deploy hooks could never look that tag up again.
+/// Stores the request's registry credentials. If a new image is pinned to the digest that its tag currently resolves
+/// to, the digest is stored separately from the name; otherwise deploy hooks could never resolve the tag again.
 async fn prepare_image(
-    call: &Call,
-    written: &mut Written,
+    ctx: &RequestContext,
+    prepared: &mut PreparedSpec,
     before: Option<&Service>,
-) -> Result<(), Error> {
-    registry::store_login(call, written.image()).await?;
-    let before = before.and_then(|it| it.spec.as_ref()?.task.as_ref()?.container.as_ref());
-    let is_new = before.is_none_or(|container| container.image != written.image());
-    let Some((name, digest)) = written.pinned_tag().filter(|_| is_new) else { return Ok(()) };
+) -> Result<(), DockerError> {
+    registry::store_login(ctx, prepared.image()).await?;
+    let before =
+        before.and_then(|service| service.spec.as_ref()?.task.as_ref()?.container.as_ref());
+    let is_new = before.is_none_or(|container| container.image != prepared.image());
+    let Some((name, digest)) = prepared.pinned_tag().filter(|_| is_new) else { return Ok(()) };
     let request = pb::ResolveImageRequest { image: name.to_owned(), credentials: None };
-    if call.control.resolve_image(request).await.is_ok_and(|found| found.digest == digest) {
-        written.follow_tag();
+    if ctx.control.resolve_image(request).await.is_ok_and(|resolved| resolved.digest == digest) {
+        prepared.split_off_digest();
     }
     Ok(())
 }
 
-async fn update(mut call: Call) -> Result<Reply, Error> {
-    // Logins belong to the cluster, so both specs have the same.
+async fn update(mut ctx: RequestContext) -> Result<Reply, DockerError> {
+    // Registry logins are stored for the whole cluster, so both values have the same effect.
     if !matches!(
-        call.parameter("registryAuthFrom").as_deref(),
+        ctx.query_param("registryAuthFrom").as_deref(),
         None | Some("spec" | "previous-spec")
     ) {
-        return Err(Error::invalid(
+        return Err(DockerError::invalid(
             "unsupported registryAuthFrom value; use spec or previous-spec",
         ));
     }
-    let version = call.read_version()?;
-    let body = call.json().await;
-    let mut service = call.objects().await?.find_service(&call.name)?.clone();
-    // The client may have read it elsewhere, and before our copy had it.
+    let version = ctx.object_version()?;
+    let body = ctx.json().await;
+    let mut service = ctx.objects().await?.find_service(&ctx.name)?.clone();
+    // The client may have read the service from another server, before our mirror received that version.
     if service.version < version {
-        service = read(&call, &service.id).await?;
+        service = fetch_service(&ctx, &service.id).await?;
     }
     if service.version != version {
-        return Err(Error::out_of_sequence());
+        return Err(DockerError::out_of_sequence());
     }
-    let warnings = match call.parameter("rollback").as_deref() {
+    let warnings = match ctx.query_param("rollback").as_deref() {
         None | Some("none") => {
-            let sent: Spec = crate::lenient::read(&body?)?;
-            let mut written =
-                with_known(&call, |known| spec::update(sent, &service, call.version, known))
-                    .await?;
-            prepare_image(&call, &mut written, Some(&service)).await?;
-            write(&call, &service, written).await?
+            let sent: Spec = crate::lenient::from_value(&body?)?;
+            let mut prepared = with_referenced_objects(&ctx, |refs| {
+                spec::update(sent, &service, ctx.version, refs)
+            })
+            .await?;
+            prepare_image(&ctx, &mut prepared, Some(&service)).await?;
+            submit_update(&ctx, &service, prepared).await?
         }
-        Some("previous") => roll_back(&call, &service).await?,
-        Some(_) => return Err(Error::invalid("unrecognized rollback option; use previous")),
+        Some("previous") => roll_back(&ctx, &service).await?,
+        Some(_) => return Err(DockerError::invalid("unrecognized rollback option; use previous")),
     };
     Ok(reply::ok(json!({ "Warnings": warnings })))
 }
 
-async fn read(call: &Call, id: &str) -> Result<Service, Error> {
+async fn fetch_service(ctx: &RequestContext, id: &str) -> Result<Service, DockerError> {
     let request = pb::GetServiceRequest { service: id.to_owned(), stale: false };
-    call.control.get_service(request).await?.service.ok_or_else(|| Error::not_found("service", id))
+    ctx.control
+        .get_service(request)
+        .await?
+        .service
+        .ok_or_else(|| DockerError::not_found("service", id))
 }
 
-/// Returns the warnings.
-async fn write(call: &Call, service: &Service, written: Written) -> Result<Vec<String>, Error> {
-    let Written { spec, mut warnings, looks_up_tag } = written;
+/// Submits the update and returns its warnings.
+async fn submit_update(
+    ctx: &RequestContext,
+    service: &Service,
+    prepared: PreparedSpec,
+) -> Result<Vec<String>, DockerError> {
+    let PreparedSpec { spec, mut warnings, resolve_tag: looks_up_tag } = prepared;
     let request = pb::UpdateServiceRequest {
         id: service.id.clone(),
         version: service.version,
         spec: Some(spec),
         look_up_tag: looks_up_tag,
-        keep_tag: call.version >= CLIENTS_PIN_SINCE && !looks_up_tag,
+        keep_tag: ctx.version >= CLIENT_PINNING_MIN_VERSION && !looks_up_tag,
         ..Default::default()
     };
-    let updated = call.control.update_service(request).await.map_err(spec::in_their_words)?;
-    call.engine.mirror.until(|objects| objects.index >= updated.version).await;
+    let updated = ctx.control.update_service(request).await.map_err(spec::to_docker_error)?;
+    ctx.engine.mirror.wait_until(|objects| objects.index >= updated.version).await;
     warnings.extend(updated.warnings);
-    warnings.extend(warnings::after_write(call, &service.id).await);
+    warnings.extend(warnings::after_write(ctx, &service.id).await);
     Ok(warnings)
 }
 
-/// Two writes where the last update changed both the task and something else.
-async fn roll_back(call: &Call, was: &Service) -> Result<Vec<String>, Error> {
-    let (objects, networks) = (call.objects().await?, call.engine.lists.networks().await?);
-    let shown = spec::present(was, &networks);
-    let Some(previous) =
-        spec::previous(was, &shown, objects.revision(&was.id, was.previous), &networks)
-    else {
-        return Err(Error::invalid(format!(
+/// Restores the previous spec. This takes two writes if the last update changed both the task spec and other fields.
+async fn roll_back(ctx: &RequestContext, original: &Service) -> Result<Vec<String>, DockerError> {
+    let (objects, networks) = (ctx.objects().await?, ctx.engine.lists.networks().await?);
+    let current = spec::to_docker_spec(original, &networks);
+    let Some(previous) = spec::previous_spec(
+        original,
+        &current,
+        objects.revision(&original.id, original.previous),
+        &networks,
+    ) else {
+        return Err(DockerError::invalid(format!(
             "service {} does not have a previous spec",
-            shown.name
+            current.name
         )));
     };
-    let mut service = was.clone();
+    let mut service = original.clone();
     if !previous.is_same_task {
-        let request =
-            pb::RollBackServiceRequest { id: was.id.clone(), version: was.version, to: 0 };
-        let version = call.control.roll_back_service(request).await?.version;
-        call.engine.mirror.until(|objects| objects.index >= version).await;
-        service = read(call, &was.id).await?;
-        // Somebody has changed it since, and has the last word.
+        let request = pb::RollBackServiceRequest {
+            id: original.id.clone(),
+            version: original.version,
+            to: 0,
+        };
+        let version = ctx.control.roll_back_service(request).await?.version;
+        ctx.engine.mirror.wait_until(|objects| objects.index >= version).await;
+        service = fetch_service(ctx, &original.id).await?;
+        // A concurrent update has changed the service since the rollback, and takes precedence.
         if service.version != version {
             return Ok(Vec::new());
         }
     }
-    match with_known(call, |known| spec::finish_rollback(previous.spec, was, &service, known))
-        .await?
+    match with_referenced_objects(ctx, |refs| {
+        spec::finish_rollback(previous.spec, original, &service, refs)
+    })
+    .await?
     {
-        Some(written) => write(call, &service, written).await,
+        Some(prepared) => submit_update(ctx, &service, prepared).await,
         None => Ok(Vec::new()),
     }
 }
 
-async fn remove(call: Call) -> Result<Reply, Error> {
-    let id = call.objects().await?.find_service(&call.name)?.id.clone();
+async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let id = ctx.objects().await?.find_service(&ctx.name)?.id.clone();
     let request = pb::RemoveServiceRequest { service: id.clone(), version: None };
-    call.control.remove_service(request).await?;
-    call.engine.mirror.until(|objects| !objects.services.contains_key(&id)).await;
+    ctx.control.remove_service(request).await?;
+    ctx.engine.mirror.wait_until(|objects| !objects.services.contains_key(&id)).await;
     // Networks and files list the services that use them.
-    call.engine.lists.forget().await;
+    ctx.engine.lists.invalidate().await;
     Ok(reply::empty(StatusCode::OK))
 }

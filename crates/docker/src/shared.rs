@@ -1,15 +1,15 @@
 //! The state that all connections of a process share.
 
-use crate::containers::meters::Meters;
-use crate::exec::records::Execs;
-use crate::images::configs::ImageConfigs;
-use crate::lists::Lists;
-use crate::mirror::Mirror;
+use crate::containers::counters::UsageCounterStore;
+use crate::exec::instances::ExecStore;
+use crate::images::configs::ImageConfigCache;
+use crate::list_cache::ListCache;
+use crate::mirror::ClusterMirror;
 
-pub struct Shared {
-    pub mirror: Mirror,
-    pub lists: Lists,
-    pub image_configs: ImageConfigs,
-    pub execs: Execs,
-    pub meters: Meters,
+pub struct EngineState {
+    pub mirror: ClusterMirror,
+    pub lists: ListCache,
+    pub image_configs: ImageConfigCache,
+    pub execs: ExecStore,
+    pub usage_counters: UsageCounterStore,
 }

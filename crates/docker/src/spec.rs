@@ -1,160 +1,177 @@
-//! Docker's `ServiceSpec` to ours and back. Values in, values out.
+//! Translates between Docker's `ServiceSpec` and ours. This module does no I/O.
 //!
-//! *Flow.* Out: `show` derives Docker's spec from ours, and `as_sent` restores the client's own words. In: `complete`
-//! fills in what a swarm would, `read` makes ours of it, and `merge` applies only what the client changed.
+//! *Flow.* For responses, `to_docker` derives Docker's spec from ours, and `as_sent` restores the form in which the
+//! client sent it. For requests, `defaults` fills in Swarm's defaults, `from_docker` converts the spec to ours, and
+//! `merge` applies only the client's changes.
 //!
-//! *Guarantees.* A spec that is posted back as it was read replaces no task. What Docker has no field for is never
-//! lost.
+//! *Guarantees.* Posting an inspected spec back unchanged replaces no task. Settings for which Docker has no field are
+//! never lost.
 
 mod as_sent;
-mod complete;
+mod defaults;
+mod from_docker;
 mod merge;
 mod patch;
+mod prepare;
 mod previous;
-mod read;
-mod show;
+mod to_docker;
 mod types;
-mod write;
 
 use cluster_input::image_name;
-use cluster_model::network::Range;
+use cluster_model::network::AddressRange;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::{Network, StoredFile};
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 use serde_json::{Value, json};
 
-pub use self::complete::with_defaults;
-pub use self::show::port;
+pub use self::defaults::insert_defaults;
+pub use self::prepare::{PreparedSpec, create, finish_rollback, to_docker_error, update};
+pub use self::to_docker::port;
 use self::types::{Labels, Task};
 pub use self::types::{Port, Spec};
-pub use self::write::{Written, create, finish_rollback, in_their_words, update};
-use crate::access::{Rights, Scope};
+use crate::access::{AccessScope, CallerRights};
 
-/// A service's label for what a client sent otherwise than we would show it.
+/// Service label that records where the spec that a client sent differs from the spec that we derive.
 pub const AS_SENT_LABEL: &str = "cluster.docker-as-sent";
-/// A service's label for what the last update through Docker's API changed beside the task.
+/// Service label that records the last Docker API update's changes outside the task spec.
 pub const PREVIOUS_LABEL: &str = "cluster.docker-previous";
-/// `docker stack deploy` notes the image of the file here, and keeps the service's while the file has the same.
+/// `docker stack deploy` records the Compose file's image in this label, and keeps the service's current image as long
+/// as the file matches the label.
 const STACK_IMAGE_LABEL: &str = "com.docker.stack.image";
 
-const SECRETS_FOLDER: &str = "/run/secrets/";
+const SECRETS_DIR: &str = "/run/secrets/";
 
-/// The objects that a spec can name.
-pub struct Known<'a> {
+/// The objects that a spec can reference.
+pub struct ReferencedObjects<'a> {
     pub networks: &'a [Network],
     pub secrets: &'a [StoredFile],
     pub configs: &'a [StoredFile],
 }
 
-/// A `TaskTemplate`, which is also the `Spec` of a task.
-pub fn task_template(task: &pb::TaskSpec, networks: &[Network], rights: &Rights) -> Value {
-    let mut shown = show::task(task, networks);
-    conceal(&mut shown, rights);
-    json!(shown)
+/// Renders a `TaskTemplate`, which is also the `Spec` of a task.
+pub fn task_template(task: &pb::TaskSpec, networks: &[Network], rights: &CallerRights) -> Value {
+    let mut template = to_docker::task(task, networks);
+    redact(&mut template, rights);
+    json!(template)
 }
 
-/// Masks variables, and the options of drivers, which hold the passwords of shares and log servers.
-pub fn conceal(task: &mut Task, rights: &Rights) {
-    if rights.scope > Scope::Discover {
+/// For the scope `discover`, removes secret references and masks environment values and driver options. Driver options
+/// hold the passwords of network shares and log servers.
+pub fn redact(task: &mut Task, rights: &CallerRights) {
+    if rights.scope > AccessScope::Discover {
         return;
     }
     let Some(container) = &mut task.container_spec else { return };
     container.secrets.clear();
     container.env.iter_mut().for_each(|variable| *variable = rights.variable(variable));
     let volumes = container.mounts.iter_mut().filter_map(|mount| mount.volume_options.as_mut());
-    let drivers = volumes.filter_map(|it| it.driver_config.as_mut()).chain(&mut task.log_driver);
+    let drivers =
+        volumes.filter_map(|options| options.driver_config.as_mut()).chain(&mut task.log_driver);
     drivers.flat_map(|driver| driver.options.values_mut()).for_each(|value| *value = "***".into());
 }
 
-/// Without those that are ours.
-pub fn labels(spec: &pb::ServiceSpec) -> Labels {
-    let is_ours = |key: &str| [AS_SENT_LABEL, PREVIOUS_LABEL, DOCKER_API_LABEL].contains(&key);
-    let labels = spec.labels.iter().filter(|(key, _)| !is_ours(key));
+/// Returns the service's labels without our internal labels.
+pub fn user_labels(spec: &pb::ServiceSpec) -> Labels {
+    let is_internal = |key: &str| [AS_SENT_LABEL, PREVIOUS_LABEL, DOCKER_API_LABEL].contains(&key);
+    let labels = spec.labels.iter().filter(|(key, _)| !is_internal(key));
     labels.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// The spec as clients see it.
-pub fn present(service: &pb::Service, networks: &[Network]) -> Spec {
+/// Returns the service's current spec as Docker's clients see it.
+pub fn to_docker_spec(service: &pb::Service, networks: &[Network]) -> Spec {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let mut shown = task.map(|task| with_task(service, task, networks)).unwrap_or_default();
-    // A rollback leaves the labels, and the next deploy of the same file would take the older image for its own.
+    let mut current =
+        task.map(|task| spec_for_revision(service, task, networks)).unwrap_or_default();
+    // A rollback does not restore labels. Without this correction, the next deploy of the same file would keep the
+    // older image.
     if service.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback))
-        && let Some(noted) = shown.labels.get_mut(STACK_IMAGE_LABEL)
-        && let Some(container) = &shown.task_template.container_spec
+        && let Some(label_image) = current.labels.get_mut(STACK_IMAGE_LABEL)
+        && let Some(container) = &current.task_template.container_spec
     {
         let tagged = container.image.split('@').next().unwrap_or_default();
-        let is_it = |image| image_name::parse(image) == image_name::parse(noted);
-        if !is_it(tagged) && !is_it(&container.image) {
-            tagged.clone_into(noted);
+        let matches_label = |image| image_name::parse(image) == image_name::parse(label_image);
+        if !matches_label(tagged) && !matches_label(&container.image) {
+            tagged.clone_into(label_image);
         }
     }
-    shown
+    current
 }
 
-fn with_task(service: &pb::Service, task: &pb::TaskSpec, networks: &[Network]) -> Spec {
+fn spec_for_revision(service: &pb::Service, task: &pb::TaskSpec, networks: &[Network]) -> Spec {
     let Some(spec) = &service.spec else { return Spec::default() };
-    let mut shown = as_sent::restore(show::service(spec, task, networks), &spec.labels);
-    // Docker's CLI waits until this many run.
-    if let Some(replicated) = shown.mode.replicated.as_mut().filter(|_| follows_requests(service)) {
+    let mut docker_spec = as_sent::restore(to_docker::service(spec, task, networks), &spec.labels);
+    // Report the autoscaler's replica count, because Docker's CLI waits until this many tasks run.
+    if let Some(replicated) =
+        docker_spec.mode.replicated.as_mut().filter(|_| is_autoscaled(service))
+    {
         replicated.replicas = Some(service.desired);
     }
-    shown
+    docker_spec
 }
 
-fn follows_requests(service: &pb::Service) -> bool {
+fn is_autoscaled(service: &pb::Service) -> bool {
     service.routing.as_ref().is_some_and(|routing| routing.scaling.is_some())
 }
 
 /// The spec before the last update.
-pub struct Previous {
+pub struct PreviousSpec {
     pub spec: Spec,
-    /// The update made no revision.
+    /// Whether the update left the task spec unchanged, and so created no revision.
     pub is_same_task: bool,
 }
 
-/// `shown` is the present spec; `revision` the one that a rollback goes to.
-pub fn previous(
+/// Reconstructs the spec before the last update. `current` is the current spec, and `revision` is the rollback target.
+pub fn previous_spec(
     service: &pb::Service,
-    shown: &Spec,
+    current: &Spec,
     revision: Option<&pb::TaskSpec>,
     networks: &[Network],
-) -> Option<Previous> {
-    let note = previous::Note::of(service, shown);
-    let is_same_task = note.as_ref().is_some_and(|note| note.is_same_task);
-    let mut spec =
-        if is_same_task { shown.clone() } else { with_task(service, revision?, networks) };
-    if let Some(rest) = note.and_then(|note| note.rest(shown)) {
-        spec = previous::with_rest_of(spec, rest);
+) -> Option<PreviousSpec> {
+    let record = previous::UpdateRecord::from_service(service, current);
+    let is_same_task = record.as_ref().is_some_and(|record| record.is_same_task);
+    let mut spec = if is_same_task {
+        current.clone()
+    } else {
+        spec_for_revision(service, revision?, networks)
+    };
+    if let Some(service_fields) = record.and_then(|record| record.previous_fields(current)) {
+        spec = previous::with_service_fields_of(spec, service_fields);
     }
-    Some(Previous { spec, is_same_task })
+    Some(PreviousSpec { spec, is_same_task })
 }
 
 /// Whether the last update only scaled the service, while the rollout of an earlier update was paused.
 ///
-/// A swarm forgets that rollout. Docker's CLI therefore takes a pause for the failure of its own command, and waits until
-/// all tasks are up to date. A repetition of the failed update is no scaling, and still fails.
+/// Swarm discards such a rollout. Docker's CLI therefore interprets a pause as a failure of its own command, and waits
+/// until all tasks are up to date. Repeating the failed update does not count as scaling, and still fails.
 pub fn was_scaled_while_paused(service: &pb::Service) -> bool {
-    let was_paused = |it: &pb::Rollout| is_paused(it) && it.since_ms < service.updated_at_ms;
+    let was_paused =
+        |rollout: &pb::Rollout| is_paused(rollout) && rollout.since_ms < service.updated_at_ms;
     if !service.rollout.as_ref().is_some_and(was_paused) {
         return false;
     }
-    let shown = present(service, &[]);
-    previous(service, &shown, None, &[])
-        .is_some_and(|it| it.is_same_task && it.spec.mode != shown.mode)
+    let current = to_docker_spec(service, &[]);
+    previous_spec(service, &current, None, &[])
+        .is_some_and(|before| before.is_same_task && before.spec.mode != current.mode)
 }
 
 fn is_paused(rollout: &pb::Rollout) -> bool {
     !rollout.is_any(&[RolloutState::Running, RolloutState::Completed])
 }
 
-/// With the length of its subnet. One address without it makes Prometheus lose all targets.
+/// Formats an address with the prefix length of its subnet. A single address without a prefix length makes Prometheus
+/// drop all targets.
 pub fn cidr(address: &pb::NetworkAddress, networks: &[Network]) -> String {
     let network = networks.iter().find(|network| network.id == address.network_id);
     let subnets = network.into_iter().flat_map(|network| &network.subnets);
-    let mut subnets = subnets.filter_map(|subnet| subnet.parse::<Range>().ok());
-    let own = address.address.parse().ok().and_then(|own| subnets.find(|it| it.contains(own)));
-    format!("{}/{}", address.address, own.map_or(32, Range::prefix))
+    let mut subnets = subnets.filter_map(|subnet| subnet.parse::<AddressRange>().ok());
+    let own_subnet = address
+        .address
+        .parse()
+        .ok()
+        .and_then(|own_subnet| subnets.find(|range| range.contains(own_subnet)));
+    format!("{}/{}", address.address, own_subnet.map_or(32, AddressRange::prefix))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What clients ask first: whether the engine is there, its version, and what it runs on.
+//! System endpoints, which clients call first: ping, version and information about the host.
 
 mod summary;
 
@@ -10,10 +10,10 @@ use http::HeaderValue;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::call::Call;
-use crate::error::Error;
+use crate::context::RequestContext;
+use crate::error::DockerError;
 use crate::reply::{self, Reply};
-use crate::route::{OLDEST_VERSION, VERSION, routes};
+use crate::route::{API_VERSION, MIN_API_VERSION, routes};
 use crate::{containers, images, volumes};
 
 routes! {
@@ -22,19 +22,20 @@ routes! {
     GET "/version" Discover => version;
     GET "/info" Discover => info;
     GET "/swarm" Discover => swarm;
-    GET "/plugins" Discover => no_plugins;
+    GET "/plugins" Discover => list_plugins;
     GET "/system/df" View => disk_usage;
 }
 
-/// Many commands begin with `/info`, so it counts all images only where that is quick, and else those in use.
-const ASKED_WORKERS_MAX: usize = 10;
-const IMAGES_WITHIN: Duration = Duration::from_millis(500);
+/// Maximum number of workers for which `/info` counts all images. Many commands begin with `/info`, so in larger
+/// clusters, or after the timeout, it counts only the images in use.
+const MAX_WORKERS_FOR_IMAGE_COUNT: usize = 10;
+const IMAGE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The release of Docker that has our version of the API. Programs compare it to decide what they may ask.
+/// The Docker release that corresponds to our API version. Clients compare it to decide which features they can use.
 pub const SERVER_VERSION: &str = "28.5.2+cluster";
 const PRODUCT: &str = concat!("Container cluster ", env!("CARGO_PKG_VERSION"));
 
-/// As Go names them, and as the kernel does. Docker uses both.
+/// Each architecture's name in Go and in the kernel. Docker uses both.
 const ARCHES: [(&str, &str); 2] = [("amd64", "x86_64"), ("arm64", "aarch64")];
 
 pub fn kernel_arch(arch: &str) -> &str {
@@ -45,7 +46,7 @@ pub fn go_arch(arch: &str) -> &str {
     ARCHES.iter().find(|(_, kernel)| *kernel == arch).map_or(arch, |(go, _)| go)
 }
 
-/// Docker's drivers that have a counterpart here, by kind.
+/// Returns the kind and name of each Docker driver that has an equivalent here.
 pub fn plugins() -> [(&'static str, &'static str); 5] {
     [
         ("Log", "json-file"),
@@ -62,8 +63,8 @@ fn plugins_by_kind() -> BTreeMap<&'static str, Vec<&'static str>> {
     kinds
 }
 
-/// Asks no manager: every client begins with it.
-async fn ping(_: Call) -> Result<Reply, Error> {
+/// Responds without contacting a manager, because every client begins with a ping.
+async fn ping(_: RequestContext) -> Result<Reply, DockerError> {
     let mut reply = reply::text("OK");
     let headers = reply.headers_mut();
     headers.insert("swarm", HeaderValue::from_static("active/manager"));
@@ -72,10 +73,10 @@ async fn ping(_: Call) -> Result<Reply, Error> {
     Ok(reply)
 }
 
-async fn version(_: Call) -> Result<Reply, Error> {
+async fn version(_: RequestContext) -> Result<Reply, DockerError> {
     let mut version = json!({
-        "ApiVersion": format!("1.{VERSION}"),
-        "MinAPIVersion": format!("1.{OLDEST_VERSION}"),
+        "ApiVersion": format!("1.{API_VERSION}"),
+        "MinAPIVersion": format!("1.{MIN_API_VERSION}"),
         "Os": "linux",
         "Arch": go_arch(std::env::consts::ARCH),
         "GitCommit": "",
@@ -91,44 +92,44 @@ async fn version(_: Call) -> Result<Reply, Error> {
     Ok(reply::ok(version))
 }
 
-async fn info(call: Call) -> Result<Reply, Error> {
-    let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    let mut info = summary::info(&objects, &cluster, &call.rights, crate::time::now_ms());
-    if objects.workers.len() <= ASKED_WORKERS_MAX
-        && let Ok(Ok(images)) = timeout(IMAGES_WITHIN, images::all(&call)).await
+async fn info(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
+    let mut info = summary::info(&objects, &cluster, &ctx.rights, crate::time::now_ms());
+    if objects.workers.len() <= MAX_WORKERS_FOR_IMAGE_COUNT
+        && let Ok(Ok(images)) = timeout(IMAGE_COUNT_TIMEOUT, images::all(&ctx)).await
     {
         info["Images"] = images.len().into();
     }
     Ok(reply::ok(info))
 }
 
-async fn swarm(call: Call) -> Result<Reply, Error> {
-    let mut swarm = summary::swarm(&*call.engine.lists.cluster().await?);
-    // `docker swarm join-token` prints whatever stands here.
-    let instead = |role| format!("(not supported: use clusterctl cluster token {role})");
-    swarm["JoinTokens"] = json!({ "Worker": instead("worker"), "Manager": instead("manager") });
+async fn swarm(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let mut swarm = summary::swarm(&*ctx.engine.lists.cluster().await?);
+    // `docker swarm join-token` prints these values verbatim.
+    let hint = |role| format!("(not supported: use clusterctl cluster token {role})");
+    swarm["JoinTokens"] = json!({ "Worker": hint("worker"), "Manager": hint("manager") });
     Ok(reply::ok(swarm))
 }
 
-async fn no_plugins(_: Call) -> Result<Reply, Error> {
+async fn list_plugins(_: RequestContext) -> Result<Reply, DockerError> {
     Ok(reply::list([]))
 }
 
-/// Workers measure their volumes for it.
-async fn disk_usage(call: Call) -> Result<Reply, Error> {
+/// Handles `docker system df`, for which the workers measure their volumes.
+async fn disk_usage(ctx: RequestContext) -> Result<Reply, DockerError> {
     let request = pb::ListVolumesRequest { stale: false, measured: true };
-    let (images, volumes) = tokio::join!(images::all(&call), call.control.list_volumes(request));
-    let (images, volumes, objects) = (images?, volumes?.volumes, call.objects().await?);
-    let uses = images::uses(&objects, &call.rights);
-    let volumes = volumes.iter().map(|volume| volumes::with_usage(volume, &call.rights));
-    let (networks, now_ms) = (call.engine.lists.networks().await?, crate::time::now_ms());
-    let containers = containers::all(&objects, &call.rights).collect();
-    let objects = call.with_images(&objects, containers).await;
-    let containers = containers::all(&objects, &call.rights);
-    let containers = containers.map(|it| containers::summary(&it, &networks, now_ms));
+    let (images, volumes) = tokio::join!(images::all(&ctx), ctx.control.list_volumes(request));
+    let (images, volumes, objects) = (images?, volumes?.volumes, ctx.objects().await?);
+    let counts = images::container_counts(&objects, &ctx.rights);
+    let volumes = volumes.iter().map(|volume| volumes::to_json_with_usage(volume, &ctx.rights));
+    let (networks, now_ms) = (ctx.engine.lists.networks().await?, crate::time::now_ms());
+    let containers = containers::all(&objects, &ctx.rights).collect();
+    let objects = ctx.with_image_configs(&objects, containers).await;
+    let containers = containers::all(&objects, &ctx.rights);
+    let containers = containers.map(|container| containers::summary(&container, &networks, now_ms));
     Ok(reply::ok(json!({
         "LayersSize": images.iter().map(|image| image.size_bytes).sum::<u64>(),
-        "Images": images.iter().map(|image| image.listed(&uses)).collect::<Value>(),
+        "Images": images.iter().map(|image| image.to_summary_json(&counts)).collect::<Value>(),
         "Containers": containers.collect::<Value>(),
         "Volumes": volumes.collect::<Value>(),
         "BuildCache": [],

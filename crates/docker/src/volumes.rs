@@ -1,4 +1,5 @@
-//! Volumes. Each is one of Docker's `local` driver, however many parts it has and wherever they are.
+//! Volume endpoints. Each volume appears as one volume of Docker's `local` driver, regardless of the number and
+//! location of its parts (node-local instances).
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,12 @@ use cluster_pb::control::v1::Volume;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::access::{Rights, Scope};
-use crate::call::Call;
-use crate::error::Error;
+use crate::access::{AccessScope, CallerRights};
+use crate::context::RequestContext;
+use crate::error::DockerError;
 use crate::reply::{self, Reply};
 use crate::route::routes;
-use crate::time::moment;
+use crate::time::format_time;
 
 routes! {
     GET "/volumes" Discover => list;
@@ -25,66 +26,69 @@ fn labels(volume: &Volume) -> &BTreeMap<String, String> {
     volume.spec.as_ref().map_or(const { &BTreeMap::new() }, |spec| &spec.labels)
 }
 
-/// The data is on the workers. Scripts append `/*` to this path, so it is one that cannot exist, and is never empty.
+/// Returns a placeholder path, because the data is on the workers. Scripts append `/*` to this path, so it must be
+/// non-empty and impossible to create.
 pub fn mountpoint(name: &str) -> String {
     format!("/dev/null/volumes/{name}")
 }
 
-fn shown(volume: &Volume, rights: &Rights) -> Value {
+fn to_json(volume: &Volume, rights: &CallerRights) -> Value {
     let mut options = volume.spec.as_ref().map(|spec| spec.options.clone()).unwrap_or_default();
-    // The options and the address of a network share can hold its password.
-    let hidden =
-        options.iter_mut().filter(|(key, _)| *key != "type" && rights.scope == Scope::Discover);
-    hidden.for_each(|(_, value)| *value = "***".to_owned());
-    let homes: BTreeMap<_, _> = volume.parts.iter().map(|it| (&it.name, &it.node)).collect();
+    // The options and the address of a network share can contain its password.
+    let sensitive = options
+        .iter_mut()
+        .filter(|(key, _)| *key != "type" && rights.scope == AccessScope::Discover);
+    sensitive.for_each(|(_, value)| *value = "***".to_owned());
+    let nodes_by_part: BTreeMap<_, _> =
+        volume.parts.iter().map(|part| (&part.name, &part.node)).collect();
     json!({
         "Name": volume.name,
         "Driver": DRIVER,
         "Scope": "local",
         "Mountpoint": mountpoint(&volume.name),
-        "CreatedAt": moment(volume.created_at_ms),
+        "CreatedAt": format_time(volume.created_at_ms),
         "Labels": labels(volume),
         "Options": options,
-        "Status": { "Nodes": homes },
+        "Status": { "Nodes": nodes_by_part },
     })
 }
 
-/// Of a measured volume. A size of -1 is unknown.
-pub fn with_usage(volume: &Volume, rights: &Rights) -> Value {
+/// Renders a measured volume with its disk usage. A size of -1 means unknown.
+pub fn to_json_with_usage(volume: &Volume, rights: &CallerRights) -> Value {
     let bytes: Option<u64> = volume.parts.iter().map(|part| part.used_bytes).sum();
     let size = bytes.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(-1);
-    let mut shown = shown(volume, rights);
-    shown["UsageData"] = json!({ "Size": size, "RefCount": volume.services.len() });
-    shown
+    let mut rendered = to_json(volume, rights);
+    rendered["UsageData"] = json!({ "Size": size, "RefCount": volume.services.len() });
+    rendered
 }
 
-async fn list(call: Call) -> Result<Reply, Error> {
-    let filters = call.filters(&["dangling", "driver", "label", "name"])?;
-    let dangling = filters.truth("dangling")?;
-    let volumes = call.engine.lists.volumes().await?;
+async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let filters = ctx.filters(&["dangling", "driver", "label", "name"])?;
+    let dangling = filters.bool_value("dangling")?;
+    let volumes = ctx.engine.lists.volumes().await?;
     let volumes = volumes.iter().filter(|volume| {
-        filters.admit_part("name", &volume.name)
-            && filters.admit_equal("driver", DRIVER)
-            && filters.admit_labels("label", labels(volume))
-            && dangling.is_none_or(|wanted| wanted == volume.services.is_empty())
+        filters.matches_substring("name", &volume.name)
+            && filters.matches_exact("driver", DRIVER)
+            && filters.matches_labels("label", labels(volume))
+            && dangling.is_none_or(|expected| expected == volume.services.is_empty())
     });
-    let volumes: Value = volumes.map(|volume| shown(volume, &call.rights)).collect();
+    let volumes: Value = volumes.map(|volume| to_json(volume, &ctx.rights)).collect();
     Ok(reply::ok(json!({ "Volumes": volumes, "Warnings": [] })))
 }
 
-async fn inspect(call: Call) -> Result<Reply, Error> {
-    let volumes = call.engine.lists.volumes().await?;
-    let volume = volumes.iter().find(|volume| volume.name == call.name).ok_or_else(|| {
-        Error::new(StatusCode::NOT_FOUND, format!("get {}: no such volume", call.name))
+async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let volumes = ctx.engine.lists.volumes().await?;
+    let volume = volumes.iter().find(|volume| volume.name == ctx.name).ok_or_else(|| {
+        DockerError::new(StatusCode::NOT_FOUND, format!("get {}: no such volume", ctx.name))
     })?;
-    Ok(reply::ok(shown(volume, &call.rights)))
+    Ok(reply::ok(to_json(volume, &ctx.rights)))
 }
 
-/// Removes nothing. Scripts that clean up go on when they hear that there is no such volume.
-async fn remove(call: Call) -> Result<Reply, Error> {
-    let is_forced = call.is_set("force");
-    match inspect(call).await {
-        Ok(_) => Err(crate::unsupported::removing_volumes()),
+/// Never removes a volume. A missing volume is reported as in Docker, so that cleanup scripts continue.
+async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let is_forced = ctx.is_set("force");
+    match inspect(ctx).await {
+        Ok(_) => Err(crate::unsupported::volume_removal_error()),
         Err(error) if is_forced && error.status == StatusCode::NOT_FOUND => {
             Ok(reply::empty(StatusCode::NO_CONTENT))
         }
@@ -99,19 +103,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_only_discover_gets_no_mount_options() {
+    fn discover_scope_masks_mount_options() {
         let options = [("o".to_owned(), "password=1".to_owned())].into();
         let spec = Some(VolumeSpec { options, ..Default::default() });
         let volume = Volume { spec, ..Default::default() };
-        let seen =
-            |scope| shown(&volume, &Rights { scope, ..Rights::OF_USERS })["Options"]["o"].take();
-        assert_eq!([Scope::Discover, Scope::View].map(seen), ["***", "password=1"]);
+        let option_for = |scope| {
+            to_json(&volume, &CallerRights { scope, ..CallerRights::UNRESTRICTED })["Options"]["o"]
+                .take()
+        };
+        assert_eq!(
+            [AccessScope::Discover, AccessScope::View].map(option_for),
+            ["***", "password=1"]
+        );
     }
 
     #[test]
-    fn mountpoint_is_an_absolute_path_that_does_not_exist() {
-        let shown = shown(&Volume { name: "data".into(), ..Default::default() }, &Rights::OF_USERS);
-        let path = std::path::Path::new(shown["Mountpoint"].as_str().unwrap());
+    fn mountpoint_is_absolute_and_does_not_exist() {
+        let rendered = to_json(
+            &Volume { name: "data".into(), ..Default::default() },
+            &CallerRights::UNRESTRICTED,
+        );
+        let path = std::path::Path::new(rendered["Mountpoint"].as_str().unwrap());
         assert!(path.is_absolute() && !path.exists(), "{path:?}");
     }
 }

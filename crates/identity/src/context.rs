@@ -1,8 +1,8 @@
-//! The context file: all that a user's client needs to find and trust one cluster.
+//! The context file, which contains everything that a client needs to reach and authenticate one cluster.
 //!
-//! Which context is current, and where contexts are kept, is the client's business.
+//! The client decides where contexts are stored and which context is current.
 
-mod contacts;
+mod manager_addresses;
 
 use std::fmt;
 use std::io;
@@ -15,11 +15,11 @@ use crate::identity::{self, Identity};
 use crate::secret::SecretPem;
 
 const VERSION: u32 = 1;
-const MAX_NAME: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 const MAX_MANAGERS: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ContextError {
     #[error("there is no context file {}", path.display())]
     NotFound { path: PathBuf },
     #[error("reading the context file {}", path.display())]
@@ -55,7 +55,7 @@ pub enum Error {
         source: serde_json::Error,
     },
     #[error(
-        "{name:?} is not a context name: 1 to {MAX_NAME} letters, digits, '-', '_' or '.', not \
+        "{name:?} is not a context name: 1 to {MAX_NAME_LEN} letters, digits, '-', '_' or '.', not \
          starting with '.' or '-'"
     )]
     BadName { name: String },
@@ -65,24 +65,26 @@ pub enum Error {
     TooManyManagers { name: String, found: usize },
     #[error("the context {name} has the manager address {address:?}; expected HOST:PORT")]
     BadManager { name: String, address: String },
-    #[error("the context {name} says cluster {stated}, but its certificate is for cluster {found}")]
-    OtherCluster { name: String, stated: String, found: String },
-    #[error("the certificate and key in the context {name} do not serve")]
+    #[error(
+        "the context {name} says cluster {declared}, but its certificate is for cluster {found}"
+    )]
+    ClusterMismatch { name: String, declared: String, found: String },
+    #[error("the certificate and key in the context {name} are not usable")]
     Identity {
         name: String,
         #[source]
-        source: identity::Error,
+        source: identity::IdentityError,
     },
 }
 
-/// `Debug` leaves the key out.
+/// The manager addresses and credentials for one cluster. `Debug` omits the private key.
 #[derive(Clone)]
 pub struct Context {
     pub name: String,
     pub cluster_id: String,
-    /// `HOST:PORT` of managers as somebody wrote them down; any of them will do.
+    /// The configured manager addresses (`HOST:PORT`). A client may connect to any of them.
     pub managers: Vec<String>,
-    /// The same of all managers, as one of them told last; empty when that was no news.
+    /// The addresses of all managers, as last reported by a manager. Empty until a report differs from `managers`.
     pub learned: Vec<String>,
     pub ca_pem: String,
     pub chain_pem: String,
@@ -90,7 +92,11 @@ pub struct Context {
 }
 
 impl Context {
-    pub fn new(name: &str, managers: Vec<String>, identity: &Identity) -> Result<Self, Error> {
+    pub fn new(
+        name: &str,
+        managers: Vec<String>,
+        identity: &Identity,
+    ) -> Result<Self, ContextError> {
         let context = Self {
             name: name.into(),
             cluster_id: identity.cluster_id.clone(),
@@ -104,25 +110,26 @@ impl Context {
         Ok(context)
     }
 
-    /// Reads and checks a context file. Dates are checked where the identity is used.
-    pub fn load(path: &Path) -> Result<Self, Error> {
-        let owned = || path.to_owned();
+    /// Reads and validates a context file. The certificate's validity period is checked later, when the identity is
+    /// used.
+    pub fn load(path: &Path) -> Result<Self, ContextError> {
+        let path_buf = || path.to_owned();
         let text = file::read(path).map_err(|source| match source.kind() {
-            io::ErrorKind::NotFound => Error::NotFound { path: owned() },
-            _ => Error::Read { path: owned(), source },
+            io::ErrorKind::NotFound => ContextError::NotFound { path: path_buf() },
+            _ => ContextError::Read { path: path_buf(), source },
         })?;
-        let unreadable = |source: serde_json::Error| {
+        let parse_error = |source: serde_json::Error| {
             if source.is_eof() {
-                Error::Truncated { path: owned() }
+                ContextError::Truncated { path: path_buf() }
             } else {
-                Error::Damaged { path: owned(), source }
+                ContextError::Damaged { path: path_buf(), source }
             }
         };
-        let found = file::version(&text).map_err(unreadable)?;
+        let found = file::parse_version(&text).map_err(parse_error)?;
         if found != VERSION {
-            return Err(Error::UnknownVersion { path: owned(), found });
+            return Err(ContextError::UnknownVersion { path: path_buf(), found });
         }
-        let stored: Stored = serde_json::from_str(&text).map_err(unreadable)?;
+        let stored: StoredContext = serde_json::from_str(&text).map_err(parse_error)?;
         let context = Self {
             name: stored.name,
             cluster_id: stored.cluster_id,
@@ -136,16 +143,17 @@ impl Context {
         Ok(context)
     }
 
-    /// Writes the file in one step, durable, readable by the owner only.
-    pub fn save(&self, path: &Path) -> Result<(), Error> {
+    /// Writes the file atomically and durably, with mode 0600.
+    pub fn save(&self, path: &Path) -> Result<(), ContextError> {
         let text = self.encode()?;
-        file::replace(path, &text).map_err(|source| Error::Write { path: path.to_owned(), source })
+        file::write_atomic(path, &text)
+            .map_err(|source| ContextError::Write { path: path.to_owned(), source })
     }
 
-    /// What [`Context::save`] writes, key included.
-    pub fn encode(&self) -> Result<Vec<u8>, Error> {
+    /// Returns the file contents that [`Context::save`] writes, including the private key.
+    pub fn encode(&self) -> Result<Vec<u8>, ContextError> {
         self.check()?;
-        let stored = Stored {
+        let stored = StoredContext {
             version: VERSION,
             name: self.name.clone(),
             cluster_id: self.cluster_id.clone(),
@@ -156,39 +164,39 @@ impl Context {
             key: self.key_pem.expose().to_owned(),
         };
         let mut text = serde_json::to_vec_pretty(&stored)
-            .map_err(|source| Error::Encode { name: self.name.clone(), source })?;
+            .map_err(|source| ContextError::Encode { name: self.name.clone(), source })?;
         text.push(b'\n');
         Ok(text)
     }
 
-    /// The user as this cluster knows them.
-    pub fn identity(&self) -> Result<Identity, Error> {
+    /// Returns the user's identity in this cluster.
+    pub fn identity(&self) -> Result<Identity, ContextError> {
         let identity =
             Identity::new(self.chain_pem.clone(), self.key_pem.clone(), self.ca_pem.clone())
-                .map_err(|source| Error::Identity { name: self.name.clone(), source })?;
+                .map_err(|source| ContextError::Identity { name: self.name.clone(), source })?;
         if identity.cluster_id != self.cluster_id {
-            return Err(Error::OtherCluster {
+            return Err(ContextError::ClusterMismatch {
                 name: self.name.clone(),
-                stated: self.cluster_id.clone(),
+                declared: self.cluster_id.clone(),
                 found: identity.cluster_id,
             });
         }
         Ok(identity)
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn check(&self) -> Result<(), ContextError> {
         check_name(&self.name)?;
         let name = || self.name.clone();
         if self.managers.is_empty() {
-            return Err(Error::NoManagers { name: name() });
+            return Err(ContextError::NoManagers { name: name() });
         }
         let found = self.managers.len().max(self.learned.len());
         if found > MAX_MANAGERS {
-            return Err(Error::TooManyManagers { name: name(), found });
+            return Err(ContextError::TooManyManagers { name: name(), found });
         }
         let mut addresses = self.managers.iter().chain(&self.learned);
-        if let Some(bad) = addresses.find(|address| !crate::tls::is_address(address)) {
-            return Err(Error::BadManager {
+        if let Some(bad) = addresses.find(|address| !crate::tls::is_valid_address(address)) {
+            return Err(ContextError::BadManager {
                 name: name(),
                 address: bad.chars().take(80).collect(),
             });
@@ -207,21 +215,21 @@ impl fmt::Debug for Context {
     }
 }
 
-/// A context's name becomes a file name.
-fn check_name(name: &str) -> Result<(), Error> {
+/// Validates a context name, which is also used as a file name.
+fn check_name(name: &str) -> Result<(), ContextError> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty()
-        || name.len() > MAX_NAME
+        || name.len() > MAX_NAME_LEN
         || name.starts_with(['.', '-'])
         || !name.chars().all(allowed)
     {
-        return Err(Error::BadName { name: name.chars().take(MAX_NAME).collect() });
+        return Err(ContextError::BadName { name: name.chars().take(MAX_NAME_LEN).collect() });
     }
     Ok(())
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredContext {
     version: u32,
     name: String,
     cluster_id: String,

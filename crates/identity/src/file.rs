@@ -1,29 +1,28 @@
-//! Reading and replacing the small private files that hold keys.
+//! Reads and atomically replaces the small private files that contain keys.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Identity and context files are a few KiB; a larger one is not ours.
-const MAX_BYTES: u64 = 1024 * 1024;
+/// Maximum file size. Valid identity and context files have only a few KiB.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 pub(crate) fn read(path: &Path) -> io::Result<String> {
-    cluster_input::text::read(File::open(path)?, MAX_BYTES)
+    cluster_input::text::read(File::open(path)?, MAX_FILE_BYTES)
 }
 
-/// The version that a file says it has, whatever else is in it: a newer release may have written
-/// fields of other shapes.
-pub(crate) fn version(text: &str) -> Result<u32, serde_json::Error> {
+/// Parses only the format version of a file, because a newer release may have changed the other fields.
+pub(crate) fn parse_version(text: &str) -> Result<u32, serde_json::Error> {
     #[derive(serde::Deserialize)]
-    struct Versioned {
+    struct VersionHeader {
         version: u32,
     }
-    serde_json::from_str::<Versioned>(text).map(|file| file.version)
+    serde_json::from_str::<VersionHeader>(text).map(|file| file.version)
 }
 
-/// Replaces `path` in one step, readable by the owner only, durable when this returns.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// Replaces `path` atomically and durably, with mode 0600.
+pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
@@ -33,9 +32,9 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     temporary.push(name);
     temporary.push(format!(".{:016x}.tmp", rand::random::<u64>()));
     let temporary = dir.join(temporary);
-    let written = write_new(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
-    if let Err(error) = written {
-        // Best effort: the failure to report is the first one.
+    let result = write_new(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
+    if let Err(error) = result {
+        // Cleanup is best effort, because the original error is more useful to the caller.
         let _ = fs::remove_file(&temporary);
         return Err(error);
     }

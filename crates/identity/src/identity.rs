@@ -1,5 +1,5 @@
-//! A node's identity on disk: key, certificate chain and CA in one file that is replaced in one
-//! step, so that a crash during a renewal leaves either the old identity or the new one.
+//! A node's identity on disk. The key, the certificate chain and the CA share one file that is replaced atomically, so
+//! a crash during a renewal leaves either the old or the new identity.
 
 mod owner;
 
@@ -11,22 +11,22 @@ use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
-use crate::certificate::{self, CaDigest, Leaf};
-use crate::date;
+use crate::certificate::{self, CaDigest, LeafCertificate};
 use crate::file;
-use crate::proof;
+use crate::format_date;
 use crate::role::{Role, Subject};
 use crate::secret::SecretPem;
+use crate::signature;
 
-pub use owner::Owner;
+pub use owner::DataDirOwner;
 
 const FILE_NAME: &str = "identity.json";
 const VERSION: u32 = 1;
-/// A CA lives for years; more changes than this are not remembered.
-const FORMER_CAS_MAX: usize = 16;
+/// Maximum number of CA digests in the history. CAs last for years, so a short history is enough.
+const MAX_CA_HISTORY: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum IdentityError {
     #[error("there is no identity in {}", path.display())]
     NotFound { path: PathBuf },
     #[error("reading the identity file {}", path.display())]
@@ -49,7 +49,7 @@ pub enum Error {
         path.display()
     )]
     UnknownVersion { path: PathBuf, found: u32 },
-    #[error("the key in the identity file {} is sealed, and what it was sealed with is not here", path.display())]
+    #[error("the key in the identity file {} is sealed, and the key to unseal it is not available", path.display())]
     Sealed { path: PathBuf },
     #[error("writing the identity file {}", path.display())]
     Write {
@@ -64,96 +64,101 @@ pub enum Error {
         source: serde_json::Error,
     },
     #[error("the identity's certificate cannot be read")]
-    Certificate(#[source] certificate::Error),
+    Certificate(#[source] certificate::CertificateError),
     #[error("the identity's CA certificate cannot be read")]
-    CaCertificate(#[source] certificate::Error),
-    #[error("the identity's certificate was issued by another CA than the one beside it")]
+    CaCertificate(#[source] certificate::CertificateError),
+    #[error("the identity's certificate was issued by a CA that the identity does not trust")]
     ForeignCa,
-    #[error("the identity's certificate is for {found}, but the file says {stated}")]
-    WrongSubject { found: String, stated: String },
+    #[error("the identity's certificate is for {found}, but the file says {declared}")]
+    WrongSubject { found: String, declared: String },
     #[error("the identity's private key cannot be read")]
     Key(#[source] rustls_pki_types::pem::Error),
     #[error("the identity's private key is of an unusable kind")]
-    KeyKind(#[source] rustls::Error),
+    UnsupportedKeyType(#[source] rustls::Error),
     #[error("the identity's private key does not belong to its certificate")]
     KeyMismatch,
     #[error(
         "the certificate of node {node_id} expired at {} (now {}): join again with a token, or \
          correct this machine's clock",
-        date(*not_after),
-        date(*now)
+        format_date(*not_after),
+        format_date(*now)
     )]
     Expired { node_id: String, not_after: u64, now: u64 },
     #[error(
         "the certificate of node {node_id} is valid only from {} (now {}): this machine's clock is \
          probably behind",
-        date(*not_before),
-        date(*now)
+        format_date(*not_before),
+        format_date(*now)
     )]
     NotYetValid { node_id: String, not_before: u64, now: u64 },
 }
 
-/// Who this process is. `Debug` leaves the key out.
+/// The credentials of a node or user: certificate chain, private key and trusted CAs. `Debug` omits the key.
 #[derive(Clone)]
 pub struct Identity {
     pub cluster_id: String,
     pub node_id: String,
     pub role: Role,
-    /// Leaf first, then the root.
+    /// The certificate chain, from the leaf to the root.
     pub chain_pem: String,
     pub key_pem: SecretPem,
-    /// The roots this node trusts; usually one, two while the CA is being rotated.
+    /// The root CAs that this node trusts: usually one, and two during a CA rotation.
     pub ca_pem: String,
 }
 
 impl Identity {
-    /// Puts together what the CA service answered and the key that asked; checks that all of it
-    /// fits.
-    pub fn new(chain_pem: String, key_pem: SecretPem, ca_pem: String) -> Result<Self, Error> {
+    /// Builds an identity from the CA service's response and the key of the CSR, and verifies that they match.
+    pub fn new(
+        chain_pem: String,
+        key_pem: SecretPem,
+        ca_pem: String,
+    ) -> Result<Self, IdentityError> {
         let Subject { role, node_id, cluster_id } =
-            Leaf::from_pem(&chain_pem).map_err(Error::Certificate)?.subject;
+            LeafCertificate::from_pem(&chain_pem).map_err(IdentityError::Certificate)?.subject;
         let identity = Self { cluster_id, node_id, role, chain_pem, key_pem, ca_pem };
-        identity.check_structure()?;
+        identity.check_integrity()?;
         Ok(identity)
     }
 
-    /// Reads the identity kept in `dir` and checks everything about it, dates included.
-    pub fn load(dir: &Path) -> Result<Self, Error> {
-        let identity = Self::load_any_age(dir)?;
-        identity.check_dates(crate::now_unix())?;
+    /// Loads the identity from `dir` and validates it, including its validity period.
+    pub fn load(dir: &Path) -> Result<Self, IdentityError> {
+        let identity = Self::load_ignoring_expiry(dir)?;
+        identity.check_validity_period(crate::now_unix())?;
         Ok(identity)
     }
 
-    /// As [`Identity::load`], but lets an expired certificate pass: for a manager that can sign
-    /// its own next one.
-    pub fn load_any_age(dir: &Path) -> Result<Self, Error> {
+    /// Like [`Identity::load`], but accepts an expired certificate. A manager needs this, because it can renew its own
+    /// certificate.
+    pub fn load_ignoring_expiry(dir: &Path) -> Result<Self, IdentityError> {
         Self::load_sealed(dir, |_| None)
     }
 
-    /// As [`Identity::load_any_age`]; a sealed key is given to `open`.
+    /// Like [`Identity::load_ignoring_expiry`], but decrypts a sealed key with `unseal`.
     pub fn load_sealed(
         dir: &Path,
-        open: impl FnOnce(&str) -> Option<String>,
-    ) -> Result<Self, Error> {
+        unseal: impl FnOnce(&str) -> Option<String>,
+    ) -> Result<Self, IdentityError> {
         let path = Self::path(dir);
         let text = file::read(&path).map_err(|source| match source.kind() {
-            io::ErrorKind::NotFound => Error::NotFound { path: path.clone() },
-            _ => Error::Read { path: path.clone(), source },
+            io::ErrorKind::NotFound => IdentityError::NotFound { path: path.clone() },
+            _ => IdentityError::Read { path: path.clone(), source },
         })?;
-        let unreadable = |source: serde_json::Error| {
+        let parse_error = |source: serde_json::Error| {
             if source.is_eof() {
-                Error::Truncated { path: path.clone() }
+                IdentityError::Truncated { path: path.clone() }
             } else {
-                Error::Damaged { path: path.clone(), source }
+                IdentityError::Damaged { path: path.clone(), source }
             }
         };
-        let found = file::version(&text).map_err(unreadable)?;
+        let found = file::parse_version(&text).map_err(parse_error)?;
         if found != VERSION {
-            return Err(Error::UnknownVersion { path, found });
+            return Err(IdentityError::UnknownVersion { path, found });
         }
-        let stored: Stored = serde_json::from_str(&text).map_err(unreadable)?;
+        let stored: StoredIdentity = serde_json::from_str(&text).map_err(parse_error)?;
         let key = match stored.sealed_key {
-            Some(sealed) => open(&sealed).ok_or_else(|| Error::Sealed { path: path.clone() })?,
+            Some(sealed) => {
+                unseal(&sealed).ok_or_else(|| IdentityError::Sealed { path: path.clone() })?
+            }
             None => stored.key,
         };
         let identity = Self {
@@ -164,27 +169,36 @@ impl Identity {
             key_pem: SecretPem::new(key),
             ca_pem: stored.ca,
         };
-        identity.check_structure()?;
+        identity.check_integrity()?;
         Ok(identity)
     }
 
-    /// Replaces the identity kept in `dir`: one step, durable, readable by the owner only.
-    pub fn store(&self, dir: &Path) -> Result<(), Error> {
+    /// Writes the identity to `dir` atomically and durably, with mode 0600.
+    pub fn store(&self, dir: &Path) -> Result<(), IdentityError> {
         self.store_with(dir, self.key_pem.expose().to_owned(), None)
     }
 
-    /// As [`Identity::store`], with the key as `seal` makes it.
-    pub fn store_sealed(&self, dir: &Path, seal: impl FnOnce(&str) -> String) -> Result<(), Error> {
+    /// Like [`Identity::store`], but encrypts the key with `seal`.
+    pub fn store_sealed(
+        &self,
+        dir: &Path,
+        seal: impl FnOnce(&str) -> String,
+    ) -> Result<(), IdentityError> {
         self.store_with(dir, String::new(), Some(seal(self.key_pem.expose())))
     }
 
-    fn store_with(&self, dir: &Path, key: String, sealed: Option<String>) -> Result<(), Error> {
+    fn store_with(
+        &self,
+        dir: &Path,
+        key: String,
+        sealed: Option<String>,
+    ) -> Result<(), IdentityError> {
         let path = Self::path(dir);
-        // Those that are trusted now follow from `ca`.
-        let now: Vec<String> = self.ca_digests().iter().map(ToString::to_string).collect();
-        let mut former_cas = self.former_cas(&path);
-        former_cas.retain(|digest| !now.contains(digest));
-        let stored = Stored {
+        // The currently trusted CAs are omitted from the history, because the `ca` field contains them.
+        let current: Vec<String> = self.ca_digests().iter().map(ToString::to_string).collect();
+        let mut former_cas = self.ca_history(&path);
+        former_cas.retain(|digest| !current.contains(digest));
+        let stored = StoredIdentity {
             version: VERSION,
             cluster_id: self.cluster_id.clone(),
             node_id: self.node_id.clone(),
@@ -196,37 +210,38 @@ impl Identity {
             former_cas,
         };
         let text = serde_json::to_vec_pretty(&stored)
-            .map_err(|source| Error::Encode { node_id: self.node_id.clone(), source })?;
-        file::replace(&path, &text).map_err(|source| Error::Write { path, source })
+            .map_err(|source| IdentityError::Encode { node_id: self.node_id.clone(), source })?;
+        file::write_atomic(&path, &text).map_err(|source| IdentityError::Write { path, source })
     }
 
-    /// Digests of all CAs that this folder's node trusted before or trusts now, the latest first.
-    /// A join token of any of them is of this cluster.
-    fn former_cas(&self, path: &Path) -> Vec<String> {
-        let kept =
-            file::read(path).ok().and_then(|text| serde_json::from_str::<Stored>(&text).ok());
-        let of = |pem: &str| -> Vec<String> {
+    /// Returns the digests of all CAs that the node trusts or has trusted, newest first. A join token that pins any of
+    /// them belongs to this cluster.
+    fn ca_history(&self, path: &Path) -> Vec<String> {
+        let stored = file::read(path)
+            .ok()
+            .and_then(|text| serde_json::from_str::<StoredIdentity>(&text).ok());
+        let digests_in = |pem: &str| -> Vec<String> {
             let chain = certificate::chain_der(pem).unwrap_or_default();
-            chain.iter().map(|der| CaDigest::of_der(der).to_string()).collect()
+            chain.iter().map(|der| CaDigest::from_der(der).to_string()).collect()
         };
-        let mut all = of(&self.ca_pem);
-        if let Some(kept) = kept.filter(|kept| kept.cluster_id == self.cluster_id) {
-            for digest in of(&kept.ca).into_iter().chain(kept.former_cas) {
-                if !all.contains(&digest) {
-                    all.push(digest);
+        let mut history = digests_in(&self.ca_pem);
+        if let Some(stored) = stored.filter(|stored| stored.cluster_id == self.cluster_id) {
+            for digest in digests_in(&stored.ca).into_iter().chain(stored.former_cas) {
+                if !history.contains(&digest) {
+                    history.push(digest);
                 }
             }
         }
-        all.truncate(FORMER_CAS_MAX);
-        all
+        history.truncate(MAX_CA_HISTORY);
+        history
     }
 
-    /// Whether the identity kept in `dir` trusts, or once trusted, the CA of this digest.
-    pub fn knew_ca(&self, dir: &Path, digest: &CaDigest) -> bool {
-        self.former_cas(&Self::path(dir)).contains(&digest.to_string())
+    /// Returns whether the identity in `dir` trusts, or has ever trusted, the CA with this digest.
+    pub fn has_trusted_ca(&self, dir: &Path, digest: &CaDigest) -> bool {
+        self.ca_history(&Self::path(dir)).contains(&digest.to_string())
     }
 
-    /// Where [`Identity::store`] keeps it.
+    /// Returns the path of the identity file in `dir`.
     pub fn path(dir: &Path) -> PathBuf {
         dir.join(FILE_NAME)
     }
@@ -239,7 +254,7 @@ impl Identity {
         }
     }
 
-    /// Whether exactly this CA (PEM; the first one) issued the certificate.
+    /// Returns whether the first CA in `ca_pem` directly issued the certificate.
     pub fn is_issued_by(&self, ca_pem: &str) -> bool {
         let chain = certificate::chain_der(&self.chain_pem).unwrap_or_default();
         let roots = certificate::chain_der(ca_pem).unwrap_or_default();
@@ -248,64 +263,64 @@ impl Identity {
         })
     }
 
-    /// Digests of the CAs that are trusted, in their order.
+    /// Returns the digests of the trusted CAs, in the order of `ca_pem`.
     pub fn ca_digests(&self) -> Vec<CaDigest> {
         let chain = certificate::chain_der(&self.ca_pem).unwrap_or_default();
-        chain.iter().map(|der| CaDigest::of_der(der)).collect()
+        chain.iter().map(|der| CaDigest::from_der(der)).collect()
     }
 
-    /// Signs a message with the private key; [`Leaf::verify`] checks it.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        proof::sign(self.key_pem.expose(), message).ok_or(Error::KeyMismatch)
+    /// Signs a message with the private key. [`LeafCertificate::verify`] verifies the signature.
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IdentityError> {
+        signature::sign(self.key_pem.expose(), message).ok_or(IdentityError::KeyMismatch)
     }
 
-    pub fn leaf(&self) -> Result<Leaf, Error> {
-        Leaf::from_pem(&self.chain_pem).map_err(Error::Certificate)
+    pub fn leaf(&self) -> Result<LeafCertificate, IdentityError> {
+        LeafCertificate::from_pem(&self.chain_pem).map_err(IdentityError::Certificate)
     }
 
-    /// Unix seconds.
-    pub fn not_after(&self) -> Result<u64, Error> {
+    /// Returns the certificate's expiry, in Unix seconds.
+    pub fn not_after(&self) -> Result<u64, IdentityError> {
         Ok(self.leaf()?.not_after)
     }
 
-    pub fn check_dates(&self, now: u64) -> Result<(), Error> {
-        let Leaf { not_before, not_after, .. } = self.leaf()?;
+    pub fn check_validity_period(&self, now: u64) -> Result<(), IdentityError> {
+        let LeafCertificate { not_before, not_after, .. } = self.leaf()?;
         let node_id = self.node_id.clone();
         if now > not_after {
-            return Err(Error::Expired { node_id, not_after, now });
+            return Err(IdentityError::Expired { node_id, not_after, now });
         }
         if now < not_before {
-            return Err(Error::NotYetValid { node_id, not_before, now });
+            return Err(IdentityError::NotYetValid { node_id, not_before, now });
         }
         Ok(())
     }
 
-    /// Everything that does not depend on the time: any flipped bit in the file ends here.
-    fn check_structure(&self) -> Result<(), Error> {
-        let chain = certificate::chain_der(&self.chain_pem).map_err(Error::Certificate)?;
-        let roots = certificate::chain_der(&self.ca_pem).map_err(Error::CaCertificate)?;
-        let leaf = Leaf::from_der(&chain[0]).map_err(Error::Certificate)?;
+    /// Runs all checks that do not depend on the current time. These checks detect a corrupt file.
+    fn check_integrity(&self) -> Result<(), IdentityError> {
+        let chain = certificate::chain_der(&self.chain_pem).map_err(IdentityError::Certificate)?;
+        let roots = certificate::chain_der(&self.ca_pem).map_err(IdentityError::CaCertificate)?;
+        let leaf = LeafCertificate::from_der(&chain[0]).map_err(IdentityError::Certificate)?;
         if leaf.subject != self.subject() {
-            return Err(Error::WrongSubject {
-                found: describe(&leaf.subject),
-                stated: describe(&self.subject()),
+            return Err(IdentityError::WrongSubject {
+                found: describe_subject(&leaf.subject),
+                declared: describe_subject(&self.subject()),
             });
         }
         certificate::check_issued_by(&chain[0], &roots).map_err(|error| match error {
-            certificate::Error::Foreign => Error::ForeignCa,
-            other => Error::CaCertificate(other),
+            certificate::CertificateError::UnknownIssuer => IdentityError::ForeignCa,
+            other => IdentityError::CaCertificate(other),
         })?;
         self.certified_key().map(drop)
     }
 
-    pub(crate) fn certified_key(&self) -> Result<rustls::sign::CertifiedKey, Error> {
-        let chain = certificate::chain_der(&self.chain_pem).map_err(Error::Certificate)?;
-        let key =
-            PrivateKeyDer::from_pem_slice(self.key_pem.expose().as_bytes()).map_err(Error::Key)?;
+    pub(crate) fn certified_key(&self) -> Result<rustls::sign::CertifiedKey, IdentityError> {
+        let chain = certificate::chain_der(&self.chain_pem).map_err(IdentityError::Certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(self.key_pem.expose().as_bytes())
+            .map_err(IdentityError::Key)?;
         let provider = rustls::crypto::ring::default_provider();
         rustls::sign::CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => Error::KeyMismatch,
-            other => Error::KeyKind(other),
+            rustls::Error::InconsistentKeys(_) => IdentityError::KeyMismatch,
+            other => IdentityError::UnsupportedKeyType(other),
         })
     }
 }
@@ -321,7 +336,7 @@ impl fmt::Debug for Identity {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredIdentity {
     version: u32,
     cluster_id: String,
     node_id: String,
@@ -329,14 +344,14 @@ struct Stored {
     ca: String,
     certificate: String,
     key: String,
-    /// Instead of `key`, on a locked manager.
+    /// The encrypted private key. It replaces `key` on a manager with autolock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sealed_key: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_cas: Vec<String>,
 }
 
-fn describe(subject: &Subject) -> String {
+fn describe_subject(subject: &Subject) -> String {
     let Subject { role, node_id, cluster_id } = subject;
     format!("{role} {node_id} of cluster {cluster_id}")
 }

@@ -1,10 +1,10 @@
-//! What carries the bytes of a connection: TCP, or a network that a test puts in its place.
+//! The transport layer below TLS: the host's TCP, or a custom network that a test provides.
 //!
-//! Only the transport can be exchanged, never TLS: whatever travels below, peers prove who they
-//! are. Addresses are names to this module; a network of a test gives them its own meaning.
+//! Only the transport is replaceable. Peers authenticate with TLS on every transport. This module treats addresses as
+//! opaque, so a custom network may interpret them in its own way.
 
-mod ahead;
-mod room;
+mod buffer_pool;
+mod read_ahead;
 
 use std::fmt;
 use std::io;
@@ -22,221 +22,222 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 
-use ahead::Ahead;
+use read_ahead::ReadAhead;
 
-pub use room::Room;
+pub use buffer_pool::PooledBuffer;
 
-/// Connections that may wait to be accepted; the kernel's own bound (`net.core.somaxconn`, mostly
-/// 4096) holds where it is lower. One too many is dropped and tried again by its kernel a second
-/// later, so all workers of a lost manager must find room at another.
-const BACKLOG: u32 = 8192;
+/// Length of the accept queue. The kernel caps it at `net.core.somaxconn`, usually 4096. When the queue is full, a
+/// connection attempt is dropped and the client's kernel retries it only after a second. The queue must therefore fit
+/// all workers that fail over from a lost manager.
+const LISTEN_BACKLOG: u32 = 8192;
 
-/// Before the next address of a name is tried beside the one before.
-const HEAD_START: Duration = Duration::from_millis(250);
+/// Delay before the next address of a host name is tried in parallel with the earlier attempts.
+const CONNECT_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// A connected stream of bytes.
-pub trait Bytes: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+/// A connected, bidirectional byte stream.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Bytes for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
-/// A network other than the machine's own.
-pub trait Network: Send + Sync + 'static {
+/// A replacement for the host's TCP, such as a simulated network.
+pub trait CustomNetwork: Send + Sync + 'static {
     /// Connects to `address` (`HOST:PORT`).
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Socket>>;
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<NetSocket>>;
 
-    /// Starts to listen.
-    fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
+    /// Starts listening on `address`.
+    fn listen(&self, address: SocketAddr) -> io::Result<NetListener>;
 }
 
-/// What accepts on such a network.
-pub trait Accept: Send + 'static {
-    /// The next connection and where it comes from.
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Socket, SocketAddr)>>;
+/// A listener on a [`CustomNetwork`].
+pub trait CustomListener: Send + 'static {
+    /// Returns the next connection and its peer address.
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(NetSocket, SocketAddr)>>;
 }
 
-/// Where connections are made and taken. The default is the machine's TCP.
+/// The transport on which connections are opened and accepted. The default is the host's TCP.
 #[derive(Clone, Default)]
-pub struct Net(Option<Arc<dyn Network>>);
+pub struct NetTransport(Option<Arc<dyn CustomNetwork>>);
 
-impl Net {
-    /// Everything over `network` instead of TCP.
-    pub fn over(network: Arc<dyn Network>) -> Self {
+impl NetTransport {
+    /// Creates a transport that uses `network` instead of TCP.
+    pub fn custom(network: Arc<dyn CustomNetwork>) -> Self {
         Self(Some(network))
     }
 
-    /// Connects to `address` (`HOST:PORT`), without TLS: good for seeing that somebody is there.
-    pub async fn connect(&self, address: &str) -> io::Result<Socket> {
+    /// Connects to `address` (`HOST:PORT`) without TLS, for example to check that the port is reachable.
+    pub async fn connect(&self, address: &str) -> io::Result<NetSocket> {
         match &self.0 {
             Some(network) => network.connect(address).await,
             None => {
-                let found = tokio::net::lookup_host(address).await?.collect();
-                Ok(race(in_turn(found), TcpStream::connect).await?.into())
+                let addresses = tokio::net::lookup_host(address).await?.collect();
+                Ok(happy_eyeballs(interleave_families(addresses), TcpStream::connect).await?.into())
             }
         }
     }
 
-    /// Takes `address`, an error if somebody listens there. Connections to it are refused until
-    /// [`Bound::listen`]; whoever else took it meanwhile and listens first makes that fail.
-    pub async fn bind(&self, address: SocketAddr) -> io::Result<Bound> {
-        Ok(Bound(match &self.0 {
-            Some(network) => Held::Other { network: network.clone(), address },
-            None => Held::Tcp(tcp(address)?),
+    /// Binds `address`, or fails if another socket listens on it. Connections are refused until [`BoundSocket::listen`]
+    /// is called. That call fails if another socket binds the address in the meantime and listens first.
+    pub async fn bind(&self, address: SocketAddr) -> io::Result<BoundSocket> {
+        Ok(BoundSocket(match &self.0 {
+            Some(network) => BoundSocketKind::Custom { network: network.clone(), address },
+            None => BoundSocketKind::Tcp(bind_tcp(address)?),
         }))
     }
 }
 
-/// Both families in turn, so that one that leads nowhere costs little; the resolver's order otherwise.
-fn in_turn(found: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    let first_is_v6 = found.first().is_some_and(SocketAddr::is_ipv6);
-    let (one, other): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|address| address.is_ipv6() == first_is_v6);
-    let places = one.len().max(other.len());
-    let turn = |place: usize| [one.get(place).copied(), other.get(place).copied()];
-    (0..places).flat_map(turn).flatten().collect()
+/// Alternates between IPv4 and IPv6 addresses, so that an unreachable family causes little delay. Within a family, the
+/// resolver's order is preserved.
+fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
+    let (preferred, fallback): (Vec<_>, Vec<_>) =
+        addresses.into_iter().partition(|address| address.is_ipv6() == first_is_v6);
+    let len = preferred.len().max(fallback.len());
+    let pair_at = |index: usize| [preferred.get(index).copied(), fallback.get(index).copied()];
+    (0..len).flat_map(pair_at).flatten().collect()
 }
 
-/// The first of a name's addresses that answers. Each has a head start before the next one, as in RFC 8305: a
-/// firewall that drops one of them would else use up the caller's time.
-async fn race<T, F: Future<Output = io::Result<T>>>(
+/// Returns the first connection that succeeds. Attempts are staggered as in Happy Eyeballs (RFC 8305). Otherwise a
+/// firewall that drops packets to one address would use up the caller's timeout.
+async fn happy_eyeballs<T, F: Future<Output = io::Result<T>>>(
     addresses: Vec<SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T> {
-    let mut waiting = addresses.into_iter();
+    let mut remaining = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {
-        attempts.extend(waiting.next().map(&connect));
+        attempts.extend(remaining.next().map(&connect));
         tokio::select! {
-            outcome = attempts.next() => match outcome {
+            result = attempts.next() => match result {
                 Some(Ok(connected)) => return Ok(connected),
-                Some(Err(error)) => failure = error,
-                None => return Err(failure),
+                Some(Err(error)) => last_error = error,
+                None => return Err(last_error),
             },
-            () = tokio::time::sleep(HEAD_START), if waiting.len() > 0 => {}
+            () = tokio::time::sleep(CONNECT_ATTEMPT_DELAY), if remaining.len() > 0 => {}
         }
     }
 }
 
-/// An address that is held, but on which nobody listens yet.
-pub struct Bound(Held);
+/// A socket that is bound to an address but is not listening yet.
+pub struct BoundSocket(BoundSocketKind);
 
-enum Held {
+enum BoundSocketKind {
     Tcp(TcpSocket),
-    Other { network: Arc<dyn Network>, address: SocketAddr },
+    Custom { network: Arc<dyn CustomNetwork>, address: SocketAddr },
 }
 
-impl Bound {
-    /// Starts to listen. From now on connections wait to be accepted, so whoever calls this should soon
-    /// do so: a client that is refused tries another server at once, one that waits does not.
-    pub fn listen(self) -> io::Result<Listener> {
+impl BoundSocket {
+    /// Starts listening. The caller should begin to accept soon: a refused client tries another server immediately, but
+    /// a client in the accept queue keeps waiting.
+    pub fn listen(self) -> io::Result<NetListener> {
         match self.0 {
-            Held::Tcp(socket) => Ok(socket.listen(BACKLOG)?.into()),
-            Held::Other { network, address } => network.listen(address),
+            BoundSocketKind::Tcp(socket) => Ok(socket.listen(LISTEN_BACKLOG)?.into()),
+            BoundSocketKind::Custom { network, address } => network.listen(address),
         }
     }
 }
 
-/// Binds as [`TcpListener::bind`] does.
-fn tcp(address: SocketAddr) -> io::Result<TcpSocket> {
+/// Binds a socket with the same options as [`TcpListener::bind`].
+fn bind_tcp(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
 }
 
-impl fmt::Debug for Net {
+impl fmt::Debug for NetTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() { "another network" } else { "TCP" })
     }
 }
 
-/// Takes connections.
-pub struct Listener(Taking);
+/// A listener on either TCP or a custom network.
+pub struct NetListener(ListenerKind);
 
-enum Taking {
+enum ListenerKind {
     Tcp(TcpListener),
-    Other(Box<dyn Accept>),
+    Custom(Box<dyn CustomListener>),
 }
 
-impl Listener {
-    /// A listener of a [`Network`].
-    pub fn other(accept: Box<dyn Accept>) -> Self {
-        Self(Taking::Other(accept))
+impl NetListener {
+    /// Wraps a listener of a [`CustomNetwork`].
+    pub fn custom(listener: Box<dyn CustomListener>) -> Self {
+        Self(ListenerKind::Custom(listener))
     }
 
-    pub(crate) async fn accept(&mut self) -> io::Result<(Socket, SocketAddr)> {
+    pub(crate) async fn accept(&mut self) -> io::Result<(NetSocket, SocketAddr)> {
         match &mut self.0 {
-            Taking::Tcp(listener) => {
-                let (tcp, from) = listener.accept().await?;
-                Ok((tcp.into(), from))
+            ListenerKind::Tcp(listener) => {
+                let (tcp, peer) = listener.accept().await?;
+                Ok((tcp.into(), peer))
             }
-            Taking::Other(listener) => listener.accept().await,
+            ListenerKind::Custom(listener) => listener.accept().await,
         }
     }
 }
 
-impl From<TcpListener> for Listener {
+impl From<TcpListener> for NetListener {
     fn from(listener: TcpListener) -> Self {
-        Self(Taking::Tcp(listener))
+        Self(ListenerKind::Tcp(listener))
     }
 }
 
-/// One end of a connection, before TLS.
-pub struct Socket {
-    carrier: Carrier,
-    ahead: Ahead,
+/// A connection below TLS, on either TCP or a custom network.
+pub struct NetSocket {
+    kind: SocketKind,
+    read_ahead: ReadAhead,
 }
 
-enum Carrier {
+enum SocketKind {
     Tcp(TcpStream),
-    Other { bytes: Box<dyn Bytes>, peer: SocketAddr },
+    Custom { stream: Box<dyn ByteStream>, peer: SocketAddr },
 }
 
-impl Socket {
-    /// A connection of a [`Network`] to `peer`.
-    pub fn other(bytes: Box<dyn Bytes>, peer: SocketAddr) -> Self {
-        Self { carrier: Carrier::Other { bytes, peer }, ahead: Ahead::default() }
+impl NetSocket {
+    /// Wraps a connection of a [`CustomNetwork`] to `peer`.
+    pub fn custom(stream: Box<dyn ByteStream>, peer: SocketAddr) -> Self {
+        Self { kind: SocketKind::Custom { stream, peer }, read_ahead: ReadAhead::default() }
     }
 
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
-        match &self.carrier {
-            Carrier::Tcp(tcp) => tcp.peer_addr(),
-            Carrier::Other { peer, .. } => Ok(*peer),
+        match &self.kind {
+            SocketKind::Tcp(tcp) => tcp.peer_addr(),
+            SocketKind::Custom { peer, .. } => Ok(*peer),
         }
     }
 
     pub(crate) fn tcp(&self) -> Option<&TcpStream> {
-        match &self.carrier {
-            Carrier::Tcp(tcp) => Some(tcp),
-            Carrier::Other { .. } => None,
+        match &self.kind {
+            SocketKind::Tcp(tcp) => Some(tcp),
+            SocketKind::Custom { .. } => None,
         }
     }
 
-    /// From now on `runtime` notices what happens to it, instead of the one it was made on: that may
-    /// be too busy to look.
-    pub(crate) fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {
-        let Carrier::Tcp(tcp) = &mut self.carrier else { return Ok(()) };
-        let _there = runtime.enter();
+    /// Registers the socket with the I/O driver of `runtime`. The runtime that created the socket may be too busy to
+    /// poll it.
+    pub(crate) fn move_to_runtime(&mut self, runtime: &Handle) -> io::Result<()> {
+        let SocketKind::Tcp(tcp) = &mut self.kind else { return Ok(()) };
+        let _guard = runtime.enter();
         let peer = tcp.peer_addr()?;
-        // Takes its place meanwhile, and for good if the move fails.
-        let between = Carrier::Other { bytes: Box::new(tokio::io::empty()), peer };
-        if let Carrier::Tcp(tcp) = std::mem::replace(&mut self.carrier, between) {
-            self.carrier = Carrier::Tcp(TcpStream::from_std(tcp.into_std()?)?);
+        // The placeholder replaces the socket during the move, and remains if the move fails.
+        let placeholder = SocketKind::Custom { stream: Box::new(tokio::io::empty()), peer };
+        if let SocketKind::Tcp(tcp) = std::mem::replace(&mut self.kind, placeholder) {
+            self.kind = SocketKind::Tcp(TcpStream::from_std(tcp.into_std()?)?);
         }
         Ok(())
     }
 
-    /// Whether the other end is known to have closed the connection.
+    /// Returns whether the peer is known to have closed the connection.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
-        let Carrier::Tcp(tcp) = &self.carrier else { return false };
+        let SocketKind::Tcp(tcp) = &self.kind else { return false };
         let ready = tcp.ready(Interest::READABLE).now_or_never();
         ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
     }
 
-    /// Small messages at once, and a dead peer noticed even on an idle connection. Best effort: a
-    /// socket that refuses an option still works.
-    pub(crate) fn tune(&self) {
-        let Carrier::Tcp(tcp) = &self.carrier else { return };
+    /// Enables `TCP_NODELAY`, and keepalives that detect a dead peer on an idle connection. Errors are ignored, because
+    /// the socket also works without these options.
+    pub(crate) fn set_tcp_options(&self) {
+        let SocketKind::Tcp(tcp) = &self.kind else { return };
         let _ = tcp.set_nodelay(true);
         let keepalive = TcpKeepalive::new()
             .with_time(Duration::from_secs(10))
@@ -246,35 +247,35 @@ impl Socket {
     }
 }
 
-impl From<TcpStream> for Socket {
+impl From<TcpStream> for NetSocket {
     fn from(tcp: TcpStream) -> Self {
-        Self { carrier: Carrier::Tcp(tcp), ahead: Ahead::default() }
+        Self { kind: SocketKind::Tcp(tcp), read_ahead: ReadAhead::default() }
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for NetSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { carrier, ahead } = &mut *self;
+        let Self { kind: carrier, read_ahead: ahead } = &mut *self;
         match carrier {
-            Carrier::Tcp(tcp) => ahead.poll_read(cx, tcp, buf),
-            Carrier::Other { bytes, .. } => Pin::new(bytes).poll_read(cx, buf),
+            SocketKind::Tcp(tcp) => ahead.poll_read(cx, tcp, buf),
+            SocketKind::Custom { stream: bytes, .. } => Pin::new(bytes).poll_read(cx, buf),
         }
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for NetSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.carrier {
-            Carrier::Tcp(tcp) => Pin::new(tcp).poll_write(cx, bytes),
-            Carrier::Other { bytes: other, .. } => Pin::new(other).poll_write(cx, bytes),
+        match &mut self.kind {
+            SocketKind::Tcp(tcp) => Pin::new(tcp).poll_write(cx, bytes),
+            SocketKind::Custom { stream: custom, .. } => Pin::new(custom).poll_write(cx, bytes),
         }
     }
 
@@ -283,30 +284,32 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.carrier {
-            Carrier::Tcp(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
-            Carrier::Other { bytes, .. } => Pin::new(bytes).poll_write_vectored(cx, slices),
+        match &mut self.kind {
+            SocketKind::Tcp(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
+            SocketKind::Custom { stream: bytes, .. } => {
+                Pin::new(bytes).poll_write_vectored(cx, slices)
+            }
         }
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.carrier {
-            Carrier::Tcp(tcp) => tcp.is_write_vectored(),
-            Carrier::Other { bytes, .. } => bytes.is_write_vectored(),
+        match &self.kind {
+            SocketKind::Tcp(tcp) => tcp.is_write_vectored(),
+            SocketKind::Custom { stream: bytes, .. } => bytes.is_write_vectored(),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.carrier {
-            Carrier::Tcp(tcp) => Pin::new(tcp).poll_flush(cx),
-            Carrier::Other { bytes, .. } => Pin::new(bytes).poll_flush(cx),
+        match &mut self.kind {
+            SocketKind::Tcp(tcp) => Pin::new(tcp).poll_flush(cx),
+            SocketKind::Custom { stream: bytes, .. } => Pin::new(bytes).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.carrier {
-            Carrier::Tcp(tcp) => Pin::new(tcp).poll_shutdown(cx),
-            Carrier::Other { bytes, .. } => Pin::new(bytes).poll_shutdown(cx),
+        match &mut self.kind {
+            SocketKind::Tcp(tcp) => Pin::new(tcp).poll_shutdown(cx),
+            SocketKind::Custom { stream: bytes, .. } => Pin::new(bytes).poll_shutdown(cx),
         }
     }
 }
@@ -320,51 +323,60 @@ mod tests {
     }
 
     #[test]
-    fn the_families_of_a_name_take_turns() {
-        let found = addresses(&["[::1]:1", "[::2]:1", "127.0.0.1:1", "[::3]:1"]);
+    fn address_families_are_interleaved() {
+        let resolved = addresses(&["[::1]:1", "[::2]:1", "127.0.0.1:1", "[::3]:1"]);
         let expected = addresses(&["[::1]:1", "127.0.0.1:1", "[::2]:1", "[::3]:1"]);
-        assert_eq!(in_turn(found), expected);
-        assert!(in_turn(Vec::new()).is_empty());
+        assert_eq!(interleave_families(resolved), expected);
+        assert!(interleave_families(Vec::new()).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_does_not_answer_keeps_nobody_from_the_next() {
+    async fn unresponsive_address_does_not_block_the_next() {
         let all = addresses(&["[::1]:1", "127.0.0.1:1", "127.0.0.2:1"]);
-        let answers = |which: &'static str| {
+        let connect_only_to = |reachable: &'static str| {
             move |address: SocketAddr| async move {
                 match address.to_string() {
-                    text if text == which => Ok(text),
+                    text if text == reachable => Ok(text),
                     text if text.starts_with('[') => std::future::pending().await,
                     _ => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
                 }
             }
         };
-        let begun = tokio::time::Instant::now();
-        assert_eq!(race(all.clone(), answers("127.0.0.2:1")).await.unwrap(), "127.0.0.2:1");
-        assert_eq!(begun.elapsed(), HEAD_START, "one that refuses is followed at once");
-        let refused = race(all[1..].to_vec(), answers("")).await.unwrap_err();
+        let start = tokio::time::Instant::now();
+        assert_eq!(
+            happy_eyeballs(all.clone(), connect_only_to("127.0.0.2:1")).await.unwrap(),
+            "127.0.0.2:1"
+        );
+        assert_eq!(
+            start.elapsed(),
+            CONNECT_ATTEMPT_DELAY,
+            "a refusal starts the next attempt immediately"
+        );
+        let refused = happy_eyeballs(all[1..].to_vec(), connect_only_to("")).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         assert_eq!(
-            race(Vec::new(), answers("")).await.unwrap_err().kind(),
+            happy_eyeballs(Vec::new(), connect_only_to("")).await.unwrap_err().kind(),
             io::ErrorKind::NotFound
         );
     }
 
     #[tokio::test]
-    async fn a_bound_address_refuses_connections_until_somebody_listens() {
-        let net = Net::default();
+    async fn bound_socket_refuses_connections_until_listening() {
+        let net = NetTransport::default();
         let any = "127.0.0.1:0".parse().unwrap();
         let bound = net.bind(any).await.unwrap();
-        let Bound(Held::Tcp(socket)) = &bound else { panic!("the default is TCP") };
+        let BoundSocket(BoundSocketKind::Tcp(socket)) = &bound else {
+            panic!("the default is TCP")
+        };
         let address = socket.local_addr().unwrap();
         let refused = net.connect(&address.to_string()).await.err().unwrap();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
 
-        let late = net.bind(address).await.unwrap();
+        let second = net.bind(address).await.unwrap();
         let _listener = bound.listen().unwrap();
-        assert_eq!(late.listen().err().unwrap().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(second.listen().err().unwrap().kind(), io::ErrorKind::AddrInUse);
         net.connect(&address.to_string()).await.unwrap();
-        let taken = net.bind(address).await.err().unwrap();
-        assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
+        let error = net.bind(address).await.err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 }

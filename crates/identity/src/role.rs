@@ -1,11 +1,11 @@
-//! Roles, subjects, and the DNS names that certificates carry instead of addresses.
+//! Roles, subjects, and the DNS names that certificates contain instead of network addresses.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What the holder of a certificate is allowed to be. Stored as the certificate's OU.
+/// The role of a certificate's holder, stored in the subject's organizational unit (OU).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -47,7 +47,7 @@ impl FromStr for Role {
     }
 }
 
-/// Who a certificate speaks for.
+/// The node or user that a certificate identifies.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Subject {
     pub role: Role,
@@ -55,18 +55,19 @@ pub struct Subject {
     pub cluster_id: String,
 }
 
-/// The name under which any holder of `role` is verified, whatever address was dialled.
+/// Returns the TLS server name that matches any node with `role`, regardless of the address that was dialed.
 pub fn role_server_name(role: Role, cluster_id: &str) -> String {
     format!("{role}.{cluster_id}.cluster.internal")
 }
 
-/// The name of one node, for callers that must reach exactly that node.
+/// Returns the TLS server name that matches only the given node.
 pub fn node_server_name(node_id: &str, cluster_id: &str) -> String {
     format!("{node_id}.{cluster_id}.cluster.internal")
 }
 
-/// Ids become DNS labels; a foreign letter here would end up inside certificates.
-pub(crate) fn is_label(id: &str) -> bool {
+/// Returns whether `id` is a DNS label of lower-case letters and digits. Ids become part of the DNS names in
+/// certificates.
+pub(crate) fn is_dns_label(id: &str) -> bool {
     !id.is_empty()
         && id.len() <= 63
         && id.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())

@@ -1,6 +1,8 @@
-//! Certificates that visitors of routes see: uploaded ones, requests to a public CA, and a CA for private names.
+//! Server certificates for routes: uploaded certificates, requests to a public CA, and a private CA for internal host
+//! names.
 //!
-//! None of them says who is who in the cluster, and no node trusts any of them.
+//! These certificates are only presented to the clients of routes. They do not authenticate cluster members, and no
+//! node trusts them.
 
 mod ca;
 mod chain;
@@ -9,5 +11,7 @@ mod key;
 mod tests;
 
 pub use ca::RouteCa;
-pub use chain::{Chain, Error, PEM_BYTES_MAX, Warning, renewal_id_parts, trusted_roots};
+pub use chain::{
+    CertificateChain, ChainWarning, MAX_PEM_BYTES, RouteCertError, renewal_id_parts, trusted_roots,
+};
 pub use key::{new_key, signing_request};

@@ -1,6 +1,6 @@
 //! Key material that cannot be printed by accident.
 
-/// A private key in PEM. Has neither `Debug` nor `Display`: only [`SecretPem::expose`] shows it.
+/// A private key in PEM. It implements neither `Debug` nor `Display`, and only [`SecretPem::expose`] reveals it.
 #[derive(Clone)]
 pub struct SecretPem(String);
 
@@ -9,7 +9,7 @@ impl SecretPem {
         Self(pem.into())
     }
 
-    /// The key itself. Callers write it to a 0600 file or into encrypted storage, nothing else.
+    /// Returns the key. Callers may write it only to a file with mode 0600 or to encrypted storage.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -1,9 +1,9 @@
-//! TLS for every connection of the product: one identity, swappable while connections are open.
+//! TLS configuration for all cluster connections, with an identity that can be replaced at run time.
 //!
-//! TLS 1.3 only, ring only, both ends ours. What a configuration trusts is the CA beside the
-//! identity and nothing else; the machine's own trust store is never read. Replacing the identity
-//! rebuilds the configurations, tickets included, so nothing outlives the trust it was made under.
-//! Connections that are open when it happens go on.
+//! Both ends are our own binaries, so only TLS 1.3 with the ring provider is supported. A configuration trusts only the
+//! identity's CAs and never reads the host's trust store. Replacing the identity rebuilds the configurations and
+//! invalidates session tickets, so a session cannot be resumed after the trusted CAs change. Established connections
+//! are not affected.
 
 /// Implements `AsyncWrite` for a stream by forwarding to its field `tls`.
 macro_rules! forward_async_write {
@@ -43,15 +43,15 @@ macro_rules! forward_async_write {
     };
 }
 
+pub(crate) mod adaptive_timeout;
 pub(crate) mod client;
 pub(crate) mod connect_error;
-pub(crate) mod gate;
-pub(crate) mod patience;
+mod handshake_queue;
+pub(crate) mod log_limiter;
 pub(crate) mod pinned;
 pub(crate) mod server;
 #[cfg(test)]
 mod tests;
-mod waiting;
 
 use std::collections::HashSet;
 use std::fmt;
@@ -64,46 +64,46 @@ use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use crate::certificate::{self, Leaf};
+use crate::certificate::{self, LeafCertificate};
 use crate::identity::{self, Identity};
-use crate::net::Net;
+use crate::net::NetTransport;
 
-/// How many peers a client remembers a session of.
-const RESUMABLE_PEERS: usize = 512;
+/// Size of the client's session cache for TLS resumption.
+const SESSION_CACHE_SIZE: usize = 512;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum TlsError {
     #[error("the identity cannot be used for TLS")]
-    Identity(#[from] identity::Error),
+    Identity(#[from] identity::IdentityError),
     #[error("the CA certificate cannot be used for TLS")]
-    Root(#[source] certificate::Error),
+    Root(#[source] certificate::CertificateError),
     #[error("configuring TLS for node {node_id}")]
     Configure {
         node_id: String,
         #[source]
         source: rustls::Error,
     },
-    #[error("configuring the check of client certificates for node {node_id}")]
+    #[error("configuring client certificate verification for node {node_id}")]
     Verifier {
         node_id: String,
         #[source]
         source: rustls::server::VerifierBuilderError,
     },
-    #[error("replacing the identity of node {ours}: the new one is for {found}")]
-    OtherSubject { ours: String, found: String },
+    #[error("replacing the identity of node {current}: the new one is for {found}")]
+    SubjectMismatch { current: String, found: String },
 }
 
-/// What is spoken inside TLS. Agreed by ALPN, so that a gRPC client that dials a mesh port (or the
-/// other way round) is told so instead of reading noise.
+/// The application protocol inside TLS. It is negotiated with ALPN, so a gRPC client that dials a mesh port, or vice
+/// versa, gets a clear error instead of garbage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// gRPC. Clients without a certificate are let in (as nobody): joiners have none yet.
+pub enum AlpnProtocol {
+    /// gRPC. Clients without a certificate are accepted as anonymous, because a joining node has no certificate yet.
     Grpc,
-    /// The routing mesh between workers. Only workers are let in.
+    /// The routing mesh between workers. Only workers are accepted.
     Mesh,
 }
 
-impl Protocol {
+impl AlpnProtocol {
     pub(crate) const fn alpn(self) -> &'static [u8] {
         match self {
             Self::Grpc => b"h2",
@@ -112,48 +112,48 @@ impl Protocol {
     }
 }
 
-/// The identity that TLS uses now. Clones share it: [`TlsIdentity::replace`] reaches them all.
+/// The identity that TLS currently uses. Clones share it, so [`TlsIdentity::replace`] affects all clones.
 #[derive(Clone)]
 pub struct TlsIdentity {
-    current: Arc<RwLock<Arc<Loaded>>>,
+    current: Arc<RwLock<Arc<LoadedIdentity>>>,
     denied: Arc<RwLock<HashSet<String>>>,
-    net: Net,
+    net: NetTransport,
 }
 
 impl TlsIdentity {
-    pub fn new(identity: Identity) -> Result<Self, Error> {
-        let current = Arc::new(RwLock::new(Arc::new(Loaded::new(identity)?)));
-        Ok(Self { current, denied: Arc::default(), net: Net::default() })
+    pub fn new(identity: Identity) -> Result<Self, TlsError> {
+        let current = Arc::new(RwLock::new(Arc::new(LoadedIdentity::new(identity)?)));
+        Ok(Self { current, denied: Arc::default(), net: NetTransport::default() })
     }
 
-    /// Connections as this identity are made over `net`.
-    pub fn over(mut self, net: &Net) -> Self {
+    /// Sets the transport for connections that use this identity.
+    pub fn with_transport(mut self, net: &NetTransport) -> Self {
         self.net = net.clone();
         self
     }
 
-    /// Where its connections are made.
-    pub fn net(&self) -> &Net {
+    /// Returns the transport for connections that use this identity.
+    pub fn transport(&self) -> &NetTransport {
         &self.net
     }
 
-    /// Uses `identity` for every handshake from now on. It must be the same node's.
-    pub fn replace(&self, identity: Identity) -> Result<(), Error> {
-        let ours = self.identity();
-        if ours.subject() != identity.subject() {
-            return Err(Error::OtherSubject {
-                ours: ours.node_id.clone(),
+    /// Uses `identity` for all future handshakes. It must have the same subject as the current identity.
+    pub fn replace(&self, identity: Identity) -> Result<(), TlsError> {
+        let current = self.identity();
+        if current.subject() != identity.subject() {
+            return Err(TlsError::SubjectMismatch {
+                current: current.node_id.clone(),
                 found: format!("{} {}", identity.role, identity.node_id),
             });
         }
-        let loaded = Arc::new(Loaded::new(identity)?);
+        let loaded = Arc::new(LoadedIdentity::new(identity)?);
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(())
     }
 
-    /// The nodes that were removed: from now on none of them is believed when it is dialled, nor let
-    /// in on a mesh port. On gRPC ports a removed node is told so by who serves it.
-    pub fn deny(&self, nodes: HashSet<String>) {
+    /// Sets the deny list of removed nodes. Outgoing connections to these nodes fail, and mesh ports reject them. On
+    /// gRPC ports, the service itself responds that the node was removed.
+    pub fn set_denied_nodes(&self, nodes: HashSet<String>) {
         *self.denied.write().unwrap_or_else(PoisonError::into_inner) = nodes;
     }
 
@@ -165,12 +165,12 @@ impl TlsIdentity {
         self.loaded().identity.clone()
     }
 
-    /// The dates and subject of the certificate in use.
-    pub fn leaf(&self) -> Leaf {
+    /// Returns the subject and validity period of the current certificate.
+    pub fn leaf(&self) -> LeafCertificate {
         self.loaded().leaf.clone()
     }
 
-    pub(crate) fn loaded(&self) -> Arc<Loaded> {
+    pub(crate) fn loaded(&self) -> Arc<LoadedIdentity> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -181,107 +181,108 @@ impl fmt::Debug for TlsIdentity {
     }
 }
 
-/// An identity with the configurations made from it.
-pub(crate) struct Loaded {
+/// An identity and the rustls configurations built from it.
+pub(crate) struct LoadedIdentity {
     pub(crate) identity: Arc<Identity>,
-    pub(crate) leaf: Leaf,
-    grpc: Configs,
-    mesh: Configs,
+    pub(crate) leaf: LeafCertificate,
+    grpc: ProtocolConfigs,
+    mesh: ProtocolConfigs,
 }
 
-struct Configs {
+struct ProtocolConfigs {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
-impl Loaded {
-    fn new(identity: Identity) -> Result<Self, Error> {
+impl LoadedIdentity {
+    fn new(identity: Identity) -> Result<Self, TlsError> {
         let leaf = identity.leaf()?;
-        let roots = Arc::new(roots(&identity)?);
+        let roots = Arc::new(root_store(&identity)?);
         let key = Arc::new(SingleCertAndKey::from(identity.certified_key()?));
         Ok(Self {
             leaf,
-            grpc: Configs::new(Protocol::Grpc, &identity.node_id, &roots, &key)?,
-            mesh: Configs::new(Protocol::Mesh, &identity.node_id, &roots, &key)?,
+            grpc: ProtocolConfigs::new(AlpnProtocol::Grpc, &identity.node_id, &roots, &key)?,
+            mesh: ProtocolConfigs::new(AlpnProtocol::Mesh, &identity.node_id, &roots, &key)?,
             identity: Arc::new(identity),
         })
     }
 
-    pub(crate) fn server(&self, protocol: Protocol) -> Arc<ServerConfig> {
+    pub(crate) fn server_config(&self, protocol: AlpnProtocol) -> Arc<ServerConfig> {
         self.configs(protocol).server.clone()
     }
 
-    pub(crate) fn client(&self, protocol: Protocol) -> Arc<ClientConfig> {
+    pub(crate) fn client_config(&self, protocol: AlpnProtocol) -> Arc<ClientConfig> {
         self.configs(protocol).client.clone()
     }
 
-    fn configs(&self, protocol: Protocol) -> &Configs {
+    fn configs(&self, protocol: AlpnProtocol) -> &ProtocolConfigs {
         match protocol {
-            Protocol::Grpc => &self.grpc,
-            Protocol::Mesh => &self.mesh,
+            AlpnProtocol::Grpc => &self.grpc,
+            AlpnProtocol::Mesh => &self.mesh,
         }
     }
 }
 
-impl Configs {
+impl ProtocolConfigs {
     fn new(
-        protocol: Protocol,
+        protocol: AlpnProtocol,
         node_id: &str,
         roots: &Arc<RootCertStore>,
         key: &Arc<SingleCertAndKey>,
-    ) -> Result<Self, Error> {
-        let configure = |source| Error::Configure { node_id: node_id.into(), source };
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+    ) -> Result<Self, TlsError> {
+        let to_error = |source| TlsError::Configure { node_id: node_id.into(), source };
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider());
         let verifier = match protocol {
-            Protocol::Grpc => verifier.allow_unauthenticated(),
-            Protocol::Mesh => verifier,
+            AlpnProtocol::Grpc => verifier.allow_unauthenticated(),
+            AlpnProtocol::Mesh => verifier,
         };
         let verifier = verifier
             .build()
-            .map_err(|source| Error::Verifier { node_id: node_id.into(), source })?;
-        let mut server = ServerConfig::builder_with_provider(provider())
+            .map_err(|source| TlsError::Verifier { node_id: node_id.into(), source })?;
+        let mut server = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(configure)?
+            .map_err(to_error)?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(key.clone());
         server.alpn_protocols = vec![protocol.alpn().to_vec()];
-        // Stateless tickets: resuming costs the server no memory per client.
-        server.ticketer = rustls::crypto::ring::Ticketer::new().map_err(configure)?;
+        // With stateless tickets, resumption needs no per-client memory on the server.
+        server.ticketer = rustls::crypto::ring::Ticketer::new().map_err(to_error)?;
         server.send_tls13_tickets = match protocol {
-            Protocol::Grpc => 1,
-            Protocol::Mesh => 2,
+            AlpnProtocol::Grpc => 1,
+            AlpnProtocol::Mesh => 2,
         };
 
-        let mut client = ClientConfig::builder_with_provider(provider())
+        let mut client = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(configure)?
+            .map_err(to_error)?
             .with_root_certificates(roots.clone())
             .with_client_cert_resolver(key.clone());
         client.alpn_protocols = vec![protocol.alpn().to_vec()];
-        client.resumption = Resumption::in_memory_sessions(RESUMABLE_PEERS);
+        client.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
         Ok(Self { server: Arc::new(server), client: Arc::new(client) })
     }
 }
 
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(identity: &Identity) -> Result<RootCertStore, Error> {
+fn root_store(identity: &Identity) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for root in certificate::chain_der(&identity.ca_pem).map_err(Error::Root)? {
+    for root in certificate::chain_der(&identity.ca_pem).map_err(TlsError::Root)? {
         roots
             .add(root)
-            .map_err(|source| Error::Configure { node_id: identity.node_id.clone(), source })?;
+            .map_err(|source| TlsError::Configure { node_id: identity.node_id.clone(), source })?;
     }
     Ok(roots)
 }
 
-/// `HOST:PORT` with a port other than 0; whether the host exists is found out by dialling.
-pub(crate) fn is_address(text: &str) -> bool {
+/// Returns whether `text` has the form `HOST:PORT` with a non-zero port. The host name is not resolved.
+pub(crate) fn is_valid_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let host_fits = match bracketed {
+    let is_valid_host = match bracketed {
         Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
             !host.is_empty()
@@ -291,7 +292,7 @@ pub(crate) fn is_address(text: &str) -> bool {
                     .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_'))
         }
     };
-    host_fits
+    is_valid_host
         && port.bytes().all(|b| b.is_ascii_digit())
         && port.parse::<u16>().is_ok_and(|p| p != 0)
 }

@@ -1,8 +1,8 @@
 //! Join tokens: `CLUSTER-1-<role>-<digest of the CA>-<secret>`.
 //!
-//! The digest lets a joiner recognise the right cluster before it says anything; the secret lets
-//! the cluster recognise the joiner. Nothing here prints the secret except `Display` of the token
-//! itself, which exists to show it to its owner.
+//! The digest lets a joining node authenticate the cluster before it sends anything. The secret lets the cluster
+//! authenticate the node. Only the token's `Display` implementation prints the secret, in order to show the token to
+//! its owner.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,11 +19,11 @@ use crate::role::Role;
 const PREFIX: &str = "CLUSTER";
 const VERSION: &str = "1";
 const SECRET_BYTES: usize = 16;
-const DIGEST_LETTERS: usize = base32::encoded_len(32);
-const SECRET_LETTERS: usize = base32::encoded_len(SECRET_BYTES);
+const DIGEST_CHARS: usize = base32::encoded_len(32);
+const SECRET_CHARS: usize = base32::encoded_len(SECRET_BYTES);
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum Error {
+pub enum TokenError {
     #[error(
         "this is not a join token: one looks like CLUSTER-1-<worker|manager>-<digest>-<secret>; \
          `clusterctl cluster token --role worker` prints it"
@@ -39,31 +39,31 @@ pub enum Error {
     TooLong { part: &'static str, found: usize, expected: usize },
     #[error("the join token is damaged: its {part} has characters that a token never has")]
     Damaged { part: &'static str },
-    #[error("making a join secret: the system gave no random bytes")]
+    #[error("generating a join secret: the system's random number generator failed")]
     NoRandomness,
 }
 
-/// The half of a join token that proves the right to join. No `Debug`, no `Display`.
+/// The secret part of a join token, which authorizes a node to join. It implements neither `Debug` nor `Display`.
 #[derive(Clone)]
 pub struct JoinSecret([u8; SECRET_BYTES]);
 
 impl JoinSecret {
-    pub fn generate() -> Result<Self, Error> {
+    pub fn generate() -> Result<Self, TokenError> {
         let mut bytes = [0; SECRET_BYTES];
-        OsRng.try_fill_bytes(&mut bytes).map_err(|_| Error::NoRandomness)?;
+        OsRng.try_fill_bytes(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
         Ok(Self(bytes))
     }
 
-    pub fn parse(text: &str) -> Result<Self, Error> {
-        part(text, "secret", SECRET_LETTERS).map(Self)
+    pub fn parse(text: &str) -> Result<Self, TokenError> {
+        part(text, "secret", SECRET_CHARS).map(Self)
     }
 
-    /// The 26 letters of the secret, for the replicated state and for the join request.
+    /// Returns the secret as 26 base32 characters, for the replicated state and the join request.
     pub fn expose(&self) -> String {
         base32::encode(&self.0)
     }
 
-    /// Equality that takes the same time wherever the difference is.
+    /// Compares two secrets in constant time.
     pub fn matches(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }
@@ -93,54 +93,58 @@ impl fmt::Debug for JoinToken {
 }
 
 impl FromStr for JoinToken {
-    type Err = Error;
+    type Err = TokenError;
 
-    fn from_str(text: &str) -> Result<Self, Error> {
-        // People also paste the whole command, or quotes with it.
-        let mut parts = text::word(text, &format!("{PREFIX}-{VERSION}-")).split('-');
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        // Users may paste the whole command line, or the token with its quotes.
+        let mut parts = text::find_word(text, &format!("{PREFIX}-{VERSION}-")).split('-');
         if !parts.next().is_some_and(|prefix| prefix.eq_ignore_ascii_case(PREFIX)) {
-            return Err(Error::NotAToken);
+            return Err(TokenError::NotAToken);
         }
         match parts.next() {
             Some(VERSION) => {}
-            // Only a number is echoed: anything else may be a secret pasted into the wrong place.
-            Some(other) if is_short(other, |c| c.is_ascii_digit()) => {
-                return Err(Error::UnknownVersion { version: other.into() });
+            // Only a short number is echoed, because other text may be a secret that was pasted in the wrong position.
+            Some(other) if is_safe_to_echo(other, |c| c.is_ascii_digit()) => {
+                return Err(TokenError::UnknownVersion { version: other.into() });
             }
-            _ => return Err(Error::NotAToken),
+            _ => return Err(TokenError::NotAToken),
         }
         let role = match parts.next().map(str::to_ascii_lowercase).as_deref() {
             Some("worker") => Role::Worker,
             Some("manager") => Role::Manager,
-            Some(other) if is_short(other, |c| c.is_ascii_alphabetic()) => {
-                return Err(Error::UnknownRole { role: other.into() });
+            Some(other) if is_safe_to_echo(other, |c| c.is_ascii_alphabetic()) => {
+                return Err(TokenError::UnknownRole { role: other.into() });
             }
-            _ => return Err(Error::NotAToken),
+            _ => return Err(TokenError::NotAToken),
         };
-        let ca_digest = part(parts.next().unwrap_or_default(), "CA digest", DIGEST_LETTERS)?;
-        let secret = part(parts.next().unwrap_or_default(), "secret", SECRET_LETTERS)?;
+        let ca_digest = part(parts.next().unwrap_or_default(), "CA digest", DIGEST_CHARS)?;
+        let secret = part(parts.next().unwrap_or_default(), "secret", SECRET_CHARS)?;
         if parts.next().is_some() {
-            return Err(Error::NotAToken);
+            return Err(TokenError::NotAToken);
         }
         Ok(Self { role, ca_digest: CaDigest(ca_digest), secret: JoinSecret(secret) })
     }
 }
 
-fn part<const N: usize>(text: &str, part: &'static str, expected: usize) -> Result<[u8; N], Error> {
+fn part<const N: usize>(
+    text: &str,
+    part: &'static str,
+    expected: usize,
+) -> Result<[u8; N], TokenError> {
     let found = text.chars().count();
-    if !text.chars().all(base32::is_letter) {
-        return Err(Error::Damaged { part });
+    if !text.chars().all(base32::is_valid_char) {
+        return Err(TokenError::Damaged { part });
     }
     if found < expected {
-        return Err(Error::Truncated { part, found, expected });
+        return Err(TokenError::Truncated { part, found, expected });
     }
     if found > expected {
-        return Err(Error::TooLong { part, found, expected });
+        return Err(TokenError::TooLong { part, found, expected });
     }
-    base32::decode(text).ok_or(Error::Damaged { part })
+    base32::decode(text).ok_or(TokenError::Damaged { part })
 }
 
-fn is_short(text: &str, allowed: impl Fn(char) -> bool) -> bool {
+fn is_safe_to_echo(text: &str, allowed: impl Fn(char) -> bool) -> bool {
     (1..=12).contains(&text.len()) && text.chars().all(allowed)
 }
 
@@ -151,20 +155,20 @@ mod tests {
     fn token() -> JoinToken {
         JoinToken {
             role: Role::Worker,
-            ca_digest: CaDigest::of_der(b"some root"),
+            ca_digest: CaDigest::from_der(b"some root"),
             secret: JoinSecret::generate().unwrap(),
         }
     }
 
     #[test]
-    fn round_trip() {
+    fn token_round_trips_through_text() {
         let token = token();
         let text = token.to_string();
-        let read: JoinToken = format!(" {text}\n").parse().unwrap();
-        assert_eq!(read.role, Role::Worker);
-        assert_eq!(read.ca_digest, token.ca_digest);
-        assert!(read.secret.matches(&token.secret));
-        assert!(!read.secret.matches(&JoinSecret::generate().unwrap()));
+        let parsed: JoinToken = format!(" {text}\n").parse().unwrap();
+        assert_eq!(parsed.role, Role::Worker);
+        assert_eq!(parsed.ca_digest, token.ca_digest);
+        assert!(parsed.secret.matches(&token.secret));
+        assert!(!parsed.secret.matches(&JoinSecret::generate().unwrap()));
         assert!(JoinSecret::parse(&token.secret.expose()).unwrap().matches(&token.secret));
         let pasted = format!("cluster-worker join --token '{text}' 10.0.0.1:7100");
         assert!(pasted.parse::<JoinToken>().unwrap().secret.matches(&token.secret));
@@ -172,34 +176,34 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_is_named() {
+    fn each_malformed_token_has_a_specific_error() {
         let text = token().to_string();
-        let read = |text: &str| text.parse::<JoinToken>().unwrap_err();
-        assert_eq!(read(""), Error::NotAToken);
-        assert_eq!(read("SWMTKN-1-abc-def"), Error::NotAToken);
-        assert_eq!(read(&format!("{text}-more")), Error::NotAToken);
+        let parse_error = |text: &str| text.parse::<JoinToken>().unwrap_err();
+        assert_eq!(parse_error(""), TokenError::NotAToken);
+        assert_eq!(parse_error("SWMTKN-1-abc-def"), TokenError::NotAToken);
+        assert_eq!(parse_error(&format!("{text}-more")), TokenError::NotAToken);
         assert_eq!(
-            read(&text.replace("-1-", "-2-")),
-            Error::UnknownVersion { version: "2".into() }
+            parse_error(&text.replace("-1-", "-2-")),
+            TokenError::UnknownVersion { version: "2".into() }
         );
         assert_eq!(
-            read(&text.replace("worker", "admin")),
-            Error::UnknownRole { role: "admin".into() }
+            parse_error(&text.replace("worker", "admin")),
+            TokenError::UnknownRole { role: "admin".into() }
         );
         assert_eq!(
-            read(&text[..text.len() - 3]),
-            Error::Truncated { part: "secret", found: 23, expected: 26 }
+            parse_error(&text[..text.len() - 3]),
+            TokenError::Truncated { part: "secret", found: 23, expected: 26 }
         );
         assert_eq!(
-            read(&text[..text.len() - 40]),
-            Error::Truncated { part: "CA digest", found: 39, expected: 52 }
+            parse_error(&text[..text.len() - 40]),
+            TokenError::Truncated { part: "CA digest", found: 39, expected: 52 }
         );
         assert_eq!(
-            read(&format!("{text}a")),
-            Error::TooLong { part: "secret", found: 27, expected: 26 }
+            parse_error(&format!("{text}a")),
+            TokenError::TooLong { part: "secret", found: 27, expected: 26 }
         );
         let bad = format!("{}!", &text[..text.len() - 1]);
-        assert_eq!(read(&bad), Error::Damaged { part: "secret" });
+        assert_eq!(parse_error(&bad), TokenError::Damaged { part: "secret" });
     }
 
     #[test]

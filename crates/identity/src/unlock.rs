@@ -1,6 +1,6 @@
-//! Unlock keys: `CLUSTER-UNLOCK-1-<52 letters>`, what a locked manager's data keys are wrapped with.
+//! Unlock keys, which encrypt the data keys of a locked manager. Their format is `CLUSTER-UNLOCK-1-<52 characters>`.
 //!
-//! Nothing here prints the key; [`UnlockKey::expose`] shows it to its owner.
+//! This module never prints a key. [`UnlockKey::expose`] returns it for display to its owner.
 
 use rand::TryRngCore;
 use rand::rngs::OsRng;
@@ -9,10 +9,10 @@ use subtle::ConstantTimeEq;
 use crate::base32;
 
 const PREFIX: &str = "CLUSTER-UNLOCK-1-";
-const BYTES: usize = 32;
+const KEY_BYTES: usize = 32;
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum Error {
+pub enum UnlockError {
     #[error(
         "this is not an unlock key: one looks like CLUSTER-UNLOCK-1-<52 letters>; `clusterctl \
          cluster unlock-key` prints it"
@@ -20,44 +20,43 @@ pub enum Error {
     NotAKey,
     #[error("the unlock key is damaged: a letter is wrong or missing")]
     Damaged,
-    #[error("making an unlock key: the system gave no random bytes")]
+    #[error("generating an unlock key: the system's random number generator failed")]
     NoRandomness,
 }
 
-/// 256 random bits. No `Debug`, no `Display`.
+/// A random 256-bit key. It implements neither `Debug` nor `Display`.
 #[derive(Clone)]
-pub struct UnlockKey([u8; BYTES]);
+pub struct UnlockKey([u8; KEY_BYTES]);
 
 impl UnlockKey {
-    pub fn generate() -> Result<Self, Error> {
-        let mut bytes = [0; BYTES];
-        OsRng.try_fill_bytes(&mut bytes).map_err(|_| Error::NoRandomness)?;
+    pub fn generate() -> Result<Self, UnlockError> {
+        let mut bytes = [0; KEY_BYTES];
+        OsRng.try_fill_bytes(&mut bytes).map_err(|_| UnlockError::NoRandomness)?;
         Ok(Self(bytes))
     }
 
-    /// Reads what [`UnlockKey::expose`] wrote; blanks and quotes around it and upper case do not
-    /// matter.
-    pub fn parse(text: &str) -> Result<Self, Error> {
-        let text = cluster_input::text::word(text, PREFIX);
-        let Some((prefix, letters)) = text.split_at_checked(PREFIX.len()) else {
-            return Err(Error::NotAKey);
+    /// Parses the output of [`UnlockKey::expose`], ignoring case and surrounding whitespace or quotes.
+    pub fn parse(text: &str) -> Result<Self, UnlockError> {
+        let text = cluster_input::text::find_word(text, PREFIX);
+        let Some((prefix, encoded)) = text.split_at_checked(PREFIX.len()) else {
+            return Err(UnlockError::NotAKey);
         };
         if !prefix.eq_ignore_ascii_case(PREFIX) {
-            return Err(Error::NotAKey);
+            return Err(UnlockError::NotAKey);
         }
-        base32::decode(letters).map(Self).ok_or(Error::Damaged)
+        base32::decode(encoded).map(Self).ok_or(UnlockError::Damaged)
     }
 
-    /// The key as text; whoever calls this answers for where it goes.
+    /// Returns the key as text. The caller is responsible for keeping it secret.
     pub fn expose(&self) -> String {
         format!("{PREFIX}{}", base32::encode(&self.0))
     }
 
-    pub fn as_bytes(&self) -> &[u8; BYTES] {
+    pub fn as_bytes(&self) -> &[u8; KEY_BYTES] {
         &self.0
     }
 
-    /// Equality that takes the same time wherever the difference is.
+    /// Compares two keys in constant time.
     pub fn matches(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }
@@ -68,18 +67,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trip_and_each_fault() {
+    fn key_round_trips_and_malformed_keys_are_rejected() {
         let key = UnlockKey::generate().unwrap();
         let text = key.expose();
         assert!(UnlockKey::parse(&format!(" {text}\n")).unwrap().matches(&key));
         assert!(UnlockKey::parse(&text.to_uppercase()).unwrap().matches(&key));
         assert!(UnlockKey::parse(&format!("\"{text}\"")).unwrap().matches(&key));
         assert!(!UnlockKey::generate().unwrap().matches(&key));
-        let fault = |text: &str| UnlockKey::parse(text).err();
-        assert_eq!(fault(""), Some(Error::NotAKey));
-        assert_eq!(fault("CLUSTER-1-worker-abc-def"), Some(Error::NotAKey));
-        assert_eq!(fault(&text[..text.len() - 1]), Some(Error::Damaged));
-        assert_eq!(fault(&format!("{text}a")), Some(Error::Damaged));
-        assert_eq!(fault(&text.replace('-', "é")), Some(Error::NotAKey));
+        let parse_error = |text: &str| UnlockKey::parse(text).err();
+        assert_eq!(parse_error(""), Some(UnlockError::NotAKey));
+        assert_eq!(parse_error("CLUSTER-1-worker-abc-def"), Some(UnlockError::NotAKey));
+        assert_eq!(parse_error(&text[..text.len() - 1]), Some(UnlockError::Damaged));
+        assert_eq!(parse_error(&format!("{text}a")), Some(UnlockError::Damaged));
+        assert_eq!(parse_error(&text.replace('-', "é")), Some(UnlockError::NotAKey));
     }
 }

@@ -1,4 +1,4 @@
-//! Brings an image into a store, from an archive or a registry, and says with how much memory:
+//! Loads an image into a store, from an archive or a registry, and prints the peak memory usage:
 //! `cargo run --release -p cluster-image --example load STORE ARCHIVE|IMAGE`.
 
 use std::path::Path;
@@ -9,7 +9,7 @@ use cluster_image::{ImageStore, PullPolicy, RegistryOptions};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [store, image] = arguments.as_slice() else {
-        return Err("use: load STORE ARCHIVE|IMAGE".into());
+        return Err("usage: load STORE ARCHIVE|IMAGE".into());
     };
     let store = ImageStore::open(Path::new(store))?;
     if Path::new(image).exists() {

@@ -1,74 +1,75 @@
-//! The part of an image's configuration a runtime needs, and its JSON form.
+//! The subset of an image's configuration that a runtime needs, and its JSON form.
 //!
-//! Docker and OCI write the same document; both write `null` where nothing is
-//! set, so every field is optional on the way in and plain on the way out.
+//! Docker and OCI use the same document format. Both write `null` for unset values, so every field is optional in the
+//! JSON form and gets its default during conversion.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
 use crate::digest::Digest;
-use crate::error::{Error, Result};
-use crate::platform::{Platform, Target};
+use crate::error::{ImageError, Result};
+use crate::platform::{ImagePlatform, Platform};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageConfig {
     pub entrypoint: Vec<String>,
     pub cmd: Vec<String>,
-    /// `KEY=value`, in the image's order.
+    /// Environment variables as `KEY=value`, in the image's order.
     pub env: Vec<String>,
-    /// Empty means `/`.
+    /// Working directory. Empty means `/`.
     pub working_dir: String,
-    /// `user[:group]`, names or numbers; empty means root.
+    /// User as `user[:group]`, with names or numeric ids. Empty means root.
     pub user: String,
-    /// `80/tcp`.
+    /// Exposed ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
     /// Paths declared as volumes.
     pub volumes: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub stop_signal: Option<String>,
     pub healthcheck: Option<Healthcheck>,
-    /// What runs command lines that are one text; empty means `/bin/sh -c`.
+    /// Shell that runs commands in shell form. Empty means `/bin/sh -c`.
     pub shell: Vec<String>,
     pub os: String,
     pub architecture: String,
 }
 
-/// Docker's HEALTHCHECK; zero means the default, as do numbers that make no sense.
+/// Docker's HEALTHCHECK. Zero selects the default; out-of-range numbers are read as zero.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Healthcheck {
-    /// `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", line]`; empty says nothing.
+    /// The check to run: `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", line]`. Empty means unspecified.
     pub test: Vec<String>,
     pub interval_ns: u64,
     pub timeout_ns: u64,
     pub start_period_ns: u64,
     pub start_interval_ns: u64,
     pub retries: u32,
-    /// The image's, for `CMD-SHELL`; empty means `/bin/sh -c`.
+    /// The image's shell, used for `CMD-SHELL`. Empty means `/bin/sh -c`.
     pub shell: Vec<String>,
 }
 
 impl Healthcheck {
-    /// What it runs, as program and arguments; none when it checks nothing.
+    /// Returns the executable and arguments to run, or `None` if the check is disabled or unspecified.
     pub fn command(&self) -> Option<Vec<String>> {
-        let (kind, words) = self.test.split_first()?;
-        match (kind.as_str(), words) {
-            ("CMD", [_, ..]) => Some(words.to_vec()),
+        let (kind, args) = self.test.split_first()?;
+        match (kind.as_str(), args) {
+            ("CMD", [_, ..]) => Some(args.to_vec()),
             ("CMD-SHELL", [line, ..]) => {
-                let mut command = match self.shell.is_empty() {
-                    true => vec!["/bin/sh".to_owned(), "-c".to_owned()],
-                    false => self.shell.clone(),
+                let mut command = if self.shell.is_empty() {
+                    vec!["/bin/sh".to_owned(), "-c".to_owned()]
+                } else {
+                    self.shell.clone()
                 };
                 command.push(line.clone());
                 Some(command)
             }
-            // "NONE", and what nobody understands.
+            // "NONE", or an unrecognized form.
             _ => None,
         }
     }
 }
 
-/// As images have it: builders of all ages wrote it, so each field may be null or below zero.
+/// JSON form of a health check. Depending on the builder and its version, any field may be null or negative.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct HealthcheckSection {
@@ -82,20 +83,21 @@ struct HealthcheckSection {
 
 impl From<HealthcheckSection> for Healthcheck {
     fn from(section: HealthcheckSection) -> Self {
-        let number = |value: Option<i64>| value.and_then(|n| u64::try_from(n).ok()).unwrap_or(0);
+        let non_negative =
+            |value: Option<i64>| value.and_then(|n| u64::try_from(n).ok()).unwrap_or(0);
         Self {
             test: section.test.unwrap_or_default(),
-            interval_ns: number(section.interval),
-            timeout_ns: number(section.timeout),
-            start_period_ns: number(section.start_period),
-            start_interval_ns: number(section.start_interval),
-            retries: u32::try_from(number(section.retries)).unwrap_or(0),
+            interval_ns: non_negative(section.interval),
+            timeout_ns: non_negative(section.timeout),
+            start_period_ns: non_negative(section.start_period),
+            start_interval_ns: non_negative(section.start_interval),
+            retries: u32::try_from(non_negative(section.retries)).unwrap_or(0),
             shell: Vec::new(),
         }
     }
 }
 
-/// The configuration blob, as far as we read it.
+/// The fields of the configuration blob that this crate reads.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConfigDocument {
@@ -129,16 +131,16 @@ struct ConfigSection {
 }
 
 impl ConfigDocument {
-    pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self> {
-        serde_json::from_slice(bytes).map_err(|e| Error::MalformedArchive {
-            entry: what.to_owned(),
+    pub(crate) fn parse(bytes: &[u8], name: &str) -> Result<Self> {
+        serde_json::from_slice(bytes).map_err(|e| ImageError::MalformedArchive {
+            entry: name.to_owned(),
             reason: "it is not an image configuration".to_owned(),
             source: Some(std::sync::Arc::new(e)),
         })
     }
 
-    fn target(&self) -> Target {
-        Target {
+    fn platform(&self) -> ImagePlatform {
+        ImagePlatform {
             os: self.os.clone().unwrap_or_default(),
             architecture: self.architecture.clone().unwrap_or_default(),
             variant: self.variant.clone().unwrap_or_default(),
@@ -149,16 +151,16 @@ impl ConfigDocument {
         self.rootfs.diff_ids.as_deref().unwrap_or_default()
     }
 
-    /// Refuses an image that this node cannot run, naming both platforms.
-    pub(crate) fn require(&self, wanted: &Platform, image: &str) -> Result<()> {
-        let found = self.target();
-        if wanted.runs(&found).is_some() {
+    /// Rejects an image that this node cannot run, with an error that names both platforms.
+    pub(crate) fn check_platform(&self, host: &Platform, image: &str) -> Result<()> {
+        let image_platform = self.platform();
+        if host.compatibility_rank(&image_platform).is_some() {
             return Ok(());
         }
-        Err(Error::WrongPlatform {
+        Err(ImageError::WrongPlatform {
             image: image.to_owned(),
-            wanted: wanted.clone(),
-            found: found.to_string(),
+            required: host.clone(),
+            found: image_platform.to_string(),
         })
     }
 
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_run_by_the_image_s_shell() {
+    fn shell_form_check_uses_the_image_shell() {
         let document = serde_json::json!({"config": {
             "Shell": ["/bin/bash", "-o", "pipefail", "-c"],
             "Healthcheck": {"Test": ["CMD-SHELL", "a | b"]},
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn health_checks_as_builders_write_them() {
+    fn health_check_forms_parse_to_commands() {
         let check = healthcheck(serde_json::json!({
             "Test": ["CMD-SHELL", "wget -q -O- localhost || exit 1"], "Interval": 5_000_000_000u64,
             "Timeout": 3_000_000_000u64, "StartPeriod": 1_000_000u64, "Retries": 4,
@@ -220,15 +222,15 @@ mod tests {
         let line = "wget -q -O- localhost || exit 1";
         assert_eq!(check.command().unwrap(), ["/bin/sh", "-c", line]);
         assert_eq!((check.interval_ns, check.retries), (5_000_000_000, 4));
-        let plain = healthcheck(serde_json::json!({"Test": ["CMD", "/check", "-q"]}));
-        assert_eq!(plain.command().unwrap(), ["/check", "-q"]);
-        for nothing in [
+        let exec_form = healthcheck(serde_json::json!({"Test": ["CMD", "/check", "-q"]}));
+        assert_eq!(exec_form.command().unwrap(), ["/check", "-q"]);
+        for disabled in [
             serde_json::json!({"Test": ["NONE"]}),
             serde_json::json!({"Test": null, "Interval": -1, "Retries": null}),
             serde_json::json!({"Test": ["CMD"]}),
             serde_json::json!({"Test": []}),
         ] {
-            assert_eq!(healthcheck(nothing.clone()).command(), None, "{nothing}");
+            assert_eq!(healthcheck(disabled.clone()).command(), None, "{disabled}");
         }
     }
 }

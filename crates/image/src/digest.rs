@@ -1,43 +1,44 @@
-//! Digests: SHA-256, which everybody uses, and SHA-512, which documents of OCI may use.
+//! Content digests: SHA-256, the common algorithm, and SHA-512, which OCI documents may also use.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, Result};
+use crate::error::{ImageError, Result};
 
 const SHA256: &str = "sha256";
 const SHA512: &str = "sha512";
 
-/// `sha256:<64 lower-case hex>` or `sha512:<128 lower-case hex>`; the value is checked, so its hex part is
-/// safe as a file name, and tells by its length which it is.
+/// A content digest: `sha256:<64 lower-case hex>` or `sha512:<128 lower-case hex>`. The value is validated, so its hex
+/// part is safe as a file name, and its length identifies the algorithm.
 ///
-/// Written by people or managers, as by [`FromStr`], it is the first: names are pinned by that alone.
+/// [`FromStr`] parses input from users and managers and accepts only SHA-256, because image references are pinned only
+/// with that algorithm.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
 
 impl Digest {
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
-        let mut hasher = Hasher::default();
+    pub fn sha256(bytes: &[u8]) -> Self {
+        let mut hasher = DigestHasher::default();
         hasher.update(bytes);
-        hasher.digest()
+        hasher.finalize()
     }
 
-    /// That of these bytes, of the same kind as this one.
-    pub(crate) fn like(&self, bytes: &[u8]) -> Self {
-        let mut hasher = Hasher::like(self);
+    /// Hashes `bytes` with the algorithm of this digest.
+    pub(crate) fn hash_with_same_algorithm(&self, bytes: &[u8]) -> Self {
+        let mut hasher = DigestHasher::for_digest(self);
         hasher.update(bytes);
-        hasher.digest()
+        hasher.finalize()
     }
 
-    /// That with these digits.
+    /// Parses the hex part of a digest, inferring the algorithm from its length.
     #[must_use]
     pub fn from_hex(hex: &str) -> Option<Self> {
-        let kind = if hex.len() == 128 { SHA512 } else { SHA256 };
-        format!("{kind}:{hex}").try_into().ok()
+        let algorithm = if hex.len() == 128 { SHA512 } else { SHA256 };
+        format!("{algorithm}:{hex}").try_into().ok()
     }
 
     #[must_use]
@@ -45,13 +46,13 @@ impl Digest {
         &self.0
     }
 
-    /// The part before the colon.
+    /// Returns the algorithm name, the part before the colon.
     #[must_use]
-    pub fn kind(&self) -> &str {
+    pub fn algorithm(&self) -> &str {
         &self.0[..SHA256.len()]
     }
 
-    /// The part after it.
+    /// Returns the hex-encoded hash, the part after the colon.
     #[must_use]
     pub fn hex(&self) -> &str {
         &self.0[SHA256.len() + 1..]
@@ -59,20 +60,21 @@ impl Digest {
 }
 
 impl FromStr for Digest {
-    type Err = Error;
+    type Err = ImageError;
 
     fn from_str(text: &str) -> Result<Self> {
-        let digest = Self::try_from(text.to_owned()).ok().filter(|digest| digest.kind() == SHA256);
-        digest.ok_or_else(|| Error::InvalidReference {
+        let digest =
+            Self::try_from(text.to_owned()).ok().filter(|digest| digest.algorithm() == SHA256);
+        digest.ok_or_else(|| ImageError::InvalidReference {
             text: text.chars().take(100).collect(),
             reason: "a digest is `sha256:` and 64 lower-case hexadecimal digits",
         })
     }
 }
 
-/// As documents have it.
+/// Parses a digest from an OCI document, which may use either algorithm.
 impl TryFrom<String> for Digest {
-    type Error = Error;
+    type Error = ImageError;
 
     fn try_from(text: String) -> Result<Self> {
         let digits = match text.split_once(':') {
@@ -86,7 +88,7 @@ impl TryFrom<String> for Digest {
         if is_valid {
             return Ok(Self(text));
         }
-        Err(Error::InvalidReference {
+        Err(ImageError::InvalidReference {
             text: text.chars().take(100).collect(),
             reason: "a digest is `sha256:` and 64, or `sha512:` and 128 lower-case hexadecimal digits",
         })
@@ -105,20 +107,20 @@ impl fmt::Display for Digest {
     }
 }
 
-/// Computes a digest piece by piece.
+/// Computes a digest incrementally.
 #[derive(Clone)]
-pub(crate) struct Hasher(ring::digest::Context);
+pub(crate) struct DigestHasher(ring::digest::Context);
 
-impl Default for Hasher {
+impl Default for DigestHasher {
     fn default() -> Self {
         Self(ring::digest::Context::new(&ring::digest::SHA256))
     }
 }
 
-impl Hasher {
-    /// For a digest of the same kind.
-    pub(crate) fn like(digest: &Digest) -> Self {
-        match digest.kind() {
+impl DigestHasher {
+    /// Creates a hasher that uses the algorithm of `digest`.
+    pub(crate) fn for_digest(digest: &Digest) -> Self {
+        match digest.algorithm() {
             SHA512 => Self(ring::digest::Context::new(&ring::digest::SHA512)),
             _ => Self::default(),
         }
@@ -128,10 +130,10 @@ impl Hasher {
         self.0.update(bytes);
     }
 
-    pub(crate) fn digest(self) -> Digest {
-        let done = self.0.finish();
-        let kind = if done.as_ref().len() == 64 { SHA512 } else { SHA256 };
-        Digest(format!("{kind}:{}", hex::encode(done)))
+    pub(crate) fn finalize(self) -> Digest {
+        let hash = self.0.finish();
+        let algorithm = if hash.as_ref().len() == 64 { SHA512 } else { SHA256 };
+        Digest(format!("{algorithm}:{}", hex::encode(hash)))
     }
 }
 
@@ -140,20 +142,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_may_use_either_and_names_only_the_usual_one() {
-        // Of nothing, as `sha256sum` and `sha512sum` print them.
-        let usual = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-        let long = "sha512:cf83e1357eefb8bdf1542850d66d8007d620e4050b5715dc83f4a921d36ce9ce\
+    fn sha512_is_accepted_only_in_documents() {
+        // Digests of empty input, as printed by `sha256sum` and `sha512sum`.
+        let sha256 = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+        let sha512 = "sha512:cf83e1357eefb8bdf1542850d66d8007d620e4050b5715dc83f4a921d36ce9ce\
                     47d0d13c5d85f2b0ff8318d2877eec2f63b931bd47417a81a538327af927da3e";
-        for text in [usual, long] {
+        for text in [sha256, sha512] {
             let digest = Digest::try_from(text.to_owned()).unwrap();
-            assert_eq!(digest.like(b""), digest);
-            assert_ne!(digest.like(b"x"), digest);
+            assert_eq!(digest.hash_with_same_algorithm(b""), digest);
+            assert_ne!(digest.hash_with_same_algorithm(b"x"), digest);
             assert_eq!(Digest::from_hex(digest.hex()), Some(digest));
         }
-        assert!(usual.parse::<Digest>().is_ok() && long.parse::<Digest>().is_err());
-        for wrong in ["sha512:cf83", "sha256:", "md5:d41d8cd98f00b204e9800998ecf8427e", "x"] {
-            assert!(Digest::try_from(wrong.to_owned()).is_err(), "{wrong}");
+        assert!(sha256.parse::<Digest>().is_ok() && sha512.parse::<Digest>().is_err());
+        for invalid in ["sha512:cf83", "sha256:", "md5:d41d8cd98f00b204e9800998ecf8427e", "x"] {
+            assert!(Digest::try_from(invalid.to_owned()).is_err(), "{invalid}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Everything that can go wrong between a reference and a directory of files.
+//! Errors from resolving, pulling, importing and unpacking images.
 //!
-//! One variant per failure class, so that a caller can show it, map it to a
-//! stable code and decide whether trying again could help. Errors are `Clone`
-//! because several tasks may wait for one pull and each gets its outcome.
+//! Each failure class has its own variant, so that a caller can display it, map it to a stable code and decide whether
+//! a retry could help. Errors are `Clone` because several tasks may wait for the same pull and each receives its
+//! result.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,30 +10,30 @@ use std::sync::Arc;
 
 use crate::platform::Platform;
 
-pub type Result<T, E = Error> = std::result::Result<T, E>;
+pub type Result<T, E = ImageError> = std::result::Result<T, E>;
 
-/// A cause that several waiters may hold.
-pub type Cause = Arc<dyn std::error::Error + Send + Sync>;
+/// An underlying error that several waiting tasks can share.
+pub type SharedCause = Arc<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum Error {
+pub enum ImageError {
     #[error("`{text}` is not an image reference: {reason}")]
     InvalidReference { text: String, reason: &'static str },
 
-    /// Not here, and nobody was asked (policy `Never`) or the name was removed.
+    /// The image is not in the store: the pull policy is `Never`, or the reference was removed.
     #[error(
         "image `{reference}` is not on this node: load it with `image load`, or let it be pulled"
     )]
     NotFound { reference: String },
 
-    /// The registry answered, and has no such name or tag.
+    /// The registry responded that it has no such repository or tag.
     #[error(
         "registry `{registry}` has no image `{reference}`: check the name and tag, push it there, \
          or load it on the nodes with `image load`"
     )]
     NotInRegistry { reference: String, registry: String },
 
-    /// The registry has the manifest, and not all that belongs to it.
+    /// The registry has the manifest, but a blob that the manifest references is missing.
     #[error(
         "registry `{registry}` has lost {digest}, a part of `{reference}`: push the image there again, \
          or load it on the nodes with `image load`"
@@ -46,21 +46,21 @@ pub enum Error {
     )]
     RegistryUnreachable { reference: String, registry: String, reason: String },
 
-    /// The registry sends to another host for layers or tokens, and that one fails. The reason names it.
+    /// The registry delegates layers or tokens to another host, and that host failed. `reason` names the host.
     #[error(
         "{reason}; registry `{registry}` sends there for `{reference}`: let this node reach that host, \
          or load the image on the nodes with `image load`"
     )]
-    Elsewhere { reference: String, registry: String, reason: String },
+    ExternalHostFailed { reference: String, registry: String, reason: String },
 
-    /// A credential helper of this node failed. The reason names it.
+    /// A credential helper on this node failed. `reason` names the helper.
     #[error(
         "{reason}; the login for `{reference}` comes from there: check it, and --registry-helper of \
          this node's worker"
     )]
-    NoLogin { reference: String, reason: String },
+    CredentialHelperFailed { reference: String, reason: String },
 
-    /// It limits pulls, or is closed for a while.
+    /// The registry rate-limits pulls or is temporarily unavailable.
     #[error(
         "registry `{registry}` does not give `{reference}` now: try again {when}, or log in for a \
          higher limit"
@@ -70,7 +70,7 @@ pub enum Error {
         registry: String,
         when: String,
         #[source]
-        source: Cause,
+        source: SharedCause,
     },
 
     #[error(
@@ -81,10 +81,10 @@ pub enum Error {
         reference: String,
         registry: String,
         #[source]
-        source: Option<Cause>,
+        source: Option<SharedCause>,
     },
 
-    /// The registry is there but its answer is not one a registry should give.
+    /// The registry is reachable but sent an unexpected response.
     #[error("registry `{registry}` failed while {action} for `{reference}`")]
     Registry {
         reference: String,
@@ -92,36 +92,38 @@ pub enum Error {
         action: &'static str,
         permanent: bool,
         #[source]
-        source: Cause,
+        source: SharedCause,
     },
 
-    #[error("{what} has the digest {actual}, but {expected} was promised: it is corrupt or forged")]
-    DigestMismatch { what: String, expected: String, actual: String },
+    #[error(
+        "{subject} has the digest {actual}, but {expected} was promised: it is corrupt or forged"
+    )]
+    DigestMismatch { subject: String, expected: String, actual: String },
 
-    /// A file of our own store no longer holds what its name says.
+    /// A file in the local store no longer matches its digest.
     #[error("`{}` in the image store is corrupt", path.display())]
     Corrupt {
         path: PathBuf,
         #[source]
-        source: Option<Cause>,
+        source: Option<SharedCause>,
     },
 
-    #[error("image `{image}` is for {found}, this node needs {wanted}")]
-    WrongPlatform { image: String, wanted: Platform, found: String },
+    #[error("image `{image}` is for {found}, this node needs {required}")]
+    WrongPlatform { image: String, required: Platform, found: String },
 
     #[error("malformed archive at entry `{entry}`: {reason}")]
     MalformedArchive {
         entry: String,
         reason: String,
         #[source]
-        source: Option<Cause>,
+        source: Option<SharedCause>,
     },
 
     #[error("unsafe path in archive, entry `{entry}`: {reason}")]
     UnsafePath { entry: String, reason: &'static str },
 
-    #[error("{what} is too large: more than {limit} {unit}")]
-    TooLarge { what: String, limit: u64, unit: &'static str },
+    #[error("{subject} is too large: more than {limit} {unit}")]
+    TooLarge { subject: String, limit: u64, unit: &'static str },
 
     #[error("{action} `{}`", path.display())]
     Io {
@@ -131,14 +133,14 @@ pub enum Error {
         source: Arc<io::Error>,
     },
 
-    /// A worker thread of the store ended without an answer.
+    /// A worker thread of the store exited without a result.
     #[error("image work was interrupted while {action}")]
     Interrupted { action: &'static str },
 }
 
-impl Error {
-    /// Whether the same call would fail again until somebody changes something:
-    /// the spec, the archive, the credentials or the registry's content.
+impl ImageError {
+    /// Returns whether a retry would fail again unless the spec, the archive, the credentials or the registry's content
+    /// changes.
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self {
@@ -154,8 +156,8 @@ impl Error {
             | Self::DigestMismatch { .. } => true,
             Self::Registry { permanent, .. } => *permanent,
             Self::RegistryUnreachable { .. }
-            | Self::Elsewhere { .. }
-            | Self::NoLogin { .. }
+            | Self::ExternalHostFailed { .. }
+            | Self::CredentialHelperFailed { .. }
             | Self::RegistryBusy { .. }
             | Self::Corrupt { .. }
             | Self::Io { .. }
@@ -176,19 +178,19 @@ impl Error {
     }
 }
 
-/// Adds what was being done, and to which path, to a bare I/O error.
+/// Adds the failed operation and its path to a bare I/O error.
 pub(crate) trait IoContext<T> {
-    fn at(self, action: &'static str, path: impl AsRef<Path>) -> Result<T>;
+    fn io_context(self, action: &'static str, path: impl AsRef<Path>) -> Result<T>;
 }
 
 impl<T> IoContext<T> for io::Result<T> {
-    fn at(self, action: &'static str, path: impl AsRef<Path>) -> Result<T> {
-        self.map_err(|e| Error::io(action, path, e))
+    fn io_context(self, action: &'static str, path: impl AsRef<Path>) -> Result<T> {
+        self.map_err(|e| ImageError::io(action, path, e))
     }
 }
 
 impl<T> IoContext<T> for nix::Result<T> {
-    fn at(self, action: &'static str, path: impl AsRef<Path>) -> Result<T> {
-        self.map_err(|e| Error::errno(action, path, e))
+    fn io_context(self, action: &'static str, path: impl AsRef<Path>) -> Result<T> {
+        self.map_err(|e| ImageError::errno(action, path, e))
     }
 }

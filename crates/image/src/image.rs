@@ -1,4 +1,4 @@
-//! What the store hands out: an image ready to be mounted.
+//! Types that the store returns to callers, chiefly an image that is ready to be mounted.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -7,31 +7,31 @@ use std::time::SystemTime;
 
 use crate::config::ImageConfig;
 use crate::digest::Digest;
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 use crate::store::lease::Lease;
 
-/// An image whose layers are unpacked. Holding it (or a clone) keeps them:
-/// garbage collection passes over what a live `Image` names.
+/// An image whose layers are unpacked. Garbage collection skips these layers as long as this value or a clone of it is
+/// alive.
 #[derive(Debug, Clone)]
 pub struct Image {
-    pub reference: Reference,
+    pub reference: ImageReference,
     pub manifest_digest: Digest,
     pub config: ImageConfig,
     /// Overlay lower directories, lowest first.
     pub layers: Vec<PathBuf>,
     /// Digests of the layers' uncompressed archives, in the same order.
     pub diff_ids: Vec<Digest>,
-    /// Unpacked bytes.
+    /// Unpacked size in bytes.
     pub size: u64,
     pub(crate) _lease: Option<Arc<Lease>>,
 }
 
 impl Image {
-    /// An image without layers in any store, for runtimes that run nothing.
+    /// Creates an image that has no layers and belongs to no store, for simulated runtimes.
     #[must_use]
-    pub fn detached(reference: Reference, config: ImageConfig) -> Self {
+    pub fn detached(reference: ImageReference, config: ImageConfig) -> Self {
         Self {
-            manifest_digest: Digest::of(reference.canonical().as_bytes()),
+            manifest_digest: Digest::sha256(reference.canonical().as_bytes()),
             reference,
             config,
             layers: Vec::new(),
@@ -42,55 +42,56 @@ impl Image {
     }
 }
 
-/// One line of a listing.
+/// One entry of the image list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Summary {
-    pub reference: Reference,
+pub struct ImageSummary {
+    pub reference: ImageReference,
     pub manifest_digest: Digest,
     pub diff_ids: Vec<Digest>,
-    /// Unpacked bytes.
+    /// Unpacked size in bytes.
     pub size: u64,
     pub last_used: SystemTime,
 }
 
-/// What an archive brought under a name.
+/// The digest and load time of an image that was loaded from an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadedImage {
     pub digest: Digest,
-    /// By this machine's date; none: before versions that note it.
-    pub at_ms: Option<u64>,
+    /// Load time by this host's clock. `None` if an earlier version, which did not record it, loaded the image.
+    pub loaded_at_ms: Option<u64>,
 }
 
 /// One image found in an imported archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Imported {
-    /// All names it got; one made from its digest when the archive gave none.
-    pub names: Vec<Reference>,
+pub struct ImportedImage {
+    /// All references that the image received. If the archive had none, one is derived from the digest.
+    pub names: Vec<ImageReference>,
     pub digest: Digest,
 }
 
-/// What must stay when others make room.
+/// Images and content that garbage collection must keep.
 #[derive(Debug, Clone, Default)]
-pub struct Keep {
-    /// Names, as services have them.
-    pub references: HashSet<Reference>,
-    /// Of manifests, indexes or unpacked layers.
+pub struct KeepSet {
+    /// Image references, in the form that services use.
+    pub references: HashSet<ImageReference>,
+    /// Digests of manifests, indexes or unpacked layers.
     pub digests: HashSet<Digest>,
-    /// Images that came in archives, as long as they have their names: perhaps nobody else has them.
+    /// Whether to keep images loaded from archives while they still have their references. Such an image may exist
+    /// nowhere else.
     pub loaded: bool,
 }
 
-/// The file system that the store is on.
+/// Size and free space of the file system that holds the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Space {
+pub struct StoreCapacity {
     pub total: u64,
-    /// What this program may still use.
+    /// Bytes still available to this process.
     pub free: u64,
 }
 
-/// What was removed.
+/// Counts of the references, content and bytes that garbage collection removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Freed {
+pub struct PruneStats {
     pub references: u64,
     pub blobs: u64,
     pub layers: u64,

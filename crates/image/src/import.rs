@@ -1,8 +1,8 @@
-//! Bringing images here from an archive or a folder: OCI layouts and `docker save`.
+//! Imports images from an archive or a directory, in OCI layout or `docker save` format.
 //!
-//! What is in it is understood first; then the layers that are not here are unpacked, as many at once
-//! as there are processors, and verified. Only then does anything get a final name; the image names
-//! come last, all in one write.
+//! The import first parses the archive's metadata. It then unpacks and verifies the layers that the store lacks, in
+//! parallel on the available processors. Only then is content moved to its final paths. The image references are saved
+//! last, in a single write.
 
 use std::io::Read;
 use std::sync::atomic::Ordering;
@@ -10,136 +10,150 @@ use std::sync::{Arc, Mutex};
 
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
-use crate::error::{Error, Result};
-use crate::image::Imported;
-use crate::manifest::{Descriptor, Manifest, pair_layers};
+use crate::error::{ImageError, Result};
+use crate::image::ImportedImage;
+use crate::manifest::{Descriptor, ImageManifest, pair_layers};
 use crate::platform::Platform;
-use crate::reference::Reference;
-use crate::store::Inner;
-use crate::store::layers::Ready;
-use crate::store::refs::Meaning;
-use crate::unpack::stream::Cancel;
-use crate::unpack::{self, adopt};
+use crate::reference::ImageReference;
+use crate::store::StoreInner;
+use crate::store::layers::StagedLayer;
+use crate::store::refs::RefTarget;
+use crate::unpack::stream::CancelFlag;
+use crate::unpack::{self, implicit_dirs};
 
+mod archive_file;
 mod docker;
-mod file;
 pub(crate) mod members;
 mod oci;
 
 use cluster_daemon::lock;
-use members::{Content, Members, Origin};
+use members::{ArchiveMembers, ImportSource, MemberFile};
 
-/// Beyond this the disk is the limit, and each costs some memory.
-const THREADS_MAX: usize = 4;
+/// Maximum number of unpacking threads. With more, the disk is the bottleneck, and each thread costs memory.
+const MAX_UNPACK_THREADS: usize = 4;
 
-/// An image found in the archive, not yet checked against its layers.
-struct Found {
-    names: Vec<Reference>,
+/// An image found in the archive. Its layers are not verified yet.
+struct ArchiveImage {
+    names: Vec<ImageReference>,
     digest: Digest,
-    bytes: Vec<u8>,
+    manifest_bytes: Vec<u8>,
     config_digest: Digest,
     config_bytes: Vec<u8>,
-    /// Lowest first.
-    layers: Vec<(Content, Digest)>,
+    /// Archive member and diff ID of each layer, lowest first.
+    layers: Vec<(MemberFile, Digest)>,
 }
 
-pub(crate) fn images(store: &Inner, origin: Origin, cancel: &Cancel) -> Result<Vec<Imported>> {
-    let scratch = store.layout.scratch()?;
-    let members = Members::open(origin, scratch.path(), store.layout.limits, cancel)?;
-    let mut found = find(&members, store.layout.limits.layers, cancel)?;
-    for image in &mut found {
-        let short = image.names.iter().filter_map(without_localhost);
-        // What a registry gave keeps its name: other services mean that.
-        let free: Vec<Reference> = short.filter(|name| !store.refs.is_pulled(name)).collect();
-        image.names.extend(free);
+pub(crate) fn import_images(
+    store: &StoreInner,
+    source: ImportSource,
+    cancel: &CancelFlag,
+) -> Result<Vec<ImportedImage>> {
+    let scratch = store.layout.create_scratch()?;
+    let members = ArchiveMembers::open(source, scratch.path(), store.layout.limits, cancel)?;
+    let mut images = find_images(&members, store.layout.limits.layers, cancel)?;
+    for image in &mut images {
+        let short_names = image.names.iter().filter_map(without_localhost);
+        // A pulled image keeps its reference, because other services refer to it by that name.
+        let available: Vec<ImageReference> =
+            short_names.filter(|name| !store.refs.is_pulled(name)).collect();
+        image.names.extend(available);
     }
-    let lease = store.leases.lease();
-    for image in &found {
+    let lease = store.leases.new_lease();
+    for image in &images {
         lease.add(&image.digest);
         lease.add(&image.config_digest);
         image.layers.iter().for_each(|(_, diff_id)| lease.add(diff_id));
     }
-    let ready = unpack_missing(store, &found, cancel)?;
-    // What was written for this import alone need not reach the disk.
+    let staged = unpack_missing(store, &images, cancel)?;
+    // Delete the import's temporary files first, so that the commit does not sync them to disk.
     drop((members, scratch));
-    let documents = found.iter().flat_map(|image| {
-        [(&image.digest, &image.bytes), (&image.config_digest, &image.config_bytes)]
+    let documents = images.iter().flat_map(|image| {
+        [(&image.digest, &image.manifest_bytes), (&image.config_digest, &image.config_bytes)]
     });
-    store.commit(&ready, documents)?;
-    for image in &found {
-        adopt::implicit_dirs(&store.layout, &image.diff_ids())?;
+    store.commit(&staged, documents)?;
+    for image in &images {
+        implicit_dirs::inherit_attributes(&store.layout, &image.diff_ids())?;
     }
-    let names = found.iter().flat_map(|image| {
-        let meaning = Meaning { manifest: image.digest.clone(), index: None, loaded: true };
-        image.names.iter().map(move |name| (name, meaning.clone()))
+    let names = images.iter().flat_map(|image| {
+        let target = RefTarget { manifest: image.digest.clone(), index: None, loaded: true };
+        image.names.iter().map(move |name| (name, target.clone()))
     });
     store.refs.insert(&store.layout, names)?;
-    let imported = |image: Found| Imported { names: image.names, digest: image.digest };
-    Ok(found.into_iter().map(imported).collect())
+    let imported = |image: ArchiveImage| ImportedImage { names: image.names, digest: image.digest };
+    Ok(images.into_iter().map(imported).collect())
 }
 
-fn find(members: &Members, layers_max: usize, cancel: &Cancel) -> Result<Vec<Found>> {
-    let (oci, docker) = (members.has("index.json"), members.has("manifest.json"));
+fn find_images(
+    members: &ArchiveMembers,
+    max_layers: usize,
+    cancel: &CancelFlag,
+) -> Result<Vec<ArchiveImage>> {
+    let (oci, docker) = (members.contains("index.json"), members.contains("manifest.json"));
     if !oci && !docker {
-        if members.is_file_system() {
-            return Err(members::no_image());
+        if members.is_root_fs() {
+            return Err(members::root_fs_error());
         }
-        return Err(Error::malformed(
+        return Err(ImageError::malformed(
             "index.json",
             "neither it nor manifest.json is in the archive; make one with `docker save`, \
              `skopeo copy … oci-archive:FILE` or `podman save --format oci-archive`",
         ));
     }
-    let find = Find { members, layers_max, cancel };
-    let mut found = if oci { oci::images(&find)? } else { Vec::new() };
+    let context = ImportContext { members, max_layers, cancel };
+    let mut images = if oci { oci::find_images(&context)? } else { Vec::new() };
     if docker {
-        // Docker leaves images without a name out of the index when others have one.
-        let is_new = |config: &[u8]| !found.iter().any(|image| image.config_bytes == config);
-        let more = docker::images(&find, is_new, !found.is_empty())?;
-        found.extend(more);
+        // Docker omits untagged images from the index when other images have tags.
+        let is_new = |config: &[u8]| !images.iter().any(|image| image.config_bytes == config);
+        let additional = docker::find_images(&context, is_new, !images.is_empty())?;
+        images.extend(additional);
     }
-    if found.is_empty() {
-        return Err(Error::malformed("index.json", "it lists no images"));
+    if images.is_empty() {
+        return Err(ImageError::malformed("index.json", "it lists no images"));
     }
-    Ok(found)
+    Ok(images)
 }
 
-/// What all steps of looking for images need.
-struct Find<'a> {
-    members: &'a Members,
-    layers_max: usize,
-    cancel: &'a Cancel,
+/// Inputs shared by all steps of the search for images in an archive.
+struct ImportContext<'a> {
+    members: &'a ArchiveMembers,
+    max_layers: usize,
+    cancel: &'a CancelFlag,
 }
 
-impl Find<'_> {
-    /// Reads the configuration and refuses what this node cannot run.
-    fn image(&self, names: Vec<Reference>, manifest: &Manifest, bytes: Vec<u8>) -> Result<Found> {
-        let config = self.members.document(&manifest.config)?;
-        let layers = manifest.layers.iter().map(|layer| self.members.blob(layer));
-        self.assemble(names, manifest, bytes, config, layers.collect())
-    }
-
-    fn assemble(
+impl ImportContext<'_> {
+    /// Reads the image's configuration and rejects an image that this node cannot run.
+    fn read_image(
         &self,
-        mut names: Vec<Reference>,
-        manifest: &Manifest,
-        bytes: Vec<u8>,
+        names: Vec<ImageReference>,
+        manifest: &ImageManifest,
+        manifest_bytes: Vec<u8>,
+    ) -> Result<ArchiveImage> {
+        let config = self.members.read_document(&manifest.config)?;
+        let layers = manifest.layers.iter().map(|layer| self.members.open_blob(layer));
+        self.assemble_image(names, manifest, manifest_bytes, config, layers.collect())
+    }
+
+    fn assemble_image(
+        &self,
+        mut names: Vec<ImageReference>,
+        manifest: &ImageManifest,
+        manifest_bytes: Vec<u8>,
         config_bytes: Vec<u8>,
-        layers: Result<Vec<Content>>,
-    ) -> Result<Found> {
-        let digest = Digest::of(&bytes);
+        layers: Result<Vec<MemberFile>>,
+    ) -> Result<ArchiveImage> {
+        let digest = Digest::sha256(&manifest_bytes);
         if names.is_empty() {
-            names.push(Reference::unnamed(&digest));
+            names.push(ImageReference::unnamed(&digest));
         }
-        let title = names.first().map(Reference::to_string).unwrap_or_default();
+        let display_name = names.first().map(ImageReference::to_string).unwrap_or_default();
         let config = ConfigDocument::parse(&config_bytes, &manifest.config.digest.to_string())?;
-        config.require(&Platform::host(), &title)?;
-        let pairs = pair_layers(manifest, &config, &title, self.layers_max)?;
+        config.check_platform(&Platform::host(), &display_name)?;
+        let pairs = pair_layers(manifest, &config, &display_name, self.max_layers)?;
         let diff_ids = pairs.into_iter().map(|(_, diff_id)| diff_id);
-        Ok(Found {
+        Ok(ArchiveImage {
             names,
             digest,
-            bytes,
+            manifest_bytes,
             config_digest: manifest.config.digest.clone(),
             config_bytes,
             layers: layers?.into_iter().zip(diff_ids).collect(),
@@ -147,72 +161,77 @@ impl Find<'_> {
     }
 }
 
-/// Podman puts `localhost/` before names that it was given without a registry, and finds them without it, too.
-fn without_localhost(name: &Reference) -> Option<Reference> {
+/// Strips the `localhost/` prefix. Podman adds it to names that have no registry, and also resolves such names without
+/// it.
+fn without_localhost(name: &ImageReference) -> Option<ImageReference> {
     name.canonical().strip_prefix("localhost/")?.parse().ok()
 }
 
-impl Found {
+impl ArchiveImage {
     fn diff_ids(&self) -> Vec<Digest> {
         self.layers.iter().map(|(_, diff_id)| diff_id.clone()).collect()
     }
 }
 
 /// Unpacks every layer that the store lacks.
-fn unpack_missing(store: &Inner, found: &[Found], cancel: &Cancel) -> Result<Vec<Arc<Ready>>> {
-    let mut missing: Vec<&(Content, Digest)> = Vec::new();
-    for layer in found.iter().flat_map(|image| &image.layers) {
+fn unpack_missing(
+    store: &StoreInner,
+    images: &[ArchiveImage],
+    cancel: &CancelFlag,
+) -> Result<Vec<Arc<StagedLayer>>> {
+    let mut missing: Vec<&(MemberFile, Digest)> = Vec::new();
+    for layer in images.iter().flat_map(|image| &image.layers) {
         if !store.layout.has_layer(&layer.1) && !missing.iter().any(|(_, id)| *id == layer.1) {
             missing.push(layer);
         }
     }
-    // The largest last, which is where they are taken from: it must not be begun when the others
-    // are done.
+    // Threads pop from the end, so the largest layer starts first. Started last, it would keep running after all other
+    // layers are done.
     missing.sort_by_key(|(content, _)| content.size);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let threads = threads.min(THREADS_MAX).min(missing.len());
+    let threads = threads.min(MAX_UNPACK_THREADS).min(missing.len());
     let missing = Mutex::new(missing);
     let work = || {
-        let mut ready = Vec::new();
+        let mut staged = Vec::new();
         loop {
             let next = lock(&missing).pop();
-            let Some((content, diff_id)) = next else { return Ok(ready) };
-            let layer = unpack::Layer {
-                packed: content.reader(),
+            let Some((content, diff_id)) = next else { return Ok(staged) };
+            let layer = unpack::LayerInput {
+                reader: content.reader(),
                 name: format!("layer `{}`", content.name),
                 diff_id: diff_id.clone(),
             };
-            match store.unpack(layer, Cancel::clone(cancel)) {
-                Ok(layer) => ready.push(layer),
+            match store.stage_layer(layer, CancelFlag::clone(cancel)) {
+                Ok(layer) => staged.push(layer),
                 Err(error) => {
-                    // All or nothing: the others need not go on.
+                    // The import is all or nothing, so cancel the other threads.
                     cancel.store(true, Ordering::Relaxed);
                     return Err(error);
                 }
             }
         }
     };
-    let done: Vec<Result<Vec<Arc<Ready>>>> = std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
-        let mine = work();
-        let joined = others
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or(Err(Error::Interrupted { action: "importing" })));
-        [mine].into_iter().chain(joined).collect()
+    let results: Vec<Result<Vec<Arc<StagedLayer>>>> = std::thread::scope(|scope| {
+        let handles: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
+        let own_result = work();
+        let joined = handles.into_iter().map(|thread| {
+            thread.join().unwrap_or(Err(ImageError::Interrupted { action: "importing" }))
+        });
+        [own_result].into_iter().chain(joined).collect()
     });
-    let (mut ready, mut failure) = (Vec::new(), None);
-    for done in done {
-        match done {
-            Ok(layers) => ready.extend(layers),
-            // The others only heard of it.
-            Err(Error::Interrupted { .. }) if failure.is_some() => {}
+    let (mut staged, mut failure) = (Vec::new(), None);
+    for result in results {
+        match result {
+            Ok(layers) => staged.extend(layers),
+            // This thread was only cancelled because of the error that is already recorded.
+            Err(ImageError::Interrupted { .. }) if failure.is_some() => {}
             Err(error) => failure = Some(error),
         }
     }
-    failure.map_or(Ok(ready), Err)
+    failure.map_or(Ok(staged), Err)
 }
 
-/// A descriptor for content whose digest we computed.
+/// Creates a descriptor for content whose digest was computed locally.
 fn descriptor(media_type: &str, digest: &Digest, size: u64) -> Descriptor {
     Descriptor {
         media_type: media_type.to_owned(),
@@ -223,8 +242,8 @@ fn descriptor(media_type: &str, digest: &Digest, size: u64) -> Descriptor {
     }
 }
 
-impl Origin {
-    pub(crate) fn stream(reader: impl Read + Send + 'static) -> Self {
+impl ImportSource {
+    pub(crate) fn from_reader(reader: impl Read + Send + 'static) -> Self {
         Self::Stream(Box::new(reader))
     }
 }

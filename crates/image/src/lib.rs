@@ -1,14 +1,13 @@
-//! The image store of a worker: references, pulls, archives, unpacked layers.
+//! A worker's image store: references, pulls, archive imports and unpacked layers.
 //!
-//! Lives here: everything between an image's name and a list of directories
-//! that overlayfs can mount, including what is fetched, checked and thrown
-//! away on the way. Never here: mounts, containers, anything that runs an
-//! image, and anything that knows our other crates.
+//! This crate turns an image reference into a list of directories that overlayfs can mount, and handles the downloads,
+//! verification and garbage collection involved. It does not mount or run images, and knows nothing about containers or
+//! the rest of the orchestrator.
 //!
-//! Every byte is checked against a digest before it gets its final name, and
-//! final names appear only by rename, so a crash leaves either nothing or the
-//! whole thing. Blocking work happens on tokio's blocking threads.
+//! All content is verified against a digest and then renamed to its final path, so a crash leaves it either complete or
+//! absent. Blocking work runs on tokio's blocking threads.
 
+mod compression;
 pub mod config;
 pub mod digest;
 pub mod error;
@@ -18,7 +17,6 @@ pub mod image;
 mod import;
 pub mod limits;
 mod manifest;
-mod packing;
 pub mod platform;
 pub mod pull;
 pub mod reference;
@@ -28,13 +26,17 @@ mod unpack;
 
 pub use config::{Healthcheck, ImageConfig};
 pub use digest::Digest;
-pub use error::{Error, Result};
-pub use image::{Freed, Image, Imported, Keep, Loaded, Space, Summary};
-pub use limits::Limits;
+pub use error::{ImageError, Result};
+pub use image::{
+    Image, ImageSummary, ImportedImage, KeepSet, LoadedImage, PruneStats, StoreCapacity,
+};
+pub use limits::ImageLimits;
 pub use platform::Platform;
-pub use pull::options::{Phase, Progress, PullPolicy};
-pub use reference::Reference;
-pub use registry::helper::Helper;
-pub use registry::options::{Auth, Insecure, Mirror, RegistryOptions};
-pub use registry::tls::tls_trusting;
+pub use pull::options::{PullPhase, PullPolicy, PullProgress};
+pub use reference::ImageReference;
+pub use registry::credential_helper::CredentialHelper;
+pub use registry::options::{
+    InsecureRegistry, RegistryCredentials, RegistryMirror, RegistryOptions,
+};
+pub use registry::tls::tls_config_from_pem;
 pub use store::ImageStore;

@@ -1,38 +1,40 @@
-//! Bounds on everything that comes from outside; one value per store.
+//! Limits on untrusted input from registries and archives. Each store has one set of limits.
 
-/// What one image may cost. The defaults are far above any sane image and far
-/// below what would hurt a node.
+/// Resource limits for one image. The defaults are far above the needs of any realistic image and far below the level
+/// that would harm a node.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// Files, directories and links in one layer, with the directories that its archive only implies.
+pub struct ImageLimits {
+    /// Maximum number of files, directories and links in one layer, including directories that its archive only
+    /// implies.
     pub layer_entries: u64,
-    /// Unpacked bytes of one layer. By default the disk is the bound.
+    /// Maximum unpacked size of one layer. By default only disk space limits it.
     pub layer_bytes: u64,
-    /// Paths that are remembered together: of a layer's directories, or of an archive's members.
+    /// Maximum total length of the paths held in memory for a layer's directories or for an archive's members.
     pub path_bytes: u64,
-    /// Unpacked bytes per packed byte, once `ratio_free_bytes` are exceeded. Long runs of zeros take
-    /// no room on the disk and do not count.
-    pub ratio: u64,
-    pub ratio_free_bytes: u64,
-    /// Layers in one image.
+    /// Maximum compression ratio, enforced once a layer exceeds `ratio_exempt_bytes`. Long runs of zeros take no disk
+    /// space and do not count.
+    pub compression_ratio: u64,
+    pub ratio_exempt_bytes: u64,
+    /// Maximum number of layers in one image.
     pub layers: usize,
-    /// A manifest, an index or a configuration.
+    /// Maximum size of a manifest, an index or a configuration.
     pub document_bytes: u64,
-    /// Headers (long names, extended attributes) of one archive entry.
+    /// Maximum size of the extended headers (long names, extended attributes) of one archive entry.
     pub header_bytes: u64,
-    /// Members of an imported archive, and their bytes together; by default the disk is the bound of these.
+    /// Maximum number of members in an imported archive.
     pub archive_entries: u64,
+    /// Maximum size of an imported archive. By default only disk space limits it.
     pub archive_bytes: u64,
 }
 
-impl Default for Limits {
+impl Default for ImageLimits {
     fn default() -> Self {
         Self {
             layer_entries: 2_000_000,
             layer_bytes: u64::MAX,
             path_bytes: 64 << 20,
-            ratio: 400,
-            ratio_free_bytes: 512 << 20,
+            compression_ratio: 400,
+            ratio_exempt_bytes: 512 << 20,
             layers: 256,
             document_bytes: 8 << 20,
             header_bytes: 4 << 20,

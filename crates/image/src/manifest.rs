@@ -1,7 +1,7 @@
-//! Manifests and indexes, as far as we read and write them.
+//! The subset of image manifests and indexes that this crate reads and writes.
 //!
-//! Docker's and OCI's documents have the same shape under different media
-//! types; what a document is, is told by its fields.
+//! Docker and OCI documents have the same structure under different media types, so the kind of a document is detected
+//! from its fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,20 +10,22 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
-use crate::error::{Error, Result};
-use crate::platform::{Platform, Target};
+use crate::error::{ImageError, Result};
+use crate::platform::{ImagePlatform, Platform};
 
-pub(crate) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-pub(crate) const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-pub(crate) const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
-pub(crate) const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
-pub(crate) const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
-pub(crate) const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+pub(crate) const OCI_MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+pub(crate) const OCI_INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
+pub(crate) const DOCKER_MANIFEST_TYPE: &str =
+    "application/vnd.docker.distribution.manifest.v2+json";
+pub(crate) const DOCKER_MANIFEST_LIST_TYPE: &str =
+    "application/vnd.docker.distribution.manifest.list.v2+json";
+pub(crate) const OCI_CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
+pub(crate) const OCI_LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// Indexes in indexes are followed so deep.
-pub(crate) const INDEXES_MAX: usize = 8;
+/// Maximum nesting depth of indexes.
+pub(crate) const MAX_INDEX_DEPTH: usize = 8;
 
-const ATTESTATION: &str = "vnd.docker.reference.type";
+const ATTESTATION_ANNOTATION: &str = "vnd.docker.reference.type";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -33,7 +35,7 @@ pub(crate) struct Descriptor {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) platform: Option<Target>,
+    pub(crate) platform: Option<ImagePlatform>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) annotations: Option<BTreeMap<String, String>>,
 }
@@ -43,16 +45,17 @@ impl Descriptor {
         self.annotations.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// Provenance stored beside images under a platform that does not exist.
+    /// Returns whether this entry is an attestation: provenance data stored next to images under a placeholder
+    /// platform.
     pub(crate) fn is_attestation(&self) -> bool {
-        self.annotation(ATTESTATION).is_some()
+        self.annotation(ATTESTATION_ANNOTATION).is_some()
             || self.platform.as_ref().is_some_and(|p| p.os == "unknown")
     }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Manifest {
+pub(crate) struct ImageManifest {
     pub(crate) schema_version: u32,
     #[serde(default)]
     pub(crate) media_type: String,
@@ -61,8 +64,8 @@ pub(crate) struct Manifest {
     pub(crate) layers: Vec<Descriptor>,
 }
 
-impl Manifest {
-    /// Signatures, charts and other things are stored beside images in the same form.
+impl ImageManifest {
+    /// Returns whether this manifest describes an image. Signatures, charts and other artifacts use the same format.
     pub(crate) fn is_image(&self) -> bool {
         self.layers.iter().all(|layer| {
             let kind = layer.media_type.as_str();
@@ -73,7 +76,7 @@ impl Manifest {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Index {
+pub(crate) struct ImageIndex {
     pub(crate) schema_version: u32,
     #[serde(default)]
     pub(crate) media_type: String,
@@ -81,66 +84,70 @@ pub(crate) struct Index {
     pub(crate) manifests: Vec<Descriptor>,
 }
 
-/// Programs in Go write a list without entries so.
+/// Deserializes `null` as an empty list, because Go programs write empty lists that way.
 fn null_is_empty<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Descriptor>, D::Error> {
     Ok(Option::deserialize(list)?.unwrap_or_default())
 }
 
 #[derive(Debug)]
-pub(crate) enum Document {
-    Manifest(Manifest),
-    Index(Index),
+pub(crate) enum ManifestOrIndex {
+    Manifest(ImageManifest),
+    Index(ImageIndex),
 }
 
-impl Document {
-    pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self> {
+impl ManifestOrIndex {
+    pub(crate) fn parse(bytes: &[u8], name: &str) -> Result<Self> {
         let value: serde_json::Value =
-            serde_json::from_slice(bytes).map_err(|e| malformed(what, "it is not JSON", e))?;
+            serde_json::from_slice(bytes).map_err(|e| malformed(name, "it is not JSON", e))?;
         if value.get("schemaVersion").and_then(serde_json::Value::as_u64) == Some(1) {
-            return Err(Error::malformed(
-                what,
+            return Err(ImageError::malformed(
+                name,
                 "it has the old schema 1: push the image again with a current tool",
             ));
         }
         if value.get("manifests").is_some() {
             serde_json::from_value(value)
                 .map(Self::Index)
-                .map_err(|e| malformed(what, "it is not an image index", e))
+                .map_err(|e| malformed(name, "it is not an image index", e))
         } else {
             serde_json::from_value(value)
                 .map(Self::Manifest)
-                .map_err(|e| malformed(what, "it is not an image manifest", e))
+                .map_err(|e| malformed(name, "it is not an image manifest", e))
         }
     }
 }
 
-impl Index {
-    /// The best entry for `wanted` of those that can be had; an error names what there is instead.
-    pub(crate) fn choose(
+impl ImageIndex {
+    /// Selects the available entry that best matches `host`. If none matches, the error lists the available platforms.
+    pub(crate) fn select_platform(
         &self,
-        wanted: &Platform,
+        host: &Platform,
         image: &str,
-        can_be_had: impl Fn(&Descriptor) -> bool,
+        is_available: impl Fn(&Descriptor) -> bool,
     ) -> Result<&Descriptor> {
-        // An entry that does not say is judged by its configuration later.
-        let nothing = Target::default();
-        let target = |d: &Descriptor| d.platform.clone().unwrap_or_else(|| nothing.clone());
-        let images = || self.manifests.iter().filter(|d| !d.is_attestation() && can_be_had(d));
-        let fitting = images().filter_map(|d| Some((wanted.runs(&target(d))?, d)));
-        // The first of equals.
-        if let Some((_, best)) = fitting.min_by_key(|(rank, _)| *rank) {
+        // An entry without a platform is checked later, against its configuration.
+        let unspecified = ImagePlatform::default();
+        let platform_of =
+            |d: &Descriptor| d.platform.clone().unwrap_or_else(|| unspecified.clone());
+        let images = || self.manifests.iter().filter(|d| !d.is_attestation() && is_available(d));
+        let compatible =
+            images().filter_map(|d| Some((host.compatibility_rank(&platform_of(d))?, d)));
+        // Among entries of equal rank, the first wins.
+        if let Some((_, best)) = compatible.min_by_key(|(rank, _)| *rank) {
             return Ok(best);
         }
-        let mut found: Vec<String> =
-            images().filter_map(|d| d.platform.as_ref().map(Target::to_string)).take(16).collect();
-        found.dedup();
-        Err(Error::WrongPlatform {
+        let mut platforms: Vec<String> = images()
+            .filter_map(|d| d.platform.as_ref().map(ImagePlatform::to_string))
+            .take(16)
+            .collect();
+        platforms.dedup();
+        Err(ImageError::WrongPlatform {
             image: image.to_owned(),
-            wanted: wanted.clone(),
-            found: if found.is_empty() {
+            required: host.clone(),
+            found: if platforms.is_empty() {
                 "no platform at all".to_owned()
             } else {
-                found.join(", ")
+                platforms.join(", ")
             },
         })
     }
@@ -148,22 +155,22 @@ impl Index {
 
 /// Pairs each layer's blob with the digest of its uncompressed archive.
 pub(crate) fn pair_layers(
-    manifest: &Manifest,
+    manifest: &ImageManifest,
     config: &ConfigDocument,
     image: &str,
-    layers_max: usize,
+    max_layers: usize,
 ) -> Result<Vec<(Descriptor, Digest)>> {
     let diff_ids = config.diff_ids();
-    if manifest.layers.len() > layers_max {
-        return Err(Error::TooLarge {
-            what: format!("the list of layers of `{image}`"),
-            limit: layers_max as u64,
+    if manifest.layers.len() > max_layers {
+        return Err(ImageError::TooLarge {
+            subject: format!("the list of layers of `{image}`"),
+            limit: max_layers as u64,
             unit: "layers",
         });
     }
     if manifest.layers.len() != diff_ids.len() {
         let (layers, ids) = (manifest.layers.len(), diff_ids.len());
-        return Err(Error::malformed(
+        return Err(ImageError::malformed(
             image,
             format!("the manifest lists {layers} layers, the configuration {ids}"),
         ));
@@ -172,9 +179,9 @@ pub(crate) fn pair_layers(
     Ok(layers.zip(diff_ids.iter().cloned()).collect())
 }
 
-pub(crate) fn malformed(what: &str, reason: &str, source: serde_json::Error) -> Error {
-    Error::MalformedArchive {
-        entry: what.to_owned(),
+pub(crate) fn malformed(name: &str, reason: &str, source: serde_json::Error) -> ImageError {
+    ImageError::MalformedArchive {
+        entry: name.to_owned(),
         reason: reason.to_owned(),
         source: Some(Arc::new(source)),
     }

@@ -1,9 +1,10 @@
-//! Bringing an image here from a registry.
+//! Pulls an image from a registry.
 //!
-//! *Flow:* manifest (an index is resolved to this node's platform), then configuration, then the layers
-//! that are not here, a few at a time, each downloaded and unpacked; the name is written last.
-//! *Guarantees:* every document and blob has the digest by which it was asked for; however a pull ends,
-//! the next one finds what it had unpacked, and goes on with what it had downloaded.
+//! *Flow:* the pull fetches the manifest (resolving an index to this node's platform), then the configuration. It then
+//! downloads and unpacks the missing layers, a few at a time, and saves the reference last.
+//!
+//! *Guarantees:* every document and blob matches the digest that it was requested by. However a pull ends, the next
+//! pull reuses its unpacked layers and resumes its partial downloads.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -16,283 +17,295 @@ use tokio::sync::watch;
 
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
-use crate::error::{Error, IoContext, Result};
+use crate::error::{ImageError, IoContext, Result};
 use crate::image::Image;
-use crate::manifest::{Descriptor, Document, INDEXES_MAX, Manifest, pair_layers};
+use crate::manifest::{Descriptor, ImageManifest, MAX_INDEX_DEPTH, ManifestOrIndex, pair_layers};
 use crate::platform::Platform;
-use crate::reference::Reference;
-use crate::registry::Registry;
-use crate::registry::options::{Auth, RegistryOptions};
-use crate::store::layers::Ready;
+use crate::reference::ImageReference;
+use crate::registry::RegistryClient;
+use crate::registry::options::{RegistryCredentials, RegistryOptions};
+use crate::store::layers::StagedLayer;
 use crate::store::layout::read_bounded;
 use crate::store::lease::Lease;
-use crate::store::refs::Meaning;
-use crate::store::{Inner, StopOnDrop, blocking};
-use crate::unpack::{self, adopt};
+use crate::store::refs::RefTarget;
+use crate::store::{CancelOnDrop, StoreInner, run_blocking};
+use crate::unpack::{self, implicit_dirs};
 
 mod download;
-pub(crate) mod flight;
 pub mod options;
+pub(crate) mod single_flight;
 
-use options::{Phase, Progress};
+use options::{PullPhase, PullProgress};
 
-const PARALLEL_MAX: usize = 16;
+const MAX_PARALLEL_LAYERS: usize = 16;
 
-/// The digest a registry has for a name now: that of the index where there is one, so that nodes of
-/// every platform can pull by it.
+/// Resolves a reference to its current digest. For a multi-platform image this is the digest of the index, so that
+/// nodes of every platform can pull by it.
 pub(crate) async fn resolve(
-    store: &Inner,
-    reference: &Reference,
+    store: &StoreInner,
+    reference: &ImageReference,
     options: &RegistryOptions,
-    auth: Option<Auth>,
+    auth: Option<RegistryCredentials>,
 ) -> Result<Digest> {
-    let known = reference.digest().cloned();
-    let known = known.or_else(|| Some(store.refs.loaded(reference)?.digest));
-    if let Some(digest) = known {
+    let known_digest = reference.digest().cloned();
+    let known_digest = known_digest.or_else(|| Some(store.refs.loaded_image(reference)?.digest));
+    if let Some(digest) = known_digest {
         return Ok(digest);
     }
-    let registry = Registry::connect(reference, options, auth, &store.flights.quiet).await?;
-    registry.digest(store.layout.limits.document_bytes).await
+    let registry =
+        RegistryClient::connect(reference, options, auth, &store.pulls.rate_limits).await?;
+    registry.resolve_digest(store.layout.limits.document_bytes).await
 }
 
-/// One pull. Dropping the future stops it.
-pub(crate) struct Pull {
-    store: Arc<Inner>,
-    reference: Reference,
-    registry: Registry,
-    parallel: usize,
+/// The state of one pull. Dropping the future of `run` cancels the pull.
+pub(crate) struct ImagePull {
+    store: Arc<StoreInner>,
+    reference: ImageReference,
+    registry: RegistryClient,
+    parallel_layers: usize,
     lease: Arc<Lease>,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<PullProgress>,
 }
 
-/// The manifest for this node's platform, and the index that named it.
-struct Chosen {
-    manifest: Manifest,
+/// The manifest for this node's platform, and the digest of the index that listed it.
+struct ResolvedManifest {
+    manifest: ImageManifest,
     digest: Digest,
     bytes: Vec<u8>,
     index: Option<Digest>,
 }
 
-impl Pull {
+impl ImagePull {
     pub(crate) async fn run(
-        store: Arc<Inner>,
-        reference: Reference,
+        store: Arc<StoreInner>,
+        reference: ImageReference,
         options: RegistryOptions,
-        auth: Option<Auth>,
-        progress: watch::Sender<Progress>,
+        auth: Option<RegistryCredentials>,
+        progress: watch::Sender<PullProgress>,
     ) -> Result<Image> {
-        let quiet = &store.flights.quiet;
-        let registry = Registry::connect(&reference, &options, auth, quiet).await?;
+        let rate_limits = &store.pulls.rate_limits;
+        let registry = RegistryClient::connect(&reference, &options, auth, rate_limits).await?;
         let pull = Self {
-            lease: Arc::new(store.leases.lease()),
-            parallel: options.parallel.clamp(1, PARALLEL_MAX),
+            lease: Arc::new(store.leases.new_lease()),
+            parallel_layers: options.parallel_layers.clamp(1, MAX_PARALLEL_LAYERS),
             store,
             reference,
             registry,
             progress,
         };
-        pull.all().await
+        pull.pull_image().await
     }
 
-    async fn all(self) -> Result<Image> {
-        let Chosen { manifest, digest, bytes, index } = self.manifest().await?;
+    async fn pull_image(self) -> Result<Image> {
+        let ResolvedManifest { manifest, digest, bytes, index } = self.resolve_manifest().await?;
         self.lease.add(&digest);
         self.progress.send_modify(|p| {
-            p.phase = Phase::Pulling;
+            p.phase = PullPhase::Pulling;
             p.layers_total = u32::try_from(manifest.layers.len()).unwrap_or(u32::MAX);
             let sizes = manifest.layers.iter().chain([&manifest.config]).map(|d| d.size);
             p.bytes_total = sizes.fold(0, u64::saturating_add);
         });
         let name = self.reference.to_string();
-        let config_bytes = self.config(&manifest.config).await?;
+        let config_bytes = self.fetch_config(&manifest.config).await?;
         let config = ConfigDocument::parse(&config_bytes, &name)?;
-        config.require(&Platform::host(), &name)?;
+        config.check_platform(&Platform::host(), &name)?;
         let layers = pair_layers(&manifest, &config, &name, self.store.layout.limits.layers)?;
         let diff_ids: Vec<Digest> = layers.iter().map(|(_, id)| id.clone()).collect();
-        let mut harvest = Harvest::new(&self.store, &self.lease);
-        self.layers(layers, &mut harvest).await?;
+        let mut pending = PendingLayers::new(&self.store, &self.lease);
+        self.layers(layers, &mut pending).await?;
         let documents = vec![(digest.clone(), bytes), (manifest.config.digest, config_bytes)];
-        let meaning = Meaning { manifest: digest, index, loaded: false };
-        self.name(harvest, documents, meaning, diff_ids).await?;
-        self.progress.send_modify(|p| p.phase = Phase::Done);
+        let target = RefTarget { manifest: digest, index, loaded: false };
+        self.commit_image(pending, documents, target, diff_ids).await?;
+        self.progress.send_modify(|p| p.phase = PullPhase::Done);
         let reference = &self.reference;
         tracing::info!(image = %reference, "image pulled");
         self.store
-            .local(reference)
+            .lookup_local(reference)
             .await?
-            .ok_or_else(|| Error::NotFound { reference: reference.to_string() })
+            .ok_or_else(|| ImageError::NotFound { reference: reference.to_string() })
     }
 
-    /// The manifest for this node's platform.
-    async fn manifest(&self) -> Result<Chosen> {
+    /// Fetches the manifest for this node's platform.
+    async fn resolve_manifest(&self) -> Result<ResolvedManifest> {
         let image = self.reference.to_string();
         let pinned = self.reference.digest();
-        let bytes = self.document(pinned).await?;
-        let outermost = Digest::of(&bytes);
-        let (mut digest, mut bytes) = (outermost.clone(), bytes);
-        for _ in 0..INDEXES_MAX {
-            match Document::parse(&bytes, &image)? {
-                Document::Manifest(manifest) => {
-                    let index = Some(outermost).filter(|outermost| *outermost != digest);
-                    return Ok(Chosen { manifest, digest, bytes, index });
+        let bytes = self.fetch_document(pinned).await?;
+        let root_digest = Digest::sha256(&bytes);
+        let (mut digest, mut bytes) = (root_digest.clone(), bytes);
+        for _ in 0..MAX_INDEX_DEPTH {
+            match ManifestOrIndex::parse(&bytes, &image)? {
+                ManifestOrIndex::Manifest(manifest) => {
+                    let index = Some(root_digest).filter(|root_digest| *root_digest != digest);
+                    return Ok(ResolvedManifest { manifest, digest, bytes, index });
                 }
-                Document::Index(index) => {
-                    let chosen = index.choose(&Platform::host(), &image, |_| true)?;
-                    bytes = self.document(Some(&chosen.digest)).await?;
-                    // The index may know it by another kind of digest than names are pinned with.
-                    digest = Digest::of(&bytes);
+                ManifestOrIndex::Index(index) => {
+                    let selected = index.select_platform(&Platform::host(), &image, |_| true)?;
+                    bytes = self.fetch_document(Some(&selected.digest)).await?;
+                    // The index may use SHA-512, but references are pinned with SHA-256.
+                    digest = Digest::sha256(&bytes);
                 }
             }
         }
-        Err(Error::malformed(image, "its indexes point to further ones without end"))
+        Err(ImageError::malformed(image, "its indexes point to further ones without end"))
     }
 
-    /// A manifest or index, by digest where one is known.
-    async fn document(&self, expected: Option<&Digest>) -> Result<Vec<u8>> {
+    /// Fetches a manifest or index. If `expected` is given, fetches by that digest and verifies it.
+    async fn fetch_document(&self, expected: Option<&Digest>) -> Result<Vec<u8>> {
         let limit = self.store.layout.limits.document_bytes;
-        let bytes = self.registry.manifest(expected, limit).await?;
+        let bytes = self.registry.fetch_manifest(expected, limit).await?;
         match expected {
-            Some(expected) if expected.like(&bytes) != *expected => Err(Error::DigestMismatch {
-                what: format!("the manifest of `{}`", self.reference),
-                expected: expected.to_string(),
-                actual: expected.like(&bytes).to_string(),
-            }),
+            Some(expected) if expected.hash_with_same_algorithm(&bytes) != *expected => {
+                Err(ImageError::DigestMismatch {
+                    subject: format!("the manifest of `{}`", self.reference),
+                    expected: expected.to_string(),
+                    actual: expected.hash_with_same_algorithm(&bytes).to_string(),
+                })
+            }
             _ => Ok(bytes),
         }
     }
 
-    async fn config(&self, descriptor: &Descriptor) -> Result<Vec<u8>> {
+    async fn fetch_config(&self, descriptor: &Descriptor) -> Result<Vec<u8>> {
         let limit = self.store.layout.limits.document_bytes;
         if descriptor.size > limit {
-            let what = format!("the configuration of `{}`", self.reference);
-            return Err(Error::TooLarge { what, limit, unit: "bytes" });
+            let subject = format!("the configuration of `{}`", self.reference);
+            return Err(ImageError::TooLarge { subject, limit, unit: "bytes" });
         }
         self.lease.add(&descriptor.digest);
-        let _alone = self.store.blob_locks.lock(&descriptor.digest).await;
-        // One that is damaged is replaced.
+        let _guard = self.store.blob_locks.lock(&descriptor.digest).await;
+        // A corrupt local copy is downloaded again.
         if let Ok(Some(bytes)) = self.store.layout.read_blob(&descriptor.digest) {
-            self.count(descriptor.size);
+            self.add_bytes_done(descriptor.size);
             return Ok(bytes);
         }
         let path = self.download(descriptor).await?;
-        blocking("reading the configuration", move || {
+        run_blocking("reading the configuration", move || {
             let bytes = read_bounded(&path, limit)?;
-            std::fs::remove_file(&path).at("removing", &path)?;
+            std::fs::remove_file(&path).io_context("removing", &path)?;
             Ok(bytes)
         })
         .await
     }
 
-    /// Brings the missing ones, each once: equal layers are one.
-    async fn layers(&self, layers: Vec<(Descriptor, Digest)>, harvest: &mut Harvest) -> Result<()> {
+    /// Fetches the missing layers. A layer that occurs several times is fetched once.
+    async fn layers(
+        &self,
+        layers: Vec<(Descriptor, Digest)>,
+        pending: &mut PendingLayers,
+    ) -> Result<()> {
         let mut seen = HashSet::new();
-        let (once, again): (Vec<_>, Vec<_>) =
+        let (unique, duplicates): (Vec<_>, Vec<_>) =
             layers.into_iter().partition(|(_, diff_id)| seen.insert(diff_id.clone()));
-        for (blob, _) in again {
-            self.done(Some(blob.size));
+        for (blob, _) in duplicates {
+            self.mark_layer_done(Some(blob.size));
         }
-        let mut coming = futures::stream::iter(once)
-            .map(|(blob, diff_id)| async move { self.layer(&blob, &diff_id).await })
-            .buffer_unordered(self.parallel);
-        while let Some(ready) = coming.try_next().await? {
-            harvest.ready.extend(ready);
+        let mut fetches = futures::stream::iter(unique)
+            .map(|(blob, diff_id)| async move { self.fetch_layer(&blob, &diff_id).await })
+            .buffer_unordered(self.parallel_layers);
+        while let Some(staged) = fetches.try_next().await? {
+            pending.staged.extend(staged);
         }
         Ok(())
     }
 
-    /// `None` when it is in the store already.
-    async fn layer(&self, blob: &Descriptor, diff_id: &Digest) -> Result<Option<Arc<Ready>>> {
+    /// Downloads and unpacks one layer. Returns `None` if the layer is already in the store.
+    async fn fetch_layer(
+        &self,
+        blob: &Descriptor,
+        diff_id: &Digest,
+    ) -> Result<Option<Arc<StagedLayer>>> {
         self.lease.add(diff_id);
-        let _alone = self.store.layer_locks.lock(diff_id).await;
+        let _guard = self.store.layer_locks.lock(diff_id).await;
         if self.store.layout.has_layer(diff_id) {
-            self.done(Some(blob.size));
+            self.mark_layer_done(Some(blob.size));
             return Ok(None);
         }
-        if let Some(ready) = self.store.unpacked.get(diff_id) {
-            self.done(Some(blob.size));
-            return Ok(Some(ready));
+        if let Some(staged) = self.store.staged_layers.get(diff_id) {
+            self.mark_layer_done(Some(blob.size));
+            return Ok(Some(staged));
         }
         let path = self.download(blob).await?;
         let store = Arc::clone(&self.store);
         let (name, diff_id) = (format!("layer {}", blob.digest), diff_id.clone());
-        let stop = StopOnDrop::default();
-        let cancel = Arc::clone(&stop.0);
-        let ready = blocking("unpacking", move || {
-            let packed = File::open(&path).at("opening", &path)?;
-            let ready = store.unpack(unpack::Layer { packed, name, diff_id }, cancel);
-            // Of no more use, unless the disk was full or the like.
-            if ready.as_ref().err().is_none_or(Error::is_permanent) {
-                std::fs::remove_file(&path).at("removing", &path)?;
+        let cancel_guard = CancelOnDrop::default();
+        let cancel = Arc::clone(&cancel_guard.0);
+        let staged = run_blocking("unpacking", move || {
+            let reader = File::open(&path).io_context("opening", &path)?;
+            let staged = store.stage_layer(unpack::LayerInput { reader, name, diff_id }, cancel);
+            // Keep the download only after a transient error such as a full disk, so that a retry can reuse it.
+            if staged.as_ref().err().is_none_or(ImageError::is_permanent) {
+                std::fs::remove_file(&path).io_context("removing", &path)?;
             }
-            ready
+            staged
         });
-        let ready = ready.await?;
-        self.done(None);
-        Ok(Some(ready))
+        let staged = staged.await?;
+        self.mark_layer_done(None);
+        Ok(Some(staged))
     }
 
     async fn download(&self, descriptor: &Descriptor) -> Result<PathBuf> {
-        let count = |bytes: i64| {
+        let report_bytes = |bytes: i64| {
             self.progress.send_modify(|p| p.bytes_done = p.bytes_done.saturating_add_signed(bytes));
         };
-        download::blob(&self.store.layout, &self.registry, descriptor, &count).await
+        download::download_blob(&self.store.layout, &self.registry, descriptor, &report_bytes).await
     }
 
-    fn count(&self, bytes: u64) {
+    fn add_bytes_done(&self, bytes: u64) {
         self.progress.send_modify(|p| p.bytes_done = p.bytes_done.saturating_add(bytes));
     }
 
-    /// One more layer is here; `bytes` if they had not to be loaded.
-    fn done(&self, bytes: Option<u64>) {
-        self.count(bytes.unwrap_or_default());
+    /// Reports one more finished layer. `skipped_bytes` is its size if no download was needed.
+    fn mark_layer_done(&self, skipped_bytes: Option<u64>) {
+        self.add_bytes_done(skipped_bytes.unwrap_or_default());
         self.progress.send_modify(|p| p.layers_done += 1);
     }
 
-    /// Everything is here: the image gets its name.
-    async fn name(
+    /// Commits the layers and documents, then saves the image's reference.
+    async fn commit_image(
         &self,
-        mut harvest: Harvest,
+        mut pending: PendingLayers,
         documents: Vec<(Digest, Vec<u8>)>,
-        meaning: Meaning,
+        target: RefTarget,
         diff_ids: Vec<Digest>,
     ) -> Result<()> {
         let store = Arc::clone(&self.store);
         let reference = self.reference.clone();
-        blocking("naming the image", move || {
-            let ready = std::mem::take(&mut harvest.ready);
-            store.commit(&ready, documents.iter().map(|(digest, bytes)| (digest, bytes)))?;
-            adopt::implicit_dirs(&store.layout, &diff_ids)?;
-            store.refs.insert(&store.layout, [(&reference, meaning)])
+        run_blocking("committing the image", move || {
+            let staged = std::mem::take(&mut pending.staged);
+            store.commit(&staged, documents.iter().map(|(digest, bytes)| (digest, bytes)))?;
+            implicit_dirs::inherit_attributes(&store.layout, &diff_ids)?;
+            store.refs.insert(&store.layout, [(&reference, target)])
         })
         .await
     }
 }
 
-/// Unpacked layers of a pull. They stay in the store also when it fails, or nobody waits for it any more.
-struct Harvest {
-    store: Arc<Inner>,
+/// The staged layers of a pull. Dropping this value commits them, so they are kept even if the pull fails or is
+/// cancelled.
+struct PendingLayers {
+    store: Arc<StoreInner>,
     lease: Arc<Lease>,
-    ready: Vec<Arc<Ready>>,
+    staged: Vec<Arc<StagedLayer>>,
 }
 
-impl Harvest {
-    fn new(store: &Arc<Inner>, lease: &Arc<Lease>) -> Self {
-        Self { store: Arc::clone(store), lease: Arc::clone(lease), ready: Vec::new() }
+impl PendingLayers {
+    fn new(store: &Arc<StoreInner>, lease: &Arc<Lease>) -> Self {
+        Self { store: Arc::clone(store), lease: Arc::clone(lease), staged: Vec::new() }
     }
 }
 
-impl Drop for Harvest {
+impl Drop for PendingLayers {
     fn drop(&mut self) {
-        let ready = std::mem::take(&mut self.ready);
+        let staged = std::mem::take(&mut self.staged);
         let Ok(runtime) = Handle::try_current() else { return };
-        if ready.is_empty() {
+        if staged.is_empty() {
             return;
         }
         let (store, lease) = (Arc::clone(&self.store), Arc::clone(&self.lease));
-        // Nobody waits for it: the next pull finds the layers, or loads them again.
+        // The commit runs detached. The next pull either finds the layers or downloads them again.
         drop(runtime.spawn_blocking(move || {
-            if let Err(error) = store.commit(&ready, []) {
-                tracing::debug!(%error, "layers of an unfinished pull are lost");
+            if let Err(error) = store.commit(&staged, []) {
+                tracing::debug!(%error, "failed to commit the layers of an unfinished pull");
             }
             drop(lease);
         }));

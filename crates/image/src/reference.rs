@@ -1,33 +1,35 @@
-//! Image names: parsed by Docker's rules, shown the way people type them.
+//! Image references: parsed by Docker's rules and displayed in their familiar short form.
 //!
-//! The rules are in `cluster_input::image_name`, where clusterctl and the managers find them, too.
+//! The rules are in `cluster_input::image_name`, which clusterctl and the managers also use.
 
 use std::fmt;
 use std::str::FromStr;
 
-use cluster_input::image_name::{self, DEFAULT_REGISTRY, ImageName, OFFICIAL, split_registry};
+use cluster_input::image_name::{
+    self, DEFAULT_REGISTRY, ImageName, OFFICIAL_PREFIX, split_registry,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::error::{Error, Result};
+use crate::error::{ImageError, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Reference {
+pub struct ImageReference {
     registry: String,
     repository: String,
     tag: Option<String>,
     digest: Option<Digest>,
 }
 
-impl Reference {
+impl ImageReference {
     /// Registry host with its port, `docker.io` by default.
     #[must_use]
     pub fn registry(&self) -> &str {
         &self.registry
     }
 
-    /// Path in the registry, `library/web` for the official ones.
+    /// Repository path in the registry, such as `library/web` for an official image.
     #[must_use]
     pub fn repository(&self) -> &str {
         &self.repository
@@ -44,29 +46,29 @@ impl Reference {
         self.digest.as_ref()
     }
 
-    /// The same name, pinned to content.
+    /// Returns this reference pinned to `digest`.
     #[must_use]
     pub fn pinned(&self, digest: Digest) -> Self {
         Self { digest: Some(digest), ..self.clone() }
     }
 
-    /// The full name, one text per image name; what the store files it under.
+    /// Returns the fully qualified form, which is unique for each reference and serves as its key in the store.
     #[must_use]
     pub fn canonical(&self) -> String {
-        self.text(&self.registry, &self.repository)
+        self.format_with(&self.registry, &self.repository)
     }
 
-    /// A name for content that came without one.
+    /// Creates the reference for an image that was imported without one.
     pub(crate) fn unnamed(digest: &Digest) -> Self {
         Self {
             registry: DEFAULT_REGISTRY.to_owned(),
-            repository: format!("{OFFICIAL}imported"),
+            repository: format!("{OFFICIAL_PREFIX}imported"),
             tag: None,
             digest: Some(digest.clone()),
         }
     }
 
-    fn text(&self, registry: &str, repository: &str) -> String {
+    fn format_with(&self, registry: &str, repository: &str) -> String {
         let mut text = String::new();
         if !registry.is_empty() {
             text.push_str(registry);
@@ -85,28 +87,28 @@ impl Reference {
     }
 }
 
-impl fmt::Display for Reference {
-    /// The short form: what a person would type.
+impl fmt::Display for ImageReference {
+    /// Writes the short form that a user would type.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.registry != DEFAULT_REGISTRY {
             return f.write_str(&self.canonical());
         }
-        let official = self.repository.strip_prefix(OFFICIAL);
+        let official = self.repository.strip_prefix(OFFICIAL_PREFIX);
         let short = official.filter(|name| !name.contains('/')).unwrap_or(&self.repository);
-        // Without the registry in front of it, a first part like `a.b` would pass for one.
+        // Without the registry prefix, a first component such as `a.b` would be parsed as a registry.
         if split_registry(short) != (DEFAULT_REGISTRY, short) {
             return f.write_str(&self.canonical());
         }
-        f.write_str(&self.text("", short))
+        f.write_str(&self.format_with("", short))
     }
 }
 
-impl FromStr for Reference {
-    type Err = Error;
+impl FromStr for ImageReference {
+    type Err = ImageError;
 
     fn from_str(text: &str) -> Result<Self> {
         let ImageName { registry, repository, tag, digest } =
-            image_name::parse(text).map_err(|reason| Error::InvalidReference {
+            image_name::parse(text).map_err(|reason| ImageError::InvalidReference {
                 text: text.chars().take(100).collect(),
                 reason,
             })?;
@@ -115,16 +117,16 @@ impl FromStr for Reference {
     }
 }
 
-impl TryFrom<String> for Reference {
-    type Error = Error;
+impl TryFrom<String> for ImageReference {
+    type Error = ImageError;
 
     fn try_from(text: String) -> Result<Self> {
         text.parse()
     }
 }
 
-impl From<Reference> for String {
-    fn from(reference: Reference) -> Self {
+impl From<ImageReference> for String {
+    fn from(reference: ImageReference) -> Self {
         reference.canonical()
     }
 }
@@ -134,11 +136,11 @@ mod tests {
     use super::*;
 
     fn canonical(text: &str) -> String {
-        text.parse::<Reference>().unwrap().canonical()
+        text.parse::<ImageReference>().unwrap().canonical()
     }
 
     #[test]
-    fn short_names_get_dockers_defaults() {
+    fn short_names_get_docker_defaults() {
         assert_eq!(canonical("web:1"), "docker.io/library/web:1");
         assert_eq!(canonical("web"), "docker.io/library/web:latest");
         assert_eq!(canonical("team/web"), "docker.io/team/web:latest");
@@ -150,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_pins_and_suppresses_the_default_tag() {
+    fn digest_suppresses_the_default_tag() {
         let hex = "a".repeat(64);
-        let pinned: Reference = format!("web@sha256:{hex}").parse().unwrap();
+        let pinned: ImageReference = format!("web@sha256:{hex}").parse().unwrap();
         assert_eq!(pinned.tag(), None);
         assert_eq!(pinned.digest().unwrap().hex(), hex);
         assert_eq!(pinned.to_string(), format!("web@sha256:{hex}"));
@@ -163,31 +165,31 @@ mod tests {
     }
 
     #[test]
-    fn shown_as_typed_and_read_back_the_same() {
+    fn display_and_canonical_forms_round_trip() {
         for text in ["web:1", "team/web:1", "r.example/web:1", "localhost:5000/x:y"] {
-            let reference: Reference = text.parse().unwrap();
+            let reference: ImageReference = text.parse().unwrap();
             assert_eq!(reference.to_string(), text);
-            assert_eq!(reference.canonical().parse::<Reference>().unwrap(), reference);
+            assert_eq!(reference.canonical().parse::<ImageReference>().unwrap(), reference);
         }
     }
 
     #[test]
-    fn what_short_names_would_change_is_shown_in_full() {
-        for (text, shown) in [
+    fn ambiguous_short_names_are_not_shortened() {
+        for (text, displayed) in [
             ("docker.io/library/team/web:1", "library/team/web:1"),
             ("docker.io/a.b/c:1", "docker.io/a.b/c:1"),
             ("docker.io/localhost/c:1", "docker.io/localhost/c:1"),
         ] {
-            let reference: Reference = text.parse().unwrap();
-            assert_eq!(reference.to_string(), shown);
-            assert_eq!(shown.parse::<Reference>().unwrap(), reference);
+            let reference: ImageReference = text.parse().unwrap();
+            assert_eq!(reference.to_string(), displayed);
+            assert_eq!(displayed.parse::<ImageReference>().unwrap(), reference);
         }
-        // With `library/` in front it would be too long to be read again.
-        assert!("a".repeat(240).parse::<Reference>().is_err());
+        // With the `library/` prefix, this name would be too long to parse again.
+        assert!("a".repeat(240).parse::<ImageReference>().is_err());
     }
 
     #[test]
-    fn nonsense_is_refused_with_the_text_and_a_reason() {
+    fn invalid_references_fail_permanently() {
         let long = "a".repeat(300);
         for text in [
             "",
@@ -211,7 +213,7 @@ mod tests {
             "[::1/web",
             &long,
         ] {
-            let error = text.parse::<Reference>().unwrap_err();
+            let error = text.parse::<ImageReference>().unwrap_err();
             assert!(error.is_permanent(), "{text}: {error}");
         }
     }

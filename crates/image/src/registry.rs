@@ -1,8 +1,8 @@
-//! Registries, as one pull or one question sees them.
+//! The registry client for a single pull or digest lookup.
 //!
-//! An image of Docker Hub is looked for on its mirrors first. A registry that may do without known
-//! certificates is asked with TLS and, where nobody speaks it, without. Whoever answered the first
-//! request is asked for the rest, and the next one when that fails.
+//! For Docker Hub images, mirrors are tried first. An insecure registry is tried with TLS and then, if it does not
+//! support TLS, with plain HTTP. The endpoint that served the first request also receives the later ones; when it
+//! fails, the client fails over to the next endpoint.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -14,75 +14,76 @@ use futures::future::{Either, select};
 use reqwest::Method;
 
 use crate::digest::Digest;
-use crate::error::{Error, Result};
+use crate::error::{ImageError, Result};
 use crate::manifest::Descriptor;
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 
-mod address;
-mod answer;
+mod auth;
 pub(crate) mod challenge;
+pub mod credential_helper;
 mod endpoint;
-pub mod helper;
-mod login;
+mod failure;
 pub mod options;
-pub(crate) mod quiet;
-mod refusal;
+pub(crate) mod rate_limit;
+mod resolver;
+mod response;
 pub(crate) mod tls;
 
-use answer::Answer;
-use endpoint::{Endpoint, Question, Site};
-use options::{Auth, RegistryOptions, is_loopback, split_host};
-use quiet::Quiet;
-use refusal::Failure;
+use endpoint::{EndpointAddress, RegistryEndpoint, RegistryRequest};
+use failure::RequestFailure;
+use options::{RegistryCredentials, RegistryOptions, is_loopback, split_host};
+use rate_limit::RateLimits;
+use response::RegistryResponse;
 
-const HUB: &str = "docker.io";
-const HUB_URL: &str = "https://registry-1.docker.io";
-/// A server that waits for the end of what it takes for HTTP never refuses TLS.
+const DOCKER_HUB: &str = "docker.io";
+const DOCKER_HUB_URL: &str = "https://registry-1.docker.io";
+/// Delay before plain HTTP is probed in parallel with TLS. An HTTP server may never reject a TLS handshake, because it
+/// treats the handshake as an incomplete request.
 const TLS_HEAD_START: Duration = Duration::from_secs(1);
 
-pub(crate) struct Registry {
-    reference: Reference,
-    /// Mirrors, then the registry itself.
-    endpoints: Vec<Endpoint>,
-    /// The first of them that has not failed.
+pub(crate) struct RegistryClient {
+    reference: ImageReference,
+    /// The mirrors, followed by the upstream registry.
+    endpoints: Vec<RegistryEndpoint>,
+    /// Index of the first endpoint that has not failed.
     current: AtomicUsize,
-    /// A credential helper that was asked and gave no login.
-    silent_helper: Option<String>,
+    /// Name of the credential helper, if it was queried and returned no credentials.
+    empty_helper: Option<String>,
 }
 
-/// A blob on its way.
-pub(crate) struct Blob {
-    answer: Answer,
-    /// Where in the blob it begins.
-    pub(crate) from: u64,
+/// A blob download in progress.
+pub(crate) struct BlobStream {
+    response: RegistryResponse,
+    /// Offset in the blob at which the response body starts.
+    pub(crate) offset: u64,
 }
 
-impl Registry {
+impl RegistryClient {
     pub(crate) async fn connect(
-        reference: &Reference,
+        reference: &ImageReference,
         options: &RegistryOptions,
-        auth: Option<Auth>,
-        quiet: &Arc<Quiet>,
+        auth: Option<RegistryCredentials>,
+        rate_limits: &Arc<RateLimits>,
     ) -> Result<Self> {
         let mut registry = Self {
             reference: reference.clone(),
             endpoints: Vec::new(),
             current: AtomicUsize::new(0),
-            silent_helper: None,
+            empty_helper: None,
         };
-        let mirrors = match reference.registry() == HUB {
-            true => options.mirrors.as_slice(),
-            false => &[],
-        };
+        let mirrors =
+            if reference.registry() == DOCKER_HUB { options.mirrors.as_slice() } else { &[] };
         for mirror in mirrors {
             let name = mirror.host();
-            let anybody = is_insecure(name, options).await;
-            let site = Site { url: mirror.url.clone(), name, anybody };
-            // Credentials are for the registry, not for whoever copies it.
-            match Endpoint::new(site, reference.repository(), None, options, quiet).await {
+            let skip_verify = is_insecure(name, options).await;
+            let address = EndpointAddress { url: mirror.url.clone(), name, skip_verify };
+            // The credentials are for the upstream registry and are never sent to mirrors.
+            match RegistryEndpoint::new(address, reference.repository(), None, options, rate_limits)
+                .await
+            {
                 Ok(endpoint) => registry.endpoints.push(endpoint),
                 Err(failure) => {
-                    tracing::warn!(mirror = mirror.url, error = ?failure, "mirror cannot be used");
+                    tracing::warn!(mirror = mirror.url, error = ?failure, "skipping unusable mirror");
                 }
             }
         }
@@ -90,193 +91,223 @@ impl Registry {
         let auth = match options.helpers.iter().find(|helper| helper.is_for(name)) {
             Some(helper) => {
                 let reference = reference.to_string();
-                let known = helper.login().await;
-                let auth = known.map_err(|reason| Error::NoLogin { reference, reason })?.or(auth);
-                registry.silent_helper = auth.is_none().then(|| helper.program().to_owned());
+                let credentials = helper.credentials().await;
+                let auth = credentials
+                    .map_err(|reason| ImageError::CredentialHelperFailed { reference, reason })?
+                    .or(auth);
+                registry.empty_helper = auth.is_none().then(|| helper.program().to_owned());
                 auth
             }
             None => auth,
         };
-        let itself = itself(reference, options, auth, quiet).await;
-        let itself = itself.map_err(|failure| registry.error("connecting", failure))?;
-        registry.endpoints.push(itself);
+        let upstream = connect_upstream(reference, options, auth, rate_limits).await;
+        let upstream = upstream.map_err(|failure| registry.to_error("connecting", failure))?;
+        registry.endpoints.push(upstream);
         Ok(registry)
     }
 
-    /// A manifest or index: that of the name, or another one of the repository.
-    pub(crate) async fn manifest(
+    /// Fetches the manifest or index with this digest from the repository, or by default the one that the reference
+    /// names.
+    pub(crate) async fn fetch_manifest(
         &self,
         digest: Option<&Digest>,
-        bytes_max: u64,
+        max_bytes: u64,
     ) -> Result<Vec<u8>> {
         let action = "fetching the manifest";
-        let mut answer = self.ask(action, &self.about(Method::GET, digest)).await?;
+        let mut response =
+            self.send_with_failover(action, &self.manifest_request(Method::GET, digest)).await?;
         let mut bytes = Vec::new();
         loop {
-            let piece = answer.piece().await.map_err(|failure| self.error(action, failure));
-            let Some(piece) = piece? else { return Ok(bytes) };
-            bytes.extend_from_slice(&piece);
-            if bytes.len() as u64 > bytes_max {
-                return Err(Error::TooLarge {
-                    what: format!("the manifest of `{}`", self.reference),
-                    limit: bytes_max,
+            let chunk =
+                response.next_chunk().await.map_err(|failure| self.to_error(action, failure));
+            let Some(chunk) = chunk? else { return Ok(bytes) };
+            bytes.extend_from_slice(&chunk);
+            if bytes.len() as u64 > max_bytes {
+                return Err(ImageError::TooLarge {
+                    subject: format!("the manifest of `{}`", self.reference),
+                    limit: max_bytes,
                     unit: "bytes",
                 });
             }
         }
     }
 
-    /// The digest of what the name means now.
-    pub(crate) async fn digest(&self, bytes_max: u64) -> Result<Digest> {
-        let said = self.ask("resolving the name", &self.about(Method::HEAD, None)).await;
-        // Hub does not count this question. Not every registry answers it fully, and errors have no
-        // words in it.
-        let header = match &said {
-            Ok(answer) => answer.headers().get("docker-content-digest"),
+    /// Returns the digest that the reference currently resolves to.
+    pub(crate) async fn resolve_digest(&self, max_bytes: u64) -> Result<Digest> {
+        let head = self
+            .send_with_failover("resolving the name", &self.manifest_request(Method::HEAD, None))
+            .await;
+        // Docker Hub does not count HEAD requests against its rate limit. Fall back to GET if the registry omits the
+        // digest or fails, because a HEAD response has no body with error details.
+        let header = match &head {
+            Ok(response) => response.headers().get("docker-content-digest"),
             Err(
-                Error::NotInRegistry { .. }
-                | Error::Unauthorized { .. }
-                | Error::NoLogin { .. }
-                | Error::Registry { .. },
+                ImageError::NotInRegistry { .. }
+                | ImageError::Unauthorized { .. }
+                | ImageError::CredentialHelperFailed { .. }
+                | ImageError::Registry { .. },
             ) => None,
             Err(error) => return Err(error.clone()),
         };
         match header.and_then(|digest| digest.to_str().ok()?.parse().ok()) {
             Some(digest) => Ok(digest),
-            None => Ok(Digest::of(&self.manifest(None, bytes_max).await?)),
+            None => Ok(Digest::sha256(&self.fetch_manifest(None, max_bytes).await?)),
         }
     }
 
-    pub(crate) async fn blob(&self, descriptor: &Descriptor, from: u64) -> Result<Blob> {
+    pub(crate) async fn open_blob(
+        &self,
+        descriptor: &Descriptor,
+        offset: u64,
+    ) -> Result<BlobStream> {
         let path = format!("{}/blobs/{}", self.reference.repository(), descriptor.digest);
-        let question = Question { method: Method::GET, path, manifest: false, from };
-        let answer = self.ask("downloading a blob", &question).await;
-        let answer = answer.map_err(|error| match error {
-            // The manifest was there.
-            Error::NotInRegistry { reference, registry } => {
+        let request = RegistryRequest { method: Method::GET, path, is_manifest: false, offset };
+        let response = self.send_with_failover("downloading a blob", &request).await;
+        let response = response.map_err(|error| match error {
+            // The manifest exists, so only this blob is missing.
+            ImageError::NotInRegistry { reference, registry } => {
                 let digest = descriptor.digest.to_string();
-                Error::BlobNotInRegistry { reference, registry, digest }
+                ImageError::BlobNotInRegistry { reference, registry, digest }
             }
             error => error,
         })?;
-        let from = answer.begins_at().unwrap_or_default();
-        Ok(Blob { answer, from })
+        let offset = response.body_offset().unwrap_or_default();
+        Ok(BlobStream { response, offset })
     }
 
-    /// The next bytes of a blob; `None` at its end.
-    pub(crate) async fn piece(&self, blob: &mut Blob) -> Result<Option<bytes::Bytes>> {
-        let piece = blob.answer.piece().await;
-        piece.map_err(|failure| self.error("downloading a blob", failure))
+    /// Returns the next chunk of a blob, or `None` at its end.
+    pub(crate) async fn next_chunk(&self, blob: &mut BlobStream) -> Result<Option<bytes::Bytes>> {
+        let chunk = blob.response.next_chunk().await;
+        chunk.map_err(|failure| self.to_error("downloading a blob", failure))
     }
 
-    pub(crate) fn name_blob(&self, descriptor: &Descriptor) -> String {
+    pub(crate) fn describe_blob(&self, descriptor: &Descriptor) -> String {
         format!("blob {} of `{}`", descriptor.digest, self.reference)
     }
 
-    fn about(&self, method: Method, digest: Option<&Digest>) -> Question {
+    fn manifest_request(&self, method: Method, digest: Option<&Digest>) -> RegistryRequest {
         let digest = digest.or(self.reference.digest()).map(Digest::as_str);
-        let what = digest.or(self.reference.tag()).unwrap_or("latest");
-        let path = format!("{}/manifests/{what}", self.reference.repository());
-        Question { method, path, manifest: true, from: 0 }
+        let tag_or_digest = digest.or(self.reference.tag()).unwrap_or("latest");
+        let path = format!("{}/manifests/{tag_or_digest}", self.reference.repository());
+        RegistryRequest { method, path, is_manifest: true, offset: 0 }
     }
 
-    async fn ask(&self, action: &'static str, question: &Question) -> Result<Answer> {
-        let mut at = self.current.load(Ordering::Relaxed);
+    async fn send_with_failover(
+        &self,
+        action: &'static str,
+        request: &RegistryRequest,
+    ) -> Result<RegistryResponse> {
+        let mut index = self.current.load(Ordering::Relaxed);
         loop {
-            let failure = match self.endpoints[at].ask(question).await {
-                Ok(answer) => return Ok(answer),
+            let failure = match self.endpoints[index].send_with_retries(request).await {
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            if at + 1 == self.endpoints.len() {
-                return Err(self.error(action, failure));
+            if index + 1 == self.endpoints.len() {
+                return Err(self.to_error(action, failure));
             }
-            tracing::info!(mirror = %self.endpoints[at].url, error = ?failure, "mirror does not help");
-            at += 1;
-            self.current.fetch_max(at, Ordering::Relaxed);
+            tracing::info!(mirror = %self.endpoints[index].url, error = ?failure, "mirror failed; trying the next endpoint");
+            index += 1;
+            self.current.fetch_max(index, Ordering::Relaxed);
         }
     }
 
-    fn error(&self, action: &'static str, failure: Failure) -> Error {
+    fn to_error(&self, action: &'static str, failure: RequestFailure) -> ImageError {
         let mut reference = self.reference.to_string();
-        // People know it by its tag, unless that means something else by now.
-        if self.reference.tag().is_some() && !matches!(failure, Failure::Missing(_)) {
+        // Users know the image by its tag, so omit the digest, unless the image was not found: the tag may now point to
+        // other content.
+        if self.reference.tag().is_some() && !matches!(failure, RequestFailure::NotFound(_)) {
             reference.truncate(reference.find('@').unwrap_or(reference.len()));
         }
         let registry = self.reference.registry().to_owned();
         match failure {
-            Failure::Unreachable { reason } => {
-                Error::RegistryUnreachable { reference, registry, reason }
+            RequestFailure::Unreachable { reason } => {
+                ImageError::RegistryUnreachable { reference, registry, reason }
             }
-            Failure::Elsewhere { reason } => Error::Elsewhere { reference, registry, reason },
-            Failure::Missing(_) => Error::NotInRegistry { reference, registry },
-            Failure::Refused(said) => match &self.silent_helper {
-                // Amazon's gives none whatever went wrong, also when its service is busy.
+            RequestFailure::ExternalHostFailed { reason } => {
+                ImageError::ExternalHostFailed { reference, registry, reason }
+            }
+            RequestFailure::NotFound(_) => ImageError::NotInRegistry { reference, registry },
+            RequestFailure::Unauthorized(response) => match &self.empty_helper {
+                // Amazon's helper returns no credentials after any error, even when its service is only busy.
                 Some(helper) => {
                     let reason = format!("`{registry}` wants a login, and `{helper}` gives none");
-                    Error::NoLogin { reference, reason }
+                    ImageError::CredentialHelperFailed { reference, reason }
                 }
-                None => Error::Unauthorized { reference, registry, source: Some(Arc::new(said)) },
+                None => ImageError::Unauthorized {
+                    reference,
+                    registry,
+                    source: Some(Arc::new(response)),
+                },
             },
-            Failure::Passing { said, after } if after.is_some() || said.is_limit() => {
-                let when = after.map_or_else(|| "later".to_owned(), in_words);
-                Error::RegistryBusy { reference, registry, when, source: Arc::new(said) }
-            }
-            Failure::Passing { said, .. } | Failure::Other { said, .. }
-                if said.elsewhere.is_some() =>
+            RequestFailure::Transient { response: said, retry_after: after }
+                if after.is_some() || said.is_rate_limit() =>
             {
-                Error::Elsewhere { reference, registry, reason: said.to_string() }
+                let when = after.map_or_else(|| "later".to_owned(), format_delay);
+                ImageError::RegistryBusy { reference, registry, when, source: Arc::new(said) }
             }
-            Failure::Passing { said, .. } => {
-                let source = Arc::new(said);
-                Error::Registry { reference, registry, action, permanent: false, source }
+            RequestFailure::Transient { response: said, .. }
+            | RequestFailure::Other { response: said, .. }
+                if said.external_host.is_some() =>
+            {
+                ImageError::ExternalHostFailed { reference, registry, reason: said.to_string() }
             }
-            Failure::Other { said, permanent } => {
+            RequestFailure::Transient { response: said, .. } => {
                 let source = Arc::new(said);
-                Error::Registry { reference, registry, action, permanent, source }
+                ImageError::Registry { reference, registry, action, permanent: false, source }
+            }
+            RequestFailure::Other { response: said, permanent } => {
+                let source = Arc::new(said);
+                ImageError::Registry { reference, registry, action, permanent, source }
             }
         }
     }
 }
 
-/// How long it takes, for people.
-fn in_words(time: Duration) -> String {
-    match time.as_secs() {
+/// Formats a retry delay for an error message.
+fn format_delay(delay: Duration) -> String {
+    match delay.as_secs() {
         seconds @ 0..=90 => format!("in {} s", seconds.max(1)),
         seconds => format!("in {} minutes", seconds.div_ceil(60)),
     }
 }
 
-async fn itself(
-    reference: &Reference,
+async fn connect_upstream(
+    reference: &ImageReference,
     options: &RegistryOptions,
-    auth: Option<Auth>,
-    quiet: &Arc<Quiet>,
-) -> Result<Endpoint, Failure> {
+    auth: Option<RegistryCredentials>,
+    rate_limits: &Arc<RateLimits>,
+) -> Result<RegistryEndpoint, RequestFailure> {
     let name = reference.registry();
     let repository = reference.repository();
-    let url = if name == HUB { HUB_URL.to_owned() } else { format!("https://{name}") };
+    let url =
+        if name == DOCKER_HUB { DOCKER_HUB_URL.to_owned() } else { format!("https://{name}") };
     if !is_insecure(name, options).await {
-        let site = Site { url, name, anybody: false };
-        return Endpoint::new(site, repository, auth, options, quiet).await;
+        let address = EndpointAddress { url, name, skip_verify: false };
+        return RegistryEndpoint::new(address, repository, auth, options, rate_limits).await;
     }
-    let secure = Site { url, name, anybody: true };
-    let secure = Endpoint::new(secure, repository, auth.clone(), options, quiet).await?;
-    let plain = Site { url: format!("http://{name}"), name, anybody: true };
-    let plain = Endpoint::new(plain, repository, auth, options, quiet).await?;
-    Ok(if speaks_tls(&secure, &plain).await? { secure } else { plain })
+    let secure = EndpointAddress { url, name, skip_verify: true };
+    let secure =
+        RegistryEndpoint::new(secure, repository, auth.clone(), options, rate_limits).await?;
+    let plain = EndpointAddress { url: format!("http://{name}"), name, skip_verify: true };
+    let plain = RegistryEndpoint::new(plain, repository, auth, options, rate_limits).await?;
+    Ok(if detect_tls(&secure, &plain).await? { secure } else { plain })
 }
 
-/// Which of the two somebody speaks there; an error if neither.
-async fn speaks_tls(secure: &Endpoint, plain: &Endpoint) -> Result<bool, Failure> {
-    let with_tls = pin!(secure.is_there());
-    // Beside it: a slow registry must not wait for a port where nobody answers.
+/// Returns whether the registry serves TLS rather than plain HTTP, or an error if it serves neither.
+async fn detect_tls(
+    secure: &RegistryEndpoint,
+    plain: &RegistryEndpoint,
+) -> Result<bool, RequestFailure> {
+    let with_tls = pin!(secure.probe());
+    // Probe both concurrently, so that a slow TLS registry is not delayed by an unresponsive plain HTTP port.
     let without_tls = pin!(async {
         tokio::time::sleep(TLS_HEAD_START).await;
-        plain.is_there().await
+        plain.probe().await
     });
     match select(with_tls, without_tls).await {
         Either::Left((Ok(()), _)) => Ok(true),
-        Either::Left((Err(failure), _)) => match plain.is_there().await {
+        Either::Left((Err(failure), _)) => match plain.probe().await {
             Ok(()) => Ok(false),
             Err(_) => Err(failure),
         },
@@ -286,18 +317,23 @@ async fn speaks_tls(secure: &Endpoint, plain: &Endpoint) -> Result<bool, Failure
 }
 
 async fn is_insecure(registry: &str, options: &RegistryOptions) -> bool {
-    if is_loopback(registry) || options.insecure.iter().any(|i| i.is_host(registry)) {
+    if is_loopback(registry) || options.insecure.iter().any(|i| i.matches_host(registry)) {
         return true;
     }
-    let in_a_block = |ip: IpAddr| options.insecure.iter().any(|insecure| insecure.has(ip));
+    let in_insecure_cidr =
+        |ip: IpAddr| options.insecure.iter().any(|insecure| insecure.contains_ip(ip));
     let (host, port) = split_host(registry);
     if let Ok(ip) = host.parse() {
-        return in_a_block(ip);
+        return in_insecure_cidr(ip);
     }
-    // Only blocks need addresses.
-    if options.insecure.iter().all(|insecure| matches!(insecure, options::Insecure::Host(_))) {
+    // Only CIDR entries require a DNS lookup.
+    if options
+        .insecure
+        .iter()
+        .all(|insecure| matches!(insecure, options::InsecureRegistry::Host(_)))
+    {
         return false;
     }
-    let found = tokio::net::lookup_host((host, port.unwrap_or(443))).await;
-    found.is_ok_and(|mut found| found.any(|address| in_a_block(address.ip())))
+    let addresses = tokio::net::lookup_host((host, port.unwrap_or(443))).await;
+    addresses.is_ok_and(|mut addresses| addresses.any(|address| in_insecure_cidr(address.ip())))
 }

@@ -1,8 +1,7 @@
-//! The store's handle: what callers may ask.
+//! The public API of the image store.
 //!
-//! Methods are asynchronous and do their file work on blocking threads. A
-//! caller that goes away stops what it asked for; nothing half-done keeps a
-//! final name.
+//! Methods are asynchronous and run their file I/O on blocking threads. Dropping a method's future cancels the
+//! operation, and incomplete content never appears at a final path.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -16,14 +15,16 @@ use cluster_daemon::lock;
 use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 
 use crate::digest::Digest;
-use crate::error::{Error, IoContext, Result};
-use crate::image::{Freed, Image, Imported, Keep, Loaded, Space, Summary};
-use crate::import::members::Origin;
-use crate::limits::Limits;
-use crate::pull::flight::{self, Flights};
-use crate::pull::options::{Progress, PullPolicy};
-use crate::reference::Reference;
-use crate::registry::options::{Auth, RegistryOptions};
+use crate::error::{ImageError, IoContext, Result};
+use crate::image::{
+    Image, ImageSummary, ImportedImage, KeepSet, LoadedImage, PruneStats, StoreCapacity,
+};
+use crate::import::members::ImportSource;
+use crate::limits::ImageLimits;
+use crate::pull::options::{PullPolicy, PullProgress};
+use crate::pull::single_flight::{self, ActivePulls};
+use crate::reference::ImageReference;
+use crate::registry::options::{RegistryCredentials, RegistryOptions};
 use crate::{import, pull};
 
 mod gc;
@@ -33,225 +34,231 @@ pub(crate) mod layout;
 pub(crate) mod lease;
 pub(crate) mod refs;
 
-use layers::Unpacked;
-use layout::Layout;
-use lease::Leases;
-use refs::Refs;
+use layers::StagedLayerIndex;
+use layout::StoreLayout;
+use lease::LeaseTable;
+use refs::RefStore;
 
-/// Images that are looked up at once: more only keep the disk busy.
-const LOOKUPS_MAX: usize = 32;
+/// Maximum number of concurrent local lookups. More would only contend for the disk.
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
 
-/// A directory of images; clones share it. One process per directory.
+/// A handle to a directory of images. Clones share the same store. Only one process may open the directory.
 #[derive(Debug, Clone)]
 pub struct ImageStore {
-    inner: Arc<Inner>,
+    inner: Arc<StoreInner>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Inner {
-    pub(crate) layout: Layout,
-    pub(crate) refs: Refs,
-    pub(crate) leases: Leases,
-    pub(crate) flights: Flights,
-    lookups: Semaphore,
+pub(crate) struct StoreInner {
+    pub(crate) layout: StoreLayout,
+    pub(crate) refs: RefStore,
+    pub(crate) leases: LeaseTable,
+    pub(crate) pulls: ActivePulls,
+    lookup_permits: Semaphore,
     pub(crate) blob_locks: KeyedLocks,
     pub(crate) layer_locks: KeyedLocks,
-    pub(crate) unpacked: Unpacked,
-    /// One import at a time: two of one archive would do the work twice.
-    imports: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) staged_layers: StagedLayerIndex,
+    /// Serializes imports, because concurrent imports of the same archive would duplicate the work.
+    import_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ImageStore {
-    /// Opens or creates the store at `root` and sweeps what a crash left.
-    /// Blocking; call it once at start.
+    /// Opens or creates the store at `root` and removes the leftovers of a crash. Blocking; call it once at start-up.
     pub fn open(root: &Path) -> Result<Self> {
-        Self::open_with(root, Limits::default())
+        Self::open_with(root, ImageLimits::default())
     }
 
-    pub fn open_with(root: &Path, limits: Limits) -> Result<Self> {
-        let layout = Layout::open(root, limits)?;
-        let refs = Refs::load(&layout)?;
-        let inner = Inner {
+    pub fn open_with(root: &Path, limits: ImageLimits) -> Result<Self> {
+        let layout = StoreLayout::open(root, limits)?;
+        let refs = RefStore::load(&layout)?;
+        let inner = StoreInner {
             layout,
             refs,
-            leases: Leases::default(),
-            flights: Flights::default(),
-            lookups: Semaphore::new(LOOKUPS_MAX),
+            leases: LeaseTable::default(),
+            pulls: ActivePulls::default(),
+            lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
             blob_locks: KeyedLocks::default(),
             layer_locks: KeyedLocks::default(),
-            unpacked: Unpacked::default(),
-            imports: Arc::default(),
+            staged_layers: StagedLayerIndex::default(),
+            import_lock: Arc::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The image if all of it is on this node.
-    pub async fn resolve_local(&self, reference: &Reference) -> Result<Option<Image>> {
-        self.inner.local(reference).await
+    /// Returns the image if it is completely present on this node.
+    pub async fn resolve_local(&self, reference: &ImageReference) -> Result<Option<Image>> {
+        self.inner.lookup_local(reference).await
     }
 
-    /// The digest that a pull of `reference` would get now. An image that was loaded from an archive
-    /// answers by what is in this store, and a pinned name by itself, without asking a registry.
-    /// `reference` with this digest (`name:tag@sha256:…`) then means the same content on every node,
-    /// and [`Self::ensure`] asks nobody where that content is.
+    /// Returns the digest that a pull of `reference` would fetch now. A pinned reference, or one that was loaded from
+    /// an archive, is resolved locally without contacting a registry.
+    ///
+    /// Once pinned to this digest (`name:tag@sha256:…`), the reference identifies the same content on every node, and
+    /// [`Self::ensure`] needs no registry on a node that has the content.
     pub async fn resolve(
         &self,
-        reference: &Reference,
+        reference: &ImageReference,
         options: &RegistryOptions,
-        auth: Option<Auth>,
+        auth: Option<RegistryCredentials>,
     ) -> Result<Digest> {
         pull::resolve(&self.inner, reference, options, auth).await
     }
 
-    /// What an archive brought here under this name.
+    /// Returns the digest and load time if the image with this reference was loaded from an archive.
     #[must_use]
-    pub fn loaded(&self, reference: &Reference) -> Option<Loaded> {
-        self.inner.refs.loaded(reference)
+    pub fn loaded_image(&self, reference: &ImageReference) -> Option<LoadedImage> {
+        self.inner.refs.loaded_image(reference)
     }
 
-    /// The image, pulled first where the policy asks for it. Concurrent calls
-    /// for one image share one pull and its outcome (with the options of the
-    /// first); `progress` hears the latest state while it runs.
+    /// Returns the image, pulling it first if the policy requires that. Concurrent calls for the same image share one
+    /// pull and its result, using the first caller's options. `progress` receives updates while the pull runs.
     pub async fn ensure(
         &self,
-        reference: &Reference,
+        reference: &ImageReference,
         policy: PullPolicy,
         options: &RegistryOptions,
-        auth: Option<Auth>,
-        progress: Option<watch::Sender<Progress>>,
+        auth: Option<RegistryCredentials>,
+        progress: Option<watch::Sender<PullProgress>>,
     ) -> Result<Image> {
         if policy != PullPolicy::Always {
-            // Never closed. It is given back before any registry is asked.
-            let place = self.inner.lookups.acquire().await;
-            let here = self.inner.local(reference).await;
-            drop(place);
-            match here {
+            // The semaphore is never closed. The permit is released before any registry request.
+            let permit = self.inner.lookup_permits.acquire().await;
+            let local = self.inner.lookup_local(reference).await;
+            drop(permit);
+            match local {
                 Ok(Some(image)) => return Ok(image),
                 Ok(None) => {}
-                Err(error @ Error::Corrupt { .. }) if policy == PullPolicy::Missing => {
-                    tracing::warn!(image = %reference, %error, "image is pulled again");
+                Err(error @ ImageError::Corrupt { .. }) if policy == PullPolicy::Missing => {
+                    tracing::warn!(image = %reference, %error, "stored image is corrupt; pulling it again");
                 }
                 Err(error) => return Err(error),
             }
         }
         if policy == PullPolicy::Never {
-            return Err(Error::NotFound { reference: reference.to_string() });
+            return Err(ImageError::NotFound { reference: reference.to_string() });
         }
-        let key = flight::Key { reference: reference.clone(), auth };
-        flight::pull(&self.inner, key, options, progress).await
+        let key = single_flight::PullKey { reference: reference.clone(), auth };
+        single_flight::pull_or_join(&self.inner, key, options, progress).await
     }
 
-    /// Reads an archive of Docker, Podman, BuildKit, Bazel or skopeo, packed or not, or the folder of an
-    /// unpacked one; all of it or none.
-    pub async fn import(&self, path: &Path) -> Result<Vec<Imported>> {
+    /// Imports an archive written by Docker, Podman, BuildKit, Bazel or skopeo. The archive may be compressed, or
+    /// extracted to a directory. Either all of its images are imported or none.
+    pub async fn import(&self, path: &Path) -> Result<Vec<ImportedImage>> {
         let path = path.to_path_buf();
-        let origin = blocking("opening the archive", move || {
-            let file = File::open(&path).at("opening", &path)?;
-            let kind = file.metadata().at("inspecting", &path)?.file_type();
-            Ok(match (kind.is_dir(), kind.is_file()) {
-                (true, _) => Origin::Folder(path),
-                (_, true) => Origin::File(file),
-                // A pipe, for one.
-                _ => Origin::stream(file),
+        let source = run_blocking("opening the archive", move || {
+            let file = File::open(&path).io_context("opening", &path)?;
+            let file_type = file.metadata().io_context("inspecting", &path)?.file_type();
+            Ok(match (file_type.is_dir(), file_type.is_file()) {
+                (true, _) => ImportSource::Directory(path),
+                (_, true) => ImportSource::File(file),
+                // For example, a pipe.
+                _ => ImportSource::from_reader(file),
             })
         });
-        self.import_origin(origin.await?).await
+        self.import_source(source.await?).await
     }
 
-    /// As [`Self::import`], from a stream.
-    pub async fn import_from<R: Read + Send + 'static>(&self, reader: R) -> Result<Vec<Imported>> {
-        self.import_origin(Origin::stream(reader)).await
+    /// Like [`Self::import`], but reads the archive from a stream.
+    pub async fn import_from<R: Read + Send + 'static>(
+        &self,
+        reader: R,
+    ) -> Result<Vec<ImportedImage>> {
+        self.import_source(ImportSource::from_reader(reader)).await
     }
 
-    async fn import_origin(&self, origin: Origin) -> Result<Vec<Imported>> {
-        let alone = Arc::clone(&self.inner.imports).lock_owned().await;
+    async fn import_source(&self, source: ImportSource) -> Result<Vec<ImportedImage>> {
+        let guard = Arc::clone(&self.inner.import_lock).lock_owned().await;
         let store = Arc::clone(&self.inner);
-        let stop = StopOnDrop::default();
-        let cancel = Arc::clone(&stop.0);
-        blocking("importing", move || {
-            let _alone = alone;
-            import::images(&store, origin, &cancel)
+        let cancel_guard = CancelOnDrop::default();
+        let cancel = Arc::clone(&cancel_guard.0);
+        run_blocking("importing", move || {
+            let _guard = guard;
+            import::import_images(&store, source, &cancel)
         })
         .await
     }
 
-    pub async fn list(&self) -> Result<Vec<Summary>> {
-        self.blocking("listing", Inner::summaries).await
+    pub async fn list(&self) -> Result<Vec<ImageSummary>> {
+        self.with_inner_blocking("listing", StoreInner::summaries).await
     }
 
-    /// Gives the image under `source` one more name.
-    pub async fn tag(&self, source: &Reference, name: &Reference) -> Result<()> {
+    /// Adds `name` as another reference to the image `source`.
+    pub async fn tag(&self, source: &ImageReference, name: &ImageReference) -> Result<()> {
         let (source, name) = (source.clone(), name.clone());
-        self.blocking("naming the image", move |store| {
-            match store.refs.tag(&store.layout, &source, &name)? {
-                true => Ok(()),
-                false => Err(Error::NotFound { reference: source.to_string() }),
+        self.with_inner_blocking("tagging the image", move |store| {
+            if store.refs.tag(&store.layout, &source, &name)? {
+                Ok(())
+            } else {
+                Err(ImageError::NotFound { reference: source.to_string() })
             }
         })
         .await
     }
 
-    /// Takes the name away; the content goes when room is made. `false` when there was no such name.
-    pub async fn remove(&self, reference: &Reference) -> Result<bool> {
+    /// Removes a reference; garbage collection removes the content later. Returns `false` if the reference did not
+    /// exist.
+    pub async fn remove(&self, reference: &ImageReference) -> Result<bool> {
         let reference = reference.clone();
-        self.blocking("removing", move |store| {
+        self.with_inner_blocking("removing", move |store| {
             let removed = store.refs.remove(&store.layout, |name, _| *name == reference)?;
             Ok(removed > 0)
         })
         .await
     }
 
-    /// Removes names unused for `older_than`, then all content that no name, no live [`Image`], no
-    /// pull and nothing in `keep` needs.
-    pub async fn prune(&self, keep: Keep, older_than: Duration) -> Result<Freed> {
-        self.blocking("pruning", move |store| gc::prune(store, &keep, older_than)).await
+    /// Removes references that have been unused for `older_than`. Then removes all content that is not needed by a
+    /// reference, a live [`Image`], a pull or `keep`.
+    pub async fn prune(&self, keep: KeepSet, older_than: Duration) -> Result<PruneStats> {
+        self.with_inner_blocking("pruning", move |store| gc::prune(store, &keep, older_than)).await
     }
 
-    /// Removes names that are none to people, as they end in a digest: what was pulled for a service, and
-    /// what had its name taken by a newer archive. Then all content as [`Self::prune`] does.
-    pub async fn prune_untagged(&self, keep: Keep) -> Result<Freed> {
-        self.blocking("pruning", move |store| gc::prune_untagged(store, &keep)).await
+    /// Removes references that end in a digest, which users regard as untagged: images pulled for a service, and images
+    /// whose tag a newer archive took over. Then removes unneeded content as [`Self::prune`] does.
+    pub async fn prune_untagged(&self, keep: KeepSet) -> Result<PruneStats> {
+        self.with_inner_blocking("pruning", move |store| gc::prune_untagged(store, &keep)).await
     }
 
-    /// Removes the longest-unused images until so many bytes are free, or none is left that nobody
-    /// needs.
-    pub async fn make_room(&self, keep: Keep, free: u64) -> Result<Freed> {
-        self.blocking("making room", move |store| gc::make_room(store, &keep, free)).await
+    /// Evicts the least recently used images until `min_free_bytes` are free or no unused image remains.
+    pub async fn reclaim_space(&self, keep: KeepSet, min_free_bytes: u64) -> Result<PruneStats> {
+        self.with_inner_blocking("reclaiming disk space", move |store| {
+            gc::reclaim_space(store, &keep, min_free_bytes)
+        })
+        .await
     }
 
-    /// What the disk has.
-    pub async fn space(&self) -> Result<Space> {
-        self.blocking("inspecting the disk", |store| store.layout.space()).await
+    /// Returns the size and free space of the store's file system.
+    pub async fn capacity(&self) -> Result<StoreCapacity> {
+        self.with_inner_blocking("inspecting the disk", |store| store.layout.capacity()).await
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn with_inner_blocking<T: Send + 'static>(
         &self,
         action: &'static str,
-        work: impl FnOnce(&Inner) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&StoreInner) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let store = Arc::clone(&self.inner);
-        blocking(action, move || work(&store)).await
+        run_blocking(action, move || work(&store)).await
     }
 }
 
-/// Tells a blocking thread that nobody waits for it any more.
+/// Sets a cancellation flag when dropped, so that a blocking thread stops once its caller is gone.
 #[derive(Default)]
-pub(crate) struct StopOnDrop(pub(crate) Arc<AtomicBool>);
+pub(crate) struct CancelOnDrop(pub(crate) Arc<AtomicBool>);
 
-impl Drop for StopOnDrop {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// One holder per digest at a time.
+/// An asynchronous mutex for each digest.
 #[derive(Debug, Default)]
 pub(crate) struct KeyedLocks(Mutex<HashMap<Digest, Weak<tokio::sync::Mutex<()>>>>);
 
 impl KeyedLocks {
     pub(crate) async fn lock(&self, key: &Digest) -> OwnedMutexGuard<()> {
         let lock = {
-            // Weak entries stay valid whatever panicked elsewhere.
+            // Poisoning is harmless: the weak entries stay valid after a panic.
             let mut locks = lock(&self.0);
             match locks.get(key).and_then(Weak::upgrade) {
                 Some(lock) => lock,
@@ -267,13 +274,13 @@ impl KeyedLocks {
     }
 }
 
-pub(crate) async fn blocking<T, F>(action: &'static str, work: F) -> Result<T>
+pub(crate) async fn run_blocking<T, F>(action: &'static str, work: F) -> Result<T>
 where
     T: Send + 'static,
     F: FnOnce() -> Result<T> + Send + 'static,
 {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(_) => Err(Error::Interrupted { action }),
+        Err(_) => Err(ImageError::Interrupted { action }),
     }
 }

@@ -1,13 +1,10 @@
-//! Turning a layer's archive into a directory that overlayfs can mount below
-//! others.
+//! Unpacks a layer's tar archive into a directory that overlayfs can use as a lower layer.
 //!
-//! Deletions become character devices 0:0, opaque directories get overlayfs'
-//! attribute. Owners, modes, times, hard links and file capabilities are kept.
-//! Device nodes are left out: a container gets its own `/dev`, and where device
-//! rules cannot be enforced a node in an image would open the host's disks.
+//! Whiteouts become character devices 0:0, and opaque directories get the overlayfs xattr. Owners, modes, times, hard
+//! links and file capabilities are preserved. Device nodes are skipped: a container gets its own `/dev`, and where
+//! device rules cannot be enforced, a device node in an image would expose the host's disks.
 //!
-//! The caller gives an empty directory and renames it into place afterwards;
-//! nothing here has a final name.
+//! The caller provides an empty temporary directory and renames it to its final path afterwards.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -23,74 +20,74 @@ use nix::unistd::{Gid, Uid, fchown, fchownat, linkat, symlinkat};
 use tar::EntryType;
 use xattr::FileExt as _;
 
-use crate::digest::{Digest, Hasher};
-use crate::error::{Error, IoContext, Result};
-use crate::limits::Limits;
+use crate::digest::{Digest, DigestHasher};
+use crate::error::{ImageError, IoContext, Result};
+use crate::limits::ImageLimits;
 use crate::store::layout::LayerRecord;
 
-pub(crate) mod adopt;
-pub(crate) mod entries;
-mod head;
-pub(crate) mod room;
+pub(crate) mod free_space;
+pub(crate) mod implicit_dirs;
+mod metadata;
 mod sparse;
 pub(crate) mod stream;
+pub(crate) mod tar_reader;
 mod tree;
 
-use entries::Entries;
-pub(crate) use head::split as split_path;
-use head::{Head, Part, Time};
-use room::Room;
-use stream::{Bounds, Cancel, Stream};
-use tree::{Place, Tree};
+use free_space::FreeSpaceGuard;
+pub(crate) use metadata::split as split_path;
+use metadata::{DataExtent, EntryMetadata, Timestamp};
+use stream::{CancelFlag, LayerStream, StreamConfig};
+use tar_reader::TarReader;
+use tree::{ConfinedTree, EntryLocation};
 
 const WHITEOUT: &[u8] = b".wh.";
 const WHITEOUT_META: &[u8] = b".wh..wh.";
 const WHITEOUT_OPAQUE: &[u8] = b".wh..wh..opq";
-/// Zeros from this length on become holes.
-const HOLE_BYTES_MIN: usize = 4096;
-/// Files from this size on are sent to the disk at once, so that the final sync has less to do.
-const LARGE_BYTES: u64 = 1 << 20;
+/// Minimum length of a run of zeros that is stored as a hole.
+const MIN_HOLE_BYTES: usize = 4096;
+/// Files of at least this size start writeback immediately, which shortens the final sync.
+const EARLY_WRITEBACK_BYTES: u64 = 1 << 20;
 
-/// A layer to unpack: its bytes, packed or not, and what must be in them.
-pub(crate) struct Layer<R> {
-    pub(crate) packed: R,
-    /// For messages.
+/// A layer to unpack: a reader of its possibly compressed archive, and the expected digest.
+pub(crate) struct LayerInput<R> {
+    pub(crate) reader: R,
+    /// Name of the layer in error messages.
     pub(crate) name: String,
-    /// Digest of the archive inside.
+    /// Expected digest of the uncompressed archive.
     pub(crate) diff_id: Digest,
 }
 
-/// Unpacks into `into`, an empty directory. After an error the directory is worthless.
-pub(crate) fn layer<R: Read + Send + 'static>(
-    layer: Layer<R>,
-    into: &Path,
-    limits: Limits,
-    cancel: Cancel,
+/// Unpacks a layer into the empty directory `dest`. After an error, the caller must discard the directory.
+pub(crate) fn unpack_layer<R: Read + Send + 'static>(
+    layer: LayerInput<R>,
+    dest: &Path,
+    limits: ImageLimits,
+    cancel: CancelFlag,
 ) -> Result<LayerRecord> {
-    let Layer { packed, name: what, diff_id } = layer;
-    let bounds = Bounds {
-        what: what.clone(),
+    let LayerInput { reader: packed, name: layer_name, diff_id } = layer;
+    let config = StreamConfig {
+        name: layer_name.clone(),
         limits,
-        bytes_max: limits.layer_bytes,
-        hasher: Hasher::like(&diff_id),
+        max_bytes: limits.layer_bytes,
+        hasher: DigestHasher::for_digest(&diff_id),
         cancel,
     };
-    let mut entries = Entries::new(Stream::open(packed, bounds)?, limits.header_bytes);
-    let unpacked = Unpacker::open(into, limits).and_then(|mut unpacker| {
-        unpacker.run(&mut entries)?;
+    let mut tar_reader = TarReader::new(LayerStream::open(packed, config)?, limits.header_bytes);
+    let unpacked = LayerUnpacker::open(dest, limits).and_then(|mut unpacker| {
+        unpacker.run(&mut tar_reader)?;
         Ok(unpacker.record())
     });
-    // Damage shows as nonsense in the archive; the digest tells better.
-    let worth_reading = match &unpacked {
-        Ok(_) | Err(Error::MalformedArchive { .. } | Error::UnsafePath { .. }) => true,
+    // Corruption often surfaces as a malformed archive. A digest mismatch is the more accurate error in that case.
+    let should_verify = match &unpacked {
+        Ok(_) | Err(ImageError::MalformedArchive { .. } | ImageError::UnsafePath { .. }) => true,
         Err(_) => false,
     };
-    if worth_reading
-        && let Ok(actual) = entries.into_source().finish()
+    if should_verify
+        && let Ok(actual) = tar_reader.into_source().finish()
         && actual != diff_id
     {
-        return Err(Error::DigestMismatch {
-            what: format!("the archive in {what}"),
+        return Err(ImageError::DigestMismatch {
+            subject: format!("the archive in {layer_name}"),
             expected: diff_id.to_string(),
             actual: actual.to_string(),
         });
@@ -98,39 +95,39 @@ pub(crate) fn layer<R: Read + Send + 'static>(
     unpacked
 }
 
-struct Unpacker {
-    tree: Tree,
-    limits: Limits,
+struct LayerUnpacker {
+    tree: ConfinedTree,
+    limits: ImageLimits,
     entries: u64,
     bytes: u64,
-    /// Of the paths in `dir_times`.
+    /// Total length of the paths in `dir_times`.
     path_bytes: u64,
-    room: Room,
-    /// Applied last: writing into a directory changes its time.
-    dir_times: Vec<(PathBuf, Time)>,
+    free_space: FreeSpaceGuard,
+    /// Directory mtimes. They are applied last, because writing into a directory changes its mtime.
+    dir_times: Vec<(PathBuf, Timestamp)>,
 }
 
-impl Unpacker {
-    fn open(into: &Path, limits: Limits) -> Result<Self> {
-        let tree = Tree::new(into)?;
-        fchmod(&*tree.root(), Mode::from_bits_truncate(0o755)).at("preparing", into)?;
-        let (room, dir_times) = (Room::default(), Vec::new());
-        Ok(Self { tree, limits, entries: 0, bytes: 0, path_bytes: 0, room, dir_times })
+impl LayerUnpacker {
+    fn open(dest: &Path, limits: ImageLimits) -> Result<Self> {
+        let tree = ConfinedTree::new(dest)?;
+        fchmod(&*tree.root(), Mode::from_bits_truncate(0o755)).io_context("preparing", dest)?;
+        let (free_space, dir_times) = (FreeSpaceGuard::default(), Vec::new());
+        Ok(Self { tree, limits, entries: 0, bytes: 0, path_bytes: 0, free_space, dir_times })
     }
 
-    fn run(&mut self, entries: &mut Entries<Stream>) -> Result<()> {
-        while let Some(head) = entries.next()? {
-            self.bytes = self.bytes.saturating_add(head.size);
+    fn run(&mut self, tar_reader: &mut TarReader<LayerStream>) -> Result<()> {
+        while let Some(meta) = tar_reader.next_entry()? {
+            self.bytes = self.bytes.saturating_add(meta.size);
             self.entries += 1;
-            self.check()?;
-            self.entry(&head, entries)?;
+            self.check_limits()?;
+            self.unpack_entry(&meta, tar_reader)?;
         }
-        self.check()?;
+        self.check_limits()?;
         self.set_dir_times()
     }
 
     fn record(&self) -> LayerRecord {
-        let implicit = self.tree.implicit().iter();
+        let implicit = self.tree.implicit_dirs().iter();
         LayerRecord {
             unpacked_bytes: self.bytes,
             entries: self.entries,
@@ -138,213 +135,233 @@ impl Unpacker {
         }
     }
 
-    /// One entry implies no more directories than its path has parts, so it is enough to look after each.
-    fn check(&self) -> Result<()> {
-        let Limits { layer_entries, layer_bytes, path_bytes, .. } = self.limits;
-        let implied = self.tree.implied();
+    /// Enforces the layer limits. One check per entry is enough, because an entry implies no more directories than its
+    /// path has components.
+    fn check_limits(&self) -> Result<()> {
+        let ImageLimits { layer_entries, layer_bytes, path_bytes, .. } = self.limits;
+        let implicit_stats = self.tree.implicit_stats();
         for (count, limit, unit) in [
-            (self.entries + implied.count, layer_entries, "entries"),
+            (self.entries + implicit_stats.count, layer_entries, "entries"),
             (self.bytes, layer_bytes, "bytes"),
-            (self.path_bytes + implied.path_bytes, path_bytes, "bytes of paths"),
+            (self.path_bytes + implicit_stats.path_bytes, path_bytes, "bytes of paths"),
         ] {
             if count > limit {
-                return Err(Error::TooLarge { what: "a layer".to_owned(), limit, unit });
+                return Err(ImageError::TooLarge { subject: "a layer".to_owned(), limit, unit });
             }
         }
         Ok(())
     }
 
-    fn entry(&mut self, head: &Head, entries: &mut Entries<Stream>) -> Result<()> {
-        let Some(name) = head.path.last() else {
-            return self.root_entry(head);
+    fn unpack_entry(
+        &mut self,
+        meta: &EntryMetadata,
+        tar_reader: &mut TarReader<LayerStream>,
+    ) -> Result<()> {
+        let Some(name) = meta.path.last() else {
+            return self.unpack_root(meta);
         };
         if name.starts_with(WHITEOUT) {
-            return self.whiteout(head, name);
+            return self.unpack_whiteout(meta, name);
         }
-        if matches!(head.kind, EntryType::Char | EntryType::Block) {
-            tracing::debug!(entry = head.name, "device node left out, containers get their own");
+        if matches!(meta.kind, EntryType::Char | EntryType::Block) {
+            tracing::debug!(entry = meta.name, "skipping a device node; containers get their own");
             return Ok(());
         }
-        let place = self.tree.place(&head.path, &head.name)?;
-        match head.kind {
-            EntryType::Directory => self.dir(head, &place),
-            EntryType::Symlink => self.symlink(head, &place),
-            EntryType::Link => self.hard_link(head, &place),
-            EntryType::Fifo => self.fifo(head, &place),
-            EntryType::Regular | EntryType::Continuous => self.file(head, &place, entries),
-            other => Err(Error::malformed(
-                &head.name,
+        let location = self.tree.locate(&meta.path, &meta.name)?;
+        match meta.kind {
+            EntryType::Directory => self.unpack_dir(meta, &location),
+            EntryType::Symlink => self.unpack_symlink(meta, &location),
+            EntryType::Link => self.unpack_hard_link(meta, &location),
+            EntryType::Fifo => self.unpack_fifo(meta, &location),
+            EntryType::Regular | EntryType::Continuous => {
+                self.unpack_file(meta, &location, tar_reader)
+            }
+            other => Err(ImageError::malformed(
+                &meta.name,
                 format!("its kind {:?} is unknown", char::from(other.as_byte())),
             )),
         }
     }
 
-    fn root_entry(&mut self, head: &Head) -> Result<()> {
-        if head.kind != EntryType::Directory {
-            return Err(Error::malformed(&head.name, "the root must be a directory"));
+    fn unpack_root(&mut self, meta: &EntryMetadata) -> Result<()> {
+        if meta.kind != EntryType::Directory {
+            return Err(ImageError::malformed(&meta.name, "the root must be a directory"));
         }
-        let root = self.tree.root().try_clone().at("opening", &head.name)?;
-        set_metadata(&File::from(root), head)
+        let root = self.tree.root().try_clone().io_context("opening", &meta.name)?;
+        set_metadata(&File::from(root), meta)
     }
 
-    fn whiteout(&mut self, head: &Head, name: &[u8]) -> Result<()> {
-        let mut path = head.path.clone();
+    fn unpack_whiteout(&mut self, meta: &EntryMetadata, name: &[u8]) -> Result<()> {
+        let mut path = meta.path.clone();
         path.pop();
         if name == WHITEOUT_OPAQUE {
-            // A placeholder name: only the directory itself is wanted.
+            // Append a placeholder name, because only its parent directory is needed.
             path.push(b"opaque".to_vec());
-            let place = self.tree.place(&path, &head.name)?;
-            let dir = File::from(place.parent.try_clone().at("opening", &head.name)?);
-            return tree::set_opaque(&dir).at("marking as opaque", &head.name);
+            let location = self.tree.locate(&path, &meta.name)?;
+            let dir = File::from(location.parent.try_clone().io_context("opening", &meta.name)?);
+            return tree::set_opaque(&dir).io_context("marking as opaque", &meta.name);
         }
         if name.starts_with(WHITEOUT_META) {
-            return Ok(()); // bookkeeping of an old storage driver
+            return Ok(()); // metadata of the legacy AUFS storage driver
         }
         let hidden = &name[WHITEOUT.len()..];
         if matches!(hidden, b"" | b"." | b"..") {
-            return Err(Error::UnsafePath {
-                entry: head.name.clone(),
+            return Err(ImageError::UnsafePath {
+                entry: meta.name.clone(),
                 reason: "it deletes nothing that has a name",
             });
         }
         path.push(hidden.to_vec());
-        let place = self.tree.place(&path, &head.name)?;
-        self.tree.whiteout(&place, &head.name)
+        let location = self.tree.locate(&path, &meta.name)?;
+        self.tree.create_whiteout(&location, &meta.name)
     }
 
-    fn dir(&mut self, head: &Head, place: &Place<'_>) -> Result<()> {
-        let dir = self.tree.dir(place, &head.name)?;
-        let path = self.tree.explicit(&head.path);
-        set_metadata(&dir, head)?;
+    fn unpack_dir(&mut self, meta: &EntryMetadata, location: &EntryLocation<'_>) -> Result<()> {
+        let dir = self.tree.ensure_dir(location, &meta.name)?;
+        let path = self.tree.mark_explicit(&meta.path);
+        set_metadata(&dir, meta)?;
         self.path_bytes += path.as_os_str().len() as u64;
-        self.dir_times.push((path, head.mtime));
+        self.dir_times.push((path, meta.mtime));
         Ok(())
     }
 
-    fn file(
+    fn unpack_file(
         &mut self,
-        head: &Head,
-        place: &Place<'_>,
-        entries: &mut Entries<Stream>,
+        meta: &EntryMetadata,
+        location: &EntryLocation<'_>,
+        tar_reader: &mut TarReader<LayerStream>,
     ) -> Result<()> {
-        let file = self.tree.make(place, &head.name, |place| place.create())?;
-        let whole = [Part { offset: 0, bytes: head.size }];
+        let file =
+            self.tree.create_or_replace(location, &meta.name, |location| location.create_file())?;
+        let whole = [DataExtent { offset: 0, bytes: meta.size }];
         let mut end = 0;
-        for part in head.parts.as_deref().unwrap_or(&whole) {
-            end = write_part(&file, *part, entries, &head.name, &mut self.room)?.max(end);
+        for extent in meta.extents.as_deref().unwrap_or(&whole) {
+            end = write_extent(&file, *extent, tar_reader, &meta.name, &mut self.free_space)?
+                .max(end);
         }
-        if end < head.size {
-            file.set_len(head.size).at("writing", &head.name)?;
+        if end < meta.size {
+            file.set_len(meta.size).io_context("writing", &meta.name)?;
         }
-        set_metadata(&file, head)?;
-        if head.size >= LARGE_BYTES {
-            // Only advice. It begins to write, and frees memory that is written.
+        set_metadata(&file, meta)?;
+        if meta.size >= EARLY_WRITEBACK_BYTES {
+            // This is only a hint: it starts writeback and drops the clean pages from the page cache.
             let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
         Ok(())
     }
 
-    fn symlink(&mut self, head: &Head, place: &Place<'_>) -> Result<()> {
-        let target = OsStr::from_bytes(link_target(head)?);
-        self.tree.make(place, &head.name, |place| symlinkat(target, &*place.parent, place.name))?;
-        own(place, head)?;
-        let time = TimeSpec::new(head.mtime.0, head.mtime.1);
+    fn unpack_symlink(&mut self, meta: &EntryMetadata, location: &EntryLocation<'_>) -> Result<()> {
+        let target = OsStr::from_bytes(link_target(meta)?);
+        self.tree.create_or_replace(location, &meta.name, |location| {
+            symlinkat(target, &*location.parent, location.name)
+        })?;
+        set_owner(location, meta)?;
+        let time = TimeSpec::new(meta.mtime.0, meta.mtime.1);
         let flag = UtimensatFlags::NoFollowSymlink;
-        utimensat(&*place.parent, place.name, &time, &time, flag).at("dating", &head.name)
+        utimensat(&*location.parent, location.name, &time, &time, flag)
+            .io_context("setting the times of", &meta.name)
     }
 
-    fn hard_link(&mut self, head: &Head, place: &Place<'_>) -> Result<()> {
-        let parts = split_path(link_target(head)?, &head.name)?;
-        let target = self.tree.find(&parts, &head.name)?;
-        let stat = target.stat().at("inspecting", &head.name)?;
-        let Some(stat) = stat.filter(|s| tree::kind(s) != SFlag::S_IFDIR) else {
-            return Err(Error::malformed(&head.name, "it links to what is not in its layer"));
+    fn unpack_hard_link(
+        &mut self,
+        meta: &EntryMetadata,
+        location: &EntryLocation<'_>,
+    ) -> Result<()> {
+        let components = split_path(link_target(meta)?, &meta.name)?;
+        let target = self.tree.locate_existing(&components, &meta.name)?;
+        let stat = target.stat().io_context("inspecting", &meta.name)?;
+        let Some(stat) = stat.filter(|s| tree::file_type(s) != SFlag::S_IFDIR) else {
+            return Err(ImageError::malformed(&meta.name, "it links to what is not in its layer"));
         };
-        let same = place.stat().at("inspecting", &head.name)?;
-        if same.is_some_and(|s| (s.st_ino, s.st_dev) == (stat.st_ino, stat.st_dev)) {
+        let existing = location.stat().io_context("inspecting", &meta.name)?;
+        if existing.is_some_and(|s| (s.st_ino, s.st_dev) == (stat.st_ino, stat.st_dev)) {
             return Ok(());
         }
-        self.tree.remove(place, &head.name)?;
-        linkat(&*target.parent, target.name, &*place.parent, place.name, AtFlags::empty())
-            .at("linking", &head.name)
+        self.tree.remove(location, &meta.name)?;
+        linkat(&*target.parent, target.name, &*location.parent, location.name, AtFlags::empty())
+            .io_context("linking", &meta.name)
     }
 
-    fn fifo(&mut self, head: &Head, place: &Place<'_>) -> Result<()> {
-        let mode = Mode::from_bits_truncate(head.mode);
-        self.tree.make(place, &head.name, |place| {
-            mknodat(&*place.parent, place.name, SFlag::S_IFIFO, mode, 0)
+    fn unpack_fifo(&mut self, meta: &EntryMetadata, location: &EntryLocation<'_>) -> Result<()> {
+        let mode = Mode::from_bits_truncate(meta.mode);
+        self.tree.create_or_replace(location, &meta.name, |location| {
+            mknodat(&*location.parent, location.name, SFlag::S_IFIFO, mode, 0)
         })?;
-        own(place, head)?;
-        // Just made and no link, so following makes no difference.
+        set_owner(location, meta)?;
+        // The FIFO was just created and is not a symlink, so following symlinks is harmless.
         let flag = nix::sys::stat::FchmodatFlags::FollowSymlink;
-        nix::sys::stat::fchmodat(&*place.parent, place.name, mode, flag)
-            .at("setting the mode of", &head.name)
+        nix::sys::stat::fchmodat(&*location.parent, location.name, mode, flag)
+            .io_context("setting the mode of", &meta.name)
     }
 
     fn set_dir_times(&mut self) -> Result<()> {
         for (path, mtime) in std::mem::take(&mut self.dir_times).into_iter().rev() {
             // A later entry may have replaced the directory.
-            let Some(dir) = self.tree.open(&path) else { continue };
+            let Some(dir) = self.tree.open_existing_dir(&path) else { continue };
             let time = TimeSpec::new(mtime.0, mtime.1);
-            futimens(&dir, &time, &time).at("dating", &path)?;
+            futimens(&dir, &time, &time).io_context("setting the times of", &path)?;
         }
         Ok(())
     }
 }
 
-/// Writes a file's data, leaving out long runs of zeros; gives the end of what was written.
-fn write_part(
+/// Writes one extent of a file, leaving holes for long runs of zeros. Returns the end offset of the last data written.
+fn write_extent(
     file: &File,
-    part: Part,
-    entries: &mut Entries<Stream>,
+    extent: DataExtent,
+    tar_reader: &mut TarReader<LayerStream>,
     name: &str,
-    room: &mut Room,
+    free_space: &mut FreeSpaceGuard,
 ) -> Result<u64> {
-    let (mut at, mut written) = (part.offset, 0);
-    let end = part.offset + part.bytes;
-    while at < end {
-        let piece = entries.data(end - at)?;
-        let is_hole = piece.len() >= HOLE_BYTES_MIN && piece.iter().all(|byte| *byte == 0);
+    let (mut offset, mut written_end) = (extent.offset, 0);
+    let end = extent.offset + extent.bytes;
+    while offset < end {
+        let chunk = tar_reader.read_data(end - offset)?;
+        let is_hole = chunk.len() >= MIN_HOLE_BYTES && chunk.iter().all(|byte| *byte == 0);
         if !is_hole {
-            let wrote = file.write_all_at(piece, at).and_then(|()| room.take(file, piece.len()));
-            wrote.at("writing", name)?;
-            written = at + piece.len() as u64;
+            let result = file
+                .write_all_at(chunk, offset)
+                .and_then(|()| free_space.record_write(file, chunk.len()));
+            result.io_context("writing", name)?;
+            written_end = offset + chunk.len() as u64;
         }
-        at += piece.len() as u64;
+        offset += chunk.len() as u64;
     }
-    Ok(written)
+    Ok(written_end)
 }
 
-fn link_target(head: &Head) -> Result<&[u8]> {
-    let target = head.link.as_deref().unwrap_or_default();
+fn link_target(meta: &EntryMetadata) -> Result<&[u8]> {
+    let target = meta.link.as_deref().unwrap_or_default();
     if target.is_empty() || target.len() > 4095 || target.contains(&0) {
-        return Err(Error::malformed(&head.name, "it is a link with an unusable target"));
+        return Err(ImageError::malformed(&meta.name, "it is a link with an unusable target"));
     }
     Ok(target)
 }
 
-fn own(place: &Place<'_>, head: &Head) -> Result<()> {
-    let (uid, gid) = (Uid::from_raw(head.uid), Gid::from_raw(head.gid));
+fn set_owner(location: &EntryLocation<'_>, meta: &EntryMetadata) -> Result<()> {
+    let (uid, gid) = (Uid::from_raw(meta.uid), Gid::from_raw(meta.gid));
     let flag = AtFlags::AT_SYMLINK_NOFOLLOW;
-    fchownat(&*place.parent, place.name, Some(uid), Some(gid), flag)
-        .at("setting the owner of", &head.name)
+    fchownat(&*location.parent, location.name, Some(uid), Some(gid), flag)
+        .io_context("setting the owner of", &meta.name)
 }
 
-/// In this order: a change of owner clears setuid bits and capabilities.
-fn set_metadata(file: &File, head: &Head) -> Result<()> {
-    let (uid, gid) = (Uid::from_raw(head.uid), Gid::from_raw(head.gid));
-    fchown(file, Some(uid), Some(gid)).at("setting the owner of", &head.name)?;
-    fchmod(file, Mode::from_bits_truncate(head.mode)).at("setting the mode of", &head.name)?;
-    for (name, value) in &head.xattrs {
+/// Applies the owner, mode, xattrs and times. The owner comes first, because `chown` clears setuid bits and
+/// capabilities.
+fn set_metadata(file: &File, meta: &EntryMetadata) -> Result<()> {
+    let (uid, gid) = (Uid::from_raw(meta.uid), Gid::from_raw(meta.gid));
+    fchown(file, Some(uid), Some(gid)).io_context("setting the owner of", &meta.name)?;
+    fchmod(file, Mode::from_bits_truncate(meta.mode))
+        .io_context("setting the mode of", &meta.name)?;
+    for (name, value) in &meta.xattrs {
         let name = OsStr::from_bytes(name);
         match file.set_xattr(name, value) {
             Ok(()) => {}
             Err(e) if name != "security.capability" => {
-                tracing::debug!(entry = head.name, ?name, error = %e, "attribute left out");
+                tracing::debug!(entry = meta.name, ?name, error = %e, "failed to set an extended attribute; skipping it");
             }
-            Err(e) => return Err(Error::io("setting the capabilities of", &head.name, e)),
+            Err(e) => return Err(ImageError::io("setting the capabilities of", &meta.name, e)),
         }
     }
-    let time = TimeSpec::new(head.mtime.0, head.mtime.1);
-    futimens(file, &time, &time).at("dating", &head.name)
+    let time = TimeSpec::new(meta.mtime.0, meta.mtime.1);
+    futimens(file, &time, &time).io_context("setting the times of", &meta.name)
 }

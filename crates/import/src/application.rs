@@ -1,4 +1,4 @@
-//! One application as it runs on Docker.
+//! The model of an application that runs on Docker, and the findings of its import report.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,119 +6,125 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The unit of import: a Swarm stack, a Compose project, or a standalone service or container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Application {
-    /// Also the name of its stack here.
+    /// The application's name, which is also its stack name in the cluster.
     pub name: String,
-    pub kind: Kind,
-    pub members: Vec<Member>,
-    pub networks: Vec<Object>,
-    pub secrets: Vec<Object>,
-    /// Their bytes are in `Spec.Data`, as base64.
-    pub configs: Vec<Object>,
-    pub volumes: Vec<Volume>,
-    pub images: Vec<Image>,
-    /// Its own folder below that of the import.
+    pub kind: ApplicationKind,
+    pub members: Vec<ApplicationMember>,
+    pub networks: Vec<DockerObject>,
+    pub secrets: Vec<DockerObject>,
+    /// Each config's content is in `Spec.Data`, encoded as base64.
+    pub configs: Vec<DockerObject>,
+    pub volumes: Vec<DockerVolume>,
+    pub images: Vec<DockerImage>,
+    /// The application's subdirectory of the import directory.
     pub folder: PathBuf,
-    /// What `stack deploy NAME -c …` is given, in this order: the written file, or those of a Compose project.
+    /// The Compose files to pass to `stack deploy NAME -c …`, in order: the generated file, or a Compose project's own
+    /// files.
     pub files: Vec<PathBuf>,
-    /// What it is given as `--env-file` and `--profile`.
+    /// The files to pass to `stack deploy` as `--env-file`.
     pub env_files: Vec<PathBuf>,
+    /// The profiles to pass to `stack deploy` as `--profile`.
     pub profiles: Vec<String>,
     pub findings: Vec<Finding>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
-    /// Services of a Swarm with one namespace.
+pub enum ApplicationKind {
+    /// Swarm services that share a stack namespace.
     Stack,
-    /// A service of a Swarm that belongs to no stack.
+    /// A Swarm service that belongs to no stack.
     Service,
-    /// Containers that Compose made.
+    /// Containers that Compose created.
     Project,
-    /// A container that belongs to nothing.
+    /// A standalone container.
     Container,
 }
 
-/// A service of a Swarm, or a container.
+/// A Swarm service or a container that belongs to an application.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Member {
+pub struct ApplicationMember {
     pub id: String,
-    /// As Docker has it, without the slash of a container.
+    /// The name on Docker, without a container's leading slash.
     pub name: String,
-    /// Its service in the Compose file. The replicas of a Compose project share one.
+    /// The member's service key in the Compose file. Replicas in a Compose project share a key.
     pub key: String,
-    /// All of `GET /services/ID` or `GET /containers/ID/json`.
+    /// The full response to `GET /services/ID` or `GET /containers/ID/json`.
     pub json: Value,
-    /// Of a service: all its tasks, also the ended ones.
+    /// All tasks of a Swarm service, including terminated ones. Empty for a container.
     pub tasks: Vec<Value>,
 }
 
-/// A network, a secret or a config. A written file names it as Docker does; secrets and configs are `external` there.
+/// A network, secret or config. A generated Compose file keeps its Docker name, and declares secrets and configs as
+/// `external`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Object {
+pub struct DockerObject {
     pub id: String,
     pub name: String,
-    /// The file expects it to exist.
+    /// Whether the Compose file expects the object to exist already.
     pub is_external: bool,
     pub json: Value,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Volume {
-    /// As the file names it: like Docker, unless that name is none here.
+pub struct DockerVolume {
+    /// The name in the Compose file. It equals `docker_name`, unless that name is invalid in the cluster.
     pub name: String,
     pub docker_name: String,
     pub driver: String,
-    /// Those of the driver, such as `type` and `device`. With any, the data is not in Docker's folder.
+    /// Driver options, such as `type` and `device`. They can put the data outside Docker's volume directory.
     pub options: Vec<(String, String)>,
-    /// The machines that are known to have a folder of this name.
-    pub holders: Vec<Holder>,
+    /// The hosts that are known to have a data directory for this volume.
+    pub holders: Vec<VolumeLocation>,
 }
 
+/// A host that stores data of a volume, and the directory with that data.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Holder {
-    /// Its id in the Swarm; empty outside one.
+pub struct VolumeLocation {
+    /// The host's Swarm node ID; empty outside a Swarm.
     pub node_id: String,
     pub hostname: String,
-    /// Its address in the Swarm; empty outside one.
+    /// The host's Swarm address; empty outside a Swarm.
     pub address: String,
-    /// It is the machine behind the socket. Of the others only tasks tell, and `folder` is where this one would have it.
+    /// Whether this is the host of the connected Docker daemon. Other hosts are known only from their tasks, so their
+    /// `folder` is inferred from the local data root.
     pub is_local: bool,
     pub folder: PathBuf,
-    /// A task or a container uses it now.
+    /// Whether a running task or container uses the volume on this host.
     pub is_in_use: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Image {
-    /// As the file names it.
+pub struct DockerImage {
+    /// The image reference in the Compose file.
     pub name: String,
-    /// `sha256:…`, if the machine behind the socket has it.
+    /// The image ID (`sha256:…`), if the connected Docker daemon has the image.
     pub id: Option<String>,
-    /// Docker knows a digest of it, so it may have come from a registry or gone to one.
+    /// Whether Docker knows a repository digest, so that the image may have been pulled from or pushed to a registry.
     pub is_in_registry: bool,
 }
 
-/// One line of the report.
+/// One line of the import report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    pub weight: Weight,
-    /// The application cannot move until the user has acted.
+    pub weight: Severity,
+    /// Whether the finding blocks the migration until the user resolves it.
     pub blocks: bool,
-    /// The service in the file; `None` if it is about all.
+    /// The service key in the Compose file; `None` if the finding concerns the whole application.
     pub service: Option<String>,
     pub file: String,
     pub line: u32,
     pub text: String,
     #[serde(skip)]
-    pub topic: Topic,
+    pub topic: FindingTopic,
 }
 
-/// The subject of a finding, for the decisions that depend on it.
+/// The subject of a finding, for code that treats some findings specially.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Topic {
+pub enum FindingTopic {
     /// The source of the named volume's data, which `--data-from` or `--use-existing` selects.
     VolumeData(String),
     /// A container differs from the project's files.
@@ -129,26 +135,26 @@ pub enum Topic {
 }
 
 impl Finding {
-    /// Whether the user's choices of data, by the names of volumes, resolve this finding.
-    pub fn is_settled_by(&self, choices: &BTreeMap<String, String>) -> bool {
-        matches!(&self.topic, Topic::VolumeData(name) if choices.contains_key(name))
+    /// Whether the user's data source choices, keyed by volume name, resolve this finding.
+    pub fn is_resolved_by(&self, choices: &BTreeMap<String, String>) -> bool {
+        matches!(&self.topic, FindingTopic::VolumeData(name) if choices.contains_key(name))
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Weight {
-    /// Worth knowing; nothing differs.
+pub enum Severity {
+    /// Informational: behaviour does not change.
     Note,
-    /// It runs, but not quite as on Docker.
+    /// The application runs, but behaves differently than on Docker.
     Difference,
-    /// The user has to decide or do something.
+    /// The user must make a decision or take action.
     NeedsYou,
 }
 
-impl Kind {
-    /// Its members are services, not containers.
-    pub fn is_of_swarm(self) -> bool {
+impl ApplicationKind {
+    /// Whether the members are Swarm services rather than containers.
+    pub fn is_swarm(self) -> bool {
         matches!(self, Self::Stack | Self::Service)
     }
 }

@@ -1,12 +1,12 @@
-//! Finds the digest under which a registry has one of Docker's images.
+//! Finds the registry digest of a local Docker image.
 //!
-//! Docker's classic store records a digest only for images that were pulled or pushed. With containerd's store, the
-//! default since Docker 29, every image has one, which equals its id.
+//! Docker's classic image store records a digest only for images that were pulled or pushed. With the containerd image
+//! store, the default since Docker 29, every image has a digest, which equals its ID.
 
 use serde_json::Value;
 
-use crate::engine::{Reader, escaped};
-use crate::fields::{items, text};
+use crate::engine::{DockerReader, percent_encode};
+use crate::fields::{json_array, json_str};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepoDigest<'a> {
@@ -16,28 +16,32 @@ pub enum RepoDigest<'a> {
     Unconfirmed(&'a str),
 }
 
-/// Returns the image's digest in the repository that `name` means. `image` is the answer to `GET /images/NAME/json`.
+/// Returns the image's digest in the repository that `name` refers to. `image` is the response to `GET
+/// /images/NAME/json`.
 pub fn repo_digest<'a>(name: &str, image: &'a Value) -> Option<RepoDigest<'a>> {
-    let is_same = |other: &str| repository(other) == repository(name);
-    let known = items(&image["RepoDigests"]).iter().filter_map(|one| text(one).split_once('@'));
+    let is_same_repo = |other: &str| repository(other) == repository(name);
+    let repo_digests = json_array(&image["RepoDigests"])
+        .iter()
+        .filter_map(|entry| json_str(entry).split_once('@'));
     let digests: Vec<&str> =
-        known.filter(|(other, _)| is_same(other)).map(|(_, digest)| digest).collect();
+        repo_digests.filter(|(other, _)| is_same_repo(other)).map(|(_, digest)| digest).collect();
     if let Some(digest) = digests.iter().copied().find(|digest| image["Id"] != *digest) {
         return Some(RepoDigest::Published(digest));
     }
     let digest = digests.first().copied()?;
     // Docker reports this from API version 1.53 on.
-    let mut pulls = items(&image["Identity"]["Pull"]).iter();
-    Some(match pulls.any(|pull| is_same(text(&pull["Repository"]))) {
-        true => RepoDigest::Published(digest),
-        false => RepoDigest::Unconfirmed(digest),
+    let mut pulls = json_array(&image["Identity"]["Pull"]).iter();
+    Some(if pulls.any(|pull| is_same_repo(json_str(&pull["Repository"]))) {
+        RepoDigest::Published(digest)
+    } else {
+        RepoDigest::Unconfirmed(digest)
     })
 }
 
 /// Whether Docker finds this digest in the registry without a login. Returns false if the request fails.
-pub async fn is_public(docker: &Reader, name: &str, digest: &str) -> bool {
-    let path = format!("/distribution/{}/json", escaped(&format!("{name}@{digest}")));
-    docker.get(&path).await.is_ok_and(|found| found["Descriptor"]["digest"] == digest)
+pub async fn is_public(docker: &DockerReader, name: &str, digest: &str) -> bool {
+    let path = format!("/distribution/{}/json", percent_encode(&format!("{name}@{digest}")));
+    docker.get(&path).await.is_ok_and(|response| response["Descriptor"]["digest"] == digest)
 }
 
 /// Strips the tag, and the prefixes that Docker omits for Docker Hub.

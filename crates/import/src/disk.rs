@@ -1,52 +1,57 @@
-//! How much a volume holds, where its folder can be seen. Docker tells only for all volumes at once, which takes minutes
-//! on large ones, and never the last write. Also which files were written.
+//! Reads the size and modification times of volumes and files from the local file system.
+//!
+//! Docker reports sizes only for all volumes at once, which takes minutes for large volumes, and never reports the time
+//! of the last write.
 
 use std::fs;
 use std::time::SystemTime;
 
-use crate::Holder;
+use crate::VolumeLocation;
 
-const ENTRIES_MAX: usize = 50_000;
+const MAX_SCANNED_ENTRIES: usize = 50_000;
 
-pub struct Contents {
+pub struct DiskUsage {
     pub entries: usize,
     pub bytes: u64,
     pub last_write: SystemTime,
-    /// If not, there is more, and perhaps newer.
-    pub is_all: bool,
+    /// False if the scan stopped at the entry limit, so the real size may be larger and the last write later.
+    pub is_complete: bool,
 }
 
-/// `None` on another machine, or without the right to look.
-pub fn contents(holder: &Holder) -> Option<Contents> {
-    // The socket may be forwarded from elsewhere.
-    let own_name = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
-    if !holder.is_local || own_name.trim() != holder.hostname {
+/// Scans a volume's directory. Returns `None` if the directory is on another host or cannot be read.
+pub fn disk_usage(location: &VolumeLocation) -> Option<DiskUsage> {
+    // The Docker socket may be forwarded from another host.
+    let local_hostname = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    if !location.is_local || local_hostname.trim() != location.hostname {
         return None;
     }
-    let last_write = fs::metadata(&holder.folder).and_then(|it| it.modified()).ok()?;
-    let mut found = Contents { entries: 0, bytes: 0, last_write, is_all: true };
-    let mut folders = vec![holder.folder.clone()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).ok()?.flatten() {
-            if found.entries == ENTRIES_MAX {
-                return Some(Contents { is_all: false, ..found });
+    let last_write = fs::metadata(&location.folder).and_then(|stat| stat.modified()).ok()?;
+    let mut usage = DiskUsage { entries: 0, bytes: 0, last_write, is_complete: true };
+    let mut pending_dirs = vec![location.folder.clone()];
+    while let Some(dir) = pending_dirs.pop() {
+        for entry in fs::read_dir(dir).ok()?.flatten() {
+            if usage.entries == MAX_SCANNED_ENTRIES {
+                return Some(DiskUsage { is_complete: false, ..usage });
             }
-            // Its program may just have removed it.
+            // The application may have removed the entry during the scan.
             let Ok(metadata) = entry.metadata() else { continue };
-            found.entries += 1;
-            found.last_write = found.last_write.max(metadata.modified().ok()?);
-            match metadata.is_dir() {
-                true => folders.push(entry.path()),
-                false => found.bytes += metadata.len(),
+            usage.entries += 1;
+            usage.last_write = usage.last_write.max(metadata.modified().ok()?);
+            if metadata.is_dir() {
+                pending_dirs.push(entry.path())
+            } else {
+                usage.bytes += metadata.len()
             }
         }
     }
-    Some(found)
+    Some(usage)
 }
 
-/// Whether it is a file that has changed since a time, as Docker writes times.
-pub fn is_file_written_since(path: &str, time: &str) -> bool {
-    let changed =
-        fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|it| it.modified().ok());
-    changed.zip(humantime::parse_rfc3339(time).ok()).is_some_and(|(changed, time)| changed > time)
+/// Whether `path` is a regular file that was modified after `time`, an RFC 3339 timestamp from Docker.
+pub fn is_file_modified_since(path: &str, time: &str) -> bool {
+    let modified =
+        fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|stat| stat.modified().ok());
+    modified
+        .zip(humantime::parse_rfc3339(time).ok())
+        .is_some_and(|(modified, time)| modified > time)
 }

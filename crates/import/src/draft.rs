@@ -1,12 +1,13 @@
-//! An application as a Compose tree, which Docker runs too, with remarks on what the tree cannot say. Values in,
-//! values out.
+//! Converts an application to a Compose tree that Docker can also run, with diagnostics for the settings that Compose
+//! cannot express. The conversion performs no I/O.
 //!
-//! What Compose has a key for is written even if the cluster does not honour it: reading the file again reports that.
+//! Every setting that has a Compose key is written, even if the cluster does not support it. The review of the file
+//! reports such settings later.
 
 mod container;
 pub mod daemon;
 mod deploy;
-mod host;
+mod host_config;
 mod images;
 mod mounts;
 mod networks;
@@ -18,201 +19,222 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_compose::Node;
-use cluster_compose::stack::LABEL as STACK;
+use cluster_compose::YamlNode;
+use cluster_compose::stack::STACK_LABEL as STACK;
 use cluster_input::quote::shortened;
 use serde_json::Value;
 
-use crate::fields::{Fields, text};
-use crate::group::{PROJECT, slug, unused};
-use crate::tree::{Block, block};
-use crate::{Application, Kind, Member, Snapshot, Topic, Weight};
+use crate::fields::{JsonFields, json_str};
+use crate::group::{PROJECT_LABEL, slug, unique_name};
+use crate::tree::{YamlMapBuilder, yaml_map};
+use crate::{
+    Application, ApplicationKind, ApplicationMember, DockerSnapshot, FindingTopic, Severity,
+};
 
-/// The newest that `docker stack deploy` of 20.10 reads.
-const VERSION: &str = "3.9";
+/// The newest Compose file version that `docker stack deploy` accepts in Docker 20.10.
+const COMPOSE_VERSION: &str = "3.9";
 const SECTIONS: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
-const VALUE_SHOWN_MAX: usize = 100;
+const MAX_DISPLAYED_VALUE_CHARS: usize = 100;
 
-pub struct Draft {
-    pub root: Node,
-    pub(crate) remarks: Vec<Remark>,
+/// The generated Compose tree of an application, with the diagnostics from its conversion.
+pub struct ComposeDraft {
+    pub root: YamlNode,
+    pub(crate) diagnostics: Vec<Diagnostic>,
 }
 
-/// A finding that has no line yet.
+/// A finding that is located by a key path and has not been resolved to a file and line yet.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Remark {
-    /// Keys from the top of the file; items of lists go by their text or `target`.
+pub(crate) struct Diagnostic {
+    /// The key path from the root of the file. List items are identified by their text or their `target`.
     pub path: Vec<String>,
-    pub weight: Weight,
+    pub severity: Severity,
     pub text: String,
     pub blocks: bool,
-    /// It says how the tree was written, so it does not hold for a project's own files.
-    pub is_of_tree: bool,
-    pub topic: Topic,
+    /// Whether the diagnostic applies only to a generated file, and not to a Compose project's own files.
+    pub generated_only: bool,
+    pub topic: FindingTopic,
 }
 
-impl Draft {
-    /// Also gives the application its networks, secrets, configs, volumes and images.
-    pub fn of(application: &mut Application, docker: &Snapshot) -> Self {
+impl ComposeDraft {
+    /// Builds the draft, and adds the networks, secrets, configs, volumes and images that it uses to `application`.
+    pub fn from_application(application: &mut Application, docker: &DockerSnapshot) -> Self {
         let members = application.members.clone();
-        let mut writer = Writer {
+        let mut writer = DraftWriter {
             docker,
             application,
-            key: String::new(),
+            service_key: String::new(),
             sections: BTreeMap::new(),
-            remarks: Vec::new(),
+            diagnostics: Vec::new(),
         };
-        let mut services = block();
+        let mut services = yaml_map();
         for replicas in members.chunk_by(|a, b| a.key == b.key) {
-            writer.key.clone_from(&replicas[0].key);
-            let service = match writer.application.kind.is_of_swarm() {
-                true => service::write(&mut writer, &replicas[0]),
-                false => container::write(&mut writer, replicas),
+            writer.service_key.clone_from(&replicas[0].key);
+            let service = if writer.application.kind.is_swarm() {
+                service::convert_service(&mut writer, &replicas[0])
+            } else {
+                container::convert_replicas(&mut writer, replicas)
             };
             services.put(&replicas[0].key, service);
         }
-        writer.remark_on_unused();
-        daemon::remark(&mut writer);
-        let mut root = block();
-        if writer.application.kind.is_of_swarm() {
-            root.text("version", VERSION);
+        writer.report_unused_objects();
+        daemon::report_daemon_settings(&mut writer);
+        let mut root = yaml_map();
+        if writer.application.kind.is_swarm() {
+            root.string("version", COMPOSE_VERSION);
         }
-        root.block("services", &mut services);
+        root.nested("services", &mut services);
         for name in SECTIONS {
-            root.block(name, &mut writer.sections.remove(name).unwrap_or_default().block);
+            root.nested(name, &mut writer.sections.remove(name).unwrap_or_default().entries);
         }
-        Self { root: root.done(), remarks: writer.remarks }
+        Self { root: root.build(), diagnostics: writer.diagnostics }
     }
 }
 
-impl Remark {
-    pub fn new(weight: Weight, path: &[&str], text: impl Into<String>) -> Self {
+impl Diagnostic {
+    pub fn new(severity: Severity, path: &[&str], text: impl Into<String>) -> Self {
         let path = path.iter().map(|step| (*step).to_owned()).collect();
         Self {
             path,
-            weight,
+            severity,
             text: text.into(),
             blocks: false,
-            is_of_tree: false,
-            topic: Topic::Other,
+            generated_only: false,
+            topic: FindingTopic::Other,
         }
     }
 
-    pub fn about(self, topic: Topic) -> Self {
+    pub fn with_topic(self, topic: FindingTopic) -> Self {
         Self { topic, ..self }
     }
 
     pub fn blocking(path: &[&str], text: impl Into<String>) -> Self {
-        Self { blocks: true, ..Self::new(Weight::NeedsYou, path, text) }
+        Self { blocks: true, ..Self::new(Severity::NeedsYou, path, text) }
     }
 
-    /// The note on an object of the application that no service uses. `section` is one of [`SECTIONS`].
-    pub fn unused(section: &str, name: &str) -> Self {
+    /// Creates the note for an object that the application owns but no service uses. `section` is one of [`SECTIONS`].
+    pub fn unused_object(section: &str, name: &str) -> Self {
         let kind = section.trim_end_matches('s');
         let text = format!("no service uses {kind} {name}, so it stays on Docker");
-        Self::new(Weight::Note, &[section], text)
+        Self::new(Severity::Note, &[section], text)
     }
 }
 
-/// What the parts of a draft share.
-struct Writer<'a> {
-    docker: &'a Snapshot,
+/// The state that all conversion functions share while a draft is built.
+struct DraftWriter<'a> {
+    docker: &'a DockerSnapshot,
     application: &'a mut Application,
-    /// Of the service that is being written.
-    key: String,
-    sections: BTreeMap<&'static str, Section>,
-    remarks: Vec<Remark>,
+    /// The key of the service that is being converted.
+    service_key: String,
+    sections: BTreeMap<&'static str, TopLevelSection>,
+    diagnostics: Vec<Diagnostic>,
 }
 
-/// One of [`SECTIONS`].
+/// The declarations in one of the [`SECTIONS`].
 #[derive(Default)]
-struct Section {
-    block: Block,
-    /// By Docker's names.
+struct TopLevelSection {
+    entries: YamlMapBuilder,
+    /// Maps each object's Docker name to its key in the file.
     keys: BTreeMap<String, String>,
 }
 
-impl Writer<'_> {
-    /// The key of an object at the top of the file. At its first use `declare` is given the key, and writes it.
-    fn declared(
+impl DraftWriter<'_> {
+    /// Returns the key of an object in a top-level section. On the object's first use, calls `declare` with the new key
+    /// to build its declaration.
+    fn declare_once(
         &mut self,
         section: &'static str,
         name: &str,
-        wanted: &str,
-        declare: impl FnOnce(&mut Self, &str) -> Node,
+        preferred_key: &str,
+        declare: impl FnOnce(&mut Self, &str) -> YamlNode,
     ) -> String {
-        let known = self.sections.entry(section).or_default();
-        if let Some(key) = known.keys.get(name) {
+        let state = self.sections.entry(section).or_default();
+        if let Some(key) = state.keys.get(name) {
             return key.clone();
         }
-        let mut taken: BTreeSet<String> = known.keys.values().cloned().collect();
-        let key = unused(slug(wanted, usize::MAX), &mut taken);
-        known.keys.insert(name.to_owned(), key.clone());
+        let mut taken: BTreeSet<String> = state.keys.values().cloned().collect();
+        let key = unique_name(slug(preferred_key, usize::MAX), &mut taken);
+        state.keys.insert(name.to_owned(), key.clone());
         let node = declare(self, &key);
-        self.sections.entry(section).or_default().block.put(&key, node);
+        self.sections.entry(section).or_default().entries.put(&key, node);
         key
     }
 
-    /// A name without that of the application before it.
-    fn short<'n>(&self, name: &'n str) -> &'n str {
+    /// Removes the `APPLICATION_` prefix from a name.
+    fn strip_app_prefix<'n>(&self, name: &'n str) -> &'n str {
         name.strip_prefix(&format!("{}_", self.application.name)).unwrap_or(name)
     }
 
-    /// Whether an object with these labels was made for this application.
+    /// Whether an object with these labels was created for this application.
     fn owns(&self, labels: &Value) -> bool {
-        let (label, own) = match (self.application.kind, self.application.members.first()) {
-            (Kind::Stack, Some(Member { json, .. })) => (STACK, &json["Spec"]["Labels"]),
-            (Kind::Project, Some(Member { json, .. })) => (PROJECT, &json["Config"]["Labels"]),
+        let (label, member_labels) = match (self.application.kind, self.application.members.first())
+        {
+            (ApplicationKind::Stack, Some(ApplicationMember { json, .. })) => {
+                (STACK, &json["Spec"]["Labels"])
+            }
+            (ApplicationKind::Project, Some(ApplicationMember { json, .. })) => {
+                (PROJECT_LABEL, &json["Config"]["Labels"])
+            }
             _ => return false,
         };
-        labels[label] == own[label]
+        labels[label] == member_labels[label]
     }
 
-    /// On the service that is being written.
-    fn remark(&mut self, weight: Weight, below: &[&str], text: impl Into<String>) {
-        let path = [&["services", &self.key], below].concat();
-        self.remarks.push(Remark::new(weight, &path, text));
+    /// Adds a diagnostic at `subpath` within the current service.
+    fn report(&mut self, severity: Severity, subpath: &[&str], text: impl Into<String>) {
+        let path = [&["services", &self.service_key], subpath].concat();
+        self.diagnostics.push(Diagnostic::new(severity, &path, text));
     }
 
-    fn remark_on_tree(&mut self, weight: Weight, below: &[&str], text: impl Into<String>) {
-        let path = [&["services", &self.key], below].concat();
-        self.remarks.push(Remark { is_of_tree: true, ..Remark::new(weight, &path, text) });
+    /// Adds a diagnostic for the current service that is dropped if the project's own files are used.
+    fn report_generated_only(
+        &mut self,
+        severity: Severity,
+        subpath: &[&str],
+        text: impl Into<String>,
+    ) {
+        let path = [&["services", &self.service_key], subpath].concat();
+        self.diagnostics
+            .push(Diagnostic { generated_only: true, ..Diagnostic::new(severity, &path, text) });
     }
 
-    /// Reports every field that nobody took.
-    fn remark_on_rest(&mut self, path: &[&str], fields: Fields) {
-        for (field, value) in fields.rest() {
-            self.remarks.push(Remark::new(Weight::Difference, path, not_carried(&field, &value)));
+    /// Reports every field that is set but was not consumed by the conversion.
+    fn report_unconsumed(&mut self, path: &[&str], fields: JsonFields) {
+        for (field, value) in fields.into_unconsumed() {
+            self.diagnostics.push(Diagnostic::new(
+                Severity::Difference,
+                path,
+                not_imported_message(&field, &value),
+            ));
         }
     }
 
-    fn remark_on_unused(&mut self) {
+    fn report_unused_objects(&mut self) {
         let docker = self.docker;
         let lists = [&docker.networks, &docker.volumes, &docker.secrets, &docker.configs];
         for (section, objects) in SECTIONS.into_iter().zip(lists) {
             for object in objects {
                 let object = object.get("Spec").unwrap_or(object);
-                let name = text(&object["Name"]);
+                let name = json_str(&object["Name"]);
                 let is_used =
-                    self.sections.get(section).is_some_and(|it| it.keys.contains_key(name));
+                    self.sections.get(section).is_some_and(|state| state.keys.contains_key(name));
                 if self.owns(&object["Labels"]) && !is_used {
-                    self.remarks.push(Remark::unused(section, name));
+                    self.diagnostics.push(Diagnostic::unused_object(section, name));
                 }
             }
         }
     }
 }
 
-fn not_carried(field: &str, value: &Value) -> String {
+fn not_imported_message(field: &str, value: &Value) -> String {
     format!(
         "{field} is {} on Docker, and is not carried",
-        shortened(&value.to_string(), VALUE_SHOWN_MAX)
+        shortened(&value.to_string(), MAX_DISPLAYED_VALUE_CHARS)
     )
 }
 
-/// Without the labels that Docker's tools write for themselves.
-fn own_labels(mut labels: Vec<(String, String)>) -> Vec<(String, String)> {
-    let of_tools = ["com.docker.stack.", "com.docker.compose.", "com.docker.volume.anonymous"];
-    labels.retain(|(key, _)| !of_tools.iter().any(|start| key.starts_with(start)));
+/// Removes the labels that Docker's own tools add.
+fn user_labels(mut labels: Vec<(String, String)>) -> Vec<(String, String)> {
+    let tool_prefixes = ["com.docker.stack.", "com.docker.compose.", "com.docker.volume.anonymous"];
+    labels.retain(|(key, _)| !tool_prefixes.iter().any(|prefix| key.starts_with(prefix)));
     labels
 }

@@ -1,92 +1,110 @@
-//! Where a project's containers differ from its own files, which may have been edited since, or read with other
-//! variables. Both sides are compared as the cluster would run them.
+//! Detects drift between a Compose project's containers and its files, which may have been edited since the containers
+//! were created, or interpolated with other variables. Both are compared as the specs that the cluster would run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_compose::Node;
+use cluster_compose::YamlNode;
 use cluster_compose::stack::{Stack, StackService};
 use cluster_pb::types::v1 as pb;
 use serde_json::Value;
 
-use crate::draft::Remark;
-use crate::fields::{items, keys, text, texts};
-use crate::neighbours::SOCKETS;
-use crate::tree::{entries, find};
-use crate::{Application, Member, Snapshot, Topic, Weight};
+use crate::draft::Diagnostic;
+use crate::external_deps::DOCKER_SOCKETS;
+use crate::fields::{json_array, json_keys, json_str, json_strings};
+use crate::tree::{find_node, map_entries};
+use crate::{Application, ApplicationMember, DockerSnapshot, FindingTopic, Severity};
 
-/// A tree, and what it asks of a cluster.
+/// A Compose tree, and the stack that it is converted to.
 #[derive(Clone, Copy)]
-pub struct Side<'a> {
-    pub root: &'a Node,
+pub struct ParsedStack<'a> {
+    pub root: &'a YamlNode,
     pub stack: &'a Stack,
 }
 
-/// Keys that no spec holds, and that `docker update` can set.
-const OF_UPDATES: [&str; 5] = ["cpu_period", "cpu_quota", "cpu_shares", "cpuset", "memswap_limit"];
+/// Keys that `docker update` can set, and that have no field in a service spec.
+const DOCKER_UPDATE_KEYS: [&str; 5] =
+    ["cpu_period", "cpu_quota", "cpu_shares", "cpuset", "memswap_limit"];
 
-/// Also gives the application's volumes and images the names that they have in the files.
-pub fn remarks(
+/// Reports how the containers differ from the files. Also renames the application's volumes and images to the names in
+/// the files.
+pub fn report_drift(
     application: &mut Application,
-    docker: &Snapshot,
-    running: Side<'_>,
-    files: Side<'_>,
-) -> Vec<Remark> {
-    let mut remarks = Vec::new();
+    docker: &DockerSnapshot,
+    running: ParsedStack<'_>,
+    files: ParsedStack<'_>,
+) -> Vec<Diagnostic> {
+    let mut diagnostics = Vec::new();
     let members = application.members.clone();
     for replicas in members.chunk_by(|a, b| a.key == b.key) {
-        let member = replicas.iter().find(|it| !it.is_stopped()).unwrap_or(&replicas[0]);
+        let member = replicas.iter().find(|replica| !replica.is_stopped()).unwrap_or(&replicas[0]);
         let path = ["services", member.key.as_str()];
-        if find(files.root, &path).is_none() {
+        if find_node(files.root, &path).is_none() {
             let text =
                 format!("container {} is in no file any more, and would not run here", member.name);
-            remarks.push(match member.is_stopped() {
-                true => Remark::new(Weight::Note, &path, text),
-                false => Remark::blocking(&path, text + "; add it again, or stop it"),
+            diagnostics.push(if member.is_stopped() {
+                Diagnostic::new(Severity::Note, &path, text)
+            } else {
+                Diagnostic::blocking(&path, text + "; add it again, or stop it")
             });
         }
-        let Some((is, wanted)) = running.service(&member.key).zip(files.service(&member.key))
+        let Some((actual, desired)) = running.service(&member.key).zip(files.service(&member.key))
         else {
             continue;
         };
-        let image = docker.image_of(&member.json);
-        let mut keys = differences(&Effective::of(is, image), &Effective::of(wanted, image));
-        let has =
-            |side: Side<'_>, key: &str| find(side.root, &["services", &member.key, key]).is_some();
+        let image = docker.container_image(&member.json);
+        let mut keys =
+            differing_keys(&EffectiveSpec::new(actual, image), &EffectiveSpec::new(desired, image));
+        let has_key = |parsed: ParsedStack<'_>, key: &str| {
+            find_node(parsed.root, &["services", &member.key, key]).is_some()
+        };
         keys.extend(
-            OF_UPDATES
+            DOCKER_UPDATE_KEYS
                 .into_iter()
-                .filter(|key| has(running, key) && !has(files, key))
+                .filter(|key| has_key(running, key) && !has_key(files, key))
                 .map(str::to_owned),
         );
-        remarks.extend(image_of(application, member, wanted, has(files, "image"), &mut keys));
-        remarks.extend(mounts(application, member, wanted, files.root, &mut keys));
+        diagnostics.extend(compare_image(
+            application,
+            member,
+            desired,
+            has_key(files, "image"),
+            &mut keys,
+        ));
+        diagnostics.extend(compare_mounts(application, member, desired, files.root, &mut keys));
         if !keys.is_empty() {
             let text = format!(
                 "container {} differs from the file in {}; the file counts",
                 member.name,
                 keys.join(", ")
             );
-            remarks.push(Remark::new(Weight::Difference, &path, text).about(Topic::Drift));
+            diagnostics.push(
+                Diagnostic::new(Severity::Difference, &path, text).with_topic(FindingTopic::Drift),
+            );
         }
-        remarks.extend(replicas.iter().filter_map(|it| name_in_use(it, wanted, docker)));
+        diagnostics.extend(
+            replicas.iter().filter_map(|replica| check_name_references(replica, desired, docker)),
+        );
     }
-    for wanted in
-        files.stack.services.iter().filter(|it| members.iter().all(|member| member.key != it.key))
+    for desired in files
+        .stack
+        .services
+        .iter()
+        .filter(|service| members.iter().all(|member| member.key != service.key))
     {
         let text = "has no container on Docker, and would start here";
-        remarks.push(Remark::new(Weight::Difference, &["services", &wanted.key], text));
+        diagnostics.push(Diagnostic::new(Severity::Difference, &["services", &desired.key], text));
     }
-    remarks
+    diagnostics
 }
 
-impl<'a> Side<'a> {
+impl<'a> ParsedStack<'a> {
     fn service(self, key: &str) -> Option<&'a StackService> {
-        self.stack.services.iter().find(|it| it.key == key)
+        self.stack.services.iter().find(|service| service.key == key)
     }
 }
 
-/// A service with its image's settings filled in, since a file may repeat those.
-struct Effective {
+/// A service spec with the image's defaults filled in, because a file may repeat these defaults explicitly.
+struct EffectiveSpec {
     spec: pb::ServiceSpec,
     task: pb::TaskSpec,
     container: pb::ContainerSpec,
@@ -94,79 +112,94 @@ struct Effective {
     variables: BTreeMap<String, String>,
 }
 
-impl Effective {
-    fn of(service: &StackService, image: &Value) -> Self {
+impl EffectiveSpec {
+    fn new(service: &StackService, image: &Value) -> Self {
         let image = &image["Config"];
         let task = service.spec.task.clone().unwrap_or_default();
         let mut container = task.container.clone().unwrap_or_default();
         if container.entrypoint.is_empty() {
-            container.entrypoint = texts(&image["Entrypoint"]);
+            container.entrypoint = json_strings(&image["Entrypoint"]);
             if container.args.is_empty() {
-                container.args = texts(&image["Cmd"]);
+                container.args = json_strings(&image["Cmd"]);
             }
         }
-        container.user.get_or_insert_with(|| text(&image["User"]).to_owned());
-        container.workdir.get_or_insert_with(|| text(&image["WorkingDir"]).to_owned());
-        for key in keys(&image["Labels"]) {
+        container.user.get_or_insert_with(|| json_str(&image["User"]).to_owned());
+        container.workdir.get_or_insert_with(|| json_str(&image["WorkingDir"]).to_owned());
+        for key in json_keys(&image["Labels"]) {
             container
                 .labels
                 .entry(key.to_owned())
-                .or_insert_with(|| text(&image["Labels"][key]).to_owned());
+                .or_insert_with(|| json_str(&image["Labels"][key]).to_owned());
         }
-        let pairs = texts(&image["Env"]).into_iter().chain(container.env.clone());
+        let pairs = json_strings(&image["Env"]).into_iter().chain(container.env.clone());
         let variables = pairs
-            .filter_map(|it| it.split_once('=').map(|(a, b)| (a.to_owned(), b.to_owned())))
+            .filter_map(|pair| pair.split_once('=').map(|(a, b)| (a.to_owned(), b.to_owned())))
             .collect();
         let options = *container.options.clone().unwrap_or_default();
         Self { spec: service.spec.clone(), task, container, options, variables }
     }
 }
 
-/// By the keys of a file. Values are never named: they may be passwords.
-fn differences(is: &Effective, wanted: &Effective) -> Vec<String> {
-    fn set<T: std::fmt::Debug>(items: impl IntoIterator<Item = T>) -> BTreeSet<String> {
+/// Returns the Compose keys whose values differ. The values are never reported, because they may be passwords.
+fn differing_keys(actual: &EffectiveSpec, desired: &EffectiveSpec) -> Vec<String> {
+    fn debug_set<T: std::fmt::Debug>(items: impl IntoIterator<Item = T>) -> BTreeSet<String> {
         items.into_iter().map(|item| format!("{item:?}")).collect()
     }
-    type Part = fn(&Effective) -> BTreeSet<String>;
-    let parts: [(&str, Part); 21] = [
-        ("command", |it| set(it.container.entrypoint.iter().chain(&it.container.args).enumerate())),
-        ("user", |it| set(&it.container.user)),
-        ("working_dir", |it| set(&it.container.workdir)),
-        ("hostname", |it| set(&it.container.hostname)),
-        ("labels", |it| set(&it.container.labels)),
-        ("read_only", |it| set([it.container.read_only])),
-        ("ports", |it| {
-            set(it.spec.ports.iter().map(|port| (port.published, port.target, port.protocol)))
+    type Extractor = fn(&EffectiveSpec) -> BTreeSet<String>;
+    let extractors: [(&str, Extractor); 21] = [
+        ("command", |config| {
+            debug_set(config.container.entrypoint.iter().chain(&config.container.args).enumerate())
         }),
-        ("scale", |it| set([it.spec.replicas])),
-        ("cpus", |it| set([it.task.limits.unwrap_or_default().cpu_nanos])),
-        ("mem_limit", |it| set([it.task.limits.unwrap_or_default().memory_bytes])),
-        ("restart", |it| {
-            let is_always =
-                |it: &pb::RestartPolicy| it.condition() == pb::restart_policy::Condition::Any;
-            set(it.task.restart.filter(is_always).map(drop))
+        ("user", |config| debug_set(&config.container.user)),
+        ("working_dir", |config| debug_set(&config.container.workdir)),
+        ("hostname", |config| debug_set(&config.container.hostname)),
+        ("labels", |config| debug_set(&config.container.labels)),
+        ("read_only", |config| debug_set([config.container.read_only])),
+        ("ports", |config| {
+            debug_set(
+                config.spec.ports.iter().map(|port| (port.published, port.target, port.protocol)),
+            )
         }),
-        ("networks", |it| set(it.options.networks.iter().map(|it| &it.network))),
-        ("privileged", |it| set([it.options.privileged])),
-        ("init", |it| set([it.options.init])),
-        ("cap_add", |it| set(&it.options.cap_add)),
-        ("cap_drop", |it| set(&it.options.cap_drop)),
-        ("devices", |it| set(it.options.devices.iter().map(|it| it.split(':').next()))),
-        ("dns", |it| set(&it.options.dns)),
-        ("extra_hosts", |it| set(&it.options.hosts)),
-        ("sysctls", |it| set(&it.options.sysctls)),
-        ("ulimits", |it| set(&it.options.ulimits)),
+        ("scale", |config| debug_set([config.spec.replicas])),
+        ("cpus", |config| debug_set([config.task.limits.unwrap_or_default().cpu_nanos])),
+        ("mem_limit", |config| debug_set([config.task.limits.unwrap_or_default().memory_bytes])),
+        ("restart", |config| {
+            let is_always = |policy: &pb::RestartPolicy| {
+                policy.condition() == pb::restart_policy::Condition::Any
+            };
+            debug_set(config.task.restart.filter(is_always).map(drop))
+        }),
+        ("networks", |config| {
+            debug_set(config.options.networks.iter().map(|config| &config.network))
+        }),
+        ("privileged", |config| debug_set([config.options.privileged])),
+        ("init", |config| debug_set([config.options.init])),
+        ("cap_add", |config| debug_set(&config.options.cap_add)),
+        ("cap_drop", |config| debug_set(&config.options.cap_drop)),
+        ("devices", |config| {
+            debug_set(config.options.devices.iter().map(|config| config.split(':').next()))
+        }),
+        ("dns", |config| debug_set(&config.options.dns)),
+        ("extra_hosts", |config| debug_set(&config.options.hosts)),
+        ("sysctls", |config| debug_set(&config.options.sysctls)),
+        ("ulimits", |config| debug_set(&config.options.ulimits)),
     ];
-    let differing = parts.into_iter().filter(|(_, part)| part(is) != part(wanted));
+    let differing =
+        extractors.into_iter().filter(|(_, extract)| extract(actual) != extract(desired));
     let mut keys: Vec<String> = differing.map(|(key, _)| key.to_owned()).collect();
-    let check = |it: &Effective| it.task.health.clone()?.liveness?.check;
-    // Without one of its own, either has the image's.
-    if check(is).is_some() && check(is) != check(wanted) && wanted.options.image_check.is_none() {
+    let liveness_check = |config: &EffectiveSpec| config.task.health.clone()?.liveness?.check;
+    // A spec without its own health check inherits the image's check.
+    if liveness_check(actual).is_some()
+        && liveness_check(actual) != liveness_check(desired)
+        && desired.options.image_check.is_none()
+    {
         keys.push("healthcheck".to_owned());
     }
-    let names: BTreeSet<&String> = is.variables.keys().chain(wanted.variables.keys()).collect();
-    let names =
-        names.into_iter().filter(|name| is.variables.get(*name) != wanted.variables.get(*name));
+    let names: BTreeSet<&String> =
+        actual.variables.keys().chain(desired.variables.keys()).collect();
+    let names = names
+        .into_iter()
+        .filter(|name| actual.variables.get(*name) != desired.variables.get(*name));
     let names: Vec<&str> = names.map(String::as_str).collect();
     if !names.is_empty() {
         keys.push(format!("environment ({})", names.join(", ")));
@@ -174,124 +207,139 @@ fn differences(is: &Effective, wanted: &Effective) -> Vec<String> {
     keys
 }
 
-fn image_of(
+fn compare_image(
     application: &mut Application,
-    member: &Member,
-    wanted: &StackService,
-    is_named: bool,
+    member: &ApplicationMember,
+    desired: &StackService,
+    file_has_image: bool,
     keys: &mut Vec<String>,
-) -> Option<Remark> {
-    let name = text(&member.json["Config"]["Image"]);
-    let in_file = &wanted.spec.task.as_ref()?.container.as_ref()?.image;
-    if !is_named {
+) -> Option<Diagnostic> {
+    let name = json_str(&member.json["Config"]["Image"]);
+    let in_file = &desired.spec.task.as_ref()?.container.as_ref()?.image;
+    if !file_has_image {
         let text = format!(
             "Docker built it as {name}; write `image: {name}` beside `build`, and it is loaded from there"
         );
-        return Some(Remark::new(Weight::Note, &["services", &member.key, "build"], text));
+        return Some(Diagnostic::new(Severity::Note, &["services", &member.key, "build"], text));
     }
     if in_file != name {
         keys.push("image".to_owned());
         return None;
     }
-    let image = application.images.iter_mut().find(|it| it.name.split('@').next() == Some(name))?;
-    let exact = std::mem::replace(&mut image.name, name.to_owned());
+    let image =
+        application.images.iter_mut().find(|known| known.name.split('@').next() == Some(name))?;
+    let pinned = std::mem::replace(&mut image.name, name.to_owned());
     let is_latest = name.ends_with(":latest") || !name.rsplit('/').next()?.contains(':');
-    (is_latest && exact != name).then(|| {
-        let text = format!("its registry may have a later one by now; the container runs {exact}");
-        Remark::new(Weight::Difference, &["services", &member.key, "image"], text)
+    (is_latest && pinned != name).then(|| {
+        let text = format!("its registry may have a later one by now; the container runs {pinned}");
+        Diagnostic::new(Severity::Difference, &["services", &member.key, "image"], text)
     })
 }
 
-fn mounts(
+fn compare_mounts(
     application: &mut Application,
-    member: &Member,
-    wanted: &StackService,
-    root: &Node,
+    member: &ApplicationMember,
+    desired: &StackService,
+    root: &YamlNode,
     keys: &mut Vec<String>,
-) -> Vec<Remark> {
-    let container = wanted.spec.task.clone().and_then(|task| task.container).unwrap_or_default();
+) -> Vec<Diagnostic> {
+    let container = desired.spec.task.clone().and_then(|task| task.container).unwrap_or_default();
     let files = container.options.unwrap_or_default().files;
-    let actual = items(&member.json["Mounts"]);
-    let (mut remarks, mut targets) = (Vec::new(), Vec::new());
+    let actual = json_array(&member.json["Mounts"]);
+    let (mut diagnostics, mut targets) = (Vec::new(), Vec::new());
     for mount in actual.iter().filter(|mount| mount["Type"] != "tmpfs") {
-        let target = text(&mount["Destination"]);
-        let in_file = container.mounts.iter().find(|it| it.target == target);
-        let volume = application.volumes.iter_mut().find(|it| mount["Name"] == it.docker_name);
+        let target = json_str(&mount["Destination"]);
+        let in_file = container.mounts.iter().find(|entry| entry.target == target);
+        let volume =
+            application.volumes.iter_mut().find(|known| mount["Name"] == known.docker_name);
         match (volume, in_file) {
-            (Some(volume), Some(it)) if it.kind() == pb::mount::Kind::Volume => {
-                it.source.clone_into(&mut volume.name)
+            (Some(volume), Some(entry)) if entry.kind() == pb::mount::Kind::Volume => {
+                entry.source.clone_into(&mut volume.name)
             }
             (Some(_), _) => {
                 let text = format!(
                     "has a volume at {target} that the file does not name; `--go` mounts it, too"
                 );
-                remarks.push(Remark::new(
-                    Weight::Note,
+                diagnostics.push(Diagnostic::new(
+                    Severity::Note,
                     &["services", &member.key, "volumes"],
                     text,
                 ));
             }
-            (None, Some(it))
-                if it.kind() == pb::mount::Kind::Bind
-                    && mount["Source"] != it.source.trim_end_matches('/')
-                    && it.source != "/" =>
+            (None, Some(entry))
+                if entry.kind() == pb::mount::Kind::Bind
+                    && mount["Source"] != entry.source.trim_end_matches('/')
+                    && entry.source != "/" =>
             {
                 targets.push(target);
             }
             (None, Some(_)) => {}
             (None, None) => {
-                let is_named = find(root, &["services", &member.key, "volumes", target]).is_some();
-                if !is_named
-                    && !SOCKETS.contains(&text(&mount["Source"]))
-                    && files.iter().all(|it| it.target != target)
+                let is_declared =
+                    find_node(root, &["services", &member.key, "volumes", target]).is_some();
+                if !is_declared
+                    && !DOCKER_SOCKETS.contains(&json_str(&mount["Source"]))
+                    && files.iter().all(|entry| entry.target != target)
                 {
                     targets.push(target);
                 }
             }
         }
     }
-    let named =
-        find(root, &["services", &member.key, "volumes"]).and_then(Node::list).unwrap_or_default();
-    let named = named.iter().filter_map(Node::map).filter(|it| it.text("type") != Some("tmpfs"));
-    let named = named.filter_map(|it| it.text("target"));
-    targets.extend(named.filter(|target| {
-        actual.iter().all(|it| it["Destination"] != target.trim_end_matches('/'))
+    let declared = find_node(root, &["services", &member.key, "volumes"])
+        .and_then(YamlNode::list)
+        .unwrap_or_default();
+    let declared = declared
+        .iter()
+        .filter_map(YamlNode::map)
+        .filter(|entry| entry.text("type") != Some("tmpfs"));
+    let declared = declared.filter_map(|entry| entry.text("target"));
+    targets.extend(declared.filter(|target| {
+        actual.iter().all(|entry| entry["Destination"] != target.trim_end_matches('/'))
     }));
     if !targets.is_empty() {
         keys.push(format!("volumes ({})", targets.join(", ")));
     }
-    remarks
+    diagnostics
 }
 
-/// Compose's own names of containers, such as `blog-db-1`, lead nowhere here.
-fn name_in_use(member: &Member, wanted: &StackService, docker: &Snapshot) -> Option<Remark> {
-    let networks = &wanted.spec.task.as_ref()?.container.as_ref()?.options.as_ref()?.networks;
-    let names_it = |other: &&Value| {
+/// Reports a container that refers to `member` by its Compose-generated name, such as `blog-db-1`, which does not
+/// resolve in the cluster.
+fn check_name_references(
+    member: &ApplicationMember,
+    desired: &StackService,
+    docker: &DockerSnapshot,
+) -> Option<Diagnostic> {
+    let networks = &desired.spec.task.as_ref()?.container.as_ref()?.options.as_ref()?.networks;
+    let mentions_member = |other: &&Value| {
         let mut words = ["Env", "Cmd", "Entrypoint"]
             .into_iter()
-            .flat_map(|field| items(&other["Config"][field]));
-        words.any(|word| text(word).contains(&member.name))
+            .flat_map(|field| json_array(&other["Config"][field]));
+        words.any(|word| json_str(word).contains(&member.name))
     };
-    let user = docker.containers.iter().find(names_it)?;
+    let referrer = docker.containers.iter().find(mentions_member)?;
     networks.iter().all(|network| !network.aliases.contains(&member.name)).then(|| {
-        let (user, name) = (text(&user["Name"]).trim_start_matches('/'), &member.name);
+        let (referrer, name) = (json_str(&referrer["Name"]).trim_start_matches('/'), &member.name);
         let text = format!(
-            "{user} names {name}, which leads nowhere here; add it to the `aliases` of its network"
+            "{referrer} names {name}, which leads nowhere here; add it to the `aliases` of its network"
         );
-        Remark::new(Weight::NeedsYou, &["services", &member.key], text)
+        Diagnostic::new(Severity::NeedsYou, &["services", &member.key], text)
     })
 }
 
-/// The profiles without which the files would leave out services that have containers.
-pub fn profiles(application: &Application, root: &Node) -> Vec<String> {
-    let keys = application.keys();
-    let services = entries(find(root, &["services"])).filter(|(key, _)| keys.contains(key));
+/// Returns the profiles that must be active for the files to include all services that have containers.
+pub fn required_profiles(application: &Application, root: &YamlNode) -> Vec<String> {
+    let keys = application.service_keys();
+    let services =
+        map_entries(find_node(root, &["services"])).filter(|(key, _)| keys.contains(key));
     let mut chosen: Vec<String> = Vec::new();
     for (_, service) in services {
-        let own = find(service, &["profiles"]).and_then(Node::list).unwrap_or_default();
-        let own: Vec<&str> = own.iter().filter_map(Node::text).collect();
-        if !chosen.iter().any(|known| own.contains(&known.as_str())) {
-            chosen.extend(own.first().map(|first| (*first).to_owned()));
+        let service_profiles =
+            find_node(service, &["profiles"]).and_then(YamlNode::list).unwrap_or_default();
+        let service_profiles: Vec<&str> =
+            service_profiles.iter().filter_map(YamlNode::text).collect();
+        if !chosen.iter().any(|known| service_profiles.contains(&known.as_str())) {
+            chosen.extend(service_profiles.first().map(|first| (*first).to_owned()));
         }
     }
     chosen

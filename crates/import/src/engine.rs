@@ -1,10 +1,11 @@
-//! A client of Docker's Engine API: HTTP/1.1, one connection for each request.
+//! A client for the Docker Engine API. It uses HTTP/1.1 with one connection per request.
 //!
-//! A [`Reader`] can only `GET`, so code that holds one changes nothing. An [`Engine`] can also write. Paths are given
-//! without a version; both speak the daemon's own, so that specs are read and posted back with all their fields.
+//! A [`DockerReader`] can only send `GET` requests, so code that holds one cannot modify Docker. A [`DockerClient`] can
+//! also write. Callers pass paths without a version prefix. Both clients use the daemon's own API version, so that no
+//! field is lost when a spec is read and posted back.
 
+mod endpoint;
 mod error;
-mod host;
 
 use std::fmt::Write as _;
 use std::ops::Deref;
@@ -21,252 +22,265 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-pub use error::Error;
-pub use host::Host;
+pub use endpoint::DockerEndpoint;
+pub use error::EngineError;
 
-/// The tasks of a Swarm with thousands of services fit.
-const ANSWER_MEBIBYTES_MAX: usize = 256;
-const MESSAGE_CHARS_MAX: usize = 1000;
+/// Maximum size of a buffered response. It is large enough for the task list of a Swarm with thousands of services.
+const MAX_RESPONSE_MIB: usize = 256;
+const MAX_ERROR_MESSAGE_CHARS: usize = 1000;
 
-/// Docker, for reading.
+/// A read-only Docker Engine API client.
 #[derive(Clone, Debug)]
-pub struct Reader {
-    host: Host,
-    /// Such as `/v1.41`.
+pub struct DockerReader {
+    host: DockerEndpoint,
+    /// The API version prefix of each path, such as `/v1.41`.
     prefix: String,
-    /// For the head of an answer, and for each part of its body.
-    patience: Duration,
+    /// The timeout for the response headers, and for each chunk of the body.
+    timeout: Duration,
 }
 
-/// Docker, for reading and writing.
+/// A Docker Engine API client that can read and write.
 #[derive(Clone, Debug)]
-pub struct Engine(Reader);
+pub struct DockerClient(DockerReader);
 
-/// The body of an answer, as it arrives.
-pub struct Download {
+/// A streaming response body.
+pub struct ResponseBody {
     body: Incoming,
     request: String,
-    patience: Duration,
+    timeout: Duration,
 }
 
-/// The raw connection after `101 UPGRADED`; it has tokio's `AsyncRead` and `AsyncWrite`, and no time limit.
-pub type Stream = TokioIo<Upgraded>;
+/// The raw connection after `101 UPGRADED`. It implements tokio's `AsyncRead` and `AsyncWrite`, and has no timeout.
+pub type UpgradedStream = TokioIo<Upgraded>;
 
-impl Reader {
-    pub async fn open(host: Host, patience: Duration) -> Result<Self, Error> {
-        let mut reader = Self { host, prefix: String::new(), patience };
+impl DockerReader {
+    pub async fn open(host: DockerEndpoint, timeout: Duration) -> Result<Self, EngineError> {
+        let mut reader = Self { host, prefix: String::new(), timeout };
         if let Some(version) = reader.get("/version").await?["ApiVersion"].as_str() {
-            reader.prefix = format!("/v{}", escaped(version));
+            reader.prefix = format!("/v{}", percent_encode(version));
         }
         Ok(reader)
     }
 
-    pub fn host(&self) -> &Host {
+    pub fn host(&self) -> &DockerEndpoint {
         &self.host
     }
 
-    /// The same with another time limit, for requests that take long.
-    pub fn waiting(&self, patience: Duration) -> Self {
-        Self { patience, ..self.clone() }
+    /// Returns a copy of the client with a different timeout, for slow requests.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
     }
 
-    /// The same in an earlier version of the API, if Docker's own is a later one.
-    pub(crate) fn down_to(&self, minor: u32) -> Option<Self> {
-        let own: u32 = self.prefix.strip_prefix("/v1.")?.parse().ok()?;
-        (own > minor).then(|| Self { prefix: format!("/v1.{minor}"), ..self.clone() })
+    /// Returns a copy of the client that uses API version `1.{minor}`, or `None` if the daemon's version is not newer
+    /// than that.
+    pub(crate) fn with_older_api(&self, minor: u32) -> Option<Self> {
+        let daemon_minor: u32 = self.prefix.strip_prefix("/v1.")?.parse().ok()?;
+        (daemon_minor > minor).then(|| Self { prefix: format!("/v1.{minor}"), ..self.clone() })
     }
 
-    pub async fn get(&self, path: &str) -> Result<Value, Error> {
+    pub async fn get(&self, path: &str) -> Result<Value, EngineError> {
         self.download(path).await?.json().await
     }
 
-    /// `None` if Docker has no such object.
-    pub async fn find(&self, path: &str) -> Result<Option<Value>, Error> {
+    /// Gets an object, and returns `None` if Docker responds with 404.
+    pub async fn find(&self, path: &str) -> Result<Option<Value>, EngineError> {
         match self.get(path).await {
             Err(error) if error.status() == Some(404) => Ok(None),
-            answer => answer.map(Some),
+            result => result.map(Some),
         }
     }
 
-    /// For bodies of any size, such as that of `/images/get`.
-    pub async fn download(&self, path: &str) -> Result<Download, Error> {
-        self.ask(Method::GET, path, None).await
+    /// Sends a `GET` request and streams the response, for bodies of any size such as that of `/images/get`.
+    pub async fn download(&self, path: &str) -> Result<ResponseBody, EngineError> {
+        self.send_checked(Method::GET, path, None).await
     }
 
-    async fn ask(&self, method: Method, path: &str, body: Body) -> Result<Download, Error> {
-        let request = named(&method, path);
+    async fn send_checked(
+        &self,
+        method: Method,
+        path: &str,
+        body: RequestBody,
+    ) -> Result<ResponseBody, EngineError> {
+        let request = request_label(&method, path);
         let response = self.send(method, path, body, false).await?;
         let status = response.status();
-        let download = Download { body: response.into_body(), request, patience: self.patience };
-        // 304: the container was started or stopped already.
+        let download = ResponseBody { body: response.into_body(), request, timeout: self.timeout };
+        // Status 304 means that the container was already started or stopped.
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
             return Ok(download);
         }
-        Err(download.refusal(status).await)
+        Err(download.into_status_error(status).await)
     }
 
     async fn send(
         &self,
         method: Method,
         path: &str,
-        body: Body,
-        upgrades: bool,
-    ) -> Result<Response<Incoming>, Error> {
-        let name = named(&method, path);
+        body: RequestBody,
+        is_upgrade: bool,
+    ) -> Result<Response<Incoming>, EngineError> {
+        let name = request_label(&method, path);
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.prefix))
             .header(header::HOST, "docker");
-        if upgrades {
+        if is_upgrade {
             request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, "tcp");
         }
-        if let Some((kind, _)) = &body {
-            request = request.header(header::CONTENT_TYPE, *kind);
+        if let Some((content_type, _)) = &body {
+            request = request.header(header::CONTENT_TYPE, *content_type);
         }
         let body = Full::new(body.map(|(_, bytes)| bytes).unwrap_or_default());
-        let request = request.body(body).map_err(|error| broken(&name, error))?;
+        let request = request.body(body).map_err(|error| connection_error(&name, error))?;
         let exchange = async {
-            let unreachable = |source| Error::Connect { host: self.host.to_string(), source };
+            let connect_error =
+                |source| EngineError::Connect { host: self.host.to_string(), source };
             let sender = match &self.host {
-                Host::Unix(path) => {
-                    shake(UnixStream::connect(path).await.map_err(unreachable)?).await
+                DockerEndpoint::Unix(path) => {
+                    handshake(UnixStream::connect(path).await.map_err(connect_error)?).await
                 }
-                Host::Tcp(address) => {
-                    shake(TcpStream::connect(address).await.map_err(unreachable)?).await
+                DockerEndpoint::Tcp(address) => {
+                    handshake(TcpStream::connect(address).await.map_err(connect_error)?).await
                 }
             };
-            let mut sender = sender.map_err(|error| broken(&name, error))?;
-            sender.send_request(request).await.map_err(|error| broken(&name, error))
+            let mut sender = sender.map_err(|error| connection_error(&name, error))?;
+            sender.send_request(request).await.map_err(|error| connection_error(&name, error))
         };
-        let answer = tokio::time::timeout(self.patience, exchange).await;
-        answer.map_err(|_| Error::Silent { request: name.clone(), waited: self.patience })?
+        let result = tokio::time::timeout(self.timeout, exchange).await;
+        result.map_err(|_| EngineError::Timeout { request: name.clone(), waited: self.timeout })?
     }
 }
 
-impl Engine {
-    pub async fn open(host: Host, patience: Duration) -> Result<Self, Error> {
-        Reader::open(host, patience).await.map(Self)
+impl DockerClient {
+    pub async fn open(host: DockerEndpoint, timeout: Duration) -> Result<Self, EngineError> {
+        DockerReader::open(host, timeout).await.map(Self)
     }
 
-    /// The same with another time limit, for requests that take long.
-    pub fn waiting(&self, patience: Duration) -> Self {
-        Self(self.0.waiting(patience))
+    /// Returns a copy of the client with a different timeout, for slow requests.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self(self.0.with_timeout(timeout))
     }
 
-    /// `Value::Null` sends no body, and stands for an empty answer.
-    pub async fn post(&self, path: &str, body: &Value) -> Result<Value, Error> {
-        self.0.ask(Method::POST, path, json_body(body)).await?.json().await
+    /// Posts JSON. A `body` of `Value::Null` sends no body, and an empty response is returned as `Value::Null`.
+    pub async fn post(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
+        self.0.send_checked(Method::POST, path, json_body(body)).await?.json().await
     }
 
-    pub async fn delete(&self, path: &str) -> Result<(), Error> {
-        self.0.ask(Method::DELETE, path, None).await?.bytes().await.map(drop)
+    pub async fn delete(&self, path: &str) -> Result<(), EngineError> {
+        self.0.send_checked(Method::DELETE, path, None).await?.bytes().await.map(drop)
     }
 
-    /// Posts an archive. Docker reports later failures inside the answer, which it sends with status 200.
-    pub async fn post_tar(&self, path: &str, archive: Vec<u8>) -> Result<Vec<u8>, Error> {
+    /// Posts a tar archive. Docker reports later failures inside the response body, which has status 200.
+    pub async fn post_tar(&self, path: &str, archive: Vec<u8>) -> Result<Vec<u8>, EngineError> {
         let body = Some(("application/x-tar", archive.into()));
-        self.0.ask(Method::POST, path, body).await?.bytes().await
+        self.0.send_checked(Method::POST, path, body).await?.bytes().await
     }
 
-    /// Posts, and takes the connection over, as `/exec/ID/start` wants it.
-    pub async fn upgrade(&self, path: &str, body: &Value) -> Result<Stream, Error> {
-        let request = named(&Method::POST, path);
+    /// Posts JSON and hijacks the connection, as `/exec/ID/start` requires.
+    pub async fn upgrade(&self, path: &str, body: &Value) -> Result<UpgradedStream, EngineError> {
+        let request = request_label(&Method::POST, path);
         let response = self.0.send(Method::POST, path, json_body(body), true).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
             let download =
-                Download { body: response.into_body(), request, patience: self.0.patience };
-            return Err(download.refusal(status).await);
+                ResponseBody { body: response.into_body(), request, timeout: self.0.timeout };
+            return Err(download.into_status_error(status).await);
         }
         hyper::upgrade::on(response)
             .await
             .map(TokioIo::new)
-            .map_err(|error| broken(&request, error))
+            .map_err(|error| connection_error(&request, error))
     }
 }
 
-impl Deref for Engine {
-    type Target = Reader;
+impl Deref for DockerClient {
+    type Target = DockerReader;
 
-    fn deref(&self) -> &Reader {
+    fn deref(&self) -> &DockerReader {
         &self.0
     }
 }
 
-impl Download {
-    /// The next part; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let frame = tokio::time::timeout(self.patience, self.body.frame()).await;
-        let silent = |_| Error::Silent { request: self.request.clone(), waited: self.patience };
-        let frame =
-            frame.map_err(silent)?.transpose().map_err(|error| broken(&self.request, error))?;
-        // What is not data is trailers, and they come last.
+impl ResponseBody {
+    /// Returns the next chunk, or `None` at the end of the body.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, EngineError> {
+        let frame = tokio::time::timeout(self.timeout, self.body.frame()).await;
+        let timeout_error =
+            |_| EngineError::Timeout { request: self.request.clone(), waited: self.timeout };
+        let frame = frame
+            .map_err(timeout_error)?
+            .transpose()
+            .map_err(|error| connection_error(&self.request, error))?;
+        // A frame without data holds trailers, which mark the end of the body.
         Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
-    async fn bytes(&mut self) -> Result<Vec<u8>, Error> {
-        let mut all = Vec::new();
-        while let Some(part) = self.next().await? {
-            if all.len() + part.len() > ANSWER_MEBIBYTES_MAX << 20 {
+    async fn bytes(&mut self) -> Result<Vec<u8>, EngineError> {
+        let mut buffer = Vec::new();
+        while let Some(chunk) = self.next_chunk().await? {
+            if buffer.len() + chunk.len() > MAX_RESPONSE_MIB << 20 {
                 let request = self.request.clone();
-                return Err(Error::Large { request, mebibytes: ANSWER_MEBIBYTES_MAX });
+                return Err(EngineError::ResponseTooLarge { request, mebibytes: MAX_RESPONSE_MIB });
             }
-            all.extend_from_slice(&part);
+            buffer.extend_from_slice(&chunk);
         }
-        Ok(all)
+        Ok(buffer)
     }
 
-    async fn json(mut self) -> Result<Value, Error> {
+    async fn json(mut self) -> Result<Value, EngineError> {
         let bytes = self.bytes().await?;
         if bytes.is_empty() {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&bytes)
-            .map_err(|source| Error::Unreadable { request: self.request, source })
+            .map_err(|source| EngineError::InvalidJson { request: self.request, source })
     }
 
-    async fn refusal(mut self, status: StatusCode) -> Error {
+    async fn into_status_error(mut self, status: StatusCode) -> EngineError {
         let bytes = self.bytes().await.unwrap_or_default();
         let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
         let message = json["message"].as_str().unwrap_or(&text).trim();
-        let message = message.chars().take(MESSAGE_CHARS_MAX).collect();
-        Error::Refused { request: self.request, status: status.as_u16(), message }
+        let message = message.chars().take(MAX_ERROR_MESSAGE_CHARS).collect();
+        EngineError::Api { request: self.request, status: status.as_u16(), message }
     }
 }
 
-/// A name or a value, fit for a path or a query.
-pub fn escaped(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut all, byte| {
+/// Percent-encodes a name or value for use in a URL path or query.
+pub fn percent_encode(text: &str) -> String {
+    text.bytes().fold(String::new(), |mut buffer, byte| {
         if byte.is_ascii_alphanumeric() || b"-._~/:@".contains(&byte) {
-            all.push(char::from(byte));
+            buffer.push(char::from(byte));
         } else {
-            let _ = write!(all, "%{byte:02X}");
+            let _ = write!(buffer, "%{byte:02X}");
         }
-        all
+        buffer
     })
 }
 
-/// Its content type and its bytes.
-type Body = Option<(&'static str, Bytes)>;
+/// The content type and the bytes of a request body, if there is one.
+type RequestBody = Option<(&'static str, Bytes)>;
 
-fn json_body(body: &Value) -> Body {
+fn json_body(body: &Value) -> RequestBody {
     (!body.is_null()).then(|| ("application/json", body.to_string().into()))
 }
 
-fn named(method: &Method, path: &str) -> String {
+fn request_label(method: &Method, path: &str) -> String {
     format!("{method} {}", path.split_once('?').map_or(path, |(path, _)| path))
 }
 
-fn broken(request: &str, error: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::Broken { request: request.to_owned(), source: Box::new(error) }
+fn connection_error(
+    request: &str,
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> EngineError {
+    EngineError::Connection { request: request.to_owned(), source: Box::new(error) }
 }
 
-async fn shake(
+async fn handshake(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<SendRequest<Full<Bytes>>, hyper::Error> {
     let (sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
-    // It ends when the answer was read or dropped, and its errors reach whoever reads that.
+    // This task exits when the response has been read or dropped. Its errors reach the reader of the response.
     tokio::spawn(connection.with_upgrades());
     Ok(sender)
 }

@@ -1,151 +1,156 @@
-//! Docker's JSON, from which fields are taken as they are understood, so that the rest can be reported.
+//! A consuming reader for Docker's JSON. Each field is removed when it is converted, so the remaining fields can be
+//! reported.
 //!
-//! A field of an unexpected type is not taken.
+//! A field of an unexpected type is not consumed.
 
 use serde_json::Value;
 
-pub struct Fields {
+pub struct JsonFields {
     value: Value,
-    /// Its own place in Docker's object, such as `HostConfig`.
+    /// The path of `value` within the Docker object, such as `HostConfig`.
     path: String,
 }
 
-impl Fields {
+impl JsonFields {
     pub fn new(path: &str, value: &Value) -> Self {
         Self { value: value.clone(), path: path.to_owned() }
     }
 
-    /// All that is not taken yet.
-    pub fn whole(&self) -> &Value {
+    /// Returns the JSON that has not been consumed yet.
+    pub fn remaining(&self) -> &Value {
         &self.value
     }
 
-    /// Looks without taking. Paths have dots: `Resources.Limits.Pids`.
+    /// Returns a field without consuming it. Paths are dot-separated, as in `Resources.Limits.Pids`.
     pub fn peek(&self, path: &str) -> &Value {
         path.split('.').fold(&self.value, |value, key| &value[key])
     }
 
     pub fn take(&mut self, path: &str) -> Value {
-        let found = path.split('.').try_fold(&mut self.value, |value, key| value.get_mut(key));
-        found.map(Value::take).unwrap_or_default()
+        let field = path.split('.').try_fold(&mut self.value, |value, key| value.get_mut(key));
+        field.map(Value::take).unwrap_or_default()
     }
 
-    /// For fields that are no settings, or that mean nothing on Linux.
+    /// Discards fields that are not settings, or that have no effect on Linux.
     pub fn skip(&mut self, paths: &[&str]) {
         paths.iter().for_each(|path| drop(self.take(path)));
     }
 
-    /// Takes a field if it has this value.
+    /// Discards a field if it has the given default value.
     pub fn skip_default(&mut self, path: &str, default: impl Into<Value>) {
         if *self.peek(path) == default.into() {
             self.take(path);
         }
     }
 
-    pub fn text(&mut self, path: &str) -> String {
+    pub fn take_string(&mut self, path: &str) -> String {
         self.take_as(path, |value| value.as_str().map(str::to_owned)).unwrap_or_default()
     }
 
-    pub fn flag(&mut self, path: &str) -> bool {
+    pub fn take_bool(&mut self, path: &str) -> bool {
         self.take_as(path, Value::as_bool).unwrap_or(false)
     }
 
-    pub fn number(&mut self, path: &str) -> Option<i64> {
+    pub fn take_i64(&mut self, path: &str) -> Option<i64> {
         self.take_as(path, Value::as_i64)
     }
 
-    /// For numbers of which 0 means that none is set.
-    pub fn amount(&mut self, path: &str) -> Option<i64> {
-        self.number(path).filter(|number| *number != 0)
+    /// Consumes a number for which 0 means unset.
+    pub fn take_nonzero(&mut self, path: &str) -> Option<i64> {
+        self.take_i64(path).filter(|number| *number != 0)
     }
 
-    pub fn texts(&mut self, path: &str) -> Vec<String> {
-        let all = |value: &Value| {
+    pub fn take_strings(&mut self, path: &str) -> Vec<String> {
+        let to_strings = |value: &Value| {
             value.as_array()?.iter().map(|item| item.as_str().map(str::to_owned)).collect()
         };
-        self.take_as(path, all).unwrap_or_default()
+        self.take_as(path, to_strings).unwrap_or_default()
     }
 
-    pub fn pairs(&mut self, path: &str) -> Vec<(String, String)> {
+    pub fn take_pairs(&mut self, path: &str) -> Vec<(String, String)> {
         let pair =
             |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
         self.take_as(path, |value| value.as_object()?.iter().map(pair).collect())
             .unwrap_or_default()
     }
 
-    /// Lends an object out; what `read` leaves of it stays here.
-    pub fn within<T>(&mut self, path: &str, read: impl FnOnce(&mut Self) -> T) -> T {
+    /// Calls `read` on the nested object at `path`. Fields that `read` does not consume are put back.
+    pub fn with_object<T>(&mut self, path: &str, read: impl FnOnce(&mut Self) -> T) -> T {
         let mut inner = Self { value: self.take(path), path: String::new() };
         let result = read(&mut inner);
-        if let Some(place) =
+        if let Some(slot) =
             path.split('.').try_fold(&mut self.value, |value, key| value.get_mut(key))
         {
-            *place = inner.value;
+            *slot = inner.value;
         }
         result
     }
 
-    /// The same for each item of a list.
-    pub fn each<T>(&mut self, path: &str, mut read: impl FnMut(&mut Self) -> Option<T>) -> Vec<T> {
-        self.within(path, |list| {
+    /// Calls `read` on each item of the array at `path`, and collects the results. Unconsumed fields are put back.
+    pub fn map_items<T>(
+        &mut self,
+        path: &str,
+        mut read: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Vec<T> {
+        self.with_object(path, |list| {
             let items = list.value.as_array_mut().into_iter().flatten();
-            let one = |item: &mut Value| {
+            let read_item = |item: &mut Value| {
                 let mut inner = Self { value: item.take(), path: String::new() };
                 let result = read(&mut inner);
                 *item = inner.value;
                 result
             };
-            items.filter_map(one).collect()
+            items.filter_map(read_item).collect()
         })
     }
 
-    /// What nobody took, and is set: each with its path.
-    pub fn rest(self) -> Vec<(String, Value)> {
-        let mut rest = Vec::new();
-        collect(self.path, self.value, &mut rest);
-        rest
+    /// Returns the path and value of each field that is set and was not consumed.
+    pub fn into_unconsumed(self) -> Vec<(String, Value)> {
+        let mut unconsumed = Vec::new();
+        collect_set_fields(self.path, self.value, &mut unconsumed);
+        unconsumed
     }
 
     fn take_as<T>(&mut self, path: &str, read: impl Fn(&Value) -> Option<T>) -> Option<T> {
-        let found = read(self.peek(path))?;
+        let field = read(self.peek(path))?;
         self.take(path);
-        Some(found)
+        Some(field)
     }
 }
 
-fn collect(path: String, value: Value, rest: &mut Vec<(String, Value)>) {
+fn collect_set_fields(path: String, value: Value, unconsumed: &mut Vec<(String, Value)>) {
     match value {
         Value::Object(fields) => {
-            fields
-                .into_iter()
-                .for_each(|(key, value)| collect(format!("{path}.{key}"), value, rest));
+            fields.into_iter().for_each(|(key, value)| {
+                collect_set_fields(format!("{path}.{key}"), value, unconsumed)
+            });
         }
         Value::Array(items) if items.iter().all(Value::is_object) => {
-            for (place, item) in items.into_iter().enumerate() {
-                collect(format!("{path}[{place}]"), item, rest);
+            for (index, item) in items.into_iter().enumerate() {
+                collect_set_fields(format!("{path}[{index}]"), item, unconsumed);
             }
         }
-        // Go writes these for what nobody set.
+        // Go serializes unset fields as these zero values.
         value if value.is_null() || value == false || value == 0 || value == "" => {}
-        value => rest.push((path, value)),
+        value => unconsumed.push((path, value)),
     }
 }
 
-/// A text, or none.
-pub fn text(value: &Value) -> &str {
+/// Returns the value as a string, or an empty string if it has another type.
+pub fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The items of a list, or none.
-pub fn items(value: &Value) -> &[Value] {
+/// Returns the items of an array, or an empty slice if the value has another type.
+pub fn json_array(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-pub fn texts(value: &Value) -> Vec<String> {
-    items(value).iter().map(|item| text(item).to_owned()).collect()
+pub fn json_strings(value: &Value) -> Vec<String> {
+    json_array(value).iter().map(|item| json_str(item).to_owned()).collect()
 }
 
-/// The keys of an object, or none.
-pub fn keys(value: &Value) -> impl Iterator<Item = &str> {
+/// Returns the keys of an object, or no keys if the value has another type.
+pub fn json_keys(value: &Value) -> impl Iterator<Item = &str> {
     value.as_object().into_iter().flat_map(|fields| fields.keys().map(String::as_str))
 }

@@ -1,121 +1,132 @@
-//! The Compose files of an application: a project's own, or one that is written for it.
+//! Selects an application's Compose files: a project's own files, or a generated file.
 //!
-//! A written file begins with the checksum of its other lines. One that no longer fits it is the user's, and stays.
+//! The first line of a generated file has the checksum of the other lines. If the checksum does not match, the user has
+//! edited the file, and it is not overwritten.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use cluster_compose::{Node, emit};
+use cluster_compose::{YamlNode, emit};
 
-use crate::fields::text;
-use crate::{Application, Kind};
+use crate::fields::json_str;
+use crate::{Application, ApplicationKind};
 
-const FILE: &str = "compose.yaml";
-/// What would be written now, beside an edited file.
-const FRESH: &str = "compose.docker.yaml";
-/// While `--go` has this, Docker's specs say that nothing runs.
-const MOVE: &str = "move.json";
-const HEAD: &str =
+const COMPOSE_FILE: &str = "compose.yaml";
+/// Receives the newly generated content if the user has edited the main file.
+const REGENERATED_FILE: &str = "compose.docker.yaml";
+/// The progress file of `--go`. While it exists, the specs on Docker are scaled down and must not be converted.
+const PROGRESS_FILE: &str = "move.json";
+const HEADER_PREFIX: &str =
     "# Written by `clusterctl import docker`, which keeps this file once you edit it. Checksum ";
 
-/// Where the files of an application come from.
+/// The source of an application's Compose files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum FileOrigin {
     Project,
-    Written,
+    Generated,
     Edited,
-    /// Edited, and Docker has changed since: this file says how it is now.
+    /// The user has edited the generated file, and Docker's state has changed since. The path is that of the
+    /// regenerated file.
     Outdated(PathBuf),
 }
 
-/// Whether `--go` has stopped it on Docker.
+/// Whether `--go` has stopped the application on Docker.
 pub fn has_moved(application: &Application) -> bool {
-    application.folder.join(MOVE).exists()
+    application.folder.join(PROGRESS_FILE).exists()
 }
 
-/// Gives the application its files.
-pub fn provide(application: &mut Application, root: &Node) -> io::Result<Origin> {
-    if let Some((files, env_files)) = of_project(application) {
+/// Sets the application's Compose files, and writes `root` to the generated file if necessary.
+pub fn prepare_files(application: &mut Application, root: &YamlNode) -> io::Result<FileOrigin> {
+    if let Some((files, env_files)) = find_project_files(application) {
         (application.files, application.env_files) = (files, env_files);
-        return Ok(Origin::Project);
+        return Ok(FileOrigin::Project);
     }
-    let (path, fresh) = (application.folder.join(FILE), application.folder.join(FRESH));
+    let (path, regenerated) =
+        (application.folder.join(COMPOSE_FILE), application.folder.join(REGENERATED_FILE));
     application.files = vec![path.clone()];
     let body = emit(root);
-    let new = head(body.as_bytes()) + &body;
+    let new = checksum_header(body.as_bytes()) + &body;
     let old = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         old => Some(old?),
     };
     let origin = match old {
-        Some(_) if has_moved(application) => return Ok(Origin::Written),
-        Some(old) if is_edited(&old) && old.starts_with(head(body.as_bytes()).as_bytes()) => {
-            Origin::Edited
+        Some(_) if has_moved(application) => return Ok(FileOrigin::Generated),
+        Some(old)
+            if is_edited(&old) && old.starts_with(checksum_header(body.as_bytes()).as_bytes()) =>
+        {
+            FileOrigin::Edited
         }
         Some(old) if is_edited(&old) => {
-            return write(&fresh, &new).map(|()| Origin::Outdated(fresh));
+            return write_atomically(&regenerated, &new)
+                .map(|()| FileOrigin::Outdated(regenerated));
         }
-        Some(old) if old == new.as_bytes() => Origin::Written,
-        _ => write(&path, &new).map(|()| Origin::Written)?,
+        Some(old) if old == new.as_bytes() => FileOrigin::Generated,
+        _ => write_atomically(&path, &new).map(|()| FileOrigin::Generated)?,
     };
-    if fs::read(&fresh).is_ok_and(|old| !is_edited(&old)) {
-        fs::remove_file(fresh)?;
+    if fs::read(&regenerated).is_ok_and(|old| !is_edited(&old)) {
+        fs::remove_file(regenerated)?;
     }
     Ok(origin)
 }
 
-fn head(body: &[u8]) -> String {
-    format!("{HEAD}{:08x}\n", crc32fast::hash(body))
+fn checksum_header(body: &[u8]) -> String {
+    format!("{HEADER_PREFIX}{:08x}\n", crc32fast::hash(body))
 }
 
 fn is_edited(file: &[u8]) -> bool {
-    let end = file.iter().position(|byte| *byte == b'\n').map_or(0, |place| place + 1);
-    file[..end] != *head(&file[end..]).as_bytes()
+    let end = file.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+    file[..end] != *checksum_header(&file[end..]).as_bytes()
 }
 
-/// Whole or not at all, and only for its owner: variables often hold passwords.
-fn write(path: &Path, text: &str) -> io::Result<()> {
+/// Writes a file atomically. Only its owner can read it, because environment variables often contain passwords.
+fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path.parent().unwrap_or(Path::new(".")))?;
-    let partial = path.with_extension("partial");
-    if partial.symlink_metadata().is_ok() {
-        fs::remove_file(&partial)?;
+    let temp_path = path.with_extension("partial");
+    if temp_path.symlink_metadata().is_ok() {
+        fs::remove_file(&temp_path)?;
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(partial, path)
+    fs::rename(temp_path, path)
 }
 
-/// The files that Compose was given and those with its variables, if all are there.
-fn of_project(application: &Application) -> Option<(Vec<PathBuf>, Vec<PathBuf>)> {
-    let members = application.members.iter().filter(|_| application.kind == Kind::Project);
-    // Containers that did not change keep the labels of earlier runs.
-    let newest = members.max_by_key(|member| text(&member.json["Created"]))?;
+/// Returns the Compose files and the env files that the project was started with, if all of them still exist.
+fn find_project_files(application: &Application) -> Option<(Vec<PathBuf>, Vec<PathBuf>)> {
+    let members =
+        application.members.iter().filter(|_| application.kind == ApplicationKind::Project);
+    // Use the newest container, because Compose does not update the labels of unchanged containers.
+    let newest = members.max_by_key(|member| json_str(&member.json["Created"]))?;
     let label = |name: &str| {
-        text(&newest.json["Config"]["Labels"][format!("com.docker.compose.project.{name}")])
+        json_str(&newest.json["Config"]["Labels"][format!("com.docker.compose.project.{name}")])
     };
-    let listed = |name: &str| label(name).split(',').filter(|path| !path.is_empty());
-    let folder = Path::new(label("working_dir"));
-    let (first, real) = (listed("config_files").next()?, folder.canonicalize().ok()?);
-    // Compose 1 notes paths as they were typed, but not where. `stack deploy` has no `--project-directory`, so the
-    // first file must lie in the project's folder.
-    let leads_there = |start: &&Path| {
-        let file = start.join(first);
+    let label_paths = |name: &str| label(name).split(',').filter(|path| !path.is_empty());
+    let project_dir = Path::new(label("working_dir"));
+    let (first, canonical_dir) =
+        (label_paths("config_files").next()?, project_dir.canonicalize().ok()?);
+    // Compose 1 records paths as they were typed, without the directory that they are relative to. `stack deploy` has
+    // no `--project-directory`, so the first file must be in the project directory.
+    let is_base_dir = |base: &&Path| {
+        let file = base.join(first);
         file.is_file()
-            && file.parent().and_then(|it| it.canonicalize().ok()).as_ref() == Some(&real)
+            && file.parent().and_then(|parent| parent.canonicalize().ok()).as_ref()
+                == Some(&canonical_dir)
     };
-    let start = folder.ancestors().find(leads_there)?;
-    let files: Vec<PathBuf> = listed("config_files").map(|path| start.join(path)).collect();
-    let either = |path| [start.join(path), folder.join(path)].into_iter().find(|it| it.is_file());
+    let base = project_dir.ancestors().find(is_base_dir)?;
+    let files: Vec<PathBuf> = label_paths("config_files").map(|path| base.join(path)).collect();
+    let resolve = |path| {
+        [base.join(path), project_dir.join(path)].into_iter().find(|candidate| candidate.is_file())
+    };
     let mut env_files: Vec<PathBuf> =
-        listed("environment_file").map(either).collect::<Option<_>>()?;
+        label_paths("environment_file").map(resolve).collect::<Option<_>>()?;
     if env_files.is_empty() {
-        env_files.extend(Some(folder.join(".env")).filter(|it| it.is_file()));
+        env_files.extend(Some(project_dir.join(".env")).filter(|candidate| candidate.is_file()));
     }
     files.iter().all(|file| file.is_file()).then_some((files, env_files))
 }

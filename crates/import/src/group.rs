@@ -1,68 +1,75 @@
-//! Which services and containers form an application, and what it is called here.
+//! Groups Swarm services and containers into applications, and chooses their names in the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use cluster_compose::stack::LABEL as STACK;
+use cluster_compose::stack::STACK_LABEL as STACK;
 use serde_json::Value;
 
-use crate::fields::text;
-use crate::{Application, Kind, Member, Snapshot};
+use crate::fields::json_str;
+use crate::{Application, ApplicationKind, ApplicationMember, DockerSnapshot};
 
-pub const PROJECT: &str = "com.docker.compose.project";
-/// It leaves room for the keys of services in our names of 63 characters.
-const NAME_MAX: usize = 54;
-/// A longer name does not fit twice, as that of the stack and that of its one service.
-const TWICE_MAX: usize = 31;
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Maximum length of an application name. It leaves space for the service key within the cluster's limit of 63
+/// characters.
+const MAX_APP_NAME_LEN: usize = 54;
+/// Maximum length of a name that is used as both the stack name and the key of its only service.
+const MAX_NAME_LEN_AS_KEY: usize = 31;
 
-/// All applications, by name, with their members and their folders below `folder`; a [`crate::Draft`] adds the rest.
-pub fn applications(docker: &Snapshot, folder: &Path) -> Vec<Application> {
-    let mut groups: BTreeMap<(Kind, String), Vec<Member>> = BTreeMap::new();
-    let services = docker.services.iter().map(|json| service(docker, json));
-    for (kind, name, member) in services.chain(docker.containers.iter().map(container)) {
+/// Returns all applications sorted by name, with their members and their directories under `dir`.
+/// [`crate::ComposeDraft`] fills in the other fields.
+pub fn group_applications(docker: &DockerSnapshot, dir: &Path) -> Vec<Application> {
+    let mut groups: BTreeMap<(ApplicationKind, String), Vec<ApplicationMember>> = BTreeMap::new();
+    let services = docker.services.iter().map(|json| classify_service(docker, json));
+    for (kind, name, member) in services.chain(docker.containers.iter().map(classify_container)) {
         groups.entry((kind, name)).or_default().push(member);
     }
     let mut taken = BTreeSet::new();
-    let application = |((kind, name), mut members): ((Kind, String), Vec<Member>)| {
-        let name = unused(slug(&name, NAME_MAX), &mut taken);
-        if matches!(kind, Kind::Service | Kind::Container) {
-            let key = if name.len() > TWICE_MAX { "main" } else { &name };
-            members.iter_mut().for_each(|member| key.clone_into(&mut member.key));
-        }
-        members
-            .sort_by(|a, b| (&a.key, a.name.len(), &a.name).cmp(&(&b.key, b.name.len(), &b.name)));
-        if kind == Kind::Stack {
-            // `shop_web` and a `web` with the label of `shop` are two services.
-            let mut keys = BTreeSet::new();
-            members
-                .iter_mut()
-                .for_each(|member| member.key = unused(member.key.clone(), &mut keys));
-        }
-        Application {
-            folder: folder.join(&name),
-            name,
-            kind,
-            members,
-            networks: Vec::new(),
-            secrets: Vec::new(),
-            configs: Vec::new(),
-            volumes: Vec::new(),
-            images: Vec::new(),
-            files: Vec::new(),
-            env_files: Vec::new(),
-            profiles: Vec::new(),
-            findings: Vec::new(),
-        }
-    };
-    let mut all: Vec<Application> = groups.into_iter().map(application).collect();
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    all
+    let build_application =
+        |((kind, name), mut members): ((ApplicationKind, String), Vec<ApplicationMember>)| {
+            let name = unique_name(slug(&name, MAX_APP_NAME_LEN), &mut taken);
+            if matches!(kind, ApplicationKind::Service | ApplicationKind::Container) {
+                let key = if name.len() > MAX_NAME_LEN_AS_KEY { "main" } else { &name };
+                members.iter_mut().for_each(|member| key.clone_into(&mut member.key));
+            }
+            members.sort_by(|a, b| {
+                (&a.key, a.name.len(), &a.name).cmp(&(&b.key, b.name.len(), &b.name))
+            });
+            if kind == ApplicationKind::Stack {
+                // `shop_web` and a service `web` with the stack label `shop` would otherwise get the same key.
+                let mut keys = BTreeSet::new();
+                members
+                    .iter_mut()
+                    .for_each(|member| member.key = unique_name(member.key.clone(), &mut keys));
+            }
+            Application {
+                folder: dir.join(&name),
+                name,
+                kind,
+                members,
+                networks: Vec::new(),
+                secrets: Vec::new(),
+                configs: Vec::new(),
+                volumes: Vec::new(),
+                images: Vec::new(),
+                files: Vec::new(),
+                env_files: Vec::new(),
+                profiles: Vec::new(),
+                findings: Vec::new(),
+            }
+        };
+    let mut sorted: Vec<Application> = groups.into_iter().map(build_application).collect();
+    sorted.sort_by(|a, b| a.name.cmp(&b.name));
+    sorted
 }
 
-fn service(docker: &Snapshot, json: &Value) -> (Kind, String, Member) {
-    let (id, name) = (text(&json["ID"]), text(&json["Spec"]["Name"]));
-    let stack = text(&json["Spec"]["Labels"][STACK]);
-    let member = Member {
+fn classify_service(
+    docker: &DockerSnapshot,
+    json: &Value,
+) -> (ApplicationKind, String, ApplicationMember) {
+    let (id, name) = (json_str(&json["ID"]), json_str(&json["Spec"]["Name"]));
+    let stack = json_str(&json["Spec"]["Labels"][STACK]);
+    let member = ApplicationMember {
         id: id.to_owned(),
         name: name.to_owned(),
         key: name.strip_prefix(&format!("{stack}_")).unwrap_or(name).to_owned(),
@@ -70,43 +77,44 @@ fn service(docker: &Snapshot, json: &Value) -> (Kind, String, Member) {
         tasks: docker.tasks.iter().filter(|task| task["ServiceID"] == id).cloned().collect(),
     };
     match stack {
-        "" => (Kind::Service, name.to_owned(), member),
-        stack => (Kind::Stack, stack.to_owned(), member),
+        "" => (ApplicationKind::Service, name.to_owned(), member),
+        stack => (ApplicationKind::Stack, stack.to_owned(), member),
     }
 }
 
-fn container(json: &Value) -> (Kind, String, Member) {
+fn classify_container(json: &Value) -> (ApplicationKind, String, ApplicationMember) {
     let labels = &json["Config"]["Labels"];
-    let name = text(&json["Name"]).trim_start_matches('/');
-    let member = Member {
-        id: text(&json["Id"]).to_owned(),
+    let name = json_str(&json["Name"]).trim_start_matches('/');
+    let member = ApplicationMember {
+        id: json_str(&json["Id"]).to_owned(),
         name: name.to_owned(),
-        key: text(&labels["com.docker.compose.service"]).to_owned(),
+        key: json_str(&labels["com.docker.compose.service"]).to_owned(),
         json: json.clone(),
         tasks: Vec::new(),
     };
-    // `compose run` writes `True`. An image that Compose built hands the other labels on to any container.
-    let is_of_project = labels["com.docker.compose.oneoff"] == "False" && !member.key.is_empty();
-    match text(&labels[PROJECT]) {
-        project if is_of_project && !project.is_empty() => {
-            (Kind::Project, project.to_owned(), member)
+    // `compose run` sets this label to `True`. The other labels are not sufficient, because any container inherits them
+    // from an image that Compose built.
+    let is_in_project = labels["com.docker.compose.oneoff"] == "False" && !member.key.is_empty();
+    match json_str(&labels[PROJECT_LABEL]) {
+        project if is_in_project && !project.is_empty() => {
+            (ApplicationKind::Project, project.to_owned(), member)
         }
-        _ => (Kind::Container, name.to_owned(), member),
+        _ => (ApplicationKind::Container, name.to_owned(), member),
     }
 }
 
-/// A text as a name of ours, which is also safe as that of a folder.
-pub fn slug(text: &str, length_max: usize) -> String {
-    let good = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
-    let slug: String = text.chars().map(good).take(length_max).collect();
+/// Converts text to a valid cluster object name, which is also safe as a directory name.
+pub fn slug(text: &str, max_len: usize) -> String {
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+    let slug: String = text.chars().map(sanitize).take(max_len).collect();
     match slug.trim_matches(['-', '.', '_']) {
         "" => "unnamed".to_owned(),
         slug => slug.to_owned(),
     }
 }
 
-/// The name, with a number if it is taken.
-pub fn unused(name: String, taken: &mut BTreeSet<String>) -> String {
+/// Returns `name`, with a numeric suffix if it is already in `taken`, and adds the result to `taken`.
+pub fn unique_name(name: String, taken: &mut BTreeSet<String>) -> String {
     let numbered = (2..taken.len() + 3).map(|number| format!("{name}-{number}"));
     let free = [name.clone()].into_iter().chain(numbered).find(|name| !taken.contains(name));
     let free = free.unwrap_or_else(|| name.clone());
@@ -114,21 +122,21 @@ pub fn unused(name: String, taken: &mut BTreeSet<String>) -> String {
     free
 }
 
-impl Member {
-    /// A container that neither runs nor is about to.
+impl ApplicationMember {
+    /// Whether the member is a container that is neither running nor restarting.
     pub fn is_stopped(&self) -> bool {
         self.json["State"]["Running"] == false
     }
 }
 
 impl Application {
-    /// Nothing of it runs: the remains of a `docker run`, or a project that was stopped or has moved.
+    /// Whether all members are stopped, as for an exited `docker run` container or a stopped or migrated project.
     pub fn is_stopped(&self) -> bool {
-        self.members.iter().all(Member::is_stopped)
+        self.members.iter().all(ApplicationMember::is_stopped)
     }
 
-    /// Its services in a Compose file.
-    pub fn keys(&self) -> BTreeSet<&str> {
+    /// Returns the application's service keys in the Compose file.
+    pub fn service_keys(&self) -> BTreeSet<&str> {
         self.members.iter().map(|member| member.key.as_str()).collect()
     }
 }

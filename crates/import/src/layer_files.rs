@@ -1,7 +1,7 @@
-//! Files in a container's writable layer, which a move leaves behind.
+//! Reports files in a container's writable layer, which a migration does not copy.
 //!
-//! Compose copies secrets and configs that come from a variable or from `content` into the container instead of mounting
-//! them. Once the project's files are gone, only the layer shows them.
+//! Compose copies secrets and configs that come from a variable or from `content` into the container instead of
+//! mounting them. If the project's files no longer exist, the writable layer is the only evidence of them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,16 +10,16 @@ use cluster_compose::stack::{Stack, StackService};
 use cluster_input::quote::shortened;
 use serde_json::Value;
 
-use crate::draft::Remark;
-use crate::fields::{items, keys, text};
-use crate::moving::additions::container;
-use crate::{Application, Member, Snapshot, Weight};
+use crate::draft::Diagnostic;
+use crate::fields::{json_array, json_keys, json_str};
+use crate::migration::overrides::container_spec;
+use crate::{Application, ApplicationMember, DockerSnapshot, Severity};
 
-const SECRETS: &str = "/run/secrets";
-/// The `Kind` of a deleted path.
-const DELETED: u64 = 2;
+const SECRETS_DIR: &str = "/run/secrets";
+/// The change kind that Docker reports for a deleted path.
+const CHANGE_KIND_DELETED: u64 = 2;
 /// Temporary files, and the files that Docker itself puts into a container.
-const IGNORED: [&str; 17] = [
+const IGNORED_PATHS: [&str; 17] = [
     "/.dockerenv",
     "/dev",
     "/etc/hostname",
@@ -38,53 +38,60 @@ const IGNORED: [&str; 17] = [
     "/var/run",
     "/var/tmp",
 ];
-const IGNORED_FOLDER_NAMES: [&str; 2] = [".cache", "__pycache__"];
-const LIST_CHARS_MAX: usize = 300;
+const IGNORED_DIR_NAMES: [&str; 2] = [".cache", "__pycache__"];
+const MAX_FILE_LIST_CHARS: usize = 300;
 
-/// Returns the added and modified files of `container`, from the answer to `GET /containers/ID/changes`.
+/// Returns the added and modified files of `container`, from the response to `GET /containers/ID/changes`.
 pub fn written_files(container: &Value, changes: &Value) -> Vec<String> {
-    // Docker also lists each folder that contains a change, and the mount points that it has created.
-    let paths = items(changes).iter().map(|change| Path::new(text(&change["Path"])));
+    // Docker also lists each directory that contains a change, and the mount points that it has created.
+    let paths = json_array(changes).iter().map(|change| Path::new(json_str(&change["Path"])));
     let parents: BTreeSet<&Path> = paths.filter_map(Path::parent).collect();
-    let mounts = items(&container["Mounts"]).iter().map(|mount| text(&mount["Destination"]));
-    let mut mounts: Vec<&str> = mounts.chain(keys(&container["HostConfig"]["Tmpfs"])).collect();
+    let mounts =
+        json_array(&container["Mounts"]).iter().map(|mount| json_str(&mount["Destination"]));
+    let mut mounts: Vec<&str> =
+        mounts.chain(json_keys(&container["HostConfig"]["Tmpfs"])).collect();
     // In most images, /var/run is a link to /run.
     let linked = mounts.iter().copied().filter_map(|mount| mount.strip_prefix("/var"));
     let linked: Vec<&str> = linked.filter(|mount| mount.starts_with("/run/")).collect();
     mounts.extend(linked);
-    let is_file = |path: &&str| {
+    let is_relevant_file = |path: &&str| {
         let path = Path::new(*path);
         !parents.contains(path)
-            && path != Path::new(text(&container["Config"]["WorkingDir"]))
+            && path != Path::new(json_str(&container["Config"]["WorkingDir"]))
             && !mounts
                 .iter()
                 .any(|mount| path.starts_with(mount) || Path::new(mount).starts_with(path))
             && (is_secret(path) || !is_ignored(path))
     };
-    let existing = items(changes).iter().filter(|change| change["Kind"] != DELETED);
-    existing.map(|change| text(&change["Path"])).filter(is_file).map(str::to_owned).collect()
+    let existing =
+        json_array(changes).iter().filter(|change| change["Kind"] != CHANGE_KIND_DELETED);
+    existing
+        .map(|change| json_str(&change["Path"]))
+        .filter(is_relevant_file)
+        .map(str::to_owned)
+        .collect()
 }
 
 fn is_secret(path: &Path) -> bool {
-    path.starts_with(SECRETS) && path != Path::new(SECRETS)
+    path.starts_with(SECRETS_DIR) && path != Path::new(SECRETS_DIR)
 }
 
 fn is_ignored(path: &Path) -> bool {
-    IGNORED.iter().any(|ignored| path.starts_with(ignored))
-        || path.iter().any(|name| IGNORED_FOLDER_NAMES.iter().any(|ignored| name == *ignored))
+    IGNORED_PATHS.iter().any(|ignored| path.starts_with(ignored))
+        || path.iter().any(|name| IGNORED_DIR_NAMES.iter().any(|ignored| name == *ignored))
 }
 
 /// Reports the files that the stack does not provide. `has_own_files` is true if the stack comes from the project's own
 /// Compose files, which declare all its secrets and configs.
-pub fn remarks(
+pub fn report_layer_files(
     application: &Application,
-    docker: &Snapshot,
+    docker: &DockerSnapshot,
     stack: &Stack,
     has_own_files: bool,
-) -> Vec<Remark> {
-    let weight = if has_own_files { Weight::Note } else { Weight::Difference };
-    let mut remarks = Vec::new();
-    for Member { id, name, key, .. } in &application.members {
+) -> Vec<Diagnostic> {
+    let severity = if has_own_files { Severity::Note } else { Severity::Difference };
+    let mut diagnostics = Vec::new();
+    for ApplicationMember { id, name, key, .. } in &application.members {
         let Some(service) = stack.services.iter().find(|service| service.key == *key) else {
             continue;
         };
@@ -97,11 +104,11 @@ pub fn remarks(
                     "Docker did not list the files that {name} has outside its mounts, which do not move; check them \
                      with `docker diff {name}` ({error})"
                 );
-                remarks.push(Remark::new(weight, &path, text));
+                diagnostics.push(Diagnostic::new(severity, &path, text));
                 continue;
             }
         };
-        let lost = files.iter().map(String::as_str).filter(|file| !provides(service, file));
+        let lost = files.iter().map(String::as_str).filter(|file| !mounts_file_at(service, file));
         let (secrets, others): (Vec<&str>, Vec<&str>) =
             lost.partition(|file| !has_own_files && is_secret(Path::new(*file)));
         for secret in secrets {
@@ -109,22 +116,22 @@ pub fn remarks(
                 "{secret} was copied into {name} and would be missing here; fetch it with `docker cp {name}:{secret} \
                  FILE` and add it under `secrets` in this file, or delete it in the container"
             );
-            remarks.push(Remark::blocking(&path, text));
+            diagnostics.push(Diagnostic::blocking(&path, text));
         }
         if !others.is_empty() {
             let text = format!(
                 "{name} has files outside its mounts, which do not move: {}; `docker diff {name}` lists all, and \
                  `docker cp` fetches those that the service needs",
-                shortened(&others.join(", "), LIST_CHARS_MAX)
+                shortened(&others.join(", "), MAX_FILE_LIST_CHARS)
             );
-            remarks.push(Remark::new(weight, &path, text));
+            diagnostics.push(Diagnostic::new(severity, &path, text));
         }
     }
-    remarks
+    diagnostics
 }
 
 /// Whether the service gets a secret or config at this path.
-fn provides(service: &StackService, path: &str) -> bool {
-    let options = container(service).and_then(|container| container.options.as_ref());
+fn mounts_file_at(service: &StackService, path: &str) -> bool {
+    let options = container_spec(service).and_then(|container| container.options.as_ref());
     options.is_some_and(|options| options.files.iter().any(|file| file.target == path))
 }

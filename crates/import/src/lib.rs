@@ -1,15 +1,17 @@
-//! Turns what runs on Docker into Compose files, and moves it into a cluster and back.
+//! Converts applications that run on Docker to Compose files, and migrates them into a cluster and back.
 //!
-//! *Flow.* [`engine`] speaks to Docker, and [`Snapshot`] holds what it answered. [`applications`] divides that into
-//! stacks, Compose projects and single services and containers. A [`Draft`] is the Compose tree of one, with remarks on
-//! what the tree cannot say. [`files`] writes it, or finds a project's own files. [`Review`] reads those again, and
-//! makes findings with file and line of all remarks, notices and refusals. [`procedure`] moves an application into a
-//! cluster and back, with the decisions of [`moving`].
+//! *Flow.* [`engine`] is the Docker API client, and [`DockerSnapshot`] holds the state that it read.
+//! [`group_applications`] groups that state into stacks, Compose projects, and standalone services and containers. A
+//! [`ComposeDraft`] is the Compose tree of one application, with diagnostics for the settings that Compose cannot
+//! express. [`files`] writes the draft, or finds a project's own files. [`ComposeReview`] parses the files again, and
+//! turns all diagnostics, notices and errors into findings with a file and line. [`procedure`] migrates an application
+//! into a cluster and back, using the planning logic in [`migration`].
 //!
-//! *Guarantee.* No setting is lost in silence. Fields are taken out of Docker's JSON as they are carried or found to
-//! be a default, and whatever is left and set becomes a finding: so does a field that a later Docker adds.
+//! *Guarantee.* No setting is dropped silently. Each field is removed from Docker's JSON when it is converted or
+//! recognized as a default. Every remaining field that is set becomes a finding, including fields that a future Docker
+//! release adds.
 //!
-//! What never lives here: flags and printing.
+//! Flag parsing and output formatting do not belong in this crate.
 
 mod application;
 pub mod digests;
@@ -17,26 +19,27 @@ mod disk;
 mod draft;
 mod drift;
 pub mod engine;
+mod external_deps;
 mod fields;
 pub mod files;
 mod group;
 mod layer_files;
-pub mod moving;
-mod neighbours;
+pub mod migration;
 pub mod procedure;
 mod review;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod unmounted;
+mod unmounted_volumes;
 
 pub use application::{
-    Application, Finding, Holder, Image, Kind, Member, Object, Topic, Volume, Weight,
+    Application, ApplicationKind, ApplicationMember, DockerImage, DockerObject, DockerVolume,
+    Finding, FindingTopic, Severity, VolumeLocation,
 };
-pub use draft::Draft;
-pub use draft::daemon::shifts_owners;
-pub use draft::subnets::carried_subnets;
-pub use group::applications;
-pub use review::Review;
-pub use snapshot::{Snapshot, Swarm};
+pub use draft::ComposeDraft;
+pub use draft::daemon::uid_remap_reason;
+pub use draft::subnets::preserved_subnets;
+pub use group::group_applications;
+pub use review::ComposeReview;
+pub use snapshot::{DockerSnapshot, SwarmStatus};

@@ -1,184 +1,227 @@
-//! From an application's files, read again, to its findings.
+//! Parses an application's Compose files again, and produces the findings of the report.
 //!
-//! `stack deploy` stops at the first thing that it refuses. So each refused part is taken out of the tree, and the
-//! rest is read again, until the report has them all.
+//! `stack deploy` stops at the first error. To report all errors, the review removes each rejected node from the tree
+//! and parses the remainder again.
 
 use cluster_compose::stack::Stack;
-use cluster_compose::{Node, Problem, SourcePlace, Unset, Value};
+use cluster_compose::{ComposeError, SourceLocation, UnsetVariable, YamlNode, YamlValue};
 use cluster_input::quote::one_line;
 
-use crate::draft::Remark;
-use crate::drift::{self, Side};
-use crate::files::Origin;
-use crate::tree::{block, nearest};
+use crate::draft::Diagnostic;
+use crate::drift::{self, ParsedStack};
+use crate::files::FileOrigin;
+use crate::tree::{deepest_match, yaml_map};
 use crate::{
-    Application, Draft, Finding, Snapshot, Topic, Weight, layer_files, neighbours, unmounted,
+    Application, ComposeDraft, DockerSnapshot, Finding, FindingTopic, Severity, external_deps,
+    layer_files, unmounted_volumes,
 };
 
-const REFUSALS_MAX: usize = 200;
+const MAX_PARSE_ERRORS: usize = 200;
 
-pub struct Review<'a> {
-    pub docker: &'a Snapshot,
+pub struct ComposeReview<'a> {
+    pub docker: &'a DockerSnapshot,
     /// All applications, with their members.
-    pub all: &'a [Application],
-    pub draft: &'a Draft,
-    pub origin: &'a Origin,
-    /// The variables that the files use without having them.
-    pub unset: &'a [Unset],
+    pub all_applications: &'a [Application],
+    pub draft: &'a ComposeDraft,
+    pub origin: &'a FileOrigin,
+    /// The variables that the files use but that are not set.
+    pub unset_variables: &'a [UnsetVariable],
 }
 
-impl Review<'_> {
-    /// Gives the application the profiles that its containers were started with.
-    pub fn choose_profiles(application: &mut Application, root: &Node) {
-        application.profiles = drift::profiles(application, root);
+impl ComposeReview<'_> {
+    /// Sets the application's profiles to the profiles that its containers were started with.
+    pub fn choose_profiles(application: &mut Application, root: &YamlNode) {
+        application.profiles = drift::required_profiles(application, root);
     }
 
-    /// For files that cannot even be loaded.
-    pub fn refuse(application: &mut Application, message: &str) {
-        application.findings = vec![of_reader(application, Weight::NeedsYou, message)];
+    /// Replaces the application's findings with one blocking error, for example if its files cannot be loaded.
+    pub fn record_error(application: &mut Application, message: &str) {
+        application.findings = vec![finding_from_message(application, Severity::NeedsYou, message)];
     }
 
-    /// Gives the application its findings. `read` reads a tree as `stack deploy` does, or returns its refusal.
-    pub fn judge(
+    /// Sets the application's findings. `parse` converts a tree to a stack as `stack deploy` does.
+    pub fn collect_findings(
         &self,
         application: &mut Application,
-        root: &Node,
-        mut read: impl FnMut(&Node) -> Result<Stack, Problem>,
+        root: &YamlNode,
+        mut parse: impl FnMut(&YamlNode) -> Result<Stack, ComposeError>,
     ) {
-        let is_project = *self.origin == Origin::Project;
-        let (stack, refusals) = read_all(root, &mut read);
-        let mut remarks = self.draft.remarks.clone();
-        remarks.retain(|remark| !(is_project && remark.is_of_tree));
-        remarks.extend(self.remark_on_origin());
-        let mut of_files: Vec<Finding> =
-            refusals.iter().map(|it| of_reader(application, Weight::NeedsYou, it)).collect();
+        let is_project = *self.origin == FileOrigin::Project;
+        let (stack, errors) = parse_leniently(root, &mut parse);
+        let mut diagnostics = self.draft.diagnostics.clone();
+        diagnostics.retain(|diagnostic| !(is_project && diagnostic.generated_only));
+        diagnostics.extend(self.origin_diagnostic());
+        let mut file_findings: Vec<Finding> = errors
+            .iter()
+            .map(|message| finding_from_message(application, Severity::NeedsYou, message))
+            .collect();
         let mut has_drifted = false;
         if let Some(stack) = &stack {
-            let missing = stack.missing.iter().map(|it| (Weight::NeedsYou, it.to_string()));
-            let notices = stack.notices.iter().map(|it| match it.at.as_str() {
-                "" => (Weight::Note, it.effect.clone()),
-                at => (Weight::Difference, format!("{at}: {}", it.effect)),
+            let missing = stack.missing.iter().map(|item| (Severity::NeedsYou, item.to_string()));
+            let notices = stack.notices.iter().map(|item| match item.location.as_str() {
+                "" => (Severity::Note, item.message.clone()),
+                at => (Severity::Difference, format!("{at}: {}", item.message)),
             });
-            of_files.extend(
-                missing.chain(notices).map(|(weight, it)| of_reader(application, weight, &it)),
+            file_findings.extend(
+                missing.chain(notices).map(|(severity, message)| {
+                    finding_from_message(application, severity, &message)
+                }),
             );
-            remarks.extend(neighbours::remarks_on_stack(application, root, stack));
-            remarks.extend(layer_files::remarks(application, self.docker, stack, is_project));
-            if is_project && let Some((running, tree)) = self.running(&mut read) {
+            diagnostics.extend(external_deps::report_host_dependencies(application, root, stack));
+            diagnostics.extend(layer_files::report_layer_files(
+                application,
+                self.docker,
+                stack,
+                is_project,
+            ));
+            if is_project && let Some((running, tree)) = self.running_stack(&mut parse) {
                 let (running, files) =
-                    (Side { root: &tree, stack: &running }, Side { root, stack });
-                let drift = drift::remarks(application, self.docker, running, files);
-                has_drifted = drift.iter().any(|it| it.topic == Topic::Drift);
-                remarks.extend(drift);
+                    (ParsedStack { root: &tree, stack: &running }, ParsedStack { root, stack });
+                let drift = drift::report_drift(application, self.docker, running, files);
+                has_drifted = drift.iter().any(|entry| entry.topic == FindingTopic::Drift);
+                diagnostics.extend(drift);
             }
             if is_project {
-                unmounted::add_volumes(application, self.docker, root, stack, &mut remarks);
+                unmounted_volumes::add_volumes(
+                    application,
+                    self.docker,
+                    root,
+                    stack,
+                    &mut diagnostics,
+                );
             }
         }
-        // Compose may have had them from a shell, and an empty password or path must not move in.
-        let weight = if has_drifted { Weight::NeedsYou } else { Weight::Difference };
-        let unset = self.unset.iter().map(|it| format!("{}: {}", it.place, it.effect()));
-        of_files.extend(unset.map(|it| of_reader(application, weight, &it)));
-        remarks.extend(neighbours::remarks(application, self.all, self.docker, root));
-        let mut findings: Vec<Finding> =
-            remarks.iter().map(|it| of_remark(application, root, it)).collect();
-        // The remark on Docker's socket says more than the notice on its line.
-        of_files.retain(|notice| {
-            let is_there = |it: &Finding| {
-                (&it.file, it.line) == (&notice.file, notice.line)
-                    && it.topic == Topic::DockerSocket
+        // Compose may have read these variables from the shell, and the application must not migrate with an empty
+        // password or path.
+        let severity = if has_drifted { Severity::NeedsYou } else { Severity::Difference };
+        let unset = self
+            .unset_variables
+            .iter()
+            .map(|variable| format!("{}: {}", variable.location, variable.message()));
+        file_findings
+            .extend(unset.map(|message| finding_from_message(application, severity, &message)));
+        diagnostics.extend(external_deps::report_shared_objects(
+            application,
+            self.all_applications,
+            self.docker,
+            root,
+        ));
+        let mut findings: Vec<Finding> = diagnostics
+            .iter()
+            .map(|entry| finding_from_diagnostic(application, root, entry))
+            .collect();
+        // The diagnostic about the Docker socket is more detailed than the parser's notice for the same line.
+        file_findings.retain(|notice| {
+            let is_socket_finding = |finding: &Finding| {
+                (&finding.file, finding.line) == (&notice.file, notice.line)
+                    && finding.topic == FindingTopic::DockerSocket
             };
-            notice.blocks || !findings.iter().any(is_there)
+            notice.blocks || !findings.iter().any(is_socket_finding)
         });
-        findings.splice(..0, of_files);
-        findings.sort_by_key(|it| {
-            (std::cmp::Reverse(it.weight), it.file.clone(), it.line, it.text.clone())
+        findings.splice(..0, file_findings);
+        findings.sort_by_key(|finding| {
+            (
+                std::cmp::Reverse(finding.weight),
+                finding.file.clone(),
+                finding.line,
+                finding.text.clone(),
+            )
         });
         findings.dedup();
         application.findings = findings;
     }
 
-    /// What the containers of a project would be as a stack.
-    fn running(
+    /// Converts the draft of a project's current containers to a stack, for drift detection.
+    fn running_stack(
         &self,
-        read: &mut impl FnMut(&Node) -> Result<Stack, Problem>,
-    ) -> Option<(Stack, Node)> {
-        let source = cluster_compose::Source {
+        parse: &mut impl FnMut(&YamlNode) -> Result<Stack, ComposeError>,
+    ) -> Option<(Stack, YamlNode)> {
+        let source = cluster_compose::ComposeSource {
             name: "running".to_owned(),
             text: cluster_compose::emit(&self.draft.root),
         };
-        let outside =
-            cluster_compose::Outside { variables: &|_| None, read: &|_| Err(String::new()) };
-        let mut root = cluster_compose::load(&[source], &outside).ok()?.root;
-        // Mounts are compared with Docker's own list, so no folder has to be read for them.
+        let load_context = cluster_compose::LoadContext {
+            variables: &|_| None,
+            read_file: &|_| Err(String::new()),
+        };
+        let mut root = cluster_compose::load(&[source], &load_context).ok()?.root;
+        // Mounts are compared with Docker's mount list, so remove them to avoid reading their directories.
         let services = root.map_mut()?.get_mut("services")?.map_mut()?;
         services
             .iter_mut()
-            .filter_map(|(_, it)| it.map_mut())
-            .for_each(|it| drop(it.remove("volumes")));
-        Some((read_all(&root, read).0?, root))
+            .filter_map(|(_, service)| service.map_mut())
+            .for_each(|service| drop(service.remove("volumes")));
+        Some((parse_leniently(&root, parse).0?, root))
     }
 
-    fn remark_on_origin(&self) -> Option<Remark> {
+    fn origin_diagnostic(&self) -> Option<Diagnostic> {
         match self.origin {
-            Origin::Project | Origin::Written => None,
-            Origin::Edited => {
-                Some(Remark::new(Weight::Note, &[], "you edited this file, so it was kept"))
+            FileOrigin::Project | FileOrigin::Generated => None,
+            FileOrigin::Edited => {
+                Some(Diagnostic::new(Severity::Note, &[], "you edited this file, so it was kept"))
             }
-            Origin::Outdated(fresh) => {
+            FileOrigin::Outdated(regenerated) => {
                 let text = format!(
                     "you edited this file, so it was kept, but Docker has changed since: compare it with {}, and \
                      copy the first line when they agree",
-                    fresh.display()
+                    regenerated.display()
                 );
-                Some(Remark::new(Weight::NeedsYou, &[], text))
+                Some(Diagnostic::new(Severity::NeedsYou, &[], text))
             }
         }
     }
 }
 
-/// The stack without what is refused, if anything is left, and the refusals.
-fn read_all(
-    root: &Node,
-    read: &mut impl FnMut(&Node) -> Result<Stack, Problem>,
+/// Returns the stack without its rejected nodes, if the remainder can be parsed, and all error messages.
+fn parse_leniently(
+    root: &YamlNode,
+    parse: &mut impl FnMut(&YamlNode) -> Result<Stack, ComposeError>,
 ) -> (Option<Stack>, Vec<String>) {
-    let (mut root, mut refusals, mut gone) = (root.clone(), Vec::new(), Vec::new());
-    for _ in 0..REFUSALS_MAX {
-        let refusal = match read(&root) {
-            Ok(stack) => return (Some(stack), refusals),
-            Err(refusal) => refusal,
+    let (mut root, mut errors, mut removed_services) = (root.clone(), Vec::new(), Vec::new());
+    for _ in 0..MAX_PARSE_ERRORS {
+        let error = match parse(&root) {
+            Ok(stack) => return (Some(stack), errors),
+            Err(error) => error,
         };
-        let is_cut = cut(&mut root, &refusal.place, &mut gone);
-        // A reference to a service that was cut earlier is no mistake in the file.
-        if refusal.absent_service.as_ref().is_none_or(|key| !gone.contains(key)) {
-            refusals.push(refusal.to_string());
+        let is_removed = remove_node(&mut root, &error.location, &mut removed_services);
+        // A reference to a service that an earlier iteration removed is not an error in the file.
+        if error.absent_service.as_ref().is_none_or(|key| !removed_services.contains(key)) {
+            errors.push(error.to_string());
         }
-        if !is_cut {
+        if !is_removed {
             break;
         }
     }
-    refusals.push("the rest is checked once that is changed".to_owned());
-    (None, refusals)
+    errors.push("the rest is checked once that is changed".to_owned());
+    (None, errors)
 }
 
-/// Takes out what begins on a line. `gone` gets the keys of services that go as a whole.
-fn cut(root: &mut Node, place: &SourcePlace, gone: &mut Vec<String>) -> bool {
-    let is_it = |node: &Node| node.place == *place;
+/// Removes the node that starts at `location`, and returns whether it was found. If a whole service is removed, its key
+/// is added to `removed_services`.
+fn remove_node(
+    root: &mut YamlNode,
+    location: &SourceLocation,
+    removed_services: &mut Vec<String>,
+) -> bool {
+    let is_target = |node: &YamlNode| node.location == *location;
     for (section, objects) in root.map_mut().into_iter().flat_map(|root| root.iter_mut()) {
         let Some(objects) = objects.map_mut() else { continue };
-        let is_whole = |node: &Node| {
-            is_it(node) || node.map().and_then(|it| it.get("image")).is_some_and(is_it)
+        let is_object_rejected = |node: &YamlNode| {
+            is_target(node) || node.map().and_then(|map| map.get("image")).is_some_and(is_target)
         };
-        let whole = objects.iter().find(|(_, node)| is_whole(node)).map(|(key, _)| key.to_owned());
-        match whole {
+        let rejected_key = objects
+            .iter()
+            .find(|(_, node)| is_object_rejected(node))
+            .map(|(key, _)| key.to_owned());
+        match rejected_key {
             Some(key) if section == "services" => {
                 objects.remove(&key);
-                gone.push(key);
+                removed_services.push(key);
                 return true;
             }
-            // Services name it, so something stays in its place.
-            Some(key) => objects.put(key, block().flag("external", true).done()),
-            None if objects.iter_mut().any(|(_, node)| cut_below(node, &is_it)) => {}
+            // Services refer to this object, so replace it with an external placeholder.
+            Some(key) => objects.insert(key, yaml_map().flag("external", true).build()),
+            None if objects.iter_mut().any(|(_, node)| remove_descendant(node, &is_target)) => {}
             None => continue,
         }
         return true;
@@ -186,17 +229,19 @@ fn cut(root: &mut Node, place: &SourcePlace, gone: &mut Vec<String>) -> bool {
     false
 }
 
-fn cut_below(node: &mut Node, is_it: &impl Fn(&Node) -> bool) -> bool {
+fn remove_descendant(node: &mut YamlNode, is_target: &impl Fn(&YamlNode) -> bool) -> bool {
     match &mut node.value {
-        Value::Map(map) => {
-            let key = map.iter().find(|(_, node)| is_it(node)).map(|(key, _)| key.to_owned());
+        YamlValue::YamlMap(map) => {
+            let key = map.iter().find(|(_, node)| is_target(node)).map(|(key, _)| key.to_owned());
             key.and_then(|key| map.remove(&key)).is_some()
-                || map.iter_mut().any(|(_, it)| cut_below(it, is_it))
+                || map.iter_mut().any(|(_, child)| remove_descendant(child, is_target))
         }
-        // An item goes as a whole: without a part it would be refused for that.
-        Value::List(items) => {
-            let place = items.iter_mut().position(|it| is_it(it) || cut_below(it, is_it));
-            place.map(|place| items.remove(place)).is_some()
+        // Remove the whole list item, because an item with a missing field would cause another error.
+        YamlValue::List(items) => {
+            let index = items
+                .iter_mut()
+                .position(|child| is_target(child) || remove_descendant(child, is_target));
+            index.map(|index| items.remove(index)).is_some()
         }
         _ => false,
     }
@@ -214,49 +259,53 @@ fn first_file(application: &Application) -> String {
     application.files.first().map(|file| file.display().to_string()).unwrap_or_default()
 }
 
-/// A refusal or a notice of `stack deploy`.
-fn of_reader(application: &Application, weight: Weight, message: &str) -> Finding {
+/// Converts an error or a notice from the `stack deploy` parser to a finding.
+fn finding_from_message(application: &Application, severity: Severity, message: &str) -> Finding {
     let first = first_file(application);
     let (file, line, text) = split_location(message).unwrap_or((&first, 1, message));
-    let is_of = |key: &&str| {
+    let is_subject = |key: &&str| {
         let rest = text.strip_prefix("services.").and_then(|rest| rest.strip_prefix(key));
         rest.is_some_and(|rest| rest.starts_with(['.', ':']))
     };
-    let service = application.keys().into_iter().rfind(is_of).map(str::to_owned);
+    let service = application.service_keys().into_iter().rfind(is_subject).map(str::to_owned);
     Finding {
-        weight,
-        blocks: weight == Weight::NeedsYou,
+        weight: severity,
+        blocks: severity == Severity::NeedsYou,
         service,
         file: file.to_owned(),
         line,
         text: one_line(text),
-        topic: Topic::Other,
+        topic: FindingTopic::Other,
     }
 }
 
-fn of_remark(application: &Application, root: &Node, remark: &Remark) -> Finding {
-    let (steps, node) = nearest(root, &remark.path);
-    let (file, line) = match steps {
+fn finding_from_diagnostic(
+    application: &Application,
+    root: &YamlNode,
+    diagnostic: &Diagnostic,
+) -> Finding {
+    let (depth, node) = deepest_match(root, &diagnostic.path);
+    let (file, line) = match depth {
         0 => (first_file(application), 1),
-        _ => (node.place.file.to_string(), u32::try_from(node.place.line).unwrap_or(1)),
+        _ => (node.location.file.to_string(), u32::try_from(node.location.line).unwrap_or(1)),
     };
-    let service = match remark.path.as_slice() {
+    let service = match diagnostic.path.as_slice() {
         [section, key, ..] if section == "services" => Some(key.clone()),
         _ => None,
     };
-    // The line shows the rest.
-    let shown = &remark.path[..remark.path.len().min(steps.clamp(2, 3))];
-    let text = match shown.len() {
-        0 | 1 => remark.text.clone(),
-        _ => format!("{}: {}", shown.join("."), remark.text),
+    // Show only the start of the key path, because the line number identifies the rest.
+    let path_prefix = &diagnostic.path[..diagnostic.path.len().min(depth.clamp(2, 3))];
+    let text = match path_prefix.len() {
+        0 | 1 => diagnostic.text.clone(),
+        _ => format!("{}: {}", path_prefix.join("."), diagnostic.text),
     };
     Finding {
-        weight: remark.weight,
-        blocks: remark.blocks,
+        weight: diagnostic.severity,
+        blocks: diagnostic.blocks,
         service,
         file,
         line,
         text: one_line(&text),
-        topic: remark.topic.clone(),
+        topic: diagnostic.topic.clone(),
     }
 }

@@ -1,21 +1,21 @@
-//! All that the import knows of Docker, read with `GET` alone.
+//! A snapshot of the Docker state that the import needs, read with `GET` requests only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use crate::engine::{Error, Reader, escaped};
-use crate::fields::{items, text};
-use crate::group::PROJECT;
+use crate::engine::{DockerReader, EngineError, percent_encode};
+use crate::fields::{json_array, json_str};
+use crate::group::PROJECT_LABEL;
 use crate::layer_files::written_files;
 
-const REQUESTS_AT_ONCE: usize = 8;
-/// Only the containers of a Swarm's tasks have it.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
+/// A label that only the containers of Swarm tasks have.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 #[derive(Clone, Debug, Default)]
-pub struct Snapshot {
+pub struct DockerSnapshot {
     pub info: Value,
     pub services: Vec<Value>,
     pub tasks: Vec<Value>,
@@ -23,34 +23,41 @@ pub struct Snapshot {
     pub secrets: Vec<Value>,
     pub configs: Vec<Value>,
     pub networks: Vec<Value>,
-    /// Of the machine behind the socket, as are containers and images.
+    /// The volumes of the connected daemon's host. Containers and images are also limited to that host.
     pub volumes: Vec<Value>,
-    /// Without those of tasks.
+    /// The containers that do not belong to Swarm tasks.
     pub containers: Vec<Value>,
-    /// The files that containers have outside their mounts, or why Docker did not list them, by the containers' ids.
+    /// By container ID: the files in the container's writable layer, or the error from listing them.
     pub layer_files: BTreeMap<String, Result<Vec<String>, String>>,
-    /// By each name and id that a service or container uses.
+    /// The images, keyed by each name and ID that a service or container refers to.
     pub images: BTreeMap<String, Value>,
 }
 
-/// What the machine behind the socket is to a Swarm.
+/// The Swarm membership of the connected Docker daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Swarm {
+pub enum SwarmStatus {
     None,
     Manager,
-    /// With the addresses of its managers.
+    /// A worker node, with the addresses of its managers.
     Worker(Vec<String>),
     Locked,
-    /// With Docker's words for it.
-    Unwell(String),
+    /// Any other state, with the state and the error that Docker reports.
+    Unhealthy(String),
 }
 
-impl Snapshot {
-    pub async fn read(docker: &Reader) -> Result<Self, Error> {
-        let list = async |path: &str| Ok::<_, Error>(items(&docker.get(path).await?).to_vec());
-        let mut all = Self { info: docker.get("/info").await?, ..Self::default() };
-        if all.swarm() == Swarm::Manager {
-            (all.services, all.tasks, all.nodes, all.secrets, all.configs) = futures::try_join!(
+impl DockerSnapshot {
+    pub async fn read(docker: &DockerReader) -> Result<Self, EngineError> {
+        let list =
+            async |path: &str| Ok::<_, EngineError>(json_array(&docker.get(path).await?).to_vec());
+        let mut snapshot = Self { info: docker.get("/info").await?, ..Self::default() };
+        if snapshot.swarm_status() == SwarmStatus::Manager {
+            (
+                snapshot.services,
+                snapshot.tasks,
+                snapshot.nodes,
+                snapshot.secrets,
+                snapshot.configs,
+            ) = futures::try_join!(
                 list("/services"),
                 list("/tasks"),
                 list("/nodes"),
@@ -63,109 +70,141 @@ impl Snapshot {
             list("/networks"),
             docker.get("/volumes")
         )?;
-        all.networks = networks;
-        all.volumes = items(&volumes["Volumes"]).to_vec();
+        snapshot.networks = networks;
+        snapshot.volumes = json_array(&volumes["Volumes"]).to_vec();
 
-        let own = containers.iter().filter(|one| one["Labels"][TASK_LABEL].is_null());
-        let containers = each(docker, "/containers/", own.map(|one| text(&one["Id"])), "/json");
-        all.containers = containers.await?.into_values().collect();
-        add_given_macs(docker, &mut all.containers).await;
-        all.layer_files = layer_files(docker, &all.containers).await;
+        let non_task = containers.iter().filter(|json| json["Labels"][TASK_LABEL].is_null());
+        let containers = inspect_all(
+            docker,
+            "/containers/",
+            non_task.map(|json| json_str(&json["Id"])),
+            "/json",
+        );
+        snapshot.containers = containers.await?.into_values().collect();
+        add_user_mac_addresses(docker, &mut snapshot.containers).await;
+        snapshot.layer_files = list_layer_files(docker, &snapshot.containers).await;
 
-        // The list lacks the Swarm's own ids of `host` and `bridge`.
-        let wanted = all.services.iter().flat_map(attachments).map(|one| text(&one["Target"]));
-        let lacking = each(docker, "/networks/", wanted.filter(|id| all.network(id).is_none()), "");
-        for (id, mut network) in lacking.await? {
+        // The network list lacks the Swarm-scoped IDs of `host` and `bridge`.
+        let referenced =
+            snapshot.services.iter().flat_map(attachments).map(|json| json_str(&json["Target"]));
+        let missing = inspect_all(
+            docker,
+            "/networks/",
+            referenced.filter(|id| snapshot.network(id).is_none()),
+            "",
+        );
+        for (id, mut network) in missing.await? {
             if let Some(fields) = network.as_object_mut() {
                 fields.insert("Id".to_owned(), id.into());
             }
-            all.networks.push(network);
+            snapshot.networks.push(network);
         }
 
-        let of_services = all.services.iter().map(|one| &container_spec(one)["Image"]);
-        let of_containers =
-            all.containers.iter().flat_map(|one| [&one["Image"], &one["Config"]["Image"]]);
-        all.images =
-            each(docker, "/images/", of_services.chain(of_containers).map(text), "/json").await?;
-        Ok(all)
+        let service_images = snapshot.services.iter().map(|json| &container_spec(json)["Image"]);
+        let container_images =
+            snapshot.containers.iter().flat_map(|json| [&json["Image"], &json["Config"]["Image"]]);
+        snapshot.images = inspect_all(
+            docker,
+            "/images/",
+            service_images.chain(container_images).map(json_str),
+            "/json",
+        )
+        .await?;
+        Ok(snapshot)
     }
 
-    pub fn swarm(&self) -> Swarm {
+    pub fn swarm_status(&self) -> SwarmStatus {
         let swarm = &self.info["Swarm"];
-        match text(&swarm["LocalNodeState"]) {
-            "" | "inactive" => Swarm::None,
-            "locked" => Swarm::Locked,
-            "active" if swarm["ControlAvailable"] == true => Swarm::Manager,
+        match json_str(&swarm["LocalNodeState"]) {
+            "" | "inactive" => SwarmStatus::None,
+            "locked" => SwarmStatus::Locked,
+            "active" if swarm["ControlAvailable"] == true => SwarmStatus::Manager,
             "active" => {
-                let managers = items(&swarm["RemoteManagers"]).iter();
-                Swarm::Worker(managers.map(|one| text(&one["Addr"]).to_owned()).collect())
+                let managers = json_array(&swarm["RemoteManagers"]).iter();
+                SwarmStatus::Worker(
+                    managers.map(|manager| json_str(&manager["Addr"]).to_owned()).collect(),
+                )
             }
-            state => Swarm::Unwell(format!("{state} {}", text(&swarm["Error"])).trim().to_owned()),
+            state => SwarmStatus::Unhealthy(
+                format!("{state} {}", json_str(&swarm["Error"])).trim().to_owned(),
+            ),
         }
     }
 
-    /// That of the machine behind the socket.
+    /// Returns the hostname of the connected daemon's host.
     pub fn hostname(&self) -> &str {
-        text(&self.info["Name"])
+        json_str(&self.info["Name"])
     }
 
     pub(crate) fn network(&self, id_or_name: &str) -> Option<&Value> {
-        let by = |key: &str| self.networks.iter().find(|one| one[key] == id_or_name);
-        by("Id").or_else(|| by("Name"))
+        let find_by = |key: &str| self.networks.iter().find(|network| network[key] == id_or_name);
+        find_by("Id").or_else(|| find_by("Name"))
     }
 
-    /// The ids of the services and the running containers in a network.
+    /// Returns the IDs of the services and running containers that are attached to a network.
     pub(crate) fn users_of_network(&self, network: &Value) -> impl Iterator<Item = &str> {
-        let is_it =
-            |one: &Value| one["Target"] == network["Id"] || one["Target"] == network["Name"];
-        let services = self.services.iter().filter(move |it| attachments(it).iter().any(is_it));
-        let containers = self.containers.iter().filter(|it| {
-            it["State"]["Running"] == true
-                && it["NetworkSettings"]["Networks"][text(&network["Name"])].is_object()
+        let is_attached = |attachment: &Value| {
+            attachment["Target"] == network["Id"] || attachment["Target"] == network["Name"]
+        };
+        let services =
+            self.services.iter().filter(move |json| attachments(json).iter().any(is_attached));
+        let containers = self.containers.iter().filter(|json| {
+            json["State"]["Running"] == true
+                && json["NetworkSettings"]["Networks"][json_str(&network["Name"])].is_object()
         });
-        services.map(|it| text(&it["ID"])).chain(containers.map(|it| text(&it["Id"])))
+        services
+            .map(|json| json_str(&json["ID"]))
+            .chain(containers.map(|json| json_str(&json["Id"])))
     }
 
-    /// The same for a volume's name.
+    /// Returns the IDs of the services and running containers that mount the named volume.
     pub(crate) fn users_of_volume(&self, name: &str) -> impl Iterator<Item = &str> {
-        let has = move |it: &Value, key: &str| {
-            items(&it["Mounts"]).iter().any(|mount| mount[key] == name)
+        let mounts_volume = move |json: &Value, key: &str| {
+            json_array(&json["Mounts"]).iter().any(|mount| mount[key] == name)
         };
-        let services = self.services.iter().filter(move |it| has(container_spec(it), "Source"));
+        let services =
+            self.services.iter().filter(move |json| mounts_volume(container_spec(json), "Source"));
         let containers = self
             .containers
             .iter()
-            .filter(move |it| it["State"]["Running"] == true && has(it, "Name"));
-        services.map(|it| text(&it["ID"])).chain(containers.map(|it| text(&it["Id"])))
+            .filter(move |json| json["State"]["Running"] == true && mounts_volume(json, "Name"));
+        services
+            .map(|json| json_str(&json["ID"]))
+            .chain(containers.map(|json| json_str(&json["Id"])))
     }
 
     pub(crate) fn volume(&self, name: &str) -> Option<&Value> {
-        self.volumes.iter().find(|one| one["Name"] == name)
+        self.volumes.iter().find(|volume| volume["Name"] == name)
     }
 
     pub(crate) fn node(&self, id: &str) -> Option<&Value> {
-        self.nodes.iter().find(|one| one["ID"] == id)
+        self.nodes.iter().find(|node| node["ID"] == id)
     }
 
-    /// The tasks that had a container with this volume on a node, as far as the Swarm remembers.
-    pub(crate) fn tasks_with(&self, volume: &str, node: &str) -> impl Iterator<Item = &Value> {
+    /// Returns the tasks in the Swarm's task history that had a container with this volume on the given node.
+    pub(crate) fn tasks_with_volume(
+        &self,
+        volume: &str,
+        node: &str,
+    ) -> impl Iterator<Item = &Value> {
         self.tasks.iter().filter(move |task| {
-            let mut mounts = items(&task["Spec"]["ContainerSpec"]["Mounts"]).iter();
+            let mut mounts = json_array(&task["Spec"]["ContainerSpec"]["Mounts"]).iter();
             task["NodeID"] == node
-                && !text(&task["Status"]["ContainerStatus"]["ContainerID"]).is_empty()
+                && !json_str(&task["Status"]["ContainerStatus"]["ContainerID"]).is_empty()
                 && mounts.any(|mount| mount["Type"] == "volume" && mount["Source"] == volume)
         })
     }
 
-    /// With containerd's store, a build drops the image that a container runs. Then its name leads to the one that moves.
-    pub(crate) fn image_of(&self, container: &Value) -> &Value {
-        match self.image(text(&container["Image"])) {
-            Value::Null => self.image(text(&container["Config"]["Image"])),
+    /// Returns a container's image. With the containerd image store, a rebuild deletes that image; the image that now
+    /// has its name is then returned, and is the one that migrates.
+    pub(crate) fn container_image(&self, container: &Value) -> &Value {
+        match self.image(json_str(&container["Image"])) {
+            Value::Null => self.image(json_str(&container["Config"]["Image"])),
             image => image,
         }
     }
 
-    /// `Null` if this machine lacks it.
+    /// Returns an image by name or ID, or `Null` if the local daemon does not have it.
     pub(crate) fn image(&self, name: &str) -> &Value {
         self.images.get(name).unwrap_or(&Value::Null)
     }
@@ -175,62 +214,68 @@ pub fn container_spec(service: &Value) -> &Value {
     &service["Spec"]["TaskTemplate"]["ContainerSpec"]
 }
 
-/// The networks of a service; old clients put them beside the template.
+/// Returns a service's network attachments. Old clients store them next to the task template instead of inside it.
 pub fn attachments(service: &Value) -> &[Value] {
-    match items(&service["Spec"]["TaskTemplate"]["Networks"]) {
-        [] => items(&service["Spec"]["Networks"]),
-        some => some,
+    match json_array(&service["Spec"]["TaskTemplate"]["Networks"]) {
+        [] => json_array(&service["Spec"]["Networks"]),
+        networks => networks,
     }
 }
 
-/// From API 1.52 on, a MAC address that a user gave looks like one that Docker made up.
-async fn add_given_macs(docker: &Reader, containers: &mut [Value]) {
-    let Some(earlier) = docker.down_to(51) else { return };
-    let ids = containers.iter().map(|one| text(&one["Id"]));
-    // A daemon may refuse that version, and then cannot tell.
-    let old = each(&earlier, "/containers/", ids, "/json").await.unwrap_or_default();
+/// Reads user-defined MAC addresses through API 1.51, because later versions do not distinguish them from generated
+/// addresses.
+async fn add_user_mac_addresses(docker: &DockerReader, containers: &mut [Value]) {
+    let Some(older_api) = docker.with_older_api(51) else { return };
+    let ids = containers.iter().map(|json| json_str(&json["Id"]));
+    // If the daemon rejects the older API version, the addresses remain unknown.
+    let old_responses =
+        inspect_all(&older_api, "/containers/", ids, "/json").await.unwrap_or_default();
     for container in containers {
-        let mac = old.get(text(&container["Id"])).and_then(|it| it["Config"].get("MacAddress"));
+        let mac = old_responses
+            .get(json_str(&container["Id"]))
+            .and_then(|json| json["Config"].get("MacAddress"));
         if let (Some(mac), Some(config)) = (mac, container["Config"].as_object_mut()) {
             config.insert("MacAddress".to_owned(), mac.clone());
         }
     }
 }
 
-/// Docker may have to walk a container's whole file system for this, so stopped containers outside projects are skipped,
-/// and a failure does not end the import.
-async fn layer_files(
-    docker: &Reader,
+/// Lists the files in the containers' writable layers. Docker may have to walk a container's whole file system for
+/// this, so stopped containers outside Compose projects are skipped, and a failure does not abort the import.
+async fn list_layer_files(
+    docker: &DockerReader,
     containers: &[Value],
 ) -> BTreeMap<String, Result<Vec<String>, String>> {
     let mut requests = Vec::new();
     for container in containers {
         if container["State"]["Running"] == true
-            || container["Config"]["Labels"][PROJECT].is_string()
+            || container["Config"]["Labels"][PROJECT_LABEL].is_string()
         {
             requests.push(async move {
-                let id = text(&container["Id"]);
-                let changes = docker.get(&format!("/containers/{}/changes", escaped(id))).await;
+                let id = json_str(&container["Id"]);
+                let changes =
+                    docker.get(&format!("/containers/{}/changes", percent_encode(id))).await;
                 let files = changes.map(|changes| written_files(container, &changes));
                 (id.to_owned(), files.map_err(|error| error.to_string()))
             });
         }
     }
-    stream::iter(requests).buffer_unordered(REQUESTS_AT_ONCE).collect().await
+    stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await
 }
 
-/// Objects by their names, without those that Docker does not have.
-async fn each(
-    docker: &Reader,
-    before: &str,
+/// Inspects objects concurrently and returns them by name. Objects that Docker does not have are omitted.
+async fn inspect_all(
+    docker: &DockerReader,
+    path_prefix: &str,
     names: impl Iterator<Item = &str>,
-    after: &str,
-) -> Result<BTreeMap<String, Value>, Error> {
+    path_suffix: &str,
+) -> Result<BTreeMap<String, Value>, EngineError> {
     let names: BTreeSet<&str> = names.filter(|name| !name.is_empty()).collect();
-    let one = |name: &str| {
-        let (name, path) = (name.to_owned(), format!("{before}{}{after}", escaped(name)));
-        async move { Ok(docker.find(&path).await?.map(|found| (name, found))) }
+    let inspect = |name: &str| {
+        let (name, path) =
+            (name.to_owned(), format!("{path_prefix}{}{path_suffix}", percent_encode(name)));
+        async move { Ok(docker.find(&path).await?.map(|object| (name, object))) }
     };
-    let all = stream::iter(names).map(one).buffer_unordered(REQUESTS_AT_ONCE);
-    all.try_filter_map(|found| std::future::ready(Ok(found))).try_collect().await
+    let responses = stream::iter(names).map(inspect).buffer_unordered(MAX_CONCURRENT_REQUESTS);
+    responses.try_filter_map(|object| std::future::ready(Ok(object))).try_collect().await
 }

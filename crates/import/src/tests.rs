@@ -1,4 +1,4 @@
-//! The way from Docker's JSON to findings, without Docker.
+//! Tests of the conversion from Docker's JSON to findings. They need no Docker daemon.
 
 mod containers;
 mod daemons;
@@ -10,57 +10,61 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use cluster_compose::stack::{self, Stack, Surroundings};
-use cluster_compose::{Loaded, Node, Outside, Problem, Source, emit, load};
+use cluster_compose::stack::{self, Stack, StackContext};
+use cluster_compose::{
+    ComposeError, ComposeSource, LoadContext, LoadedProject, YamlNode, emit, load,
+};
 use cluster_pb::types::v1 as pb;
 use serde_json::{Value, json};
 
-use crate::{Application, Draft, Finding, Review, Snapshot, applications};
+use crate::{
+    Application, ComposeDraft, ComposeReview, DockerSnapshot, Finding, group_applications,
+};
 
-/// The manager `one` of a Swarm with the nodes `two` and `three`.
-fn docker() -> Snapshot {
+/// Returns a snapshot of the Swarm manager `one`, whose Swarm also has the nodes `two` and `three`.
+fn base_snapshot() -> DockerSnapshot {
     let node = |id: &str, name: &str| json!({"ID": id, "Description": {"Hostname": name}, "Status": {"Addr": "10.9.0.2"}, "Spec": {"Labels": {"zone": id}}});
     let image = json!({"Id": "sha256:aa", "RepoTags": ["web:1"], "Config": {
         "Env": ["PATH=/bin", "MODE=a"], "Entrypoint": ["/web"], "Cmd": ["run"], "User": "9",
         "Labels": {"maker": "m"}, "ExposedPorts": {"80/tcp": {}},
     }});
-    Snapshot {
+    DockerSnapshot {
         info: json!({"Name": "one", "DockerRootDir": "/var/lib/docker", "CgroupVersion": "2", "Swarm": {"NodeID": "n1"}}),
         nodes: vec![node("n1", "one"), node("n2", "two"), node("n3", "three")],
         networks: vec![
-            json!({"Id": "w1", "Name": "shop_default", "Driver": "overlay", "Labels": {stack::LABEL: "shop"}}),
+            json!({"Id": "w1", "Name": "shop_default", "Driver": "overlay", "Labels": {stack::STACK_LABEL: "shop"}}),
             json!({"Id": "w2", "Name": "back", "Driver": "bridge"}),
         ],
         images: [("web:1".to_owned(), image.clone()), ("sha256:aa".to_owned(), image)].into(),
-        ..Snapshot::default()
+        ..DockerSnapshot::default()
     }
 }
 
-fn merged(mut base: Value, more: Value) -> Value {
-    match more {
+fn merged(mut base: Value, overrides: Value) -> Value {
+    match overrides {
         Value::Object(fields) if base.is_object() => {
             fields
                 .into_iter()
                 .for_each(|(key, value)| base[&key] = merged(base[&key].take(), value));
             base
         }
-        more => more,
+        overrides => overrides,
     }
 }
 
-/// As `docker stack deploy` makes it, with more in its spec.
-fn service(stack: &str, key: &str, more: Value) -> Value {
+/// Returns a service as `docker stack deploy` creates it, with `overrides` merged into its spec.
+fn service(stack: &str, key: &str, overrides: Value) -> Value {
     let spec = json!({
-        "Name": format!("{stack}_{key}"), "Labels": {stack::LABEL: stack}, "Mode": {"Replicated": {"Replicas": 1}},
+        "Name": format!("{stack}_{key}"), "Labels": {stack::STACK_LABEL: stack}, "Mode": {"Replicated": {"Replicas": 1}},
         "TaskTemplate": {"ContainerSpec": {"Image": "web:1"}, "Networks": (stack == "shop").then(|| json!([{"Target": "w1"}]))},
     });
-    json!({"ID": format!("{stack}-{key}"), "Spec": merged(spec, more)})
+    json!({"ID": format!("{stack}-{key}"), "Spec": merged(spec, overrides)})
 }
 
-/// As `docker run web:1` makes it, with more.
-fn container(name: &str, more: Value) -> Value {
+/// Returns a container as `docker run web:1` creates it, with `overrides` merged in.
+fn container(name: &str, overrides: Value) -> Value {
     let id = format!("{name:0<64}");
-    let plain = json!({
+    let defaults = json!({
         "Id": id, "Name": format!("/{name}"), "Image": "sha256:aa", "State": {"Running": true},
         "Config": {
             "Hostname": id[..12], "Image": "web:1", "Env": ["PATH=/bin", "MODE=a"], "Entrypoint": ["/web"],
@@ -72,22 +76,23 @@ fn container(name: &str, more: Value) -> Value {
             "Runtime": "runc", "ConsoleSize": [0, 0], "MaskedPaths": ["/proc/kcore"], "ReadonlyPaths": ["/proc/sys"],
         },
     });
-    merged(plain, more)
+    merged(defaults, overrides)
 }
 
-fn tree_of(files: &[impl AsRef<Path>]) -> Loaded {
-    let source = |path: &Path| Source {
+fn load_files(files: &[impl AsRef<Path>]) -> LoadedProject {
+    let source = |path: &Path| ComposeSource {
         name: path.display().to_string(),
         text: fs::read_to_string(path).unwrap(),
     };
-    let sources: Vec<Source> = files.iter().map(|path| source(path.as_ref())).collect();
-    load(&sources, &Outside { variables: &|_| None, read: &|_| Err(String::new()) }).unwrap()
+    let sources: Vec<ComposeSource> = files.iter().map(|path| source(path.as_ref())).collect();
+    load(&sources, &LoadContext { variables: &|_| None, read_file: &|_| Err(String::new()) })
+        .unwrap()
 }
 
-fn read(application: &Application, root: &Node) -> Result<Stack, Problem> {
-    let around = Surroundings {
+fn parse_stack(application: &Application, root: &YamlNode) -> Result<Stack, ComposeError> {
+    let context = StackContext {
         name: &application.name,
-        folder: application.files[0].parent().unwrap(),
+        dir: application.files[0].parent().unwrap(),
         variables: &|_| None,
         profiles: &application.profiles,
         builds: false,
@@ -96,75 +101,87 @@ fn read(application: &Application, root: &Node) -> Result<Stack, Problem> {
         prunes: false,
         allows_writable_secrets: true,
     };
-    stack::read(root, &around)
+    stack::read(root, &context)
 }
 
-/// One application, as the command imports it into a folder.
-fn import(docker: &Snapshot, name: &str, folder: &Path) -> Application {
-    let all = applications(docker, folder);
-    let mut application = all.iter().find(|it| it.name == name).unwrap().clone();
-    let draft = Draft::of(&mut application, docker);
-    let origin = crate::files::provide(&mut application, &draft.root).unwrap();
-    let Loaded { root, unset } = tree_of(&application.files);
-    Review::choose_profiles(&mut application, &root);
-    let named = application.clone();
-    let review = Review { docker, all: &all, draft: &draft, origin: &origin, unset: &unset };
-    review.judge(&mut application, &root, |root| read(&named, root));
+/// Imports one application into `dir`, as `import docker` does.
+fn import(docker: &DockerSnapshot, name: &str, dir: &Path) -> Application {
+    let all = group_applications(docker, dir);
+    let mut application = all.iter().find(|app| app.name == name).unwrap().clone();
+    let draft = ComposeDraft::from_application(&mut application, docker);
+    let origin = crate::files::prepare_files(&mut application, &draft.root).unwrap();
+    let LoadedProject { root, unset } = load_files(&application.files);
+    ComposeReview::choose_profiles(&mut application, &root);
+    let unreviewed = application.clone();
+    let review = ComposeReview {
+        docker,
+        all_applications: &all,
+        draft: &draft,
+        origin: &origin,
+        unset_variables: &unset,
+    };
+    review.collect_findings(&mut application, &root, |root| parse_stack(&unreviewed, root));
     application
 }
 
-/// What `stack deploy` would send for a service.
-fn deployed(application: &Application, key: &str) -> (pb::ServiceSpec, pb::ContainerSpec) {
-    let stack = read(application, &tree_of(&application.files).root).unwrap();
-    let spec = stack.services.into_iter().find(|it| it.key == key).unwrap().spec;
+/// Returns the specs that `stack deploy` would send for a service.
+fn deployed_spec(application: &Application, key: &str) -> (pb::ServiceSpec, pb::ContainerSpec) {
+    let stack = parse_stack(application, &load_files(&application.files).root).unwrap();
+    let spec = stack.services.into_iter().find(|service| service.key == key).unwrap().spec;
     (spec.clone(), spec.task.unwrap().container.unwrap())
 }
 
-/// The one finding with this text, and the line of its file.
+/// Returns the only finding that contains `needle`, and the text of the line that it points to.
 #[track_caller]
-fn finding<'a>(application: &'a Application, says: &str) -> (&'a Finding, String) {
-    let found: Vec<&Finding> =
-        application.findings.iter().filter(|it| it.text.contains(says)).collect();
-    assert_eq!(found.len(), 1, "{says}: {:#?}", application.findings);
-    let text = fs::read_to_string(&found[0].file).unwrap();
-    (found[0], text.lines().nth(found[0].line as usize - 1).unwrap().trim().to_owned())
+fn finding<'a>(application: &'a Application, needle: &str) -> (&'a Finding, String) {
+    let matching: Vec<&Finding> =
+        application.findings.iter().filter(|candidate| candidate.text.contains(needle)).collect();
+    assert_eq!(matching.len(), 1, "{needle}: {:#?}", application.findings);
+    let text = fs::read_to_string(&matching[0].file).unwrap();
+    (matching[0], text.lines().nth(matching[0].line as usize - 1).unwrap().trim().to_owned())
 }
 
-/// The fields of `whole` without which the file and the remarks stay the same.
-fn without_effect(whole: &Value, with: impl Fn(Value) -> Snapshot) -> Vec<String> {
-    fn leaves(path: &str, value: &Value, all: &mut Vec<String>) {
-        let below = |key: &str| format!("{path}/{}", key.replace('/', "~1"));
+/// Returns the paths of the fields in `sample` whose removal changes neither the generated file nor the diagnostics.
+fn ignored_fields(sample: &Value, build_snapshot: impl Fn(Value) -> DockerSnapshot) -> Vec<String> {
+    fn collect_leaves(path: &str, value: &Value, paths: &mut Vec<String>) {
+        let child_path = |key: &str| format!("{path}/{}", key.replace('/', "~1"));
         match value {
             Value::Object(fields) if !fields.is_empty() => {
-                fields.iter().for_each(|(key, value)| leaves(&below(key), value, all));
+                fields
+                    .iter()
+                    .for_each(|(key, value)| collect_leaves(&child_path(key), value, paths));
             }
             Value::Array(items) if items.iter().all(Value::is_object) => {
-                items
-                    .iter()
-                    .enumerate()
-                    .for_each(|(place, it)| leaves(&below(&place.to_string()), it, all));
+                items.iter().enumerate().for_each(|(index, item)| {
+                    collect_leaves(&child_path(&index.to_string()), item, paths)
+                });
             }
-            _ => all.push(path.to_owned()),
+            _ => paths.push(path.to_owned()),
         }
     }
     let outcome = |json: Value| {
-        let docker = with(json);
-        let mut application = applications(&docker, Path::new("")).remove(0);
-        let draft = Draft::of(&mut application, &docker);
+        let docker = build_snapshot(json);
+        let mut application = group_applications(&docker, Path::new("")).remove(0);
+        let draft = ComposeDraft::from_application(&mut application, &docker);
         (
             emit(&draft.root),
-            draft.remarks,
+            draft.diagnostics,
             format!("{:?}", (application.secrets, application.configs)),
         )
     };
-    let (mut all, full) = (Vec::new(), outcome(whole.clone()));
-    leaves("", whole, &mut all);
-    all.retain(|path| {
-        let mut less = whole.clone();
+    let (mut paths, baseline) = (Vec::new(), outcome(sample.clone()));
+    collect_leaves("", sample, &mut paths);
+    paths.retain(|path| {
+        let mut reduced = sample.clone();
         let (parent, key) = path.rsplit_once('/').unwrap();
-        less.pointer_mut(parent).unwrap().as_object_mut().unwrap().remove(&key.replace("~1", "/"));
-        outcome(less) == full
+        reduced
+            .pointer_mut(parent)
+            .unwrap()
+            .as_object_mut()
+            .unwrap()
+            .remove(&key.replace("~1", "/"));
+        outcome(reduced) == baseline
     });
-    all.sort();
-    all
+    paths.sort();
+    paths
 }

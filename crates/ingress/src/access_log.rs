@@ -1,4 +1,4 @@
-//! The access log: one JSON line a request, in two files of 10 MB.
+//! The access log: one JSON line per request, rotated between two files of 10 MB each.
 //!
 //! ```json
 //! {"time":"2026-01-02T03:04:05.678901Z","host":"a.example.com","route":"*.example.com/api","method":"GET",
@@ -6,17 +6,17 @@
 //!  "task":"k3v9","reason":""}
 //! ```
 //!
-//! `time` is when the request ended, `bytes` counts the response's body, and what is unknown is empty. Query strings
-//! and the keys of deploy hooks are never written.
+//! `time` is the end of the request, `bytes` is the size of the response body, and unknown values are empty. Query
+//! strings and deploy hook keys are never logged.
 
 mod line;
 mod reader;
 mod writer;
 
-pub(crate) use line::Fields;
-pub use reader::{Line, Reader};
-pub(crate) use writer::Writer;
+pub(crate) use line::AccessLogEntry;
+pub use reader::{AccessLogLine, AccessLogReader};
+pub(crate) use writer::AccessLogWriter;
 
-const CURRENT: &str = "access.log";
-const PREVIOUS: &str = "access.log.1";
-const FILE_BYTES: u64 = 10_000_000;
+const CURRENT_FILE: &str = "access.log";
+const ROTATED_FILE: &str = "access.log.1";
+const MAX_FILE_BYTES: u64 = 10_000_000;

@@ -1,4 +1,4 @@
-//! What the proxy needs from its surroundings.
+//! The interface through which the proxy connects to tasks and triggers deployments.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,40 +8,41 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A connection to a task.
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A bidirectional byte stream to a task or a client.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
+/// Cluster operations that the embedding process provides to the proxy.
 #[async_trait]
-pub trait Backends: Send + Sync + 'static {
-    /// Returns once the task has accepted, so after an error nothing was sent. The connection may later carry
-    /// requests of other visitors.
+pub trait ProxyBackends: Send + Sync + 'static {
+    /// Connects to a task. Returns only after the task has accepted the connection, so an error means that no data was
+    /// sent. The connection may be reused for requests of other clients.
     async fn connect(
         &self,
         task: &str,
         port: u16,
-        visitor: SocketAddr,
-    ) -> io::Result<Box<dyn Connection>>;
+        client_address: SocketAddr,
+    ) -> io::Result<Box<dyn ByteStream>>;
 
-    /// Called only with a key that matches the service's digest.
-    async fn deploy(&self, deploy: Deploy) -> DeployOutcome;
+    /// Runs a deploy hook. The proxy calls this only with a key that matches the service's digest.
+    async fn deploy(&self, deploy: DeployHookRequest) -> DeployHookResponse;
 }
 
-/// A call of a service's deploy hook.
+/// A request to a service's deploy hook.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deploy {
+pub struct DeployHookRequest {
     pub service_id: String,
     pub key: String,
-    /// None: the present tag is looked up again.
+    /// The image tag to deploy. With `None`, the current tag is resolved again.
     pub tag: Option<String>,
-    /// How long the caller waits for the end of the rollout.
+    /// Maximum time that the caller waits for the rollout to finish.
     pub wait: Option<Duration>,
 }
 
-/// The response to the caller.
+/// The HTTP response for the caller of a deploy hook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeployOutcome {
+pub struct DeployHookResponse {
     pub status: u16,
     pub json: String,
 }

@@ -1,11 +1,11 @@
-//! One connection of a client, from its first byte to its close.
+//! Serves one client connection, from the handshake to the close.
 
 mod activity;
 pub mod connection;
 mod handshake;
 mod http2;
+mod parse_error;
 pub mod proxy_header;
-mod refusal;
 mod stream;
 mod tunnel;
 
@@ -19,84 +19,90 @@ use http::HeaderValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::activity::{Activity, Overdue};
-pub use self::http2::{Http2Body, Responder};
-pub use self::tunnel::Tunnel;
-use crate::Connection;
+use self::activity::{ClientTimeout, ConnectionActivity};
+pub use self::http2::{Http2Body, Http2Responder};
+pub use self::tunnel::UpgradeTunnel;
+use crate::ByteStream;
 use crate::shared::Shared;
-use crate::tls::Identity;
+use crate::tls::ServerIdentity;
 
-/// What the requests of a connection share.
-pub struct Client {
+/// Connection state shared by all requests on one client connection.
+pub struct ClientConnection {
     pub shared: Arc<Shared>,
-    /// From the PROXY header, if there was one.
+    /// The client's address: taken from the PROXY header if there was one, otherwise from the socket.
     pub peer: SocketAddr,
-    /// The peer's address, as headers and the log have it.
-    pub peer_text: HeaderValue,
-    /// The real source address, if `peer` is this node's address in place of that of its tasks.
-    pub replaced_address: Option<IpAddr>,
-    /// The name in the TLS handshake, or empty.
+    /// The IP address of `peer`, preformatted as a header value.
+    pub peer_header: HeaderValue,
+    /// The original source address, if the connection comes from a local task and `peer` was rewritten to the node
+    /// address.
+    pub original_source: Option<IpAddr>,
+    /// The server name (SNI) from the TLS handshake, or empty.
     pub server_name: String,
-    /// None in plain HTTP.
-    pub identity: Option<Arc<Identity>>,
-    pub activity: Activity,
-    /// Left here by the request that switched protocols.
-    pub tunnel: Mutex<Option<Box<Tunnel>>>,
+    /// The certificate presented in the TLS handshake. `None` for plain HTTP.
+    pub identity: Option<Arc<ServerIdentity>>,
+    pub activity: ConnectionActivity,
+    /// Set by a request that switched protocols. The tunnel runs after HTTP/1.1 processing has ended.
+    pub tunnel: Mutex<Option<Box<UpgradeTunnel>>>,
 }
 
-/// Runs a connection until it ends or the client is overdue. One timer serves all its requests: that is set anew only
-/// when it rings early, or the deadline comes nearer.
-async fn watch<C: Future>(
-    client: &Client,
+/// Drives a connection until it finishes or the client times out. All requests share one timer, which is reset only
+/// when it fires before the deadline or when the deadline moves earlier.
+async fn drive_connection<C: Future>(
+    client: &ClientConnection,
     mut connection: Pin<&mut C>,
-    retire: impl FnOnce(Pin<&mut C>),
-) -> Result<C::Output, Overdue> {
+    begin_shutdown: impl FnOnce(Pin<&mut C>),
+) -> Result<C::Output, ClientTimeout> {
     let shared = &client.shared;
-    let mut retire = Some(retire);
-    let mut retiring = pin!(shared.retiring.cancelled());
+    let mut begin_shutdown = Some(begin_shutdown);
+    let mut shutdown_signal = pin!(shared.retiring.cancelled());
     let mut is_subscribed = false;
-    let mut retiring_since = None;
-    let mut timer = pin!(sleep_until(Instant::now() + shared.limits.head));
+    let mut shutdown_since = None;
+    let mut timer = pin!(sleep_until(Instant::now() + shared.limits.head_timeout));
     poll_fn(|cx| {
-        // The task's waker stays the same, and each poll of the token would take a lock that all connections share.
+        // Poll the token only once: the waker never changes, and each poll takes a lock that all connections share.
         if !std::mem::replace(&mut is_subscribed, true) {
-            let _ = retiring.as_mut().poll(cx);
+            let _ = shutdown_signal.as_mut().poll(cx);
         }
         if let Poll::Ready(output) = connection.as_mut().poll(cx) {
             return Poll::Ready(Ok(output));
         }
         if shared.is_retiring() {
-            retiring_since.get_or_insert_with(Instant::now);
-            // Some clients give up on a connection that is turned away before its first request.
-            if let Some(retire) = retire.take_if(|_| client.activity.has_served()) {
-                retire(connection.as_mut());
+            shutdown_since.get_or_insert_with(Instant::now);
+            // Wait for the first request, because some clients fail if a connection is shut down before they have used
+            // it.
+            if let Some(begin_shutdown) =
+                begin_shutdown.take_if(|_| client.activity.has_received_request())
+            {
+                begin_shutdown(connection.as_mut());
                 cx.waker().wake_by_ref();
             }
         }
-        let (deadline, overdue) = client.activity.deadline(&shared.limits, retiring_since);
+        let (deadline, timeout_kind) = client.activity.deadline(&shared.limits, shutdown_since);
         if deadline < timer.deadline() {
             timer.as_mut().reset(deadline);
         }
         while timer.as_mut().poll(cx).is_ready() {
             if deadline <= timer.deadline() {
-                return Poll::Ready(Err(overdue));
+                return Poll::Ready(Err(timeout_kind));
             }
-            // Requests of HTTP/2 end in other tasks, unseen from here; so look again before an idle client is due.
-            timer.as_mut().reset(deadline.min(Instant::now() + shared.limits.idle_client));
+            // HTTP/2 requests finish in other tokio tasks without waking this future, so check again within the idle
+            // timeout.
+            timer.as_mut().reset(deadline.min(Instant::now() + shared.limits.client_idle_timeout));
         }
         Poll::Pending
     })
     .await
 }
 
-async fn close(client: &Client, mut stream: Box<dyn Connection>) {
+async fn lingering_close(client: &ClientConnection, mut stream: Box<dyn ByteStream>) {
     let linger = async {
-        // Closing with unread bytes sends a reset, which can destroy our response before the client has read it.
+        // Closing a socket with unread bytes sends a TCP reset, which can discard the response before the client reads
+        // it.
         let _ = stream.shutdown().await;
-        if client.activity.has_unread() {
+        if client.activity.has_unread_input() {
             let mut discarded = vec![0; 16 * 1024];
             while matches!(stream.read(&mut discarded).await, Ok(1..)) {}
         }
     };
-    let _ = timeout(client.shared.limits.linger, linger).await;
+    let _ = timeout(client.shared.limits.linger_timeout, linger).await;
 }

@@ -1,4 +1,5 @@
-//! What the proxy serves. These values are stored and cross processes of different releases, so fields are only added.
+//! The proxy's configuration. These types are persisted and exchanged between processes of different releases, so
+//! fields may only be added.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,91 +9,92 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Values behind an `Arc` that stay the same from one config to the next are not read again.
+/// The complete proxy configuration. A value whose `Arc` is unchanged from the previous configuration is not processed
+/// again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Config {
-    /// By id.
-    pub services: BTreeMap<String, Arc<Service>>,
-    /// By the host that each is for: an exact name, or a wildcard such as `*.example.com`. The exact name wins.
+pub struct ProxyConfig {
+    /// Services by ID.
+    pub services: BTreeMap<String, Arc<ServiceConfig>>,
+    /// Certificates by host: an exact name, or a wildcard such as `*.example.com`. An exact name takes precedence.
     pub certificates: BTreeMap<String, Arc<Certificate>>,
-    /// Key authorizations of ACME's HTTP-01 challenges, by token.
+    /// Key authorizations of ACME HTTP-01 challenges, by token.
     pub challenges: BTreeMap<String, String>,
-    /// Hosts, as routes name them, that answer 503 with this text.
+    /// Paused hosts, spelled as in routes, each with the message for its 503 response.
     pub paused: BTreeMap<String, String>,
-    /// Their `X-Forwarded-*` headers are kept.
+    /// Networks of the proxies whose `X-Forwarded-*` headers are preserved.
     pub trusted_proxies: Vec<IpNet>,
-    /// Connections from trusted proxies must begin with a PROXY header.
+    /// Whether connections from trusted proxies must start with a PROXY header.
     pub proxy_protocol: bool,
-    /// The address under which the proxies of other nodes see this node's tasks. `None` if there are no such proxies.
+    /// The source address that proxies on other nodes see for this node's tasks. `None` if no other node runs a proxy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_address: Option<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Service {
+pub struct ServiceConfig {
     pub name: String,
     pub routes: Vec<Route>,
-    /// Those that take new requests.
-    pub tasks: Vec<Task>,
-    /// How long WebSockets and event streams go on after their task has left `tasks`.
+    /// The tasks that accept new requests.
+    pub tasks: Vec<TaskConfig>,
+    /// Time for which WebSockets and event streams stay open after their task is removed from `tasks`.
     pub stream_drain_ms: u64,
-    /// SHA-256 of the key of its deploy hook, in hexadecimal.
+    /// Hex-encoded SHA-256 digest of the service's deploy hook key.
     pub hook_digest: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Task {
+pub struct TaskConfig {
     pub id: String,
-    /// It runs on this node.
+    /// Whether the task runs on this node.
     pub is_local: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Route {
-    /// In lower case: a name, an IP address, `*.` and a name, or `*`.
+    /// The lower-case host: a DNS name, an IP address, a wildcard such as `*.example.com`, or `*`.
     pub host: String,
-    /// `/`, or segments without a slash at the end.
+    /// The path prefix: `/`, or a path without a trailing slash.
     pub path: String,
-    /// Passed to [`Backends::connect`](crate::Backends::connect) as it is.
+    /// The task's port, passed unchanged to [`ProxyBackends::connect`](crate::ProxyBackends::connect).
     pub port: u16,
-    /// Tasks get the path without this route's part.
+    /// Whether the route's path prefix is removed before the request is forwarded.
     pub strip: bool,
-    /// A host: requests are redirected there, with their path and query.
+    /// The host to which requests are redirected, keeping their path and query.
     pub redirect: Option<String>,
-    pub tls: Tls,
-    pub protocol: Protocol,
-    /// The longest silence.
+    pub tls: TlsMode,
+    pub protocol: BackendProtocol,
+    /// Idle timeout: the maximum time without transferred data.
     pub timeout_ms: Option<u64>,
     pub max_body_bytes: Option<u64>,
     pub sticky: bool,
-    /// `USER:HASH`, as `htpasswd` writes them. None: no login.
+    /// Basic auth users as `USER:HASH`, in `htpasswd` format. An empty list disables authentication.
     pub auth: Vec<String>,
-    /// None: all visitors.
+    /// Allowed client networks. An empty list allows all clients.
     pub allow: Vec<IpNet>,
     pub compress: bool,
-    /// By name in lower case. An empty value removes the header.
+    /// Request headers to set, by lower-case name. An empty value removes the header.
     pub request_headers: BTreeMap<String, String>,
     pub response_headers: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Tls {
-    /// Nothing of the application goes out in clear.
+pub enum TlsMode {
+    /// Application responses are served only over HTTPS.
     #[default]
     Required,
     Off,
 }
 
-/// What tasks speak.
+/// The protocol that the proxy uses to talk to tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Protocol {
-    /// HTTP/1.1, but HTTP/2 for gRPC.
+pub enum BackendProtocol {
+    /// HTTP/1.1, except that gRPC requests use HTTP/2.
     #[default]
     Http,
     H2c,
@@ -101,13 +103,13 @@ pub enum Protocol {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificate {
-    /// The host's own certificate first.
+    /// The certificate chain, leaf certificate first.
     pub chain_pem: String,
     pub key_pem: String,
 }
 
 impl fmt::Debug for Certificate {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.debug_struct("Certificate").finish_non_exhaustive()
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Certificate").finish_non_exhaustive()
     }
 }

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use serde::{Deserialize, Serialize};
 
-/// The requests of one route. Both names are empty for the requests that matched no route.
+/// Request counts of one route. `service` and `route` are empty for the requests that matched no route.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRequests {
     pub service: String,
     /// The route's host and path, as in the access log.
     pub route: String,
-    /// From 1xx to 5xx.
+    /// Counts by status class, from 1xx to 5xx.
     pub by_class: [u64; 5],
 }
 
@@ -23,7 +23,7 @@ impl StatusCounters {
         self.0[usize::from(status / 100).clamp(1, 5) - 1].fetch_add(1, Relaxed);
     }
 
-    /// Returns `None` before the first request.
+    /// Returns the current counts, or `None` if no request has been counted yet.
     pub fn report(&self, service: &str, host: &str, path: &str) -> Option<RouteRequests> {
         let by_class = self.0.each_ref().map(|count| count.load(Relaxed));
         (by_class != [0; 5]).then(|| RouteRequests {

@@ -1,47 +1,53 @@
-//! Entry points of the fuzz targets (tools/fuzz). Each panics when a property does not hold.
+//! Entry points for the fuzz targets in tools/fuzz. Each function panics if its property is violated.
 
-use crate::client::proxy_header::{self, Parsed};
-use crate::request::path::{Path, Prefix};
+use crate::client::proxy_header::{self, ParseOutcome};
+use crate::request::path::{PathPrefix, RequestPath};
 use crate::request::{hook, host};
 
-/// A host's name reads as itself again.
+/// Checks that a parsed host name survives a round trip through formatting and parsing.
 pub fn host(text: &str) {
-    let Some(read) = host::parse(text) else { return };
-    let shown = host::in_url(&read.name);
-    assert_eq!(host::parse(&shown).map(|again| again.name), Some(read.name.clone()), "{text}");
+    let Some(parsed) = host::parse(text) else { return };
+    let formatted = host::format_for_url(&parsed.name);
+    assert_eq!(
+        host::parse(&formatted).map(|reparsed| reparsed.name),
+        Some(parsed.name.clone()),
+        "{text}"
+    );
 }
 
-/// Whatever a route gets is under its guards, and `strip` leaves a valid path.
+/// Checks that every path that matches a route is subject to its access rules, and that `strip` leaves a valid path.
 pub fn path(text: &str, route: &str) {
-    let Ok(path) = Path::parse(text) else { return };
+    let Ok(path) = RequestPath::parse(text) else { return };
     assert!(!text.split('/').any(|segment| matches!(segment, "." | "..")), "{text}");
-    assert!(path.is_below(&Prefix::new("/")), "{text}");
-    if Path::parse(route).is_err() {
+    assert!(path.matches_prefix(&PathPrefix::new("/")), "{text}");
+    if RequestPath::parse(route).is_err() {
         return;
     }
-    let prefix = Prefix::new(route);
-    assert!(path.is_below(&prefix) || !path.is_literally_below(&prefix), "{text} and {route}");
-    if path.is_below(&prefix) {
-        assert!(path.may_be_below(&prefix), "{text} and {route}");
-        let rest = path.without(&prefix);
+    let prefix = PathPrefix::new(route);
+    assert!(path.matches_prefix(&prefix) || !path.matches_literally(&prefix), "{text} and {route}");
+    if path.matches_prefix(&prefix) {
+        assert!(path.may_match(&prefix), "{text} and {route}");
+        let rest = path.strip_route_prefix(&prefix);
         assert!(
-            Path::parse(rest).is_ok() && (rest == "/" || text.ends_with(rest)),
+            RequestPath::parse(rest).is_ok() && (rest == "/" || text.ends_with(rest)),
             "{text} and {route}"
         );
     }
 }
 
 pub fn hook_query(text: &str) {
-    if let Ok((Some(tag), _)) = hook::parameters(text) {
+    if let Ok((Some(tag), _)) = hook::parse_query(text) {
         assert!(!tag.is_empty() && !tag.contains(['/', ':', '@']), "{text}");
     }
 }
 
-/// How the bytes are split into packets makes no difference.
+/// Checks that the parse result does not depend on how the bytes are split into packets.
 pub fn proxy_header(bytes: &[u8]) {
-    let whole = proxy_header::parse(bytes);
-    if let Parsed::Complete { length, .. } = whole {
-        assert_eq!(proxy_header::parse(&bytes[..length]), whole);
-        assert!((0..length).all(|end| proxy_header::parse(&bytes[..end]) == Parsed::Incomplete));
+    let outcome = proxy_header::parse(bytes);
+    if let ParseOutcome::Complete { length, .. } = outcome {
+        assert_eq!(proxy_header::parse(&bytes[..length]), outcome);
+        assert!(
+            (0..length).all(|end| proxy_header::parse(&bytes[..end]) == ParseOutcome::Incomplete)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The proxy as its caller sees it: configure, serve, retire.
+//! The proxy's public interface: configuration, listeners and graceful shutdown.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -14,14 +14,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::counters::{RouteRequests, StatusCounters};
-use crate::limits::Limits;
-use crate::memory::{self, Admission, MemoryLimit};
-use crate::request::auth::Logins;
+use crate::limits::ProxyLimits;
+use crate::memory::{self, AdmissionControl, MemoryLimit};
+use crate::request::auth::BasicAuthenticator;
 use crate::shared::Shared;
-use crate::{Backends, Config, access_log, client, lock, reply, tls};
+use crate::{ProxyBackends, ProxyConfig, access_log, client, lock, reply, tls};
 
-/// More than any listener's queue holds; a flood of new connections cannot keep a retiring process accepting.
-const QUEUED_CONNECTIONS: usize = 65_536;
+/// Maximum number of connections accepted from the backlog at shutdown. It exceeds any listen backlog, but keeps a
+/// connection flood from delaying the shutdown indefinitely.
+const MAX_BACKLOG_CONNECTIONS: usize = 65_536;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
@@ -30,15 +31,15 @@ pub enum Scheme {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// For error pages.
+pub struct ProxyOptions {
+    /// The node name shown on error pages.
     pub node: String,
-    /// A folder.
+    /// The directory for the access log.
     pub access_log: Option<PathBuf>,
-    /// Above 80 % of it, new connections stay in the listener's queue.
+    /// The cgroup memory limit. Above 80 % of the limit, new connections stay in the listen backlog.
     pub memory: Option<MemoryLimit>,
-    /// The source address of connections from this node's own tasks. Other nodes see this node's address instead, so it
-    /// is replaced with [`Config::node_address`] if the task called that address.
+    /// The source address of connections from this node's own tasks. Other nodes see the node address instead, so the
+    /// proxy replaces this address with [`ProxyConfig::node_address`] if the task connected to the node address.
     pub local_tasks_address: Option<IpAddr>,
 }
 
@@ -46,24 +47,24 @@ pub struct Options {
 pub struct Ingress(Arc<Shared>);
 
 impl Ingress {
-    pub fn new(backends: Arc<dyn Backends>, options: Options) -> Self {
-        Self::with_limits(backends, options, Limits::default())
+    pub fn new(backends: Arc<dyn ProxyBackends>, options: ProxyOptions) -> Self {
+        Self::with_limits(backends, options, ProxyLimits::default())
     }
 
     pub(crate) fn with_limits(
-        backends: Arc<dyn Backends>,
-        options: Options,
-        limits: Limits,
+        backends: Arc<dyn ProxyBackends>,
+        options: ProxyOptions,
+        limits: ProxyLimits,
     ) -> Self {
         Self(Arc::new(Shared {
             backends,
             node: options.node,
             limits,
-            log: options.access_log.and_then(access_log::Writer::start),
-            tls: tls::Settings::default(),
-            logins: Logins::default(),
-            waiting: Arc::new(Semaphore::new(limits.waiting_requests)),
-            compressors: Arc::new(Semaphore::new(reply::COMPRESSORS)),
+            log: options.access_log.and_then(access_log::AccessLogWriter::start),
+            tls: tls::TlsSettings::default(),
+            logins: BasicAuthenticator::default(),
+            waiting: Arc::new(Semaphore::new(limits.max_queued_requests)),
+            compressors: Arc::new(Semaphore::new(reply::MAX_COMPRESSORS)),
             upload_budget: Arc::new(memory::UploadBudget::new(options.memory.as_ref())),
             unrouted: StatusCounters::default(),
             local_tasks_address: options.local_tasks_address,
@@ -71,34 +72,36 @@ impl Ingress {
             is_retiring: AtomicBool::new(false),
             table: Mutex::default(),
             configuring: Mutex::default(),
-            admission: options.memory.map(|limit| Mutex::new(Admission::new(limit))),
+            admission: options.memory.map(|limit| Mutex::new(AdmissionControl::new(limit))),
             listeners: AtomicUsize::new(0),
             running: TaskTracker::new(),
         }))
     }
 
-    /// In effect on return: no new request goes to a task that has left, and idle connections to it are closed.
-    pub fn configure(&self, config: Config) {
-        let _alone = lock(&self.0.configuring);
+    /// Applies a new configuration. When this returns, removed tasks receive no new requests, and idle connections to
+    /// them are closed.
+    pub fn configure(&self, config: ProxyConfig) {
+        let _guard = lock(&self.0.configuring);
         let old = self.0.table();
-        let new = Arc::new(old.followed_by(config));
+        let new = Arc::new(old.rebuild(config));
         *lock(&self.0.table) = new.clone();
-        old.close_services_missing_in(&new);
+        old.close_removed_services(&new);
     }
 
-    /// Accepts connections until [`retire`](Self::retire).
+    /// Accepts connections until [`shutdown`](Self::shutdown) is called.
     pub async fn serve(&self, listener: TcpListener, scheme: Scheme) {
-        let _running = self.0.running.token();
+        let _tracked = self.0.running.token();
         self.0.listeners.fetch_add(1, Ordering::Relaxed);
-        self.0.retiring.run_until_cancelled(self.accept(&listener, scheme)).await;
-        // Closing a listener resets what is queued. The runtime may not have heard of those yet, so ask the kernel.
+        self.0.retiring.run_until_cancelled(self.accept_loop(&listener, scheme)).await;
+        // Closing a listener resets the connections in its backlog. tokio may not have seen their readiness yet, so
+        // accept them directly from the kernel.
         if let Ok(listener) = listener.into_std() {
-            for _ in 0..QUEUED_CONNECTIONS {
+            for _ in 0..MAX_BACKLOG_CONNECTIONS {
                 match listener.accept() {
                     Ok((socket, _)) => {
                         let socket = socket.set_nonblocking(true).map(|()| socket);
                         if let Ok(socket) = socket.and_then(TcpStream::from_std) {
-                            self.start(socket, scheme);
+                            self.spawn_connection(socket, scheme);
                         }
                     }
                     Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
@@ -109,25 +112,25 @@ impl Ingress {
         self.0.listeners.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Accepts what is queued and then no more, and ends each connection between two requests. Returns with the last
-    /// one, or after `grace`.
-    pub async fn retire(&self, grace: Duration) {
+    /// Shuts down gracefully: accepts the listen backlog, stops listening, and closes each connection between two
+    /// requests. Returns when the last connection has closed, or after `grace`.
+    pub async fn shutdown(&self, grace: Duration) {
         self.0.is_retiring.store(true, Ordering::Release);
         self.0.retiring.cancel();
         self.0.running.close();
         let _ = tokio::time::timeout(grace, self.0.running.wait()).await;
         let shared = self.0.clone();
-        let flush = move || shared.log.as_ref().map(access_log::Writer::flush);
+        let flush = move || shared.log.as_ref().map(access_log::AccessLogWriter::flush);
         let _ = tokio::task::spawn_blocking(flush).await;
     }
 
-    /// Requests by service id: those that wait for a task too, but no WebSockets and event streams. Services without
-    /// any are left out.
-    pub fn under_way(&self) -> BTreeMap<String, u32> {
-        self.0.table().under_way()
+    /// Returns the number of in-flight requests by service ID. Queued requests count; WebSockets and event streams do
+    /// not. Services without requests are omitted.
+    pub fn in_flight_requests(&self) -> BTreeMap<String, u32> {
+        self.0.table().in_flight_requests()
     }
 
-    /// The finished requests of each current route that had any, in a stable order.
+    /// Returns the counts of finished requests for each current route that has any, in a stable order.
     pub fn route_requests(&self) -> Vec<RouteRequests> {
         let table = self.0.table();
         let routed = table.entries().filter_map(|entry| {
@@ -136,27 +139,27 @@ impl Ingress {
         self.0.unrouted.report("", "", "").into_iter().chain(routed).collect()
     }
 
-    async fn accept(&self, listener: &TcpListener, scheme: Scheme) {
+    async fn accept_loop(&self, listener: &TcpListener, scheme: Scheme) {
         let mut has_warned = false;
         loop {
             while !self.0.has_room() {
-                tokio::time::sleep(memory::PERIOD).await;
+                tokio::time::sleep(memory::POLL_INTERVAL).await;
             }
             match listener.accept().await {
-                Ok((socket, _)) => self.start(socket, scheme),
+                Ok((socket, _)) => self.spawn_connection(socket, scheme),
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(%error, "cannot accept connections");
+                        tracing::warn!(%error, "failed to accept a connection");
                     }
-                    // Out of descriptors or memory: trying again at once would only spin.
+                    // The process is out of file descriptors or memory, so an immediate retry would busy-loop.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }
         }
     }
 
-    fn start(&self, socket: TcpStream, scheme: Scheme) {
+    fn spawn_connection(&self, socket: TcpStream, scheme: Scheme) {
         self.0.running.spawn(client::connection::serve(self.0.clone(), socket, scheme));
     }
 }

@@ -1,10 +1,10 @@
-//! The HTTP proxy behind ports 80 and 443: requests in, requests out.
+//! The HTTP reverse proxy that serves ports 80 and 443.
 //!
-//! It knows nothing of the cluster. Its caller describes what to serve in a [`Config`] and connects it to tasks through
-//! [`Backends`], so tests run it without processes.
+//! The proxy is independent of the cluster. The caller supplies routes in a [`ProxyConfig`] and connections to tasks
+//! through [`ProxyBackends`], so tests can run the proxy without other processes.
 //!
-//! `ingress` accepts connections, `client` serves one, `request` decides on each request by the `table`, `task` takes
-//! it to a task, and `reply` carries the response back.
+//! The module `ingress` accepts connections, `client` serves each connection, `request` matches each request against
+//! the routing `table`, `task` forwards the request to a task, and `reply` streams the response back.
 
 pub mod access_log;
 mod backends;
@@ -25,13 +25,16 @@ mod task;
 mod tests;
 mod tls;
 
-pub use backends::{Backends, Connection, Deploy, DeployOutcome};
-pub use config::{Certificate, Config, Protocol, Route, Service, Task, Tls};
+pub use backends::{ByteStream, DeployHookRequest, DeployHookResponse, ProxyBackends};
+pub use config::{
+    BackendProtocol, Certificate, ProxyConfig, Route, ServiceConfig, TaskConfig, TlsMode,
+};
 pub use counters::RouteRequests;
-pub use ingress::{Ingress, Options, Scheme};
+pub use ingress::{Ingress, ProxyOptions, Scheme};
 pub use memory::MemoryLimit;
 
-/// Nothing here leaves a value half changed, so one request's panic need not fail all later ones.
+/// Locks a mutex and ignores poisoning. No critical section leaves its value inconsistent, so a panic in one request
+/// need not fail all later requests.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -1,58 +1,62 @@
-//! The bounds on time and size that routes do not set.
+//! Timeouts and size limits that are not configured per route.
 
 use std::time::Duration;
 
-/// Of a request's or a response's head. hyper allows 100 fields by itself.
-pub const HEAD_BYTES: usize = 64 * 1024;
-pub const HEAD_FIELDS: usize = 100;
-/// What an HTTP/1.1 connection reads or queues at once.
-pub const BUFFER_BYTES: usize = 128 * 1024;
-pub const HTTP2_STREAMS: u32 = 100;
+/// Maximum size of a request or response head.
+pub const MAX_HEAD_BYTES: usize = 64 * 1024;
+/// Maximum number of header fields in a head, equal to the limit that hyper applies by default.
+pub const MAX_HEAD_FIELDS: usize = 100;
+/// Maximum size of the read buffer and the write queue of an HTTP/1.1 connection.
+pub const MAX_BUFFER_BYTES: usize = 128 * 1024;
+pub const MAX_HTTP2_STREAMS: u32 = 100;
 pub const HTTP2_STREAM_WINDOW: u32 = 256 * 1024;
-/// The largest window of a client's connection.
-pub const HTTP2_CLIENT_WINDOW: u32 = 32 * HTTP2_STREAM_WINDOW;
+/// Maximum connection-level receive window of an HTTP/2 client.
+pub const MAX_HTTP2_CLIENT_WINDOW: u32 = 32 * HTTP2_STREAM_WINDOW;
 
-/// A value, so that tests need not wait for minutes.
+/// Timeouts and queue limits. They are fields instead of constants so that tests can shorten them.
 #[derive(Clone, Copy)]
-pub struct Limits {
-    /// For a handshake, and for a request's head from its first byte.
-    pub head: Duration,
-    pub idle_client: Duration,
-    /// While retiring. A client that is quiet for so long is unlikely to send a request just as we close.
-    pub idle_client_retiring: Duration,
-    /// Short, since many applications close after 5 s, and a request that crosses their close may be lost.
-    pub idle_task: Duration,
-    pub silence: Duration,
-    pub tunnel_silence: Duration,
-    /// For a connection to a task, where there is another task to try.
-    pub connect: Duration,
-    /// How long a request waits for a task.
-    pub wait: Duration,
-    /// Requests wait only for a service that had a task so recently.
-    pub recently: Duration,
-    /// For all services together. One service gets at most half of the places that the others leave free.
-    pub waiting_requests: usize,
-    /// How long a task has to answer `Expect: 100-continue` before the body is sent anyway.
-    pub expect_continue: Duration,
-    /// How long we go on reading from a client that still sends after our last response.
-    pub linger: Duration,
+pub struct ProxyLimits {
+    /// Timeout for the handshake, and for a request head counted from its first byte.
+    pub head_timeout: Duration,
+    pub client_idle_timeout: Duration,
+    /// Client idle timeout during shutdown. A client that has been idle this long is unlikely to send a request that
+    /// races with the close.
+    pub shutdown_idle_timeout: Duration,
+    /// Idle timeout of pooled connections to tasks. It is short because many applications close idle connections after
+    /// 5 s, and a request that races with that close may be lost.
+    pub pool_idle_timeout: Duration,
+    pub request_idle_timeout: Duration,
+    pub tunnel_idle_timeout: Duration,
+    /// Timeout for connecting to a task, if there is another task to try.
+    pub connect_timeout: Duration,
+    /// Maximum time that a request waits for an available task.
+    pub queue_timeout: Duration,
+    /// Requests are queued only for a service that had a ready task within this period.
+    pub recent_task_window: Duration,
+    /// Queue capacity across all services. One service gets at most half of the capacity that other services leave
+    /// free.
+    pub max_queued_requests: usize,
+    /// Time that a task has to respond to `Expect: 100-continue` before the body is sent anyway.
+    pub continue_timeout: Duration,
+    /// Maximum time for which the proxy drains input from a client that keeps sending after the last response.
+    pub linger_timeout: Duration,
 }
 
-impl Default for Limits {
+impl Default for ProxyLimits {
     fn default() -> Self {
         Self {
-            head: Duration::from_secs(10),
-            idle_client: Duration::from_secs(75),
-            idle_client_retiring: Duration::from_secs(1),
-            idle_task: Duration::from_secs(1),
-            silence: Duration::from_secs(300),
-            tunnel_silence: Duration::from_secs(3600),
-            connect: Duration::from_secs(2),
-            wait: Duration::from_secs(10),
-            recently: Duration::from_secs(60),
-            waiting_requests: 2000,
-            expect_continue: Duration::from_millis(250),
-            linger: Duration::from_secs(5),
+            head_timeout: Duration::from_secs(10),
+            client_idle_timeout: Duration::from_secs(75),
+            shutdown_idle_timeout: Duration::from_secs(1),
+            pool_idle_timeout: Duration::from_secs(1),
+            request_idle_timeout: Duration::from_secs(300),
+            tunnel_idle_timeout: Duration::from_secs(3600),
+            connect_timeout: Duration::from_secs(2),
+            queue_timeout: Duration::from_secs(10),
+            recent_task_window: Duration::from_secs(60),
+            max_queued_requests: 2000,
+            continue_timeout: Duration::from_millis(250),
+            linger_timeout: Duration::from_secs(5),
         }
     }
 }

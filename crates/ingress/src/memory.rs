@@ -1,4 +1,5 @@
-//! Stops new connections before the kernel would kill the process with all those that it has.
+//! Memory-based admission control: stops accepting connections before the OOM killer would terminate the process and
+//! all its open connections.
 
 use std::fs::File;
 use std::io;
@@ -10,11 +11,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long one look at the cgroup's files holds.
-pub const PERIOD: Duration = Duration::from_millis(100);
-const UPLOAD_BUDGET_MAX: u64 = 256 << 20;
+/// Minimum interval between two reads of the cgroup's memory usage.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_UPLOAD_BUDGET: u64 = 256 << 20;
 
-/// The cgroup whose limit the process must stay below.
+/// The memory files of the cgroup whose limit the process must stay below.
 #[derive(Clone, Debug)]
 pub struct MemoryLimit {
     limit: Arc<File>,
@@ -23,8 +24,8 @@ pub struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Takes the cgroup's folder, of version 2 or in the memory hierarchy of version 1. Its files stay open, so the
-    /// process may lose sight of it afterwards.
+    /// Opens the memory files in a cgroup directory (cgroup v2, or the v1 memory hierarchy). The files stay open, so
+    /// the process does not need access to the directory afterwards.
     pub fn open(cgroup: &Path) -> io::Result<Self> {
         let open = |name: &str| File::open(cgroup.join(name)).map(Arc::new);
         Ok(Self {
@@ -34,15 +35,15 @@ impl MemoryLimit {
         })
     }
 
-    /// None without a limit.
+    /// Returns whether usage is above 80 % of the limit, or `None` if the cgroup has no limit.
     fn is_nearly_reached(&self) -> Option<bool> {
-        let threshold = number(&self.limit)? / 5 * 4;
-        let used = number(&self.usage)?;
+        let threshold = read_number(&self.limit)? / 5 * 4;
+        let used = read_number(&self.usage)?;
         if used <= threshold {
             return Some(false);
         }
-        // The kernel drops these pages, the access log's for example, before it kills.
-        let cache: u64 = read(&self.stat)?
+        // Exclude the page cache (of the access log, for example), which the kernel reclaims before an OOM kill.
+        let cache: u64 = read_text(&self.stat)?
             .lines()
             .filter_map(|line| line.split_once(' '))
             .filter(|(name, _)| matches!(*name, "active_file" | "inactive_file"))
@@ -52,7 +53,7 @@ impl MemoryLimit {
     }
 }
 
-/// The bytes by which the windows of all HTTP/2 clients together may exceed their default size.
+/// The total number of bytes by which the windows of all HTTP/2 clients may exceed their default size.
 pub struct UploadBudget {
     free: AtomicU32,
     reserve: u32,
@@ -60,15 +61,15 @@ pub struct UploadBudget {
 
 impl UploadBudget {
     pub fn new(limit: Option<&MemoryLimit>) -> Self {
-        let limit = limit.and_then(|limit| number(&limit.limit)).unwrap_or(u64::MAX);
-        let total = (limit / 4).min(UPLOAD_BUDGET_MAX) as u32;
+        let limit = limit.and_then(|limit| read_number(&limit.limit)).unwrap_or(u64::MAX);
+        let total = (limit / 4).min(MAX_UPLOAD_BUDGET) as u32;
         Self { free: total.into(), reserve: total / 2 }
     }
 
-    /// Takes up to `wanted` bytes and returns their number. The reserve tops that number up to `essential`.
-    pub fn take(&self, wanted: u32, essential: u32) -> u32 {
+    /// Takes up to `requested` bytes and returns the number granted. The reserve is used only to grant up to `minimum`.
+    pub fn take(&self, requested: u32, minimum: u32) -> u32 {
         let grant =
-            |free: u32| free.saturating_sub(self.reserve).max(essential).min(wanted).min(free);
+            |free: u32| free.saturating_sub(self.reserve).max(minimum).min(requested).min(free);
         self.free.fetch_update(Relaxed, Relaxed, |free| Some(free - grant(free))).map_or(0, grant)
     }
 
@@ -77,39 +78,44 @@ impl UploadBudget {
     }
 }
 
-fn read(file: &File) -> Option<String> {
+fn read_text(file: &File) -> Option<String> {
     let mut text = [0; 4096];
     let length = file.read_at(&mut text, 0).ok()?;
     String::from_utf8(text[..length].to_vec()).ok()
 }
 
-fn number(file: &File) -> Option<u64> {
-    read(file)?.trim().parse().ok()
+fn read_number(file: &File) -> Option<u64> {
+    read_text(file)?.trim().parse().ok()
 }
 
-pub struct Admission {
+pub struct AdmissionControl {
     limit: MemoryLimit,
-    looked_at: Option<Instant>,
-    /// The number of connections when memory became short.
-    full_at: Option<usize>,
+    checked_at: Option<Instant>,
+    /// The number of open connections when memory pressure began. `None` without memory pressure.
+    connections_at_limit: Option<usize>,
 }
 
-impl Admission {
+impl AdmissionControl {
     pub fn new(limit: MemoryLimit) -> Self {
-        Self { limit, looked_at: None, full_at: None }
+        Self { limit, checked_at: None, connections_at_limit: None }
     }
 
-    pub fn has_room(&mut self, connections: usize) -> bool {
-        if self.looked_at.is_none_or(|at| at.elapsed() >= PERIOD) {
-            self.looked_at = Some(Instant::now());
+    pub fn has_capacity(&mut self, connections: usize) -> bool {
+        if self.checked_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+            self.checked_at = Some(Instant::now());
             if self.limit.is_nearly_reached() != Some(true) {
-                self.full_at = None;
-            } else if self.full_at.is_none() {
-                tracing::warn!(connections, "above 80 % of the memory limit: new connections wait");
-                self.full_at = Some(connections);
+                self.connections_at_limit = None;
+            } else if self.connections_at_limit.is_none() {
+                tracing::warn!(
+                    connections,
+                    "memory usage above 80 % of the limit; pausing accepts"
+                );
+                self.connections_at_limit = Some(connections);
             }
         }
-        // The allocator may keep what closed connections have freed. New ones use that, and must not wait for ever.
-        self.full_at.is_none_or(|full_at| connections < full_at / 2 || connections == 0)
+        // The allocator may retain the memory of closed connections, so usage may never drop. New connections reuse
+        // that memory, so admit them once half of the connections have closed.
+        self.connections_at_limit
+            .is_none_or(|at_limit| connections < at_limit / 2 || connections == 0)
     }
 }

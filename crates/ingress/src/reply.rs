@@ -1,10 +1,10 @@
-//! The body of a response, on its way to the client.
+//! The response body that the proxy streams to a client.
 
 mod compress;
-mod download;
-mod page;
+mod idle_timeout;
+mod local_reply;
 mod record;
-mod silence;
+mod task_body;
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,67 +13,70 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
-pub use self::compress::{COMPRESSORS, Compressor};
-pub use self::download::Download;
-pub use self::page::Page;
-pub use self::record::Record;
-pub use self::silence::Silence;
+pub use self::compress::{BodyCompressor, MAX_COMPRESSORS};
+pub use self::idle_timeout::IdleTimeout;
+pub use self::local_reply::LocalReply;
+pub use self::record::RequestRecord;
+pub use self::task_body::TaskBody;
 
-/// Why a body ends early, as the access log names it.
+/// The reason why a response body was aborted, as it appears in the access log.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the response broke off: {0}")]
-pub struct Cut(&'static str);
+pub struct AbortReason(&'static str);
 
-type Polled = Poll<Option<Result<Frame<Bytes>, Cut>>>;
+type FramePoll = Poll<Option<Result<Frame<Bytes>, AbortReason>>>;
 
-pub struct Reply {
-    source: Source,
-    record: Option<Record>,
-    /// Held back for one poll.
-    cut: Option<Cut>,
+pub struct ResponseBody {
+    source: BodySource,
+    record: Option<RequestRecord>,
+    /// An error that is deferred until the next poll.
+    deferred_error: Option<AbortReason>,
 }
 
-pub enum Source {
+pub enum BodySource {
     Bytes(Option<Bytes>),
-    Task(Box<Download>),
-    Compressed(Box<Download>, Box<Compressor>),
+    Task(Box<TaskBody>),
+    Compressed(Box<TaskBody>, Box<BodyCompressor>),
 }
 
-impl Reply {
-    pub fn new(source: Source, record: Option<Record>) -> Self {
-        Self { source, record, cut: None }
+impl ResponseBody {
+    pub fn new(source: BodySource, record: Option<RequestRecord>) -> Self {
+        Self { source, record, deferred_error: None }
     }
 }
 
-impl Body for Reply {
+impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Cut;
+    type Error = AbortReason;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        let Self { source, record, cut } = self.get_mut();
-        if let Some(cut) = *cut {
-            return Poll::Ready(Some(Err(cut)));
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
+        let Self { source, record, deferred_error: cut } = self.get_mut();
+        if let Some(deferred_error) = *cut {
+            return Poll::Ready(Some(Err(deferred_error)));
         }
         let frame = match source {
-            Source::Bytes(bytes) => bytes.take().map(|bytes| Ok(Frame::data(bytes))),
-            Source::Task(download) => ready!(download.poll_frame(cx)),
-            Source::Compressed(download, compressor) => ready!(compressor.poll_frame(cx, download)),
+            BodySource::Bytes(bytes) => bytes.take().map(|bytes| Ok(Frame::data(bytes))),
+            BodySource::Task(task_body) => ready!(task_body.poll_frame(cx)),
+            BodySource::Compressed(task_body, compressor) => {
+                ready!(compressor.poll_frame(cx, task_body))
+            }
         };
         match (frame, record) {
             (Some(Ok(frame)), Some(record)) => {
                 record.bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
-                record.client.activity.moved(Instant::now());
+                record.client.activity.record_progress(Instant::now());
                 Poll::Ready(Some(Ok(frame)))
             }
             (Some(Err(error)), Some(record)) => {
                 record.reason = Some(error.0);
-                if let Source::Task(download) = source
-                    && let Some(last) = download.end_in_order(error)
+                if let BodySource::Task(task_body) = source
+                    && let Some(last) = task_body.end_gracefully(error)
                 {
-                    *source = Source::Bytes(None);
+                    *source = BodySource::Bytes(None);
                     return Poll::Ready(last.map(|trailers| Ok(Frame::trailers(trailers))));
                 }
-                // At an error hyper drops what it has queued. The client should get what did arrive.
+                // hyper drops its write queue on an error. Defer the error by one poll, so that the client gets the
+                // data received so far.
                 *cut = Some(error);
                 cx.waker().wake_by_ref();
                 Poll::Pending
@@ -84,19 +87,21 @@ impl Body for Reply {
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            Source::Bytes(bytes) => bytes.is_none(),
-            Source::Task(download) => self.cut.is_none() && download.body.is_end_stream(),
-            Source::Compressed(..) => false,
+            BodySource::Bytes(bytes) => bytes.is_none(),
+            BodySource::Task(task_body) => {
+                self.deferred_error.is_none() && task_body.body.is_end_stream()
+            }
+            BodySource::Compressed(..) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
-            Source::Bytes(bytes) => {
+            BodySource::Bytes(bytes) => {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, Bytes::len) as u64)
             }
-            Source::Task(download) => download.body.size_hint(),
-            Source::Compressed(..) => SizeHint::default(),
+            BodySource::Task(task_body) => task_body.body.size_hint(),
+            BodySource::Compressed(..) => SizeHint::default(),
         }
     }
 }

@@ -9,20 +9,20 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::counters::StatusCounters;
-use crate::limits::Limits;
-use crate::memory::{self, Admission};
-use crate::request::auth::Logins;
-use crate::table::Table;
-use crate::{Backends, access_log, lock, tls};
+use crate::limits::ProxyLimits;
+use crate::memory::{self, AdmissionControl};
+use crate::request::auth::BasicAuthenticator;
+use crate::table::RoutingTable;
+use crate::{ProxyBackends, access_log, lock, tls};
 
 /// What all connections have in common.
 pub struct Shared {
-    pub backends: Arc<dyn Backends>,
+    pub backends: Arc<dyn ProxyBackends>,
     pub node: String,
-    pub limits: Limits,
-    pub log: Option<access_log::Writer>,
-    pub tls: tls::Settings,
-    pub logins: Logins,
+    pub limits: ProxyLimits,
+    pub log: Option<access_log::AccessLogWriter>,
+    pub tls: tls::TlsSettings,
+    pub logins: BasicAuthenticator,
     /// One permit for each request that waits for a task.
     pub waiting: Arc<Semaphore>,
     pub compressors: Arc<Semaphore>,
@@ -33,17 +33,17 @@ pub struct Shared {
     pub retiring: CancellationToken,
     /// The token's state, without its lock.
     pub is_retiring: AtomicBool,
-    pub table: Mutex<Arc<Table>>,
+    pub table: Mutex<Arc<RoutingTable>>,
     /// Held while the next table is made, which requests do not wait for.
     pub configuring: Mutex<()>,
-    pub admission: Option<Mutex<Admission>>,
+    pub admission: Option<Mutex<AdmissionControl>>,
     pub listeners: AtomicUsize,
     /// Listeners and connections.
     pub running: TaskTracker,
 }
 
 impl Shared {
-    pub fn table(&self) -> Arc<Table> {
+    pub fn table(&self) -> Arc<RoutingTable> {
         lock(&self.table).clone()
     }
 
@@ -51,7 +51,7 @@ impl Shared {
     pub fn has_room(&self) -> bool {
         self.admission.as_ref().is_none_or(|admission| {
             let listeners = self.listeners.load(Ordering::Relaxed);
-            lock(admission).has_room(self.running.len().saturating_sub(listeners))
+            lock(admission).has_capacity(self.running.len().saturating_sub(listeners))
         })
     }
 

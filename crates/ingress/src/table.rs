@@ -1,6 +1,6 @@
-//! A [`Config`] in the form that requests look things up in.
+//! The routing table: a [`ProxyConfig`] indexed for request lookups.
 //!
-//! A table never changes. The next one takes over what is the same, so a change of tasks costs one comparison a
+//! A table is immutable. Its successor reuses the unchanged parts, so a change of tasks costs only one comparison per
 //! service and certificate.
 
 use std::collections::{BTreeMap, HashMap};
@@ -12,67 +12,71 @@ use ipnet::IpNet;
 
 use crate::counters::StatusCounters;
 use crate::request::path;
-use crate::task::Balancer;
-use crate::tls::Identity;
-use crate::{Certificate, Config, Route, Service};
+use crate::task::LoadBalancer;
+use crate::tls::ServerIdentity;
+use crate::{Certificate, ProxyConfig, Route, ServiceConfig};
 
 #[derive(Default)]
-pub struct Table {
-    services: HashMap<String, Served>,
-    /// The longest path first.
-    routes: Arc<ByHost<Vec<Arc<Entry>>>>,
-    identities: Arc<ByHost<Arc<Identity>>>,
-    /// For clients that name no host.
-    address_identity: Option<Arc<Identity>>,
-    pub config: Config,
+pub struct RoutingTable {
+    services: HashMap<String, ServiceEntry>,
+    /// The routes of each host, longest path first.
+    routes: Arc<HostMap<Vec<Arc<RouteEntry>>>>,
+    identities: Arc<HostMap<Arc<ServerIdentity>>>,
+    /// The fallback certificate for clients that send no server name (SNI): a certificate for an IP address.
+    address_identity: Option<Arc<ServerIdentity>>,
+    pub config: ProxyConfig,
 }
 
 #[derive(Clone)]
-struct Served {
-    balancer: Arc<Balancer>,
-    entries: Arc<[Arc<Entry>]>,
+struct ServiceEntry {
+    balancer: Arc<LoadBalancer>,
+    entries: Arc<[Arc<RouteEntry>]>,
 }
 
-/// A route, ready for use.
-pub struct Entry {
+/// A route with its parsed settings and runtime state.
+pub struct RouteEntry {
     pub route: Route,
     pub service_name: String,
-    pub balancer: Arc<Balancer>,
+    pub balancer: Arc<LoadBalancer>,
     pub requests: Arc<StatusCounters>,
-    pub prefix: path::Prefix,
-    pub request_headers: Vec<OwnHeader>,
-    pub response_headers: Vec<OwnHeader>,
+    pub prefix: path::PathPrefix,
+    pub request_headers: Vec<HeaderRule>,
+    pub response_headers: Vec<HeaderRule>,
 }
 
-/// No value: the header is removed.
-pub type OwnHeader = (HeaderName, Option<HeaderValue>);
+/// A header that a route sets. A value of `None` removes the header.
+pub type HeaderRule = (HeaderName, Option<HeaderValue>);
 
-struct ByHost<T> {
-    /// `*` is here too.
+struct HostMap<T> {
+    /// Entries by exact name, including the catch-all `*`.
     exact: HashMap<String, T>,
-    /// By what follows `*.`.
+    /// Wildcard entries, by the domain after `*.`.
     wildcards: HashMap<String, T>,
 }
 
-impl Table {
-    /// Also tells the balancers of their new tasks.
-    pub fn followed_by(&self, config: Config) -> Self {
+impl RoutingTable {
+    /// Builds the table that succeeds this table, and updates the task lists of the load balancers.
+    pub fn rebuild(&self, config: ProxyConfig) -> Self {
         let mut has_same_routes = config.services.len() == self.services.len();
         let mut services = HashMap::with_capacity(config.services.len());
         for (id, service) in &config.services {
             let old = self.services.get(id).zip(self.config.services.get(id));
-            let served = match old {
-                Some((served, was)) if Arc::ptr_eq(was, service) => served.clone(),
-                Some((served, was)) if was.routes == service.routes && was.name == service.name => {
-                    served.balancer.follow(service);
-                    served.clone()
+            let service_entry = match old {
+                Some((service_entry, old_service)) if Arc::ptr_eq(old_service, service) => {
+                    service_entry.clone()
+                }
+                Some((service_entry, old_service))
+                    if old_service.routes == service.routes && old_service.name == service.name =>
+                {
+                    service_entry.balancer.update_tasks(service);
+                    service_entry.clone()
                 }
                 _ => {
                     has_same_routes = false;
-                    Served::new(id, service, old.map(|(served, _)| served))
+                    ServiceEntry::new(id, service, old.map(|(service_entry, _)| service_entry))
                 }
             };
-            services.insert(id.clone(), served);
+            services.insert(id.clone(), service_entry);
         }
         let routes =
             if has_same_routes { self.routes.clone() } else { index_routes(&config, &services) };
@@ -87,94 +91,106 @@ impl Table {
         Self { services, routes, identities, address_identity, config }
     }
 
-    pub fn close_services_missing_in(&self, next: &Self) {
-        for (id, served) in &self.services {
+    pub fn close_removed_services(&self, next: &Self) {
+        for (id, service_entry) in &self.services {
             if !next.services.contains_key(id) {
-                served.balancer.close();
+                service_entry.balancer.close();
             }
         }
     }
 
-    pub fn under_way(&self) -> BTreeMap<String, u32> {
-        let counts = self.services.iter().map(|(id, served)| (id, served.balancer.under_way()));
+    pub fn in_flight_requests(&self) -> BTreeMap<String, u32> {
+        let counts = self
+            .services
+            .iter()
+            .map(|(id, service_entry)| (id, service_entry.balancer.in_flight()));
         counts.filter(|(_, count)| *count > 0).map(|(id, count)| (id.clone(), count)).collect()
     }
 
-    /// All routes, in the order of their services' ids.
-    pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
+    /// Returns all routes, ordered by service ID.
+    pub fn entries(&self) -> impl Iterator<Item = &Arc<RouteEntry>> {
         let services = self.config.services.keys().filter_map(|id| self.services.get(id));
-        services.flat_map(|served| served.entries.iter())
+        services.flat_map(|service_entry| service_entry.entries.iter())
     }
 
-    /// The routes of the best name for `host`, the longest path first. A worse name never fills their gaps.
-    pub fn routes(&self, host: &str, is_plain: bool) -> &[Arc<Entry>] {
-        let any = || self.routes.exact.get("*").filter(|_| is_plain);
-        self.routes.find(host).or_else(any).map_or(&[], Vec::as_slice)
+    /// Returns the routes of the most specific name that matches `host`, longest path first. Unmatched paths never fall
+    /// back to a less specific name.
+    pub fn routes(&self, host: &str, is_plain_http: bool) -> &[Arc<RouteEntry>] {
+        let catch_all = || self.routes.exact.get("*").filter(|_| is_plain_http);
+        self.routes.find(host).or_else(catch_all).map_or(&[], Vec::as_slice)
     }
 
-    pub fn identity(&self, host: &str) -> Option<&Arc<Identity>> {
+    pub fn identity(&self, host: &str) -> Option<&Arc<ServerIdentity>> {
         self.identities.find(host)
     }
 
-    /// Clients send no name when they call an address. Behind NAT that is not the one they arrive at.
-    pub fn identity_without_name(&self, local: IpAddr) -> Option<&Arc<Identity>> {
+    /// Returns the certificate for a client without SNI, which connected to an IP address. Behind NAT that address
+    /// differs from `local`, so fall back to another IP address certificate.
+    pub fn identity_without_sni(&self, local: IpAddr) -> Option<&Arc<ServerIdentity>> {
         self.identities.exact.get(&local.to_string()).or(self.address_identity.as_ref())
     }
 
     pub fn trusts(&self, address: IpAddr) -> bool {
-        contains(&self.config.trusted_proxies, address)
+        networks_contain(&self.config.trusted_proxies, address)
     }
 
     fn index_identities(
         &self,
         certificates: &BTreeMap<String, Arc<Certificate>>,
-    ) -> Arc<ByHost<Arc<Identity>>> {
-        let mut identities = ByHost::default();
+    ) -> Arc<HostMap<Arc<ServerIdentity>>> {
+        let mut identities = HostMap::default();
         for (host, source) in certificates {
-            let old = self.identities.named(host).filter(|old| old.source == *source).cloned();
-            let new = || Arc::new(Identity::new(host.clone(), source.clone()));
-            identities.slot(host).or_insert(old.unwrap_or_else(new));
+            let old = self
+                .identities
+                .get_by_pattern(host)
+                .filter(|old| old.certificate == *source)
+                .cloned();
+            let new = || Arc::new(ServerIdentity::new(host.clone(), source.clone()));
+            identities.entry_by_pattern(host).or_insert(old.unwrap_or_else(new));
         }
         Arc::new(identities)
     }
 }
 
-pub fn contains(networks: &[IpNet], address: IpAddr) -> bool {
+pub fn networks_contain(networks: &[IpNet], address: IpAddr) -> bool {
     networks.iter().any(|network| network.contains(&address))
 }
 
 fn index_routes(
-    config: &Config,
-    services: &HashMap<String, Served>,
-) -> Arc<ByHost<Vec<Arc<Entry>>>> {
-    let mut routes = ByHost::<Vec<Arc<Entry>>>::default();
-    // In the order of ids, so that all nodes agree even if two services claim one route.
-    for served in config.services.keys().filter_map(|id| services.get(id)) {
-        for entry in served.entries.iter() {
-            let list = routes.slot(&entry.route.host).or_insert_with(|| Vec::with_capacity(1));
-            let at = list.partition_point(|other| other.prefix.segments >= entry.prefix.segments);
-            list.insert(at, entry.clone());
+    config: &ProxyConfig,
+    services: &HashMap<String, ServiceEntry>,
+) -> Arc<HostMap<Vec<Arc<RouteEntry>>>> {
+    let mut routes = HostMap::<Vec<Arc<RouteEntry>>>::default();
+    // Iterate in ID order, so that all nodes agree even if two services claim the same route.
+    for service_entry in config.services.keys().filter_map(|id| services.get(id)) {
+        for entry in service_entry.entries.iter() {
+            let list =
+                routes.entry_by_pattern(&entry.route.host).or_insert_with(|| Vec::with_capacity(1));
+            let index =
+                list.partition_point(|other| other.prefix.segments >= entry.prefix.segments);
+            list.insert(index, entry.clone());
         }
     }
     Arc::new(routes)
 }
 
-impl Served {
-    fn new(id: &str, service: &Service, old: Option<&Self>) -> Self {
-        let balancer = old.map_or_else(|| Balancer::new(id), |old| old.balancer.clone());
+impl ServiceEntry {
+    fn new(id: &str, service: &ServiceConfig, old: Option<&Self>) -> Self {
+        let balancer = old.map_or_else(|| LoadBalancer::new(id), |old| old.balancer.clone());
         let old_entries = old.iter().flat_map(|old| old.entries.iter());
-        let counters: HashMap<_, _> =
-            old_entries.map(|it| ((&it.route.host, &it.route.path), it.requests.clone())).collect();
-        balancer.follow(service);
+        let counters: HashMap<_, _> = old_entries
+            .map(|old| ((&old.route.host, &old.route.path), old.requests.clone()))
+            .collect();
+        balancer.update_tasks(service);
         let entry = |route: &Route| {
-            Arc::new(Entry {
+            Arc::new(RouteEntry {
                 route: route.clone(),
                 service_name: service.name.clone(),
                 balancer: balancer.clone(),
                 requests: counters.get(&(&route.host, &route.path)).cloned().unwrap_or_default(),
-                prefix: path::Prefix::new(&route.path),
-                request_headers: own_headers(route, &route.request_headers),
-                response_headers: own_headers(route, &route.response_headers),
+                prefix: path::PathPrefix::new(&route.path),
+                request_headers: parse_header_rules(route, &route.request_headers),
+                response_headers: parse_header_rules(route, &route.response_headers),
             })
         };
         let entries = service.routes.iter().map(entry).collect();
@@ -182,37 +198,41 @@ impl Served {
     }
 }
 
-fn own_headers(route: &Route, headers: &BTreeMap<String, String>) -> Vec<OwnHeader> {
+fn parse_header_rules(route: &Route, headers: &BTreeMap<String, String>) -> Vec<HeaderRule> {
     let parse = |(name, value): (&String, &String)| {
-        // HTTP/2 allows no space around a value.
+        // HTTP/2 forbids whitespace around a header value.
         let value = value.trim_ascii();
         let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
         let header = header.filter(|(name, _)| !crate::request::framing::is_framing(name));
         if header.is_none() {
-            tracing::warn!(host = route.host, header = name, "a route cannot set this header");
+            tracing::warn!(
+                host = route.host,
+                header = name,
+                "ignoring a header that routes cannot set"
+            );
         }
         header.map(|(name, value)| (name, Some(value).filter(|value| !value.is_empty())))
     };
     headers.iter().filter_map(parse).collect()
 }
 
-impl<T> Default for ByHost<T> {
+impl<T> Default for HostMap<T> {
     fn default() -> Self {
         Self { exact: HashMap::new(), wildcards: HashMap::new() }
     }
 }
 
-impl<T> ByHost<T> {
+impl<T> HostMap<T> {
     fn find(&self, host: &str) -> Option<&T> {
         self.exact.get(host).or_else(|| self.wildcards.get(host.split_once('.')?.1))
     }
 
-    fn named(&self, name: &str) -> Option<&T> {
+    fn get_by_pattern(&self, name: &str) -> Option<&T> {
         name.strip_prefix("*.")
             .map_or_else(|| self.exact.get(name), |rest| self.wildcards.get(rest))
     }
 
-    fn slot(&mut self, name: &str) -> std::collections::hash_map::Entry<'_, String, T> {
+    fn entry_by_pattern(&mut self, name: &str) -> std::collections::hash_map::Entry<'_, String, T> {
         match name.strip_prefix("*.") {
             Some(rest) => self.wildcards.entry(rest.to_owned()),
             None => self.exact.entry(name.to_owned()),

@@ -1,10 +1,12 @@
-//! Takes a request to a task, and decides when to try another one or to wait.
+//! Sends a request to a task, and decides when to retry or queue it.
 //!
-//! - Nothing was sent, or HTTP/2 says that nothing was looked at: the next task, whatever the method.
-//! - The task closed without a byte: once more, but only GET, HEAD and OPTIONS without a body. A connection that had
-//!   been idle does not use up that try.
-//! - The task refused `Expect` with 417 before it got the body: once more without that header.
-//! - No task is left to try: the request waits, if the service had one recently.
+//! - If nothing was sent, or HTTP/2 reports the request as unprocessed, the request is retried on the next task,
+//!   regardless of its method.
+//! - If the task closes the connection without sending a byte, GET, HEAD and OPTIONS requests without a body are
+//!   retried once. A failure on a reused idle connection does not consume that retry.
+//! - If the task rejects `Expect` with 417 before it has received the body, the request is retried once without that
+//!   header.
+//! - If no untried task remains, the request is queued, provided that the service had a ready task recently.
 
 mod balancer;
 mod expectation;
@@ -24,44 +26,45 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, V
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
-use self::balancer::QueuePlace;
-pub use self::balancer::{Balancer, Counted, Lease, Member};
-pub use self::expectation::Expectation;
-use self::http1::Http1;
-use self::http2::Http2;
+use self::balancer::QueuePermit;
+pub use self::balancer::{InFlightGuard, LoadBalancer, TaskEndpoint, TaskLease};
+pub use self::expectation::ExpectContinue;
+use self::http1::Http1Connection;
+use self::http2::Http2Connection;
 use self::upload::UploadBody;
-pub use self::upload::{Fault, Upload};
-use crate::client::{Client, Responder};
-use crate::reply::{Page, Record, Silence};
+pub use self::upload::{ReplayableUpload, UploadError};
+use crate::client::{ClientConnection, Http2Responder};
+use crate::reply::{IdleTimeout, LocalReply, RequestRecord};
 use crate::request::header_case;
 use crate::shared::Shared;
-use crate::table::Entry;
+use crate::table::RouteEntry;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// A request as tasks get it. It is kept until a response begins, for the next try.
-pub struct Outgoing {
+/// A request after rewriting for the task. It is kept for retries until a response starts.
+pub struct OutgoingRequest {
     pub method: Method,
     pub uri: Uri,
     pub headers: HeaderMap,
-    pub upload: Option<Upload>,
-    pub responder: Option<Responder>,
+    pub upload: Option<ReplayableUpload>,
+    pub responder: Option<Http2Responder>,
     pub is_http2: bool,
-    /// The tasks that the client's cookies name.
-    pub sticky: Vec<u64>,
-    pub visitor: SocketAddr,
+    /// The values of the client's sticky-session cookies, each of which identifies a task.
+    pub sticky_cookies: Vec<u64>,
+    pub client_address: SocketAddr,
 }
 
-impl Outgoing {
-    fn is_repeatable(&self) -> bool {
+impl OutgoingRequest {
+    fn is_retryable(&self) -> bool {
         self.upload.is_none() && matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS)
     }
 
-    /// Prepares another try without `Expect`, if the request had it and its body was not sent yet.
+    /// Prepares a retry without `Expect`. Returns false unless the request had that header and its body has not been
+    /// sent.
     ///
-    /// Applications also use 417 for their own errors, so a request whose body was sent may have had effects.
-    fn withdraw_expectation(&mut self) -> bool {
+    /// Applications also use 417 for their own errors, so a request whose body was sent may have had side effects.
+    fn prepare_retry_without_expect(&mut self) -> bool {
         let Some(upload) = &self.upload else { return false };
         let Some(send_body) = upload.continue_callback() else { return false };
         let can_retry = self.headers.remove(header::EXPECT).is_some() && upload.rewind();
@@ -72,9 +75,9 @@ impl Outgoing {
     }
 
     fn relay_interim_responses(&self, request: &mut Request<UploadBody>) {
-        let send_body = self.upload.as_ref().and_then(Upload::continue_callback);
+        let send_body = self.upload.as_ref().and_then(ReplayableUpload::continue_callback);
         if request.headers().contains_key(header::EXPECT) {
-            // A task that refuses the upload may not expect its body, and could take it for another request.
+            // A task that rejects the upload may not expect the body, and could parse it as another request.
             request.headers_mut().append(header::CONNECTION, HeaderValue::from_static("close"));
         }
         let responder = self.responder.clone();
@@ -93,231 +96,249 @@ impl Outgoing {
     }
 }
 
-pub struct Answer {
+pub struct TaskResponse {
     pub response: Response<Incoming>,
-    pub link: Link,
-    pub lease: Lease,
+    pub connection: TaskConnection,
+    pub lease: TaskLease,
 }
 
-/// A request's use of a connection to a task.
-pub enum Link {
-    Http1(Box<Http1>),
-    Http2(Arc<Http2>),
+/// A connection to a task, held for the duration of a request.
+pub enum TaskConnection {
+    Http1(Box<Http1Connection>),
+    Http2(Arc<Http2Connection>),
 }
 
-/// Why a try brought no response.
-enum Failure {
+/// The reason why an attempt produced no response.
+enum AttemptError {
     Unsent,
-    ClosedWithoutByte,
-    Closed,
+    ClosedBeforeResponse,
+    ClosedDuringResponse,
     Malformed(hyper::Error),
     WrongProtocol(String),
-    Silent,
+    TimedOut,
 }
 
 pub async fn send(
-    entry: &Entry,
-    outgoing: &mut Outgoing,
-    silence: &mut Silence,
-    record: &mut Record,
-) -> Result<Answer, Page> {
+    entry: &RouteEntry,
+    outgoing: &mut OutgoingRequest,
+    idle_timeout: &mut IdleTimeout,
+    record: &mut RequestRecord,
+) -> Result<TaskResponse, LocalReply> {
     let client = record.client.clone();
     let (shared, service) = (&*client.shared, &entry.service_name);
-    let is_repeatable = outgoing.is_repeatable();
-    if !is_repeatable {
-        // Lets the runtime hear of idle connections that their task has just closed.
+    let is_retryable = outgoing.is_retryable();
+    if !is_retryable {
+        // Yield so that the runtime notices idle connections that the task has just closed.
         tokio::task::yield_now().await;
     }
-    let mut search = Search::new(record.began + shared.limits.wait);
-    let mut has_repeated = false;
+    let mut selection = TaskSelection::new(record.started_at + shared.limits.queue_timeout);
+    let mut has_retried = false;
     loop {
-        let Some(lease) = entry.balancer.pick(&outgoing.sticky, &search.tried) else {
-            Box::pin(search.wait(shared, entry)).await?;
+        let Some(lease) = entry.balancer.pick(&outgoing.sticky_cookies, &selection.tried) else {
+            Box::pin(selection.wait(shared, entry)).await?;
             continue;
         };
         record.task = Some(lease.task.clone());
         let pool = &lease.task.pool;
-        let idle = search.may_reuse.then(|| pool.take(entry.route.port, outgoing)).flatten();
+        let idle = selection.may_reuse.then(|| pool.take(entry.route.port, outgoing)).flatten();
         let is_reused = idle.is_some();
-        let link = match idle {
-            Some(link) => Some(link),
-            None => Box::pin(search.connect(shared, entry, outgoing, &lease.task)).await,
+        let connection = match idle {
+            Some(connection) => Some(connection),
+            None => Box::pin(selection.connect(shared, entry, outgoing, &lease.task)).await,
         };
-        let Some(mut link) = link else {
-            search.give_up_on(&lease.task);
+        let Some(mut connection) = connection else {
+            selection.mark_failed(&lease.task);
             continue;
         };
-        search.place = None;
-        let failure = match exchange(&mut link, outgoing, silence, &client).await {
+        selection.queue_permit = None;
+        let failure = match send_attempt(&mut connection, outgoing, idle_timeout, &client).await {
             Ok(response)
                 if response.status() == StatusCode::EXPECTATION_FAILED
-                    && outgoing.withdraw_expectation() =>
+                    && outgoing.prepare_retry_without_expect() =>
             {
                 continue;
             }
             Ok(response) => {
-                outgoing.upload.iter().for_each(Upload::forget_start);
-                return Ok(Answer { response, link, lease });
+                outgoing.upload.iter().for_each(ReplayableUpload::drop_replay_buffer);
+                return Ok(TaskResponse { response, connection, lease });
             }
             Err(failure) => failure,
         };
-        match outgoing.upload.as_ref().and_then(Upload::fault) {
-            Some(Fault::TooLarge(most)) => return Err(Page::too_large(most)),
-            Some(Fault::Broken) => {
-                return Err(Page::bad_request("The body is malformed or cut short."));
+        match outgoing.upload.as_ref().and_then(ReplayableUpload::error) {
+            Some(UploadError::TooLarge(limit)) => return Err(LocalReply::too_large(limit)),
+            Some(UploadError::Malformed) => {
+                return Err(LocalReply::bad_request("The body is malformed or cut short."));
             }
             None => {}
         }
-        if is_reused && matches!(failure, Failure::ClosedWithoutByte) {
-            pool.distrust(entry.route.port);
+        if is_reused && matches!(failure, AttemptError::ClosedBeforeResponse) {
+            pool.unmark_persistent(entry.route.port);
         }
         match failure {
-            Failure::Unsent if outgoing.upload.as_ref().is_none_or(Upload::rewind) => {}
-            Failure::ClosedWithoutByte if is_repeatable && !has_repeated => {
-                has_repeated = !is_reused;
-                search.deadline = Instant::now() + shared.limits.wait;
+            AttemptError::Unsent
+                if outgoing.upload.as_ref().is_none_or(ReplayableUpload::rewind) => {}
+            AttemptError::ClosedBeforeResponse if is_retryable && !has_retried => {
+                has_retried = !is_reused;
+                selection.deadline = Instant::now() + shared.limits.queue_timeout;
             }
-            Failure::Silent if outgoing.upload.as_ref().is_some_and(Upload::awaits_client) => {
-                return Err(Page::client_silent());
+            AttemptError::TimedOut
+                if outgoing
+                    .upload
+                    .as_ref()
+                    .is_some_and(ReplayableUpload::is_waiting_for_client) =>
+            {
+                return Err(LocalReply::client_timeout());
             }
-            Failure::Silent => return Err(Page::task_silent(service, silence.longest())),
-            Failure::Malformed(error) => return Err(Page::unparsable_response(service, &error)),
-            Failure::WrongProtocol(cause) => return Err(Page::not_http(service, cause)),
-            _ => return Err(Page::task_closed(service)),
+            AttemptError::TimedOut => {
+                return Err(LocalReply::task_timeout(service, idle_timeout.duration()));
+            }
+            AttemptError::Malformed(error) => {
+                return Err(LocalReply::unparsable_response(service, &error));
+            }
+            AttemptError::WrongProtocol(cause) => return Err(LocalReply::not_http(service, cause)),
+            _ => return Err(LocalReply::task_closed(service)),
         }
-        // The other idle connections are likely to be as stale.
-        search.may_reuse = false;
+        // The other idle connections are probably stale too.
+        selection.may_reuse = false;
         if !is_reused {
-            search.give_up_on(&lease.task);
+            selection.mark_failed(&lease.task);
         }
     }
 }
 
-async fn exchange(
-    link: &mut Link,
-    outgoing: &Outgoing,
-    silence: &mut Silence,
-    client: &Client,
-) -> Result<Response<Incoming>, Failure> {
+async fn send_attempt(
+    connection: &mut TaskConnection,
+    outgoing: &OutgoingRequest,
+    idle_timeout: &mut IdleTimeout,
+    client: &ClientConnection,
+) -> Result<Response<Incoming>, AttemptError> {
     let mut request = Request::new(UploadBody::new(outgoing.upload.as_ref()));
     *request.method_mut() = outgoing.method.clone();
     *request.uri_mut() = outgoing.uri.clone();
     *request.headers_mut() = outgoing.headers.clone();
-    silence.break_at(Instant::now());
-    let or_silence = |silence: &mut Silence, cx: &mut Context<'_>, response: Poll<_>| match response
-    {
-        Poll::Pending => {
-            silence.poll_beside(cx, outgoing.upload.as_ref()).map(|()| Err(Failure::Silent))
-        }
-        ready => ready,
-    };
-    match link {
-        Link::Http1(link) => {
+    idle_timeout.record_activity(Instant::now());
+    let or_timeout =
+        |idle_timeout: &mut IdleTimeout, cx: &mut Context<'_>, response: Poll<_>| match response {
+            Poll::Pending => idle_timeout
+                .poll_with_upload(cx, outgoing.upload.as_ref())
+                .map(|()| Err(AttemptError::TimedOut)),
+            ready => ready,
+        };
+    match connection {
+        TaskConnection::Http1(connection) => {
             header_case::restore(&outgoing.headers, request.extensions_mut());
             outgoing.relay_interim_responses(&mut request);
             let mut reads = 0;
-            let mut response = pin!(link.send(request));
+            let mut response = pin!(connection.send(request));
             poll_fn(|cx| {
-                let response = link.poll_response(cx, response.as_mut());
-                if response.is_pending() && reads != link.reads() {
-                    // A task that sends interim responses is not silent.
-                    reads = link.reads();
+                let response = connection.poll_response(cx, response.as_mut());
+                if response.is_pending() && reads != connection.reads() {
+                    // Interim responses count as activity.
+                    reads = connection.reads();
                     let now = Instant::now();
-                    silence.break_at(now);
-                    client.activity.moved(now);
+                    idle_timeout.record_activity(now);
+                    client.activity.record_progress(now);
                 }
-                or_silence(silence, cx, response)
+                or_timeout(idle_timeout, cx, response)
             })
             .await
         }
-        Link::Http2(link) => {
+        TaskConnection::Http2(connection) => {
             *request.version_mut() = Version::HTTP_2;
-            let mut response = Box::pin(link.send(request));
+            let mut response = Box::pin(connection.send(request));
             poll_fn(|cx| {
                 let response = response.as_mut().poll(cx);
-                or_silence(silence, cx, response)
+                or_timeout(idle_timeout, cx, response)
             })
             .await
         }
     }
 }
 
-/// One request's search for a task that takes it.
-struct Search {
+/// The state of one request's search for a task that accepts it.
+struct TaskSelection {
     deadline: Instant,
-    /// Since the last pause.
-    tried: Vec<Arc<Member>>,
+    /// The tasks that have failed since the last back-off.
+    tried: Vec<Arc<TaskEndpoint>>,
     may_reuse: bool,
-    pause: Duration,
-    /// Its place among the waiting requests.
-    place: Option<QueuePlace>,
+    backoff: Duration,
+    /// The permit that the request holds while it is queued.
+    queue_permit: Option<QueuePermit>,
 }
 
-impl Search {
+impl TaskSelection {
     fn new(deadline: Instant) -> Self {
-        Self { deadline, tried: Vec::new(), may_reuse: true, pause: FIRST_PAUSE, place: None }
+        Self {
+            deadline,
+            tried: Vec::new(),
+            may_reuse: true,
+            backoff: INITIAL_BACKOFF,
+            queue_permit: None,
+        }
     }
 
-    fn give_up_on(&mut self, task: &Arc<Member>) {
-        task.avoid();
+    fn mark_failed(&mut self, task: &Arc<TaskEndpoint>) {
+        task.penalize();
         self.tried.push(task.clone());
     }
 
     async fn connect(
         &self,
         shared: &Shared,
-        entry: &Entry,
-        outgoing: &Outgoing,
-        task: &Arc<Member>,
-    ) -> Option<Link> {
+        entry: &RouteEntry,
+        outgoing: &OutgoingRequest,
+        task: &Arc<TaskEndpoint>,
+    ) -> Option<TaskConnection> {
         let now = Instant::now();
         if now >= self.deadline {
             return None;
         }
-        let has_others = entry.balancer.size() > self.tried.len() + 1;
-        let soon = now + shared.limits.connect;
-        let deadline = if has_others { soon } else { self.deadline.max(soon) };
+        let has_alternatives = entry.balancer.task_count() > self.tried.len() + 1;
+        let connect_deadline = now + shared.limits.connect_timeout;
+        let deadline =
+            if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) };
         let port = entry.route.port;
         let connecting =
-            timeout_at(deadline, shared.backends.connect(&task.id, port, outgoing.visitor));
-        let stream = task.left.run_until_cancelled(connecting).await?;
+            timeout_at(deadline, shared.backends.connect(&task.id, port, outgoing.client_address));
+        let stream = task.removed.run_until_cancelled(connecting).await?;
         let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let stream = stream
             .inspect_err(
-                |error| tracing::debug!(task_id = task.id, port, %error, "cannot reach a task"),
+                |error| tracing::debug!(task_id = task.id, port, %error, "failed to connect to a task"),
             )
             .ok()?;
-        let link = if outgoing.is_http2 {
-            let link = Http2::start(stream, port).await?;
-            task.pool.share(link.clone(), shared.limits.idle_task);
-            Link::Http2(link)
+        let connection = if outgoing.is_http2 {
+            let connection = Http2Connection::start(stream, port).await?;
+            task.pool.add_shared(connection.clone(), shared.limits.pool_idle_timeout);
+            TaskConnection::Http2(connection)
         } else {
-            Link::Http1(Http1::start(stream, port).await?)
+            TaskConnection::Http1(Http1Connection::start(stream, port).await?)
         };
-        (!task.left.is_cancelled()).then_some(link)
+        (!task.removed.is_cancelled()).then_some(connection)
     }
 
-    /// Until the tasks change, or it is time to try those again that refused.
-    async fn wait(&mut self, shared: &Shared, entry: &Entry) -> Result<(), Page> {
+    /// Waits until the task list changes, or until it is time to retry the tasks that failed.
+    async fn wait(&mut self, shared: &Shared, entry: &RouteEntry) -> Result<(), LocalReply> {
         let balancer = &entry.balancer;
-        let refusal = || match balancer.size() {
-            0 => Page::no_ready_task(&entry.service_name),
-            _ => Page::no_reachable_task(&entry.service_name),
+        let unavailable = || match balancer.task_count() {
+            0 => LocalReply::no_ready_task(&entry.service_name),
+            _ => LocalReply::no_reachable_task(&entry.service_name),
         };
         let changed = balancer.changed.notified();
         let now = Instant::now();
-        if now >= self.deadline || !balancer.had_task_within(shared.limits.recently) {
-            return Err(refusal());
+        if now >= self.deadline || !balancer.had_task_within(shared.limits.recent_task_window) {
+            return Err(unavailable());
         }
-        if self.place.is_none() {
-            self.place = Some(balancer.enqueue(&shared.waiting).ok_or_else(refusal)?);
+        if self.queue_permit.is_none() {
+            self.queue_permit = Some(balancer.enqueue(&shared.waiting).ok_or_else(unavailable)?);
         }
-        // A task may have come since the pick.
+        // A task may have been added since the last pick.
         if balancer.pick(&[], &self.tried).is_none() {
-            let has_tasks = balancer.size() > 0;
-            let until = if has_tasks { self.deadline.min(now + self.pause) } else { self.deadline };
+            let has_tasks = balancer.task_count() > 0;
+            let until =
+                if has_tasks { self.deadline.min(now + self.backoff) } else { self.deadline };
             let _ = timeout_at(until, changed).await;
-            self.pause = (2 * self.pause).min(LONGEST_PAUSE);
+            self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
             self.tried.clear();
         }
         Ok(())

@@ -1,8 +1,9 @@
-//! The proxy between clients and tasks on loopback.
+//! Tests that run the proxy between real clients and mock tasks on loopback.
 
+mod access_control;
 mod bursts;
 mod counters;
-mod guards;
+mod fixture;
 mod http1;
 mod http2;
 mod interim;
@@ -15,14 +16,13 @@ mod retries;
 mod reuse;
 mod rollouts;
 mod routing;
-mod shaping;
 mod software;
-mod world;
+mod transforms;
 
 const GET: &str = "GET / HTTP/1.1\nHost: a.test\n\n";
 const POST: &str = "POST / HTTP/1.1\nHost: a.test\nContent-Length: 2\n\nhi";
-const CHUNKED: &str = "POST / HTTP/1.1\nHost: a.test\nTransfer-Encoding: chunked\n\n";
-const UPGRADE: &str =
+const CHUNKED_POST: &str = "POST / HTTP/1.1\nHost: a.test\nTransfer-Encoding: chunked\n\n";
+const UPGRADE_REQUEST: &str =
     "GET / HTTP/1.1\nHost: a.test\nConnection: keep-alive, Upgrade\nUpgrade: websocket\n\n";
-const SWITCHED: &str =
+const UPGRADE_RESPONSE: &str =
     "HTTP/1.1 101 Switching Protocols\nConnection: upgrade\nUpgrade: websocket\n\n";

@@ -1,4 +1,4 @@
-//! Certificates, and the settings of TLS that go with them.
+//! Server certificates and their TLS configuration.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,41 +11,41 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use crate::Certificate;
 
 #[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error("cannot read its PEM: {0}")]
+enum CertificateError {
+    #[error("failed to parse the PEM data: {0}")]
     Pem(#[from] rustls_pki_types::pem::Error),
     #[error(transparent)]
     Tls(#[from] rustls::Error),
 }
 
-/// What all certificates share.
-pub struct Settings {
+/// TLS settings shared by all certificates.
+pub struct TlsSettings {
     provider: Arc<CryptoProvider>,
-    /// Sessions resume by tickets, which take none of our memory.
+    /// Sessions are resumed with tickets, which need no server-side memory.
     tickets: Option<Arc<dyn ProducesTickets>>,
 }
 
-impl Default for Settings {
+impl Default for TlsSettings {
     fn default() -> Self {
         Self { provider: Arc::new(ring::default_provider()), tickets: ring::Ticketer::new().ok() }
     }
 }
 
-/// A certificate, parsed at its first use: 10,000 names must not delay the start.
-pub struct Identity {
-    /// An exact name or a wildcard.
+/// A certificate and its key. They are parsed on first use, so that 10,000 certificates do not delay startup.
+pub struct ServerIdentity {
+    /// The host that the certificate is configured for: an exact name or a wildcard.
     pub host: String,
-    pub source: Arc<Certificate>,
+    pub certificate: Arc<Certificate>,
     parsed: OnceLock<Option<Arc<ServerConfig>>>,
 }
 
-impl Identity {
-    pub fn new(host: String, source: Arc<Certificate>) -> Self {
-        Self { host, source, parsed: OnceLock::new() }
+impl ServerIdentity {
+    pub fn new(host: String, certificate: Arc<Certificate>) -> Self {
+        Self { host, certificate, parsed: OnceLock::new() }
     }
 
-    /// None if the certificate is damaged, or does not fit its key.
-    pub fn server_config(&self, settings: &Settings) -> Option<&Arc<ServerConfig>> {
+    /// Returns the rustls configuration, or `None` if the certificate is malformed or does not match its key.
+    pub fn server_config(&self, settings: &TlsSettings) -> Option<&Arc<ServerConfig>> {
         let parse = || {
             self.parse(settings)
                 .inspect_err(
@@ -56,16 +56,16 @@ impl Identity {
         self.parsed.get_or_init(parse).as_ref()
     }
 
-    pub fn is_for(&self, host: &str) -> bool {
+    pub fn matches_host(&self, host: &str) -> bool {
         match self.host.strip_prefix("*.") {
             Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest == parent),
             None => self.host == host,
         }
     }
 
-    fn parse(&self, settings: &Settings) -> Result<Arc<ServerConfig>, Error> {
-        let chain = CertificateDer::pem_slice_iter(self.source.chain_pem.as_bytes());
-        let key = PrivateKeyDer::from_pem_slice(self.source.key_pem.as_bytes())?;
+    fn parse(&self, settings: &TlsSettings) -> Result<Arc<ServerConfig>, CertificateError> {
+        let chain = CertificateDer::pem_slice_iter(self.certificate.chain_pem.as_bytes());
+        let key = PrivateKeyDer::from_pem_slice(self.certificate.key_pem.as_bytes())?;
         let mut config = ServerConfig::builder_with_provider(settings.provider.clone())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

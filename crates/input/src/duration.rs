@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exact_lists_every_unit_that_is_not_zero() {
+    fn exact_lists_every_nonzero_unit() {
         assert_eq!(exact(0), "0s");
         assert_eq!(exact(90_500), "1m30s500ms");
         assert_eq!(exact(90_000_000), "1day1h");

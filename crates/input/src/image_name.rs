@@ -1,35 +1,35 @@
-//! Image names, by Docker's rules.
+//! Parses image names according to Docker's rules.
 //!
-//! `web:1` means `docker.io/library/web:1`; the first part is a registry only when it has a dot, a
-//! colon or is `localhost`. A missing tag is `latest` unless a digest pins the content.
+//! `web:1` means `docker.io/library/web:1`. The first component is a registry only if it contains a dot or a colon, or
+//! is `localhost`. A missing tag defaults to `latest`, unless a digest pins the content.
 
 pub const DEFAULT_REGISTRY: &str = "docker.io";
-/// The folder of images whose names have one part.
-pub const OFFICIAL: &str = "library/";
+/// Namespace of Docker's official images. It is prepended to repository names with a single component.
+pub const OFFICIAL_PREFIX: &str = "library/";
 const DEFAULT_TAG: &str = "latest";
-const NAME_MAX: usize = 255;
-const TAG_MAX: usize = 128;
+const MAX_NAME_LEN: usize = 255;
+const MAX_TAG_LEN: usize = 128;
 const DIGEST_DIGITS: usize = 64;
 
-/// A name taken apart, with what Docker adds to short ones.
+/// A parsed image name, with Docker's defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageName {
-    /// Host with its port.
+    /// The registry's host, including the port if one was given.
     pub registry: String,
-    /// Path in the registry, `library/web` for the official ones.
+    /// The path within the registry, such as `library/web` for an official image.
     pub repository: String,
-    /// `None` only when a digest pins the content without naming a tag.
+    /// The tag. It is `None` only if the name has a digest and no tag.
     pub tag: Option<String>,
     /// `sha256:` and 64 lower-case hexadecimal digits.
     pub digest: Option<String>,
 }
 
-/// Takes a name apart, or says what is wrong with it.
+/// Parses an image name. The error describes why the name is invalid.
 pub fn parse(text: &str) -> Result<ImageName, &'static str> {
     if text.is_empty() {
         return Err("it is empty");
     }
-    if text.len() > NAME_MAX + TAG_MAX + 80 {
+    if text.len() > MAX_NAME_LEN + MAX_TAG_LEN + 80 {
         return Err("it is longer than 463 characters");
     }
     if text.contains("://") {
@@ -57,11 +57,11 @@ pub fn parse(text: &str) -> Result<ImageName, &'static str> {
     check_registry(registry)?;
     check_repository(repository)?;
     let repository = if registry == DEFAULT_REGISTRY && !repository.contains('/') {
-        format!("{OFFICIAL}{repository}")
+        format!("{OFFICIAL_PREFIX}{repository}")
     } else {
         repository.to_owned()
     };
-    if registry.len() + repository.len() >= NAME_MAX {
+    if registry.len() + repository.len() >= MAX_NAME_LEN {
         return Err("the name is longer than 255 characters");
     }
     let tag = match (tag, &digest) {
@@ -72,7 +72,7 @@ pub fn parse(text: &str) -> Result<ImageName, &'static str> {
     Ok(ImageName { registry: registry.to_owned(), repository, tag, digest })
 }
 
-/// The same repository, as it was written, with another tag and no digest.
+/// Replaces the tag of an image name and removes its digest. The repository keeps its original spelling.
 pub fn with_tag(image: &str, tag: &str) -> Result<String, &'static str> {
     check_tag(tag)?;
     let (name, _) = split_tag(image.split_once('@').map_or(image, |(named, _)| named));
@@ -85,7 +85,7 @@ fn is_digest(text: &str) -> bool {
     })
 }
 
-/// A colon after the last slash starts a tag; before it, it belongs to a port.
+/// Splits off the tag. A colon after the last slash starts a tag; an earlier colon starts a port.
 fn split_tag(text: &str) -> (&str, Option<&str>) {
     match text.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
@@ -93,7 +93,7 @@ fn split_tag(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The registry, `docker.io` where none is named, and the rest.
+/// Splits a name into the registry, which defaults to `docker.io`, and the rest.
 pub fn split_registry(name: &str) -> (&str, &str) {
     match name.split_once('/') {
         Some((host, rest)) if host == "localhost" || host.contains(['.', ':']) => match host {
@@ -121,13 +121,13 @@ fn check_registry(registry: &str) -> Result<(), &'static str> {
             None => (registry, None),
         },
     };
-    let label = |l: &str| {
-        !l.is_empty()
-            && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-            && !l.starts_with('-')
-            && !l.ends_with('-')
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+            && !label.starts_with('-')
+            && !label.ends_with('-')
     };
-    if !host.split('.').all(label) {
+    if !host.split('.').all(is_label) {
         return Err("the registry is not a host name");
     }
     port.map_or(Ok(()), check_port)
@@ -155,7 +155,7 @@ fn check_repository(repository: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Alphanumeric runs joined by one `.`, one or two `_`, or any number of `-`.
+/// Returns whether `text` consists of alphanumeric runs joined by one `.`, one or two `_`, or any number of `-`.
 fn is_component(text: &str) -> bool {
     let alnum = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = text.as_bytes();
@@ -172,14 +172,14 @@ fn is_component(text: &str) -> bool {
 }
 
 fn check_tag(tag: &str) -> Result<(), &'static str> {
-    let body = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-');
+    let is_tag_char = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-');
     if tag.is_empty() {
         return Err("nothing follows the `:`");
     }
-    if tag.len() > TAG_MAX {
+    if tag.len() > MAX_TAG_LEN {
         return Err("the tag is longer than 128 characters");
     }
-    if tag.starts_with(['.', '-']) || !tag.bytes().all(body) {
+    if tag.starts_with(['.', '-']) || !tag.bytes().all(is_tag_char) {
         return Err(
             "a tag is made of letters, digits, `_`, `.` and `-`, and starts with neither `.` nor `-`",
         );
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_names_get_what_docker_adds() {
+    fn short_names_get_docker_defaults() {
         let name = parse("web").unwrap();
         assert_eq!(
             (name.registry.as_str(), name.repository.as_str()),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_of_the_pen_are_told_apart() {
+    fn common_typos_have_specific_errors() {
         for (text, reason) in [
             ("", "empty"),
             ("Web:1", "lower-case"),
@@ -215,8 +215,8 @@ mod tests {
             ("--replicas", "two short ones"),
             ("web@sha256:12", "64 lower-case"),
         ] {
-            let said = parse(text).unwrap_err();
-            assert!(said.contains(reason), "{text}: {said}");
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

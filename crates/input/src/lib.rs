@@ -1,7 +1,7 @@
-//! What people write: names of images, text files as editors save them, and how messages quote them.
+//! Helpers for text that users write or read: image names, text files, durations, and quoting in messages.
 //!
-//! Lives here: what several of our crates must read in the same way. Never here: files, clocks,
-//! or anything that knows our other crates.
+//! This crate holds the formats that several of our crates must handle in the same way. It does not access files or
+//! clocks, and depends on none of our other crates.
 
 pub mod duration;
 pub mod image_name;

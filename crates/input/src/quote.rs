@@ -1,6 +1,6 @@
-//! Text of others inside our messages and tables.
+//! Sanitizes untrusted text for use in messages and tables.
 
-/// The text on one line, without characters that could move a terminal's cursor.
+/// Returns the text on one line, with control characters escaped so that they cannot move a terminal's cursor.
 pub fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for c in text.trim_end().chars() {
@@ -13,7 +13,7 @@ pub fn one_line(text: &str) -> String {
     line
 }
 
-/// At most `width` characters.
+/// Truncates the text to at most `width` characters, and marks a truncation with an ellipsis.
 pub fn shortened(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
@@ -23,8 +23,8 @@ pub fn shortened(text: &str, width: usize) -> String {
     short
 }
 
-/// A user's text inside an error message: on one line, and bounded.
-pub fn shown(text: &str) -> String {
+/// Prepares user input for an error message: on one line, and truncated.
+pub fn excerpt(text: &str) -> String {
     shortened(&one_line(text), 60)
 }
 
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_text_stays_on_its_line() {
+    fn text_is_escaped_and_truncated() {
         assert_eq!(one_line("a\nb\x1b[2Jc\n"), "a b\\u{1b}[2Jc");
         assert_eq!(shortened("abcdef", 4), "abc…");
         assert_eq!(shortened("abcd", 4), "abcd");

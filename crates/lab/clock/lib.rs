@@ -1,21 +1,21 @@
-//! A wrong clock: programs that load this library before the C library see another date.
+//! An `LD_PRELOAD` library that shifts the wall clock of a process.
 //!
-//! The kernel can shift only the clocks that count from boot for a group of processes, not the date. So the three
-//! functions of the C library that tell the date are replaced, for one process and what it starts. Rust's standard
-//! library asks them too, and with it logs, certificates and TLS. Clocks that count from boot stay right, as they do
-//! on a machine whose date is wrong.
+//! Time namespaces can shift only the clocks that count from boot, not the wall clock. This library therefore overrides
+//! the three libc functions that return the wall-clock time, for one process and its children. Rust's standard library
+//! calls them too, so logs, certificates and TLS see the shifted time. Monotonic clocks are unaffected, as on a real
+//! host whose date is wrong.
 //!
-//! Compiled by the lab's build script, alone and without the standard library.
+//! The lab's build script compiles this file on its own, without the standard library.
 #![no_std]
 
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::sync::atomic::{AtomicI64, Ordering};
 
-/// Of programs in C on 64 bits.
+/// Layout of `struct timespec` and `struct timeval` on 64-bit targets.
 #[repr(C)]
 pub struct Time {
     seconds: i64,
-    /// Nanoseconds or microseconds.
+    /// Nanoseconds in a `timespec`, microseconds in a `timeval`.
     rest: i64,
 }
 
@@ -29,8 +29,9 @@ const CLOCK_GETTIME: c_long = 228;
 #[cfg(target_arch = "aarch64")]
 const CLOCK_GETTIME: c_long = 113;
 
-/// REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI.
+/// Ids of the wall clocks: REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI.
 const DATES: [c_int; 4] = [0, 5, 8, 11];
+/// Marks that the offset has not been read from the environment yet.
 const UNREAD: i64 = i64::MIN;
 static OFFSET_MS: AtomicI64 = AtomicI64::new(UNREAD);
 
@@ -39,7 +40,7 @@ fn offset_ms() -> i64 {
     if known != UNREAD {
         return known;
     }
-    // SAFETY: the name is terminated, and so is what the C library answers, if anything.
+    // SAFETY: the name is NUL-terminated, and so is a non-null result of `getenv`.
     let read = unsafe {
         let text = getenv(c"CLUSTER_LAB_CLOCK_OFFSET_MS".as_ptr());
         if text.is_null() { 0 } else { number(text) }
@@ -48,11 +49,13 @@ fn offset_ms() -> i64 {
     read
 }
 
+/// Parses a signed decimal integer.
+///
 /// # Safety
-/// `text` is terminated.
+/// `text` must be NUL-terminated.
 unsafe fn number(mut text: *const c_char) -> i64 {
     let (mut value, mut sign) = (0i64, 1);
-    // SAFETY: nothing behind the end is read.
+    // SAFETY: parsing stops at the NUL terminator at the latest.
     unsafe {
         if *text == b'-' as c_char {
             sign = -1;
@@ -67,10 +70,10 @@ unsafe fn number(mut text: *const c_char) -> i64 {
 }
 
 /// # Safety
-/// As `clock_gettime(2)`.
+/// The requirements of `clock_gettime(2)` apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Time) -> c_int {
-    // SAFETY: the arguments are passed on as they came, and the kernel has refused a bad pointer.
+    // SAFETY: the arguments are forwarded unchanged, and `time` is dereferenced only after the kernel has accepted it.
     unsafe {
         let answer = syscall(CLOCK_GETTIME, c_long::from(clock), time) as c_int;
         if answer == 0 && DATES.contains(&clock) {
@@ -83,11 +86,11 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Time) -> c_int {
 }
 
 /// # Safety
-/// As `gettimeofday(2)`.
+/// The requirements of `gettimeofday(2)` apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn gettimeofday(time: *mut Time, _zone: *mut c_void) -> c_int {
     let mut now = Time { seconds: 0, rest: 0 };
-    // SAFETY: `now` is ours; the other pointer is valid or null, says the caller.
+    // SAFETY: `now` is a local variable, and the caller guarantees that `time` is valid or null.
     unsafe {
         let answer = clock_gettime(0, &mut now);
         if answer == 0 && !time.is_null() {
@@ -98,11 +101,11 @@ pub unsafe extern "C" fn gettimeofday(time: *mut Time, _zone: *mut c_void) -> c_
 }
 
 /// # Safety
-/// As `time(2)`.
+/// The requirements of `time(2)` apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn time(seconds: *mut i64) -> i64 {
     let mut now = Time { seconds: 0, rest: 0 };
-    // SAFETY: as above.
+    // SAFETY: `now` is a local variable, and the caller guarantees that `seconds` is valid or null.
     unsafe {
         if clock_gettime(0, &mut now) != 0 {
             return -1;

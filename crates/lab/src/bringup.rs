@@ -1,8 +1,10 @@
-//! Building a lab: the machines, then the cluster on them.
+//! Brings up a lab: first the simulated hosts, then the cluster that runs on them.
 //!
-//! *Flow.* Switch and client; the first manager bootstraps and writes an admin context; tokens
-//! are fetched with it; all other nodes join at once; `clusterctl` says when all are ready.
-//! *On failure* everything is removed again and the error carries the log that explains it.
+//! *Flow.* The switch and the client namespace are created. The first manager bootstraps the cluster and writes an
+//! admin context, which is used to fetch the join tokens. All other nodes then join concurrently, and `clusterctl` is
+//! polled until every node is ready.
+//!
+//! *On failure* the lab is removed, and the error includes the relevant log.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,132 +14,136 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::binaries::{check_binaries, check_tools};
 use crate::daemons::{
-    daemon_env, founding_args, manager_address, manager_argv, worker_argv, write_context,
+    bootstrap_args, daemon_env, manager_address, manager_argv, worker_argv, write_context,
 };
-use crate::doors;
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 use crate::lab::{Lab, require_root};
 use crate::netns::CLIENT;
-use crate::node::Hall;
-use crate::options::{LabOptions, Machine};
+use crate::node::NodeDriver;
+use crate::options::{LabMachine, LabOptions};
+use crate::port_forward;
 use crate::process::wait_for;
-use crate::programs::{check_programs, check_tools};
-use crate::ready;
-use crate::role::Role;
-use crate::state::{Folder, Node, State, machine_boot_id};
+use crate::readiness;
+use crate::role::NodeRole;
+use crate::state::{LabNode, LabPaths, LabState, host_boot_id};
 use crate::teardown;
 
-const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(30);
-/// Between questions to a cluster that is busy starting; each costs a process and a handshake.
-const ASK_PAUSE: Duration = Duration::from_millis(40);
-const TAIL_LINES: usize = 15;
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between queries to a starting cluster. Each query costs a process and a TLS handshake.
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
+const LOG_TAIL_LINES: usize = 15;
 
 pub(crate) fn up(options: &LabOptions) -> Result<Lab> {
     require_root()?;
     options.validate()?;
-    check_programs(options)?;
-    raise(options, |lab| build(lab, options))
+    check_binaries(options)?;
+    create_lab(options, |lab| build_cluster(lab, options))
 }
 
-/// Builds a lab with `build`, after whatever a killed `up` left behind under its name is gone.
-fn raise(options: &LabOptions, build: impl FnOnce(&Lab) -> Result<()>) -> Result<Lab> {
-    let lab = Lab::at(&options.base, &options.name)?;
-    if lab.folder_ref().load()?.is_some_and(|state| state.complete) {
-        return Err(Error::AlreadyUp { name: options.name.clone() });
+/// Creates a lab by calling `build`, and removes the lab if that fails.
+fn create_lab(options: &LabOptions, build: impl FnOnce(&Lab) -> Result<()>) -> Result<Lab> {
+    let lab = Lab::locate(&options.base, &options.name)?;
+    if lab.paths().load()?.is_some_and(|state| state.complete) {
+        return Err(LabError::AlreadyUp { name: options.name.clone() });
     }
-    // Whatever a killed `up` left behind under this name.
+    // Remove the leftovers of an interrupted `up` with the same name.
     teardown::remove(&lab)?;
     match build(&lab) {
         Ok(()) => Ok(lab),
         Err(error) => {
-            // The first error is the one that matters; `down` can be asked again.
+            // Report the build error rather than a teardown error. The user can still run `down`.
             let _ = teardown::remove(&lab);
             Err(error)
         }
     }
 }
 
-/// Builds only the machines, with whatever `argv` gives each as its agent.
+/// Brings up only the simulated hosts. `argv` returns the command that each host runs as its agent.
 pub(crate) fn up_machines(
     options: &LabOptions,
-    argv: impl Fn(&Machine<'_>) -> Vec<String>,
+    argv: impl Fn(&LabMachine<'_>) -> Vec<String>,
 ) -> Result<Lab> {
     require_root()?;
     options.validate()?;
     check_tools(options)?;
-    raise(options, |lab| {
-        let folder = lab.folder_ref();
-        let mut state = lay_out(folder, options)?;
+    create_lab(options, |lab| {
+        let paths = lab.paths();
+        let mut state = init_lab_dir(paths, options)?;
         for node in &mut state.nodes {
-            let data = folder.data(&node.name);
-            let seat =
-                Machine { name: &node.name, role: node.role, address: node.address, data: &data };
-            node.argv = argv(&seat);
+            let data = paths.data_dir(&node.name);
+            let machine = LabMachine {
+                name: &node.name,
+                role: node.role,
+                address: node.address,
+                data: &data,
+            };
+            node.argv = argv(&machine);
         }
         let names: Vec<_> = state.nodes.iter().map(|node| node.name.clone()).collect();
-        let _lock = folder.lock()?;
-        lab.hall(|hall| {
-            hall.switch.create()?;
-            hall.switch.plug(CLIENT, state.client, &state.client_cards())?;
+        let _lock = paths.lock()?;
+        lab.with_driver(|driver| {
+            driver.switch.create()?;
+            driver.switch.attach(CLIENT, state.client, &state.client_interfaces())?;
             for name in &names {
-                switch_on(lab, hall, &mut state, name)?;
+                power_on(lab, driver, &mut state, name)?;
             }
             state.complete = true;
-            folder.save(&state)
+            paths.save(&state)
         })
     })
 }
 
-fn build(lab: &Lab, options: &LabOptions) -> Result<()> {
-    let folder = lab.folder_ref();
-    let mut state = lay_out(folder, options)?;
-    let managers = state.nodes.iter_mut().filter(|node| node.role == Role::Manager);
+fn build_cluster(lab: &Lab, options: &LabOptions) -> Result<()> {
+    let paths = lab.paths();
+    let mut state = init_lab_dir(paths, options)?;
+    let managers = state.nodes.iter_mut().filter(|node| node.role == NodeRole::Manager);
     managers.for_each(|node| node.confined = true);
-    let _lock = folder.lock()?;
-    lab.hall(|hall| {
-        hall.switch.create()?;
-        hall.switch.plug(CLIENT, state.client, &state.client_cards())?;
-        bootstrap(lab, hall, options, &mut state)?;
-        join_others(lab, hall, options, &mut state)?;
+    let _lock = paths.lock()?;
+    lab.with_driver(|driver| {
+        driver.switch.create()?;
+        driver.switch.attach(CLIENT, state.client, &state.client_interfaces())?;
+        bootstrap(lab, driver, options, &mut state)?;
+        join_remaining_nodes(lab, driver, options, &mut state)?;
         for (listen, port) in &options.expose {
-            doors::expose(hall, &mut state, *listen, *port)?;
+            port_forward::expose(driver, &mut state, *listen, *port)?;
         }
-        wait_ready(lab, hall, options, &state)?;
+        wait_ready(lab, driver, options, &state)?;
         state.complete = true;
-        folder.save(&state)
+        paths.save(&state)
     })
 }
 
-/// The folder with the plan of the lab in it, from which it can be removed again.
-fn lay_out(folder: &Folder, options: &LabOptions) -> Result<State> {
-    create_private(&options.base)?;
-    create_private(&folder.path)?;
-    let state = plan(options);
-    folder.save(&state)?;
-    write_hosts(folder, &state)?;
+/// Creates the lab's directory and saves the initial state, so that the lab can be removed from this point on.
+fn init_lab_dir(paths: &LabPaths, options: &LabOptions) -> Result<LabState> {
+    create_private_dir(&options.base)?;
+    create_private_dir(&paths.root)?;
+    let state = initial_state(options);
+    paths.save(&state)?;
+    write_hosts(paths, &state)?;
     Ok(state)
 }
 
-fn create_private(path: &Path) -> Result<()> {
+fn create_private_dir(path: &Path) -> Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|source| Error::file("creating", path, source))
+        .map_err(|source| LabError::file("creating", path, source))
 }
 
-/// Names and addresses; command lines follow when the tokens are known.
-fn plan(options: &LabOptions) -> State {
-    let seat = |number| options.wiring.seat(options.subnet, number);
-    let numbered = |role: Role, count: usize, first: u8| {
+/// Assigns node names and addresses. The command lines are filled in once the join tokens are known.
+fn initial_state(options: &LabOptions) -> LabState {
+    let addresses_for = |number| options.network.host_addresses(options.subnet, number);
+    let nodes_of_role = |role: NodeRole, count: usize, first: u8| {
         let env = daemon_env(options);
         (1u8..).take(count).map(move |n| {
-            let (address, cards) = seat(first + n);
+            let (address, interfaces) = addresses_for(first + n);
             let name = format!("{role}-{n}");
-            Node {
+            LabNode {
                 address,
-                cards: Some(cards),
+                cards: Some(interfaces),
                 hardware_of: None,
                 clock_offset_ms: options.clock_offset_ms(&name),
                 confined: false,
@@ -149,17 +155,17 @@ fn plan(options: &LabOptions) -> State {
             }
         })
     };
-    let (client, client_cards) = seat(2);
-    let managers = numbered(Role::Manager, options.managers, 10);
-    let workers = numbered(Role::Worker, options.workers, 20);
-    State {
-        version: State::VERSION,
+    let (client, client_interfaces) = addresses_for(2);
+    let managers = nodes_of_role(NodeRole::Manager, options.managers, 10);
+    let workers = nodes_of_role(NodeRole::Worker, options.workers, 20);
+    LabState {
+        version: LabState::VERSION,
         name: options.name.clone(),
         complete: false,
         helper: options.helper.clone(),
         bin_dir: options.bin_dir.clone(),
         client,
-        client_cards: Some(client_cards),
+        client_cards: Some(client_interfaces),
         nodes: managers.chain(workers).collect(),
         cuts: Vec::new(),
         forwarders: Vec::new(),
@@ -168,159 +174,181 @@ fn plan(options: &LabOptions) -> State {
         disk: options.disk,
         worker_disk: options.worker_disk,
         exposed: Vec::new(),
-        boot_id: Some(machine_boot_id()),
+        boot_id: Some(host_boot_id()),
     }
 }
 
-pub(crate) fn write_hosts(folder: &Folder, state: &State) -> Result<()> {
+pub(crate) fn write_hosts(paths: &LabPaths, state: &LabState) -> Result<()> {
     let mut text = format!("127.0.0.1 localhost\n::1 localhost\n{} {CLIENT}\n", state.client);
     for node in &state.nodes {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{} {}", node.address, node.name);
     }
-    let path = folder.hosts();
-    fs::write(&path, text).map_err(|source| Error::file("writing", path, source))
+    let path = paths.hosts_file();
+    fs::write(&path, text).map_err(|source| LabError::file("writing", path, source))
 }
 
-fn managers(state: &State) -> impl Iterator<Item = &Node> {
-    state.nodes.iter().filter(|node| node.role == Role::Manager)
+fn managers(state: &LabState) -> impl Iterator<Item = &LabNode> {
+    state.nodes.iter().filter(|node| node.role == NodeRole::Manager)
 }
 
-fn switch_on(lab: &Lab, hall: &Hall<'_>, state: &mut State, name: &str) -> Result<()> {
-    let init = hall.switch_on(state, name)?;
+fn power_on(lab: &Lab, driver: &NodeDriver<'_>, state: &mut LabState, name: &str) -> Result<()> {
+    let init = driver.power_on(state, name)?;
     state.node_mut(name)?.init = Some(init);
-    lab.folder_ref().save(state)
+    lab.paths().save(state)
 }
 
-/// Starts the first manager and writes both context files from the one it leaves.
-fn bootstrap(lab: &Lab, hall: &Hall<'_>, options: &LabOptions, state: &mut State) -> Result<()> {
-    let folder = lab.folder_ref();
+/// Starts the first manager, and derives both context files from the admin context that it writes.
+fn bootstrap(
+    lab: &Lab,
+    driver: &NodeDriver<'_>,
+    options: &LabOptions,
+    state: &mut LabState,
+) -> Result<()> {
+    let paths = lab.paths();
     let first = state.nodes[0].clone();
-    let mut argv = manager_argv(options, folder, &first);
-    argv.extend(founding_args(options));
+    let mut argv = manager_argv(options, paths, &first);
+    argv.extend(bootstrap_args(options));
     state.node_mut(&first.name)?.argv = argv;
-    switch_on(lab, hall, state, &first.name)?;
+    power_on(lab, driver, state, &first.name)?;
 
-    let admin = folder.data(&first.name).join("admin.json");
-    let written = wait_for(BOOTSTRAP_WITHIN, || {
-        if hall.agent_exit(&first.name).is_some() {
-            return Some(Err(died(hall, folder, &first.name)));
+    let admin = paths.data_dir(&first.name).join("admin.json");
+    let written = wait_for(BOOTSTRAP_TIMEOUT, || {
+        if driver.agent_exit(&first.name).is_some() {
+            return Some(Err(agent_exit_error(driver, paths, &first.name)));
         }
         let text = fs::read(&admin).ok()?;
         serde_json::from_slice::<serde_json::Value>(&text).ok().map(Ok)
     });
     let context = written.unwrap_or_else(|| {
-        let what = format!("writing of {}", admin.display());
-        Err(Error::TimedOut { what, within: BOOTSTRAP_WITHIN, detail: tail(folder, &first.name) })
+        let operation = format!("writing of {}", admin.display());
+        Err(LabError::TimedOut {
+            operation,
+            timeout: BOOTSTRAP_TIMEOUT,
+            detail: log_tail(paths, &first.name),
+        })
     })?;
 
-    let inside: Vec<_> = managers(state).map(manager_address).collect();
-    write_context(&folder.client_context(), &context, &inside)?;
-    doors::open_managers(hall, state, &context)?;
-    folder.save(state)
+    let addresses: Vec<_> = managers(state).map(manager_address).collect();
+    write_context(&paths.client_context_file(), &context, &addresses)?;
+    port_forward::forward_managers(driver, state, &context)?;
+    paths.save(state)
 }
 
-fn join_others(lab: &Lab, hall: &Hall<'_>, options: &LabOptions, state: &mut State) -> Result<()> {
-    let folder = lab.folder_ref();
-    // Only the first manager answers yet; no other could help a joining manager.
+fn join_remaining_nodes(
+    lab: &Lab,
+    driver: &NodeDriver<'_>,
+    options: &LabOptions,
+    state: &mut LabState,
+) -> Result<()> {
+    let paths = lab.paths();
+    // Managers join through the first manager, which is the only one running at this point.
     let join = manager_address(&state.nodes[0]).to_string();
-    let mut all: Vec<_> = managers(state).map(|node| manager_address(node).to_string()).collect();
-    let others: Vec<Node> = state.nodes[1..].to_vec();
+    let mut all_managers: Vec<_> =
+        managers(state).map(|node| manager_address(node).to_string()).collect();
+    let remaining: Vec<LabNode> = state.nodes[1..].to_vec();
     let mut tokens: BTreeMap<String, String> = BTreeMap::new();
-    for node in &others {
+    for node in &remaining {
         let role = node.role.to_string();
         let token = match tokens.get(&role) {
             Some(token) => token.clone(),
-            None => {
-                tokens.entry(role.clone()).or_insert(fetch_token(lab, hall, state, &role)?).clone()
-            }
+            None => tokens
+                .entry(role.clone())
+                .or_insert(fetch_token(lab, driver, state, &role)?)
+                .clone(),
         };
         let (mut argv, join) = match node.role {
-            Role::Manager => (manager_argv(options, folder, node), join.clone()),
-            Role::Worker => {
-                // Each tries another manager first, so that sessions are spread.
-                all.rotate_left(1);
-                (worker_argv(options, folder, node), all.join(","))
+            NodeRole::Manager => (manager_argv(options, paths, node), join.clone()),
+            NodeRole::Worker => {
+                // Rotate the list, so that worker sessions are spread across the managers.
+                all_managers.rotate_left(1);
+                (worker_argv(options, paths, node), all_managers.join(","))
             }
         };
         argv.extend(["--join".to_owned(), join, "--token".to_owned(), token]);
         state.node_mut(&node.name)?.argv = argv;
     }
-    for node in &others {
-        switch_on(lab, hall, state, &node.name)?;
+    for node in &remaining {
+        power_on(lab, driver, state, &node.name)?;
     }
     Ok(())
 }
 
-/// Asks the first manager for a join token; it may still be electing itself.
-fn fetch_token(lab: &Lab, hall: &Hall<'_>, state: &State, role: &str) -> Result<String> {
-    let folder = lab.folder_ref();
+/// Requests a join token from the first manager. Retries, because the manager may not have elected itself yet.
+fn fetch_token(lab: &Lab, driver: &NodeDriver<'_>, state: &LabState, role: &str) -> Result<String> {
+    let paths = lab.paths();
     let first = &state.nodes[0].name;
     let program = state.helper.display().to_string();
     let argv = [program.as_str(), "cluster", "token", "--role", role, "--quiet"];
-    let mut last = String::new();
-    let fetched = wait_for(BOOTSTRAP_WITHIN, || {
-        if hall.agent_exit(first).is_some() {
-            return Some(Err(died(hall, folder, first)));
+    let mut last_error = String::new();
+    let fetched = wait_for(BOOTSTRAP_TIMEOUT, || {
+        if driver.agent_exit(first).is_some() {
+            return Some(Err(agent_exit_error(driver, paths, first)));
         }
-        match ready::ask(lab, &argv) {
+        match readiness::run_as_client(lab, &argv) {
             Ok(text) => Some(Ok(text.trim().to_owned())),
             Err(reason) => {
-                last = reason;
-                sleep(ASK_PAUSE);
+                last_error = reason;
+                sleep(POLL_INTERVAL);
                 None
             }
         }
     });
     fetched.unwrap_or_else(|| {
-        let detail = format!("{last}\n{}", tail(folder, first));
-        Err(Error::TimedOut {
-            what: format!("a {role} token from {first}"),
-            within: BOOTSTRAP_WITHIN,
+        let detail = format!("{last_error}\n{}", log_tail(paths, first));
+        Err(LabError::TimedOut {
+            operation: format!("a {role} token from {first}"),
+            timeout: BOOTSTRAP_TIMEOUT,
             detail,
         })
     })
 }
 
-/// Polls until the cluster counts every node as ready.
-fn wait_ready(lab: &Lab, hall: &Hall<'_>, options: &LabOptions, state: &State) -> Result<()> {
-    let folder = lab.folder_ref();
-    let begin = Instant::now();
-    let mut missing = Vec::new();
-    let reached = wait_for(options.ready_within, || {
-        if let Some(dead) = state.nodes.iter().find(|node| hall.agent_exit(&node.name).is_some()) {
-            return Some(Err(died(hall, folder, &dead.name)));
+/// Polls until the cluster reports every node as ready.
+fn wait_ready(
+    lab: &Lab,
+    driver: &NodeDriver<'_>,
+    options: &LabOptions,
+    state: &LabState,
+) -> Result<()> {
+    let paths = lab.paths();
+    let started = Instant::now();
+    let mut unready = Vec::new();
+    let result = wait_for(options.ready_timeout, || {
+        if let Some(dead) = state.nodes.iter().find(|node| driver.agent_exit(&node.name).is_some())
+        {
+            return Some(Err(agent_exit_error(driver, paths, &dead.name)));
         }
-        missing = ready::missing(lab, state);
-        if missing.is_empty() {
+        unready = readiness::unready_nodes(lab, state);
+        if unready.is_empty() {
             return Some(Ok(()));
         }
-        sleep(ASK_PAUSE);
+        sleep(POLL_INTERVAL);
         None
     });
-    reached.unwrap_or_else(|| {
-        let mut detail = missing.join("; ");
+    result.unwrap_or_else(|| {
+        let mut detail = unready.join("; ");
         for node in
-            state.nodes.iter().filter(|node| missing.iter().any(|line| line.contains(&node.name)))
+            state.nodes.iter().filter(|node| unready.iter().any(|line| line.contains(&node.name)))
         {
-            let _ = write!(detail, "\n--- {} ---\n{}", node.name, tail(folder, &node.name));
+            let _ = write!(detail, "\n--- {} ---\n{}", node.name, log_tail(paths, &node.name));
         }
-        Err(Error::TimedOut {
-            what: "readiness of all nodes".to_owned(),
-            within: begin.elapsed(),
+        Err(LabError::TimedOut {
+            operation: "readiness of all nodes".to_owned(),
+            timeout: started.elapsed(),
             detail,
         })
     })
 }
 
-fn died(hall: &Hall<'_>, folder: &Folder, node: &str) -> Error {
-    let how = hall.agent_exit(node).unwrap_or_else(|| "ended".to_owned());
-    Error::NodeInit {
+fn agent_exit_error(driver: &NodeDriver<'_>, paths: &LabPaths, node: &str) -> LabError {
+    let status = driver.agent_exit(node).unwrap_or_else(|| "ended".to_owned());
+    LabError::NodeInit {
         node: node.to_owned(),
-        reason: format!("its agent {how}; the end of its log:\n{}", tail(folder, node)),
+        reason: format!("its agent {status}; the end of its log:\n{}", log_tail(paths, node)),
     }
 }
 
-fn tail(folder: &Folder, node: &str) -> String {
-    folder.log_end(node, TAIL_LINES)
+fn log_tail(paths: &LabPaths, node: &str) -> String {
+    paths.log_tail(node, LOG_TAIL_LINES)
 }

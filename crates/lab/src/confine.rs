@@ -1,13 +1,13 @@
-//! The rights of a manager: those that its package's systemd unit (`deploy/systemd`) leaves it, without systemd.
+//! Sandboxes a lab's managers as their systemd unit (`deploy/systemd`) does, but without systemd.
 //!
-//! *Flow.* A node's first process starts `__confine DATA -- PROGRAM ARG…` in the agent's place. It lays out what the
-//! manager sees of the machine (`view.rs`), becomes a user without capabilities, limits its system calls
-//! (`calls.rs`), and then becomes the program. Its pid stays the same.
+//! *Flow.* A node's init process starts `__confine DATA -- PROGRAM ARG…` instead of the agent. That command restricts
+//! the file system view (`mounts.rs`), switches to a user without capabilities, installs a seccomp filter
+//! (`syscalls.rs`), and then executes the program under the same pid.
 //!
-//! What the unit has and this has not is in the tests below, with the reason.
+//! The tests below list the unit's settings that are not applied here, with the reasons.
 
-mod calls;
-mod view;
+mod mounts;
+mod syscalls;
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -20,63 +20,64 @@ use nix::sys::prctl::set_no_new_privs;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
-/// From the range in which systemd makes users for the time that a service runs.
-const USER: u32 = 64_711;
+/// The manager's uid and gid, taken from systemd's range for dynamic users.
+const MANAGER_UID: u32 = 64_711;
 
-/// `__confine DATA -- PROGRAM ARG…`; returns the exit code, which only happens on errors.
+/// Entry point of `__confine DATA -- PROGRAM ARG…`. Returns an exit code only on failure.
 pub fn confine_main(args: &[String]) -> i32 {
-    let [data, dashes, program, args @ ..] = args else { return 2 };
+    let [data_dir, dashes, program, args @ ..] = args else { return 2 };
     if dashes != "--" {
         return 2;
     }
-    let error = match confine(Path::new(data), Path::new(program)) {
+    let error = match confine(Path::new(data_dir), Path::new(program)) {
         Ok(()) => Command::new(program).args(args).exec(),
         Err(error) => error,
     };
-    // Into the agent's log.
-    let _ = writeln!(io::stderr(), "error: starting {program} without rights: {error}");
+    // stderr is redirected to the agent's log.
+    let _ = writeln!(io::stderr(), "error: starting {program} in its sandbox: {error}");
     1
 }
 
-fn confine(data: &Path, program: &Path) -> io::Result<()> {
-    own(data)?;
-    view::narrow(data, program)?;
+fn confine(data_dir: &Path, program: &Path) -> io::Result<()> {
+    prepare_data_dir(data_dir)?;
+    mounts::restrict_mounts(data_dir, program)?;
     umask(Mode::from_bits_truncate(0o077));
-    calls::drop_capabilities()?;
-    let (user, group) = (Uid::from_raw(USER), Gid::from_raw(USER));
+    syscalls::drop_capabilities()?;
+    let (user, group) = (Uid::from_raw(MANAGER_UID), Gid::from_raw(MANAGER_UID));
     setgroups(&[])?;
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
     set_no_new_privs()?;
-    calls::limit()
+    syscalls::install_seccomp_filter()
 }
 
-/// Makes the data folder the user's. As systemd does it: what is in a folder that is the user's already is not
-/// looked at.
-fn own(data: &Path) -> io::Result<()> {
-    fs::create_dir_all(data)?;
+/// Makes the manager's user the owner of the data directory. As in systemd, the contents are skipped if the directory
+/// already has that owner.
+fn prepare_data_dir(data_dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(data_dir)?;
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    fs::set_permissions(data, mode)?;
-    match fs::metadata(data)?.uid() {
-        USER => Ok(()),
-        _ => give(data),
+    fs::set_permissions(data_dir, mode)?;
+    match fs::metadata(data_dir)?.uid() {
+        MANAGER_UID => Ok(()),
+        _ => chown_recursive(data_dir),
     }
 }
 
-/// The folder itself comes last, so that a power cut in between changes nothing.
-fn give(path: &Path) -> io::Result<()> {
+/// Changes the owner recursively. The directory itself comes last, so that the next start repeats a run that a
+/// power-off interrupted.
+fn chown_recursive(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
-        fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path()))?;
+        fs::read_dir(path)?.try_for_each(|entry| chown_recursive(&entry?.path()))?;
     }
-    lchown(path, Some(USER), Some(USER))
+    lchown(path, Some(MANAGER_UID), Some(MANAGER_UID))
 }
 
 #[cfg(test)]
 mod tests {
     const UNIT: &str = include_str!("../../../deploy/systemd/cluster-manager.service");
 
-    /// What `confine` does of the unit.
-    const IMPOSED: [&str; 24] = [
+    /// Settings of the unit that `confine` applies.
+    const APPLIED: [&str; 24] = [
         "User",
         "Group",
         "StateDirectory",
@@ -103,7 +104,7 @@ mod tests {
         "SystemCallArchitectures",
     ];
 
-    /// Follows from the others: no capability, and only @system-service without @privileged.
+    /// Settings that are implied by having no capabilities and only @system-service without @privileged.
     const IMPLIED: [&str; 7] = [
         "ProtectHostname",
         "ProtectClock",
@@ -114,12 +115,12 @@ mod tests {
         "LimitNOFILE",
     ];
 
-    /// Users of other files all look like nobody, and what is left of shared memory goes when the manager ends: it
-    /// uses neither.
-    const LEFT_OUT: [&str; 2] = ["PrivateUsers", "RemoveIPC"];
+    /// Settings that are not applied, because the manager depends on neither. They map other file owners to `nobody`,
+    /// and remove leftover shared memory when the manager exits.
+    const OMITTED: [&str; 2] = ["PrivateUsers", "RemoveIPC"];
 
-    /// Says how systemd looks after it and its memory, not what it may do.
-    const CARE: [&str; 14] = [
+    /// Settings that control supervision and memory handling rather than privileges.
+    const SUPERVISION: [&str; 14] = [
         "LimitCORE",
         "MemorySwapMax",
         "Type",
@@ -137,12 +138,12 @@ mod tests {
     ];
 
     #[test]
-    fn every_setting_of_the_unit_has_its_counterpart_here() {
+    fn every_unit_setting_is_accounted_for() {
         let service = UNIT.split("[Service]").nth(1).unwrap();
         let names = service.lines().filter(|line| !line.starts_with('#'));
         let names = names.filter_map(|line| Some(line.split_once('=')?.0));
-        let known = [&IMPOSED[..], &IMPLIED, &LEFT_OUT, &CARE].concat();
+        let known = [&APPLIED[..], &IMPLIED, &OMITTED, &SUPERVISION].concat();
         let unknown: Vec<&str> = names.filter(|name| !known.contains(name)).collect();
-        assert!(unknown.is_empty(), "impose these on the lab's managers too: {unknown:?}");
+        assert!(unknown.is_empty(), "apply these settings to the lab's managers too: {unknown:?}");
     }
 }

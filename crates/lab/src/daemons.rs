@@ -1,35 +1,35 @@
-//! How our daemons are started on a lab's nodes: command lines, environment, context files.
+//! Builds the command lines, environment and context files for the daemons on a lab's nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 use crate::node::container_cgroup;
 use crate::options::LabOptions;
-use crate::state::{Folder, Node, write_private};
+use crate::state::{LabNode, LabPaths, write_private};
 
 const MANAGER_PORT: u16 = 7100;
-/// Inside the node's own /run, hence the same for all.
-const RUN_FOLDER: &str = "/run/cluster";
+/// The run directory is in each node's private /run, so all nodes can use the same path.
+const RUN_DIR: &str = "/run/cluster";
 
-pub(crate) fn manager_address(node: &Node) -> SocketAddr {
+pub(crate) fn manager_address(node: &LabNode) -> SocketAddr {
     SocketAddr::from((node.address, MANAGER_PORT))
 }
 
-pub(crate) fn manager_argv(options: &LabOptions, folder: &Folder, node: &Node) -> Vec<String> {
+pub(crate) fn manager_argv(options: &LabOptions, paths: &LabPaths, node: &LabNode) -> Vec<String> {
     let address = manager_address(node).to_string();
-    // As `cluster-manager init` writes it.
+    // Listen on all addresses, as `cluster-manager init` configures it.
     let any: IpAddr = match node.address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let listen = SocketAddr::new(any, MANAGER_PORT).to_string();
-    let program = options.bin_dir.join("cluster-manager");
+    let binary = options.bin_dir.join("cluster-manager");
     let mut argv = vec![
-        program.display().to_string(),
+        binary.display().to_string(),
         "--data-dir".to_owned(),
-        folder.data(&node.name).display().to_string(),
+        paths.data_dir(&node.name).display().to_string(),
     ];
     for (flag, value) in [("--listen", &listen), ("--advertise", &address), ("--name", &node.name)]
     {
@@ -39,8 +39,9 @@ pub(crate) fn manager_argv(options: &LabOptions, folder: &Folder, node: &Node) -
     argv
 }
 
-/// What only the manager that founds the cluster takes. It comes last, where a manager that joins again has `--join`.
-pub(crate) fn founding_args(options: &LabOptions) -> Vec<String> {
+/// Returns the arguments for the manager that bootstraps the cluster. They must come last, because a rejoin replaces
+/// them with `--join`.
+pub(crate) fn bootstrap_args(options: &LabOptions) -> Vec<String> {
     let mut args = ["--bootstrap", "--cluster-name", &options.name].map(str::to_owned).to_vec();
     for (flag, value) in
         [("--heartbeat-period", options.heartbeat_period), ("--lease", options.lease)]
@@ -52,25 +53,25 @@ pub(crate) fn founding_args(options: &LabOptions) -> Vec<String> {
     args
 }
 
-pub(crate) fn worker_argv(options: &LabOptions, folder: &Folder, node: &Node) -> Vec<String> {
-    let program = options.bin_dir.join("cluster-worker");
+pub(crate) fn worker_argv(options: &LabOptions, paths: &LabPaths, node: &LabNode) -> Vec<String> {
+    let binary = options.bin_dir.join("cluster-worker");
     let flags = [
-        ("--data-dir", folder.data(&node.name).display().to_string()),
-        ("--run-dir", RUN_FOLDER.to_owned()),
+        ("--data-dir", paths.data_dir(&node.name).display().to_string()),
+        ("--run-dir", RUN_DIR.to_owned()),
         ("--cgroup-parent", container_cgroup(&options.name, &node.name)),
         ("--name", node.name.clone()),
     ];
-    let mut argv = vec![program.display().to_string()];
+    let mut argv = vec![binary.display().to_string()];
     argv.extend(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
-    // Of two addresses on the card towards the managers, users choose.
-    if options.wiring.secondary || options.advertise.contains(&node.name) {
+    // If the interface that leads to the managers has two addresses, the advertised address must be set explicitly.
+    if options.network.secondary || options.advertise.contains(&node.name) {
         argv.extend(["--advertise".to_owned(), node.address.to_string()]);
     }
     argv.extend(options.worker_args.iter().cloned());
     argv
 }
 
-/// Daemons get a clean environment: what a service manager would give, and what was asked for.
+/// Returns a clean daemon environment: the variables that a service manager would set, plus the requested variables.
 pub(crate) fn daemon_env(options: &LabOptions) -> Vec<(String, String)> {
     let mut env = BTreeMap::from([
         (
@@ -88,7 +89,7 @@ pub(crate) fn daemon_env(options: &LabOptions) -> Vec<(String, String)> {
     env.into_iter().collect()
 }
 
-/// The admin's context, with the managers' addresses as seen from where it will be used.
+/// Writes the admin context, with the manager addresses that are reachable from where it will be used.
 pub(crate) fn write_context(
     path: &Path,
     context: &serde_json::Value,
@@ -97,6 +98,6 @@ pub(crate) fn write_context(
     let mut context = context.clone();
     context["managers"] = managers.iter().map(SocketAddr::to_string).collect();
     let text = serde_json::to_vec_pretty(&context)
-        .map_err(|source| Error::BadState { path: path.to_owned(), source })?;
+        .map_err(|source| LabError::BadState { path: path.to_owned(), source })?;
     write_private(path, &text)
 }

@@ -1,21 +1,21 @@
-//! What can go wrong in a lab.
+//! The error type of lab operations.
 
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub type Result<T, E = Error> = std::result::Result<T, E>;
+pub type Result<T, E = LabError> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum LabError {
     #[error("a lab needs root (namespaces, cgroups, port 80): run it with sudo")]
     NotRoot,
 
     #[error("{program} is not installed: {fix}")]
-    MissingProgram { program: String, fix: String },
+    MissingBinary { program: String, fix: String },
 
-    #[error("{what}: {value}: {fix}")]
-    BadOption { what: &'static str, value: String, fix: &'static str },
+    #[error("{option}: {value}: {fix}")]
+    BadOption { option: &'static str, value: String, fix: &'static str },
 
     #[error("lab {name} is already up: `clusterctl lab down --name {name}` removes it")]
     AlreadyUp { name: String },
@@ -23,19 +23,19 @@ pub enum Error {
     #[error(
         "there is no lab {name} under {}{}: `clusterctl lab up --name {name}` starts one",
         base.display(),
-        among(others)
+        format_existing_labs(existing)
     )]
-    NoSuchLab { name: String, base: PathBuf, others: Vec<String> },
+    NoSuchLab { name: String, base: PathBuf, existing: Vec<String> },
 
     #[error(
         "lab {name} was never finished: `clusterctl lab down --name {name}` removes what there is"
     )]
-    HalfBuilt { name: String },
+    Incomplete { name: String },
 
     #[error(
         "lab {name} is off since the machine was rebooted: `clusterctl lab start --name {name}` brings it back"
     )]
-    Unwired { name: String },
+    NetworkMissing { name: String },
 
     #[error(
         "the nodes' disks were kept in memory, and the machine was switched off since: only \
@@ -49,12 +49,12 @@ pub enum Error {
     #[error("{node} is {state}: {fix}")]
     WrongState { node: String, state: &'static str, fix: &'static str },
 
-    /// Something of a node that this lab cannot change; `why` ends the sentence.
-    #[error("the {what} of {node} {why}")]
-    Fixed { what: &'static str, node: String, why: &'static str },
+    /// A property of a node that this lab cannot change. `reason` completes the sentence.
+    #[error("the {property} of {node} {reason}")]
+    Unchangeable { property: &'static str, node: String, reason: &'static str },
 
-    #[error("{doing} {}", path.display())]
-    File { doing: &'static str, path: PathBuf, source: io::Error },
+    #[error("{operation} {}", path.display())]
+    File { operation: &'static str, path: PathBuf, source: io::Error },
 
     #[error(
         "{} has version {found}, and this program knows version {known}: use the newer clusterctl \
@@ -66,8 +66,8 @@ pub enum Error {
     #[error("reading the state of the lab in {}", path.display())]
     BadState { path: PathBuf, source: serde_json::Error },
 
-    #[error("{doing} of {object}")]
-    System { doing: &'static str, object: String, source: io::Error },
+    #[error("{operation} of {object}")]
+    System { operation: &'static str, object: String, source: io::Error },
 
     #[error("running {program}")]
     Spawn { program: String, source: io::Error },
@@ -78,42 +78,48 @@ pub enum Error {
     #[error("{node} did not start: {reason}")]
     NodeInit { node: String, reason: String },
 
-    #[error("{node} was switched on, but its agent {how}: {why}")]
-    Ended {
+    #[error("{node} was switched on, but its agent {status}: {reason}")]
+    AgentExited {
         node: String,
-        how: String,
-        why: String,
+        status: String,
+        reason: String,
         /// The agent's exit code says that the node is no longer a member of the cluster.
         is_removed: bool,
     },
 
-    #[error("{node} is still a member of the cluster, and its disk holds data: `{removal}` first")]
-    StillMember { node: String, removal: String },
+    #[error(
+        "{node} is still a member of the cluster, and its disk holds data: `{remove_command}` first"
+    )]
+    StillMember { node: String, remove_command: String },
 
-    #[error("the cluster of lab {lab} did not tell {what}: {reason}")]
-    Unanswered { lab: String, what: String, reason: String },
+    #[error("the cluster of lab {lab} did not return {subject}: {reason}")]
+    QueryFailed { lab: String, subject: String, reason: String },
 
-    #[error("{what} did not happen within {within:?}: {detail}")]
-    TimedOut { what: String, within: Duration, detail: String },
+    #[error("{operation} did not happen within {timeout:?}: {detail}")]
+    TimedOut { operation: String, timeout: Duration, detail: String },
 
     #[error("no cgroup hierarchy with a freezer is mounted under /sys/fs/cgroup")]
     NoCgroup,
 }
 
-impl Error {
-    pub(crate) fn file(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
-        Self::File { doing, path: path.into(), source }
+impl LabError {
+    pub(crate) fn file(
+        operation: &'static str,
+        path: impl Into<PathBuf>,
+        source: io::Error,
+    ) -> Self {
+        Self::File { operation, path: path.into(), source }
     }
 
     pub(crate) fn system(
-        doing: &'static str,
+        operation: &'static str,
         object: impl Into<String>,
         source: impl Into<io::Error>,
     ) -> Self {
-        Self::System { doing, object: object.into(), source: source.into() }
+        Self::System { operation, object: object.into(), source: source.into() }
     }
 }
 
-fn among(others: &[String]) -> String {
-    if others.is_empty() { String::new() } else { format!(", only {}", others.join(", ")) }
+fn format_existing_labs(existing: &[String]) -> String {
+    if existing.is_empty() { String::new() } else { format!(", only {}", existing.join(", ")) }
 }

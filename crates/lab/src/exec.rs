@@ -1,8 +1,8 @@
-//! Running a command on a node or as the client.
+//! Runs commands on a node or in the client namespace.
 //!
-//! On a node the command joins all its namespaces. Joining a PID namespace takes a fork after
-//! the fact, hence the small process `__enter` between us and the command; it passes the exit
-//! code on. The client is only a network namespace with the lab's hosts file.
+//! On a node, the command joins all of the node's namespaces. Joining a PID namespace takes effect only after another
+//! fork, so the intermediate process `__enter` starts the command and forwards its exit code. The client consists only
+//! of a network namespace and the lab's hosts file.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::ExitStatusExt;
@@ -12,108 +12,112 @@ use std::process::Command;
 use nix::sched::CloneFlags;
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::cgroup::Hierarchy;
+use crate::cgroup::CgroupHierarchy;
+use crate::child_setup::{ChildSetup, unblock_signals};
 use crate::clock;
-use crate::enter::{Entry, unblock_signals};
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 use crate::netns::{self, CLIENT};
-use crate::node::AGENT;
-use crate::state::{Folder, Node, State};
-use crate::switch::Switch;
+use crate::node::AGENT_CGROUP;
+use crate::state::{LabNode, LabPaths, LabState};
+use crate::switch::LabSwitch;
 
-const NOT_FOUND: i32 = 127;
+const EXIT_NOT_FOUND: i32 = 127;
 
-/// Where a command runs.
+/// The location in which a command runs: the client namespace or a named node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place<'a> {
+pub enum ExecTarget<'a> {
     Client,
     Node(&'a str),
 }
 
-impl<'a> From<&'a str> for Place<'a> {
+impl<'a> From<&'a str> for ExecTarget<'a> {
     fn from(name: &'a str) -> Self {
         if name == CLIENT { Self::Client } else { Self::Node(name) }
     }
 }
 
-impl<'a> From<&'a String> for Place<'a> {
+impl<'a> From<&'a String> for ExecTarget<'a> {
     fn from(name: &'a String) -> Self {
         Self::from(name.as_str())
     }
 }
 
-/// A command ready to be spawned, with inherited streams unless the caller says otherwise.
+/// Builds a command that runs in `target`. It inherits the standard streams unless the caller overrides them.
 pub(crate) fn command<S: AsRef<OsStr>>(
-    state: &State,
-    folder: &Folder,
-    cgroups: &Hierarchy,
-    place: Place<'_>,
+    state: &LabState,
+    paths: &LabPaths,
+    cgroups: &CgroupHierarchy,
+    target: ExecTarget<'_>,
     argv: &[S],
 ) -> Result<Command> {
     let [program, args @ ..] = argv else {
-        return Err(Error::BadOption {
-            what: "command",
+        return Err(LabError::BadOption {
+            option: "command",
             value: String::new(),
             fix: "give a command after --",
         });
     };
-    let mut command = match place {
-        Place::Client => {
+    let mut command = match target {
+        ExecTarget::Client => {
             let mut command = Command::new(program);
             command.args(args);
-            client_entry(state, folder, cgroups)?.apply(&mut command);
+            client_setup(state, paths, cgroups)?.apply(&mut command);
             command
         }
-        Place::Node(name) => {
+        ExecTarget::Node(name) => {
             let mut command = Command::new(&state.helper);
             command.args(["lab", "__enter", "--"]).arg(program).args(args);
             let node = state.node(name)?;
-            node_entry(state, cgroups, node)?.apply(&mut command);
+            node_setup(state, cgroups, node)?.apply(&mut command);
             command.envs(clock::environment(node.clock_offset_ms));
             command
         }
     };
     command
-        .env("CLUSTERCTL_CONTEXT_FILE", folder.client_context())
+        .env("CLUSTERCTL_CONTEXT_FILE", paths.client_context_file())
         .env("PATH", search_path(&state.bin_dir));
     Ok(command)
 }
 
-fn client_entry(state: &State, folder: &Folder, cgroups: &Hierarchy) -> Result<Entry> {
-    let switch = Switch::new(&state.name);
-    switch.require()?;
+fn client_setup(
+    state: &LabState,
+    paths: &LabPaths,
+    cgroups: &CgroupHierarchy,
+) -> Result<ChildSetup> {
+    let switch = LabSwitch::new(&state.name);
+    switch.require_exists()?;
     let namespace = netns::path(&switch.namespace(CLIENT));
-    let leaf = cgroups.create(&state.name, CLIENT, AGENT)?;
-    Entry::default()
+    let leaf = cgroups.create(&state.name, CLIENT, AGENT_CGROUP)?;
+    ChildSetup::default()
         .cgroup(&leaf)?
-        .join(&namespace, CloneFlags::CLONE_NEWNET)?
-        .cover(&folder.hosts(), Path::new("/etc/hosts"))
+        .join_namespace(&namespace, CloneFlags::CLONE_NEWNET)?
+        .bind_mount(&paths.hosts_file(), Path::new("/etc/hosts"))
 }
 
-fn node_entry(state: &State, cgroups: &Hierarchy, node: &Node) -> Result<Entry> {
-    let Some(init) = node.running() else {
+fn node_setup(state: &LabState, cgroups: &CgroupHierarchy, node: &LabNode) -> Result<ChildSetup> {
+    let Some(init) = node.running_init() else {
         let fix = "start it first";
-        return Err(Error::WrongState { node: node.name.clone(), state: "stopped", fix });
+        return Err(LabError::WrongState { node: node.name.clone(), state: "stopped", fix });
     };
     if cgroups.is_frozen(&state.name, &node.name) {
-        return Err(Error::WrongState {
+        return Err(LabError::WrongState {
             node: node.name.clone(),
             state: "paused",
             fix: "resume it first",
         });
     }
-    let leaf = cgroups.create(&state.name, &node.name, AGENT)?;
+    let leaf = cgroups.create(&state.name, &node.name, AGENT_CGROUP)?;
     let namespace = |kind: &str| PathBuf::from(format!("/proc/{}/ns/{kind}", init.pid));
-    // The mount namespace comes last: it changes what paths mean.
-    Entry::default()
+    // Join the mount namespace last, because it changes how paths resolve.
+    ChildSetup::default()
         .cgroup(&leaf)?
-        .join(&namespace("net"), CloneFlags::CLONE_NEWNET)?
-        .join(&namespace("uts"), CloneFlags::CLONE_NEWUTS)?
-        .join(&namespace("pid"), CloneFlags::CLONE_NEWPID)?
-        .join(&namespace("mnt"), CloneFlags::CLONE_NEWNS)
+        .join_namespace(&namespace("net"), CloneFlags::CLONE_NEWNET)?
+        .join_namespace(&namespace("uts"), CloneFlags::CLONE_NEWUTS)?
+        .join_namespace(&namespace("pid"), CloneFlags::CLONE_NEWPID)?
+        .join_namespace(&namespace("mnt"), CloneFlags::CLONE_NEWNS)
 }
 
-/// Our programs first, so that `lab exec client -- clusterctl` finds the one of this lab.
+/// Returns a `LIBRARY_PATH` that starts with `bin_dir`, so that `lab exec client -- clusterctl` runs this lab's binary.
 fn search_path(bin_dir: &Path) -> OsString {
     let mut path = bin_dir.as_os_str().to_owned();
     path.push(":");
@@ -121,19 +125,20 @@ fn search_path(bin_dir: &Path) -> OsString {
     path
 }
 
-/// `__enter -- COMMAND…`: runs the command in the PID namespace its caller joined; returns its
-/// exit code, or 128 + the signal that ended it.
+/// Entry point of `__enter -- COMMAND…`. Runs the command in the PID namespace that this process has joined. Returns
+/// its exit code, or 128 plus the number of the signal that killed it.
 pub fn enter_main(args: &[String]) -> i32 {
-    let words = args.strip_prefix(&["--".to_owned()]).unwrap_or(args);
-    let [program, args @ ..] = words else {
+    let argv = args.strip_prefix(&["--".to_owned()]).unwrap_or(args);
+    let [program, args @ ..] = argv else {
         eprintln!("lab: no command given");
         return 2;
     };
-    // Ctrl-C reaches the command too, being in our process group; we stay to report its end.
-    let mut typed = SigSet::empty();
-    typed.add(Signal::SIGINT);
-    typed.add(Signal::SIGQUIT);
-    if let Err(errno) = typed.thread_block() {
+    // Ctrl-C also reaches the command, which is in the same process group. Block it here, so that this process survives
+    // to report the exit status.
+    let mut terminal_signals = SigSet::empty();
+    terminal_signals.add(Signal::SIGINT);
+    terminal_signals.add(Signal::SIGQUIT);
+    if let Err(errno) = terminal_signals.thread_block() {
         eprintln!("lab: blocking signals: {errno}");
         return 1;
     }
@@ -144,7 +149,7 @@ pub fn enter_main(args: &[String]) -> i32 {
         Ok(status) => status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)),
         Err(error) => {
             eprintln!("lab: running {program}: {error}");
-            NOT_FOUND
+            EXIT_NOT_FOUND
         }
     }
 }

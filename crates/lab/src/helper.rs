@@ -1,5 +1,5 @@
-//! Stands in for `clusterctl` and the daemons in this crate's tests: the hidden lab commands, a
-//! server that answers with its host name, and a probe that reads such an answer.
+//! A test double for `clusterctl` and the daemons in this crate's tests. It provides the hidden lab commands, a server
+//! that responds with its host name, and a probe that prints the server's response.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -8,20 +8,20 @@ use std::time::Duration;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    match words.as_slice() {
+    let argv: Vec<&str> = args.iter().map(String::as_str).collect();
+    match argv.as_slice() {
         ["lab", name, ..] => {
             let code = cluster_lab::hidden_main(name, &args[2..]).unwrap_or(2);
             ExitCode::from(u8::try_from(code).unwrap_or(1))
         }
-        ["serve", address] => finish(serve(address)),
-        ["probe", address, millis] => finish(probe(address, millis)),
+        ["serve", address] => to_exit_code(serve(address)),
+        ["probe", address, millis] => to_exit_code(probe(address, millis)),
         _ => ExitCode::from(2),
     }
 }
 
-fn finish(outcome: std::io::Result<()>) -> ExitCode {
-    match outcome {
+fn to_exit_code(result: std::io::Result<()>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -33,22 +33,22 @@ fn finish(outcome: std::io::Result<()>) -> ExitCode {
 fn serve(address: &str) -> std::io::Result<()> {
     let name = nix::unistd::gethostname()?;
     for stream in TcpListener::bind(address)?.incoming().flatten() {
-        // The other end may be gone; the next one is served all the same.
+        // Ignore a client that has disconnected, and serve the next one.
         let _ = (&stream).write_all(name.as_encoded_bytes());
     }
     Ok(())
 }
 
 fn probe(address: &str, millis: &str) -> std::io::Result<()> {
-    let within = Duration::from_millis(millis.parse().map_err(std::io::Error::other)?);
+    let timeout = Duration::from_millis(millis.parse().map_err(std::io::Error::other)?);
     let address: SocketAddr = address.parse().map_err(std::io::Error::other)?;
-    let mut stream = TcpStream::connect_timeout(&address, within)?;
-    stream.set_read_timeout(Some(within))?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    if answer.is_empty() {
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    if response.is_empty() {
         return Err(std::io::ErrorKind::UnexpectedEof.into());
     }
-    println!("{answer}");
+    println!("{response}");
     Ok(())
 }

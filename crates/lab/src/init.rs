@@ -1,15 +1,14 @@
-//! The first process of a node, in two steps, and the view of the machine that it prepares.
+//! The init process (PID 1) of a node: its two-stage start and the mounts that it sets up.
 //!
-//! *Flow.* The lab starts the helper with `__node-init SPEC` inside the node's network namespace
-//! and cgroup, with fresh mount, UTS and PID namespaces. That process cannot itself be in the new
-//! PID namespace, so it starts itself once more (`--first`), tells the lab the pid, and ends.
-//! The second one is process 1 of the node: it lays its own /proc, /sys, /run and hosts file over
-//! the machine's, starts the agent, says `ready`, and from then on only reaps and waits for
-//! `start` on a FIFO.
+//! *Flow.* The lab starts the helper as `__node-init SPEC` in the node's network namespace and cgroup, with new mount,
+//! UTS and PID namespaces. That process cannot enter the new PID namespace itself, so it spawns itself again with
+//! `--first`, prints the child's pid for the lab, and exits. The child is PID 1 of the node. It mounts a private /proc,
+//! /sys, /run and hosts file over the host's, starts the agent and prints `ready`. After that it only reaps children
+//! and waits for `start` on a FIFO.
 //!
-//! *Guarantees.* It restarts nothing by itself. When it dies the kernel kills everything in the
-//! node: that is the power-off. Its mounts, the run folder with them, vanish at the same moment,
-//! and a new start has a new boot id, so that agents see a reboot.
+//! *Guarantees.* Init never restarts the agent on its own. When init dies, the kernel kills every process of the node,
+//! which simulates a power-off. The node's mounts, including the run directory, disappear at the same moment. Each
+//! start has a new boot id, so agents observe a reboot.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -26,111 +25,111 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
+use crate::child_setup::unblock_signals;
 use crate::clock;
-use crate::enter::unblock_signals;
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-/// What process 1 of a node needs to know; written by the lab beside the node's data.
+/// Configuration of a node's init process. The lab writes it next to the node's data directory.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Spec {
+pub(crate) struct InitSpec {
     pub node: String,
     pub argv: Vec<String>,
     pub env: Vec<(String, String)>,
     #[serde(default)]
     pub clock_offset_ms: i64,
-    /// The data folder of an agent that has no rights beyond it.
+    /// If set, the agent runs sandboxed, with this path as its data directory.
     #[serde(default)]
     pub confined: Option<PathBuf>,
     pub log: PathBuf,
     pub hosts: PathBuf,
-    pub files: Files,
+    pub files: InitFiles,
 }
 
-/// The files through which lab and process 1 talk.
+/// The files through which the lab communicates with a node's init process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Files {
-    /// A FIFO; the line `start` starts the agent when it does not run.
+pub(crate) struct InitFiles {
+    /// A FIFO. Writing the line `start` to it starts the agent, unless the agent is running.
     pub control: PathBuf,
-    /// Holds the agent's pid, as the node sees it, while the agent runs.
+    /// Contains the agent's pid in the node's PID namespace while the agent runs.
     pub pid: PathBuf,
-    /// Says how the agent ended last.
+    /// Contains the agent's last exit status.
     pub exit: PathBuf,
     pub boot_id: PathBuf,
 }
 
-impl Files {
-    pub fn new(node_folder: &Path) -> Self {
+impl InitFiles {
+    pub fn new(node_dir: &Path) -> Self {
         Self {
-            control: node_folder.join("control"),
-            pid: node_folder.join("agent.pid"),
-            exit: node_folder.join("agent.exit"),
-            boot_id: node_folder.join("boot_id"),
+            control: node_dir.join("control"),
+            pid: node_dir.join("agent.pid"),
+            exit: node_dir.join("agent.exit"),
+            boot_id: node_dir.join("boot_id"),
         }
     }
 }
 
-/// `__node-init [--first] SPEC`; returns the exit code.
+/// Entry point of `__node-init [--first] SPEC`. Returns the exit code.
 pub fn node_init_main(args: &[String]) -> i32 {
-    let outcome = match args {
-        [flag, spec] if flag == "--first" => first(Path::new(spec)),
-        [spec] => launch(spec),
+    let result = match args {
+        [flag, spec] if flag == "--first" => run_init(Path::new(spec)),
+        [spec] => spawn_init(spec),
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: __node-init SPEC")),
     };
-    match outcome {
+    match result {
         Ok(()) => 0,
         Err(error) => {
-            // The lab reads our output and reports this line.
-            say(&format!("error {error}"));
+            // The lab reads stdout and reports this line as the error.
+            print_line(&format!("error {error}"));
             1
         }
     }
 }
 
-/// Output is a pipe to the lab, which may have given up; that must not end a node.
-fn say(line: &str) {
+/// Prints a line for the lab. Write errors are ignored: the lab may have closed the pipe, which must not stop the node.
+fn print_line(line: &str) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
 
-fn launch(spec: &str) -> io::Result<()> {
+fn spawn_init(spec: &str) -> io::Result<()> {
     let program = std::env::current_exe()?;
-    let first = Command::new(program).args(["lab", "__node-init", "--first", spec]).spawn()?;
-    say(&format!("pid {}", first.id()));
+    let child = Command::new(program).args(["lab", "__node-init", "--first", spec]).spawn()?;
+    print_line(&format!("pid {}", child.id()));
     Ok(())
 }
 
-fn first(path: &Path) -> io::Result<()> {
-    let spec: Spec = serde_json::from_slice(&fs::read(path)?)?;
+fn run_init(path: &Path) -> io::Result<()> {
+    let spec: InitSpec = serde_json::from_slice(&fs::read(path)?)?;
     nix::unistd::sethostname(&spec.node)?;
     prepare_mounts(&spec)
         .map_err(|error| io::Error::other(format!("preparing mounts: {error}")))?;
-    // As a service manager would: many containers and connections need many descriptors.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    // Raise the limit as a service manager would: containers and connections need many file descriptors.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
 
-    let mut watched = SigSet::empty();
-    watched.add(Signal::SIGCHLD);
-    watched.thread_block()?;
-    let signals = SignalFd::with_flags(&watched, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
-    // Opened for both ways it never reports end of file, however writers come and go.
+    let mut sigchld = SigSet::empty();
+    sigchld.add(Signal::SIGCHLD);
+    sigchld.thread_block()?;
+    let signals = SignalFd::with_flags(&sigchld, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+    // A FIFO that is opened for reading and writing never reports EOF when its other writers close it.
     let mut control = File::options().read(true).write(true).open(&spec.files.control)?;
-    let mut agent = Agent { spec: &spec, pid: None };
+    let mut agent = AgentProcess { spec: &spec, pid: None };
     agent.start()?;
-    say("ready");
+    print_line("ready");
     close_output()?;
 
     loop {
         let (woken_by_signal, woken_by_control) = {
-            let mut watched = [
+            let mut poll_fds = [
                 PollFd::new(signals.as_fd(), PollFlags::POLLIN),
                 PollFd::new(control.as_fd(), PollFlags::POLLIN),
             ];
-            match poll(&mut watched, PollTimeout::NONE) {
+            match poll(&mut poll_fds, PollTimeout::NONE) {
                 Ok(_) => {}
                 Err(nix::Error::EINTR) => continue,
                 Err(errno) => return Err(errno.into()),
             }
-            (watched[0].any().unwrap_or(false), watched[1].any().unwrap_or(false))
+            (poll_fds[0].any().unwrap_or(false), poll_fds[1].any().unwrap_or(false))
         };
         if woken_by_signal {
             while signals.read_signal()?.is_some() {}
@@ -146,7 +145,7 @@ fn first(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Lets go of the pipe to the lab, which waits for its end.
+/// Closes the pipe to the lab, which reads it until EOF.
 fn close_output() -> io::Result<()> {
     let null = File::options().read(true).write(true).open("/dev/null")?;
     nix::unistd::dup2_stdin(&null)?;
@@ -154,12 +153,12 @@ fn close_output() -> io::Result<()> {
     Ok(())
 }
 
-struct Agent<'a> {
-    spec: &'a Spec,
+struct AgentProcess<'a> {
+    spec: &'a InitSpec,
     pid: Option<Pid>,
 }
 
-impl Agent<'_> {
+impl AgentProcess<'_> {
     fn start(&mut self) -> io::Result<()> {
         if self.pid.is_some() {
             return Ok(());
@@ -170,7 +169,7 @@ impl Agent<'_> {
         };
         let mut command = match &self.spec.confined {
             Some(data) => {
-                // It becomes the agent, and keeps its pid.
+                // `__confine` executes the agent, so the pid stays the same.
                 let mut command = Command::new(std::env::current_exe()?);
                 command.args(["lab", "__confine"]).arg(data).args(["--", program]);
                 command
@@ -192,9 +191,9 @@ impl Agent<'_> {
             .spawn()
             .map_err(|error| io::Error::other(format!("starting {program}: {error}")))?;
         let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
-        // Not waited for through `child`: process 1 reaps everything in one place.
+        // The child handle is not waited on, because init reaps all processes in `reap`.
         self.pid = Some(Pid::from_raw(pid));
-        write_whole(&self.spec.files.pid, &pid.to_string())
+        write_atomic(&self.spec.files.pid, &pid.to_string())
     }
 
     fn reap(&mut self) -> io::Result<()> {
@@ -208,38 +207,38 @@ impl Agent<'_> {
             if status.pid().is_none() || status.pid() != self.pid {
                 continue;
             }
-            let how = match status {
+            let description = match status {
                 WaitStatus::Exited(_, code) => exit_record(code),
                 WaitStatus::Signaled(_, signal, _) => format!("killed by {signal}"),
                 _ => continue,
             };
             self.pid = None;
-            write_whole(&self.spec.files.exit, &how)?;
+            write_atomic(&self.spec.files.exit, &description)?;
             fs::remove_file(&self.spec.files.pid)?;
         }
     }
 }
 
-/// Readers poll these files, so they never see half of one.
-fn write_whole(path: &Path, text: &str) -> io::Result<()> {
+/// Replaces a file atomically, so that readers that poll it never see partial content.
+fn write_atomic(path: &Path, text: &str) -> io::Result<()> {
     let partial = path.with_extension("partial");
     fs::write(&partial, text)?;
     fs::rename(partial, path)
 }
 
-/// The node's own view: process list, interfaces, empty run folder, names of the other nodes.
-fn prepare_mounts(spec: &Spec) -> io::Result<()> {
+/// Sets up the node's private mounts: /proc, /sys, an empty /run, and a hosts file that lists the other nodes.
+fn prepare_mounts(spec: &InitSpec) -> io::Result<()> {
     let none = None::<&str>;
-    let quiet = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    // Nothing mounted here reaches the machine; what the machine unmounts goes here too.
+    let restricted = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    // With slave propagation, the node's mounts do not reach the host, but the host's unmounts reach the node.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
-    // Copies of other nodes' namespace files would keep those namespaces alive.
+    // Inherited mounts of other nodes' namespace files would keep these namespaces alive.
     if let Ok(entries) = fs::read_dir("/run/netns") {
         for entry in entries.flatten() {
             let _ = umount2(&entry.path(), MntFlags::MNT_DETACH);
         }
     }
-    mount(Some("proc"), "/proc", Some("proc"), quiet, none)?;
+    mount(Some("proc"), "/proc", Some("proc"), restricted, none)?;
     mount(
         Some("tmpfs"),
         "/run",
@@ -247,16 +246,16 @@ fn prepare_mounts(spec: &Spec) -> io::Result<()> {
         MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
         Some("mode=755"),
     )?;
-    for folder in ["/run/netns", "/run/lock", "/run/cgroup"] {
-        fs::create_dir(folder)?;
+    for dir in ["/run/netns", "/run/lock", "/run/cgroup"] {
+        fs::create_dir(dir)?;
     }
-    // A fresh sysfs shows this namespace's interfaces but hides the cgroups: carry them over.
+    // A new sysfs shows this namespace's interfaces but hides the cgroup mounts, so preserve them with a bind mount.
     let recursive = MsFlags::MS_BIND | MsFlags::MS_REC;
     mount(Some("/sys/fs/cgroup"), "/run/cgroup", none, recursive, none)?;
-    // Left below the fresh sysfs they would double every cgroup mount of the node, and so of each container.
-    // A machine that is itself a container may not let go of them.
+    // If the old cgroup mounts stayed below the new sysfs, the node and each of its containers would have every cgroup
+    // mount twice. Unmounting may fail if the host is itself a container.
     let _ = umount2("/sys/fs/cgroup", MntFlags::MNT_DETACH);
-    mount(Some("sysfs"), "/sys", Some("sysfs"), quiet, none)?;
+    mount(Some("sysfs"), "/sys", Some("sysfs"), restricted, none)?;
     mount(Some("/run/cgroup"), "/sys/fs/cgroup", none, recursive, none)?;
     umount2("/run/cgroup", MntFlags::MNT_DETACH)?;
     fs::remove_dir("/run/cgroup")?;
@@ -264,11 +263,12 @@ fn prepare_mounts(spec: &Spec) -> io::Result<()> {
     if spec.clock_offset_ms != 0 {
         clock::install()?;
     }
-    // The machine's boot id would tell a restarted node that it never was off.
-    let fresh = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
-    write_whole(&spec.files.boot_id, &fresh)?;
-    mount(Some(&spec.files.boot_id), BOOT_ID, none, MsFlags::MS_BIND, none)?;
-    // As systemd does on every machine: what is mounted later appears in mount namespaces that were made before.
+    // With the host's boot id, a restarted node would not detect that it was powered off.
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
+    write_atomic(&spec.files.boot_id, &boot_id)?;
+    mount(Some(&spec.files.boot_id), BOOT_ID_PATH, none, MsFlags::MS_BIND, none)?;
+    // Use shared propagation, as systemd does, so that later mounts appear in mount namespaces that were created
+    // earlier.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none)?;
     Ok(())
 }

@@ -1,15 +1,15 @@
-//! The lab as its users see it.
+//! The public API of a lab.
 //!
-//! A `Lab` holds no state of its own beyond where it is: every call reads `lab.json` under the
-//! lock, so that a test and a `clusterctl lab` beside it see the same thing.
+//! A `Lab` stores only its location. Every call reads `lab.json`, and changes are made under a lock, so a test and a
+//! concurrent `clusterctl lab` see the same state.
 
+mod address_change;
 mod disk;
 mod faults;
-mod links;
-mod moving;
+mod link_shaping;
 mod rejoin;
 mod restart;
-mod settle;
+mod startup_wait;
 mod status;
 
 use std::ffi::OsStr;
@@ -20,42 +20,42 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output, Stdio};
 
 use crate::bringup;
-use crate::cgroup::Hierarchy;
-use crate::doors;
-use crate::error::{Error, Result};
-use crate::exec::{self, Place};
+use crate::cgroup::CgroupHierarchy;
+use crate::error::{LabError, Result};
+use crate::exec::{self, ExecTarget};
 use crate::netns::{self, CLIENT};
-use crate::node::Hall;
-use crate::options::{LabOptions, Machine, validate_name};
-use crate::process::Process;
-use crate::role::Role;
-use crate::state::{Folder, State};
-use crate::switch::Switch;
+use crate::node::NodeDriver;
+use crate::options::{LabMachine, LabOptions, validate_name};
+use crate::port_forward;
+use crate::process::NodeProcess;
+use crate::role::NodeRole;
+use crate::state::{LabPaths, LabState};
+use crate::switch::LabSwitch;
 use crate::teardown;
 
-pub use self::settle::Settled;
+pub use self::startup_wait::StartupReport;
 pub use self::status::{NodeState, NodeStatus};
 
-/// A lab that is up.
+/// A handle to an existing lab.
 #[derive(Debug)]
 pub struct Lab {
     name: String,
-    folder: Folder,
-    cgroups: Hierarchy,
+    paths: LabPaths,
+    cgroups: CgroupHierarchy,
 }
 
 impl Lab {
-    /// Builds the lab and returns when every node is ready. On an error everything is removed
-    /// again; the error carries the end of the log that explains it.
+    /// Creates the lab and returns when every node is ready. On failure the lab is removed, and the error includes the
+    /// tail of the relevant log.
     pub fn up(options: &LabOptions) -> Result<Self> {
         bringup::up(options)
     }
 
-    /// Builds only the machines; `argv` says what runs on each in place of our daemons. Returns
-    /// when all are started, and knows nothing of their readiness. For measuring others.
+    /// Creates only the simulated hosts, for benchmarks of third-party software. `argv` returns the command that each
+    /// host runs instead of a cluster daemon. Returns once all hosts have started, without waiting for readiness.
     pub fn up_machines(
         options: &LabOptions,
-        argv: impl Fn(&Machine<'_>) -> Vec<String>,
+        argv: impl Fn(&LabMachine<'_>) -> Vec<String>,
     ) -> Result<Self> {
         bringup::up_machines(options, argv)
     }
@@ -67,20 +67,20 @@ impl Lab {
 
     /// Opens the lab `name` under `base`.
     pub fn open_in(base: &Path, name: &str) -> Result<Self> {
-        let lab = Self::at(base, name)?;
+        let lab = Self::locate(base, name)?;
         lab.load()?;
         Ok(lab)
     }
 
-    /// The handle of a lab that may not be there yet.
-    pub(crate) fn at(base: &Path, name: &str) -> Result<Self> {
+    /// Returns a handle to a lab that may not exist yet.
+    pub(crate) fn locate(base: &Path, name: &str) -> Result<Self> {
         require_root()?;
         validate_name(name)?;
-        let folder = Folder { path: base.join(name) };
-        Ok(Self { name: name.to_owned(), folder, cgroups: Hierarchy::detect()? })
+        let paths = LabPaths { root: base.join(name) };
+        Ok(Self { name: name.to_owned(), paths, cgroups: CgroupHierarchy::detect()? })
     }
 
-    /// The names of the labs under `base`.
+    /// Returns the names of the labs under `base`.
     pub fn names_in(base: &Path) -> Vec<String> {
         let entries = fs::read_dir(base).into_iter().flatten().flatten();
         let mut names: Vec<_> = entries
@@ -92,138 +92,138 @@ impl Lab {
         names
     }
 
-    /// All labs under `base`, half-built ones among them.
+    /// Returns all labs under `base`, including incomplete labs.
     pub fn all_in(base: &Path) -> Result<Vec<Self>> {
-        // Without root the folder looks empty, which would be a wrong answer.
+        // Without root, the directory would wrongly appear to be empty.
         require_root()?;
-        Self::names_in(base).iter().map(|name| Self::at(base, name)).collect()
+        Self::names_in(base).iter().map(|name| Self::locate(base, name)).collect()
     }
 
-    /// Removes the lab: processes, namespaces, cgroups, mounts, folder.
+    /// Removes the lab's processes, namespaces, cgroups, mounts and directory.
     pub fn down(self) -> Result<()> {
         teardown::remove(&self)
     }
 
-    /// Removes whatever there is of the lab `name`, half-built or whole; fine when there is
-    /// nothing.
+    /// Removes the lab `name`, even if it is incomplete. Succeeds if the lab does not exist.
     pub fn remove_in(base: &Path, name: &str) -> Result<()> {
-        teardown::remove(&Self::at(base, name)?)
+        teardown::remove(&Self::locate(base, name)?)
     }
 
-    /// What is left of the lab `name`: cgroups, namespaces, mounts, folder. Empty after a `down`
-    /// that went well.
+    /// Lists the remaining cgroups, namespaces, mounts and directory of the lab `name`. The list is empty after a
+    /// successful `down`.
     pub fn leftovers_in(base: &Path, name: &str) -> Result<Vec<String>> {
-        let lab = Self::at(base, name)?;
-        Ok(teardown::leftovers(name, lab.folder(), lab.cgroups.leftovers(name)))
+        let lab = Self::locate(base, name)?;
+        Ok(teardown::leftovers(name, lab.dir(), lab.cgroups.leftovers(name)))
     }
 
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    pub fn folder(&self) -> &Path {
-        &self.folder.path
+    pub fn dir(&self) -> &Path {
+        &self.paths.root
     }
 
-    /// The context file for programs on the machine; it names forwarded loopback ports.
+    /// Returns the path of the context file for programs on the host, which lists the forwarded loopback ports.
     pub fn context_file(&self) -> PathBuf {
-        self.folder.context()
+        self.paths.context_file()
     }
 
-    /// The context file for programs in the client's namespace.
+    /// Returns the path of the context file for programs in the client namespace.
     pub fn client_context_file(&self) -> PathBuf {
-        self.folder.client_context()
+        self.paths.client_context_file()
     }
 
-    /// Where the agent of `node` logs.
+    /// Returns the path of the log file of the node's agent.
     pub fn log_path(&self, node: &str) -> PathBuf {
-        self.folder.log(node)
+        self.paths.log_file(node)
     }
 
-    /// The lines of all nodes' panic records (`cluster_daemon::panics`), each with its node's name.
+    /// Returns the lines of all nodes' panic records (`cluster_daemon::panics`), each prefixed with its node's name.
     pub fn panics(&self) -> Vec<String> {
-        let of_node = |name: &str| {
+        let node_panics = |name: &str| {
             let record = std::fs::read_to_string(self.data_path(name).join("panics.log"));
             let lines = record.unwrap_or_default();
             lines.lines().map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
         };
         // A lab that was removed has no nodes.
         let nodes = self.load().map(|state| state.nodes).unwrap_or_default();
-        nodes.iter().flat_map(|node| of_node(&node.name)).collect()
+        nodes.iter().flat_map(|node| node_panics(&node.name)).collect()
     }
 
-    /// The data folder of `node`'s agent.
+    /// Returns the data directory of the node's agent.
     pub fn data_path(&self, node: &str) -> PathBuf {
-        self.folder.data(node)
+        self.paths.data_dir(node)
     }
 
-    /// How the agent ended last, when it does not run: its code or signal.
+    /// Returns the agent's last exit code or signal, or `None` if the agent is running.
     pub fn agent_exit(&self, node: &str) -> Result<Option<String>> {
         self.load()?.node(node)?;
-        Ok(self.hall(|hall| hall.agent_exit(node)))
+        Ok(self.with_driver(|driver| driver.agent_exit(node)))
     }
 
-    /// Every process of the node, containers included, with the pids of this machine.
-    pub fn processes(&self, node: &str) -> Result<Vec<Process>> {
+    /// Lists all processes of the node, including its containers, with their host pids.
+    pub fn processes(&self, node: &str) -> Result<Vec<NodeProcess>> {
         self.load()?.node(node)?;
         self.cgroups.processes(&self.name, node)
     }
 
-    /// A command that will run on a node or as the client; the caller spawns it.
+    /// Builds a command that runs on a node or in the client namespace. The caller spawns it.
     pub fn command<'a, S: AsRef<OsStr>>(
         &self,
-        place: impl Into<Place<'a>>,
+        target: impl Into<ExecTarget<'a>>,
         argv: &[S],
     ) -> Result<Command> {
-        exec::command(&self.load()?, &self.folder, &self.cgroups, place.into(), argv)
+        exec::command(&self.load()?, &self.paths, &self.cgroups, target.into(), argv)
     }
 
-    /// Runs a command to its end with our own streams.
+    /// Runs a command to completion with inherited standard streams.
     pub fn exec<'a, S: AsRef<OsStr>>(
         &self,
-        place: impl Into<Place<'a>>,
+        target: impl Into<ExecTarget<'a>>,
         argv: &[S],
     ) -> Result<ExitStatus> {
-        let mut command = self.command(place, argv)?;
-        command.status().map_err(|source| Error::Spawn { program: shown(argv), source })
+        let mut command = self.command(target, argv)?;
+        command.status().map_err(|source| LabError::Spawn { program: program_name(argv), source })
     }
 
-    /// Runs a command to its end and returns what it printed.
+    /// Runs a command to completion and captures its output.
     pub fn exec_output<'a, S: AsRef<OsStr>>(
         &self,
-        place: impl Into<Place<'a>>,
+        target: impl Into<ExecTarget<'a>>,
         argv: &[S],
     ) -> Result<Output> {
-        let mut command = self.command(place, argv)?;
+        let mut command = self.command(target, argv)?;
         command.stdin(Stdio::null());
-        command.output().map_err(|source| Error::Spawn { program: shown(argv), source })
+        command.output().map_err(|source| LabError::Spawn { program: program_name(argv), source })
     }
 
-    /// Runs `act` on a thread of its own inside the place's network namespace and returns what it
-    /// returns. Sockets made there stay there: this is how a test talks to nodes without a
-    /// process per question.
-    pub fn inside<'a, T: Send + 'static>(
+    /// Runs `action` on a new thread in the target's network namespace, and returns its result. Sockets that are
+    /// created there stay in that namespace, so tests can connect to nodes without a process for each request.
+    pub fn in_netns<'a, T: Send + 'static>(
         &self,
-        place: impl Into<Place<'a>>,
-        act: impl FnOnce() -> T + Send + 'static,
+        target: impl Into<ExecTarget<'a>>,
+        action: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        let name = match place.into() {
-            Place::Client => CLIENT,
-            Place::Node(name) => {
+        let name = match target.into() {
+            ExecTarget::Client => CLIENT,
+            ExecTarget::Node(name) => {
                 self.require_running(name)?;
                 name
             }
         };
-        netns::inside(&Switch::new(&self.name).namespace(name), move || Ok(act()))
+        netns::run_in(&LabSwitch::new(&self.name).namespace(name), move || Ok(action()))
     }
 
-    /// Imports an image archive on every worker that is on, several at a time.
+    /// Imports an image archive on every running worker, several workers at a time.
     pub fn load_image(&self, archive: &Path) -> Result<()> {
-        let archive =
-            fs::canonicalize(archive).map_err(|source| Error::file("opening", archive, source))?;
+        let archive = fs::canonicalize(archive)
+            .map_err(|source| LabError::file("opening", archive, source))?;
         let state = self.load()?;
-        let workers =
-            state.nodes.iter().filter(|node| node.role == Role::Worker && node.running().is_some());
+        let workers = state
+            .nodes
+            .iter()
+            .filter(|node| node.role == NodeRole::Worker && node.running_init().is_some());
         let workers: Vec<_> = workers.map(|node| node.name.as_str()).collect();
         for group in workers.chunks(4) {
             let loaded: Vec<Result<()>> = std::thread::scope(|scope| {
@@ -233,7 +233,7 @@ impl Lab {
                 threads
                     .into_iter()
                     .map(|thread| {
-                        thread.join().unwrap_or_else(|_| Err(panicked("loading the image")))
+                        thread.join().unwrap_or_else(|_| Err(panic_error("loading the image")))
                     })
                     .collect()
             });
@@ -242,9 +242,9 @@ impl Lab {
         Ok(())
     }
 
-    fn load_image_on(&self, state: &State, node: &str, archive: &Path) -> Result<()> {
+    fn load_image_on(&self, state: &LabState, node: &str, archive: &Path) -> Result<()> {
         let worker = state.bin_dir.join("cluster-worker");
-        let data = self.folder.data(node);
+        let data = self.paths.data_dir(node);
         let argv: [&OsStr; 6] = [
             worker.as_os_str(),
             "image".as_ref(),
@@ -258,87 +258,87 @@ impl Lab {
             return Ok(());
         }
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        Err(Error::Command {
+        Err(LabError::Command {
             program: format!("cluster-worker image load on {node}"),
             status: output.status,
             stderr,
         })
     }
 
-    /// Forwards a loopback address of the machine to a published port of the mesh; returns the
-    /// bound address, which differs when port 0 was asked for.
+    /// Forwards a loopback address of the host to a published port of the mesh. Returns the bound address, which
+    /// differs from `listen` if its port is 0.
     pub fn expose(&self, listen: SocketAddr, port: u16) -> Result<SocketAddr> {
-        self.change(|hall, state| doors::expose(hall, state, listen, port))
+        self.update(|driver, state| port_forward::expose(driver, state, listen, port))
     }
 
-    /// Addresses of the machine, and the published ports to which they lead.
+    /// Returns the forwarded host addresses, each with its published port.
     pub fn exposed(&self) -> Result<Vec<(SocketAddr, u16)>> {
-        Ok(self.load()?.exposed.iter().map(|door| (door.listen, door.port)).collect())
+        Ok(self.load()?.exposed.iter().map(|exposed| (exposed.listen, exposed.port)).collect())
     }
 
-    pub(crate) fn load(&self) -> Result<State> {
-        self.folder.load()?.ok_or_else(|| {
-            let base = self.folder.path.parent().unwrap_or(&self.folder.path).to_owned();
-            Error::NoSuchLab { name: self.name.clone(), others: Self::names_in(&base), base }
+    pub(crate) fn load(&self) -> Result<LabState> {
+        self.paths.load()?.ok_or_else(|| {
+            let base = self.paths.root.parent().unwrap_or(&self.paths.root).to_owned();
+            LabError::NoSuchLab { name: self.name.clone(), existing: Self::names_in(&base), base }
         })
     }
 
     fn require_running(&self, node: &str) -> Result<()> {
         let state = self.load()?;
-        if state.node(node)?.running().is_some() {
+        if state.node(node)?.running_init().is_some() {
             return Ok(());
         }
-        Err(Error::WrongState { node: node.to_owned(), state: "stopped", fix: "start it first" })
+        Err(LabError::WrongState { node: node.to_owned(), state: "stopped", fix: "start it first" })
     }
 
-    pub(crate) fn folder_ref(&self) -> &Folder {
-        &self.folder
+    pub(crate) fn paths(&self) -> &LabPaths {
+        &self.paths
     }
 
-    pub(crate) fn cgroups(&self) -> &Hierarchy {
+    pub(crate) fn cgroups(&self) -> &CgroupHierarchy {
         &self.cgroups
     }
 
-    /// Works on the nodes without changing the lab's state.
-    pub(crate) fn hall<T>(&self, act: impl FnOnce(&Hall<'_>) -> T) -> T {
-        let switch = Switch::new(&self.name);
-        act(&Hall { folder: &self.folder, cgroups: &self.cgroups, switch: &switch })
+    /// Calls `action` with the node driver, without locking or saving the lab's state.
+    pub(crate) fn with_driver<T>(&self, action: impl FnOnce(&NodeDriver<'_>) -> T) -> T {
+        let switch = LabSwitch::new(&self.name);
+        action(&NodeDriver { paths: &self.paths, cgroups: &self.cgroups, switch: &switch })
     }
 
-    /// Changes the lab as [`Self::change_off`] does, when its network is there.
-    pub(crate) fn change<T>(
+    /// Same as [`Self::update_offline`], but fails if the lab's network does not exist.
+    pub(crate) fn update<T>(
         &self,
-        act: impl FnOnce(&Hall<'_>, &mut State) -> Result<T>,
+        action: impl FnOnce(&NodeDriver<'_>, &mut LabState) -> Result<T>,
     ) -> Result<T> {
-        self.change_off(|hall, state| {
-            hall.switch.require()?;
-            act(hall, state)
+        self.update_offline(|driver, state| {
+            driver.switch.require_exists()?;
+            action(driver, state)
         })
     }
 
-    /// Changes the lab under its lock; the state is saved even when `act` fails midway, since
-    /// what it did stays done.
-    pub(crate) fn change_off<T>(
+    /// Modifies the lab under its lock, whether or not its network exists. The state is saved even if `action` fails,
+    /// because its completed steps are not undone.
+    pub(crate) fn update_offline<T>(
         &self,
-        act: impl FnOnce(&Hall<'_>, &mut State) -> Result<T>,
+        action: impl FnOnce(&NodeDriver<'_>, &mut LabState) -> Result<T>,
     ) -> Result<T> {
         self.load()?;
-        let _lock = self.folder.lock()?;
+        let _lock = self.paths.lock()?;
         let mut state = self.load()?;
-        let outcome = self.hall(|hall| act(hall, &mut state));
-        self.folder.save(&state)?;
-        outcome
+        let result = self.with_driver(|driver| action(driver, &mut state));
+        self.paths.save(&state)?;
+        result
     }
 }
 
 pub(crate) fn require_root() -> Result<()> {
-    if nix::unistd::geteuid().is_root() { Ok(()) } else { Err(Error::NotRoot) }
+    if nix::unistd::geteuid().is_root() { Ok(()) } else { Err(LabError::NotRoot) }
 }
 
-fn panicked(doing: &'static str) -> Error {
-    Error::system(doing, "a node", io::Error::other("the thread panicked"))
+fn panic_error(operation: &'static str) -> LabError {
+    LabError::system(operation, "a node", io::Error::other("the thread panicked"))
 }
 
-fn shown<S: AsRef<OsStr>>(argv: &[S]) -> String {
+fn program_name<S: AsRef<OsStr>>(argv: &[S]) -> String {
     argv.first().map_or_else(String::new, |program| program.as_ref().to_string_lossy().into_owned())
 }

@@ -1,66 +1,65 @@
-//! A real cluster on one machine: every node with its own network, process and mount namespaces,
-//! its own address, folder and cgroup. `clusterctl lab`, the demo and the black-box tests use it.
+//! Runs a real cluster on one host. Every node has its own network, PID and mount namespaces, address, directory and
+//! cgroup. `clusterctl lab`, the demo and the black-box tests use this crate.
 //!
-//! What lives here: building the machines (a bridge in a namespace of its own, one namespace per
-//! node, one for a client), starting the daemons in them, and breaking them in the ways hosts
-//! break: power-off, freeze, silent partition, death of the agent alone. What never does: the
-//! cluster's API. Where the lab must ask the cluster something it runs `clusterctl` like a user.
+//! The crate builds the simulated hosts (one namespace for the bridge, one for each node and one for a client), starts
+//! the daemons in them, and injects faults: power-off, freeze, silent partition and agent crash. It never uses the
+//! cluster's API directly. To query the cluster, it runs `clusterctl` as a user would.
 //!
-//! No packet leaves the lab: its namespaces hold one connected route and no default route. The
-//! machine itself reaches in only through [`Lab::expose`] and the managers' forwarded loopback
-//! ports, both served by a process that accepts outside and connects inside.
+//! No packet leaves the lab: its namespaces have one connected route and no default route. The host can reach the lab
+//! only through [`Lab::expose`] and the managers' forwarded loopback ports. Both are served by a forwarder process that
+//! accepts connections on the host and connects from inside the lab.
 //!
-//! A node is a process tree in a PID namespace. Its first process ([`node_init_main`]) starts the
-//! agent and reaps; killing it is a power-off. Managers run as their packages run them: as a user without
-//! rights ([`confine_main`]). Five hidden commands must be reachable through
-//! [`LabOptions::helper`]; [`hidden_main`] dispatches them.
+//! A node is a process tree in a PID namespace. Its init process ([`node_init_main`]) starts the agent (the manager or
+//! worker daemon) and reaps children. Killing init simulates a power-off. Managers run as an unprivileged user, as they
+//! do when installed from a package ([`confine_main`]). [`LabOptions::helper`] must provide five hidden commands, which
+//! [`hidden_main`] dispatches.
 //!
-//! Everything is synchronous. State is kept in `lab.json` of the lab's folder, so that any
-//! process can open a lab; changes are serialised by a lock beside it.
+//! The API is synchronous. State is stored in `lab.json` in the lab's directory, so any process can open a lab. A lock
+//! file in the same directory serialises changes.
 
+mod binaries;
 mod bringup;
 mod cgroup;
+mod child_setup;
 mod clock;
 mod confine;
 mod daemons;
-mod doors;
-mod enter;
 mod error;
 mod exec;
-mod forward;
+mod forwarder;
 mod init;
 mod lab;
-mod loops;
+mod loop_devices;
 mod netns;
+mod network_layout;
 mod node;
 mod options;
 mod packet;
+mod port_forward;
 mod process;
-mod programs;
-mod ready;
+mod readiness;
 mod relay;
 mod role;
 mod state;
 mod switch;
 mod teardown;
-mod wiring;
 
-pub use crate::cgroup::Hierarchy;
+pub use crate::cgroup::CgroupHierarchy;
 pub use crate::confine::confine_main;
-pub use crate::error::{Error, Result};
-pub use crate::exec::{Place, enter_main};
-pub use crate::forward::forward_main;
+pub use crate::error::{LabError, Result};
+pub use crate::exec::{ExecTarget, enter_main};
+pub use crate::forwarder::forward_main;
 pub use crate::init::node_init_main;
-pub use crate::lab::{Lab, NodeState, NodeStatus, Settled};
-pub use crate::options::{LabOptions, Machine, default_base};
-pub use crate::process::Process;
-pub use crate::relay::{Link, relay_main};
-pub use crate::role::Role;
-pub use crate::switch::Direction;
-pub use crate::wiring::{IpFamily, Wiring};
+pub use crate::lab::{Lab, NodeState, NodeStatus, StartupReport};
+pub use crate::network_layout::{IpFamily, NetworkLayout};
+pub use crate::options::{LabMachine, LabOptions, default_base};
+pub use crate::process::NodeProcess;
+pub use crate::relay::{LinkShaping, relay_main};
+pub use crate::role::NodeRole;
+pub use crate::switch::LinkDirection;
 
-/// Runs the hidden command `name` with `args`; returns the exit code of the process, or `None`
-/// when there is no such command. Call it before any runtime or thread is started.
+/// Runs the hidden command `name` with `args`. Returns the process exit code, or `None` if there is no such command.
+/// Call this before starting any runtime or thread.
 pub fn hidden_main(name: &str, args: &[String]) -> Option<i32> {
     match name {
         "__node-init" => Some(node_init_main(args)),

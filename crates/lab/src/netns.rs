@@ -11,24 +11,26 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, statfs};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 
-/// The name of the client's namespace, also accepted as a place to run commands.
+/// The name of the client namespace, which is also accepted as a target for commands.
 pub(crate) const CLIENT: &str = "client";
 
-const FOLDER: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 
-/// The file that names the namespace.
+/// Returns the path of the namespace's file.
 pub(crate) fn path(name: &str) -> PathBuf {
-    Path::new(FOLDER).join(name)
+    Path::new(NETNS_DIR).join(name)
 }
 
-/// Creates the namespace; a thread enters it, binds it to its name and ends.
+/// Creates a named namespace. A short-lived thread unshares its network namespace and bind-mounts it onto the file.
 pub(crate) fn create(name: &str) -> Result<()> {
     let file = path(name);
-    fs::create_dir_all(FOLDER).map_err(|source| Error::file("creating", FOLDER, source))?;
-    share_folder().map_err(|source| Error::system("making a shared mount of", FOLDER, source))?;
-    File::create_new(&file).map_err(|source| Error::file("creating", &file, source))?;
+    fs::create_dir_all(NETNS_DIR)
+        .map_err(|source| LabError::file("creating", NETNS_DIR, source))?;
+    make_dir_shared()
+        .map_err(|source| LabError::system("making a shared mount of", NETNS_DIR, source))?;
+    File::create_new(&file).map_err(|source| LabError::file("creating", &file, source))?;
     let target = file.clone();
     let bound = thread::spawn(move || -> io::Result<()> {
         unshare(CloneFlags::CLONE_NEWNET)?;
@@ -36,40 +38,42 @@ pub(crate) fn create(name: &str) -> Result<()> {
         mount(Some("/proc/thread-self/ns/net"), &target, none, MsFlags::MS_BIND, none)?;
         Ok(())
     });
-    joined(bound).map_err(|source| Error::system("creating the network namespace", name, source))
+    join_thread(bound)
+        .map_err(|source| LabError::system("creating the network namespace", name, source))
 }
 
-/// Makes the folder a shared mount point, as the first `ip netns add` since boot would. That command binds the folder
-/// recursively onto itself, which hides all earlier mounts in it, and a hidden mount keeps its file from being removed.
-fn share_folder() -> io::Result<()> {
-    // iproute2 takes the same lock, so that the folder is bound only once.
-    let folder = File::open(FOLDER)?;
-    let _lock = Flock::lock(folder, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+/// Makes the directory a shared mount point, as the first `ip netns add` since boot would. That command binds the
+/// directory recursively onto itself, which hides all earlier mounts in it, and a hidden mount keeps its file from
+/// being removed.
+fn make_dir_shared() -> io::Result<()> {
+    // iproute2 takes the same lock, so that the directory is bound only once.
+    let dir = File::open(NETNS_DIR)?;
+    let _lock = Flock::lock(dir, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
     let none = None::<&str>;
-    let share = || mount(none, FOLDER, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
+    let share = || mount(none, NETNS_DIR, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
     match share() {
-        // The folder is not a mount point yet.
+        // The directory is not a mount point yet.
         Err(nix::Error::EINVAL) => {
-            mount(Some(FOLDER), FOLDER, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+            mount(Some(NETNS_DIR), NETNS_DIR, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
             Ok(share()?)
         }
         shared => Ok(shared?),
     }
 }
 
-/// Whether the name leads to a namespace; a crash may leave the bare file.
+/// Returns whether the namespace exists. A crash may leave the file without a namespace mounted on it.
 pub(crate) fn exists(name: &str) -> bool {
-    statfs(&path(name)).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
+    statfs(&path(name)).is_ok_and(|stats| stats.filesystem_type() == NSFS_MAGIC)
 }
 
-/// Removes name and namespace; one that does not exist is fine. The kernel frees it when its
-/// last process is gone.
+/// Unmounts and deletes the namespace's file. Succeeds if it does not exist. The kernel frees the namespace when its
+/// last process exits.
 pub(crate) fn remove(name: &str) -> Result<()> {
     let file = path(name);
     match umount2(&file, MntFlags::MNT_DETACH) {
-        // EINVAL: the file is there but nothing is bound to it, as a crash may leave it.
+        // EINVAL: the file exists but is not a mount point, which can happen after a crash.
         Ok(()) | Err(nix::Error::ENOENT | nix::Error::EINVAL) => {}
-        Err(errno) => return Err(Error::system("unbinding the network namespace", name, errno)),
+        Err(errno) => return Err(LabError::system("unbinding the network namespace", name, errno)),
     }
     let removed = match fs::remove_file(&file) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => unlink_hidden_mount(&file),
@@ -77,61 +81,61 @@ pub(crate) fn remove(name: &str) -> Result<()> {
     };
     match removed {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(Error::file("removing", file, source))
+            Err(LabError::file("removing", file, source))
         }
         _ => Ok(()),
     }
 }
 
-/// Removes a file that is the mount point of a hidden mount (see [`share_folder`]), which no path can unmount.
+/// Removes a file that is the mount point of a hidden mount (see [`make_dir_shared`]), which no path can unmount.
 ///
 /// The kernel refuses to unlink a mount point only if the mount is in the caller's mount namespace, and detaches the
 /// mounts of all other namespaces. So a thread with a private namespace drops its copies of the mounts first.
 fn unlink_hidden_mount(file: &Path) -> io::Result<()> {
     let file = file.to_owned();
-    joined(thread::spawn(move || {
+    join_thread(thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNS)?;
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none)?;
-        // Stays usable when its mount is detached.
-        let folder = File::open(FOLDER)?;
-        while umount2(FOLDER, MntFlags::MNT_DETACH).is_ok() {}
+        // The descriptor stays usable after its mount is detached.
+        let dir = File::open(NETNS_DIR)?;
+        while umount2(NETNS_DIR, MntFlags::MNT_DETACH).is_ok() {}
         while umount2(&file, MntFlags::MNT_DETACH).is_ok() {}
-        Ok(unlinkat(&folder, file.file_name().unwrap_or_default(), UnlinkatFlags::NoRemoveDir)?)
+        Ok(unlinkat(&dir, file.file_name().unwrap_or_default(), UnlinkatFlags::NoRemoveDir)?)
     }))
 }
 
-/// The names of all namespaces that begin with `prefix`.
+/// Returns the names of all namespaces that begin with `prefix`.
 pub(crate) fn names(prefix: &str) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(FOLDER) else {
+    let Ok(entries) = fs::read_dir(NETNS_DIR) else {
         return Vec::new();
     };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| name.starts_with(prefix)).collect()
 }
 
-/// Moves the calling thread into the namespace, for good: only for threads of one's own.
+/// Moves the calling thread into the namespace permanently. Call this only on a dedicated thread.
 pub(crate) fn enter_thread(file: &File) -> io::Result<()> {
     Ok(setns(file, CloneFlags::CLONE_NEWNET)?)
 }
 
-/// Runs `act` on a thread inside the namespace.
-pub(crate) fn inside<T: Send + 'static>(
+/// Runs `action` on a new thread inside the namespace.
+pub(crate) fn run_in<T: Send + 'static>(
     name: &str,
-    act: impl FnOnce() -> io::Result<T> + Send + 'static,
+    action: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let file = path(name);
     let namespace =
-        File::open(&file).map_err(|source| Error::file("opening namespace", file, source))?;
-    let ran = thread::spawn(move || {
+        File::open(&file).map_err(|source| LabError::file("opening namespace", file, source))?;
+    let handle = thread::spawn(move || {
         enter_thread(&namespace)?;
-        act()
+        action()
     });
-    joined(ran)
-        .map_err(|source| Error::system("working inside the network namespace", name, source))
+    join_thread(handle)
+        .map_err(|source| LabError::system("working inside the network namespace", name, source))
 }
 
-fn joined<T>(thread: thread::JoinHandle<io::Result<T>>) -> io::Result<T> {
+fn join_thread<T>(thread: thread::JoinHandle<io::Result<T>>) -> io::Result<T> {
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
 }
 
@@ -141,8 +145,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs `test` on a thread whose /run is empty, as after a boot.
-    fn after_boot(test: fn()) {
+    /// Runs `test` on a thread whose /run is empty, as it is after a boot.
+    fn with_empty_run_dir(test: fn()) {
         if !nix::unistd::geteuid().is_root() {
             return eprintln!("SKIPPED: mounts need root");
         }
@@ -167,7 +171,7 @@ mod tests {
 
     #[test]
     fn iproute2_does_not_hide_an_earlier_namespace() {
-        after_boot(|| {
+        with_empty_run_dir(|| {
             create("ours").unwrap();
             ip_netns_add("theirs");
             assert_eq!(mount_count("ours"), 1);
@@ -177,13 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_iproute2_has_hidden_is_removed() {
-        after_boot(|| {
+    fn namespace_hidden_by_iproute2_is_removed() {
+        with_empty_run_dir(|| {
             // Releases up to 0.3.0 bound their namespaces in a plain directory.
-            fs::create_dir(FOLDER).unwrap();
+            fs::create_dir(NETNS_DIR).unwrap();
             File::create(path("old")).unwrap();
-            let (own, none) = ("/proc/thread-self/ns/net", None::<&str>);
-            mount(Some(own), &path("old"), none, MsFlags::MS_BIND, none).unwrap();
+            let (current_netns, none) = ("/proc/thread-self/ns/net", None::<&str>);
+            mount(Some(current_netns), &path("old"), none, MsFlags::MS_BIND, none).unwrap();
             ip_netns_add("theirs");
             assert_eq!(mount_count("old"), 2);
             remove("old").unwrap();

@@ -1,79 +1,80 @@
-//! What a lab is built from.
+//! Options for creating a lab, and their validation.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::clock;
-use crate::error::{Error, Result};
-use crate::role::Role;
-use crate::wiring::Wiring;
+use crate::error::{LabError, Result};
+use crate::network_layout::NetworkLayout;
+use crate::role::NodeRole;
 
 const MAX_MANAGERS: usize = 7;
 const MAX_WORKERS: usize = 200;
-const MAX_NAME: usize = 20;
-const MIN_DISK: u64 = 64 << 20;
-/// Certificates are valid from an hour before they are made.
-const AHEAD_MAX_MS: i64 = 3_600_000;
+const MAX_NAME_LEN: usize = 20;
+const MIN_DISK_BYTES: u64 = 64 << 20;
+/// Maximum time by which the first manager's clock may be ahead. Certificates are backdated by this amount.
+const MAX_CLOCK_AHEAD_MS: i64 = 3_600_000;
 
-/// Where labs live unless told otherwise: `$CLUSTER_LAB_DIR` or `/var/lib/cluster-lab`.
+/// Returns the default parent directory of labs: `$CLUSTER_LAB_DIR` or `/var/lib/cluster-lab`.
 pub fn default_base() -> PathBuf {
     std::env::var_os("CLUSTER_LAB_DIR")
         .map_or_else(|| PathBuf::from("/var/lib/cluster-lab"), PathBuf::from)
 }
 
-/// Everything [`crate::Lab::up`] needs to know.
+/// Configuration for [`crate::Lab::up`].
 #[derive(Clone, Debug)]
 pub struct LabOptions {
-    /// Lower-case letters, digits and dashes; prefixes namespaces and cgroups.
+    /// The lab's name, of lower-case letters, digits and dashes. It prefixes the names of namespaces and cgroups.
     pub name: String,
     pub managers: usize,
     pub workers: usize,
-    /// The folder that holds one folder per lab; not below /run, which every node has for itself.
+    /// The parent directory of all labs. It must not be below /run, because every node has a private /run.
     pub base: PathBuf,
-    /// Where `cluster-manager` and `cluster-worker` are.
+    /// The directory that contains `cluster-manager` and `cluster-worker`.
     pub bin_dir: PathBuf,
-    /// The program whose `lab` subcommand reaches [`crate::hidden_main`], and which answers
-    /// `cluster token` and `node ls`: `clusterctl`.
+    /// Path of `clusterctl`, or of a substitute that implements `cluster token` and `node ls` and whose `lab`
+    /// subcommand calls [`crate::hidden_main`].
     pub helper: PathBuf,
-    /// The lab's network, a /24; only its first three bytes count.
+    /// The lab's /24 network. Only the first three octets are used.
     pub subnet: Ipv4Addr,
-    /// Which addresses and cards the machines have.
-    pub wiring: Wiring,
-    /// How many milliseconds the date of a node, or of all that are not named, is ahead. The last one that fits
-    /// holds.
+    /// The address families and interfaces of the nodes.
+    pub network: NetworkLayout,
+    /// Clock offsets in milliseconds (positive is ahead), each for a named node or, with `None`, for all other nodes.
+    /// The last matching entry wins.
     pub clock_offsets: Vec<(Option<String>, i64)>,
-    /// Workers whose address is told to them (`--advertise`). Others find out the one on their way to the managers.
+    /// Workers that are started with `--advertise`. All other workers detect their address from the route to the
+    /// managers.
     pub advertise: Vec<String>,
     pub heartbeat_period: Option<Duration>,
     pub lease: Option<Duration>,
     pub manager_args: Vec<String>,
     pub worker_args: Vec<String>,
-    /// Extra environment of every daemon, for example `RUST_LOG`.
+    /// Additional environment variables for every daemon, for example `RUST_LOG`.
     pub env: Vec<(String, String)>,
-    /// Loopback addresses of the machine, and the published port they lead to.
+    /// Loopback addresses of the host, each with the published port to which it is forwarded.
     pub expose: Vec<(SocketAddr, u16)>,
-    /// Gives each node a disk of so many bytes for its data, so that it can be filled; it is kept
-    /// in memory. None: the machine's disk.
+    /// Size in bytes of an in-memory disk for each node's data, which tests can fill up. With `None`, data is stored on
+    /// the host's disk.
     pub disk: Option<u64>,
-    /// The same for workers alone, when they hold images of many files for a short time.
+    /// Same as `disk`, but only for workers. It suits workers that briefly store images with many files.
     pub worker_disk: Option<u64>,
-    /// How long all nodes together may take to become ready.
-    pub ready_within: Duration,
+    /// Timeout for all nodes together to become ready.
+    pub ready_timeout: Duration,
 }
 
-/// A machine for which [`crate::Lab::up_machines`] asks what to run.
+/// A simulated host, as passed to the callback of [`crate::Lab::up_machines`].
 #[derive(Clone, Copy, Debug)]
-pub struct Machine<'a> {
+pub struct LabMachine<'a> {
     pub name: &'a str,
-    pub role: Role,
+    pub role: NodeRole,
     pub address: IpAddr,
-    /// A folder of its own that outlives power-offs; it is not created for it.
+    /// Path of the machine's data directory, which survives power-offs. The lab does not create it.
     pub data: &'a Path,
 }
 
 impl LabOptions {
-    /// Three managers and three workers from the binaries in `bin_dir`.
+    /// Returns options for three managers and three workers that use the binaries in `bin_dir`.
     pub fn new(name: impl Into<String>, bin_dir: impl Into<PathBuf>) -> Self {
         let bin_dir = bin_dir.into();
         Self {
@@ -84,7 +85,7 @@ impl LabOptions {
             helper: bin_dir.join("clusterctl"),
             bin_dir,
             subnet: Ipv4Addr::new(10, 77, 0, 0),
-            wiring: Wiring::default(),
+            network: NetworkLayout::default(),
             clock_offsets: Vec::new(),
             advertise: Vec::new(),
             heartbeat_period: None,
@@ -95,28 +96,28 @@ impl LabOptions {
             expose: Vec::new(),
             disk: None,
             worker_disk: None,
-            ready_within: Duration::from_secs(60),
+            ready_timeout: Duration::from_secs(60),
         }
     }
 
-    /// The lab's own folder.
-    pub fn folder(&self) -> PathBuf {
+    /// Returns the lab's directory.
+    pub fn dir(&self) -> PathBuf {
         self.base.join(&self.name)
     }
 
-    /// How far the date of this node is ahead.
+    /// Returns the node's clock offset. A positive offset means that the clock is ahead.
     pub(crate) fn clock_offset_ms(&self, node: &str) -> i64 {
         let named = self.clock_offsets.iter().rev().find(|(name, _)| name.as_deref() == Some(node));
-        let all = || self.clock_offsets.iter().rev().find(|(name, _)| name.is_none());
-        named.or_else(all).map_or(0, |(_, offset)| *offset)
+        let fallback = || self.clock_offsets.iter().rev().find(|(name, _)| name.is_none());
+        named.or_else(fallback).map_or(0, |(_, offset)| *offset)
     }
 
-    fn check_clocks(&self) -> Result<()> {
-        let refuse = |value: &str, fix| {
-            Err(Error::BadOption { what: "clock offset", value: value.to_owned(), fix })
+    fn validate_clock_offsets(&self) -> Result<()> {
+        let reject = |value: &str, fix| {
+            Err(LabError::BadOption { option: "clock offset", value: value.to_owned(), fix })
         };
-        if !self.clock_offsets.is_empty() && !clock::can_be_wrong() {
-            return refuse("", "this clusterctl was built without the library that it takes");
+        if !self.clock_offsets.is_empty() && !clock::is_skew_supported() {
+            return reject("", "this clusterctl was built without the clock library");
         }
         let is_node = |name: &str| {
             let number = |role: &str| name.strip_prefix(role)?.parse::<usize>().ok();
@@ -125,40 +126,40 @@ impl LabOptions {
         };
         let mut names = self.clock_offsets.iter().filter_map(|(name, _)| name.as_deref());
         if let Some(name) = names.find(|name| !is_node(name)) {
-            return refuse(name, "the lab has no such node; its nodes are manager-1, worker-1 …");
+            return reject(name, "the lab has no such node; its nodes are manager-1, worker-1 …");
         }
-        // It signs the first certificates.
-        if self.clock_offset_ms("manager-1") > AHEAD_MAX_MS {
+        // The first manager signs the initial certificates.
+        if self.clock_offset_ms("manager-1") > MAX_CLOCK_AHEAD_MS {
             let fix = "give it at most 1h: `clusterctl` keeps the right date, and refuses certificates from later; \
                        workers may be further ahead (worker-1=2h), and all nodes behind (-2h)";
-            return refuse("manager-1", fix);
+            return reject("manager-1", fix);
         }
         Ok(())
     }
 
-    /// Refuses what could not work, before anything is built.
+    /// Rejects invalid options before anything is created.
     pub fn validate(&self) -> Result<()> {
         validate_name(&self.name)?;
-        bound("managers", self.managers, 1, MAX_MANAGERS, "give 1 to 7, best 1, 3 or 5")?;
-        bound("workers", self.workers, 0, MAX_WORKERS, "give 0 to 200")?;
-        if self.disk.is_some_and(|bytes| bytes < MIN_DISK) {
+        check_range("managers", self.managers, 1, MAX_MANAGERS, "give 1 to 7, best 1, 3 or 5")?;
+        check_range("workers", self.workers, 0, MAX_WORKERS, "give 0 to 200")?;
+        if self.disk.is_some_and(|bytes| bytes < MIN_DISK_BYTES) {
             let value = self.disk.unwrap_or_default().to_string();
             let fix = "give at least 64 MiB; an image and its containers must fit";
-            return Err(Error::BadOption { what: "disk", value, fix });
+            return Err(LabError::BadOption { option: "disk", value, fix });
         }
-        self.check_clocks()?;
-        for (what, path) in [
+        self.validate_clock_offsets()?;
+        for (option, path) in [
             ("lab folder", &self.base),
             ("program folder", &self.bin_dir),
             ("helper", &self.helper),
         ] {
-            check_visible(what, path)?;
+            check_visible(option, path)?;
         }
         for (listen, _) in &self.expose {
             if !listen.ip().is_loopback() {
                 let value = listen.to_string();
-                return Err(Error::BadOption {
-                    what: "expose",
+                return Err(LabError::BadOption {
+                    option: "expose",
                     value,
                     fix: "only loopback addresses are forwarded",
                 });
@@ -169,41 +170,45 @@ impl LabOptions {
 }
 
 pub(crate) fn validate_name(name: &str) -> Result<()> {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let starts = name.starts_with(|c: char| c.is_ascii_lowercase());
-    if starts && name.len() <= MAX_NAME && name.chars().all(plain) && !name.ends_with('-') {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let starts_with_letter = name.starts_with(|c: char| c.is_ascii_lowercase());
+    if starts_with_letter
+        && name.len() <= MAX_NAME_LEN
+        && name.chars().all(is_allowed)
+        && !name.ends_with('-')
+    {
         return Ok(());
     }
-    Err(Error::BadOption {
-        what: "lab name",
+    Err(LabError::BadOption {
+        option: "lab name",
         value: name.escape_default().to_string(),
         fix: "use up to 20 lower-case letters, digits and dashes, starting with a letter",
     })
 }
 
-fn bound(
-    what: &'static str,
+fn check_range(
+    option: &'static str,
     count: usize,
-    least: usize,
-    most: usize,
+    min: usize,
+    max: usize,
     fix: &'static str,
 ) -> Result<()> {
-    if (least..=most).contains(&count) {
+    if (min..=max).contains(&count) {
         return Ok(());
     }
-    Err(Error::BadOption { what, value: count.to_string(), fix })
+    Err(LabError::BadOption { option, value: count.to_string(), fix })
 }
 
-/// Nodes mount their own /run and /proc, so nothing they need may lie there.
-fn check_visible(what: &'static str, path: &Path) -> Result<()> {
+/// Rejects paths that nodes cannot access, because they mount their own /run, /proc and /sys.
+fn check_visible(option: &'static str, path: &Path) -> Result<()> {
     let value = || path.display().to_string();
     if !path.is_absolute() {
-        return Err(Error::BadOption { what, value: value(), fix: "give an absolute path" });
+        return Err(LabError::BadOption { option, value: value(), fix: "give an absolute path" });
     }
     let hidden = ["/run", "/var/run", "/proc", "/sys"];
     if hidden.iter().any(|root| path.starts_with(root)) {
-        return Err(Error::BadOption {
-            what,
+        return Err(LabError::BadOption {
+            option,
             value: value(),
             fix: "nodes have their own /run, /proc and /sys; put it elsewhere",
         });
@@ -216,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_refused_with_the_reason() {
+    fn invalid_lab_names_are_rejected() {
         for good in ["lab", "t-1", "a"] {
             assert!(validate_name(good).is_ok(), "{good}");
         }
@@ -226,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_that_nodes_cannot_see_are_refused() {
+    fn paths_hidden_from_nodes_are_rejected() {
         let mut options = LabOptions::new("lab", "/usr/bin");
         assert!(options.validate().is_ok());
         options.base = PathBuf::from("/run/labs");
@@ -236,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_are_wrong_on_nodes_that_there_are() {
+    fn clock_offsets_are_resolved_and_validated() {
         let mut options = LabOptions::new("lab", "/usr/bin");
         options.clock_offsets = vec![(Some("worker-2".to_owned()), -5000), (None, 7000)];
         assert!(options.validate().is_ok());
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_is_exposed() {
+    fn only_loopback_can_be_exposed() {
         let mut options = LabOptions::new("lab", "/usr/bin");
         options.expose = vec![("0.0.0.0:8080".parse().unwrap(), 80)];
         assert!(options.validate().is_err());

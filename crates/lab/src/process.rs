@@ -1,4 +1,4 @@
-//! Processes, named so that a reused pid is never mistaken for the one we started.
+//! Process handles that are safe against pid reuse.
 
 use std::fs;
 use std::io;
@@ -8,23 +8,23 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 
-/// A pid with its start time (clock ticks since boot); the pair is unique.
+/// Identifies a process by its pid and its start time (in clock ticks since boot). The pair is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct ProcessHandle {
     pub pid: i32,
     pub started: u64,
 }
 
-impl Identity {
-    /// A process that never lived.
-    pub const NOBODY: Self = Self { pid: 0, started: 0 };
+impl ProcessHandle {
+    /// A placeholder that matches no process.
+    pub const NONE: Self = Self { pid: 0, started: 0 };
 
-    /// The process that has `pid` now; `None` when there is none, or only its corpse.
-    pub fn of(pid: i32) -> Option<Self> {
+    /// Returns the process that currently has `pid`, or `None` if there is none or it is a zombie.
+    pub fn from_pid(pid: i32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name is in parentheses and may hold anything, so fields count from the last ')'.
+        // The command name is in parentheses and may contain any character, so count fields from the last ')'.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
         let started = fields.nth(18)?.parse().ok()?;
@@ -32,38 +32,40 @@ impl Identity {
     }
 
     pub fn alive(self) -> bool {
-        Self::of(self.pid) == Some(self)
+        Self::from_pid(self.pid) == Some(self)
     }
 
-    /// SIGKILL; a process that is gone already is fine.
+    /// Sends SIGKILL. Succeeds if the process has already exited.
     pub fn kill(self) -> Result<()> {
         self.signal(Signal::SIGKILL)
     }
 
-    /// Sends a signal; a process that is gone already is fine.
+    /// Sends a signal. Succeeds if the process has already exited.
     pub fn signal(self, signal: Signal) -> Result<()> {
         if !self.alive() {
             return Ok(());
         }
         match kill(Pid::from_raw(self.pid), signal) {
             Ok(()) | Err(nix::Error::ESRCH) => Ok(()),
-            Err(errno) => Err(Error::system("signalling", format!("process {}", self.pid), errno)),
+            Err(errno) => {
+                Err(LabError::system("signalling", format!("process {}", self.pid), errno))
+            }
         }
     }
 }
 
-/// One process of a node, as the machine sees it.
+/// A process of a node, as seen from the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Process {
+pub struct NodeProcess {
     pub pid: i32,
-    /// The kernel's name of it, at most 15 characters.
+    /// The command name (`comm`), at most 15 characters.
     pub name: String,
     pub argv: Vec<String>,
-    /// Its cgroup below the node's: `agent`, or that of a container.
+    /// The process's cgroup, relative to the node's cgroup: `agent`, or a container's cgroup.
     pub cgroup: String,
 }
 
-impl Process {
+impl NodeProcess {
     pub(crate) fn read(pid: i32, cgroup: &str) -> Option<Self> {
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
         let argv = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -72,24 +74,27 @@ impl Process {
             name: name.trim_end().to_owned(),
             argv: argv
                 .split(|byte| *byte == 0)
-                .filter(|word| !word.is_empty())
-                .map(|word| String::from_utf8_lossy(word).into_owned())
+                .filter(|arg| !arg.is_empty())
+                .map(|arg| String::from_utf8_lossy(arg).into_owned())
                 .collect(),
             cgroup: cgroup.to_owned(),
         })
     }
 }
 
-/// The pid that `pid` has in its innermost PID namespace.
+/// Translates a host pid to the pid in the process's innermost PID namespace.
 pub(crate) fn innermost_pid(pid: i32) -> Option<i32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     line.split_ascii_whitespace().last()?.parse().ok()
 }
 
-/// Asks `condition` every few milliseconds until it yields a value; `None` when time is up.
-pub(crate) fn wait_for<T>(within: Duration, mut condition: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + within;
+/// Polls `condition` every few milliseconds until it returns a value. Returns `None` on timeout.
+pub(crate) fn wait_for<T>(
+    timeout: Duration,
+    mut condition: impl FnMut() -> Option<T>,
+) -> Option<T> {
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = condition() {
             return Some(value);
@@ -101,9 +106,8 @@ pub(crate) fn wait_for<T>(within: Duration, mut condition: impl FnMut() -> Optio
     }
 }
 
-/// Turns an I/O result into `None` where the object is gone, which for processes and cgroups is
-/// a normal end and no error.
-pub(crate) fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+/// Maps "not found" and ENODEV errors to `None`, because processes and cgroups can disappear at any time.
+pub(crate) fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -119,22 +123,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dead_process_is_not_alive_and_killing_it_again_is_fine() {
+    fn killing_a_dead_process_succeeds() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let identity = Identity::of(i32::try_from(child.id()).unwrap()).unwrap();
-        assert!(identity.alive());
-        identity.kill().unwrap();
+        let handle = ProcessHandle::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
+        assert!(handle.alive());
+        handle.kill().unwrap();
         // Not reaped yet: a zombie does not count as alive.
-        assert!(wait_for(Duration::from_secs(5), || (!identity.alive()).then_some(())).is_some());
+        assert!(wait_for(Duration::from_secs(5), || (!handle.alive()).then_some(())).is_some());
         child.wait().unwrap();
-        identity.kill().unwrap();
+        handle.kill().unwrap();
     }
 
     #[test]
-    fn a_reused_pid_is_another_process() {
-        let own = Identity::of(i32::try_from(std::process::id()).unwrap()).unwrap();
-        let earlier = Identity { started: own.started - 1, ..own };
-        assert!(own.alive());
+    fn reused_pid_does_not_match_old_handle() {
+        let current = ProcessHandle::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let earlier = ProcessHandle { started: current.started - 1, ..current };
+        assert!(current.alive());
         assert!(!earlier.alive());
         earlier.kill().unwrap();
     }

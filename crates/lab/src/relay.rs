@@ -1,14 +1,17 @@
-//! Links that delay, lose and slow down, in user space: not every kernel has netem.
+//! Link shaping (delay, loss and rate limits) in user space, because not every kernel has netem.
 //!
-//! *Flow.* A node with such a link has its switch port taken out of the bridge; `__relay CONFIG`
-//! passes frames between that port and a cable that leads to the bridge, each through the lane of
-//! its direction and peer. *Guarantees.* Frames of one lane keep their order, jitter or not; what
-//! waits is bounded in bytes and, on a slow lane, in time; frames beyond that are lost, as in a
-//! switch. The same seed makes the same choices, frame by frame. *On failure* (the port is gone: a
-//! power-off) it ends.
+//! *Flow.* The switch port of a shaped node is removed from the bridge. `__relay CONFIG` then forwards frames between
+//! that port and a veth pair that leads to the bridge. Each frame is shaped by its *lane*: the rule and queue for one
+//! direction and peer.
 //!
-//! Frames carry their offload header along, so a "frame" may be a segment of up to 64 KiB and is
-//! lost or delayed whole.
+//! *Guarantees.* Frames of one lane stay in order, even with jitter. The queue is bounded in bytes and, on a
+//! rate-limited lane, in time. Excess frames are dropped, as in a switch. The same seed gives the same decisions for
+//! the same frames.
+//!
+//! *On failure* (the port disappears at a power-off) the relay exits.
+//!
+//! Frames keep their offload header, so a "frame" may be a segment of up to 64 KiB, which is dropped or delayed as a
+//! whole.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -23,32 +26,33 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
-use crate::packet::{FRAME_BYTES_MAX, OFFLOAD_BYTES, PacketSocket};
-use crate::switch::Direction;
+use crate::packet::{MAX_FRAME_BYTES, PacketSocket, VNET_HEADER_BYTES};
+use crate::switch::LinkDirection;
 
-/// What may wait in one relay.
-const WAITING_BYTES_MAX: usize = 32 << 20;
-/// The queue before a slow lane: longer ones are cut at the tail.
-const QUEUE_MAX: Duration = Duration::from_millis(250);
-const IDLE: Duration = Duration::from_secs(3600);
+/// Maximum total size of the frames queued in one relay.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// Maximum queueing delay of a rate-limited lane. Frames beyond it are tail-dropped.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(250);
+const IDLE_POLL_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How a link misbehaves; the default does not.
+/// Shaping parameters of a link. The default leaves traffic unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Link {
-    /// Of a million frames, so many are lost.
+pub struct LinkShaping {
+    /// Frame loss in parts per million.
     pub loss_ppm: u32,
     pub delay_ms: u32,
-    /// Up to so much more delay, different for each frame.
+    /// Maximum additional delay, chosen at random for each frame.
     pub jitter_ms: u32,
-    /// Thousand bits a second; 0 is no limit.
+    /// Rate limit in kbit/s, or 0 for no limit.
     pub rate_kbit: u32,
 }
 
-/// What the relay of one port is told.
+/// Configuration of the relay of one switch port.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Config {
-    /// The cable to the node, and the one to the bridge.
+pub(crate) struct RelayConfig {
+    /// The interface that leads to the node.
     pub port: String,
+    /// The interface that leads to the bridge.
     pub trunk: String,
     pub seed: u64,
     pub lanes: Vec<LaneRule>,
@@ -56,13 +60,13 @@ pub(crate) struct Config {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LaneRule {
-    pub direction: Direction,
-    /// The other end's hardware address; none: all that no other rule names.
+    pub direction: LinkDirection,
+    /// The peer's MAC address. `None` matches all peers that have no rule of their own.
     pub peer: Option<[u8; 6]>,
-    pub link: Link,
+    pub link: LinkShaping,
 }
 
-/// `__relay CONFIG`; returns the exit code, which only happens on errors.
+/// Entry point of `__relay CONFIG`. Returns an exit code only on failure.
 pub fn relay_main(args: &[String]) -> i32 {
     let [config] = args else { return 2 };
     match serve(Path::new(config)) {
@@ -75,129 +79,135 @@ pub fn relay_main(args: &[String]) -> i32 {
 }
 
 fn serve(path: &Path) -> io::Result<()> {
-    let config: Config = serde_json::from_slice(&fs::read(path)?)?;
+    let config: RelayConfig = serde_json::from_slice(&fs::read(path)?)?;
     let node = PacketSocket::open(&config.port)?;
     let bridge = PacketSocket::open(&config.trunk)?;
     writeln!(io::stdout().lock(), "ready")?;
-    // Whoever started us waits for the end of this pipe.
+    // Close stdout, because the parent reads it until EOF.
     let null = fs::File::options().read(true).write(true).open("/dev/null")?;
     nix::unistd::dup2_stdout(&null)?;
-    let mut lanes = Lanes::new(&config);
-    let mut waiting = Waiting::default();
-    let mut buffer = vec![0u8; FRAME_BYTES_MAX];
+    let mut shaper = LinkShaper::new(&config);
+    let mut queue = DelayQueue::default();
+    let mut buffer = vec![0u8; MAX_FRAME_BYTES];
     loop {
-        for (source, direction) in [(&node, Direction::Out), (&bridge, Direction::In)] {
+        for (source, direction) in [(&node, LinkDirection::Out), (&bridge, LinkDirection::In)] {
             while let Some(length) = source.receive(&mut buffer)? {
                 let frame = &buffer[..length];
-                if let Some(due) = lanes.due(direction, frame, Instant::now()) {
-                    waiting.push(due, direction, frame);
+                if let Some(due) = shaper.schedule(direction, frame, Instant::now()) {
+                    queue.push(due, direction, frame);
                 }
             }
         }
-        while let Some((direction, frame)) = waiting.pop_due(Instant::now()) {
-            let to = if direction == Direction::Out { &bridge } else { &node };
+        while let Some((direction, frame)) = queue.pop_due(Instant::now()) {
+            let to = if direction == LinkDirection::Out { &bridge } else { &node };
             to.send(&frame)?;
         }
-        let pause =
-            waiting.next_due().map_or(IDLE, |due| due.saturating_duration_since(Instant::now()));
-        let mut watched = [
+        let timeout = queue
+            .next_due()
+            .map_or(IDLE_POLL_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
+        let mut poll_fds = [
             PollFd::new(node.as_fd(), PollFlags::POLLIN),
             PollFd::new(bridge.as_fd(), PollFlags::POLLIN),
         ];
-        match ppoll(&mut watched, Some(TimeSpec::from_duration(pause)), None) {
+        match ppoll(&mut poll_fds, Some(TimeSpec::from_duration(timeout)), None) {
             Ok(_) | Err(nix::Error::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
     }
 }
 
-/// When it is due, how many came before it, whether it goes out, and the frame.
-type Queued = (Instant, u64, bool, Vec<u8>);
+/// A queued frame, as (delivery time, sequence number, is outbound, bytes).
+type QueuedFrame = (Instant, u64, bool, Vec<u8>);
 
-/// Frames on their way, the next one due first.
+/// Delayed frames, ordered by delivery time.
 #[derive(Default)]
-struct Waiting {
-    heap: BinaryHeap<Reverse<Queued>>,
+struct DelayQueue {
+    heap: BinaryHeap<Reverse<QueuedFrame>>,
     bytes: usize,
-    count: u64,
+    next_sequence: u64,
 }
 
-impl Waiting {
-    fn push(&mut self, due: Instant, direction: Direction, frame: &[u8]) {
-        if self.bytes + frame.len() > WAITING_BYTES_MAX {
+impl DelayQueue {
+    fn push(&mut self, due: Instant, direction: LinkDirection, frame: &[u8]) {
+        if self.bytes + frame.len() > MAX_QUEUED_BYTES {
             return;
         }
         self.bytes += frame.len();
-        self.count += 1;
-        let out = direction == Direction::Out;
-        self.heap.push(Reverse((due, self.count, out, frame.to_vec())));
+        self.next_sequence += 1;
+        let is_outbound = direction == LinkDirection::Out;
+        self.heap.push(Reverse((due, self.next_sequence, is_outbound, frame.to_vec())));
     }
 
     fn next_due(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse((due, ..))| *due)
     }
 
-    fn pop_due(&mut self, now: Instant) -> Option<(Direction, Vec<u8>)> {
+    fn pop_due(&mut self, now: Instant) -> Option<(LinkDirection, Vec<u8>)> {
         if self.next_due()? > now {
             return None;
         }
-        let Reverse((_, _, out, frame)) = self.heap.pop()?;
+        let Reverse((_, _, is_outbound, frame)) = self.heap.pop()?;
         self.bytes -= frame.len();
-        Some((if out { Direction::Out } else { Direction::In }, frame))
+        Some((if is_outbound { LinkDirection::Out } else { LinkDirection::In }, frame))
     }
 }
 
-struct Lane {
-    link: Link,
-    /// When the wire is free again, and when the last frame arrives.
+struct LaneState {
+    link: LinkShaping,
+    /// The time at which the rate-limited lane finishes transmitting its queued frames.
     free_at: Option<Instant>,
-    last: Option<Instant>,
+    /// Delivery time of the previous frame, which later frames must not overtake.
+    last_due: Option<Instant>,
 }
 
-/// The lanes of one port, and the dice.
-struct Lanes {
-    lanes: BTreeMap<(Direction, Option<[u8; 6]>), Lane>,
-    random: StdRng,
+/// The lanes of one switch port, with the random number generator for loss and jitter.
+struct LinkShaper {
+    lanes: BTreeMap<(LinkDirection, Option<[u8; 6]>), LaneState>,
+    rng: StdRng,
 }
 
-impl Lanes {
-    fn new(config: &Config) -> Self {
+impl LinkShaper {
+    fn new(config: &RelayConfig) -> Self {
         let lanes = config.lanes.iter().map(|rule| {
-            let lane = Lane { link: rule.link, free_at: None, last: None };
+            let lane = LaneState { link: rule.link, free_at: None, last_due: None };
             ((rule.direction, rule.peer), lane)
         });
-        Self { lanes: lanes.collect(), random: StdRng::seed_from_u64(config.seed) }
+        Self { lanes: lanes.collect(), rng: StdRng::seed_from_u64(config.seed) }
     }
 
-    /// When this frame arrives; `None` if it is lost.
-    fn due(&mut self, direction: Direction, frame: &[u8], now: Instant) -> Option<Instant> {
-        let header = frame.get(OFFLOAD_BYTES..OFFLOAD_BYTES + 12)?;
-        let peer = if direction == Direction::Out { &header[..6] } else { &header[6..] };
-        let named = (direction, peer.try_into().ok());
-        let key = if self.lanes.contains_key(&named) { named } else { (direction, None) };
+    /// Returns the frame's delivery time, or `None` if the frame is dropped.
+    fn schedule(
+        &mut self,
+        direction: LinkDirection,
+        frame: &[u8],
+        now: Instant,
+    ) -> Option<Instant> {
+        let header = frame.get(VNET_HEADER_BYTES..VNET_HEADER_BYTES + 12)?;
+        let peer = if direction == LinkDirection::Out { &header[..6] } else { &header[6..] };
+        let peer_key = (direction, peer.try_into().ok());
+        let key = if self.lanes.contains_key(&peer_key) { peer_key } else { (direction, None) };
         let Some(lane) = self.lanes.get_mut(&key) else { return Some(now) };
         let link = lane.link;
-        if self.random.random_range(0..1_000_000) < link.loss_ppm {
+        if self.rng.random_range(0..1_000_000) < link.loss_ppm {
             return None;
         }
         let mut due = now;
         if link.rate_kbit > 0 {
-            let begin = lane.free_at.map_or(now, |free| free.max(now));
-            if begin - now > QUEUE_MAX {
+            let start = lane.free_at.map_or(now, |free| free.max(now));
+            if start - now > MAX_QUEUE_DELAY {
                 return None;
             }
             let bits = (frame.len() as u64) * 8;
-            due = begin + Duration::from_micros(bits * 1000 / u64::from(link.rate_kbit));
+            due = start + Duration::from_micros(bits * 1000 / u64::from(link.rate_kbit));
             lane.free_at = Some(due);
         }
         due += Duration::from_millis(link.delay_ms.into());
         if link.jitter_ms > 0 {
-            due += Duration::from_micros(
-                self.random.random_range(0..u64::from(link.jitter_ms) * 1000),
-            );
+            due +=
+                Duration::from_micros(self.rng.random_range(0..u64::from(link.jitter_ms) * 1000));
         }
-        due = lane.last.map_or(due, |last| last.max(due));
-        lane.last = Some(due);
+        due = lane.last_due.map_or(due, |last_due| last_due.max(due));
+        lane.last_due = Some(due);
         Some(due)
     }
 }
@@ -206,44 +216,58 @@ impl Lanes {
 mod tests {
     use super::*;
 
-    const HERE: [u8; 6] = [2, 0, 10, 77, 0, 11];
-    const THERE: [u8; 6] = [2, 0, 10, 77, 0, 12];
+    const LOCAL_MAC: [u8; 6] = [2, 0, 10, 77, 0, 11];
+    const PEER_MAC: [u8; 6] = [2, 0, 10, 77, 0, 12];
 
-    fn lanes(link: Link, peer: Option<[u8; 6]>) -> Lanes {
-        let rule = LaneRule { direction: Direction::Out, peer, link };
+    fn new_shaper(link: LinkShaping, peer: Option<[u8; 6]>) -> LinkShaper {
+        let rule = LaneRule { direction: LinkDirection::Out, peer, link };
         let (port, trunk) = ("p".to_owned(), "t".to_owned());
-        Lanes::new(&Config { port, trunk, seed: 7, lanes: vec![rule] })
+        LinkShaper::new(&RelayConfig { port, trunk, seed: 7, lanes: vec![rule] })
     }
 
     fn frame(to: [u8; 6], length: usize) -> Vec<u8> {
-        let mut frame = vec![0; OFFLOAD_BYTES];
+        let mut frame = vec![0; VNET_HEADER_BYTES];
         frame.extend(to);
-        frame.extend(HERE);
-        frame.resize(OFFLOAD_BYTES + length, 0);
+        frame.extend(LOCAL_MAC);
+        frame.resize(VNET_HEADER_BYTES + length, 0);
         frame
     }
 
     #[test]
-    fn a_lane_delays_and_keeps_the_order() {
-        let mut lanes = lanes(Link { delay_ms: 20, jitter_ms: 30, ..Link::default() }, None);
+    fn delayed_frames_stay_in_order() {
+        let mut shaper =
+            new_shaper(LinkShaping { delay_ms: 20, jitter_ms: 30, ..LinkShaping::default() }, None);
         let now = Instant::now();
         let dues: Vec<Instant> = (0..200)
-            .map(|n| lanes.due(Direction::Out, &frame(THERE, 100), now + Duration::from_millis(n)))
+            .map(|n| {
+                shaper.schedule(
+                    LinkDirection::Out,
+                    &frame(PEER_MAC, 100),
+                    now + Duration::from_millis(n),
+                )
+            })
             .map(|due| due.expect("nothing is lost"))
             .collect();
         assert!(dues.is_sorted());
         assert!(dues[0] >= now + Duration::from_millis(20));
         assert!(dues[199] < now + Duration::from_millis(199 + 20 + 30 + 1));
-        assert_eq!(lanes.due(Direction::In, &frame(THERE, 100), now), Some(now), "one way only");
+        assert_eq!(
+            shaper.schedule(LinkDirection::In, &frame(PEER_MAC, 100), now),
+            Some(now),
+            "one way only"
+        );
     }
 
     #[test]
-    fn a_lane_loses_about_as_much_as_it_should_and_the_same_each_time() {
+    fn loss_rate_is_accurate_and_deterministic() {
         let lost = || {
-            let mut lanes = lanes(Link { loss_ppm: 300_000, ..Link::default() }, None);
+            let mut shaper =
+                new_shaper(LinkShaping { loss_ppm: 300_000, ..LinkShaping::default() }, None);
             let now = Instant::now();
-            let frame = frame(THERE, 100);
-            (0..1000).map(|_| lanes.due(Direction::Out, &frame, now).is_none()).collect::<Vec<_>>()
+            let frame = frame(PEER_MAC, 100);
+            (0..1000)
+                .map(|_| shaper.schedule(LinkDirection::Out, &frame, now).is_none())
+                .collect::<Vec<_>>()
         };
         let count = lost().iter().filter(|lost| **lost).count();
         assert!((200..400).contains(&count), "{count}");
@@ -251,37 +275,40 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_lane_takes_its_time_and_drops_the_tail() {
+    fn rate_limit_delays_and_tail_drops_frames() {
         // 1000 bytes and the header at 800 kbit/s: a little over 10 ms.
-        let mut lanes = lanes(Link { rate_kbit: 800, ..Link::default() }, None);
+        let mut shaper = new_shaper(LinkShaping { rate_kbit: 800, ..LinkShaping::default() }, None);
         let now = Instant::now();
-        let mut sent = || lanes.due(Direction::Out, &frame(THERE, 1000), now);
-        assert!(sent().expect("the wire is free") >= now + Duration::from_millis(10));
-        let passed = (0..100).filter(|_| sent().is_some()).count();
-        assert!((20..30).contains(&passed), "the queue holds {QUEUE_MAX:?}: {passed}");
+        let mut send = || shaper.schedule(LinkDirection::Out, &frame(PEER_MAC, 1000), now);
+        assert!(send().expect("the lane is idle") >= now + Duration::from_millis(10));
+        let passed = (0..100).filter(|_| send().is_some()).count();
+        assert!((20..30).contains(&passed), "the queue holds {MAX_QUEUE_DELAY:?}: {passed}");
     }
 
     #[test]
-    fn a_lane_to_one_peer_leaves_the_others_alone() {
-        let mut lanes = lanes(Link { loss_ppm: 1_000_000, ..Link::default() }, Some(THERE));
+    fn peer_rule_does_not_affect_other_peers() {
+        let mut shaper = new_shaper(
+            LinkShaping { loss_ppm: 1_000_000, ..LinkShaping::default() },
+            Some(PEER_MAC),
+        );
         let now = Instant::now();
-        assert_eq!(lanes.due(Direction::Out, &frame(THERE, 100), now), None);
-        assert_eq!(lanes.due(Direction::Out, &frame(HERE, 100), now), Some(now));
+        assert_eq!(shaper.schedule(LinkDirection::Out, &frame(PEER_MAC, 100), now), None);
+        assert_eq!(shaper.schedule(LinkDirection::Out, &frame(LOCAL_MAC, 100), now), Some(now));
     }
 
     #[test]
-    fn what_waits_is_bounded_and_comes_in_order() {
-        let mut waiting = Waiting::default();
+    fn delay_queue_is_ordered_and_bounded() {
+        let mut queue = DelayQueue::default();
         let now = Instant::now();
-        waiting.push(now + Duration::from_millis(2), Direction::Out, &[2]);
-        waiting.push(now + Duration::from_millis(1), Direction::In, &[1]);
-        assert_eq!(waiting.pop_due(now), None);
+        queue.push(now + Duration::from_millis(2), LinkDirection::Out, &[2]);
+        queue.push(now + Duration::from_millis(1), LinkDirection::In, &[1]);
+        assert_eq!(queue.pop_due(now), None);
         let later = now + Duration::from_millis(5);
-        assert_eq!(waiting.pop_due(later), Some((Direction::In, vec![1])));
-        assert_eq!(waiting.pop_due(later), Some((Direction::Out, vec![2])));
-        let large = vec![0; WAITING_BYTES_MAX / 2 + 1];
-        waiting.push(now, Direction::In, &large);
-        waiting.push(now, Direction::In, &large);
-        assert_eq!(waiting.heap.len(), 1);
+        assert_eq!(queue.pop_due(later), Some((LinkDirection::In, vec![1])));
+        assert_eq!(queue.pop_due(later), Some((LinkDirection::Out, vec![2])));
+        let large = vec![0; MAX_QUEUED_BYTES / 2 + 1];
+        queue.push(now, LinkDirection::In, &large);
+        queue.push(now, LinkDirection::In, &large);
+        assert_eq!(queue.heap.len(), 1);
     }
 }

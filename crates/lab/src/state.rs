@@ -1,7 +1,7 @@
-//! What a lab remembers between commands: `lab.json` in its folder.
+//! The persistent state of a lab: `lab.json` in its directory.
 //!
-//! The folder is readable by root alone, since it holds keys and join tokens. Whoever changes the
-//! lab holds the lock `lab.lock` meanwhile and reads the state afresh under it.
+//! Only root can read the directory, because it contains keys and join tokens. A process that modifies the lab holds
+//! the lock `lab.lock`, and reloads the state after acquiring it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,242 +14,252 @@ use std::time::Duration;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, Result};
-use crate::process::{Identity, wait_for};
-use crate::role::Role;
-use crate::switch::{Cut, Shaped};
-use crate::wiring::Cards;
+use crate::error::{LabError, Result};
+use crate::network_layout::NetworkInterfaces;
+use crate::process::{ProcessHandle, wait_for};
+use crate::role::NodeRole;
+use crate::switch::{PartitionRule, ShapingRule};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct LabState {
     pub version: u32,
     pub name: String,
-    /// Set when `up` has finished; a state without it is a half-built lab.
+    /// Set when `up` has finished. Until then the lab is only partly built.
     pub complete: bool,
     pub helper: PathBuf,
     pub bin_dir: PathBuf,
     pub client: IpAddr,
-    /// None: one card with that address.
+    /// The client's network interfaces. `None` means a single interface with the address `client`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub client_cards: Option<Cards>,
-    pub nodes: Vec<Node>,
-    pub cuts: Vec<Cut>,
-    /// The first leads to the managers.
-    pub forwarders: Vec<Identity>,
-    /// Links that misbehave, and the processes that see to it, by node.
+    pub client_cards: Option<NetworkInterfaces>,
+    pub nodes: Vec<LabNode>,
+    /// The active network partitions.
+    pub cuts: Vec<PartitionRule>,
+    /// The forwarder processes. The first entry forwards to the managers.
+    pub forwarders: Vec<ProcessHandle>,
+    /// The active link shaping rules.
     #[serde(default)]
-    pub shapes: Vec<Shaped>,
+    pub shapes: Vec<ShapingRule>,
+    /// The relay processes that apply the shaping rules, by node name.
     #[serde(default)]
-    pub relays: BTreeMap<String, Identity>,
-    /// Bytes of each node's data folder; none: it lies on the machine's disk.
+    pub relays: BTreeMap<String, ProcessHandle>,
+    /// Size in bytes of each node's in-memory disk. With `None`, data is stored on the host's disk.
     #[serde(default)]
     pub disk: Option<u64>,
-    /// The same for workers alone.
+    /// Overrides `disk` for workers.
     #[serde(default)]
     pub worker_disk: Option<u64>,
-    /// Addresses of the machine that lead to published ports.
+    /// Host addresses that are forwarded to published ports.
     #[serde(default)]
-    pub exposed: Vec<Exposed>,
-    /// The boot of the machine in which the processes were started.
+    pub exposed: Vec<ExposedPort>,
+    /// The host's boot id at the time when the recorded processes were started.
     #[serde(default)]
     pub boot_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Node {
+pub(crate) struct LabNode {
     pub name: String,
-    pub role: Role,
-    /// By which the cluster knows it.
+    pub role: NodeRole,
+    /// The node's cluster address.
     pub address: IpAddr,
-    /// None: one card with that address.
+    /// The node's network interfaces. `None` means a single interface with `address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cards: Option<Cards>,
-    /// The address that it had first, to which its card's hardware address belongs. None: the one it has.
+    pub cards: Option<NetworkInterfaces>,
+    /// The node's original IP address, from which its MAC address is derived. `None` if the address has never changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hardware_of: Option<IpAddr>,
-    /// How far its date is ahead.
+    /// Offset of the node's clock. A positive offset means that the clock is ahead.
     #[serde(default)]
     pub clock_offset_ms: i64,
-    /// The agent has a user of its own and the rights that the packages give it; otherwise it is root.
+    /// Whether the agent runs sandboxed under its own user, as it does when installed from a package. Otherwise it runs
+    /// as root.
     #[serde(default)]
     pub confined: bool,
     /// The daemon's command line.
     pub argv: Vec<String>,
     pub env: Vec<(String, String)>,
-    /// The first process of the node's PID namespace; none while the node is off.
-    pub init: Option<Identity>,
+    /// PID 1 of the node's PID namespace, or `None` while the node is off.
+    pub init: Option<ProcessHandle>,
 }
 
-/// A published port that the machine reaches.
+/// A published port that is forwarded from a host address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Exposed {
+pub(crate) struct ExposedPort {
     pub listen: SocketAddr,
     pub port: u16,
-    pub process: Identity,
+    pub process: ProcessHandle,
 }
 
-impl Node {
-    /// The first process, when it lives.
-    pub fn running(&self) -> Option<Identity> {
+impl LabNode {
+    /// Returns the node's init process, if it is alive.
+    pub fn running_init(&self) -> Option<ProcessHandle> {
         self.init.filter(|init| init.alive())
     }
 
-    pub fn cards(&self) -> Cards {
-        self.cards.clone().unwrap_or_else(|| Cards::single(self.address))
+    pub fn interfaces(&self) -> NetworkInterfaces {
+        self.cards.clone().unwrap_or_else(|| NetworkInterfaces::single(self.address))
     }
 
-    /// A card keeps its hardware address, whatever others it gets.
-    pub fn hardware_of(&self) -> IpAddr {
+    /// Returns the IP address from which the MAC address is derived. The MAC address survives address changes.
+    pub fn original_address(&self) -> IpAddr {
         self.hardware_of.unwrap_or(self.address)
     }
 }
 
-impl State {
+impl LabState {
     pub const VERSION: u32 = 1;
 
-    pub fn client_cards(&self) -> Cards {
-        self.client_cards.clone().unwrap_or_else(|| Cards::single(self.client))
+    pub fn client_interfaces(&self) -> NetworkInterfaces {
+        self.client_cards.clone().unwrap_or_else(|| NetworkInterfaces::single(self.client))
     }
 
-    /// Bytes of the disk in memory that a node of this role has; none: it lies on the machine's.
-    pub fn own_disk(&self, role: Role) -> Option<u64> {
+    /// Returns the size in bytes of the in-memory disk of a node with this role, or `None` if it uses the host's disk.
+    pub fn disk_size(&self, role: NodeRole) -> Option<u64> {
         match role {
-            Role::Worker => self.worker_disk.or(self.disk),
-            Role::Manager => self.disk,
+            NodeRole::Worker => self.worker_disk.or(self.disk),
+            NodeRole::Manager => self.disk,
         }
     }
 
-    /// Takes no process for one of the lab's when the machine was rebooted since it was started: another
-    /// may have its id and, by chance, its time.
-    fn forget_other_boots(&mut self) {
-        let now = machine_boot_id();
-        if self.boot_id.as_ref().is_some_and(|then| *then != now) {
+    /// Clears all process handles if the host has rebooted, because an unrelated process could now have the same pid
+    /// and start time.
+    fn clear_processes_after_reboot(&mut self) {
+        let current = host_boot_id();
+        if self.boot_id.as_ref().is_some_and(|recorded| *recorded != current) {
             self.nodes.iter_mut().for_each(|node| node.init = None);
             self.forwarders.clear();
             self.relays.clear();
-            self.exposed.iter_mut().for_each(|exposed| exposed.process = Identity::NOBODY);
+            self.exposed.iter_mut().for_each(|exposed| exposed.process = ProcessHandle::NONE);
         }
-        self.boot_id = Some(now);
+        self.boot_id = Some(current);
     }
 
-    pub fn node(&self, name: &str) -> Result<&Node> {
-        self.nodes.iter().find(|node| node.name == name).ok_or_else(|| self.unknown(name))
+    pub fn node(&self, name: &str) -> Result<&LabNode> {
+        self.nodes
+            .iter()
+            .find(|node| node.name == name)
+            .ok_or_else(|| self.unknown_node_error(name))
     }
 
-    pub fn node_mut(&mut self, name: &str) -> Result<&mut Node> {
-        let unknown = self.unknown(name);
-        self.nodes.iter_mut().find(|node| node.name == name).ok_or(unknown)
+    pub fn node_mut(&mut self, name: &str) -> Result<&mut LabNode> {
+        let error = self.unknown_node_error(name);
+        self.nodes.iter_mut().find(|node| node.name == name).ok_or(error)
     }
 
-    fn unknown(&self, name: &str) -> Error {
+    fn unknown_node_error(&self, name: &str) -> LabError {
         let known: Vec<_> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-        Error::NoSuchNode { lab: self.name.clone(), node: name.to_owned(), known: known.join(", ") }
+        LabError::NoSuchNode {
+            lab: self.name.clone(),
+            node: name.to_owned(),
+            known: known.join(", "),
+        }
     }
 }
 
-/// The files of one lab.
+/// The paths of one lab's files, with methods that lock, load and save its state.
 #[derive(Clone, Debug)]
-pub(crate) struct Folder {
-    pub path: PathBuf,
+pub(crate) struct LabPaths {
+    pub root: PathBuf,
 }
 
-impl Folder {
-    pub fn node(&self, name: &str) -> PathBuf {
-        self.path.join(name)
+impl LabPaths {
+    pub fn node_dir(&self, name: &str) -> PathBuf {
+        self.root.join(name)
     }
 
-    pub fn data(&self, name: &str) -> PathBuf {
-        self.node(name).join("data")
+    pub fn data_dir(&self, name: &str) -> PathBuf {
+        self.node_dir(name).join("data")
     }
 
-    pub fn log(&self, name: &str) -> PathBuf {
-        self.node(name).join("agent.log")
+    pub fn log_file(&self, name: &str) -> PathBuf {
+        self.node_dir(name).join("agent.log")
     }
 
-    /// The last lines that a node's agent logged.
-    pub fn log_end(&self, name: &str, lines: usize) -> String {
-        let text = fs::read(self.log(name)).unwrap_or_default();
+    /// Returns the last lines of the agent's log.
+    pub fn log_tail(&self, name: &str, lines: usize) -> String {
+        let text = fs::read(self.log_file(name)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let all: Vec<_> = text.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
-    pub fn hosts(&self) -> PathBuf {
-        self.path.join("hosts")
+    pub fn hosts_file(&self) -> PathBuf {
+        self.root.join("hosts")
     }
 
-    /// The context for the machine: managers by their forwarded loopback ports.
-    pub fn context(&self) -> PathBuf {
-        self.path.join("context.json")
+    /// Returns the path of the host's context file, which lists the managers' forwarded loopback ports.
+    pub fn context_file(&self) -> PathBuf {
+        self.root.join("context.json")
     }
 
-    /// The context for `client`: managers by their own addresses.
-    pub fn client_context(&self) -> PathBuf {
-        self.path.join("client-context.json")
+    /// Returns the path of the client's context file, which lists the managers' lab addresses.
+    pub fn client_context_file(&self) -> PathBuf {
+        self.root.join("client-context.json")
     }
 
-    fn state(&self) -> PathBuf {
-        self.path.join("lab.json")
+    fn state_file(&self) -> PathBuf {
+        self.root.join("lab.json")
     }
 
-    /// Taken for as long as the value lives.
+    /// Acquires the lab's lock, which is released when the result is dropped.
     pub fn lock(&self) -> Result<Flock<File>> {
-        let path = self.path.join("lab.lock");
+        let path = self.root.join("lab.lock");
         let file = self.open_lock(&path)?;
         Flock::lock(file, FlockArg::LockExclusive)
-            .map_err(|(_, errno)| Error::file("locking", path, errno.into()))
+            .map_err(|(_, errno)| LabError::file("locking", path, errno.into()))
     }
 
-    /// The lock for removal: `None` when whoever holds it does not let go in time, since a lab
-    /// that hangs while it is built must be removable.
-    pub fn lock_within(&self, patience: Duration) -> Result<Option<Flock<File>>> {
-        let path = self.path.join("lab.lock");
+    /// Acquires the lab's lock, or returns `None` after `timeout`. Teardown uses this, because a lab whose `up` hangs
+    /// must still be removable.
+    pub fn lock_with_timeout(&self, timeout: Duration) -> Result<Option<Flock<File>>> {
+        let path = self.root.join("lab.lock");
         let mut file = Some(self.open_lock(&path)?);
-        let taken = wait_for(patience, || {
+        let acquired = wait_for(timeout, || {
             match Flock::lock(file.take()?, FlockArg::LockExclusiveNonblock) {
                 Ok(lock) => Some(lock),
-                Err((again, _)) => {
-                    file = Some(again);
+                Err((unlocked, _)) => {
+                    file = Some(unlocked);
                     None
                 }
             }
         });
-        Ok(taken)
+        Ok(acquired)
     }
 
     fn open_lock(&self, path: &Path) -> Result<File> {
         let file = File::options().create(true).truncate(false).write(true).mode(0o600).open(path);
-        file.map_err(|source| Error::file("opening", path, source))
+        file.map_err(|source| LabError::file("opening", path, source))
     }
 
-    /// `None` where there is no lab.
-    pub fn load(&self) -> Result<Option<State>> {
-        let path = self.state();
+    /// Loads the state. Returns `None` if the lab does not exist.
+    pub fn load(&self) -> Result<Option<LabState>> {
+        let path = self.state_file();
         match fs::read(&path) {
             Ok(bytes) => {
-                let mut state = read(&path, &bytes)?;
-                state.forget_other_boots();
+                let mut state = parse_state(&path, &bytes)?;
+                state.clear_processes_after_reboot();
                 Ok(Some(state))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(Error::file("reading", path, source)),
+            Err(source) => Err(LabError::file("reading", path, source)),
         }
     }
 
-    pub fn save(&self, state: &State) -> Result<()> {
-        let path = self.state();
+    pub fn save(&self, state: &LabState) -> Result<()> {
+        let path = self.state_file();
         let text = serde_json::to_vec_pretty(state)
-            .map_err(|source| Error::BadState { path: path.clone(), source })?;
+            .map_err(|source| LabError::BadState { path: path.clone(), source })?;
         write_private(&path, &text)
     }
 }
 
-pub(crate) fn machine_boot_id() -> String {
+pub(crate) fn host_boot_id() -> String {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     text.trim().to_owned()
 }
 
-/// Replaces a file that only root may read, whole or not at all.
+/// Atomically replaces a file, which only root may read.
 pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
     let partial = path.with_extension("partial");
     let written =
@@ -257,18 +267,19 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
     written
         .and_then(|mut file| file.write_all(bytes))
         .and_then(|()| fs::rename(&partial, path))
-        .map_err(|source| Error::file("writing", path, source))
+        .map_err(|source| LabError::file("writing", path, source))
 }
 
-/// The version is told first: a newer release may have written fields of other shapes.
-fn read(path: &Path, bytes: &[u8]) -> Result<State> {
-    let bad = |source| Error::BadState { path: path.to_path_buf(), source };
-    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(bad)?;
-    if let Some(found) = value["version"].as_u64().filter(|found| *found > State::VERSION.into()) {
+/// Parses the state. The version is checked first, because a newer release may have changed the format.
+fn parse_state(path: &Path, bytes: &[u8]) -> Result<LabState> {
+    let parse_error = |source| LabError::BadState { path: path.to_path_buf(), source };
+    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(parse_error)?;
+    if let Some(found) = value["version"].as_u64().filter(|found| *found > LabState::VERSION.into())
+    {
         let path = path.to_path_buf();
-        return Err(Error::NewerState { path, found, known: State::VERSION });
+        return Err(LabError::NewerState { path, found, known: LabState::VERSION });
     }
-    serde_json::from_value(value).map_err(bad)
+    serde_json::from_value(value).map_err(parse_error)
 }
 
 #[cfg(test)]
@@ -276,25 +287,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_of_the_first_release_is_read() {
+    fn state_of_first_release_is_readable() {
         let text = br#"{"version": 1, "name": "x", "complete": true, "helper": "/usr/bin/clusterctl",
             "bin_dir": "/usr/bin", "client": "10.77.0.2", "cuts": [], "forwarders": [{"pid": 7, "started": 9}],
             "nodes": [{"name": "worker-1", "role": "worker", "address": "10.77.0.21", "argv": ["a"],
                 "env": [["PATH", "/bin"]], "init": {"pid": 8, "started": 9}}]}"#;
-        let mut state = read(Path::new("/labs/x/lab.json"), text).unwrap();
-        state.forget_other_boots();
-        assert!(state.nodes[0].init.is_some(), "nothing says that the machine was rebooted");
+        let mut state = parse_state(Path::new("/labs/x/lab.json"), text).unwrap();
+        state.clear_processes_after_reboot();
+        assert!(state.nodes[0].init.is_some(), "a missing boot id does not imply a reboot");
         let node = &state.nodes[0];
-        assert_eq!(node.cards(), Cards::single("10.77.0.21".parse().unwrap()));
-        assert!(!node.confined && node.clock_offset_ms == 0, "its programs run as they did");
+        assert_eq!(node.interfaces(), NetworkInterfaces::single("10.77.0.21".parse().unwrap()));
+        assert!(
+            !node.confined && node.clock_offset_ms == 0,
+            "new fields default to the old behaviour"
+        );
         state.boot_id = Some("another".to_owned());
-        state.forget_other_boots();
+        state.clear_processes_after_reboot();
         assert!(state.nodes[0].init.is_none() && state.forwarders.is_empty());
     }
 
     #[test]
-    fn the_state_of_a_newer_release_is_refused_by_name() {
-        let error = read(Path::new("/labs/x/lab.json"), br#"{"version": 2, "other": 1}"#);
+    fn state_of_newer_release_is_rejected() {
+        let error = parse_state(Path::new("/labs/x/lab.json"), br#"{"version": 2, "other": 1}"#);
         let text = error.unwrap_err().to_string();
         for part in ["/labs/x/lab.json", "version 2", "newer"] {
             assert!(text.contains(part), "{text}");

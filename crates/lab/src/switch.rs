@@ -1,11 +1,11 @@
-//! The lab's Ethernet: a kernel bridge in a namespace of its own, a port per node.
+//! The lab's Ethernet switch: a Linux bridge in a dedicated network namespace, with one port for each node.
 //!
-//! It never is in the machine's own namespace, where a firewall or Docker would drop frames.
-//! A partition is an nft rule on the bridge: both ends keep their carrier and hear nothing, which
-//! is what hosts see when a network breaks. Unplugging (used for a power-off) removes the cable.
-//! Delay, loss at random and slowness are the business of a relay between port and bridge, on the first card alone.
+//! The bridge is never in the host's namespace, where a firewall or Docker would drop frames. A partition is an nft
+//! rule on the bridge: both ends keep their carrier but receive nothing, as in a real network failure. A power-off
+//! deletes the node's veth pairs. Delay, random loss and rate limits are applied by a relay between the port and the
+//! bridge, on the first interface only.
 //!
-//! Machines with two cards have two networks, each with a bridge.
+//! Nodes with two interfaces are connected to two networks, each with its own bridge.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -16,38 +16,38 @@ use std::process::{Command, Stdio};
 use nix::sched::CloneFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::enter::Entry;
-use crate::error::{Error, Result};
+use crate::child_setup::ChildSetup;
+use crate::error::{LabError, Result};
 use crate::netns::{self, CLIENT};
-use crate::relay::Link;
-use crate::wiring::{Address, Cards};
+use crate::network_layout::{InterfaceAddress, NetworkInterfaces};
+use crate::relay::LinkShaping;
 
-/// One for each card that machines may have.
+/// One bridge for each interface that a node can have.
 const BRIDGES: [&str; 2] = ["br0", "br1"];
-const BRIDGE: &str = BRIDGES[0];
-const BRIDGE_FILTERS: [&str; 3] =
+const CLUSTER_BRIDGE: &str = BRIDGES[0];
+const BRIDGE_NETFILTER_SYSCTLS: [&str; 3] =
     ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables", "bridge-nf-call-arptables"];
 
-/// Which way a one-way cut drops, seen from the node.
+/// The direction of traffic, relative to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Direction {
-    /// What others send does not arrive.
+pub enum LinkDirection {
+    /// Traffic that the node receives.
     In,
-    /// What the node sends does not arrive.
+    /// Traffic that the node sends.
     Out,
 }
 
-/// One broken path through the switch.
+/// A network partition: traffic that the switch drops.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Cut {
-    Node { node: String, direction: Direction },
+pub(crate) enum PartitionRule {
+    Node { node: String, direction: LinkDirection },
     Link { from: String, to: String },
 }
 
-impl Cut {
-    pub fn concerns(&self, name: &str) -> bool {
+impl PartitionRule {
+    pub fn involves(&self, name: &str) -> bool {
         match self {
             Self::Node { node, .. } => node == name,
             Self::Link { from, to } => from == name || to == name,
@@ -55,56 +55,60 @@ impl Cut {
     }
 }
 
-/// One lane of a node's link that does not pass everything at once.
+/// The shaping of a node's traffic in one direction, optionally for a single peer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Shaped {
+pub(crate) struct ShapingRule {
     pub node: String,
-    pub direction: Direction,
-    /// None: all that no other lane names.
+    pub direction: LinkDirection,
+    /// `None` matches all peers that have no rule of their own.
     pub peer: Option<String>,
-    pub link: Link,
+    pub link: LinkShaping,
 }
 
-impl Shaped {
+impl ShapingRule {
     pub fn same_lane(&self, other: &Self) -> bool {
         (&self.node, self.direction, &self.peer) == (&other.node, other.direction, &other.peer)
     }
 }
 
 /// The switch of one lab.
-pub(crate) struct Switch {
+pub(crate) struct LabSwitch {
     lab: String,
 }
 
-impl Switch {
+impl LabSwitch {
     pub fn new(lab: &str) -> Self {
         Self { lab: lab.to_owned() }
     }
 
-    /// The name of the namespace of `place` (a node, `client` or `switch`).
-    pub fn namespace(&self, place: &str) -> String {
-        format!("{}-{place}", self.lab)
+    /// Returns the namespace name of `endpoint`, which is a node, `client` or `switch`.
+    pub fn namespace(&self, endpoint: &str) -> String {
+        format!("{}-{endpoint}", self.lab)
     }
 
-    fn own(&self) -> String {
+    fn switch_namespace(&self) -> String {
         self.namespace("switch")
     }
 
-    /// Whether it and the client are there; a reboot of the machine takes both.
+    /// Returns whether the switch and client namespaces exist. A host reboot destroys both.
     pub fn exists(&self) -> bool {
-        netns::exists(&self.own()) && netns::exists(&self.namespace(CLIENT))
+        netns::exists(&self.switch_namespace()) && netns::exists(&self.namespace(CLIENT))
     }
 
-    pub fn require(&self) -> Result<()> {
-        if self.exists() { Ok(()) } else { Err(Error::Unwired { name: self.lab.clone() }) }
+    pub fn require_exists(&self) -> Result<()> {
+        if self.exists() {
+            Ok(())
+        } else {
+            Err(LabError::NetworkMissing { name: self.lab.clone() })
+        }
     }
 
     pub fn create(&self) -> Result<()> {
-        netns::create(&self.own())?;
-        // Frames between nodes must not meet the machine's IP firewall. The files are absent
-        // where the kernel has no such coupling.
-        netns::inside(&self.own(), || {
-            for name in BRIDGE_FILTERS {
+        netns::create(&self.switch_namespace())?;
+        // Frames between nodes must bypass the IP firewall. These sysctls do not exist if the kernel has no bridge
+        // netfilter.
+        netns::run_in(&self.switch_namespace(), || {
+            for name in BRIDGE_NETFILTER_SYSCTLS {
                 let path = Path::new("/proc/sys/net/bridge").join(name);
                 if path.exists() {
                     std::fs::write(path, "0")?;
@@ -119,95 +123,104 @@ impl Switch {
             let _ = writeln!(batch, "link add {bridge} type bridge {options}");
             let _ = writeln!(batch, "link set {bridge} up");
         }
-        self.ip(&batch)
+        self.run_ip(&batch)
     }
 
-    /// Creates the namespace of `place` with its cards, `eth0` and maybe `eth1`, plugged into the switch.
-    /// `address` is the one that the place is known by.
-    pub fn plug(&self, place: &str, address: IpAddr, cards: &Cards) -> Result<()> {
-        let namespace = self.namespace(place);
+    /// Creates the namespace of `endpoint`, and connects its interfaces (`eth0` and optionally `eth1`) to the switch.
+    /// The MAC addresses are derived from `address`.
+    pub fn attach(
+        &self,
+        endpoint: &str,
+        address: IpAddr,
+        interfaces: &NetworkInterfaces,
+    ) -> Result<()> {
+        let namespace = self.namespace(endpoint);
         netns::create(&namespace)?;
-        let (mut outside, mut inside) = (String::new(), "link set lo up\n".to_owned());
-        for ((number, addresses), bridge) in cards.0.iter().enumerate().zip(BRIDGES) {
-            let (port, card) = (port_of(place, number), format!("eth{number}"));
-            let mut hardware = hardware_address(address);
-            hardware[1] += u8::from(number > 0);
+        let (mut switch_batch, mut node_batch) = (String::new(), "link set lo up\n".to_owned());
+        for ((index, addresses), bridge) in interfaces.0.iter().enumerate().zip(BRIDGES) {
+            let (port, interface) = (port_name(endpoint, index), format!("eth{index}"));
+            let mut mac = mac_address(address);
+            mac[1] += u8::from(index > 0);
             let _ = writeln!(
-                outside,
-                "link add {port} type veth peer name {card} address {} netns {namespace}\n\
+                switch_batch,
+                "link add {port} type veth peer name {interface} address {} netns {namespace}\n\
                  link set {port} master {bridge} up",
-                shown(hardware)
+                format_mac(mac)
             );
-            inside.push_str(&given(&card, addresses));
-            let _ = writeln!(inside, "link set {card} up");
+            node_batch.push_str(&address_commands(&interface, addresses));
+            let _ = writeln!(node_batch, "link set {interface} up");
         }
-        self.ip(&outside)?;
-        ip(&namespace, &inside)
+        self.run_ip(&switch_batch)?;
+        run_ip_in(&namespace, &node_batch)
     }
 
-    /// Gives the first card of a place that is plugged in these addresses, in place of those that it has.
-    pub fn readdress(&self, place: &str, cards: &Cards) -> Result<()> {
-        let addresses = cards.0.first().map_or(&[][..], Vec::as_slice);
-        let batch = format!("address flush dev eth0 scope global\n{}", given("eth0", addresses));
-        ip(&self.namespace(place), &batch)
+    /// Replaces the addresses on the first interface of an attached endpoint.
+    pub fn replace_addresses(&self, endpoint: &str, interfaces: &NetworkInterfaces) -> Result<()> {
+        let addresses = interfaces.0.first().map_or(&[][..], Vec::as_slice);
+        let batch =
+            format!("address flush dev eth0 scope global\n{}", address_commands("eth0", addresses));
+        run_ip_in(&self.namespace(endpoint), &batch)
     }
 
-    /// Takes the node's port out of the bridge, for a relay to stand between; returns the
-    /// interfaces on its two sides.
-    pub fn divert(&self, place: &str) -> Result<(String, String)> {
-        self.drop_trunk(place)?;
-        let (port, trunk, far) = (port(place), format!("t-{place}"), format!("b-{place}"));
-        self.ip(&format!(
-            "link add {trunk} type veth peer name {far}\n\
-             link set {far} master {BRIDGE} up\n\
+    /// Removes the node's port from the bridge, so that a relay can be inserted. Returns the relay's node-side and
+    /// bridge-side interfaces.
+    pub fn divert_to_relay(&self, endpoint: &str) -> Result<(String, String)> {
+        self.delete_trunk(endpoint)?;
+        let (port, trunk, bridge_end) =
+            (first_port_name(endpoint), format!("t-{endpoint}"), format!("b-{endpoint}"));
+        self.run_ip(&format!(
+            "link add {trunk} type veth peer name {bridge_end}\n\
+             link set {bridge_end} master {CLUSTER_BRIDGE} up\n\
              link set {trunk} up\n\
              link set {port} nomaster\n"
         ))?;
         Ok((port, trunk))
     }
 
-    /// Puts the node's port straight on the bridge again.
-    pub fn connect(&self, place: &str) -> Result<()> {
-        self.drop_trunk(place)?;
-        self.ip(&format!("link set {} master {BRIDGE}\n", port(place)))
+    /// Attaches the node's port directly to the bridge again.
+    pub fn connect_directly(&self, endpoint: &str) -> Result<()> {
+        self.delete_trunk(endpoint)?;
+        self.run_ip(&format!("link set {} master {CLUSTER_BRIDGE}\n", first_port_name(endpoint)))
     }
 
-    fn drop_trunk(&self, place: &str) -> Result<()> {
-        self.delete(&format!("t-{place}"))
+    fn delete_trunk(&self, endpoint: &str) -> Result<()> {
+        self.delete_link(&format!("t-{endpoint}"))
     }
 
-    fn delete(&self, interface: &str) -> Result<()> {
-        match self.ip(&format!("link delete {interface}\n")) {
-            Err(Error::Command { stderr, .. }) if stderr.contains("Cannot find device") => Ok(()),
+    fn delete_link(&self, interface: &str) -> Result<()> {
+        match self.run_ip(&format!("link delete {interface}\n")) {
+            Err(LabError::Command { stderr, .. }) if stderr.contains("Cannot find device") => {
+                Ok(())
+            }
             other => other,
         }
     }
 
-    /// Pulls the cable: nothing the node still says is heard, not even that its sockets close.
-    pub fn unplug(&self, place: &str) -> Result<()> {
-        self.delete(&port(place))?;
-        self.delete(&port_of(place, 1))?;
-        self.drop_trunk(place)
+    /// Deletes the node's veth pairs. Peers receive nothing more from the node, not even TCP resets.
+    pub fn detach(&self, endpoint: &str) -> Result<()> {
+        self.delete_link(&first_port_name(endpoint))?;
+        self.delete_link(&port_name(endpoint, 1))?;
+        self.delete_trunk(endpoint)
     }
 
-    /// Removes the namespace of a place that was unplugged.
-    pub fn discard(&self, place: &str) -> Result<()> {
-        netns::remove(&self.namespace(place))
+    /// Removes the namespace of a detached endpoint.
+    pub fn remove_namespace(&self, endpoint: &str) -> Result<()> {
+        netns::remove(&self.namespace(endpoint))
     }
 
-    /// Makes the broken paths exactly these, in one transaction.
-    pub fn set_cuts(&self, cuts: &[Cut]) -> Result<()> {
+    /// Replaces all partition rules in one nft transaction.
+    pub fn set_partitions(&self, partitions: &[PartitionRule]) -> Result<()> {
         let mut rules = String::new();
-        for cut in cuts {
-            let rule = match cut {
-                Cut::Node { node, direction: Direction::Out } => {
-                    format!("iifname {} drop\n", ends(node))
+        for partition in partitions {
+            let rule = match partition {
+                PartitionRule::Node { node, direction: LinkDirection::Out } => {
+                    format!("iifname {} drop\n", nft_port_set(node))
                 }
-                Cut::Node { node, direction: Direction::In } => {
-                    format!("oifname {} drop\n", ends(node))
+                PartitionRule::Node { node, direction: LinkDirection::In } => {
+                    format!("oifname {} drop\n", nft_port_set(node))
                 }
-                Cut::Link { from, to } => {
-                    format!("iifname {} oifname {} drop\n", ends(from), ends(to))
+                PartitionRule::Link { from, to } => {
+                    format!("iifname {} oifname {} drop\n", nft_port_set(from), nft_port_set(to))
                 }
             };
             rules.push_str(&rule);
@@ -216,32 +229,38 @@ impl Switch {
             "table bridge lab\ndelete table bridge lab\n\
              table bridge lab {{\nchain through {{\ntype filter hook forward priority 0;\n{rules}}}\n}}\n"
         );
-        feed("nft", &["-f", "-"], &self.own(), &text)
+        run_with_input("nft", &["-f", "-"], &self.switch_namespace(), &text)
     }
 
-    fn ip(&self, batch: &str) -> Result<()> {
-        ip(&self.own(), batch)
+    fn run_ip(&self, batch: &str) -> Result<()> {
+        run_ip_in(&self.switch_namespace(), batch)
     }
 }
 
-/// The switch-side end of the first card's cable.
-fn port(place: &str) -> String {
-    port_of(place, 0)
+/// Returns the name of the switch-side end of the first interface's veth pair.
+fn first_port_name(endpoint: &str) -> String {
+    port_name(endpoint, 0)
 }
 
-/// Interface names have at most 15 characters.
-fn port_of(place: &str, card: usize) -> String {
-    let letter = if card == 0 { 'p' } else { 'q' };
-    format!("{letter}-{place}")
+/// Returns the name of the switch port for an interface. The prefix is short, because interface names have at most 15
+/// characters.
+fn port_name(endpoint: &str, index: usize) -> String {
+    let letter = if index == 0 { 'p' } else { 'q' };
+    format!("{letter}-{endpoint}")
 }
 
-/// What nft calls the place's side of the bridges, with a relay before it or not.
-fn ends(place: &str) -> String {
-    format!("{{ \"{}\", \"{}\", \"b-{place}\" }}", port(place), port_of(place, 1))
+/// Returns an nft set of all bridge ports that can belong to the endpoint, with or without a relay.
+fn nft_port_set(endpoint: &str) -> String {
+    format!(
+        "{{ \"{}\", \"{}\", \"b-{endpoint}\" }}",
+        first_port_name(endpoint),
+        port_name(endpoint, 1)
+    )
 }
 
-/// Of the first card. Fixed like that of a real one: after a reboot the neighbours' tables still hold it.
-pub(crate) fn hardware_address(address: IpAddr) -> [u8; 6] {
+/// Derives the MAC address of the first interface. It is stable, as on real hardware, because the peers' neighbour
+/// tables still contain it after a reboot.
+pub(crate) fn mac_address(address: IpAddr) -> [u8; 6] {
     let [a, b, c, d] = match address {
         IpAddr::V4(ip) => ip.octets(),
         IpAddr::V6(ip) => {
@@ -252,44 +271,46 @@ pub(crate) fn hardware_address(address: IpAddr) -> [u8; 6] {
     [2, 0, a, b, c, d]
 }
 
-/// What gives a card its addresses.
-fn given(card: &str, addresses: &[Address]) -> String {
+/// Returns the `ip -batch` commands that assign the addresses to an interface.
+fn address_commands(interface: &str, addresses: &[InterfaceAddress]) -> String {
     let mut batch = String::new();
-    for Address { ip, prefix, passive } in addresses {
-        // Nobody else has it, so nobody has to be asked for a second.
-        let at_once = if ip.is_ipv6() { " nodad" } else { "" };
+    for InterfaceAddress { ip, prefix, passive } in addresses {
+        // The address is unique, so skip duplicate address detection, which takes a second.
+        let nodad = if ip.is_ipv6() { " nodad" } else { "" };
         let passive = if *passive { " preferred_lft 0" } else { "" };
         // Writing to a String cannot fail.
-        let _ = writeln!(batch, "address add {ip}/{prefix} dev {card}{at_once}{passive}");
+        let _ = writeln!(batch, "address add {ip}/{prefix} dev {interface}{nodad}{passive}");
     }
     batch
 }
 
-fn shown(address: [u8; 6]) -> String {
+fn format_mac(address: [u8; 6]) -> String {
     address.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-fn ip(namespace: &str, batch: &str) -> Result<()> {
-    feed("ip", &["-batch", "-"], namespace, batch)
+fn run_ip_in(namespace: &str, batch: &str) -> Result<()> {
+    run_with_input("ip", &["-batch", "-"], namespace, batch)
 }
 
-/// Runs a tool inside a namespace with `text` as its input.
-fn feed(program: &str, args: &[&str], namespace: &str, text: &str) -> Result<()> {
-    let spawn_error = |source| Error::Spawn { program: program.to_owned(), source };
+/// Runs a tool inside a namespace, with `input` on its stdin.
+fn run_with_input(program: &str, args: &[&str], namespace: &str, input: &str) -> Result<()> {
+    let spawn_error = |source| LabError::Spawn { program: program.to_owned(), source };
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    Entry::default().join(&netns::path(namespace), CloneFlags::CLONE_NEWNET)?.apply(&mut command);
+    ChildSetup::default()
+        .join_namespace(&netns::path(namespace), CloneFlags::CLONE_NEWNET)?
+        .apply(&mut command);
     let mut child = command.spawn().map_err(spawn_error)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A tool that quits early says why on stderr, which is worth more than "broken pipe".
-        let _ = stdin.write_all(text.as_bytes());
+        // Ignore write errors: if the tool exits early, its stderr is more useful than "broken pipe".
+        let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().map_err(spawn_error)?;
     if output.status.success() {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(Error::Command {
+    Err(LabError::Command {
         program: format!("{program} in {namespace}"),
         status: output.status,
         stderr,

@@ -1,7 +1,7 @@
-//! Removing a lab, whatever state it is in.
+//! Removes a lab in any state.
 //!
-//! It relies on names more than on the saved state, so that a lab whose `up` was killed, or whose
-//! folder someone deleted, goes away completely too. Every step is fine with "not there".
+//! Teardown relies on naming conventions more than on the saved state, so it also removes a lab whose `up` was killed
+//! or whose directory was deleted. Every step tolerates missing resources.
 
 use std::fs;
 use std::io;
@@ -10,24 +10,23 @@ use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 use crate::lab::Lab;
 use crate::netns::CLIENT;
-use crate::state::State;
-use crate::{loops, netns};
+use crate::state::LabState;
+use crate::{loop_devices, netns};
 
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Removes processes, cgroups, namespaces, mounts and the folder.
+/// Removes the lab's processes, cgroups, namespaces, mounts and directory.
 pub(crate) fn remove(lab: &Lab) -> Result<()> {
-    let lock =
-        if lab.folder().exists() { lab.folder_ref().lock_within(LOCK_PATIENCE)? } else { None };
-    let state = lab.folder_ref().load().unwrap_or_default();
+    let lock = if lab.dir().exists() { lab.paths().lock_with_timeout(LOCK_TIMEOUT)? } else { None };
+    let state = lab.paths().load().unwrap_or_default();
     power_off(lab, state.as_ref())?;
-    unmount_below(lab.folder())?;
-    match fs::remove_dir_all(lab.folder()) {
+    unmount_below(lab.dir())?;
+    match fs::remove_dir_all(lab.dir()) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            return Err(Error::file("removing", lab.folder(), source));
+            return Err(LabError::file("removing", lab.dir(), source));
         }
         _ => {}
     }
@@ -35,62 +34,65 @@ pub(crate) fn remove(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Ends all processes of the lab and its network; the folders stay.
-pub(crate) fn power_off(lab: &Lab, state: Option<&State>) -> Result<()> {
+/// Kills all processes of the lab and removes its network. The directories are kept.
+pub(crate) fn power_off(lab: &Lab, state: Option<&LabState>) -> Result<()> {
     for process in state.iter().flat_map(|state| &state.forwarders) {
         process.kill()?;
     }
     for init in state.iter().flat_map(|state| &state.nodes).filter_map(|node| node.init) {
         init.kill()?;
     }
-    // Also whatever the state does not know of, such as commands left running by `lab exec`.
+    // Also kill processes that are not in the state, such as commands left running by `lab exec`.
     lab.cgroups().destroy(lab.name(), None)?;
-    for node in fs::read_dir(lab.folder()).into_iter().flatten().flatten() {
-        loops::detach(&lab.data_path(&node.file_name().to_string_lossy()));
+    for node in fs::read_dir(lab.dir()).into_iter().flatten().flatten() {
+        loop_devices::detach(&lab.data_path(&node.file_name().to_string_lossy()));
     }
     namespaces(lab.name()).iter().try_for_each(|name| netns::remove(name))
 }
 
-/// What is left of a lab after its removal; empty when all is well. For demo and tests.
-pub(crate) fn leftovers(lab: &str, folder: &Path, cgroups: Vec<PathBuf>) -> Vec<String> {
-    let mut found: Vec<String> =
+/// Lists the resources that remain after a lab's removal, normally none. The demo and the tests use this.
+pub(crate) fn leftovers(lab: &str, dir: &Path, cgroups: Vec<PathBuf>) -> Vec<String> {
+    let mut remaining: Vec<String> =
         cgroups.iter().map(|path| format!("cgroup {}", path.display())).collect();
-    found.extend(namespaces(lab).into_iter().map(|name| format!("network namespace {name}")));
-    found.extend(mounts_below(folder).into_iter().map(|path| format!("mount {}", path.display())));
-    if folder.exists() {
-        found.push(format!("folder {}", folder.display()));
+    remaining.extend(namespaces(lab).into_iter().map(|name| format!("network namespace {name}")));
+    remaining.extend(mounts_below(dir).into_iter().map(|path| format!("mount {}", path.display())));
+    if dir.exists() {
+        remaining.push(format!("folder {}", dir.display()));
     }
-    found
+    remaining
 }
 
-/// The namespaces of this lab and not of one whose name only begins alike.
+/// Returns the lab's namespaces, excluding namespaces of other labs whose names share the prefix.
 fn namespaces(lab: &str) -> Vec<String> {
     let prefix = format!("{lab}-");
-    let ours = |place: &str| {
-        let numbered = |role: &str| {
-            place
+    let is_lab_endpoint = |endpoint: &str| {
+        let is_node = |role: &str| {
+            endpoint
                 .strip_prefix(role)
                 .is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
         };
-        place == "switch" || place == CLIENT || numbered("manager-") || numbered("worker-")
+        endpoint == "switch" || endpoint == CLIENT || is_node("manager-") || is_node("worker-")
     };
     let names = netns::names(&prefix);
-    names.into_iter().filter(|name| name.strip_prefix(&prefix).is_some_and(ours)).collect()
+    names
+        .into_iter()
+        .filter(|name| name.strip_prefix(&prefix).is_some_and(is_lab_endpoint))
+        .collect()
 }
 
-pub(crate) fn unmount_below(folder: &Path) -> Result<()> {
-    for point in mounts_below(folder).into_iter().rev() {
+pub(crate) fn unmount_below(dir: &Path) -> Result<()> {
+    for point in mounts_below(dir).into_iter().rev() {
         match umount2(&point, MntFlags::MNT_DETACH) {
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
-            Err(errno) => return Err(Error::file("unmounting", point, errno.into())),
+            Err(errno) => return Err(LabError::file("unmounting", point, errno.into())),
         }
     }
     Ok(())
 }
 
-/// Mount points at or below the folder, outer ones first.
-fn mounts_below(folder: &Path) -> Vec<PathBuf> {
+/// Returns the mount points at or below `dir`, outermost first.
+fn mounts_below(dir: &Path) -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
-    points.filter(|point| point.starts_with(folder)).collect()
+    points.filter(|point| point.starts_with(dir)).collect()
 }

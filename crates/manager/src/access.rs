@@ -1,20 +1,19 @@
-//! Who may call what: one table, keyed by the RPC's path, enforced for every request before any
-//! handler runs. A test holds the table against the descriptors: an RPC without a row fails it.
+//! Authorization of RPCs. One table, keyed by the RPC's path, lists the allowed roles and is enforced for every request
+//! before its handler runs. A test compares the table with the protobuf descriptors and fails if an RPC has no row.
 //!
-//! Also here: how many requests of users are worked on at a time. What is beyond is refused at once
-//! and may be repeated; sessions of workers and what managers ask of each other are never kept
-//! waiting by it.
+//! This layer also limits the number of concurrent user requests. Excess requests are rejected immediately and may be
+//! retried. The limit never applies to worker sessions or to requests between managers.
 
 pub mod users;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use cluster_identity::{Peer, PeerInfo, Role, TlsIdentity};
+use cluster_identity::{PeerInfo, Role, TlsIdentity, TlsPeer};
 use cluster_model::NodeId;
 use cluster_raft::RaftNode;
 use cluster_wire::error::no_rpc;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::future::{BoxFuture, Either, FutureExt as _, Ready, ready};
 use http::{Request, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -23,33 +22,33 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use tracing::Instrument as _;
 
-use self::users::{Users, name_of};
+use self::users::{UserAuthorizer, user_name};
 
-/// Requests of users under way on one manager. Each takes a few milliseconds where there is no load,
-/// so this is more than the managers get through in the time that a user waits.
-pub const REQUESTS_MAX: usize = 512;
-/// Where the RPCs of users are.
-pub const USERS: &str = "/cluster.control.v1.Control/";
+/// Maximum number of user requests in flight on one manager. Without load, a request takes a few milliseconds, so this
+/// is more than the managers can process before a user stops waiting.
+pub const USER_REQUESTS_MAX: usize = 512;
+/// Path prefix of the RPCs that users call.
+pub const CONTROL_API_PREFIX: &str = "/cluster.control.v1.Control/";
 
-/// Callers an RPC admits.
+/// The callers that may use an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admit {
-    /// No certificate needed: the request itself proves the right.
+pub enum AccessRule {
+    /// No certificate is required, because the request carries its own credentials.
     Anyone,
     Roles(&'static [Role]),
 }
 
-const ADMIN: Admit = Admit::Roles(&[Role::Admin]);
-const WORKER: Admit = Admit::Roles(&[Role::Worker]);
-const MANAGER: Admit = Admit::Roles(&[Role::Manager]);
-const NODE: Admit = Admit::Roles(&[Role::Worker, Role::Manager]);
-const MEMBER: Admit = Admit::Roles(&[Role::Worker, Role::Manager, Role::Admin]);
+const ADMIN: AccessRule = AccessRule::Roles(&[Role::Admin]);
+const WORKER: AccessRule = AccessRule::Roles(&[Role::Worker]);
+const MANAGER: AccessRule = AccessRule::Roles(&[Role::Manager]);
+const NODE: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager]);
+const MEMBER: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager, Role::Admin]);
 
-/// Every RPC we serve.
-pub const TABLE: &[(&str, Admit)] = &[
+/// The access rule of every RPC that the manager serves.
+pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.ca.v1.Ca/ConfirmTrust", NODE),
-    ("/cluster.ca.v1.Ca/Join", Admit::Anyone),
-    ("/cluster.ca.v1.Ca/Recover", Admit::Anyone),
+    ("/cluster.ca.v1.Ca/Join", AccessRule::Anyone),
+    ("/cluster.ca.v1.Ca/Recover", AccessRule::Anyone),
     ("/cluster.ca.v1.Ca/Renew", MEMBER),
     ("/cluster.control.v1.Control/ChangeManager", ADMIN),
     ("/cluster.control.v1.Control/CreateFile", ADMIN),
@@ -169,102 +168,105 @@ pub const TABLE: &[(&str, Admit)] = &[
     ("/cluster.raft.v1.Raft/Vote", MANAGER),
 ];
 
-/// Refuses a caller that the table does not admit, or whose node was removed.
-fn check(
+/// Rejects a caller whose role the table does not allow, or whose node was removed.
+fn authorize(
     path: &str,
     info: Option<&PeerInfo>,
     is_removed: impl FnOnce(&str) -> bool,
-) -> Result<(), Failure> {
-    let Some((_, admit)) = TABLE.iter().find(|(row, _)| *row == path) else {
+) -> Result<(), ApiError> {
+    let Some((_, rule)) = ACCESS_TABLE.iter().find(|(row, _)| *row == path) else {
         return Err(no_rpc(path));
     };
-    let Admit::Roles(roles) = admit else { return Ok(()) };
+    let AccessRule::Roles(roles) = rule else { return Ok(()) };
     let Some(peer) = info.and_then(|info| info.peer.as_ref()) else {
         let message = "this call needs a client certificate of the cluster";
-        return Err(Failure::new(Code::NoCertificate, message));
+        return Err(ApiError::new(Code::NoCertificate, message));
     };
     if is_removed(&peer.node_id) {
         let message = format!("node `{}` was removed from the cluster", peer.node_id);
-        return Err(Failure::new(Code::Removed, message));
+        return Err(ApiError::new(Code::Removed, message));
     }
     if roles.contains(&peer.role) {
         return Ok(());
     }
-    let wanted: Vec<String> = roles.iter().map(ToString::to_string).collect();
+    let allowed: Vec<String> = roles.iter().map(ToString::to_string).collect();
     let message = format!(
         "a {} certificate may not call {path}; it is for: {}",
         peer.role,
-        wanted.join(", ")
+        allowed.join(", ")
     );
-    Err(Failure::new(Code::WrongRole, message))
+    Err(ApiError::new(Code::WrongRole, message))
 }
 
-/// Who calls.
-pub fn peer_of<T>(request: &tonic::Request<T>) -> Result<Peer, Failure> {
+/// Returns the caller's identity from its client certificate.
+pub fn peer_of<T>(request: &tonic::Request<T>) -> Result<TlsPeer, ApiError> {
     request
         .extensions()
         .get::<PeerInfo>()
         .and_then(|info| info.peer.clone())
-        .ok_or_else(|| Failure::new(Code::NoCertificate, "this call needs a client certificate"))
+        .ok_or_else(|| ApiError::new(Code::NoCertificate, "this call needs a client certificate"))
 }
 
-/// The node that calls.
-pub fn node_of<T>(request: &tonic::Request<T>) -> Result<NodeId, Failure> {
+/// Returns the caller's node id from its client certificate.
+pub fn node_of<T>(request: &tonic::Request<T>) -> Result<NodeId, ApiError> {
     let peer = peer_of(request)?;
     peer.node_id.parse().map_err(|_| {
-        Failure::new(Code::NoCertificate, "the certificate's common name is not a node id")
+        ApiError::new(Code::NoCertificate, "the certificate's common name is not a node id")
     })
 }
 
-/// Puts the check in front of all services.
+/// Tower layer that authorizes the requests of all gRPC services.
 #[derive(Clone)]
 pub struct AccessLayer {
-    /// Knows the nodes that were removed.
+    /// Holds the deny list of removed nodes.
     identity: TlsIdentity,
-    users: Users,
+    users: UserAuthorizer,
     raft: RaftNode,
-    /// Requests of users that may still begin.
-    room: Arc<Semaphore>,
+    /// Limits the number of concurrent user requests.
+    permits: Arc<Semaphore>,
 }
 
 impl AccessLayer {
-    pub fn new(identity: &TlsIdentity, users: &Users, raft: &RaftNode) -> Self {
-        let room = Arc::new(Semaphore::new(REQUESTS_MAX));
-        Self { identity: identity.clone(), users: users.clone(), raft: raft.clone(), room }
+    pub fn new(identity: &TlsIdentity, users: &UserAuthorizer, raft: &RaftNode) -> Self {
+        let permits = Arc::new(Semaphore::new(USER_REQUESTS_MAX));
+        Self { identity: identity.clone(), users: users.clone(), raft: raft.clone(), permits }
     }
 }
 
 impl<S> Layer<S> for AccessLayer {
-    type Service = Access<S>;
+    type Service = AccessService<S>;
 
-    fn layer(&self, inner: S) -> Access<S> {
-        Access { inner, layer: self.clone() }
+    fn layer(&self, inner: S) -> AccessService<S> {
+        AccessService { inner, layer: self.clone() }
     }
 }
 
 #[derive(Clone)]
-pub struct Access<S> {
+pub struct AccessService<S> {
     inner: S,
     layer: AccessLayer,
 }
 
-/// A place among the requests of users, for a path that needs one. It is given back with the answer;
-/// an answer that is a stream is bounded by what reads it.
-fn place(path: &str, room: &Arc<Semaphore>) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-    if !path.starts_with(USERS) {
+/// Acquires a concurrency permit if the path belongs to the user API. The permit is released when the handler returns;
+/// a streaming response is then bounded by its reader.
+fn acquire_permit(
+    path: &str,
+    permits: &Arc<Semaphore>,
+) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+    if !path.starts_with(CONTROL_API_PREFIX) {
         return Ok(None);
     }
-    let full = |_| {
+    let overloaded = |_| {
         let message = format!(
-            "overloaded: this manager works on {REQUESTS_MAX} requests already; retry after 200 ms, and \
+            "overloaded: this manager works on {USER_REQUESTS_MAX} requests already; retry after 200 ms, and \
              wait longer each time"
         );
-        Failure::new(Code::Busy, message)
+        ApiError::new(Code::Busy, message)
     };
-    room.clone().try_acquire_owned().map(Some).map_err(full)
+    permits.clone().try_acquire_owned().map(Some).map_err(overloaded)
 }
 
-impl<S, B> Service<Request<B>> for Access<S>
+impl<S, B> Service<Request<B>> for AccessService<S>
 where
     S: Service<Request<B>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send + 'static,
@@ -284,44 +286,44 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        let AccessLayer { identity, users, raft, room } = &self.layer;
+        let AccessLayer { identity, users, raft, permits: room } = &self.layer;
         let info = request.extensions().get::<PeerInfo>();
-        let admitted = check(path, info, |node| identity.is_denied(node));
-        let place = match admitted.and_then(|()| place(path, room)) {
-            Ok(place) => place,
-            Err(failure) => return Either::Right(ready(Ok(refusal(path, failure)))),
+        let authorized = authorize(path, info, |node| identity.is_denied(node));
+        let permit = match authorized.and_then(|()| acquire_permit(path, room)) {
+            Ok(permit) => permit,
+            Err(failure) => return Either::Right(ready(Ok(error_response(path, failure)))),
         };
         let peer = info.and_then(|info| info.peer.as_ref());
         let Some(user) = peer.filter(|peer| peer.role == Role::Admin).cloned() else {
-            let answer = self.inner.call(request);
-            return Either::Left(answer.inspect(move |_| drop(place)).boxed());
+            let response = self.inner.call(request);
+            return Either::Left(response.inspect(move |_| drop(permit)).boxed());
         };
-        // Lines that handlers log carry the caller's name.
-        let span = tracing::info_span!("call", by = name_of(&user));
-        if users.admits(&user) {
-            let answer = self.inner.call(request).instrument(span);
-            return Either::Left(answer.inspect(move |_| drop(place)).boxed());
+        // The span adds the caller's name to the handler's log lines.
+        let span = tracing::info_span!("call", by = user_name(&user));
+        if users.is_authorized(&user) {
+            let response = self.inner.call(request).instrument(span);
+            return Either::Left(response.inspect(move |_| drop(permit)).boxed());
         }
-        // This manager may be behind, and the user new.
+        // The user may be new and this manager's state stale, so catch up with the leader before rejecting.
         let (users, raft, path) = (users.clone(), raft.clone(), path.to_owned());
-        let again = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, again);
-        let answer = async move {
-            let _place = place;
-            match users.confirm(&raft, &user).await {
+        let replacement = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, replacement);
+        let response = async move {
+            let _permit = permit;
+            match users.authorize_linearizable(&raft, &user).await {
                 Ok(()) => inner.call(request).await,
-                Err(failure) => Ok(refusal(&path, failure)),
+                Err(failure) => Ok(error_response(&path, failure)),
             }
         };
-        Either::Left(answer.instrument(span).boxed())
+        Either::Left(response.instrument(span).boxed())
     }
 }
 
-fn refusal(path: &str, failure: Failure) -> Response<Body> {
-    // A flood must not become one of log lines.
+fn error_response(path: &str, failure: ApiError) -> Response<Body> {
+    // Overload is logged at debug level, so that a flood of requests does not flood the log.
     match failure.code {
-        Code::Busy => tracing::debug!(path, "put off a call"),
-        _ => tracing::info!(path, reason = %failure, "refused a call"),
+        Code::Busy => tracing::debug!(path, "rejected a request because of overload"),
+        _ => tracing::info!(path, reason = %failure, "rejected a request"),
     }
     Status::from(failure).into_http()
 }
@@ -336,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rpc_has_a_row_and_every_row_an_rpc() {
+    fn access_table_matches_rpc_descriptors() {
         let set = FileDescriptorSet::decode(cluster_pb::DESCRIPTORS).expect("descriptors decode");
         let mut served = BTreeSet::new();
         for file in &set.file {
@@ -347,36 +349,41 @@ mod tests {
                 }
             }
         }
-        let rows: BTreeSet<String> = TABLE.iter().map(|(path, _)| (*path).to_owned()).collect();
-        assert_eq!(rows.len(), TABLE.len(), "a row stands twice");
+        let rows: BTreeSet<String> =
+            ACCESS_TABLE.iter().map(|(path, _)| (*path).to_owned()).collect();
+        assert_eq!(rows.len(), ACCESS_TABLE.len(), "the table has a duplicate row");
         assert_eq!(rows, served);
     }
 
     #[test]
-    fn users_share_a_bounded_room_and_nobody_else_needs_one() {
-        let room = Arc::new(Semaphore::new(1));
-        let write = format!("{USERS}CreateService");
-        let held = place(&write, &room).unwrap();
-        assert!(held.is_some());
-        assert_eq!(place(&write, &room).map(drop).unwrap_err().code, Code::Busy);
-        assert!(place("/cluster.dispatcher.v1.Dispatcher/Session", &room).unwrap().is_none());
-        drop(held);
-        assert!(place(&write, &room).unwrap().is_some());
+    fn concurrency_limit_applies_only_to_user_requests() {
+        let permits = Arc::new(Semaphore::new(1));
+        let path = format!("{CONTROL_API_PREFIX}CreateService");
+        let permit = acquire_permit(&path, &permits).unwrap();
+        assert!(permit.is_some());
+        assert_eq!(acquire_permit(&path, &permits).map(drop).unwrap_err().code, Code::Busy);
+        assert!(
+            acquire_permit("/cluster.dispatcher.v1.Dispatcher/Session", &permits)
+                .unwrap()
+                .is_none()
+        );
+        drop(permit);
+        assert!(acquire_permit(&path, &permits).unwrap().is_some());
     }
 
     #[test]
-    fn only_joining_and_coming_back_need_no_certificate() {
-        let open: Vec<&str> = TABLE
+    fn only_join_and_recover_need_no_certificate() {
+        let public: Vec<&str> = ACCESS_TABLE
             .iter()
-            .filter(|(_, admit)| *admit == Admit::Anyone)
+            .filter(|(_, rule)| *rule == AccessRule::Anyone)
             .map(|(path, _)| *path)
             .collect();
-        assert_eq!(open, ["/cluster.ca.v1.Ca/Join", "/cluster.ca.v1.Ca/Recover"]);
-        for (path, admit) in TABLE {
-            let anonymous = check(path, None, |_| false).map_err(|failure| failure.code);
-            match admit {
-                Admit::Anyone => assert_eq!(anonymous, Ok(())),
-                Admit::Roles(_) => assert_eq!(anonymous, Err(Code::NoCertificate)),
+        assert_eq!(public, ["/cluster.ca.v1.Ca/Join", "/cluster.ca.v1.Ca/Recover"]);
+        for (path, rule) in ACCESS_TABLE {
+            let anonymous = authorize(path, None, |_| false).map_err(|failure| failure.code);
+            match rule {
+                AccessRule::Anyone => assert_eq!(anonymous, Ok(())),
+                AccessRule::Roles(_) => assert_eq!(anonymous, Err(Code::NoCertificate)),
             }
         }
     }

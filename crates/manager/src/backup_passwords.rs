@@ -7,43 +7,43 @@
 //!
 //! The state's repository must not accept a password that opens a volume's repository, not even the key. Workers know
 //! the master keys of the volumes' repositories and can write to the whole target. They could copy such a repository to
-//! the state's place, and read what the leader then stores in it.
+//! the location of the state's repository, and then read the state that the leader stores in it.
 
 use cluster_model::State;
 use cluster_model::volume::protection::DataSettings;
-use cluster_restic::{Invalid, Repository, Target};
+use cluster_restic::{InvalidTarget, RepositoryTarget, ResticRepository};
 use ring::hmac;
 
-use crate::leader::state_backup::credentials;
+use crate::leader::state_backup::backup_credentials;
 
-/// The backup key; empty if the cluster never had a target.
+/// Returns the backup key, which is empty if the cluster never had a backup target.
 pub fn key(settings: &DataSettings) -> &str {
     settings.backup_key.as_ref().map_or("", |key| key.expose())
 }
 
-/// It does not reveal the key. docs/backups.md tells users how to compute it.
+/// Returns the password of the volumes' repositories, which does not reveal the key. docs/backups.md describes how
+/// users can compute it.
 pub fn for_volumes(key: &str) -> String {
     hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), b"volumes"))
 }
 
-/// Only managers and users have it, so it merely has to differ from the key.
+/// Returns the password of the state's repository. Only managers and users have it, so it only needs to differ from the
+/// key.
 pub fn for_state(key: &str) -> String {
     format!("state:{key}")
 }
 
-/// The password that workers receive.
+/// Returns the password that workers receive.
 pub fn for_workers(settings: &DataSettings) -> String {
-    match settings.separate_passwords {
-        true => for_volumes(key(settings)),
-        false => key(settings).to_owned(),
-    }
+    if settings.separate_passwords { for_volumes(key(settings)) } else { key(settings).to_owned() }
 }
 
-/// A repository below the cluster's target, opened with the key itself.
-pub fn repository(state: &State, address: &str) -> Result<Repository, Invalid> {
+/// Returns a repository under the cluster's backup target, opened with the backup key itself.
+pub fn repository(state: &State, address: &str) -> Result<ResticRepository, InvalidTarget> {
     let settings = state.data_settings();
-    let target = Target::new(address, credentials(state, settings).unwrap_or_default())?;
-    Ok(Repository::new(target, key(settings)).stepping_back())
+    let target =
+        RepositoryTarget::new(address, backup_credentials(state, settings).unwrap_or_default())?;
+    Ok(ResticRepository::new(target, key(settings)).with_low_priority())
 }
 
 #[cfg(test)]

@@ -12,19 +12,19 @@ use cluster_daemon::settings;
 use cluster_daemon::telemetry::LogFormat;
 use cluster_setup::address;
 
-use crate::lifecycle::setup::{Init, Join};
-use crate::managers::address::OwnAddress;
+use crate::lifecycle::setup::{InitArgs, JoinArgs};
+use crate::managers::address::AdvertisedAddress;
 
 /// A manager: keeps the cluster's desired state and makes the workers run it.
 ///
-/// The first manager of a cluster starts with --bootstrap; it writes DIR/admin.json, the context
-/// file for clusterctl. Further managers start with --join and --token. On a data folder that
-/// belongs to a cluster already, the manager simply continues, whatever else is given.
+/// The first manager of a cluster starts with --bootstrap; it writes DIR/admin.json, the context file for clusterctl.
+/// Further managers start with --join and --token. If the data directory already belongs to a cluster, the manager
+/// resumes with it and ignores these options.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cluster-manager", version)]
 #[command(group(ArgGroup::new("start").args(["bootstrap", "join"])))]
-pub struct Cli {
-    /// Folder for the log, snapshots and the manager's certificate
+pub struct ManagerArgs {
+    /// Directory for the log, snapshots and the manager's certificate
     #[arg(long, value_name = "DIR", env = "CLUSTER_MANAGER_DATA_DIR")]
     pub data_dir: PathBuf,
 
@@ -33,7 +33,7 @@ pub struct Cli {
         long,
         value_name = "IP:PORT",
         default_value = "0.0.0.0:7100",
-        value_parser = address::with_port,
+        value_parser = address::parse_with_port,
         env = "CLUSTER_MANAGER_LISTEN"
     )]
     pub listen: SocketAddr,
@@ -42,13 +42,13 @@ pub struct Cli {
     #[arg(
         long,
         value_name = "IP:PORT",
-        value_parser = address::with_port,
+        value_parser = address::parse_with_port,
         env = "CLUSTER_MANAGER_ADVERTISE"
     )]
     pub advertise: Option<SocketAddr>,
 
-    /// What `init` or `join` found for --advertise: as long as that is the address, the manager looks for
-    /// another when the machine has lost it
+    /// Address that `init` or `join` detected for --advertise. While the two are equal, the manager detects a new
+    /// address if the host loses this one
     #[arg(long, value_name = "IP:PORT", env = "CLUSTER_MANAGER_FOUND")]
     pub found: Option<SocketAddr>,
 
@@ -57,7 +57,7 @@ pub struct Cli {
     #[arg(
         long,
         value_name = "PORT",
-        default_value_t = cluster_model::scraping::MANAGER_PORT,
+        default_value_t = cluster_model::scrape::MANAGER_PORT,
         env = "CLUSTER_MANAGER_METRICS_PORT"
     )]
     pub metrics_port: u16,
@@ -84,17 +84,17 @@ pub struct Cli {
         long,
         value_name = "DURATION",
         default_value = "1s",
-        value_parser = settings::duration,
+        value_parser = settings::parse_duration,
         env = "CLUSTER_MANAGER_HEARTBEAT_PERIOD",
     )]
     pub heartbeat_period: Duration,
 
-    /// How long a silent worker of the new cluster is believed alive
+    /// How long a worker of the new cluster may miss heartbeats before it is marked down
     #[arg(
         long,
         value_name = "DURATION",
         default_value = "3s",
-        value_parser = settings::duration,
+        value_parser = settings::parse_duration,
         env = "CLUSTER_MANAGER_LEASE",
     )]
     pub lease: Duration,
@@ -111,53 +111,53 @@ pub struct Cli {
     #[arg(long, requires = "join", env = "CLUSTER_MANAGER_SPARE")]
     pub spare: bool,
 
-    /// Folder for scheduled snapshots [default: snapshots-scheduled in the data folder]
+    /// Directory for scheduled snapshots [default: snapshots-scheduled in the data directory]
     #[arg(long, value_name = "DIR", env = "CLUSTER_MANAGER_SNAPSHOT_DIR")]
     pub snapshot_dir: Option<PathBuf>,
 
-    /// File with the unlock key of a locked data folder; without it a locked manager waits for
-    /// `cluster-manager unlock`
+    /// File with the unlock key of a locked data directory; without it a locked manager waits for `cluster-manager
+    /// unlock`
     #[arg(long, value_name = "FILE", env = "CLUSTER_UNLOCK_KEY_FILE")]
     pub unlock_key_file: Option<PathBuf>,
 
-    /// Form of the log: on stderr, or in the journal of systemd
+    /// Log format: on stderr, or in the systemd journal
     #[arg(long, value_enum, default_value_t = LogFormat::Text, env = "CLUSTER_MANAGER_LOG_FORMAT")]
     pub log_format: LogFormat,
 }
 
-/// Begin anew with one manager, after most managers were lost for good.
+/// Rebuild the cluster from one manager after a permanent loss of quorum.
 ///
-/// Says what will be kept, lost and dropped; changes nothing without --yes. All other managers must
-/// be off: they cannot come back with their old folders, but may join again with empty ones. Workers
-/// come back by themselves and their containers run on.
+/// Prints a report of the data to be kept, lost and dropped; changes nothing without --yes. All other managers must be
+/// off: they cannot return with their old data directories, but may join again with empty ones. Workers reconnect
+/// automatically and their containers keep running.
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("source").args(["from_data", "from_snapshot", "from_backup"]).required(true)))]
-pub struct Recover {
-    /// Data folder of the manager that survived, or a new folder with --from-snapshot and --from-backup
+pub struct RecoverArgs {
+    /// Data directory of the surviving manager, or a new directory with --from-snapshot and --from-backup
     #[arg(long, value_name = "DIR", env = "CLUSTER_MANAGER_DATA_DIR")]
     pub data_dir: PathBuf,
 
-    /// From the log and state in the data folder
+    /// Recover from the log and state in the data directory
     #[arg(long)]
     pub from_data: bool,
 
-    /// File with the unlock key, when the data folder is locked
+    /// File with the unlock key, if the data directory is locked
     #[arg(long, value_name = "FILE", env = "CLUSTER_UNLOCK_KEY_FILE")]
     pub unlock_key_file: Option<PathBuf>,
 
-    /// From a file that `clusterctl cluster snapshot save` or the schedule wrote
+    /// Recover from a scheduled snapshot, or a file that `clusterctl cluster snapshot save` wrote
     #[arg(long, value_name = "FILE")]
     pub from_snapshot: Option<PathBuf>,
 
-    /// From the newest state that was stored with the backups, at the target of `clusterctl cluster update --backup-to`
+    /// Recover from the newest state backup at the target of `clusterctl cluster update --backup-to`
     #[arg(long, value_name = "TARGET", requires = "key")]
     pub from_backup: Option<String>,
 
-    /// File with what `clusterctl cluster backup-key` printed
+    /// File with the output of `clusterctl cluster backup-key`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from_data", "from_snapshot"])]
     pub key: Option<PathBuf>,
 
-    /// Id of the stored state to take instead of the newest
+    /// Id of the state backup to use instead of the newest
     #[arg(long, value_name = "ID", conflicts_with_all = ["from_data", "from_snapshot"])]
     pub state_id: Option<String>,
 
@@ -165,29 +165,29 @@ pub struct Recover {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from_data", "from_snapshot"])]
     pub credentials: Option<PathBuf>,
 
-    /// All workers are gone for good: remove them, and restore volumes from their newest backups on new ones
+    /// All workers are permanently lost: remove them, and restore volumes from their newest backups on new workers
     #[arg(long)]
     pub machines_are_lost: bool,
 
     /// Address and port (7100 if none is given) at which others will reach this manager [default: as before]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = address::of_manager)]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = address::parse_manager_address)]
     pub advertise: Option<SocketAddr>,
 
     /// Name of the manager [default: as before, or the host name]
     #[arg(long)]
     pub name: Option<String>,
 
-    /// Do it
+    /// Perform the recovery
     #[arg(long)]
     pub yes: bool,
 }
 
-/// Unlock a manager on this machine that was started and says that it is locked.
+/// Unlock a manager on this host that has started and reports that it is locked.
 ///
 /// Reads the unlock key from standard input, or from a file. A wrong key changes nothing.
 #[derive(Clone, Debug, Args)]
-pub struct Unlock {
-    /// Data folder of the manager
+pub struct UnlockArgs {
+    /// Data directory of the manager
     #[arg(long, value_name = "DIR", env = "CLUSTER_MANAGER_DATA_DIR")]
     pub data_dir: PathBuf,
 
@@ -196,24 +196,24 @@ pub struct Unlock {
     pub key_file: Option<PathBuf>,
 }
 
-/// What the command line asks for.
+/// The parsed command line: either a manager to run, or a subcommand.
 #[derive(Clone, Debug)]
-pub enum Program {
-    Run(Box<Cli>),
-    Init(Box<Init>),
-    Join(Box<Join>),
-    Recover(Box<Recover>),
-    Unlock(Unlock),
+pub enum ManagerCommand {
+    Run(Box<ManagerArgs>),
+    Init(Box<InitArgs>),
+    Join(Box<JoinArgs>),
+    Recover(Box<RecoverArgs>),
+    Unlock(UnlockArgs),
 }
 
-impl Program {
-    /// All of the command line: a manager's own flags, or a subcommand in their place.
+impl ManagerCommand {
+    /// Builds the complete clap command, which accepts either a manager's flags or a subcommand.
     pub fn command() -> Command {
-        let recover = Recover::augment_args(Command::new("recover"));
-        let unlock = Unlock::augment_args(Command::new("unlock"));
-        let init = Init::augment_args(Command::new("init"));
-        let join = Join::augment_args(Command::new("join"));
-        Cli::command()
+        let recover = RecoverArgs::augment_args(Command::new("recover"));
+        let unlock = UnlockArgs::augment_args(Command::new("unlock"));
+        let init = InitArgs::augment_args(Command::new("init"));
+        let join = JoinArgs::augment_args(Command::new("join"));
+        ManagerArgs::command()
             .subcommand(init)
             .subcommand(join)
             .subcommand(recover)
@@ -223,41 +223,42 @@ impl Program {
             .disable_help_subcommand(true)
     }
 
-    /// Options that are valid one by one contradict each other.
-    pub fn wrong_usage(problem: String) -> clap::Error {
+    /// Returns the error for options that are valid individually but conflict with each other.
+    pub fn usage_error(problem: String) -> clap::Error {
         Self::command().error(ErrorKind::ValueValidation, problem)
     }
 
     pub fn parse_from<T: Into<OsString> + Clone>(
-        words: impl IntoIterator<Item = T>,
+        args: impl IntoIterator<Item = T>,
     ) -> Result<Self, clap::Error> {
-        let matches = settings::from_environment(Self::command()).try_get_matches_from(words)?;
+        let matches =
+            settings::ignore_empty_env_vars(Self::command()).try_get_matches_from(args)?;
         match matches.subcommand() {
             Some(("init", matches)) => {
-                Init::from_arg_matches(matches).map(Box::new).map(Self::Init)
+                InitArgs::from_arg_matches(matches).map(Box::new).map(Self::Init)
             }
             Some(("join", matches)) => {
-                Join::from_arg_matches(matches).map(Box::new).map(Self::Join)
+                JoinArgs::from_arg_matches(matches).map(Box::new).map(Self::Join)
             }
             Some(("recover", matches)) => {
-                Recover::from_arg_matches(matches).map(Box::new).map(Self::Recover)
+                RecoverArgs::from_arg_matches(matches).map(Box::new).map(Self::Recover)
             }
-            Some(("unlock", matches)) => Unlock::from_arg_matches(matches).map(Self::Unlock),
+            Some(("unlock", matches)) => UnlockArgs::from_arg_matches(matches).map(Self::Unlock),
             _ => {
-                written_for_nothing(&matches)?;
-                Cli::from_arg_matches(&matches).map(Box::new).map(Self::Run)
+                check_dependent_options(&matches)?;
+                ManagerArgs::from_arg_matches(&matches).map(Box::new).map(Self::Run)
             }
         }
     }
 }
 
-/// An option for a new cluster is a mistake when none is founded. Variables are not: they may stay in a file for
-/// ever, whereas the token's is removed once it was used.
-fn written_for_nothing(matches: &ArgMatches) -> Result<(), clap::Error> {
-    let written = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+/// Rejects options for a new cluster without --bootstrap, and --join without a token. Only command-line options are
+/// checked: environment variables may stay in a settings file forever, while the token is removed from it after use.
+fn check_dependent_options(matches: &ArgMatches) -> Result<(), clap::Error> {
+    let on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let missing = |option: &str, needed: &str| {
         let problem = format!("--{option} needs --{needed}");
-        Program::command().error(ErrorKind::MissingRequiredArgument, problem)
+        ManagerCommand::command().error(ErrorKind::MissingRequiredArgument, problem)
     };
     if !matches.get_flag("bootstrap") {
         let options = [
@@ -265,18 +266,18 @@ fn written_for_nothing(matches: &ArgMatches) -> Result<(), clap::Error> {
             ("heartbeat_period", "heartbeat-period"),
             ("lease", "lease"),
         ];
-        if let Some((_, option)) = options.iter().find(|(id, _)| written(id)) {
+        if let Some((_, option)) = options.iter().find(|(id, _)| on_command_line(id)) {
             return Err(missing(option, "bootstrap"));
         }
     }
-    if written("join") && !matches.contains_id("token") {
+    if on_command_line("join") && !matches.contains_id("token") {
         return Err(missing("join", "token"));
     }
     Ok(())
 }
 
-impl Cli {
-    /// Checks what clap cannot; returns the flag and its problem.
+impl ManagerArgs {
+    /// Checks the constraints that clap cannot express. The error names the flag and its problem.
     pub fn check(&self) -> Result<(), String> {
         if self.listen.port() == 0 || self.advertised().port() == 0 {
             return Err(
@@ -293,13 +294,13 @@ impl Cli {
         if let Some(advertise) = self.advertise.or(Some(self.listen))
             && advertise.ip().is_unspecified()
         {
-            let what = match self.advertise {
+            let problem = match self.advertise {
                 Some(given) => format!("--advertise {given} stands for all interfaces"),
                 None => {
                     "--advertise is needed when --listen is an address of all interfaces".to_owned()
                 }
             };
-            return Err(format!("{what}: give the IP:PORT at which others reach this manager"));
+            return Err(format!("{problem}: give the IP:PORT at which others reach this manager"));
         }
         if self.lease < self.heartbeat_period * 2 {
             return Err("--lease must be at least twice --heartbeat-period".to_owned());
@@ -314,9 +315,9 @@ impl Cli {
         self.advertise.unwrap_or(self.listen)
     }
 
-    pub fn place(&self) -> OwnAddress {
+    pub fn own_address(&self) -> AdvertisedAddress {
         let advertised = self.advertised();
-        OwnAddress { advertised, was_found: self.found == Some(advertised) }
+        AdvertisedAddress { advertised, auto_detected: self.found == Some(advertised) }
     }
 }
 
@@ -325,59 +326,74 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subcommands_stand_in_place_of_flags() {
-        Program::command().debug_assert();
-        let parse = |line: &str| Program::parse_from(line.split(' '));
+    fn subcommands_are_parsed_instead_of_manager_flags() {
+        ManagerCommand::command().debug_assert();
+        let parse = |line: &str| ManagerCommand::parse_from(line.split(' '));
         let run = parse("cluster-manager --data-dir d --join 10.0.0.1:7100 --token t --spare");
-        assert!(matches!(run, Ok(Program::Run(cli)) if cli.spare));
+        assert!(matches!(run, Ok(ManagerCommand::Run(cli)) if cli.spare));
         let recover = parse("cluster-manager recover --data-dir d --from-data");
         assert!(
-            matches!(recover, Ok(Program::Recover(recover)) if recover.from_data && !recover.yes)
+            matches!(recover, Ok(ManagerCommand::Recover(recover)) if recover.from_data && !recover.yes)
         );
-        assert!(parse("cluster-manager recover --data-dir d").is_err(), "from what?");
+        assert!(parse("cluster-manager recover --data-dir d").is_err(), "a source is required");
         let both = "cluster-manager recover --data-dir d --from-data --from-snapshot f";
         assert!(parse(both).is_err());
-        let from = |source: &str| parse(&format!("cluster-manager recover --data-dir d {source}"));
-        assert!(from("--from-backup /b --key k --credentials c --machines-are-lost").is_ok());
-        assert!(from("--from-backup /b").is_err() && from("--from-data --key k").is_err());
+        let parse_source =
+            |source: &str| parse(&format!("cluster-manager recover --data-dir d {source}"));
+        assert!(
+            parse_source("--from-backup /b --key k --credentials c --machines-are-lost").is_ok()
+        );
+        assert!(
+            parse_source("--from-backup /b").is_err()
+                && parse_source("--from-data --key k").is_err()
+        );
         assert!(parse("cluster-manager --data-dir d recover --from-data").is_err());
-        let at = |address: &str| {
+        let parse_advertise = |address: &str| {
             parse(&format!(
                 "cluster-manager recover --data-dir d --from-snapshot f --advertise {address}"
             ))
         };
-        let port = |recover: &Recover| recover.advertise.map(|address| address.port());
-        assert!(matches!(at("10.0.0.1"), Ok(Program::Recover(one)) if port(&one) == Some(7100)));
-        let said = at("manager-1").unwrap_err().to_string();
-        assert!(said.contains("--advertise") && said.contains("use IP or IP:PORT"), "{said}");
+        let port = |recover: &RecoverArgs| recover.advertise.map(|address| address.port());
+        assert!(
+            matches!(parse_advertise("10.0.0.1"), Ok(ManagerCommand::Recover(args)) if port(&args) == Some(7100))
+        );
+        let message = parse_advertise("manager-1").unwrap_err().to_string();
+        assert!(
+            message.contains("--advertise") && message.contains("use IP or IP:PORT"),
+            "{message}"
+        );
         assert!(parse("cluster-manager").is_err());
-        assert!(parse("cluster-manager --data-dir d --spare").is_err(), "a spare joins");
+        assert!(parse("cluster-manager --data-dir d --spare").is_err(), "--spare requires --join");
     }
 
     #[test]
-    fn unlock_stands_in_place_of_flags() {
-        Program::command().debug_assert();
-        let parse = |line: &str| Program::parse_from(line.split(' '));
-        assert!(matches!(parse("cluster-manager unlock --data-dir d"), Ok(Program::Unlock(_))));
-        assert!(matches!(parse("cluster-manager --data-dir d"), Ok(Program::Run(_))));
+    fn unlock_is_parsed_instead_of_manager_flags() {
+        ManagerCommand::command().debug_assert();
+        let parse = |line: &str| ManagerCommand::parse_from(line.split(' '));
+        assert!(matches!(
+            parse("cluster-manager unlock --data-dir d"),
+            Ok(ManagerCommand::Unlock(_))
+        ));
+        assert!(matches!(parse("cluster-manager --data-dir d"), Ok(ManagerCommand::Run(_))));
         assert!(parse("cluster-manager unlock").is_err());
     }
 
     #[test]
-    fn every_option_has_its_variable() {
-        let others =
+    fn every_option_has_an_environment_variable() {
+        let exceptions =
             [("token", "CLUSTER_JOIN_TOKEN"), ("unlock-key-file", "CLUSTER_UNLOCK_KEY_FILE")];
-        let unnamed = settings::unnamed(&Program::command(), "CLUSTER_MANAGER", &others);
+        let unnamed =
+            settings::lint_env_vars(&ManagerCommand::command(), "CLUSTER_MANAGER", &exceptions);
         assert_eq!(unnamed, Vec::<String>::new());
     }
 
     #[test]
     fn bootstrap_and_join_exclude_each_other() {
         let parse = |args: &[&str]| {
-            Program::parse_from([&["cluster-manager", "--data-dir", "d"], args].concat())
+            ManagerCommand::parse_from([&["cluster-manager", "--data-dir", "d"], args].concat())
         };
         assert!(parse(&["--bootstrap"]).is_ok());
-        assert!(parse(&["--lease", "5s"]).is_err(), "of what cluster?");
+        assert!(parse(&["--lease", "5s"]).is_err(), "--lease requires --bootstrap");
         assert!(parse(&["--bootstrap", "--lease", "5s"]).is_ok());
         assert!(parse(&["--join", "10.0.0.1:7100"]).is_err(), "a token is needed");
         assert!(parse(&["--bootstrap", "--join", "10.0.0.1:7100", "--token", "t"]).is_err());

@@ -1,161 +1,183 @@
-//! Cluster time: a date that goes on evenly, so that a machine's clock that jumps moves neither leases nor
-//! back-offs. Calendars follow the date itself.
+//! Cluster time: a timestamp that advances with the monotonic clock, so that a jump of the host's wall clock affects
+//! neither leases nor back-offs. Schedules use the wall clock itself.
 //!
-//! It begins with this machine's date. A follower takes the leader's time with the first answer, so what is
-//! written through any manager is judged by the clock that stamped it, and the next leader goes on from there.
-//! Without a leader that sends it, and on the leader, it is set anew once it has differed from the date for a
-//! minute: the date was corrected after the start, or the machine slept.
+//! Cluster time starts at this host's wall-clock time. A follower adopts the leader's time from the first response, so
+//! a timestamp that any manager writes is compared with the clock that produced it, and the next leader continues from
+//! there. On the leader, and while no leader sends its time, cluster time is reset after it has differed from the wall
+//! clock for a minute. This happens if the wall clock was corrected after the start, or if the host was suspended.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster_daemon::date_ms;
-use cluster_planner::ClockSet;
+use cluster_daemon::unix_time_ms;
+use cluster_planner::ClockAdjustment;
 use tokio::sync::watch;
 
-/// What stands for a moment that the monotonic clock cannot express.
-const FAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Clocks that are kept, and answers on their way, differ by less.
-const SLACK_MS: u64 = 1000;
-/// So long the date differs before it is believed.
-const DATE_STEADY: Duration = Duration::from_secs(60);
-/// And the leader's time: an answer that waited to be read is old.
-const LEADER_STEADY: Duration = Duration::from_secs(5);
-/// A leader sends its time several times a second.
-const RECEIVED_LATELY: Duration = Duration::from_secs(10);
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
+/// Offset that is substituted for a time that the monotonic clock cannot represent.
+const FAR_FUTURE: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Largest offset that is ignored. Synchronized clocks differ by less, including the latency of a response.
+const DRIFT_TOLERANCE_MS: u64 = 1000;
+/// Time for which the wall clock must keep the same offset before it is adopted.
+const WALL_CLOCK_SETTLE_TIME: Duration = Duration::from_secs(60);
+/// Time for which the leader's clock must keep the same offset, because a response that waited to be read is stale.
+const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The wall clock is ignored for this long after the leader sent its time, which it does several times a second.
+const LEADER_TIME_TTL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Cluster time as of one moment: what is computed together must use one of them.
+/// A fixed mapping between cluster time and the monotonic clock. Related computations must use the same reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct ClockReading {
     origin: Instant,
     origin_ms: u64,
-    /// How the clock was set last; none: never since it started.
-    pub set: Option<ClockSet>,
+    /// The last adjustment of the clock, or `None` if it was never adjusted since it started.
+    pub last_adjustment: Option<ClockAdjustment>,
 }
 
-impl Reading {
-    /// Milliseconds since 1970.
+impl ClockReading {
+    /// Returns the cluster time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.at_ms(Instant::now())
     }
 
-    /// The cluster time of a moment of this process.
-    pub fn at_ms(&self, moment: Instant) -> u64 {
-        let passed = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        match moment.checked_duration_since(self.origin) {
-            Some(since) => self.origin_ms.saturating_add(passed(since)),
-            None => self.origin_ms.saturating_sub(passed(self.origin - moment)),
+    /// Converts an instant of this process to cluster time.
+    pub fn at_ms(&self, instant: Instant) -> u64 {
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        match instant.checked_duration_since(self.origin) {
+            Some(since) => self.origin_ms.saturating_add(millis(since)),
+            None => self.origin_ms.saturating_sub(millis(self.origin - instant)),
         }
     }
 
-    /// The moment of this process at which a cluster time is reached.
+    /// Converts a cluster time to an instant of this process.
     pub fn instant_at(&self, at_ms: u64) -> Instant {
-        let passed = Duration::from_millis(at_ms.saturating_sub(self.origin_ms));
-        self.origin.checked_add(passed).unwrap_or_else(|| self.origin + FAR)
+        let elapsed = Duration::from_millis(at_ms.saturating_sub(self.origin_ms));
+        self.origin.checked_add(elapsed).unwrap_or_else(|| self.origin + FAR_FUTURE)
     }
 }
 
-/// The clock; clones share it.
+/// The source of cluster time. Clones share the same clock.
 #[derive(Clone, Debug)]
 pub struct ClusterClock {
-    reading: Arc<watch::Sender<Reading>>,
-    received: Arc<watch::Sender<Option<Instant>>>,
+    reading: Arc<watch::Sender<ClockReading>>,
+    leader_time_received_at: Arc<watch::Sender<Option<Instant>>>,
 }
 
 impl ClusterClock {
     pub fn start() -> Self {
-        let reading = Reading { origin: Instant::now(), origin_ms: date_ms(), set: None };
-        Self { reading: Arc::new(watch::Sender::new(reading)), received: Arc::default() }
+        let reading = ClockReading {
+            origin: Instant::now(),
+            origin_ms: unix_time_ms(),
+            last_adjustment: None,
+        };
+        Self {
+            reading: Arc::new(watch::Sender::new(reading)),
+            leader_time_received_at: Arc::default(),
+        }
     }
 
-    pub fn reading(&self) -> Reading {
+    pub fn reading(&self) -> ClockReading {
         *self.reading.borrow()
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the cluster time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.reading().now_ms()
     }
 
-    /// The date as the machine has it now.
+    /// Returns the host's wall-clock time in milliseconds since the Unix epoch.
     pub fn date_ms(&self) -> u64 {
-        date_ms()
+        unix_time_ms()
     }
 
-    /// Changes whenever the clock was set: moments that were computed before are others now.
-    pub fn watch(&self) -> watch::Receiver<Reading> {
+    /// Returns a receiver that is notified of each adjustment, which invalidates the instants computed before it.
+    pub fn watch(&self) -> watch::Receiver<ClockReading> {
         self.reading.subscribe()
     }
 
     fn set(&self, to_ms: u64, why: &str) {
         let before_ms = self.now_ms();
-        let set = Some(ClockSet { from_ms: before_ms, to_ms });
-        self.reading.send_replace(Reading { origin: Instant::now(), origin_ms: to_ms, set });
+        let adjustment = Some(ClockAdjustment { from_ms: before_ms, to_ms });
+        self.reading.send_replace(ClockReading {
+            origin: Instant::now(),
+            origin_ms: to_ms,
+            last_adjustment: adjustment,
+        });
         let (seconds, ahead) = (before_ms.abs_diff(to_ms) / 1000, to_ms > before_ms);
-        tracing::warn!(why, seconds, ahead, "cluster time was set");
+        tracing::warn!(why, seconds, ahead, "cluster time adjusted");
     }
 
-    /// Follows the date for as long as the manager runs, unless a leader sends its time.
-    pub async fn follow_date(self) {
-        let mut drift = Drift::default();
+    /// Keeps cluster time aligned with the wall clock for as long as the manager runs, except while a leader sends its
+    /// time.
+    pub async fn follow_wall_clock(self) {
+        let mut drift = DriftDetector::default();
         loop {
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let (now, date_ms) = (Instant::now(), self.date_ms());
-            let has_leader =
-                self.received.borrow().is_some_and(|received| now - received < RECEIVED_LATELY);
+            let has_leader = self
+                .leader_time_received_at
+                .borrow()
+                .is_some_and(|received| now - received < LEADER_TIME_TTL);
             if has_leader {
-                drift = Drift::default();
-            } else if drift.lasts(now, self.now_ms(), date_ms, DATE_STEADY) {
-                self.set(date_ms, "it had differed from the date");
+                drift = DriftDetector::default();
+            } else if drift.has_persisted(now, self.now_ms(), date_ms, WALL_CLOCK_SETTLE_TIME) {
+                self.set(date_ms, "it differed from the wall clock");
             }
         }
     }
 }
 
-/// Receives the time of one leader, over one connection.
-pub struct LeaderTime {
+/// Synchronizes the clock with the time that one leader sends over one connection.
+pub struct LeaderClockSync {
     clock: ClusterClock,
-    drift: Drift,
+    drift: DriftDetector,
     is_first: bool,
 }
 
-impl LeaderTime {
+impl LeaderClockSync {
     pub fn new(clock: ClusterClock) -> Self {
-        Self { clock, drift: Drift::default(), is_first: true }
+        Self { clock, drift: DriftDetector::default(), is_first: true }
     }
 
-    /// The time that the leader sent; older releases send none.
-    pub fn take(&mut self, leader_ms: Option<u64>) {
+    /// Processes the time in a response of the leader. Older releases send none.
+    pub fn observe(&mut self, leader_ms: Option<u64>) {
         let Some(leader_ms) = leader_ms else { return };
         let now = Instant::now();
-        self.clock.received.send_replace(Some(now));
-        let first = std::mem::take(&mut self.is_first);
-        let patience = if first { Duration::ZERO } else { LEADER_STEADY };
-        if self.drift.lasts(now, self.clock.now_ms(), leader_ms, patience) {
-            self.clock.set(leader_ms, "the leader has another");
+        self.clock.leader_time_received_at.send_replace(Some(now));
+        let is_first = std::mem::take(&mut self.is_first);
+        let settle_time = if is_first { Duration::ZERO } else { LEADER_SETTLE_TIME };
+        if self.drift.has_persisted(now, self.clock.now_ms(), leader_ms, settle_time) {
+            self.clock.set(leader_ms, "it differed from the leader's time");
         }
     }
 }
 
-/// How long one clock has been off another by the same.
+/// Tracks how long one clock has had the same offset from another: the start of that period, and the offset in
+/// milliseconds.
 #[derive(Default)]
-struct Drift(Option<(Instant, i128)>);
+struct DriftDetector(Option<(Instant, i128)>);
 
-impl Drift {
-    fn lasts(&mut self, now: Instant, ours_ms: u64, theirs_ms: u64, patience: Duration) -> bool {
-        let (slack, off) = (i128::from(SLACK_MS), i128::from(theirs_ms) - i128::from(ours_ms));
-        if off.abs() <= slack {
+impl DriftDetector {
+    fn has_persisted(
+        &mut self,
+        now: Instant,
+        local_ms: u64,
+        reference_ms: u64,
+        settle_time: Duration,
+    ) -> bool {
+        let (tolerance, offset) =
+            (i128::from(DRIFT_TOLERANCE_MS), i128::from(reference_ms) - i128::from(local_ms));
+        if offset.abs() <= tolerance {
             self.0 = None;
             return false;
         }
-        let same = self.0.filter(|(_, before)| (off - before).abs() <= slack);
-        let (since, _) = *self.0.insert(same.unwrap_or((now, off)));
-        let lasts = now.saturating_duration_since(since) >= patience;
-        if lasts {
+        let unchanged = self.0.filter(|(_, before)| (offset - before).abs() <= tolerance);
+        let (since, _) = *self.0.insert(unchanged.unwrap_or((now, offset)));
+        let has_persisted = now.saturating_duration_since(since) >= settle_time;
+        if has_persisted {
             self.0 = None;
         }
-        lasts
+        has_persisted
     }
 }
 
@@ -166,7 +188,7 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
 
     #[test]
-    fn moments_and_cluster_time_agree_and_no_time_is_too_late() {
+    fn instants_round_trip_and_extreme_times_saturate() {
         let clock = ClusterClock::start().reading();
         let now_ms = clock.now_ms();
         assert!(clock.at_ms(clock.instant_at(now_ms + 1500)) == now_ms + 1500);
@@ -175,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_before_the_clock_was_set_has_its_own_time() {
+    fn instant_before_an_adjustment_maps_to_an_earlier_time() {
         let clock = ClusterClock::start();
         let before = Instant::now();
         std::thread::yield_now();
@@ -185,30 +207,38 @@ mod tests {
     }
 
     #[test]
-    fn a_date_counts_when_it_has_differed_for_a_minute() {
-        let (begin, mut drift) = (Instant::now(), Drift::default());
-        let mut look = |second: u64, date_ms: u64| {
-            let now = begin + Duration::from_secs(second);
-            drift.lasts(now, second * 1000, second * 1000 + date_ms, DATE_STEADY)
+    fn wall_clock_is_adopted_after_a_minute_of_stable_drift() {
+        let (start, mut drift) = (Instant::now(), DriftDetector::default());
+        let mut check = |second: u64, offset_ms: u64| {
+            let now = start + Duration::from_secs(second);
+            drift.has_persisted(
+                now,
+                second * 1000,
+                second * 1000 + offset_ms,
+                WALL_CLOCK_SETTLE_TIME,
+            )
         };
-        assert!(!look(0, 2 * HOUR_MS) && !look(59, 2 * HOUR_MS));
-        assert!(!look(60, 900), "it was set back before that");
-        assert!(!look(70, 2 * HOUR_MS) && !look(100, 3 * HOUR_MS), "and set again");
-        assert!(!look(131, 3 * HOUR_MS + 900), "kept clocks differ a little");
-        assert!(look(160, 3 * HOUR_MS));
+        assert!(!check(0, 2 * HOUR_MS) && !check(59, 2 * HOUR_MS));
+        assert!(!check(60, 900), "the wall clock was corrected in time");
+        assert!(
+            !check(70, 2 * HOUR_MS) && !check(100, 3 * HOUR_MS),
+            "a new offset restarts the wait"
+        );
+        assert!(!check(131, 3 * HOUR_MS + 900), "small differences are tolerated");
+        assert!(check(160, 3 * HOUR_MS));
     }
 
     #[test]
-    fn a_follower_takes_the_leaders_time_at_once_and_no_old_answer() {
+    fn follower_adopts_leader_time_and_ignores_stale_responses() {
         let clock = ClusterClock::start();
         let own_ms = clock.now_ms();
-        let mut following = LeaderTime::new(clock.clone());
-        following.take(None);
-        assert!(clock.now_ms() < own_ms + HOUR_MS, "a leader of an older release says nothing");
-        following.take(Some(own_ms - 2 * HOUR_MS));
+        let mut sync = LeaderClockSync::new(clock.clone());
+        sync.observe(None);
+        assert!(clock.now_ms() < own_ms + HOUR_MS, "a leader of an older release sends no time");
+        sync.observe(Some(own_ms - 2 * HOUR_MS));
         assert!(clock.now_ms() < own_ms - HOUR_MS);
-        // It waited to be read while this process stood still.
-        following.take(Some(own_ms - 3 * HOUR_MS));
+        // This response waited to be read while the process was stalled.
+        sync.observe(Some(own_ms - 3 * HOUR_MS));
         assert!(clock.now_ms() >= own_ms - 2 * HOUR_MS);
     }
 }

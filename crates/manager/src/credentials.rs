@@ -1,8 +1,8 @@
-//! What a manager proves itself and protects its folder with: its certificate, the data keys of log and
-//! snapshots, and the administrator's context file. All of it is kept as the state wants it.
+//! A manager's credentials: its certificate, the data keys that encrypt its log and snapshots, and the administrator's
+//! context file. All of them are reconciled with the cluster state.
 
 pub mod certificates;
 pub mod keys;
 
-/// Context file for clusterctl, in the data folder.
-pub const ADMIN_CONTEXT: &str = "admin.json";
+/// Name of the context file for clusterctl in the data directory.
+pub const ADMIN_CONTEXT_FILE: &str = "admin.json";

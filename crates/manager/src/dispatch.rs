@@ -1,10 +1,10 @@
-//! Serving workers: any manager holds sessions, computes from its own applied state what each worker should run,
-//! forwards reports, and keeps in memory when each node was last seen.
+//! The dispatcher, which serves workers. Any manager can hold sessions. It computes each worker's assignments from its
+//! own applied state, forwards status reports, and keeps in memory when each node was last seen.
 //!
-//! One router compares views and marks what each session has to look at, so that a change costs what it touches
-//! and not a look by every session.
+//! A single router compares consecutive views and marks the objects that each session must check, so the cost of a
+//! change depends on the objects that it touches, not on the number of sessions.
 //!
-//! The router and the sessions use [`Dispatch`] as a whole. The parts in it know only each other.
+//! The router and the sessions use [`DispatchState`] as a whole. Its components depend only on each other.
 
 pub mod archives;
 pub mod contact;
@@ -33,87 +33,87 @@ use cluster_daemon::Scope;
 use cluster_raft::RaftNode;
 use tokio::sync::{Semaphore, mpsc};
 
-use self::archives::Archives;
-use self::contact::Contact;
-use self::counts::KeptCounts;
+use self::archives::ArchiveStore;
+use self::contact::LeaderContact;
+use self::counts::TaskCountCache;
 use self::endpoints::EndpointFeed;
 use self::exec::ExecRequests;
 use self::images::ImageRequests;
 use self::live_nodes::LiveNodes;
-use self::loads::Loads;
+use self::loads::LoadTable;
 use self::log_targets::LogTargets;
 use self::logs::LogRequests;
-use self::reports::Batch;
-use self::scraping::Scraping;
+use self::reports::ReportBatch;
+use self::scraping::ScrapeConfigCache;
 use self::table::SessionTable;
 use self::usage::UsageTable;
 use self::volumes::VolumeIndex;
 use crate::clock::ClusterClock;
 use crate::metrics::failures::FailureCounters;
-use crate::peers::Peers;
+use crate::peers::PeerClients;
 
-/// Sessions that send their first full sets at the same time. When thousands of workers connect at once, these
-/// finish soon; the heartbeats of the others count meanwhile.
-const OPENINGS: usize = 64;
+/// Maximum number of sessions that send their initial full sets concurrently. When thousands of workers connect at
+/// once, these sessions finish quickly, and the heartbeats of the waiting sessions still count.
+const CONCURRENT_INITIAL_SYNCS_MAX: usize = 64;
 
-/// What the sessions of this manager share. In memory only.
-pub struct Dispatch {
+/// The in-memory state that the sessions of this manager share.
+pub struct DispatchState {
     raft: RaftNode,
     clock: ClusterClock,
     pub sessions: Arc<SessionTable>,
     pub live_nodes: LiveNodes,
-    pub loads: Loads,
+    pub loads: LoadTable,
     pub usage: UsageTable,
     pub logs: Arc<LogRequests>,
     pub log_targets: LogTargets,
     pub images: ImageRequests,
     pub execs: ExecRequests,
-    pub archives: Archives,
-    pub contact: Contact,
-    pub scraping: Scraping,
+    pub archives: ArchiveStore,
+    pub contact: LeaderContact,
+    pub scraping: ScrapeConfigCache,
     pub endpoints: EndpointFeed,
-    pub counts: KeptCounts,
+    pub counts: TaskCountCache,
     volumes: VolumeIndex,
     pub failures: FailureCounters,
-    reports: mpsc::Sender<Batch>,
-    /// Turns for the first messages of sessions.
-    openings: Semaphore,
-    /// Owns the tasks that outlast a handler: sessions, watches, streams of lines. They end with
-    /// the router, without which none of them would learn of changes.
-    pub calls: Arc<Scope>,
+    reports: mpsc::Sender<ReportBatch>,
+    /// Limits the number of sessions that send their initial messages concurrently.
+    initial_sync_permits: Semaphore,
+    /// Owns the tasks that outlive a handler: sessions, watches and log streams. They stop with the router, because
+    /// none of them would learn of changes without it.
+    pub request_scope: Arc<Scope>,
 }
 
-impl Dispatch {
+impl DispatchState {
     /// Also returns the receiving end of the report queue, for `reports::run`.
     pub fn new(
         raft: &RaftNode,
         clock: &ClusterClock,
-        peers: &Peers,
-    ) -> (Arc<Self>, mpsc::Receiver<Batch>) {
-        let (reports, receiver) = mpsc::channel(reports::QUEUE);
+        peers: &PeerClients,
+    ) -> (Arc<Self>, mpsc::Receiver<ReportBatch>) {
+        let (reports, receiver) = mpsc::channel(reports::QUEUE_CAPACITY);
         let sessions = Arc::new(SessionTable::default());
-        let calls = Arc::new(Scope::root("calls"));
+        let request_scope = Arc::new(Scope::root("calls"));
         let dispatch = Self {
             raft: raft.clone(),
             clock: clock.clone(),
             live_nodes: LiveNodes::default(),
-            loads: Loads::default(),
+            loads: LoadTable::default(),
             failures: FailureCounters::default(),
             log_targets: LogTargets::default(),
-            logs: Arc::new(LogRequests::new(raft, clock, &sessions, &calls)),
+            logs: Arc::new(LogRequests::new(raft, clock, &sessions, &request_scope)),
             usage: UsageTable::new(&sessions),
             images: ImageRequests::new(raft, peers, &sessions),
             execs: ExecRequests::new(raft, peers, &sessions),
-            archives: Archives::new(raft, peers),
-            contact: Contact::default(),
-            scraping: Scraping::default(),
+            archives: ArchiveStore::new(raft, peers),
+            contact: LeaderContact::default(),
+            scraping: ScrapeConfigCache::default(),
             endpoints: EndpointFeed::default(),
-            counts: KeptCounts::default(),
+            counts: TaskCountCache::default(),
             volumes: VolumeIndex::default(),
             reports,
-            openings: Semaphore::new(OPENINGS),
+            initial_sync_permits: Semaphore::new(CONCURRENT_INITIAL_SYNCS_MAX),
             sessions,
-            calls,
+            request_scope,
         };
         (Arc::new(dispatch), receiver)
     }

@@ -1,13 +1,13 @@
-//! Random ids. They are made here and travel in commands, because `apply` may use no randomness.
+//! Random ids. They are generated here and passed in commands, because `apply` must not use randomness.
 
 use cluster_model::TaskId;
 use rand::Rng as _;
 
-pub fn mint() -> u64 {
+pub fn random_id() -> u64 {
     rand::rng().random()
 }
 
-/// Pairs a request to a worker with its reply; too long to be guessed.
+/// Returns an unguessable id that pairs a request to a worker with its reply.
 pub fn request_id() -> String {
-    format!("{}{}", TaskId(mint()), TaskId(mint()))
+    format!("{}{}", TaskId(random_id()), TaskId(random_id()))
 }

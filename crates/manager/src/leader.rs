@@ -1,12 +1,12 @@
-//! What only the leader does: planning, judging leases, gathering acknowledgements.
+//! The loops that only the leader runs, such as planning, checking leases and collecting acknowledgements.
 //!
-//! One scope per term of leadership: losing it drops one value, and every loop under it stops.
-//! A new leader plans only after it has applied all entries of earlier terms. The other managers meanwhile report
-//! their live nodes to the leader.
+//! Each term of leadership has one scope. Losing leadership drops that scope, which stops all its loops. A new leader
+//! plans only after it has applied all entries of earlier terms. The followers report their live nodes to the leader.
 
 mod acme;
 pub mod alerts;
 mod ca_rotation;
+mod endpoint_acks;
 mod events;
 mod https;
 mod liveness;
@@ -16,60 +16,59 @@ mod report_live_nodes;
 mod repository_keys;
 mod scaling;
 pub mod state_backup;
-mod transfers;
 mod version;
-mod withdrawn;
+mod volume_maintenance;
 
 use std::time::{Duration, Instant};
 
-use cluster_daemon::{Backoff, Outcome, Scope};
-use cluster_raft::Leadership;
+use cluster_daemon::{Backoff, Scope, SupervisedOutput};
+use cluster_raft::LeadershipState;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::managers::replace;
 
-pub use acme::{binding_key, rotate_account_keys};
+pub use acme::{decode_binding_key, rotate_account_keys};
 
-/// How long workers may take to find a manager that begins anew: twice their longest back-off and
-/// some handshakes, on a busy machine.
-const RETURN_GRACE: Duration = Duration::from_secs(20);
-/// An election that takes longer finds workers that wait before they dial again.
-const QUICK_ELECTION: Duration = Duration::from_secs(1);
+/// Time that workers get to reconnect after a recovery: twice their longest back-off plus some handshakes on a busy
+/// host.
+const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// Longest election over which leases keep running. After a longer one, workers are backing off before they reconnect.
+const MAX_QUICK_ELECTION: Duration = Duration::from_secs(1);
 
-/// Follows leadership for as long as the manager runs.
-/// After a recovery workers get more time to come back before any is taken for lost.
-pub async fn run(context: Context, scope: Scope, mut recovered: bool) {
+/// Starts the leader's or the follower's loops on each leadership change, for as long as the manager runs. After a
+/// recovery, workers get more time to reconnect before any of them is declared down.
+pub async fn run(context: ManagerContext, scope: Scope, mut recovered: bool) {
     spawn_loop(
         &scope,
         "contact",
         &context,
-        |Context { raft, dispatch, wellbeing, .. }| async move {
+        |ManagerContext { raft, dispatch, health: wellbeing, .. }| async move {
             dispatch.contact.run(&raft, &dispatch.sessions, &wellbeing).await
         },
     );
     let mut leadership = context.raft.leadership();
-    let mut present: Option<(Leadership, Scope)> = None;
-    // When the last leader was missed first, until there is one again.
-    let mut leaderless: Option<Instant> = None;
+    let mut active_role: Option<(LeadershipState, Scope)> = None;
+    // When this manager noticed the loss of the last leader. It is `None` while there is a leader.
+    let mut leader_lost_at: Option<Instant> = None;
     loop {
-        let now = leadership.borrow_and_update().clone();
-        let same = present.as_ref().is_some_and(|(known, _)| known == &now);
-        if !same {
+        let current = leadership.borrow_and_update().clone();
+        let is_unchanged = active_role.as_ref().is_some_and(|(previous, _)| previous == &current);
+        if !is_unchanged {
             // Dropping the scope of the role that ended stops all its loops.
-            if let Some((_, role)) = present.take() {
+            if let Some((_, role)) = active_role.take() {
                 drop(role);
-                leaderless = Some(Instant::now());
+                leader_lost_at = Some(Instant::now());
             }
-            let mut since = leases_since(leaderless, Instant::now());
-            if recovered && now.this_node_leads_and_caught_up {
-                since = Instant::now() + RETURN_GRACE;
+            let mut since = lease_start(leader_lost_at, Instant::now());
+            if recovered && current.this_node_leads_and_caught_up {
+                since = Instant::now() + RECOVERY_GRACE_PERIOD;
                 recovered = false;
             }
-            let leads = now.this_node_leads_and_caught_up.then(Instant::now);
-            context.wellbeing.leads(leads);
-            if let Some(role) = begin(&context, &scope, &now, since) {
-                present = Some((now, role));
-                leaderless = None;
+            let leader_since = current.this_node_leads_and_caught_up.then(Instant::now);
+            context.health.set_leader_since(leader_since);
+            if let Some(role) = start_role(&context, &scope, &current, since) {
+                active_role = Some((current, role));
+                leader_lost_at = None;
             }
         }
         if leadership.changed().await.is_err() {
@@ -78,19 +77,19 @@ pub async fn run(context: Context, scope: Scope, mut recovered: bool) {
     }
 }
 
-/// From when a new leader counts the silence of nodes that it has not seen. The previous leader saw them until it
-/// was missed, so a worker that dies with its leader is noticed in time; after a longer gap, workers get the time to
-/// find a manager.
-fn leases_since(leaderless: Option<Instant>, now: Instant) -> Instant {
-    leaderless
-        .filter(|missed| now.saturating_duration_since(*missed) <= QUICK_ELECTION)
+/// Returns the time from which a new leader counts the leases of nodes that it has not seen. After a quick election
+/// this is when the previous leader, which saw them until then, was lost, so a worker that dies together with the
+/// leader is detected in time. After a longer gap the leases restart, so that workers have time to find a manager.
+fn lease_start(leader_lost_at: Option<Instant>, now: Instant) -> Instant {
+    leader_lost_at
+        .filter(|lost_at| now.saturating_duration_since(*lost_at) <= MAX_QUICK_ELECTION)
         .unwrap_or(now)
 }
 
-fn begin(
-    context: &Context,
+fn start_role(
+    context: &ManagerContext,
     scope: &Scope,
-    leadership: &Leadership,
+    leadership: &LeadershipState,
     since: Instant,
 ) -> Option<Scope> {
     let term = leadership.term;
@@ -107,8 +106,8 @@ fn begin(
         spawn_loop(&role, "networks", context, networks::run);
         spawn_loop(&role, "repository keys", context, repository_keys::run);
         spawn_loop(&role, "scaling", context, scaling::run);
-        spawn_loop(&role, "transfers", context, transfers::run);
-        spawn_loop(&role, "withdrawn", context, withdrawn::run);
+        spawn_loop(&role, "transfers", context, volume_maintenance::run);
+        spawn_loop(&role, "withdrawn", context, endpoint_acks::run);
         return Some(role);
     }
     let (leader, address) = leadership.leader.clone()?;
@@ -124,11 +123,11 @@ fn begin(
 }
 
 /// Runs a loop in `scope`, and restarts it with a back-off when it fails.
-fn spawn_loop<F: Future<Output: Outcome> + Send + 'static>(
+fn spawn_loop<F: Future<Output: SupervisedOutput> + Send + 'static>(
     scope: &Scope,
     name: &'static str,
-    context: &Context,
-    run: impl Fn(Context) -> F + Send + 'static,
+    context: &ManagerContext,
+    run: impl Fn(ManagerContext) -> F + Send + 'static,
 ) {
     let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
     let context = context.clone();
@@ -140,11 +139,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_go_on_over_a_quick_change_of_leaders_only() {
+    fn leases_continue_only_across_quick_elections() {
         let now = Instant::now();
-        let missed = now - QUICK_ELECTION / 2;
-        assert_eq!(leases_since(Some(missed), now), missed);
-        assert_eq!(leases_since(Some(now - QUICK_ELECTION * 2), now), now);
-        assert_eq!(leases_since(None, now), now, "the first leader after a start");
+        let lost_at = now - MAX_QUICK_ELECTION / 2;
+        assert_eq!(lease_start(Some(lost_at), now), lost_at);
+        assert_eq!(lease_start(Some(now - MAX_QUICK_ELECTION * 2), now), now);
+        assert_eq!(lease_start(None, now), now, "the first leader after a start");
     }
 }

@@ -1,18 +1,20 @@
-//! The manager: holds the desired state, replicated by Raft, plans until the observed state equals
-//! it, and serves users and workers over gRPC with mutual TLS.
+//! The manager holds the desired state, which Raft replicates, and plans until the observed state matches it. It serves
+//! users and workers over gRPC with mutual TLS.
 //!
-//! Shell around the pure `cluster_model` and `cluster_planner`: clocks, randomness, files and
-//! sockets are here and only here.
+//! This crate is the shell around the pure `cluster_model` and `cluster_planner`: clocks, randomness, files and sockets
+//! are used here and not in these crates.
 
 mod access;
-mod accesses;
 mod api;
+mod audit;
 mod backup_passwords;
 pub mod cli;
 mod clock;
+mod compute_queue;
 pub mod context;
 mod credentials;
 pub mod dispatch;
+mod health;
 mod ids;
 mod leader;
 pub mod lifecycle;
@@ -24,7 +26,5 @@ mod route_ca;
 mod scraping;
 mod server;
 mod store;
-mod turns;
 mod usage;
 mod warnings;
-mod wellbeing;

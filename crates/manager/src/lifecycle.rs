@@ -1,13 +1,13 @@
-//! A manager's life: find out who it is, start consensus, serve, stop.
+//! The lifecycle of a manager: load its identity, start Raft, serve, and shut down.
 //!
-//! Beside it is what happens once or seldom: a cluster is founded, joined or recovered, a folder is
-//! unlocked. `setup` puts a manager on a machine for good and leaves the rest to this.
+//! The submodules handle rare operations: bootstrapping, joining or recovering a cluster, and unlocking a data
+//! directory. `setup` installs a manager on a host permanently, and leaves the rest to this module.
 
-mod founding;
+mod bootstrap;
 pub mod host;
 mod identity;
 mod join;
-mod marks;
+mod markers;
 mod membership;
 pub mod recover;
 pub mod setup;
@@ -26,67 +26,67 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::founding::Founding;
-use self::host::Host;
-use crate::cli::Cli;
+use self::bootstrap::BootstrapRecord;
+use self::host::HostEnvironment;
+use crate::cli::ManagerArgs;
 use crate::clock::ClusterClock;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::credentials::certificates;
 use crate::credentials::keys::KeyStore;
-use crate::dispatch::{Dispatch, reports, router};
-use crate::managers::{address, disk, handover, schedule, standing};
-use crate::peers::Peers;
+use crate::dispatch::{DispatchState, reports, router};
+use crate::managers::{address, disk, handover, membership_check, scheduled_snapshots};
+use crate::peers::PeerClients;
 use crate::{leader, scraping, server};
 
-pub use crate::managers::standing::Removed;
+pub use crate::managers::membership_check::ManagerRemovedError;
 
-/// How long what is under way may take to end after a stop signal.
-const DRAIN: Duration = Duration::from_secs(3);
-/// Between refusing new connections and asking the open ones to end: a client that has just connected gets its
-/// request through.
-const LINGER: Duration = Duration::from_millis(300);
-const RESTART_MIN: Duration = Duration::from_secs(1);
-const RESTART_MAX: Duration = Duration::from_secs(60);
+/// Time that running tasks get to finish after a stop signal.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay between refusing new connections and closing the open ones, so that a client that has just connected can still
+/// send its request.
+const SHUTDOWN_DELAY: Duration = Duration::from_millis(300);
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
-/// Runs a manager until it receives a stop signal or cannot go on. The settings were checked ([`Cli::check`]).
-pub async fn run(cli: Cli, host: Host) -> anyhow::Result<()> {
-    let mut signals = shutdown::Signals::listen()?;
+/// Runs a manager until it receives a stop signal or fails. The settings must have passed [`ManagerArgs::check`].
+pub async fn run(cli: ManagerArgs, host: HostEnvironment) -> anyhow::Result<()> {
+    let mut signals = shutdown::SignalListener::listen()?;
     let data_dir = cli.data_dir.clone();
     systemd::status("starting");
-    let core = Arc::new(OnceLock::new());
-    // A manager that waits for its key counts as ready, so it must be watched already.
-    let _watchdog = AbortOnDropHandle::new(tokio::spawn(watchdog(core.clone())));
-    // A locked manager may wait for its key for long.
+    let raft_cell = Arc::new(OnceLock::new());
+    // A manager that waits for its unlock key counts as ready, so the watchdog must already run.
+    let _watchdog = AbortOnDropHandle::new(tokio::spawn(watchdog(raft_cell.clone())));
+    // A locked manager may wait a long time for its key, so stop signals are handled during start-up.
     let mut manager = tokio::select! {
-        started = Box::pin(Manager::start(cli, &host)) => started?,
+        started = Box::pin(RunningManager::start(cli, &host)) => started?,
         signal = signals.recv() => {
             tracing::info!(?signal, "stopping before the start was complete");
             systemd::stopping("stopping");
             return Ok(());
         }
     };
-    core.get_or_init(|| manager.context.raft.clone());
-    // On the users' threads, which step back for consensus.
+    raft_cell.get_or_init(|| manager.context.raft.clone());
+    // Serve metrics on the low-priority runtime for user requests, so that they do not delay Raft.
     let metrics = SocketAddr::new(manager.cli.listen.ip(), manager.cli.metrics_port);
-    let threads = host.users.clone().unwrap_or_else(Handle::current);
+    let runtime = host.user_runtime.clone().unwrap_or_else(Handle::current);
     let _scraping =
-        AbortOnDropHandle::new(threads.spawn(scraping::run(manager.context.clone(), metrics)));
+        AbortOnDropHandle::new(runtime.spawn(scraping::run(manager.context.clone(), metrics)));
     let _disk =
-        AbortOnDropHandle::new(threads.spawn(disk::run(manager.context.clone(), data_dir.clone())));
+        AbortOnDropHandle::new(runtime.spawn(disk::run(manager.context.clone(), data_dir.clone())));
     systemd::status("becoming a member");
-    let early = tokio::select! {
-        taken = Box::pin(manager.take_part()) => match taken {
+    let early_signal = tokio::select! {
+        joined = Box::pin(manager.participate()) => match joined {
             Ok(()) => None,
-            Err(error) => return ended(error, &data_dir),
+            Err(error) => return handle_join_error(error, &data_dir),
         },
         signal = signals.recv() => Some(signal),
     };
-    if early.is_none() {
+    if early_signal.is_none() {
         systemd::ready("serving");
     }
     manager
-        .until(async {
-            let signal = match early {
+        .run_until(async {
+            let signal = match early_signal {
                 Some(signal) => signal,
                 None => signals.recv().await,
             };
@@ -96,137 +96,159 @@ pub async fn run(cli: Cli, host: Host) -> anyhow::Result<()> {
         .await
 }
 
-/// Alive is a manager whose own threads run and whose consensus, once there is one, answers.
-async fn watchdog(core: Arc<OnceLock<RaftNode>>) {
-    systemd::watchdog(|| async {
-        match core.get() {
-            Some(raft) => raft.answers().await,
+/// Pings the systemd watchdog while the manager's own threads run and Raft, once it has started, responds.
+async fn watchdog(raft_cell: Arc<OnceLock<RaftNode>>) {
+    systemd::run_watchdog(|| async {
+        match raft_cell.get() {
+            Some(raft) => raft.is_responsive().await,
             None => true,
         }
     })
     .await;
 }
 
-/// The end of a manager that did not become a member: in order, if it was removed before.
-fn ended(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<()> {
-    if error.downcast_ref::<join::Removed>().is_none() {
+/// Handles a failure to become a member. A manager that was removed from the cluster exits successfully.
+fn handle_join_error(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<()> {
+    if error.downcast_ref::<join::ManagerRemovedError>().is_none() {
         return Err(error);
     }
-    standing::mark(data_dir, &error.to_string());
-    tracing::warn!(reason = %error, "this manager ends: its data folder is of no more use");
+    membership_check::write_removal_marker(data_dir, &error.to_string());
+    tracing::warn!(reason = %error, "this manager is exiting: its data directory can no longer be used");
     Ok(())
 }
 
-/// A manager that serves; its owner decides when it ends.
-pub struct Manager {
-    cli: Cli,
+/// A running manager. Its owner decides when it stops.
+pub struct RunningManager {
+    cli: ManagerArgs,
     name: String,
-    founding: Option<Founding>,
-    context: Context,
-    /// This is the first start after a recovery.
+    bootstrap: Option<BootstrapRecord>,
+    context: ManagerContext,
+    /// Whether this is the first start after a recovery.
     recovered: bool,
-    /// Refuses new connections.
-    closing: CancellationToken,
+    /// Cancelling this token makes the server refuse new connections.
+    stop_accepting: CancellationToken,
     keys: Arc<KeyStore>,
     scope: Arc<Scope>,
     _lock: DataDirLock,
 }
 
-impl Manager {
-    /// Finds out who it is, starts consensus and serves. It is no member of its group yet.
-    pub async fn start(cli: Cli, host: &Host) -> anyhow::Result<Self> {
-        let name = identity::name(&cli)?;
+impl RunningManager {
+    /// Loads the manager's identity, starts Raft and starts serving. The manager may not be a member of the Raft group
+    /// yet.
+    pub async fn start(cli: ManagerArgs, host: &HostEnvironment) -> anyhow::Result<Self> {
+        let name = identity::manager_name(&cli)?;
         let lock = DataDirLock::acquire(&cli.data_dir)
             .with_context(|| format!("cannot use {} (--data-dir)", cli.data_dir.display()))?;
         if recover::finish_swap(&cli.data_dir)? {
             tracing::warn!("finished a recovery that was interrupted");
         }
-        // After the swap, which sets the mark of an older life aside.
-        standing::check(&cli.data_dir)?;
-        let recovery = recover::pending(&cli.data_dir)?;
+        // This must follow the swap, which moves away the removal marker of the previous manager.
+        membership_check::ensure_not_removed(&cli.data_dir)?;
+        let recovery = recover::load_pending(&cli.data_dir)?;
         let recovered = recovery.is_some();
-        // After a swap, which brings keys of its own.
-        let keys = Arc::new(unlock::open(&cli).await?);
-        // Before anything is founded or joined, so that a taken port leaves nothing half-done.
+        // This must follow the swap, which installs new keys.
+        let keys = Arc::new(unlock::open_key_store(&cli).await?);
+        // Bind before bootstrapping or joining, so that a port in use leaves nothing half done.
         let cannot_listen = || format!("cannot listen on {} (--listen)", cli.listen);
         let bound = host.net.bind(cli.listen).await.with_context(cannot_listen)?;
-        let (identity, founding) = identity::find(&cli, &name, host, &keys).await?;
-        keys.keep()?;
-        let usable = |identity| {
+        let (identity, bootstrap) = identity::load_or_obtain(&cli, &name, host, &keys).await?;
+        keys.persist()?;
+        let to_tls = |identity| {
             let tls = TlsIdentity::new(identity).context("cannot use the manager's certificate")?;
-            anyhow::Ok(tls.over(&host.net))
+            anyhow::Ok(tls.with_transport(&host.net))
         };
-        let mut identity = usable(identity)?;
-        let mut raft = consensus(&cli, &identity, host, &keys).await?;
-        let can_join = founding.is_none() && !cli.join.is_empty() && cli.token.is_some();
+        let mut identity = to_tls(identity)?;
+        let mut raft = start_raft(&cli, &identity, host, &keys).await?;
+        let can_join = bootstrap.is_none() && !cli.join.is_empty() && cli.token.is_some();
         if can_join
-            && identity::is_useless(&identity, &raft)
-            && let Some(another) = identity::join_again(&cli, &name, host, &keys, &raft).await?
+            && identity::needs_rejoin(&identity, &raft)
+            && let Some(renewed) = identity::rejoin(&cli, &name, host, &keys, &raft).await?
         {
-            identity = usable(another)?;
-            raft = consensus(&cli, &identity, host, &keys).await?;
+            identity = to_tls(renewed)?;
+            raft = start_raft(&cli, &identity, host, &keys).await?;
         }
-        // Now the log is there, and nobody was answered yet.
-        marks::LOG_BEGUN.set(&cli.data_dir).context("cannot mark the data folder")?;
-        let (clock, peers) = (ClusterClock::start(), Peers::new(&raft, &identity));
-        let (dispatch, report_queue) = Dispatch::new(&raft, &clock, &peers);
-        let context = Context {
+        // Set the marker now that the log exists, and before any request is served.
+        markers::LOG_CREATED
+            .set(&cli.data_dir)
+            .context("cannot write a marker file in the data directory")?;
+        let (clock, peers) = (ClusterClock::start(), PeerClients::new(&raft, &identity));
+        let (dispatch, report_queue) = DispatchState::new(&raft, &clock, &peers);
+        let context = ManagerContext {
             node_id: raft.id(),
             raft,
             clock,
             identity,
             peers,
             dispatch,
-            wellbeing: Arc::default(),
+            health: Arc::default(),
             computations: Arc::default(),
             metrics: Default::default(),
             background: host.background(),
-            accesses: Arc::default(),
+            audit: Arc::default(),
             user: Arc::default(),
         };
         if let Some(recovery) = recovery {
-            // Nobody is served before: the state still names the managers of old.
+            // Complete the recovery before serving, because the state still lists the old managers.
             recover::complete(&context, &cli.data_dir, recovery).await?;
         }
-        certificates::rescue(&context, &keys).await?;
-        // Before anybody is served: what follows the state comes later.
+        certificates::reissue_if_invalid(&context, &keys).await?;
+        // Deny removed nodes before serving. The loop that keeps this list up to date starts later.
         certificates::deny_removed(&context.identity, &context.raft.view().state);
         let scope = Arc::new(Scope::root("manager"));
         scope.spawn("recall", OnError::Shutdown, {
             let (raft, data_dir) = (context.raft.clone(), cli.data_dir.clone());
             async move {
                 let reason = raft.went_back().await;
-                // The managers that know this may be gone at its next start.
-                standing::mark(&data_dir, &reason);
+                // Persist this, because the managers that detected the rollback may be gone at the next start.
+                membership_check::write_removal_marker(&data_dir, &reason);
                 Err::<(), _>(anyhow::anyhow!(reason))
             }
         });
-        scope.spawn("clock", OnError::Shutdown, context.clock.clone().follow_date());
+        scope.spawn("clock", OnError::Shutdown, context.clock.clone().follow_wall_clock());
         scope.spawn("reports", OnError::Shutdown, reports::run(context.raft.clone(), report_queue));
         scope.spawn("router", OnError::Shutdown, router::run(context.dispatch.clone()));
-        let closing = CancellationToken::new();
-        // Not before it can answer: reading a large state takes seconds, for which workers would wait
-        // here instead of asking another manager.
+        let stop_accepting = CancellationToken::new();
+        // Listen only when requests can be served. Loading a large state takes seconds, during which workers would wait
+        // here instead of trying another manager.
         let listener = bound.listen().with_context(cannot_listen)?;
-        // It ends in its own way: what is asked already is still answered.
+        // The server shuts down gracefully: requests in flight are completed.
         scope.spawn_cooperative("server", OnError::Shutdown, |stop| {
-            server::run(context.clone(), listener, &context.identity, closing.clone(), stop, host)
+            server::run(
+                context.clone(),
+                listener,
+                &context.identity,
+                stop_accepting.clone(),
+                stop,
+                host,
+            )
         });
-        Ok(Self { cli, name, founding, context, recovered, closing, keys, scope, _lock: lock })
+        Ok(Self {
+            cli,
+            name,
+            bootstrap,
+            context,
+            recovered,
+            stop_accepting,
+            keys,
+            scope,
+            _lock: lock,
+        })
     }
 
-    /// What its parts share.
-    pub fn context(&self) -> &Context {
+    /// Returns the context that the manager's components share.
+    pub fn context(&self) -> &ManagerContext {
         &self.context
     }
 
-    /// Makes it a member, if it is none yet, and lets it lead or follow.
-    pub async fn take_part(&mut self) -> anyhow::Result<()> {
-        let founding = self.founding.take();
+    /// Makes the manager a member if it is not one yet, and starts its leader or follower loops.
+    pub async fn participate(&mut self) -> anyhow::Result<()> {
+        let bootstrap = self.bootstrap.take();
         let Self { cli, name, context, keys, scope, recovered, .. } = &*self;
         let recovered = *recovered;
-        if membership::reach(cli, name, context, founding, scope).await? {
-            marks::MEMBER.set(&cli.data_dir).context("cannot mark the data folder")?;
+        if membership::ensure_member(cli, name, context, bootstrap, scope).await? {
+            markers::MEMBER
+                .set(&cli.data_dir)
+                .context("cannot write a marker file in the data directory")?;
         }
         scope.spawn("leadership", OnError::Shutdown, {
             let (context, child) = (context.clone(), scope.child("roles"));
@@ -235,16 +257,17 @@ impl Manager {
             }
         });
         scope.spawn("address", OnError::Shutdown, {
-            let (context, place) = (context.clone(), cli.place());
+            let (context, own_address) = (context.clone(), cli.own_address());
             async move {
-                address::run(context, place).await;
+                address::run(context, own_address).await;
             }
         });
-        let beside = cli.snapshot_dir.is_none();
-        let snapshots = cli.snapshot_dir.clone().unwrap_or(cli.data_dir.join(schedule::FOLDER));
-        scope.spawn_restarting("schedule", Backoff::new(RESTART_MIN, RESTART_MAX), {
+        let in_data_dir = cli.snapshot_dir.is_none();
+        let snapshots =
+            cli.snapshot_dir.clone().unwrap_or(cli.data_dir.join(scheduled_snapshots::DEFAULT_DIR));
+        scope.spawn_restarting("schedule", Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY), {
             let context = context.clone();
-            move || schedule::run(context.clone(), snapshots.clone(), beside)
+            move || scheduled_snapshots::run(context.clone(), snapshots.clone(), in_data_dir)
         });
         scope.spawn_restarting(
             "certificates",
@@ -260,41 +283,41 @@ impl Manager {
         Ok(())
     }
 
-    /// Runs until `stop` resolves or it cannot go on, and shuts down in order.
-    pub async fn until(self, stop: impl Future<Output: std::fmt::Debug>) -> anyhow::Result<()> {
+    /// Runs until `stop` resolves or the manager fails, and then shuts down gracefully.
+    pub async fn run_until(self, stop: impl Future<Output: std::fmt::Debug>) -> anyhow::Result<()> {
         let raft = &self.context.raft;
         let result = tokio::select! {
             signal = stop => {
                 tracing::info!(?signal, "stopping");
-                handover::before_stopping(&self.context).await;
-                self.closing.cancel();
-                tokio::time::sleep(LINGER).await;
+                handover::transfer_if_leader(&self.context).await;
+                self.stop_accepting.cancel();
+                tokio::time::sleep(SHUTDOWN_DELAY).await;
                 Ok(())
             }
-            reason = standing::lost(self.context.clone(), &self.cli.data_dir) => {
-                tracing::warn!(reason, "this manager ends: its data folder is of no more use");
+            reason = membership_check::wait_for_removal(self.context.clone(), &self.cli.data_dir) => {
+                tracing::warn!(reason, "this manager is exiting: its data directory can no longer be used");
                 Ok(())
             }
             failure = self.scope.failed() => Err(anyhow::anyhow!("{failure}")),
-            reason = raft.failed() => Err(anyhow::anyhow!("{reason}")),
+            reason = raft.wait_for_failure() => Err(anyhow::anyhow!("{reason}")),
         };
-        if let Err(stuck) = self.scope.drain(DRAIN).await {
-            tracing::warn!(reason = %stuck, "some tasks were cut off");
+        if let Err(stuck) = self.scope.drain(DRAIN_TIMEOUT).await {
+            tracing::warn!(reason = %stuck, "some tasks did not stop in time and were aborted");
         }
         raft.shutdown().await;
         result
     }
 }
 
-/// Log and snapshots, apart from the certificate.
+/// Returns the directory of the Raft log and snapshots, which is separate from the certificate.
 fn raft_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
 }
 
-async fn consensus(
-    cli: &Cli,
+async fn start_raft(
+    cli: &ManagerArgs,
     tls: &TlsIdentity,
-    host: &Host,
+    host: &HostEnvironment,
     keys: &KeyStore,
 ) -> anyhow::Result<RaftNode> {
     let identity = tls.identity();
@@ -308,7 +331,7 @@ async fn consensus(
         let options = ChannelOptions { connect_timeout, ..Default::default() };
         Ok(connect_lazy(address, &client, &options)?)
     };
-    RaftNode::start(host.adapted(config), Arc::new(connector))
+    RaftNode::start(host.apply_to_config(config), Arc::new(connector))
         .await
         .context("cannot start consensus")
 }

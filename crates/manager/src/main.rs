@@ -1,116 +1,125 @@
-//! `cluster-manager`: parses flags, starts logging, runs, and turns failures into exit codes.
+//! `cluster-manager`: parses flags, initializes logging, runs the command, and maps errors to exit codes.
 
 use std::process::ExitCode;
 
 use cluster_daemon::telemetry;
-use cluster_manager::cli::{Cli, Program};
-use cluster_manager::lifecycle::host::Host;
-use cluster_manager::lifecycle::{self, Removed, recover, setup, unlock};
+use cluster_manager::cli::{ManagerArgs, ManagerCommand};
+use cluster_manager::lifecycle::host::HostEnvironment;
+use cluster_manager::lifecycle::{self, ManagerRemovedError, recover, setup, unlock};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
-/// By how much users' requests step back for heartbeats and consensus: a third of the weight of
-/// others where the processor is short, and nothing where it is not.
-const USERS_NICE: i32 = 5;
+/// Nice increment for the threads that serve users, so that heartbeats and Raft take precedence. Under CPU contention
+/// these threads get a third of the normal weight; otherwise it has no effect.
+const USER_THREADS_NICE: i32 = 5;
 
-/// The cluster has removed this manager: another start would end the same way.
-const REMOVED: u8 = 4;
+/// Exit code of a manager that was removed from the cluster. A restart would fail the same way.
+const EXIT_CODE_REMOVED: u8 = 4;
 
 fn main() -> ExitCode {
-    match Program::parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit()) {
-        Program::Run(cli) => match cli.check() {
+    match ManagerCommand::parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit()) {
+        ManagerCommand::Run(cli) => match cli.check() {
             Ok(()) => run(*cli),
-            Err(problem) => Program::wrong_usage(problem).exit(),
+            Err(usage_error) => ManagerCommand::usage_error(usage_error).exit(),
         },
-        Program::Init(cli) => ended(setup::init(&cli)),
-        Program::Join(cli) => ended(setup::join(&cli)),
-        Program::Recover(cli) => match recover::run(&cli, &mut say) {
+        ManagerCommand::Init(cli) => to_exit_code(setup::init(&cli)),
+        ManagerCommand::Join(cli) => to_exit_code(setup::join(&cli)),
+        ManagerCommand::Recover(cli) => match recover::run(&cli, &mut print_line) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(&error),
+            Err(error) => report_error(&error),
         },
-        Program::Unlock(cli) => match unlock::ask(&cli) {
+        ManagerCommand::Unlock(cli) => match unlock::send_key(&cli) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(&error),
+            Err(error) => report_error(&error),
         },
     }
 }
 
-fn ended(result: anyhow::Result<()>) -> ExitCode {
+fn to_exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => report_error(&error),
     }
 }
 
-fn run(cli: Cli) -> ExitCode {
+fn run(cli: ManagerArgs) -> ExitCode {
     if let Err(error) = telemetry::init(cli.log_format, "info,openraft=error") {
-        return fail(&error.into());
+        return report_error(&error.into());
     }
-    cluster_daemon::panics::record_in(&cli.data_dir, "manager");
-    keep_memory_private();
-    raise_descriptors();
-    let runtimes = || -> std::io::Result<_> {
-        let own = runtime("manager", || {})?;
-        Ok((own, runtime("users", step_back)?, runtime("handshakes", || {})?))
+    cluster_daemon::panics::record_in_data_dir(&cli.data_dir, "manager");
+    disable_core_dumps();
+    raise_open_file_limit();
+    let build_runtimes = || -> std::io::Result<_> {
+        let main_runtime = build_runtime("manager", || {})?;
+        Ok((
+            main_runtime,
+            build_runtime("users", lower_thread_priority)?,
+            build_runtime("handshakes", || {})?,
+        ))
     };
-    let (own, users, handshakes) = match runtimes() {
+    let (main_runtime, user_runtime, handshake_runtime) = match build_runtimes() {
         Ok(runtimes) => runtimes,
-        Err(error) => return fail(&error.into()),
+        Err(error) => return report_error(&error.into()),
     };
-    let host = Host {
-        users: Some(users.handle().clone()),
-        handshakes: Some(handshakes.handle().clone()),
-        ..Host::default()
+    let host = HostEnvironment {
+        user_runtime: Some(user_runtime.handle().clone()),
+        handshake_runtime: Some(handshake_runtime.handle().clone()),
+        ..HostEnvironment::default()
     };
-    let ended = own.block_on(lifecycle::run(cli, host));
-    // What users still wait for nobody will answer.
-    users.shutdown_background();
-    handshakes.shutdown_background();
-    match ended {
+    let result = main_runtime.block_on(lifecycle::run(cli, host));
+    // Pending user requests can no longer be served, so do not wait for them.
+    user_runtime.shutdown_background();
+    handshake_runtime.shutdown_background();
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<Removed>() => {
-            fail(&error);
-            ExitCode::from(REMOVED)
+        Err(error) if error.is::<ManagerRemovedError>() => {
+            report_error(&error);
+            ExitCode::from(EXIT_CODE_REMOVED)
         }
-        Err(error) => fail(&error),
+        Err(error) => report_error(&error),
     }
 }
 
-fn runtime(name: &str, on_thread: fn()) -> std::io::Result<Runtime> {
+fn build_runtime(name: &str, on_thread_start: fn()) -> std::io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(2).enable_all().thread_name(name).on_thread_start(on_thread).build()
+    builder
+        .worker_threads(2)
+        .enable_all()
+        .thread_name(name)
+        .on_thread_start(on_thread_start)
+        .build()
 }
 
-fn keep_memory_private() {
-    if let Err(error) = cluster_daemon::memory::keep_private() {
-        tracing::warn!(%error, "core dumps of this manager would have the cluster's keys");
+fn disable_core_dumps() {
+    if let Err(error) = cluster_daemon::memory::disable_dumps() {
+        tracing::warn!(%error, "failed to disable core dumps; they would contain the cluster's keys");
     }
 }
 
-/// As many open files as the machine allows: each session and each connection is one.
-fn raise_descriptors() {
+/// Raises the open file limit to the hard limit, because every session and connection uses a descriptor.
+fn raise_open_file_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files could not be raised");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
 }
 
-/// Lets the thread that calls it step back for all others, here and in other programs.
-fn step_back() {
-    if let Err(error) = rustix::process::nice(USERS_NICE) {
-        tracing::warn!(%error, "users' requests could not be given a lower priority");
+/// Lowers the scheduling priority of the calling thread, relative to this and other processes.
+fn lower_thread_priority() {
+    if let Err(error) = rustix::process::nice(USER_THREADS_NICE) {
+        tracing::warn!(%error, "failed to lower the priority of user requests");
     }
 }
 
-fn say(text: &str) {
+fn print_line(text: &str) {
     use std::io::Write as _;
-    // A reader that left wants no more.
+    // Ignore write errors: the reader may have closed the pipe.
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-#[expect(clippy::print_stderr, reason = "the last words of a program go to the terminal")]
-fn fail(error: &anyhow::Error) -> ExitCode {
+#[expect(clippy::print_stderr, reason = "fatal errors are printed to the terminal")]
+fn report_error(error: &anyhow::Error) -> ExitCode {
     eprintln!("error: {error:#}");
     ExitCode::from(1)
 }

@@ -1,15 +1,14 @@
-//! The managers' own group as users and managers see it: who is in it and how each is doing,
-//! changes of votes, spares that replace the dead, snapshots on a schedule, where each is reached, and
-//! noticing that one is no longer a member.
+//! Management of the managers' Raft group: member status, promotion and demotion, replacement of dead voters by spares
+//! (non-voting members), scheduled snapshots, address changes, and detection of this manager's own removal.
 //!
-//! What is safe is decided by `cluster_planner::managers`; how votes change is `raft`'s.
+//! `cluster_planner::managers` decides which membership changes are safe, and `cluster_raft` executes them.
 
 pub mod address;
 pub mod admission;
 pub mod change;
 pub mod disk;
 pub mod handover;
+pub mod member_status;
+pub mod membership_check;
 pub mod replace;
-pub mod schedule;
-pub mod standing;
-pub mod survey;
+pub mod scheduled_snapshots;

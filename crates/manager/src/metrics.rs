@@ -1,7 +1,7 @@
-//! The text of a manager's `/metrics`.
+//! Renders a manager's `/metrics` page.
 //!
-//! Every manager tells of itself. Only the leader tells of services and nodes, so that sums over all managers count
-//! nothing twice. No id of a task and no free text is a label.
+//! Every manager exports its own metrics. Only the leader exports the metrics of services and nodes, so that sums over
+//! all managers count nothing twice. Labels never contain task IDs or free text.
 
 mod certificates;
 pub(crate) mod cluster;
@@ -16,87 +16,87 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster_daemon::date_ms;
 use cluster_daemon::metrics::Exposition;
+use cluster_daemon::unix_time_ms;
 use cluster_pb::peer::v1::CollectUsageRequest;
 use tokio::time::timeout;
 
 use crate::api::control::log_targets;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::dispatch::volumes::measure_sized;
-use crate::managers::survey;
+use crate::managers::member_status;
 use crate::usage;
 
 /// Limits the wait for measurements of volumes to well below the 10 s after which Prometheus abandons a scrape.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 cluster_daemon::metrics! {
-    /// 1 while this manager leads.
+    /// 1 while this manager is the leader.
     LEADER: Gauge "cluster_leader" [];
-    /// The term of consensus; it grows with each election.
+    /// The Raft term, which increases with each election.
     TERM: Gauge "cluster_term" [];
-    /// The last entry of the log that this manager has applied.
+    /// Index of the last log entry that this manager has applied.
     LOG_INDEX: Gauge "cluster_log_index" [];
-    /// Entries of the leader's log that a manager lacks.
+    /// Number of log entries by which a manager lags behind the leader.
     LAG: Gauge "cluster_lag_entries" ["manager"];
-    /// How long passes of the planner took while this manager led.
+    /// Duration of planner passes while this manager was the leader.
     PLAN: Histogram "cluster_plan_seconds" [];
-    /// Calls of users that this manager answered, by error code or "ok".
+    /// User requests that this manager handled, by error code or "ok".
     REQUESTS: Counter "cluster_requests_total" ["rpc", "code"];
     /// Time left until this manager's certificate expires.
     CERTIFICATE_EXPIRES: Gauge "cluster_certificate_expires_seconds" [];
-    /// Panics in this manager's panic record, which outlives restarts.
+    /// Panics in this manager's panic record, which persists across restarts.
     PANICS: Counter "cluster_panics_total" [];
     /// Time since this manager wrote its last scheduled snapshot.
     SNAPSHOT_AGE: Gauge "cluster_snapshot_age_seconds" [];
-    /// Free space of the file system with this manager's data folder.
+    /// Free space of the file system that holds this manager's data directory.
     DISK_FREE: Gauge "cluster_manager_disk_free_bytes" [];
-    /// Size of the file system with this manager's data folder.
+    /// Size of the file system that holds this manager's data directory.
     DISK_SIZE: Gauge "cluster_manager_disk_size_bytes" [];
 
     /// Tasks that are waiting for a node, starting, ready or stopping.
     SERVICE_TASKS: Gauge "cluster_service_tasks" ["service", "state"];
     /// Tasks that should be ready. Absent for jobs.
     SERVICE_DESIRED: Gauge "cluster_service_desired_tasks" ["service"];
-    /// Tasks without a node, by what they lack.
+    /// Unscheduled tasks, by the reason why they are pending.
     WAITING: Gauge "cluster_waiting_tasks" ["reason"];
     /// 1 while an update or rollback is paused, by a failure or by a user.
     ROLLOUT_PAUSED: Gauge "cluster_rollout_paused" ["service"];
     /// CPU that the tasks of a service use.
     SERVICE_CPU: Gauge "cluster_service_cpu_cores" ["service"];
-    /// Memory that the tasks of a service use, without cache that can be dropped.
+    /// Memory that the tasks of a service use, excluding reclaimable cache.
     SERVICE_MEMORY: Gauge "cluster_service_memory_bytes" ["service"];
-    /// What the tasks of a service receive over the network.
+    /// Network receive rate of the tasks of a service.
     SERVICE_RECEIVE: Gauge "cluster_service_receive_bytes_per_second" ["service"];
-    /// What the tasks of a service send over the network.
+    /// Network transmit rate of the tasks of a service.
     SERVICE_TRANSMIT: Gauge "cluster_service_transmit_bytes_per_second" ["service"];
-    /// What the tasks of a service read from disks.
+    /// Disk read rate of the tasks of a service.
     SERVICE_READ: Gauge "cluster_service_read_bytes_per_second" ["service"];
-    /// What the tasks of a service write to disks.
+    /// Disk write rate of the tasks of a service.
     SERVICE_WRITE: Gauge "cluster_service_write_bytes_per_second" ["service"];
 
     /// 1 while a worker is ready.
     NODE_UP: Gauge "cluster_node_up" ["node"];
-    /// Tasks on a worker that have not ended.
+    /// Tasks on a worker that have not terminated.
     NODE_TASKS: Gauge "cluster_node_tasks" ["node"];
     /// CPU that a worker offers to tasks.
     NODE_CPU_CAPACITY: Gauge "cluster_node_cpu_capacity_cores" ["node"];
     /// Memory that a worker offers to tasks.
     NODE_MEMORY_CAPACITY: Gauge "cluster_node_memory_capacity_bytes" ["node"];
-    /// CPU in use on a worker's whole machine.
+    /// CPU in use on a worker's whole host.
     NODE_CPU: Gauge "cluster_node_cpu_cores" ["node"];
-    /// Memory in use on a worker's whole machine, without cache that can be dropped.
+    /// Memory in use on a worker's whole host, excluding reclaimable cache.
     NODE_MEMORY: Gauge "cluster_node_memory_bytes" ["node"];
-    /// The share of all CPUs of a worker's machine that is in use.
+    /// Fraction of the CPUs of a worker's host that is in use.
     NODE_CPU_RATIO: Gauge "cluster_node_cpu_ratio" ["node"];
-    /// The share of all memory of a worker's machine that is in use.
+    /// Fraction of the memory of a worker's host that is in use.
     NODE_MEMORY_RATIO: Gauge "cluster_node_memory_ratio" ["node"];
-    /// Free space of the file system with a worker's data folder.
+    /// Free space of the file system that holds a worker's data directory.
     NODE_DISK_FREE: Gauge "cluster_node_disk_free_bytes" ["node"];
-    /// Size of the file system with a worker's data folder.
+    /// Size of the file system that holds a worker's data directory.
     NODE_DISK_SIZE: Gauge "cluster_node_disk_size_bytes" ["node"];
 
-    /// Tasks that failed while this manager led.
+    /// Tasks that failed while this manager was the leader.
     TASK_FAILURES: Counter "cluster_task_failures_total" ["service", "cause"];
     /// Unix time at which the last successful run ended.
     JOB_LAST_SUCCESS: Gauge "cluster_job_last_success_timestamp_seconds" ["service"];
@@ -105,17 +105,17 @@ cluster_daemon::metrics! {
     /// 1 if two scheduled times have passed since the last success, or since the creation if there is none.
     JOB_OVERDUE: Gauge "cluster_job_overdue" ["service"];
 
-    /// Space in use in a volume that has a size.
+    /// Space in use in a volume with a size limit.
     VOLUME_USED: Gauge "cluster_volume_used_bytes" ["volume", "part"];
-    /// Capacity of a volume that has a size.
+    /// Capacity of a volume with a size limit.
     VOLUME_SIZE: Gauge "cluster_volume_size_bytes" ["volume", "part"];
     /// 1 if the second copy is current and its node is up.
     REPLICATION_UP: Gauge "cluster_volume_replication_up" ["volume", "part"];
     /// Age of the data in the second copy.
     REPLICATION_LAG: Gauge "cluster_volume_replication_lag_seconds" ["volume", "part"];
-    /// Age of the newest good backup.
+    /// Age of the newest successful backup.
     BACKUP_AGE: Gauge "cluster_volume_backup_age_seconds" ["volume", "part"];
-    /// 1 if two backup periods have passed without a good backup.
+    /// 1 if two backup periods have passed without a successful backup.
     BACKUP_OVERDUE: Gauge "cluster_volume_backup_overdue" ["volume", "part"];
     /// 1 if the last backup failed.
     BACKUP_FAILED: Gauge "cluster_volume_backup_failed" ["volume", "part"];
@@ -137,60 +137,62 @@ cluster_daemon::metrics! {
     LOG_TARGET_UP: Gauge "cluster_log_target_up" ["target", "node"];
     /// Lines that a log target accepted.
     LOG_LINES_SENT: Counter "cluster_log_target_sent_lines_total" ["target", "node"];
-    /// Lines that a log target will never get.
+    /// Lines that were lost and will never reach a log target.
     LOG_LINES_LOST: Counter "cluster_log_target_lost_lines_total" ["target", "node"];
-    /// Losses of an unknown number of lines.
+    /// Gaps in which an unknown number of lines was lost.
     LOG_GAPS: Counter "cluster_log_target_gaps_total" ["target", "node"];
     /// 0 if the last attempt to deliver an alert failed.
     ALERT_TARGET_UP: Gauge "cluster_alert_target_up" ["target"];
 }
 
-/// In Prometheus' format 0.0.4. A node that does not answer delays it by five seconds at most.
-pub async fn render(context: &Context) -> String {
+/// Renders all metrics in the Prometheus text format 0.0.4. An unresponsive node delays this by at most five seconds.
+pub async fn render(context: &ManagerContext) -> String {
     let leadership = context.raft.leadership().borrow().clone();
-    let leads = leadership.this_node_leads_and_caught_up;
+    let is_leader = leadership.this_node_leads_and_caught_up;
     let mut own = Exposition::default();
-    own.add(LEADER, &[], f64::from(leads));
+    own.add(LEADER, &[], f64::from(is_leader));
     own.add(TERM, &[], leadership.term as f64);
     own.add(LOG_INDEX, &[], context.raft.view().applied_index as f64);
     own.add(PANICS, &[], cluster_daemon::panics::recorded().len() as f64);
-    let left = context.identity.leaf().not_after as f64 - seconds(date_ms());
-    own.add(CERTIFICATE_EXPIRES, &[], left.floor());
-    if let at_ms @ 1.. = context.wellbeing.own().snapshot_at_ms {
-        own.add(SNAPSHOT_AGE, &[], seconds(date_ms().saturating_sub(at_ms)));
+    let remaining_s = context.identity.leaf().not_after as f64 - ms_to_seconds(unix_time_ms());
+    own.add(CERTIFICATE_EXPIRES, &[], remaining_s.floor());
+    if let at_ms @ 1.. = context.health.own_report().snapshot_at_ms {
+        own.add(SNAPSHOT_AGE, &[], ms_to_seconds(unix_time_ms().saturating_sub(at_ms)));
     }
-    if let Some(disk) = context.wellbeing.own().disk {
+    if let Some(disk) = context.health.own_report().disk {
         own.add(DISK_FREE, &[], disk.free_bytes as f64);
         own.add(DISK_SIZE, &[], disk.size_bytes as f64);
     }
-    let mut seats = survey::seats(context).unwrap_or_default();
-    // Two with one name would spoil the whole scrape.
-    seats.sort_by(|a, b| a.name.cmp(&b.name));
-    seats.dedup_by(|a, b| a.name == b.name);
-    seats.iter().for_each(|seat| own.add(LAG, &[&seat.name], seat.lag as f64));
-    let of_cluster = if leads { of_cluster(context).await } else { String::new() };
-    [own.to_string(), context.raft.metrics().render(), context.metrics.render(), of_cluster]
+    let mut peers = member_status::peer_statuses(context).unwrap_or_default();
+    // Duplicate series from two managers with the same name would invalidate the whole scrape.
+    peers.sort_by(|a, b| a.name.cmp(&b.name));
+    peers.dedup_by(|a, b| a.name == b.name);
+    peers.iter().for_each(|peer| own.add(LAG, &[&peer.name], peer.lag as f64));
+    let cluster_metrics =
+        if is_leader { render_cluster_metrics(context).await } else { String::new() };
+    [own.to_string(), context.raft.metrics().render(), context.metrics.render(), cluster_metrics]
         .concat()
 }
 
-async fn of_cluster(context: &Context) -> String {
+async fn render_cluster_metrics(context: &ManagerContext) -> String {
     let state = context.raft.view().state;
-    let node_ids = state.nodes().filter(|node| usage::reports(node)).map(|it| it.id.0).collect();
-    let asked = CollectUsageRequest { node_ids, services: true, ..Default::default() };
+    let node_ids =
+        state.nodes().filter(|node| usage::reports_usage(node)).map(|worker| worker.id.0).collect();
+    let request = CollectUsageRequest { node_ids, services: true, ..Default::default() };
     let log_reports = async {
         if state.monitoring().log_targets.is_empty() {
             return BTreeMap::new();
         }
-        let reports = log_targets::reports(context, &state).await;
+        let reports = log_targets::gather_reports(context, &state).await;
         reports.into_iter().map(|(node, report)| (node.to_owned(), report)).collect()
     };
     let (measured, parts, log_reports) = tokio::join!(
-        usage::gather(context, &state, &asked),
+        usage::gather(context, &state, &request),
         timeout(MEASURE_TIMEOUT, measure_sized(&context.dispatch.images, &state)),
         log_reports,
     );
     let (dispatch, clock) = (context.dispatch.clone(), context.clock.clone());
-    let text = context.computations.scrapes.take(move || {
+    let text = context.computations.scrapes.run(move || {
         let mut text = Exposition::default();
         dispatch.failures.write(&mut text, &state);
         jobs::write(&mut text, &state, clock.now_ms());
@@ -200,11 +202,11 @@ async fn of_cluster(context: &Context) -> String {
         cluster::render(&state, &measured) + &text.to_string()
     });
     text.await.unwrap_or_else(|failure| {
-        tracing::warn!(reason = %failure, "a scrape lacks services and nodes");
+        tracing::warn!(reason = %failure, "omitting service and node metrics from a scrape");
         String::new()
     })
 }
 
-fn seconds(ms: u64) -> f64 {
+fn ms_to_seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }

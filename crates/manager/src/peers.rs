@@ -1,47 +1,54 @@
 //! Connections to the other managers, for everything except consensus.
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_identity::{ChannelOptions, TlsClient, TlsIdentity};
-use cluster_model::{Manager, State};
+use cluster_model::{ManagerMember, State};
 use cluster_pb::peer::v1::peer_client::PeerClient;
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use tonic::transport::Channel;
 
-/// Largest response of another manager: 5000 workers with a hundred images each. No user may ask for more
-/// at once.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a response from another manager: enough for 5000 workers with a hundred images each. A user cannot
+/// request more than that at once.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Cheap to clone.
+/// Creates gRPC clients for the other managers. Cloning is cheap.
 #[derive(Clone)]
-pub struct Peers {
+pub struct PeerClients {
     raft: RaftNode,
     identity: TlsIdentity,
 }
 
-impl Peers {
+impl PeerClients {
     pub fn new(raft: &RaftNode, identity: &TlsIdentity) -> Self {
         Self { raft: raft.clone(), identity: identity.clone() }
     }
 
-    /// All managers except this one.
-    pub fn others<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Manager> + use<'a> {
-        let own = self.raft.id();
+    /// Returns all managers except this one.
+    pub fn others<'a>(
+        &self,
+        state: &'a State,
+    ) -> impl Iterator<Item = &'a ManagerMember> + use<'a> {
+        let own_id = self.raft.id();
         let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
-        managers.filter(move |(id, _)| **id != own).map(|(_, manager)| manager)
+        managers.filter(move |(id, _)| **id != own_id).map(|(_, manager)| manager)
     }
 
-    /// A client on the connection that all calls to this manager share.
-    pub fn shared(&self, address: &str) -> Result<PeerClient<Channel>, Failure> {
-        let channel = self.raft.channel_beside(address);
-        let channel = channel.map_err(|error| Failure::new(Code::Internal, chain(&*error)))?;
-        Ok(PeerClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
+    /// Returns a client on the connection that all requests to the manager at `address` share.
+    pub fn shared(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
+        let channel = self.raft.auxiliary_channel(address);
+        let channel =
+            channel.map_err(|error| ApiError::new(Code::Internal, error_chain(&*error)))?;
+        Ok(PeerClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
-    /// A client with a connection of its own, made at the first call: for streams that may stay unread for long.
-    pub fn dedicated(&self, address: &str) -> Result<PeerClient<Channel>, Failure> {
+    /// Returns a client with its own, lazily opened connection. Use it for streams that may stay unread for a long
+    /// time.
+    pub fn dedicated(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
         let client = TlsClient::manager(&self.identity);
         let channel = cluster_identity::connect_lazy(address, &client, &ChannelOptions::default());
-        Ok(PeerClient::new(channel.map_err(|error| Failure::new(Code::Internal, chain(&error)))?))
+        Ok(PeerClient::new(
+            channel.map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?,
+        ))
     }
 }

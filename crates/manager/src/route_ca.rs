@@ -1,67 +1,76 @@
-//! The internal CA for routes, as the state keeps it: made on first use, by the leader or for `route ca`.
+//! The internal CA for routes. It is stored in the replicated state and created on first use, by the leader or by
+//! `route ca`.
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_identity::SecretPem;
-use cluster_identity::routes::{self, Chain, RouteCa};
+use cluster_identity::routes::{self, CertificateChain, RouteCa};
 use cluster_model::cluster::Secret;
 use cluster_model::ingress::certificates::{
-    Certificate, CertificateChange, HostStep, InternalCa, IssuanceStep, Source,
+    CertificateChange, CertificateSource, InternalCa, IssuanceStep, IssuanceUpdate, TlsCertificate,
 };
 use cluster_model::{Command, State};
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-pub async fn get_or_create(context: &Context, state: &State) -> Result<InternalCa, Failure> {
-    if let Some(known) = state.certificates().ca() {
-        return Ok(known.clone());
+pub async fn get_or_create(
+    context: &ManagerContext,
+    state: &State,
+) -> Result<InternalCa, ApiError> {
+    if let Some(existing) = state.certificates().ca() {
+        return Ok(existing.clone());
     }
-    let new = create(context, &lookup::cluster(state)?.id.to_string())?;
+    let new = generate_ca(context, &lookup::cluster(state)?.id.to_string())?;
     context.propose(Command::ChangeCertificates(CertificateChange::CreateCa(new))).await?;
-    // Another manager may have been quicker.
+    // Read the CA back, because another manager may have stored its own first.
     let stored = context.raft.view().state.certificates().ca().cloned();
-    stored.ok_or_else(|| Failure::new(Code::Internal, "the CA for routes was not stored"))
+    stored.ok_or_else(|| ApiError::new(Code::Internal, "the CA for routes was not stored"))
 }
 
 /// Stores a new CA as the successor of the current one, and returns its certificate.
-pub async fn begin_rotation(context: &Context, state: &State) -> Result<String, Failure> {
-    // The number lets users tell the roots apart in their trust stores. The first root has none.
+pub async fn begin_rotation(context: &ManagerContext, state: &State) -> Result<String, ApiError> {
+    // The number lets users distinguish the roots in their trust stores. The first root has no number.
     let number = u64::from(state.certificates().ca_generation()) + 2;
-    let next = create(context, &format!("{} ({number})", lookup::cluster(state)?.id))?;
+    let next = generate_ca(context, &format!("{} ({number})", lookup::cluster(state)?.id))?;
     let certificate_pem = next.certificate_pem.clone();
     context.propose(Command::ChangeCertificates(CertificateChange::BeginCaRotation(next))).await?;
     Ok(certificate_pem)
 }
 
-fn create(context: &Context, owner: &str) -> Result<InternalCa, Failure> {
+fn generate_ca(context: &ManagerContext, owner: &str) -> Result<InternalCa, ApiError> {
     let new = RouteCa::create(owner, context.clock.date_ms() / 1000)
-        .map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
+        .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?;
     let key_pem = Secret::new(new.key_pem().expose().to_owned());
     Ok(InternalCa { certificate_pem: new.cert_pem().to_owned(), key_pem })
 }
 
-/// New keys and certificates for these hosts.
+/// Issues a new key and certificate for each host.
 pub fn issue(
     ca: &InternalCa,
     state: &State,
     hosts: Vec<String>,
     date_ms: u64,
-) -> Result<Vec<HostStep>, routes::Error> {
+) -> Result<Vec<IssuanceUpdate>, routes::RouteCertError> {
     let ca = RouteCa::from_pem(&ca.certificate_pem, &SecretPem::new(ca.key_pem.expose()))?;
     let ca_generation = state.certificates().ca_generation();
     let step = |host: String| {
-        let issued = stored(ca.issue(&host, date_ms / 1000)?, Source::Internal);
-        let certificate = Certificate { ca_generation, ..issued }.into();
-        let version = state.certificates().issuance(&host).map_or(0, |known| known.version);
-        Ok(HostStep { host, version, step: IssuanceStep::Issued { certificate, at_ms: date_ms } })
+        let issued =
+            to_stored_certificate(ca.issue(&host, date_ms / 1000)?, CertificateSource::Internal);
+        let certificate = TlsCertificate { ca_generation, ..issued }.into();
+        let version = state.certificates().issuance(&host).map_or(0, |existing| existing.version);
+        Ok(IssuanceUpdate {
+            host,
+            version,
+            step: IssuanceStep::Issued { certificate, at_ms: date_ms },
+        })
     };
     hosts.into_iter().map(step).collect()
 }
 
-/// A chain of any source, as the state has it.
-pub fn stored(chain: Chain, source: Source) -> Certificate {
-    Certificate {
+/// Converts a certificate chain from any source to the form that the state stores.
+pub fn to_stored_certificate(chain: CertificateChain, source: CertificateSource) -> TlsCertificate {
+    TlsCertificate {
         chain_pem: chain.chain_pem,
         key_pem: Secret::new(chain.key_pem.expose().to_owned()),
         source,

@@ -1,61 +1,70 @@
-//! The manager's port for Prometheus: its own metrics, and the nodes to scrape.
+//! The manager's Prometheus endpoint. It serves the manager's metrics and the list of scrape targets.
 //!
-//! All of it comes from the state that this manager has applied, so it goes on without a leader.
+//! Both come from the state that this manager has applied, so the endpoint keeps working without a leader.
 
 pub mod targets;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cluster_daemon::{Backoff, date_ms};
+use cluster_daemon::{Backoff, unix_time_ms};
 use cluster_model::Command;
 use cluster_model::monitoring::MonitoringChange;
-use cluster_model::scraping::ScrapingChange;
-use cluster_scrape::{Access, Page, Pages};
-use cluster_wire::Failure;
+use cluster_model::scrape::ScrapingChange;
+use cluster_scrape::{MetricsAccess, PageProvider, ScrapePage};
+use cluster_wire::ApiError;
 use tokio::sync::watch;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-/// The state may change thousands of times a second, and the token hardly ever does.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
-const RETRY_MIN: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Minimum interval between checks of the state, which may change thousands of times a second while the token hardly
+/// ever does.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Serves at `address` for as long as the manager runs; port 0 serves nothing.
-pub async fn run(context: Context, address: SocketAddr) {
-    let (access, following) = watch::channel(Access::default());
-    let serving = async {
+/// Serves the endpoint at `address` for as long as the manager runs. Port 0 disables it.
+pub async fn run(context: ManagerContext, address: SocketAddr) {
+    let (access_tx, access_rx) = watch::channel(MetricsAccess::default());
+    let server = async {
         if address.port() != 0 {
             let (tls, pages) = (context.identity.clone(), ManagerPages(context.clone()));
-            cluster_scrape::serve(address, tls, following, pages).await;
+            cluster_scrape::serve(address, tls, access_rx, pages).await;
         }
     };
-    tokio::join!(follow(&context, access), announce(&context, address.port()), serving);
+    tokio::join!(
+        sync_access_settings(&context, access_tx),
+        register_metrics_port(&context, address.port()),
+        server
+    );
 }
 
-pub async fn change(context: &Context, change: ScrapingChange) -> Result<(), Failure> {
+/// Proposes a change of the scraping settings, and waits until it is applied.
+pub async fn change(context: &ManagerContext, change: ScrapingChange) -> Result<(), ApiError> {
     let (change, at_ms) = (MonitoringChange::Scraping(change), context.clock.now_ms());
     context.propose(Command::ChangeMonitoring { change, at_ms }).await.map(drop)
 }
 
-/// Gives the port what sessions send to workers.
-async fn follow(context: &Context, access: watch::Sender<Access>) {
-    let (mut feed, mut seen) = (context.raft.feed(), None);
+/// Keeps the endpoint's access settings up to date. Workers receive the same settings through their sessions.
+async fn sync_access_settings(context: &ManagerContext, access_tx: watch::Sender<MetricsAccess>) {
+    let (mut feed, mut seen) = (context.raft.subscribe_applied(), None);
     feed.mark_changed();
     while feed.changed().await.is_ok() {
         let (scraping, now_ms) = (&context.dispatch.scraping, context.clock.now_ms());
-        if let Some(message) = scraping.news(&context.raft.view().state, &mut seen, now_ms) {
-            access.send_replace(Access::received(message, date_ms()));
+        if let Some(message) =
+            scraping.config_if_changed(&context.raft.view().state, &mut seen, now_ms)
+        {
+            access_tx.send_replace(MetricsAccess::from_pb(message, unix_time_ms()));
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(MIN_CHECK_INTERVAL).await;
     }
 }
 
-/// Records this manager's port, so that the others can name it as a target. The default needs no entry in the log.
-async fn announce(context: &Context, port: u16) {
-    let (mut feed, manager) = (context.raft.feed(), context.node_id);
-    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+/// Records this manager's metrics port, so that other managers can list it as a target. The default port needs no log
+/// entry.
+async fn register_metrics_port(context: &ManagerContext, port: u16) {
+    let (mut feed, manager) = (context.raft.subscribe_applied(), context.node_id);
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let is_outdated = {
             let state = context.raft.view().state;
@@ -65,30 +74,30 @@ async fn announce(context: &Context, port: u16) {
             && let Err(failure) =
                 change(context, ScrapingChange::ManagerPort { manager, port }).await
         {
-            tracing::debug!(reason = %failure, "the port for metrics is not recorded yet");
+            tracing::debug!(reason = %failure, "failed to record the metrics port; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
             continue;
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(MIN_CHECK_INTERVAL).await;
         if feed.changed().await.is_err() {
             return;
         }
     }
 }
 
-struct ManagerPages(Context);
+struct ManagerPages(ManagerContext);
 
-impl Pages for ManagerPages {
-    async fn page(&self, path: &str) -> Option<Page> {
-        let list = match path {
-            "/metrics" => return Some(Page::Metrics(crate::metrics::render(&self.0).await)),
+impl PageProvider for ManagerPages {
+    async fn page(&self, path: &str) -> Option<ScrapePage> {
+        let list_targets = match path {
+            "/metrics" => return Some(ScrapePage::Metrics(crate::metrics::render(&self.0).await)),
             "/targets" => targets::workers,
             "/targets/managers" => targets::managers,
             _ => return None,
         };
         let state = self.0.raft.view().state;
-        // Before a manager has the state, an empty list would make Prometheus forget all targets.
+        // Serve nothing until this manager has the state: an empty list would make Prometheus drop all targets.
         state.cluster()?;
-        serde_json::to_string(&list(&state)).ok().map(Page::Json)
+        serde_json::to_string(&list_targets(&state)).ok().map(ScrapePage::Json)
     }
 }

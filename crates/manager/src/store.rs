@@ -1,36 +1,36 @@
-//! Writes and reads of the replicated state, with errors as clients get them.
+//! Reads and writes the replicated state, and converts Raft errors to API errors.
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::{Envelope, Reply};
-use cluster_raft::{ProposeError, RaftNode, View};
-use cluster_wire::{Code, Failure};
+use cluster_model::{ApplyReply, Envelope};
+use cluster_raft::{ProposeError, RaftNode, StateView};
+use cluster_wire::{ApiError, Code};
 
 /// Proposes a command and waits until this manager has applied it. Returns its index and its reply.
 pub async fn propose(
     raft: &RaftNode,
     command: impl Into<Envelope>,
-) -> Result<(u64, Reply), Failure> {
-    let applied = raft.propose(command).await.map_err(failure_of)?;
+) -> Result<(u64, ApplyReply), ApiError> {
+    let applied = raft.propose(command).await.map_err(to_failure)?;
     Ok((applied.index, applied.reply))
 }
 
-/// A view that includes every write acknowledged before the call, unless a stale one will do.
-pub async fn read(raft: &RaftNode, stale: bool) -> Result<View, Failure> {
+/// Returns a view that includes every write acknowledged before the call or, if `stale` is set, the local view.
+pub async fn read(raft: &RaftNode, stale: bool) -> Result<StateView, ApiError> {
     if stale || is(Mutant::StaleRead) {
         return Ok(raft.view());
     }
-    raft.read_index().await.map_err(|error| Failure::new(Code::NoLeader, chain(&error)))
+    raft.read_index().await.map_err(|error| ApiError::new(Code::NoLeader, error_chain(&error)))
 }
 
-fn failure_of(error: ProposeError) -> Failure {
+fn to_failure(error: ProposeError) -> ApiError {
     let code = match error {
         ProposeError::Refused(refusal) => return refusal.into(),
         ProposeError::Unknown { .. } => Code::UnknownOutcome,
         ProposeError::NotCommitted { .. } => Code::NoLeader,
-        ProposeError::NotUnderstood { .. } => Code::NotUnderstood,
+        ProposeError::Unsupported { .. } => Code::NotUnderstood,
         ProposeError::TooLarge { .. } => Code::TooLarge,
         ProposeError::Encode(_) => Code::Internal,
     };
-    Failure::new(code, chain(&error))
+    ApiError::new(code, error_chain(&error))
 }

@@ -1,12 +1,13 @@
-//! What the whole cluster uses: the last numbers of each worker, from whichever manager has its session.
+//! Resource usage of the whole cluster. Collects the latest report of each worker from the manager that has its
+//! session.
 //!
-//! *Guarantees*: a worker counts once, with its newest numbers, also while two managers believe that they hold its
-//! session. What was not measured lately is absent, never 0. Numbers count only for tasks that run on that worker by the
-//! state.
-//! *On failure*: a manager that does not answer is waited for only while workers are missing, and then not long.
+//! *Guarantees*: each worker is counted once, with its newest report, even while two managers believe that they hold
+//! its session. A value that was not measured recently is absent, never 0. A report counts only for tasks that run on
+//! that worker according to the state.
+//! *On failure*: an unresponsive manager is awaited only while reports are missing, and only until a short timeout.
 
+pub mod aggregate;
 pub mod failures;
-pub mod sums;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,106 +21,114 @@ use cluster_wire::error::code_of;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 
-use crate::context::Context;
-use crate::dispatch::usage::FIRST_NUMBERS;
+use crate::context::ManagerContext;
+use crate::dispatch::usage::FIRST_SAMPLE_TIMEOUT;
 
-/// How long another manager may take, beside waiting for its workers.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Nodes that a notice names.
-const NAMED_MAX: usize = 3;
+/// Timeout for the request to another manager, excluding the time that it waits for its workers.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of node names in a notice.
+const MAX_NAMES_IN_NOTICE: usize = 3;
 
+/// The latest usage report of each worker.
 #[derive(Default)]
-pub struct Measured {
+pub struct ClusterUsage {
     by_node: BTreeMap<NodeId, Usage>,
-    /// Why workers may be missing, for people.
-    unanswered: Vec<String>,
+    /// Errors of the requests to other managers. They explain to users why reports may be missing.
+    peer_errors: Vec<String>,
 }
 
-/// Whether numbers can be expected of this worker.
-pub fn reports(node: &Node) -> bool {
-    node.state == NodeState::Ready && !is_older(node)
+/// Returns whether this worker is expected to report its usage.
+pub fn reports_usage(node: &Node) -> bool {
+    node.state == NodeState::Ready && !predates_usage_reports(node)
 }
 
-fn is_older(node: &Node) -> bool {
+fn predates_usage_reports(node: &Node) -> bool {
     !node.supports(ClusterVersion::V0_3)
 }
 
-/// Asks all managers at once, this one too.
-pub async fn gather(context: &Context, state: &State, request: &CollectUsageRequest) -> Measured {
-    let others = context.peers.others(state).map(|manager| {
-        let asking = async move {
-            let answer = ask(context, &manager.address, request).await;
-            answer.map_err(|why| format!("manager {} {why}", manager.name))
+/// Collects the reports from all managers concurrently, including this one.
+pub async fn gather(
+    context: &ManagerContext,
+    state: &State,
+    request: &CollectUsageRequest,
+) -> ClusterUsage {
+    let peer_requests = context.peers.others(state).map(|manager| {
+        let future = async move {
+            let response = query_peer(context, &manager.address, request).await;
+            response.map_err(|error| format!("manager {} {error}", manager.name))
         };
-        asking.boxed()
+        future.boxed()
     });
-    let mut answers: FuturesUnordered<_> = others.collect();
-    answers.push(context.dispatch.usage.collect(request).map(Ok).boxed());
-    let mut measured = Measured::default();
-    while measured.by_node.len() < request.node_ids.len() {
-        match answers.next().await {
-            Some(Ok(answer)) => measured.take(answer),
-            Some(Err(why)) => measured.unanswered.push(why),
+    let mut responses: FuturesUnordered<_> = peer_requests.collect();
+    responses.push(context.dispatch.usage.collect(request).map(Ok).boxed());
+    let mut cluster_usage = ClusterUsage::default();
+    while cluster_usage.by_node.len() < request.node_ids.len() {
+        match responses.next().await {
+            Some(Ok(response)) => cluster_usage.merge(response),
+            Some(Err(error)) => cluster_usage.peer_errors.push(error),
             None => break,
         }
     }
-    measured
+    cluster_usage
 }
 
-async fn ask(
-    context: &Context,
+async fn query_peer(
+    context: &ManagerContext,
     address: &str,
     request: &CollectUsageRequest,
 ) -> Result<CollectUsageResponse, &'static str> {
-    const SILENT: &str = "does not answer";
-    let patience = if request.watch { PATIENCE + FIRST_NUMBERS } else { PATIENCE };
-    let mut peer = context.peers.shared(address).map_err(|_| SILENT)?;
-    match tokio::time::timeout(patience, peer.collect_usage(request.clone())).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+    const NO_RESPONSE: &str = "does not answer";
+    let timeout = if request.watch { PEER_TIMEOUT + FIRST_SAMPLE_TIMEOUT } else { PEER_TIMEOUT };
+    let mut peer = context.peers.shared(address).map_err(|_| NO_RESPONSE)?;
+    match tokio::time::timeout(timeout, peer.collect_usage(request.clone())).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if code_of(&status) == Some(Code::OlderManager) => {
             Err("runs an older release")
         }
-        _ => Err(SILENT),
+        _ => Err(NO_RESPONSE),
     }
 }
 
-impl Measured {
-    fn take(&mut self, answer: CollectUsageResponse) {
-        for (node, usage) in answer.nodes {
-            if self.of(NodeId(node)).is_none_or(|known| usage.age_ms < known.age_ms) {
+impl ClusterUsage {
+    /// Merges a manager's response, and keeps the newest report of each worker.
+    fn merge(&mut self, response: CollectUsageResponse) {
+        for (node, usage) in response.nodes {
+            if self.for_node(NodeId(node)).is_none_or(|existing| usage.age_ms < existing.age_ms) {
                 self.by_node.insert(NodeId(node), usage);
             }
         }
     }
 
-    pub fn of(&self, node: NodeId) -> Option<&Usage> {
+    pub fn for_node(&self, node: NodeId) -> Option<&Usage> {
         self.by_node.get(&node)
     }
 
-    /// Which of these workers have no numbers, and why.
+    /// Returns messages for users that name the ready workers among `nodes` without a report, and give the reason.
     pub fn notices(&self, nodes: &[&Node]) -> Vec<String> {
-        let missing = nodes.iter().copied().filter(|node| self.of(node.id).is_none());
+        let missing = nodes.iter().copied().filter(|node| self.for_node(node.id).is_none());
         let up = missing.filter(|node| node.state == NodeState::Ready);
-        let (older, silent): (Vec<&Node>, Vec<&Node>) = up.partition(|node| is_older(node));
+        let (older, unreported): (Vec<&Node>, Vec<&Node>) =
+            up.partition(|node| predates_usage_reports(node));
         let mut notices = Vec::new();
         if !older.is_empty() {
-            notices.push(format!("no numbers from {}: older release", names(&older)));
+            notices.push(format!("no numbers from {}: older release", format_node_names(&older)));
         }
-        if !silent.is_empty() {
-            let why = match self.unanswered.is_empty() {
-                true => "nothing measured lately".to_owned(),
-                false => self.unanswered.join("; "),
+        if !unreported.is_empty() {
+            let reason = if self.peer_errors.is_empty() {
+                "nothing measured lately".to_owned()
+            } else {
+                self.peer_errors.join("; ")
             };
-            notices.push(format!("no numbers from {}: {why}", names(&silent)));
+            notices.push(format!("no numbers from {}: {reason}", format_node_names(&unreported)));
         }
         notices
     }
 }
 
-fn names(nodes: &[&Node]) -> String {
+fn format_node_names(nodes: &[&Node]) -> String {
     let mut names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     names.sort_unstable();
-    match names.split_at_checked(NAMED_MAX) {
+    match names.split_at_checked(MAX_NAMES_IN_NOTICE) {
         Some((named, rest @ [_, ..])) => format!("{} and {} more", named.join(", "), rest.len()),
         _ => names.join(", "),
     }

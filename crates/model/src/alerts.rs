@@ -1,7 +1,8 @@
-//! Alerts in the state: who is told, which troubles are open, and the messages that are still to be delivered.
+//! Replicated alerting state: the alert targets, the open alerts, and the outbox of undelivered messages. Users and
+//! stored field names call an alert a *trouble*.
 //!
-//! A message is recorded before it is sent, so every leader sends it under the same id. It names a task instead of
-//! holding its log lines, which never go through the log. All of this is stored by the names of its fields.
+//! A message is recorded before it is sent, so every leader sends it under the same id. A message refers to a task
+//! instead of containing its log lines, which never enter the Raft log. All types here are stored by field name.
 
 pub mod mail;
 pub mod target;
@@ -15,55 +16,66 @@ use serde::{Deserialize, Serialize};
 use crate::id::TaskId;
 
 pub use mail::{MailChange, MailSettings};
-pub use target::{Destination, Format, Only, Pace, Target, TargetFailure, TargetSpec};
-pub use warning::{Warning, WarningKind};
+pub use target::{
+    AlertDestination, AlertFilter, AlertTarget, AlertTargetSpec, DeliveryFailure, RateLimitState,
+    WebhookFormat,
+};
+pub use warning::{ClusterWarning, WarningKind};
 
-pub const TARGETS_MAX: usize = 100;
-pub const TROUBLES_MAX: usize = 1_000;
-/// Beyond so many, the oldest is given up.
-pub const MESSAGES_MAX: usize = 500;
+pub const MAX_ALERT_TARGETS: usize = 100;
+pub const MAX_OPEN_ALERTS: usize = 1_000;
+/// Maximum number of messages in the outbox. The oldest message is dropped on overflow.
+pub const MAX_OUTBOX_MESSAGES: usize = 500;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Alerts {
-    pub targets: BTreeMap<String, Arc<Target>>,
+pub struct AlertState {
+    pub targets: BTreeMap<String, Arc<AlertTarget>>,
     pub mail: MailSettings,
-    /// By [`Kind::key`]. Empty while no target takes messages.
-    pub troubles: BTreeMap<String, Arc<Trouble>>,
-    /// The oldest first.
-    pub outbox: Vec<Outgoing>,
-    /// Log index of the last change that makes an earlier [`Record`] stale.
+    /// The open alerts, keyed by [`AlertKind::key`]. Empty while no target accepts messages.
+    pub troubles: BTreeMap<String, Arc<Alert>>,
+    /// The undelivered messages, oldest first.
+    pub outbox: Vec<OutboxEntry>,
+    /// Log index of the last change that invalidates an earlier [`AlertUpdate`].
     pub version: u64,
 }
 
-impl Alerts {
+impl AlertState {
     pub(crate) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The targets that take messages.
-    pub fn recipients(&self) -> impl Iterator<Item = (&String, &Arc<Target>)> {
-        self.targets.iter().filter(|(_, target)| target.spec.takes_messages())
+    /// Returns the targets that accept messages.
+    pub fn recipients(&self) -> impl Iterator<Item = (&String, &Arc<AlertTarget>)> {
+        self.targets.iter().filter(|(_, target)| target.spec.accepts_messages())
     }
 
-    /// Returns the open trouble for this kind of warning about `name`.
-    pub fn open_warning(&self, kind: WarningKind, name: &str) -> Option<&Trouble> {
+    /// Returns the open alert for this kind of warning about `name`.
+    pub fn open_warning(&self, kind: WarningKind, name: &str) -> Option<&Alert> {
         if self.troubles.is_empty() {
             return None;
         }
-        self.troubles.get(&Kind::Warning.key(&kind.qualify(&kind.object(name)))).map(AsRef::as_ref)
+        self.troubles
+            .get(&AlertKind::Warning.key(&kind.qualify(&kind.object(name))))
+            .map(AsRef::as_ref)
     }
 
-    /// What a target has not got yet, the oldest first.
-    pub fn waiting_for<'a>(&'a self, target: &'a str) -> impl Iterator<Item = &'a Arc<Message>> {
-        self.outbox.iter().filter(move |it| it.targets.contains(target)).map(|it| &it.message)
+    /// Returns the messages that have not been delivered to `target` yet, oldest first.
+    pub fn pending_messages<'a>(
+        &'a self,
+        target: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<AlertMessage>> {
+        self.outbox
+            .iter()
+            .filter(move |entry| entry.targets.contains(target))
+            .map(|entry| &entry.message)
     }
 }
 
-/// Causes come before what may follow from them.
+/// The condition that an alert reports. Root causes sort before their possible consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum AlertKind {
     Storm,
     NodeDown,
     ManagerSilent,
@@ -76,68 +88,69 @@ pub enum Kind {
     Warning,
 }
 
-impl Kind {
-    pub const ALL: [Kind; 10] = [
-        Kind::Storm,
-        Kind::NodeDown,
-        Kind::ManagerSilent,
-        Kind::UpdateFailed,
-        Kind::JobFailed,
-        Kind::ServiceFails,
-        Kind::ServiceWaits,
-        Kind::ServiceDown,
-        Kind::TargetFails,
-        Kind::Warning,
+impl AlertKind {
+    pub const ALL: [AlertKind; 10] = [
+        AlertKind::Storm,
+        AlertKind::NodeDown,
+        AlertKind::ManagerSilent,
+        AlertKind::UpdateFailed,
+        AlertKind::JobFailed,
+        AlertKind::ServiceFails,
+        AlertKind::ServiceWaits,
+        AlertKind::ServiceDown,
+        AlertKind::TargetFails,
+        AlertKind::Warning,
     ];
 
-    /// Promised to receivers and scripts.
+    /// Returns the stable name that webhook receivers and scripts rely on.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Storm => "storm",
-            Kind::NodeDown => "node_down",
-            Kind::ManagerSilent => "manager_silent",
-            Kind::UpdateFailed => "update_failed",
-            Kind::JobFailed => "job_failed",
-            Kind::ServiceFails => "service_fails",
-            Kind::ServiceWaits => "service_waits",
-            Kind::ServiceDown => "service_down",
-            Kind::TargetFails => "target_fails",
-            Kind::Warning => "warning",
+            AlertKind::Storm => "storm",
+            AlertKind::NodeDown => "node_down",
+            AlertKind::ManagerSilent => "manager_silent",
+            AlertKind::UpdateFailed => "update_failed",
+            AlertKind::JobFailed => "job_failed",
+            AlertKind::ServiceFails => "service_fails",
+            AlertKind::ServiceWaits => "service_waits",
+            AlertKind::ServiceDown => "service_down",
+            AlertKind::TargetFails => "target_fails",
+            AlertKind::Warning => "warning",
         }
     }
 
-    /// What a trouble is known by.
+    /// Returns the key that identifies the alert of this kind about `object`.
     pub fn key(self, object: &str) -> String {
         format!("{}/{object}", self.name())
     }
 }
 
-/// Something that is wrong, as it was when this was last written.
+/// An open alert, as the leader last recorded it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
+pub struct Alert {
     pub id: u64,
-    pub kind: Kind,
-    /// For a warning, this includes its kind: see [`WarningKind::qualify`].
+    pub kind: AlertKind,
+    /// The affected object. For a warning, this includes the warning's kind: see [`WarningKind::qualify`].
     pub object: String,
     pub began_ms: u64,
     pub text: String,
-    /// The command that tells more.
+    /// The CLI command that shows more details.
     pub more: String,
-    /// The key of the trouble that it follows from.
+    /// The key of the alert that caused this alert.
     pub cause: Option<String>,
-    /// The revision that failed; 0: it is about none.
+    /// The revision that failed, or 0 if the alert concerns no revision.
     pub revision: u32,
     pub failures: u32,
-    /// The targets that got a message of its own, and so get its reminders and its end.
+    /// The targets that were notified of this alert individually. They also receive its reminders and its resolution.
     pub told: BTreeSet<String>,
-    /// When the first of them did, or when they were last reminded.
+    /// Time of the first notification, or of the last reminder.
     pub told_ms: u64,
     pub reminders: u32,
 }
 
+/// The stage of an alert that a message reports, or the purpose of a message that belongs to no alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum AlertPhase {
     Began,
     Reminder,
     Ended,
@@ -145,40 +158,40 @@ pub enum Phase {
     Test,
 }
 
-impl Phase {
-    /// Promised to receivers.
+impl AlertPhase {
+    /// Returns the stable name that webhook receivers rely on.
     pub fn name(self) -> &'static str {
         match self {
-            Phase::Began => "began",
-            Phase::Reminder => "reminder",
-            Phase::Ended => "ended",
-            Phase::Summary => "summary",
-            Phase::Test => "test",
+            AlertPhase::Began => "began",
+            AlertPhase::Reminder => "reminder",
+            AlertPhase::Ended => "ended",
+            AlertPhase::Summary => "summary",
+            AlertPhase::Test => "test",
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Message {
+pub struct AlertMessage {
     pub id: u64,
-    pub phase: Phase,
-    /// Id and kind; none for summaries and tests.
-    pub trouble: Option<(u64, Kind)>,
-    /// The trouble's object, then the services that it concerns.
+    pub phase: AlertPhase,
+    /// The id and kind of the alert. `None` for summaries and test messages.
+    pub trouble: Option<(u64, AlertKind)>,
+    /// The alert's object, followed by the affected services.
     pub objects: Vec<String>,
     pub at_ms: u64,
     pub title: String,
     pub details: Vec<String>,
-    /// The command that tells more.
+    /// The CLI command that shows more details.
     pub more: String,
-    /// Whose last lines go with it.
+    /// The task whose last log lines are attached on delivery.
     pub task: Option<TaskId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outgoing {
-    pub message: Arc<Message>,
-    /// Those that have not got it yet.
+pub struct OutboxEntry {
+    pub message: Arc<AlertMessage>,
+    /// The targets that have not received the message yet.
     pub targets: BTreeSet<String>,
 }
 
@@ -187,14 +200,14 @@ pub struct Outgoing {
 pub enum AlertChange {
     Create {
         name: String,
-        spec: Box<TargetSpec>,
+        spec: Box<AlertTargetSpec>,
     },
     Remove {
         name: String,
     },
     SetMail(Box<MailChange>),
-    Record(Box<Record>),
-    /// No message: a test, or a call that says that the cluster is alive.
+    Record(Box<AlertUpdate>),
+    /// Records a successful delivery. `message` is `None` for a test message or a heartbeat request.
     Delivered {
         target: String,
         message: Option<u64>,
@@ -205,17 +218,19 @@ pub enum AlertChange {
     },
 }
 
-/// What the leader decided in one look.
+/// The result of one alert evaluation by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
-    /// The [`Alerts::version`] that it relied on.
+pub struct AlertUpdate {
+    /// The [`AlertState::version`] that the evaluation was based on.
     pub version: u64,
+    /// Keys of the resolved alerts.
     pub ended: Vec<String>,
-    /// New and changed ones.
-    pub troubles: Vec<Trouble>,
-    pub paces: BTreeMap<String, Pace>,
-    pub messages: Vec<Outgoing>,
-    /// Ids of messages that are tried no longer.
+    /// The new and changed alerts.
+    pub troubles: Vec<Alert>,
+    /// The new rate limit states, by target name.
+    pub paces: BTreeMap<String, RateLimitState>,
+    pub messages: Vec<OutboxEntry>,
+    /// Ids of the messages whose delivery is no longer retried.
     pub given_up: Vec<u64>,
 }

@@ -1,11 +1,11 @@
-//! `apply`: the only writer of the state, a function of (state, log index, command).
+//! The Raft state machine. `apply` is the only writer of the state, and a pure function of (state, log index, command).
 //!
-//! It re-checks everything the proposer relied on: proposals are made from an older view and may be
-//! stale. A refused command changes nothing; a plan is checked step by step.
+//! Proposals are based on an older view of the state and may be stale, so `apply` checks all their preconditions again.
+//! A refused command changes nothing. The steps of a plan are accepted or refused individually.
 
 mod alerts;
 mod certificates;
-mod data;
+mod data_protection;
 mod events;
 mod ingress;
 mod job;
@@ -32,35 +32,35 @@ use crate::mutants::{Mutant, clock_skew, is};
 
 use crate::cluster::Cluster;
 use crate::command::{
-    Command, Envelope, Refusal, Reply, ServiceChange, ServiceWrite, StatusReport,
+    ApplyError, ApplyReply, Command, Envelope, ServiceChange, ServiceWrite, StatusReport,
 };
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::secrets::StoredFile;
 use crate::service::Service;
 use crate::sparse::Sparse;
-use crate::spec::Strategy;
+use crate::spec::PlacementStrategy;
 use crate::state::State;
-use crate::task::{Desired, Details, Observed, Task, TaskStatus};
+use crate::task::{DesiredState, ObservedState, StatusDetails, Task, TaskStatus};
 
-pub use job::SCHEDULED_NAME_MAX;
-pub use users::check as check_user;
+pub use job::MAX_SCHEDULED_NAME_LEN;
+pub use users::check_new_user as check_user;
 
-/// What became of a command. What it changed is found by comparing views, see `State::changes`.
+/// The result of applying a command. To find the changed objects, compare two states with `State::changes`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ApplyOutcome {
-    pub reply: Result<Reply, Refusal>,
+    pub reply: Result<ApplyReply, ApplyError>,
 }
 
-/// One command being applied: the state, and the index that stamps what changes.
-struct Step<'a> {
+/// The context of one command: the state to modify, and the log index that becomes the version of changed objects.
+struct ApplyContext<'a> {
     state: &'a mut State,
     index: u64,
-    /// For events: who sent the command (empty: nobody), and when.
+    /// The user and the time that events record. `user` is empty if no user sent the command.
     user: &'a str,
     at_ms: u64,
 }
 
-/// Applies one entry of the log.
+/// Applies one Raft log entry.
 pub fn apply_entry(state: &mut State, index: u64, entry: &Envelope) -> ApplyOutcome {
     let outcome = apply_as(state, index, &entry.body, &entry.user, entry.at_ms);
     if outcome.reply.is_ok() && entry.version > state.version() {
@@ -82,27 +82,30 @@ fn apply_as(
     at_ms: Option<u64>,
 ) -> ApplyOutcome {
     let at_ms = at_ms.or(command.at_ms()).unwrap_or_else(|| state.last_event_ms());
-    ApplyOutcome { reply: Step { state, index, user, at_ms }.recorded(command) }
+    ApplyOutcome { reply: ApplyContext { state, index, user, at_ms }.apply_and_record(command) }
 }
 
-impl Step<'_> {
-    fn recorded(&mut self, command: &Command) -> Result<Reply, Refusal> {
-        let event = self.event_of(command);
+impl ApplyContext<'_> {
+    fn apply_and_record(&mut self, command: &Command) -> Result<ApplyReply, ApplyError> {
+        let event = self.command_event(command);
         let reply = self.command(command)?;
-        event.into_iter().for_each(|event| self.record(event));
+        event.into_iter().for_each(|event| self.record_event(event));
         Ok(reply)
     }
 
-    fn command(&mut self, command: &Command) -> Result<Reply, Refusal> {
+    /// Dispatches a command to its handler.
+    fn command(&mut self, command: &Command) -> Result<ApplyReply, ApplyError> {
         match command {
             Command::Bootstrap(cluster) => self.bootstrap(cluster),
-            Command::RaiseVersion => Ok(Reply::Done),
+            Command::RaiseVersion => Ok(ApplyReply::Done),
             Command::WriteService(write) => self.apply_service_write(write),
-            Command::RemoveService { id, version, .. } => self.remove_with_pauses(*id, *version),
+            Command::RemoveService { id, version, .. } => {
+                self.remove_service_and_pauses(*id, *version)
+            }
             Command::RollBackService { id, version, to, at_ms } => {
                 self.roll_back_service(*id, *version, *to, *at_ms)
             }
-            Command::SteerRollout { id, steer, at_ms } => self.steer_rollout(*id, *steer, *at_ms),
+            Command::SteerRollout { id, steer, at_ms } => self.control_rollout(*id, *steer, *at_ms),
             Command::UpdateCluster { version, strategy } => {
                 self.update_cluster(*version, *strategy)
             }
@@ -120,12 +123,12 @@ impl Step<'_> {
             Command::SetManagerToken(token) => {
                 self.edit_cluster(|cluster| cluster.manager_token = token.clone())
             }
-            Command::Plan { at_ms, changes } => Ok(self.plan(*at_ms, changes)),
+            Command::Plan { at_ms, changes } => Ok(self.apply_plan(*at_ms, changes)),
             Command::RecordStatus { reports } => Ok(self.record_status(reports)),
-            Command::UpdateUpkeep { version, upkeep } => self.update_upkeep(*version, *upkeep),
+            Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
             Command::Recover { version, id, manager } => self.recover(*version, *id, manager),
-            Command::Secure(secure) => self.secure(secure),
+            Command::Secure(change) => self.security_command(change),
             Command::CreateNetwork { id, spec, pool, at_ms } => {
                 self.create_network(*id, spec, *pool, *at_ms)
             }
@@ -162,7 +165,7 @@ impl Step<'_> {
                 self.move_part(volume, *part, *to, *ticket, *at_ms)
             }
             Command::RecordVolumes { node, copied, discarded, at_ms } => {
-                Ok(self.record_volumes(*node, copied, discarded, *at_ms))
+                Ok(self.record_volume_reports(*node, copied, discarded, *at_ms))
             }
             Command::SetLogin { scope, credentials, at_ms } => {
                 self.set_login(scope, credentials.as_ref(), *at_ms)
@@ -174,107 +177,115 @@ impl Step<'_> {
             Command::ChangeData { change, at_ms } => self.change_data(change, *at_ms),
             Command::ChangeMonitoring { change, at_ms } => self.change_monitoring(change, *at_ms),
             Command::RecordEvents { events, .. } => {
-                self.record_seen(events);
-                Ok(Reply::Done)
+                self.record_observed_events(events);
+                Ok(ApplyReply::Done)
             }
         }
     }
 
-    fn apply_service_write(&mut self, write: &ServiceWrite) -> Result<Reply, Refusal> {
+    fn apply_service_write(&mut self, write: &ServiceWrite) -> Result<ApplyReply, ApplyError> {
         let ServiceWrite { change, volumes, contents, routing, after, at_ms } = write;
         // Without other objects there is nothing to undo after a refusal, which saves a copy of the state.
-        let is_alone = volumes.is_empty() && contents.is_empty();
+        let is_standalone = volumes.is_empty() && contents.is_empty();
         match (after, routing, change) {
             (Some(after), Some(routing), _) => {
-                self.queue_routed(volumes, change, after, routing, *at_ms)
+                self.queue_with_routes(volumes, change, after, routing, *at_ms)
             }
             (Some(after), None, _) => self.queue_change(change, volumes, after, *at_ms),
             (None, Some(routing), _) => {
-                self.write_routed(volumes, contents, change, routing, *at_ms)
+                self.write_with_routes(volumes, contents, change, routing, *at_ms)
             }
-            (None, None, ServiceChange::Create { id, spec }) if is_alone => {
+            (None, None, ServiceChange::Create { id, spec }) if is_standalone => {
                 self.create_service(*id, spec, *at_ms)
             }
-            (None, None, ServiceChange::Update { id, version, spec, give_up }) if is_alone => {
+            (None, None, ServiceChange::Update { id, version, spec, give_up }) if is_standalone => {
                 self.update_service(*id, *version, spec, *at_ms, give_up)
             }
-            (None, None, _) => self.write_with_needs(volumes, contents, change, *at_ms),
+            (None, None, _) => self.write_with_resources(volumes, contents, change, *at_ms),
         }
     }
 
-    fn bootstrap(&mut self, cluster: &Cluster) -> Result<Reply, Refusal> {
+    fn bootstrap(&mut self, cluster: &Cluster) -> Result<ApplyReply, ApplyError> {
         if self.state.cluster().is_some() {
-            return Err(Refusal::AlreadyBootstrapped);
+            return Err(ApplyError::AlreadyBootstrapped);
         }
         let mut cluster = cluster.clone();
         cluster.version = self.index;
         self.state.tables.cluster = Some(Arc::new(cluster));
         self.state.derive_roles();
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    fn edit_cluster(&mut self, edit: impl FnOnce(&mut Cluster)) -> Result<Reply, Refusal> {
-        let cluster = self.state.tables.cluster.as_mut().ok_or(Refusal::NotBootstrapped)?;
+    fn edit_cluster(&mut self, edit: impl FnOnce(&mut Cluster)) -> Result<ApplyReply, ApplyError> {
+        let cluster = self.state.tables.cluster.as_mut().ok_or(ApplyError::NotBootstrapped)?;
         let cluster = Arc::make_mut(cluster);
         edit(cluster);
         cluster.version = self.index;
         self.state.derive_roles();
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    fn update_cluster(&mut self, version: u64, strategy: Strategy) -> Result<Reply, Refusal> {
-        self.same_cluster(version)?;
+    fn update_cluster(
+        &mut self,
+        version: u64,
+        strategy: PlacementStrategy,
+    ) -> Result<ApplyReply, ApplyError> {
+        self.check_cluster_version(version)?;
         self.edit_cluster(|cluster| cluster.strategy = strategy)
     }
 
-    /// Writes a task and everything that follows from the write: the endpoints' version, the
-    /// withdrawal stamp, the end of tasks nobody wants to remember.
+    /// Stores a task and applies the side effects: bumps the endpoints version, records the index at which the task
+    /// left load balancing, and deletes a finished task that is marked for removal.
     fn write_task(&mut self, mut task: Task) {
-        let (served, was_up) =
-            self.state.task(task.id).map_or((false, false), |task| (task.serves(), task.is_up()));
+        let (was_serving, was_up) = self
+            .state
+            .task(task.id)
+            .map_or((false, false), |task| (task.is_serving(), task.is_up()));
         task.version = self.index;
-        if served != task.serves() && self.is_balanced(&task) {
+        if was_serving != task.is_serving() && self.is_load_balanced(&task) {
             self.state.tables.endpoints_version = self.index;
-            if served && !task.status.state.is_terminal() {
+            if was_serving && !task.status.state.is_terminal() {
                 task.withdrawn = self.index;
             }
         } else if was_up != task.is_up() && self.has_address(&task) {
-            // Tasks of a group look for each other before they take connections.
-            self.names_changed();
+            // Peer tasks discover each other by name before they accept connections.
+            self.mark_dns_changed();
         }
         if task.status.state.is_terminal() {
-            self.dismiss_task(&task);
-            self.take_parts(&task, task.status.at_ms);
+            self.release_task_addresses(&task);
+            self.detach_parts(&task, task.status.at_ms);
         }
         let (id, service) = (task.id, task.service);
-        let over = task.desired == Desired::Remove
+        let is_deletable = task.desired == DesiredState::Remove
             && (task.status.state.is_terminal() || task.node.is_none());
         self.state.put_task(task);
-        if over {
-            self.forget_task(id, service);
+        if is_deletable {
+            self.purge_task(id, service);
         }
     }
 
-    fn forget_task(&mut self, id: TaskId, service: ServiceId) {
+    fn purge_task(&mut self, id: TaskId, service: ServiceId) {
         self.state.remove_task(id);
         let removed = self.state.service(service).is_some_and(|service| service.removed);
         if removed && self.state.tasks_of_service(service).next().is_none() {
             self.state.remove_service(service);
-            self.dismiss_service(service);
+            self.release_service_addresses(service);
         }
     }
 
-    /// A task of the node is an endpoint, or is one as soon as the node is ready. Workers receive
-    /// endpoints that changed, all of them: nodes that come and go without any must cost nothing.
-    fn is_backend(&self, node: NodeId) -> bool {
-        self.state.tasks_of_node_in(node, |service| self.publishes(service)).any(Task::serves)
+    /// Returns whether a task on the node is an endpoint, or will be one once the node is ready. Endpoint changes are
+    /// sent to all workers, so nodes without endpoints must not cause one when they come or go.
+    fn has_backends(&self, node: NodeId) -> bool {
+        self.state
+            .tasks_of_node_filtered(node, |service| self.is_exposed(service))
+            .any(Task::is_serving)
     }
 
-    fn publishes(&self, service: ServiceId) -> bool {
+    fn is_exposed(&self, service: ServiceId) -> bool {
         self.state.service(service).is_some_and(Service::is_exposed)
     }
 
-    fn lose_task(&mut self, id: TaskId, at_ms: u64, why: &str) {
+    fn mark_task_lost(&mut self, id: TaskId, at_ms: u64, reason: &str) {
         let Some(task) = self.state.task(id) else { return };
         if task.status.state.is_terminal() {
             return;
@@ -283,37 +294,40 @@ impl Step<'_> {
         let before = task.status.state;
         task.status = TaskStatus {
             started_at_ms: task.status.started_at_ms,
-            details: Sparse::new(Details { error: Some(why.into()), ..Details::default() }),
-            ..TaskStatus::new(Observed::Lost, at_ms)
+            details: Sparse::new(StatusDetails {
+                error: Some(reason.into()),
+                ..StatusDetails::default()
+            }),
+            ..TaskStatus::new(ObservedState::Lost, at_ms)
         };
         self.record_lost(&task);
-        self.note_data(&task, before);
+        self.mark_parts_written(&task, before);
         self.write_task(task);
     }
 
-    fn record_status(&mut self, reports: &[(NodeId, StatusReport)]) -> Reply {
-        let mut taken = 0;
+    fn record_status(&mut self, reports: &[(NodeId, StatusReport)]) -> ApplyReply {
+        let mut accepted = 0;
         for (node, report) in reports {
             let Some(task) = self.state.task(report.task) else { continue };
             if task.node != Some(*node) {
                 continue;
             }
             let state = task.status.state;
-            // A running task may change whether connections come to it, and any task that has not
-            // ended what it says of its state.
-            let news = state == report.state
+            // Updates within the same state: a running task may change its readiness, and any non-terminal task may
+            // change its message.
+            let is_newer = state == report.state
                 && !state.is_terminal()
                 && report.readiness > task.status.readiness;
-            if news {
+            if is_newer {
                 let mut task = task.clone();
-                task.status.ready = report.ready && state == Observed::Running;
+                task.status.ready = report.ready && state == ObservedState::Running;
                 task.status.readiness = report.readiness;
                 task.status.details.edit(|details| {
                     details.set_message(report.message.clone(), report.conditions.clone())
                 });
-                self.record_report(&task, report.at_ms);
+                self.record_report_event(&task, report.at_ms);
                 self.write_task(task);
-                taken += 1;
+                accepted += 1;
                 continue;
             }
             if !state.can_advance_to(report.state) && !is(Mutant::StatusGoesBack) {
@@ -321,7 +335,7 @@ impl Step<'_> {
             }
             let mut task = task.clone();
             let started_at_ms = match report.state {
-                Observed::Running => report.at_ms,
+                ObservedState::Running => report.at_ms,
                 _ => task.status.started_at_ms,
             };
             let clock_skew = if is(Mutant::ImpureApply) { clock_skew() } else { 0 };
@@ -330,25 +344,28 @@ impl Step<'_> {
                 at_ms: report.at_ms + clock_skew,
                 oom: report.oom,
                 started_at_ms,
-                ready: report.ready && report.state == Observed::Running,
+                ready: report.ready && report.state == ObservedState::Running,
                 readiness: report.readiness,
-                details: Sparse::new(Details {
+                details: Sparse::new(StatusDetails {
                     message: report.message.clone(),
                     error: report.error.clone(),
                     exit_code: report.exit_code,
                     conditions: report.conditions.clone(),
                 }),
             };
-            self.record_report(&task, report.at_ms);
-            self.note_data(&task, state);
+            self.record_report_event(&task, report.at_ms);
+            self.mark_parts_written(&task, state);
             self.write_task(task);
-            taken += 1;
+            accepted += 1;
         }
-        Reply::Counted { taken, refused: count(reports.len()).saturating_sub(taken) }
+        ApplyReply::Counted {
+            taken: accepted,
+            refused: saturating_u32(reports.len()).saturating_sub(accepted),
+        }
     }
 }
 
-fn count(length: usize) -> u32 {
+fn saturating_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 

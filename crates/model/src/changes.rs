@@ -1,50 +1,51 @@
-//! What differs between two views of the state.
+//! Computes the difference between two snapshots of the state.
 //!
-//! Loops keep the view they last looked at and compare: nothing is lost when a wake-up is, and the
-//! cost follows what changed, because unchanged parts of the tables are shared and skipped.
+//! Each control loop keeps the last snapshot that it processed and compares it with the current snapshot, so a lost
+//! wake-up loses no change. The cost is proportional to the changes, because unchanged parts of the tables are shared
+//! and skipped.
 
 use imbl::ordmap::DiffItem;
 
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::state::{Difference, State};
-use crate::task::{Desired, Task};
+use crate::state::{EntryDiff, State};
+use crate::task::{DesiredState, Task};
 
 /// Objects that were added, changed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct StateDiff {
     pub cluster: bool,
     pub endpoints: bool,
-    /// What nodes must know of certificates.
+    /// Whether the trust settings that nodes need have changed.
     pub trust: bool,
-    /// Credentials for registries.
+    /// Whether registry credentials have changed.
     pub logins: bool,
-    /// Volumes of which data came, went or moved.
+    /// The volumes whose data was created, removed or moved.
     pub volumes: Vec<String>,
-    /// Nodes have other copies to throw away.
+    /// Whether the set of copies that nodes must delete has changed.
     pub discards: bool,
     pub nodes: Vec<NodeId>,
     pub services: Vec<ServiceId>,
-    /// Includes those that a restore has begun or ceased to withhold from clients.
+    /// The changed tasks, including tasks that a restore has started or stopped withholding from clients.
     pub tasks: Vec<TaskChange>,
 }
 
-/// A task that was added, changed or removed; the node is the one it has or had.
+/// A task that was added, changed or removed. `node` is its current or last node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskChange {
     pub task: TaskId,
     pub service: ServiceId,
     pub node: Option<NodeId>,
-    /// Its worker may need a new assignment: more changed than what the worker itself reported.
+    /// Whether the worker may need a new assignment, because more than its own reported status changed.
     pub assignment: bool,
 }
 
 impl State {
-    /// What changed since an earlier view of the same cluster.
-    pub fn changes(&self, since: &State) -> Changes {
+    /// Returns the changes since an earlier snapshot of the same cluster.
+    pub fn changes(&self, since: &State) -> StateDiff {
         let (old, new) = (&since.tables, &self.tables);
-        let volumes = self.volumes_moved_since(since);
+        let volumes = self.volumes_changed_since(since);
         let mut tasks: Vec<TaskChange> = old.tasks.diff(&new.tasks).map(task_change).collect();
-        let mut withheld = self.withholding_changes(since, &volumes);
+        let mut withheld = self.restore_gate_changes(since, &volumes);
         let endpoints = old.endpoints_version != new.endpoints_version || !withheld.is_empty();
         withheld.retain(|id| tasks.iter().all(|change| change.task != *id));
         tasks.extend(withheld.into_iter().filter_map(|id| self.task(id)).map(|task| TaskChange {
@@ -53,15 +54,15 @@ impl State {
             node: task.node,
             assignment: false,
         }));
-        Changes {
+        StateDiff {
             cluster: old.cluster != new.cluster,
             endpoints,
             trust: trust_version(old) != trust_version(new),
             logins: logins_version(old) != logins_version(new),
             volumes,
-            discards: !self.has_discards_of(since),
-            nodes: old.nodes.diff(&new.nodes).map(|item| *key(&item)).collect(),
-            services: old.services.diff(&new.services).map(|item| *key(&item)).collect(),
+            discards: !self.has_same_discards(since),
+            nodes: old.nodes.diff(&new.nodes).map(|item| *diff_key(&item)).collect(),
+            services: old.services.diff(&new.services).map(|item| *diff_key(&item)).collect(),
             tasks,
         }
     }
@@ -71,28 +72,29 @@ fn trust_version(tables: &crate::state::Tables) -> u64 {
     tables.security.as_ref().map_or(0, |security| security.trust_version)
 }
 
-/// Changes with every login that is added, changed or removed.
+/// Returns a fingerprint that changes whenever a login is added, changed or removed.
 fn logins_version(tables: &crate::state::Tables) -> (usize, u64) {
     let logins = tables.logins.values();
     logins.fold((0, 0), |(count, last), login| (count + 1, last.max(login.version)))
 }
 
-fn key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
+fn diff_key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
     match item {
         DiffItem::Add(key, _) | DiffItem::Remove(key, _) => key,
         DiffItem::Update { new: (key, _), .. } => key,
     }
 }
 
-fn task_change(difference: Difference<'_, Task>) -> TaskChange {
+fn task_change(difference: EntryDiff<'_, Task>) -> TaskChange {
     let (task, assignment) = match difference {
-        Difference::Added(task) | Difference::Removed(task) => (task, true),
-        Difference::Changed { old, new } => (new, told(old) != told(new)),
+        EntryDiff::Added(task) | EntryDiff::Removed(task) => (task, true),
+        EntryDiff::Changed { old, new } => (new, assignment_fields(old) != assignment_fields(new)),
     };
     TaskChange { task: task.id, service: task.service, node: task.node, assignment }
 }
 
-/// What a worker receives of a task. A task that is over for the managers is sent as ended.
-fn told(task: &Task) -> (Option<NodeId>, Desired, u64, bool) {
+/// Returns the fields of a task that its worker receives. A task that managers consider terminated is sent as
+/// terminated.
+fn assignment_fields(task: &Task) -> (Option<NodeId>, DesiredState, u64, bool) {
     (task.node, task.desired, task.withdrawn, task.status.state.is_terminal())
 }

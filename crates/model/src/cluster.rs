@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId};
-use crate::spec::Strategy;
-use crate::validate::Invalid;
+use crate::spec::PlacementStrategy;
+use crate::validate::ValidationError;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -21,87 +21,89 @@ pub struct Cluster {
     pub ca_key: Secret,
     pub worker_token: Secret,
     pub manager_token: Secret,
-    /// How often a worker speaks, milliseconds.
+    /// Interval between a worker's heartbeats, in milliseconds.
     pub heartbeat_period_ms: u64,
-    /// How long a silent worker is believed alive, milliseconds.
+    /// Time without a heartbeat for which a worker is still considered alive, in milliseconds.
     pub lease_ms: u64,
-    /// Members of the Raft group and where they listen.
-    pub managers: BTreeMap<NodeId, Manager>,
-    /// Written by users.
-    pub strategy: Strategy,
-    /// Written by users.
-    pub upkeep: Upkeep,
+    /// The members of the Raft group and their addresses.
+    pub managers: BTreeMap<NodeId, ManagerMember>,
+    /// The default placement strategy. Set by users.
+    pub strategy: PlacementStrategy,
+    /// The managers' maintenance settings. Set by users.
+    pub upkeep: MaintenanceSettings,
 }
 
-/// What managers do by themselves for their own group.
+/// Settings for the automatic maintenance of the managers' Raft group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Upkeep {
-    /// A voter that is unreachable for so long is replaced by a spare, milliseconds; 0: never.
+pub struct MaintenanceSettings {
+    /// Time after which an unreachable voter is replaced by a spare manager, in milliseconds. 0 disables replacement.
     pub replace_dead_after_ms: u64,
-    /// How often every manager writes a snapshot beside its data, milliseconds; 0: never.
+    /// Interval at which each manager writes a snapshot next to its data, in milliseconds. 0 disables these snapshots.
     pub snapshot_every_ms: u64,
-    /// How many of them each keeps.
+    /// Number of these snapshots that each manager keeps.
     pub snapshot_keep: u32,
 }
 
-/// Shortest silence after which a manager may be replaced: well beyond any restart.
-pub const REPLACE_DEAD_AFTER_MIN_MS: u64 = 10_000;
-pub const SNAPSHOT_EVERY_MIN_MS: u64 = 1_000;
-pub const SNAPSHOT_KEEP_MAX: u32 = 1_000;
-/// No setting is longer than a year.
-const LONGEST_MS: u64 = 366 * 24 * 3600 * 1000;
+/// Minimum time for which a manager must be unreachable before it is replaced. This is well above the duration of a
+/// restart.
+pub const MIN_REPLACE_DEAD_AFTER_MS: u64 = 10_000;
+pub const MIN_SNAPSHOT_INTERVAL_MS: u64 = 1_000;
+pub const MAX_SNAPSHOTS_KEPT: u32 = 1_000;
+/// Maximum value of every duration setting: one year.
+const MAX_DURATION_MS: u64 = 366 * 24 * 3600 * 1000;
 
 impl Cluster {
     /// Refuses a lease that would expire after a single late heartbeat.
-    pub fn check_lease(&self, lease_ms: u64) -> Result<(), Invalid> {
+    pub fn check_lease(&self, lease_ms: u64) -> Result<(), ValidationError> {
         let min_ms = self.heartbeat_period_ms.saturating_mul(2);
-        if (min_ms..=LONGEST_MS).contains(&lease_ms) {
+        if (min_ms..=MAX_DURATION_MS).contains(&lease_ms) {
             return Ok(());
         }
         let problem = format!("use {min_ms}ms (twice the heartbeat period) up to a year");
-        Err(Invalid { field: "lease".into(), problem })
+        Err(ValidationError { field: "lease".into(), problem })
     }
 }
 
-impl Upkeep {
-    /// Refuses settings that cannot be meant; names the field and its bounds.
-    pub fn check(&self) -> Result<(), Invalid> {
+impl MaintenanceSettings {
+    /// Checks that all settings are in range. The error names the field and its bounds.
+    pub fn check(&self) -> Result<(), ValidationError> {
         let refuse = |field: &str, problem: &str| {
-            Err(Invalid { field: field.into(), problem: problem.into() })
+            Err(ValidationError { field: field.into(), problem: problem.into() })
         };
-        let within = |ms: u64, least: u64| ms == 0 || (least..=LONGEST_MS).contains(&ms);
-        if !within(self.replace_dead_after_ms, REPLACE_DEAD_AFTER_MIN_MS) {
+        let is_valid = |ms: u64, min_ms: u64| ms == 0 || (min_ms..=MAX_DURATION_MS).contains(&ms);
+        if !is_valid(self.replace_dead_after_ms, MIN_REPLACE_DEAD_AFTER_MS) {
             return refuse("replace_dead_managers_after", "use 10s up to a year, or off");
         }
-        if !within(self.snapshot_every_ms, SNAPSHOT_EVERY_MIN_MS) {
+        if !is_valid(self.snapshot_every_ms, MIN_SNAPSHOT_INTERVAL_MS) {
             return refuse("snapshot_every", "use 1s up to a year, or off");
         }
-        if self.snapshot_every_ms > 0 && !(1..=SNAPSHOT_KEEP_MAX).contains(&self.snapshot_keep) {
+        if self.snapshot_every_ms > 0 && !(1..=MAX_SNAPSHOTS_KEPT).contains(&self.snapshot_keep) {
             return refuse("snapshot_keep", "use 1 to 1000");
         }
         Ok(())
     }
 }
 
+/// A member of the managers' Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Manager {
+pub struct ManagerMember {
     pub name: String,
-    /// `ip:port` at which clients, workers and other managers reach it.
+    /// The `ip:port` at which clients, workers and other managers reach this manager.
     pub address: String,
     pub joined_at_ms: u64,
 }
 
-impl Manager {
-    /// Whether it listens at this IP address.
-    pub fn is_at(&self, ip: &str) -> bool {
+impl ManagerMember {
+    /// Returns whether the manager listens on this IP address.
+    pub fn has_ip(&self, ip: &str) -> bool {
         let own = self.address.parse::<SocketAddr>().map(|address| address.ip());
         own.is_ok_and(|own| ip.parse::<IpAddr>() == Ok(own))
     }
 }
 
-/// Text that must not be printed.
+/// A sensitive string, which is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(String);
 
@@ -110,7 +112,7 @@ impl Secret {
         Self(text)
     }
 
-    /// The text itself; the caller is responsible for where it goes.
+    /// Returns the plain text. The caller must not leak it.
     pub fn expose(&self) -> &str {
         &self.0
     }

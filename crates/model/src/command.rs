@@ -1,8 +1,7 @@
 //! Commands: the entries of the Raft log.
 //!
-//! Commands are compact: a plan that fills 10,000 slots of one service names the service once and
-//! spends a few bytes a task. Times are cluster time in milliseconds since 1970, chosen by the
-//! proposer; ids are minted by the proposer.
+//! Commands are compact: a plan that fills 10,000 slots of one service names the service once and needs a few bytes per
+//! task. The proposer chooses all ids and times. Times are cluster time, in milliseconds since 1970.
 
 mod envelope;
 mod plan;
@@ -15,70 +14,70 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, Manager, Secret, Upkeep};
+use crate::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
 use crate::event::Event;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
 use crate::monitoring::MonitoringChange;
-use crate::network::{NetworkSpec, Range};
+use crate::network::{AddressRange, NetworkSpec};
 use crate::node::{NodeDescription, NodeSpec};
-use crate::registry::Credentials;
-use crate::secrets::{Content, FileKind};
-use crate::security::Secure;
-use crate::spec::Strategy;
-use crate::task::{Conditions, Observed};
+use crate::registry::LoginCredentials;
+use crate::secrets::{FileContent, FileKind};
+use crate::security::SecurityCommand;
+use crate::spec::PlacementStrategy;
+use crate::task::{ObservedState, StatusConditions};
 use crate::user::UserChange;
 use crate::volume::change::DataChange;
-use crate::volume::moving::{Copied, Source};
+use crate::volume::transfer::{ImportLocation, TransferReport};
 use crate::volume::{PartCopy, PartName, VolumeSpec};
 
 pub use envelope::Envelope;
-pub use plan::{Change, NewTask, WRITTEN_BY_THIS_PLAN};
-pub use reply::{Refusal, Reply};
+pub use plan::{NewTask, PlanStep, WRITTEN_BY_THIS_PLAN};
+pub use reply::{ApplyError, ApplyReply};
 pub use service::{NewContent, NewVolume, ServiceChange, ServiceWrite};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Command {
-    /// First entry of a cluster's life; refused when a cluster exists.
+    /// Creates the cluster. Refused if a cluster already exists.
     Bootstrap(Box<Cluster>),
-    /// Does nothing else than raise the cluster's version to that of its envelope. The leader proposes it once every manager
-    /// has reported that version.
+    /// Only raises the cluster's version to that of its envelope. The leader proposes this once every manager has
+    /// reported that version.
     RaiseVersion,
     WriteService(Box<ServiceWrite>),
     RemoveService {
         id: ServiceId,
         at_ms: u64,
-        /// The one the user read, if it is to be compared.
+        /// The version that the user read. `None` skips the version check.
         version: Option<u64>,
     },
-    /// Makes an older revision the service's again.
+    /// Rolls a service back to an older revision.
     RollBackService {
         id: ServiceId,
         version: u64,
-        /// None: the one before.
+        /// The target revision. `None` selects the previous revision.
         to: Option<u32>,
         at_ms: u64,
     },
-    /// A user's word on a rollout.
+    /// Pauses, resumes or promotes a rollout at a user's request.
     SteerRollout {
         id: ServiceId,
-        steer: Steer,
+        steer: RolloutAction,
         at_ms: u64,
     },
-    /// `version` is the one the user read.
+    /// Sets the placement strategy. `version` is the version of the cluster object that the user read.
     UpdateCluster {
         version: u64,
-        strategy: Strategy,
+        strategy: PlacementStrategy,
     },
-    /// A worker was given a certificate.
+    /// Registers a worker that was issued a certificate.
     RegisterNode {
         id: NodeId,
         name: String,
         at_ms: u64,
     },
-    /// A worker said hello.
+    /// Marks a node as ready after its worker connected and sent its hello message.
     NodeReady {
         id: NodeId,
         description: Box<NodeDescription>,
@@ -90,7 +89,7 @@ pub enum Command {
         spec: NodeSpec,
         at_ms: u64,
     },
-    /// Refused for a ready node unless forced.
+    /// Removes a node. Refused for a ready node unless forced.
     RemoveNode {
         id: NodeId,
         force: bool,
@@ -98,78 +97,79 @@ pub enum Command {
     },
     PutManager {
         id: NodeId,
-        manager: Manager,
+        manager: ManagerMember,
     },
     RemoveManager {
         id: NodeId,
     },
     SetWorkerToken(Secret),
     SetManagerToken(Secret),
-    /// What a planner proposes. Every change is re-checked by itself; stale ones are refused and
-    /// counted, the others applied.
+    /// Applies a planner's proposal. Each step is checked individually: stale steps are refused and counted, and all
+    /// other steps are applied.
     Plan {
         at_ms: u64,
-        changes: Vec<Change>,
+        changes: Vec<PlanStep>,
     },
-    /// What agents report.
+    /// Records the task statuses that workers reported.
     RecordStatus {
         reports: Vec<(NodeId, StatusReport)>,
     },
-    /// What managers do for their own group. `version` is the one the user read.
+    /// Sets the managers' maintenance settings. `version` is the version of the cluster object that the user read.
     UpdateUpkeep {
         version: u64,
-        upkeep: Upkeep,
+        upkeep: MaintenanceSettings,
     },
-    /// The group begins anew with one manager, which took the state over from a survivor or a
-    /// snapshot. `version` is the cluster object's as it was taken over: applied once.
+    /// Restarts the Raft group with a single manager, which recovered the state from a surviving manager or a snapshot.
+    /// `version` is the recovered version of the cluster object, so the command applies only once.
     Recover {
         version: u64,
         id: NodeId,
-        manager: Manager,
+        manager: ManagerMember,
     },
-    /// Certificates and locks.
-    Secure(Secure),
-    /// Stores credentials for a registry or a part of it; none removes them.
+    /// Changes certificate settings, the CA, or the keys that encrypt the managers' data.
+    Secure(SecurityCommand),
+    /// Stores credentials for a registry or a path within it. `None` removes them.
     SetLogin {
         scope: String,
-        credentials: Option<Credentials>,
+        credentials: Option<LoginCredentials>,
         at_ms: u64,
     },
-    /// The first one also says what the ranges of all networks are cut from.
+    /// Creates a network. The first network also sets `pool`, from which the ranges of all networks are allocated.
     CreateNetwork {
         id: NetworkId,
         spec: NetworkSpec,
-        pool: Range,
+        pool: AddressRange,
         at_ms: u64,
     },
-    /// Refused while a service is in it.
+    /// Removes a network. Refused while a service is attached to it.
     RemoveNetwork {
         id: NetworkId,
     },
-    /// More addresses for a network whose users choose them.
+    /// Adds subnets to a network with user-defined subnets.
     ExtendNetwork {
         id: NetworkId,
-        subnets: Vec<Range>,
+        subnets: Vec<AddressRange>,
     },
+    /// Creates a secret or config.
     CreateFile {
         kind: FileKind,
         name: String,
         labels: BTreeMap<String, String>,
-        /// It has placeholders.
+        /// Whether the content is a template with placeholders.
         template: bool,
-        content: Content,
+        content: FileContent,
         at_ms: u64,
     },
-    /// Stores the next version.
+    /// Stores a new version of a secret or config.
     UpdateFile {
         kind: FileKind,
         name: String,
-        content: Content,
-        /// Services that follow the file get it now.
+        content: FileContent,
+        /// Whether to update the services that are not pinned to a version now.
         roll: bool,
         at_ms: u64,
     },
-    /// Refused while a service uses it.
+    /// Removes a secret or config. Refused while a service uses it.
     RemoveFile {
         kind: FileKind,
         name: String,
@@ -177,26 +177,26 @@ pub enum Command {
     CreateVolume {
         name: String,
         spec: VolumeSpec,
-        /// Brought in as its first part.
-        from: Option<(Source, u64)>,
+        /// Existing data to import as the first part, and the ticket of that transfer.
+        from: Option<(ImportLocation, u64)>,
         at_ms: u64,
     },
     UpdateVolume {
         name: String,
         spec: VolumeSpec,
     },
-    /// With all data. Refused while a service uses it.
+    /// Removes a volume and all its data. Refused while a service uses it.
     RemoveVolume {
         name: String,
         at_ms: u64,
     },
-    /// The next task begins anew. Refused while a task has the part.
+    /// Deletes a part's data, so that the next task starts with an empty part. Refused while a task uses the part.
     ResetPart {
         volume: String,
         part: PartName,
         at_ms: u64,
     },
-    /// To another node, or no longer.
+    /// Moves a part to the node `to`. `None` cancels the current move.
     MovePart {
         volume: String,
         part: PartName,
@@ -204,39 +204,40 @@ pub enum Command {
         ticket: u64,
         at_ms: u64,
     },
-    /// Destroys a version of a secret or config: no rollback brings it back.
+    /// Destroys a version of a secret or config. A rollback cannot restore it.
     RemoveVersion {
         kind: FileKind,
         name: String,
         version: u32,
         force: bool,
     },
-    /// What a worker did for volumes.
+    /// Records the transfers that a worker has copied and the copies that it has deleted.
     RecordVolumes {
         node: NodeId,
-        copied: Vec<Copied>,
+        copied: Vec<TransferReport>,
         discarded: Vec<PartCopy>,
         at_ms: u64,
     },
-    /// Who administers the cluster with a certificate of their own.
+    /// Changes the users, who administer the cluster with their own certificates.
     ChangeUsers(UserChange),
-    /// Takes changes out of the queue, each by its service's name and its version. Those that are gone count as refused.
+    /// Removes queued changes, each identified by its service name and version. Changes that no longer exist count as
+    /// refused.
     WithdrawChanges {
         changes: Vec<(String, u64)>,
     },
     ChangeIngress(IngressChange),
     ChangeCertificates(CertificateChange),
-    /// Second copies, snapshots, backups and restores of volumes.
+    /// Changes the second copies, snapshots, backups or restores of volumes.
     ChangeData {
         change: DataChange,
         at_ms: u64,
     },
-    /// Alerts, the token for metrics, log targets.
+    /// Changes alerts, the metrics token or log targets.
     ChangeMonitoring {
         change: MonitoringChange,
         at_ms: u64,
     },
-    /// What managers saw and no command tells: who leads, what waits, who opened a shell.
+    /// Records events that no other command implies, such as leader changes, pending tasks and exec sessions.
     RecordEvents {
         events: Vec<Event>,
         at_ms: u64,
@@ -248,43 +249,46 @@ pub enum Command {
         labels: BTreeMap<String, String>,
         at_ms: u64,
     },
-    /// Sets how long a silent worker counts as alive. `version` is that of the cluster object as the user read it.
+    /// Sets how long a worker counts as alive without a heartbeat. `version` is the version of the cluster object that
+    /// the user read.
     SetLease {
         version: u64,
         lease_ms: u64,
     },
 }
 
-/// What users say to a rollout.
+/// An action that a user applies to a running rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Steer {
+pub enum RolloutAction {
     Pause,
     Resume,
-    /// The canaries are good.
+    /// Accepts the canaries and continues the rollout.
     Promote,
 }
 
-/// What an agent says of one task. Merged monotonically, so it may come twice or late.
+/// A worker's report of one task's status. Reports are merged monotonically, so duplicates and late reports are
+/// harmless.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusReport {
     pub task: TaskId,
-    pub state: Observed,
+    pub state: ObservedState,
     pub at_ms: u64,
     pub message: Option<Arc<str>>,
     pub error: Option<Arc<str>>,
     pub exit_code: Option<i32>,
     pub oom: bool,
-    /// Of a running task: connections may come.
+    /// Whether a running task is ready for connections.
     pub ready: bool,
-    /// Counts changes of `ready` and of the message within a state, over starts of the worker too.
+    /// Sequence number of the changes to `ready` and `message` within one state. It keeps increasing across worker
+    /// restarts.
     pub readiness: u64,
     #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
-    pub conditions: Conditions,
+    pub conditions: StatusConditions,
 }
 
 impl StatusReport {
-    /// A state, nothing else said.
-    pub fn new(task: TaskId, state: Observed, at_ms: u64) -> Self {
+    /// Creates a report that contains only a state.
+    pub fn new(task: TaskId, state: ObservedState, at_ms: u64) -> Self {
         Self {
             task,
             state,
@@ -293,9 +297,9 @@ impl StatusReport {
             error: None,
             exit_code: None,
             oom: false,
-            ready: state == Observed::Running,
+            ready: state == ObservedState::Running,
             readiness: 0,
-            conditions: Conditions::NONE,
+            conditions: StatusConditions::NONE,
         }
     }
 }

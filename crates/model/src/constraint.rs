@@ -1,8 +1,8 @@
 //! Placement constraints: conditions on nodes, a superset of Swarm's grammar.
 //!
-//! `KEY==VALUE`, `KEY!=VALUE`, `KEY<VALUE` and the other orders, `KEY in (A, B)`, `KEY !in (A, B)`,
-//! `KEY exists`, `KEY !exists`. Here are the types and their meaning, in `parse` their text, in
-//! `order` what is less than what.
+//! The forms are `KEY==VALUE`, `KEY!=VALUE`, `KEY<VALUE` and the other comparisons, `KEY in (A, B)`, `KEY !in (A, B)`,
+//! `KEY exists` and `KEY !exists`. This module defines the types and evaluates them, `parse` defines the syntax, and
+//! `order` compares values.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -16,39 +16,39 @@ use crate::node::Node;
 mod order;
 mod parse;
 
-pub use parse::{CHARACTERS_MAX, ParseConstraintError, VALUES_MAX};
+pub use parse::{MAX_CONSTRAINT_CHARS, MAX_LIST_VALUES, ParseConstraintError};
 
 /// One condition a node must meet. All of a task's constraints must hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Constraint {
-    pub key: Key,
-    pub rule: Rule,
+    pub key: ConstraintKey,
+    pub rule: ConstraintRule,
 }
 
-/// What of a node is looked at. A label that a node lacks reads as the empty string.
+/// The node attribute that a constraint tests. A missing label reads as the empty string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Key {
+pub enum ConstraintKey {
     NodeId,
     NodeHostname,
     NodeIp,
     /// `node.role` as it is parsed, and as 0.1.0 and 0.2.0 stored it: every node that runs tasks is a worker. Managers
-    /// store [`Key::MachineRole`] in its place.
+    /// store [`ConstraintKey::MachineRole`] instead.
     NodeRole,
     PlatformOs,
     PlatformArch,
-    /// Set by operators.
+    /// A label that operators set on the node.
     NodeLabel(String),
-    /// Set by the worker's own command line.
+    /// A label from the worker's command line.
     EngineLabel(String),
-    /// `node.role` as Swarm has it: `manager` where a manager runs on the same machine, else `worker`.
+    /// `node.role` as in Swarm: `manager` if a manager runs on the same host, otherwise `worker`.
     MachineRole,
 }
 
-/// What is asked of the value. Equality ignores case, as in Swarm; the orders hold only between two
-/// numbers or two versions.
+/// The test that is applied to the attribute. Equality ignores case, as in Swarm. Ordering comparisons match only
+/// between two numbers or two versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rule {
+pub enum ConstraintRule {
     Equal(String),
     NotEqual(String),
     Less(String),
@@ -57,114 +57,116 @@ pub enum Rule {
     AtLeast(String),
     In(Vec<String>),
     NotIn(Vec<String>),
-    /// The label is there, or the value is not empty.
+    /// The label exists, or the attribute is not empty.
     Exists,
     NotExists,
 }
 
 impl Constraint {
-    /// Whether a node meets the constraint.
-    pub fn holds(&self, node: &Node) -> bool {
-        let is = |wanted: &String| self.key.equals(node, wanted);
-        let ordered = |wanted: &str, good: fn(Ordering) -> bool| {
-            order::compare(&self.key.value(node), wanted).is_some_and(good)
+    /// Returns whether a node meets the constraint.
+    pub fn matches_node(&self, node: &Node) -> bool {
+        let equals = |expected: &String| self.key.equals(node, expected);
+        let ordered = |expected: &str, accepts: fn(Ordering) -> bool| {
+            order::compare(&self.key.value(node), expected).is_some_and(accepts)
         };
         match &self.rule {
-            Rule::Equal(wanted) => is(wanted),
-            Rule::NotEqual(wanted) => !is(wanted),
-            Rule::Less(wanted) => ordered(wanted, Ordering::is_lt),
-            Rule::AtMost(wanted) => ordered(wanted, Ordering::is_le),
-            Rule::Greater(wanted) => ordered(wanted, Ordering::is_gt),
-            Rule::AtLeast(wanted) => ordered(wanted, Ordering::is_ge),
-            Rule::In(wanted) => wanted.iter().any(is),
-            Rule::NotIn(wanted) => !wanted.iter().any(is),
-            Rule::Exists => self.key.exists(node),
-            Rule::NotExists => !self.key.exists(node),
+            ConstraintRule::Equal(expected) => equals(expected),
+            ConstraintRule::NotEqual(expected) => !equals(expected),
+            ConstraintRule::Less(expected) => ordered(expected, Ordering::is_lt),
+            ConstraintRule::AtMost(expected) => ordered(expected, Ordering::is_le),
+            ConstraintRule::Greater(expected) => ordered(expected, Ordering::is_gt),
+            ConstraintRule::AtLeast(expected) => ordered(expected, Ordering::is_ge),
+            ConstraintRule::In(expected) => expected.iter().any(equals),
+            ConstraintRule::NotIn(expected) => !expected.iter().any(equals),
+            ConstraintRule::Exists => self.key.exists(node),
+            ConstraintRule::NotExists => !self.key.exists(node),
         }
     }
 }
 
 impl Constraint {
-    /// The same with architectures as nodes call them: amd64 and arm64, as images do. Docker's nodes say it
-    /// as the kernel does.
+    /// Returns the constraint with the architecture names that nodes and images use, such as amd64 and arm64. Docker's
+    /// nodes report the kernel's names instead.
     ///
-    /// For specs on their way in. [`Constraint::holds`] must not do it: `apply` asks that, and managers of the
-    /// first release compare it literally.
-    pub fn in_words_of_nodes(&self) -> Self {
-        let mut same = self.clone();
-        if self.key != Key::PlatformArch {
-            return same;
+    /// Call this when a spec is admitted. [`Constraint::matches_node`] must not normalize, because `apply` calls it and
+    /// managers of the first release compare the names literally.
+    pub fn with_normalized_arch(&self) -> Self {
+        let mut normalized = self.clone();
+        if self.key != ConstraintKey::PlatformArch {
+            return normalized;
         }
-        match &mut same.rule {
-            Rule::Equal(value) | Rule::NotEqual(value) => name_architecture(value),
-            Rule::In(values) | Rule::NotIn(values) => values.iter_mut().for_each(name_architecture),
-            Rule::Less(_)
-            | Rule::AtMost(_)
-            | Rule::Greater(_)
-            | Rule::AtLeast(_)
-            | Rule::Exists
-            | Rule::NotExists => {}
+        match &mut normalized.rule {
+            ConstraintRule::Equal(value) | ConstraintRule::NotEqual(value) => normalize_arch(value),
+            ConstraintRule::In(values) | ConstraintRule::NotIn(values) => {
+                values.iter_mut().for_each(normalize_arch)
+            }
+            ConstraintRule::Less(_)
+            | ConstraintRule::AtMost(_)
+            | ConstraintRule::Greater(_)
+            | ConstraintRule::AtLeast(_)
+            | ConstraintRule::Exists
+            | ConstraintRule::NotExists => {}
         }
-        same
+        normalized
     }
 }
 
-fn name_architecture(value: &mut String) {
-    let known = match value.to_ascii_lowercase().as_str() {
+fn normalize_arch(value: &mut String) {
+    let canonical = match value.to_ascii_lowercase().as_str() {
         "x86_64" | "x86-64" | "x64" => "amd64",
         "aarch64" | "armv8" => "arm64",
         "i386" | "i686" | "x86" => "386",
         "armv7l" | "armv7" | "armhf" => "arm",
         _ => return,
     };
-    known.clone_into(value);
+    canonical.clone_into(value);
 }
 
-impl Rule {
-    /// What the user wrote to compare with.
+impl ConstraintRule {
+    /// Returns the operands that the attribute is compared with.
     pub fn values(&self) -> &[String] {
         match self {
-            Rule::Equal(value)
-            | Rule::NotEqual(value)
-            | Rule::Less(value)
-            | Rule::AtMost(value)
-            | Rule::Greater(value)
-            | Rule::AtLeast(value) => std::slice::from_ref(value),
-            Rule::In(values) | Rule::NotIn(values) => values,
-            Rule::Exists | Rule::NotExists => &[],
+            ConstraintRule::Equal(value)
+            | ConstraintRule::NotEqual(value)
+            | ConstraintRule::Less(value)
+            | ConstraintRule::AtMost(value)
+            | ConstraintRule::Greater(value)
+            | ConstraintRule::AtLeast(value) => std::slice::from_ref(value),
+            ConstraintRule::In(values) | ConstraintRule::NotIn(values) => values,
+            ConstraintRule::Exists | ConstraintRule::NotExists => &[],
         }
     }
 }
 
-impl Key {
-    /// What a node has under the key; empty when it lacks the label.
+impl ConstraintKey {
+    /// Returns the node's value for this key, which is empty for a missing label.
     pub fn value<'a>(&self, node: &'a Node) -> Cow<'a, str> {
         let text = match self {
-            Key::NodeId => return Cow::Owned(node.id.to_string()),
-            Key::NodeHostname => &node.name,
-            Key::NodeIp => &node.description.address,
-            Key::MachineRole if node.is_beside_manager => "manager",
-            Key::NodeRole | Key::MachineRole => "worker",
-            Key::PlatformOs => &node.description.os,
-            Key::PlatformArch => &node.description.arch,
-            Key::NodeLabel(name) => label(&node.spec.labels, name),
-            Key::EngineLabel(name) => label(&node.description.labels, name),
+            ConstraintKey::NodeId => return Cow::Owned(node.id.to_string()),
+            ConstraintKey::NodeHostname => &node.name,
+            ConstraintKey::NodeIp => &node.description.address,
+            ConstraintKey::MachineRole if node.is_beside_manager => "manager",
+            ConstraintKey::NodeRole | ConstraintKey::MachineRole => "worker",
+            ConstraintKey::PlatformOs => &node.description.os,
+            ConstraintKey::PlatformArch => &node.description.arch,
+            ConstraintKey::NodeLabel(name) => label(&node.spec.labels, name),
+            ConstraintKey::EngineLabel(name) => label(&node.description.labels, name),
         };
         Cow::Borrowed(text)
     }
 
-    fn equals(&self, node: &Node, wanted: &str) -> bool {
+    fn equals(&self, node: &Node, expected: &str) -> bool {
         match self {
-            Key::NodeIp => ip_matches(&node.description.address, wanted),
-            _ => self.value(node).eq_ignore_ascii_case(wanted),
+            ConstraintKey::NodeIp => ip_matches(&node.description.address, expected),
+            _ => self.value(node).eq_ignore_ascii_case(expected),
         }
     }
 
-    /// The label is there, or the value is not empty.
+    /// Returns whether the label exists, or the attribute is not empty.
     pub fn exists(&self, node: &Node) -> bool {
         match self {
-            Key::NodeLabel(name) => node.spec.labels.contains_key(name),
-            Key::EngineLabel(name) => node.description.labels.contains_key(name),
+            ConstraintKey::NodeLabel(name) => node.spec.labels.contains_key(name),
+            ConstraintKey::EngineLabel(name) => node.description.labels.contains_key(name),
             _ => !self.value(node).is_empty(),
         }
     }
@@ -174,12 +176,12 @@ fn label<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> &'a str {
     labels.get(name).map_or("", String::as_str)
 }
 
-/// An address equals an address or lies in a CIDR block.
-fn ip_matches(address: &str, wanted: &str) -> bool {
+/// Returns whether `address` equals the IP address in `expected`, or lies in its CIDR block.
+fn ip_matches(address: &str, expected: &str) -> bool {
     let Ok(address) = address.parse::<IpAddr>() else { return false };
-    let (network, bits) = match wanted.split_once('/') {
+    let (network, bits) = match expected.split_once('/') {
         Some((network, bits)) => (network, bits.parse::<u32>().ok()),
-        None => (wanted, Some(128)),
+        None => (expected, Some(128)),
     };
     let (Ok(network), Some(bits)) = (network.parse::<IpAddr>(), bits) else { return false };
     match (address, network) {

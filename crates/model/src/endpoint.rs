@@ -1,5 +1,5 @@
-//! Endpoints: which tasks answer on which published port. Computed from the state, so that every
-//! manager hands the same to its workers.
+//! Endpoints: the tasks behind each published port. They are derived from the state, so every manager sends the same
+//! endpoints to its workers.
 
 use std::collections::BTreeSet;
 
@@ -10,33 +10,33 @@ use crate::spec::PortSpec;
 use crate::state::State;
 use crate::task::Task;
 
-/// Where new connections to one service may go.
+/// The ports of one service, and the backends that may receive its new connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceEndpoints {
     pub service: ServiceId,
     pub name: String,
     pub ports: Vec<PortSpec>,
     pub route_ports: BTreeSet<u16>,
-    pub backends: Vec<Backend>,
+    pub backends: Vec<ServiceBackend>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Backend {
+pub struct ServiceBackend {
     pub task: TaskId,
     pub node: NodeId,
     pub address: String,
     pub mesh_port: u16,
 }
 
-/// Whether clients reach a service through the mesh: by a published port or a route.
+/// Returns whether clients reach a service through the mesh, by a published port or a route.
 pub fn is_published(service: &Service) -> bool {
     !service.removed && service.is_exposed()
 }
 
-/// The endpoints of one service; none when it publishes nothing or is gone.
-pub fn of_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
+/// Returns the endpoints of a service, or `None` if it publishes nothing or was removed.
+pub fn for_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
     let service = state.service(id).filter(|service| is_published(service))?;
-    let backends = state.tasks_of_service(id).filter_map(|task| backend(state, task));
+    let backends = state.tasks_of_service(id).filter_map(|task| task_backend(state, task));
     Some(ServiceEndpoints {
         service: id,
         name: service.spec.name.clone(),
@@ -46,33 +46,34 @@ pub fn of_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
     })
 }
 
-/// Whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no better
-/// one. A task that waits for its dump takes none.
-pub fn takes_connections(state: &State, task: &Task) -> bool {
-    takes_connections_unless_restored(state, task) && !state.awaits_restore(task)
+/// Returns whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no
+/// ready task. A task that waits for its dump to be restored accepts no connections.
+pub fn accepts_connections(state: &State, task: &Task) -> bool {
+    accepts_connections_ignoring_restore(state, task) && !state.awaits_restore(task)
 }
 
-/// Like [`takes_connections`], but ignores restores.
-pub fn takes_connections_unless_restored(state: &State, task: &Task) -> bool {
+/// Like [`accepts_connections`], but ignores restores.
+pub fn accepts_connections_ignoring_restore(state: &State, task: &Task) -> bool {
     // Tasks without an address are not announced before they are ready.
-    let is_known = || task.is_up() && state.addresses_of_task(task).next().is_some();
-    task.serves() || is_known() && takes_any(state, task.service)
+    let is_announced = || task.is_up() && state.addresses_of_task(task).next().is_some();
+    task.is_serving() || is_announced() && falls_back_to_unhealthy(state, task.service)
 }
 
-/// Whether connections come to whatever runs of a service: it keeps unhealthy tasks, and has no others.
-pub fn takes_any(state: &State, service: ServiceId) -> bool {
-    let spec = state.service(service).map(|service| &service.spec.task.container.options);
-    spec.is_some_and(|options| options.keep_unhealthy)
-        && !state.tasks_of_service(service).any(Task::serves)
+/// Returns whether any running task of a service may receive connections, because the service keeps unhealthy tasks and
+/// has no ready task.
+pub fn falls_back_to_unhealthy(state: &State, service: ServiceId) -> bool {
+    let options = state.service(service).map(|service| &service.spec.task.container.options);
+    options.is_some_and(|options| options.keep_unhealthy)
+        && !state.tasks_of_service(service).any(Task::is_serving)
 }
 
-/// Where new connections to a task may go; none when it takes none.
-pub fn backend(state: &State, task: &Task) -> Option<Backend> {
-    if !takes_connections(state, task) {
+/// Returns the backend for a task, or `None` if the task accepts no connections.
+pub fn task_backend(state: &State, task: &Task) -> Option<ServiceBackend> {
+    if !accepts_connections(state, task) {
         return None;
     }
     let node = state.node(task.node?).filter(|node| node.state == NodeState::Ready)?;
-    Some(Backend {
+    Some(ServiceBackend {
         task: task.id,
         node: node.id,
         address: node.description.address.clone(),
@@ -80,7 +81,7 @@ pub fn backend(state: &State, task: &Task) -> Option<Backend> {
     })
 }
 
-/// Ids of all services that publish a port.
+/// Returns the ids of all services that have a published port or a route.
 pub fn publishing_services(state: &State) -> impl Iterator<Item = ServiceId> + '_ {
     state.services().filter(|service| is_published(service)).map(|service| service.id)
 }

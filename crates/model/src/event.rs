@@ -1,6 +1,6 @@
-//! Events: what happened in the cluster, as kinds, names and numbers. `apply` writes them, so all managers have the same.
+//! Cluster events as structured records. `apply` writes them, so all managers have the same events.
 //!
-//! They hold names rather than ids, because they outlive their objects. They are stored by the names of their fields.
+//! Events contain names instead of ids, because they outlive their objects. They are stored by field name.
 
 mod history;
 mod text;
@@ -12,24 +12,25 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::TaskId;
-use crate::node::Availability;
+use crate::node::NodeAvailability;
 use crate::service::{JobOutcome, RolloutKind, RolloutState, Service};
-use crate::task::Moved;
+use crate::task::RescheduleCause;
 
 pub(crate) use history::StoredHistory;
-pub use history::{BYTES_MAX, EVENTS_MAX, History, KEPT_MS, Topic};
+pub use history::{EVENT_RETENTION_MS, EventHistory, EventTopic, MAX_EVENTS, MAX_HISTORY_BYTES};
 
-/// The place of an event: the log index of its command, and its number within that.
+/// The position of an event: the log index of its command, and its sequence number within that command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Cursor(pub u64, pub u32);
+pub struct EventCursor(pub u64, pub u32);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub at_ms: u64,
-    pub kind: Kind,
-    /// Of the object: `web`, `web.2`, `worker-1`. Empty for the cluster as a whole.
+    pub kind: EventKind,
+    /// The name of the object, such as `web`, `web.2` or `worker-1`. Empty for the cluster as a whole.
     pub name: String,
-    pub happened: Happened,
+    /// The type of the event and its parameters.
+    pub happened: EventDetail,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -38,26 +39,27 @@ pub struct Event {
     pub node: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskId>,
-    /// Whose command led to it. Empty: the cluster's own.
+    /// The user whose command caused the event. Empty if the cluster acted on its own.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// The event that caused this one.
+    /// The event that caused this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follows: Option<Cursor>,
+    pub follows: Option<EventCursor>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub repeats: Option<Repeats>,
+    pub repeats: Option<EventRepeats>,
 }
 
-/// How often the same happened in a row, this event included.
+/// The number of consecutive occurrences of an event, including this occurrence, and the time of the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Repeats {
+pub struct EventRepeats {
     pub count: u32,
     pub first_at_ms: u64,
 }
 
+/// The category of an event, by which users filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum EventKind {
     Service,
     Rollout,
     Task,
@@ -74,13 +76,14 @@ pub enum Kind {
     Cluster,
 }
 
+/// The type of an event and its parameters. A `why` field holds the reason as text for users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Happened {
+pub enum EventDetail {
     Created,
     Changed,
     Removed,
-    /// To a revision of a service, or a version of a secret or config.
+    /// A service got a new revision, or a secret or config got a new version.
     Updated {
         to: u32,
     },
@@ -100,11 +103,11 @@ pub enum Happened {
     JobEnded {
         outcome: JobOutcome,
     },
-    /// What is too rare for a variant of its own.
+    /// A free-form note, for events that are too rare to have their own variant.
     Noted {
         text: Arc<str>,
     },
-    /// A task that was to go on, or that never started.
+    /// A task exited unexpectedly, or failed to start.
     Failed {
         exit_code: Option<i32>,
         why: Arc<str>,
@@ -114,10 +117,11 @@ pub enum Happened {
         why: Arc<str>,
     },
     Healthy,
-    /// After its grace period.
+    /// A task was killed after its stop grace period.
     Killed {
         why: Arc<str>,
     },
+    /// Tasks are pending.
     Waits {
         tasks: u32,
         why: Arc<str>,
@@ -126,10 +130,10 @@ pub enum Happened {
     Lost {
         tasks: u32,
     },
-    /// `to` has the first few nodes.
+    /// Tasks were rescheduled. `to` lists the first few destination nodes, and `to_more` is set if there are more.
     Moved {
         tasks: u32,
-        why: Moved,
+        why: RescheduleCause,
         to: Vec<String>,
         to_more: bool,
     },
@@ -140,14 +144,17 @@ pub enum Happened {
     Down {
         why: Arc<str>,
     },
+    /// A node that was down is ready again.
     Back,
     Availability {
-        to: Availability,
+        to: NodeAvailability,
     },
+    /// A manager became the leader.
     Leads {
         term: u64,
     },
     Recovered,
+    /// Many nodes became unreachable at once: `down` out of `of`.
     Storm {
         down: u32,
         of: u32,
@@ -158,19 +165,20 @@ pub enum Happened {
         why: Arc<str>,
     },
     Rotated,
-    /// A token or key was shown.
+    /// A user viewed a token or key.
     Read,
     Exec,
+    /// A user copied files from or to a task.
     Copied,
 }
 
 impl Event {
-    pub fn new(at_ms: u64, kind: Kind, name: impl Into<String>, happened: Happened) -> Self {
+    pub fn new(at_ms: u64, kind: EventKind, name: impl Into<String>, detail: EventDetail) -> Self {
         Self {
             at_ms,
             kind,
             name: name.into(),
-            happened,
+            happened: detail,
             service: String::new(),
             stack: String::new(),
             node: String::new(),
@@ -181,11 +189,16 @@ impl Event {
         }
     }
 
-    pub fn of_service(at_ms: u64, kind: Kind, service: &Service, happened: Happened) -> Self {
+    pub fn for_service(
+        at_ms: u64,
+        kind: EventKind,
+        service: &Service,
+        detail: EventDetail,
+    ) -> Self {
         Self {
             service: service.spec.name.clone(),
-            stack: service.application().unwrap_or_default().to_owned(),
-            ..Self::new(at_ms, kind, &service.spec.name, happened)
+            stack: service.stack_name().unwrap_or_default().to_owned(),
+            ..Self::new(at_ms, kind, &service.spec.name, detail)
         }
     }
 
@@ -194,45 +207,45 @@ impl Event {
     }
 }
 
-impl Kind {
-    pub const ALL: [Kind; 14] = [
-        Kind::Service,
-        Kind::Rollout,
-        Kind::Task,
-        Kind::Waiting,
-        Kind::Moved,
-        Kind::Node,
-        Kind::Manager,
-        Kind::Network,
-        Kind::Volume,
-        Kind::Secret,
-        Kind::Config,
-        Kind::Certificate,
-        Kind::Access,
-        Kind::Cluster,
+impl EventKind {
+    pub const ALL: [EventKind; 14] = [
+        EventKind::Service,
+        EventKind::Rollout,
+        EventKind::Task,
+        EventKind::Waiting,
+        EventKind::Moved,
+        EventKind::Node,
+        EventKind::Manager,
+        EventKind::Network,
+        EventKind::Volume,
+        EventKind::Secret,
+        EventKind::Config,
+        EventKind::Certificate,
+        EventKind::Access,
+        EventKind::Cluster,
     ];
 
     pub const fn as_str(self) -> &'static str {
         match self {
-            Kind::Service => "service",
-            Kind::Rollout => "rollout",
-            Kind::Task => "task",
-            Kind::Waiting => "waiting",
-            Kind::Moved => "moved",
-            Kind::Node => "node",
-            Kind::Manager => "manager",
-            Kind::Network => "network",
-            Kind::Volume => "volume",
-            Kind::Secret => "secret",
-            Kind::Config => "config",
-            Kind::Certificate => "certificate",
-            Kind::Access => "access",
-            Kind::Cluster => "cluster",
+            EventKind::Service => "service",
+            EventKind::Rollout => "rollout",
+            EventKind::Task => "task",
+            EventKind::Waiting => "waiting",
+            EventKind::Moved => "moved",
+            EventKind::Node => "node",
+            EventKind::Manager => "manager",
+            EventKind::Network => "network",
+            EventKind::Volume => "volume",
+            EventKind::Secret => "secret",
+            EventKind::Config => "config",
+            EventKind::Certificate => "certificate",
+            EventKind::Access => "access",
+            EventKind::Cluster => "cluster",
         }
     }
 }
 
-impl FromStr for Kind {
+impl FromStr for EventKind {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -242,20 +255,20 @@ impl FromStr for Kind {
     }
 }
 
-impl fmt::Display for Cursor {
+impl fmt::Display for EventCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.0, self.1)
     }
 }
 
-impl FromStr for Cursor {
+impl FromStr for EventCursor {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let read = || {
+        let parse = || {
             let (index, number) = text.split_once('.')?;
             Some(Self(index.parse().ok()?, number.parse().ok()?))
         };
-        read().ok_or("is no cursor; take one such as 812.0 from `clusterctl events --output json`")
+        parse().ok_or("is no cursor; take one such as 812.0 from `clusterctl events --output json`")
     }
 }

@@ -1,8 +1,8 @@
-//! Whether a node can take a task: the one rule of both the scheduler and `apply`.
+//! Decides whether a task fits on a node. The scheduler and `apply` share these checks.
 //!
-//! Containers count against their node until their exit was reported. What a task would hold is
-//! compared with what the others hold, or would hold if some were gone and others had come, which
-//! is how room that is about to be free is found.
+//! A container counts against its node until its exit is reported. A task's requirements are compared with the node's
+//! current usage, or with a projection in which some tasks have left and others have arrived. Projections find capacity
+//! that is about to become free.
 
 use std::collections::BTreeMap;
 
@@ -10,418 +10,485 @@ use crate::ClusterVersion;
 use crate::mutants::{Mutant, is};
 
 use crate::id::{NodeId, ServiceId};
-use crate::network::{Holder, Network};
-use crate::node::{Availability, Generic, Node, NodeState};
-use crate::spec::{Port, Resources, TaskSpec};
+use crate::network::{BlockOwner, Network};
+use crate::node::{GenericCapacity, Node, NodeAvailability, NodeState};
+use crate::spec::{NodePort, Resources, TaskSpec};
 use crate::state::State;
-use crate::task::{Desired, Observed, Task};
+use crate::task::{DesiredState, ObservedState, Task};
 use crate::volume::Volume;
 
-/// Named generic resources a task gets, by kind.
-pub type Names = Vec<(String, Vec<String>)>;
+/// The named generic resources that are allocated to a task, by kind.
+pub type NamedResources = Vec<(String, Vec<String>)>;
 
-/// What speaks against a node; the first that applies. In the order in which people read them.
+/// The first reason why a task does not fit on a node. Variants sort in the order in which they are shown to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
-    /// By its place in the spec.
+pub enum PlacementObstacle {
+    /// The constraint at this index in the spec is not met.
     Constraint(usize),
     Cpu,
     Memory,
-    /// By the place of its kind in the spec.
+    /// The node has too little of the generic resource at this index in the spec.
     Generic(usize),
-    /// A task on the node has the port.
-    HostPort(Port),
-    /// Every worker listens on the port for a service.
-    Published(Port),
+    /// Another task on the node uses the host port.
+    HostPort(NodePort),
+    /// A service publishes the port on every worker.
+    PublishedPort(NodePort),
     MaxPerNode,
-    /// There is room, but a task that comes first waits for more of it. Only planners say so.
-    Promised,
+    /// The node has capacity, but reserves it for a task that has precedence and still waits for more. Only planners
+    /// report this.
+    Reserved,
     Unhealthy,
     Down,
     Drained,
     Paused,
     Unknown,
-    /// The task is for another node.
-    Target,
-    /// Another node has the data of one of its volumes.
-    Volume,
-    /// The data of one of its volumes is on the way to another node.
-    VolumeMoves,
-    /// The disk has no room for a new part of one of its volumes, which has a size.
-    VolumeRoom,
-    /// The worker cannot use btrfs, which a new part of one of its volumes needs. Only planners check this.
+    /// The task is pinned to another node.
+    PinnedElsewhere,
+    /// The data of one of the task's volumes is on another node.
+    VolumeElsewhere,
+    /// The data of one of the task's volumes is moving to another node.
+    VolumeMoving,
+    /// The disk has too little free space for a new part of a fixed-size volume.
+    VolumeSpace,
+    /// A new part of one of the task's volumes needs btrfs, which the worker lacks. Only planners check this.
     NoBtrfs,
-    /// The rollback of one of its volumes failed, so its data is of a later revision. Only planners check this.
+    /// The rollback of one of the task's volumes failed, so its data belongs to a later revision. Only planners check
+    /// this.
     RollbackFailed,
-    /// The worker is of an older release, which would not run the task as its spec says.
-    Older,
-    /// The worker has no router, and the task is for networks.
+    /// The worker runs an older release, which does not support the task's spec.
+    OutdatedWorker,
+    /// The task uses networks, but the worker has no router.
     NoRouter,
-    /// No container runs there of the service whose network the task uses.
+    /// The task shares the network of another service, which has no running container on the node.
     NoNetworkOwner,
     /// A network of the task has no address left for the node.
     NetworkFull,
-    /// The worker cannot encrypt, and the task is for an encrypted network.
+    /// The task uses an encrypted network, but the worker cannot encrypt.
     NoEncryption,
 }
 
-impl Obstacle {
-    /// It goes away when tasks leave the node.
-    pub fn is_room(self) -> bool {
+impl PlacementObstacle {
+    /// Returns whether the obstacle is a lack of capacity, which disappears when tasks leave the node.
+    pub fn is_capacity(self) -> bool {
         match self {
-            Obstacle::Cpu | Obstacle::Memory | Obstacle::Generic(_) | Obstacle::HostPort(_) => true,
-            Obstacle::Constraint(_)
-            | Obstacle::Published(_)
-            | Obstacle::MaxPerNode
-            | Obstacle::Promised
-            | Obstacle::Unhealthy
-            | Obstacle::Down
-            | Obstacle::Drained
-            | Obstacle::Paused
-            | Obstacle::Unknown
-            | Obstacle::Target
-            | Obstacle::Volume
-            | Obstacle::VolumeMoves
-            | Obstacle::VolumeRoom
-            | Obstacle::NoBtrfs
-            | Obstacle::RollbackFailed
-            | Obstacle::Older
-            | Obstacle::NoRouter
-            | Obstacle::NoNetworkOwner
-            | Obstacle::NetworkFull
-            | Obstacle::NoEncryption => false,
+            PlacementObstacle::Cpu
+            | PlacementObstacle::Memory
+            | PlacementObstacle::Generic(_)
+            | PlacementObstacle::HostPort(_) => true,
+            PlacementObstacle::Constraint(_)
+            | PlacementObstacle::PublishedPort(_)
+            | PlacementObstacle::MaxPerNode
+            | PlacementObstacle::Reserved
+            | PlacementObstacle::Unhealthy
+            | PlacementObstacle::Down
+            | PlacementObstacle::Drained
+            | PlacementObstacle::Paused
+            | PlacementObstacle::Unknown
+            | PlacementObstacle::PinnedElsewhere
+            | PlacementObstacle::VolumeElsewhere
+            | PlacementObstacle::VolumeMoving
+            | PlacementObstacle::VolumeSpace
+            | PlacementObstacle::NoBtrfs
+            | PlacementObstacle::RollbackFailed
+            | PlacementObstacle::OutdatedWorker
+            | PlacementObstacle::NoRouter
+            | PlacementObstacle::NoNetworkOwner
+            | PlacementObstacle::NetworkFull
+            | PlacementObstacle::NoEncryption => false,
         }
     }
 }
 
-/// A task that looks for a node.
+/// A task that needs a node.
 #[derive(Clone, Copy, Debug)]
-pub struct Seeker<'a> {
+pub struct PlacementRequest<'a> {
     pub service: ServiceId,
-    /// What it is placed by: [`crate::Service::rules_of`] its revision.
+    /// The spec that governs placement: the result of [`crate::Service::placement_spec`] for the task's revision.
     pub spec: &'a TaskSpec,
     pub task: &'a Task,
 }
 
-/// A node as it would be.
+/// A hypothetical state of a node, in which some tasks have left and others have arrived.
 #[derive(Clone, Copy)]
-pub struct Supposed<'a> {
-    /// These tasks have left.
-    pub gone: &'a dyn Fn(&Task) -> bool,
-    /// These have come.
-    pub come: &'a [Coming<'a>],
+pub struct NodeProjection<'a> {
+    /// Selects the tasks that are assumed to have left.
+    pub is_gone: &'a dyn Fn(&Task) -> bool,
+    /// The tasks that are assumed to have arrived.
+    pub incoming: &'a [IncomingTask<'a>],
 }
 
-/// A task that is to get a node's room once it is free.
+/// A task that will get a node's capacity once it is free.
 #[derive(Clone, Copy, Debug)]
-pub struct Coming<'a> {
+pub struct IncomingTask<'a> {
     pub service: ServiceId,
     pub spec: &'a TaskSpec,
 }
 
-impl Supposed<'_> {
-    /// The node as it is.
-    pub const NOW: Supposed<'static> = Supposed { gone: &|_| false, come: &[] };
-    /// Whatever is being stopped has ended.
-    pub const STOPPED: Supposed<'static> = Supposed { gone: &leaving, come: &[] };
+impl NodeProjection<'_> {
+    /// The node in its current state.
+    pub const CURRENT: NodeProjection<'static> =
+        NodeProjection { is_gone: &|_| false, incoming: &[] };
+    /// The node after all stopping tasks have exited.
+    pub const AFTER_STOPS: NodeProjection<'static> =
+        NodeProjection { is_gone: &is_stopping, incoming: &[] };
 }
 
-/// The task is being stopped and has not ended yet, as far as its holding anything goes.
-pub fn leaving(task: &Task) -> bool {
-    task.desired > Desired::Running
+/// Returns whether the task's desired state is past `Running`, so that it will release its resources.
+pub fn is_stopping(task: &Task) -> bool {
+    task.desired > DesiredState::Running
 }
 
 /// Returns the named resources that the task would get, or the first obstacle. This is the check of `apply`, so it must
 /// give the same result in every release.
-pub fn fits(state: &State, node: &Node, seeker: Seeker<'_>) -> Result<Names, Obstacle> {
-    if let Some(obstacle) = fixed_in_apply(state, node, seeker) {
+pub fn fits(
+    state: &State,
+    node: &Node,
+    request: PlacementRequest<'_>,
+) -> Result<NamedResources, PlacementObstacle> {
+    if let Some(obstacle) = static_obstacle_in_apply(state, node, request) {
         return Err(obstacle);
     }
     let used = state.usage(node.id).reserved;
-    if let Some(obstacle) = room(node.description.capacity, used, seeker.spec.reservations) {
+    if let Some(obstacle) =
+        resource_obstacle(node.description.capacity, used, request.spec.reservations)
+    {
         return Err(obstacle);
     }
-    if !has_extras(seeker.spec) {
-        return Ok(Names::new());
+    if !has_extra_requirements(request.spec) {
+        return Ok(NamedResources::new());
     }
-    match extras(state, node, seeker, Supposed::NOW) {
+    match extra_obstacle(state, node, request, NodeProjection::CURRENT) {
         Some(obstacle) => Err(obstacle),
-        None => names(state, node, seeker),
+        None => allocate_named_resources(state, node, request),
     }
 }
 
-/// As [`fits`] for a node as it would be; names are not chosen.
-pub fn obstacle(
+/// Like [`fits`], but for a projected state of the node, and without allocating named resources.
+pub fn find_obstacle(
     state: &State,
     node: &Node,
-    seeker: Seeker<'_>,
-    supposed: Supposed<'_>,
-) -> Option<Obstacle> {
-    fixed(state, node, seeker)
+    request: PlacementRequest<'_>,
+    projection: NodeProjection<'_>,
+) -> Option<PlacementObstacle> {
+    static_obstacle(state, node, request)
         .or_else(|| {
-            let used = used(state, node.id, supposed);
-            room(node.description.capacity, used, seeker.spec.reservations)
+            let used = projected_usage(state, node.id, projection);
+            resource_obstacle(node.description.capacity, used, request.spec.reservations)
         })
-        .or_else(|| extras(state, node, seeker, supposed))
+        .or_else(|| extra_obstacle(state, node, request, projection))
 }
 
-/// What no leaving task changes: the node's state, and whether it is the right one.
-pub fn fixed(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
-    fixed_in_apply(state, node, seeker)
-        .or_else(|| without_btrfs(state, node, seeker))
-        .or_else(|| after_failed_rollback(state, seeker))
+/// Checks the conditions that do not change when tasks leave: the node's state and its suitability for the task.
+pub fn static_obstacle(
+    state: &State,
+    node: &Node,
+    request: PlacementRequest<'_>,
+) -> Option<PlacementObstacle> {
+    static_obstacle_in_apply(state, node, request)
+        .or_else(|| btrfs_obstacle(state, node, request))
+        .or_else(|| rollback_obstacle(state, request))
 }
 
-/// The part of [`fixed`] that managers of all releases check.
-fn fixed_in_apply(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
-    unusable(node)
-        .or_else(|| belongs_elsewhere(state, node.id, seeker))
-        .or_else(|| beyond(state, node, seeker.spec))
-        .or_else(|| without_place(state, node.id, seeker))
-        .or_else(|| unmet(node, seeker.spec))
+/// The subset of [`static_obstacle`] that managers of all releases check.
+fn static_obstacle_in_apply(
+    state: &State,
+    node: &Node,
+    request: PlacementRequest<'_>,
+) -> Option<PlacementObstacle> {
+    node_state_obstacle(node)
+        .or_else(|| pinning_obstacle(state, node.id, request))
+        .or_else(|| capability_obstacle(state, node, request.spec))
+        .or_else(|| allocation_obstacle(state, node.id, request))
+        .or_else(|| constraint_obstacle(node, request.spec))
 }
 
-/// The node's worker does not understand the spec, or its tasks cannot be in the networks.
+/// Checks that the node's worker supports the spec and can attach the task to its networks.
 #[inline]
-pub fn beyond(state: &State, node: &Node, spec: &TaskSpec) -> Option<Obstacle> {
-    let knows_volumes = || node.supports(ClusterVersion::V0_2);
-    if !node.supports_spec(spec) || state.uses_volume_objects(spec) && !knows_volumes() {
-        return Some(Obstacle::Older);
+pub fn capability_obstacle(
+    state: &State,
+    node: &Node,
+    spec: &TaskSpec,
+) -> Option<PlacementObstacle> {
+    let supports_volumes = || node.supports(ClusterVersion::V0_2);
+    if !node.supports_spec(spec) || state.uses_volume_objects(spec) && !supports_volumes() {
+        return Some(PlacementObstacle::OutdatedWorker);
     }
     if spec.uses_volumes() && state.uses_btrfs(spec) && !node.supports(ClusterVersion::V0_3) {
-        return Some(Obstacle::Older);
+        return Some(PlacementObstacle::OutdatedWorker);
     }
     let options = &spec.container.options;
     if !options.networks.is_empty() {
         if let Some(owner) = options.network_owner() {
-            return (!runs_there(state, node.id, owner)).then_some(Obstacle::NoNetworkOwner);
+            return (!runs_on_node(state, node.id, owner))
+                .then_some(PlacementObstacle::NoNetworkOwner);
         }
-        if !options.shares_no_network() && !node.has_router() {
-            return Some(Obstacle::NoRouter);
+        if !options.lacks_cluster_network() && !node.has_router() {
+            return Some(PlacementObstacle::NoRouter);
         }
     }
     (state.is_encrypted(spec) && node.description.worker.encryption.is_none())
-        .then_some(Obstacle::NoEncryption)
+        .then_some(PlacementObstacle::NoEncryption)
 }
 
-fn runs_there(state: &State, node: NodeId, service: &str) -> bool {
+fn runs_on_node(state: &State, node: NodeId, service: &str) -> bool {
     let Some(service) = state.service_named(service) else { return false };
-    let runs =
-        |task: &Task| task.desired <= Desired::Running && task.status.state == Observed::Running;
+    let runs = |task: &Task| {
+        task.desired <= DesiredState::Running && task.status.state == ObservedState::Running
+    };
     state.tasks_of_node(node).any(|task| task.service == service && runs(task))
 }
 
-/// A network that the task names is full, as far as the node goes, or its disk has no room for a new volume.
+/// Checks that the node has disk space for the task's new volumes, and a free address in each of the task's networks.
 #[inline]
-pub fn without_place(state: &State, node: NodeId, seeker: Seeker<'_>) -> Option<Obstacle> {
-    if seeker.spec.uses_volumes() && state.lacks_volume_room(node, seeker) {
-        return Some(Obstacle::VolumeRoom);
+pub fn allocation_obstacle(
+    state: &State,
+    node: NodeId,
+    request: PlacementRequest<'_>,
+) -> Option<PlacementObstacle> {
+    if request.spec.uses_volumes() && state.lacks_volume_space(node, request) {
+        return Some(PlacementObstacle::VolumeSpace);
     }
-    let mut named = seeker.spec.container.options.networks.iter();
-    let holder = Holder::Node(node);
+    let mut attachments = request.spec.container.options.networks.iter();
+    let holder = BlockOwner::Node(node);
     let is_full = |name: &str| {
-        state.network_named(name).is_some_and(|known| !state.has_address_for(known, holder))
+        state.network_named(name).is_some_and(|network| !state.has_address_for(network, holder))
     };
-    named.any(|one| is_full(&one.network)).then_some(Obstacle::NetworkFull)
+    attachments
+        .any(|attachment| is_full(&attachment.network))
+        .then_some(PlacementObstacle::NetworkFull)
 }
 
-/// The task would create a btrfs image on a node that cannot. Data that is already there keeps its tasks.
+/// Checks that the node supports btrfs if the task would create a btrfs image there. Parts that already exist are not
+/// checked.
 #[inline]
-pub fn without_btrfs(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
+pub fn btrfs_obstacle(
+    state: &State,
+    node: &Node,
+    request: PlacementRequest<'_>,
+) -> Option<PlacementObstacle> {
     let is_needed = |volume: &Volume| volume.spec.protection.needs_btrfs();
-    let is_lacking = seeker.spec.uses_volumes()
+    let is_lacking = request.spec.uses_volumes()
         && node.description.worker.lacks_btrfs
-        && state.volumes_without_part(node.id, seeker).any(is_needed);
-    is_lacking.then_some(Obstacle::NoBtrfs)
+        && state.volumes_without_part(node.id, request).any(is_needed);
+    is_lacking.then_some(PlacementObstacle::NoBtrfs)
 }
 
-/// The task would run an earlier revision on data that failed to go back with it.
+/// Checks that the task would not run an earlier revision on data whose rollback failed.
 #[inline]
-pub fn after_failed_rollback(state: &State, seeker: Seeker<'_>) -> Option<Obstacle> {
-    let has_failed = seeker.spec.uses_volumes()
-        && state.parts_for(seeker).any(|(.., part)| {
-            state.failed_rollback(part).is_some_and(|service| service.id == seeker.service)
+pub fn rollback_obstacle(
+    state: &State,
+    request: PlacementRequest<'_>,
+) -> Option<PlacementObstacle> {
+    let has_failed = request.spec.uses_volumes()
+        && state.parts_for(request).any(|(.., part)| {
+            state.failed_rollback(part).is_some_and(|service| service.id == request.service)
         });
-    has_failed.then_some(Obstacle::RollbackFailed)
+    has_failed.then_some(PlacementObstacle::RollbackFailed)
 }
 
-/// A network that the task names has no addresses but those that users chose, so that each task counts.
-pub fn counts_addresses(state: &State, spec: &TaskSpec) -> bool {
-    let mut named = spec.container.options.networks.iter();
-    let is_bounded = |known: &Network| !known.spec.subnets.is_empty();
-    named.any(|one| state.network_named(&one.network).is_some_and(is_bounded))
+/// Returns whether the task uses a network with user-defined subnets, where every task consumes one of a limited number
+/// of addresses.
+pub fn uses_fixed_subnets(state: &State, spec: &TaskSpec) -> bool {
+    let mut attachments = spec.container.options.networks.iter();
+    let is_bounded = |network: &Network| !network.spec.subnets.is_empty();
+    attachments.any(|attachment| state.network_named(&attachment.network).is_some_and(is_bounded))
 }
 
-/// The task or its data belongs to another node.
-pub fn belongs_elsewhere(state: &State, node: NodeId, seeker: Seeker<'_>) -> Option<Obstacle> {
-    if seeker.task.extras.target.is_some_and(|target| target != node) {
-        return Some(Obstacle::Target);
+/// Checks that neither the task nor its data is bound to another node.
+pub fn pinning_obstacle(
+    state: &State,
+    node: NodeId,
+    request: PlacementRequest<'_>,
+) -> Option<PlacementObstacle> {
+    if request.task.extras.target.is_some_and(|target| target != node) {
+        return Some(PlacementObstacle::PinnedElsewhere);
     }
-    if !seeker.spec.uses_volumes() {
+    if !request.spec.uses_volumes() {
         return None;
     }
-    if state.volume_homes(seeker).any(|(_, home)| home != node) {
-        return Some(Obstacle::Volume);
+    if state.volume_homes(request).any(|(_, home)| home != node) {
+        return Some(PlacementObstacle::VolumeElsewhere);
     }
-    state.closed_volume(seeker).map(|_| Obstacle::VolumeMoves)
+    state.closed_volume(request).map(|_| PlacementObstacle::VolumeMoving)
 }
 
-/// The only node that will do for the task, if there is but one.
-pub fn only_node(state: &State, seeker: Seeker<'_>) -> Option<NodeId> {
-    let home = || state.volume_homes(seeker).map(|(_, home)| home).next();
-    seeker.task.extras.target.or_else(home)
+/// Returns the node to which the task is pinned by its target or its volumes, if any.
+pub fn pinned_node(state: &State, request: PlacementRequest<'_>) -> Option<NodeId> {
+    let home = || state.volume_homes(request).map(|(_, home)| home).next();
+    request.task.extras.target.or_else(home)
 }
 
-/// The node takes no tasks at present.
-pub fn unusable(node: &Node) -> Option<Obstacle> {
+/// Checks that the node currently accepts tasks.
+pub fn node_state_obstacle(node: &Node) -> Option<PlacementObstacle> {
     match node.state {
         NodeState::Ready => {}
-        NodeState::Down => return Some(Obstacle::Down),
-        NodeState::Unknown => return Some(Obstacle::Unknown),
+        NodeState::Down => return Some(PlacementObstacle::Down),
+        NodeState::Unknown => return Some(PlacementObstacle::Unknown),
     }
     match node.spec.availability {
-        Availability::Active => {}
-        Availability::Pause => return Some(Obstacle::Paused),
-        Availability::Drain => return Some(Obstacle::Drained),
+        NodeAvailability::Active => {}
+        NodeAvailability::Pause => return Some(PlacementObstacle::Paused),
+        NodeAvailability::Drain => return Some(PlacementObstacle::Drained),
     }
-    (!node.description.healthy).then_some(Obstacle::Unhealthy)
+    (!node.description.healthy).then_some(PlacementObstacle::Unhealthy)
 }
 
-/// The first constraint that the node does not meet.
+/// Returns the first constraint that the node does not meet.
 #[inline]
-pub fn unmet(node: &Node, spec: &TaskSpec) -> Option<Obstacle> {
+pub fn constraint_obstacle(node: &Node, spec: &TaskSpec) -> Option<PlacementObstacle> {
     let constraints = &spec.placement.constraints;
-    constraints.iter().position(|constraint| !constraint.holds(node)).map(Obstacle::Constraint)
+    constraints
+        .iter()
+        .position(|constraint| !constraint.matches_node(node))
+        .map(PlacementObstacle::Constraint)
 }
 
-/// CPU and memory.
+/// Checks that the node has enough free CPU and memory.
 #[inline]
-pub fn room(capacity: Resources, used: Resources, wanted: Resources) -> Option<Obstacle> {
-    if used.cpu_nanos.saturating_add(wanted.cpu_nanos) > capacity.cpu_nanos {
-        Some(Obstacle::Cpu)
-    } else if used.memory_bytes.saturating_add(wanted.memory_bytes) > capacity.memory_bytes
+pub fn resource_obstacle(
+    capacity: Resources,
+    used: Resources,
+    requested: Resources,
+) -> Option<PlacementObstacle> {
+    if used.cpu_nanos.saturating_add(requested.cpu_nanos) > capacity.cpu_nanos {
+        Some(PlacementObstacle::Cpu)
+    } else if used.memory_bytes.saturating_add(requested.memory_bytes) > capacity.memory_bytes
         && !is(Mutant::Overcommit)
     {
-        Some(Obstacle::Memory)
+        Some(PlacementObstacle::Memory)
     } else {
         None
     }
 }
 
-fn used(state: &State, node: NodeId, supposed: Supposed<'_>) -> Resources {
+fn projected_usage(state: &State, node: NodeId, projection: NodeProjection<'_>) -> Resources {
     let mut used = state.usage(node).reserved;
-    for task in live(state, node).filter(|task| (supposed.gone)(task)) {
-        let Some(held) = spec_of(state, task).map(|spec| spec.reservations) else { continue };
+    for task in active_tasks(state, node).filter(|task| (projection.is_gone)(task)) {
+        let Some(held) = task_spec(state, task).map(|spec| spec.reservations) else { continue };
         used.cpu_nanos = used.cpu_nanos.saturating_sub(held.cpu_nanos);
         used.memory_bytes = used.memory_bytes.saturating_sub(held.memory_bytes);
     }
-    for wanted in supposed.come.iter().map(|coming| coming.spec.reservations) {
-        used.cpu_nanos = used.cpu_nanos.saturating_add(wanted.cpu_nanos);
-        used.memory_bytes = used.memory_bytes.saturating_add(wanted.memory_bytes);
+    for requested in projection.incoming.iter().map(|task| task.spec.reservations) {
+        used.cpu_nanos = used.cpu_nanos.saturating_add(requested.cpu_nanos);
+        used.memory_bytes = used.memory_bytes.saturating_add(requested.memory_bytes);
     }
     used
 }
 
-/// Whether a spec asks for more than CPU, memory and constraints, so that the node's tasks must be
-/// looked at one by one.
+/// Returns whether a spec requires more than CPU, memory and constraints, so that the node's tasks must be checked
+/// individually.
 #[inline]
-pub fn has_extras(spec: &TaskSpec) -> bool {
+pub fn has_extra_requirements(spec: &TaskSpec) -> bool {
     !spec.host_ports.is_empty() || !spec.generic.is_empty() || spec.placement.max_per_node > 0
 }
 
-/// Generic resources, host ports and the bound of tasks per node.
-pub fn extras(
+/// Checks generic resources, host ports and the maximum number of tasks per node.
+pub fn extra_obstacle(
     state: &State,
     node: &Node,
-    seeker: Seeker<'_>,
-    supposed: Supposed<'_>,
-) -> Option<Obstacle> {
-    let spec = seeker.spec;
-    if !has_extras(spec) {
+    request: PlacementRequest<'_>,
+    projection: NodeProjection<'_>,
+) -> Option<PlacementObstacle> {
+    let spec = request.spec;
+    if !has_extra_requirements(spec) {
         return None;
     }
-    let stays = |task: &&Task| task.id != seeker.task.id && !(supposed.gone)(task);
-    let held = || live(state, node.id).filter(stays).filter_map(|task| spec_of(state, task));
-    let others = || held().chain(supposed.come.iter().map(|coming| coming.spec));
-    for (place, (kind, wanted)) in spec.generic.iter().enumerate() {
+    let stays = |task: &&Task| task.id != request.task.id && !(projection.is_gone)(task);
+    let held =
+        || active_tasks(state, node.id).filter(stays).filter_map(|task| task_spec(state, task));
+    let others = || held().chain(projection.incoming.iter().map(|task| task.spec));
+    for (index, (kind, requested)) in spec.generic.iter().enumerate() {
         let used: u64 = others()
             .filter_map(|other| other.generic.get(kind))
             .fold(0, |sum, held| sum.saturating_add(*held));
-        let total = node.description.generic.get(kind).map_or(0, Generic::count);
-        if used.saturating_add(*wanted) > total {
-            return Some(Obstacle::Generic(place));
+        let total = node.description.generic.get(kind).map_or(0, GenericCapacity::count);
+        if used.saturating_add(*requested) > total {
+            return Some(PlacementObstacle::Generic(index));
         }
     }
     for port in spec.host_ports.iter().map(|port| port.port()) {
         if state.port_owner(port).is_some() {
-            return Some(Obstacle::Published(port));
+            return Some(PlacementObstacle::PublishedPort(port));
         }
         if others().any(|other| other.host_ports.iter().any(|held| held.port() == port)) {
-            return Some(Obstacle::HostPort(port));
+            return Some(PlacementObstacle::HostPort(port));
         }
     }
     let max = spec.placement.max_per_node;
-    (max > 0 && tasks_there(state, node.id, seeker, supposed) >= max)
-        .then_some(Obstacle::MaxPerNode)
+    (max > 0 && count_service_tasks(state, node.id, request, projection) >= max)
+        .then_some(PlacementObstacle::MaxPerNode)
 }
 
-/// How much of a kind of generic resource no task of a node holds.
+/// Returns the unallocated amount of a generic resource on a node.
 pub fn free_generic(state: &State, node: &Node, kind: &str) -> u64 {
-    let held = live(state, node.id).filter_map(|task| spec_of(state, task)?.generic.get(kind));
+    let held =
+        active_tasks(state, node.id).filter_map(|task| task_spec(state, task)?.generic.get(kind));
     let used = held.fold(0u64, |sum, held| sum.saturating_add(*held));
-    node.description.generic.get(kind).map_or(0, Generic::count).saturating_sub(used)
+    node.description.generic.get(kind).map_or(0, GenericCapacity::count).saturating_sub(used)
 }
 
-/// Tasks of the service on a node that count beside the seeker: one for each other slot that is
-/// filled or still alive there, and the task of its own slot that it starts beside. What is
-/// stopping in its own slot makes way for it. Who is to come is of yet another slot.
-fn tasks_there(state: &State, node: NodeId, seeker: Seeker<'_>, supposed: Supposed<'_>) -> u32 {
+/// Counts the service's tasks on a node for the per-node limit. Every other slot that is filled or still alive there
+/// counts, and so does the old task that the requesting task starts beside. A stopping task of the same slot does not
+/// count, because it is being replaced. Each incoming task counts as a further slot.
+fn count_service_tasks(
+    state: &State,
+    node: NodeId,
+    request: PlacementRequest<'_>,
+    projection: NodeProjection<'_>,
+) -> u32 {
     let mut filled: BTreeMap<u32, u32> = BTreeMap::new();
     let mut beside = 0;
-    for task in live(state, node).filter(|task| task.service == seeker.service) {
-        if task.id == seeker.task.id || (supposed.gone)(task) {
+    for task in active_tasks(state, node).filter(|task| task.service == request.service) {
+        if task.id == request.task.id || (projection.is_gone)(task) {
             continue;
         }
-        if task.slot != seeker.task.slot {
+        if task.slot != request.task.slot {
             *filled.entry(task.slot).or_default() += u32::from(task.fills_slot());
-        } else if seeker.task.extras.beside == Some(task.id) {
+        } else if request.task.extras.beside == Some(task.id) {
             beside = 1;
         }
     }
-    let coming = supposed.come.iter().filter(|coming| coming.service == seeker.service).count();
+    let arrivals =
+        projection.incoming.iter().filter(|arrivals| arrivals.service == request.service).count();
     let filled = filled.values().map(|filled| (*filled).max(1)).sum::<u32>();
-    filled.saturating_add(beside).saturating_add(u32::try_from(coming).unwrap_or(u32::MAX))
+    filled.saturating_add(beside).saturating_add(u32::try_from(arrivals).unwrap_or(u32::MAX))
 }
 
-/// The lowest free names of each named kind.
-fn names(state: &State, node: &Node, seeker: Seeker<'_>) -> Result<Names, Obstacle> {
-    let mut chosen = Names::new();
-    for (place, (kind, wanted)) in seeker.spec.generic.iter().enumerate() {
-        let Some(Generic::Named(all)) = node.description.generic.get(kind) else { continue };
+/// Allocates the lowest free names of each named generic resource.
+fn allocate_named_resources(
+    state: &State,
+    node: &Node,
+    request: PlacementRequest<'_>,
+) -> Result<NamedResources, PlacementObstacle> {
+    let mut chosen = NamedResources::new();
+    for (index, (kind, requested)) in request.spec.generic.iter().enumerate() {
+        let Some(GenericCapacity::Named(all)) = node.description.generic.get(kind) else {
+            continue;
+        };
         let taken = |name: &String| {
-            live(state, node.id)
+            active_tasks(state, node.id)
                 .flat_map(|task| &task.extras.generic)
                 .any(|(held, names)| held == kind && names.contains(name))
         };
         let mut free: Vec<&String> = all.iter().filter(|name| !taken(name)).collect();
         free.sort_unstable();
         free.dedup();
-        let wanted = usize::try_from(*wanted).unwrap_or(usize::MAX);
-        if free.len() < wanted {
-            return Err(Obstacle::Generic(place));
+        let requested = usize::try_from(*requested).unwrap_or(usize::MAX);
+        if free.len() < requested {
+            return Err(PlacementObstacle::Generic(index));
         }
-        if wanted > 0 {
-            chosen.push((kind.clone(), free.into_iter().take(wanted).cloned().collect()));
+        if requested > 0 {
+            chosen.push((kind.clone(), free.into_iter().take(requested).cloned().collect()));
         }
     }
     Ok(chosen)
 }
 
-fn live(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
+fn active_tasks(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
     state.tasks_of_node(node).filter(|task| task.holds_resources())
 }
 
-/// What a task holds: by its own revision.
-fn spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a TaskSpec> {
+/// Returns the spec of the task's own revision, which determines the resources that it holds.
+fn task_spec<'a>(state: &'a State, task: &Task) -> Option<&'a TaskSpec> {
     Some(state.service(task.service)?.task_spec(task.revision)?)
 }

@@ -19,8 +19,8 @@ use std::io::{self, BufRead, Read, Write};
 
 use serde::{Deserialize, Serialize};
 
-use self::bulk::Extended;
-use crate::command::{Change, Command, Envelope, StatusReport};
+use self::bulk::ExtendedRow;
+use crate::command::{Command, Envelope, PlanStep, StatusReport};
 use crate::id::NodeId;
 use crate::legacy;
 use crate::state::{State, Tables};
@@ -57,8 +57,8 @@ struct StoredEnvelope<'a> {
 #[derive(Serialize, Deserialize)]
 enum StoredBody<'a> {
     Json(String),
-    Plan { at_ms: u64, changes: Vec<Extended<'a, Change>> },
-    Status(Vec<(NodeId, Extended<'a, StatusReport>)>),
+    Plan { at_ms: u64, changes: Vec<ExtendedRow<'a, PlanStep>> },
+    Status(Vec<(NodeId, ExtendedRow<'a, StatusReport>)>),
 }
 
 /// Returns the version that is needed to read an encoded command or state.
@@ -75,10 +75,10 @@ pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
     let body = match &envelope.body {
         Command::Plan { at_ms, changes } => StoredBody::Plan {
             at_ms: *at_ms,
-            changes: changes.iter().map(Extended::new).collect::<Result<_, _>>()?,
+            changes: changes.iter().map(ExtendedRow::new).collect::<Result<_, _>>()?,
         },
         Command::RecordStatus { reports } => {
-            let rows = reports.iter().map(|(node, report)| Ok((*node, Extended::new(report)?)));
+            let rows = reports.iter().map(|(node, report)| Ok((*node, ExtendedRow::new(report)?)));
             StoredBody::Status(rows.collect::<Result<_, FormatError>>()?)
         }
         other => StoredBody::Json(serde_json::to_string(other)?),
@@ -100,7 +100,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Envelope, FormatError> {
         StoredBody::Json(json) => serde_json::from_str(&json)?,
         StoredBody::Plan { at_ms, changes } => Command::Plan {
             at_ms,
-            changes: changes.into_iter().map(Extended::into_row).collect::<Result<_, _>>()?,
+            changes: changes.into_iter().map(ExtendedRow::into_row).collect::<Result<_, _>>()?,
         },
         StoredBody::Status(rows) => {
             let reports = rows.into_iter().map(|(node, row)| Ok((node, row.into_row()?)));
@@ -132,7 +132,7 @@ pub(crate) fn encode_by_name(state: &State, out: &mut dyn Write) -> Result<(), F
         while bytes.len() < TASK_BLOCK_BYTES
             && let Some(task) = tasks.next()
         {
-            bytes = postcard::to_extend(&Extended::new(task)?, bytes)?;
+            bytes = postcard::to_extend(&ExtendedRow::new(task)?, bytes)?;
         }
         out.write_all(&u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -169,7 +169,7 @@ pub fn decode_state(input: &mut dyn BufRead) -> Result<State, FormatError> {
         }
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
-            let row: Extended<'_, Task>;
+            let row: ExtendedRow<'_, Task>;
             (row, rest) = postcard::take_from_bytes(rest)?;
             tables.tasks.insert(row.into_row()?);
         }

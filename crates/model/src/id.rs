@@ -1,19 +1,19 @@
-//! Ids: one newtype per kind of object, 64 random bits, shown as 13 base32 characters.
+//! Object ids: one newtype per kind of object, with 64 random bits that are displayed as 13 base32 characters.
 //!
-//! Ids are minted outside (by the manager that admits a request, or as a random base plus an
-//! ordinal inside a plan); `apply` refuses an id that is already in use.
+//! Ids are generated outside the state machine, either by the manager that admits a request, or as a random base plus
+//! an ordinal within a plan. `apply` refuses an id that is already in use.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Lower-case Crockford alphabet: no `i`, `l`, `o`, `u`, so that ids survive being read aloud.
+/// The lower-case Crockford alphabet. It omits `i`, `l`, `o` and `u`, so that ids are unambiguous when read aloud.
 const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
-/// 13 * 5 = 65 bits, enough for 64.
+/// Number of characters in an id: 13 * 5 = 65 bits, enough for 64.
 const LENGTH: usize = 13;
 
-/// The text is not an id.
+/// The error for a string that is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an id: an id is 13 characters of 0-9 and a-z without i, l, o, u")]
 pub struct ParseIdError(String);
@@ -21,24 +21,24 @@ pub struct ParseIdError(String);
 fn encode(value: u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = [0u8; LENGTH];
     let mut rest = value;
-    for place in text.iter_mut().rev() {
-        *place = ALPHABET[(rest & 31) as usize];
+    for digit in text.iter_mut().rev() {
+        *digit = ALPHABET[(rest & 31) as usize];
         rest >>= 5;
     }
     f.write_str(std::str::from_utf8(&text).map_err(|_| fmt::Error)?)
 }
 
 fn decode(text: &str) -> Result<u64, ParseIdError> {
-    let refuse = || ParseIdError(text.chars().take(40).collect());
+    let invalid = || ParseIdError(text.chars().take(40).collect());
     if text.len() != LENGTH {
-        return Err(refuse());
+        return Err(invalid());
     }
     let mut value: u64 = 0;
-    for (place, byte) in text.bytes().enumerate() {
-        let digit = ALPHABET.iter().position(|c| *c == byte).ok_or_else(refuse)? as u64;
+    for (index, byte) in text.bytes().enumerate() {
+        let digit = ALPHABET.iter().position(|c| *c == byte).ok_or_else(invalid)? as u64;
         // The first character carries only the top 4 bits.
-        if place == 0 && digit > 15 {
-            return Err(refuse());
+        if index == 0 && digit > 15 {
+            return Err(invalid());
         }
         value = (value << 5) | digit;
     }
@@ -74,30 +74,30 @@ macro_rules! id {
 }
 
 id!(
-    /// The cluster, fixed at bootstrap.
+    /// Identifies the cluster. It is fixed at bootstrap.
     ClusterId
 );
 id!(
-    /// A machine's identity, whether it runs a manager or a worker; the common name of its certificate.
+    /// Identifies a manager or a worker, and is the common name of its certificate.
     NodeId
 );
 id!(
-    /// A service.
+    /// Identifies a service.
     ServiceId
 );
 id!(
-    /// One attempt to fill one slot. Never reused.
+    /// Identifies a task, which is one attempt to fill one slot. It is never reused.
     TaskId
 );
 
 id!(
-    /// A network that tasks share.
+    /// Identifies a network.
     NetworkId
 );
 
 impl TaskId {
-    /// The first id whose text can begin so. None if no id's text does.
-    pub fn first_beginning(text: &str) -> Option<Self> {
+    /// Returns the lowest id whose string form starts with `text`, or `None` if no id has this prefix.
+    pub fn first_with_prefix(text: &str) -> Option<Self> {
         format!("{text:0<LENGTH$}").parse().ok()
     }
 }
@@ -117,22 +117,22 @@ mod tests {
     }
 
     #[test]
-    fn the_first_id_that_begins_so_lies_before_all_others_that_do() {
+    fn first_with_prefix_returns_the_lowest_matching_id() {
         let id = TaskId(u64::MAX / 3);
         let text = id.to_string();
         for length in 0..=LENGTH {
-            let first = TaskId::first_beginning(&text[..length]).unwrap();
+            let first = TaskId::first_with_prefix(&text[..length]).unwrap();
             assert!(first <= id && first.to_string().starts_with(&text[..length]));
             let before = first.0.checked_sub(1).map(|before| TaskId(before).to_string());
             assert!(!before.is_some_and(|before| before.starts_with(&text[..length])));
         }
         for text in ["i", "z", "db-1", "00000000000001"] {
-            assert_eq!(TaskId::first_beginning(text), None, "{text}");
+            assert_eq!(TaskId::first_with_prefix(text), None, "{text}");
         }
     }
 
     #[test]
-    fn texts_that_are_not_ids_are_refused() {
+    fn invalid_ids_are_rejected() {
         for text in ["", "abc", "iiiiiiiiiiiii", "zzzzzzzzzzzzz", "00000000000001"] {
             assert!(text.parse::<ServiceId>().is_err(), "{text}");
         }

@@ -1,6 +1,6 @@
-//! What workers serve on ports 80 and 443: routes, their certificates, and the settings for all of them.
+//! The ingress that workers serve on ports 80 and 443: routes, their certificates, and cluster-wide settings.
 //!
-//! All of it is stored by the names of its fields. None of it is part of a spec, so changing it replaces no task.
+//! All types here are stored by field name. None of them is part of a service spec, so changing them replaces no task.
 
 pub mod certificates;
 mod route;
@@ -10,68 +10,69 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId};
 
-pub use route::{Protocol, Route, Tls};
-pub use settings::{AcmeBinding, AcmeSettings, Settings, SettingsChange};
+pub use route::{Route, RouteProtocol, RouteTls};
+pub use settings::{AcmeBinding, AcmeSettings, IngressSettings, IngressSettingsChange};
 
-/// The first route takes these on every worker.
+/// The ports that every worker opens once the cluster has a route.
 pub const PORTS: [u16; 2] = [80, 443];
-/// Routes of a cluster.
-pub const ROUTES_MAX: usize = 20_000;
+/// Maximum number of routes in a cluster.
+pub const MAX_ROUTES: usize = 20_000;
 
-/// What users say about the requests of one service.
+/// The routes and the autoscaling policy that a user specifies for one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Routing {
+pub struct RoutingSpec {
     pub routes: Vec<Route>,
-    pub scaling: Option<Scaling>,
+    pub scaling: Option<AutoscalePolicy>,
 }
 
-/// Replicas follow the requests that are under way.
+/// Scales a service's replicas with its number of in-flight requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scaling {
+pub struct AutoscalePolicy {
     pub min_replicas: u32,
     pub max_replicas: u32,
     pub requests_per_replica: u32,
 }
 
-impl Scaling {
-    pub fn bound(self, replicas: u32) -> u32 {
+impl AutoscalePolicy {
+    pub fn clamp_replicas(self, replicas: u32) -> u32 {
         replicas.min(self.max_replicas).max(self.min_replicas)
     }
 }
 
-/// All that a service with routes has beside its spec.
+/// The routing data that a service with routes stores in addition to its spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Routed {
-    pub routing: Routing,
-    /// SHA-256 of the key of its deploy hook, in hexadecimal.
+pub struct RoutingState {
+    pub routing: RoutingSpec,
+    /// The SHA-256 digest of the key of the service's deploy hook, in hexadecimal.
     pub hook_digest: Option<String>,
-    /// The leader's last choice within `routing.scaling`.
+    /// The replica count that the autoscaler last chose within `routing.scaling`.
     pub replicas: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IngressChange {
-    Settings(Box<SettingsChange>),
-    /// Without a message the host is resumed.
+    Settings(Box<IngressSettingsChange>),
+    /// Pauses a host with a message for clients. `None` resumes the host.
     Pause {
         host: String,
         message: Option<String>,
     },
-    /// Refused when the service's digest is no longer `before`.
+    /// Sets or removes the key of a deploy hook. Refused if the service's current digest is not `before`.
     Hook {
         service: ServiceId,
         before: Option<String>,
         digest: Option<String>,
         at_ms: u64,
     },
-    /// Why a worker does not serve routes, by its own report.
+    /// Records the error that prevents a worker from serving routes. `None` clears it.
     Trouble {
         node: NodeId,
         trouble: Option<String>,
     },
-    /// Refused when the service no longer scales, or has other replicas than `from`.
+    /// Applies an autoscaling decision. Refused if the service no longer autoscales, or its replica count is not
+    /// `from`.
     Scale {
         service: ServiceId,
         from: u32,

@@ -1,8 +1,8 @@
 //! Readers and writers for the stored formats and status messages of releases up to 0.3.0.
 //!
-//! Those releases stored commands and states with postcard, which has no field names, so a struct could not grow. Each
-//! feature found its own place for new data: nested tables, the tag of the stop signal, hidden node labels, or the text of
-//! a message. This module converts between those layouts and the flat types of the rest of the crate.
+//! These releases stored commands and states with postcard, which has no field names, so a struct could not grow. Each
+//! feature stored its new data in a different way: in nested tables, the tag of the stop signal, hidden node labels, or
+//! the text of a message. This module converts between the old layouts and the flat types of the rest of the crate.
 //!
 //! The readers stay forever. The writers serve managers of 0.3.0 during a rolling upgrade, and the snapshots of older
 //! clients. The module is frozen, and the golden files in `crates/raft/tests/golden` check every byte. A new feature does

@@ -1,12 +1,11 @@
-//! The replicated model: what the managers agree on.
+//! The replicated model: the state that the managers agree on through Raft.
 //!
-//! Here live ids, specs and their validation, the task state lattice, the cluster state with its
-//! indexes, the commands of the Raft log and `apply`, which is a function of
-//! (state, log index, command) and nothing else.
+//! This crate contains ids, specs and their validation, the task state lattice, the cluster state with its indexes, the
+//! commands of the Raft log, and `apply`, which is a pure function of (state, log index, command).
 //!
-//! What never lives here: clocks, randomness, I/O, async, logging, protobuf. Times and ids come in
-//! with the command. Every manager version in a rolling upgrade must agree on this crate bit for
-//! bit. [`format`](mod@format) explains how stored types may grow.
+//! The crate must not use clocks, randomness, I/O, async, logging or protobuf. Times and ids are passed in with the
+//! command. During a rolling upgrade, all manager versions must compute bit-identical results. [`format`](mod@format)
+//! explains how stored types may be extended.
 
 pub mod alerts;
 pub mod apply;
@@ -29,7 +28,7 @@ pub mod node;
 pub mod queue;
 pub mod registry;
 pub mod rollout_gate;
-pub mod scraping;
+pub mod scrape;
 pub mod secrets;
 pub mod security;
 pub mod service;
@@ -45,20 +44,24 @@ pub mod version;
 pub mod volume;
 
 pub use apply::{ApplyOutcome, apply, apply_entry};
-pub use changes::Changes;
-pub use cluster::{Cluster, Manager, Upkeep};
-pub use command::{Change, Command, Envelope, NewTask, Refusal, Reply, StatusReport, Steer};
+pub use changes::StateDiff;
+pub use cluster::{Cluster, MaintenanceSettings, ManagerMember};
+pub use command::{
+    ApplyError, ApplyReply, Command, Envelope, NewTask, PlanStep, RolloutAction, StatusReport,
+};
 pub use id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
-pub use node::{Availability, DrainPolicy, Node, NodeDescription, NodeSpec, NodeState};
-pub use security::{CaPhase, Secure};
+pub use node::{DrainPolicy, Node, NodeAvailability, NodeDescription, NodeSpec, NodeState};
+pub use security::{CaPhase, SecurityCommand};
 pub use service::{JobOutcome, JobRun, Revision, Rollout, RolloutKind, RolloutState, Service};
 pub use sparse::Sparse;
 pub use spec::{ServiceSpec, TaskSpec};
 pub use state::State;
-pub use task::{Desired, Details, Extras, Observed, Reason, Task, TaskStatus};
+pub use task::{
+    DesiredState, ObservedState, StatusDetails, Task, TaskExtras, TaskReason, TaskStatus,
+};
 pub use version::ClusterVersion;
 
-/// For `skip_serializing_if`: a field with its default value is not stored.
+/// Predicate for `skip_serializing_if`, so that a field with its default value is not stored.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

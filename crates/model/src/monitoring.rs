@@ -1,30 +1,31 @@
-//! Who is told what happens in the cluster. What is measured and logged is never in the state.
+//! Monitoring settings: log targets, metrics scraping and alerts. Metrics and logs themselves are never stored in the
+//! state.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::alerts::{AlertChange, Alerts};
+use crate::alerts::{AlertChange, AlertState};
 use crate::log_target::{LogTarget, LogTargetChange};
-use crate::scraping::{Scraping, ScrapingChange};
+use crate::scrape::{ScrapeSettings, ScrapingChange};
 
-/// Stored by the names of its fields.
+/// The monitoring settings of a cluster. They are stored by field name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Monitoring {
-    /// By name.
+pub struct MonitoringSettings {
+    /// The log targets by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub log_targets: BTreeMap<String, LogTarget>,
-    pub scraping: Scraping,
-    #[serde(skip_serializing_if = "Alerts::is_unused")]
-    pub alerts: Alerts,
+    pub scraping: ScrapeSettings,
+    #[serde(skip_serializing_if = "AlertState::is_unused")]
+    pub alerts: AlertState,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MonitoringChange {
-    /// Changes nothing else. Managers of earlier releases write no events, so they begin with the first change of this
-    /// kind, which the log takes only when all managers understand it.
+    /// Starts the event history and changes nothing else. Managers of older releases record no events, so the history
+    /// starts with the first `MonitoringChange`, which the log accepts only once all managers support it.
     BeginEvents,
     LogTarget(LogTargetChange),
     Scraping(ScrapingChange),

@@ -1,20 +1,20 @@
-//! Deliberate bugs, so that the simulation can show that it would find them.
+//! Deliberately injected bugs, which prove that the simulation would detect them.
 //!
-//! Each stands where the real mistake would be made. In a build with debug assertions a thread can switch
-//! one on for itself, which only the simulation does. In a release [`is`] is a constant `false`, and the
-//! compiler removes them all.
+//! Each mutant is placed where the real mistake would be made. In a build with debug assertions, a thread can enable
+//! one mutant for itself, which only the simulation does. In a release build, [`is`] always returns `false`, so the
+//! compiler removes all mutants.
 
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal;)*) => {
-        /// A bug that can be switched on.
+        /// An injected bug that can be enabled.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Mutant { $($(#[doc = $doc])* $name,)* }
 
         impl Mutant {
-            /// All of them.
+            /// All mutants.
             pub const ALL: &'static [Mutant] = &[$(Mutant::$name,)*];
 
-            /// Its name on command lines.
+            /// Returns the mutant's name on the command line.
             pub const fn name(self) -> &'static str {
                 match self { $(Mutant::$name => $text,)* }
             }
@@ -23,62 +23,62 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// The leader plans again before its last plan is applied, and `apply` takes a task for a slot that is
-    /// filled already.
+    /// The leader plans again before its last plan is applied, and `apply` accepts a task for a slot that is already
+    /// filled.
     DoublePlacement = "double-placement";
-    /// `apply` changes a service although it changed since it was read.
+    /// `apply` skips the version check, and updates a service that has changed since it was read.
     ForgottenCompare = "forgotten-compare";
-    /// `apply` takes reports that move a task backwards.
+    /// `apply` accepts status reports that move a task back to an earlier state.
     StatusGoesBack = "status-goes-back";
-    /// Whether a node has memory left is not looked at.
+    /// The free memory of a node is not checked.
     Overcommit = "overcommit";
     /// `apply` depends on something that differs between managers.
     ImpureApply = "impure-apply";
-    /// The log acknowledges what it has not synced.
+    /// The log acknowledges entries before they are synced to disk.
     AckBeforeSync = "ack-before-sync";
-    /// Reads answer from what this manager happens to have.
+    /// Reads are served from this manager's local state, which may be stale.
     StaleRead = "stale-read";
     /// Changed tasks do not wake the sessions of their nodes.
     LostWakeUp = "lost-wake-up";
-    /// Workers take assignments that are older than what they hold.
+    /// Workers accept assignments that are older than their current assignments.
     ForgottenFence = "forgotten-fence";
-    /// Workers forget reports once they are sent, not once they are committed.
+    /// Workers drop status reports once they are sent, instead of once they are committed.
     ForgottenReport = "forgotten-report";
     /// A node that was down stays down when its heartbeats return.
     NodeStaysDown = "node-stays-down";
-    /// Workers let containers run that are no longer assigned.
+    /// Workers keep running containers that are no longer assigned.
     KeptOrphans = "kept-orphans";
-    /// A worker that restarts does not look for its containers.
+    /// A restarted worker does not rediscover its containers.
     ForgottenContainers = "forgotten-containers";
-    /// A manager does not write down for whom it voted.
+    /// A manager does not persist its vote.
     ForgottenVote = "forgotten-vote";
-    /// Nobody finishes a change of voters that was left half-done.
+    /// No leader completes a membership change that was interrupted in joint consensus.
     JointLeftAlone = "joint-left-alone";
-    /// A manager that cannot write a snapshot stops.
+    /// A manager exits when it cannot write a snapshot.
     SnapshotFailureIsFatal = "snapshot-failure-is-fatal";
-    /// A manager that was put back from a copy takes part with what it has forgotten.
+    /// A manager that was restored from an old disk takes part in Raft although it has lost log entries.
     WentBackUnnoticed = "went-back-unnoticed";
-    /// A leader that reaches too few others stays one.
+    /// A leader that cannot reach a quorum does not step down.
     LeaderWithoutMajority = "leader-without-majority";
-    /// The last copy of a volume's data is made while a task still writes it.
+    /// The final copy of a volume's data is made while a task is still writing to it.
     CopiedTooEarly = "copied-too-early";
-    /// A worker starts a slot's next container while the last one still has the data.
+    /// A worker starts a slot's next container while the previous container still has the volume attached.
     ForgottenHold = "forgotten-hold";
-    /// A node gives the same address to every task.
+    /// A node assigns the same address to every task.
     OneAddressForAll = "one-address-for-all";
-    /// A second copy that is late takes over without anybody having accepted the loss.
+    /// A lagging second copy takes over although no user has accepted the data loss.
     LateCopyTakesOver = "late-copy-takes-over";
-    /// Nobody waits for the end of the old home's lease.
+    /// A takeover does not wait for the old home's lease to expire.
     TakeoverTooEarly = "takeover-too-early";
-    /// A copy of an older epoch than the part has is accepted as its second copy, and would bring that epoch back.
+    /// A copy with an older epoch than the part's is accepted as its second copy, and would revive that epoch.
     OldEpochAccepted = "old-epoch-accepted";
-    /// The node of a second copy answers before what it has received is synced.
+    /// The node of a second copy acknowledges received data before it is synced to disk.
     AnswerBeforeSync = "answer-before-sync";
-    /// The node of a second copy still answers the home after the order to take over.
+    /// The node of a second copy still responds to the home after it was ordered to take over.
     AnswerAfterOrder = "answer-after-order";
-    /// A worker removes a copy once it is sent, before the log says that the part is elsewhere.
+    /// A worker deletes a copy once it is sent, before the log records the part's new home.
     ImageRemovedEarly = "image-removed-early";
-    /// A drain gives up a second copy before its replacement is filled.
+    /// A drain drops a second copy before its replacement has all data.
     CopyDroppedEarly = "copy-dropped-early";
 }
 
@@ -88,7 +88,7 @@ mod switch {
 
     use super::Mutant;
 
-    /// Whether this build has the bugs.
+    /// Whether this build contains the mutants.
     pub const AVAILABLE: bool = true;
 
     thread_local! {
@@ -96,17 +96,17 @@ mod switch {
         static CLOCK_SKEW: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// This thread behaves so from now on.
+    /// Enables a mutant for the current thread. `None` disables it.
     pub fn switch(mutant: Option<Mutant>) {
         PRESENT.set(mutant);
     }
 
-    /// Whether this thread behaves so.
+    /// Whether the mutant is enabled on the current thread.
     pub fn is(mutant: Mutant) -> bool {
         PRESENT.get() == Some(mutant)
     }
 
-    /// Another number each time.
+    /// Returns a different number on each call.
     pub fn clock_skew() -> u64 {
         CLOCK_SKEW.set(CLOCK_SKEW.get() + 1);
         CLOCK_SKEW.get()
@@ -117,19 +117,19 @@ mod switch {
 mod switch {
     use super::Mutant;
 
-    /// Whether this build has the bugs.
+    /// Whether this build contains the mutants.
     pub const AVAILABLE: bool = false;
 
-    /// Nothing to switch.
+    /// Does nothing, because this build has no mutants.
     pub fn switch(_: Option<Mutant>) {}
 
-    /// Never.
+    /// Always returns `false`.
     #[inline(always)]
     pub const fn is(_: Mutant) -> bool {
         false
     }
 
-    /// Nothing.
+    /// Always returns 0.
     #[inline(always)]
     pub const fn clock_skew() -> u64 {
         0

@@ -1,12 +1,12 @@
-//! Networks that tasks share, and who has which address in them.
+//! The networks that tasks share, and their IP address management.
 //!
-//! A network has *ranges* of addresses; a node, or the services together, hold *blocks* of them. `apply`
-//! gives a task its address with its node, so that it needs no manager to start, and a node as many
-//! addresses again as it uses: an address comes back only after all others of its block, because programs
-//! elsewhere may still know it.
+//! A network has address *ranges*, which are divided into *blocks*. A block is owned either by one node or by all
+//! services together. `apply` allocates a task's address when it assigns the task to a node, so the task can start
+//! without a further request to a manager. A node owns twice as many addresses as it uses, and an address is reused
+//! only after all others of its block, because remote clients may still have it cached.
 
+mod allocation;
 mod block;
-mod holders;
 mod range;
 
 use std::collections::BTreeMap;
@@ -16,21 +16,21 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
-use crate::spec::options::{HOST_NETWORK, NO_NETWORK, service_with_network};
-use block::Block;
-use range::cut;
+use crate::spec::options::{HOST_NETWORK, NO_NETWORK, parse_service_network};
+use block::AddressBlock;
+use range::allocate_subrange;
 
-pub use range::{ParseRangeError, Range};
+pub use range::{AddressRange, ParseRangeError};
 
-/// Services that name no network share this one.
-pub const DEFAULT: &str = "default";
+/// The network of services that do not specify a network.
+pub const DEFAULT_NETWORK: &str = "default";
 
-/// Whether a name stands for something else than a network of the cluster, as in Docker's words.
+/// Whether a name is one of Docker's network modes (`none`, `host`, `service:NAME`) rather than a cluster network.
 pub fn is_reserved(name: &str) -> bool {
-    [NO_NETWORK, HOST_NETWORK].contains(&name) || service_with_network(name).is_some()
+    [NO_NETWORK, HOST_NETWORK].contains(&name) || parse_service_network(name).is_some()
 }
 
-/// What all IPv6 addresses of a cluster begin with: 96 bits that no other cluster has (RFC 4193).
+/// Returns the 96-bit prefix of all IPv6 addresses of a cluster, which is unique to the cluster (RFC 4193).
 pub fn ipv6_prefix(cluster: ClusterId) -> String {
     let mut octets = [0; 16];
     octets[0] = 0xfd;
@@ -38,35 +38,36 @@ pub fn ipv6_prefix(cluster: ClusterId) -> String {
     format!("{}/96", Ipv6Addr::from(octets))
 }
 
-/// Addresses from the cluster's pool that a network begins with; each further range is twice as large.
-const FIRST_RANGE: u8 = 20;
+/// Prefix length of the first range that a network gets from the cluster's pool. Each further range is twice as large.
+const FIRST_RANGE_PREFIX: u8 = 20;
 const RANGES_MAX: usize = 8;
-/// The first block of a holder; the next ones double, up to the largest.
-const FIRST_BLOCK: u8 = 28;
-const LARGEST_BLOCK: u8 = 24;
+/// Prefix length of an owner's first block. Each further block is twice as large, up to `LARGEST_BLOCK_PREFIX`.
+const FIRST_BLOCK_PREFIX: u8 = 28;
+const LARGEST_BLOCK_PREFIX: u8 = 24;
 
-/// Who may give the addresses of a block away.
+/// The owner of an address block, for which the block's addresses are allocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Holder {
-    /// Addresses that lead to all tasks of a service.
+pub enum BlockOwner {
+    /// The block holds the virtual IPs of services.
     Services,
     Node(NodeId),
 }
 
-/// Written by users.
+/// The user's specification of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Without a way out of the cluster.
+    /// The network has no route out of the cluster.
     pub internal: bool,
-    /// Where its addresses come from, used up one after the other; none: from the cluster's pool, as many as
-    /// it takes.
-    pub subnets: Vec<Range>,
-    /// Whether packets are encrypted between nodes. None: if every node can do it with its kernel.
+    /// The subnets from which addresses are allocated, in order. If the list is empty, ranges are allocated from the
+    /// cluster's pool as needed.
+    pub subnets: Vec<AddressRange>,
+    /// Whether packets are encrypted between nodes. `None` means that they are if every node supports kernel
+    /// encryption.
     pub encrypted: Option<bool>,
-    /// Whether each address has an IPv6 one, behind the cluster's prefix.
+    /// Whether each IPv4 address has an IPv6 counterpart under the cluster's prefix.
     pub ipv6: bool,
 }
 
@@ -76,17 +77,21 @@ pub struct Network {
     pub id: NetworkId,
     pub created_at_ms: u64,
     pub spec: NetworkSpec,
-    /// What became of the wish in its spec, for good. None until a node is there to go by.
+    /// The effective encryption setting, which never changes once it is set. If the spec leaves it open, it is `None`
+    /// until there is a node to base the decision on.
     encrypted: Option<bool>,
-    ranges: Vec<Range>,
-    /// Of the last range: so many addresses are in blocks, or were left out.
+    ranges: Vec<AddressRange>,
+    /// The allocation cursor in the last range: the number of addresses that were put into blocks or skipped.
     cut: u64,
-    /// Blocks of nodes that were removed.
-    returned: Vec<Range>,
+    /// The blocks of removed nodes, which are free for reuse.
+    returned: Vec<AddressRange>,
+    /// The allocated blocks, by owner and base address.
     #[serde(with = "crate::format::rows")]
-    blocks: OrdMap<(Holder, u32), Block>,
+    blocks: OrdMap<(BlockOwner, u32), AddressBlock>,
+    /// The virtual IP of each service.
     #[serde(with = "crate::format::rows")]
     services: OrdMap<ServiceId, u32>,
+    /// The address of each task.
     #[serde(with = "crate::format::rows")]
     tasks: OrdMap<TaskId, u32>,
 }
@@ -94,23 +99,23 @@ pub struct Network {
 /// All networks of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Networks {
-    /// What ranges are cut from.
-    pool: Range,
-    /// So many addresses of it are in ranges, or were.
+pub(crate) struct NetworkTable {
+    /// The address pool from which ranges are allocated.
+    pool: AddressRange,
+    /// The allocation cursor in the pool: the number of addresses that have been put into ranges so far.
     cut: u64,
-    /// Ranges of networks that were removed.
-    returned: Vec<Range>,
+    /// The ranges of removed networks, which are free for reuse.
+    returned: Vec<AddressRange>,
     #[serde(with = "crate::format::rows")]
     table: OrdMap<NetworkId, Network>,
 }
 
-impl Networks {
-    pub fn new(pool: Range) -> Self {
+impl NetworkTable {
+    pub fn new(pool: AddressRange) -> Self {
         Self { pool, cut: 0, returned: Vec::new(), table: OrdMap::new() }
     }
 
-    pub fn pool(&self) -> Range {
+    pub fn pool(&self) -> AddressRange {
         self.pool
     }
 
@@ -118,9 +123,10 @@ impl Networks {
         self.table.values()
     }
 
-    /// Adds a network; false when the pool has no range left for it.
+    /// Adds a network. Returns `false` if the pool has no free range for it.
     pub fn add(&mut self, id: NetworkId, spec: NetworkSpec, created_at_ms: u64) -> bool {
-        let first = spec.subnets.first().copied().or_else(|| self.range(FIRST_RANGE));
+        let first =
+            spec.subnets.first().copied().or_else(|| self.allocate_range(FIRST_RANGE_PREFIX));
         let Some(range) = first else { return false };
         let network = Network {
             id,
@@ -138,8 +144,8 @@ impl Networks {
         true
     }
 
-    /// Decides for the networks that nobody decided for.
-    pub fn settle_encryption(&mut self, encrypted: bool, is_due: impl Fn(&Network) -> bool) {
+    /// Sets the encryption of each network that matches `is_due` and has no effective setting yet.
+    pub fn resolve_encryption(&mut self, encrypted: bool, is_due: impl Fn(&Network) -> bool) {
         for id in self.ids() {
             if let Some(network) = self.table.get_mut(&id).filter(|network| is_due(network)) {
                 network.encrypted.get_or_insert(encrypted);
@@ -147,22 +153,22 @@ impl Networks {
         }
     }
 
-    fn named(&self, name: &str) -> Option<NetworkId> {
+    fn find_by_name(&self, name: &str) -> Option<NetworkId> {
         self.all().find(|network| network.spec.name == name).map(|network| network.id)
     }
 
-    /// Puts a service into these networks and no others. Returns whether that changed anything.
-    pub fn place_service(&mut self, service: ServiceId, names: &[&str]) -> bool {
+    /// Attaches a service to exactly these networks. Returns whether anything changed.
+    pub fn set_service_networks(&mut self, service: ServiceId, names: &[&str]) -> bool {
         let mut changed = false;
         for id in self.ids() {
             let Some(network) = self.table.get(&id) else { continue };
-            let is_wanted = names.contains(&network.spec.name.as_str());
-            let held = network.services.get(&service).copied();
-            changed |= match (held, is_wanted) {
-                (None, true) => self.admit_service(id, service),
+            let is_desired = names.contains(&network.spec.name.as_str());
+            let current = network.services.get(&service).copied();
+            changed |= match (current, is_desired) {
+                (None, true) => self.allocate_service_ip(id, service),
                 (Some(address), false) => {
                     let network = self.table.get_mut(&id);
-                    network.is_some_and(|network| network.dismiss_service(service, address))
+                    network.is_some_and(|network| network.release_service_ip(service, address))
                 }
                 _ => false,
             };
@@ -170,51 +176,51 @@ impl Networks {
         changed
     }
 
-    fn admit_service(&mut self, id: NetworkId, service: ServiceId) -> bool {
-        let Some(address) = self.take(id, Holder::Services) else { return false };
+    fn allocate_service_ip(&mut self, id: NetworkId, service: ServiceId) -> bool {
+        let Some(address) = self.allocate_address(id, BlockOwner::Services) else { return false };
         let network = self.table.get_mut(&id);
         network.is_some_and(|network| network.services.insert(service, address).is_none())
     }
 
-    /// Gives a task an address of its node's in each of these networks.
-    pub fn admit_task(&mut self, task: TaskId, node: NodeId, names: &[&str]) {
+    /// Allocates an address for a task in each of these networks, from the blocks of its node.
+    pub fn allocate_task_ips(&mut self, task: TaskId, node: NodeId, names: &[&str]) {
         for name in names {
-            let Some(id) = self.named(name) else { continue };
-            let address = self.take(id, Holder::Node(node));
+            let Some(id) = self.find_by_name(name) else { continue };
+            let address = self.allocate_address(id, BlockOwner::Node(node));
             if let (Some(address), Some(network)) = (address, self.table.get_mut(&id)) {
                 network.tasks.insert(task, address);
             }
         }
     }
 
-    /// Takes an empty block from a node that `may_give` one, for a network that has none left for `holder`. False: it
-    /// has room already, or nobody gives.
+    /// If the network has no free address for `owner`, reassigns an idle block from a node that `can_donate` accepts.
+    /// Returns `false` if `owner` already has a free address, or if no such block exists.
     pub fn move_block(
         &mut self,
         name: &str,
-        holder: Holder,
-        may_give: impl Fn(NodeId) -> bool,
+        owner: BlockOwner,
+        can_donate: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let network = self.named(name).and_then(|id| self.table.get_mut(&id));
-        let Some(network) = network.filter(|network| !network.has_room(holder)) else {
+        let network = self.find_by_name(name).and_then(|id| self.table.get_mut(&id));
+        let Some(network) = network.filter(|network| !network.can_allocate(owner)) else {
             return false;
         };
-        let idle = network.idle_blocks().find(|(node, _)| may_give(*node));
+        let idle = network.idle_blocks().find(|(node, _)| can_donate(*node));
         let Some((node, block)) = idle else { return false };
-        network.blocks.remove(&(Holder::Node(node), block.base));
-        let moved = Block { prefix: block.prefix, ..Block::default() };
-        network.blocks.insert((holder, block.base), moved);
+        network.blocks.remove(&(BlockOwner::Node(node), block.base));
+        let moved = AddressBlock { prefix: block.prefix, ..AddressBlock::default() };
+        network.blocks.insert((owner, block.base), moved);
         true
     }
 
-    /// Users give a network more of the addresses that they choose for it.
-    pub fn extend(&mut self, id: NetworkId, subnets: &[Range]) {
+    /// Appends user-defined subnets to a network.
+    pub fn extend(&mut self, id: NetworkId, subnets: &[AddressRange]) {
         if let Some(network) = self.table.get_mut(&id) {
             network.spec.subnets.extend(subnets);
         }
     }
 
-    /// Its addresses may be those of another network.
+    /// Removes a network. Ranges that came from the pool become available to other networks.
     pub fn remove(&mut self, id: NetworkId) {
         if let Some(network) = self.table.remove(&id)
             && network.spec.subnets.is_empty()
@@ -223,53 +229,53 @@ impl Networks {
         }
     }
 
-    /// The next part of the pool that has this prefix, and that no user chose for a network.
-    fn range(&mut self, prefix: u8) -> Option<Range> {
-        let chosen = |range: Range| {
-            let mut chosen = self.table.values().flat_map(|network| &network.spec.subnets);
-            chosen.any(|subnet| subnet.overlaps(range))
+    /// Allocates the next range of the pool that has this prefix length and overlaps no user-defined subnet.
+    fn allocate_range(&mut self, prefix: u8) -> Option<AddressRange> {
+        let overlaps_subnet = |range: AddressRange| {
+            let mut subnets = self.table.values().flat_map(|network| &network.spec.subnets);
+            subnets.any(|subnet| subnet.overlaps(range))
         };
-        let is_free = |range: &Range| range.prefix == prefix && !chosen(*range);
-        if let Some(place) = self.returned.iter().position(is_free) {
-            return Some(self.returned.remove(place));
+        let is_free = |range: &AddressRange| range.prefix == prefix && !overlaps_subnet(*range);
+        if let Some(index) = self.returned.iter().position(is_free) {
+            return Some(self.returned.remove(index));
         }
-        let mut done = self.cut;
+        let mut cursor = self.cut;
         loop {
-            let range = cut(self.pool, &mut done, prefix)?;
-            if !chosen(range) {
-                self.cut = done;
+            let range = allocate_subrange(self.pool, &mut cursor, prefix)?;
+            if !overlaps_subnet(range) {
+                self.cut = cursor;
                 return Some(range);
             }
         }
     }
 
-    /// The range that a network gets when the last one is used up.
-    fn next_range(&mut self, id: NetworkId) -> Option<Range> {
+    /// Returns the range that a network gets when its last range is exhausted.
+    fn next_range(&mut self, id: NetworkId) -> Option<AddressRange> {
         let network = self.table.get(&id)?;
         if !network.spec.subnets.is_empty() {
             return network.spec.subnets.get(network.ranges.len()).copied();
         }
-        // Ranges grow: 4,096 addresses first, up to a million in all.
-        let last = network.ranges.last().map_or(FIRST_RANGE + 1, |range| range.prefix);
-        if network.ranges.len() < RANGES_MAX { self.range(last - 1) } else { None }
+        // Ranges double in size: the first has 4,096 addresses, and all together have up to a million.
+        let last = network.ranges.last().map_or(FIRST_RANGE_PREFIX + 1, |range| range.prefix);
+        if network.ranges.len() < RANGES_MAX { self.allocate_range(last - 1) } else { None }
     }
 
-    pub fn dismiss_task(&mut self, task: TaskId, node: Option<NodeId>) {
+    pub fn release_task_ips(&mut self, task: TaskId, node: Option<NodeId>) {
         for id in self.ids() {
             let Some(network) = self.table.get_mut(&id) else { continue };
             if let (Some(address), Some(node)) = (network.tasks.remove(&task), node) {
-                network.free(Holder::Node(node), address);
+                network.release_address(BlockOwner::Node(node), address);
             }
         }
     }
 
-    /// A node was removed: others may have its blocks.
-    pub fn take_back(&mut self, node: NodeId) {
+    /// Releases the blocks of a removed node for reuse.
+    pub fn release_node_blocks(&mut self, node: NodeId) {
         for id in self.ids() {
             let Some(network) = self.table.get_mut(&id) else { continue };
-            let blocks: Vec<Range> = network.blocks_of(Holder::Node(node)).collect();
+            let blocks: Vec<AddressRange> = network.blocks_of(BlockOwner::Node(node)).collect();
             for block in &blocks {
-                network.blocks.remove(&(Holder::Node(node), block.base));
+                network.blocks.remove(&(BlockOwner::Node(node), block.base));
             }
             network.returned.extend(blocks);
         }
@@ -279,18 +285,18 @@ impl Networks {
         self.table.keys().copied().collect()
     }
 
-    fn take(&mut self, id: NetworkId, holder: Holder) -> Option<u32> {
+    fn allocate_address(&mut self, id: NetworkId, owner: BlockOwner) -> Option<u32> {
         let network = self.table.get_mut(&id)?;
-        if network.wants_block(holder)
-            && !network.grant(holder)
+        if network.needs_block(owner)
+            && !network.allocate_block(owner)
             && let Some(range) = self.next_range(id)
             && let Some(network) = self.table.get_mut(&id)
         {
             network.ranges.push(range);
             network.cut = 0;
-            network.grant(holder);
+            network.allocate_block(owner);
         }
-        self.table.get_mut(&id)?.next_address(holder)
+        self.table.get_mut(&id)?.allocate_from_blocks(owner)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Nodes: machines that run workers, as objects in the state.
+//! Node objects: the hosts that run workers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 use crate::legacy::messages::NoticeKind;
-use crate::scraping::WORKER_PORT;
+use crate::scrape::WORKER_PORT;
 use crate::spec::{Resources, TaskSpec};
 use crate::version::ClusterVersion;
 
@@ -15,27 +15,27 @@ use crate::version::ClusterVersion;
 #[serde(deny_unknown_fields)]
 pub struct Node {
     pub id: NodeId,
-    /// Log index of the last change.
+    /// The log index of the last change.
     pub version: u64,
     pub created_at_ms: u64,
-    /// Host name given at join; unique among nodes.
+    /// The host name that the node joined with. It is unique among nodes.
     pub name: String,
     /// Written by users.
     pub spec: NodeSpec,
-    /// Written from the worker's hello.
+    /// Reported by the worker in its hello message.
     #[serde(with = "crate::legacy::node")]
     pub description: NodeDescription,
-    /// Written by the managers from the leases.
+    /// Set by the managers, based on the node's heartbeat lease.
     pub state: NodeState,
-    /// Why the node is in its state, for people.
+    /// A human-readable reason for the node's state.
     pub message: Arc<str>,
-    /// When the state was entered.
+    /// The time at which the node entered its state.
     pub state_since_ms: u64,
-    /// When it was last declared down; 0: never.
+    /// The time at which the node was last marked down, or 0 if it never was.
     pub last_down_ms: u64,
-    /// Log index of that.
+    /// The log index at which the node was last marked down.
     pub down_index: u64,
-    /// A manager runs on the same machine. The state derives it from their addresses.
+    /// Whether a manager runs on the same host. This is derived from their addresses, and is not stored.
     #[serde(skip)]
     pub is_beside_manager: bool,
 }
@@ -46,84 +46,85 @@ impl Node {
         self.description.worker.version >= version
     }
 
-    /// Whether the node's worker knows every field of the spec.
+    /// Whether the node's worker supports every field of the spec.
     #[inline]
     pub fn supports_spec(&self, spec: &TaskSpec) -> bool {
         // This is evaluated for each candidate node, and nearly all of them run this release.
         self.supports(ClusterVersion::CURRENT) || self.supports(spec.min_worker_version())
     }
 
-    /// Whether the node's tasks can share networks with those of other nodes.
+    /// Whether the node's tasks can share networks with tasks on other nodes.
     pub fn has_router(&self) -> bool {
         self.description.worker.mtu.is_some()
     }
 
     /// Whether new tasks may be placed here.
     pub fn accepts_tasks(&self) -> bool {
-        self.state == NodeState::Ready && self.spec.availability == Availability::Active
+        self.state == NodeState::Ready && self.spec.availability == NodeAvailability::Active
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
-    pub availability: Availability,
+    pub availability: NodeAvailability,
     pub labels: BTreeMap<String, String>,
-    /// How a drain goes; means nothing for other availabilities.
+    /// The drain settings. They are ignored unless the availability is `Drain`.
     pub drain: DrainPolicy,
 }
 
-/// Bounds of a drain.
+/// The settings that limit how long a drain waits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DrainPolicy {
-    /// At this moment of cluster time what is left goes at once; none: never.
+    /// The cluster time at which all remaining tasks are evicted at once. `None` means no deadline.
     pub deadline_at_ms: Option<u64>,
-    /// Everything goes at once.
+    /// Evicts all tasks immediately.
     pub force: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Availability {
-    /// Keeps its tasks and takes new ones.
+pub enum NodeAvailability {
+    /// The node keeps its tasks and accepts new tasks.
     #[default]
     Active,
-    /// Keeps its tasks, takes no new ones.
+    /// The node keeps its tasks but accepts no new tasks.
     Pause,
-    /// Gives its tasks away.
+    /// The node's tasks are moved to other nodes.
     Drain,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Joined but has sent no heartbeat yet.
+    /// The node has joined but has not sent a heartbeat yet.
     Unknown,
     Ready,
-    /// The lease ended.
+    /// The node's heartbeat lease has expired.
     Down,
 }
 
-/// What a worker says of its machine.
+/// The properties of a host, as its worker reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeDescription {
-    /// Address at which other workers reach this one.
+    /// The address at which other workers reach this worker.
     pub address: String,
     pub mesh_port: u16,
     pub os: String,
     pub arch: String,
-    /// Counts starts of the worker on this data folder; a smaller one is stale.
+    /// The number of times that the worker has started with this data directory. A description with a lower number is
+    /// stale.
     pub boot: u64,
     pub capacity: Resources,
     pub labels: BTreeMap<String, String>,
     pub agent_version: String,
     pub runtime: String,
-    /// What the worker cannot do or finds wrong; empty when all is well.
+    /// Missing capabilities and problems that the worker reports. The list is empty if there are none.
     pub notices: Vec<String>,
-    /// False when the runtime does not answer or the disk is full.
+    /// `false` if the container runtime does not respond or the disk is full.
     pub healthy: bool,
     /// Generic resources by kind.
-    pub generic: BTreeMap<String, Generic>,
+    pub generic: BTreeMap<String, GenericCapacity>,
     #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
     pub worker: WorkerCapabilities,
 }
@@ -140,7 +141,7 @@ pub struct WorkerCapabilities {
     /// The configured port for metrics. `None` means the default port, and 0 disables it.
     pub metrics_port: Option<u16>,
     /// `None` if the worker cannot join encrypted networks.
-    pub encryption: Option<Encryption>,
+    pub encryption: Option<NodeEncryption>,
     /// The worker cannot create or mount btrfs. Workers before 0.4.0 do not report this. `apply` must not depend on it,
     /// because managers of 0.3.0 ignore it.
     pub lacks_btrfs: bool,
@@ -157,33 +158,33 @@ impl WorkerCapabilities {
 /// The WireGuard tunnel that encrypts the traffic of a node's tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Encryption {
+pub struct NodeEncryption {
     /// The tunnel's public key, as 64 hexadecimal digits.
     pub public_key: String,
-    /// The kernel encrypts. A userspace implementation needs several times the CPU.
+    /// Whether the kernel does the encryption. A userspace implementation needs several times the CPU.
     pub by_kernel: bool,
 }
 
 impl NodeDescription {
-    /// Why the node is not healthy.
-    pub fn trouble(&self) -> Option<&str> {
+    /// Returns the reason why the node is unhealthy.
+    pub fn unhealthy_reason(&self) -> Option<&str> {
         NoticeKind::Unhealthy.find(&self.notices).filter(|_| !self.healthy)
     }
 }
 
-/// What a node has of one kind of generic resource.
+/// A node's capacity of one kind of generic resource, such as GPUs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Generic {
+pub enum GenericCapacity {
     Count(u64),
-    /// Each can be held by one task.
+    /// Named instances, each of which can be assigned to one task.
     Named(Vec<String>),
 }
 
-impl Generic {
+impl GenericCapacity {
     pub fn count(&self) -> u64 {
         match self {
-            Generic::Count(count) => *count,
-            Generic::Named(names) => names.len() as u64,
+            GenericCapacity::Count(count) => *count,
+            GenericCapacity::Named(names) => names.len() as u64,
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Changes of services that wait for other services: how `depends_on` is kept.
+//! Service changes that wait for other services. This implements Compose's `depends_on`.
 //!
-//! A queued change is a whole write that has not happened yet, so the service stays exactly as it was (or absent) until
-//! the planner finds the dependencies met. Nothing else in the cluster has to know of an order.
+//! A queued change is a complete write that has not been applied yet, so the service stays unchanged (or absent) until
+//! the planner finds that the dependencies are met. No other component needs to know about the ordering.
 
 use std::sync::Arc;
 
@@ -10,25 +10,26 @@ use serde::{Deserialize, Serialize};
 use crate::command::service::{NewVolume, ServiceChange};
 use crate::spec::ServiceSpec;
 
-/// Changes in the queue of a cluster. Those that were given up make room for new ones.
+/// Maximum number of queued changes in a cluster. Failed changes are evicted to make space for new changes.
 pub const QUEUED_MAX: usize = 1_000;
-/// Dependencies of one change.
+/// Maximum number of dependencies of one change.
 pub const DEPENDENCIES_MAX: usize = 256;
 
-/// At most one for each name of a service.
+/// A service change that waits for its dependencies. There is at most one for each service name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueuedChange {
-    /// Log index at which it was queued.
+    /// The log index at which the change was queued.
     pub version: u64,
     pub queued_at_ms: u64,
     pub change: ServiceChange,
-    /// Created with the service, unless they exist by then.
+    /// Volumes that are created together with the service, unless they exist by then.
     pub volumes: Vec<NewVolume>,
-    pub after: Vec<Dependency>,
-    /// The service's spec when the change was queued; none if it is to be created.
+    /// The dependencies that must be met before the change is applied.
+    pub after: Vec<ServiceDependency>,
+    /// The service's spec at the time when the change was queued. `None` if the change creates the service.
     pub base: Option<Arc<ServiceSpec>>,
-    /// Why it was given up. It then stays only for users to read.
+    /// The reason why the change was abandoned. A failed change is kept only so that users can inspect it.
     pub failure: Option<Arc<str>>,
 }
 
@@ -42,26 +43,28 @@ impl QueuedChange {
     }
 }
 
-/// What another service has to reach first.
+/// A condition that another service must meet before a queued change is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Dependency {
-    /// Its name: it may be queued itself, or replaced by a service with another id.
+pub struct ServiceDependency {
+    /// The name of the other service. An id would not work, because that service may still be queued, or may be
+    /// replaced.
     pub service: String,
-    pub condition: Condition,
-    /// Otherwise the change is also made when the other service fails.
+    pub condition: DependencyCondition,
+    /// If `false`, the change is also applied when the other service fails.
     pub is_required: bool,
-    /// Log index of the write of that service, or of its queued change, that is meant. What failed before does not
-    /// count. `apply` replaces 0 by the present.
+    /// The log index of the other service's write, or of its queued change, that this dependency refers to. Earlier
+    /// failures are ignored. `apply` replaces 0 with the current value.
     pub since: u64,
 }
 
-/// All but the first are Compose's.
+/// The condition of a dependency. All variants except `Written` come from Compose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Condition {
-    /// It has no queued change: for a service that takes over a port from it, or shares a volume with it.
+pub enum DependencyCondition {
+    /// The other service has no queued change. This is used to take over one of its ports, or to share a volume with
+    /// it.
     Written,
-    /// The program of each slot has begun, whatever became of it.
+    /// The container of each slot has started, regardless of its later state.
     Started,
     Healthy,
     Completed,

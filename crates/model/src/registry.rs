@@ -1,44 +1,45 @@
-//! Credentials for registries. They are the cluster's: workers get those of the images they pull.
+//! Registry credentials. They are stored in the cluster state, and workers receive the credentials for the images that
+//! they pull.
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Secret;
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
-/// Logins that a cluster keeps at most.
+/// Maximum number of logins in a cluster.
 pub const LOGINS_MAX: usize = 1024;
-const SCOPE_MAX: usize = 512;
-const SECRET_MAX: usize = 64 * 1024;
+const SCOPE_BYTES_MAX: usize = 512;
+const SECRET_BYTES_MAX: usize = 64 * 1024;
 
-/// One login.
+/// The stored credentials for one registry scope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Login {
-    /// Log index of its last change.
+pub struct StoredLogin {
+    /// The log index of the last change.
     pub version: u64,
     pub changed_at_ms: u64,
-    pub credentials: Credentials,
+    pub credentials: LoginCredentials,
 }
 
-/// What a registry, or its token server, wants to see.
+/// The credentials that are sent to a registry or its token server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Credentials {
+pub enum LoginCredentials {
     Password {
         username: String,
         password: Secret,
     },
-    /// An OAuth refresh token, which Docker calls identity token.
+    /// An OAuth refresh token, which Docker calls an identity token.
     IdentityToken {
         username: String,
         token: Secret,
     },
-    /// A bearer token, used as it is.
+    /// A bearer token that is sent unchanged.
     RegistryToken {
         token: Secret,
     },
 }
 
-impl Credentials {
+impl LoginCredentials {
     pub fn username(&self) -> &str {
         match self {
             Self::Password { username, .. } | Self::IdentityToken { username, .. } => username,
@@ -55,29 +56,30 @@ impl Credentials {
     }
 }
 
-/// Checks a login before it is stored. The scope is `HOST[:PORT][/PATH]`.
-pub fn check(scope: &str, credentials: &Credentials) -> Result<(), Invalid> {
-    let refuse =
-        |field: &str, problem: &str| Err(Invalid { field: field.into(), problem: problem.into() });
-    let plain = |c: char| c.is_ascii_alphanumeric() || ".-_:/[]".contains(c);
-    if scope.is_empty() || scope.len() > SCOPE_MAX || !scope.chars().all(plain) {
-        return refuse("registry", "is not HOST[:PORT][/PATH]; write for example ghcr.io");
+/// Validates a login before it is stored. The scope is `HOST[:PORT][/PATH]`.
+pub fn check(scope: &str, credentials: &LoginCredentials) -> Result<(), ValidationError> {
+    let invalid = |field: &str, problem: &str| {
+        Err(ValidationError { field: field.into(), problem: problem.into() })
+    };
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:/[]".contains(c);
+    if scope.is_empty() || scope.len() > SCOPE_BYTES_MAX || !scope.chars().all(is_allowed) {
+        return invalid("registry", "is not HOST[:PORT][/PATH]; write for example ghcr.io");
     }
     let secret = credentials.secret().expose();
-    if secret.is_empty() || secret.len() > SECRET_MAX {
-        return refuse("password", "is empty or longer than 64 KiB");
+    if secret.is_empty() || secret.len() > SECRET_BYTES_MAX {
+        return invalid("password", "is empty or longer than 64 KiB");
     }
-    if credentials.username().len() > SCOPE_MAX {
-        return refuse("username", "is longer than 512 bytes");
+    if credentials.username().len() > SCOPE_BYTES_MAX {
+        return invalid("username", "is longer than 512 bytes");
     }
     Ok(())
 }
 
-/// The repository that an image's name means, as Docker reads it: `web:1` is
+/// Returns the fully qualified repository of an image name, following Docker's rules: `web:1` becomes
 /// `docker.io/library/web`.
 pub fn repository(image: &str) -> String {
     let name = image.split('@').next().unwrap_or_default();
-    // A tag comes after the last slash; a port does not.
+    // A colon after the last slash starts a tag. An earlier colon starts a port.
     let name = match name.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => name,
         _ => name,
@@ -90,8 +92,8 @@ pub fn repository(image: &str) -> String {
     }
 }
 
-/// The credentials for a repository such as `ghcr.io/team/app`: those with the longest scope that is
-/// the repository or a folder above it.
+/// Returns the login for a repository such as `ghcr.io/team/app`. The longest scope wins that equals the repository or
+/// is a parent path of it.
 pub fn for_repository<'a, T>(
     logins: impl Iterator<Item = (&'a str, T)>,
     repository: &str,
@@ -108,21 +110,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_scope_wins() {
+    fn longest_scope_wins() {
         let logins = ["ghcr.io", "ghcr.io/team", "ghcr.io/tea", "docker.io"];
-        let of = |repository| {
+        let scope_for = |repository| {
             for_repository(logins.iter().map(|scope| (*scope, ())), repository)
                 .map(|(scope, ())| scope)
         };
-        assert_eq!(of("ghcr.io/team/app"), Some("ghcr.io/team"));
-        assert_eq!(of("ghcr.io/teams/app"), Some("ghcr.io"));
-        assert_eq!(of("ghcr.io/team"), Some("ghcr.io/team"));
-        assert_eq!(of("quay.io/team/app"), None);
+        assert_eq!(scope_for("ghcr.io/team/app"), Some("ghcr.io/team"));
+        assert_eq!(scope_for("ghcr.io/teams/app"), Some("ghcr.io"));
+        assert_eq!(scope_for("ghcr.io/team"), Some("ghcr.io/team"));
+        assert_eq!(scope_for("quay.io/team/app"), None);
     }
 
     #[test]
-    fn names_mean_what_docker_takes_them_for() {
-        for (image, meant) in [
+    fn image_names_are_normalized_like_docker() {
+        for (image, expected) in [
             ("web", "docker.io/library/web"),
             ("web:1", "docker.io/library/web"),
             ("team/web:1@sha256:00", "docker.io/team/web"),
@@ -131,13 +133,13 @@ mod tests {
             ("localhost/web:1", "localhost/web"),
             ("ghcr.io/team/web:1", "ghcr.io/team/web"),
         ] {
-            assert_eq!(repository(image), meant, "{image}");
+            assert_eq!(repository(image), expected, "{image}");
         }
     }
 
     #[test]
-    fn a_login_needs_a_registry_and_a_secret() {
-        let login = |password: &str| Credentials::Password {
+    fn login_requires_registry_and_secret() {
+        let login = |password: &str| LoginCredentials::Password {
             username: "me".into(),
             password: Secret::new(password.into()),
         };

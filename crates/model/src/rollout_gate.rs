@@ -11,9 +11,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterVersion;
-use crate::spec::{FailureAction, Protocol, UpdatePolicy};
+use crate::spec::{FailureAction, TransportProtocol, UpdatePolicy};
 use crate::task::OpenPorts;
-use crate::{Observed, RolloutKind, Service, State, Task};
+use crate::{ObservedState, RolloutKind, Service, State, Task};
 
 /// The default of [`RolloutGate::idle_timeout_ms`].
 const IDLE_TIMEOUT_MS: u64 = 90_000;
@@ -45,7 +45,7 @@ impl RolloutGate {
     pub fn for_task(state: &State, service: &Service, task: &Task) -> Option<Self> {
         let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())?;
         let policy = service.update_policy();
-        let is_new = task.revision == rollout.to && task.fills_slot() && !task.serves();
+        let is_new = task.revision == rollout.to && task.fills_slot() && !task.is_serving();
         if !is_new || policy.failure_action == FailureAction::Continue {
             return None;
         }
@@ -61,7 +61,7 @@ impl RolloutGate {
         let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
         // A running task that listens is preferred, because another one may still be starting after a failed update.
         let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
-        let is_reported = |old: &Task| old.status.state != Observed::Lost;
+        let is_reported = |old: &Task| old.status.state != ObservedState::Lost;
         let (crashed, checked): (Vec<&&Task>, _) =
             checked.partition(|old| old.failed_while_ready());
         let latest = checked
@@ -73,19 +73,24 @@ impl RolloutGate {
         let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
         let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
         let was_open = |port: &u16| open.contains(*port);
-        let old_host_ports = service.task_spec(rollout.from).map_or(&[][..], |it| &it.host_ports);
-        let host_ports = service.spec.task.host_ports.iter().filter(|it| {
-            old_host_ports.iter().any(|old| (old.target, old.protocol) == (it.target, it.protocol))
+        let old_host_ports =
+            service.task_spec(rollout.from).map_or(&[][..], |spec| &spec.host_ports);
+        let host_ports = service.spec.task.host_ports.iter().filter(|new| {
+            old_host_ports
+                .iter()
+                .any(|old| (old.target, old.protocol) == (new.target, new.protocol))
         });
         let published = service.ports.iter().map(|port| (port.protocol, port.target));
         let published = published.chain(host_ports.map(|port| (port.protocol, port.target)));
-        let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+        let published = published.filter(|(protocol, _)| *protocol == TransportProtocol::Tcp);
         let mut routed = service.route_ports();
         if let OpenPorts::Only(open) = &open
             && routed.contains(&0)
         {
             // Any of these may be the image's default port. The worker knows which, and ignores the others.
-            routed.extend(open.iter().filter(|port| published.clone().all(|(_, it)| it != **port)));
+            routed.extend(
+                open.iter().filter(|port| published.clone().all(|(_, target)| target != **port)),
+            );
         }
         let has_default_deadline =
             policy.progress_deadline_ms == UpdatePolicy::default().progress_deadline_ms;
@@ -109,9 +114,9 @@ impl RolloutGate {
 /// A lost task has no conditions, and is assumed to have worked, so that the loss of a node does not lift the gate.
 pub fn is_comparable(state: &State, task: &Task) -> bool {
     let node = task.node.and_then(|node| state.node(node));
-    let keeps_them = node.is_some_and(|it| it.supports(ClusterVersion::V0_4));
+    let keeps_conditions = node.is_some_and(|node| node.supports(ClusterVersion::V0_4));
     let observed = task.status.state;
-    matches!(observed, Observed::Running | Observed::Lost)
-        || (observed == Observed::Shutdown && keeps_them)
+    matches!(observed, ObservedState::Running | ObservedState::Lost)
+        || (observed == ObservedState::Shutdown && keeps_conditions)
         || task.failed_while_ready()
 }

@@ -1,7 +1,7 @@
-//! Secrets and configs: files that users hand to the tasks of services, in numbered versions.
+//! Secrets and configs: versioned files that users provide to the tasks of services.
 //!
-//! A service names the version that it uses, in the spec of its tasks. So a new version is a new revision of the
-//! services that follow it, and a rollback brings back the bytes that were there.
+//! A service's task spec names the version that it uses. A new version therefore creates a new revision of each service
+//! that has not pinned its version, and a rollback restores the previous content.
 
 pub mod template;
 
@@ -15,19 +15,19 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// All versions of all files together: each manager has them in memory.
+/// Maximum total size of all versions of all files. Every manager keeps them in memory.
 pub const TOTAL_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FileKind {
-    /// Nobody gets to see it but the tasks that use it.
+    /// The content is visible only to the tasks that use it.
     Secret,
     Config,
 }
 
 impl FileKind {
-    /// Whether one can have this content.
-    pub fn takes(self, content: &[u8]) -> bool {
+    /// Whether the content has a valid size for this kind of file.
+    pub fn accepts(self, content: &[u8]) -> bool {
         !content.is_empty() && content.len() <= self.bytes_max()
     }
 
@@ -38,7 +38,7 @@ impl FileKind {
         }
     }
 
-    /// Of one version; Docker's limits.
+    /// Returns the maximum size of one version. The limits are the same as Docker's.
     pub fn bytes_max(self) -> usize {
         match self {
             FileKind::Secret => 500 << 10,
@@ -47,12 +47,12 @@ impl FileKind {
     }
 }
 
-/// The bytes of one version. Never printed, whatever kind it is.
+/// The content of one version of a secret or config. It is never printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Content(Arc<[u8]>);
+pub struct FileContent(Arc<[u8]>);
 
 /// In JSON the bytes are Base64, because a list of numbers would take up to four times their size.
-impl Serialize for Content {
+impl Serialize for FileContent {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             BASE64.encode(&self.0).serialize(serializer)
@@ -62,7 +62,7 @@ impl Serialize for Content {
     }
 }
 
-impl<'de> Deserialize<'de> for Content {
+impl<'de> Deserialize<'de> for FileContent {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if !deserializer.is_human_readable() {
             return Deserialize::deserialize(deserializer).map(Self);
@@ -72,18 +72,18 @@ impl<'de> Deserialize<'de> for Content {
     }
 }
 
-impl Content {
+impl FileContent {
     pub fn new(bytes: Vec<u8>) -> Self {
-        Content(bytes.into())
+        FileContent(bytes.into())
     }
 
-    /// The bytes themselves; the caller is responsible for where they go.
+    /// Returns the raw bytes. The caller must not leak them.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl fmt::Debug for Content {
+impl fmt::Debug for FileContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Content(…)")
     }
@@ -93,39 +93,39 @@ impl fmt::Debug for Content {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredFile {
-    /// Log index of its creation: another file that gets the name later is not this one.
+    /// The log index at which the file was created. It distinguishes the file from a later file with the same name.
     pub id: u64,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
     pub labels: BTreeMap<String, String>,
-    /// Each task gets it with its own values in place of placeholders.
+    /// Whether the content is a template, whose placeholders are expanded for each task.
     pub template: bool,
-    /// By number: the newest, and those that kept revisions of services name.
-    pub contents: BTreeMap<u32, Content>,
+    /// The contents by version number: the newest version, and the versions that retained service revisions refer to.
+    pub contents: BTreeMap<u32, FileContent>,
 }
 
 impl StoredFile {
-    pub fn newest(&self) -> u32 {
+    pub fn newest_version(&self) -> u32 {
         self.contents.keys().next_back().copied().unwrap_or_default()
     }
 }
 
-/// How a task gets a secret or config.
+/// A task spec's reference to a secret or config, which is provided as a file or as an environment variable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FileUse {
+pub struct FileReference {
     pub kind: FileKind,
     pub name: String,
-    /// 0 until `apply` writes the newest here.
+    /// The version number. `apply` replaces 0 with the newest version.
     pub version: u32,
-    /// [`StoredFile::id`], written by `apply`.
+    /// The [`StoredFile::id`] of the file, which `apply` fills in.
     pub file: u64,
-    /// Later versions change nothing for the service.
+    /// If set, the service is not updated to later versions.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pinned: bool,
-    /// Absolute path in the container; empty for a variable.
+    /// The absolute path in the container. It is empty if `variable` is set.
     pub target: String,
-    /// Environment variable that has the content.
+    /// The name of the environment variable that receives the content.
     #[serde(default, skip_serializing_if = "is_default")]
     pub variable: String,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -133,14 +133,14 @@ pub struct FileUse {
     #[serde(default, skip_serializing_if = "is_default")]
     pub gid: u32,
     pub mode: u32,
-    /// The container has a copy of its own, which it may change. Where a volume or a tmpfs is mounted around the target,
-    /// the copy lies in there; in a volume it stays, and a later version takes its place only if nobody changed it.
+    /// The container gets a private, writable copy. If the target is inside a volume or tmpfs, the copy is stored
+    /// there. A copy in a volume persists, and a later version replaces it only if it has not been modified.
     #[serde(default, skip_serializing_if = "is_default")]
     pub writable: bool,
 }
 
-impl FileUse {
-    /// What a worker keeps the bytes under.
+impl FileReference {
+    /// Returns the key under which a worker stores the content.
     pub fn key(&self) -> (u64, u32) {
         (self.file, self.version)
     }

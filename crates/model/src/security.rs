@@ -1,10 +1,8 @@
-//! What holds of certificates and locks for the whole cluster: how long certificates live, who was
-//! removed, the change of the CA, the unlock key.
+//! Cluster-wide security settings: certificate validity, revoked nodes, CA rotation and the unlock key.
 //!
-//! A change of the CA is state: begun by a user, confirmed by node after node, moved on by the
-//! leader's planner. The new CA signs from the first moment on. It is trusted by all at once,
-//! because the old one signed it too (the cross certificate); what takes time is that every node
-//! has a certificate of the new one, so that the old one may go.
+//! A CA rotation is stored in the state. A user starts it, each node confirms each phase, and the leader's planner
+//! advances it. The new CA signs certificates from the start. All nodes trust it immediately, because the old CA has
+//! cross-signed it. The old CA can be retired only once every node has a certificate from the new CA, which takes time.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +11,33 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Secret;
 use crate::id::NodeId;
 
-/// How long certificates live by default, seconds: 90 days.
+/// The default validity of certificates in seconds: 90 days.
 pub const CERT_VALIDITY_S: u64 = 90 * 24 * 3600;
-/// Shorter ones would be renewed all the time.
+/// Minimum validity. Certificates with a shorter validity would be renewed constantly.
 pub const CERT_VALIDITY_MIN_S: u64 = 10;
 pub const CERT_VALIDITY_MAX_S: u64 = 10 * 365 * 24 * 3600;
-/// Removed nodes that are remembered; more push out those removed first.
+/// Maximum number of revoked nodes that are stored. Beyond it, the oldest revocations are evicted.
 pub const REVOKED_MAX: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Security {
-    /// Log index of the last change of what nodes must know: CAs, validity, removed nodes.
+pub struct SecuritySettings {
+    /// The log index of the last change that nodes must receive: to the CAs, the validity or the revoked nodes.
     pub trust_version: u64,
-    /// How long a certificate lives, seconds. Written by users.
+    /// The validity of certificates in seconds. Written by users.
     pub cert_validity_s: u64,
-    /// Managers lock their folders with it. Written by users.
+    /// The key with which managers lock their data directories. Written by users.
     pub unlock_key: Option<Secret>,
-    /// Log index of the last wish for new data keys. Written by users.
+    /// The log index of the last request to rotate the data keys. Written by users.
     pub data_keys: u64,
     pub rotation: Option<CaRotation>,
-    /// When the last change of the CA was complete; 0: never.
+    /// The time at which the last CA rotation completed, or 0 if there has been none.
     pub ca_rotated_at_ms: u64,
-    /// Nodes that were removed and the log index at which: their certificates count no more.
+    /// The removed nodes, with the log index of each removal. Their certificates are no longer accepted.
     pub revoked: BTreeMap<NodeId, u64>,
 }
 
-impl Default for Security {
+impl Default for SecuritySettings {
     fn default() -> Self {
         Self {
             trust_version: 0,
@@ -53,29 +51,29 @@ impl Default for Security {
     }
 }
 
-/// A change of the CA under way. The new CA is the cluster's already.
+/// A CA rotation in progress. The new CA is already the cluster's CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CaRotation {
     pub started_at_ms: u64,
     pub phase: CaPhase,
-    /// PEM of the CA that goes.
+    /// The certificate of the CA that is being retired, in PEM.
     pub old_certificate: String,
-    /// PEM of the new CA, signed by the old one.
+    /// The certificate of the new CA, signed by the old CA, in PEM.
     pub cross_certificate: String,
-    /// Join tokens that count once the old CA is gone: those from before name it.
+    /// The join tokens that take effect once the old CA is retired, because the previous tokens identify the old CA.
     pub worker_token: Secret,
     pub manager_token: Secret,
-    /// Nodes that are down are not waited for.
+    /// If set, the rotation does not wait for nodes that are down.
     pub force: bool,
-    /// How far each node is.
+    /// The last phase that each node has confirmed.
     pub confirmed: BTreeMap<NodeId, CaPhase>,
 }
 
-/// In the order in which they come; a node that confirmed one has done what it asks.
+/// The phases of a CA rotation, in order. A node confirms a phase once it has completed the phase's work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CaPhase {
-    /// Every node gets a certificate of the new CA, and trusts both.
+    /// Every node gets a certificate from the new CA, and trusts both CAs.
     Reissue,
     /// Every node drops the old CA.
     Retire,
@@ -90,30 +88,30 @@ impl CaPhase {
     }
 }
 
-/// Commands about certificates and locks.
+/// Commands that change certificates and encryption keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Secure {
-    /// Counts for certificates made from now on.
+pub enum SecurityCommand {
+    /// Sets the validity of certificates that are issued from now on.
     SetCertValidity { seconds: u64 },
-    /// Locks all managers' folders with this key, or with none.
+    /// Locks the data directories of all managers with this key. `None` turns locking off.
     SetUnlockKey { key: Option<Secret> },
-    /// Every manager makes a new data key.
+    /// Makes every manager generate a new data key.
     RotateDataKeys,
-    /// Refused while one is under way.
+    /// Starts a CA rotation. It is rejected while another rotation is in progress.
     RotateCa(Box<NewCa>),
-    /// The change under way waits for nodes that are down no longer. Comes twice: no harm.
+    /// Makes the current rotation stop waiting for nodes that are down. The command is idempotent.
     ForceCa,
-    /// A node has done what a phase asks. Comes late or twice: no harm.
+    /// Records that a node has completed a phase. Late and duplicate confirmations are harmless.
     ConfirmCa { node: NodeId, started_at_ms: u64, phase: CaPhase },
-    /// The phase is over. Refused while a node is missing, or when it is over already.
+    /// Ends a phase. It is rejected while a node's confirmation is missing, or if the phase has already ended.
     AdvanceCa { started_at_ms: u64, phase: CaPhase, at_ms: u64 },
 }
 
-/// A CA that takes the place of the present one.
+/// A CA that replaces the current CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewCa {
-    /// PEM of the CA that is replaced: refused when it is another by now.
+    /// The certificate of the replaced CA, in PEM. The command is rejected if this is no longer the current CA.
     pub replaces: String,
     pub certificate: String,
     pub key: Secret,

@@ -1,4 +1,4 @@
-//! Services: a spec with its revisions and what the managers allocated for it.
+//! Services: a spec with its revisions, and the resources that the managers have allocated for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,59 +6,59 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::ServiceId;
-use crate::ingress::{Route, Routed, Scaling};
+use crate::ingress::{AutoscalePolicy, Route, RoutingState};
 use crate::legacy::messages;
 use crate::node::Node;
-use crate::spec::{Disconnect, Mode, PortSpec, ServiceSpec, TaskSpec, UpdatePolicy};
+use crate::spec::{DisconnectPolicy, PortSpec, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy};
 
-/// Revisions kept on a service beside those still in use by tasks.
+/// The number of revisions that a service retains, in addition to the revisions that tasks still use.
 pub const REVISIONS_KEPT: usize = 10;
 
-/// Events kept on a service.
+/// The number of events that a service retains.
 pub const EVENTS_KEPT: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Service {
     pub id: ServiceId,
-    /// Log index of the last change by a user.
+    /// The log index of the last change by a user.
     pub version: u64,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
     /// Written by users.
     pub spec: Arc<ServiceSpec>,
-    /// Number of the task spec that tasks should run.
+    /// The number of the revision that tasks should run.
     pub revision: u32,
-    /// By number; a rollback returns to an old number.
+    /// The retained revisions by number. A rollback reuses an old number.
     pub revisions: BTreeMap<u32, Revision>,
-    /// The revision before this one: where a rollback goes.
+    /// The previous revision, which is the target of a rollback.
     pub previous: Option<u32>,
-    /// The last move between revisions; none before the first.
+    /// The latest rollout. `None` until the first rollout starts.
     pub rollout: Option<Rollout>,
-    /// Written by `apply`: the ports in force.
+    /// The effective published ports, which `apply` allocates.
     #[serde(with = "crate::legacy::ports")]
     pub ports: Vec<PortSpec>,
-    /// Removed by a user; the object stays until its last task is gone, so that what still runs
-    /// can be accounted for.
+    /// Whether a user has removed the service. The object is kept until its last task is gone, so that tasks that are
+    /// still running can be accounted for.
     pub removed: bool,
     /// The scheduled service that launched this job.
     pub parent: Option<ServiceId>,
-    /// Of jobs: the present run.
+    /// The current run, if the service is a job.
     pub run: JobRun,
-    /// Of scheduled jobs: the moment of the last launch, or of one that was skipped; the creation
-    /// before the first.
+    /// For a scheduled job, the time of the last launch, even if it was skipped. Before the first launch, it is the
+    /// creation time.
     pub last_launch_ms: u64,
-    /// What happened to the service, the newest last; see [`EVENTS_KEPT`].
-    pub events: Vec<Event>,
-    /// The policy for silent nodes before the last change of it, and the log index of that change:
-    /// a worker that was silent by then knows only the old one.
-    pub disconnect_before: Option<(Disconnect, u64)>,
+    /// The service's history, oldest first; see [`EVENTS_KEPT`].
+    pub events: Vec<ServiceEvent>,
+    /// The previous disconnect policy, and the log index at which it was changed. A worker that was already unreachable
+    /// at that index knows only the previous policy.
+    pub disconnect_before: Option<(DisconnectPolicy, u64)>,
     /// `None` if the service has no routes.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
-    pub routed: Option<Arc<Routed>>,
+    pub routed: Option<Arc<RoutingState>>,
 }
 
-/// A numbered version of a service's task spec; shared by all tasks.
+/// A numbered version of a service's task spec. All tasks of the revision share it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Revision {
@@ -67,81 +67,82 @@ pub struct Revision {
 }
 
 impl Service {
-    /// Within its application a service is found by its short name first.
-    pub fn application(&self) -> Option<&str> {
-        self.spec.application()
+    /// Returns the service's stack. Within a stack, short service names are resolved first.
+    pub fn stack_name(&self) -> Option<&str> {
+        self.spec.stack_name()
     }
 
     pub fn routes(&self) -> &[Route] {
         self.routed.as_ref().map_or(&[], |routed| &routed.routing.routes)
     }
 
-    /// The container ports that routes lead to, each once; 0 is the one that the image exposes.
+    /// Returns the container ports that the routes forward to. 0 stands for the port that the image exposes.
     pub fn route_ports(&self) -> BTreeSet<u16> {
-        let to_tasks = self.routes().iter().filter(|route| route.redirect.is_none());
-        to_tasks.map(|route| route.port).collect()
+        let forwarding = self.routes().iter().filter(|route| route.redirect.is_none());
+        forwarding.map(|route| route.port).collect()
     }
 
-    /// Clients reach it from outside, by a published port or a route.
+    /// Whether external clients can reach the service, through a published port or a route.
     pub fn is_exposed(&self) -> bool {
         !self.ports.is_empty() || self.routed.is_some()
     }
 
-    pub fn scaling(&self) -> Option<Scaling> {
+    pub fn scaling(&self) -> Option<AutoscalePolicy> {
         self.routed.as_ref()?.routing.scaling
     }
 
-    /// As the spec's, unless the replicas follow requests.
+    /// Returns the effective number of replicas. This is the spec's number, unless the service is autoscaled by
+    /// requests.
     pub fn replicas(&self) -> u32 {
         let Some(routed) = &self.routed else { return self.spec.replicas() };
         let replicas = routed.replicas.unwrap_or(self.spec.replicas());
-        routed.routing.scaling.map_or(replicas, |scaling| scaling.bound(replicas))
+        routed.routing.scaling.map_or(replicas, |scaling| scaling.clamp_replicas(replicas))
     }
 
-    /// The spec's mode, with the replicas in force.
-    pub fn mode(&self) -> Mode {
+    /// Returns the spec's mode with the effective number of replicas.
+    pub fn mode(&self) -> ServiceMode {
         match self.spec.mode {
-            Mode::Replicated { .. } => Mode::Replicated { replicas: self.replicas() },
+            ServiceMode::Replicated { .. } => ServiceMode::Replicated { replicas: self.replicas() },
             other => other,
         }
     }
 
-    /// The task spec of one revision.
+    /// Returns the task spec of a revision.
     pub fn task_spec(&self, revision: u32) -> Option<&Arc<TaskSpec>> {
         self.revisions.get(&revision).map(|revision| &revision.task)
     }
 
-    /// A task of this revision runs what the service now asks for.
+    /// Whether a revision is equivalent to the current revision, apart from placement.
     pub fn is_current(&self, revision: u32) -> bool {
         revision == self.revision
             || match (self.task_spec(revision), self.task_spec(self.revision)) {
-                (Some(one), Some(now)) => one.runs_same_as(now),
+                (Some(spec), Some(current)) => spec.eq_ignoring_placement(current),
                 _ => false,
             }
     }
 
-    /// A task of this revision on this node has to make way for one of the present revision: it runs
-    /// something else, or the service now asks for other nodes. A change of the node alone is no
-    /// matter of revisions, see [`Service::may_stay`].
+    /// Whether a task of this revision on this node must be replaced by a task of the current revision: either its spec
+    /// differs, or the new placement excludes the node. For changes of the node itself, see [`Service::may_stay`].
     pub fn is_outdated(&self, revision: u32, node: Option<&Node>) -> bool {
         if revision == self.revision {
             return false;
         }
         let misplaced = || {
-            let now = self.task_spec(self.revision);
-            node.zip(now).is_some_and(|(node, now)| !now.placement.admits(node))
+            let current = self.task_spec(self.revision);
+            node.zip(current).is_some_and(|(node, current)| !current.placement.allows_node(node))
         };
         !self.is_current(revision) || misplaced()
     }
 
-    /// The node still meets the constraints under which a task of this revision was placed there.
+    /// Whether the node still meets the constraints under which a task of this revision was placed there.
     pub fn may_stay(&self, revision: u32, node: &Node) -> bool {
-        let admits =
-            |spec: Option<&Arc<TaskSpec>>| spec.is_none_or(|spec| spec.placement.keeps(node));
-        admits(self.task_spec(revision)) || admits(self.rules_of(revision))
+        let admits = |spec: Option<&Arc<TaskSpec>>| {
+            spec.is_none_or(|spec| spec.placement.allows_existing_task(node))
+        };
+        admits(self.task_spec(revision)) || admits(self.placement_spec(revision))
     }
 
-    /// The bounds of the present rollout.
+    /// Returns the policy that applies to the current rollout.
     pub fn update_policy(&self) -> &UpdatePolicy {
         match self.rollout.as_ref().map(|rollout| rollout.kind) {
             Some(RolloutKind::Rollback) => &self.spec.rollback,
@@ -149,42 +150,47 @@ impl Service {
         }
     }
 
-    /// Slots that try the new revision beside the old one until it is promoted; 0: none do.
+    /// Returns the number of slots that run the new revision alongside the old revision until it is promoted, or 0 if
+    /// there are no canaries.
     pub fn canaries(&self) -> u32 {
-        let unproven = self.rollout.as_ref().is_some_and(|rollout| {
+        let awaits_promotion = self.rollout.as_ref().is_some_and(|rollout| {
             rollout.kind == RolloutKind::Update && !rollout.promoted && !rollout.state.is_over()
         });
-        if unproven { self.spec.update.canary } else { 0 }
+        if awaits_promotion { self.spec.update.canary } else { 0 }
     }
 
-    /// The spec that decides where tasks of a revision may be: the present one's, unless they run
-    /// something else and are to be replaced anyway.
-    pub fn rules_of(&self, revision: u32) -> Option<&Arc<TaskSpec>> {
+    /// Returns the spec whose placement applies to tasks of a revision. This is the current spec, unless the tasks are
+    /// outdated and will be replaced anyway.
+    pub fn placement_spec(&self, revision: u32) -> Option<&Arc<TaskSpec>> {
         self.task_spec(if self.is_current(revision) { self.revision } else { revision })
     }
 
-    /// The policy that holds for a node which went down at a log index. Users may give its tasks
-    /// up or wait longer at any time; a bound that its worker never received cannot be relied on.
-    pub fn disconnect_of(&self, down_index: u64) -> Disconnect {
-        let now = self.spec.disconnect;
+    /// Returns the disconnect policy for a node that went down at `down_index`. Users can switch to replacing its tasks
+    /// or to waiting longer at any time, but a stop timeout that the worker never received cannot be relied on.
+    pub fn disconnect_policy_at(&self, down_index: u64) -> DisconnectPolicy {
+        let current = self.spec.disconnect;
         let Some((before, _)) = self.disconnect_before.filter(|(_, at)| *at > down_index) else {
-            return now;
+            return current;
         };
-        match (before, now) {
-            (_, Disconnect::Replace | Disconnect::Wait) => now,
-            (Disconnect::Replace | Disconnect::Wait, Disconnect::StopAfter { .. }) => before,
-            (Disconnect::StopAfter { after_ms: told_ms }, Disconnect::StopAfter { after_ms }) => {
-                Disconnect::StopAfter { after_ms: after_ms.max(told_ms) }
-            }
+        match (before, current) {
+            (_, DisconnectPolicy::Replace | DisconnectPolicy::Wait) => current,
+            (
+                DisconnectPolicy::Replace | DisconnectPolicy::Wait,
+                DisconnectPolicy::StopAfter { .. },
+            ) => before,
+            (
+                DisconnectPolicy::StopAfter { after_ms: old_ms },
+                DisconnectPolicy::StopAfter { after_ms },
+            ) => DisconnectPolicy::StopAfter { after_ms: after_ms.max(old_ms) },
         }
     }
 
-    /// Remembers an event, forgets the oldest.
-    pub fn note(&mut self, at_ms: u64, text: impl Into<Arc<str>>) {
+    /// Appends an event to the history, and drops the oldest event if the history is full.
+    pub fn record_event(&mut self, at_ms: u64, text: impl Into<Arc<str>>) {
         if self.events.len() >= EVENTS_KEPT {
             self.events.remove(0);
         }
-        self.events.push(Event { at_ms, text: text.into() });
+        self.events.push(ServiceEvent { at_ms, text: text.into() });
     }
 
     /// The rollout's message for users. After an automatic rollback, this is the cause of the update's failure. The stored
@@ -198,29 +204,29 @@ impl Service {
     /// If the update policy began the last rollout as a rollback, returns the time and the cause.
     pub fn automatic_rollback(&self) -> Option<(u64, &str)> {
         let is_automatic =
-            |it: &&Rollout| it.kind == RolloutKind::Rollback && self.previous.is_none();
+            |rollout: &&Rollout| rollout.kind == RolloutKind::Rollback && self.previous.is_none();
         messages::automatic_rollback(self, self.rollout.as_ref().filter(is_automatic)?.to)
     }
 
-    /// The entry in the history for an automatic rollback.
+    /// Returns the history entry for an automatic rollback.
     pub(crate) fn rollback_note(revision: u32, cause: &str) -> String {
         format!("rolled back to revision {revision}: {cause}")
     }
 }
 
-/// Something that happened to a service, in words for people.
+/// A human-readable entry in a service's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
+pub struct ServiceEvent {
     pub at_ms: u64,
     pub text: Arc<str>,
 }
 
-/// One run of a job. An update of its task spec begins another.
+/// One run of a job. An update of the job's task spec starts a new run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobRun {
     pub started_at_ms: u64,
-    /// 0 while it runs.
+    /// The time at which the run finished, or 0 while it is running.
     pub finished_at_ms: u64,
     pub outcome: JobOutcome,
 }
@@ -232,35 +238,35 @@ pub enum JobOutcome {
     Succeeded,
     /// A slot's restart policy allows no further attempt.
     Failed,
-    /// It ran longer than it may.
+    /// The run exceeded its maximum duration.
     TimedOut,
 }
 
-/// The move from one revision to another. Advanced by the planner, steered by users.
+/// The transition of a service from one revision to another. The planner advances it, and users can control it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rollout {
-    /// Log index of its last change.
+    /// The log index of the last change.
     pub version: u64,
     pub kind: RolloutKind,
     pub state: RolloutState,
     pub from: u32,
     pub to: u32,
     pub started_at_ms: u64,
-    /// When the state was entered.
+    /// The time at which the rollout entered its state.
     pub since_ms: u64,
-    /// Slots that had to move at the start.
+    /// The number of slots that needed an update when the rollout started.
     pub total: u32,
-    /// Slots whose new task failed.
+    /// The number of slots whose new task failed.
     pub failures: u32,
-    /// Slots that ran the new revision when progress was last seen, and when that was. A rollback
-    /// does not count those that ran it all along.
+    /// The number of slots that ran the new revision at `progress_at_ms`. A rollback does not count slots that never
+    /// left that revision.
     pub done: u32,
-    /// 0 until the leader has looked at the rollout.
+    /// The time of the last progress. It is 0 until the leader has first evaluated the rollout.
     pub progress_at_ms: u64,
-    /// Canaries were found good.
+    /// Whether the canaries have been promoted.
     pub promoted: bool,
-    /// Why it is in its state, for people.
+    /// A human-readable reason for the rollout's state.
     pub message: Arc<str>,
 }
 
@@ -273,17 +279,17 @@ pub enum RolloutKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutState {
     Running,
-    /// Canaries run and wait for a user's word.
+    /// The canaries are running and wait for a user to promote them.
     AwaitingPromotion,
-    /// A user said so.
+    /// A user paused the rollout.
     PausedByUser,
-    /// Too much failed, or nothing moved for too long; users resume, update or roll back.
+    /// Too many tasks failed, or the progress deadline passed. Users can resume, update or roll back.
     Paused,
     Completed,
 }
 
 impl RolloutState {
-    /// Slots move, or may move again without a user's word.
+    /// Whether the rollout can make progress without a user's action.
     pub fn is_active(self) -> bool {
         self == RolloutState::Running
     }

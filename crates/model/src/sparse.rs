@@ -1,31 +1,32 @@
-//! Parts of objects that most of them do not have: of a million tasks each byte counts.
+//! Compact storage for fields that most objects leave empty. With a million tasks, every byte counts.
 
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// What reads the same as a part that is not there.
-pub trait Absent: PartialEq + Clone + 'static {
+/// A type with an empty value, which [`Sparse`] does not allocate.
+pub trait SparseValue: PartialEq + Clone + 'static {
     const ABSENT: &Self;
 }
 
-/// A part that is mostly absent, and takes a pointer then. It reads as [`Absent::ABSENT`]. Copies share it.
+/// A value that is usually absent, and then takes only the space of a pointer. An absent value dereferences to
+/// [`SparseValue::ABSENT`]. Clones share the allocation.
 #[derive(Clone)]
 pub struct Sparse<T>(Option<Arc<T>>);
 
-impl<T: Absent> Sparse<T> {
+impl<T: SparseValue> Sparse<T> {
     pub fn new(value: T) -> Self {
         Self((value != *T::ABSENT).then(|| Arc::new(value)))
     }
 
-    /// Changes it; what says nothing afterwards takes no room.
+    /// Modifies the value, and frees its allocation if the result is empty.
     pub fn edit(&mut self, change: impl FnOnce(&mut T)) {
         match &mut self.0 {
             Some(value) => {
                 change(Arc::make_mut(value));
                 self.0.take_if(|value| **value == *T::ABSENT);
             }
-            // Mostly nothing is there and nothing comes.
+            // In the common case the value is absent and stays absent.
             None => {
                 let mut value = T::ABSENT.clone();
                 change(&mut value);
@@ -34,7 +35,7 @@ impl<T: Absent> Sparse<T> {
         }
     }
 
-    /// Nothing of it is there.
+    /// Whether the value equals [`SparseValue::ABSENT`].
     pub fn is_absent(&self) -> bool {
         self.0.is_none()
     }
@@ -46,7 +47,7 @@ impl<T> Default for Sparse<T> {
     }
 }
 
-impl<T: Absent> Deref for Sparse<T> {
+impl<T: SparseValue> Deref for Sparse<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -54,7 +55,7 @@ impl<T: Absent> Deref for Sparse<T> {
     }
 }
 
-// Absent has one form, so parts are equal when what is there is.
+// An absent value is always stored as `None`, so comparing the options is enough.
 impl<T: PartialEq> PartialEq for Sparse<T> {
     fn eq(&self, other: &Self) -> bool {
         self.0 == other.0
@@ -63,7 +64,7 @@ impl<T: PartialEq> PartialEq for Sparse<T> {
 
 impl<T: Eq> Eq for Sparse<T> {}
 
-impl<T: Absent + fmt::Debug> fmt::Debug for Sparse<T> {
+impl<T: SparseValue + fmt::Debug> fmt::Debug for Sparse<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
     }
@@ -73,25 +74,25 @@ impl<T: Absent + fmt::Debug> fmt::Debug for Sparse<T> {
 mod tests {
     use super::*;
 
-    impl Absent for u8 {
+    impl SparseValue for u8 {
         const ABSENT: &Self = &0;
     }
 
     #[test]
-    fn a_copy_stays_as_it_was() {
-        let mut part = Sparse::new(7u8);
-        let copy = part.clone();
-        part.edit(|value| *value = 8);
-        assert_eq!((*part, *copy), (8, 7));
+    fn edit_does_not_affect_clones() {
+        let mut sparse = Sparse::new(7u8);
+        let copy = sparse.clone();
+        sparse.edit(|value| *value = 8);
+        assert_eq!((*sparse, *copy), (8, 7));
     }
 
     #[test]
-    fn what_is_absent_has_one_form() {
-        let mut part = Sparse::new(0u8);
-        assert!(part.is_absent() && part == Sparse::default());
-        part.edit(|value| *value = 7);
-        assert_eq!((*part, part == Sparse::new(7)), (7, true));
-        part.edit(|value| *value = 0);
-        assert!(part.is_absent() && *part == 0);
+    fn empty_value_is_stored_as_absent() {
+        let mut sparse = Sparse::new(0u8);
+        assert!(sparse.is_absent() && sparse == Sparse::default());
+        sparse.edit(|value| *value = 7);
+        assert_eq!((*sparse, sparse == Sparse::new(7)), (7, true));
+        sparse.edit(|value| *value = 0);
+        assert!(sparse.is_absent() && *sparse == 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Specs: what users ask for. Stored as sent, never rewritten by the system.
+//! Specs: the configuration that users request. A spec is stored as it was sent, and the system never rewrites it.
 
 use std::collections::BTreeMap;
 
@@ -13,84 +13,84 @@ pub mod placement;
 pub mod ports;
 pub mod rollout;
 
-pub use health::{Check, Health, Probe};
-pub use job::{JobPolicy, Overlap, Schedule};
+pub use health::{HealthSpec, Probe, ProbeAction};
+pub use job::{JobPolicy, JobSchedule, OverlapPolicy};
 pub use options::{
-    Attachment, CheckTimes, ContainerOptions, DockerSocket, EndpointMode, Host, LogOptions, Tmpfs,
-    Ulimit, VolumeMount,
+    AttachmentSpec, ContainerOptions, DockerSocket, EndpointMode, ExtraHost, HealthCheckOverrides,
+    LogOptions, TmpfsSpec, Ulimit, VolumeMount,
 };
-pub use placement::{Affinity, AffinityTarget, Placement, Strategy};
-pub use ports::{Port, PortSpec, Protocol, Source};
-pub use rollout::{Amount, FailureAction, Order, UpdatePolicy};
+pub use placement::{Affinity, AffinityTarget, Placement, PlacementStrategy};
+pub use ports::{NodePort, PortSpec, SourceMode, TransportProtocol};
+pub use rollout::{CountOrPercent, FailureAction, UpdateOrder, UpdatePolicy};
 
-/// A container with this label waits until a user runs its command, on that user's streams, and ends with it.
-/// A label, so that managers of every release keep it.
-pub const ATTENDED_LABEL: &str = "cluster.attended";
+/// A container with this label waits until a user attaches and runs its command on that user's streams, and exits with
+/// the command. This is a label so that managers of every release preserve it.
+pub const ATTACHED_LABEL: &str = "cluster.attended";
 
-/// The input of a container with this label stays open, and nothing comes: Docker's `stdin_open`. Older workers pass
-/// over it.
+/// A container with this label keeps its stdin open without receiving input, like Docker's `stdin_open`. Older workers
+/// ignore the label.
 pub const OPEN_STDIN_LABEL: &str = "cluster.open-stdin";
 
-/// A service with this label may do more than discover through its Docker socket: `view` or `manage`. A label, so that a
-/// grant replaces no task, and no rollback brings back one that was taken away.
+/// This label grants a service more than discovery through its Docker socket: `view` or `manage`. It is a label so that
+/// a grant replaces no task, and a rollback cannot restore a revoked grant.
 pub const DOCKER_API_LABEL: &str = "cluster.docker-api";
-/// Its values, weakest first.
+/// The values of [`DOCKER_API_LABEL`], from the least to the most privileged.
 pub const DOCKER_API_SCOPES: [&str; 3] = ["discover", "view", "manage"];
 
-/// Label that says which application a service belongs to.
-const APPLICATION: &str = "com.docker.stack.namespace";
+/// The label that names the stack of a service.
+const STACK_NAME_LABEL: &str = "com.docker.stack.namespace";
 
-/// Priority of a service that does not say otherwise.
+/// The priority of a service that does not specify one.
 pub const PRIORITY_DEFAULT: u8 = 50;
 
-/// What a user asks a service to be.
+/// The user's specification of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    pub mode: Mode,
+    pub mode: ServiceMode,
     pub task: TaskSpec,
-    /// Open on every worker, balanced over the service's tasks.
+    /// Ports that are published on every worker and load-balanced across the service's tasks.
     #[serde(with = "crate::legacy::ports")]
     pub ports: Vec<PortSpec>,
-    /// How tasks move to a new revision.
+    /// The policy for rolling out a new revision.
     pub update: UpdatePolicy,
-    /// How tasks move back. Its failure action is never `Rollback`.
+    /// The policy for rollbacks. Its failure action is never `Rollback`.
     pub rollback: UpdatePolicy,
-    /// What happens to tasks whose node is silent.
-    pub disconnect: Disconnect,
-    /// 0 to 100. A pending task may take the place of tasks whose priority is at least 10 lower.
+    /// The policy for tasks whose node is unreachable.
+    pub disconnect: DisconnectPolicy,
+    /// A value from 0 to 100. A pending task may preempt tasks whose priority is at least 10 lower.
     pub priority: u8,
-    /// Slots that may be without a healthy task because of drain, eviction or preemption.
-    pub max_unavailable: Amount,
-    /// Only for jobs.
+    /// Maximum number of slots that may lack a healthy task because of a drain, eviction or preemption.
+    pub max_unavailable: CountOrPercent,
+    /// Settings that apply only to jobs.
     pub job: JobPolicy,
 }
 
 impl Default for ServiceSpec {
-    /// One replica of nothing, with the defaults of every policy.
+    /// Returns a spec with one replica, no image, and the default of every policy.
     fn default() -> Self {
         Self {
             name: String::new(),
             labels: BTreeMap::new(),
-            mode: Mode::Replicated { replicas: 1 },
+            mode: ServiceMode::Replicated { replicas: 1 },
             task: TaskSpec::default(),
             ports: Vec::new(),
             update: UpdatePolicy::default(),
             rollback: UpdatePolicy::default(),
-            disconnect: Disconnect::default(),
+            disconnect: DisconnectPolicy::default(),
             priority: PRIORITY_DEFAULT,
-            max_unavailable: Amount::Count(1),
+            max_unavailable: CountOrPercent::Count(1),
             job: JobPolicy::default(),
         }
     }
 }
 
-/// How many tasks a service wants and where they come from.
+/// The mode of a service, which determines its slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
-    /// As many slots as replicas, numbered from 1; a scale-down may leave gaps.
+pub enum ServiceMode {
+    /// One slot for each replica, numbered from 1. A scale-down may leave gaps.
     Replicated { replicas: u32 },
     /// One slot for each node that is active and meets the constraints.
     Global,
@@ -100,49 +100,49 @@ pub enum Mode {
     GlobalJob,
 }
 
-impl Mode {
-    /// Tasks run to completion.
+impl ServiceMode {
+    /// Whether tasks run to completion.
     pub fn is_job(self) -> bool {
-        matches!(self, Mode::ReplicatedJob { .. } | Mode::GlobalJob)
+        matches!(self, ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob)
     }
 
-    /// Slots belong to nodes.
+    /// Whether there is one slot for each node.
     pub fn is_global(self) -> bool {
-        matches!(self, Mode::Global | Mode::GlobalJob)
+        matches!(self, ServiceMode::Global | ServiceMode::GlobalJob)
     }
 }
 
 impl ServiceSpec {
-    /// The stack that the service belongs to.
-    pub fn application(&self) -> Option<&str> {
-        self.labels.get(APPLICATION).map(String::as_str)
+    /// Returns the stack that the service belongs to.
+    pub fn stack_name(&self) -> Option<&str> {
+        self.labels.get(STACK_NAME_LABEL).map(String::as_str)
     }
 
-    /// Slots the service wants filled, or completions for a job; 0 for global modes, which follow
-    /// the nodes.
+    /// Returns the desired number of slots, or the number of completions of a job. Returns 0 for global modes, where
+    /// the number depends on the nodes.
     pub fn replicas(&self) -> u32 {
         match self.mode {
-            Mode::Replicated { replicas } => replicas,
-            Mode::ReplicatedJob { completions, .. } => completions,
-            Mode::Global | Mode::GlobalJob => 0,
+            ServiceMode::Replicated { replicas } => replicas,
+            ServiceMode::ReplicatedJob { completions, .. } => completions,
+            ServiceMode::Global | ServiceMode::GlobalJob => 0,
         }
     }
 }
 
-/// What happens to the tasks of a node whose lease ended.
+/// The policy for the tasks of a node whose heartbeat lease has expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Disconnect {
-    /// They are lost; replacements run elsewhere at once.
+pub enum DisconnectPolicy {
+    /// The tasks are marked lost, and replacements start on other nodes immediately.
     #[default]
     Replace,
-    /// Never two copies: they are waited for until the node returns or an operator removes it.
+    /// The tasks are not replaced until the node returns or an operator removes it, so two instances never run at once.
     Wait,
-    /// The worker stops them by itself after so long without a manager, milliseconds; replacements
-    /// run elsewhere when that bound has surely passed.
+    /// The worker stops the tasks itself after `after_ms` without contact to a manager. Replacements start on other
+    /// nodes once that timeout has certainly expired.
     StopAfter { after_ms: u64 },
 }
 
-/// What every task of a service runs. A change of this is a new revision.
+/// The template for all tasks of a service. Changing it creates a new revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TaskSpec {
@@ -152,16 +152,16 @@ pub struct TaskSpec {
     pub reservations: Resources,
     pub restart: RestartPolicy,
     pub placement: Placement,
-    /// Counter that users raise to replace every task although nothing else changed.
+    /// A counter that users increment to replace every task without any other change.
     pub force_update: u64,
     /// Reserved amounts of generic resources by kind.
     pub generic: BTreeMap<String, u64>,
-    /// Ports bound on the task's own node only; `published` is never 0.
+    /// Ports that are bound only on the task's own node. `published` is never 0.
     #[serde(with = "crate::legacy::ports")]
     pub host_ports: Vec<PortSpec>,
-    pub health: Health,
-    /// Time that open connections get to end between leaving the balancers and the stop signal,
-    /// milliseconds.
+    pub health: HealthSpec,
+    /// The time that open connections get to finish, between the task's removal from load balancing and its stop
+    /// signal.
     pub drain_timeout_ms: u64,
     /// The version that the newest field of this spec needs, if that is later than 0.3.0. Admission derives it from the
     /// option `since` in the protobuf definitions, and it keeps the spec from older managers and workers.
@@ -175,8 +175,8 @@ impl TaskSpec {
         crate::legacy::requirements::worker_version(self).max(self.min_version.unwrap_or_default())
     }
 
-    /// A task of one runs what a task of the other would: they differ at most in where it may run.
-    pub fn runs_same_as(&self, other: &TaskSpec) -> bool {
+    /// Whether both specs are equal apart from their placement.
+    pub fn eq_ignoring_placement(&self, other: &TaskSpec) -> bool {
         let Self {
             container,
             limits,
@@ -202,7 +202,7 @@ impl TaskSpec {
     }
 }
 
-/// The process and its surroundings. New fields belong into its options: see `stored`.
+/// The container's process and its environment. New fields belong in [`ContainerOptions`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerSpec {
@@ -220,11 +220,11 @@ pub struct ContainerSpec {
     pub hostname: Option<String>,
     pub mounts: Vec<Mount>,
     pub read_only: bool,
-    /// Signal sent to ask the container to stop; the image's own, else SIGTERM, when empty.
+    /// The signal that stops the container. If it is not set, the image's stop signal is used, or else SIGTERM.
     pub stop_signal: Option<String>,
-    /// Time between the stop signal and SIGKILL, milliseconds.
+    /// The time between the stop signal and SIGKILL.
     pub stop_grace_period_ms: u64,
-    /// Labels put on the container.
+    /// The labels of the container.
     pub labels: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "ContainerOptions::is_empty")]
     pub options: ContainerOptions,
@@ -241,15 +241,15 @@ pub struct Mount {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// A path of the node, which must exist there.
+    /// A path on the node, which must already exist.
     Bind { source: String },
-    /// A named directory under the node's state, made when first used.
+    /// A named directory in the node's data directory, which is created on first use.
     Volume { name: String },
-    /// Memory, lost with the task. Size in bytes; 0 means the kernel's default.
+    /// An in-memory file system that is lost when the task ends. A size of 0 means the kernel's default.
     Tmpfs { size_bytes: u64 },
 }
 
-/// Amounts of CPU and memory. 0 means none asked or unlimited, by context.
+/// Amounts of CPU and memory. 0 means no reservation or no limit, depending on the context.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Resources {
@@ -258,19 +258,18 @@ pub struct Resources {
     pub memory_bytes: u64,
 }
 
-/// What happens when a task has ended by itself. A lost node is not the task's failure and is not
-/// governed by this.
+/// The policy for tasks that exit by themselves. It does not apply to a lost node, which is not the task's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestartPolicy {
     pub condition: RestartCondition,
-    /// Fixed delay before each restart, milliseconds; none means the exponential back-off.
+    /// A fixed delay before each restart. `None` means exponential back-off.
     pub delay_ms: Option<u64>,
-    /// Restarts allowed in one slot under one revision; none means no limit.
+    /// Maximum number of restarts of one slot under one revision. `None` means no limit.
     pub max_attempts: Option<u32>,
-    /// Only restarts of the last so many milliseconds count against `max_attempts`; none: all.
+    /// Only restarts within this window count against `max_attempts`. With `None`, all restarts count.
     pub window_ms: Option<u64>,
-    /// Longest wait of the exponential back-off, milliseconds; none: 60 s.
+    /// Maximum delay of the exponential back-off. `None` means 60 s.
     pub max_delay_ms: Option<u64>,
 }
 

@@ -1,10 +1,9 @@
-//! The cluster state: tables, their indexes and read access. Writing is `apply`'s alone.
+//! The cluster state: its tables, their indexes, and read access. Only `apply` writes to it.
 //!
-//! Tables are persistent maps, so a clone is a consistent view that costs next to nothing, and all
-//! iteration is in key order.
+//! The tables are persistent maps, so a clone is a cheap, consistent view. All iteration is in key order.
 
 mod auto_traits;
-mod data;
+mod data_settings;
 mod ingress;
 mod monitoring;
 mod networks;
@@ -25,17 +24,17 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
-use crate::fit::unusable;
+use crate::fit::node_state_obstacle;
 use crate::format::rows;
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::network::Networks;
+use crate::network::NetworkTable;
 use crate::node::{Node, NodeState};
 use crate::queue::QueuedChange;
-use crate::registry::Login;
+use crate::registry::StoredLogin;
 use crate::secrets::{FileKind, StoredFile};
-use crate::security::Security;
+use crate::security::SecuritySettings;
 use crate::service::Service;
-use crate::spec::{Port, Resources};
+use crate::spec::{NodePort, Resources};
 use crate::task::Task;
 use crate::version::ClusterVersion;
 use crate::volume::protection::DataSettings;
@@ -43,38 +42,39 @@ use crate::volume::{PartCopy, PlainPart, Volume};
 
 use ingress::IngressTables;
 pub(crate) use monitoring::MonitoringTables;
-pub(crate) use pages::{Difference, Pages};
-use references::References;
-use tasks::{InSlot, OfNode, OnNode};
+pub(crate) use pages::{EntryDiff, PagedTable};
+use references::ReferenceIndex;
+use tasks::{NodeTaskEntry, NodeUsageEntry, SlotEntry};
 pub(crate) use users::UserTables;
 
-/// Everything the managers agree on.
+/// The replicated state that all managers agree on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub(crate) tables: Tables,
-    // Derived from the tables, rebuilt when a snapshot is read.
-    slots: Pages<InSlot>,
-    node_tasks: Pages<OnNode>,
-    /// Tasks without a node that are not over.
-    unassigned: Pages<TaskId>,
+    // The remaining fields are indexes. They are derived from the tables, and rebuilt when a snapshot is loaded.
+    slots: PagedTable<SlotEntry>,
+    node_tasks: PagedTable<NodeTaskEntry>,
+    /// The non-terminal tasks that have no node.
+    unassigned: PagedTable<TaskId>,
     service_names: OrdMap<String, ServiceId>,
-    ports: OrdMap<Port, ServiceId>,
-    /// Ports that services open on the nodes of their tasks.
-    host_ports: OrdSet<(Port, ServiceId)>,
-    /// By host and path: the service, and the route's place in its list.
+    ports: OrdMap<NodePort, ServiceId>,
+    /// The ports that services bind on the nodes of their tasks.
+    host_ports: OrdSet<(NodePort, ServiceId)>,
+    /// Maps a host and path to the service and to the route's index in the service's list.
     route_owners: OrdMap<(String, String), (ServiceId, usize)>,
-    /// Jobs by the scheduled service that launched them, removed ones that still end included.
+    /// Pairs of a scheduled service and a job that it launched, including removed jobs that are still terminating.
     children: OrdSet<(ServiceId, ServiceId)>,
     node_names: OrdMap<String, NodeId>,
-    /// Nodes that are down: mostly none, so that to ask it for every task costs nothing.
+    /// The nodes that are down. The set is usually empty, so checking it for every task is cheap.
     down: OrdSet<NodeId>,
-    usage: Pages<OfNode>,
-    /// The nodes that take tasks, by the number of tasks that hold resources on them: who places one
-    /// task does not look at all nodes.
-    by_load: Pages<(u32, NodeId)>,
-    /// What volumes with a size take on each node, those on their way there included. Wide enough for any sum.
+    usage: PagedTable<NodeUsageEntry>,
+    /// The schedulable nodes, ordered by the number of tasks that hold resources on them. With this index, the
+    /// scheduler can place a task without scanning all nodes.
+    by_load: PagedTable<(u32, NodeId)>,
+    /// The disk space that sized volumes reserve on each node, including incoming transfers. The sum cannot overflow a
+    /// `u128`.
     volume_bytes: OrdMap<NodeId, u128>,
-    references: Arc<References>,
+    references: Arc<ReferenceIndex>,
 }
 
 /// The stored part of the state. A new table is a new field here, whose name is its name in snapshots.
@@ -84,7 +84,7 @@ pub(crate) struct Tables {
     /// The highest version of any applied entry, or the default before 0.4.0; see [`State::version`].
     pub version: ClusterVersion,
     pub cluster: Option<Arc<Cluster>>,
-    pub security: Option<Arc<Security>>,
+    pub security: Option<Arc<SecuritySettings>>,
     pub users: Arc<UserTables>,
     #[serde(with = "rows")]
     pub nodes: OrdMap<NodeId, Arc<Node>>,
@@ -92,18 +92,18 @@ pub(crate) struct Tables {
     pub services: OrdMap<ServiceId, Arc<Service>>,
     /// Tasks are stored by position, after the other tables.
     #[serde(skip)]
-    pub tasks: Pages<Task>,
+    pub tasks: PagedTable<Task>,
     /// Changes that wait for their dependencies, by the name of the service.
     #[serde(with = "rows")]
     pub queue: OrdMap<String, Arc<QueuedChange>>,
     /// The log index of the last change to any endpoint.
     pub endpoints_version: u64,
     /// `None` until the first network is created, which also sets the address pool.
-    pub networks: Option<Arc<Networks>>,
+    pub networks: Option<Arc<NetworkTable>>,
     pub ingress: Arc<IngressTables>,
     /// Registry credentials by scope: a registry, optionally with the beginning of a repository's name.
     #[serde(with = "rows")]
-    pub logins: OrdMap<String, Arc<Login>>,
+    pub logins: OrdMap<String, Arc<StoredLogin>>,
     /// Secrets and configs.
     #[serde(with = "rows")]
     pub files: OrdMap<(FileKind, String), Arc<StoredFile>>,
@@ -124,38 +124,38 @@ pub(crate) struct Tables {
     pub monitoring: Option<MonitoringTables>,
 }
 
-/// What the unfinished tasks of a node hold.
+/// The resources that the non-terminal tasks of a node hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ReservedUsage {
     pub reserved: Resources,
     pub tasks: u32,
-    /// The part of `reserved` and `tasks` whose tasks are being stopped.
-    pub leaving: Resources,
-    pub leaving_tasks: u32,
+    /// The share of `reserved` and `tasks` that belongs to tasks that are being stopped.
+    pub stopping: Resources,
+    pub stopping_tasks: u32,
 }
 
-impl Usage {
-    fn add(&mut self, held: Resources, leaving: bool) {
+impl ReservedUsage {
+    fn add(&mut self, resources: Resources, stopping: bool) {
         self.tasks += 1;
-        self.reserved.cpu_nanos += held.cpu_nanos;
-        self.reserved.memory_bytes += held.memory_bytes;
-        if leaving {
-            self.leaving_tasks += 1;
-            self.leaving.cpu_nanos += held.cpu_nanos;
-            self.leaving.memory_bytes += held.memory_bytes;
+        self.reserved.cpu_nanos += resources.cpu_nanos;
+        self.reserved.memory_bytes += resources.memory_bytes;
+        if stopping {
+            self.stopping_tasks += 1;
+            self.stopping.cpu_nanos += resources.cpu_nanos;
+            self.stopping.memory_bytes += resources.memory_bytes;
         }
     }
 
-    fn subtract(&mut self, held: Resources, leaving: bool) {
-        let less = |from: &mut Resources| {
-            from.cpu_nanos = from.cpu_nanos.saturating_sub(held.cpu_nanos);
-            from.memory_bytes = from.memory_bytes.saturating_sub(held.memory_bytes);
+    fn subtract(&mut self, resources: Resources, stopping: bool) {
+        let decrease = |total: &mut Resources| {
+            total.cpu_nanos = total.cpu_nanos.saturating_sub(resources.cpu_nanos);
+            total.memory_bytes = total.memory_bytes.saturating_sub(resources.memory_bytes);
         };
         self.tasks = self.tasks.saturating_sub(1);
-        less(&mut self.reserved);
-        if leaving {
-            self.leaving_tasks = self.leaving_tasks.saturating_sub(1);
-            less(&mut self.leaving);
+        decrease(&mut self.reserved);
+        if stopping {
+            self.stopping_tasks = self.stopping_tasks.saturating_sub(1);
+            decrease(&mut self.stopping);
         }
     }
 }
@@ -163,15 +163,15 @@ impl Usage {
 impl From<Tables> for State {
     fn from(tables: Tables) -> Self {
         let mut state = State { tables, ..State::default() };
-        // Shares the values with the state's own; nothing below changes them.
-        let known = state.tables.clone();
-        for service in known.services.values() {
+        // The clone shares its values with the state, and the code below does not change them.
+        let stored = state.tables.clone();
+        for service in stored.services.values() {
             state.index_service(service);
             state.index_routed(service.id, service.routed.as_ref());
         }
         state.index_all_tasks();
-        // After the tasks: nodes are known by what they hold.
-        for node in known.nodes.values() {
+        // Nodes are indexed after tasks, because `by_load` depends on their usage.
+        for node in stored.nodes.values() {
             state.index_node(node);
         }
         state.index_volumes();
@@ -181,9 +181,10 @@ impl From<Tables> for State {
     }
 }
 
-/// Reading.
+/// Read access.
 impl State {
-    /// Returns the version in whose format the managers write. It only rises, and a manager below it cannot take part.
+    /// Returns the version in whose format the managers write. It never decreases, and an older manager cannot take
+    /// part.
     pub fn version(&self) -> ClusterVersion {
         self.tables.version.max(ClusterVersion::V0_3)
     }
@@ -200,24 +201,24 @@ impl State {
         self.tables.nodes.values().map(Arc::as_ref)
     }
 
-    /// All nodes with what their tasks hold, in one walk over both.
-    pub fn nodes_in_use(&self) -> impl Iterator<Item = (&Node, Usage)> {
+    /// Returns all nodes with their usage, in a single pass over both tables.
+    pub fn nodes_with_usage(&self) -> impl Iterator<Item = (&Node, ReservedUsage)> {
         let mut usage = self.usage.iter().peekable();
         self.nodes().map(move |node| {
-            while usage.next_if(|of| of.node < node.id).is_some() {}
-            let held = usage.next_if(|of| of.node == node.id);
-            (node, held.map(|of| of.usage).unwrap_or_default())
+            while usage.next_if(|entry| entry.node < node.id).is_some() {}
+            let found = usage.next_if(|entry| entry.node == node.id);
+            (node, found.map(|entry| entry.usage).unwrap_or_default())
         })
     }
 
-    /// The nodes that take tasks, with the number of tasks that hold resources on them, the emptiest
-    /// first; then in the order of ids.
+    /// Returns the schedulable nodes with the number of tasks that hold resources on them, ordered by that number and
+    /// then by id.
     pub fn nodes_by_load(&self) -> impl Iterator<Item = (&Node, u32)> {
         self.by_load.iter().filter_map(|(tasks, id)| Some((self.node(*id)?, *tasks)))
     }
 
-    /// No node is silent, drained, paused or ill.
-    pub fn all_nodes_take_tasks(&self) -> bool {
+    /// Whether no node is unreachable, drained, paused or unhealthy.
+    pub fn all_nodes_schedulable(&self) -> bool {
         self.by_load.len() == self.tables.nodes.len()
     }
 
@@ -233,7 +234,7 @@ impl State {
         self.tables.services.get(&id).map(Arc::as_ref)
     }
 
-    /// All services, removed ones whose tasks still end included.
+    /// Returns all services, including removed services whose tasks are still terminating.
     pub fn services(&self) -> impl DoubleEndedIterator<Item = &Service> {
         self.tables.services.values().map(Arc::as_ref)
     }
@@ -242,7 +243,7 @@ impl State {
         self.service_names.get(name).copied()
     }
 
-    /// Services by name, from the first after a name on; without removed ones.
+    /// Returns the services whose names sort after `name`, in order. Removed services are excluded.
     pub fn services_named_after(&self, name: &str) -> impl Iterator<Item = &Service> {
         let after = (Bound::Excluded(name), Bound::Unbounded);
         let ids = self.service_names.range::<_, str>(after).map(|(_, id)| *id);
@@ -253,38 +254,39 @@ impl State {
         !self.down.is_empty() && self.down.contains(&id)
     }
 
-    /// The service that publishes a port.
-    pub fn port_owner(&self, port: impl Into<Port>) -> Option<ServiceId> {
+    /// Returns the service that publishes a port.
+    pub fn port_owner(&self, port: impl Into<NodePort>) -> Option<ServiceId> {
         self.ports.get(&port.into()).copied()
     }
 
-    /// A service other than this one that opens the port on the nodes of its tasks.
-    pub fn host_port_owner(&self, port: Port, except: ServiceId) -> Option<&Service> {
+    /// Returns a service other than `except` that binds the port on the nodes of its tasks.
+    pub fn host_port_owner(&self, port: NodePort, except: ServiceId) -> Option<&Service> {
         let owners = self.host_ports.range((port, ServiceId(0))..=(port, ServiceId(u64::MAX)));
         let other = owners.map(|(_, id)| *id).find(|id| *id != except)?;
         self.service(other)
     }
 
-    pub fn any_host_port_owner(&self, port: Port) -> Option<&Service> {
+    pub fn any_host_port_owner(&self, port: NodePort) -> Option<&Service> {
         let mut owners = self.host_ports.range((port, ServiceId(0))..=(port, ServiceId(u64::MAX)));
         self.service(owners.next()?.1)
     }
 
-    /// The jobs that a scheduled service launched, removed ones whose tasks still end included.
+    /// Returns the jobs that a scheduled service has launched, including removed jobs whose tasks are still
+    /// terminating.
     pub fn children(&self, parent: ServiceId) -> impl Iterator<Item = &Service> {
         let children = (parent, ServiceId(0))..=(parent, ServiceId(u64::MAX));
         self.children.range(children).filter_map(|(_, id)| self.service(*id))
     }
 
-    /// The slot of a task has to move for the service's present revision.
+    /// Whether the task must be replaced by a task of the service's current revision.
     pub fn is_outdated(&self, service: &Service, task: &Task) -> bool {
-        // Mostly it runs the present revision, whatever its node is.
+        // Most tasks run the current revision, so their node does not need to be looked up.
         task.revision != service.revision
             && service.is_outdated(task.revision, task.node.and_then(|node| self.node(node)))
     }
 
-    pub fn usage(&self, id: NodeId) -> Usage {
-        self.usage.get(id).map(|of| of.usage).unwrap_or_default()
+    pub fn usage(&self, id: NodeId) -> ReservedUsage {
+        self.usage.get(id).map(|entry| entry.usage).unwrap_or_default()
     }
 
     pub fn endpoints_version(&self) -> u64 {
@@ -292,7 +294,7 @@ impl State {
     }
 }
 
-/// Writing, for `apply`: each call keeps table and indexes in step.
+/// Write access for `apply`. Each method keeps the tables and indexes consistent.
 impl State {
     pub(crate) fn put_node(&mut self, mut node: Node) {
         node.is_beside_manager = self.has_manager_at(&node);
@@ -311,7 +313,7 @@ impl State {
             self.down.remove(&node.id);
         }
         let load = (self.usage(node.id).tasks, node.id);
-        if unusable(node).is_none() {
+        if node_state_obstacle(node).is_none() {
             self.by_load.insert(load);
         } else {
             self.by_load.remove(load);
@@ -346,8 +348,8 @@ impl State {
         for port in &service.ports {
             self.ports.insert(port.port(), service.id);
         }
-        for (place, route) in service.routes().iter().enumerate() {
-            self.route_owners.insert((route.host.clone(), route.path.clone()), (service.id, place));
+        for (index, route) in service.routes().iter().enumerate() {
+            self.route_owners.insert((route.host.clone(), route.path.clone()), (service.id, index));
         }
     }
 

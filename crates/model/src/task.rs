@@ -1,6 +1,6 @@
-//! Tasks: immutable attempts to fill a slot, and the lattice their states move along.
+//! Tasks and the lattice of their states. A task is one immutable attempt to fill a slot.
 //!
-//! Managers write `desired`, agents' reports write `status`; both only move forward.
+//! Managers write `desired`, and the reports of workers write `status`. Both only move forward.
 
 mod condition;
 mod stored;
@@ -11,10 +11,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::condition::{
-    ClosedPorts, Conditions, FailureReason, OpenPorts, PendingReason, StatusReason,
+    ClosedPorts, FailureReason, OpenPorts, PendingReason, StatusConditions, StatusReason,
 };
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::sparse::{Absent, Sparse};
+use crate::sparse::{Sparse, SparseValue};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Task {
@@ -22,39 +22,39 @@ pub struct Task {
     pub service: ServiceId,
     pub slot: u32,
     pub revision: u32,
-    /// Log index of the last change.
+    /// The log index of the last change.
     pub version: u64,
     pub created_at_ms: u64,
-    /// Chosen once by the scheduler, never changed.
+    /// The scheduler assigns the node once, and it never changes.
     pub node: Option<NodeId>,
     /// Written by managers.
-    pub desired: Desired,
-    /// Why `desired` is what it is.
-    pub reason: Reason,
-    /// Restarts of this slot in a row under this revision, for policy and back-off.
+    pub desired: DesiredState,
+    /// The reason for the desired state.
+    pub reason: TaskReason,
+    /// The number of consecutive restarts of this slot under this revision, for the restart policy and back-off.
     pub restarts: u32,
-    /// Log index at which the task left the balancers: its stop signal waits until every worker
-    /// has acknowledged endpoints of at least this index. 0: never served.
+    /// The log index at which the task was removed from load balancing, or 0 if it never served. Its stop signal is
+    /// delayed until every worker has acknowledged the endpoints of at least this index.
     pub withdrawn: u64,
-    /// Written from agents' reports, by the scheduler's explanation and by `lost`.
+    /// Written from worker reports, by the scheduler to explain a pending task, and when the task is marked lost.
     pub status: TaskStatus,
-    pub extras: Sparse<Extras>,
+    pub extras: Sparse<TaskExtras>,
 }
 
-/// What few tasks have.
+/// Fields that only few tasks use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Extras {
-    /// A prepared successor waits in `Desired::Ready` until this moment of cluster time.
+pub struct TaskExtras {
+    /// A prepared replacement task waits in `DesiredState::Ready` until this cluster time.
     pub not_before_ms: u64,
-    /// The only node it may run on, for services with a slot for each node.
+    /// For global services, the only node on which the task may run.
     pub target: Option<NodeId>,
-    /// The older task of the slot that may live while this one starts (start first, canary).
+    /// The older task of the slot that may keep running while this task starts (start-first updates and canaries).
     pub beside: Option<TaskId>,
-    /// Named generic resources it holds on its node, by kind. Chosen with the node.
+    /// The named generic resources that the task holds on its node, by kind. They are assigned together with the node.
     pub generic: Vec<(String, Vec<String>)>,
 }
 
-impl Absent for Extras {
+impl SparseValue for TaskExtras {
     const ABSENT: &Self =
         &Self { not_before_ms: 0, target: None, beside: None, generic: Vec::new() };
 }
@@ -66,53 +66,54 @@ impl Task {
         (self.created_at_ms, self.version, self.id.0)
     }
 
-    /// The container may be running, or be about to: counts against its node's capacity.
+    /// Whether the task counts against its node's capacity, because its container may be running or about to start.
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && !self.status.state.is_terminal()
     }
 
-    /// Runs or is to run. It may have ended without anybody having dealt with that yet.
-    pub fn is_wanted(&self) -> bool {
-        matches!(self.desired, Desired::Ready | Desired::Running)
+    /// Whether the desired state is `Ready` or `Running`. The task may already have ended without having been
+    /// reconciled.
+    pub fn should_run(&self) -> bool {
+        matches!(self.desired, DesiredState::Ready | DesiredState::Running)
     }
 
-    /// Wanted and not over: fills its slot.
+    /// Whether the task occupies its slot: it should run, and it has not ended.
     pub fn fills_slot(&self) -> bool {
-        self.is_wanted() && !self.status.state.is_terminal()
+        self.should_run() && !self.status.state.is_terminal()
     }
 
-    /// One of the two started beside the other: they may be alive at the same time.
-    pub fn is_beside(&self, other: &Task) -> bool {
+    /// Whether one task was started alongside the other, so that both may run at the same time.
+    pub fn may_overlap(&self, other: &Task) -> bool {
         self.extras.beside == Some(other.id) || other.extras.beside == Some(self.id)
     }
 
-    /// New connections may be sent here.
-    pub fn serves(&self) -> bool {
+    /// Whether the task may receive new connections.
+    pub fn is_serving(&self) -> bool {
         self.is_up() && self.status.ready
     }
 
-    /// Its container runs and shall go on, whether it takes connections yet or not.
+    /// Whether the task is running and should keep running, regardless of its readiness.
     pub fn is_up(&self) -> bool {
-        self.desired == Desired::Running && self.status.state == Observed::Running
+        self.desired == DesiredState::Running && self.status.state == ObservedState::Running
     }
 }
 
-/// What managers want of a task. Only forward.
+/// The state that the managers want a task to reach. It only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Desired {
-    /// Prepared and waiting.
+pub enum DesiredState {
+    /// The task is prepared, but not started yet.
     Ready,
     Running,
-    /// For tasks that end by themselves.
+    /// The desired state of tasks that exit by themselves.
     Complete,
     Shutdown,
-    /// Stopped, then forgotten.
+    /// The task is stopped and then deleted.
     Remove,
 }
 
-/// What is known of a task. Only forward.
+/// The last known state of a task. It only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Observed {
+pub enum ObservedState {
     New,
     Pending,
     Assigned,
@@ -121,118 +122,119 @@ pub enum Observed {
     Ready,
     Starting,
     Running,
-    /// Ended by itself with exit code 0.
+    /// The task exited by itself with exit code 0.
     Complete,
-    /// Ended because it was asked to.
+    /// The task was stopped on request.
     Shutdown,
-    /// Ended by itself otherwise, after it had started.
+    /// The task started, and then ended by itself without success.
     Failed,
-    /// Never started.
+    /// The task never started.
     Rejected,
-    /// Its node's lease ended; what became of it is unknown.
+    /// The lease of the task's node expired, so the task's real state is unknown.
     Lost,
 }
 
-impl Observed {
-    /// Nothing follows.
+impl ObservedState {
+    /// Whether the task has ended.
     pub fn is_terminal(self) -> bool {
-        self >= Observed::Complete
+        self >= ObservedState::Complete
     }
 
-    /// Whether a report of `next` moves the task forward. A lost task whose node comes back may
-    /// still be reported as ended, which only settles how.
-    pub fn can_advance_to(self, next: Observed) -> bool {
+    /// Whether a report of `next` moves the task forward. If the node of a lost task returns, it may still report a
+    /// terminal state, which only records how the task ended.
+    pub fn can_advance_to(self, next: ObservedState) -> bool {
         match self {
-            Observed::Lost => next.is_terminal() && next != Observed::Lost,
+            ObservedState::Lost => next.is_terminal() && next != ObservedState::Lost,
             state if state.is_terminal() => false,
             state => next > state,
         }
     }
 }
 
-/// Why the managers want what they want; shown by `service ps`.
+/// The reason for a task's desired state. `service ps` displays it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
-    /// A slot of a new or grown service.
+pub enum TaskReason {
+    /// The task fills a slot of a new or scaled-up service.
     ScaleUp,
     ScaleDown,
-    /// The task before it in the slot ended.
+    /// The previous task of the slot ended.
     Restart,
-    /// The node of the task before it was lost, drained or no longer matches.
-    Reschedule(Moved),
-    /// A newer revision took or takes its place.
+    /// The node of the previous task was lost or drained, or no longer matches.
+    Reschedule(RescheduleCause),
+    /// The task is part of an update to a newer revision.
     Update,
     /// The service was removed.
     ServiceRemoved,
-    /// The task ended and its policy allows no other.
+    /// The task ended, and the restart policy allows no further attempt.
     Exhausted,
-    /// The job's task did what it was for.
+    /// The job's task completed successfully.
     Completed,
-    /// The job ran longer than it may.
+    /// The job exceeded its maximum run duration.
     TimedOut,
-    /// A newer run of the job began.
+    /// A newer run of the job started.
     NewRun,
-    /// A newer task started beside it and did not come up, or is no longer wanted.
+    /// A newer task was started alongside the old task, and either did not come up or is no longer needed.
     Withdrawn,
 }
 
-/// What made a task leave its node.
+/// The reason why a task had to leave its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Moved {
+pub enum RescheduleCause {
     NodeDown,
     NodeDrained,
     NodeRemoved,
     ConstraintsNotMet,
-    /// A task of higher priority took its place.
+    /// A task of higher priority preempted the task.
     Preempted,
-    /// The data of its volume goes to another node.
+    /// The data of the task's volume is moving to another node.
     Volume,
 }
 
-/// The last report of a task.
+/// The last reported status of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskStatus {
-    pub state: Observed,
-    /// When the state was entered: the agent's clock for its reports, cluster time otherwise.
+    pub state: ObservedState,
+    /// The time at which the task entered the state. Worker reports use the worker's clock, other changes use cluster
+    /// time.
     pub at_ms: u64,
-    /// The kernel killed a process of the task for memory.
+    /// Whether the OOM killer killed a process of the task.
     pub oom: bool,
-    /// When the task entered `Running`, 0 if it never did.
+    /// The time at which the task entered `Running`, or 0 if it never did.
     pub started_at_ms: u64,
-    /// Its readiness probe, if it has one, lets connections come.
+    /// Whether the task's readiness probe, if it has one, allows connections.
     pub ready: bool,
-    /// Number of the report that said so; only higher ones change it.
+    /// The sequence number of the report that set `ready`. Only reports with a higher number can change it.
     pub readiness: u64,
-    pub details: Sparse<Details>,
+    pub details: Sparse<StatusDetails>,
 }
 
-/// What is said of few states: of those that wait or went wrong.
+/// Status fields that few tasks have: mainly pending and failed tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Details {
-    /// For people: why it is pending, what is being prepared.
+pub struct StatusDetails {
+    /// A human-readable message, such as the reason why the task is pending or the current preparation step.
     pub message: Option<Arc<str>>,
-    /// For people: what went wrong.
+    /// A human-readable description of the failure.
     pub error: Option<Arc<str>>,
     pub exit_code: Option<i32>,
-    pub conditions: Conditions,
+    pub conditions: StatusConditions,
 }
 
-impl Details {
+impl StatusDetails {
     /// Replaces the message together with the conditions that it describes. The error and its reason stay.
-    pub(crate) fn set_message(&mut self, message: Option<Arc<str>>, conditions: Conditions) {
+    pub(crate) fn set_message(&mut self, message: Option<Arc<str>>, conditions: StatusConditions) {
         self.message = message;
-        self.conditions = Conditions { failure: self.conditions.failure, ..conditions };
+        self.conditions = StatusConditions { failure: self.conditions.failure, ..conditions };
     }
 }
 
-impl Absent for Details {
+impl SparseValue for StatusDetails {
     const ABSENT: &Self =
-        &Self { message: None, error: None, exit_code: None, conditions: Conditions::NONE };
+        &Self { message: None, error: None, exit_code: None, conditions: StatusConditions::NONE };
 }
 
 impl TaskStatus {
-    /// A state entered at a moment, nothing else known.
-    pub fn new(state: Observed, at_ms: u64) -> Self {
+    /// Creates a status that has only a state and the time at which it was entered.
+    pub fn new(state: ObservedState, at_ms: u64) -> Self {
         Self {
             state,
             at_ms,
@@ -245,61 +247,63 @@ impl TaskStatus {
     }
 }
 
-impl fmt::Display for Desired {
+impl fmt::Display for DesiredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Desired::Ready => "ready",
-            Desired::Running => "running",
-            Desired::Complete => "complete",
-            Desired::Shutdown => "shutdown",
-            Desired::Remove => "remove",
+            DesiredState::Ready => "ready",
+            DesiredState::Running => "running",
+            DesiredState::Complete => "complete",
+            DesiredState::Shutdown => "shutdown",
+            DesiredState::Remove => "remove",
         })
     }
 }
 
-impl fmt::Display for Observed {
+impl fmt::Display for ObservedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Observed::New => "new",
-            Observed::Pending => "pending",
-            Observed::Assigned => "assigned",
-            Observed::Accepted => "accepted",
-            Observed::Preparing => "preparing",
-            Observed::Ready => "ready",
-            Observed::Starting => "starting",
-            Observed::Running => "running",
-            Observed::Complete => "complete",
-            Observed::Shutdown => "shutdown",
-            Observed::Failed => "failed",
-            Observed::Rejected => "rejected",
-            Observed::Lost => "lost",
+            ObservedState::New => "new",
+            ObservedState::Pending => "pending",
+            ObservedState::Assigned => "assigned",
+            ObservedState::Accepted => "accepted",
+            ObservedState::Preparing => "preparing",
+            ObservedState::Ready => "ready",
+            ObservedState::Starting => "starting",
+            ObservedState::Running => "running",
+            ObservedState::Complete => "complete",
+            ObservedState::Shutdown => "shutdown",
+            ObservedState::Failed => "failed",
+            ObservedState::Rejected => "rejected",
+            ObservedState::Lost => "lost",
         })
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for TaskReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Reason::ScaleUp => "scale up",
-            Reason::ScaleDown => "scale down",
-            Reason::Restart => "restart",
-            Reason::Reschedule(Moved::NodeDown) => "rescheduled: node down",
-            Reason::Reschedule(Moved::NodeDrained) => "rescheduled: node drained",
-            Reason::Reschedule(Moved::NodeRemoved) => "rescheduled: node removed",
-            Reason::Reschedule(Moved::ConstraintsNotMet) => {
+            TaskReason::ScaleUp => "scale up",
+            TaskReason::ScaleDown => "scale down",
+            TaskReason::Restart => "restart",
+            TaskReason::Reschedule(RescheduleCause::NodeDown) => "rescheduled: node down",
+            TaskReason::Reschedule(RescheduleCause::NodeDrained) => "rescheduled: node drained",
+            TaskReason::Reschedule(RescheduleCause::NodeRemoved) => "rescheduled: node removed",
+            TaskReason::Reschedule(RescheduleCause::ConstraintsNotMet) => {
                 "rescheduled: node no longer meets the constraints"
             }
-            Reason::Reschedule(Moved::Volume) => {
+            TaskReason::Reschedule(RescheduleCause::Volume) => {
                 "rescheduled: its volume is moved, converted, restored or backed up"
             }
-            Reason::Update => "update",
-            Reason::ServiceRemoved => "service removed",
-            Reason::Reschedule(Moved::Preempted) => "preempted by a service of higher priority",
-            Reason::Exhausted => "restart policy allows no further attempt",
-            Reason::Completed => "completed",
-            Reason::TimedOut => "the job ran longer than it may",
-            Reason::NewRun => "a newer run of the job began",
-            Reason::Withdrawn => "the task that started beside the old one was withdrawn",
+            TaskReason::Update => "update",
+            TaskReason::ServiceRemoved => "service removed",
+            TaskReason::Reschedule(RescheduleCause::Preempted) => {
+                "preempted by a service of higher priority"
+            }
+            TaskReason::Exhausted => "restart policy allows no further attempt",
+            TaskReason::Completed => "completed",
+            TaskReason::TimedOut => "the job ran longer than it may",
+            TaskReason::NewRun => "a newer run of the job began",
+            TaskReason::Withdrawn => "the task that started beside the old one was withdrawn",
         })
     }
 }

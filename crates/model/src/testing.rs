@@ -1,4 +1,4 @@
-//! What tests of several crates begin with.
+//! Fixtures and helpers that the tests of several crates share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use crate::cluster::{Cluster, Secret};
 use crate::command::ServiceWrite;
 use crate::command::{Command, ServiceChange, StatusReport};
 use crate::id::{ClusterId, ServiceId};
-use crate::spec::{Mode, ServiceSpec};
+use crate::spec::{ServiceMode, ServiceSpec};
 use crate::state::State;
 
-/// A service as users write it first: a name, an image, some replicas.
+/// Returns a minimal service spec with a name, an image and a number of replicas.
 pub fn service(name: &str, replicas: u32) -> ServiceSpec {
     let mut spec = ServiceSpec {
         name: name.to_owned(),
-        mode: Mode::Replicated { replicas },
+        mode: ServiceMode::Replicated { replicas },
         ..ServiceSpec::default()
     };
     spec.task.container.image = "web:1".into();
@@ -55,7 +55,7 @@ pub fn oldest_reader(state: &State) -> ClusterVersion {
     }
 }
 
-/// A cluster as founded, with no managers and nothing in its secrets.
+/// Returns a newly bootstrapped cluster, with no managers and empty secrets.
 pub fn cluster(id: u64) -> Cluster {
     Cluster {
         id: ClusterId(id),

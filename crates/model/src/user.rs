@@ -1,52 +1,56 @@
-//! Users: people and programs that administer the cluster, each with a certificate of their own.
+//! Users: the people and programs that administer the cluster, each with their own certificate.
 //!
-//! A user's certificates carry name and id. They count for as long as both stand here, so that a certificate is
-//! worthless from the moment on in which its user is revoked, however long it would live. Beside them there is one
-//! that nobody owns: the managers keep it in their folders as [`SHARED`], and anyone with the file can use it.
+//! A user's certificates contain the user's name and id. They are valid only while both are in the state, so revoking a
+//! user invalidates the certificates immediately, regardless of their expiry. There is also one shared admin
+//! certificate that belongs to no user. The managers store it in their data directories as [`SHARED_ADMIN_NAME`], and
+//! anyone with the file can use it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// Users that a cluster keeps at most.
+/// Maximum number of users in a cluster.
 pub const USERS_MAX: usize = 1024;
-/// What lists and logs call the certificate that founding made, and no user may be called.
-pub const SHARED: &str = "admin.json";
+/// The name under which lists and logs show the shared admin certificate from the bootstrap. No user may have this
+/// name.
+pub const SHARED_ADMIN_NAME: &str = "admin.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// In all certificates of the user. Who is created again under an old name gets another.
+    /// The id in all of the user's certificates. A user that is recreated with the same name gets a new id.
     pub id: NodeId,
     pub created_at_ms: u64,
-    /// The name of the user who did it, or [`SHARED`].
+    /// The name of the user who created this user, or [`SHARED_ADMIN_NAME`].
     pub created_by: String,
-    /// When the newest certificate ends, unix seconds.
+    /// The expiry of the newest certificate, in Unix seconds.
     pub not_after: u64,
-    /// How long each certificate lives, seconds; none: as the cluster's do.
+    /// The validity of each certificate in seconds. `None` means the cluster's setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_validity_s: Option<u64>,
 }
 
-/// The certificate that nobody owns, since it was replaced. Until then each without a name counts.
+/// The identity of the shared admin certificate after it has been replaced. Until the first replacement, every admin
+/// certificate without a user name is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shared {
+pub struct SharedAdmin {
     pub id: NodeId,
     pub since_ms: u64,
 }
 
-/// Commands about users.
+/// Commands that change users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserChange {
-    /// Refused when the name is taken.
+    /// Creates a user. It is rejected if the name is taken.
     Create {
         name: String,
         #[serde(with = "crate::legacy::json")]
         user: User,
     },
-    /// The user gets another certificate. Refused when the user was revoked meanwhile.
+    /// Records a new certificate of the user. It is rejected if the user has been revoked in the meantime.
     Renew { name: String, id: NodeId, not_after: u64 },
-    /// The user's certificates count no more. Comes twice: the second finds nobody.
+    /// Invalidates all certificates of the user. A duplicate command finds no such user.
     Revoke { name: String },
-    /// Of the certificates without a name only those with this id count from now on.
+    /// Replaces the shared admin certificate. From now on, a certificate without a user name is valid only with this
+    /// id.
     ReplaceShared { id: NodeId, at_ms: u64 },
 }

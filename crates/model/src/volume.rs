@@ -1,23 +1,23 @@
 //! Volumes: data that outlives the tasks that use it.
 //!
-//! A volume has *parts*, by default one for each slot of the service that uses it. A part has a *home*: the only node
-//! whose tasks may write it, from the first task on that was placed there. Each copy of a part has an *epoch*, which
-//! names its folder: a node opens the copy that its assignment names, and no other, so what lies about from earlier
-//! is never taken for the data.
+//! A volume consists of *parts*. A part is one node-local instance of the volume, and by default each slot of the
+//! service has its own part. The *home* of a part is the only node whose tasks may write to it. It is set when the
+//! first task is placed. Each copy of a part has an *epoch*, which determines its directory. A node opens only the copy
+//! that its assignment names, so leftover copies are never mistaken for the current data.
 //!
-//! Volumes that services of earlier releases use have no such object, see [`plain`].
+//! Volumes that services of older releases use have no volume object; see [`plain`].
 
 pub mod backup_hosts;
 pub mod backups;
 pub mod change;
 pub mod copies;
-mod finding;
-mod holding;
-pub mod moving;
+mod locations;
+mod lookup;
 mod plain;
 pub mod protection;
-pub mod restoring;
-mod withholding;
+pub mod restore;
+mod restore_gate;
+pub mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,60 +32,66 @@ use crate::mutants::{Mutant, is};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::service::Service;
 use crate::spec::{MountKind, TaskSpec};
-use crate::task::{Observed, Task};
-use backups::Backups;
+use crate::task::{ObservedState, Task};
+use backups::BackupHistory;
 use copies::SecondCopy;
-use moving::{Transfer, Trouble};
-use protection::{Form, Protection};
-use restoring::{Aside, Restore, Snapshot};
+use protection::{ProtectionSpec, StorageKind};
+use restore::{PartRestore, PartSnapshot, SetAsideData};
+use transfer::{PartTransfer, TransferFailure};
 
 pub(crate) use plain::PlainPart;
 
-/// What users ask a volume to be.
+/// The user's specification of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
-    /// What has a part of its own. None: each slot, and other services that name the volume share the parts.
+    /// The scope of each part. `None` means one part for each slot, and other services that use the volume share these
+    /// parts.
     #[serde(skip_serializing_if = "is_default")]
-    pub per: Option<Per>,
-    /// Mounted instead of folders of nodes, under the names of Docker's `local` driver: `type`, `o`, `device`.
+    pub per: Option<PartScope>,
+    /// Options for mounting external storage instead of a node-local directory, as for Docker's `local` driver: `type`,
+    /// `o`, `device`.
     #[serde(skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, String>,
-    /// Room for each part, taken at once and never exceeded; 0: what the node's disk has.
+    /// The size of each part, which is allocated up front and cannot be exceeded. With 0, only the node's disk limits
+    /// it.
     #[serde(skip_serializing_if = "is_default")]
     pub size_bytes: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub protection: Protection,
+    pub protection: ProtectionSpec,
 }
 
+/// The unit that gets its own part of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Per {
-    /// Of one service.
+pub enum PartScope {
+    /// Each slot of one service has its own part.
     Slot,
-    /// Each node has its own, which stays there.
+    /// Each node has its own part, which never moves.
     Node,
-    /// One part for all tasks, which run where it is.
+    /// All tasks share one part, and run on its home.
     All,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Volume {
-    /// Log index of its creation: another volume that gets the name later is not this one.
+    /// The log index at which the volume was created. It distinguishes the volume from a later volume with the same
+    /// name.
     pub id: u64,
     pub created_at_ms: u64,
     pub spec: VolumeSpec,
-    /// Name of the service whose slots the parts belong to; empty until one was placed.
+    /// The name of the service whose slots own the parts. It is empty until a task has been placed.
     pub owner: String,
-    /// Of the newest copy of any part. It only grows, so that no folder that was given up is ever taken for a new one.
+    /// The epoch of the newest copy of any part. It only increases, so an abandoned directory is never mistaken for a
+    /// new copy.
     pub last_epoch: u64,
     pub parts: OrdMap<PartName, Part>,
 }
 
-/// Which part of a volume.
+/// Identifies a part within its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub enum PartName {
@@ -94,84 +100,89 @@ pub enum PartName {
     All,
 }
 
-/// Data that belongs together.
+/// One node-local instance of a volume's data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Part {
     pub home: NodeId,
-    /// Of the copy that counts; 0 while it is still brought in from elsewhere.
+    /// The epoch of the authoritative copy. It is 0 while the initial data is still being imported.
     pub epoch: u64,
-    /// Those that were given it and have not ended, as far as the managers know: their containers may write it.
+    /// The tasks that have the part attached and are not known to have ended. Their containers may write to it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tasks: BTreeSet<TaskId>,
-    /// A task ran with it: later ones must find what that wrote.
+    /// Whether a task has run with the part. If so, later tasks must find its data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub written: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub transfer: Option<Transfer>,
-    /// Why it did not get to another node.
+    pub transfer: Option<PartTransfer>,
+    /// The error of the last failed transfer to another node.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub trouble: Option<Trouble>,
-    /// How its copy is stored. None: as the size of its volume says, see [`Volume::form`].
+    pub trouble: Option<TransferFailure>,
+    /// The storage format of the copy. With `None`, the volume's size determines it; see [`Volume::part_storage`].
     #[serde(default, skip_serializing_if = "is_default")]
-    pub form: Option<Form>,
+    pub form: Option<StorageKind>,
+    /// The second copy: a replica on another node that can take over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub second: Option<SecondCopy>,
-    /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It cannot
-    /// take over before its promotion, but can at once afterwards: the lease needs the answers of both nodes meanwhile.
+    /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It
+    /// cannot take over before its promotion, but can immediately afterwards, because in the meantime the lease needs
+    /// responses from both nodes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replacement: Option<SecondCopy>,
-    /// As its home reports them, the oldest first.
+    /// The snapshots as the home reports them, oldest first.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub snapshots: Vec<Snapshot>,
+    pub snapshots: Vec<PartSnapshot>,
+    /// Data that a restore, rollback or takeover has replaced, and that is kept for a limited time.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub asides: Vec<Aside>,
-    /// The numbers of the last asides that users removed. A worker deletes these from an image that stays in use. It
-    /// keeps other unlisted ones for 7 days, because recovered managers may not know of them.
+    pub asides: Vec<SetAsideData>,
+    /// The numbers of the set-aside data that users removed most recently. A worker deletes this data from an image
+    /// that stays in use. It keeps other unlisted data for 7 days, because recovered managers may not know about it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub removed_asides: Vec<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub backups: Backups,
+    pub backups: BackupHistory,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub restore: Option<Restore>,
-    /// How the last restore ended, or its last try.
+    pub restore: Option<PartRestore>,
+    /// The outcome of the last restore, or of its last attempt.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub restored: Option<Outcome>,
-    /// Its home was removed, and a second copy or backup may bring it back. `home` names no node then.
+    pub restored: Option<OperationOutcome>,
+    /// The home was removed, and a second copy or a backup may still recover the part. `home` then refers to no
+    /// existing node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lost: bool,
-    /// It went back with this service. Tasks of other revisions than the service's do not get it, until one of
-    /// that revision has it and none of them waits any more.
+    /// The service together with which the part was rolled back. Only tasks of the service's current revision get the
+    /// part, until such a task has it attached and no task of another revision is waiting for it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rolled_back: Option<ServiceId>,
-    /// A target that the cluster has left and that has backups of this part. It is empty if none is known.
+    /// A previous backup target of the cluster that has backups of this part. It is empty if none is known.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former_backup_target: String,
 }
 
-/// How a piece of work ended.
+/// The result of a backup, check or restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Outcome {
+pub struct OperationOutcome {
+    /// Identifies the operation.
     pub ticket: u64,
     pub at_ms: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub error: Option<String>,
 }
 
-/// A copy of a part, in a folder of its own on some node.
+/// Identifies one copy of a part, which has its own directory on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartCopy {
     pub volume_id: u64,
     pub part: PartName,
     pub epoch: u64,
-    /// For people.
+    /// The volume's name, for display.
     pub volume: String,
 }
 
 impl VolumeSpec {
-    /// It is mounted from elsewhere, so nodes keep nothing of it.
-    pub fn is_mounted(&self) -> bool {
+    /// Whether the volume mounts external storage, so that nodes store none of its data.
+    pub fn is_external(&self) -> bool {
         !self.options.is_empty()
     }
 }
@@ -186,13 +197,14 @@ impl Volume {
         self.last_epoch
     }
 
-    /// No two tasks of a slot write it at once. Replicas that share a folder can do that, a single one may not.
-    pub fn is_written_alone(&self, service: &Service) -> bool {
+    /// Whether the volume allows only one task of a slot to write at a time. Several replicas that share a part can
+    /// handle concurrent writers, but a single replica may not.
+    pub fn is_single_writer(&self, service: &Service) -> bool {
         match self.spec.per {
-            _ if self.spec.is_mounted() => false,
-            None | Some(Per::Slot) => true,
-            Some(Per::All) => service.replicas() == 1,
-            Some(Per::Node) => false,
+            _ if self.spec.is_external() => false,
+            None | Some(PartScope::Slot) => true,
+            Some(PartScope::All) => service.replicas() == 1,
+            Some(PartScope::Node) => false,
         }
     }
 }
@@ -212,7 +224,7 @@ impl Part {
             snapshots: Vec::new(),
             asides: Vec::new(),
             removed_asides: Vec::new(),
-            backups: Backups::default(),
+            backups: BackupHistory::default(),
             restore: None,
             restored: None,
             lost: false,
@@ -221,68 +233,70 @@ impl Part {
         }
     }
 
-    /// A container may still write it.
-    pub fn is_held(&self) -> bool {
+    /// Whether a task has the part attached, so that a container may still write to it.
+    pub fn is_attached(&self) -> bool {
         !self.tasks.is_empty() && !is(Mutant::CopiedTooEarly)
     }
 
-    /// As far as a state knows it that others may have gone on from.
-    pub(crate) fn recovered(&self) -> Self {
-        let called_off = self.transfer.as_ref().map(|transfer| Trouble {
+    /// Returns the part for a state that was recovered from a snapshot. The original cluster may have changed the part
+    /// since then.
+    pub(crate) fn after_recovery(&self) -> Self {
+        let cancelled = self.transfer.as_ref().map(|transfer| TransferFailure {
             to: transfer.to,
             at_ms: transfer.begun_at_ms,
             message: "the managers were recovered meanwhile".to_owned(),
         });
-        let second = self.second.clone().map(SecondCopy::recovered);
+        let second = self.second.clone().map(SecondCopy::after_recovery);
         Self {
             second,
             replacement: None,
-            backups: Backups { run: None, ..self.backups.clone() },
+            backups: BackupHistory { run: None, ..self.backups.clone() },
             restore: self.restore.clone().filter(|restore| restore.is_needed),
-            // Its first task may have run since.
+            // The part's first task may have run since the snapshot.
             written: self.epoch > 0,
             transfer: None,
-            trouble: called_off.or_else(|| self.trouble.clone()),
+            trouble: cancelled.or_else(|| self.trouble.clone()),
             ..self.clone()
         }
     }
 
-    /// No task may begin with it at present.
+    /// Whether the part is currently closed, which means that no task may start with it.
     pub fn is_closed(&self) -> bool {
         self.epoch == 0
             || self.lost
             || self.transfer.as_ref().is_some_and(|transfer| transfer.closed)
-            // A dump is read by a task, once the copy that gets it is the part.
-            || self.restore.as_ref().is_some_and(|it| !it.is_dump() || it.epoch != self.epoch)
+            // A task reads the dump, so the part opens once the restore's target copy has become the authoritative
+            // copy.
+            || self.restore.as_ref().is_some_and(|restore| !restore.is_dump() || restore.epoch != self.epoch)
             || self.backups.run.as_ref().is_some_and(|run| run.closes_part())
-            || self.takeover().is_some_and(|takeover| takeover.cause == copies::Cause::Failed)
+            || self.takeover().is_some_and(|takeover| takeover.cause == copies::TakeoverCause::Failed)
     }
 }
 
-impl fmt::Display for Per {
+impl fmt::Display for PartScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Per::Slot => "slot",
-            Per::Node => "node",
-            Per::All => "all",
+            PartScope::Slot => "slot",
+            PartScope::Node => "node",
+            PartScope::All => "all",
         })
     }
 }
 
-impl FromStr for Per {
+impl FromStr for PartScope {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "slot" => Ok(Per::Slot),
-            "node" => Ok(Per::Node),
-            "all" => Ok(Per::All),
+            "slot" => Ok(PartScope::Slot),
+            "node" => Ok(PartScope::Node),
+            "all" => Ok(PartScope::All),
             _ => Err(format!("`{text}` is unknown; use slot, node or all")),
         }
     }
 }
 
-const ALL: &str = "all";
+const ALL_PART_NAME: &str = "all";
 const SLOT_DIGITS_MAX: usize = 10;
 
 impl fmt::Display for PartName {
@@ -290,7 +304,7 @@ impl fmt::Display for PartName {
         match self {
             PartName::Slot(slot) => slot.fmt(f),
             PartName::Node(node) => node.fmt(f),
-            PartName::All => f.write_str(ALL),
+            PartName::All => f.write_str(ALL_PART_NAME),
         }
     }
 }
@@ -299,10 +313,10 @@ impl FromStr for PartName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text == ALL {
+        if text == ALL_PART_NAME {
             return Ok(PartName::All);
         }
-        // Ids of nodes are longer.
+        // Node ids are longer than slot numbers.
         if let Some(Ok(slot)) = (text.len() <= SLOT_DIGITS_MAX).then(|| text.parse()) {
             return Ok(PartName::Slot(slot));
         }
@@ -326,7 +340,7 @@ impl TryFrom<String> for PartName {
 }
 
 impl TaskSpec {
-    /// Names of the volumes that tasks use.
+    /// Returns the names of the volumes that the spec mounts.
     pub fn volumes(&self) -> impl Iterator<Item = &str> {
         self.container.mounts.iter().filter_map(|mount| match &mount.kind {
             MountKind::Volume { name } => Some(name.as_str()),
@@ -334,7 +348,7 @@ impl TaskSpec {
         })
     }
 
-    /// It can change what is in the volume.
+    /// Whether the spec mounts the volume read-write.
     pub fn writes_volume(&self, name: &str) -> bool {
         self.container.mounts.iter().any(|mount| match &mount.kind {
             MountKind::Volume { name: used } => used == name && !mount.read_only,
@@ -342,7 +356,7 @@ impl TaskSpec {
         })
     }
 
-    /// Asked of every service in each pass, and mostly there are no mounts at all.
+    /// Whether the spec mounts any volume. This is evaluated for every service in each pass, and most have no mounts.
     #[inline]
     pub fn uses_volumes(&self) -> bool {
         !self.container.mounts.is_empty() && self.volumes().next().is_some()
@@ -350,13 +364,16 @@ impl TaskSpec {
 }
 
 impl Task {
-    /// A container of it ran, so it may have written data.
+    /// Whether the task's container has started, so that it may have written data.
     pub fn has_started(&self) -> bool {
         let state = self.status.state;
         self.status.started_at_ms > 0
             || matches!(
                 state,
-                Observed::Starting | Observed::Running | Observed::Complete | Observed::Failed
+                ObservedState::Starting
+                    | ObservedState::Running
+                    | ObservedState::Complete
+                    | ObservedState::Failed
             )
     }
 }

@@ -1,4 +1,4 @@
-//! Connections from this machine to its containers: on the bridge, or behind the router.
+//! Opens connections from the host to its containers, on the bridge or behind the router.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -8,23 +8,23 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
 use crate::Subnet;
 use crate::isolation::PROBE_TTL;
-use crate::router::Door;
+use crate::router::RouterSockets;
 
-/// The way to containers. The default knows the bridge alone.
+/// Connects to local containers. The default value reaches only containers on the bridge.
 #[derive(Debug, Clone, Default)]
-pub struct Containers {
-    /// Whatever is not on the bridge is behind it.
-    router: Option<(Subnet, Door)>,
+pub struct ContainerDialer {
+    /// The bridge's subnet, and the router through which all other addresses are reached.
+    router: Option<(Subnet, RouterSockets)>,
 }
 
-impl Containers {
-    pub fn new(bridge: Subnet, router: Door) -> Self {
-        Containers { router: Some((bridge, router)) }
+impl ContainerDialer {
+    pub fn new(bridge: Subnet, router: RouterSockets) -> Self {
+        ContainerDialer { router: Some((bridge, router)) }
     }
 
     /// Connects to an IPv4 address for a health probe, which also reaches an [isolated](crate::isolation) container.
     pub async fn connect_probe(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let socket = match self.behind(address) {
+        let socket = match self.router_for(address) {
             Some(router) => router.tcp_socket().await?,
             None => TcpSocket::new_v4()?,
         };
@@ -33,35 +33,35 @@ impl Containers {
         socket.connect(address).await
     }
 
-    /// The container sees `visitor` at the other end, if it is behind the router.
+    /// Opens a TCP connection. A container behind the router sees `client` as the source address.
     pub async fn connect_from(
         &self,
-        visitor: Option<SocketAddrV4>,
+        client: Option<SocketAddrV4>,
         address: SocketAddr,
     ) -> io::Result<TcpStream> {
-        let stream = match self.behind(address) {
-            Some(router) => router.connect(visitor, address).await?,
+        let stream = match self.router_for(address) {
+            Some(router) => router.connect(client, address).await?,
             None => TcpStream::connect(address).await?,
         };
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 
-    /// As [`Containers::connect_from`], for datagrams.
-    pub async fn datagrams(
+    /// Like [`ContainerDialer::connect_from`], but for UDP.
+    pub async fn connect_udp(
         &self,
-        visitor: Option<SocketAddrV4>,
+        client: Option<SocketAddrV4>,
         address: SocketAddr,
     ) -> io::Result<UdpSocket> {
-        if let Some(router) = self.behind(address) {
-            return router.datagrams(visitor, address).await;
+        if let Some(router) = self.router_for(address) {
+            return router.connect_udp(client, address).await;
         }
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         socket.connect(address).await?;
         Ok(socket)
     }
 
-    fn behind(&self, address: SocketAddr) -> Option<&Door> {
+    fn router_for(&self, address: SocketAddr) -> Option<&RouterSockets> {
         let (bridge, router) = self.router.as_ref()?;
         match address.ip() {
             IpAddr::V4(ip) if !bridge.contains(ip) && !ip.is_loopback() => Some(router),

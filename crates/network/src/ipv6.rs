@@ -1,5 +1,6 @@
-//! IPv6 beside IPv4. An IPv6 address of the cluster is its prefix with an IPv4 address behind it (RFC 6052), so
-//! IPv6 needs no ranges, blocks and addresses of its own: what is decided about one address holds for both.
+//! Dual-stack addressing. Each IPv6 address in the cluster is the cluster's prefix with an embedded IPv4 address (RFC
+//! 6052). IPv6 therefore needs no separate ranges, blocks or allocation: every decision about an address applies to
+//! both families.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -17,7 +18,7 @@ pub struct Ipv6Prefix([u8; 12]);
 pub struct ParseIpv6PrefixError(String);
 
 impl Ipv6Prefix {
-    /// Bits.
+    /// The prefix length in bits.
     pub const LENGTH: u8 = 96;
 
     pub fn embed(self, address: Ipv4Addr) -> Ipv6Addr {
@@ -27,7 +28,7 @@ impl Ipv6Prefix {
         octets.into()
     }
 
-    /// The IPv4 address behind this prefix; none if it has another.
+    /// Returns the embedded IPv4 address, or `None` if `address` has a different prefix.
     pub fn extract(self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let octets = address.octets();
         let (prefix, rest) = octets.split_last_chunk::<4>()?;
@@ -45,12 +46,12 @@ impl FromStr for Ipv6Prefix {
     type Err = ParseIpv6PrefixError;
 
     fn from_str(text: &str) -> Result<Self, ParseIpv6PrefixError> {
-        let read = || {
+        let parse = || {
             let octets = text.strip_suffix("/96")?.parse::<Ipv6Addr>().ok()?.octets();
             let (prefix, rest) = octets.split_first_chunk()?;
             (rest == [0; 4]).then_some(Ipv6Prefix(*prefix))
         };
-        read().ok_or_else(|| ParseIpv6PrefixError(text.to_owned()))
+        parse().ok_or_else(|| ParseIpv6PrefixError(text.to_owned()))
     }
 }
 
@@ -73,15 +74,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_found_again_behind_its_prefix_alone() {
+    fn embedded_address_is_extracted_only_with_its_prefix() {
         let prefix: Ipv6Prefix = "fd01:2:3:4:5:6::/96".parse().unwrap();
         let address = Ipv4Addr::new(10, 192, 0, 7);
         assert_eq!(prefix.embed(address).to_string(), "fd01:2:3:4:5:6:ac0:7");
         assert_eq!(prefix.extract(prefix.embed(address)), Some(address));
         assert_eq!(prefix.extract("fd01:2:3:4:5:7:ac0:7".parse().unwrap()), None);
         assert_eq!(prefix.to_string().parse(), Ok(prefix));
-        for wrong in ["", "fd01::", "fd01::/64", "fd01::1/96", "10.0.0.0/96"] {
-            assert!(wrong.parse::<Ipv6Prefix>().is_err(), "{wrong}");
+        for invalid in ["", "fd01::", "fd01::/64", "fd01::1/96", "10.0.0.0/96"] {
+            assert!(invalid.parse::<Ipv6Prefix>().is_err(), "{invalid}");
         }
     }
 }

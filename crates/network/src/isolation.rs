@@ -1,34 +1,35 @@
-//! Cuts a running container off from its clients, with a packet filter in its own network namespace.
+//! Isolates a running container from its clients, with firewall rules in the container's network namespace.
 //!
 //! Every path to a container ends in that namespace, so one filter covers published ports, routes, and connections from
-//! other containers. Loopback traffic, connections that the container opens, its peers and health probes still pass.
-//! The filter stays until [`lift`] is called or the namespace is deleted.
+//! other containers. Loopback traffic, outbound connections, the container's peers and health probes are still allowed.
+//! The filter stays until [`remove`] is called or the namespace is deleted.
 //!
-//! This is no security boundary. A probe is recognised by its TTL, as in RFC 5082: other local sockets use the default
-//! TTL, and the router decrements that of the packets which it forwards.
+//! This is not a security boundary. A probe is recognised by its TTL, as in RFC 5082: other local sockets use the
+//! default TTL, and the router decrements the TTL of the packets that it forwards.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use crate::Listeners;
+use crate::ListeningPorts;
 use crate::kernel::{abort, netns, nft};
 
 /// The TTL of the packets of health probes.
 pub(crate) const PROBE_TTL: u32 = 255;
-/// The conntrack mark that lets the replies to a probe out.
+/// The conntrack mark that allows the replies to a probe.
 const PROBE_MARK: u32 = 0x636c_6870;
 const TABLE: &str = "inet cluster_isolation";
 
-/// Refuses new connections to the namespace that `path` pins and resets the open ones, except those from `peers`.
+/// Rejects new connections to the namespace pinned to `path` and resets established connections, except from `peers`.
 /// Replaces an earlier filter atomically.
 pub async fn isolate(path: &Path, peers: &BTreeSet<IpAddr>) -> io::Result<()> {
-    let listed = listening_ports(path).await?;
-    load(path, rules(&listed, peers)).await?;
+    let initial_ports = listening_ports(path).await?;
+    load(path, rules(&initial_ports, peers)).await?;
     // A program may have opened a port and accepted a client before the filter took effect.
-    let ports: BTreeSet<u16> = listening_ports(path).await?.union(&listed).copied().collect();
-    if ports != listed {
+    let ports: BTreeSet<u16> =
+        listening_ports(path).await?.union(&initial_ports).copied().collect();
+    if ports != initial_ports {
         load(path, rules(&ports, peers)).await?;
     }
     // The filter already stops these connections, but an idle session would keep its locks in the server.
@@ -37,20 +38,20 @@ pub async fn isolate(path: &Path, peers: &BTreeSet<IpAddr>) -> io::Result<()> {
         let is_local = remote.ip().is_loopback() || remote.ip() == local.ip();
         ports.contains(&local.port()) && !is_local && !peers.contains(&remote.ip())
     };
-    netns::inside(path, move || abort::abort_matching(is_client)).await.map(drop)
+    netns::run_in_pinned(path, move || abort::abort_matching(is_client)).await.map(drop)
 }
 
-/// Removes the filter. It is no error if the filter or the namespace does not exist.
-pub async fn lift(path: &Path) -> io::Result<()> {
-    load(path, removal()).await
+/// Removes the filter. Succeeds if the filter or the namespace does not exist.
+pub async fn remove(path: &Path) -> io::Result<()> {
+    load(path, removal_script()).await
 }
 
 async fn listening_ports(path: &Path) -> io::Result<BTreeSet<u16>> {
-    Ok(Listeners::of(path).await?.unwrap_or_default().into_reachable())
+    Ok(ListeningPorts::from_netns(path).await?.unwrap_or_default().into_reachable())
 }
 
-async fn load(path: &Path, text: String) -> io::Result<()> {
-    let loaded = netns::inside(path, move || Ok(nft::load_blocking(&text))).await?;
+async fn load(path: &Path, script: String) -> io::Result<()> {
+    let loaded = netns::run_in_pinned(path, move || Ok(nft::load_blocking(&script))).await?;
     let Some(Err(error)) = loaded else { return Ok(()) };
     // Nodes without working nftables run tasks too, and must be able to restore their data.
     if is_unsupported(rules(&BTreeSet::new(), &BTreeSet::new())).await? {
@@ -61,25 +62,26 @@ async fn load(path: &Path, text: String) -> io::Result<()> {
 }
 
 /// Whether `nft` is missing, or refuses these rules even in an empty namespace, as it does without a kernel module.
-async fn is_unsupported(text: String) -> io::Result<bool> {
-    Ok(match netns::in_scratch(move || nft::load_blocking(&text)).await? {
+async fn is_unsupported(script: String) -> io::Result<bool> {
+    Ok(match netns::run_in_scratch(move || nft::load_blocking(&script)).await? {
         Ok(()) => false,
-        Err(nft::Error::Run { source, .. }) => source.kind() == io::ErrorKind::NotFound,
-        Err(nft::Error::Refused { .. }) => true,
+        Err(nft::NftError::Exec { source, .. }) => source.kind() == io::ErrorKind::NotFound,
+        Err(nft::NftError::Rejected { .. }) => true,
     })
 }
 
-fn removal() -> String {
+fn removal_script() -> String {
     format!("table {TABLE}\ndelete table {TABLE}\n")
 }
 
-/// Open connections are matched by their local port, because conntrack cannot tell who opened a connection that is
-/// older than the filter. The output chain stops the replies to requests that arrived before the filter.
+/// Returns the filter's nft script. Established connections are matched by local port, because conntrack does not know
+/// the direction of a connection that predates the filter. The output chain blocks the replies to requests that arrived
+/// before the filter.
 fn rules(ports: &BTreeSet<u16>, peers: &BTreeSet<IpAddr>) -> String {
-    let removal = removal();
-    let ports = elements(ports.iter());
-    let peers4 = elements(peers.iter().filter(|peer| peer.is_ipv4()));
-    let peers6 = elements(peers.iter().filter(|peer| peer.is_ipv6()));
+    let removal = removal_script();
+    let ports = elements_clause(ports.iter());
+    let peers4 = elements_clause(peers.iter().filter(|peer| peer.is_ipv4()));
+    let peers6 = elements_clause(peers.iter().filter(|peer| peer.is_ipv6()));
     format!(
         "{removal}table {TABLE} {{
 set cl_ports {{ type inet_service; {ports}}}
@@ -110,12 +112,13 @@ tcp sport @cl_ports reject with tcp reset
     )
 }
 
-/// The clause that fills a set; nft rejects an empty one.
-fn elements(values: impl Iterator<Item = impl ToString>) -> String {
+/// Returns the `elements` clause of a set, or an empty string, because nft rejects an empty clause.
+fn elements_clause(values: impl Iterator<Item = impl ToString>) -> String {
     let values: Vec<String> = values.map(|value| value.to_string()).collect();
-    match values.is_empty() {
-        true => String::new(),
-        false => format!("elements = {{ {} }}; ", values.join(", ")),
+    if values.is_empty() {
+        String::new()
+    } else {
+        format!("elements = {{ {} }}; ", values.join(", "))
     }
 }
 
@@ -124,10 +127,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn filter_is_unsupported_only_if_an_empty_namespace_refuses_it() {
+    async fn filter_is_unsupported_only_if_scratch_namespace_rejects_it() {
         let filter = rules(&BTreeSet::new(), &BTreeSet::new());
         assert!(!is_unsupported(filter).await.expect("a scratch namespace"));
-        // The kernel answers ENOENT for a missing table, as it does for a missing module.
+        // The kernel returns ENOENT for a missing table, as it does for a missing module.
         let refused = format!("delete table {TABLE}\n");
         assert!(is_unsupported(refused).await.expect("a scratch namespace"));
     }

@@ -1,5 +1,5 @@
-//! The kernel's side of networking, for whatever of this crate needs it: devices, addresses and routes,
-//! namespaces, packet filter rules, and hearing of changes to them. Decides nothing.
+//! Low-level interfaces to the kernel's networking: devices, addresses, routes, namespaces, firewall rules and change
+//! notifications. These modules contain no policy.
 
 pub mod abort;
 pub mod changes;

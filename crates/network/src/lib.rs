@@ -1,30 +1,32 @@
-//! Networking of a node: how containers reach each other, the world and published ports, and by which names.
+//! Node networking: connectivity between containers, outbound access, published ports and DNS.
 //!
-//! - [`router`]: networks between tasks of all nodes, and service addresses.
-//! - [`names`]: the resolver of its tasks.
-//! - [`mesh`]: published ports, balanced over all nodes.
-//! - [`bridge`]: the one network of a node alone, for containers that are not in the router.
-//! - [`isolation`]: cuts a running container off from its clients.
+//! - [`router`]: networks that span the tasks of all nodes, and service addresses.
+//! - [`dns`]: the DNS resolver for tasks.
+//! - [`mesh`]: published ports, load-balanced across all nodes.
+//! - [`bridge`]: the node-local network, for containers that are not attached to the router.
+//! - [`isolation`]: isolates a running container from its clients.
 //!
-//! All are fed with whole snapshots or plain ids and know nothing of the cluster's objects: no specs, no state
-//! machine, no gRPC. What a worker receives from a manager enters here as [`router::Wanted`],
-//! [`names::Directory`] and [`mesh::Endpoints`]; what runs on the machine is read back from the kernel, never
-//! from a file of our own.
+//! These modules take complete snapshots or plain ids as input, and do not depend on specs, the state machine or gRPC.
+//! A worker passes in the managers' configuration as [`router::Wanted`], [`dns::DnsDirectory`] and [`mesh::Endpoints`].
+//! The host's current state is always read from the kernel, never from a state file.
 
 pub mod bridge;
 mod containers;
+pub mod dns;
 mod ipv6;
 pub mod isolation;
 mod kernel;
 pub mod mesh;
 pub mod metrics;
-pub mod names;
 mod restart;
 pub mod router;
 
 pub use bridge::SubnetError;
-pub use bridge::{Attachment, Bridge, BridgeConfig, Listeners, Notice, Subnet, Unheard, survey};
-pub use containers::Containers;
+pub use bridge::{
+    Bridge, BridgeAttachment, BridgeConfig, ListeningPorts, NetworkNotice, Subnet, UnreachablePort,
+    host_checks,
+};
+pub use containers::ContainerDialer;
 pub use ipv6::{Ipv6Prefix, ParseIpv6PrefixError};
 pub use mesh::{
     Backend, Endpoints, Mesh, MeshConfig, MeshStatus, MeshTls, PublishedPort, RoutedPort,

@@ -9,13 +9,13 @@ cluster_daemon::metrics! {
     ACCEPTED: Counter "cluster_mesh_accepted_connections_total" [];
     /// Client connections that reached a task.
     ESTABLISHED: Counter "cluster_mesh_established_connections_total" [];
-    /// Connections that were cut because their task or its node went away.
+    /// Connections that were aborted because their task or its node was lost.
     ABORTED: Counter "cluster_mesh_aborted_connections_total" [];
-    /// Connections to the mesh port that came from no worker.
+    /// Connections to the mesh port that did not come from a worker.
     REJECTED: Counter "cluster_mesh_rejected_connections_total" [];
     /// Further attempts to reach a task after one failed.
     RETRIES: Counter "cluster_mesh_retries_total" [];
-    /// Times that another worker stopped responding and all connections to it were cut.
+    /// Times that another worker stopped responding and all connections to it were aborted.
     LOST_NODES: Counter "cluster_mesh_lost_nodes_total" [];
     /// Connections to other workers that were ready when needed (hit), or made while a client waited (miss).
     POOL: Counter "cluster_mesh_pool_requests_total" ["result"];
@@ -23,7 +23,7 @@ cluster_daemon::metrics! {
     PEER_REQUESTS: Counter "cluster_mesh_peer_requests_total" ["result"];
     /// Connections to tasks that this node's ingress asked for, served or refused.
     INGRESS_CONNECTIONS: Counter "cluster_mesh_ingress_connections_total" ["result"];
-    /// Bytes from clients to tasks (in) and back (out). Those of a TCP connection count once it has ended in order.
+    /// Bytes from clients to tasks (in) and back (out). A TCP connection's bytes count once it has closed cleanly.
     BYTES: Counter "cluster_mesh_bytes_total" ["direction"];
 }
 
@@ -31,6 +31,9 @@ cluster_daemon::metrics! {
 mod tests {
     #[test]
     fn names_are_unique_and_have_prefix_and_unit() {
-        assert_eq!(cluster_daemon::metrics::problems("cluster_", super::ALL), Vec::<String>::new());
+        assert_eq!(
+            cluster_daemon::metrics::lint_metrics("cluster_", super::ALL),
+            Vec::<String>::new()
+        );
     }
 }

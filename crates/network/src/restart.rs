@@ -11,12 +11,12 @@ use futures::FutureExt;
 /// Bounds the rate of restarts if the panic repeats.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs the future that `make` returns, and a new one after each panic, until one completes.
+/// Runs the future that `make_future` returns, and a new one after each panic, until one completes.
 pub(crate) async fn restart_on_panic<F: Future<Output = ()>>(
     task: &'static str,
-    mut make: impl FnMut() -> F,
+    mut make_future: impl FnMut() -> F,
 ) {
-    while AssertUnwindSafe(make()).catch_unwind().await.is_err() {
+    while AssertUnwindSafe(make_future()).catch_unwind().await.is_err() {
         tracing::warn!(task, "restarting a task after a panic");
         tokio::time::sleep(RESTART_DELAY).await;
     }

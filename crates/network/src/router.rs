@@ -1,79 +1,79 @@
-//! The router of a node: the one network namespace through which the packets of all its tasks pass.
+//! The router of a node: a network namespace through which the packets of all the node's tasks pass.
 //!
 //! ```text
-//! task ──cable── router ──tunnels── routers of other nodes
-//!                  └──────way out── this machine ── the world
+//! task ──veth── router ──tunnels── routers of other nodes
+//!                 └─────uplink── host ── external networks
 //! ```
 //!
-//! # How a worker uses it
+//! # Usage by the worker
 //!
-//! 1. [`attempt`] checks whether the machine can have a router: it needs `nft`, and a kernel with VXLAN. [`encrypter`]
-//!    checks whether it can be in encrypted networks.
-//! 2. [`Router::ensure`] at the start, in the machine's namespace, then [`Router::keep`] in the background, which
-//!    repairs what other programs change. What a predecessor left goes on working: [`addresses()`] returns the
-//!    addresses of its tasks.
-//! 3. [`namespace`] for each new task, before its container is made.
-//! 4. [`Router::want`] with everything, whenever anything changes. When it returns, it is in effect: only then
-//!    start the container, or send a stop signal to a task that just left [`Wanted::services`].
-//! 5. [`release`] for the namespace of a task that is gone, after it left [`Wanted::tasks`].
+//! 1. [`preflight_check`] checks whether the host can run a router, which needs `nft` and a kernel with VXLAN.
+//!    [`detect_encrypter`] checks whether the host can join encrypted networks.
+//! 2. Call [`Router::ensure`] at start-up, in the host's namespace. Then run [`Router::maintain`] in the background to
+//!    repair changes made by other programs. The previous worker's setup keeps working, and [`task_addresses`] returns
+//!    the addresses of its tasks.
+//! 3. Call [`create_task_netns`] for each new task, before its container is created.
+//! 4. Call [`Router::apply`] with the complete desired state after every change. The state is in effect when the call
+//!    returns. Only then start the container, or send a stop signal to a task that was just removed from
+//!    [`DesiredRouterState::services`].
+//! 5. Call [`release_task_netns`] for a terminated task, after removing it from [`DesiredRouterState::tasks`].
 //!
-//! | when | what changes in [`Wanted`] | what tasks see |
+//! | event | change in [`DesiredRouterState`] | effect on tasks |
 //! | --- | --- | --- |
-//! | a task is ready | it joins its `services` | new connections |
-//! | a task is to end | it leaves its `services` | open connections go on, datagrams go elsewhere |
-//! | a task ended a second ago | it leaves `tasks` | connections to it are refused at once |
-//! | tasks of a node are given up | the node leaves `nodes` | open connections end with an error |
+//! | a task is ready | it is added to `services` | it receives new connections |
+//! | a task is to stop | it is removed from `services` | open connections continue, UDP goes to other tasks |
+//! | a task exited a second ago | it is removed from `tasks` | connections to it are refused immediately |
+//! | a node's tasks are given up | the node is removed from `nodes` | open connections fail with an error |
 //!
-//! In that second the last packets of its programs arrive. The machine itself has no route to tasks. Published ports,
-//! probes and other callers on this machine reach them through the [`Door`].
+//! The delay of one second lets the task's last packets arrive. The host itself has no route to tasks. Published ports,
+//! health probes and other callers on the host reach them through [`RouterSockets`].
 //!
-//! # What managers must send
+//! # Input from the managers
 //!
-//! - Of each member: id, the address where other members reach it, its MTU there ([`Router::mtu`], reported by the
-//!   worker), its public key, and its blocks in all networks that this node has tasks in. Members whose tasks are given
-//!   up are left out until they come back.
-//! - Of each network that this node has tasks in: id, name, subnets, whether it is internal, whether it is
-//!   encrypted.
-//! - The pool that networks are made from, and subnets that users chose themselves.
-//! - Of each service in these networks: its address in each, and the addresses of its ready tasks there.
-//! - What [`names::Directory`](crate::names::Directory) has beyond that.
+//! - Each node's ID, underlay address, MTU ([`Router::mtu`], reported by the worker), public key, and address blocks in
+//!   all networks that this node has tasks in. A node whose tasks are given up is omitted until it returns.
+//! - The ID, name and subnets of each network that this node has tasks in, and whether it is internal or encrypted.
+//! - The address pool from which networks are allocated, and user-defined subnets.
+//! - The virtual IP and the addresses of the ready tasks of each service, in each of these networks.
+//! - The remaining contents of the resolver's [`crate::names::DnsDirectory`].
 //!
-//! The worker adds its own tasks with the addresses that it gave them, and reports those.
+//! The worker adds its own tasks with the addresses that it assigned to them, and reports these addresses.
 //!
-//! # How it works
+//! # Implementation
 //!
-//! A packet finds a route only if the packet filter marked it, and the filter marks what may pass: see `rules.rs`. So a
-//! missing filter lets nothing through. [`Wanted`] is compared with the kernel, which is the only record. To inspect
-//! it, run `ip netns exec cluster nft list ruleset` and `ip netns exec cluster ip route show table 100`.
+//! A packet is routed only if the firewall rules marked it as allowed (see `rules.rs`), so the router fails closed when
+//! the rules are missing. [`DesiredRouterState`] is reconciled against the kernel, which is the only record of the
+//! actual state. To inspect that state, run `ip netns exec cluster nft list ruleset` and `ip netns exec cluster ip
+//! route show table 100`.
 //!
-//! Two devices lead to other nodes: `tunnel` for clear networks, `wireguard` for encrypted ones. The filter accepts
-//! addresses of a network from its own device only. There is one route for each block of remote addresses.
+//! Two devices connect to other nodes: `tunnel` for unencrypted networks and `wireguard` for encrypted networks. The
+//! rules accept a network's addresses only from the matching device. There is one route for each remote address block.
 //!
-//! Networks with IPv6 have the same in a second family: each address has one behind the cluster's prefix
-//! ([`Ipv6Prefix`](crate::Ipv6Prefix)), and so has each element and route. Only the way out is IPv4's alone.
+//! Dual-stack networks mirror this setup in IPv6: every address, set element and route has a counterpart under the
+//! cluster's prefix ([`Ipv6Prefix`](crate::Ipv6Prefix)). Only the uplink is limited to IPv4.
 
 mod batch;
-mod cables;
-mod compare;
+mod desired_state;
 pub mod direct;
+mod egress;
 mod elements;
 mod encryption;
 mod error;
-mod exits;
+mod fast_path;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-mod loaded;
-mod members;
-mod place;
+mod host_table;
+mod load_balancer;
+mod preflight;
+mod reconcile;
+mod router_netns;
+mod routes;
 mod rules;
 #[cfg(test)]
 mod sample;
-mod shortcuts;
-mod slots;
 mod sockets;
-mod trial;
-mod wanted;
-mod ways;
+mod tunnel_guard;
+mod veth;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -84,106 +84,110 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-pub use encryption::Encryption;
-pub use error::Error;
-pub use exits::{Exit, Exits};
-pub use sockets::Door;
-pub use trial::{attempt, encrypter};
-pub use wanted::{Network, Node, Task, Wanted, WantedError};
+pub use desired_state::{
+    DesiredRouterState, RouterNetwork, RouterNode, RouterStateError, RouterTask,
+};
+pub use egress::{EgressPath, RouteSnapshot};
+pub use encryption::EncryptionConfig;
+pub use error::RouterError;
+pub use preflight::{detect_encrypter, preflight_check};
+pub use sockets::RouterSockets;
 
-use crate::bridge::{CONTAINER_DEVICE, CONTAINER_SYSCTLS, Ports, Upkeep, hash, underlay_mtu};
-use crate::kernel::changes::Changes;
-use crate::kernel::netfilter::generation::Generation;
+use crate::bridge::{
+    CONTAINER_DEVICE, CONTAINER_SYSCTLS, FirewallReconciler, PortRange, stable_hash, underlay_mtu,
+};
+use crate::kernel::changes::ChangeSubscription;
+use crate::kernel::netfilter::generation::GenerationReader;
 use crate::kernel::netlink::{Link, Netlink};
 use crate::kernel::netns;
-pub use crate::kernel::wireguard::{Encrypter, KeyError, PrivateKey, PublicKey};
-use crate::{BridgeConfig, Notice, Subnet};
-use compare::State;
-use direct::Probes;
-use error::at;
-use place::RouterNetns;
+pub use crate::kernel::wireguard::{ParseKeyError, PrivateKey, PublicKey, WireguardBackend};
+use crate::{BridgeConfig, NetworkNotice, Subnet};
+use direct::ProbeRunner;
+use error::at_step;
+use reconcile::ReconcilerState;
+use router_netns::RouterNetns;
 
-/// The router's address for tasks: their gateway, and their resolver.
+/// The address at which tasks reach the router. It is both their default gateway and their DNS server.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
-/// Docker's address for the name server of containers, which some programs have in their settings.
+/// The address of Docker's embedded DNS server, which some applications have hard-coded in their configuration.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x42, 169, 254, 1, 1];
 
-const TUNNEL: &str = "tunnel";
-const ENCRYPTED: &str = "wireguard";
-const OUT: &str = "out";
-const CABLE: &str = "task";
-/// All routers, seen through the tunnel.
+const TUNNEL_DEVICE: &str = "tunnel";
+const WIREGUARD_DEVICE: &str = "wireguard";
+const UPLINK_DEVICE: &str = "out";
+const VETH_PREFIX: &str = "task";
+/// The next hop that stands for all remote routers on the tunnel device.
 const TUNNEL_NEIGHBOUR: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 2);
 const TUNNEL_MAC: [u8; 6] = [0x02, 0x42, 169, 254, 1, 2];
-/// What the tunnel adds to a packet, over IPv4 and over IPv6.
-const TUNNEL_HEADERS: [u32; 2] = [50, 70];
-const ENCRYPTED_HEADERS: [u32; 2] = [60, 80];
+/// Encapsulation overhead in bytes, over an IPv4 and over an IPv6 underlay.
+const TUNNEL_OVERHEAD: [u32; 2] = [50, 70];
+const WIREGUARD_OVERHEAD: [u32; 2] = [60, 80];
 
-/// The table with the routes, and the mark of packets that may use it.
-const TABLE: u8 = 100;
-const MARK: u32 = 1;
-/// Packets of tasks that the filter forbids: their sender gets an error at once. A packet without any mark may have
-/// come while the filter was incomplete. It is dropped, as on any network, and its sender can repeat it.
+/// The routing table that holds the router's routes. Forwarded packets need `ALLOWED_MARK` to use it.
+const ROUTE_TABLE: u8 = 100;
+const ALLOWED_MARK: u32 = 1;
+/// Marks packets from tasks that the firewall rules forbid, so that the sender gets an error immediately. An unmarked
+/// packet may have arrived while the rules were incomplete, so it is dropped silently and the sender can retransmit.
 const REFUSED_MARK: u32 = 4;
-const LOST_TABLE: u8 = 102;
-/// Replies to our sockets that use a visitor's address, and the table that delivers them here.
-const VISITORS_TABLE: u8 = 101;
-const VISITORS_MARK: u32 = 2;
-/// Packets that leave for another address than they were sent to. Their route is chosen then. Before Linux 5.16 the
-/// mark stays on the tunnel's packets, so it must be one that no rule of the machine uses.
-const TRANSLATED_MARK: u32 = 0x7a5c_0003;
+const BLACKHOLE_TABLE: u8 = 102;
+/// Routing table and mark that deliver replies locally to transparent sockets, which are bound to a client's address.
+const TRANSPARENT_TABLE: u8 = 101;
+const TRANSPARENT_MARK: u32 = 2;
+/// Marks outgoing packets whose destination was translated (DNAT). The mark is set after routing. Before Linux 5.16 it
+/// stays on the encapsulated packet, so the value must not be used by any rule on the host.
+const DNAT_MARK: u32 = 0x7a5c_0003;
 
-/// Changes come in bursts, and those of the machine often do not concern us.
-const PAUSE: Duration = Duration::from_millis(100);
-const MACHINE_PAUSE: Duration = Duration::from_millis(800);
-/// The delay before the short ways follow a change: starts of tasks come first.
-const SHORTCUT_PAUSE: Duration = Duration::from_millis(200);
-/// Without a change, in case a notification was lost.
-const PERIOD: Duration = Duration::from_secs(30);
-/// After a failure.
-const RETRY: Duration = Duration::from_secs(3);
+/// Minimum delays between checks. Changes arrive in bursts, and changes on the host are often irrelevant.
+const ROUTER_DEBOUNCE: Duration = Duration::from_millis(100);
+const HOST_DEBOUNCE: Duration = Duration::from_millis(800);
+/// Delay before the fast path is updated after a change, so that task starts take priority.
+const FAST_PATH_DELAY: Duration = Duration::from_millis(200);
+/// Interval of a full resync without any change, in case a notification was lost.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Delay before a failed resync is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// What two routers on one machine must not share.
+/// Static configuration of a router. Two routers on one host need different names, subnets and ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterConfig {
-    /// File that pins the namespace. In `/run/netns`, `ip netns` knows it by name.
+    /// File that pins the namespace. If it is in `/run/netns`, `ip netns` finds the namespace by name.
     pub netns: PathBuf,
-    /// The machine's end of the way out.
-    pub device: String,
-    /// Addresses of the way out. Only this machine uses them.
-    pub way_out: Subnet,
-    /// Name of the packet filter tables in the machine that are the router's alone.
+    /// Name of the host's end of the uplink, the veth pair through which tasks reach external networks.
+    pub host_device: String,
+    /// Subnet of the uplink. Its addresses are used only on this host.
+    pub uplink_subnet: Subnet,
+    /// Name of the nftables tables on the host that the router owns.
     pub nft_table: String,
-    /// UDP port of the tunnel, the same on all members.
-    pub port: u16,
-    /// The next one, for encrypted networks.
+    /// UDP port of the VXLAN tunnel. All nodes use the same port.
+    pub tunnel_port: u16,
+    /// UDP port of the WireGuard tunnel for encrypted networks. It directly follows the VXLAN port.
     pub encrypted_port: u16,
-    /// UDP port that packets of open connections are sent from in clear networks. Nobody sends to it.
-    pub shortcut_port: u16,
-    /// TCP port at which members pass on connections to published ports. The router only reports filters that block it.
+    /// Local UDP port of the fast path's tunnel device, which only sends. No peer sends to this port.
+    pub fast_path_port: u16,
+    /// TCP port on which nodes relay connections to published ports. The router only reports firewalls that block it.
     pub mesh_port: u16,
-    /// Name by which a program that encrypts is found. It is also that of its device until the router has it.
-    pub program: String,
-    /// None where the machine cannot encrypt.
-    pub encryption: Option<Encryption>,
-    /// Sends packets of tasks without a tunnel to machines on the same network that accept them.
+    /// Name that identifies the `wireguard-go` process. Its device has the same name until it is moved into the router.
+    pub wireguard_go_name: String,
+    /// WireGuard settings, or `None` if the host cannot encrypt.
+    pub encryption: Option<EncryptionConfig>,
+    /// Enables the direct path, which sends task packets unencapsulated to reachable hosts on the same LAN.
     pub direct: bool,
-    /// The machine's end of the cable that these packets take.
+    /// Name of the host's end of the direct path's veth pair.
     pub direct_device: String,
-    /// The largest packet that passes on all ways to other members, where that is less than this machine's device sends.
+    /// Path MTU to all other nodes, if it is smaller than the MTU of the host's interface.
     pub mtu: Option<u32>,
 }
 
 impl RouterConfig {
-    /// The address from which the connections of tasks arrive at their own machine.
+    /// Returns the source address that the host sees on connections from its own tasks.
     pub fn source_address(&self) -> Ipv4Addr {
-        self.way_out.nth(2)
+        self.uplink_subnet.nth(2)
     }
 
-    /// Where the tunnels of other members come in.
-    pub fn tunnels(&self) -> Ports {
-        Ports::udp(self.port, self.encrypted_port)
+    /// Returns the UDP ports on which tunnel packets from other nodes arrive.
+    pub fn tunnel_ports(&self) -> PortRange {
+        PortRange::udp(self.tunnel_port, self.encrypted_port)
     }
 }
 
@@ -191,14 +195,14 @@ impl Default for RouterConfig {
     fn default() -> Self {
         RouterConfig {
             netns: "/run/netns/cluster".into(),
-            device: "cluster-out".to_owned(),
-            way_out: Subnet::WAY_OUT,
+            host_device: "cluster-out".to_owned(),
+            uplink_subnet: Subnet::ROUTER_UPLINK,
             nft_table: "cluster_router".to_owned(),
-            port: 7102,
+            tunnel_port: 7102,
             encrypted_port: 7103,
-            shortcut_port: 7104,
+            fast_path_port: 7104,
             mesh_port: 7101,
-            program: "cluster-wg".to_owned(),
+            wireguard_go_name: "cluster-wg".to_owned(),
             encryption: None,
             direct: true,
             direct_device: "cluster-direct".to_owned(),
@@ -209,202 +213,208 @@ impl Default for RouterConfig {
 
 /// Handle to the router; clones share it. Dropping it changes nothing in the kernel.
 #[derive(Debug, Clone)]
-pub struct Router(Arc<Inner>);
+pub struct Router(Arc<RouterInner>);
 
 #[derive(Debug)]
-struct Inner {
+struct RouterInner {
     config: RouterConfig,
-    /// How the machine's side of the way out is kept.
-    way_out: BridgeConfig,
-    machine: Netlink,
-    upkeep: Upkeep,
-    /// Of the machine's packet filter and forwarding.
-    changes: Changes,
-    generation: Generation,
-    notices: watch::Sender<Vec<Notice>>,
-    place: RouterNetns,
-    door: Door,
-    state: tokio::sync::Mutex<State>,
-    /// Finds out who is reached without a tunnel.
-    probes: Probes,
-    /// The short ways are to follow.
-    news: tokio::sync::Notify,
+    /// Configuration that is maintained on the host's side of the uplink.
+    uplink: BridgeConfig,
+    /// Netlink socket in the host's namespace.
+    host: Netlink,
+    maintenance: FirewallReconciler,
+    /// Notifications of changes to the host's firewall rules and forwarding settings.
+    host_changes: ChangeSubscription,
+    host_generation: GenerationReader,
+    notices: watch::Sender<Vec<NetworkNotice>>,
+    router: RouterNetns,
+    sockets: RouterSockets,
+    state: tokio::sync::Mutex<ReconcilerState>,
+    /// Detects which peers are reachable without a tunnel.
+    probes: ProbeRunner,
+    /// Signals that the fast path needs an update.
+    fast_path_wakeup: tokio::sync::Notify,
 }
 
-/// Tasks that could not be connected; all others are.
-pub type Unconnected = BTreeMap<String, Error>;
+/// The error of each task that could not be connected, by task ID. All other tasks are connected.
+pub type UnconnectedTasks = BTreeMap<String, RouterError>;
 
 impl Router {
-    /// Makes the router's namespace exist. Called in the machine's namespace.
-    pub async fn ensure(config: RouterConfig) -> Result<Self, Error> {
-        let machine = Netlink::open().map_err(at("opening a netlink socket"))?;
-        let upkeep = Upkeep::begin().map_err(at("listening for changes"))?;
-        let place = RouterNetns::open(&config.netns).await?;
-        let own = || place.netns.try_clone();
-        let probes = Probes::begin(own().map_err(at("opening sockets"))?);
-        let door = own().and_then(Door::of);
-        let door = door.map_err(at("opening sockets"))?;
-        let way_out = BridgeConfig {
-            bridge_name: config.device.clone(),
-            subnet: config.way_out,
+    /// Opens the router's namespace, creating it if necessary. Must be called in the host's namespace.
+    pub async fn ensure(config: RouterConfig) -> Result<Self, RouterError> {
+        let host = Netlink::open().map_err(at_step("opening a netlink socket"))?;
+        let maintenance = FirewallReconciler::new().map_err(at_step("subscribing to changes"))?;
+        let router = RouterNetns::open(&config.netns).await?;
+        let clone_netns = || router.netns.try_clone();
+        let probes = ProbeRunner::spawn(clone_netns().map_err(at_step("opening sockets"))?);
+        let sockets = clone_netns().and_then(RouterSockets::from_netns);
+        let sockets = sockets.map_err(at_step("opening sockets"))?;
+        let uplink = BridgeConfig {
+            bridge_name: config.host_device.clone(),
+            subnet: config.uplink_subnet,
             nft_table: config.nft_table.clone(),
             ..BridgeConfig::new("")
         };
-        let changes = Changes::subscribe().map_err(at("listening for changes"))?;
-        let generation = Generation::open().map_err(at("listening for changes"))?;
-        Ok(Router(Arc::new(Inner {
+        let host_changes =
+            ChangeSubscription::subscribe().map_err(at_step("subscribing to changes"))?;
+        let host_generation =
+            GenerationReader::open().map_err(at_step("subscribing to changes"))?;
+        Ok(Router(Arc::new(RouterInner {
             config,
-            way_out,
-            machine,
-            upkeep,
-            changes,
-            generation,
+            uplink,
+            host,
+            maintenance,
+            host_changes,
+            host_generation,
             notices: watch::Sender::default(),
-            door,
-            place,
+            sockets,
+            router,
             probes,
             state: tokio::sync::Mutex::default(),
-            news: tokio::sync::Notify::new(),
+            fast_path_wakeup: tokio::sync::Notify::new(),
         })))
     }
 
-    /// Puts `wanted` into effect. An invalid value is refused as a whole.
-    pub async fn want(&self, wanted: Wanted) -> Result<Unconnected, Error> {
+    /// Applies the desired state. An invalid state is rejected as a whole.
+    pub async fn apply(
+        &self,
+        desired: DesiredRouterState,
+    ) -> Result<UnconnectedTasks, RouterError> {
         let mut state = self.0.state.lock().await;
-        if let Err(error) = wanted.check() {
+        if let Err(error) = desired.validate() {
             let error = error.into();
-            self.0.fall_behind(&mut state, &error);
+            self.0.report_failure(&mut state, &error);
             return Err(error);
         }
-        state.want(wanted);
-        self.0.compare(&mut state).await
+        state.set_desired(desired);
+        self.0.reconcile(&mut state).await
     }
 
-    /// Compares what is wanted with what the kernel has, and repairs the differences.
-    pub async fn look(&self) -> Result<Unconnected, Error> {
+    /// Compares the entire desired state with the kernel, and repairs any differences.
+    pub async fn resync(&self) -> Result<UnconnectedTasks, RouterError> {
         let mut state = self.0.state.lock().await;
-        state.doubt();
-        self.0.compare(&mut state).await
+        state.request_resync();
+        self.0.reconcile(&mut state).await
     }
 
-    /// Encrypts with another key from now on. Peers accept nothing from here until they have received it.
-    pub async fn rekey(&self, key: PrivateKey) -> Result<Unconnected, Error> {
+    /// Switches to a new private key. Peers drop this node's encrypted packets until they have the new public key.
+    pub async fn rekey(&self, key: PrivateKey) -> Result<UnconnectedTasks, RouterError> {
         let mut state = self.0.state.lock().await;
         state.rekey(key);
-        self.0.compare(&mut state).await
+        self.0.reconcile(&mut state).await
     }
 
-    /// Compares after every change by other programs, and from time to time. Does not end.
-    pub async fn keep(&self) {
-        tokio::join!(self.keep_rules(), self.keep_everything(), self.keep_shortcuts());
+    /// Reconciles periodically and after every change made by another program. Never returns.
+    pub async fn maintain(&self) {
+        tokio::join!(self.watch_ruleset(), self.resync_loop(), self.maintain_fast_path());
     }
 
-    async fn keep_shortcuts(&self) {
-        let mut reached = self.0.probes.reached();
+    async fn maintain_fast_path(&self) {
+        let mut reachable = self.0.probes.reachable();
         loop {
             tokio::select! {
-                () = self.0.news.notified() => tokio::time::sleep(SHORTCUT_PAUSE).await,
-                // A peer that is no longer reached directly gets nothing until its route has changed.
-                _ = reached.changed() => {
-                    log_outcome(self.0.compare(&mut *self.0.state.lock().await).await);
+                () = self.0.fast_path_wakeup.notified() => tokio::time::sleep(FAST_PATH_DELAY).await,
+                // Traffic to a peer that is no longer directly reachable is lost until its route is updated.
+                _ = reachable.changed() => {
+                    log_outcome(self.0.reconcile(&mut *self.0.state.lock().await).await);
                 }
-                () = tokio::time::sleep(PERIOD) => {}
+                () = tokio::time::sleep(RESYNC_INTERVAL) => {}
             }
-            if let Err(error) = self.shorten().await {
+            if let Err(error) = self.open_fast_path().await {
                 let error = error.with_cause();
-                tracing::debug!(error, "packets to other nodes take the long way");
+                tracing::debug!(error, "failed to open the fast path; using the slow path");
             }
         }
     }
 
-    /// Opens the short ways to other nodes that go with what is wanted. Packets pass without them, too.
-    pub async fn shorten(&self) -> Result<(), Error> {
-        self.0.shorten(&mut *self.0.state.lock().await).await
+    /// Opens the fast path to other nodes for the current desired state. Packets are also delivered without it.
+    pub async fn open_fast_path(&self) -> Result<(), RouterError> {
+        self.0.open_fast_path(&mut *self.0.state.lock().await).await
     }
 
-    /// While the router's rules are missing its tasks are cut off, so they are checked first.
-    async fn keep_rules(&self) {
+    /// Watches the router's own ruleset. It has a separate, faster loop, because tasks have no connectivity without it.
+    async fn watch_ruleset(&self) {
         loop {
-            let _ = self.0.place.changes.next().await;
+            let _ = self.0.router.changes.changed().await;
             let mut state = self.0.state.lock().await;
-            let is_cut_off = state.is_cut_off(&self.0.place).await;
-            if is_cut_off {
-                tracing::warn!("the device of encrypted networks is gone: making it again");
-                state.doubt();
+            let lost_wireguard = state.is_wireguard_missing(&self.0.router).await;
+            if lost_wireguard {
+                tracing::warn!("the WireGuard device is missing; recreating it");
+                state.request_resync();
             }
             // The router is notified of its own changes too.
-            if is_cut_off || state.is_changed(&self.0.place) {
-                log_outcome(self.0.compare(&mut state).await);
+            if lost_wireguard || state.is_ruleset_modified(&self.0.router) {
+                log_outcome(self.0.reconcile(&mut state).await);
             }
             drop(state);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUTER_DEBOUNCE).await;
         }
     }
 
-    async fn keep_everything(&self) {
+    async fn resync_loop(&self) {
         loop {
-            let is_done = log_outcome(self.look().await);
-            tokio::time::sleep(MACHINE_PAUSE).await;
-            let period = if is_done { PERIOD } else { RETRY };
-            let _ = tokio::time::timeout(period, self.0.changes.next()).await;
+            let converged = log_outcome(self.resync().await);
+            tokio::time::sleep(HOST_DEBOUNCE).await;
+            let interval = if converged { RESYNC_INTERVAL } else { RETRY_DELAY };
+            let _ = tokio::time::timeout(interval, self.0.host_changes.changed()).await;
         }
     }
 
-    /// What other programs on this machine obstruct.
-    pub fn notices(&self) -> watch::Receiver<Vec<Notice>> {
+    /// Subscribes to notices about degraded networking, such as traffic that other programs on the host block.
+    pub fn notices(&self) -> watch::Receiver<Vec<NetworkNotice>> {
         self.0.notices.subscribe()
     }
 
-    /// For sockets in the router, such as those of published ports and of the resolver.
-    pub fn door(&self) -> Door {
-        self.0.door.clone()
+    /// Returns a handle that opens sockets in the router's namespace, as published ports and the resolver need.
+    pub fn sockets(&self) -> RouterSockets {
+        self.0.sockets.clone()
     }
 
-    /// The machine's address for tasks, `host-gateway` in their lists of hosts.
-    pub fn machine(&self) -> Ipv4Addr {
-        self.0.ends().machine
+    /// Returns the address at which tasks reach the host. It is the value of `host-gateway` in their hosts files.
+    pub fn host_address(&self) -> Ipv4Addr {
+        self.0.uplink_addresses().host
     }
 
-    /// The largest packet that this machine sends from `underlay`: for [`Node::mtu`].
+    /// Returns the MTU for packets that this host sends from `underlay`, to be used as [`RouterNode::mtu`].
     pub async fn mtu(&self, underlay: IpAddr) -> io::Result<u32> {
-        let machine = &self.0.machine;
-        let links = machine.links().await?;
-        let own = match device_of(machine, &links, underlay).await? {
+        let host = &self.0.host;
+        let links = host.links().await?;
+        let device_mtu = match find_link_by_address(host, &links, underlay).await? {
             Some(link) => link.mtu,
-            None => underlay_mtu(&machine.routes().await?, &links),
+            None => underlay_mtu(&host.routes().await?, &links),
         };
-        Ok(own.min(self.0.config.mtu.unwrap_or(u32::MAX)))
+        Ok(device_mtu.min(self.0.config.mtu.unwrap_or(u32::MAX)))
     }
 }
 
-/// The device that has this address.
-async fn device_of<'a>(
-    machine: &Netlink,
+/// Returns the link that has this address.
+async fn find_link_by_address<'a>(
+    host: &Netlink,
     links: &'a [Link],
     underlay: IpAddr,
 ) -> io::Result<Option<&'a Link>> {
-    let holder = machine.holder(underlay).await?;
-    Ok(links.iter().find(|link| Some(link.index) == holder))
+    let index = host.link_with_address(underlay).await?;
+    Ok(links.iter().find(|link| Some(link.index) == index))
 }
 
-/// Logs what is not as wanted. Returns whether everything is.
-fn log_outcome(compared: Result<Unconnected, Error>) -> bool {
-    match compared {
+/// Logs the failures of a reconciliation. Returns whether the desired state was fully applied.
+fn log_outcome(result: Result<UnconnectedTasks, RouterError>) -> bool {
+    match result {
         Ok(unconnected) => {
             for (task_id, error) in &unconnected {
-                tracing::warn!(task_id, %error, "a task has no network");
+                tracing::warn!(task_id, %error, "failed to connect a task to the router");
             }
             unconnected.is_empty()
         }
         Err(error) => {
-            tracing::warn!(%error, "the router cannot be looked after");
+            tracing::warn!(%error, "failed to reconcile the router");
             false
         }
     }
 }
 
-/// Makes a network namespace for a container and pins it to `path`. One that is there is fine.
-pub async fn namespace(path: &Path) -> io::Result<()> {
+/// Creates a network namespace for a container and pins it to `path`. An existing namespace is kept.
+pub async fn create_task_netns(path: &Path) -> io::Result<()> {
     if netns::open(path).await?.is_none() {
         netns::release(path)?;
         netns::create(path, CONTAINER_SYSCTLS).await?;
@@ -412,26 +422,28 @@ pub async fn namespace(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The addresses of a container that a predecessor connected: the kernel is their only record.
-pub async fn addresses(path: &Path) -> io::Result<Vec<Ipv4Addr>> {
-    let Some(inside) = netns::open(path).await? else { return Ok(Vec::new()) };
-    let Some(device) = inside.netlink.link(CONTAINER_DEVICE).await? else { return Ok(Vec::new()) };
-    let found = inside.netlink.addresses(device.index).await?;
+/// Reads the addresses of a container that a previous worker connected. The kernel is their only record.
+pub async fn task_addresses(path: &Path) -> io::Result<Vec<Ipv4Addr>> {
+    let Some(container) = netns::open(path).await? else { return Ok(Vec::new()) };
+    let Some(device) = container.netlink.link(CONTAINER_DEVICE).await? else {
+        return Ok(Vec::new());
+    };
+    let found = container.netlink.addresses(device.index).await?;
     Ok(found.into_iter().map(|(address, _)| address).collect())
 }
 
 /// Releases a container's namespace; it may be gone already.
-pub fn release(path: &Path) -> io::Result<()> {
+pub fn release_task_netns(path: &Path) -> io::Result<()> {
     netns::release(path)
 }
 
-/// The router's end of a task's cable.
-fn device(task: &str) -> String {
-    format!("{CABLE}{:011x}", hash(task) >> 20)
+/// Returns the name of the router's end of a task's veth pair.
+fn veth_name(task: &str) -> String {
+    format!("{VETH_PREFIX}{:011x}", stable_hash(task) >> 20)
 }
 
-/// Stays the same whatever networks the task is in.
+/// Returns a task's MAC address, which depends only on its ID and not on its networks.
 fn task_mac(task: &str) -> [u8; 6] {
-    let [a, b, c, d, ..] = hash(task).to_be_bytes();
+    let [a, b, c, d, ..] = stable_hash(task).to_be_bytes();
     [0x02, 0x43, a, b, c, d]
 }

@@ -1,17 +1,17 @@
-//! How messages are cut out of streams: as tonic does it, with buffers that begin small.
+//! A gRPC codec that works like tonic's, but starts with small buffers.
 //!
-//! A manager holds thousands of streams on which a heartbeat of a few bytes passes now and then;
-//! tonic's own buffers begin with 8 KiB for each direction. These grow with the messages that come.
+//! A manager holds thousands of streams that carry only an occasional heartbeat of a few bytes, and tonic's default
+//! buffers start at 8 KiB in each direction. These buffers grow as larger messages arrive.
 
 use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-const BUFFER_BYTES: usize = 512;
-/// As tonic's: bytes of messages that are ready which go out together.
-const YIELD_BYTES: usize = 32 * 1024;
+const INITIAL_BUFFER_BYTES: usize = 512;
+/// Ready messages are batched up to this many bytes before they are sent. The value is tonic's default.
+const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
-/// What the generated code uses.
+/// The codec that the generated clients and servers use.
 #[derive(Clone, Copy, Debug)]
 pub struct SmallCodec<T, U>(std::marker::PhantomData<(T, U)>);
 
@@ -41,5 +41,5 @@ where
 }
 
 fn settings() -> BufferSettings {
-    BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+    BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }

@@ -1,5 +1,5 @@
-//! Generated protobuf types and gRPC stubs, and the descriptor set. The only hand-written parts are the size
-//! of buffers and the lookup of the option `since`.
+//! Generated protobuf types and gRPC stubs, and the descriptor set. The only hand-written parts are the codec's buffer
+//! sizes and the lookup of the option `since`.
 #![allow(clippy::all, clippy::too_many_lines, clippy::unwrap_used)] // The code is generated.
 
 mod codec;
@@ -7,7 +7,7 @@ mod versions;
 
 pub use versions::{VersionRequirement, min_version};
 
-/// Encoded `FileDescriptorSet` of everything below.
+/// The encoded `FileDescriptorSet` of all packages in this crate.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 macro_rules! package {

@@ -26,7 +26,8 @@ pub struct VersionRequirement {
     pub path: String,
 }
 
-/// Returns the first of the fields that need the newest release, or `None` if no set field has the option `since`.
+/// Returns the set field that requires the newest release (the first, if several do), or `None` if no set field has the
+/// option `since`.
 pub fn min_version<M: Name>(message: &M) -> Option<VersionRequirement> {
     let name = M::full_name();
     let has_versioned_fields = VERSIONED_FIELDS.iter().any(|field| field.message == name);

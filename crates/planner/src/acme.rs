@@ -1,243 +1,267 @@
-//! Which certificates of routes are due, and what the leader does about them next.
+//! Decides which route certificates are due for issuance or renewal, and which ACME jobs the leader starts next.
 //!
-//! A public name is looked up, then ordered. A renewal is ordered without a look-up: that name has worked, and a
-//! leader that cannot reach the cluster's public address must not let it expire. All moments are dates.
+//! A new public name must pass a DNS check before its certificate is ordered. A renewal skips the check: the name has
+//! worked before, and a leader that cannot reach the cluster's public address must not let the certificate expire. All
+//! timestamps are wall-clock times.
 //!
-//! *Guarantees*: at most [`ORDERS_MAX`] orders at once; look-ups and questions to the CA are paced whatever the number
-//! of names; an empty [`Memory`] costs only repeated look-ups and questions.
+//! *Guarantees*: at most [`MAX_CONCURRENT_ORDERS`] orders run at once; DNS checks and renewal queries to the CA are
+//! rate-limited regardless of the number of names; an empty [`AcmeJobTracker`] only causes checks and queries to be
+//! repeated.
 
-mod due;
-mod memory;
+mod backoff;
+mod renewal;
 mod status;
-mod waits;
+mod tracker;
 
 use cluster_model::ingress::Route;
-use cluster_model::ingress::certificates::{HostStep, Issuance, IssuanceStep, Revocation, Source};
+use cluster_model::ingress::certificates::{
+    CertificateSource, IssuanceState, IssuanceStep, IssuanceUpdate, PendingRevocation,
+};
 use cluster_model::{Node, NodeState, State};
 
-pub use due::{Issuer, Obstacle, is_due, issuer};
-pub use memory::{Job, Memory, Outcome};
-pub use status::{Status, status, typed_warnings, warnings};
-pub use waits::failed_order;
+pub use backoff::failed_order;
+pub use renewal::{CertificateIssuer, IssuanceObstacle, is_due, issuer};
+pub use status::{RouteCertificateStatus, status, typed_warnings, warnings};
+pub use tracker::{AcmeJob, AcmeJobOutcome, AcmeJobTracker};
 
-pub const ORDERS_MAX: usize = 5;
-/// Under way at once, and begun in a second.
-pub const LOOK_UPS_MAX: usize = 16;
-pub const QUESTIONS_MAX: usize = 4;
-/// Of one command.
-const STEPS_MAX: usize = 100;
-/// Hosts whose certificates are kept though no route uses them.
-const UNUSED_MAX: usize = 10_000;
+pub const MAX_CONCURRENT_ORDERS: usize = 5;
+/// Maximum number of DNS checks that run at once, and that start within one second.
+pub const MAX_DNS_CHECKS: usize = 16;
+pub const MAX_RENEWAL_QUERIES: usize = 4;
+/// Maximum number of issuance steps in one command.
+const MAX_STEPS_PER_COMMAND: usize = 100;
+/// Maximum number of hosts whose certificates are kept although no route uses them.
+const MAX_UNUSED_HOSTS: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
-    /// What is no longer needed.
-    pub cleanup: Vec<HostStep>,
-    /// Hosts for the internal CA to sign.
+pub struct AcmePlan {
+    /// Steps that remove issuance state that is no longer needed.
+    pub cleanup: Vec<IssuanceUpdate>,
+    /// Hosts whose certificates the internal CA should sign.
     pub internal: Vec<String>,
-    /// With their hosts.
-    pub jobs: Vec<(String, Job)>,
-    /// When to plan again, unless the state changes or a job ends before.
+    /// Jobs to start, each with its host.
+    pub jobs: Vec<(String, AcmeJob)>,
+    /// Time of the next planning pass, unless the state changes or a job ends earlier.
     pub wake_at_ms: Option<u64>,
 }
 
-/// The first route of each host.
-fn hosts(state: &State) -> impl Iterator<Item = &Route> {
-    let mut last = "";
+/// Returns the first route of each host.
+fn first_route_per_host(state: &State) -> impl Iterator<Item = &Route> {
+    let mut last_host = "";
     let routes = state.routes().map(|(route, _)| route);
-    routes.filter(move |route| std::mem::replace(&mut last, &route.host) != route.host)
+    routes.filter(move |route| std::mem::replace(&mut last_host, &route.host) != route.host)
 }
 
-/// Workers that would answer a challenge.
+/// Returns the workers that would respond to an ACME challenge.
 pub fn serving_nodes(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().filter(|node| {
         node.state == NodeState::Ready
             && state.serves_routes(node)
-            && !state.ingress_troubles().contains_key(&node.id)
+            && !state.ingress_errors().contains_key(&node.id)
     })
 }
 
 /// Returns the compromised certificates that no route serves any more.
-pub fn due_revocations(state: &State) -> impl Iterator<Item = &Revocation> {
-    let is_served = |revocation: &Revocation| {
-        let serving = state.certificates().serving(&revocation.host);
+pub fn due_revocations(state: &State) -> impl Iterator<Item = &PendingRevocation> {
+    let is_served = |revocation: &PendingRevocation| {
+        let serving = state.certificates().served_for(&revocation.host);
         serving.is_some_and(|(_, certificate)| certificate.chain_pem == revocation.chain_pem)
             && state.routes_of_host(&revocation.host).any(|(route, _)| route.is_https())
     };
-    state.certificates().revocations().iter().map(|it| &**it).filter(move |it| !is_served(it))
+    state
+        .certificates()
+        .revocations()
+        .iter()
+        .map(|revocation_ref| &**revocation_ref)
+        .filter(move |revocation_ref| !is_served(revocation_ref))
 }
 
-pub fn plan(state: &State, memory: &Memory, now_ms: u64) -> Plan {
-    let mut pass = Pass {
+pub fn plan(state: &State, tracker: &AcmeJobTracker, now_ms: u64) -> AcmePlan {
+    let mut pass = AcmePass {
         state,
-        memory,
+        tracker,
         now_ms,
-        settings: waits::digest(&state.ingress_settings().acme),
-        plan: Plan::default(),
+        settings_digest: backoff::digest_settings(&state.ingress_settings().acme),
+        plan: AcmePlan::default(),
         orders: Vec::new(),
-        look_ups: Vec::new(),
-        questions: Vec::new(),
+        dns_checks: Vec::new(),
+        renewal_queries: Vec::new(),
     };
-    let nothing = Issuance::default();
-    for route in hosts(state) {
-        let issuance = state.certificates().issuance(&route.host).unwrap_or(&nothing);
-        pass.consider(route, issuance);
+    let no_issuance = IssuanceState::default();
+    for route in first_route_per_host(state) {
+        let issuance = state.certificates().issuance(&route.host).unwrap_or(&no_issuance);
+        pass.plan_host(route, issuance);
     }
     pass.drop_unused();
     pass.choose_jobs();
-    pass.plan.cleanup.truncate(STEPS_MAX);
-    pass.plan.internal.truncate(STEPS_MAX);
+    pass.plan.cleanup.truncate(MAX_STEPS_PER_COMMAND);
+    pass.plan.internal.truncate(MAX_STEPS_PER_COMMAND);
     pass.plan
 }
 
-/// The lower one goes first.
-type Rank = (u64, u64);
+/// Sort key of a queued job. Lower values start first.
+type JobRank = (u64, u64);
 
-struct Pass<'a> {
+struct AcmePass<'a> {
     state: &'a State,
-    memory: &'a Memory,
+    tracker: &'a AcmeJobTracker,
     now_ms: u64,
-    settings: u64,
-    plan: Plan,
-    orders: Vec<(Rank, &'a str)>,
-    look_ups: Vec<(Rank, &'a str)>,
-    questions: Vec<(Rank, &'a str)>,
+    settings_digest: u64,
+    plan: AcmePlan,
+    orders: Vec<(JobRank, &'a str)>,
+    dns_checks: Vec<(JobRank, &'a str)>,
+    renewal_queries: Vec<(JobRank, &'a str)>,
 }
 
-impl<'a> Pass<'a> {
-    /// Whether a moment has come. If not, the plan wakes then.
-    fn has_come(&mut self, at_ms: u64) -> bool {
+impl<'a> AcmePass<'a> {
+    /// Returns whether `at_ms` has been reached. If not, schedules a wake-up for that time.
+    fn is_due_or_wake(&mut self, at_ms: u64) -> bool {
         if at_ms > self.now_ms {
-            self.plan.wake_at_ms = Some(self.plan.wake_at_ms.map_or(at_ms, |it| it.min(at_ms)));
+            self.plan.wake_at_ms =
+                Some(self.plan.wake_at_ms.map_or(at_ms, |wake_ms| wake_ms.min(at_ms)));
         }
         at_ms <= self.now_ms
     }
 
-    fn clean(&mut self, host: &str, issuance: &Issuance, step: IssuanceStep) {
-        self.plan.cleanup.push(HostStep { host: host.to_owned(), version: issuance.version, step });
+    fn add_cleanup(&mut self, host: &str, issuance: &IssuanceState, step: IssuanceStep) {
+        self.plan.cleanup.push(IssuanceUpdate {
+            host: host.to_owned(),
+            version: issuance.version,
+            step,
+        });
     }
 
-    fn consider(&mut self, route: &'a Route, issuance: &Issuance) {
+    fn plan_host(&mut self, route: &'a Route, issuance: &IssuanceState) {
         let (host, issuer) = (route.host.as_str(), issuer(self.state, route));
-        let is_due = self.has_come(due::renew_at_ms(self.state, host, issuer, self.now_ms));
+        let is_due =
+            self.is_due_or_wake(renewal::renew_at_ms(self.state, host, issuer, self.now_ms));
         match issuer {
-            Issuer::Nobody => {}
-            Issuer::Internal if is_due => self.plan.internal.push(host.to_owned()),
-            Issuer::Acme if is_due => self.obtain(host, issuance),
-            _ if issuance.has_attempt() => self.clean(host, issuance, IssuanceStep::Abandon),
-            Issuer::Acme => {
-                let at_ms = self.memory.question_at_ms(host, issuance.obtained_ms);
-                if self.is_from_directory(issuance) && self.is_free(host) && self.has_come(at_ms) {
-                    self.questions.push(((at_ms, 0), host));
+            CertificateIssuer::NotNeeded => {}
+            CertificateIssuer::Internal if is_due => self.plan.internal.push(host.to_owned()),
+            CertificateIssuer::Acme if is_due => self.queue_order(host, issuance),
+            _ if issuance.has_attempt() => self.add_cleanup(host, issuance, IssuanceStep::Abandon),
+            CertificateIssuer::Acme => {
+                let at_ms = self.tracker.next_query_ms(host, issuance.obtained_ms);
+                if self.is_from_directory(issuance)
+                    && self.can_start_job(host)
+                    && self.is_due_or_wake(at_ms)
+                {
+                    self.renewal_queries.push(((at_ms, 0), host));
                 }
             }
-            Issuer::Internal | Issuer::Impossible(_) => {}
+            CertificateIssuer::Internal | CertificateIssuer::Impossible(_) => {}
         }
     }
 
-    fn obtain(&mut self, host: &'a str, issuance: &Issuance) {
-        let retry_at_ms = waits::retry_at_ms(issuance, self.settings, self.now_ms);
-        if !self.is_free(host) || !self.has_come(retry_at_ms) {
+    fn queue_order(&mut self, host: &'a str, issuance: &IssuanceState) {
+        let retry_at_ms = backoff::retry_at_ms(issuance, self.settings_digest, self.now_ms);
+        if !self.can_start_job(host) || !self.is_due_or_wake(retry_at_ms) {
             return;
         }
-        let end_ms = issuance.certificate.as_ref().map(|certificate| certificate.not_after_ms);
-        let is_renewal = self.is_from_directory(issuance) && end_ms > Some(self.now_ms);
-        let is_under_way = self.state.certificates().challenge(host).is_some();
+        let expiry_ms = issuance.certificate.as_ref().map(|certificate| certificate.not_after_ms);
+        let is_renewal = self.is_from_directory(issuance) && expiry_ms > Some(self.now_ms);
+        let has_challenge = self.state.certificates().challenge(host).is_some();
         let rank = match () {
-            () if is_under_way => (0, 0),
+            () if has_challenge => (0, 0),
             () if issuance.is_forced => (1, 0),
             () if issuance.order.is_some() => (2, 0),
-            () if is_renewal => (3, end_ms.unwrap_or(0)),
-            () if self.memory.leads_here(host, self.now_ms) => (4, 0),
-            () => return self.look_up(host, issuance),
+            () if is_renewal => (3, expiry_ms.unwrap_or(0)),
+            () if self.tracker.points_to_cluster(host, self.now_ms) => (4, 0),
+            () => return self.queue_dns_check(host, issuance),
         };
-        if is_under_way || issuance.is_forced || self.has_come(self.pause_ms()) {
+        if has_challenge || issuance.is_forced || self.is_due_or_wake(self.paused_until_ms()) {
             self.orders.push((rank, host));
         }
     }
 
-    fn look_up(&mut self, host: &'a str, issuance: &Issuance) {
-        let last_ms = self.memory.looked_up_ms(host);
+    fn queue_dns_check(&mut self, host: &'a str, issuance: &IssuanceState) {
+        let last_ms = self.tracker.dns_checked_ms(host);
         let at_ms = match (&issuance.dns, last_ms) {
-            (Some(dns), Some(last_ms)) => waits::next_look_up_ms(dns.since_ms, last_ms),
+            (Some(dns), Some(last_ms)) => backoff::next_dns_check_ms(dns.since_ms, last_ms),
             _ => 0,
         };
-        if self.has_come(at_ms) && self.has_come(self.pause_ms()) {
-            // A new name does not wait behind thousands that are known to lead nowhere.
-            self.look_ups.push(((issuance.dns.is_some().into(), last_ms.unwrap_or(0)), host));
+        if self.is_due_or_wake(at_ms) && self.is_due_or_wake(self.paused_until_ms()) {
+            // A new name goes first, so that it does not wait behind thousands that are known to fail the check.
+            self.dns_checks.push(((issuance.dns.is_some().into(), last_ms.unwrap_or(0)), host));
         }
     }
 
-    fn pause_ms(&self) -> u64 {
-        self.memory.paused_until_ms(self.settings)
+    fn paused_until_ms(&self) -> u64 {
+        self.tracker.paused_until_ms(self.settings_digest)
     }
 
-    fn is_free(&mut self, host: &str) -> bool {
-        !self.memory.is_running(host) && self.has_come(self.memory.rests_until_ms(host))
+    fn can_start_job(&mut self, host: &str) -> bool {
+        !self.tracker.is_running(host) && self.is_due_or_wake(self.tracker.backoff_until_ms(host))
     }
 
-    fn is_from_directory(&self, issuance: &Issuance) -> bool {
+    fn is_from_directory(&self, issuance: &IssuanceState) -> bool {
         let directory = self.state.ingress_settings().acme.directory_url();
-        issuance.certificate.as_ref().is_some_and(|certificate| certificate.is_from(directory))
+        issuance.certificate.as_ref().is_some_and(|certificate| certificate.is_issued_by(directory))
     }
 
-    /// A host without a route keeps its certificate and its back-off while they last, so that deploying it again spends
-    /// none of the CA's limits.
+    /// Removes the state of hosts without a route. Such a host keeps its certificate and its back-off until they
+    /// expire, so that deploying it again does not count against the CA's rate limits.
     fn drop_unused(&mut self) {
         let state = self.state;
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         for (host, issuance) in state.certificates().issuances() {
             let route = state.routes_of_host(host).next();
-            if route.is_some_and(|(route, _)| issuer(state, route) != Issuer::Nobody) {
+            if route.is_some_and(|(route, _)| issuer(state, route) != CertificateIssuer::NotNeeded)
+            {
                 continue;
             }
-            let issued = issuance.certificate.as_ref().filter(|it| it.source != Source::Uploaded);
-            let end_ms = issued.map_or(0, |it| it.not_after_ms);
-            let end_ms = end_ms.max(waits::retry_at_ms(issuance, self.settings, self.now_ms));
-            if self.has_come(end_ms) {
-                self.clean(host, issuance, IssuanceStep::Forget);
+            let issued = issuance
+                .certificate
+                .as_ref()
+                .filter(|certificate| certificate.source != CertificateSource::Uploaded);
+            let end_ms = issued.map_or(0, |certificate| certificate.not_after_ms);
+            let end_ms =
+                end_ms.max(backoff::retry_at_ms(issuance, self.settings_digest, self.now_ms));
+            if self.is_due_or_wake(end_ms) {
+                self.add_cleanup(host, issuance, IssuanceStep::Forget);
             } else if issuance.order.is_some() || issuance.is_forced {
-                self.clean(host, issuance, IssuanceStep::Abandon);
+                self.add_cleanup(host, issuance, IssuanceStep::Abandon);
             } else {
-                kept.push((end_ms, host, issuance));
+                retained.push((end_ms, host, issuance));
             }
         }
-        kept.sort_by_key(|(end_ms, ..)| std::cmp::Reverse(*end_ms));
-        for (_, host, issuance) in kept.into_iter().skip(UNUSED_MAX) {
-            self.clean(host, issuance, IssuanceStep::Forget);
+        retained.sort_by_key(|(end_ms, ..)| std::cmp::Reverse(*end_ms));
+        for (_, host, issuance) in retained.into_iter().skip(MAX_UNUSED_HOSTS) {
+            self.add_cleanup(host, issuance, IssuanceStep::Forget);
         }
     }
 
     fn choose_jobs(&mut self) {
-        let Self { orders, look_ups, questions, .. } = self;
-        let [orders, look_ups, questions] = [orders, look_ups, questions].map(std::mem::take);
-        self.start(Job::AskRenewal, questions, QUESTIONS_MAX);
+        let Self { orders, dns_checks: look_ups, renewal_queries: questions, .. } = self;
+        let [orders, dns_checks, renewal_queries] =
+            [orders, look_ups, questions].map(std::mem::take);
+        self.start_jobs(AcmeJob::QueryRenewal, renewal_queries, MAX_RENEWAL_QUERIES);
         let acme = &self.state.ingress_settings().acme;
         let account = self.state.certificates().account(acme.directory_url());
         if account.is_some_and(|account| account.email != acme.email)
-            && self.is_free("")
-            && self.has_come(self.memory.question_at_ms("", self.settings))
+            && self.can_start_job("")
+            && self.is_due_or_wake(self.tracker.next_query_ms("", self.settings_digest))
         {
-            self.plan.jobs.push((String::new(), Job::UpdateContact));
+            self.plan.jobs.push((String::new(), AcmeJob::UpdateContact));
         }
-        // Every check would fail, and count against the CA's limits.
+        // Without a serving worker every challenge would fail and count against the CA's rate limits.
         if serving_nodes(self.state).next().is_none() {
             return;
         }
-        // While orders queue up, more look-ups would only grow old.
-        if orders.len() <= LOOK_UPS_MAX {
-            self.start(Job::LookUp, look_ups, LOOK_UPS_MAX);
+        // While orders are queued, the results of further DNS checks would expire before they are used.
+        if orders.len() <= MAX_DNS_CHECKS {
+            self.start_jobs(AcmeJob::CheckDns, dns_checks, MAX_DNS_CHECKS);
         }
-        self.start(Job::Order, orders, ORDERS_MAX);
+        self.start_jobs(AcmeJob::Order, orders, MAX_CONCURRENT_ORDERS);
     }
 
-    fn start(&mut self, job: Job, mut waiting: Vec<(Rank, &str)>, most: usize) {
-        let (taken, next_free_ms) = self.memory.places_taken(job, self.now_ms);
-        let room = most.saturating_sub(taken);
-        if waiting.len() > room {
-            waiting.select_nth_unstable(room);
-            waiting.truncate(room);
-            self.has_come(next_free_ms.unwrap_or(0));
+    fn start_jobs(&mut self, job: AcmeJob, mut waiting: Vec<(JobRank, &str)>, limit: usize) {
+        let (in_use, next_free_ms) = self.tracker.permits_in_use(job, self.now_ms);
+        let available = limit.saturating_sub(in_use);
+        if waiting.len() > available {
+            waiting.select_nth_unstable(available);
+            waiting.truncate(available);
+            self.is_due_or_wake(next_free_ms.unwrap_or(0));
         }
         waiting.sort_unstable();
         self.plan.jobs.extend(waiting.into_iter().map(|(_, host)| (host.to_owned(), job)));

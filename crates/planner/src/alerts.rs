@@ -1,254 +1,293 @@
-//! Which troubles are open, and who is told what: (state, warnings, now) → a [`Record`] with messages.
+//! Alert evaluation: computes from (state, warnings, now) a [`Record`] with the alerts that open or resolve and the
+//! notifications to send. Users know an open alert as a *trouble*.
 //!
-//! *Flow:* `services`, `jobs`, `machines` and `warnings` find what is wrong at this moment. What has been so for long
-//! enough begins as a trouble, and what has not been so for long enough ends. `telling` makes messages of that, which
-//! `pace` holds back where they would flood a target.
+//! *Flow:* `services`, `jobs`, `infrastructure` and `warnings` report the conditions that hold now, as findings. A
+//! finding that has lasted long enough opens an alert, and an alert whose finding has been absent long enough resolves.
+//! `notifications` turns these changes into messages, and `rate_limit` holds messages back that would flood a target.
 //!
-//! *Guarantees:* a trouble is recorded when it begins, is told, changes its cause or ends, never when it repeats. What
-//! the [`Lookout`] remembers is measured by the leader's uptime, so a clock that is set begins and ends nothing; a new
-//! leader only waits anew.
+//! *Guarantees:* an alert is written to the log when it opens, is notified, changes its cause or resolves, but not when
+//! its condition repeats. The [`AlertEvaluator`] measures durations by the leader's uptime, so a clock adjustment opens
+//! and resolves nothing; a new leader only restarts the timers.
 
 mod degraded;
-mod ending;
 mod finding;
+mod infrastructure;
 mod jobs;
 mod launches;
-mod machines;
-mod pace;
+mod messages;
+mod notifications;
+mod rate_limit;
+mod resolution;
 mod services;
-mod telling;
 mod warnings;
-mod words;
 
 use std::collections::BTreeMap;
 
-use cluster_model::alerts::{Kind, Record, TROUBLES_MAX, Trouble, Warning};
+use cluster_model::alerts::{Alert, AlertKind, AlertUpdate, ClusterWarning, MAX_OPEN_ALERTS};
 use cluster_model::{ServiceId, State};
 
-use self::finding::Finding;
-use self::telling::Telling;
-use crate::Now;
+use self::finding::AlertFinding;
+use self::notifications::Notifier;
+use crate::PlanTime;
 
 const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
-/// A service that fails is well again when all its slots were ready for so long.
-const CALM_MS: u64 = 5 * MINUTE_MS;
-/// A trouble of a service follows from another of the same service only if that began so recently: an outage long
-/// after the first crash is news.
-const FOLLOWS_WITHIN_MS: u64 = 5 * MINUTE_MS;
-/// What followed from a trouble gets so long to end after it, before it has a message of its own.
-const AFTERMATH_MS: u64 = MINUTE_MS;
-/// For so long a message is tried.
-const DELIVERY_MS: u64 = HOUR_MS;
-/// Troubles that begin, that end, and that are told in one look: a record has to fit into the log.
-const STEPS_MAX: usize = 100;
-/// The remaining room is for troubles of nodes and services that have messages of their own.
-const FOLLOWERS_UP_TO: usize = TROUBLES_MAX * 4 / 5;
+/// A failing service has recovered when all its slots have been ready for this long.
+const RECOVERY_MS: u64 = 5 * MINUTE_MS;
+/// An alert of a service counts as the cause of another alert of that service only if it opened within this window. An
+/// outage long after the first crash needs its own notification.
+const CAUSE_WINDOW_MS: u64 = 5 * MINUTE_MS;
+/// Time that a dependent alert has to resolve after its cause did, before it gets its own notification.
+const DEPENDENT_GRACE_MS: u64 = MINUTE_MS;
+/// Duration for which the delivery of a message is retried.
+const DELIVERY_TIMEOUT_MS: u64 = HOUR_MS;
+/// Maximum number of alerts that one evaluation opens, resolves or notifies (each), so that the record fits into a log
+/// entry.
+const MAX_CHANGES_PER_EVAL: usize = 100;
+/// Warnings and dependent alerts open only while fewer alerts than this are open. The remaining capacity is reserved
+/// for node and service alerts that have their own notifications.
+const MINOR_ALERT_LIMIT: usize = MAX_OPEN_ALERTS * 4 / 5;
 
-/// What the leader remembers from one look to the next.
+/// Evaluates the alert conditions, and holds the leader's in-memory state between evaluations.
 #[derive(Debug, Default)]
-pub struct Lookout {
-    services: BTreeMap<ServiceId, services::Memory>,
-    schedules: BTreeMap<ServiceId, launches::Memory>,
-    warnings: warnings::Memory,
-    has_looked: bool,
-    /// By the key of a trouble, as all below: since when it is found with which mark, or not found.
+pub struct AlertEvaluator {
+    services: BTreeMap<ServiceId, services::ServiceTracker>,
+    schedules: BTreeMap<ServiceId, launches::LaunchTracker>,
+    warnings: warnings::WarningTracker,
+    has_evaluated: bool,
+    /// For each alert key: the fingerprint of its finding (`None` if there is no finding), and the uptime since which
+    /// that has been unchanged. The maps below use the same keys.
     since: BTreeMap<String, (Option<u64>, u64)>,
-    /// Since when its cause explains it no more.
-    unexplained: BTreeMap<String, u64>,
+    /// The uptime since which an alert's recorded cause no longer applies.
+    cause_gone_since: BTreeMap<String, u64>,
     failures: BTreeMap<String, u32>,
 }
 
-/// What a look is made of.
+/// The inputs of one evaluation.
 #[derive(Clone, Copy)]
-struct Look<'a> {
+struct AlertEvaluation<'a> {
     state: &'a State,
-    now: Now,
+    now: PlanTime,
     uptime_ms: u64,
 }
 
-impl<'a> Look<'a> {
-    fn open(self, kind: Kind, object: &str) -> Option<&'a Trouble> {
-        let troubles = &self.state.monitoring().alerts.troubles;
-        if troubles.is_empty() { None } else { troubles.get(&kind.key(object)).map(AsRef::as_ref) }
+impl<'a> AlertEvaluation<'a> {
+    fn open_alert(self, kind: AlertKind, object: &str) -> Option<&'a Alert> {
+        let open_alerts = &self.state.monitoring().alerts.troubles;
+        if open_alerts.is_empty() {
+            None
+        } else {
+            open_alerts.get(&kind.key(object)).map(AsRef::as_ref)
+        }
     }
 }
 
-type Findings = BTreeMap<String, Finding>;
-type Troubles = BTreeMap<String, Trouble>;
+type FindingMap = BTreeMap<String, AlertFinding>;
+type OpenAlertMap = BTreeMap<String, Alert>;
 
-impl Lookout {
-    /// To be called about every second. `uptime_ms` never goes back. None: there is nothing to record.
+impl AlertEvaluator {
+    /// Runs one evaluation; call this about once a second. `uptime_ms` must be monotonic. Returns `None` if there is
+    /// nothing to record.
     pub fn plan(
         &mut self,
         state: &State,
-        warnings: &[Warning],
-        now: Now,
+        warnings: &[ClusterWarning],
+        now: PlanTime,
         uptime_ms: u64,
-        mint: &mut impl FnMut() -> u64,
-    ) -> Option<Record> {
+        new_id: &mut impl FnMut() -> u64,
+    ) -> Option<AlertUpdate> {
         let alerts = &state.monitoring().alerts;
         if alerts.recipients().next().is_none() {
             *self = Self::default();
             return None;
         }
-        let look = Look { state, now, uptime_ms };
-        let mut findings = self.find(look, warnings);
-        // Another revision that fails is another trouble: it begins when the one before has ended.
+        let eval = AlertEvaluation { state, now, uptime_ms };
+        let mut findings = self.collect_findings(eval, warnings);
+        // The failure of another revision is a separate alert, which opens after the previous one has resolved.
         findings.retain(|key, finding| {
-            let is_other = |open: &Trouble| open.revision != finding.revision;
-            finding.kind != Kind::UpdateFailed
-                || !alerts.troubles.get(key).is_some_and(|it| is_other(it))
+            let is_other_revision = |open: &Alert| open.revision != finding.revision;
+            finding.kind != AlertKind::UpdateFailed
+                || !alerts.troubles.get(key).is_some_and(|stored| is_other_revision(stored))
         });
-        let mut troubles: Troubles =
-            alerts.troubles.iter().map(|(key, it)| (key.clone(), (**it).clone())).collect();
-        self.keep_time(look, &findings, &troubles);
-        let mut telling = Telling::new(look, &findings, &self.failures);
-        let ended = self.end(look, &findings, &mut troubles, &mut telling);
-        for key in by_kind(&findings) {
-            let is_due = self.lasted_ms(look, key) >= findings[key].hold_ms;
-            let begun = (troubles.len() + ended.len()).saturating_sub(alerts.troubles.len());
-            if is_due && begun < STEPS_MAX && !troubles.contains_key(key) {
-                begin(look, key, &findings[key], &mut troubles, mint());
+        let mut open_alerts: OpenAlertMap =
+            alerts.troubles.iter().map(|(key, stored)| (key.clone(), (**stored).clone())).collect();
+        self.update_timers(eval, &findings, &open_alerts);
+        let mut notifier = Notifier::new(eval, &findings, &self.failures);
+        let resolved = self.resolve_alerts(eval, &findings, &mut open_alerts, &mut notifier);
+        for key in keys_by_kind(&findings) {
+            let is_due = self.unchanged_for_ms(eval, key) >= findings[key].min_duration_ms;
+            let opened = (open_alerts.len() + resolved.len()).saturating_sub(alerts.troubles.len());
+            if is_due && opened < MAX_CHANGES_PER_EVAL && !open_alerts.contains_key(key) {
+                try_open_alert(eval, key, &findings[key], &mut open_alerts, new_id());
             }
         }
-        explain(&mut self.unexplained, look, &findings, &mut troubles);
-        telling.tell(&mut troubles);
-        let (messages, paces) = telling.finish(mint);
-        let is_changed = |(key, trouble): &(String, Trouble)| {
-            alerts.troubles.get(key).is_none_or(|recorded| **recorded != *trouble)
+        update_causes(&mut self.cause_gone_since, eval, &findings, &mut open_alerts);
+        notifier.notify_all(&mut open_alerts);
+        let (messages, rate_limits) = notifier.finish(new_id);
+        let is_changed = |(key, alert): &(String, Alert)| {
+            alerts.troubles.get(key).is_none_or(|recorded| **recorded != *alert)
         };
         let overdue = alerts.outbox.iter().map(|outgoing| &outgoing.message);
-        let overdue = overdue.filter(|message| now.until(message.at_ms, DELIVERY_MS).is_none());
-        let record = Record {
+        let overdue = overdue
+            .filter(|message| now.pending_deadline(message.at_ms, DELIVERY_TIMEOUT_MS).is_none());
+        let record = AlertUpdate {
             version: alerts.version,
-            ended,
-            troubles: troubles.into_iter().filter(is_changed).map(|(_, it)| it).collect(),
-            paces,
+            ended: resolved,
+            troubles: open_alerts
+                .into_iter()
+                .filter(is_changed)
+                .map(|(_, changed)| changed)
+                .collect(),
+            paces: rate_limits,
             messages,
             given_up: overdue.map(|message| message.id).collect(),
         };
-        (record != Record { version: alerts.version, ..Record::default() }).then_some(record)
+        (record != AlertUpdate { version: alerts.version, ..AlertUpdate::default() })
+            .then_some(record)
     }
 
-    fn find(&mut self, look: Look<'_>, warnings: &[Warning]) -> Findings {
-        let mut found = machines::find(look);
-        self.warnings.find(look, warnings, &mut found);
+    fn collect_findings(
+        &mut self,
+        eval: AlertEvaluation<'_>,
+        warnings: &[ClusterWarning],
+    ) -> FindingMap {
+        let mut findings = infrastructure::collect_findings(eval);
+        self.warnings.collect_findings(eval, warnings, &mut findings);
         let mut visited = 0;
-        for service in look.state.services().filter(|it| !it.removed && it.parent.is_none()) {
+        for service in eval
+            .state
+            .services()
+            .filter(|candidate| !candidate.removed && candidate.parent.is_none())
+        {
             visited += 1;
             if service.spec.mode.is_job() {
-                let missed = self.schedules.entry(service.id).or_default().find(look, service);
-                jobs::find(look, service, missed, &mut found);
+                let missed =
+                    self.schedules.entry(service.id).or_default().check_launches(eval, service);
+                jobs::collect_findings(eval, service, missed, &mut findings);
             } else {
-                let memory = self.services.entry(service.id).or_default();
-                memory.find(look, service, !self.has_looked, &mut found);
+                let tracker = self.services.entry(service.id).or_default();
+                tracker.collect_findings(eval, service, !self.has_evaluated, &mut findings);
             }
         }
         if self.services.len() + self.schedules.len() > visited {
-            let exists = |id: &ServiceId| look.state.service(*id).is_some_and(|it| !it.removed);
+            let exists = |id: &ServiceId| {
+                eval.state.service(*id).is_some_and(|candidate| !candidate.removed)
+            };
             self.services.retain(|id, _| exists(id));
             self.schedules.retain(|id, _| exists(id));
         }
-        self.has_looked = true;
-        found.into_iter().map(|finding| (finding.kind.key(&finding.object), finding)).collect()
+        self.has_evaluated = true;
+        findings.into_iter().map(|finding| (finding.kind.key(&finding.object), finding)).collect()
     }
 
-    fn keep_time(&mut self, look: Look<'_>, findings: &Findings, troubles: &Troubles) {
-        let is_known = |key: &String| findings.contains_key(key) || troubles.contains_key(key);
+    fn update_timers(
+        &mut self,
+        eval: AlertEvaluation<'_>,
+        findings: &FindingMap,
+        open_alerts: &OpenAlertMap,
+    ) {
+        let is_known = |key: &String| findings.contains_key(key) || open_alerts.contains_key(key);
         self.since.retain(|key, _| is_known(key));
         self.failures.retain(|key, _| is_known(key));
-        for key in findings.keys().chain(troubles.keys()) {
-            let mark = findings.get(key).map(|finding| finding.mark);
-            if self.since.get(key).is_none_or(|(before, _)| *before != mark) {
-                self.since.insert(key.clone(), (mark, look.uptime_ms));
+        for key in findings.keys().chain(open_alerts.keys()) {
+            let fingerprint = findings.get(key).map(|finding| finding.fingerprint);
+            if self.since.get(key).is_none_or(|(previous, _)| *previous != fingerprint) {
+                self.since.insert(key.clone(), (fingerprint, eval.uptime_ms));
             }
         }
         for (key, finding) in findings.iter().filter(|(_, finding)| finding.new_failures > 0) {
-            let recorded = troubles.get(key).map_or(0, |trouble| trouble.failures);
+            let recorded = open_alerts.get(key).map_or(0, |alert| alert.failures);
             let failures = self.failures.entry(key.clone()).or_insert(recorded);
             *failures = failures.saturating_add(finding.new_failures);
         }
     }
 
-    /// For how long it has been found, or not found.
-    fn lasted_ms(&self, look: Look<'_>, key: &str) -> u64 {
-        self.since.get(key).map_or(0, |(_, since_ms)| look.uptime_ms.saturating_sub(*since_ms))
+    /// Returns how long the finding with this key has been present, or absent.
+    fn unchanged_for_ms(&self, eval: AlertEvaluation<'_>, key: &str) -> u64 {
+        self.since.get(key).map_or(0, |(_, since_ms)| eval.uptime_ms.saturating_sub(*since_ms))
     }
 
-    /// Returns the keys of those that ended.
-    fn end(
+    /// Removes the alerts that have resolved and returns their keys.
+    fn resolve_alerts(
         &self,
-        look: Look<'_>,
-        findings: &Findings,
-        troubles: &mut Troubles,
-        telling: &mut Telling<'_>,
+        eval: AlertEvaluation<'_>,
+        findings: &FindingMap,
+        open_alerts: &mut OpenAlertMap,
+        notifier: &mut Notifier<'_>,
     ) -> Vec<String> {
-        let mut ended = Vec::new();
-        for (key, trouble) in troubles.iter().filter(|(key, _)| !findings.contains_key(*key)) {
-            let (ending, well_ms) = (ending::of(look, trouble), self.lasted_ms(look, key));
-            if well_ms >= ending.after_ms && ended.len() < STEPS_MAX {
-                telling.ended(trouble, &ending.text, well_ms);
-                ended.push(key.clone());
+        let mut resolved = Vec::new();
+        for (key, alert) in open_alerts.iter().filter(|(key, _)| !findings.contains_key(*key)) {
+            let (resolution, absent_ms) =
+                (resolution::for_alert(eval, alert), self.unchanged_for_ms(eval, key));
+            if absent_ms >= resolution.after_ms && resolved.len() < MAX_CHANGES_PER_EVAL {
+                notifier.notify_resolved(alert, &resolution.text, absent_ms);
+                resolved.push(key.clone());
             }
         }
-        troubles.retain(|key, _| !ended.contains(key));
-        ended
+        open_alerts.retain(|key, _| !resolved.contains(key));
+        resolved
     }
 }
 
-/// The open troubles, causes first. They are recorded only while a target takes messages; without one, these are all
-/// that is wrong at this moment, with 0 for their beginning.
-pub fn open_troubles(state: &State, warnings: &[Warning], now: Now) -> Vec<Trouble> {
+/// Returns the open alerts, causes first. Alerts are recorded only while some target receives notifications. Without
+/// such a target, the result is the current findings, with a start time of 0.
+pub fn list_open_alerts(state: &State, warnings: &[ClusterWarning], now: PlanTime) -> Vec<Alert> {
     let alerts = &state.monitoring().alerts;
-    let look = Look { state, now, uptime_ms: 0 };
-    let findings = Lookout::default().find(look, warnings);
-    let mut troubles = Troubles::new();
+    let eval = AlertEvaluation { state, now, uptime_ms: 0 };
+    let findings = AlertEvaluator::default().collect_findings(eval, warnings);
+    let mut open_alerts = OpenAlertMap::new();
     if alerts.recipients().next().is_none() {
-        for key in by_kind(&findings).filter(|key| !findings[*key].is_expected) {
-            begin(look, key, &findings[key], &mut troubles, 0);
+        for key in keys_by_kind(&findings).filter(|key| !findings[*key].is_expected) {
+            try_open_alert(eval, key, &findings[key], &mut open_alerts, 0);
         }
-        troubles.values_mut().for_each(|trouble| trouble.began_ms = 0);
+        open_alerts.values_mut().for_each(|alert| alert.began_ms = 0);
     }
     for (key, recorded) in &alerts.troubles {
         let text = findings.get(key).map_or(&recorded.text, |finding| &finding.text).clone();
-        let began_ms = now.since(recorded.began_ms);
-        troubles.insert(key.clone(), Trouble { text, began_ms, ..(**recorded).clone() });
+        let began_ms = now.corrected_ms(recorded.began_ms);
+        open_alerts.insert(key.clone(), Alert { text, began_ms, ..(**recorded).clone() });
     }
-    let mut troubles: Vec<Trouble> = troubles.into_values().collect();
-    troubles.sort_by_key(|trouble| trouble.kind);
-    troubles
+    let mut open_alerts: Vec<Alert> = open_alerts.into_values().collect();
+    open_alerts.sort_by_key(|alert| alert.kind);
+    open_alerts
 }
 
-fn by_kind(findings: &Findings) -> impl Iterator<Item = &String> {
+fn keys_by_kind(findings: &FindingMap) -> impl Iterator<Item = &String> {
     let mut keys: Vec<_> = findings.iter().map(|(key, finding)| (finding.kind, key)).collect();
     keys.sort_unstable();
     keys.into_iter().map(|(_, key)| key)
 }
 
-fn is_of_machines(trouble: &Trouble) -> bool {
-    matches!(trouble.kind, Kind::Storm | Kind::NodeDown)
+fn is_node_outage(alert: &Alert) -> bool {
+    matches!(alert.kind, AlertKind::Storm | AlertKind::NodeDown)
 }
 
-fn begin(look: Look<'_>, key: &str, finding: &Finding, troubles: &mut Troubles, id: u64) {
-    let explains = |cause: &Trouble| {
-        is_of_machines(cause) || look.now.until(cause.began_ms, FOLLOWS_WITHIN_MS).is_some()
+fn try_open_alert(
+    eval: AlertEvaluation<'_>,
+    key: &str,
+    finding: &AlertFinding,
+    open_alerts: &mut OpenAlertMap,
+    id: u64,
+) {
+    let explains = |cause: &Alert| {
+        is_node_outage(cause)
+            || eval.now.pending_deadline(cause.began_ms, CAUSE_WINDOW_MS).is_some()
     };
-    let cause = finding.causes.iter().find(|key| troubles.get(*key).is_some_and(explains));
-    let is_minor = cause.is_some() || finding.kind == Kind::Warning;
-    let room = if is_minor { FOLLOWERS_UP_TO } else { TROUBLES_MAX };
-    // A storm stands for its nodes, which may be thousands.
-    if troubles.len() >= room || cause.is_some() && finding.kind == Kind::NodeDown {
+    let cause = finding.causes.iter().find(|key| open_alerts.get(*key).is_some_and(explains));
+    let is_minor = cause.is_some() || finding.kind == AlertKind::Warning;
+    let limit = if is_minor { MINOR_ALERT_LIMIT } else { MAX_OPEN_ALERTS };
+    // A storm alert replaces the alerts of its nodes, which may number thousands.
+    if open_alerts.len() >= limit || cause.is_some() && finding.kind == AlertKind::NodeDown {
         return;
     }
-    let trouble = Trouble {
+    let alert = Alert {
         id,
         kind: finding.kind,
         object: finding.object.clone(),
-        began_ms: look.now.ms.saturating_sub(finding.hold_ms),
+        began_ms: eval.now.ms.saturating_sub(finding.min_duration_ms),
         text: finding.text.clone(),
-        more: finding.more.clone(),
+        more: finding.details_command.clone(),
         cause: cause.cloned(),
         revision: finding.revision,
         failures: 0,
@@ -256,39 +295,44 @@ fn begin(look: Look<'_>, key: &str, finding: &Finding, troubles: &mut Troubles, 
         told_ms: 0,
         reminders: 0,
     };
-    troubles.insert(key.to_owned(), trouble);
+    open_alerts.insert(key.to_owned(), alert);
 }
 
-/// Takes from troubles the causes that explain them no more.
-fn explain(
-    unexplained: &mut BTreeMap<String, u64>,
-    look: Look<'_>,
-    findings: &Findings,
-    troubles: &mut Troubles,
+/// Updates the cause of each open alert, and clears causes that no longer apply.
+fn update_causes(
+    cause_gone_since: &mut BTreeMap<String, u64>,
+    eval: AlertEvaluation<'_>,
+    findings: &FindingMap,
+    open_alerts: &mut OpenAlertMap,
 ) {
-    let before = std::mem::take(unexplained);
+    let previous = std::mem::take(cause_gone_since);
     for (key, finding) in findings {
-        let Some(cause) = troubles.get(key).and_then(|it| it.cause.as_ref()) else { continue };
+        let Some(cause) = open_alerts.get(key).and_then(|alert| alert.cause.as_ref()) else {
+            continue;
+        };
         let explains = |other: &String| {
-            troubles.get(other).is_some_and(|it| other == cause || is_of_machines(it))
+            open_alerts.get(other).is_some_and(|alert| other == cause || is_node_outage(alert))
         };
         let cause = match finding.causes.iter().find(|other| explains(other)) {
             Some(other) => Some(other.clone()),
             None => {
-                let since_ms = before.get(key).copied().unwrap_or(look.uptime_ms);
-                unexplained.insert(key.clone(), since_ms);
-                // A service that then both waits and is down is still one message.
-                let is_wait = |other: &&String| {
-                    let waits = troubles.get(*other).filter(|it| it.kind == Kind::ServiceWaits);
+                let since_ms = previous.get(key).copied().unwrap_or(eval.uptime_ms);
+                cause_gone_since.insert(key.clone(), since_ms);
+                // A service that is both pending and down still produces only one notification.
+                let is_pending_alert = |other: &&String| {
+                    let waiting = open_alerts
+                        .get(*other)
+                        .filter(|pending| pending.kind == AlertKind::ServiceWaits);
                     findings.contains_key(*other)
-                        && waits.is_some_and(|it| it.cause.as_ref() != Some(key))
+                        && waiting.is_some_and(|pending| pending.cause.as_ref() != Some(key))
                 };
-                match look.uptime_ms.saturating_sub(since_ms) < AFTERMATH_MS {
-                    true => Some(cause.clone()),
-                    false => finding.causes.iter().find(is_wait).cloned(),
+                if eval.uptime_ms.saturating_sub(since_ms) < DEPENDENT_GRACE_MS {
+                    Some(cause.clone())
+                } else {
+                    finding.causes.iter().find(is_pending_alert).cloned()
                 }
             }
         };
-        troubles.entry(key.clone()).and_modify(|trouble| trouble.cause = cause);
+        open_alerts.entry(key.clone()).and_modify(|alert| alert.cause = cause);
     }
 }

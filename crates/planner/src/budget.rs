@@ -1,25 +1,25 @@
-//! How many tasks of a service may be taken away on purpose.
+//! Disruption budgets: how many tasks of a service the cluster may stop voluntarily.
 //!
-//! A service says how many of its slots may be without a healthy task because of us. Slots that
-//! are without one for whatever reason count.
+//! A service's `max_unavailable` limits the number of slots that voluntary disruptions may leave without a healthy
+//! task. Slots that lack one for any other reason count against the budget too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::{Service, ServiceId, State, Task};
 
-/// The task does what it is there for, as far as is known.
+/// Returns whether the task is serving on a node that is not known to be down.
 pub(crate) fn is_healthy(state: &State, task: &Task) -> bool {
-    task.serves() && task.node.is_some_and(|node| !state.is_down(node))
+    task.is_serving() && task.node.is_some_and(|node| !state.is_down(node))
 }
 
-/// Slots that a service should have filled, of which so many are at present. Those of jobs go as
-/// they are done.
-pub(crate) fn slots_wanted(service: &Service, filled: u32) -> u32 {
+/// Returns the number of slots that a service should have filled, given that `filled` are filled now. The slots of a
+/// job no longer count once they have completed.
+pub(crate) fn desired_slots(service: &Service, filled: u32) -> u32 {
     if service.spec.mode.is_job() { filled } else { filled.max(service.replicas()) }
 }
 
-/// Slots that may still be taken.
-fn left(state: &State, service: ServiceId) -> u32 {
+/// Returns the number of slots that may still be disrupted.
+fn remaining_budget(state: &State, service: ServiceId) -> u32 {
     let Some(owner) = state.service(service) else { return u32::MAX };
     let mut slots = BTreeSet::new();
     let mut healthy = BTreeSet::new();
@@ -30,20 +30,20 @@ fn left(state: &State, service: ServiceId) -> u32 {
         }
     }
     let count = |slots: &BTreeSet<u32>| u32::try_from(slots.len()).unwrap_or(u32::MAX);
-    let total = slots_wanted(owner, count(&slots));
-    owner.spec.max_unavailable.of(total).saturating_sub(total - count(&healthy))
+    let total = desired_slots(owner, count(&slots));
+    owner.spec.max_unavailable.resolve(total).saturating_sub(total - count(&healthy))
 }
 
-/// Remembers budgets until something of the service was taken.
+/// Caches each service's remaining budget until one of its tasks is stopped.
 #[derive(Default)]
-pub(crate) struct Budgets(BTreeMap<ServiceId, u32>);
+pub(crate) struct DisruptionBudgets(BTreeMap<ServiceId, u32>);
 
-impl Budgets {
-    pub fn left(&mut self, state: &State, service: ServiceId) -> u32 {
-        *self.0.entry(service).or_insert_with(|| left(state, service))
+impl DisruptionBudgets {
+    pub fn remaining(&mut self, state: &State, service: ServiceId) -> u32 {
+        *self.0.entry(service).or_insert_with(|| remaining_budget(state, service))
     }
 
-    pub fn forget(&mut self, service: ServiceId) {
+    pub fn invalidate(&mut self, service: ServiceId) {
         self.0.remove(&service);
     }
 }

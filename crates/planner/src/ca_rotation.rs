@@ -1,16 +1,16 @@
-//! A change of the CA: when its phase is over, the next one begins.
+//! Advances a CA rotation to its next phase when the current phase is complete.
 //!
-//! Nodes confirm by themselves; here is only decided that nobody is waited for any more. `apply`
-//! checks it again.
+//! Nodes confirm each phase themselves. This planner only detects that no confirmation is outstanding, and `apply`
+//! checks that again.
 
-use cluster_model::{Secure, State};
+use cluster_model::{SecurityCommand, State};
 
-/// The step that is due, if any.
-pub fn plan(state: &State, now_ms: u64) -> Option<Secure> {
+/// Returns the command that advances the rotation, if one is due.
+pub fn plan(state: &State, now_ms: u64) -> Option<SecurityCommand> {
     let rotation = state.rotation()?;
-    if state.ca_waits_for().next().is_some() {
+    if state.ca_rotation_blockers().next().is_some() {
         return None;
     }
     let (started_at_ms, phase) = (rotation.started_at_ms, rotation.phase);
-    Some(Secure::AdvanceCa { started_at_ms, phase, at_ms: now_ms })
+    Some(SecurityCommand::AdvanceCa { started_at_ms, phase, at_ms: now_ms })
 }

@@ -1,17 +1,17 @@
-//! Whether shortcuts are checked against the long way to the same plan.
+//! Switch for the checks that compare the planner's fast paths with the full computation.
 //!
-//! They are in every build with debug assertions, so that whatever plans there finds one that goes wrong.
-//! Simulations and counts of instructions plan so much that they leave it out.
+//! The checks run in every build with debug assertions, so that any test that plans can detect a wrong fast path.
+//! Simulations and instruction-count benchmarks disable them, because they plan too often.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static LEFT_OUT: AtomicBool = AtomicBool::new(false);
+static DISABLED: AtomicBool = AtomicBool::new(false);
 
-/// From now on this process trusts its shortcuts, as a release does.
-pub fn leave_out() {
-    LEFT_OUT.store(true, Ordering::Relaxed);
+/// Disables the checks for this process, as in a release build.
+pub fn disable() {
+    DISABLED.store(true, Ordering::Relaxed);
 }
 
-pub(crate) fn are_on() -> bool {
-    cfg!(debug_assertions) && !LEFT_OUT.load(Ordering::Relaxed)
+pub(crate) fn are_enabled() -> bool {
+    cfg!(debug_assertions) && !DISABLED.load(Ordering::Relaxed)
 }

@@ -1,11 +1,11 @@
-//! Scheduled services: they run nothing themselves, each due moment launches a job of its own.
+//! Scheduled services. Such a service runs no tasks itself: at each scheduled time it launches a separate job.
 //!
-//! Of several moments that were missed only the last is launched. Launches that ended are kept as
-//! history, as many as asked for. A launch is decided from the state alone and `apply` takes each
-//! moment once, so a change of the leader neither loses nor doubles one.
+//! If several scheduled times were missed, only the last is launched. Finished launches are kept as history, up to the
+//! configured limits. A launch is decided from the state alone and `apply` accepts each scheduled time once, so a
+//! change of leader neither loses nor duplicates a launch.
 //!
-//! Moments follow the leader's date, also when that was set meanwhile. A clock that is set back a little
-//! launches nothing again.
+//! Schedules follow the leader's wall clock, including adjustments. Setting the clock back a little does not repeat a
+//! launch.
 //!
 //! Because a launch is a service, all service commands work on it; overlapping runs inside one service would need two
 //! generations of slots. Only the leader computes calendars, with a built-in time zone database, so the clocks of other
@@ -15,68 +15,69 @@ mod schedule;
 
 use std::cmp::Reverse;
 
-use cluster_model::spec::{Overlap, Schedule};
-use cluster_model::{Change, JobOutcome, JobRun, Service};
+use cluster_model::spec::{JobSchedule, OverlapPolicy};
+use cluster_model::{JobOutcome, JobRun, PlanStep, Service};
 
-use crate::Note;
-use crate::slots::{StageView, Steps};
+use crate::PlanNote;
+use crate::slots::{StageSteps, StageView};
 
 pub use schedule::{next_after, validate};
 
-use schedule::Calendar;
+use schedule::CronCalendar;
 
-/// A last launch so far in the future was made by a clock that was wrong; less is how clocks of managers
-/// differ.
-const AHEAD_MAX_MS: u64 = 10 * 60_000;
+/// A last launch that is further in the future than this was recorded by a wrong clock. Smaller offsets are normal
+/// clock skew between managers.
+const MAX_CLOCK_SKEW_MS: u64 = 10 * 60_000;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     let service = view.service;
     let Some(schedule) = service.spec.job.schedule.as_ref() else { return };
-    let calendar = match Calendar::new(&schedule.cron, &schedule.time_zone) {
+    let calendar = match CronCalendar::new(&schedule.cron, &schedule.time_zone) {
         Ok(calendar) => calendar,
-        Err(why) => {
-            steps.note(Note::NoSchedule { service: service.id, why: why.into() });
+        Err(error) => {
+            steps.note(PlanNote::InvalidSchedule { service: service.id, reason: error.into() });
             return;
         }
     };
     let mut children: Vec<&Service> =
         view.state.children(service.id).filter(|child| !child.removed).collect();
     children.sort_unstable_by_key(|child| Reverse((child.created_at_ms, child.id)));
-    forget(&children, schedule, steps);
-    let (date_ms, last_launch_ms) = (view.now.date_ms, service.last_launch_ms);
-    if last_launch_ms > date_ms.saturating_add(AHEAD_MAX_MS) {
-        steps.change(Change::SetBackLaunches { parent: service.id, last_launch_ms, date_ms });
+    prune_history(&children, schedule, steps);
+    let (date_ms, last_launch_ms) = (view.now.wall_ms, service.last_launch_ms);
+    if last_launch_ms > date_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
+        steps.change(PlanStep::SetBackLaunches { parent: service.id, last_launch_ms, date_ms });
         return;
     }
-    let due = calendar.last_until(date_ms).filter(|at_ms| *at_ms > last_launch_ms);
+    let due = calendar.last_at_or_before(date_ms).filter(|at_ms| *at_ms > last_launch_ms);
     if let Some(at_ms) = due {
-        launch(view, schedule, &children, at_ms, steps);
+        launch_or_skip(view, schedule, &children, at_ms, steps);
     }
     if let Some(at_ms) = calendar.next_after(date_ms.max(last_launch_ms)) {
         steps.wake_at(view.now_ms.saturating_add(at_ms - date_ms));
     }
 }
 
-fn launch(
+fn launch_or_skip(
     view: &StageView<'_>,
-    schedule: &Schedule,
+    schedule: &JobSchedule,
     children: &[&Service],
     at_ms: u64,
-    steps: &mut Steps,
+    steps: &mut StageSteps,
 ) {
-    if !steps.take_room() {
+    if !steps.take_quota() {
         return;
     }
     let parent = view.service.id;
     let mut skip = |message: String| {
-        steps.change(Change::SkipLaunch {
+        steps.change(PlanStep::SkipLaunch {
             parent,
             scheduled_at_ms: at_ms,
             message: message.into(),
         });
     };
-    let late_ms = view.now.date_ms.saturating_sub(at_ms);
-    if let Some(deadline_ms) = schedule.starting_deadline_ms.filter(|most| late_ms > *most) {
+    let late_ms = view.now.wall_ms.saturating_sub(at_ms);
+    if let Some(deadline_ms) = schedule.starting_deadline_ms.filter(|limit_ms| late_ms > *limit_ms)
+    {
         return skip(format!(
             "skipped a launch: it was {} s late, more than the starting deadline of {} s",
             late_ms / 1000,
@@ -86,41 +87,42 @@ fn launch(
     let unfinished: Vec<&&Service> =
         children.iter().filter(|child| child.run.finished_at_ms == 0).collect();
     match (schedule.overlap, unfinished.first()) {
-        (Overlap::Forbid, Some(child)) => {
+        (OverlapPolicy::Forbid, Some(child)) => {
             return skip(format!("skipped a launch: {} has not finished", child.spec.name));
         }
-        (Overlap::Replace, _) => {
+        (OverlapPolicy::Replace, _) => {
             for child in unfinished {
-                steps.change(remove(child));
+                steps.change(remove_job(child));
             }
         }
-        (Overlap::Forbid, None) | (Overlap::Allow, _) => {}
+        (OverlapPolicy::Forbid, None) | (OverlapPolicy::Allow, _) => {}
     }
     steps.launch(at_ms);
 }
 
-/// Removes finished launches beyond those kept; the newest come first.
-fn forget(children: &[&Service], schedule: &Schedule, steps: &mut Steps) {
-    let mut kept = [schedule.keep_succeeded, schedule.keep_failed];
+/// Removes the finished launches that exceed the history limits. `children` is sorted from newest to oldest.
+fn prune_history(children: &[&Service], schedule: &JobSchedule, steps: &mut StageSteps) {
+    let mut remaining = [schedule.keep_succeeded, schedule.keep_failed];
     for child in children {
         let kind = match child.run.outcome {
             JobOutcome::Unfinished => continue,
             JobOutcome::Succeeded => 0,
             JobOutcome::Failed | JobOutcome::TimedOut => 1,
         };
-        if kept[kind] > 0 {
-            kept[kind] -= 1;
+        if remaining[kind] > 0 {
+            remaining[kind] -= 1;
             continue;
         }
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
-        steps.change(remove(child));
+        steps.change(remove_job(child));
     }
 }
 
-/// Removes a job as it was seen: one that began anew meanwhile stays.
-pub(crate) fn remove(job: &Service) -> Change {
+/// Returns the change that removes this run of a job. The change has no effect if the job was restarted in the
+/// meantime.
+pub(crate) fn remove_job(job: &Service) -> PlanStep {
     let JobRun { started_at_ms, finished_at_ms, .. } = job.run;
-    Change::RemoveJob { service: job.id, started_at_ms, finished_at_ms }
+    PlanStep::RemoveJob { service: job.id, started_at_ms, finished_at_ms }
 }

@@ -1,6 +1,6 @@
-//! What protects the data of volumes: conversions, second copies, takeovers, backups and restores.
+//! Plans the protection of volume data: conversions, second copies, takeovers, backups and restores.
 //!
-//! The leader asks once a second. Each change is a command of its own, which `apply` checks again.
+//! The leader runs this planner once a second. Each change is a separate command, which `apply` checks again.
 
 pub mod backup_sets;
 pub mod backups;
@@ -17,59 +17,66 @@ use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
 
-use crate::now::Now;
-use crate::storm::Storms;
-pub(crate) use copies::drain_waits;
-pub use copies::why_none as why_no_second_copy;
-use group::{Group, Groups};
-pub use restores::node_for as node_for_restore;
-pub use rollback::{failed_rollback_remedy, snapshots_to_go_back, volumes_without_snapshots};
-pub use takeovers::{called_off as called_off_takeovers, parts_to_take_over, uncopied_companions};
+use crate::now::PlanTime;
+use crate::storm::StormGuard;
+pub(crate) use copies::drain_blockers;
+pub use copies::why_no_second_copy;
+use group::{PartGroup, PartGroups};
+pub use restores::node_for_restore;
+pub use rollback::{failed_rollback_remedy, select_rollback_snapshots, volumes_without_snapshots};
+pub use takeovers::{called_off_takeovers, parts_to_take_over, unreplicated_companions};
 
-/// In one plan; the next one has the rest.
-const CHANGES_MAX: usize = 64;
-/// Searches among all nodes that find nothing, in one plan: they come again each second.
-const SEARCHES_MAX: usize = 8;
-/// After a conversion that failed.
-const CONVERT_AGAIN_MS: u64 = 60_000;
+/// Maximum number of changes in one plan. The next plan contains the rest.
+const MAX_CHANGES: usize = 64;
+/// Maximum number of unsuccessful searches over all nodes in one plan. They are limited because they repeat every
+/// second.
+const MAX_FAILED_SEARCHES: usize = 8;
+/// Delay before a failed conversion is retried.
+const CONVERT_RETRY_DELAY_MS: u64 = 60_000;
 
-/// A plan in the making.
-struct Plan<'a> {
-    /// With the changes so far, so that two parts are not promised the same room.
+/// A plan under construction.
+struct DataPlan<'a> {
+    /// The state with the changes so far applied, so that two parts are not assigned the same free space.
     state: State,
-    now: Now,
-    mint: &'a mut dyn FnMut() -> u64,
+    now: PlanTime,
+    new_ticket: &'a mut dyn FnMut() -> u64,
     changes: Vec<DataChange>,
-    /// Nodes with work on a repository.
-    busy: BTreeSet<NodeId>,
+    /// Nodes that are running an operation on a backup repository.
+    busy_nodes: BTreeSet<NodeId>,
     searches_left: usize,
 }
 
-/// The changes that are due. `mint` makes tickets.
-pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataChange> {
+/// Returns the changes that are due. `new_ticket` generates the random ids of operations.
+pub fn plan(state: &State, now: PlanTime, new_ticket: &mut dyn FnMut() -> u64) -> Vec<DataChange> {
     if !state.has_had_protection() {
         return Vec::new();
     }
-    let (busy, searches_left) = (backups::busy_nodes(state).collect(), SEARCHES_MAX);
-    let mut plan =
-        Plan { state: state.clone(), now, mint, changes: Vec::new(), busy, searches_left };
-    let groups = Groups::of(state);
-    // Services wait for these, so they come first.
-    let storms = std::cell::LazyCell::new(|| Storms::of(state, now.ms));
+    let (busy_nodes, searches_left) = (backups::busy_nodes(state).collect(), MAX_FAILED_SEARCHES);
+    let mut plan = DataPlan {
+        state: state.clone(),
+        now,
+        new_ticket,
+        changes: Vec::new(),
+        busy_nodes,
+        searches_left,
+    };
+    let groups = PartGroups::from_state(state);
+    // Takeovers come first, because services wait for them.
+    let storms = std::cell::LazyCell::new(|| StormGuard::new(state, now.ms));
     for group in groups.all() {
         takeovers::plan(&mut plan, group, &storms);
     }
-    // Each plan begins elsewhere, so that the same groups do not use up its searches.
-    let first = (now.ms / 1000) as usize * SEARCHES_MAX % groups.all().len().max(1);
+    // Each plan starts at a different group, so that the same groups do not always use up the searches.
+    let first = (now.ms / 1000) as usize * MAX_FAILED_SEARCHES % groups.all().len().max(1);
     let (before, after) = groups.all().split_at(first);
     for group in after.iter().chain(before) {
         if plan.is_full() {
             break;
         }
-        for at in &group.parts {
-            restores::plan(&mut plan, group, at);
-            convert(&mut plan, at);
-            backups::plan(&mut plan, group, at);
+        for part_ref in &group.parts {
+            restores::plan(&mut plan, group, part_ref);
+            plan_conversion(&mut plan, part_ref);
+            backups::plan(&mut plan, group, part_ref);
         }
         copies::plan(&mut plan, group);
     }
@@ -77,15 +84,15 @@ pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataC
 }
 
 /// Returns the state after the second copies of these groups have been planned, without the bounds of a single plan.
-pub(crate) fn with_copies_planned(state: &State, groups: &[&Group], now: Now) -> State {
+pub(crate) fn with_copies_planned(state: &State, groups: &[&PartGroup], now: PlanTime) -> State {
     // The state is only used for a forecast, so no worker sees these tickets.
-    let mut mint = || 1;
-    let mut plan = Plan {
+    let mut new_ticket = || 1;
+    let mut plan = DataPlan {
         state: state.clone(),
         now,
-        mint: &mut mint,
+        new_ticket: &mut new_ticket,
         changes: Vec::new(),
-        busy: BTreeSet::new(),
+        busy_nodes: BTreeSet::new(),
         searches_left: usize::MAX,
     };
     for group in groups {
@@ -95,8 +102,8 @@ pub(crate) fn with_copies_planned(state: &State, groups: &[&Group], now: Now) ->
     plan.state
 }
 
-impl Plan<'_> {
-    /// Takes a change that `apply` would take.
+impl DataPlan<'_> {
+    /// Adds a change, unless the plan is full or `apply` would refuse it.
     fn add(&mut self, change: DataChange) {
         if self.is_full() {
             return;
@@ -108,53 +115,54 @@ impl Plan<'_> {
     }
 
     fn is_full(&self) -> bool {
-        self.changes.len() == CHANGES_MAX
+        self.changes.len() == MAX_CHANGES
     }
 
-    /// Looks among all nodes, unless this plan has done enough of that in vain.
+    /// Runs a search over all nodes, unless this plan has reached its limit of unsuccessful searches.
     fn search(&mut self, search: impl FnOnce() -> Option<NodeId>) -> Option<NodeId> {
         let found = (self.searches_left > 0).then(search)?;
         self.searches_left -= usize::from(found.is_none());
         found
     }
 
-    fn change(&mut self, at: &PartAt, change: PartChange) {
-        self.add(DataChange::Part { at: at.clone(), change });
+    fn change(&mut self, part_ref: &PartAt, change: PartChange) {
+        self.add(DataChange::Part { at: part_ref.clone(), change });
     }
 
-    fn has_lasted(&self, begun_ms: u64, span_ms: u64) -> bool {
-        self.now.until(begun_ms, span_ms).is_none()
+    fn has_elapsed(&self, start_ms: u64, duration_ms: u64) -> bool {
+        self.now.pending_deadline(start_ms, duration_ms).is_none()
     }
 }
 
-pub(crate) fn find<'a>(state: &'a State, at: &PartAt) -> Option<(&'a Volume, &'a Part)> {
-    let volume = state.volume(&at.volume)?;
-    Some((volume, volume.parts.get(&at.part).filter(|part| part.epoch == at.epoch)?))
+pub(crate) fn find_part<'a>(state: &'a State, part_ref: &PartAt) -> Option<(&'a Volume, &'a Part)> {
+    let volume = state.volume(&part_ref.volume)?;
+    Some((volume, volume.parts.get(&part_ref.part).filter(|part| part.epoch == part_ref.epoch)?))
 }
 
-/// The node, if its worker is there and knows this work.
-pub fn able_node(state: &State, id: NodeId) -> Option<&Node> {
-    state.node(id).filter(|node| is_able(node))
+/// Returns the node if it is ready and its worker supports data protection.
+pub fn capable_node(state: &State, id: NodeId) -> Option<&Node> {
+    state.node(id).filter(|node| is_capable(node))
 }
 
-fn is_able(node: &Node) -> bool {
+fn is_capable(node: &Node) -> bool {
     node.state == NodeState::Ready && node.supports(ClusterVersion::V0_3)
 }
 
 /// Whether the node can create a btrfs image now.
 fn supports_btrfs(node: &Node) -> bool {
-    is_able(node) && !node.description.worker.lacks_btrfs
+    is_capable(node) && !node.description.worker.lacks_btrfs
 }
 
-fn convert(plan: &mut Plan<'_>, at: &PartAt) {
-    let Some((volume, part)) = find(&plan.state, at) else { return };
-    let has_rested = part.trouble.iter().all(|it| plan.has_lasted(it.at_ms, CONVERT_AGAIN_MS));
-    let is_free = part.is_settled() && part.backups.run.is_none() && has_rested;
-    if volume.is_to_convert(part)
-        && is_free
+fn plan_conversion(plan: &mut DataPlan<'_>, part_ref: &PartAt) {
+    let Some((volume, part)) = find_part(&plan.state, part_ref) else { return };
+    let is_backoff_over =
+        part.trouble.iter().all(|error| plan.has_elapsed(error.at_ms, CONVERT_RETRY_DELAY_MS));
+    let is_idle = part.is_settled() && part.backups.run.is_none() && is_backoff_over;
+    if volume.needs_conversion(part)
+        && is_idle
         && plan.state.node(part.home).is_some_and(supports_btrfs)
     {
-        let ticket = (plan.mint)();
-        plan.change(at, PartChange::Convert { ticket });
+        let ticket = (plan.new_ticket)();
+        plan.change(part_ref, PartChange::Convert { ticket });
     }
 }

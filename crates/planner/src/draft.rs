@@ -1,51 +1,51 @@
-//! What a pass decided so far, and its own copy of the state, on which it decides.
+//! The changes that a pass has decided so far, and the speculative copy of the state on which it plans.
 //!
-//! To write a decision costs several times as much as to find it: `apply` checks it again and keeps all
-//! its tables. So decisions may stay unwritten until somebody has to see them in the state. For most
-//! placements that is nobody, because the pass ends.
+//! Applying a change costs several times as much as deciding it, because `apply` validates it again and maintains all
+//! indexes. So changes are applied lazily, when a later step needs to see them in the state. Most placements are never
+//! applied, because the pass ends first.
 
 use cluster_model::command::WRITTEN_BY_THIS_PLAN;
-use cluster_model::{Change, Command, Reply, State};
+use cluster_model::{ApplyReply, Command, PlanStep, State};
 
 use crate::checks;
 
-pub(crate) struct Draft {
+pub(crate) struct PlanDraft {
     now_ms: u64,
-    changes: Vec<Change>,
-    state: Written,
-    /// With all changes, if somebody asked; see [`Draft::preview`].
-    preview: Option<Written>,
+    changes: Vec<PlanStep>,
+    state: SpeculativeState,
+    /// The state with all changes applied, created on demand by [`PlanDraft::preview`].
+    preview: Option<SpeculativeState>,
 }
 
-/// The state with the first changes.
+/// A state to which a prefix of the changes has been applied.
 #[derive(Clone)]
-struct Written {
+struct SpeculativeState {
     state: State,
-    changes: usize,
+    applied: usize,
     refused: u32,
 }
 
-impl Written {
-    fn write(&mut self, changes: &mut Vec<Change>, now_ms: u64) {
-        if changes.len() == self.changes {
+impl SpeculativeState {
+    fn apply_pending(&mut self, changes: &mut Vec<PlanStep>, now_ms: u64) {
+        if changes.len() == self.applied {
             return;
         }
-        let more = changes.split_off(self.changes);
-        let command = Command::Plan { at_ms: now_ms, changes: more };
+        let pending = changes.split_off(self.applied);
+        let command = Command::Plan { at_ms: now_ms, changes: pending };
         let outcome = cluster_model::apply(&mut self.state, WRITTEN_BY_THIS_PLAN, &command);
-        if let Ok(Reply::Counted { refused, .. }) = outcome.reply {
+        if let Ok(ApplyReply::Counted { refused, .. }) = outcome.reply {
             self.refused += refused;
         }
-        if let Command::Plan { changes: mut more, .. } = command {
-            changes.append(&mut more);
+        if let Command::Plan { changes: mut pending, .. } = command {
+            changes.append(&mut pending);
         }
-        self.changes = changes.len();
+        self.applied = changes.len();
     }
 }
 
-impl Draft {
+impl PlanDraft {
     pub fn new(view: &State, now_ms: u64) -> Self {
-        let state = Written { state: view.clone(), changes: 0, refused: 0 };
+        let state = SpeculativeState { state: view.clone(), applied: 0, refused: 0 };
         Self { now_ms, changes: Vec::new(), state, preview: None }
     }
 
@@ -53,36 +53,37 @@ impl Draft {
         self.now_ms
     }
 
-    pub fn changes(&self) -> &[Change] {
+    pub fn changes(&self) -> &[PlanStep] {
         &self.changes
     }
 
-    /// Without what was decided since the last [`Draft::write`].
+    /// Returns the state without the changes that were added since the last [`PlanDraft::apply_pending`].
     pub fn state(&self) -> &State {
         &self.state.state
     }
 
-    pub fn decide(&mut self, change: Change) {
+    pub fn push(&mut self, change: PlanStep) {
         self.changes.push(change);
     }
 
-    /// Writes to the state what is not in it yet.
-    pub fn write(&mut self) {
-        self.state.write(&mut self.changes, self.now_ms);
+    /// Applies the changes that are not in the state yet.
+    pub fn apply_pending(&mut self) {
+        self.state.apply_pending(&mut self.changes, self.now_ms);
     }
 
-    /// As the state will be once all is written, which it is not by this: for checks.
+    /// Returns the state as it will be with all changes applied, without modifying the draft's own state. Debug checks
+    /// use this.
     pub fn preview(&mut self) -> State {
         let preview = self.preview.get_or_insert_with(|| self.state.clone());
-        preview.write(&mut self.changes, self.now_ms);
+        preview.apply_pending(&mut self.changes, self.now_ms);
         preview.state.clone()
     }
 
-    /// The changes, and how many of those that were written contradict the state: all of them where
-    /// mistakes are looked for, else without the last.
-    pub fn finish(mut self) -> (Vec<Change>, u32) {
-        if checks::are_on() {
-            self.write();
+    /// Returns the changes, and the number of applied changes that `apply` refused. With debug checks enabled, all
+    /// changes are applied first; otherwise the pending ones are not counted.
+    pub fn finish(mut self) -> (Vec<PlanStep>, u32) {
+        if checks::are_enabled() {
+            self.apply_pending();
         }
         (self.changes, self.state.refused)
     }

@@ -1,157 +1,161 @@
-//! Drain: tasks leave nodes that are drained or that no longer meet their constraints.
+//! Drain: moves tasks off nodes that are drained or that no longer meet their constraints.
 //!
-//! What is healthy goes on until another task can take over, which starts beside it on another node:
-//! once that one serves, or is prepared where two must not run at once. How many slots move at the
-//! same time follows from the service's budget of slots without a healthy task (`pace`). What is not
-//! healthy moves at once, and so does everything left when the drain's deadline has passed or it is
-//! forced. Running tasks of jobs are left to finish until then.
+//! A healthy task keeps running while its replacement starts on another node. It is stopped once the replacement is
+//! serving or, if the two must not run at once, prepared. The service's disruption budget determines how many slots
+//! move at the same time (`limiter`). An unhealthy task moves at once, and so do all remaining tasks when the drain is
+//! forced or its deadline has passed. Until then, running tasks of jobs are left to finish.
 //!
-//! A drain takes no service away: what no other node can take stays, and the drain says why, unless
-//! enough others run on nodes that stay. Tasks that may not be where they are, by their constraints,
-//! leave all the same.
+//! A drain does not take a service down: a task that no other node can accept stays, and the drain reports why, unless
+//! enough other replicas run on nodes that are not drained. A task that violates its constraints leaves in any case.
 //!
-//! Tasks with a target are not ours: they have nowhere else to go.
+//! Tasks that are pinned to a target node are not handled here, because they cannot move.
 
-mod pace;
+mod limiter;
 
-use cluster_model::spec::{Disconnect, MountKind, Order};
-use cluster_model::task::Moved;
-use cluster_model::{Availability, Desired, NewTask, Node, Reason, Service, State, Task};
+use cluster_model::spec::{DisconnectPolicy, MountKind, UpdateOrder};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{
+    DesiredState, NewTask, Node, NodeAvailability, Service, State, Task, TaskReason,
+};
 
 use crate::budget::is_healthy;
-use crate::slots::{Slot, StageView, Steps, is_unplaced};
+use crate::slots::{Slot, StageSteps, StageView, is_unplaced};
 use crate::{rollout, schedule, volumes};
 
-use pace::Pace;
-pub(crate) use pace::hope;
+use limiter::DrainLimiter;
+pub(crate) use limiter::startup_deadline_ms;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    for leaving in survey(view) {
-        let acts = matches!(leaving.verdict, DrainVerdict::Now | DrainVerdict::Begins);
-        if acts && !steps.take_room() {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    for draining in assess_tasks(view) {
+        let needs_action =
+            matches!(draining.verdict, DrainVerdict::StopNow | DrainVerdict::StartReplacement);
+        if needs_action && !steps.take_quota() {
             return;
         }
-        match leaving.verdict {
-            DrainVerdict::Now => go(view, &leaving, steps),
-            DrainVerdict::Begins => begin(view, &leaving, steps),
-            DrainVerdict::Spent { until_ms }
-            | DrainVerdict::Updates { until_ms }
-            | DrainVerdict::Copies { until_ms }
-            | DrainVerdict::Finishes { until_ms } => {
+        match draining.verdict {
+            DrainVerdict::StopNow => stop_and_replace(view, &draining, steps),
+            DrainVerdict::StartReplacement => start_replacement(view, &draining, steps),
+            DrainVerdict::AttemptsExhausted { until_ms }
+            | DrainVerdict::AwaitUpdate { until_ms }
+            | DrainVerdict::AwaitDataCopy { until_ms }
+            | DrainVerdict::AwaitJob { until_ms } => {
                 until_ms.into_iter().for_each(|at_ms| steps.wake_at(at_ms));
             }
-            DrainVerdict::Follows { until_ms, .. }
-            | DrainVerdict::Queues { until_ms, .. }
-            | DrainVerdict::Waits { until_ms, .. } => {
-                // Those that are waited for lose hope when others take the last node they could go to.
-                steps.mind_others();
+            DrainVerdict::AwaitReplacement { until_ms, .. }
+            | DrainVerdict::Queued { until_ms, .. }
+            | DrainVerdict::AwaitBudget { until_ms, .. } => {
+                // An awaited replacement becomes unschedulable if another service takes the last node that fits it.
+                steps.depend_on_others();
                 until_ms.into_iter().for_each(|at_ms| steps.wake_at(at_ms));
             }
         }
     }
 }
 
-/// The task stops; its slot gets a successor unless another task fills it already.
-fn go(view: &StageView<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
-    let task = leaving.task;
-    let reason = Reason::Reschedule(leaving.why);
-    steps.set(task, Desired::Shutdown, reason.clone());
+/// Stops the task, and creates a successor unless another task already fills the slot.
+fn stop_and_replace(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &mut StageSteps) {
+    let task = draining.task;
+    let reason = TaskReason::Reschedule(draining.cause);
+    steps.set_desired(task, DesiredState::Shutdown, reason.clone());
     let mut others = view.state.tasks_of_slot(task.service, task.slot);
     if others.any(|other| other.id != task.id && other.fills_slot()) {
         return;
     }
     let new = NewTask {
-        desired: Desired::Ready,
+        desired: DesiredState::Ready,
         not_before_ms: task.extras.not_before_ms,
         restarts: task.restarts,
         ..NewTask::new(task.slot, reason)
     };
-    steps.create(task.revision, new);
+    steps.create_task(task.revision, new);
 }
 
-/// The task goes on while its successor starts beside it.
-fn begin(view: &StageView<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
-    let task = leaving.task;
-    let waits = !overlaps(view.state, view.service) || leaving.slot.any_alive(Some(task.id));
+/// Starts a replacement while the task keeps running.
+fn start_replacement(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &mut StageSteps) {
+    let task = draining.task;
+    let must_wait =
+        !may_overlap(view.state, view.service) || draining.slot.any_alive(Some(task.id));
     let new = NewTask {
-        desired: if waits { Desired::Ready } else { Desired::Running },
+        desired: if must_wait { DesiredState::Ready } else { DesiredState::Running },
         restarts: task.restarts,
         beside: Some(task.id),
-        ..NewTask::new(task.slot, Reason::Reschedule(leaving.why))
+        ..NewTask::new(task.slot, TaskReason::Reschedule(draining.cause))
     };
-    steps.create(task.revision, new);
+    steps.create_task(task.revision, new);
 }
 
-/// A task and its successor may run at the same time. Who wants never two copies when a node falls
-/// silent wants none here either, and nor does what writes the same files on each node, unless the
-/// service's updates make some on purpose.
-pub(crate) fn overlaps(state: &State, service: &Service) -> bool {
+/// Returns whether a task and its replacement may run at the same time. They may not if the service's disconnect policy
+/// forbids duplicates, or if the tasks could write the same files from different nodes, unless the service's updates
+/// run duplicates on purpose (start-first).
+pub(crate) fn may_overlap(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
-    let bears_two = spec.disconnect == Disconnect::Replace && !writes_outside(state, service)
-        || spec.update.order == Order::StartFirst;
-    bears_two && !spec.mode.is_job() && !state.writes_alone(service)
+    let allows_duplicates = spec.disconnect == DisconnectPolicy::Replace
+        && !writes_shared_storage(state, service)
+        || spec.update.order == UpdateOrder::StartFirst;
+    allows_duplicates && !spec.mode.is_job() && !state.needs_single_writer(service)
 }
 
-/// Both would write what may be the same on all nodes: a volume of a server, or a folder of the machine,
-/// where a server's may be mounted. Replicas that share it can do that, a single one may not.
-fn writes_outside(state: &State, service: &Service) -> bool {
+/// Returns whether both tasks would write storage that may be shared between nodes: a network volume, or a host
+/// directory on which a network file system may be mounted. Replicas that already share the storage can handle that; a
+/// single replica may not.
+fn writes_shared_storage(state: &State, service: &Service) -> bool {
     let is_single = service.replicas() == 1;
     let spec = service.task_spec(service.revision);
     let mounts = spec.into_iter().flat_map(|spec| &spec.container.mounts);
     mounts.filter(|mount| !mount.read_only).any(|mount| match &mount.kind {
-        // With a placeholder each slot may have a folder of its own.
+        // With a placeholder, each slot may have its own directory.
         MountKind::Bind { source } => is_single || source.contains("{{"),
         MountKind::Volume { name } => {
-            is_single && state.volume(name).is_some_and(|volume| volume.spec.is_mounted())
+            is_single && state.volume(name).is_some_and(|volume| volume.spec.is_external())
         }
         MountKind::Tmpfs { .. } => false,
     })
 }
 
 /// A task that must leave its node.
-pub(crate) struct Leaving<'a> {
+pub(crate) struct DrainingTask<'a> {
     pub task: &'a Task,
     slot: Slot<'a>,
-    why: Moved,
+    cause: RescheduleCause,
     pub verdict: DrainVerdict<'a>,
 }
 
-/// Whether it goes.
+/// The next action for a task that must leave its node.
 #[derive(Clone, Copy)]
 pub(crate) enum DrainVerdict<'a> {
-    Now,
-    /// Its successor is to start beside it.
-    Begins,
-    /// It goes once this one can take over.
-    Follows {
+    StopNow,
+    /// The replacement should be started while the task keeps running.
+    StartReplacement,
+    /// The task stops once `successor` can take over.
+    AwaitReplacement {
         successor: &'a Task,
         until_ms: Option<u64>,
     },
-    /// Successors failed, and the restart policy allows no other.
-    Spent {
+    /// Earlier replacements failed, and the restart policy allows no further attempt.
+    AttemptsExhausted {
         until_ms: Option<u64>,
     },
-    /// It did not start elsewhere as it is: the update under way replaces it.
-    Updates {
+    /// The task's revision failed to start on another node, so the update in progress replaces the task.
+    AwaitUpdate {
         until_ms: Option<u64>,
     },
-    /// Its data goes first.
-    Copies {
+    /// The task's data must be copied first.
+    AwaitDataCopy {
         until_ms: Option<u64>,
     },
-    /// A job's task: it is left to finish.
-    Finishes {
+    /// The task belongs to a job and is left to finish.
+    AwaitJob {
         until_ms: Option<u64>,
     },
-    /// So many slots move at once, the given one among them.
-    Queues {
+    /// The maximum of `allowed` slots are already moving, and `slot` is one of them.
+    Queued {
         allowed: u32,
         slot: Option<u32>,
         until_ms: Option<u64>,
     },
-    /// The service cannot spare more: so many of so many slots are without a healthy task, the
-    /// given one among them.
-    Waits {
+    /// The disruption budget is used up: `unhealthy` slots have no healthy task, `allowed` is the limit, and `slot` is
+    /// one of the unhealthy slots.
+    AwaitBudget {
         unhealthy: u32,
         allowed: u32,
         slot: Option<u32>,
@@ -159,28 +163,29 @@ pub(crate) enum DrainVerdict<'a> {
     },
 }
 
-/// The tasks of a service that must leave their nodes: first those that go whatever the others do.
-pub(crate) fn survey<'a>(view: &StageView<'a>) -> Vec<Leaving<'a>> {
+/// Returns the tasks of a service that must leave their nodes, each with its verdict. Unhealthy tasks come first,
+/// because they leave regardless of the budget.
+pub(crate) fn assess_tasks<'a>(view: &StageView<'a>) -> Vec<DrainingTask<'a>> {
     let state = view.state;
-    let mut leaving: Vec<(Slot<'a>, &'a Task, &'a Node, Moved)> = view
+    let mut draining: Vec<(Slot<'a>, &'a Task, &'a Node, RescheduleCause)> = view
         .slots
         .iter()
         .filter_map(|slot| {
-            let task = slot.holder().filter(|task| task.extras.target.is_none())?;
+            let task = slot.active_task().filter(|task| task.extras.target.is_none())?;
             let node = state.node(task.node?)?;
-            Some((slot, task, node, must_move(state, view.service, task)?))
+            Some((slot, task, node, move_reason(state, view.service, task)?))
         })
         .collect();
-    if leaving.is_empty() {
+    if draining.is_empty() {
         return Vec::new();
     }
-    leaving.sort_by_key(|(_, task, ..)| is_healthy(state, task));
-    let mut pace = Pace::of(view);
-    let judged = |(slot, task, node, why): (Slot<'a>, &'a Task, &'a Node, Moved)| {
-        let verdict = verdict(view, &slot, task, node, why, &mut pace);
-        Leaving { task, slot, why, verdict }
+    draining.sort_by_key(|(_, task, ..)| is_healthy(state, task));
+    let mut limiter = DrainLimiter::new(view);
+    let assess = |(slot, task, node, cause): (Slot<'a>, &'a Task, &'a Node, RescheduleCause)| {
+        let verdict = verdict(view, &slot, task, node, cause, &mut limiter);
+        DrainingTask { task, slot, cause, verdict }
     };
-    leaving.into_iter().map(judged).collect()
+    draining.into_iter().map(assess).collect()
 }
 
 fn verdict<'a>(
@@ -188,81 +193,97 @@ fn verdict<'a>(
     slot: &Slot<'a>,
     task: &'a Task,
     node: &Node,
-    why: Moved,
-    pace: &mut Pace,
+    cause: RescheduleCause,
+    limiter: &mut DrainLimiter,
 ) -> DrainVerdict<'a> {
     let (state, service, now_ms) = (view.state, view.service, view.now_ms);
-    let (is_job, drained) = (service.spec.mode.is_job(), why == Moved::NodeDrained);
+    let (is_job, drained) = (service.spec.mode.is_job(), cause == RescheduleCause::NodeDrained);
     let policy = node.spec.drain;
     let until_ms = policy.deadline_at_ms.filter(|_| drained);
     if drained && policy.force || until_ms.is_some_and(|at| at <= now_ms) {
-        return DrainVerdict::Now;
+        return DrainVerdict::StopNow;
     }
-    if volumes::is_copied_for(state, service, task).is_some()
-        || volumes::is_tried_again(state, service, task, now_ms).is_some()
+    if volumes::running_transfer(state, service, task).is_some()
+        || volumes::retried_move_error(state, service, task, now_ms).is_some()
     {
-        return DrainVerdict::Copies { until_ms };
+        return DrainVerdict::AwaitDataCopy { until_ms };
     }
     if is_job && drained && task.is_up() {
-        return DrainVerdict::Finishes { until_ms };
+        return DrainVerdict::AwaitJob { until_ms };
     }
     if !is_healthy(state, task) {
-        return DrainVerdict::Now;
+        return DrainVerdict::StopNow;
     }
-    // Nobody can have its data before it has ended, and all who share it have.
-    if let Some(part) = volumes::closed(state, service, task) {
-        return pace.stop_with(part, until_ms);
+    // The data cannot move until this task and all other tasks that share it have stopped.
+    if let Some(part) = volumes::closed_part(state, service, task) {
+        return limiter.try_stop_for_part(part, until_ms);
     }
     if is_job {
-        return pace.stop(until_ms);
+        return limiter.try_stop(until_ms);
     }
-    // Where it may not be it does not stay for want of another place.
-    let stays = |pace: &mut Pace, verdict| if drained { verdict } else { pace.stop(until_ms) };
-    match slot.newcomer() {
-        Some(new) if view.serves(new) => DrainVerdict::Now,
-        Some(new) if view.is_prepared(new) && !rollout::runs_with(view, new.revision, task) => {
-            pace.stop(until_ms)
+    // A task that violates its constraints does not stay just because no other node accepts it.
+    let stay_if_drained = |limiter: &mut DrainLimiter, verdict| {
+        if drained { verdict } else { limiter.try_stop(until_ms) }
+    };
+    match slot.replacement() {
+        Some(new) if view.is_serving(new) => DrainVerdict::StopNow,
+        Some(new) if view.is_prepared(new) && !rollout::may_run_with(view, new.revision, task) => {
+            limiter.try_stop(until_ms)
         }
-        Some(new) => match hope(slot, new, now_ms).filter(|_| !is_unplaced(new)) {
+        Some(new) => match startup_deadline_ms(slot, new, now_ms).filter(|_| !is_unplaced(new)) {
             Some(at_ms) if !drained => {
-                DrainVerdict::Follows { successor: new, until_ms: Some(at_ms) }
+                DrainVerdict::AwaitReplacement { successor: new, until_ms: Some(at_ms) }
             }
-            _ if is_unplaced(new) && pace.spares() && schedule::is_hopeless(state, new) => {
-                DrainVerdict::Now
+            _ if is_unplaced(new)
+                && limiter.can_drop_unplaceable()
+                && schedule::is_unschedulable(state, new) =>
+            {
+                DrainVerdict::StopNow
             }
-            _ => stays(pace, DrainVerdict::Follows { successor: new, until_ms }),
+            _ => stay_if_drained(
+                limiter,
+                DrainVerdict::AwaitReplacement { successor: new, until_ms },
+            ),
         },
-        None if rollout::takes_leaving(view, slot, task) => DrainVerdict::Updates { until_ms },
-        None if tried(view, slot, task).any(|last| last.reason == Reason::Exhausted) => {
-            stays(pace, DrainVerdict::Spent { until_ms })
+        None if rollout::updates_draining_task(view, slot, task) => {
+            DrainVerdict::AwaitUpdate { until_ms }
         }
-        None => pace.begin(until_ms),
+        None if abandoned_replacements(view, slot, task)
+            .any(|last| last.reason == TaskReason::Exhausted) =>
+        {
+            stay_if_drained(limiter, DrainVerdict::AttemptsExhausted { until_ms })
+        }
+        None => limiter.try_start(until_ms),
     }
 }
 
-/// Successors that were started beside a task and given up, since its node changed last.
-pub(crate) fn tried<'s>(
+/// Returns the replacements of a task that were started and given up since its node last changed.
+pub(crate) fn abandoned_replacements<'s>(
     view: &StageView<'_>,
     slot: &Slot<'s>,
     task: &Task,
 ) -> impl Iterator<Item = &'s Task> + use<'s> {
     let node = task.node.and_then(|node| view.state.node(node));
-    let since = node.map_or(0, |node| node.version);
+    let node_version = node.map_or(0, |node| node.version);
     let (id, revision) = (task.id, task.revision);
     slot.tasks().filter(move |other| {
-        let followed = other.extras.beside == Some(id) && other.revision == revision;
-        followed && !other.is_wanted() && other.version > since
+        let is_replacement = other.extras.beside == Some(id) && other.revision == revision;
+        is_replacement && !other.should_run() && other.version > node_version
     })
 }
 
-/// Why the task has to leave its node, if it has to.
-pub(crate) fn must_move(state: &State, service: &Service, task: &Task) -> Option<Moved> {
+/// Returns the reason why the task must leave its node, if there is one.
+pub(crate) fn move_reason(
+    state: &State,
+    service: &Service,
+    task: &Task,
+) -> Option<RescheduleCause> {
     let node = state.node(task.node?)?;
-    if node.spec.availability == Availability::Drain {
-        return Some(Moved::NodeDrained);
+    if node.spec.availability == NodeAvailability::Drain {
+        return Some(RescheduleCause::NodeDrained);
     }
     if !service.may_stay(task.revision, node) {
-        return Some(Moved::ConstraintsNotMet);
+        return Some(RescheduleCause::ConstraintsNotMet);
     }
-    volumes::closed(state, service, task).map(|_| Moved::Volume)
+    volumes::closed_part(state, service, task).map(|_| RescheduleCause::Volume)
 }

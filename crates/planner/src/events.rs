@@ -1,77 +1,89 @@
-//! Events that no command causes: who leads, what has waited too long, storms. Each is found by comparing the state
-//! with the latest event of its topic, so a new leader repeats nothing.
+//! Events that no command causes: a new leader, tasks that have waited too long, and storms. Each is detected by
+//! comparing the state with the latest event of its topic, so a new leader does not repeat events.
 
 use std::collections::BTreeMap;
 
-use cluster_model::event::{Event, Happened, History, Kind, Topic};
-use cluster_model::{Desired, NodeId, ServiceId, State, Task};
+use cluster_model::event::{Event, EventDetail, EventHistory, EventKind, EventTopic};
+use cluster_model::{DesiredState, NodeId, ServiceId, State, Task};
 
 use crate::{restart, storm};
 
-/// Shorter waits are part of ordinary updates.
-const WAIT_MS: u64 = 5_000;
-/// The rest follows with the next look.
-const AT_ONCE: usize = 500;
+/// Minimum wait that causes an event. Shorter waits are part of ordinary updates.
+const MIN_REPORTED_WAIT_MS: u64 = 5_000;
+/// Maximum number of waiting events in one call. The next call returns the rest.
+const MAX_WAIT_EVENTS: usize = 500;
 
-/// What the manager that leads in `term` should record.
+/// Returns the events that the leader of `term` should record.
 pub fn unrecorded(state: &State, leader: NodeId, term: u64, now_ms: u64) -> Vec<Event> {
     let Some(history) = state.events() else { return Vec::new() };
     let mut events = Vec::new();
     let manager = state.cluster().and_then(|cluster| cluster.managers.get(&leader));
     if let Some(manager) = manager.filter(|_| history.leader_term() != term) {
-        events.push(Event::new(now_ms, Kind::Manager, &manager.name, Happened::Leads { term }));
+        events.push(Event::new(
+            now_ms,
+            EventKind::Manager,
+            &manager.name,
+            EventDetail::Leads { term },
+        ));
     }
-    let told = history.latest(&Topic::Storm).map(|(_, event)| &event.happened);
-    let storm = match (storm::assess(state, now_ms), told) {
-        (None, Some(Happened::Storm { .. })) => Some(Happened::StormEnded),
-        (None, _) | (Some(_), Some(Happened::Storm { .. })) => None,
-        (Some(storm), _) => {
-            Some(Happened::Storm { down: count(storm.down), of: count(storm.total) })
-        }
+    let recorded = history.latest(&EventTopic::Storm).map(|(_, event)| &event.happened);
+    let storm = match (storm::detect(state, now_ms), recorded) {
+        (None, Some(EventDetail::Storm { .. })) => Some(EventDetail::StormEnded),
+        (None, _) | (Some(_), Some(EventDetail::Storm { .. })) => None,
+        (Some(storm), _) => Some(EventDetail::Storm {
+            down: saturating_u32(storm.down),
+            of: saturating_u32(storm.total),
+        }),
     };
-    events.extend(storm.map(|happened| Event::new(now_ms, Kind::Node, "", happened)));
-    events.extend(waits(state, history, now_ms).take(AT_ONCE));
+    events.extend(storm.map(|detail| Event::new(now_ms, EventKind::Node, "", detail)));
+    events.extend(wait_events(state, history, now_ms).take(MAX_WAIT_EVENTS));
     events
 }
 
-fn waits(state: &State, history: &History, now_ms: u64) -> impl Iterator<Item = Event> {
-    // By service: how many tasks have no node, and the one that has waited longest.
+fn wait_events(state: &State, history: &EventHistory, now_ms: u64) -> impl Iterator<Item = Event> {
+    // For each service: the number of tasks without a node, and the task that has waited longest.
     let mut unplaced: BTreeMap<ServiceId, (u32, &Task)> = BTreeMap::new();
-    for task in state.unassigned_tasks().filter(|task| task.is_wanted()) {
-        // A successor whose turn has not come waits for nothing but that.
-        let is_due = task.desired == Desired::Running || task.status.details.message.is_some();
-        // Nor is the pause between attempts a wait: the failure is the event.
+    for task in state.unassigned_tasks().filter(|task| task.should_run()) {
+        // A successor that is not due to run yet is not waiting for a node.
+        let is_due = task.desired == DesiredState::Running || task.status.details.message.is_some();
+        // The back-off between attempts is no wait either: the failure has its own event.
         if is_due && restart::delay::waits_until(state, task, now_ms).is_none() {
             let (tasks, first) = unplaced.entry(task.service).or_insert((0, task));
             *tasks += 1;
-            *first = std::cmp::min_by_key(*first, task, |task| due_ms(task));
+            *first = std::cmp::min_by_key(*first, task, |task| waiting_since_ms(task));
         }
     }
     let mut waiting: BTreeMap<String, Option<Event>> = BTreeMap::new();
     for (tasks, first) in unplaced.into_values() {
-        let why = first.status.details.message.clone().unwrap_or_else(|| "no suitable node".into());
-        let Some(event) =
-            Event::of_task(state, now_ms, Kind::Waiting, first, Happened::Waits { tasks, why })
-        else {
+        let reason =
+            first.status.details.message.clone().unwrap_or_else(|| "no suitable node".into());
+        let Some(event) = Event::for_task(
+            state,
+            now_ms,
+            EventKind::Waiting,
+            first,
+            EventDetail::Waits { tasks, why: reason },
+        ) else {
             continue;
         };
-        let is_long = now_ms.saturating_sub(due_ms(first)) >= WAIT_MS;
+        let is_long = now_ms.saturating_sub(waiting_since_ms(first)) >= MIN_REPORTED_WAIT_MS;
         let entry = waiting.entry(event.service.clone()).or_default();
         *entry = entry.take().or(is_long.then_some(event));
     }
     let mut ended = Vec::new();
-    for told in history.waiting().filter(|told| waiting.remove(&told.service).is_none()) {
-        let Event { service, stack, .. } = told.clone();
-        let event = Event::new(now_ms, Kind::Waiting, &service, Happened::WaitEnded);
+    for recorded in history.waiting().filter(|recorded| waiting.remove(&recorded.service).is_none())
+    {
+        let Event { service, stack, .. } = recorded.clone();
+        let event = Event::new(now_ms, EventKind::Waiting, &service, EventDetail::WaitEnded);
         ended.push(Event { service, stack, ..event });
     }
     ended.into_iter().chain(waiting.into_values().flatten())
 }
 
-fn due_ms(task: &Task) -> u64 {
+fn waiting_since_ms(task: &Task) -> u64 {
     task.status.at_ms.max(task.extras.not_before_ms)
 }
 
-fn count(length: usize) -> u32 {
+fn saturating_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }

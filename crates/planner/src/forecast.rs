@@ -1,10 +1,9 @@
-//! Dry run: what a command would lead to, found by the real planners on a copy of the state.
+//! Dry run: predicts the effects of a command by running the real planners on a copy of the state.
 //!
-//! Agents are simulated as obedient: what is assigned runs, what is to stop stops, jobs succeed,
-//! all at once. Time advances to whenever a planner wants to look again. What would have happened
-//! without the command as well is left out.
+//! The simulated workers act at once and never fail: assigned tasks run, stopped tasks exit, and jobs succeed. Time
+//! jumps to the next wake-up that a planner requests. Effects that would also occur without the command are omitted.
 //!
-//! What never lives here: a write to the cluster's state.
+//! This module never writes to the cluster's state.
 
 mod compare;
 mod copies;
@@ -12,49 +11,49 @@ mod simulate;
 
 use std::sync::Arc;
 
-use cluster_model::{Command, NodeId, Refusal, ServiceId, State};
+use cluster_model::{ApplyError, Command, NodeId, ServiceId, State};
 
 pub use copies::CopyMove;
-use simulate::Simulation;
+use simulate::ClusterSimulation;
 
-/// What would be different once everything has come to rest.
+/// The differences to the current state once the cluster has converged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
-    /// Slots that get a task; for jobs also those that run and end.
-    pub started: Vec<Effect>,
+    /// Slots that get a task. For jobs this includes slots that run to completion.
+    pub started: Vec<SlotEffect>,
     /// Slots that lose their task.
-    pub stopped: Vec<Effect>,
+    pub stopped: Vec<SlotEffect>,
     /// Slots whose task is replaced on the same node.
-    pub replaced: Vec<Effect>,
+    pub replaced: Vec<SlotEffect>,
     /// Slots whose task is replaced on another node.
-    pub moved: Vec<Effect>,
+    pub moved: Vec<SlotEffect>,
     /// Slots that lose their task to a service of higher priority.
-    pub preempted: Vec<Effect>,
-    /// Slots whose task finds no node, and why. Those that find none now are not listed.
-    pub pending: Vec<Effect>,
+    pub preempted: Vec<SlotEffect>,
+    /// Slots whose task finds no node, with the reason. Slots that are already pending are not listed.
+    pub pending: Vec<SlotEffect>,
     /// Second copies that have to leave their nodes once the tasks have moved.
     pub second_copies: Vec<CopyMove>,
-    /// The simulation reached its bound before everything came to rest.
+    /// The simulation reached its limit before the cluster converged.
     pub truncated: bool,
 }
 
-/// What happens to one slot.
+/// The predicted change of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Effect {
+pub struct SlotEffect {
     pub service: ServiceId,
     /// Name of the service.
     pub name: String,
     pub slot: u32,
     pub from: Option<NodeId>,
     pub to: Option<NodeId>,
-    /// For people.
-    pub why: Arc<str>,
-    /// Of a move: the task ends before the next one runs.
+    /// A human-readable reason.
+    pub reason: Arc<str>,
+    /// The move interrupts the slot: the old task stops before the new one runs.
     pub interrupts: bool,
 }
 
-/// Forecasts what follows from commands, taken one after the other. The first that would be refused is identified by its
-/// place.
+/// Forecasts the effects of applying the commands in order. If a command would be refused, the error contains its
+/// index.
 ///
 /// *Guarantees*: equal views, commands, times and seeds give equal forecasts.
 pub fn forecast(
@@ -62,36 +61,36 @@ pub fn forecast(
     commands: &[Command],
     now_ms: u64,
     seed: u64,
-) -> Result<Forecast, (usize, Refusal)> {
-    let mut with = Simulation::new(view, now_ms, seed);
-    for (place, command) in commands.iter().enumerate() {
-        with.command(command).map_err(|refusal| (place, refusal))?;
+) -> Result<Forecast, (usize, ApplyError)> {
+    let mut with_commands = ClusterSimulation::new(view, now_ms, seed);
+    for (index, command) in commands.iter().enumerate() {
+        with_commands.command(command).map_err(|refusal| (index, refusal))?;
     }
-    with.run();
-    let mut without = Simulation::new(view, now_ms, seed);
-    without.run();
-    let mut forecast = compare::compare(view, with.state());
-    let anyway = compare::compare(view, without.state());
-    forecast.leave_out(&anyway);
-    let moved_anyway = copies::moves(without.state(), now_ms);
-    forecast.second_copies = copies::moves(with.state(), now_ms);
-    forecast.second_copies.retain(|copy| !moved_anyway.contains(copy));
-    forecast.truncated = with.truncated() || without.truncated();
+    with_commands.run();
+    let mut without_commands = ClusterSimulation::new(view, now_ms, seed);
+    without_commands.run();
+    let mut forecast = compare::compare(view, with_commands.state());
+    let baseline = compare::compare(view, without_commands.state());
+    forecast.subtract(&baseline);
+    let baseline_moves = copies::predict_moves(without_commands.state(), now_ms);
+    forecast.second_copies = copies::predict_moves(with_commands.state(), now_ms);
+    forecast.second_copies.retain(|copy| !baseline_moves.contains(copy));
+    forecast.truncated = with_commands.truncated() || without_commands.truncated();
     Ok(forecast)
 }
 
 impl Forecast {
-    fn leave_out(&mut self, anyway: &Forecast) {
+    fn subtract(&mut self, baseline: &Forecast) {
         let lists = [
-            (&mut self.started, &anyway.started),
-            (&mut self.stopped, &anyway.stopped),
-            (&mut self.replaced, &anyway.replaced),
-            (&mut self.moved, &anyway.moved),
-            (&mut self.preempted, &anyway.preempted),
-            (&mut self.pending, &anyway.pending),
+            (&mut self.started, &baseline.started),
+            (&mut self.stopped, &baseline.stopped),
+            (&mut self.replaced, &baseline.replaced),
+            (&mut self.moved, &baseline.moved),
+            (&mut self.preempted, &baseline.preempted),
+            (&mut self.pending, &baseline.pending),
         ];
-        for (effects, anyway) in lists {
-            effects.retain(|effect| !anyway.contains(effect));
+        for (effects, baseline) in lists {
+            effects.retain(|effect| !baseline.contains(effect));
         }
     }
 }

@@ -1,184 +1,200 @@
-//! Services with a slot for each node: which nodes have one.
+//! Global services, which have one slot for each eligible node.
 //!
-//! A node gets a slot when it is ready, active and meets the constraints of the service's present
-//! revision. It loses its task when it is drained, removed or no longer meets them, and nothing
-//! takes that task's place elsewhere. A node that is paused or silent keeps what it has and gets
-//! nothing new. The node of a slot is the target of its tasks; `apply` refuses a second slot.
+//! A node gets a slot when it is ready, active and meets the constraints of the service's current revision. It loses
+//! its task when it is drained or removed or no longer meets the constraints, and that task is not replaced elsewhere.
+//! A node that is paused or unreachable keeps its task and gets no new one. The node of a slot is the target of its
+//! tasks; `apply` refuses a second slot for the same node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::spec::Mode;
-use cluster_model::task::Moved;
+use cluster_model::spec::ServiceMode;
+use cluster_model::task::RescheduleCause;
 use cluster_model::{
-    Availability, Desired, JobOutcome, NewTask, Node, NodeId, NodeState, Reason, Task,
+    DesiredState, JobOutcome, NewTask, Node, NodeAvailability, NodeId, NodeState, Task, TaskReason,
 };
 
-use crate::slots::{Slot, StageView, Steps};
+use crate::slots::{Slot, StageSteps, StageView};
 
-/// What a node is to a service.
+/// The relation of a node to a global service.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NodeStanding {
-    /// Has a task.
-    Takes,
-    /// Keeps what it has: it is paused.
-    Keeps,
-    /// Keeps what it has, as long as that is not given up: it is silent.
-    Silent,
-    Leaves(Moved),
+enum NodeEligibility {
+    /// The node should have a task.
+    Eligible,
+    /// The node keeps its task but gets no new one, for example because it is paused.
+    KeepOnly,
+    /// The node keeps its task until that is declared lost.
+    Unreachable,
+    Ineligible(RescheduleCause),
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    let nowhere = !view.state.nodes().any(|node| meets(view, node));
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    let no_node_matches = !view.state.nodes().any(|node| meets_constraints(view, node));
     for slot in view.slots.iter() {
-        if !retire(view, &slot, nowhere, steps) {
+        if !retire_slot(view, &slot, no_node_matches, steps) {
             return;
         }
     }
-    if takes_more(view) {
-        fill(view, steps);
+    if accepts_new_nodes(view) {
+        create_missing_tasks(view, steps);
     }
 }
 
-/// Nodes that are to have a task and have none.
-pub(crate) fn vacant(view: &StageView<'_>) -> usize {
-    let slots = by_node(view);
-    takers(view).filter(|node| !slots.get(&node.id).is_some_and(|slot| has(view, slot))).count()
+/// Returns the number of eligible nodes that have no task.
+pub(crate) fn count_vacant_nodes(view: &StageView<'_>) -> usize {
+    let slots = slots_by_node(view);
+    eligible_nodes(view)
+        .filter(|node| !slots.get(&node.id).is_some_and(|slot| is_satisfied(view, slot)))
+        .count()
 }
 
-fn takers<'a>(view: &StageView<'a>) -> impl Iterator<Item = &'a Node> {
-    view.state.nodes().filter(|node| standing(view, Some(node)) == NodeStanding::Takes)
+fn eligible_nodes<'a>(view: &StageView<'a>) -> impl Iterator<Item = &'a Node> {
+    view.state.nodes().filter(|node| eligibility(view, Some(node)) == NodeEligibility::Eligible)
 }
 
-fn by_node<'a>(view: &StageView<'a>) -> BTreeMap<NodeId, Slot<'a>> {
-    view.slots.iter().filter_map(|slot| Some((target(&slot)?, slot))).collect()
+fn slots_by_node<'a>(view: &StageView<'a>) -> BTreeMap<NodeId, Slot<'a>> {
+    view.slots.iter().filter_map(|slot| Some((target_node(&slot)?, slot))).collect()
 }
 
-/// The slot has what its node is to have.
-fn has<'a>(view: &StageView<'a>, slot: &Slot<'a>) -> bool {
-    view.occupied(slot) || view.done(slot).is_some()
+/// Returns whether the slot is occupied or has completed, so that its node needs no new task.
+fn is_satisfied<'a>(view: &StageView<'a>, slot: &Slot<'a>) -> bool {
+    view.is_occupied(slot) || view.completed_task(slot).is_some()
 }
 
-/// The slot's node takes nothing new at present: what it has must not be replaced. It is looked
-/// at again when the node is active and ready.
-pub(crate) fn frozen(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
-    target(slot).is_some_and(|id| {
+/// Returns whether the slot's node currently accepts no new task, so that its task must not be replaced. The slot is
+/// reconsidered when the node is active and ready.
+pub(crate) fn is_frozen(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
+    target_node(slot).is_some_and(|id| {
         let node = view.state.node(id);
-        matches!(standing(view, node), NodeStanding::Keeps | NodeStanding::Silent)
+        matches!(eligibility(view, node), NodeEligibility::KeepOnly | NodeEligibility::Unreachable)
     })
 }
 
-/// The slot belongs to a node that the cluster knows: its history is kept.
-pub(crate) fn owned(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
-    target(slot).is_some_and(|id| view.state.node(id).is_some())
+/// Returns whether the slot's node is still in the cluster. The history of such a slot is kept.
+pub(crate) fn has_known_node(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
+    target_node(slot).is_some_and(|id| view.state.node(id).is_some())
 }
 
-/// The node that a slot is for.
-fn target(slot: &Slot<'_>) -> Option<NodeId> {
+/// Returns the node to which a slot belongs.
+fn target_node(slot: &Slot<'_>) -> Option<NodeId> {
     slot.tasks().find_map(|task| task.extras.target)
 }
 
-fn standing(view: &StageView<'_>, node: Option<&Node>) -> NodeStanding {
-    let Some(node) = node else { return NodeStanding::Leaves(Moved::NodeRemoved) };
-    let meets = meets(view, node);
-    // Its machine changed its role. A user who asks for another role begins a rollout, and then the task has to go.
+fn eligibility(view: &StageView<'_>, node: Option<&Node>) -> NodeEligibility {
+    let Some(node) = node else { return NodeEligibility::Ineligible(RescheduleCause::NodeRemoved) };
+    let is_match = meets_constraints(view, node);
+    // A task stays if only the role of its host changed. If a user changes the role constraint, a rollout starts, and
+    // then the task must go.
     let is_rolling = view.service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
-    let may_keep = || !is_rolling && view.service.spec.task.placement.keeps(node);
+    let may_keep = || !is_rolling && view.service.spec.task.placement.allows_existing_task(node);
     match (node.spec.availability, node.state) {
-        (Availability::Drain, _) => NodeStanding::Leaves(Moved::NodeDrained),
+        (NodeAvailability::Drain, _) => NodeEligibility::Ineligible(RescheduleCause::NodeDrained),
         // An unknown node has not described itself yet.
-        (_, NodeState::Unknown) => NodeStanding::Silent,
-        _ if !meets && !may_keep() => NodeStanding::Leaves(Moved::ConstraintsNotMet),
-        (_, NodeState::Down) => NodeStanding::Silent,
-        _ if !meets => NodeStanding::Keeps,
-        (Availability::Pause, NodeState::Ready) => NodeStanding::Keeps,
-        (Availability::Active, NodeState::Ready) => NodeStanding::Takes,
+        (_, NodeState::Unknown) => NodeEligibility::Unreachable,
+        _ if !is_match && !may_keep() => {
+            NodeEligibility::Ineligible(RescheduleCause::ConstraintsNotMet)
+        }
+        (_, NodeState::Down) => NodeEligibility::Unreachable,
+        _ if !is_match => NodeEligibility::KeepOnly,
+        (NodeAvailability::Pause, NodeState::Ready) => NodeEligibility::KeepOnly,
+        (NodeAvailability::Active, NodeState::Ready) => NodeEligibility::Eligible,
     }
 }
 
-/// The node is one that the service now asks for.
-fn meets(view: &StageView<'_>, node: &Node) -> bool {
-    view.service.task_spec(view.service.revision).is_some_and(|spec| spec.placement.admits(node))
+/// Returns whether the node meets the constraints of the service's current revision.
+fn meets_constraints(view: &StageView<'_>, node: &Node) -> bool {
+    view.service
+        .task_spec(view.service.revision)
+        .is_some_and(|spec| spec.placement.allows_node(node))
 }
 
-/// Takes away what a node may not keep; false when there is no room left. Where no node at all is
-/// asked for any more, as after a typing error, nothing is taken for that: the rollout finds out at
-/// the cost of its bounds.
-fn retire(view: &StageView<'_>, slot: &Slot<'_>, nowhere: bool, steps: &mut Steps) -> bool {
-    let node = target(slot).and_then(|id| view.state.node(id));
-    // The one that tried it waits for a node that is asked for.
+/// Stops the slot's tasks if its node may not keep them. Returns false if the stage's quota is used up. If no node at
+/// all meets the constraints, as after a typo, no task is stopped here: the rollout detects the mistake within its own
+/// limits.
+fn retire_slot(
+    view: &StageView<'_>,
+    slot: &Slot<'_>,
+    no_node_matches: bool,
+    steps: &mut StageSteps,
+) -> bool {
+    let node = target_node(slot).and_then(|id| view.state.node(id));
+    // A task that the rollout created with the new constraints has no node, and keeps waiting for one that matches.
     let stays = |task: &Task| {
         task.node.is_none() || node.is_some_and(|node| view.service.may_stay(task.revision, node))
     };
-    let (desired, why) = match standing(view, node) {
-        NodeStanding::Leaves(Moved::ConstraintsNotMet)
-            if nowhere && slot.holder().is_some_and(stays) =>
+    let (desired, cause) = match eligibility(view, node) {
+        NodeEligibility::Ineligible(RescheduleCause::ConstraintsNotMet)
+            if no_node_matches && slot.active_task().is_some_and(stays) =>
         {
             return true;
         }
-        NodeStanding::Takes | NodeStanding::Keeps => return true,
-        NodeStanding::Silent => (Desired::Shutdown, Moved::NodeDown),
-        NodeStanding::Leaves(why) => (Desired::Remove, why),
+        NodeEligibility::Eligible | NodeEligibility::KeepOnly => return true,
+        NodeEligibility::Unreachable => (DesiredState::Shutdown, RescheduleCause::NodeDown),
+        NodeEligibility::Ineligible(cause) => (DesiredState::Remove, cause),
     };
     // A completion counts as long as its node exists.
-    let done = view.done(slot).filter(|_| why != Moved::NodeRemoved).map(|task| task.id);
+    let done = view
+        .completed_task(slot)
+        .filter(|_| cause != RescheduleCause::NodeRemoved)
+        .map(|task| task.id);
     let mut leaving = slot
         .tasks()
         .filter(|task| Some(task.id) != done)
         .filter(|task| match desired {
-            Desired::Remove => task.desired != Desired::Remove,
-            // Given up or never begun; what may still run there goes on.
-            _ => task.is_wanted() && !task.holds_resources(),
+            DesiredState::Remove => task.desired != DesiredState::Remove,
+            // On an unreachable node, only tasks that are lost or never started are stopped. Tasks that may still run
+            // there are kept.
+            _ => task.should_run() && !task.holds_resources(),
         })
         .peekable();
     if leaving.peek().is_none() {
         return true;
     }
-    if !steps.take_room() {
+    if !steps.take_quota() {
         return false;
     }
     for task in leaving {
-        steps.set(task, desired, Reason::Reschedule(why));
+        steps.set_desired(task, desired, TaskReason::Reschedule(cause));
     }
     true
 }
 
-/// A job that ended badly is over for every node; one that succeeded goes on where a node joins, unless
-/// a schedule launched it: its next launch finds the node.
-fn takes_more(view: &StageView<'_>) -> bool {
+/// Returns whether the service still starts tasks on new nodes. A failed job does not. A successful job runs on each
+/// node that joins, unless a schedule launched it: then the next launch covers that node.
+fn accepts_new_nodes(view: &StageView<'_>) -> bool {
     match view.service.spec.mode {
-        Mode::Global => true,
-        Mode::GlobalJob => match view.service.run.outcome {
+        ServiceMode::Global => true,
+        ServiceMode::GlobalJob => match view.service.run.outcome {
             JobOutcome::Unfinished => true,
             JobOutcome::Succeeded => view.service.parent.is_none(),
             JobOutcome::Failed | JobOutcome::TimedOut => false,
         },
-        Mode::Replicated { .. } | Mode::ReplicatedJob { .. } => false,
+        ServiceMode::Replicated { .. } | ServiceMode::ReplicatedJob { .. } => false,
     }
 }
 
-/// A task for each node that is to have one and has none. Slots keep their numbers while anything
-/// of them is known; new ones take the lowest that are free.
-fn fill(view: &StageView<'_>, steps: &mut Steps) {
-    let slots = by_node(view);
+/// Creates a task for each eligible node that has none. A slot keeps its number while any of its tasks is in the state;
+/// new slots get the lowest free numbers.
+fn create_missing_tasks(view: &StageView<'_>, steps: &mut StageSteps) {
+    let slots = slots_by_node(view);
     let taken: BTreeSet<u32> = view.slots.iter().map(|slot| slot.number()).collect();
     let mut free = (1u32..).filter(|number| !taken.contains(number));
-    for node in takers(view) {
+    for node in eligible_nodes(view) {
         let slot = slots.get(&node.id);
-        if slot.is_some_and(|slot| has(view, slot)) {
+        if slot.is_some_and(|slot| is_satisfied(view, slot)) {
             continue;
         }
         let Some(number) = slot.map(Slot::number).or_else(|| free.next()) else { return };
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
         let reason = match slot.and_then(Slot::newest) {
-            // Spent under an older revision; this one gets its own attempts.
-            Some(last) if last.reason == Reason::Exhausted => Reason::Update,
-            _ => Reason::ScaleUp,
+            // The attempts were exhausted under an older revision; the current revision gets its own.
+            Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
+            _ => TaskReason::ScaleUp,
         };
         let alive = slot.is_some_and(|slot| slot.any_alive(None));
-        let desired = if alive { Desired::Ready } else { Desired::Running };
+        let desired = if alive { DesiredState::Ready } else { DesiredState::Running };
         let task = NewTask { desired, target: Some(node.id), ..NewTask::new(number, reason) };
-        steps.create(view.service.revision, task);
+        steps.create_task(view.service.revision, task);
     }
 }

@@ -1,24 +1,24 @@
-//! Ids for new tasks, from a seed the caller chose.
+//! Generates ids for new tasks from a seed that the caller provides.
 
 use cluster_model::TaskId;
 
 /// A stream of task ids. Two streams with the same seed are equal, so the caller seeds each with
 /// fresh randomness.
 #[derive(Clone, Debug)]
-pub struct Ids {
+pub struct IdGenerator {
     state: u64,
 }
 
-impl Ids {
+impl IdGenerator {
     pub fn new(seed: u64) -> Self {
         Self { state: seed }
     }
 
-    /// The first of `count` consecutive ids. A range never wraps around the end of the numbers.
+    /// Returns the first of `count` consecutive ids. The range never overflows `u64`.
     pub fn next_base(&mut self, count: u64) -> TaskId {
         loop {
             self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-            let base = scramble(self.state);
+            let base = mix64(self.state);
             if base.checked_add(count).is_some() {
                 return TaskId(base);
             }
@@ -26,8 +26,8 @@ impl Ids {
     }
 }
 
-/// The output step of splitmix64: every bit of the input moves every bit of the output.
-pub(crate) fn scramble(value: u64) -> u64 {
+/// The finalizer of splitmix64: every input bit affects every output bit.
+pub(crate) fn mix64(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     value ^ (value >> 31)
@@ -38,9 +38,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_fixes_the_stream_and_ranges_do_not_meet() {
+    fn ids_are_deterministic_and_ranges_are_disjoint() {
         let stream = |seed| {
-            let mut ids = Ids::new(seed);
+            let mut ids = IdGenerator::new(seed);
             (0..100).map(|_| ids.next_base(1000).0).collect::<Vec<_>>()
         };
         assert_eq!(stream(7), stream(7));

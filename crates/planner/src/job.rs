@@ -1,182 +1,185 @@
-//! Jobs: runs to completion, decided from the state alone.
+//! Jobs: services that run to completion. All decisions are derived from the state.
 //!
-//! A slot whose task of the present run ended well is done and stays so: that task is kept as long
-//! as the service. Failed attempts follow the restart policy, lost and moved ones cost nothing;
-//! both are the other stages' work. Three stages live here: what a task's end means, whether the
-//! run is over, and which slots of a replicated job start next. A run is a revision, `apply` takes
-//! the tasks of an earlier one away.
+//! A slot is complete once its task of the current run has succeeded, and that task is kept as long as the service
+//! exists. Other stages handle failed attempts, which follow the restart policy, and lost or moved tasks, which cost no
+//! attempt. This module has three stages: marking completed tasks, finishing the run, and starting the next slots of a
+//! replicated job. Each run is a revision, and `apply` removes the tasks of earlier runs.
 
 use std::collections::BTreeMap;
 
-use cluster_model::spec::Mode;
-use cluster_model::{Change, Desired, JobOutcome, NewTask, Observed, Reason, Task};
+use cluster_model::spec::ServiceMode;
+use cluster_model::{DesiredState, JobOutcome, NewTask, ObservedState, PlanStep, Task, TaskReason};
 
-use crate::slots::{Slot, StageView, Steps};
+use crate::slots::{Slot, StageSteps, StageView};
 use crate::{cron, global};
 
-/// Marks completions, and lets go of what has no part in the run.
-pub(crate) fn settle(view: &StageView<'_>, steps: &mut Steps) {
+/// Marks completed tasks, and stops tasks that do not belong to the current run.
+pub(crate) fn mark_completions(view: &StageView<'_>, steps: &mut StageSteps) {
     for slot in view.slots.iter() {
-        let done = view.done(&slot);
-        let changes: Vec<(&Task, Desired, Reason)> = slot
+        let done = view.completed_task(&slot);
+        let changes: Vec<(&Task, DesiredState, TaskReason)> = slot
             .tasks()
             .filter_map(|task| {
-                let (desired, reason) = fate(view, &slot, task, done)?;
+                let (desired, reason) = next_desired_state(view, &slot, task, done)?;
                 Some((task, desired, reason))
             })
             .collect();
         if changes.is_empty() {
             continue;
         }
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
         for (task, desired, reason) in changes {
-            steps.set(task, desired, reason);
+            steps.set_desired(task, desired, reason);
         }
     }
 }
 
-fn fate(
+fn next_desired_state(
     view: &StageView<'_>,
     slot: &Slot<'_>,
     task: &Task,
     done: Option<&Task>,
-) -> Option<(Desired, Reason)> {
-    if task.desired == Desired::Remove {
+) -> Option<(DesiredState, TaskReason)> {
+    if task.desired == DesiredState::Remove {
         return None;
     }
     if task.revision != view.service.revision {
-        return Some((Desired::Remove, Reason::NewRun));
+        return Some((DesiredState::Remove, TaskReason::NewRun));
     }
-    if let Mode::ReplicatedJob { completions, .. } = view.service.spec.mode
+    if let ServiceMode::ReplicatedJob { completions, .. } = view.service.spec.mode
         && slot.number() > completions
     {
-        return Some((Desired::Remove, Reason::ScaleDown));
+        return Some((DesiredState::Remove, TaskReason::ScaleDown));
     }
-    let done = done.filter(|_| task.is_wanted())?;
+    let done = done.filter(|_| task.should_run())?;
     if done.id == task.id {
-        return Some((Desired::Complete, Reason::Completed));
+        return Some((DesiredState::Complete, TaskReason::Completed));
     }
-    // One that was given up did end well before its successor had.
-    Some((Desired::Shutdown, Reason::Completed))
+    // An earlier task that had been given up succeeded after all, so its successor is no longer needed.
+    Some((DesiredState::Shutdown, TaskReason::Completed))
 }
 
-/// Ends the run when there is nothing left to do or to wait for, and the job when its time to live
-/// is over.
-pub(crate) fn conclude(view: &StageView<'_>, steps: &mut Steps) {
+/// Finishes the run when no work remains or it times out, and removes the job when its time to live has expired.
+pub(crate) fn finish_run(view: &StageView<'_>, steps: &mut StageSteps) {
     let (run, policy) = (view.service.run, &view.service.spec.job);
     if run.finished_at_ms != 0 {
         stop_all(view, run.outcome, steps);
         if let Some(ttl_ms) = policy.ttl_after_finished_ms {
-            match view.now.until(run.finished_at_ms, ttl_ms) {
+            match view.now.pending_deadline(run.finished_at_ms, ttl_ms) {
                 Some(at_ms) => steps.wake_at(at_ms),
-                None => steps.change(cron::remove(view.service)),
+                None => steps.change(cron::remove_job(view.service)),
             }
         }
         return;
     }
-    let mut outcome = outcome(view);
+    let mut outcome = run_outcome(view);
     if let Some(max_ms) = policy.max_run_duration_ms.filter(|_| outcome.is_none()) {
-        match view.now.until(run.started_at_ms, max_ms) {
+        match view.now.pending_deadline(run.started_at_ms, max_ms) {
             Some(at_ms) => steps.wake_at(at_ms),
             None => outcome = Some(JobOutcome::TimedOut),
         }
     }
     let Some(outcome) = outcome else { return };
     stop_all(view, outcome, steps);
-    steps.change(Change::FinishJob {
+    steps.change(PlanStep::FinishJob {
         service: view.service.id,
         started_at_ms: run.started_at_ms,
         outcome,
     });
 }
 
-/// Nothing of a finished run goes on or is tried again.
-fn stop_all(view: &StageView<'_>, outcome: JobOutcome, steps: &mut Steps) {
+/// Stops all tasks of a finished run, so that none continues or is retried.
+fn stop_all(view: &StageView<'_>, outcome: JobOutcome, steps: &mut StageSteps) {
     let reason = match outcome {
-        JobOutcome::TimedOut => Reason::TimedOut,
-        JobOutcome::Succeeded => Reason::Completed,
-        JobOutcome::Failed | JobOutcome::Unfinished => Reason::Exhausted,
+        JobOutcome::TimedOut => TaskReason::TimedOut,
+        JobOutcome::Succeeded => TaskReason::Completed,
+        JobOutcome::Failed | JobOutcome::Unfinished => TaskReason::Exhausted,
     };
-    for task in view.slots.iter().flat_map(|slot| slot.tasks()).filter(|task| task.is_wanted()) {
-        if task.status.state == Observed::Complete {
+    for task in view.slots.iter().flat_map(|slot| slot.tasks()).filter(|task| task.should_run()) {
+        if task.status.state == ObservedState::Complete {
             continue;
         }
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
-        steps.set(task, Desired::Shutdown, reason.clone());
+        steps.set_desired(task, DesiredState::Shutdown, reason.clone());
     }
 }
 
-/// How the run ended, if it did: every slot is done, or spent and nothing else is under way.
-fn outcome(view: &StageView<'_>) -> Option<JobOutcome> {
-    let (mut done, mut spent) = (0usize, 0usize);
+/// Returns the outcome of the run once every slot has completed or exhausted its attempts.
+fn run_outcome(view: &StageView<'_>) -> Option<JobOutcome> {
+    let (mut done, mut exhausted) = (0usize, 0usize);
     for slot in view.slots.iter() {
-        // Slots beyond the completions are on their way out.
-        if matches!(view.service.spec.mode, Mode::ReplicatedJob { completions, .. }
+        // Slots beyond the number of completions are being removed.
+        if matches!(view.service.spec.mode, ServiceMode::ReplicatedJob { completions, .. }
             if slot.number() > completions)
         {
             continue;
         }
-        if view.done(&slot).is_some() {
+        if view.completed_task(&slot).is_some() {
             done += 1;
-        } else if slot.lead().is_some() {
+        } else if slot.active_or_ended_task().is_some() {
             return None;
-        } else if slot.exhausted().is_some_and(|last| last.revision == view.service.revision) {
-            spent += 1;
+        } else if slot.exhausted_task().is_some_and(|last| last.revision == view.service.revision) {
+            exhausted += 1;
         }
     }
-    let wanted = match view.service.spec.mode {
-        Mode::ReplicatedJob { completions, .. } => completions as usize,
-        Mode::GlobalJob => {
-            // With no node at all there is nothing to succeed at yet.
-            (done + spent + global::vacant(view)).max(1)
+    let required = match view.service.spec.mode {
+        ServiceMode::ReplicatedJob { completions, .. } => completions as usize,
+        ServiceMode::GlobalJob => {
+            // A global job without any node has not succeeded yet.
+            (done + exhausted + global::count_vacant_nodes(view)).max(1)
         }
-        Mode::Replicated { .. } | Mode::Global => return None,
+        ServiceMode::Replicated { .. } | ServiceMode::Global => return None,
     };
-    if done >= wanted && spent == 0 {
+    if done >= required && exhausted == 0 {
         Some(JobOutcome::Succeeded)
     } else {
-        (done + spent >= wanted).then_some(JobOutcome::Failed)
+        (done + exhausted >= required).then_some(JobOutcome::Failed)
     }
 }
 
-/// Starts slots in order, as many at once as are asked for. A slot keeps its place while its next
-/// attempt waits, and until the last of its tasks has stopped.
-pub(crate) fn start(view: &StageView<'_>, steps: &mut Steps) {
-    let Mode::ReplicatedJob { completions, max_concurrent } = view.service.spec.mode else {
+/// Starts slots in order, up to the concurrency limit. A slot counts against the limit while its next attempt waits,
+/// and until its last task has stopped.
+pub(crate) fn start_slots(view: &StageView<'_>, steps: &mut StageSteps) {
+    let ServiceMode::ReplicatedJob { completions, max_concurrent } = view.service.spec.mode else {
         return;
     };
     if view.service.run.finished_at_ms != 0 {
         return;
     }
     let revision = view.service.revision;
-    let mut places = if max_concurrent == 0 { u32::MAX } else { max_concurrent };
-    let mut known = BTreeMap::new();
+    let mut available = if max_concurrent == 0 { u32::MAX } else { max_concurrent };
+    let mut by_number = BTreeMap::new();
     for slot in view.slots.iter() {
-        let busy = slot.any_alive(None) || (view.done(&slot).is_none() && slot.lead().is_some());
-        places = places.saturating_sub(u32::from(busy));
-        known.insert(slot.number(), slot);
+        let busy = slot.any_alive(None)
+            || (view.completed_task(&slot).is_none() && slot.active_or_ended_task().is_some());
+        available = available.saturating_sub(u32::from(busy));
+        by_number.insert(slot.number(), slot);
     }
     for number in 1..=completions {
-        let slot = known.get(&number);
-        let settled = |slot: &Slot<'_>| view.occupied(slot) || view.done(slot).is_some();
-        if slot.is_some_and(settled) {
+        let slot = by_number.get(&number);
+        let is_taken =
+            |slot: &Slot<'_>| view.is_occupied(slot) || view.completed_task(slot).is_some();
+        if slot.is_some_and(is_taken) {
             continue;
         }
         let alive = slot.is_some_and(|slot| slot.any_alive(None));
         if !alive {
-            if places == 0 {
+            if available == 0 {
                 continue;
             }
-            places -= 1;
+            available -= 1;
         }
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
-        let desired = if alive { Desired::Ready } else { Desired::Running };
-        steps.create(revision, NewTask { desired, ..NewTask::new(number, Reason::ScaleUp) });
+        let desired = if alive { DesiredState::Ready } else { DesiredState::Running };
+        steps.create_task(
+            revision,
+            NewTask { desired, ..NewTask::new(number, TaskReason::ScaleUp) },
+        );
     }
 }

@@ -1,95 +1,101 @@
-//! Node liveness: a ready node whose lease ended is down.
+//! Node liveness: a ready node whose lease has expired is declared down.
 //!
-//! Nodes that fall silent together are declared down together, although their leases end up to a
-//! heartbeat apart: else the first of them would be replaced before the storm guard could see the
-//! others.
+//! Nodes that become unreachable together are declared down together, although their leases expire up to one heartbeat
+//! apart. Otherwise the tasks of the first node would be replaced before the storm guard could see the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::{Change, Node, NodeId, NodeState, State};
+use cluster_model::{Node, NodeId, NodeState, PlanStep, State};
 
-use crate::{Plan, earlier, storm};
+use crate::{ReconcilePlan, earliest, storm};
 
-/// So many late nodes may be the beginning of a storm.
-const LATE_MIN: usize = 3;
+/// Minimum number of nodes with late heartbeats that may indicate the start of a storm.
+const MIN_LATE_NODES: usize = 3;
 
-/// When a node's last heartbeat arrived, in milliseconds of any clock.
+/// The arrival time of a node's last heartbeat, in milliseconds of any clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lease {
-    pub heard_ms: u64,
-    /// Its silence counts from then on: later than `heard_ms` where it may not be the node's own.
-    pub counts_from_ms: u64,
+pub struct NodeLease {
+    pub last_heartbeat_ms: u64,
+    /// The start of the lease. It is later than `last_heartbeat_ms` if the node may not be responsible for the missing
+    /// heartbeats.
+    pub start_ms: u64,
 }
 
-impl From<u64> for Lease {
-    fn from(heard_ms: u64) -> Self {
-        Self { heard_ms, counts_from_ms: heard_ms }
+impl From<u64> for NodeLease {
+    fn from(last_heartbeat_ms: u64) -> Self {
+        Self { last_heartbeat_ms, start_ms: last_heartbeat_ms }
     }
 }
 
-/// Plans for the nodes whose lease ended.
+/// Declares the nodes down whose lease has expired.
 ///
-/// `leases` uses the same clock as `now_ms`. A node it does not know is left alone, so a caller that
-/// begins to lead first grants every ready node a fresh lease.
-pub fn plan<L: Into<Lease>>(
+/// `leases` uses the same clock as `now_ms`. A node without a lease is skipped, so a new leader first grants every
+/// ready node a fresh lease.
+pub fn plan<L: Into<NodeLease>>(
     view: &State,
     leases: &impl Fn(NodeId) -> Option<L>,
     lease_ms: u64,
     now_ms: u64,
-) -> Plan {
-    let mut plan = Plan::default();
+) -> ReconcilePlan {
+    let mut plan = ReconcilePlan::default();
     let ready = view.nodes().filter(|node| node.state == NodeState::Ready);
-    let known: Vec<(&Node, Lease)> =
+    let leased: Vec<(&Node, NodeLease)> =
         ready.filter_map(|node| Some((node, leases(node.id)?.into()))).collect();
-    let counted = |lease: &Lease| now_ms.saturating_sub(lease.counts_from_ms);
-    let silent: Vec<(&Node, u64)> =
-        known.iter().map(|(node, lease)| (*node, counted(lease))).collect();
-    // A node that is well sends more than two heartbeats in a lease.
-    let late = |silent_ms: u64| silent_ms > lease_ms / 2;
-    let storms = gathering(view, &silent, late, lease_ms);
-    for (node, lease) in &known {
-        let silent_ms = counted(lease);
-        // Waiting for the others has a bound of its own: about a heartbeat.
-        let patience_ms = match storms.contains(storm::zone(node)) {
-            true => lease_ms.saturating_add(lease_ms / 3),
-            false => lease_ms,
+    let lease_age_ms = |lease: &NodeLease| now_ms.saturating_sub(lease.start_ms);
+    let lease_ages: Vec<(&Node, u64)> =
+        leased.iter().map(|(node, lease)| (*node, lease_age_ms(lease))).collect();
+    // A healthy node sends more than two heartbeats within one lease.
+    let is_late = |age_ms: u64| age_ms > lease_ms / 2;
+    let suspect_zones = possible_storm_zones(view, &lease_ages, is_late, lease_ms);
+    for (node, lease) in &leased {
+        let age_ms = lease_age_ms(lease);
+        // The wait for the other nodes of a zone is limited to about one heartbeat.
+        let timeout_ms = if suspect_zones.contains(storm::node_zone(node)) {
+            lease_ms.saturating_add(lease_ms / 3)
+        } else {
+            lease_ms
         };
-        if silent_ms > patience_ms {
-            plan.changes.push(Change::NodeDown {
+        if age_ms > timeout_ms {
+            plan.changes.push(PlanStep::NodeDown {
                 node: node.id,
                 version: node.version,
                 message: format!(
                     "no heartbeat for {} s",
-                    now_ms.saturating_sub(lease.heard_ms).saturating_add(500) / 1000
+                    now_ms.saturating_sub(lease.last_heartbeat_ms).saturating_add(500) / 1000
                 )
                 .into(),
             });
         } else {
-            let limit_ms = if silent_ms > lease_ms { patience_ms } else { lease_ms };
-            let left_ms = limit_ms.saturating_sub(silent_ms).saturating_add(1);
-            plan.wake_at_ms = earlier(plan.wake_at_ms, Some(now_ms.saturating_add(left_ms)));
+            let limit_ms = if age_ms > lease_ms { timeout_ms } else { lease_ms };
+            let remaining_ms = limit_ms.saturating_sub(age_ms).saturating_add(1);
+            plan.wake_at_ms = earliest(plan.wake_at_ms, Some(now_ms.saturating_add(remaining_ms)));
         }
     }
     plan
 }
 
-/// Zones in which so many nodes are late that it may be a storm, and not all leases have ended.
-fn gathering<'a>(
+/// Returns the zones in which so many nodes are late that a storm may be starting, and in which not all of their leases
+/// have expired.
+fn possible_storm_zones<'a>(
     view: &'a State,
-    silent: &[(&'a Node, u64)],
-    late: impl Fn(u64) -> bool,
+    lease_ages: &[(&'a Node, u64)],
+    is_late: impl Fn(u64) -> bool,
     lease_ms: u64,
 ) -> BTreeSet<&'a str> {
     let mut zones: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
-    for (node, silent_ms) in silent.iter().filter(|(node, ms)| late(*ms) && storm::counts(node)) {
-        let (count, undecided) = zones.entry(storm::zone(node)).or_default();
+    for (node, age_ms) in
+        lease_ages.iter().filter(|(node, ms)| is_late(*ms) && storm::is_in_service(node))
+    {
+        let (count, undecided) = zones.entry(storm::node_zone(node)).or_default();
         *count += 1;
-        *undecided |= *silent_ms <= lease_ms;
+        *undecided |= *age_ms <= lease_ms;
     }
-    zones.retain(|_, (count, undecided)| *undecided && *count >= LATE_MIN);
-    // The size of a zone is looked at only when it matters.
+    zones.retain(|_, (count, undecided)| *undecided && *count >= MIN_LATE_NODES);
+    // The size of a zone is computed only for the remaining candidates.
     let size = |zone: &str| {
-        view.nodes().filter(|node| storm::counts(node) && storm::zone(node) == zone).count()
+        view.nodes()
+            .filter(|node| storm::is_in_service(node) && storm::node_zone(node) == zone)
+            .count()
     };
     zones.into_iter().filter(|(zone, (count, _))| count * 2 > size(zone)).map(|(z, _)| z).collect()
 }

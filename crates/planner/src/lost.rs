@@ -1,81 +1,84 @@
-//! Tasks of silent nodes: when they are given up for lost, as their service's policy says, unless
-//! a storm is on.
+//! Declares the tasks of unreachable nodes lost, according to their service's disconnect policy, unless there is a
+//! storm.
 //!
-//! Why a task is waited for is worked out when somebody asks ([`SilentTasks`]) and never written down: in a
-//! storm that would be a write for each task of thousands of nodes, just when there is no time.
+//! The reason why a task is not replaced yet is computed on request ([`UnreachableTasks`]) and never stored. In a
+//! storm, storing it would need a write for each task of thousands of nodes, just when the managers are busiest.
 
-use cluster_model::spec::Disconnect;
+use cluster_model::spec::DisconnectPolicy;
 use cluster_model::{Node, Service, State, Task};
 
-use crate::now::Now;
-use crate::slots::{StageView, Steps};
-use crate::storm::{Hold, Storms};
+use crate::now::PlanTime;
+use crate::slots::{StageSteps, StageView};
+use crate::storm::{StormGuard, StormHold};
 
-/// Beyond what is known to pass until a worker stopped a task by itself.
-const MARGIN_MS: u64 = 5_000;
+/// Safety margin on top of the time that a worker needs to stop a task by itself.
+const SELF_STOP_MARGIN_MS: u64 = 5_000;
 
-/// What becomes of a task on a silent node.
+/// The next action for a task on an unreachable node.
 enum LossVerdict<'a> {
     Lost,
-    Waits { why: Why<'a>, until_ms: Option<u64> },
+    Wait { reason: LossWaitReason<'a>, until_ms: Option<u64> },
 }
 
-/// Why a task on a silent node is waited for.
-enum Why<'a> {
-    /// Its service says so.
-    Waits,
-    /// Its node may not have stopped it yet.
-    StopsItself {
+/// The reason why a task on an unreachable node is not declared lost yet.
+enum LossWaitReason<'a> {
+    /// The service's disconnect policy is `wait`.
+    WaitPolicy,
+    /// The worker may not have stopped the task yet.
+    SelfStopPending {
         after_ms: u64,
     },
-    Storm(Hold<'a>),
+    Storm(StormHold<'a>),
 }
 
-/// Says why tasks of silent nodes are not replaced, as things are in one view.
-pub struct SilentTasks<'a> {
+/// Explains why tasks on unreachable nodes are not replaced, for one view of the state.
+pub struct UnreachableTasks<'a> {
     state: &'a State,
-    storms: Storms,
-    now: Now,
+    storms: StormGuard,
+    now: PlanTime,
 }
 
-impl<'a> SilentTasks<'a> {
-    pub fn of(state: &'a State, now_ms: u64) -> Self {
-        Self { state, storms: Storms::of(state, now_ms), now: now_ms.into() }
+impl<'a> UnreachableTasks<'a> {
+    pub fn new(state: &'a State, now_ms: u64) -> Self {
+        Self { state, storms: StormGuard::new(state, now_ms), now: now_ms.into() }
     }
 
-    /// None: the task is not on a silent node, or is about to be replaced.
-    pub fn why(&self, task: &Task) -> Option<String> {
+    /// Returns `None` if the task is not on an unreachable node, or is about to be replaced.
+    pub fn wait_reason(&self, task: &Task) -> Option<String> {
         let node = task.node.filter(|node| self.state.is_down(*node))?;
         if !task.fills_slot() || !task.holds_resources() {
             return None;
         }
         let (node, service) = (self.state.node(node)?, self.state.service(task.service)?);
-        let LossVerdict::Waits { why, .. } = verdict(service, &self.storms, self.now, task, node)
+        let LossVerdict::Wait { reason: why, .. } =
+            verdict(service, &self.storms, self.now, task, node)
         else {
             return None;
         };
         let name = &node.name;
         Some(match why {
-            Why::Waits => format!("node {name} is down; waits for it (--on-disconnect wait)"),
-            Why::StopsItself { after_ms } => format!(
+            LossWaitReason::WaitPolicy => {
+                format!("node {name} is down; waits for it (--on-disconnect wait)")
+            }
+            LossWaitReason::SelfStopPending { after_ms } => format!(
                 "node {name} is down; waits until it has surely stopped the task (--on-disconnect \
                  stop-after={after_ms}ms)"
             ),
-            Why::Storm(storm) => format!("node {name} is down with {storm}"),
+            LossWaitReason::Storm(storm) => format!("node {name} is down with {storm}"),
         })
     }
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    for (task, node) in silent(view) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    for (task, node) in tasks_on_down_nodes(view) {
         match verdict(view.service, view.storms, view.now, task, node) {
             LossVerdict::Lost => {
-                if !steps.take_room() {
+                if !steps.take_quota() {
                     return;
                 }
-                steps.lose(task);
+                steps.mark_lost(task);
             }
-            LossVerdict::Waits { until_ms, .. } => {
+            LossVerdict::Wait { until_ms, .. } => {
                 if let Some(at_ms) = until_ms {
                     steps.wake_at(at_ms);
                 }
@@ -84,56 +87,63 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     }
 }
 
-/// Of a removed service nothing is waited for, since nothing will take its place.
-pub(crate) fn give_up(view: &StageView<'_>, steps: &mut Steps) {
-    for (task, _) in silent(view) {
-        if !steps.take_room() {
+/// Declares the unreachable tasks of a removed service lost at once, because no replacement will start.
+pub(crate) fn mark_all_lost(view: &StageView<'_>, steps: &mut StageSteps) {
+    for (task, _) in tasks_on_down_nodes(view) {
+        if !steps.take_quota() {
             return;
         }
-        steps.lose(task);
+        steps.mark_lost(task);
     }
 }
 
-/// Tasks that may run on nodes that are down.
-fn silent<'a>(view: &'a StageView<'_>) -> impl Iterator<Item = (&'a Task, &'a Node)> {
+/// Returns the tasks that may still be running on nodes that are down.
+fn tasks_on_down_nodes<'a>(view: &'a StageView<'_>) -> impl Iterator<Item = (&'a Task, &'a Node)> {
     view.slots
         .iter()
         .flat_map(|slot| slot.tasks())
         .filter(|task| task.holds_resources())
-        .filter_map(|task| Some((task, view.silent_node(task)?)))
+        .filter_map(|task| Some((task, view.down_node(task)?)))
 }
 
 fn verdict<'a>(
     service: &Service,
-    storms: &'a Storms,
-    now: Now,
+    storms: &'a StormGuard,
+    now: PlanTime,
     task: &Task,
     node: &Node,
 ) -> LossVerdict<'a> {
-    match service.disconnect_of(node.down_index) {
-        Disconnect::Replace => {}
-        Disconnect::Wait => return LossVerdict::Waits { why: Why::Waits, until_ms: None },
-        Disconnect::StopAfter { after_ms } => {
+    match service.disconnect_policy_at(node.down_index) {
+        DisconnectPolicy::Replace => {}
+        DisconnectPolicy::Wait => {
+            return LossVerdict::Wait { reason: LossWaitReason::WaitPolicy, until_ms: None };
+        }
+        DisconnectPolicy::StopAfter { after_ms } => {
             let until_ms = stopped_at_ms(service, now, task, node, after_ms);
             if now.ms < until_ms {
-                let why = Why::StopsItself { after_ms };
-                return LossVerdict::Waits { why, until_ms: Some(until_ms) };
+                let reason = LossWaitReason::SelfStopPending { after_ms };
+                return LossVerdict::Wait { reason, until_ms: Some(until_ms) };
             }
         }
     }
-    match storms.holds(node) {
-        Some(hold) => LossVerdict::Waits { until_ms: hold.ends_ms, why: Why::Storm(hold) },
+    match storms.hold_for(node) {
+        Some(hold) => {
+            LossVerdict::Wait { until_ms: hold.ends_ms, reason: LossWaitReason::Storm(hold) }
+        }
         None => LossVerdict::Lost,
     }
 }
 
-/// When the worker has surely stopped the task by itself. It counts from the last acknowledgement that it
-/// received, which is older than its last heartbeat, and the lease has been waited for already.
-fn stopped_at_ms(service: &Service, now: Now, task: &Task, node: &Node, after_ms: u64) -> u64 {
-    let takes_ms = service.task_spec(task.revision).map_or(0, |spec| {
+/// Returns the time by which the worker is certain to have stopped the task by itself. The worker counts from the last
+/// acknowledgement that it received, which is older than its last heartbeat, and the lease has already expired.
+fn stopped_at_ms(service: &Service, now: PlanTime, task: &Task, node: &Node, after_ms: u64) -> u64 {
+    let shutdown_ms = service.task_spec(task.revision).map_or(0, |spec| {
         spec.container.stop_grace_period_ms.saturating_add(spec.drain_timeout_ms)
     });
-    // The end of the lease may be written by the clock of a leader that is no more.
-    let since_ms = now.since(node.state_since_ms).max(now.leads_since_ms);
-    since_ms.saturating_add(after_ms).saturating_add(takes_ms).saturating_add(MARGIN_MS)
+    // A previous leader's clock may have recorded the expiry of the lease.
+    let since_ms = now.corrected_ms(node.state_since_ms).max(now.leader_since_ms);
+    since_ms
+        .saturating_add(after_ms)
+        .saturating_add(shutdown_ms)
+        .saturating_add(SELF_STOP_MARGIN_MS)
 }

@@ -1,115 +1,117 @@
-//! The managers' own group: which changes of its voters are safe now, and which dead voter a spare
-//! should replace.
+//! Raft membership rules: which changes to the voters are safe now, and which dead voter a spare should replace.
 //!
-//! Only reachable managers count: a voter that is merely listed keeps nothing alive. Every
-//! change needs a reachable majority before it, or it cannot be agreed on, and after it, or nothing
-//! more could.
+//! Only reachable managers count, because a voter that is merely listed does not contribute to a quorum. Every change
+//! needs a reachable majority before it, so that it can commit, and after it, so that later entries can.
 
 use cluster_input::duration;
 use cluster_model::NodeId;
 
-/// A manager that was silent for longer is unreachable: many heartbeats, and less than people wait.
-pub const HEARD_WITHIN_MS: u64 = 1_500;
-/// Entries that a newcomer to the voters may lack.
-pub const LAG_MAX: u64 = 1_000;
+/// A manager that has not responded for longer than this is unreachable. The value covers many heartbeats and is
+/// shorter than users are willing to wait.
+pub const REACHABLE_TIMEOUT_MS: u64 = 1_500;
+/// Maximum number of log entries that a manager may lack when it becomes a voter.
+pub const MAX_PROMOTION_LAG: u64 = 1_000;
 
-/// A manager as the leader knows it.
+/// The leader's view of one manager.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seat {
+pub struct ManagerPeer {
     pub id: NodeId,
     pub name: String,
     pub voter: bool,
-    /// How long ago it last responded, milliseconds; 0 for the leader itself.
-    pub silent_ms: u64,
-    /// Entries of the log that it does not hold yet.
+    /// Milliseconds since the manager last responded; 0 for the leader itself.
+    pub since_contact_ms: u64,
+    /// Number of log entries that the manager does not have yet.
     pub lag: u64,
 }
 
-impl Seat {
-    pub fn is_heard(&self) -> bool {
-        self.silent_ms <= HEARD_WITHIN_MS
+impl ManagerPeer {
+    pub fn is_reachable(&self) -> bool {
+        self.since_contact_ms <= REACHABLE_TIMEOUT_MS
     }
 }
 
-/// A change that a user asks for.
+/// A membership change that a user requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum VoterChange {
     Promote(NodeId),
     Demote(NodeId),
     Remove(NodeId),
 }
 
-/// What should become of dead voters.
+/// The next action for dead voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Replacement {
-    /// All is well, or nobody was silent long enough; look again after so long at the latest.
-    Nothing { look_in_ms: Option<u64> },
-    /// In one step: the spare votes, the dead one does not.
+pub enum VoterReplacement {
+    /// No voter has been unreachable for long enough. Check again after `recheck_in_ms` at the latest.
+    NotNeeded { recheck_in_ms: Option<u64> },
+    /// Promote the spare and demote the dead voter in one step.
     Swap { promote: NodeId, demote: NodeId },
-    /// A dead voter should go and cannot; why, for people.
-    Held(String),
+    /// A dead voter should be replaced but cannot be. Contains a human-readable reason.
+    Blocked(String),
 }
 
-/// Voters needed to agree, of so many.
+/// Returns the quorum size for this number of voters.
 fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// How many voters may fail, from now on, before writes stop.
-pub fn may_fail(seats: &[Seat]) -> usize {
-    let voters = seats.iter().filter(|seat| seat.voter).count();
-    let heard = seats.iter().filter(|seat| seat.voter && seat.is_heard()).count();
-    heard.saturating_sub(majority(voters))
+/// Returns the number of additional voters that may fail before writes stop.
+pub fn failure_tolerance(peers: &[ManagerPeer]) -> usize {
+    let voters = peers.iter().filter(|peer| peer.voter).count();
+    let reachable = peers.iter().filter(|peer| peer.voter && peer.is_reachable()).count();
+    reachable.saturating_sub(majority(voters))
 }
 
-fn list(seats: &[&Seat]) -> String {
-    let one = |seat: &&Seat| format!("{} (for {})", seat.name, duration::rounded(seat.silent_ms));
-    seats.iter().map(one).collect::<Vec<_>>().join(", ")
+fn format_peers(peers: &[&ManagerPeer]) -> String {
+    let format_peer = |peer: &&ManagerPeer| {
+        format!("{} (for {})", peer.name, duration::rounded(peer.since_contact_ms))
+    };
+    peers.iter().map(format_peer).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether a group of these voters could agree on anything now; else why not and what to do.
-fn agrees(voters: &[&Seat], when: &str) -> Result<(), String> {
-    let silent: Vec<&Seat> = voters.iter().copied().filter(|seat| !seat.is_heard()).collect();
-    let (heard, needed) = (voters.len() - silent.len(), majority(voters.len()));
-    if heard >= needed {
+/// Checks that these voters have a reachable majority now. The error names the unreachable ones.
+fn check_quorum(voters: &[&ManagerPeer], when: &str) -> Result<(), String> {
+    let unreachable: Vec<&ManagerPeer> =
+        voters.iter().copied().filter(|peer| !peer.is_reachable()).collect();
+    let (reachable, needed) = (voters.len() - unreachable.len(), majority(voters.len()));
+    if reachable >= needed {
         return Ok(());
     }
     Err(format!(
-        "{when} {heard} of {} voters {} heard and {needed} are needed; not heard: {}",
+        "{when} {reachable} of {} voters {} heard and {needed} are needed; not heard: {}",
         voters.len(),
-        if heard == 1 { "is" } else { "are" },
-        list(&silent)
+        if reachable == 1 { "is" } else { "are" },
+        format_peers(&unreachable)
     ))
 }
 
-/// Refuses what would leave the group unable to agree, names who is unreachable and says what to do.
-/// A change that is made already is fine.
-pub fn check(seats: &[Seat], change: Change) -> Result<(), String> {
-    let voters: Vec<&Seat> = seats.iter().filter(|seat| seat.voter).collect();
-    let (Change::Promote(id) | Change::Demote(id) | Change::Remove(id)) = change;
-    let Some(seat) = seats.iter().find(|seat| seat.id == id) else {
+/// Refuses a change that would leave the managers without a quorum. The error names the unreachable managers and
+/// suggests a remedy. A change that is already in effect is accepted.
+pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), String> {
+    let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.voter).collect();
+    let (VoterChange::Promote(id) | VoterChange::Demote(id) | VoterChange::Remove(id)) = change;
+    let Some(peer) = peers.iter().find(|peer| peer.id == id) else {
         return match change {
-            Change::Remove(_) => Ok(()),
+            VoterChange::Remove(_) => Ok(()),
             _ => Err(format!("manager {id} is not in the group")),
         };
     };
-    agrees(&voters, "now").map_err(|why| {
-        format!("{why}. Start them again; if they are lost for good: `cluster-manager recover`")
+    check_quorum(&voters, "now").map_err(|error| {
+        format!("{error}. Start them again; if they are lost for good: `cluster-manager recover`")
     })?;
-    let name = &seat.name;
-    let after: Vec<&Seat> = match change {
-        Change::Promote(_) if seat.voter => return Ok(()),
-        Change::Promote(_) if !seat.is_heard() => {
-            let silent = duration::rounded(seat.silent_ms);
-            return Err(format!("{name} is not heard (for {silent}): start it, then promote it"));
+    let name = &peer.name;
+    let after: Vec<&ManagerPeer> = match change {
+        VoterChange::Promote(_) if peer.voter => return Ok(()),
+        VoterChange::Promote(_) if !peer.is_reachable() => {
+            let downtime = duration::rounded(peer.since_contact_ms);
+            return Err(format!("{name} is not heard (for {downtime}): start it, then promote it"));
         }
-        Change::Promote(_) if seat.lag > LAG_MAX => {
-            let lag = seat.lag;
+        VoterChange::Promote(_) if peer.lag > MAX_PROMOTION_LAG => {
+            let lag = peer.lag;
             return Err(format!("{name} still lacks {lag} entries of the log; try again shortly"));
         }
-        Change::Promote(_) => voters.iter().copied().chain([seat]).collect(),
-        Change::Demote(_) | Change::Remove(_) if !seat.voter => return Ok(()),
-        Change::Demote(_) | Change::Remove(_) => {
+        VoterChange::Promote(_) => voters.iter().copied().chain([peer]).collect(),
+        VoterChange::Demote(_) | VoterChange::Remove(_) if !peer.voter => return Ok(()),
+        VoterChange::Demote(_) | VoterChange::Remove(_) => {
             voters.iter().copied().filter(|other| other.id != id).collect()
         }
     };
@@ -118,44 +120,47 @@ pub fn check(seats: &[Seat], change: Change) -> Result<(), String> {
             "{name} is the only voter; join another manager or promote a spare first"
         ));
     }
-    let preposition = if matches!(change, Change::Promote(_)) { "with" } else { "without" };
-    agrees(&after, &format!("{preposition} {name}"))
-        .map_err(|why| format!("{why}. Start them again, or demote or remove those first"))
+    let preposition = if matches!(change, VoterChange::Promote(_)) { "with" } else { "without" };
+    check_quorum(&after, &format!("{preposition} {name}"))
+        .map_err(|error| format!("{error}. Start them again, or demote or remove those first"))
 }
 
-/// Which dead voter gives its vote to which spare: the longest silent one to the spare that holds
-/// most. One at a time, and never so that too few voters are reachable.
-pub fn replacement(seats: &[Seat], after_ms: u64) -> Replacement {
+/// Decides which spare replaces which dead voter: the most up-to-date spare replaces the voter that has been
+/// unreachable longest. Only one voter is replaced at a time, and never if too few voters would be reachable.
+pub fn plan_replacement(peers: &[ManagerPeer], after_ms: u64) -> VoterReplacement {
     if after_ms == 0 {
-        return Replacement::Nothing { look_in_ms: None };
+        return VoterReplacement::NotNeeded { recheck_in_ms: None };
     }
-    let voters: Vec<&Seat> = seats.iter().filter(|seat| seat.voter).collect();
+    let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.voter).collect();
     let dead = voters
         .iter()
         .copied()
-        .filter(|seat| !seat.is_heard() && seat.silent_ms >= after_ms)
-        .max_by_key(|seat| (seat.silent_ms, seat.id));
+        .filter(|peer| !peer.is_reachable() && peer.since_contact_ms >= after_ms)
+        .max_by_key(|peer| (peer.since_contact_ms, peer.id));
     let Some(dead) = dead else {
-        let silent = voters.iter().filter(|seat| !seat.is_heard());
-        let look_in_ms = silent.map(|seat| after_ms.saturating_sub(seat.silent_ms)).min();
-        return Replacement::Nothing { look_in_ms };
+        let unreachable = voters.iter().filter(|peer| !peer.is_reachable());
+        let recheck_in_ms =
+            unreachable.map(|peer| after_ms.saturating_sub(peer.since_contact_ms)).min();
+        return VoterReplacement::NotNeeded { recheck_in_ms };
     };
-    let dead_for = duration::rounded(dead.silent_ms);
-    let spare = seats
+    let dead_for = duration::rounded(dead.since_contact_ms);
+    let spare = peers
         .iter()
-        .filter(|seat| !seat.voter && seat.is_heard() && seat.lag <= LAG_MAX)
-        .min_by_key(|seat| (seat.lag, seat.id));
+        .filter(|peer| !peer.voter && peer.is_reachable() && peer.lag <= MAX_PROMOTION_LAG)
+        .min_by_key(|peer| (peer.lag, peer.id));
     let Some(spare) = spare else {
-        return Replacement::Held(format!(
+        return VoterReplacement::Blocked(format!(
             "{} is not heard for {dead_for} and no spare is there to replace it; join one with \
              `cluster-manager --join … --spare`",
             dead.name
         ));
     };
-    let after: Vec<&Seat> =
-        voters.iter().copied().filter(|seat| seat.id != dead.id).chain([spare]).collect();
-    match agrees(&voters, "now").and_then(|()| agrees(&after, "afterwards")) {
-        Ok(()) => Replacement::Swap { promote: spare.id, demote: dead.id },
-        Err(why) => Replacement::Held(format!("{} cannot be replaced: {why}", dead.name)),
+    let after: Vec<&ManagerPeer> =
+        voters.iter().copied().filter(|peer| peer.id != dead.id).chain([spare]).collect();
+    match check_quorum(&voters, "now").and_then(|()| check_quorum(&after, "afterwards")) {
+        Ok(()) => VoterReplacement::Swap { promote: spare.id, demote: dead.id },
+        Err(error) => {
+            VoterReplacement::Blocked(format!("{} cannot be replaced: {error}", dead.name))
+        }
     }
 }

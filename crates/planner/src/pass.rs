@@ -1,40 +1,40 @@
-//! One pass: the stages over the services in scope, then the scheduler, on a speculative copy of
-//! the state (`draft`), again for what changed until nothing does.
+//! One planning pass: runs the stages over the services in scope and then the scheduler, on a speculative copy of the
+//! state (`draft`), and repeats this for the services that changed until nothing changes.
 //!
-//! A pass is bounded in all it does. Each service gets a share of a round's room, so that a large
-//! one cannot starve the others.
+//! All work of a pass is bounded. Each service gets only a share of a round's quota, so that a large service cannot
+//! starve the others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster_model::spec::Mode;
-use cluster_model::{Change, Service, ServiceId, State};
+use cluster_model::spec::ServiceMode;
+use cluster_model::{PlanStep, Service, ServiceId, State};
 
-use crate::draft::Draft;
-use crate::now::Now;
-use crate::schedule::Looks;
-use crate::slots::{Slots, StageView, Steps};
-use crate::storm::Storms;
+use crate::draft::PlanDraft;
+use crate::now::PlanTime;
+use crate::schedule::ScanLimits;
+use crate::slots::{ServiceSlots, StageSteps, StageView};
+use crate::storm::StormGuard;
 use crate::{
-    Ids, Note, Plan, Scope, checks, cron, drain, earlier, global, job, lost, queue, reaper,
-    replicated, rest, restart, rollout, schedule, scope, volumes,
+    IdGenerator, PlanNote, PlanScope, ReconcilePlan, checks, cron, drain, earliest, global, job,
+    lost, queue, reaper, replicated, restart, rollout, schedule, scope, steady_state, volumes,
 };
 
-/// Slots worked on in one pass.
-const SLOTS_MAX: usize = 10_000;
-/// Slots of one service worked on by one stage of one round.
-const SLOTS_OF_SERVICE_MAX: usize = 2_500;
-/// Tasks placed or explained in one pass.
-const PLACEMENTS_MAX: usize = 10_000;
-/// Replicas of the services of a pass for which it pays to look at all nodes once.
-const MANY: usize = 256;
-/// Rounds until a pass gives the rest to the next one.
-const ROUNDS_MAX: usize = 24;
-type StageFn = fn(&StageView<'_>, &mut Steps);
+/// Maximum number of slots that one pass changes.
+const MAX_SLOTS_PER_PASS: usize = 10_000;
+/// Maximum number of slots of one service that one stage changes in one round.
+const MAX_SLOTS_PER_STAGE: usize = 2_500;
+/// Maximum number of tasks that one pass places or gives a pending reason.
+const MAX_PLACEMENTS: usize = 10_000;
+/// Number of replicas in a pass from which it is cheaper to check all nodes once than the node of each task.
+const NODE_SCAN_THRESHOLD: usize = 256;
+/// Maximum number of rounds before a pass leaves the remaining work to the next pass.
+const MAX_ROUNDS: usize = 24;
+type StageFn = fn(&StageView<'_>, &mut StageSteps);
 
-/// In this order: where data is, before anything moves; what is given up for lost; which slots there are; which revision they run, so
-/// that a slot that failed during an update is not first restarted with the old one; restarts;
-/// moves; history.
+/// The stages of a replicated service, in order: data locations, before any task moves; lost tasks; the set of slots;
+/// their revisions, so that a slot that failed during an update is not first restarted with the old revision; restarts;
+/// drains; history.
 const REPLICATED: &[StageFn] = &[
     volumes::plan,
     lost::plan,
@@ -46,7 +46,7 @@ const REPLICATED: &[StageFn] = &[
     drain::plan,
     reaper::plan,
 ];
-/// Slots of nodes do not move.
+/// The stages of a global service. Its slots belong to nodes and never move.
 const GLOBAL: &[StageFn] = &[
     lost::plan,
     global::plan,
@@ -56,24 +56,30 @@ const GLOBAL: &[StageFn] = &[
     restart::plan,
     reaper::plan,
 ];
-/// What ended well is marked before anything could take it for a failure, and the run is judged
-/// before more of it starts.
+/// The stages of a replicated job. Successful tasks are marked before another stage could treat their exit as a
+/// failure, and the run's outcome is decided before more slots start.
 const REPLICATED_JOB: &[StageFn] = &[
     volumes::plan,
     lost::plan,
-    job::settle,
-    job::conclude,
-    job::start,
+    job::mark_completions,
+    job::finish_run,
+    job::start_slots,
     restart::plan,
     drain::plan,
     reaper::plan,
 ];
-const GLOBAL_JOB: &[StageFn] =
-    &[lost::plan, job::settle, global::plan, job::conclude, restart::plan, reaper::plan];
+const GLOBAL_JOB: &[StageFn] = &[
+    lost::plan,
+    job::mark_completions,
+    global::plan,
+    job::finish_run,
+    restart::plan,
+    reaper::plan,
+];
 const SCHEDULED: &[StageFn] = &[cron::plan];
-const REMOVED: &[StageFn] = &[lost::give_up];
+const REMOVED: &[StageFn] = &[lost::mark_all_lost];
 
-fn stages(service: &Service) -> &'static [StageFn] {
+fn stages_for(service: &Service) -> &'static [StageFn] {
     if service.removed {
         return REMOVED;
     }
@@ -81,253 +87,271 @@ fn stages(service: &Service) -> &'static [StageFn] {
         return SCHEDULED;
     }
     match service.spec.mode {
-        Mode::Replicated { .. } => REPLICATED,
-        Mode::Global => GLOBAL,
-        Mode::ReplicatedJob { .. } => REPLICATED_JOB,
-        Mode::GlobalJob => GLOBAL_JOB,
+        ServiceMode::Replicated { .. } => REPLICATED,
+        ServiceMode::Global => GLOBAL,
+        ServiceMode::ReplicatedJob { .. } => REPLICATED_JOB,
+        ServiceMode::GlobalJob => GLOBAL_JOB,
     }
 }
 
 /// Plans for the services in scope and for every task that waits for a node.
 ///
-/// *Guarantees*: a plan applied to the view it was made from is taken whole, and a second pass at
-/// the same time then finds nothing unless the first was bounded (`wake_at_ms` is then `now_ms`), but for queued
-/// changes whose turn has come by this plan.
-/// *Assumes*: a full pass soon after every change of a node (what is on that node is in scope at
-/// once), at start, and at `wake_at_ms`.
-pub fn plan(view: &State, scope: Scope<'_>, now: impl Into<Now>, ids: &mut Ids) -> Plan {
-    plan_looking(view, scope, now, ids, Looks::default())
+/// *Guarantees*: `apply` accepts the whole plan on the view from which it was made. A second pass at the same time then
+/// finds no work, unless the first was truncated (`wake_at_ms` is then `now_ms`) or the plan made queued changes due.
+///
+/// *Assumes*: a full pass runs at start-up, at `wake_at_ms`, and soon after every change of a node (the services on
+/// that node are in scope at once).
+pub fn plan(
+    view: &State,
+    scope: PlanScope<'_>,
+    now: impl Into<PlanTime>,
+    ids: &mut IdGenerator,
+) -> ReconcilePlan {
+    plan_with_limits(view, scope, now, ids, ScanLimits::default())
 }
 
-/// The same, with other bounds on how many nodes are looked at one by one: the plan does not depend on
-/// them, so that tests can reach them on small clusters.
-pub fn plan_looking(
+/// Like [`plan`], with custom limits for the scheduler's fast path. The plan does not depend on the limits; tests lower
+/// them to reach them on small clusters.
+pub fn plan_with_limits(
     view: &State,
-    scope: Scope<'_>,
-    now: impl Into<Now>,
-    ids: &mut Ids,
-    looks: Looks,
-) -> Plan {
+    scope: PlanScope<'_>,
+    now: impl Into<PlanTime>,
+    ids: &mut IdGenerator,
+    scan_limits: ScanLimits,
+) -> ReconcilePlan {
     let now = now.into();
     let now_ms = now.ms;
     let mut services: Vec<ServiceId> = match scope {
-        Scope::All => view.services().map(|service| service.id).collect(),
-        Scope::Services(ids) | Scope::Forecast(ids) => {
+        PlanScope::All => view.services().map(|service| service.id).collect(),
+        PlanScope::Services(ids) | PlanScope::Forecast(ids) => {
             with_parents(view, ids).into_iter().collect()
         }
     };
-    // Where a pass is bounded no service is always the last.
+    // Start at a random service, so that truncated passes do not always skip the same services.
     let first = ids.next_base(1).0 as usize % services.len().max(1);
     services.rotate_left(first);
-    let mut pass = Pass::new(view, now, looks);
-    pass.launches = !matches!(scope, Scope::Forecast(_));
-    for _ in 0..ROUNDS_MAX {
-        pass.bounded = false;
+    let mut pass = PlanningPass::new(view, now, scan_limits);
+    pass.allow_launches = !matches!(scope, PlanScope::Forecast(_));
+    for _ in 0..MAX_ROUNDS {
+        pass.truncated = false;
         for service in services {
             pass.reconcile(service, ids);
         }
         pass.schedule(ids);
         let mut dirty = std::mem::take(&mut pass.dirty);
         if !dirty.is_empty() {
-            dirty.append(&mut pass.minding);
+            dirty.append(&mut pass.dependents);
         }
         services = with_parents(pass.draft.state(), &dirty).into_iter().collect();
         if services.is_empty() || pass.slots_left == 0 {
             break;
         }
     }
-    // Last, and by the committed state: each step may be refused alone, so none may rely on these, nor these on others.
-    // What follows from them is left to the next pass. Queued changes are few, so all are looked at in any scope.
-    let of_queue: Vec<Change> = queue::plan(view).filter(|_| pass.launches).collect();
-    let unfinished = pass.bounded || !services.is_empty() || !of_queue.is_empty();
-    of_queue.into_iter().for_each(|change| pass.draft.decide(change));
+    // Queued changes are planned last and from the committed state. Each change may be refused individually, so they
+    // must not depend on other changes, nor other changes on them. The next pass handles their consequences. There are
+    // few of them, so all are checked in every scope.
+    let queue_changes: Vec<PlanStep> = queue::plan(view).filter(|_| pass.allow_launches).collect();
+    let unfinished = pass.truncated || !services.is_empty() || !queue_changes.is_empty();
+    queue_changes.into_iter().for_each(|change| pass.draft.push(change));
     let (changes, refused) = pass.draft.finish();
-    let mut plan = Plan { changes, ..pass.plan };
+    let mut plan = ReconcilePlan { changes, ..pass.plan };
     if refused > 0 {
-        plan.notes.push(Note::Refused { count: refused });
+        plan.notes.push(PlanNote::Refused { count: refused });
     }
-    // Without progress another pass would not come further either.
+    // If this pass changed nothing, an immediate further pass would make no progress either.
     if unfinished && !plan.changes.is_empty() {
         plan.wake_at_ms = Some(now_ms);
-        plan.notes.push(Note::Bounded);
+        plan.notes.push(PlanNote::Truncated);
     }
     plan
 }
 
-/// What becomes of a job is looked at by the scheduled service that launched it.
+/// Adds the scheduled services that launched these jobs, because they react to the jobs' outcomes.
 fn with_parents(state: &State, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
     let parents = services.iter().filter_map(|id| state.service(*id)?.parent);
     services.iter().copied().chain(parents).collect()
 }
 
-struct Pass {
-    draft: Draft,
-    storms: Arc<Storms>,
-    now: Now,
-    /// Without its changes, which are in the draft.
-    plan: Plan,
-    /// Whether all nodes are well; nodes do not change within a pass.
-    calm: Option<bool>,
-    /// Of the services looked at so far; one looked at twice counts twice.
-    replicas: usize,
+struct PlanningPass {
+    draft: PlanDraft,
+    storms: Arc<StormGuard>,
+    now: PlanTime,
+    /// The plan without its changes, which are in the draft.
+    plan: ReconcilePlan,
+    /// Caches whether no node is down or drained. Nodes do not change within a pass.
+    all_nodes_usable: Option<bool>,
+    /// Total replicas of the services visited so far. A service that is visited twice counts twice.
+    visited_replicas: usize,
     /// Services that changed in this round.
     dirty: BTreeSet<ServiceId>,
-    /// Services that are looked at again when any other changed.
-    minding: BTreeSet<ServiceId>,
+    /// Services that are reconciled again when any other service changes.
+    dependents: BTreeSet<ServiceId>,
     slots_left: usize,
     placements_left: usize,
-    looks: Looks,
-    /// Schedules and queued changes are followed.
-    launches: bool,
-    /// The last round left something undone.
-    bounded: bool,
+    scan_limits: ScanLimits,
+    /// Whether schedules launch jobs and queued changes are applied. False in a forecast.
+    allow_launches: bool,
+    /// The last round reached a limit and left work undone.
+    truncated: bool,
 }
 
-impl Pass {
-    fn new(view: &State, now: Now, looks: Looks) -> Self {
+impl PlanningPass {
+    fn new(view: &State, now: PlanTime, scan_limits: ScanLimits) -> Self {
         Self {
-            draft: Draft::new(view, now.ms),
-            storms: Arc::new(Storms::of(view, now.ms)),
+            draft: PlanDraft::new(view, now.ms),
+            storms: Arc::new(StormGuard::new(view, now.ms)),
             now,
-            plan: Plan::default(),
-            calm: None,
-            replicas: 0,
+            plan: ReconcilePlan::default(),
+            all_nodes_usable: None,
+            visited_replicas: 0,
             dirty: BTreeSet::new(),
-            minding: BTreeSet::new(),
-            slots_left: SLOTS_MAX,
-            placements_left: PLACEMENTS_MAX,
-            looks,
-            launches: true,
-            bounded: false,
+            dependents: BTreeSet::new(),
+            slots_left: MAX_SLOTS_PER_PASS,
+            placements_left: MAX_PLACEMENTS,
+            scan_limits,
+            allow_launches: true,
+            truncated: false,
         }
     }
 
-    /// Runs the stages over one service. Its slots are surveyed again only after a stage that
-    /// changed something, so a service at rest is read once.
-    fn reconcile(&mut self, id: ServiceId, ids: &mut Ids) {
-        self.draft.write();
-        let at_rest = self.is_at_rest(id);
-        if at_rest && !checks::are_on() {
+    /// Runs the stages over one service. Its slots are read again only after a stage that changed something, so a
+    /// service in steady state is read once.
+    fn reconcile(&mut self, id: ServiceId, ids: &mut IdGenerator) {
+        self.draft.apply_pending();
+        let is_steady = self.is_in_steady_state(id);
+        if is_steady && !checks::are_enabled() {
             return;
         }
         let Some(service) = self.draft.state().service(id) else { return };
-        if !self.launches && service.spec.job.schedule.is_some() {
+        if !self.allow_launches && service.spec.job.schedule.is_some() {
             return;
         }
         let removed = service.removed;
-        let mut stages = stages(service).iter();
+        let mut stages = stages_for(service).iter();
         loop {
             let state = self.draft.state().clone();
-            let before = self.plan.wake_at_ms;
-            let changes = self.look(&state, id, removed, &mut stages, ids);
-            // Whatever is written while somebody holds a view is copied first.
+            let previous_wake_ms = self.plan.wake_at_ms;
+            let changes = self.run_until_change(&state, id, removed, &mut stages, ids);
+            // The state is copy-on-write, so writing to it while this view exists would copy data.
             drop(state);
             debug_assert!(
-                !at_rest || changes.is_none() && before == self.plan.wake_at_ms,
-                "service {id} looked at rest and was not"
+                !is_steady || changes.is_none() && previous_wake_ms == self.plan.wake_at_ms,
+                "service {id} appeared to be in steady state, but a stage had work"
             );
             let Some(changes) = changes else { return };
-            changes.into_iter().for_each(|change| self.draft.decide(change));
-            self.draft.write();
+            changes.into_iter().for_each(|change| self.draft.push(change));
+            self.draft.apply_pending();
         }
     }
 
-    /// Looking at all nodes first pays only for many replicas.
-    fn is_at_rest(&mut self, id: ServiceId) -> bool {
+    /// Returns whether the service is in steady state. Checking all nodes up front pays off only for many replicas.
+    fn is_in_steady_state(&mut self, id: ServiceId) -> bool {
         let state = self.draft.state();
         let Some(service) = state.service(id) else { return false };
-        self.replicas = self.replicas.saturating_add(service.replicas() as usize);
-        let many = self.replicas >= MANY;
-        let calm = many && *self.calm.get_or_insert_with(|| rest::is_calm(state));
-        rest::is_at_rest(state, service, calm)
+        self.visited_replicas = self.visited_replicas.saturating_add(service.replicas() as usize);
+        let has_many_replicas = self.visited_replicas >= NODE_SCAN_THRESHOLD;
+        let all_nodes_usable = has_many_replicas
+            && *self
+                .all_nodes_usable
+                .get_or_insert_with(|| steady_state::are_all_nodes_usable(state));
+        steady_state::is_steady(state, service, all_nodes_usable)
     }
 
-    /// Runs stages until one changes something; none when they are through or the service is gone.
-    fn look(
+    /// Runs stages until one returns changes. Returns `None` if all stages have run or the service was removed.
+    fn run_until_change(
         &mut self,
         state: &State,
         id: ServiceId,
         removed: bool,
         stages: &mut std::slice::Iter<'_, StageFn>,
-        ids: &mut Ids,
-    ) -> Option<Vec<Change>> {
+        ids: &mut IdGenerator,
+    ) -> Option<Vec<PlanStep>> {
         // A stage may have removed the service.
         let service = state.service(id).filter(|service| service.removed == removed)?;
-        let slots = Slots::of(state, id);
+        let slots = ServiceSlots::for_service(state, id);
         let storms = self.storms.clone();
-        let view = StageView::of(state, service, &slots, &storms, self.now);
-        stages.map(|stage| self.run(*stage, &view, ids)).find(|changes| !changes.is_empty())
+        let view = StageView::new(state, service, &slots, &storms, self.now);
+        stages.map(|stage| self.run_stage(*stage, &view, ids)).find(|changes| !changes.is_empty())
     }
 
-    /// Returns what the stage wants changed.
-    fn run(&mut self, stage: StageFn, view: &StageView<'_>, ids: &mut Ids) -> Vec<Change> {
-        let room = self.slots_left.min(SLOTS_OF_SERVICE_MAX);
-        let mut steps = Steps::within(room);
+    /// Runs one stage and returns its changes.
+    fn run_stage(
+        &mut self,
+        stage: StageFn,
+        view: &StageView<'_>,
+        ids: &mut IdGenerator,
+    ) -> Vec<PlanStep> {
+        let quota = self.slots_left.min(MAX_SLOTS_PER_STAGE);
+        let mut steps = StageSteps::with_quota(quota);
         stage(view, &mut steps);
-        let done = steps.finish(room, view.service.id, ids);
-        self.slots_left -= done.slots;
-        self.bounded |= done.bounded;
-        self.plan.wake_at_ms = earlier(self.plan.wake_at_ms, done.wake_at_ms);
-        for note in done.notes {
+        let output = steps.finish(quota, view.service.id, ids);
+        self.slots_left -= output.slots;
+        self.truncated |= output.truncated;
+        self.plan.wake_at_ms = earliest(self.plan.wake_at_ms, output.wake_at_ms);
+        for note in output.notes {
             if !self.plan.notes.contains(&note) {
                 self.plan.notes.push(note);
             }
         }
-        if done.minds_others {
-            self.minding.insert(view.service.id);
+        if output.depends_on_others {
+            self.dependents.insert(view.service.id);
         }
-        if !done.changes.is_empty() {
+        if !output.changes.is_empty() {
             self.dirty.insert(view.service.id);
         }
-        for change in &done.changes {
+        for change in &output.changes {
             match change {
-                Change::Launch { child: id, .. } | Change::RemoveJob { service: id, .. } => {
+                PlanStep::Launch { child: id, .. } | PlanStep::RemoveJob { service: id, .. } => {
                     self.dirty.insert(*id);
                 }
-                // Where one service has its data decides where others look for theirs.
-                Change::BindVolumes { .. } => {
-                    let volumes = scope::volumes(view.service).collect();
-                    self.dirty.extend(scope::having(view.state, &volumes));
+                // The location of one service's data affects the other services that use these volumes.
+                PlanStep::BindVolumes { .. } => {
+                    let volumes = scope::service_volumes(view.service).collect();
+                    self.dirty.extend(scope::services_using(view.state, &volumes));
                 }
-                Change::MovePart { volume, .. } => {
-                    self.dirty.extend(scope::having(view.state, &[volume.as_str()].into()));
+                PlanStep::MovePart { volume, .. } => {
+                    self.dirty.extend(scope::services_using(view.state, &[volume.as_str()].into()));
                 }
                 _ => {}
             }
         }
-        done.changes
+        output.changes
     }
 
-    fn schedule(&mut self, ids: &mut Ids) {
-        let before = self.draft.changes().len();
-        // Else there is another round.
-        let is_settled = self.dirty.is_empty();
-        let room = self.placements_left;
-        let placed = schedule::plan(&mut self.draft, room, ids, self.looks, is_settled);
-        let changes = &self.draft.changes()[before..];
+    fn schedule(&mut self, ids: &mut IdGenerator) {
+        let first_new = self.draft.changes().len();
+        // If a service is dirty, another round follows.
+        let is_converged = self.dirty.is_empty();
+        let quota = self.placements_left;
+        let scheduled = schedule::plan(&mut self.draft, quota, ids, self.scan_limits, is_converged);
+        let changes = &self.draft.changes()[first_new..];
         self.placements_left = self.placements_left.saturating_sub(changes.len());
-        self.bounded |= placed.bounded;
-        self.plan.notes.retain(|note| !matches!(note, Note::Unplaced { .. }));
-        self.plan.notes.extend(placed.notes);
+        self.truncated |= scheduled.truncated;
+        self.plan.notes.retain(|note| !matches!(note, PlanNote::Unplaced { .. }));
+        self.plan.notes.extend(scheduled.notes);
         for change in changes {
             match change {
-                Change::Explain { task, .. } | Change::SetDesired { task, .. } => {
+                PlanStep::Explain { task, .. } | PlanStep::SetDesired { task, .. } => {
                     self.dirty.extend(self.draft.state().task(*task).map(|task| task.service));
                 }
-                Change::CreateTasks { service, .. } => {
+                PlanStep::CreateTasks { service, .. } => {
                     self.dirty.insert(*service);
                 }
                 _ => {}
             }
         }
-        // Data that was begun with a task may be what others share.
+        // Placing a task may have created data that other services share.
         let state = self.draft.state();
-        let placed_ones = placed.services.iter().filter_map(|id| state.service(*id));
-        let volumes = placed_ones.flat_map(scope::volumes).collect();
-        self.dirty.extend(scope::having(state, &volumes));
-        // A service that only lacked nodes is at rest with them: where it is, nobody has to look again.
-        for service in placed.services {
-            if placed.overtaken || !self.minding.is_empty() || !self.is_at_rest(service) {
+        let placed_services = scheduled.services.iter().filter_map(|id| state.service(*id));
+        let volumes = placed_services.flat_map(scope::service_volumes).collect();
+        self.dirty.extend(scope::services_using(state, &volumes));
+        // A service that only lacked nodes is usually in steady state after the placement, and then needs no further
+        // round.
+        for service in scheduled.services {
+            if scheduled.has_stale_reasons
+                || !self.dependents.is_empty()
+                || !self.is_in_steady_state(service)
+            {
                 self.dirty.insert(service);
             }
         }

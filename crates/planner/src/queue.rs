@@ -1,184 +1,217 @@
-//! Queued changes: made when the services that they depend on have got far enough, given up when a required one fails.
+//! Queued changes. A change is applied when its dependencies have met their conditions, and abandoned when a required
+//! dependency fails.
 //!
-//! *Guarantees.* A change is never made while a dependency has a queued change of its own that waits. There is no time
-//! limit: a dependency that makes no progress is waited for until it does, or until a user withdraws the change.
+//! *Guarantees.* A change is never applied while a dependency has a waiting queued change of its own. There is no
+//! timeout: a change waits until its dependency makes progress, or until a user withdraws the change.
 //!
-//! A change is stored whole, so nothing else needs to know about the order. If the client waited instead, a closed
-//! terminal would leave half a deploy.
+//! A change is stored whole, so no other component needs to know about the order. If the client waited instead, a
+//! closed terminal would leave a deploy half done.
 
 use std::collections::BTreeSet;
 
-use cluster_model::queue::{Condition, Dependency, QueuedChange};
-use cluster_model::spec::Mode;
+use cluster_model::queue::{DependencyCondition, QueuedChange, ServiceDependency};
+use cluster_model::spec::ServiceMode;
 use cluster_model::{
-    Change, JobOutcome, Node, Observed, Reason, RolloutKind, RolloutState, Service, State, Task,
+    JobOutcome, Node, ObservedState, PlanStep, RolloutKind, RolloutState, Service, State, Task,
+    TaskReason,
 };
 
-use crate::slots::{Slot, Slots, is_unplaced};
+use crate::slots::{ServiceSlots, Slot, is_unplaced};
 
-/// Failures of one slot after which it is not expected to run. Clients that wait for a service count the same.
-const FAILURES_MAX: usize = 3;
-const NOT_CHANGED: &str = "was not changed: ";
+/// Number of failures after which a slot is no longer expected to run. Clients that wait for a service use the same
+/// limit.
+const MAX_SLOT_FAILURES: usize = 3;
+const NOT_CHANGED_PREFIX: &str = "was not changed: ";
 
-/// How far a dependency is.
+/// The status of a dependency.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Progress {
+enum DependencyStatus {
     Met,
     Pending,
-    /// Completes a sentence that begins with the service's name.
+    /// The reason, as the rest of a sentence that begins with the service's name.
     Failed(String),
 }
 
-/// The dependencies that keep a change waiting.
-pub fn pending<'a>(
+/// Returns the dependencies that a queued change still waits for.
+pub fn pending_dependencies<'a>(
     state: &'a State,
     queued: &'a QueuedChange,
-) -> impl Iterator<Item = &'a Dependency> {
+) -> impl Iterator<Item = &'a ServiceDependency> {
     let after = queued.after.iter().filter(|_| queued.is_waiting());
-    after.filter(|dependency| progress(state, dependency) == Progress::Pending)
+    after.filter(|dependency| dependency_status(state, dependency) == DependencyStatus::Pending)
 }
 
-/// The steps for all changes whose turn has come, or never will.
-pub(crate) fn plan(state: &State) -> impl Iterator<Item = Change> {
-    state.queue().filter(|queued| queued.is_waiting()).filter_map(|queued| step(state, queued))
+/// Returns the changes that apply or abandon each queued change whose dependencies are decided.
+pub(crate) fn plan(state: &State) -> impl Iterator<Item = PlanStep> {
+    state
+        .queue()
+        .filter(|queued| queued.is_waiting())
+        .filter_map(|queued| plan_change(state, queued))
 }
 
-fn step(state: &State, queued: &QueuedChange) -> Option<Change> {
+fn plan_change(state: &State, queued: &QueuedChange) -> Option<PlanStep> {
     let (service, version) = (queued.name().to_owned(), queued.version);
     let mut is_pending = false;
     for dependency in &queued.after {
-        match progress(state, dependency) {
-            Progress::Failed(why) if dependency.is_required => {
-                let why = format!("{} {why}", dependency.service).into();
-                return Some(Change::GiveUpQueued { service, version, why });
+        match dependency_status(state, dependency) {
+            DependencyStatus::Failed(reason) if dependency.is_required => {
+                let reason = format!("{} {reason}", dependency.service).into();
+                return Some(PlanStep::GiveUpQueued { service, version, why: reason });
             }
-            Progress::Pending => is_pending = true,
-            Progress::Met | Progress::Failed(_) => {}
+            DependencyStatus::Pending => is_pending = true,
+            DependencyStatus::Met | DependencyStatus::Failed(_) => {}
         }
     }
-    (!is_pending).then_some(Change::MakeQueued { service, version })
+    (!is_pending).then_some(PlanStep::MakeQueued { service, version })
 }
 
-fn progress(state: &State, dependency: &Dependency) -> Progress {
+fn dependency_status(state: &State, dependency: &ServiceDependency) -> DependencyStatus {
     match state.queued(&dependency.service) {
-        Some(queued) if queued.is_waiting() => return Progress::Pending,
+        Some(queued) if queued.is_waiting() => return DependencyStatus::Pending,
         Some(queued) if queued.version >= dependency.since => {
             // Only the first cause is passed along a chain.
             let failure = queued.failure.as_deref().unwrap_or_default();
-            let cause = failure.rsplit(NOT_CHANGED).next().unwrap_or(failure);
-            return Progress::Failed(format!("{NOT_CHANGED}{cause}"));
+            let cause = failure.rsplit(NOT_CHANGED_PREFIX).next().unwrap_or(failure);
+            return DependencyStatus::Failed(format!("{NOT_CHANGED_PREFIX}{cause}"));
         }
         _ => {}
     }
     let service = state.service_named(&dependency.service).and_then(|id| state.service(id));
-    let Some(service) = service else { return Progress::Failed("was removed".to_owned()) };
-    if dependency.condition == Condition::Written || service.spec.job.schedule.is_some() {
-        return Progress::Met;
+    let Some(service) = service else { return DependencyStatus::Failed("was removed".to_owned()) };
+    if dependency.condition == DependencyCondition::Written || service.spec.job.schedule.is_some() {
+        return DependencyStatus::Met;
     }
-    let slots = Slots::of(state, service.id);
-    let progress = match service.spec.mode.is_job() {
-        true => of_job(service, &slots, dependency),
-        false => of_rollout(service, dependency)
-            .unwrap_or_else(|| of_slots(state, service, &slots, dependency)),
+    let slots = ServiceSlots::for_service(state, service.id);
+    let status = if service.spec.mode.is_job() {
+        job_status(service, &slots, dependency)
+    } else {
+        rollout_status(service, dependency)
+            .unwrap_or_else(|| slots_status(state, service, &slots, dependency))
     };
-    // What a service can do without is not worth a wait for a node that may never come.
+    // An optional dependency is not worth waiting for a node that may never appear.
     let lacks_node = || state.tasks_of_service(service.id).any(is_unplaced);
-    match progress {
-        Progress::Pending if !dependency.is_required && lacks_node() => {
-            Progress::Failed("has no node".to_owned())
+    match status {
+        DependencyStatus::Pending if !dependency.is_required && lacks_node() => {
+            DependencyStatus::Failed("has no node".to_owned())
         }
-        progress => progress,
+        status => status,
     }
 }
 
-fn of_job(service: &Service, slots: &Slots<'_>, dependency: &Dependency) -> Progress {
+fn job_status(
+    service: &Service,
+    slots: &ServiceSlots<'_>,
+    dependency: &ServiceDependency,
+) -> DependencyStatus {
     let mut tasks = slots.iter().flat_map(|slot| slot.tasks());
-    let is_of_run = |task: &Task| task.revision == service.revision && has_begun(task);
+    let started_in_run = |task: &Task| task.revision == service.revision && has_run(task);
     match service.run.outcome {
-        JobOutcome::Succeeded => Progress::Met,
-        _ if dependency.condition == Condition::Started && tasks.any(is_of_run) => Progress::Met,
-        JobOutcome::Unfinished => Progress::Pending,
-        JobOutcome::Failed => Progress::Failed("failed".to_owned()),
-        JobOutcome::TimedOut => Progress::Failed("ran longer than it may".to_owned()),
+        JobOutcome::Succeeded => DependencyStatus::Met,
+        _ if dependency.condition == DependencyCondition::Started && tasks.any(started_in_run) => {
+            DependencyStatus::Met
+        }
+        JobOutcome::Unfinished => DependencyStatus::Pending,
+        JobOutcome::Failed => DependencyStatus::Failed("failed".to_owned()),
+        JobOutcome::TimedOut => DependencyStatus::Failed("ran longer than it may".to_owned()),
     }
 }
 
-/// While an update lasts, its policy decides what failures mean. None: the slots decide.
-fn of_rollout(service: &Service, dependency: &Dependency) -> Option<Progress> {
+/// Returns the status of a dependency with a rollout, whose policy decides how failures count. Returns `None` if the
+/// slots decide.
+fn rollout_status(service: &Service, dependency: &ServiceDependency) -> Option<DependencyStatus> {
     let rollout = service.rollout.as_ref()?;
-    let is_since = service.version.min(rollout.version) > dependency.since;
-    if rollout.kind == RolloutKind::Rollback && is_since {
-        return Some(Progress::Failed("was rolled back".to_owned()));
+    let is_newer = service.version.min(rollout.version) > dependency.since;
+    if rollout.kind == RolloutKind::Rollback && is_newer {
+        return Some(DependencyStatus::Failed("was rolled back".to_owned()));
     }
     match rollout.state {
         RolloutState::Completed => None,
-        RolloutState::Paused => Some(Progress::Failed(format!("is paused: {}", rollout.message))),
+        RolloutState::Paused => {
+            Some(DependencyStatus::Failed(format!("is paused: {}", rollout.message)))
+        }
         RolloutState::Running | RolloutState::AwaitingPromotion | RolloutState::PausedByUser => {
-            Some(Progress::Pending)
+            Some(DependencyStatus::Pending)
         }
     }
 }
 
-fn of_slots(
+fn slots_status(
     state: &State,
     service: &Service,
-    slots: &Slots<'_>,
-    dependency: &Dependency,
-) -> Progress {
+    slots: &ServiceSlots<'_>,
+    dependency: &ServiceDependency,
+) -> DependencyStatus {
     let (mut met, mut nodes) = (0, BTreeSet::new());
     for slot in slots.iter() {
-        match of_slot(state, service, &slot, dependency) {
-            Progress::Met => {
+        match slot_status(state, service, &slot, dependency) {
+            DependencyStatus::Met => {
                 met += 1;
                 nodes.extend(slot.tasks().filter_map(|task| task.extras.target));
             }
-            Progress::Pending => {}
-            failed @ Progress::Failed(_) => return failed,
+            DependencyStatus::Pending => {}
+            failed @ DependencyStatus::Failed(_) => return failed,
         }
     }
     let is_met = match service.spec.mode {
-        Mode::Global => {
+        ServiceMode::Global => {
             let placement = &service.spec.task.placement;
-            let takes = |node: &&Node| node.accepts_tasks() && placement.admits(node);
-            state.nodes().filter(takes).all(|node| nodes.contains(&node.id))
+            let is_eligible = |node: &&Node| node.accepts_tasks() && placement.allows_node(node);
+            state.nodes().filter(is_eligible).all(|node| nodes.contains(&node.id))
         }
         _ => met >= service.replicas(),
     };
-    if is_met { Progress::Met } else { Progress::Pending }
+    if is_met { DependencyStatus::Met } else { DependencyStatus::Pending }
 }
 
-fn of_slot(state: &State, service: &Service, slot: &Slot<'_>, dependency: &Dependency) -> Progress {
+fn slot_status(
+    state: &State,
+    service: &Service,
+    slot: &Slot<'_>,
+    dependency: &ServiceDependency,
+) -> DependencyStatus {
     let current = || {
-        let kept = slot.tasks().filter(|task| task.reason != Reason::ScaleDown);
-        kept.filter(|task| !state.is_outdated(service, task))
+        let retained = slot.tasks().filter(|task| task.reason != TaskReason::ScaleDown);
+        retained.filter(|task| !state.is_outdated(service, task))
     };
-    let failed = |why: &str| Progress::Failed(format!("{why} in slot {}", slot.number()));
-    let is_reached = |task: &&Task| task.node.is_some_and(|node| !state.is_down(node));
-    let serving =
-        current().filter(is_reached).find(|task| task.serves() && !state.awaits_restore(task));
-    let last = slot.exhausted().filter(|last| current().any(|task| task.id == last.id));
-    let last = last.filter(|_| slot.lead().is_none());
+    let failed =
+        |reason: &str| DependencyStatus::Failed(format!("{reason} in slot {}", slot.number()));
+    let is_reachable = |task: &&Task| task.node.is_some_and(|node| !state.is_down(node));
+    let serving = current()
+        .filter(is_reachable)
+        .find(|task| task.is_serving() && !state.awaits_restore(task));
+    let last = slot.exhausted_task().filter(|last| current().any(|task| task.id == last.id));
+    let last = last.filter(|_| slot.active_or_ended_task().is_none());
     match (dependency.condition, serving, last) {
-        (Condition::Started, ..) if current().any(has_begun) => return Progress::Met,
-        (Condition::Healthy, Some(task), _) if task.is_unhealthy() => {
+        (DependencyCondition::Started, ..) if current().any(has_run) => {
+            return DependencyStatus::Met;
+        }
+        (DependencyCondition::Healthy, Some(task), _) if task.is_unhealthy() => {
             return failed("is unhealthy");
         }
-        (Condition::Healthy, Some(_), _) => return Progress::Met,
-        (Condition::Healthy, _, Some(_)) => return failed("has ended"),
-        // It is no job, but its restart policy lets it end.
-        (.., Some(last)) if last.status.state == Observed::Complete => return Progress::Met,
+        (DependencyCondition::Healthy, Some(_), _) => return DependencyStatus::Met,
+        (DependencyCondition::Healthy, _, Some(_)) => return failed("has ended"),
+        // The service is no job, but its restart policy allows it to exit.
+        (.., Some(last)) if last.status.state == ObservedState::Complete => {
+            return DependencyStatus::Met;
+        }
         (.., Some(_)) => return failed("has used up its attempts"),
         _ => {}
     }
     let has_ended = |task: &&Task| {
-        matches!(task.status.state, Observed::Complete | Observed::Failed | Observed::Rejected)
+        matches!(
+            task.status.state,
+            ObservedState::Complete | ObservedState::Failed | ObservedState::Rejected
+        )
     };
     match current().filter(has_ended).filter(|task| task.version > dependency.since).count() {
-        FAILURES_MAX.. => failed(&format!("ended {FAILURES_MAX} times")),
-        _ => Progress::Pending,
+        MAX_SLOT_FAILURES.. => failed(&format!("ended {MAX_SLOT_FAILURES} times")),
+        _ => DependencyStatus::Pending,
     }
 }
 
-fn has_begun(task: &Task) -> bool {
-    matches!(task.status.state, Observed::Running | Observed::Complete | Observed::Failed)
+fn has_run(task: &Task) -> bool {
+    matches!(
+        task.status.state,
+        ObservedState::Running | ObservedState::Complete | ObservedState::Failed
+    )
 }

@@ -1,65 +1,66 @@
-//! History: each slot keeps its last few tasks, slots that are gone keep none.
+//! Prunes the task history: each slot keeps its last few tasks, and removed slots keep none.
 //!
-//! Tasks of removed services need nothing from here, `apply` forgets them as they end.
+//! Tasks of removed services are not handled here, because `apply` deletes them as they end.
 
-use cluster_model::{Desired, Task};
+use cluster_model::{DesiredState, Task};
 
-use crate::slots::{Slot, StageView, Steps};
+use crate::slots::{Slot, StageSteps, StageView};
 use crate::{global, rollout};
 
-/// Tasks kept per slot, the present one included.
-const KEPT: usize = 5;
-/// The same where the restart policy counts the attempts of a window.
-const KEPT_OF_WINDOW: usize = 51;
+/// Number of tasks that are kept for each slot, including the current one.
+const HISTORY_LIMIT: usize = 5;
+/// Upper bound of the history if the restart policy counts attempts within a window.
+const MAX_WINDOW_HISTORY: usize = 51;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    let most = kept(view);
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    let limit = history_limit(view);
     for slot in view.slots.iter() {
-        let done = view.done(&slot).is_some();
-        let stays = view.occupied(&slot) || done || global::owned(view, &slot);
-        let kept = if stays { most } else { 0 };
-        if slot.tasks().count() <= kept {
+        let done = view.completed_task(&slot).is_some();
+        let slot_exists = view.is_occupied(&slot) || done || global::has_known_node(view, &slot);
+        let keep = if slot_exists { limit } else { 0 };
+        if slot.tasks().count() <= keep {
             continue;
         }
-        for task in surplus(view, &slot, kept) {
-            if !steps.take_room() {
+        for task in prunable_tasks(view, &slot, keep) {
+            if !steps.take_quota() {
                 return;
             }
-            steps.delete(task);
+            steps.delete_task(task);
         }
     }
 }
 
-/// Attempts of a window are counted over the history, so it has to reach that far.
-fn kept(view: &StageView<'_>) -> usize {
-    let counted = view
+/// Returns the number of tasks to keep for each slot. Attempts within a window are counted from the history, so it must
+/// cover all of them.
+fn history_limit(view: &StageView<'_>) -> usize {
+    let needed = view
         .service
         .task_spec(view.service.revision)
         .map(|spec| spec.restart)
         .filter(|policy| policy.window_ms.is_some())
         .and_then(|policy| policy.max_attempts)
         .map_or(0, |max| usize::try_from(max).unwrap_or(usize::MAX).saturating_add(1));
-    counted.clamp(KEPT, KEPT_OF_WINDOW)
+    needed.clamp(HISTORY_LIMIT, MAX_WINDOW_HISTORY)
 }
 
-/// The oldest tasks beyond what is kept. What still decides something stays: tasks that are not
-/// over or not dealt with, the ones that say the slot is spent or done, the first that failed in
-/// the present rollout, and the one from which its gate is derived.
-fn surplus<'a>(view: &StageView<'a>, slot: &Slot<'a>, kept: usize) -> Vec<&'a Task> {
-    let telling = [
-        slot.exhausted(),
-        slot.completed(view.service.revision),
-        view.done(slot),
+/// Returns the oldest tasks beyond the limit. Tasks that still affect a decision are kept: tasks that have not ended or
+/// whose end was not handled, tasks that mark the slot as exhausted or complete, the first failure of the current
+/// rollout, and the baseline of its gate.
+fn prunable_tasks<'a>(view: &StageView<'a>, slot: &Slot<'a>, keep: usize) -> Vec<&'a Task> {
+    let markers = [
+        slot.exhausted_task(),
+        slot.recorded_completion(view.service.revision),
+        view.completed_task(slot),
         rollout::first_failure(view, slot),
         rollout::gate_baseline(view, slot),
     ];
-    let tells = |task: &Task| telling.iter().flatten().any(|telling| telling.id == task.id);
+    let is_marker = |task: &Task| markers.iter().flatten().any(|marker| marker.id == task.id);
     let (mut history, live): (Vec<&Task>, Vec<&Task>) = slot.tasks().partition(|task| {
-        let decides = kept > 0 && tells(task);
-        task.status.state.is_terminal() && task.desired > Desired::Running && !decides
+        let is_needed = keep > 0 && is_marker(task);
+        task.status.state.is_terminal() && task.desired > DesiredState::Running && !is_needed
     });
     history.sort_unstable_by_key(|task| task.creation_order());
-    let surplus = history.len().saturating_sub(kept.saturating_sub(live.len()));
-    history.truncate(surplus);
+    let excess = history.len().saturating_sub(keep.saturating_sub(live.len()));
+    history.truncate(excess);
     history
 }

@@ -1,27 +1,27 @@
-//! Replicated services: as many occupied slots as there are replicas.
+//! Replicated services: keeps the number of occupied slots equal to the number of replicas.
 //!
-//! New slots take the lowest free numbers. Which slots go when a service shrinks depends on what
-//! they do, so the remaining numbers may have gaps; slots that stay are never touched.
+//! New slots get the lowest free numbers. When a service scales down, the state of the tasks determines which slots are
+//! removed, so the remaining numbers may have gaps. The remaining slots are never modified.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::spec::Mode;
-use cluster_model::{Desired, NewTask, NodeId, Reason};
+use cluster_model::spec::ServiceMode;
+use cluster_model::{DesiredState, NewTask, NodeId, TaskReason};
 
-use crate::slots::{Slot, StageView, Steps};
+use crate::slots::{Slot, StageSteps, StageView};
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    let Mode::Replicated { replicas } = view.service.mode() else { return };
-    let wanted = replicas as usize;
-    let occupied: Vec<Slot<'_>> = view.slots.iter().filter(|slot| view.occupied(slot)).collect();
-    if occupied.len() < wanted {
-        grow(view, &occupied, wanted, steps);
-    } else if occupied.len() > wanted {
-        shrink(view, &occupied, wanted, steps);
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    let ServiceMode::Replicated { replicas } = view.service.mode() else { return };
+    let target = replicas as usize;
+    let occupied: Vec<Slot<'_>> = view.slots.iter().filter(|slot| view.is_occupied(slot)).collect();
+    if occupied.len() < target {
+        scale_up(view, &occupied, target, steps);
+    } else if occupied.len() > target {
+        scale_down(view, &occupied, target, steps);
     }
 }
 
-fn grow(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
+fn scale_up(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &mut StageSteps) {
     let taken: BTreeSet<u32> = occupied.iter().map(Slot::number).collect();
     let vacant: BTreeMap<u32, Slot<'_>> = view
         .slots
@@ -30,57 +30,58 @@ fn grow(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut 
         .map(|slot| (slot.number(), slot))
         .collect();
     let free = (1u32..).filter(|number| !taken.contains(number));
-    for number in free.take(wanted - taken.len()) {
-        if !steps.take_room() {
+    for number in free.take(target - taken.len()) {
+        if !steps.take_quota() {
             return;
         }
-        let before = vacant.get(&number);
-        let reason = match before.and_then(Slot::newest) {
-            // Spent under an older revision; this one gets its own attempts.
-            Some(last) if last.reason == Reason::Exhausted => Reason::Update,
-            _ => Reason::ScaleUp,
+        let previous = vacant.get(&number);
+        let reason = match previous.and_then(Slot::newest) {
+            // The attempts were exhausted under an older revision; the current revision gets its own.
+            Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
+            _ => TaskReason::ScaleUp,
         };
-        // A task of the slot's former life may still be stopping.
-        let alive = before.is_some_and(|slot| slot.any_alive(None));
-        let desired = if alive { Desired::Ready } else { Desired::Running };
+        // A task from an earlier use of this slot number may still be stopping.
+        let alive = previous.is_some_and(|slot| slot.any_alive(None));
+        let desired = if alive { DesiredState::Ready } else { DesiredState::Running };
         let task = NewTask { desired, ..NewTask::new(number, reason) };
-        steps.create(view.fresh_revision(), task);
+        steps.create_task(view.new_slot_revision(), task);
     }
 }
 
 /// Removes slots in this order: not running, not ready, on the node with the most tasks of this service, and with the
 /// highest number.
-fn shrink(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
-    let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
+fn scale_down(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &mut StageSteps) {
+    let mut node_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut order: Vec<(u8, u32, u32, usize)> = Vec::with_capacity(occupied.len());
-    for (place, slot) in occupied.iter().enumerate() {
-        // Of two tasks beside each other, the one that runs speaks for the slot.
-        let holder = slot.newcomer().filter(|task| view.is_live(task)).or_else(|| slot.holder());
-        let standing = match holder {
+    for (index, slot) in occupied.iter().enumerate() {
+        // If the slot has an old task and a replacement, the one that runs represents the slot.
+        let active =
+            slot.replacement().filter(|task| view.is_live(task)).or_else(|| slot.active_task());
+        let health_rank = match active {
             None => 0,
             Some(task) if task.node.is_none() => 1,
             Some(task) if !view.is_live(task) => 2,
-            Some(_) if !slot.tasks().any(|task| view.serves(task)) => 3,
+            Some(_) if !slot.tasks().any(|task| view.is_serving(task)) => 3,
             Some(_) => 4,
         };
-        // The n-th copy on its node: taking the largest first levels the nodes.
-        let nth = match holder.and_then(|task| task.node).filter(|_| standing == 4) {
+        // This is the n-th replica on its node. Removing the highest n first balances the nodes.
+        let nth = match active.and_then(|task| task.node).filter(|_| health_rank == 4) {
             Some(node) => {
-                let copies = copies.entry(node).or_default();
-                *copies += 1;
-                *copies
+                let count = node_counts.entry(node).or_default();
+                *count += 1;
+                *count
             }
             None => 0,
         };
-        order.push((standing, u32::MAX - nth, u32::MAX - slot.number(), place));
+        order.push((health_rank, u32::MAX - nth, u32::MAX - slot.number(), index));
     }
     order.sort_unstable();
-    for (.., place) in order.into_iter().take(occupied.len() - wanted) {
-        if !steps.take_room() {
+    for (.., index) in order.into_iter().take(occupied.len() - target) {
+        if !steps.take_quota() {
             return;
         }
-        for task in occupied[place].tasks().filter(|task| task.desired != Desired::Remove) {
-            steps.set(task, Desired::Remove, Reason::ScaleDown);
+        for task in occupied[index].tasks().filter(|task| task.desired != DesiredState::Remove) {
+            steps.set_desired(task, DesiredState::Remove, TaskReason::ScaleDown);
         }
     }
 }

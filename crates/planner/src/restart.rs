@@ -1,171 +1,182 @@
-//! Restart and reschedule: what follows when a task ended although it was wanted.
+//! Restart and reschedule: handles tasks that ended although they should be running.
 //!
-//! Restart: the task ended by itself, its policy decides and counts. If it failed during an update
-//! that goes no further, its slot returns to the revision before, provided that the restart
-//! condition asks for a successor at all, or that the update stopped a running task for it.
+//! Restart: the task exited by itself, so its restart policy applies and counts an attempt. If the task failed during
+//! an update that has stopped advancing, its slot returns to the previous revision, provided that the restart condition
+//! requires a successor at all, or that the update stopped a running task for it.
 //!
-//! Reschedule: its node was lost, which is not its failure and costs no attempt.
+//! Reschedule: the task's node was lost. That is not the task's failure and costs no attempt.
 //!
-//! Either way the successor is made at once and prepared while it waits; here it is also set to run, when
-//! its time has come and nothing else in the slot may be alive. A task that started beside the slot's
-//! holder and ended is followed by another beside it for as long as the update wants one; when the holder
-//! itself ends, the task beside it takes over. A task that could not even start has shown that preparing
-//! is what fails, so its successor is not given to a node before its time.
+//! In both cases the successor is created at once and prepared while it waits. This stage also sets it to run when its
+//! delay has elapsed and no other task in the slot may be alive. A replacement that ends while the old task still runs
+//! is followed by another replacement, as long as the update needs one. If the old task ends, its replacement takes
+//! over. If a task could not even start, preparation is the step that fails, so its successor is not scheduled before
+//! its delay has elapsed.
 
 mod attempts;
 mod backoff;
 pub(crate) mod delay;
 
 use cluster_model::spec::RestartPolicy;
-use cluster_model::task::Moved;
-use cluster_model::{Desired, NewTask, Observed, Reason, Task};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{DesiredState, NewTask, ObservedState, Task, TaskReason};
 
 use self::delay::waits_until;
-use crate::slots::{Slot, StageView, Steps};
+use crate::slots::{Slot, StageSteps, StageView};
 use crate::{drain, rollout};
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     for slot in view.slots.iter() {
-        for task in [slot.holder(), slot.newcomer()].into_iter().flatten() {
-            promote(view, &slot, task, steps);
+        for task in [slot.active_task(), slot.replacement()].into_iter().flatten() {
+            start_when_due(view, &slot, task, steps);
         }
-        if slot.ended().next().is_none() {
+        if slot.ended_tasks().next().is_none() {
             continue;
         }
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
-        let last = followed(view, &slot);
-        for task in slot.ended().filter(|task| Some(task.id) != last.map(|last| last.id)) {
-            let was_beside =
-                task.extras.beside.is_some() && slot.holder().map(|t| t.id) == task.extras.beside;
-            let reason = if was_beside { Reason::Withdrawn } else { Reason::Restart };
-            steps.set(task, Desired::Shutdown, reason);
+        let last = task_needing_successor(view, &slot);
+        for task in slot.ended_tasks().filter(|task| Some(task.id) != last.map(|last| last.id)) {
+            let was_replacement = task.extras.beside.is_some()
+                && slot.active_task().map(|t| t.id) == task.extras.beside;
+            let reason = if was_replacement { TaskReason::Withdrawn } else { TaskReason::Restart };
+            steps.set_desired(task, DesiredState::Shutdown, reason);
         }
         if let Some(last) = last {
-            succeed(view, &slot, last, steps);
+            plan_successor(view, &slot, last, steps);
         }
     }
 }
 
-/// The ended task of a slot that something follows: the one that filled it, or one that started
-/// beside the one that still does, if the update still wants that.
-fn followed<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
-    match slot.holder() {
-        None => slot.lead(),
-        Some(holder) => slot.ended_newcomer().filter(|task| {
-            if task.revision == holder.revision {
-                return drain::must_move(view.state, view.service, holder).is_some();
+/// Returns the ended task of a slot that needs a successor: the task that filled the slot, or a replacement of the
+/// slot's active task if the update or drain still needs one.
+fn task_needing_successor<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+    match slot.active_task() {
+        None => slot.active_or_ended_task(),
+        Some(active) => slot.ended_replacement().filter(|task| {
+            if task.revision == active.revision {
+                return drain::move_reason(view.state, view.service, active).is_some();
             }
-            rollout::wants_beside(view, slot, holder) && !view.is_outdated(task)
+            rollout::needs_replacement(view, slot, active) && !view.is_outdated(task)
         }),
     }
 }
 
-/// Lets a waiting successor run, or says when to look at it again.
-fn promote(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mut Steps) {
-    let waits_for = |other: &Task| {
+/// Starts a waiting successor, or schedules a wake-up for the end of its delay.
+fn start_when_due(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mut StageSteps) {
+    let is_blocked_by = |other: &Task| {
         let is_alive = task.extras.beside == Some(other.id) && other.holds_resources();
-        is_alive && !rollout::runs_with(view, task.revision, other)
+        is_alive && !rollout::may_run_with(view, task.revision, other)
     };
-    let has_to_wait = || slot.tasks().any(waits_for);
-    if task.desired != Desired::Ready || slot.others_alive(task) || has_to_wait() {
+    let has_to_wait = || slot.tasks().any(is_blocked_by);
+    if task.desired != DesiredState::Ready || slot.has_conflicting_task(task) || has_to_wait() {
         return;
     }
     if let Some(at_ms) = waits_until(view.state, task, view.now_ms) {
         steps.wake_at(at_ms);
-    } else if steps.take_room() {
-        steps.set(task, Desired::Running, task.reason.clone());
+    } else if steps.take_quota() {
+        steps.set_desired(task, DesiredState::Running, task.reason.clone());
     }
 }
 
-fn policy<'a>(view: &StageView<'a>, task: &Task) -> Option<&'a RestartPolicy> {
+fn restart_policy<'a>(view: &StageView<'a>, task: &Task) -> Option<&'a RestartPolicy> {
     view.service.task_spec(task.revision).map(|spec| &spec.restart)
 }
 
-/// Decides what comes after a task that ended.
-fn succeed(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps) {
-    let job = view.service.spec.mode.is_job();
-    if job && last.status.state == Observed::Complete {
+/// Creates the successor of an ended task, or marks the slot's attempts as exhausted.
+fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut StageSteps) {
+    let is_job = view.service.spec.mode.is_job();
+    if is_job && last.status.state == ObservedState::Complete {
         return;
     }
     let mut new = NewTask {
         slot: last.slot,
-        desired: Desired::Running,
-        reason: Reason::Restart,
+        desired: DesiredState::Running,
+        reason: TaskReason::Restart,
         not_before_ms: waits_until(view.state, last, view.now_ms).unwrap_or(0),
         restarts: last.restarts,
         target: last.extras.target,
-        beside: last.extras.beside.filter(|beside| slot.holder().is_some_and(|h| h.id == *beside)),
+        beside: last
+            .extras
+            .beside
+            .filter(|beside| slot.active_task().is_some_and(|h| h.id == *beside)),
     };
     let mut revision = last.revision;
-    if last.status.state == Observed::Lost {
-        let known = last.node.is_some_and(|node| view.state.node(node).is_some());
-        new.reason = Reason::Reschedule(if known { Moved::NodeDown } else { Moved::NodeRemoved });
+    if last.status.state == ObservedState::Lost {
+        let node_exists = last.node.is_some_and(|node| view.state.node(node).is_some());
+        new.reason = TaskReason::Reschedule(if node_exists {
+            RescheduleCause::NodeDown
+        } else {
+            RescheduleCause::NodeRemoved
+        });
     } else if new.beside.is_none()
-        && rollout::goes_back(view, last)
+        && rollout::reverts_slot(view, last)
         // A one-shot program, such as a migration, must not be followed by its previous release.
-        && (policy(view, last).is_some_and(|policy| attempts::meets_condition(policy, last, job))
-            || failed_in_place_of_server(slot, last))
+        && (restart_policy(view, last).is_some_and(|policy| attempts::meets_condition(policy, last, is_job))
+            || failed_after_stopping_predecessor(slot, last))
     {
-        new.reason = Reason::Update;
+        new.reason = TaskReason::Update;
         new.restarts = 0;
         new.not_before_ms = 0;
-        revision = view.fresh_revision();
-    } else if let Some(policy) =
-        policy(view, last).filter(|policy| attempts::allows(policy, slot, last, job, view.now_ms))
+        revision = view.new_slot_revision();
+    } else if let Some(policy) = restart_policy(view, last)
+        .filter(|policy| attempts::allows_restart(policy, slot, last, is_job, view.now_ms))
     {
-        let (restarts, delay_ms) = backoff::next(policy, last);
+        let (restarts, delay_ms) = backoff::next_restart(policy, last);
         new.restarts = restarts;
         new.not_before_ms = new.not_before_ms.max(view.now_ms.saturating_add(delay_ms));
-    } else if !job && new.beside.is_none() && has_another_to_try(view, slot, last) {
-        // To a slot whose task is as good as a present one no rollout comes.
-        if view.fresh_revision() == view.service.revision && view.is_outdated(last) {
-            // The rollout gets there, within its bounds; or the task's own policy allows more before.
-            let policy = policy(view, last);
-            let at_ms = policy.and_then(|p| attempts::counts_anew_at(p, slot, last, view.now_ms));
+    } else if !is_job && new.beside.is_none() && has_untried_revision(view, slot, last) {
+        // A rollout skips slots whose task is equivalent to the current revision, so these are updated here.
+        if view.new_slot_revision() == view.service.revision && view.is_outdated(last) {
+            // Wait until the rollout reaches this slot within its limits, or the task's own policy allows another
+            // attempt.
+            let policy = restart_policy(view, last);
+            let at_ms =
+                policy.and_then(|p| attempts::next_window_expiry_ms(p, slot, last, view.now_ms));
             at_ms.into_iter().for_each(|at_ms| steps.wake_at(at_ms));
             return;
         }
-        new.reason = Reason::Update;
+        new.reason = TaskReason::Update;
         new.restarts = 0;
         new.not_before_ms = 0;
-        revision = view.fresh_revision();
+        revision = view.new_slot_revision();
     } else {
-        steps.set(last, Desired::Shutdown, Reason::Exhausted);
+        steps.set_desired(last, DesiredState::Shutdown, TaskReason::Exhausted);
         return;
     }
     if new.not_before_ms <= view.now_ms {
         new.not_before_ms = 0;
     }
-    let runs_with = |old: &&Task| rollout::runs_with(view, revision, old);
-    let beside = slot.holder().filter(|old| new.beside == Some(old.id)).filter(runs_with);
+    let runs_with = |old: &&Task| rollout::may_run_with(view, revision, old);
+    let beside = slot.active_task().filter(|old| new.beside == Some(old.id)).filter(runs_with);
     if new.not_before_ms > 0 || slot.any_alive(beside.map(|old| old.id)) {
-        new.desired = Desired::Ready;
+        new.desired = DesiredState::Ready;
     }
-    steps.set(last, Desired::Shutdown, new.reason.clone());
+    steps.set_desired(last, DesiredState::Shutdown, new.reason.clone());
     if new.not_before_ms > 0 {
         steps.wake_at(new.not_before_ms);
     }
-    steps.create(revision, new);
+    steps.create_task(revision, new);
 }
 
-/// Whether the task failed after the update had stopped its predecessor. A one-shot program would have ended by itself.
-fn failed_in_place_of_server(slot: &Slot<'_>, last: &Task) -> bool {
+/// Returns whether the task failed after the update had stopped its predecessor. A one-shot program would have exited
+/// by itself.
+fn failed_after_stopping_predecessor(slot: &Slot<'_>, last: &Task) -> bool {
     let earlier = slot.tasks().filter(|task| task.revision != last.revision && task.has_started());
     let was_stopped = |task: &Task| {
-        let has_ended_itself = matches!(task.status.state, Observed::Complete | Observed::Failed);
-        !task.is_wanted() && task.reason == Reason::Update && !has_ended_itself
+        let has_ended_itself =
+            matches!(task.status.state, ObservedState::Complete | ObservedState::Failed);
+        !task.should_run() && task.reason == TaskReason::Update && !has_ended_itself
     };
-    last.status.state != Observed::Complete
+    last.status.state != ObservedState::Complete
         && earlier.max_by_key(|task| task.creation_order()).is_some_and(was_stopped)
 }
 
-/// The task's own policy allows no more, but there is a newer revision that was not yet tried in
-/// this slot.
-fn has_another_to_try(view: &StageView<'_>, slot: &Slot<'_>, last: &Task) -> bool {
-    let fresh = view.fresh_revision();
+/// Returns whether there is another revision that this slot has not tried yet. This matters when the task's own policy
+/// allows no further attempt.
+fn has_untried_revision(view: &StageView<'_>, slot: &Slot<'_>, last: &Task) -> bool {
+    let fresh = view.new_slot_revision();
     last.revision != view.service.revision
         && last.revision != fresh
-        && slot.exhausted().is_none_or(|spent| spent.revision != fresh)
+        && slot.exhausted_task().is_none_or(|exhausted| exhausted.revision != fresh)
 }

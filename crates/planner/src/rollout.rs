@@ -1,97 +1,104 @@
-//! Rollouts: slots move from one revision to another, within the bounds of the update policy.
+//! Rollouts: moves slots from one revision to another, within the limits of the update policy.
 //!
-//! The rollout itself is an object on the service; what it has done so far is read from the tasks,
-//! so a new leader goes on where the last one was. Three stages, in this order:
+//! The rollout is an object on the service, and its progress is derived from the tasks, so a new leader continues where
+//! the previous one stopped. There are three stages, in this order:
 //!
-//! - `judge`: counts progress and failures, and says whether the rollout goes on, waits, pauses,
-//!   goes back or is complete, before anything is stopped for it;
-//! - `pairs`: what becomes of two tasks beside each other in a slot (start first, canaries);
-//! - `advance`: moves the next slots, as many as there are free lanes.
+//! - `judge` counts progress and failures, and decides whether the rollout continues, waits, pauses, rolls back or is
+//!   complete, before any task is stopped for it.
+//! - `pairs` handles slots that have both an old task and its replacement (start-first, canaries).
+//! - `advance` starts updating the next slots, as far as the policy's parallelism allows.
 //!
-//! They know slots only, not modes; jobs have no rollouts. Slots that are outdated although the last
-//! rollout is over (a node changed since, a late proposal) move under the same bounds, unjudged.
+//! The stages work on slots and do not depend on the service's mode; jobs have no rollouts. Slots that are outdated
+//! although the last rollout has finished (after a node change or a late proposal) are updated within the same limits,
+//! but their failures are not evaluated.
 
 mod canary;
+mod capacity;
 mod failure;
 mod judge;
-mod lanes;
 mod pairs;
-mod room;
-mod survey;
+mod parallelism;
+mod progress;
 
 use cluster_model::rollout_gate::is_comparable;
 use cluster_model::service::RolloutState;
-use cluster_model::spec::Order;
+use cluster_model::spec::UpdateOrder;
 use cluster_model::{Rollout, Task};
 
 use crate::drain;
 use crate::slots::{Slot, StageView};
 
-pub(crate) use failure::{first as first_failure, goes_back};
+pub(crate) use failure::{first_failure, reverts_slot};
 pub(crate) use judge::plan as judge;
-pub(crate) use lanes::plan as advance;
 pub(crate) use pairs::plan as pairs;
-pub(crate) use survey::Survey;
+pub(crate) use parallelism::plan as advance;
+pub(crate) use progress::RolloutProgress;
 
-/// A task of the present revision is wanted beside the slot's holder: that one is outdated and stays
-/// where it is, or cannot start elsewhere, and the update has not been found bad.
-pub(crate) fn wants_beside(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
-    view.is_outdated(holder)
-        && (drain::must_move(view.state, view.service, holder).is_none()
-            || takes_leaving(view, slot, holder))
-        && state(view) != Some(RolloutState::Paused)
-        // What is only prepared is made again when slots may move.
-        && (runs_beside(view) || moves(view))
+/// Returns whether the slot's active task needs a replacement with the current revision: the task is outdated, it stays
+/// on its node or could not start elsewhere, and the update has not been paused for failures.
+pub(crate) fn needs_replacement(view: &StageView<'_>, slot: &Slot<'_>, active: &Task) -> bool {
+    view.is_outdated(active)
+        && (drain::move_reason(view.state, view.service, active).is_none()
+            || updates_draining_task(view, slot, active))
+        && rollout_state(view) != Some(RolloutState::Paused)
+        // A replacement that would only be prepared is created again when the rollout may advance.
+        && (starts_before_stop(view) || may_advance(view))
 }
 
-/// The new task of a slot runs while the old one does. Otherwise it is prepared then, and runs once
-/// the old one has ended.
-pub(crate) fn runs_beside(view: &StageView<'_>) -> bool {
-    let starts_first = view.service.update_policy().order == Order::StartFirst;
-    view.canaries() > 0 || starts_first && !view.state.writes_alone(view.service)
+/// Returns whether a slot's new task runs while the old task still does. Otherwise the new task is only prepared, and
+/// runs once the old task has ended.
+pub(crate) fn starts_before_stop(view: &StageView<'_>) -> bool {
+    let starts_first = view.service.update_policy().order == UpdateOrder::StartFirst;
+    view.canary_count() > 0 || starts_first && !view.state.needs_single_writer(view.service)
 }
 
-/// A task of this revision may run while the old one of its slot does, beside which it started: by the
-/// rules of updates if it is of another revision, else by those of drains.
-pub(crate) fn runs_with(view: &StageView<'_>, revision: u32, old: &Task) -> bool {
+/// Returns whether a replacement with this revision may run at the same time as the old task. The update policy decides
+/// if the revisions differ, and the drain rules otherwise.
+pub(crate) fn may_run_with(view: &StageView<'_>, revision: u32, old: &Task) -> bool {
     if revision == old.revision {
-        drain::overlaps(view.state, view.service)
+        drain::may_overlap(view.state, view.service)
     } else {
-        runs_beside(view)
+        starts_before_stop(view)
     }
 }
 
-/// A task that has to leave its node does so as it is, and is updated then. Where that was tried in vain
-/// the update takes the slot at once: it may be what helps.
-pub(crate) fn takes_leaving(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
-    is_due(view, slot, holder) && drain::tried(view, slot, holder).next().is_some()
+/// Returns whether the update replaces a task that must leave its node. Normally such a task moves with its old
+/// revision and is updated afterwards. If that move failed, the update takes the slot at once, because the new revision
+/// may fix the failure.
+pub(crate) fn updates_draining_task(view: &StageView<'_>, slot: &Slot<'_>, active: &Task) -> bool {
+    is_update_due(view, slot, active)
+        && drain::abandoned_replacements(view, slot, active).next().is_some()
 }
 
-/// Nothing keeps the update from the slot.
-fn is_due(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
-    view.is_outdated(holder) && moves(view) && view.canaries() == 0 && !survey::is_spent(view, slot)
+/// Returns whether the update may replace the slot's active task now.
+fn is_update_due(view: &StageView<'_>, slot: &Slot<'_>, active: &Task) -> bool {
+    view.is_outdated(active)
+        && may_advance(view)
+        && view.canary_count() == 0
+        && !progress::has_exhausted_attempts(view, slot)
 }
 
-fn state(view: &StageView<'_>) -> Option<RolloutState> {
+fn rollout_state(view: &StageView<'_>) -> Option<RolloutState> {
     view.service.rollout.as_ref().map(|rollout| rollout.state)
 }
 
-/// The rollout that is under way, steered or not.
-fn unfinished<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
+/// Returns the rollout that is in progress, including a paused one.
+fn active_rollout<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
     view.service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())
 }
 
-/// The slot's last task that ran the previous revision. The history keeps it, because gates compare new tasks with it.
+/// Returns the slot's last task that ran the previous revision. The history keeps it, because gates compare new tasks
+/// with it.
 pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
-    let from = unfinished(view)?.from;
+    let from = active_rollout(view)?.from;
     let ran = |task: &&Task| task.revision == from && (task.was_healthy() || task.is_unhealthy());
     let comparable = slot.tasks().filter(ran).filter(|task| is_comparable(view.state, task));
     comparable.max_by_key(|task| (!task.open_ports().is_empty(), task.version))
 }
 
-/// Slots may move.
-fn moves(view: &StageView<'_>) -> bool {
-    match state(view) {
+/// Returns whether slots may move to the new revision.
+fn may_advance(view: &StageView<'_>) -> bool {
+    match rollout_state(view) {
         Some(RolloutState::Running | RolloutState::Completed) | None => true,
         Some(
             RolloutState::AwaitingPromotion | RolloutState::PausedByUser | RolloutState::Paused,

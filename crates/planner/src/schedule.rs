@@ -1,160 +1,166 @@
-//! The scheduler: nodes for tasks that have none, group by group of identical tasks.
+//! The scheduler: assigns nodes to pending tasks, in groups of identical tasks.
 //!
-//! Groups come by priority. A group is filtered once against all nodes, then each task takes the
-//! best node in which only the taken one's score changes: nodes + tasks x log nodes. A small group
-//! without special wishes takes the emptiest nodes without a look at the others (`light`). Later groups
-//! see in the candidates what nodes got; it is written to the pass's state only for groups that look at
-//! other tasks there. The rules of fit are `apply`'s own; a placement may still be refused when the
-//! state has moved on.
+//! Groups are processed by priority. A group is filtered once against all nodes. Each task then takes the best node,
+//! and only that node's score changes, so the cost is O(nodes + tasks × log nodes). A small group without placement
+//! preferences takes the least loaded nodes without ranking the others (`fast_path`). Later groups see earlier
+//! placements in the candidates; placements are applied to the pass's state only for groups that read other tasks from
+//! it. The fit rules are the same as in `apply`, but a placement may still be refused if the state has changed.
 //!
-//! A task that finds no room first waits for room that is about to be free anyway (`claim`), then
-//! takes it from tasks of lower priority (`preempt`), else says why it waits (`words`). A task that lacks only
-//! another service on the node of its data has that one come (`call`).
+//! A task that does not fit first reserves capacity that is about to be released (`claim`), then preempts tasks of
+//! lower priority (`preempt`), and otherwise gets a pending reason (`messages`). If a task only lacks the service whose
+//! network it uses on the node of its data, that service is moved there (`colocation`).
 
-mod call;
 mod candidate;
 mod claim;
 mod classes;
+mod colocation;
+mod fast_path;
 mod history;
 mod inspect;
-mod light;
+mod messages;
 mod preempt;
 mod rank;
 mod spread;
-mod words;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::fit::{self, Coming, Seeker, Supposed};
+use cluster_model::fit::{self, IncomingTask, NodeProjection, PlacementRequest};
 use cluster_model::task::PendingReason;
-use cluster_model::{Change, NodeId, ServiceId, State, Task, TaskId, TaskSpec};
+use cluster_model::{NodeId, PlanStep, ServiceId, State, Task, TaskId, TaskSpec};
 
-use self::words::Explanation;
-use crate::budget::Budgets;
-use crate::draft::Draft;
+use self::messages::PendingExplanation;
+use crate::budget::DisruptionBudgets;
+use crate::draft::PlanDraft;
 use crate::restart::delay::holds_back;
-use crate::{Ids, Note};
+use crate::{IdGenerator, PlanNote};
 
-use candidate::Candidate;
-use classes::Classes;
-use history::Shunned;
-use light::Emptiest;
-use preempt::Preemption;
-use rank::{Ranking, place_of};
+use candidate::CandidateNode;
+use classes::NodeClassCache;
+use fast_path::LeastLoadedNodes;
+use history::AvoidedNodes;
+use preempt::PreemptionQueue;
+use rank::{NodeRanking, node_index};
 use spread::NodeChoice;
 
-pub use light::Looks;
+pub use fast_path::ScanLimits;
 
-pub(crate) use claim::name;
-pub(crate) use inspect::{Inspection, RankedNode, failed_before, inspect, inspect_with, objection};
-pub(crate) use words::{Tally, bytes, cores};
+pub(crate) use claim::task_name;
+pub(crate) use inspect::{
+    PlacementInspection, RankedNode, count_slot_failures, describe_misfit, inspect, inspect_with,
+};
+pub(crate) use messages::{ObstacleTally, bytes, cores};
 
-/// What one run of the scheduler has to say beside what it decided.
+/// The results of one scheduler run, apart from the changes that it added to the draft.
 #[derive(Default)]
-pub(crate) struct Placed {
-    /// Services whose tasks got nodes.
+pub(crate) struct SchedulerOutput {
+    /// Services whose tasks were placed.
     pub services: BTreeSet<ServiceId>,
-    pub notes: Vec<Note>,
-    /// Tasks were left for the next pass.
-    pub bounded: bool,
-    /// Tasks got nodes after it was written why others got none, which may be another reason by now.
-    pub overtaken: bool,
+    pub notes: Vec<PlanNote>,
+    /// Some tasks were left for the next pass.
+    pub truncated: bool,
+    /// Tasks were placed after the pending reasons of other tasks were written, so these reasons may be out of date.
+    pub has_stale_reasons: bool,
 }
 
 /// Pending tasks of one revision of one service.
-struct Group<'a> {
+struct TaskGroup<'a> {
     service: ServiceId,
     revision: u32,
     priority: u8,
     spec: &'a TaskSpec,
     tasks: Vec<&'a Task>,
-    /// A task that is looked at as if it had no node yet.
-    except: Option<TaskId>,
+    /// A placed task that is treated as if it had no node yet.
+    excluded_task: Option<TaskId>,
 }
 
-impl<'a> Group<'a> {
-    fn seeker(&self, task: &'a Task) -> Seeker<'a> {
-        Seeker { service: self.service, spec: self.spec, task }
+impl<'a> TaskGroup<'a> {
+    fn request(&self, task: &'a Task) -> PlacementRequest<'a> {
+        PlacementRequest { service: self.service, spec: self.spec, task }
     }
 
-    /// What holds of the task's nodes holds of those of its equals: none belongs to it.
-    fn is_free(&self, task: &Task) -> bool {
+    /// Returns whether the task is pinned to no node by a target or a volume, so that a result for it also holds for
+    /// the group's other such tasks.
+    fn is_unpinned(&self, task: &Task) -> bool {
         task.extras.target.is_none() && !self.spec.uses_volumes()
     }
 
-    fn coming(&self) -> Coming<'a> {
-        Coming { service: self.service, spec: self.spec }
+    fn incoming_task(&self) -> IncomingTask<'a> {
+        IncomingTask { service: self.service, spec: self.spec }
     }
 }
 
-/// Decides on at most `room` changes. `is_settled`: nobody but the scheduler has anything to change.
+/// Adds at most `quota` changes to the draft. `is_converged` means that no other stage has changes left to make.
 pub(crate) fn plan(
-    draft: &mut Draft,
-    room: usize,
-    ids: &mut Ids,
-    looks: Looks,
-    is_settled: bool,
-) -> Placed {
-    draft.write();
+    draft: &mut PlanDraft,
+    quota: usize,
+    ids: &mut IdGenerator,
+    scan_limits: ScanLimits,
+    is_converged: bool,
+) -> SchedulerOutput {
+    draft.apply_pending();
     let view = draft.state().clone();
-    let (held, groups) = groups(&view, draft.now_ms());
-    if held.is_empty() && groups.is_empty() {
-        return Placed::default();
+    let (delayed, groups) = group_pending_tasks(&view, draft.now_ms());
+    if delayed.is_empty() && groups.is_empty() {
+        return SchedulerOutput::default();
     }
-    let mut placer = Placer::new(&view, draft, room, ids, looks);
-    placer.is_settled = is_settled;
-    for task in held {
-        placer.explain(task, &Explanation::new(PendingReason::Backoff, words::HELD));
+    let mut placer = TaskPlacer::new(&view, draft, quota, ids, scan_limits);
+    placer.is_converged = is_converged;
+    for task in delayed {
+        placer.set_pending_reason(
+            task,
+            &PendingExplanation::new(PendingReason::Backoff, messages::BACKOFF_MESSAGE),
+        );
     }
     for mut group in groups {
-        // Those that may take no room from others get none that their siblings took, and those that can go
-        // to one node only come before their siblings have filled it.
-        let keeps_data = group.spec.uses_volumes();
+        // Tasks that may not preempt come last, so that they do not get capacity that their siblings freed. Tasks that
+        // fit on only one node come before their siblings fill that node.
+        let uses_volumes = group.spec.uses_volumes();
         let has_home = |task| {
-            let seeker = Seeker { service: group.service, spec: group.spec, task };
-            keeps_data && fit::only_node(&view, seeker).is_some()
+            let request = PlacementRequest { service: group.service, spec: group.spec, task };
+            uses_volumes && fit::pinned_node(&view, request).is_some()
         };
         group.tasks.sort_unstable_by_key(|task| {
-            (!preempt::may(task), !has_home(task), task.slot, task.id)
+            (!preempt::may_preempt(task), !has_home(task), task.slot, task.id)
         });
-        placer.place(&group);
-        if placer.placed.bounded {
+        placer.place_group(&group);
+        if placer.output.truncated {
             break;
         }
     }
-    placer.placed
+    placer.output
 }
 
-/// Tasks that are not to be placed yet, and the others in groups: the highest priority first, then
-/// the service that waits longest, so that one that keeps asking cannot starve it, and its newest
-/// revision first, so that failing tasks of an old one do not take the room of what replaces them.
-fn groups(state: &State, now_ms: u64) -> (Vec<&Task>, Vec<Group<'_>>) {
+/// Returns the tasks whose scheduling is delayed, and the other pending tasks in groups. Groups are sorted by highest
+/// priority, then by the service that has waited longest, so that a service that keeps creating tasks cannot starve it,
+/// and then by newest revision, so that failing tasks of an old revision do not take the capacity of their
+/// replacements.
+fn group_pending_tasks(state: &State, now_ms: u64) -> (Vec<&Task>, Vec<TaskGroup<'_>>) {
     let waiting = state.unassigned_tasks().filter(|task| task.fills_slot());
-    let (held, waiting): (Vec<&Task>, Vec<&Task>) =
+    let (delayed, waiting): (Vec<&Task>, Vec<&Task>) =
         waiting.partition(|task| holds_back(state, task, now_ms));
     let mut oldest: BTreeMap<ServiceId, u64> = BTreeMap::new();
     let mut groups: BTreeMap<(ServiceId, u32), Vec<&Task>> = BTreeMap::new();
-    // Tasks that were made together follow each other.
-    for alike in waiting.chunk_by(|a, b| (a.service, a.revision) == (b.service, b.revision)) {
-        let (service, revision) = (alike[0].service, alike[0].revision);
-        groups.entry((service, revision)).or_default().extend_from_slice(alike);
-        let first_ms = alike.iter().map(|task| task.created_at_ms).min().unwrap_or(u64::MAX);
+    // Tasks that were created together are adjacent.
+    for batch in waiting.chunk_by(|a, b| (a.service, a.revision) == (b.service, b.revision)) {
+        let (service, revision) = (batch[0].service, batch[0].revision);
+        groups.entry((service, revision)).or_default().extend_from_slice(batch);
+        let first_ms = batch.iter().map(|task| task.created_at_ms).min().unwrap_or(u64::MAX);
         let oldest = oldest.entry(service).or_insert(first_ms);
         *oldest = first_ms.min(*oldest);
     }
-    let mut groups: Vec<Group<'_>> = groups
+    let mut groups: Vec<TaskGroup<'_>> = groups
         .into_iter()
         .filter_map(|((service, revision), tasks)| {
             let owner = state.service(service)?;
-            let spec = owner.rules_of(revision)?;
-            Some(Group {
+            let spec = owner.placement_spec(revision)?;
+            Some(TaskGroup {
                 service,
                 revision,
                 priority: owner.spec.priority,
                 spec,
                 tasks,
-                except: None,
+                excluded_task: None,
             })
         })
         .collect();
@@ -162,208 +168,217 @@ fn groups(state: &State, now_ms: u64) -> (Vec<&Task>, Vec<Group<'_>>) {
         let oldest = oldest.get(&group.service).copied();
         (Reverse(group.priority), oldest, group.service, Reverse(group.revision))
     });
-    (held, groups)
+    (delayed, groups)
 }
 
-/// No node can take the task, not even when all that is being stopped has ended, and its data has arrived.
-pub(crate) fn is_hopeless(state: &State, task: &Task) -> bool {
-    let spec = state.service(task.service).and_then(|service| service.rules_of(task.revision));
+/// Returns whether no node could accept the task, even after all stopping tasks have ended and its data has arrived.
+pub(crate) fn is_unschedulable(state: &State, task: &Task) -> bool {
+    let spec =
+        state.service(task.service).and_then(|service| service.placement_spec(task.revision));
     let Some(spec) = spec else { return true };
-    let seeker = Seeker { service: task.service, spec, task };
-    state.closed_volume(seeker).is_none()
-        && !state
-            .nodes()
-            .any(|node| fit::obstacle(state, node, seeker, Supposed::STOPPED).is_none())
+    let request = PlacementRequest { service: task.service, spec, task };
+    state.closed_volume(request).is_none()
+        && !state.nodes().any(|node| {
+            fit::find_obstacle(state, node, request, NodeProjection::AFTER_STOPS).is_none()
+        })
 }
 
-/// One run over all groups.
-struct Placer<'a> {
-    /// As it was at the start: nodes, services and waiting tasks do not change meanwhile.
+/// The state of one scheduler run over all groups.
+struct TaskPlacer<'a> {
+    /// The state at the start of the run. Nodes, services and pending tasks do not change during the run.
     view: &'a State,
-    draft: &'a mut Draft,
+    draft: &'a mut PlanDraft,
     now_ms: u64,
-    /// Changes the draft may have.
-    most: usize,
-    ids: &'a mut Ids,
-    /// All nodes, once a group needed them; see [`Placer::know_nodes`].
-    nodes: Vec<Candidate<'a>>,
-    /// Those that were looked at before.
-    emptiest: Emptiest<'a>,
-    classes: Classes<'a>,
-    budgets: Budgets,
+    /// Maximum number of changes in the draft.
+    max_changes: usize,
+    ids: &'a mut IdGenerator,
+    /// All nodes, loaded when the first group needs them; see [`TaskPlacer::load_all_nodes`].
+    nodes: Vec<CandidateNode<'a>>,
+    /// The nodes that the fast path has visited.
+    least_loaded: LeastLoadedNodes<'a>,
+    classes: NodeClassCache<'a>,
+    budgets: DisruptionBudgets,
     victims_left: usize,
     /// See [`plan`].
-    is_settled: bool,
-    looks: Looks,
-    placed: Placed,
+    is_converged: bool,
+    scan_limits: ScanLimits,
+    output: SchedulerOutput,
 }
 
-impl<'a> Placer<'a> {
+impl<'a> TaskPlacer<'a> {
     fn new(
         view: &'a State,
-        draft: &'a mut Draft,
-        room: usize,
-        ids: &'a mut Ids,
-        looks: Looks,
+        draft: &'a mut PlanDraft,
+        quota: usize,
+        ids: &'a mut IdGenerator,
+        scan_limits: ScanLimits,
     ) -> Self {
         Self {
             view,
             now_ms: draft.now_ms(),
-            most: draft.changes().len().saturating_add(room),
+            max_changes: draft.changes().len().saturating_add(quota),
             draft,
             ids,
             nodes: Vec::new(),
-            emptiest: Emptiest::of(view, looks.of_task),
-            classes: Classes::default(),
-            budgets: Budgets::default(),
-            victims_left: preempt::VICTIMS_MAX,
-            is_settled: true,
-            looks,
-            placed: Placed::default(),
+            least_loaded: LeastLoadedNodes::new(view, scan_limits.per_task),
+            classes: NodeClassCache::default(),
+            budgets: DisruptionBudgets::default(),
+            victims_left: preempt::MAX_VICTIMS,
+            is_converged: true,
+            scan_limits,
+            output: SchedulerOutput::default(),
         }
     }
 
-    /// Looks at all nodes, unless that was done already.
-    fn know_nodes(&mut self) {
+    /// Creates the candidates for all nodes, unless they exist already.
+    fn load_all_nodes(&mut self) {
         if self.nodes.is_empty() {
-            let nodes = self.view.nodes_in_use();
-            self.nodes = nodes.map(|(node, usage)| Candidate::new(node, usage)).collect();
-            for known in self.emptiest.take() {
-                if let Some(place) = place_of(&self.nodes, known.node.id) {
-                    self.nodes[place] = known;
+            let nodes = self.view.nodes_with_usage();
+            self.nodes = nodes.map(|(node, usage)| CandidateNode::new(node, usage)).collect();
+            for visited in self.least_loaded.take_visited() {
+                if let Some(index) = node_index(&self.nodes, visited.node.id) {
+                    self.nodes[index] = visited;
                 }
             }
         }
     }
 
-    fn place(&mut self, group: &Group<'a>) {
+    fn place_group(&mut self, group: &TaskGroup<'a>) {
         let placement = &group.spec.placement;
-        // A volume that is new is where the first of them goes.
-        let one_by_one = fit::has_extras(group.spec)
-            || fit::counts_addresses(self.view, group.spec)
+        // These placements are applied one at a time. For example, the first task determines the home of a new volume.
+        let one_by_one = fit::has_extra_requirements(group.spec)
+            || fit::uses_fixed_subnets(self.view, group.spec)
             || self.view.uses_volume_objects(group.spec);
-        // These look at where other tasks are by now.
-        let knows_tasks = one_by_one || !placement.affinities.is_empty();
-        if knows_tasks || self.placed.services.contains(&group.service) {
-            self.draft.write();
+        // These groups depend on the current locations of other tasks.
+        let reads_other_tasks = one_by_one || !placement.affinities.is_empty();
+        if reads_other_tasks || self.output.services.contains(&group.service) {
+            self.draft.apply_pending();
         }
-        // What was promised to tasks that wait is known to candidates alone.
-        let lightly = self.nodes.is_empty() && light::suits(self.view, group);
-        let placed = if lightly { self.place_lightly(group) } else { 0 };
-        let rest = &group.tasks[placed..];
-        if rest.is_empty() || self.placed.bounded {
+        // Only the full list of candidates contains the capacity that is reserved for waiting tasks.
+        let use_fast_path = self.nodes.is_empty() && fast_path::is_applicable(self.view, group);
+        let placed_count = if use_fast_path { self.place_on_fast_path(group) } else { 0 };
+        let rest = &group.tasks[placed_count..];
+        if rest.is_empty() || self.output.truncated {
             return;
         }
-        self.know_nodes();
-        if placed > 0 {
-            self.draft.write();
+        self.load_all_nodes();
+        if placed_count > 0 {
+            self.draft.apply_pending();
         }
         let mut ranking = None;
-        // Siblings that went to their only nodes are not in the state yet.
-        let mut is_behind = false;
+        // Set while placements of pinned siblings have not been applied to the state.
+        let mut has_unapplied = false;
         let mut waiting = Vec::new();
         for task in rest {
             if self.is_full() {
-                self.placed.bounded = true;
+                self.output.truncated = true;
                 return;
             }
-            let only = fit::only_node(self.draft.state(), group.seeker(task));
-            let place = if let Some(node) = only {
-                let place = self.targeted(group, task, node);
-                if place.is_some() {
-                    // The old one does not know what this node has now.
+            let pinned_node = fit::pinned_node(self.draft.state(), group.request(task));
+            let index = if let Some(node) = pinned_node {
+                let index = self.take_pinned_node(group, task, node);
+                if index.is_some() {
+                    // The existing ranking does not include this placement.
                     ranking = None;
-                    is_behind = true;
+                    has_unapplied = true;
                 }
-                place
+                index
             } else {
-                if std::mem::take(&mut is_behind) {
-                    self.draft.write();
+                if std::mem::take(&mut has_unapplied) {
+                    self.draft.apply_pending();
                 }
                 let ranking = ranking.get_or_insert_with(|| {
                     let classes = &mut self.classes;
-                    Ranking::of(self.draft.state(), group, &self.nodes, classes, self.now_ms)
+                    NodeRanking::new(self.draft.state(), group, &self.nodes, classes, self.now_ms)
                 });
-                self.best(group, task, ranking)
+                self.take_best_node(group, task, ranking)
             };
-            let Some(place) = place else {
+            let Some(index) = index else {
                 waiting.push(*task);
                 continue;
             };
-            self.assign(group, task, self.nodes[place].node.id);
-            // What is beside CPU and memory is read from the state.
+            self.assign(group, task, self.nodes[index].node.id);
+            // Resources other than CPU and memory are read from the state.
             if one_by_one {
-                self.draft.write();
+                self.draft.apply_pending();
             }
         }
         if !waiting.is_empty() {
-            self.draft.write();
-            self.wait(group, &waiting);
+            self.draft.apply_pending();
+            self.handle_unplaced(group, &waiting);
         }
     }
 
-    fn assign(&mut self, group: &Group<'a>, task: &Task, node: NodeId) {
-        self.placed.services.insert(group.service);
-        self.placed.overtaken |= !self.placed.notes.is_empty();
-        self.draft.decide(Change::Assign { task: task.id, node });
+    fn assign(&mut self, group: &TaskGroup<'a>, task: &Task, node: NodeId) {
+        self.output.services.insert(group.service);
+        self.output.has_stale_reasons |= !self.output.notes.is_empty();
+        self.draft.push(PlanStep::Assign { task: task.id, node });
     }
 
-    /// The only node that will do.
-    fn targeted(&mut self, group: &Group<'a>, task: &'a Task, node: NodeId) -> Option<usize> {
-        let place = place_of(&self.nodes, node)?;
-        let candidate = &mut self.nodes[place];
-        if candidate.obstacle(self.draft.state(), group.seeker(task)).is_some() {
+    /// Takes capacity on the only node that the task may use. Returns the node's index, or `None` if the task does not
+    /// fit.
+    fn take_pinned_node(
+        &mut self,
+        group: &TaskGroup<'a>,
+        task: &'a Task,
+        node: NodeId,
+    ) -> Option<usize> {
+        let index = node_index(&self.nodes, node)?;
+        let candidate = &mut self.nodes[index];
+        if candidate.obstacle(self.draft.state(), group.request(task)).is_some() {
             return None;
         }
-        candidate.take(group.spec);
-        Some(place)
+        candidate.add_task(group.spec);
+        Some(index)
     }
 
-    /// The best of the nodes. Where this slot could not start, or the service keeps failing, is
-    /// tried when nothing else is left.
-    fn best(
+    /// Takes capacity on the best node and returns its index. Nodes where this slot failed to start, or where the
+    /// service keeps failing, are used only if no other node fits.
+    fn take_best_node(
         &mut self,
-        group: &Group<'a>,
+        group: &TaskGroup<'a>,
         task: &'a Task,
-        ranking: &mut Ranking<'a>,
+        ranking: &mut NodeRanking<'a>,
     ) -> Option<usize> {
-        // Without any history there is none of the slot.
-        let shunned = match ranking.history {
-            true => history::shunned(self.draft.state(), task, self.now_ms),
-            false => Shunned::default(),
+        // If the service has no ended tasks, neither has the slot.
+        let avoided = if ranking.has_history {
+            history::avoided_nodes(self.draft.state(), task, self.now_ms)
+        } else {
+            AvoidedNodes::default()
         };
-        let own = self.own_places(group, task);
-        for place in &own {
-            ranking.restore(*place, &self.nodes[*place]);
+        let slot_nodes = self.nodes_of_slot(group, task);
+        for index in &slot_nodes {
+            ranking.restore(*index, &self.nodes[*index]);
         }
         let failing = std::mem::take(&mut ranking.failing);
         let (state, nodes) = (self.draft.state(), &self.nodes);
-        let ask = |place: usize, last: bool, Shunned { rejected, failed }: &Shunned| {
-            let node = nodes[place].node.id;
-            if !last && (rejected.contains(&node) || failing.contains(&node)) {
-                return NodeChoice::Pass;
-            }
-            match nodes[place].extras(state, group.seeker(task)) {
-                Some(_) if own.contains(&place) => NodeChoice::Pass,
-                Some(_) => NodeChoice::Drop,
-                None if failed.contains(&node) => NodeChoice::Reluctantly,
-                None => NodeChoice::Take,
-            }
-        };
-        let mut found = ranking.find(&mut |place| ask(place, false, &shunned));
-        if found.is_none() && !(shunned.rejected.is_empty() && failing.is_empty()) {
-            found = ranking.find(&mut |place| ask(place, true, &shunned));
+        let choose_node =
+            |index: usize, last_resort: bool, AvoidedNodes { rejected, failed }: &AvoidedNodes| {
+                let node = nodes[index].node.id;
+                if !last_resort && (rejected.contains(&node) || failing.contains(&node)) {
+                    return NodeChoice::Skip;
+                }
+                match nodes[index].extra_obstacle(state, group.request(task)) {
+                    Some(_) if slot_nodes.contains(&index) => NodeChoice::Skip,
+                    Some(_) => NodeChoice::Exclude,
+                    None if failed.contains(&node) => NodeChoice::Fallback,
+                    None => NodeChoice::Accept,
+                }
+            };
+        let mut found = ranking.pop_best(&mut |index| choose_node(index, false, &avoided));
+        if found.is_none() && !(avoided.rejected.is_empty() && failing.is_empty()) {
+            found = ranking.pop_best(&mut |index| choose_node(index, true, &avoided));
         }
         ranking.failing = failing;
-        let place = found?.place();
-        self.nodes[place].take(group.spec);
-        ranking.placed(place, &self.nodes[place]);
-        Some(place)
+        let index = found?.index();
+        self.nodes[index].add_task(group.spec);
+        ranking.record_placement(index, &self.nodes[index]);
+        Some(index)
     }
 
-    /// Nodes on which something of the task's own slot is alive: with a bound of tasks per node
-    /// these may be right for it and wrong for its siblings.
-    fn own_places(&self, group: &Group<'a>, task: &Task) -> Vec<usize> {
+    /// Returns the indexes of the nodes on which a task of the same slot is alive. With a limit of tasks per node,
+    /// these nodes may fit this task but not its siblings.
+    fn nodes_of_slot(&self, group: &TaskGroup<'a>, task: &Task) -> Vec<usize> {
         if group.spec.placement.max_per_node == 0 {
             return Vec::new();
         }
@@ -371,75 +386,88 @@ impl<'a> Placer<'a> {
             .state()
             .tasks_of_slot(task.service, task.slot)
             .filter(|other| other.holds_resources())
-            .filter_map(|other| place_of(&self.nodes, other.node?))
+            .filter_map(|other| node_index(&self.nodes, other.node?))
             .collect()
     }
 
-    /// What becomes of a group's tasks that found no node.
-    fn wait(&mut self, group: &Group<'a>, waiting: &[&'a Task]) {
-        let mut why: Option<Explanation> = None;
+    /// Handles the tasks of a group that found no node: reserves capacity, preempts, or records a pending reason.
+    fn handle_unplaced(&mut self, group: &TaskGroup<'a>, waiting: &[&'a Task]) {
+        let mut explanation: Option<PendingExplanation> = None;
         let mut preemption = None;
-        let mut hopeless = false;
+        let mut nothing_helps = false;
         let mut unplaced = 0;
         for task in waiting {
-            // What does not help one does not help its equals.
-            let alike = group.is_free(task) && group.spec.placement.max_per_node == 0;
-            let promised = if hopeless && alike {
+            // If no remedy exists for one task, none exists for identical tasks.
+            let is_interchangeable =
+                group.is_unpinned(task) && group.spec.placement.max_per_node == 0;
+            let reserved = if nothing_helps && is_interchangeable {
                 None
             } else {
-                let for_data = self
-                    .call(group, task)
-                    .map(|text| Explanation::new(PendingReason::Volume, text));
-                for_data.or_else(|| {
-                    let claimed = self.claim(group, task).or_else(|| {
+                let colocated = self
+                    .colocate_network_owner(group, task)
+                    .map(|text| PendingExplanation::new(PendingReason::Volume, text));
+                colocated.or_else(|| {
+                    let claimed = self.claim_capacity(group, task).or_else(|| {
                         let preemption =
-                            preemption.get_or_insert_with(|| Preemption::new(self, group));
+                            preemption.get_or_insert_with(|| PreemptionQueue::new(self, group));
                         self.preempt(group, task, preemption)
                     });
-                    claimed.map(|text| Explanation::new(PendingReason::Resources, text))
+                    claimed.map(|text| PendingExplanation::new(PendingReason::Resources, text))
                 })
             };
-            if self.placed.bounded {
+            if self.output.truncated {
                 break;
             }
-            if let Some(message) = promised {
-                // Room was promised: what the others lack may be something else now.
-                why = None;
-                self.explain(task, &message);
+            if let Some(message) = reserved {
+                // Capacity was reserved, so the remaining tasks may now be pending for a different reason.
+                explanation = None;
+                self.set_pending_reason(task, &message);
                 continue;
             }
-            hopeless |= alike;
+            nothing_helps |= is_interchangeable;
             unplaced += 1;
-            let message = match &why {
-                Some(why) if group.is_free(task) => why.clone(),
-                _ => words::nowhere(self.draft.state(), group.seeker(task), &self.nodes),
+            let message = match &explanation {
+                Some(explanation) if group.is_unpinned(task) => explanation.clone(),
+                _ => {
+                    messages::explain_no_node(self.draft.state(), group.request(task), &self.nodes)
+                }
             };
-            self.explain(task, &message);
-            why = Some(message);
+            self.set_pending_reason(task, &message);
+            explanation = Some(message);
         }
-        if let Some(why) = why.filter(|_| unplaced > 0) {
+        if let Some(explanation) = explanation.filter(|_| unplaced > 0) {
             let service = group.service;
-            self.placed.notes.push(Note::Unplaced { service, tasks: unplaced, why: why.message });
+            self.output.notes.push(PlanNote::Unplaced {
+                service,
+                tasks: unplaced,
+                reason: explanation.message,
+            });
         }
     }
 
-    /// Only what the task does not already say is written.
-    fn explain(&mut self, task: &Task, why: &Explanation) {
-        if task.status.details.message.as_ref().is_some_and(|stored| why.is_equivalent_to(stored)) {
+    /// Records the task's pending reason, unless an equivalent one is already stored.
+    fn set_pending_reason(&mut self, task: &Task, explanation: &PendingExplanation) {
+        if task
+            .status
+            .details
+            .message
+            .as_ref()
+            .is_some_and(|stored| explanation.is_equivalent_to(stored))
+        {
             return;
         }
         if self.is_full() {
-            self.placed.bounded = true;
+            self.output.truncated = true;
             return;
         }
-        self.draft.decide(Change::Explain {
+        self.draft.push(PlanStep::Explain {
             task: task.id,
-            reason: why.reason,
-            message: why.message.clone(),
+            reason: explanation.reason,
+            message: explanation.message.clone(),
         });
     }
 
     fn is_full(&self) -> bool {
-        self.draft.changes().len() >= self.most
+        self.draft.changes().len() >= self.max_changes
     }
 }

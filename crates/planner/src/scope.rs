@@ -1,32 +1,32 @@
-//! What a pass has to look at after a change that is none of a node.
+//! Determines which services a pass must reconcile after a change that does not concern a node.
 
 use std::collections::BTreeSet;
 
-use cluster_model::{Changes, Service, ServiceId, State};
+use cluster_model::{Service, ServiceId, State, StateDiff};
 
-/// Services that changed since `last`, whose tasks did, or that share data with one of these: what kept
-/// the data where it is may be gone, or it may be on its way now. Also those with queued changes, when the
-/// queue changed.
-pub fn concerned(last: &State, now: &State, changes: &Changes) -> BTreeSet<ServiceId> {
+/// Returns the services that changed since `last` or whose tasks changed, and the services that share a volume with
+/// them, because the data may have become free to move or may be moving now. If the queue changed, services with queued
+/// changes are included too.
+pub fn affected_services(last: &State, now: &State, changes: &StateDiff) -> BTreeSet<ServiceId> {
     let tasks = changes.tasks.iter().map(|task| task.service);
     let mut services: BTreeSet<ServiceId> = changes.services.iter().copied().chain(tasks).collect();
-    let known = services.iter().flat_map(|id| [last.service(*id), now.service(*id)]);
-    let mut volumes: BTreeSet<&str> = known.flatten().flat_map(volumes).collect();
+    let versions = services.iter().flat_map(|id| [last.service(*id), now.service(*id)]);
+    let mut volumes: BTreeSet<&str> = versions.flatten().flat_map(service_volumes).collect();
     volumes.extend(changes.volumes.iter().map(String::as_str));
-    services.extend(having(now, &volumes));
-    if !now.has_queue_of(last) {
+    services.extend(services_using(now, &volumes));
+    if !now.has_same_queue(last) {
         services.extend(now.queue().map(|queued| queued.change.id()));
     }
     services
 }
 
-/// Services that have one of the volumes.
-pub(crate) fn having(state: &State, wanted: &BTreeSet<&str>) -> BTreeSet<ServiceId> {
-    let services = wanted.iter().flat_map(|volume| state.services_with_volume(volume));
+/// Returns the services that use one of the volumes.
+pub(crate) fn services_using(state: &State, volume_names: &BTreeSet<&str>) -> BTreeSet<ServiceId> {
+    let services = volume_names.iter().flat_map(|volume| state.services_with_volume(volume));
     services.map(|service| service.id).collect()
 }
 
-/// Those of older revisions too: tasks may still have them.
-pub(crate) fn volumes(service: &Service) -> impl Iterator<Item = &str> {
+/// Returns the volumes of all revisions of a service, because tasks of older revisions may still use theirs.
+pub(crate) fn service_volumes(service: &Service) -> impl Iterator<Item = &str> {
     service.revisions.values().flat_map(|revision| revision.task.volumes())
 }

@@ -1,8 +1,7 @@
-//! A service's tasks seen as slots, and the steps a stage wants taken.
+//! A view of a service's tasks as slots, and the collector for the changes that a stage requests.
 //!
-//! A slot is filled by its *holder*. During an update or a drain a *newcomer* may fill it beside the holder;
-//! when the holder goes, the newcomer is the holder. A slot's *lead* is its holder, or else the task that
-//! ended last and was not dealt with yet. Everything else in a slot is being stopped, or history.
+//! A slot is filled by its *active task*. During an update or a drain, a *replacement* may fill the slot alongside it,
+//! and becomes the active task when the old one stops. All other tasks of a slot are stopping or have ended.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -11,53 +10,61 @@ use std::sync::Arc;
 use cluster_model::service::{RolloutKind, RolloutState};
 use cluster_model::volume::PartName;
 use cluster_model::{
-    Change, Desired, NewTask, Node, NodeId, Observed, Reason, Rollout, Service, ServiceId, State,
-    Task, TaskId,
+    DesiredState, NewTask, Node, NodeId, ObservedState, PlanStep, Rollout, Service, ServiceId,
+    State, Task, TaskId, TaskReason,
 };
 
-use crate::now::Now;
-use crate::rollout::Survey;
-use crate::storm::Storms;
-use crate::{Ids, Note, earlier};
+use crate::now::PlanTime;
+use crate::rollout::RolloutProgress;
+use crate::storm::StormGuard;
+use crate::{IdGenerator, PlanNote, earliest};
 
-/// What a stage looks at.
+/// The input of a stage.
 pub(crate) struct StageView<'a> {
     pub state: &'a State,
     pub service: &'a Service,
-    pub slots: &'a Slots<'a>,
-    pub storms: &'a Storms,
-    pub now: Now,
-    /// The same by cluster time.
+    pub slots: &'a ServiceSlots<'a>,
+    pub storms: &'a StormGuard,
+    pub now: PlanTime,
+    /// A copy of `now.ms`, the cluster time.
     pub now_ms: u64,
-    /// Made when a stage of the rollout asks for it first; what it is made from does not change.
-    pub survey: OnceCell<Survey<'a>>,
+    /// Computed when a rollout stage first needs it. Its inputs do not change during the view's lifetime.
+    pub rollout_progress: OnceCell<RolloutProgress<'a>>,
 }
 
 impl<'a> StageView<'a> {
-    pub fn of(
+    pub fn new(
         state: &'a State,
         service: &'a Service,
-        slots: &'a Slots<'a>,
-        storms: &'a Storms,
-        now: Now,
+        slots: &'a ServiceSlots<'a>,
+        storms: &'a StormGuard,
+        now: PlanTime,
     ) -> Self {
-        Self { state, service, slots, storms, now, now_ms: now.ms, survey: OnceCell::new() }
+        Self {
+            state,
+            service,
+            slots,
+            storms,
+            now,
+            now_ms: now.ms,
+            rollout_progress: OnceCell::new(),
+        }
     }
 
-    /// Where each slot stands between two revisions.
-    pub fn survey(&self) -> &Survey<'a> {
-        self.survey.get_or_init(|| Survey::of(self))
+    /// Returns the progress of each slot from the old revision to the new one.
+    pub fn rollout_progress(&self) -> &RolloutProgress<'a> {
+        self.rollout_progress.get_or_init(|| RolloutProgress::new(self))
     }
 
-    /// Slots that try the new revision beside the old one. None where both would write the same data.
-    pub fn canaries(&self) -> u32 {
+    /// Returns the number of canaries. The result is 0 if the old and the new task would write the same data.
+    pub fn canary_count(&self) -> u32 {
         match self.service.canaries() {
             0 => 0,
-            asked => {
-                if self.state.writes_alone(self.service) {
+            configured => {
+                if self.state.needs_single_writer(self.service) {
                     0
                 } else {
-                    asked
+                    configured
                 }
             }
         }
@@ -67,13 +74,12 @@ impl<'a> StageView<'a> {
         self.state.is_outdated(self.service, task)
     }
 
-    /// The revision of slots that have none yet: the one before, while the new one is not to be
-    /// spread further.
-    pub fn fresh_revision(&self) -> u32 {
+    /// Returns the revision for new slots. That is the previous revision while the update must not spread further.
+    pub fn new_slot_revision(&self) -> u32 {
         let service = self.service;
         let update = service.rollout.as_ref().filter(|r| r.kind == RolloutKind::Update);
         let held_back = update.filter(|rollout| match rollout.state {
-            RolloutState::Running => self.canaries() > 0,
+            RolloutState::Running => self.canary_count() > 0,
             RolloutState::AwaitingPromotion | RolloutState::PausedByUser | RolloutState::Paused => {
                 true
             }
@@ -85,54 +91,54 @@ impl<'a> StageView<'a> {
             .unwrap_or(service.revision)
     }
 
-    /// The slot is filled, about to be filled again, spent under what it would be filled with, or
-    /// done.
-    pub fn occupied(&self, slot: &Slot<'_>) -> bool {
-        slot.lead().is_some()
-            || slot.completed(self.service.revision).is_some()
-            || slot.exhausted().is_some_and(|last| {
-                last.revision == self.service.revision || last.revision == self.fresh_revision()
+    /// Returns whether the slot needs no new task: it is filled, is about to be filled again, has completed, or has
+    /// exhausted its attempts with the revision that it would get.
+    pub fn is_occupied(&self, slot: &Slot<'_>) -> bool {
+        slot.active_or_ended_task().is_some()
+            || slot.recorded_completion(self.service.revision).is_some()
+            || slot.exhausted_task().is_some_and(|last| {
+                last.revision == self.service.revision || last.revision == self.new_slot_revision()
             })
     }
 
-    /// The node of a task, if it is known to be down.
-    pub fn silent_node(&self, task: &Task) -> Option<&'a Node> {
+    /// Returns the task's node if that is known to be down.
+    pub fn down_node(&self, task: &Task) -> Option<&'a Node> {
         task.node.filter(|node| self.state.is_down(*node)).and_then(|node| self.state.node(node))
     }
 
-    /// As [`Task::is_up`], and its node is not down. What runs on a silent node fills its slot but is no help.
+    /// Like [`Task::is_up`], but false if the task's node is down. Such a task fills its slot but does no useful work.
     pub fn is_live(&self, task: &Task) -> bool {
-        task.is_up() && self.silent_node(task).is_none()
+        task.is_up() && self.down_node(task).is_none()
     }
 
-    /// As [`Task::serves`], and its node is not down.
-    pub fn serves(&self, task: &Task) -> bool {
-        task.serves() && self.silent_node(task).is_none()
+    /// Like [`Task::is_serving`], but false if the task's node is down.
+    pub fn is_serving(&self, task: &Task) -> bool {
+        task.is_serving() && self.down_node(task).is_none()
     }
 
-    /// All is done that can be done before it runs, and its node is not down.
+    /// Returns whether the task is fully prepared to run, on a node that is not down.
     pub fn is_prepared(&self, task: &Task) -> bool {
-        task.desired == Desired::Ready
-            && task.status.state == Observed::Ready
-            && self.silent_node(task).is_none()
+        task.desired == DesiredState::Ready
+            && task.status.state == ObservedState::Ready
+            && self.down_node(task).is_none()
     }
 
-    /// Of jobs: the task that is a slot's completion in the present run.
-    pub fn done<'s>(&self, slot: &Slot<'s>) -> Option<&'s Task> {
+    /// For a job, returns the task that completed the slot in the current run.
+    pub fn completed_task<'s>(&self, slot: &Slot<'s>) -> Option<&'s Task> {
         let revision = self.service.revision;
         slot.tasks()
             .filter(|_| self.service.spec.mode.is_job())
-            .find(|task| task.status.state == Observed::Complete && task.revision == revision)
+            .find(|task| task.status.state == ObservedState::Complete && task.revision == revision)
     }
 }
 
 /// The tasks of one service, ordered by slot.
-pub(crate) struct Slots<'a> {
+pub(crate) struct ServiceSlots<'a> {
     tasks: Vec<&'a Task>,
 }
 
-impl<'a> Slots<'a> {
-    pub fn of(state: &'a State, service: ServiceId) -> Self {
+impl<'a> ServiceSlots<'a> {
+    pub fn for_service(state: &'a State, service: ServiceId) -> Self {
         Self { tasks: state.tasks_of_service(service).collect() }
     }
 
@@ -156,64 +162,69 @@ impl<'a> Slot<'a> {
         self.tasks.iter().copied()
     }
 
-    /// The task that fills the slot; of two, the one that was there first.
-    pub fn holder(&self) -> Option<&'a Task> {
-        self.fillers().find(|task| !self.fills(task.extras.beside))
+    /// Returns the task that fills the slot. If two do, returns the old task.
+    pub fn active_task(&self) -> Option<&'a Task> {
+        self.filling_tasks().find(|task| !self.is_filled_by(task.extras.beside))
     }
 
-    /// The task that fills the slot beside its holder.
-    pub fn newcomer(&self) -> Option<&'a Task> {
-        self.fillers().find(|task| self.fills(task.extras.beside))
+    /// Returns the task that fills the slot alongside the active task, in order to replace it.
+    pub fn replacement(&self) -> Option<&'a Task> {
+        self.filling_tasks().find(|task| self.is_filled_by(task.extras.beside))
     }
 
-    fn fillers(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
+    fn filling_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
         self.tasks().filter(|task| task.fills_slot())
     }
 
-    fn fills(&self, id: Option<TaskId>) -> bool {
-        id.is_some_and(|id| self.fillers().any(|task| task.id == id))
+    fn is_filled_by(&self, id: Option<TaskId>) -> bool {
+        id.is_some_and(|id| self.filling_tasks().any(|task| task.id == id))
     }
 
-    /// Tasks that ended although they were wanted.
-    pub fn ended(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
-        self.tasks().filter(|task| task.is_wanted() && task.status.state.is_terminal())
+    /// Returns the tasks that ended although they should be running.
+    pub fn ended_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
+        self.tasks().filter(|task| task.should_run() && task.status.state.is_terminal())
     }
 
-    /// A newcomer that ended and that nothing followed yet.
-    pub fn ended_newcomer(&self) -> Option<&'a Task> {
-        let holder = self.holder()?.id;
-        let newcomers = self.ended().filter(|task| task.extras.beside == Some(holder));
-        newcomers.max_by_key(|task| task.creation_order()).filter(|_| self.newcomer().is_none())
+    /// Returns a replacement that ended and has no successor yet.
+    pub fn ended_replacement(&self) -> Option<&'a Task> {
+        let active_id = self.active_task()?.id;
+        let replacements = self.ended_tasks().filter(|task| task.extras.beside == Some(active_id));
+        replacements
+            .max_by_key(|task| task.creation_order())
+            .filter(|_| self.replacement().is_none())
     }
 
-    /// When both of two ended, the slot is what the first of them made it.
-    pub fn lead(&self) -> Option<&'a Task> {
-        self.holder().or_else(|| {
-            let beside_ended =
-                |task: &Task| self.ended().any(|other| task.extras.beside == Some(other.id));
-            self.ended().filter(|task| !beside_ended(task)).max_by_key(|task| task.creation_order())
+    /// Returns the active task, or else the newest task whose end has not been handled. If both the old task and its
+    /// replacement ended, the old task represents the slot.
+    pub fn active_or_ended_task(&self) -> Option<&'a Task> {
+        self.active_task().or_else(|| {
+            let replaces_ended =
+                |task: &Task| self.ended_tasks().any(|other| task.extras.beside == Some(other.id));
+            self.ended_tasks()
+                .filter(|task| !replaces_ended(task))
+                .max_by_key(|task| task.creation_order())
         })
     }
 
-    /// The last attempt in this slot after which its policy allowed no other. Nothing changes one after that, and the
-    /// log knows no wrong dates.
-    pub fn exhausted(&self) -> Option<&'a Task> {
-        let exhausted = self.tasks().filter(|task| task.reason == Reason::Exhausted);
+    /// Returns the last task after which the restart policy allowed no further attempt. Tasks are compared by log
+    /// index, because such a task never changes again and the log order does not depend on clocks.
+    pub fn exhausted_task(&self) -> Option<&'a Task> {
+        let exhausted = self.tasks().filter(|task| task.reason == TaskReason::Exhausted);
         exhausted.max_by_key(|task| task.version)
     }
 
-    /// The job's task that did what the slot is there for.
-    pub fn completed(&self, revision: u32) -> Option<&'a Task> {
-        self.tasks().find(|task| task.reason == Reason::Completed && task.revision == revision)
+    /// Returns the job's task that is marked as the slot's completion under this revision.
+    pub fn recorded_completion(&self, revision: u32) -> Option<&'a Task> {
+        self.tasks().find(|task| task.reason == TaskReason::Completed && task.revision == revision)
     }
 
-    /// A task may be running that must not while this one does.
-    pub fn others_alive(&self, than: &Task) -> bool {
-        let barred = |task: &Task| task.id != than.id && !task.is_beside(than);
-        self.tasks().any(|task| barred(task) && task.holds_resources())
+    /// Returns whether another task may be running that must not overlap with `subject`.
+    pub fn has_conflicting_task(&self, subject: &Task) -> bool {
+        let conflicts = |task: &Task| task.id != subject.id && !task.may_overlap(subject);
+        self.tasks().any(|task| conflicts(task) && task.holds_resources())
     }
 
-    /// A task other than this one may be running.
+    /// Returns whether a task other than `except` may be running.
     pub fn any_alive(&self, except: Option<TaskId>) -> bool {
         self.tasks().any(|task| Some(task.id) != except && task.holds_resources())
     }
@@ -223,71 +234,71 @@ impl<'a> Slot<'a> {
     }
 }
 
-/// The scheduler looked and found no node.
+/// Returns whether the scheduler has tried to place the task and found no node.
 pub(crate) fn is_unplaced(task: &Task) -> bool {
     task.fills_slot() && task.node.is_none() && task.status.details.message.is_some()
 }
 
-/// What a stage wants done, within its bound.
-pub(crate) struct Steps {
-    room: usize,
-    bounded: bool,
-    changes: Vec<Change>,
+/// Collects the changes that a stage requests, within its quota of slots.
+pub(crate) struct StageSteps {
+    quota: usize,
+    truncated: bool,
+    changes: Vec<PlanStep>,
     creations: BTreeMap<u32, Vec<NewTask>>,
     launches: Vec<u64>,
     moves: Vec<(String, PartName, u64, NodeId)>,
     wake_at_ms: Option<u64>,
-    notes: Vec<Note>,
-    minds_others: bool,
+    notes: Vec<PlanNote>,
+    depends_on_others: bool,
 }
 
-/// A stage's steps once it is done.
-pub(crate) struct Stage {
-    pub changes: Vec<Change>,
+/// The result of a stage.
+pub(crate) struct StageOutput {
+    pub changes: Vec<PlanStep>,
     pub slots: usize,
-    pub bounded: bool,
+    pub truncated: bool,
     pub wake_at_ms: Option<u64>,
-    pub notes: Vec<Note>,
-    /// See [`Steps::mind_others`].
-    pub minds_others: bool,
+    pub notes: Vec<PlanNote>,
+    /// See [`StageSteps::depend_on_others`].
+    pub depends_on_others: bool,
 }
 
-impl Steps {
-    pub fn within(room: usize) -> Self {
+impl StageSteps {
+    pub fn with_quota(quota: usize) -> Self {
         Self {
-            room,
-            bounded: false,
+            quota,
+            truncated: false,
             changes: Vec::new(),
             creations: BTreeMap::new(),
             launches: Vec::new(),
             moves: Vec::new(),
             wake_at_ms: None,
             notes: Vec::new(),
-            minds_others: false,
+            depends_on_others: false,
         }
     }
 
-    /// Takes room for the work on one slot; false when there is none left, which the pass then
-    /// comes back to.
-    pub fn take_room(&mut self) -> bool {
-        if self.room == 0 {
-            self.bounded = true;
+    /// Uses up quota for the work on one slot. Returns false if none is left; the pass then returns to this service
+    /// later.
+    pub fn take_quota(&mut self) -> bool {
+        if self.quota == 0 {
+            self.truncated = true;
             return false;
         }
-        self.room -= 1;
+        self.quota -= 1;
         true
     }
 
-    pub fn set(&mut self, task: &Task, desired: Desired, reason: Reason) {
-        self.changes.push(Change::SetDesired { task: task.id, desired, reason });
+    pub fn set_desired(&mut self, task: &Task, desired: DesiredState, reason: TaskReason) {
+        self.changes.push(PlanStep::SetDesired { task: task.id, desired, reason });
     }
 
-    pub fn create(&mut self, revision: u32, task: NewTask) {
+    pub fn create_task(&mut self, revision: u32, task: NewTask) {
         self.creations.entry(revision).or_default().push(task);
     }
 
-    /// A step that is not about one task.
-    pub fn change(&mut self, change: Change) {
+    /// Adds a change that has no dedicated method.
+    pub fn change(&mut self, change: PlanStep) {
         self.changes.push(change);
     }
 
@@ -296,72 +307,72 @@ impl Steps {
         self.launches.push(scheduled_at_ms);
     }
 
-    /// Data that is this copy goes to another node.
+    /// Moves a part with this epoch to another node.
     pub fn move_part(&mut self, volume: String, part: PartName, epoch: u64, to: NodeId) {
         self.moves.push((volume, part, epoch, to));
     }
 
-    pub fn lose(&mut self, task: &Task) {
-        self.changes.push(Change::Lose { task: task.id });
+    pub fn mark_lost(&mut self, task: &Task) {
+        self.changes.push(PlanStep::Lose { task: task.id });
     }
 
-    /// Proposes what is to become of the rollout; what was read must still be so.
+    /// Proposes the new state of the rollout, on condition that the stored rollout has not changed.
     pub fn set_rollout(&mut self, view: &StageView<'_>, rollout: Rollout) {
-        let Some(read) = &view.service.rollout else { return };
-        self.changes.push(Change::SetRollout {
+        let Some(stored) = &view.service.rollout else { return };
+        self.changes.push(PlanStep::SetRollout {
             service: view.service.id,
-            version: read.version,
+            version: stored.version,
             rollout: Box::new(rollout),
         });
     }
 
     pub fn roll_back(&mut self, view: &StageView<'_>, message: Arc<str>) {
-        let Some(read) = &view.service.rollout else { return };
-        let (service, version) = (view.service.id, read.version);
-        self.changes.push(Change::RollBack { service, version, message });
+        let Some(stored) = &view.service.rollout else { return };
+        let (service, version) = (view.service.id, stored.version);
+        self.changes.push(PlanStep::RollBack { service, version, message });
     }
 
-    pub fn delete(&mut self, task: &Task) {
-        self.changes.push(Change::Delete { task: task.id });
+    pub fn delete_task(&mut self, task: &Task) {
+        self.changes.push(PlanStep::Delete { task: task.id });
     }
 
     pub fn wake_at(&mut self, at_ms: u64) {
-        self.wake_at_ms = earlier(self.wake_at_ms, Some(at_ms));
+        self.wake_at_ms = earliest(self.wake_at_ms, Some(at_ms));
     }
 
-    pub fn note(&mut self, note: Note) {
+    pub fn note(&mut self, note: PlanNote) {
         self.notes.push(note);
     }
 
-    /// What was decided may be otherwise once other services have moved: they take room on nodes and
-    /// leave it.
-    pub fn mind_others(&mut self) {
-        self.minds_others = true;
+    /// Requests another round for this service when any other service changes, because other services take and release
+    /// capacity on nodes.
+    pub fn depend_on_others(&mut self) {
+        self.depends_on_others = true;
     }
 
-    /// Old tasks are let go before new ones are made: a slot takes one at a time, or two of which
-    /// one is there first.
-    pub fn finish(self, room: usize, service: ServiceId, ids: &mut Ids) -> Stage {
+    /// Returns the stage's changes. Old tasks are stopped before new tasks are created, because a slot accepts only one
+    /// task, or two if one replaces the other.
+    pub fn finish(self, quota: usize, service: ServiceId, ids: &mut IdGenerator) -> StageOutput {
         let mut changes = self.changes;
         for (revision, tasks) in self.creations {
             let base = ids.next_base(tasks.len() as u64);
-            changes.push(Change::CreateTasks { service, revision, base, tasks });
+            changes.push(PlanStep::CreateTasks { service, revision, base, tasks });
         }
         for scheduled_at_ms in self.launches {
             let child = ServiceId(ids.next_base(1).0);
-            changes.push(Change::Launch { parent: service, child, scheduled_at_ms });
+            changes.push(PlanStep::Launch { parent: service, child, scheduled_at_ms });
         }
         for (volume, part, epoch, to) in self.moves {
             let ticket = ids.next_base(1).0;
-            changes.push(Change::MovePart { volume, part, epoch, to, ticket });
+            changes.push(PlanStep::MovePart { volume, part, epoch, to, ticket });
         }
-        Stage {
+        StageOutput {
             changes,
-            slots: room - self.room,
-            bounded: self.bounded,
+            slots: quota - self.quota,
+            truncated: self.truncated,
             wake_at_ms: self.wake_at_ms,
             notes: self.notes,
-            minds_others: self.minds_others,
+            depends_on_others: self.depends_on_others,
         }
     }
 }

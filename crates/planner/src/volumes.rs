@@ -1,101 +1,108 @@
-//! Volumes: data follows the tasks that have to leave its home, and of plain volumes the home is written down.
+//! Plans volume moves, so that data follows the tasks that must leave its home, and records the homes of plain volumes.
 //!
-//! A part is copied while its task goes on; the drain lets the task go once that is done. Where no other node can
-//! take the task, its data stays, and the task waits for its home.
+//! A part is copied while its task keeps running, and the drain stops the task once the copy is complete. If no other
+//! node can accept the task, its data stays, and the task waits for its home.
 //!
 //! The path of a volume: `model/src/apply/volumes.rs` binds a part to the node of its first task, and
-//! `worker/src/volumes.rs` provides the folder. A move starts here, `manager/src/dispatch/volumes.rs` instructs both
+//! `worker/src/volumes.rs` provides the directory. A move starts here, `manager/src/dispatch/volumes.rs` instructs both
 //! workers, and `worker/src/volumes/sending.rs` and `receiving.rs` copy the data. `model/src/apply/volumes/moves.rs`
 //! then changes the home.
 
 use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
-use cluster_model::fit::{self, Coming, Seeker};
-use cluster_model::volume::moving::{Transfer, Trouble};
+use cluster_model::fit::{self, IncomingTask, PlacementRequest};
+use cluster_model::volume::transfer::{PartTransfer, TransferFailure};
 use cluster_model::volume::{Part, PartName};
-use cluster_model::{Availability, Change, Desired, NodeId, NodeState, Service, State, Task};
+use cluster_model::{
+    DesiredState, NodeAvailability, NodeId, NodeState, PlanStep, Service, State, Task,
+};
 
-use crate::now::due;
+use crate::now::upcoming_deadline;
 use crate::schedule;
-use crate::slots::{StageView, Steps};
+use crate::slots::{StageSteps, StageView};
 
-/// After a move that failed.
-const RETRY_MS: u64 = 60 * 1000;
-/// So long after that it is clear whether there was another try.
-const BEGIN_MS: u64 = 5 * 1000;
+/// Delay before a failed move is retried.
+const RETRY_DELAY_MS: u64 = 60 * 1000;
+/// Time after the retry delay by which a retry has started, if there is going to be one.
+const RETRY_START_GRACE_MS: u64 = 5 * 1000;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    bind_plain(view, steps);
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    bind_plain_volumes(view, steps);
     // Several slots may share a part.
     let mut moved = BTreeSet::new();
-    let mut coming: Option<Vec<(NodeId, Coming<'_>)>> = None;
-    // What keeps one slot's data where it is keeps that of the others.
-    let mut nowhere = BTreeSet::new();
+    let mut incoming: Option<Vec<(NodeId, IncomingTask<'_>)>> = None;
+    // If one slot's data has no destination, the data of equivalent slots has none either.
+    let mut no_destination = BTreeSet::new();
     for slot in view.slots.iter() {
-        let Some(task) = slot.holder() else { continue };
-        let mut parts = misplaced(view, task, steps);
+        let Some(task) = slot.active_task() else { continue };
+        let mut parts = parts_to_move(view, task, steps);
         parts.retain(|(volume, part, _)| !moved.contains(&(*volume, *part)));
         if parts.is_empty() {
             continue;
         }
-        // Planned as if nobody had the data yet.
+        // Plan as if the data had no home yet.
         let mut unbound = view.state.clone();
         parts.iter().for_each(|(volume, part, _)| unbound.forget_part(volume, *part));
-        let Some(spec) = view.service.rules_of(task.revision) else { continue };
-        let seeker = Seeker { service: view.service.id, spec, task };
-        let kind = (task.revision, fit::only_node(&unbound, seeker));
-        if nowhere.contains(&kind) {
+        let Some(spec) = view.service.placement_spec(task.revision) else { continue };
+        let request = PlacementRequest { service: view.service.id, spec, task };
+        let slot_key = (task.revision, fit::pinned_node(&unbound, request));
+        if no_destination.contains(&slot_key) {
             continue;
         }
-        let coming = coming.get_or_insert_with(|| following_data(view.state));
-        // Where it did not get last time is tried again when there is no other place.
-        let troubles = parts.iter().filter_map(|(.., part)| part.trouble.as_ref());
-        let mut tried: Vec<NodeId> = troubles.map(|trouble| trouble.to).collect();
-        // Without its parts, a volume that no longer asks for btrfs does not show that they are on it.
+        let incoming = incoming.get_or_insert_with(|| tasks_following_data(view.state));
+        // The destination of a failed move is used again only if no other node fits.
+        let failures = parts.iter().filter_map(|(.., part)| part.trouble.as_ref());
+        let mut tried: Vec<NodeId> = failures.map(|failure| failure.to).collect();
+        // The state without these parts does not show that they are on btrfs if their volume no longer requires it.
         let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
         let nodes = view.state.nodes().take_while(|_| is_btrfs);
-        let unable = nodes.filter(|node| {
+        let incapable = nodes.filter(|node| {
             !node.supports(ClusterVersion::V0_3) || node.description.worker.lacks_btrfs
         });
-        let unable: Vec<NodeId> = unable.map(|node| node.id).collect();
-        tried.extend(&unable);
-        let seen = schedule::inspect_with(&unbound, task, coming, &tried, view.now_ms);
-        // A second copy lacks only the last writes.
-        let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|it| it.node);
-        let suitable = seen.iter().flat_map(|seen| &seen.tally.suitable).map(|node| node.id);
+        let incapable: Vec<NodeId> = incapable.map(|node| node.id).collect();
+        tried.extend(&incapable);
+        let inspection = schedule::inspect_with(&unbound, task, incoming, &tried, view.now_ms);
+        // The node of a second copy is preferred, because it lacks only the latest writes.
+        let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|copy| copy.node);
+        let suitable =
+            inspection.iter().flat_map(|inspection| &inspection.tally.suitable).map(|node| node.id);
         let second = suitable.into_iter().find(|id| Some(*id) == second && !tried.contains(id));
-        let to = second.or(seen.and_then(|seen| seen.next).map(|next| next.node.id));
-        let Some(to) = to.filter(|to| !unable.contains(to)) else {
-            nowhere.insert(kind);
+        let to = second
+            .or(inspection.and_then(|inspection| inspection.best_other).map(|next| next.node.id));
+        let Some(to) = to.filter(|to| !incapable.contains(to)) else {
+            no_destination.insert(slot_key);
             continue;
         };
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
-        coming.push((to, Coming { service: view.service.id, spec }));
-        for (volume, part, kept) in parts {
+        incoming.push((to, IncomingTask { service: view.service.id, spec }));
+        for (volume, part, stored) in parts {
             moved.insert((volume, part));
-            steps.move_part(volume.to_owned(), part, kept.epoch, to);
+            steps.move_part(volume.to_owned(), part, stored.epoch, to);
         }
     }
 }
 
-/// Tasks that will go where their data is on its way to.
-fn following_data(state: &State) -> Vec<(NodeId, Coming<'_>)> {
-    let mut coming = Vec::new();
+/// Returns the tasks that will follow their moving data, each with its destination.
+fn tasks_following_data(state: &State) -> Vec<(NodeId, IncomingTask<'_>)> {
+    let mut incoming = Vec::new();
     for (.., part, transfer) in state.transfers().filter(|(.., to)| to.source.is_none()) {
-        for task in state.followers(part, transfer.to) {
+        for task in state.tasks_following_part(part, transfer.to) {
             let service = state.service(task.service);
-            let spec = service.and_then(|service| service.rules_of(task.revision));
-            coming.extend(spec.map(|spec| (transfer.to, Coming { service: task.service, spec })));
+            let spec = service.and_then(|service| service.placement_spec(task.revision));
+            incoming.extend(
+                spec.map(|spec| (transfer.to, IncomingTask { service: task.service, spec })),
+            );
         }
     }
-    coming
+    incoming
 }
 
-/// Of a cluster that was founded before homes were written down, the newest task of each slot shows where the data is.
-fn bind_plain(view: &StageView<'_>, steps: &mut Steps) {
+/// Records the homes of plain volumes in a cluster that was created before homes were stored. The newest task of each
+/// slot shows where the data is.
+fn bind_plain_volumes(view: &StageView<'_>, steps: &mut StageSteps) {
     let uses_volumes = |task: &Task| {
         let spec = view.service.task_spec(task.revision);
         spec.is_some_and(|spec| spec.uses_volumes())
@@ -103,101 +110,112 @@ fn bind_plain(view: &StageView<'_>, steps: &mut Steps) {
     for slot in view.slots.iter() {
         let newest = slot
             .tasks()
-            .filter(|task| task.desired != Desired::Remove && uses_volumes(task))
+            .filter(|task| task.desired != DesiredState::Remove && uses_volumes(task))
             .filter(|task| view.state.has_unbound_volume(task))
             .max_by_key(|task| (task.fills_slot(), task.created_at_ms, task.id));
         let Some(task) = newest else { continue };
-        if !steps.take_room() {
+        if !steps.take_quota() {
             return;
         }
-        steps.change(Change::BindVolumes { task: task.id });
+        steps.change(PlanStep::BindVolumes { task: task.id });
     }
 }
 
-/// The parts of a task whose home it has to leave, or cannot go to, and that are not on their way yet.
-fn misplaced<'a>(
+/// Returns the task's parts that are not moving yet and whose home the task must leave or cannot use.
+fn parts_to_move<'a>(
     view: &StageView<'a>,
     task: &'a Task,
-    steps: &mut Steps,
+    steps: &mut StageSteps,
 ) -> Vec<(&'a str, PartName, &'a Part)> {
     let (state, service) = (view.state, view.service);
-    let Some(rules) = service.rules_of(task.revision) else { return Vec::new() };
+    let Some(rules) = service.placement_spec(task.revision) else { return Vec::new() };
     let mut parts = Vec::new();
-    for (volume, name, part) in parts_of(state, service, task) {
-        let leaves = |part: &Part| {
+    for (volume, name, part) in movable_parts(state, service, task) {
+        let must_move = |part: &Part| {
             state.node(part.home).is_some_and(|home| {
-                let drained = home.spec.availability == Availability::Drain;
-                // A machine that changes its role keeps what runs there.
+                let drained = home.spec.availability == NodeAvailability::Drain;
+                // A host whose role changes keeps its running tasks.
                 let is_kept = task.holds_resources()
                     && task.revision == service.revision
-                    && rules.placement.keeps(home);
-                // Two services with other wishes would send it back and forth.
-                let unfit = || state.owns(volume, service.id) && !rules.placement.admits(home);
+                    && rules.placement.allows_existing_task(home);
+                // Only the owner's constraints count, because two services with different constraints would move the
+                // data back and forth.
+                let unfit = || {
+                    state.is_volume_owner(volume, service.id) && !rules.placement.allows_node(home)
+                };
                 home.state == NodeState::Ready && (drained || !is_kept && unfit())
             })
         };
-        if !part.is_settled() || !leaves(part) {
+        if !part.is_settled() || !must_move(part) {
             continue;
         }
-        let until = |span_ms| due(view.now_ms, part.trouble.as_ref()?.at_ms, span_ms);
-        if let Some(again_ms) = until(RETRY_MS) {
-            steps.wake_at(again_ms);
+        let until =
+            |duration_ms| upcoming_deadline(view.now_ms, part.trouble.as_ref()?.at_ms, duration_ms);
+        if let Some(retry_at_ms) = until(RETRY_DELAY_MS) {
+            steps.wake_at(retry_at_ms);
             continue;
         }
-        until(RETRY_MS + BEGIN_MS).into_iter().for_each(|clear_ms| steps.wake_at(clear_ms));
+        until(RETRY_DELAY_MS + RETRY_START_GRACE_MS)
+            .into_iter()
+            .for_each(|grace_end_ms| steps.wake_at(grace_end_ms));
         parts.push((volume, name, part));
     }
     parts
 }
 
-/// What of a task's data can move: what it has, and before it has any what it will get. A slot may have begun with
-/// another one's part, and would get its own by now.
-pub(crate) fn parts_of<'a>(
+/// Returns the task's movable parts: the parts that it uses or, if it has none yet, the parts that it will get. The two
+/// can differ, because a slot may have started with another slot's part and would get its own by now.
+pub(crate) fn movable_parts<'a>(
     state: &'a State,
     service: &'a Service,
     task: &'a Task,
 ) -> impl Iterator<Item = (&'a str, PartName, &'a Part)> {
-    let has = state.parts_of_task(task).filter(|(.., name, _)| !matches!(name, PartName::Node(_)));
-    let mut has = has.map(|(volume, _, name, part)| (volume, name, part)).peekable();
-    let spec = service.task_spec(task.revision).filter(|_| has.peek().is_none());
-    let seeker = spec.map(|spec| Seeker { service: service.id, spec, task });
-    has.chain(seeker.into_iter().flat_map(|seeker| state.parts_for(seeker)))
+    let in_use =
+        state.parts_of_task(task).filter(|(.., name, _)| !matches!(name, PartName::Node(_)));
+    let mut in_use = in_use.map(|(volume, _, name, part)| (volume, name, part)).peekable();
+    let spec = service.task_spec(task.revision).filter(|_| in_use.peek().is_none());
+    let request = spec.map(|spec| PlacementRequest { service: service.id, spec, task });
+    in_use.chain(request.into_iter().flat_map(|request| state.parts_for(request)))
 }
 
-/// The data of the task is being copied while it goes on: nobody stops it for a move before that is done.
-pub(crate) fn is_copied_for<'a>(
+/// Returns the transfer that is copying the task's data while the task runs. The task is not stopped for a move until
+/// that copy is complete.
+pub(crate) fn running_transfer<'a>(
     state: &'a State,
     service: &'a Service,
     task: &'a Task,
-) -> Option<(&'a str, &'a Transfer)> {
-    let mut transfers = parts_of(state, service, task)
+) -> Option<(&'a str, &'a PartTransfer)> {
+    let mut transfers = movable_parts(state, service, task)
         .filter_map(|(volume, _, part)| Some((volume, part.transfer.as_ref()?)));
     transfers.find(|(_, transfer)| !transfer.closed)
 }
 
-/// Copying the data of the task failed lately, and is tried again while it goes on; with what went wrong.
-pub(crate) fn is_tried_again<'a>(
+/// Returns the error of a recently failed move of the task's data, if that move will be retried while the task keeps
+/// running.
+pub(crate) fn retried_move_error<'a>(
     state: &'a State,
     service: &'a Service,
     task: &'a Task,
     now_ms: u64,
-) -> Option<&'a Trouble> {
-    // A restore, or a backup that stops the task, does not wait for that.
+) -> Option<&'a TransferFailure> {
+    // A restore, or a backup that stops the task, does not wait for the retry.
     let is_needed = |part: &Part| part.is_closed() && part.transfer.is_none();
-    if parts_of(state, service, task).any(|(.., part)| is_needed(part)) {
+    if movable_parts(state, service, task).any(|(.., part)| is_needed(part)) {
         return None;
     }
-    let mut troubles =
-        parts_of(state, service, task).filter_map(|(_, _, part)| part.trouble.as_ref());
-    troubles.find(|trouble| due(now_ms, trouble.at_ms, RETRY_MS + BEGIN_MS).is_some())
+    let mut failures =
+        movable_parts(state, service, task).filter_map(|(_, _, part)| part.trouble.as_ref());
+    failures.find(|failure| {
+        upcoming_deadline(now_ms, failure.at_ms, RETRY_DELAY_MS + RETRY_START_GRACE_MS).is_some()
+    })
 }
 
-/// The task has to end, so that the last of its data can follow: that of this part.
-pub(crate) fn closed<'a>(
+/// Returns a part for which the task must stop, for example so that the latest writes can be moved.
+pub(crate) fn closed_part<'a>(
     state: &'a State,
     service: &'a Service,
     task: &'a Task,
 ) -> Option<(&'a str, PartName)> {
-    let mut parts = parts_of(state, service, task);
+    let mut parts = movable_parts(state, service, task);
     parts.find(|(_, _, part)| part.is_closed()).map(|(volume, name, _)| (volume, name))
 }

@@ -1,16 +1,14 @@
-//! Encryption of a manager's own files: data keys, the key of one file, and how bytes are sealed.
+//! Encryption at rest for a manager's files: data keys, per-file keys and authenticated encryption.
 //!
-//! Every file has a key of its own, derived (HKDF-SHA256) from a data key and 32 random bytes in
-//! the file's header, so no nonce is ever shared between files. Within a log segment each record
-//! takes a random 96-bit nonce, because a cut tail is written again at the same offset; a segment
-//! holds far fewer than 2^20 records, so two are equal with a chance below 2^-56. Within a
-//! snapshot, which is written once, the nonce is the block's number. What is sealed is bound to
-//! its place (segment, offset; block), so bytes cannot be moved.
+//! Every file has its own key, derived with HKDF-SHA256 from a data key and 32 random bytes in the file's header, so no
+//! nonce is ever shared between files. In a log segment each record gets a random 96-bit nonce, because a truncated
+//! tail is rewritten at the same offset. A segment has far fewer than 2^20 records, so the probability of a collision
+//! is below 2^-56. In a snapshot, which is written once, the nonce is the block number. Each ciphertext is bound to its
+//! location (segment and offset, or block number), so it cannot be moved.
 //!
-//! Nothing here knows files; where data keys are kept is the business of `cluster_manager`.
+//! This module does no file I/O. `cluster_manager` stores the data keys.
 //!
-//! Counters as nonces in the log would have to survive torn writes, and AES-GCM-SIV would need a second crypto
-//! provider.
+//! Counter nonces in the log would have to survive torn writes, and AES-GCM-SIV would need a second crypto provider.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -18,61 +16,60 @@ use rand::RngCore as _;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 
-/// Bytes of a data key.
-pub const KEY: usize = 32;
-pub(crate) const NONCE: usize = 12;
-pub(crate) const TAG: usize = 16;
-/// What sealing with a random nonce adds.
-pub(crate) const OVERHEAD: usize = NONCE + TAG;
-const SALT: usize = 32;
-/// AES-256-GCM; the only suite so far.
-const SUITE: u8 = 1;
-/// What an encrypted file's header says of its key: suite, data key, salt, and a seal of the
-/// header, which also tells a wrong key from damage.
-pub(crate) const KEY_BLOCK: usize = 1 + 8 + SALT + OVERHEAD;
+/// Length of a data key in bytes.
+pub const DATA_KEY_LEN: usize = 32;
+pub(crate) const NONCE_LEN: usize = 12;
+pub(crate) const TAG_LEN: usize = 16;
+/// Number of bytes that encryption with a random nonce adds.
+pub(crate) const ENCRYPTION_OVERHEAD: usize = NONCE_LEN + TAG_LEN;
+const SALT_LEN: usize = 32;
+/// Identifier of AES-256-GCM, the only cipher suite so far.
+const CIPHER_SUITE: u8 = 1;
+/// Length of the key block in an encrypted file's header. The block contains the suite, the data key's id, the salt,
+/// and a nonce and tag that authenticate the header. The tag also distinguishes a wrong key from corruption.
+pub(crate) const KEY_BLOCK_LEN: usize = 1 + 8 + SALT_LEN + ENCRYPTION_OVERHEAD;
 
-/// A key that files are encrypted with. Has no `Debug`.
+/// A secret from which per-file keys are derived. It has no `Debug` implementation.
 #[derive(Clone)]
 pub struct DataKey {
     id: u64,
-    secret: [u8; KEY],
+    secret: [u8; DATA_KEY_LEN],
 }
 
 impl DataKey {
-    /// A fresh key.
+    /// Generates a random key.
     pub fn generate() -> Self {
         let mut rng = rand::rng();
-        let mut secret = [0; KEY];
+        let mut secret = [0; DATA_KEY_LEN];
         rng.fill_bytes(&mut secret);
-        // Zero stands for no key.
+        // The id zero is reserved for "no key".
         Self { id: rng.next_u64().max(1), secret }
     }
 
-    /// A key that was kept.
-    pub fn new(id: u64, secret: [u8; KEY]) -> Self {
+    /// Restores a key from its stored id and secret.
+    pub fn new(id: u64, secret: [u8; DATA_KEY_LEN]) -> Self {
         Self { id, secret }
     }
 
-    /// What files name it by.
+    /// Returns the id by which file headers refer to this key.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The key itself; whoever calls this answers for where it goes.
-    pub fn expose(&self) -> &[u8; KEY] {
+    /// Returns the secret bytes. The caller is responsible for protecting them.
+    pub fn expose(&self) -> &[u8; DATA_KEY_LEN] {
         &self.secret
     }
 }
 
-struct Keys {
+struct KeyringInner {
     current: DataKey,
     older: Vec<DataKey>,
 }
 
-/// The data keys of a manager: one for what is written now, older ones for what was. Clones share
-/// them.
+/// A manager's data keys: the current key for new files, and older keys for existing files. Clones share the keys.
 #[derive(Clone)]
-pub struct Keyring(Arc<RwLock<Keys>>);
+pub struct Keyring(Arc<RwLock<KeyringInner>>);
 
 impl std::fmt::Debug for Keyring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -81,25 +78,25 @@ impl std::fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// A ring of these keys.
+    /// Creates a keyring with the given keys.
     pub fn new(current: DataKey, older: Vec<DataKey>) -> Self {
-        Self(Arc::new(RwLock::new(Keys { current, older })))
+        Self(Arc::new(RwLock::new(KeyringInner { current, older })))
     }
 
-    /// The key for new files.
+    /// Returns the key for new files.
     pub fn current(&self) -> DataKey {
         self.0.read().unwrap_or_else(PoisonError::into_inner).current.clone()
     }
 
-    /// All keys, the current one first.
+    /// Returns all keys, starting with the current key.
     pub fn all(&self) -> Vec<DataKey> {
         let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
         std::iter::once(&keys.current).chain(&keys.older).cloned().collect()
     }
 
-    /// Replaces the ring; files that are open keep the key they were opened with.
+    /// Replaces all keys. Open files keep the key that they were opened with.
     pub fn replace(&self, current: DataKey, older: Vec<DataKey>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Keys { current, older };
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = KeyringInner { current, older };
     }
 
     fn find(&self, id: u64) -> Option<DataKey> {
@@ -107,10 +104,10 @@ impl Keyring {
     }
 }
 
-/// The key of one file.
+/// Encrypts and decrypts one file with that file's derived key.
 pub(crate) struct FileCipher {
     key_id: u64,
-    salt: [u8; SALT],
+    salt: [u8; SALT_LEN],
     key: LessSafeKey,
 }
 
@@ -118,22 +115,22 @@ struct KeyLen;
 
 impl KeyType for KeyLen {
     fn len(&self) -> usize {
-        KEY
+        DATA_KEY_LEN
     }
 }
 
-fn derive(data_key: &DataKey, salt: &[u8; SALT], purpose: &[&[u8]]) -> Option<LessSafeKey> {
-    let mut secret = [0; KEY];
-    let derived = Salt::new(HKDF_SHA256, salt).extract(&data_key.secret);
-    derived.expand(purpose, KeyLen).and_then(|okm| okm.fill(&mut secret)).ok()?;
+fn derive_key(data_key: &DataKey, salt: &[u8; SALT_LEN], purpose: &[&[u8]]) -> Option<LessSafeKey> {
+    let mut secret = [0; DATA_KEY_LEN];
+    let prk = Salt::new(HKDF_SHA256, salt).extract(&data_key.secret);
+    prk.expand(purpose, KeyLen).and_then(|okm| okm.fill(&mut secret)).ok()?;
     UnboundKey::new(&AES_256_GCM, &secret).ok().map(LessSafeKey::new)
 }
 
-/// Seals something small under a key that is used for many: `salt | nonce | sealed | tag`.
-pub fn seal_small(secret: &[u8; KEY], purpose: &[u8], bytes: &[u8]) -> Vec<u8> {
+/// Encrypts a small value under a reusable secret. The output is `salt | nonce | ciphertext | tag`.
+pub fn seal_small(secret: &[u8; DATA_KEY_LEN], purpose: &[u8], bytes: &[u8]) -> Vec<u8> {
     let keys = Keyring::new(DataKey::new(1, *secret), Vec::new());
     let mut out = Vec::new();
-    // The derivation cannot fail for this length; empty output opens as nothing.
+    // Key derivation cannot fail for this length. If it did, the empty output would fail to decrypt.
     if let Some(cipher) = FileCipher::create(&keys, &[purpose]) {
         out.extend_from_slice(&cipher.salt);
         cipher.seal(purpose, &mut out, |out| out.extend_from_slice(bytes));
@@ -141,126 +138,136 @@ pub fn seal_small(secret: &[u8; KEY], purpose: &[u8], bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What `seal_small` sealed; none under another key or for another purpose.
-pub fn unseal_small(secret: &[u8; KEY], purpose: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-    let (salt, rest) = sealed.split_first_chunk::<SALT>()?;
-    let key = derive(&DataKey::new(1, *secret), salt, &[purpose])?;
+/// Decrypts the output of `seal_small`. Returns `None` if the secret or the purpose differs.
+pub fn unseal_small(secret: &[u8; DATA_KEY_LEN], purpose: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    let (salt, rest) = sealed.split_first_chunk::<SALT_LEN>()?;
+    let key = derive_key(&DataKey::new(1, *secret), salt, &[purpose])?;
     FileCipher { key_id: 1, salt: *salt, key }.unseal(purpose, rest)
 }
 
-/// Why a file cannot be read with the keys that are there.
+/// The reason why a file's key cannot be derived from its key block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unreadable {
-    /// No such data key.
-    NoKey(u64),
-    /// A newer release used another suite.
-    Suite(u8),
-    /// The header is not what was written under that key.
-    Header,
+pub(crate) enum KeyBlockError {
+    /// The keyring has no data key with this id.
+    MissingKey(u64),
+    /// A newer release used a cipher suite that this release does not support.
+    UnknownSuite(u8),
+    /// The header fails authentication under the data key.
+    HeaderMismatch,
 }
 
 impl FileCipher {
-    /// A key for a new file; `purpose` tells kinds and owners of files apart.
+    /// Derives the key for a new file. `purpose` separates the keys of different file types and owners.
     pub(crate) fn create(keys: &Keyring, purpose: &[&[u8]]) -> Option<Self> {
         let data_key = keys.current();
-        let mut salt = [0; SALT];
+        let mut salt = [0; SALT_LEN];
         rand::rng().fill_bytes(&mut salt);
-        let key = derive(&data_key, &salt, purpose)?;
+        let key = derive_key(&data_key, &salt, purpose)?;
         Some(Self { key_id: data_key.id, salt, key })
     }
 
-    /// Which data key it comes from.
+    /// Returns the id of the data key that this file's key was derived from.
     pub(crate) fn key_id(&self) -> u64 {
         self.key_id
     }
 
-    /// The key block for a header that says `stated`.
-    pub(crate) fn key_block(&self, stated: &[u8]) -> [u8; KEY_BLOCK] {
-        let mut block = Vec::with_capacity(KEY_BLOCK);
-        block.push(SUITE);
+    /// Builds the key block, which also authenticates `header`.
+    pub(crate) fn key_block(&self, header: &[u8]) -> [u8; KEY_BLOCK_LEN] {
+        let mut block = Vec::with_capacity(KEY_BLOCK_LEN);
+        block.push(CIPHER_SUITE);
         block.extend_from_slice(&self.key_id.to_le_bytes());
         block.extend_from_slice(&self.salt);
-        let bound = [stated, &block[..]].concat();
-        self.seal(&bound, &mut block, |_| {});
-        let mut out = [0; KEY_BLOCK];
+        let aad = [header, &block[..]].concat();
+        self.seal(&aad, &mut block, |_| {});
+        let mut out = [0; KEY_BLOCK_LEN];
         out.copy_from_slice(&block);
         out
     }
 
-    /// The key that `block` names, if it sealed this header.
+    /// Derives the file's key from the key block and verifies that the block authenticates `header`.
     pub(crate) fn open(
         keys: Option<&Keyring>,
         purpose: &[&[u8]],
-        stated: &[u8],
-        block: &[u8; KEY_BLOCK],
-    ) -> Result<Self, Unreadable> {
-        if block[0] != SUITE {
-            return Err(Unreadable::Suite(block[0]));
+        header: &[u8],
+        block: &[u8; KEY_BLOCK_LEN],
+    ) -> Result<Self, KeyBlockError> {
+        if block[0] != CIPHER_SUITE {
+            return Err(KeyBlockError::UnknownSuite(block[0]));
         }
-        let (mut id, mut salt) = ([0; 8], [0; SALT]);
+        let (mut id, mut salt) = ([0; 8], [0; SALT_LEN]);
         id.copy_from_slice(&block[1..9]);
-        salt.copy_from_slice(&block[9..9 + SALT]);
+        salt.copy_from_slice(&block[9..9 + SALT_LEN]);
         let key_id = u64::from_le_bytes(id);
-        let data_key = keys.and_then(|keys| keys.find(key_id)).ok_or(Unreadable::NoKey(key_id))?;
-        let key = derive(&data_key, &salt, purpose).ok_or(Unreadable::Header)?;
+        let data_key =
+            keys.and_then(|keys| keys.find(key_id)).ok_or(KeyBlockError::MissingKey(key_id))?;
+        let key = derive_key(&data_key, &salt, purpose).ok_or(KeyBlockError::HeaderMismatch)?;
         let cipher = Self { key_id, salt, key };
-        let bound = [stated, &block[..9 + SALT]].concat();
-        match cipher.unseal(&bound, &block[9 + SALT..]) {
+        let aad = [header, &block[..9 + SALT_LEN]].concat();
+        match cipher.unseal(&aad, &block[9 + SALT_LEN..]) {
             Some(_) => Ok(cipher),
-            None => Err(Unreadable::Header),
+            None => Err(KeyBlockError::HeaderMismatch),
         }
     }
 
-    /// Appends `nonce | sealed bytes | tag` to `out`; `fill` writes the bytes to be sealed.
-    pub(crate) fn seal(&self, bound: &[u8], out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
-        let mut nonce = [0; NONCE];
+    /// Appends `nonce | ciphertext | tag` to `out`. `write_plaintext` appends the bytes to encrypt.
+    pub(crate) fn seal(
+        &self,
+        aad: &[u8],
+        out: &mut Vec<u8>,
+        write_plaintext: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
         out.extend_from_slice(&nonce);
         let start = out.len();
-        fill(out);
-        self.seal_at(nonce, bound, out, start);
+        write_plaintext(out);
+        self.seal_in_place(nonce, aad, out, start);
     }
 
-    /// What `seal` wrote, opened; none when it is not that.
-    pub(crate) fn unseal(&self, bound: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, rest) = sealed.split_first_chunk::<NONCE>()?;
+    /// Decrypts the output of `seal`. Returns `None` if authentication fails.
+    pub(crate) fn unseal(&self, aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, rest) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let mut bytes = rest.to_vec();
-        self.unseal_at(*nonce, bound, &mut bytes)?;
+        self.unseal_in_place(*nonce, aad, &mut bytes)?;
         Some(bytes)
     }
 
-    /// Seals block `number` of a file that is written once: `block[start..]` in place, tag behind.
+    /// Encrypts `block[start..]` in place as block `number` of a write-once file, and appends the tag.
     pub(crate) fn seal_block(&self, number: u64, block: &mut Vec<u8>, start: usize) {
-        self.seal_at(block_nonce(number), &[], block, start);
+        self.seal_in_place(block_nonce(number), &[], block, start);
     }
 
-    /// Opens a block in place and takes its tag away; none when it is not that block.
+    /// Decrypts a block in place and removes its tag. Returns `None` if it does not authenticate as block `number`.
     pub(crate) fn unseal_block(&self, number: u64, block: &mut Vec<u8>) -> Option<()> {
-        self.unseal_at(block_nonce(number), &[], block)
+        self.unseal_in_place(block_nonce(number), &[], block)
     }
 
-    fn seal_at(&self, nonce: [u8; NONCE], bound: &[u8], out: &mut Vec<u8>, start: usize) {
+    fn seal_in_place(&self, nonce: [u8; NONCE_LEN], aad: &[u8], out: &mut Vec<u8>, start: usize) {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let sealed =
-            self.key.seal_in_place_separate_tag(nonce, Aad::from(bound), &mut out[start..]);
+        let sealed = self.key.seal_in_place_separate_tag(nonce, Aad::from(aad), &mut out[start..]);
         match sealed {
             Ok(tag) => out.extend_from_slice(tag.as_ref()),
-            // Only more than 64 GiB at once are refused; unreadable rather than in the clear.
+            // Only inputs above 64 GiB are rejected. Zero the data rather than leave plaintext.
             Err(_) => out[start..].fill(0),
         }
     }
 
-    fn unseal_at(&self, nonce: [u8; NONCE], bound: &[u8], bytes: &mut Vec<u8>) -> Option<()> {
+    fn unseal_in_place(
+        &self,
+        nonce: [u8; NONCE_LEN],
+        aad: &[u8],
+        bytes: &mut Vec<u8>,
+    ) -> Option<()> {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let len = self.key.open_in_place(nonce, Aad::from(bound), bytes).ok()?.len();
+        let len = self.key.open_in_place(nonce, Aad::from(aad), bytes).ok()?.len();
         bytes.truncate(len);
         Some(())
     }
 }
 
-/// The header's seal has a random nonce; that it equals a block's is as likely as guessing one.
-fn block_nonce(number: u64) -> [u8; NONCE] {
-    let mut nonce = [0; NONCE];
+/// Returns the nonce of a block. The header's nonce is random, so a collision is as unlikely as guessing a nonce.
+fn block_nonce(number: u64) -> [u8; NONCE_LEN] {
+    let mut nonce = [0; NONCE_LEN];
     nonce[..8].copy_from_slice(&number.to_le_bytes());
     nonce[8..].copy_from_slice(b"blck");
     nonce
@@ -273,42 +280,47 @@ mod tests {
     const PURPOSE: &[&[u8]] = &[b"test"];
 
     #[test]
-    fn a_header_opens_with_its_key_and_purpose_only() {
+    fn header_authenticates_only_with_its_key_and_purpose() {
         let keys = Keyring::new(DataKey::generate(), Vec::new());
         let cipher = FileCipher::create(&keys, PURPOSE).unwrap();
         let block = cipher.key_block(b"header");
-        let open = |keys: &Keyring, purpose: &[&[u8]], stated: &[u8], block: &[u8; KEY_BLOCK]| {
-            FileCipher::open(Some(keys), purpose, stated, block).map(|_| ())
-        };
+        let open =
+            |keys: &Keyring, purpose: &[&[u8]], header: &[u8], block: &[u8; KEY_BLOCK_LEN]| {
+                FileCipher::open(Some(keys), purpose, header, block).map(|_| ())
+            };
         assert_eq!(open(&keys, PURPOSE, b"header", &block), Ok(()));
-        assert_eq!(open(&keys, &[b"other"], b"header", &block), Err(Unreadable::Header));
-        assert_eq!(open(&keys, PURPOSE, b"heades", &block), Err(Unreadable::Header));
+        assert_eq!(open(&keys, &[b"other"], b"header", &block), Err(KeyBlockError::HeaderMismatch));
+        assert_eq!(open(&keys, PURPOSE, b"heades", &block), Err(KeyBlockError::HeaderMismatch));
         let other = Keyring::new(DataKey::generate(), Vec::new());
-        let missing = Err(Unreadable::NoKey(cipher.key_id()));
+        let missing = Err(KeyBlockError::MissingKey(cipher.key_id()));
         assert_eq!(open(&other, PURPOSE, b"header", &block), missing);
         other.replace(DataKey::generate(), keys.all());
-        assert_eq!(open(&other, PURPOSE, b"header", &block), Ok(()), "an older key reads");
-        let impostor = Keyring::new(DataKey::new(cipher.key_id(), [7; KEY]), Vec::new());
-        assert_eq!(open(&impostor, PURPOSE, b"header", &block), Err(Unreadable::Header));
-        for at in 0..KEY_BLOCK {
+        assert_eq!(open(&other, PURPOSE, b"header", &block), Ok(()), "an older key still decrypts");
+        let wrong_secret =
+            Keyring::new(DataKey::new(cipher.key_id(), [7; DATA_KEY_LEN]), Vec::new());
+        assert_eq!(
+            open(&wrong_secret, PURPOSE, b"header", &block),
+            Err(KeyBlockError::HeaderMismatch)
+        );
+        for offset in 0..KEY_BLOCK_LEN {
             let mut bad = block;
-            bad[at] ^= 1;
-            assert!(open(&keys, PURPOSE, b"header", &bad).is_err(), "byte {at}");
+            bad[offset] ^= 1;
+            assert!(open(&keys, PURPOSE, b"header", &bad).is_err(), "byte {offset}");
         }
     }
 
     #[test]
-    fn sealed_bytes_open_in_their_place_only_and_never_look_alike() {
+    fn ciphertext_is_randomized_and_bound_to_its_location() {
         let keys = Keyring::new(DataKey::generate(), Vec::new());
         let cipher = FileCipher::create(&keys, PURPOSE).unwrap();
         let (mut one, mut two) = (Vec::new(), Vec::new());
         cipher.seal(b"here", &mut one, |out| out.extend_from_slice(b"secret"));
         cipher.seal(b"here", &mut two, |out| out.extend_from_slice(b"secret"));
         assert_ne!(one, two);
-        assert_eq!(one.len(), 6 + OVERHEAD);
+        assert_eq!(one.len(), 6 + ENCRYPTION_OVERHEAD);
         assert_eq!(cipher.unseal(b"here", &one).unwrap(), b"secret");
         assert!(cipher.unseal(b"there", &one).is_none());
-        one[NONCE] ^= 1;
+        one[NONCE_LEN] ^= 1;
         assert!(cipher.unseal(b"here", &one).is_none());
         let mut block = b"headpayload".to_vec();
         cipher.seal_block(3, &mut block, 4);

@@ -1,4 +1,4 @@
-//! Encodes the values of consensus, such as memberships and the messages between managers: a version byte, then postcard.
+//! Encodes Raft values, such as memberships and messages between managers, as a version byte followed by postcard.
 //!
 //! Commands and states have their own format in [`cluster_model::format`].
 
@@ -6,37 +6,38 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Format that this program writes, and the newest it reads.
-pub(crate) const VERSION: u8 = 1;
+/// The format version that this binary writes, and the newest that it reads.
+pub(crate) const FORMAT_VERSION: u8 = 1;
 
-/// Bytes that cannot be turned into a value, or a value that cannot be turned into bytes.
+/// An error from encoding or decoding a value.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// Nothing there.
+    /// The payload has no bytes.
     #[error("the payload is empty")]
     Empty,
-    /// A newer release wrote it.
+    /// A newer release wrote the payload.
     #[error("the payload is from a newer version (format {0})")]
-    Newer(u8),
-    /// The bytes do not fit the type.
+    NewerFormat(u8),
+    /// The bytes do not decode as the expected type.
     #[error("the payload is malformed")]
     Malformed(#[source] postcard::Error),
-    /// The value does not serialize.
+    /// The value cannot be serialized.
     #[error("the payload cannot be encoded")]
     Unencodable(#[source] postcard::Error),
 }
 
-/// Version byte and value.
+/// Encodes a value, prefixed with the version byte.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, CodecError> {
-    let bytes = postcard::to_extend(value, vec![VERSION]).map_err(CodecError::Unencodable)?;
+    let bytes =
+        postcard::to_extend(value, vec![FORMAT_VERSION]).map_err(CodecError::Unencodable)?;
     Ok(bytes.into())
 }
 
-/// The value behind a version byte.
+/// Checks the version byte and decodes the value that follows it.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         None => Err(CodecError::Empty),
-        Some((&VERSION, body)) => postcard::from_bytes(body).map_err(CodecError::Malformed),
-        Some((&version, _)) => Err(CodecError::Newer(version)),
+        Some((&FORMAT_VERSION, body)) => postcard::from_bytes(body).map_err(CodecError::Malformed),
+        Some((&version, _)) => Err(CodecError::NewerFormat(version)),
     }
 }

@@ -1,10 +1,10 @@
-//! Settings of a manager's consensus.
+//! The Raft configuration of a manager.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::Background;
+use cluster_daemon::BackgroundExecutor;
 use cluster_model::ClusterVersion;
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::{ClusterId, NodeId};
@@ -14,131 +14,129 @@ use super::cipher::Keyring;
 use super::disk::{Disk, OsDisk};
 use super::log::LogSettings;
 
-/// What `RaftNode::start` needs to know.
+/// The configuration for `RaftNode::start`.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
-    /// Folder for log and snapshots; used by this manager only.
+    /// Directory for the log and snapshots. No other manager may use it.
     pub dir: PathBuf,
-    /// This manager.
+    /// The id of this manager.
     pub node_id: NodeId,
-    /// Its cluster; files of another one are refused.
+    /// The id of the cluster. Files of another cluster are rejected.
     pub cluster_id: ClusterId,
-    /// Where the other managers reach this one.
+    /// The address at which other managers reach this manager.
     pub advertise: String,
-    /// How long things may take.
-    pub timing: Timing,
-    /// Sizes of the log.
+    /// Intervals and timeouts.
+    pub timing: RaftTiming,
+    /// Segment and cache sizes of the log.
     pub log: LogSettings,
-    /// Entries between two snapshots; up to a quarter more, since managers write at different moments.
-    pub snapshot_every: u64,
-    /// Bytes of commands after which a snapshot is made even if there are few entries: a plan for
-    /// thousands of tasks is one.
+    /// Number of entries between snapshots. Each manager adds up to a quarter, to stagger the snapshots.
+    pub snapshot_entries: u64,
+    /// Number of command bytes that trigger a snapshot even after few entries. A plan for thousands of tasks is a
+    /// single entry.
     pub snapshot_bytes: u64,
-    /// Entries kept behind a snapshot for followers that are a little late.
+    /// Number of entries retained after a snapshot has covered them, for followers that lag slightly.
     pub keep_entries: u64,
-    /// What log and snapshots are encrypted with; none writes them in the clear.
+    /// The keys that encrypt the log and snapshots. With `None` they are written in plaintext.
     pub keys: Option<Keyring>,
-    /// Where log and snapshots are.
+    /// The file system that stores the log and snapshots.
     pub disk: Arc<dyn Disk>,
-    /// Where snapshots are written.
-    pub background: Background,
-    /// Who runs consensus.
-    pub threads: Threads,
+    /// The background executor that writes snapshots.
+    pub background: BackgroundExecutor,
+    /// The threads that Raft runs on.
+    pub threading: ThreadingMode,
     /// The version that this manager reports. Tests lower it to act as an older release.
     pub(crate) version: ClusterVersion,
 }
 
-/// On which threads consensus runs.
+/// Selects the threads that Raft runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Threads {
-    /// On its own, so that nothing else can delay heartbeats, and with a thread that writes the
-    /// log.
-    Own,
-    /// On the caller's runtime, without any other thread: nothing but the program decides what
-    /// happens next, which simulations need.
-    Callers,
+pub enum ThreadingMode {
+    /// A dedicated runtime, so that no other work can delay heartbeats, and a thread that writes the log.
+    Dedicated,
+    /// The caller's runtime, without additional threads. This makes scheduling deterministic, as simulations require.
+    CallerRuntime,
 }
 
 impl RaftConfig {
-    /// The defaults for a manager.
+    /// Creates the default configuration for a manager.
     pub fn new(dir: PathBuf, cluster_id: ClusterId, node_id: NodeId, advertise: String) -> Self {
         Self {
             dir,
             node_id,
             cluster_id,
             advertise,
-            timing: Timing::default().slowed_down(test_slowdown()),
+            timing: RaftTiming::default().slowed_down(test_slowdown()),
             log: LogSettings::default(),
-            snapshot_every: 8_000,
+            snapshot_entries: 8_000,
             snapshot_bytes: 16 << 20,
             keep_entries: 4_000,
             keys: None,
             disk: Arc::new(OsDisk),
-            background: Background::default(),
-            threads: Threads::Own,
+            background: BackgroundExecutor::default(),
+            threading: ThreadingMode::Dedicated,
             version: ClusterVersion::CURRENT,
         }
     }
 }
 
-/// Periods and patience.
+/// Intervals and timeouts of Raft.
 ///
-/// A follower lets the old leader's lease (`election_max`) pass and then waits
-/// `election_min..election_max` more, so a new leader is there after about twice that.
+/// A follower waits for the old leader's lease (`election_max`) to expire, and then for another
+/// `election_min..election_max`. A failover therefore takes about twice `election_max`.
 #[derive(Debug, Clone, Copy)]
-pub struct Timing {
-    /// The leader is heard at least this often.
+pub struct RaftTiming {
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Shortest silence after which a follower stands for election.
+    /// Minimum election timeout: the time without contact to the leader after which a follower starts an election.
     pub election_min: Duration,
-    /// Longest such silence, and the length of a leader's lease.
+    /// Maximum election timeout, and the duration of a leader's lease.
     pub election_max: Duration,
-    /// How long a proposal looks for a leader that takes it, in all.
-    pub propose: Duration,
-    /// How long the group may be without a leader, or a leader without its majority, before a
-    /// call fails and says so.
-    pub majority: Duration,
-    /// How long a new manager may take to learn the log.
-    pub learn: Duration,
-    /// How long other managers may take, after the first contact, to say what they know of one that starts.
-    pub recall: Duration,
-    /// Until a snapshot that could not be written is tried again.
-    pub snapshot_again: Duration,
+    /// Timeout of a proposal or membership change. The search for a leader is also limited by `quorum_timeout`.
+    pub propose_timeout: Duration,
+    /// Time after which a request fails if the group has no leader, or the leader has no quorum.
+    pub quorum_timeout: Duration,
+    /// Maximum time for a new manager to replicate the log.
+    pub catch_up_timeout: Duration,
+    /// Time that a starting manager waits, from its first contact with a peer, for the peers to report its last known
+    /// log position.
+    pub rollback_check_timeout: Duration,
+    /// Delay before a failed snapshot is retried.
+    pub snapshot_retry_delay: Duration,
 }
 
-impl Default for Timing {
+impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(250),
             election_max: Duration::from_millis(400),
-            propose: Duration::from_secs(10),
-            majority: Duration::from_millis(2_500),
-            learn: Duration::from_secs(30),
-            recall: Duration::from_secs(2),
-            snapshot_again: Duration::from_secs(60),
+            propose_timeout: Duration::from_secs(10),
+            quorum_timeout: Duration::from_millis(2_500),
+            catch_up_timeout: Duration::from_secs(30),
+            rollback_check_timeout: Duration::from_secs(2),
+            snapshot_retry_delay: Duration::from_secs(60),
         }
     }
 }
 
-impl Timing {
+impl RaftTiming {
     pub(crate) fn slowed_down(self, factor: u32) -> Self {
         Self {
             heartbeat: self.heartbeat * factor,
             election_min: self.election_min * factor,
             election_max: self.election_max * factor,
-            propose: self.propose * factor,
-            majority: self.majority * factor,
-            learn: self.learn * factor,
-            recall: self.recall * factor,
-            snapshot_again: self.snapshot_again,
+            propose_timeout: self.propose_timeout * factor,
+            quorum_timeout: self.quorum_timeout * factor,
+            catch_up_timeout: self.catch_up_timeout * factor,
+            rollback_check_timeout: self.rollback_check_timeout * factor,
+            snapshot_retry_delay: self.snapshot_retry_delay,
         }
     }
 }
 
-/// The factor by which the labs of tests lengthen timeouts on an emulated machine, where several managers would
-/// otherwise hold elections all the time. Release builds ignore it, because the workers' lease must grow with the election
-/// timeout: a deposed leader renews leases until it notices that it has lost its majority.
+/// Returns the factor by which test labs lengthen timeouts on an emulated host, where several managers would otherwise
+/// hold elections constantly. Release builds ignore it, because the workers' lease must grow with the election timeout:
+/// a deposed leader renews leases until it notices that it has lost its quorum.
 fn test_slowdown() -> u32 {
     cluster_daemon::test_slowdown_from("CLUSTER_TEST_RAFT_SLOWDOWN")
 }
@@ -148,23 +146,23 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl RaftConfig {
-    pub(crate) fn openraft(&self) -> Result<openraft::Config, openraft::ConfigError> {
+    pub(crate) fn to_openraft(&self) -> Result<openraft::Config, openraft::ConfigError> {
         openraft::Config {
             cluster_name: self.cluster_id.to_string(),
             heartbeat_interval: millis(self.timing.heartbeat),
             election_timeout_min: millis(self.timing.election_min),
             election_timeout_max: millis(self.timing.election_max),
-            // A manager that was merely slow asks first, instead of deposing a working leader.
+            // With pre-vote, a manager that was merely slow does not depose a working leader.
             enable_pre_vote: Some(true),
-            // Not before `recall` is sure.
+            // Elections are enabled after the rollback check has passed; see `rollback_detection`.
             enable_elect: false,
-            // A restarted leader stands for election like anyone: its state may be behind.
+            // A restarted leader must be elected again, because its state may be stale.
             enable_leader_restore: Some(false),
-            // A leader that lost its majority falls silent now and then. Those that still hear it could not
-            // vote for another one otherwise, although they may be a majority with others.
+            // A leader that has lost its quorum pauses its heartbeats periodically. Otherwise the followers that it
+            // still reaches could not vote for a new leader, even if they form a quorum with other managers.
             quorum_loss_probe_interval: (!is(Mutant::LeaderWithoutMajority))
                 .then(|| millis(self.timing.election_max * 5 / 2)),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.own_snapshot_every()),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.jittered_snapshot_entries()),
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: (self.keep_entries / 4).max(1),
             install_snapshot_timeout: 60_000,

@@ -1,7 +1,7 @@
-//! The few file operations that the log and the snapshots need, behind a trait so that tests can
-//! cut the power, tear writes, fill the disk and flip bits.
+//! The file operations that the log and the snapshots need. They are behind a trait so that tests can inject power
+//! loss, torn writes, a full disk and bit flips.
 //!
-//! No policy lives here: what must be synced before what is decided by the callers.
+//! This module has no durability policy: callers decide the order of writes and syncs.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod sim;
@@ -15,24 +15,23 @@ use std::time::Duration;
 
 /// An open file, written and read at offsets.
 pub trait DiskFile: Send + Sync + 'static {
-    /// Fills `buffer` from `offset`; an end of file before that is an error.
+    /// Fills `buffer` from `offset`. Reaching the end of the file first is an error.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Returns once everything written so far survives a loss of power.
+    /// Makes all previous writes durable across a power loss.
     fn sync(&self) -> io::Result<()>;
-    /// Length in bytes.
+    /// Returns the file's length in bytes.
     fn size(&self) -> io::Result<u64>;
 }
 
-/// A folder tree.
+/// A file system, real or simulated.
 pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
-    /// Creates `dir` and its parents; their names survive a loss of power.
+    /// Creates `dir` and its parents, and makes their directory entries durable.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Names in `dir`, sorted.
+    /// Returns the sorted file names in `dir`.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Creates or empties a file and fills it with `len` zeros, so that later writes within it
-    /// need no new space.
+    /// Creates or truncates a file and fills it with `len` zeros, so that later writes within it need no allocation.
     fn create(&self, path: &Path, len: u64) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
@@ -40,10 +39,9 @@ pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes creations, renames and removals in `dir` survive a loss of power.
+    /// Makes creations, renames and removals in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// How long a batch waits before it is written, beside what the calls themselves take. A disk
-    /// that blocks its callers, as real ones do, answers zero.
+    /// Returns a simulated delay before each batch is written. A real disk blocks its callers instead and returns zero.
     fn latency(&self) -> Duration {
         Duration::ZERO
     }
@@ -77,9 +75,9 @@ impl Disk for OsDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
         std::fs::create_dir_all(dir)?;
-        // At least the last name: a crash may have come between making and syncing it.
-        for made in dir.ancestors().take(missing.max(1)) {
-            let parent = made.parent().filter(|parent| !parent.as_os_str().is_empty());
+        // Always sync the last component: a crash may have happened between creating and syncing it.
+        for created in dir.ancestors().take(missing.max(1)) {
+            let parent = created.parent().filter(|parent| !parent.as_os_str().is_empty());
             self.sync_dir(parent.unwrap_or(Path::new(".")))?;
         }
         Ok(())
@@ -104,14 +102,14 @@ impl Disk for OsDisk {
             .truncate(true)
             .mode(0o600)
             .open(path)?;
-        // Real zeros rather than fallocate: blocks that were written once need no metadata
-        // update on fdatasync, and a full disk shows here and not in the middle of a batch.
+        // Write zeros instead of using fallocate. Blocks that were already written need no metadata update on
+        // fdatasync, and a full disk fails here rather than in the middle of a batch.
         let zeros = vec![0u8; 256 * 1024];
-        let mut at = 0;
-        while at < len {
-            let n = usize::try_from(len - at).map_or(zeros.len(), |left| left.min(zeros.len()));
-            file.write_all_at(&zeros[..n], at)?;
-            at += n as u64;
+        let mut offset = 0;
+        while offset < len {
+            let n = usize::try_from(len - offset).map_or(zeros.len(), |left| left.min(zeros.len()));
+            file.write_all_at(&zeros[..n], offset)?;
+            offset += n as u64;
         }
         Ok(Arc::new(OsFile(file)))
     }

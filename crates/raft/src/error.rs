@@ -1,7 +1,7 @@
-//! What can go wrong with the files of a manager, in words an operator can act on.
+//! Errors of a manager's log and snapshot files, with messages that an operator can act on.
 //!
-//! Every variant names the file. None is retried: a manager that cannot trust or extend its
-//! files stops, and the others go on without it.
+//! Errors about a file name that file. No error is retried: a manager that cannot trust or extend its files stops, and
+//! the other managers continue without it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,40 +11,40 @@ use cluster_model::{ClusterId, NodeId};
 /// A failure of the log or snapshot files.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The operating system refused something.
+    /// A file system operation failed.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done, as a verb phrase.
+        /// The operation, as a verb phrase.
         action: &'static str,
-        /// To which file or folder.
+        /// The affected file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// Bytes that were once written durably are not what was written.
-    #[error("{} is damaged at offset {offset}: {what}", path.display())]
-    Damaged {
-        /// The damaged file.
+    /// Data that was written durably has changed on disk.
+    #[error("{} is damaged at offset {offset}: {detail}", path.display())]
+    Corrupted {
+        /// The corrupted file.
         path: PathBuf,
-        /// Where the first bad record or block starts.
+        /// The offset of the first bad record or block.
         offset: u64,
-        /// What did not hold.
-        what: &'static str,
+        /// A description of the check that failed.
+        detail: &'static str,
     },
-    /// A file is shorter than it was made.
+    /// A file is shorter than when it was created.
     #[error("{} was cut short: it holds {len} of {expected} bytes", path.display())]
-    CutShort {
-        /// The short file.
+    Truncated {
+        /// The truncated file.
         path: PathBuf,
-        /// Its length now.
+        /// The file's current length.
         len: u64,
-        /// Its length when it was made.
+        /// The file's original length.
         expected: u64,
     },
-    /// A file that must exist does not.
+    /// A required log segment does not exist.
     #[error("{} is missing, and later parts of the log exist", path.display())]
     Missing {
-        /// The absent file.
+        /// The missing file.
         path: PathBuf,
     },
     /// A newer release wrote this file.
@@ -55,9 +55,9 @@ pub enum StorageError {
     NewerVersion {
         /// The file.
         path: PathBuf,
-        /// The format version it carries.
+        /// The file's format version.
         found: u32,
-        /// The newest format version this program reads.
+        /// The newest format version that this binary reads.
         known: u32,
     },
     /// A newer release proposed this command.
@@ -67,17 +67,17 @@ pub enum StorageError {
          meanwhile"
     )]
     NewerCommand {
-        /// Where in the log it is.
+        /// The log index of the command.
         index: u64,
         /// The version of the command.
         found: cluster_model::ClusterVersion,
-        /// The version of this program.
+        /// The newest version that this binary supports.
         known: cluster_model::ClusterVersion,
     },
     /// A command in the log cannot be decoded.
     #[error("cannot decode the command at log index {index}")]
-    Command {
-        /// The position in the log.
+    InvalidCommand {
+        /// The log index of the command.
         index: u64,
         /// The error of the decoder.
         source: cluster_model::format::FormatError,
@@ -90,9 +90,9 @@ pub enum StorageError {
     OtherCluster {
         /// The file.
         path: PathBuf,
-        /// The cluster it names.
+        /// The cluster id in the file's header.
         found: u64,
-        /// The cluster this manager is a member of.
+        /// The id of this manager's cluster.
         expected: u64,
     },
     /// The file was written by another manager of the same cluster.
@@ -103,43 +103,43 @@ pub enum StorageError {
     OtherNode {
         /// The file.
         path: PathBuf,
-        /// The manager it names.
+        /// The manager id in the file's header.
         found: u64,
-        /// This manager.
+        /// The id of this manager.
         expected: u64,
     },
-    /// Another process holds the folder.
+    /// Another process has locked the directory.
     #[error("{} is in use by another process; one data folder serves one manager", path.display())]
     InUse {
         /// The lock file.
         path: PathBuf,
     },
-    /// The log stopped after an earlier failure, repeated here.
+    /// The log has stopped because of an earlier failure.
     #[error("the log of this manager has stopped: {reason}")]
     Stopped {
         /// The first failure, with its causes.
         reason: String,
     },
-    /// The data key of an encrypted file is not there.
+    /// The keyring lacks the data key of an encrypted file.
     #[error(
         "{} is encrypted with data key {key_id:016x}, which keys.json of the data folder does not \
          hold; put that file back, or join again with an empty data folder",
         path.display()
     )]
-    NoKey {
+    MissingKey {
         /// The encrypted file.
         path: PathBuf,
-        /// The key it names.
+        /// The id of the missing key.
         key_id: u64,
     },
-    /// A payload cannot be read by this program.
-    #[error("cannot read {what} at log index {index}")]
-    Payload {
-        /// What was being read.
-        what: &'static str,
-        /// The log index it belongs to.
+    /// A membership or snapshot metadata cannot be encoded or decoded.
+    #[error("cannot read {detail} at log index {index}")]
+    InvalidPayload {
+        /// A description of the payload.
+        detail: &'static str,
+        /// The log index of the payload.
         index: u64,
-        /// Why not.
+        /// The error of the codec.
         source: super::codec::CodecError,
     },
 }
@@ -152,13 +152,13 @@ impl StorageError {
         move |source| Self::Io { action, path: path.to_path_buf(), source }
     }
 
-    pub(crate) fn damaged(path: &Path, offset: u64, what: &'static str) -> Self {
-        Self::Damaged { path: path.to_path_buf(), offset, what }
+    pub(crate) fn corrupted(path: &Path, offset: u64, detail: &'static str) -> Self {
+        Self::Corrupted { path: path.to_path_buf(), offset, detail }
     }
 
-    /// The message with all its causes on one line, for places that keep only text.
+    /// Formats the error and all its causes on one line, for callers that store only text.
     pub fn chain(&self) -> String {
-        cluster_daemon::chain(self)
+        cluster_daemon::error_chain(self)
     }
 }
 

@@ -1,8 +1,7 @@
-//! What fuzz targets call of this folder: the decoders of bytes that come from a disk or from
-//! another manager.
+//! Entry points for fuzz targets: the decoders of bytes that come from a disk or from another manager.
 //!
-//! Checksums keep a fuzzer out, not an attacker or a bug, so each entry point looks beneath them
-//! too. Nothing here is part of a manager: the module exists under the feature `fuzzing` alone.
+//! Checksums stop a fuzzer, but not an attacker or a bug, so each entry point also reaches the code behind them. The
+//! module exists only with the feature `fuzzing` and is not part of a manager.
 
 use std::io;
 use std::path::Path;
@@ -15,148 +14,149 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderReque
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::candidacy::Candidacy;
 use super::codec;
 use super::disk::{Disk, DiskFile};
-use super::log::Owner;
-use super::log::record::{self, Record, Spot, Stop};
+use super::log::LogOwner;
+use super::log::record::{self, LogRecord, RecordLocation, ScanEnd};
 use super::log::segment::{self, Segment};
 use super::snapshot::SnapshotStore;
-use super::types::{Membership, Proposal, Response, SnapshotMeta, StreamAppendResult, Types, Vote};
+use super::types::{
+    ApplyResponse, Membership, Proposal, SnapshotMeta, StreamAppendResult, Types, Vote,
+};
+use super::vote_request::WireVoteRequest;
 
-/// Segment that records belong to; part of their checksums.
-const SALT: u64 = 3;
-const OWNER: Owner = Owner { cluster_id: 7, node_id: 1 };
+/// Number of the segment that the records belong to. It salts their checksums.
+const SEGMENT_NUMBER: u64 = 3;
+const OWNER: LogOwner = LogOwner { cluster_id: 7, node_id: 1 };
 
-/// How a segment ended.
+/// The state of a segment's tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// By its last record or in zeros.
-    Whole,
-    /// In an unfinished write.
+pub enum SegmentEnd {
+    /// The segment ends with its last record or with zeros.
+    Intact,
+    /// The segment ends with a torn write.
     Torn,
-    /// In bytes that no crash leaves.
-    Damaged,
+    /// The segment ends with bytes that a crash cannot explain.
+    Corrupted,
 }
 
-/// Reads `bytes` as the records of a segment: how many there are, and how they end. An entry
-/// that reads is written again to the same bytes.
-pub fn records(bytes: &[u8]) -> (usize, End) {
+/// Parses `bytes` as the records of a segment, and returns their count and the state of the tail. Checks that each
+/// entry encodes to the same bytes again.
+pub fn records(bytes: &[u8]) -> (usize, SegmentEnd) {
     let mut count = 0;
-    let stop = record::scan(bytes, 0, SALT, None, |at, found| {
+    let stop = record::scan(bytes, 0, SEGMENT_NUMBER, None, |offset, record| {
         count += 1;
-        // Bodies of the others may go on behind what is read of them.
-        if matches!(found, Record::Entry(_)) {
-            let durable = record::u32_at(bytes, at + 4).unwrap_or_default();
-            let mut again = Vec::new();
-            let spot = Spot { segment: SALT, offset: at as u64 };
-            found.encode(durable, spot, None, &mut again);
-            assert!(bytes[at..].starts_with(&again), "{found:?}");
+        // Other record types may have trailing bytes that the decoder ignores.
+        if matches!(record, LogRecord::Entry(_)) {
+            let durable = record::u32_at(bytes, offset + 4).unwrap_or_default();
+            let mut encoded = Vec::new();
+            let location = RecordLocation { segment: SEGMENT_NUMBER, offset: offset as u64 };
+            record.encode(durable, location, None, &mut encoded);
+            assert!(bytes[offset..].starts_with(&encoded), "{record:?}");
         }
     });
     let end = match stop {
-        Stop::Sealed | Stop::Clean { .. } => End::Whole,
-        Stop::Torn { end, dirty } => {
+        ScanEnd::Sealed | ScanEnd::Clean { .. } => SegmentEnd::Intact,
+        ScanEnd::Torn { end, dirty_end: dirty } => {
             assert!(end < dirty && dirty <= bytes.len());
-            End::Torn
+            SegmentEnd::Torn
         }
-        Stop::Damaged { at, .. } => {
+        ScanEnd::Corrupted { offset: at, .. } => {
             assert!(at <= bytes.len());
-            End::Damaged
+            SegmentEnd::Corrupted
         }
     };
     (count, end)
 }
 
-/// A record around any body, with checksums that hold; `durable` as in the log.
+/// Frames an arbitrary body as a record with valid checksums. `durable` is the header field of that name.
 pub fn frame(body: &[u8], durable: u32) -> Vec<u8> {
-    let mut out = Vec::with_capacity(record::HEADER + body.len() + 1);
+    let mut out = Vec::with_capacity(record::HEADER_LEN + body.len() + 1);
     let len = u32::try_from(body.len()).unwrap_or(u32::MAX);
     for number in [len, durable, crc32fast::hash(body)] {
         out.extend_from_slice(&number.to_le_bytes());
     }
     let mut sum = crc32fast::Hasher::new();
     sum.update(&out);
-    sum.update(&SALT.to_le_bytes());
+    sum.update(&SEGMENT_NUMBER.to_le_bytes());
     out.extend_from_slice(&sum.finalize().to_le_bytes());
     out.extend_from_slice(body);
     out.push(0xA5);
     out
 }
 
-/// Reads `bytes` as a whole segment file; with `mend`, its header's checksum is made to hold.
-pub fn segment(bytes: &[u8], mend: bool) {
+/// Parses `bytes` as a segment file. With `fix_checksum`, the header's magic and checksum are corrected first.
+pub fn segment(bytes: &[u8], fix_checksum: bool) {
     let mut bytes = bytes.to_vec();
-    if mend && bytes.len() >= 512 {
+    if fix_checksum && bytes.len() >= 512 {
         bytes[..8].copy_from_slice(b"CLRAFTLG");
         let sum = crc32fast::hash(&bytes[12..512]);
         bytes[8..12].copy_from_slice(&sum.to_le_bytes());
     }
-    let path = segment::path_of(Path::new("/log"), SALT);
-    let disk = OneFile { name: name_of(&path), content: bytes.into() };
-    // An error is as good as a segment; what counts is that it ends.
-    let _ = Segment::load(&disk, Path::new("/log"), OWNER, SALT, None, &mut |_, _| {});
+    let path = segment::file_path(Path::new("/log"), SEGMENT_NUMBER);
+    let disk = SingleFileDisk { name: file_name(&path), content: bytes.into() };
+    // Errors are acceptable. Loading only has to terminate without a panic.
+    let _ = Segment::load(&disk, Path::new("/log"), OWNER, SEGMENT_NUMBER, None, &mut |_, _| {});
 }
 
-/// Reads `bytes` as a snapshot file; with `mend`, its header's checksum is made to hold. The state
-/// in it, if there is one.
-pub fn snapshot(bytes: &[u8], mend: bool) -> Option<State> {
+/// Parses `bytes` as a snapshot file and returns its state, if it is valid. With `fix_checksum`, the header's magic and
+/// checksum are corrected first.
+pub fn snapshot(bytes: &[u8], fix_checksum: bool) -> Option<State> {
     let mut bytes = bytes.to_vec();
-    if mend && bytes.len() >= 28 {
+    if fix_checksum && bytes.len() >= 28 {
         bytes[..8].copy_from_slice(b"CLRAFTSN");
         let len = record::u32_at(&bytes, 24).unwrap_or_default() as usize;
         let end = bytes.len().min(len.saturating_add(28));
         let sum = crc32fast::hash(&bytes[12..end]);
         bytes[8..12].copy_from_slice(&sum.to_le_bytes());
     }
-    let disk = OneFile { name: "1-1.snap".to_owned(), content: bytes.into() };
+    let disk = SingleFileDisk { name: "1-1.snap".to_owned(), content: bytes.into() };
     let store =
         SnapshotStore::open_with(Arc::new(disk), Path::new("/snapshots"), OWNER.cluster_id, None);
     let (_, file) = store.as_ref().ok()?.current()?;
     let store = store.ok()?;
     let read = store.read(&file);
     if read.is_ok() {
-        assert!(store.verify(&file).is_ok(), "what reads is whole");
+        assert!(store.verify(&file).is_ok(), "a readable snapshot fails verification");
     }
     read.ok().map(|(_, state)| state)
 }
 
-/// Reads `bytes` as what is packed in a snapshot. A state that reads is written to bytes that
-/// read as the same state.
+/// Parses `bytes` as the uncompressed state of a snapshot, and checks that the state survives a round trip.
 pub fn state(bytes: &[u8]) -> Option<State> {
     let read = format::decode_state(&mut &*bytes).ok()?;
-    assert!(round_trip(&read) == read, "a state changes by being written");
+    assert!(round_trip(&read) == read, "the state changed in a round trip");
     Some(read)
 }
 
-/// Reads `bytes` as one of the envelopes between managers, chosen by the first byte.
+/// Parses `bytes` as a message between managers. The first byte selects the message type.
 pub fn envelope(bytes: &[u8]) {
     let Some((&kind, bytes)) = bytes.split_first() else { return };
     match kind % 10 {
-        0 => same::<AppendEntriesRequest<Types>>(bytes),
-        1 => same::<Candidacy>(bytes),
-        2 => same::<(Vote, SnapshotMeta)>(bytes),
-        3 => same::<TransferLeaderRequest<Types>>(bytes),
-        4 => same::<StreamAppendResult>(bytes),
-        5 => same::<VoteResponse<Types>>(bytes),
-        6 => same::<SnapshotResponse<Types>>(bytes),
-        7 => same::<Response>(bytes),
-        8 => same::<Membership>(bytes),
-        _ => same::<Proposal>(bytes),
+        0 => check_round_trip::<AppendEntriesRequest<Types>>(bytes),
+        1 => check_round_trip::<WireVoteRequest>(bytes),
+        2 => check_round_trip::<(Vote, SnapshotMeta)>(bytes),
+        3 => check_round_trip::<TransferLeaderRequest<Types>>(bytes),
+        4 => check_round_trip::<StreamAppendResult>(bytes),
+        5 => check_round_trip::<VoteResponse<Types>>(bytes),
+        6 => check_round_trip::<SnapshotResponse<Types>>(bytes),
+        7 => check_round_trip::<ApplyResponse>(bytes),
+        8 => check_round_trip::<Membership>(bytes),
+        _ => check_round_trip::<Proposal>(bytes),
     }
 }
 
-/// What reads is written to bytes that read to the same bytes again.
-fn same<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
+/// Checks that a decodable value has a stable encoding across round trips.
+fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
     let Ok(read) = codec::decode::<T>(bytes) else { return };
-    let once = codec::encode(&read).expect("what was read encodes");
-    let read: T = codec::decode(&once).expect("what was written reads");
-    let twice = codec::encode(&read).expect("what was read encodes");
-    assert_eq!(once, twice, "writing is not stable");
+    let once = codec::encode(&read).expect("a decoded value can be encoded");
+    let read: T = codec::decode(&once).expect("an encoded value can be decoded");
+    let twice = codec::encode(&read).expect("a decoded value can be encoded");
+    assert_eq!(once, twice, "the encoding is not stable");
 }
 
-/// Applies encoded commands, in order, to an empty cluster. Whatever they are, `apply` answers; the
-/// same commands make the same state; and a snapshot holds all of it.
+/// Applies encoded commands in order to an empty cluster. Checks that `apply` never panics, that it is deterministic,
+/// and that a snapshot preserves the whole state.
 pub fn commands(encoded: &[&[u8]]) -> State {
     let mut state = State::default();
     let mut twin = State::default();
@@ -167,22 +167,22 @@ pub fn commands(encoded: &[&[u8]]) -> State {
         if outcome.reply.is_err() {
             assert!(state == before, "a refused command changed something: {command:?}");
         }
-        let again = apply_entry(&mut twin, index, &command);
-        assert_eq!(outcome, again, "apply is not a function: {command:?}");
+        let twin_outcome = apply_entry(&mut twin, index, &command);
+        assert_eq!(outcome, twin_outcome, "apply is not deterministic: {command:?}");
     }
-    assert!(state == twin, "equal commands make different states");
-    assert!(round_trip(&state) == state, "a snapshot loses something");
+    assert!(state == twin, "equal commands produce different states");
+    assert!(round_trip(&state) == state, "a snapshot loses part of the state");
     state
 }
 
-/// A folder with one file that cannot be changed.
+/// A read-only disk with a single file.
 #[derive(Debug)]
-struct OneFile {
+struct SingleFileDisk {
     name: String,
     content: Arc<[u8]>,
 }
 
-fn name_of(path: &Path) -> String {
+fn file_name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
@@ -190,7 +190,7 @@ fn read_only() -> io::Error {
     io::ErrorKind::ReadOnlyFilesystem.into()
 }
 
-impl Disk for OneFile {
+impl Disk for SingleFileDisk {
     fn create_dir(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
@@ -204,10 +204,10 @@ impl Disk for OneFile {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        if name_of(path) != self.name {
+        if file_name(path) != self.name {
             return Err(io::ErrorKind::NotFound.into());
         }
-        Ok(Arc::new(Content(self.content.clone())))
+        Ok(Arc::new(ReadOnlyFile(self.content.clone())))
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
@@ -223,9 +223,9 @@ impl Disk for OneFile {
     }
 }
 
-struct Content(Arc<[u8]>);
+struct ReadOnlyFile(Arc<[u8]>);
 
-impl DiskFile for Content {
+impl DiskFile for ReadOnlyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let part = start.checked_add(buffer.len()).and_then(|end| self.0.get(start..end));

@@ -1,4 +1,4 @@
-//! Who leads, as this manager knows it, and the watcher that keeps it and fatal errors current.
+//! This manager's view of the leadership, and the task that publishes it along with fatal errors.
 
 use std::time::Duration;
 
@@ -7,74 +7,76 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 
-use super::config::Timing;
+use super::config::RaftTiming;
 use super::types::{Metrics, Raft};
 
-/// How often a leader looks whether it still has its majority.
-const LOOK: Duration = Duration::from_millis(500);
+/// Interval at which a leader checks that it still has a quorum.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Who leads the group.
+/// The current term and leader, as seen by this manager.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Leadership {
+pub struct LeadershipState {
     /// The current term.
     pub term: u64,
     /// The leader and its address, if one is known.
     pub leader: Option<(NodeId, String)>,
-    /// This manager leads, a majority follows it, and it has applied every entry of earlier
-    /// terms: it may plan.
+    /// Whether this manager is the leader, has a quorum, and has applied every entry of earlier terms. Only then may it
+    /// plan.
     pub this_node_leads_and_caught_up: bool,
 }
 
-/// The leader as openraft's metrics tell it.
-pub(crate) fn leader_of(metrics: &Metrics) -> Option<(NodeId, String)> {
+/// Returns the leader's id and address from openraft's metrics.
+pub(crate) fn current_leader(metrics: &Metrics) -> Option<(NodeId, String)> {
     let id = metrics.current_leader?;
     let node = metrics.membership_config.membership().get_node(&id)?;
     Some((NodeId(id), node.addr.clone()))
 }
 
-/// It has applied an entry of the present term, and so all entries of earlier ones.
-pub(crate) fn caught_up(metrics: &Metrics) -> bool {
+/// Returns whether this manager has applied an entry of the current term, and thus all entries of earlier terms.
+pub(crate) fn is_caught_up(metrics: &Metrics) -> bool {
     metrics.last_applied.is_some_and(|id| id.leader_id.term == metrics.current_term)
 }
 
-fn leadership_of(metrics: &Metrics, patience: Duration) -> Leadership {
-    let alone = metrics.membership_config.voter_ids().count() == 1;
-    let followed = alone || metrics.last_quorum_acked.is_none_or(|at| at.elapsed() < patience);
+fn current_leadership(metrics: &Metrics, quorum_timeout: Duration) -> LeadershipState {
+    let is_only_voter = metrics.membership_config.voter_ids().count() == 1;
+    let has_quorum = is_only_voter
+        || metrics.last_quorum_acked.is_none_or(|acked_at| acked_at.elapsed() < quorum_timeout);
     let leads = metrics.current_leader == Some(metrics.id) && metrics.running_state.is_ok();
-    Leadership {
+    LeadershipState {
         term: metrics.current_term,
-        leader: leader_of(metrics),
-        this_node_leads_and_caught_up: leads && caught_up(metrics) && followed,
+        leader: current_leader(metrics),
+        this_node_leads_and_caught_up: leads && is_caught_up(metrics) && has_quorum,
     }
 }
 
-/// Keeps `leadership` and `fatal` current until consensus has stopped.
-pub(crate) async fn watch_over(
+/// Updates `leadership` and `fatal` until Raft stops.
+pub(crate) async fn watch_leadership(
     raft: Raft,
-    timing: Timing,
-    leadership: watch::Sender<Leadership>,
+    timing: RaftTiming,
+    leadership: watch::Sender<LeadershipState>,
     fatal: watch::Sender<Option<String>>,
     mut failures: [watch::Receiver<Option<String>>; 2],
 ) {
     let mut metrics = raft.metrics();
-    let patience = timing.election_max * 4;
+    let quorum_timeout = timing.election_max * 4;
     loop {
-        let (now, stopped) = {
+        let (current, stopped) = {
             let metrics = metrics.borrow_watched();
-            (leadership_of(&metrics, patience), metrics.running_state.clone().err())
+            (current_leadership(&metrics, quorum_timeout), metrics.running_state.clone().err())
         };
-        let first = failures.iter_mut().find_map(|failure| failure.borrow_and_update().clone());
-        if let Some(reason) = first.or_else(|| stopped.map(|error| error.to_string())) {
+        let failure_reason =
+            failures.iter_mut().find_map(|failure| failure.borrow_and_update().clone());
+        if let Some(reason) = failure_reason.or_else(|| stopped.map(|error| error.to_string())) {
             leadership.send_modify(|last| last.this_node_leads_and_caught_up = false);
             fatal.send_replace(Some(reason));
             return;
         }
-        let leads = now.this_node_leads_and_caught_up;
+        let leads = current.this_node_leads_and_caught_up;
         leadership.send_if_modified(|last| {
-            let changed = *last != now;
+            let changed = *last != current;
             if changed {
-                tracing::info!(term = now.term, leader = ?now.leader, leads, "leadership changed");
-                *last = now;
+                tracing::info!(term = current.term, leader = ?current.leader, leads, "leadership changed");
+                *last = current;
             }
             changed
         });
@@ -86,7 +88,7 @@ pub(crate) async fn watch_over(
             },
             Ok(()) = log.changed() => {},
             Ok(()) = machine.changed() => {},
-            () = tokio::time::sleep(LOOK), if leads => {},
+            () = tokio::time::sleep(QUORUM_CHECK_INTERVAL), if leads => {},
         }
     }
 }

@@ -1,20 +1,24 @@
-//! Consensus of the managers: the replicated log, its storage, its transport, and `RaftNode`, the
-//! handle through which a manager proposes commands and reads the state.
+//! Raft consensus among the managers: the replicated log, its storage, its transport, and `RaftNode`, the handle
+//! through which a manager proposes commands and reads the state.
 //!
-//! Reading order: `node` (the handle), `propose`, `read`, `members` and `seats` (what it does),
-//! `joint` (how their changes are finished),
-//! `recall` (whether a log went back in time), `blank` (managers without one), `recent` (what became of a command), `peer_versions` (which commands all managers know),
-//! `leadership` (who leads), `machine` (apply and views), `saving` (when it is written down),
-//! `network` and `service` (client and server of the protocol), `candidacy` (a message of it), `standstill` (its patience), `storage` and `log` (durability),
-//! `snapshot`, `offline` (folders of managers that do not run), `disk` (files), `types` (openraft's
-//! generics; nothing outside this crate names them).
+//! Reading order:
 //!
-//! Never here: what commands mean, TLS, authorization, gRPC servers. Channels to peers come from an
-//! injected `Connector`; the role of a caller is checked by middleware before `RaftService` sees
-//! the call.
+//! - `node`: the handle. `propose`, `read`, `members` and `peer_status` implement its operations.
+//! - `joint_consensus`: finishes interrupted membership changes.
+//! - `rollback_detection` and `uninitialized`: managers whose log was restored from an old copy, or is empty.
+//! - `recent_commands`: the results of recently applied commands.
+//! - `peer_versions`: the command versions that all managers support.
+//! - `leadership`: the current leader.
+//! - `state_machine`: applies commands and publishes views. `snapshot_policy` decides when to write a snapshot.
+//! - `network` and `service`: the gRPC client and server, with `vote_request` (a wire format) and `snapshot_stall` (the
+//!   timeout of snapshot transfers).
+//! - `storage`, `log`, `snapshot` and `disk`: durable storage.
+//! - `offline`: the Raft directory of a stopped manager.
+//! - `types`: openraft's generic types, which no other crate names.
+//!
+//! Out of scope: the meaning of commands, TLS, authorization and running a gRPC server. An injected `Connector`
+//! provides the channels to peers, and middleware checks the caller's role before a request reaches `RaftService`.
 
-mod blank;
-mod candidacy;
 mod cipher;
 mod codec;
 mod config;
@@ -24,45 +28,47 @@ mod error;
 pub mod fuzzing;
 #[cfg(test)]
 mod golden;
-mod joint;
+mod joint_consensus;
 mod leadership;
 mod log;
-mod machine;
 mod members;
 pub mod metrics;
 mod network;
 mod node;
 pub mod offline;
+mod peer_status;
 mod peer_versions;
 mod peers;
 mod propose;
 mod read;
-mod recall;
-mod recent;
-mod saving;
-mod seats;
+mod recent_commands;
+mod rollback_detection;
 mod service;
 mod snapshot;
-mod standstill;
+mod snapshot_policy;
+mod snapshot_stall;
+mod state_machine;
 mod status;
 mod storage;
 #[cfg(test)]
 mod tests;
 mod types;
+mod uninitialized;
+mod vote_request;
 
-pub use cipher::{DataKey, KEY, Keyring, seal_small, unseal_small};
+pub use cipher::{DATA_KEY_LEN, DataKey, Keyring, seal_small, unseal_small};
 pub use codec::CodecError;
-pub use config::{RaftConfig, Threads, Timing};
+pub use config::{RaftConfig, RaftTiming, ThreadingMode};
 pub use error::StorageError;
-pub use joint::MembersError;
-pub use leadership::Leadership;
+pub use joint_consensus::MembersError;
+pub use leadership::LeadershipState;
 pub use log::LogSettings;
-pub use machine::View;
-pub use members::Member;
+pub use members::RaftMember;
 pub use node::{BootstrapError, RaftNode, StartError};
+pub use peer_status::PeerStatus;
 pub use peers::{Connector, ConnectorError};
-pub use propose::{Applied, COMMAND_LIMIT, ProposeError};
+pub use propose::{AppliedCommand, MAX_COMMAND_BYTES, ProposeError};
 pub use read::ReadError;
-pub use seats::Seat;
 pub use service::RaftService;
-pub use status::Status;
+pub use state_machine::StateView;
+pub use status::RaftStatus;

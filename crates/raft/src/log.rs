@@ -1,15 +1,14 @@
-//! The durable log of a manager: entries, vote and marks, appended to checksummed segments.
+//! A manager's durable log: entries, votes, and commit and purge markers, appended to checksummed segments.
 //!
-//! Callers append and read; one thread (`writer`) writes. Whatever queued up while it was busy
-//! becomes one write and one `fdatasync`. An append is acknowledged only after that sync. The
-//! first failure to write or sync ends the log: nothing is acknowledged after it, because after a
-//! failed sync nobody can say what is on the disk.
+//! Callers append and read, and one thread (`writer`) writes. All operations that were queued while it was busy become
+//! one write and one `fdatasync`. An append is acknowledged only after that sync. The first write or sync error stops
+//! the log: nothing is acknowledged after it, because the contents of the disk are unknown after a failed sync.
 //!
-//! Nothing here knows what an entry means; `storage` connects the log to consensus.
+//! This module does not interpret entries. `storage` connects the log to openraft.
 
 // The log is our own because raft-engine, fjall, redb, LMDB and SQLite have slower appends, write amplification or long
-// builds, and none of them distinguishes a torn tail from damage. Votes and truncations are records like entries. Space
-// is not reserved by `fallocate` without zeros, which would update metadata during the sync.
+// builds, and none of them distinguishes a torn tail from corruption. Votes and truncations are records like entries.
+// Segments are zero-filled, because space that `fallocate` merely reserves needs metadata updates during the sync.
 
 mod index;
 pub(crate) mod record;
@@ -33,27 +32,27 @@ use tokio::sync::{Notify, watch};
 
 use cluster_model::mutants::{Mutant, is};
 
-use index::{EntryPlace, Index};
-use record::Record;
-pub(crate) use record::{Ballot, EntryKind, LogEntry, Position};
-pub use segment::Owner;
-use segment::{Checkpoint, Segment};
+use index::{EntryIndex, EntryLocation};
+use record::LogRecord;
+pub(crate) use record::{EntryKind, LogEntry, LogPosition, StoredVote};
+pub use segment::LogOwner;
+use segment::{Segment, SegmentCheckpoint};
 
 use super::cipher::Keyring;
-use super::config::Threads;
+use super::config::ThreadingMode;
 use super::disk::Disk;
 use super::error::StorageError;
-use writer::{Op, Writer};
+use writer::{LogWriter, WriteOp};
 
-/// Called once with the fate of an append.
-pub(crate) type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
+/// A callback that is called once with the result of a log operation.
+pub(crate) type DoneCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
-/// Sizes of a log.
+/// Segment and cache sizes of a log.
 #[derive(Debug, Clone, Copy)]
 pub struct LogSettings {
-    /// Bytes of a segment; one that must hold a larger entry is made larger.
+    /// Size of a segment in bytes. A segment is created larger if a single entry needs more.
     pub segment_bytes: u64,
-    /// Bytes of recent entries kept in memory for replication and apply.
+    /// Maximum bytes of recent entries that are cached in memory for replication and apply.
     pub cache_bytes: usize,
 }
 
@@ -63,114 +62,115 @@ impl Default for LogSettings {
     }
 }
 
-/// Operations that may wait for the writer; who comes later waits, and with `room` blocks no thread.
-const QUEUE: usize = 8192;
-/// Between two looks whether there is room.
-const ROOM_PAUSE: Duration = Duration::from_millis(1);
+/// Maximum number of operations queued for the writer. Further callers block, unless they await `wait_for_capacity`
+/// first.
+const QUEUE_CAPACITY: usize = 8192;
+/// Interval between checks for free capacity in the queue.
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Where the log is and how it is laid out.
-struct Folder {
+/// The location, owner and settings of the log's segment files.
+struct LogFiles {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    owner: Owner,
+    owner: LogOwner,
     settings: LogSettings,
-    /// None: nothing is encrypted.
+    /// The data keys, or `None` if the log is not encrypted.
     keys: Option<Keyring>,
 }
 
-impl Folder {
-    /// Makes a segment with room for a record of `needed` bytes.
-    fn make(
+impl LogFiles {
+    /// Creates a segment that is large enough for a record of `needed` bytes.
+    fn create_segment(
         &self,
         number: u64,
         needed: u64,
-        checkpoint: &Checkpoint,
+        checkpoint: &SegmentCheckpoint,
     ) -> Result<Segment, StorageError> {
-        let capacity = self.settings.segment_bytes.max(segment::FIRST + needed);
+        let capacity = self.settings.segment_bytes.max(segment::FIRST_RECORD_OFFSET + needed);
         let keys = self.keys.as_ref();
         Segment::create(&*self.disk, &self.dir, self.owner, number, capacity, checkpoint, keys)
     }
 }
 
-/// State shared by callers and writer.
-struct Shared {
-    index: Mutex<Index>,
-    /// Operations that wait for the writer.
+/// The state that the callers and the writer share.
+struct SharedLogState {
+    index: Mutex<EntryIndex>,
+    /// Number of operations queued for the writer.
     queued: AtomicUsize,
     failure: watch::Sender<Option<String>>,
 }
 
-impl Shared {
-    fn index(&self) -> MutexGuard<'_, Index> {
-        // Every change of the index is complete before anything can panic.
+impl SharedLogState {
+    fn index(&self) -> MutexGuard<'_, EntryIndex> {
+        // Ignoring poison is safe: every update of the index completes before anything can panic.
         lock(&self.index)
     }
 
-    fn stopped(&self) -> Option<StorageError> {
+    fn stop_error(&self) -> Option<StorageError> {
         let reason = self.failure.borrow().clone()?;
         Some(StorageError::Stopped { reason })
     }
 }
 
-/// A handle on the log; clones share it.
+/// A handle to the log. Clones share the log.
 #[derive(Clone)]
-pub(crate) struct Log {
-    shared: Arc<Shared>,
-    ops: SyncSender<Op>,
-    /// Wakes a writer that has no thread of its own.
+pub(crate) struct RaftLog {
+    shared: Arc<SharedLogState>,
+    ops: SyncSender<WriteOp>,
+    /// Wakes the writer if it runs as a task instead of a thread.
     wake: Option<Arc<Notify>>,
 }
 
-/// Owns the writing thread, if it has one; dropping it lets the thread finish what is queued.
+/// Owns the writer thread, if there is one. Dropping it detaches the thread, which finishes the queued operations.
 pub(crate) struct LogThread(Option<JoinHandle<()>>);
 
 impl LogThread {
-    /// Waits until the writer has ended, which it does once all `Log`s are gone or stopped.
+    /// Waits until the writer exits, which it does when the log is closed, has failed, or has no handles left.
     pub(crate) fn join(mut self) {
         if let Some(thread) = self.0.take() {
-            // A panic of the writer already showed as failed appends.
+            // A panic of the writer has already surfaced as failed appends.
             let _ = thread.join();
         }
     }
 }
 
-impl Log {
+impl RaftLog {
     /// Opens a log that is not encrypted.
     #[cfg(test)]
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        owner: Owner,
+        owner: LogOwner,
         settings: LogSettings,
-        threads: Threads,
+        threading: ThreadingMode,
     ) -> Result<(Self, LogThread), StorageError> {
-        Self::open_with(disk, dir, owner, settings, threads, None)
+        Self::open_with(disk, dir, owner, settings, threading, None)
     }
 
-    /// Opens the log in `dir`, making it if there is none, and starts its writer. With keys, what
-    /// is written from now on is encrypted; what was written before is read as it is.
+    /// Opens or creates the log in `dir` and starts its writer. With `keys`, new records are encrypted, and existing
+    /// plaintext segments remain readable.
     pub(crate) fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        owner: Owner,
+        owner: LogOwner,
         settings: LogSettings,
-        threads: Threads,
+        threading: ThreadingMode,
         keys: Option<Keyring>,
     ) -> Result<(Self, LogThread), StorageError> {
-        disk.create_dir(dir).map_err(StorageError::io("make", dir))?;
-        let mut index = Index::new();
-        let folder = Folder { disk, dir: dir.to_path_buf(), owner, settings, keys };
-        let active = recover::recover(&folder, &mut index)?;
-        let shared = Arc::new(Shared {
+        disk.create_dir(dir).map_err(StorageError::io("create", dir))?;
+        let mut index = EntryIndex::new();
+        let files = LogFiles { disk, dir: dir.to_path_buf(), owner, settings, keys };
+        let active = recover::recover(&files, &mut index)?;
+        let shared = Arc::new(SharedLogState {
             index: Mutex::new(index),
             queued: AtomicUsize::new(0),
             failure: watch::Sender::new(None),
         });
-        let (ops, queue): (_, Receiver<Op>) = sync_channel(QUEUE);
-        let writer = Writer::new(folder, shared.clone(), active);
-        if threads == Threads::Callers {
+        let (ops, queue): (_, Receiver<WriteOp>) = sync_channel(QUEUE_CAPACITY);
+        let writer = LogWriter::new(files, shared.clone(), active);
+        if threading == ThreadingMode::CallerRuntime {
             let wake = Arc::new(Notify::new());
-            tokio::spawn(writer.run_here(queue, wake.clone()));
+            tokio::spawn(writer.run_as_task(queue, wake.clone()));
             return Ok((Self { shared, ops, wake: Some(wake) }, LogThread(None)));
         }
         let thread = std::thread::Builder::new()
@@ -180,27 +180,27 @@ impl Log {
         Ok((Self { shared, ops, wake: None }, LogThread(Some(thread))))
     }
 
-    /// Becomes the reason once the log has failed for good.
+    /// Returns a receiver that gets the reason when the log fails permanently.
     pub(crate) fn failure(&self) -> watch::Receiver<Option<String>> {
         self.shared.failure.subscribe()
     }
 
-    /// Waits until the next operation does not have to wait for the writer.
-    pub(crate) async fn room(&self) {
-        let full = || self.shared.queued.load(Ordering::Relaxed) >= QUEUE;
-        while full() && self.shared.stopped().is_none() {
-            tokio::time::sleep(ROOM_PAUSE).await;
+    /// Waits until the queue can accept another operation without blocking.
+    pub(crate) async fn wait_for_capacity(&self) {
+        let full = || self.shared.queued.load(Ordering::Relaxed) >= QUEUE_CAPACITY;
+        while full() && self.shared.stop_error().is_none() {
+            tokio::time::sleep(CAPACITY_POLL_INTERVAL).await;
         }
     }
 
-    fn send(&self, op: Op) -> Result<(), StorageError> {
-        if let Some(error) = self.shared.stopped() {
+    fn send(&self, op: WriteOp) -> Result<(), StorageError> {
+        if let Some(error) = self.shared.stop_error() {
             return Err(error);
         }
         self.shared.queued.fetch_add(1, Ordering::Relaxed);
         self.ops.send(op).map_err(|_| {
             self.shared
-                .stopped()
+                .stop_error()
                 .unwrap_or(StorageError::Stopped { reason: "it was closed".into() })
         })?;
         self.wake();
@@ -213,67 +213,77 @@ impl Log {
         }
     }
 
-    /// Appends entries, readable at once; `done` hears when they are durable.
-    pub(crate) fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<(), StorageError> {
+    /// Appends entries, which are readable immediately. Calls `done` when they are durable.
+    pub(crate) fn append(
+        &self,
+        entries: Vec<LogEntry>,
+        done: DoneCallback,
+    ) -> Result<(), StorageError> {
         let queued = {
             let mut index = self.shared.index();
             entries
                 .into_iter()
-                .map(|entry| (index.push(entry.clone(), EntryPlace::Queued), entry))
+                .map(|entry| (index.push(entry.clone(), EntryLocation::Queued), entry))
                 .collect()
         };
-        self.send(Op::Append { entries: queued, done })
+        self.send(WriteOp::Append { entries: queued, done })
     }
 
-    /// Stores the vote; `done` hears when it is durable.
-    pub(crate) fn save_vote(&self, vote: Ballot, done: Done) -> Result<(), StorageError> {
+    /// Stores the vote. Calls `done` when it is durable.
+    pub(crate) fn save_vote(
+        &self,
+        vote: StoredVote,
+        done: DoneCallback,
+    ) -> Result<(), StorageError> {
         self.shared.index().checkpoint.vote = Some(vote);
         if is(Mutant::ForgottenVote) {
             done(Ok(()));
             return Ok(());
         }
-        self.send(Op::Record { record: Record::Vote(vote), done })
+        self.send(WriteOp::Record { record: LogRecord::Vote(vote), done })
     }
 
-    /// Voids the entries from `from` on; `done` hears when that is durable.
-    pub(crate) fn truncate(&self, from: u64, done: Done) -> Result<(), StorageError> {
+    /// Discards the entries from index `from` on. Calls `done` when the truncation is durable.
+    pub(crate) fn truncate(&self, from: u64, done: DoneCallback) -> Result<(), StorageError> {
         self.shared.index().truncate(from);
-        self.send(Op::Record { record: Record::Truncate(from), done })
+        self.send(WriteOp::Record { record: LogRecord::Truncate(from), done })
     }
 
-    /// Notes what is committed. Not synced for its own sake: it only saves waiting at a restart.
-    pub(crate) fn save_committed(&self, at: Position) -> Result<(), StorageError> {
-        self.shared.index().checkpoint.committed = Some(at);
-        self.send(Op::Committed(at))
+    /// Records the commit position. This triggers no sync, because the marker only speeds up a restart.
+    pub(crate) fn save_committed(&self, position: LogPosition) -> Result<(), StorageError> {
+        self.shared.index().checkpoint.committed = Some(position);
+        self.send(WriteOp::Committed(position))
     }
 
-    /// Forgets entries up to `upto`; their segments go once that is durable.
-    pub(crate) fn purge(&self, upto: Position, done: Done) -> Result<(), StorageError> {
+    /// Discards the entries up to `upto`. Their segments are deleted once the purge is durable.
+    pub(crate) fn purge(&self, upto: LogPosition, done: DoneCallback) -> Result<(), StorageError> {
         self.shared.index().purge(upto);
-        self.send(Op::Record { record: Record::Purge(upto), done })
+        self.send(WriteOp::Record { record: LogRecord::Purge(upto), done })
     }
 
-    pub(crate) fn vote(&self) -> Option<Ballot> {
+    pub(crate) fn vote(&self) -> Option<StoredVote> {
         self.shared.index().checkpoint.vote
     }
 
-    /// What is known to be committed, as far as this log reaches.
-    pub(crate) fn committed(&self) -> Option<Position> {
+    /// Returns the last known commit position, capped at the end of this log.
+    pub(crate) fn committed(&self) -> Option<LogPosition> {
         let (_, last) = self.bounds();
-        // A mark may be written before the entries it covers when others committed them first.
+        // The marker can be written before the entries that it covers, if other managers committed them first.
         self.shared.index().checkpoint.committed.min(last)
     }
 
-    /// Last purged and last present position.
-    pub(crate) fn bounds(&self) -> (Option<Position>, Option<Position>) {
+    /// Returns the last purged position and the last position of the log.
+    pub(crate) fn bounds(&self) -> (Option<LogPosition>, Option<LogPosition>) {
         let index = self.shared.index();
         let purged = index.checkpoint.purged;
-        let last =
-            index.slots.back().map(|slot| Position { term: slot.term, index: index.next() - 1 });
+        let last = index
+            .slots
+            .back()
+            .map(|slot| LogPosition { term: slot.term, index: index.next_index() - 1 });
         (purged, last.or(purged))
     }
 
-    /// The entries of `range` that are present, up to about `limit` bytes but at least one.
+    /// Reads the available entries of `range`, up to about `limit` bytes but at least one entry.
     pub(crate) fn read(
         &self,
         range: Range<u64>,
@@ -283,59 +293,59 @@ impl Log {
             Cached(LogEntry),
             Stored(Segment, u64, usize),
         }
-        let found = {
+        let sources = {
             let mut index = self.shared.index();
-            let range = range.start.max(index.first)..range.end.min(index.next());
-            let mut found = Vec::new();
+            let range = range.start.max(index.first_index)..range.end.min(index.next_index());
+            let mut sources = Vec::new();
             let mut bytes = 0;
-            for at in range {
-                let Some(slot) = index.slot(at) else { break };
+            for log_index in range {
+                let Some(slot) = index.slot(log_index) else { break };
                 bytes += slot.size;
-                if bytes > limit && !found.is_empty() {
+                if bytes > limit && !sources.is_empty() {
                     break;
                 }
-                let (place, size, cached) = (slot.place, slot.size, slot.cached.clone());
-                match (cached, place) {
-                    (Some(entry), _) => found.push(EntrySource::Cached(entry)),
-                    (None, EntryPlace::Written { segment, offset }) => {
+                let (location, size, cached) = (slot.location, slot.size, slot.cached.clone());
+                match (cached, location) {
+                    (Some(entry), _) => sources.push(EntrySource::Cached(entry)),
+                    (None, EntryLocation::Written { segment, offset }) => {
                         let Some(segment) = index.segments.get(&segment) else { break };
-                        found.push(EntrySource::Stored(segment.clone(), offset, size));
+                        sources.push(EntrySource::Stored(segment.clone(), offset, size));
                     }
-                    (None, EntryPlace::Queued) => break,
+                    (None, EntryLocation::Queued) => break,
                 }
             }
-            found
+            sources
         };
-        found
+        sources
             .into_iter()
-            .map(|found| match found {
+            .map(|source| match source {
                 EntrySource::Cached(entry) => Ok(entry),
                 EntrySource::Stored(segment, offset, size) => segment.read_entry(offset, size),
             })
             .collect()
     }
 
-    /// Keeps no entry in memory that is in a segment; who asks for it waits for the disk.
-    pub(crate) fn empty_cache(&self) {
-        self.shared.index().shrink(0);
+    /// Evicts all written entries from the cache. Later reads of them go to the disk.
+    pub(crate) fn clear_cache(&self) {
+        self.shared.index().shrink_cache(0);
     }
 
-    /// The data keys that present segments need; none stands for a segment in the clear.
+    /// Returns the ids of the data keys that existing segments use. `None` stands for a plaintext segment.
     pub(crate) fn key_ids(&self) -> BTreeSet<Option<u64>> {
         let index = self.shared.index();
         let cipher = |segment: &Segment| segment.cipher.as_ref().map(|cipher| cipher.key_id());
         index.segments.values().map(cipher).collect()
     }
 
-    /// Ends the writer after what is queued, including marks that were not worth a sync.
+    /// Stops the writer after it has written and synced all queued operations, including commit markers.
     pub(crate) fn close(&self) {
-        // A writer that failed has ended already.
-        let _ = self.ops.send(Op::Close);
+        // Sending fails only if the writer has already exited after an error.
+        let _ = self.ops.send(WriteOp::Close);
         self.wake();
     }
 }
 
-/// The folder of the log inside a manager's raft folder.
-pub(crate) fn folder(dir: &Path) -> PathBuf {
+/// Returns the log's directory inside a manager's Raft directory.
+pub(crate) fn log_dir(dir: &Path) -> PathBuf {
     dir.join("log")
 }

@@ -1,7 +1,7 @@
-//! Who the managers are: adding, removing, listing.
+//! Raft membership: adding, removing and listing managers.
 //!
-//! A new manager first learns the log and only then votes, so that adding one never costs the
-//! group its majority. All steps are safe to repeat.
+//! A new manager replicates the log as a learner before it becomes a voter, so adding a manager never costs the group
+//! its quorum. All steps are idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,29 +11,32 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
-use super::joint::{MembersError, PAUSE, busy, change_failure};
+use super::joint_consensus::{
+    CHANGE_RETRY_DELAY, MembersError, change_in_progress, classify_change_error,
+};
 use super::node::RaftNode;
-use super::propose::{Failure, call_failure};
+use super::propose::{AttemptError, classify_rpc_error};
 use super::types::Node;
 
 const VERSION_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// A manager of the group.
+/// A manager in the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// Its id.
+pub struct RaftMember {
+    /// The manager's id.
     pub id: NodeId,
-    /// Where the others reach it.
+    /// The address at which other managers reach it.
     pub address: String,
-    /// It votes; otherwise it is still learning.
+    /// Whether the manager is a voter rather than a learner.
     pub voter: bool,
-    /// Last log index it is known to hold; only the leader knows, and of itself always.
+    /// The last log index that the manager is known to have. Only the leader knows this for other managers; every
+    /// manager knows its own.
     pub matched: Option<u64>,
 }
 
 impl RaftNode {
-    /// The managers, in the order of their ids.
-    pub fn members(&self) -> Vec<Member> {
+    /// Returns the managers, sorted by id.
+    pub fn members(&self) -> Vec<RaftMember> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
@@ -45,7 +48,7 @@ impl RaftNode {
         };
         let nodes = metrics.membership_config.nodes();
         nodes
-            .map(|(id, node)| Member {
+            .map(|(id, node)| RaftMember {
                 id: NodeId(*id),
                 address: node.addr.clone(),
                 voter: voters.contains(id),
@@ -54,86 +57,96 @@ impl RaftNode {
             .collect()
     }
 
-    /// Makes a running manager a voter, or a learner only; also tells the group a member's new
-    /// address.
+    /// Adds a running manager as a voter, or only as a learner. For an existing member it also updates the address.
     pub async fn add_manager(
         &self,
         id: NodeId,
         address: &str,
         learner: bool,
     ) -> Result<u64, MembersError> {
-        let changed = self
-            .with_leader(self.timing().majority, |leader| async move {
-                let Some((to, at)) = leader else {
-                    return self.add_manager_here(id, address, learner).await;
+        let result = self
+            .with_leader(self.timing().quorum_timeout, |leader| async move {
+                let Some((to, leader_address)) = leader else {
+                    return self.add_manager_as_leader(id, address, learner).await;
                 };
                 let member = pb::Member { id: id.0, address: address.to_owned() };
                 let request = pb::AddManagerRequest { to: to.0, member: Some(member), learner };
-                let mut client = self.leader_client(&at)?;
-                self.change_there(client.add_manager(request)).await
+                let mut client = self.leader_client(&leader_address)?;
+                self.await_forwarded_change(client.add_manager(request)).await
             })
             .await;
-        Ok(changed?)
+        Ok(result?)
     }
 
-    /// Takes a manager out of the group. One that leads hands over first.
+    /// Removes a manager from the group. If that manager is the leader, it gives up the leadership.
     pub async fn remove_manager(&self, id: NodeId) -> Result<u64, MembersError> {
-        let changed = self
-            .with_leader(self.timing().majority, |leader| async move {
-                let Some((to, at)) = leader else { return self.remove_manager_here(id).await };
+        let result = self
+            .with_leader(self.timing().quorum_timeout, |leader| async move {
+                let Some((to, leader_address)) = leader else {
+                    return self.remove_manager_as_leader(id).await;
+                };
                 let request = pb::RemoveManagerRequest { to: to.0, id: id.0 };
-                let mut client = self.leader_client(&at)?;
-                self.change_there(client.remove_manager(request)).await
+                let mut client = self.leader_client(&leader_address)?;
+                self.await_forwarded_change(client.remove_manager(request)).await
             })
             .await;
-        Ok(changed?)
+        Ok(result?)
     }
 
-    /// Asks another voter to take over, if this manager leads.
+    /// Starts a leadership transfer to another voter, if this manager is the leader.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), MembersError> {
-        let asked = self.raft().trigger().transfer_leader(to.0).await;
-        asked.map_err(|error| MembersError::NotDone { reason: error.to_string() })
+        let result = self.raft().trigger().transfer_leader(to.0).await;
+        result.map_err(|error| MembersError::NotDone { reason: error.to_string() })
     }
 
-    async fn change_there(
+    async fn await_forwarded_change(
         &self,
-        asking: impl Future<Output = Result<tonic::Response<pb::ChangeManagersResponse>, tonic::Status>>,
-    ) -> Result<u64, Failure> {
+        request: impl Future<
+            Output = Result<tonic::Response<pb::ChangeManagersResponse>, tonic::Status>,
+        >,
+    ) -> Result<u64, AttemptError> {
         use pb::change_managers_response::Outcome;
-        let patience = self.timing().learn + self.timing().propose;
-        let answer = match tokio::time::timeout(patience, asking).await {
-            Ok(Ok(answer)) => answer.into_inner().outcome,
-            Ok(Err(status)) => return Err(call_failure(&status)),
-            Err(_) => return Err(Failure::Unknown("the leader did not answer in time".into())),
+        let timeout = self.timing().catch_up_timeout + self.timing().propose_timeout;
+        let outcome = match tokio::time::timeout(timeout, request).await {
+            Ok(Ok(response)) => response.into_inner().outcome,
+            Ok(Err(status)) => return Err(classify_rpc_error(&status)),
+            Err(_) => {
+                return Err(AttemptError::Unknown("the leader did not answer in time".into()));
+            }
         };
-        match answer {
+        match outcome {
             Some(Outcome::Index(index)) => Ok(index),
-            Some(Outcome::NotLeader(not)) => Err(Failure::NotLeader(
-                not.leader.map(|leader| (NodeId(leader.id), leader.address)),
+            Some(Outcome::NotLeader(details)) => Err(AttemptError::NotLeader(
+                details.leader.map(|leader| (NodeId(leader.id), leader.address)),
             )),
-            Some(Outcome::NotDone(not)) => Err(Failure::NotDone(not.reason)),
-            Some(Outcome::Unknown(unknown)) => Err(Failure::Unknown(unknown.reason)),
-            None => Err(Failure::Unknown("the leader's answer is empty".into())),
+            Some(Outcome::NotDone(details)) => Err(AttemptError::NotDone(details.reason)),
+            Some(Outcome::Unknown(unknown)) => Err(AttemptError::Unknown(unknown.reason)),
+            None => Err(AttemptError::Unknown("the leader's answer is empty".into())),
         }
     }
 
-    /// Adds a manager as the leader.
-    pub(crate) async fn add_manager_here(
+    /// Adds a manager. This manager must be the leader.
+    pub(crate) async fn add_manager_as_leader(
         &self,
         id: NodeId,
         address: &str,
         learner: bool,
-    ) -> Result<u64, Failure> {
-        // Who was to vote before the change was cut off does not vote yet, whatever `members` says.
-        self.finish_change_here().await?;
-        let known = self.members().into_iter().find(|member| member.id == id);
-        if let Some(member) = &known
+    ) -> Result<u64, AttemptError> {
+        // Finish an interrupted change first. In joint consensus, `members` lists voters whose promotion is incomplete.
+        self.leave_joint_config().await?;
+        let existing = self.members().into_iter().find(|member| member.id == id);
+        if let Some(member) = &existing
             && member.address != address
         {
             let nodes = BTreeMap::from([(id.0, Node::new(address))]);
-            self.change(ChangeMembers::SetNodes(nodes), false, self.timing().propose).await?;
+            self.change_membership(
+                ChangeMembers::SetNodes(nodes),
+                false,
+                self.timing().propose_timeout,
+            )
+            .await?;
         }
-        if known.is_some_and(|member| member.voter) {
+        if existing.is_some_and(|member| member.voter) {
             return Ok(self.view().applied_index);
         }
         // An older program stops at the first entry that it cannot read, and would never catch up.
@@ -146,83 +159,83 @@ impl RaftNode {
             }
         };
         tokio::select! {
-            taught = self.teach(id, address) => taught?,
+            taught = self.add_learner_and_wait(id, address) => taught?,
             () = is_older => {}
         }
         if let Err(reason) = self.check_new_voter(id) {
-            // It stays no member, not even one that only listens.
-            let forget = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
-            let _ = self.change(forget, false, self.timing().majority).await;
+            // Remove the rejected manager completely, so that it does not remain a learner.
+            let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
+            let _ = self.change_membership(remove, false, self.timing().quorum_timeout).await;
             // It may be upgraded before it tries again.
             self.peer_versions().forget(id);
-            return Err(Failure::NotDone(reason));
+            return Err(AttemptError::NotDone(reason));
         }
         if learner {
             return Ok(self.view().applied_index);
         }
         let add = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
-        self.change(add, false, self.timing().propose).await
+        self.change_membership(add, false, self.timing().propose_timeout).await
     }
 
-    /// Makes a manager a learner and waits until it holds the log as it was then. openraft's own
-    /// wait counts a manager that never answered as close enough while the log is short.
-    async fn teach(&self, id: NodeId, address: &str) -> Result<(), Failure> {
-        let deadline = Instant::now() + self.timing().learn;
-        let turn = self.turn_to_change(deadline).await?;
-        let upto = loop {
-            let learning = self.raft().add_learner(id.0, Node::new(address), false);
-            let error = match tokio::time::timeout_at(deadline, learning).await {
+    /// Adds a manager as a learner, and waits until it has replicated the log up to the entry that added it. openraft's
+    /// own wait is not enough: while the log is short, it considers a manager that never responded as caught up.
+    async fn add_learner_and_wait(&self, id: NodeId, address: &str) -> Result<(), AttemptError> {
+        let deadline = Instant::now() + self.timing().catch_up_timeout;
+        let guard = self.lock_membership(deadline).await?;
+        let target_index = loop {
+            let request = self.raft().add_learner(id.0, Node::new(address), false);
+            let error = match tokio::time::timeout_at(deadline, request).await {
                 Ok(Ok(added)) => break added.log_id.index,
                 Ok(Err(error)) => error,
                 Err(_) => {
-                    return Err(Failure::Unknown(
+                    return Err(AttemptError::Unknown(
                         "no majority of the managers confirmed it".into(),
                     ));
                 }
             };
-            match change_failure(error) {
+            match classify_change_error(error) {
                 Some(failure) => return Err(failure),
-                None if Instant::now() >= deadline => return Err(busy()),
-                None => tokio::time::sleep(PAUSE).await,
+                None if Instant::now() >= deadline => return Err(change_in_progress()),
+                None => tokio::time::sleep(CHANGE_RETRY_DELAY).await,
             }
         };
-        drop(turn);
+        drop(guard);
         let mut metrics = self.raft().metrics();
         while Instant::now() < deadline {
-            let learnt = {
-                let now = metrics.borrow_watched();
-                // Losing the lead ends the wait: whoever leads now is asked again.
-                let Some(replication) = &now.replication else {
-                    return Err(Failure::NotLeader(self.leader()));
+            let caught_up = {
+                let current = metrics.borrow_watched();
+                // If this manager has lost the leadership, the caller retries with the new leader.
+                let Some(replication) = &current.replication else {
+                    return Err(AttemptError::NotLeader(self.leader()));
                 };
                 let matched = replication.get(&id.0).and_then(Option::as_ref);
-                matched.is_some_and(|matched| matched.index >= upto)
+                matched.is_some_and(|matched| matched.index >= target_index)
             };
-            if learnt {
+            if caught_up {
                 return Ok(());
             }
             if let Ok(Err(_)) = tokio::time::timeout_at(deadline, metrics.changed()).await {
-                return Err(Failure::NotDone("consensus of this manager has stopped".into()));
+                return Err(AttemptError::NotDone("consensus of this manager has stopped".into()));
             }
         }
-        // Left behind it would only be one more to send to in vain.
-        let forget = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
-        let forgotten = self.change(forget, false, self.timing().majority).await;
-        let cleanup = if forgotten.is_ok() { "" } else { "; it stays as a learner for now" };
-        Err(Failure::NotDone(format!(
-            "manager {id} at {address} did not take over the log in time{cleanup}"
+        // Remove the learner, or the leader would keep trying to replicate to it.
+        let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
+        let removed = self.change_membership(remove, false, self.timing().quorum_timeout).await;
+        let cleanup = if removed.is_ok() { "" } else { "; it stays as a learner for now" };
+        Err(AttemptError::NotDone(format!(
+            "manager {id} at {address} did not replicate the log in time{cleanup}"
         )))
     }
 
-    /// Removes a manager as the leader.
-    pub(crate) async fn remove_manager_here(&self, id: NodeId) -> Result<u64, Failure> {
+    /// Removes a manager. This manager must be the leader.
+    pub(crate) async fn remove_manager_as_leader(&self, id: NodeId) -> Result<u64, AttemptError> {
         let members = self.members();
         let Some(member) = members.iter().find(|member| member.id == id) else {
             return Ok(self.view().applied_index);
         };
         let others = members.iter().filter(|other| other.voter && other.id != id).count();
         if others == 0 {
-            return Err(Failure::NotDone(format!(
+            return Err(AttemptError::NotDone(format!(
                 "manager {id} is the last one; a cluster needs a manager"
             )));
         }
@@ -232,6 +245,6 @@ impl RaftNode {
         } else {
             ChangeMembers::RemoveNodes(ids)
         };
-        self.change(change, false, self.timing().propose).await
+        self.change_membership(change, false, self.timing().propose_timeout).await
     }
 }

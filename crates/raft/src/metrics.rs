@@ -1,4 +1,4 @@
-//! The metrics of consensus.
+//! Raft metrics.
 
 cluster_daemon::metrics! {
     /// How long writes that this manager proposed took until it had applied them.

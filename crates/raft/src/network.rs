@@ -1,8 +1,8 @@
-//! The client side of the protocol: what openraft sends to another manager.
+//! The client side of the Raft protocol: the RPCs that openraft sends to another manager.
 //!
-//! Entries go over one long, pipelined stream a follower; heartbeats and votes go over a connection
-//! of their own, so that a large batch or a snapshot never delays them. What a manager asks the leader
-//! for on behalf of others goes over a third (`propose`, `read`).
+//! Entries use one long-lived, pipelined stream for each follower. Heartbeats and votes use a separate connection, so
+//! that a large batch or a snapshot never delays them. Requests that a manager forwards to the leader use a third
+//! connection (see `propose` and `read`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,145 +24,156 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetworkFactory};
 use tonic::transport::Channel;
 
-use super::candidacy::Candidacy;
 use super::codec;
 use super::peer_versions::PeerVersions;
-use super::peers::{Lane, Peers};
-use super::recall::{LogPosition, Recall};
+use super::peers::{ConnectionPool, TrafficClass};
+use super::rollback_detection::{AckedPosition, RollbackDetector};
 use super::snapshot::SnapshotFile;
-use super::standstill::standstill;
+use super::snapshot_stall::wait_for_stall;
 use super::types::{Node, Snapshot, StreamAppendResult, Types, Vote};
+use super::vote_request::WireVoteRequest;
 
-/// A stream must open, and an append be answered, within this; otherwise the connection is dead.
-const STALL: Duration = Duration::from_secs(3);
-/// Pause after a stream that did not open. Openraft's own back-off is in the stream of requests, which is
-/// not polled then: it asks for the next stream at once, and a manager whose own certificate is not
-/// valid, or whose peer refuses connections, would do nothing else.
-const REOPEN_PAUSE: Duration = Duration::from_millis(50);
-/// Bytes of a snapshot in one message.
-const CHUNK: u64 = 1 << 20;
+/// Time within which a stream must open and an append must get a response. Otherwise the connection is considered dead.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after a stream failed to open. openraft's own back-off is part of the request stream, which is not polled in
+/// that case, so openraft would retry immediately. A manager with an invalid certificate, or whose peer refuses
+/// connections, would then spin.
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of snapshot bytes in one message.
+const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
 type RpcError = RPCError<Types>;
 
-/// Makes the clients that openraft asks for.
-pub(crate) struct Network {
-    pub(crate) peers: Peers,
-    /// Hears what the others say of themselves.
+/// The factory that creates openraft's clients.
+pub(crate) struct PeerClientFactory {
+    pub(crate) peers: ConnectionPool,
+    /// Records the versions that peers report.
     pub(crate) peer_versions: PeerVersions,
-    /// Hears for whom they vote.
-    pub(crate) recall: Recall,
+    /// Records the votes that peers grant.
+    pub(crate) rollback_detector: RollbackDetector,
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Peer;
+impl RaftNetworkFactory<Types> for PeerClientFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Node) -> Peer {
+    async fn new_client(&mut self, target: u64, node: &Node) -> PeerClient {
         let (peers, peer_versions) = (self.peers.clone(), self.peer_versions.clone());
-        let (recall, address) = (self.recall.clone(), node.addr.clone());
-        Peer { peers, peer_versions, recall, to: target, address, lane: Lane::Bulk }
+        let (rollback_detector, address) = (self.rollback_detector.clone(), node.addr.clone());
+        PeerClient {
+            peers,
+            peer_versions,
+            rollback_detector,
+            to: target,
+            address,
+            traffic_class: TrafficClass::Replication,
+        }
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Peer {
-        Peer { lane: Lane::Urgent, ..self.new_client(target, node).await }
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> PeerClient {
+        PeerClient { traffic_class: TrafficClass::Heartbeat, ..self.new_client(target, node).await }
     }
 }
 
-/// One manager as seen from this one.
-pub(crate) struct Peer {
-    peers: Peers,
+/// The Raft client for one other manager.
+pub(crate) struct PeerClient {
+    peers: ConnectionPool,
     peer_versions: PeerVersions,
-    recall: Recall,
+    rollback_detector: RollbackDetector,
     to: u64,
     address: String,
-    lane: Lane,
+    traffic_class: TrafficClass,
 }
 
 fn unreachable(text: impl std::fmt::Display) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(text))
 }
 
-fn broken(text: impl std::fmt::Display) -> RpcError {
+fn network_error(text: impl std::fmt::Display) -> RpcError {
     RPCError::Network(NetworkError::from_string(text))
 }
 
 fn rpc_error(status: &tonic::Status) -> RpcError {
     match status.code() {
         tonic::Code::Unavailable => unreachable(status),
-        _ => broken(status),
+        _ => network_error(status),
     }
 }
 
-impl Peer {
-    fn client(&self, lane: Lane) -> Result<pb::raft_client::RaftClient<Channel>, RpcError> {
-        self.peers.client(&self.address, lane).map_err(unreachable)
+impl PeerClient {
+    fn client(
+        &self,
+        traffic_class: TrafficClass,
+    ) -> Result<pb::raft_client::RaftClient<Channel>, RpcError> {
+        self.peers.client(&self.address, traffic_class).map_err(unreachable)
     }
 
-    /// Runs one short call on the urgent lane.
+    /// Runs one short RPC on the connection for heartbeats and votes.
     async fn call<T>(
         &self,
         option: &RPCOption,
         call: impl AsyncFnOnce(pb::raft_client::RaftClient<Channel>) -> Result<T, tonic::Status>,
     ) -> Result<T, RpcError> {
-        let client = self.client(Lane::Urgent)?;
-        let watched = self.peers.watch(&self.address, Lane::Urgent);
+        let client = self.client(TrafficClass::Heartbeat)?;
+        let tracker = self.peers.track_request(&self.address, TrafficClass::Heartbeat);
         match tokio::time::timeout(option.soft_ttl(), call(client)).await {
-            Ok(Ok(answer)) => {
-                watched.answered();
-                Ok(answer)
+            Ok(Ok(response)) => {
+                tracker.mark_answered();
+                Ok(response)
             }
             Ok(Err(status)) => Err(rpc_error(&status)),
-            Err(_) => Err(broken("no answer in time")),
+            Err(_) => Err(network_error("the request timed out")),
         }
     }
 
-    async fn open(
+    async fn open_append_stream(
         &self,
         requests: impl Stream<Item = pb::AppendRequest> + Send + 'static,
     ) -> Result<tonic::Streaming<pb::AppendResponse>, RpcError> {
-        let mut client = self.client(self.lane)?;
-        match tokio::time::timeout(STALL, client.append(requests)).await {
+        let mut client = self.client(self.traffic_class)?;
+        match tokio::time::timeout(STALL_TIMEOUT, client.append(requests)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(rpc_error(&status)),
             Err(_) => {
-                self.peers.give_up(&self.address, self.lane);
+                self.peers.disconnect(&self.address, self.traffic_class);
                 Err(unreachable("the stream did not open in time"))
             }
         }
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         rpc: VoteRequest<Types>,
         option: &RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        let body = codec::encode(&Candidacy::from(rpc)).map_err(broken)?;
+        let body = codec::encode(&WireVoteRequest::from(rpc)).map_err(network_error)?;
         let request = pb::VoteRequest { to: self.to, body, pre_vote };
-        let answer = self
+        let response = self
             .call(option, async move |mut client| Ok(client.vote(request).await?.into_inner()))
             .await?;
-        let answer: VoteResponse<Types> = codec::decode(&answer.body).map_err(broken)?;
-        if answer.vote_granted && !pre_vote {
-            let term = answer.vote.leader_id.term;
-            self.recall.hear(self.to, LogPosition { term, ..LogPosition::default() });
+        let response: VoteResponse<Types> = codec::decode(&response.body).map_err(network_error)?;
+        if response.vote_granted && !pre_vote {
+            let term = response.vote.leader_id.term;
+            self.rollback_detector
+                .record(self.to, AckedPosition { term, ..AckedPosition::default() });
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
-impl NetBackoff<Types> for Peer {
+impl NetBackoff<Types> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         None
     }
 }
 
-impl NetVote<Types> for Peer {
+impl NetVote<Types> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        self.ask_vote(rpc, &option, false).await
+        self.request_vote(rpc, &option, false).await
     }
 
     async fn pre_vote(
@@ -170,28 +181,28 @@ impl NetVote<Types> for Peer {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        self.ask_vote(rpc, &option, true).await
+        self.request_vote(rpc, &option, true).await
     }
 }
 
-impl NetTransferLeader<Types> for Peer {
+impl NetTransferLeader<Types> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
-        let body = codec::encode(&req).map_err(broken)?;
+        let body = codec::encode(&req).map_err(network_error)?;
         let request = pb::TransferLeaderRequest { to: self.to, body };
-        let answer = self
+        let response = self
             .call(&option, async move |mut client| {
                 Ok(client.transfer_leader(request).await?.into_inner())
             })
             .await?;
-        codec::decode(&answer.body).map_err(broken)
+        codec::decode(&response.body).map_err(network_error)
     }
 }
 
-impl NetStreamAppend<Types> for Peer {
+impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -201,36 +212,41 @@ impl NetStreamAppend<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let watched = self.peers.watch(&self.address, self.lane);
+            let tracker = self.peers.track_request(&self.address, self.traffic_class);
             let sent = Arc::new(AtomicU64::new(0));
-            let requests = requests(
+            let requests = encode_appends(
                 input,
                 self.to,
-                (self.peer_versions.clone(), self.recall.clone()),
+                (self.peer_versions.clone(), self.rollback_detector.clone()),
                 sent.clone(),
             );
-            let answers = match self.open(requests).await {
-                Ok(answers) => answers,
+            let responses = match self.open_append_stream(requests).await {
+                Ok(responses) => responses,
                 Err(error) => {
-                    tokio::time::sleep(REOPEN_PAUSE).await;
+                    tokio::time::sleep(REOPEN_DELAY).await;
                     return Err(error);
                 }
             };
-            let answers =
-                Answers { peer: self, answers, sent, received: 0, watched: Some(watched) };
+            let responses = AppendResponses {
+                peer: self,
+                responses,
+                sent,
+                received: 0,
+                tracker: Some(tracker),
+            };
             let stream =
-                stream::unfold(Some(answers), |answers| async move { answers?.next().await });
-            // Polled once more after its end, openraft's and our streams would panic.
+                stream::unfold(Some(responses), |responses| async move { responses?.next().await });
+            // Fuse the stream: openraft's streams and ours panic if they are polled after their end.
             let stream: BoxStream<'s, _> = Box::pin(stream.fuse());
             Ok(stream)
         })
     }
 }
 
-fn requests<S>(
+fn encode_appends<S>(
     input: S,
     to: u64,
-    (peer_versions, recall): (PeerVersions, Recall),
+    (peer_versions, rollback_detector): (PeerVersions, RollbackDetector),
     sent: Arc<AtomicU64>,
 ) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
 where
@@ -245,46 +261,46 @@ where
             }
         };
         sent.fetch_add(1, Ordering::Relaxed);
-        let (commands, held) = (peer_versions.all(), recall.told());
+        let (commands, held) = (peer_versions.all(), rollback_detector.to_pb());
         std::future::ready(body.map(|body| pb::AppendRequest { to, body, commands, held }))
     });
     encoded.fuse()
 }
 
-/// The answers of one append stream.
-struct Answers<'a> {
-    peer: &'a Peer,
-    answers: tonic::Streaming<pb::AppendResponse>,
+/// The response side of one append stream.
+struct AppendResponses<'a> {
+    peer: &'a PeerClient,
+    responses: tonic::Streaming<pb::AppendResponse>,
     sent: Arc<AtomicU64>,
     received: u64,
-    watched: Option<super::peers::Watched>,
+    tracker: Option<super::peers::RequestTracker>,
 }
 
-type NextAnswer<'a> = Option<(Result<StreamAppendResult, RpcError>, Option<Answers<'a>>)>;
+type NextResponse<'a> = Option<(Result<StreamAppendResult, RpcError>, Option<AppendResponses<'a>>)>;
 
-impl<'a> Answers<'a> {
-    async fn next(mut self) -> NextAnswer<'a> {
+impl<'a> AppendResponses<'a> {
+    async fn next(mut self) -> NextResponse<'a> {
         loop {
-            // Silence is wrong only if something was asked before it began.
-            let owed = self.sent.load(Ordering::Relaxed) > self.received;
-            match tokio::time::timeout(STALL, self.answers.message()).await {
-                Ok(Ok(Some(answer))) => {
+            // A timeout is an error only if a request was already outstanding when the wait began.
+            let has_outstanding = self.sent.load(Ordering::Relaxed) > self.received;
+            match tokio::time::timeout(STALL_TIMEOUT, self.responses.message()).await {
+                Ok(Ok(Some(response))) => {
                     self.received += 1;
-                    self.peer.peer_versions.record(self.peer.to, answer.commands);
-                    if let Some(watched) = self.watched.take() {
-                        watched.answered();
+                    self.peer.peer_versions.record(self.peer.to, response.commands);
+                    if let Some(tracker) = self.tracker.take() {
+                        tracker.mark_answered();
                     }
-                    return match codec::decode::<StreamAppendResult>(&answer.body) {
+                    return match codec::decode::<StreamAppendResult>(&response.body) {
                         Ok(result) if result.is_ok() => Some((Ok(result), Some(self))),
                         Ok(result) => Some((Ok(result), None)),
-                        Err(error) => Some((Err(broken(error)), None)),
+                        Err(error) => Some((Err(network_error(error)), None)),
                     };
                 }
                 Ok(Ok(None)) => return None,
                 Ok(Err(status)) => return Some((Err(rpc_error(&status)), None)),
-                Err(_) if owed => {
-                    self.peer.peers.give_up(&self.peer.address, self.peer.lane);
-                    return Some((Err(unreachable("an append was not answered in time")), None));
+                Err(_) if has_outstanding => {
+                    self.peer.peers.disconnect(&self.peer.address, self.peer.traffic_class);
+                    return Some((Err(unreachable("an append timed out")), None));
                 }
                 Err(_) => {}
             }
@@ -292,7 +308,7 @@ impl<'a> Answers<'a> {
     }
 }
 
-impl NetSnapshot<Types> for Peer {
+impl NetSnapshot<Types> for PeerClient {
     type SnapshotData = SnapshotFile;
 
     async fn full_snapshot(
@@ -302,48 +318,50 @@ impl NetSnapshot<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let body = codec::encode(&(vote, &snapshot.meta)).map_err(broken)?;
+        let body = codec::encode(&(vote, &snapshot.meta)).map_err(network_error)?;
         let header = pb::SnapshotHeader { to: self.to, body, length: snapshot.snapshot.len };
-        let mut client = self.client(Lane::Bulk)?;
-        let (length, taken) = (header.length, Arc::new(AtomicU64::new(0)));
-        let sending = client.snapshot(parts(header, snapshot.snapshot, taken.clone()));
+        let mut client = self.client(TrafficClass::Replication)?;
+        let (length, sent_bytes) = (header.length, Arc::new(AtomicU64::new(0)));
+        let sending =
+            client.snapshot(snapshot_messages(header, snapshot.snapshot, sent_bytes.clone()));
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            answer = sending => match answer {
-                Ok(answer) => Ok(codec::decode(&answer.into_inner().body).map_err(broken)?),
+            response = sending => match response {
+                Ok(response) => Ok(codec::decode(&response.into_inner().body).map_err(network_error)?),
                 Err(status) => Err(rpc_error(&status).into()),
             },
-            () = standstill(&taken, length, option.soft_ttl()) => {
-                self.peers.give_up(&self.address, Lane::Bulk);
-                Err(broken("the snapshot went no further").into())
+            () = wait_for_stall(&sent_bytes, length, option.soft_ttl()) => {
+                self.peers.disconnect(&self.address, TrafficClass::Replication);
+                Err(network_error("the snapshot transfer stalled").into())
             }
         }
     }
 }
 
-/// A snapshot as messages; `taken` counts the bytes that have left.
-fn parts(
+/// Splits a snapshot into a header and chunks. `sent_bytes` counts the bytes that were handed to the transport.
+fn snapshot_messages(
     header: pb::SnapshotHeader,
     snapshot: SnapshotFile,
-    taken: Arc<AtomicU64>,
+    sent_bytes: Arc<AtomicU64>,
 ) -> impl Stream<Item = pb::SnapshotPart> + Send + 'static {
     let first = pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Header(header)) };
-    let chunks = stream::unfold(0, move |at| {
+    let chunks = stream::unfold(0, move |offset| {
         let snapshot = snapshot.clone();
-        taken.store(at, Ordering::Relaxed);
+        sent_bytes.store(offset, Ordering::Relaxed);
         async move {
-            let size = usize::try_from(CHUNK.min(snapshot.len.checked_sub(at)?)).ok()?;
+            let size = usize::try_from(SNAPSHOT_CHUNK_BYTES.min(snapshot.len.checked_sub(offset)?))
+                .ok()?;
             if size == 0 {
                 return None;
             }
             let mut bytes = vec![0; size];
-            // A part that cannot be read ends the transfer early, which the receiver refuses.
-            if let Err(error) = snapshot.file.read_at(&mut bytes, at) {
-                tracing::error!(path = %snapshot.path.display(), %error, "cannot read a snapshot to send it");
+            // A read error ends the transfer early, and the receiver rejects the incomplete snapshot.
+            if let Err(error) = snapshot.file.read_at(&mut bytes, offset) {
+                tracing::error!(path = %snapshot.path.display(), %error, "failed to read a snapshot for sending");
                 return None;
             }
             let part = pb::snapshot_part::Part::Chunk(Bytes::from(bytes));
-            Some((pb::SnapshotPart { part: Some(part) }, at + size as u64))
+            Some((pb::SnapshotPart { part: Some(part) }, offset + size as u64))
         }
     });
     stream::iter([first]).chain(chunks).fuse()

@@ -1,7 +1,7 @@
-//! `RaftNode`: a manager's part in consensus, from starting it to shutting it down.
+//! `RaftNode`: a manager's Raft instance, from start-up to shutdown.
 //!
-//! Consensus has a small runtime of its own, so that work elsewhere in the process cannot delay
-//! heartbeats; dropping the last handle ends everything in it.
+//! Raft has its own small runtime, so that other work in the process cannot delay heartbeats. Dropping the last handle
+//! stops all tasks on that runtime.
 
 mod versions;
 
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::lock;
-use cluster_daemon::metrics::Registry;
+use cluster_daemon::metrics::MetricsRegistry;
 use cluster_model::{Command, NodeId};
 use cluster_pb::raft::v1::raft_client::RaftClient;
 use futures::future::BoxFuture;
@@ -24,128 +24,129 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{mpsc, watch};
 use tonic::transport::Channel;
 
-use super::config::{RaftConfig, Threads, Timing};
+use super::config::{RaftConfig, RaftTiming, ThreadingMode};
 use super::disk::{Disk as _, OsDisk};
 use super::error::StorageError;
-use super::joint::finish_changes;
-use super::leadership::{Leadership, leader_of, watch_over};
-use super::log::{self, Log, LogThread, Owner};
-use super::machine::{Machine, Published, View};
-use super::network::Network;
+use super::joint_consensus::finish_joint_changes;
+use super::leadership::{LeadershipState, current_leader, watch_leadership};
+use super::log::{self, LogOwner, LogThread, RaftLog};
+use super::network::PeerClientFactory;
 use super::peer_versions::PeerVersions;
-use super::peers::{Connector, ConnectorError, Lane, Peers};
-use super::propose::{Applied, Failure, ProposeError};
-use super::read::{self, Reader};
-use super::recall::{self, Recall};
-use super::recent::Recent;
-use super::saving::{save_what_failed, save_what_is_long};
+use super::peers::{ConnectionPool, Connector, ConnectorError, TrafficClass};
+use super::propose::{AppliedCommand, AttemptError, ProposeError};
+use super::read::{self, ReadWaiter};
+use super::recent_commands::RecentCommands;
+use super::rollback_detection::{self, RollbackDetector};
 use super::snapshot::SnapshotStore;
+use super::snapshot_policy::{retry_failed_snapshots, trigger_snapshots_by_size};
+use super::state_machine::{StateMachine, StatePublisher, StateView};
 use super::storage::LogStore;
 use super::types::{Node, Raft};
 
-/// Why consensus did not start.
+/// An error from starting a `RaftNode`.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its files are unusable.
+    /// The log or a snapshot cannot be opened.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The settings contradict each other.
+    /// The configuration is inconsistent.
     #[error("the settings of consensus are not usable")]
     Config(#[source] openraft::ConfigError),
-    /// Threads could not be had.
+    /// The runtime's threads cannot be created.
     #[error("cannot start the threads of consensus")]
     Runtime(#[source] std::io::Error),
-    /// openraft refused.
+    /// openraft failed to start.
     #[error("cannot start consensus: {0}")]
-    Consensus(String),
+    Raft(String),
 }
 
 impl StartError {
-    fn consensus(error: impl std::fmt::Display) -> Self {
-        Self::Consensus(error.to_string())
+    fn raft(error: impl std::fmt::Display) -> Self {
+        Self::Raft(error.to_string())
     }
 }
 
-/// Why a cluster was not bootstrapped.
+/// An error from bootstrapping a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The group of one could not be formed.
+    /// The single-member Raft group could not be initialized.
     #[error("cannot form a group of managers: {0}")]
-    Form(String),
+    Initialize(String),
     /// The first command was not applied.
     #[error("cannot write the first entry of the cluster")]
     FirstCommand(#[source] ProposeError),
 }
 
-/// A manager's consensus; clones share it.
+/// A handle to a manager's Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct RaftNode {
-    inner: Arc<Inner>,
+    inner: Arc<RaftNodeInner>,
 }
 
-pub(super) struct Inner {
+pub(super) struct RaftNodeInner {
     config: RaftConfig,
     raft: Raft,
-    peers: Peers,
+    peers: ConnectionPool,
     peer_versions: PeerVersions,
-    recall: Recall,
-    published: Published,
+    rollback_detector: RollbackDetector,
+    publisher: StatePublisher,
     snapshots: SnapshotStore,
-    leadership: watch::Sender<Leadership>,
-    fatal: watch::Sender<Option<String>>,
-    log: Log,
-    readers: mpsc::Sender<Reader>,
-    /// Held by the one change of the members that is under way.
-    changing: tokio::sync::Mutex<()>,
-    metrics: Registry,
-    running: Mutex<Option<Running>>,
+    leadership: watch::Sender<LeadershipState>,
+    fatal_error: watch::Sender<Option<String>>,
+    log: RaftLog,
+    readers: mpsc::Sender<ReadWaiter>,
+    /// Serializes membership changes.
+    membership_lock: tokio::sync::Mutex<()>,
+    metrics: MetricsRegistry,
+    resources: Mutex<Option<NodeResources>>,
 }
 
-impl From<Arc<Inner>> for RaftNode {
-    fn from(inner: Arc<Inner>) -> Self {
+impl From<Arc<RaftNodeInner>> for RaftNode {
+    fn from(inner: Arc<RaftNodeInner>) -> Self {
         Self { inner }
     }
 }
 
-/// What consensus keeps in its folder.
-struct Files {
+/// The components that are loaded from the Raft directory.
+struct OpenedStorage {
     snapshots: SnapshotStore,
-    machine: Machine,
-    log: Log,
-    thread: LogThread,
-    recall: Recall,
+    machine: StateMachine,
+    log: RaftLog,
+    log_thread: LogThread,
+    rollback_detector: RollbackDetector,
 }
 
-impl Files {
-    /// Blocks while the state is read.
-    fn open(config: RaftConfig, published: Published) -> Result<Self, StorageError> {
+impl OpenedStorage {
+    /// Opens the Raft directory. Blocks while the state is loaded.
+    fn open(config: RaftConfig, publisher: StatePublisher) -> Result<Self, StorageError> {
         let RaftConfig { dir, disk, keys, node_id, .. } = config;
-        let owner = Owner { cluster_id: config.cluster_id.0, node_id: node_id.0 };
-        let folder = dir.join("snapshots");
+        let owner = LogOwner { cluster_id: config.cluster_id.0, node_id: node_id.0 };
+        let snapshot_dir = dir.join("snapshots");
         let snapshots =
-            SnapshotStore::open_with(disk.clone(), &folder, owner.cluster_id, keys.clone())?;
+            SnapshotStore::open_with(disk.clone(), &snapshot_dir, owner.cluster_id, keys.clone())?;
         let machine =
-            Machine::open(snapshots.clone(), published, config.version, config.background)?;
-        let folder = log::folder(&dir);
-        let (log, thread) =
-            Log::open_with(disk.clone(), &folder, owner, config.log, config.threads, keys)?;
-        let recall = Recall::open(node_id, disk, dir)?;
-        Ok(Self { snapshots, machine, log, thread, recall })
+            StateMachine::open(snapshots.clone(), publisher, config.version, config.background)?;
+        let log_dir = log::log_dir(&dir);
+        let (log, log_thread) =
+            RaftLog::open_with(disk.clone(), &log_dir, owner, config.log, config.threading, keys)?;
+        let rollback_detector = RollbackDetector::open(node_id, disk, dir)?;
+        Ok(Self { snapshots, machine, log, log_thread, rollback_detector })
     }
 }
 
-/// What ends with the node, in this order.
-struct Running {
-    /// `None`: the caller's.
-    threads: Option<OwnThreads>,
-    thread: LogThread,
+/// The resources that are released, in field order, when the node stops.
+struct NodeResources {
+    /// The dedicated runtime, or `None` if Raft runs on the caller's runtime.
+    runtime: Option<RaftRuntime>,
+    log_thread: LogThread,
     _lock: Flock<File>,
 }
 
-/// The threads of consensus. A start that is given up drops them inside a runtime, where nobody may wait for their end.
-struct OwnThreads(Option<Runtime>);
+/// The dedicated Raft runtime. Dropping it does not block, because a cancelled start drops it inside another runtime,
+/// where blocking is not allowed.
+struct RaftRuntime(Option<Runtime>);
 
-impl OwnThreads {
+impl RaftRuntime {
     fn start() -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder.worker_threads(2).thread_name("raft").enable_all();
@@ -156,15 +157,15 @@ impl OwnThreads {
         self.0.as_ref().map(|runtime| runtime.handle().clone())
     }
 
-    /// Waits for them, outside of any runtime.
-    fn end(mut self) {
+    /// Shuts the runtime down and waits for its threads. Must not be called from async code.
+    fn shutdown(mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_timeout(Duration::from_secs(5));
         }
     }
 }
 
-impl Drop for OwnThreads {
+impl Drop for RaftRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -173,9 +174,10 @@ impl Drop for OwnThreads {
 }
 
 impl RaftNode {
-    /// Opens the files and takes part. A manager of no group yet waits to be bootstrapped or added.
+    /// Opens the storage and starts Raft. A manager that is not in a group yet waits to be bootstrapped or added.
     ///
-    /// Boxed here, because an `async` function is compiled with its caller, and all of openraft with this one.
+    /// The future is boxed here, because an `async` function is compiled in its caller's crate, and this one would
+    /// bring all of openraft with it.
     pub fn start(
         config: RaftConfig,
         connector: Connector,
@@ -184,114 +186,141 @@ impl RaftNode {
     }
 
     async fn open(config: RaftConfig, connector: Connector) -> Result<Self, StartError> {
-        let lock = lock_folder(&config.dir)?;
-        let settings = Arc::new(config.openraft().map_err(StartError::Config)?);
-        let published = Published::new();
-        let opening = cluster_daemon::blocking({
-            let (config, published) = (config.clone(), published.clone());
-            move || Files::open(config, published)
+        let lock = lock_dir(&config.dir)?;
+        let settings = Arc::new(config.to_openraft().map_err(StartError::Config)?);
+        let publisher = StatePublisher::new();
+        let opening = cluster_daemon::run_blocking({
+            let (config, publisher) = (config.clone(), publisher.clone());
+            move || OpenedStorage::open(config, publisher)
         });
-        let Files { snapshots, machine, log, thread, recall } =
-            opening.await.map_err(StartError::consensus)??;
+        let OpenedStorage {
+            snapshots,
+            machine,
+            log,
+            log_thread: thread,
+            rollback_detector: recall,
+        } = opening.await.map_err(StartError::raft)??;
 
-        let threads = match config.threads {
-            Threads::Own => Some(OwnThreads::start().map_err(StartError::Runtime)?),
-            Threads::Callers => None,
+        let runtime = match config.threading {
+            ThreadingMode::Dedicated => Some(RaftRuntime::start().map_err(StartError::Runtime)?),
+            ThreadingMode::CallerRuntime => None,
         };
-        let handle = threads.as_ref().and_then(OwnThreads::handle).unwrap_or_else(Handle::current);
-        let peers = Peers::new(connector, handle.clone());
+        let handle = runtime.as_ref().and_then(RaftRuntime::handle).unwrap_or_else(Handle::current);
+        let peers = ConnectionPool::new(connector, handle.clone());
         let peer_versions = PeerVersions::new(config.node_id, config.version);
-        let network = Network {
+        let network = PeerClientFactory {
             peers: peers.clone(),
             peer_versions: peer_versions.clone(),
-            recall: recall.clone(),
+            rollback_detector: recall.clone(),
         };
         let store = LogStore(log.clone());
         let id = config.node_id.0;
         let starting =
             handle.spawn(async move { Raft::new(id, settings, network, store, machine).await });
-        let raft = starting.await.map_err(StartError::consensus)?.map_err(StartError::consensus)?;
-        handle.spawn(recall::listen(raft.clone(), recall.clone()));
-        let stored = (log.clone(), snapshots.clone());
-        let others = recall::other_voters(&raft, id).await;
-        let alone = others.is_empty();
-        let others = (peers.clone(), others);
-        let asking =
-            recall::take_part(raft.clone(), recall.clone(), stored, others, config.timing.recall);
-        if alone {
-            // A manager that founds a cluster goes on at once.
-            asking.await;
+        let raft = starting.await.map_err(StartError::raft)?.map_err(StartError::raft)?;
+        handle.spawn(rollback_detection::track_positions(raft.clone(), recall.clone()));
+        let storage = (log.clone(), snapshots.clone());
+        let other_voters = rollback_detection::other_voters(&raft, id).await;
+        let is_only_voter = other_voters.is_empty();
+        let other_voters = (peers.clone(), other_voters);
+        let rollback_check = rollback_detection::check_at_startup(
+            raft.clone(),
+            recall.clone(),
+            storage,
+            other_voters,
+            config.timing.rollback_check_timeout,
+        );
+        if is_only_voter {
+            // Without other voters the check completes immediately, so a bootstrap can follow at once.
+            rollback_check.await;
         } else {
-            handle.spawn(asking);
+            handle.spawn(rollback_check);
         }
-        let (readers, waiting) = mpsc::channel(read::READERS_MAX);
-        let running = Mutex::new(Some(Running { threads, thread, _lock: lock }));
-        let inner = Inner {
+        let (readers, pending_reads) = mpsc::channel(read::MAX_PENDING_READS);
+        let resources =
+            Mutex::new(Some(NodeResources { runtime, log_thread: thread, _lock: lock }));
+        let inner = RaftNodeInner {
             config,
             raft,
             peers,
             peer_versions,
-            recall,
-            published,
+            rollback_detector: recall,
+            publisher,
             snapshots,
-            leadership: watch::Sender::new(Leadership::default()),
-            fatal: watch::Sender::new(None),
+            leadership: watch::Sender::new(LeadershipState::default()),
+            fatal_error: watch::Sender::new(None),
             log,
             readers,
-            changing: tokio::sync::Mutex::default(),
-            metrics: Registry::default(),
-            running,
+            membership_lock: tokio::sync::Mutex::default(),
+            metrics: MetricsRegistry::default(),
+            resources,
         };
         let inner = Arc::new(inner);
-        Self::spawn_loops(&inner, &handle, waiting);
+        Self::spawn_loops(&inner, &handle, pending_reads);
         Ok(Self { inner })
     }
 
-    /// Starts what runs beside openraft. None of it keeps the node alive.
-    fn spawn_loops(inner: &Arc<Inner>, handle: &Handle, waiting: mpsc::Receiver<Reader>) {
-        let Inner { config, raft, log, published, leadership, fatal, .. } = &**inner;
+    /// Spawns the background tasks that run alongside openraft. None of them keeps the node alive.
+    fn spawn_loops(
+        inner: &Arc<RaftNodeInner>,
+        handle: &Handle,
+        pending_reads: mpsc::Receiver<ReadWaiter>,
+    ) {
+        let RaftNodeInner {
+            config,
+            raft,
+            log,
+            publisher: published,
+            leadership,
+            fatal_error: fatal,
+            ..
+        } = &**inner;
         let failures = [log.failure(), published.failure.subscribe()];
-        handle.spawn(save_what_is_long(
+        handle.spawn(trigger_snapshots_by_size(
             raft.clone(),
             log.clone(),
-            published.unsaved.subscribe(),
+            published.bytes_since_snapshot.subscribe(),
             config.clone(),
         ));
-        handle.spawn(save_what_failed(
+        handle.spawn(retry_failed_snapshots(
             raft.clone(),
             published.snapshot_failure.subscribe(),
-            config.timing.snapshot_again,
+            config.timing.snapshot_retry_delay,
         ));
-        handle.spawn(watch_over(
+        handle.spawn(watch_leadership(
             raft.clone(),
             config.timing,
             leadership.clone(),
             fatal.clone(),
             failures,
         ));
-        handle.spawn(finish_changes(raft.clone(), Arc::downgrade(inner)));
-        let asker = Arc::downgrade(inner);
-        let ask = move || {
-            let node = asker.upgrade().map(Self::from);
+        handle.spawn(finish_joint_changes(raft.clone(), Arc::downgrade(inner)));
+        let weak_node = Arc::downgrade(inner);
+        let fetch_read_index = move || {
+            let node = weak_node.upgrade().map(Self::from);
             async move {
                 match node {
-                    Some(node) => node.ask_leader().await,
-                    None => Err(read::stopping()),
+                    Some(node) => node.fetch_read_index().await,
+                    None => Err(read::stopping_error()),
                 }
             }
         };
-        handle.spawn(read::ask_for_all(waiting, config.timing.heartbeat, ask));
+        handle.spawn(read::batch_read_index_requests(
+            pending_reads,
+            config.timing.heartbeat,
+            fetch_read_index,
+        ));
     }
 
-    /// Forms a group of this manager alone and applies the cluster's first command. Repeating it
-    /// after a crash continues; the command is refused if it was applied before.
-    pub async fn bootstrap(&self, first: Command) -> Result<Applied, BootstrapError> {
-        let me = BTreeMap::from([(self.id().0, Node::new(&self.inner.config.advertise))]);
-        match self.raft().initialize(me).await {
+    /// Initializes a group with this manager as its only member, and applies the cluster's first command. After a crash
+    /// it can be called again; the command is refused if it was already applied.
+    pub async fn bootstrap(&self, first: Command) -> Result<AppliedCommand, BootstrapError> {
+        let members = BTreeMap::from([(self.id().0, Node::new(&self.inner.config.advertise))]);
+        match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) => return Err(BootstrapError::Form(error.to_string())),
+            Err(error) => return Err(BootstrapError::Initialize(error.to_string())),
         }
-        let version = self.peer_versions().own();
+        let version = self.peer_versions().own_version();
         self.propose(cluster_model::Envelope { version, ..first.into() })
             .await
             .map_err(BootstrapError::FirstCommand)
@@ -300,124 +329,129 @@ impl RaftNode {
     /// Waits until this manager learns that its log was rolled back, and returns the explanation. Such a manager has not
     /// taken part in consensus since its start, and must never take part again.
     pub async fn went_back(&self) -> String {
-        self.recall().went_back().await
+        self.rollback_detector().wait_for_rollback().await
     }
 
-    /// The threads of consensus, if it has its own: what other managers ask is served there.
-    pub fn threads(&self) -> Option<Handle> {
-        let running = lock(&self.inner.running);
-        running.as_ref()?.threads.as_ref()?.handle()
+    /// Returns the dedicated Raft runtime, if there is one. Requests from other managers are served on it.
+    pub fn runtime_handle(&self) -> Option<Handle> {
+        let resources = lock(&self.inner.resources);
+        resources.as_ref()?.runtime.as_ref()?.handle()
     }
 
-    /// This manager.
+    /// Returns the id of this manager.
     pub fn id(&self) -> NodeId {
         self.inner.config.node_id
     }
 
-    /// The series of [`crate::metrics`].
-    pub fn metrics(&self) -> &Registry {
+    /// Returns the registry with the series of [`crate::metrics`].
+    pub fn metrics(&self) -> &MetricsRegistry {
         &self.inner.metrics
     }
 
-    pub(super) fn readers(&self) -> &mpsc::Sender<Reader> {
+    pub(super) fn readers(&self) -> &mpsc::Sender<ReadWaiter> {
         &self.inner.readers
     }
 
-    /// The state as applied here, maybe a little behind others.
-    pub fn view(&self) -> View {
-        self.inner.published.view.borrow().clone()
+    /// Returns the locally applied state, which may lag slightly behind other managers.
+    pub fn view(&self) -> StateView {
+        self.inner.publisher.view.borrow().clone()
     }
 
-    /// A look at the same. Nothing is published while it lasts, so it must be short.
-    pub fn look<T>(&self, look: impl FnOnce(&View) -> T) -> T {
-        look(&self.inner.published.view.borrow())
+    /// Runs a closure on the locally applied state without cloning it. The closure must be short, because it blocks the
+    /// publishing of new views.
+    pub fn with_view<T>(&self, with_view: impl FnOnce(&StateView) -> T) -> T {
+        with_view(&self.inner.publisher.view.borrow())
     }
 
-    /// Changes to the last applied index whenever a view was published.
-    pub fn feed(&self) -> watch::Receiver<u64> {
-        self.inner.published.feed.subscribe()
+    /// Returns a receiver that gets the last applied index whenever a view is published.
+    pub fn subscribe_applied(&self) -> watch::Receiver<u64> {
+        self.inner.publisher.applied_index.subscribe()
     }
 
-    /// Who leads.
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    /// Returns a receiver for leadership changes.
+    pub fn leadership(&self) -> watch::Receiver<LeadershipState> {
         self.inner.leadership.subscribe()
     }
 
-    /// The leader this manager knows of.
+    /// Returns the id and address of the leader, if this manager knows it.
     pub fn leader(&self) -> Option<(NodeId, String)> {
-        leader_of(&self.raft().metrics().borrow_watched())
+        current_leader(&self.raft().metrics().borrow_watched())
     }
 
-    /// Becomes the reason when this manager can take no further part; it must then exit.
-    pub fn fatal(&self) -> watch::Receiver<Option<String>> {
-        self.inner.fatal.subscribe()
+    /// Returns a receiver that gets the reason when Raft fails permanently. The manager must then exit.
+    pub fn fatal_error(&self) -> watch::Receiver<Option<String>> {
+        self.inner.fatal_error.subscribe()
     }
 
-    /// Waits for that reason.
-    pub async fn failed(&self) -> String {
-        let mut fatal = self.fatal();
-        match fatal.wait_for(Option::is_some).await {
+    /// Waits until Raft fails permanently, and returns the reason.
+    pub async fn wait_for_failure(&self) -> String {
+        let mut fatal_error = self.fatal_error();
+        match fatal_error.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "consensus has ended".to_owned(),
         }
     }
 
-    /// Waits until `index` is applied here; false if it takes longer than `patience`.
-    pub async fn wait_applied(&self, index: u64, patience: Duration) -> bool {
-        let mut feed = self.feed();
-        let waiting = feed.wait_for(|applied| *applied >= index);
-        matches!(tokio::time::timeout(patience, waiting).await, Ok(Ok(_)))
+    /// Waits until `index` is applied locally. Returns `false` if `timeout` expires first.
+    pub async fn wait_applied(&self, index: u64, timeout: Duration) -> bool {
+        let mut applied_index = self.subscribe_applied();
+        let waiting = applied_index.wait_for(|applied| *applied >= index);
+        matches!(tokio::time::timeout(timeout, waiting).await, Ok(Ok(_)))
     }
 
-    /// The data keys that present files need; none stands for a file in the clear.
+    /// Returns the ids of the data keys that existing files use. `None` stands for a plaintext file.
     pub fn key_ids(&self) -> Result<BTreeSet<Option<u64>>, StorageError> {
         let mut ids = self.inner.log.key_ids();
         ids.extend(self.inner.snapshots.key_id()?);
         Ok(ids)
     }
 
-    /// Asks the core of consensus and waits, however long, until it has answered: then it goes round.
-    pub async fn answers(&self) -> bool {
+    /// Liveness check: sends a request to openraft's core loop, and waits without a timeout until the loop has handled
+    /// it.
+    pub async fn is_responsive(&self) -> bool {
         self.raft().with_raft_state(|_| ()).await.is_ok()
     }
 
-    /// Starts writing a snapshot now; older parts of the log go after it.
+    /// Triggers a snapshot now. Older log entries are purged after it is written.
     pub async fn write_snapshot(&self) {
-        // Refused only when consensus has ended, which is reported elsewhere.
+        // The trigger fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.raft().trigger().snapshot().await;
     }
 
-    /// Why the last snapshot could not be written; the log is kept meanwhile.
+    /// Returns the error of the last snapshot attempt, if it failed. The log is retained until a snapshot succeeds.
     pub fn snapshot_failure(&self) -> Option<String> {
-        self.inner.published.snapshot_failure.borrow().clone()
+        self.inner.publisher.snapshot_failure.borrow().clone()
     }
 
-    /// Ends this manager's part: consensus stops, the log is synced, the folder is free.
+    /// Shuts down gracefully: stops Raft, syncs the log and unlocks the directory.
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft().shutdown().await {
-            tracing::warn!(%error, "consensus did not stop cleanly");
+            tracing::warn!(%error, "raft did not stop cleanly");
         }
-        let recall = self.recall().clone();
-        // What it misses then is little.
-        let _ = cluster_daemon::blocking(move || recall.keep()).await;
+        let rollback_detector = self.rollback_detector().clone();
+        // If this fails, only the positions recorded since the last periodic write are lost.
+        let _ = cluster_daemon::run_blocking(move || rollback_detector.persist()).await;
         self.stop().await;
     }
 
-    /// Stops all threads without notifying consensus first.
+    /// Stops all threads without notifying openraft first.
     pub(crate) async fn stop(&self) {
-        let running = lock(&self.inner.running).take();
-        let Some(Running { threads, thread, _lock: lock }) = running else { return };
+        let resources = lock(&self.inner.resources).take();
+        let Some(NodeResources { runtime: threads, log_thread: thread, _lock: lock }) = resources
+        else {
+            return;
+        };
         let log = self.inner.log.clone();
-        let ending = cluster_daemon::blocking(move || {
-            if let Some(threads) = threads {
-                threads.end();
+        let stopping = cluster_daemon::run_blocking(move || {
+            if let Some(runtime) = threads {
+                runtime.shutdown();
             }
             log.close();
             thread.join();
             drop(lock);
         });
-        if let Err(error) = ending.await {
-            tracing::warn!(%error, "consensus did not stop cleanly");
+        if let Err(error) = stopping.await {
+            tracing::warn!(%error, "raft did not stop cleanly");
         }
     }
 
@@ -425,11 +459,11 @@ impl RaftNode {
         &self.inner.raft
     }
 
-    pub(super) fn changing(&self) -> &tokio::sync::Mutex<()> {
-        &self.inner.changing
+    pub(super) fn membership_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.inner.membership_lock
     }
 
-    pub(crate) fn peers(&self) -> &Peers {
+    pub(crate) fn peers(&self) -> &ConnectionPool {
         &self.inner.peers
     }
 
@@ -437,11 +471,11 @@ impl RaftNode {
         &self.inner.peer_versions
     }
 
-    pub(crate) fn recall(&self) -> &Recall {
-        &self.inner.recall
+    pub(crate) fn rollback_detector(&self) -> &RollbackDetector {
+        &self.inner.rollback_detector
     }
 
-    pub(super) fn log(&self) -> &Log {
+    pub(super) fn log(&self) -> &RaftLog {
         &self.inner.log
     }
 
@@ -449,34 +483,34 @@ impl RaftNode {
         &self.inner.snapshots
     }
 
-    pub(crate) fn recent(&self) -> &Recent {
-        &self.inner.published.recent
+    pub(crate) fn recent_commands(&self) -> &RecentCommands {
+        &self.inner.publisher.recent_commands
     }
 
     pub(super) fn config(&self) -> &RaftConfig {
         &self.inner.config
     }
 
-    pub(crate) fn timing(&self) -> Timing {
+    pub(crate) fn timing(&self) -> RaftTiming {
         self.inner.config.timing
     }
 
-    /// The connection for calls between managers other than consensus. It is kept open: a new one would have to wait
-    /// among thousands of workers that reconnect.
-    pub fn channel_beside(&self, address: &str) -> Result<Channel, ConnectorError> {
-        self.peers().channel(address, Lane::Beside)
+    /// Returns the channel for RPCs between managers that are not part of Raft. The connection is kept open, because a
+    /// new connection would have to queue behind thousands of reconnecting workers.
+    pub fn auxiliary_channel(&self, address: &str) -> Result<Channel, ConnectorError> {
+        self.peers().channel(address, TrafficClass::Auxiliary)
     }
 
-    pub(crate) fn leader_client(&self, address: &str) -> Result<RaftClient<Channel>, Failure> {
-        let client = self.peers().client(address, Lane::Forwarded);
+    pub(crate) fn leader_client(&self, address: &str) -> Result<RaftClient<Channel>, AttemptError> {
+        let client = self.peers().client(address, TrafficClass::Forwarded);
         client.map_err(|error| {
-            Failure::NotDone(format!("cannot reach the leader at {address}: {error}"))
+            AttemptError::NotDone(format!("cannot reach the leader at {address}: {error}"))
         })
     }
 }
 
-pub(super) fn lock_folder(dir: &Path) -> Result<Flock<File>, StorageError> {
-    OsDisk.create_dir(dir).map_err(StorageError::io("make", dir))?;
+pub(super) fn lock_dir(dir: &Path) -> Result<Flock<File>, StorageError> {
+    OsDisk.create_dir(dir).map_err(StorageError::io("create", dir))?;
     let path = dir.join("lock");
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
     let file = file.map_err(StorageError::io("open", &path))?;

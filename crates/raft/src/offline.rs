@@ -1,8 +1,8 @@
-//! The raft folder of a manager that does not run: what is in it, and founding a new one from a
-//! state. For recovery; a running manager never comes here.
+//! Offline access to the Raft directory of a stopped manager: reading it, and creating a new directory from a state.
+//! Only disaster recovery uses this module.
 //!
-//! *Guarantees:* a folder is locked while it is read, so a running manager is never disturbed; what
-//! is damaged is an error that names the file. A new folder is durable when `found` returns.
+//! *Guarantees:* a directory is locked while it is read, so a running manager is never disturbed. Corruption is
+//! reported with the file's name. A new directory is durable when `create` returns.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -11,49 +11,58 @@ use cluster_model::{ClusterId, NodeId, State};
 
 use super::cipher::Keyring;
 use super::codec;
-use super::config::Threads;
+use super::config::ThreadingMode;
 use super::disk::{Disk, OsDisk};
 use super::error::StorageError;
-use super::log::{self, Ballot, Done, EntryKind, Log, LogSettings, Owner, Position};
-use super::members::Member;
-use super::node::lock_folder;
+use super::log::{
+    self, DoneCallback, EntryKind, LogOwner, LogPosition, LogSettings, RaftLog, StoredVote,
+};
+use super::members::RaftMember;
+use super::node::lock_dir;
 use super::snapshot::SnapshotStore;
 use super::types::{self, Membership, Node, SnapshotMeta, StoredMembership};
 
-/// Bytes of entries read at once.
-const PAGE: usize = 4 << 20;
+/// Maximum bytes of entries that are read at once.
+const READ_BATCH_BYTES: usize = 4 << 20;
 
-/// What a folder holds.
-pub struct Contents {
-    /// The state after every entry of the log.
+/// The contents of a Raft directory.
+pub struct RaftDirContents {
+    /// The state after applying every entry of the log.
     pub state: State,
-    /// Log index of the last entry, and its term.
+    /// Index and term of the last log entry.
     pub index: u64,
     pub term: u64,
-    /// Last index known to be committed: later entries may have been acknowledged, or not.
-    pub committed: u64,
-    /// Last index that the snapshot covers; 0: there is none.
-    pub snapshot: u64,
+    /// The last index known to be committed. Later entries may or may not have been acknowledged.
+    pub commit_index: u64,
+    /// The last index that the snapshot covers, or 0 if there is no snapshot.
+    pub snapshot_index: u64,
     /// The newest term that this manager has seen.
     pub newest_term: u64,
-    /// The managers by the last entry that says so.
-    pub members: Vec<Member>,
+    /// The managers according to the latest membership entry.
+    pub members: Vec<RaftMember>,
 }
 
-/// Reads a folder. Changes nothing but what any start does: an unfinished write is cut off.
+/// Reads a Raft directory. The only change to it is the recovery that every start performs, such as truncating a torn
+/// write.
 pub fn read(
     dir: &Path,
     cluster: ClusterId,
     node: NodeId,
     keys: Option<Keyring>,
-) -> Result<Contents, StorageError> {
-    let _lock = lock_folder(dir)?;
+) -> Result<RaftDirContents, StorageError> {
+    let _lock = lock_dir(dir)?;
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    let folder = dir.join("snapshots");
-    let snapshots = SnapshotStore::open_with(disk.clone(), &folder, cluster.0, keys.clone())?;
-    let owner = Owner { cluster_id: cluster.0, node_id: node.0 };
-    let (log, thread) =
-        Log::open_with(disk, &log::folder(dir), owner, LogSettings::default(), Threads::Own, keys)?;
+    let snapshot_dir = dir.join("snapshots");
+    let snapshots = SnapshotStore::open_with(disk.clone(), &snapshot_dir, cluster.0, keys.clone())?;
+    let owner = LogOwner { cluster_id: cluster.0, node_id: node.0 };
+    let (log, thread) = RaftLog::open_with(
+        disk,
+        &log::log_dir(dir),
+        owner,
+        LogSettings::default(),
+        ThreadingMode::Dedicated,
+        keys,
+    )?;
     let contents = replay(&snapshots, &log);
     log.close();
     drop(log);
@@ -61,108 +70,117 @@ pub fn read(
     contents
 }
 
-fn replay(snapshots: &SnapshotStore, log: &Log) -> Result<Contents, StorageError> {
+fn replay(snapshots: &SnapshotStore, log: &RaftLog) -> Result<RaftDirContents, StorageError> {
     let mut state = State::default();
-    let mut at = Position { term: 0, index: 0 };
+    let mut position = LogPosition { term: 0, index: 0 };
     let mut membership = Membership::default();
-    let mut snapshot = 0;
+    let mut snapshot_index = 0;
     if let Some((_, file)) = snapshots.current() {
         let (meta, read) = snapshots.read(&file)?;
         state = read;
         membership = meta.last_membership.membership().clone();
-        at = meta.last_log_id.map_or(at, types::position);
-        snapshot = at.index;
+        position = meta.last_log_id.map_or(position, types::position);
+        snapshot_index = position.index;
     }
     let (purged, last) = log.bounds();
-    if purged.is_some_and(|purged| purged.index > at.index) {
-        let reason = "the log begins after what the snapshot covers: entries are missing".into();
+    if purged.is_some_and(|purged| purged.index > position.index) {
+        let reason = "the log begins after the end of the snapshot: entries are missing".into();
         return Err(StorageError::Stopped { reason });
     }
     let end = last.map_or(0, |last| last.index + 1);
-    // The first entry of a group's life has index 0.
-    let mut next = if snapshot == 0 && purged.is_none() { 0 } else { at.index + 1 };
+    // The first entry of a new group has index 0.
+    let mut next = if snapshot_index == 0 && purged.is_none() { 0 } else { position.index + 1 };
     while next < end {
-        let entries = log.read(next..end, PAGE)?;
-        let Some(last) = entries.last().map(|entry| entry.at.index) else {
+        let entries = log.read(next..end, READ_BATCH_BYTES)?;
+        let Some(last) = entries.last().map(|entry| entry.position.index) else {
             let reason = format!("entry {next} of the log is missing");
             return Err(StorageError::Stopped { reason });
         };
         for entry in entries {
-            let index = entry.at.index;
-            let unreadable = |what| move |source| StorageError::Payload { what, index, source };
+            let index = entry.position.index;
+            let decode_error =
+                |detail| move |source| StorageError::InvalidPayload { detail, index, source };
             match entry.kind {
                 EntryKind::Blank => {}
                 EntryKind::Command => {
                     let command = cluster_model::format::decode_command(&entry.payload)
-                        .map_err(|source| StorageError::Command { index, source })?;
+                        .map_err(|source| StorageError::InvalidCommand { index, source })?;
                     cluster_model::apply_entry(&mut state, index, &command);
                 }
-                EntryKind::Members => {
+                EntryKind::Membership => {
                     membership =
-                        codec::decode(&entry.payload).map_err(unreadable("the members"))?;
+                        codec::decode(&entry.payload).map_err(decode_error("the members"))?;
                 }
             }
-            at = entry.at;
+            position = entry.position;
         }
         next = last + 1;
     }
     let voters: Vec<u64> = membership.voter_ids().collect();
-    let member = |(id, node): (&u64, &Node)| Member {
+    let member = |(id, node): (&u64, &Node)| RaftMember {
         id: NodeId(*id),
         address: node.addr.clone(),
         voter: voters.contains(id),
         matched: None,
     };
-    Ok(Contents {
+    Ok(RaftDirContents {
         state,
-        index: at.index,
-        term: at.term,
-        committed: log.committed().map_or(snapshot, |committed| committed.index.max(snapshot)),
-        snapshot,
-        newest_term: log.vote().map_or(at.term, |vote| vote.term.max(at.term)),
+        index: position.index,
+        term: position.term,
+        commit_index: log
+            .committed()
+            .map_or(snapshot_index, |committed| committed.index.max(snapshot_index)),
+        snapshot_index,
+        newest_term: log.vote().map_or(position.term, |vote| vote.term.max(position.term)),
         members: membership.nodes().map(member).collect(),
     })
 }
 
-/// Where a new group's history begins.
+/// The log position at which a new group's history starts.
 #[derive(Debug, Clone, Copy)]
-pub struct Beginning {
-    /// Index and term of the entry that the state is as of.
+pub struct InitialPosition {
+    /// Index and term of the last entry that the initial state covers.
     pub index: u64,
     pub term: u64,
 }
 
-/// Makes a folder whose only voter is `node`, with `state` as what is committed so far.
-pub fn found(
+/// Creates a Raft directory whose only voter is `node`, and whose committed state is `state`.
+pub fn create(
     dir: &Path,
     cluster: ClusterId,
     (node, address): (NodeId, &str),
     state: &State,
-    begins: Beginning,
+    initial: InitialPosition,
     keys: Option<Keyring>,
 ) -> Result<(), StorageError> {
     let settings = LogSettings::default();
-    let _lock = lock_folder(dir)?;
+    let _lock = lock_dir(dir)?;
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    let at = Position { term: begins.term, index: begins.index };
+    let position = LogPosition { term: initial.term, index: initial.index };
     let nodes = std::collections::BTreeMap::from([(node.0, Node::new(address))]);
     let membership = Membership::new(vec![[node.0].into()], nodes).map_err(|error| {
         StorageError::Stopped { reason: format!("a group of one cannot be formed: {error}") }
     })?;
-    let last = types::log_id(at);
+    let last = types::log_id(position);
     let meta = SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), membership),
     };
-    let folder = dir.join("snapshots");
-    let snapshots = SnapshotStore::open_with(disk.clone(), &folder, cluster.0, keys.clone())?;
+    let snapshot_dir = dir.join("snapshots");
+    let snapshots = SnapshotStore::open_with(disk.clone(), &snapshot_dir, cluster.0, keys.clone())?;
     snapshots.write(&meta, state)?;
-    let owner = Owner { cluster_id: cluster.0, node_id: node.0 };
-    let (log, thread) =
-        Log::open_with(disk.clone(), &log::folder(dir), owner, settings, Threads::Own, keys)?;
-    let vote = Ballot { term: begins.term, node: node.0, committed: false };
-    let written =
-        wait(|done| log.save_vote(vote, done)).and_then(|()| wait(|done| log.purge(at, done)));
+    let owner = LogOwner { cluster_id: cluster.0, node_id: node.0 };
+    let (log, thread) = RaftLog::open_with(
+        disk.clone(),
+        &log::log_dir(dir),
+        owner,
+        settings,
+        ThreadingMode::Dedicated,
+        keys,
+    )?;
+    let vote = StoredVote { term: initial.term, node: node.0, committed: false };
+    let written = run_and_wait(|done| log.save_vote(vote, done))
+        .and_then(|()| run_and_wait(|done| log.purge(position, done)));
     log.close();
     drop(log);
     thread.join();
@@ -170,67 +188,74 @@ pub fn found(
     disk.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 
-/// Runs one operation of the log and waits for its fate.
-fn wait(start: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
-    let (told, tell) = mpsc::channel();
+/// Starts one log operation and waits for its result.
+fn run_and_wait(
+    start: impl FnOnce(DoneCallback) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let (sender, receiver) = mpsc::channel();
     start(Box::new(move |result| {
-        // Whoever asked is right below.
-        let _ = told.send(result);
+        // The receiver waits right below, so sending cannot fail.
+        let _ = sender.send(result);
     }))?;
-    tell.recv().unwrap_or_else(|_| Err(StorageError::Stopped { reason: "its writer ended".into() }))
+    receiver
+        .recv()
+        .unwrap_or_else(|_| Err(StorageError::Stopped { reason: "its writer exited".into() }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::tests::fixture::{
-        CLUSTER, Group, connector, fingerprint, hang_timeout, within, write,
+        CLUSTER, TestGroup, connector, fingerprint, hang_timeout, poll_until, write_command,
     };
     use crate::{RaftConfig, RaftNode};
 
-    /// What a manager had is read from its folder, and a new one with another id goes on from it.
+    /// The state is read from a manager's directory, and a new manager with another id continues from it.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_folder_is_read_and_another_manager_goes_on_from_it() {
-        let mut group = Group::start(3, |config| {
-            config.snapshot_every = 40;
+    async fn new_manager_continues_from_offline_state() {
+        let mut group = TestGroup::start(3, |config| {
+            config.snapshot_entries = 40;
             config.keep_entries = 10;
         })
         .await;
         for number in 1000..1100 {
-            group.managers[0].node().propose(write(number)).await.unwrap();
+            group.managers[0].node().propose(write_command(number)).await.unwrap();
         }
-        let index = group.managers[0].node().propose(write(2000)).await.unwrap().index;
-        group.agree_at(index).await;
+        let index = group.managers[0].node().propose(write_command(2000)).await.unwrap().index;
+        group.assert_converged(index).await;
         let survivor = &mut group.managers[1];
-        let seen = survivor.node().view();
+        let view = survivor.node().view();
         let busy = read(&survivor.config.dir, CLUSTER, survivor.id, None);
-        assert!(matches!(busy, Err(StorageError::InUse { .. })), "a running manager is left alone");
+        assert!(
+            matches!(busy, Err(StorageError::InUse { .. })),
+            "a running manager's directory is locked"
+        );
         survivor.kill().await;
         let (dir, id) = (survivor.config.dir.clone(), survivor.id);
         let contents = read(&dir, CLUSTER, id, None).unwrap();
-        assert_eq!(contents.index, seen.applied_index);
-        assert_eq!(fingerprint(&contents.state), fingerprint(&seen.state));
-        assert!(contents.snapshot > 0 && contents.committed <= contents.index);
+        assert_eq!(contents.index, view.applied_index);
+        assert_eq!(fingerprint(&contents.state), fingerprint(&view.state));
+        assert!(contents.snapshot_index > 0 && contents.commit_index <= contents.index);
         assert_eq!(contents.members.iter().filter(|member| member.voter).count(), 3);
         let wrong = read(&dir, CLUSTER, NodeId(9), None);
         assert!(matches!(wrong, Err(StorageError::OtherNode { .. })));
 
         let fresh = group.dir.path().join("fresh");
-        let begins = Beginning { index: contents.index + 1000, term: contents.newest_term + 100 };
+        let initial =
+            InitialPosition { index: contents.index + 1000, term: contents.newest_term + 100 };
         let address = survivor.address.to_string();
-        found(&fresh, CLUSTER, (NodeId(50), &address), &contents.state, begins, None).unwrap();
-        let again = read(&fresh, CLUSTER, NodeId(50), None).unwrap();
-        assert_eq!((again.index, again.term), (begins.index, begins.term));
-        assert_eq!(fingerprint(&again.state), fingerprint(&seen.state));
+        create(&fresh, CLUSTER, (NodeId(50), &address), &contents.state, initial, None).unwrap();
+        let reread = read(&fresh, CLUSTER, NodeId(50), None).unwrap();
+        assert_eq!((reread.index, reread.term), (initial.index, initial.term));
+        assert_eq!(fingerprint(&reread.state), fingerprint(&view.state));
         let config = RaftConfig::new(fresh, CLUSTER, NodeId(50), address);
         let node = RaftNode::start(config, connector()).await.unwrap();
         let leads = || node.leadership().borrow().this_node_leads_and_caught_up.then_some(());
-        within(hang_timeout(), leads).await.expect("it leads alone");
-        assert!(node.leadership().borrow().term > begins.term);
-        let done = node.propose(write(3000)).await.unwrap();
-        assert!(done.index > begins.index);
+        poll_until(hang_timeout(), leads).await.expect("the only voter becomes leader");
+        assert!(node.leadership().borrow().term > initial.term);
+        let applied = node.propose(write_command(3000)).await.unwrap();
+        assert!(applied.index > initial.index);
         assert!(node.view().state.node(NodeId(2000)).is_some());
-        // It survives a restart, too.
         node.shutdown().await;
     }
 }

@@ -1,10 +1,10 @@
 //! Tracks the version of each manager, so that the leader appends only commands that all of them can apply.
 //!
-//! *Flow:* each manager reports its version in every response to an append. The leader passes the versions on with its
-//! appends, so that its successor knows them too. It checks them for every command above the cluster's version.
-//! *Guarantees:* unless a manager is downgraded, no reachable manager meets a command that it does not know.
-//! *On failure:* a manager that was downgraded, or was unreachable all the time, stops at the first such command and logs
-//! the reason. Waiting for it would block the whole cluster.
+//! *Flow:* each manager reports its version in every response to an append. The leader includes all known versions in
+//! its appends, so that its successor knows them too. It checks them for every command above the cluster's version.
+//! *Guarantees:* unless a manager is downgraded, no reachable manager receives a command that it does not support. *On
+//! failure:* a manager that was downgraded, or was never reachable, stops at the first unsupported command and logs the
+//! reason. Waiting for it would block the whole cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,21 +14,21 @@ use cluster_daemon::lock;
 use cluster_model::{ClusterVersion, NodeId};
 use tokio::time::Instant;
 
-/// The time that a newer command waits for a manager that has never reported its version.
+/// Maximum time that a newer command waits for a manager that has never reported its version.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The last reported version of each manager. Clones share the table.
 #[derive(Clone)]
 pub(crate) struct PeerVersions {
     own_id: NodeId,
-    own: ClusterVersion,
+    own_version: ClusterVersion,
     others: Arc<Mutex<BTreeMap<u64, PeerVersion>>>,
 }
 
 #[derive(Clone, Copy)]
 enum PeerVersion {
     Reported(ClusterVersion),
-    /// The version was first needed at this time.
+    /// The manager has not reported a version. The value is the time at which its version was first needed.
     UnknownSince(Instant),
 }
 
@@ -45,12 +45,12 @@ pub(crate) enum VersionConflict {
 }
 
 impl PeerVersions {
-    pub(crate) fn new(own_id: NodeId, own: ClusterVersion) -> Self {
-        Self { own_id, own, others: Arc::default() }
+    pub(crate) fn new(own_id: NodeId, own_version: ClusterVersion) -> Self {
+        Self { own_id, own_version, others: Arc::default() }
     }
 
-    pub(crate) fn own(&self) -> ClusterVersion {
-        self.own
+    pub(crate) fn own_version(&self) -> ClusterVersion {
+        self.own_version
     }
 
     pub(crate) fn record(&self, id: u64, version: u32) {
@@ -74,27 +74,27 @@ impl PeerVersions {
             PeerVersion::Reported(version) => Some((*id, u32::from(*version))),
             PeerVersion::UnknownSince(_) => None,
         });
-        reported.chain([(self.own_id.0, self.own.into())]).collect()
+        reported.chain([(self.own_id.0, self.own_version.into())]).collect()
     }
 
-    pub(crate) fn reported(&self, id: NodeId) -> Option<ClusterVersion> {
+    pub(crate) fn reported_version(&self, id: NodeId) -> Option<ClusterVersion> {
         match lock(&self.others).get(&id.0) {
-            _ if id == self.own_id => Some(self.own),
+            _ if id == self.own_id => Some(self.own_version),
             Some(PeerVersion::Reported(version)) => Some(*version),
             Some(PeerVersion::UnknownSince(_)) | None => None,
         }
     }
 
     /// Returns the reported version. A manager that has reported none within the timeout counts as up to date.
-    pub(crate) fn assumed(&self, id: NodeId) -> Option<ClusterVersion> {
-        self.reported(id).or_else(|| {
+    pub(crate) fn assumed_version(&self, id: NodeId) -> Option<ClusterVersion> {
+        self.reported_version(id).or_else(|| {
             match lock(&self.others)
                 .entry(id.0)
                 .or_insert(PeerVersion::UnknownSince(Instant::now()))
             {
                 PeerVersion::Reported(version) => Some(*version),
                 PeerVersion::UnknownSince(since) => {
-                    (since.elapsed() >= REPORT_TIMEOUT).then_some(self.own)
+                    (since.elapsed() >= REPORT_TIMEOUT).then_some(self.own_version)
                 }
             }
         })
@@ -107,7 +107,7 @@ impl PeerVersions {
         address: String,
         needed: ClusterVersion,
     ) -> Result<(), VersionConflict> {
-        match self.assumed(id) {
+        match self.assumed_version(id) {
             Some(known) if known >= needed => Ok(()),
             Some(known) => Err(VersionConflict::Older { id, address, needed, known }),
             None => Err(VersionConflict::Unknown { id, address }),

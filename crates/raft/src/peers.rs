@@ -1,5 +1,5 @@
-//! Connections to the other managers: made by the injected connector, kept per address and lane. Those of
-//! consensus are given up when they stop answering; all break when a ping is not answered.
+//! The pool of connections to other managers, keyed by address and traffic class. The injected connector creates them.
+//! Raft connections are dropped when they stop responding, and any connection breaks when a keep-alive ping times out.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,128 +11,131 @@ use cluster_pb::raft::v1::raft_client::RaftClient;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
 
-/// Makes a channel to a manager's address that gives a try to connect up after so long. It must not
-/// block: a channel that connects when first used is right. TLS and the check of who answers are its
-/// business.
+/// Creates a channel to a manager's address, with the given connect timeout. The function must not block, so it should
+/// return a channel that connects lazily. It is responsible for TLS and for verifying the peer's identity.
 pub type Connector = Arc<dyn Fn(&str, Duration) -> Result<Channel, ConnectorError> + Send + Sync>;
 
-/// Why a connector refused.
+/// An error from a [`Connector`].
 pub type ConnectorError = Box<dyn Error + Send + Sync>;
 
-/// Largest message between managers: a page of entries, or one large command.
-pub(crate) const MESSAGE_LIMIT: usize = 32 << 20;
-/// Calls in a row that may go unanswered before a connection is given up.
-const PATIENCE: u32 = 8;
+/// Maximum size of a message between managers: a batch of entries, or one large command.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
+/// Number of consecutive requests without a response after which a connection is dropped.
+const MAX_UNANSWERED_REQUESTS: u32 = 8;
 
-/// Traffic that must not wait for other traffic has a connection of its own.
+/// A kind of traffic between managers. Each class has its own connection, so that it cannot delay the other classes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Lane {
+pub(crate) enum TrafficClass {
     /// Heartbeats and votes.
-    Urgent,
-    /// What others ask the leader for through this manager. There may be much of it, and who gives it
-    /// up must not give up the votes.
+    Heartbeat,
+    /// Requests that this manager forwards to the leader. There can be many, and dropping their connection must not
+    /// affect votes.
     Forwarded,
     /// Entries and snapshots.
-    Bulk,
-    /// What managers tell and ask each other beside consensus.
-    Beside,
+    Replication,
+    /// RPCs between managers that are not part of Raft.
+    Auxiliary,
 }
 
-impl Lane {
-    /// How long connecting may take.
-    fn patience(self) -> Duration {
+impl TrafficClass {
+    /// Returns the timeout for establishing a connection of this class.
+    fn connect_timeout(self) -> Duration {
         match self {
-            // Consensus notices a dead peer by its own timers and asks again.
-            Self::Urgent | Self::Forwarded | Self::Bulk => Duration::from_secs(1),
-            // Its handshake may have to wait for those of thousands of workers.
-            Self::Beside => Duration::from_secs(3),
+            // Raft detects a dead peer with its own timers and retries.
+            Self::Heartbeat | Self::Forwarded | Self::Replication => Duration::from_secs(1),
+            // The handshake may queue behind the handshakes of thousands of workers.
+            Self::Auxiliary => Duration::from_secs(3),
         }
     }
 }
 
-struct Link {
+struct PeerConnection {
     channel: Channel,
     unanswered: u32,
 }
 
-/// The connections; clones share them.
+/// The connections to other managers. Clones share the pool.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub(crate) struct ConnectionPool {
     connector: Connector,
-    /// Whose threads the connections live on, whoever asks for them first: a user's request comes on
-    /// threads that step back for others.
+    /// The runtime that drives all connections, regardless of which task opens them. User requests arrive on threads
+    /// with a lower priority.
     runtime: Handle,
-    links: Arc<Mutex<BTreeMap<(String, Lane), Link>>>,
+    connections: Arc<Mutex<BTreeMap<(String, TrafficClass), PeerConnection>>>,
 }
 
-impl Peers {
+impl ConnectionPool {
     pub(crate) fn new(connector: Connector, runtime: Handle) -> Self {
-        Self { connector, runtime, links: Arc::default() }
+        Self { connector, runtime, connections: Arc::default() }
     }
 
-    fn links(&self) -> MutexGuard<'_, BTreeMap<(String, Lane), Link>> {
-        lock(&self.links)
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<(String, TrafficClass), PeerConnection>> {
+        lock(&self.connections)
     }
 
-    /// A client for the manager at `address`.
+    /// Returns a client for the manager at `address`.
     pub(crate) fn client(
         &self,
         address: &str,
-        lane: Lane,
+        class: TrafficClass,
     ) -> Result<RaftClient<Channel>, ConnectorError> {
-        Ok(RaftClient::new(self.channel(address, lane)?)
-            .max_decoding_message_size(MESSAGE_LIMIT)
-            .max_encoding_message_size(MESSAGE_LIMIT))
+        Ok(RaftClient::new(self.channel(address, class)?)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    pub(crate) fn channel(&self, address: &str, lane: Lane) -> Result<Channel, ConnectorError> {
-        let key = (address.to_owned(), lane);
-        let mut links = self.links();
-        if let Some(link) = links.get(&key) {
-            return Ok(link.channel.clone());
+    pub(crate) fn channel(
+        &self,
+        address: &str,
+        class: TrafficClass,
+    ) -> Result<Channel, ConnectorError> {
+        let key = (address.to_owned(), class);
+        let mut connections = self.connections();
+        if let Some(connection) = connections.get(&key) {
+            return Ok(connection.channel.clone());
         }
-        let _there = self.runtime.enter();
-        let channel = (self.connector)(address, lane.patience())?;
-        links.insert(key, Link { channel: channel.clone(), unanswered: 0 });
+        let _guard = self.runtime.enter();
+        let channel = (self.connector)(address, class.connect_timeout())?;
+        connections.insert(key, PeerConnection { channel: channel.clone(), unanswered: 0 });
         Ok(channel)
     }
 
-    /// Gives a connection up: the next call makes a new one. A cut network leaves connections
-    /// that look alive for minutes.
-    pub(crate) fn give_up(&self, address: &str, lane: Lane) {
-        self.links().remove(&(address.to_owned(), lane));
+    /// Drops a connection, so that the next request opens a new one. After a network partition, a dead connection can
+    /// appear alive for minutes.
+    pub(crate) fn disconnect(&self, address: &str, class: TrafficClass) {
+        self.connections().remove(&(address.to_owned(), class));
     }
 
-    /// Watches one call; unless it is told that an answer came, it counts as unanswered, also
-    /// when its caller just stopped waiting.
-    pub(crate) fn watch(&self, address: &str, lane: Lane) -> Watched {
-        Watched { peers: self.clone(), key: Some((address.to_owned(), lane)) }
+    /// Tracks one request. The request counts as unanswered unless `mark_answered` is called, even if the caller merely
+    /// stopped waiting.
+    pub(crate) fn track_request(&self, address: &str, class: TrafficClass) -> RequestTracker {
+        RequestTracker { peers: self.clone(), key: Some((address.to_owned(), class)) }
     }
 }
 
-pub(crate) struct Watched {
-    peers: Peers,
-    key: Option<(String, Lane)>,
+pub(crate) struct RequestTracker {
+    peers: ConnectionPool,
+    key: Option<(String, TrafficClass)>,
 }
 
-impl Watched {
-    pub(crate) fn answered(mut self) {
+impl RequestTracker {
+    pub(crate) fn mark_answered(mut self) {
         if let Some(key) = self.key.take()
-            && let Some(link) = self.peers.links().get_mut(&key)
+            && let Some(connection) = self.peers.connections().get_mut(&key)
         {
-            link.unanswered = 0;
+            connection.unanswered = 0;
         }
     }
 }
 
-impl Drop for Watched {
+impl Drop for RequestTracker {
     fn drop(&mut self) {
         let Some(key) = self.key.take() else { return };
-        let mut links = self.peers.links();
-        if let Some(link) = links.get_mut(&key) {
-            link.unanswered += 1;
-            if link.unanswered >= PATIENCE {
-                links.remove(&key);
+        let mut connections = self.peers.connections();
+        if let Some(connection) = connections.get_mut(&key) {
+            connection.unanswered += 1;
+            if connection.unanswered >= MAX_UNANSWERED_REQUESTS {
+                connections.remove(&key);
             }
         }
     }
@@ -147,21 +150,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_kept_until_it_is_given_up() {
-        let made = Arc::new(AtomicUsize::new(0));
-        let count = made.clone();
+    async fn connection_is_reused_until_disconnected() {
+        let connects = Arc::new(AtomicUsize::new(0));
+        let count = connects.clone();
         let connector: Connector = Arc::new(move |_, _| {
             count.fetch_add(1, Ordering::Relaxed);
             Ok(Endpoint::from_static("http://127.0.0.1:9").connect_lazy())
         });
-        let peers = Peers::new(connector, Handle::current());
-        let mut made_by = |lane| {
-            peers.channel("one", lane).unwrap();
-            made.load(Ordering::Relaxed)
+        let peers = ConnectionPool::new(connector, Handle::current());
+        let mut connects_after = |class| {
+            peers.channel("one", class).unwrap();
+            connects.load(Ordering::Relaxed)
         };
-        let lanes = [Lane::Beside, Lane::Beside, Lane::Bulk, Lane::Beside];
-        assert_eq!(lanes.map(&mut made_by), [1, 1, 2, 2]);
-        peers.give_up("one", Lane::Bulk);
-        assert_eq!([Lane::Beside, Lane::Bulk].map(made_by), [2, 3]);
+        let classes = [
+            TrafficClass::Auxiliary,
+            TrafficClass::Auxiliary,
+            TrafficClass::Replication,
+            TrafficClass::Auxiliary,
+        ];
+        assert_eq!(classes.map(&mut connects_after), [1, 1, 2, 2]);
+        peers.disconnect("one", TrafficClass::Replication);
+        assert_eq!(
+            [TrafficClass::Auxiliary, TrafficClass::Replication].map(connects_after),
+            [2, 3]
+        );
     }
 }

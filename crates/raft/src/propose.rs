@@ -1,13 +1,12 @@
-//! Proposing commands, from any manager.
+//! Proposes commands from any manager.
 //!
-//! *Flow:* if this manager leads, openraft takes the command; otherwise it goes to the leader over
-//! the network. Proposals overlap freely: consensus batches whatever is in flight.
-//! *Guarantees:* `Ok` means committed, applied by the leader and by this manager.
-//! *On failure:* a leader that dies or is replaced before it answers is not the caller's problem:
-//! the command goes to the next one, and `recent` tells which of the two counted. `NotCommitted`
-//! means that nothing happened and nothing will; `Unknown` that it may have, or may yet.
-//! *Assumes:* a command that is applied twice is refused the second time, or changes nothing: each
-//! carries the id it makes, or the version it was made from.
+//! *Flow:* on the leader, the command goes to openraft; other managers forward it to the leader. Proposals may overlap,
+//! and Raft batches all that are in flight. *Guarantees:* `Ok` means that the command is committed, and applied by the
+//! leader and by this manager. *On failure:* if the leader dies or is replaced before it responds, the command is
+//! retried with the next leader, and `recent_commands` determines which attempt took effect. `NotCommitted` means that
+//! the command had no effect and never will. `Unknown` means that it may have been committed, or may still be.
+//! *Assumes:* a command that is applied twice is refused the second time, or changes nothing, because each command
+//! carries the id that it creates or the version that it is based on.
 
 use std::error::Error;
 use std::sync::{Mutex, PoisonError};
@@ -15,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_daemon::lock;
-use cluster_model::{Envelope, NodeId, Refusal, Reply, format};
+use cluster_model::{ApplyError, ApplyReply, Envelope, NodeId, format};
 use cluster_pb::raft::v1 as pb;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError};
 use tokio::time::Instant;
@@ -23,77 +22,79 @@ use tokio::time::Instant;
 use super::codec;
 use super::node::RaftNode;
 use super::peer_versions::VersionConflict;
-use super::peers::Lane;
-use super::types::{Proposal, Response, Types};
+use super::peers::TrafficClass;
+use super::types::{ApplyResponse, Proposal, Types};
 
-/// Largest encoded command.
-pub const COMMAND_LIMIT: usize = 8 << 20;
-/// Pause before asking again who leads.
-const PAUSE: Duration = Duration::from_millis(25);
+/// Maximum size of an encoded command.
+pub const MAX_COMMAND_BYTES: usize = 8 << 20;
+/// Delay before the next attempt to reach the leader.
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// A command that was applied.
+/// The result of a successfully applied command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
-    /// Its log index.
+pub struct AppliedCommand {
+    /// The command's log index.
     pub index: u64,
-    /// What apply answered.
-    pub reply: Reply,
+    /// The reply from `apply`.
+    pub reply: ApplyReply,
 }
 
-/// Why a proposal did not succeed.
+/// An error from proposing a command.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Apply refused it: it is in the log, and changed nothing.
+    /// `apply` refused the command. It is in the log, but changed nothing.
     #[error("{0}")]
-    Refused(Refusal),
-    /// It was not appended, or not kept.
+    Refused(ApplyError),
+    /// The command was not appended to the log, or was discarded.
     #[error("the command was not committed: {reason}")]
     NotCommitted {
-        /// What stood in the way.
+        /// The cause of the failure.
         reason: String,
-        /// Who leads, as far as is known.
+        /// The current leader, if known.
         leader: Option<(NodeId, String)>,
     },
-    /// It was sent, and no answer came.
+    /// The command was sent, but no response arrived.
     #[error("it is unknown whether the command was committed: {reason}")]
     Unknown {
-        /// Why there is no answer.
+        /// The reason why the outcome is unknown.
         reason: String,
     },
-    /// It is larger than any command may be.
+    /// The command exceeds the size limit.
     #[error("the command takes {size} bytes, more than the {limit} allowed")]
     TooLarge {
-        /// Its encoded size.
+        /// The size of the encoded command in bytes.
         size: usize,
-        /// The bound.
+        /// The size limit in bytes.
         limit: usize,
     },
-    /// A manager of the group runs an older program, which does not understand it. Nothing was done.
+    /// A manager runs an older release that does not support the command. Nothing was appended.
     #[error("not every manager understands this command yet: {reason}")]
-    NotUnderstood {
-        /// Which one.
+    Unsupported {
+        /// A message that names the older manager.
         reason: String,
     },
-    /// It does not encode.
+    /// The command cannot be encoded.
     #[error("the command cannot be encoded")]
     Encode(#[source] format::FormatError),
 }
 
-/// Why one attempt at one manager failed.
+/// The reason why one attempt of a request to the leader failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
-    /// Ask the other one.
+pub(crate) enum AttemptError {
+    /// The target is not the leader or cannot be reached. Contains the actual leader, if known.
     NotLeader(Option<(NodeId, String)>),
+    /// The request had no effect.
     NotDone(String),
-    /// A manager of the group runs a program that does not know the command.
-    NotUnderstood(String),
+    /// A manager runs an older release that does not support the command.
+    Unsupported(String),
+    /// The request may or may not have taken effect.
     Unknown(String),
 }
 
-impl From<ForwardToLeader<Types>> for Failure {
+impl From<ForwardToLeader<Types>> for AttemptError {
     fn from(forward: ForwardToLeader<Types>) -> Self {
         match forward.reason {
-            // It leads no more, and does not know who does.
+            // The manager is no longer the leader, and does not know its successor.
             ForwardReason::LeaseExpired => Self::NotLeader(None),
             ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => Self::NotLeader(
                 forward
@@ -105,155 +106,157 @@ impl From<ForwardToLeader<Types>> for Failure {
     }
 }
 
-/// A failed call: whether the request can have reached the other side.
-pub(crate) fn call_failure(status: &tonic::Status) -> Failure {
+/// Classifies a failed RPC by whether the leader may have processed the request.
+pub(crate) fn classify_rpc_error(status: &tonic::Status) -> AttemptError {
     let mut cause: Option<&(dyn Error + 'static)> = Some(status);
     while let Some(error) = cause {
         if error.is::<tonic::ConnectError>() {
-            return Failure::NotLeader(None);
+            return AttemptError::NotLeader(None);
         }
         cause = error.source();
     }
     match status.code() {
-        // Refused before it was looked at: the address serves another manager now.
+        // The request was rejected before it was processed: the address now belongs to another manager.
         tonic::Code::FailedPrecondition
         | tonic::Code::Unauthenticated
-        | tonic::Code::PermissionDenied => Failure::NotLeader(None),
-        _ => Failure::Unknown(format!("the leader did not answer: {}", status.message())),
+        | tonic::Code::PermissionDenied => AttemptError::NotLeader(None),
+        _ => AttemptError::Unknown(format!("the leader did not answer: {}", status.message())),
     }
 }
 
-pub(super) fn member(leader: pb::NotLeader) -> Failure {
-    Failure::NotLeader(leader.leader.map(|leader| (NodeId(leader.id), leader.address)))
+pub(super) fn not_leader_error(leader: pb::NotLeader) -> AttemptError {
+    AttemptError::NotLeader(leader.leader.map(|leader| (NodeId(leader.id), leader.address)))
 }
 
 impl RaftNode {
-    /// Proposes a command and waits until it is applied here.
-    pub async fn propose(&self, command: impl Into<Envelope>) -> Result<Applied, ProposeError> {
-        self.propose_within(command.into(), self.timing().propose).await
+    /// Proposes a command and waits until it is applied locally.
+    pub async fn propose(
+        &self,
+        command: impl Into<Envelope>,
+    ) -> Result<AppliedCommand, ProposeError> {
+        self.propose_with_timeout(command.into(), self.timing().propose_timeout).await
     }
 
-    /// As `propose`, looking for a leader no longer than `patience`.
-    pub async fn propose_within(
+    /// Like `propose`, but searches for a leader for at most `timeout`.
+    pub async fn propose_with_timeout(
         &self,
         mut command: Envelope,
-        patience: Duration,
-    ) -> Result<Applied, ProposeError> {
-        command.version = command.version.max(self.look(|view| view.state.version()));
+        timeout: Duration,
+    ) -> Result<AppliedCommand, ProposeError> {
+        command.version = command.version.max(self.with_view(|view| view.state.version()));
         let body = Bytes::from(format::encode_command(&command).map_err(ProposeError::Encode)?);
-        if body.len() > COMMAND_LIMIT {
-            return Err(ProposeError::TooLarge { size: body.len(), limit: COMMAND_LIMIT });
+        if body.len() > MAX_COMMAND_BYTES {
+            return Err(ProposeError::TooLarge { size: body.len(), limit: MAX_COMMAND_BYTES });
         }
-        let begun = std::time::Instant::now();
+        let start = std::time::Instant::now();
         let since = self.view().applied_index;
-        // Why a leader that may have taken the command did not answer.
-        let doubt: Mutex<Option<String>> = Mutex::new(None);
-        let sent = self
-            .with_leader(patience, |leader| {
-                let (body, doubt) = (body.clone(), &doubt);
+        // Set if an attempt had an unknown outcome, in which case that leader may have appended the command.
+        let unknown_reason: Mutex<Option<String>> = Mutex::new(None);
+        let result = self
+            .with_leader(timeout, |leader| {
+                let (body, unknown_reason) = (body.clone(), &unknown_reason);
                 async move {
-                    let tried = match leader {
-                        None => self.propose_here(body, self.timing().majority).await,
-                        Some((id, address)) => self.propose_there(id, &address, body).await,
+                    let attempt_result = match leader {
+                        None => self.propose_as_leader(body, self.timing().quorum_timeout).await,
+                        Some((id, address)) => self.forward_proposal(id, &address, body).await,
                     };
-                    tried.map_err(|failure| match failure {
-                        Failure::Unknown(reason) => {
-                            *lock(doubt) = Some(reason);
-                            Failure::NotLeader(None)
+                    attempt_result.map_err(|failure| match failure {
+                        AttemptError::Unknown(reason) => {
+                            *lock(unknown_reason) = Some(reason);
+                            AttemptError::NotLeader(None)
                         }
-                        certain => certain,
+                        other => other,
                     })
                 }
             })
             .await;
-        let doubt = doubt.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let (index, response) = match (sent, doubt) {
+        let unknown_reason = unknown_reason.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (index, response) = match (result, unknown_reason) {
             (Ok(applied), None) => {
-                // The write is done either way; a manager that cannot follow is not the writer's
-                // problem.
-                let _ = self.wait_applied(applied.0, self.timing().majority).await;
+                // The write is committed either way, so it does not fail if this manager lags behind.
+                let _ = self.wait_applied(applied.0, self.timing().quorum_timeout).await;
                 applied
             }
-            (Ok(applied), Some(reason)) => self.first_fate(applied, since, &body, reason).await?,
-            (Err(Failure::Unknown(reason)), _) | (Err(_), Some(reason)) => {
+            (Ok(applied), Some(reason)) => self.first_result(applied, since, &body, reason).await?,
+            (Err(AttemptError::Unknown(reason)), _) | (Err(_), Some(reason)) => {
                 return Err(ProposeError::Unknown { reason });
             }
-            (Err(Failure::NotDone(reason)), None) => {
+            (Err(AttemptError::NotDone(reason)), None) => {
                 return Err(ProposeError::NotCommitted { reason, leader: self.leader() });
             }
-            (Err(Failure::NotUnderstood(reason)), None) => {
-                return Err(ProposeError::NotUnderstood { reason });
+            (Err(AttemptError::Unsupported(reason)), None) => {
+                return Err(ProposeError::Unsupported { reason });
             }
-            (Err(Failure::NotLeader(leader)), None) => {
+            (Err(AttemptError::NotLeader(leader)), None) => {
                 let reason = "no manager leads".into();
                 return Err(ProposeError::NotCommitted { reason, leader });
             }
         };
-        self.metrics().histogram(crate::metrics::COMMIT, &[]).observe(begun.elapsed());
+        self.metrics().histogram(crate::metrics::COMMIT, &[]).observe(start.elapsed());
         match response.0 {
-            Some(Ok(reply)) => Ok(Applied { index, reply }),
+            Some(Ok(reply)) => Ok(AppliedCommand { index, reply }),
             Some(Err(refusal)) => Err(ProposeError::Refused(refusal)),
-            None => Ok(Applied { index, reply: Reply::Done }),
+            None => Ok(AppliedCommand { index, reply: ApplyReply::Done }),
         }
     }
 
-    /// The answer to a command that was sent more than once: that of the first that was applied.
-    async fn first_fate(
+    /// Resolves a command that was sent more than once: returns the result of the first attempt that was applied.
+    async fn first_result(
         &self,
-        (index, response): (u64, Response),
+        (index, response): (u64, ApplyResponse),
         since: u64,
         body: &[u8],
-        doubt: String,
-    ) -> Result<(u64, Response), ProposeError> {
-        let is_here = self.wait_applied(index, self.timing().majority).await;
-        match self.recent().first(since, body).filter(|_| is_here) {
+        unknown_reason: String,
+    ) -> Result<(u64, ApplyResponse), ProposeError> {
+        let is_applied = self.wait_applied(index, self.timing().quorum_timeout).await;
+        match self.recent_commands().find_first(since, body).filter(|_| is_applied) {
             Some(first) => Ok(first),
-            // It was accepted, whatever became of the first.
+            // The last attempt succeeded, so the outcome of the first does not matter.
             None if !matches!(response.0, Some(Err(_))) => Ok((index, response)),
-            None => Err(ProposeError::Unknown { reason: doubt }),
+            None => Err(ProposeError::Unknown { reason: unknown_reason }),
         }
     }
 
-    /// Waits until another manager leads, in a later term than the present one.
-    pub(super) async fn replaced(&self, leader: NodeId) {
+    /// Waits until a manager other than `leader` is the leader in a later term.
+    pub(super) async fn wait_until_replaced(&self, leader: NodeId) {
         let mut leadership = self.leadership();
-        let present = leadership.borrow().term;
-        let gone = leadership.wait_for(|known| {
-            known.term > present && known.leader.as_ref().is_some_and(|(id, _)| *id != leader)
+        let term = leadership.borrow().term;
+        let replaced = leadership.wait_for(|current| {
+            current.term > term && current.leader.as_ref().is_some_and(|(id, _)| *id != leader)
         });
-        if gone.await.is_err() {
+        if replaced.await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Runs `attempt` against the leader, `None` meaning this manager, until one takes it or
-    /// patience or the group's majority is gone.
+    /// Runs `attempt` against the leader, where `None` means this manager. Retries until a leader handles the request,
+    /// for at most `timeout` or the quorum timeout, whichever is shorter.
     pub(crate) async fn with_leader<T, F>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         mut attempt: impl FnMut(Option<(NodeId, String)>) -> F,
-    ) -> Result<T, Failure>
+    ) -> Result<T, AttemptError>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Result<T, AttemptError>>,
     {
         let start = Instant::now();
-        let patience = patience.min(self.timing().majority);
+        let timeout = timeout.min(self.timing().quorum_timeout);
         let mut hint = None;
         loop {
-            if let Some(reason) = self.fatal().borrow().clone() {
-                return Err(Failure::NotDone(format!("this manager has stopped: {reason}")));
+            if let Some(reason) = self.fatal_error().borrow().clone() {
+                return Err(AttemptError::NotDone(format!("this manager has stopped: {reason}")));
             }
             let leader = hint.take().or_else(|| self.leader());
-            let failure = match &leader {
+            let result = match &leader {
                 Some((id, _)) if *id == self.id() => attempt(None).await,
                 Some(leader) => attempt(Some(leader.clone())).await,
-                None => Err(Failure::NotLeader(None)),
+                None => Err(AttemptError::NotLeader(None)),
             };
-            match failure {
-                Err(Failure::NotLeader(other)) => {
-                    // A hint is followed at once unless it leads back to whom we asked.
+            match result {
+                Err(AttemptError::NotLeader(other)) => {
+                    // Follow a redirect immediately, unless it points back to the same manager.
                     let follow = other.is_some() && other != leader;
-                    if start.elapsed() >= patience {
+                    if start.elapsed() >= timeout {
                         let reason = match leader {
                             None => {
                                 "no leader: no majority of the managers can be reached".to_owned()
@@ -263,99 +266,106 @@ impl RaftNode {
                                  no majority of the managers can be reached"
                             ),
                         };
-                        return Err(Failure::NotDone(reason));
+                        return Err(AttemptError::NotDone(reason));
                     }
                     if follow {
                         hint = other;
                     } else {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(LEADER_RETRY_DELAY).await;
                     }
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
 
-    /// Proposes as the leader.
-    pub(crate) async fn propose_here(
+    /// Proposes a command. This manager must be the leader.
+    pub(crate) async fn propose_as_leader(
         &self,
         body: Bytes,
-        patience: Duration,
-    ) -> Result<(u64, Response), Failure> {
+        timeout: Duration,
+    ) -> Result<(u64, ApplyResponse), AttemptError> {
         self.check_versions(&body).map_err(|conflict| match conflict {
-            VersionConflict::Older { .. } => Failure::NotUnderstood(conflict.to_string()),
+            VersionConflict::Older { .. } => AttemptError::Unsupported(conflict.to_string()),
             VersionConflict::Unknown { .. } => {
-                tracing::debug!(reason = %conflict, "a command waits");
-                Failure::NotLeader(None)
+                tracing::debug!(reason = %conflict, "delaying a command until all managers have reported their version");
+                AttemptError::NotLeader(None)
             }
         })?;
         let writing = self.raft().client_write(Proposal(body));
-        match tokio::time::timeout(patience.min(self.timing().majority), writing).await {
-            Ok(Ok(done)) => Ok((done.log_id.index, done.data)),
+        match tokio::time::timeout(timeout.min(self.timing().quorum_timeout), writing).await {
+            Ok(Ok(response)) => Ok((response.log_id.index, response.data)),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
                 Err(forward.into())
             }
-            Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => Err(
-                Failure::Unknown("the leader was replaced before the command was committed".into()),
-            ),
-            Ok(Err(RaftError::APIError(other))) => Err(Failure::NotDone(other.to_string())),
+            Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
+                Err(AttemptError::Unknown(
+                    "the leader was replaced before the command was committed".into(),
+                ))
+            }
+            Ok(Err(RaftError::APIError(other))) => Err(AttemptError::NotDone(other.to_string())),
             Ok(Err(RaftError::Fatal(fatal))) => {
-                Err(Failure::Unknown(format!("the leader has stopped: {fatal}")))
+                Err(AttemptError::Unknown(format!("the leader has stopped: {fatal}")))
             }
-            Err(_) => {
-                Err(Failure::Unknown("no majority of the managers confirmed it in time".into()))
-            }
+            Err(_) => Err(AttemptError::Unknown(
+                "no majority of the managers confirmed it in time".into(),
+            )),
         }
     }
 
-    /// What this manager itself answers to the command at `index`, once it has applied it.
-    pub(crate) async fn own_answer(&self, index: u64, body: &[u8]) -> Option<Response> {
-        let is_here = self.wait_applied(index, self.timing().majority).await;
-        let found = self.recent().first(index.checked_sub(1)?, body).filter(|_| is_here);
-        found.filter(|(at, _)| *at == index).map(|(_, response)| response)
+    /// Waits until the command at `index` is applied locally, and returns this manager's own response to it.
+    pub(crate) async fn local_response(&self, index: u64, body: &[u8]) -> Option<ApplyResponse> {
+        let is_applied = self.wait_applied(index, self.timing().quorum_timeout).await;
+        let found =
+            self.recent_commands().find_first(index.checked_sub(1)?, body).filter(|_| is_applied);
+        found.filter(|(applied_index, _)| *applied_index == index).map(|(_, response)| response)
     }
 
-    async fn propose_there(
+    async fn forward_proposal(
         &self,
         to: NodeId,
         address: &str,
         body: Bytes,
-    ) -> Result<(u64, Response), Failure> {
+    ) -> Result<(u64, ApplyResponse), AttemptError> {
         use pb::propose_response::Outcome;
-        let patience = self.timing().majority;
-        let timeout_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+        let timeout = self.timing().quorum_timeout;
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let mut client = self.leader_client(address)?;
-        let asking =
+        let request =
             client.propose(pb::ProposeRequest { to: to.0, body: body.clone(), timeout_ms });
-        let answer = tokio::select! {
-            answer = tokio::time::timeout(patience + PAUSE * 4, asking) => answer.ok(),
-            // A leader that lost power says nothing, for ever.
-            () = self.replaced(to) => None,
+        let result = tokio::select! {
+            result = tokio::time::timeout(timeout + LEADER_RETRY_DELAY * 4, request) => result.ok(),
+            // A leader that has lost power never responds or closes the connection.
+            () = self.wait_until_replaced(to) => None,
         };
-        let answer = match answer {
-            Some(Ok(answer)) => answer.into_inner().outcome,
-            Some(Err(status)) => return Err(call_failure(&status)),
+        let outcome = match result {
+            Some(Ok(response)) => response.into_inner().outcome,
+            Some(Err(status)) => return Err(classify_rpc_error(&status)),
             None => {
-                self.peers().give_up(address, Lane::Forwarded);
-                return Err(Failure::Unknown("the leader did not answer in time".into()));
+                self.peers().disconnect(address, TrafficClass::Forwarded);
+                return Err(AttemptError::Unknown("the leader did not answer in time".into()));
             }
         };
-        match answer {
+        match outcome {
             Some(Outcome::Applied(applied)) => {
                 let response = match codec::decode(&applied.body) {
                     Ok(response) => response,
-                    // The leader runs a newer program, with answers that this one does not know.
-                    Err(error) => self.own_answer(applied.index, &body).await.ok_or_else(|| {
-                        Failure::Unknown(format!("cannot read the leader's answer: {error}"))
-                    })?,
+                    // The leader may run a newer release, whose response this release cannot decode.
+                    Err(error) => {
+                        self.local_response(applied.index, &body).await.ok_or_else(|| {
+                            AttemptError::Unknown(format!(
+                                "cannot read the leader's answer: {error}"
+                            ))
+                        })?
+                    }
                 };
                 Ok((applied.index, response))
             }
-            Some(Outcome::NotLeader(leader)) => Err(member(leader)),
-            Some(Outcome::NotDone(not)) => Err(Failure::NotDone(not.reason)),
-            Some(Outcome::NotUnderstood(not)) => Err(Failure::NotUnderstood(not.reason)),
-            Some(Outcome::Unknown(unknown)) => Err(Failure::Unknown(unknown.reason)),
-            None => Err(Failure::Unknown("the leader's answer is empty".into())),
+            Some(Outcome::NotLeader(leader)) => Err(not_leader_error(leader)),
+            Some(Outcome::NotDone(details)) => Err(AttemptError::NotDone(details.reason)),
+            Some(Outcome::NotUnderstood(details)) => Err(AttemptError::Unsupported(details.reason)),
+            Some(Outcome::Unknown(unknown)) => Err(AttemptError::Unknown(unknown.reason)),
+            None => Err(AttemptError::Unknown("the leader's answer is empty".into())),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Reading linearizably, from any manager: the leader tells an index that is safe to read at, and
-//! the read waits until that is applied here.
+//! Linearizable reads from any manager (Raft's ReadIndex): the leader returns an index that is safe to read at, and the
+//! read waits until that index is applied locally.
 //!
-//! Who reads while the leader is asked waits for its answer, which may be older than the read; then
-//! the leader is asked once for all who wait. So reads cost it little, however many there are.
+//! A read that arrives while a request to the leader is in flight cannot use that request's response, which may predate
+//! the read. It waits for the next request, which serves all waiting reads at once. So the load on the leader stays low
+//! regardless of the number of reads.
 
 use std::time::Duration;
 
@@ -12,133 +13,137 @@ use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
-use super::machine::View;
 use super::node::RaftNode;
-use super::peers::Lane;
-use super::propose::{Failure, member};
+use super::peers::TrafficClass;
+use super::propose::{AttemptError, not_leader_error};
+use super::state_machine::StateView;
 
-/// Why a linearizable read did not succeed.
+/// An error from a linearizable read.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("cannot read: {reason}")]
 pub struct ReadError {
-    /// What stood in the way.
+    /// The cause of the failure.
     pub reason: String,
-    /// Who leads, as far as is known.
+    /// The current leader, if known.
     pub leader: Option<(NodeId, String)>,
 }
 
-/// An index that is safe to read at.
+/// An index that is safe to read at, or an error.
 type ReadResult = Result<u64, ReadError>;
-/// Somebody who waits for one.
-pub(super) type Reader = oneshot::Sender<ReadResult>;
+/// The channel on which a pending read receives its read index.
+pub(super) type ReadWaiter = oneshot::Sender<ReadResult>;
 
-/// Readers that may wait; more wait for room.
-pub(super) const READERS_MAX: usize = 1024;
+/// Maximum number of queued reads. Further reads wait for capacity.
+pub(super) const MAX_PENDING_READS: usize = 1024;
 
-pub(super) fn stopping() -> ReadError {
+pub(super) fn stopping_error() -> ReadError {
     ReadError { reason: "this manager is stopping".into(), leader: None }
 }
 
-/// Asks for all who wait, as long as somebody may come. An answer that takes longer than `patience`,
-/// as without a leader, is not waited for before the next question.
-pub(super) async fn ask_for_all<A>(
-    mut readers: mpsc::Receiver<Reader>,
-    patience: Duration,
-    ask: impl Fn() -> A,
+/// Fetches one read index for each batch of pending reads, until the channel closes. If a request takes longer than
+/// `timeout`, for example without a leader, the next request starts without waiting for it.
+pub(super) async fn batch_read_index_requests<A>(
+    mut readers: mpsc::Receiver<ReadWaiter>,
+    timeout: Duration,
+    fetch_index: impl Fn() -> A,
 ) where
     A: Future<Output = ReadResult> + Send + 'static,
 {
     let mut waiting = Vec::new();
-    while readers.recv_many(&mut waiting, READERS_MAX).await > 0 {
-        // Begun after all of them, so none gets an answer that is older than it is.
-        let (asking, waiting) = (ask(), std::mem::take(&mut waiting));
-        let answering = tokio::spawn(async move {
-            let answer = asking.await;
+    while readers.recv_many(&mut waiting, MAX_PENDING_READS).await > 0 {
+        // The request starts after all reads of the batch have arrived, so its index is not stale for any of them.
+        let (request, waiting) = (fetch_index(), std::mem::take(&mut waiting));
+        let task = tokio::spawn(async move {
+            let result = request.await;
             for reader in waiting {
-                // It may have given up.
-                let _ = reader.send(answer.clone());
+                // The read may have been cancelled.
+                let _ = reader.send(result.clone());
             }
         });
-        // One that takes longer goes on beside the next; the readers of one that failed are told by
-        // the end of their channels.
-        let _ = tokio::time::timeout(patience, answering).await;
+        // A slow request continues concurrently with the next. If the task fails, its readers see their channels close.
+        let _ = tokio::time::timeout(timeout, task).await;
     }
 }
 
 impl RaftNode {
-    /// A view that shows every write acknowledged anywhere before the call.
-    pub async fn read_index(&self) -> Result<View, ReadError> {
-        let (reader, answer) = oneshot::channel();
-        self.readers().send(reader).await.map_err(|_| stopping())?;
-        let index = answer.await.map_err(|_| stopping())??;
-        if !self.wait_applied(index, self.timing().majority).await {
+    /// Returns a view that includes every write that any manager acknowledged before the call.
+    pub async fn read_index(&self) -> Result<StateView, ReadError> {
+        let (reader, receiver) = oneshot::channel();
+        self.readers().send(reader).await.map_err(|_| stopping_error())?;
+        let index = receiver.await.map_err(|_| stopping_error())??;
+        if !self.wait_applied(index, self.timing().quorum_timeout).await {
             let reason = format!("this manager is behind: it has not applied index {index} yet");
             return Err(ReadError { reason, leader: self.leader() });
         }
         Ok(self.view())
     }
 
-    pub(super) async fn ask_leader(&self) -> ReadResult {
-        let asked = self
-            .with_leader(self.timing().majority, |leader| async move {
+    pub(super) async fn fetch_read_index(&self) -> ReadResult {
+        let result = self
+            .with_leader(self.timing().quorum_timeout, |leader| async move {
                 match leader {
-                    None => self.read_index_here(self.timing().majority).await,
-                    Some((id, address)) => self.read_index_there(id, &address).await,
+                    None => self.read_index_as_leader(self.timing().quorum_timeout).await,
+                    Some((id, address)) => self.forward_read_index(id, &address).await,
                 }
             })
             .await;
-        asked.map_err(|failure| match failure {
-            Failure::NotDone(reason)
-            | Failure::NotUnderstood(reason)
-            | Failure::Unknown(reason) => ReadError { reason, leader: self.leader() },
-            Failure::NotLeader(leader) => ReadError { reason: "no manager leads".into(), leader },
+        result.map_err(|failure| match failure {
+            AttemptError::NotDone(reason)
+            | AttemptError::Unsupported(reason)
+            | AttemptError::Unknown(reason) => ReadError { reason, leader: self.leader() },
+            AttemptError::NotLeader(leader) => {
+                ReadError { reason: "no manager leads".into(), leader }
+            }
         })
     }
 
-    /// An index that is safe to read at, as the leader.
-    pub(crate) async fn read_index_here(&self, patience: Duration) -> Result<u64, Failure> {
-        let asking = self.raft().get_read_log_id(ReadPolicy::ReadIndex);
-        match tokio::time::timeout(patience.min(self.timing().majority), asking).await {
+    /// Returns an index that is safe to read at. This manager must be the leader.
+    pub(crate) async fn read_index_as_leader(
+        &self,
+        timeout: Duration,
+    ) -> Result<u64, AttemptError> {
+        let request = self.raft().get_read_log_id(ReadPolicy::ReadIndex);
+        match tokio::time::timeout(timeout.min(self.timing().quorum_timeout), request).await {
             Ok(Ok((read, _))) => Ok(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(forward.into())
             }
-            // Others may have elected a new leader meanwhile: worth another look.
+            // The other managers may have elected a new leader in the meantime, so retry.
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => {
-                Err(Failure::NotLeader(None))
+                Err(AttemptError::NotLeader(None))
             }
             Ok(Err(RaftError::Fatal(fatal))) => {
-                Err(Failure::NotDone(format!("the leader has stopped: {fatal}")))
+                Err(AttemptError::NotDone(format!("the leader has stopped: {fatal}")))
             }
             Err(_) => {
-                Err(Failure::NotDone("no majority of the managers answered the leader".into()))
+                Err(AttemptError::NotDone("no majority of the managers answered the leader".into()))
             }
         }
     }
 
-    async fn read_index_there(&self, to: NodeId, address: &str) -> Result<u64, Failure> {
+    async fn forward_read_index(&self, to: NodeId, address: &str) -> Result<u64, AttemptError> {
         use pb::read_index_response::Outcome;
-        let patience = self.timing().majority;
-        let timeout_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+        let timeout = self.timing().quorum_timeout;
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let mut client = self.leader_client(address)?;
-        let asking = client.read_index(pb::ReadIndexRequest { to: to.0, timeout_ms });
-        // Reading twice does no harm, so silence is answered by asking again.
-        let answer = tokio::select! {
-            answer = tokio::time::timeout(self.timing().election_max * 2, asking) => answer.ok(),
-            // A leader that lost power says nothing, for ever.
-            () = self.replaced(to) => None,
+        let request = client.read_index(pb::ReadIndexRequest { to: to.0, timeout_ms });
+        // The request is idempotent, so it has a short timeout and is retried.
+        let result = tokio::select! {
+            result = tokio::time::timeout(self.timing().election_max * 2, request) => result.ok(),
+            // A leader that has lost power never responds or closes the connection.
+            () = self.wait_until_replaced(to) => None,
         };
-        match answer {
-            Some(Ok(answer)) => match answer.into_inner().outcome {
+        match result {
+            Some(Ok(response)) => match response.into_inner().outcome {
                 Some(Outcome::Index(index)) => Ok(index),
-                Some(Outcome::NotLeader(leader)) => Err(member(leader)),
-                Some(Outcome::NotDone(not)) => Err(Failure::NotDone(not.reason)),
-                None => Err(Failure::NotDone("the leader's answer is empty".into())),
+                Some(Outcome::NotLeader(leader)) => Err(not_leader_error(leader)),
+                Some(Outcome::NotDone(details)) => Err(AttemptError::NotDone(details.reason)),
+                None => Err(AttemptError::NotDone("the leader's answer is empty".into())),
             },
-            Some(Err(_)) => Err(Failure::NotLeader(None)),
+            Some(Err(_)) => Err(AttemptError::NotLeader(None)),
             None => {
-                self.peers().give_up(address, Lane::Forwarded);
-                Err(Failure::NotLeader(None))
+                self.peers().disconnect(address, TrafficClass::Forwarded);
+                Err(AttemptError::NotLeader(None))
             }
         }
     }
@@ -152,71 +157,74 @@ mod tests {
 
     use super::*;
 
-    /// A leader that knows at once what to say, and says it when it may.
+    /// A fake leader that picks the read index immediately, but responds only when it gets a permit.
     #[derive(Clone)]
-    struct Leader {
-        asked: watch::Sender<u64>,
-        may: Arc<Semaphore>,
+    struct FakeLeader {
+        request_count: watch::Sender<u64>,
+        responses_allowed: Arc<Semaphore>,
     }
 
-    impl Leader {
-        fn with_readers(patience: Duration) -> (Self, mpsc::Sender<Reader>) {
-            let (readers, waiting) = mpsc::channel(READERS_MAX);
-            let leader = Self { asked: watch::Sender::new(0), may: Arc::new(Semaphore::new(0)) };
-            let asked = leader.clone();
-            let ask = move || {
-                let leader = asked.clone();
+    impl FakeLeader {
+        fn with_readers(timeout: Duration) -> (Self, mpsc::Sender<ReadWaiter>) {
+            let (readers, waiting) = mpsc::channel(MAX_PENDING_READS);
+            let leader = Self {
+                request_count: watch::Sender::new(0),
+                responses_allowed: Arc::new(Semaphore::new(0)),
+            };
+            let shared = leader.clone();
+            let fetch_index = move || {
+                let leader = shared.clone();
                 async move {
-                    let index = *leader.asked.borrow();
-                    leader.asked.send_replace(index + 1);
-                    leader.may.acquire().await.expect("open").forget();
+                    let index = *leader.request_count.borrow();
+                    leader.request_count.send_replace(index + 1);
+                    leader.responses_allowed.acquire().await.expect("open").forget();
                     Ok(index)
                 }
             };
-            tokio::spawn(ask_for_all(waiting, patience, ask));
+            tokio::spawn(batch_read_index_requests(waiting, timeout, fetch_index));
             (leader, readers)
         }
 
-        async fn was_asked(&self, times: u64) {
-            let mut asked = self.asked.subscribe();
-            let asked = asked.wait_for(|asked| *asked >= times);
-            let waited = tokio::time::timeout(crate::tests::fixture::hang_timeout(), asked).await;
-            waited.expect("it is not asked").expect("open");
+        async fn wait_for_requests(&self, times: u64) {
+            let mut count = self.request_count.subscribe();
+            let count = count.wait_for(|count| *count >= times);
+            let waited = tokio::time::timeout(crate::tests::fixture::hang_timeout(), count).await;
+            waited.expect("the leader received no request").expect("open");
         }
     }
 
-    async fn read(readers: &mpsc::Sender<Reader>) -> oneshot::Receiver<ReadResult> {
-        let (reader, answer) = oneshot::channel();
-        readers.send(reader).await.expect("they are asked for");
-        answer
+    async fn read(readers: &mpsc::Sender<ReadWaiter>) -> oneshot::Receiver<ReadResult> {
+        let (reader, receiver) = oneshot::channel();
+        readers.send(reader).await.expect("the batching task is running");
+        receiver
     }
 
     #[tokio::test]
-    async fn those_who_come_while_the_leader_is_asked_share_the_next_answer() {
-        let (leader, readers) = Leader::with_readers(Duration::from_secs(60));
+    async fn reads_during_a_request_share_the_next_request() {
+        let (leader, readers) = FakeLeader::with_readers(Duration::from_secs(60));
         let first = read(&readers).await;
-        leader.was_asked(1).await;
-        let gave_up = read(&readers).await;
+        leader.wait_for_requests(1).await;
+        let cancelled = read(&readers).await;
         let others = [read(&readers).await, read(&readers).await];
-        drop(gave_up);
-        leader.may.add_permits(2);
+        drop(cancelled);
+        leader.responses_allowed.add_permits(2);
         assert_eq!(first.await.expect("answered").expect("an index"), 0);
         for other in others {
             let index = other.await.expect("answered").expect("an index");
-            assert_eq!(index, 1, "the answer is older than the read");
+            assert_eq!(index, 1, "the read index predates the read");
         }
-        assert_eq!(*leader.asked.borrow(), 2);
+        assert_eq!(*leader.request_count.borrow(), 2);
     }
 
     #[tokio::test]
-    async fn a_question_without_an_answer_does_not_hold_up_the_next() {
-        let (leader, readers) = Leader::with_readers(Duration::from_millis(1));
-        let silent = read(&readers).await;
-        leader.was_asked(1).await;
+    async fn slow_request_does_not_block_the_next() {
+        let (leader, readers) = FakeLeader::with_readers(Duration::from_millis(1));
+        let slow = read(&readers).await;
+        leader.wait_for_requests(1).await;
         let next = read(&readers).await;
-        leader.was_asked(2).await;
-        leader.may.add_permits(2);
-        assert_eq!(silent.await.expect("answered").expect("an index"), 0);
+        leader.wait_for_requests(2).await;
+        leader.responses_allowed.add_permits(2);
+        assert_eq!(slow.await.expect("answered").expect("an index"), 0);
         assert_eq!(next.await.expect("answered").expect("an index"), 1);
     }
 }

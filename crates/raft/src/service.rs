@@ -1,6 +1,7 @@
-//! The server side of the protocol, to be added to the manager's gRPC server.
+//! The server side of the Raft protocol, which the manager adds to its gRPC server.
 //!
-//! Decodes, hands to openraft or `RaftNode`, encodes. The caller's role was checked before.
+//! Each handler decodes the request, passes it to openraft or `RaftNode`, and encodes the response. Middleware has
+//! already checked the caller's role.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,62 +15,65 @@ use futures::{Stream, StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::candidacy::Candidacy;
 use super::codec::{self, CodecError};
 use super::error::StorageError;
 use super::node::RaftNode;
-use super::peers::MESSAGE_LIMIT;
-use super::propose::Failure;
+use super::peers::MAX_MESSAGE_BYTES;
+use super::propose::AttemptError;
 use super::types::{Snapshot, SnapshotMeta, Types, Vote};
+use super::vote_request::WireVoteRequest;
 
-/// Largest snapshot that is received.
-const SNAPSHOT_LIMIT: u64 = 16 << 30;
+/// Maximum size of a received snapshot.
+const MAX_SNAPSHOT_BYTES: u64 = 16 << 30;
 
-/// Serves the other managers.
+/// The gRPC service that handles Raft requests from other managers.
 #[derive(Clone)]
 pub struct RaftService {
     node: RaftNode,
-    /// It was told that a leader's appends cannot be read.
-    said: Arc<AtomicBool>,
+    /// Whether a warning about an undecodable append has already been logged.
+    decode_error_logged: Arc<AtomicBool>,
 }
 
 impl RaftNode {
     /// Returns the gRPC service for the other managers.
     pub fn service(&self) -> RaftServer<RaftService> {
-        RaftServer::new(RaftService { node: self.clone(), said: Arc::default() })
-            .max_decoding_message_size(MESSAGE_LIMIT)
-            .max_encoding_message_size(MESSAGE_LIMIT)
+        RaftServer::new(RaftService { node: self.clone(), decode_error_logged: Arc::default() })
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
 impl RaftService {
-    /// An address may have changed hands; what is meant for another manager is refused.
+    /// Rejects a request that is meant for another manager, which happens when an address is reassigned.
     fn check_target(&self, to: u64) -> Result<(), Status> {
         check_target(self.node.id(), to)
     }
 
-    /// Nobody may count on a manager that does not know yet whether its log is whole.
-    fn check_part(&self) -> Result<(), Status> {
-        if self.node.recall().takes_part() {
+    /// Rejects requests until the rollback check has passed, because peers must not rely on a log that may be
+    /// incomplete.
+    fn check_may_participate(&self) -> Result<(), Status> {
+        if self.node.rollback_detector().may_participate() {
             return Ok(());
         }
-        Err(Status::unavailable("this manager asks the others first whether its log is whole"))
+        Err(Status::unavailable(
+            "this manager has not yet verified its log with the other managers",
+        ))
     }
 }
 
-fn check_target(me: NodeId, to: u64) -> Result<(), Status> {
-    if to == me.0 {
+fn check_target(own_id: NodeId, to: u64) -> Result<(), Status> {
+    if to == own_id.0 {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!("this is manager {me}, not {}", NodeId(to))))
+    Err(Status::failed_precondition(format!("this is manager {own_id}, not {}", NodeId(to))))
 }
 
 fn malformed(error: CodecError) -> Status {
-    let fix = match error {
-        CodecError::Newer(_) => "; this manager runs an older program: upgrade it",
+    let hint = match error {
+        CodecError::NewerFormat(_) => "; this manager runs an older program: upgrade it",
         _ => "",
     };
-    Status::invalid_argument(format!("cannot read the message of a manager: {error}{fix}"))
+    Status::invalid_argument(format!("cannot read the message of a manager: {error}{hint}"))
 }
 
 fn unencodable(error: CodecError) -> Status {
@@ -80,57 +84,60 @@ fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("consensus of this manager has stopped: {error}"))
 }
 
-/// Why an append stream ended. What cannot be read comes again and again, and is told once.
-fn say(status: &Status, said: &AtomicBool) {
-    if status.code() == tonic::Code::InvalidArgument && !said.swap(true, Ordering::Relaxed) {
+/// Logs the error that ended an append stream. A decode error recurs on every retry, so it is logged as a warning only
+/// once.
+fn log_stream_end(status: &Status, decode_error_logged: &AtomicBool) {
+    if status.code() == tonic::Code::InvalidArgument
+        && !decode_error_logged.swap(true, Ordering::Relaxed)
+    {
         tracing::warn!(error = status.message(), "cannot follow the leader");
     } else {
         tracing::debug!(error = %status, "an append stream ended");
     }
 }
 
-type Answers = Pin<Box<dyn Stream<Item = Result<pb::AppendResponse, Status>> + Send>>;
+type AppendResponseStream = Pin<Box<dyn Stream<Item = Result<pb::AppendResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl pb::raft_server::Raft for RaftService {
-    type AppendStream = Answers;
+    type AppendStream = AppendResponseStream;
 
     async fn append(
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
-    ) -> Result<Response<Answers>, Status> {
-        self.check_part()?;
-        let me = self.node.id();
+    ) -> Result<Response<AppendResponseStream>, Status> {
+        self.check_may_participate()?;
+        let own_id = self.node.id();
         let peer_versions = self.node.peer_versions().clone();
-        let (node, recall) = (self.node.clone(), self.node.recall().clone());
-        let refusal = Arc::new(OnceLock::new());
-        let refused = refusal.clone();
-        let said = self.said.clone();
+        let (node, detector) = (self.node.clone(), self.node.rollback_detector().clone());
+        let first_error = Arc::new(OnceLock::new());
+        let stream_error = first_error.clone();
+        let decode_error_logged = self.decode_error_logged.clone();
         let requests = request.into_inner().scan((), move |(), message| {
             let decoded = message.and_then(|message| {
-                check_target(me, message.to)?;
-                node.check_log(&message.held)?;
+                check_target(own_id, message.to)?;
+                node.check_log_not_lost(&message.held)?;
                 peer_versions.record_all(&message.commands);
-                recall.learn(message.held);
+                detector.record_all(message.held);
                 codec::decode::<AppendEntriesRequest<Types>>(&message.body).map_err(malformed)
             });
-            let usable = decoded.map_err(|status| {
-                say(&status, &said);
-                // Nothing is read after the first.
-                let _ = refusal.set(status);
+            let request = decoded.map_err(|status| {
+                log_stream_end(&status, &decode_error_logged);
+                // The stream ends at the first error, so the cell is set at most once.
+                let _ = first_error.set(status);
             });
-            std::future::ready(usable.ok())
+            std::future::ready(request.ok())
         });
-        let commands = u32::from(self.node.peer_versions().own());
-        let answers = self.node.raft().stream_append(requests.fuse()).map(move |answer| {
-            let answer = answer.map_err(stopped)?;
-            let body = codec::encode(&answer).map_err(unencodable)?;
+        let commands = u32::from(self.node.peer_versions().own_version());
+        let responses = self.node.raft().stream_append(requests.fuse()).map(move |response| {
+            let response = response.map_err(stopped)?;
+            let body = codec::encode(&response).map_err(unencodable)?;
             Ok(pb::AppendResponse { body, commands })
         });
-        // The sender starts over, and knows why.
-        let last = stream::once(async move { refused.get().cloned().map(Err) });
-        let answers = answers.chain(last.filter_map(std::future::ready));
-        Ok(Response::new(Box::pin(answers.fuse())))
+        // End with the error, so that the leader knows the cause when it opens a new stream.
+        let trailing_error = stream::once(async move { stream_error.get().cloned().map(Err) });
+        let responses = responses.chain(trailing_error.filter_map(std::future::ready));
+        Ok(Response::new(Box::pin(responses.fuse())))
     }
 
     async fn vote(
@@ -139,12 +146,13 @@ impl pb::raft_server::Raft for RaftService {
     ) -> Result<Response<pb::VoteResponse>, Status> {
         let request = request.into_inner();
         self.check_target(request.to)?;
-        self.check_part()?;
-        self.node.check_vote()?;
-        let rpc = codec::decode::<Candidacy>(&request.body).map_err(malformed)?.into();
+        self.check_may_participate()?;
+        self.node.check_can_vote()?;
+        let rpc = codec::decode::<WireVoteRequest>(&request.body).map_err(malformed)?.into();
         let raft = self.node.raft();
-        let answer = if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
-        let body = codec::encode(&answer.map_err(stopped)?).map_err(unencodable)?;
+        let response =
+            if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
+        let body = codec::encode(&response.map_err(stopped)?).map_err(unencodable)?;
         Ok(Response::new(pb::VoteResponse { body }))
     }
 
@@ -159,9 +167,9 @@ impl pb::raft_server::Raft for RaftService {
             return Err(Status::invalid_argument("a snapshot starts with its header"));
         };
         self.check_target(header.to)?;
-        self.check_part()?;
-        if header.length > SNAPSHOT_LIMIT {
-            return Err(Status::resource_exhausted("the snapshot is larger than any may be"));
+        self.check_may_participate()?;
+        if header.length > MAX_SNAPSHOT_BYTES {
+            return Err(Status::resource_exhausted("the snapshot exceeds the size limit"));
         }
         let (vote, meta): (Vote, SnapshotMeta) = codec::decode(&header.body).map_err(malformed)?;
         let mut incoming =
@@ -173,8 +181,8 @@ impl pb::raft_server::Raft for RaftService {
             if incoming.len() + chunk.len() as u64 > header.length {
                 return Err(Status::invalid_argument("the snapshot is longer than announced"));
             }
-            // Not here: a slow disk must not keep votes waiting.
-            let writing = cluster_daemon::blocking(move || {
+            // Write on a blocking thread, so that a slow disk cannot delay votes.
+            let writing = cluster_daemon::run_blocking(move || {
                 incoming.write(&chunk)?;
                 Ok::<_, StorageError>(incoming)
             });
@@ -186,7 +194,7 @@ impl pb::raft_server::Raft for RaftService {
         if incoming.len() != header.length {
             return Err(Status::data_loss("the snapshot is shorter than announced"));
         }
-        let checked = cluster_daemon::blocking(move || incoming.finish()).await;
+        let checked = cluster_daemon::run_blocking(move || incoming.finish()).await;
         let snapshot = checked
             .map_err(|e| Status::internal(format!("checking the snapshot failed: {e}")))?
             .map_err(|e| Status::data_loss(e.chain()))?;
@@ -202,10 +210,10 @@ impl pb::raft_server::Raft for RaftService {
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
         self.check_target(request.to)?;
-        self.check_part()?;
+        self.check_may_participate()?;
         let rpc: TransferLeaderRequest<Types> = codec::decode(&request.body).map_err(malformed)?;
-        let answer = self.node.raft().handle_transfer_leader(rpc).await.map_err(stopped)?;
-        let body = codec::encode(&answer).map_err(unencodable)?;
+        let response = self.node.raft().handle_transfer_leader(rpc).await.map_err(stopped)?;
+        let body = codec::encode(&response).map_err(unencodable)?;
         Ok(Response::new(pb::TransferLeaderResponse { body }))
     }
 
@@ -215,7 +223,7 @@ impl pb::raft_server::Raft for RaftService {
     ) -> Result<Response<pb::RecallResponse>, Status> {
         let request = request.into_inner();
         self.check_target(request.to)?;
-        let held = self.node.recall().of(request.id).map(pb::Held::from);
+        let held = self.node.rollback_detector().position_of(request.id).map(pb::Held::from);
         Ok(Response::new(pb::RecallResponse { held }))
     }
 
@@ -226,16 +234,18 @@ impl pb::raft_server::Raft for RaftService {
         use pb::propose_response::Outcome;
         let request = request.into_inner();
         self.check_target(request.to)?;
-        let patience = Duration::from_millis(request.timeout_ms);
-        let outcome = match self.node.propose_here(request.body, patience).await {
+        let timeout = Duration::from_millis(request.timeout_ms);
+        let outcome = match self.node.propose_as_leader(request.body, timeout).await {
             Ok((index, response)) => {
                 let body = codec::encode(&response).map_err(unencodable)?;
                 Outcome::Applied(pb::Applied { index, body })
             }
-            Err(Failure::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
-            Err(Failure::NotDone(reason)) => Outcome::NotDone(pb::NotDone { reason }),
-            Err(Failure::NotUnderstood(reason)) => Outcome::NotUnderstood(pb::NotDone { reason }),
-            Err(Failure::Unknown(reason)) => Outcome::Unknown(pb::Unknown { reason }),
+            Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
+            Err(AttemptError::NotDone(reason)) => Outcome::NotDone(pb::NotDone { reason }),
+            Err(AttemptError::Unsupported(reason)) => {
+                Outcome::NotUnderstood(pb::NotDone { reason })
+            }
+            Err(AttemptError::Unknown(reason)) => Outcome::Unknown(pb::Unknown { reason }),
         };
         Ok(Response::new(pb::ProposeResponse { outcome: Some(outcome) }))
     }
@@ -247,14 +257,14 @@ impl pb::raft_server::Raft for RaftService {
         use pb::read_index_response::Outcome;
         let request = request.into_inner();
         self.check_target(request.to)?;
-        let patience = Duration::from_millis(request.timeout_ms);
-        let outcome = match self.node.read_index_here(patience).await {
+        let timeout = Duration::from_millis(request.timeout_ms);
+        let outcome = match self.node.read_index_as_leader(timeout).await {
             Ok(index) => Outcome::Index(index),
-            Err(Failure::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
+            Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
             Err(
-                Failure::NotDone(reason)
-                | Failure::NotUnderstood(reason)
-                | Failure::Unknown(reason),
+                AttemptError::NotDone(reason)
+                | AttemptError::Unsupported(reason)
+                | AttemptError::Unknown(reason),
             ) => Outcome::NotDone(pb::NotDone { reason }),
         };
         Ok(Response::new(pb::ReadIndexResponse { outcome: Some(outcome) }))
@@ -268,9 +278,11 @@ impl pb::raft_server::Raft for RaftService {
         self.check_target(request.to)?;
         let member =
             request.member.ok_or_else(|| Status::invalid_argument("no member is named"))?;
-        let changed =
-            self.node.add_manager_here(NodeId(member.id), &member.address, request.learner).await;
-        Ok(Response::new(changed_managers(changed)))
+        let result = self
+            .node
+            .add_manager_as_leader(NodeId(member.id), &member.address, request.learner)
+            .await;
+        Ok(Response::new(to_change_response(result)))
     }
 
     async fn remove_manager(
@@ -279,8 +291,8 @@ impl pb::raft_server::Raft for RaftService {
     ) -> Result<Response<pb::ChangeManagersResponse>, Status> {
         let request = request.into_inner();
         self.check_target(request.to)?;
-        let changed = self.node.remove_manager_here(NodeId(request.id)).await;
-        Ok(Response::new(changed_managers(changed)))
+        let result = self.node.remove_manager_as_leader(NodeId(request.id)).await;
+        Ok(Response::new(to_change_response(result)))
     }
 }
 
@@ -288,15 +300,15 @@ fn not_leader(leader: Option<(NodeId, String)>) -> pb::NotLeader {
     pb::NotLeader { leader: leader.map(|(id, address)| pb::Member { id: id.0, address }) }
 }
 
-fn changed_managers(changed: Result<u64, Failure>) -> pb::ChangeManagersResponse {
+fn to_change_response(result: Result<u64, AttemptError>) -> pb::ChangeManagersResponse {
     use pb::change_managers_response::Outcome;
-    let outcome = match changed {
+    let outcome = match result {
         Ok(index) => Outcome::Index(index),
-        Err(Failure::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
-        Err(Failure::NotDone(reason) | Failure::NotUnderstood(reason)) => {
+        Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
+        Err(AttemptError::NotDone(reason) | AttemptError::Unsupported(reason)) => {
             Outcome::NotDone(pb::NotDone { reason })
         }
-        Err(Failure::Unknown(reason)) => Outcome::Unknown(pb::Unknown { reason }),
+        Err(AttemptError::Unknown(reason)) => Outcome::Unknown(pb::Unknown { reason }),
     };
     pb::ChangeManagersResponse { outcome: Some(outcome) }
 }

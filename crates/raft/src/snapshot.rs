@@ -1,19 +1,19 @@
-//! Snapshot files: how a state is written, checked, received and replaced.
+//! Snapshot files: writing, verifying, receiving and replacing them.
 //!
-//! A file is a checked header (format, cluster, what it covers) and a zstd stream of the encoded
-//! state, cut into blocks that carry their own checksums, closed by an empty block. It is written
-//! under a temporary name, synced, renamed, and the folder synced; only then do older ones go.
-//! A file that does not check is an error that names it; the log it replaced may be gone, so
-//! nothing older is ever used in its place.
+//! A file has a checksummed header (format, cluster id and snapshot metadata), followed by a zstd stream of the encoded
+//! state. The stream is split into blocks with their own checksums, and ends with an empty block. A file is written
+//! under a temporary name, synced and renamed, and then the directory is synced. Only then are older snapshots deleted.
+//! A corrupted file is an error that names the file. There is no fallback to an older snapshot, because the log entries
+//! in between may have been purged.
 //!
-//! With data keys, the blocks are encrypted under a key of the file's own (format 2). Data keys are
-//! each manager's alone, so between managers a snapshot travels in the clear of format 1, inside
-//! TLS: `plain` shows a file that way, and `Incoming` encrypts what it receives as it comes.
+//! With data keys, the blocks are encrypted with a per-file key (format 2). Managers do not share data keys, so a
+//! snapshot is transferred in plaintext (format 1) over TLS. `plaintext_view` decrypts a file for sending, and
+//! `IncomingSnapshot` encrypts the data as it arrives.
 
 mod body;
 mod file;
-mod incoming;
-mod plain;
+mod plaintext;
+mod receive;
 #[cfg(test)]
 mod tests;
 
@@ -27,57 +27,57 @@ use cluster_model::State;
 use cluster_model::format::{self, FormatError};
 use serde::{Deserialize, Serialize};
 
-use super::cipher::{FileCipher, KEY_BLOCK, Keyring};
+use super::cipher::{FileCipher, KEY_BLOCK_LEN, Keyring};
 use super::codec;
 use super::disk::Disk;
 use super::error::StorageError;
-use super::log::segment::unreadable;
+use super::log::segment::key_block_error;
 use super::types::SnapshotMeta;
 pub use file::SnapshotFile;
-pub(crate) use incoming::Incoming;
+pub(crate) use receive::IncomingSnapshot;
 
 const MAGIC: &[u8; 8] = b"CLRAFTSN";
-/// A file in the clear.
-const CLEAR: u32 = 1;
-/// An encrypted file; the newest format this program reads.
-const FORMAT: u32 = 2;
-/// What a file's key is derived for.
-const PURPOSE: &[u8] = b"cluster snapshot";
-/// Magic, checksum, format, cluster, length of the encoded meta.
-const FIXED: usize = 8 + 4 + 4 + 8 + 4;
-/// Bound of the encoded meta: a few members with their addresses.
-const META_LIMIT: usize = 1 << 20;
-/// Fast enough not to be felt; the state is mostly small numbers and repeats.
-const LEVEL: i32 = 1;
-/// Fields go to and come from the compressor together, so many bytes at a time: most are of one byte.
-const FIELDS: usize = 64 << 10;
+/// Format version of plaintext files.
+const FORMAT_PLAINTEXT: u32 = 1;
+/// Format version of encrypted files, and the newest that this binary reads.
+const FORMAT_ENCRYPTED: u32 = 2;
+/// Prefix of the HKDF context for snapshot keys.
+const KEY_PURPOSE: &[u8] = b"cluster snapshot";
+/// Length of the header's fixed part: magic, checksum, format, cluster id and length of the encoded metadata.
+const FIXED_HEADER_LEN: usize = 8 + 4 + 4 + 8 + 4;
+/// Maximum size of the encoded metadata, which lists a few members and their addresses.
+const MAX_META_BYTES: usize = 1 << 20;
+/// A fast compression level. It suffices because the state consists mostly of small numbers and repetitions.
+const ZSTD_LEVEL: i32 = 1;
+/// Size of the buffer between the serializer and zstd. It batches the fields, most of which are a single byte.
+const CODEC_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
-struct Covers {
+struct HeaderMeta {
     meta: SnapshotMeta,
 }
 
-/// The snapshots of a manager; there is one that counts. Clones share it.
+/// A manager's snapshot directory, in which one snapshot is current. Clones share the store.
 #[derive(Clone)]
-pub(crate) struct SnapshotStore(Arc<Store>);
+pub(crate) struct SnapshotStore(Arc<SnapshotStoreInner>);
 
-struct Store {
+struct SnapshotStoreInner {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     cluster_id: u64,
-    /// None: nothing is encrypted.
+    /// The data keys, or `None` if snapshots are not encrypted.
     keys: Option<Keyring>,
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
-    /// Held while a file becomes the one that counts.
-    adopting: Mutex<()>,
-    /// Makes names of unfinished files unique within this process.
-    unfinished: AtomicU64,
+    /// Held while a file is being made the current snapshot.
+    adopt_lock: Mutex<()>,
+    /// A counter that makes the names of temporary files unique within this process.
+    next_tmp_number: AtomicU64,
 }
 
-/// A checked header.
-struct Head {
+/// A verified snapshot header.
+struct SnapshotHeader {
     meta: SnapshotMeta,
-    /// Where the blocks start.
+    /// Offset of the first block.
     start: u64,
     cipher: Option<FileCipher>,
 }
@@ -90,7 +90,7 @@ fn to_io_error(error: FormatError) -> std::io::Error {
 }
 
 impl SnapshotStore {
-    /// Opens a folder where nothing is encrypted.
+    /// Opens a store without encryption.
     #[cfg(test)]
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
@@ -100,39 +100,39 @@ impl SnapshotStore {
         Self::open_with(disk, dir, cluster_id, None)
     }
 
-    /// Opens the folder and checks the newest snapshot's header. With keys, snapshots written from
-    /// now on are encrypted; one that was written before is read as it is.
+    /// Opens the directory and verifies the newest snapshot's header. With `keys`, new snapshots are encrypted, and an
+    /// existing plaintext snapshot remains readable.
     pub(crate) fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
         cluster_id: u64,
         keys: Option<Keyring>,
     ) -> Result<Self, StorageError> {
-        disk.create_dir(dir).map_err(StorageError::io("make", dir))?;
+        disk.create_dir(dir).map_err(StorageError::io("create", dir))?;
         let names = disk.list(dir).map_err(StorageError::io("list", dir))?;
         for name in names.iter().filter(|name| name.ends_with(".tmp")) {
             let path = dir.join(name);
             disk.remove(&path).map_err(StorageError::io("remove", &path))?;
         }
-        // What the last process renamed and did not live to sync must not be lost once the log that
-        // it covers goes.
+        // The previous process may have died between a rename and the directory sync. The snapshot must be durable
+        // before the log that it covers is purged.
         disk.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
-        let store = Self(Arc::new(Store {
+        let store = Self(Arc::new(SnapshotStoreInner {
             disk,
             dir: dir.to_path_buf(),
             cluster_id,
             keys,
             current: Mutex::new(None),
-            adopting: Mutex::new(()),
-            unfinished: AtomicU64::new(0),
+            adopt_lock: Mutex::new(()),
+            next_tmp_number: AtomicU64::new(0),
         }));
-        // Names sort by what they cover.
+        // File names sort by the last log index that the snapshot covers.
         if let Some(name) = names.iter().rfind(|name| name.ends_with(".snap")) {
             let path = dir.join(name);
             let file = store.0.disk.open(&path).map_err(StorageError::io("open", &path))?;
             let len = file.size().map_err(StorageError::io("read", &path))?;
             let file = SnapshotFile::finished(path, file, len);
-            let Head { meta, .. } = store.read_header(&file)?;
+            let SnapshotHeader { meta, .. } = store.read_header(&file)?;
             store.set_current(meta, file);
         }
         Ok(store)
@@ -142,51 +142,51 @@ impl SnapshotStore {
         *lock(&self.0.current) = Some((meta, file));
     }
 
-    /// The snapshot that counts.
+    /// Returns the current snapshot.
     pub(crate) fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
         lock(&self.0.current).clone()
     }
 
-    fn begin(&self) -> Result<SnapshotFile, StorageError> {
-        let number = self.0.unfinished.fetch_add(1, Ordering::Relaxed);
+    fn create_tmp_file(&self) -> Result<SnapshotFile, StorageError> {
+        let number = self.0.next_tmp_number.fetch_add(1, Ordering::Relaxed);
         let path = self.0.dir.join(format!("{number}.tmp"));
-        SnapshotFile::begin(&self.0.disk, path.clone()).map_err(StorageError::io("make", &path))
+        SnapshotFile::create_tmp(&self.0.disk, path.clone())
+            .map_err(StorageError::io("create", &path))
     }
 
-    /// Writes `state` as the snapshot that counts, unless a newer one came meanwhile. One that cannot be
-    /// written whole leaves nothing behind: the log needs the room.
+    /// Writes `state` and makes it the current snapshot, unless a newer snapshot has arrived in the meantime. A
+    /// partially written file is deleted, because the log needs the space.
     pub(crate) fn write(
         &self,
         meta: &SnapshotMeta,
         state: &State,
     ) -> Result<SnapshotFile, StorageError> {
-        let mut snapshot = self.begin()?;
+        let mut snapshot = self.create_tmp_file()?;
         let SnapshotFile { path, file, .. } = &snapshot;
         let cipher = self.new_cipher(path)?;
-        let header = self.header(path, meta, cipher.as_ref())?;
+        let header = self.encode_header(path, meta, cipher.as_ref())?;
         let written = (|| {
             file.write_at(&header, 0)?;
             let mut blocks = body::writer(file.clone(), header.len() as u64, cipher);
-            let packer = zstd::Encoder::new(&mut blocks, LEVEL)?;
-            let mut fields = BufWriter::with_capacity(FIELDS, packer);
-            format::encode_state(state, &mut fields).map_err(to_io_error)?;
-            fields.into_inner().map_err(IntoInnerError::into_error)?.finish()?;
+            let compressor = zstd::Encoder::new(&mut blocks, ZSTD_LEVEL)?;
+            let mut buffered = BufWriter::with_capacity(CODEC_BUFFER_BYTES, compressor);
+            format::encode_state(state, &mut buffered).map_err(to_io_error)?;
+            buffered.into_inner().map_err(IntoInnerError::into_error)?.finish()?;
             blocks.finish().map(|output| output.len)
         })();
         snapshot.len = written.map_err(StorageError::io("write the snapshot", path))?;
         self.adopt(meta, snapshot)
     }
 
-    /// Makes a complete file the snapshot that counts, unless there is a newer one; returns once that is
-    /// durable.
+    /// Durably makes a complete file the current snapshot, unless the current snapshot is newer.
     pub(crate) fn adopt(
         &self,
         meta: &SnapshotMeta,
         file: SnapshotFile,
     ) -> Result<SnapshotFile, StorageError> {
-        let _alone = lock(&self.0.adopting);
+        let _guard = lock(&self.0.adopt_lock);
         if self.current().is_some_and(|(newest, _)| newest.last_log_id > meta.last_log_id) {
-            // One was received while this one was written, and the log begins after that.
+            // A newer snapshot was received while this file was written, and the log now starts after it.
             return Ok(file);
         }
         let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
@@ -207,7 +207,7 @@ impl SnapshotStore {
     }
 
     fn remove_older(&self, newest: &str) -> Result<(), StorageError> {
-        let Store { disk, dir, .. } = &*self.0;
+        let SnapshotStoreInner { disk, dir, .. } = &*self.0;
         let names = disk.list(dir).map_err(StorageError::io("list", dir))?;
         for name in names.iter().filter(|name| name.ends_with(".snap") && name.as_str() < newest) {
             let path = dir.join(name);
@@ -216,46 +216,52 @@ impl SnapshotStore {
         Ok(())
     }
 
-    fn purpose(&self) -> Vec<u8> {
-        [PURPOSE, &self.0.cluster_id.to_le_bytes()].concat()
+    fn key_purpose(&self) -> Vec<u8> {
+        [KEY_PURPOSE, &self.0.cluster_id.to_le_bytes()].concat()
     }
 
-    /// A key for a new file, if there are data keys.
+    /// Creates the cipher for a new file, if the store has data keys.
     fn new_cipher(&self, path: &Path) -> Result<Option<FileCipher>, StorageError> {
         let Some(keys) = &self.0.keys else { return Ok(None) };
-        let cipher = FileCipher::create(keys, &[&self.purpose()]);
-        cipher.map(Some).ok_or_else(|| StorageError::damaged(path, 0, "there is no key for it"))
+        let cipher = FileCipher::create(keys, &[&self.key_purpose()]);
+        cipher
+            .map(Some)
+            .ok_or_else(|| StorageError::corrupted(path, 0, "its key cannot be derived"))
     }
 
-    /// The data key that the snapshot that counts needs; none when it is in the clear, no answer
-    /// when there is no snapshot.
+    /// Returns the id of the current snapshot's data key: `Some(None)` for a plaintext snapshot, and `None` if there is
+    /// no snapshot.
     pub(crate) fn key_id(&self) -> Result<Option<Option<u64>>, StorageError> {
         let Some((_, file)) = self.current() else { return Ok(None) };
-        let Head { cipher, .. } = self.read_header(&file)?;
+        let SnapshotHeader { cipher, .. } = self.read_header(&file)?;
         Ok(Some(cipher.map(|cipher| cipher.key_id())))
     }
 
-    fn header(
+    fn encode_header(
         &self,
         path: &Path,
         meta: &SnapshotMeta,
         cipher: Option<&FileCipher>,
     ) -> Result<Vec<u8>, StorageError> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let covers = codec::encode(&Covers { meta: meta.clone() }).map_err(|source| {
-            StorageError::Payload { what: "what a snapshot covers", index, source }
+        let encoded_meta = codec::encode(&HeaderMeta { meta: meta.clone() }).map_err(|source| {
+            StorageError::InvalidPayload { detail: "the snapshot metadata", index, source }
         })?;
-        let mut header = Vec::with_capacity(FIXED + covers.len());
+        let mut header = Vec::with_capacity(FIXED_HEADER_LEN + encoded_meta.len());
         header.extend_from_slice(MAGIC);
         header.extend_from_slice(&[0; 4]);
-        let format = if cipher.is_some() { FORMAT } else { CLEAR };
+        let format = if cipher.is_some() { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
         header.extend_from_slice(&format.to_le_bytes());
         header.extend_from_slice(&self.0.cluster_id.to_le_bytes());
-        let len = u32::try_from(covers.len()).unwrap_or(u32::MAX);
+        let len = u32::try_from(encoded_meta.len()).unwrap_or(u32::MAX);
         header.extend_from_slice(&len.to_le_bytes());
-        header.extend_from_slice(&covers);
-        if covers.len() > META_LIMIT {
-            return Err(StorageError::damaged(path, 0, "what it covers does not fit its header"));
+        header.extend_from_slice(&encoded_meta);
+        if encoded_meta.len() > MAX_META_BYTES {
+            return Err(StorageError::corrupted(
+                path,
+                0,
+                "its metadata does not fit in its header",
+            ));
         }
         if let Some(cipher) = cipher {
             let block = cipher.key_block(&header[12..]);
@@ -266,113 +272,114 @@ impl SnapshotStore {
         Ok(header)
     }
 
-    /// Checks a file's header.
-    fn read_header(&self, snapshot: &SnapshotFile) -> Result<Head, StorageError> {
+    /// Reads and verifies a file's header.
+    fn read_header(&self, snapshot: &SnapshotFile) -> Result<SnapshotHeader, StorageError> {
         let SnapshotFile { path, file, len, .. } = snapshot;
-        self.parse_header(path, *len, |bytes, at| file.read_at(bytes, at))
+        self.parse_header(path, *len, |bytes, offset| file.read_at(bytes, offset))
     }
 
-    /// Checks the header of something that can be read at offsets.
+    /// Parses and verifies a header that is read through `read_at`.
     fn parse_header(
         &self,
         path: &Path,
         file_len: u64,
         read_at: impl Fn(&mut [u8], u64) -> std::io::Result<()>,
-    ) -> Result<Head, StorageError> {
-        let damaged = || StorageError::damaged(path, 0, "the file's header does not check");
-        let short = || StorageError::CutShort {
+    ) -> Result<SnapshotHeader, StorageError> {
+        let corrupted = || StorageError::corrupted(path, 0, "the file's header is invalid");
+        let truncated = || StorageError::Truncated {
             path: path.to_path_buf(),
             len: file_len,
-            expected: FIXED as u64,
+            expected: FIXED_HEADER_LEN as u64,
         };
-        let mut fixed = [0u8; FIXED];
-        read_at(&mut fixed, 0).map_err(|_| short())?;
-        let number = |at: usize| super::log::record::u32_at(&fixed, at).unwrap_or_default();
+        let mut fixed = [0u8; FIXED_HEADER_LEN];
+        read_at(&mut fixed, 0).map_err(|_| truncated())?;
+        let number = |offset: usize| super::log::record::u32_at(&fixed, offset).unwrap_or_default();
         let (format, len) = (number(12), number(24) as usize);
-        if &fixed[..8] != MAGIC || len > META_LIMIT {
-            return Err(damaged());
+        if &fixed[..8] != MAGIC || len > MAX_META_BYTES {
+            return Err(corrupted());
         }
-        let mut covers = vec![0; len];
-        read_at(&mut covers, FIXED as u64).map_err(|_| short())?;
-        let mut key = [0; KEY_BLOCK];
-        let key_at = (FIXED + len) as u64;
+        let mut encoded_meta = vec![0; len];
+        read_at(&mut encoded_meta, FIXED_HEADER_LEN as u64).map_err(|_| truncated())?;
+        let mut key = [0; KEY_BLOCK_LEN];
+        let key_offset = (FIXED_HEADER_LEN + len) as u64;
         let key = match format {
-            CLEAR => &mut key[..0],
+            FORMAT_PLAINTEXT => &mut key[..0],
             _ => &mut key[..],
         };
-        read_at(key, key_at).map_err(|_| short())?;
+        read_at(key, key_offset).map_err(|_| truncated())?;
         let mut sum = crc32fast::Hasher::new();
-        [&fixed[12..], &covers[..], &*key].into_iter().for_each(|part| sum.update(part));
+        [&fixed[12..], &encoded_meta[..], &*key].into_iter().for_each(|part| sum.update(part));
         if sum.finalize() != number(8) {
-            return Err(damaged());
+            return Err(corrupted());
         }
-        if format > FORMAT {
+        if format > FORMAT_ENCRYPTED {
             let (path, found) = (path.to_path_buf(), format);
-            return Err(StorageError::NewerVersion { path, found, known: FORMAT });
+            return Err(StorageError::NewerVersion { path, found, known: FORMAT_ENCRYPTED });
         }
         let found = super::log::record::u64_at(&fixed, 16).unwrap_or_default();
         if found != self.0.cluster_id {
             let (path, expected) = (path.to_path_buf(), self.0.cluster_id);
             return Err(StorageError::OtherCluster { path, found, expected });
         }
-        let cipher = match key.first_chunk::<KEY_BLOCK>() {
+        let cipher = match key.first_chunk::<KEY_BLOCK_LEN>() {
             Some(block) => {
-                let stated = [&fixed[12..], &covers[..]].concat();
-                let (keys, purpose) = (self.0.keys.as_ref(), self.purpose());
-                let opened = FileCipher::open(keys, &[&purpose], &stated, block);
-                Some(opened.map_err(|problem| unreadable(path, key_at, problem))?)
+                let authenticated = [&fixed[12..], &encoded_meta[..]].concat();
+                let (keys, key_purpose) = (self.0.keys.as_ref(), self.key_purpose());
+                let opened = FileCipher::open(keys, &[&key_purpose], &authenticated, block);
+                Some(opened.map_err(|error| key_block_error(path, key_offset, error))?)
             }
             None => None,
         };
-        let Covers { meta } = codec::decode(&covers).map_err(|source| StorageError::Payload {
-            what: "what a snapshot covers",
-            index: 0,
-            source,
+        let HeaderMeta { meta } = codec::decode(&encoded_meta).map_err(|source| {
+            StorageError::InvalidPayload { detail: "the snapshot metadata", index: 0, source }
         })?;
-        Ok(Head { meta, start: key_at + key.len() as u64, cipher })
+        Ok(SnapshotHeader { meta, start: key_offset + key.len() as u64, cipher })
     }
 
-    /// Reads and checks a whole snapshot.
+    /// Reads, verifies and decodes a whole snapshot.
     pub(crate) fn read(
         &self,
         snapshot: &SnapshotFile,
     ) -> Result<(SnapshotMeta, State), StorageError> {
-        let Head { meta, start, cipher } = self.read_header(snapshot)?;
+        let SnapshotHeader { meta, start, cipher } = self.read_header(snapshot)?;
         let mut blocks = body::reader(snapshot, start, cipher);
         let state = (|| {
-            let unpacked = zstd::Decoder::new(&mut blocks)?;
-            format::decode_state(&mut BufReader::with_capacity(FIELDS, unpacked))
+            let decompressor = zstd::Decoder::new(&mut blocks)?;
+            format::decode_state(&mut BufReader::with_capacity(CODEC_BUFFER_BYTES, decompressor))
                 .map_err(to_io_error)
         })();
-        // A bad block stops the decoder with a vaguer error than its own.
+        // Prefer the block reader's error, which is more specific than the decoder's.
         if let Some(error) = blocks.take_error() {
-            return Err(body::error(snapshot, error));
+            return Err(body::to_storage_error(snapshot, error));
         }
         let state = state.map_err(StorageError::io("read the snapshot", &snapshot.path))?;
-        blocks.expect_end().map_err(|error| body::error(snapshot, error))?;
+        blocks.expect_end().map_err(|error| body::to_storage_error(snapshot, error))?;
         Ok((meta, state))
     }
 
-    /// Checks every block of a snapshot without decoding it.
+    /// Verifies every block of a snapshot without decoding the state.
     pub(crate) fn verify(&self, snapshot: &SnapshotFile) -> Result<SnapshotMeta, StorageError> {
-        let Head { meta, start, cipher } = self.read_header(snapshot)?;
+        let SnapshotHeader { meta, start, cipher } = self.read_header(snapshot)?;
         body::reader(snapshot, start, cipher)
             .check_all()
-            .map_err(|error| body::error(snapshot, error))?;
+            .map_err(|error| body::to_storage_error(snapshot, error))?;
         Ok(meta)
     }
 
-    /// The same snapshot as a file in the clear, for another manager or a backup: read-only, and
-    /// never on a disk.
-    pub(crate) fn plain(&self, snapshot: SnapshotFile) -> Result<SnapshotFile, StorageError> {
-        let Head { meta, start, cipher } = self.read_header(&snapshot)?;
+    /// Returns a read-only plaintext view of a snapshot, for another manager or a backup. The decrypted data is never
+    /// written to disk.
+    pub(crate) fn plaintext_view(
+        &self,
+        snapshot: SnapshotFile,
+    ) -> Result<SnapshotFile, StorageError> {
+        let SnapshotHeader { meta, start, cipher } = self.read_header(&snapshot)?;
         let Some(cipher) = cipher else { return Ok(snapshot) };
-        let header = self.header(&snapshot.path, &meta, None)?;
-        plain::view(snapshot, header, start, cipher)
+        let header = self.encode_header(&snapshot.path, &meta, None)?;
+        plaintext::view(snapshot, header, start, cipher)
     }
 
-    /// Starts receiving a snapshot in the clear.
-    pub(crate) fn receive(&self) -> Result<Incoming, StorageError> {
-        Ok(Incoming::new(self.clone(), self.begin()?))
+    /// Starts receiving a plaintext snapshot.
+    pub(crate) fn receive(&self) -> Result<IncomingSnapshot, StorageError> {
+        Ok(IncomingSnapshot::new(self.clone(), self.create_tmp_file()?))
     }
 }

@@ -1,48 +1,48 @@
-//! Where consensus stands, for people.
+//! The Raft status of a manager, for display.
 
 use cluster_model::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::leadership::leader_of;
-use super::members::Member;
+use super::leadership::current_leader;
+use super::members::RaftMember;
 use super::node::RaftNode;
 
-/// What `cluster info` shows of consensus.
+/// The Raft status that `cluster info` shows.
 #[derive(Debug, Clone)]
-pub struct Status {
-    /// This manager.
+pub struct RaftStatus {
+    /// The id of this manager.
     pub node_id: NodeId,
     /// Current term.
     pub term: u64,
-    /// Whom this manager voted for in it.
+    /// The manager that this manager voted for in the current term.
     pub voted_for: NodeId,
-    /// Who leads.
+    /// The id and address of the leader, if known.
     pub leader: Option<(NodeId, String)>,
     /// Last index in this manager's log.
     pub last_log_index: Option<u64>,
     /// Last index known to be committed.
     pub committed: Option<u64>,
-    /// Last index applied here.
+    /// Last index applied locally.
     pub applied: Option<u64>,
-    /// Last index the snapshot covers.
+    /// Last index that the snapshot covers.
     pub snapshot: Option<u64>,
-    /// Last index dropped from the log.
+    /// Last index purged from the log.
     pub purged: Option<u64>,
-    /// The managers.
-    pub members: Vec<Member>,
+    /// The members of the Raft group.
+    pub members: Vec<RaftMember>,
 }
 
 impl RaftNode {
-    /// Positions and members, for people.
-    pub fn status(&self) -> Status {
+    /// Returns the current log positions and members, for display.
+    pub fn status(&self) -> RaftStatus {
         let members = self.members();
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
-        Status {
+        RaftStatus {
             node_id: self.id(),
             term: metrics.current_term,
             voted_for: NodeId(metrics.vote.leader_id.voted_for),
-            leader: leader_of(&metrics),
+            leader: current_leader(&metrics),
             last_log_index: metrics.last_log_index,
             committed: metrics.local_committed.map(|id| id.index),
             applied: metrics.last_applied.map(|id| id.index),

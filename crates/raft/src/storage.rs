@@ -1,4 +1,4 @@
-//! Connects our log to openraft: translates entries, votes and positions, nothing else.
+//! Adapts the log to openraft's storage traits. It only converts entries, votes and positions.
 
 use std::fmt::Debug;
 use std::io;
@@ -11,20 +11,20 @@ use tokio::sync::oneshot;
 
 use super::codec;
 use super::error::StorageError;
-use super::log::{Done, EntryKind, Log, LogEntry};
+use super::log::{DoneCallback, EntryKind, LogEntry, RaftLog};
 use super::types::{self, Entry, LogId, Membership, Payload, Proposal, Types, Vote};
 
-/// Most bytes of entries sent to a follower in one message.
-const APPEND_BYTES: usize = 1 << 20;
+/// Maximum bytes of entries that are sent to a follower in one message.
+const MAX_APPEND_BYTES: usize = 1 << 20;
 
-/// openraft's view of the log; clones share it.
+/// The log as openraft's storage. Clones share the log.
 #[derive(Clone)]
-pub(crate) struct LogStore(pub(crate) Log);
+pub(crate) struct LogStore(pub(crate) RaftLog);
 
 impl LogStore {
-    /// The log, once it takes more: consensus must not hold a thread while a slow disk catches up.
-    async fn writable(&self) -> &Log {
-        self.0.room().await;
+    /// Returns the log once its queue has capacity, so that Raft does not block a thread while a slow disk catches up.
+    async fn writable(&self) -> &RaftLog {
+        self.0.wait_for_capacity().await;
         &self.0
     }
 
@@ -38,44 +38,47 @@ fn decode(entry: LogEntry) -> Result<Entry, StorageError> {
     let payload = match entry.kind {
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Command => EntryPayload::Normal(Proposal(entry.payload)),
-        EntryKind::Members => {
-            let members: Membership = codec::decode(&entry.payload).map_err(|source| {
-                StorageError::Payload { what: "the members", index: entry.at.index, source }
-            })?;
+        EntryKind::Membership => {
+            let members: Membership =
+                codec::decode(&entry.payload).map_err(|source| StorageError::InvalidPayload {
+                    detail: "the members",
+                    index: entry.position.index,
+                    source,
+                })?;
             EntryPayload::Membership(members)
         }
     };
-    Ok(Entry::new(types::log_id(entry.at), payload))
+    Ok(Entry::new(types::log_id(entry.position), payload))
 }
 
 fn encode(entry: Entry) -> Result<LogEntry, StorageError> {
-    let at = types::position(entry.log_id());
+    let position = types::position(entry.log_id());
     let (kind, payload) = match entry.payload {
         Payload::Blank => (EntryKind::Blank, Default::default()),
         Payload::Normal(Proposal(bytes)) => (EntryKind::Command, bytes),
         Payload::Membership(members) => {
-            let bytes = codec::encode(&members).map_err(|source| StorageError::Payload {
-                what: "the members",
-                index: at.index,
+            let bytes = codec::encode(&members).map_err(|source| StorageError::InvalidPayload {
+                detail: "the members",
+                index: position.index,
                 source,
             })?;
-            (EntryKind::Members, bytes)
+            (EntryKind::Membership, bytes)
         }
     };
-    Ok(LogEntry { at, kind, payload })
+    Ok(LogEntry { position, kind, payload })
 }
 
-/// A callback and the future that ends when it was called.
-fn waiter() -> (Done, impl Future<Output = io::Result<()>>) {
-    let (told, tell) = oneshot::channel();
-    let done: Done = Box::new(move |result| {
-        // A caller that stopped waiting wants no answer.
-        let _ = told.send(result);
+/// Returns a completion callback and a future that resolves with the callback's result.
+fn completion() -> (DoneCallback, impl Future<Output = io::Result<()>>) {
+    let (sender, receiver) = oneshot::channel();
+    let done: DoneCallback = Box::new(move |result| {
+        // The caller may have stopped waiting.
+        let _ = sender.send(result);
     });
     let wait = async move {
-        let result = tell
+        let result = receiver
             .await
-            .unwrap_or_else(|_| Err(StorageError::Stopped { reason: "its writer ended".into() }));
+            .unwrap_or_else(|_| Err(StorageError::Stopped { reason: "its writer exited".into() }));
         Ok(result?)
     };
     (done, wait)
@@ -87,13 +90,13 @@ impl RaftLogReader<Types> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let start = match range.start_bound() {
-            Bound::Included(at) => *at,
-            Bound::Excluded(at) => at + 1,
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index + 1,
             Bound::Unbounded => 0,
         };
         let end = match range.end_bound() {
-            Bound::Included(at) => at + 1,
-            Bound::Excluded(at) => *at,
+            Bound::Included(index) => index + 1,
+            Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
         self.entries(start..end, usize::MAX)
@@ -108,7 +111,7 @@ impl RaftLogReader<Types> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.entries(start..end, APPEND_BYTES)
+        self.entries(start..end, MAX_APPEND_BYTES)
     }
 }
 
@@ -128,8 +131,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (done, wait) = waiter();
-        self.writable().await.save_vote(types::ballot(vote), done)?;
+        let (done, wait) = completion();
+        self.writable().await.save_vote(types::stored_vote(vote), done)?;
         wait.await
     }
 
@@ -150,20 +153,20 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<LogEntry> = entries.into_iter().map(encode).collect::<Result<_, _>>()?;
-        let done: Done =
+        let done: DoneCallback =
             Box::new(move |result| callback.io_completed(result.map_err(io::Error::from)));
         Ok(self.writable().await.append(entries, done)?)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        let (done, wait) = waiter();
+        let (done, wait) = completion();
         self.writable().await.truncate(from, done)?;
         wait.await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        // Nothing depends on when the files go.
+        // Do not wait: nothing depends on when the segments are deleted.
         Ok(self.writable().await.purge(types::position(log_id), Box::new(|_| {}))?)
     }
 }
@@ -174,21 +177,22 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::Threads;
+    use crate::config::ThreadingMode;
     use crate::disk::sim::SimDisk;
-    use crate::log::{LogSettings, Owner, Position};
+    use crate::log::{LogOwner, LogPosition, LogSettings};
 
-    /// The only thread is the one that the writer needs.
+    /// The writer shares the test's only thread, so blocking on a full queue would deadlock.
     #[tokio::test]
-    async fn more_than_the_queue_holds_blocks_no_thread() {
-        let owner = Owner { cluster_id: 7, node_id: 1 };
+    async fn full_queue_does_not_block_the_thread() {
+        let owner = LogOwner { cluster_id: 7, node_id: 1 };
         let (disk, dir) = (Arc::new(SimDisk::default()), Path::new("/raft/log"));
         let (log, _thread) =
-            Log::open(disk, dir, owner, LogSettings::default(), Threads::Callers).unwrap();
+            RaftLog::open(disk, dir, owner, LogSettings::default(), ThreadingMode::CallerRuntime)
+                .unwrap();
         let mut store = LogStore(log);
         for index in 0..20_000 {
-            let at = types::log_id(Position { term: 1, index });
-            store.save_committed(Some(at)).await.unwrap();
+            let log_id = types::log_id(LogPosition { term: 1, index });
+            store.save_committed(Some(log_id)).await.unwrap();
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Whole groups in one process, on loopback without TLS: writes, failover, restarts, snapshots.
+//! Tests of whole Raft groups in one process, over loopback without TLS: writes, failover, restarts and snapshots.
 
 mod cluster;
 pub(crate) mod fixture;
-mod joint;
+mod joint_consensus;
 mod partition;
-mod recall;
-mod seats;
+mod peer_status;
+mod rollback_detection;
 mod snapshots;
 mod store;
 mod upgrade;

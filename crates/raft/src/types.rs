@@ -1,21 +1,20 @@
-//! The one place that names openraft's generics, and the conversions between its positions and
-//! those of our log.
+//! Aliases for openraft's generic types, and conversions between its positions and votes and the log's own types.
 //!
-//! Everything else of the manager sees plain numbers and `RaftNode`.
+//! The rest of the manager sees only plain numbers and `RaftNode`.
 
 use std::fmt;
 
 use bytes::Bytes;
-use cluster_model::{Refusal, Reply};
+use cluster_model::{ApplyError, ApplyReply};
 use serde::{Deserialize, Serialize};
 
-use super::log::{Ballot, Position};
+use super::log::{LogPosition, StoredVote};
 
 openraft::declare_raft_types!(
-    /// How our group is typed: one leader a term, commands as encoded bytes.
+    /// The openraft type configuration: one leader for each term, and commands as encoded bytes.
     pub Types:
         D = Proposal,
-        R = Response,
+        R = ApplyResponse,
         NodeId = u64,
         Node = openraft::impls::BasicNode,
         Term = u64,
@@ -28,7 +27,7 @@ openraft::declare_raft_types!(
         >,
 );
 
-pub(crate) type Raft = openraft::Raft<Types, super::machine::Machine>;
+pub(crate) type Raft = openraft::Raft<Types, super::state_machine::StateMachine>;
 pub(crate) type Node = openraft::impls::BasicNode;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;
 pub(crate) type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
@@ -44,12 +43,12 @@ pub(crate) type Snapshot =
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type StreamAppendResult = openraft::raft::StreamAppendResult<Types>;
 
-/// A command as it travels and is stored: encoded once by whoever proposes it, decoded once by
-/// each manager that applies it.
+/// An encoded command, as it is sent and stored. The proposer encodes it once, and each manager decodes it once to
+/// apply it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(#[serde(with = "raw")] pub(crate) Bytes);
 
-/// Bytes as one byte string, not as a list of numbers.
+/// Serializes `Bytes` as one byte string instead of a sequence of numbers.
 mod raw {
     use std::fmt;
 
@@ -57,13 +56,18 @@ mod raw {
     use serde::de::{Deserializer, Error, Visitor};
     use serde::ser::Serializer;
 
-    pub(super) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(bytes)
+    pub(super) fn serialize<S: Serializer>(
+        bytes: &Bytes,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        struct Raw;
-        impl Visitor<'_> for Raw {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Bytes, D::Error> {
+        struct BytesVisitor;
+        impl Visitor<'_> for BytesVisitor {
             type Value = Bytes;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -78,11 +82,11 @@ mod raw {
                 Ok(bytes.into())
             }
         }
-        from.deserialize_byte_buf(Raw)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 }
 
-// Commands hold secrets, and logs of consensus print what they carry.
+// Print only the size: commands contain secrets, and openraft logs its entries.
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "command of {} bytes", self.0.len())
@@ -95,23 +99,27 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What `apply` answered; nothing for entries that carry no command.
+/// The result of `apply`, or `None` for an entry without a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Response(pub(crate) Option<Result<Reply, Refusal>>);
+pub struct ApplyResponse(pub(crate) Option<Result<ApplyReply, ApplyError>>);
 
-pub(crate) fn position(id: LogId) -> Position {
-    Position { term: id.leader_id.term, index: id.index }
+pub(crate) fn position(id: LogId) -> LogPosition {
+    LogPosition { term: id.leader_id.term, index: id.index }
 }
 
-pub(crate) fn log_id(at: Position) -> LogId {
-    LogId { leader_id: CommittedLeaderId::new(at.term), index: at.index }
+pub(crate) fn log_id(position: LogPosition) -> LogId {
+    LogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
-pub(crate) fn ballot(vote: &Vote) -> Ballot {
-    Ballot { term: vote.leader_id.term, node: vote.leader_id.voted_for, committed: vote.committed }
+pub(crate) fn stored_vote(vote: &Vote) -> StoredVote {
+    StoredVote {
+        term: vote.leader_id.term,
+        node: vote.leader_id.voted_for,
+        committed: vote.committed,
+    }
 }
 
-pub(crate) fn vote(ballot: Ballot) -> Vote {
-    let leader_id = LeaderId { term: ballot.term, voted_for: ballot.node };
-    Vote { leader_id, committed: ballot.committed }
+pub(crate) fn vote(stored_vote: StoredVote) -> Vote {
+    let leader_id = LeaderId { term: stored_vote.term, voted_for: stored_vote.node };
+    Vote { leader_id, committed: stored_vote.committed }
 }

@@ -1,8 +1,8 @@
-//! restic's failures, and all matching of its error output.
+//! Errors of restic, and all code that classifies its stderr output.
 //!
-//! The exit code decides where restic has one: for a missing or locked repository from release 0.17.0 on, and for a wrong
-//! password from 0.17.1 on. Older releases, which distributions still ship, exit with 1 in these cases. No release has a
-//! code for a full, forbidden, unreachable or damaged target, so only the text distinguishes those failures.
+//! A specific exit code takes precedence. restic has codes for a missing or locked repository since 0.17.0, and for a
+//! wrong password since 0.17.1. Older releases, which distributions still ship, exit with 1 in these cases. No release
+//! has a code for a full, forbidden, unreachable or damaged target, so these failures are recognized by their text.
 
 use std::io;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::version::MIN_VERSION;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ResticError {
     #[error("{program} is not installed: install the package {package}")]
     NotInstalled { program: &'static str, package: &'static str },
     #[error(
@@ -26,23 +26,23 @@ pub enum Error {
          of its own"
     )]
     WrongPassword { address: String },
-    #[error("{address} cannot be reached: {said}")]
-    Unreachable { address: String, said: String },
-    #[error("access to {address} is denied: {said}")]
-    Denied { address: String, said: String },
-    #[error("there is no room left: {said}")]
-    Full { said: String },
+    #[error("{address} cannot be reached: {message}")]
+    Unreachable { address: String, message: String },
+    #[error("access to {address} is denied: {message}")]
+    Denied { address: String, message: String },
+    #[error("there is no room left: {message}")]
+    Full { message: String },
     #[error(
-        "another restic works on {address}; the lock of one that died ends after 30 minutes: {said}"
+        "another restic works on {address}; the lock of one that died ends after 30 minutes: {message}"
     )]
-    Locked { address: String, said: String },
-    #[error("restic made no progress with {address} for {} s{said}", time.as_secs())]
-    Stalled { address: String, time: Duration, said: String },
-    #[error("the repository is damaged: {said}")]
-    Damaged { said: String },
-    #[error("restic failed: {said}")]
-    Failed { said: String },
-    /// The other end of a stream, in its own words.
+    Locked { address: String, message: String },
+    #[error("restic made no progress with {address} for {} s{message}", duration.as_secs())]
+    Stalled { address: String, duration: Duration, message: String },
+    #[error("the repository is damaged: {message}")]
+    Damaged { message: String },
+    #[error("restic failed: {message}")]
+    Failed { message: String },
+    /// The producer or consumer of a stream failed, with this message.
     #[error("{0}")]
     Stream(String),
     #[error("{action}")]
@@ -57,9 +57,9 @@ const EXIT_MISSING: i32 = 10;
 const EXIT_LOCKED: i32 = 11;
 const EXIT_WRONG_PASSWORD: i32 = 12;
 
-const FULL: [&str; 5] =
+const FULL_PATTERNS: [&str; 5] =
     ["no space left", "quota exceeded", "quotaexceeded", "storage full", "minimum free drive"];
-const DENIED: [&str; 8] = [
+const DENIED_PATTERNS: [&str; 8] = [
     "access denied",
     "permission denied",
     "read-only file system",
@@ -69,7 +69,7 @@ const DENIED: [&str; 8] = [
     "forbidden",
     "token has expired",
 ];
-const UNREACHABLE: [&str; 9] = [
+const UNREACHABLE_PATTERNS: [&str; 9] = [
     "dial tcp",
     "connection refused",
     "connection reset",
@@ -80,63 +80,70 @@ const UNREACHABLE: [&str; 9] = [
     "x509:",
     "unable to start the sftp session",
 ];
-const MISSING: [&str; 4] =
+const MISSING_PATTERNS: [&str; 4] =
     ["does not exist", "no such file or directory", "nosuchbucket", "nosuchkey"];
-/// These prove damage, whatever else the output contains.
-const CORRUPT: [&str; 2] = ["ciphertext verification failed", "not found in index"];
-/// These may also follow from a target that fails, so they count only if no other cause is found.
-const DAMAGED: [&str; 3] =
+/// These patterns prove that the repository is damaged, regardless of the other output.
+const CERTAIN_DAMAGE_PATTERNS: [&str; 2] = ["ciphertext verification failed", "not found in index"];
+/// A failing target can also cause these messages, so they indicate damage only if no other cause is found.
+const POSSIBLE_DAMAGE_PATTERNS: [&str; 3] =
     ["repository contains errors", "invalid data returned", "not found in repository"];
 
-impl Error {
+impl ResticError {
     pub(crate) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, source }
     }
 
-    /// Classifies a failed run by its exit code, or else by the end of its error output.
-    pub(crate) fn from_exit(address: &str, code: Option<i32>, said: String) -> Self {
+    /// Classifies a failed run by its exit code, or else by the last lines of its stderr.
+    pub(crate) fn from_exit(address: &str, code: Option<i32>, message: String) -> Self {
         match code {
             Some(EXIT_MISSING) => Self::Missing { address: address.to_owned() },
-            Some(EXIT_LOCKED) => Self::Locked { address: address.to_owned(), said },
+            Some(EXIT_LOCKED) => Self::Locked { address: address.to_owned(), message },
             Some(EXIT_WRONG_PASSWORD) => Self::WrongPassword { address: address.to_owned() },
-            _ => Self::from_text(address, said),
+            _ => Self::from_text(address, message),
         }
     }
 
-    fn from_text(address: &str, said: String) -> Self {
-        // A volume or one of its files may be called `timeout`.
-        let lower = said.replace(address, "").to_lowercase();
-        let lower = lower.split("; ").map(without_file_name).collect::<Vec<_>>().join("; ");
+    fn from_text(address: &str, message: String) -> Self {
+        // Names are removed before matching, because a volume or a file may be called `timeout`, for example.
+        let lower = message.replace(address, "").to_lowercase();
+        let lower = lower.split("; ").map(strip_file_name).collect::<Vec<_>>().join("; ");
         let address = address.to_owned();
-        let has = |words: &[&str]| words.iter().any(|words| lower.contains(words));
+        let matches_any =
+            |patterns: &[&str]| patterns.iter().any(|patterns| lower.contains(patterns));
         if lower.split("; ").any(proves_damage) {
-            Self::Damaged { said }
-        } else if has(&["wrong password"]) {
+            Self::Damaged { message }
+        } else if matches_any(&["wrong password"]) {
             Self::WrongPassword { address }
-        } else if has(&["already locked"]) {
-            Self::Locked { address, said }
-        } else if has(&["ssh: not found"]) {
+        } else if matches_any(&["already locked"]) {
+            Self::Locked { address, message }
+        } else if matches_any(&["ssh: not found"]) {
             Self::NotInstalled { program: "ssh", package: "openssh-client" }
-        } else if has(&FULL) {
-            Self::Full { said }
-        } else if has(&DENIED) {
-            Self::Denied { address, said }
-        } else if has(&UNREACHABLE) {
-            Self::Unreachable { address, said }
-        } else if has(&["unable to open config file", "stat(<config/>)"]) && has(&MISSING) {
+        } else if matches_any(&FULL_PATTERNS) {
+            Self::Full { message }
+        } else if matches_any(&DENIED_PATTERNS) {
+            Self::Denied { address, message }
+        } else if matches_any(&UNREACHABLE_PATTERNS) {
+            Self::Unreachable { address, message }
+        } else if matches_any(&["unable to open config file", "stat(<config/>)"])
+            && matches_any(&MISSING_PATTERNS)
+        {
             Self::Missing { address }
-        } else if has(&DAMAGED) || has(&["<data/"]) && has(&MISSING) {
-            Self::Damaged { said }
+        } else if matches_any(&POSSIBLE_DAMAGE_PATTERNS)
+            || matches_any(&["<data/"]) && matches_any(&MISSING_PATTERNS)
+        {
+            Self::Damaged { message }
         } else {
-            Self::Failed { said }
+            Self::Failed { message }
         }
     }
 
-    /// The repository may be readable all the same.
-    pub(crate) fn is_of_locking(&self) -> bool {
+    /// Returns whether restic failed to take a lock. The repository may still be readable without a lock.
+    pub(crate) fn is_lock_failure(&self) -> bool {
         match self {
             Self::Locked { .. } => true,
-            Self::Full { said } | Self::Denied { said, .. } | Self::Failed { said } => {
+            Self::Full { message: said }
+            | Self::Denied { message: said, .. }
+            | Self::Failed { message: said } => {
                 said.contains("<lock/") || said.contains("unable to create lock")
             }
             _ => false,
@@ -144,19 +151,21 @@ impl Error {
     }
 }
 
-/// Whether the line reports corrupt data, or a pack file that a restore needs and the target does not have.
+/// Returns whether the line reports corrupt data, or a missing pack file that a restore needs.
 pub(crate) fn proves_damage(line: &str) -> bool {
     let line = line.to_lowercase();
     let cause = line.rsplit(": ").next().unwrap_or_default();
-    let has = |words: &[&str]| words.iter().any(|words| cause.contains(words));
-    // S3 also says of an unknown access key that it does not exist.
-    let lacks_pack = line.contains("streampack: ") && has(&MISSING) && !has(&DENIED);
-    lacks_pack || CORRUPT.iter().any(|words| line.contains(words))
+    let matches_any = |patterns: &[&str]| patterns.iter().any(|patterns| cause.contains(patterns));
+    // S3 also reports "does not exist" for an unknown access key.
+    let lacks_pack = line.contains("streampack: ")
+        && matches_any(&MISSING_PATTERNS)
+        && !matches_any(&DENIED_PATTERNS);
+    lacks_pack || CERTAIN_DAMAGE_PATTERNS.iter().any(|patterns| line.contains(patterns))
 }
 
 /// Removes the name of the user's file from an error line of `restore` or `check`. `restore` does not quote the path,
-/// so the part of a name that follows `: ` remains. So does the part that follows `; `, which separates the lines.
-fn without_file_name(line: &str) -> String {
+/// so any part of a name after `: ` remains. The same applies after `; `, which separates the lines.
+fn strip_file_name(line: &str) -> String {
     if let Some(rest) = line.strip_prefix("ignoring error for ") {
         let (path, cause) = rest.split_once(": ").unwrap_or((rest, ""));
         // The cause may repeat the path.
@@ -166,14 +175,17 @@ fn without_file_name(line: &str) -> String {
     quoted.map_or(line, |(tree, _)| tree).to_owned()
 }
 
-/// restic would try again for up to a quarter of an hour.
-pub(crate) fn is_hopeless(line: &str) -> bool {
+/// Returns whether restic is retrying after a permanent error: the target is full or denies access. restic would keep
+/// retrying for up to 15 minutes.
+pub(crate) fn is_futile_retry(line: &str) -> bool {
     let line = line.to_lowercase();
-    is_retry(&line) && FULL.iter().chain(&DENIED).any(|words| line.contains(words))
+    is_retry(&line)
+        && FULL_PATTERNS.iter().chain(&DENIED_PATTERNS).any(|patterns| line.contains(patterns))
 }
 
-/// Of the first request to a target. Newer releases also try again where the bucket is not there.
-pub(crate) fn is_first_retry(line: &str) -> bool {
+/// Returns whether restic is retrying its first request to a target, which reads the config file. Newer releases retry
+/// even if the bucket does not exist.
+pub(crate) fn is_config_retry(line: &str) -> bool {
     is_retry(line) && line.contains("<config/>")
 }
 
@@ -181,14 +193,14 @@ fn is_retry(line: &str) -> bool {
     line.contains("returned error, retrying")
 }
 
-/// Whether restic could not read or write a file. A file that vanished during a backup does not count, although restic
-/// has the same exit code for it.
+/// Returns whether the line reports a file that restic could not read or write. A file that vanished during a backup
+/// does not count, although restic uses the same exit code for it.
 pub(crate) fn is_skipped_file(line: &str) -> bool {
     line.starts_with("ignoring error")
         || line.starts_with("error:") && !line.ends_with("no such file or directory")
 }
 
-/// Whether the line is useless in a message. Go's stack traces consist of names of functions and files.
+/// Returns whether the line is useless in an error message, such as the function and file names of a Go stack trace.
 pub(crate) fn is_noise(line: &str) -> bool {
     !line.contains(' ') || line.contains(".go:") || line.starts_with("Is there a repository")
 }
@@ -199,16 +211,16 @@ mod tests {
 
     #[test]
     fn exit_code_takes_precedence_over_the_text() {
-        let error = |code| Error::from_exit("/backups", code, "dial tcp: timeout".to_owned());
-        assert!(matches!(error(Some(10)), Error::Missing { .. }));
-        assert!(matches!(error(Some(11)), Error::Locked { .. }));
-        assert!(matches!(error(Some(12)), Error::WrongPassword { .. }));
-        assert!(matches!(error(Some(1)), Error::Unreachable { .. }));
-        assert!(matches!(error(None), Error::Unreachable { .. }));
+        let error = |code| ResticError::from_exit("/backups", code, "dial tcp: timeout".to_owned());
+        assert!(matches!(error(Some(10)), ResticError::Missing { .. }));
+        assert!(matches!(error(Some(11)), ResticError::Locked { .. }));
+        assert!(matches!(error(Some(12)), ResticError::WrongPassword { .. }));
+        assert!(matches!(error(Some(1)), ResticError::Unreachable { .. }));
+        assert!(matches!(error(None), ResticError::Unreachable { .. }));
     }
 
-    fn classify(lines: &[&str]) -> Error {
-        Error::from_exit("/backups", Some(1), lines.join("; "))
+    fn classify(lines: &[&str]) -> ResticError {
+        ResticError::from_exit("/backups", Some(1), lines.join("; "))
     }
 
     #[test]
@@ -219,32 +231,35 @@ mod tests {
                 &format!("ignoring error for /data/{name}: UtimesNano: no such file or directory"),
                 "There were 2 errors",
             ]);
-            assert!(matches!(restore, Error::Damaged { .. }), "{restore:?}");
+            assert!(matches!(restore, ResticError::Damaged { .. }), "{restore:?}");
             let check = classify(&[
                 &format!("tree 3be70b62: file {name:?} blob 1443bc74 not found in index"),
                 &format!("tree 3be70b62: dir node {name:?} has no subtree"),
                 "repository contains errors",
             ]);
-            assert!(matches!(check, Error::Damaged { .. }), "{check:?}");
+            assert!(matches!(check, ResticError::Damaged { .. }), "{check:?}");
         }
     }
 
     #[test]
-    fn cause_of_a_file_error_decides_its_kind() {
+    fn file_error_is_classified_by_its_cause() {
         let error =
             |cause: &str| classify(&[&format!("ignoring error for /data/forbidden: {cause}")]);
-        assert!(matches!(error("invalid data returned"), Error::Damaged { .. }));
-        assert!(matches!(error("dial tcp: i/o timeout"), Error::Unreachable { .. }));
-        assert!(matches!(error("open /out/data/forbidden: is a directory"), Error::Failed { .. }));
+        assert!(matches!(error("invalid data returned"), ResticError::Damaged { .. }));
+        assert!(matches!(error("dial tcp: i/o timeout"), ResticError::Unreachable { .. }));
+        assert!(matches!(
+            error("open /out/data/forbidden: is a directory"),
+            ResticError::Failed { .. }
+        ));
     }
 
     #[test]
     fn pack_that_cannot_be_fetched_is_not_damage() {
         let error =
             |cause: &str| classify(&[&format!("ignoring error for /data/a: StreamPack: {cause}")]);
-        assert!(matches!(error("dial tcp: i/o timeout"), Error::Unreachable { .. }));
+        assert!(matches!(error("dial tcp: i/o timeout"), ResticError::Unreachable { .. }));
         let unknown_key = "The AWS Access Key Id you provided does not exist in our records.";
-        assert!(matches!(error(unknown_key), Error::Denied { .. }));
+        assert!(matches!(error(unknown_key), ResticError::Denied { .. }));
     }
 
     #[test]
@@ -253,6 +268,6 @@ mod tests {
             "tree 3be70b62: Get \"https://s3.example/bucket\": dial tcp: i/o timeout",
             "repository contains errors",
         ]);
-        assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
+        assert!(matches!(error, ResticError::Unreachable { .. }), "{error:?}");
     }
 }

@@ -1,31 +1,31 @@
-//! Backups in repositories of the program `restic`, release 0.14 or later. Nothing here knows what a cluster is.
+//! Backups with the `restic` binary, release 0.14 or later. This crate contains no cluster logic.
 //!
-//! *Guarantees*: the password and the credentials are never in arguments, in files or in errors. restic ends when the
-//! future that runs it is dropped, when this process dies, and when it makes no progress. A backup that fails or is cut
-//! off leaves no snapshot. Only snapshots that were made here, under the host name given, are ever forgotten.
+//! *Guarantees*: the password and the credentials never appear in arguments, files or errors. restic is killed when the
+//! future that runs it is dropped, when this process dies, and when it makes no progress. A failed or interrupted
+//! backup leaves no snapshot. Retention applies only to snapshots that this crate created under the given host name.
 //!
-//! Plain `restic restore` gives a folder as `data`, and a stream under the name that it was given.
+//! A manual `restic restore` restores a directory as `data`, and a stream under the file name that it was stored with.
 
-mod child;
+mod backup;
 mod error;
 mod keys;
 mod locks;
 mod mounts;
-mod program;
+mod pre_exec;
+mod process;
 mod progress;
-mod reading;
 mod repository;
+mod restore;
 mod snapshot;
-mod storing;
 mod target;
 mod version;
 
-pub use error::Error;
+pub use error::ResticError;
 pub use mounts::check_mounted;
-pub use repository::{Keep, Repository};
-pub use snapshot::{Label, Set, Snapshot};
-pub use target::{Invalid, Target};
+pub use repository::{ResticRepository, SnapshotRetention};
+pub use snapshot::{ResticSnapshot, SnapshotLabel, SnapshotSet};
+pub use target::{InvalidTarget, RepositoryTarget};
 pub use version::{MIN_VERSION, check_version};
 
-/// What a folder is called in its snapshot.
-pub const FOLDER: &str = "data";
+/// Name of the backed-up directory inside a snapshot.
+pub const SNAPSHOT_DIR_NAME: &str = "data";

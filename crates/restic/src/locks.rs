@@ -1,8 +1,8 @@
-//! Removing the locks of restics that died, without harm to other processes.
+//! Removes the locks of dead restic processes without harming other processes.
 //!
-//! To learn whether the owner of a young lock of this machine lives, `restic unlock` sends it SIGHUP. After a kill or a
-//! power cut that number may be another process's, such as a database's or the worker's own, and most end at that
-//! signal. Such a lock stays until its age alone makes it stale.
+//! `restic unlock` sends SIGHUP to the owner of a recent lock from this host, to check whether it is alive. After a
+//! kill or a power failure, the pid may have been reused, for example by a database or by the worker, and SIGHUP
+//! terminates most processes. Such a lock is therefore left in place until it is stale by age.
 
 use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,52 +10,54 @@ use std::time::{Duration, UNIX_EPOCH};
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use crate::error::Error;
-use crate::program::Call;
-use crate::repository::Repository;
+use crate::error::ResticError;
+use crate::process::CommandSpec;
+use crate::repository::ResticRepository;
 
-/// restic asks no process about an older lock.
-const STALE: Duration = Duration::from_secs(30 * 60);
+/// restic treats an older lock as stale without signaling its owner.
+const STALE_LOCK_AGE: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Deserialize)]
-struct Lock {
+struct LockFile {
     time: String,
     hostname: String,
     pid: u32,
 }
 
-impl Repository {
-    pub(crate) async fn unlock(&self) -> Result<(), Error> {
-        let listed = self.run(&Call::of(&["list", "locks", "--quiet", "--no-lock"])).await?;
-        let mut has_any = false;
-        for id in listed.split_whitespace() {
-            // Its owner may have renewed or removed it since.
-            let Ok(lock) = self.run(&Call::of(&["cat", "lock", "--quiet", "--no-lock", id])).await
+impl ResticRepository {
+    pub(crate) async fn remove_stale_locks(&self) -> Result<(), ResticError> {
+        let ids = self.run(&CommandSpec::new(&["list", "locks", "--quiet", "--no-lock"])).await?;
+        let mut has_locks = false;
+        for id in ids.split_whitespace() {
+            // The lock's owner may have refreshed or removed it since it was listed.
+            let Ok(lock) =
+                self.run(&CommandSpec::new(&["cat", "lock", "--quiet", "--no-lock", id])).await
             else {
                 continue;
             };
-            if serde_json::from_str(&lock).is_ok_and(|lock: Lock| lock.names_a_bystander()) {
+            if serde_json::from_str(&lock).is_ok_and(|lock: LockFile| lock.has_reused_pid()) {
                 return Ok(());
             }
-            has_any = true;
+            has_locks = true;
         }
-        if has_any {
-            self.run(&Call::of(&["unlock"])).await?;
+        if has_locks {
+            self.run(&CommandSpec::new(&["unlock"])).await?;
         }
         Ok(())
     }
 }
 
-impl Lock {
-    fn names_a_bystander(&self) -> bool {
+impl LockFile {
+    /// Returns whether `restic unlock` would send SIGHUP to an unrelated process that has reused the lock's pid.
+    fn has_reused_pid(&self) -> bool {
         let is_stale = |time: Timestamp| {
-            let made = UNIX_EPOCH + time.as_duration().unsigned_abs();
-            made.elapsed().is_ok_and(|age| age > STALE)
+            let created = UNIX_EPOCH + time.as_duration().unsigned_abs();
+            created.elapsed().is_ok_and(|age| age > STALE_LOCK_AGE)
         };
         // restic itself ignores the signal.
-        let is_other = |name: String| !name.starts_with("restic");
-        nix::unistd::gethostname().is_ok_and(|own| own == *self.hostname)
+        let is_unrelated = |name: String| !name.starts_with("restic");
+        nix::unistd::gethostname().is_ok_and(|hostname| hostname == *self.hostname)
             && !self.time.parse().is_ok_and(is_stale)
-            && fs::read_to_string(format!("/proc/{}/comm", self.pid)).is_ok_and(is_other)
+            && fs::read_to_string(format!("/proc/{}/comm", self.pid)).is_ok_and(is_unrelated)
     }
 }

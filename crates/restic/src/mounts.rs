@@ -1,15 +1,15 @@
-//! Detects storage that is not mounted. restic would create a repository on the machine's own disk in its place.
+//! Detects backup storage that is not mounted. restic would otherwise create a repository on the host's own disk.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Fails if the storage of a local repository is known to be absent from `machine`: a configured mount point at or above
-/// it is not mounted, or the directory `with_backups` is missing. Otherwise restic may create all missing directories.
-/// Blocking.
+/// Fails if the storage of a local repository is known to be absent: a configured mount point at or above it is not
+/// mounted, or `required_dir`, which contained backups earlier, is missing. If this check passes, restic may create all
+/// missing directories. `machine` names this host in errors. This function blocks.
 pub fn check_mounted(
     repository: &Path,
-    with_backups: Option<&Path>,
+    required_dir: Option<&Path>,
     machine: &str,
 ) -> io::Result<()> {
     let resolve = |ancestor: &Path| {
@@ -27,11 +27,11 @@ pub fn check_mounted(
         )));
     }
     // Other errors, such as missing permissions, are reported when restic runs.
-    match with_backups.filter(|directory| matches!(directory.try_exists(), Ok(false))) {
-        Some(directory) => Err(io::Error::other(format!(
+    match required_dir.filter(|dir| matches!(dir.try_exists(), Ok(false))) {
+        Some(dir) => Err(io::Error::other(format!(
             "{}, which had backups, is missing on {machine}; mount that storage there, or create the directory to \
              start without them",
-            directory.display()
+            dir.display()
         ))),
         None => Ok(()),
     }
@@ -59,7 +59,7 @@ fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
     points.map(|point| PathBuf::from(point.replace("\\040", " ")))
 }
 
-/// Returns a configured mount point at or above `path` that the table `mounts` lacks.
+/// Returns a configured mount point at or above `path` that is absent from the mount table `mounts`.
 fn missing_mount<'a>(path: &Path, configured: &'a [PathBuf], mounts: &str) -> Option<&'a Path> {
     let points = configured.iter().map(PathBuf::as_path);
     points
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unmounted_share_above_the_target_is_found() {
+    fn unmounted_share_above_target_is_detected() {
         let etc = tempfile::tempdir().unwrap();
         let fstab = "/dev/a / ext4\n#old:/ /srv nfs\nnas:/b /srv/share/ nfs\n/dev/b none swap\n";
         fs::write(etc.path().join("fstab"), fstab).unwrap();
@@ -90,9 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn missing_directory_is_refused_only_if_it_had_backups() {
-        let directory = tempfile::tempdir().unwrap();
-        let target = directory.path().join("new/backups");
+    fn missing_directory_fails_only_if_it_had_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("new/backups");
         let repository = target.join("state");
         check_mounted(&repository, None, "worker-1").unwrap();
         let error = check_mounted(&repository, Some(&target), "worker-1").unwrap_err().to_string();

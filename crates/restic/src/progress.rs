@@ -1,4 +1,5 @@
-//! Whether restic gets anywhere. Few of its commands say so, and each release in another way; the kernel knows of all.
+//! Stall detection from the I/O and CPU counters in `/proc`. Few restic commands report progress, and the format
+//! differs between releases.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,46 +7,50 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// More than renewing a lock and trying a request again take.
-const BYTES: u64 = 256 << 10;
-/// Processor time in hundredths of a second; more than waiting takes.
-const TICKS: u64 = 500;
-const LOOKS: u32 = 10;
+/// Minimum I/O that counts as progress. Lock refreshes and request retries transfer less.
+const MIN_PROGRESS_BYTES: u64 = 256 << 10;
+/// Minimum CPU time that counts as progress, in hundredths of a second. A waiting process uses less.
+const MIN_PROGRESS_TICKS: u64 = 500;
+const POLLS_PER_TIMEOUT: u32 = 10;
 
-/// Set while restic waits for the other end of a stream, whose owner bounds that time.
+/// A flag that suspends stall detection while restic waits for the producer or consumer of a stream. The stream's owner
+/// is responsible for that timeout.
 #[derive(Default)]
-pub struct Waiting(AtomicBool);
+pub struct StreamWait(AtomicBool);
 
-impl Waiting {
-    pub async fn during<T>(&self, other_end: impl Future<Output = T>) -> T {
+impl StreamWait {
+    pub async fn track<T>(&self, stream_io: impl Future<Output = T>) -> T {
         self.0.store(true, Ordering::Relaxed);
-        let done = other_end.await;
+        let result = stream_io.await;
         self.0.store(false, Ordering::Relaxed);
-        done
+        result
     }
 }
 
-/// Returns once the process has neither moved data nor computed for so long.
-pub async fn stalls(process: u32, patience: Duration, waiting: &Waiting) {
-    let (mut bytes, mut ticks, mut since) = (0, 0, Instant::now());
-    while since.elapsed() < patience {
-        tokio::time::sleep(patience / LOOKS).await;
-        let now = (moved(process).unwrap_or(bytes), computed(process).unwrap_or(ticks));
-        if now.0 >= bytes + BYTES || now.1 >= ticks + TICKS || waiting.0.load(Ordering::Relaxed) {
-            (bytes, ticks, since) = (now.0, now.1, Instant::now());
+/// Completes once the process has made no I/O or CPU progress for `timeout`.
+pub async fn wait_for_stall(pid: u32, timeout: Duration, stream_wait: &StreamWait) {
+    let (mut bytes, mut ticks, mut last_progress) = (0, 0, Instant::now());
+    while last_progress.elapsed() < timeout {
+        tokio::time::sleep(timeout / POLLS_PER_TIMEOUT).await;
+        let current = (io_bytes(pid).unwrap_or(bytes), cpu_ticks(pid).unwrap_or(ticks));
+        if current.0 >= bytes + MIN_PROGRESS_BYTES
+            || current.1 >= ticks + MIN_PROGRESS_TICKS
+            || stream_wait.0.load(Ordering::Relaxed)
+        {
+            (bytes, ticks, last_progress) = (current.0, current.1, Instant::now());
         }
     }
 }
 
-fn moved(process: u32) -> Option<u64> {
-    let counts = fs::read_to_string(format!("/proc/{process}/io")).ok()?;
+fn io_bytes(pid: u32) -> Option<u64> {
+    let counts = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
     let count = |name| counts.lines().find_map(|line| line.strip_prefix(name))?.parse::<u64>().ok();
     Some(count("rchar: ")? + count("wchar: ")?)
 }
 
-fn computed(process: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // After the name: utime and stime.
+fn cpu_ticks(pid: u32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // utime and stime are the 12th and 13th fields after the command name.
     let times = status.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     times.map(|time| time.parse::<u64>().ok()).sum()
 }

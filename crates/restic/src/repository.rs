@@ -1,37 +1,40 @@
-//! A repository: making it, listing it, forgetting and checking what is in it.
+//! A restic repository: initialization, listing, retention, pruning and integrity checks.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
 
-use crate::error::Error;
-use crate::program::Call;
-use crate::snapshot::{self, ROUTINE, Snapshot};
-use crate::target::Target;
+use crate::error::ResticError;
+use crate::process::CommandSpec;
+use crate::snapshot::{self, ROUTINE_TAG, ResticSnapshot};
+use crate::target::RepositoryTarget;
 
-/// Without progress.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// Others hold locks for a moment too, and for several seconds to add a password.
-const LOCKED_PAUSES: [Duration; 3] =
+/// Default time without progress after which restic is killed.
+const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Delays between attempts on a locked repository. Other runs hold locks briefly, or for several seconds to add a
+/// password.
+const LOCK_RETRY_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_secs(3), Duration::from_secs(10)];
 
 #[derive(Clone)]
-pub struct Repository {
-    pub(crate) target: Target,
+pub struct ResticRepository {
+    pub(crate) target: RepositoryTarget,
     pub(crate) password: String,
     pub(crate) program: PathBuf,
-    /// Added to errors if restic is too old. It still runs, because it works with the repositories that it created.
+    /// A hint that is appended to errors if restic is too old. An old restic is still used, because it works with the
+    /// repositories that it created.
     pub(crate) version_hint: OnceCell<Option<String>>,
-    pub(crate) folder: Option<PathBuf>,
-    pub(crate) steps_back: bool,
+    pub(crate) work_dir: Option<PathBuf>,
+    pub(crate) low_priority: bool,
     pub(crate) limit_kib: Option<u32>,
-    pub(crate) patience: Duration,
+    pub(crate) stall_timeout: Duration,
 }
 
-/// How many snapshots stay: the last ones, and the last one of so many hours, days and so on. All 0: every one.
+/// A retention policy, as in restic's `--keep-*` options: the number of latest, hourly, daily, weekly, monthly and
+/// yearly snapshots to keep. If all counts are 0, every snapshot is kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Keep {
+pub struct SnapshotRetention {
     pub last: u32,
     pub hourly: u32,
     pub daily: u32,
@@ -40,122 +43,135 @@ pub struct Keep {
     pub yearly: u32,
 }
 
-impl Repository {
-    pub fn new(target: Target, password: &str) -> Self {
+impl ResticRepository {
+    pub fn new(target: RepositoryTarget, password: &str) -> Self {
         let (password, program) = (password.to_owned(), "restic".into());
         Self {
             target,
             password,
             program,
             version_hint: OnceCell::new(),
-            folder: None,
-            steps_back: false,
+            work_dir: None,
+            low_priority: false,
             limit_kib: None,
-            patience: PATIENCE,
+            stall_timeout: DEFAULT_STALL_TIMEOUT,
         }
     }
 
-    /// For restic's cache and temporary files, which are encrypted. Without one it has no cache.
-    pub fn working_in(self, folder: PathBuf) -> Self {
-        Self { folder: Some(folder), ..self }
+    /// Sets the directory for restic's cache and temporary files, which are encrypted. Without it, restic uses no
+    /// cache.
+    pub fn with_work_dir(self, work_dir: PathBuf) -> Self {
+        Self { work_dir: Some(work_dir), ..self }
     }
 
-    /// With low priority.
-    pub fn stepping_back(self) -> Self {
-        Self { steps_back: true, ..self }
+    /// Runs restic with low CPU and I/O priority.
+    pub fn with_low_priority(self) -> Self {
+        Self { low_priority: true, ..self }
     }
 
-    /// Limits uploads and downloads with low priority to this many KiB per second each. A service waits for the others.
+    /// Limits the upload and download rates of low-priority runs, each in KiB per second. Other runs are not limited,
+    /// because a service is waiting for them.
     pub fn with_bandwidth_limit(self, limit_kib: Option<u32>) -> Self {
         Self { limit_kib, ..self }
     }
 
-    /// Instead of the `restic` in `PATH`.
+    /// Uses this binary instead of the `restic` in `PATH`.
     pub fn with_program(self, program: PathBuf) -> Self {
         Self { program, version_hint: OnceCell::new(), ..self }
     }
 
-    /// How long restic may make no progress.
-    pub fn with_patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    /// Sets the time without progress after which restic is killed.
+    pub fn with_stall_timeout(self, stall_timeout: Duration) -> Self {
+        Self { stall_timeout, ..self }
     }
 
-    pub fn target(&self) -> &Target {
+    pub fn target(&self) -> &RepositoryTarget {
         &self.target
     }
 
-    /// Of every host, the oldest first. Writes nothing, and fails soon where the target is away.
-    pub async fn snapshots(&self) -> Result<Vec<Snapshot>, Error> {
-        let call = Call { is_first: true, ..Call::of(&["snapshots", "--json", "--no-lock"]) };
-        snapshot::parse(&self.run(&call).await?)
+    /// Lists the snapshots of all hosts, oldest first. This is read-only, and fails quickly if the target is
+    /// unreachable.
+    pub async fn snapshots(&self) -> Result<Vec<ResticSnapshot>, ResticError> {
+        let spec = CommandSpec {
+            is_probe: true,
+            ..CommandSpec::new(&["snapshots", "--json", "--no-lock"])
+        };
+        snapshot::parse(&self.run(&spec).await?)
     }
 
-    /// Makes the repository unless it is there, and lists it.
-    pub async fn open(&self) -> Result<Vec<Snapshot>, Error> {
+    /// Initializes the repository if it does not exist, and lists its snapshots.
+    pub async fn open(&self) -> Result<Vec<ResticSnapshot>, ResticError> {
         match self.snapshots().await {
-            Err(Error::Missing { .. }) => {}
-            listed => return listed,
+            Err(ResticError::Missing { .. }) => {}
+            result => return result,
         }
-        // restic itself refuses to replace one.
-        self.run(&Call::of(&["init"])).await.map(|_| Vec::new())
+        // This is safe, because restic refuses to overwrite an existing repository.
+        self.run(&CommandSpec::new(&["init"])).await.map(|_| Vec::new())
     }
 
-    /// Forgets the routine snapshots of this host that `keep` does not keep. Their data stays until [`Self::prune`].
-    /// Returns whether there were any.
-    pub async fn forget(&self, host: &str, keep: Keep) -> Result<bool, Error> {
-        let Keep { last, hourly, daily, weekly, monthly, yearly } = keep;
+    /// Forgets the routine snapshots of `host` that `retention` does not keep. Their data remains until
+    /// [`Self::prune`]. Returns whether any snapshot was forgotten.
+    pub async fn forget(
+        &self,
+        host: &str,
+        retention: SnapshotRetention,
+    ) -> Result<bool, ResticError> {
+        let SnapshotRetention { last, hourly, daily, weekly, monthly, yearly } = retention;
         let units = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
         let counts = units.into_iter().zip([last, hourly, daily, weekly, monthly, yearly]);
-        let given = counts.filter(|(_, count)| *count > 0);
+        let nonzero = counts.filter(|(_, count)| *count > 0);
         let mut args: Vec<_> =
-            given.map(|(unit, count)| format!("--keep-{unit}={count}")).collect();
+            nonzero.map(|(unit, count)| format!("--keep-{unit}={count}")).collect();
         if args.is_empty() {
             return Ok(false);
         }
         args.push(format!("--host={host}"));
-        // By default each path would keep as many of its own.
-        let call = Call::of(&["forget", "--group-by=host", "--tag", ROUTINE]).and(&args);
-        let output = self.run_locked(&call).await?;
+        // By default restic also groups by path, and would apply the policy to each path separately.
+        let spec =
+            CommandSpec::new(&["forget", "--group-by=host", "--tag", ROUTINE_TAG]).with_args(&args);
+        let output = self.run_locked(&spec).await?;
         Ok(output.lines().any(|line| line.starts_with("remove ")))
     }
 
-    /// Forgets these, whatever they are.
-    pub async fn remove(&self, ids: &[String]) -> Result<(), Error> {
-        self.run_locked(&Call::of(&["forget", "--"]).and(ids)).await.map(drop)
+    /// Forgets the snapshots with these ids, regardless of their host and tags.
+    pub async fn remove(&self, ids: &[String]) -> Result<(), ResticError> {
+        self.run_locked(&CommandSpec::new(&["forget", "--"]).with_args(ids)).await.map(drop)
     }
 
-    /// Frees the room of what no snapshot needs, and that of caches which were not used for a month.
-    pub async fn prune(&self) -> Result<(), Error> {
-        self.run_locked(&Call::of(&["prune", "--quiet", "--cleanup-cache"])).await.map(drop)
+    /// Deletes the data that no snapshot references, and the caches that have not been used for a month.
+    pub async fn prune(&self) -> Result<(), ResticError> {
+        self.run_locked(&CommandSpec::new(&["prune", "--quiet", "--cleanup-cache"])).await.map(drop)
     }
 
-    /// Prunes a full target: deletes the packs that are entirely unused, and rewrites none, which would need space.
-    pub async fn prune_without_repacking(&self) -> Result<(), Error> {
-        self.run_locked(&Call::of(&["prune", "--quiet", "--max-repack-size=0"])).await.map(drop)
+    /// Prunes a full target: deletes entirely unused packs but does not repack, which would need free space.
+    pub async fn prune_without_repacking(&self) -> Result<(), ResticError> {
+        self.run_locked(&CommandSpec::new(&["prune", "--quiet", "--max-repack-size=0"]))
+            .await
+            .map(drop)
     }
 
-    /// Checks the structure, and reads one of `of` parts of the data, counted from 1.
-    pub async fn check(&self, subset: u32, of: u32) -> Result<(), Error> {
-        let subset = format!("--read-data-subset={subset}/{of}");
-        self.run_locked(&Call::of(&["check", "--quiet", &subset])).await.map(drop)
+    /// Checks the repository's structure, and reads data subset number `subset` out of `total`, counted from 1.
+    pub async fn check(&self, subset: u32, total: u32) -> Result<(), ResticError> {
+        let subset = format!("--read-data-subset={subset}/{total}");
+        self.run_locked(&CommandSpec::new(&["check", "--quiet", &subset])).await.map(drop)
     }
 
-    /// Runs what needs a lock. Locks of others go only by restic's own rule: their process has ended on this machine,
-    /// or they were not renewed for 30 minutes.
-    pub(crate) async fn run_locked(&self, call: &Call<'_>) -> Result<String, Error> {
-        self.despite_stale_locks(|| self.run(call)).await
+    /// Runs a command that needs a lock. Other locks are removed only if restic considers them stale: their process has
+    /// exited on this host, or they have not been refreshed for 30 minutes.
+    pub(crate) async fn run_locked(&self, spec: &CommandSpec<'_>) -> Result<String, ResticError> {
+        self.retry_while_locked(|| self.run(spec)).await
     }
 
-    pub(crate) async fn despite_stale_locks<T, F: Future<Output = Result<T, Error>>>(
+    pub(crate) async fn retry_while_locked<T, F: Future<Output = Result<T, ResticError>>>(
         &self,
         attempt: impl Fn() -> F,
-    ) -> Result<T, Error> {
-        for pause in LOCKED_PAUSES {
+    ) -> Result<T, ResticError> {
+        for delay in LOCK_RETRY_DELAYS {
             match attempt().await {
-                Err(Error::Locked { .. }) => tokio::time::sleep(pause).await,
-                ended => return ended,
+                Err(ResticError::Locked { .. }) => tokio::time::sleep(delay).await,
+                result => return result,
             }
-            self.unlock().await?;
+            self.remove_stale_locks().await?;
         }
         attempt().await
     }

@@ -1,4 +1,4 @@
-//! Where a repository is, and what opens the way there.
+//! The address of a repository and the credentials to access it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,30 +11,31 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 const ACCESS_KEY: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
-/// All that restic gets of a secret: other variables would make it run programs or read files.
+/// The only variables that are passed from a secret to restic. Other variables could make it run commands or read
+/// files.
 const S3_VARIABLES: [&str; 4] = [ACCESS_KEY, SECRET_KEY, "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION"];
 const PRIVATE_KEY: &str = "SSH_PRIVATE_KEY";
 const HOST_KEY: &str = "SSH_HOST_KEY";
-const CREDENTIALS_MAX: usize = 64 << 10;
-/// What ssh is told to call the server, so that its key counts under any name and port.
+const MAX_CREDENTIALS_BYTES: usize = 64 << 10;
+/// The `HostKeyAlias` for ssh, which makes the server's key match regardless of its host name and port.
 const HOST_ALIAS: &str = "backups";
 
-/// An address with credentials that fit it. `Debug` shows the address alone.
+/// A repository address with matching credentials. `Debug` shows only the address.
 #[derive(Clone)]
-pub struct Target {
+pub struct RepositoryTarget {
     address: String,
-    pub(crate) access: Access,
+    pub(crate) backend: StorageBackend,
 }
 
 #[derive(Clone)]
-pub(crate) enum Access {
+pub(crate) enum StorageBackend {
     Path,
     S3(BTreeMap<&'static str, String>),
-    Sftp(Sftp),
+    Sftp(SftpConfig),
 }
 
 #[derive(Clone)]
-pub(crate) struct Sftp {
+pub(crate) struct SftpConfig {
     user: String,
     host: String,
     port: u16,
@@ -42,21 +43,21 @@ pub(crate) struct Sftp {
     pub known_hosts: String,
 }
 
-/// Never holds a value of the credentials.
+/// An invalid address or invalid credentials. The error never contains a credential value.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum InvalidTarget {
     #[error(
         "backups go to s3:https://HOST/BUCKET, sftp:USER@HOST:/PATH, sftp://USER@HOST:PORT//PATH or an absolute path"
     )]
     Address,
-    #[error("the credentials are no text of at most 64 KiB with lines KEY=VALUE")]
-    Text,
+    #[error("the credentials must be text of at most 64 KiB with lines KEY=VALUE")]
+    NotText,
     #[error("line {0} of the credentials is not KEY=VALUE")]
-    Line(usize),
+    MalformedLine(usize),
     #[error("the credentials may not set {0}: they take {known}, {PRIVATE_KEY} and {HOST_KEY}", known = S3_VARIABLES.join(", "))]
-    Unknown(String),
+    UnknownVariable(String),
     #[error("S3 needs credentials with the lines {ACCESS_KEY}=… and {SECRET_KEY}=…")]
-    NoKeys,
+    MissingS3Keys,
     #[error(
         "SFTP needs credentials with a line {PRIVATE_KEY}=…: a key without a passphrase, as `base64 -w0 FILE` prints it"
     )]
@@ -67,38 +68,38 @@ pub enum Invalid {
     HostKey,
 }
 
-impl Target {
-    /// `credentials`: lines `KEY=VALUE`. Does no I/O.
-    pub fn new(address: &str, credentials: &[u8]) -> Result<Self, Invalid> {
-        let lines = lines(credentials)?;
-        let access = match address.split_once(':') {
-            _ if address.contains(char::is_control) => return Err(Invalid::Address),
-            _ if address.starts_with('/') => Access::Path,
-            Some(("s3", place)) => s3(place, &lines)?,
-            Some(("sftp", place)) => Access::Sftp(Sftp::new(place, &lines)?),
-            _ => return Err(Invalid::Address),
+impl RepositoryTarget {
+    /// Parses an address and its `credentials`, which are `KEY=VALUE` lines. This performs no I/O.
+    pub fn new(address: &str, credentials: &[u8]) -> Result<Self, InvalidTarget> {
+        let vars = parse_credentials(credentials)?;
+        let backend = match address.split_once(':') {
+            _ if address.contains(char::is_control) => return Err(InvalidTarget::Address),
+            _ if address.starts_with('/') => StorageBackend::Path,
+            Some(("s3", location)) => parse_s3(location, &vars)?,
+            Some(("sftp", location)) => StorageBackend::Sftp(SftpConfig::new(location, &vars)?),
+            _ => return Err(InvalidTarget::Address),
         };
-        Ok(Self { address: address.to_owned(), access })
+        Ok(Self { address: address.to_owned(), backend })
     }
 
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// If it is a folder of this machine.
+    /// Returns the path if the target is a local directory.
     pub fn path(&self) -> Option<&Path> {
-        matches!(self.access, Access::Path).then(|| Path::new(&self.address))
+        matches!(self.backend, StorageBackend::Path).then(|| Path::new(&self.address))
     }
 
-    /// Fails if the target is a local path in memory, where backups would not survive a reboot. Otherwise it returns the
-    /// nearest existing directory of a local path, with symbolic links resolved. It blocks while a file server hangs.
+    /// Fails if the target is a local path on tmpfs, where backups would not survive a reboot. For any other local
+    /// path, returns the nearest existing directory with symbolic links resolved. This blocks if a file server hangs.
     pub fn check_persistent(&self) -> io::Result<Option<PathBuf>> {
         let mut ancestors = self.path().into_iter().flat_map(Path::ancestors);
         let Some(existing) = ancestors.find_map(|path| path.canonicalize().ok()) else {
             return Ok(None);
         };
-        // devtmpfs has the same type.
-        if statfs(&existing).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC) {
+        // devtmpfs reports the same file system type.
+        if statfs(&existing).is_ok_and(|stats| stats.filesystem_type() == TMPFS_MAGIC) {
             return Err(io::Error::other(format!(
                 "{} is in memory (tmpfs), so a reboot would delete the backups; mount storage there, or choose \
                  another directory with `clusterctl cluster update --backup-to`",
@@ -109,79 +110,87 @@ impl Target {
     }
 }
 
-impl fmt::Debug for Target {
+impl fmt::Debug for RepositoryTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.address)
     }
 }
 
-type Lines<'a> = [(&'static str, &'a str)];
+type CredentialVars<'a> = [(&'static str, &'a str)];
 
-/// Also as files for shells have them.
-fn lines(credentials: &[u8]) -> Result<Vec<(&'static str, &str)>, Invalid> {
-    let text = str::from_utf8(credentials).map_err(|_| Invalid::Text)?;
-    if text.len() > CREDENTIALS_MAX || text.contains('\0') {
-        return Err(Invalid::Text);
+/// Parses `KEY=VALUE` lines. Shell syntax is accepted too: comments, `export` and quotes.
+fn parse_credentials(credentials: &[u8]) -> Result<Vec<(&'static str, &str)>, InvalidTarget> {
+    let text = str::from_utf8(credentials).map_err(|_| InvalidTarget::NotText)?;
+    if text.len() > MAX_CREDENTIALS_BYTES || text.contains('\0') {
+        return Err(InvalidTarget::NotText);
     }
-    let mut found = Vec::new();
+    let mut vars = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line);
-        let (key, value) = line.split_once('=').ok_or(Invalid::Line(number))?;
+        let (key, value) = line.split_once('=').ok_or(InvalidTarget::MalformedLine(number))?;
         let (key, value) = (key.trim(), value.trim());
         let unquoted = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
         let value = unquoted('"').or_else(|| unquoted('\'')).unwrap_or(value);
-        // Anything else before `=` may be a piece of a key.
+        // Only a plausible variable name is echoed in the error, because other text before `=` may be part of a secret
+        // key.
         let is_name = key.contains('_') && key.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
         match S3_VARIABLES.into_iter().chain([PRIVATE_KEY, HOST_KEY]).find(|known| *known == key) {
             Some(_) if value.is_empty() => {}
-            Some(PRIVATE_KEY) if value.starts_with('-') => return Err(Invalid::PrivateKey),
-            Some(known) => found.push((known, value)),
-            None if is_name || key == "PATH" => return Err(Invalid::Unknown(key.to_owned())),
-            None => return Err(Invalid::Line(number)),
+            Some(PRIVATE_KEY) if value.starts_with('-') => return Err(InvalidTarget::PrivateKey),
+            Some(known) => vars.push((known, value)),
+            None if is_name || key == "PATH" => {
+                return Err(InvalidTarget::UnknownVariable(key.to_owned()));
+            }
+            None => return Err(InvalidTarget::MalformedLine(number)),
         }
     }
-    Ok(found)
+    Ok(vars)
 }
 
-fn s3(place: &str, lines: &Lines<'_>) -> Result<Access, Invalid> {
+fn parse_s3(location: &str, vars: &CredentialVars<'_>) -> Result<StorageBackend, InvalidTarget> {
     let schemes = ["https://", "http://", "//"];
-    let place = schemes.iter().find_map(|scheme| place.strip_prefix(scheme)).unwrap_or(place);
-    let (host, bucket) = place.split_once('/').ok_or(Invalid::Address)?;
+    let location =
+        schemes.iter().find_map(|scheme| location.strip_prefix(scheme)).unwrap_or(location);
+    let (host, bucket) = location.split_once('/').ok_or(InvalidTarget::Address)?;
     if host.is_empty() || host.contains('@') || bucket.is_empty() || bucket.starts_with('/') {
-        return Err(Invalid::Address);
+        return Err(InvalidTarget::Address);
     }
-    let given = lines.iter().filter(|(key, _)| S3_VARIABLES.contains(key));
-    let variables: BTreeMap<_, _> = given.map(|(key, value)| (*key, (*value).to_owned())).collect();
-    // Without keys restic would ask the machine's cloud for some.
-    match variables.contains_key(ACCESS_KEY) && variables.contains_key(SECRET_KEY) {
-        true => Ok(Access::S3(variables)),
-        false => Err(Invalid::NoKeys),
+    let s3_vars = vars.iter().filter(|(key, _)| S3_VARIABLES.contains(key));
+    let variables: BTreeMap<_, _> =
+        s3_vars.map(|(key, value)| (*key, (*value).to_owned())).collect();
+    // Without keys, restic would request credentials from the cloud provider's metadata service.
+    if variables.contains_key(ACCESS_KEY) && variables.contains_key(SECRET_KEY) {
+        Ok(StorageBackend::S3(variables))
+    } else {
+        Err(InvalidTarget::MissingS3Keys)
     }
 }
 
-impl Sftp {
-    fn new(place: &str, lines: &Lines<'_>) -> Result<Self, Invalid> {
-        let (user, host, port) = server(place).ok_or(Invalid::Address)?;
-        let values = |name| lines.iter().filter(move |(key, _)| *key == name).map(|line| line.1);
+impl SftpConfig {
+    fn new(location: &str, vars: &CredentialVars<'_>) -> Result<Self, InvalidTarget> {
+        let (user, host, port) = parse_sftp_server(location).ok_or(InvalidTarget::Address)?;
+        let values = |name| vars.iter().filter(move |(key, _)| *key == name).map(|line| line.1);
         let private_key = values(PRIVATE_KEY).next_back().and_then(|key| STANDARD.decode(key).ok());
         let private_key = private_key.filter(|key| key.starts_with(b"-----BEGIN "));
-        let mut private_key = private_key.ok_or(Invalid::PrivateKey)?;
-        // ssh refuses a key whose last line does not end.
+        let mut private_key = private_key.ok_or(InvalidTarget::PrivateKey)?;
+        // ssh rejects a key that lacks a final newline.
         if !private_key.ends_with(b"\n") {
             private_key.push(b'\n');
         }
-        let known_hosts: Option<String> = values(HOST_KEY).map(known_host).collect();
-        let known_hosts = known_hosts.filter(|known| !known.is_empty()).ok_or(Invalid::HostKey)?;
+        let known_hosts: Option<String> = values(HOST_KEY).map(known_hosts_entry).collect();
+        let known_hosts =
+            known_hosts.filter(|known| !known.is_empty()).ok_or(InvalidTarget::HostKey)?;
         Ok(Self { user: user.to_owned(), host: host.to_owned(), port, private_key, known_hosts })
     }
 
-    /// For `sftp.command`, with the numbers of two files that restic has open. ssh closes what it inherits, so it
-    /// opens them through its parent. Nothing of this machine's own settings, keys or agents counts. Its errors go past
-    /// restic, which may end before it has passed them on.
-    pub fn command(&self, private_key: i32, known_hosts: i32) -> String {
+    /// Builds the value of restic's `sftp.command` option. The arguments are file descriptors that are open in restic.
+    /// ssh closes inherited descriptors, so it reopens them through its parent's `/proc` entry. The host's ssh
+    /// configuration, keys and agents are ignored. ssh writes its errors directly to restic's stderr, because restic
+    /// may exit before it forwards them.
+    pub fn ssh_command(&self, private_key: i32, known_hosts: i32) -> String {
         let Self { user, host, port, .. } = self;
         format!(
             "/bin/sh -c 'exec ssh -F none -i /proc/$PPID/fd/{private_key} -o IdentitiesOnly=yes -o BatchMode=yes \
@@ -193,11 +202,11 @@ impl Sftp {
     }
 }
 
-/// User, host and port, of letters that mean nothing to a shell.
-fn server(place: &str) -> Option<(&str, &str, u16)> {
-    let (server, path) = match place.strip_prefix("//") {
+/// Parses the user, host and port of an SFTP address. Shell metacharacters in the user or host are rejected.
+fn parse_sftp_server(location: &str) -> Option<(&str, &str, u16)> {
+    let (server, path) = match location.strip_prefix("//") {
         Some(url) => url.split_once('/')?,
-        None => place.split_once(':')?,
+        None => location.split_once(':')?,
     };
     let (user, host) = server.rsplit_once('@')?;
     let (host, port) = match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
@@ -205,15 +214,15 @@ fn server(place: &str) -> Option<(&str, &str, u16)> {
         None => (host, 22),
     };
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    let is_plain = |word: &str| {
-        let is_letter = |c: char| c.is_ascii_alphanumeric() || "._-@:".contains(c);
-        !word.is_empty() && !word.starts_with('-') && word.chars().all(is_letter)
+    let is_shell_safe = |word: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@:".contains(c);
+        !word.is_empty() && !word.starts_with('-') && word.chars().all(is_allowed)
     };
-    (is_plain(user) && is_plain(host) && !path.is_empty()).then_some((user, host, port))
+    (is_shell_safe(user) && is_shell_safe(host) && !path.is_empty()).then_some((user, host, port))
 }
 
-/// From a line of `known_hosts` or of a public key's file.
-fn known_host(line: &str) -> Option<String> {
+/// Converts a line of `known_hosts` or of a public key file into a `known_hosts` entry for the host alias.
+fn known_hosts_entry(line: &str) -> Option<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let key = words.windows(2).find(|pair| pair[1].starts_with("AAAA"))?;
     Some(format!("{HOST_ALIAS} {} {}\n", key[0], key[1]))
@@ -224,10 +233,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_in_memory_is_refused_even_behind_a_symbolic_link() {
-        let check = |address: &str| Target::new(address, b"").unwrap().check_persistent();
-        let directory = tempfile::tempdir().unwrap();
-        let link = directory.path().join("link");
+    fn tmpfs_path_is_rejected_even_behind_symlink() {
+        let check = |address: &str| RepositoryTarget::new(address, b"").unwrap().check_persistent();
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
         std::os::unix::fs::symlink("/dev/shm", &link).unwrap();
         for address in ["/dev/shm/missing/b".to_owned(), format!("{}/b", link.display())] {
             assert!(check(&address).unwrap_err().to_string().contains("is in memory"), "{address}");
@@ -237,41 +246,58 @@ mod tests {
 
     const BUCKET: &str = "s3:https://s3.example.com/backups";
 
-    fn problem(address: &str, credentials: &str) -> Invalid {
-        Target::new(address, credentials.as_bytes()).unwrap_err()
+    fn parse_error(address: &str, credentials: &str) -> InvalidTarget {
+        RepositoryTarget::new(address, credentials.as_bytes()).unwrap_err()
     }
 
     #[test]
-    fn credentials_are_read_as_shells_have_them() {
+    fn credentials_accept_shell_syntax() {
         let text = "# ours\r\nexport AWS_ACCESS_KEY_ID='id'\r\n\nAWS_SECRET_ACCESS_KEY = \"a=b\"\n";
-        let Access::S3(variables) = Target::new(BUCKET, text.as_bytes()).unwrap().access else {
+        let StorageBackend::S3(variables) =
+            RepositoryTarget::new(BUCKET, text.as_bytes()).unwrap().backend
+        else {
             panic!("not S3");
         };
         assert_eq!(variables, [(ACCESS_KEY, "id".into()), (SECRET_KEY, "a=b".into())].into());
     }
 
     #[test]
-    fn other_variables_and_missing_keys_are_refused_without_showing_values() {
+    fn invalid_credentials_are_rejected_without_leaking_values() {
         for key in ["RESTIC_PASSWORD_COMMAND", "LD_PRELOAD", "PATH", "AWS_PROFILE"] {
-            assert_eq!(problem("/backups", &format!("{key}=x")), Invalid::Unknown(key.into()));
+            assert_eq!(
+                parse_error("/backups", &format!("{key}=x")),
+                InvalidTarget::UnknownVariable(key.into())
+            );
         }
-        assert_eq!(problem(BUCKET, ""), Invalid::NoKeys);
-        assert_eq!(problem(BUCKET, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY="), Invalid::NoKeys);
-        assert_eq!(problem(BUCKET, "\nc2VjcmV0IGtleQ=="), Invalid::Line(2));
+        assert_eq!(parse_error(BUCKET, ""), InvalidTarget::MissingS3Keys);
+        assert_eq!(
+            parse_error(BUCKET, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY="),
+            InvalidTarget::MissingS3Keys
+        );
+        assert_eq!(parse_error(BUCKET, "\nc2VjcmV0IGtleQ=="), InvalidTarget::MalformedLine(2));
         let sftp = "sftp:me@example.com:/backups";
-        assert_eq!(problem(sftp, "SSH_PRIVATE_KEY=-----BEGIN\nmore"), Invalid::PrivateKey);
+        assert_eq!(
+            parse_error(sftp, "SSH_PRIVATE_KEY=-----BEGIN\nmore"),
+            InvalidTarget::PrivateKey
+        );
         let key = format!("SSH_PRIVATE_KEY={}", STANDARD.encode("-----BEGIN …"));
-        assert_eq!(problem(sftp, &key), Invalid::HostKey);
-        assert_eq!(problem(sftp, &format!("{key}\nSSH_HOST_KEY=SHA256:abc")), Invalid::HostKey);
+        assert_eq!(parse_error(sftp, &key), InvalidTarget::HostKey);
+        assert_eq!(
+            parse_error(sftp, &format!("{key}\nSSH_HOST_KEY=SHA256:abc")),
+            InvalidTarget::HostKey
+        );
     }
 
     #[test]
-    fn only_three_kinds_of_addresses_are_taken() {
-        assert_eq!(server("me@example.com:backups"), Some(("me", "example.com", 22)));
-        assert_eq!(server("//me@example.com:23//backups"), Some(("me", "example.com", 23)));
-        assert_eq!(server("//me@[::1]:23/backups"), Some(("me", "::1", 23)));
-        assert_eq!(server("//me@[::1]/backups"), Some(("me", "::1", 22)));
-        for wrong in [
+    fn only_s3_sftp_and_absolute_paths_are_accepted() {
+        assert_eq!(parse_sftp_server("me@example.com:backups"), Some(("me", "example.com", 22)));
+        assert_eq!(
+            parse_sftp_server("//me@example.com:23//backups"),
+            Some(("me", "example.com", 23))
+        );
+        assert_eq!(parse_sftp_server("//me@[::1]:23/backups"), Some(("me", "::1", 23)));
+        assert_eq!(parse_sftp_server("//me@[::1]/backups"), Some(("me", "::1", 22)));
+        for invalid in [
             "",
             "backups",
             "rclone:remote:x",
@@ -282,7 +308,7 @@ mod tests {
             "sftp:m'e@example.com:/backups",
             "/back\nups",
         ] {
-            assert_eq!(problem(wrong, ""), Invalid::Address, "{wrong}");
+            assert_eq!(parse_error(invalid, ""), InvalidTarget::Address, "{invalid}");
         }
     }
 }

@@ -7,30 +7,32 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::error::Error;
+use crate::error::ResticError;
 
-/// Major and minor version. This one introduced repository format 2, which older ones cannot open.
+/// Minimum major and minor version of restic. It introduced repository format 2, which older versions cannot open.
 pub const MIN_VERSION: (u32, u32) = (0, 14);
-const TIMEOUT: Duration = Duration::from_secs(30);
+const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs `restic version`, and fails if the program is missing, broken or too old. Returns the version, unless the output has an
-/// unknown form; such a program is accepted.
-pub async fn check_version(program: &Path) -> Result<Option<String>, Error> {
+/// Runs `restic version`, and fails if the binary is missing, broken or too old. Returns the version, or `None` if the
+/// output has an unknown format; such a binary is accepted.
+pub async fn check_version(program: &Path) -> Result<Option<String>, ResticError> {
     let mut command = Command::new(program);
     command.arg("version").stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(TIMEOUT, command.output()).await;
+    let output = tokio::time::timeout(VERSION_CHECK_TIMEOUT, command.output()).await;
     let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let output = output.map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound => Error::NotInstalled { program: "restic", package: "restic" },
-        _ => Error::Io { action: "running `restic version`", source },
+        io::ErrorKind::NotFound => {
+            ResticError::NotInstalled { program: "restic", package: "restic" }
+        }
+        _ => ResticError::Io { action: "running `restic version`", source },
     })?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let said = format!("`restic version` ended with {} {}", output.status, stderr.trim());
-        return Err(Error::Failed { said: said.trim_end().to_owned() });
+        let message = format!("`restic version` ended with {} {}", output.status, stderr.trim());
+        return Err(ResticError::Failed { message: message.trim_end().to_owned() });
     }
     match parse(&String::from_utf8_lossy(&output.stdout)) {
-        Some((version, number)) if number < MIN_VERSION => Err(Error::TooOld { version }),
+        Some((version, number)) if number < MIN_VERSION => Err(ResticError::TooOld { version }),
         parsed => Ok(parsed.map(|(version, _)| version)),
     }
 }
@@ -47,9 +49,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_that_fails_is_not_usable() {
-        let checked = check_version(Path::new("false")).await;
-        assert!(matches!(checked, Err(Error::Failed { .. })), "{checked:?}");
+    async fn failing_binary_is_rejected() {
+        let result = check_version(Path::new("false")).await;
+        assert!(matches!(result, Err(ResticError::Failed { .. })), "{result:?}");
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Reading a container's log from a place that can be stored, and learning how much rotated away in between.
+//! Reads a container's log from a persistent position (a bookmark), and counts the records lost to rotation.
 //!
-//! No file stays open between readings. A file is known by the time of its first record: names change with each
-//! rotation, and file systems give a deleted file's inode to the next one. Blocking.
+//! No file stays open between reads. A file is identified by the timestamp of its first record, because names change
+//! with each rotation and file systems reuse the inodes of deleted files. All I/O in this module is blocking.
 
-pub(crate) mod numbers;
+pub(crate) mod line_numbers;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
@@ -14,142 +14,153 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::logs::{LogLine, MAX_TEXT};
-use crate::shim::files::Folder;
-use numbers::Numbers;
+use crate::logs::{LogLine, MAX_TEXT_BYTES};
+use crate::shim::files::ContainerDir;
+use line_numbers::LineNumbers;
 
-/// More than any record takes.
-const READ_MIN: usize = 2 * MAX_TEXT;
-/// Tries to see all files between two rotations.
-const LOOKS_MAX: usize = 20;
+/// Minimum size of a read. It exceeds the size of any record.
+const MIN_READ_BYTES: usize = 2 * MAX_TEXT_BYTES;
+/// Maximum number of attempts to open all files without a rotation happening in between.
+const MAX_OPEN_ATTEMPTS: usize = 20;
 
-/// A place between two records.
+/// A position between two log records that can be persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bookmark {
-    /// The time of the file's first record.
+pub struct LogBookmark {
+    /// Timestamp of the file's first record, which identifies the file.
     file: u64,
     offset: u64,
-    /// Records before it, in all files that there ever were.
+    /// Number of records before this position, including the records of deleted files.
     number: u64,
 }
 
-impl Bookmark {
-    /// When its file was begun, nanoseconds since the epoch.
-    pub fn file_began(self) -> u64 {
+impl LogBookmark {
+    /// Returns the timestamp of the first record in the bookmarked file, in nanoseconds since the epoch.
+    pub fn file_start_time(self) -> u64 {
         self.file
     }
 }
 
-/// The files of a log at one moment.
-pub struct LogFiles {
-    /// Oldest first; none is empty.
+/// A consistent view of a log's files at one point in time.
+pub struct LogSnapshot {
+    /// The non-empty files, oldest first.
     files: Vec<LogFile>,
-    numbers: Numbers,
+    line_numbers: LineNumbers,
 }
 
-/// Records that rotated away unread. None: perhaps some; shims of earlier releases do not count.
-pub type Missed = Option<u64>;
+/// Number of records that rotation deleted before they were read. `None` means that the number is unknown, for example
+/// because shims of earlier releases do not count records.
+pub type MissedRecords = Option<u64>;
 
 struct LogFile {
     file: File,
-    began: u64,
+    start_time: u64,
     length: u64,
 }
 
-impl LogFiles {
-    /// Opens those of a container's folder, but none that is older than the file of `from`.
-    pub fn open(folder: &Path, from: Option<Bookmark>) -> io::Result<Self> {
-        let folder = Folder::new(folder);
-        let is_wanted = |file: &LogFile| from.is_some_and(|from| from.file == file.began);
-        for _ in 0..LOOKS_MAX {
-            let newest = newest_file(&folder)?;
-            let current = LogFile::open(&folder.log(0))?;
-            if current.as_ref().is_some_and(is_wanted) {
-                return Ok(Self { files: Vec::from_iter(current), numbers: Numbers::default() });
+impl LogSnapshot {
+    /// Opens the log files in a container's directory, except files older than the one that `from` points into.
+    pub fn open(dir: &Path, from: Option<LogBookmark>) -> io::Result<Self> {
+        let dir = ContainerDir::new(dir);
+        let is_bookmarked = |file: &LogFile| from.is_some_and(|from| from.file == file.start_time);
+        for _ in 0..MAX_OPEN_ATTEMPTS {
+            let newest = newest_file(&dir)?;
+            let current = LogFile::open(&dir.log(0))?;
+            if current.as_ref().is_some_and(is_bookmarked) {
+                return Ok(Self {
+                    files: Vec::from_iter(current),
+                    line_numbers: LineNumbers::default(),
+                });
             }
-            let (mut files, mut absent) = (Vec::from_iter(current), 0);
-            // While files are renamed, one name is absent, and one file may be seen twice.
+            let (mut files, mut missing) = (Vec::from_iter(current), 0);
+            // During a rotation one file name may be missing, and one file may appear under two names.
             for age in 1.. {
-                if absent == 2 || files.last().is_some_and(is_wanted) {
+                if missing == 2 || files.last().is_some_and(is_bookmarked) {
                     break;
                 }
-                let older = LogFile::open(&folder.log(age))?;
-                absent = if older.is_some() { 0 } else { absent + 1 };
+                let older = LogFile::open(&dir.log(age))?;
+                missing = if older.is_some() { 0 } else { missing + 1 };
                 files.extend(older);
             }
-            files.dedup_by_key(|file| file.began);
+            files.dedup_by_key(|file| file.start_time);
             files.reverse();
-            let numbers = Numbers::load(&folder);
-            if newest_file(&folder)? == newest && (newest.is_some() || files.is_empty()) {
-                return Ok(Self { files, numbers });
+            let line_numbers = LineNumbers::load(&dir);
+            if newest_file(&dir)? == newest && (newest.is_some() || files.is_empty()) {
+                return Ok(Self { files, line_numbers });
             }
         }
         Err(io::Error::new(io::ErrorKind::Interrupted, "the log rotates too fast to be read"))
     }
 
-    /// The place of the first record at or after a time; none while the log is empty.
-    pub fn find(&self, unix_nanos: u64) -> io::Result<Option<(Bookmark, Missed)>> {
-        let Some(file) = self.files.iter().rfind(|file| file.began < unix_nanos) else {
+    /// Returns the position of the first record at or after the given time, or `None` if the log is empty.
+    pub fn find(&self, unix_nanos: u64) -> io::Result<Option<(LogBookmark, MissedRecords)>> {
+        let Some(file) = self.files.iter().rfind(|file| file.start_time < unix_nanos) else {
             return Ok(self.files.first().map(|oldest| {
-                let start = self.start(oldest, 0);
-                let is_all_newer = self.numbers.began().is_none_or(|began| began >= unix_nanos);
+                let start = self.file_start(oldest, 0);
+                let is_all_newer = self
+                    .line_numbers
+                    .log_start_time()
+                    .is_none_or(|start_time| start_time >= unix_nanos);
                 (start, (is_all_newer || start.number == 0).then_some(start.number))
             }));
         };
-        let mut place = self.start(file, 0);
+        let mut position = self.file_start(file, 0);
         loop {
-            let records = self.read(place, 1 << 20)?;
+            let records = self.read(position, 1 << 20)?;
             let older = records.iter().take_while(|(line, _)| line.unix_nanos < unix_nanos);
             match older.last() {
-                Some((_, behind)) => place = *behind,
-                None => return Ok(Some((place, Some(0)))),
+                Some((_, after)) => position = *after,
+                None => return Ok(Some((position, Some(0)))),
             }
         }
     }
 
-    /// The place itself, or if its file is gone, the start of the next one that is left.
-    pub fn resume(&self, place: Bookmark) -> (Bookmark, Missed) {
-        // A power cut may take the newest file and leave older ones.
-        match self.files.iter().find(|file| file.began > place.file) {
-            Some(next) if self.files.iter().all(|file| file.began != place.file) => {
-                let number = self.numbers.before(next.began);
-                let missed = number.and_then(|number| number.checked_sub(place.number));
-                (self.start(next, place.number), missed)
+    /// Returns the position to resume from: `position` itself or, if its file was deleted, the start of the next file.
+    pub fn resume(&self, position: LogBookmark) -> (LogBookmark, MissedRecords) {
+        // A power failure may lose the newest file and leave older ones.
+        match self.files.iter().find(|file| file.start_time > position.file) {
+            Some(next) if self.files.iter().all(|file| file.start_time != position.file) => {
+                let number = self.line_numbers.records_before(next.start_time);
+                let missed = number.and_then(|number| number.checked_sub(position.number));
+                (self.file_start(next, position.number), missed)
             }
-            _ => (place, Some(0)),
+            _ => (position, Some(0)),
         }
     }
 
-    /// The records behind a place that [`Self::find`] or [`Self::resume`] gave, each with the place behind it: some
-    /// more than `bytes` of them, or all that there are.
-    pub fn read(&self, mut place: Bookmark, bytes: usize) -> io::Result<Vec<(LogLine, Bookmark)>> {
-        let (mut records, mut taken) = (Vec::new(), 0);
-        for file in self.files.iter().skip_while(move |file| file.began != place.file) {
-            if file.began != place.file {
-                place = self.start(file, place.number);
+    /// Reads the records after a position from [`Self::find`] or [`Self::resume`], each paired with the position after
+    /// it. Stops once at least `bytes` bytes were read, or at the end of the log.
+    pub fn read(
+        &self,
+        mut position: LogBookmark,
+        bytes: usize,
+    ) -> io::Result<Vec<(LogLine, LogBookmark)>> {
+        let (mut records, mut bytes_read) = (Vec::new(), 0);
+        for file in self.files.iter().skip_while(move |file| file.start_time != position.file) {
+            if file.start_time != position.file {
+                position = self.file_start(file, position.number);
             }
-            while place.offset < file.length {
-                if taken >= bytes {
+            while position.offset < file.length {
+                if bytes_read >= bytes {
                     return Ok(records);
                 }
-                let wanted = (bytes - taken).max(READ_MIN) as u64;
-                let mut chunk = vec![0; wanted.min(file.length - place.offset) as usize];
-                file.file.read_exact_at(&mut chunk, place.offset)?;
+                let chunk_size = (bytes - bytes_read).max(MIN_READ_BYTES) as u64;
+                let mut chunk = vec![0; chunk_size.min(file.length - position.offset) as usize];
+                file.file.read_exact_at(&mut chunk, position.offset)?;
                 let Some(end) = chunk.iter().rposition(|byte| *byte == b'\n') else {
-                    if chunk.len() < READ_MIN {
-                        // A record that is being written, or was torn.
+                    if chunk.len() < MIN_READ_BYTES {
+                        // The last record is still being written, or its write was torn.
                         break;
                     }
-                    // No record at all, such as the zeros that a power cut leaves.
-                    place.offset += chunk.len() as u64;
+                    // Skip data that is not a record, such as the zeros that a power failure leaves.
+                    position.offset += chunk.len() as u64;
                     continue;
                 };
                 for record in chunk[..end].split(|byte| *byte == b'\n') {
-                    place.offset += record.len() as u64 + 1;
-                    place.number += 1;
+                    position.offset += record.len() as u64 + 1;
+                    position.number += 1;
                     if let Some(line) = LogLine::decode(record) {
-                        taken += record.len() + 1;
-                        records.push((line, place));
+                        bytes_read += record.len() + 1;
+                        records.push((line, position));
                     }
                 }
             }
@@ -157,28 +168,28 @@ impl LogFiles {
         Ok(records)
     }
 
-    /// How many records [`Self::read`] would give in all.
-    pub fn count(&self, mut place: Bookmark) -> io::Result<u64> {
+    /// Returns the total number of records after `position`.
+    pub fn count(&self, mut position: LogBookmark) -> io::Result<u64> {
         let mut count = 0;
         loop {
-            let records = self.read(place, 1 << 20)?;
-            let Some((_, behind)) = records.last() else { return Ok(count) };
-            (place, count) = (*behind, count + records.len() as u64);
+            let records = self.read(position, 1 << 20)?;
+            let Some((_, after)) = records.last() else { return Ok(count) };
+            (position, count) = (*after, count + records.len() as u64);
         }
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.length).sum()
     }
 
-    fn start(&self, file: &LogFile, guess: u64) -> Bookmark {
-        let number = self.numbers.before(file.began).unwrap_or(guess);
-        Bookmark { file: file.began, offset: 0, number }
+    fn file_start(&self, file: &LogFile, default_number: u64) -> LogBookmark {
+        let number = self.line_numbers.records_before(file.start_time).unwrap_or(default_number);
+        LogBookmark { file: file.start_time, offset: 0, number }
     }
 }
 
 impl LogFile {
-    /// None: it is absent, or has no record yet.
+    /// Opens the file. Returns `None` if it does not exist or has no record yet.
     fn open(path: &Path) -> io::Result<Option<Self>> {
         let file = match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -187,32 +198,35 @@ impl LogFile {
         let mut head = [0; 256];
         let read = file.read_at(&mut head, 0)?;
         let length = file.metadata()?.len();
-        Ok(first_time(&head[..read]).map(|began| Self { file, began, length }))
+        Ok(first_timestamp(&head[..read]).map(|start_time| Self { file, start_time, length }))
     }
 }
 
 /// Returns the age and the start time of the newest file that has a record. Every rotation changes the result. The
 /// current file alone would not show that, because it is empty after each rotation.
-fn newest_file(folder: &Folder) -> io::Result<Option<(u32, u64)>> {
+fn newest_file(dir: &ContainerDir) -> io::Result<Option<(u32, u64)>> {
     for age in [0, 1] {
-        if let Some(file) = LogFile::open(&folder.log(age))? {
-            return Ok(Some((age, file.began)));
+        if let Some(file) = LogFile::open(&dir.log(age))? {
+            return Ok(Some((age, file.start_time)));
         }
     }
     Ok(None)
 }
 
-/// After a write that failed, a file begins with the remains of a record.
-fn first_time(records: &[u8]) -> Option<u64> {
+/// Returns the timestamp of the first valid record. After a failed write, a file may begin with a record fragment.
+fn first_timestamp(records: &[u8]) -> Option<u64> {
     records.split(|byte| *byte == b'\n').find_map(LogLine::decode).map(|line| line.unix_nanos)
 }
 
-/// Gives the log of an ended container further names in another folder, where it outlives the container's removal.
+/// Hard-links the log files of an exited container into another directory, so that they outlive the container.
 pub fn link_log(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
         let age = name.to_str().and_then(|name| name.strip_prefix("log."));
-        if name == "log" || name == numbers::FILE || age.is_some_and(|n| n.parse::<u32>().is_ok()) {
+        if name == "log"
+            || name == line_numbers::FILE_NAME
+            || age.is_some_and(|n| n.parse::<u32>().is_ok())
+        {
             fs::hard_link(from.join(&name), to.join(&name))?;
         }
     }

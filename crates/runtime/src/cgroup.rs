@@ -1,12 +1,12 @@
-//! The cgroups of one container, version 1, 2 or hybrid: where they are, who is in them, removing them.
+//! Locates a container's cgroups (v1, v2 or hybrid), lists their processes and removes them.
 //!
-//! Creating them and putting processes in is the backend's work (libcontainer or runc); both take
-//! the same absolute path, so that this module finds them in every mounted hierarchy. Here is only what
-//! makes the latter quick.
+//! The backend (libcontainer or runc) creates the cgroups and moves processes into them. Both backends take the same
+//! absolute path, so this module can find the cgroups in every mounted hierarchy. This module also speeds up the
+//! backend's moves; see `CgroupHierarchies::warm_up_migration`.
 
-pub(crate) mod beside;
 pub(crate) mod counters;
 mod freezer;
+pub(crate) mod ingress;
 mod limits;
 mod usage;
 
@@ -19,45 +19,45 @@ use std::time::{Duration, Instant};
 
 pub use limits::{CPU_PERIOD_US, cpu_quota_us};
 
-/// Where machines mount them.
-const ROOT: &str = "/sys/fs/cgroup";
+/// Standard mount point of the cgroup hierarchies.
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// Mounted hierarchies, found once.
+/// The cgroup hierarchies that are mounted on this host. They are detected once.
 #[derive(Clone, Debug, Default)]
-pub struct Hierarchies {
-    /// Version 1: controller name to mount point.
+pub struct CgroupHierarchies {
+    /// Mount point of each cgroup v1 controller, by controller name.
     v1: BTreeMap<String, PathBuf>,
-    /// Version 2 mount point.
+    /// Mount point of the cgroup v2 hierarchy.
     v2: Option<PathBuf>,
 }
 
-/// A container's place in the hierarchies.
+/// A container's cgroup, which has the same path in every hierarchy.
 #[derive(Clone, Debug)]
 pub struct Cgroup {
-    hierarchies: Hierarchies,
+    hierarchies: CgroupHierarchies,
     path: PathBuf,
 }
 
-impl Hierarchies {
+impl CgroupHierarchies {
     /// Reads this process's mount table.
     pub fn detect() -> io::Result<Self> {
         Ok(Self::parse(&fs::read_to_string("/proc/self/mountinfo")?))
     }
 
     fn parse(mountinfo: &str) -> Self {
-        let mut found = Self::default();
-        let mut root = None;
+        let mut hierarchies = Self::default();
+        let mut root_fs_type = None;
         for line in mountinfo.lines() {
             let Some((mount, source)) = line.split_once(" - ") else { continue };
-            let Some(point) = mount.split(' ').nth(4) else { continue };
+            let Some(mount_point) = mount.split(' ').nth(4) else { continue };
             let mut source = source.split(' ');
-            let kind = source.next();
-            if point == ROOT {
-                root = kind;
+            let fs_type = source.next();
+            if mount_point == CGROUP_ROOT {
+                root_fs_type = fs_type;
             }
-            match kind {
+            match fs_type {
                 Some("cgroup2") => {
-                    found.v2.get_or_insert_with(|| PathBuf::from(point));
+                    hierarchies.v2.get_or_insert_with(|| PathBuf::from(mount_point));
                 }
                 Some("cgroup") => {
                     for option in source
@@ -66,27 +66,30 @@ impl Hierarchies {
                         .split(',')
                         .filter(|o| !matches!(*o, "rw" | "ro"))
                     {
-                        found.v1.entry(option.to_owned()).or_insert_with(|| PathBuf::from(point));
+                        hierarchies
+                            .v1
+                            .entry(option.to_owned())
+                            .or_insert_with(|| PathBuf::from(mount_point));
                     }
                 }
                 _ => {}
             }
         }
-        // As the backends ask it: whatever else is mounted somewhere, such as a lone version 1 mount for
-        // old systemd images, containers are in version 2 alone then.
-        if root == Some("cgroup2") {
-            found.v1.clear();
-            found.v2 = Some(PathBuf::from(ROOT));
+        // Use the backends' rule: if `/sys/fs/cgroup` is a cgroup2 mount, containers use only v2. Other mounts, such as
+        // a single v1 mount for old systemd images, are ignored.
+        if root_fs_type == Some("cgroup2") {
+            hierarchies.v1.clear();
+            hierarchies.v2 = Some(PathBuf::from(CGROUP_ROOT));
         }
-        found
+        hierarchies
     }
 
-    /// Controllers are in version 2 only.
+    /// Returns whether all controllers are in the v2 hierarchy.
     pub fn is_unified(&self) -> bool {
         self.v1.is_empty() && self.v2.is_some()
     }
 
-    /// Whether a swap limit can be set (version 1 has it only with swap accounting on).
+    /// Returns whether a swap limit can be set. With cgroup v1, this requires swap accounting.
     pub fn can_limit_swap(&self) -> bool {
         self.is_unified()
             || self
@@ -95,169 +98,169 @@ impl Hierarchies {
                 .is_some_and(|root| root.join("memory.memsw.limit_in_bytes").exists())
     }
 
-    /// Makes moves of processes between cgroups quick for some 10 ms.
+    /// Speeds up process migrations between cgroups for about the next 10 ms.
     ///
-    /// Whoever writes `cgroup.procs` stops forks and exits everywhere for a moment. The first to do so waits
-    /// until all processors have taken note, 5 to 15 ms (an RCU grace period); those soon after it do not. A
-    /// process that "moves" where it already is changes nothing and begins that wait, so it can pass beside
-    /// other work, if not on cgroups, instead of in a container's start. Assumes that nobody has put single
-    /// threads of this process elsewhere: they would follow it.
-    pub fn hasten_moves(&self) -> io::Result<()> {
+    /// A write to `cgroup.procs` briefly blocks all forks and exits on the host. The first writer waits for an RCU
+    /// grace period (5 to 15 ms); writers that follow soon after do not. Moving this process into its current cgroup
+    /// changes nothing but starts that wait. The wait then overlaps with other work that does not touch cgroups,
+    /// instead of delaying a container's start. Assumes that no thread of this process was moved to another cgroup,
+    /// because the write would move it back.
+    pub fn warm_up_migration(&self) -> io::Result<()> {
         let pid = std::process::id().to_string();
-        let members = self.members_with(&fs::read_to_string("/proc/self/cgroup")?, &pid);
-        members.map_or(Ok(()), |file| fs::write(file, &pid))
+        let procs_file = self.find_procs_file(&fs::read_to_string("/proc/self/cgroup")?, &pid);
+        procs_file.map_or(Ok(()), |file| fs::write(file, &pid))
     }
 
-    /// The list of members of a process's cgroup in one hierarchy, from its `/proc/PID/cgroup`. Mounts and
-    /// namespaces may show another cgroup under that path, so it is one only if the process is in it.
-    fn members_with(&self, cgroups: &str, pid: &str) -> Option<PathBuf> {
-        let folder = cgroups.lines().find_map(|line| {
+    /// Finds the `cgroup.procs` file of a process's cgroup in one hierarchy, given the content of `/proc/PID/cgroup`.
+    /// Mounts and namespaces may expose a different cgroup at that path, so the file must list the process.
+    fn find_procs_file(&self, cgroups: &str, pid: &str) -> Option<PathBuf> {
+        let dir = cgroups.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
             let mount = match controllers {
                 "" => self.v2.as_ref(),
-                named => named.split(',').find_map(|name| self.v1.get(name)),
+                names => names.split(',').find_map(|name| self.v1.get(name)),
             };
             Some(mount?.join(path.trim_start_matches('/')))
         })?;
-        let file = folder.join("cgroup.procs");
+        let file = dir.join("cgroup.procs");
         let text = fs::read_to_string(&file).ok()?;
         text.lines().any(|line| line == pid).then_some(file)
     }
 
-    /// The cgroup at an absolute path such as `/cluster/<id>`.
-    pub fn at(&self, path: impl Into<PathBuf>) -> Cgroup {
+    /// Returns the cgroup at an absolute path such as `/cluster/<id>`.
+    pub fn cgroup(&self, path: impl Into<PathBuf>) -> Cgroup {
         Cgroup { hierarchies: self.clone(), path: path.into() }
     }
 }
 
 impl Cgroup {
-    /// Its absolute path, the same in each hierarchy.
+    /// Returns the cgroup's absolute path, which is the same in each hierarchy.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    fn in_mount(&self, mount: &Path) -> PathBuf {
+    fn path_in_mount(&self, mount: &Path) -> PathBuf {
         mount.join(self.path.strip_prefix("/").unwrap_or(&self.path))
     }
 
-    /// Its folder in a version 1 hierarchy, if that controller is mounted so.
+    /// Returns the cgroup's directory for a controller, if that controller is mounted as cgroup v1.
     fn v1(&self, controller: &str) -> Option<PathBuf> {
-        self.hierarchies.v1.get(controller).map(|mount| self.in_mount(mount))
+        self.hierarchies.v1.get(controller).map(|mount| self.path_in_mount(mount))
     }
 
     fn v2(&self) -> Option<PathBuf> {
-        self.hierarchies.v2.as_deref().map(|mount| self.in_mount(mount))
+        self.hierarchies.v2.as_deref().map(|mount| self.path_in_mount(mount))
     }
 
-    /// Its folder in the one hierarchy that best tells who belongs to it, with that hierarchy's
-    /// controller if it is one of version 1.
-    pub fn members(&self) -> Option<(Option<&'static str>, PathBuf)> {
-        // Those that need no settings before a process may enter a new child.
-        let plain = ["pids", "freezer", "devices"].into_iter();
-        let v1 = plain.filter_map(|name| Some((Some(name), self.v1(name)?)));
-        v1.chain(self.v2().map(|folder| (None, folder))).find(|(_, folder)| folder.is_dir())
+    /// Returns the cgroup's directory in the hierarchy that is best suited to track process membership. For a v1
+    /// hierarchy, also returns the name of its controller.
+    pub fn membership_dir(&self) -> Option<(Option<&'static str>, PathBuf)> {
+        // With these controllers, a process can join a new child cgroup without any configuration.
+        let controllers = ["pids", "freezer", "devices"].into_iter();
+        let v1 = controllers.filter_map(|name| Some((Some(name), self.v1(name)?)));
+        v1.chain(self.v2().map(|dir| (None, dir))).find(|(_, dir)| dir.is_dir())
     }
 
-    /// Every folder it may have.
-    fn folders(&self) -> Vec<PathBuf> {
-        let mut folders: Vec<PathBuf> = self
+    /// Returns the cgroup's directory in every hierarchy, whether or not it exists.
+    fn dirs(&self) -> Vec<PathBuf> {
+        let mut dirs: Vec<PathBuf> = self
             .hierarchies
             .v1
             .values()
             .chain(&self.hierarchies.v2)
-            .map(|mount| self.in_mount(mount))
+            .map(|mount| self.path_in_mount(mount))
             .collect();
-        folders.sort();
-        folders.dedup();
-        folders
+        dirs.sort();
+        dirs.dedup();
+        dirs
     }
 
-    /// Names of the cgroups right below this one, in any hierarchy.
+    /// Returns the names of the direct child cgroups in all hierarchies.
     pub fn children(&self) -> Vec<String> {
         let mut names: Vec<String> = self
-            .folders()
+            .dirs()
             .iter()
-            .flat_map(|folder| subfolders(folder))
-            .filter_map(|folder| Some(folder.file_name()?.to_str()?.to_owned()))
+            .flat_map(|dir| subdirs(dir))
+            .filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned()))
             .collect();
         names.sort();
         names.dedup();
         names
     }
 
-    /// Where below this one a process is, if the container has made cgroups of its own and is in one of them. Only
-    /// version 2 cares: it lets no process into a cgroup that hands controllers on.
-    pub fn inner(&self, pid: u32) -> Option<String> {
+    /// Returns a process's cgroup relative to this one, if the process is in a nested cgroup that the container
+    /// created. This matters only with cgroup v2, where a cgroup that delegates controllers accepts no processes.
+    pub fn nested_path(&self, pid: u32) -> Option<String> {
         if !self.hierarchies.is_unified() {
             return None;
         }
-        below(&self.path, &fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
+        path_below(&self.path, &fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
     }
 
-    /// Makes it and those above it, if that is left to us. Several may do so at once; libcontainer makes them for
-    /// version 2 so that all but the first fail then.
-    pub fn make(&self) -> io::Result<()> {
+    /// Creates the cgroup and its ancestors with cgroup v2; with v1 this is left to the backend. Concurrent calls are
+    /// safe, whereas concurrent creation by libcontainer fails for all but the first caller.
+    pub fn create_dirs(&self) -> io::Result<()> {
         match self.v2().filter(|_| self.hierarchies.is_unified()) {
-            Some(folder) => fs::create_dir_all(folder),
+            Some(dir) => fs::create_dir_all(dir),
             None => Ok(()),
         }
     }
 
-    /// Moves this process to where the container's first process is, in every hierarchy that has the container.
-    pub fn enter(&self, init: u32) -> io::Result<()> {
-        let inner = self.inner(init).unwrap_or_default();
-        let folders = self.folders().into_iter().filter(|folder| folder.is_dir());
-        let lists: Vec<_> =
-            folders.map(|folder| folder.join(&inner).join("cgroup.procs")).collect();
-        if lists.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::NotFound, "it is not there"));
+    /// Moves this process into the cgroup of the container's init process, in every hierarchy that has the container.
+    pub fn enter(&self, init_pid: u32) -> io::Result<()> {
+        let nested = self.nested_path(init_pid).unwrap_or_default();
+        let dirs = self.dirs().into_iter().filter(|dir| dir.is_dir());
+        let procs_files: Vec<_> = dirs.map(|dir| dir.join(&nested).join("cgroup.procs")).collect();
+        if procs_files.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "the cgroup does not exist"));
         }
-        lists.iter().try_for_each(|list| write(list, "0"))
+        procs_files.iter().try_for_each(|file| write_file(file, "0"))
     }
 
-    /// Processes in it, and in those that the container made below.
+    /// Returns the PIDs in this cgroup and in the nested cgroups that the container created.
     pub fn processes(&self) -> Vec<u32> {
-        let (mut folders, mut pids) = (self.folders(), Vec::new());
-        while let Some(folder) = folders.pop() {
-            let text = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+        let (mut dirs, mut pids) = (self.dirs(), Vec::new());
+        while let Some(dir) = dirs.pop() {
+            let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
             pids.extend(text.lines().filter_map(|line| line.parse::<u32>().ok()));
-            folders.extend(subfolders(&folder));
+            dirs.extend(subdirs(&dir));
         }
         pids.sort_unstable();
         pids.dedup();
         pids
     }
 
-    /// Removes it from every hierarchy; processes on their way out get `patience` to leave.
-    pub fn remove(&self, patience: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + patience;
-        for folder in self.folders() {
-            remove_folder(&folder, deadline)?;
+    /// Removes the cgroup from every hierarchy. Waits up to `timeout` for exiting processes to leave it.
+    pub fn remove(&self, timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
+        for dir in self.dirs() {
+            remove_recursively(&dir, deadline)?;
         }
         Ok(())
     }
 }
 
-/// From `/proc/PID/cgroup`. Namespaces may put something before a path of ours.
-fn below(path: &Path, cgroups: &str) -> Option<String> {
-    let place = cgroups.lines().find_map(|line| line.strip_prefix("0::"))?;
-    let (_, below) = place.split_once(path.to_str()?)?;
-    below.strip_prefix('/').filter(|below| !below.is_empty()).map(str::to_owned)
+/// Extracts the part of a process's v2 cgroup path below `path` from the content of `/proc/PID/cgroup`. A cgroup
+/// namespace may add a prefix before `path`.
+fn path_below(path: &Path, cgroups: &str) -> Option<String> {
+    let full_path = cgroups.lines().find_map(|line| line.strip_prefix("0::"))?;
+    let (_, relative) = full_path.split_once(path.to_str()?)?;
+    relative.strip_prefix('/').filter(|relative| !relative.is_empty()).map(str::to_owned)
 }
 
-fn subfolders(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    folders.map(|entry| entry.path()).collect()
+fn subdirs(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    dirs.map(|entry| entry.path()).collect()
 }
 
-fn remove_folder(folder: &Path, deadline: Instant) -> io::Result<()> {
-    // A container may have made cgroups below its own.
-    for inner in subfolders(folder) {
-        remove_folder(&inner, deadline)?;
+fn remove_recursively(dir: &Path, deadline: Instant) -> io::Result<()> {
+    // A container may have created nested cgroups.
+    for child in subdirs(dir) {
+        remove_recursively(&child, deadline)?;
     }
     loop {
-        match fs::remove_dir(folder) {
+        match fs::remove_dir(dir) {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error)
@@ -270,22 +273,22 @@ fn remove_folder(folder: &Path, deadline: Instant) -> io::Result<()> {
     }
 }
 
-fn number(path: &Path) -> Option<u64> {
+fn read_number(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-fn keyed(path: &Path, key: &str) -> Option<u64> {
+fn read_keyed_value(path: &Path, key: &str) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-fn write(path: &Path, text: &str) -> io::Result<()> {
+fn write_file(path: &Path, text: &str) -> io::Result<()> {
     fs::write(path, text).map_err(|error| {
         io::Error::new(error.kind(), format!("write {text} to {}: {error}", path.display()))
     })
 }
 
-fn missing(controller: &str) -> io::Error {
+fn missing_controller(controller: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::Unsupported,
         format!("this machine has no {controller} cgroup controller"),

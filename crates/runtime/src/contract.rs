@@ -1,23 +1,24 @@
-//! What every runtime has to do, as cases that run on any of them.
+//! Contract tests: the behaviour required of every runtime, as test cases that run on any implementation.
 //!
-//! A case takes a [`Bench`], which makes runtime objects and says how the world around them looks.
-//! [`contract_tests!`](crate::contract_tests) makes one test of each case that a runtime has to pass. Cases that need
-//! what it cannot do (see [`Caps`](crate::Caps)) are in groups that it leaves out.
+//! A case takes a [`TestBench`], which creates runtime instances and describes their environment.
+//! [`contract_tests!`](crate::contract_tests) generates one test for each case that a runtime must pass. A runtime
+//! omits the groups of cases that need capabilities that it lacks (see
+//! [`RuntimeCapabilities`](crate::RuntimeCapabilities)).
 //!
-//! Cases never sleep for a fixed time; they wait for a value, at most [`PATIENCE`].
+//! Cases never sleep for a fixed time. They wait for a condition, for at most [`WAIT_TIMEOUT`].
 
 mod bench;
 mod copy;
+mod elf;
 mod exec;
 mod exec_control;
-mod guarding;
 mod image;
 mod isolation;
+mod lease_freeze;
 mod lifecycle;
 mod logs;
 mod options;
 mod process;
-mod program;
 mod recovery;
 
 use std::future::Future;
@@ -27,27 +28,27 @@ use std::time::Duration;
 
 use futures::FutureExt;
 
-pub use bench::{Bench, EmbeddedBench, SimulatedBench};
+pub use bench::{EmbeddedBench, SimulatedBench, TestBench};
 
-use crate::observe::Caps;
+use crate::status::RuntimeCapabilities;
 
-/// Longest wait for anything. It only stops a case that hangs.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of every wait in a case. Its only purpose is to fail a case that hangs.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One case.
+/// A contract test case.
 pub struct Case {
-    /// Its name, the test's name.
+    /// Name of the case and of the generated test.
     pub name: &'static str,
-    /// Whether a runtime of these abilities has to pass it.
-    pub applies: fn(&Caps) -> bool,
-    /// The case itself; panics when the contract is broken.
-    pub run: fn(Arc<dyn Bench>) -> Run,
+    /// Returns whether a runtime with these capabilities must pass the case.
+    pub applies: fn(&RuntimeCapabilities) -> bool,
+    /// Runs the case, and panics if the runtime violates the contract.
+    pub run: fn(Arc<dyn TestBench>) -> CaseFuture,
 }
 
-/// A case under way.
-pub type Run = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// The future of a running case.
+pub type CaseFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// All cases.
+/// Returns all cases.
 pub fn cases() -> Vec<Case> {
     [
         lifecycle::cases(),
@@ -60,17 +61,17 @@ pub fn cases() -> Vec<Case> {
         exec_control::cases(),
         copy::cases(),
         recovery::cases(),
-        guarding::cases(),
+        lease_freeze::cases(),
     ]
     .into_iter()
     .flatten()
     .collect()
 }
 
-/// Fails unless the tests of a runtime are the cases that it has to pass.
-pub async fn check_tests(tests: &[&str], bench: Arc<dyn Bench>) {
-    let caps = bench.runtime().caps();
-    bench.clear().await;
+/// Asserts that `tests` names exactly the cases that the bench's runtime must pass.
+pub async fn check_tests(tests: &[&str], bench: Arc<dyn TestBench>) {
+    let caps = bench.runtime().capabilities();
+    bench.clean_up().await;
     for case in cases() {
         let (name, is_test) = (case.name, tests.contains(&case.name));
         assert_eq!(
@@ -81,30 +82,30 @@ pub async fn check_tests(tests: &[&str], bench: Arc<dyn Bench>) {
     }
 }
 
-/// Runs one case and clears away everything it made, also when it fails.
-pub async fn run_case(name: &str, bench: Arc<dyn Bench>) {
+/// Runs one case and cleans up everything that it created, even if it fails.
+pub async fn run_case(name: &str, bench: Arc<dyn TestBench>) {
     let case =
-        cases().into_iter().find(|case| case.name == name).expect("there is a case of this name");
-    let bounded = tokio::time::timeout(PATIENCE * 2, (case.run)(bench.clone()));
-    let outcome = std::panic::AssertUnwindSafe(bounded).catch_unwind().await;
-    bench.clear().await;
+        cases().into_iter().find(|case| case.name == name).expect("a case with this name exists");
+    let timed_case = tokio::time::timeout(WAIT_TIMEOUT * 2, (case.run)(bench.clone()));
+    let outcome = std::panic::AssertUnwindSafe(timed_case).catch_unwind().await;
+    bench.clean_up().await;
     match outcome {
-        Ok(ran) => ran.expect("the case ends in time"),
+        Ok(result) => result.expect("the case finishes in time"),
         Err(panic) => std::panic::resume_unwind(panic),
     }
 }
 
-/// Waits for something that must happen.
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+/// Awaits `future`, and panics if it does not complete within [`WAIT_TIMEOUT`].
+async fn within<T>(description: &str, future: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(value) => value,
-        Err(_) => panic!("did not happen within {PATIENCE:?}: {what}"),
+        Err(_) => panic!("did not happen within {WAIT_TIMEOUT:?}: {description}"),
     }
 }
 
 /// Waits until a condition holds.
-async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    within(what, async {
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    within(description, async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -112,7 +113,7 @@ async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     .await;
 }
 
-/// A list of cases from async functions that take the bench.
+/// Defines a module's `cases()` function from async functions that take the bench.
 macro_rules! case_list {
     ($($applies:expr => [$($name:ident),* $(,)?]),* $(,)?) => {
         pub fn cases() -> Vec<$crate::contract::Case> {
@@ -126,9 +127,10 @@ macro_rules! case_list {
 }
 use case_list;
 
-/// Makes a test of each case: `contract_tests!(module_name, make_bench, [any, real, attended])`, where `make_bench` is
-/// a function that gives an `Arc<dyn Bench>`. The groups are cases for any runtime, for those with real processes,
-/// and for those whose execs wait for their user.
+/// Generates a test for each case: `contract_tests!(module_name, make_bench, [any, real, attended])`, where
+/// `make_bench` is a function that returns an `Arc<dyn TestBench>`. The group `any` applies to every runtime, `real` to
+/// runtimes that run real processes, and `attended` to runtimes that can delay a container's command until a user
+/// attaches.
 #[macro_export]
 macro_rules! contract_tests {
     ($module:ident, $bench:expr, [$($group:ident),+]) => {
@@ -145,65 +147,70 @@ macro_rules! contract_tests {
     };
     (@any $what:ident $bench:expr) => {
         $crate::contract_tests! { @$what $bench,
-            an_exit_code_is_told, wait_is_repeatable_and_late, wait_may_be_dropped, a_kill_is_told_as_signal,
-            stop_lets_it_end, stop_kills_after_the_grace, stop_of_a_created_one_is_quick, create_is_idempotent,
-            start_is_idempotent, remove_is_idempotent, a_live_one_needs_force, unknown_ids_are_not_found,
-            labels_select, events_wake, bad_specs_name_the_field, twenty_at_once, stats_cover_live_ones,
-            logs_of_unknown_ids_fail, a_lease_may_be_armed_later, a_freeze_ends_when_asked_or_by_itself,
+            exit_code_is_reported, early_and_late_wait_return_same_exit, wait_is_cancel_safe,
+            kill_is_reported_as_signal, stop_allows_graceful_exit, stop_kills_after_grace_period,
+            stop_kills_unstarted_container_immediately, create_is_idempotent, start_is_idempotent, remove_is_idempotent,
+            removing_running_container_requires_force, unknown_ids_are_not_found, list_filters_by_labels,
+            lifecycle_emits_events, invalid_spec_error_names_the_field, twenty_containers_run_concurrently,
+            stats_cover_only_live_containers, logs_of_unknown_ids_fail, lease_can_be_armed_after_start,
+            freeze_ends_on_thaw_or_timeout,
         }
     };
     (@attended $what:ident $bench:expr) => {
         $crate::contract_tests! { @$what $bench,
-            a_program_may_come_before_the_start, a_kept_exec_leaves_no_zombies,
-            an_attended_command_waits_for_its_user, a_container_beside_another_sees_it, a_lease_ends_a_container_beside,
+            binary_can_be_added_before_start, exec_with_reaper_leaves_no_zombies, command_waits_until_user_attaches,
+            toolbox_shares_namespaces_of_its_target, lease_expiry_also_kills_toolbox,
         }
     };
-    (@real $what:ident $bench:expr) => {
+    (@real_processes $what:ident $bench:expr) => {
         $crate::contract_tests! { @$what $bench,
             // process
-            commands_combine_as_docker_does, environment_folder_user_and_host_name, image_user_by_name,
-            signals_reach_the_command, failed_creates_leave_nothing, nothing_is_left_after_remove,
-            the_command_starts_only_at_start, what_cannot_be_executed_says_so,
+            entrypoint_and_args_combine_as_in_docker, env_workdir_user_and_hostname_apply,
+            image_user_is_resolved_by_name, signals_reach_the_command, failed_create_leaves_nothing_behind,
+            nothing_is_left_after_remove, command_does_not_run_before_start, non_executable_command_reports_error,
             // isolation
-            system_calls_are_filtered, capabilities_are_dockers, a_plain_user_holds_no_capability,
-            read_only_root_is_read_only, mounts_are_there, limits_are_in_the_cgroup, limits_can_be_changed,
-            the_pids_limit_holds, out_of_memory_of_the_command, out_of_memory_of_a_child, own_namespaces,
-            network_namespace_by_path,
+            system_calls_are_filtered, default_capabilities_match_docker, non_root_user_has_no_capabilities,
+            read_only_root_rejects_writes, bind_volume_and_tmpfs_mounts_work, limits_are_written_to_cgroup,
+            limits_can_be_changed, pids_limit_is_enforced, oom_kill_of_init_is_reported,
+            oom_kill_of_child_is_not_exit_cause, container_has_private_namespaces, network_namespace_is_joined_by_path,
             // image
-            programs_of_all_kinds_run, the_kernel_s_cryptography_is_closed,
-            setuid_programs_and_file_capabilities_work, equal_layers_are_one,
-            a_new_volume_is_as_in_the_image, a_new_volume_belongs_to_who_uses_it, a_volume_that_is_there_stays,
-            the_image_s_volumes_are_writable, read_only_goes_all_the_way_down, a_mount_in_another_is_seen,
-            a_volume_in_one_that_is_read_is_seen, why_a_program_does_not_run,
-            mounts_go_where_links_of_the_image_lead, what_is_mounted_later_stays_outside,
-            the_machine_s_dev_may_be_mounted, the_working_folder_is_made_in_a_volume,
+            both_64_and_32_bit_binaries_run, af_alg_sockets_are_blocked, setuid_and_file_capabilities_take_effect,
+            duplicate_layers_are_mounted_once, new_volume_is_populated_from_image,
+            new_volume_is_owned_by_container_user, existing_volume_is_not_modified, image_volumes_are_writable,
+            read_only_bind_mount_is_recursive, nested_mount_is_visible, volume_nested_in_read_only_volume_is_visible,
+            unrunnable_executable_error_names_the_cause, mount_targets_follow_symlinks_in_image,
+            later_host_mounts_do_not_propagate, host_dev_can_be_bind_mounted, workdir_is_created_inside_volume,
             // options
-            capabilities_are_added_and_dropped, limits_of_processes_hold, kernel_settings_are_its_own,
-            groups_memory_and_score, nothing_is_gained_if_so_asked, filters_can_be_left_out,
-            a_device_by_path, a_device_by_name, a_terminal_that_is_logged, privileged_is_the_machine_s_root,
-            a_small_first_process, temporary_folders_take_options, an_open_input_has_no_end,
+            capabilities_are_added_and_dropped, ulimits_apply_to_command_and_execs, sysctls_apply_only_to_container,
+            groups_shm_size_and_oom_score_apply, no_new_privileges_is_set_on_request,
+            seccomp_and_path_masking_can_be_disabled, device_is_added_by_path, cdi_device_is_added_by_name,
+            terminal_output_is_logged, privileged_container_has_host_root_access,
+            init_reaps_zombies_and_forwards_signals, tmpfs_mount_options_apply, open_stdin_never_reaches_eof,
             // logs
-            both_streams_are_kept, tail_and_since, follow_ends_with_the_container, follow_sees_rotation,
-            long_and_unfinished_lines,
+            stdout_and_stderr_are_captured, tail_and_since_filter_lines, follow_ends_when_container_exits,
+            follow_continues_across_rotation, long_and_unterminated_lines_are_marked_partial,
             // exec
-            exec_gives_output_and_code, exec_reads_stdin, exec_is_as_confined_as_the_container,
-            exec_has_its_own_user_and_environment, exec_needs_a_running_container, exec_of_nothing_says_so,
-            a_dropped_exec_is_killed, a_whole_exec_ends_with_its_children, many_execs_at_once,
-            an_exec_is_no_way_out,
+            exec_returns_output_and_exit_code, exec_reads_stdin, exec_inherits_container_confinement,
+            exec_can_override_user_and_environment, exec_needs_a_running_container, invalid_exec_is_refused_with_reason,
+            dropped_exec_is_killed, exec_descendants_are_killed_if_requested, concurrent_execs_succeed,
+            exec_does_not_expose_host_files,
             // copy
-            files_go_in_and_out, copies_stay_in_the_container,
+            files_are_copied_in_and_out, copy_cannot_escape_the_container,
             // exec_control
-            signals_reach_an_exec, an_exec_has_a_terminal_of_its_own, keys_of_a_terminal_are_signals,
-            an_exec_goes_into_cgroups_of_the_container_s_own,
+            exec_receives_signals, exec_gets_its_own_terminal, ctrl_c_in_terminal_sends_sigint,
+            exec_joins_nested_cgroup_of_container,
             // recovery
-            a_running_one_is_found_again, a_created_one_is_found_and_started, an_exit_while_away_is_replayed,
-            a_lost_shim_is_replaced_at_once, a_lost_shim_is_replaced_after_a_restart, shim_and_container_lost_while_away,
-            shim_and_container_lost_while_watched, an_unfinished_create_is_swept, damaged_folders_do_not_stop_recovery,
-            damaged_state_of_a_living_one, foreign_cgroups_are_swept, a_reboot_is_told, a_reused_pid_is_left_alone,
-            recover_twice_changes_nothing, logs_survive_a_lost_shim,
-            // guarding
-            a_lease_ends_all_without_worker_and_shim, a_killed_guard_is_replaced, a_frozen_one_writes_nothing,
-            a_freeze_ends_without_worker_and_shim, execs_and_signals_end_a_freeze,
+            running_container_is_recovered, created_container_is_recovered_and_starts, exit_during_downtime_is_replayed,
+            killed_shim_is_replaced_immediately, killed_shim_is_replaced_during_recovery,
+            exit_code_is_unknown_after_unwatched_shim_loss, exit_code_is_unknown_after_watched_shim_loss,
+            unfinished_create_is_cleaned_up, damaged_directories_do_not_stop_recovery,
+            running_container_survives_damaged_state_file, leftover_cgroups_are_removed,
+            reboot_is_reported_as_exit_source, process_with_reused_pid_is_not_signalled, recover_is_idempotent,
+            logs_survive_a_killed_shim,
+            // lease_freeze
+            lease_expiry_kills_without_worker_and_shim, killed_guard_process_is_replaced,
+            frozen_container_writes_nothing, freeze_times_out_without_worker_and_shim,
+            execs_and_signals_thaw_the_container,
         }
     };
     (@tests $bench:expr, $($name:ident),* $(,)?) => {

@@ -1,105 +1,105 @@
-//! What the kernel counts of a running container, and the format of its tables of network devices.
+//! Kernel resource counters of a running container, and a parser for `/proc/net/dev`.
 
 use crate::spec::ContainerId;
 
-/// One reading. What this kernel does not count is 0.
+/// One sample of a container's counters. Counters that the kernel does not provide are 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Counters {
-    /// Whose.
+pub struct ContainerCounters {
+    /// ID of the container.
     pub id: ContainerId,
-    /// When it was started, milliseconds since the epoch.
+    /// Start time of the container, in milliseconds since the epoch.
     pub started_unix_ms: u64,
-    /// CPU time so far.
-    pub cpu: Cpu,
-    /// Memory now.
-    pub memory: Memory,
-    /// Of each block device that it has used.
-    pub disks: Vec<Disk>,
-    /// Bytes that its processes read from disks and wrote to them. Only with cgroup v1, where `disks` misses buffered
-    /// writes, and on recent kernels everything.
-    pub by_processes: Option<[u64; 2]>,
-    /// Threads now, zombies included.
+    /// Cumulative CPU usage.
+    pub cpu: CpuCounters,
+    /// Current memory usage.
+    pub memory: MemoryCounters,
+    /// I/O counters of each block device that the container has used.
+    pub disks: Vec<DiskCounters>,
+    /// Bytes that the container's processes read from and wrote to disks. Set only with cgroup v1, where `disks` misses
+    /// buffered writes and, on recent kernels, all I/O.
+    pub process_io_bytes: Option<[u64; 2]>,
+    /// Current number of threads, including zombies.
     pub threads: u64,
-    /// Of `eth0` in its network namespace, whoever else is in there.
-    pub network: Option<NetDevice>,
+    /// Counters of `eth0` in the container's network namespace. They include other users of the namespace.
+    pub network: Option<NetDeviceCounters>,
 }
 
-/// Times are nanoseconds.
+/// CPU counters of a container. Times are in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cpu {
-    /// In all.
+pub struct CpuCounters {
+    /// Total CPU time.
     pub total: u64,
-    /// In its programs.
+    /// CPU time in user mode.
     pub user: u64,
-    /// In the kernel.
+    /// CPU time in kernel mode.
     pub system: u64,
-    /// Periods of its limit in which it wanted to run.
+    /// Number of CFS quota periods in which the container was runnable.
     pub periods: u64,
-    /// Those in which it reached the limit.
+    /// Number of periods in which the container was throttled.
     pub throttled_periods: u64,
-    /// How long it was held back.
+    /// Total time for which the container was throttled.
     pub throttled: u64,
 }
 
-/// Sizes are bytes.
+/// Memory counters of a container. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Memory {
-    /// All that is charged to it, page cache included.
+pub struct MemoryCounters {
+    /// All memory charged to the container, including the page cache.
     pub usage: u64,
-    /// Without the cache that the kernel drops first; files in a tmpfs count.
+    /// `usage` minus the inactive page cache, which the kernel reclaims first. Files in a tmpfs are included.
     pub working_set: u64,
-    /// What no file backs.
+    /// Anonymous memory.
     pub rss: u64,
     /// Page cache and tmpfs.
     pub cache: u64,
-    /// Swapped out.
+    /// Memory that is swapped out.
     pub swap: u64,
-    /// Processes that the kernel has killed for lack of memory.
+    /// Number of processes that the OOM killer has killed.
     pub oom_kills: u64,
 }
 
-/// Totals of one block device.
+/// Cumulative I/O counters of one block device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskCounters {
     /// Major and minor number.
     pub device: (u32, u32),
-    /// Requests.
+    /// Number of read requests.
     pub reads: u64,
-    /// Requests.
+    /// Number of write requests.
     pub writes: u64,
-    /// Bytes.
+    /// Number of bytes read.
     pub read_bytes: u64,
-    /// Bytes.
+    /// Number of bytes written.
     pub written_bytes: u64,
 }
 
-/// A row of `/proc/net/dev`. In both directions the first four columns are bytes, packets, errors and drops.
+/// Counters of one network device, as in a row of `/proc/net/dev`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NetDevice {
-    /// Then FIFO errors, frame errors, compressed packets and multicast packets.
+pub struct NetDeviceCounters {
+    /// Bytes, packets, errors, drops, FIFO errors, frame errors, compressed packets and multicast packets.
     pub receive: [u64; 8],
-    /// Then FIFO errors, collisions, carrier errors and compressed packets.
+    /// Bytes, packets, errors, drops, FIFO errors, collisions, carrier errors and compressed packets.
     pub transmit: [u64; 8],
 }
 
-impl Counters {
+impl ContainerCounters {
     pub(crate) fn zero(id: ContainerId, started_unix_ms: Option<u64>) -> Self {
         Self {
             id,
             started_unix_ms: started_unix_ms.unwrap_or_default(),
-            cpu: Cpu::default(),
-            memory: Memory::default(),
+            cpu: CpuCounters::default(),
+            memory: MemoryCounters::default(),
             disks: Vec::new(),
-            by_processes: None,
+            process_io_bytes: None,
             threads: 0,
             network: None,
         }
     }
 }
 
-impl NetDevice {
-    /// The devices in the text of `/proc/net/dev`, with their names.
-    pub fn table(text: &str) -> impl Iterator<Item = (&str, Self)> {
+impl NetDeviceCounters {
+    /// Parses the content of `/proc/net/dev` into device names and their counters.
+    pub fn parse_table(text: &str) -> impl Iterator<Item = (&str, Self)> {
         text.lines().filter_map(|line| {
             let (name, numbers) = line.rsplit_once(':')?;
             let (mut numbers, mut row) = (numbers.split_ascii_whitespace(), Self::default());
@@ -116,11 +116,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headings_and_cut_rows_are_no_devices() {
+    fn headers_and_truncated_rows_are_skipped() {
         let text = "Inter-|   Receive  |  Transmit\n face |bytes packets|bytes packets\n  \
                     eth0:12345678901 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n  eth1: 1 2 3";
         let receive = [12_345_678_901, 2, 3, 4, 5, 6, 7, 8];
-        let eth0 = NetDevice { receive, transmit: [9, 10, 11, 12, 13, 14, 15, 16] };
-        assert_eq!(NetDevice::table(text).collect::<Vec<_>>(), [("eth0", eth0)]);
+        let eth0 = NetDeviceCounters { receive, transmit: [9, 10, 11, 12, 13, 14, 15, 16] };
+        assert_eq!(NetDeviceCounters::parse_table(text).collect::<Vec<_>>(), [("eth0", eth0)]);
     }
 }

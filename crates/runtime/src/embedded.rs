@@ -1,12 +1,13 @@
-//! The default runtime: no daemon, one shim per container.
+//! The default runtime. It has no daemon, and runs one shim process per container.
 //!
-//! All truth is in the container folders and in the shims; this object is a cache of it with one
-//! watcher per living container. So it may be dropped or killed at any time: [`Runtime::recover`]
-//! of the next one finds everything again.
+//! The container directories and the shims are the source of truth. A runtime instance only caches their state, with
+//! one watcher task per live container. It may therefore be dropped or killed at any time: the next instance rebuilds
+//! the cache in [`Runtime::recover`].
 //!
-//! *Assumes*: root; the state folder, the run folder and the cgroup parent belong to exactly one
-//! runtime object at a time. Nothing else on the machine is touched or relied on by name.
-//! *Not here*: user namespaces. libcontainer's exec does not join them, so the template never makes
+//! *Assumes*: the process runs as root, and only one runtime instance at a time uses the state directory, the run
+//! directory and the parent cgroup. The runtime neither modifies nor relies on any other named resource of the host.
+//!
+//! *Not supported*: user namespaces. libcontainer's exec does not join them, so the OCI spec template never creates
 //! one.
 
 mod cgroups;
@@ -23,7 +24,7 @@ mod watch;
 #[cfg(feature = "testing")]
 pub(crate) use lock::lock_holder;
 
-pub use config::{EmbeddedConfig, cdi_folders};
+pub use config::{EmbeddedConfig, default_cdi_dirs};
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -37,105 +38,110 @@ use futures::StreamExt;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_stream::wrappers::BroadcastStream;
 
-use crate::cgroup::Hierarchies;
-use crate::counters::Counters;
-use crate::embedded::entry::{Entry, Phase};
-use crate::embedded::launch::ShimProgram;
-use crate::error::{Error, Result};
+use crate::cgroup::CgroupHierarchies;
+use crate::counters::ContainerCounters;
+use crate::embedded::entry::{ContainerEntry, EntryPhase};
+use crate::embedded::launch::ShimBinary;
+use crate::error::{Result, RuntimeError};
 use crate::exec::{ExecSession, ExecSpec};
 use crate::logs::{LogFiles, LogQuery, LogStream};
-use crate::observe::{Caps, Created, Event, EventStream, Exit, Observed, Started, State, Stats};
 use crate::runtime::Runtime;
-use crate::shim::Backend;
+use crate::shim::OciBackend;
 use crate::shim::apparmor;
-use crate::shim::files::Folder;
-use crate::shim::protocol::{Reply, Request};
-use crate::spec::{ContainerId, ContainerSpec, InvalidSpec, Limits, Signal};
+use crate::shim::files::ContainerDir;
+use crate::shim::protocol::{ShimReply, ShimRequest};
+use crate::spec::{ContainerId, ContainerLimits, ContainerSpec, InvalidSpec, Signal};
+use crate::status::{
+    ContainerExit, ContainerState, ContainerStats, CreatedContainer, EventStream,
+    ObservedContainer, RuntimeCapabilities, RuntimeEvent, StartedContainer,
+};
 
-/// Events kept for a subscriber that does not read; beyond it, it is told to list again.
+/// Maximum number of events buffered for a slow subscriber. On overflow, the subscriber receives `Resync`.
 const EVENT_BACKLOG: usize = 1024;
-/// Longest path of a unix socket, its NUL included.
+/// Maximum length of a Unix socket path, including the terminating NUL.
 const MAX_SOCKET_PATH: usize = 108;
-/// How long a shim may take to leave after its container ended.
-const SHIM_PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time for a shim to exit after its container has exited.
+const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a privileged container is refused.
-const NOT_PRIVILEGED: &str = "this node runs no privileged containers; start its worker with \
+/// Error message for a privileged container on a node that does not allow them.
+const PRIVILEGED_NOT_ALLOWED: &str = "this node runs no privileged containers; start its worker with \
                               --allow-privileged, or add single capabilities and devices instead";
-/// The error for a toolbox that its task could trace.
-const TRACEABLE: &str = "the task has SYS_PTRACE and no AppArmor profile, so it could reach the node's files \
+/// Error message for a toolbox that its task could trace.
+const TOOLBOX_TRACEABLE: &str = "the task has SYS_PTRACE and no AppArmor profile, so it could reach the node's files \
                          through a toolbox; use `exec` without `--toolbox`, or drop the capability";
 
-/// Runs containers through shims. Dropping it leaves the containers alone.
+/// Runs containers through shims. Dropping the runtime does not affect the containers.
 pub struct EmbeddedRuntime {
-    inner: Arc<Inner>,
+    inner: Arc<EmbeddedInner>,
 }
 
-struct Inner {
+struct EmbeddedInner {
     config: EmbeddedConfig,
-    hierarchies: Hierarchies,
-    program: ShimProgram,
-    entries: Mutex<BTreeMap<ContainerId, Arc<Entry>>>,
-    events: broadcast::Sender<Event>,
-    starts: Semaphore,
+    hierarchies: CgroupHierarchies,
+    shim_binary: ShimBinary,
+    entries: Mutex<BTreeMap<ContainerId, Arc<ContainerEntry>>>,
+    events: broadcast::Sender<RuntimeEvent>,
+    create_permits: Semaphore,
 }
 
 impl EmbeddedRuntime {
-    /// Prepares the folders and finds the shim. Blocking, but only for a few file operations.
+    /// Creates the directories and locates the shim binary. Blocks briefly for a few file operations.
     pub fn open(config: EmbeddedConfig) -> Result<Self> {
         let socket_len = config.run_dir.as_os_str().len() + "/0123456789abcdef.s\0".len();
         if socket_len > MAX_SOCKET_PATH {
             return Err(io_error(
-                "use as run folder (its path is too long for sockets)",
+                "use as run directory (its path is too long for sockets)",
                 &config.run_dir,
             )(std::io::ErrorKind::InvalidFilename.into()));
         }
-        for folder in [&config.state_dir, &config.run_dir] {
-            make_private_folder(folder).map_err(io_error("make the folder", folder))?;
+        for dir in [&config.state_dir, &config.run_dir] {
+            create_private_dir(dir).map_err(io_error("create the directory", dir))?;
         }
-        let hierarchies =
-            Hierarchies::detect().map_err(io_error("read", Path::new("/proc/self/mountinfo")))?;
-        let program = ShimProgram::find(config.shim.as_deref())?;
-        let starts = Semaphore::new(config.concurrent_starts.max(1));
+        let hierarchies = CgroupHierarchies::detect()
+            .map_err(io_error("read", Path::new("/proc/self/mountinfo")))?;
+        let shim_binary = ShimBinary::find(config.shim.as_deref())?;
+        let create_permits = Semaphore::new(config.concurrent_starts.max(1));
         let events = broadcast::channel(EVENT_BACKLOG).0;
         Ok(Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(EmbeddedInner {
                 config,
                 hierarchies,
-                program,
+                shim_binary,
                 entries: Mutex::default(),
                 events,
-                starts,
+                create_permits,
             }),
         })
     }
 
-    fn entry(&self, id: &ContainerId) -> Result<Arc<Entry>> {
-        self.inner.get(id).ok_or_else(|| Error::NotFound { id: id.clone() })
+    fn entry(&self, id: &ContainerId) -> Result<Arc<ContainerEntry>> {
+        self.inner.get(id).ok_or_else(|| RuntimeError::NotFound { id: id.clone() })
     }
 }
 
-impl Inner {
-    fn get(&self, id: &ContainerId) -> Option<Arc<Entry>> {
-        self.table().get(id).cloned()
+impl EmbeddedInner {
+    fn get(&self, id: &ContainerId) -> Option<Arc<ContainerEntry>> {
+        self.lock_entries().get(id).cloned()
     }
 
-    fn table(&self) -> std::sync::MutexGuard<'_, BTreeMap<ContainerId, Arc<Entry>>> {
-        // Every critical section leaves the table whole, so a panic elsewhere does not spoil it.
+    fn lock_entries(
+        &self,
+    ) -> std::sync::MutexGuard<'_, BTreeMap<ContainerId, Arc<ContainerEntry>>> {
+        // Every critical section leaves the map consistent, so a poisoned lock is safe to use.
         lock(&self.entries)
     }
 
-    fn tell(&self, event: Event) {
-        // Nobody listening is fine.
+    fn publish(&self, event: RuntimeEvent) {
+        // Sending fails only if there are no subscribers, which is fine.
         let _ = self.events.send(event);
     }
 
-    fn folder(&self, id: &ContainerId) -> Folder {
-        Folder::new(self.config.state_dir.join(id.as_str()))
+    fn container_dir(&self, id: &ContainerId) -> ContainerDir {
+        ContainerDir::new(self.config.state_dir.join(id.as_str()))
     }
 
-    fn socket(&self, id: &ContainerId) -> PathBuf {
-        // FNV-1a: short, the same in every build, and ids are ours, not an adversary's.
+    fn socket_path(&self, id: &ContainerId) -> PathBuf {
+        // FNV-1a is short and stable across builds. IDs are trusted, so collision attacks are no concern.
         let hash = id.as_str().bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -146,164 +152,179 @@ impl Inner {
         self.config.cgroup_parent.join(id.as_str())
     }
 
-    /// The table's entry of this id, made if absent; `Conflict` if it is another container.
-    fn entry_for(&self, spec: &ContainerSpec) -> Result<Arc<Entry>> {
-        let mut table = self.table();
-        let entry = table.entry(spec.id.clone()).or_insert_with(|| {
-            Arc::new(Entry::new(spec.clone(), self.folder(&spec.id), self.socket(&spec.id)))
+    /// Returns the entry for the spec's ID, inserting it if needed. Fails with `Conflict` if the entry has another
+    /// spec.
+    fn get_or_insert_entry(&self, spec: &ContainerSpec) -> Result<Arc<ContainerEntry>> {
+        let mut entries = self.lock_entries();
+        let entry = entries.entry(spec.id.clone()).or_insert_with(|| {
+            Arc::new(ContainerEntry::new(
+                spec.clone(),
+                self.container_dir(&spec.id),
+                self.socket_path(&spec.id),
+            ))
         });
         if entry.spec != *spec {
-            return Err(Error::Conflict { id: spec.id.clone() });
+            return Err(RuntimeError::Conflict { id: spec.id.clone() });
         }
         Ok(entry.clone())
     }
 
-    /// Whether this is a toolbox through which the container that it joins could reach the node's files.
-    fn would_be_traceable(&self, spec: &ContainerSpec) -> bool {
+    /// Returns whether `spec` is a toolbox through which the container that it joins could reach the node's files.
+    fn is_traceable_toolbox(&self, spec: &ContainerSpec) -> bool {
         let Some(pid) = spec.options.beside else { return false };
         // A toolbox gets the profile of the container that it joins.
-        let profile = apparmor::of(&spec.options);
-        let entries: Vec<Arc<Entry>> = self.table().values().cloned().collect();
+        let profile = apparmor::select_profile(&spec.options);
+        let entries: Vec<Arc<ContainerEntry>> = self.lock_entries().values().cloned().collect();
         entries.iter().any(|entry| {
-            entry.observed().is_some_and(|observed| observed.pid == Some(pid))
+            entry.to_observed().is_some_and(|observed| observed.pid == Some(pid))
                 && apparmor::can_trace_toolbox(&entry.spec.options, profile.as_deref())
         })
     }
 
-    async fn create(self: Arc<Self>, mut spec: ContainerSpec) -> Result<Created> {
+    async fn create(self: Arc<Self>, mut spec: ContainerSpec) -> Result<CreatedContainer> {
         spec.options.no_new_privileges |= self.config.no_new_privileges;
-        let invalid = |source| Error::Invalid { id: spec.id.clone(), source };
+        let invalid = |source| RuntimeError::Invalid { id: spec.id.clone(), source };
         spec.validate().map_err(invalid)?;
         if spec.options.privileged && !self.config.allow_privileged {
-            return Err(invalid(InvalidSpec::new("options.privileged", NOT_PRIVILEGED)));
+            return Err(invalid(InvalidSpec::new("options.privileged", PRIVILEGED_NOT_ALLOWED)));
         }
-        if self.would_be_traceable(&spec) {
-            return Err(invalid(InvalidSpec::new("options.beside", TRACEABLE)));
+        if self.is_traceable_toolbox(&spec) {
+            return Err(invalid(InvalidSpec::new("options.beside", TOOLBOX_TRACEABLE)));
         }
-        // A folder of this id may be left from before; recover knows what to do with it.
-        if self.get(&spec.id).is_none() && self.folder(&spec.id).path().exists() {
-            recover::one(&self, &spec.id).await?;
+        // An earlier runtime instance may have left a directory for this ID. Recover it first.
+        if self.get(&spec.id).is_none() && self.container_dir(&spec.id).path().exists() {
+            recover::recover_container(&self, &spec.id).await?;
         }
-        let (entry, _gate) = loop {
-            let entry = self.entry_for(&spec)?;
-            let gate = entry.gate.clone().lock_owned().await;
+        let (entry, _guard) = loop {
+            let entry = self.get_or_insert_entry(&spec)?;
+            let guard = entry.lifecycle_lock.clone().lock_owned().await;
             match entry.phase() {
-                Phase::Known(_) => return entry.created(),
-                // Removed, or not made after all, while we waited at the gate.
-                Phase::Removed => {}
-                Phase::Creating => break (entry, gate),
+                EntryPhase::Visible(_) => return entry.to_created(),
+                // The container was removed, or its creation failed, while we waited for the lock. Retry.
+                EntryPhase::Removed => {}
+                EntryPhase::Creating => break (entry, guard),
             }
         };
         match launch::create(&self, &entry).await {
             Ok(status) => {
-                entry.set(status);
+                entry.set_status(status);
                 watch::spawn(&self, &entry);
-                self.tell(Event::Created(spec.id.clone()));
-                entry.created()
+                self.publish(RuntimeEvent::Created(spec.id.clone()));
+                entry.to_created()
             }
             Err(error) => {
-                self.forget(&entry);
+                self.remove_entry(&entry);
                 Err(error)
             }
         }
     }
 
-    async fn start(self: Arc<Self>, id: ContainerId) -> Result<Started> {
-        let entry = self.get(&id).ok_or_else(|| Error::NotFound { id: id.clone() })?;
-        let _gate = entry.gate.lock().await;
+    async fn start(self: Arc<Self>, id: ContainerId) -> Result<StartedContainer> {
+        let entry = self.get(&id).ok_or_else(|| RuntimeError::NotFound { id: id.clone() })?;
+        let _guard = entry.lifecycle_lock.lock().await;
         match entry.phase() {
-            Phase::Known(State::Running) => return entry.started(),
-            Phase::Known(State::Created) => {}
-            Phase::Known(State::Exited(_)) => return Err(wrong_state(&id, "exited", "start")),
-            Phase::Creating | Phase::Removed => return Err(Error::NotFound { id }),
-        }
-        match control::ask(&entry.socket, &Request::Start, "start", &id).await? {
-            Reply::Pid { pid, at_unix_ms } => {
-                entry.set_started(at_unix_ms);
-                self.tell(Event::Started(id));
-                Ok(Started { pid, at_unix_ms })
+            EntryPhase::Visible(ContainerState::Running) => return entry.to_started(),
+            EntryPhase::Visible(ContainerState::Created) => {}
+            EntryPhase::Visible(ContainerState::Exited(_)) => {
+                return Err(wrong_state(&id, "exited", "start"));
             }
-            reply => Err(unexpected(&id, "start", reply)),
+            EntryPhase::Creating | EntryPhase::Removed => {
+                return Err(RuntimeError::NotFound { id });
+            }
+        }
+        match control::send_request(&entry.socket, &ShimRequest::Start, "start", &id).await? {
+            ShimReply::Pid { pid, at_unix_ms } => {
+                entry.set_started(at_unix_ms);
+                self.publish(RuntimeEvent::Started(id));
+                Ok(StartedContainer { pid, at_unix_ms })
+            }
+            reply => Err(reply_error(&id, "start", reply)),
         }
     }
 
     async fn remove(self: Arc<Self>, id: ContainerId, force: bool) -> Result<()> {
         let Some(entry) = self.get(&id) else { return Ok(()) };
-        let _gate = entry.gate.lock().await;
+        let _guard = entry.lifecycle_lock.lock().await;
         match entry.phase() {
-            Phase::Removed | Phase::Creating => return Ok(()),
-            Phase::Known(State::Exited(_)) => {}
-            Phase::Known(_) if !force => {
+            EntryPhase::Removed | EntryPhase::Creating => return Ok(()),
+            EntryPhase::Visible(ContainerState::Exited(_)) => {}
+            EntryPhase::Visible(_) if !force => {
                 return Err(wrong_state(&id, "alive", "be removed without force"));
             }
-            Phase::Known(_) => {
+            EntryPhase::Visible(_) => {
                 self.signal(&entry, Signal::KILL).await?;
                 entry.wait().await?;
             }
         }
-        launch::wipe(&self, &entry).await?;
-        self.forget(&entry);
-        self.tell(Event::Removed(id));
+        launch::clean_up(&self, &entry).await?;
+        self.remove_entry(&entry);
+        self.publish(RuntimeEvent::Removed(id));
         Ok(())
     }
 
-    fn forget(&self, entry: &Arc<Entry>) {
+    fn remove_entry(&self, entry: &Arc<ContainerEntry>) {
         entry.set_removed();
-        self.table().remove(&entry.spec.id);
+        self.lock_entries().remove(&entry.spec.id);
     }
 
-    async fn signal(&self, entry: &Entry, signal: Signal) -> Result<()> {
+    async fn signal(&self, entry: &ContainerEntry, signal: Signal) -> Result<()> {
         let id = &entry.spec.id;
-        let failed = match control::ask(&entry.socket, &Request::Kill(signal), "signal", id).await {
-            Ok(Reply::Done) => return Ok(()),
-            Ok(reply) => unexpected(id, "signal", reply),
-            Err(error) => error,
-        };
-        // The shim is gone or going. Its container may be alive all the same.
+        let shim_error =
+            match control::send_request(&entry.socket, &ShimRequest::Kill(signal), "signal", id)
+                .await
+            {
+                Ok(ShimReply::Done) => return Ok(()),
+                Ok(reply) => reply_error(id, "signal", reply),
+                Err(error) => error,
+            };
+        // The shim has exited or is exiting, but its container may still be running.
         if entry.exit().is_some() {
             return Ok(());
         }
-        match entry.kill_directly(signal) {
+        match entry.signal_directly(signal) {
             true => Ok(()),
-            // Ended, and the watcher is about to learn how.
+            // The container has exited, and the watcher is about to record its exit status.
             false if entry.is_dead() => Ok(()),
-            false => Err(failed),
+            false => Err(shim_error),
         }
     }
 }
 
-/// Runs to its end even if the caller stops waiting: a container half made or half removed because
-/// a request was dropped would help nobody.
-async fn detached<T: Send + 'static>(
+/// Runs `work` to completion even if the caller is cancelled, so that a dropped request cannot leave a container partly
+/// created or partly removed.
+async fn run_detached<T: Send + 'static>(
     action: &'static str,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    tokio::spawn(work).await.map_err(|_| Error::ShutDown { action })?
+    tokio::spawn(work).await.map_err(|_| RuntimeError::ShutDown { action })?
 }
 
-/// Runs file operations off the async threads.
-async fn blocking<T: Send + 'static>(
+/// Runs blocking file operations on Tokio's blocking thread pool.
+async fn run_blocking<T: Send + 'static>(
     action: &'static str,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| Error::ShutDown { action })?
+    tokio::task::spawn_blocking(work).await.map_err(|_| RuntimeError::ShutDown { action })?
 }
 
-fn io_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Error + use<> {
+fn io_error(
+    action: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> RuntimeError + use<> {
     let path = path.to_owned();
-    move |source| Error::Io { action, path, source }
+    move |source| RuntimeError::Io { action, path, source }
 }
 
-fn wrong_state(id: &ContainerId, state: &'static str, action: &'static str) -> Error {
-    Error::WrongState { id: id.clone(), state, action }
+fn wrong_state(id: &ContainerId, state: &'static str, action: &'static str) -> RuntimeError {
+    RuntimeError::WrongState { id: id.clone(), state, action }
 }
 
-fn unexpected(id: &ContainerId, action: &'static str, reply: Reply) -> Error {
+fn reply_error(id: &ContainerId, action: &'static str, reply: ShimReply) -> RuntimeError {
     match reply {
-        Reply::WrongState(State::Created) => wrong_state(id, "not started", action),
-        Reply::WrongState(_) => wrong_state(id, "exited", action),
-        Reply::Failed(reason) => Error::Refused { id: id.clone(), action, reason },
-        other => Error::Refused {
+        ShimReply::WrongState(ContainerState::Created) => wrong_state(id, "not started", action),
+        ShimReply::WrongState(_) => wrong_state(id, "exited", action),
+        ShimReply::Failed(reason) => RuntimeError::Refused { id: id.clone(), action, reason },
+        other => RuntimeError::Refused {
             id: id.clone(),
             action,
             reason: format!("the shim answered {other:?}"),
@@ -311,43 +332,43 @@ fn unexpected(id: &ContainerId, action: &'static str, reply: Reply) -> Error {
     }
 }
 
-fn make_private_folder(path: &Path) -> std::io::Result<()> {
+fn create_private_dir(path: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 #[async_trait]
 impl Runtime for EmbeddedRuntime {
-    fn caps(&self) -> Caps {
-        Caps {
+    fn capabilities(&self) -> RuntimeCapabilities {
+        RuntimeCapabilities {
             exec: true,
-            kept_execs: self.inner.config.backend == Backend::Libcontainer,
+            exec_reaper: self.inner.config.backend == OciBackend::Libcontainer,
             stats: true,
             update: true,
             oom: true,
             create_start_split: true,
-            real: true,
-            survives_agent: true,
+            real_processes: true,
+            survives_restart: true,
         }
     }
 
-    async fn recover(&self) -> Result<Vec<Observed>> {
+    async fn recover(&self) -> Result<Vec<ObservedContainer>> {
         let inner = self.inner.clone();
-        detached("recover", async move { recover::all(&inner).await }).await?;
+        run_detached("recover", async move { recover::recover_all(&inner).await }).await?;
         self.list(&BTreeMap::new()).await
     }
 
     fn events(&self) -> EventStream {
         let events = BroadcastStream::new(self.inner.events.subscribe());
-        events.map(|event| event.unwrap_or(Event::Resync)).boxed()
+        events.map(|event| event.unwrap_or(RuntimeEvent::Resync)).boxed()
     }
 
-    async fn create(&self, spec: &ContainerSpec) -> Result<Created> {
-        detached("create", self.inner.clone().create(spec.clone())).await
+    async fn create(&self, spec: &ContainerSpec) -> Result<CreatedContainer> {
+        run_detached("create", self.inner.clone().create(spec.clone())).await
     }
 
-    async fn start(&self, id: &ContainerId) -> Result<Started> {
-        detached("start", self.inner.clone().start(id.clone())).await
+    async fn start(&self, id: &ContainerId) -> Result<StartedContainer> {
+        run_detached("start", self.inner.clone().start(id.clone())).await
     }
 
     async fn signal(&self, id: &ContainerId, signal: Signal) -> Result<()> {
@@ -358,37 +379,44 @@ impl Runtime for EmbeddedRuntime {
         self.inner.signal(&entry, signal).await
     }
 
-    async fn wait(&self, id: &ContainerId) -> Result<Exit> {
+    async fn wait(&self, id: &ContainerId) -> Result<ContainerExit> {
         self.entry(id)?.wait().await
     }
 
     async fn remove(&self, id: &ContainerId, force: bool) -> Result<()> {
-        detached("remove", self.inner.clone().remove(id.clone(), force)).await
+        run_detached("remove", self.inner.clone().remove(id.clone(), force)).await
     }
 
-    async fn inspect(&self, id: &ContainerId) -> Result<Option<Observed>> {
-        Ok(self.inner.get(id).and_then(|entry| entry.observed()))
+    async fn inspect(&self, id: &ContainerId) -> Result<Option<ObservedContainer>> {
+        Ok(self.inner.get(id).and_then(|entry| entry.to_observed()))
     }
 
-    async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Observed>> {
-        let entries: Vec<Arc<Entry>> = self.inner.table().values().cloned().collect();
-        let carries = |entry: &Entry| {
+    async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<ObservedContainer>> {
+        let entries: Vec<Arc<ContainerEntry>> =
+            self.inner.lock_entries().values().cloned().collect();
+        let has_labels = |entry: &ContainerEntry| {
             labels.iter().all(|(key, value)| entry.spec.labels.get(key) == Some(value))
         };
         Ok(entries
             .iter()
-            .filter(|entry| carries(entry))
-            .filter_map(|entry| entry.observed())
+            .filter(|entry| has_labels(entry))
+            .filter_map(|entry| entry.to_observed())
             .collect())
     }
 
     async fn exec(&self, id: &ContainerId, exec: ExecSpec) -> Result<ExecSession> {
         let entry = self.entry(id)?;
         match entry.phase() {
-            Phase::Known(State::Running) => exec::run(&entry, exec).await,
-            Phase::Known(State::Created) => Err(wrong_state(id, "not started", "exec")),
-            Phase::Known(State::Exited(_)) => Err(wrong_state(id, "exited", "exec")),
-            Phase::Creating | Phase::Removed => Err(Error::NotFound { id: id.clone() }),
+            EntryPhase::Visible(ContainerState::Running) => exec::start_exec(&entry, exec).await,
+            EntryPhase::Visible(ContainerState::Created) => {
+                Err(wrong_state(id, "not started", "exec"))
+            }
+            EntryPhase::Visible(ContainerState::Exited(_)) => {
+                Err(wrong_state(id, "exited", "exec"))
+            }
+            EntryPhase::Creating | EntryPhase::Removed => {
+                Err(RuntimeError::NotFound { id: id.clone() })
+            }
         }
     }
 
@@ -400,27 +428,27 @@ impl Runtime for EmbeddedRuntime {
     }
 
     fn log_files(&self, id: &ContainerId) -> Option<LogFiles> {
-        self.entry(id).ok().map(|entry| LogFiles::new(entry.folder.path()))
+        self.entry(id).ok().map(|entry| LogFiles::new(entry.dir.path()))
     }
 
-    async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<Stats>> {
+    async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<ContainerStats>> {
         self.read_usage(id).await
     }
 
-    async fn counters(&self) -> Result<Vec<Counters>> {
+    async fn counters(&self) -> Result<Vec<ContainerCounters>> {
         self.read_counters().await
     }
 
-    async fn processes(&self, id: &ContainerId) -> Result<Vec<crate::Process>> {
+    async fn processes(&self, id: &ContainerId) -> Result<Vec<crate::ProcessInfo>> {
         self.read_processes(id).await
     }
 
-    async fn update(&self, id: &ContainerId, limits: &Limits) -> Result<()> {
+    async fn update(&self, id: &ContainerId, limits: &ContainerLimits) -> Result<()> {
         self.set_limits(id, limits).await
     }
 
-    async fn freeze(&self, id: &ContainerId, at_most: Duration) -> Result<()> {
-        self.entry(id)?.freeze(at_most).await
+    async fn freeze(&self, id: &ContainerId, max_duration: Duration) -> Result<()> {
+        self.entry(id)?.freeze(max_duration).await
     }
 
     async fn thaw(&self, id: &ContainerId) -> Result<bool> {

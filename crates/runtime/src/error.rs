@@ -1,4 +1,4 @@
-//! What can go wrong, by what the caller can do about it.
+//! Runtime errors, classified by how the caller can react.
 
 use std::path::PathBuf;
 
@@ -6,21 +6,21 @@ use crate::legacy::RefusalKind;
 use crate::spec::{ContainerId, InvalidSpec};
 
 /// Result of a runtime call.
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T> = std::result::Result<T, RuntimeError>;
 
-/// A failed runtime call. Only [`Error::is_permanent`] failures make a retry pointless.
+/// A failed runtime call. A retry may succeed unless [`RuntimeError::is_permanent`] returns true.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The spec can never be served.
+pub enum RuntimeError {
+    /// The spec is invalid.
     #[error("container {id} cannot be created")]
     Invalid {
         /// The container.
         id: ContainerId,
-        /// Which field and why.
+        /// The invalid field and the reason.
         #[source]
         source: InvalidSpec,
     },
-    /// A container of this id exists with another spec.
+    /// A container with this ID exists with a different spec.
     #[error("container {id} already exists with a different spec")]
     Conflict {
         /// The container.
@@ -32,32 +32,32 @@ pub enum Error {
         /// The container.
         id: ContainerId,
     },
-    /// The container is in a state in which the call makes no sense.
+    /// The container's state does not allow the operation.
     #[error("container {id} is {state}, so it cannot {action}")]
     WrongState {
         /// The container.
         id: ContainerId,
-        /// Its state, in a word.
+        /// A short description of the container's state.
         state: &'static str,
-        /// What was asked.
+        /// The requested operation.
         action: &'static str,
     },
-    /// The container could not be set up or its command not be executed.
+    /// The container could not be set up, or its command could not be executed.
     #[error("container {id}: {action} failed: {reason}")]
     Refused {
         /// The container.
         id: ContainerId,
-        /// What was asked.
+        /// The requested operation.
         action: &'static str,
-        /// What the shim or the runtime behind it said.
+        /// The error message from the shim or its backend.
         reason: String,
     },
-    /// The shim did not answer as it should.
+    /// Communication with the shim failed.
     #[error("talk to the shim of container {id} ({action})")]
     Shim {
         /// The container.
         id: ContainerId,
-        /// What was asked.
+        /// The requested operation.
         action: &'static str,
         /// The cause.
         #[source]
@@ -66,44 +66,44 @@ pub enum Error {
     /// A file operation on the node failed.
     #[error("{action} {}", path.display())]
     Io {
-        /// What was done.
+        /// The operation that failed.
         action: &'static str,
-        /// To which file.
+        /// The affected path.
         path: PathBuf,
         /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// This runtime cannot do that.
+    /// This runtime does not support the operation.
     #[error("the {runtime} runtime does not support {what}")]
     Unsupported {
-        /// Which runtime.
+        /// Name of the runtime.
         runtime: &'static str,
-        /// What was asked.
+        /// The unsupported operation.
         what: &'static str,
     },
-    /// The runtime is shutting down or a task of it was cancelled.
+    /// The runtime is shutting down, or one of its async tasks was cancelled.
     #[error("the runtime was shut down while it was to {action}")]
     ShutDown {
-        /// What was asked.
+        /// The requested operation.
         action: &'static str,
     },
 }
 
-impl Error {
-    /// Trying again without changing anything cannot help.
+impl RuntimeError {
+    /// Returns whether retrying the same call cannot succeed.
     pub fn is_permanent(&self) -> bool {
         matches!(self, Self::Invalid { .. } | Self::Conflict { .. } | Self::Unsupported { .. })
     }
 
-    /// What a shell would answer to a command that did not run: 127 if it is not there, 126 for
-    /// whatever else it was refused for. None when the container or the node is to blame.
-    pub fn shell_code(&self) -> Option<u8> {
+    /// Returns the exit code that a shell would use for a command that did not run: 127 if it was not found, and 126
+    /// for any other refusal. Returns `None` if the failure is due to the container or the node.
+    pub fn shell_exit_code(&self) -> Option<u8> {
         self.refusal_kind().map(|kind| if kind.is_not_found { 127 } else { 126 })
     }
 
-    /// The container has no such command, or its user may not execute it: no fault of the node.
-    pub fn blames_command(&self) -> bool {
+    /// Returns whether the command is missing or cannot be executed in the container, so that the node is not at fault.
+    pub fn is_command_error(&self) -> bool {
         self.refusal_kind().is_some_and(|kind| kind.blames_command)
     }
 

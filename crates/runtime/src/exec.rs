@@ -1,4 +1,4 @@
-//! One more process in a running container.
+//! Types for running an additional process in a running container (exec).
 
 mod terminal;
 
@@ -12,39 +12,39 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-pub use self::terminal::Terminal;
+pub use self::terminal::ExecTerminal;
 use crate::error::Result;
 use crate::spec::Signal;
 
-/// What to run. Environment, user, working folder, capabilities and system call filter are the
-/// container's own unless overridden here. `Debug` never shows values of the environment.
+/// Describes a process to run in a container. It inherits the container's environment, user, working directory,
+/// capabilities and seccomp filter unless they are overridden here. `Debug` never prints environment values.
 #[derive(Clone, Default, PartialEq)]
 pub struct ExecSpec {
-    /// Program and arguments; at least the program. None: the command of an attended container, which the
-    /// first such exec starts.
+    /// Program and arguments. If empty, the exec starts the command of a container that waits for a user to attach
+    /// (option `attended`); only the first such exec succeeds.
     pub args: Vec<String>,
-    /// Instead of running a program: copies files between the container and the streams.
+    /// If set, the exec copies files between the container and its stdio streams instead of running a program.
     pub copy: Option<CopyFiles>,
-    /// Added to the container's environment, later entries win.
+    /// Variables added to the container's environment. Later entries take precedence.
     pub env: Vec<(String, String)>,
-    /// Replaces the container's working folder.
+    /// Overrides the container's working directory.
     pub workdir: Option<PathBuf>,
-    /// Replaces the container's user, same form as in the spec.
+    /// Overrides the container's user, in the same format as in the container spec.
     pub user: Option<String>,
-    /// Give the process an open stdin; without it stdin is empty.
+    /// Whether the process gets an open stdin. Otherwise its stdin is empty.
     pub stdin: bool,
-    /// Run it in a terminal of this size, which takes the place of all three streams.
+    /// If set, the process runs in a terminal of this size, which replaces all three stdio streams.
     pub terminal: Option<TerminalSize>,
-    /// Its descendants end with it: when it ends by itself and when `exit` is dropped, wherever
-    /// they are by then. Otherwise only the process itself is killed, and only by dropping.
-    pub whole: bool,
-    /// With `whole`: what it leaves behind is collected, also where the container's first process does not
-    /// care. Takes one more process, which libcontainer alone can give.
-    pub kept: bool,
+    /// Whether all descendants are killed when the process exits or `exit` is dropped, even if they have detached from
+    /// it. Otherwise only the process itself is killed, and only when `exit` is dropped.
+    pub kill_descendants: bool,
+    /// Together with `kill_descendants`: whether orphaned descendants are reaped, even if the container's init process
+    /// does not reap them. This needs an additional reaper process, which only the libcontainer backend provides.
+    pub reap_descendants: bool,
 }
 
 impl ExecSpec {
-    /// Runs `args` with the container's defaults.
+    /// Returns a spec that runs `args` with the container's defaults.
     pub fn new<I: IntoIterator<Item = S>, S: Into<String>>(args: I) -> Self {
         Self { args: args.into_iter().map(Into::into).collect(), ..Self::default() }
     }
@@ -56,30 +56,30 @@ impl fmt::Debug for ExecSpec {
     }
 }
 
-/// What to copy. Paths are looked up in the container, and do not lead out of it.
+/// A file copy operation. Paths are resolved inside the container and cannot escape it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyFiles {
-    /// Says on stdout what a path leads to: `folder`, `file` or `nothing`; and on stderr where, if it is a
-    /// link to something other than a folder.
+    /// Prints the type of a path on stdout: `folder`, `file` or `nothing`. If the path is a symlink to anything but a
+    /// directory, also prints its target on stderr.
     Look {
-        /// The path.
+        /// The path to examine.
         path: PathBuf,
     },
-    /// Packs a file or folder to stdout.
+    /// Writes an archive of a file or directory to stdout.
     Pack {
-        /// Where it is.
+        /// The file or directory to archive.
         path: PathBuf,
-        /// What it is called in the archive; `.` for the content of a folder alone.
+        /// Name of the entry in the archive. With `.`, only the directory's content is archived.
         name: PathBuf,
-        /// Where `path` is a link: what that leads to.
+        /// Whether to archive the target if `path` is a symlink.
         follow: bool,
     },
-    /// Unpacks stdin.
+    /// Extracts an archive from stdin.
     Unpack {
-        /// Into this folder.
+        /// The destination directory.
         folder: PathBuf,
-        /// Files belong to whom the archive says; otherwise to root.
+        /// Whether to preserve the owners from the archive. Otherwise root owns the files.
         owners: bool,
     },
 }
@@ -87,42 +87,42 @@ pub enum CopyFiles {
 /// Size of a terminal, in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {
-    /// Lines.
+    /// Height in lines.
     pub rows: u16,
-    /// Characters of a line.
+    /// Width in characters.
     pub columns: u16,
 }
 
 impl TerminalSize {
-    /// Gives it to a terminal; the program in the foreground is told.
-    pub(crate) fn give_to(self, terminal: BorrowedFd<'_>) -> io::Result<()> {
+    /// Sets a terminal to this size. The kernel notifies the foreground process with SIGWINCH.
+    pub(crate) fn apply_to(self, terminal: BorrowedFd<'_>) -> io::Result<()> {
         let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
         Ok(tcsetwinsize(terminal, size)?)
     }
 }
 
-/// How an exec ended.
+/// Exit status of an exec. It is unknown if both fields are `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecExit {
-    /// Exit code, if it ended by itself; unknown when both are `None`.
+    /// Exit code, if the process exited normally.
     pub code: Option<u8>,
-    /// Signal that ended it.
+    /// The signal that terminated the process.
     pub signal: Option<u8>,
 }
 
-/// A running exec. Dropping `exit` kills the process. Read the outputs to their ends *and* await
-/// `exit`: the outputs are pipes, a process that fills one waits for its reader.
+/// A running exec. Dropping `exit` kills the process. Callers must read both outputs to EOF *and* await `exit`, because
+/// the outputs are pipes and the process blocks when one is full.
 pub struct ExecSession {
-    /// Write end of stdin when asked for; dropping it is end of input.
+    /// Write end of stdin, if it was requested. Dropping it sends EOF.
     pub stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    /// Everything it writes to stdout.
+    /// The process's stdout.
     pub stdout: Box<dyn AsyncRead + Send + Unpin>,
-    /// Everything it writes to stderr.
+    /// The process's stderr.
     pub stderr: Box<dyn AsyncRead + Send + Unpin>,
-    /// Resolves when the process ended.
+    /// Resolves when the process has exited.
     pub exit: BoxFuture<'static, Result<ExecExit>>,
-    /// Signals for the process itself. They are delivered while `exit` is awaited.
+    /// Sends signals to the process. They are delivered only while `exit` is awaited.
     pub signals: mpsc::Sender<Signal>,
-    /// Its terminal, if it has one: for changing the size. What the program writes there is in `stdout`.
-    pub terminal: Option<Terminal>,
+    /// The process's terminal, if it has one, for resizing. Terminal output is read from `stdout`.
+    pub terminal: Option<ExecTerminal>,
 }

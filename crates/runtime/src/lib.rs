@@ -1,12 +1,11 @@
-//! Running containers on one node.
+//! Runs containers on one node.
 //!
-//! The crate holds the [`Runtime`] trait, the values that cross it, and what stands behind it: the
-//! embedded runtime (no daemon; one small `cluster-shim` process per container, see [`shim`]) and a
-//! simulated one for scale tests. One contract suite (feature `testing`) runs on all of them.
+//! This crate contains the [`Runtime`] trait, its argument and result types, and two implementations: the embedded
+//! runtime (no daemon; one small `cluster-shim` process per container, see [`shim`]) and a simulated runtime for scale
+//! tests. One contract test suite (feature `testing`) runs on both.
 //!
-//! What never lives here: images (the caller ensures them through `cluster-image` and hands over
-//! unpacked layers), networks (the caller wires a namespace and hands over its path), restart
-//! policy, and anything that knows about services, slots or managers.
+//! Out of scope: images (the caller pulls them with `cluster-image` and passes unpacked layers), networks (the caller
+//! sets up a namespace and passes its path), restart policies, and anything that concerns services, slots or managers.
 
 pub mod bookmark;
 mod cgroup;
@@ -19,30 +18,32 @@ pub mod exec;
 pub mod lease;
 mod legacy;
 pub mod logs;
-pub mod observe;
 mod process;
 pub mod runtime;
+pub mod safe_path;
 pub mod shim;
 pub mod simulated;
 pub mod spec;
+pub mod status;
 mod sys;
-pub mod within;
 
-pub use cgroup::beside::IngressCgroup;
+pub use cgroup::ingress::IngressCgroup;
 pub use cgroup::{CPU_PERIOD_US, cpu_quota_us};
-pub use counters::Counters;
+pub use counters::ContainerCounters;
 pub use embedded::{EmbeddedConfig, EmbeddedRuntime};
-pub use error::{Error, Result};
-pub use exec::{CopyFiles, ExecExit, ExecSession, ExecSpec, Terminal, TerminalSize};
+pub use error::{Result, RuntimeError};
+pub use exec::{CopyFiles, ExecExit, ExecSession, ExecSpec, ExecTerminal, TerminalSize};
 pub use lease::Lease;
 pub use logs::{LogLine, LogQuery, LogStream, OutputStream};
-pub use observe::{
-    Caps, Created, Event, EventStream, Exit, ExitSource, Observed, Started, State, Stats,
-};
-pub use process::{Process, boot_id};
+pub use process::{ProcessInfo, boot_id};
 pub use runtime::Runtime;
-pub use shim::{Backend, cdi::kinds as device_kinds};
-pub use simulated::{ExecAnswer, Script, SimulatedRuntime};
+pub use shim::{OciBackend, cdi::kinds as device_kinds};
+pub use simulated::{ScriptedExec, SimulatedRuntime, SimulationScript};
 pub use spec::{
-    ContainerId, ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Signal, Ulimit,
+    ContainerId, ContainerLimits, ContainerSpec, ImageRoot, LogRotation, Mount, RuntimeOptions,
+    Signal, Ulimit,
+};
+pub use status::{
+    ContainerExit, ContainerState, ContainerStats, CreatedContainer, EventStream, ExitSource,
+    ObservedContainer, RuntimeCapabilities, RuntimeEvent, StartedContainer,
 };

@@ -1,7 +1,7 @@
-//! Output of containers: what callers request and receive, and the format of the files beside a container.
+//! Container logs: the query and result types, and the format of the log files in a container's directory.
 //!
-//! One line is `<RFC 3339 with nanoseconds, UTC> stdout|stderr F|P <text>`, as in Kubernetes' CRI;
-//! `P` marks a piece whose line goes on in the next one (or never ended).
+//! Each record is one line, `<RFC 3339 with nanoseconds, UTC> stdout|stderr F|P <text>`, as in Kubernetes' CRI. `P`
+//! marks a partial line, which continues in the next record or was never terminated.
 
 mod files;
 
@@ -11,27 +11,27 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
-pub use self::files::{LogFiles, Position, Reader, Stamp};
+pub use self::files::{LogFilePosition, LogFileReader, LogFileStamp, LogFiles};
 use crate::error::Result;
 
-/// Longest text of one record; longer lines are split into `P` records.
-pub const MAX_TEXT: usize = 16 << 10;
-/// Longest record, with its line end.
-pub const MAX_RECORD: usize = TIME_LENGTH + " stdout F ".len() + MAX_TEXT + 1;
-const TIME_LENGTH: usize = "1970-01-01T00:00:00.000000000Z".len();
+/// Maximum length of a record's text. Longer lines are split into `P` records.
+pub const MAX_TEXT_BYTES: usize = 16 << 10;
+/// Maximum length of a record, including its newline.
+pub const MAX_RECORD_BYTES: usize = TIMESTAMP_LENGTH + " stdout F ".len() + MAX_TEXT_BYTES + 1;
+const TIMESTAMP_LENGTH: usize = "1970-01-01T00:00:00.000000000Z".len();
 
-/// Which lines to return.
+/// Selects the log lines to return.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogQuery {
-    /// Only the last so many lines, each with all its pieces; all when `None`.
+    /// Returns only this many of the last lines, each with all its partial records. `None` returns all lines.
     pub tail: Option<usize>,
-    /// Only lines at or after this moment, nanoseconds since the epoch.
+    /// Returns only lines written at or after this time, in nanoseconds since the epoch.
     pub since_unix_nanos: Option<u64>,
-    /// Go on with new lines until the container ended.
+    /// Keeps streaming new lines until the container exits.
     pub follow: bool,
 }
 
-/// Where a line was written.
+/// The stream to which a line was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OutputStream {
@@ -41,50 +41,50 @@ pub enum OutputStream {
     Stderr,
 }
 
-/// One line, or a piece of a long one.
+/// One log line, or a fragment of a long line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
-    /// When the shim read it, nanoseconds since the epoch.
+    /// Time at which the shim read the line, in nanoseconds since the epoch.
     pub unix_nanos: u64,
-    /// Where it was written.
+    /// The stream to which the line was written.
     pub stream: OutputStream,
-    /// The bytes, without the line end.
+    /// The line's content, without the newline.
     pub text: Vec<u8>,
-    /// The line goes on in the next record of the same stream, or had no end.
+    /// Whether the line continues in the next record of the same stream, or was never terminated.
     pub partial: bool,
 }
 
-/// Lines of one container, oldest first.
+/// The log lines of one container, oldest first.
 pub type LogStream = BoxStream<'static, Result<LogLine>>;
 
 impl LogLine {
-    /// Appends the record, with its line end, to `out`.
+    /// Appends the record, including its newline, to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_record(self.unix_nanos, self.stream, self.partial, &self.text, out);
     }
 
-    /// Reads one record (without line end); `None` if it is not one, such as a torn last write.
+    /// Parses one record without its newline. Returns `None` for invalid input, such as a torn last write.
     pub fn decode(record: &[u8]) -> Option<Self> {
-        Record::decode(record).map(Self::from)
+        LogLineRef::decode(record).map(Self::from)
     }
 }
 
-/// A [`LogLine`] whose text stays where it was read.
+/// A [`LogLine`] that borrows its text from the read buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Record<'a> {
-    /// When the shim read it, nanoseconds since the epoch.
+pub struct LogLineRef<'a> {
+    /// Time at which the shim read the line, in nanoseconds since the epoch.
     pub unix_nanos: u64,
-    /// Where it was written.
+    /// The stream to which the line was written.
     pub stream: OutputStream,
-    /// The bytes, without the line end.
+    /// The line's content, without the newline.
     pub text: &'a [u8],
-    /// The line goes on in the next record of the same stream, or had no end.
+    /// Whether the line continues in the next record of the same stream, or was never terminated.
     pub partial: bool,
 }
 
-impl<'a> Record<'a> {
+impl<'a> LogLineRef<'a> {
     fn decode(record: &'a [u8]) -> Option<Self> {
-        let (time, rest) = record.split_at_checked(TIME_LENGTH)?;
+        let (time, rest) = record.split_at_checked(TIMESTAMP_LENGTH)?;
         let (stream, rest) = match rest.split_first_chunk()? {
             (b" stdout ", rest) => (OutputStream::Stdout, rest),
             (b" stderr ", rest) => (OutputStream::Stderr, rest),
@@ -95,23 +95,24 @@ impl<'a> Record<'a> {
             (b"P ", text) => (true, text),
             _ => return None,
         };
-        let unix_nanos = parse_time(std::str::from_utf8(time).ok()?)?;
+        let unix_nanos = parse_timestamp(std::str::from_utf8(time).ok()?)?;
         Some(Self { unix_nanos, stream, text, partial })
     }
 }
 
-impl From<Record<'_>> for LogLine {
-    fn from(record: Record<'_>) -> Self {
-        let Record { unix_nanos, stream, text, partial } = record;
+impl From<LogLineRef<'_>> for LogLine {
+    fn from(record: LogLineRef<'_>) -> Self {
+        let LogLineRef { unix_nanos, stream, text, partial } = record;
         Self { unix_nanos, stream, text: text.to_vec(), partial }
     }
 }
 
-/// The records in a part of a log file. What is torn, or has no line end yet, is left out.
-pub fn records(bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
+/// Parses the records in a chunk of a log file. Skips torn records, and a last record that has no newline yet.
+pub fn parse_records(bytes: &[u8]) -> impl Iterator<Item = LogLineRef<'_>> {
     let mut start = 0;
-    memchr::memchr_iter(b'\n', bytes)
-        .filter_map(move |end| Record::decode(&bytes[std::mem::replace(&mut start, end + 1)..end]))
+    memchr::memchr_iter(b'\n', bytes).filter_map(move |end| {
+        LogLineRef::decode(&bytes[std::mem::replace(&mut start, end + 1)..end])
+    })
 }
 
 /// Appends one record to `out` without needing an owned text.
@@ -122,7 +123,7 @@ pub(crate) fn encode_record(
     text: &[u8],
     out: &mut Vec<u8>,
 ) {
-    push_time(unix_nanos, out);
+    push_timestamp(unix_nanos, out);
     out.extend_from_slice(match stream {
         OutputStream::Stdout => b" stdout ",
         OutputStream::Stderr => b" stderr ",
@@ -132,15 +133,15 @@ pub(crate) fn encode_record(
     out.push(b'\n');
 }
 
-fn push_time(unix_nanos: u64, out: &mut Vec<u8>) {
+fn push_timestamp(unix_nanos: u64, out: &mut Vec<u8>) {
     let time = UNIX_EPOCH + Duration::from_nanos(unix_nanos);
     // Writing to a Vec cannot fail.
     let _ = write!(out, "{}", humantime::format_rfc3339_nanos(time));
 }
 
-fn parse_time(text: &str) -> Option<u64> {
-    let since = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    u64::try_from(since.as_nanos()).ok()
+fn parse_timestamp(text: &str) -> Option<u64> {
+    let since_epoch = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    u64::try_from(since_epoch.as_nanos()).ok()
 }
 
 #[cfg(test)]
@@ -150,8 +151,8 @@ mod tests {
     const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
     #[test]
-    fn a_record_survives_the_round_trip() {
-        // 0, a leap day, the end of a year, beyond 2038.
+    fn record_encoding_round_trips() {
+        // The epoch, a leap day, the end of a year, and a date after 2038.
         for seconds in [0, 951_782_400, 1_735_689_599, 4_102_444_800] {
             for stream in [OutputStream::Stdout, OutputStream::Stderr] {
                 let line = LogLine {
@@ -169,20 +170,20 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_readable_and_right() {
+    fn timestamp_is_rfc3339_with_nanoseconds() {
         let mut out = Vec::new();
-        push_time(951_782_400 * NANOS_PER_SECOND + 5, &mut out);
+        push_timestamp(951_782_400 * NANOS_PER_SECOND + 5, &mut out);
         assert_eq!(out, b"2000-02-29T00:00:00.000000005Z");
         // Whole seconds keep their nine digits, and the largest value is still a date.
         for unix_nanos in [0, u64::MAX] {
             out.clear();
-            push_time(unix_nanos, &mut out);
-            assert_eq!(parse_time(std::str::from_utf8(&out).unwrap()), Some(unix_nanos));
+            push_timestamp(unix_nanos, &mut out);
+            assert_eq!(parse_timestamp(std::str::from_utf8(&out).unwrap()), Some(unix_nanos));
         }
     }
 
     #[test]
-    fn a_torn_record_is_refused() {
+    fn torn_record_is_rejected() {
         let mut bytes = Vec::new();
         LogLine { unix_nanos: 1, stream: OutputStream::Stdout, text: Vec::new(), partial: false }
             .encode(&mut bytes);

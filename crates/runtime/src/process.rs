@@ -1,5 +1,5 @@
-//! Telling processes apart for good: a pid alone may be reused, so it goes with its start time and
-//! with the boot and pid namespace in which both mean something. Also what `ps` would say of them.
+//! Identifies processes reliably, and describes them like `ps`. A PID alone may be reused, so an identity also includes
+//! the process's start time, the boot ID and the PID namespace.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -9,120 +9,123 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys;
 
-/// In `/proc`, whatever the kernel's own clock is.
+/// Length of a clock tick in `/proc`, regardless of the kernel's internal tick rate.
 const MS_PER_TICK: u64 = 10;
-/// Processes that are described, and bytes of each command: together they fit into one message.
-const DESCRIBED_MAX: usize = 1000;
-const COMMAND_BYTES_MAX: u64 = 1024;
+/// Limits on the number of listed processes and on the length of each command, so that a list fits into one message.
+const MAX_LISTED_PROCESSES: usize = 1000;
+const MAX_COMMAND_BYTES: u64 = 1024;
 
-/// One process, never mistaken for another.
+/// A process identity that remains unique even if the PID is reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Number in our pid namespace.
+    /// PID in the current PID namespace.
     pub pid: u32,
     /// Start time in clock ticks since boot.
     pub starttime: u64,
-    /// Boot and pid namespace, see [`boot_id`].
+    /// Identifies the boot and the PID namespace; see [`boot_id`].
     pub boot_id: String,
 }
 
 impl ProcessId {
-    /// Names a process that is alive now.
-    pub fn of(pid: u32) -> io::Result<Self> {
-        Ok(Self { pid, starttime: stat(pid)?.starttime, boot_id: boot_id()? })
+    /// Returns the identity of the process that currently has this PID.
+    pub fn from_pid(pid: u32) -> io::Result<Self> {
+        Ok(Self { pid, starttime: read_stat(pid)?.starttime, boot_id: boot_id()? })
     }
 
-    /// It runs (a zombie does not).
+    /// Returns whether the process is still running. A zombie does not count as running.
     pub fn is_alive(&self) -> bool {
         boot_id().is_ok_and(|boot| boot == self.boot_id)
-            && stat(self.pid).is_ok_and(|stat| {
+            && read_stat(self.pid).is_ok_and(|stat| {
                 stat.starttime == self.starttime && !matches!(stat.state, b'Z' | b'X')
             })
     }
 
-    /// A descriptor for it, `None` if it is gone. The check comes after the open, so a number
-    /// reused in between is noticed.
-    pub fn open(&self) -> Option<OwnedFd> {
+    /// Opens a pidfd for the process, or returns `None` if it has exited. The identity is checked after opening, which
+    /// detects a PID that was reused in between.
+    pub fn open_pidfd(&self) -> Option<OwnedFd> {
         let pidfd = sys::pidfd_open(self.pid).ok()?;
         self.is_alive().then_some(pidfd)
     }
 }
 
-/// A process of a container, with ids as the node has them.
+/// A process of a container. All IDs are as seen from the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Process {
-    /// Its number.
+pub struct ProcessInfo {
+    /// Process ID.
     pub pid: u32,
-    /// That of its parent.
+    /// PID of the parent process.
     pub parent_pid: u32,
-    /// The effective user.
+    /// Effective user ID.
     pub uid: u32,
-    /// When it was started, milliseconds since the epoch.
+    /// Start time, in milliseconds since the epoch.
     pub started_unix_ms: u64,
-    /// CPU time so far.
+    /// Cumulative CPU time.
     pub cpu_ms: u64,
-    /// Its first arguments, or its name in brackets.
+    /// The command line, possibly truncated, or the process name in brackets if the command line is empty.
     pub command: String,
 }
 
-/// Those that have ended meanwhile are left out.
-pub fn describe(pids: &[u32]) -> Vec<Process> {
-    let machine = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let booted = machine.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
+/// Reads the details of the given processes from `/proc`. Processes that have exited are skipped.
+pub fn describe_processes(pids: &[u32]) -> Vec<ProcessInfo> {
+    let host_stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+    let boot_time =
+        host_stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
     let describe = |&pid: &u32| {
-        let stat = stat(pid).ok()?;
+        let stat = read_stat(pid).ok()?;
         let status = fs::read(format!("/proc/{pid}/status")).ok()?;
         let status = String::from_utf8_lossy(&status);
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
-        let mut line = Vec::new();
+        let mut cmdline = Vec::new();
         let file = fs::File::open(format!("/proc/{pid}/cmdline")).ok()?;
-        file.take(COMMAND_BYTES_MAX).read_to_end(&mut line).ok()?;
-        // Arguments end with NUL, and a process must not write to its viewer's terminal.
-        let command = match String::from_utf8_lossy(&line).trim_end_matches('\0') {
+        file.take(MAX_COMMAND_BYTES).read_to_end(&mut cmdline).ok()?;
+        // Control characters become spaces below: arguments end with NUL, and a process must not be able to send escape
+        // sequences to the viewer's terminal.
+        let command = match String::from_utf8_lossy(&cmdline).trim_end_matches('\0') {
             "" => format!("[{}]", field("Name:")?.trim()),
-            line => line.to_owned(),
+            cmdline => cmdline.to_owned(),
         };
-        Some(Process {
+        Some(ProcessInfo {
             pid,
             parent_pid: field("PPid:")?.trim().parse().ok()?,
             uid: field("Uid:")?.split_whitespace().nth(1)?.parse().ok()?,
-            started_unix_ms: booted? * 1000 + stat.starttime * MS_PER_TICK,
+            started_unix_ms: boot_time? * 1000 + stat.starttime * MS_PER_TICK,
             cpu_ms: stat.cpu_ticks * MS_PER_TICK,
             command: command.replace(char::is_control, " "),
         })
     };
-    pids.iter().filter_map(describe).take(DESCRIBED_MAX).collect()
+    pids.iter().filter_map(describe).take(MAX_LISTED_PROCESSES).collect()
 }
 
-struct Stat {
+struct ProcStat {
     state: u8,
     cpu_ticks: u64,
     starttime: u64,
 }
 
-fn stat(pid: u32) -> io::Result<Stat> {
+fn read_stat(pid: u32) -> io::Result<ProcStat> {
     let text = fs::read(format!("/proc/{pid}/stat"))?;
-    // The second field is the name in parentheses and may hold anything, so count from its end.
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "unexpected /proc/<pid>/stat");
-    let after = text.iter().rposition(|byte| *byte == b')').ok_or_else(bad)?;
-    let rest = std::str::from_utf8(&text[after + 1..]).map_err(|_| bad())?;
+    // The second field is the name in parentheses and may contain any character, so parse from the last `)`.
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "unexpected /proc/<pid>/stat");
+    let name_end = text.iter().rposition(|byte| *byte == b')').ok_or_else(invalid)?;
+    let rest = std::str::from_utf8(&text[name_end + 1..]).map_err(|_| invalid())?;
     let mut fields = rest.split_ascii_whitespace();
-    let state = fields.next().and_then(|field| field.bytes().next()).ok_or_else(bad)?;
-    let mut after =
-        |skipped| fields.nth(skipped).and_then(|it| it.parse::<u64>().ok()).ok_or_else(bad);
-    let (user, system, starttime) = (after(10)?, after(0)?, after(6)?);
-    Ok(Stat { state, cpu_ticks: user + system, starttime })
+    let state = fields.next().and_then(|field| field.bytes().next()).ok_or_else(invalid)?;
+    let mut next_number = |skipped| {
+        fields.nth(skipped).and_then(|field| field.parse::<u64>().ok()).ok_or_else(invalid)
+    };
+    let (user, system, starttime) = (next_number(10)?, next_number(0)?, next_number(6)?);
+    Ok(ProcStat { state, cpu_ticks: user + system, starttime })
 }
 
-/// Names this boot of the machine and the pid namespace we are in; when either changed, no
-/// process we knew is left.
+/// Returns a string that identifies the host's current boot and this process's PID namespace. If either has changed, no
+/// previously known process still exists.
 pub fn boot_id() -> io::Result<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let namespace = fs::read_link("/proc/self/ns/pid")?;
     Ok(format!("{} {}", boot.trim(), namespace.display()))
 }
 
-/// Nanoseconds since the epoch.
+/// Returns the current time in nanoseconds since the epoch.
 pub fn unix_nanos() -> u64 {
     u64::try_from(cluster_daemon::since_epoch().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,118 +1,126 @@
-//! The seam between the worker and whatever runs containers.
+//! The interface between the worker and a container runtime.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::counters::Counters;
+use crate::counters::ContainerCounters;
 use crate::error::Result;
 use crate::exec::{ExecSession, ExecSpec};
 use crate::logs::{LogFiles, LogQuery, LogStream};
-use crate::observe::{Caps, Created, EventStream, Exit, Observed, Started, State, Stats};
-use crate::process::Process;
-use crate::spec::{ContainerId, ContainerSpec, Limits, Signal};
+use crate::process::ProcessInfo;
+use crate::spec::{ContainerId, ContainerLimits, ContainerSpec, Signal};
+use crate::status::{
+    ContainerExit, ContainerState, ContainerStats, CreatedContainer, EventStream,
+    ObservedContainer, RuntimeCapabilities, StartedContainer,
+};
 
 /// Runs containers on this node.
 ///
-/// *Flow*: `recover` once after start, then for each container `create`, wire its network, `start`,
-/// `wait`, `remove`. `stop` ends one. The caller chooses ids, so every call can be repeated.
+/// *Flow*: call `recover` once at startup. Then, for each container, call `create`, set up its network, and call
+/// `start`, `wait` and `remove`. `stop` terminates a container. The caller chooses the IDs, so every call can be
+/// retried.
 ///
-/// *Guarantees*: containers outlive the runtime object (where `caps().survives_agent`); an exit is
-/// told once it is durable, and stays readable until `remove`; an unknown exit code is `None`,
-/// never 0.
+/// *Guarantees*: containers outlive the runtime instance (if `capabilities().survives_restart`). An exit is reported
+/// only after it is durable, and stays readable until `remove`. An unknown exit code is `None`, never 0.
 ///
-/// *Assumes*: one runtime object at a time per state folder. Images are the caller's: it unpacks
-/// them through `cluster-image`, hands over layer folders, and garbage-collects with the containers
-/// that `list` names as roots. So there is no `ensure_image` and no image collection here.
+/// *Assumes*: only one runtime instance at a time uses a state directory. The caller manages images: it unpacks them
+/// with `cluster-image`, passes the layer directories, and garbage-collects them with the containers from `list` as
+/// roots. This trait therefore has no methods to pull or collect images.
 ///
-/// *On failure*: a failed `create` leaves nothing behind. Calls on an id that does not exist give
-/// `NotFound`, except `remove` (absent is what it wants) and `inspect` (`None`).
+/// *On failure*: a failed `create` leaves nothing behind. Calls with an unknown ID return `NotFound`, except for
+/// `remove`, which succeeds, and `inspect`, which returns `None`.
 #[async_trait]
 pub trait Runtime: Send + Sync {
-    /// What this runtime can do; constant.
-    fn caps(&self) -> Caps;
+    /// Returns the optional features that this runtime supports. The result never changes.
+    fn capabilities(&self) -> RuntimeCapabilities;
 
-    /// First call after start: finds what runs, adopts it, learns exits that happened meanwhile and
-    /// sweeps what belongs to no container. Never kills a container. Repeating it is harmless.
-    async fn recover(&self) -> Result<Vec<Observed>>;
+    /// Adopts running containers, records the exits that were missed, and removes leftovers that belong to no
+    /// container. Must be the first call after startup. It is idempotent and never kills a container.
+    async fn recover(&self) -> Result<Vec<ObservedContainer>>;
 
-    /// Wake-ups from now on. Subscribe first, list second.
+    /// Subscribes to future events. Subscribe before calling `list`, so that no change is missed.
     fn events(&self) -> EventStream;
 
-    /// Sets the container up to just before its command. An existing container with an identical
-    /// spec is success; with a different one `Conflict`.
-    async fn create(&self, spec: &ContainerSpec) -> Result<Created>;
+    /// Sets up a container without executing its command. Succeeds if the container exists with an identical spec, and
+    /// returns `Conflict` if it exists with a different spec.
+    async fn create(&self, spec: &ContainerSpec) -> Result<CreatedContainer>;
 
-    /// Executes the command. Starting a running container is success.
-    async fn start(&self, id: &ContainerId) -> Result<Started>;
+    /// Executes the container's command. Succeeds if the container is already running.
+    async fn start(&self, id: &ContainerId) -> Result<StartedContainer>;
 
-    /// Sends a signal to the first process. An exited container is success, as the kernel has it
-    /// for a process nobody waited for.
+    /// Sends a signal to the init process. Succeeds if the container has exited, like `kill` on an unreaped process.
     async fn signal(&self, id: &ContainerId, signal: Signal) -> Result<()>;
 
-    /// Resolves when it ended; at once if it already did. Repeatable and cancel-safe.
-    async fn wait(&self, id: &ContainerId) -> Result<Exit>;
+    /// Waits for the container to exit, or returns immediately if it already has. Repeatable and cancel-safe.
+    async fn wait(&self, id: &ContainerId) -> Result<ContainerExit>;
 
-    /// Removes an ended container, its logs and its writable layer. A live one is killed first if
-    /// `force`, else `WrongState`. Absent is success.
+    /// Removes an exited container with its logs and its writable layer. A live container is killed first if `force` is
+    /// set; otherwise the call returns `WrongState`. Succeeds if the container does not exist.
     async fn remove(&self, id: &ContainerId, force: bool) -> Result<()>;
 
-    /// The container as it is, `None` if absent.
-    async fn inspect(&self, id: &ContainerId) -> Result<Option<Observed>>;
+    /// Returns the container's current state, or `None` if it does not exist.
+    async fn inspect(&self, id: &ContainerId) -> Result<Option<ObservedContainer>>;
 
-    /// Containers that carry all of the given labels, by id.
-    async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Observed>>;
+    /// Lists the containers that have all of the given labels, sorted by ID.
+    async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<ObservedContainer>>;
 
-    /// Runs one more process in a running container.
+    /// Runs an additional process in a running container.
     async fn exec(&self, id: &ContainerId, exec: ExecSpec) -> Result<ExecSession>;
 
-    /// Its output, oldest first. With `follow` the stream ends when the container ended and all was
-    /// read, or when it is removed.
+    /// Streams the container's output, oldest first. With `follow`, the stream ends once the container has exited and
+    /// all output was read, or when the container is removed.
     fn logs(&self, id: &ContainerId, query: LogQuery) -> LogStream;
 
-    /// The files behind [`Runtime::logs`], for callers that search them or keep a place in them. `None` if the
-    /// container is absent, or this runtime has no files.
+    /// Returns the files behind [`Runtime::logs`], for callers that search them or track a position in them. Returns
+    /// `None` if the container does not exist or this runtime has no log files.
     fn log_files(&self, _id: &ContainerId) -> Option<LogFiles> {
         None
     }
 
-    /// Usage now: of one container, or of all live ones.
-    async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<Stats>>;
+    /// Returns the current resource usage of one container, or of all live containers if `id` is `None`.
+    async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<ContainerStats>>;
 
-    /// What the kernel has counted of each running container. Cheap enough to be asked every few seconds.
-    async fn counters(&self) -> Result<Vec<Counters>>;
+    /// Returns the kernel's counters of each running container. Cheap enough to call every few seconds.
+    async fn counters(&self) -> Result<Vec<ContainerCounters>>;
 
-    /// The processes of a running container, by id; of very many the first. None if this runtime runs no real ones.
-    async fn processes(&self, _id: &ContainerId) -> Result<Vec<Process>> {
+    /// Lists the processes of a running container, sorted by PID. A very long list is truncated. The list is empty if
+    /// this runtime runs no real processes.
+    async fn processes(&self, _id: &ContainerId) -> Result<Vec<ProcessInfo>> {
         Ok(Vec::new())
     }
 
-    /// Changes the limits of a live container; fields that are `None` stay as they are.
-    async fn update(&self, id: &ContainerId, limits: &Limits) -> Result<()>;
+    /// Updates the limits of a live container. Fields that are `None` are left unchanged.
+    async fn update(&self, id: &ContainerId, limits: &ContainerLimits) -> Result<()>;
 
-    /// Makes all processes of a running container stand still, and returns once they do. It goes on at `thaw`, at a
-    /// signal or an exec, and after `at_most` in any case, also if the caller is dead by then. One that does not stand
-    /// still within that time is `Refused`.
-    async fn freeze(&self, id: &ContainerId, at_most: Duration) -> Result<()>;
+    /// Freezes all processes of a running container, and returns once they are frozen. The container resumes on `thaw`,
+    /// a signal or an exec, and at the latest after `max_duration`, even if the caller has died. Returns `Refused` if
+    /// the container does not freeze within that time.
+    async fn freeze(&self, id: &ContainerId, max_duration: Duration) -> Result<()>;
 
-    /// Lets it go on. Returns whether it has stood still from `freeze` until now.
+    /// Resumes a frozen container. Returns whether it was frozen without interruption since `freeze`.
     async fn thaw(&self, id: &ContainerId) -> Result<bool>;
 
-    /// Asks it to end and makes it end: the signal, up to `grace` of waiting, then SIGKILL.
-    /// A container that was never started is killed at once.
-    async fn stop(&self, id: &ContainerId, signal: Signal, grace: Duration) -> Result<Exit> {
-        let waits = match self.inspect(id).await? {
-            Some(Observed { state: State::Exited(exit), .. }) => return Ok(exit),
-            Some(Observed { state: State::Running, .. }) => {
+    /// Stops a container: sends `signal`, waits up to `grace`, and then sends SIGKILL. A container that was never
+    /// started is killed immediately.
+    async fn stop(
+        &self,
+        id: &ContainerId,
+        signal: Signal,
+        grace: Duration,
+    ) -> Result<ContainerExit> {
+        let is_graceful = match self.inspect(id).await? {
+            Some(ObservedContainer { state: ContainerState::Exited(exit), .. }) => return Ok(exit),
+            Some(ObservedContainer { state: ContainerState::Running, .. }) => {
                 !grace.is_zero() && signal != Signal::KILL
             }
-            Some(Observed { state: State::Created, .. }) | None => false,
+            Some(ObservedContainer { state: ContainerState::Created, .. }) | None => false,
         };
-        if waits {
+        if is_graceful {
             self.signal(id, signal).await?;
-            if let Ok(ended) = tokio::time::timeout(grace, self.wait(id)).await {
-                return ended;
+            if let Ok(result) = tokio::time::timeout(grace, self.wait(id)).await {
+                return result;
             }
         }
         self.signal(id, Signal::KILL).await?;

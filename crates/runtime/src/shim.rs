@@ -1,13 +1,13 @@
-//! The process beside each container: keeps it when the worker dies, and writes down how it ended.
+//! The shim: a per-container process that supervises the container even if the worker dies, and records its exit
+//! status.
 //!
-//! One small single-threaded process per container, a poll loop, no async runtime. It is the parent
-//! of the container's first process; it takes its output into the log, answers on a control socket,
-//! writes `exit.json` once the container ended, and leaves: an ended container costs only disk.
-//! libcontainer is called only in short-lived forks of it, because that library changes its caller.
+//! The shim is small and single-threaded, with a poll loop and no async runtime. It is the parent of the container's
+//! init process. It copies the container's output to the log and serves a control socket. When the container exits, the
+//! shim writes `exit.json` and exits too, so an exited container uses only disk space. libcontainer is called only in
+//! short-lived forks of the shim, because that library modifies the calling process.
 //!
-//! *On failure*: a killed shim takes nothing with it. The runtime notices and starts another one
-//! with `--adopt`, which reads the same FIFOs and watches the same process; the exit code may then
-//! be unknown.
+//! *On failure*: killing a shim does not affect its container. The runtime detects the loss and starts a new shim with
+//! `--adopt`, which reads the same FIFOs and watches the same process. The exit code may then be unknown.
 
 pub mod files;
 #[cfg(feature = "fuzzing")]
@@ -17,24 +17,24 @@ pub mod protocol;
 pub(crate) mod apparmor;
 mod backend;
 pub mod cdi;
-mod checked;
+mod checked_binds;
 mod copier;
 mod device;
-mod entering;
 mod error;
+mod exec_cgroup;
+mod executable;
 mod executor;
-mod first;
 #[cfg(test)]
 mod golden;
-mod group;
 mod guard;
 mod helper;
-mod keeper;
+mod init;
+mod mount_targets;
+mod nsenter;
 mod oci;
 pub(crate) mod output;
-mod places;
-mod program;
-mod refusal;
+mod preflight;
+mod reaper;
 mod rootfs;
 mod runc;
 mod seccomp;
@@ -53,22 +53,22 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use crate::shim::backend::VOLUMES_PATIENCE;
-use crate::shim::protocol::Reply;
+pub(crate) use crate::shim::backend::VOLUME_CREATION_TIMEOUT;
+use crate::shim::protocol::ShimReply;
 
-/// What runs containers inside the shim.
+/// The OCI runtime that the shim uses to run its container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Backend {
-    /// The libcontainer crate, linked in.
+pub enum OciBackend {
+    /// The libcontainer crate, which is linked into the shim.
     #[default]
     Libcontainer,
-    /// The `runc` program found in `PATH`.
+    /// The `runc` binary found in `PATH`.
     Runc,
 }
 
-impl Backend {
-    /// Its name on the command line.
+impl OciBackend {
+    /// Returns the backend's name as used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Libcontainer => "libcontainer",
@@ -77,7 +77,7 @@ impl Backend {
     }
 }
 
-impl FromStr for Backend {
+impl FromStr for OciBackend {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -88,31 +88,31 @@ impl FromStr for Backend {
     }
 }
 
-/// Command line of the shim.
+/// Command-line arguments of the shim.
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// Folder of the container, `spec.json` in it.
-    pub folder: PathBuf,
-    /// Control socket to make.
+pub struct ShimArgs {
+    /// The container's directory, which contains `spec.json`.
+    pub container_dir: PathBuf,
+    /// Path of the control socket to create.
     pub socket: PathBuf,
     /// Absolute cgroup path of the container.
     pub cgroup: PathBuf,
-    /// Which backend to use.
-    pub backend: Backend,
-    /// Has to be what the folder's `attempt` file says, or this start came too late.
+    /// The backend that runs the container.
+    pub backend: OciBackend,
+    /// ID of this start attempt. If it differs from the directory's `attempt` file, this shim started too late.
     pub attempt: String,
-    /// Take over a running container instead of creating one.
+    /// Whether to adopt a running container instead of creating one.
     pub adopt: bool,
-    /// Folders with the machine's descriptions of devices.
-    pub cdi: Vec<PathBuf>,
+    /// Directories with the host's Container Device Interface (CDI) files.
+    pub cdi_dirs: Vec<PathBuf>,
 }
 
-impl Options {
-    /// Back to a command line.
+impl ShimArgs {
+    /// Converts the arguments to a command line.
     pub fn to_args(&self) -> Vec<OsString> {
         let mut args: Vec<OsString> = vec![
             "--folder".into(),
-            self.folder.clone().into(),
+            self.container_dir.clone().into(),
             "--socket".into(),
             self.socket.clone().into(),
             "--cgroup".into(),
@@ -125,25 +125,25 @@ impl Options {
         if self.adopt {
             args.push("--adopt".into());
         }
-        args.extend(self.cdi.iter().flat_map(|folder| ["--cdi".into(), folder.into()]));
+        args.extend(self.cdi_dirs.iter().flat_map(|dir| ["--cdi".into(), dir.into()]));
         args
     }
 
     fn parse(mut args: impl Iterator<Item = OsString>) -> Result<Self, String> {
-        let (mut folder, mut socket, mut cgroup) = (None, None, None);
-        let (mut backend, mut adopt, mut attempt) = (Backend::default(), false, String::new());
-        let mut cdi = Vec::new();
+        let (mut container_dir, mut socket, mut cgroup) = (None, None, None);
+        let (mut backend, mut adopt, mut attempt) = (OciBackend::default(), false, String::new());
+        let mut cdi_dirs = Vec::new();
         while let Some(arg) = args.next() {
             let name = arg.to_string_lossy().into_owned();
             let mut value = || args.next().ok_or_else(|| format!("{name} needs a value"));
             match name.as_str() {
-                "--folder" => folder = Some(PathBuf::from(value()?)),
+                "--folder" => container_dir = Some(PathBuf::from(value()?)),
                 "--socket" => socket = Some(PathBuf::from(value()?)),
                 "--cgroup" => cgroup = Some(PathBuf::from(value()?)),
                 "--backend" => backend = value()?.to_string_lossy().parse()?,
                 "--attempt" => attempt = value()?.to_string_lossy().into_owned(),
                 "--adopt" => adopt = true,
-                "--cdi" => cdi.push(PathBuf::from(value()?)),
+                "--cdi" => cdi_dirs.push(PathBuf::from(value()?)),
                 _ => {
                     return Err(format!(
                         "unknown option {name}; the shim is started by the worker, not by hand"
@@ -153,50 +153,51 @@ impl Options {
         }
         let missing = |name: &str| format!("{name} is missing");
         Ok(Self {
-            folder: folder.ok_or_else(|| missing("--folder"))?,
+            container_dir: container_dir.ok_or_else(|| missing("--folder"))?,
             socket: socket.ok_or_else(|| missing("--socket"))?,
             cgroup: cgroup.ok_or_else(|| missing("--cgroup"))?,
             backend,
             attempt,
             adopt,
-            cdi,
+            cdi_dirs,
         })
     }
 }
 
-/// In place of all other options.
-const HOLD: &str = "--hold";
+/// Flag that runs [`hold_cgroup`] instead of a shim. It replaces all other options.
+const HOLD_FLAG: &str = "--hold";
 
-/// Keeps the cgroup of the node's containers: systemd gives one up that is empty.
-fn hold() -> ! {
-    // Who ends all shims, which are replaced then, does not mean this one, which would take the containers along.
+/// Sleeps forever to keep the cgroup of the node's containers alive, because systemd removes an empty cgroup.
+fn hold_cgroup() -> ! {
+    // Use a different process name, so that killing all shims by name spares this process. Shims are replaced, but the
+    // exit of this process would terminate the containers.
     let _ = nix::sys::prctl::set_name(c"containers");
     loop {
         nix::unistd::pause();
     }
 }
 
-/// The whole program `cluster-shim`.
+/// Entry point of the `cluster-shim` binary.
 pub fn main() -> ExitCode {
-    if std::env::args_os().nth(1).is_some_and(|arg| arg == HOLD) {
-        hold();
+    if std::env::args_os().nth(1).is_some_and(|arg| arg == HOLD_FLAG) {
+        hold_cgroup();
     }
-    cluster_daemon::panics::record_with_parent("shim");
-    let run = Options::parse(std::env::args_os().skip(1))
+    cluster_daemon::panics::record_in_parent_file("shim");
+    let result = ShimArgs::parse(std::env::args_os().skip(1))
         .and_then(|options| setup::run(&options).map_err(|error| error.to_string()));
-    match run {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            // The runtime waits for this line; once the container is up stdout is /dev/null.
-            say(&Reply::Failed(reason.clone()));
+            // The runtime waits for this reply. Once the container is set up, stdout is /dev/null.
+            print_reply(&ShimReply::Failed(reason.clone()));
             let _ = writeln!(io::stderr(), "{reason}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Tells the runtime one thing on stdout. It may be gone; that is not our concern.
-fn say(reply: &Reply) {
+/// Prints one reply for the runtime on stdout. Errors are ignored, because the runtime may have exited.
+fn print_reply(reply: &ShimReply) {
     if let Ok(mut line) = serde_json::to_vec(reply) {
         line.push(b'\n');
         let mut stdout = io::stdout().lock();

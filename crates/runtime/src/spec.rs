@@ -1,7 +1,7 @@
-//! What a caller asks for: the container to create.
+//! The specification of a container that a caller wants to create.
 //!
-//! Plain data, serialisable because the shim reads it back from disk. Nothing here touches the
-//! system; checks that need no system are in [`ContainerSpec::validate`].
+//! The types are plain data, and serialisable because the shim reads them from disk. Checks that need no access to the
+//! host are in [`ContainerSpec::validate`].
 
 pub(crate) mod capabilities;
 mod options;
@@ -16,28 +16,29 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use options::unset;
-pub use options::{Options, Ulimit};
+pub use options::{RuntimeOptions, Ulimit};
 pub use signal::Signal;
 
-/// Longest accepted container id; with the run folder it has to stay far below a socket path.
+/// Maximum length of a container ID. Together with the run directory, it must stay well below the length limit of
+/// socket paths.
 pub const MAX_ID_LEN: usize = 64;
 
-/// Smallest memory limit: below it the kernel kills the container while it is being set up.
+/// Minimum memory limit. With less, the kernel kills the container during its setup.
 pub const MIN_MEMORY_BYTES: u64 = 4 << 20;
 
-/// Name of a container on this node, chosen by the caller (the task id), so that every call can be
-/// repeated. Letters, digits, `_`, `-` and `.`, starting with a letter or digit.
+/// Identifies a container on this node. The caller chooses it (the task ID), which makes every call idempotent. It
+/// consists of letters, digits, `_`, `-` and `.`, and starts with a letter or digit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ContainerId(String);
 
 impl ContainerId {
-    /// Checks the text and wraps it.
+    /// Validates `text` as a container ID.
     pub fn new(text: impl Into<String>) -> Result<Self, InvalidSpec> {
         let text = text.into();
-        let starts_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
-        if text.len() > MAX_ID_LEN || !starts_well || !text.chars().all(plain) {
+        let valid_start = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+        let is_valid_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
+        if text.len() > MAX_ID_LEN || !valid_start || !text.chars().all(is_valid_char) {
             return Err(InvalidSpec::new(
                 "id",
                 format!("`{text}` is not 1-{MAX_ID_LEN} letters, digits, `_`, `-`, `.`"),
@@ -46,7 +47,7 @@ impl ContainerId {
         Ok(Self(text))
     }
 
-    /// The text.
+    /// Returns the ID as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -80,13 +81,13 @@ impl From<ContainerId> for String {
     }
 }
 
-/// A field of a spec that cannot be served, and why.
+/// A validation error for one field of a spec.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {reason}")]
 pub struct InvalidSpec {
     /// Path of the field, such as `mounts[1].target`.
     pub field: String,
-    /// What is wrong and what would be right.
+    /// Describes the problem and the valid values.
     pub reason: String,
 }
 
@@ -96,14 +97,14 @@ impl InvalidSpec {
     }
 }
 
-/// An unpacked image: overlay layers and the defaults its config names.
+/// An unpacked image: its overlay layers and the defaults from its config.
 ///
-/// The caller keeps the layer folders alive for as long as the container exists.
+/// The caller must keep the layer directories for as long as the container exists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRoot {
-    /// Name shown to people; not interpreted.
+    /// Display name of the image. The runtime does not interpret it.
     pub name: String,
-    /// Folders of the unpacked layers, lowest first, at least one.
+    /// Directories of the unpacked layers, lowest first. There must be at least one.
     pub layers: Vec<PathBuf>,
     /// `Entrypoint` of the image config.
     pub entrypoint: Vec<String>,
@@ -117,14 +118,14 @@ pub struct ImageRoot {
     pub user: Option<String>,
     /// `StopSignal` of the image config.
     pub stop_signal: Option<Signal>,
-    /// `Volumes` of the image config: each is a writable folder of the container's own, filled like a
-    /// new volume and removed with the container, unless something is mounted there.
+    /// `Volumes` of the image config. Unless another mount covers the path, each becomes an anonymous volume: a
+    /// writable directory that is populated like a new volume and removed with the container.
     #[serde(default, skip_serializing_if = "unset")]
     pub volumes: Vec<PathBuf>,
 }
 
 impl From<&cluster_image::Image> for ImageRoot {
-    /// Keep the image (its lease) for as long as the container exists.
+    /// The caller must hold the image, and thus its lease, for as long as the container exists.
     fn from(image: &cluster_image::Image) -> Self {
         let config = &image.config;
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
@@ -136,56 +137,56 @@ impl From<&cluster_image::Image> for ImageRoot {
             env: config.env.clone(),
             workdir: text(&config.working_dir).map(PathBuf::from),
             user: text(&config.user),
-            // An image that names a signal nobody knows is stopped like any other.
+            // An unknown stop signal is ignored, so the default applies.
             stop_signal: config.stop_signal.as_deref().and_then(|name| name.parse().ok()),
             volumes: config.volumes.iter().map(PathBuf::from).collect(),
         }
     }
 }
 
-/// Something mounted into the container. Targets are absolute paths inside it.
+/// A mount in the container. Targets are absolute paths inside the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mount {
-    /// A file or folder of the host. It must exist. Also the way to hand in `/etc/hosts`,
-    /// `/etc/resolv.conf` and `/etc/hostname`.
+    /// A bind mount of an existing host file or directory. Also used for `/etc/hosts`, `/etc/resolv.conf` and
+    /// `/etc/hostname`.
     Bind {
         /// Absolute path on the host.
         source: PathBuf,
         /// Absolute path in the container; created when absent.
         target: PathBuf,
-        /// Mounted read-only.
+        /// Whether the mount is read-only.
         ro: bool,
     },
-    /// A folder the caller manages as a volume. When absent it is made with what the image has at
-    /// `target`, as Docker does; what is there stays as it is.
+    /// A directory that the caller manages as a volume. A missing directory is created and populated from the image's
+    /// contents at `target`, as in Docker. An existing directory is left unchanged.
     Volume {
         /// Absolute path on the host.
         host_path: PathBuf,
         /// Absolute path in the container; created when absent.
         target: PathBuf,
-        /// Mounted read-only.
+        /// Whether the mount is read-only.
         ro: bool,
-        /// Made with owner and mode of what the image has there, and without its files.
+        /// If set, a new volume gets the owner and mode of the image's directory but not its files.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         no_copy: bool,
     },
-    /// Memory that vanishes with the container.
+    /// An in-memory file system that is discarded with the container.
     Tmpfs {
         /// Absolute path in the container; created when absent.
         target: PathBuf,
-        /// Upper bound in bytes; the kernel's default (half of the memory) when `None`.
+        /// Maximum size in bytes; the kernel's default (half of the memory) when `None`.
         size: Option<u64>,
-        /// Mode of the folder, `0o1777` when `None`.
+        /// Mode of the directory. With `None`, the mode of the directory that it covers, or `0o1777` if there is none.
         mode: Option<u32>,
-        /// Further mount options, such as `noexec`; later ones win.
+        /// Additional mount options, such as `noexec`. Later options override earlier ones.
         #[serde(default, skip_serializing_if = "unset")]
         options: Vec<String>,
     },
 }
 
 impl Mount {
-    /// Where it appears in the container.
+    /// Returns the mount's path in the container.
     pub fn target(&self) -> &Path {
         match self {
             Self::Bind { target, .. }
@@ -203,23 +204,23 @@ impl Mount {
     }
 }
 
-/// Upper bounds on what the container may use; `None` means unlimited.
+/// Resource limits of a container. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
-    /// Billionths of one CPU per second: 500_000_000 is half a core.
+pub struct ContainerLimits {
+    /// CPU limit in billionths of a core: 500_000_000 is half a core.
     pub cpu_nanos: Option<u64>,
-    /// Memory without swap, in bytes, at least [`MIN_MEMORY_BYTES`].
+    /// Memory limit in bytes, without swap. Must be at least [`MIN_MEMORY_BYTES`].
     pub memory_bytes: Option<u64>,
-    /// Processes and threads.
+    /// Maximum number of processes and threads.
     pub pids: Option<u64>,
 }
 
-/// How much output is kept beside the container.
+/// Rotation settings for a container's log files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRotation {
-    /// A file is rotated once it grew past this.
+    /// Size at which a log file is rotated.
     pub max_bytes: u64,
-    /// Files kept, the current one included, at least 1.
+    /// Number of log files to keep, including the current file. Must be at least 1.
     pub max_files: u32,
 }
 
@@ -229,55 +230,56 @@ impl Default for LogRotation {
     }
 }
 
-/// One container. `Debug` shows names of environment variables, never their values.
+/// The specification of one container. The `Debug` output shows the names of environment variables, never their values.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContainerSpec {
-    /// Chosen by the caller; the key of every later call.
+    /// The ID that the caller chose, which identifies the container in all later calls.
     pub id: ContainerId,
-    /// What it runs from.
+    /// The image that the container runs.
     pub image: ImageRoot,
     /// Replaces the image's entrypoint; the image's `Cmd` is then dropped, as Docker does.
     pub entrypoint: Option<Vec<String>>,
     /// Replaces the image's `Cmd`.
     pub args: Option<Vec<String>>,
-    /// Added to the image's environment, later entries win.
+    /// Variables that are added to the image's environment. Later entries override earlier ones.
     pub env: Vec<(String, String)>,
-    /// Replaces the image's working folder; created when absent.
+    /// Replaces the image's working directory; created when absent.
     pub workdir: Option<PathBuf>,
-    /// `uid|name[:gid|group]`, names looked up in the image's passwd and group files.
+    /// The user as `uid|name[:gid|group]`. Names are looked up in the image's passwd and group files.
     pub user: Option<String>,
-    /// Host name, the id when `None`.
+    /// The host name. Defaults to the container ID.
     pub hostname: Option<String>,
-    /// In the order they are to be mounted.
+    /// Mounts, in the order in which they are applied.
     pub mounts: Vec<Mount>,
     /// Resource limits.
-    pub limits: Limits,
-    /// Nothing but mounts is writable.
+    pub limits: ContainerLimits,
+    /// Whether the root filesystem is read-only, so that only mounts are writable.
     pub read_only_root: bool,
-    /// Kept with the container and given back by `inspect` and `list`.
+    /// Labels that are stored with the container and returned by `inspect` and `list`.
     pub labels: BTreeMap<String, String>,
-    /// Network namespace to join; a fresh one with nothing but loopback when `None`, the machine's for
-    /// [`HOST_NETNS`].
+    /// Network namespace to join. `None` creates a new namespace with only a loopback interface, and [`HOST_NETNS`]
+    /// selects the host's namespace.
     pub netns: Option<PathBuf>,
-    /// Signal that `stop` callers should send; the image's, then SIGTERM, when `None`.
+    /// Signal that callers of `stop` should send. Defaults to the image's stop signal, and then to SIGTERM.
     pub stop_signal: Option<Signal>,
-    /// Log files kept.
+    /// Log rotation settings.
     pub log: LogRotation,
-    /// What few containers need.
+    /// Less common options.
     #[serde(default, skip_serializing_if = "unset")]
-    pub options: Options,
+    pub options: RuntimeOptions,
 }
 
-/// The namespace of whoever looks: containers are started by a program that is in the machine's own.
+/// Selects the host's network namespace. The path refers to the namespace of the process that opens it, and the process
+/// that starts containers runs in the host's namespace.
 pub const HOST_NETNS: &str = "/proc/self/ns/net";
 
 impl ContainerSpec {
-    /// It has the machine's devices and addresses.
+    /// Returns whether the container shares the host's network interfaces and addresses.
     pub fn uses_host_network(&self) -> bool {
         self.netns.as_deref().is_some_and(|path| path == Path::new(HOST_NETNS))
     }
 
-    /// A spec that runs `image` as its config says, with no limits.
+    /// Creates a spec that runs `image` with the defaults from its config and without limits.
     pub fn new(id: ContainerId, image: ImageRoot) -> Self {
         Self {
             id,
@@ -289,44 +291,44 @@ impl ContainerSpec {
             user: None,
             hostname: None,
             mounts: Vec::new(),
-            limits: Limits::default(),
+            limits: ContainerLimits::default(),
             read_only_root: false,
             labels: BTreeMap::new(),
             netns: None,
             stop_signal: None,
             log: LogRotation::default(),
-            options: Options::default(),
+            options: RuntimeOptions::default(),
         }
     }
 
-    /// The command line after overrides.
+    /// Returns the command line after applying the spec's overrides.
     pub fn command(&self) -> Vec<String> {
         let (entrypoint, default_args) = match &self.entrypoint {
-            Some(given) => (given, &[][..]),
+            Some(overridden) => (overridden, &[][..]),
             None => (&self.image.entrypoint, &self.image.cmd[..]),
         };
         let args = self.args.as_deref().unwrap_or(default_args);
         entrypoint.iter().chain(args).cloned().collect()
     }
 
-    /// Creating it makes volumes that are not there yet, which may take long.
-    pub(crate) fn makes_volumes(&self) -> bool {
+    /// Returns whether creating the container also creates volumes, which may take a long time.
+    pub(crate) fn creates_volumes(&self) -> bool {
         let missing =
             |mount: &Mount| matches!(mount, Mount::Volume { host_path, .. } if !host_path.exists());
         self.mounts.iter().any(missing) || !self.image.volumes.is_empty()
     }
 
-    /// Its mounts, those for the image's volumes below `own` included, parents before what lies in
-    /// them.
-    pub(crate) fn all_mounts(&self, own: &Path) -> Vec<Mount> {
+    /// Returns all mounts, parents before nested mounts. This includes the volumes declared by the image, which are
+    /// stored below `image_volumes_dir`.
+    pub(crate) fn all_mounts(&self, image_volumes_dir: &Path) -> Vec<Mount> {
         let mut mounts = self.mounts.clone();
         for (index, path) in self.image.volumes.iter().enumerate() {
-            // Without `..` and doubled slashes, which images may write.
+            // Remove `..` and repeated slashes, which image configs may contain.
             let mut target = PathBuf::from("/");
             target.extend(path.components().filter(|part| matches!(part, Component::Normal(_))));
-            let taken = mounts.iter().any(|mount| mount.target() == target);
-            if !taken && target != Path::new("/") {
-                let host_path = own.join(index.to_string());
+            let already_mounted = mounts.iter().any(|mount| mount.target() == target);
+            if !already_mounted && target != Path::new("/") {
+                let host_path = image_volumes_dir.join(index.to_string());
                 mounts.push(Mount::Volume { host_path, target, ro: false, no_copy: false });
             }
         }
@@ -334,7 +336,7 @@ impl ContainerSpec {
         mounts
     }
 
-    /// Signal that asks this container to stop.
+    /// Returns the signal that stops this container gracefully.
     pub fn effective_stop_signal(&self) -> Signal {
         self.stop_signal.or(self.image.stop_signal).unwrap_or(Signal::TERM)
     }

@@ -1,7 +1,7 @@
-//! System calls that have no safe wrapper: forking the helper, pidfds, detached mounts.
+//! System calls that have no safe wrapper, such as `fork`, pidfds and detached mounts.
 //!
-//! The only module of this crate with `unsafe`. Each function is safe to call; what it relies on is
-//! said beside the block.
+//! This is the crate's only module with `unsafe` code. Every function is safe to call, and each `unsafe` block
+//! documents its assumptions.
 #![allow(unsafe_code)] // Raw system calls are this module's whole purpose.
 
 use std::ffi::CString;
@@ -14,20 +14,19 @@ use std::path::Path;
 use nix::sched::{CloneFlags, setns};
 use tokio::io::unix::AsyncFd;
 
-/// Runs `child` in a forked process, which exits with what it returns; gives the child's pid.
+/// Runs `child` in a forked process, which exits with the closure's return value. Returns the child's PID.
 ///
-/// The caller must be single-threaded (checked), so that no lock can be held by a thread that does
-/// not exist in the child.
+/// Fails unless the caller is single-threaded, because a lock held by another thread would stay locked in the child.
 pub fn fork_and_run(child: impl FnOnce() -> i32) -> io::Result<i32> {
-    Alone::check()?.fork(child)
+    SingleThreadToken::check()?.fork(child)
 }
 
-/// This process has one thread, and nobody starts another while there is one of these. For forks from where
-/// that cannot be checked any more.
-pub struct Alone(());
+/// Proof that this process is single-threaded. No thread may be started while the token exists. It allows a later fork
+/// at a point where the thread count can no longer be checked.
+pub struct SingleThreadToken(());
 
-impl Alone {
-    /// Fails if there are more.
+impl SingleThreadToken {
+    /// Returns a token, or an error if the process has more than one thread.
     pub fn check() -> io::Result<Self> {
         let threads = std::fs::read_dir("/proc/self/task")?.count();
         if threads != 1 {
@@ -36,15 +35,15 @@ impl Alone {
         Ok(Self(()))
     }
 
-    /// As [`fork_and_run`].
+    /// Forks like [`fork_and_run`], without checking the thread count again.
     pub fn fork(self, child: impl FnOnce() -> i32) -> io::Result<i32> {
-        // SAFETY: single-threaded as was checked, so the child may run ordinary code.
+        // SAFETY: the token proves that the process is single-threaded, so the child may run ordinary code.
         match unsafe { libc::fork() } {
             -1 => Err(io::Error::last_os_error()),
             0 => {
                 let code =
                     std::panic::catch_unwind(std::panic::AssertUnwindSafe(child)).unwrap_or(101);
-                // SAFETY: ends the child without running the parent's exit handlers.
+                // SAFETY: terminates the child without running the parent's exit handlers.
                 unsafe { libc::_exit(code) }
             }
             pid => Ok(pid),
@@ -52,12 +51,12 @@ impl Alone {
     }
 }
 
-/// Gives the kernel a program that decides about the use of devices; on little-endian machines.
+/// Loads a BPF cgroup device filter into the kernel. The program's encoding assumes a little-endian host.
 pub fn load_device_filter(program: &[u64]) -> io::Result<OwnedFd> {
     const PROG_LOAD: i32 = 5;
     const CGROUP_DEVICE: u32 = 15;
     #[repr(C)]
-    struct Load {
+    struct ProgLoadAttr {
         kind: u32,
         length: u32,
         program: *const u64,
@@ -65,40 +64,40 @@ pub fn load_device_filter(program: &[u64]) -> io::Result<OwnedFd> {
     }
     let length = u32::try_from(program.len()).map_err(io::Error::other)?;
     let license = c"Apache-2.0".as_ptr();
-    let load = Load { kind: CGROUP_DEVICE, length, program: program.as_ptr(), license };
-    // SAFETY: the kernel copies the program, whose length is beside it, and the text, and writes nothing; a
-    // non-negative result is a new descriptor.
+    let attr = ProgLoadAttr { kind: CGROUP_DEVICE, length, program: program.as_ptr(), license };
+    // SAFETY: the kernel only reads the program, whose length is passed with it, and the licence string. A non-negative
+    // result is a new descriptor.
     unsafe {
-        match libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const load, size_of::<Load>()) {
+        match libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const attr, size_of::<ProgLoadAttr>()) {
             fd if fd >= 0 => Ok(OwnedFd::from_raw_fd(fd as RawFd)),
             _ => Err(io::Error::last_os_error()),
         }
     }
 }
 
-/// Puts such a program on a cgroup, beside those of others.
+/// Attaches a device filter to a cgroup, in addition to any existing filters.
 pub fn attach_device_filter(cgroup: BorrowedFd<'_>, filter: BorrowedFd<'_>) -> io::Result<()> {
     const PROG_ATTACH: i32 = 8;
     const CGROUP_DEVICE: u32 = 6;
     const ALLOW_MULTI: u32 = 2;
     let raw = |fd: BorrowedFd<'_>| fd.as_raw_fd().unsigned_abs();
     let attach: [u32; 4] = [raw(cgroup), raw(filter), CGROUP_DEVICE, ALLOW_MULTI];
-    // SAFETY: four numbers, as the size says.
+    // SAFETY: the attribute consists of four integers, and its size is passed with it.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, PROG_ATTACH, attach.as_ptr(), size_of_val(&attach)) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Makes the standard input, a terminal, that of this process's session.
-pub fn take_terminal() -> io::Result<()> {
-    // SAFETY: the argument is a number.
+/// Makes stdin, which must be a terminal, the controlling terminal of this process's session.
+pub fn set_controlling_terminal() -> io::Result<()> {
+    // SAFETY: the ioctl's argument is an integer, not a pointer.
     match unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
     }
 }
 
-/// Closes every descriptor from 3 on, except those in `keep`.
+/// Closes all descriptors from 3 upward that are not listed in `keep`.
 pub fn close_all_except(keep: &[RawFd]) {
     let mut keep: Vec<u32> =
         keep.iter().filter_map(|fd| u32::try_from(*fd).ok()).filter(|fd| *fd >= 3).collect();
@@ -107,8 +106,8 @@ pub fn close_all_except(keep: &[RawFd]) {
     for fd in keep.into_iter().chain([u32::MAX]) {
         if fd > first {
             let last = if fd == u32::MAX { u32::MAX } else { fd - 1 };
-            // SAFETY: the owners of these descriptors are copies of the parent's that the forked
-            // child never uses again.
+            // SAFETY: the values that own these descriptors are copies from the parent, and the forked child never uses
+            // them again.
             unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
         }
         first = fd.saturating_add(1);
@@ -117,13 +116,13 @@ pub fn close_all_except(keep: &[RawFd]) {
 
 /// Closes every descriptor.
 pub fn close_all() {
-    // SAFETY: as above.
+    // SAFETY: as in `close_all_except`, the forked child never uses the owners of these descriptors again.
     unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0) };
 }
 
-/// A descriptor that stands for exactly this process, whatever becomes of its number.
+/// Opens a pidfd, which refers to the same process even if its PID is later reused.
 pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
-    // SAFETY: no pointers; a non-negative result is a new descriptor nobody else owns.
+    // SAFETY: no pointers are passed, and a non-negative result is a new descriptor without another owner.
     unsafe {
         match libc::syscall(libc::SYS_pidfd_open, pid, 0) {
             fd if fd >= 0 => Ok(OwnedFd::from_raw_fd(fd as RawFd)),
@@ -132,8 +131,8 @@ pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     }
 }
 
-/// Lets tokio wait for a file that can be polled.
-pub fn polled(file: File) -> io::Result<AsyncFd<File>> {
+/// Registers a pollable file with tokio's reactor.
+pub fn register_async_fd(file: File) -> io::Result<AsyncFd<File>> {
     // SAFETY: the file owns its one descriptor and keeps it open until it is dropped.
     unsafe { AsyncFd::register(file) }.map_err(io::Error::from)
 }
@@ -170,7 +169,7 @@ struct PidfdInfo {
 
 const PIDFD_INFO_EXIT: u64 = 1 << 3;
 
-/// Wait status of a process that somebody else reaped, on kernels that tell (6.15 and later).
+/// Returns the wait status of a process that another process reaped. Requires Linux 6.15 or later.
 pub fn pidfd_exit_status(pidfd: BorrowedFd<'_>) -> Option<i32> {
     const PIDFS_IOCTL: u64 = 0xff;
     const GET_INFO: u64 = 11;
@@ -182,24 +181,24 @@ pub fn pidfd_exit_status(pidfd: BorrowedFd<'_>) -> Option<i32> {
     (result == 0 && info.mask & PIDFD_INFO_EXIT != 0).then_some(info.exit_code)
 }
 
-/// Joins the network namespace of a process and brings its loopback up: a new one has it down. The caller stays
-/// there, so it must be a process that ends soon.
-pub fn raise_loopback(pid: u32) -> io::Result<()> {
+/// Joins the network namespace of `pid` and brings up its loopback interface, which is down in a new namespace. The
+/// caller stays in that namespace, so it must be a short-lived process.
+pub fn bring_up_loopback(pid: u32) -> io::Result<()> {
     setns(std::fs::File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?;
     let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
-    // SAFETY: all of it is plain numbers.
+    // SAFETY: `ifreq` is plain data, for which all zeros are valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(b"lo") {
         *to = libc::c_char::from_ne_bytes([*from]);
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
     // SAFETY: the request is the structure that the kernel reads for this call.
-    let set = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
-    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// A read-only view of one file that no path leads to: containers that reach it through
-/// `/proc/<pid>/exe` cannot write to it.
+/// Returns a detached, read-only mount of one file. Containers that reach the file through `/proc/<pid>/exe` cannot
+/// write to it.
 pub fn read_only_clone(path: &Path) -> io::Result<OwnedFd> {
     const OPEN_TREE_CLONE: u32 = 1;
     const MOUNT_ATTR_RDONLY: u64 = 1;
@@ -213,8 +212,8 @@ pub fn read_only_clone(path: &Path) -> io::Result<OwnedFd> {
         }
     };
     let attributes: [u64; 4] = [MOUNT_ATTR_RDONLY, 0, 0, 0];
-    // SAFETY: empty path with AT_EMPTY_PATH names the descriptor; the attributes are mount_attr's
-    // four u64 fields, and the size says so.
+    // SAFETY: an empty path with AT_EMPTY_PATH refers to the descriptor. The attributes are the four u64 fields of
+    // `mount_attr`, and their size is passed with them.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -228,9 +227,9 @@ pub fn read_only_clone(path: &Path) -> io::Result<OwnedFd> {
     if result == 0 { Ok(tree) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Attributes of a whole tree of mounts can be changed at once: kernels from 5.12 on.
-pub fn can_change_mounts_below() -> bool {
-    // SAFETY: a null path is refused before anything is read, by kernels that know the call.
+/// Returns whether the kernel can change the attributes of a whole mount tree at once (Linux 5.12 or later).
+pub fn supports_mount_setattr() -> bool {
+    // SAFETY: kernels that have this system call reject the null arguments before reading anything.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -244,8 +243,9 @@ pub fn can_change_mounts_below() -> bool {
     result == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::ENOSYS)
 }
 
-/// Locks a whole file for as long as it is open anywhere, forks included.
-pub fn lock(file: &std::fs::File, operation: i32) -> io::Result<()> {
+/// Locks a whole file with `flock`. The lock is held until all copies of the descriptor are closed, including copies in
+/// forks.
+pub fn flock(file: &std::fs::File, operation: i32) -> io::Result<()> {
     // SAFETY: no pointers; the descriptor is open.
     match unsafe { libc::flock(file.as_raw_fd(), operation) } {
         0 => Ok(()),
@@ -253,15 +253,15 @@ pub fn lock(file: &std::fs::File, operation: i32) -> io::Result<()> {
     }
 }
 
-/// Makes a received descriptor number an owned one.
+/// Takes ownership of a received descriptor.
 ///
-/// Used only for numbers that `recvmsg` just installed in this process.
+/// Use this only for descriptors that `recvmsg` has just installed in this process.
 pub fn adopt_received_fd(fd: RawFd) -> OwnedFd {
     // SAFETY: SCM_RIGHTS installed the descriptor for this process, and the message is parsed once.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// Makes `fd` the process's descriptor number `target` (0, 1 or 2).
+/// Duplicates `fd` onto the standard descriptor `target` (0, 1 or 2).
 pub fn replace_stdio(fd: impl AsFd, target: RawFd) -> io::Result<()> {
     // SAFETY: plain dup2; the standard streams are never owned by a Rust value in the shim.
     match unsafe { libc::dup2(fd.as_fd().as_raw_fd(), target) } {
@@ -270,16 +270,16 @@ pub fn replace_stdio(fd: impl AsFd, target: RawFd) -> io::Result<()> {
     }
 }
 
-/// Puts a system call filter on this process and all it starts, for good.
+/// Permanently installs a seccomp filter on this process and its future descendants.
 ///
-/// Without the flag kernels before 5.16 switch speculation off for filtered processes, which makes
-/// interpreters up to twice as slow.
-pub fn install_filter(program: &[libc::sock_filter]) -> io::Result<()> {
+/// Without `SECCOMP_FILTER_FLAG_SPEC_ALLOW`, kernels before 5.16 enable speculation mitigations for filtered processes,
+/// which makes interpreters up to twice as slow.
+pub fn install_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     let filter = libc::sock_fprog {
         len: u16::try_from(program.len()).map_err(io::Error::other)?,
         filter: program.as_ptr().cast_mut(),
     };
-    // SAFETY: the kernel copies the program, whose length is beside it, and writes nothing.
+    // SAFETY: the kernel only reads the program, whose length is passed with it.
     let result = unsafe {
         libc::syscall(
             libc::SYS_seccomp,
@@ -291,25 +291,25 @@ pub fn install_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Whether this process has a system call filter.
-pub fn is_filtered() -> bool {
-    // SAFETY: no pointers; a filter that forbids the question ends the process or gives an error.
+/// Returns whether this process has a seccomp filter.
+pub fn has_seccomp_filter() -> bool {
+    // SAFETY: no pointers are passed. A filter that denies this call kills the process or returns an error.
     unsafe { libc::prctl(libc::PR_GET_SECCOMP, 0, 0, 0, 0) == 2 }
 }
 
-/// How a process ended.
+/// The way in which a process terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// By itself, with this code.
+pub enum ChildExit {
+    /// The process exited with this code.
     Code(u8),
-    /// By this signal.
+    /// The process was killed by this signal.
     Signal(u8),
 }
 
-impl Ended {
-    /// From a wait status; `None` if it only stopped.
-    pub fn of(status: i32) -> Option<Self> {
-        // Both have at most eight bits.
+impl ChildExit {
+    /// Decodes a wait status. Returns `None` if the process only stopped.
+    pub fn from_wait_status(status: i32) -> Option<Self> {
+        // Exit codes and signal numbers both fit into eight bits.
         let byte = |number: i32| u8::try_from(number & 0xff).unwrap_or_default();
         if libc::WIFEXITED(status) {
             Some(Self::Code(byte(libc::WEXITSTATUS(status))))
@@ -320,7 +320,7 @@ impl Ended {
         }
     }
 
-    /// As a shell tells it.
+    /// Returns the exit code as a shell reports it, which is 128 plus the signal number for a killed process.
     pub fn shell_code(self) -> i32 {
         match self {
             Self::Code(code) => code.into(),
@@ -329,61 +329,61 @@ impl Ended {
     }
 }
 
-/// Collects a child that ended, if there is one. nix has no name for real-time signals, and so loses
-/// children that end by one.
-pub fn collect_child() -> Option<(u32, Ended)> {
+/// Reaps one exited child, if there is any. This avoids nix's `waitpid`, which cannot represent real-time signals and
+/// so loses children that are killed by them.
+pub fn reap_child() -> Option<(u32, ChildExit)> {
     loop {
         let mut status = 0;
-        // SAFETY: the status is written to a variable of ours.
+        // SAFETY: the status is written to a local variable.
         let pid = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) };
         if pid <= 0 {
             return None;
         }
-        if let Some(ended) = Ended::of(status) {
-            return Some((pid.unsigned_abs(), ended));
+        if let Some(exit) = ChildExit::from_wait_status(status) {
+            return Some((pid.unsigned_abs(), exit));
         }
     }
 }
 
-/// A signal that came.
-pub struct Arrived {
-    /// Its number.
+/// A signal returned by [`wait_for_signal`].
+pub struct ReceivedSignal {
+    /// The signal number.
     pub number: i32,
-    /// Nobody sent it: a key of a terminal, for example, or the end of a child.
+    /// Whether the kernel generated the signal (`SI_KERNEL`), for example for Ctrl-C in a terminal.
     pub is_from_kernel: bool,
 }
 
-/// Waits for any signal, all of which this thread must block.
-pub fn wait_for_signal() -> io::Result<Arrived> {
+/// Waits for any signal. The calling thread must have blocked all signals.
+pub fn wait_for_signal() -> io::Result<ReceivedSignal> {
     const SI_KERNEL: i32 = 0x80;
     let all = nix::sys::signal::SigSet::all();
-    let mut details = std::mem::MaybeUninit::<libc::siginfo_t>::zeroed();
-    // SAFETY: both outlive the call, which fills in the details; zeros are valid ones.
+    let mut info = std::mem::MaybeUninit::<libc::siginfo_t>::zeroed();
+    // SAFETY: both arguments outlive the call, which fills in the `siginfo_t`. All zeros are a valid `siginfo_t`.
     unsafe {
-        match libc::sigwaitinfo(all.as_ref(), details.as_mut_ptr()) {
+        match libc::sigwaitinfo(all.as_ref(), info.as_mut_ptr()) {
             -1 => Err(io::Error::last_os_error()),
             number => {
-                let is_from_kernel = details.assume_init().si_code == SI_KERNEL;
-                Ok(Arrived { number, is_from_kernel })
+                let is_from_kernel = info.assume_init().si_code == SI_KERNEL;
+                Ok(ReceivedSignal { number, is_from_kernel })
             }
         }
     }
 }
 
-/// Passes a signal on to a child that was not collected yet.
+/// Sends a signal to a child that has not been reaped yet.
 pub fn signal_process(pid: i32, number: i32) {
-    // SAFETY: no pointers; one that just ended takes it silently.
+    // SAFETY: no pointers are passed. Signalling a child that has just exited has no effect.
     unsafe { libc::kill(pid, number) };
 }
 
-/// Gives a forked child the signal state a program expects: nothing blocked, nothing ignored.
-/// (Rust ignores SIGPIPE and the shim blocks SIGCHLD; both would pass on to the container.)
+/// Unblocks all signals and restores their default dispositions in a forked child. Rust ignores SIGPIPE and the shim
+/// blocks SIGCHLD, and the container would inherit both settings.
 pub fn reset_signals() {
     for signal in 1..=64 {
-        // SAFETY: default dispositions run no code of ours; unchangeable signals just fail.
+        // SAFETY: default dispositions run no handler code. The call just fails for signals that cannot be changed.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
-    let none = nix::sys::signal::SigSet::empty();
-    // Cannot fail with a valid set.
-    let _ = none.thread_set_mask();
+    let empty = nix::sys::signal::SigSet::empty();
+    // This cannot fail with a valid set.
+    let _ = empty.thread_set_mask();
 }

@@ -1,6 +1,6 @@
-//! The contract suite on every runtime of this crate, and what needs a process to kill.
+//! Runs the contract suite on every runtime of this crate, along with tests that need a separate process to kill.
 //!
-//! The embedded ones need root, cgroups, overlay, `runc`, and the Debian package busybox-static.
+//! The embedded runtimes need root, cgroups, overlayfs, `runc` and the Debian package busybox-static.
 
 #[path = "contract/killed.rs"]
 mod killed;
@@ -9,19 +9,23 @@ mod privileged;
 
 use std::sync::Arc;
 
-use cluster_runtime::Backend;
-use cluster_runtime::contract::{Bench, EmbeddedBench, SimulatedBench};
+use cluster_runtime::OciBackend;
+use cluster_runtime::contract::{EmbeddedBench, SimulatedBench, TestBench};
 
 const SHIM: &str = env!("CARGO_BIN_EXE_cluster-shim");
 
-fn libcontainer() -> Arc<dyn Bench> {
-    EmbeddedBench::open(SHIM, Backend::Libcontainer)
+fn libcontainer() -> Arc<dyn TestBench> {
+    EmbeddedBench::open(SHIM, OciBackend::Libcontainer)
 }
 
-fn runc() -> Arc<dyn Bench> {
-    EmbeddedBench::open(SHIM, Backend::Runc)
+fn runc() -> Arc<dyn TestBench> {
+    EmbeddedBench::open(SHIM, OciBackend::Runc)
 }
 
-cluster_runtime::contract_tests!(embedded_libcontainer, libcontainer, [any, real, attended]);
-cluster_runtime::contract_tests!(embedded_runc, runc, [any, real]);
+cluster_runtime::contract_tests!(
+    embedded_libcontainer,
+    libcontainer,
+    [any, real_processes, attended]
+);
+cluster_runtime::contract_tests!(embedded_runc, runc, [any, real_processes]);
 cluster_runtime::contract_tests!(simulated, SimulatedBench::open, [any]);

@@ -1,31 +1,31 @@
-//! Who may read this node's metrics.
+//! Token-based access control for this node's metrics.
 
-use cluster_identity::scraping::{digest, is_same_digest};
+use cluster_identity::metrics_auth::{digest, is_same_digest};
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
 
-/// Workers store it as it is.
+/// The accepted tokens and the cross-certificates of the metrics port. Workers persist this type unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Access {
-    /// None: the port is closed.
-    pub tokens: Vec<Accepted>,
-    /// PEM: the cluster's CAs, signed by the one that Prometheus trusts.
+pub struct MetricsAccess {
+    /// The accepted tokens. The port is closed while this list is empty.
+    pub tokens: Vec<AcceptedToken>,
+    /// The cluster's CA certificates in PEM, cross-signed by the CA that Prometheus trusts.
     pub cross_certificates: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accepted {
+pub struct AcceptedToken {
     pub sha256: String,
-    /// By this machine's date.
+    /// The expiry time, according to this host's wall clock.
     pub ends_at_ms: Option<u64>,
 }
 
-impl Access {
-    /// From a message that was received at this date.
-    pub fn received(message: pb::Scraping, date_ms: u64) -> Self {
-        let tokens = message.tokens.into_iter().map(|token| Accepted {
+impl MetricsAccess {
+    /// Converts a message that was received at the wall-clock time `now_ms`.
+    pub fn from_pb(message: pb::Scraping, now_ms: u64) -> Self {
+        let tokens = message.tokens.into_iter().map(|token| AcceptedToken {
             sha256: token.sha256,
-            ends_at_ms: token.remaining_ms.map(|remaining| date_ms.saturating_add(remaining)),
+            ends_at_ms: token.remaining_ms.map(|remaining| now_ms.saturating_add(remaining)),
         });
         Self { tokens: tokens.collect(), cross_certificates: message.cross_certificates }
     }
@@ -34,9 +34,13 @@ impl Access {
         !self.tokens.is_empty()
     }
 
-    pub(crate) fn admits(&self, token: &[u8], date_ms: u64) -> bool {
-        let shown = digest(token);
-        let valid = |token: &&Accepted| token.ends_at_ms.is_none_or(|ends| date_ms < ends);
-        self.tokens.iter().filter(valid).any(|token| is_same_digest(&token.sha256, &shown))
+    pub(crate) fn accepts_token(&self, token: &[u8], now_ms: u64) -> bool {
+        let presented = digest(token);
+        let is_unexpired =
+            |token: &&AcceptedToken| token.ends_at_ms.is_none_or(|expiry| now_ms < expiry);
+        self.tokens
+            .iter()
+            .filter(is_unexpired)
+            .any(|token| is_same_digest(&token.sha256, &presented))
     }
 }

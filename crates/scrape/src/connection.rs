@@ -1,7 +1,7 @@
-//! One connection: a handshake, one request and its response, all within a bounded time.
+//! Serves one connection: a TLS handshake, one request and its response, all with timeouts.
 //!
-//! Connections are not kept alive. A handshake every few seconds costs little, and nothing stays open under a
-//! certificate that was replaced.
+//! Keep-alive is disabled. A handshake every few seconds is cheap, and no connection stays open with a certificate that
+//! has been replaced.
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_daemon::{blocking, date_ms};
+use cluster_daemon::{run_blocking, unix_time_ms};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{
@@ -27,82 +27,89 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use crate::{Access, Page, Pages};
+use crate::{MetricsAccess, PageProvider, ScrapePage};
 
-/// For the handshake, and again for the request.
-const ASKING_MAX: Duration = Duration::from_secs(5);
-/// For all that follows the handshake. Prometheus waits 10 s by default.
-const EXCHANGE_MAX: Duration = Duration::from_secs(60);
-const REQUEST_BYTES_MAX: usize = 16 * 1024;
+/// Timeout for the TLS handshake, and separately for reading the request head.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the whole exchange after the handshake. Prometheus' default scrape timeout is 10 s.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 type Response = http::Response<Full<Bytes>>;
 
-/// What all connections share.
-pub(crate) struct Site<P> {
+/// State shared by all connections.
+pub(crate) struct ServerState<P> {
     pub pages: P,
-    pub access: watch::Receiver<Access>,
-    pub turns: Semaphore,
+    pub access: watch::Receiver<MetricsAccess>,
+    pub render_permits: Semaphore,
 }
 
-/// Sets `has_token` once the client has shown one.
+/// Serves one connection, and sets `is_authenticated` once the client has presented a valid token.
 pub(crate) async fn serve(
     socket: TcpStream,
     acceptor: TlsAcceptor,
-    site: Arc<Site<impl Pages>>,
-    has_token: Arc<AtomicBool>,
+    state: Arc<ServerState<impl PageProvider>>,
+    is_authenticated: Arc<AtomicBool>,
 ) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let stream = timeout(ASKING_MAX, acceptor.accept(socket)).await??;
+    let stream = timeout(READ_TIMEOUT, acceptor.accept(socket)).await??;
     let service = service_fn(move |request| {
-        let (site, has_token, (head, _)) = (site.clone(), has_token.clone(), request.into_parts());
-        async move { Ok::<_, Infallible>(respond(&site, &head, &has_token).await) }
+        let (state, is_authenticated, (head, _)) =
+            (state.clone(), is_authenticated.clone(), request.into_parts());
+        async move { Ok::<_, Infallible>(respond(&state, &head, &is_authenticated).await) }
     });
     let exchange = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(ASKING_MAX)
-        .max_buf_size(REQUEST_BYTES_MAX)
+        .header_read_timeout(READ_TIMEOUT)
+        .max_buf_size(MAX_REQUEST_BYTES)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    timeout(EXCHANGE_MAX, exchange).await?.map_err(io::Error::other)
+    timeout(EXCHANGE_TIMEOUT, exchange).await?.map_err(io::Error::other)
 }
 
-async fn respond(site: &Site<impl Pages>, head: &Parts, has_token: &AtomicBool) -> Response {
-    if !bearer(&head.headers).is_some_and(|token| site.access.borrow().admits(token, date_ms())) {
+async fn respond(
+    state: &ServerState<impl PageProvider>,
+    head: &Parts,
+    is_authenticated: &AtomicBool,
+) -> Response {
+    if !bearer_token(&head.headers)
+        .is_some_and(|token| state.access.borrow().accepts_token(token, unix_time_ms()))
+    {
         let text =
             "send `Authorization: Bearer TOKEN`, with the token of `clusterctl metrics config`\n";
-        let mut response = plain(StatusCode::UNAUTHORIZED, text);
+        let mut response = text_response(StatusCode::UNAUTHORIZED, text);
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         return response;
     }
-    has_token.store(true, Ordering::Relaxed);
+    is_authenticated.store(true, Ordering::Relaxed);
     if head.method != Method::GET {
-        let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is served\n");
+        let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "only GET is served\n");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
-    let _turn = site.turns.acquire().await;
-    let (kind, text) = match site.pages.page(head.uri.path()).await {
-        Some(Page::Metrics(text)) => ("text/plain; version=0.0.4; charset=utf-8", text),
-        Some(Page::Json(text)) => ("application/json", text),
-        None => return plain(StatusCode::NOT_FOUND, "no such page; try /metrics\n"),
+    let _permit = state.render_permits.acquire().await;
+    let (content_type, text) = match state.pages.page(head.uri.path()).await {
+        Some(ScrapePage::Metrics(text)) => ("text/plain; version=0.0.4; charset=utf-8", text),
+        Some(ScrapePage::Json(text)) => ("application/json", text),
+        None => return text_response(StatusCode::NOT_FOUND, "no such page; try /metrics\n"),
     };
-    if !takes_gzip(&head.headers) {
-        return response(kind, text.into());
+    if !accepts_gzip(&head.headers) {
+        return ok_response(content_type, text.into());
     }
-    let Ok(Ok(packed)) = blocking(move || gzip(&text)).await else {
-        return plain(StatusCode::SERVICE_UNAVAILABLE, "this node is stopping\n");
+    let Ok(Ok(compressed)) = run_blocking(move || gzip(&text)).await else {
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, "this node is stopping\n");
     };
-    let mut response = response(kind, packed.into());
+    let mut response = ok_response(content_type, compressed.into());
     response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     response
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim().as_bytes())
 }
 
-fn takes_gzip(headers: &HeaderMap) -> bool {
+fn accepts_gzip(headers: &HeaderMap) -> bool {
     let lists = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|list| list.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
@@ -117,14 +124,14 @@ fn gzip(text: &str) -> io::Result<Vec<u8>> {
     encoder.finish()
 }
 
-fn response(kind: &'static str, body: Bytes) -> Response {
+fn ok_response(content_type: &'static str, body: Bytes) -> Response {
     let mut response = Response::new(Full::new(body));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-fn plain(status: StatusCode, text: &'static str) -> Response {
-    let mut response = response("text/plain; charset=utf-8", text.into());
+fn text_response(status: StatusCode, text: &'static str) -> Response {
+    let mut response = ok_response("text/plain; charset=utf-8", text.into());
     *response.status_mut() = status;
     response
 }

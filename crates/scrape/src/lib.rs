@@ -1,7 +1,7 @@
-//! The HTTPS port at which Prometheus reads a node's metrics, the same on workers and managers.
+//! The HTTPS endpoint from which Prometheus scrapes a node's metrics, used by both workers and managers.
 //!
-//! It is open only while the cluster has a token, and takes one `GET` on each connection. What the pages say is not
-//! here: that comes from [`Pages`].
+//! The port is open only while the cluster has a metrics token, and serves one `GET` per connection. The content comes
+//! from a [`PageProvider`].
 
 mod access;
 mod connection;
@@ -9,17 +9,17 @@ mod port;
 #[cfg(test)]
 mod tests;
 
-pub use access::{Accepted, Access};
+pub use access::{AcceptedToken, MetricsAccess};
 pub use port::serve;
 
-/// What a node serves.
-pub trait Pages: Send + Sync + 'static {
-    /// None: there is no such page. Only those who have a token get here.
-    fn page(&self, path: &str) -> impl Future<Output = Option<Page>> + Send;
+/// Renders the pages that a node serves.
+pub trait PageProvider: Send + Sync + 'static {
+    /// Returns the page at `path`, or `None` if it does not exist. Called only for authenticated clients.
+    fn page(&self, path: &str) -> impl Future<Output = Option<ScrapePage>> + Send;
 }
 
-pub enum Page {
-    /// In Prometheus' text format 0.0.4.
+pub enum ScrapePage {
+    /// Metrics in the Prometheus text format 0.0.4.
     Metrics(String),
     Json(String),
 }

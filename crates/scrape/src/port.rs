@@ -1,7 +1,7 @@
-//! Opens and closes the port, and bounds its connections.
+//! Opens and closes the metrics port, and limits its connections.
 //!
-//! *Guarantees*: nothing here ends the node. Clients without a token cannot keep out one that has it by holding
-//! connections, because the oldest of theirs gives way.
+//! *Guarantees*: no failure in this module terminates the node. Unauthenticated clients cannot lock out an
+//! authenticated client by holding connections, because the oldest unauthenticated connection is evicted.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,45 +9,50 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster_daemon::chain;
-use cluster_identity::{Identity, LogGate, TlsError, TlsIdentity, scraping};
+use cluster_daemon::error_chain;
+use cluster_identity::{Identity, LogRateLimiter, TlsError, TlsIdentity, metrics_auth};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
-use crate::connection::{self, Site};
-use crate::{Access, Pages};
+use crate::connection::{self, ServerState};
+use crate::{MetricsAccess, PageProvider};
 
-pub(crate) const CONNECTIONS_MAX: usize = 64;
-/// Pages that are made at the same time.
-const TURNS: usize = 2;
-/// Between attempts to get a port that is taken.
-const BIND_PAUSE: Duration = Duration::from_secs(2);
-/// After a failed accept (out of file descriptors, mostly).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const MAX_CONNECTIONS: usize = 64;
+/// Maximum number of pages that are rendered concurrently.
+const MAX_CONCURRENT_RENDERS: usize = 2;
+/// Delay between attempts to bind a port that is in use.
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Delay after a failed accept, usually caused by a lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Serves `pages` whenever `access` has a token, until its sender is gone.
+/// Serves `pages` whenever `access` contains a token. Returns when the sender of `access` is dropped.
 pub async fn serve(
     address: SocketAddr,
     tls: TlsIdentity,
-    mut access: watch::Receiver<Access>,
-    pages: impl Pages,
+    mut access: watch::Receiver<MetricsAccess>,
+    pages: impl PageProvider,
 ) {
-    let site = Arc::new(Site { pages, access: access.clone(), turns: Semaphore::new(TURNS) });
-    while access.wait_for(Access::is_open).await.is_ok() {
+    let state = Arc::new(ServerState {
+        pages,
+        access: access.clone(),
+        render_permits: Semaphore::new(MAX_CONCURRENT_RENDERS),
+    });
+    while access.wait_for(MetricsAccess::is_open).await.is_ok() {
         let closed = async { access.wait_for(|access| !access.is_open()).await.is_ok() };
         tokio::select! {
-            () = async { accept(bind(address).await, &tls, &site).await } => {}
-            goes_on = closed => match goes_on {
-                true => tracing::info!(%address, "there is no token for metrics: the port is closed"),
-                false => return,
-            },
-        }
+                    () = async { accept_loop(bind_with_retry(address).await, &tls, &state).await } => {}
+                    has_sender = closed => if has_sender {
+        tracing::info!(%address, "closed the metrics port because there is no token")
+        } else {
+        return;
+        },
+                }
     }
 }
 
-async fn bind(address: SocketAddr) -> TcpListener {
+async fn bind_with_retry(address: SocketAddr) -> TcpListener {
     let mut has_warned = false;
     loop {
         match TcpListener::bind(address).await {
@@ -57,86 +62,97 @@ async fn bind(address: SocketAddr) -> TcpListener {
             }
             Err(error) if !std::mem::replace(&mut has_warned, true) => tracing::warn!(
                 %address, %error,
-                "metrics are not served until the port is free; --metrics-port chooses another"
+                "failed to bind the metrics port, retrying until the port is free; use --metrics-port to choose another"
             ),
             Err(_) => {}
         }
-        tokio::time::sleep(BIND_PAUSE).await;
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
     }
 }
 
-async fn accept(listener: TcpListener, tls: &TlsIdentity, site: &Arc<Site<impl Pages>>) {
-    let (mut connections, mut shown, mut gate) = (Connections::default(), None, LogGate::default());
+async fn accept_loop(
+    listener: TcpListener,
+    tls: &TlsIdentity,
+    state: &Arc<ServerState<impl PageProvider>>,
+) {
+    let (mut connections, mut cache, mut log_gate) =
+        (ConnectionSet::default(), None, LogRateLimiter::default());
     loop {
-        let accepted = listener.accept().await.map_err(|error| chain(&error)).and_then(|client| {
-            let access = site.access.borrow();
-            let acceptor = acceptor(&mut shown, tls.identity(), &access.cross_certificates);
-            Ok((client, acceptor.map_err(|error| chain(&error))?))
-        });
+        let accepted =
+            listener.accept().await.map_err(|error| error_chain(&error)).and_then(|client| {
+                let access = state.access.borrow();
+                let acceptor =
+                    current_acceptor(&mut cache, tls.identity(), &access.cross_certificates);
+                Ok((client, acceptor.map_err(|error| error_chain(&error))?))
+            });
         match accepted {
-            Ok(((socket, from), acceptor)) if connections.make_room() => {
-                let has_token = Arc::new(AtomicBool::new(false));
-                let served = connection::serve(socket, acceptor, site.clone(), has_token.clone());
+            Ok(((socket, from), acceptor)) if connections.ensure_capacity() => {
+                let is_authenticated = Arc::new(AtomicBool::new(false));
+                let served =
+                    connection::serve(socket, acceptor, state.clone(), is_authenticated.clone());
                 let task = connections.tasks.spawn(async move {
                     if let Err(error) = served.await {
-                        tracing::debug!(%from, %error, "a connection for metrics failed");
+                        tracing::debug!(%from, %error, "metrics connection failed");
                     }
                 });
-                connections.oldest_first.push_back((task, has_token));
+                connections.oldest_first.push_back((task, is_authenticated));
             }
             Ok(_) => {}
             Err(error) => {
-                if let Some(suppressed) = gate.pass(Instant::now()) {
-                    tracing::warn!(error, suppressed, "accepting a connection for metrics failed");
+                if let Some(suppressed) = log_gate.check(Instant::now()) {
+                    tracing::warn!(error, suppressed, "failed to accept a metrics connection");
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// The certificates that handshakes show, with what they were made from.
-struct Shown {
+/// A TLS acceptor, cached together with the certificates that it was built from.
+struct CachedAcceptor {
     identity: Arc<Identity>,
     cross_certificates: String,
     acceptor: TlsAcceptor,
 }
 
-/// Follows renewals of the node's certificate, and changes of the CA.
-fn acceptor(
-    last: &mut Option<Shown>,
+/// Returns the cached TLS acceptor, and rebuilds it after a renewal of the node's certificate or a change of the CA.
+fn current_acceptor(
+    cached: &mut Option<CachedAcceptor>,
     identity: Arc<Identity>,
     cross_certificates: &str,
 ) -> Result<TlsAcceptor, TlsError> {
-    if let Some(last) = last
-        && Arc::ptr_eq(&last.identity, &identity)
-        && last.cross_certificates == cross_certificates
+    if let Some(cached) = cached
+        && Arc::ptr_eq(&cached.identity, &identity)
+        && cached.cross_certificates == cross_certificates
     {
-        return Ok(last.acceptor.clone());
+        return Ok(cached.acceptor.clone());
     }
-    let acceptor = TlsAcceptor::from(scraping::server_config(&identity, cross_certificates)?);
+    let acceptor = TlsAcceptor::from(metrics_auth::server_config(&identity, cross_certificates)?);
     let cross_certificates = cross_certificates.to_owned();
-    Ok(last.insert(Shown { identity, cross_certificates, acceptor }).acceptor.clone())
+    Ok(cached.insert(CachedAcceptor { identity, cross_certificates, acceptor }).acceptor.clone())
 }
 
-/// Dropping it ends them all.
+/// The open connections. Dropping the set aborts all of them.
 #[derive(Default)]
-struct Connections {
+struct ConnectionSet {
     tasks: JoinSet<()>,
-    /// Each with whether it has shown a token.
+    /// The abort handle of each connection, and whether its client has authenticated.
     oldest_first: VecDeque<(AbortHandle, Arc<AtomicBool>)>,
 }
 
-impl Connections {
-    /// Returns whether one more fits.
-    fn make_room(&mut self) -> bool {
+impl ConnectionSet {
+    /// Returns whether another connection may be accepted. At the limit, evicts the oldest unauthenticated connection.
+    fn ensure_capacity(&mut self) -> bool {
         while self.tasks.try_join_next().is_some() {}
         self.oldest_first.retain(|(task, _)| !task.is_finished());
-        if self.oldest_first.len() < CONNECTIONS_MAX {
+        if self.oldest_first.len() < MAX_CONNECTIONS {
             return true;
         }
-        let stranger = self.oldest_first.iter().position(|(_, has)| !has.load(Ordering::Relaxed));
-        let stranger = stranger.and_then(|place| self.oldest_first.remove(place));
-        stranger.map(|(task, _)| task.abort()).is_some()
+        let victim = self
+            .oldest_first
+            .iter()
+            .position(|(_, is_authenticated)| !is_authenticated.load(Ordering::Relaxed));
+        let victim = victim.and_then(|index| self.oldest_first.remove(index));
+        victim.map(|(task, _)| task.abort()).is_some()
     }
 }

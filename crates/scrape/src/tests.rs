@@ -1,13 +1,15 @@
-//! The port as its clients see it, over real TLS on loopback.
+//! Tests of the metrics port from a client's perspective, over real TLS on loopback.
 
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::date_ms;
-use cluster_identity::scraping::digest;
-use cluster_identity::{Ca, Identity, Role, Subject, TlsIdentity, now_unix, role_server_name};
+use cluster_daemon::unix_time_ms;
+use cluster_identity::metrics_auth::digest;
+use cluster_identity::{
+    ClusterCa, Identity, Role, Subject, TlsIdentity, now_unix, role_server_name,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -16,80 +18,81 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::port::CONNECTIONS_MAX;
-use crate::{Accepted, Access, Page, Pages, serve};
+use crate::port::MAX_CONNECTIONS;
+use crate::{AcceptedToken, MetricsAccess, PageProvider, ScrapePage, serve};
 
-const TEXT: &str = "demo_up 1\n";
-/// Only stops a test that hangs.
+const METRICS_TEXT: &str = "demo_up 1\n";
+/// Timeout that only serves to fail a hanging test.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Demo;
+struct DemoPages;
 
-impl Pages for Demo {
-    async fn page(&self, path: &str) -> Option<Page> {
-        (path == "/metrics").then(|| Page::Metrics(TEXT.into()))
+impl PageProvider for DemoPages {
+    async fn page(&self, path: &str) -> Option<ScrapePage> {
+        (path == "/metrics").then(|| ScrapePage::Metrics(METRICS_TEXT.into()))
     }
 }
 
-fn ca() -> Ca {
-    Ca::create("c1", now_unix()).unwrap()
+fn new_ca() -> ClusterCa {
+    ClusterCa::create("c1", now_unix()).unwrap()
 }
 
-fn worker(ca: &Ca) -> Identity {
+fn worker_identity(ca: &ClusterCa) -> Identity {
     let subject = Subject { role: Role::Worker, node_id: "w1".into(), cluster_id: "c1".into() };
     ca.issue(&subject, now_unix(), Duration::from_secs(3600)).unwrap()
 }
 
-fn accepted(token: &str, ends_at_ms: Option<u64>) -> Accepted {
-    Accepted { sha256: digest(token.as_bytes()), ends_at_ms }
+fn accepted_token(token: &str, ends_at_ms: Option<u64>) -> AcceptedToken {
+    AcceptedToken { sha256: digest(token.as_bytes()), ends_at_ms }
 }
 
-struct Node {
+struct TestNode {
     address: SocketAddr,
     tls: TlsIdentity,
-    access: watch::Sender<Access>,
-    metrics_ca: Ca,
+    access: watch::Sender<MetricsAccess>,
+    metrics_ca: ClusterCa,
 }
 
-impl Node {
-    /// Without a token. Also returns what holds its port.
-    async fn behind_a_taken_port() -> (Self, TcpListener) {
-        let holder = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (cluster_ca, metrics_ca) = (ca(), ca());
-        let cross_certificates = metrics_ca.vouch_for(cluster_ca.cert_pem(), now_unix()).unwrap();
+impl TestNode {
+    /// Starts a node without tokens whose port is in use. Also returns the listener that occupies the port.
+    async fn start_with_port_in_use() -> (Self, TcpListener) {
+        let blocker = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (cluster_ca, metrics_ca) = (new_ca(), new_ca());
+        let cross_certificates =
+            metrics_ca.cross_sign_all(cluster_ca.cert_pem(), now_unix()).unwrap();
         let node = Self {
-            address: holder.local_addr().unwrap(),
-            tls: TlsIdentity::new(worker(&cluster_ca)).unwrap(),
-            access: watch::Sender::new(Access { tokens: Vec::new(), cross_certificates }),
+            address: blocker.local_addr().unwrap(),
+            tls: TlsIdentity::new(worker_identity(&cluster_ca)).unwrap(),
+            access: watch::Sender::new(MetricsAccess { tokens: Vec::new(), cross_certificates }),
             metrics_ca,
         };
-        tokio::spawn(serve(node.address, node.tls.clone(), node.access.subscribe(), Demo));
-        (node, holder)
+        tokio::spawn(serve(node.address, node.tls.clone(), node.access.subscribe(), DemoPages));
+        (node, blocker)
     }
 
-    /// With the token `right`.
-    async fn serving() -> Self {
-        let (node, _) = Self::behind_a_taken_port().await;
-        node.accept(vec![accepted("right", None)]);
-        node.until_open(true).await;
+    /// Starts a node that accepts the token `right`, and waits until its port is open.
+    async fn start() -> Self {
+        let (node, _) = Self::start_with_port_in_use().await;
+        node.set_tokens(vec![accepted_token("right", None)]);
+        node.wait_for_port_state(true).await;
         node
     }
 
-    fn accept(&self, tokens: Vec<Accepted>) {
+    fn set_tokens(&self, tokens: Vec<AcceptedToken>) {
         self.access.send_modify(|access| access.tokens = tokens);
     }
 
-    async fn until_open(&self, is_open: bool) {
+    async fn wait_for_port_state(&self, is_open: bool) {
         let waiting = async {
             while TcpStream::connect(self.address).await.is_ok() != is_open {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(HANG_TIMEOUT, waiting).await.expect("the port follows the tokens");
+        tokio::time::timeout(HANG_TIMEOUT, waiting).await.expect("timed out waiting for the port");
     }
 
-    /// Head and body of the response, for a client that trusts the metrics CA alone.
-    async fn send(&self, line: &str, headers: &str) -> io::Result<(String, Vec<u8>)> {
+    /// Sends a request from a client that trusts only the metrics CA. Returns the response head and body.
+    async fn send(&self, request_line: &str, headers: &str) -> io::Result<(String, Vec<u8>)> {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(self.metrics_ca.cert_pem().as_bytes());
         roots.add(root.unwrap()).unwrap();
@@ -98,28 +101,34 @@ impl Node {
         let socket = TcpStream::connect(self.address).await?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await?;
         stream
-            .write_all(format!("{line} HTTP/1.1\r\nHost: w1\r\n{headers}\r\n").as_bytes())
+            .write_all(format!("{request_line} HTTP/1.1\r\nHost: w1\r\n{headers}\r\n").as_bytes())
             .await?;
-        let mut all = Vec::new();
-        stream.read_to_end(&mut all).await?;
-        let end =
-            all.windows(4).position(|four| four == b"\r\n\r\n").ok_or(io::ErrorKind::Other)?;
-        Ok((String::from_utf8_lossy(&all[..end]).into_owned(), all[end + 4..].to_vec()))
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        let end = response
+            .windows(4)
+            .position(|window| window == b"\r\n\r\n")
+            .ok_or(io::ErrorKind::Other)?;
+        Ok((String::from_utf8_lossy(&response[..end]).into_owned(), response[end + 4..].to_vec()))
     }
 
-    async fn status(&self, line: &str, authorization: &str) -> u16 {
+    async fn status(&self, request_line: &str, authorization: &str) -> u16 {
         let headers = format!("Authorization: {authorization}\r\n");
-        self.send(line, &headers).await.unwrap().0[9..12].parse().unwrap()
+        self.send(request_line, &headers).await.unwrap().0[9..12].parse().unwrap()
     }
 }
 
 #[tokio::test]
-async fn only_a_get_with_a_token_that_has_not_ended_is_served() {
-    let node = Node::serving().await;
-    let (ended, ending) = (Some(date_ms() - 1), Some(date_ms() + 3_600_000));
-    node.accept(vec![accepted("right", None), accepted("old", ending), accepted("older", ended)]);
+async fn only_get_with_unexpired_token_is_served() {
+    let node = TestNode::start().await;
+    let (expired, unexpired) = (Some(unix_time_ms() - 1), Some(unix_time_ms() + 3_600_000));
+    node.set_tokens(vec![
+        accepted_token("right", None),
+        accepted_token("old", unexpired),
+        accepted_token("older", expired),
+    ]);
     let stored = format!("Bearer {}", digest(b"right"));
-    for (line, authorization, status) in [
+    for (request_line, authorization, status) in [
         ("GET /metrics", "Bearer right", 200),
         ("GET /metrics?a=b", "bearer old", 200),
         ("GET /metrics", "Bearer older", 401),
@@ -131,69 +140,83 @@ async fn only_a_get_with_a_token_that_has_not_ended_is_served() {
         ("GET /other", "Bearer right", 404),
         ("POST /metrics", "Bearer right", 405),
     ] {
-        assert_eq!(node.status(line, authorization).await, status, "{line}, {authorization}");
+        assert_eq!(
+            node.status(request_line, authorization).await,
+            status,
+            "{request_line}, {authorization}"
+        );
     }
     let (head, _) = node.send("GET /metrics", "").await.unwrap();
     assert!(head.contains(" 401 ") && head.contains("www-authenticate: Bearer"), "{head}");
     let long = format!("Authorization: Bearer right\r\nX-Long: {}\r\n", "x".repeat(100_000));
-    // The refusal may be lost, because the rest of the request is never read.
-    assert!(node.send("GET /metrics", &long).await.ok().is_none_or(|it| it.0.contains(" 431 ")));
+    // The error response may be lost, because the server never reads the rest of the request.
+    assert!(
+        node.send("GET /metrics", &long)
+            .await
+            .ok()
+            .is_none_or(|response| response.0.contains(" 431 "))
+    );
 }
 
 #[tokio::test]
-async fn gzip_is_for_those_who_take_it() {
-    let node = Node::serving().await;
-    for (codings, is_packed) in [("gzip", true), ("br, GZIP;q=0.5", true), ("gzip;q=0", false)] {
+async fn gzip_is_used_only_when_accepted() {
+    let node = TestNode::start().await;
+    for (codings, is_compressed) in [("gzip", true), ("br, GZIP;q=0.5", true), ("gzip;q=0", false)]
+    {
         let headers = format!("Authorization: Bearer right\r\nAccept-Encoding: {codings}\r\n");
         let (head, mut body) = node.send("GET /metrics", &headers).await.unwrap();
         assert!(head.contains("content-type: text/plain; version=0.0.4"), "{head}");
-        assert_eq!(head.contains("content-encoding: gzip"), is_packed, "{codings}");
-        if is_packed {
-            let packed = std::mem::take(&mut body);
-            flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut body).unwrap();
+        assert_eq!(head.contains("content-encoding: gzip"), is_compressed, "{codings}");
+        if is_compressed {
+            let compressed = std::mem::take(&mut body);
+            flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut body).unwrap();
         }
-        assert_eq!(body, TEXT.as_bytes());
+        assert_eq!(body, METRICS_TEXT.as_bytes());
     }
 }
 
 #[tokio::test]
-async fn a_taken_port_is_waited_for_and_closed_with_the_last_token() {
-    let (node, holder) = Node::behind_a_taken_port().await;
-    node.accept(vec![accepted("right", None)]);
-    // Tests have one thread: the first attempt is made now.
+async fn bind_is_retried_and_port_closes_without_tokens() {
+    let (node, blocker) = TestNode::start_with_port_in_use().await;
+    node.set_tokens(vec![accepted_token("right", None)]);
+    // The test runtime is single-threaded, so yielding runs the first bind attempt.
     tokio::task::yield_now().await;
-    drop(holder);
-    node.until_open(true).await;
+    drop(blocker);
+    node.wait_for_port_state(true).await;
     assert_eq!(node.status("GET /metrics", "Bearer right").await, 200);
-    node.accept(Vec::new());
-    node.until_open(false).await;
+    node.set_tokens(Vec::new());
+    node.wait_for_port_state(false).await;
 }
 
 #[tokio::test]
-async fn the_same_client_follows_one_new_ca_after_the_other() {
-    let node = Node::serving().await;
+async fn client_trust_survives_repeated_ca_rotations() {
+    let node = TestNode::start().await;
     for _ in 0..3 {
-        let next = ca();
+        let next = new_ca();
         let both = format!("{}{}", next.cert_pem(), node.tls.identity().ca_pem);
-        let crosses = node.metrics_ca.vouch_for(&both, now_unix()).unwrap();
-        node.access.send_modify(|access| access.cross_certificates = crosses);
-        assert_eq!(node.status("GET /metrics", "Bearer right").await, 200, "before its renewal");
-        node.tls.replace(worker(&next)).unwrap();
-        assert_eq!(node.status("GET /metrics", "Bearer right").await, 200, "after it");
+        let cross_signed = node.metrics_ca.cross_sign_all(&both, now_unix()).unwrap();
+        node.access.send_modify(|access| access.cross_certificates = cross_signed);
+        assert_eq!(node.status("GET /metrics", "Bearer right").await, 200, "before the renewal");
+        node.tls.replace(worker_identity(&next)).unwrap();
+        assert_eq!(node.status("GET /metrics", "Bearer right").await, 200, "after the renewal");
     }
-    node.tls.replace(worker(&ca())).unwrap();
-    assert!(node.send("GET /metrics", "").await.is_err(), "a CA that nobody vouched for");
+    node.tls.replace(worker_identity(&new_ca())).unwrap();
+    assert!(
+        node.send("GET /metrics", "").await.is_err(),
+        "a CA without a cross-certificate must fail"
+    );
 }
 
 #[tokio::test]
-async fn silent_connections_give_way() {
-    let node = Node::serving().await;
-    let mut silent = Vec::new();
-    for _ in 0..CONNECTIONS_MAX + 10 {
-        silent.push(TcpStream::connect(node.address).await.unwrap());
+async fn oldest_unauthenticated_connection_is_evicted() {
+    let node = TestNode::start().await;
+    let mut idle = Vec::new();
+    for _ in 0..MAX_CONNECTIONS + 10 {
+        idle.push(TcpStream::connect(node.address).await.unwrap());
     }
     assert_eq!(node.status("GET /metrics", "Bearer right").await, 200);
-    // It was closed before that request was served. The socket is non-blocking, so this does not wait for its timeout.
-    let oldest = silent.remove(0).into_std().unwrap();
+    // The oldest connection was closed before that request was served. The socket is non-blocking, so the peek cannot
+    // pass by waiting for the server's timeout.
+    let oldest = idle.remove(0).into_std().unwrap();
     assert_eq!(oldest.peek(&mut [0]).unwrap(), 0);
 }

@@ -1,4 +1,4 @@
-//! Which address of this machine others shall use.
+//! Selects the IP address that this host advertises to other nodes.
 
 mod temporary;
 
@@ -9,84 +9,87 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 
-/// Devices of container and VM networks: others do not reach this machine through them.
-const INNER: [&str; 9] =
+/// Name prefixes of container and VM network devices. Other nodes cannot reach this host through these devices.
+const VIRTUAL_DEVICE_PREFIXES: [&str; 9] =
     ["docker", "br-", "veth", "virbr", "cni", "cluster", "podman", "lxc", "flannel"];
 
-/// An address of this machine, and the device that has it.
+/// An IP address of this host that could be advertised, with its network device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct CandidateAddress {
     pub device: String,
     pub ip: IpAddr,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum AddressError {
     #[error("listing this machine's addresses")]
     List(#[source] io::Error),
     #[error("this machine has no address that others could reach; give one with --advertise IP")]
-    None,
-    #[error("this machine has several addresses; choose the one that others reach:\n{}", listed(.0))]
-    Several(Vec<Candidate>),
+    NoCandidate,
+    #[error("this machine has several addresses; choose the one that others reach:\n{}", format_candidates(.0))]
+    Ambiguous(Vec<CandidateAddress>),
 }
 
-fn listed(candidates: &[Candidate]) -> String {
+fn format_candidates(candidates: &[CandidateAddress]) -> String {
     let mut text = String::new();
-    for Candidate { device, ip } in candidates {
+    for CandidateAddress { device, ip } in candidates {
         let _ = writeln!(text, "  --advertise {ip}  ({device})");
     }
     text.trim_end().to_owned()
 }
 
-/// The only address that others can reach this machine at.
-pub fn only() -> Result<IpAddr, Error> {
-    choose(candidates().map_err(Error::List)?)
+/// Returns this host's externally reachable address. Fails unless there is exactly one, where IPv4 takes precedence.
+pub fn detect_unique() -> Result<IpAddr, AddressError> {
+    choose(list_candidates().map_err(AddressError::List)?)
 }
 
-/// Where this machine is that was known at `known`: still there while it has that address, else on the way to
-/// the first of `others` that has a route, or without any at its only address.
-pub fn now(known: IpAddr, others: &[String]) -> Option<IpAddr> {
-    let has_it = getifaddrs().ok()?.filter_map(|found| ip(&found)).any(|ip| ip == known);
-    if has_it {
-        return Some(known);
+/// Returns the current address of this host, whose previous address was `previous`.
+///
+/// The previous address is kept while the host still has it. Otherwise the result is the source address of the route to
+/// the first routable peer or, if `peers` is empty, the host's only address.
+pub fn detect_current(previous: IpAddr, peers: &[String]) -> Option<IpAddr> {
+    let is_assigned =
+        getifaddrs().ok()?.filter_map(|entry| interface_ip(&entry)).any(|ip| ip == previous);
+    if is_assigned {
+        return Some(previous);
     }
-    if others.is_empty() { only().ok() } else { towards(others) }
+    if peers.is_empty() { detect_unique().ok() } else { route_source(peers) }
 }
 
-fn choose(mut all: Vec<Candidate>) -> Result<IpAddr, Error> {
-    if all.iter().any(|candidate| candidate.ip.is_ipv4()) {
-        all.retain(|candidate| candidate.ip.is_ipv4());
+fn choose(mut candidates: Vec<CandidateAddress>) -> Result<IpAddr, AddressError> {
+    if candidates.iter().any(|candidate| candidate.ip.is_ipv4()) {
+        candidates.retain(|candidate| candidate.ip.is_ipv4());
     }
-    match all.as_slice() {
-        [] => Err(Error::None),
+    match candidates.as_slice() {
+        [] => Err(AddressError::NoCandidate),
         [only] => Ok(only.ip),
-        _ => Err(Error::Several(all)),
+        _ => Err(AddressError::Ambiguous(candidates)),
     }
 }
 
-fn candidates() -> io::Result<Vec<Candidate>> {
-    let own = temporary::own();
-    let mut all: Vec<Candidate> = Vec::new();
-    for found in getifaddrs()? {
-        let device = found.interface_name.clone();
-        if !found.flags.contains(InterfaceFlags::IFF_UP)
-            || found.flags.contains(InterfaceFlags::IFF_LOOPBACK)
-            || INNER.iter().any(|inner| device.starts_with(inner))
+fn list_candidates() -> io::Result<Vec<CandidateAddress>> {
+    let ipv6_addresses = temporary::local_addresses();
+    let mut addresses: Vec<CandidateAddress> = Vec::new();
+    for entry in getifaddrs()? {
+        let device = entry.interface_name.clone();
+        if !entry.flags.contains(InterfaceFlags::IFF_UP)
+            || entry.flags.contains(InterfaceFlags::IFF_LOOPBACK)
+            || VIRTUAL_DEVICE_PREFIXES.iter().any(|prefix| device.starts_with(prefix))
         {
             continue;
         }
-        let Some(ip) = ip(&found).filter(is_global) else { continue };
-        // The permanent one beside it is in the list too.
-        if temporary::permanent(ip, &own) != ip {
+        let Some(ip) = interface_ip(&entry).filter(is_global) else { continue };
+        // Skip a temporary address: its permanent counterpart is listed too.
+        if temporary::prefer_permanent(ip, &ipv6_addresses) != ip {
             continue;
         }
-        all.push(Candidate { device, ip });
+        addresses.push(CandidateAddress { device, ip });
     }
-    Ok(all)
+    Ok(addresses)
 }
 
-fn ip(found: &InterfaceAddress) -> Option<IpAddr> {
-    let address = found.address.as_ref()?;
+fn interface_ip(entry: &InterfaceAddress) -> Option<IpAddr> {
+    let address = entry.address.as_ref()?;
     let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
     v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
 }
@@ -98,46 +101,52 @@ fn is_global(ip: &IpAddr) -> bool {
     }
 }
 
-/// The device by which the first of `others` that has a route is reached.
-pub fn device_towards(others: &[String]) -> Option<String> {
-    let ip = towards(others)?;
-    let found = candidates().ok()?.into_iter().find(|candidate| candidate.ip == ip);
-    found.map(|candidate| candidate.device)
+/// Returns the network device that leads to the first routable peer.
+pub fn route_device(peers: &[String]) -> Option<String> {
+    let ip = route_source(peers)?;
+    let entry = list_candidates().ok()?.into_iter().find(|candidate| candidate.ip == ip);
+    entry.map(|candidate| candidate.device)
 }
 
-/// The address of this machine on the way to the first of `others` that has a route, and of a temporary one
-/// the permanent one beside it. Sends nothing: connecting a datagram socket only asks the routing table.
-pub fn towards(others: &[String]) -> Option<IpAddr> {
-    let resolved = others.iter().filter_map(|other| other.to_socket_addrs().ok());
-    resolved.flatten().find_map(|other| {
-        let any: SocketAddr = match other {
+/// Returns the source address of the route to the first routable peer. A temporary IPv6 address is replaced by its
+/// permanent counterpart.
+///
+/// No packet is sent: connecting a UDP socket only performs a route lookup.
+pub fn route_source(peers: &[String]) -> Option<IpAddr> {
+    let resolved = peers.iter().filter_map(|peer| peer.to_socket_addrs().ok());
+    resolved.flatten().find_map(|peer| {
+        let any: SocketAddr = match peer {
             SocketAddr::V4(_) => (std::net::Ipv4Addr::UNSPECIFIED, 0).into(),
             SocketAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
         };
         let socket = UdpSocket::bind(any).ok()?;
-        socket.connect(other).ok()?;
+        socket.connect(peer).ok()?;
         let ip = socket.local_addr().ok()?.ip();
-        Some(if ip.is_ipv6() { temporary::permanent(ip, &temporary::own()) } else { ip })
+        Some(if ip.is_ipv6() {
+            temporary::prefer_permanent(ip, &temporary::local_addresses())
+        } else {
+            ip
+        })
     })
 }
 
-/// Where managers listen unless told otherwise.
+/// Default listening port of managers.
 pub const MANAGER_PORT: u16 = 7100;
 
-/// `IP` or `IP:PORT` of a manager.
-pub fn of_manager(text: &str) -> Result<SocketAddr, String> {
+/// Parses a manager's address, given as `IP_HEADER_LEN` or `IP_HEADER_LEN:PORT`.
+pub fn parse_manager_address(text: &str) -> Result<SocketAddr, String> {
     parse(text, MANAGER_PORT)
 }
 
-/// For who has several addresses whose ports have to fit.
-pub fn with_port(text: &str) -> Result<SocketAddr, String> {
+/// Parses `IP_HEADER_LEN:PORT`. The port is required, for commands that take several addresses whose ports must be consistent.
+pub fn parse_with_port(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| "use IP:PORT, such as 10.0.0.1:7100".to_owned())
 }
 
-/// `IP` or `IP:PORT`.
-pub fn parse(text: &str, port: u16) -> Result<SocketAddr, String> {
+/// Parses `IP_HEADER_LEN:PORT`, or `IP_HEADER_LEN` with the default port.
+pub fn parse(text: &str, default_port: u16) -> Result<SocketAddr, String> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        return Ok(SocketAddr::new(ip, port));
+        return Ok(SocketAddr::new(ip, default_port));
     }
     text.parse::<SocketAddr>().map_err(|_| "use IP or IP:PORT, such as 10.0.0.1:7100".to_owned())
 }
@@ -146,13 +155,13 @@ pub fn parse(text: &str, port: u16) -> Result<SocketAddr, String> {
 mod tests {
     use super::*;
 
-    fn candidate(device: &str, ip: &str) -> Candidate {
-        Candidate { device: device.to_owned(), ip: ip.parse().unwrap() }
+    fn candidate(device: &str, ip: &str) -> CandidateAddress {
+        CandidateAddress { device: device.to_owned(), ip: ip.parse().unwrap() }
     }
 
     #[test]
-    fn one_is_taken_and_several_are_listed() {
-        assert!(matches!(choose(Vec::new()), Err(Error::None)));
+    fn single_candidate_is_chosen_and_several_are_an_error() {
+        assert!(matches!(choose(Vec::new()), Err(AddressError::NoCandidate)));
         let (a, b) = (candidate("eth0", "10.0.2.15"), candidate("eth1", "192.168.56.10"));
         let v6 = candidate("eth0", "2001:db8::1");
         assert_eq!(choose(vec![v6.clone(), a.clone()]).unwrap(), a.ip);
@@ -162,24 +171,24 @@ mod tests {
     }
 
     #[test]
-    fn the_way_to_loopback_is_loopback() {
-        assert_eq!(towards(&["127.0.0.1:7100".into()]), Some("127.0.0.1".parse().unwrap()));
-        assert_eq!(towards(&["nonsense".into()]), None);
+    fn route_to_loopback_has_loopback_source() {
+        assert_eq!(route_source(&["127.0.0.1:7100".into()]), Some("127.0.0.1".parse().unwrap()));
+        assert_eq!(route_source(&["nonsense".into()]), None);
     }
 
     #[test]
-    fn an_address_is_kept_while_the_machine_has_it() {
-        let (here, gone) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([192, 0, 2, 1]));
-        assert_eq!(now(here, &["192.0.2.7:7100".into()]), Some(here));
-        assert_eq!(now(gone, &["127.0.0.1:7100".into()]), Some(here));
+    fn previous_address_is_kept_while_assigned() {
+        let (assigned, unassigned) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([192, 0, 2, 1]));
+        assert_eq!(detect_current(assigned, &["192.0.2.7:7100".into()]), Some(assigned));
+        assert_eq!(detect_current(unassigned, &["127.0.0.1:7100".into()]), Some(assigned));
     }
 
     #[test]
-    fn a_port_may_be_left_out() {
+    fn omitted_port_uses_the_default() {
         assert_eq!(parse("10.0.0.1", 7100).unwrap().to_string(), "10.0.0.1:7100");
         assert_eq!(parse("[::1]:8", 7100).unwrap().to_string(), "[::1]:8");
         assert!(parse("host:7100", 7100).is_err());
-        assert_eq!(of_manager("10.0.0.1").unwrap().port(), MANAGER_PORT);
-        assert!(with_port("10.0.0.1").unwrap_err().contains("IP:PORT"));
+        assert_eq!(parse_manager_address("10.0.0.1").unwrap().port(), MANAGER_PORT);
+        assert!(parse_with_port("10.0.0.1").unwrap_err().contains("IP:PORT"));
     }
 }

@@ -1,26 +1,27 @@
-//! Making this machine a member: whether it can be one ([`preflight`]), the file with the unit's
-//! settings, systemd, and the way from one to the other and back.
+//! Enrolls this host in a cluster: runs the [`preflight`] checks, writes the unit's environment file, starts the unit
+//! through systemd, and rolls back on failure.
 //!
-//! *Flow.* `init` and `join` of both daemons build a [`Plan`] and give it to [`enlist`]: settings are
-//! written in one step, the unit is enabled and started, and waited for; what is needed once (the
-//! token above all) is then taken out of the file again.
-//! *Guarantees.* When it fails before this machine has an identity, nothing stays: no file, no
-//! enabled unit. When it fails later, the unit stays and goes on by itself. Either way the same command
-//! may be given again. Run again after success it changes nothing.
+//! *Flow.* The `init` and `join` commands of both daemons build an [`EnrollPlan`] and pass it to [`enroll()`]. That
+//! function writes the settings atomically, enables and starts the unit, and waits until it is ready. It then removes
+//! the one-time settings, above all the join token, from the file.
 //!
-//! What never lives here: what a cluster wants, and how it is joined. systemd is reached through
-//! its programs, so that tests can stand in for it.
+//! *Guarantees.* A failure before the host has an identity is rolled back: no file and no enabled unit remain. After a
+//! later failure the unit stays enabled and keeps retrying. In both cases the same command can be run again. Running it
+//! again after a success changes nothing.
+//!
+//! Cluster state and the join protocol do not belong in this crate. systemd is controlled through its command-line
+//! tools, so that tests can replace them with fakes.
 
 pub mod address;
 pub mod command;
-mod enlist;
+mod data_dir_lock;
+mod enroll;
 pub mod env_file;
-mod folder;
 pub mod preflight;
 mod systemd;
 mod token;
 
-pub use enlist::{Error, Outcome, Plan, Standing, enlist};
-pub use folder::user_of;
-pub use systemd::{Error as SystemdError, Systemd, UnitState};
-pub use token::{Error as TokenError, Source as TokenSource};
+pub use data_dir_lock::lock_holder;
+pub use enroll::{EnrollError, EnrollOutcome, EnrollPlan, EnrollState, enroll};
+pub use systemd::{SystemdClient, SystemdError, UnitState};
+pub use token::{TokenError, TokenSource};

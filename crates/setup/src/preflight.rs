@@ -1,23 +1,22 @@
-//! Whether a machine can be a manager or a worker, told before anything on it is changed.
+//! Preflight checks: verify that a host can run a manager or a worker before anything on it is changed.
 //!
-//! *Flow.* [`gather`] looks at the machine and tries things where nobody sees it (a scratch network
-//! namespace, a scratch mount namespace, a scratch cgroup, a scratch folder); it gives [`Facts`].
-//! [`judge`] turns facts into one [`Finding`] for each check, with what was seen, why it matters and
-//! the exact fix. The second half is pure, so that every judgement is tested without such a machine.
+//! *Flow.* [`gather`] inspects the host, runs probes in isolation (in a scratch network namespace, mount namespace,
+//! cgroup and directory), and returns [`HostFacts`]. [`evaluate`] turns the facts into one [`PreflightFinding`] for
+//! each check, with the observation, its impact and the exact fix. Evaluation is pure, so every check can be tested
+//! without a misconfigured host.
 //!
-//! Kernel configuration and module lists are never read: what is built in is not in them, and what is
-//! in them may not work.
+//! The kernel configuration and module lists are never read: they omit built-in features, and a listed feature may not
+//! work.
 //!
-//! Called by `clusterctl doctor`, and by `init` and `join` of both daemons before they change
-//! anything. What does not exist yet is not checked: overlay networks (vxlan, the underlay's MTU,
-//! neighbour tables), encryption between workers, names of services (port 53), rootless mode, conntrack
-//! through netlink, quotas.
+//! The checks are run by `clusterctl doctor`, and by `init` and `join` of both daemons before they change anything.
+//! There are no checks yet for: overlay networks (vxlan, the underlay's MTU, neighbour tables), encryption between
+//! workers, service DNS (port 53), rootless mode, conntrack through netlink, quotas.
 
+mod checks;
 pub mod facts;
 mod gate;
 mod gather;
-mod judge;
-mod show;
+mod report;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -26,100 +25,103 @@ use cluster_identity::CaDigest;
 pub use cluster_network::Subnet;
 use serde::Serialize;
 
-pub use facts::Facts;
-pub use gate::{Refused, gate};
+pub use checks::{check_names, evaluate};
+pub use facts::HostFacts;
+pub use gate::{PreflightError, enforce_checks};
 pub use gather::gather;
-pub use judge::{judge, names};
-pub use show::text;
+pub use report::format_findings;
 
-/// What the machine shall become.
+/// The role for which the host is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum DaemonRole {
     Manager,
     Worker,
 }
 
-impl Role {
+impl DaemonRole {
     pub fn as_str(self) -> &'static str {
         match self {
-            Role::Manager => "manager",
-            Role::Worker => "worker",
+            DaemonRole::Manager => "manager",
+            DaemonRole::Worker => "worker",
         }
     }
 
-    /// The program of the role.
-    pub fn program(self) -> &'static str {
+    /// Returns the name of the role's daemon binary.
+    pub fn binary_name(self) -> &'static str {
         match self {
-            Role::Manager => "cluster-manager",
-            Role::Worker => "cluster-worker",
+            DaemonRole::Manager => "cluster-manager",
+            DaemonRole::Worker => "cluster-worker",
         }
     }
 }
 
-/// How bad it is, the least first.
+/// Severity of a finding, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub enum Level {
+pub enum Severity {
     Ok,
-    /// Works; may surprise later.
+    /// The daemon works, but problems may appear later.
     Warn,
-    /// Works in part.
+    /// Some features do not work.
     Degraded,
-    /// Does not work.
+    /// The daemon does not work.
     Fail,
 }
 
-impl Level {
+impl Severity {
     pub fn as_str(self) -> &'static str {
         match self {
-            Level::Ok => "OK",
-            Level::Warn => "WARN",
-            Level::Degraded => "DEGRADED",
-            Level::Fail => "FAIL",
+            Severity::Ok => "OK",
+            Severity::Warn => "WARN",
+            Severity::Degraded => "DEGRADED",
+            Severity::Fail => "FAIL",
         }
     }
 }
 
-/// What one check says.
+/// The result of one preflight check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Finding {
-    /// Stable: `--ignore-preflight NAME`.
+pub struct PreflightFinding {
+    /// Stable name of the check, as accepted by `--ignore-preflight NAME`.
     pub name: &'static str,
-    pub role: Role,
-    pub level: Level,
+    pub role: DaemonRole,
+    pub level: Severity,
+    /// The state that the check observed on the host.
     pub seen: String,
+    /// The reason why the check matters.
     pub why: &'static str,
-    /// What to do; empty when all is well.
+    /// Instructions that fix the problem. Empty if the check passed.
     pub fix: String,
 }
 
-/// What is to be checked.
+/// The daemon configuration for which the host is checked.
 #[derive(Clone, Debug)]
-pub struct Options {
-    pub role: Role,
-    /// The host's name when not given.
+pub struct PreflightOptions {
+    pub role: DaemonRole,
+    /// Node name. Defaults to the host name.
     pub name: Option<String>,
     pub data_dir: PathBuf,
-    /// Where the manager, or the worker's mesh, will listen.
+    /// Listen address of the manager, or of the worker's mesh.
     pub listen: IpAddr,
     pub port: u16,
-    /// Managers to join through, `HOST:PORT`.
+    /// Addresses (`HOST:PORT`) of the managers to join through.
     pub managers: Vec<String>,
-    /// The CA to recognise them by, from the join token; without it their clocks are not compared.
+    /// Digest of the cluster's CA, from the join token, which authenticates the managers. Clock skew is not measured
+    /// without it.
     pub ca: Option<CaDigest>,
     pub bridge: String,
     pub subnet: Subnet,
-    /// Cgroup below which containers get theirs.
+    /// Parent cgroup of all containers.
     pub cgroup_parent: PathBuf,
 }
 
-impl Options {
-    /// The defaults of the role's program.
-    pub fn new(role: Role) -> Self {
+impl PreflightOptions {
+    /// Returns the default configuration of the role's daemon.
+    pub fn new(role: DaemonRole) -> Self {
         let (data_dir, port) = match role {
-            Role::Manager => ("/var/lib/cluster-manager", 7100),
-            Role::Worker => ("/var/lib/cluster-worker", 7101),
+            DaemonRole::Manager => ("/var/lib/cluster-manager", 7100),
+            DaemonRole::Worker => ("/var/lib/cluster-worker", 7101),
         };
         Self {
             role,
@@ -136,17 +138,17 @@ impl Options {
     }
 }
 
-/// Gathers and judges.
-pub async fn examine(options: &Options) -> Vec<Finding> {
-    judge(&gather(options).await)
+/// Gathers the host's facts and evaluates all checks of the role.
+pub async fn run_checks(options: &PreflightOptions) -> Vec<PreflightFinding> {
+    evaluate(&gather(options).await)
 }
 
-/// Equals [`examine`] for a manager, but does not link the worker's router into the program.
-pub async fn examine_manager(options: &Options) -> Vec<Finding> {
-    judge(&gather::gather_common(options).await)
+/// Same as [`run_checks`] for a manager, but does not link the worker's router into the binary.
+pub async fn run_manager_checks(options: &PreflightOptions) -> Vec<PreflightFinding> {
+    evaluate(&gather::gather_common(options).await)
 }
 
-/// The worst level, OK for none.
-pub fn worst(findings: &[Finding]) -> Level {
-    findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok)
+/// Returns the highest severity among the findings, or OK if there are none.
+pub fn max_severity(findings: &[PreflightFinding]) -> Severity {
+    findings.iter().map(|finding| finding.level).max().unwrap_or(Severity::Ok)
 }

@@ -1,4 +1,4 @@
-//! systemd through its programs. Every question has a bound.
+//! Controls systemd through `systemctl` and `journalctl`. Every command has a timeout.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
@@ -6,17 +6,17 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A daemon that stops gets 90 s from systemd before it is killed.
-const ANSWER_MAX: Duration = Duration::from_secs(100);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Of what a daemon said last.
-const LINES_MAX: &str = "20";
-const OUTPUT_MAX: u64 = 64 * 1024;
+/// Timeout for each command. It exceeds the 90 s that systemd gives a stopping daemon before killing it.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of log lines to read from the journal.
+const MAX_LOG_LINES: &str = "20";
+const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
 const PROPERTIES: &str =
     "LoadState,ActiveState,SubState,StatusText,MainPID,InvocationID,NRestarts,Job";
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum SystemdError {
     #[error(
         "there is no systemd here ({program} cannot be run): start {unit} yourself with the options of \
          `{unit} --help`, or use a machine with systemd"
@@ -32,34 +32,35 @@ pub enum Error {
          the options of `{unit} --help`"
     )]
     NotBooted { unit: String },
-    #[error("`{command}` failed: {said}")]
-    Failed { command: String, said: String },
-    #[error("`{command}` did not end within {} s", ANSWER_MAX.as_secs())]
-    Slow { command: String },
+    #[error("`{command}` failed: {stderr}")]
+    Failed { command: String, stderr: String },
+    #[error("`{command}` did not end within {} s", COMMAND_TIMEOUT.as_secs())]
+    TimedOut { command: String },
 }
 
-/// The programs to call.
+/// A systemd client that runs the configured `systemctl` and `journalctl` binaries.
 #[derive(Clone, Debug)]
-pub struct Systemd {
+pub struct SystemdClient {
     systemctl: OsString,
     journalctl: OsString,
 }
 
-/// What systemd says of a unit.
+/// The state of a unit, as reported by `systemctl show`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitState {
-    /// `loaded`, `not-found`, …
+    /// `LoadState`, such as `loaded` or `not-found`.
     pub load: String,
-    /// `active`, `activating`, `inactive`, `failed`, …
+    /// `ActiveState`, such as `active`, `activating`, `inactive` or `failed`.
     pub active: String,
+    /// `SubState`, such as `running` or `auto-restart`.
     pub sub: String,
-    /// What the daemon says of itself.
+    /// `StatusText`, which the daemon sets itself.
     pub status: String,
     pub pid: u32,
-    /// This start of it.
+    /// `InvocationID`, which identifies the current run of the unit.
     pub invocation: String,
     pub restarts: u32,
-    /// Its start, or another change of it, waits for units that come before.
+    /// Whether a job for the unit, such as a start, is queued behind units that are ordered before it.
     pub is_queued: bool,
 }
 
@@ -68,84 +69,90 @@ impl UnitState {
         self.active == "active"
     }
 
-    /// It failed, and systemd waits before it starts it again.
-    pub fn waits_for_restart(&self) -> bool {
+    /// Returns whether the unit has failed and is waiting for systemd to restart it.
+    pub fn is_restart_pending(&self) -> bool {
         self.sub == "auto-restart"
     }
 }
 
-impl Default for Systemd {
+impl Default for SystemdClient {
     fn default() -> Self {
-        Self::at("systemctl", "journalctl")
+        Self::with_binaries("systemctl", "journalctl")
     }
 }
 
-impl Systemd {
-    pub fn at(systemctl: impl Into<OsString>, journalctl: impl Into<OsString>) -> Self {
+impl SystemdClient {
+    pub fn with_binaries(systemctl: impl Into<OsString>, journalctl: impl Into<OsString>) -> Self {
         Self { systemctl: systemctl.into(), journalctl: journalctl.into() }
     }
 
-    pub fn state(&self, unit: &str) -> Result<UnitState, Error> {
-        let text = self.call(unit, &["show", unit, "--property", PROPERTIES])?;
-        Ok(parse(&text))
+    pub fn state(&self, unit: &str) -> Result<UnitState, SystemdError> {
+        let text = self.run_systemctl(unit, &["show", unit, "--property", PROPERTIES])?;
+        Ok(parse_unit_state(&text))
     }
 
-    /// Units without which this one does not start, and that do not run.
-    pub fn lacking(&self, unit: &str) -> Vec<(String, UnitState)> {
-        let shown = self.call(unit, &["show", unit, "--property", "Requires"]).unwrap_or_default();
-        let required = shown.lines().filter_map(|line| line.strip_prefix("Requires="));
+    /// Returns the units that `unit` requires and that are not active.
+    pub fn inactive_dependencies(&self, unit: &str) -> Vec<(String, UnitState)> {
+        let output =
+            self.run_systemctl(unit, &["show", unit, "--property", "Requires"]).unwrap_or_default();
+        let required = output.lines().filter_map(|line| line.strip_prefix("Requires="));
         let with_state = |name: &str| Some((name.to_owned(), self.state(name).ok()?));
         let states = required.flat_map(str::split_whitespace).filter_map(with_state);
         states.filter(|(_, state)| !state.is_active()).collect()
     }
 
-    pub fn enable(&self, unit: &str) -> Result<(), Error> {
-        self.call(unit, &["enable", unit]).map(drop)
+    pub fn enable(&self, unit: &str) -> Result<(), SystemdError> {
+        self.run_systemctl(unit, &["enable", unit]).map(drop)
     }
 
-    /// Begins the start; [`Systemd::state`] shows what becomes of it.
-    pub fn start(&self, unit: &str) -> Result<(), Error> {
-        // After failures in a row systemd would refuse.
-        let _ = self.call(unit, &["reset-failed", unit]);
-        self.call(unit, &["start", "--no-block", unit]).map(drop)
+    /// Queues a start job without waiting for it. Poll [`SystemdClient::state`] for the result.
+    pub fn start(&self, unit: &str) -> Result<(), SystemdError> {
+        // Reset the start rate limit, or systemd would reject the start after repeated failures.
+        let _ = self.run_systemctl(unit, &["reset-failed", unit]);
+        self.run_systemctl(unit, &["start", "--no-block", unit]).map(drop)
     }
 
-    /// Ends it; also a start that systemd would make by itself.
-    pub fn stop(&self, unit: &str) -> Result<(), Error> {
-        self.call(unit, &["stop", unit]).map(drop)
+    /// Stops the unit and cancels a pending automatic restart.
+    pub fn stop(&self, unit: &str) -> Result<(), SystemdError> {
+        self.run_systemctl(unit, &["stop", unit]).map(drop)
     }
 
-    /// Stops it and takes it out of the boot.
-    pub fn disable(&self, unit: &str) -> Result<(), Error> {
-        self.call(unit, &["disable", "--now", unit])?;
-        // Only so that it is not listed as failed.
-        let _ = self.call(unit, &["reset-failed", unit]);
+    /// Stops the unit and disables its start at boot.
+    pub fn disable(&self, unit: &str) -> Result<(), SystemdError> {
+        self.run_systemctl(unit, &["disable", "--now", unit])?;
+        // This only keeps the unit from being listed as failed, so errors are ignored.
+        let _ = self.run_systemctl(unit, &["reset-failed", unit]);
         Ok(())
     }
 
-    /// What the unit logged last in this start of it, as far as that can be read.
-    pub fn last_words(&self, unit: &str, invocation: &str) -> Vec<String> {
-        let this = format!("_SYSTEMD_INVOCATION_ID={invocation}");
-        let mut arguments = vec!["--no-pager", "-o", "cat", "-n", LINES_MAX, "-u", unit];
+    /// Returns the last log lines of the given invocation, or of all invocations if `invocation` is empty. Returns no
+    /// lines if the journal cannot be read.
+    pub fn log_tail(&self, unit: &str, invocation: &str) -> Vec<String> {
+        let invocation_filter = format!("_SYSTEMD_INVOCATION_ID={invocation}");
+        let mut arguments = vec!["--no-pager", "-o", "cat", "-n", MAX_LOG_LINES, "-u", unit];
         if !invocation.is_empty() {
-            arguments.push(&this);
+            arguments.push(&invocation_filter);
         }
-        match run(&self.journalctl, &arguments) {
+        match run_with_timeout(&self.journalctl, &arguments) {
             Ok((_, out, _)) => out.lines().map(str::to_owned).collect(),
             Err(_) => Vec::new(),
         }
     }
 
-    fn call(&self, unit: &str, arguments: &[&str]) -> Result<String, Error> {
+    fn run_systemctl(&self, unit: &str, arguments: &[&str]) -> Result<String, SystemdError> {
         let command = || format!("{} {}", self.systemctl.to_string_lossy(), arguments.join(" "));
-        let (status, out, err) = match run(&self.systemctl, arguments) {
-            Ok(ran) => ran,
+        let (status, out, err) = match run_with_timeout(&self.systemctl, arguments) {
+            Ok(output) => output,
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                return Err(Error::Slow { command: command() });
+                return Err(SystemdError::TimedOut { command: command() });
             }
             Err(source) => {
                 let program = self.systemctl.to_string_lossy().into_owned();
-                return Err(Error::Missing { program, unit: bare(unit), source });
+                return Err(SystemdError::Missing {
+                    program,
+                    unit: strip_service_suffix(unit),
+                    source,
+                });
             }
         };
         if status.success() {
@@ -153,17 +160,17 @@ impl Systemd {
         }
         if err.contains("not been booted with systemd") || err.contains("Failed to connect to bus")
         {
-            return Err(Error::NotBooted { unit: bare(unit) });
+            return Err(SystemdError::NotBooted { unit: strip_service_suffix(unit) });
         }
-        Err(Error::Failed { command: command(), said: err.trim().replace('\n', "; ") })
+        Err(SystemdError::Failed { command: command(), stderr: err.trim().replace('\n', "; ") })
     }
 }
 
-fn bare(unit: &str) -> String {
+fn strip_service_suffix(unit: &str) -> String {
     unit.trim_end_matches(".service").to_owned()
 }
 
-fn parse(text: &str) -> UnitState {
+fn parse_unit_state(text: &str) -> UnitState {
     let value = |name: &str| -> String {
         let lines = text.lines().filter_map(|line| line.split_once('='));
         lines
@@ -180,13 +187,16 @@ fn parse(text: &str) -> UnitState {
         pid: value("MainPID").parse().unwrap_or(0),
         invocation: value("InvocationID"),
         restarts: value("NRestarts").parse().unwrap_or(0),
-        // The number of the job, 0 or nothing without one.
+        // `Job` holds the job id, and is 0 or empty if there is no job.
         is_queued: value("Job").parse().is_ok_and(|job: u32| job != 0),
     }
 }
 
-/// Runs a program to its end, or kills it at the bound.
-fn run(program: &OsStr, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
+/// Runs a command and returns its exit status, stdout and stderr. Kills the command after [`COMMAND_TIMEOUT`].
+fn run_with_timeout(
+    program: &OsStr,
+    arguments: &[&str],
+) -> io::Result<(ExitStatus, String, String)> {
     let mut child = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C")
@@ -195,9 +205,9 @@ fn run(program: &OsStr, arguments: &[&str]) -> io::Result<(ExitStatus, String, S
         .stderr(Stdio::piped())
         .spawn()?;
     let (out, err) = (child.stdout.take(), child.stderr.take());
-    let out = thread::spawn(move || all_of(out));
-    let err = thread::spawn(move || all_of(err));
-    let deadline = Instant::now() + ANSWER_MAX;
+    let out = thread::spawn(move || read_output(out));
+    let err = thread::spawn(move || read_output(err));
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -207,17 +217,17 @@ fn run(program: &OsStr, arguments: &[&str]) -> io::Result<(ExitStatus, String, S
             child.wait()?;
             return Err(io::ErrorKind::TimedOut.into());
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     };
-    let joined = |reader: thread::JoinHandle<String>| reader.join().unwrap_or_default();
-    Ok((status, joined(out), joined(err)))
+    let join_reader = |reader: thread::JoinHandle<String>| reader.join().unwrap_or_default();
+    Ok((status, join_reader(out), join_reader(err)))
 }
 
-fn all_of(stream: Option<impl Read>) -> String {
+fn read_output(stream: Option<impl Read>) -> String {
     let mut bytes = Vec::new();
     if let Some(stream) = stream {
-        // What was read until it broke is still worth showing.
-        let _ = stream.take(OUTPUT_MAX).read_to_end(&mut bytes);
+        // After a read error, the partial output is still worth showing.
+        let _ = stream.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes);
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
@@ -227,21 +237,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_unit_is_said_to_be() {
-        let state = parse(
+    fn unit_state_is_parsed_from_systemctl_show() {
+        let state = parse_unit_state(
             "LoadState=loaded\nActiveState=activating\nSubState=start\nStatusText=joining a=b\n\
              MainPID=12\nInvocationID=ab\nNRestarts=3\nJob=812\n",
         );
-        assert!(state.is_queued && !parse("Job=0\n").is_queued && !parse("Job=\n").is_queued);
+        assert!(
+            state.is_queued
+                && !parse_unit_state("Job=0\n").is_queued
+                && !parse_unit_state("Job=\n").is_queued
+        );
         assert_eq!((state.load.as_str(), state.pid, state.restarts), ("loaded", 12, 3));
         assert_eq!(state.status, "joining a=b");
         assert!(!state.is_active());
     }
 
     #[test]
-    fn a_machine_without_systemd_is_told_what_to_do() {
-        let error = Systemd::at("/nonexistent", "/nonexistent").state("x.service").unwrap_err();
+    fn missing_systemd_error_suggests_manual_start() {
+        let error = SystemdClient::with_binaries("/nonexistent", "/nonexistent")
+            .state("x.service")
+            .unwrap_err();
         assert!(error.to_string().contains("`x --help`"), "{error}");
-        assert_eq!(Systemd::at("/nonexistent", "/nonexistent").last_words("x", ""), [""; 0]);
+        assert_eq!(
+            SystemdClient::with_binaries("/nonexistent", "/nonexistent").log_tail("x", ""),
+            [""; 0]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Where a join token comes from. Better not from the command line: other users see it there.
+//! Reads the join token from a file, standard input or the command line. The command line is discouraged, because other
+//! users can see it.
 
 use std::fs::File;
 use std::io;
@@ -6,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use cluster_input::text;
 
-/// Far more than a token has.
-const BYTES_MAX: u64 = 4096;
-/// Stands for standard input.
+/// Maximum input size, far above the length of a token.
+const MAX_TOKEN_BYTES: u64 = 4096;
+/// The `--token` value that selects standard input.
 const STDIN: &str = "-";
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum TokenError {
     #[error(
         "a join token is needed: --token TOKEN, --token - (from standard input), --token-file FILE, \
          or CLUSTER_JOIN_TOKEN; `clusterctl cluster token --role {role}` prints it"
@@ -26,29 +27,29 @@ pub enum Error {
     },
 }
 
-/// What the options say.
+/// The command-line options that supply the join token.
 #[derive(Clone, Copy)]
-pub struct Source<'a> {
-    pub given: Option<&'a str>,
+pub struct TokenSource<'a> {
+    pub argument: Option<&'a str>,
     pub file: Option<&'a Path>,
-    /// What the token makes of the machine that shows it.
+    /// The role that the token grants to the joining host.
     pub role: &'static str,
 }
 
-impl Source<'_> {
-    /// The token's text.
-    pub fn read(self) -> Result<String, Error> {
-        let failed = |from: &Path, source| Error::Read { from: from.to_owned(), source };
-        let text = match (self.file, self.given) {
+impl TokenSource<'_> {
+    /// Reads the token. The file takes precedence over the argument.
+    pub fn read(self) -> Result<String, TokenError> {
+        let read_error = |from: &Path, source| TokenError::Read { from: from.to_owned(), source };
+        let text = match (self.file, self.argument) {
             (Some(path), _) => File::open(path)
-                .and_then(|file| text::read(file, BYTES_MAX))
-                .map_err(|source| failed(path, source))?,
-            (None, Some(STDIN)) => text::read(io::stdin().lock(), BYTES_MAX)
-                .map_err(|source| failed(Path::new("standard input"), source))?,
-            (None, given) => given.unwrap_or_default().to_owned(),
+                .and_then(|file| text::read(file, MAX_TOKEN_BYTES))
+                .map_err(|source| read_error(path, source))?,
+            (None, Some(STDIN)) => text::read(io::stdin().lock(), MAX_TOKEN_BYTES)
+                .map_err(|source| read_error(Path::new("standard input"), source))?,
+            (None, argument) => argument.unwrap_or_default().to_owned(),
         };
         match text.trim() {
-            "" => Err(Error::Missing { role: self.role }),
+            "" => Err(TokenError::Missing { role: self.role }),
             token => Ok(token.to_owned()),
         }
     }
@@ -59,15 +60,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_wins_and_nothing_at_all_is_told() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("token");
+    fn file_takes_precedence_and_missing_token_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("token");
         std::fs::write(&path, "\u{feff}  from-file\r\n").unwrap();
-        let read = |given, file| Source { given, file, role: "worker" }.read();
+        let read = |argument, file| TokenSource { argument, file, role: "worker" }.read();
         assert_eq!(read(Some("given"), Some(path.as_path())).unwrap(), "from-file");
         assert_eq!(read(Some("given"), None).unwrap(), "given");
         assert!(read(None, None).unwrap_err().to_string().contains("--role worker"));
-        let missing = read(None, Some(&folder.path().join("no"))).unwrap_err();
+        let missing = read(None, Some(&dir.path().join("no"))).unwrap_err();
         assert!(missing.to_string().ends_with("/no"), "{missing}");
     }
 }

@@ -1,18 +1,18 @@
-//! Files of the packages that have to agree with each other, or with programs of others.
-#![allow(clippy::unwrap_used)] // A test that cannot go on has failed.
+//! Checks that the packaging files are consistent with each other and with third-party tools.
+#![allow(clippy::unwrap_used)] // A panic in a helper fails the test.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn deploy(path: &str) -> PathBuf {
+fn deploy_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(path)
 }
 
 #[test]
-fn both_units_of_a_worker_know_the_same_containers() {
+fn worker_and_containers_units_share_environment() {
     let settings = |unit: &str| -> Vec<String> {
-        let text = fs::read_to_string(deploy("systemd").join(unit)).unwrap();
+        let text = fs::read_to_string(deploy_path("systemd").join(unit)).unwrap();
         let lines = text.lines().filter(|line| line.starts_with("Environment"));
         lines.map(str::to_owned).collect()
     };
@@ -21,74 +21,75 @@ fn both_units_of_a_worker_know_the_same_containers() {
     assert_eq!(settings("cluster-containers.service"), worker);
 }
 
-/// Whoever ends all processes of a name, such as `sleep`, would end every container of the node.
+/// With a generic placeholder process, a command such as `killall sleep` would stop every container on the node.
 #[test]
-fn what_keeps_the_containers_cgroup_is_a_program_of_ours() {
-    let start = set("cluster-containers.service", "ExecStart");
+fn containers_unit_runs_a_cluster_binary() {
+    let start = unit_values("cluster-containers.service", "ExecStart");
     assert!(start[0].starts_with("/usr/bin/cluster-"), "{start:?}");
 }
 
-/// The lines of a unit that set this.
-fn set(unit: &str, name: &str) -> Vec<String> {
-    let text = fs::read_to_string(deploy("systemd").join(unit)).unwrap();
+/// Returns all values that the unit file assigns to the setting `name`.
+fn unit_values(unit: &str, name: &str) -> Vec<String> {
+    let text = fs::read_to_string(deploy_path("systemd").join(unit)).unwrap();
     let lines = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     lines.map(str::to_owned).collect()
 }
 
-/// 2 is wrong usage, and with 4 a daemon says that its node was removed.
+/// Exit status 2 is a usage error, and 4 means that the node was removed from the cluster.
 #[test]
-fn what_another_start_cannot_mend_is_not_started_again() {
+fn permanent_failures_prevent_restart() {
     for unit in ["cluster-manager.service", "cluster-worker.service"] {
-        assert_eq!(set(unit, "RestartPreventExitStatus"), ["2 4"], "{unit}");
+        assert_eq!(unit_values(unit, "RestartPreventExitStatus"), ["2 4"], "{unit}");
     }
 }
 
-/// getifaddrs(3) of the C library fails without netlink, and a manager would never notice that its machine has another
-/// address.
+/// getifaddrs(3) fails without netlink, so a manager would never notice that its host's address has changed.
 #[test]
-fn a_manager_may_look_at_the_addresses_of_its_machine() {
-    let families = set("cluster-manager.service", "RestrictAddressFamilies");
+fn manager_unit_allows_netlink() {
+    let families = unit_values("cluster-manager.service", "RestrictAddressFamilies");
     assert!(families[0].split(' ').any(|family| family == "AF_NETLINK"), "{families:?}");
 }
 
-/// Volumes and setuid programs are there. Docker (CVE-2021-41091) and containerd (CVE-2021-41103) had it open.
+/// The directory contains volumes and setuid binaries. Docker (CVE-2021-41091) and containerd (CVE-2021-41103) left
+/// theirs accessible to other users.
 #[test]
-fn what_containers_leave_is_closed_to_the_machine_s_users() {
-    assert_eq!(set("cluster-worker.service", "StateDirectoryMode"), ["0700"]);
-    let folders = fs::read_to_string(deploy("systemd/cluster-worker.tmpfiles")).unwrap();
-    assert!(folders.lines().any(|line| line == "d /var/lib/cluster-worker 0700 root root"));
+fn worker_data_dir_is_accessible_only_to_root() {
+    assert_eq!(unit_values("cluster-worker.service", "StateDirectoryMode"), ["0700"]);
+    let tmpfiles = fs::read_to_string(deploy_path("systemd/cluster-worker.tmpfiles")).unwrap();
+    assert!(tmpfiles.lines().any(|line| line == "d /var/lib/cluster-worker 0700 root root"));
 }
 
 #[test]
-fn no_key_in_memory_reaches_a_disk() {
+fn keys_cannot_leak_through_swap_or_core_dumps() {
     for unit in ["cluster-manager.service", "cluster-worker.service"] {
-        assert_eq!(set(unit, "MemorySwapMax"), ["0"], "{unit}");
+        assert_eq!(unit_values(unit, "MemorySwapMax"), ["0"], "{unit}");
     }
-    // Containers have the worker's limit, so it keeps its own memory out of core dumps by itself.
-    assert_eq!(set("cluster-manager.service", "LimitCORE"), ["0"]);
-    assert_eq!(set("cluster-worker.service", "LimitCORE"), ["infinity"]);
+    // Containers inherit the worker's core limit, so the worker excludes its own memory from core dumps itself.
+    assert_eq!(unit_values("cluster-manager.service", "LimitCORE"), ["0"]);
+    assert_eq!(unit_values("cluster-worker.service", "LimitCORE"), ["infinity"]);
 }
 
-/// As in Docker's profile: 32-bit programs make sockets by a call whose arguments no filter sees. And a program that
-/// may trace others would have a way out in each process that is only just coming in.
+/// As in Docker's profile, sockets are restricted here because 32-bit programs create them through a system call whose
+/// arguments seccomp cannot inspect. ptrace is restricted because a container could otherwise escape through a process
+/// that is still entering it.
 #[test]
-fn the_apparmor_profile_closes_what_the_filter_cannot() {
-    let profile = fs::read_to_string(deploy("debian/cluster-container.apparmor")).unwrap();
+fn apparmor_profile_covers_seccomp_gaps() {
+    let profile = fs::read_to_string(deploy_path("debian/cluster-container.apparmor")).unwrap();
     let rules: Vec<&str> = profile.lines().map(str::trim).collect();
     for rule in ["deny network alg,", "deny network vsock,"] {
         assert!(rules.contains(&rule), "{rule}");
     }
-    let traces: Vec<_> = rules.iter().filter(|rule| rule.starts_with("ptrace")).collect();
+    let ptrace_rules: Vec<_> = rules.iter().filter(|rule| rule.starts_with("ptrace")).collect();
     assert_eq!(
-        traces,
+        ptrace_rules,
         [&"ptrace (trace, read) peer=cluster-container,", &"ptrace (tracedby, readby),"]
     );
 }
 
-/// Reads the file as needrestart does, and asks what it would do with services.
+/// Evaluates the configuration file as needrestart does, and prints its decision for each service.
 #[test]
-fn needrestart_leaves_containers_alone() {
-    let ask = r#"our %nrconf = (blacklist_rc => [], override_rc => {});
+fn needrestart_does_not_restart_containers() {
+    let script = r#"our %nrconf = (blacklist_rc => [], override_rc => {});
         eval do { local(@ARGV, $/) = $ARGV[0]; <> }; die $@ if $@;
         for my $rc ("cluster-containers.service", "cluster-worker.service", "cluster-manager.service") {
             my $ignored = grep { $rc =~ /$_/ } @{$nrconf{blacklist_rc}};
@@ -96,8 +97,8 @@ fn needrestart_leaves_containers_alone() {
             my $restarts = defined $rule ? $nrconf{override_rc}->{$rule} : 1;
             print "$rc ", $ignored ? "ignored" : $restarts ? "restarted" : "deferred", "\n";
         }"#;
-    let file = deploy("debian/cluster-worker.needrestart.conf");
-    let output = Command::new("perl").args(["-e", ask]).arg(file).output().unwrap();
+    let file = deploy_path("debian/cluster-worker.needrestart.conf");
+    let output = Command::new("perl").args(["-e", script]).arg(file).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),

@@ -1,18 +1,18 @@
-//! `--limit-memory 64M`, `--limit-cpu 0.5`, `--replicas 3`.
+//! Parses quantities, as in `--limit-memory 64M`, `--limit-cpu 0.5` and `--replicas 3`.
 
-use super::{digits, shown};
+use super::{excerpt, parse_digits};
 
-/// A thousandth of a core, the least that managers accept.
-const CPU_MIN: u64 = 1_000_000;
+/// The smallest CPU amount that managers accept: a thousandth of a core.
+const MIN_CPU_NANOS: u64 = 1_000_000;
 
-/// Bytes. K, M, G and T are binary, as Docker has them: `64M`, `64MB`, `64Mi` and `64MiB` are the
-/// same.
+/// Parses a size in bytes. As in Docker, K, M, G and T are binary units, so `64M`, `64MB`, `64Mi` and `64MiB` are
+/// equal.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let lower = text.trim().to_ascii_lowercase();
-    let refuse = || {
+    let invalid = || {
         format!(
             "`{}` is not an amount of memory; write for example 64M, 64MiB or 1.5G",
-            shown(text)
+            excerpt(text)
         )
     };
     let digits_end = lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len());
@@ -23,172 +23,187 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         "m" | "mb" | "mi" | "mib" => 20,
         "g" | "gb" | "gi" | "gib" => 30,
         "t" | "tb" | "ti" | "tib" => 40,
-        _ => return Err(refuse()),
+        _ => return Err(invalid()),
     };
-    let millionths = decimal(number, 6).ok_or_else(refuse)?;
+    let millionths = parse_fixed_point(number, 6).ok_or_else(invalid)?;
     let bytes = u128::from(millionths) * (1u128 << shift) / 1_000_000;
-    u64::try_from(bytes).map_err(|_| format!("`{}` is more than any machine can have", shown(text)))
+    u64::try_from(bytes)
+        .map_err(|_| format!("`{}` is more than any machine can have", excerpt(text)))
 }
 
-/// Billionths of a core.
+/// Parses a number of cores, and returns it in billionths of a core.
 pub fn cpus(text: &str) -> Result<u64, String> {
-    let refuse = |what: &str| format!("`{}` {what}; write for example 0.5 or 2", shown(text));
-    match decimal(text.trim(), 9).ok_or_else(|| refuse("is not a number of cores"))? {
-        1..CPU_MIN => Err(refuse("is less than 0.001 cores, the least there is")),
+    let invalid =
+        |reason: &str| format!("`{}` {reason}; write for example 0.5 or 2", excerpt(text));
+    match parse_fixed_point(text.trim(), 9).ok_or_else(|| invalid("is not a number of cores"))? {
+        1..MIN_CPU_NANOS => Err(invalid("is less than 0.001 cores, the least there is")),
         nanos => Ok(nanos),
     }
 }
 
 pub fn replicas(text: &str) -> Result<u32, String> {
-    digits(text).ok_or_else(|| match text.trim().strip_prefix('+').and_then(digits::<u32>) {
-        Some(_) => {
-            format!("`{}` is a change; write the total number of replicas, such as 3", shown(text))
+    parse_digits(text).ok_or_else(|| {
+        match text.trim().strip_prefix('+').and_then(parse_digits::<u32>) {
+            Some(_) => {
+                format!(
+                    "`{}` is a change; write the total number of replicas, such as 3",
+                    excerpt(text)
+                )
+            }
+            None => {
+                format!("`{}` is not a number of replicas; write 0, 1, 2 and so on", excerpt(text))
+            }
         }
-        None => format!("`{}` is not a number of replicas; write 0, 1, 2 and so on", shown(text)),
     })
 }
 
-/// What `--replicas` says.
+/// The value of `--replicas`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replicas {
+pub enum ReplicaSetting {
     Count(u32),
-    /// The least and the most; requests decide between them.
+    /// The minimum and maximum for autoscaling by request load.
     Range(u32, u32),
 }
 
-impl Replicas {
-    pub fn least(self) -> u32 {
-        let (Self::Count(least) | Self::Range(least, _)) = self;
-        least
+impl ReplicaSetting {
+    pub fn minimum(self) -> u32 {
+        let (Self::Count(minimum) | Self::Range(minimum, _)) = self;
+        minimum
     }
 }
 
-/// `3` or `2..10`.
-pub fn replicas_or_range(text: &str) -> Result<Replicas, String> {
-    let ends = |between| {
-        let (min, max) = text.split_once(between)?;
-        digits::<u32>(min).zip(digits::<u32>(max))
+/// Parses a count such as `3` or a range such as `2..10`.
+pub fn replicas_or_range(text: &str) -> Result<ReplicaSetting, String> {
+    let bounds = |separator| {
+        let (min, max) = text.split_once(separator)?;
+        parse_digits::<u32>(min).zip(parse_digits::<u32>(max))
     };
-    match (ends(".."), ends("-").or(ends(":"))) {
+    match (bounds(".."), bounds("-").or(bounds(":"))) {
         (Some((0, _)), _) => {
             Err("a range begins at 1 or more: without a task nothing answers".into())
         }
-        (Some((min, max)), _) if min <= max => Ok(Replicas::Range(min, max)),
+        (Some((min, max)), _) if min <= max => Ok(ReplicaSetting::Range(min, max)),
         (None, Some((min, max))) => Err(format!("a range has two dots; write {min}..{max}")),
         _ if text.contains("..") => {
-            Err(format!("`{}` is not a range of replicas; write for example 2..10", shown(text)))
+            Err(format!("`{}` is not a range of replicas; write for example 2..10", excerpt(text)))
         }
-        _ => replicas(text).map(Replicas::Count),
+        _ => replicas(text).map(ReplicaSetting::Count),
     }
 }
 
-/// Requests that one task takes at a time.
+/// Parses the number of concurrent requests for each task.
 pub fn per_replica(text: &str) -> Result<u32, String> {
-    digits(text).filter(|requests| *requests > 0).ok_or_else(|| {
-        format!("`{}` is not a number of requests; write for example 50", shown(text))
+    parse_digits(text).filter(|requests| *requests > 0).ok_or_else(|| {
+        format!("`{}` is not a number of requests; write for example 50", excerpt(text))
     })
 }
 
-/// `2` or `25%`. Empty: the default, 1.
-pub fn share(text: &str) -> Result<String, String> {
-    let wrong = |what: &str| format!("`{}` {what}; write for example 2 or 25%", shown(text));
+/// Parses a count such as `2` or a percentage such as `25%`. An empty value selects the default, 1.
+pub fn count_or_percent(text: &str) -> Result<String, String> {
+    let invalid =
+        |reason: &str| format!("`{}` {reason}; write for example 2 or 25%", excerpt(text));
     let Some(percent) = text.strip_suffix('%') else {
-        return match digits::<u32>(text) {
+        return match parse_digits::<u32>(text) {
             Some(count) => Ok(count.to_string()),
             None if text.is_empty() => Ok(String::new()),
-            None => Err(wrong("is neither a number nor a percentage")),
+            None => Err(invalid("is neither a number nor a percentage")),
         };
     };
-    match digits::<u32>(percent) {
+    match parse_digits::<u32>(percent) {
         Some(percent @ 1..=100) => Ok(format!("{percent}%")),
-        Some(_) => Err(wrong("is not 1% to 100%")),
-        None => Err(wrong("is neither a number nor a percentage")),
+        Some(_) => Err(invalid("is not 1% to 100%")),
+        None => Err(invalid("is neither a number nor a percentage")),
     }
 }
 
-/// A ratio of 0 to 1 in millionths.
+/// Parses a ratio from 0 to 1, and returns it in millionths.
 pub fn ratio(text: &str) -> Result<u32, String> {
-    let millionths = decimal(text.trim(), 6).filter(|ratio| *ratio <= 1_000_000);
+    let millionths = parse_fixed_point(text.trim(), 6).filter(|ratio| *ratio <= 1_000_000);
     let millionths = millionths.and_then(|ratio| u32::try_from(ratio).ok());
     millionths.ok_or_else(|| {
-        format!("`{}` is not a ratio of 0 to 1; write for example 0.25", shown(text))
+        format!("`{}` is not a ratio of 0 to 1; write for example 0.25", excerpt(text))
     })
 }
 
-/// A plain count.
+/// Parses a non-negative integer.
 pub fn count(text: &str) -> Result<u32, String> {
-    digits(text)
-        .ok_or_else(|| format!("`{}` is not a number; write 0, 1, 2 and so on", shown(text)))
+    parse_digits(text)
+        .ok_or_else(|| format!("`{}` is not a number; write 0, 1, 2 and so on", excerpt(text)))
 }
 
-/// Processes; 0 is no limit, and so is Docker's -1.
+/// Parses a process limit. Both 0 and Docker's -1 mean no limit.
 pub fn pids(text: &str) -> Result<u64, String> {
     match text.trim() {
         "-1" | "unlimited" => Ok(0),
-        text => digits(text).ok_or_else(|| {
-            format!("`{}` is not a number of processes; write for example 200", shown(text))
+        text => parse_digits(text).ok_or_else(|| {
+            format!("`{}` is not a number of processes; write for example 200", excerpt(text))
         }),
     }
 }
 
-/// Lines from the end of a log.
+/// The number of lines to show from the end of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tail {
+pub enum LogTail {
     All,
     Last(u64),
 }
 
-pub fn tail(text: &str) -> Result<Tail, String> {
+pub fn tail(text: &str) -> Result<LogTail, String> {
     match text.trim().to_ascii_lowercase().as_str() {
-        "all" | "-1" => Ok(Tail::All),
-        text => digits(text).map(Tail::Last).ok_or_else(|| {
-            format!("`{}` is not a number of lines; write for example 100, or all", shown(text))
+        "all" | "-1" => Ok(LogTail::All),
+        text => parse_digits(text).map(LogTail::Last).ok_or_else(|| {
+            format!("`{}` is not a number of lines; write for example 100, or all", excerpt(text))
         }),
     }
 }
 
-/// 0 to 100.
+/// Parses a priority from 0 to 100.
 pub fn priority(text: &str) -> Result<u32, String> {
-    match digits(text) {
+    match parse_digits(text) {
         Some(priority @ 0..=100) => Ok(priority),
         _ => Err(format!(
             "`{}` is not 0 to 100; write for example 70 (the default is 50)",
-            shown(text)
+            excerpt(text)
         )),
     }
 }
 
-/// Restarts allowed in one slot.
+/// The number of restarts allowed in one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attempts {
+pub enum RestartAttempts {
     Unlimited,
     AtMost(u32),
 }
 
-pub fn attempts(text: &str) -> Result<Attempts, String> {
+pub fn attempts(text: &str) -> Result<RestartAttempts, String> {
     if text == "unlimited" {
-        return Ok(Attempts::Unlimited);
+        return Ok(RestartAttempts::Unlimited);
     }
-    digits(text).map(Attempts::AtMost).ok_or_else(|| {
+    parse_digits(text).map(RestartAttempts::AtMost).ok_or_else(|| {
         format!(
             "`{}` is not a number of restarts; write 0, 1, 2 and so on, or unlimited",
-            shown(text)
+            excerpt(text)
         )
     })
 }
 
-/// A decimal number in units of 10^-`places`; more places than that are refused.
-fn decimal(text: &str, places: u32) -> Option<u64> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
-    let fits = fraction.len() <= usize::try_from(places).ok()?;
-    if (whole.is_empty() && fraction.is_empty()) || !digits(whole) || !digits(fraction) || !fits {
+/// Parses a decimal number as an integer in units of 10^-`scale`. Rejects numbers with more than `scale` decimal
+/// places.
+fn parse_fixed_point(text: &str, scale: u32) -> Option<u64> {
+    let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let is_digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
+    let fits = fraction.len() <= usize::try_from(scale).ok()?;
+    if (integer.is_empty() && fraction.is_empty())
+        || !is_digits(integer)
+        || !is_digits(fraction)
+        || !fits
+    {
         return None;
     }
     let number = |part: &str| if part.is_empty() { Some(0u64) } else { part.parse().ok() };
-    let missing = places - u32::try_from(fraction.len()).ok()?;
-    let fraction = number(fraction)?.checked_mul(10u64.checked_pow(missing)?)?;
-    number(whole)?.checked_mul(10u64.checked_pow(places)?)?.checked_add(fraction)
+    let padding = scale - u32::try_from(fraction.len()).ok()?;
+    let fraction = number(fraction)?.checked_mul(10u64.checked_pow(padding)?)?;
+    number(integer)?.checked_mul(10u64.checked_pow(scale)?)?.checked_add(fraction)
 }
 
 #[cfg(test)]
@@ -209,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn cpus_are_exact() {
+    fn cpus_are_parsed_without_rounding() {
         assert_eq!(cpus("0.5"), Ok(500_000_000));
         assert_eq!(cpus("2"), Ok(2_000_000_000));
         assert_eq!(cpus(".001"), Ok(1_000_000));
@@ -219,12 +234,12 @@ mod tests {
     }
 
     #[test]
-    fn shares_and_ratios_stay_within_the_whole() {
-        assert_eq!(share("2").as_deref(), Ok("2"));
-        assert_eq!(share("025%").as_deref(), Ok("25%"));
-        assert_eq!(share("").as_deref(), Ok(""));
+    fn percentages_and_ratios_are_range_checked() {
+        assert_eq!(count_or_percent("2").as_deref(), Ok("2"));
+        assert_eq!(count_or_percent("025%").as_deref(), Ok("25%"));
+        assert_eq!(count_or_percent("").as_deref(), Ok(""));
         for text in ["250%", "0%", "-1", "%", "half", "1.5%"] {
-            assert!(share(text).unwrap_err().contains("2 or 25%"), "{text}");
+            assert!(count_or_percent(text).unwrap_err().contains("2 or 25%"), "{text}");
         }
         assert_eq!(ratio("0.25"), Ok(250_000));
         assert_eq!(ratio("1"), Ok(1_000_000));
@@ -236,13 +251,13 @@ mod tests {
     }
 
     #[test]
-    fn counts_refuse_what_is_no_count() {
+    fn invalid_counts_are_rejected() {
         assert_eq!(replicas("1000000000"), Ok(1_000_000_000));
         for text in ["-1", "1.5", "", "many", "99999999999"] {
             assert!(replicas(text).unwrap_err().contains("replicas"), "{text}");
         }
-        assert_eq!(attempts("unlimited"), Ok(Attempts::Unlimited));
-        assert_eq!(attempts("3"), Ok(Attempts::AtMost(3)));
+        assert_eq!(attempts("unlimited"), Ok(RestartAttempts::Unlimited));
+        assert_eq!(attempts("3"), Ok(RestartAttempts::AtMost(3)));
         assert!(attempts("-1").is_err());
     }
 }

@@ -1,38 +1,39 @@
-//! `--constraint node.labels.zone==a`.
+//! Parses placement constraints, as in `--constraint node.labels.zone==a`.
 
-use cluster_model::constraint::{Constraint, Key, Rule};
+use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
 use cluster_model::validate::CONSTRAINT_BYTES_MAX;
 
-use super::shown;
+use super::excerpt;
 
-/// The constraint for nodes beside a manager, as managers write it.
-pub const ON_MANAGERS: &str = "node.role==manager";
+/// The canonical form of the constraint for nodes that also run a manager.
+pub const MANAGER_CONSTRAINT: &str = "node.role==manager";
 
-/// Checks the constraint and writes it the way the managers do.
+/// Validates a constraint, and returns it in the canonical form that managers use.
 pub fn constraint(text: &str) -> Result<String, String> {
-    let read = parse(text)?.in_words_of_nodes();
-    for value in read.rule.values() {
-        check(text, &read.key, value)?;
+    let parsed = parse(text)?.with_normalized_arch();
+    for value in parsed.rule.values() {
+        check_value(text, &parsed.key, value)?;
     }
-    // In one spelling, by which clients recognise it.
-    let only_manager =
-        matches!(&read.rule, Rule::Equal(role) if role.eq_ignore_ascii_case("manager"));
-    Ok(match read.key == Key::NodeRole && only_manager {
-        true => ON_MANAGERS.to_owned(),
-        false => read.to_string(),
+    // Clients recognize the manager constraint by its exact spelling.
+    let equals_manager =
+        matches!(&parsed.rule, ConstraintRule::Equal(role) if role.eq_ignore_ascii_case("manager"));
+    Ok(if parsed.key == ConstraintKey::NodeRole && equals_manager {
+        MANAGER_CONSTRAINT.to_owned()
+    } else {
+        parsed.to_string()
     })
 }
 
-/// Parses a constraint that is to be removed. Accepts also those that can no longer be added.
-pub fn existing(text: &str) -> Result<String, String> {
-    parse(text).map(|read| read.to_string())
+/// Parses a constraint that is to be removed. Also accepts constraints that can no longer be added.
+pub fn constraint_to_remove(text: &str) -> Result<String, String> {
+    parse(text).map(|parsed| parsed.to_string())
 }
 
-/// How a list names what is to be removed from it: as given, or as [`constraint`] writes it.
-pub fn name_in(list: &[String], gone: &str) -> String {
-    let written = || constraint(gone).ok().filter(|written| list.contains(written));
-    if list.iter().any(|known| known == gone) { None } else { written() }
-        .unwrap_or_else(|| gone.to_owned())
+/// Returns the spelling of `removed` that `list` contains: either as given, or the canonical form from [`constraint`].
+pub fn stored_spelling(list: &[String], removed: &str) -> String {
+    let canonical = || constraint(removed).ok().filter(|canonical| list.contains(canonical));
+    if list.iter().any(|stored| stored == removed) { None } else { canonical() }
+        .unwrap_or_else(|| removed.to_owned())
 }
 
 fn parse(text: &str) -> Result<Constraint, String> {
@@ -46,17 +47,17 @@ fn parse(text: &str) -> Result<Constraint, String> {
     text.parse::<Constraint>().map_err(|error| error.to_string())
 }
 
-/// Conditions and quotes inside a value are probably mistakes.
-fn check(text: &str, key: &Key, value: &str) -> Result<(), String> {
-    if ["&&", "||", "==", "!="].iter().any(|sign| value.contains(sign)) {
+/// Rejects operators and quotes inside a value, which are probably mistakes.
+fn check_value(text: &str, key: &ConstraintKey, value: &str) -> Result<(), String> {
+    if ["&&", "||", "==", "!="].iter().any(|operator| value.contains(operator)) {
         return Err(format!(
             "`{}` has several conditions; repeat the flag for each, all must match; of several \
              values, write {key} in (a, b)",
-            shown(text)
+            excerpt(text)
         ));
     }
     if value.starts_with(['"', '\'']) && value.ends_with(['"', '\'']) {
-        return Err(format!("`{}` has quotes around the value; leave them out", shown(text)));
+        return Err(format!("`{}` has quotes around the value; leave them out", excerpt(text)));
     }
     Ok(())
 }
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn constraints_are_checked_before_anything_is_sent() {
+    fn constraints_are_validated_locally() {
         assert!(constraint("node.labels.zone == a").is_ok());
         assert!(constraint("node.hostname!=x").is_ok());
         assert!(constraint("node.labels.zone=a").unwrap_err().contains("=="));
@@ -76,29 +77,33 @@ mod tests {
     }
 
     #[test]
-    fn what_could_never_hold_is_refused_and_can_be_removed() {
-        for (text, wanted) in [
+    fn unsatisfiable_constraint_is_rejected_but_removable() {
+        for (text, expected) in [
             ("node.labels.rack==a && node.role==worker", "repeat the flag for each"),
             ("node.labels.rack==a,node.labels.zone==b", "repeat the flag for each"),
             ("node.labels.rack==\"a\"", "leave them out"),
         ] {
-            assert!(constraint(text).unwrap_err().contains(wanted), "{text}");
-            assert!(existing(text).is_ok(), "{text}");
+            assert!(constraint(text).unwrap_err().contains(expected), "{text}");
+            assert!(constraint_to_remove(text).is_ok(), "{text}");
         }
         assert!(constraint("node.role!=manager").is_ok());
-        assert_eq!(constraint("node.role == Manager").unwrap(), ON_MANAGERS);
+        assert_eq!(constraint("node.role == Manager").unwrap(), MANAGER_CONSTRAINT);
     }
 
     #[test]
-    fn architectures_have_one_name_here() {
+    fn architecture_names_are_normalized() {
         let amd64 = "node.platform.arch==amd64";
         assert_eq!(constraint("node.platform.arch == x86_64").as_deref(), Ok(amd64));
         assert_eq!(
             constraint("node.platform.arch in (aarch64, AMD64)").as_deref(),
             Ok("node.platform.arch in (arm64, AMD64)")
         );
-        let gone = "node.platform.arch==x86_64";
-        assert_eq!(name_in(&[amd64.to_owned()], gone), amd64);
-        assert_eq!(name_in(&[gone.to_owned()], gone), gone, "stored by an older release");
+        let removed = "node.platform.arch==x86_64";
+        assert_eq!(stored_spelling(&[amd64.to_owned()], removed), amd64);
+        assert_eq!(
+            stored_spelling(&[removed.to_owned()], removed),
+            removed,
+            "stored by an older release"
+        );
     }
 }

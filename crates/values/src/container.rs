@@ -1,19 +1,20 @@
-//! Options of containers, as `docker run` and `docker service create` take them.
+//! Parses container options in the syntax of `docker run` and `docker service create`.
 
 use cluster_pb::types::v1::{HostEntry, NetworkAttachment, TmpfsMount, Ulimit};
 
-use super::{amount, digits, shown};
+use super::{amount, excerpt, parse_digits};
 
-/// `--cap-add NET_ADMIN`; also `CAP_NET_ADMIN`, in any case.
+/// Parses `--cap-add NET_ADMIN`. The `CAP_` prefix is optional, and case is ignored.
 pub fn capability(text: &str) -> Result<String, String> {
     let upper = text.trim().to_ascii_uppercase();
     Ok(upper.strip_prefix("CAP_").unwrap_or(&upper).to_owned())
 }
 
-/// `--stop-signal SIGTERM`. Managers of older releases know one name of each signal; Docker takes these, too.
+/// Parses `--stop-signal SIGTERM`. Docker's aliases are normalized, because managers of older releases accept only one
+/// name for each signal.
 pub fn signal(text: &str) -> Result<String, String> {
     let upper = text.trim().to_ascii_uppercase();
-    let known = match upper.strip_prefix("SIG").unwrap_or(&upper) {
+    let canonical = match upper.strip_prefix("SIG").unwrap_or(&upper) {
         "CLD" => "SIGCHLD",
         "IOT" => "SIGABRT",
         "POLL" => "SIGIO",
@@ -21,91 +22,94 @@ pub fn signal(text: &str) -> Result<String, String> {
         "RTMAX" => "SIGRTMAX-0",
         _ => text.trim(),
     };
-    Ok(known.to_owned())
+    Ok(canonical.to_owned())
 }
 
-/// `--ulimit nofile=1024[:2048]`; -1 and `unlimited` mean no limit.
+/// Parses `--ulimit nofile=1024[:2048]`. Both -1 and `unlimited` mean no limit.
 pub fn ulimit(text: &str) -> Result<Ulimit, String> {
-    let refuse = || {
-        format!("`{}` is not NAME=SOFT[:HARD]; write for example nofile=65536:65536", shown(text))
+    let invalid = || {
+        format!("`{}` is not NAME=SOFT[:HARD]; write for example nofile=65536:65536", excerpt(text))
     };
     let limit = |text: &str| match text {
         "-1" | "unlimited" => Ok(None),
-        number => digits(number).map(Some).ok_or_else(refuse),
+        number => parse_digits(number).map(Some).ok_or_else(invalid),
     };
-    let (name, limits) = text.split_once('=').ok_or_else(refuse)?;
+    let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     Ok(Ulimit { name: name.to_ascii_lowercase(), soft: limit(soft)?, hard: limit(hard)? })
 }
 
-/// `--sysctl net.core.somaxconn=1024`.
+/// Parses `--sysctl net.core.somaxconn=1024`.
 pub fn sysctl(text: &str) -> Result<(String, String), String> {
-    let refuse =
-        || format!("`{}` is not KEY=VALUE; write for example net.core.somaxconn=1024", shown(text));
+    let invalid = || {
+        format!("`{}` is not KEY=VALUE; write for example net.core.somaxconn=1024", excerpt(text))
+    };
     let (key, value) =
-        text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(refuse)?;
+        text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(invalid)?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// `--host db:10.0.0.5`, also `db=10.0.0.5`.
+/// Parses `--host db:10.0.0.5` or `--host db=10.0.0.5`.
 pub fn host(text: &str) -> Result<HostEntry, String> {
-    let refuse = || format!("`{}` is not NAME:ADDRESS; write for example db:10.0.0.5", shown(text));
-    let (name, address) = text.trim().split_once(['=', ':']).ok_or_else(refuse)?;
+    let invalid =
+        || format!("`{}` is not NAME:ADDRESS; write for example db:10.0.0.5", excerpt(text));
+    let (name, address) = text.trim().split_once(['=', ':']).ok_or_else(invalid)?;
     let address = address.trim_start_matches('[').trim_end_matches(']');
     if name.is_empty() || address.is_empty() {
-        return Err(refuse());
+        return Err(invalid());
     }
     Ok(HostEntry { name: name.to_owned(), address: address.to_owned() })
 }
 
-/// `--network back[,alias=db]`, also `name=back,alias=db`; `host`, `none` and `service:vpn`.
+/// Parses `--network back[,alias=db]` or `name=back,alias=db`, and the special networks `host`, `none` and
+/// `service:vpn`.
 pub fn network(text: &str) -> Result<NetworkAttachment, String> {
-    let refuse = || {
-        format!("`{}` is not NETWORK[,alias=NAME]; write for example back,alias=db", shown(text))
+    let invalid = || {
+        format!("`{}` is not NETWORK[,alias=NAME]; write for example back,alias=db", excerpt(text))
     };
     let mut attachment = NetworkAttachment::default();
-    for part in text.split(',').map(str::trim) {
-        match part.split_once('=') {
+    for field in text.split(',').map(str::trim) {
+        match field.split_once('=') {
             Some(("alias", alias)) if !alias.is_empty() => {
                 attachment.aliases.push(alias.to_owned())
             }
             Some(("name", name)) if attachment.network.is_empty() => {
                 name.clone_into(&mut attachment.network);
             }
-            None if attachment.network.is_empty() => part.clone_into(&mut attachment.network),
-            _ => return Err(refuse()),
+            None if attachment.network.is_empty() => field.clone_into(&mut attachment.network),
+            _ => return Err(invalid()),
         }
     }
     match attachment.network.as_str() {
-        "" => Err(refuse()),
+        "" => Err(invalid()),
         "bridge" => {
             Err("`bridge` is no network here; leave --network out, and services find each other"
                 .to_owned())
         }
         name if name.starts_with("container:") => Err(format!(
             "`{}` names a container; write service:NAME to use the network of that service's container",
-            shown(name)
+            excerpt(name)
         )),
         _ => Ok(attachment),
     }
 }
 
-/// `--tmpfs /run[:size=64m,exec]`.
+/// Parses `--tmpfs /run[:size=64m,exec]`.
 pub fn tmpfs(text: &str) -> Result<TmpfsMount, String> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     if !target.starts_with('/') {
-        return Err(format!("`{}` is not an absolute path", shown(target)));
+        return Err(format!("`{}` is not an absolute path", excerpt(target)));
     }
     let options = options.split(',').filter(|option| !option.is_empty());
     Ok(TmpfsMount { target: target.to_owned(), options: options.map(str::to_owned).collect() })
 }
 
-/// `--log-opt max-size=10m`, `--log-opt max-file=3`, `--log-opt keep=off`.
+/// A value of `--log-opt`: `max-size=10m`, `max-file=3` or `keep=off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogOption {
     MaxSize(u64),
     MaxFile(u32),
-    /// Whether a second worker keeps the last lines.
+    /// Whether a second worker keeps a copy of the log's last lines.
     Keep(bool),
 }
 
@@ -113,14 +117,16 @@ pub fn log_option(text: &str) -> Result<LogOption, String> {
     match text.split_once('=') {
         Some(("max-size", "-1")) => Err("max-size: logs always have a limit; write 10m".to_owned()),
         Some(("max-size", size)) => amount::bytes(size).map(LogOption::MaxSize),
-        Some(("max-file", files)) => match digits(files) {
+        Some(("max-file", files)) => match parse_digits(files) {
             Some(files @ 1..) => Ok(LogOption::MaxFile(files)),
-            _ => Err(format!("max-file: `{}` is not 1 or more", shown(files))),
+            _ => Err(format!("max-file: `{}` is not 1 or more", excerpt(files))),
         },
         Some(("keep", "on" | "true")) => Ok(LogOption::Keep(true)),
         Some(("keep", "off" | "false")) => Ok(LogOption::Keep(false)),
-        Some(("keep", other)) => Err(format!("keep: `{}` is neither on nor off", shown(other))),
-        _ => Err(format!("`{}` is unknown; use max-size=10m, max-file=3 or keep=off", shown(text))),
+        Some(("keep", other)) => Err(format!("keep: `{}` is neither on nor off", excerpt(other))),
+        _ => {
+            Err(format!("`{}` is unknown; use max-size=10m, max-file=3 or keep=off", excerpt(text)))
+        }
     }
 }
 
@@ -129,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_read_as_docker_reads_them() {
+    fn values_are_parsed_like_docker() {
         assert_eq!(capability("cap_net_admin").as_deref(), Ok("NET_ADMIN"));
         assert_eq!(signal("rtmin").as_deref(), Ok("SIGRTMIN+0"));
         assert_eq!(signal("SIGQUIT").as_deref(), Ok("SIGQUIT"));
@@ -161,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_to_write() {
-        for (said, what) in [
+    fn errors_suggest_valid_syntax() {
+        for (error, expected) in [
             (ulimit("nofile").unwrap_err(), "nofile=65536"),
             (ulimit("nofile=many").unwrap_err(), "nofile=65536"),
             (sysctl("=1").unwrap_err(), "somaxconn"),
@@ -172,7 +178,7 @@ mod tests {
             (log_option("driver=x").unwrap_err(), "max-size"),
             (log_option("max-file=0").unwrap_err(), "1 or more"),
         ] {
-            assert!(said.contains(what), "{said}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Environment variables, written as `KEY=VALUE`.
+//! Helpers for environment variables in the form `KEY=VALUE`.
 
 pub mod file;
 
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 
-/// Adds a pair. One with the same key is replaced in its position.
-pub fn put(all: &mut Vec<String>, pair: String) {
+/// Adds a `KEY=VALUE` pair. An existing pair with the same key is replaced in place.
+pub fn upsert_variable(env: &mut Vec<String>, pair: String) {
     let key = key_of(&pair).to_owned();
-    match all.iter_mut().find(|other| key_of(other) == key) {
+    match env.iter_mut().find(|other| key_of(other) == key) {
         Some(other) => *other = pair,
-        None => all.push(pair),
+        None => env.push(pair),
     }
 }
 
@@ -17,19 +17,20 @@ pub fn key_of(pair: &str) -> &str {
     pair.split_once('=').map_or(pair, |(key, _)| key)
 }
 
-/// No program looks for a variable without a name, or with a blank in it.
+/// Rejects a variable name that is empty or contains whitespace, because no application would read it.
 pub fn check_key(key: &str, value: &str) -> Result<(), String> {
     if key.is_empty() {
-        return Err(format!("`={}` has no key; write KEY=VALUE", shown(value)));
+        return Err(format!("`={}` has no key; write KEY=VALUE", excerpt(value)));
     }
     if !key.contains(char::is_whitespace) {
         return Ok(());
     }
-    let problem = format!("`{}` has blanks in the key", shown(key));
-    // `- A=1` comes from lists in YAML.
-    let bare = key.trim_start_matches(['-', ' ']).trim();
-    Err(match bare.is_empty() || bare.contains(char::is_whitespace) {
-        true => format!("{problem}; write KEY=VALUE"),
-        false => format!("{problem}; write {}={}", shown(bare), shown(value.trim())),
+    let problem = format!("`{}` has blanks in the key", excerpt(key));
+    // A line such as `- A=1` was probably copied from a YAML list.
+    let trimmed = key.trim_start_matches(['-', ' ']).trim();
+    Err(if trimmed.is_empty() || trimmed.contains(char::is_whitespace) {
+        format!("{problem}; write KEY=VALUE")
+    } else {
+        format!("{problem}; write {}={}", excerpt(trimmed), excerpt(value.trim()))
     })
 }

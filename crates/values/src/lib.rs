@@ -1,5 +1,5 @@
-//! Parsers of single values, which flags of `clusterctl` and keys of Compose files write alike. Each error says what
-//! is wrong and what to write instead; the caller puts the name of the flag or key in front.
+//! Parsers for the values that `clusterctl` flags and Compose keys have in common. Each error describes the problem and
+//! suggests a fix. The caller prefixes it with the name of the flag or key.
 
 pub mod amount;
 pub mod constraint;
@@ -7,7 +7,6 @@ pub mod container;
 pub mod duration;
 pub mod environment;
 pub mod label;
-pub mod moment;
 pub mod mount;
 pub mod placement;
 pub mod port;
@@ -16,16 +15,18 @@ pub mod protection;
 pub mod route;
 pub mod schedule;
 pub mod secrets;
+pub mod shell_words;
 pub mod stack;
 pub mod template;
-pub mod words;
+pub mod timestamp;
 
 use std::str::FromStr;
 
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 
-/// A whole number of digits alone. Rust's own parser takes a `+`, too, with which people ask for more.
-pub fn digits<T: FromStr>(text: &str) -> Option<T> {
+/// Parses an integer that consists only of digits. Rust's parser also accepts a leading `+`, but users write that to
+/// request an increment.
+pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     let text = text.trim();
     let only_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     if only_digits { text.parse().ok() } else { None }

@@ -1,25 +1,27 @@
-//! `--mount type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G]
-//! [,volume-opt=KEY=VALUE][,tmpfs-size=…]`, and the keys of [`super::protection`].
+//! Parses `--mount`, which accepts the keys of [`super::protection`] and the following syntax:
+//!
+//! `type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G]
+//! [,volume-opt=KEY=VALUE][,tmpfs-size=…]`
 
 use std::collections::BTreeMap;
 
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::{Mount, VolumeSpec};
 
-use super::protection::{KEYS, ProtectionChange};
-use super::{amount, shown};
+use super::protection::{PROTECTION_KEYS, ProtectionChange};
+use super::{amount, excerpt};
 
-/// What may have data of its own.
-pub const PER: [&str; 3] = ["slot", "node", "all"];
+/// The values of `per=`: each slot or each node has separate data, or all tasks share the data.
+pub const VOLUME_SCOPES: [&str; 3] = ["slot", "node", "all"];
 
 #[derive(Default)]
-struct Fields<'a> {
+struct MountFields<'a> {
     kind: Option<&'a str>,
     source: Option<&'a str>,
     target: Option<&'a str>,
     read_only: bool,
-    size: Option<u64>,
-    room: Option<u64>,
+    tmpfs_size: Option<u64>,
+    volume_size: Option<u64>,
     per: Option<&'a str>,
     options: BTreeMap<String, String>,
     subpath: &'a str,
@@ -28,30 +30,30 @@ struct Fields<'a> {
 }
 
 pub fn mount(text: &str) -> Result<Mount, String> {
-    let parts = parted(text)?;
-    let Fields {
+    let parts = split_csv(text)?;
+    let MountFields {
         kind,
         source,
         target,
         read_only,
-        size,
-        room,
+        tmpfs_size: size,
+        volume_size: room,
         per,
         options,
         subpath,
         no_copy,
         protection,
-    } = fields(&parts)?;
+    } = parse_fields(&parts)?;
     let target = target.filter(|target| !target.is_empty());
     let target = target.ok_or("target= is missing: write where in the container to mount it")?;
     if !target.starts_with('/') {
-        return Err(format!("target `{}` is not an absolute path", shown(target)));
+        return Err(format!("target `{}` is not an absolute path", excerpt(target)));
     }
     let source = source.unwrap_or_default();
     if target.contains("{{") {
         return Err("target= takes no placeholders; write the path as it is".to_owned());
     }
-    let describes =
+    let has_volume_options =
         per.is_some() || room.is_some() || !options.is_empty() || !subpath.is_empty() || no_copy;
     let kind = match kind.unwrap_or("volume").trim().to_ascii_lowercase().as_str() {
         "bind" => Kind::Bind,
@@ -60,7 +62,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         _ => {
             return Err(format!(
                 "type `{}` is unknown; use bind, volume or tmpfs",
-                shown(kind.unwrap_or_default())
+                excerpt(kind.unwrap_or_default())
             ));
         }
     };
@@ -80,7 +82,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         Kind::Volume if source.contains('/') => {
             return Err(format!(
                 "`{}` is not a volume's name; for a path of the node use type=bind",
-                shown(source)
+                excerpt(source)
             ));
         }
         Kind::Tmpfs if !source.is_empty() => {
@@ -89,7 +91,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         Kind::Bind | Kind::Volume if size.is_some() => {
             return Err("tmpfs-size= is for type=tmpfs only".to_owned());
         }
-        Kind::Bind | Kind::Tmpfs if describes => {
+        Kind::Bind | Kind::Tmpfs if has_volume_options => {
             return Err(
                 "per=, size=, subpath=, nocopy and volume-opt= are for type=volume only".to_owned()
             );
@@ -103,7 +105,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         size_bytes: room.unwrap_or(0),
         per: per.unwrap_or_default().to_owned(),
         options,
-        protection: protection.of_new_volume(),
+        protection: protection.for_new_volume(),
         ..VolumeSpec::default()
     };
     let volume = (volume != VolumeSpec::default()).then_some(volume);
@@ -121,16 +123,17 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     })
 }
 
-/// `KEY=VALUE` of a volume that is mounted from elsewhere.
-pub fn option(text: &str) -> Result<(String, String), String> {
+/// Parses a `KEY=VALUE` option of a volume that is mounted from external storage.
+pub fn volume_option(text: &str) -> Result<(String, String), String> {
     let option = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
-    let (key, value) = option
-        .ok_or_else(|| format!("`{}` is not KEY=VALUE; write for example type=nfs", shown(text)))?;
+    let (key, value) = option.ok_or_else(|| {
+        format!("`{}` is not KEY=VALUE; write for example type=nfs", excerpt(text))
+    })?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Splits at commas outside of double quotes, as Docker does: `"volume-opt=o=addr=10.0.0.9,rw"`.
-fn parted(text: &str) -> Result<Vec<String>, String> {
+fn split_csv(text: &str) -> Result<Vec<String>, String> {
     let (mut parts, mut quoted) = (vec![String::new()], false);
     for character in text.chars() {
         match (character, parts.last_mut()) {
@@ -140,39 +143,36 @@ fn parted(text: &str) -> Result<Vec<String>, String> {
             (_, None) => {}
         }
     }
-    match quoted {
-        true => Err(format!("`{}` lacks a closing quote", shown(text))),
-        false => Ok(parts),
-    }
+    if quoted { Err(format!("`{}` lacks a closing quote", excerpt(text))) } else { Ok(parts) }
 }
 
-fn fields(parts: &[String]) -> Result<Fields<'_>, String> {
-    let mut fields = Fields::default();
+fn parse_fields(parts: &[String]) -> Result<MountFields<'_>, String> {
+    let mut fields = MountFields::default();
     for pair in parts {
         let (key, value) = match pair.split_once('=') {
             Some((key, value)) => (key, Some(value)),
             None => (pair.as_str(), None),
         };
-        let needed = || value.ok_or_else(|| format!("`{}` needs a value: {0}=…", shown(key)));
+        let required = || value.ok_or_else(|| format!("`{}` needs a value: {0}=…", excerpt(key)));
         match key.trim() {
-            "type" => fields.kind = Some(needed()?),
-            "source" | "src" => fields.source = Some(needed()?),
-            "target" | "dst" | "destination" => fields.target = Some(needed()?),
+            "type" => fields.kind = Some(required()?),
+            "source" | "src" => fields.source = Some(required()?),
+            "target" | "dst" | "destination" => fields.target = Some(required()?),
             "readonly" | "ro" => {
-                fields.read_only = switch("readonly", value)?;
+                fields.read_only = parse_bool("readonly", value)?;
             }
-            "nocopy" | "volume-nocopy" => fields.no_copy = switch("nocopy", value)?,
-            "subpath" | "volume-subpath" => fields.subpath = needed()?,
-            "tmpfs-size" => fields.size = Some(amount::bytes(needed()?)?),
-            "size" => fields.room = Some(amount::bytes(needed()?)?),
+            "nocopy" | "volume-nocopy" => fields.no_copy = parse_bool("nocopy", value)?,
+            "subpath" | "volume-subpath" => fields.subpath = required()?,
+            "tmpfs-size" => fields.tmpfs_size = Some(amount::bytes(required()?)?),
+            "size" => fields.volume_size = Some(amount::bytes(required()?)?),
             "per" => {
-                let per = needed()?.trim();
-                if !PER.contains(&per) {
-                    return Err(format!("per is slot, node or all, not `{}`", shown(per)));
+                let per = required()?.trim();
+                if !VOLUME_SCOPES.contains(&per) {
+                    return Err(format!("per is slot, node or all, not `{}`", excerpt(per)));
                 }
                 fields.per = Some(per);
             }
-            "volume-opt" => fields.options.extend([option(needed()?)?]),
+            "volume-opt" => fields.options.extend([volume_option(required()?)?]),
             "volume-driver" if value == Some("local") => {}
             key if ProtectionChange::has_key(key) => fields.protection.set(key, value)?,
             key if fields.protection.backup_keep.is_some() && key.starts_with(char::is_numeric) => {
@@ -184,8 +184,8 @@ fn fields(parts: &[String]) -> Result<Fields<'_>, String> {
                 return Err(format!(
                     "`{}` is unknown; use type=, source=, target=, readonly, subpath=, nocopy, per=, size=, volume-opt=, \
                      tmpfs-size=, {}=",
-                    shown(key),
-                    KEYS.join("=, ")
+                    excerpt(key),
+                    PROTECTION_KEYS.join("=, ")
                 ));
             }
         }
@@ -193,22 +193,22 @@ fn fields(parts: &[String]) -> Result<Fields<'_>, String> {
     Ok(fields)
 }
 
-pub(super) fn switch(key: &str, value: Option<&str>) -> Result<bool, String> {
+pub(super) fn parse_bool(key: &str, value: Option<&str>) -> Result<bool, String> {
     match value.unwrap_or("true").trim().to_ascii_lowercase().as_str() {
         "true" | "1" => Ok(true),
         "false" | "0" => Ok(false),
-        other => Err(format!("{key} is true or false, not `{}`", shown(other))),
+        other => Err(format!("{key} is true or false, not `{}`", excerpt(other))),
     }
 }
 
-/// Where Docker listens on a machine.
+/// The standard paths of the Docker socket on a host.
 pub const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// A path as a part of a name.
+/// Converts a path to a string that is valid inside an object name.
 pub fn slug(path: &str) -> String {
-    let good = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
     let path = path.trim_start_matches(['.', '/', '~']);
-    let slug: String = path.chars().map(good).collect();
+    let slug: String = path.chars().map(sanitize).collect();
     match slug.trim_matches(['-', '.', '_']) {
         "" => "files".to_owned(),
         slug => slug.to_owned(),
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_three_kinds() {
+    fn bind_volume_and_tmpfs_are_parsed() {
         let bind = mount("type=bind,source=/srv,target=/data,readonly").unwrap();
         assert_eq!((bind.kind(), bind.source.as_str(), bind.read_only), (Kind::Bind, "/srv", true));
         let volume = mount("src=db,dst=/data").unwrap();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_may_describe_its_volume() {
+    fn mount_accepts_volume_options() {
         assert_eq!(mount("src=db,dst=/data").unwrap().volume, None);
         let shared = mount("src=db,dst=/data,per=all").unwrap().volume.unwrap();
         assert_eq!(shared.per, "all");
@@ -247,36 +247,45 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_may_protect_its_volume() {
+    fn mount_accepts_protection_options() {
         let line = "src=db,dst=/data,copies=2,max-loss=10s,\"backup-keep=7d,4w\",backup-stop,backup-command=dump -a=1";
-        let set = mount(line).unwrap().volume.unwrap().protection.unwrap();
-        assert_eq!((set.copies, set.max_loss_ms, set.backup_stop), (2, 10_000, true));
-        assert_eq!((set.backup_keep.as_str(), set.backup_command.as_str()), ("7d,4w", "dump -a=1"));
+        let protection = mount(line).unwrap().volume.unwrap().protection.unwrap();
+        assert_eq!(
+            (protection.copies, protection.max_loss_ms, protection.backup_stop),
+            (2, 10_000, true)
+        );
+        assert_eq!(
+            (protection.backup_keep.as_str(), protection.backup_command.as_str()),
+            ("7d,4w", "dump -a=1")
+        );
         assert_eq!(mount("src=db,dst=/data,size=1G").unwrap().volume.unwrap().protection, None);
         assert!(mount("src=db,dst=/d,backup-keep=7d,4w").unwrap_err().contains("double quotes"));
         assert!(mount("type=tmpfs,dst=/d,copies=2").unwrap_err().contains("type=volume only"));
     }
 
     #[test]
-    fn a_volume_need_not_be_mounted_whole() {
-        let part = mount("src=db,dst=/data,volume-subpath=a/b/,nocopy").unwrap();
-        assert_eq!((part.subpath.as_str(), part.no_copy, part.volume), ("a/b", true, None));
+    fn mount_accepts_subpath_and_nocopy() {
+        let partial = mount("src=db,dst=/data,volume-subpath=a/b/,nocopy").unwrap();
+        assert_eq!(
+            (partial.subpath.as_str(), partial.no_copy, partial.volume),
+            ("a/b", true, None)
+        );
         assert!(!mount("src=db,dst=/data,volume-nocopy=false").unwrap().no_copy);
         mount("type=bind,src=/x,dst=/data,subpath=a").unwrap_err();
     }
 
     #[test]
-    fn refusals_say_what_to_write() {
-        let said = |text: &str| mount(text).unwrap_err();
-        assert!(said("type=nfs,target=/x").contains("bind, volume or tmpfs"));
-        assert!(said("type=bind,source=/x").contains("target= is missing"));
-        assert!(said("type=bind,source=x,target=/x").contains("absolute path"));
-        assert!(said("type=volume,source=/x,target=/x").contains("type=bind"));
-        assert!(said("type=volume,target=/x").contains("name"));
-        assert!(said("type=tmpfs,source=x,target=/x").contains("no source"));
-        assert!(said("type=bind,source=/x,target=/x,tmpfs-size=1M").contains("type=tmpfs"));
-        assert!(said("type=bind,source=/x,target=x").contains("absolute"));
-        assert!(said("/x:/y").contains("unknown"));
-        assert!(said("type=bind,source=/x,target=/x,readonly=maybe").contains("true or false"));
+    fn errors_suggest_valid_syntax() {
+        let error_of = |text: &str| mount(text).unwrap_err();
+        assert!(error_of("type=nfs,target=/x").contains("bind, volume or tmpfs"));
+        assert!(error_of("type=bind,source=/x").contains("target= is missing"));
+        assert!(error_of("type=bind,source=x,target=/x").contains("absolute path"));
+        assert!(error_of("type=volume,source=/x,target=/x").contains("type=bind"));
+        assert!(error_of("type=volume,target=/x").contains("name"));
+        assert!(error_of("type=tmpfs,source=x,target=/x").contains("no source"));
+        assert!(error_of("type=bind,source=/x,target=/x,tmpfs-size=1M").contains("type=tmpfs"));
+        assert!(error_of("type=bind,source=/x,target=x").contains("absolute"));
+        assert!(error_of("/x:/y").contains("unknown"));
+        assert!(error_of("type=bind,source=/x,target=/x,readonly=maybe").contains("true or false"));
     }
 }

@@ -1,56 +1,61 @@
-//! `--placement-pref`, `--affinity`, `--anti-affinity`, `--generic-resource`, `--on-disconnect`.
+//! Parses `--placement-pref`, `--affinity`, `--anti-affinity`, `--generic-resource` and `--on-disconnect`.
 
-use cluster_model::constraint::Key;
+use cluster_model::constraint::ConstraintKey;
 use cluster_pb::types::v1::disconnect::Policy;
 use cluster_pb::types::v1::{Affinity, Disconnect};
 
-use super::constraint::{ON_MANAGERS, constraint};
+use super::constraint::{MANAGER_CONSTRAINT, constraint};
 use super::duration::milliseconds;
-use super::{digits, shown};
+use super::{excerpt, parse_digits};
 
-const WEIGHT: i32 = 50;
+const DEFAULT_WEIGHT: i32 = 50;
 
-/// `spread=node.labels.rack`; the key.
+/// Parses `spread=node.labels.rack`, and returns the key to spread over.
 pub fn preference(text: &str) -> Result<String, String> {
     let Some(key) = text.strip_prefix("spread=") else {
         return Err(format!(
             "`{}` is not a preference; write for example spread=node.labels.rack",
-            shown(text)
+            excerpt(text)
         ));
     };
-    let parsed = key.trim().parse::<Key>().map_err(|_| {
-        format!("`{}` cannot be spread over; write for example spread=node.labels.rack", shown(key))
+    let parsed = key.trim().parse::<ConstraintKey>().map_err(|_| {
+        format!(
+            "`{}` cannot be spread over; write for example spread=node.labels.rack",
+            excerpt(key)
+        )
     })?;
     match parsed {
-        Key::NodeLabel(_) | Key::EngineLabel(_) | Key::NodeHostname => Ok(parsed.to_string()),
+        ConstraintKey::NodeLabel(_)
+        | ConstraintKey::EngineLabel(_)
+        | ConstraintKey::NodeHostname => Ok(parsed.to_string()),
         _ => Err(format!(
             "`{}` cannot be spread over; use a label such as spread=node.labels.rack, or \
              spread=node.hostname",
-            shown(key)
+            excerpt(key)
         )),
     }
 }
 
-/// `service=db[,weight=50]` or `node.labels.ssd==true[,weight=50]`.
+/// Parses `service=db[,weight=50]` or `node.labels.ssd==true[,weight=50]`.
 pub fn affinity(text: &str) -> Result<Affinity, String> {
     let (target, weight) = match text.rsplit_once(",weight=").filter(|(_, rest)| is_number(rest)) {
-        Some((target, weight)) => (target, weight_of(weight)?),
-        None => (text, WEIGHT),
+        Some((target, weight)) => (target, parse_weight(weight)?),
+        None => (text, DEFAULT_WEIGHT),
     };
     match target.strip_prefix("service=").filter(|name| !name.starts_with('=')) {
         Some("") => Err("service= names no service; write for example service=db".to_owned()),
         Some(name) if name.contains(',') => Err(format!(
             "`{}` is not service=NAME[,weight=N]; write for example service=db,weight=50",
-            shown(text)
+            excerpt(text)
         )),
         Some(name) => Ok(Affinity { service: name.to_owned(), node: String::new(), weight }),
         None => {
             let node = constraint(target).map_err(|error| {
                 format!("{error}; or name a service, such as service=db,weight=50")
             })?;
-            if node == ON_MANAGERS {
+            if node == MANAGER_CONSTRAINT {
                 return Err(format!(
-                    "`{ON_MANAGERS}` is for --constraint; name the nodes by a label, such as node.labels.zone==a"
+                    "`{MANAGER_CONSTRAINT}` is for --constraint; name the nodes by a label, such as node.labels.zone==a"
                 ));
             }
             Ok(Affinity { service: String::new(), node, weight })
@@ -58,43 +63,46 @@ pub fn affinity(text: &str) -> Result<Affinity, String> {
     }
 }
 
-/// As [`affinity`], away from it.
+/// Like [`affinity`], but negates the weight.
 pub fn anti_affinity(text: &str) -> Result<Affinity, String> {
     affinity(text).map(|affinity| Affinity { weight: -affinity.weight, ..affinity })
 }
 
-/// Digits and perhaps a sign: anything else belongs to the values of a constraint.
+/// Returns whether the text is an integer with an optional sign. Any other text after `weight=` is part of a
+/// constraint's value.
 fn is_number(text: &str) -> bool {
     let text = text.trim();
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn weight_of(text: &str) -> Result<i32, String> {
-    match digits(text) {
+fn parse_weight(text: &str) -> Result<i32, String> {
+    match parse_digits(text) {
         Some(weight @ 1..=100) => Ok(weight),
-        _ => Err(format!("weight `{}` is not 1 to 100; write for example weight=50", shown(text))),
+        _ => {
+            Err(format!("weight `{}` is not 1 to 100; write for example weight=50", excerpt(text)))
+        }
     }
 }
 
-/// `gpu=2`.
-pub fn generic(text: &str) -> Result<(String, u64), String> {
-    let wrong = |what: &str| format!("{what}; write KIND=N, such as gpu=1");
+/// Parses a generic resource such as `gpu=2`.
+pub fn generic_resource(text: &str) -> Result<(String, u64), String> {
+    let invalid = |reason: &str| format!("{reason}; write KIND=N, such as gpu=1");
     let Some((kind, count)) = text.split_once('=') else {
-        return Err(wrong(&format!("`{}` has no number", shown(text))));
+        return Err(invalid(&format!("`{}` has no number", excerpt(text))));
     };
-    let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    if kind.is_empty() || kind.len() > 63 || !kind.chars().all(good) {
-        let what = format!("`{}` is not 1-63 letters, digits, `-` and `_`", shown(kind));
-        return Err(wrong(&what));
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    if kind.is_empty() || kind.len() > 63 || !kind.chars().all(is_allowed) {
+        let reason = format!("`{}` is not 1-63 letters, digits, `-` and `_`", excerpt(kind));
+        return Err(invalid(&reason));
     }
-    match digits(count) {
+    match parse_digits(count) {
         Some(count @ 1..) => Ok((kind.to_owned(), count)),
-        _ => Err(wrong(&format!("`{}` is not a number of 1 or more", shown(count)))),
+        _ => Err(invalid(&format!("`{}` is not a number of 1 or more", excerpt(count)))),
     }
 }
 
-/// `replace`, `wait` or `stop-after=30s`.
+/// Parses `replace`, `wait` or `stop-after=30s`.
 pub fn disconnect(text: &str) -> Result<Disconnect, String> {
     let policy = |policy: Policy, after_ms| Disconnect { policy: policy.into(), after_ms };
     match text.split_once('=') {
@@ -107,7 +115,7 @@ pub fn disconnect(text: &str) -> Result<Disconnect, String> {
         }
         _ => Err(format!(
             "`{}` is unknown; use replace, wait, or stop-after=DURATION such as stop-after=30s",
-            shown(text)
+            excerpt(text)
         )),
     }
 }
@@ -117,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preferences_are_over_labels() {
+    fn spread_accepts_only_labels_and_hostname() {
         assert_eq!(preference("spread=node.labels.rack"), Ok("node.labels.rack".into()));
         assert_eq!(preference("spread=node.hostname"), Ok("node.hostname".into()));
         assert!(affinity("node.role==manager").unwrap_err().contains("--constraint"));
@@ -128,37 +136,37 @@ mod tests {
     }
 
     #[test]
-    fn affinities_name_a_service_or_a_condition() {
-        let wanted = |service: &str, node: &str, weight| {
+    fn affinity_accepts_a_service_or_a_constraint() {
+        let expected = |service: &str, node: &str, weight| {
             Ok(Affinity { service: service.into(), node: node.into(), weight })
         };
-        assert_eq!(affinity("service=db"), wanted("db", "", 50));
-        assert_eq!(anti_affinity("service=db,weight=100"), wanted("db", "", -100));
+        assert_eq!(affinity("service=db"), expected("db", "", 50));
+        assert_eq!(anti_affinity("service=db,weight=100"), expected("db", "", -100));
         assert_eq!(
             affinity("node.labels.ssd==true,weight=7"),
-            wanted("", "node.labels.ssd==true", 7)
+            expected("", "node.labels.ssd==true", 7)
         );
         for text in ["service=", "service=db,weight=0", "service=db,weight=-5", "db", "service=a,b"]
         {
-            let said = affinity(text).unwrap_err();
-            assert!(said.contains("service=db") || said.contains("weight=50"), "{text}: {said}");
+            let error = affinity(text).unwrap_err();
+            assert!(error.contains("service=db") || error.contains("weight=50"), "{text}: {error}");
         }
     }
 
     #[test]
-    fn generic_resources_are_counted() {
-        assert_eq!(generic("gpu=2"), Ok(("gpu".into(), 2)));
+    fn generic_resource_requires_a_positive_count() {
+        assert_eq!(generic_resource("gpu=2"), Ok(("gpu".into(), 2)));
         for text in ["gpu", "gpu=0", "gpu=-1", "=1", "g p=1", "gpu=1.5"] {
-            assert!(generic(text).unwrap_err().contains("gpu=1"), "{text}");
+            assert!(generic_resource(text).unwrap_err().contains("gpu=1"), "{text}");
         }
     }
 
     #[test]
-    fn disconnect_policies() {
-        let said = |text: &str| disconnect(text).unwrap();
-        assert_eq!(said("stop-after=30s").after_ms, 30_000);
-        assert_eq!(said("wait").policy(), Policy::Wait);
-        assert_eq!(said("").policy(), Policy::Replace);
+    fn disconnect_policies_are_parsed() {
+        let parse = |text: &str| disconnect(text).unwrap();
+        assert_eq!(parse("stop-after=30s").after_ms, 30_000);
+        assert_eq!(parse("wait").policy(), Policy::Wait);
+        assert_eq!(parse("").policy(), Policy::Replace);
         for text in ["stop-after", "stop-after=30", "ignore", "wait=5s"] {
             assert!(disconnect(text).unwrap_err().contains("stop-after=30s"), "{text}");
         }

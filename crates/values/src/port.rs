@@ -1,52 +1,56 @@
-//! `--publish [PUBLISHED:]TARGET[/PROTOCOL]`, each a port or a range, or
-//! `published=…,target=…[,protocol=tcp|udp][,mode=ingress|host][,source=visitor|node|proxy-v1|proxy-v2]`.
+//! Parses `--publish`. The short form is `[PUBLISHED:]TARGET[/PROTOCOL]`, where each port may be a range. The long form
+//! is:
+//!
+//! `published=…,target=…[,protocol=tcp|udp][,mode=ingress|host][,source=visitor|node|proxy-v1|proxy-v2]`
 
 use cluster_pb::types::v1::PortSpec;
 use cluster_pb::types::v1::port_spec::{Protocol, Source};
 
-use super::{digits, shown};
+use super::{excerpt, parse_digits};
 
-/// One port, or those of a range.
+/// A single published port, or all ports of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published(pub Vec<PortSpec>);
+pub struct PublishedPorts(pub Vec<PortSpec>);
 
-/// `first-last`, both included; the same for a single port.
-type Range = (u32, u32);
+/// The first and last port of an inclusive range. They are equal for a single port.
+type PortRange = (u32, u32);
 
-pub fn publish(text: &str) -> Result<Published, String> {
-    if text.contains('=') { long(text) } else { short(text) }
+pub fn publish(text: &str) -> Result<PublishedPorts, String> {
+    if text.contains('=') { parse_long_form(text) } else { parse_short_form(text) }
 }
 
-fn short(text: &str) -> Result<Published, String> {
+fn parse_short_form(text: &str) -> Result<PublishedPorts, String> {
     if text.contains(',') {
         return Err(format!(
             "`{}` names several ports; repeat the flag for each, such as -p 80:80 -p 443:443",
-            shown(text)
+            excerpt(text)
         ));
     }
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let port = PortSpec { protocol: read_protocol(protocol)?.into(), ..PortSpec::default() };
+    let port = PortSpec { protocol: parse_protocol(protocol)?.into(), ..PortSpec::default() };
     let parts: Vec<&str> = ports.split(':').collect();
     match parts.as_slice() {
-        [target] => each(None, range(target)?, port),
-        [published, target] => each(Some(range(published)?), range(target)?, port),
+        [target] => expand_ranges(None, parse_range(target)?, port),
+        [published, target] => {
+            expand_ranges(Some(parse_range(published)?), parse_range(target)?, port)
+        }
         _ => Err(format!(
             "`{}` names an address; ports are published on every worker: write PUBLISHED:TARGET",
-            shown(text)
+            excerpt(text)
         )),
     }
 }
 
-fn long(text: &str) -> Result<Published, String> {
+fn parse_long_form(text: &str) -> Result<PublishedPorts, String> {
     let (mut published, mut target) = (None, None);
     let mut port = PortSpec::default();
     for pair in text.split(',') {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         match key.trim() {
-            "published" => published = Some(range(value)?),
-            "target" => target = Some(range(value)?),
-            "protocol" => port.protocol = read_protocol(value)?.into(),
-            "source" => port.source = read_source(value)?.into(),
+            "published" => published = Some(parse_range(value)?),
+            "target" => target = Some(parse_range(value)?),
+            "protocol" => port.protocol = parse_protocol(value)?.into(),
+            "source" => port.source = parse_source(value)?.into(),
             "mode" => {
                 port.host = match value.trim().to_ascii_lowercase().as_str() {
                     "ingress" => false,
@@ -55,7 +59,7 @@ fn long(text: &str) -> Result<Published, String> {
                         return Err(format!(
                             "mode `{}` is unknown; use mode=ingress (every worker) or mode=host \
                              (the task's own node)",
-                            shown(value)
+                            excerpt(value)
                         ));
                     }
                 }
@@ -64,7 +68,7 @@ fn long(text: &str) -> Result<Published, String> {
                 return Err(format!(
                     "`{}` is unknown; use published=, target=, protocol=tcp|udp, \
                      mode=ingress|host, source=visitor|node|proxy-v1|proxy-v2",
-                    shown(key)
+                    excerpt(key)
                 ));
             }
         }
@@ -75,31 +79,35 @@ fn long(text: &str) -> Result<Published, String> {
             "mode=host needs published=, such as mode=host,published=8080,target=80".to_owned()
         );
     }
-    each(published, target, port)
+    expand_ranges(published, target, port)
 }
 
-/// The first published port leads to the first target, and so on.
-fn each(published: Option<Range>, target: Range, port: PortSpec) -> Result<Published, String> {
-    let count = |(first, last): Range| last - first;
+/// Maps each published port to the target port at the same offset in its range.
+fn expand_ranges(
+    published: Option<PortRange>,
+    target: PortRange,
+    port: PortSpec,
+) -> Result<PublishedPorts, String> {
+    let span = |(first, last): PortRange| last - first;
     if let Some(published) = published
-        && count(published) != count(target)
+        && span(published) != span(target)
     {
         return Err(format!(
             "{} published ports cannot lead to {}; write as many on both sides, such as \
              8000-8010:8000-8010",
-            count(published) + 1,
-            count(target) + 1
+            span(published) + 1,
+            span(target) + 1
         ));
     }
-    let ports = (0..=count(target)).map(|place| PortSpec {
-        published: published.map_or(0, |(first, _)| first + place),
-        target: target.0 + place,
+    let ports = (0..=span(target)).map(|offset| PortSpec {
+        published: published.map_or(0, |(first, _)| first + offset),
+        target: target.0 + offset,
         ..port
     });
-    Ok(Published(ports.collect()))
+    Ok(PublishedPorts(ports.collect()))
 }
 
-fn range(text: &str) -> Result<Range, String> {
+fn parse_range(text: &str) -> Result<PortRange, String> {
     let Some((first, last)) = text.split_once('-').filter(|(first, _)| !first.trim().is_empty())
     else {
         let port = port(text)?;
@@ -107,34 +115,34 @@ fn range(text: &str) -> Result<Range, String> {
     };
     let (first, last) = (port(first)?, port(last)?);
     if first > last {
-        return Err(format!("`{}` ends before it begins; write {last}-{first}", shown(text)));
+        return Err(format!("`{}` ends before it begins; write {last}-{first}", excerpt(text)));
     }
     Ok((first, last))
 }
 
 pub fn port(text: &str) -> Result<u32, String> {
-    match digits::<u32>(text) {
+    match parse_digits::<u32>(text) {
         Some(0) => Err(
             "0 is not a port; use 1-65535, or leave the published port out and the managers choose"
                 .to_owned(),
         ),
         Some(port @ 1..=65_535) => Ok(port),
         Some(port) => Err(format!("{port} is not a port; use 1-65535")),
-        None => Err(format!("`{}` is not a port; use 1-65535", shown(text))),
+        None => Err(format!("`{}` is not a port; use 1-65535", excerpt(text))),
     }
 }
 
-/// The default is left unspecified, as managers of every release return it.
-fn read_protocol(protocol: &str) -> Result<Protocol, String> {
+/// Parses a protocol. The default, TCP, stays unspecified, because managers of every release return it that way.
+fn parse_protocol(protocol: &str) -> Result<Protocol, String> {
     match protocol.trim().to_ascii_lowercase().as_str() {
         "tcp" => Ok(Protocol::Unspecified),
         "udp" => Ok(Protocol::Udp),
         "sctp" => Err("sctp ports cannot be published yet; tcp and udp can".to_owned()),
-        _ => Err(format!("protocol `{}` is unknown; use tcp or udp", shown(protocol))),
+        _ => Err(format!("protocol `{}` is unknown; use tcp or udp", excerpt(protocol))),
     }
 }
 
-fn read_source(source: &str) -> Result<Source, String> {
+fn parse_source(source: &str) -> Result<Source, String> {
     match source.trim().to_ascii_lowercase().as_str() {
         "visitor" => Ok(Source::Unspecified),
         "node" => Ok(Source::Node),
@@ -142,13 +150,13 @@ fn read_source(source: &str) -> Result<Source, String> {
         "proxy-v2" => Ok(Source::ProxyV2),
         _ => Err(format!(
             "source `{}` is unknown; use visitor, node, proxy-v1 or proxy-v2",
-            shown(source)
+            excerpt(source)
         )),
     }
 }
 
-/// As people write them, with the protocol if it is not tcp.
-pub fn written(port: &PortSpec) -> String {
+/// Formats a port in the short form, with the protocol only if it is not TCP.
+pub fn format_port(port: &PortSpec) -> String {
     let protocol = if port.protocol() == Protocol::Udp { "/udp" } else { "" };
     match port.published {
         0 => format!("{}{protocol}", port.target),
@@ -165,50 +173,50 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_say_the_same() {
-        let one = |port| Ok(Published(vec![port]));
-        assert_eq!(publish("80"), one(spec(0, 80)));
-        assert_eq!(publish("8080:80"), one(spec(8080, 80)));
-        assert_eq!(publish("8080:80/tcp"), one(spec(8080, 80)));
+    fn short_and_long_forms_are_equivalent() {
+        let single = |port| Ok(PublishedPorts(vec![port]));
+        assert_eq!(publish("80"), single(spec(0, 80)));
+        assert_eq!(publish("8080:80"), single(spec(8080, 80)));
+        assert_eq!(publish("8080:80/tcp"), single(spec(8080, 80)));
         assert_eq!(
             publish("published=8080,target=80,protocol=tcp,mode=ingress,source=visitor"),
-            one(spec(8080, 80))
+            single(spec(8080, 80))
         );
-        assert_eq!(publish("target=80"), one(spec(0, 80)));
+        assert_eq!(publish("target=80"), single(spec(0, 80)));
         let host = PortSpec { host: true, ..spec(8080, 80) };
-        assert_eq!(publish("mode=host,published=8080,target=80"), one(host));
+        assert_eq!(publish("mode=host,published=8080,target=80"), single(host));
         let udp = PortSpec { protocol: Protocol::Udp.into(), ..spec(53, 5353) };
-        assert_eq!(publish("53:5353/udp"), one(udp));
-        assert_eq!(publish("published=53,target=5353,protocol=UDP"), one(udp));
-        assert_eq!(written(&udp), "53:5353/udp");
+        assert_eq!(publish("53:5353/udp"), single(udp));
+        assert_eq!(publish("published=53,target=5353,protocol=UDP"), single(udp));
+        assert_eq!(format_port(&udp), "53:5353/udp");
         let node = PortSpec { source: Source::Node.into(), ..spec(80, 80) };
-        assert_eq!(publish("published=80,target=80,source=node"), one(node));
+        assert_eq!(publish("published=80,target=80,source=node"), single(node));
     }
 
     #[test]
-    fn ranges_lead_port_by_port() {
+    fn ranges_map_port_by_port() {
         let ports = vec![spec(8000, 9000), spec(8001, 9001), spec(8002, 9002)];
-        assert_eq!(publish("8000-8002:9000-9002"), Ok(Published(ports.clone())));
-        assert_eq!(publish("published=8000-8002,target=9000-9002"), Ok(Published(ports)));
-        assert_eq!(publish("80-81"), Ok(Published(vec![spec(0, 80), spec(0, 81)])));
+        assert_eq!(publish("8000-8002:9000-9002"), Ok(PublishedPorts(ports.clone())));
+        assert_eq!(publish("published=8000-8002,target=9000-9002"), Ok(PublishedPorts(ports)));
+        assert_eq!(publish("80-81"), Ok(PublishedPorts(vec![spec(0, 80), spec(0, 81)])));
     }
 
     #[test]
-    fn refusals_say_what_to_write() {
-        let said = |text: &str| publish(text).unwrap_err();
-        assert!(said("0:80").contains("1-65535"));
-        assert!(said("70000:80").contains("70000 is not a port"));
-        assert!(said("80:0").contains("0 is not a port"));
-        assert!(said("-1").contains("not a port"));
-        assert!(said("53:53/sctp").contains("tcp and udp"));
-        assert!(said("127.0.0.1:80:80").contains("every worker"));
-        assert!(said("8000-8010:80").contains("8000-8010:8000-8010"));
-        assert!(said("8010-8000").contains("8000-8010"));
-        assert!(said("published=80").contains("target"));
-        assert!(said("target=80,mode=vip").contains("ingress"));
-        assert!(said("target=80,mode=host").contains("published=8080"));
-        assert!(said("target=80,host=x").contains("unknown"));
-        assert!(said("target=80,source=me").contains("proxy-v1"));
-        assert!(said("").contains("not a port"));
+    fn errors_suggest_valid_syntax() {
+        let error_of = |text: &str| publish(text).unwrap_err();
+        assert!(error_of("0:80").contains("1-65535"));
+        assert!(error_of("70000:80").contains("70000 is not a port"));
+        assert!(error_of("80:0").contains("0 is not a port"));
+        assert!(error_of("-1").contains("not a port"));
+        assert!(error_of("53:53/sctp").contains("tcp and udp"));
+        assert!(error_of("127.0.0.1:80:80").contains("every worker"));
+        assert!(error_of("8000-8010:80").contains("8000-8010:8000-8010"));
+        assert!(error_of("8010-8000").contains("8000-8010"));
+        assert!(error_of("published=80").contains("target"));
+        assert!(error_of("target=80,mode=vip").contains("ingress"));
+        assert!(error_of("target=80,mode=host").contains("published=8080"));
+        assert!(error_of("target=80,host=x").contains("unknown"));
+        assert!(error_of("target=80,source=me").contains("proxy-v1"));
+        assert!(error_of("").contains("not a port"));
     }
 }

@@ -1,29 +1,31 @@
-//! What a probe does: `--health-cmd`, `--health-http PORT[/path]`, `--health-tcp PORT`. An empty value removes the
-//! probe.
+//! Parses a probe's check: `--health-cmd`, `--health-http PORT[/path]` or `--health-tcp PORT`. An empty value removes
+//! the probe.
 
 use cluster_pb::types::v1::probe::{Check, Exec, Http, Tcp};
 
 use super::port::port;
-use super::{digits, shown};
+use super::{excerpt, parse_digits};
 
-/// None: no probe.
+/// The check that a probe runs. `None` removes the probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeCheck(pub Option<Check>);
 
-/// As Docker: a text is for the container's shell; a JSON array is a program and its arguments.
+/// Parses a command as Docker does: a string runs in the container's shell, and a JSON array is an executable with its
+/// arguments.
 pub fn command(text: &str) -> Result<ProbeCheck, String> {
     if text.trim().is_empty() {
         return Ok(ProbeCheck(None));
     }
-    let command = match text.trim_start().starts_with('[') {
-        false => vec!["/bin/sh".to_owned(), "-c".to_owned(), text.to_owned()],
-        true => serde_json::from_str::<Vec<String>>(text).map_err(|error| {
+    let command = if text.trim_start().starts_with('[') {
+        serde_json::from_str::<Vec<String>>(text).map_err(|error| {
             format!(
                 "`{}` is no JSON array of texts ({error}); write for example [\"/check\", \"-q\"], \
                  or a command for the shell",
-                shown(text)
+                excerpt(text)
             )
-        })?,
+        })?
+    } else {
+        vec!["/bin/sh".to_owned(), "-c".to_owned(), text.to_owned()]
     };
     if command.first().is_none_or(String::is_empty) {
         return Err("names no program; write for example [\"/check\", \"-q\"]".to_owned());
@@ -39,18 +41,18 @@ pub fn http(text: &str) -> Result<ProbeCheck, String> {
         return Err(format!(
             "`{}` is a URL; the check always asks the container itself: write PORT/path, such as \
              8080/healthz",
-            shown(text)
+            excerpt(text)
         ));
     }
     let (number, path) = match text.find('/') {
-        Some(at) => text.split_at(at),
+        Some(index) => text.split_at(index),
         None => (text, "/"),
     };
     let port = port(number).map_err(|error| format!("{error}, such as 8080/healthz"))?;
     if path.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(format!(
             "path `{}` contains white space; write for example 8080/healthz",
-            shown(path)
+            excerpt(path)
         ));
     }
     Ok(ProbeCheck(Some(Check::Http(Http { port, path: path.to_owned() }))))
@@ -64,11 +66,11 @@ pub fn tcp(text: &str) -> Result<ProbeCheck, String> {
     Ok(ProbeCheck(Some(Check::Tcp(Tcp { port }))))
 }
 
-/// Failures in a row.
+/// Parses the number of consecutive failures after which a probe fails.
 pub fn retries(text: &str) -> Result<u32, String> {
-    match digits(text) {
+    match parse_digits(text) {
         Some(count @ 1..=1000) => Ok(count),
-        _ => Err(format!("`{}` is not 1 to 1000 failures; write for example 3", shown(text))),
+        _ => Err(format!("`{}` is not 1 to 1000 failures; write for example 3", excerpt(text))),
     }
 }
 
@@ -77,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_for_the_shell_and_an_array_is_not() {
+    fn string_runs_in_shell_and_array_runs_directly() {
         let words = |text: &str| match command(text).unwrap().0 {
             Some(Check::Exec(exec)) => exec.command,
             other => panic!("{other:?}"),
@@ -90,12 +92,12 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_paths() {
-        let wanted = |port, path: &str| {
+    fn http_and_tcp_probes_are_parsed() {
+        let expected = |port, path: &str| {
             Ok(ProbeCheck(Some(Check::Http(Http { port, path: path.to_owned() }))))
         };
-        assert_eq!(http("8080/healthz?x=1"), wanted(8080, "/healthz?x=1"));
-        assert_eq!(http("8080"), wanted(8080, "/"));
+        assert_eq!(http("8080/healthz?x=1"), expected(8080, "/healthz?x=1"));
+        assert_eq!(http("8080"), expected(8080, "/"));
         assert_eq!(tcp("5432"), Ok(ProbeCheck(Some(Check::Tcp(Tcp { port: 5432 })))));
         assert_eq!(tcp(""), Ok(ProbeCheck(None)));
         for text in ["/healthz", "0/x", "70000/x", "http://localhost:80/", "80/a b", "-1"] {

@@ -1,14 +1,14 @@
-//! What protects a volume's data: `copies=2`, `backup-every=6h` and the like. Flags, `--mount` and `driver_opts` have
-//! the same keys.
+//! Parses a volume's data protection settings, such as `copies=2` and `backup-every=6h`. Flags, `--mount` and
+//! `driver_opts` use the same keys.
 
-use cluster_model::volume::backups::Keep;
+use cluster_model::volume::backups::BackupRetention;
 use cluster_pb::types::v1::VolumeProtection;
 
-use super::duration::{milliseconds, or_off};
-use super::mount::switch;
-use super::{digits, shown};
+use super::duration::{millis_or_off, milliseconds};
+use super::mount::parse_bool;
+use super::{excerpt, parse_digits};
 
-pub const KEYS: [&str; 8] = [
+pub const PROTECTION_KEYS: [&str; 8] = [
     "copies",
     "max-loss",
     "snapshots",
@@ -18,9 +18,9 @@ pub const KEYS: [&str; 8] = [
     "restore-command",
     "backup-stop",
 ];
-const SNAPSHOTS_MAX: u32 = 10;
+const MAX_SNAPSHOTS: u32 = 10;
 
-/// The keys that a user wrote. What is none stays as the volume has it.
+/// The settings that a user specified. A field that is `None` keeps the volume's current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProtectionChange {
     pub copies: Option<u32>,
@@ -34,24 +34,30 @@ pub struct ProtectionChange {
 }
 
 impl ProtectionChange {
-    /// Compose's own keys have underscores, so people write them here too.
+    /// Returns whether `key` is a protection key. Underscores are accepted too, because Compose keys use them.
     pub fn has_key(key: &str) -> bool {
-        KEYS.contains(&key.replace('_', "-").as_str())
+        PROTECTION_KEYS.contains(&key.replace('_', "-").as_str())
     }
 
-    /// Only a switch may lack its value.
+    /// Parses and sets one key. Only a boolean key may omit its value.
     pub fn set(&mut self, key: &str, value: Option<&str>) -> Result<(), String> {
-        let needed = || value.ok_or_else(|| format!("`{}` needs a value: {0}=…", shown(key)));
+        let required = || value.ok_or_else(|| format!("`{}` needs a value: {0}=…", excerpt(key)));
         match key.replace('_', "-").as_str() {
-            "copies" => self.copies = Some(copies(needed()?)?),
-            "max-loss" => self.max_loss_ms = Some(max_loss(needed()?)?),
-            "snapshots" => self.snapshots = Some(snapshots(needed()?)?),
-            "backup-every" => self.backup_every_ms = Some(or_off(needed()?)?),
-            "backup-keep" => self.backup_keep = Some(backup_keep(needed()?)?),
-            "backup-command" => self.backup_command = Some(needed()?.trim().to_owned()),
-            "restore-command" => self.restore_command = Some(needed()?.trim().to_owned()),
-            "backup-stop" => self.backup_stop = Some(switch("backup-stop", value)?),
-            _ => return Err(format!("`{}` is unknown; use {}", shown(key), KEYS.join(", "))),
+            "copies" => self.copies = Some(copies(required()?)?),
+            "max-loss" => self.max_loss_ms = Some(max_loss(required()?)?),
+            "snapshots" => self.snapshots = Some(snapshots(required()?)?),
+            "backup-every" => self.backup_every_ms = Some(millis_or_off(required()?)?),
+            "backup-keep" => self.backup_keep = Some(backup_keep(required()?)?),
+            "backup-command" => self.backup_command = Some(required()?.trim().to_owned()),
+            "restore-command" => self.restore_command = Some(required()?.trim().to_owned()),
+            "backup-stop" => self.backup_stop = Some(parse_bool("backup-stop", value)?),
+            _ => {
+                return Err(format!(
+                    "`{}` is unknown; use {}",
+                    excerpt(key),
+                    PROTECTION_KEYS.join(", ")
+                ));
+            }
         }
         Ok(())
     }
@@ -60,18 +66,20 @@ impl ProtectionChange {
         *self == Self::default()
     }
 
-    /// None if no key is written: managers of earlier releases take such a volume too.
-    pub fn of_new_volume(&self) -> Option<VolumeProtection> {
-        (!self.is_empty()).then(|| self.over(VolumeProtection::default()))
+    /// Returns the settings for a new volume. Returns `None` if no key is set, so that managers of earlier releases
+    /// also accept the volume.
+    pub fn for_new_volume(&self) -> Option<VolumeProtection> {
+        (!self.is_empty()).then(|| self.apply_to(VolumeProtection::default()))
     }
 
-    /// The cluster's default number of copies is for new volumes alone.
-    pub fn of_existing_volume(&self, present: Option<&VolumeProtection>) -> VolumeProtection {
-        let present = present.cloned().unwrap_or_default();
-        self.over(VolumeProtection { copies: present.copies.max(1), ..present })
+    /// Returns the updated settings of an existing volume. The cluster's default number of copies applies only to new
+    /// volumes.
+    pub fn for_existing_volume(&self, current: Option<&VolumeProtection>) -> VolumeProtection {
+        let current = current.cloned().unwrap_or_default();
+        self.apply_to(VolumeProtection { copies: current.copies.max(1), ..current })
     }
 
-    fn over(&self, base: VolumeProtection) -> VolumeProtection {
+    fn apply_to(&self, base: VolumeProtection) -> VolumeProtection {
         let change = self.clone();
         VolumeProtection {
             copies: change.copies.unwrap_or(base.copies),
@@ -87,10 +95,10 @@ impl ProtectionChange {
 }
 
 pub fn copies(text: &str) -> Result<u32, String> {
-    digits(text).filter(|count| [1, 2].contains(count)).ok_or_else(|| {
+    parse_digits(text).filter(|count| [1, 2].contains(count)).ok_or_else(|| {
         format!(
             "`{}` is no number of copies; write 2 for a second copy on another node, or 1 for none",
-            shown(text)
+            excerpt(text)
         )
     })
 }
@@ -105,22 +113,22 @@ pub fn max_loss(text: &str) -> Result<u64, String> {
 }
 
 pub fn snapshots(text: &str) -> Result<u32, String> {
-    let count = if text == "off" { Some(0) } else { digits(text) };
-    count.filter(|count| *count <= SNAPSHOTS_MAX).ok_or_else(|| {
-        format!("`{}` is no number of snapshots; write 1 to {SNAPSHOTS_MAX}, or off", shown(text))
+    let count = if text == "off" { Some(0) } else { parse_digits(text) };
+    count.filter(|count| *count <= MAX_SNAPSHOTS).ok_or_else(|| {
+        format!("`{}` is no number of snapshots; write 1 to {MAX_SNAPSHOTS}, or off", excerpt(text))
     })
 }
 
-/// In the order that managers write it; empty stands for the default.
+/// Parses a retention policy, and returns it in the order that managers use. An empty value selects the default.
 pub fn backup_keep(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Ok(String::new());
     }
-    text.parse::<Keep>().map(String::from).map_err(|_| {
+    text.parse::<BackupRetention>().map(String::from).map_err(|_| {
         format!(
             "`{}` does not say which backups stay; write for example 7d,4w: the last one of 7 days and of 4 weeks. \
              Units are h, d, w, m (months) and y; a bare number keeps the last ones",
-            shown(text)
+            excerpt(text)
         )
     })
 }
@@ -136,12 +144,12 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_not_written_stay() {
+    fn unspecified_keys_keep_their_values() {
         let keys = [("copies", "2"), ("backup_keep", "4w,7d"), ("backup-command", "pg_dump")];
-        let first = change(&keys).unwrap().of_new_volume().unwrap();
+        let first = change(&keys).unwrap().for_new_volume().unwrap();
         assert_eq!((first.copies, first.backup_keep.as_str()), (2, "7d,4w"));
         let keys = [("backup-every", "6h"), ("backup-command", "")];
-        let second = change(&keys).unwrap().of_existing_volume(Some(&first));
+        let second = change(&keys).unwrap().for_existing_volume(Some(&first));
         let backup_command = String::new();
         assert_eq!(
             second,
@@ -150,15 +158,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_volume_leaves_its_copies_to_the_cluster() {
-        assert_eq!(ProtectionChange::default().of_new_volume(), None);
+    fn only_new_volume_uses_the_default_copy_count() {
+        assert_eq!(ProtectionChange::default().for_new_volume(), None);
         let daily = change(&[("backup-every", "1d")]).unwrap();
-        assert_eq!(daily.of_new_volume().unwrap().copies, 0);
-        assert_eq!(daily.of_existing_volume(None).copies, 1);
+        assert_eq!(daily.for_new_volume().unwrap().copies, 0);
+        assert_eq!(daily.for_existing_volume(None).copies, 1);
     }
 
     #[test]
-    fn refusals_say_what_to_write() {
+    fn errors_suggest_valid_values() {
         for (key, value, advice) in [
             ("copies", "3", "write 2"),
             ("copies", "0", "1 for none"),
@@ -169,8 +177,8 @@ mod tests {
             ("backup-keep", "7 days", "7d,4w"),
             ("backup-stop", "maybe", "true or false"),
         ] {
-            let said = change(&[(key, value)]).unwrap_err();
-            assert!(said.contains(advice), "{key}={value}: {said}");
+            let error = change(&[(key, value)]).unwrap_err();
+            assert!(error.contains(advice), "{key}={value}: {error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `--route NAME[/PATH][,key=value…]`, read and written.
+//! Parses and formats `--route NAME[/PATH][,key=value…]`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,9 +8,9 @@ use cluster_pb::types::v1::Route;
 use cluster_pb::types::v1::route::{Protocol, Tls};
 use cluster_wire::ingress::{ranges_from_pb, route_from_pb};
 
-use super::{amount, digits, duration, shown};
+use super::{amount, duration, excerpt, parse_digits};
 
-const KEYS: [&str; 13] = [
+const ROUTE_KEYS: [&str; 13] = [
     "port",
     "strip",
     "redirect",
@@ -25,103 +25,105 @@ const KEYS: [&str; 13] = [
     "request-header",
     "response-header",
 ];
-const REPEATABLE: [&str; 4] = ["auth", "allow", "request-header", "response-header"];
+const REPEATABLE_KEYS: [&str; 4] = ["auth", "allow", "request-header", "response-header"];
 
 pub fn route(text: &str) -> Result<Route, String> {
-    let fields = fields(text)?;
+    let fields = split_fields(text)?;
     let (first, pairs) = fields.split_first().ok_or("is empty")?;
-    let mut route = host_and_path(first)?;
-    let mut given = Vec::new();
+    let mut route = parse_host_and_path(first)?;
+    let mut seen = Vec::new();
     for pair in pairs.iter().filter(|pair| !pair.trim().is_empty()) {
-        let (typed, value) = match pair.split_once('=') {
+        let (raw_key, value) = match pair.split_once('=') {
             Some((key, value)) => (key.trim(), Some(value.trim())),
             None => (pair.trim(), None),
         };
-        let lower = typed.to_ascii_lowercase();
-        let known = KEYS.into_iter().find(|key| *key == lower);
-        let key = known.ok_or_else(|| unknown(typed, given.last().copied()))?;
-        if given.contains(&key) && !REPEATABLE.contains(&key) {
+        let lower = raw_key.to_ascii_lowercase();
+        let known = ROUTE_KEYS.into_iter().find(|key| *key == lower);
+        let key = known.ok_or_else(|| unknown_key_error(raw_key, seen.last().copied()))?;
+        if seen.contains(&key) && !REPEATABLE_KEYS.contains(&key) {
             return Err(format!("`{key}` is given twice; keep one"));
         }
-        given.push(key);
-        set(&mut route, key, value)?;
+        seen.push(key);
+        set_option(&mut route, key, value)?;
     }
     check(&route)?;
     Ok(route)
 }
 
-/// Whether a text is one of the keys that follow a host, such as `strip` or `port=80`.
-pub fn is_key(text: &str) -> bool {
+/// Returns whether the text is one of the options that follow a host, such as `strip` or `port=80`.
+pub fn is_route_option(text: &str) -> bool {
     match text.split_once('=') {
-        Some((key, _)) => KEYS.contains(&key),
+        Some((key, _)) => ROUTE_KEYS.contains(&key),
         None => ["strip", "sticky", "compress"].contains(&text),
     }
 }
 
-/// What a route is known by, as for `--route-rm`. Keys may follow, so that the text which added a route removes it.
-pub fn place(text: &str) -> Result<Route, String> {
+/// Parses the host and path that identify a route, for `--route-rm`. Options are accepted and discarded, so that the
+/// text that added a route also removes it.
+pub fn route_identity(text: &str) -> Result<Route, String> {
     route(text).map(|Route { host, path, .. }| Route { host, path, ..Route::default() })
 }
 
-/// A host as routes name it.
+/// Parses and normalizes the host name of a route.
 pub fn host(text: &str) -> Result<String, String> {
-    // Or the advice to leave the scheme out would keep a path.
+    // Check for a URL with a path first. Otherwise the hint to omit the scheme would suggest a value with a path.
     let origin = text.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
     if let Some((host, _)) = origin {
-        return Err(format!("is about a whole host; write `{}`", shown(host)));
+        return Err(format!("is about a whole host; write `{}`", excerpt(host)));
     }
-    let route = host_and_path(text)?;
+    let route = parse_host_and_path(text)?;
     if route.path != "/" {
-        return Err(format!("is about a whole host; write `{}`", shown(&route.host)));
+        return Err(format!("is about a whole host; write `{}`", excerpt(&route.host)));
     }
     check(&route).map(|()| route.host)
 }
 
-/// An address range in CIDR notation, or one address.
-pub fn range(text: &str) -> Result<String, String> {
+/// Parses an address range in CIDR notation, or a single address.
+pub fn ip_range(text: &str) -> Result<String, String> {
     let ranges = ranges_from_pb("", &[text.trim().to_owned()]).map_err(|error| error.problem)?;
     Ok(ranges.iter().map(ToString::to_string).collect())
 }
 
-/// The managers' rules for one route.
+/// Validates one route by the managers' rules.
 pub fn check(route: &Route) -> Result<(), String> {
-    let said = |field: String, problem: String| match field.as_str() {
+    let describe = |field: String, problem: String| match field.as_str() {
         "host" | "path" => problem,
         _ => format!("{field}: {problem}"),
     };
-    let read = route_from_pb(route.clone()).map_err(|error| said(error.field, error.problem))?;
-    validate::route(&read).map_err(|invalid| said(invalid.field, invalid.problem))
+    let decoded =
+        route_from_pb(route.clone()).map_err(|error| describe(error.field, error.problem))?;
+    validate::route(&decoded).map_err(|invalid| describe(invalid.field, invalid.problem))
 }
 
-/// Host and path.
-pub fn name(route: &Route) -> String {
+/// Returns the route's host and path.
+pub fn route_name(route: &Route) -> String {
     format!("{}{}", route.host, route.path.trim_end_matches('/'))
 }
 
-/// The text that [`route`] reads as this one.
-pub fn written(route: &Route) -> String {
+/// Formats a route so that [`route`] parses it back to the same value.
+pub fn format_route(route: &Route) -> String {
     let number = |key, value: Option<u64>, text: fn(u64) -> String| {
         value.map(|value| format!("{key}={}", text(value)))
     };
-    let switch = |key: &str, is_on: bool| is_on.then(|| key.to_owned());
-    let single = [
-        Some(name(route)),
+    let flag = |key: &str, is_on: bool| is_on.then(|| key.to_owned());
+    let single_valued = [
+        Some(route_name(route)),
         (route.port != 0).then(|| format!("port={}", route.port)),
-        switch("strip", route.strip),
+        flag("strip", route.strip),
         (!route.redirect.is_empty()).then(|| format!("redirect={}", route.redirect)),
-        switch("tls=internal", route.tls() == Tls::Internal),
-        switch("tls=off", route.tls() == Tls::Off),
-        switch("protocol=h2c", route.protocol() == Protocol::H2c),
+        flag("tls=internal", route.tls() == Tls::Internal),
+        flag("tls=off", route.tls() == Tls::Off),
+        flag("protocol=h2c", route.protocol() == Protocol::H2c),
         number("timeout", route.timeout_ms, |ms| {
-            in_units(ms, &[(3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")])
+            format_with_unit(ms, &[(3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")])
         }),
         number("max-body", route.max_body_bytes, |bytes| {
-            in_units(bytes, &[(1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K"), (1, "")])
+            format_with_unit(bytes, &[(1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K"), (1, "")])
         }),
-        switch("sticky", route.sticky),
-        switch("compress", route.compress),
+        flag("sticky", route.sticky),
+        flag("compress", route.compress),
     ];
-    let mut fields: Vec<String> = single.into_iter().flatten().collect();
+    let mut fields: Vec<String> = single_valued.into_iter().flatten().collect();
     fields.extend(route.auth.iter().map(|login| format!("auth={login}")));
     fields.extend(route.allow.iter().map(|range| format!("allow={range}")));
     for (key, headers) in
@@ -129,21 +131,24 @@ pub fn written(route: &Route) -> String {
     {
         fields.extend(headers.iter().map(|(name, value)| format!("{key}={name}:{value}")));
     }
-    let quoted = |field: String| match field.contains([',', '"']) {
-        true => format!("\"{}\"", field.replace('"', "\"\"")),
-        false => field,
+    let quoted = |field: String| {
+        if field.contains([',', '"']) {
+            format!("\"{}\"", field.replace('"', "\"\""))
+        } else {
+            field
+        }
     };
     fields.into_iter().map(quoted).collect::<Vec<_>>().join(",")
 }
 
-/// In the largest unit that loses nothing.
-fn in_units(value: u64, units: &[(u64, &str)]) -> String {
-    let fitting = units.iter().find(|(size, _)| value >= *size && value.is_multiple_of(*size));
-    fitting.map_or(value.to_string(), |(size, unit)| format!("{}{unit}", value / size))
+/// Formats a value in the largest unit that represents it exactly.
+fn format_with_unit(value: u64, units: &[(u64, &str)]) -> String {
+    let largest = units.iter().find(|(size, _)| value >= *size && value.is_multiple_of(*size));
+    largest.map_or(value.to_string(), |(size, unit)| format!("{}{unit}", value / size))
 }
 
-/// Splits at commas outside of double quotes. Inside of them, two quotes are one, as in CSV.
-fn fields(text: &str) -> Result<Vec<String>, String> {
+/// Splits at commas outside double quotes. Inside quotes, `""` is a literal quote, as in CSV.
+fn split_fields(text: &str) -> Result<Vec<String>, String> {
     let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
@@ -158,32 +163,33 @@ fn fields(text: &str) -> Result<Vec<String>, String> {
     if is_quoted { Err("lacks a closing quote".to_owned()) } else { Ok(fields) }
 }
 
-fn host_and_path(text: &str) -> Result<Route, String> {
+fn parse_host_and_path(text: &str) -> Result<Route, String> {
     let text = text.trim();
     if let Some((scheme, rest)) = text.split_once("://") {
-        let rest = shown(rest.trim_end_matches('/'));
-        return Err(match scheme.eq_ignore_ascii_case("http") {
-            true => format!("has no scheme; write `{rest}`, or `{rest},tls=off` for plain HTTP"),
-            false => format!("has no scheme; write `{rest}`, which is served over HTTPS"),
+        let rest = excerpt(rest.trim_end_matches('/'));
+        return Err(if scheme.eq_ignore_ascii_case("http") {
+            format!("has no scheme; write `{rest}`, or `{rest},tls=off` for plain HTTP")
+        } else {
+            format!("has no scheme; write `{rest}`, which is served over HTTPS")
         });
     }
     let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
     if host.is_empty() || host.contains('=') {
         return Err("begins with a host, as in app.example.com/api,port=8080; `*` is any".into());
     }
-    let host = tidy_host(host);
+    let host = normalize_host(host);
     if host.parse::<IpAddr>().is_err()
         && let Some((name, port)) = host.rsplit_once(':')
-        && let Some(port) = digits::<u16>(port)
+        && let Some(port) = parse_digits::<u16>(port)
     {
-        let place = shown(&format!("{name}{path}"));
+        let url = excerpt(&format!("{name}{path}"));
         return Err(format!(
-            "is served on ports 80 and 443; for the container's port write `{place},port={port}`"
+            "is served on ports 80 and 443; for the container's port write `{url},port={port}`"
         ));
     }
-    if let Some(above) = path.strip_suffix('*') {
-        let place = shown(&format!("{host}{}", above.trim_end_matches(['*', '/'])));
-        return Err(format!("a path matches all that is below it; write `{place}`"));
+    if let Some(parent) = path.strip_suffix('*') {
+        let url = excerpt(&format!("{host}{}", parent.trim_end_matches(['*', '/'])));
+        return Err(format!("a path matches all that is below it; write `{url}`"));
     }
     let path = match path.trim_end_matches('/') {
         "" => "/",
@@ -192,8 +198,9 @@ fn host_and_path(text: &str) -> Result<Route, String> {
     Ok(Route { host, path: path.to_owned(), ..Route::default() })
 }
 
-/// As browsers send it: in lower case, without DNS's dot at the end; an address in its shortest form.
-pub fn tidy_host(text: &str) -> String {
+/// Normalizes a host as browsers do: a name is in lower case without a trailing dot, and an IP address has its shortest
+/// form.
+pub fn normalize_host(text: &str) -> String {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     match bare.parse::<IpAddr>() {
         Ok(address) => address.to_string(),
@@ -201,83 +208,85 @@ pub fn tidy_host(text: &str) -> String {
     }
 }
 
-fn set(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), String> {
-    let needed = |example: &str| {
+fn set_option(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), String> {
+    let required = |example: &str| {
         let given = value.filter(|value| !value.is_empty());
         given.ok_or_else(|| format!("`{key}` needs a value, as in {key}={example}"))
     };
-    let of_key = |problem: String| format!("{key}: {problem}");
-    let wrong =
-        |choices: &str| format!("{key} is {choices}, not `{}`", shown(value.unwrap_or_default()));
-    let switch = || match value.unwrap_or("true").to_ascii_lowercase().as_str() {
+    let with_key = |problem: String| format!("{key}: {problem}");
+    let invalid =
+        |choices: &str| format!("{key} is {choices}, not `{}`", excerpt(value.unwrap_or_default()));
+    let boolean = || match value.unwrap_or("true").to_ascii_lowercase().as_str() {
         "true" | "1" | "on" | "yes" => Ok(true),
         "false" | "0" | "off" | "no" => Ok(false),
-        _ => Err(wrong("true or false")),
+        _ => Err(invalid("true or false")),
     };
     match key {
         "port" => {
-            let port = digits::<u16>(needed("8080")?).filter(|port| *port > 0);
-            route.port = port.ok_or_else(|| wrong("the container's, 1-65535"))?.into();
+            let port = parse_digits::<u16>(required("8080")?).filter(|port| *port > 0);
+            route.port = port.ok_or_else(|| invalid("the container's, 1-65535"))?.into();
         }
-        "strip" => route.strip = switch()?,
-        "sticky" => route.sticky = switch()?,
-        "compress" => route.compress = switch()?,
-        "redirect" => route.redirect = host(needed("example.com")?).map_err(of_key)?,
-        "tls" => route.set_tls(match needed("off")?.to_ascii_lowercase().as_str() {
+        "strip" => route.strip = boolean()?,
+        "sticky" => route.sticky = boolean()?,
+        "compress" => route.compress = boolean()?,
+        "redirect" => route.redirect = host(required("example.com")?).map_err(with_key)?,
+        "tls" => route.set_tls(match required("off")?.to_ascii_lowercase().as_str() {
             "auto" => Tls::Auto,
             "internal" => Tls::Internal,
             "off" => Tls::Off,
-            _ => return Err(wrong("auto, internal or off")),
+            _ => return Err(invalid("auto, internal or off")),
         }),
-        "protocol" => route.set_protocol(match needed("h2c")?.to_ascii_lowercase().as_str() {
+        "protocol" => route.set_protocol(match required("h2c")?.to_ascii_lowercase().as_str() {
             "http" => Protocol::Http,
             "h2c" => Protocol::H2c,
-            _ => return Err(wrong("what tasks speak: http or h2c")),
+            _ => return Err(invalid("what tasks speak: http or h2c")),
         }),
         "timeout" => {
-            route.timeout_ms = Some(duration::milliseconds(needed("10m")?).map_err(of_key)?);
+            route.timeout_ms = Some(duration::milliseconds(required("10m")?).map_err(with_key)?);
         }
         "max-body" => {
-            let bytes = amount::bytes(needed("10M")?);
-            route.max_body_bytes = Some(bytes.map_err(|_| wrong("a size such as 10M"))?);
+            let bytes = amount::bytes(required("10M")?);
+            route.max_body_bytes = Some(bytes.map_err(|_| invalid("a size such as 10M"))?);
         }
-        "auth" => route.auth.push(needed("USER:HASH")?.to_owned()),
-        "allow" => route.allow.push(range(needed("10.0.0.0/8")?).map_err(of_key)?),
+        "auth" => route.auth.push(required("USER:HASH")?.to_owned()),
+        "allow" => route.allow.push(ip_range(required("10.0.0.0/8")?).map_err(with_key)?),
         "request-header" => {
-            header(needed("NAME:VALUE")?, &mut route.request_headers).map_err(of_key)?;
+            add_header(required("NAME:VALUE")?, &mut route.request_headers).map_err(with_key)?;
         }
-        _ => header(needed("NAME:VALUE")?, &mut route.response_headers).map_err(of_key)?,
+        _ => add_header(required("NAME:VALUE")?, &mut route.response_headers).map_err(with_key)?,
     }
     Ok(())
 }
 
-fn header(text: &str, headers: &mut BTreeMap<String, String>) -> Result<(), String> {
+fn add_header(text: &str, headers: &mut BTreeMap<String, String>) -> Result<(), String> {
     let (name, value) = text.split_once(':').ok_or("is NAME:VALUE; NAME: alone removes it")?;
     let name = name.trim().to_ascii_lowercase();
     match headers.insert(name.clone(), value.trim().to_owned()) {
-        Some(_) => Err(format!("`{}` is given twice; join its values", shown(&name))),
+        Some(_) => Err(format!("`{}` is given twice; join its values", excerpt(&name))),
         None => Ok(()),
     }
 }
 
-/// `before`: the key in front of it, of whose value it may be the rest.
-fn unknown(key: &str, before: Option<&str>) -> String {
-    let lower = shown(key).to_ascii_lowercase();
-    let nearest = KEYS.into_iter().map(|known| (strsim::osa_distance(&lower, known), known)).min();
-    let advice = match (nearest.filter(|(distance, _)| *distance <= 1 + lower.len() / 4), before) {
-        (Some((_, near)), _) => format!("did you mean `{near}`?"),
-        // It may be a user with a password.
+/// Returns the error for an unknown key. `previous` is the preceding key, whose value may have been split at a comma.
+fn unknown_key_error(key: &str, previous: Option<&str>) -> String {
+    let lower = excerpt(key).to_ascii_lowercase();
+    let nearest =
+        ROUTE_KEYS.into_iter().map(|known| (strsim::osa_distance(&lower, known), known)).min();
+    let advice = match (nearest.filter(|(distance, _)| *distance <= 1 + lower.len() / 4), previous)
+    {
+        (Some((_, similar)), _) => format!("did you mean `{similar}`?"),
+        // The text may contain a password, so the error omits it.
         (None, Some("auth")) if key.contains(':') => {
             return "each login needs an `auth=` of its own".to_owned();
         }
-        (None, Some("allow")) if range(key).is_ok() => "each range needs an `allow=`".to_owned(),
+        (None, Some("allow")) if ip_range(key).is_ok() => "each range needs an `allow=`".to_owned(),
         (None, Some(header)) if header.ends_with("-header") => {
             format!("a value with commas needs quotes, as in \"{header}=Vary:Origin,Accept\"")
         }
         (None, _) if key.contains('.') => "each host needs a route of its own".to_owned(),
-        (None, _) => format!("use {}", KEYS.join(", ")),
+        (None, _) => format!("use {}", ROUTE_KEYS.join(", ")),
     };
-    format!("`{}` is no key of a route; {advice}", shown(key))
+    format!("`{}` is no key of a route; {advice}", excerpt(key))
 }
 
 #[cfg(test)]

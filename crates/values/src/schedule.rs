@@ -1,22 +1,23 @@
-//! `--schedule "*/5 * * * *"`. Managers evaluate schedules; here crontab's nicknames become fields, which managers of
-//! every release read.
+//! Parses `--schedule "*/5 * * * *"`. Managers evaluate the schedule. This module only expands crontab nicknames to the
+//! five fields, which managers of every release support.
 
-use super::shown;
+use super::excerpt;
 
-/// As `crontab(5)` has them. An empty text is as it was given.
+/// Expands the nicknames from `crontab(5)`, such as `@daily`. Any other schedule, including an empty one, is returned
+/// unchanged.
 pub fn schedule(text: &str) -> Result<String, String> {
-    let word = text.trim().to_ascii_lowercase();
-    let fields = match word.as_str() {
+    let nickname = text.trim().to_ascii_lowercase();
+    let fields = match nickname.as_str() {
         "@hourly" => "0 * * * *",
         "@daily" | "@midnight" => "0 0 * * *",
         "@weekly" => "0 0 * * 0",
         "@monthly" => "0 0 1 * *",
         "@yearly" | "@annually" => "0 0 1 1 *",
-        _ if word.starts_with('@') => {
+        _ if nickname.starts_with('@') => {
             return Err(format!(
                 "`{}` is unknown; write @hourly, @daily, @weekly, @monthly, @yearly, or five \
                  fields such as */5 * * * *",
-                shown(text)
+                excerpt(text)
             ));
         }
         _ => text,
@@ -29,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_become_fields() {
+    fn nicknames_expand_to_cron_fields() {
         assert_eq!(schedule("@daily").as_deref(), Ok("0 0 * * *"));
         assert_eq!(schedule("@Hourly").as_deref(), Ok("0 * * * *"));
         assert_eq!(schedule("30 2 * * *").as_deref(), Ok("30 2 * * *"));

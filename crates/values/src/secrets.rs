@@ -1,30 +1,30 @@
-//! `--secret` and `--config`: a name, and where the container finds the file.
+//! Parses `--secret` and `--config`: the object's name and the file's location in the container.
 
 use cluster_pb::types::v1::{FileKind, FileUse};
 
-use super::{digits, shown};
+use super::{excerpt, parse_digits};
 
-/// `--secret password`, `--secret source=password@3,target=/etc/pw,uid=33,gid=33,mode=0400`.
+/// Parses `--secret password` or `--secret source=password@3,target=/etc/pw,uid=33,gid=33,mode=0400`.
 pub fn secret(text: &str) -> Result<FileUse, String> {
-    file(text, FileKind::Secret, "/run/secrets/")
+    parse_file_use(text, FileKind::Secret, "/run/secrets/")
 }
 
-/// As [`secret`], below `/`.
+/// Like [`secret`], but relative targets start at `/`.
 pub fn config(text: &str) -> Result<FileUse, String> {
-    file(text, FileKind::Config, "/")
+    parse_file_use(text, FileKind::Config, "/")
 }
 
-/// `--env-secret PGPASSWORD=password`.
-pub fn variable(text: &str) -> Result<FileUse, String> {
-    let refuse = || {
+/// Parses `--env-secret PGPASSWORD=password`.
+pub fn env_secret(text: &str) -> Result<FileUse, String> {
+    let invalid = || {
         let example = "PGPASSWORD=db-password";
-        format!("`{}` is not VARIABLE=SECRET; write for example {example}", shown(text))
+        format!("`{}` is not VARIABLE=SECRET; write for example {example}", excerpt(text))
     };
-    let (variable, secret) = text.split_once('=').ok_or_else(refuse)?;
+    let (variable, secret) = text.split_once('=').ok_or_else(invalid)?;
     if variable.is_empty() || secret.is_empty() {
-        return Err(refuse());
+        return Err(invalid());
     }
-    let (name, version) = version(secret)?;
+    let (name, version) = name_and_version(secret)?;
     Ok(FileUse {
         kind: FileKind::Secret.into(),
         name: name.to_owned(),
@@ -35,64 +35,64 @@ pub fn variable(text: &str) -> Result<FileUse, String> {
     })
 }
 
-/// `NAME` or `NAME@VERSION`; 0: the newest.
-pub fn version(text: &str) -> Result<(&str, u32), String> {
+/// Parses `NAME` or `NAME@VERSION`. The returned version 0 means the latest.
+pub fn name_and_version(text: &str) -> Result<(&str, u32), String> {
     let Some((name, version)) = text.split_once('@') else { return Ok((text, 0)) };
-    match digits(version) {
+    match parse_digits(version) {
         Some(number @ 1..) if !name.is_empty() => Ok((name, number)),
-        _ => Err(format!("`{}` is not NAME[@VERSION]; write for example {name}@3", shown(text))),
+        _ => Err(format!("`{}` is not NAME[@VERSION]; write for example {name}@3", excerpt(text))),
     }
 }
 
-/// Relative targets are below `folder`, as Docker has it.
-fn file(text: &str, kind: FileKind, folder: &str) -> Result<FileUse, String> {
-    let refuse = |part: &str| {
+/// Parses a secret or config reference. As in Docker, relative targets start at `base_dir`.
+fn parse_file_use(text: &str, kind: FileKind, base_dir: &str) -> Result<FileUse, String> {
+    let invalid = |field: &str| {
         format!(
             "`{}` is not NAME or source=NAME,target=PATH,uid=0,gid=0,mode=0440; see `{}`",
-            shown(text),
-            shown(part)
+            excerpt(text),
+            excerpt(field)
         )
     };
-    let mut using = FileUse { kind: kind.into(), ..FileUse::default() };
-    for part in text.split(',').map(str::trim) {
-        let id = |value: &str| digits(value).ok_or_else(|| refuse(part));
-        let alone = if part == "writable" { part } else { "source" };
-        let (key, value) = part.split_once('=').unwrap_or((alone, part));
+    let mut file_use = FileUse { kind: kind.into(), ..FileUse::default() };
+    for field in text.split(',').map(str::trim) {
+        let id = |value: &str| parse_digits(value).ok_or_else(|| invalid(field));
+        let implied_key = if field == "writable" { field } else { "source" };
+        let (key, value) = field.split_once('=').unwrap_or((implied_key, field));
         match key {
-            "source" | "src" if using.name.is_empty() && !value.is_empty() => {
-                let (name, version) = version(value)?;
-                name.clone_into(&mut using.name);
-                (using.version, using.pinned) = (version, version > 0);
+            "source" | "src" if file_use.name.is_empty() && !value.is_empty() => {
+                let (name, version) = name_and_version(value)?;
+                name.clone_into(&mut file_use.name);
+                (file_use.version, file_use.pinned) = (version, version > 0);
             }
             "writable" if kind == FileKind::Config && ["writable", "", "true"].contains(&value) => {
-                using.writable = true;
+                file_use.writable = true;
             }
             "target" | "dst" | "destination" if !value.is_empty() => {
-                value.clone_into(&mut using.target);
+                value.clone_into(&mut file_use.target);
             }
-            "uid" => using.uid = id(value)?,
-            "gid" => using.gid = id(value)?,
+            "uid" => file_use.uid = id(value)?,
+            "gid" => file_use.gid = id(value)?,
             "mode" => {
                 let mode = u32::from_str_radix(value.trim_start_matches("0o"), 8);
-                using.mode = Some(mode.map_err(|_| refuse(part))?);
+                file_use.mode = Some(mode.map_err(|_| invalid(field))?);
             }
-            _ => return Err(refuse(part)),
+            _ => return Err(invalid(field)),
         }
     }
-    if using.name.is_empty() {
-        return Err(refuse(text));
+    if file_use.name.is_empty() {
+        return Err(invalid(text));
     }
-    if using.target.is_empty() {
-        using.target.clone_from(&using.name);
+    if file_use.target.is_empty() {
+        file_use.target.clone_from(&file_use.name);
     }
-    if !using.target.starts_with('/') {
-        using.target.insert_str(0, folder);
+    if !file_use.target.starts_with('/') {
+        file_use.target.insert_str(0, base_dir);
     }
-    Ok(using)
+    Ok(file_use)
 }
 
-/// The number by which requests name this kind.
-pub fn kind_number(kind: cluster_model::secrets::FileKind) -> i32 {
+/// Returns the protobuf enum value of a file kind.
+pub fn file_kind_number(kind: cluster_model::secrets::FileKind) -> i32 {
     cluster_wire::spec::file_kind_to_pb(kind).into()
 }
 
@@ -101,37 +101,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_where_docker_puts_them() {
-        let places = [
+    fn default_targets_match_docker() {
+        let cases = [
             (secret("password"), "/run/secrets/password"),
             (secret("source=password,target=pw"), "/run/secrets/pw"),
             (secret("src=password,target=/etc/pw"), "/etc/pw"),
             (config("app.conf"), "/app.conf"),
             (config("source=app.conf,target=/etc/app.conf"), "/etc/app.conf"),
         ];
-        for (using, target) in places {
-            assert_eq!(using.unwrap().target, target);
+        for (file_use, target) in cases {
+            assert_eq!(file_use.unwrap().target, target);
         }
-        let using = secret("source=password@3,uid=33,gid=34,mode=0400").unwrap();
-        assert_eq!((using.version, using.pinned), (3, true));
-        assert_eq!((using.uid, using.gid, using.mode), (33, 34, Some(0o400)));
+        let file_use = secret("source=password@3,uid=33,gid=34,mode=0400").unwrap();
+        assert_eq!((file_use.version, file_use.pinned), (3, true));
+        assert_eq!((file_use.uid, file_use.gid, file_use.mode), (33, 34, Some(0o400)));
         assert_eq!(secret("password").unwrap().mode, None);
         assert!(config("source=app.conf,target=/data/app.conf,writable").unwrap().writable);
         assert!(secret("source=password,writable").is_err());
-        let using = variable("PGPASSWORD=password@2").unwrap();
-        assert_eq!((using.variable.as_str(), using.name.as_str()), ("PGPASSWORD", "password"));
-        assert_eq!((using.version, using.target.as_str()), (2, ""));
+        let file_use = env_secret("PGPASSWORD=password@2").unwrap();
+        assert_eq!(
+            (file_use.variable.as_str(), file_use.name.as_str()),
+            ("PGPASSWORD", "password")
+        );
+        assert_eq!((file_use.version, file_use.target.as_str()), (2, ""));
     }
 
     #[test]
-    fn refusals_show_an_example() {
+    fn errors_show_an_example() {
         for text in ["", "target=/x", "a,b", "source=a,mode=9", "source=a,uid=www", "a,size=3"] {
-            let refusal = secret(text).unwrap_err();
-            assert!(refusal.contains("source=NAME,target=PATH"), "{text}: {refusal}");
+            let error = secret(text).unwrap_err();
+            assert!(error.contains("source=NAME,target=PATH"), "{text}: {error}");
         }
         assert!(secret("a@new").unwrap_err().contains("a@3"));
         for text in ["PGPASSWORD", "=password", "PGPASSWORD="] {
-            assert!(variable(text).unwrap_err().contains("PGPASSWORD=db-password"), "{text}");
+            assert!(env_secret(text).unwrap_err().contains("PGPASSWORD=db-password"), "{text}");
         }
     }
 }

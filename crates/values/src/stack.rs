@@ -4,24 +4,24 @@ use std::collections::BTreeSet;
 
 use cluster_pb::types::v1 as pb;
 
-/// The label that says which stack an object belongs to, as Docker has it.
-pub const LABEL: &str = "com.docker.stack.namespace";
-/// The label of a service that holds the items of `expose`, separated by commas.
+/// The label that names the stack to which an object belongs. Docker uses the same label.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The service label that holds the items of `expose`, separated by commas.
 pub const EXPOSE_LABEL: &str = "cluster.expose";
-/// Maximum number of ports of one container. One range can name 65,535.
-const PORTS_MAX: usize = 1024;
+/// Maximum number of exposed ports of one container. A single range could otherwise add 65,535.
+const MAX_EXPOSED_PORTS: usize = 1024;
 
 pub fn name_of(service: &pb::Service) -> &str {
     service.spec.as_ref().map_or("", |spec| spec.name.as_str())
 }
 
 pub fn stack_of(service: &pb::Service) -> Option<&str> {
-    service.spec.as_ref()?.labels.get(LABEL).map(String::as_str)
+    service.spec.as_ref()?.labels.get(STACK_LABEL).map(String::as_str)
 }
 
 /// Returns the numbers and protocols of the ports that an image and a service expose. Invalid items are skipped.
 pub fn exposed_ports<'a>(
-    of_image: &'a [String],
+    image_ports: &'a [String],
     spec: Option<&'a pb::ServiceSpec>,
 ) -> BTreeSet<(u32, &'a str)> {
     let parse = |item: &'a str| {
@@ -31,7 +31,7 @@ pub fn exposed_ports<'a>(
         Some(numbers.map(move |number| (u32::from(number), protocol)))
     };
     let label = spec.and_then(|spec| spec.labels.get(EXPOSE_LABEL));
-    let of_service = label.into_iter().flat_map(|value| value.split(','));
-    let items = of_image.iter().map(String::as_str).chain(of_service);
-    items.filter_map(parse).flatten().take(PORTS_MAX).collect()
+    let service_ports = label.into_iter().flat_map(|value| value.split(','));
+    let items = image_ports.iter().map(String::as_str).chain(service_ports);
+    items.filter_map(parse).flatten().take(MAX_EXPOSED_PORTS).collect()
 }

@@ -1,24 +1,26 @@
-//! Placeholders of Docker Swarm, such as `{{.Task.Slot}}`, which the managers fill in for each task.
+//! Checks Docker Swarm placeholders, such as `{{.Task.Slot}}`, which managers substitute for each task.
 
-use cluster_model::secrets::template::{sample, sample_variable};
+use cluster_model::secrets::template::{sample_hostname, sample_variable};
 
-/// The first placeholder in a variable that looks like Docker's but is not filled in. Templates of other programs, such
-/// as log formats, are ignored.
-pub fn unknown(text: &str) -> Option<String> {
-    left_in(&sample_variable(text))
+/// Returns a warning for the first placeholder in a variable's value that looks like Docker's but is not supported.
+/// Templates of other applications, such as log formats, are ignored.
+pub fn unknown_placeholder(text: &str) -> Option<String> {
+    find_unexpanded(&sample_variable(text))
 }
 
-fn left_in(text: &str) -> Option<String> {
+fn find_unexpanded(text: &str) -> Option<String> {
     text.split("{{").skip(1).find_map(|rest| {
         let name = rest.split("}}").next()?.trim();
-        let swarms = [".Service.", ".Task.", ".Node."].iter().any(|start| name.starts_with(start));
-        swarms.then(|| format!("{{{{{name}}}}} is not filled in; write the value itself"))
+        let is_swarm_placeholder =
+            [".Service.", ".Task.", ".Node."].iter().any(|prefix| name.starts_with(prefix));
+        is_swarm_placeholder
+            .then(|| format!("{{{{{name}}}}} is not filled in; write the value itself"))
     })
 }
 
-/// `--hostname`.
+/// Parses `--hostname`, and rejects unsupported placeholders.
 pub fn hostname(text: &str) -> Result<String, String> {
-    match left_in(&sample(text)) {
+    match find_unexpanded(&sample_hostname(text)) {
         Some(problem) => Err(problem),
         None => Ok(text.to_owned()),
     }
@@ -29,8 +31,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unknown_placeholders_are_told_of() {
-        for (text, wanted) in [
+    fn only_unknown_swarm_placeholders_are_reported() {
+        for (text, expected) in [
             ("{{.Task.Slot}}", None),
             ("a-{{ .Node.Hostname }}-{{.Service.Label}}", Some("{{.Service.Label}}")),
             ("{{.Service.Labels.x}}-{{.Node.Platform.OS}}", None),
@@ -40,10 +42,10 @@ mod tests {
             ("{{", None),
             ("plain", None),
         ] {
-            let said = unknown(text);
-            match wanted {
-                Some(wanted) => assert!(said.unwrap().contains(wanted), "{text}"),
-                None => assert_eq!(said, None, "{text}"),
+            let warning = unknown_placeholder(text);
+            match expected {
+                Some(expected) => assert!(warning.unwrap().contains(expected), "{text}"),
+                None => assert_eq!(warning, None, "{text}"),
             }
         }
         for text in ["web-{{.Task.Slots}}", "web-{{.Node.Platform.OS}}"] {

@@ -1,8 +1,10 @@
-//! Backups of copies, their checks, and restores from them, with restic.
+//! Creates, checks and restores backups of volumes with restic.
 //!
-//! *Flow*: [`run`] starts what the managers name, and reports how it ended. Backups and checks take turns; what a
-//! stopped task waits for does not. Work that is no longer named ends at its next step, and restic at once.
-//! *On failure* of this worker restic dies with it and the work is done again, but for what the [`journal`] forbids.
+//! *Flow*: [`run`] starts the jobs that the managers request, and reports their results. Routine backups and checks run
+//! one at a time. Jobs that a stopped task waits for are urgent, and do not queue behind them. A job that is no longer
+//! requested is cancelled at its next step, and its restic process is killed at once.
+//! *On failure* of this worker, restic dies with it and the job runs again, unless the [`journal`] forbids repeating
+//! it.
 
 mod check;
 mod cleanup;
@@ -23,236 +25,257 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::chain;
-use cluster_model::volume::backup_hosts::{is_of_other_cluster, is_same_or_ancestor};
-use cluster_model::volume::backups::Method;
+use cluster_daemon::error_chain;
+use cluster_model::volume::backup_hosts::{is_from_other_cluster, is_same_or_ancestor};
+use cluster_model::volume::backups::BackupMethod;
 use cluster_pb::control::v1::Backup;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
 use cluster_pb::dispatcher::v1::restore_part::Source;
-use cluster_restic::{Repository, Snapshot, Target};
-use cluster_wire::backups::SET_ASIDE;
+use cluster_restic::{RepositoryTarget, ResticRepository, ResticSnapshot};
+use cluster_wire::backups::SET_ASIDE_METHOD;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use self::error::{BackupError, error_message};
 use crate::node::LocalNode;
-use crate::orders::named;
-use crate::storage::file_systems::Form;
-use crate::storage::mount_refs::Claim;
+use crate::orders::required_copy;
+use crate::storage::file_systems::StorageFormat;
+use crate::storage::mount_refs::MountRef;
 use crate::unwind::blocking;
-use crate::volumes::{Volumes, names};
+use crate::volumes::{LocalVolumes, has_ticket};
 
-/// What a dump is called in its snapshot.
-const DUMP: &str = "dump";
-/// Each may take as much memory as a backup.
-const URGENT_MAX: usize = 4;
-const TIDYING: Duration = Duration::from_secs(600);
+/// File name of a dump inside its restic snapshot.
+const DUMP_FILE_NAME: &str = "dump";
+/// Maximum number of concurrent urgent jobs. Each may use as much memory as a backup.
+const MAX_URGENT_JOBS: usize = 4;
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// One piece of work.
-struct Job {
-    volumes: Arc<Volumes>,
+/// A backup, check or restore that is in progress.
+struct BackupJob {
+    volumes: Arc<LocalVolumes>,
     ticket: u64,
-    /// The tickets of the other members of a backup set. The work ends if any of them is called off.
-    partners: Vec<u64>,
+    /// Tickets of the other members of a backup set. The job is cancelled if any of them is cancelled.
+    partner_tickets: Vec<u64>,
 }
 
-enum Order {
+enum BackupOrder {
     BackUp(pb::BackUpPart),
     Restore(Box<pb::RestorePart>, pb::FromBackup),
 }
 
-/// Does what is wanted. Does not end.
-pub async fn run(volumes: Arc<Volumes>) {
+/// Runs the backup jobs that the managers request, and isolates tasks for restores. Never returns.
+pub async fn run(volumes: Arc<LocalVolumes>) {
     tokio::join!(run_jobs(volumes.clone()), isolation::run(&volumes));
 }
 
-async fn run_jobs(volumes: Arc<Volumes>) {
-    let mut wanted = volumes.wanted.subscribe();
-    wanted.mark_changed();
-    let (routine, urgent) = (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(URGENT_MAX)));
+async fn run_jobs(volumes: Arc<LocalVolumes>) {
+    let mut desired = volumes.desired.subscribe();
+    desired.mark_changed();
+    let (routine, urgent) =
+        (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(MAX_URGENT_JOBS)));
     let mut running = JoinSet::new();
     let mut tickets: BTreeMap<tokio::task::Id, Vec<u64>> = BTreeMap::new();
-    let mut tidying = tokio::time::interval(TIDYING);
+    let mut cleanup_timer = tokio::time::interval(CLEANUP_INTERVAL);
     loop {
         tokio::select! {
             biased;
-            _ = tidying.tick() => {
+            _ = cleanup_timer.tick() => {
                 let (volumes, busy) = (volumes.clone(), tickets.values().flatten().copied().collect::<Vec<_>>());
-                if let Err(error) = blocking(move || cleanup::tidy(&volumes, &busy)).await {
-                    tracing::warn!(error = chain(&error), "what a backup left behind stays for now");
+                if let Err(error) = blocking(move || cleanup::remove_leftovers(&volumes, &busy)).await {
+                    tracing::warn!(error = error_chain(&error), "failed to clean up after an earlier backup");
                 }
             }
-            Some(ended) = running.join_next_with_id(), if !running.is_empty() => {
-                let task = ended.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
-                let Some(own) = tickets.remove(&task) else { continue };
-                for finished in ended.map_or_else(|error| end_all(&own, &chain(&error)), |(_, finished)| finished) {
-                    volumes.finish(finished);
+            Some(joined) = running.join_next_with_id(), if !running.is_empty() => {
+                let task = joined.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
+                let Some(job_tickets) = tickets.remove(&task) else { continue };
+                for finished in joined.map_or_else(|error| uniform_results(&job_tickets, &error_chain(&error)), |(_, finished)| finished) {
+                    volumes.record_finished(finished);
                 }
             }
-            _ = wanted.changed() => {}
+            _ = desired.changed() => {}
         }
         let (orders, sets) = {
-            let work = wanted.borrow_and_update();
-            (orders(&work), sets::orders(&work))
+            let work = desired.borrow_and_update();
+            (standalone_orders(&work), sets::set_orders(&work))
         };
         for (ticket, order) in orders {
             if tickets.values().any(|busy| busy.contains(&ticket)) || volumes.is_finished(ticket) {
                 continue;
             }
-            let is_routine = matches!(&order, Order::BackUp(item) if !item.stopped);
-            let turns = if is_routine { routine.clone() } else { urgent.clone() };
-            let job = Job { volumes: volumes.clone(), ticket, partners: Vec::new() };
-            let work = async move { Vec::from_iter(Box::pin(job.carry_out(order, &turns)).await) };
+            let is_routine = matches!(&order, BackupOrder::BackUp(item) if !item.stopped);
+            let permits = if is_routine { routine.clone() } else { urgent.clone() };
+            let job = BackupJob { volumes: volumes.clone(), ticket, partner_tickets: Vec::new() };
+            let work = async move { Vec::from_iter(Box::pin(job.execute(order, &permits)).await) };
             tickets.insert(running.spawn(work).id(), vec![ticket]);
         }
         for items in sets {
-            let own: Vec<u64> = items.iter().map(|item| item.ticket).collect();
-            let Some((&ticket, partners)) = own.split_first() else { continue };
-            let is_running = tickets.values().flatten().any(|busy| own.contains(busy));
-            if is_running || own.iter().all(|ticket| volumes.is_finished(*ticket)) {
+            let job_tickets: Vec<u64> = items.iter().map(|item| item.ticket).collect();
+            let Some((&ticket, partner_tickets)) = job_tickets.split_first() else { continue };
+            let is_running = tickets.values().flatten().any(|busy| job_tickets.contains(busy));
+            if is_running || job_tickets.iter().all(|ticket| volumes.is_finished(*ticket)) {
                 continue;
             }
             let is_routine = items.iter().all(|item| !item.stopped);
-            let turns = if is_routine { routine.clone() } else { urgent.clone() };
-            let job = Job { volumes: volumes.clone(), ticket, partners: partners.to_vec() };
-            let work = async move { Box::pin(job.carry_out_set(&items, &turns)).await };
-            tickets.insert(running.spawn(work).id(), own);
+            let permits = if is_routine { routine.clone() } else { urgent.clone() };
+            let job = BackupJob {
+                volumes: volumes.clone(),
+                ticket,
+                partner_tickets: partner_tickets.to_vec(),
+            };
+            let work = async move { Box::pin(job.execute_set(&items, &permits)).await };
+            tickets.insert(running.spawn(work).id(), job_tickets);
         }
     }
 }
 
-/// Reports the same end for each ticket, without a backup. An empty error means success.
-fn end_all(tickets: &[u64], error: &str) -> Vec<pb::FinishedWork> {
-    let end = |&ticket: &u64| pb::FinishedWork { ticket, error: error.to_owned(), backup: None };
-    tickets.iter().map(end).collect()
+/// Builds the same result for each ticket, without a backup. An empty error means success.
+fn uniform_results(tickets: &[u64], error: &str) -> Vec<pb::FinishedWork> {
+    let result = |&ticket: &u64| pb::FinishedWork { ticket, error: error.to_owned(), backup: None };
+    tickets.iter().map(result).collect()
 }
 
-fn orders(work: &pb::VolumeWork) -> Vec<(u64, Order)> {
+/// Returns the backups that belong to no set, and the restores from backups, with their tickets.
+fn standalone_orders(work: &pb::VolumeWork) -> Vec<(u64, BackupOrder)> {
     let backups = work.back_up.iter().filter(|item| item.set.is_empty());
-    let backups = backups.map(|item| (item.ticket, Order::BackUp(item.clone())));
+    let backups = backups.map(|item| (item.ticket, BackupOrder::BackUp(item.clone())));
     let restores = work.restore.iter().filter_map(|item| match &item.source {
         Some(Source::Backup(from)) => {
-            Some((item.ticket, Order::Restore(Box::new(item.clone()), from.clone())))
+            Some((item.ticket, BackupOrder::Restore(Box::new(item.clone()), from.clone())))
         }
         _ => None,
     });
     backups.chain(restores).collect()
 }
 
-impl Job {
-    /// None: nobody asks any more.
-    async fn carry_out(&self, order: Order, turns: &Semaphore) -> Option<pb::FinishedWork> {
-        let _turn =
-            self.while_wanted(async { Ok::<_, BackupError>(turns.acquire().await) }).await.ok()?;
+impl BackupJob {
+    /// Executes the order. Returns `None` if the managers have cancelled it.
+    async fn execute(&self, order: BackupOrder, permits: &Semaphore) -> Option<pb::FinishedWork> {
+        let _permit = self
+            .until_cancelled(async { Ok::<_, BackupError>(permits.acquire().await) })
+            .await
+            .ok()?;
         let mut backup = None;
         let (work, copy, outcome) = match &order {
-            Order::BackUp(item) => match Work::try_from(item.work) {
+            BackupOrder::BackUp(item) => match Work::try_from(item.work) {
                 Ok(Work::Backup) => ("backup", &item.from, self.back_up(item, &mut backup).await),
                 Ok(Work::Check) => ("check", &item.from, self.check(item).await),
                 Ok(Work::Verify) => ("verify", &item.from, self.verify(item).await),
                 Ok(Work::Open) => ("open", &item.from, Box::pin(self.open(item)).await.map(drop)),
                 Err(_) => ("unknown", &item.from, Err(BackupError::UnknownWork)),
             },
-            Order::Restore(item, from) => ("restore", &item.to, self.restore(item, from).await),
+            BackupOrder::Restore(item, from) => {
+                ("restore", &item.to, self.restore(item, from).await)
+            }
         };
         let pb::PartCopy { volume, part, .. } =
             copy.clone().and_then(|stored| stored.copy).unwrap_or_default();
-        if !names(&self.volumes.wanted.borrow(), self.ticket) {
-            tracing::info!(work, volume, part, "work on backups was called off");
+        if !has_ticket(&self.volumes.desired.borrow(), self.ticket) {
+            tracing::info!(work, volume, part, "backup job was cancelled");
             return None;
         }
         match &outcome {
-            Ok(()) => tracing::info!(work, volume, part, "work on backups is done"),
-            Err(error) => tracing::warn!(work, volume, part, %error, "work on backups failed"),
+            Ok(()) => tracing::info!(work, volume, part, "backup job finished"),
+            Err(error) => tracing::warn!(work, volume, part, %error, "backup job failed"),
         }
         Some(pb::FinishedWork { ticket: self.ticket, error: error_message(outcome), backup })
     }
 
-    /// For steps that are safe to stop waiting for.
-    async fn while_wanted<T, E: Into<BackupError>>(
+    /// Awaits `step`, or drops it when the job is cancelled. The step must be cancel-safe.
+    async fn until_cancelled<T, E: Into<BackupError>>(
         &self,
         step: impl Future<Output = Result<T, E>>,
     ) -> Result<T, BackupError> {
-        let mut wanted = self.volumes.wanted.subscribe();
+        let mut desired = self.volumes.desired.subscribe();
         tokio::select! {
             biased;
-            _ = wanted.wait_for(|work| !self.is_wanted(work)) => Err(BackupError::Cancelled),
-            done = Box::pin(step) => done.map_err(Into::into),
+            _ = desired.wait_for(|work| !self.is_requested(work)) => Err(BackupError::Cancelled),
+            result = Box::pin(step) => result.map_err(Into::into),
         }
     }
 
-    fn is_wanted(&self, work: &pb::VolumeWork) -> bool {
-        names(work, self.ticket) && self.partners.iter().all(|ticket| names(work, *ticket))
+    fn is_requested(&self, work: &pb::VolumeWork) -> bool {
+        has_ticket(work, self.ticket)
+            && self.partner_tickets.iter().all(|ticket| has_ticket(work, *ticket))
     }
 
-    fn claim(&self, stored: Option<&pb::StoredCopy>) -> Result<(Arc<Claim>, Form), BackupError> {
+    fn acquire_copy(
+        &self,
+        stored: Option<&pb::StoredCopy>,
+    ) -> Result<(Arc<MountRef>, StorageFormat), BackupError> {
         let pb::StoredCopy { copy, size_bytes, btrfs } = stored.cloned().unwrap_or_default();
-        let copy = named(&copy)?;
-        let claim = self.volumes.claims.claim(self.volumes.node.data.part(&copy), self.ticket);
-        Ok((Arc::new(claim), Form { size_bytes, btrfs }))
+        let copy = required_copy(&copy)?;
+        let mount_ref =
+            self.volumes.mount_refs.acquire(self.volumes.node.dirs.copy_dir(&copy), self.ticket);
+        Ok((Arc::new(mount_ref), StorageFormat { size_bytes, btrfs }))
     }
 }
 
-/// Also returns the host name of the volume's backups.
-fn repository<'a>(
+/// Returns the repository that the managers specified, and the restic host name of the volume's backups.
+fn repository_from_pb<'a>(
     node: &LocalNode,
-    given: Option<&'a pb::Repository>,
-) -> Result<(Repository, &'a str), BackupError> {
-    let given = given.ok_or(BackupError::NoRepository)?;
-    let target = Target::new(&given.address, &given.credentials)?;
-    // Backups may be written where containers may write.
+    config: Option<&'a pb::Repository>,
+) -> Result<(ResticRepository, &'a str), BackupError> {
+    let config = config.ok_or(BackupError::NoRepository)?;
+    let target = RepositoryTarget::new(&config.address, &config.credentials)?;
+    // A local repository must be in a directory that containers may bind-mount.
     if let Some(path) = target.path().filter(|_| !node.allowed_binds.is_empty()) {
-        let there = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
-        let climbs = path.components().any(|part| part == std::path::Component::ParentDir);
-        if climbs || !node.allowed_binds.iter().any(|folder| there.starts_with(folder)) {
+        let resolved =
+            path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
+        let has_parent_component =
+            path.components().any(|part| part == std::path::Component::ParentDir);
+        if has_parent_component || !node.allowed_binds.iter().any(|dir| resolved.starts_with(dir)) {
             return Err(BackupError::PathNotAllowed {
                 path: path.to_owned(),
                 node: node.name.clone(),
             });
         }
     }
-    let repository =
-        Repository::new(target, &given.password).with_bandwidth_limit(node.backup_bandwidth_kib);
-    Ok((repository.working_in(node.data.backups()), &given.host))
+    let repository = ResticRepository::new(target, &config.password)
+        .with_bandwidth_limit(node.backup_bandwidth_kib);
+    Ok((repository.with_work_dir(node.dirs.backups()), &config.host))
 }
 
-/// Returns the backups of every host, the oldest first, and the ids of those that another cluster made.
+/// Returns the backups of every host, oldest first, and the ids of the backups that another cluster created.
 pub async fn list(
     node: &LocalNode,
-    given: &pb::Repository,
+    config: &pb::Repository,
 ) -> Result<(Vec<Backup>, Vec<String>), BackupError> {
-    let repository = repository(node, Some(given))?.0;
+    let repository = repository_from_pb(node, Some(config))?.0;
     ownership::share_keys(&repository).await;
     let snapshots = match repository.snapshots().await {
-        Err(cluster_restic::Error::Missing { .. }) => Vec::new(),
+        Err(cluster_restic::ResticError::Missing { .. }) => Vec::new(),
         listed => listed?,
     };
-    let foreign = snapshots.iter().filter(|it| is_of_other_cluster(&it.host, &given.host));
+    let foreign =
+        snapshots.iter().filter(|snapshot| is_from_other_cluster(&snapshot.host, &config.host));
     let foreign = foreign.map(|snapshot| snapshot.id.clone()).collect();
-    let ours = snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<Method>().is_ok());
-    let backup = |Snapshot { id, at_ms, bytes, method, is_set_aside, set, .. }| Backup {
-        id,
-        at_ms,
-        bytes,
-        method: if is_set_aside { SET_ASIDE.to_owned() } else { method },
-        set,
-    };
-    Ok((ours.map(backup).collect(), foreign))
+    let volume_backups =
+        snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<BackupMethod>().is_ok());
+    let to_pb =
+        |ResticSnapshot { id, at_ms, bytes, method, is_set_aside, set_members: set, .. }| Backup {
+            id,
+            at_ms,
+            bytes,
+            method: if is_set_aside { SET_ASIDE_METHOD.to_owned() } else { method },
+            set,
+        };
+    Ok((volume_backups.map(to_pb).collect(), foreign))
 }
 
-/// The backup of this id; without one, the newest of the host, including those from before a recovery.
-async fn find(
-    repository: &Repository,
+/// Finds the backup with this id. An empty id selects the host's newest backup, even one from before a cluster
+/// recovery.
+async fn find_backup(
+    repository: &ResticRepository,
     host: &str,
     id: &str,
-) -> Result<(Snapshot, Method), BackupError> {
-    let is_it = |snapshot: &Snapshot| match id {
+) -> Result<(ResticSnapshot, BackupMethod), BackupError> {
+    let is_match = |snapshot: &ResticSnapshot| match id {
         "" => is_same_or_ancestor(&snapshot.host, host) && !snapshot.is_set_aside,
-        id => snapshot.is_named(id),
+        id => snapshot.matches_id(id),
     };
     let snapshots = repository.snapshots().await?;
-    let mut found = snapshots.into_iter().rev().filter(is_it);
+    let mut found = snapshots.into_iter().rev().filter(is_match);
     let found = found.find_map(|snapshot| Some((snapshot.clone(), snapshot.method.parse().ok()?)));
     let address = repository.target().address().to_string();
     found.ok_or_else(|| BackupError::NotFound { id: id.to_owned(), address })

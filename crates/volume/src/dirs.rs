@@ -8,42 +8,42 @@ use cluster_model::volume::PartCopy;
 #[derive(Clone, Debug)]
 pub struct VolumeDirs {
     root: PathBuf,
-    /// A directory in memory, which a reboot clears.
-    memory: PathBuf,
+    /// An in-memory directory, which a reboot clears.
+    runtime_dir: PathBuf,
 }
 
 impl VolumeDirs {
-    pub fn new(root: &Path, memory: &Path) -> Self {
-        Self { root: root.to_owned(), memory: memory.to_owned() }
+    pub fn new(root: &Path, runtime_dir: &Path) -> Self {
+        Self { root: root.to_owned(), runtime_dir: runtime_dir.to_owned() }
     }
 
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// A folder for each volume.
+    /// Returns the directory that contains one subdirectory for each volume.
     pub fn parts(&self) -> PathBuf {
         self.root.join("parts")
     }
 
-    /// A copy of a volume's part.
-    pub fn part(&self, copy: &PartCopy) -> PathBuf {
+    /// Returns the directory of one copy of a part.
+    pub fn copy_dir(&self, copy: &PartCopy) -> PathBuf {
         let PartCopy { volume_id, part, epoch, volume } = copy;
         let volume = format!("{volume}-{volume_id}");
         self.parts().join(volume).join(format!("{part}-{epoch}"))
     }
 
-    /// Returns the volume's name in a path that [`Self::part`] returned.
-    pub fn volume_name(copy: &Path) -> Option<&str> {
-        Some(copy.parent()?.file_name()?.to_str()?.rsplit_once('-')?.0)
+    /// Extracts the volume's name from a path that [`Self::copy_dir`] returned.
+    pub fn volume_name(copy_dir: &Path) -> Option<&str> {
+        Some(copy_dir.parent()?.file_name()?.to_str()?.rsplit_once('-')?.0)
     }
 
     pub fn backups(&self) -> PathBuf {
         self.root.join("backups")
     }
 
-    /// Where volumes are mounted for a task.
-    pub fn mounts(&self, task: TaskId) -> PathBuf {
+    /// Returns the directory that contains a task's volume mount points.
+    pub fn task_mounts(&self, task: TaskId) -> PathBuf {
         self.all_mounts().join(task.to_string())
     }
 
@@ -51,33 +51,34 @@ impl VolumeDirs {
         self.root.join("mounts")
     }
 
-    /// A volume in memory, which tasks of this node share.
+    /// Returns the mount point of a tmpfs volume, which all tasks of this node share.
     pub fn shared_mount(&self, name: &str) -> PathBuf {
-        // No task is called that.
+        // The name `shared` cannot collide with a task id.
         self.root.join("mounts/shared").join(name)
     }
 
-    /// A file for each copy with a lease, which shims read.
+    /// Returns the directory with one lease file for each leased copy. Shims read these files.
     pub fn leases(&self) -> PathBuf {
-        self.memory.join("leases")
+        self.runtime_dir.join("leases")
     }
 
-    /// An empty file for each task whose network namespace may have a filter against its clients.
+    /// Returns the directory with one marker file for each task whose network namespace may have an isolation filter.
     pub fn isolation_markers(&self) -> PathBuf {
-        self.memory.join("isolated")
+        self.runtime_dir.join("isolated")
     }
 
-    /// Where other workers come in that bring data of volumes.
+    /// Returns the socket on which this worker accepts volume data from other workers.
     pub fn worker_socket(&self) -> PathBuf {
-        self.memory.join("data.sock")
+        self.runtime_dir.join("data.sock")
     }
 
-    /// Where rsync finds the way to another worker.
-    pub fn pipe(&self, ticket: u64) -> PathBuf {
-        self.memory.join(format!("copy-{ticket:x}.sock"))
+    /// Returns the socket through which rsync reaches another worker during a transfer.
+    pub fn rsync_socket(&self, ticket: u64) -> PathBuf {
+        self.runtime_dir.join(format!("copy-{ticket:x}.sock"))
     }
 
-    pub fn volume(&self, name: &str) -> PathBuf {
+    /// Returns the directory of a node-local volume that the managers do not track.
+    pub fn local_volume(&self, name: &str) -> PathBuf {
         self.root.join("volumes").join(name)
     }
 }

@@ -3,23 +3,24 @@
 use std::io;
 use std::path::PathBuf;
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 
 use crate::orders::InvalidCopy;
-use crate::unwind::Panic;
+use crate::unwind::PanicError;
 
-pub(crate) const NO_RSYNC: &str = "rsync is not installed there: install the package rsync";
+pub(crate) const RSYNC_NOT_INSTALLED: &str =
+    "rsync is not installed there: install the package rsync";
 
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
     #[error(
         "the data of {part} is missing on this node: put it back into {}, or begin anew with `clusterctl volume \
          reset {part}`",
-        folder.display()
+        dir.display()
     )]
-    Missing { part: String, folder: PathBuf },
+    Missing { part: String, dir: PathBuf },
     #[error("volume {name}: preparing its folder")]
-    Folder {
+    Directory {
         name: String,
         #[source]
         source: io::Error,
@@ -38,19 +39,19 @@ pub enum MountError {
         #[source]
         source: io::Error,
     },
-    #[error("volume {name} cannot be mounted: {problem}")]
-    Mount { name: String, problem: String },
+    #[error("volume {name} cannot be mounted: {reason}")]
+    Mount { name: String, reason: String },
 }
 
-/// Why data was not copied. The message includes all causes, because it is sent to the managers as one string.
+/// Failure of a data transfer. The message includes all causes, because it is sent to the managers as one string.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Io(#[from] io::Error),
     #[error(transparent)]
     InvalidCopy(#[from] InvalidCopy),
     #[error(transparent)]
-    Panic(#[from] Panic),
+    Panic(#[from] PanicError),
     #[error("its data is missing: {} is not there", .0.display())]
     DataMissing(PathBuf),
     #[error("{path}: {source}")]
@@ -59,27 +60,27 @@ pub enum TransferError {
     PathNotAllowed { path: String, node: String },
     #[error("{path} on {node} is not a folder")]
     NotADirectory { path: String, node: String },
-    #[error("{NO_RSYNC}")]
+    #[error("{RSYNC_NOT_INSTALLED}")]
     RsyncNotInstalled,
     #[error("rsync is not started with {}", .0.join(" "))]
     RsyncOptions(Vec<String>),
-    #[error("rsync has no ends")]
+    #[error("the stdin or stdout of rsync is not piped")]
     RsyncPipes,
     /// Holds the first line of rsync's error output, or its exit status.
     #[error("{0}")]
     RsyncFailed(String),
     #[error("the other node has no {0}")]
     PeerAddress(&'static str),
-    #[error("the connection to the other node: {}", chain(.0))]
+    #[error("the connection to the other node: {}", error_chain(.0))]
     Connection(#[source] io::Error),
     #[error("the worker of the other node went away")]
     PeerClosed,
-    #[error("the other node did not say that it has the data")]
+    #[error("the other node did not confirm that it has the data")]
     Unconfirmed,
     /// Holds the error message that the receiving worker sent.
     #[error("{0}")]
     Remote(String),
-    #[error("the other worker says what this release does not know: {0}")]
+    #[error("the other worker sent a message that this release does not support: {0}")]
     UnknownRequest(#[source] serde_json::Error),
     #[error("{node} was not told to take in this data")]
     NotOrdered { node: String },

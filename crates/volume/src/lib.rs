@@ -1,9 +1,14 @@
 //! The volumes of one node: their [`storage`], [`replication`], [`transfer`] and [`backup`].
 //!
-//! Each copy of a part has its own directory, named by its epoch, so an older copy is never opened by mistake. The
-//! managers decide which data is sent, received and deleted ([`work`]); this crate never deletes data on its own.
+//! A *part* is one node-local instance of a volume, and its *home* is the node that has it. A *copy* is the data of a
+//! part on one node. The *second copy* is a replica on another node, which can become the part in a *takeover*. Data
+//! that is replaced is first *set aside*, which keeps it for a limited time. A *ticket* is the number that identifies a
+//! work order from the managers.
 //!
-//! The crate receives paths and work orders through [`Volumes`]. It knows nothing of sessions or assignments.
+//! Each copy has its own directory, named by its epoch, so an older copy is never opened by mistake. The managers
+//! decide which data is sent, received and deleted ([`work`]); this crate never deletes data on its own.
+//!
+//! The crate receives paths and work orders through [`LocalVolumes`]. It does not depend on sessions or assignments.
 
 pub mod backup;
 pub mod dirs;
@@ -18,4 +23,4 @@ mod unwind;
 mod volumes;
 pub mod work;
 
-pub use volumes::Volumes;
+pub use volumes::LocalVolumes;

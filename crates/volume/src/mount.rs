@@ -10,115 +10,123 @@ use cluster_runtime::Mount;
 
 use crate::dirs::VolumeDirs;
 use crate::error::MountError;
-use crate::orders::GivenVolume;
-use crate::storage::mount_refs::Claim;
+use crate::orders::AssignedVolume;
+use crate::storage::mount_refs::MountRef;
 use crate::storage::{external, image_files, remove_empty, seed_files, subpath, unmount_at};
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// A task, and the volumes that the managers gave it.
+/// A task, and the volumes that the managers assigned to it.
 #[derive(Clone, Copy)]
 pub struct TaskVolumes<'a> {
     pub id: TaskId,
     pub container: &'a ContainerSpec,
-    pub given: &'a [GivenVolume],
+    pub assigned: &'a [AssignedVolume],
 }
 
-/// Where a volume is on this node.
-enum Location {
-    /// Made with what the image has, if it is not there.
-    Folder(PathBuf),
-    /// Mounted for this task alone.
+/// The location of a volume's data on this node.
+enum VolumeLocation {
+    /// A directory that is created from the container image's contents if it is missing.
+    Directory(PathBuf),
+    /// The mount point of an external volume.
     Mounted(PathBuf),
 }
 
-/// The mount of a volume that a task names. Blocking.
+/// Prepares one volume mount of a task, and returns it for the container runtime. Blocking.
 pub fn mount(
-    volumes: &Volumes,
+    volumes: &LocalVolumes,
     task: TaskVolumes<'_>,
     name: &str,
-    wanted: &WantedMount,
+    spec: &WantedMount,
 ) -> Result<Mount, MountError> {
-    let (target, ro) = (PathBuf::from(&wanted.target), wanted.read_only);
+    let (target, ro) = (PathBuf::from(&spec.target), spec.read_only);
     let options = &task.container.options;
-    let how = options.volume_mounts.get(&wanted.target).cloned().unwrap_or_default();
-    let place = place(volumes, task, name)?;
-    if !how.subpath.is_empty() {
-        let (Location::Folder(volume) | Location::Mounted(volume)) = &place;
+    let mount_options = options.volume_mounts.get(&spec.target).cloned().unwrap_or_default();
+    let location = locate(volumes, task, name)?;
+    if !mount_options.subpath.is_empty() {
+        let (VolumeLocation::Directory(volume) | VolumeLocation::Mounted(volume)) = &location;
         let mounts = &task.container.mounts;
-        let number = mounts.iter().position(|mount| mount.target == wanted.target).unwrap_or(0);
-        // Names of volumes have no colon.
-        let at = volumes.node.data.mounts(task.id).join(format!("{name}:{number}"));
-        let mounted = match how.file_mode {
+        let index = mounts.iter().position(|mount| mount.target == spec.target).unwrap_or(0);
+        // Volume names contain no colon, so this name cannot collide with one.
+        let mount_point = volumes.node.dirs.task_mounts(task.id).join(format!("{name}:{index}"));
+        let mounted = match mount_options.file_mode {
             0 => {
                 let user = task.container.user.as_deref();
-                subpath::mount(volume, &how.subpath, user, &at)
+                subpath::mount(volume, &mount_options.subpath, user, &mount_point)
             }
-            mode => seed_files::mount_file(volume, &how.subpath, mode, &at),
+            mode => seed_files::mount_file(volume, &mount_options.subpath, mode, &mount_point),
         };
         mounted.map_err(|source| MountError::Subpath {
             name: name.to_owned(),
-            subpath: how.subpath,
+            subpath: mount_options.subpath,
             source,
         })?;
-        return Ok(Mount::Bind { source: at, target, ro });
+        return Ok(Mount::Bind { source: mount_point, target, ro });
     }
-    Ok(match place {
-        Location::Folder(host_path) => {
-            Mount::Volume { host_path, target, ro, no_copy: how.no_copy }
+    Ok(match location {
+        VolumeLocation::Directory(host_path) => {
+            Mount::Volume { host_path, target, ro, no_copy: mount_options.no_copy }
         }
-        Location::Mounted(source) => Mount::Bind { source, target, ro },
+        VolumeLocation::Mounted(source) => Mount::Bind { source, target, ro },
     })
 }
 
-fn place(volumes: &Volumes, task: TaskVolumes<'_>, name: &str) -> Result<Location, MountError> {
-    let Some(given) = task.given.iter().find(|given| given.name == name) else {
-        return Ok(Location::Folder(volumes.node.data.volume(name)));
+fn locate(
+    volumes: &LocalVolumes,
+    task: TaskVolumes<'_>,
+    name: &str,
+) -> Result<VolumeLocation, MountError> {
+    let Some(assigned) = task.assigned.iter().find(|assigned| assigned.name == name) else {
+        return Ok(VolumeLocation::Directory(volumes.node.dirs.local_volume(name)));
     };
-    let Some(copy) = &given.copy else {
-        return Ok(Location::Mounted(external::mount(&volumes.node, task.id, given)?));
+    let Some(copy) = &assigned.copy else {
+        return Ok(VolumeLocation::Mounted(external::mount(&volumes.node, task.id, assigned)?));
     };
-    let folder = volumes.node.data.part(copy);
-    let kept = image_files::kept(&folder, given.size_bytes);
-    let missing = |folder: PathBuf| {
+    let dir = volumes.node.dirs.copy_dir(copy);
+    let backing_path = image_files::backing_path(&dir, assigned.size_bytes);
+    let missing = |dir: PathBuf| {
         let part = match copy.part {
             PartName::Node(_) => volumes.node.name.clone(),
             part => part.to_string(),
         };
-        MountError::Missing { part: format!("{name}/{part}"), folder }
+        MountError::Missing { part: format!("{name}/{part}"), dir }
     };
-    if given.written && !kept.exists() {
-        return Err(missing(kept));
+    if assigned.written && !backing_path.exists() {
+        return Err(missing(backing_path));
     }
-    let claim = volumes.claims.claim(folder.clone(), task.id.0);
-    let host_path = image_files::open(&volumes.node.file_systems, &claim, given.form());
+    let mount_ref = volumes.mount_refs.acquire(dir.clone(), task.id.0);
+    let host_path = image_files::open(&volumes.node.file_systems, &mount_ref, assigned.format());
     let host_path =
-        host_path.map_err(|source| MountError::Folder { name: name.to_owned(), source })?;
-    if given.written && !host_path.exists() {
+        host_path.map_err(|source| MountError::Directory { name: name.to_owned(), source })?;
+    if assigned.written && !host_path.exists() {
         return Err(missing(host_path));
     }
-    Ok(Location::Folder(host_path))
+    Ok(VolumeLocation::Directory(host_path))
 }
 
-/// Where the data of a volume is that was prepared for a task.
-pub fn folder(volumes: &Volumes, task: TaskVolumes<'_>, name: &str) -> Result<PathBuf, MountError> {
-    let is_it = |given: &&GivenVolume| given.name == name && given.copy.is_none();
-    match task.given.iter().find(is_it) {
-        Some(given) => Ok(external::folder(&volumes.node.data, task.id, given)),
-        None => match place(volumes, task, name)? {
-            Location::Folder(folder) | Location::Mounted(folder) => Ok(folder),
+/// Returns the data directory of a volume that was prepared for a task.
+pub fn data_dir(
+    volumes: &LocalVolumes,
+    task: TaskVolumes<'_>,
+    name: &str,
+) -> Result<PathBuf, MountError> {
+    let is_external = |assigned: &&AssignedVolume| assigned.name == name && assigned.copy.is_none();
+    match task.assigned.iter().find(is_external) {
+        Some(assigned) => Ok(external::mount_point(&volumes.node.dirs, task.id, assigned)),
+        None => match locate(volumes, task, name)? {
+            VolumeLocation::Directory(dir) | VolumeLocation::Mounted(dir) => Ok(dir),
         },
     }
 }
 
-/// The task's container has ended, and what it claimed is free. Never removes what is in a folder: it may still be
-/// mounted. Blocking.
-pub fn unmount(data: &VolumeDirs, task: TaskId, claims: Vec<Claim>) {
-    let folder = data.mounts(task);
-    for mounted in fs::read_dir(&folder).into_iter().flatten().flatten() {
+/// Unmounts a task's volumes after its container has exited, and releases its mount references. The contents of a
+/// directory are never removed, because it may still be mounted. Blocking.
+pub fn unmount(dirs: &VolumeDirs, task: TaskId, mount_refs: Vec<MountRef>) {
+    let dir = dirs.task_mounts(task);
+    for mounted in fs::read_dir(&dir).into_iter().flatten().flatten() {
         unmount_at(&mounted.path());
     }
-    remove_empty(&folder);
-    for claim in claims {
-        external::release(data, &claim);
+    remove_empty(&dir);
+    for mount_ref in mount_refs {
+        external::release(dirs, &mount_ref);
     }
 }

@@ -15,7 +15,7 @@ use crate::storage::file_systems::FileSystems;
 pub struct LocalNode {
     pub id: String,
     pub name: String,
-    pub data: VolumeDirs,
+    pub dirs: VolumeDirs,
     /// The directories that bind mounts may come from. An empty list allows all.
     pub allowed_binds: Vec<PathBuf>,
     /// The bandwidth limit for backups and checks with low priority, in KiB per second.
@@ -38,8 +38,9 @@ pub trait NodeServices: Send + Sync {
 
 /// Returns the id of a task's container, which equals the id of the task.
 pub(crate) fn container_id(task: TaskId) -> ContainerId {
-    // 13 letters and digits are always a valid id.
-    ContainerId::new(task.to_string()).unwrap_or_else(|_| unreachable!("task ids name containers"))
+    // A task id has 13 letters and digits, which is always a valid container id.
+    ContainerId::new(task.to_string())
+        .unwrap_or_else(|_| unreachable!("task ids are valid container ids"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Decodes the volumes and copies that the managers name in assignments and work orders.
+//! Decodes the volumes and copies in the managers' assignments and work orders.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,31 +7,31 @@ use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::file_systems::Form;
+use crate::storage::file_systems::StorageFormat;
 
-/// What a task gets of a volume.
+/// A volume as the managers assign it to a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GivenVolume {
+pub struct AssignedVolume {
     pub name: String,
-    /// None: it is mounted from elsewhere.
+    /// The copy to mount, or `None` for an external volume.
     pub copy: Option<PartCopy>,
-    /// It must be there: earlier tasks may have written it.
+    /// Earlier tasks may have written the copy, so it must already exist.
     pub written: bool,
     /// No other task of the slot may run while this one does.
     pub alone: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
-    /// Of each part; 0: no bound.
+    /// Size limit of each part, or 0 for no limit.
     #[serde(default)]
     pub size_bytes: u64,
-    /// If the copy has to be made.
+    /// Whether a new copy is formatted as btrfs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub btrfs: bool,
 }
 
-impl GivenVolume {
-    pub fn form(&self) -> Form {
-        Form { size_bytes: self.size_bytes, btrfs: self.btrfs }
+impl AssignedVolume {
+    pub fn format(&self) -> StorageFormat {
+        StorageFormat { size_bytes: self.size_bytes, btrfs: self.btrfs }
     }
 
     pub fn from_pb(volume: pb::TaskVolume) -> Result<Self, InvalidCopy> {
@@ -65,7 +65,7 @@ pub(crate) fn copy_from_pb(copy: pb::PartCopy) -> Result<PartCopy, InvalidCopy> 
     Ok(PartCopy { volume_id, part: part.parse().map_err(InvalidCopy::PartName)?, epoch, volume })
 }
 
-/// Decodes a copy that a work order must have.
-pub fn named(copy: &Option<pb::PartCopy>) -> Result<PartCopy, InvalidCopy> {
+/// Decodes a copy field that is mandatory in a work order.
+pub fn required_copy(copy: &Option<pb::PartCopy>) -> Result<PartCopy, InvalidCopy> {
     copy_from_pb(copy.clone().ok_or(InvalidCopy::Absent)?)
 }

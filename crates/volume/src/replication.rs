@@ -1,10 +1,11 @@
-//! Second copies and moves by differences, put together: this node as a home ([`primary`]) and as the other
-//! node ([`secondary`]), and what the managers are to hear of both.
+//! Replicates parts to their second copies, and moves btrfs parts, with incremental snapshots. This node acts as
+//! [`primary`] for the parts whose home it is, and as [`secondary`] for the copies that it receives. The state of both
+//! roles is reported to the managers.
 
-pub mod findings;
 pub mod lease;
 mod primary;
 pub mod protocol;
+pub mod reports;
 mod secondary;
 
 use std::io;
@@ -14,72 +15,86 @@ use async_trait::async_trait;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::io::BufReader;
 
-use self::primary::Shipper;
-use self::protocol::{Connection, Dialer, Differences, Opened};
-use self::secondary::Holder;
+use self::primary::Primaries;
+use self::protocol::{IncomingConnection, PeerConnection, PeerDialer, SnapshotTransport};
+use self::secondary::Secondaries;
 use crate::error::TransferError;
-use crate::transfer::{Carrier, receiver};
-use crate::volumes::Volumes;
+use crate::transfer::{PartSender, receiver};
+use crate::volumes::LocalVolumes;
 
-pub struct Copies {
-    shipper: Arc<Shipper>,
-    holder: Arc<Holder>,
+pub struct ReplicationService {
+    primaries: Arc<Primaries>,
+    secondaries: Arc<Secondaries>,
 }
 
-impl Copies {
+impl ReplicationService {
     pub fn new(
-        volumes: Arc<Volumes>,
-        differences: Arc<dyn Differences>,
-        dialer: Arc<dyn Dialer>,
+        volumes: Arc<LocalVolumes>,
+        transport: Arc<dyn SnapshotTransport>,
+        dialer: Arc<dyn PeerDialer>,
     ) -> Arc<Self> {
-        let holder = Arc::new(Holder::new(volumes.clone(), differences.clone()));
-        Arc::new(Self { shipper: Arc::new(Shipper::new(volumes, differences, dialer)), holder })
+        let secondaries = Arc::new(Secondaries::new(volumes.clone(), transport.clone()));
+        Arc::new(Self {
+            primaries: Arc::new(Primaries::new(volumes, transport, dialer)),
+            secondaries,
+        })
     }
 
-    /// Does what is wanted. Does not end.
+    /// Runs the replication that the managers request. Never returns.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.shipper.run(), self.holder.run());
+        tokio::join!(self.primaries.run(), self.secondaries.run());
     }
 
-    /// Prepares a planned stop of the worker, after which second copies may take over. [`Self::run`] must go on meanwhile.
-    pub async fn ship_final_rounds(&self, abort: impl Future<Output = ()>) {
-        self.shipper.ship_final_rounds(abort).await;
+    /// Prepares a planned stop of the worker, after which second copies may take over. [`Self::run`] must keep running
+    /// meanwhile.
+    pub async fn send_final_rounds(&self, abort: impl Future<Output = ()>) {
+        self.primaries.send_final_rounds(abort).await;
     }
 
-    /// A connection of another worker.
-    pub async fn serve(&self, connection: impl Connection) -> io::Result<()> {
-        self.serve_opened(Opened::read(connection).await?).await
+    /// Serves a connection from another worker.
+    pub async fn serve(&self, connection: impl PeerConnection) -> io::Result<()> {
+        self.serve_incoming(IncomingConnection::read(connection).await?).await
     }
 
-    pub async fn serve_opened(&self, opened: Opened<impl Connection>) -> io::Result<()> {
-        let (sender, line) = (opened.sender.as_deref(), &opened.line);
-        let (said, mut answers) = tokio::io::split(opened.stream);
-        let mut said = BufReader::new(said);
+    pub async fn serve_incoming(
+        &self,
+        incoming: IncomingConnection<impl PeerConnection>,
+    ) -> io::Result<()> {
+        let (sender, line) = (incoming.sender.as_deref(), &incoming.request_line);
+        let (reader, mut writer) = tokio::io::split(incoming.stream);
+        let mut reader = BufReader::new(reader);
         match serde_json::from_str(line) {
-            Ok(call) => self.holder.serve(sender, call, &mut said, &mut answers).await,
+            Ok(request) => self.secondaries.serve(sender, request, &mut reader, &mut writer).await,
             Err(_) => {
-                receiver::serve(&self.holder.volumes, sender, line, &mut said, &mut answers).await
+                receiver::serve(&self.secondaries.volumes, sender, line, &mut reader, &mut writer)
+                    .await
             }
         }
     }
 
-    /// Moves parts on btrfs by differences, and leaves the rest to `other`.
-    pub fn carrier(&self, other: Arc<dyn Carrier>) -> impl Carrier + use<> {
-        ByKind { shipper: self.shipper.clone(), other }
+    /// Returns a sender that moves btrfs parts to other nodes with incremental snapshots, and uses `fallback` for all
+    /// other transfers.
+    pub fn part_sender(&self, fallback: Arc<dyn PartSender>) -> impl PartSender + use<> {
+        RoutingSender { primaries: self.primaries.clone(), fallback }
     }
 }
 
-struct ByKind {
-    shipper: Arc<Shipper>,
-    other: Arc<dyn Carrier>,
+struct RoutingSender {
+    primaries: Arc<Primaries>,
+    fallback: Arc<dyn PartSender>,
 }
 
 #[async_trait]
-impl Carrier for ByKind {
-    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), TransferError> {
-        match item.btrfs && item.path.is_empty() && item.node_id != volumes.node.id {
-            true => Ok(self.shipper.carry(item).await?),
-            false => self.other.carry(volumes, item).await,
+impl PartSender for RoutingSender {
+    async fn send_part(
+        &self,
+        volumes: &LocalVolumes,
+        item: &pb::SendPart,
+    ) -> Result<(), TransferError> {
+        if item.btrfs && item.path.is_empty() && item.node_id != volumes.node.id {
+            Ok(self.primaries.migrate(item).await?)
+        } else {
+            self.fallback.send_part(volumes, item).await
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Local storage of volumes: image files on loop devices, btrfs subvolumes and external mounts, and which containers use
-//! them.
+//! Local storage of volumes: image files on loop devices, btrfs subvolumes and external mounts. Also tracks which
+//! containers use them.
 
 pub mod attachments;
 pub mod btrfs;
@@ -22,31 +22,29 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, umount2};
 
-pub(crate) fn unmount_at(folder: &Path) {
-    // A container may have a volume at several places.
-    while umount2(folder, MntFlags::MNT_DETACH).is_ok() {}
-    remove_empty(folder);
+/// Detaches all mounts at this path, and removes the mount point.
+pub(crate) fn unmount_at(path: &Path) {
+    // A container may mount a volume several times, so mounts can be stacked.
+    while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
+    remove_empty(path);
 }
 
-/// Another file system begins there.
-pub(crate) fn is_mounted(folder: &Path) -> io::Result<bool> {
-    let above = folder.parent().unwrap_or(folder);
-    match (fs::metadata(folder), fs::metadata(above)) {
-        (Ok(folder), Ok(above)) => Ok(folder.dev() != above.dev()),
+/// Returns whether the path is a mount point, by comparing its device with its parent's.
+pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
+    let parent = path.parent().unwrap_or(path);
+    match (fs::metadata(path), fs::metadata(parent)) {
+        (Ok(path), Ok(parent)) => Ok(path.dev() != parent.dev()),
         (Err(error), _) | (_, Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         (Err(error), _) | (_, Err(error)) => Err(error),
     }
 }
 
-pub(crate) fn remove_empty(folder: &Path) {
-    // Files are mounted over files.
-    let removed = match folder.is_file() {
-        true => fs::remove_file(folder),
-        false => fs::remove_dir(folder),
-    };
+pub(crate) fn remove_empty(path: &Path) {
+    // The mount point of a file mount is a file.
+    let removed = if path.is_file() { fs::remove_file(path) } else { fs::remove_dir(path) };
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, folder = %folder.display(), "a mount of a volume stays behind");
+            tracing::warn!(%error, folder = %path.display(), "failed to remove the mount point of a volume");
         }
         _ => {}
     }

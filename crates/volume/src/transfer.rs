@@ -12,11 +12,15 @@ use async_trait::async_trait;
 use cluster_pb::dispatcher::v1 as pb;
 
 use crate::error::TransferError;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// Brings data where the managers want it.
+/// Transfers the data of a part to the destination that the managers ordered.
 #[async_trait]
-pub trait Carrier: Send + Sync {
-    /// Returns when all of it is on the other node's disk. Safe to stop waiting for.
-    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), TransferError>;
+pub trait PartSender: Send + Sync {
+    /// Returns when all data is on the destination's disk. Cancel-safe.
+    async fn send_part(
+        &self,
+        volumes: &LocalVolumes,
+        item: &pb::SendPart,
+    ) -> Result<(), TransferError>;
 }

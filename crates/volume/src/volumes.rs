@@ -9,151 +9,157 @@ use cluster_daemon::lock;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::{Notify, watch};
 
-use crate::backup::isolation::Isolation;
-use crate::backup::snapshots::{self, Snapshots};
+use crate::backup::isolation::TaskIsolation;
+use crate::backup::snapshots::{self, SnapshotTracker};
 use crate::node::LocalNode;
-use crate::replication::findings::Findings;
-use crate::replication::lease::Leases;
-use crate::storage::attachments::Holds;
-use crate::storage::file_systems::Form;
+use crate::replication::lease::VolumeLeases;
+use crate::replication::reports::ReplicationReports;
+use crate::storage::attachments::AttachmentTable;
+use crate::storage::file_systems::StorageFormat;
 use crate::storage::image_files;
-use crate::storage::mount_refs::{Claim, Claims};
-use crate::storage::subvolumes::Subvolumes;
+use crate::storage::mount_refs::{MountRef, MountRefs};
+use crate::storage::subvolumes::CopySubvolumes;
 use crate::unwind::blocking;
 
-const BEGUN_MAX: usize = 1_000;
+const MAX_PRECOPIED_TICKETS: usize = 1_000;
 
-/// Shared by sessions, supervisors and [`crate::work::run`].
-pub struct Volumes {
+/// The volume state of this node, shared by sessions, supervisors and [`crate::work::run`].
+pub struct LocalVolumes {
     pub node: LocalNode,
-    pub wanted: watch::Sender<pb::VolumeWork>,
-    pub(crate) done: Mutex<Done>,
-    /// There is something to report to the managers.
-    pub news: Notify,
-    pub holds: Holds,
-    pub claims: Claims,
-    pub findings: Findings,
-    pub leases: Leases,
-    pub(crate) snapshots: Snapshots,
-    pub(crate) isolation: Isolation,
-    /// Held while containers are frozen. A shim tracks one freeze, but second copies and backups share a task.
-    pub(crate) freezing: tokio::sync::Mutex<()>,
+    /// The latest work orders from the managers.
+    pub desired: watch::Sender<pb::VolumeWork>,
+    pub(crate) results: Mutex<WorkResults>,
+    /// Notified when there is something to report to the managers.
+    pub report_pending: Notify,
+    pub attachments: AttachmentTable,
+    pub mount_refs: MountRefs,
+    pub replication: ReplicationReports,
+    pub leases: VolumeLeases,
+    pub(crate) snapshots: SnapshotTracker,
+    pub(crate) isolation: TaskIsolation,
+    /// Held while containers are frozen. A shim tracks only one freeze, but replication and backups may freeze the same
+    /// task.
+    pub(crate) freeze_lock: tokio::sync::Mutex<()>,
 }
 
-impl Volumes {
+impl LocalVolumes {
     pub fn new(node: LocalNode) -> Self {
-        let (wanted, orders) = watch::channel(pb::VolumeWork::default());
+        let (desired, orders) = watch::channel(pb::VolumeWork::default());
         Self {
-            leases: Leases::load(node.data.leases()),
+            leases: VolumeLeases::load(node.dirs.leases()),
             node,
-            wanted,
-            isolation: Isolation::new(orders),
-            done: Mutex::default(),
-            news: Notify::new(),
-            holds: Holds::default(),
-            claims: Claims::default(),
-            snapshots: Snapshots::default(),
-            findings: Findings::default(),
-            freezing: tokio::sync::Mutex::default(),
+            desired,
+            isolation: TaskIsolation::new(orders),
+            results: Mutex::default(),
+            report_pending: Notify::new(),
+            attachments: AttachmentTable::default(),
+            mount_refs: MountRefs::default(),
+            snapshots: SnapshotTracker::default(),
+            replication: ReplicationReports::default(),
+            freeze_lock: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Of a copy on btrfs.
-    pub fn subvolumes(&self, copy: &Path) -> Subvolumes {
-        Subvolumes::new(&self.node.file_systems, copy)
+    /// Returns the subvolumes of a copy on btrfs.
+    pub fn subvolumes(&self, copy_dir: &Path) -> CopySubvolumes {
+        CopySubvolumes::new(&self.node.file_systems, copy_dir)
     }
 
-    /// Returns the data directory of a copy, which stays mounted as long as the claim exists.
-    pub(crate) async fn open(&self, claim: &Arc<Claim>, form: Form) -> io::Result<PathBuf> {
-        let (file_systems, claim) = (self.node.file_systems.clone(), claim.clone());
-        blocking(move || image_files::open(&file_systems, &claim, form)).await
+    /// Returns the data directory of a copy, which stays mounted as long as the mount reference exists.
+    pub(crate) async fn open(
+        &self,
+        mount_ref: &Arc<MountRef>,
+        format: StorageFormat,
+    ) -> io::Result<PathBuf> {
+        let (file_systems, mount_ref) = (self.node.file_systems.clone(), mount_ref.clone());
+        blocking(move || image_files::open(&file_systems, &mount_ref, format)).await
     }
 }
 
-/// By what it was asked for with.
+/// The results of completed work orders.
 #[derive(Default)]
-pub(crate) struct Done {
-    /// With what went wrong; empty: nothing.
+pub(crate) struct WorkResults {
+    /// The error of each transfer, keyed by [`transfer_key`]. An empty string means success.
     pub sent: BTreeMap<(u64, bool), String>,
     pub discarded: Vec<pb::PartCopy>,
-    /// Tickets of parts that the other node has but for the last changes, the newest last. While tasks of such a
-    /// part end nobody asks for it.
-    begun: VecDeque<u64>,
-    /// Backups, checks and restores, by their tickets.
+    /// Tickets of the parts that the destination has except for the latest changes, newest last. They are kept
+    /// separately, because no work order lists such a part while its tasks are stopping.
+    precopied: VecDeque<u64>,
+    /// The results of backups, checks and restores, keyed by ticket.
     finished: BTreeMap<u64, pb::FinishedWork>,
 }
 
-impl Done {
-    pub fn begin(&mut self, ticket: u64) {
-        self.begun.push_back(ticket);
-        if self.begun.len() > BEGUN_MAX {
-            self.begun.pop_front();
+impl WorkResults {
+    pub fn record_precopy(&mut self, ticket: u64) {
+        self.precopied.push_back(ticket);
+        if self.precopied.len() > MAX_PRECOPIED_TICKETS {
+            self.precopied.pop_front();
         }
     }
 }
 
-impl Volumes {
-    /// Takes the managers' list.
-    pub fn follow(&self, work: pb::VolumeWork) {
-        self.leases.follow(&work);
-        let mut done = lock(&self.done);
-        done.discarded.retain(|copy| work.discard.contains(copy));
-        let asked: BTreeSet<(u64, bool)> = work.send.iter().map(key).collect();
-        done.sent.retain(|key, _| asked.contains(key));
-        done.finished.retain(|ticket, _| names(&work, *ticket));
-        drop(done);
-        self.wanted.send_replace(work);
-        self.news.notify_one();
+impl LocalVolumes {
+    /// Replaces the work orders, and drops the results that the managers no longer request.
+    pub fn set_desired(&self, work: pb::VolumeWork) {
+        self.leases.set_desired(&work);
+        let mut results = lock(&self.results);
+        results.discarded.retain(|copy| work.discard.contains(copy));
+        let requested: BTreeSet<(u64, bool)> = work.send.iter().map(transfer_key).collect();
+        results.sent.retain(|key, _| requested.contains(key));
+        results.finished.retain(|ticket, _| has_ticket(&work, *ticket));
+        drop(results);
+        self.desired.send_replace(work);
+        self.report_pending.notify_one();
     }
 
-    /// What was done and is still requested; none if there is nothing to report.
+    /// Returns the results that the managers still request, or `None` if there is nothing to report.
     pub fn report(&self) -> Option<pb::VolumeReport> {
         let snapshots = snapshots::report(self);
-        let (shipped, ready) = self.findings.report(&self.wanted.borrow());
-        let done = lock(&self.done);
-        let copied = done.sent.iter().map(|((ticket, last), error)| {
+        let (statuses, ready) = self.replication.report(&self.desired.borrow());
+        let results = lock(&self.results);
+        let copied = results.sent.iter().map(|((ticket, last), error)| {
             let (ticket, last, error) = (*ticket, *last, error.clone());
             pb::CopiedPart { ticket, last, error }
         });
         let report = pb::VolumeReport {
             snapshots,
             copied: copied.collect(),
-            discarded: done.discarded.clone(),
-            finished: done.finished.values().cloned().collect(),
-            shipped,
+            discarded: results.discarded.clone(),
+            finished: results.finished.values().cloned().collect(),
+            shipped: statuses,
             ready,
         };
         (report != pb::VolumeReport::default()).then_some(report)
     }
 
-    /// It is reported for as long as the managers name its ticket.
-    pub fn finish(&self, finished: pb::FinishedWork) {
-        if names(&self.wanted.borrow(), finished.ticket) {
-            lock(&self.done).finished.insert(finished.ticket, finished);
-            self.news.notify_one();
+    /// Records the result of a backup, check or restore. It is reported for as long as the work orders list its ticket.
+    pub fn record_finished(&self, finished: pb::FinishedWork) {
+        if has_ticket(&self.desired.borrow(), finished.ticket) {
+            lock(&self.results).finished.insert(finished.ticket, finished);
+            self.report_pending.notify_one();
         }
     }
 
     pub fn is_finished(&self, ticket: u64) -> bool {
-        lock(&self.done).finished.contains_key(&ticket)
+        lock(&self.results).finished.contains_key(&ticket)
     }
 
-    /// Whether the other node has an earlier copy of this.
-    pub fn has_begun(&self, item: &pb::SendPart) -> bool {
-        lock(&self.done).begun.contains(&item.ticket)
+    /// Returns whether the destination already has an earlier round of this transfer.
+    pub fn is_precopied(&self, item: &pb::SendPart) -> bool {
+        lock(&self.results).precopied.contains(&item.ticket)
     }
 
-    pub(crate) fn is_done(&self, item: &pb::SendPart) -> bool {
-        lock(&self.done).sent.contains_key(&key(item))
+    pub(crate) fn is_sent(&self, item: &pb::SendPart) -> bool {
+        lock(&self.results).sent.contains_key(&transfer_key(item))
     }
 }
 
-/// Whether a backup, check or restore has this ticket.
-pub fn names(work: &pb::VolumeWork, ticket: u64) -> bool {
+/// Returns whether the work orders contain a backup, check or restore with this ticket.
+pub fn has_ticket(work: &pb::VolumeWork, ticket: u64) -> bool {
     work.back_up.iter().any(|item| item.ticket == ticket)
         || work.restore.iter().any(|item| item.ticket == ticket)
 }
 
-pub(crate) fn key(item: &pb::SendPart) -> (u64, bool) {
+pub(crate) fn transfer_key(item: &pb::SendPart) -> (u64, bool) {
     (item.ticket, item.last)
 }

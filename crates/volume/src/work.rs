@@ -1,7 +1,8 @@
-//! What the managers want done for volumes beside running tasks, and how far it is.
+//! Executes the managers' work orders for volumes, independently of tasks, and tracks their progress.
 //!
-//! *Flow*: each session sends all there is to do; [`run`] does it, and reports what was done until the managers no
-//! longer request it. *On failure* of this worker everything is done again: copying twice costs little.
+//! *Flow*: each session sends the complete list of orders. [`run`] executes them, and reports each result until the
+//! managers no longer request it. *On failure* of this worker all orders are executed again, because repeating a
+//! transfer is cheap.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use cluster_daemon::lock;
 use cluster_model::mutants::{Mutant, is};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_runtime::within::unfinished;
+use cluster_runtime::safe_path::volume_staging_path;
 use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -19,167 +20,173 @@ use crate::backup::{revert, snapshots};
 use crate::error::TransferError;
 use crate::orders::copy_from_pb;
 use crate::storage::image_files;
-use crate::transfer::{Carrier, mtime};
+use crate::transfer::{PartSender, mtime};
 use crate::unwind::{blocking, catch_panic};
-use crate::volumes::{Volumes, key};
+use crate::volumes::{LocalVolumes, transfer_key};
 
-/// How soon a report is repeated.
-const REPEAT: Duration = Duration::from_secs(3);
-/// First copies made at once. Others wait, so that a drain of many does not make all of them slow.
-const COPYING_MAX: usize = 4;
-/// How often copies with a size are looked after: others may discard what such a copy does not use.
-const KEEPING: Duration = Duration::from_secs(600);
+/// Interval for repeating a report, and for retrying a discard.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum number of concurrent pre-copy transfers. Further transfers wait, so that draining many volumes does not slow
+/// all of them down.
+const MAX_CONCURRENT_TRANSFERS: usize = 4;
+/// Interval for reallocating images, because tools such as `fstrim` may discard their unused blocks.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Does what is wanted. Does not end.
-pub async fn run(volumes: Arc<Volumes>, carrier: Arc<dyn Carrier>) {
-    // Removing much data takes long, and holds up nobody who waits for a copy.
+/// Executes transfers, resizes, discards, snapshot pruning and local restores. Never returns.
+pub async fn run(volumes: Arc<LocalVolumes>, sender: Arc<dyn PartSender>) {
+    // The loops run concurrently, so that a slow deletion does not delay a transfer.
     tokio::join!(
-        copy(&volumes, &carrier),
-        keep_up(&volumes),
+        run_transfers(&volumes, &sender),
+        run_maintenance(&volumes),
         snapshots::run(&volumes),
         revert::run(&volumes)
     );
 }
 
-async fn copy(volumes: &Arc<Volumes>, carrier: &Arc<dyn Carrier>) {
-    let mut wanted = volumes.wanted.subscribe();
-    wanted.mark_changed();
+async fn run_transfers(volumes: &Arc<LocalVolumes>, sender: &Arc<dyn PartSender>) {
+    let mut desired = volumes.desired.subscribe();
+    desired.mark_changed();
     let mut running: JoinSet<((u64, bool), Result<(), TransferError>)> = JoinSet::new();
     let mut handles: BTreeMap<(u64, bool), AbortHandle> = BTreeMap::new();
-    let room = Arc::new(Semaphore::new(COPYING_MAX));
-    let mut repeat = tokio::time::interval(REPEAT);
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS));
+    let mut report_timer = tokio::time::interval(RETRY_INTERVAL);
     loop {
         tokio::select! {
-            _ = wanted.changed() => {
-                let work = wanted.borrow_and_update().clone();
-                handles.retain(|key, handle| {
-                    let is_wanted = work.send.iter().any(|item| self::key(item) == *key);
-                    if !is_wanted {
-                        handle.abort();
-                    }
-                    is_wanted
-                });
-                for item in work.send {
-                    let key = key(&item);
-                    if handles.contains_key(&key) || volumes.is_done(&item) {
-                        continue;
-                    }
-                    let (volumes, carrier, room) = (volumes.clone(), carrier.clone(), room.clone());
-                    let copy = async move {
-                        // For the last one a task has ended.
-                        let _place = match item.last {
-                            true => None,
-                            false => room.acquire().await.ok(),
-                        };
-                        let carried = catch_panic(carrier.carry(&volumes, &item)).await;
-                        let carried = carried.unwrap_or_else(|panic| Err(panic.into()));
-                        if is(Mutant::ImageRemovedEarly) && item.last && carried.is_ok() {
-                            discard(&volumes, item.from.unwrap_or_default()).await;
+                    _ = desired.changed() => {
+                        let work = desired.borrow_and_update().clone();
+                        handles.retain(|key, handle| {
+                            let is_requested = work.send.iter().any(|item| self::transfer_key(item) == *key);
+                            if !is_requested {
+                                handle.abort();
+                            }
+                            is_requested
+                        });
+                        for item in work.send {
+                            let key = transfer_key(&item);
+                            if handles.contains_key(&key) || volumes.is_sent(&item) {
+                                continue;
+                            }
+                            let (volumes, sender, permits) = (volumes.clone(), sender.clone(), permits.clone());
+                            let transfer = async move {
+                                // The last round needs no permit, because a stopped task is waiting for it.
+                                let _permit = if item.last {
+        None
+        } else {
+        permits.acquire().await.ok()
+        };
+                                let result = catch_panic(sender.send_part(&volumes, &item)).await;
+                                let result = result.unwrap_or_else(|panic| Err(panic.into()));
+                                if is(Mutant::ImageRemovedEarly) && item.last && result.is_ok() {
+                                    discard(&volumes, item.from.unwrap_or_default()).await;
+                                }
+                                (key, result)
+                            };
+                            handles.insert(key, running.spawn(transfer));
                         }
-                        (key, carried)
-                    };
-                    handles.insert(key, running.spawn(copy));
+                    }
+                    Some(joined) = running.join_next(), if !running.is_empty() => {
+                        // The transfer was aborted because it is no longer requested.
+                        let Ok((key, outcome)) = joined else { continue };
+                        handles.remove(&key);
+                        match &outcome {
+                            Ok(()) => tracing::info!(last = key.1, "copied the data of a volume"),
+                            Err(error) => tracing::warn!(%error, "failed to copy the data of a volume"),
+                        }
+                        let mut results = lock(&volumes.results);
+                        if outcome.is_ok() {
+                            results.record_precopy(key.0);
+                        }
+                        results.sent.insert(key, outcome.err().map(|error| error.to_string()).unwrap_or_default());
+                        drop(results);
+                        volumes.report_pending.notify_one();
+                    }
+                    _ = report_timer.tick() => {
+                        if volumes.report().is_some() {
+                            volumes.report_pending.notify_one();
+                        }
+                    }
                 }
-            }
-            Some(ended) = running.join_next(), if !running.is_empty() => {
-                // One that was no longer wanted.
-                let Ok((key, outcome)) = ended else { continue };
-                handles.remove(&key);
-                match &outcome {
-                    Ok(()) => tracing::info!(last = key.1, "data of a volume was copied"),
-                    Err(error) => tracing::warn!(%error, "data of a volume was not copied"),
-                }
-                let mut done = lock(&volumes.done);
-                if outcome.is_ok() {
-                    done.begin(key.0);
-                }
-                done.sent.insert(key, outcome.err().map(|error| error.to_string()).unwrap_or_default());
-                drop(done);
-                volumes.news.notify_one();
-            }
-            _ = repeat.tick() => {
-                if volumes.report().is_some() {
-                    volumes.news.notify_one();
-                }
-            }
-        }
     }
 }
 
-/// Gives copies the size that they should have, and removes those that were given up.
-async fn keep_up(volumes: &Volumes) {
-    let mut wanted = volumes.wanted.subscribe();
+/// Grows copies to their requested size, and removes the copies that the managers have discarded.
+async fn run_maintenance(volumes: &LocalVolumes) {
+    let mut desired = volumes.desired.subscribe();
     loop {
-        let work = wanted.borrow_and_update().clone();
+        let work = desired.borrow_and_update().clone();
         for part in work.sizes {
-            keep(volumes, part).await;
+            maintain_size(volumes, part).await;
         }
-        let mut is_left = false;
+        let mut has_pending = false;
         for copy in work.discard {
-            let is_done = lock(&volumes.done).discarded.contains(&copy);
-            is_left |= !is_done && (is_claimed(volumes, &copy) || !discard(volumes, copy).await);
+            let is_done = lock(&volumes.results).discarded.contains(&copy);
+            has_pending |=
+                !is_done && (is_referenced(volumes, &copy) || !discard(volumes, copy).await);
         }
-        let again = async {
-            match is_left {
-                true => tokio::time::sleep(REPEAT).await,
-                false => tokio::time::sleep(KEEPING).await,
+        let next_pass = async {
+            if has_pending {
+                tokio::time::sleep(RETRY_INTERVAL).await
+            } else {
+                tokio::time::sleep(MAINTENANCE_INTERVAL).await
             }
         };
         tokio::select! {
-            _ = wanted.changed() => {}
-            () = again => {}
+            _ = desired.changed() => {}
+            () = next_pass => {}
         }
     }
 }
 
-async fn keep(volumes: &Volumes, part: pb::SizedPart) {
+async fn maintain_size(volumes: &LocalVolumes, part: pb::SizedPart) {
     let Some(Ok(copy)) = part.copy.map(copy_from_pb) else { return };
-    let claim = volumes.claims.claim(volumes.node.data.part(&copy), 0);
+    let mount_ref = volumes.mount_refs.acquire(volumes.node.dirs.copy_dir(&copy), 0);
     let file_systems = volumes.node.file_systems.clone();
-    let keep = move || image_files::keep(&*file_systems, &claim, part.size_bytes);
-    if let Err(error) = blocking(keep).await {
-        tracing::warn!(%error, volume = copy.volume, "a volume does not get its room");
+    let resize = move || image_files::ensure_size(&*file_systems, &mount_ref, part.size_bytes);
+    if let Err(error) = blocking(resize).await {
+        tracing::warn!(%error, volume = copy.volume, "failed to allocate the size of a volume");
     }
 }
 
-/// A restore that was cancelled may still be creating the copy, which would then stay for good.
-fn is_claimed(volumes: &Volumes, copy: &pb::PartCopy) -> bool {
-    copy_from_pb(copy.clone())
-        .is_ok_and(|copy| !volumes.claims.claim(volumes.node.data.part(&copy), 0).is_only())
+/// Returns whether the copy has a mount reference. A cancelled restore may still be creating the copy, which would then
+/// never be removed.
+fn is_referenced(volumes: &LocalVolumes, copy: &pb::PartCopy) -> bool {
+    copy_from_pb(copy.clone()).is_ok_and(|copy| {
+        !volumes.mount_refs.acquire(volumes.node.dirs.copy_dir(&copy), 0).is_exclusive()
+    })
 }
 
-/// The managers gave this copy up by name. Returns whether nothing is left to do.
-async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
-    let Ok(named) = copy_from_pb(copy.clone()) else { return true };
-    let folder = volumes.node.data.part(&named);
-    // A container that is being stopped writes its last words.
-    if volumes.holds.idle(&folder).now_or_never().is_none() {
+/// Deletes a copy that the managers explicitly discarded. Returns false if the deletion must be retried.
+async fn discard(volumes: &LocalVolumes, copy: pb::PartCopy) -> bool {
+    let Ok(decoded) = copy_from_pb(copy.clone()) else { return true };
+    let dir = volumes.node.dirs.copy_dir(&decoded);
+    // A container that is being stopped may still write to the copy.
+    if volumes.attachments.wait_detached(&dir).now_or_never().is_none() {
         return false;
     }
     let file_systems = volumes.node.file_systems.clone();
     let removed = blocking(move || {
-        file_systems.close(&folder)?;
-        let removed = std::fs::remove_dir_all(&folder);
-        let _ = std::fs::remove_dir_all(unfinished(&folder));
-        let _ = std::fs::remove_file(mtime::mark(&folder));
-        // The volume's own folder goes with the last copy.
-        let _ = folder.parent().map(std::fs::remove_dir);
+        file_systems.destroy(&dir)?;
+        let removed = std::fs::remove_dir_all(&dir);
+        let _ = std::fs::remove_dir_all(volume_staging_path(&dir));
+        let _ = std::fs::remove_file(mtime::marker_path(&dir));
+        // This removes the volume's directory only after its last copy.
+        let _ = dir.parent().map(std::fs::remove_dir);
         removed
     });
     match removed.await {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!(%error, volume = copy.volume, "a copy that was given up stays for now");
+            tracing::warn!(%error, volume = copy.volume, "failed to remove a discarded copy");
             return false;
         }
         _ => {
-            tracing::info!(volume = copy.volume, part = copy.part, "a copy of its data was removed")
+            tracing::info!(volume = copy.volume, part = copy.part, "removed a discarded copy")
         }
     }
-    // It may have been taken back meanwhile: then nobody asks what became of it.
-    let is_wanted = volumes.wanted.borrow().discard.contains(&copy);
-    if is_wanted {
-        lock(&volumes.done).discarded.push(copy);
-        volumes.news.notify_one();
+    // The order may have been withdrawn meanwhile, and then no result is reported.
+    let is_requested = volumes.desired.borrow().discard.contains(&copy);
+    if is_requested {
+        lock(&volumes.results).discarded.push(copy);
+        volumes.report_pending.notify_one();
     }
     true
 }
@@ -187,19 +194,26 @@ async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::image_files::fixture::{self, Bench};
+    use crate::storage::image_files::fixture::{self, VolumeFixture};
 
     #[tokio::test(start_paused = true)]
-    async fn copy_is_discarded_only_after_its_cancelled_restore_has_ended() {
-        let bench = Bench::new();
-        let (folder, volumes) = (bench.copy(1), bench.volumes(bench.file_systems.clone()));
-        std::fs::create_dir(&folder).expect("created");
-        let restore = volumes.claims.claim(folder.clone(), 7);
-        volumes.follow(pb::VolumeWork { discard: vec![fixture::copy(1)], ..Default::default() });
-        tokio::time::timeout(REPEAT * 2, keep_up(&volumes)).await.expect_err("it does not end");
-        assert!(folder.exists());
+    async fn discard_waits_for_cancelled_restore() {
+        let fixture = VolumeFixture::new();
+        let (dir, volumes) = (fixture.copy_dir(1), fixture.volumes(fixture.file_systems.clone()));
+        std::fs::create_dir(&dir).expect("created");
+        let restore = volumes.mount_refs.acquire(dir.clone(), 7);
+        volumes.set_desired(pb::VolumeWork {
+            discard: vec![fixture::pb_copy(1)],
+            ..Default::default()
+        });
+        tokio::time::timeout(RETRY_INTERVAL * 2, run_maintenance(&volumes))
+            .await
+            .expect_err("the loop never returns");
+        assert!(dir.exists());
         drop(restore);
-        tokio::time::timeout(REPEAT * 2, keep_up(&volumes)).await.expect_err("it does not end");
-        assert!(!folder.exists());
+        tokio::time::timeout(RETRY_INTERVAL * 2, run_maintenance(&volumes))
+            .await
+            .expect_err("the loop never returns");
+        assert!(!dir.exists());
     }
 }

@@ -1,11 +1,11 @@
-//! Methods of backups as lists of a repository name them.
+//! Names of backup methods, as they appear in the listing of a repository.
 
-use cluster_model::volume::backups::Method;
+use cluster_model::volume::backups::BackupMethod;
 
-/// A dump of what a restore replaced. It is restored only by its id.
-pub const SET_ASIDE: &str = "set-aside";
+/// Method name of a dump of the data that a restore replaced. Such a dump can be restored only by its id.
+pub const SET_ASIDE_METHOD: &str = "set-aside";
 
-/// A command in the task has to read it.
+/// Returns whether a backup with this method is a dump, which a command inside the task must restore.
 pub fn is_dump(method: &str) -> bool {
-    method == SET_ASIDE || method == Method::Dump.name()
+    method == SET_ASIDE_METHOD || method == BackupMethod::Dump.name()
 }

@@ -1,13 +1,16 @@
-//! Converts the typed conditions of a task. A message of an older release has none, so they are derived from its texts.
+//! Converts a task's typed conditions to and from protobuf. Older releases send no conditions, so these are then
+//! derived from the status texts.
 
 use std::sync::Arc;
 
 use cluster_model::legacy::messages;
-use cluster_model::task::{ClosedPorts, Conditions, FailureReason, PendingReason, StatusReason};
+use cluster_model::task::{
+    ClosedPorts, FailureReason, PendingReason, StatusConditions, StatusReason,
+};
 use cluster_pb::types::v1::task_conditions::{self as pb, Failure, Reason};
 use cluster_pb::types::v1::{Task, TaskConditions};
 
-/// The maximum length of a list of ports that is accepted from a worker.
+/// Maximum number of ports in a list that is accepted from a worker.
 const MAX_PORTS: usize = 32;
 
 const REASONS: [(StatusReason, Reason); 15] = [
@@ -35,13 +38,14 @@ const FAILURES: [(FailureReason, Failure); 4] = [
     (FailureReason::ImageMismatch, Failure::ImageMismatch),
 ];
 
-/// Returns the conditions of a task as a client received it.
-pub fn of_task(task: &Task) -> Conditions {
+/// Returns the conditions of a task in an API response.
+pub fn from_task(task: &Task) -> StatusConditions {
     from_pb(task.conditions.as_ref(), &task.message, &task.error)
 }
 
-/// Returns `None` for a status without any text, which has no conditions either.
-pub fn to_pb(conditions: &Conditions, message: &str, error: &str) -> Option<TaskConditions> {
+/// Encodes the conditions. Returns `None` if `message` and `error` are both empty, because such a status has no
+/// conditions.
+pub fn to_pb(conditions: &StatusConditions, message: &str, error: &str) -> Option<TaskConditions> {
     let reason = REASONS.iter().find(|(reason, _)| Some(*reason) == conditions.reason);
     let failure = FAILURES.iter().find(|(failure, _)| Some(*failure) == conditions.failure);
     let ports = |ports: &[u16]| ports.iter().copied().map(u32::from).collect();
@@ -61,23 +65,24 @@ pub fn to_pb(conditions: &Conditions, message: &str, error: &str) -> Option<Task
     })
 }
 
-/// A reason of a later release is read as none.
+/// Decodes the conditions, or derives them from the texts if they are absent. A reason that a later release added is
+/// decoded as `None`.
 pub(crate) fn from_pb(
     conditions: Option<&TaskConditions>,
     message: &str,
     error: &str,
-) -> Conditions {
+) -> StatusConditions {
     let Some(conditions) = conditions else {
-        let is_silent = message.is_empty() && error.is_empty();
-        return if is_silent {
-            Conditions::NONE
+        let has_no_text = message.is_empty() && error.is_empty();
+        return if has_no_text {
+            StatusConditions::NONE
         } else {
             messages::conditions(Some(message), Some(error))
         };
     };
     let port = |port: &u32| u16::try_from(*port).ok();
     let ports = |ports: &[u32]| ports.iter().filter_map(port).take(MAX_PORTS).collect();
-    Conditions {
+    StatusConditions {
         reason: REASONS
             .iter()
             .find(|(_, reason)| *reason == conditions.reason())
@@ -104,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_survive_the_wire_whatever_the_message_is() {
+    fn conditions_round_trip_independently_of_message() {
         let closed = ClosedPorts {
             first: 80,
             is_loopback_only: true,
@@ -114,7 +119,7 @@ mod tests {
         };
         for ((reason, _), (failure, _)) in REASONS.into_iter().zip(FAILURES.into_iter().cycle()) {
             let closed_ports = Some(Arc::new(closed.clone()));
-            let sent = Conditions {
+            let sent = StatusConditions {
                 reason: Some(reason),
                 failure: Some(failure),
                 oom_kills: 2,
@@ -124,14 +129,14 @@ mod tests {
         }
         let message = "unhealthy, but only in words";
         assert_eq!(
-            from_pb(to_pb(&Conditions::NONE, message, "").as_ref(), message, ""),
-            Conditions::NONE
+            from_pb(to_pb(&StatusConditions::NONE, message, "").as_ref(), message, ""),
+            StatusConditions::NONE
         );
     }
 
     #[test]
-    fn conditions_of_an_older_release_are_derived_from_its_message() {
+    fn missing_conditions_are_derived_from_message() {
         let task = Task { message: "unhealthy: exit code 1".into(), ..Task::default() };
-        assert_eq!(of_task(&task).reason, Some(StatusReason::Unhealthy));
+        assert_eq!(from_task(&task).reason, Some(StatusReason::Unhealthy));
     }
 }

@@ -1,24 +1,24 @@
-//! Reports and assignments: what passes between managers and workers.
+//! Converts the messages between managers and workers: task assignments and status reports.
 
 use std::sync::Arc;
 
 use cluster_model::rollout_gate::RolloutGate;
-use cluster_model::{Desired, Observed, Service, StatusReport, Task};
+use cluster_model::{DesiredState, ObservedState, Service, StatusReport, Task};
 use cluster_pb::dispatcher::v1 as pb;
 
-use crate::held::HeldTask;
-use crate::spec::{refuse, task_spec_to_pb};
+use crate::assignment_state::AssignmentState;
+use crate::spec::{field_error, task_spec_to_pb};
 use crate::states::StateName;
 use crate::{DecodeError, conditions};
 
-/// Longest text of a report that is kept.
-const TEXT_MAX: usize = 512;
+/// Maximum length of a report's message or error. Longer texts are truncated.
+const MAX_TEXT_CHARS: usize = 512;
 
-/// A task as its worker has to see it. `with_spec` is false when the worker holds the task's spec already.
-pub fn assignment(
+/// Builds the assignment of a task for its worker. `with_spec` is false if the worker already has the task's spec.
+pub fn assignment_to_pb(
     service: &Service,
     task: &Task,
-    held: &HeldTask,
+    state: &AssignmentState,
     with_spec: bool,
 ) -> pb::Assignment {
     let spec = service.task_spec(task.revision).filter(|_| with_spec);
@@ -26,20 +26,20 @@ pub fn assignment(
         task_id: task.id.to_string(),
         service_id: task.service.to_string(),
         service_name: service.spec.name.clone(),
-        stack: service.spec.application().unwrap_or_default().to_owned(),
+        stack: service.spec.stack_name().unwrap_or_default().to_owned(),
         slot: task.slot,
         revision: task.revision,
-        desired_state: held.desired.to_string(),
-        withdrawn: held.withdrawn,
+        desired_state: state.desired.to_string(),
+        withdrawn: state.withdrawn,
         spec: spec.map(|spec| task_spec_to_pb(spec)),
-        target_ports: held.target_ports.iter().copied().map(u32::from).collect(),
+        target_ports: state.target_ports.iter().copied().map(u32::from).collect(),
         generic: task
             .extras
             .generic
             .iter()
             .map(|(kind, names)| pb::GenericHold { kind: kind.clone(), names: names.clone() })
             .collect(),
-        stop_after_ms: held.stop_after_ms,
+        stop_after_ms: state.stop_after_ms,
         addresses: Vec::new(),
         volumes: Vec::new(),
         gate: None,
@@ -60,7 +60,7 @@ pub fn gate_to_pb(gate: RolloutGate) -> pb::RolloutGate {
 pub fn gate_from_pb(gate: pb::RolloutGate) -> Result<RolloutGate, DecodeError> {
     let ports = |field, ports: Vec<u32>| {
         let ports: Result<_, _> = ports.into_iter().map(u16::try_from).collect();
-        ports.map_err(|error| refuse(field, error))
+        ports.map_err(|error| field_error(field, error))
     };
     Ok(RolloutGate {
         requires_health: gate.requires_health,
@@ -73,9 +73,9 @@ pub fn gate_from_pb(gate: pb::RolloutGate) -> Result<RolloutGate, DecodeError> {
 }
 
 pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeError> {
-    let task = report.task_id.parse().map_err(|error| refuse("task_id", error))?;
+    let task = report.task_id.parse().map_err(|error| field_error("task_id", error))?;
     let text = |text: String| -> Option<Arc<str>> {
-        (!text.is_empty()).then(|| text.chars().take(TEXT_MAX).collect::<String>().into())
+        (!text.is_empty()).then(|| text.chars().take(MAX_TEXT_CHARS).collect::<String>().into())
     };
     let (message, error) = (text(report.message), text(report.error));
     let texts = [&message, &error].map(|text| text.as_deref().unwrap_or_default());
@@ -110,11 +110,12 @@ pub fn report_to_pb(report: &StatusReport) -> pb::TaskReport {
     }
 }
 
-pub fn desired_from_str(text: &str) -> Result<Desired, DecodeError> {
-    Desired::from_name(text).ok_or_else(|| refuse("desired_state", format!("`{text}` is unknown")))
+pub fn desired_from_str(text: &str) -> Result<DesiredState, DecodeError> {
+    DesiredState::from_name(text)
+        .ok_or_else(|| field_error("desired_state", format!("`{text}` is unknown")))
 }
 
-pub fn observed_from_str(text: &str) -> Result<Observed, DecodeError> {
-    Observed::from_name(text)
-        .ok_or_else(|| refuse("observed_state", format!("`{text}` is unknown")))
+pub fn observed_from_str(text: &str) -> Result<ObservedState, DecodeError> {
+    ObservedState::from_name(text)
+        .ok_or_else(|| field_error("observed_state", format!("`{text}` is unknown")))
 }

@@ -1,12 +1,12 @@
-//! What went wrong, as clients see it: a stable code, a gRPC code, a sentence, a hint.
+//! API errors as clients receive them: a stable error code, a gRPC status code, a message and a hint.
 //!
-//! One table; each code has a heading in docs/errors.md, and a test pairs the two.
+//! All codes are defined in one table. Each has a heading in docs/errors.md, and a test checks that the two match.
 
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use cluster_model::Refusal;
-use cluster_model::validate::Invalid;
+use cluster_model::ApplyError;
+use cluster_model::validate::ValidationError;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 
@@ -42,7 +42,7 @@ macro_rules! codes {
                 match self { $(Code::$name => $retry,)* }
             }
 
-            /// What to do next; empty when the message says it all.
+            /// Returns the suggested next step, or an empty string if the message needs no hint.
             pub fn hint(self) -> &'static str {
                 match self { $(Code::$name => $hint,)* }
             }
@@ -87,8 +87,8 @@ codes! {
     OlderManager = "E0312", Unimplemented, false, "upgrade the managers first (docs/upgrades.md)";
 }
 
-/// What lists the objects of a kind, by the word that messages have for it.
-pub const LISTS: [(&str, &str); 13] = [
+/// The command that lists each kind of object, keyed by the name that error messages use for the kind.
+pub const LIST_COMMANDS: [(&str, &str); 13] = [
     ("config", "clusterctl config ls"),
     ("manager", "clusterctl manager ls"),
     ("network", "clusterctl network ls"),
@@ -104,18 +104,19 @@ pub const LISTS: [(&str, &str); 13] = [
     ("volume", "clusterctl volume ls"),
 ];
 
-/// A failure ready to be sent.
+/// An error that a manager returns to a client. It converts to a gRPC [`Status`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Failure {
+pub struct ApiError {
     pub code: Code,
     pub message: String,
-    pub subject: Option<Subject>,
+    pub subject: Option<ErrorSubject>,
 }
 
-/// What a failure is about. It travels in the metadata of the status, so that programs need not parse the message.
+/// The field, object kind or RPC that an error refers to. It is sent in the status metadata, so that programs need not
+/// parse the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum ErrorSubject {
     /// The path of a field of the request.
     Field(String),
     /// The kind of object that is missing or in the wrong state, such as `service`.
@@ -124,51 +125,59 @@ pub enum Subject {
     Rpc(String),
 }
 
-impl Failure {
+impl ApiError {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), subject: None }
     }
 
-    /// The form of the message is a stable part of the API; see [`split_field`].
+    /// Creates a [`Code::InvalidField`] error. The format of its message is a stable part of the API; see
+    /// [`split_field`].
     pub fn invalid_field(field: impl Display, problem: impl Display) -> Self {
-        let failure = Self::new(Code::InvalidField, format!("field `{field}`: {problem}"));
-        failure.about(Subject::Field(field.to_string()))
+        let error = Self::new(Code::InvalidField, format!("field `{field}`: {problem}"));
+        error.with_subject(ErrorSubject::Field(field.to_string()))
     }
 
     pub fn not_found(kind: &str, name: &str) -> Self {
-        let shown: String = name.chars().take(80).collect();
-        let failure = Self::new(Code::NotFound, format!("this cluster has no {kind} `{shown}`"));
-        failure.about(Subject::Kind(kind.to_owned()))
+        let truncated: String = name.chars().take(80).collect();
+        let error = Self::new(Code::NotFound, format!("this cluster has no {kind} `{truncated}`"));
+        error.with_subject(ErrorSubject::Kind(kind.to_owned()))
     }
 
     /// Marks a [`Code::NotNow`] as caused by the state of a service, which adds the hint to inspect the service.
     #[must_use]
     pub fn about_service(self) -> Self {
-        if self.code == Code::NotNow { self.about(Subject::Kind("service".into())) } else { self }
+        if self.code == Code::NotNow {
+            self.with_subject(ErrorSubject::Kind("service".into()))
+        } else {
+            self
+        }
     }
 
-    fn about(self, subject: Subject) -> Self {
+    fn with_subject(self, subject: ErrorSubject) -> Self {
         Self { subject: Some(subject), ..self }
     }
 
-    /// Returns the failure that a status carries, if it came from one of our managers.
+    /// Extracts the error from a status. Returns `None` if the status has no error code of a manager.
     pub fn from_status(status: &Status) -> Option<Self> {
         let entry = |key| status.metadata().get(key)?.to_str().ok().map(str::to_owned);
         let code = entry(CODE_KEY)?;
         let code = Code::ALL.iter().copied().find(|known| known.as_str() == code)?;
-        let subject = (entry(FIELD_KEY).map(Subject::Field))
-            .or_else(|| entry(KIND_KEY).map(Subject::Kind))
-            .or_else(|| entry(RPC_KEY).map(Subject::Rpc))
+        let subject = (entry(FIELD_KEY).map(ErrorSubject::Field))
+            .or_else(|| entry(KIND_KEY).map(ErrorSubject::Kind))
+            .or_else(|| entry(RPC_KEY).map(ErrorSubject::Rpc))
             .or_else(|| legacy::subject(code, status.message()));
-        // Early releases reported an unknown RPC as NotFound, which a caller that removes something takes for success.
-        let code = if matches!(subject, Some(Subject::Rpc(_))) { Code::OlderManager } else { code };
+        // Early releases reported an unknown RPC as NotFound, which the caller of a removal would treat as success.
+        let code =
+            if matches!(subject, Some(ErrorSubject::Rpc(_))) { Code::OlderManager } else { code };
         Some(Self { code, message: status.message().to_owned(), subject })
     }
 
-    /// What to do next; empty when the message says it all.
+    /// Returns the suggested next step, or an empty string if the message needs no hint.
     fn hint(&self) -> Cow<'static, str> {
         let list = match &self.subject {
-            Some(Subject::Kind(kind)) => LISTS.iter().find(|(listed, _)| listed == kind),
+            Some(ErrorSubject::Kind(kind)) => {
+                LIST_COMMANDS.iter().find(|(listed, _)| listed == kind)
+            }
             _ => None,
         };
         match (self.code, list) {
@@ -182,8 +191,8 @@ impl Failure {
     }
 }
 
-/// Splits a message of [`Failure::invalid_field`] into the field and the problem. This serves callers that only have
-/// the message, because the error type of the crate `client` is stable and has no place for a [`Subject`].
+/// Splits a message of [`ApiError::invalid_field`] into the field and the problem. Some callers only have the message,
+/// because the error type of the crate `client` is stable and has no field for an [`ErrorSubject`].
 pub fn split_field(message: &str) -> Option<(&str, &str)> {
     let (field, rest) = strip_field(message)?;
     Some((field, rest.strip_prefix(": ")?))
@@ -194,62 +203,65 @@ pub fn strip_field(message: &str) -> Option<(&str, &str)> {
     message.strip_prefix("field `")?.split_once('`')
 }
 
-impl From<Invalid> for Failure {
-    fn from(invalid: Invalid) -> Self {
-        Failure::invalid_field(invalid.field, invalid.problem)
+impl From<ValidationError> for ApiError {
+    fn from(invalid: ValidationError) -> Self {
+        ApiError::invalid_field(invalid.field, invalid.problem)
     }
 }
 
-impl From<crate::DecodeError> for Failure {
+impl From<crate::DecodeError> for ApiError {
     fn from(error: crate::DecodeError) -> Self {
-        Failure::invalid_field(error.field, error.problem)
+        ApiError::invalid_field(error.field, error.problem)
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
+impl From<ApplyError> for ApiError {
+    fn from(refusal: ApplyError) -> Self {
         let code = match &refusal {
-            Refusal::NotFound { .. } => Code::NotFound,
-            Refusal::NameTaken { .. } => Code::NameTaken,
-            Refusal::IdTaken(_) => Code::Internal,
-            Refusal::PortTaken { .. } => Code::PortTaken,
-            Refusal::RouteTaken { .. } => Code::NameTaken,
-            Refusal::RoutesNeedPort { .. } | Refusal::PortServesRoutes { .. } => Code::PortTaken,
-            Refusal::NoFreePort => Code::NoFreePort,
-            Refusal::VersionMoved { .. } => Code::VersionMoved,
-            Refusal::Immutable { .. } => Code::Immutable,
-            Refusal::Invalid(_) => Code::InvalidField,
-            Refusal::NodeReady { .. } => Code::NodeReady,
-            Refusal::NotNow(_) => Code::NotNow,
-            Refusal::NetworkInUse { .. } => Code::NetworkInUse,
-            Refusal::FileInUse { .. } => Code::FileInUse,
-            Refusal::VolumeInUse { .. } => Code::VolumeInUse,
-            Refusal::HasData { .. } => Code::HasData,
-            Refusal::CaNotNow(_) => Code::CaNotNow,
-            Refusal::AlreadyBootstrapped | Refusal::NotBootstrapped => Code::Bootstrapped,
+            ApplyError::NotFound { .. } => Code::NotFound,
+            ApplyError::NameTaken { .. } => Code::NameTaken,
+            ApplyError::IdTaken(_) => Code::Internal,
+            ApplyError::PortTaken { .. } => Code::PortTaken,
+            ApplyError::RouteTaken { .. } => Code::NameTaken,
+            ApplyError::RoutesNeedPort { .. } | ApplyError::PortServesRoutes { .. } => {
+                Code::PortTaken
+            }
+            ApplyError::NoFreePort => Code::NoFreePort,
+            ApplyError::VersionMoved { .. } => Code::VersionMoved,
+            ApplyError::Immutable { .. } => Code::Immutable,
+            ApplyError::Invalid(_) => Code::InvalidField,
+            ApplyError::NodeReady { .. } => Code::NodeReady,
+            ApplyError::NotNow(_) => Code::NotNow,
+            ApplyError::NetworkInUse { .. } => Code::NetworkInUse,
+            ApplyError::FileInUse { .. } => Code::FileInUse,
+            ApplyError::VolumeInUse { .. } => Code::VolumeInUse,
+            ApplyError::HasData { .. } => Code::HasData,
+            ApplyError::CaNotNow(_) => Code::CaNotNow,
+            ApplyError::AlreadyBootstrapped | ApplyError::NotBootstrapped => Code::Bootstrapped,
         };
         let message = refusal.to_string();
         let subject = match refusal {
-            Refusal::NotFound { kind, .. } => Some(Subject::Kind(kind)),
-            Refusal::Immutable { field } | Refusal::Invalid(Invalid { field, .. }) => {
-                Some(Subject::Field(field))
+            ApplyError::NotFound { kind, .. } => Some(ErrorSubject::Kind(kind)),
+            ApplyError::Immutable { field }
+            | ApplyError::Invalid(ValidationError { field, .. }) => {
+                Some(ErrorSubject::Field(field))
             }
             _ => None,
         };
-        Failure { code, message, subject }
+        ApiError { code, message, subject }
     }
 }
 
-impl From<Failure> for Status {
-    fn from(failure: Failure) -> Self {
-        let hint = failure.hint();
-        let subject = failure.subject.as_ref().map(|subject| match subject {
-            Subject::Field(path) => (FIELD_KEY, path.as_str()),
-            Subject::Kind(kind) => (KIND_KEY, kind.as_str()),
-            Subject::Rpc(name) => (RPC_KEY, name.as_str()),
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        let hint = error.hint();
+        let subject = error.subject.as_ref().map(|subject| match subject {
+            ErrorSubject::Field(path) => (FIELD_KEY, path.as_str()),
+            ErrorSubject::Kind(kind) => (KIND_KEY, kind.as_str()),
+            ErrorSubject::Rpc(name) => (RPC_KEY, name.as_str()),
         });
-        let mut status = Status::new(failure.code.grpc(), failure.message);
-        let entries = [(CODE_KEY, failure.code.as_str()), (HINT_KEY, &*hint)];
+        let mut status = Status::new(error.code.grpc(), error.message);
+        let entries = [(CODE_KEY, error.code.as_str()), (HINT_KEY, &*hint)];
         for (key, text) in entries.into_iter().chain(subject) {
             // A path can contain a key that the user chose, of any length and with any characters.
             if let Ok(value) = MetadataValue::try_from(text)
@@ -263,35 +275,35 @@ impl From<Failure> for Status {
     }
 }
 
-/// The stable code that a status carries, if it came from one of our managers.
+/// Returns the stable error code of a status, if a manager sent one.
 pub fn code_of(status: &Status) -> Option<Code> {
-    Failure::from_status(status).map(|failure| failure.code)
+    ApiError::from_status(status).map(|error| error.code)
 }
 
-/// The hint that a status carries.
+/// Returns the hint of a status, if it has one that applies.
 pub fn hint_of(status: &Status) -> Option<String> {
-    match Failure::from_status(status) {
-        Some(Failure { code: Code::OlderManager, .. }) => {
+    match ApiError::from_status(status) {
+        Some(ApiError { code: Code::OlderManager, .. }) => {
             Some(Code::OlderManager.hint().to_owned())
         }
         // Managers before 0.4.0 sent the hint about services with every error of this code.
-        Some(Failure { code: Code::NotNow, subject: None, .. }) => None,
+        Some(ApiError { code: Code::NotNow, subject: None, .. }) => None,
         _ => status.metadata().get(HINT_KEY)?.to_str().ok().map(str::to_owned),
     }
 }
 
-/// A call that the manager does not know, by its path.
-pub fn no_rpc(path: &str) -> Failure {
-    let shown: String = path.chars().take(120).collect();
-    let name = shown.rsplit('/').next().unwrap_or_default().to_owned();
-    Failure::new(Code::OlderManager, format!("there is no RPC `{shown}` here"))
-        .about(Subject::Rpc(name))
+/// Creates the error for an RPC that this manager does not implement. `path` is the request's gRPC path.
+pub fn no_rpc(path: &str) -> ApiError {
+    let truncated: String = path.chars().take(120).collect();
+    let name = truncated.rsplit('/').next().unwrap_or_default().to_owned();
+    ApiError::new(Code::OlderManager, format!("there is no RPC `{truncated}` here"))
+        .with_subject(ErrorSubject::Rpc(name))
 }
 
-/// The name of the call that a manager does not know.
+/// Returns the name of the RPC, if the status reports that the manager does not implement it.
 pub fn missing_rpc(status: &Status) -> Option<String> {
-    match Failure::from_status(status)?.subject? {
-        Subject::Rpc(name) => Some(name),
+    match ApiError::from_status(status)?.subject? {
+        ErrorSubject::Rpc(name) => Some(name),
         _ => None,
     }
 }
@@ -301,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_explains_each_code_under_its_heading() {
+    fn manual_documents_every_error_code() {
         let manual = include_str!("../../../docs/errors.md");
         let sections = manual.split("\n## ").skip(1).map(|section| {
             let (heading, text) = section.split_once("\n\n").expect("text after each heading");
@@ -314,34 +326,34 @@ mod tests {
     }
 
     #[test]
-    fn expired_or_removed_worker_is_told_to_keep_its_volumes() {
+    fn expired_or_removed_worker_hint_keeps_volumes() {
         for hint in [Code::TooLate.hint(), Code::Removed.hint()] {
             assert!(hint.contains("keep the data folder") && hint.contains("volume create --from"));
         }
     }
 
     #[test]
-    fn codes_travel_in_the_status() {
-        let status: Status = Failure::new(Code::PortTaken, "taken").into();
+    fn code_and_hint_round_trip_through_status() {
+        let status: Status = ApiError::new(Code::PortTaken, "taken").into();
         assert_eq!(code_of(&status), Some(Code::PortTaken));
         assert_eq!(status.code(), Grpc::AlreadyExists);
         assert!(hint_of(&status).is_some());
     }
 
     #[test]
-    fn subject_survives_the_wire_whatever_the_message_is() {
-        let not_now = Failure::new(Code::NotNow, "").about_service();
-        let invalid = Failure::invalid_field("ports[0]", "is taken");
+    fn subject_round_trips_independently_of_message() {
+        let not_now = ApiError::new(Code::NotNow, "").about_service();
+        let invalid = ApiError::invalid_field("ports[0]", "is taken");
         assert_eq!(split_field(&invalid.message), Some(("ports[0]", "is taken")));
-        for failure in [invalid, Failure::not_found("node", "a"), no_rpc("/a.B/C"), not_now] {
-            let sent = Failure { message: "reworded".into(), ..failure };
-            assert_eq!(Failure::from_status(&sent.clone().into()), Some(sent));
+        for error in [invalid, ApiError::not_found("node", "a"), no_rpc("/a.B/C"), not_now] {
+            let sent = ApiError { message: "reworded".into(), ..error };
+            assert_eq!(ApiError::from_status(&sent.clone().into()), Some(sent));
         }
     }
 
     #[test]
     fn hint_to_inspect_a_service_is_given_only_for_services() {
-        let not_now = |message| Failure::new(Code::NotNow, message);
+        let not_now = |message| ApiError::new(Code::NotNow, message);
         assert!(hint_of(&not_now("no rollout").about_service().into()).is_some());
         assert_eq!(hint_of(&not_now("volume is moving").into()), None);
         for (message, has_hint) in [("service `a` has no rollout", true), ("a/1 moves", false)] {
@@ -352,31 +364,31 @@ mod tests {
     }
 
     #[test]
-    fn whoever_names_something_unknown_is_told_what_lists_it() {
-        let hint = |failure: Failure| hint_of(&failure.into()).expect("a hint");
-        for (kind, list) in LISTS {
-            let refusal = Refusal::NotFound { kind: kind.into(), id: "x".into() };
-            for failure in [Failure::not_found(kind, "x"), refusal.into()] {
-                assert_eq!(hint(failure), format!("`{list}` lists what there is"));
+    fn not_found_hint_names_the_list_command() {
+        let hint = |error: ApiError| hint_of(&error.into()).expect("a hint");
+        for (kind, list) in LIST_COMMANDS {
+            let refusal = ApplyError::NotFound { kind: kind.into(), id: "x".into() };
+            for error in [ApiError::not_found(kind, "x"), refusal.into()] {
+                assert_eq!(hint(error), format!("`{list}` lists what there is"));
             }
         }
-        let other = Failure::new(Code::NotFound, "volume `a` has no part `7`, but a/1");
+        let other = ApiError::new(Code::NotFound, "volume `a` has no part `7`, but a/1");
         assert!(hint(other).contains("`volume ls`"));
     }
 
     #[test]
-    fn a_call_that_managers_do_not_know_is_nothing_that_is_gone() {
+    fn unknown_rpc_is_not_reported_as_not_found() {
         let path = "/cluster.control.v1.Control/ListVolumes";
-        let said = format!("there is no RPC `{path}` here");
-        assert_eq!(no_rpc(path).message, said);
-        // Of any release.
+        let message = format!("there is no RPC `{path}` here");
+        assert_eq!(no_rpc(path).message, message);
+        // Early releases send the first code, and later ones the second.
         for code in [Code::NotFound, Code::OlderManager] {
-            let status: Status = Failure::new(code, said.clone()).into();
+            let status: Status = ApiError::new(code, message.clone()).into();
             assert_eq!(code_of(&status), Some(Code::OlderManager));
             assert_eq!(missing_rpc(&status).as_deref(), Some("ListVolumes"));
             assert!(hint_of(&status).is_some_and(|hint| hint.contains("upgrade")));
         }
-        let gone: Status = Failure::not_found("volume", "data").into();
-        assert_eq!((code_of(&gone), missing_rpc(&gone)), (Some(Code::NotFound), None));
+        let not_found: Status = ApiError::not_found("volume", "data").into();
+        assert_eq!((code_of(&not_found), missing_rpc(&not_found)), (Some(Code::NotFound), None));
     }
 }

@@ -1,14 +1,14 @@
-//! Events as users get them, and their questions for events.
+//! Converts events to protobuf, and decodes the queries that filter them.
 
-use cluster_model::event::{Cursor, Event, Happened, Kind};
+use cluster_model::event::{Event, EventCursor, EventDetail, EventKind};
 use cluster_pb::control::v1 as pb;
 
-use crate::Failure;
+use crate::ApiError;
 
-/// Values of one condition.
-const VALUES_MAX: usize = 100;
+/// Maximum number of values in one condition of a query.
+const MAX_FILTER_VALUES: usize = 100;
 
-pub fn event(cursor: Cursor, event: &Event) -> pb::ClusterEvent {
+pub fn event(cursor: EventCursor, event: &Event) -> pb::ClusterEvent {
     pb::ClusterEvent {
         cursor: cursor.to_string(),
         at_ms: event.at_ms,
@@ -25,71 +25,73 @@ pub fn event(cursor: Cursor, event: &Event) -> pb::ClusterEvent {
         count: event.count(),
         first_at_ms: event.repeats.map_or(event.at_ms, |repeats| repeats.first_at_ms),
         exit_code: match event.happened {
-            Happened::Failed { exit_code, .. } => exit_code,
+            EventDetail::Failed { exit_code, .. } => exit_code,
             _ => None,
         },
     }
 }
 
-/// A checked [`pb::EventQuery`].
+/// A validated [`pb::EventQuery`].
 #[derive(Debug)]
-pub struct Query {
-    pub after: Option<Cursor>,
-    kinds: Vec<Kind>,
-    asked: pb::EventQuery,
+pub struct EventFilter {
+    pub after: Option<EventCursor>,
+    kinds: Vec<EventKind>,
+    query: pb::EventQuery,
 }
 
-impl Query {
-    pub fn new(asked: pb::EventQuery) -> Result<Self, Failure> {
+impl EventFilter {
+    pub fn new(query: pb::EventQuery) -> Result<Self, ApiError> {
         let invalid = |field: &str, problem: &str| {
-            Failure::invalid_field(format_args!("events.{field}"), problem)
+            ApiError::invalid_field(format_args!("events.{field}"), problem)
         };
         let lists = [
-            ("services", &asked.services),
-            ("stacks", &asked.stacks),
-            ("nodes", &asked.nodes),
-            ("kinds", &asked.kinds),
+            ("services", &query.services),
+            ("stacks", &query.stacks),
+            ("nodes", &query.nodes),
+            ("kinds", &query.kinds),
         ];
-        if let Some((field, _)) = lists.iter().find(|(_, values)| values.len() > VALUES_MAX) {
-            return Err(invalid(field, &format!("has more than {VALUES_MAX} values")));
+        if let Some((field, _)) = lists.iter().find(|(_, values)| values.len() > MAX_FILTER_VALUES)
+        {
+            return Err(invalid(field, &format!("has more than {MAX_FILTER_VALUES} values")));
         }
-        let after = Some(&asked.after).filter(|after| !after.is_empty()).map(|after| after.parse());
-        let kinds: Result<_, String> = asked.kinds.iter().map(|kind| kind.parse()).collect();
+        let after = Some(&query.after).filter(|after| !after.is_empty()).map(|after| after.parse());
+        let kinds: Result<_, String> = query.kinds.iter().map(|kind| kind.parse()).collect();
         Ok(Self {
             after: after.transpose().map_err(|problem| invalid("after", problem))?,
             kinds: kinds.map_err(|problem| invalid("kinds", &problem))?,
-            asked,
+            query,
         })
     }
 
-    pub fn admits(&self, event: &Event) -> bool {
-        let pb::EventQuery { since_ms, until_ms, services, stacks, nodes, .. } = &self.asked;
-        let is_on = |node: &String| match &event.happened {
+    /// Returns whether the event meets every condition of the query. The cursor `after` is not checked here.
+    pub fn matches(&self, event: &Event) -> bool {
+        let pb::EventQuery { since_ms, until_ms, services, stacks, nodes, .. } = &self.query;
+        let involves_node = |node: &String| match &event.happened {
             _ if *node == event.node => true,
-            Happened::Moved { to, .. } => to.contains(node),
-            Happened::DataMoved { to } => to == node,
-            _ => event.kind == Kind::Manager && *node == event.name,
+            EventDetail::Moved { to, .. } => to.contains(node),
+            EventDetail::DataMoved { to } => to == node,
+            _ => event.kind == EventKind::Manager && *node == event.name,
         };
         event.at_ms >= *since_ms
-            && (*until_ms == 0 || event.stands_since_ms() <= *until_ms)
+            && (*until_ms == 0 || event.covers_since_ms() <= *until_ms)
             && (services.is_empty() || services.contains(&event.service))
             && (stacks.is_empty() || stacks.contains(&event.stack))
-            && (nodes.is_empty() || nodes.iter().any(is_on))
+            && (nodes.is_empty() || nodes.iter().any(involves_node))
             && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_model::task::Moved;
+    use cluster_model::task::RescheduleCause;
 
     use super::*;
 
     #[test]
-    fn an_event_meets_every_condition_and_any_value_of_each() {
-        let moved = Happened::Moved {
+    fn event_must_match_one_value_of_every_condition() {
+        let moved = EventDetail::Moved {
             tasks: 2,
-            why: Moved::NodeDown,
+            why: RescheduleCause::NodeDown,
             to: vec!["w3".into()],
             to_more: false,
         };
@@ -97,37 +99,42 @@ mod tests {
             service: "shop_web".into(),
             stack: "shop".into(),
             node: "w2".into(),
-            ..Event::new(50, Kind::Moved, "shop_web", moved)
+            ..Event::new(50, EventKind::Moved, "shop_web", moved)
         };
-        let admits = |asked| Query::new(asked).unwrap().admits(&event);
+        let matches = |query| EventFilter::new(query).unwrap().matches(&event);
         let names =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let all = pb::EventQuery::default;
-        assert!(admits(all()));
-        assert!(admits(pb::EventQuery { since_ms: 50, until_ms: 50, ..all() }));
-        assert!(!admits(pb::EventQuery { since_ms: 51, ..all() }));
-        assert!(!admits(pb::EventQuery { until_ms: 49, ..all() }));
-        assert!(admits(pb::EventQuery {
+        assert!(matches(all()));
+        assert!(matches(pb::EventQuery { since_ms: 50, until_ms: 50, ..all() }));
+        assert!(!matches(pb::EventQuery { since_ms: 51, ..all() }));
+        assert!(!matches(pb::EventQuery { until_ms: 49, ..all() }));
+        assert!(matches(pb::EventQuery {
             nodes: names(&["w1", "w3"]),
             stacks: names(&["shop"]),
             ..all()
         }));
-        assert!(!admits(pb::EventQuery {
+        assert!(!matches(pb::EventQuery {
             nodes: names(&["w2"]),
             kinds: names(&["task"]),
             ..all()
         }));
-        assert!(!admits(pb::EventQuery { services: names(&["web"]), ..all() }));
+        assert!(!matches(pb::EventQuery { services: names(&["web"]), ..all() }));
     }
 
     #[test]
-    fn a_wrong_question_names_its_field() {
-        let wrong = |asked| Query::new(asked).unwrap_err().to_string();
+    fn invalid_query_error_names_the_field() {
+        let error_text = |query| EventFilter::new(query).unwrap_err().to_string();
         let all = pb::EventQuery::default;
-        assert!(wrong(pb::EventQuery { after: "12".into(), ..all() }).contains("`events.after`"));
         assert!(
-            wrong(pb::EventQuery { kinds: vec!["pod".into()], ..all() }).contains("use service, ")
+            error_text(pb::EventQuery { after: "12".into(), ..all() }).contains("`events.after`")
         );
-        assert!(wrong(pb::EventQuery { nodes: vec![String::new(); 101], ..all() }).contains("100"));
+        assert!(
+            error_text(pb::EventQuery { kinds: vec!["pod".into()], ..all() })
+                .contains("use service, ")
+        );
+        assert!(
+            error_text(pb::EventQuery { nodes: vec![String::new(); 101], ..all() }).contains("100")
+        );
     }
 }

@@ -1,49 +1,49 @@
-//! Routes and scaling by requests.
+//! Converts routes and request-based autoscaling settings to and from protobuf.
 
 use std::net::IpAddr;
 
-use cluster_model::ingress::{Protocol, Route, Routing, Scaling, Tls};
+use cluster_model::ingress::{AutoscalePolicy, Route, RouteProtocol, RouteTls, RoutingSpec};
 use cluster_pb::types::v1 as pb;
 use ipnet::IpNet;
 
 use crate::DecodeError;
-use crate::spec::refuse;
+use crate::spec::field_error;
 
-pub fn routing_to_pb(routing: &Routing) -> pb::Routing {
+pub fn routing_to_pb(routing: &RoutingSpec) -> pb::Routing {
     pb::Routing {
         routes: routing.routes.iter().map(route_to_pb).collect(),
-        scaling: routing.scaling.map(|it| pb::Scaling {
-            min_replicas: it.min_replicas,
-            max_replicas: it.max_replicas,
-            requests_per_replica: it.requests_per_replica,
+        scaling: routing.scaling.map(|scaling| pb::Scaling {
+            min_replicas: scaling.min_replicas,
+            max_replicas: scaling.max_replicas,
+            requests_per_replica: scaling.requests_per_replica,
         }),
     }
 }
 
-pub fn routing_from_pb(routing: pb::Routing) -> Result<Routing, DecodeError> {
-    let decode = |(place, route)| {
+pub fn routing_from_pb(routing: pb::Routing) -> Result<RoutingSpec, DecodeError> {
+    let decode = |(index, route)| {
         route_from_pb(route)
-            .map_err(|error| refuse(format!("routes[{place}].{}", error.field), error.problem))
+            .map_err(|error| field_error(format!("routes[{index}].{}", error.field), error.problem))
     };
-    Ok(Routing {
+    Ok(RoutingSpec {
         routes: routing.routes.into_iter().enumerate().map(decode).collect::<Result<_, _>>()?,
-        scaling: routing.scaling.map(|it| Scaling {
-            min_replicas: it.min_replicas,
-            max_replicas: it.max_replicas,
-            requests_per_replica: it.requests_per_replica,
+        scaling: routing.scaling.map(|scaling| AutoscalePolicy {
+            min_replicas: scaling.min_replicas,
+            max_replicas: scaling.max_replicas,
+            requests_per_replica: scaling.requests_per_replica,
         }),
     })
 }
 
 pub fn route_to_pb(route: &Route) -> pb::Route {
     let tls = match route.tls {
-        Tls::Auto => pb::route::Tls::Auto,
-        Tls::Internal => pb::route::Tls::Internal,
-        Tls::Off => pb::route::Tls::Off,
+        RouteTls::Auto => pb::route::Tls::Auto,
+        RouteTls::Internal => pb::route::Tls::Internal,
+        RouteTls::Off => pb::route::Tls::Off,
     };
     let protocol = match route.protocol {
-        Protocol::Http => pb::route::Protocol::Http,
-        Protocol::H2c => pb::route::Protocol::H2c,
+        RouteProtocol::Http => pb::route::Protocol::Http,
+        RouteProtocol::H2c => pb::route::Protocol::H2c,
     };
     pb::Route {
         host: route.host.clone(),
@@ -66,20 +66,20 @@ pub fn route_to_pb(route: &Route) -> pb::Route {
 
 pub fn route_from_pb(route: pb::Route) -> Result<Route, DecodeError> {
     let tls = match pb::route::Tls::try_from(route.tls) {
-        Ok(pb::route::Tls::Auto) => Tls::Auto,
-        Ok(pb::route::Tls::Internal) => Tls::Internal,
-        Ok(pb::route::Tls::Off) => Tls::Off,
-        Err(_) => return Err(refuse("tls", "is unknown; use AUTO, INTERNAL or OFF")),
+        Ok(pb::route::Tls::Auto) => RouteTls::Auto,
+        Ok(pb::route::Tls::Internal) => RouteTls::Internal,
+        Ok(pb::route::Tls::Off) => RouteTls::Off,
+        Err(_) => return Err(field_error("tls", "is unknown; use AUTO, INTERNAL or OFF")),
     };
     let protocol = match pb::route::Protocol::try_from(route.protocol) {
-        Ok(pb::route::Protocol::Http) => Protocol::Http,
-        Ok(pb::route::Protocol::H2c) => Protocol::H2c,
-        Err(_) => return Err(refuse("protocol", "is unknown; use HTTP or H2C")),
+        Ok(pb::route::Protocol::Http) => RouteProtocol::Http,
+        Ok(pb::route::Protocol::H2c) => RouteProtocol::H2c,
+        Err(_) => return Err(field_error("protocol", "is unknown; use HTTP or H2C")),
     };
     Ok(Route {
         host: route.host,
         path: if route.path.is_empty() { "/".to_owned() } else { route.path },
-        port: u16::try_from(route.port).map_err(|_| refuse("port", "is more than 65535"))?,
+        port: u16::try_from(route.port).map_err(|_| field_error("port", "is more than 65535"))?,
         strip: route.strip,
         redirect: Some(route.redirect).filter(|host| !host.is_empty()),
         tls,
@@ -95,13 +95,16 @@ pub fn route_from_pb(route: pb::Route) -> Result<Route, DecodeError> {
     })
 }
 
-/// Ranges in CIDR notation, or single addresses.
+/// Parses address ranges, each either in CIDR notation or a single address.
 pub fn ranges_from_pb(field: &str, ranges: &[String]) -> Result<Vec<IpNet>, DecodeError> {
     let decode = |text: &String| {
         let range = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         range.map(|range| range.trunc()).map_err(|_| {
-            let shown: String = text.chars().take(60).flat_map(char::escape_debug).collect();
-            refuse(field, format!("`{shown}` is no address range; write for example 10.0.0.0/8"))
+            let escaped: String = text.chars().take(60).flat_map(char::escape_debug).collect();
+            field_error(
+                field,
+                format!("`{escaped}` is no address range; write for example 10.0.0.0/8"),
+            )
         })
     };
     ranges.iter().map(decode).collect()

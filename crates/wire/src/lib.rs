@@ -1,15 +1,15 @@
-//! Between protobuf and the model: decoding refuses with a field path, encoding never fails.
+//! Conversions between protobuf and the model. Decoding fails with the path of the invalid field; encoding never fails.
 //!
-//! Only this crate knows both sides. Here also: the table of error codes that clients may rely on.
-//! Never here: rules of the domain (they are the model's), transport, I/O.
+//! Only this crate knows both representations. It also defines the error codes that clients may rely on. Domain rules
+//! belong to the model, and this crate contains no transport code or I/O.
 
+pub mod assignment_state;
 pub mod backups;
 pub mod conditions;
 pub mod contacts;
 pub mod dispatch;
 pub mod error;
 pub mod event;
-pub mod held;
 pub mod ingress;
 pub mod legacy;
 pub mod log_target;
@@ -23,5 +23,5 @@ pub mod usage;
 pub mod version;
 pub mod warnings;
 
-pub use error::{Code, Failure};
+pub use error::{ApiError, Code};
 pub use spec::DecodeError;

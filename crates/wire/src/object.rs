@@ -1,14 +1,14 @@
-//! Objects of the state as users see them: model -> protobuf.
+//! Converts objects of the cluster state to the protobuf messages that users and workers receive.
 
 use std::net::Ipv4Addr;
 
-use cluster_model::endpoint::{Backend, ServiceEndpoints};
+use cluster_model::endpoint::{ServiceBackend, ServiceEndpoints};
 use cluster_model::id::NetworkId;
-use cluster_model::node::{Availability, Generic, NodeDescription};
-use cluster_model::service::Event;
-use cluster_model::spec::{Mode, PortSpec};
+use cluster_model::node::{GenericCapacity, NodeAvailability, NodeDescription};
+use cluster_model::service::ServiceEvent;
+use cluster_model::spec::{PortSpec, ServiceMode};
 use cluster_model::{
-    Desired, JobRun, Node, Observed, Reason, Revision, Rollout, Service, State, Task,
+    DesiredState, JobRun, Node, ObservedState, Revision, Rollout, Service, State, Task, TaskReason,
 };
 use cluster_pb::dispatcher::v1 as dispatcher;
 use cluster_pb::types::v1 as pb;
@@ -16,52 +16,54 @@ use cluster_pb::types::v1 as pb;
 use crate::DecodeError;
 use crate::ingress::routing_to_pb;
 use crate::spec::{
-    ports, refuse, resources_from_pb, resources_to_pb, service_spec_to_pb, task_spec_to_pb,
+    field_error, ports, resources_from_pb, resources_to_pb, service_spec_to_pb, task_spec_to_pb,
 };
 use crate::states::{NodeRole, StateName};
 
-/// Kinds of generic resources that one node may have.
-const GENERIC_KINDS_MAX: usize = 64;
+/// Maximum number of generic resource kinds on one node.
+const MAX_GENERIC_KINDS: usize = 64;
 const MINUTE_MS: u64 = 60_000;
 
-/// How the tasks of a service stand. It follows from the service, its tasks and their nodes.
+/// Task counts of a service, derived from the service, its tasks and their nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct TaskCounts {
     pub running: u32,
     pub outdated: u32,
-    /// Done what they are for, in the present revision.
+    /// Number of tasks of the current revision that completed successfully.
     pub completed: u32,
     pub slots: u32,
 }
 
-/// Looks at every task of a service.
-pub fn counts(state: &State, service: &Service) -> Counts {
-    let mut counts = Counts::default();
+/// Counts the tasks of a service. This visits every one of them.
+pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
+    let mut counts = TaskCounts::default();
     let mut last_slot = None;
     for task in state.tasks_of_service(service.id) {
-        // Of a service that is no job, its restart policy has the last word.
-        let is_over = task.reason == Reason::Exhausted && task.status.state == Observed::Complete;
-        let done = task.reason == Reason::Completed || is_over;
+        // Unless the service is a job, a task counts as completed only if the restart policy does not restart it.
+        let completed_without_restart =
+            task.reason == TaskReason::Exhausted && task.status.state == ObservedState::Complete;
+        let done = task.reason == TaskReason::Completed || completed_without_restart;
         counts.completed += u32::from(done && task.revision == service.revision);
         if task.fills_slot() {
-            // Two tasks of a slot may run beside each other during an update.
+            // Two tasks of a slot may run side by side during an update.
             counts.slots += u32::from(last_slot.replace(task.slot) != Some(task.slot));
-            counts.running += u32::from(runs(state, service, task));
+            counts.running += u32::from(counts_as_running(state, service, task));
             counts.outdated += u32::from(state.is_outdated(service, task));
         }
     }
     counts
 }
 
+/// Converts a service to protobuf, and counts its tasks to do so.
 pub fn service(state: &State, service: &Service) -> pb::Service {
-    service_with(state, service, counts(state, service))
+    service_with_counts(state, service, count_tasks(state, service))
 }
 
-/// The same where the tasks have been counted already.
-pub fn service_with(state: &State, service: &Service, counts: Counts) -> pb::Service {
+/// Converts a service whose tasks have already been counted.
+pub fn service_with_counts(state: &State, service: &Service, counts: TaskCounts) -> pb::Service {
     let mode = service.spec.mode;
-    let Counts { running, outdated, completed, .. } = counts;
-    let desired = desired(state, service, counts);
+    let TaskCounts { running, outdated, completed, .. } = counts;
+    let desired = desired_tasks(state, service, counts);
     let addresses = state.addresses_of_service(service);
     let addresses: Vec<_> =
         addresses.map(|(id, address, _)| network_address((id, address))).collect();
@@ -76,15 +78,18 @@ pub fn service_with(state: &State, service: &Service, counts: Counts) -> pb::Ser
         running,
         desired,
         outdated,
-        rollout: service.rollout.as_ref().map(|it| rollout(it, service.rollout_message())),
+        rollout: service
+            .rollout
+            .as_ref()
+            .map(|current| rollout(current, service.rollout_message())),
         previous: service.previous.unwrap_or(0),
         completed,
         run: mode.is_job().then(|| job_run(service.run)),
         parent_id: service.parent.map(|id| id.to_string()).unwrap_or_default(),
-        // Only the planner knows calendars.
+        // Only the planner evaluates cron schedules.
         next_launch_ms: 0,
-        // Launches have the moment of their calendar, a whole minute. What else is written there is from when
-        // on moments count.
+        // A launch is always scheduled at a whole minute. Any other value is not a launch, but the time from which the
+        // schedule applies.
         last_launch_ms: match service.spec.job.schedule {
             Some(_) if service.last_launch_ms.is_multiple_of(MINUTE_MS) => service.last_launch_ms,
             _ => 0,
@@ -97,33 +102,37 @@ pub fn service_with(state: &State, service: &Service, counts: Counts) -> pb::Ser
     }
 }
 
-/// The tasks that should run, or of a job complete.
-pub fn desired(state: &State, service: &Service, counts: Counts) -> u32 {
+/// Returns the number of tasks that should be running or, for a job, should complete.
+pub fn desired_tasks(state: &State, service: &Service, counts: TaskCounts) -> u32 {
     match service.mode() {
-        Mode::Replicated { replicas } => replicas,
-        Mode::ReplicatedJob { completions, .. } => completions,
-        Mode::Global => counts.slots.max(eligible(state, service)),
-        Mode::GlobalJob => (counts.slots + counts.completed).max(eligible(state, service)),
+        ServiceMode::Replicated { replicas } => replicas,
+        ServiceMode::ReplicatedJob { completions, .. } => completions,
+        ServiceMode::Global => counts.slots.max(eligible_nodes(state, service)),
+        ServiceMode::GlobalJob => {
+            (counts.slots + counts.completed).max(eligible_nodes(state, service))
+        }
     }
 }
 
-/// Nodes that take a task of a service with a slot for each node.
-fn eligible(state: &State, service: &Service) -> u32 {
+/// Returns the number of nodes that are eligible for a task of a global service or job.
+fn eligible_nodes(state: &State, service: &Service) -> u32 {
     let Some(spec) = service.task_spec(service.revision) else { return 0 };
-    let takes = |node: &&Node| node.accepts_tasks() && spec.placement.admits(node);
-    u32::try_from(state.nodes().filter(takes).count()).unwrap_or(u32::MAX)
+    let is_eligible = |node: &&Node| node.accepts_tasks() && spec.placement.allows_node(node);
+    u32::try_from(state.nodes().filter(is_eligible).count()).unwrap_or(u32::MAX)
 }
 
-/// The task does what it is for, on a node that is not down. Nobody connects to a job's.
-pub fn runs(state: &State, service: &Service, task: &Task) -> bool {
-    let is_at_work = match service.spec.mode.is_job() {
-        true => task.is_up(),
-        false => task.serves() && !state.awaits_restore(task),
+/// Returns whether the task is ready and its node is not down. A job's task only has to be running, because it receives
+/// no connections.
+pub fn counts_as_running(state: &State, service: &Service, task: &Task) -> bool {
+    let is_active = if service.spec.mode.is_job() {
+        task.is_up()
+    } else {
+        task.is_serving() && !state.awaits_restore(task)
     };
-    is_at_work && task.node.is_some_and(|node| !state.is_down(node))
+    is_active && task.node.is_some_and(|node| !state.is_down(node))
 }
 
-pub fn event(event: &Event) -> pb::Event {
+pub fn event(event: &ServiceEvent) -> pb::Event {
     pb::Event { at_ms: event.at_ms, text: event.text.to_string() }
 }
 
@@ -151,7 +160,7 @@ fn job_run(run: JobRun) -> pb::JobRun {
     }
 }
 
-/// The kept revisions of a service, the newest first.
+/// Returns the retained revisions of a service, newest first.
 pub fn revisions(state: &State, service: &Service) -> Vec<pb::Revision> {
     let tasks = |number: u32| {
         let tasks = state.tasks_of_service(service.id);
@@ -200,7 +209,7 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         message,
         error,
         reason: task.reason.to_string(),
-        restarts_exhausted: Some(task.reason == Reason::Exhausted),
+        restarts_exhausted: Some(task.reason == TaskReason::Exhausted),
         exit_code: task.status.details.exit_code,
         oom: task.status.oom,
         started_at_ms: task.status.started_at_ms,
@@ -209,9 +218,9 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         image: spec.map(|spec| spec.container.image.clone()).unwrap_or_default(),
         ready: task.status.ready && !state.awaits_restore(task),
         beside: task.extras.beside.map(|id| id.to_string()).unwrap_or_default(),
-        crash_loop: task.reason == Reason::Restart
+        crash_loop: task.reason == TaskReason::Restart
             && task.restarts > 1
-            && task.desired == Desired::Ready,
+            && task.desired == DesiredState::Ready,
         target_node_name: task
             .extras
             .target
@@ -245,17 +254,17 @@ pub fn node(state: &State, node: &Node) -> pb::Node {
         role: NodeRole::Worker.name().to_owned(),
         manager_status: String::new(),
         drain_deadline_ms: match node.spec.availability {
-            Availability::Drain => node.spec.drain.deadline_at_ms.unwrap_or(0),
+            NodeAvailability::Drain => node.spec.drain.deadline_at_ms.unwrap_or(0),
             _ => 0,
         },
-        // Only the planner knows what a drain waits for.
+        // Only the planner knows which tasks block a drain.
         drain_waits: Vec::new(),
     }
 }
 
-pub fn availability_from_str(text: &str) -> Result<Availability, DecodeError> {
-    Availability::from_name(text)
-        .ok_or_else(|| refuse("availability", "is unknown; use active, pause or drain"))
+pub fn availability_from_str(text: &str) -> Result<NodeAvailability, DecodeError> {
+    NodeAvailability::from_name(text)
+        .ok_or_else(|| field_error("availability", "is unknown; use active, pause or drain"))
 }
 
 pub fn description_to_pb(description: &NodeDescription) -> pb::NodeDescription {
@@ -279,30 +288,32 @@ pub fn description_to_pb(description: &NodeDescription) -> pb::NodeDescription {
     }
 }
 
-fn generic_to_pb((kind, generic): (&String, &Generic)) -> pb::GenericResource {
+fn generic_to_pb((kind, generic): (&String, &GenericCapacity)) -> pb::GenericResource {
     let (count, names) = match generic {
-        Generic::Count(count) => (*count, Vec::new()),
-        Generic::Named(names) => (0, names.clone()),
+        GenericCapacity::Count(count) => (*count, Vec::new()),
+        GenericCapacity::Named(names) => (0, names.clone()),
     };
     pb::GenericResource { kind: kind.clone(), count, names }
 }
 
-fn generic_from_pb(pb: pb::GenericResource) -> (String, Generic) {
-    let generic = match pb.names.is_empty() {
-        true => Generic::Count(pb.count),
-        false => Generic::Named(pb.names),
+fn generic_from_pb(pb: pb::GenericResource) -> (String, GenericCapacity) {
+    let generic = if pb.names.is_empty() {
+        GenericCapacity::Count(pb.count)
+    } else {
+        GenericCapacity::Named(pb.names)
     };
     (pb.kind, generic)
 }
 
 pub fn description_from_pb(pb: pb::NodeDescription) -> Result<NodeDescription, DecodeError> {
-    let mesh_port = u16::try_from(pb.mesh_port)
-        .map_err(|_| refuse("description.mesh_port", format!("{} is not a port", pb.mesh_port)))?;
+    let mesh_port = u16::try_from(pb.mesh_port).map_err(|_| {
+        field_error("description.mesh_port", format!("{} is not a port", pb.mesh_port))
+    })?;
     if pb.address.parse::<std::net::IpAddr>().is_err() {
-        return Err(refuse("description.address", "is not an IP address"));
+        return Err(field_error("description.address", "is not an IP address"));
     }
     cluster_model::validate::labels("description.labels", pb.labels.iter())
-        .map_err(|invalid| refuse(invalid.field, invalid.problem))?;
+        .map_err(|invalid| field_error(invalid.field, invalid.problem))?;
     Ok(NodeDescription {
         worker: Default::default(),
         address: pb.address,
@@ -316,7 +327,7 @@ pub fn description_from_pb(pb: pb::NodeDescription) -> Result<NodeDescription, D
         runtime: pb.runtime,
         notices: pb.notices.into_iter().take(16).collect(),
         healthy: pb.healthy,
-        generic: pb.generic.into_iter().take(GENERIC_KINDS_MAX).map(generic_from_pb).collect(),
+        generic: pb.generic.into_iter().take(MAX_GENERIC_KINDS).map(generic_from_pb).collect(),
     })
 }
 
@@ -326,35 +337,36 @@ pub fn endpoints(endpoints: &ServiceEndpoints) -> dispatcher::ServiceEndpoints {
         service_name: endpoints.name.clone(),
         backends: endpoints.backends.iter().map(backend).collect(),
         route_ports: endpoints.route_ports.iter().copied().map(u32::from).collect(),
-        ..open_ports(&endpoints.ports)
+        ..endpoints_with_ports(&endpoints.ports)
     }
 }
 
-/// A change of a service's endpoints, in which nothing has changed yet.
-pub fn endpoints_change(service: &Service) -> dispatcher::ServiceEndpoints {
+/// Returns a delta of a service's endpoints to which no backend changes have been added yet.
+pub fn empty_endpoints_delta(service: &Service) -> dispatcher::ServiceEndpoints {
     dispatcher::ServiceEndpoints {
         service_id: service.id.to_string(),
         service_name: service.spec.name.clone(),
         delta: true,
         route_ports: service.route_ports().into_iter().map(u32::from).collect(),
-        ..open_ports(&service.ports)
+        ..endpoints_with_ports(&service.ports)
     }
 }
 
-/// Those that every worker knows how to open, and the others.
-fn open_ports(all: &[PortSpec]) -> dispatcher::ServiceEndpoints {
-    let (plain, newer): (Vec<PortSpec>, Vec<PortSpec>) =
-        all.iter().partition(|port| port.is_of_first_release());
+/// Returns endpoints that have only the ports set: `ports` for the kinds that every worker supports, and `newer_ports`
+/// for the rest.
+fn endpoints_with_ports(specs: &[PortSpec]) -> dispatcher::ServiceEndpoints {
+    let (basic, newer): (Vec<PortSpec>, Vec<PortSpec>) =
+        specs.iter().partition(|port| port.has_default_options());
     let to_pb =
-        |all: Vec<PortSpec>| all.into_iter().map(|port| ports::to_pb(port, false)).collect();
+        |specs: Vec<PortSpec>| specs.into_iter().map(|port| ports::to_pb(port, false)).collect();
     dispatcher::ServiceEndpoints {
-        ports: to_pb(plain),
+        ports: to_pb(basic),
         newer_ports: to_pb(newer),
         ..dispatcher::ServiceEndpoints::default()
     }
 }
 
-pub fn backend(backend: &Backend) -> dispatcher::Backend {
+pub fn backend(backend: &ServiceBackend) -> dispatcher::Backend {
     dispatcher::Backend {
         task_id: backend.task.to_string(),
         node_id: backend.node.to_string(),

@@ -1,37 +1,39 @@
-//! Queued changes of services, and what they depend on.
+//! Converts queued service changes and their dependencies to and from protobuf.
 
 use cluster_model::command::ServiceChange;
-use cluster_model::queue::{Condition, Dependency, QueuedChange};
+use cluster_model::queue::{DependencyCondition, QueuedChange, ServiceDependency};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::dependency::Condition as PbCondition;
 
 use crate::DecodeError;
-use crate::spec::refuse;
+use crate::spec::field_error;
 
-pub fn dependencies_from_pb(after: Vec<pb::Dependency>) -> Result<Vec<Dependency>, DecodeError> {
-    let decode = |(place, dependency): (usize, pb::Dependency)| {
+pub fn dependencies_from_pb(
+    after: Vec<pb::Dependency>,
+) -> Result<Vec<ServiceDependency>, DecodeError> {
+    let decode = |(index, dependency): (usize, pb::Dependency)| {
         let condition = match PbCondition::try_from(dependency.condition) {
-            Ok(PbCondition::Written) => Condition::Written,
-            Ok(PbCondition::Unspecified | PbCondition::Started) => Condition::Started,
-            Ok(PbCondition::Healthy) => Condition::Healthy,
-            Ok(PbCondition::Completed) => Condition::Completed,
+            Ok(PbCondition::Written) => DependencyCondition::Written,
+            Ok(PbCondition::Unspecified | PbCondition::Started) => DependencyCondition::Started,
+            Ok(PbCondition::Healthy) => DependencyCondition::Healthy,
+            Ok(PbCondition::Completed) => DependencyCondition::Completed,
             Err(_) => {
                 let problem = "is unknown; use WRITTEN, STARTED, HEALTHY or COMPLETED";
-                return Err(refuse(format!("after[{place}].condition"), problem));
+                return Err(field_error(format!("after[{index}].condition"), problem));
             }
         };
         let pb::Dependency { service, optional, since, .. } = dependency;
-        Ok(Dependency { service, condition, is_required: !optional, since })
+        Ok(ServiceDependency { service, condition, is_required: !optional, since })
     };
     after.into_iter().enumerate().map(decode).collect()
 }
 
-pub fn dependency_to_pb(dependency: &Dependency) -> pb::Dependency {
+pub fn dependency_to_pb(dependency: &ServiceDependency) -> pb::Dependency {
     let condition = match dependency.condition {
-        Condition::Written => PbCondition::Written,
-        Condition::Started => PbCondition::Started,
-        Condition::Healthy => PbCondition::Healthy,
-        Condition::Completed => PbCondition::Completed,
+        DependencyCondition::Written => PbCondition::Written,
+        DependencyCondition::Started => PbCondition::Started,
+        DependencyCondition::Healthy => PbCondition::Healthy,
+        DependencyCondition::Completed => PbCondition::Completed,
     };
     pb::Dependency {
         service: dependency.service.clone(),
@@ -41,10 +43,10 @@ pub fn dependency_to_pb(dependency: &Dependency) -> pb::Dependency {
     }
 }
 
-/// `pending`: the dependencies that it still waits for, which only the planner knows.
+/// Converts a queued change to protobuf. `pending` are its unmet dependencies, which only the planner can determine.
 pub fn queued_change<'a>(
     queued: &QueuedChange,
-    pending: impl Iterator<Item = &'a Dependency>,
+    pending: impl Iterator<Item = &'a ServiceDependency>,
 ) -> pb::QueuedChange {
     pb::QueuedChange {
         service: queued.name().to_owned(),
@@ -52,7 +54,7 @@ pub fn queued_change<'a>(
         version: queued.version,
         queued_at_ms: queued.queued_at_ms,
         creates: matches!(queued.change, ServiceChange::Create { .. }),
-        stack: queued.change.spec().application().unwrap_or_default().to_owned(),
+        stack: queued.change.spec().stack_name().unwrap_or_default().to_owned(),
         waits_for: pending.map(dependency_to_pb).collect(),
         failure: queued.failure.as_deref().unwrap_or_default().to_owned(),
     }
@@ -63,13 +65,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependencies_come_back_and_an_unknown_condition_is_named() {
-        let all =
-            [Condition::Written, Condition::Started, Condition::Healthy, Condition::Completed];
-        let after = all.map(|condition| Dependency {
+    fn dependencies_round_trip_and_unknown_condition_is_rejected() {
+        let all = [
+            DependencyCondition::Written,
+            DependencyCondition::Started,
+            DependencyCondition::Healthy,
+            DependencyCondition::Completed,
+        ];
+        let after = all.map(|condition| ServiceDependency {
             service: "db".into(),
             condition,
-            is_required: condition != Condition::Written,
+            is_required: condition != DependencyCondition::Written,
             since: 7,
         });
         let mut sent: Vec<_> = after.iter().map(dependency_to_pb).collect();

@@ -1,4 +1,4 @@
-//! Specs: protobuf <-> model.
+//! Converts service and task specs between protobuf and the model.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,10 @@ pub use policy::{strategy_from_str, strategy_to_str};
 pub use ports::from_pb as port_from_pb;
 pub use volume::{from_pb as volume_spec_from_pb, to_pb as volume_spec_to_pb};
 
-/// Grace given to a container between its stop signal and SIGKILL when the spec names none.
+/// Default grace period between a container's stop signal and SIGKILL.
 pub const STOP_GRACE_PERIOD_MS: u64 = 10_000;
 
-/// A field that does not decode.
+/// An invalid field of a protobuf message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("field `{field}`: {problem}")]
 pub struct DecodeError {
@@ -29,21 +29,21 @@ pub struct DecodeError {
     pub problem: String,
 }
 
-pub(crate) fn refuse(field: impl Into<String>, problem: impl ToString) -> DecodeError {
+pub(crate) fn field_error(field: impl Into<String>, problem: impl ToString) -> DecodeError {
     DecodeError { field: field.into(), problem: problem.to_string() }
 }
 
 pub fn service_spec_from_pb(spec: pb::ServiceSpec) -> Result<ServiceSpec, DecodeError> {
     let mode = policy::mode_from_pb(&spec)?;
-    let task = spec.task.ok_or_else(|| refuse("task", "is missing"))?;
+    let task = spec.task.ok_or_else(|| field_error("task", "is missing"))?;
     let mut task = task_spec_from_pb(task)?;
     let mut ports = Vec::new();
-    for (place, port) in spec.ports.iter().enumerate() {
-        let known = ports::from_pb(&format!("ports[{place}]"), port)?;
+    for (index, port) in spec.ports.iter().enumerate() {
+        let decoded = ports::from_pb(&format!("ports[{index}]"), port)?;
         match port.host {
-            false => ports.push(known),
-            true if task.host_ports.contains(&known) => {}
-            true => task.host_ports.push(known),
+            false => ports.push(decoded),
+            true if task.host_ports.contains(&decoded) => {}
+            true => task.host_ports.push(decoded),
         }
     }
     Ok(ServiceSpec {
@@ -56,7 +56,7 @@ pub fn service_spec_from_pb(spec: pb::ServiceSpec) -> Result<ServiceSpec, Decode
         rollback: policy::update_from_pb("rollback", spec.rollback)?,
         disconnect: policy::disconnect_from_pb(spec.disconnect)?,
         priority: policy::priority_from_pb(spec.priority)?,
-        max_unavailable: policy::amount("max_unavailable", &spec.max_unavailable)?,
+        max_unavailable: policy::parse_amount("max_unavailable", &spec.max_unavailable)?,
         job: policy::job_from_pb(spec.job)?,
     })
 }
@@ -83,12 +83,12 @@ pub fn service_spec_to_pb(spec: &ServiceSpec) -> pb::ServiceSpec {
 
 pub fn task_spec_from_pb(spec: pb::TaskSpec) -> Result<TaskSpec, DecodeError> {
     let placement = policy::placement_from_pb(&spec)?;
-    let container = spec.container.ok_or_else(|| refuse("task.container", "is missing"))?;
+    let container = spec.container.ok_or_else(|| field_error("task.container", "is missing"))?;
     let host_ports = spec
         .host_ports
         .iter()
         .enumerate()
-        .map(|(place, port)| ports::from_pb(&format!("host_ports[{place}]"), port));
+        .map(|(index, port)| ports::from_pb(&format!("host_ports[{index}]"), port));
     Ok(TaskSpec {
         min_version: None,
         container: container_from_pb(container)?,
@@ -126,15 +126,15 @@ pub fn task_spec_to_pb(spec: &TaskSpec) -> pb::TaskSpec {
 }
 
 fn container_from_pb(spec: pb::ContainerSpec) -> Result<ContainerSpec, DecodeError> {
-    let env = spec.env.iter().enumerate().map(|(place, pair)| match pair.split_once('=') {
+    let env = spec.env.iter().enumerate().map(|(index, pair)| match pair.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-        None => Err(refuse(format!("env[{place}]"), "is not KEY=VALUE")),
+        None => Err(field_error(format!("env[{index}]"), "is not KEY=VALUE")),
     });
     let env = env.collect::<Result<_, _>>()?;
     let mut options = options::from_pb(*spec.options.unwrap_or_default())?;
     options.volume_mounts = volume_mounts(&spec.mounts)?;
     let mounts =
-        spec.mounts.into_iter().enumerate().map(|(place, mount)| mount_from_pb(place, mount));
+        spec.mounts.into_iter().enumerate().map(|(index, mount)| mount_from_pb(index, mount));
     Ok(ContainerSpec {
         image: spec.image,
         entrypoint: spec.entrypoint,
@@ -170,44 +170,44 @@ fn container_to_pb(spec: &ContainerSpec) -> pb::ContainerSpec {
     }
 }
 
-/// Those that are not mounted whole, or begin empty.
+/// Collects the options of the mounts that set any, such as a subpath or `no_copy`, keyed by target path.
 fn volume_mounts(mounts: &[pb::Mount]) -> Result<BTreeMap<String, VolumeMount>, DecodeError> {
-    let mut all = BTreeMap::new();
-    for (place, mount) in mounts.iter().enumerate() {
-        let how = VolumeMount {
+    let mut by_target = BTreeMap::new();
+    for (index, mount) in mounts.iter().enumerate() {
+        let options = VolumeMount {
             subpath: mount.subpath.clone(),
             no_copy: mount.no_copy,
             file_mode: mount.file_mode,
             make_source: mount.make_source,
         };
-        if how == VolumeMount::default() {
+        if options == VolumeMount::default() {
             continue;
         }
-        let of_bind = VolumeMount { make_source: true, ..VolumeMount::default() };
-        let is_good = match mount.kind() {
-            pb::mount::Kind::Volume => !how.make_source,
-            pb::mount::Kind::Bind => how == of_bind,
+        let bind_options = VolumeMount { make_source: true, ..VolumeMount::default() };
+        let is_valid = match mount.kind() {
+            pb::mount::Kind::Volume => !options.make_source,
+            pb::mount::Kind::Bind => options == bind_options,
             pb::mount::Kind::Tmpfs | pb::mount::Kind::Unspecified => false,
         };
-        if !is_good {
-            return Err(refuse(
-                format!("mounts[{place}]"),
+        if !is_valid {
+            return Err(field_error(
+                format!("mounts[{index}]"),
                 "has subpath or no_copy, which volumes alone have",
             ));
         }
-        all.insert(mount.target.clone(), how);
+        by_target.insert(mount.target.clone(), options);
     }
-    Ok(all)
+    Ok(by_target)
 }
 
-fn mount_from_pb(place: usize, mount: pb::Mount) -> Result<Mount, DecodeError> {
+fn mount_from_pb(index: usize, mount: pb::Mount) -> Result<Mount, DecodeError> {
     let kind = match mount.kind() {
         pb::mount::Kind::Bind => MountKind::Bind { source: mount.source },
         pb::mount::Kind::Volume => MountKind::Volume { name: mount.source },
         pb::mount::Kind::Tmpfs => MountKind::Tmpfs { size_bytes: mount.size_bytes },
         pb::mount::Kind::Unspecified => {
-            return Err(refuse(
-                format!("mounts[{place}].type"),
+            return Err(field_error(
+                format!("mounts[{index}].type"),
                 "is missing; use bind, volume or tmpfs",
             ));
         }
@@ -249,7 +249,7 @@ pub(crate) fn resources_to_pb(resources: Resources) -> pb::Resources {
 fn restart_from_pb(policy: Option<pb::RestartPolicy>) -> Result<RestartPolicy, DecodeError> {
     let Some(policy) = policy else { return Ok(RestartPolicy::default()) };
     let condition = pb::restart_policy::Condition::try_from(policy.condition)
-        .map_err(|_| refuse("restart.condition", "is unknown; use none, on-failure or any"))?;
+        .map_err(|_| field_error("restart.condition", "is unknown; use none, on-failure or any"))?;
     Ok(RestartPolicy {
         condition: match condition {
             pb::restart_policy::Condition::Unspecified | pb::restart_policy::Condition::Any => {

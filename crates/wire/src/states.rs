@@ -1,8 +1,8 @@
-//! Typed access to the states that the API carries as strings. A name of a later release is read as `None`.
+//! Typed access to the states that the API sends as strings. A state that a later release added is parsed as `None`.
 
-pub use cluster_model::node::{Availability, NodeState};
+pub use cluster_model::node::{NodeAvailability, NodeState};
 pub use cluster_model::security::CaPhase;
-pub use cluster_model::{Desired, JobOutcome, Observed, RolloutKind, RolloutState};
+pub use cluster_model::{DesiredState, JobOutcome, ObservedState, RolloutKind, RolloutState};
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 
@@ -15,6 +15,7 @@ pub trait StateName: Copy + PartialEq {
 /// An object with a string field that holds an `S`. The type selects the field: `task.is(Desired::Running)` reads
 /// `desired_state`, and `task.is(Observed::Running)` reads `observed_state`.
 pub trait HasState<S: StateName> {
+    /// Parses the field. Returns `None` for an unknown name.
     fn typed(&self) -> Option<S>;
 
     fn is(&self, state: S) -> bool {
@@ -62,8 +63,8 @@ macro_rules! names {
 }
 
 names! {
-    Desired: Ready = "ready", Running = "running", Complete = "complete", Shutdown = "shutdown", Remove = "remove";
-    Observed: New = "new", Pending = "pending", Assigned = "assigned", Accepted = "accepted", Preparing = "preparing",
+    DesiredState: Ready = "ready", Running = "running", Complete = "complete", Shutdown = "shutdown", Remove = "remove";
+    ObservedState: New = "new", Pending = "pending", Assigned = "assigned", Accepted = "accepted", Preparing = "preparing",
         Ready = "ready", Starting = "starting", Running = "running", Complete = "complete", Shutdown = "shutdown",
         Failed = "failed", Rejected = "rejected", Lost = "lost";
     RolloutKind: Update = "update", Rollback = "rollback";
@@ -73,7 +74,7 @@ names! {
     NodeState: Unknown = "unknown", Ready = "ready", Down = "down";
     NodeRole: Manager = "manager", Worker = "worker";
     ManagerStatus: Leader = "leader", Unreachable = "unreachable";
-    Availability: Active = "active", Pause = "pause", Drain = "drain";
+    NodeAvailability: Active = "active", Pause = "pause", Drain = "drain";
     CopyStatus: Filling = "filling", Current = "current", Late = "late";
     CaPhase: Reissue = "reissue", Retire = "retire";
 }
@@ -91,17 +92,17 @@ macro_rules! state_fields {
 }
 
 state_fields! {
-    pb::Task { desired_state: Desired, observed_state: Observed }
+    pb::Task { desired_state: DesiredState, observed_state: ObservedState }
     pb::Rollout { kind: RolloutKind, state: RolloutState }
     pb::JobRun { outcome: JobOutcome }
-    pb::Node { state: NodeState, role: NodeRole, availability: Availability }
+    pb::Node { state: NodeState, role: NodeRole, availability: NodeAvailability }
     control::SecondCopy { state: CopyStatus }
     control::CaRotation { phase: CaPhase }
 }
 
 /// Whether the task is in a terminal state.
-pub fn is_over(task: &pb::Task) -> bool {
-    task.typed().is_some_and(Observed::is_terminal)
+pub fn is_terminal(task: &pb::Task) -> bool {
+    task.typed().is_some_and(ObservedState::is_terminal)
 }
 
 /// Whether a failure or a user has paused the rollout.
@@ -116,12 +117,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_that_the_model_prints() {
+    fn api_names_match_model_display() {
         for name in "new pending assigned accepted preparing ready starting running complete shutdown failed rejected lost".split(' ') {
-            assert_eq!(Observed::from_name(name).unwrap().to_string(), name);
+            assert_eq!(ObservedState::from_name(name).unwrap().to_string(), name);
         }
         for name in ["ready", "running", "complete", "shutdown", "remove"] {
-            assert_eq!(Desired::from_name(name).unwrap().to_string(), name);
+            assert_eq!(DesiredState::from_name(name).unwrap().to_string(), name);
         }
         for phase in [CaPhase::Reissue, CaPhase::Retire] {
             assert_eq!(phase.name(), phase.as_str());
@@ -132,9 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn type_selects_the_field_and_unknown_names_match_nothing() {
+    fn state_type_selects_field_and_unknown_name_never_matches() {
         let (desired_state, observed_state) = ("running".into(), "hibernating".into());
         let task = pb::Task { desired_state, observed_state, ..Default::default() };
-        assert!(task.is(Desired::Running) && !task.is(Observed::Running) && !is_over(&task));
+        assert!(
+            task.is(DesiredState::Running)
+                && !task.is(ObservedState::Running)
+                && !is_terminal(&task)
+        );
     }
 }

@@ -1,18 +1,19 @@
-//! The cluster's time, as the header of each response to a user reports it: all times in responses are by this clock.
-//! Also how people read ages.
+//! The header that reports the cluster's time in each response to a user, and the formatting of ages. All timestamps in
+//! responses refer to this clock.
 
 use cluster_input::duration;
 use tonic::metadata::MetadataMap;
 
-/// The header, with milliseconds since 1970.
-pub const KEY: &str = "cluster-time-ms";
+/// Name of the header. Its value is in milliseconds since the Unix epoch.
+pub const HEADER: &str = "cluster-time-ms";
 
-/// None: the manager is of an earlier release.
-pub fn told(answer: &MetadataMap) -> Option<u64> {
-    answer.get(KEY)?.to_str().ok()?.parse().ok()
+/// Returns the cluster's time from a response. Managers of earlier releases do not send it.
+pub fn from_headers(headers: &MetadataMap) -> Option<u64> {
+    headers.get(HEADER)?.to_str().ok()?.parse().ok()
 }
 
-/// `5 seconds ago`, as Docker says it. A moment in the future reads as now: clocks differ.
+/// Formats an age in Docker's style, such as `5 seconds ago`. A time in the future is shown as "just now", because
+/// clocks can be skewed.
 pub fn ago(then_ms: u64, now_ms: u64) -> String {
     if then_ms == 0 {
         return "never".to_owned();

@@ -1,19 +1,19 @@
-//! Adding up what tasks use: workers and managers must do it alike.
+//! Sums the resource usage of tasks. Workers and managers share this code, so that they aggregate in the same way.
 
 use cluster_pb::control::v1::InUse;
 
-/// Amounts add up; of the shares of limits the highest stays.
-pub fn add(sum: &mut InUse, more: &InUse) {
+/// Adds `usage` to `sum`. Absolute amounts are added; for utilization of a limit, the maximum is kept.
+pub fn add(sum: &mut InUse, usage: &InUse) {
     *sum = InUse {
-        cpu_microcores: sum.cpu_microcores.saturating_add(more.cpu_microcores),
-        memory_bytes: sum.memory_bytes.saturating_add(more.memory_bytes),
-        receive_rate: sum.receive_rate.saturating_add(more.receive_rate),
-        transmit_rate: sum.transmit_rate.saturating_add(more.transmit_rate),
-        read_rate: sum.read_rate.saturating_add(more.read_rate),
-        write_rate: sum.write_rate.saturating_add(more.write_rate),
-        cpu_permille: sum.cpu_permille.max(more.cpu_permille),
-        memory_permille: sum.memory_permille.max(more.memory_permille),
-        oom_kills_last_hour: sum.oom_kills_last_hour.saturating_add(more.oom_kills_last_hour),
+        cpu_microcores: sum.cpu_microcores.saturating_add(usage.cpu_microcores),
+        memory_bytes: sum.memory_bytes.saturating_add(usage.memory_bytes),
+        receive_rate: sum.receive_rate.saturating_add(usage.receive_rate),
+        transmit_rate: sum.transmit_rate.saturating_add(usage.transmit_rate),
+        read_rate: sum.read_rate.saturating_add(usage.read_rate),
+        write_rate: sum.write_rate.saturating_add(usage.write_rate),
+        cpu_permille: sum.cpu_permille.max(usage.cpu_permille),
+        memory_permille: sum.memory_permille.max(usage.memory_permille),
+        oom_kills_last_hour: sum.oom_kills_last_hour.saturating_add(usage.oom_kills_last_hour),
     };
 }
 

@@ -1,35 +1,36 @@
-//! The cluster version on the wire: the header of a manager's responses, and the version that a request needs.
+//! The cluster version on the wire: the response header that reports a manager's version, and the check of the version
+//! that a request requires.
 
 use cluster_model::ClusterVersion;
 use cluster_pb::VersionRequirement;
 use tonic::metadata::MetadataMap;
 
-use crate::{Code, Failure, contacts};
+use crate::{ApiError, Code, contacts};
 
-/// The header in which each response to a client has the manager's version.
+/// Name of the header that reports the manager's version in each response to a client.
 pub const HEADER: &str = "cluster-understands";
 
 /// Returns the version of the manager that sent a response.
-pub fn of_manager(headers: &MetadataMap) -> ClusterVersion {
+pub fn from_headers(headers: &MetadataMap) -> ClusterVersion {
     let reported = headers.get(HEADER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
     // Managers of 0.2.0 sent the list of managers, but not their version.
-    let unreported = if headers.contains_key(contacts::KEY) {
+    let fallback = if headers.contains_key(contacts::HEADER) {
         ClusterVersion::V0_2
     } else {
         ClusterVersion::V0_1
     };
-    reported.map_or(unreported, Into::into)
+    reported.map_or(fallback, Into::into)
 }
 
-/// Refuses a field that a manager of this version would ignore.
-pub fn check(requirement: &VersionRequirement, manager: ClusterVersion) -> Result<(), Failure> {
+/// Rejects a request field that a manager of this version would silently ignore.
+pub fn check(requirement: &VersionRequirement, manager: ClusterVersion) -> Result<(), ApiError> {
     if ClusterVersion::from(requirement.version) <= manager {
         return Ok(());
     }
-    // Managers name the fields of a service relative to its container, too.
+    // Report the path relative to the container, as managers do for the fields of a service.
     let field = requirement.path.rsplit("task.container.").next().unwrap_or_default();
     let problem = "the managers are of an earlier release, which does not know this; leave it out until they are upgraded";
-    Err(Failure { code: Code::OlderManager, ..Failure::invalid_field(field, problem) })
+    Err(ApiError { code: Code::OlderManager, ..ApiError::invalid_field(field, problem) })
 }
 
 #[cfg(test)]
@@ -43,11 +44,11 @@ mod tests {
     #[test]
     fn response_headers_identify_each_release() {
         let mut headers = MetadataMap::new();
-        assert_eq!(of_manager(&headers), ClusterVersion::V0_1);
-        headers.insert(contacts::KEY, "10.0.0.1:7100".parse().unwrap());
-        assert_eq!(of_manager(&headers), ClusterVersion::V0_2);
+        assert_eq!(from_headers(&headers), ClusterVersion::V0_1);
+        headers.insert(contacts::HEADER, "10.0.0.1:7100".parse().unwrap());
+        assert_eq!(from_headers(&headers), ClusterVersion::V0_2);
         headers.insert(HEADER, 9.into());
-        assert!((ClusterVersion::V0_3..ClusterVersion::V0_4).contains(&of_manager(&headers)));
+        assert!((ClusterVersion::V0_3..ClusterVersion::V0_4).contains(&from_headers(&headers)));
     }
 
     #[test]

@@ -1,12 +1,12 @@
-//! What this node should run, and how messages of managers change it.
+//! The tasks that are assigned to this node, and the updates that managers send for them.
 //!
-//! *Flow*: each session has one [`Intake`]; every `Assignments` message goes through
-//! [`Intake::accept`], which gives the next [`Table`] or refuses. The caller writes the table down
-//! ([`store`]) before anybody acts on it.
+//! *Flow*: each session has one [`AssignmentReceiver`]. Every `Assignments` message goes through
+//! [`AssignmentReceiver::accept`], which returns the next [`AssignmentTable`] or rejects the message. The caller
+//! persists the table ([`store`]) before the worker acts on it.
 //!
-//! *Guarantees*: stamps only grow; a full set takes effect when all of its parts are here; a lost
-//! message is noticed. A task whose spec cannot be read, as one from newer managers, is left out and reported;
-//! it keeps no other task waiting. Pure but for [`store`].
+//! *Guarantees*: the table's stamp (term and version) never decreases; a full set takes effect only when all of its
+//! chunks have arrived; a lost message is detected. A task whose spec cannot be decoded, for example because the
+//! managers are newer, is skipped and reported, and blocks no other task. Only [`store`] does I/O.
 
 pub mod store;
 
@@ -15,80 +15,81 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::rollout_gate::RolloutGate;
-use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
+use cluster_model::{DesiredState, ServiceId, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_volume::orders::GivenVolume;
+use cluster_volume::orders::AssignedVolume;
 use cluster_wire::DecodeError;
+use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::dispatch::{desired_from_str, gate_from_pb};
-use cluster_wire::held::{self, HeldTask};
 use cluster_wire::spec::task_spec_from_pb;
 use serde::{Deserialize, Serialize};
 
 use crate::networks;
-use crate::node::Place;
+use crate::node::NetworkAssignment;
 
-/// Tasks one node may be given.
+/// Maximum number of tasks that can be assigned to one node.
 const TASKS_MAX: usize = 100_000;
-/// A group that was recovered begins at least so many terms above the one that it continues; elections between two
-/// messages are fewer.
-const TERMS_OF_RECOVERY: u64 = 1000;
+/// Minimum increase of the Raft term when the cluster is recovered. Ordinary elections between two messages increase
+/// the term by less.
+const RECOVERY_TERM_GAP: u64 = 1000;
 
-/// Where in history a message was computed.
+/// The Raft term and state version at which a manager computed an assignments message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct AssignmentStamp {
     pub term: u64,
     pub version: u64,
 }
 
-impl Stamp {
-    /// The managers were recovered since then, perhaps from an earlier state.
-    pub fn follows_recovery(self, held: Stamp) -> bool {
-        held.term > 0 && self.term >= held.term.saturating_add(TERMS_OF_RECOVERY)
+impl AssignmentStamp {
+    /// Returns whether the cluster was recovered between `previous` and this stamp, possibly from an earlier state.
+    pub fn follows_recovery(self, previous: AssignmentStamp) -> bool {
+        previous.term > 0 && self.term >= previous.term.saturating_add(RECOVERY_TERM_GAP)
     }
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for AssignmentStamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "term {} version {}", self.term, self.version)
     }
 }
 
-/// One task this node is to run.
+/// A task that is assigned to this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
     pub task: TaskId,
     pub service: ServiceId,
     pub service_name: String,
-    /// Empty: none, or a manager of an earlier release assigned the task.
+    /// Name of the task's stack. Empty if there is none, or if a manager of an earlier release assigned the task.
     pub stack: String,
     pub slot: u32,
     pub revision: u32,
-    pub desired: Desired,
-    /// Endpoints version that all workers must follow before the stop signal; 0: never served.
-    pub withdrawn: u64,
+    pub desired: DesiredState,
+    /// Endpoints version that all workers must have applied before the task gets its stop signal. Zero if the task
+    /// never received traffic.
+    pub withdrawn_version: u64,
     pub target_ports: Vec<u16>,
-    /// Named generic resources that the task holds, by kind.
+    /// Named generic resources that are allocated to the task, by kind.
     pub generic: Vec<(String, Vec<String>)>,
-    /// The task is ended here after so long without contact with a manager; 0: never.
+    /// The worker stops the task after this long without contact with a manager. Zero means never.
     pub stop_after_ms: u64,
-    /// In the cluster's networks, the main one first.
+    /// The task's addresses in the cluster's networks, primary network first.
     pub addresses: Vec<(String, Ipv4Addr)>,
-    /// Volumes that are objects; others are folders of the node.
-    pub volumes: Vec<GivenVolume>,
+    /// Volumes that are cluster objects. The task's other volumes are plain directories on the node.
+    pub volumes: Vec<AssignedVolume>,
     pub gate: Option<RolloutGate>,
-    /// Shared by the tasks of a revision; written down once (see [`store`]).
+    /// The spec, which the tasks of a revision share. [`store`] writes it only once.
     pub spec: Arc<TaskSpec>,
 }
 
 impl Assignment {
-    /// `None` if the managers put the task into no network of the cluster.
-    pub fn place(&self) -> Option<Place> {
+    /// Returns the task's addresses and DNS settings, or `None` if it is attached to no cluster network.
+    pub fn network_placement(&self) -> Option<NetworkAssignment> {
         let options = &self.spec.container.options;
         let has_address = !self.addresses.is_empty();
-        has_address.then(|| Place {
+        has_address.then(|| NetworkAssignment {
             addresses: self.addresses.clone(),
             service: self.service.to_string(),
             slot: self.slot,
@@ -98,22 +99,22 @@ impl Assignment {
     }
 }
 
-/// All of them.
+/// All tasks that are assigned to this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table {
-    pub stamp: Stamp,
+pub struct AssignmentTable {
+    pub stamp: AssignmentStamp,
     pub tasks: BTreeMap<TaskId, Arc<Assignment>>,
 }
 
-impl Table {
-    /// Shows a manager what it need not send again.
+impl AssignmentTable {
+    /// Returns a digest of the table, so that a manager can skip resending assignments that this node already has.
     pub fn digest(&self) -> Vec<u8> {
-        held::digest(self.tasks.values().map(|assignment| {
-            let held = HeldTask {
+        assignment_state::digest(self.tasks.values().map(|assignment| {
+            let held = AssignmentState {
                 service: assignment.service,
                 revision: assignment.revision,
                 desired: assignment.desired,
-                withdrawn: assignment.withdrawn,
+                withdrawn: assignment.withdrawn_version,
                 target_ports: assignment.target_ports.clone(),
                 stop_after_ms: assignment.stop_after_ms,
             };
@@ -122,22 +123,24 @@ impl Table {
     }
 }
 
-/// Why a message was not taken. The session ends, and the next one starts with a full set.
+/// The reason why an assignments message was rejected. The session ends, and the next one starts with a full set.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
-    #[error("the manager's assignments are of {offered}, older than {held} that this node holds")]
-    Stale { offered: Stamp, held: Stamp },
+pub enum AssignmentError {
+    #[error(
+        "the manager's assignments are of {offered}, older than {current} that this node holds"
+    )]
+    Stale { offered: AssignmentStamp, current: AssignmentStamp },
     #[error("assignment message {expected} was lost: got number {got}")]
-    Gap { expected: u64, got: u64 },
+    SequenceGap { expected: u64, got: u64 },
     #[error("changes to assignments came before a full set")]
-    NotFull,
+    DeltaBeforeFullSet,
     #[error("task {task} came without a spec that this node knows")]
-    NoSpec { task: TaskId },
+    MissingSpec { task: TaskId },
     #[error("more than {TASKS_MAX} tasks were assigned to this node")]
-    TooMany,
-    #[error("an assignment cannot be understood: field `{field}`: {problem}")]
+    TooManyTasks,
+    #[error("malformed assignment: field `{field}`: {problem}")]
     Malformed { field: &'static str, problem: String },
-    #[error("the assignment of task {task} cannot be understood")]
+    #[error("failed to decode the assignment of task {task}")]
     Decode {
         task: String,
         #[source]
@@ -145,58 +148,58 @@ pub enum Refused {
     },
 }
 
-/// The assignment side of one session.
+/// Builds assignment tables from the messages of one session.
 #[derive(Debug, Default)]
-pub struct Intake {
+pub struct AssignmentReceiver {
     sequence: u64,
-    /// A full set has been taken in this session.
-    based: bool,
-    /// Parts of a set whose last part has not come yet.
-    partial: Option<Table>,
-    /// Specs of this session by service and revision.
+    /// Whether this session has received a full set.
+    has_full_set: bool,
+    /// The table under construction, until the last chunk of a set arrives.
+    partial: Option<AssignmentTable>,
+    /// Specs received in this session, by service and revision.
     specs: HashMap<(ServiceId, u32), Arc<TaskSpec>>,
-    /// Why others of this session cannot be read.
+    /// Error messages for the specs of this session that could not be decoded.
     unreadable_specs: HashMap<(ServiceId, u32), String>,
-    /// Tasks that have such a spec, and were not reported yet.
-    unreadable: Vec<(TaskId, String)>,
+    /// Tasks with an unreadable spec that have not been reported yet.
+    unreadable_tasks: Vec<(TaskId, String)>,
 }
 
-impl Intake {
-    /// Tasks that were left out since the last call, and why.
+impl AssignmentReceiver {
+    /// Returns the tasks that were skipped since the last call, each with the reason.
     pub fn take_unreadable(&mut self) -> Vec<(TaskId, String)> {
-        std::mem::take(&mut self.unreadable)
+        std::mem::take(&mut self.unreadable_tasks)
     }
 
-    /// Takes one message. `None` means that more parts follow.
+    /// Applies one message and returns the new table, or `None` if more chunks follow.
     pub fn accept(
         &mut self,
-        held: &Table,
+        current: &AssignmentTable,
         message: pb::Assignments,
-    ) -> Result<Option<Table>, Refused> {
-        let stamp = Stamp { term: message.term, version: message.version };
-        if stamp < held.stamp && !is(Mutant::ForgottenFence) {
-            return Err(Refused::Stale { offered: stamp, held: held.stamp });
+    ) -> Result<Option<AssignmentTable>, AssignmentError> {
+        let stamp = AssignmentStamp { term: message.term, version: message.version };
+        if stamp < current.stamp && !is(Mutant::ForgottenFence) {
+            return Err(AssignmentError::Stale { offered: stamp, current: current.stamp });
         }
         let expected = self.sequence + 1;
         if message.sequence != expected {
-            return Err(Refused::Gap { expected, got: message.sequence });
+            return Err(AssignmentError::SequenceGap { expected, got: message.sequence });
         }
         self.sequence = expected;
         let mut next = match self.partial.take() {
             Some(partial) => partial,
-            None if message.full => Table::default(),
+            None if message.full => AssignmentTable::default(),
             None if message.as_held => {
-                let specs = held.tasks.values();
+                let specs = current.tasks.values();
                 let specs = specs.map(|task| ((task.service, task.revision), task.spec.clone()));
                 self.specs = specs.collect();
-                held.clone()
+                current.clone()
             }
-            None if self.based => held.clone(),
-            None => return Err(Refused::NotFull),
+            None if self.has_full_set => current.clone(),
+            None => return Err(AssignmentError::DeltaBeforeFullSet),
         };
         next.stamp = stamp;
         for assignment in message.tasks {
-            if let Some(assignment) = self.assignment(held, &next, assignment)? {
+            if let Some(assignment) = self.decode_assignment(current, &next, assignment)? {
                 next.tasks.insert(assignment.task, Arc::new(assignment));
             }
         }
@@ -205,67 +208,68 @@ impl Intake {
             next.tasks.remove(&task);
         }
         if next.tasks.len() > TASKS_MAX {
-            return Err(Refused::TooMany);
+            return Err(AssignmentError::TooManyTasks);
         }
         if message.more {
             self.partial = Some(next);
             return Ok(None);
         }
-        self.based = true;
-        self.forget_unused_specs(&next);
+        self.has_full_set = true;
+        self.prune_spec_cache(&next);
         Ok(Some(next))
     }
 
-    /// None when its spec cannot be read.
-    fn assignment(
+    /// Decodes one assignment. Returns `None` if its spec is unreadable.
+    fn decode_assignment(
         &mut self,
-        held: &Table,
-        next: &Table,
+        current: &AssignmentTable,
+        next: &AssignmentTable,
         message: pb::Assignment,
-    ) -> Result<Option<Assignment>, Refused> {
+    ) -> Result<Option<Assignment>, AssignmentError> {
         let task: TaskId = message.task_id.parse().map_err(|error| malformed("task_id", &error))?;
         let service: ServiceId =
             message.service_id.parse().map_err(|error| malformed("service_id", &error))?;
-        let decode = |source| Refused::Decode { task: task.to_string(), source };
-        let known = next.tasks.get(&task).or_else(|| held.tasks.get(&task));
+        let decode = |source| AssignmentError::Decode { task: task.to_string(), source };
+        let existing = next.tasks.get(&task).or_else(|| current.tasks.get(&task));
         let key = (service, message.revision);
-        let told = match message.spec.map(task_spec_from_pb) {
+        let received = match message.spec.map(task_spec_from_pb) {
             // Tasks of one revision share one spec in memory.
             Some(Ok(spec)) => match self.specs.get(&key) {
-                Some(same) if **same == spec => Some(same.clone()),
+                Some(cached) if **cached == spec => Some(cached.clone()),
                 _ => Some(Arc::new(spec)),
             },
             Some(Err(error)) => {
                 let reason = format!(
                     "the worker cannot read the spec, which may be of a newer release: {}; upgrade it",
-                    chain(&error)
+                    error_chain(&error)
                 );
                 self.unreadable_specs.insert(key, reason);
                 None
             }
             None => None,
         };
-        let spec = told
-            .or_else(|| known.map(|known| known.spec.clone()))
+        let spec = received
+            .or_else(|| existing.map(|existing| existing.spec.clone()))
             .or_else(|| self.specs.get(&key).cloned());
         let Some(spec) = spec else {
-            let reason = self.unreadable_specs.get(&key).ok_or(Refused::NoSpec { task })?;
-            self.unreadable.push((task, reason.clone()));
+            let reason =
+                self.unreadable_specs.get(&key).ok_or(AssignmentError::MissingSpec { task })?;
+            self.unreadable_tasks.push((task, reason.clone()));
             return Ok(None);
         };
         self.specs.insert(key, spec.clone());
         let desired = desired_from_str(&message.desired_state).map_err(decode)?;
-        let addresses = match known {
-            // They stay as long as the task does.
-            Some(known) if !known.addresses.is_empty() => known.addresses.clone(),
-            _ => networks::addresses(message.addresses)
+        let addresses = match existing {
+            // A task keeps its addresses for its whole lifetime.
+            Some(existing) if !existing.addresses.is_empty() => existing.addresses.clone(),
+            _ => networks::addresses_from_pb(message.addresses)
                 .map_err(|error| malformed("addresses", &error))?,
         };
-        let volumes = match known {
-            Some(known) => known.volumes.clone(),
+        let volumes = match existing {
+            Some(existing) => existing.volumes.clone(),
             None => {
-                let given = message.volumes.into_iter().map(GivenVolume::from_pb);
-                given.collect::<Result<_, _>>().map_err(|error| malformed("volumes", &error))?
+                let decoded = message.volumes.into_iter().map(AssignedVolume::from_pb);
+                decoded.collect::<Result<_, _>>().map_err(|error| malformed("volumes", &error))?
             }
         };
         let target_ports = message
@@ -279,10 +283,14 @@ impl Intake {
             stack: message.stack,
             slot: message.slot,
             revision: message.revision,
-            desired: known.map_or(desired, |known| known.desired.max(desired)),
-            withdrawn: message.withdrawn,
+            desired: existing.map_or(desired, |existing| existing.desired.max(desired)),
+            withdrawn_version: message.withdrawn,
             target_ports: target_ports.collect::<Result<_, _>>()?,
-            generic: message.generic.into_iter().map(|hold| (hold.kind, hold.names)).collect(),
+            generic: message
+                .generic
+                .into_iter()
+                .map(|resource| (resource.kind, resource.names))
+                .collect(),
             stop_after_ms: message.stop_after_ms,
             addresses,
             volumes,
@@ -291,13 +299,13 @@ impl Intake {
         }))
     }
 
-    fn forget_unused_specs(&mut self, table: &Table) {
-        let many = 64.max(2 * table.tasks.len());
-        if self.unreadable_specs.len() > many {
-            // Who is asked for one again gets a full set.
+    fn prune_spec_cache(&mut self, table: &AssignmentTable) {
+        let limit = 64.max(2 * table.tasks.len());
+        if self.unreadable_specs.len() > limit {
+            // If a later message refers to one of these specs, the session ends and the next one gets a full set.
             self.unreadable_specs.clear();
         }
-        if self.specs.len() > many {
+        if self.specs.len() > limit {
             let used: std::collections::HashSet<_> =
                 table.tasks.values().map(|task| (task.service, task.revision)).collect();
             self.specs.retain(|key, _| used.contains(key));
@@ -305,8 +313,8 @@ impl Intake {
     }
 }
 
-fn malformed(field: &'static str, problem: &dyn fmt::Display) -> Refused {
-    Refused::Malformed { field, problem: problem.to_string() }
+fn malformed(field: &'static str, problem: &dyn fmt::Display) -> AssignmentError {
+    AssignmentError::Malformed { field, problem: problem.to_string() }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The command line: flags, first join, and putting the real machine behind the worker.
+//! The `cluster-worker` command line: flags, the first join, and wiring the worker to the host's runtime and network.
 
 mod address;
 mod clock;
@@ -22,24 +22,24 @@ use clap::{
 };
 use cluster_daemon::telemetry::LogFormat;
 use cluster_daemon::{build_info, settings};
-use cluster_image::{Helper, Insecure, Mirror};
-use cluster_model::node::Generic;
+use cluster_image::{CredentialHelper, InsecureRegistry, RegistryMirror};
+use cluster_model::node::GenericCapacity;
 use cluster_model::spec::Resources;
 use cluster_network::Subnet;
-use cluster_setup::command::say;
+use cluster_setup::command::print_stderr;
 use cluster_volume::transfer::{pipe, sandbox};
 
 use crate::ingress;
 use crate::managers::join;
-use crate::managers::session::Removed;
+use crate::managers::session::NodeRemovedError;
 use crate::traffic::process;
 
-/// Refused: trying again the same way cannot help.
-const REFUSED: u8 = 1;
-/// Nobody answered.
-const UNREACHABLE: u8 = 3;
-/// The cluster has removed this node: another start would end the same way.
-const REMOVED: u8 = 4;
+/// Exit code for an error that a retry cannot fix.
+const EXIT_FAILURE: u8 = 1;
+/// Exit code for a join during which no manager responded.
+const EXIT_UNREACHABLE: u8 = 3;
+/// Exit code for a node that was removed from the cluster. A restart would fail in the same way.
+const EXIT_REMOVED: u8 = 4;
 
 static VERSION: LazyLock<String> = LazyLock::new(|| build_info().to_string());
 
@@ -51,21 +51,21 @@ static VERSION: LazyLock<String> = LazyLock::new(|| build_info().to_string());
     subcommand_negates_reqs = true,
     args_conflicts_with_subcommands = true
 )]
-pub struct Cli {
+pub struct WorkerCli {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<WorkerCommand>,
     #[command(flatten)]
     run: Option<RunArgs>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum WorkerCommand {
     Join(Box<setup::JoinArgs>),
-    /// Images of this node, also beside a running worker.
+    /// Manage this node's images, also while a worker is running.
     #[command(subcommand)]
     Image(image::ImageCommand),
     Metrics(traffic::MetricsArgs),
-    StopContainers(shutdown::StopArgs),
+    StopContainers(shutdown::StopContainersArgs),
     StopTraffic(traffic::StopTrafficArgs),
     #[command(hide = true)]
     Ingress(ingress::process::IngressArgs),
@@ -79,7 +79,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
-    /// Where this node keeps everything; belongs to one worker.
+    /// Directory for this node's state; each worker needs its own.
     #[arg(long, env = "CLUSTER_WORKER_DATA_DIR")]
     data_dir: PathBuf,
     /// Managers to join through, HOST:PORT[,HOST:PORT…]; needed at the first start only.
@@ -88,15 +88,15 @@ pub(crate) struct RunArgs {
     /// Join token for workers; needed at the first start only.
     #[arg(long, env = "CLUSTER_JOIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// How long a first join is tried while no manager answers, in seconds.
+    /// Seconds to retry the first join while no manager responds.
     #[arg(long, default_value_t = 30, value_name = "SECONDS", env = "CLUSTER_WORKER_JOIN_TIMEOUT")]
     join_timeout: u64,
-    /// Address at which other workers reach this one; by default that on the way to the managers, looked
-    /// for again while the worker runs.
+    /// Address at which other workers reach this one; by default the source address of the route to the managers,
+    /// rechecked while the worker runs.
     #[arg(long, value_name = "IP", env = "CLUSTER_WORKER_ADVERTISE")]
     advertise: Option<IpAddr>,
-    /// The largest packet, in bytes, that passes on all ways to other workers; by default what this
-    /// machine's device sends. Needed where a VPN or a gateway between them takes less.
+    /// MTU, in bytes, of all paths to other workers; by default that of this host's device. Needed if a VPN or a
+    /// gateway in between has a smaller MTU.
     #[arg(
         long,
         value_name = "BYTES",
@@ -104,8 +104,8 @@ pub(crate) struct RunArgs {
         env = "CLUSTER_WORKER_MTU",
     )]
     mtu: Option<u32>,
-    /// Send packets of tasks without a tunnel to workers on the same network that get them so, which is
-    /// faster. `--direct=false` sends all through the tunnel.
+    /// Send tasks' packets without a tunnel to workers on the same network that can receive them, which is faster.
+    /// `--direct=false` sends all packets through the tunnel.
     #[arg(
         long,
         env = "CLUSTER_WORKER_DIRECT",
@@ -118,47 +118,46 @@ pub(crate) struct RunArgs {
         value_parser = clap::builder::BoolishValueParser::new(),
     )]
     direct: bool,
-    /// Name of this node; by default the host's.
+    /// Name of this node; by default the host name.
     #[arg(long, env = "CLUSTER_WORKER_NAME")]
     name: Option<String>,
     /// Labels of this node, KEY=VALUE[,KEY=VALUE…]; may be repeated.
     #[arg(
         long,
-        value_parser = label,
+        value_parser = parse_label,
         value_name = "KEY=VALUE",
         value_delimiter = ',',
         env = "CLUSTER_WORKER_LABEL",
     )]
     label: Vec<(String, String)>,
-    /// What this node has of something only its owner knows: a number, or names of which each is
-    /// held by one task. Tasks that reserve some find it in CLUSTER_RESOURCE_<KIND>. May be
-    /// repeated, once for each kind; kinds in one value are separated by `;`.
+    /// Custom resource of this node: a count, or names that are each allocated to one task. Tasks that reserve it get
+    /// CLUSTER_RESOURCE_<KIND>. May be repeated, once for each kind; kinds in one value are separated by `;`.
     #[arg(
         long,
-        value_parser = resources::generic,
+        value_parser = resources::parse_generic,
         value_name = "KIND=COUNT|NAME,…",
         value_delimiter = ';',
         env = "CLUSTER_WORKER_GENERIC_RESOURCE",
     )]
-    generic_resource: Vec<(String, Generic)>,
-    /// Kept for the machine itself, cpu=CORES,memory=BYTES: tasks are given what remains.
+    generic_resource: Vec<(String, GenericCapacity)>,
+    /// Resources reserved for the host, cpu=CORES,memory=BYTES; tasks get the rest.
     #[arg(
         long,
-        value_parser = resources::reserve,
+        value_parser = resources::parse_reserve,
         value_name = "cpu=0.5,memory=256M",
         env = "CLUSTER_WORKER_SYSTEM_RESERVE",
     )]
     system_reserve: Option<Resources>,
-    /// Sockets and network namespaces, gone after a reboot.
+    /// Directory for sockets and network namespaces; emptied by a reboot.
     #[arg(long, default_value = "/run/cluster-worker", env = "CLUSTER_WORKER_RUN_DIR")]
     run_dir: PathBuf,
-    /// Cgroup below which containers get theirs.
+    /// Parent cgroup of the containers.
     #[arg(long, default_value = "/cluster", env = "CLUSTER_WORKER_CGROUP_PARENT")]
     cgroup_parent: PathBuf,
-    /// Device that containers are plugged into. With another name the node has no router.
+    /// Bridge that containers are attached to. With another name the node has no router.
     #[arg(long, hide = true, default_value = "cluster0", env = "CLUSTER_WORKER_BRIDGE")]
     bridge: String,
-    /// Addresses of containers.
+    /// Subnet for containers' addresses.
     #[arg(
         long,
         default_value = "10.88.0.0/16",
@@ -179,11 +178,11 @@ pub(crate) struct RunArgs {
     #[arg(
         long,
         value_name = "PORT",
-        default_value_t = cluster_model::scraping::WORKER_PORT,
+        default_value_t = cluster_model::scrape::WORKER_PORT,
         env = "CLUSTER_WORKER_METRICS_PORT",
     )]
     metrics_port: u16,
-    /// What runs containers; there is only one choice.
+    /// Container runtime; there is only one choice.
     #[arg(
         long, value_enum, hide = true,
         default_value_t = RuntimeChoice::Embedded,
@@ -198,13 +197,11 @@ pub(crate) struct RunArgs {
         value_delimiter = ',',
         env = "CLUSTER_WORKER_INSECURE_REGISTRY"
     )]
-    insecure_registry: Vec<Insecure>,
-    /// Where images of Docker Hub are looked for first, https://HOST[:PORT][/PATH][,…]; may be
-    /// repeated.
+    insecure_registry: Vec<InsecureRegistry>,
+    /// Mirror that is tried first for Docker Hub images, https://HOST[:PORT][/PATH][,…]; may be repeated.
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "CLUSTER_WORKER_REGISTRY_MIRROR")]
-    registry_mirror: Vec<Mirror>,
-    /// Certificates for single registries, laid out as in /etc/docker/certs.d, which is looked at as
-    /// well.
+    registry_mirror: Vec<RegistryMirror>,
+    /// Directory with certificates for each registry, laid out like /etc/docker/certs.d, which is also read.
     #[arg(
         long,
         value_name = "PATH",
@@ -212,17 +209,17 @@ pub(crate) struct RunArgs {
         env = "CLUSTER_WORKER_REGISTRY_CERTS"
     )]
     registry_certs: PathBuf,
-    /// Program that knows the login for a registry, for logins that end after hours: HOST[:PORT]=NAME
-    /// runs docker-credential-NAME for each pull from HOST; separated by commas, may be repeated.
+    /// Credential helper for a registry whose logins expire: HOST[:PORT]=NAME runs docker-credential-NAME for each pull
+    /// from HOST; separated by commas, may be repeated.
     #[arg(
         long,
         value_name = "HOST=NAME",
         value_delimiter = ',',
         env = "CLUSTER_WORKER_REGISTRY_HELPER"
     )]
-    registry_helper: Vec<Helper>,
-    /// While the disk of the data folder is fuller than this, the longest-unused images are removed
-    /// that came from registries and that no container uses; 100 keeps them all.
+    registry_helper: Vec<CredentialHelper>,
+    /// Disk usage of the data directory above which pulled images that no container uses are removed, least recently
+    /// used first; 100 keeps them all.
     #[arg(
         long,
         value_name = "PERCENT",
@@ -231,15 +228,14 @@ pub(crate) struct RunArgs {
         env = "CLUSTER_WORKER_IMAGE_DISK_LIMIT"
     )]
     image_disk_limit: u8,
-    /// Folders that services may bind into containers, PATH[,PATH…]; all folders when not given; may
-    /// be repeated.
+    /// Directories that services may bind-mount, PATH[,PATH…]; by default all; may be repeated.
     #[arg(long, value_name = "PATH", value_delimiter = ',', env = "CLUSTER_WORKER_ALLOW_BIND")]
     allow_bind: Vec<PathBuf>,
-    /// Run services that ask for --privileged. Their containers can do whatever root of this machine can.
+    /// Run services that request --privileged. Their containers have full root access to this host.
     #[arg(long, env = "CLUSTER_WORKER_ALLOW_PRIVILEGED")]
     allow_privileged: bool,
-    /// In all containers of this node, setuid programs and file capabilities give nothing, as with
-    /// --security-opt no-new-privileges.
+    /// Ignore setuid bits and file capabilities in all containers of this node, as with --security-opt
+    /// no-new-privileges.
     #[arg(long, env = "CLUSTER_WORKER_NO_NEW_PRIVILEGES")]
     no_new_privileges: bool,
     /// Start tasks with the defaults of 0.2.0: a tmpfs has mode 1777, the machine's search domains apply, and an
@@ -249,10 +245,10 @@ pub(crate) struct RunArgs {
     /// Limit each backup of a running task, and each check of a repository, to this many KiB per second.
     #[arg(long, value_name = "KIB", value_parser = clap::value_parser!(u32).range(128..), env = "CLUSTER_WORKER_BACKUP_BANDWIDTH")]
     backup_bandwidth: Option<u32>,
-    /// Leave the machine's own metrics (node_*) out of /metrics, where node-exporter gives them.
+    /// Omit the host's metrics (node_*) from /metrics, for hosts that run node-exporter.
     #[arg(long, env = "CLUSTER_WORKER_NO_NODE_METRICS")]
     no_node_metrics: bool,
-    /// Form of the log: on stderr, or in the journal of systemd.
+    /// Log format, for stderr or the systemd journal.
     #[arg(long, value_enum, default_value = "text", env = "CLUSTER_WORKER_LOG_FORMAT")]
     log_format: LogFormat,
 }
@@ -267,67 +263,69 @@ impl RunArgs {
         self.label.iter().cloned().collect()
     }
 
-    /// Where to listen: everywhere, but several workers may share one machine's loopback.
+    /// Returns the address to listen on: all interfaces, unless a loopback address is advertised, because several
+    /// workers may share one host's loopback interface.
     fn listen_address(&self, advertise: IpAddr) -> IpAddr {
-        match advertise.is_loopback() {
-            true => advertise,
-            false => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        }
+        if advertise.is_loopback() { advertise } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) }
     }
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err("use KEY=VALUE".to_owned()),
     }
 }
 
-impl Cli {
-    /// The options of a worker count only without a command: variables of its unit may be set beside one.
-    fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
+impl WorkerCli {
+    /// Parses the worker's options only if there is no subcommand, because the systemd unit's environment variables may
+    /// also be set when a subcommand runs.
+    fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         match matches.subcommand_name() {
-            Some(_) => Ok(Self { command: Some(Command::from_arg_matches(matches)?), run: None }),
+            Some(_) => {
+                Ok(Self { command: Some(WorkerCommand::from_arg_matches(matches)?), run: None })
+            }
             None => Self::from_arg_matches(matches),
         }
     }
 }
 
-/// Runs the program; prints on stderr what went wrong and returns the exit code.
+/// Runs the binary, prints any error to stderr, and returns the exit code.
 pub fn main() -> ExitCode {
-    let matches = settings::from_environment(Cli::command()).get_matches();
-    let cli = Cli::read(&matches).unwrap_or_else(|error| error.exit());
+    let matches = settings::ignore_empty_env_vars(WorkerCli::command()).get_matches();
+    let cli = WorkerCli::from_matches(&matches).unwrap_or_else(|error| error.exit());
     let outcome = match (cli.command, cli.run) {
-        (Some(Command::Join(args)), _) => setup::run(&args),
-        (Some(Command::Image(command)), _) => image::run(command),
-        (Some(Command::Metrics(args)), _) => traffic::metrics(&args),
-        (Some(Command::StopContainers(args)), _) => shutdown::run(args),
-        (Some(Command::StopTraffic(args)), _) => traffic::stop(&args),
-        (Some(Command::Ingress(args)), _) => ingress::process::run(&args),
-        (Some(Command::Traffic(args)), _) => process::run(&args),
-        (Some(Command::VolumePipe(args)), _) => pipe::run(&args),
-        (Some(Command::VolumeRsync(args)), _) => sandbox::run(&args),
-        (None, Some(args)) => run::worker(args),
+        (Some(WorkerCommand::Join(args)), _) => setup::run(&args),
+        (Some(WorkerCommand::Image(command)), _) => image::run(command),
+        (Some(WorkerCommand::Metrics(args)), _) => traffic::print_metrics(&args),
+        (Some(WorkerCommand::StopContainers(args)), _) => shutdown::run(args),
+        (Some(WorkerCommand::StopTraffic(args)), _) => traffic::stop(&args),
+        (Some(WorkerCommand::Ingress(args)), _) => ingress::process::run(&args),
+        (Some(WorkerCommand::Traffic(args)), _) => process::run(&args),
+        (Some(WorkerCommand::VolumePipe(args)), _) => pipe::run(&args),
+        (Some(WorkerCommand::VolumeRsync(args)), _) => sandbox::run(&args),
+        (None, Some(args)) => run::run_worker(args),
         (None, None) => Err(anyhow::anyhow!("nothing to do: see --help")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&format!("error: {error:#}"));
-            ExitCode::from(code_of(&error))
+            print_stderr(&format!("error: {error:#}"));
+            ExitCode::from(exit_code(&error))
         }
     }
 }
 
-fn code_of(error: &anyhow::Error) -> u8 {
-    if error.is::<Removed>() {
-        return REMOVED;
+fn exit_code(error: &anyhow::Error) -> u8 {
+    if error.is::<NodeRemovedError>() {
+        return EXIT_REMOVED;
     }
-    let unreachable = error.downcast_ref::<join::Error>().is_some_and(join::Error::is_unreachable);
-    if unreachable { UNREACHABLE } else { REFUSED }
+    let unreachable =
+        error.downcast_ref::<join::JoinError>().is_some_and(join::JoinError::is_unreachable);
+    if unreachable { EXIT_UNREACHABLE } else { EXIT_FAILURE }
 }
 
-fn print(lines: &[String]) -> anyhow::Result<()> {
+fn print_lines(lines: &[String]) -> anyhow::Result<()> {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
     for line in lines {
@@ -341,24 +339,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_option_has_its_variable() {
-        let others = [("token", "CLUSTER_JOIN_TOKEN")];
-        let unnamed = settings::unnamed(&Cli::command(), "CLUSTER_WORKER", &others);
+    fn every_option_has_an_environment_variable() {
+        let exceptions = [("token", "CLUSTER_JOIN_TOKEN")];
+        let unnamed = settings::lint_env_vars(&WorkerCli::command(), "CLUSTER_WORKER", &exceptions);
         assert_eq!(unnamed, Vec::<String>::new());
     }
 
     #[test]
-    fn options_that_nobody_needs_are_accepted_but_not_shown() {
+    fn hidden_options_are_accepted_but_not_in_help() {
         let line = "w --data-dir /d --bridge other0 --runtime embedded";
-        assert_eq!(Cli::try_parse_from(line.split(' ')).unwrap().run.unwrap().bridge, "other0");
-        let help = Cli::command().render_long_help().to_string();
+        assert_eq!(
+            WorkerCli::try_parse_from(line.split(' ')).unwrap().run.unwrap().bridge,
+            "other0"
+        );
+        let help = WorkerCli::command().render_long_help().to_string();
         assert!(!help.contains("--bridge") && !help.contains("--runtime"), "{help}");
     }
 
     #[test]
-    fn the_command_line_is_sound() {
-        Cli::command().debug_assert();
-        let parse = |line: &str| Cli::try_parse_from(line.split(' '));
+    fn valid_arguments_parse_and_invalid_ones_fail() {
+        WorkerCli::command().debug_assert();
+        let parse = |line: &str| WorkerCli::try_parse_from(line.split(' '));
         let cli = parse("w --data-dir /d --join a:1,b:2 --token t --label a=b --label c=").unwrap();
         let run = cli.run.unwrap();
         assert_eq!(run.join, ["a:1", "b:2"]);
@@ -376,7 +377,7 @@ mod tests {
         let registries = parse(registries).unwrap().run.unwrap();
         assert_eq!((registries.insecure_registry.len(), registries.registry_mirror.len()), (2, 2));
         assert_eq!(registries.registry_helper.len(), 2);
-        for wrong in [
+        for invalid in [
             "w",
             "w --data-dir /d --label x",
             "w --data-dir /d --mesh-port 0",
@@ -390,7 +391,7 @@ mod tests {
             "w --data-dir /d --generic-resource gpu",
             "w --data-dir /d --system-reserve disk=1",
         ] {
-            assert_eq!(parse(wrong).unwrap_err().exit_code(), 2, "{wrong}");
+            assert_eq!(parse(invalid).unwrap_err().exit_code(), 2, "{invalid}");
         }
     }
 }

@@ -1,19 +1,22 @@
-//! A companion is a process that the worker starts from its own program file, and that outlives it: what a
-//! companion serves goes on while the worker restarts, is upgraded, or crashes. This module keeps and replaces
-//! such a process. What it does is its [`Kind`]; [`crate::traffic`] and [`crate::ingress`] are the two.
+//! Supervises and upgrades companion processes. A companion is a process that the worker starts from its own executable
+//! and that outlives the worker, so that it keeps serving while the worker restarts, is upgraded or crashes. A
+//! [`CompanionKind`] defines its job; the two kinds are [`crate::traffic`] and [`crate::ingress`].
 //!
-//! *Flow*: [`Companion`] is the worker's side. It remembers what the worker wants, finds the process or starts it,
-//! sends it everything, and then each change. [`serve`] is the side of the process.
-//! *Guarantees*: a request returns when it is in effect there. A process that dies is restarted at once and
-//! receives all that was wanted; only the connections that it carried are cut.
-//! *Upgrades*: a worker that finds a process of another program file renames that one's socket and starts its own
-//! beside it. Both listen on the same sockets ([`lend`]) until the new one has received everything; then the old
-//! one stops accepting, and ends with its last connection. If the worker dies in between, the next one resumes.
+//! *Flow*: [`Companion`] is the worker's side. It records the desired state, connects to the process or starts it, and
+//! sends it the full state and then each change. [`serve`] is the side of the companion process.
+//!
+//! *Guarantees*: a request returns once it has taken effect in the process. A process that dies is restarted
+//! immediately and receives the full desired state; only its open connections are lost.
+//!
+//! *Upgrades*: if the running process has a different executable, the worker renames that process's socket and starts a
+//! new process. Both listen on the same sockets ([`socket_handover`]) until the new process has received the full
+//! state. The old process then stops accepting, and exits when its last connection closes. If the worker dies in
+//! between, the next worker resumes the upgrade.
 
-mod lend;
 mod link;
 mod messages;
 pub mod serve;
+mod socket_handover;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -28,129 +31,131 @@ use cluster_daemon::lock;
 use tokio::process::Command;
 use tokio::sync::watch;
 
-use link::{CallError, Link};
-pub use messages::Kind;
-use messages::{Control, ControlReply};
-use start::Sockets;
+use link::{CompanionLink, LinkError};
+pub use messages::CompanionKind;
+use messages::{ControlReply, ControlRequest};
+use start::SocketPaths;
 
-/// After a failure to find or start the process.
-const RETRY: Duration = Duration::from_millis(200);
+/// Delay after a failed attempt to connect to the process or to start it.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The worker's side of a companion.
-pub struct Companion<K: Kind> {
-    sockets: Sockets,
+/// The worker's handle to a companion process.
+pub struct Companion<K: CompanionKind> {
+    sockets: SocketPaths,
     settings: K::Settings,
-    /// With the number of its changes.
-    wanted: Mutex<(u64, K::Wanted)>,
-    /// Set while `wanted` is locked, so that the process misses no change.
-    link: watch::Sender<Option<Arc<Link<K>>>>,
-    /// Processes that accept nothing new, but still carry connections.
-    retired: Mutex<Vec<Arc<Link<K>>>>,
+    /// A change counter, and the desired state.
+    desired: Mutex<(u64, K::DesiredState)>,
+    /// The connection to the current process. It is set while `desired` is locked, so that the process misses no
+    /// change.
+    link: watch::Sender<Option<Arc<CompanionLink<K>>>>,
+    /// Replaced processes, which accept no new connections but still serve existing ones.
+    retired: Mutex<Vec<Arc<CompanionLink<K>>>>,
 }
 
-impl<K: Kind> Companion<K> {
-    /// Finds the process, or starts it.
-    pub async fn begin(run_dir: &Path, settings: K::Settings) -> anyhow::Result<Self> {
-        Self::begin_with(run_dir, settings, K::Wanted::default(), |_| {}).await
+impl<K: CompanionKind> Companion<K> {
+    /// Connects to the running process, or starts one.
+    pub async fn start(run_dir: &Path, settings: K::Settings) -> anyhow::Result<Self> {
+        Self::start_with(run_dir, settings, K::DesiredState::default(), |_| {}).await
     }
 
-    /// As [`Companion::begin`], with what is wanted already, and with additions to the command that starts the
-    /// process. Those are used once: call this again when the process has [ended](Companion::ended).
-    pub async fn begin_with(
+    /// Like [`Companion::start`], with an initial desired state and a callback that configures the command of a new
+    /// process. The callback is used only once: call this function again after the process has
+    /// [exited](Companion::exited).
+    pub async fn start_with(
         run_dir: &Path,
         settings: K::Settings,
-        wanted: K::Wanted,
-        launch: impl FnOnce(&mut Command),
+        desired: K::DesiredState,
+        configure: impl FnOnce(&mut Command),
     ) -> anyhow::Result<Self> {
         let companion = Self {
-            sockets: Sockets::of::<K>(run_dir),
+            sockets: SocketPaths::new::<K>(run_dir),
             settings,
-            wanted: Mutex::new((0, wanted)),
+            desired: Mutex::new((0, desired)),
             link: watch::Sender::new(None),
             retired: Mutex::default(),
         };
-        companion.connect(launch).await?;
+        companion.connect(configure).await?;
         Ok(companion)
     }
 
-    /// Keeps the process running. Does not end.
-    pub async fn keep(&self) {
+    /// Restarts the process whenever it exits. Never returns.
+    pub async fn supervise(&self) {
         loop {
-            self.ended().await;
+            self.exited().await;
             self.link.send_replace(None);
-            tracing::warn!("the process of {} is gone; starting it again", K::SERVES);
+            tracing::warn!("the process that serves {} exited; restarting it", K::DESCRIPTION);
             while let Err(error) = self.connect(|_| {}).await {
-                tracing::warn!(error = format!("{error:#}"), "{} are not served", K::SERVES);
-                tokio::time::sleep(RETRY).await;
+                tracing::warn!(error = format!("{error:#}"), "{} are not served", K::DESCRIPTION);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    /// Resolves when there is no process, also if it has ended before this call.
-    pub async fn ended(&self) {
+    /// Resolves when no process is running, also if it exited before this call.
+    pub async fn exited(&self) {
         let link = self.link.borrow().clone();
         if let Some(link) = link {
             link.closed().await;
         }
     }
 
-    /// Ends the processes that this one has replaced, with their connections.
+    /// Kills the replaced processes, which closes their connections.
     pub fn kill_retired(&self) {
         lock(&self.retired).drain(..).for_each(|link| link.kill());
     }
 
-    /// Reads what is wanted at present.
-    pub fn wanted<T>(&self, read: impl FnOnce(&K::Wanted) -> T) -> T {
-        read(&lock(&self.wanted).1)
+    /// Calls `read` with the current desired state.
+    pub fn with_desired<T>(&self, read: impl FnOnce(&K::DesiredState) -> T) -> T {
+        read(&lock(&self.desired).1)
     }
 
-    /// Notes a request for later processes, and returns the link to the present one.
-    fn note_and_link(&self, request: &K::Request) -> Option<Arc<Link<K>>> {
-        let mut wanted = lock(&self.wanted);
-        wanted.0 += 1;
-        K::note(&mut wanted.1, request);
+    /// Records a request in the desired state, and returns the link to the current process.
+    fn record_and_get_link(&self, request: &K::Request) -> Option<Arc<CompanionLink<K>>> {
+        let mut desired = lock(&self.desired);
+        desired.0 += 1;
+        K::record(&mut desired.1, request);
         self.link.borrow().clone()
     }
 
-    /// Notes a request that was sent with [`Companion::insist`], for later processes.
-    pub fn note(&self, request: &K::Request) {
-        self.note_and_link(request);
+    /// Records a request that was sent with [`Companion::request_with_retry`], so that later processes receive it too.
+    pub fn record(&self, request: &K::Request) {
+        self.record_and_get_link(request);
     }
 
-    /// Notes a request and sends it. Without a process there is no reply; nothing is served then, so the request
-    /// is in effect too, and the next process receives it.
-    pub async fn want(&self, request: K::Request) -> Option<K::Reply> {
-        self.note_and_link(&request)?.request(&request).await.ok()
+    /// Records a request and sends it. Returns `None` if no process is running. No traffic is served in that case, so
+    /// the request counts as applied, and the next process receives it.
+    pub async fn apply(&self, request: K::Request) -> Option<K::Reply> {
+        self.record_and_get_link(&request)?.request(&request).await.ok()
     }
 
-    /// As [`Companion::want`], also of the processes that still carry connections.
-    pub async fn want_of_all(&self, request: K::Request) -> Vec<K::Reply> {
-        self.note(&request);
+    /// Like [`Companion::apply`], but also sends the request to retired processes that still have connections.
+    pub async fn apply_to_all(&self, request: K::Request) -> Vec<K::Reply> {
+        self.record(&request);
         self.broadcast(&request).await
     }
 
-    /// The process stops accepting and ends with its last connection, although it has no successor.
+    /// Makes the process stop accepting and exit after its last connection, without starting a successor.
     pub async fn retire(&self) {
         let link = self.link.borrow().clone();
-        // Or it would be taken for one that serves.
-        if let (Some(link), Ok(())) = (link, self.sockets.put_aside()) {
-            link.control(Control::Retire).await;
+        // Rename the socket first, or the process would be mistaken for the active one.
+        if let (Some(link), Ok(())) = (link, self.sockets.mark_replaced()) {
+            link.control(ControlRequest::Retire).await;
         }
     }
 
-    /// Sends a request until a process replies; `None` if that one does not know the request.
-    pub async fn insist(&self, request: &K::Request) -> Option<K::Reply> {
+    /// Retries a request until a process replies. Returns `None` if that process does not support the request.
+    pub async fn request_with_retry(&self, request: &K::Request) -> Option<K::Reply> {
         loop {
-            let link = self.live_link().await;
+            let link = self.wait_for_link().await;
             match link.request(request).await {
-                Err(CallError::Gone) => link.closed().await,
+                Err(LinkError::Disconnected) => link.closed().await,
                 reply => return reply.ok(),
             }
             tokio::task::yield_now().await;
         }
     }
 
-    /// Sends a request to all processes that carry connections, and returns the replies of those that still run.
+    /// Sends a request to the current and the retired processes, and returns the replies of the ones that still run.
     pub async fn broadcast(&self, request: &K::Request) -> Vec<K::Reply> {
         let mut links = lock(&self.retired).clone();
         links.extend(self.link.borrow().clone());
@@ -158,91 +163,92 @@ impl<K: Kind> Companion<K> {
         futures::future::join_all(replies).await.into_iter().flatten().collect()
     }
 
-    async fn connect(&self, launch: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
-        let (link, older) = start::reach::<K>(&self.sockets, &self.settings, launch).await?;
+    async fn connect(&self, configure: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
+        let (link, predecessors) =
+            start::connect_or_spawn::<K>(&self.sockets, &self.settings, configure).await?;
         let mut retired = Vec::new();
-        for old in older {
-            match old.control(Control::Recall).await {
+        for old in predecessors {
+            match old.control(ControlRequest::Recall).await {
                 Some(ControlReply::Recalled { settings, wanted })
-                    if K::node(&settings) == K::node(&self.settings) =>
+                    if K::node_id(&settings) == K::node_id(&self.settings) =>
                 {
-                    // A worker that has just started does not know yet what is served here.
+                    // A worker that has just started has no desired state yet, so copy the old process's state.
                     link.replay(wanted).await;
                     retired.push(old);
                 }
-                _ => drop(old.control(Control::Stop).await),
+                _ => drop(old.control(ControlRequest::Stop).await),
             }
         }
-        self.synchronise(&link).await;
+        self.sync_state(&link).await;
         for old in &retired {
-            old.control(Control::Retire).await;
+            old.control(ControlRequest::Retire).await;
         }
-        // Always: an earlier worker may have died before it sent this.
-        link.control(Control::Share { shares: false }).await;
+        // Always disable port sharing: an earlier worker may have died before it did so.
+        link.control(ControlRequest::Share { shares: false }).await;
         *lock(&self.retired) = retired;
         Ok(())
     }
 
-    /// Sends a process all that is wanted; from then on it receives each change.
-    async fn synchronise(&self, link: &Arc<Link<K>>) {
+    /// Sends the full desired state to a process, then makes it the current process, which receives each change.
+    async fn sync_state(&self, link: &Arc<CompanionLink<K>>) {
         loop {
-            let (changes, wanted) = lock(&self.wanted).clone();
-            link.replay(wanted).await;
-            let wanted = lock(&self.wanted);
-            if wanted.0 == changes {
+            let (changes, desired) = lock(&self.desired).clone();
+            link.replay(desired).await;
+            let desired = lock(&self.desired);
+            if desired.0 == changes {
                 self.link.send_replace(Some(link.clone()));
                 return;
             }
         }
     }
 
-    /// Waits until there is a process.
-    async fn live_link(&self) -> Arc<Link<K>> {
+    /// Waits until a process is connected, and returns its link.
+    async fn wait_for_link(&self) -> Arc<CompanionLink<K>> {
         let mut link = self.link.subscribe();
         loop {
-            let now = link.borrow_and_update().clone();
-            if let Some(link) = now.filter(|link| !link.is_closed()) {
+            let current = link.borrow_and_update().clone();
+            if let Some(link) = current.filter(|link| !link.is_closed()) {
                 return link;
             }
-            // Never closed.
+            // The channel never closes, because `self` owns the sender.
             let _ = link.changed().await;
         }
     }
 }
 
-/// Ends the processes of this kind that have their sockets in `run_dir`, and cuts their connections. Returns how
-/// many there were, once they have closed their links. A running worker would start a new one.
-pub async fn stop_all<K: Kind>(run_dir: &Path) -> usize {
-    let sockets = Sockets::of::<K>(run_dir);
-    let mut all = sockets.connect_older::<K>().await;
-    all.extend(Link::connect(&sockets.current()).await);
-    for link in &all {
+/// Stops all processes of this kind that have a socket in `run_dir`, which closes their connections. Returns their
+/// number once they have closed their links. A running worker would start a new process.
+pub async fn stop_all<K: CompanionKind>(run_dir: &Path) -> usize {
+    let sockets = SocketPaths::new::<K>(run_dir);
+    let mut links = sockets.connect_replaced::<K>().await;
+    links.extend(CompanionLink::connect(&sockets.current()).await);
+    for link in &links {
         link.stop().await;
     }
-    all.len()
+    links.len()
 }
 
-/// The listening sockets of the processes in `run_dir`, as far as they come with one reply. A process that does not
-/// lend them is killed, which frees its ports.
-pub async fn borrow<K: Kind>(run_dir: &Path) -> Vec<TcpListener> {
-    let sockets = Sockets::of::<K>(run_dir);
-    let mut all = Vec::new();
-    for socket in [sockets.current()].into_iter().chain(sockets.older()) {
-        let Ok(link) = Link::<K>::connect(&socket).await else { continue };
+/// Fetches the listening sockets of the processes in `run_dir`, as many as fit in one reply from each. A process that
+/// does not hand them over is killed, which frees its ports.
+pub async fn fetch_listeners<K: CompanionKind>(run_dir: &Path) -> Vec<TcpListener> {
+    let sockets = SocketPaths::new::<K>(run_dir);
+    let mut listeners = Vec::new();
+    for socket in [sockets.current()].into_iter().chain(sockets.replaced()) {
+        let Ok(link) = CompanionLink::<K>::connect(&socket).await else { continue };
         tokio::select! {
-            lent = tokio::task::spawn_blocking(move || lend::borrow(&socket, 1)) => match lent {
-                Ok(Ok(lent)) => all.extend(lent),
+            received = tokio::task::spawn_blocking(move || socket_handover::fetch_listeners(&socket, 1)) => match received {
+                Ok(Ok(received)) => listeners.extend(received),
                 _ => link.kill(),
             },
-            () = link.kill_when_overdue() => {}
+            () = link.kill_after_timeout() => {}
         }
     }
-    all
+    listeners
 }
 
-/// Why a single request to a companion failed.
+/// The error of a one-off request to a companion.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub enum CompanionRequestError {
     #[error("connecting to {}", socket.display())]
     Connect {
         socket: PathBuf,
@@ -250,16 +256,16 @@ pub enum RequestError {
         source: io::Error,
     },
     #[error(transparent)]
-    Call(#[from] CallError),
+    Link(#[from] LinkError),
 }
 
-/// Sends one request to the process in `run_dir`, beside a worker or without one.
-pub async fn request<K: Kind>(
+/// Sends one request to the process in `run_dir`, whether or not a worker is running.
+pub async fn request<K: CompanionKind>(
     run_dir: &Path,
     request: &K::Request,
-) -> Result<K::Reply, RequestError> {
-    let socket = Sockets::of::<K>(run_dir).current();
-    let link = Link::<K>::connect(&socket).await;
-    let link = link.map_err(|source| RequestError::Connect { socket, source })?;
+) -> Result<K::Reply, CompanionRequestError> {
+    let socket = SocketPaths::new::<K>(run_dir).current();
+    let link = CompanionLink::<K>::connect(&socket).await;
+    let link = link.map_err(|source| CompanionRequestError::Connect { socket, source })?;
     Ok(link.request(request).await?)
 }

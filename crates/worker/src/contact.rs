@@ -1,78 +1,80 @@
-//! When a manager last acknowledged a heartbeat of this node, for tasks that must end when it is cut off for too long.
+//! Tracks this node's last contact with a manager, for tasks that must stop if the node is partitioned for too long.
 //!
-//! *Guarantees*: what counts is the moment at which the heartbeat was *sent*, and only a manager in touch with the
-//! leader acknowledges one, so this node never considers itself cut off later than the managers do. Moments are of a
-//! clock that goes on while the machine sleeps (`CLOCK_BOOTTIME`).
+//! *Guarantees*: the time of contact is the time at which the last acknowledged heartbeat was *sent*, and only a
+//! manager in contact with the leader acknowledges heartbeats. This node therefore never detects a partition later than
+//! the managers do. Times come from `CLOCK_BOOTTIME`, which keeps running while the host is suspended.
 //!
-//! *On failure*: a restarted worker goes on from the moment on disk, which is at most a second older than the truth;
-//! one that finds none counts from its own start, and one that cannot read it considers itself cut off until the next
-//! acknowledgement. A worker that does not run at all ends nothing: only containers with a lease end without it
+//! *On failure*: a restarted worker resumes from the time on disk, which lags by at most one second. If there is no
+//! file, it counts from its own start. If the file is unreadable, it considers itself partitioned until the next
+//! acknowledgement. A worker that is not running stops no tasks: only containers with a lease stop without it
 //! ([`cluster_volume::replication::lease`]).
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use cluster_runtime::lease::{Moment, now_ms};
+use cluster_runtime::lease::{BootInstant, now_ms};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::node::durable;
+use crate::node::atomic_file;
 
-/// How old the moment on disk may be.
-const KEEP_PERIOD_MS: u64 = 1000;
-/// Heartbeats on their way whose moments are remembered.
+/// Maximum lag of the time on disk.
+const SAVE_INTERVAL_MS: u64 = 1000;
+/// Maximum number of unacknowledged heartbeats whose send times are recorded.
 const PENDING_MAX: usize = 64;
 
-/// Which boot `now_ms` counts from.
+/// Returns the ID of the current boot, from which `now_ms` counts.
 fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-/// How far the sessions of this process have come.
+/// The state of this worker process's sessions with managers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionState {
     /// A session is open and has received its full set of assignments.
     pub connected: bool,
-    /// Some session of this process has received its full set, so the assignments are not just those from the
-    /// disk: new containers may be created.
+    /// Some session of this process has received its full set, so the assignments do not just come from disk and new
+    /// containers may be created.
     pub synced: bool,
-    /// Every live worker follows endpoints of this version.
-    pub withdrawn: u64,
-    /// The supervisors have received the open session's full set.
-    pub present: bool,
+    /// The endpoints version that every live worker has applied.
+    pub withdrawn_version: u64,
+    /// The task supervisors have received the open session's full set.
+    pub assignments_applied: bool,
 }
 
-pub struct Contact {
-    /// When the newest acknowledged heartbeat was sent.
-    heard_ms: AtomicU64,
-    /// By this process.
+/// The time of this node's last contact with a manager, which is persisted across worker restarts.
+pub struct ManagerContact {
+    /// Send time of the newest acknowledged heartbeat.
+    contact_ms: AtomicU64,
+    /// Whether this process has received an acknowledgement.
     was_acknowledged: AtomicBool,
-    /// Notified at each acknowledgement.
-    pub news: Notify,
+    /// Notifies waiters of each acknowledgement.
+    pub acknowledged: Notify,
     saved_ms: AtomicU64,
-    /// A write is under way: one that hangs must not be followed by others.
+    /// Whether a write is in progress. If a write hangs, no further writes may pile up behind it.
     saving: AtomicBool,
-    /// Writes that failed in a row.
+    /// Number of consecutive failed writes.
     failures: AtomicU32,
     path: PathBuf,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct StoredContact {
     boot_id: String,
     heard_ms: u64,
 }
 
-impl Contact {
-    /// Goes on from what an earlier process wrote. Blocking.
+impl ManagerContact {
+    /// Resumes from the time that an earlier process saved. Blocking.
     pub fn load(path: PathBuf) -> Self {
         let started_ms = now_ms();
-        let heard_ms = kept(&path).map_or(started_ms, |kept| kept.min(started_ms));
+        let contact_ms =
+            read_stored(&path).map_or(started_ms, |stored_ms| stored_ms.min(started_ms));
         Self {
-            heard_ms: AtomicU64::new(heard_ms),
+            contact_ms: AtomicU64::new(contact_ms),
             was_acknowledged: AtomicBool::new(false),
-            news: Notify::new(),
+            acknowledged: Notify::new(),
             saved_ms: AtomicU64::new(0),
             saving: AtomicBool::new(false),
             failures: AtomicU32::new(0),
@@ -80,25 +82,26 @@ impl Contact {
         }
     }
 
-    /// A manager acknowledged the heartbeat that was sent at this moment.
-    pub fn acknowledge(&self, sent: Moment) {
-        self.heard_ms.fetch_max(sent.0, Ordering::AcqRel);
+    /// Records that a manager acknowledged the heartbeat that was sent at `sent`.
+    pub fn acknowledge(&self, sent: BootInstant) {
+        self.contact_ms.fetch_max(sent.0, Ordering::AcqRel);
         self.was_acknowledged.store(true, Ordering::Release);
-        self.news.notify_waiters();
+        self.acknowledged.notify_waiters();
     }
 
-    /// Whether this process has received an acknowledgement: a silence that counts from its start proves no contact.
+    /// Returns whether this process has received an acknowledgement. Until then, the elapsed time may count from the
+    /// start of the process, and proves no contact.
     pub fn was_acknowledged(&self) -> bool {
         self.was_acknowledged.load(Ordering::Acquire)
     }
 
-    /// The time since the newest acknowledged heartbeat was sent.
-    pub fn silence_ms(&self) -> u64 {
-        now_ms().saturating_sub(self.heard_ms.load(Ordering::Acquire))
+    /// Returns the time since the newest acknowledged heartbeat was sent.
+    pub fn elapsed_ms(&self) -> u64 {
+        now_ms().saturating_sub(self.contact_ms.load(Ordering::Acquire))
     }
 
-    /// Saves the moment, without a sync: after a power cut nothing runs that it could matter for. Does nothing while
-    /// another call writes. Blocking.
+    /// Saves the time of contact. There is no fsync, because no task that depends on it survives a power failure. Does
+    /// nothing while another call is writing. Blocking.
     pub fn save(&self) {
         if self.saving.swap(true, Ordering::AcqRel) {
             return;
@@ -108,75 +111,77 @@ impl Contact {
     }
 
     fn write(&self) {
-        let heard_ms = self.heard_ms.load(Ordering::Acquire);
-        let bytes = serde_json::to_vec(&Kept { boot_id: boot_id(), heard_ms }).unwrap_or_default();
-        match durable::replace_unsynced(&self.path, &bytes) {
+        let contact_ms = self.contact_ms.load(Ordering::Acquire);
+        let bytes = serde_json::to_vec(&StoredContact { boot_id: boot_id(), heard_ms: contact_ms })
+            .unwrap_or_default();
+        match atomic_file::replace_unsynced(&self.path, &bytes) {
             Ok(()) => {
-                self.saved_ms.store(heard_ms, Ordering::Release);
+                self.saved_ms.store(contact_ms, Ordering::Release);
                 self.failures.store(0, Ordering::Release);
             }
             Err(error) => {
                 let failures = self.failures.fetch_add(1, Ordering::AcqRel).saturating_add(1);
-                // Not once a second for as long as the disk is full.
+                // Limit the log rate: a full disk would otherwise cause a warning every second.
                 if failures.is_power_of_two() {
                     tracing::warn!(
                         failures,
                         error = &error as &dyn std::error::Error,
-                        "the last contact with a manager could not be written down"
+                        "failed to save the time of the last contact with a manager"
                     );
                 }
             }
         }
     }
 
-    /// The moment on disk is old, and no write is under way.
+    /// Returns whether the time on disk is outdated and no write is in progress.
     pub fn needs_saving(&self) -> bool {
         if self.saving.load(Ordering::Acquire) {
             return false;
         }
-        let heard_ms = self.heard_ms.load(Ordering::Acquire);
-        heard_ms.saturating_sub(self.saved_ms.load(Ordering::Acquire)) >= KEEP_PERIOD_MS
+        let contact_ms = self.contact_ms.load(Ordering::Acquire);
+        contact_ms.saturating_sub(self.saved_ms.load(Ordering::Acquire)) >= SAVE_INTERVAL_MS
     }
 }
 
-/// What an earlier process of this boot wrote. An unreadable file counts as no contact ever: to end a task too early is
-/// better than to run it twice.
-fn kept(path: &Path) -> Option<u64> {
+/// Reads the time that an earlier process saved during this boot. An unreadable file counts as no contact ever, because
+/// stopping a task too early is better than running it twice.
+fn read_stored(path: &Path) -> Option<u64> {
     let unreadable = |error: &(dyn std::error::Error + 'static)| {
         tracing::warn!(file = %path.display(), error, "last contact with a manager is unreadable");
         Some(0)
     };
-    let bytes = match durable::read(path) {
+    let bytes = match atomic_file::read(path) {
         Ok(bytes) => bytes?,
         Err(error) => return unreadable(&error),
     };
-    match serde_json::from_slice::<Kept>(&bytes) {
-        // Of another boot nothing runs any more.
-        Ok(kept) => (kept.boot_id == boot_id()).then_some(kept.heard_ms),
+    match serde_json::from_slice::<StoredContact>(&bytes) {
+        // Ignore a time from an earlier boot: no task of that boot is still running.
+        Ok(stored) => (stored.boot_id == boot_id()).then_some(stored.heard_ms),
         Err(error) => unreadable(&error),
     }
 }
 
-/// The heartbeats of one session that were not acknowledged yet.
+/// The unacknowledged heartbeats of one session.
 #[derive(Debug, Default)]
-pub struct Beats {
-    last: u64,
-    sent: VecDeque<(u64, Moment)>,
+pub struct PendingHeartbeats {
+    last_sequence: u64,
+    sent: VecDeque<(u64, BootInstant)>,
 }
 
-impl Beats {
-    /// Counts one that is sent now, and returns its number.
-    pub fn next(&mut self, now: Moment) -> u64 {
-        self.last += 1;
+impl PendingHeartbeats {
+    /// Records a heartbeat that is sent at `now`, and returns its sequence number.
+    pub fn record_sent(&mut self, now: BootInstant) -> u64 {
+        self.last_sequence += 1;
         if self.sent.len() == PENDING_MAX {
             self.sent.pop_front();
         }
-        self.sent.push_back((self.last, now));
-        self.last
+        self.sent.push_back((self.last_sequence, now));
+        self.last_sequence
     }
 
-    /// A manager acknowledged those up to `sequence`; returns when the newest of them was sent.
-    pub fn acknowledge(&mut self, sequence: u64) -> Option<Moment> {
+    /// Removes the heartbeats up to `sequence`, which a manager acknowledged. Returns the send time of the newest of
+    /// them.
+    pub fn acknowledge(&mut self, sequence: u64) -> Option<BootInstant> {
         let mut newest = None;
         while let Some((_, sent)) = self.sent.front().filter(|(number, _)| *number <= sequence) {
             newest = Some(*sent);
@@ -191,47 +196,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_counts_is_when_the_newest_answered_heartbeat_was_sent() {
-        let mut beats = Beats::default();
+    fn acknowledgement_returns_newest_send_time() {
+        let mut pending = PendingHeartbeats::default();
         for ms in [10, 20, 30] {
-            beats.next(Moment(ms));
+            pending.record_sent(BootInstant(ms));
         }
-        assert_eq!(beats.acknowledge(0), None);
-        assert_eq!(beats.acknowledge(2), Some(Moment(20)));
-        assert_eq!(beats.acknowledge(2), None, "it is no news");
-        assert_eq!(beats.acknowledge(9), Some(Moment(30)), "but it never was sent");
+        assert_eq!(pending.acknowledge(0), None);
+        assert_eq!(pending.acknowledge(2), Some(BootInstant(20)));
+        assert_eq!(pending.acknowledge(2), None, "duplicate acknowledgement");
+        assert_eq!(pending.acknowledge(9), Some(BootInstant(30)), "heartbeat 9 was never sent");
         for ms in 0..1000 {
-            beats.next(Moment(ms));
+            pending.record_sent(BootInstant(ms));
         }
-        assert!(beats.sent.len() <= PENDING_MAX);
+        assert!(pending.sent.len() <= PENDING_MAX);
     }
 
     #[test]
-    fn a_restarted_worker_goes_on_from_the_moment_on_disk() {
+    fn restarted_worker_resumes_from_saved_time() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contact");
-        let contact = Contact::load(path.clone());
-        assert!(contact.silence_ms() < 1000, "from the start of the process on");
-        let long_ago = Moment(now_ms().saturating_sub(50_000));
-        contact.heard_ms.store(long_ago.0, Ordering::Release);
+        let contact = ManagerContact::load(path.clone());
+        assert!(contact.elapsed_ms() < 1000, "counts from the start of the process");
+        let long_ago = BootInstant(now_ms().saturating_sub(50_000));
+        contact.contact_ms.store(long_ago.0, Ordering::Release);
         contact.save();
-        let silence_ms = Contact::load(path.clone()).silence_ms();
+        let elapsed_ms = ManagerContact::load(path.clone()).elapsed_ms();
         let expected = now_ms().min(50_000);
-        assert!((expected..expected + 5000).contains(&silence_ms), "{silence_ms}");
-        contact.acknowledge(Moment::now());
+        assert!((expected..expected + 5000).contains(&elapsed_ms), "{elapsed_ms}");
+        contact.acknowledge(BootInstant::now());
         assert!(contact.needs_saving());
         contact.saving.store(true, Ordering::Release);
         assert!(!contact.needs_saving(), "one write at a time");
         contact.saving.store(false, Ordering::Release);
-        assert!(contact.silence_ms() < 1000);
+        assert!(contact.elapsed_ms() < 1000);
         contact.acknowledge(long_ago);
-        assert!(contact.silence_ms() < 1000, "older news change nothing");
+        assert!(contact.elapsed_ms() < 1000, "an older acknowledgement is ignored");
         // A file of another boot is ignored.
-        let other = Kept { boot_id: "other".into(), heard_ms: 0 };
+        let other = StoredContact { boot_id: "other".into(), heard_ms: 0 };
         std::fs::write(&path, serde_json::to_vec(&other).unwrap()).unwrap();
-        assert!(Contact::load(path.clone()).silence_ms() < 1000);
+        assert!(ManagerContact::load(path.clone()).elapsed_ms() < 1000);
         std::fs::write(&path, "{").unwrap();
-        let silence_ms = Contact::load(path).silence_ms();
-        assert!(silence_ms + 1000 > now_ms(), "unreadable: as if never heard");
+        let elapsed_ms = ManagerContact::load(path).elapsed_ms();
+        assert!(elapsed_ms + 1000 > now_ms(), "an unreadable file means no contact");
     }
 }

@@ -1,11 +1,14 @@
-//! The Docker socket of a task: a socket of its own, whose connections go to a manager. What the task may do there is the
-//! manager's decision alone.
+//! The Docker socket of a task: a per-task Unix socket whose connections are proxied to a manager. Only the manager
+//! authorizes the task's requests.
 //!
-//! *Flow*: the socket lies in a folder that only root can enter, and is mounted into the container, whose every user may
-//! open it. It dies with the worker, and connections are refused until the next one has mounted a new one in its place.
-//! *Guarantees*: open connections are bounded; more wait to be accepted. All end when [`Listening`] is dropped.
+//! *Flow*: the socket is in a directory that only root can access, and is bind-mounted into the container, where every
+//! user may open it. The listener closes when the worker exits, and connections are refused until the next worker has
+//! mounted a new socket in its place.
+//!
+//! *Guarantees*: the number of open connections is bounded; further connections wait in the accept queue. All
+//! connections close when the [`DockerSocketGuard`] is dropped.
 
-mod passing;
+mod proxy;
 mod remount;
 
 use std::fs::{self, DirBuilder, Permissions};
@@ -22,21 +25,23 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::passing::Manager;
-use self::passing::Way;
+use self::proxy::DockerProxy;
+pub use self::proxy::SessionManager;
 use crate::node::Node;
+use crate::node::atomic_file::{self, io_context};
 use crate::node::data_dir::DataDir;
-use crate::node::durable::{self, at};
 
-/// The requests and streams that managers allow a socket, and some kept connections.
+/// Maximum number of connections to one socket: the requests and streams that managers allow for it, plus some
+/// keep-alive connections.
 const CONNECTIONS_MAX: usize = 640;
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub struct Listening {
-    _accepting: AbortOnDropHandle<()>,
+/// Keeps a task's Docker socket served until it is dropped.
+pub struct DockerSocketGuard {
+    _accept_task: AbortOnDropHandle<()>,
 }
 
-/// Where this start of the worker has the socket. Earlier ones stay until they are no longer mounted.
+/// Returns the socket path for this start of the worker. Sockets of earlier starts remain until they are unmounted.
 pub fn path(node: &Node, task: TaskId) -> PathBuf {
     node.data.docker_sockets(task).join(format!("{}.sock", node.boot))
 }
@@ -44,48 +49,50 @@ pub fn path(node: &Node, task: TaskId) -> PathBuf {
 pub fn listen(
     node: &Node,
     task: TaskId,
-    manager: watch::Receiver<Option<Manager>>,
-) -> Result<Listening, durable::Error> {
-    let folder = node.data.docker_sockets(task);
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-    made.map_err(at("creating", &folder))?;
+    manager: watch::Receiver<Option<SessionManager>>,
+) -> Result<DockerSocketGuard, atomic_file::FileError> {
+    let dir = node.data.docker_sockets(task);
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    created.map_err(io_context("creating", &dir))?;
     let path = path(node, task);
     let owner = nix::unistd::Uid::effective().as_raw();
-    let listener = unix::listen_for(&path, owner).map_err(at("listening at", &path))?;
+    let listener = unix::listen_for_uid(&path, owner).map_err(io_context("listening at", &path))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))
-        .map_err(at("setting the mode of", &path))?;
-    let accepting = tokio::spawn(accept(listener, Arc::new(Way::new(task, manager))));
-    Ok(Listening { _accepting: AbortOnDropHandle::new(accepting) })
+        .map_err(io_context("setting the mode of", &path))?;
+    let accept_task =
+        tokio::spawn(accept_loop(listener, Arc::new(DockerProxy::new(task, manager))));
+    Ok(DockerSocketGuard { _accept_task: AbortOnDropHandle::new(accept_task) })
 }
 
-/// Gives the container of this process the socket of [`listen`], in place of that of an earlier worker. Blocking.
+/// Mounts the socket from [`listen`] into the container of process `pid`, replacing an earlier worker's socket.
+/// Blocking.
 pub fn replace(node: &Node, task: TaskId, pid: u32, target: &Path) -> io::Result<()> {
     let new = path(node, task);
-    let all = fs::read_dir(node.data.docker_sockets(task))?.map(|entry| Ok(entry?.path()));
-    let mut earlier = all.collect::<io::Result<Vec<_>>>()?;
-    earlier.retain(|path| *path != new);
-    remount::replace(pid, target, &earlier, &new)?;
-    earlier.iter().try_for_each(fs::remove_file)
+    let paths = fs::read_dir(node.data.docker_sockets(task))?.map(|entry| Ok(entry?.path()));
+    let mut stale = paths.collect::<io::Result<Vec<_>>>()?;
+    stale.retain(|path| *path != new);
+    remount::replace(pid, target, &stale, &new)?;
+    stale.iter().try_for_each(fs::remove_file)
 }
 
-/// Once the container has ended. Blocking.
+/// Removes a task's sockets after its container has exited. Blocking.
 pub fn discard(data: &DataDir, task: TaskId) {
     match fs::remove_dir_all(data.docker_sockets(task)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, "the Docker socket of a task stays behind");
+            tracing::warn!(%error, "failed to remove a task's Docker socket");
         }
         _ => {}
     }
 }
 
-async fn accept(listener: UnixListener, way: Arc<Way>) {
+async fn accept_loop(listener: UnixListener, proxy: Arc<DockerProxy>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((program, _)) => drop(connections.spawn(way.clone().pass_on(program))),
-                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                Ok((client, _)) => drop(connections.spawn(proxy.clone().serve(client))),
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },
         }
     }

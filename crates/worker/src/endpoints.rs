@@ -1,13 +1,13 @@
-//! Which tasks are behind which published ports: what sessions receive becomes whole pictures, and one loop, which
-//! outlives sessions, makes the balancers follow them.
+//! Tracks which tasks are behind which published ports. Sessions assemble the managers' messages into complete endpoint
+//! tables, and one loop, which outlives the sessions, applies the tables to the load balancers.
 //!
-//! The last picture is kept on disk, so that published ports answer after a restart before any
-//! manager can be reached; it is news that may be lost, so its write is not synced.
+//! The latest table is saved to disk, so that published ports work after a restart before any manager is reachable. The
+//! file is only a cache, so it is written without fsync.
 //!
-//! The path of a connection: endpoints go from here to the traffic process. There, `network/src/mesh/listener.rs`
-//! accepts a client and `dial.rs` picks a task: a local one through the router, a remote one through the other worker's
-//! `peer.rs`. Between tasks, `network/src/names` resolves the name, and the kernel forwards packets by the rules of
-//! `network/src/router`.
+//! The path of a connection: this module sends the endpoints to the traffic process. There,
+//! `network/src/mesh/listener.rs` accepts a client and `dial.rs` picks a task. It reaches a local task through the
+//! router, and a remote task through the other worker's `peer.rs`. Between tasks, `network/src/dns` resolves the
+//! name, and the kernel forwards packets by the rules of `network/src/router`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,105 +16,110 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::spec;
-use cluster_network::mesh::{Protocol, Source};
+use cluster_network::mesh::{ClientAddressMode, PortProtocol};
 use cluster_network::{Backend, Endpoints, PublishedPort, RoutedPort};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1::PortSpec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::ingress::Ingress;
-use crate::ingress::routes::Routes;
-use crate::networks::{Networks, NoAddress, remember_removed};
-use crate::node::durable;
-use crate::node::{Balancers, Network};
+use crate::ingress::IngressHandle;
+use crate::ingress::routes::IngressRoutes;
+use crate::networks::{InvalidAddressError, NetworkTable, remember_removed};
+use crate::node::atomic_file;
+use crate::node::{LoadBalancers, NetworkDriver};
 
-/// After the router of this node refused something.
-const RETRY: Duration = Duration::from_secs(10);
+/// Delay before a retry after this node's router failed to apply a change.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Where connections may go: to published ports, and within the cluster's networks.
+/// A snapshot of all traffic destinations: published ports, the cluster's networks, and ingress routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Picture {
+pub struct EndpointTable {
     #[serde(flatten)]
     pub endpoints: Arc<Endpoints>,
     #[serde(default, skip_serializing_if = "is_empty")]
-    pub networks: Arc<Networks>,
-    /// They hold keys, and have a file of their own; none in a picture that was read from disk.
+    pub networks: Arc<NetworkTable>,
+    /// Ingress routes. They contain private keys and are stored in a separate file, so this is `None` in a table that
+    /// was read from disk.
     #[serde(skip)]
-    pub routes: Option<Arc<Routes>>,
+    pub routes: Option<Arc<IngressRoutes>>,
 }
 
-fn is_empty(networks: &Arc<Networks>) -> bool {
+fn is_empty(networks: &Arc<NetworkTable>) -> bool {
     networks.is_empty()
 }
 
-/// What one session has received so far.
+/// Builds endpoint tables from the messages of one session.
 #[derive(Debug, Default)]
-pub struct EndpointsIntake {
-    networks: Arc<Networks>,
-    routes: Arc<Routes>,
-    services: BTreeMap<String, KnownService>,
-    /// A full picture was begun in this session.
-    based: bool,
-    /// Its last part has not come yet.
-    partial: bool,
+pub struct EndpointsReceiver {
+    networks: Arc<NetworkTable>,
+    routes: Arc<IngressRoutes>,
+    services: BTreeMap<String, ServiceState>,
+    /// Whether this session has received at least the first chunk of a full table.
+    has_full_table: bool,
+    /// Whether more chunks of the current update are expected.
+    expects_more: bool,
 }
 
-/// A service as the last message about it left it.
+/// The endpoints of one service, as of the latest message about it.
 #[derive(Debug, Default)]
-struct KnownService {
+struct ServiceState {
     name: String,
     ports: Vec<PortSpec>,
     newer_ports: Vec<PortSpec>,
     route_ports: Vec<u32>,
-    /// By task.
+    /// Backends by task ID.
     backends: BTreeMap<String, pb::Backend>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
-    #[error("changes to endpoints came before a full picture")]
-    NotFull,
-    #[error("the endpoints of service {service} cannot be understood: {problem}")]
+pub enum EndpointsError {
+    #[error("changes to endpoints came before a full table")]
+    DeltaBeforeFullTable,
+    #[error("malformed endpoints of service {service}: {problem}")]
     Malformed { service: String, problem: String },
-    #[error("what is said of networks cannot be understood")]
-    Networks(#[from] NoAddress),
+    #[error("malformed network update")]
+    Networks(#[from] InvalidAddressError),
 }
 
-impl EndpointsIntake {
-    /// Takes one message; the whole picture when it is complete.
-    pub fn accept(&mut self, message: pb::Endpoints) -> Result<Option<Picture>, Refused> {
-        if message.full && !self.partial {
+impl EndpointsReceiver {
+    /// Applies one message. Returns the complete table, or `None` if more chunks follow.
+    pub fn accept(
+        &mut self,
+        message: pb::Endpoints,
+    ) -> Result<Option<EndpointTable>, EndpointsError> {
+        if message.full && !self.expects_more {
             self.services.clear();
             self.networks = Arc::default();
             self.routes = Arc::default();
-            self.based = true;
-        } else if !self.based {
-            return Err(Refused::NotFull);
+            self.has_full_table = true;
+        } else if !self.has_full_table {
+            return Err(EndpointsError::DeltaBeforeFullTable);
         }
-        self.partial = message.more;
+        self.expects_more = message.more;
         for service in message.services {
-            let known = self.services.entry(service.service_id).or_default();
+            let state = self.services.entry(service.service_id).or_default();
             if !service.delta {
-                known.backends.clear();
+                state.backends.clear();
             }
-            (known.name, known.ports) = (service.service_name, service.ports);
-            (known.newer_ports, known.route_ports) = (service.newer_ports, service.route_ports);
-            let named = service.backends.into_iter().map(|one| (one.task_id.clone(), one));
-            known.backends.extend(named);
+            (state.name, state.ports) = (service.service_name, service.ports);
+            (state.newer_ports, state.route_ports) = (service.newer_ports, service.route_ports);
+            let by_task =
+                service.backends.into_iter().map(|backend| (backend.task_id.clone(), backend));
+            state.backends.extend(by_task);
             for task in &service.gone {
-                known.backends.remove(task);
+                state.backends.remove(task);
             }
         }
-        for gone in &message.gone {
-            self.services.remove(gone);
+        for id in &message.gone {
+            self.services.remove(id);
         }
-        if let Some(news) = message.networks {
-            Arc::make_mut(&mut self.networks).apply(news)?;
+        if let Some(update) = message.networks {
+            Arc::make_mut(&mut self.networks).apply(update)?;
         }
         match message.ingress {
             _ if !message.serves_routes => self.routes = Arc::default(),
-            Some(news) => Arc::make_mut(&mut self.routes).apply(news),
+            Some(update) => Arc::make_mut(&mut self.routes).apply(update),
             None => {}
         }
         let node_address = message.ingress_address.parse().ok();
@@ -127,33 +132,33 @@ impl EndpointsIntake {
         let (mut ports, mut newer_ports, mut routed) = (Vec::new(), Vec::new(), Vec::new());
         for (id, service) in &self.services {
             for port in &service.ports {
-                ports.push(published(id, service, port)?);
+                ports.push(to_published_port(id, service, port)?);
             }
             for port in &service.newer_ports {
-                newer_ports.push(published(id, service, port)?);
+                newer_ports.push(to_published_port(id, service, port)?);
             }
             for port in &service.route_ports {
-                let backends = service.backends_at(service.port(*port)?)?;
+                let backends = service.backends_at(service.to_port(*port)?)?;
                 routed.push(RoutedPort { service_id: id.clone(), backends });
             }
         }
         let (version, serves_routes) = (message.version, !self.routes.services.is_empty());
         let endpoints = Arc::new(Endpoints { version, ports, newer_ports, routed, serves_routes });
         let (networks, routes) = (self.networks.clone(), Some(self.routes.clone()));
-        Ok(Some(Picture { endpoints, networks, routes }))
+        Ok(Some(EndpointTable { endpoints, networks, routes }))
     }
 }
 
-impl KnownService {
-    fn malformed(&self, problem: String) -> Refused {
-        Refused::Malformed { service: self.name.clone(), problem }
+impl ServiceState {
+    fn malformed(&self, problem: String) -> EndpointsError {
+        EndpointsError::Malformed { service: self.name.clone(), problem }
     }
 
-    fn port(&self, value: u32) -> Result<u16, Refused> {
+    fn to_port(&self, value: u32) -> Result<u16, EndpointsError> {
         u16::try_from(value).map_err(|_| self.malformed(format!("{value} is not a port")))
     }
 
-    fn backends_at(&self, target_port: u16) -> Result<Vec<Backend>, Refused> {
+    fn backends_at(&self, target_port: u16) -> Result<Vec<Backend>, EndpointsError> {
         let decode = |backend: &pb::Backend| {
             let ip = backend.address.parse::<IpAddr>();
             let ip =
@@ -161,7 +166,7 @@ impl KnownService {
             Ok(Backend {
                 task_id: backend.task_id.clone(),
                 node_id: backend.node_id.clone(),
-                node_mesh_addr: SocketAddr::new(ip, self.port(backend.mesh_port)?),
+                node_mesh_addr: SocketAddr::new(ip, self.to_port(backend.mesh_port)?),
                 target_port,
             })
         };
@@ -169,9 +174,13 @@ impl KnownService {
     }
 }
 
-fn published(id: &str, service: &KnownService, port: &PortSpec) -> Result<PublishedPort, Refused> {
-    let known = cluster_wire::spec::port_from_pb("port", port);
-    let port = known.map_err(|error| service.malformed(error.to_string()))?;
+fn to_published_port(
+    id: &str,
+    service: &ServiceState,
+    port: &PortSpec,
+) -> Result<PublishedPort, EndpointsError> {
+    let decoded = cluster_wire::spec::port_from_pb("port", port);
+    let port = decoded.map_err(|error| service.malformed(error.to_string()))?;
     let backends = service.backends_at(port.target)?;
     Ok(PublishedPort {
         published: port.published,
@@ -183,104 +192,105 @@ fn published(id: &str, service: &KnownService, port: &PortSpec) -> Result<Publis
     })
 }
 
-pub fn mesh_protocol(protocol: spec::Protocol) -> Protocol {
+pub fn mesh_protocol(protocol: spec::TransportProtocol) -> PortProtocol {
     match protocol {
-        spec::Protocol::Tcp => Protocol::Tcp,
-        spec::Protocol::Udp => Protocol::Udp,
+        spec::TransportProtocol::Tcp => PortProtocol::Tcp,
+        spec::TransportProtocol::Udp => PortProtocol::Udp,
     }
 }
 
-pub fn mesh_source(source: spec::Source) -> Source {
+pub fn mesh_source(source: spec::SourceMode) -> ClientAddressMode {
     match source {
-        spec::Source::Visitor => Source::Visitor,
-        spec::Source::Node => Source::Node,
-        spec::Source::ProxyV1 => Source::ProxyV1,
-        spec::Source::ProxyV2 => Source::ProxyV2,
+        spec::SourceMode::Visitor => ClientAddressMode::Visitor,
+        spec::SourceMode::Node => ClientAddressMode::Node,
+        spec::SourceMode::ProxyV1 => ClientAddressMode::ProxyV1,
+        spec::SourceMode::ProxyV2 => ClientAddressMode::ProxyV2,
     }
 }
 
-/// Between sessions, which receive, and the loop, which follows.
-pub struct Following {
-    wanted: watch::Sender<Picture>,
-    /// Version that balancers and networks follow.
-    followed: watch::Sender<u64>,
-    pub ingress: Arc<Ingress>,
+/// Applies the endpoint tables that sessions receive to the load balancers, the networks and ingress.
+pub struct EndpointReconciler {
+    desired: watch::Sender<EndpointTable>,
+    /// The version that the load balancers and networks have applied.
+    applied: watch::Sender<u64>,
+    pub ingress: Arc<IngressHandle>,
 }
 
-impl Default for Following {
+impl Default for EndpointReconciler {
     fn default() -> Self {
         Self {
-            wanted: watch::Sender::default(),
-            followed: watch::Sender::new(0),
+            desired: watch::Sender::default(),
+            applied: watch::Sender::new(0),
             ingress: Arc::default(),
         }
     }
 }
 
-impl Following {
-    /// Asks balancers and networks to follow; an older picture than the present one only contributes the names of
-    /// services that have been removed since.
-    pub fn want(&self, picture: Picture) {
-        self.wanted.send_if_modified(|wanted| {
-            let newer = picture.endpoints.version >= wanted.endpoints.version;
-            let older = if newer { std::mem::replace(wanted, picture) } else { picture };
-            remember_removed(&mut wanted.networks, &older.networks) || newer
+impl EndpointReconciler {
+    /// Sets the table to apply. A table that is older than the current one only contributes the names of services that
+    /// have been removed since.
+    pub fn set_desired(&self, table: EndpointTable) {
+        self.desired.send_if_modified(|desired| {
+            let newer = table.endpoints.version >= desired.endpoints.version;
+            let older = if newer { std::mem::replace(desired, table) } else { table };
+            remember_removed(&mut desired.networks, &older.networks) || newer
         });
     }
 
-    pub fn followed(&self) -> watch::Receiver<u64> {
-        self.followed.subscribe()
+    pub fn applied_version(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
     }
 
-    /// Follows for ever; `path` keeps the last picture.
+    /// Applies each new table, and saves it at `path`. Never returns.
     pub async fn run(
         &self,
-        balancers: Arc<dyn Balancers>,
-        network: Arc<dyn Network>,
+        balancers: Arc<dyn LoadBalancers>,
+        network: Arc<dyn NetworkDriver>,
         path: PathBuf,
     ) {
-        let mut wanted = self.wanted.subscribe();
-        if let Some(kept) = load(&path) {
-            self.want(kept);
+        let mut desired = self.desired.subscribe();
+        if let Some(stored) = load(&path) {
+            self.set_desired(stored);
         }
-        let mut written = wanted.borrow().clone();
+        let mut written = desired.borrow().clone();
         if written.endpoints.version == 0 {
-            // Routes may have been kept all the same.
-            self.ingress.follow(Arc::default(), None).await;
+            // No table was loaded, but routes may still be stored in their own file.
+            self.ingress.apply(Arc::default(), None).await;
         }
         let mut networks = Arc::default();
         loop {
-            let picture = wanted.borrow_and_update().clone();
-            let mut is_followed = true;
-            if picture.endpoints.version > 0 {
-                if picture.networks != networks {
-                    is_followed = network.follow(&picture.networks).await;
-                    if is_followed {
-                        networks = picture.networks.clone();
+            let table = desired.borrow_and_update().clone();
+            let mut is_applied = true;
+            if table.endpoints.version > 0 {
+                if table.networks != networks {
+                    is_applied = network.apply_networks(&table.networks).await;
+                    if is_applied {
+                        networks = table.networks.clone();
                     }
                 }
-                let version = self.apply(&*balancers, &picture).await;
-                // Whoever waits for this node may stop tasks that it would still lead to.
-                self.followed.send_if_modified(|followed| {
-                    let newer = is_followed && version > *followed;
+                let version = self.apply(&*balancers, &table).await;
+                // Advance the version only if the networks were updated too. Other nodes wait for this version, and
+                // then stop tasks to which this node would otherwise still send traffic.
+                self.applied.send_if_modified(|applied| {
+                    let newer = is_applied && version > *applied;
                     if newer {
-                        *followed = version;
+                        *applied = version;
                     }
                     newer
                 });
-                // A bare step of the version is not worth a write: an older version of the same
-                // picture is as good after a restart.
-                let same_ports = picture.endpoints.leads_like(&written.endpoints);
-                if !same_ports || picture.networks != written.networks {
-                    written = picture.clone();
-                    save(path.clone(), picture).await;
+                // Skip the write if only the version changed: after a restart, an older version of the same table works
+                // just as well.
+                let same_ports = table.endpoints.has_same_routing(&written.endpoints);
+                if !same_ports || table.networks != written.networks {
+                    written = table.clone();
+                    save(path.clone(), table).await;
                 }
             }
-            let changed = wanted.changed();
-            let changed = if is_followed {
+            let changed = desired.changed();
+            let changed = if is_applied {
                 changed.await
             } else {
-                tokio::time::timeout(RETRY, changed).await.unwrap_or(Ok(()))
+                tokio::time::timeout(RETRY_DELAY, changed).await.unwrap_or(Ok(()))
             };
             if changed.is_err() {
                 return;
@@ -288,11 +298,12 @@ impl Following {
         }
     }
 
-    /// Whichever gives up port 80 or 443 comes first. Ingress also must not choose a task that the balancers lack.
-    async fn apply(&self, balancers: &dyn Balancers, picture: &Picture) -> u64 {
-        let ingress = self.ingress.follow(picture.endpoints.clone(), picture.routes.clone());
-        let ports = balancers.apply(picture.endpoints.clone());
-        if !picture.endpoints.serves_routes {
+    /// Updates ingress and the load balancers. The one that releases port 80 or 443 must go first. In addition, ingress
+    /// must not pick a task that the load balancers do not know yet.
+    async fn apply(&self, balancers: &dyn LoadBalancers, table: &EndpointTable) -> u64 {
+        let ingress = self.ingress.apply(table.endpoints.clone(), table.routes.clone());
+        let ports = balancers.apply(table.endpoints.clone());
+        if !table.endpoints.serves_routes {
             ingress.await;
             return ports.await;
         }
@@ -302,29 +313,30 @@ impl Following {
     }
 }
 
-pub(crate) fn load(path: &std::path::Path) -> Option<Picture> {
-    let bytes = durable::read(path).ok().flatten()?;
+pub(crate) fn load(path: &std::path::Path) -> Option<EndpointTable> {
+    let bytes = atomic_file::read(path).ok().flatten()?;
     match serde_json::from_slice(&bytes) {
-        Ok(picture) => Some(picture),
+        Ok(table) => Some(table),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "the kept endpoints are damaged");
+            tracing::warn!(path = %path.display(), %error, "the saved endpoints file is corrupt");
             None
         }
     }
 }
 
-/// As `load` reads it.
-pub(crate) fn encode(picture: &Picture) -> Result<Vec<u8>, serde_json::Error> {
-    serde_json::to_vec(picture)
+/// Encodes a table in the format that `load` reads.
+pub(crate) fn encode(table: &EndpointTable) -> Result<Vec<u8>, serde_json::Error> {
+    serde_json::to_vec(table)
 }
 
-async fn save(path: PathBuf, picture: Picture) {
-    let written = cluster_daemon::blocking(move || {
-        let bytes = encode(&picture).map_err(|error| error.to_string())?;
-        durable::replace_unsynced(&path, &bytes).map_err(|error| cluster_daemon::chain(&error))
+async fn save(path: PathBuf, table: EndpointTable) {
+    let written = cluster_daemon::run_blocking(move || {
+        let bytes = encode(&table).map_err(|error| error.to_string())?;
+        atomic_file::replace_unsynced(&path, &bytes)
+            .map_err(|error| cluster_daemon::error_chain(&error))
     });
     if let Ok(Err(error)) = written.await {
-        tracing::warn!(%error, "endpoints could not be kept for the next start");
+        tracing::warn!(%error, "failed to save the endpoints");
     }
 }
 

@@ -1,21 +1,22 @@
-//! Programs that users run in tasks here: a manager offers one, we open a stream to it for what the user
-//! says and what the program says.
+//! Runs users' commands in this node's tasks (`exec`). A manager offers an exec, and the worker opens a stream to that
+//! manager for the user's input and the command's output.
 //!
-//! *Flow*: each program has a connection of its own, so that a user who does not read holds up neither
-//! the session nor other programs, and so that it outlasts the session.
-//! *Guarantees*: the program and all that it started end when the user's side of the stream does.
-//! Bounded: programs at once, output on its way, and input that the program has not read yet. The user
-//! sends no more input than was allowed, so signals are never behind it.
+//! *Flow*: each exec has its own connection, so that a user who stops reading blocks neither the session nor other
+//! execs, and so that the exec outlives the session.
+//!
+//! *Guarantees*: the command and all of its child processes terminate when the user's side of the stream closes. The
+//! number of concurrent execs, the output in flight and the unread input are all bounded. The user sends no more input
+//! than it has flow-control credit for, so signals never queue behind input.
 
-mod name;
+mod command;
+mod name_check;
 mod ports;
 mod processes;
-mod program;
 pub(crate) mod toolbox;
 
 use std::sync::Arc;
 
-use cluster_daemon::{OnError, Scope, chain};
+use cluster_daemon::{OnError, Scope, error_chain};
 use cluster_identity::{ChannelOptions, TlsClient, connect};
 use cluster_model::TaskId;
 use cluster_pb::control::v1::exec_request::Item as FromUser;
@@ -28,71 +29,71 @@ use tonic::{Status, Streaming};
 
 use crate::node::Node;
 
-/// Messages on their way to the user.
-const QUEUE: usize = 4;
-/// Programs that users run here at once.
-const PROGRAMS_MAX: usize = 64;
+/// Maximum number of queued messages to the user.
+const SEND_QUEUE_CAPACITY: usize = 4;
+/// Maximum number of concurrent execs on this node.
+const MAX_EXECS: usize = 64;
 
-/// The programs that users run in tasks. They outlast the session that offered them.
-pub struct Programs {
+/// Owns and limits the running execs, which outlive the session that offered them.
+pub struct ExecPool {
     scope: Scope,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Programs {
+impl ExecPool {
     pub fn new(scope: Scope) -> Self {
-        Self { scope, places: Arc::new(Semaphore::new(PROGRAMS_MAX)) }
+        Self { scope, permits: Arc::new(Semaphore::new(MAX_EXECS)) }
     }
 }
 
-/// Takes the offers of one session.
-pub struct Host {
+/// Handles the exec offers of one session.
+pub struct ExecHandler {
     node: Arc<Node>,
     tls: TlsClient,
     address: String,
-    programs: Arc<Programs>,
+    pool: Arc<ExecPool>,
 }
 
-impl Host {
-    pub fn new(node: &Arc<Node>, tls: TlsClient, address: &str, programs: &Arc<Programs>) -> Self {
-        Self { node: node.clone(), tls, address: address.to_owned(), programs: programs.clone() }
+impl ExecHandler {
+    pub fn new(node: &Arc<Node>, tls: TlsClient, address: &str, pool: &Arc<ExecPool>) -> Self {
+        Self { node: node.clone(), tls, address: address.to_owned(), pool: pool.clone() }
     }
 
-    pub fn take(&self, offer: pb::ExecOffer) {
+    pub fn spawn_exec(&self, offer: pb::ExecOffer) {
         let (node, tls, address) = (self.node.clone(), self.tls.clone(), self.address.clone());
-        let places = self.programs.places.clone();
-        self.programs.scope.spawn("exec", OnError::Log, async move {
+        let permits = self.pool.permits.clone();
+        self.pool.scope.spawn("exec", OnError::Log, async move {
             let task_id = offer.task_id.clone();
-            match Box::pin(serve(&node, &places, &tls, &address, offer)).await {
-                Ok(()) => tracing::debug!(task_id, "a user's program has ended"),
-                Err(reason) => tracing::info!(task_id, %reason, "a user's program was cut off"),
+            match Box::pin(serve(&node, &permits, &tls, &address, offer)).await {
+                Ok(()) => tracing::debug!(task_id, "exec finished"),
+                Err(reason) => tracing::info!(task_id, %reason, "exec was interrupted"),
             }
         });
     }
 }
 
-/// The way to the user.
+/// The sending half of an exec stream, which the manager relays to the user.
 #[derive(Clone)]
-struct User(mpsc::Sender<pb::ServeExecRequest>);
+struct UserSender(mpsc::Sender<pb::ServeExecRequest>);
 
-/// Why an exec ended without a result for the user.
+/// The reason why an exec ended without a result for the user.
 #[derive(Debug, thiserror::Error)]
 enum ExecError {
     #[error("the offer names no task")]
     NoTask,
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Connect(#[from] cluster_identity::ConnectError),
     #[error("{}", .0.message())]
     Manager(#[from] Status),
-    #[error("the manager did not say what to run")]
+    #[error("the manager sent no command")]
     NoCommand,
-    #[error("the user has left")]
+    #[error("the user disconnected")]
     Disconnected,
     #[error("the user sent more input than was allowed")]
     InputOverflow,
 }
 
-impl User {
+impl UserSender {
     async fn send(&self, item: exec_response::Item) -> Result<(), ExecError> {
         let response = Some(ExecResponse { item: Some(item) });
         let message = pb::ServeExecRequest { request_id: String::new(), response };
@@ -102,51 +103,53 @@ impl User {
 
 async fn serve(
     node: &Node,
-    places: &Semaphore,
+    permits: &Semaphore,
     tls: &TlsClient,
     address: &str,
     offer: pb::ExecOffer,
 ) -> Result<(), ExecError> {
     let task: TaskId = offer.task_id.parse().map_err(|_| ExecError::NoTask)?;
     let channel = connect(address, tls, &ChannelOptions::default()).await?;
-    let (out, receiver) = mpsc::channel(QUEUE);
-    // Empty until now.
-    let _ = out.try_send(pb::ServeExecRequest { request_id: offer.request_id, response: None });
+    let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
+    // The channel is still empty, so there is capacity for this message.
+    let _ = sender.try_send(pb::ServeExecRequest { request_id: offer.request_id, response: None });
     let mut client = DispatcherClient::new(channel);
     let opened = client.serve_exec(ReceiverStream::new(receiver)).await;
-    let mut said = opened?.into_inner();
-    let Some(FromUser::Start(start)) = next(&mut said).await? else {
+    let mut requests = opened?.into_inner();
+    let Some(FromUser::Start(start)) = next_request(&mut requests).await? else {
         return Err(ExecError::NoCommand);
     };
-    let user = User(out);
-    let ended = match places.try_acquire() {
-        Ok(_place) => match &start.try_name {
-            Some(wanted) => name::run(node, task, wanted, &user).await?,
+    let user = UserSender(sender);
+    let ended = match permits.try_acquire() {
+        Ok(_permit) => match &start.try_name {
+            Some(query) => name_check::run(node, task, query, &user).await?,
             None if start.list_processes && !start.check_ports.is_empty() => {
                 ports::run(node, task, &start.check_ports, &user).await?
             }
             None if start.list_processes => processes::run(node, task, &user).await?,
-            None => program::run(node, task, start, &mut said, &user).await?,
+            None => command::run(node, task, start, &mut requests, &user).await?,
         },
         Err(_) => {
-            let reason = format!("{PROGRAMS_MAX} programs of users run on this worker already");
+            let reason = format!("{MAX_EXECS} programs of users run on this worker already");
             ExecEnded { exit_code: None, reason }
         }
     };
     if user.send(exec_response::Item::Ended(ended)).await.is_ok() {
-        // The manager hangs up when it has read all.
+        // Wait for the manager to close the stream, which it does after reading all output.
         drop(user);
-        while next(&mut said).await?.is_some() {}
+        while next_request(&mut requests).await?.is_some() {}
     }
     Ok(())
 }
 
-/// The user's next message; none when the manager has hung up.
-async fn next(said: &mut Streaming<ExecRequest>) -> Result<Option<FromUser>, ExecError> {
+/// Returns the user's next message, or `None` if the manager has closed the stream.
+async fn next_request(
+    requests: &mut Streaming<ExecRequest>,
+) -> Result<Option<FromUser>, ExecError> {
     loop {
-        match said.message().await? {
+        match requests.message().await? {
             Some(ExecRequest { item: Some(item) }) => return Ok(Some(item)),
-            // A newer client may send what we do not know.
+            // Skip unknown messages from a newer client.
             Some(ExecRequest { item: None }) => {}
             None => return Ok(None),
         }

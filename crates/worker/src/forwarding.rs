@@ -1,24 +1,24 @@
-//! Sending the output of this node's tasks to log targets.
+//! Forwards the output of this node's tasks to log targets.
 //!
-//! *Flow*: each target has a [`sender`] of its own. It reads a [`batch`] from the log files, hands it over
-//! ([`delivery`]) through a [`link`], and notes in its [`ledger`] how far it came. The files are the only buffer: a
-//! batch that fails is read again. So no target can hold up a container or another target.
+//! *Flow*: each target has its own [`sender`]. The sender reads a [`batch`] from the log files, delivers it
+//! ([`delivery`]) through a [`client`], and records its progress in a [`checkpoint`]. The log files are the only
+//! buffer: a failed batch is read again. A target therefore cannot block a container or another target.
 //!
-//! *Guarantees*: each line arrives or is counted as lost, and the target is told of the loss. A batch arrives twice if
-//! its answer is lost, or this process dies before it has noted the answer.
+//! *Guarantees*: each line is either delivered or counted as lost, and the target is notified of the loss. A batch is
+//! delivered twice if its response is lost, or if this process dies before it has recorded the response.
 //!
-//! Addresses and headers are in memory only, so a restarted worker goes on once it has reached a manager.
+//! Target addresses and headers are kept only in memory, so a restarted worker resumes once it has reached a manager.
 
 mod batch;
+mod checkpoint;
+mod client;
 mod delivery;
-mod ended;
 mod http;
-mod ledger;
-mod link;
 mod loki;
 mod otlp;
 mod outcome;
 mod reader;
+mod retained;
 mod sender;
 mod source;
 mod syslog;
@@ -29,121 +29,127 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use cluster_daemon::blocking;
+use cluster_daemon::run_blocking;
 use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::assignments::{Assignment, Table};
+use crate::assignments::{Assignment, AssignmentTable};
 use crate::node::data_dir::DataDir;
-use sender::Sender;
-use source::Source;
+use sender::TargetSender;
+use source::SourceLabels;
 
-type Assigned = BTreeMap<TaskId, Arc<Assignment>>;
+type AssignedTasks = BTreeMap<TaskId, Arc<Assignment>>;
 
-/// What the session, the supervisors and the senders tell each other.
-pub struct Forwarding {
+/// The log forwarding state that the session, the task supervisors and the senders share.
+pub struct LogForwarder {
     data: DataDir,
     node_name: String,
-    /// None until a manager has sent them.
-    orders: watch::Sender<Option<pb::LogOrders>>,
-    assigned: watch::Sender<Assigned>,
+    /// The configuration of all log targets, or `None` until a manager has sent it.
+    configs: watch::Sender<Option<pb::LogOrders>>,
+    assigned: watch::Sender<AssignedTasks>,
     pub report: watch::Sender<pb::LogReport>,
 }
 
-struct Running {
-    order: watch::Sender<pb::LogOrder>,
+struct SenderHandle {
+    config: watch::Sender<pb::LogOrder>,
     stop: CancellationToken,
     task: AbortOnDropHandle<()>,
 }
 
-impl Forwarding {
+impl LogForwarder {
     pub fn new(data: &DataDir, node_name: &str) -> Self {
         Self {
             data: data.clone(),
             node_name: node_name.to_owned(),
-            orders: watch::Sender::default(),
+            configs: watch::Sender::default(),
             assigned: watch::Sender::default(),
             report: watch::Sender::default(),
         }
     }
 
-    /// The first orders of a session also have the report sent to its manager.
-    pub fn follow(&self, orders: pb::LogOrders) {
-        self.orders.send_replace(Some(orders));
+    /// Sets the log targets. Also triggers sending the current report, so that the manager of a new session receives
+    /// it.
+    pub fn set_targets(&self, configs: pb::LogOrders) {
+        self.configs.send_replace(Some(configs));
         self.report.send_if_modified(|report| !report.targets.is_empty());
     }
 
-    pub fn assign(&self, table: &Table) {
+    pub fn set_assignments(&self, table: &AssignmentTable) {
         self.assigned.send_replace(table.tasks.clone());
     }
 
-    /// Before a task's container is removed: keeps its log for the targets that may not have all of it.
-    pub async fn keep_log(&self, task: TaskId, assignment: Option<&Assignment>) {
-        let source = assignment.and_then(|assignment| Source::of(assignment, &self.node_name));
+    /// Retains a task's log for targets that may not have received all of it. Call this before removing the container.
+    pub async fn retain_log(&self, task: TaskId, assignment: Option<&Assignment>) {
+        let source = assignment
+            .and_then(|assignment| SourceLabels::from_assignment(assignment, &self.node_name));
         let data = self.data.clone();
-        if let Ok(Err(error)) = blocking(move || ended::keep(&data, task, source.as_ref())).await {
-            tracing::warn!(%error, "the last lines of a task may not be forwarded");
+        if let Ok(Err(error)) =
+            run_blocking(move || retained::retain_log(&data, task, source.as_ref())).await
+        {
+            tracing::warn!(%error, "failed to retain a task's log; its last lines may not be forwarded");
         }
     }
 
     /// Runs a sender for each target. `listen` is the address of this node's published ports.
     pub async fn run(self: Arc<Self>, listen: IpAddr, stop: CancellationToken) {
         let own_address = if listen.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen };
-        let mut orders = self.orders.subscribe();
-        let mut running: BTreeMap<String, Running> = BTreeMap::new();
+        let mut configs = self.configs.subscribe();
+        let mut running: BTreeMap<String, SenderHandle> = BTreeMap::new();
         loop {
-            let wanted = orders.borrow_and_update().clone();
-            if let Some(wanted) = wanted {
-                self.arrange(&mut running, wanted.targets, own_address, &stop).await;
+            let desired = configs.borrow_and_update().clone();
+            if let Some(desired) = desired {
+                self.reconcile_senders(&mut running, desired.targets, own_address, &stop).await;
             }
-            if stop.run_until_cancelled(orders.changed()).await.is_none() {
+            if stop.run_until_cancelled(configs.changed()).await.is_none() {
                 break;
             }
         }
         for sender in running.into_values() {
-            sender.finish().await;
+            sender.shut_down().await;
         }
     }
 
-    async fn arrange(
+    async fn reconcile_senders(
         self: &Arc<Self>,
-        running: &mut BTreeMap<String, Running>,
-        orders: Vec<pb::LogOrder>,
+        running: &mut BTreeMap<String, SenderHandle>,
+        configs: Vec<pb::LogOrder>,
         own_address: IpAddr,
         stop: &CancellationToken,
     ) {
-        let mut earlier = std::mem::take(running);
-        let ids: Vec<u64> = orders.iter().map(|order| order.id).collect();
-        for order in orders {
-            // After a recovery from a snapshot, ids come again.
-            let name = format!("{}-{}", order.id, order.created_at_ms);
-            let sender = earlier.remove(&name).unwrap_or_else(|| {
-                let (order, receiver) = watch::channel(order.clone());
-                let folder = self.data.log_targets().join(&name);
-                let (sender, stop) = (Sender::new(self, folder, own_address), stop.child_token());
+        let mut previous = std::mem::take(running);
+        let ids: Vec<u64> = configs.iter().map(|config| config.id).collect();
+        for config in configs {
+            // Include the creation time, because IDs are reused after a recovery from a snapshot.
+            let name = format!("{}-{}", config.id, config.created_at_ms);
+            let sender = previous.remove(&name).unwrap_or_else(|| {
+                let (config, receiver) = watch::channel(config.clone());
+                let dir = self.data.log_targets().join(&name);
+                let (sender, stop) =
+                    (TargetSender::new(self, dir, own_address), stop.child_token());
                 let task = tokio::spawn(sender.run(receiver, stop.clone()));
-                Running { order, stop, task: AbortOnDropHandle::new(task) }
+                SenderHandle { config, stop, task: AbortOnDropHandle::new(task) }
             });
-            if *sender.order.borrow() != order {
-                sender.order.send_replace(order);
+            if *sender.config.borrow() != config {
+                sender.config.send_replace(config);
             }
             running.insert(name, sender);
         }
-        for sender in earlier.into_values() {
-            sender.finish().await;
+        for sender in previous.into_values() {
+            sender.shut_down().await;
         }
         self.report.send_if_modified(|report| {
             report.targets.extract_if(.., |target| !ids.contains(&target.id)).count() > 0
         });
-        let (all, kept): (_, Vec<_>) = (self.data.log_targets(), running.keys().cloned().collect());
-        let _ = blocking(move || {
-            let folders = std::fs::read_dir(all).into_iter().flatten().flatten();
-            for gone in folders.filter(|it| kept.iter().all(|name| it.file_name() != **name)) {
-                if let Err(error) = std::fs::remove_dir_all(gone.path()) {
-                    tracing::warn!(%error, "the files of a removed log target stay behind");
+        let (root, active): (_, Vec<_>) =
+            (self.data.log_targets(), running.keys().cloned().collect());
+        let _ = run_blocking(move || {
+            let dirs = std::fs::read_dir(root).into_iter().flatten().flatten();
+            for stale in dirs.filter(|dir| active.iter().all(|name| dir.file_name() != **name)) {
+                if let Err(error) = std::fs::remove_dir_all(stale.path()) {
+                    tracing::warn!(%error, "failed to delete the files of a removed log target");
                 }
             }
         })
@@ -151,11 +157,11 @@ impl Forwarding {
     }
 }
 
-impl Running {
-    async fn finish(self) {
+impl SenderHandle {
+    async fn shut_down(self) {
         self.stop.cancel();
         if let Err(error) = self.task.await {
-            tracing::error!(%error, "forwarding to a log target had failed");
+            tracing::error!(%error, "the sender of a log target failed");
         }
     }
 }

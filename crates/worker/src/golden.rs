@@ -1,8 +1,9 @@
-//! Frozen files: what this release keeps in a worker's folder, every later one must read.
+//! Golden file tests: every later release must be able to read the files that this release stores in the worker's data
+//! directory.
 //!
-//! The files of tests/golden are as they are on disk. A format that was changed on purpose gets a
-//! new version and a new file; files of a release stay. `UPDATE_GOLDEN=1 cargo test -p
-//! cluster-worker golden` writes them anew.
+//! The files in tests/golden are exact copies of the on-disk files. An intentional format change gets a new version and
+//! a new file; the files of released versions stay. `UPDATE_GOLDEN=1 cargo test -p cluster-worker golden` regenerates
+//! them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,37 +12,37 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cluster_model::spec::{ContainerSpec, Mount, MountKind, Resources, TaskSpec};
-use cluster_model::{Desired, Observed, ServiceId, StatusReport, TaskId};
-use cluster_network::mesh::{Protocol, Source};
+use cluster_model::{DesiredState, ObservedState, ServiceId, StatusReport, TaskId};
+use cluster_network::mesh::{ClientAddressMode, PortProtocol};
 use cluster_network::router::PrivateKey;
 use cluster_network::{Backend, Endpoints, PublishedPort};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;
 
-use crate::assignments::{Assignment, Stamp, Table, store};
+use crate::assignments::{Assignment, AssignmentStamp, AssignmentTable, store};
 use crate::endpoints;
-use crate::ingress::{self, routes::Routes};
-use crate::managers::member::{self, Member};
+use crate::ingress::{self, routes::IngressRoutes};
+use crate::managers::member::{self, MemberRecord};
 use crate::node::data_dir::DataDir;
-use crate::node::key;
-use crate::task::record::Record;
+use crate::node::wireguard_key;
+use crate::task::record::TaskRecord;
 
-/// Writes with `write` what must be what the frozen file holds, and puts the frozen file there to
-/// be read.
-fn frozen(name: &str, path: &Path, write: impl FnOnce()) {
+/// Asserts that `write` produces the contents of the golden file at `path`, then copies the golden file there for the
+/// test to read.
+fn assert_golden(name: &str, path: &Path, write: impl FnOnce()) {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     write();
-    let now = fs::read(path).unwrap();
+    let actual = fs::read(path).unwrap();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        fs::write(&golden, &now).unwrap();
+        fs::write(&golden, &actual).unwrap();
     }
-    let then = fs::read(&golden).unwrap();
+    let expected = fs::read(&golden).unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert_eq!(text(&now), text(&then), "{name} is written otherwise");
-    fs::write(path, then).unwrap();
+    assert_eq!(text(&actual), text(&expected), "{name} differs from its golden file");
+    fs::write(path, expected).unwrap();
 }
 
-fn folder() -> (tempfile::TempDir, DataDir) {
+fn temp_data_dir() -> (tempfile::TempDir, DataDir) {
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::new(root.path());
     (root, dir)
@@ -69,8 +70,8 @@ fn spec() -> TaskSpec {
 }
 
 #[test]
-fn assignments_read_and_write_as_ever() {
-    let (_root, dir) = folder();
+fn assignments_match_golden_file() {
+    let (_root, dir) = temp_data_dir();
     let spec = Arc::new(spec());
     let task = |number: u64, desired| Assignment {
         task: TaskId(number),
@@ -80,7 +81,7 @@ fn assignments_read_and_write_as_ever() {
         slot: 1,
         revision: 2,
         desired,
-        withdrawn: 40,
+        withdrawn_version: 40,
         target_ports: vec![80, 8080],
         generic: vec![("gpu".into(), vec!["a".into()])],
         stop_after_ms: 30_000,
@@ -89,44 +90,44 @@ fn assignments_read_and_write_as_ever() {
         volumes: Vec::new(),
         spec: spec.clone(),
     };
-    let tasks = [task(1, Desired::Running), task(2, Desired::Shutdown)];
+    let tasks = [task(1, DesiredState::Running), task(2, DesiredState::Shutdown)];
     let tasks: BTreeMap<_, _> = tasks.map(|task| (task.task, Arc::new(task))).into();
-    let table = Table { stamp: Stamp { term: 3, version: 41 }, tasks };
+    let table = AssignmentTable { stamp: AssignmentStamp { term: 3, version: 41 }, tasks };
     let path = dir.assignments();
-    frozen("assignments", &path, || store::save(&path, &table).unwrap());
+    assert_golden("assignments", &path, || store::save(&path, &table).unwrap());
     assert_eq!(store::load(&path).unwrap(), table);
 }
 
 #[test]
-fn what_a_member_remembers_reads_and_writes_as_ever() {
-    let (_root, dir) = folder();
-    let member = Member {
+fn member_state_matches_golden_file() {
+    let (_root, dir) = temp_data_dir();
+    let member = MemberRecord {
         name: "worker-1".into(),
         boot: 3,
         managers: vec!["10.0.0.1:7100".into(), "10.0.0.2:7100".into()],
     };
-    frozen("member.json", &dir.member(), || member.store(&dir).unwrap());
-    assert_eq!(Member::load(&dir).unwrap(), Some(member));
+    assert_golden("member.json", &dir.member(), || member.store(&dir).unwrap());
+    assert_eq!(MemberRecord::load(&dir).unwrap(), Some(member));
 }
 
 #[test]
-fn the_key_for_encrypted_networks_reads_and_writes_as_ever() {
-    let (_root, dir) = folder();
+fn wireguard_key_matches_golden_file() {
+    let (_root, dir) = temp_data_dir();
     let key: PrivateKey = "48".repeat(32).parse().unwrap();
-    frozen("wireguard.json", &dir.wireguard(), || key::store(&dir, &key).unwrap());
-    assert_eq!(key::load_or_make(&dir).unwrap(), key);
+    assert_golden("wireguard.json", &dir.wireguard(), || wireguard_key::store(&dir, &key).unwrap());
+    assert_eq!(wireguard_key::load_or_generate(&dir).unwrap(), key);
 }
 
 #[test]
-fn records_of_tasks_read_and_write_as_ever() {
-    let (_root, dir) = folder();
-    let folder = dir.task(TaskId(1));
+fn task_record_matches_golden_file() {
+    let (_root, dir) = temp_data_dir();
+    let task_dir = dir.task(TaskId(1));
     let ended = StatusReport {
         exit_code: Some(1),
         error: Some("it broke".into()),
-        ..StatusReport::new(TaskId(1), Observed::Failed, 1_800_000_000_000)
+        ..StatusReport::new(TaskId(1), ObservedState::Failed, 1_800_000_000_000)
     };
-    let record = Record {
+    let record = TaskRecord {
         created: true,
         ready: Some(false),
         failure: None,
@@ -134,33 +135,42 @@ fn records_of_tasks_read_and_write_as_ever() {
         cut_off: true,
         passed_gate: false,
         ended: Some(ended),
-        ..Record::default()
+        ..TaskRecord::default()
     };
-    frozen("record.json", &folder.join("record.json"), || record.store(&folder).unwrap());
-    assert_eq!(Record::load(&folder), record);
-    // As before the file said its version, and without what came later.
-    fs::write(folder.join("record.json"), br#"{"created":true,"ended":null}"#).unwrap();
-    assert_eq!(Record::load(&folder), Record { created: true, ..Record::default() });
-    fs::write(folder.join("record.json"), br#"{"version":2,"created":true,"ended":null}"#).unwrap();
-    assert_eq!(Record::load(&folder), Record::default(), "a newer record is not guessed at");
+    assert_golden("record.json", &task_dir.join("record.json"), || {
+        record.store(&task_dir).unwrap()
+    });
+    assert_eq!(TaskRecord::load(&task_dir), record);
+    // This is the oldest format, without a version and without the fields that were added later.
+    fs::write(task_dir.join("record.json"), br#"{"created":true,"ended":null}"#).unwrap();
+    assert_eq!(TaskRecord::load(&task_dir), TaskRecord { created: true, ..TaskRecord::default() });
+    fs::write(task_dir.join("record.json"), br#"{"version":2,"created":true,"ended":null}"#)
+        .unwrap();
+    assert_eq!(
+        TaskRecord::load(&task_dir),
+        TaskRecord::default(),
+        "a record of a newer version is ignored"
+    );
 }
 
 #[test]
-fn access_to_metrics_reads_and_writes_as_ever() {
-    let (_root, dir) = folder();
+fn metrics_access_matches_golden_file() {
+    let (_root, dir) = temp_data_dir();
     let token =
         |digit: &str, remaining_ms| pb::AcceptedToken { sha256: digit.repeat(64), remaining_ms };
     let tokens = vec![token("a", None), token("b", Some(1000))];
     let message = pb::Scraping { tokens, cross_certificates: "PEM\n".into() };
     let (access, path) =
-        (cluster_scrape::Access::received(message, 1_800_000_000_000), dir.scraping());
-    frozen("scraping.json", &path, || crate::scraping::store(&path, access.clone()).unwrap());
+        (cluster_scrape::MetricsAccess::from_pb(message, 1_800_000_000_000), dir.scraping());
+    assert_golden("scraping.json", &path, || {
+        crate::scraping::store(&path, access.clone()).unwrap()
+    });
     assert_eq!(crate::scraping::load(&path).unwrap(), access);
 }
 
 #[test]
-fn endpoints_read_and_write_as_ever() {
-    let (_root, dir) = folder();
+fn endpoints_match_golden_file() {
+    let (_root, dir) = temp_data_dir();
     let backend = Backend {
         task_id: "t1".into(),
         node_id: "n1".into(),
@@ -169,24 +179,24 @@ fn endpoints_read_and_write_as_ever() {
     };
     let port = PublishedPort {
         published: 80,
-        protocol: Protocol::Tcp,
-        source: Source::Visitor,
+        protocol: PortProtocol::Tcp,
+        source: ClientAddressMode::Visitor,
         service_id: "s1".into(),
         service_name: "web".into(),
         backends: vec![backend],
     };
     let endpoints = Arc::new(Endpoints { version: 41, ports: vec![port], ..Endpoints::default() });
-    let endpoints = endpoints::Picture { endpoints, ..Default::default() };
+    let endpoints = endpoints::EndpointTable { endpoints, ..Default::default() };
     let path = dir.endpoints();
-    frozen("endpoints", &path, || {
+    assert_golden("endpoints", &path, || {
         fs::write(&path, endpoints::encode(&endpoints).unwrap()).unwrap();
     });
     assert_eq!(endpoints::load(&path), Some(endpoints));
 }
 
 #[test]
-fn routes_read_and_write_as_ever() {
-    let (_root, dir) = folder();
+fn routes_match_golden_file() {
+    let (_root, dir) = temp_data_dir();
     let route = types::Route {
         host: "app.example.com".into(),
         path: "/api".into(),
@@ -203,7 +213,7 @@ fn routes_read_and_write_as_ever() {
         reports_load: true,
     };
     let (host, chain, key) = ("app.example.com".into(), "CHAIN".into(), "KEY".into());
-    let mut routes = Routes::default();
+    let mut routes = IngressRoutes::default();
     routes.apply(pb::Ingress {
         services: vec![service],
         certificates: vec![pb::HostCertificate { host, chain, key }],
@@ -212,36 +222,40 @@ fn routes_read_and_write_as_ever() {
     });
     let path = dir.routes();
     assert_eq!(ingress::store::load(&path), None);
-    frozen("ingress.json", &path, || ingress::store::save(&path, &routes).unwrap());
+    assert_golden("ingress.json", &path, || ingress::store::save(&path, &routes).unwrap());
     assert_eq!(ingress::store::load(&path), Some(routes));
-    let whole = fs::read(&path).unwrap();
-    for useless in [&whole[..whole.len() / 2], b"", br#"{"version":2,"routes":{}}"#] {
-        fs::write(&path, useless).unwrap();
+    let valid = fs::read(&path).unwrap();
+    for unusable in [&valid[..valid.len() / 2], b"", br#"{"version":2,"routes":{}}"#] {
+        fs::write(&path, unusable).unwrap();
         assert_eq!(ingress::store::load(&path), None);
     }
 }
 
-/// Whatever else is in it: a newer release may have written fields of other shapes.
+/// The version is checked before any other field, because a newer release may have changed their types.
 #[test]
-fn files_of_a_newer_release_are_refused_by_name_with_the_way_out() {
-    let (_root, dir) = folder();
+fn newer_file_version_is_rejected_with_a_hint() {
+    let (_root, dir) = temp_data_dir();
     fs::write(dir.member(), br#"{"version": 3, "name": {"first": "a"}}"#).unwrap();
-    let error = Member::load(&dir).unwrap_err();
-    assert!(matches!(error, member::Error::UnknownVersion { found: 3, .. }), "{error}");
-    says(&error.to_string(), &dir.member(), 2);
+    let error = MemberRecord::load(&dir).unwrap_err();
+    assert!(matches!(error, member::MemberFileError::UnknownVersion { found: 3, .. }), "{error}");
+    assert_version_error(&error.to_string(), &dir.member(), 2);
 
     let body = br#"{"version": 2, "stamp": 5}"#;
     let mut bytes = format!("{:08x}\n", crc32fast::hash(body)).into_bytes();
     bytes.extend_from_slice(body);
     fs::write(dir.assignments(), bytes).unwrap();
     let error = store::load(&dir.assignments()).unwrap_err();
-    assert!(matches!(error, store::Error::UnknownVersion { found: 2, .. }), "{error}");
-    says(&error.to_string(), &dir.assignments(), 1);
+    assert!(
+        matches!(error, store::AssignmentStoreError::UnknownVersion { found: 2, .. }),
+        "{error}"
+    );
+    assert_version_error(&error.to_string(), &dir.assignments(), 1);
 }
 
-fn says(text: &str, path: &Path, known: u32) {
-    let (found, known) = (format!("version {}", known + 1), format!("knows version {known}"));
-    for part in [&*path.display().to_string(), &found, &known, "newer"] {
-        assert!(text.contains(part), "does not say `{part}`: {text}");
+fn assert_version_error(text: &str, path: &Path, supported: u32) {
+    let (found, supported) =
+        (format!("version {}", supported + 1), format!("knows version {supported}"));
+    for part in [&*path.display().to_string(), &found, &supported, "newer"] {
+        assert!(text.contains(part), "does not contain `{part}`: {text}");
     }
 }

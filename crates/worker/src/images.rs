@@ -1,32 +1,34 @@
-//! The images of this node: which one a container needs, fetching it, explaining why that failed, and which
-//! images must be kept.
+//! This node's images: resolves the reference that a container needs, pulls the image, explains pull failures, and
+//! determines which images garbage collection must keep.
 
-mod room;
+mod gc;
 pub mod socket;
 mod stored;
 
 use std::time::Duration;
 
-use cluster_daemon::chain;
-use cluster_image::{Keep, Reference};
+use cluster_daemon::error_chain;
+use cluster_image::{ImageReference, KeepSet};
 use cluster_model::spec::ContainerSpec;
 use cluster_model::task::FailureReason;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
 
-use crate::node::Images;
+use crate::node::ImageProvider;
 use crate::node::data_dir::DataDir;
 
-pub use room::{KeptByServices, in_use, keep_room};
-pub use stored::{Logins, StoredImages};
+pub use gc::{RevisionImages, images_in_use, run_image_gc};
+pub use stored::{RegistryLogins, StoredImages};
 
-/// Attempts to get an image before it is given up here.
-const FETCH_ATTEMPTS: u32 = 4;
-/// After the first attempt; each further pause is twice as long.
-const FETCH_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of attempts to pull an image on this node.
+const PULL_ATTEMPTS: u32 = 4;
+/// Delay after the first failed attempt. Each further delay is twice as long.
+const INITIAL_PULL_DELAY: Duration = Duration::from_millis(500);
 
-/// The image that a container is to run: the content that the managers wrote down, if they did.
-pub fn wanted(container: &ContainerSpec) -> Result<Reference, cluster_image::Error> {
+/// Returns the image reference of a container, with the digest that the managers pinned, if any.
+pub fn pinned_reference(
+    container: &ContainerSpec,
+) -> Result<ImageReference, cluster_image::ImageError> {
     match &container.options.image_digest {
         Some(digest) if !container.image.contains('@') => {
             format!("{}@{digest}", container.image).parse()
@@ -35,113 +37,114 @@ pub fn wanted(container: &ContainerSpec) -> Result<Reference, cluster_image::Err
     }
 }
 
-/// How often an image is asked for, and how long after each failure.
-pub struct Attempts {
-    left: u32,
-    pause: Duration,
+/// The retry policy for pulls: a limited number of attempts with exponential back-off.
+pub struct PullBackoff {
+    remaining: u32,
+    delay: Duration,
 }
 
-impl Default for Attempts {
+impl Default for PullBackoff {
     fn default() -> Self {
-        Self { left: FETCH_ATTEMPTS, pause: FETCH_PAUSE }
+        Self { remaining: PULL_ATTEMPTS, delay: INITIAL_PULL_DELAY }
     }
 }
 
-impl Attempts {
-    /// The pause before the next one; none when there is none: managers may try elsewhere.
-    pub fn next_after(&mut self, error: &cluster_image::Error) -> Option<Duration> {
-        self.left = self.left.saturating_sub(1);
-        let pause = self.pause;
-        self.pause *= 2;
-        (self.left > 0 && !error.is_permanent()).then_some(pause)
+impl PullBackoff {
+    /// Returns the delay before the next attempt, or `None` to give up. The managers may then try another node.
+    pub fn next_delay(&mut self, error: &cluster_image::ImageError) -> Option<Duration> {
+        self.remaining = self.remaining.saturating_sub(1);
+        let delay = self.delay;
+        self.delay *= 2;
+        (self.remaining > 0 && !error.is_permanent()).then_some(delay)
     }
 }
 
-/// Holds an explanation for the user, which names the image as the service does.
+/// A pull failure with an explanation for the user, which names the image as the service's spec does.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct PullError(String);
 
-/// Fetches an image before its task is assigned. Managers add its digest to the name if they know it.
-pub async fn fetch(images: &dyn Images, image: &str) -> Result<(), PullError> {
+/// Pulls an image before its task is assigned. Managers append the digest to the name if they know it.
+pub async fn pre_pull(images: &dyn ImageProvider, image: &str) -> Result<(), PullError> {
     let (name, digest) = match image.split_once('@') {
         Some((name, digest)) => (name, Some(digest.to_owned())),
         None => (image, None),
     };
     let mut container = ContainerSpec { image: name.to_owned(), ..ContainerSpec::default() };
     container.options.image_digest = digest;
-    let reference = wanted(&container).map_err(|error| PullError(chain(&error)))?;
-    let mut attempts = Attempts::default();
+    let reference = pinned_reference(&container).map_err(|error| PullError(error_chain(&error)))?;
+    let mut backoff = PullBackoff::default();
     loop {
         let fetched = images.ensure(&reference, watch::Sender::default()).await;
         let Err(error) = fetched else { return Ok(()) };
-        let here = loaded_here(images, &container);
-        let why = why_not_fetched(&container, here, &error);
-        let Some(pause) = attempts.next_after(&error) else { return Err(PullError(why)) };
-        tokio::time::sleep(pause).await;
+        let local_digest = loaded_digest(images, &container);
+        let message = explain_pull_failure(&container, local_digest, &error);
+        let Some(delay) = backoff.next_delay(&error) else { return Err(PullError(message)) };
+        tokio::time::sleep(delay).await;
     }
 }
 
-/// Why an image cannot be had, in few words: the reader knows which image and registry are meant.
-pub fn reason(error: &cluster_image::Error) -> String {
+/// Returns a short reason for a failed pull, for readers who already know the image and the registry.
+pub fn short_reason(error: &cluster_image::ImageError) -> String {
     match error {
-        cluster_image::Error::RegistryUnreachable { reason, .. } => {
-            // Its number tells people nothing.
+        cluster_image::ImageError::RegistryUnreachable { reason, .. } => {
+            // Strip the errno, which does not help users.
             reason.split(" (os error").next().unwrap_or(reason).to_owned()
         }
-        error => chain(error),
+        error => error_chain(error),
     }
 }
 
-/// What an archive brought here under the image's name: perhaps another one than the service means.
-pub fn loaded_here(images: &dyn Images, container: &ContainerSpec) -> Option<String> {
-    let loaded = images.stored()?.store.loaded(&container.image.parse().ok()?)?;
+/// Returns the digest of the image that was loaded from an archive under the container's image name. It may differ from
+/// the digest that the service pins.
+pub fn loaded_digest(images: &dyn ImageProvider, container: &ContainerSpec) -> Option<String> {
+    let loaded = images.store_access()?.store.loaded_image(&container.image.parse().ok()?)?;
     Some(loaded.digest.to_string())
 }
 
-/// Classifies a failed pull. `here` is the digest that an archive brought to this node under the image's name.
-pub fn pull_failure(container: &ContainerSpec, here: Option<&String>) -> FailureReason {
-    match (container.options.image_digest.as_ref(), here) {
-        (Some(pinned), Some(here)) if pinned != here => FailureReason::ImageMismatch,
+/// Classifies a failed pull. `local_digest` identifies the image that was loaded on this node under the same name.
+pub fn pull_failure(container: &ContainerSpec, local_digest: Option<&String>) -> FailureReason {
+    match (container.options.image_digest.as_ref(), local_digest) {
+        (Some(pinned), Some(local)) if pinned != local => FailureReason::ImageMismatch,
         _ => FailureReason::PullFailed,
     }
 }
 
-/// Why a task does not get its image: the cause first, as lists show only the beginning, and the image as the user
-/// called it. The managers write down which content is meant, which they may know from an archive that was loaded
-/// elsewhere: then it is in no registry. `here` is what the name stands for on this node.
-pub fn why_not_fetched(
+/// Explains why a task's image could not be pulled. The cause comes first, because lists truncate the message, and the
+/// image has the name that the user gave. The managers may have pinned the digest of an archive that was loaded on
+/// another node, and that no registry has. `local_digest` is the digest that the name has on this node.
+pub fn explain_pull_failure(
     container: &ContainerSpec,
-    here: Option<String>,
-    error: &cluster_image::Error,
+    local_digest: Option<String>,
+    error: &cluster_image::ImageError,
 ) -> String {
     let (image, pinned) = (&container.image, container.options.image_digest.as_ref());
     let is_pinned = pinned.is_some();
-    let lacks = match here.filter(|here| pinned != Some(here)) {
+    let local_state = match local_digest.filter(|local| pinned != Some(local)) {
         Some(_) => "is another image on this node than the service's",
         None => "was not loaded on this node",
     };
-    let not_loaded = |registry: &str, answer: &str| {
+    let not_loaded = |registry: &str, response: &str| {
         format!(
-            "{image} {lacks}, and registry `{registry}` {answer}: load it with `clusterctl image load`, or check its \
+            "{image} {local_state}, and registry `{registry}` {response}: load it with `clusterctl image load`, or check its \
              name"
         )
     };
     match error {
-        cluster_image::Error::NotInRegistry { registry, .. } if is_pinned => {
+        cluster_image::ImageError::NotInRegistry { registry, .. } if is_pinned => {
             not_loaded(registry, "does not have it")
         }
-        cluster_image::Error::Unauthorized { registry, source, .. } if is_pinned => {
-            let said = source.as_ref().map(|said| format!(": {said}")).unwrap_or_default();
-            let why = not_loaded(registry, "refuses it");
-            format!("{why} and the login with `clusterctl registry login`{said}")
+        cluster_image::ImageError::Unauthorized { registry, source, .. } if is_pinned => {
+            let detail = source.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
+            let message = not_loaded(registry, "refuses it");
+            format!("{message} and the login with `clusterctl registry login`{detail}")
         }
         error => {
-            let reason = reason(error);
+            let reason = short_reason(error);
             match reason.contains(image) {
                 true => reason,
                 false if is_pinned => {
-                    format!("{reason}; image {image} {lacks} and cannot be pulled")
+                    format!("{reason}; image {image} {local_state} and cannot be pulled")
                 }
                 false => format!("{reason}; image {image} cannot be pulled"),
             }
@@ -149,15 +152,16 @@ pub fn why_not_fetched(
     }
 }
 
-/// What containers here and kept revisions need.
-pub async fn keep(data: &DataDir, kept: &pb::KeptImages) -> Keep {
-    let in_use = in_use(data).await;
-    with_kept(in_use, kept)
+/// Returns the images to keep: the ones that this node's containers or retained service revisions use.
+pub async fn images_to_keep(data: &DataDir, kept: &pb::KeptImages) -> KeepSet {
+    let used = images_in_use(data).await;
+    with_revision_images(used, kept)
 }
 
-/// An image that was loaded by hand has a name without the digest that revisions were given.
-fn with_kept(mut needed: Keep, kept: &pb::KeptImages) -> Keep {
-    let images = kept.images.iter().filter_map(|image| image.parse::<Reference>().ok());
+/// Adds the images of retained revisions, both by reference and by digest: the name of a manually loaded image lacks
+/// the digest that the revisions pin.
+fn with_revision_images(mut needed: KeepSet, kept: &pb::KeptImages) -> KeepSet {
+    let images = kept.images.iter().filter_map(|image| image.parse::<ImageReference>().ok());
     needed.references.extend(images);
     needed.digests.extend(needed.references.iter().filter_map(|image| image.digest().cloned()));
     needed
@@ -171,57 +175,58 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_content_that_was_written_down_is_what_runs() {
+    fn pinned_digest_is_added_to_the_reference() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let mut container = ContainerSpec { image: "web:1".into(), ..Default::default() };
-        assert_eq!(wanted(&container).unwrap().digest(), None);
+        assert_eq!(pinned_reference(&container).unwrap().digest(), None);
         container.options.image_digest = Some(digest.clone());
-        let pinned = wanted(&container).unwrap();
+        let pinned = pinned_reference(&container).unwrap();
         assert_eq!(pinned.digest().map(ToString::to_string), Some(digest));
         assert_eq!(pinned.tag(), Some("1"));
     }
 
     #[test]
-    fn a_registry_out_of_reach_is_told_in_few_words() {
-        let error = cluster_image::Error::RegistryUnreachable {
+    fn unreachable_registry_reason_omits_errno() {
+        let error = cluster_image::ImageError::RegistryUnreachable {
             reference: "r.example/app:1".into(),
             registry: "r.example".into(),
             reason: "connecting to `r.example`: Connection refused (os error 111)".into(),
         };
-        assert_eq!(reason(&error), "connecting to `r.example`: Connection refused");
+        assert_eq!(short_reason(&error), "connecting to `r.example`: Connection refused");
     }
 
     #[test]
-    fn a_node_that_missed_an_archive_says_so() {
+    fn missing_loaded_image_is_explained() {
         let mut container = ContainerSpec { image: "app:1".into(), ..Default::default() };
         let (reference, registry) = ("docker.io/library/app:1".to_owned(), "docker.io".to_owned());
-        let said: cluster_image::error::Cause = Arc::new(io::Error::other("it answered 401"));
-        let refused = cluster_image::Error::Unauthorized {
+        let cause: cluster_image::error::SharedCause =
+            Arc::new(io::Error::other("it answered 401"));
+        let refused = cluster_image::ImageError::Unauthorized {
             reference: reference.clone(),
             registry: registry.clone(),
-            source: Some(said),
+            source: Some(cause),
         };
-        let missing = cluster_image::Error::NotInRegistry { reference, registry };
-        let why = |container: &ContainerSpec, here: Option<&str>, error| {
-            why_not_fetched(container, here.map(str::to_owned), error)
+        let missing = cluster_image::ImageError::NotInRegistry { reference, registry };
+        let explain = |container: &ContainerSpec, local_digest: Option<&str>, error| {
+            explain_pull_failure(container, local_digest.map(str::to_owned), error)
         };
-        assert!(why(&container, None, &missing).starts_with("registry `docker.io` has no"));
+        assert!(explain(&container, None, &missing).starts_with("registry `docker.io` has no"));
         container.options.image_digest = Some(format!("sha256:{}", "ab".repeat(32)));
         for error in [&refused, &missing] {
-            let other = why(&container, Some("sha256:00"), error);
+            let other = explain(&container, Some("sha256:00"), error);
             assert!(other.starts_with("app:1 is another image on this node than the"), "{other}");
-            let why = why(&container, None, error);
-            assert!(why.starts_with("app:1 was not loaded on this node, and"), "{why}");
-            assert!(why.contains("`clusterctl image load`"), "{why}");
+            let message = explain(&container, None, error);
+            assert!(message.starts_with("app:1 was not loaded on this node, and"), "{message}");
+            assert!(message.contains("`clusterctl image load`"), "{message}");
         }
-        assert!(why(&container, None, &refused).ends_with(": it answered 401"));
+        assert!(explain(&container, None, &refused).ends_with(": it answered 401"));
     }
 
     #[test]
-    fn what_a_revision_pins_is_kept_by_its_content() {
+    fn image_pinned_by_revision_is_kept_by_digest() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let kept = pb::KeptImages { images: vec![format!("web:1@{digest}"), "db:2".into()] };
-        let needed = with_kept(Keep::default(), &kept);
+        let needed = with_revision_images(KeepSet::default(), &kept);
         assert_eq!(needed.references.len(), 2);
         assert!(needed.digests.contains(&digest.parse().unwrap()));
     }

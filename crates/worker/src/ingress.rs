@@ -1,28 +1,30 @@
-//! Ingress: the process behind ports 80 and 443, which runs while this node has routes.
+//! Ingress: the reverse proxy process on ports 80 and 443, which runs while this node has routes.
 //!
 //! ```text
-//! visitor ── ingress ── tasks.sock ── traffic process ── task
+//! client ─── ingress ── tasks.sock ── traffic process ── task
 //!             │   └──── hooks.sock ──┐
 //!             └─ ingress.sock ───── worker
 //! ```
 //!
-//! [`Ingress`] is what sessions and the loop of endpoints share with the [`keeper`], which opens the ports, runs the
-//! process as a [companion](crate::companion) and sends it each change. [`process`] is the other side.
+//! Sessions and the endpoint reconciler share an [`IngressHandle`] with the [`supervisor`], which opens the ports, runs
+//! the process as a [companion](crate::companion) and sends it each change. [`process`] is the side of the ingress
+//! process.
 //!
-//! The process parses what strangers send. It is [confined](confine), and nothing that it sends or writes is trusted.
+//! The process parses input from unauthenticated clients. It runs in a [sandbox], and the worker trusts nothing that it
+//! sends or writes.
 
 pub mod access_log;
-mod confine;
 mod hooks;
-mod keeper;
 mod load;
 mod messages;
 pub mod metrics;
 mod ports;
 pub mod process;
 pub mod routes;
-mod served;
+mod sandbox;
+mod snapshot;
 pub(crate) mod store;
+mod supervisor;
 mod user;
 
 use std::collections::BTreeMap;
@@ -41,96 +43,101 @@ use crate::companion;
 use crate::node::Node;
 use crate::node::data_dir::DataDir;
 use messages::IngressKind;
-use routes::Routes;
-pub use user::User;
+use routes::IngressRoutes;
+pub use user::IngressUser;
 
-/// In the folder that is the root of the process.
+/// These paths are relative to the root directory of the ingress process.
 const TASKS_SOCKET: &str = "tasks.sock";
 const HOOKS_SOCKET: &str = "hooks.sock";
-const LOG_FOLDER: &str = "log";
-/// Less than managers wait for a worker: an ingress that hangs must not hold up the tasks of others.
-const FOLLOW_MAX: Duration = Duration::from_secs(2);
+const LOG_DIR: &str = "log";
+/// Maximum time to wait for ingress to apply an update. It is shorter than the time that managers wait for a worker, so
+/// that a hung ingress does not delay unrelated tasks.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where ingress runs on this machine.
+/// The host-specific settings with which ingress runs.
 #[derive(Clone, Debug)]
-pub struct Site {
+pub struct IngressOptions {
     pub run_dir: PathBuf,
     pub cgroup_parent: PathBuf,
-    /// Address of ports 80 and 443.
+    /// The address on which ports 80 and 443 are opened.
     pub listen: IpAddr,
-    pub user: User,
+    pub user: IngressUser,
 }
 
-/// What the keeper is to serve.
+/// The endpoints and routes that ingress should serve.
 #[derive(Clone, Default)]
-struct Wanted {
-    /// Counts the calls of [`Ingress::follow`].
-    number: u64,
+struct DesiredIngress {
+    /// A counter that each call of [`IngressHandle::apply`] increments.
+    generation: u64,
     endpoints: Arc<Endpoints>,
-    /// None: no manager has sent any yet, and those on disk count.
-    routes: Option<Arc<Routes>>,
+    /// The routes, or `None` if no manager has sent any yet. In that case the routes on disk apply.
+    routes: Option<Arc<IngressRoutes>>,
 }
 
+/// The state that the ingress supervisor shares with the rest of the worker.
 #[derive(Default)]
-pub struct Ingress {
-    wanted: watch::Sender<Wanted>,
-    /// The number of what is served, or cannot be served for now.
-    followed: watch::Sender<u64>,
-    /// Why routes are not served; empty: they are, or there are none.
-    pub trouble: watch::Sender<String>,
-    /// Requests under way, by service.
+pub struct IngressHandle {
+    desired: watch::Sender<DesiredIngress>,
+    /// The latest generation that the supervisor has processed, whether or not it could be served.
+    observed: watch::Sender<u64>,
+    /// The reason why routes are not served. Empty if they are served, or if there are none.
+    pub error: watch::Sender<String>,
+    /// Number of in-flight requests, by service.
     pub load: watch::Sender<BTreeMap<String, u32>>,
-    /// The manager of the open session, for deploy hooks.
+    /// The channel to the manager of the open session, for deploy hooks.
     pub manager: watch::Sender<Option<Channel>>,
 }
 
-impl Ingress {
-    /// Without this call no routes are served, as on simulated machines.
-    pub fn start(self: &Arc<Self>, site: Site, node: &Arc<Node>, scope: &Scope) {
-        let keeper = keeper::Keeper::new(self.clone(), site, node.clone());
-        scope.spawn("ingress", OnError::Shutdown, keeper.run());
-        let keep = store::keep(self.wanted.subscribe(), node.data.routes());
-        scope.spawn("routes", OnError::Shutdown, keep);
+impl IngressHandle {
+    /// Starts the supervisor. Simulated nodes do not call this, and serve no routes.
+    pub fn start(self: &Arc<Self>, options: IngressOptions, node: &Arc<Node>, scope: &Scope) {
+        let supervisor = supervisor::IngressSupervisor::new(self.clone(), options, node.clone());
+        scope.spawn("ingress", OnError::Shutdown, supervisor.run());
+        let persist = store::persist_changes(self.desired.subscribe(), node.data.routes());
+        scope.spawn("routes", OnError::Shutdown, persist);
     }
 
-    /// Returns when the process serves this, or has freed its ports because there are no routes, or is known to be broken.
-    pub async fn follow(&self, endpoints: Arc<Endpoints>, routes: Option<Arc<Routes>>) {
-        if self.wanted.is_closed() {
+    /// Sets the desired endpoints and routes. Returns when the process serves them, has released its ports because
+    /// there are no routes, or is known to have failed, and at the latest after `APPLY_TIMEOUT`.
+    pub async fn apply(&self, endpoints: Arc<Endpoints>, routes: Option<Arc<IngressRoutes>>) {
+        if self.desired.is_closed() {
             return;
         }
-        let number = self.wanted.borrow().number + 1;
-        self.wanted.send_replace(Wanted { number, endpoints, routes });
-        let mut followed = self.followed.subscribe();
-        let reached = followed.wait_for(|followed| *followed >= number);
-        if tokio::time::timeout(FOLLOW_MAX, reached).await.is_err() {
-            tracing::info!("ingress is slow to follow; not waiting for it");
+        let generation = self.desired.borrow().generation + 1;
+        self.desired.send_replace(DesiredIngress { generation, endpoints, routes });
+        let mut observed = self.observed.subscribe();
+        let reached = observed.wait_for(|observed| *observed >= generation);
+        if tokio::time::timeout(APPLY_TIMEOUT, reached).await.is_err() {
+            tracing::info!("ingress is slow to apply an update; not waiting for it");
         }
     }
 }
 
-/// Where the traffic process listens for ingress.
+/// Returns the path of the socket on which the traffic process accepts connections from ingress.
 pub fn tasks_socket(data: &DataDir) -> PathBuf {
     data.ingress().join(TASKS_SOCKET)
 }
 
-/// Ends the ingress processes of a worker that is gone, and cuts their connections. Returns how many there were.
+/// Stops the ingress processes that an exited worker left running, which closes their connections. Returns their
+/// number.
 pub async fn stop(run_dir: &Path) -> usize {
     companion::stop_all::<IngressKind>(run_dir).await
 }
 
-/// As [`stop`], and ends whatever else is in their cgroup.
-pub async fn clear(run_dir: &Path, cgroup_parent: &Path) {
+/// Like [`stop`], but also kills all other processes in the ingress cgroup.
+pub async fn stop_and_clean_up(run_dir: &Path, cgroup_parent: &Path) {
     stop(run_dir).await;
     let parent = cgroup_parent.to_owned();
-    let cleared = cluster_daemon::blocking(move || IngressCgroup::below(&parent)?.clear());
+    let cleared =
+        cluster_daemon::run_blocking(move || IngressCgroup::from_parent(&parent)?.clear());
     if let Ok(Err(error)) = cleared.await {
-        tracing::warn!(%error, "the cgroup of ingress stays behind");
+        tracing::warn!(%error, "failed to clean up the ingress cgroup");
     }
 }
 
-/// Removes keys and the access log, for a node that serves no routes any more.
-pub fn forget(data: &DataDir) {
+/// Removes the stored routes, their keys and the access log, for a node that no longer serves routes.
+pub fn remove_files(data: &DataDir) {
     store::remove(&data.routes());
-    // Follows no links. Mostly there is none.
-    let _ = std::fs::remove_dir_all(data.ingress().join(LOG_FOLDER));
+    // `remove_dir_all` does not follow symlinks. Errors are ignored, because the directory usually does not exist.
+    let _ = std::fs::remove_dir_all(data.ingress().join(LOG_DIR));
 }

@@ -1,15 +1,17 @@
-//! The worker: keeps one session with any manager, runs the tasks that it is assigned, reports what
-//! becomes of them, and makes this machine's published ports lead to tasks wherever they run.
+//! The worker daemon. It keeps one session open to any manager, runs its assigned tasks, reports their status, and
+//! forwards this host's published ports to tasks on any node.
 //!
-//! Hops: [`managers::session`] receives and sends, [`assignments`] accepts, [`task`] steps and executes,
-//! [`report`] reports back, [`endpoints`] feeds the balancers, which run in the [`traffic`] process, and
-//! [`ingress`]. The machine's runtime, images, network and balancers come in through [`node::Parts`].
+//! Data flow: [`managers::session`] exchanges messages with a manager, [`assignments`] validates the assignments,
+//! [`task`] executes them, and [`report`] sends task status back. [`endpoints`] configures [`ingress`] and the load
+//! balancers, which run in the [`traffic`] process. The container runtime, images, network and load balancers are
+//! injected through [`node::NodeDrivers`].
 //!
-//! Modules depend on each other in one direction: [`node`] is at the bottom; then [`assignments`], [`images`],
-//! [`volumes`], [`secrets`], `docker_socket`, [`probe`], [`task`], [`measure`] and [`managers`]; [`worker`] and [`cli`] put them together.
+//! Module dependencies point in one direction. [`node`] is the bottom layer, followed by [`assignments`], [`images`],
+//! [`volumes`], [`secrets`], `docker_socket`, [`probe`], [`task`], [`stats`] and [`managers`]. [`worker`] and [`cli`]
+//! assemble them.
 //!
-//! What never lives here: placement, restart policy, and anything that outlives a container on
-//! purpose; containers themselves outlive this process.
+//! Out of scope for this crate: placement, restart policy, and any state that is meant to outlive a container.
+//! Containers themselves outlive the worker process.
 
 pub mod assignments;
 pub mod cli;
@@ -25,13 +27,13 @@ pub mod images;
 pub mod ingress;
 pub mod logs;
 pub mod managers;
-pub mod measure;
 pub mod networks;
 pub mod node;
 pub mod probe;
 pub mod report;
 pub mod scraping;
 pub mod secrets;
+pub mod stats;
 pub mod task;
 pub mod traffic;
 pub mod volumes;

@@ -1,14 +1,13 @@
-//! Output of tasks for clients of a manager: one stream of lines per request, opened by
-//! us on the manager that asked, over a connection of its own: what a reader leaves unread would else take
-//! the room of the session's heartbeats.
+//! Streams task logs to a manager's clients. For each request, the worker opens a stream to the requesting manager over
+//! a separate connection, so that a slow reader's unread data cannot block the session's heartbeats.
 //!
-//! Long lines, which the runtime keeps in pieces, are sent as they were written.
+//! Long lines, which the runtime stores as several records, are reassembled before they are sent.
 //!
-//! Bounded: requests at once, length of a line, lines per message, messages on their way; a reader that
-//! does not read stops the runtime's reading, nothing piles up.
+//! Concurrent requests, line length, lines per message and queued messages are all bounded. A slow reader applies
+//! backpressure to the runtime's log reader, so no data accumulates.
 
-mod joining;
 pub mod last_lines;
+mod reassembly;
 mod search;
 mod selection;
 
@@ -16,76 +15,82 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{OnError, Scope, chain, merge_sorted};
+use cluster_daemon::{OnError, Scope, error_chain, merge_sorted};
 use cluster_identity::{ChannelOptions, TlsClient, connect};
 use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
-use cluster_runtime::{Error as RuntimeError, LogLine, LogQuery, LogStream, OutputStream};
-use cluster_volume::replication::protocol::Dialer;
+use cluster_runtime::{LogLine, LogQuery, LogStream, OutputStream, RuntimeError};
+use cluster_volume::replication::protocol::PeerDialer;
 use futures::stream::{self, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use self::joining::Joining;
-use self::last_lines::keeping::Kept;
-use self::last_lines::sending::{self, Orders};
+use self::last_lines::keeper::LastLinesStore;
+use self::last_lines::sender::{self, LastLinesConfig};
+use self::reassembly::LineAssembler;
 use crate::ingress::access_log;
 use crate::node::{Node, container_id};
 
-/// A log collector may follow 256 containers through its Docker socket, and users must still be able to read logs.
-const REQUESTS_MAX: usize = 640;
-const LINES_MAX: usize = 64;
-/// Text of one message; well under gRPC's bound.
-const TEXT_MAX: usize = 1 << 20;
-/// Longer lines are sent in pieces.
-const LINE_MAX: usize = TEXT_MAX / 2;
-const MESSAGES_MAX: usize = 8;
-/// How often a task that is followed but has no container yet is looked at.
-const LOOK_PERIOD: Duration = Duration::from_millis(250);
-/// When following, a task that is silent for this long has sent its backlog, and no longer delays the others.
+/// Maximum number of concurrent log requests. A log collector may follow 256 containers through its Docker socket, and
+/// users must still be able to read logs.
+const MAX_REQUESTS: usize = 640;
+const MAX_BATCH_LINES: usize = 64;
+/// Maximum size of the log text in one message; well below the gRPC message limit.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Lines longer than this are split.
+const MAX_LINE_BYTES: usize = MAX_BATCH_BYTES / 2;
+const MAX_QUEUED_MESSAGES: usize = 8;
+/// How often to check whether the container of a followed task has been created.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// When following, a task without output for this long is assumed to have sent its backlog, and no longer delays the
+/// merge.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What outlasts sessions.
-pub struct Logs {
-    /// For the last lines of this node's tasks.
-    pub orders: Orders,
-    /// Those of other nodes.
-    pub kept: Kept,
-    /// For steps of searches.
-    turns: Arc<Semaphore>,
+/// Log state that is shared across sessions.
+pub struct LogService {
+    /// Selects the local tasks whose last lines are replicated, and the keeper that receives them.
+    pub sender_config: LastLinesConfig,
+    /// The last lines that this node stores for other nodes.
+    pub store: LastLinesStore,
+    /// Limits the number of concurrent search steps.
+    search_permits: Arc<Semaphore>,
 }
 
-impl Default for Logs {
+impl Default for LogService {
     fn default() -> Self {
-        let turns = Arc::new(Semaphore::new(search::TURNS));
-        Self { orders: Orders::default(), kept: Kept::default(), turns }
+        let search_permits = Arc::new(Semaphore::new(search::MAX_CONCURRENT_STEPS));
+        Self {
+            sender_config: LastLinesConfig::default(),
+            store: LastLinesStore::default(),
+            search_permits,
+        }
     }
 }
 
-impl Logs {
-    /// Sends this node's last lines, and lets those of others expire. Does not end.
-    pub async fn run(self: Arc<Self>, node: Arc<Node>, dialer: Arc<dyn Dialer>) {
-        let files_of = |task| node.parts.runtime.log_files(&container_id(task));
-        tokio::join!(sending::run(&self.orders, &*dialer, files_of), self.kept.expire());
+impl LogService {
+    /// Replicates this node's last lines and expires the lines stored for other nodes. Never returns.
+    pub async fn run(self: Arc<Self>, node: Arc<Node>, dialer: Arc<dyn PeerDialer>) {
+        let log_files = |task| node.drivers.runtime.log_files(&container_id(task));
+        tokio::join!(sender::run(&self.sender_config, &*dialer, log_files), self.store.expire());
     }
 }
 
 /// The log requests of one session.
-pub struct Requests {
+pub struct LogRequests {
     node: Arc<Node>,
-    logs: Arc<Logs>,
+    logs: Arc<LogService>,
     tls: TlsClient,
     address: String,
     scope: Scope,
     running: HashMap<String, CancellationToken>,
 }
 
-impl Requests {
+impl LogRequests {
     pub fn new(
         node: &Arc<Node>,
-        logs: &Arc<Logs>,
+        logs: &Arc<LogService>,
         tls: TlsClient,
         address: &str,
         scope: Scope,
@@ -94,7 +99,7 @@ impl Requests {
         Self { node, logs, tls, address, scope, running: HashMap::new() }
     }
 
-    pub fn take(&mut self, request: pb::LogRequest) {
+    pub fn handle(&mut self, request: pb::LogRequest) {
         self.running.retain(|_, token| !token.is_cancelled());
         if request.cancel {
             if let Some(token) = self.running.remove(&request.request_id) {
@@ -102,8 +107,11 @@ impl Requests {
             }
             return;
         }
-        if self.running.len() >= REQUESTS_MAX {
-            tracing::warn!(request_id = request.request_id, "too many log requests; one refused");
+        if self.running.len() >= MAX_REQUESTS {
+            tracing::warn!(
+                request_id = request.request_id,
+                "too many log requests; refusing a new one"
+            );
             return;
         }
         let token = CancellationToken::new();
@@ -121,13 +129,14 @@ impl Requests {
     }
 }
 
-/// The stream that answers one request. Its methods return whether it is still read.
-struct Outlet {
+/// The response stream of one log request. Its methods return `false` once the receiver is gone.
+struct LogResponseStream {
     request_id: String,
     messages: mpsc::Sender<pb::PublishLogsRequest>,
 }
 
-impl Outlet {
+impl LogResponseStream {
+    /// Sends the lines in batches of bounded size.
     async fn lines(&self, lines: Vec<pb::LogLine>) -> bool {
         for batch in batches(lines) {
             if !self.send(batch, String::new()).await {
@@ -137,7 +146,7 @@ impl Outlet {
         true
     }
 
-    async fn notice(&self, text: String) -> bool {
+    async fn send_notice(&self, text: String) -> bool {
         self.send(Vec::new(), text).await
     }
 
@@ -149,58 +158,58 @@ impl Outlet {
 
 #[derive(Debug, thiserror::Error)]
 enum PublishError {
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Connect(#[from] cluster_identity::ConnectError),
     #[error(transparent)]
-    Call(tonic::Status),
+    Rpc(tonic::Status),
 }
 
 async fn publish(
     node: Arc<Node>,
-    logs: &Logs,
+    logs: &LogService,
     tls: &TlsClient,
     address: &str,
     request: pb::LogRequest,
 ) -> Result<(), PublishError> {
     let channel = connect(address, tls, &ChannelOptions::default()).await?;
-    let (messages, receiver) = mpsc::channel(MESSAGES_MAX);
-    let outlet = Outlet { request_id: request.request_id.clone(), messages };
-    let feed = async move {
-        // Shows that we are there, even without any lines.
-        if !outlet.send(Vec::new(), String::new()).await {
+    let (messages, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    let response = LogResponseStream { request_id: request.request_id.clone(), messages };
+    let produce = async move {
+        // An empty first message confirms the stream to the manager, even if there are no lines.
+        if !response.send(Vec::new(), String::new()).await {
             return;
         }
         if request.search.is_some() || !request.kept.is_empty() {
-            return search::run(&node, logs, request, &outlet).await;
+            return search::run(&node, logs, request, &response).await;
         }
         let tasks = request.task_ids.iter().filter_map(|id| id.parse::<TaskId>().ok());
-        let mut streams: Vec<_> = tasks.map(|task| lines(&node, task, &request)).collect();
+        let mut streams: Vec<_> = tasks.map(|task| task_lines(&node, task, &request)).collect();
         if !request.route.is_empty() {
-            streams.push(access_log::lines(&node, &request));
+            streams.push(access_log::stream_lines(&node, &request));
         }
         let idle_timeout = request.follow.then_some(IDLE_TIMEOUT);
         let lines =
             merge_sorted(stream::iter(streams).boxed(), |line| line.unix_nanos, idle_timeout);
-        let mut lines = lines.ready_chunks(LINES_MAX);
+        let mut lines = lines.ready_chunks(MAX_BATCH_LINES);
         while let Some(ready) = lines.next().await {
-            if !outlet.lines(ready).await {
+            if !response.lines(ready).await {
                 return;
             }
         }
     };
     let mut client = DispatcherClient::new(channel);
     let call = client.publish_logs(ReceiverStream::new(receiver));
-    tokio::pin!(feed);
+    tokio::pin!(produce);
     tokio::pin!(call);
     tokio::select! {
-        ended = &mut call => return ended.map(drop).map_err(PublishError::Call),
-        () = &mut feed => {}
+        result = &mut call => return result.map(drop).map_err(PublishError::Rpc),
+        () = &mut produce => {}
     }
-    // The sender went with the feed; the manager answers when it has read all.
-    call.await.map(drop).map_err(PublishError::Call)
+    // `produce` has dropped the sender; the manager responds once it has read all messages.
+    call.await.map(drop).map_err(PublishError::Rpc)
 }
 
-fn lines(
+fn task_lines(
     node: &Arc<Node>,
     task: TaskId,
     request: &pb::LogRequest,
@@ -213,36 +222,39 @@ fn lines(
     };
     let node = node.clone();
     let task_id = task.to_string();
-    // What is left at the end had no line end.
-    let records = stream::once(open(node, task, query)).flatten().map(Some);
+    // The final `None` flushes any line that has no terminating newline.
+    let records = stream::once(open_log(node, task, query)).flatten().map(Some);
     records
         .chain(stream::once(std::future::ready(None)))
-        .scan(Joining::new(LINE_MAX), move |joining, record| {
+        .scan(LineAssembler::new(MAX_LINE_BYTES), move |assembler, record| {
             let lines = match record {
-                None => joining.rest(),
-                Some(Ok(line)) => joining.take(line).into_iter().collect(),
+                None => assembler.flush(),
+                Some(Ok(line)) => assembler.push(line).into_iter().collect(),
                 Some(Err(RuntimeError::NotFound { .. })) => Vec::new(),
                 Some(Err(error)) => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(task_id, error, "reading output failed");
+                    tracing::warn!(task_id, error, "failed to read the container log");
                     Vec::new()
                 }
             };
-            let lines = lines.into_iter().map(|line| wire_line(&task_id, line)).collect::<Vec<_>>();
+            let lines =
+                lines.into_iter().map(|line| line_to_pb(&task_id, line)).collect::<Vec<_>>();
             std::future::ready(Some(stream::iter(lines)))
         })
         .flatten()
         .boxed()
 }
 
-/// Cuts lines into messages of bounded size.
+/// Splits lines into batches of bounded size, one for each message.
 fn batches(lines: Vec<pb::LogLine>) -> Vec<Vec<pb::LogLine>> {
     let mut batches: Vec<Vec<pb::LogLine>> = Vec::new();
     let mut size = usize::MAX;
     for line in lines {
         size = size.saturating_add(line.text.len());
         match batches.last_mut() {
-            Some(batch) if size <= TEXT_MAX && batch.len() < LINES_MAX => batch.push(line),
+            Some(batch) if size <= MAX_BATCH_BYTES && batch.len() < MAX_BATCH_LINES => {
+                batch.push(line)
+            }
             _ => {
                 size = line.text.len();
                 batches.push(vec![line]);
@@ -252,16 +264,16 @@ fn batches(lines: Vec<pb::LogLine>) -> Vec<Vec<pb::LogLine>> {
     batches
 }
 
-/// A client that follows a task that is being prepared sees its output when it comes.
-async fn open(node: Arc<Node>, task: TaskId, query: LogQuery) -> LogStream {
+/// Opens a task's log. When following, first waits until the task's container exists.
+async fn open_log(node: Arc<Node>, task: TaskId, query: LogQuery) -> LogStream {
     let id = container_id(task);
-    while query.follow && matches!(node.parts.runtime.inspect(&id).await, Ok(None)) {
-        tokio::time::sleep(LOOK_PERIOD).await;
+    while query.follow && matches!(node.drivers.runtime.inspect(&id).await, Ok(None)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    node.parts.runtime.logs(&id, query)
+    node.drivers.runtime.logs(&id, query)
 }
 
-fn wire_line(task_id: &str, line: LogLine) -> pb::LogLine {
+fn line_to_pb(task_id: &str, line: LogLine) -> pb::LogLine {
     pb::LogLine {
         task_id: task_id.to_owned(),
         stream: match line.stream {
@@ -280,9 +292,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_bounded() {
+    fn batches_are_bounded_in_size() {
         let line = |length| pb::LogLine { text: vec![0; length], ..Default::default() };
-        let lines = vec![line(5), line(TEXT_MAX / 2), line(TEXT_MAX / 2), line(7)];
+        let lines = vec![line(5), line(MAX_BATCH_BYTES / 2), line(MAX_BATCH_BYTES / 2), line(7)];
         let sizes: Vec<_> = batches(lines).iter().map(Vec::len).collect();
         assert_eq!(sizes, [2, 2]);
         assert!(batches(Vec::new()).is_empty());

@@ -1,4 +1,4 @@
-//! The worker's binary; all of it is in the library.
+//! Entry point of the worker binary. All logic is in the library.
 
 fn main() -> std::process::ExitCode {
     cluster_worker::cli::main()

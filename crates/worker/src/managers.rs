@@ -1,14 +1,13 @@
-//! The managers' side of a worker: how it becomes a member and stays one, and the session with one of
-//! them.
+//! The worker's communication with managers: joining the cluster, renewing its certificate, and the session.
 
 pub mod addresses;
 mod image_requests;
 pub mod join;
 pub mod member;
-pub mod pulse;
 pub mod renewal;
 pub mod session;
 pub mod trust;
 mod usage;
+pub mod watchdog_timer;
 
-pub use addresses::Managers;
+pub use addresses::ManagerAddresses;

@@ -1,4 +1,4 @@
-//! The networks that tasks share, as managers send them: changes in, the whole picture out.
+//! The worker's view of the cluster networks, built from the incremental updates that managers send.
 
 mod removed;
 
@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 
 pub use removed::{RemovedServices, remember_removed};
 
-/// Everything that this node's router and resolver have to know of others.
+/// The networks, nodes and services that this node's router and DNS resolver need.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Networks {
-    /// What all networks are cut from; empty while there is none.
+pub struct NetworkTable {
+    /// The address pool from which all networks are allocated; empty while there is no network.
     pub pool: String,
-    /// By id, as all that follow.
+    /// Networks by id. The nodes and services are keyed by id too.
     pub networks: BTreeMap<String, ClusterNetwork>,
     pub nodes: BTreeMap<String, NetworkNode>,
-    pub services: BTreeMap<String, Named>,
+    pub services: BTreeMap<String, NetworkService>,
     /// Names of removed services, oldest entry first. Managers do not send them; see [`remember_removed`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<RemovedServices>,
@@ -30,129 +30,140 @@ pub struct ClusterNetwork {
     pub subnets: Vec<String>,
     pub internal: bool,
     pub encrypted: bool,
-    /// What its IPv6 addresses begin with. Empty: it has none.
+    /// The network's IPv6 prefix; empty if it has no IPv6.
     #[serde(default)]
     pub ipv6_prefix: String,
 }
 
-/// A node that has addresses.
+/// A node to which address blocks are allocated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkNode {
     pub address: IpAddr,
     pub mtu: u32,
     pub blocks: Vec<String>,
-    /// Empty: it has no part in encrypted networks.
+    /// The node's WireGuard public key; empty if the node does not take part in encrypted networks.
     pub public_key: String,
 }
 
-/// A service that others find by its name.
+/// A service that is discoverable by DNS name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Named {
+pub struct NetworkService {
     pub name: String,
     pub application: Option<String>,
     pub created_at_ms: u64,
-    /// The first one first.
-    pub networks: Vec<Membership>,
-    /// Those whose containers run.
-    pub tasks: BTreeMap<String, Serving>,
+    /// The service's networks, with the primary network first.
+    pub networks: Vec<NetworkMembership>,
+    /// The service's tasks whose containers are running, by id.
+    pub tasks: BTreeMap<String, NetworkTask>,
 }
 
-/// A service in a network.
+/// A service's membership in one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
+pub struct NetworkMembership {
     pub network: String,
-    /// None: its name leads to its tasks' own addresses.
+    /// The service's virtual IP. If `None`, its name resolves directly to the addresses of its tasks.
     pub address: Option<Ipv4Addr>,
     pub aliases: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Serving {
+pub struct NetworkTask {
     pub slot: u32,
-    /// By network.
+    /// The task's addresses by network id.
     pub addresses: BTreeMap<String, Ipv4Addr>,
     pub created_at_ms: u64,
-    /// It takes connections.
+    /// Whether the task accepts connections.
     pub is_ready: bool,
-    /// Only tasks of its own service find it by name.
+    /// If set, only tasks of the same service can resolve this task by name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_hidden: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("{text:?} is not an address")]
-pub struct NoAddress {
+pub struct InvalidAddressError {
     text: String,
 }
 
-impl Networks {
+impl NetworkTable {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Applies a manager's message. A repeated one does no harm.
-    pub fn apply(&mut self, news: pb::Networks) -> Result<(), NoAddress> {
-        if !news.pool.is_empty() {
-            self.pool = news.pool;
-            let shared = |network: pb::Network| {
+    /// Applies an update from a manager. Idempotent.
+    pub fn apply(&mut self, update: pb::Networks) -> Result<(), InvalidAddressError> {
+        if !update.pool.is_empty() {
+            self.pool = update.pool;
+            let decode = |network: pb::Network| {
                 let pb::Network { network_id, name, subnets, internal, encrypted, ipv6_prefix } =
                     network;
                 (network_id, ClusterNetwork { name, subnets, internal, encrypted, ipv6_prefix })
             };
-            self.networks = news.networks.into_iter().map(shared).collect();
+            self.networks = update.networks.into_iter().map(decode).collect();
         }
-        for node in news.nodes {
+        for node in update.nodes {
             let pb::NetworkNode { node_id, address, mtu, blocks, public_key } = node;
-            let member = NetworkNode { address: read(&address)?, mtu, blocks, public_key };
+            let member = NetworkNode { address: parse_address(&address)?, mtu, blocks, public_key };
             self.nodes.insert(node_id, member);
         }
-        for id in &news.nodes_gone {
+        for id in &update.nodes_gone {
             self.nodes.remove(id);
         }
-        for service in news.services {
-            let held = self.services.remove(&service.service_id).filter(|_| service.delta);
-            let mut tasks = held.map(|held| held.tasks).unwrap_or_default();
+        for service in update.services {
+            let previous = self.services.remove(&service.service_id).filter(|_| service.delta);
+            let mut tasks = previous.map(|previous| previous.tasks).unwrap_or_default();
             for task in service.tasks {
                 let (slot, created_at_ms, is_ready) = (task.slot, task.created_at_ms, !task.waits);
-                let addresses = addresses(task.addresses)?.into_iter().collect();
+                let addresses = addresses_from_pb(task.addresses)?.into_iter().collect();
                 let is_hidden = task.hidden;
-                let serving = Serving { slot, addresses, created_at_ms, is_ready, is_hidden };
-                tasks.insert(task.task_id, serving);
+                let decoded = NetworkTask { slot, addresses, created_at_ms, is_ready, is_hidden };
+                tasks.insert(task.task_id, decoded);
             }
             for task in &service.gone {
                 tasks.remove(task);
             }
-            let named = Named {
+            let entry = NetworkService {
                 name: service.name,
                 application: Some(service.application).filter(|name| !name.is_empty()),
                 created_at_ms: service.created_at_ms,
-                networks: service.networks.into_iter().map(membership).collect::<Result<_, _>>()?,
+                networks: service
+                    .networks
+                    .into_iter()
+                    .map(membership_from_pb)
+                    .collect::<Result<_, _>>()?,
                 tasks,
             };
-            self.services.insert(service.service_id, named);
+            self.services.insert(service.service_id, entry);
         }
-        for id in &news.services_gone {
+        for id in &update.services_gone {
             self.services.remove(id);
         }
         Ok(())
     }
 }
 
-fn membership(told: pb::NetworkMembership) -> Result<Membership, NoAddress> {
-    let address = match told.address.as_str() {
+fn membership_from_pb(
+    message: pb::NetworkMembership,
+) -> Result<NetworkMembership, InvalidAddressError> {
+    let address = match message.address.as_str() {
         "" => None,
-        address => Some(read(address)?),
+        address => Some(parse_address(address)?),
     };
-    Ok(Membership { network: told.network_id, address, aliases: told.aliases })
+    Ok(NetworkMembership { network: message.network_id, address, aliases: message.aliases })
 }
 
-/// Addresses with their networks, in the order in which they were sent.
-pub fn addresses(told: Vec<pb::NetworkAddress>) -> Result<Vec<(String, Ipv4Addr)>, NoAddress> {
-    told.into_iter().map(|one| Ok((one.network_id, read(&one.address)?))).collect()
+/// Decodes (network id, address) pairs, preserving their order.
+pub fn addresses_from_pb(
+    messages: Vec<pb::NetworkAddress>,
+) -> Result<Vec<(String, Ipv4Addr)>, InvalidAddressError> {
+    messages
+        .into_iter()
+        .map(|entry| Ok((entry.network_id, parse_address(&entry.address)?)))
+        .collect()
 }
 
-fn read<T: std::str::FromStr>(text: &str) -> Result<T, NoAddress> {
-    text.parse().map_err(|_| NoAddress { text: text.to_owned() })
+fn parse_address<T: std::str::FromStr>(text: &str) -> Result<T, InvalidAddressError> {
+    text.parse().map_err(|_| InvalidAddressError { text: text.to_owned() })
 }
 
 #[cfg(test)]
@@ -189,11 +200,11 @@ mod tests {
     }
 
     #[test]
-    fn changes_make_whole_pictures() {
-        let mut networks = Networks::default();
+    fn updates_add_and_remove_entries() {
+        let mut networks = NetworkTable::default();
         networks.apply(service(false, vec![task("a", 1), task("b", 2)], &[])).unwrap();
         networks.apply(service(true, vec![task("c", 3)], &["a"])).unwrap();
-        let tasks = |networks: &Networks| -> Vec<String> {
+        let tasks = |networks: &NetworkTable| -> Vec<String> {
             networks.services["s"].tasks.keys().cloned().collect()
         };
         assert_eq!(tasks(&networks), ["b", "c"]);

@@ -1,18 +1,18 @@
-//! This machine: its data folder, its health, what it reports about itself, and the [`Parts`] that run containers.
+//! The local node: its data directory, its health, its description, and the [`NodeDrivers`] that run containers.
 //!
-//! Nothing here knows of assignments, tasks or sessions; they all build on this.
+//! This module does not depend on assignments, tasks or sessions; they all build on it.
 
+pub mod adapters;
+pub(crate) mod atomic_file;
 pub mod data_dir;
-pub mod describe;
+pub mod description;
 pub mod disk;
-pub(crate) mod durable;
+mod drivers;
 pub mod health;
-pub mod host;
-pub mod key;
 pub mod panic_notice;
-mod parts;
-pub mod routed;
+pub mod routed_network;
 pub mod simulated;
+pub mod wireguard_key;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,47 +22,48 @@ use cluster_runtime::ContainerId;
 use tokio::sync::{Notify, watch};
 
 use data_dir::DataDir;
-use health::Health;
-pub use parts::{
-    Attached, Balancers, Images, Names, Neighbourhood, Network, NetworkError, Parts, Place,
-    StoreAccess,
+pub use drivers::{
+    ContainerDns, DiscoveryConfig, ImageProvider, LoadBalancers, NetworkAssignment,
+    NetworkAttachment, NetworkDriver, NetworkError, NodeDrivers, StoreAccess,
 };
+use health::NodeHealth;
 
-/// The file that names the machine's resolvers.
+/// The file that lists the host's DNS servers.
 pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// The machine that this worker runs on.
+/// The node that this worker runs on.
 pub struct Node {
     pub id: String,
     pub name: String,
-    /// Counts starts of the worker on its data folder.
+    /// Number of worker starts with this data directory.
     pub boot: u64,
     pub data: DataDir,
-    /// Folders of the machine that binds may come from; anything when empty.
+    /// Host directories that may be bind-mounted. An empty list allows all directories.
     pub allowed_binds: Vec<PathBuf>,
-    /// Whether tasks start with the defaults of 0.2.0 where later releases have others.
+    /// Whether tasks start with the defaults of 0.2.0 instead of the defaults of later releases.
     pub legacy_defaults: bool,
-    /// The limit for backups and checks with low priority, in KiB per second.
+    /// The bandwidth limit for low-priority backups and backup checks, in KiB per second.
     pub backup_bandwidth_kib: Option<u32>,
-    pub parts: Parts,
-    pub health: Health,
-    pub announced: Announced,
+    pub drivers: NodeDrivers,
+    pub health: NodeHealth,
+    pub advertised: AdvertisedState,
 }
 
-/// What may change of a node's description. Managers receive it only in a hello, so a change ends the session.
-pub struct Announced {
-    /// Where other nodes reach this one.
+/// The mutable fields of the node description. Managers receive them only in a hello, so a change restarts the session.
+pub struct AdvertisedState {
+    /// The address at which other nodes reach this node.
     pub address: watch::Sender<String>,
-    /// What works less well than it should on this machine, for people.
+    /// Human-readable warnings about degraded functionality on this host.
     pub notices: watch::Sender<Vec<String>>,
-    /// What constraints are matched against. Vendors' services may add devices at any time.
+    /// The labels that placement constraints match. Vendor services may add devices at any time.
     pub labels: watch::Sender<BTreeMap<String, String>>,
-    /// This node encrypts with another key.
+    /// Notified when this node switches to a new encryption key.
     pub rekeyed: Notify,
 }
 
-/// The container of a task: ids of tasks are ids of containers.
+/// Returns the id of a task's container, which is the task id.
 pub(crate) fn container_id(task: TaskId) -> ContainerId {
-    // 13 letters and digits are always an id.
-    ContainerId::new(task.to_string()).unwrap_or_else(|_| unreachable!("task ids name containers"))
+    // A task id consists of 13 letters and digits, which is always a valid container id.
+    ContainerId::new(task.to_string())
+        .unwrap_or_else(|_| unreachable!("task ids are valid container ids"))
 }

@@ -1,15 +1,15 @@
-//! Probes: how a worker finds out whether a task is well.
+//! Startup, liveness and readiness probes of tasks.
 //!
-//! *Flow*: [`plan`] says which probes a task has, [`machine`] (pure) makes a [`Standing`] of what
-//! the checks say and when, [`check`] makes one check, and [`Probing`] drives them for one task.
-//! The task's supervisor alone acts on the standing.
+//! *Flow*: [`plan`] determines which probes a task has, [`check`] runs a single check, and the pure [`state_machine`]
+//! derives a [`ProbeStatus`] from the results and their times. [`ProbeRunner`] drives all this for one task. Only the
+//! task's supervisor acts on the status.
 //!
-//! Never here: stopping or reporting anything.
+//! This module never stops a task and never reports to managers.
 
 pub mod check;
-pub mod machine;
 pub mod plan;
-pub mod track;
+pub mod state_machine;
+pub mod tracker;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -22,74 +22,78 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use check::Checker;
-use check::Fault;
-pub use machine::{Kind, Machine, Standing};
-pub use plan::Plan;
+use check::CheckError;
+pub use check::CheckExecutor;
+pub use plan::ProbePlan;
+pub use state_machine::{ProbeKind, ProbeStateMachine, ProbeStatus};
 
-/// The probes of one running container; they end when this is dropped.
-pub struct Probing {
-    standing: watch::Receiver<Update>,
+/// Runs the probes of one container. Dropping the runner stops them.
+pub struct ProbeRunner {
+    status: watch::Receiver<ProbeUpdate>,
     _driver: AbortOnDropHandle<()>,
 }
 
-/// A standing, and why it is starting still.
-type Update = (Standing, Option<String>);
+/// A probe status, and the reason why the task is still starting, if there is one.
+type ProbeUpdate = (ProbeStatus, Option<String>);
 
-/// Whose probes.
-pub struct Patient {
+/// The container to probe.
+pub struct ProbeTarget {
     pub id: ContainerId,
-    /// Where its ports are; none when it has no network any more.
+    /// The container's address; `None` if it no longer has a network.
     pub ip: Option<Ipv4Addr>,
-    /// Since the container started.
+    /// Time since the container started.
     pub age_ms: u64,
 }
 
-impl Probing {
-    /// Probes until dropped or until the task is found unhealthy.
-    pub fn begin(checker: Arc<Checker>, patient: Patient, machine: Machine) -> Self {
-        let (updates, standing) = watch::channel((machine.standing(), None));
-        let driver = tokio::spawn(drive(checker, patient, machine, updates));
-        Self { standing, _driver: AbortOnDropHandle::new(driver) }
+impl ProbeRunner {
+    /// Starts probing, until the runner is dropped or the task is found unhealthy.
+    pub fn start(
+        executor: Arc<CheckExecutor>,
+        target: ProbeTarget,
+        machine: ProbeStateMachine,
+    ) -> Self {
+        let (updates, status) = watch::channel((machine.status(), None));
+        let driver = tokio::spawn(drive(executor, target, machine, updates));
+        Self { status, _driver: AbortOnDropHandle::new(driver) }
     }
 
-    /// The next standing that differs from the last one asked for, and why it is starting still.
-    pub async fn changed(&mut self) -> (Standing, Option<String>) {
-        if self.standing.changed().await.is_err() {
-            // The last standing is final.
+    /// Waits until the status or its reason changes, and returns both.
+    pub async fn changed(&mut self) -> (ProbeStatus, Option<String>) {
+        if self.status.changed().await.is_err() {
+            // The driver has finished, so the last status is final.
             std::future::pending::<()>().await;
         }
-        self.standing.borrow_and_update().clone()
+        self.status.borrow_and_update().clone()
     }
 }
 
-/// Each probe runs by itself; none runs twice at once.
+/// Runs the probes concurrently, with at most one check of each probe in progress.
 async fn drive(
-    checker: Arc<Checker>,
-    patient: Patient,
-    mut machine: Machine,
-    updates: watch::Sender<Update>,
+    executor: Arc<CheckExecutor>,
+    target: ProbeTarget,
+    mut machine: ProbeStateMachine,
+    updates: watch::Sender<ProbeUpdate>,
 ) {
-    let begun = Instant::now();
+    let start = Instant::now();
     let now = || {
-        let elapsed = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        patient.age_ms.saturating_add(elapsed)
+        let elapsed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        target.age_ms.saturating_add(elapsed)
     };
-    let mut running: Vec<Kind> = Vec::new();
+    let mut running: Vec<ProbeKind> = Vec::new();
     let mut checks = FuturesUnordered::new();
     loop {
-        for (kind, pause_ms) in machine.due(now()) {
+        for (kind, delay_ms) in machine.next_checks(now()) {
             if running.contains(&kind) {
                 continue;
             }
             let Some(probe) = machine.probe(kind).cloned() else { continue };
             running.push(kind);
-            let (checker, patient) = (&checker, &patient);
+            let (executor, target) = (&executor, &target);
             checks.push(async move {
-                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                tokio::time::sleep(Duration::from_millis(delay_ms)).await;
                 let timeout = Duration::from_millis(probe.timeout_ms);
                 let result =
-                    check::run(checker, &patient.id, patient.ip, &probe.check, timeout).await;
+                    check::run(executor, &target.id, target.ip, &probe.check, timeout).await;
                 (kind, result)
             });
         }
@@ -97,27 +101,27 @@ async fn drive(
         running.retain(|other| *other != kind);
         let result = match result {
             Ok(()) => Some(Ok(())),
-            Err(Fault::Container(why)) => {
-                tracing::debug!(container = %patient.id, probe = %kind, reason = why, "probe failed");
-                Some(Err(why))
+            Err(CheckError::Container(error)) => {
+                tracing::debug!(container = %target.id, probe = %kind, reason = error, "probe failed");
+                Some(Err(error))
             }
-            Err(Fault::Node(why)) => {
-                let container = &patient.id;
-                tracing::warn!(%container, probe = %kind, reason = why, "a probe could not be made");
-                machine.missed(kind, &why);
+            Err(CheckError::Node(error)) => {
+                let container = &target.id;
+                tracing::warn!(%container, probe = %kind, reason = error, "failed to run a probe");
+                machine.record_missed(kind, &error);
                 None
             }
         };
         if let Some(result) = result {
-            machine.took(kind, now(), result);
+            machine.record_result(kind, now(), result);
         }
         updates.send_if_modified(|last| {
-            let next = (machine.standing(), machine.reason());
-            let news = *last != next;
+            let next = (machine.status(), machine.reason());
+            let changed = *last != next;
             *last = next;
-            news
+            changed
         });
-        if matches!(machine.standing(), Standing::Unhealthy(_)) {
+        if matches!(machine.status(), ProbeStatus::Unhealthy(_)) {
             return;
         }
     }

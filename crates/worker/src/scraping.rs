@@ -1,107 +1,114 @@
-//! The worker's port for Prometheus. Who may read it comes with the session and is kept in `scraping.json`, so that a
-//! worker that starts while no manager runs is scraped too.
+//! The worker's Prometheus endpoint. Managers send the accepted tokens over the session. The tokens are persisted in
+//! `scraping.json`, so that a worker can be scraped even if it starts while no manager is running.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use cluster_daemon::{blocking, date_ms};
+use cluster_daemon::{run_blocking, unix_time_ms};
 use cluster_identity::TlsIdentity;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_scrape::{Access, Page, Pages};
+use cluster_scrape::{MetricsAccess, PageProvider, ScrapePage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::measure::Meter;
-use crate::node::durable;
+use crate::node::atomic_file;
+use crate::stats::StatsCollector;
 
 const VERSION: u32 = 1;
 
-/// What the session and the port share. Clones share it too.
+/// State that the session shares with the metrics server. Clones share the same state.
 #[derive(Clone)]
-pub struct Scraping {
-    /// For the hello. None: the default; 0: this worker serves no metrics.
-    pub chosen_port: Option<u16>,
-    /// None until a manager has sent it.
-    received: watch::Sender<Option<Access>>,
+pub struct MetricsEndpoint {
+    /// The port that the worker reports in its hello. `None` selects the default port, and 0 disables metrics.
+    pub configured_port: Option<u16>,
+    /// The latest access configuration, or `None` until a manager has sent one.
+    received: watch::Sender<Option<MetricsAccess>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct AccessFile {
     version: u32,
     #[serde(flatten)]
-    access: Access,
+    access: MetricsAccess,
 }
 
-impl Scraping {
-    pub fn new(chosen_port: Option<u16>) -> Self {
-        Self { chosen_port, received: watch::Sender::default() }
+impl MetricsEndpoint {
+    pub fn new(configured_port: Option<u16>) -> Self {
+        Self { configured_port, received: watch::Sender::default() }
     }
 
-    pub fn take(&self, message: pb::Scraping) {
-        self.received.send_replace(Some(Access::received(message, date_ms())));
+    pub fn update_access(&self, message: pb::Scraping) {
+        self.received.send_replace(Some(MetricsAccess::from_pb(message, unix_time_ms())));
     }
 
-    /// Serves at `address` for as long as the worker runs.
-    pub async fn run(self, address: SocketAddr, path: PathBuf, tls: TlsIdentity, meter: Meter) {
-        let (access, following) = watch::channel(Access::default());
+    /// Serves metrics at `address` for as long as the worker runs.
+    pub async fn run(
+        self,
+        address: SocketAddr,
+        path: PathBuf,
+        tls: TlsIdentity,
+        stats: StatsCollector,
+    ) {
+        let (access, access_rx) = watch::channel(MetricsAccess::default());
         tokio::join!(
-            self.follow(&path, access),
-            cluster_scrape::serve(address, tls, following, WorkerPages(meter))
+            self.sync_access(&path, access),
+            cluster_scrape::serve(address, tls, access_rx, WorkerPages(stats))
         );
     }
 
-    /// Passes on what is on disk and then what managers send, and saves that.
-    async fn follow(&self, path: &Path, access: watch::Sender<Access>) {
+    /// Publishes the persisted access configuration, and then publishes and persists each update from the managers.
+    async fn sync_access(&self, path: &Path, access: watch::Sender<MetricsAccess>) {
         let file = path.to_owned();
-        match blocking(move || load(&file)).await {
-            Ok(Ok(kept)) => drop(access.send_replace(kept)),
+        match run_blocking(move || load(&file)).await {
+            Ok(Ok(stored)) => drop(access.send_replace(stored)),
             Ok(Err(error)) => {
                 let error = format!("{error:#}");
-                tracing::warn!(error, path = %path.display(), "metrics wait for a manager");
+                tracing::warn!(error, path = %path.display(), "failed to load the metrics tokens; waiting for a manager to send them");
             }
             Err(_) => return,
         }
         let mut received = self.received.subscribe();
         received.mark_changed();
         while received.changed().await.is_ok() {
-            let Some(new) = received.borrow_and_update().clone() else { continue };
-            if access.send_replace(new.clone()) == new {
+            let Some(update) = received.borrow_and_update().clone() else { continue };
+            if access.send_replace(update.clone()) == update {
                 continue;
             }
             let file = path.to_owned();
-            if let Ok(Err(error)) = blocking(move || store(&file, new)).await {
-                tracing::warn!(error = format!("{error:#}"), "the token for metrics is not saved");
-                // Or a revoked token would work again after a restart. This needs no free space.
+            if let Ok(Err(error)) = run_blocking(move || store(&file, update)).await {
+                tracing::warn!(error = format!("{error:#}"), "failed to save the metrics tokens");
+                // Remove the stale file, or a revoked token would work again after a restart. Removal needs no free
+                // space.
                 if let Err(error) = tokio::fs::remove_file(path).await
                     && error.kind() != std::io::ErrorKind::NotFound
                 {
-                    tracing::error!(%error, "earlier tokens for metrics may work after a restart");
+                    tracing::error!(%error, "failed to remove old metrics tokens; they may work after a restart");
                 }
             }
         }
     }
 }
 
-/// Without a file nobody has access.
-pub(crate) fn load(path: &Path) -> anyhow::Result<Access> {
-    let Some(bytes) = durable::read(path)? else { return Ok(Access::default()) };
-    let found = durable::version(&bytes)?;
-    ensure!(found == VERSION, "the file has version {found}, and this program knows {VERSION}");
-    Ok(serde_json::from_slice::<Stored>(&bytes)?.access)
+/// Loads the access configuration. If the file is missing, all access is denied.
+pub(crate) fn load(path: &Path) -> anyhow::Result<MetricsAccess> {
+    let Some(bytes) = atomic_file::read(path)? else { return Ok(MetricsAccess::default()) };
+    let found = atomic_file::version(&bytes)?;
+    ensure!(found == VERSION, "the file has version {found}, and this binary supports {VERSION}");
+    Ok(serde_json::from_slice::<AccessFile>(&bytes)?.access)
 }
 
-pub(crate) fn store(path: &Path, access: Access) -> anyhow::Result<()> {
-    let bytes = serde_json::to_vec_pretty(&Stored { version: VERSION, access })?;
-    Ok(durable::replace(path, &bytes)?)
+pub(crate) fn store(path: &Path, access: MetricsAccess) -> anyhow::Result<()> {
+    let bytes = serde_json::to_vec_pretty(&AccessFile { version: VERSION, access })?;
+    Ok(atomic_file::replace(path, &bytes)?)
 }
 
-struct WorkerPages(Meter);
+struct WorkerPages(StatsCollector);
 
-impl Pages for WorkerPages {
-    async fn page(&self, path: &str) -> Option<Page> {
+impl PageProvider for WorkerPages {
+    async fn page(&self, path: &str) -> Option<ScrapePage> {
         match path {
-            "/metrics" => Some(Page::Metrics(self.0.render().await)),
+            "/metrics" => Some(ScrapePage::Metrics(self.0.render().await)),
             _ => None,
         }
     }
@@ -112,10 +119,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_missing_damaged_or_newer_admits_nobody() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("scraping.json");
-        assert_eq!(load(&path).unwrap(), Access::default());
+    fn missing_corrupt_or_newer_file_grants_no_access() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("scraping.json");
+        assert_eq!(load(&path).unwrap(), MetricsAccess::default());
         for text in ["", r#"{"version": 1, "tokens": [{"sha"#, r#"{"version": 1}"#] {
             std::fs::write(&path, text).unwrap();
             assert!(load(&path).is_err(), "{text}");

@@ -1,99 +1,112 @@
-//! The secrets and configs of tasks, which are in memory while an assignment names them.
+//! In-memory store for the secrets and configs of tasks. Content is retained while an assignment references it.
 //!
-//! Containers get them through [`mounts`], as files in memory, or through [`in_volumes`], where a writable file
-//! lies inside a volume.
+//! Containers receive the content as memory-backed files through [`mounts`], or through [`volume_files`] if a writable
+//! file is located inside a volume.
 
-pub mod in_volumes;
 pub mod mounts;
+pub mod volume_files;
 
 use std::collections::HashMap;
 use std::sync::Mutex;
 
 use cluster_daemon::lock;
-use cluster_model::secrets::{Content, FileKind, FileUse};
-use cluster_model::{Desired, TaskId};
+use cluster_model::secrets::{FileContent, FileKind, FileReference};
+use cluster_model::{DesiredState, TaskId};
 use cluster_pb::dispatcher::v1::TaskFile;
 
-use crate::assignments::Table;
+use crate::assignments::AssignmentTable;
 
-/// By file and version, and the task that it was made for; empty: any.
+/// File ID, version, and the ID of the task that the content is specific to. An empty task ID matches any task.
 type FileKey = (u64, u32, String);
 
 #[derive(Default)]
-pub struct Secrets {
-    kept: Mutex<HashMap<FileKey, KeptFile>>,
+pub struct SecretStore {
+    files: Mutex<HashMap<FileKey, SecretEntry>>,
 }
 
-struct KeptFile {
-    content: Content,
-    /// False until an assignment names it: the content arrives first.
-    was_named: bool,
+struct SecretEntry {
+    content: FileContent,
+    /// False until an assignment references the file. Content arrives before its assignment.
+    was_referenced: bool,
     is_secret: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("the managers did not send {kind} {name:?}")]
-pub struct Missing {
+pub struct MissingFileError {
     kind: &'static str,
     name: String,
 }
 
-impl Secrets {
+impl SecretStore {
     pub fn insert(&self, file: TaskFile) {
         let key = (file.file, file.version, file.task_id);
-        let kept =
-            KeptFile { content: Content::new(file.content), was_named: false, is_secret: true };
-        lock(&self.kept).insert(key, kept);
+        let entry = SecretEntry {
+            content: FileContent::new(file.content),
+            was_referenced: false,
+            is_secret: true,
+        };
+        lock(&self.files).insert(key, entry);
     }
 
-    /// Forgets contents that no task needs that may still start.
-    pub fn retain_assigned(&self, table: &Table) {
-        let mut files = lock(&self.kept);
+    /// Drops content that is no longer referenced by any task that may still start.
+    pub fn retain_assigned(&self, table: &AssignmentTable) {
+        let mut files = lock(&self.files);
         if files.is_empty() {
             return;
         }
-        let live = table.tasks.values().filter(|one| one.desired < Desired::Shutdown);
-        let named = live.flat_map(|one| {
-            let used = one.spec.container.options.files.iter();
-            used.flat_map(|using| keys(one.task, using).map(|key| (key, using.kind)))
+        let live =
+            table.tasks.values().filter(|assignment| assignment.desired < DesiredState::Shutdown);
+        let referenced = live.flat_map(|assignment| {
+            let file_uses = assignment.spec.container.options.files.iter();
+            file_uses.flat_map(|file_use| {
+                lookup_keys(assignment.task, file_use).map(|key| (key, file_use.kind))
+            })
         });
-        let named: HashMap<FileKey, FileKind> = named.collect();
-        files.retain(|key, kept| {
-            let kind = named.get(key);
-            let is_named = kind.is_some();
-            kept.is_secret = kind != Some(&FileKind::Config);
-            let was_named = std::mem::replace(&mut kept.was_named, is_named);
-            is_named || !was_named
+        let referenced: HashMap<FileKey, FileKind> = referenced.collect();
+        files.retain(|key, entry| {
+            let kind = referenced.get(key);
+            let is_referenced = kind.is_some();
+            entry.is_secret = kind != Some(&FileKind::Config);
+            let was_referenced = std::mem::replace(&mut entry.was_referenced, is_referenced);
+            is_referenced || !was_referenced
         });
     }
 
-    /// A program's output with all secrets masked: some programs print the password that was wrong.
+    /// Masks all secrets in a program's output. Some programs print a password when it is rejected.
     pub fn redact(&self, output: &[u8]) -> String {
-        /// Shorter ones are parts of other words.
-        const SHORTEST: usize = 4;
+        /// Shorter secrets are not masked, because they would match parts of other words.
+        const MIN_SECRET_LEN: usize = 4;
         let mut text = String::from_utf8_lossy(output).into_owned();
-        for kept in lock(&self.kept).values().filter(|kept| kept.is_secret) {
-            let secret = String::from_utf8_lossy(kept.content.expose());
-            for line in secret.lines().map(str::trim).filter(|line| line.len() >= SHORTEST) {
+        for entry in lock(&self.files).values().filter(|entry| entry.is_secret) {
+            let secret = String::from_utf8_lossy(entry.content.expose());
+            for line in secret.lines().map(str::trim).filter(|line| line.len() >= MIN_SECRET_LEN) {
                 text = text.replace(line, "***");
             }
         }
         text
     }
 
-    fn get(&self, task: TaskId, using: &FileUse) -> Option<Content> {
-        let files = lock(&self.kept);
-        keys(task, using).iter().find_map(|key| files.get(key).map(|kept| kept.content.clone()))
+    fn get(&self, task: TaskId, file_use: &FileReference) -> Option<FileContent> {
+        let files = lock(&self.files);
+        lookup_keys(task, file_use)
+            .iter()
+            .find_map(|key| files.get(key).map(|entry| entry.content.clone()))
     }
 
-    fn content(&self, task: TaskId, using: &FileUse) -> Result<Content, Missing> {
-        let missing = || Missing { kind: using.kind.name(), name: using.name.clone() };
-        self.get(task, using).ok_or_else(missing)
+    fn content(
+        &self,
+        task: TaskId,
+        file_use: &FileReference,
+    ) -> Result<FileContent, MissingFileError> {
+        let missing =
+            || MissingFileError { kind: file_use.kind.name(), name: file_use.name.clone() };
+        self.get(task, file_use).ok_or_else(missing)
     }
 }
 
-fn keys(task: TaskId, using: &FileUse) -> [FileKey; 2] {
-    let (file, version) = using.key();
+fn lookup_keys(task: TaskId, file_use: &FileReference) -> [FileKey; 2] {
+    let (file, version) = file_use.key();
     [(file, version, task.to_string()), (file, version, String::new())]
 }
 
@@ -108,8 +121,8 @@ mod tests {
     use crate::assignments::Assignment;
 
     #[test]
-    fn a_secret_waits_for_its_assignment_and_goes_with_it() {
-        let using = FileUse {
+    fn secret_is_retained_until_its_task_stops() {
+        let file_use = FileReference {
             kind: FileKind::Secret,
             name: "password".into(),
             version: 1,
@@ -123,7 +136,7 @@ mod tests {
             writable: false,
         };
         let mut spec = TaskSpec::default();
-        spec.container.options.files = vec![using.clone()];
+        spec.container.options.files = vec![file_use.clone()];
         let task = TaskId(7);
         let table = |desired| {
             let assignment = Assignment {
@@ -134,7 +147,7 @@ mod tests {
                 slot: 1,
                 revision: 1,
                 desired,
-                withdrawn: 0,
+                withdrawn_version: 0,
                 target_ports: Vec::new(),
                 generic: Vec::new(),
                 stop_after_ms: 0,
@@ -143,18 +156,21 @@ mod tests {
                 volumes: Vec::new(),
                 spec: Arc::new(spec.clone()),
             };
-            Table { tasks: [(task, Arc::new(assignment))].into(), ..Table::default() }
+            AssignmentTable {
+                tasks: [(task, Arc::new(assignment))].into(),
+                ..AssignmentTable::default()
+            }
         };
-        let secrets = Secrets::default();
+        let secrets = SecretStore::default();
         let (file, version, content) = (9, 1, b"secret".to_vec());
         secrets.insert(TaskFile { file, version, content, task_id: String::new() });
-        let is_there = || secrets.get(task, &using).is_some();
-        secrets.retain_assigned(&Table::default());
-        assert!(is_there(), "an earlier message was acted on meanwhile");
-        secrets.retain_assigned(&table(Desired::Running));
-        assert!(is_there());
+        let is_stored = || secrets.get(task, &file_use).is_some();
+        secrets.retain_assigned(&AssignmentTable::default());
+        assert!(is_stored(), "the secret must outlive a table that predates its assignment");
+        secrets.retain_assigned(&table(DesiredState::Running));
+        assert!(is_stored());
         assert_eq!(secrets.redact(b"no such password: secret\n"), "no such password: ***\n");
-        secrets.retain_assigned(&table(Desired::Shutdown));
-        assert!(!is_there(), "its container never begins again");
+        secrets.retain_assigned(&table(DesiredState::Shutdown));
+        assert!(!is_stored(), "a stopped task never needs its secret again");
     }
 }

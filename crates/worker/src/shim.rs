@@ -1,4 +1,4 @@
-//! The stand-in for `cluster-shim` of this crate's own tests, which run real containers.
+//! A substitute for the `cluster-shim` binary, built for this crate's tests that run real containers.
 
 fn main() -> std::process::ExitCode {
     cluster_runtime::shim::main()

@@ -1,25 +1,25 @@
-//! The tasks of this node: one supervisor for each, fed with whole tables of assignments.
+//! Runs this node's tasks. Each task has one supervisor, which is driven by complete assignment tables.
 //!
-//! *Flow*: at start [`Tasks::adopt`] gives every container that is already here its supervisor;
-//! each accepted table goes through [`Tasks::follow`]. A container that no assignment names is let
-//! alone until the first full set of this process has come: until then nobody knows that it is
-//! superfluous.
+//! *Flow*: at startup, [`TaskSupervisors::adopt`] recovers the existing containers and starts a supervisor for each
+//! assigned task. Each accepted table then goes through [`TaskSupervisors::apply_assignments`]. A container without an
+//! assignment is left untouched until this process has received its first full set of assignments, because only that
+//! set shows that the container is no longer needed.
 //!
-//! Never here: what the managers want (they say), restarting anything, and how containers run.
+//! Out of scope: the desired state and restarts, which the managers decide, and the mechanics of running containers.
 
 pub mod container;
-pub mod ending;
+mod context;
+pub mod dns_config;
+pub mod exit;
 mod gate_timer;
-pub mod machine;
-pub mod names;
 pub mod options;
 pub(crate) mod ports;
 pub mod record;
-pub mod roster;
 pub mod shared_networks;
+pub mod state_machine;
 mod status;
-mod supervision;
 pub mod supervisor;
+pub mod task_info;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,128 +27,151 @@ use std::sync::Arc;
 use cluster_daemon::{OnError, Scope};
 use cluster_model::TaskId;
 use cluster_model::mutants::{Mutant, is};
-use cluster_runtime::{Observed, State};
+use cluster_runtime::{ContainerState, ObservedContainer};
 use cluster_volume::storage::attachments;
 use tokio::sync::watch;
 
-use crate::assignments::{Assignment, Table};
+use crate::assignments::{Assignment, AssignmentTable};
 use crate::exec::toolbox;
-use crate::node::{Attached, NetworkError, Node};
-use crate::task::record::Record;
-use crate::task::shared_networks::Owner;
-use crate::task::supervisor::{Found, Supervisor, WantedTask};
-pub use supervision::Supervision;
+use crate::node::{NetworkAttachment, NetworkError, Node};
+use crate::task::record::TaskRecord;
+use crate::task::shared_networks::NetworkOwner;
+use crate::task::supervisor::{DesiredTask, RecoveredTask, TaskSupervisor};
+pub use context::SupervisorContext;
 
-/// The supervisors.
-pub struct Tasks {
+/// The supervisors of all tasks on this node.
+pub struct TaskSupervisors {
     node: Arc<Node>,
-    shared: Arc<Supervision>,
+    shared: Arc<SupervisorContext>,
     scope: Scope,
-    running: HashMap<TaskId, watch::Sender<WantedTask>>,
-    /// Containers found at start that the kept assignments do not name.
-    orphans: HashMap<TaskId, Found>,
+    supervisors: HashMap<TaskId, watch::Sender<DesiredTask>>,
+    /// Containers found at startup that the persisted assignments do not reference.
+    orphans: HashMap<TaskId, RecoveredTask>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum AdoptError {
     #[error("finding the containers of this node")]
-    Recover(#[source] cluster_runtime::Error),
+    Recover(#[source] cluster_runtime::RuntimeError),
     #[error("finding the networks of this node's containers")]
     Network(#[source] NetworkError),
 }
 
-impl Tasks {
-    /// Finds what runs and looks after it, before any manager is asked.
+impl TaskSupervisors {
+    /// Recovers the existing containers and supervises the assigned tasks, before any manager is contacted.
     pub async fn adopt(
         node: Arc<Node>,
-        shared: Arc<Supervision>,
+        shared: Arc<SupervisorContext>,
         scope: Scope,
-        table: &Table,
-    ) -> Result<Self, Error> {
-        let recover = node.parts.runtime.recover();
-        let containers =
-            node.health.watch("finding containers", recover).await.map_err(Error::Recover)?;
+        table: &AssignmentTable,
+    ) -> Result<Self, AdoptError> {
+        let recover = node.drivers.runtime.recover();
+        let containers = node
+            .health
+            .track_call("finding containers", recover)
+            .await
+            .map_err(AdoptError::Recover)?;
         let live = containers
             .iter()
-            .filter(|container| !matches!(container.state, State::Exited(_)))
+            .filter(|container| !matches!(container.state, ContainerState::Exited(_)))
             .map(|container| container.id.as_str().to_owned())
             .collect();
-        let place = |task: &Arc<Assignment>| Some((task.task.to_string(), task.place()?));
-        let places = table.tasks.values().filter_map(place).collect();
-        let attached = node.parts.network.recover(&live, &places).await.map_err(Error::Network)?;
-        node.parts.balancers.keep_local(&live).await;
-        shared.logs.orders.follow(table);
+        let network_entry =
+            |task: &Arc<Assignment>| Some((task.task.to_string(), task.network_placement()?));
+        let network_assignments = table.tasks.values().filter_map(network_entry).collect();
+        let attached = node
+            .drivers
+            .network
+            .recover(&live, &network_assignments)
+            .await
+            .map_err(AdoptError::Network)?;
+        node.drivers.balancers.retain_local(&live).await;
+        shared.logs.sender_config.set_tasks(table);
         let mut tasks =
-            Self { node, shared, scope, running: HashMap::new(), orphans: HashMap::new() };
-        let mut found = tasks.found(containers, attached).await;
+            Self { node, shared, scope, supervisors: HashMap::new(), orphans: HashMap::new() };
+        let mut recovered = tasks.collect_recovered(containers, attached).await;
         if is(Mutant::ForgottenContainers) {
-            found.clear();
+            recovered.clear();
         }
-        tracing::info!(containers = found.len(), assigned = table.tasks.len(), "containers found");
+        tracing::info!(
+            containers = recovered.len(),
+            assigned = table.tasks.len(),
+            "recovered existing containers"
+        );
         for assignment in table.tasks.values() {
-            let found = found.remove(&assignment.task).unwrap_or_default();
-            tasks.supervise(assignment.task, WantedTask::Assigned(assignment.clone()), found).await;
+            let recovered = recovered.remove(&assignment.task).unwrap_or_default();
+            tasks
+                .spawn_supervisor(
+                    assignment.task,
+                    DesiredTask::Assigned(assignment.clone()),
+                    recovered,
+                )
+                .await;
         }
-        tasks.orphans = found;
+        tasks.orphans = recovered;
         Ok(tasks)
     }
 
-    async fn found(
+    async fn collect_recovered(
         &self,
-        containers: Vec<Observed>,
-        mut attached: HashMap<String, Attached>,
-    ) -> HashMap<TaskId, Found> {
-        let mut found: HashMap<TaskId, Found> = HashMap::new();
+        containers: Vec<ObservedContainer>,
+        mut attached: HashMap<String, NetworkAttachment>,
+    ) -> HashMap<TaskId, RecoveredTask> {
+        let mut recovered: HashMap<TaskId, RecoveredTask> = HashMap::new();
         for container in containers {
             let Ok(task) = container.id.as_str().parse::<TaskId>() else {
-                if !toolbox::clear(&self.node, &container.id).await {
-                    tracing::warn!(container = %container.id, "a container is no task's; it is let alone");
+                if !toolbox::remove_if_leftover(&self.node, &container.id).await {
+                    tracing::warn!(container = %container.id, "ignoring a container that belongs to no task");
                 }
                 continue;
             };
-            if !matches!(container.state, State::Exited(_)) {
-                self.shared.volumes.holds.adopt(task, container.labels.get(attachments::LABEL));
+            if !matches!(container.state, ContainerState::Exited(_)) {
+                self.shared
+                    .volumes
+                    .attachments
+                    .adopt(task, container.labels.get(attachments::LABEL));
             }
             let attached = attached.remove(container.id.as_str());
             if let (Some(attached), Some(owner)) =
                 (&attached, container.labels.get(container::SERVICE_LABEL))
             {
-                // Before any supervisor begins: those who use its network look for it.
+                // Register the network before any supervisor starts, because tasks that share it will look it up.
                 let slot = container.labels.get(container::SLOT_LABEL);
                 let slot = slot.and_then(|slot| slot.parse().ok()).unwrap_or_default();
-                let owner = Owner { service: owner.clone(), slot, attached: attached.clone() };
-                self.shared.shared_networks.offer(task, owner);
+                let owner =
+                    NetworkOwner { service: owner.clone(), slot, attached: attached.clone() };
+                self.shared.shared_networks.register(task, owner);
             }
-            found.insert(task, Found { container: Some(container), attached });
+            recovered.insert(task, RecoveredTask { container: Some(container), attached });
         }
-        // A task whose container is gone may have left files.
-        let kept = std::fs::read_dir(self.node.data.tasks()).into_iter().flatten().flatten();
-        for entry in kept {
+        // A task whose container is gone may have left files behind.
+        let task_dirs = std::fs::read_dir(self.node.data.tasks()).into_iter().flatten().flatten();
+        for entry in task_dirs {
             if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-                found.entry(task).or_default();
+                recovered.entry(task).or_default();
             }
         }
-        found
+        recovered
     }
 
-    /// Makes the supervisors want what the table says.
-    pub async fn follow(&mut self, table: &Table) {
-        self.shared.logs.orders.follow(table);
+    /// Updates the desired state of every supervisor to match the table.
+    pub async fn apply_assignments(&mut self, table: &AssignmentTable) {
+        self.shared.logs.sender_config.set_tasks(table);
         for assignment in table.tasks.values() {
             self.assign(assignment).await;
         }
-        for (task, found) in std::mem::take(&mut self.orphans) {
-            tracing::info!(task_id = %task, "a container of an earlier assignment is removed");
-            self.supervise(task, WantedTask::Gone, found).await;
+        for (task, recovered) in std::mem::take(&mut self.orphans) {
+            tracing::info!(task_id = %task, "removing a container that is no longer assigned");
+            self.spawn_supervisor(task, DesiredTask::Unassigned, recovered).await;
         }
-        self.running.retain(|task, wanted| {
-            if wanted.is_closed() {
+        self.supervisors.retain(|task, desired| {
+            if desired.is_closed() {
                 return false;
             }
             if !table.tasks.contains_key(task) && !is(Mutant::KeptOrphans) {
-                wanted.send_if_modified(|wanted| {
-                    !matches!(wanted, WantedTask::Gone) && {
-                        *wanted = WantedTask::Gone;
+                desired.send_if_modified(|desired| {
+                    !matches!(desired, DesiredTask::Unassigned) && {
+                        *desired = DesiredTask::Unassigned;
                         true
                     }
                 });
@@ -158,42 +181,58 @@ impl Tasks {
     }
 
     async fn assign(&mut self, assignment: &Arc<Assignment>) {
-        if let Some(wanted) = self.running.get(&assignment.task)
-            && !wanted.is_closed()
+        if let Some(desired) = self.supervisors.get(&assignment.task)
+            && !desired.is_closed()
         {
-            wanted.send_if_modified(|wanted| match wanted {
-                WantedTask::Assigned(held) if held == assignment => false,
-                WantedTask::Assigned(held) => {
-                    *held = assignment.clone();
+            desired.send_if_modified(|desired| match desired {
+                DesiredTask::Assigned(current) if current == assignment => false,
+                DesiredTask::Assigned(current) => {
+                    *current = assignment.clone();
                     true
                 }
-                // It was let go of; a task is never given twice.
-                WantedTask::Gone => false,
+                // The task was unassigned, and the managers never assign a task twice.
+                DesiredTask::Unassigned => false,
             });
             return;
         }
-        let found = self.orphans.remove(&assignment.task).unwrap_or_default();
-        self.supervise(assignment.task, WantedTask::Assigned(assignment.clone()), found).await;
+        let recovered = self.orphans.remove(&assignment.task).unwrap_or_default();
+        self.spawn_supervisor(
+            assignment.task,
+            DesiredTask::Assigned(assignment.clone()),
+            recovered,
+        )
+        .await;
     }
 
-    async fn supervise(&mut self, task: TaskId, wanted: WantedTask, found: Found) {
+    async fn spawn_supervisor(
+        &mut self,
+        task: TaskId,
+        desired: DesiredTask,
+        recovered: RecoveredTask,
+    ) {
         let path = self.node.data.task(task);
-        let record = cluster_daemon::blocking(move || Record::load(&path)).await;
+        let record = cluster_daemon::run_blocking(move || TaskRecord::load(&path)).await;
         let record = record.unwrap_or_default();
-        let (sender, receiver) = watch::channel(wanted);
-        let supervisor =
-            Supervisor::new(self.node.clone(), self.shared.clone(), task, receiver, found, record);
-        self.running.insert(task, sender);
+        let (sender, receiver) = watch::channel(desired);
+        let supervisor = TaskSupervisor::new(
+            self.node.clone(),
+            self.shared.clone(),
+            task,
+            receiver,
+            recovered,
+            record,
+        );
+        self.supervisors.insert(task, sender);
         self.scope.spawn("task", OnError::Log, supervisor.run());
     }
 
-    /// It is looked after here, or its container was found and waits for its assignment.
-    pub fn knows(&self, task: TaskId) -> bool {
-        self.running.contains_key(&task) || self.orphans.contains_key(&task)
+    /// Returns whether the task has a supervisor, or a recovered container that is waiting for its assignment.
+    pub fn contains(&self, task: TaskId) -> bool {
+        self.supervisors.contains_key(&task) || self.orphans.contains_key(&task)
     }
 
-    /// Tasks that have not been forgotten.
-    pub fn count(&self) -> usize {
-        self.running.values().filter(|wanted| !wanted.is_closed()).count()
+    /// Returns the number of tasks whose supervisor is still running.
+    pub fn active_count(&self) -> usize {
+        self.supervisors.values().filter(|desired| !desired.is_closed()).count()
     }
 }

@@ -1,12 +1,12 @@
-//! Published ports and the resolver of tasks, in a process of their own: connections and names go on while
-//! the worker restarts, is upgraded, or crashes.
+//! Serves published ports and DNS for tasks from a separate process, so that connections and name resolution continue
+//! while the worker restarts, is upgraded, or crashes.
 //!
 //! ```text
-//! worker ── socket in its run folder ── traffic process ── clients, other workers, DNS queries of tasks
+//! worker ── socket in its run directory ── traffic process ── clients, other workers, DNS queries of tasks
 //! ```
 //!
-//! [`Traffic`] is the worker's side and [`process`] the other, which knows neither specs nor managers. How the
-//! process is started, kept and replaced is in [`crate::companion`].
+//! [`TrafficHandle`] is the worker's side. [`process`] is the traffic process, which knows nothing about specs or
+//! managers. See [`crate::companion`] for how the process is started, supervised and replaced.
 
 mod messages;
 pub mod process;
@@ -18,111 +18,116 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use cluster_network::Endpoints;
+use cluster_network::dns::DnsDirectory;
 use cluster_network::mesh::{HostPort, HostPortError};
-use cluster_network::names::Directory;
 
 use crate::companion::{self, Companion};
-use crate::node::{Balancers, Names};
-pub use messages::Settings;
-use messages::{Reply, Request, TrafficKind};
+use crate::node::{ContainerDns, LoadBalancers};
+pub use messages::TrafficSettings;
+use messages::{TrafficKind, TrafficReply, TrafficRequest};
 
-/// The worker's side. Clones share it.
+/// The worker's handle to the traffic process. Clones share the same connection.
 #[derive(Clone)]
-pub struct Traffic(Arc<Companion<TrafficKind>>);
+pub struct TrafficHandle(Arc<Companion<TrafficKind>>);
 
-impl Traffic {
-    /// Finds the process, or starts it.
-    pub async fn begin(run_dir: &Path, settings: Settings) -> anyhow::Result<Self> {
-        Ok(Self(Arc::new(Companion::begin(run_dir, settings).await?)))
+impl TrafficHandle {
+    /// Connects to the running traffic process, or starts one.
+    pub async fn start(run_dir: &Path, settings: TrafficSettings) -> anyhow::Result<Self> {
+        Ok(Self(Arc::new(Companion::start(run_dir, settings).await?)))
     }
 
-    /// Keeps the process running. Does not end.
-    pub async fn keep(&self) {
-        self.0.keep().await;
+    /// Restarts the process whenever it exits. Never returns.
+    pub async fn supervise(&self) {
+        self.0.supervise().await;
     }
 }
 
 #[async_trait]
-impl Balancers for Traffic {
+impl LoadBalancers for TrafficHandle {
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64 {
         let version = endpoints.version;
-        match self.0.want(Request::Follow(endpoints)).await {
-            Some(Reply::Version(followed)) => followed,
+        match self.0.apply(TrafficRequest::Follow(endpoints)).await {
+            Some(TrafficReply::Version(applied)) => applied,
             _ => version,
         }
     }
 
     async fn set_local(&self, task: &str, ip: Ipv4Addr, default_port: u16) {
         let default_port = Some(default_port);
-        self.0.want(Request::SetLocal { task: task.to_owned(), ip, default_port }).await;
+        self.0.apply(TrafficRequest::SetLocal { task: task.to_owned(), ip, default_port }).await;
     }
 
     async fn remove_local(&self, task: &str) {
-        self.0.want(Request::RemoveLocal { task: task.to_owned() }).await;
+        self.0.apply(TrafficRequest::RemoveLocal { task: task.to_owned() }).await;
     }
 
-    async fn keep_local(&self, tasks: &HashSet<String>) {
-        self.0.want(Request::KeepLocal { tasks: tasks.clone() }).await;
+    async fn retain_local(&self, tasks: &HashSet<String>) {
+        self.0.apply(TrafficRequest::KeepLocal { tasks: tasks.clone() }).await;
     }
 
-    async fn unanswered(&self, task: &str) -> usize {
-        let replies = self.0.broadcast(&Request::Unanswered { task: task.to_owned() }).await;
-        let count = |reply| if let Reply::Count(count) = reply { count } else { 0 };
+    async fn unanswered_connections(&self, task: &str) -> usize {
+        let replies = self.0.broadcast(&TrafficRequest::Unanswered { task: task.to_owned() }).await;
+        let count = |reply| if let TrafficReply::Count(count) = reply { count } else { 0 };
         replies.into_iter().map(count).sum()
     }
 
-    async fn open_host(
+    async fn open_host_ports(
         &self,
         task: &str,
         ports: &[HostPort],
-        insist: bool,
+        keep_retrying: bool,
     ) -> Result<(), HostPortError> {
-        let request = Request::OpenHost { task: task.to_owned(), ports: ports.to_vec(), insist };
-        if let Some(Reply::PortTaken(error)) = self.0.insist(&request).await {
+        let request = TrafficRequest::OpenHost {
+            task: task.to_owned(),
+            ports: ports.to_vec(),
+            insist: keep_retrying,
+        };
+        if let Some(TrafficReply::PortTaken(error)) = self.0.request_with_retry(&request).await {
             return Err(error);
         }
-        self.0.note(&request);
+        self.0.record(&request);
         Ok(())
     }
 
-    async fn close_host(&self, task: &str) {
-        // Also those that a worker before this one opened.
-        self.0.want(Request::CloseHost { task: task.to_owned() }).await;
+    async fn close_host_ports(&self, task: &str) {
+        // This also closes ports that a previous worker process opened.
+        self.0.apply(TrafficRequest::CloseHost { task: task.to_owned() }).await;
     }
 
     async fn drained(&self, task: &str) {
-        self.0.broadcast(&Request::Drained { task: task.to_owned() }).await;
+        self.0.broadcast(&TrafficRequest::Drained { task: task.to_owned() }).await;
     }
 
     async fn requests_drained(&self, task: &str) {
-        self.0.broadcast(&Request::RequestsDrained { task: task.to_owned() }).await;
+        self.0.broadcast(&TrafficRequest::RequestsDrained { task: task.to_owned() }).await;
     }
 
     async fn remove_nodes(&self, nodes: &HashSet<String>) {
-        self.0.want(Request::Remove { nodes: nodes.clone() }).await;
+        self.0.apply(TrafficRequest::Remove { nodes: nodes.clone() }).await;
     }
 }
 
 #[async_trait]
-impl Names for Traffic {
-    async fn know(&self, directory: Directory) {
+impl ContainerDns for TrafficHandle {
+    async fn set_directory(&self, directory: DnsDirectory) {
         let names = Arc::new(directory);
-        let is_known = self.0.wanted(|wanted| wanted.names.as_ref() == Some(&names));
-        if !is_known {
-            self.0.want(Request::SetNames(names)).await;
+        let is_unchanged = self.0.with_desired(|desired| desired.names.as_ref() == Some(&names));
+        if !is_unchanged {
+            self.0.apply(TrafficRequest::SetNames(names)).await;
         }
     }
 }
 
-/// Ends the traffic processes of a worker that is gone, and cuts their connections. Returns how many there were.
+/// Stops the traffic processes of a stopped worker, which closes their connections. Returns the number of processes.
 pub async fn stop(run_dir: &Path) -> usize {
     companion::stop_all::<TrafficKind>(run_dir).await
 }
 
-/// The metrics of the current traffic process, in Prometheus' text format. Those of a new process start at zero.
+/// Returns the metrics of the current traffic process in Prometheus text format. A new process starts its counters at
+/// zero.
 pub async fn metrics(run_dir: &Path) -> anyhow::Result<String> {
-    match companion::request::<TrafficKind>(run_dir, &Request::Metrics).await? {
-        Reply::Metrics(text) => Ok(text),
+    match companion::request::<TrafficKind>(run_dir, &TrafficRequest::Metrics).await? {
+        TrafficReply::Metrics(text) => Ok(text),
         other => anyhow::bail!("the process replied with {other:?}"),
     }
 }

@@ -9,47 +9,49 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use cluster_model::TaskId;
-use cluster_volume::Volumes;
+use cluster_volume::LocalVolumes;
 use cluster_volume::backup::snapshots;
 use cluster_volume::mount::TaskVolumes;
 use cluster_volume::node::{LocalNode, NodeServices};
-use cluster_volume::replication::Copies;
-use cluster_volume::replication::protocol::Opened;
-use cluster_volume::storage::attachments::HeldData;
+use cluster_volume::replication::ReplicationService;
+use cluster_volume::replication::protocol::IncomingConnection;
+use cluster_volume::storage::attachments::VolumeAttachment;
 use cluster_volume::storage::image_files::ImageFiles;
-use cluster_volume::storage::subvolumes::Writer;
+use cluster_volume::storage::subvolumes::ServiceRevision;
 use tokio::net::UnixListener;
 
 use crate::assignments::Assignment;
 use crate::images;
-use crate::logs::{Logs, last_lines};
+use crate::logs::{LogService, last_lines};
 use crate::managers::member;
 use crate::node::data_dir::DataDir;
-use crate::node::{Node, Parts};
+use crate::node::{Node, NodeDrivers};
 use crate::task::shared_networks;
 
-pub fn new(node: &Node) -> Volumes {
-    Volumes::new(LocalNode {
+pub fn new(node: &Node) -> LocalVolumes {
+    LocalVolumes::new(LocalNode {
         id: node.id.clone(),
         name: node.name.clone(),
-        data: node.data.volumes(),
+        dirs: node.data.volumes(),
         allowed_binds: node.allowed_binds.clone(),
         backup_bandwidth_kib: node.backup_bandwidth_kib,
-        runtime: node.parts.runtime.clone(),
-        file_systems: node.parts.file_systems.clone(),
-        services: Arc::new(node.parts.clone()),
+        runtime: node.drivers.runtime.clone(),
+        file_systems: node.drivers.file_systems.clone(),
+        services: Arc::new(node.drivers.clone()),
     })
 }
 
 /// The first btrfs image raises the version of the data directory, so that older workers refuse it.
 pub fn image_files(data: DataDir) -> ImageFiles {
-    ImageFiles::new(data.volumes(), move || member::note_btrfs(&data).map_err(io::Error::other))
+    ImageFiles::new(data.volumes(), move || {
+        member::raise_version_for_btrfs(&data).map_err(io::Error::other)
+    })
 }
 
 #[async_trait]
-impl NodeServices for Parts {
+impl NodeServices for NodeDrivers {
     async fn pull_image(&self, image: &str) -> io::Result<()> {
-        images::fetch(&*self.images, image).await.map_err(io::Error::other)
+        images::pre_pull(&*self.images, image).await.map_err(io::Error::other)
     }
 
     fn network_namespace(&self, container: &str) -> Option<PathBuf> {
@@ -57,46 +59,48 @@ impl NodeServices for Parts {
     }
 
     fn network_owner(&self, labels: &BTreeMap<String, String>) -> Option<TaskId> {
-        labels.get(shared_networks::LABEL)?.parse().ok()
+        labels.get(shared_networks::NETWORK_OWNER_LABEL)?.parse().ok()
     }
 }
 
-pub(crate) fn of_task(assignment: &Assignment) -> TaskVolumes<'_> {
+pub(crate) fn task_volumes(assignment: &Assignment) -> TaskVolumes<'_> {
     TaskVolumes {
         id: assignment.task,
         container: &assignment.spec.container,
-        given: &assignment.volumes,
+        assigned: &assignment.volumes,
     }
 }
 
-/// Returns the copies that the task's container uses, or `None` if it uses none.
-pub(crate) fn attachment(data: &DataDir, assignment: &Assignment) -> Option<HeldData> {
+/// Returns the volume copies that the task's container uses, or `None` if it uses none.
+pub(crate) fn attachment(data: &DataDir, assignment: &Assignment) -> Option<VolumeAttachment> {
     let slot = format!("{}.{}", assignment.service_name, assignment.slot);
-    HeldData::of(&data.volumes(), slot, &assignment.volumes)
+    VolumeAttachment::for_task(&data.volumes(), slot, &assignment.volumes)
 }
 
 /// Takes snapshots of the volumes that the task writes, if it is the first task of its revision. Blocking.
-pub(crate) fn snapshot_before_start(volumes: &Volumes, assignment: &Assignment) {
-    let writer = Writer { service: assignment.service.to_string(), revision: assignment.revision };
+pub(crate) fn snapshot_before_start(volumes: &LocalVolumes, assignment: &Assignment) {
+    let writer =
+        ServiceRevision { service: assignment.service.to_string(), revision: assignment.revision };
     let written =
-        assignment.volumes.iter().filter(|given| assignment.spec.writes_volume(&given.name));
+        assignment.volumes.iter().filter(|volume| assignment.spec.writes_volume(&volume.name));
     snapshots::before_start(volumes, &writer, written);
 }
 
-/// Serves all that other workers bring, their last lines too. Does not end but for an error.
+/// Accepts connections from other workers, which carry volume data or the last log lines of their tasks. Returns only
+/// on error.
 pub async fn serve_peers(
-    volumes: Arc<Volumes>,
-    copies: Arc<Copies>,
-    logs: Arc<Logs>,
+    volumes: Arc<LocalVolumes>,
+    copies: Arc<ReplicationService>,
+    logs: Arc<LogService>,
 ) -> io::Result<()> {
-    let socket = volumes.node.data.worker_socket();
+    let socket = volumes.node.dirs.worker_socket();
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
-            // For example, the process is out of file descriptors for a moment.
+            // For example, the process has temporarily run out of file descriptors.
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection for volume data");
                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -105,22 +109,22 @@ pub async fn serve_peers(
         };
         let (copies, logs) = (copies.clone(), logs.clone());
         tokio::spawn(async move {
-            let served = match Opened::read(stream).await {
-                Ok(opened) if opened.line == last_lines::OPENING => {
-                    if let Opened { sender: Some(sender), mut stream, .. } = opened
-                        && let Err(error) = logs.kept.receive(&sender, &mut stream).await
+            let result = match IncomingConnection::read(stream).await {
+                Ok(opened) if opened.request_line == last_lines::PREAMBLE => {
+                    if let IncomingConnection { sender: Some(sender), mut stream, .. } = opened
+                        && let Err(error) = logs.store.receive(&sender, &mut stream).await
                     {
-                        tracing::debug!(node_id = sender, %error, "last lines broke off");
+                        tracing::debug!(node_id = sender, %error, "failed to receive last lines");
                     }
                     return;
                 }
-                // The other worker left without a word.
-                Ok(opened) if opened.line.is_empty() => return,
-                Ok(opened) => copies.serve_opened(opened).await,
+                // The peer closed the connection without sending a request.
+                Ok(opened) if opened.request_line.is_empty() => return,
+                Ok(opened) => copies.serve_incoming(opened).await,
                 Err(error) => Err(error),
             };
-            if let Err(error) = served {
-                tracing::warn!(%error, "data of a volume broke off on its way here");
+            if let Err(error) = result {
+                tracing::warn!(%error, "failed to receive volume data");
             }
         });
     }

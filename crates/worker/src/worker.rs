@@ -1,7 +1,7 @@
-//! A running worker: from an identity and the machine's parts to a session that never ends.
+//! Starts a worker from its identity and the node's drivers, and runs its session with the managers indefinitely.
 //!
-//! *Flow*: what was written down is loaded and supervised first, then a manager is looked for.
-//! Dropping the scope ends everything here and leaves containers alone.
+//! *Flow*: the worker first loads and supervises its persisted assignments, and then connects to a manager. Dropping
+//! the scope stops the worker and leaves its containers running.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,80 +9,80 @@ use std::sync::Arc;
 use cluster_daemon::{OnError, Scope};
 use cluster_identity::TlsIdentity;
 use cluster_model::NodeDescription;
-use cluster_volume::Volumes;
+use cluster_volume::LocalVolumes;
 use cluster_wire::object::description_to_pb;
 use tokio::sync::{Notify, watch};
 
-use crate::assignments::{Table, store};
+use crate::assignments::{AssignmentTable, store};
 use crate::contact::SessionState;
-use crate::endpoints::Following;
-use crate::exec::Programs;
-use crate::forwarding::Forwarding;
-use crate::images::KeptByServices;
+use crate::endpoints::EndpointReconciler;
+use crate::exec::ExecPool;
+use crate::forwarding::LogForwarder;
+use crate::images::RevisionImages;
 use crate::ingress;
-use crate::logs::Logs;
-use crate::managers::Managers;
-use crate::managers::member::Member;
-use crate::managers::pulse::Pulse;
+use crate::logs::LogService;
+use crate::managers::ManagerAddresses;
+use crate::managers::member::MemberRecord;
 use crate::managers::renewal;
-use crate::managers::session::Agent;
-use crate::managers::trust::Trust;
-use crate::measure::Meter;
+use crate::managers::session::WorkerAgent;
+use crate::managers::trust::TrustTracker;
+use crate::managers::watchdog_timer::WatchdogTimer;
 use crate::node::data_dir::DataDir;
-use crate::node::health::Health;
-use crate::node::{Announced, Node, Parts};
-use crate::scraping::Scraping;
-use crate::task::{self, Supervision, Tasks};
+use crate::node::health::NodeHealth;
+use crate::node::{AdvertisedState, Node, NodeDrivers};
+use crate::scraping::MetricsEndpoint;
+use crate::stats::StatsCollector;
+use crate::task::{self, SupervisorContext, TaskSupervisors};
 
-/// The task that fails with [`crate::managers::session::Removed`], and with nothing else.
-pub const SESSION: &str = "session";
+/// Name of the async task that runs the session. Its only possible error is [`crate::managers::session::Removed`].
+pub const SESSION_TASK: &str = "session";
 
-/// Who runs where.
-pub struct Setup {
+/// The identity, configuration and drivers that a worker starts with.
+pub struct WorkerConfig {
     pub data: DataDir,
     pub tls: TlsIdentity,
-    pub member: Member,
-    /// Managers from the command line.
+    pub member: MemberRecord,
+    /// Manager addresses from the command line.
     pub join: Vec<String>,
     pub description: NodeDescription,
     pub allowed_binds: Vec<PathBuf>,
-    /// Whether tasks start with the defaults of 0.2.0 where later releases have others.
+    /// Whether tasks start with the defaults of release 0.2.0 where later releases changed them.
     pub legacy_defaults: bool,
     /// The limit for backups and checks with low priority, in KiB per second.
     pub backup_bandwidth_kib: Option<u32>,
-    pub parts: Parts,
-    /// None: this machine serves no routes.
-    pub ingress: Option<ingress::Site>,
-    /// Whether metrics include the machine's, under the names of node-exporter.
+    pub drivers: NodeDrivers,
+    /// The ingress options, or `None` if this node serves no routes.
+    pub ingress: Option<ingress::IngressOptions>,
+    /// Whether to export host metrics, under the names that node-exporter uses.
     pub node_metrics: bool,
 }
 
-/// What the loops that run beside the session need of a started worker.
-pub struct Worker {
+/// Handles to a started worker, for the background loops that run alongside the session.
+pub struct WorkerHandle {
     pub node: Arc<Node>,
-    pub volumes: Arc<Volumes>,
-    pub forwarding: Arc<Forwarding>,
-    pub logs: Arc<Logs>,
-    pub scraping: Scraping,
+    pub volumes: Arc<LocalVolumes>,
+    pub forwarding: Arc<LogForwarder>,
+    pub logs: Arc<LogService>,
+    pub metrics_endpoint: MetricsEndpoint,
     pub session: watch::Receiver<SessionState>,
-    pub kept_images: Arc<KeptByServices>,
-    /// Of the loop that keeps the session.
-    pub pulse: Arc<Pulse>,
-    /// Measures regularly only while [`Meter::run`] runs.
-    pub meter: Meter,
+    pub revision_images: Arc<RevisionImages>,
+    /// The watchdog timer that the session loop resets.
+    pub watchdog: Arc<WatchdogTimer>,
+    /// The stats collector, which samples periodically only while [`StatsCollector::run`] is running.
+    pub stats: StatsCollector,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum WorkerStartError {
     #[error("taking over this node's containers")]
-    Adopt(#[from] task::Error),
+    Adopt(#[from] task::AdoptError),
     #[error("loading the assignments was interrupted")]
     Interrupted,
 }
 
-/// Starts the worker's tasks in `scope`; a failure that ends the worker fires [`Scope::failed`].
-pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
-    let Setup {
+/// Spawns the worker's async tasks in `scope`. A fatal error triggers [`Scope::failed`].
+pub async fn start(setup: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, WorkerStartError> {
+    let WorkerConfig {
         data,
         tls,
         member,
@@ -91,7 +91,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         allowed_binds,
         legacy_defaults,
         backup_bandwidth_kib,
-        parts,
+        drivers: parts,
         ingress,
         node_metrics,
     } = setup;
@@ -104,74 +104,75 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         allowed_binds,
         legacy_defaults,
         backup_bandwidth_kib,
-        parts,
-        health: Health::default(),
-        announced: Announced {
+        drivers: parts,
+        health: NodeHealth::default(),
+        advertised: AdvertisedState {
             address: watch::Sender::new(description.address.clone()),
             notices: watch::Sender::new(description.notices.clone()),
             labels: watch::Sender::new(labels.collect()),
             rekeyed: Notify::new(),
         },
     });
-    let shared = Arc::new(Supervision::new(&node));
-    let meter = Meter::new(node.clone(), shared.roster.clone(), node_metrics);
-    let worker = Worker {
+    let shared = Arc::new(SupervisorContext::new(&node));
+    let stats = StatsCollector::new(node.clone(), shared.task_info.clone(), node_metrics);
+    let worker = WorkerHandle {
         node: node.clone(),
         volumes: shared.volumes.clone(),
         forwarding: shared.forwarding.clone(),
         logs: shared.logs.clone(),
-        scraping: Scraping::new(
+        metrics_endpoint: MetricsEndpoint::new(
             description
                 .worker
                 .metrics_port
-                .filter(|port| *port != cluster_model::scraping::WORKER_PORT),
+                .filter(|port| *port != cluster_model::scrape::WORKER_PORT),
         ),
         session: shared.session.subscribe(),
-        kept_images: Arc::default(),
-        pulse: Arc::default(),
-        meter: meter.clone(),
+        revision_images: Arc::default(),
+        watchdog: Arc::default(),
+        stats: stats.clone(),
     };
 
     let path = data.assignments();
-    let table = cluster_daemon::blocking(move || load(&path));
-    let table = table.await.map_err(|_| Error::Interrupted)?;
-    let following = Arc::new(Following::default());
-    if let Some(site) = ingress {
-        following.ingress.start(site, &node, scope);
+    let table = cluster_daemon::run_blocking(move || load_assignments(&path));
+    let table = table.await.map_err(|_| WorkerStartError::Interrupted)?;
+    let endpoints = Arc::new(EndpointReconciler::default());
+    if let Some(options) = ingress {
+        endpoints.ingress.start(options, &node, scope);
     }
     scope.spawn("balancers", OnError::Shutdown, {
-        let (following, path) = (following.clone(), data.endpoints());
-        let (balancers, network) = (node.parts.balancers.clone(), node.parts.network.clone());
-        async move { following.run(balancers, network, path).await }
+        let (endpoints, path) = (endpoints.clone(), data.endpoints());
+        let (balancers, network) = (node.drivers.balancers.clone(), node.drivers.network.clone());
+        async move { endpoints.run(balancers, network, path).await }
     });
-    let tasks = Tasks::adopt(node.clone(), shared.clone(), scope.child("tasks"), &table).await?;
+    let tasks =
+        TaskSupervisors::adopt(node.clone(), shared.clone(), scope.child("tasks"), &table).await?;
 
-    let trust = Trust::new(tls.clone(), node.parts.balancers.clone());
-    let managers = Arc::new(Managers::new(data.clone(), member, join));
+    let trust = TrustTracker::new(tls.clone(), node.drivers.balancers.clone());
+    let managers = Arc::new(ManagerAddresses::new(data.clone(), member, join));
     scope.spawn(
         "renewal",
         OnError::Shutdown,
         renewal::run(tls.clone(), data.root().to_owned(), managers.clone(), trust.subscribe()),
     );
-    let agent = Agent {
+    let agent = WorkerAgent {
         last_received: tokio::time::Instant::now(),
         node,
-        shared,
-        kept_images: worker.kept_images.clone(),
-        pulse: worker.pulse.clone(),
-        meter: worker.meter.clone(),
+        supervision: shared,
+        kept_images: worker.revision_images.clone(),
+        watchdog: worker.watchdog.clone(),
+        stats: worker.stats.clone(),
         tls,
         trust,
-        scraping: worker.scraping.clone(),
+        scraping: worker.metrics_endpoint.clone(),
         managers,
         description: description_to_pb(&description),
         table,
         tasks,
-        following,
+        endpoints,
         scope: scope.child("sessions"),
-        programs: Arc::new(Programs::new(scope.child("programs"))),
+        programs: Arc::new(ExecPool::new(scope.child("programs"))),
     };
-    scope.spawn(SESSION, OnError::Shutdown, async move {
+    scope.spawn(SESSION_TASK, OnError::Shutdown, async move {
         match agent.run().await {
             Ok(never) => match never {},
             Err(removed) => Err(removed),
@@ -180,21 +181,21 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
     Ok(worker)
 }
 
-/// What cannot be read is set aside: the managers send it again, and until they do no container is
-/// touched.
-fn load(path: &std::path::Path) -> Table {
+/// Loads the persisted assignments. An unreadable file is renamed and an empty table is returned. The managers then
+/// resend the assignments, and no container is touched until they do.
+fn load_assignments(path: &std::path::Path) -> AssignmentTable {
     match store::load(path) {
         Ok(table) => table,
         Err(error) => {
             tracing::error!(
                 error = &error as &dyn std::error::Error,
-                "the kept assignments are not usable; waiting for the managers to send them again"
+                "failed to load the persisted assignments; waiting for the managers to send them again"
             );
-            let aside = path.with_extension("damaged");
-            if let Err(error) = std::fs::rename(path, &aside) {
-                tracing::warn!(%error, "the damaged file could not be set aside");
+            let renamed = path.with_extension("damaged");
+            if let Err(error) = std::fs::rename(path, &renamed) {
+                tracing::warn!(%error, "failed to rename the corrupt assignments file");
             }
-            Table::default()
+            AssignmentTable::default()
         }
     }
 }

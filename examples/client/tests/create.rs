@@ -1,4 +1,4 @@
-//! The program against a manager that knows two calls, over real mutual TLS on a loopback port.
+//! Runs the example against a fake manager that implements two RPCs, over real mutual TLS on a loopback port.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -12,7 +12,7 @@ use cluster_client::control::{
 };
 use cluster_client::types::Service;
 use cluster_identity::{
-    Ca, Identity, Protocol, Role, Subject, TlsIdentity, TlsServer, now_unix, serve_tls,
+    AlpnProtocol, ClusterCa, Identity, Role, Subject, TlsIdentity, TlsServer, now_unix, serve_tls,
 };
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -24,13 +24,13 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 #[derive(Clone)]
-struct Manager;
+struct FakeManager;
 
-impl NamedService for Manager {
+impl NamedService for FakeManager {
     const NAME: &'static str = "cluster.control.v1.Control";
 }
 
-impl tower::Service<http::Request<Body>> for Manager {
+impl tower::Service<http::Request<Body>> for FakeManager {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
@@ -43,7 +43,9 @@ impl tower::Service<http::Request<Body>> for Manager {
         Box::pin(async move {
             Ok(match request.uri().path() {
                 "/cluster.control.v1.Control/CreateService" => {
-                    Grpc::new(ProstCodec::default()).unary(service_fn(create), request).await
+                    Grpc::new(ProstCodec::default())
+                        .unary(service_fn(create_service), request)
+                        .await
                 }
                 "/cluster.control.v1.Control/WatchService" => {
                     let watch = service_fn(async |request: Request<WatchServiceRequest>| {
@@ -59,7 +61,7 @@ impl tower::Service<http::Request<Body>> for Manager {
     }
 }
 
-async fn create(
+async fn create_service(
     request: Request<CreateServiceRequest>,
 ) -> Result<Response<CreateServiceResponse>, Status> {
     let spec = request.into_inner().spec.unwrap();
@@ -73,31 +75,31 @@ fn running(running: u32) -> WatchServiceResponse {
     WatchServiceResponse { service: Some(service), ..Default::default() }
 }
 
-fn member(ca: &Ca, role: Role) -> Identity {
+fn issue_identity(ca: &ClusterCa, role: Role) -> Identity {
     let subject = Subject { role, node_id: "n1".into(), cluster_id: ca.cluster_id().into() };
     ca.issue(&subject, now_unix(), Duration::from_secs(3600)).unwrap()
 }
 
 #[tokio::test]
-async fn a_service_is_created_and_watched_until_it_runs() {
-    let ca = Ca::create("c1", now_unix()).unwrap();
+async fn example_creates_service_and_waits_until_running() {
+    let ca = ClusterCa::create("c1", now_unix()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let identity = TlsIdentity::new(member(&ca, Role::Manager)).unwrap();
-    let incoming = serve_tls(listener, TlsServer::new(&identity, Protocol::Grpc));
-    tokio::spawn(Server::builder().add_service(Manager).serve_with_incoming(incoming));
+    let identity = TlsIdentity::new(issue_identity(&ca, Role::Manager)).unwrap();
+    let incoming = serve_tls(listener, TlsServer::new(&identity, AlpnProtocol::Grpc));
+    tokio::spawn(Server::builder().add_service(FakeManager).serve_with_incoming(incoming));
 
-    let context = Context::new("test", vec![address], &member(&ca, Role::Admin)).unwrap();
+    let context = Context::new("test", vec![address], &issue_identity(&ca, Role::Admin)).unwrap();
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join("example-client-context.json");
     context.save(&file).unwrap();
     let mut program = Command::new(env!("CARGO_BIN_EXE_client"));
-    let ran = program.env("CLUSTERCTL_CONTEXT_FILE", &file).output().await.unwrap();
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let output = program.env("CLUSTERCTL_CONTEXT_FILE", &file).output().await.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let expected = [0, 1, 2].map(|count| format!("hello: {count} of 2 tasks run\n")).concat();
-    assert_eq!(String::from_utf8_lossy(&ran.stdout), expected);
+    assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
 }
 
 #[test]
-fn the_example_stays_short() {
+fn example_has_at_most_30_lines() {
     assert!(include_str!("../src/main.rs").lines().count() <= 30);
 }

@@ -1,7 +1,7 @@
-//! As much HTTP/1.1 as curl, a browser and a load generator need: request line and headers in,
-//! one response out, keep-alive. Bodies are read past and ignored.
+//! A minimal HTTP/1.1 server, sufficient for curl, browsers and load generators. It parses the request line and the
+//! headers, writes one response, and supports keep-alive. Request bodies are read and discarded.
 //!
-//! Bounds: connections at once, bytes of a request head, idle time between requests.
+//! It limits the number of concurrent connections, the size of a request head, and the idle time between requests.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -10,41 +10,41 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::routes::App;
-use crate::say::say;
+use crate::logging::log_line;
+use crate::routes::AppState;
 use crate::streams;
 
 const MAX_CONNECTIONS: usize = 512;
 const MAX_HEAD_BYTES: u64 = 16 * 1024;
 const MAX_BODY_BYTES: u64 = 4 << 30;
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One parsed request head.
-pub struct Request {
+pub struct HttpRequest {
     pub method: String,
     pub path: String,
     pub query: String,
-    /// As they came, one a line.
+    /// The raw header lines, separated by newlines.
     pub headers: String,
     pub body_bytes: u64,
     keep_alive: bool,
 }
 
-impl Request {
-    /// The value of `name` in the query string, as a number.
-    pub fn number(&self, name: &str) -> Option<u64> {
+impl HttpRequest {
+    /// Parses the query parameter `name` as a number.
+    pub fn query_number(&self, name: &str) -> Option<u64> {
         let pairs = self.query.split('&').filter_map(|pair| pair.split_once('='));
         pairs.filter(|(key, _)| *key == name).find_map(|(_, value)| value.parse().ok())
     }
 }
 
-/// What a route answers; always plain text.
-pub struct Response {
+/// A response with a plain-text body.
+pub struct HttpResponse {
     pub status: u16,
     pub body: String,
 }
 
-impl Response {
+impl HttpResponse {
     pub fn new(status: u16, body: impl Into<String>) -> Self {
         Self { status, body: body.into() }
     }
@@ -61,56 +61,57 @@ impl Response {
     }
 }
 
-/// One of the bounded number of connections.
-struct Slot(Arc<AtomicUsize>);
+/// Counts one connection against [`MAX_CONNECTIONS`] until it is dropped.
+struct ConnectionPermit(Arc<AtomicUsize>);
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// Accepts until the process ends; a thread a connection, above the bound a short refusal.
-pub fn serve(listener: &TcpListener, app: &Arc<App>) {
+/// Accepts connections until the process exits, and serves each on its own thread. Connections above the limit get a
+/// 503.
+pub fn serve(listener: &TcpListener, app: &Arc<AppState>) {
     let open = Arc::new(AtomicUsize::new(0));
     for stream in listener.incoming() {
         let Ok(stream) = stream else {
-            // Out of file descriptors, most likely: give the others a moment to finish.
+            // The process has most likely run out of file descriptors. Give other connections time to finish.
             thread::sleep(Duration::from_millis(10));
             continue;
         };
         if open.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
             open.fetch_sub(1, Ordering::AcqRel);
-            let busy = Response::new(503, "too many connections\n");
-            // The client may be gone already; there is nobody else to tell.
+            let busy = HttpResponse::new(503, "too many connections\n");
+            // Ignore the error: the client may have disconnected already.
             let _ = write_response(&stream, &busy, false, false);
             continue;
         }
-        let (app, slot) = (Arc::clone(app), Slot(Arc::clone(&open)));
-        // When no thread can be had the closure, and with it slot and stream, is dropped.
+        let (app, permit) = (Arc::clone(app), ConnectionPermit(Arc::clone(&open)));
+        // If the thread cannot be spawned, the closure is dropped, which releases the permit and closes the stream.
         let _ = thread::Builder::new().stack_size(128 * 1024).spawn(move || {
-            // A broken connection is the client's business, not an event.
-            let _ = connection(&stream, &app);
-            drop(slot);
+            // A broken connection affects only its client, and is not logged.
+            let _ = handle_connection(&stream, &app);
+            drop(permit);
         });
     }
 }
 
-fn connection(stream: &TcpStream, app: &App) -> io::Result<()> {
-    stream.set_read_timeout(Some(IDLE))?;
+fn handle_connection(stream: &TcpStream, app: &AppState) -> io::Result<()> {
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_nodelay(true)?;
     let mut reader = BufReader::with_capacity(64 * 1024, stream);
     loop {
         if reader.fill_buf()?.is_empty() {
             return Ok(());
         }
-        // From the first byte on the request counts as in flight, so that SIGTERM waits for it.
-        let in_flight = app.enter();
-        let begin = Instant::now();
+        // The request counts as in flight from its first byte, so that a graceful shutdown waits for it.
+        let in_flight = app.begin_request();
+        let started = Instant::now();
         let Some(request) = read_request(&mut reader)? else {
             return write_response(
                 stream,
-                &Response::new(400, "malformed request\n"),
+                &HttpResponse::new(400, "malformed request\n"),
                 false,
                 false,
             );
@@ -121,10 +122,10 @@ fn connection(stream: &TcpStream, app: &App) -> io::Result<()> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         match request.path.as_str() {
-            "/events" => return streams::events(stream, &request),
+            "/events" => return streams::write_events(stream, &request),
             "/bytes" => {
-                let keep_alive = request.keep_alive && !app.stopping();
-                streams::bytes(stream, &request, keep_alive)?;
+                let keep_alive = request.keep_alive && !app.is_stopping();
+                streams::write_bytes(stream, &request, keep_alive)?;
                 if keep_alive {
                     continue;
                 }
@@ -132,16 +133,16 @@ fn connection(stream: &TcpStream, app: &App) -> io::Result<()> {
             }
             _ => {}
         }
-        let response = app.answer(&request);
-        let keep_alive = request.keep_alive && !app.stopping();
+        let response = app.handle(&request);
+        let keep_alive = request.keep_alive && !app.is_stopping();
         let head_only = request.method == "HEAD";
         write_response(stream, &response, keep_alive, head_only)?;
-        say(format_args!(
+        log_line(format_args!(
             "{} {} {} {:.1}ms",
             request.method,
             request.path,
             response.status,
-            begin.elapsed().as_secs_f64() * 1000.0
+            started.elapsed().as_secs_f64() * 1000.0
         ));
         drop(in_flight);
         if !keep_alive {
@@ -150,13 +151,13 @@ fn connection(stream: &TcpStream, app: &App) -> io::Result<()> {
     }
 }
 
-/// Reads one head; `None` when it is not HTTP, or larger than we care to read.
-fn read_request(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request>> {
+/// Reads one request head. Returns `None` if it is malformed or exceeds a size limit.
+fn read_request(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<HttpRequest>> {
     let mut head = reader.take(MAX_HEAD_BYTES);
     let mut line = String::new();
     read_line(&mut head, &mut line)?;
-    let mut words = line.split_ascii_whitespace();
-    let (Some(method), Some(target), Some(version)) = (words.next(), words.next(), words.next())
+    let mut parts = line.split_ascii_whitespace();
+    let (Some(method), Some(target), Some(version)) = (parts.next(), parts.next(), parts.next())
     else {
         return Ok(None);
     };
@@ -164,7 +165,7 @@ fn read_request(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request
         return Ok(None);
     }
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let mut request = Request {
+    let mut request = HttpRequest {
         method: method.to_owned(),
         path: path.to_owned(),
         query: query.to_owned(),
@@ -198,7 +199,7 @@ fn read_request(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request
     }
 }
 
-/// Like `read_line`, but garbage bytes are a malformed line rather than an I/O error.
+/// Like `BufRead::read_line`, but invalid UTF-8 is replaced instead of causing an I/O error.
 fn read_line(head: &mut impl BufRead, line: &mut String) -> io::Result<usize> {
     let mut bytes = Vec::new();
     let count = head.read_until(b'\n', &mut bytes)?;
@@ -208,7 +209,7 @@ fn read_line(head: &mut impl BufRead, line: &mut String) -> io::Result<usize> {
 
 fn write_response(
     mut stream: &TcpStream,
-    response: &Response,
+    response: &HttpResponse,
     keep_alive: bool,
     head_only: bool,
 ) -> io::Result<()> {
@@ -228,47 +229,49 @@ fn write_response(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Settings;
+    use crate::settings::WebSettings;
 
-    /// A server on a port of the system's choosing; answers what it sent back to `bytes`.
+    /// Starts a server on an ephemeral port, sends `bytes` to it, and returns everything that the server sends back.
     fn exchange(bytes: &[u8]) -> String {
-        let app = Arc::new(App::new(Settings::from_env().unwrap()));
+        let app = Arc::new(AppState::new(WebSettings::from_env().unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         thread::spawn(move || serve(&listener, &app));
         stream.write_all(bytes).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
     #[test]
-    fn two_requests_fit_on_one_connection_and_close_ends_it() {
-        let answer = exchange(
+    fn keep_alive_serves_two_requests_then_closes() {
+        let response = exchange(
             b"GET /health HTTP/1.1\r\n\r\nPOST /health HTTP/1.1\r\nContent-Length: 3\r\nConnection: close\r\n\r\nabc",
         );
-        assert_eq!(answer.matches("HTTP/1.1 200 OK").count(), 2, "{answer}");
-        assert!(answer.contains("Connection: keep-alive") && answer.contains("Connection: close"));
+        assert_eq!(response.matches("HTTP/1.1 200 OK").count(), 2, "{response}");
+        assert!(
+            response.contains("Connection: keep-alive") && response.contains("Connection: close")
+        );
     }
 
     #[test]
-    fn an_echo_shows_what_arrived() {
-        let answer =
+    fn echo_returns_the_received_request() {
+        let response =
             exchange(b"PUT /any/echo?a HTTP/1.0\r\nX-One: 1\r\nContent-Length: 2\r\n\r\nab");
-        assert!(answer.contains("request PUT /any/echo?a\nreceived 2\nX-One: 1\n"), "{answer}");
+        assert!(response.contains("request PUT /any/echo?a\nreceived 2\nX-One: 1\n"), "{response}");
     }
 
     #[test]
-    fn streams_are_as_long_as_asked() {
-        let answer = exchange(
+    fn streams_have_the_requested_length() {
+        let response = exchange(
             b"GET /bytes?count=70000 HTTP/1.1\r\n\r\nGET /events?count=3&ms=0 HTTP/1.1\r\n\r\n",
         );
-        assert_eq!(answer.matches('#').count(), 70000);
-        assert_eq!(answer.matches("data: ").count(), 3);
+        assert_eq!(response.matches('#').count(), 70000);
+        assert_eq!(response.matches("data: ").count(), 3);
     }
 
     #[test]
-    fn garbage_is_refused() {
+    fn malformed_requests_are_rejected() {
         for bytes in
             [b"\x16\x03\x01\x02\x00\n".as_slice(), b"GET / SPDY/9\r\n\r\n", &[b'x'; 16 * 1024]]
         {
@@ -277,17 +280,20 @@ mod tests {
     }
 
     #[test]
-    fn a_head_without_body_tells_the_length() {
-        let answer = exchange(b"HEAD /health HTTP/1.0\r\n\r\n");
-        assert!(answer.contains("Content-Length: 8") && answer.ends_with("\r\n\r\n"), "{answer}");
+    fn head_response_has_length_but_no_body() {
+        let response = exchange(b"HEAD /health HTTP/1.0\r\n\r\n");
+        assert!(
+            response.contains("Content-Length: 8") && response.ends_with("\r\n\r\n"),
+            "{response}"
+        );
         assert!(exchange(b"GET /nowhere HTTP/1.0\r\n\r\n").starts_with("HTTP/1.1 404"));
     }
 
     #[test]
-    fn a_page_that_turns_unhealthy_says_so() {
-        let answer = exchange(
+    fn health_returns_503_after_turning_unhealthy() {
+        let response = exchange(
             b"GET /unhealthy HTTP/1.1\r\n\r\nGET /health HTTP/1.1\r\nConnection: close\r\n\r\n",
         );
-        assert!(answer.contains("HTTP/1.1 503"), "{answer}");
+        assert!(response.contains("HTTP/1.1 503"), "{response}");
     }
 }

@@ -1,17 +1,18 @@
-//! The demo app: a tiny web server that answers with who and where it is, and that can be told
-//! to misbehave.
+//! The demo application: a tiny web server that responds with its task and node, and that can be made to misbehave. It
+//! is not meant for production.
 //!
-//! It is built static and packed alone into an image by `cargo xtask image`, so it uses nothing
-//! but the standard library. Run as `/web check [PATH]` it asks the server beside it, as a health
-//! check would, and as `/web hang` it never ends, nor does its child. `settings` reads the environment, `http` speaks as much HTTP/1.1 as
-//! curl and a load generator need, `routes` holds the pages, `streams` the long ones, `terminate` turns SIGTERM into an
-//! orderly end. Nothing here belongs in a product.
+//! `cargo xtask image` links it statically and packs it into an otherwise empty image, so it uses only the standard
+//! library. `/web check [PATH]` probes the server in the same container, as a health check would. `/web hang` never
+//! exits, and neither does its child.
+//!
+//! `settings` reads the environment, `http` implements a minimal HTTP/1.1 server, `routes` has the request handlers,
+//! `streams` has the streaming ones, and `terminate` shuts down gracefully on SIGTERM.
 
 mod check;
-mod count;
+mod counter;
 mod http;
+mod logging;
 mod routes;
-mod say;
 mod settings;
 mod streams;
 mod terminate;
@@ -22,12 +23,12 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use crate::routes::App;
-use crate::say::say;
-use crate::settings::Settings;
+use crate::logging::log_line;
+use crate::routes::AppState;
+use crate::settings::WebSettings;
 
 fn main() -> ExitCode {
-    let settings = match Settings::from_env() {
+    let settings = match WebSettings::from_env() {
         Ok(settings) => settings,
         Err(reason) => {
             eprintln!("web: {reason}");
@@ -36,21 +37,21 @@ fn main() -> ExitCode {
     };
     let mut arguments = std::env::args().skip(1);
     match arguments.next().as_deref() {
-        Some("check") => return check::ask(settings.port, arguments.next().as_deref()),
+        Some("check") => return check::probe(settings.port, arguments.next().as_deref()),
         Some("hang") => return check::hang(),
         _ => {}
     }
-    let app = Arc::new(App::new(settings));
+    let app = Arc::new(AppState::new(settings));
 
-    // The handler goes in before anything slow: as process 1 of a container a missing handler
-    // means that SIGTERM is ignored and only the grace period ends us.
-    if let Err(error) = terminate::on_sigterm(Arc::clone(&app)) {
+    // Install the handler before anything slow. PID 1 of a container ignores SIGTERM if it has no handler, so it would
+    // be killed only after the grace period.
+    if let Err(error) = terminate::install_sigterm_handler(Arc::clone(&app)) {
         eprintln!("web: cannot handle SIGTERM: {error}");
         return ExitCode::FAILURE;
     }
-    schedule_end(&app);
+    schedule_exit(&app);
     if !app.settings.start_delay.is_zero() {
-        say(format_args!("web: starting in {:?}", app.settings.start_delay));
+        log_line(format_args!("web: starting in {:?}", app.settings.start_delay));
         thread::sleep(app.settings.start_delay);
     }
 
@@ -61,7 +62,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    say(format_args!(
+    log_line(format_args!(
         "web: version {} listens on port {}",
         app.settings.version, app.settings.port
     ));
@@ -69,32 +70,32 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Dual-stack where the container has IPv6, IPv4 alone where it has not.
+/// Listens on both IPv6 and IPv4, or only on IPv4 if the container has no IPv6.
 fn listen(port: u16) -> std::io::Result<TcpListener> {
     TcpListener::bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
         .or_else(|_| TcpListener::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))))
 }
 
-/// Arms `CRASH_AFTER_MS` and `EXIT_AFTER_MS`; both count from the start of the process.
-fn schedule_end(app: &Arc<App>) {
+/// Starts the timers for `CRASH_AFTER_MS` and `EXIT_AFTER_MS`. Both count from the start of the process.
+fn schedule_exit(app: &Arc<AppState>) {
     if let Some(delay) = app.settings.crash_after {
-        after(delay, || {
-            say(format_args!("web: crashing as CRASH_AFTER_MS asks"));
+        run_after(delay, || {
+            log_line(format_args!("web: crashing as CRASH_AFTER_MS asks"));
             std::process::abort();
         });
     }
     if let Some(delay) = app.settings.exit_after {
         let code = app.settings.exit_code;
-        after(delay, move || {
-            say(format_args!("web: exiting with code {code} as EXIT_AFTER_MS asks"));
+        run_after(delay, move || {
+            log_line(format_args!("web: exiting with code {code} as EXIT_AFTER_MS asks"));
             std::process::exit(code);
         });
     }
 }
 
-fn after(delay: Duration, act: impl FnOnce() + Send + 'static) {
+fn run_after(delay: Duration, action: impl FnOnce() + Send + 'static) {
     thread::spawn(move || {
         thread::sleep(delay);
-        act();
+        action();
     });
 }

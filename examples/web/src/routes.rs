@@ -1,4 +1,4 @@
-//! The pages, and the little state behind them.
+//! The request handlers, and the state that they share.
 
 use std::env;
 use std::fmt::Write as _;
@@ -7,38 +7,38 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::count::Counter;
-use crate::http::{Request, Response};
-use crate::say::say;
-use crate::settings::Settings;
+use crate::counter::PersistentCounter;
+use crate::http::{HttpRequest, HttpResponse};
+use crate::logging::log_line;
+use crate::settings::WebSettings;
 
 const MAX_SLOW_MS: u64 = 10 * 60 * 1000;
-const MAX_EAT_MB: u64 = 64 * 1024;
+const MAX_ALLOCATION_MB: u64 = 64 * 1024;
 const MEGABYTE: usize = 1024 * 1024;
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 
-pub struct App {
-    pub settings: Settings,
+pub struct AppState {
+    pub settings: WebSettings,
     unhealthy: AtomicBool,
     unready: AtomicBool,
     stopping: AtomicBool,
     in_flight: AtomicUsize,
-    eaten: Mutex<Vec<Vec<u8>>>,
-    /// Opened when it is first asked for.
-    counter: Mutex<Option<Counter>>,
+    allocations: Mutex<Vec<Vec<u8>>>,
+    /// The counter behind `/count`, which is opened on the first request.
+    counter: Mutex<Option<PersistentCounter>>,
 }
 
-/// Held while a request is being answered.
-pub struct InFlight<'a>(&'a AtomicUsize);
+/// Counts a request as in flight until it is dropped.
+pub struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl Drop for InFlight<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-impl App {
-    pub fn new(settings: Settings) -> Self {
+impl AppState {
+    pub fn new(settings: WebSettings) -> Self {
         Self {
             unhealthy: AtomicBool::new(settings.unhealthy),
             unready: AtomicBool::new(settings.unready),
@@ -46,13 +46,13 @@ impl App {
             stopping: AtomicBool::new(false),
             in_flight: AtomicUsize::new(0),
             counter: Mutex::default(),
-            eaten: Mutex::new(Vec::new()),
+            allocations: Mutex::new(Vec::new()),
         }
     }
 
-    pub fn enter(&self) -> InFlight<'_> {
+    pub fn begin_request(&self) -> InFlightGuard<'_> {
         self.in_flight.fetch_add(1, Ordering::AcqRel);
-        InFlight(&self.in_flight)
+        InFlightGuard(&self.in_flight)
     }
 
     pub fn in_flight(&self) -> usize {
@@ -63,115 +63,119 @@ impl App {
         self.stopping.store(true, Ordering::Release);
     }
 
-    pub fn stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// One page per path; `/crash` and `/exit` do not come back.
-    pub fn answer(&self, request: &Request) -> Response {
+    /// Dispatches a request by its path. `/crash` and `/exit` terminate the process.
+    pub fn handle(&self, request: &HttpRequest) -> HttpResponse {
         match request.path.as_str() {
-            "/" => Response::new(200, self.identity()),
+            "/" => HttpResponse::new(200, self.identity()),
             "/health" if self.unhealthy.load(Ordering::Acquire) => {
-                Response::new(503, "unhealthy\n")
+                HttpResponse::new(503, "unhealthy\n")
             }
-            "/health" => Response::new(200, "healthy\n"),
+            "/health" => HttpResponse::new(200, "healthy\n"),
             "/unhealthy" => {
                 self.unhealthy.store(true, Ordering::Release);
-                Response::new(200, "unhealthy from now on\n")
+                HttpResponse::new(200, "unhealthy from now on\n")
             }
             "/healthy" => {
                 self.unhealthy.store(false, Ordering::Release);
-                Response::new(200, "healthy from now on\n")
+                HttpResponse::new(200, "healthy from now on\n")
             }
-            "/ready" if self.unready.load(Ordering::Acquire) => Response::new(503, "not ready\n"),
-            "/ready" => Response::new(200, "ready\n"),
+            "/ready" if self.unready.load(Ordering::Acquire) => {
+                HttpResponse::new(503, "not ready\n")
+            }
+            "/ready" => HttpResponse::new(200, "ready\n"),
             "/unready" => {
                 self.unready.store(true, Ordering::Release);
-                Response::new(200, "not ready from now on\n")
+                HttpResponse::new(200, "not ready from now on\n")
             }
             "/readied" => {
                 self.unready.store(false, Ordering::Release);
-                Response::new(200, "ready from now on\n")
+                HttpResponse::new(200, "ready from now on\n")
             }
-            "/version" => Response::new(200, format!("{}\n", self.settings.version)),
-            "/env" => Response::new(200, environment()),
-            "/slow" => slow(request.number("ms").unwrap_or(1000)),
-            "/eat" => self.eat(request.number("mb").unwrap_or(1)),
-            "/count" => self.count().unwrap_or_else(|problem| {
-                say(format_args!("web: {problem}"));
-                Response::new(500, format!("{problem}\n"))
+            "/version" => HttpResponse::new(200, format!("{}\n", self.settings.version)),
+            "/env" => HttpResponse::new(200, environment()),
+            "/slow" => slow(request.query_number("ms").unwrap_or(1000)),
+            "/eat" => self.allocate_memory(request.query_number("mb").unwrap_or(1)),
+            "/count" => self.count().unwrap_or_else(|error| {
+                log_line(format_args!("web: {error}"));
+                HttpResponse::new(500, format!("{error}\n"))
             }),
-            "/exit" => exit(request.number("code").unwrap_or(0)),
+            "/exit" => exit(request.query_number("code").unwrap_or(0)),
             "/crash" => {
-                say(format_args!("web: crashing as asked"));
+                log_line(format_args!("web: crashing as asked"));
                 std::process::abort();
             }
-            path if path.ends_with("/echo") => Response::new(200, self.identity() + &echo(request)),
-            _ => Response::new(404, "no such page\n"),
+            path if path.ends_with("/echo") => {
+                HttpResponse::new(200, self.identity() + &echo(request))
+            }
+            _ => HttpResponse::new(404, "no such page\n"),
         }
     }
 
-    fn count(&self) -> Result<Response, String> {
+    fn count(&self) -> Result<HttpResponse, String> {
         let path = self.settings.count_file.as_ref().ok_or("COUNT_FILE names no file")?;
         let mut counter = self.counter.lock().map_err(|_| "an earlier count failed")?;
         let counter = match &mut *counter {
             Some(counter) => counter,
-            none => none.insert(Counter::open(path).map_err(|error| error.to_string())?),
+            none => none.insert(PersistentCounter::open(path).map_err(|error| error.to_string())?),
         };
         let number = counter.next().map_err(|error| error.to_string())?;
-        Ok(Response::new(200, format!("{number}\n")))
+        Ok(HttpResponse::new(200, format!("{number}\n")))
     }
 
     fn identity(&self) -> String {
-        let s = &self.settings;
+        let settings = &self.settings;
         format!(
             "version {}\nservice {}\ntask {}\nslot {}\nnode {}\n",
-            s.version, s.service, s.task, s.slot, s.node
+            settings.version, settings.service, settings.task, settings.slot, settings.node
         )
     }
 
-    /// Takes memory and touches every page of it, in steps, so that a limit is met gradually.
-    fn eat(&self, megabytes: u64) -> Response {
-        if megabytes > MAX_EAT_MB {
-            return Response::new(400, format!("mb: at most {MAX_EAT_MB}\n"));
+    /// Allocates memory one megabyte at a time and touches every page, so that a memory limit is reached gradually.
+    fn allocate_memory(&self, megabytes: u64) -> HttpResponse {
+        if megabytes > MAX_ALLOCATION_MB {
+            return HttpResponse::new(400, format!("mb: at most {MAX_ALLOCATION_MB}\n"));
         }
-        let Ok(mut eaten) = self.eaten.lock() else {
-            return Response::new(503, "an earlier meal failed\n");
+        let Ok(mut allocations) = self.allocations.lock() else {
+            return HttpResponse::new(503, "an earlier meal failed\n");
         };
         for _ in 0..megabytes {
             let mut block = vec![0u8; MEGABYTE];
-            block.iter_mut().step_by(PAGE).for_each(|byte| *byte = 1);
-            eaten.push(block);
+            block.iter_mut().step_by(PAGE_BYTES).for_each(|byte| *byte = 1);
+            allocations.push(block);
         }
-        Response::new(200, format!("holding {} MB\n", eaten.len()))
+        HttpResponse::new(200, format!("holding {} MB\n", allocations.len()))
     }
 }
 
-/// What a proxy made of a request.
-fn echo(request: &Request) -> String {
-    let Request { method, path, query, headers, body_bytes, .. } = request;
-    let mark = if query.is_empty() { "" } else { "?" };
-    format!("request {method} {path}{mark}{query}\nreceived {body_bytes}\n{headers}")
+/// Describes the request as it arrived, to show how a proxy changed it.
+fn echo(request: &HttpRequest) -> String {
+    let HttpRequest { method, path, query, headers, body_bytes, .. } = request;
+    let separator = if query.is_empty() { "" } else { "?" };
+    format!("request {method} {path}{separator}{query}\nreceived {body_bytes}\n{headers}")
 }
 
-fn slow(ms: u64) -> Response {
+fn slow(ms: u64) -> HttpResponse {
     let ms = ms.min(MAX_SLOW_MS);
     thread::sleep(Duration::from_millis(ms));
-    Response::new(200, format!("answered after {ms} ms\n"))
+    HttpResponse::new(200, format!("answered after {ms} ms\n"))
 }
 
-fn exit(code: u64) -> Response {
+fn exit(code: u64) -> HttpResponse {
     let Ok(code) = u8::try_from(code) else {
-        return Response::new(400, "code: 0 to 255\n");
+        return HttpResponse::new(400, "code: 0 to 255\n");
     };
-    say(format_args!("web: exiting with code {code} as asked"));
+    log_line(format_args!("web: exiting with code {code} as asked"));
     std::process::exit(i32::from(code));
 }
 
 fn environment() -> String {
-    let mut names: Vec<_> = env::vars_os().collect();
-    names.sort();
-    names.into_iter().fold(String::new(), |mut text, (name, value)| {
+    let mut variables: Vec<_> = env::vars_os().collect();
+    variables.sort();
+    variables.into_iter().fold(String::new(), |mut text, (name, value)| {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{}={}", name.to_string_lossy(), value.to_string_lossy());
         text

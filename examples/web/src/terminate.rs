@@ -1,8 +1,8 @@
-//! SIGTERM: finish what is being answered, then exit 0.
+//! Graceful shutdown on SIGTERM: finishes the requests in flight, and then exits with code 0.
 //!
-//! The standard library has no signal handling and this binary takes no dependency, so three C
-//! functions are declared here. The handler only writes one byte to a socket pair, which is
-//! async-signal-safe; a thread reads that byte and does the rest.
+//! The standard library has no signal handling and this binary has no dependencies, so the C functions are declared
+//! here. The handler only writes one byte to a socket pair, which is async-signal-safe. A thread reads that byte and
+//! performs the shutdown.
 #![allow(unsafe_code)] // signal(2) and write(2) have no safe form in the standard library.
 
 use std::io::{self, Read};
@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::routes::App;
-use crate::say::say;
+use crate::logging::log_line;
+use crate::routes::AppState;
 
 const SIGTERM: i32 = 15;
 const SIG_ERR: usize = usize::MAX;
-/// Requests that take longer than this are cut off; the orchestrator's grace period is 10 s.
-const LONGEST_DRAIN: Duration = Duration::from_secs(8);
+/// Requests that take longer than this are aborted. The orchestrator's grace period is 10 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 static WAKE_FD: AtomicI32 = AtomicI32::new(-1);
 
@@ -34,21 +34,21 @@ extern "C" fn wake(_signum: i32) {
     unsafe { write(WAKE_FD.load(Ordering::Relaxed), &raw const byte, 1) };
 }
 
-/// Installs the handler. With `IGNORE_TERM=1` the signal is noticed, logged and ignored.
-pub fn on_sigterm(app: Arc<App>) -> io::Result<()> {
-    let (mut woken, waker) = UnixStream::pair()?;
-    waker.set_nonblocking(true)?;
-    WAKE_FD.store(waker.into_raw_fd(), Ordering::Relaxed);
+/// Installs the SIGTERM handler. With `IGNORE_TERM=1`, the signal is logged and otherwise ignored.
+pub fn install_sigterm_handler(app: Arc<AppState>) -> io::Result<()> {
+    let (mut reader, writer) = UnixStream::pair()?;
+    writer.set_nonblocking(true)?;
+    WAKE_FD.store(writer.into_raw_fd(), Ordering::Relaxed);
     let handler: extern "C" fn(i32) = wake;
-    // SAFETY: `wake` has the C signature that signal(2) wants and does only async-signal-safe work.
+    // SAFETY: `wake` has the C signature that signal(2) requires, and does only async-signal-safe work.
     if unsafe { signal(SIGTERM, handler as usize) } == SIG_ERR {
         return Err(io::Error::last_os_error());
     }
     thread::Builder::new().name("terminate".to_owned()).spawn(move || {
         let mut byte = [0u8; 1];
-        while woken.read_exact(&mut byte).is_ok() {
+        while reader.read_exact(&mut byte).is_ok() {
             if app.settings.ignore_term {
-                say(format_args!("web: SIGTERM ignored as IGNORE_TERM asks"));
+                log_line(format_args!("web: SIGTERM ignored as IGNORE_TERM asks"));
                 continue;
             }
             drain(&app);
@@ -57,10 +57,10 @@ pub fn on_sigterm(app: Arc<App>) -> io::Result<()> {
     Ok(())
 }
 
-fn drain(app: &App) {
-    say(format_args!("web: SIGTERM, finishing {} requests", app.in_flight()));
+fn drain(app: &AppState) {
+    log_line(format_args!("web: SIGTERM, finishing {} requests", app.in_flight()));
     app.begin_stop();
-    let deadline = Instant::now() + LONGEST_DRAIN;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     while app.in_flight() > 0 && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(2));
     }

@@ -1,4 +1,4 @@
-//! The mail servers and webhooks of `receivers.py`, in the client's namespace of a lab.
+//! Runs the mail servers and webhooks of `receivers.py` in the lab's client namespace.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, UdpSocket};
@@ -7,64 +7,66 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster_lab::Place;
+use cluster_lab::ExecTarget;
 use cluster_tests::{Cluster, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// In the path of every webhook. It must show nowhere.
-pub const KEY: &str = "T0K3NofTheHook";
-/// For what has a promise of 10 s, or a time-out of 15 s, on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(40);
+/// A secret in the path of every webhook URL. It must not appear in any output or log.
+pub const WEBHOOK_SECRET: &str = "T0K3NofTheHook";
+/// Covers a delivery that is promised within 10 s, or a send timeout of 15 s, on a busy host.
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
-pub struct Receivers {
+pub struct AlertReceivers {
     address: IpAddr,
     ports: Value,
-    folder: TempDir,
-    got: Arc<Mutex<Vec<Value>>>,
-    program: Child,
+    dir: TempDir,
+    received: Arc<Mutex<Vec<Value>>>,
+    child: Child,
 }
 
-impl Receivers {
+impl AlertReceivers {
     pub fn start(cluster: &Cluster) -> Self {
         let manager = cluster.address("manager-1");
-        let own_address = move || {
+        let local_address = move || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect((manager, 7100)).and_then(|()| socket.local_addr())
         };
-        let address =
-            cluster.lab().inside(Place::Client, own_address).expect("the client's namespace");
+        let address = cluster
+            .lab()
+            .in_netns(ExecTarget::Client, local_address)
+            .expect("the client's namespace");
         let address = address.expect("a route to the managers").ip();
-        let folder = tempfile::tempdir_in(cluster.lab().folder()).expect("a folder");
-        certificate(folder.path(), "ca", "");
-        for (name, of) in
+        let dir = tempfile::tempdir_in(cluster.lab().dir()).expect("a directory");
+        create_certificate(dir.path(), "ca", "");
+        for (name, alt_name) in
             [("server", format!("IP:{address}")), ("stranger", "DNS:other.test".into())]
         {
             let options = format!(
-                "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName={of}"
+                "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName={alt_name}"
             );
-            certificate(folder.path(), name, &options);
+            create_certificate(dir.path(), name, &options);
         }
-        let (ip, path) = (address.to_string(), folder.path().display().to_string());
+        let (ip, path) = (address.to_string(), dir.path().display().to_string());
         let argv = ["/usr/bin/python3", "-c", include_str!("receivers.py"), &ip, &path];
-        let mut command = cluster.lab().command(Place::Client, &argv).expect("a command");
-        let mut program =
+        let mut command = cluster.lab().command(ExecTarget::Client, &argv).expect("a command");
+        let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python3 starts");
-        let lines = BufReader::new(program.stdout.take().expect("its output")).lines();
-        let mut said = lines
+        let lines = BufReader::new(child.stdout.take().expect("piped stdout")).lines();
+        let mut events = lines
             .map_while(Result::ok)
             .map(|line| serde_json::from_str::<Value>(&line).expect("JSON"));
-        let ports = said.next().expect("the ports; is python3-aiosmtpd installed?");
-        let got = Arc::<Mutex<Vec<Value>>>::default();
+        let ports = events.next().expect("the ports; is python3-aiosmtpd installed?");
+        let received = Arc::<Mutex<Vec<Value>>>::default();
         std::thread::spawn({
-            let got = Arc::clone(&got);
-            move || said.for_each(|value| got.lock().expect("no panic").push(value))
+            let received = Arc::clone(&received);
+            move || events.for_each(|value| received.lock().expect("not poisoned").push(value))
         });
-        Self { address, ports, folder, got, program }
+        Self { address, ports, dir, received, child }
     }
 
     pub fn url(&self, scheme: &str, name: &str) -> String {
-        format!("{scheme}://{}:{}/{name}/{KEY}", self.address, self.ports[scheme])
+        format!("{scheme}://{}:{}/{name}/{WEBHOOK_SECRET}", self.address, self.ports[scheme])
     }
 
     pub fn mail_server(&self, name: &str) -> String {
@@ -72,46 +74,46 @@ impl Receivers {
         format!("{scheme}://{}:{}", self.address, self.ports[name])
     }
 
-    pub fn ca(&self) -> String {
-        self.folder.path().join("ca.pem").display().to_string()
+    pub fn ca_path(&self) -> String {
+        self.dir.path().join("ca.pem").display().to_string()
     }
 
     /// Writes a file that `clusterctl` can read, and returns its path.
-    pub fn file(&self, name: &str, content: &str) -> String {
-        let path = self.folder.path().join(name);
-        std::fs::write(&path, content).expect("written");
+    pub fn write_file(&self, name: &str, content: &str) -> String {
+        let path = self.dir.path().join(name);
+        std::fs::write(&path, content).expect("the file is written");
         path.display().to_string()
     }
 
-    /// All that a webhook or mail server got so far.
-    pub fn got(&self, name: &str) -> Vec<Value> {
-        let got = self.got.lock().expect("no panic");
-        got.iter().filter(|value| value["to"] == name).cloned().collect()
+    /// Returns all messages that the named webhook or mail server has received so far.
+    pub fn received(&self, name: &str) -> Vec<Value> {
+        let received = self.received.lock().expect("not poisoned");
+        received.iter().filter(|value| value["to"] == name).cloned().collect()
     }
 
-    /// The same, once there are so many.
-    pub fn wait(&self, name: &str, count: usize) -> Vec<Value> {
-        let enough = || match self.got(name) {
-            got if got.len() >= count => Ok(got),
-            got => Err(format!("{got:#?}")),
+    /// Waits until the named receiver has at least `count` messages, and returns them.
+    pub fn wait_for(&self, name: &str, count: usize) -> Vec<Value> {
+        let poll = || match self.received(name) {
+            messages if messages.len() >= count => Ok(messages),
+            messages => Err(format!("{messages:#?}")),
         };
-        until(&format!("{count} messages to {name}"), PATIENCE, enough).0
+        until(&format!("{count} messages to {name}"), DELIVERY_TIMEOUT, poll).0
     }
 }
 
-impl Drop for Receivers {
+impl Drop for AlertReceivers {
     fn drop(&mut self) {
-        drop(self.program.stdin.take());
-        let _ = self.program.wait();
+        drop(self.child.stdin.take());
+        let _ = self.child.wait();
     }
 }
 
-fn certificate(folder: &Path, name: &str, options: &str) {
-    let line = format!(
+fn create_certificate(dir: &Path, name: &str, options: &str) {
+    let args = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN={name} -out {name}.pem \
          -keyout {name}.key {options}"
     );
-    let made = Command::new("openssl").current_dir(folder).args(line.split_whitespace()).output();
-    let made = made.expect("openssl runs");
-    assert!(made.status.success(), "{made:?}");
+    let output = Command::new("openssl").current_dir(dir).args(args.split_whitespace()).output();
+    let output = output.expect("openssl runs");
+    assert!(output.status.success(), "{output:?}");
 }

@@ -1,42 +1,42 @@
-//! The pages of the manual, their fenced blocks, and the commands in these.
+//! Parses the pages of the manual into fenced code blocks and commands.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 const FENCE: &str = "```";
-const GENERATED: &str = "docs/commands.md";
+const GENERATED_PAGE: &str = "docs/commands.md";
 
-pub struct Page {
-    /// From the root of the repository.
+pub struct ManualPage {
+    /// The path relative to the repository root.
     pub path: String,
     pub text: String,
 }
 
-pub struct Block {
-    /// What follows the opening fence, such as `sh`.
+pub struct CodeBlock {
+    /// The info string after the opening fence, such as `sh`.
     pub info: String,
     pub line: usize,
     lines: Vec<String>,
 }
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-impl Page {
+impl ManualPage {
     pub fn read(path: &str) -> Self {
-        let text = fs::read_to_string(root().join(path));
+        let text = fs::read_to_string(repo_root().join(path));
         Self { path: path.to_owned(), text: text.unwrap_or_else(|error| panic!("{path}: {error}")) }
     }
 
-    /// All pages that are not generated.
+    /// Reads all pages except the generated one.
     pub fn all() -> Vec<Self> {
         let mut pages = Vec::new();
-        for folder in ["", "docs/"] {
-            for entry in fs::read_dir(root().join(folder)).expect("a folder of pages") {
+        for dir in ["", "docs/"] {
+            for entry in fs::read_dir(repo_root().join(dir)).expect("a directory of pages") {
                 let name = entry.expect("an entry").file_name();
-                let path = format!("{folder}{}", name.to_string_lossy());
-                if path.ends_with(".md") && path != GENERATED {
+                let path = format!("{dir}{}", name.to_string_lossy());
+                if path.ends_with(".md") && path != GENERATED_PAGE {
                     pages.push(Self::read(&path));
                 }
             }
@@ -44,7 +44,7 @@ impl Page {
         pages
     }
 
-    pub fn blocks(&self) -> Vec<Block> {
+    pub fn blocks(&self) -> Vec<CodeBlock> {
         let mut blocks = Vec::new();
         let mut lines = (1..).zip(self.text.lines());
         while let Some((line, text)) = lines.next() {
@@ -53,23 +53,23 @@ impl Page {
             let indent = &text[..text.len() - text.trim_start().len()];
             let body = lines.by_ref().map(|(_, text)| text.strip_prefix(indent).unwrap_or(text));
             let lines = body.take_while(|text| *text != FENCE).map(str::to_owned).collect();
-            blocks.push(Block { info: info.to_owned(), line, lines });
+            blocks.push(CodeBlock { info: info.to_owned(), line, lines });
         }
         blocks
     }
 }
 
-impl Block {
-    /// Continued lines and here-documents belong to the command that they follow.
+impl CodeBlock {
+    /// Splits the block into commands. Continuation lines and here-documents belong to the preceding command.
     pub fn commands(&self) -> Vec<String> {
         let mut commands: Vec<String> = Vec::new();
-        let (mut in_document, mut continued) = (false, false);
+        let (mut in_heredoc, mut continued) = (false, false);
         for line in &self.lines {
-            match commands.last_mut().filter(|_| in_document || continued) {
+            match commands.last_mut().filter(|_| in_heredoc || continued) {
                 Some(command) => command.extend(["\n", line]),
                 None => commands.push(line.clone()),
             }
-            in_document = line.ends_with("<<'END'") || (in_document && line != "END");
+            in_heredoc = line.ends_with("<<'END'") || (in_heredoc && line != "END");
             continued = line.ends_with('\\');
         }
         commands

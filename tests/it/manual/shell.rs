@@ -1,4 +1,5 @@
-//! A reader's shell: it has its own contexts and network, and starts in a folder where everything is built.
+//! A shell like that of a user who follows the manual. It has its own contexts and network namespace, and starts in a
+//! directory that looks like a built checkout.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::symlink;
@@ -7,64 +8,64 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use cluster_tests::install;
 use tempfile::TempDir;
 
-/// Follows the output of each command.
-const ENDED: &str = "-- ended with ";
+/// The marker that is printed with the exit code after each command's output.
+const EXIT_MARKER: &str = "-- ended with ";
 
-pub struct Shell {
+pub struct UserShell {
     bash: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
-    _clone: TempDir,
+    _checkout: TempDir,
 }
 
-impl Shell {
+impl UserShell {
     pub fn new() -> Self {
-        let clone = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(clone.path().join("target")).expect("a folder");
-        let programs = clone.path().join("target/release");
-        symlink(install::bin_dir(), programs).expect("a link to the programs");
+        let checkout = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(checkout.path().join("target")).expect("a directory");
+        let bin_dir = checkout.path().join("target/release");
+        symlink(install::bin_dir(), bin_dir).expect("a link to the programs");
         let mut bash = Command::new("unshare")
             .args(["--net", "bash"])
-            .current_dir(clone.path())
-            .env("CLUSTERCTL_CONFIG", clone.path().join("contexts"))
+            .current_dir(checkout.path())
+            .env("CLUSTERCTL_CONFIG", checkout.path().join("contexts"))
             .env("CLUSTER_LAB_DIR", install::lab_base())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("a shell");
-        let input = bash.stdin.take().expect("its input");
-        let output = BufReader::new(bash.stdout.take().expect("its output"));
-        let mut shell = Self { bash, input, output, _clone: clone };
+        let input = bash.stdin.take().expect("piped stdin");
+        let output = BufReader::new(bash.stdout.take().expect("piped stdout"));
+        let mut shell = Self { bash, input, output, _checkout: checkout };
         // Without pipefail, `pg_dump | gzip` would succeed with an empty backup.
-        shell.succeed("exec 2>&1; set -o pipefail; ip link set lo up");
-        shell.succeed("cargo() { echo \"built already: $*\"; }");
+        shell.run_ok("exec 2>&1; set -o pipefail; ip link set lo up");
+        shell.run_ok("cargo() { echo \"built already: $*\"; }");
         shell
     }
 
-    /// Types a command; returns its exit code and all its output.
+    /// Runs a command, and returns its exit code and its combined output.
     pub fn run(&mut self, command: &str) -> (i32, String) {
-        // No command may read the following ones as its input.
-        let typed = format!("{{ {command}\n}} < /dev/null; echo \"{ENDED}$?\"\n");
-        self.input.write_all(typed.as_bytes()).expect("the shell reads");
+        // Redirect stdin, so that a command cannot consume the commands after it.
+        let script = format!("{{ {command}\n}} < /dev/null; echo \"{EXIT_MARKER}$?\"\n");
+        self.input.write_all(script.as_bytes()).expect("the shell reads");
         let mut output = String::new();
         loop {
             let read = self.output.read_line(&mut output).expect("the shell's output");
             assert!(read > 0, "the shell ended after `{command}`: {output}");
-            if let Some((output, code)) = output.rsplit_once(ENDED) {
+            if let Some((output, code)) = output.rsplit_once(EXIT_MARKER) {
                 return (code.trim_end().parse().expect("an exit code"), output.to_owned());
             }
         }
     }
 
-    /// Types a command that must succeed; returns its output.
-    pub fn succeed(&mut self, command: &str) -> String {
+    /// Runs a command that must succeed, and returns its output.
+    pub fn run_ok(&mut self, command: &str) -> String {
         let (code, output) = self.run(command);
         assert_eq!(code, 0, "`{command}`: {output}");
         output
     }
 }
 
-impl Drop for Shell {
+impl Drop for UserShell {
     fn drop(&mut self) {
         let _ = self.bash.kill();
         let _ = self.bash.wait();

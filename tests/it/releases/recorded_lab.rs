@@ -8,12 +8,15 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
-use cluster_lab::{Place, Role};
-use cluster_tests::cluster::SOON;
-use cluster_tests::released::{self, link};
-use cluster_tests::{Cluster, Traffic, install, until};
+use cluster_lab::{ExecTarget, NodeRole};
+use cluster_tests::cluster::SHORT_TIMEOUT;
+use cluster_tests::released::{self, link_binaries};
+use cluster_tests::{Cluster, TrafficGenerator, install, until};
 
-use crate::upgrades::{Stop, all_written, failures, ids, nodes, restart, servers, settled, write};
+use crate::upgrades::{
+    StopOnDrop, assert_all_written, failed_requests, restart_daemon, running_nodes,
+    server_processes, task_ids, wait_for_healthy_nodes, write_until_stopped,
+};
 
 const LAB: &str = "rel";
 const NODES: [&str; 5] = ["manager-1", "manager-2", "manager-3", "worker-1", "worker-2"];
@@ -35,7 +38,7 @@ const PORTS: [u16; 2] = [80, 8080];
 /// Unpacks the lab below the tests' base directory, and starts it with the daemons in `programs`.
 fn start_recorded_lab(archive: &Path, programs: &Path) -> Cluster {
     let dir = install::lab_base().join(LAB);
-    let cluster = Cluster::started(LAB, || {
+    let cluster = Cluster::adopt(LAB, || {
         released::unpack(archive, install::lab_base());
         let recorded = "/var/lib/cluster-lab/rel/";
         let found =
@@ -58,17 +61,17 @@ fn start_recorded_lab(archive: &Path, programs: &Path) -> Cluster {
 }
 
 fn running_tasks(cluster: &Cluster) -> BTreeMap<&'static str, BTreeSet<String>> {
-    SERVICES.into_iter().map(|(name, _)| (name, ids(&cluster.running(name)))).collect()
+    SERVICES.into_iter().map(|(name, _)| (name, task_ids(&cluster.running(name)))).collect()
 }
 
 /// Waits until all managers report the same hash for the same log index, whichever release they run.
 fn assert_equal_states(cluster: &Cluster) {
-    until("all managers have the same state", SOON, || {
+    until("all managers have the same state", SHORT_TIMEOUT, || {
         let mut hashes = BTreeSet::new();
-        for manager in nodes(cluster, Role::Manager) {
+        for manager in running_nodes(cluster, NodeRole::Manager) {
             let context = super::context_of_one_manager(cluster, &manager);
             let line = ["cluster", "info", "--stale", "--output", "json"];
-            let ran = cluster.ctl_with(Place::Client, &context, &line);
+            let ran = cluster.ctl_with(ExecTarget::Client, &context, &line);
             let info: serde_json::Value =
                 serde_json::from_str(&ran.stdout).map_err(|_| format!("{ran:?}"))?;
             hashes.insert((
@@ -83,49 +86,55 @@ fn assert_equal_states(cluster: &Cluster) {
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the recorded containers hold x86-64 programs")]
 fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
-    let Some(old) = released::programs("0.3.0") else { return };
+    let Some(old) = released::release_bin_dir("0.3.0") else { return };
     let (new, programs) =
         (install::bin_dir(), install::lab_base().join("programs-of-recorded-lab"));
-    link(&programs, &released::DAEMONS, &old);
-    link(&programs, &["clusterctl"], &new);
+    link_binaries(&programs, &released::DAEMONS, &old);
+    link_binaries(&programs, &["clusterctl"], &new);
     let cluster =
         start_recorded_lab(&released::recording("0.3.0").join("lab-rel.tar.xz"), &programs);
-    let backups = cluster.lab().folder().join("backups").display().to_string();
-    until("the managers accept the new backup target", 2 * SOON, || {
+    let backups = cluster.lab().dir().join("backups").display().to_string();
+    until("the managers accept the new backup target", 2 * SHORT_TIMEOUT, || {
         let ran = cluster.ctl(&["cluster", "update", "--backup-to", &backups]);
         if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}")) }
     });
     let expected: usize = SERVICES.iter().map(|(_, count)| count).sum();
-    until("all containers run again", 4 * SOON, || {
+    until("all containers run again", 4 * SHORT_TIMEOUT, || {
         let running: usize = running_tasks(&cluster).values().map(BTreeSet::len).sum();
-        let counts = (servers(&cluster).len(), running);
+        let counts = (server_processes(&cluster).len(), running);
         if counts == (expected, expected) { Ok(()) } else { Err(format!("{counts:?}")) }
     });
     let workers: Vec<IpAddr> = cluster.workers().into_iter().map(|(_, address)| address).collect();
     for (address, port) in workers.iter().flat_map(|address| PORTS.map(|port| (*address, port))) {
-        until("web responds", SOON, || match cluster.get(address, port, "/")? {
+        until("web responds", SHORT_TIMEOUT, || match cluster.get(address, port, "/")? {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
-    let before = (servers(&cluster), running_tasks(&cluster));
+    let before = (server_processes(&cluster), running_tasks(&cluster));
 
-    let traffic = PORTS.map(|port| Traffic::start(&cluster, &workers, port));
+    let traffic = PORTS.map(|port| TrafficGenerator::start(&cluster, &workers, port));
     let (stop, done) = (AtomicBool::new(false), Mutex::new(Vec::new()));
-    link(&programs, &released::DAEMONS, &new);
+    link_binaries(&programs, &released::DAEMONS, &new);
     for manager in &NODES[..3] {
         std::thread::scope(|scope| {
-            let _stop = Stop(&stop);
+            let _stop = StopOnDrop(&stop);
             for (release, clusterctl) in [("old", &old), ("new", &new)] {
                 let (cluster, stop, done) = (&cluster, &stop, &done);
                 scope.spawn(move || {
-                    write(cluster, clusterctl, &format!("{release}-{manager}-"), stop, done)
+                    write_until_stopped(
+                        cluster,
+                        clusterctl,
+                        &format!("{release}-{manager}-"),
+                        stop,
+                        done,
+                    )
                 });
             }
-            restart(&cluster, manager, "cluster-manager");
-            settled(&cluster, NODES.len());
+            restart_daemon(&cluster, manager, "cluster-manager");
+            wait_for_healthy_nodes(&cluster, NODES.len());
             let written = done.lock().expect("the list").len();
-            until("more services are written", SOON, || {
+            until("more services are written", SHORT_TIMEOUT, || {
                 let count = done.lock().expect("the list").len() - written;
                 if count >= 20 { Ok(()) } else { Err(format!("{count}")) }
             });
@@ -134,10 +143,10 @@ fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
         assert_equal_states(&cluster);
     }
     // The manual recommends a longer lease for workers that restart slowly.
-    cluster.good(&["cluster", "update", "--lease", "60s"]);
+    cluster.ctl_ok(&["cluster", "update", "--lease", "60s"]);
     for worker in &NODES[3..] {
-        restart(&cluster, worker, "cluster-worker");
-        until("the upgraded worker has a session", SOON, || {
+        restart_daemon(&cluster, worker, "cluster-worker");
+        until("the upgraded worker has a session", SHORT_TIMEOUT, || {
             let node = cluster.json(&["node", "inspect", worker]);
             if node["agent_version"] == env!("CARGO_PKG_VERSION") {
                 Ok(())
@@ -146,7 +155,7 @@ fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
             }
         });
     }
-    until("the second copy is current", 4 * SOON, || {
+    until("the second copy is current", 4 * SHORT_TIMEOUT, || {
         let volume = cluster.json(&["volume", "inspect", "ledger"]);
         if volume["parts"][0]["second_copy"]["state"] == "current" {
             Ok(())
@@ -156,9 +165,13 @@ fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
     });
 
     for traffic in traffic {
-        assert_eq!(failures(&traffic.stop()), Vec::<String>::new());
+        assert_eq!(failed_requests(&traffic.stop()), Vec::<String>::new());
     }
-    all_written(&cluster, &done.into_inner().expect("the list"));
-    assert_eq!((servers(&cluster), running_tasks(&cluster)), before, "a container was restarted");
+    assert_all_written(&cluster, &done.into_inner().expect("the list"));
+    assert_eq!(
+        (server_processes(&cluster), running_tasks(&cluster)),
+        before,
+        "a container was restarted"
+    );
     assert_equal_states(&cluster);
 }

@@ -1,12 +1,12 @@
-//! A bad release fails its deploy and leaves the site answering. A slow release is waited for.
+//! A bad release fails its deploy while the site keeps serving. A deploy waits for a release that starts slowly.
 
 use std::thread;
 
-use cluster_tests::cluster::SOON;
-use cluster_tests::{Cluster, Ran, image, until};
+use cluster_tests::cluster::SHORT_TIMEOUT;
+use cluster_tests::{Cluster, CommandOutput, image, until};
 
-use super::visitor::Visitor;
-use super::{create, file};
+use super::curl::CurlClient;
+use super::{create_service, write_lab_file};
 
 /// An ordinary Compose file: it has no `update_config`, so a failing health check stops no task by itself.
 const COMPOSE: &str = "\
@@ -24,21 +24,21 @@ services:
 const HEALTH_CHECK: &str =
     "    healthcheck: {test: [CMD, /web, check], interval: 2s, retries: 3, start_interval: 1s}\n";
 
-struct Release {
+struct ReleaseCase {
     stack: &'static str,
     has_health_check: bool,
-    /// Compose keys that override those of the healthy release.
+    /// Compose keys that override the healthy release's keys.
     app: &'static str,
     migrate: &'static str,
     top_level: &'static str,
     flags: &'static [&'static str],
     exit_code: i32,
-    /// A part of the error message.
+    /// A substring of the expected error message.
     cause: &'static str,
 }
 
-const fn release(stack: &'static str, app: &'static str, cause: &'static str) -> Release {
-    Release {
+const fn case(stack: &'static str, app: &'static str, cause: &'static str) -> ReleaseCase {
+    ReleaseCase {
         stack,
         has_health_check: false,
         app,
@@ -50,121 +50,125 @@ const fn release(stack: &'static str, app: &'static str, cause: &'static str) ->
     }
 }
 
-const RELEASES: [Release; 13] = [
-    release(
+const RELEASES: [ReleaseCase; 13] = [
+    case(
         "crash",
         "environment: {EXIT_AFTER_MS: 0, EXIT_CODE: 3, START_DELAY_MS: 60000}",
         "exited with code 3",
     ),
-    release(
+    case(
         "late-crash",
         "environment: {EXIT_AFTER_MS: 20000, EXIT_CODE: 4, START_DELAY_MS: 60000}",
         "exited with code 4",
     ),
-    Release {
+    ReleaseCase {
         has_health_check: true,
-        ..release("unhealthy", "environment: {UNHEALTHY: 1}", "unhealthy: /web")
+        ..case("unhealthy", "environment: {UNHEALTHY: 1}", "unhealthy: /web")
     },
-    release("wrong-port", "environment: {PORT: 3000}", "its programs listen on 3000"),
+    case("wrong-port", "environment: {PORT: 3000}", "its programs listen on 3000"),
     // This release takes the whole progress deadline, because it cannot be distinguished from a slow one.
-    release("never-listens", "entrypoint: [/web, hang]", "nothing listens on it"),
-    release(
+    case("never-listens", "entrypoint: [/web, hang]", "nothing listens on it"),
+    case(
         "memory",
         "image: 'box:1', entrypoint: [/busybox, tail, /dev/zero], mem_limit: 16m, memswap_limit: 16m",
         "out of memory",
     ),
-    release("missing-image", "image: '127.0.0.1:1/missing:1'", "127.0.0.1:1"),
-    Release {
+    case("missing-image", "image: '127.0.0.1:1/missing:1'", "127.0.0.1:1"),
+    ReleaseCase {
         top_level: "secrets: {absent: {external: true}}",
-        ..release("missing-secret", "secrets: [absent]", "absent")
+        ..case("missing-secret", "secrets: [absent]", "absent")
     },
-    Release {
+    ReleaseCase {
         migrate: "environment: {EXIT_CODE: 5}",
-        ..release("failing-migration", "image: 'web:2'", "exited with code 5")
+        ..case("failing-migration", "image: 'web:2'", "exited with code 5")
     },
     // Only the user knows how long a migration may take.
-    Release {
+    ReleaseCase {
         migrate: "entrypoint: [/web, hang]",
         flags: &["--wait-timeout=30s"],
         exit_code: 4,
-        ..release("hanging-migration", "image: 'web:2'", "the job has not finished")
+        ..case("hanging-migration", "image: 'web:2'", "the job has not finished")
     },
-    Release { exit_code: 0, ..release("slow", SLOW, "") },
-    Release { exit_code: 0, ..release("very-slow", "environment: {START_DELAY_MS: 130000}", "") },
-    // The check fails long before the program has started.
-    Release { exit_code: 0, has_health_check: true, ..release("slow-checked", SLOW, "") },
+    ReleaseCase { exit_code: 0, ..case("slow", SLOW, "") },
+    ReleaseCase { exit_code: 0, ..case("very-slow", "environment: {START_DELAY_MS: 130000}", "") },
+    // The health check fails long before the server has started.
+    ReleaseCase { exit_code: 0, has_health_check: true, ..case("slow-checked", SLOW, "") },
 ];
 const SLOW: &str = "image: 'web:2', environment: {START_DELAY_MS: 65000}";
 
 #[test]
-fn bad_releases_fail_and_slow_ones_succeed_while_the_site_answers() {
+fn site_stays_up_during_bad_and_slow_releases() {
     let cluster = Cluster::up("bad-releases", 1, 2);
     image::load_busybox(cluster.lab());
     // The longest waits take minutes, so all releases are deployed at the same time, each to its own stack.
     thread::scope(|scope| {
         for release in &RELEASES {
-            let named = thread::Builder::new().name(release.stack.to_owned());
-            named.spawn_scoped(scope, || release.check(&cluster)).expect("a thread");
+            let builder = thread::Builder::new().name(release.stack.to_owned());
+            builder.spawn_scoped(scope, || release.check(&cluster)).expect("a thread");
         }
     });
 }
 
 #[test]
-fn commands_fail_while_a_route_or_a_moved_port_leads_to_a_closed_port() {
+fn commands_fail_while_a_target_port_is_closed() {
     let cluster = Cluster::up("closed-ports", 1, 1);
-    let good = |command: &str| cluster.good(&command.split(' ').collect::<Vec<_>>());
-    let bad = |command: &str| {
+    let succeeds = |command: &str| cluster.ctl_ok(&command.split(' ').collect::<Vec<_>>());
+    let fails = |command: &str| {
         let mut args: Vec<&str> = command.split(' ').collect();
         args.insert(2, "--wait-timeout=10s");
-        cluster.bad(1, &["is not reachable: port 81", "listen on 80"], &args);
+        cluster.ctl_fails(1, &["is not reachable: port 81", "listen on 80"], &args);
     };
-    create(&cluster, "web", &["--route", "app.test,tls=off", "--publish", "8101:80"]);
-    bad("service update --route-add app.test,port=81,tls=off web");
-    bad("service update --route-add app.test,port=81,tls=off web");
-    good("service scale web=0");
-    bad("service scale web=1");
-    good("service update --route-add app.test,port=80,tls=off --publish-add 9229:9229 web");
-    bad("service update --publish-add 8101:81 web");
+    create_service(&cluster, "web", &["--route", "app.test,tls=off", "--publish", "8101:80"]);
+    fails("service update --route-add app.test,port=81,tls=off web");
+    fails("service update --route-add app.test,port=81,tls=off web");
+    succeeds("service scale web=0");
+    fails("service scale web=1");
+    succeeds("service update --route-add app.test,port=80,tls=off --publish-add 9229:9229 web");
+    fails("service update --publish-add 8101:81 web");
     let repeated = cluster.ctl(&["service", "update", "--publish-add", "8101:81", "web"]);
     assert!(
         repeated.code == 0 && repeated.stderr.contains("warning: service web: port 81"),
         "{repeated:?}"
     );
-    good(
+    succeeds(
         "service update --route-add app.test,port=81,tls=off --update-failure-action continue web",
     );
 
     let compose = "services: {app: {image: 'web:1', x-routes: ['shop.test,port=81,tls=off']}}";
-    let deploy = format!("stack deploy shop -c {}", file(&cluster, "shop.yaml", compose));
-    bad(&deploy);
-    bad(&deploy);
+    let deploy = format!("stack deploy shop -c {}", write_lab_file(&cluster, "shop.yaml", compose));
+    fails(&deploy);
+    fails(&deploy);
 
-    // A change of the mode replaces the service, so the new one has no gate.
+    // Changing the mode replaces the service, so the new service has no rollout gate.
     let compose = |keys| {
         format!("services: {{app: {{image: 'web:1', x-routes: ['mode.test,tls=off'], {keys}}}}}")
     };
     let deploy = |keys| {
-        let path = file(&cluster, "mode.yaml", &compose(keys));
+        let path = write_lab_file(&cluster, "mode.yaml", &compose(keys));
         cluster.ctl(&["stack", "deploy", "--wait-timeout=20s", "mode", "-c", &path])
     };
     assert_eq!(deploy("deploy: {mode: replicated}").code, 0);
     let replaced = deploy("deploy: {mode: global}, entrypoint: [/web, hang]");
     assert!(replaced.code == 1 && replaced.stderr.contains("is not reachable"), "{replaced:?}");
 
-    // A new service that listens nowhere may be waiting for a database that the user creates next.
-    create(&cluster, "late", &["--route", "late.test,tls=off", "--env", "START_DELAY_MS=600000"]);
-    good("service update --label-add a=b late");
+    // A new service that listens on no port may be waiting for a database that the user creates next.
+    create_service(
+        &cluster,
+        "late",
+        &["--route", "late.test,tls=off", "--env", "START_DELAY_MS=600000"],
+    );
+    succeeds("service update --label-add a=b late");
 }
 
 #[test]
-fn gate_survives_a_crash_of_the_old_task_and_a_reboot() {
+fn rollout_gate_survives_task_crash_and_reboot() {
     let cluster = Cluster::up("gate-restarts", 1, 1);
     let flags =
         ["--publish=8101:80", "--env=START_DELAY_MS=12000", "--update-progress-deadline=45s"];
-    create(&cluster, "web", &[&flags[..], &["--route=app.test,tls=off"]].concat());
-    let (visitor, url) = (Visitor::of(&cluster), "http://app.test/version");
-    let await_task = |revision: u32, message: &str| {
-        until("a task has the expected message", 3 * SOON, || {
+    create_service(&cluster, "web", &[&flags[..], &["--route=app.test,tls=off"]].concat());
+    let (client, url) = (CurlClient::new(&cluster), "http://app.test/version");
+    let wait_for_task = |revision: u32, message: &str| {
+        until("a task has the expected message", 3 * SHORT_TIMEOUT, || {
             let tasks = cluster.json(&["service", "ps", "web"]);
             let is_expected = |task: &serde_json::Value| {
                 let actual = task["message"].as_str().unwrap_or_default();
@@ -182,10 +186,10 @@ fn gate_survives_a_crash_of_the_old_task_and_a_reboot() {
             }
         });
     };
-    await_task(1, "");
-    visitor.curl(&["http://app.test/exit?code=1"]).output().expect("curl runs");
-    await_task(1, "nothing listens");
-    cluster.good(&[
+    wait_for_task(1, "");
+    client.curl(&["http://app.test/exit?code=1"]).output().expect("curl runs");
+    wait_for_task(1, "nothing listens");
+    cluster.ctl_ok(&[
         "service",
         "update",
         "--detach",
@@ -193,60 +197,66 @@ fn gate_survives_a_crash_of_the_old_task_and_a_reboot() {
         "--env-rm=START_DELAY_MS",
         "web",
     ]);
-    await_task(2, "not ready: port 80");
+    wait_for_task(2, "not ready: port 80");
 
     cluster.lab().kill("worker-1").expect("power off");
-    until("the worker is down", SOON, || {
-        let nodes = cluster.good(&["node", "ls"]);
+    until("the worker is down", SHORT_TIMEOUT, || {
+        let nodes = cluster.ctl_ok(&["node", "ls"]);
         if nodes.contains("down") { Ok(()) } else { Err(nodes) }
     });
     cluster.lab().start("worker-1").expect("power on");
-    until("the old release serves again", 6 * SOON, || {
-        let response = Ran::from(visitor.curl(&["--fail", url]).output().expect("curl runs"));
+    until("the old release serves again", 6 * SHORT_TIMEOUT, || {
+        let response =
+            CommandOutput::from(client.curl(&["--fail", url]).output().expect("curl runs"));
         if response.code == 0 { Ok(()) } else { Err(response.stderr) }
     });
 }
 
-impl Release {
+impl ReleaseCase {
     fn check(&self, cluster: &Cluster) {
         let Self { stack, app, migrate, top_level, .. } = self;
         let health_check = if self.has_health_check { HEALTH_CHECK } else { "" };
         let healthy = COMPOSE.replace("STACK", stack) + health_check;
-        let healthy = file(cluster, &format!("{stack}.yaml"), &healthy);
+        let healthy = write_lab_file(cluster, &format!("{stack}.yaml"), &healthy);
         let deploy = ["stack", "deploy", stack, "-c", &healthy];
-        cluster.good(&deploy);
+        cluster.ctl_ok(&deploy);
 
         let changes = format!("services: {{app: {{{app}}}, migrate: {{{migrate}}}}}\n{top_level}");
-        let changes = file(cluster, &format!("{stack}-release.yaml"), &changes);
-        let (visitor, url) = (Visitor::of(cluster), format!("http://{stack}.test/version"));
-        visitor.awaits(200, &url);
-        let ran = under_load(&visitor, &url, || {
+        let changes = write_lab_file(cluster, &format!("{stack}-release.yaml"), &changes);
+        let (client, url) = (CurlClient::new(cluster), format!("http://{stack}.test/version"));
+        client.wait_for_status(200, &url);
+        let output = under_load(&client, &url, || {
             cluster.ctl(&[&deploy[..], &["-c", &changes], self.flags].concat())
         });
-        let error = ran.stderr.lines().find(|line| line.starts_with("error")).unwrap_or_default();
-        println!("{stack}: exit code {}, {error}", ran.code);
-        assert!(ran.code == self.exit_code && error.contains(self.cause), "{ran:?}");
+        let error =
+            output.stderr.lines().find(|line| line.starts_with("error")).unwrap_or_default();
+        println!("{stack}: exit code {}, {error}", output.code);
+        assert!(output.code == self.exit_code && error.contains(self.cause), "{output:?}");
 
         let revision = if self.exit_code == 0 { 2 } else { 1 };
-        until("both replicas are ready with the working release", SOON, || {
+        until("both replicas are ready with the working release", SHORT_TIMEOUT, || {
             let tasks = cluster.json(&["service", "ps", &format!("{stack}_app")]);
             let tasks = tasks.as_array().expect("a list");
             let ready =
                 tasks.iter().filter(|task| task["ready"] == true && task["revision"] == revision);
             if ready.count() == 2 { Ok(()) } else { Err(format!("{tasks:?}")) }
         });
-        visitor.gets(200, &url, &[]);
+        client.assert_status(200, &url, &[]);
     }
 }
 
-/// Sends ten requests a second while `deploy` runs, and panics if one fails.
-fn under_load(visitor: &Visitor, url: &str, deploy: impl FnOnce() -> Ran + Send) -> Ran {
+/// Sends ten requests per second while `deploy` runs, and panics if one fails.
+fn under_load(
+    client: &CurlClient,
+    url: &str,
+    deploy: impl FnOnce() -> CommandOutput + Send,
+) -> CommandOutput {
     let (urls, report) = (format!("{url}?[1-20]"), "%{stderr}%{http_code}\n");
     thread::scope(|scope| {
         let deploy = scope.spawn(deploy);
         while !deploy.is_finished() {
-            let curl = visitor.curl(&["--rate", "10/s", "-w", report, &urls]).output();
-            assert_eq!(Ran::from(curl.expect("curl runs")).stderr, "200\n".repeat(20));
+            let curl = client.curl(&["--rate", "10/s", "-w", report, &urls]).output();
+            assert_eq!(CommandOutput::from(curl.expect("curl runs")).stderr, "200\n".repeat(20));
         }
         deploy.join().expect("the deploy ends")
     })

@@ -1,120 +1,125 @@
-//! What visitors change: a deploy hook updates its service, and requests under way add replicas.
+//! Changes that requests trigger: a deploy hook updates its service, and requests in flight scale a service up.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use cluster_registries::Images;
-use cluster_tests::cluster::SOON;
-use cluster_tests::image::Image;
+use cluster_registries::ImageCatalog;
+use cluster_tests::cluster::SHORT_TIMEOUT;
+use cluster_tests::image::TestImage;
 use cluster_tests::{Cluster, until};
 use serde_json::Value;
 
-use super::visitor::Visitor;
-use super::{Running, client};
-use crate::images::{REGISTRY, registry, trusting};
-use crate::upgrades::ids;
+use super::curl::CurlClient;
+use super::{ChildGuard, client_command};
+use crate::images::{REGISTRY, allow_insecure_registry, start_registry};
+use crate::upgrades::task_ids;
 
 const APP: &str = "https://app.test/";
 const POST: [&str; 2] = ["--request", "POST"];
 
 #[test]
-fn a_hook_deploys_and_requests_add_replicas() {
-    let cluster = Cluster::bare("routes-hooks", 1, 2, trusting);
-    let registry = registry(&cluster, "distribution2", Images::default());
+fn hook_deploys_and_load_adds_replicas() {
+    let cluster = Cluster::without_images("routes-hooks", 1, 2, allow_insecure_registry);
+    let registry = start_registry(&cluster, "distribution2", ImageCatalog::default());
     let push = |tag: &str, variables: &[&str]| {
-        let image = Image::web(80, variables);
-        registry.offer(&format!("app:{tag}"), &image.manifest, [&image.layer[..], &image.config]);
+        let image = TestImage::web(80, variables);
+        registry.add_image(
+            &format!("app:{tag}"),
+            &image.manifest,
+            [&image.layer[..], &image.config],
+        );
     };
     push("1", &["WEB_VERSION=1"]);
     let image = format!("{REGISTRY}/app:1");
     let create = ["service", "create", "--name", "app", "--route", "app.test"];
-    cluster.good(&[&create[..], &["--update-failure-action", "rollback", &image]].concat());
-    let visitor = Visitor::of(&cluster);
-    let hook = cluster.good(&["service", "hook", "app"]).trim().to_owned();
+    cluster.ctl_ok(&[&create[..], &["--update-failure-action", "rollback", &image]].concat());
+    let client = CurlClient::new(&cluster);
+    let hook = cluster.ctl_ok(&["service", "hook", "app"]).trim().to_owned();
     assert!(hook.starts_with("https://app.test/.well-known/cluster/"), "{hook}");
-    let serves = |version: &str| {
-        visitor.awaits_that(APP, &[], |page| page.says("version") == Some(version));
+    let wait_for_version = |version: &str| {
+        client.wait_for(APP, &[], |page| page.field("version") == Some(version));
     };
 
     push("2", &["WEB_VERSION=2"]);
-    let (body, took) = call(&visitor, &format!("{hook}?tag=2&wait=50"), 200);
+    let (body, took) = call_hook(&client, &format!("{hook}?tag=2&wait=50"), 200);
     println!("a pushed image served after {took:?} (goal: 30 s)");
     assert_eq!(body["image"], format!("{REGISTRY}/app:2"));
-    serves("2");
-    let events = cluster.good(&["events"]);
+    wait_for_version("2");
+    let events = cluster.ctl_ok(&["events"]);
     assert!(events.contains("the deploy hook updated"), "{events}");
 
-    // Between calls, which must be 5 s apart.
-    replicas_follow_requests(&cluster, &visitor, &image);
+    // This check fills the gap between hook calls, which must be 5 s apart.
+    autoscaling_follows_requests(&cluster, &client, &image);
 
-    let before = ids(&cluster.running("app"));
-    let (body, _) = call(&visitor, &format!("{hook}?tag=absent&wait=50"), 422);
+    let before = task_ids(&cluster.running("app"));
+    let (body, _) = call_hook(&client, &format!("{hook}?tag=absent&wait=50"), 422);
     assert!(body["error"].to_string().contains("nothing changed"), "{body}");
-    visitor.awaits_that(&format!("{hook}?tag=absent"), &POST, |answer| answer.status == 429);
-    assert_eq!(ids(&cluster.running("app")), before);
+    client.wait_for(&format!("{hook}?tag=absent"), &POST, |response| response.status == 429);
+    assert_eq!(task_ids(&cluster.running("app")), before);
 
     push("3", &["START_DELAY_MS=soon"]);
-    let (body, _) = call(&visitor, &format!("{hook}?tag=3&wait=50"), 500);
+    let (body, _) = call_hook(&client, &format!("{hook}?tag=3&wait=50"), 500);
     assert!(body["lines"].to_string().contains("START_DELAY_MS=soon"), "{body}");
-    serves("2");
+    wait_for_version("2");
 
-    let rotated = cluster.good(&["service", "hook", "app", "--rotate"]).trim().to_owned();
-    visitor.gets(404, &format!("{hook}?tag=1"), &POST);
+    let rotated = cluster.ctl_ok(&["service", "hook", "app", "--rotate"]).trim().to_owned();
+    client.assert_status(404, &format!("{hook}?tag=1"), &POST);
     push("2", &["WEB_VERSION=2.1"]);
-    call(&visitor, &rotated, 202);
-    serves("2.1");
+    call_hook(&client, &rotated, 202);
+    wait_for_version("2.1");
 
-    let log = cluster.good(&["route", "logs", "app.test"]);
+    let log = cluster.ctl_ok(&["route", "logs", "app.test"]);
     assert!(log.contains("/.well-known/cluster/"), "{log}");
     for key in [&hook, &rotated].map(|url| url.rsplit('/').next().expect("a key")) {
         assert!(!log.contains(key), "{log}");
     }
-    cluster.good(&["service", "hook", "app", "--rm"]);
-    visitor.gets(404, &rotated, &POST);
+    cluster.ctl_ok(&["service", "hook", "app", "--rm"]);
+    client.assert_status(404, &rotated, &POST);
 }
 
-/// Calls until the worker knows the key and the hook's pace allows it; returns the body, and how long that call took.
+/// Retries until the worker knows the hook's key and its rate limit allows a call. Returns the body and the duration of
+/// that call.
 #[track_caller]
-fn call(visitor: &Visitor, url: &str, status: u16) -> (Value, Duration) {
-    let ((answer, took), _) = until("the hook takes a call", SOON, || {
-        let began = Instant::now();
-        let answer = visitor.try_ask(url, &POST)?;
-        let is_early = [404, 429].contains(&answer.status);
-        if is_early { Err(format!("{answer:?}")) } else { Ok((answer, began.elapsed())) }
+fn call_hook(client: &CurlClient, url: &str, status: u16) -> (Value, Duration) {
+    let ((response, took), _) = until("the hook accepts a call", SHORT_TIMEOUT, || {
+        let started = Instant::now();
+        let response = client.try_request(url, &POST)?;
+        let is_early = [404, 429].contains(&response.status);
+        if is_early { Err(format!("{response:?}")) } else { Ok((response, started.elapsed())) }
     });
-    assert_eq!(answer.status, status, "{answer:?}");
-    (serde_json::from_str(&answer.body).expect("JSON"), took)
+    assert_eq!(response.status, status, "{response:?}");
+    (serde_json::from_str(&response.body).expect("JSON"), took)
 }
 
-fn replicas_follow_requests(cluster: &Cluster, visitor: &Visitor, image: &str) {
+fn autoscaling_follows_requests(cluster: &Cluster, client: &CurlClient, image: &str) {
     let scaling = ["--replicas", "2..10", "--per-replica", "10", "--route", "busy.test"];
-    cluster.good(&[&["service", "create", "--name", "busy"][..], &scaling, &[image]].concat());
-    let visitors = visitor.everywhere();
-    // Each of these clients always has one request under way.
-    let load = |clients: usize| -> Vec<Running> {
-        let start = |visitor: &Visitor| {
-            visitor.awaits(200, "https://busy.test/");
+    cluster.ctl_ok(&[&["service", "create", "--name", "busy"][..], &scaling, &[image]].concat());
+    let clients = client.per_worker();
+    // Each of these clients always has one request in flight.
+    let load = |concurrency: usize| -> Vec<ChildGuard> {
+        let start = |client: &CurlClient| {
+            client.wait_for_status(200, "https://busy.test/");
             let line = format!(
                 "h2load --duration 120 --max-concurrent-streams {} --connect-to {} https://busy.test/slow?ms=500",
-                clients / visitors.len(),
-                visitor.worker
+                concurrency / clients.len(),
+                client.worker
             );
-            let mut h2load = client(cluster, &line.split(' ').collect::<Vec<_>>());
-            Running(h2load.stdout(Stdio::null()).spawn().expect("h2load runs"))
+            let mut h2load = client_command(cluster, &line.split(' ').collect::<Vec<_>>());
+            ChildGuard(h2load.stdout(Stdio::null()).spawn().expect("h2load runs"))
         };
-        visitors.iter().map(start).collect()
+        clients.iter().map(start).collect()
     };
-    let _calm = load(8);
-    until("the calm load has been seen", SOON, || {
-        let log = cluster.good(&["route", "logs", "busy.test"]);
+    let _baseline = load(8);
+    until("the baseline load is in the access log", SHORT_TIMEOUT, || {
+        let log = cluster.ctl_ok(&["route", "logs", "busy.test"]);
         if log.matches("/slow").count() >= 32 { Ok(()) } else { Err(log) }
     });
     assert_eq!(cluster.tasks("busy").len(), 2);
 
-    let (_peak, began) = (load(72), Instant::now());
-    cluster.wait_running("busy", 8, SOON);
-    println!("ten times the load had enough replicas after {:?} (goal: 3 s)", began.elapsed());
-    let reason = cluster.good(&["explain", "busy"]);
+    let (_peak, started) = (load(72), Instant::now());
+    cluster.wait_running("busy", 8, SHORT_TIMEOUT);
+    println!("ten times the load had enough replicas after {:?} (goal: 3 s)", started.elapsed());
+    let reason = cluster.ctl_ok(&["explain", "busy"]);
     assert!(reason.contains("requests"), "{reason}");
-    cluster.good(&["service", "rm", "busy"]);
+    cluster.ctl_ok(&["service", "rm", "busy"]);
 }

@@ -3,102 +3,111 @@
 use std::fs;
 use std::path::Path;
 
-use cluster_tests::cluster::{PATIENTLY, SOON};
-use cluster_tests::released::{DAEMONS, link};
+use cluster_tests::cluster::{SHORT_TIMEOUT, WAIT_ON_DISCONNECT};
+use cluster_tests::released::{DAEMONS, link_binaries};
 use cluster_tests::{Cluster, install, until};
 
-use super::load::unnoticed;
-use super::visitor::Visitor;
-use super::{create, ingresses};
-use crate::upgrades::{ids, restart};
+use super::curl::CurlClient;
+use super::load::assert_no_downtime;
+use super::{create_service, ingress_processes};
+use crate::upgrades::{restart_daemon, task_ids};
 
 const HOST: &str = "app.test";
 
 #[test]
-fn no_request_fails_during_updates_drains_restarts_and_upgrades() {
-    let programs = install::lab_base().join("routes-programs");
-    link(&programs, &DAEMONS, &install::bin_dir());
-    let cluster = Cluster::bare("routes-load", 1, 2, |options| options.bin_dir = programs.clone());
+fn updates_drains_and_upgrades_fail_no_request() {
+    let bin_links = install::lab_base().join("routes-programs");
+    link_binaries(&bin_links, &DAEMONS, &install::bin_dir());
+    let cluster =
+        Cluster::without_images("routes-load", 1, 2, |options| options.bin_dir = bin_links.clone());
     cluster.lab().load_image(&install::web_archive()).expect("the image loads");
-    create(&cluster, "web", &[&["--replicas", "3", "--route", HOST][..], &PATIENTLY].concat());
-    let update = |what: &str, order: &str, version: &str| {
-        unnoticed(&cluster, HOST, what, || {
+    create_service(
+        &cluster,
+        "web",
+        &[&["--replicas", "3", "--route", HOST][..], &WAIT_ON_DISCONNECT].concat(),
+    );
+    let update = |description: &str, order: &str, version: &str| {
+        assert_no_downtime(&cluster, HOST, description, || {
             let (image, monitor) = (format!("--image=web:{version}"), "--update-monitor=1s");
-            cluster.good(&["service", "update", &image, monitor, "--update-order", order, "web"]);
-            only_these_run(&cluster);
+            cluster.ctl_ok(&["service", "update", &image, monitor, "--update-order", order, "web"]);
+            wait_for_old_tasks_to_stop(&cluster);
         });
-        let answer = Visitor::of(&cluster).gets(200, "https://app.test/", &[]);
-        assert_eq!(answer.says("version"), Some(version));
+        let response = CurlClient::new(&cluster).assert_status(200, "https://app.test/", &[]);
+        assert_eq!(response.field("version"), Some(version));
     };
     update("three replicas, start-first", "start-first", "2");
     update("three replicas, stop-first", "stop-first", "1");
-    unnoticed(&cluster, HOST, "from three replicas to one", || {
-        cluster.good(&["service", "scale", "web=1"]);
-        only_these_run(&cluster);
+    assert_no_downtime(&cluster, HOST, "from three replicas to one", || {
+        cluster.ctl_ok(&["service", "scale", "web=1"]);
+        wait_for_old_tasks_to_stop(&cluster);
     });
     update("one replica, start-first", "start-first", "2");
     update("one replica, stop-first", "stop-first", "1");
 
     let drained = cluster.running("web")[0].node.clone();
-    unnoticed(&cluster, HOST, "a drain of the only replica's node", || {
-        cluster.good(&["node", "drain", &drained]);
-        assert_ne!(cluster.wait_running("web", 1, SOON)[0].node, drained);
-        only_these_run(&cluster);
+    assert_no_downtime(&cluster, HOST, "a drain of the only replica's node", || {
+        cluster.ctl_ok(&["node", "drain", &drained]);
+        assert_ne!(cluster.wait_running("web", 1, SHORT_TIMEOUT)[0].node, drained);
+        wait_for_old_tasks_to_stop(&cluster);
     });
-    cluster.good(&["node", "update", "--availability", "active", &drained]);
+    cluster.ctl_ok(&["node", "update", "--availability", "active", &drained]);
 
-    // One worker has the only task, and the other reaches it from afar.
-    let before = ids(&cluster.running("web"));
-    unnoticed(&cluster, HOST, "workers that stop or are killed", || {
+    // One worker runs the only task, and the other forwards requests to it.
+    let before = task_ids(&cluster.running("web"));
+    assert_no_downtime(&cluster, HOST, "workers that stop or are killed", || {
         for (worker, _) in cluster.workers() {
-            restart(&cluster, &worker, "cluster-worker");
-            is_back(&cluster, &worker, "stopped");
+            restart_daemon(&cluster, &worker, "cluster-worker");
+            wait_for_reconnect(&cluster, &worker, "stopped");
             cluster.lab().kill_agent(&worker).expect("the worker is killed");
             cluster.lab().start_agent(&worker).expect("the worker starts");
-            is_back(&cluster, &worker, "killed");
+            wait_for_reconnect(&cluster, &worker, "killed");
         }
     });
-    install_anew(&programs);
-    unnoticed(&cluster, HOST, "an upgrade of the workers", || {
-        cluster.workers().iter().for_each(|(worker, _)| upgrade(&cluster, worker));
+    reinstall_binaries(&bin_links);
+    assert_no_downtime(&cluster, HOST, "an upgrade of the workers", || {
+        cluster.workers().iter().for_each(|(worker, _)| upgrade_worker(&cluster, worker));
     });
-    assert_eq!(ids(&cluster.running("web")), before);
+    assert_eq!(task_ids(&cluster.running("web")), before);
 }
 
-/// Waits until a worker follows the managers again, which it shows by serving a new route.
-fn is_back(cluster: &Cluster, worker: &str, event: &str) {
+/// Waits until a worker receives updates from the managers again, which is proven by it serving a new route.
+fn wait_for_reconnect(cluster: &Cluster, worker: &str, event: &str) {
     let host = format!("{worker}-{event}.test");
-    cluster.good(&["service", "update", "--detach", "--route-add", &host, "web"]);
-    Visitor::of(cluster).at(worker).awaits(200, &format!("https://{host}/"));
+    cluster.ctl_ok(&["service", "update", "--detach", "--route-add", &host, "web"]);
+    CurlClient::new(cluster).via_worker(worker).wait_for_status(200, &format!("https://{host}/"));
 }
 
 /// Waits until the tasks that should stop have stopped.
-fn only_these_run(cluster: &Cluster) {
-    until("the old tasks have stopped", SOON, || {
+fn wait_for_old_tasks_to_stop(cluster: &Cluster) {
+    until("the old tasks have stopped", SHORT_TIMEOUT, || {
         let tasks = cluster.tasks("web");
-        let stays = tasks.iter().any(|task| task.observed == "running" && !task.is_running());
-        if stays { Err(format!("{tasks:?}")) } else { Ok(()) }
+        let is_stopping = tasks.iter().any(|task| task.observed == "running" && !task.is_running());
+        if is_stopping { Err(format!("{tasks:?}")) } else { Ok(()) }
     });
 }
 
-/// The same programs in other files, as a package brings them.
-fn install_anew(programs: &Path) {
-    let newer = programs.join("newer");
-    fs::create_dir_all(&newer).expect("a folder");
+/// Links to fresh copies of the same binaries, as a package upgrade would install them.
+fn reinstall_binaries(bin_links: &Path) {
+    let newer = bin_links.join("newer");
+    fs::create_dir_all(&newer).expect("a directory");
     for program in ["cluster-worker", "cluster-shim"] {
         fs::copy(install::bin_dir().join(program), newer.join(program)).expect("a copy");
-        link(programs, &[program], &newer);
+        link_binaries(bin_links, &[program], &newer);
     }
 }
 
-fn upgrade(cluster: &Cluster, worker: &str) {
-    let old = ingresses(cluster, worker);
+fn upgrade_worker(cluster: &Cluster, worker: &str) {
+    let old = ingress_processes(cluster, worker);
     assert_eq!(old.len(), 1, "{old:?}");
-    restart(cluster, worker, "cluster-worker");
-    is_back(cluster, worker, "upgraded");
-    let (_, took) = until("only the newer ingress is left", 2 * SOON, || {
-        let now = ingresses(cluster, worker);
-        if now.len() == 1 && now[0].pid != old[0].pid { Ok(()) } else { Err(format!("{now:?}")) }
+    restart_daemon(cluster, worker, "cluster-worker");
+    wait_for_reconnect(cluster, worker, "upgraded");
+    let (_, took) = until("only the newer ingress is left", 2 * SHORT_TIMEOUT, || {
+        let current = ingress_processes(cluster, worker);
+        if current.len() == 1 && current[0].pid != old[0].pid {
+            Ok(())
+        } else {
+            Err(format!("{current:?}"))
+        }
     });
-    println!("{worker}: the older ingress ended after {took:?}");
+    println!("{worker}: the older ingress exited after {took:?}");
 }

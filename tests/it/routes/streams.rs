@@ -1,103 +1,114 @@
-//! Long conversations, with other people's clients and servers: WebSockets, event streams, gRPC, HTTP/2 and a browser.
+//! Long-lived streams with third-party clients and servers: WebSockets, server-sent events, gRPC, HTTP/2 and a browser.
 //!
-//! `CLUSTER_ROUTES_SILENCE_SECONDS` says for how long the WebSockets are silent: see docs/testing.md.
+//! `CLUSTER_ROUTES_SILENCE_SECONDS` sets how long the WebSockets stay idle. See docs/testing.md.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use cluster_tests::cluster::PATIENTLY;
+use cluster_tests::cluster::WAIT_ON_DISCONNECT;
 use cluster_tests::image::load_busybox;
-use cluster_tests::{Cluster, Ran};
+use cluster_tests::{Cluster, CommandOutput};
 
-use super::visitor::Visitor;
-use super::{Running, add_host, client, create};
-use crate::upgrades::restart;
+use super::curl::CurlClient;
+use super::{ChildGuard, add_host, client_command, create_service};
+use crate::upgrades::restart_daemon;
 
-/// Debian's own, which has its packages.
+/// Debian's own interpreter, which can import the Python packages from Debian.
 const PYTHON: &str = "/usr/bin/python3";
-const SERVER: &str = include_str!("streams/server.py");
-const CLIENT: &str = include_str!("streams/client.py");
-/// Longer than the limits for a head and for an idle connection to a task.
-const USUAL_SILENCE: Duration = Duration::from_secs(12);
-const EVENT_GAP: Duration = Duration::from_millis(200);
+const SERVER_SCRIPT: &str = include_str!("streams/server.py");
+const CLIENT_SCRIPT: &str = include_str!("streams/client.py");
+/// Longer than the timeouts for request headers and for an idle connection to a task.
+const DEFAULT_IDLE_TIME: Duration = Duration::from_secs(12);
+const EVENT_INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
-fn websockets_events_grpc_and_a_browser_get_through() {
-    let silence = std::env::var("CLUSTER_ROUTES_SILENCE_SECONDS").map_or(USUAL_SILENCE, |text| {
-        Duration::from_secs(text.parse().expect("CLUSTER_ROUTES_SILENCE_SECONDS is a whole number"))
-    });
+fn websockets_events_grpc_and_browser_are_proxied() {
+    let idle_time =
+        std::env::var("CLUSTER_ROUTES_SILENCE_SECONDS").map_or(DEFAULT_IDLE_TIME, |text| {
+            Duration::from_secs(
+                text.parse().expect("CLUSTER_ROUTES_SILENCE_SECONDS is a whole number"),
+            )
+        });
     let cluster = Cluster::up("routes-streams", 1, 2);
     serve_python(&cluster);
-    create(&cluster, "web", &[&["--route", "web.test,compress"][..], &PATIENTLY].concat());
-    // One worker has the task, and the other reaches it from afar.
-    let visitors = Visitor::of(&cluster).everywhere();
-    let sockets: Vec<Running> = visitors.iter().map(|it| open_websocket(&cluster, it)).collect();
+    create_service(
+        &cluster,
+        "web",
+        &[&["--route", "web.test,compress"][..], &WAIT_ON_DISCONNECT].concat(),
+    );
+    // One worker runs the task, and the other forwards requests to it.
+    let curl_clients = CurlClient::new(&cluster).per_worker();
+    let sockets: Vec<ChildGuard> =
+        curl_clients.iter().map(|curl_client| open_websocket(&cluster, curl_client)).collect();
     let opened = Instant::now();
 
     for (worker, _) in cluster.workers() {
-        restart(&cluster, &worker, "cluster-worker");
+        restart_daemon(&cluster, &worker, "cluster-worker");
     }
-    cluster.good(&["service", "update", "--image", "web:2", "--route-add", "more.test", "web"]);
-    for visitor in &visitors {
-        // Only a worker that is back knows it.
-        visitor.awaits(200, "https://more.test/");
-        events_arrive_one_by_one(visitor);
-        succeeds(&mut python(&cluster, visitor, "grpc"));
-        many_streams_share_connections(&cluster, visitor);
+    cluster.ctl_ok(&["service", "update", "--image", "web:2", "--route-add", "more.test", "web"]);
+    for curl_client in &curl_clients {
+        // A worker serves the new route only after it has reconnected to the manager.
+        curl_client.wait_for_status(200, "https://more.test/");
+        events_arrive_one_by_one(curl_client);
+        run_ok(&mut python_client(&cluster, curl_client, "grpc"));
+        many_streams_share_connections(&cluster, curl_client);
     }
-    a_browser_opens_the_page(&cluster, &visitors[1]);
+    browser_opens_the_page(&cluster, &curl_clients[1]);
 
-    std::thread::sleep(silence.saturating_sub(opened.elapsed()));
+    std::thread::sleep(idle_time.saturating_sub(opened.elapsed()));
     for mut socket in sockets {
         drop(socket.0.stdin.take());
         assert!(socket.0.wait().expect("the client ends").success(), "a WebSocket broke");
     }
-    println!("the WebSockets were silent for {:?}", opened.elapsed());
+    println!("the WebSockets were idle for {:?}", opened.elapsed());
 }
 
-/// This machine's Python, in a container.
+/// Runs the Python server in a container, with the host's Python bind-mounted.
 fn serve_python(cluster: &Cluster) {
     load_busybox(cluster.lab());
-    let folders =
-        ["/usr", "/lib", "/lib64"].into_iter().filter(|it| std::path::Path::new(it).exists());
+    let dirs =
+        ["/usr", "/lib", "/lib64"].into_iter().filter(|dir| std::path::Path::new(dir).exists());
     let mounts: Vec<String> =
-        folders.map(|it| format!("--mount=type=bind,source={it},target={it},readonly")).collect();
-    let mut line = vec!["service", "create", "--name", "chat", "--stop-signal", "KILL"];
-    line.extend(["--route", "chat.test,port=8000", "--route", "chat.test/test.Words,port=9000"]);
-    line.extend(mounts.iter().map(String::as_str).chain(PATIENTLY));
-    cluster.good(&[&line[..], &["--entrypoint", PYTHON, "box:1", "-c", SERVER]].concat());
+        dirs.map(|dir| format!("--mount=type=bind,source={dir},target={dir},readonly")).collect();
+    let mut args = vec!["service", "create", "--name", "chat", "--stop-signal", "KILL"];
+    args.extend(["--route", "chat.test,port=8000", "--route", "chat.test/test.Words,port=9000"]);
+    args.extend(mounts.iter().map(String::as_str).chain(WAIT_ON_DISCONNECT));
+    cluster.ctl_ok(&[&args[..], &["--entrypoint", PYTHON, "box:1", "-c", SERVER_SCRIPT]].concat());
 }
 
-fn python(cluster: &Cluster, visitor: &Visitor, part: &str) -> Command {
-    client(cluster, &[PYTHON, "-c", CLIENT, part, &visitor.worker.to_string(), &visitor.ca])
+fn python_client(cluster: &Cluster, curl_client: &CurlClient, scenario: &str) -> Command {
+    client_command(
+        cluster,
+        &[PYTHON, "-c", CLIENT_SCRIPT, scenario, &curl_client.worker.to_string(), &curl_client.ca],
+    )
 }
 
 #[track_caller]
-fn succeeds(command: &mut Command) -> String {
-    let ran = Ran::from(command.output().expect("the program is installed"));
-    assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
-    ran.stdout
+fn run_ok(command: &mut Command) -> String {
+    let output = CommandOutput::from(command.output().expect("the program is installed"));
+    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    output.stdout
 }
 
-/// It talks again when its input ends.
-fn open_websocket(cluster: &Cluster, visitor: &Visitor) -> Running {
-    visitor.awaits(200, "https://chat.test/");
-    let mut command = python(cluster, visitor, "websocket");
+/// Starts a client with an open WebSocket. The client uses the socket again when its stdin is closed.
+fn open_websocket(cluster: &Cluster, curl_client: &CurlClient) -> ChildGuard {
+    curl_client.wait_for_status(200, "https://chat.test/");
+    let mut command = python_client(cluster, curl_client, "websocket");
     let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    let mut socket = Running(started.expect("Python runs"));
-    let said = BufReader::new(socket.0.stdout.as_mut().expect("its output")).lines().next();
-    assert_eq!(said.and_then(Result::ok).as_deref(), Some("open"));
+    let mut socket = ChildGuard(started.expect("Python runs"));
+    let first_line = BufReader::new(socket.0.stdout.as_mut().expect("piped stdout")).lines().next();
+    assert_eq!(first_line.and_then(Result::ok).as_deref(), Some("open"));
     socket
 }
 
-/// On a route that compresses, which must not hold them back.
-fn events_arrive_one_by_one(visitor: &Visitor) {
+/// Checks that server-sent events are not buffered, even on a route with compression.
+fn events_arrive_one_by_one(curl_client: &CurlClient) {
     for version in ["--http1.1", "--http2"] {
-        let url = format!("https://web.test/events?count=5&ms={}", EVENT_GAP.as_millis());
-        let mut curl = visitor.curl(&["--no-buffer", "--compressed", version, &url]);
-        let mut curl = Running(curl.stdout(Stdio::piped()).spawn().expect("curl runs"));
-        let lines = BufReader::new(curl.0.stdout.take().expect("its output")).lines();
+        let url = format!("https://web.test/events?count=5&ms={}", EVENT_INTERVAL.as_millis());
+        let mut curl = curl_client.curl(&["--no-buffer", "--compressed", version, &url]);
+        let mut curl = ChildGuard(curl.stdout(Stdio::piped()).spawn().expect("curl runs"));
+        let lines = BufReader::new(curl.0.stdout.take().expect("piped stdout")).lines();
         let delays = lines.map_while(Result::ok).filter_map(|line| {
             let sent = Duration::from_micros(line.strip_prefix("data: ")?.parse().ok()?);
             (SystemTime::UNIX_EPOCH + sent).elapsed().ok()
@@ -105,41 +116,42 @@ fn events_arrive_one_by_one(visitor: &Visitor) {
         let mut delays: Vec<Duration> = delays.collect();
         delays.sort();
         assert!(curl.0.wait().expect("curl ends").success());
-        // Most come before the next one is sent, also on a busy machine.
-        assert!(delays.len() == 5 && delays[2] < EVENT_GAP, "{delays:?}");
+        // Most events arrive before the next one is sent, even on a busy host.
+        assert!(delays.len() == 5 && delays[2] < EVENT_INTERVAL, "{delays:?}");
         println!(
             "events by {} {version}: at most {:?} late (goal: 50 ms)",
-            visitor.worker, delays[4]
+            curl_client.worker, delays[4]
         );
     }
 }
 
-fn many_streams_share_connections(cluster: &Cluster, visitor: &Visitor) {
-    let line = format!("h2load -n 1000 -c 2 -m 20 -N 30 --connect-to {}", visitor.worker);
-    let mut h2load = client(cluster, &line.split(' ').collect::<Vec<_>>());
-    let report = succeeds(h2load.arg("https://web.test/bytes?count=20000"));
+fn many_streams_share_connections(cluster: &Cluster, curl_client: &CurlClient) {
+    let line = format!("h2load -n 1000 -c 2 -m 20 -N 30 --connect-to {}", curl_client.worker);
+    let mut h2load = client_command(cluster, &line.split(' ').collect::<Vec<_>>());
+    let report = run_ok(h2load.arg("https://web.test/bytes?count=20000"));
     for expected in ["Application protocol: h2", "1000 succeeded", "1000 2xx", "(20000000) data"] {
         assert!(report.contains(expected), "{report}");
     }
 }
 
-/// By its name, from `http://`, with the cluster's CA among the browser's authorities.
-fn a_browser_opens_the_page(cluster: &Cluster, visitor: &Visitor) {
-    add_host(cluster, "chat.test", visitor.worker);
-    // Both in the client's home.
-    let store = cluster.lab().folder().join(".pki/nssdb");
-    let profile = format!("--user-data-dir={}", cluster.lab().folder().join("browser").display());
-    std::fs::create_dir_all(&store).expect("a folder");
+/// Opens the page by host name, starting from `http://`, in a browser that trusts the cluster's CA.
+fn browser_opens_the_page(cluster: &Cluster, curl_client: &CurlClient) {
+    add_host(cluster, "chat.test", curl_client.worker);
+    // The certificate store and the profile are both in the client's home directory.
+    let store = cluster.lab().dir().join(".pki/nssdb");
+    let profile = format!("--user-data-dir={}", cluster.lab().dir().join("browser").display());
+    std::fs::create_dir_all(&store).expect("a directory");
     let store = format!("sql:{}", store.display());
-    succeeds(&mut client(cluster, &["certutil", "-d", &store, "-N", "--empty-password"]));
-    let trust = ["certutil", "-d", &store, "-A", "-t", "C,,", "-n", "routes", "-i", &visitor.ca];
-    succeeds(&mut client(cluster, &trust));
+    run_ok(&mut client_command(cluster, &["certutil", "-d", &store, "-N", "--empty-password"]));
+    let trust =
+        ["certutil", "-d", &store, "-A", "-t", "C,,", "-n", "routes", "-i", &curl_client.ca];
+    run_ok(&mut client_command(cluster, &trust));
 
-    // Labs need root, as whom Chromium starts only without its sandbox.
+    // Labs run as root, and Chromium starts as root only without its sandbox.
     let line = "timeout 120 chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run \
                 --disable-background-networking --disable-component-update --disable-sync --dump-dom";
-    let mut chromium = client(cluster, &line.split(' ').collect::<Vec<_>>());
+    let mut chromium = client_command(cluster, &line.split(' ').collect::<Vec<_>>());
     let only_this_name = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE chat.test";
-    let page = succeeds(chromium.args([only_this_name, &profile, "http://chat.test/"]));
+    let page = run_ok(chromium.args([only_this_name, &profile, "http://chat.test/"]));
     assert!(page.contains("<p>https://chat.test/ by h2 heard HELLO</p>"), "{page}");
 }

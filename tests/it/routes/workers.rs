@@ -1,54 +1,57 @@
-//! The ingress process on its worker: what it may do, where it runs, and what it survives.
+//! The ingress process of a worker: its privileges, the nodes that run it, and the failures that it survives.
 
 use std::fs;
 use std::net::TcpListener;
 
-use cluster_tests::cluster::{PATIENTLY, SOON};
+use cluster_tests::cluster::{SHORT_TIMEOUT, WAIT_ON_DISCONNECT};
 use cluster_tests::{Cluster, eventually, until};
 
-use super::visitor::Visitor;
-use super::{crash, create, ingresses};
+use super::curl::CurlClient;
+use super::{create_service, ingress_processes, kill_process};
 
 const APP: &str = "https://app.test/";
 
 #[test]
-fn ingress_runs_where_it_should_and_needs_no_manager() {
+fn ingress_is_confined_and_needs_no_manager() {
     let cluster = Cluster::up("routes-workers", 1, 2);
-    assert_eq!(ingresses(&cluster, "worker-1"), [], "there is no route yet");
-    let visitor = another_program_has_port_80(&cluster);
-    it_has_no_privileges(&cluster);
-    a_killed_process_comes_back(&cluster, &visitor);
-    only_chosen_workers_serve_and_have_keys(&cluster, &visitor);
-    https_works_after_a_restart_without_managers(&cluster, &visitor);
+    assert_eq!(ingress_processes(&cluster, "worker-1"), [], "there is no route yet");
+    let client = ingress_waits_for_busy_port_80(&cluster);
+    ingress_has_no_privileges(&cluster);
+    killed_ingress_is_restarted(&cluster, &client);
+    only_selected_workers_serve_and_have_keys(&cluster, &client);
+    https_survives_restart_without_managers(&cluster, &client);
 }
 
-fn another_program_has_port_80(cluster: &Cluster) -> Visitor<'_> {
-    let other = cluster.lab().inside("worker-2", || TcpListener::bind("0.0.0.0:80"));
-    let other = other.expect("a thread on the node").expect("the port is free");
+fn ingress_waits_for_busy_port_80(cluster: &Cluster) -> CurlClient<'_> {
+    let listener = cluster.lab().in_netns("worker-2", || TcpListener::bind("0.0.0.0:80"));
+    let listener = listener.expect("a thread on the node").expect("the port is free");
     let options = ["--route", "app.test", "--constraint", "node.hostname==worker-1"];
-    create(cluster, "web", &[&options[..], &PATIENTLY].concat());
-    let visitor = Visitor::of(cluster);
-    visitor.awaits(200, APP);
+    create_service(cluster, "web", &[&options[..], &WAIT_ON_DISCONNECT].concat());
+    let client = CurlClient::new(cluster);
+    client.wait_for_status(200, APP);
     let warnings = || cluster.ctl(&["route", "ls"]).stderr;
-    until("`route ls` names the worker and the port", SOON, || match warnings() {
-        said if said.contains("worker-2") && said.contains("80") => Ok(()),
-        said => Err(said),
+    until("`route ls` names the worker and the port", SHORT_TIMEOUT, || match warnings() {
+        stderr if stderr.contains("worker-2") && stderr.contains("80") => Ok(()),
+        stderr => Err(stderr),
     });
-    drop(other);
-    let (_, took) = visitor.at("worker-2").awaits(308, "http://app.test/");
-    println!("port 80 was taken {took:?} after it became free");
-    visitor.at("worker-2").awaits(200, APP);
-    eventually("the warning goes", SOON, || warnings().is_empty());
-    visitor
+    drop(listener);
+    let (_, took) = client.via_worker("worker-2").wait_for_status(308, "http://app.test/");
+    println!("port 80 was bound {took:?} after it became free");
+    client.via_worker("worker-2").wait_for_status(200, APP);
+    eventually("the warning disappears", SHORT_TIMEOUT, || warnings().is_empty());
+    client
 }
 
-fn it_has_no_privileges(cluster: &Cluster) {
-    let [ingress] = &ingresses(cluster, "worker-1")[..] else { panic!("one process serves") };
-    let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", ingress.pid)).expect("its cgroups");
-    let of_memory = |line: &&str| line.contains(":memory:") || line.starts_with("0::");
-    assert!(cgroups.lines().filter(of_memory).any(|line| line.ends_with("/ingress")), "{cgroups}");
+fn ingress_has_no_privileges(cluster: &Cluster) {
+    let [ingress] = &ingress_processes(cluster, "worker-1")[..] else {
+        panic!("one process serves")
+    };
+    let cgroups =
+        fs::read_to_string(format!("/proc/{}/cgroup", ingress.pid)).expect("the process's cgroups");
+    let is_memory = |line: &&str| line.contains(":memory:") || line.starts_with("0::");
+    assert!(cgroups.lines().filter(is_memory).any(|line| line.ends_with("/ingress")), "{cgroups}");
     for thread in fs::read_dir(format!("/proc/{}/task", ingress.pid)).expect("threads").flatten() {
-        // It may have ended meanwhile.
+        // The thread may have exited in the meantime.
         let Ok(status) = fs::read_to_string(thread.path().join("status")) else { continue };
         let field = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the field");
@@ -59,47 +62,55 @@ fn it_has_no_privileges(cluster: &Cluster) {
         assert_eq!(field("NoNewPrivs:"), ["1"]);
     }
     let data = cluster.lab().data_path("worker-1");
-    let seen = format!("/proc/{}/root{}", ingress.pid, data.display());
-    assert!(!fs::exists(&seen).expect("a look"), "it sees the worker's folder");
+    let path = format!("/proc/{}/root{}", ingress.pid, data.display());
+    assert!(
+        !fs::exists(&path).expect("a readable root"),
+        "the ingress sees the worker's data directory"
+    );
 }
 
-fn a_killed_process_comes_back(cluster: &Cluster, visitor: &Visitor) {
-    let old = ingresses(cluster, "worker-1").remove(0);
-    crash(&old);
-    let (_, took) = visitor.awaits(200, APP);
+fn killed_ingress_is_restarted(cluster: &Cluster, client: &CurlClient) {
+    let old = ingress_processes(cluster, "worker-1").remove(0);
+    kill_process(&old);
+    let (_, took) = client.wait_for_status(200, APP);
     println!("a killed ingress served again after {took:?} (goal: 0.2 s)");
-    assert!(ingresses(cluster, "worker-1").iter().all(|now| now.pid != old.pid));
+    assert!(ingress_processes(cluster, "worker-1").iter().all(|process| process.pid != old.pid));
 }
 
-fn only_chosen_workers_serve_and_have_keys(cluster: &Cluster, visitor: &Visitor) {
+fn only_selected_workers_serve_and_have_keys(cluster: &Cluster, client: &CurlClient) {
     let has_keys = |worker: &str| {
-        let kept = fs::read_to_string(cluster.lab().data_path(worker).join("ingress.json"));
-        kept.is_ok_and(|text| text.contains("PRIVATE KEY"))
+        let stored = fs::read_to_string(cluster.lab().data_path(worker).join("ingress.json"));
+        stored.is_ok_and(|text| text.contains("PRIVATE KEY"))
     };
     assert!(has_keys("worker-1"));
-    cluster.good(&["cluster", "update", "--ingress-nodes", "node.hostname==worker-2"]);
-    eventually("the other worker ends its process and forgets the keys", 2 * SOON, || {
-        ingresses(cluster, "worker-1").is_empty() && !has_keys("worker-1")
-    });
-    visitor.try_ask(APP, &[]).expect_err("the port is closed");
-    // Its task is still reached.
-    assert_eq!(visitor.at("worker-2").gets(200, APP, &[]).says("node"), Some("worker-1"));
-    cluster.good(&["cluster", "update", "--ingress-nodes", "none"]);
-    visitor.awaits(200, APP);
+    cluster.ctl_ok(&["cluster", "update", "--ingress-nodes", "node.hostname==worker-2"]);
+    eventually(
+        "the other worker stops its ingress and deletes the keys",
+        2 * SHORT_TIMEOUT,
+        || ingress_processes(cluster, "worker-1").is_empty() && !has_keys("worker-1"),
+    );
+    client.try_request(APP, &[]).expect_err("the port is closed");
+    // The task on that worker is still reachable through the other worker.
+    assert_eq!(
+        client.via_worker("worker-2").assert_status(200, APP, &[]).field("node"),
+        Some("worker-1")
+    );
+    cluster.ctl_ok(&["cluster", "update", "--ingress-nodes", "none"]);
+    client.wait_for_status(200, APP);
 }
 
-fn https_works_after_a_restart_without_managers(cluster: &Cluster, visitor: &Visitor) {
-    let serial = visitor.gets(200, APP, &[]).serial;
+fn https_survives_restart_without_managers(cluster: &Cluster, client: &CurlClient) {
+    let serial = client.assert_status(200, APP, &[]).serial;
     cluster.lab().kill("manager-1").expect("the manager loses power");
     for (worker, _) in cluster.workers() {
         cluster.lab().kill_agent(&worker).expect("the worker is killed");
-        visitor.at(&worker).gets(200, APP, &[]);
-        ingresses(cluster, &worker).iter().for_each(crash);
-        cluster.lab().revive_agent(&worker).expect("the worker starts");
-        assert_eq!(visitor.at(&worker).awaits(200, APP).0.serial, serial);
+        client.via_worker(&worker).assert_status(200, APP, &[]);
+        ingress_processes(cluster, &worker).iter().for_each(kill_process);
+        cluster.lab().restart_exited_agent(&worker).expect("the worker starts");
+        assert_eq!(client.via_worker(&worker).wait_for_status(200, APP).0.serial, serial);
     }
-    // Now nothing is left but its disk.
+    // After a power cut, the worker has only the state on its disk.
     cluster.lab().kill("worker-2").expect("the worker loses power");
-    cluster.lab().start("worker-2").expect("the worker has power");
-    assert_eq!(visitor.at("worker-2").awaits(200, APP).0.serial, serial);
+    cluster.lab().start("worker-2").expect("power on");
+    assert_eq!(client.via_worker("worker-2").wait_for_status(200, APP).0.serial, serial);
 }

@@ -1,17 +1,17 @@
-//! What people look at: our dashboard and rules in `deploy/monitoring`, and public dashboards.
+//! Checks our dashboard and alerting rules in `deploy/monitoring`, and the metrics that public dashboards use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
-use cluster_tests::data::S3;
+use cluster_lab::ExecTarget;
+use cluster_tests::cluster::SHORT_TIMEOUT;
+use cluster_tests::data::S3Server;
 use cluster_tests::{Cluster, eventually, install};
 use serde_json::Value;
 
-use super::prometheus::Prometheus;
-use super::{is_open, write_config};
+use super::prometheus::PrometheusServer;
+use super::{is_port_open, write_config};
 
 const LAB: &str = "dashboards";
 const STACK: &str = "
@@ -23,13 +23,13 @@ services:
       resources: {limits: {cpus: '0.5', memory: 64M}}
 ";
 
-fn deployed(name: &str) -> PathBuf {
+fn monitoring_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/monitoring").join(name)
 }
 
-/// Those of panels and of variables, as Grafana sends them with everything selected.
-fn own_queries() -> Vec<String> {
-    let text = fs::read_to_string(deployed("dashboard.json")).expect("the dashboard");
+/// Returns the queries of our dashboard's panels and variables, as Grafana sends them when all values are selected.
+fn dashboard_queries() -> Vec<String> {
+    let text = fs::read_to_string(monitoring_file("dashboard.json")).expect("the dashboard");
     let dashboard: Value = serde_json::from_str(&text).expect("JSON");
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let targets = list(&dashboard["panels"]).into_iter().flat_map(|panel| list(&panel["targets"]));
@@ -41,12 +41,13 @@ fn own_queries() -> Vec<String> {
     });
     let values =
         [("$cluster", LAB), ("$service", ".+"), ("$node", ".+"), ("$__rate_interval", "1m")];
-    let filled =
-        |query| values.iter().fold(query, |query: String, (name, it)| query.replace(name, it));
-    panels.chain(variables).map(filled).collect()
+    let substitute = |query| {
+        values.iter().fold(query, |query: String, (name, value)| query.replace(name, value))
+    };
+    panels.chain(variables).map(substitute).collect()
 }
 
-/// A selector for each name in `public.txt`.
+/// Returns a selector for each metric name in `public.txt`.
 fn public_queries() -> Vec<String> {
     let (mut queries, mut labels) = (Vec::new(), "");
     for line in include_str!("public.txt").lines().filter(|line| !line.starts_with('#')) {
@@ -61,14 +62,14 @@ fn public_queries() -> Vec<String> {
 }
 
 fn run(cluster: &Cluster, line: &str) {
-    cluster.good(&line.split(' ').collect::<Vec<_>>());
+    cluster.ctl_ok(&line.split(' ').collect::<Vec<_>>());
 }
 
 /// Creates a job, a route, a log target and a replicated volume with a backup. Returns the backup server.
-fn create_monitored_objects(cluster: &Cluster, folder: &Path) -> S3 {
-    let mut store = S3::start(&install::bin_dir().with_file_name("tools/moto/bin/python"));
-    let (target, keys) = (store.open(cluster.lab()), folder.join("keys"));
-    fs::write(&keys, S3::CREDENTIALS).expect("a file");
+fn create_monitored_objects(cluster: &Cluster, dir: &Path) -> S3Server {
+    let mut store = S3Server::start(&install::bin_dir().with_file_name("tools/moto/bin/python"));
+    let (target, keys) = (store.attach(cluster.lab()), dir.join("keys"));
+    fs::write(&keys, S3Server::CREDENTIALS).expect("a file");
     for line in [
         &format!("secret create keys {}", keys.display()),
         &format!("cluster update --backup-to {target} --backup-credentials keys"),
@@ -83,8 +84,9 @@ fn create_monitored_objects(cluster: &Cluster, folder: &Path) -> S3 {
     store
 }
 
-/// Queries that have a result only if the metrics of those objects have the right values.
-const EXPECTED: [&str; 10] = [
+/// Queries that have a result only if the metrics of the objects from [`create_monitored_objects`] have the right
+/// values.
+const VALUE_CHECKS: [&str; 10] = [
     r#"ALERTS{alertstate="firing", alertname="ClusterTasksFail", service="crash", cause="exited"}"#,
     r#"0 < time() - cluster_job_last_success_timestamp_seconds{service="once"} < 3600"#,
     r#"0 < cluster_volume_used_bytes{volume="db"} < cluster_volume_size_bytes"#,
@@ -98,12 +100,12 @@ const EXPECTED: [&str; 10] = [
 ];
 
 #[test]
-fn the_rules_fire_as_their_tests_say() {
+fn alerting_rules_pass_their_promtool_tests() {
     let mut promtool = Command::new(cluster_test_programs::require("promtool"));
-    let ran = promtool.args(["test", "rules"]).arg(deployed("rules.test.yml")).output();
-    let ran = ran.expect("promtool starts");
-    assert!(ran.status.success(), "{ran:?}");
-    let read = |name| fs::read_to_string(deployed(name)).expect("the file");
+    let output = promtool.args(["test", "rules"]).arg(monitoring_file("rules.test.yml")).output();
+    let output = output.expect("promtool starts");
+    assert!(output.status.success(), "{output:?}");
+    let read = |name| fs::read_to_string(monitoring_file(name)).expect("the file");
     let (rules, tests) = (read("rules.yml"), read("rules.test.yml"));
     for name in rules.lines().filter_map(|line| line.strip_prefix("  - alert: ")) {
         let fires = format!("alertname: {name}\n    exp_alerts:\n");
@@ -112,54 +114,54 @@ fn the_rules_fire_as_their_tests_say() {
 }
 
 #[test]
-fn every_query_of_the_dashboards_has_results_and_a_rule_fires() {
-    let cluster = Cluster::bare(LAB, 2, 2, |options| {
+fn dashboard_queries_have_results_and_a_rule_fires() {
+    let cluster = Cluster::without_images(LAB, 2, 2, |options| {
         options.manager_args = vec!["--metrics-port=7205".into()];
         options.worker_args = vec!["--metrics-port=7204".into()];
     });
     cluster.lab().load_image(&install::web_archive()).expect("the image loads");
-    let folder = tempfile::tempdir().expect("a folder");
-    let (folder, file) = (folder.path(), folder.path().join("compose.yaml"));
+    let dir = tempfile::tempdir().expect("a directory");
+    let (dir, file) = (dir.path(), dir.path().join("compose.yaml"));
     fs::write(&file, STACK).expect("a Compose file");
-    cluster.good(&["stack", "deploy", "-c", file.to_str().expect("a path"), "shop"]);
+    cluster.ctl_ok(&["stack", "deploy", "-c", file.to_str().expect("a path"), "shop"]);
     run(&cluster, "service create --detach --name lost --constraint node.labels.zone==none web:1");
     run(
         &cluster,
         "service create --name crash --replicas 0 --env EXIT_AFTER_MS=50 --env EXIT_CODE=3 web:1",
     );
-    let _store = create_monitored_objects(&cluster, folder);
+    let _store = create_monitored_objects(&cluster, dir);
 
-    write_config(&cluster, folder, &[]);
-    let jobs = fs::read_to_string(folder.join("cluster.yml")).expect("the configuration");
-    let config = format!("{jobs}rule_files: ['{}']\n", deployed("rules.yml").display());
-    fs::write(folder.join("prometheus.yml"), config).expect("a configuration of one's own");
-    let prometheus = Prometheus::start(&cluster, &folder.join("prometheus.yml"));
+    write_config(&cluster, dir, &[]);
+    let jobs = fs::read_to_string(dir.join("cluster.yml")).expect("the configuration");
+    let config = format!("{jobs}rule_files: ['{}']\n", monitoring_file("rules.yml").display());
+    fs::write(dir.join("prometheus.yml"), config).expect("a custom configuration");
+    let prometheus = PrometheusServer::start(&cluster, &dir.join("prometheus.yml"));
     prometheus.wait_up(&["manager-1:7205", "manager-2:7205", "worker-1:7204", "worker-2:7204"], 4);
     run(&cluster, "service scale --detach crash=1");
 
-    let (own, public) = (own_queries(), public_queries());
+    let (own, public) = (dashboard_queries(), public_queries());
     assert!(own.len() > 20 && public.len() > 100, "a list was not read: {own:?}, {public:?}");
-    let mut empty = [own, public].concat();
+    let mut pending = [own, public].concat();
     let firing = r#"ALERTS{alertstate="firing", alertname="ClusterServiceDown", service="lost"}"#;
-    empty.push(firing.to_owned());
-    empty.extend(EXPECTED.map(str::to_owned));
+    pending.push(firing.to_owned());
+    pending.extend(VALUE_CHECKS.map(str::to_owned));
     let resolve = format!("app.test:443:{}", cluster.address("worker-1"));
-    let visit =
+    let curl =
         ["curl", "-sk", "--noproxy", "*", "-m", "10", "--resolve", &resolve, "https://app.test/"];
     prometheus.wait("results for all queries", || {
-        cluster.lab().exec_output(Place::Client, &visit).expect("curl starts");
-        empty.retain(|query| prometheus.query(query).expect(query).is_empty());
-        if empty.is_empty() { Ok(()) } else { Err(empty.join("\n")) }
+        cluster.lab().exec_output(ExecTarget::Client, &curl).expect("curl starts");
+        pending.retain(|query| prometheus.query(query).expect(query).is_empty());
+        if pending.is_empty() { Ok(()) } else { Err(pending.join("\n")) }
     });
-    let others = r#"ALERTS{alertstate="firing", service!~"lost|crash"}"#;
+    let unexpected_alerts = r#"ALERTS{alertstate="firing", service!~"lost|crash"}"#;
     let clashes =
         r#"{exported_node=~".+"} or {exported_instance=~".+"} or {exported_cluster=~".+"}"#;
-    for query in [others, clashes, "up == 0"] {
+    for query in [unexpected_alerts, clashes, "up == 0"] {
         assert_eq!(prometheus.query(query), Ok(Vec::new()), "{query}");
     }
 
-    cluster.good(&["metrics", "token", "--revoke"]);
-    eventually("the ports to close", SOON, || {
-        !is_open(&cluster, "worker-1", 7204) && !is_open(&cluster, "manager-2", 7205)
+    cluster.ctl_ok(&["metrics", "token", "--revoke"]);
+    eventually("the ports to close", SHORT_TIMEOUT, || {
+        !is_port_open(&cluster, "worker-1", 7204) && !is_port_open(&cluster, "manager-2", 7205)
     });
 }

@@ -1,4 +1,4 @@
-//! A Prometheus in the network of a lab's client, where its port is nobody else's.
+//! Runs Prometheus in the lab's client namespace, where its port cannot conflict with another process.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -6,72 +6,76 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, SystemTime};
 
-use cluster_lab::Place;
+use cluster_lab::ExecTarget;
 use cluster_tests::{Cluster, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
 const ADDRESS: &str = "127.0.0.1:9090";
-/// Discovery is repeated every 30 s, and scrapes every 10 s.
-const ROUNDS: Duration = Duration::from_secs(90);
-/// Each question starts a process.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Covers several rounds of service discovery, which runs every 30 s, and of scrapes, which run every 10 s.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Polling is slow because each query starts a process.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub struct Prometheus<'a> {
+pub struct PrometheusServer<'a> {
     cluster: &'a Cluster,
     process: Child,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl<'a> Prometheus<'a> {
+impl<'a> PrometheusServer<'a> {
     pub fn start(cluster: &'a Cluster, config: &Path) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let line = [
+        let dir = tempfile::tempdir().expect("a directory");
+        let argv = [
             cluster_test_programs::require("prometheus"),
             format!("--config.file={}", config.display()),
-            format!("--storage.tsdb.path={}", folder.path().join("data").display()),
+            format!("--storage.tsdb.path={}", dir.path().join("data").display()),
             format!("--web.listen-address={ADDRESS}"),
         ];
-        let log = File::create(folder.path().join("log")).expect("a file for its log");
-        let mut command = cluster.lab().command(Place::Client, &line).expect("the client");
+        let log = File::create(dir.path().join("log")).expect("a file for its log");
+        let mut command = cluster.lab().command(ExecTarget::Client, &argv).expect("the client");
         let process = command.stdin(Stdio::null()).stderr(log).spawn().expect("prometheus starts");
-        Self { cluster, process, folder }
+        Self { cluster, process, dir }
     }
 
-    /// The series that a query has now.
+    /// Runs an instant query and returns the resulting series.
     pub fn query(&self, query: &str) -> Result<Vec<Value>, String> {
         let (query, url) = (format!("query={query}"), format!("http://{ADDRESS}/api/v1/query"));
-        let line = ["curl", "-sS", "--noproxy", "*", "-m", "10", "--data-urlencode", &query, &url];
-        let ran = self.cluster.lab().exec_output(Place::Client, &line).expect("curl starts");
-        let reply: Value = serde_json::from_slice(&ran.stdout).map_err(|_| format!("{ran:?}"))?;
+        let argv = ["curl", "-sS", "--noproxy", "*", "-m", "10", "--data-urlencode", &query, &url];
+        let output =
+            self.cluster.lab().exec_output(ExecTarget::Client, &argv).expect("curl starts");
+        let reply: Value =
+            serde_json::from_slice(&output.stdout).map_err(|_| format!("{output:?}"))?;
         reply["data"]["result"].as_array().cloned().ok_or_else(|| reply.to_string())
     }
 
-    pub fn wait(&self, what: &str, mut look: impl FnMut() -> Result<(), String>) {
-        until(what, ROUNDS, || look().inspect_err(|_| std::thread::sleep(PAUSE)));
+    pub fn wait(&self, description: &str, mut poll: impl FnMut() -> Result<(), String>) {
+        until(description, SCRAPE_TIMEOUT, || {
+            poll().inspect_err(|_| std::thread::sleep(POLL_INTERVAL))
+        });
     }
 
-    /// Waits until scrapes that begin after now have succeeded at exactly these, out of `total` targets.
+    /// Waits until all `total` targets have been scraped again, and exactly `instances` are up.
     pub fn wait_up(&self, instances: &[&str], total: usize) {
         let now = SystemTime::UNIX_EPOCH.elapsed().expect("a date").as_secs_f64();
         self.wait(&format!("{instances:?} to be up"), || {
             let all = self.query(&format!("up and timestamp(up) > {now}"))?;
             let up = all.iter().filter(|series| series["value"][1] == "1");
             let up: BTreeSet<&str> =
-                up.filter_map(|it| it["metric"]["instance"].as_str()).collect();
-            let is_so = all.len() == total && up == instances.iter().copied().collect();
-            if is_so { Ok(()) } else { Err(format!("{all:?}")) }
+                up.filter_map(|series| series["metric"]["instance"].as_str()).collect();
+            let matches = all.len() == total && up == instances.iter().copied().collect();
+            if matches { Ok(()) } else { Err(format!("{all:?}")) }
         });
     }
 }
 
-impl Drop for Prometheus<'_> {
+impl Drop for PrometheusServer<'_> {
     fn drop(&mut self) {
-        // It may have ended by itself; its log then says why.
+        // The process may already have exited. In that case its log has the reason.
         let _ = self.process.kill();
         let _ = self.process.wait();
         if std::thread::panicking() {
-            eprintln!("{}", fs::read_to_string(self.folder.path().join("log")).unwrap_or_default());
+            eprintln!("{}", fs::read_to_string(self.dir.path().join("log")).unwrap_or_default());
         }
     }
 }

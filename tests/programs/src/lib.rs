@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The root of the unpacked packages, relative to the target directory.
 pub const UNPACKED_ROOT: &str = "tools/debian";
 
-/// The directories of unpacked programs, followed by the machine's own program directories.
+/// Returns the directories of unpacked programs, followed by the host's own program directories.
 fn directories() -> Vec<PathBuf> {
     let executable = env::current_exe().unwrap_or_default();
     let mut roots = executable.ancestors().map(|parent| parent.join(UNPACKED_ROOT));
@@ -21,12 +21,12 @@ fn directories() -> Vec<PathBuf> {
     unpacked.chain(env::split_paths(&path)).chain(["/usr/sbin".into(), "/sbin".into()]).collect()
 }
 
-/// A value of `PATH` for a program that starts other unpacked programs.
+/// Returns a value of `PATH` for a program that starts other unpacked programs.
 pub fn search_path() -> OsString {
     env::join_paths(directories()).expect("the path of the target directory has no colon")
 }
 
-/// The absolute path of a program, if it is unpacked or installed.
+/// Returns the absolute path of a program, if it is unpacked or installed.
 pub fn find(name: &str) -> Option<String> {
     let mut candidates = directories().into_iter().map(|directory| directory.join(name));
     candidates.find(|path| Path::is_file(path)).map(|path| path.display().to_string())
@@ -36,22 +36,22 @@ pub fn find(name: &str) -> Option<String> {
 pub fn find_or_skip(name: &str) -> Option<String> {
     let path = find(name);
     if path.is_none() {
-        eprintln!("SKIPPED: {}", missing(name));
+        eprintln!("SKIPPED: {}", missing_message(name));
     }
     path
 }
 
 /// Like [`find`], but fails the test if the program is missing.
 pub fn require(name: &str) -> String {
-    find(name).unwrap_or_else(|| panic!("{}", missing(name)))
+    find(name).unwrap_or_else(|| panic!("{}", missing_message(name)))
 }
 
-fn missing(name: &str) -> String {
+fn missing_message(name: &str) -> String {
     format!("{name} is missing; `cargo xtask test TEST` sets up what a test needs")
 }
 
-/// A shell script that starts `sshd` with the script's arguments. It must run in a mount namespace of its own, where it
-/// provides the directory and the user that the installation of the package would create.
+/// Returns a shell script that starts `sshd` with the script's arguments. It must run in its own mount namespace, where
+/// it provides the directory and the user that installing the package would create.
 pub fn sshd_script() -> String {
     format!(
         "mount -t tmpfs -o mode=755 run /run && mkdir /run/sshd && \

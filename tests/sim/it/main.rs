@@ -1,6 +1,7 @@
-//! The simulation itself: it repeats itself exactly, many seeds hold, every fault strikes, and bugs are found.
+//! Tests of the simulation: runs are deterministic, many seeds pass, every fault is injected, and deliberate bugs are
+//! detected.
 //!
-//! Many small tests, so that all processors have work to the end. `cargo xtask sim` runs more seeds.
+//! The work is split into many small tests to keep all cores busy. `cargo xtask sim` runs more seeds.
 
 mod second_copies;
 
@@ -9,101 +10,102 @@ use std::ops::Range;
 use std::path::Path;
 
 use cluster_model::mutants::Mutant;
-use cluster_sim::faults::KINDS;
-use cluster_sim::sim::{Drill, Options, Report, run_apart};
+use cluster_sim::faults::FAULT_KINDS;
+use cluster_sim::sim::{Drill, Options, RunReport, run_in_subprocess};
 
-fn run(options: Options) -> Report {
+fn simulate(options: Options) -> RunReport {
     let program = Path::new(env!("CARGO_BIN_EXE_cluster-sim"));
-    run_apart(program, options).expect("a run that reports")
+    run_in_subprocess(program, options).expect("the run returns a report")
 }
 
-fn holds(seed: u64) -> Report {
-    hold(Options::seed(seed))
+fn assert_seed_passes(seed: u64) -> RunReport {
+    assert_passes(Options::seed(seed))
 }
 
-fn hold(options: Options) -> Report {
-    let report = run(options);
+fn assert_passes(options: Options) -> RunReport {
+    let report = simulate(options);
     assert_eq!(report.failure, None, "seed {}: {:#?}", report.seed, report.story);
     report
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
-    let first = run(Options::seed(7));
-    let other = run(Options::seed(8));
-    let again = run(Options::seed(7));
+fn same_seed_gives_the_same_run() {
+    let first = simulate(Options::seed(7));
+    let other = simulate(Options::seed(8));
+    let again = simulate(Options::seed(7));
     assert_eq!(first.hash, again.hash, "{:#?}\n{:#?}", first.story, again.story);
     assert_ne!(first.hash, other.hash);
 }
 
 #[test]
-fn nothing_goes_wrong_in_a_calm_cluster() {
+fn runs_without_faults_pass() {
     for seed in 1..6 {
-        let report = hold(Options { calm: true, ..Options::seed(seed) });
+        let report = assert_passes(Options { calm: true, ..Options::seed(seed) });
         assert!(report.faults.is_empty());
     }
 }
 
 #[test]
-fn seeds_that_found_something_hold() {
-    // A rollout's deadline counted time that only the clock of the new leader had jumped over.
+fn regression_seeds_pass() {
+    // A rollout's deadline included time that the new leader's clock had skipped.
     for seed in [67, 78, 202] {
-        holds(seed);
+        assert_seed_passes(seed);
     }
-    // A leader whose clock made its own certificate invalid asked for streams without a pause.
-    holds(5235);
-    // The date was set back when a joining manager had the log, and was no member yet.
-    holds(46);
+    // A leader whose clock invalidated its own certificate requested streams without any back-off.
+    assert_seed_passes(5235);
+    // The clock was set back while a joining manager had the log but was not yet a member.
+    assert_seed_passes(46);
 }
 
-/// With seed 48, bytes that a killed manager had not synced were once taken for durable, then lost with the power.
+/// Seed 48 is a regression test: bytes that a killed manager had not synced were treated as durable, and then lost in a
+/// power cut.
 mod seeds {
-    use super::{Range, holds};
+    use super::{Range, assert_seed_passes};
 
-    fn hold(seeds: Range<u64>) {
-        seeds.for_each(|seed| drop(holds(seed)));
+    fn assert_seeds_pass(seeds: Range<u64>) {
+        seeds.for_each(|seed| drop(assert_seed_passes(seed)));
     }
 
     #[test]
-    fn from_1() {
-        hold(1..16);
+    fn seeds_1_to_15_pass() {
+        assert_seeds_pass(1..16);
     }
 
     #[test]
-    fn from_16() {
-        hold(16..31);
+    fn seeds_16_to_30_pass() {
+        assert_seeds_pass(16..31);
     }
 
     #[test]
-    fn from_31() {
-        hold(31..46);
+    fn seeds_31_to_45_pass() {
+        assert_seeds_pass(31..46);
     }
 
     #[test]
-    fn from_46() {
-        hold(46..61);
+    fn seeds_46_to_60_pass() {
+        assert_seeds_pass(46..61);
     }
 }
 
 #[test]
-fn every_fault_strikes() {
-    let mut struck: BTreeMap<String, u64> = BTreeMap::new();
+fn every_fault_kind_is_injected() {
+    let mut injected: BTreeMap<String, u64> = BTreeMap::new();
     for seed in 100..130 {
-        for (kind, count) in holds(seed).faults {
-            *struck.entry(kind).or_default() += count;
+        for (kind, count) in assert_seed_passes(seed).faults {
+            *injected.entry(kind).or_default() += count;
         }
     }
-    for kind in KINDS {
-        assert!(struck.contains_key(kind), "{kind} never struck: {struck:?}");
+    for kind in FAULT_KINDS {
+        assert!(injected.contains_key(kind), "{kind} was never injected: {injected:?}");
     }
 }
 
 mod clusters_come_through_every_drill {
-    use super::{Drill, Options, hold};
+    use super::{Drill, Options, assert_passes};
 
-    fn comes_through(drill: Drill) {
+    fn assert_drill_passes(drill: Drill) {
         for seed in 1..5 {
-            let report = hold(Options { drill: Some(drill), ..Options::seed(seed) });
+            let report = assert_passes(Options { drill: Some(drill), ..Options::seed(seed) });
             assert_eq!(report.faults.get(drill.name()), Some(&1));
         }
     }
@@ -112,10 +114,10 @@ mod clusters_come_through_every_drill {
         ($($test:ident: $drill:ident),* $(,)?) => {
             $(#[test]
             fn $test() {
-                comes_through(Drill::$drill);
+                assert_drill_passes(Drill::$drill);
             })*
 
-            /// Not compiled while a drill has no test.
+            /// This fails to compile if a drill has no test.
             const _: fn(Drill) = |drill| match drill {
                 $(Drill::$drill => (),)*
             };
@@ -130,18 +132,18 @@ mod clusters_come_through_every_drill {
     }
 }
 
-/// The quick ones; `cargo xtask sim --mutants` looks for all.
+/// The mutants that are quick to detect. `cargo xtask sim --mutants` checks all of them.
 mod deliberate_bugs {
-    use super::{Mutant, Options, run};
+    use super::{Mutant, Options, simulate};
 
-    /// Within a hundred seeds. `first` is one that found it: it may find nothing any more once the product has changed,
-    /// which costs time only.
-    fn is_found(mutant: Mutant, first: u64) {
-        let finds = |seed: &u64| {
-            run(Options { mutant: Some(mutant), ..Options::seed(*seed) }).failure.is_some()
+    /// Asserts that one of a hundred seeds from `first` on detects the mutant. `first` is a seed that once detected it.
+    /// If it no longer does after a change to the product, the test only takes longer.
+    fn assert_detected(mutant: Mutant, first: u64) {
+        let detects = |seed: &u64| {
+            simulate(Options { mutant: Some(mutant), ..Options::seed(*seed) }).failure.is_some()
         };
-        let found = (first..first + 100).find(finds);
-        let seed = found.unwrap_or_else(|| panic!("{} is not found", mutant.name()));
+        let found = (first..first + 100).find(detects);
+        let seed = found.unwrap_or_else(|| panic!("{} was not detected", mutant.name()));
         println!("{}: found by seed {seed}, after {} others", mutant.name(), seed - first);
     }
 
@@ -149,13 +151,13 @@ mod deliberate_bugs {
         ($($test:ident: $mutant:ident, $first:literal;)*) => {
             $(#[test]
             fn $test() {
-                is_found(Mutant::$mutant, $first);
+                assert_detected(Mutant::$mutant, $first);
             })*
         };
     }
 
     mod of_managers {
-        use super::{Mutant, is_found};
+        use super::{Mutant, assert_detected};
 
         bugs! {
             impure_apply: ImpureApply, 1;
@@ -166,7 +168,7 @@ mod deliberate_bugs {
     }
 
     mod of_consensus {
-        use super::{Mutant, is_found};
+        use super::{Mutant, assert_detected};
 
         bugs! {
             ack_before_sync: AckBeforeSync, 1;
@@ -176,7 +178,7 @@ mod deliberate_bugs {
     }
 
     mod of_workers {
-        use super::{Mutant, is_found};
+        use super::{Mutant, assert_detected};
 
         bugs! {
             forgotten_containers: ForgottenContainers, 3;

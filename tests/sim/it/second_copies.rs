@@ -1,12 +1,13 @@
-//! Runs with second copies: each ordeal is come through, and each bug breaks the invariant that is there for it.
+//! Simulations with second copies (volume replicas): the cluster survives each failure scenario, and each mutant
+//! violates the invariant that guards against it.
 
 use cluster_model::mutants::Mutant;
 use cluster_sim::sim::{Options, Ordeal};
 
-use crate::{hold, run};
+use crate::{assert_passes, simulate};
 
-/// The run that has this ordeal and nothing else.
-fn only(ordeal: Ordeal) -> Options {
+/// Returns the options of a run with only this scenario.
+fn scenario_options(ordeal: Ordeal) -> Options {
     Options { data: true, ..Options::seed(ordeal as u64) }
 }
 
@@ -14,12 +15,12 @@ macro_rules! ordeals {
     ($($test:ident: $ordeal:ident, $reaches:literal;)*) => {
         $(#[test]
         fn $test() {
-            let report = hold(only(Ordeal::$ordeal));
+            let report = assert_passes(scenario_options(Ordeal::$ordeal));
             assert_eq!(report.faults.get(Ordeal::$ordeal.name()), Some(&1));
             assert!(report.states.contains_key($reaches), "{:?}", report.states);
         })*
 
-        /// Not compiled while an ordeal has no test.
+        /// This fails to compile if a scenario has no test.
         const _: fn(Ordeal) = |ordeal| match ordeal {
             $(Ordeal::$ordeal => (),)*
         };
@@ -45,7 +46,7 @@ macro_rules! bugs {
     ($($test:ident: $mutant:ident, $ordeal:ident, $invariant:literal;)*) => {
         $(#[test]
         fn $test() {
-            let report = run(Options { mutant: Some(Mutant::$mutant), ..only(Ordeal::$ordeal) });
+            let report = simulate(Options { mutant: Some(Mutant::$mutant), ..scenario_options(Ordeal::$ordeal) });
             let failure = report.failure.unwrap_or_default();
             assert!(failure.contains($invariant), "{failure}: {:#?}", report.story);
         })*

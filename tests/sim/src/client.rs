@@ -1,5 +1,5 @@
-//! Users: they create, change, scale, remove, drain, read and watch, through any manager, and write
-//! down what they asked and what they were told.
+//! Simulated users. They create, update, scale, remove, read and watch services and drain nodes, through any manager,
+//! and record each request and its outcome.
 
 mod history;
 pub mod operator;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster_identity::net::Net;
+use cluster_identity::net::NetTransport;
 use cluster_identity::{ChannelOptions, Context, TlsClient, TlsIdentity, connect_lazy};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
@@ -22,39 +22,43 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::os;
-use crate::rng::Rng;
-pub use history::{Call, History, Outcome, What};
+use crate::rng::SimRng;
+pub use history::{HistoryEntry, Operation, RequestHistory, RequestOutcome};
 
-/// Names that services have.
-pub const NAMES: [&str; 5] = ["api", "cache", "mail", "shop", "web"];
-/// Those that have a volume.
-const KEEPS_DATA: [&str; 2] = ["mail", "shop"];
-const PATIENCE: Duration = Duration::from_secs(6);
+/// The service names that users choose from.
+pub const SERVICE_NAMES: [&str; 5] = ["api", "cache", "mail", "shop", "web"];
+/// The services that have a volume.
+const STATEFUL_SERVICES: [&str; 2] = ["mail", "shop"];
+const RPC_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Tells users that they have done enough; clones share it.
+/// A flag that stops the simulated users. Clones share the flag.
 #[derive(Clone, Default)]
-pub struct Stop(Arc<AtomicBool>);
+pub struct StopFlag(Arc<AtomicBool>);
 
-impl Stop {
-    pub fn ask(&self) {
+impl StopFlag {
+    pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    fn is_asked(&self) -> bool {
+    fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Ways to the managers as an administrator.
+/// Creates clients for the managers, with an administrator's credentials.
 #[derive(Clone)]
-pub struct Access {
+pub struct AdminAccess {
     addresses: Vec<String>,
     tls: TlsClient,
 }
 
-impl Access {
-    pub fn new(context: &Context, addresses: Vec<String>, net: &Net) -> anyhow::Result<Self> {
-        let identity = TlsIdentity::new(context.identity()?)?.over(net);
+impl AdminAccess {
+    pub fn new(
+        context: &Context,
+        addresses: Vec<String>,
+        net: &NetTransport,
+    ) -> anyhow::Result<Self> {
+        let identity = TlsIdentity::new(context.identity()?)?.with_transport(net);
         Ok(Self { addresses, tls: TlsClient::manager(&identity) })
     }
 
@@ -64,7 +68,7 @@ impl Access {
         Ok(ControlClient::new(channel))
     }
 
-    fn controls(&self) -> anyhow::Result<Vec<ControlClient<Channel>>> {
+    fn all_controls(&self) -> anyhow::Result<Vec<ControlClient<Channel>>> {
         (0..self.addresses.len()).map(|manager| self.control(manager)).collect()
     }
 
@@ -74,7 +78,7 @@ impl Access {
     }
 }
 
-fn mount(name: &str) -> types::Mount {
+fn volume_mount(name: &str) -> types::Mount {
     types::Mount {
         kind: types::mount::Kind::Volume.into(),
         source: format!("data-{name}"),
@@ -83,30 +87,35 @@ fn mount(name: &str) -> types::Mount {
     }
 }
 
-/// A spec as the simulation's users write it: short times, so that a run sees much.
-pub fn spec(name: &str, replicas: u32, rng: &mut Rng) -> types::ServiceSpec {
+/// Generates a random service spec. Its delays are short, so that a run covers many state changes.
+pub fn random_spec(name: &str, replicas: u32, rng: &mut SimRng) -> types::ServiceSpec {
     let container = types::ContainerSpec {
-        image: format!("{name}:{}", rng.below(1..9)),
+        image: format!("{name}:{}", rng.in_range(1..9)),
         stop_grace_period_ms: Some(500),
-        mounts: if KEEPS_DATA.contains(&name) { vec![mount(name)] } else { Vec::new() },
+        mounts: if STATEFUL_SERVICES.contains(&name) {
+            vec![volume_mount(name)]
+        } else {
+            Vec::new()
+        },
         ..Default::default()
     };
     let start_first = rng.chance(30);
-    let order = match start_first {
-        true => types::update_policy::Order::StartFirst,
-        false => types::update_policy::Order::StopFirst,
+    let order = if start_first {
+        types::update_policy::Order::StartFirst
+    } else {
+        types::update_policy::Order::StopFirst
     };
     let update = types::UpdatePolicy {
-        parallelism: rng.below(1..3).to_string(),
+        parallelism: rng.in_range(1..3).to_string(),
         monitor_ms: Some(200),
         order: order.into(),
         failure_action: types::update_policy::FailureAction::Continue.into(),
         ..Default::default()
     };
     let reserved = *rng.pick(&[0, 64 << 20, 128 << 20]);
-    // Data binds a service to one node, which others may have filled by then: it would wait for
-    // room there, rightly, and the run would never come to rest.
-    let memory_bytes = if KEEPS_DATA.contains(&name) { 0 } else { reserved };
+    // A volume pins a service to one node, which other services may have filled. With a reservation, the service would
+    // correctly wait for capacity there, and the run would never converge.
+    let memory_bytes = if STATEFUL_SERVICES.contains(&name) { 0 } else { reserved };
     types::ServiceSpec {
         name: name.into(),
         replicas,
@@ -122,159 +131,165 @@ pub fn spec(name: &str, replicas: u32, rng: &mut Rng) -> types::ServiceSpec {
     }
 }
 
-/// One user, acting until told to stop.
-pub async fn user(
-    access: Access,
-    history: History,
-    mut rng: Rng,
-    stop: Stop,
+/// Runs one simulated user until `stop` is set.
+pub async fn run_user(
+    access: AdminAccess,
+    history: RequestHistory,
+    mut rng: SimRng,
+    stop: StopFlag,
 ) -> anyhow::Result<()> {
-    let mut known: BTreeMap<String, String> = BTreeMap::new();
-    let controls = access.controls()?;
-    while !stop.is_asked() {
+    let mut known_ids: BTreeMap<String, String> = BTreeMap::new();
+    let controls = access.all_controls()?;
+    while !stop.is_set() {
         let control = rng.pick(&controls).clone();
-        let mut user = User { control, history: &history, rng: &mut rng, known: &mut known };
-        user.act().await;
-        let pause = rng.below(20..300);
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        let mut user =
+            SimulatedUser { control, history: &history, rng: &mut rng, known_ids: &mut known_ids };
+        user.perform_random_action().await;
+        let delay_ms = rng.in_range(20..300);
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     }
     Ok(())
 }
 
-struct User<'a> {
+struct SimulatedUser<'a> {
     control: ControlClient<Channel>,
-    history: &'a History,
-    rng: &'a mut Rng,
-    /// Ids by name, as far as this user knows.
-    known: &'a mut BTreeMap<String, String>,
+    history: &'a RequestHistory,
+    rng: &'a mut SimRng,
+    /// The service IDs that this user knows, by name.
+    known_ids: &'a mut BTreeMap<String, String>,
 }
 
-impl User<'_> {
-    async fn act(&mut self) {
-        let name = (*self.rng.pick(&NAMES)).to_owned();
-        let known = self.known.get(&name).cloned();
-        match (self.rng.below(0..100), known) {
+impl SimulatedUser<'_> {
+    async fn perform_random_action(&mut self) {
+        let name = (*self.rng.pick(&SERVICE_NAMES)).to_owned();
+        let known_id = self.known_ids.get(&name).cloned();
+        match (self.rng.in_range(0..100), known_id) {
             (0..12, Some(id)) => self.remove(&name, id).await,
-            (12..50, Some(id)) => self.change(id).await,
+            (12..50, Some(id)) => self.update(id).await,
             (50..70, Some(id)) => self.read(id).await,
             (70..80, Some(id)) => self.watch(id).await,
-            (80..86, _) => self.node().await,
-            (86..90, _) => self.move_data().await,
+            (80..86, _) => self.change_availability().await,
+            (86..90, _) => self.move_volume().await,
             (_, Some(id)) => self.read(id).await,
             (_, None) => self.create(name).await,
         }
     }
 
     async fn create(&mut self, name: String) {
-        let begun = os::elapsed();
-        let replicas = u32::try_from(self.rng.below(1..5)).unwrap_or(1);
+        let started = os::elapsed();
+        let replicas = u32::try_from(self.rng.in_range(1..5)).unwrap_or(1);
         let request = pb::CreateServiceRequest {
-            spec: Some(spec(&name, replicas, self.rng)),
+            spec: Some(random_spec(&name, replicas, self.rng)),
             ..Default::default()
         };
-        let outcome = outcome(within(self.control.create_service(request)).await);
+        let outcome = into_message(with_timeout(self.control.create_service(request)).await);
         let outcome = match outcome {
             Ok(response) => {
-                self.known.insert(name.clone(), response.id.clone());
-                Outcome::Done((response.id, response.version))
+                self.known_ids.insert(name.clone(), response.id.clone());
+                RequestOutcome::Done((response.id, response.version))
             }
             Err(status) => {
                 if status.as_ref().and_then(code_of) == Some(Code::NameTaken) {
                     self.look_up(&name).await;
                 }
-                failed(status.as_ref())
+                failure_outcome(status.as_ref())
             }
         };
-        self.history.add(begun, What::Create { name, replicas, outcome });
+        self.history.record(started, Operation::Create { name, replicas, outcome });
     }
 
-    /// Learns the id of a service that another user made.
+    /// Looks up the ID of a service that another user created.
     async fn look_up(&mut self, name: &str) {
         let request = pb::GetServiceRequest { service: name.into(), stale: false };
-        if let Ok(response) = within(self.control.get_service(request)).await
+        if let Ok(response) = with_timeout(self.control.get_service(request)).await
             && let Some(service) = response.into_inner().service
         {
-            self.known.insert(name.to_owned(), service.id);
+            self.known_ids.insert(name.to_owned(), service.id);
         }
     }
 
-    async fn get(&mut self, id: &str) -> Result<Option<types::Service>, Outcome<Option<u64>>> {
+    async fn get(
+        &mut self,
+        id: &str,
+    ) -> Result<Option<types::Service>, RequestOutcome<Option<u64>>> {
         let request = pb::GetServiceRequest { service: id.into(), stale: false };
-        match outcome(within(self.control.get_service(request)).await) {
+        match into_message(with_timeout(self.control.get_service(request)).await) {
             Ok(response) => Ok(response.service),
             Err(Some(status)) if code_of(&status) == Some(Code::NotFound) => Ok(None),
-            Err(status) => Err(failed(status.as_ref())),
+            Err(status) => Err(failure_outcome(status.as_ref())),
         }
     }
 
     async fn read(&mut self, id: String) {
-        let begun = os::elapsed();
+        let started = os::elapsed();
         let outcome = match self.get(&id).await {
-            Ok(service) => Outcome::Done(service.map(|service| service.version)),
+            Ok(service) => RequestOutcome::Done(service.map(|service| service.version)),
             Err(outcome) => outcome,
         };
-        self.history.add(begun, What::Read { id, outcome });
+        self.history.record(started, Operation::Read { id, outcome });
     }
 
-    /// Compare and set: scale, a new image, or both.
-    async fn change(&mut self, id: String) {
+    /// Updates a service with compare-and-set: either scales it or gives it a new random spec.
+    async fn update(&mut self, id: String) {
         let Ok(Some(service)) = self.get(&id).await else { return };
-        let Some(mut wanted) = service.spec else { return };
-        let begun = os::elapsed();
-        match self.rng.below(0..3) {
-            0 => wanted.replicas = u32::try_from(self.rng.below(0..6)).unwrap_or(1),
+        let Some(mut desired) = service.spec else { return };
+        let started = os::elapsed();
+        match self.rng.in_range(0..3) {
+            0 => desired.replicas = u32::try_from(self.rng.in_range(0..6)).unwrap_or(1),
             _ => {
-                let replicas = wanted.replicas;
-                wanted = spec(&wanted.name, replicas, self.rng);
+                let replicas = desired.replicas;
+                desired = random_spec(&desired.name, replicas, self.rng);
             }
         }
         let base = service.version;
         let request = pb::UpdateServiceRequest {
             id: id.clone(),
             version: base,
-            spec: Some(wanted),
+            spec: Some(desired),
             remove_tasks: Vec::new(),
             ..Default::default()
         };
-        let outcome = match outcome(within(self.control.update_service(request)).await) {
-            Ok(response) => Outcome::Done(response.version),
-            Err(status) => failed(status.as_ref()),
+        let outcome = match into_message(with_timeout(self.control.update_service(request)).await) {
+            Ok(response) => RequestOutcome::Done(response.version),
+            Err(status) => failure_outcome(status.as_ref()),
         };
-        self.history.add(begun, What::Update { id, base, outcome });
+        self.history.record(started, Operation::Update { id, base_version: base, outcome });
     }
 
     async fn remove(&mut self, name: &str, id: String) {
-        let begun = os::elapsed();
-        self.history.add(begun, What::RemovalAsked { id: id.clone() });
+        let started = os::elapsed();
+        self.history.record(started, Operation::RemovalRequested { id: id.clone() });
         let request = pb::RemoveServiceRequest { service: id.clone(), version: None };
-        let outcome = match outcome(within(self.control.remove_service(request)).await) {
-            Ok(_) => Outcome::Done(()),
-            Err(status) => failed(status.as_ref()),
+        let outcome = match into_message(with_timeout(self.control.remove_service(request)).await) {
+            Ok(_) => RequestOutcome::Done(()),
+            Err(status) => failure_outcome(status.as_ref()),
         };
-        if outcome != Outcome::Refused {
-            self.known.remove(name);
+        if outcome != RequestOutcome::Refused {
+            self.known_ids.remove(name);
         }
-        self.history.add(begun, What::Remove { id, outcome });
+        self.history.record(started, Operation::Remove { id, outcome });
     }
 
     async fn watch(&mut self, id: String) {
-        let begun = os::elapsed();
+        let started = os::elapsed();
         let mut seen = Vec::new();
         let request = pb::WatchServiceRequest { service: id.clone() };
-        if let Ok(stream) = within(self.control.watch_service(request)).await {
+        if let Ok(stream) = with_timeout(self.control.watch_service(request)).await {
             let mut stream = stream.into_inner();
-            let enough = tokio::time::Instant::now() + Duration::from_secs(1);
-            while let Ok(Ok(Some(item))) = tokio::time::timeout_at(enough, stream.message()).await {
+            let deadline = tokio::time::Instant::now() + Duration::from_secs(1);
+            while let Ok(Ok(Some(item))) = tokio::time::timeout_at(deadline, stream.message()).await
+            {
                 let version = item.service.map_or(0, |service| service.version);
                 seen.push((item.index, version));
             }
         }
-        self.history.add(begun, What::Watch { id, seen });
+        self.history.record(started, Operation::Watch { id, events: seen });
     }
 
-    /// Drains a node, or takes it back.
-    async fn node(&mut self) {
-        let Ok(listed) = within(self.control.list_nodes(pb::ListNodesRequest::default())).await
+    /// Drains, pauses or reactivates a random node.
+    async fn change_availability(&mut self) {
+        let Ok(listed) =
+            with_timeout(self.control.list_nodes(pb::ListNodesRequest::default())).await
         else {
             return;
         };
@@ -283,7 +298,7 @@ impl User<'_> {
             return;
         }
         let node = self.rng.pick(&nodes).clone();
-        let availability = match self.rng.below(0..4) {
+        let availability = match self.rng.in_range(0..4) {
             0 => "drain",
             1 => "pause",
             _ => "active",
@@ -294,16 +309,17 @@ impl User<'_> {
             availability: availability.into(),
             ..Default::default()
         };
-        // Whatever becomes of it: the end of the run makes all nodes active.
-        let _ = within(self.control.update_node(request)).await;
+        // The outcome does not matter, because all nodes are reactivated at the end of the run.
+        let _ = with_timeout(self.control.update_node(request)).await;
     }
 }
 
-impl User<'_> {
-    /// Sends some volume's data to some node.
-    async fn move_data(&mut self) {
-        let volumes = within(self.control.list_volumes(pb::ListVolumesRequest::default())).await;
-        let nodes = within(self.control.list_nodes(pb::ListNodesRequest::default())).await;
+impl SimulatedUser<'_> {
+    /// Moves a random volume part to a random worker.
+    async fn move_volume(&mut self) {
+        let volumes =
+            with_timeout(self.control.list_volumes(pb::ListVolumesRequest::default())).await;
+        let nodes = with_timeout(self.control.list_nodes(pb::ListNodesRequest::default())).await;
         let (Ok(volumes), Ok(nodes)) = (volumes, nodes) else { return };
         let volumes = volumes.into_inner().volumes.into_iter();
         let parts: Vec<(String, String)> = volumes
@@ -319,59 +335,64 @@ impl User<'_> {
         }
         let (volume, part) = self.rng.pick(&parts).clone();
         let node = self.rng.pick(&workers).name.clone();
-        // Whatever becomes of it: the data is somewhere, and whole.
+        // The outcome does not matter: in every case the data must stay intact on some node.
         let _ =
-            within(self.control.move_volume(pb::MoveVolumeRequest { volume, part, node })).await;
+            with_timeout(self.control.move_volume(pb::MoveVolumeRequest { volume, part, node }))
+                .await;
     }
 }
 
-/// Makes every node active, however long that takes.
-pub async fn activate_all(access: Access) -> anyhow::Result<()> {
+/// Reactivates every node, and retries until all are active.
+pub async fn activate_all(access: AdminAccess) -> anyhow::Result<()> {
     let mut manager = 0;
     loop {
         manager += 1;
         let mut control = access.control(manager)?;
-        let Ok(listed) = within(control.list_nodes(pb::ListNodesRequest::default())).await else {
+        let Ok(listed) = with_timeout(control.list_nodes(pb::ListNodesRequest::default())).await
+        else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };
         let nodes = listed.into_inner().nodes;
-        let others: Vec<_> = nodes.iter().filter(|node| node.availability != "active").collect();
-        if others.is_empty() {
+        let inactive: Vec<_> = nodes.iter().filter(|node| node.availability != "active").collect();
+        if inactive.is_empty() {
             return Ok(());
         }
-        for node in others {
+        for node in inactive {
             let request = pb::UpdateNodeRequest {
                 id: node.id.clone(),
                 version: node.version,
                 availability: "active".into(),
                 ..Default::default()
             };
-            let _ = within(control.update_node(request)).await;
+            let _ = with_timeout(control.update_node(request)).await;
         }
     }
 }
 
-/// On the heap: clients' futures are large.
-fn within<'a, T: 'a>(
+/// Runs an RPC with a timeout, which is returned as `Err(None)`. The future is boxed because client futures are large.
+fn with_timeout<'a, T: 'a>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>> + Send + 'a,
 ) -> BoxFuture<'a, Result<tonic::Response<T>, Option<Status>>> {
     Box::pin(async move {
-        match tokio::time::timeout(PATIENCE, call).await {
-            Ok(answer) => answer.map_err(Some),
+        match tokio::time::timeout(RPC_TIMEOUT, call).await {
+            Ok(result) => result.map_err(Some),
             Err(_) => Err(None),
         }
     })
 }
 
-fn outcome<T>(answer: Result<tonic::Response<T>, Option<Status>>) -> Result<T, Option<Status>> {
-    answer.map(tonic::Response::into_inner)
+fn into_message<T>(
+    result: Result<tonic::Response<T>, Option<Status>>,
+) -> Result<T, Option<Status>> {
+    result.map(tonic::Response::into_inner)
 }
 
-/// A refusal carries one of our codes; anything else may have happened.
-fn failed<T>(status: Option<&Status>) -> Outcome<T> {
+/// Classifies a failed RPC. A rejection carries one of our error codes. After any other failure, the request may have
+/// been applied.
+fn failure_outcome<T>(status: Option<&Status>) -> RequestOutcome<T> {
     match status.and_then(code_of) {
-        Some(Code::UnknownOutcome) | None => Outcome::Unknown,
-        Some(_) => Outcome::Refused,
+        Some(Code::UnknownOutcome) | None => RequestOutcome::Unknown,
+        Some(_) => RequestOutcome::Refused,
     }
 }

@@ -1,6 +1,6 @@
-//! A simulated manager's disk: the one of the log's own tests, on which the room may run out for
-//! files that grow. The log's files are made in full length and then only filled, so it goes on;
-//! a snapshot grows while it is written.
+//! The simulated disk of a manager: the disk from the Raft log's tests, plus a fault in which files cannot grow. Log
+//! segments are preallocated, so the log keeps working under that fault. Snapshots grow as they are written, so they
+//! fail.
 
 use std::io;
 use std::path::Path;
@@ -8,53 +8,53 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster_raft::disk::sim::{Loss, SimDisk};
+use cluster_raft::disk::sim::{SimDisk, WriteLoss};
 use cluster_raft::disk::{Disk, DiskFile};
 
-/// The disk; clones share it.
+/// The disk of one manager. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct MachineDisk {
+pub struct ManagerDisk {
     sim: SimDisk,
-    growth: Arc<Growth>,
+    growth: Arc<GrowthFault>,
 }
 
 #[derive(Debug, Default)]
-struct Growth {
+struct GrowthFault {
     refused: AtomicBool,
     refusals: AtomicU64,
 }
 
-impl Default for MachineDisk {
+impl Default for ManagerDisk {
     fn default() -> Self {
         let sim = SimDisk::default();
-        sim.forget_after_failed_syncs();
+        sim.drop_writes_on_failed_sync();
         Self { sim, growth: Arc::default() }
     }
 }
 
-impl MachineDisk {
-    /// What else can go wrong with it.
+impl ManagerDisk {
+    /// Returns the underlying disk, through which the other disk faults are injected.
     pub fn sim(&self) -> &SimDisk {
         &self.sim
     }
 
-    /// Whether there is room, from now on, for files of a known length only.
+    /// Sets whether writes past the end of a file fail with `ENOSPC`.
     pub fn refuse_growth(&self, refuse: bool) {
         self.growth.refused.store(refuse, Ordering::Relaxed);
     }
 
-    /// How often a file could not grow.
+    /// Returns the number of writes that failed because the file could not grow.
     pub fn refusals(&self) -> u64 {
         self.growth.refusals.load(Ordering::Relaxed)
     }
 
-    /// The disk as it is found after a loss of power; `self` is left as it was.
-    pub fn after_power_loss(&self, loss: Loss) -> Self {
+    /// Returns the disk as it would be after a power loss. `self` is not changed.
+    pub fn after_power_loss(&self, loss: WriteLoss) -> Self {
         Self { sim: self.sim.after_power_loss(loss), growth: self.growth.clone() }
     }
 }
 
-impl Disk for MachineDisk {
+impl Disk for ManagerDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         self.sim.create_dir(dir)
     }
@@ -65,7 +65,7 @@ impl Disk for MachineDisk {
 
     fn create(&self, path: &Path, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.sim.create(path, len)?;
-        Ok(Arc::new(Growing { file, growth: self.growth.clone() }))
+        Ok(Arc::new(GrowthLimitedFile { file, growth: self.growth.clone() }))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -89,12 +89,12 @@ impl Disk for MachineDisk {
     }
 }
 
-struct Growing {
+struct GrowthLimitedFile {
     file: Arc<dyn DiskFile>,
-    growth: Arc<Growth>,
+    growth: Arc<GrowthFault>,
 }
 
-impl DiskFile for Growing {
+impl DiskFile for GrowthLimitedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_at(buffer, offset)
     }

@@ -1,30 +1,30 @@
-//! What goes wrong, when, and for how long: drawn from the seed.
+//! The faults that can be injected, and a generator that derives their kind, time and duration from the seed.
 //!
 //! Faults affect messages, processes, power, disks, clocks, containers and image pulls.
 
 use std::fmt;
 
-use crate::rng::Rng;
+use crate::rng::SimRng;
 
-/// A misfortune; hosts are numbers, managers first.
+/// A fault to inject. Hosts are identified by their index: first the managers, then the workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL.
+    /// Kills the manager or worker process, like SIGKILL.
     Kill {
         host: usize,
         down_ms: u64,
     },
-    /// SIGTERM to a manager.
+    /// Stops a manager gracefully, like SIGTERM.
     Stop {
         host: usize,
         down_ms: u64,
     },
-    /// The machine loses power; unsynced writes are lost or torn.
+    /// The host loses power. Unsynced writes are lost or torn.
     PowerLoss {
         host: usize,
         down_ms: u64,
     },
-    /// The present leader is killed as soon as it has applied one more entry.
+    /// Kills the current leader as soon as it has applied one more log entry.
     KillLeaderAtNextWrite {
         down_ms: u64,
     },
@@ -70,7 +70,7 @@ pub enum Fault {
         manager: usize,
         for_ms: u64,
     },
-    /// There is room for the log and none for a snapshot, on one manager's disk or on all.
+    /// The disk has space for the log but not for a snapshot, on one manager or on all of them.
     NoRoomForSnapshots {
         manager: usize,
         everywhere: bool,
@@ -84,18 +84,18 @@ pub enum Fault {
         worker: usize,
         code: u8,
     },
-    /// Containers made from now on do not end when asked.
+    /// Containers that are created during the fault ignore the stop signal.
     Stubborn {
         worker: usize,
         for_ms: u64,
     },
-    /// So many of a thousand containers cannot be made.
+    /// Creating a container fails in `per_thousand` of 1000 cases.
     CreatesFail {
         worker: usize,
         per_thousand: u32,
         for_ms: u64,
     },
-    /// The runtime takes its time, or hangs.
+    /// The container runtime is slow to create containers, or hangs.
     SlowRuntime {
         worker: usize,
         create_ms: u64,
@@ -113,7 +113,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Its kind, for counting.
+    /// Returns the name under which the fault is counted.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill { .. } => "kill",
@@ -141,8 +141,8 @@ impl Fault {
     }
 }
 
-/// All kinds, so that one that never struck shows.
-pub const KINDS: [&str; 21] = [
+/// Names of all kinds of faults. The summary lists each one, so a kind that was never injected is noticed.
+pub const FAULT_KINDS: [&str; 21] = [
     "kill",
     "stop",
     "power-loss",
@@ -172,33 +172,33 @@ impl fmt::Display for Fault {
     }
 }
 
-/// How a run is plagued. Some runs see everything, others only a few kinds, so that rare
-/// combinations are not drowned by frequent ones.
+/// Generates the random faults of a run. Some runs enable many kinds and others only a few, so that frequent
+/// combinations do not crowd out rare ones.
 #[derive(Clone, Debug)]
-pub struct Plague {
-    rng: Rng,
+pub struct FaultGenerator {
+    rng: SimRng,
     managers: usize,
     workers: usize,
-    allowed: Vec<usize>,
-    /// Mean pause between two faults, milliseconds.
-    pause_ms: u64,
+    enabled_kinds: Vec<usize>,
+    /// Mean interval between two faults, in milliseconds.
+    mean_interval_ms: u64,
 }
 
-impl Plague {
-    pub fn draw(mut rng: Rng, managers: usize, workers: usize) -> Self {
-        let kinds = rng.below(3..KINDS.len() as u64 + 1);
-        let allowed = (0..kinds).map(|_| rng.index(KINDS.len())).collect();
-        let pause_ms = *rng.pick(&[150, 400, 1_000]);
-        Self { rng, managers, workers, allowed, pause_ms }
+impl FaultGenerator {
+    pub fn new(mut rng: SimRng, managers: usize, workers: usize) -> Self {
+        let kinds = rng.in_range(3..FAULT_KINDS.len() as u64 + 1);
+        let enabled_kinds = (0..kinds).map(|_| rng.index(FAULT_KINDS.len())).collect();
+        let mean_interval_ms = *rng.pick(&[150, 400, 1_000]);
+        Self { rng, managers, workers, enabled_kinds, mean_interval_ms }
     }
 
-    pub fn pause_ms(&mut self) -> u64 {
-        self.rng.below(1..2 * self.pause_ms)
+    pub fn next_interval_ms(&mut self) -> u64 {
+        self.rng.in_range(1..2 * self.mean_interval_ms)
     }
 
-    /// What goes wrong next.
-    pub fn strike(&mut self) -> Fault {
-        let kind = *self.rng.pick(&self.allowed.clone());
+    /// Returns a random fault of one of the enabled kinds.
+    pub fn next_fault(&mut self) -> Fault {
+        let kind = *self.rng.pick(&self.enabled_kinds.clone());
         let hosts = self.managers + self.workers;
         let rng = &mut self.rng;
         let host = rng.index(hosts);
@@ -207,7 +207,7 @@ impl Plague {
         let worker = self.managers + rng.index(self.workers);
         let for_ms = *rng.pick(&[50, 300, 1_000, 2_500, 4_500]);
         let down_ms = *rng.pick(&[1, 100, 600, 2_500, 5_000]);
-        match KINDS[kind] {
+        match FAULT_KINDS[kind] {
             "kill" => Fault::Kill { host, down_ms },
             "stop" => Fault::Stop { host: manager, down_ms },
             "power-loss" => Fault::PowerLoss { host, down_ms },
@@ -229,12 +229,12 @@ impl Plague {
             "fsync-error" => Fault::SyncFails { manager, down_ms },
             "disk-full" => Fault::DiskFull { manager, for_ms },
             "no-room-for-snapshots" => {
-                // Long enough for the next snapshot to be due.
+                // The longer duration lasts until the next snapshot is due.
                 let for_ms = *rng.pick(&[1_000, 8_000]);
                 Fault::NoRoomForSnapshots { manager, everywhere: rng.chance(50), for_ms }
             }
             "clock-jump" => {
-                // Certificates are backdated an hour and live for 90 days.
+                // Certificates are backdated by an hour and are valid for 90 days.
                 let seconds = *rng.pick(&[-1_500, -60, -1, 1, 90, 1_500, 7_200, 400 * 86_400]);
                 Fault::ClockJump { host, seconds }
             }

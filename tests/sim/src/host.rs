@@ -1,5 +1,5 @@
-//! A simulated machine: one single-threaded runtime with a clock of its own, which runs one
-//! program at a time. Programs are started, killed, frozen, and lose power with their machine.
+//! A simulated host: a single-threaded tokio runtime with its own clock, which runs one process at a time. The process
+//! can be started, killed and frozen, and dies when the host loses power.
 
 use std::time::Duration;
 
@@ -9,29 +9,29 @@ use tokio::time::Instant;
 
 use crate::os;
 
-/// How a program ended by itself.
-pub type Ended = anyhow::Result<()>;
+/// The result of a process that exited on its own.
+pub type ProcessResult = anyhow::Result<()>;
 
-/// A process on a machine.
-struct Process {
+/// A simulated process: a main task and the runtime that it runs on.
+struct SimProcess {
     runtime: Runtime,
-    /// The clock of the runtime when it began, and the simulation's.
-    base: Instant,
-    born: u64,
-    program: JoinHandle<Ended>,
+    /// The runtime's clock when the process started. `started_at` is the same instant in simulation time.
+    runtime_start: Instant,
+    started_at: u64,
+    main_task: JoinHandle<ProcessResult>,
 }
 
-/// The machine.
+/// A host that runs at most one process.
 #[derive(Default)]
-pub struct Host {
-    process: Option<Process>,
-    /// Frozen since then.
+pub struct SimHost {
+    process: Option<SimProcess>,
+    /// The time at which the process was frozen, while it is frozen.
     frozen_at: Option<u64>,
-    /// Nanoseconds by which the wall clock is ahead.
-    pub skew: i64,
+    /// Offset of the host's wall clock in nanoseconds. Positive values are ahead.
+    pub clock_skew: i64,
 }
 
-impl Host {
+impl SimHost {
     pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
@@ -40,72 +40,72 @@ impl Host {
         self.frozen_at.is_some()
     }
 
-    /// Starts a program; the one before must be gone.
-    pub fn start<F>(&mut self, now: u64, program: F) -> anyhow::Result<()>
+    /// Starts a process. A previous process is killed first.
+    pub fn start<F>(&mut self, now: u64, main_task: F) -> anyhow::Result<()>
     where
-        F: Future<Output = Ended> + Send + 'static,
+        F: Future<Output = ProcessResult> + Send + 'static,
     {
         self.kill();
         os::set_now(now);
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        let base = runtime.block_on(async { Instant::now() });
-        let program = runtime.spawn(program);
-        self.process = Some(Process { runtime, base, born: now, program });
+        let runtime_start = runtime.block_on(async { Instant::now() });
+        let main_task = runtime.spawn(main_task);
+        self.process = Some(SimProcess { runtime, runtime_start, started_at: now, main_task });
         Ok(())
     }
 
-    /// Ends the program in its tracks. What it held is dropped, as the kernel closes its files.
+    /// Kills the process at once. Its resources are dropped, just as the kernel closes the files of a killed process.
     pub fn kill(&mut self) {
         self.frozen_at = None;
         self.process = None;
     }
 
-    /// Stops the program without ending it.
+    /// Suspends the process, like SIGSTOP.
     pub fn freeze(&mut self, now: u64) {
         if self.process.is_some() {
             self.frozen_at.get_or_insert(now);
         }
     }
 
-    /// Lets it go on: for the program, all that time passes at once.
+    /// Resumes a frozen process. Its clock jumps forward by the time for which it was frozen.
     pub fn thaw(&mut self, now: u64) {
         let Some(since) = self.frozen_at.take() else { return };
         let missed = Duration::from_nanos(now - since);
-        self.within(since, |process| {
+        self.with_process(since, |process| {
             process.runtime.block_on(async { tokio::time::advance(missed).await });
         });
     }
 
-    /// Runs the program until the clock shows `until`.
+    /// Runs the process from simulation time `now` to `until`, unless it is frozen.
     pub fn run(&mut self, now: u64, until: u64) {
         if self.frozen_at.is_some() {
             return;
         }
-        self.within(now, |process| {
-            let deadline = process.base + Duration::from_nanos(until - process.born);
+        self.with_process(now, |process| {
+            let deadline = process.runtime_start + Duration::from_nanos(until - process.started_at);
             process.runtime.block_on(async { tokio::time::sleep_until(deadline).await });
         });
     }
 
-    fn within(&mut self, now: u64, run: impl FnOnce(&Process)) {
+    fn with_process(&mut self, now: u64, run: impl FnOnce(&SimProcess)) {
         let Some(process) = &self.process else { return };
         os::set_now(now);
-        os::turn(self.skew, || run(process));
+        os::with_host_clock(self.clock_skew, || run(process));
     }
 
-    /// How the program ended, once it has.
-    pub fn ended(&mut self) -> Option<Ended> {
+    /// If the process has exited, removes it and returns its result.
+    pub fn take_exit_result(&mut self) -> Option<ProcessResult> {
         let process = self.process.as_mut()?;
-        if !process.program.is_finished() {
+        if !process.main_task.is_finished() {
             return None;
         }
-        let ended = process.runtime.block_on(&mut process.program);
+        let result = process.runtime.block_on(&mut process.main_task);
         self.kill();
-        Some(ended.unwrap_or_else(|panic| Err(anyhow::anyhow!("the program panicked: {panic}"))))
+        Some(result.unwrap_or_else(|panic| Err(anyhow::anyhow!("the process panicked: {panic}"))))
     }
 
-    /// Runs something on the program's runtime, beside it.
-    pub fn beside<F>(&self, task: F) -> Option<JoinHandle<F::Output>>
+    /// Spawns a task on the runtime of the process. Returns `None` if no process runs.
+    pub fn spawn<F>(&self, task: F) -> Option<JoinHandle<F::Output>>
     where
         F: Future<Output: Send> + Send + 'static,
     {

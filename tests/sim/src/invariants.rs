@@ -1,85 +1,85 @@
-//! What must hold at every step, one file each, and how they look at the world.
+//! Safety invariants that must hold after every step, one in each submodule, and the input that they check.
 //!
-//! They see what the managers' own memory holds and which containers exist, never what anybody
-//! reports about himself.
+//! The checks inspect the managers' in-memory state and the existing containers directly. They never rely on the status
+//! that a component reports about itself.
 
 mod addresses;
 mod agreement;
+mod assignment_order;
 mod capacity;
 mod durability;
-mod fences;
-mod forward;
 mod leadership;
 mod reads;
 mod slots;
+mod task_progress;
 mod watches;
 
 use cluster_model::NodeId;
-use cluster_raft::{Leadership, View};
+use cluster_raft::{LeadershipState, StateView};
 
-use cluster_worker::assignments::Stamp;
+use cluster_worker::assignments::AssignmentStamp;
 
-use crate::client::Call;
+use crate::client::HistoryEntry;
 
-/// What one running manager holds.
-pub struct Seen {
+/// The state of one running manager.
+pub struct ManagerObservation {
     pub host: usize,
-    pub view: View,
-    pub leadership: Leadership,
+    pub view: StateView,
+    pub leadership: LeadershipState,
     pub id: NodeId,
 }
 
-/// The moment that is judged.
-pub struct Look<'a> {
-    /// Running managers whose view or leadership changed since the last look.
-    pub managers: &'a [Seen],
-    /// Assignments that workers have written down, by worker.
-    pub workers: &'a [(usize, Stamp)],
-    /// Requests that ended since the last look.
-    pub calls: &'a [Call],
+/// The input of the invariant checks after one simulation step.
+pub struct StepObservation<'a> {
+    /// Running managers whose view or leadership has changed since the last check.
+    pub managers: &'a [ManagerObservation],
+    /// The host index of each worker, with the stamp of its persisted assignments.
+    pub workers: &'a [(usize, AssignmentStamp)],
+    /// Requests that have finished since the last check.
+    pub requests: &'a [HistoryEntry],
 }
 
-/// A broken invariant.
+/// A violated invariant.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{invariant}: {text}")]
-pub struct Violation {
+pub struct InvariantViolation {
     pub invariant: &'static str,
     pub text: String,
 }
 
-/// All of them, with what they remember.
+/// Runs all invariant checks, and keeps their state between steps.
 #[derive(Default)]
-pub struct Invariants {
-    agreement: agreement::Agreement,
-    leadership: leadership::OneLeader,
-    forward: forward::Forward,
-    durability: durability::Durability,
-    reads: reads::Reads,
-    fences: fences::Fences,
+pub struct InvariantChecker {
+    agreement: agreement::StateAgreement,
+    leadership: leadership::SingleLeader,
+    task_progress: task_progress::TaskProgress,
+    durability: durability::DurabilityCheck,
+    reads: reads::LinearizabilityCheck,
+    assignment_order: assignment_order::AssignmentOrder,
 }
 
-impl Invariants {
-    /// Judges a moment.
-    pub fn check(&mut self, look: &Look<'_>) -> Result<(), Violation> {
-        self.leadership.check(look)?;
-        self.agreement.check(look)?;
-        self.forward.check(look)?;
-        self.fences.check(look)?;
-        slots::check(look)?;
-        capacity::check(look)?;
-        addresses::check(look)?;
-        self.reads.check(look)?;
-        watches::check(look)?;
-        self.durability.check(look)
+impl InvariantChecker {
+    /// Checks all invariants for one step.
+    pub fn check(&mut self, step: &StepObservation<'_>) -> Result<(), InvariantViolation> {
+        self.leadership.check(step)?;
+        self.agreement.check(step)?;
+        self.task_progress.check(step)?;
+        self.assignment_order.check(step)?;
+        slots::check(step)?;
+        capacity::check(step)?;
+        addresses::check(step)?;
+        self.reads.check(step)?;
+        watches::check(step)?;
+        self.durability.check(step)
     }
 
-    /// What can only be judged once every request has ended and all managers are at `index`.
-    pub fn at_the_end(&self, index: u64) -> Result<(), Violation> {
-        self.reads.at_the_end()?;
-        self.durability.at_the_end(index)
+    /// Runs the checks that require that all requests have finished and that all managers have applied `index`.
+    pub fn check_final(&self, index: u64) -> Result<(), InvariantViolation> {
+        self.reads.check_final()?;
+        self.durability.check_final(index)
     }
 }
 
-fn broken(invariant: &'static str, text: String) -> Result<(), Violation> {
-    Err(Violation { invariant, text })
+fn violation(invariant: &'static str, text: String) -> Result<(), InvariantViolation> {
+    Err(InvariantViolation { invariant, text })
 }

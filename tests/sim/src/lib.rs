@@ -1,17 +1,17 @@
-//! Whole clusters in one thread: the managers, consensus, the log, dispatch, planners and workers
-//! of the product, on simulated clocks, network, disks and containers. A seed decides everything,
-//! so a run that fails is replayed by its seed.
+//! Deterministic simulation of whole clusters in one thread. The real code of managers, consensus, the log, the
+//! dispatcher, planners and workers runs on simulated clocks, network, disks and containers. A seed determines
+//! everything, so a failed run can be replayed from its seed.
 //!
-//! Reading order: `sim` (a run), `faults` (what goes wrong), `invariants` (what must hold), `client`
-//! (who uses the cluster), `manager` and `worker` (the machines), `volumes`, `data` (second copies), `disk`, `host` (a process on one),
+//! Reading order: `sim` (one run), `faults` (injected faults), `invariants` (safety checks), `client` (simulated
+//! users), `manager` and `worker` (the nodes), `volumes`, `data` (second copies), `disk`, `host` (a simulated process),
 //! `net`, `os` (clocks and randomness).
 //!
-//! The product keeps its real libraries and has four seams: connections (`identity::net`), the log's disk, the
-//! consensus threads and blocking work (`daemon::blocking`). Code with its own threads would escape, so a test compares
-//! the traces of two runs.
+//! The product keeps its real libraries, and the simulation hooks into four places: connections (`identity::net`), the
+//! log's disk, the consensus threads, and blocking work (`daemon::blocking`). Code that starts its own threads would
+//! break determinism, so a test compares the traces of two runs.
 //!
-//! The simulator is our own. With madsim, other libraries would run than users have. turmoil loses parts of streams,
-//! its hosts cannot freeze and share one clock, and it needs its own socket types.
+//! Existing simulators do not fit. madsim replaces libraries, so the tested code would differ from the shipped code.
+//! turmoil drops parts of streams, its hosts share one clock and cannot freeze, and it needs its own socket types.
 
 pub mod client;
 pub mod data;

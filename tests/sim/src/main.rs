@@ -1,4 +1,4 @@
-//! `cluster-sim`: runs seeds and says what came of them.
+//! `cluster-sim`: runs the simulation for a range of seeds and prints the results.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use cluster_model::mutants::Mutant;
-use cluster_sim::faults::KINDS;
-use cluster_sim::sim::{self, Drill, Options, Ordeal, Report};
+use cluster_sim::faults::FAULT_KINDS;
+use cluster_sim::sim::{self, Drill, Options, Ordeal, RunReport};
 
-/// Only runs with `--data` can find these.
-const OF_SECOND_COPIES: [Mutant; 7] = [
+/// Deliberate bugs that only runs with `--data` can detect.
+const SECOND_COPY_MUTANTS: [Mutant; 7] = [
     Mutant::LateCopyTakesOver,
     Mutant::TakeoverTooEarly,
     Mutant::OldEpochAccepted,
@@ -24,41 +24,41 @@ const OF_SECOND_COPIES: [Mutant; 7] = [
 /// Simulates whole clusters under faults; the same seed gives the same run.
 #[derive(Parser)]
 #[command(name = "cluster-sim")]
-struct Cli {
-    /// How many seeds to run
+struct SimCli {
+    /// Number of seeds to run
     #[arg(long, default_value_t = 1)]
     seeds: u64,
     /// The first seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Stop beginning new seeds after so many seconds; 0: never
+    /// Start no new seed after this many seconds; 0: no limit
     #[arg(long, default_value_t = 0)]
     seconds: u64,
     /// Print the hash of the last run's whole trace as the last line
     #[arg(long)]
     trace_hash: bool,
-    /// Print what happened in each run
+    /// Print the main events of each run
     #[arg(long)]
     story: bool,
     /// Print every event of each run
     #[arg(long)]
     trace: bool,
-    /// Nothing goes wrong
+    /// Inject no faults
     #[arg(long)]
     calm: bool,
-    /// Run only every Nth seed, for several processes side by side
+    /// Run only every Nth seed, to split a search across processes
     #[arg(long, default_value_t = 1, hide = true)]
     step: u64,
-    /// The programs have this deliberate bug: the first run that finds it ends the search
+    /// Enable this deliberate bug, and stop at the first run that detects it
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     mutant: Option<Mutant>,
-    /// Each run begins with this misfortune; without it the seed decides
+    /// Start each run with this scripted failure scenario; by default the seed decides
     #[arg(long, value_name = "NAME", value_parser = drill)]
     drill: Option<Drill>,
-    /// Volumes have second copies, and their nodes are lost, cut off, drained and so on
+    /// Test volumes with second copies while their nodes fail, are partitioned or are drained
     #[arg(long, conflicts_with_all = ["drill", "sieve"])]
     data: bool,
-    /// Nothing goes wrong but this: the leader is killed right after one write, at each index in turn
+    /// Run once for each log index, and kill the leader after that write; inject no other faults
     #[arg(long)]
     sieve: bool,
     #[arg(long, hide = true)]
@@ -66,19 +66,17 @@ struct Cli {
     /// Run the seed in this process and print its report as JSON
     #[arg(long, hide = true)]
     one: bool,
-    /// Print the names of the deliberate bugs and end
+    /// Print the names of the deliberate bugs and exit
     #[arg(long)]
     list_mutants: bool,
-    /// Print the programs' logs from this level on
+    /// Print the logs of managers and workers that match this filter
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
 }
 
 fn mutant(name: &str) -> Result<Mutant, String> {
     if !cluster_model::mutants::AVAILABLE {
-        return Err(
-            "a release has no deliberate bugs; `cargo xtask sim` builds a program that has".into(),
-        );
+        return Err("this build has no deliberate bugs; use `cargo xtask sim`".into());
     }
     let mut all = Mutant::ALL.iter().copied();
     all.find(|mutant| mutant.name() == name).ok_or_else(|| {
@@ -95,7 +93,7 @@ fn drill(name: &str) -> Result<Drill, String> {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = SimCli::parse();
     if let Some(filter) = &cli.log {
         tracing_subscriber::fmt()
             .with_env_filter(filter)
@@ -108,55 +106,55 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if cli.one {
-        return one(&cli);
+        return run_in_process(&cli);
     }
-    let program = match std::env::current_exe() {
-        Ok(program) => program,
+    let executable = match std::env::current_exe() {
+        Ok(executable) => executable,
         Err(error) => {
             println!("cannot find this program: {error}");
             return ExitCode::FAILURE;
         }
     };
     if cli.sieve {
-        return sieve(&cli, &program);
+        return run_sieve(&cli, &executable);
     }
-    let mut total = Total::default();
-    let begun = Instant::now();
+    let mut summary = RunSummary::default();
+    let started = Instant::now();
     let mut hash = 0;
     for count in 0..cli.seeds {
-        let over = cli.seconds > 0 && begun.elapsed() >= Duration::from_secs(cli.seconds);
-        if over {
+        let timed_out = cli.seconds > 0 && started.elapsed() >= Duration::from_secs(cli.seconds);
+        if timed_out {
             break;
         }
         let seed = cli.seed + count * cli.step;
         let options = options(&cli, seed);
-        let report = match sim::run_apart(&program, options) {
+        let report = match sim::run_in_subprocess(&executable, options) {
             Ok(report) => report,
-            Err(error) => sim::failed(seed, &error),
+            Err(error) => sim::failure_report(seed, &error),
         };
         hash = report.hash;
-        total.add(&report);
-        show(&cli, &report);
+        summary.add(&report);
+        print_report(&cli, &report);
         if cli.mutant.is_some() && report.failure.is_some() {
             break;
         }
     }
-    total.show(begun.elapsed());
+    summary.print(started.elapsed());
     if cli.trace_hash {
         println!("{hash:016x}");
     }
-    if total.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if summary.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn options(cli: &Cli, seed: u64) -> Options {
+fn options(cli: &SimCli, seed: u64) -> Options {
     let (keep_trace, calm) = (cli.trace, cli.calm || cli.sieve);
-    let Cli { drill, mutant, kill_at, .. } = *cli;
-    let data = cli.data || mutant.is_some_and(|mutant| OF_SECOND_COPIES.contains(&mutant));
+    let SimCli { drill, mutant, kill_at, .. } = *cli;
+    let data = cli.data || mutant.is_some_and(|mutant| SECOND_COPY_MUTANTS.contains(&mutant));
     Options { drill, data, keep_trace, calm, mutant, kill_at, ..Options::seed(seed) }
 }
 
-/// Runs the seed here and prints the report for whoever started this process.
-fn one(cli: &Cli) -> ExitCode {
+/// Runs the seed in this process, and prints the report as JSON for the parent process.
+fn run_in_process(cli: &SimCli) -> ExitCode {
     let options = options(cli, cli.seed);
     match serde_json::to_string(&sim::run(options)) {
         Ok(text) => {
@@ -167,15 +165,15 @@ fn one(cli: &Cli) -> ExitCode {
     }
 }
 
-/// Kills the leader after each single write of a run in which nothing else goes wrong.
-fn sieve(cli: &Cli, program: &Path) -> ExitCode {
-    let calm = options(cli, cli.seed);
+/// Repeats a fault-free run once for each log index, and kills the leader after the write at that index.
+fn run_sieve(cli: &SimCli, executable: &Path) -> ExitCode {
+    let base_options = options(cli, cli.seed);
     let run = |kill_at| {
-        sim::run_apart(program, Options { kill_at, ..calm })
-            .unwrap_or_else(|error| sim::failed(cli.seed, &error))
+        sim::run_in_subprocess(executable, Options { kill_at, ..base_options })
+            .unwrap_or_else(|error| sim::failure_report(cli.seed, &error))
     };
-    let whole = run(None);
-    let last = whole.states.get("last-index").copied().unwrap_or(0);
+    let baseline = run(None);
+    let last = baseline.states.get("last-index").copied().unwrap_or(0);
     let mut failed = Vec::new();
     for index in 1..=last {
         let report = run(Some(index));
@@ -195,7 +193,7 @@ fn sieve(cli: &Cli, program: &Path) -> ExitCode {
     }
 }
 
-fn show(cli: &Cli, report: &Report) {
+fn print_report(cli: &SimCli, report: &RunReport) {
     for line in &report.trace {
         println!("{line}");
     }
@@ -213,7 +211,7 @@ fn show(cli: &Cli, report: &Report) {
 }
 
 #[derive(Default)]
-struct Total {
+struct RunSummary {
     runs: u64,
     simulated: Duration,
     failed: Vec<u64>,
@@ -221,8 +219,8 @@ struct Total {
     states: BTreeMap<String, u64>,
 }
 
-impl Total {
-    fn add(&mut self, report: &Report) {
+impl RunSummary {
+    fn add(&mut self, report: &RunReport) {
         self.runs += 1;
         self.simulated += Duration::from_nanos(report.simulated);
         if report.failure.is_some() {
@@ -236,17 +234,17 @@ impl Total {
         }
     }
 
-    fn show(&self, took: Duration) {
-        let (simulated, real) = (self.simulated.as_secs_f64(), took.as_secs_f64());
+    fn print(&self, elapsed: Duration) {
+        let (simulated, real) = (self.simulated.as_secs_f64(), elapsed.as_secs_f64());
         println!("{} runs, {simulated:.0} s simulated in {real:.0} s", self.runs);
-        let faults: Vec<String> = KINDS
+        let faults: Vec<String> = FAULT_KINDS
             .into_iter()
             .chain(Drill::ALL.map(Drill::name))
             .chain(
                 Ordeal::ALL
                     .map(Ordeal::name)
                     .into_iter()
-                    .filter(|it| self.faults.contains_key(*it)),
+                    .filter(|name| self.faults.contains_key(*name)),
             )
             .map(|kind| format!("{kind} {}", self.faults.get(kind).copied().unwrap_or(0)))
             .collect();

@@ -1,4 +1,4 @@
-//! A simulated machine with a manager on it.
+//! A simulated host that runs a manager.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,69 +6,69 @@ use std::sync::{Arc, Mutex};
 
 use clap::Parser as _;
 use cluster_daemon::lock;
-use cluster_identity::net::Net;
-use cluster_manager::cli::Cli;
-use cluster_manager::context::Context;
-use cluster_manager::lifecycle::Manager;
-use cluster_manager::lifecycle::host::Host as Ground;
-use cluster_raft::disk::sim::Loss;
-use cluster_raft::{LogSettings, RaftConfig, Threads};
+use cluster_identity::net::NetTransport;
+use cluster_manager::cli::ManagerArgs;
+use cluster_manager::context::ManagerContext;
+use cluster_manager::lifecycle::RunningManager;
+use cluster_manager::lifecycle::host::HostEnvironment as Ground;
+use cluster_raft::disk::sim::WriteLoss;
+use cluster_raft::{LogSettings, RaftConfig, ThreadingMode};
 use tokio::sync::Notify;
 
-use crate::disk::MachineDisk;
-use crate::host::Host;
-use crate::net::{Wires, address};
+use crate::disk::ManagerDisk;
+use crate::host::SimHost;
+use crate::net::{SimNetwork, address};
 
 pub const PORT: u16 = 7100;
-/// Small, so that segments and snapshots turn over within a run.
+/// These limits are small, so that segments rotate and snapshots are taken within a run.
 const SEGMENT_BYTES: u64 = 48 << 10;
-const SNAPSHOT_EVERY: u64 = 120;
+const ENTRIES_PER_SNAPSHOT: u64 = 120;
 const KEEP_ENTRIES: u64 = 40;
 
-/// The running program's parts, while it runs.
-type Shown = Arc<Mutex<Option<Context>>>;
+/// The context of the manager process, or `None` while it is not running.
+type SharedContext = Arc<Mutex<Option<ManagerContext>>>;
 
 pub struct ManagerHost {
     pub number: usize,
-    pub host: Host,
-    pub disk: MachineDisk,
+    pub host: SimHost,
+    pub disk: ManagerDisk,
     dir: PathBuf,
-    net: Net,
-    shown: Shown,
+    net: NetTransport,
+    shared_context: SharedContext,
     stop: Arc<Notify>,
-    /// Empty for the founder.
-    join: Option<Join>,
-    /// What its program said when it last gave up.
-    pub last_words: Option<String>,
+    /// `None` for the manager that bootstraps the cluster.
+    join: Option<JoinConfig>,
+    /// The error with which the manager process last exited.
+    pub last_error: Option<String>,
 }
 
-/// How a manager becomes a member.
+/// The arguments with which a manager joins the cluster.
 #[derive(Clone)]
-pub struct Join {
+pub struct JoinConfig {
     pub managers: Vec<String>,
     pub token: String,
-    /// Without a vote.
+    /// Whether the manager joins as a spare, which does not vote.
     pub spare: bool,
 }
 
-/// All that was on a manager's machine at one moment, as a snapshot of a virtual machine holds it.
-pub struct Image {
-    disk: MachineDisk,
-    folder: PathBuf,
+/// A point-in-time copy of a manager's host, like a snapshot of a virtual machine.
+pub struct HostImage {
+    disk: ManagerDisk,
+    dir: PathBuf,
 }
 
 impl ManagerHost {
-    pub fn new(number: usize, wires: &Wires, dir: PathBuf) -> Self {
+    pub fn new(number: usize, network: &SimNetwork, dir: PathBuf) -> Self {
         Self {
             number,
-            host: Host::default(),
-            disk: MachineDisk::default(),
+            host: SimHost::default(),
+            disk: ManagerDisk::default(),
             dir,
-            net: Net::over(wires.of(number)),
-            shown: Arc::default(),
+            net: NetTransport::custom(network.for_host(number)),
+            shared_context: Arc::default(),
             stop: Arc::default(),
             join: None,
-            last_words: None,
+            last_error: None,
         }
     }
 
@@ -84,105 +84,106 @@ impl ManagerHost {
         format!("manager-{}", self.number + 1)
     }
 
-    pub fn join_with(&mut self, join: Join) {
+    pub fn join_with(&mut self, join: JoinConfig) {
         self.join = Some(join);
     }
 
-    /// Whether it has once become a member, as its machine's installer sees it.
+    /// Returns whether the manager has ever joined the cluster, according to the marker file that the installer checks.
     pub fn is_enrolled(&self) -> bool {
         self.dir.join("enrolled").exists()
     }
 
-    /// A copy of the machine as it is now, while it runs.
-    pub fn image(&self) -> io::Result<Image> {
-        let folder = self.dir.with_extension("image");
-        replace_folder(&self.dir, &folder)?;
-        Ok(Image { disk: self.disk.after_power_loss(Loss::All), folder })
+    /// Copies the host's disk and data directory while the manager runs.
+    pub fn take_image(&self) -> io::Result<HostImage> {
+        let dir = self.dir.with_extension("image");
+        replace_dir(&self.dir, &dir)?;
+        Ok(HostImage { disk: self.disk.after_power_loss(WriteLoss::All), dir })
     }
 
-    /// The machine is again as it was then; its program must not run.
-    pub fn put_back(&mut self, image: &Image) -> io::Result<()> {
-        self.disk = image.disk.after_power_loss(Loss::All);
-        replace_folder(&image.folder, &self.dir)
+    /// Restores the host from an image. The manager must not be running.
+    pub fn restore_image(&mut self, image: &HostImage) -> io::Result<()> {
+        self.disk = image.disk.after_power_loss(WriteLoss::All);
+        replace_dir(&image.dir, &self.dir)
     }
 
-    /// The machine with nothing on it; its program must not run.
-    pub fn empty(&mut self) -> io::Result<()> {
-        self.disk = MachineDisk::default();
+    /// Erases the host's disk and data directory. The manager must not be running.
+    pub fn wipe(&mut self) -> io::Result<()> {
+        self.disk = ManagerDisk::default();
         std::fs::remove_dir_all(&self.dir)?;
         std::fs::create_dir(&self.dir)
     }
 
-    /// What the running manager shares; `None` while it does not run or has only begun.
-    pub fn context(&self) -> Option<Context> {
-        lock(&self.shown).clone()
+    /// Returns the context of the manager, or `None` if it is not running or is still starting.
+    pub fn context(&self) -> Option<ManagerContext> {
+        lock(&self.shared_context).clone()
     }
 
-    fn cli(&self) -> Cli {
+    fn cli(&self) -> ManagerArgs {
         let mut args = vec!["cluster-manager".to_owned(), "--data-dir".to_owned()];
         args.push(self.dir.display().to_string());
         let listen = self.address();
         args.extend(["--listen".into(), listen, "--name".into(), self.name()]);
         match &self.join {
             None => args.push("--bootstrap".into()),
-            Some(Join { managers, token, spare }) => {
+            Some(JoinConfig { managers, token, spare }) => {
                 let managers = managers.join(",");
                 args.extend(["--join".into(), managers, "--token".into(), token.clone()]);
                 args.extend(spare.then(|| "--spare".into()));
             }
         }
-        Cli::parse_from(args)
+        ManagerArgs::parse_from(args)
     }
 
     pub fn start(&mut self, now: u64) -> anyhow::Result<()> {
-        let ground = Ground {
+        let environment = Ground {
             net: self.net.clone(),
             disk: Arc::new(self.disk.clone()),
-            adapt: Some(Arc::new(|config: &mut RaftConfig| {
-                config.threads = Threads::Callers;
+            config_hook: Some(Arc::new(|config: &mut RaftConfig| {
+                config.threading = ThreadingMode::CallerRuntime;
                 config.log = LogSettings { segment_bytes: SEGMENT_BYTES, cache_bytes: 16 << 10 };
-                config.snapshot_every = SNAPSHOT_EVERY;
+                config.snapshot_entries = ENTRIES_PER_SNAPSHOT;
                 config.keep_entries = KEEP_ENTRIES;
             })),
-            users: None,
-            handshakes: None,
+            user_runtime: None,
+            handshake_runtime: None,
         };
         self.stop = Arc::default();
-        let (cli, shown, stop) = (self.cli(), self.shown.clone(), self.stop.clone());
+        let (cli, shared_context, stop) =
+            (self.cli(), self.shared_context.clone(), self.stop.clone());
         self.host.start(now, async move {
-            cli.check().map_err(|problem| anyhow::anyhow!(problem))?;
-            let mut manager = Manager::start(cli, &ground).await?;
-            show(&shown, Some(manager.context().clone()));
-            manager.take_part().await?;
-            let ended = manager.until(async { stop.notified().await }).await;
-            show(&shown, None);
-            ended
+            cli.check().map_err(|error| anyhow::anyhow!(error))?;
+            let mut manager = RunningManager::start(cli, &environment).await?;
+            set_context(&shared_context, Some(manager.context().clone()));
+            manager.participate().await?;
+            let result = manager.run_until(async { stop.notified().await }).await;
+            set_context(&shared_context, None);
+            result
         })
     }
 
-    /// SIGTERM.
-    pub fn ask_to_stop(&self) {
+    /// Requests a graceful shutdown, like SIGTERM.
+    pub fn request_stop(&self) {
         self.stop.notify_one();
     }
 
-    /// SIGKILL: nothing is said, everything written stays.
+    /// Kills the manager without a shutdown, like SIGKILL. Completed writes stay on the disk.
     pub fn kill(&mut self) {
-        show(&self.shown, None);
+        set_context(&self.shared_context, None);
         self.host.kill();
     }
 
-    /// What the disk keeps of the unsynced writes after a loss of power.
-    pub fn lose_unsynced(&mut self, loss: Loss) {
+    /// Simulates a power loss on the disk. `loss` selects which unsynced writes are lost.
+    pub fn lose_unsynced(&mut self, loss: WriteLoss) {
         self.disk = self.disk.after_power_loss(loss);
     }
 }
 
-fn show(shown: &Shown, context: Option<Context>) {
-    *lock(shown) = context;
+fn set_context(shared_context: &SharedContext, context: Option<ManagerContext>) {
+    *lock(shared_context) = context;
 }
 
-/// Makes `to` hold the files and folders of `from`, and nothing else.
-fn replace_folder(from: &Path, to: &Path) -> io::Result<()> {
+/// Replaces the contents of `to` with a recursive copy of `from`.
+fn replace_dir(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         std::fs::remove_dir_all(to)?;
     }
@@ -191,9 +192,9 @@ fn replace_folder(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let target = to.join(entry.file_name());
         match entry.file_type()? {
-            kind if kind.is_dir() => replace_folder(&entry.path(), &target)?,
+            kind if kind.is_dir() => replace_dir(&entry.path(), &target)?,
             kind if kind.is_file() => drop(std::fs::copy(entry.path(), target)?),
-            // A socket belongs to the program that listens there.
+            // Sockets are not copied: they belong to the process that listens on them.
             _ => {}
         }
     }

@@ -1,12 +1,16 @@
-//! The network between simulated hosts: ordered streams of bytes over links that delay, stall, cut
-//! in one direction or both, and reset.
+//! The simulated network: ordered byte streams over links that can be delayed, stalled, cut in one or both directions,
+//! and reset.
 //!
-//! Streams behave as TCP does. A lost segment is one that comes late; while a link is cut, what is
-//! under way waits and comes after it heals; a program that was killed closes or resets its
-//! connections; a machine that lost power says nothing, and only answers with resets once it is
-//! back. Everything that happens is decided by the seed and written to the trace.
+//! Streams behave like TCP:
+//!
+//! - A lost segment is retransmitted, so it arrives late.
+//! - While a link is cut, segments in flight are held back. They arrive after the link heals.
+//! - The connections of a killed process are closed or reset.
+//! - A host without power sends nothing. Once it is back, it resets the old connections.
+//!
+//! The seed determines every event, and events are recorded in the trace.
 
-mod port;
+mod interface;
 mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,166 +20,170 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
 use cluster_daemon::lock;
-use cluster_identity::net::{Network, Socket};
+use cluster_identity::net::{CustomNetwork, NetSocket};
 
-use crate::rng::Rng;
-use crate::trace::Trace;
-use port::Port;
-use stream::Stream;
+use crate::rng::SimRng;
+use crate::trace::EventTrace;
+use interface::HostInterface;
+use stream::SimStream;
 
+/// One millisecond in simulation time, whose unit is the nanosecond.
 pub const MILLI: u64 = 1_000_000;
-/// Bytes that may be under way or unread in one direction.
-const WINDOW: usize = 256 * 1024;
-/// How long a lost segment takes to be sent again.
-const RESENT: std::ops::Range<u64> = 200 * MILLI..1_000 * MILLI;
+/// Maximum number of bytes in flight or unread in one direction of a connection.
+const WINDOW_BYTES: usize = 256 * 1024;
+/// Range of the delay until a lost segment is retransmitted.
+const RETRANSMIT_DELAY: std::ops::Range<u64> = 200 * MILLI..1_000 * MILLI;
 
-/// How one direction between two hosts is.
+/// The properties of one direction of the link between two hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct LinkConfig {
     pub cut: bool,
-    /// Nanoseconds a segment takes at least and at most.
+    /// Minimum and maximum latency of a segment, in nanoseconds.
     pub delay: (u64, u64),
-    /// Of a million segments, so many come late.
+    /// Loss rate in parts per million. Lost segments are retransmitted and arrive late.
     pub loss_ppm: u64,
 }
 
-impl Default for Link {
+impl Default for LinkConfig {
     fn default() -> Self {
         Self { cut: false, delay: (MILLI / 10, 2 * MILLI), loss_ppm: 0 }
     }
 }
 
-/// One direction of a connection.
-struct Pipe {
+/// One direction of a connection, also called a pipe.
+struct HalfConnection {
     from: usize,
     to: usize,
-    under_way: VecDeque<(u64, Piece)>,
+    in_flight: VecDeque<(u64, Segment)>,
     unread: VecDeque<u8>,
-    /// Bytes under way.
-    flying: usize,
-    /// The reader has seen the end, or a reset.
-    ended: bool,
+    /// Total size of the segments in `in_flight`.
+    in_flight_bytes: usize,
+    /// Whether a FIN or a reset has reached the reader.
+    eof: bool,
     reset: bool,
-    /// The writing end is gone.
-    writer_gone: bool,
-    /// The reading end is gone.
-    reader_gone: bool,
-    reader: Option<Waker>,
-    writer: Option<Waker>,
+    /// Whether the writing end was dropped or lost power.
+    writer_closed: bool,
+    /// Whether the reading end was dropped or lost power.
+    reader_closed: bool,
+    read_waker: Option<Waker>,
+    write_waker: Option<Waker>,
 }
 
-enum Piece {
+enum Segment {
     Bytes(Vec<u8>),
-    End,
+    Fin,
     Reset,
 }
 
-struct Waiting {
-    backlog: VecDeque<(Socket, SocketAddr)>,
+struct ListenerState {
+    backlog: VecDeque<(NetSocket, SocketAddr)>,
     waker: Option<Waker>,
 }
 
 #[derive(Default)]
-struct Machine {
-    /// It has power; otherwise it neither sends nor answers.
-    on: bool,
+struct HostState {
+    /// A host without power neither sends nor receives segments.
+    powered: bool,
     next_port: u16,
 }
 
-struct Inner {
+struct NetworkInner {
     now: u64,
-    rng: Rng,
-    trace: Trace,
-    machines: Vec<Machine>,
-    links: BTreeMap<(usize, usize), Link>,
-    listeners: BTreeMap<SocketAddr, Waiting>,
-    pipes: BTreeMap<u64, Pipe>,
+    rng: SimRng,
+    trace: EventTrace,
+    hosts: Vec<HostState>,
+    links: BTreeMap<(usize, usize), LinkConfig>,
+    listeners: BTreeMap<SocketAddr, ListenerState>,
+    pipes: BTreeMap<u64, HalfConnection>,
     next_pipe: u64,
-    counts: Counts,
+    stats: NetworkStats,
 }
 
-/// What the network has done, for the summary of a run.
+/// Network counters for the summary of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
+pub struct NetworkStats {
     pub connections: u64,
     pub segments: u64,
-    pub late: u64,
+    pub retransmitted: u64,
     pub held_back: u64,
     pub resets: u64,
 }
 
-/// All hosts and what connects them; clones share it.
+/// The network between all hosts. Clones share the same state.
 #[derive(Clone)]
-pub struct Wires(Arc<Mutex<Inner>>);
+pub struct SimNetwork(Arc<Mutex<NetworkInner>>);
 
-/// The address of host number `host`.
+/// Returns the IP address of the host with this index.
 pub fn address(host: usize) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 0, 0, u8::try_from(host + 1).unwrap_or(u8::MAX)))
 }
 
-fn host_at(address: SocketAddr) -> Option<usize> {
+fn host_index(address: SocketAddr) -> Option<usize> {
     match address.ip() {
         IpAddr::V4(ip) => usize::from(ip.octets()[3]).checked_sub(1),
         IpAddr::V6(_) => None,
     }
 }
 
-impl Wires {
-    pub fn new(hosts: usize, rng: Rng, trace: Trace) -> Self {
-        let machines = (0..hosts).map(|_| Machine { on: true, next_port: 40_000 }).collect();
-        Self(Arc::new(Mutex::new(Inner {
+impl SimNetwork {
+    pub fn new(host_count: usize, rng: SimRng, trace: EventTrace) -> Self {
+        let hosts =
+            (0..host_count).map(|_| HostState { powered: true, next_port: 40_000 }).collect();
+        Self(Arc::new(Mutex::new(NetworkInner {
             now: 0,
             rng,
             trace,
-            machines,
+            hosts,
             links: BTreeMap::new(),
             listeners: BTreeMap::new(),
             pipes: BTreeMap::new(),
             next_pipe: 0,
-            counts: Counts::default(),
+            stats: NetworkStats::default(),
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, NetworkInner> {
         lock(&self.0)
     }
 
-    /// The network as host `host` uses it.
-    pub fn of(&self, host: usize) -> Arc<dyn Network> {
-        Arc::new(Port { wires: self.clone(), host })
+    /// Returns the interface through which `host` connects and listens.
+    pub fn for_host(&self, host: usize) -> Arc<dyn CustomNetwork> {
+        Arc::new(HostInterface { network: self.clone(), host })
     }
 
-    pub fn set(&self, from: usize, to: usize, link: Link) {
+    pub fn set_link(&self, from: usize, to: usize, link: LinkConfig) {
         self.lock().links.insert((from, to), link);
     }
 
-    pub fn link(&self, from: usize, to: usize) -> Link {
+    pub fn link(&self, from: usize, to: usize) -> LinkConfig {
         self.lock().link(from, to)
     }
 
-    /// All links as they were at the beginning.
+    /// Restores all links to their default configuration.
     pub fn heal(&self) {
         self.lock().links.clear();
     }
 
-    pub fn counts(&self) -> Counts {
-        self.lock().counts
+    pub fn stats(&self) -> NetworkStats {
+        self.lock().stats
     }
 
-    /// Power of a host. Without it, its ends of connections are forgotten without a word.
-    pub fn power(&self, host: usize, on: bool) {
-        let mut gone: Vec<Waiting> = Vec::new();
+    /// Turns a host's power on or off. On a power loss, its ends of connections vanish without a FIN or a reset.
+    pub fn set_power(&self, host: usize, powered: bool) {
+        let mut closed_listeners: Vec<ListenerState> = Vec::new();
         let mut inner = self.lock();
-        inner.machines[host].on = on;
-        if !on {
-            let there = |address: &SocketAddr| host_at(*address) == Some(host);
+        inner.hosts[host].powered = powered;
+        if !powered {
+            let is_on_host = |address: &SocketAddr| host_index(*address) == Some(host);
             let listening: Vec<SocketAddr> =
-                inner.listeners.keys().copied().filter(there).collect();
-            // Not dropped here: what was never accepted takes the lock again.
-            gone.extend(listening.iter().filter_map(|address| inner.listeners.remove(address)));
+                inner.listeners.keys().copied().filter(is_on_host).collect();
+            // The listeners are dropped after the lock is released, because dropping an unaccepted connection takes the
+            // lock.
+            closed_listeners
+                .extend(listening.iter().filter_map(|address| inner.listeners.remove(address)));
             for pipe in inner.pipes.values_mut() {
-                pipe.writer_gone |= pipe.from == host;
-                pipe.reader_gone |= pipe.to == host;
+                pipe.writer_closed |= pipe.from == host;
+                pipe.reader_closed |= pipe.to == host;
             }
         }
     }
@@ -183,175 +191,181 @@ impl Wires {
     /// Resets every connection between two hosts.
     pub fn reset(&self, one: usize, other: usize) {
         let mut inner = self.lock();
-        let between = |pipe: &Pipe| {
+        let connects_hosts = |pipe: &HalfConnection| {
             (pipe.from, pipe.to) == (one, other) || (pipe.from, pipe.to) == (other, one)
         };
-        for pipe in inner.pipes.values_mut().filter(|pipe| between(pipe)) {
-            pipe.break_off();
+        for pipe in inner.pipes.values_mut().filter(|pipe| connects_hosts(pipe)) {
+            pipe.abort();
         }
-        inner.counts.resets += 1;
+        inner.stats.resets += 1;
     }
 
-    /// Moves time on and gives readers what has arrived.
+    /// Advances the network's clock to `now`, and delivers the segments that are due.
     pub fn deliver(&self, now: u64) {
         let mut inner = self.lock();
         inner.now = now;
-        let numbers: Vec<u64> = inner.pipes.keys().copied().collect();
-        for number in numbers {
-            inner.arrive(number);
+        let ids: Vec<u64> = inner.pipes.keys().copied().collect();
+        for id in ids {
+            inner.deliver_due(id);
         }
-        inner.pipes.retain(|_, pipe| !pipe.is_over());
+        inner.pipes.retain(|_, pipe| !pipe.is_finished());
     }
 }
 
-impl Pipe {
+impl HalfConnection {
     fn new(from: usize, to: usize) -> Self {
         Self {
             from,
             to,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             unread: VecDeque::new(),
-            flying: 0,
-            ended: false,
+            in_flight_bytes: 0,
+            eof: false,
             reset: false,
-            writer_gone: false,
-            reader_gone: false,
-            reader: None,
-            writer: None,
+            writer_closed: false,
+            reader_closed: false,
+            read_waker: None,
+            write_waker: None,
         }
     }
 
     fn wake(&mut self) {
-        self.reader.take().into_iter().for_each(Waker::wake);
-        self.writer.take().into_iter().for_each(Waker::wake);
+        self.read_waker.take().into_iter().for_each(Waker::wake);
+        self.write_waker.take().into_iter().for_each(Waker::wake);
     }
 
-    fn break_off(&mut self) {
+    fn abort(&mut self) {
         self.reset = true;
-        self.ended = true;
-        self.under_way.clear();
-        self.flying = 0;
+        self.eof = true;
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
         self.wake();
     }
 
-    fn is_over(&self) -> bool {
-        self.writer_gone && self.reader_gone && self.under_way.is_empty()
+    fn is_finished(&self) -> bool {
+        self.writer_closed && self.reader_closed && self.in_flight.is_empty()
     }
 }
 
-impl Inner {
-    fn link(&self, from: usize, to: usize) -> Link {
+impl NetworkInner {
+    fn link(&self, from: usize, to: usize) -> LinkConfig {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    /// Whether a segment sent now would arrive at all.
-    fn passes(&self, from: usize, to: usize) -> bool {
-        self.machines[from].on && self.machines[to].on && !self.link(from, to).cut
+    /// Returns whether a segment can currently travel from `from` to `to`.
+    fn is_reachable(&self, from: usize, to: usize) -> bool {
+        self.hosts[from].powered && self.hosts[to].powered && !self.link(from, to).cut
     }
 
-    fn delay(&mut self, from: usize, to: usize) -> u64 {
+    fn sample_delay(&mut self, from: usize, to: usize) -> u64 {
         let link = self.link(from, to);
-        let (least, most) = link.delay;
-        let mut delay = least + self.rng.below(0..(most - least).max(1));
-        if link.loss_ppm > 0 && self.rng.below(0..1_000_000) < link.loss_ppm {
-            delay += self.rng.below(RESENT);
-            self.counts.late += 1;
+        let (min, max) = link.delay;
+        let mut delay = min + self.rng.in_range(0..(max - min).max(1));
+        if link.loss_ppm > 0 && self.rng.in_range(0..1_000_000) < link.loss_ppm {
+            delay += self.rng.in_range(RETRANSMIT_DELAY);
+            self.stats.retransmitted += 1;
         }
         delay
     }
 
-    fn send(&mut self, number: u64, piece: Piece) {
-        let Some(pipe) = self.pipes.get(&number) else { return };
+    fn send(&mut self, id: u64, segment: Segment) {
+        let Some(pipe) = self.pipes.get(&id) else { return };
         let (from, to) = (pipe.from, pipe.to);
-        let last = pipe.under_way.back().map_or(0, |(at, _)| *at);
-        let at = last.max(self.now + self.delay(from, to));
-        let size = match &piece {
-            Piece::Bytes(bytes) => bytes.len(),
-            Piece::End | Piece::Reset => 0,
+        let last = pipe.in_flight.back().map_or(0, |(at, _)| *at);
+        let at = last.max(self.now + self.sample_delay(from, to));
+        let size = match &segment {
+            Segment::Bytes(bytes) => bytes.len(),
+            Segment::Fin | Segment::Reset => 0,
         };
-        if let Some(pipe) = self.pipes.get_mut(&number) {
-            pipe.flying += size;
-            pipe.under_way.push_back((at, piece));
+        if let Some(pipe) = self.pipes.get_mut(&id) {
+            pipe.in_flight_bytes += size;
+            pipe.in_flight.push_back((at, segment));
         }
     }
 
-    fn arrive(&mut self, number: u64) {
+    fn deliver_due(&mut self, id: u64) {
         loop {
-            let Some(pipe) = self.pipes.get(&number) else { return };
+            let Some(pipe) = self.pipes.get(&id) else { return };
             let (from, to) = (pipe.from, pipe.to);
-            match pipe.under_way.front() {
+            match pipe.in_flight.front() {
                 Some((at, _)) if *at <= self.now => {}
                 _ => return,
             }
-            if !self.passes(from, to) {
-                self.hold_back(number);
+            if !self.is_reachable(from, to) {
+                self.hold_back(id);
                 return;
             }
-            let Some(pipe) = self.pipes.get_mut(&number) else { return };
-            let Some((_, piece)) = pipe.under_way.pop_front() else { return };
-            if pipe.reader_gone {
-                // Nobody is there: the other side hears so.
-                pipe.under_way.clear();
-                pipe.flying = 0;
-                pipe.break_off();
-                self.counts.resets += 1;
-                self.refuse_back(number);
+            let Some(pipe) = self.pipes.get_mut(&id) else { return };
+            let Some((_, segment)) = pipe.in_flight.pop_front() else { return };
+            if pipe.reader_closed {
+                // The receiving socket is closed, so the sender gets a reset.
+                pipe.in_flight.clear();
+                pipe.in_flight_bytes = 0;
+                pipe.abort();
+                self.stats.resets += 1;
+                self.abort_reverse_pipe(id);
                 return;
             }
-            match piece {
-                Piece::Bytes(bytes) => {
-                    pipe.flying -= bytes.len();
+            match segment {
+                Segment::Bytes(bytes) => {
+                    pipe.in_flight_bytes -= bytes.len();
                     pipe.unread.extend(&bytes);
-                    self.counts.segments += 1;
-                    self.trace.segment(self.now, from, to, &bytes);
+                    self.stats.segments += 1;
+                    self.trace.record_segment(self.now, from, to, &bytes);
                 }
-                Piece::End => pipe.ended = true,
-                Piece::Reset => {
+                Segment::Fin => pipe.eof = true,
+                Segment::Reset => {
                     pipe.reset = true;
-                    pipe.ended = true;
+                    pipe.eof = true;
                 }
             }
-            if let Some(pipe) = self.pipes.get_mut(&number) {
+            if let Some(pipe) = self.pipes.get_mut(&id) {
                 pipe.wake();
             }
         }
     }
 
-    /// What is due comes when the link is back, not at the very moment.
-    fn hold_back(&mut self, number: u64) {
-        self.counts.held_back += 1;
-        let again = self.now + self.rng.below(RESENT);
-        if let Some(pipe) = self.pipes.get_mut(&number) {
-            for (at, _) in &mut pipe.under_way {
-                *at = (*at).max(again);
+    /// Postpones the segments in flight by a retransmission delay, so that they do not arrive the instant the link
+    /// heals.
+    fn hold_back(&mut self, id: u64) {
+        self.stats.held_back += 1;
+        let retransmit_at = self.now + self.rng.in_range(RETRANSMIT_DELAY);
+        if let Some(pipe) = self.pipes.get_mut(&id) {
+            for (at, _) in &mut pipe.in_flight {
+                *at = (*at).max(retransmit_at);
             }
         }
     }
 
-    /// The pipe of the other direction: connections take two numbers, an even one and the next.
-    fn refuse_back(&mut self, number: u64) {
-        if let Some(back) = self.pipes.get_mut(&(number ^ 1)) {
-            back.break_off();
+    /// Resets the opposite direction of a connection. The two pipes of a connection have the IDs 2n and 2n + 1.
+    fn abort_reverse_pipe(&mut self, id: u64) {
+        if let Some(reverse) = self.pipes.get_mut(&(id ^ 1)) {
+            reverse.abort();
         }
     }
 
-    /// A connection between two hosts that can reach each other.
-    fn establish(&mut self, wires: &Wires, from: usize, to: SocketAddr) -> io::Result<Socket> {
-        let host = host_at(to).ok_or(io::ErrorKind::AddrNotAvailable)?;
-        self.machines[from].next_port = self.machines[from].next_port.wrapping_add(1).max(40_000);
-        let source = SocketAddr::new(address(from), self.machines[from].next_port);
+    /// Opens a connection between two hosts. The caller has checked that they can reach each other.
+    fn establish(
+        &mut self,
+        network: &SimNetwork,
+        from: usize,
+        to: SocketAddr,
+    ) -> io::Result<NetSocket> {
+        let host = host_index(to).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        self.hosts[from].next_port = self.hosts[from].next_port.wrapping_add(1).max(40_000);
+        let source = SocketAddr::new(address(from), self.hosts[from].next_port);
         let first = self.next_pipe;
         self.next_pipe += 2;
         let Some(listener) = self.listeners.get_mut(&to) else {
             return Err(io::ErrorKind::ConnectionRefused.into());
         };
-        let there = Stream::new(wires.clone(), first, first + 1);
-        listener.backlog.push_back((Socket::other(Box::new(there), source), source));
+        let server = SimStream::new(network.clone(), first, first + 1);
+        listener.backlog.push_back((NetSocket::custom(Box::new(server), source), source));
         listener.waker.take().into_iter().for_each(Waker::wake);
-        self.pipes.insert(first, Pipe::new(from, host));
-        self.pipes.insert(first + 1, Pipe::new(host, from));
-        self.counts.connections += 1;
-        let here = Stream::new(wires.clone(), first + 1, first);
-        Ok(Socket::other(Box::new(here), to))
+        self.pipes.insert(first, HalfConnection::new(from, host));
+        self.pipes.insert(first + 1, HalfConnection::new(host, from));
+        self.stats.connections += 1;
+        let client = SimStream::new(network.clone(), first + 1, first);
+        Ok(NetSocket::custom(Box::new(client), to))
     }
 }

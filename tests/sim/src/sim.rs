@@ -1,19 +1,19 @@
-//! One run: a cluster comes up, is used and plagued for a while, and must then find peace.
+//! One simulation run: a cluster starts, serves users while faults are injected, and must then converge.
 //!
-//! Two phases. While faults fall, every invariant is checked at every step (safety). Then everything
-//! heals, and within a bound what is desired must run, and nothing else (liveness). Some runs begin
-//! with a drill: a misfortune that needs several steps in order. Runs with second copies go their own way
-//! (`protected`).
+//! A run has two phases. While faults are injected, every invariant is checked after every step (safety). Then all
+//! faults heal, and within a timeout exactly the desired tasks must run (liveness). Some runs start with a drill, which
+//! is a scripted failure scenario of several steps. Runs with second copies follow a different sequence
+//! (`second_copies`).
 
-mod converge;
+mod convergence;
 mod drill;
-mod judge;
+mod fault_injection;
 mod ordeal;
-mod protected;
 mod run;
+mod second_copies;
 mod setup;
-mod shape;
-mod strike;
+mod step_checks;
+mod topology;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,137 +22,141 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use tokio::task::JoinHandle;
 
-use crate::client::operator::{have_voters, shuffle_votes};
-use crate::client::{Access, History, Stop, activate_all, user};
-use crate::faults::Plague;
-use crate::host::Host;
-use crate::invariants::Invariants;
+use crate::client::operator::{ensure_voter_count, shuffle_voters};
+use crate::client::{AdminAccess, RequestHistory, StopFlag, activate_all, run_user};
+use crate::faults::FaultGenerator;
+use crate::host::SimHost;
+use crate::invariants::InvariantChecker;
 use crate::manager::ManagerHost;
-use crate::net::{Counts, MILLI, Wires};
+use crate::net::{MILLI, NetworkStats, SimNetwork};
 use crate::os;
-use crate::rng::Rng;
-use crate::trace::{Trace, seconds};
-use crate::volumes::{Shelves, Writers};
+use crate::rng::SimRng;
+use crate::trace::{EventTrace, seconds};
+use crate::volumes::{VolumeWriters, WorkerDataDirs};
 use crate::worker::WorkerHost;
 pub use drill::Drill;
+use fault_injection::HealSchedule;
 pub use ordeal::Ordeal;
-use protected::Protected;
-pub use run::{Options, Report, failed, run, run_apart};
-use shape::Shape;
-use strike::Healing;
+pub use run::{Options, RunReport, failure_report, run, run_in_subprocess};
+use second_copies::SecondCopyRun;
+use topology::ManagerTopology;
 
-/// How far all machines get before anything passes between them.
+/// Length of one step. All hosts run for this long before the network delivers segments.
 const TICK: u64 = 2 * MILLI;
 const SECOND: u64 = 1_000 * MILLI;
-/// How often it is looked what workers have written down.
-const WRITTEN: u64 = 10 * MILLI;
-/// How often containers write into their volumes.
-const WRITES: u64 = 100 * MILLI;
-/// How long a leader that was killed at a given index stays away.
-const SIEVE_DOWN_MS: u64 = 300;
-/// A cluster without faults comes up within this.
-const SETUP: u64 = 40 * SECOND;
-/// After the last fault healed, what is desired runs within this.
-pub const CONVERGE: u64 = 45 * SECOND;
-/// Users that act at the same time.
-const USERS: usize = 3;
-/// Nanoseconds; longer than certificates live.
+/// Interval at which the checks read the workers' files.
+const DISK_POLL_INTERVAL: u64 = 10 * MILLI;
+/// Interval at which containers write to their volumes.
+const VOLUME_WRITE_INTERVAL: u64 = 100 * MILLI;
+/// Downtime of a leader that is killed by `--kill-at`.
+const KILL_AT_DOWNTIME_MS: u64 = 300;
+/// Time within which a fault-free cluster must start.
+const SETUP_TIMEOUT: u64 = 40 * SECOND;
+/// Time within which the desired tasks must run after the last fault has healed.
+pub const CONVERGENCE_TIMEOUT: u64 = 45 * SECOND;
+/// Number of simulated users that send requests concurrently.
+const CONCURRENT_USERS: usize = 3;
+/// One year in nanoseconds, which is longer than the lifetime of certificates.
 const YEAR: i64 = 365 * 86_400 * 1_000_000_000;
-/// A process that ended by itself is started again after this, as systemd does.
-const RESTART_MS: u64 = 1_000;
+/// Delay before a process that exited is restarted, as systemd would restart it.
+const RESTART_DELAY_MS: u64 = 1_000;
 
-struct Sim {
+struct Simulation {
     options: Options,
-    shape: Shape,
+    topology: ManagerTopology,
     now: u64,
-    rng: Rng,
-    wires: Wires,
-    trace: Trace,
+    rng: SimRng,
+    network: SimNetwork,
+    trace: EventTrace,
     managers: Vec<ManagerHost>,
     workers: Vec<WorkerHost>,
-    /// The users' machine.
-    client: Host,
-    access: Option<Access>,
-    /// What further managers join with.
+    /// The host on which the simulated users run.
+    client: SimHost,
+    access: Option<AdminAccess>,
+    /// The join token for additional managers.
     manager_token: String,
-    history: History,
-    judged: usize,
-    /// Of each manager: applied index, term and whether it leads, as last judged.
-    judged_at: Vec<(u64, u64, bool)>,
-    invariants: Invariants,
-    writers: Writers,
-    protected: Protected,
-    /// What had become of all containers when their data was last looked at.
-    changes: u64,
-    healing: Healing,
-    /// The leader's applied index at which it is to be killed, and for how long.
-    trap: Option<(u64, u64)>,
-    /// Managers that may end by themselves: their disk failed.
-    excused: Vec<bool>,
-    /// The manager whose disk was put back, until it has joined again.
-    forgetful: Option<usize>,
+    history: RequestHistory,
+    checked_requests: usize,
+    /// For each manager: the applied index, the term and whether it was the leader, at the last check.
+    raft_positions: Vec<(u64, u64, bool)>,
+    invariants: InvariantChecker,
+    writers: VolumeWriters,
+    second_copies: SecondCopyRun,
+    /// Total number of container events when the volumes were last checked.
+    container_changes: u64,
+    heal_schedule: HealSchedule,
+    /// A log index and a downtime in milliseconds. The leader is killed once it has applied an entry beyond that index.
+    leader_kill_trigger: Option<(u64, u64)>,
+    /// For each manager, whether a disk fault was injected, which allows it to exit with an error.
+    has_disk_fault: Vec<bool>,
+    /// The manager that was restored from an old image, until it rejoins the cluster.
+    restored_manager: Option<usize>,
     story: Vec<String>,
     faults: BTreeMap<String, u64>,
     states: BTreeMap<String, u64>,
 }
 
-impl Sim {
+impl Simulation {
     fn new(options: Options, dir: &Path) -> anyhow::Result<Self> {
         let Options { seed, workers, keep_trace, .. } = options;
-        let mut rng = Rng::new(seed);
-        let drawn = Shape::draw(&mut rng);
-        let shape =
-            if options.data { Shape::USUAL } else { options.drill.map_or(drawn, Shape::of) };
-        let managers = shape.managers();
-        let trace = Trace::new(keep_trace);
-        let wires = Wires::new(managers + workers + 1, rng.split(), trace.clone());
-        let folder = |number: usize| -> anyhow::Result<_> {
+        let mut rng = SimRng::new(seed);
+        let random_topology = ManagerTopology::random(&mut rng);
+        let topology = if options.data {
+            ManagerTopology::DEFAULT
+        } else {
+            options.drill.map_or(random_topology, ManagerTopology::for_drill)
+        };
+        let managers = topology.managers();
+        let trace = EventTrace::new(keep_trace);
+        let network = SimNetwork::new(managers + workers + 1, rng.split(), trace.clone());
+        let host_dir = |number: usize| -> anyhow::Result<_> {
             let path = dir.join(number.to_string());
             std::fs::create_dir_all(&path)?;
             Ok(path)
         };
-        let all: Vec<usize> = (0..managers + workers).collect();
-        let shelves = Shelves::default();
+        let hosts: Vec<usize> = (0..managers + workers).collect();
+        let data_dirs = WorkerDataDirs::default();
         Ok(Self {
             options,
-            shape,
+            topology,
             now: 0,
             rng,
-            managers: all[..managers]
+            managers: hosts[..managers]
                 .iter()
-                .map(|number| Ok(ManagerHost::new(*number, &wires, folder(*number)?)))
+                .map(|number| Ok(ManagerHost::new(*number, &network, host_dir(*number)?)))
                 .collect::<anyhow::Result<_>>()?,
-            workers: all[managers..]
+            workers: hosts[managers..]
                 .iter()
                 .map(|number| {
-                    Ok(WorkerHost::new(*number, &wires, folder(*number)?, shelves.clone()))
+                    Ok(WorkerHost::new(*number, &network, host_dir(*number)?, data_dirs.clone()))
                 })
                 .collect::<anyhow::Result<_>>()?,
-            wires,
+            network,
             trace,
-            client: Host::default(),
+            client: SimHost::default(),
             access: None,
             manager_token: String::new(),
-            history: History::default(),
-            judged: 0,
-            judged_at: vec![(0, 0, false); managers],
-            invariants: Invariants::default(),
-            writers: Writers::default(),
-            protected: Protected::default(),
-            changes: 0,
-            healing: Healing::default(),
-            trap: None,
-            excused: vec![false; managers],
-            forgetful: None,
+            history: RequestHistory::default(),
+            checked_requests: 0,
+            raft_positions: vec![(0, 0, false); managers],
+            invariants: InvariantChecker::default(),
+            writers: VolumeWriters::default(),
+            second_copies: SecondCopyRun::default(),
+            container_changes: 0,
+            heal_schedule: HealSchedule::default(),
+            leader_kill_trigger: None,
+            has_disk_fault: vec![false; managers],
+            restored_manager: None,
             story: Vec::new(),
             faults: BTreeMap::new(),
             states: BTreeMap::new(),
         })
     }
 
-    fn report(self, outcome: anyhow::Result<()>) -> Report {
+    fn into_report(self, outcome: anyhow::Result<()>) -> RunReport {
         let mut states = self.states;
-        let Counts { connections, segments, late, held_back, resets } = self.wires.counts();
+        let NetworkStats { connections, segments, retransmitted: late, held_back, resets } =
+            self.network.stats();
         for (name, count) in [
             ("connections", connections),
             ("segments", segments),
@@ -162,10 +166,16 @@ impl Sim {
         ] {
             states.insert(name.to_owned(), count);
         }
-        states.extend(self.protected.ledger.counts.iter().map(|(it, n)| ((*it).to_owned(), *n)));
+        states.extend(
+            self.second_copies
+                .write_history
+                .counts
+                .iter()
+                .map(|(name, n)| ((*name).to_owned(), *n)),
+        );
         let refusals = self.managers.iter().map(|manager| manager.disk.refusals()).sum();
         states.insert("files-without-room".to_owned(), refusals);
-        Report {
+        RunReport {
             seed: self.options.seed,
             hash: self.trace.hash(),
             failure: outcome.err().map(|error| format!("{error:#}")),
@@ -177,92 +187,99 @@ impl Sim {
         }
     }
 
-    fn tell(&mut self, text: impl fmt::Display) {
+    fn log_event(&mut self, text: impl fmt::Display) {
         let line = format!("{:8.3} s  {text}", seconds(self.now));
-        self.trace.event(self.now, &line);
+        self.trace.record_event(self.now, &line);
         self.story.push(line);
     }
 
-    fn count(&mut self, state: &str) {
+    fn count_state(&mut self, state: &str) {
         *self.states.entry(state.to_owned()).or_default() += 1;
     }
 
-    /// The whole run.
-    fn live(&mut self) -> anyhow::Result<()> {
+    /// Runs the simulation from the start of the cluster to the final checks.
+    fn run(&mut self) -> anyhow::Result<()> {
         self.set_up()?;
-        self.tell("the cluster is up");
+        self.log_event("the cluster is up");
         if self.options.data {
-            return self.live_protected();
+            return self.run_with_second_copies();
         }
-        let stop = Stop::default();
-        let users = self.send_users(&stop)?;
-        let drill = self.shape.drill.filter(|_| !self.options.calm);
+        let stop = StopFlag::default();
+        let users = self.spawn_users(&stop)?;
+        let drill = self.topology.drill.filter(|_| !self.options.calm);
         if let Some(drill) = drill {
             self.drill(drill)?;
         }
-        self.plague(drill.is_some())?;
-        stop.ask();
+        self.run_fault_phase(drill.is_some())?;
+        stop.set();
         self.heal_all();
-        self.states
-            .insert("last-index".into(), self.judged_at.iter().map(|at| at.0).max().unwrap_or(0));
-        self.tell("everything heals");
+        self.states.insert(
+            "last-index".into(),
+            self.raft_positions.iter().map(|position| position.0).max().unwrap_or(0),
+        );
+        self.log_event("everything heals");
         let access = self.access.clone().context("the cluster is not up")?;
-        let (voters, members) = (self.shape.voters, self.managers.len());
-        let repairing = self.client.beside(async move {
-            // A drain or a demotion that is still under way would undo it.
+        let (voters, members) = (self.topology.voters, self.managers.len());
+        let cleanup = self.client.spawn(async move {
+            // Wait for the users first: a drain or a demotion that is still in flight would undo the cleanup.
             for user in users {
                 user.await??;
             }
-            have_voters(&access, voters, members).await?;
+            ensure_voter_count(&access, voters, members).await?;
             activate_all(access).await
         });
-        let index = self.settle(repairing)?;
-        self.invariants.at_the_end(index)?;
-        match self.shape.spares {
+        let index = self.wait_for_convergence(cleanup)?;
+        self.invariants.check_final(index)?;
+        match self.topology.spares {
             0 => Ok(()),
-            _ => self.lose_one_at_a_time(),
+            _ => self.check_single_voter_failures(),
         }
     }
 
-    /// Users act from now on, and further managers come.
-    fn send_users(&mut self, stop: &Stop) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
+    /// Starts the simulated users, and schedules the start of the managers that join later.
+    fn spawn_users(
+        &mut self,
+        stop: &StopFlag,
+    ) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
         let access = self.access.clone().context("the cluster is not up")?;
         let mut users = Vec::new();
-        for _ in 0..USERS {
-            let acting = user(access.clone(), self.history.clone(), self.rng.split(), stop.clone());
-            users.extend(self.client.beside(acting));
+        for _ in 0..CONCURRENT_USERS {
+            let task =
+                run_user(access.clone(), self.history.clone(), self.rng.split(), stop.clone());
+            users.extend(self.client.spawn(task));
         }
-        if self.shape.spares > 0 && self.shape.drill.is_none() && !self.options.calm {
-            let acting = shuffle_votes(access, self.rng.split(), self.shape.voters, stop.clone());
-            users.extend(self.client.beside(acting));
+        if self.topology.spares > 0 && self.topology.drill.is_none() && !self.options.calm {
+            let task = shuffle_voters(access, self.rng.split(), self.topology.voters, stop.clone());
+            users.extend(self.client.spawn(task));
         }
-        for number in self.shape.voters..self.managers.len() {
-            let comes = self.now + self.rng.below(0..3 * SECOND);
-            self.healing.start_later(comes, number);
+        for number in self.topology.voters..self.managers.len() {
+            let start_at = self.now + self.rng.in_range(0..3 * SECOND);
+            self.heal_schedule.schedule_start(start_at, number);
         }
         Ok(users)
     }
 
-    /// Faults fall for a while.
-    fn plague(&mut self, drilled: bool) -> anyhow::Result<()> {
-        let lasts = if drilled { 3..7 } else { 6..13 };
-        let end = self.now + self.rng.below(lasts) * SECOND;
-        self.trap = self.options.kill_at.map(|index| (index.saturating_sub(1), SIEVE_DOWN_MS));
-        let seeds = self.rng.split();
-        let mut plague = Plague::draw(seeds, self.managers.len(), self.workers.len());
-        let mut next = self.now + plague.pause_ms() * MILLI;
+    /// Injects random faults for a few seconds.
+    fn run_fault_phase(&mut self, after_drill: bool) -> anyhow::Result<()> {
+        let duration_range = if after_drill { 3..7 } else { 6..13 };
+        let end = self.now + self.rng.in_range(duration_range) * SECOND;
+        self.leader_kill_trigger =
+            self.options.kill_at.map(|index| (index.saturating_sub(1), KILL_AT_DOWNTIME_MS));
+        let rng = self.rng.split();
+        let mut generator = FaultGenerator::new(rng, self.managers.len(), self.workers.len());
+        let mut next = self.now + generator.next_interval_ms() * MILLI;
         while self.now < end {
             if self.now >= next && !self.options.calm {
-                let fault = plague.strike();
-                self.strike(fault);
-                next = self.now + plague.pause_ms() * MILLI;
+                let fault = generator.next_fault();
+                self.inject_fault(fault);
+                next = self.now + generator.next_interval_ms() * MILLI;
             }
             self.step()?;
         }
         Ok(())
     }
 
-    /// The manager that leads and may plan.
+    /// Returns the index of a manager that is the leader, has caught up with the log, and is not frozen.
     fn leader(&self) -> Option<usize> {
         self.managers.iter().position(|manager| {
             !manager.host.is_frozen()
@@ -272,11 +289,11 @@ impl Sim {
         })
     }
 
-    /// One tick of everything, then judgement.
+    /// Runs all hosts for one tick, checks the invariants, and injects or heals the faults that are due.
     fn step(&mut self) -> anyhow::Result<()> {
         let (now, until) = (self.now, self.now + TICK);
         os::set_now(now);
-        self.wires.deliver(now);
+        self.network.deliver(now);
         for manager in &mut self.managers {
             manager.host.run(now, until);
         }
@@ -286,50 +303,50 @@ impl Sim {
         self.client.run(now, until);
         self.now = until;
         os::set_now(until);
-        if let Some((file, line)) = os::panicked() {
-            bail!("a program panicked at {file}:{line}");
+        if let Some((file, line)) = os::take_panic_location() {
+            bail!("a process panicked at {file}:{line}");
         }
-        if until.is_multiple_of(WRITES) {
-            // Shims do so whatever has become of their worker.
+        if until.is_multiple_of(VOLUME_WRITE_INTERVAL) {
+            // Shims enforce leases even if their worker is dead or frozen.
             self.workers.iter().for_each(|worker| worker.runtime.enforce_leases());
         }
-        self.judge()?;
-        self.make_noise();
-        self.spring_trap();
+        self.check_invariants()?;
+        self.inject_background_fault();
+        self.kill_leader_if_triggered();
         self.supervise()?;
         self.heal_due();
         Ok(())
     }
 
-    /// Its disk failed, it forgot what it knew, its certificate has expired as far as it can tell, or nobody has
-    /// made it a member yet.
-    fn may_give_up(&self, number: usize) -> bool {
-        self.excused[number]
-            || self.managers[number].host.skew > YEAR
-            || self.forgetful == Some(number)
+    /// Returns whether a manager has a valid reason to exit: its disk failed, its certificate has expired by its own
+    /// clock, it was restored from an old image, or it has not joined yet.
+    fn may_exit_with_error(&self, number: usize) -> bool {
+        self.has_disk_fault[number]
+            || self.managers[number].host.clock_skew > YEAR
+            || self.restored_manager == Some(number)
             || !self.managers[number].is_enrolled()
     }
 
-    /// Starts what ended by itself again; an end without a cause is a failure.
+    /// Schedules a restart of managers that have exited. An unexpected exit of a manager or a worker fails the run.
     fn supervise(&mut self) -> anyhow::Result<()> {
         for number in 0..self.managers.len() {
-            let Some(ended) = self.managers[number].host.ended() else { continue };
+            let Some(result) = self.managers[number].host.take_exit_result() else { continue };
             self.managers[number].kill();
-            match ended {
-                Ok(()) => self.tell(format!("manager {} has stopped", number + 1)),
-                Err(error) if self.may_give_up(number) => {
-                    self.tell(format!("manager {} gave up: {error:#}", number + 1));
-                    self.managers[number].last_words = Some(format!("{error:#}"));
+            match result {
+                Ok(()) => self.log_event(format!("manager {} has stopped", number + 1)),
+                Err(error) if self.may_exit_with_error(number) => {
+                    self.log_event(format!("manager {} gave up: {error:#}", number + 1));
+                    self.managers[number].last_error = Some(format!("{error:#}"));
                 }
-                Err(error) => bail!("manager {} ended by itself: {error:#}", number + 1),
+                Err(error) => bail!("manager {} exited unexpectedly: {error:#}", number + 1),
             }
-            if !self.healing.starts(number) {
-                self.healing.start_later(self.now + RESTART_MS * MILLI, number);
+            if !self.heal_schedule.is_start_scheduled(number) {
+                self.heal_schedule.schedule_start(self.now + RESTART_DELAY_MS * MILLI, number);
             }
         }
         for number in 0..self.workers.len() {
-            if let Some(ended) = self.workers[number].host.ended() {
-                bail!("{} ended by itself: {ended:?}", self.workers[number].name());
+            if let Some(result) = self.workers[number].host.take_exit_result() {
+                bail!("{} exited unexpectedly: {result:?}", self.workers[number].name());
             }
         }
         Ok(())

@@ -1,48 +1,48 @@
-//! What happened, as one number: two runs that did the same show the same.
+//! Hashes all events of a run into one number, so that two runs can be compared for determinism.
 
 use std::sync::{Arc, Mutex};
 
 use cluster_daemon::lock;
 
-/// FNV-1a over everything that is told; clones share it.
+/// An FNV-1a hash of all recorded events. Clones share the same state.
 #[derive(Clone)]
-pub struct Trace(Arc<Mutex<Inner>>);
+pub struct EventTrace(Arc<Mutex<TraceInner>>);
 
-struct Inner {
+struct TraceInner {
     hash: u64,
-    /// Every event as a line, kept only when a run is to be looked at.
+    /// One line of text for each event. Kept only if the trace will be printed.
     lines: Option<Vec<String>>,
 }
 
-impl Trace {
-    pub fn new(keep: bool) -> Self {
-        let lines = keep.then(Vec::new);
-        Self(Arc::new(Mutex::new(Inner { hash: 0xcbf2_9ce4_8422_2325, lines })))
+impl EventTrace {
+    pub fn new(keep_lines: bool) -> Self {
+        let lines = keep_lines.then(Vec::new);
+        Self(Arc::new(Mutex::new(TraceInner { hash: 0xcbf2_9ce4_8422_2325, lines })))
     }
 
-    fn mix(inner: &mut Inner, bytes: &[u8]) {
+    fn update_hash(inner: &mut TraceInner, bytes: &[u8]) {
         for byte in bytes {
             inner.hash = (inner.hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
 
-    /// Bytes that arrived.
-    pub fn segment(&self, now: u64, from: usize, to: usize, bytes: &[u8]) {
+    /// Records a network segment that was delivered.
+    pub fn record_segment(&self, now: u64, from: usize, to: usize, bytes: &[u8]) {
         let mut inner = lock(&self.0);
-        Self::mix(&mut inner, &now.to_le_bytes());
-        Self::mix(&mut inner, &[from.to_le_bytes()[0], to.to_le_bytes()[0]]);
-        Self::mix(&mut inner, bytes);
+        Self::update_hash(&mut inner, &now.to_le_bytes());
+        Self::update_hash(&mut inner, &[from.to_le_bytes()[0], to.to_le_bytes()[0]]);
+        Self::update_hash(&mut inner, bytes);
         let (hash, length) = (inner.hash, bytes.len());
         if let Some(lines) = &mut inner.lines {
             lines.push(format!("{:10.4} {from} -> {to} {length} bytes {hash:016x}", seconds(now)));
         }
     }
 
-    /// Anything else, in words.
-    pub fn event(&self, now: u64, text: &str) {
+    /// Records any other event by its description.
+    pub fn record_event(&self, now: u64, text: &str) {
         let mut inner = lock(&self.0);
-        Self::mix(&mut inner, &now.to_le_bytes());
-        Self::mix(&mut inner, text.as_bytes());
+        Self::update_hash(&mut inner, &now.to_le_bytes());
+        Self::update_hash(&mut inner, text.as_bytes());
         if let Some(lines) = &mut inner.lines {
             lines.push(format!("{:10.4} {text}", seconds(now)));
         }
@@ -58,7 +58,7 @@ impl Trace {
     }
 }
 
-/// Nanoseconds as seconds, for people.
+/// Converts nanoseconds to seconds, for display.
 pub fn seconds(nanos: u64) -> f64 {
     std::time::Duration::from_nanos(nanos).as_secs_f64()
 }

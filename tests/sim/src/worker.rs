@@ -1,5 +1,5 @@
-//! A simulated machine with a worker on it. Its containers live beside the program, as real ones
-//! do: killing the worker leaves them alone, losing power ends them.
+//! A simulated host that runs a worker. As on a real host, containers are independent of the worker process: they
+//! survive when the worker is killed, but not when the host loses power.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,85 +9,92 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_daemon::{OnError, Scope, lock};
-use cluster_identity::net::{Accept, Net};
+use cluster_identity::net::{CustomListener, NetTransport};
 use cluster_identity::{Identity, KeyAndCsr, TlsIdentity};
-use cluster_image::{Image, ImageConfig, Progress, Reference};
+use cluster_image::{Image, ImageConfig, ImageReference, PullProgress};
 use cluster_model::NodeDescription;
 use cluster_model::spec::Resources;
-use cluster_runtime::{ContainerId, Observed, Runtime, Script, SimulatedRuntime};
-use cluster_volume::replication::Copies;
+use cluster_runtime::{
+    ContainerId, ObservedContainer, Runtime, SimulatedRuntime, SimulationScript,
+};
+use cluster_volume::replication::ReplicationService;
 use cluster_volume::work;
-use cluster_worker::assignments::{Stamp, store};
+use cluster_worker::assignments::{AssignmentStamp, store};
 use cluster_worker::managers::join;
-use cluster_worker::managers::member::Member;
+use cluster_worker::managers::member::MemberRecord;
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::node::simulated::{self, SimulatedBalancers};
-use cluster_worker::node::{Images, Parts};
-use cluster_worker::worker::{self, Setup};
+use cluster_worker::node::{ImageProvider, NodeDrivers};
+use cluster_worker::worker::{self, WorkerConfig};
 use futures::FutureExt as _;
 use tokio::sync::watch;
 
-use crate::data::disk::Disk;
-use crate::data::links::{self, Caller, MESH_PORT};
-use crate::host::{Ended, Host};
-use crate::net::{Wires, address};
-use crate::volumes::Shelves;
+use crate::data::disk::WorkerDisk;
+use crate::data::links::{self, MESH_PORT, SimDialer};
+use crate::host::{ProcessResult, SimHost};
+use crate::net::{SimNetwork, address};
+use crate::volumes::WorkerDataDirs;
 
-/// What each worker has.
+/// The resources of each worker.
 pub const CAPACITY: Resources = Resources { cpu_nanos: 4_000_000_000, memory_bytes: 1 << 30 };
 
-/// How pulling an image goes at present.
+/// The current latency and failure mode of image pulls.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Registry {
+pub struct RegistryBehavior {
     pub delay: Duration,
     pub fails: bool,
 }
 
-/// Number, size and time of change: a file is never written twice, but replaced.
+/// Inode, size and ctime of a file. They identify its content, because files are replaced and never modified in place.
 type FileId = (u64, u64, i64, i64);
 
 pub struct WorkerHost {
     pub number: usize,
-    pub host: Host,
+    pub host: SimHost,
     pub runtime: Arc<SimulatedRuntime>,
-    pub registry: Arc<Mutex<Registry>>,
-    pub disk: Disk,
-    parts: Parts,
-    wires: Wires,
+    pub registry: Arc<Mutex<RegistryBehavior>>,
+    pub disk: WorkerDisk,
+    parts: NodeDrivers,
+    network: SimNetwork,
     pub dir: PathBuf,
-    shelves: Shelves,
-    net: Net,
+    data_dirs: WorkerDataDirs,
+    net: NetTransport,
     managers: Vec<String>,
     token: String,
-    /// Which file of assignments was last read, and its stamp: most looks find the same.
-    read: Option<(FileId, Stamp)>,
+    /// The assignments file that was last read, and its stamp. Most checks find the file unchanged.
+    cached_stamp: Option<(FileId, AssignmentStamp)>,
 }
 
 impl WorkerHost {
-    pub fn new(number: usize, wires: &Wires, dir: PathBuf, shelves: Shelves) -> Self {
-        let runtime = Arc::new(SimulatedRuntime::new(Script::default()));
-        let registry = Arc::<Mutex<Registry>>::default();
+    pub fn new(
+        number: usize,
+        network: &SimNetwork,
+        dir: PathBuf,
+        data_dirs: WorkerDataDirs,
+    ) -> Self {
+        let runtime = Arc::new(SimulatedRuntime::new(SimulationScript::default()));
+        let registry = Arc::<Mutex<RegistryBehavior>>::default();
         let balancers = Arc::new(SimulatedBalancers::default());
-        let disk = Disk::default();
-        let parts = Parts {
+        let disk = WorkerDisk::default();
+        let parts = NodeDrivers {
             file_systems: Arc::new(disk.clone()),
-            images: Arc::new(Pulled { registry: registry.clone() }),
-            ..simulated::parts(runtime.clone(), balancers)
+            images: Arc::new(SimImageStore { registry: registry.clone() }),
+            ..simulated::drivers(runtime.clone(), balancers)
         };
         Self {
             number,
-            host: Host::default(),
+            host: SimHost::default(),
             runtime,
             registry,
             disk,
             parts,
-            wires: wires.clone(),
+            network: network.clone(),
             dir,
-            shelves,
-            net: Net::over(wires.of(number)),
+            data_dirs,
+            net: NetTransport::custom(network.for_host(number)),
             managers: Vec::new(),
             token: String::new(),
-            read: None,
+            cached_stamp: None,
         }
     }
 
@@ -102,8 +109,8 @@ impl WorkerHost {
 
     pub fn start(&mut self, now: u64) -> anyhow::Result<()> {
         self.host.kill();
-        let program = Program {
-            listener: self.wires.listen(self.number, MESH_PORT)?,
+        let process = WorkerProcess {
+            listener: self.network.listen(self.number, MESH_PORT)?,
             disk: self.disk.clone(),
             dir: self.dir.clone(),
             net: self.net.clone(),
@@ -112,41 +119,42 @@ impl WorkerHost {
             name: self.name(),
             address: address(self.number).to_string(),
             parts: self.parts.clone(),
-            shelves: self.shelves.clone(),
+            data_dirs: self.data_dirs.clone(),
         };
-        self.host.start(now, program.run())
+        self.host.start(now, process.run())
     }
 
-    /// When in history the assignments were computed that the worker has written down.
-    pub fn stamp(&mut self) -> Option<Stamp> {
+    /// Returns the stamp of the worker's persisted assignments, which identifies the cluster state that they were
+    /// computed from.
+    pub fn assignments_stamp(&mut self) -> Option<AssignmentStamp> {
         let path = DataDir::new(&self.dir).assignments();
-        let found = std::fs::metadata(&path).ok()?;
-        let id = (found.ino(), found.size(), found.ctime(), found.ctime_nsec());
-        if self.read.is_none_or(|(known, _)| known != id) {
-            self.read = Some((id, store::load(&path).ok()?.stamp));
+        let metadata = std::fs::metadata(&path).ok()?;
+        let id = (metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec());
+        if self.cached_stamp.is_none_or(|(cached_id, _)| cached_id != id) {
+            self.cached_stamp = Some((id, store::load(&path).ok()?.stamp));
         }
-        self.read.map(|(_, stamp)| stamp)
+        self.cached_stamp.map(|(_, stamp)| stamp)
     }
 
-    /// All containers there are, running or not.
-    pub fn containers(&self) -> Vec<Observed> {
+    /// Lists all containers, including stopped ones.
+    pub fn containers(&self) -> Vec<ObservedContainer> {
         let listing = self.runtime.list(&BTreeMap::new()).now_or_never();
         listing.and_then(Result::ok).unwrap_or_default()
     }
 
-    pub fn script(&self, script: Script) {
+    pub fn script(&self, script: SimulationScript) {
         self.runtime.set_script(script);
     }
 
-    /// Ends one container as if by itself.
-    pub fn end(&self, id: &ContainerId, code: u8) -> bool {
-        self.runtime.end(id, Some(code), None)
+    /// Makes a container exit on its own with `code`.
+    pub fn exit_container(&self, id: &ContainerId, code: u8) -> bool {
+        self.runtime.simulate_exit(id, Some(code), None)
     }
 
-    /// What a loss of power does to the containers, the disk and the files in memory.
+    /// Simulates a power loss: kills the containers, and drops the lease files in memory and the unsynced data on disk.
     pub fn lose_power(&self) -> std::io::Result<()> {
         for container in self.containers() {
-            self.runtime.end(&container.id, None, Some(9));
+            self.runtime.simulate_exit(&container.id, None, Some(9));
         }
         let data = DataDir::new(&self.dir);
         if data.volumes().leases().exists() {
@@ -156,68 +164,71 @@ impl WorkerHost {
     }
 }
 
-struct Program {
-    listener: Box<dyn Accept>,
-    disk: Disk,
+struct WorkerProcess {
+    listener: Box<dyn CustomListener>,
+    disk: WorkerDisk,
     dir: PathBuf,
-    net: Net,
+    net: NetTransport,
     managers: Vec<String>,
     token: String,
     name: String,
     address: String,
-    parts: Parts,
-    shelves: Shelves,
+    parts: NodeDrivers,
+    data_dirs: WorkerDataDirs,
 }
 
-impl Program {
-    async fn run(mut self) -> Ended {
+impl WorkerProcess {
+    async fn run(mut self) -> ProcessResult {
         let data = DataDir::new(&self.dir);
-        let (identity, member) = self.membership(&data).await?;
+        let (identity, member) = self.load_or_join(&data).await?;
         let scope = Scope::root("worker");
-        let setup = Setup {
+        let setup = WorkerConfig {
             ingress: None,
             node_metrics: false,
             data,
-            tls: TlsIdentity::new(identity)?.over(&self.net),
+            tls: TlsIdentity::new(identity)?.with_transport(&self.net),
             description: self.description(member.boot),
             member,
             join: self.managers,
             allowed_binds: Vec::new(),
             legacy_defaults: false,
             backup_bandwidth_kib: None,
-            parts: self.parts,
+            drivers: self.parts,
         };
         let worker = worker::start(setup, &scope).await?;
-        self.shelves.add(&worker.node.id, &self.dir);
-        let caller = Caller { node_id: worker.node.id.clone(), net: self.net };
-        let copies = Copies::new(worker.volumes.clone(), Arc::new(self.disk), Arc::new(caller));
-        let carrier = Arc::new(copies.carrier(Arc::new(self.shelves)));
+        self.data_dirs.add(&worker.node.id, &self.dir);
+        let dialer = SimDialer { node_id: worker.node.id.clone(), net: self.net };
+        let copies =
+            ReplicationService::new(worker.volumes.clone(), Arc::new(self.disk), Arc::new(dialer));
+        let carrier = Arc::new(copies.part_sender(Arc::new(self.data_dirs)));
         scope.spawn("volumes", OnError::Log, work::run(worker.volumes, carrier));
         scope.spawn("copies", OnError::Log, copies.clone().run());
         scope.spawn("links", OnError::Log, links::serve(self.listener, copies));
         Err(scope.failed().await.into())
     }
 
-    /// As `cluster-worker` does it: the kept identity, or a first join.
-    async fn membership(&mut self, data: &DataDir) -> anyhow::Result<(Identity, Member)> {
-        let token = join::token(&self.token)?;
-        let mut member = Member::load(data)?;
-        let identity = match join::kept(data.root(), Some(&token))? {
+    /// Loads the stored identity, or joins the cluster on the first start, as `cluster-worker` does.
+    async fn load_or_join(&mut self, data: &DataDir) -> anyhow::Result<(Identity, MemberRecord)> {
+        let token = join::parse_token(&self.token)?;
+        let mut member = MemberRecord::load(data)?;
+        let identity = match join::load_identity(data.root(), Some(&token))? {
             Some(identity) => identity,
             None => {
-                let patience = Duration::from_secs(60);
-                let key = KeyAndCsr::kept(&data.joining())?;
+                let timeout = Duration::from_secs(60);
+                let key = KeyAndCsr::load_or_generate(&data.join_key())?;
                 let (managers, name) = (&self.managers, &self.name);
-                let joined = join::join(managers, &token, name, &key, patience, &self.net).await?;
-                let first = Member { name: self.name.clone(), boot: 0, managers: Vec::new() };
-                first.store(data)?;
+                let joined = join::join(managers, &token, name, &key, timeout, &self.net).await?;
+                let initial_member =
+                    MemberRecord { name: self.name.clone(), boot: 0, managers: Vec::new() };
+                initial_member.store(data)?;
                 joined.0.store(data.root())?;
-                member = Some(first);
+                member = Some(initial_member);
                 joined.0
             }
         };
-        let first = || Member { name: self.name.clone(), boot: 0, managers: Vec::new() };
-        let mut member = member.unwrap_or_else(first);
+        let initial_member =
+            || MemberRecord { name: self.name.clone(), boot: 0, managers: Vec::new() };
+        let mut member = member.unwrap_or_else(initial_member);
         member.boot += 1;
         member.store(data)?;
         Ok((identity, member))
@@ -242,24 +253,24 @@ impl Program {
     }
 }
 
-/// Images that come from a registry with its own troubles.
-struct Pulled {
-    registry: Arc<Mutex<Registry>>,
+/// An image store whose pulls are delayed or fail according to a [`RegistryBehavior`].
+struct SimImageStore {
+    registry: Arc<Mutex<RegistryBehavior>>,
 }
 
 #[async_trait]
-impl Images for Pulled {
+impl ImageProvider for SimImageStore {
     async fn ensure(
         &self,
-        reference: &Reference,
-        _progress: watch::Sender<Progress>,
-    ) -> Result<Image, cluster_image::Error> {
+        reference: &ImageReference,
+        _progress: watch::Sender<PullProgress>,
+    ) -> Result<Image, cluster_image::ImageError> {
         let registry = *lock(&self.registry);
         if !registry.delay.is_zero() {
             tokio::time::sleep(registry.delay).await;
         }
         if registry.fails {
-            return Err(cluster_image::Error::RegistryUnreachable {
+            return Err(cluster_image::ImageError::RegistryUnreachable {
                 reference: reference.to_string(),
                 registry: reference.registry().to_owned(),
                 reason: "the simulation says so".into(),

@@ -1,4 +1,4 @@
-//! `clusterctl docker-api` beside a lab, and Debian's `docker` as its client.
+//! Runs `clusterctl docker-api` for a lab, with Debian's `docker` CLI as its client.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -6,60 +6,62 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use cluster_lab::Place;
-use cluster_tests::{Cluster, Ran, eventually, install};
+use cluster_lab::ExecTarget;
+use cluster_tests::{Cluster, CommandOutput, eventually, install};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct Api {
+/// A running `clusterctl docker-api` server. It is killed on drop.
+pub struct DockerApi {
     server: Child,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-impl Api {
-    pub fn of(cluster: &Cluster) -> Self {
-        let folder = tempfile::tempdir_in(install::lab_base()).unwrap();
-        let socket = folder.path().join("cluster.sock");
+impl DockerApi {
+    pub fn start(cluster: &Cluster) -> Self {
+        let dir = tempfile::tempdir_in(install::lab_base()).unwrap();
+        let socket = dir.path().join("cluster.sock");
         let (program, context) =
             (install::bin_dir().join("clusterctl"), cluster.lab().client_context_file());
         let argv = [&program, Path::new("--context-file"), &context, Path::new("docker-api")];
         let argv = argv.into_iter().chain([Path::new("--socket"), &socket]);
-        let argv: Vec<String> = argv.map(|word| word.display().to_string()).collect();
-        let mut server = cluster.lab().command(Place::Client, &argv).unwrap();
+        let argv: Vec<String> = argv.map(|arg| arg.display().to_string()).collect();
+        let mut server = cluster.lab().command(ExecTarget::Client, &argv).unwrap();
         let server = server.stdout(Stdio::null()).spawn().unwrap();
-        eventually("the socket listens", PATIENCE, || UnixStream::connect(&socket).is_ok());
-        Self { server, folder }
+        eventually("the socket listens", SOCKET_TIMEOUT, || UnixStream::connect(&socket).is_ok());
+        Self { server, dir }
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.folder.path().join("cluster.sock")
+        self.dir.path().join("cluster.sock")
     }
 
-    /// For `DOCKER_HOST`.
+    /// Returns the value for `DOCKER_HOST`.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
-    /// Debian's `docker`, or the program that `CLUSTER_TEST_DOCKER` names, with no settings of the user's.
+    /// Builds a command for Debian's `docker`, or for the binary in `CLUSTER_TEST_DOCKER`. The user's own Docker
+    /// configuration is not used.
     pub fn command(&self, args: &[&str]) -> Command {
         let program = std::env::var("CLUSTER_TEST_DOCKER")
             .unwrap_or_else(|_| cluster_test_programs::require("docker"));
         let mut command = Command::new("timeout");
         command.arg("120").arg(program).args(["--host", &self.host()]).args(args);
-        command.env("DOCKER_CONFIG", self.folder.path()).stdin(Stdio::null());
+        command.env("DOCKER_CONFIG", self.dir.path()).stdin(Stdio::null());
         command
     }
 
-    pub fn docker(&self, args: &[&str]) -> Ran {
+    pub fn docker(&self, args: &[&str]) -> CommandOutput {
         self.command(args).output().unwrap().into()
     }
 
-    /// What `docker` prints; it must succeed.
-    pub fn good(&self, args: &[&str]) -> String {
-        let ran = self.docker(args);
-        assert_eq!(ran.code, 0, "docker {}: {}{}", args.join(" "), ran.stdout, ran.stderr);
-        ran.stdout.trim().to_owned()
+    /// Runs `docker`, asserts that it succeeds, and returns its trimmed stdout.
+    pub fn docker_ok(&self, args: &[&str]) -> String {
+        let output = self.docker(args);
+        assert_eq!(output.code, 0, "docker {}: {}{}", args.join(" "), output.stdout, output.stderr);
+        output.stdout.trim().to_owned()
     }
 
     pub fn get(&self, path: &str) -> Value {
@@ -69,25 +71,26 @@ impl Api {
     }
 }
 
-impl Drop for Api {
+impl Drop for DockerApi {
     fn drop(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
     }
 }
 
-/// One request to a socket of ours or of Docker's. An answer that is not JSON comes as a string.
+/// Sends one request to our socket or to Docker's, and returns the status and the body. A body that is not JSON is
+/// returned as a JSON string.
 pub fn request(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
     let body = body.map(Value::to_string).unwrap_or_default();
     let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    // With HTTP/1.0 no answer comes in chunks.
+    stream.set_read_timeout(Some(SOCKET_TIMEOUT)).unwrap();
+    // HTTP/1.0 prevents chunked responses.
     let head = format!("{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\n");
     write!(stream, "{head}Content-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, serde_json::from_str(body).unwrap_or_else(|_| body.into()))
 }

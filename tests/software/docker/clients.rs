@@ -1,43 +1,44 @@
-//! Other people's tests and programs against Docker's API: docker-py's integration tests, and Ansible.
+//! Runs third-party clients against our Docker API: docker-py's integration tests, and an Ansible playbook.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use cluster_lab::Place;
-use cluster_tests::image::Image;
-use cluster_tests::{Cluster, Ran, install, until};
+use cluster_lab::ExecTarget;
+use cluster_tests::image::TestImage;
+use cluster_tests::{Cluster, CommandOutput, install, until};
 use serde_json::json;
 
-use super::api::{Api, request};
-use crate::machine::PATIENCE;
+use super::api::{DockerApi, request};
+use crate::machine::WAIT_TIMEOUT;
 
 const NODE: &str = "manager-1";
 
-/// A swarm of one node, as both programs expect it: the manager's machine also runs the worker.
-struct Swarm {
-    api: Api,
+/// A cluster that looks like a single-node swarm, as both clients expect: the manager's host also runs the worker.
+struct SingleNodeSwarm {
+    api: DockerApi,
     cluster: Cluster,
 }
 
-impl Swarm {
-    fn of_one(name: &str) -> Self {
-        let cluster = Cluster::bare(name, 1, 0, |_| {});
+impl SingleNodeSwarm {
+    fn start(name: &str) -> Self {
+        let cluster = Cluster::without_images(name, 1, 0, |_| {});
         let lab = cluster.lab();
-        let token = cluster.good(&["cluster", "token", "--role", "worker", "--quiet"]);
-        let line = format!(
+        let token = cluster.ctl_ok(&["cluster", "token", "--role", "worker", "--quiet"]);
+        let command_line = format!(
             "setsid --fork cluster-worker --name {NODE} --data-dir {} --run-dir /run/cluster \
              --cgroup-parent /clusterlab/{name}/{NODE}/ctr --join {}:7100 --token {token}",
-            lab.folder().join("worker").display(),
+            lab.dir().join("worker").display(),
             cluster.address(NODE),
         );
-        let path = lab.folder().join("worker.log");
+        let path = lab.dir().join("worker.log");
         let log = File::create(&path).unwrap();
-        let mut worker = lab.command(NODE, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
+        let mut worker =
+            lab.command(NODE, &command_line.split_whitespace().collect::<Vec<_>>()).unwrap();
         worker.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         assert!(worker.status().unwrap().success());
-        let api = Api::of(&cluster);
-        until("the worker joins", PATIENCE, || {
+        let api = DockerApi::start(&cluster);
+        until("the worker joins", WAIT_TIMEOUT, || {
             let nodes = api.get("/nodes");
             let is_ready = nodes[0]["Spec"]["Availability"] == "active"
                 && nodes[0]["Status"]["State"] == "ready";
@@ -47,46 +48,48 @@ impl Swarm {
         Self { api, cluster }
     }
 
-    fn file(&self, name: &str, text: &str) -> String {
-        let path = self.cluster.lab().folder().join(name);
+    fn write_file(&self, name: &str, text: &str) -> String {
+        let path = self.cluster.lab().dir().join(name);
         fs::write(&path, text).unwrap();
         path.display().to_string()
     }
 
-    /// A program of the environment, where nothing but the lab is reached, and with no settings of the user's.
-    fn client(&self, program: &str) -> Command {
-        let (lab, program) = (self.cluster.lab(), tools().join("bin").join(program));
-        let mut command = lab.command(Place::Client, &[program]).unwrap();
+    /// Builds a command for a binary of the clients' Python environment. It can reach only the lab, and does not see
+    /// the user's configuration.
+    fn client_command(&self, program: &str) -> Command {
+        let (lab, program) = (self.cluster.lab(), tools_dir().join("bin").join(program));
+        let mut command = lab.command(ExecTarget::Client, &[program]).unwrap();
         command.env_clear().env("PATH", "/usr/bin:/bin").env("LANG", "C.UTF-8");
-        command.env("HOME", lab.folder()).env("DOCKER_HOST", self.api.host()).stdin(Stdio::null());
+        command.env("HOME", lab.dir()).env("DOCKER_HOST", self.api.host()).stdin(Stdio::null());
         command
     }
 
-    /// Runs the tasks of one tag, and returns how many of them changed something.
-    fn play(&self, tag: &str, release: u32) -> usize {
-        let playbook = self.file("playbook.yaml", include_str!("clients/playbook.yaml"));
+    /// Runs the playbook's tasks with this tag, and returns how many of them reported a change.
+    fn run_playbook(&self, tag: &str, release: u32) -> usize {
+        let playbook = self.write_file("playbook.yaml", include_str!("clients/playbook.yaml"));
         let docker = cluster_test_programs::require("docker");
         let variables = json!({ "release": release, "docker_program": docker }).to_string();
-        let mut ansible = self.client("ansible-playbook");
+        let mut ansible = self.client_command("ansible-playbook");
         ansible.args([&playbook, "--diff", "--tags", tag, "--extra-vars", &variables]);
-        ansible.env("ANSIBLE_COLLECTIONS_PATH", tools().join("ansible"));
-        ansible.env("ANSIBLE_HOME", self.cluster.lab().folder().join("ansible"));
-        let ran: Ran = ansible.env("ANSIBLE_PIPELINING", "true").output().unwrap().into();
-        // Shown if the test fails.
-        println!("{}{}", ran.stdout, ran.stderr);
-        assert_eq!(ran.code, 0, "{tag} of release {release}");
-        ran.stdout.lines().filter(|line| line.starts_with("changed:")).count()
+        ansible.env("ANSIBLE_COLLECTIONS_PATH", tools_dir().join("ansible"));
+        ansible.env("ANSIBLE_HOME", self.cluster.lab().dir().join("ansible"));
+        let output: CommandOutput =
+            ansible.env("ANSIBLE_PIPELINING", "true").output().unwrap().into();
+        // The test harness shows this output only if the test fails.
+        println!("{}{}", output.stdout, output.stderr);
+        assert_eq!(output.code, 0, "{tag} of release {release}");
+        output.stdout.lines().filter(|line| line.starts_with("changed:")).count()
     }
 }
 
-fn tools() -> PathBuf {
-    let folder = install::bin_dir().with_file_name("tools/docker-clients");
-    assert!(folder.exists(), "{} is missing; the suite `docker` installs it", folder.display());
-    folder
+fn tools_dir() -> PathBuf {
+    let dir = install::bin_dir().with_file_name("tools/docker-clients");
+    assert!(dir.exists(), "{} is missing; the suite `docker` installs it", dir.display());
+    dir
 }
 
-/// Stands in for Alpine: it has the programs that docker-py's tests run.
-fn busybox() -> Image {
+/// Builds a replacement for the Alpine image, with the commands that docker-py's tests run.
+fn busybox_image() -> TestImage {
     let mut layer = tar::Builder::new(Vec::new());
     let mut program = File::open(cluster_test_programs::require("busybox")).unwrap();
     layer.append_file("bin/busybox", &mut program).unwrap();
@@ -97,86 +100,90 @@ fn busybox() -> Image {
         header.set_size(0);
         layer.append_link(&mut header, format!("bin/{name}"), "busybox").unwrap();
     }
-    Image::native(layer.into_inner().unwrap())
+    TestImage::native(layer.into_inner().unwrap())
 }
 
 #[test]
-fn the_integration_tests_of_docker_py_pass() {
-    let swarm = Swarm::of_one("docker-py");
-    let (image, archive) = (busybox(), swarm.cluster.lab().folder().join("image.tar"));
-    // No registry is asked for a name that was loaded.
+fn docker_py_integration_tests_pass() {
+    let swarm = SingleNodeSwarm::start("docker-py");
+    let (image, archive) = (busybox_image(), swarm.cluster.lab().dir().join("image.tar"));
+    // Loaded images are not looked up in a registry.
     for name in ["alpine:3.10", "alpine:latest", "busybox:latest"] {
-        image.archive(&archive, name, |_| {});
-        swarm.cluster.good(&["image", "load", &archive.display().to_string()]);
+        image.write_archive(&archive, name, |_| {});
+        swarm.cluster.ctl_ok(&["image", "load", &archive.display().to_string()]);
     }
-    let script = swarm.file("docker_py.py", include_str!("clients/docker_py.py"));
-    let mut python = swarm.client("python");
-    let ran: Ran = python.arg(script).arg(tools().join("docker")).output().unwrap().into();
-    println!("{}{}", ran.stdout, ran.stderr);
-    assert_eq!(ran.code, 0);
-    let summary = ran.stdout.lines().last().unwrap_or_default();
+    let script = swarm.write_file("docker_py.py", include_str!("clients/docker_py.py"));
+    let mut python = swarm.client_command("python");
+    let output: CommandOutput =
+        python.arg(script).arg(tools_dir().join("docker")).output().unwrap().into();
+    println!("{}{}", output.stdout, output.stderr);
+    assert_eq!(output.code, 0);
+    let summary = output.stdout.lines().last().unwrap_or_default();
     assert!(summary.starts_with("121 passed, 8 xfailed"), "{summary}");
-    removal_as_terraform_does_it(&swarm);
+    check_terraform_removal(&swarm);
 }
 
-/// Its provider removes the service, then waits for each container and removes that too.
-fn removal_as_terraform_does_it(Swarm { api, cluster }: &Swarm) {
-    let start = |name: &str, line: &[&str]| {
-        cluster.good(&[&["service", "create", "--detach", "--name", name], line].concat());
-        let found = until("its container", PATIENCE, || {
-            let id = api.good(&["ps", "--all", "--quiet", "--filter", &format!("name={name}")]);
+/// Replays the requests of Terraform's Docker provider, which removes the service, then waits for each container and
+/// removes that too.
+fn check_terraform_removal(SingleNodeSwarm { api, cluster }: &SingleNodeSwarm) {
+    let start = |name: &str, args: &[&str]| {
+        cluster.ctl_ok(&[&["service", "create", "--detach", "--name", name], args].concat());
+        let container_id = until("the service has a container", WAIT_TIMEOUT, || {
+            let id =
+                api.docker_ok(&["ps", "--all", "--quiet", "--filter", &format!("name={name}")]);
             if id.is_empty() { Err("there is none".to_owned()) } else { Ok(id) }
         });
-        found.0
+        container_id.0
     };
-    let once = ["--restart-condition", "none", "--entrypoint", "sh", "busybox"];
-    let id = start("brief", &[&once[..], &["-c", "sleep 1; exit 3"]].concat());
-    assert_eq!(api.good(&["wait", &id]), "3");
+    let no_restart = ["--restart-condition", "none", "--entrypoint", "sh", "busybox"];
+    let id = start("brief", &[&no_restart[..], &["-c", "sleep 1; exit 3"]].concat());
+    assert_eq!(api.docker_ok(&["wait", &id]), "3");
 
-    // `sleep` as process 1 ignores the stop signal, so the container outlives its service.
+    // As PID 1, `sleep` ignores the stop signal, so the container outlives its service.
     let id =
         start("last", &["--stop-grace-period", "4s", "--entrypoint", "sleep", "busybox", "999"]);
-    cluster.wait_running("last", 1, PATIENCE);
-    let ask = |method, path: &str| request(&api.socket(), method, path, None);
+    cluster.wait_running("last", 1, WAIT_TIMEOUT);
+    let send = |method, path: &str| request(&api.socket(), method, path, None);
     let container = format!("/containers/{id}");
-    assert_eq!(ask("DELETE", &container).0, 501);
-    assert_eq!(ask("DELETE", "/services/last").0, 200);
-    assert_eq!(ask("DELETE", &container).0, 409);
-    let (status, end) = ask("POST", &format!("{container}/wait?condition=removed"));
-    // A task of a removed service is deleted as it ends. These are the words that Terraform passes over.
-    let message = end["Error"]["Message"].as_str().unwrap_or_default();
-    assert!(status == 200 && message.starts_with("No such container"), "{end}");
-    assert_eq!(ask("DELETE", &container).0, 404);
+    assert_eq!(send("DELETE", &container).0, 501);
+    assert_eq!(send("DELETE", "/services/last").0, 200);
+    assert_eq!(send("DELETE", &container).0, 409);
+    let (status, wait_result) = send("POST", &format!("{container}/wait?condition=removed"));
+    // A task of a removed service is deleted as soon as it stops. Terraform ignores the error only if it has this
+    // message.
+    let message = wait_result["Error"]["Message"].as_str().unwrap_or_default();
+    assert!(status == 200 && message.starts_with("No such container"), "{wait_result}");
+    assert_eq!(send("DELETE", &container).0, 404);
 }
 
 #[test]
-fn a_playbook_deploys_changes_and_removes_and_a_second_run_changes_nothing() {
-    let swarm = Swarm::of_one("docker-ansible");
+fn ansible_playbook_deploys_updates_and_removes_idempotently() {
+    let swarm = SingleNodeSwarm::start("docker-ansible");
     let (cluster, api) = (&swarm.cluster, &swarm.api);
-    cluster.good(&["image", "load", &install::web_archive().display().to_string()]);
-    let running = |replicas| {
+    cluster.ctl_ok(&["image", "load", &install::web_archive().display().to_string()]);
+    let wait_running = |replicas| {
         [("web", replicas), ("shop_front", 1)]
-            .map(|(service, count)| cluster.wait_running(service, count, PATIENCE))
+            .map(|(service, count)| cluster.wait_running(service, count, WAIT_TIMEOUT))
     };
 
-    assert_eq!(swarm.play("deploy", 1), 6);
-    let first = running(1);
-    assert_eq!(swarm.play("deploy", 1), 0);
-    assert_eq!(running(1), first);
+    assert_eq!(swarm.run_playbook("deploy", 1), 6);
+    let first = wait_running(1);
+    assert_eq!(swarm.run_playbook("deploy", 1), 0);
+    assert_eq!(wait_running(1), first);
 
-    assert_eq!(swarm.play("change", 2), 3);
+    assert_eq!(swarm.run_playbook("change", 2), 3);
     for service in ["web", "shop_front"] {
-        until(&format!("the update of {service}"), PATIENCE, || {
+        until(&format!("the update of {service}"), WAIT_TIMEOUT, || {
             let status = &api.get(&format!("/services/{service}"))["UpdateStatus"];
             if status["State"] == "completed" { Ok(()) } else { Err(status.to_string()) }
         });
     }
-    running(2);
-    assert_eq!(swarm.play("read", 2), 0);
+    wait_running(2);
+    assert_eq!(swarm.run_playbook("read", 2), 0);
 
-    assert_eq!(swarm.play("remove", 2), 5);
+    assert_eq!(swarm.run_playbook("remove", 2), 5);
     for list in ["/services", "/secrets", "/configs"] {
         assert_eq!(api.get(list), json!([]), "{list}");
     }
-    assert_eq!(cluster.good(&["network", "ls", "--quiet"]).lines().count(), 1);
+    assert_eq!(cluster.ctl_ok(&["network", "ls", "--quiet"]).lines().count(), 1);
 }

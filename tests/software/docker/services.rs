@@ -1,42 +1,42 @@
-//! Services and stacks through the API, with Docker's CLI.
+//! Tests of services and stacks through the Docker API, with the Docker CLI as the client.
 
 use std::collections::BTreeSet;
 
-use cluster_lab::Place;
-use cluster_registries::{Images, Registry, Sockets, USER};
-use cluster_tests::cluster::SOON;
+use cluster_lab::ExecTarget;
+use cluster_registries::{DEFAULT_LOGIN, ImageCatalog, MockRegistry, RegistrySockets};
+use cluster_tests::cluster::SHORT_TIMEOUT;
 use cluster_tests::image::load_busybox;
 use cluster_tests::{Cluster, install};
 use serde_json::{Value, json};
 
-use super::api::{Api, request};
+use super::api::{DockerApi, request};
 
-/// Beside the nodes of a lab.
+/// Address of the test registry, in the same network as the lab's nodes.
 const REGISTRY: &str = "10.77.0.2:5000";
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-fn tasks(cluster: &Cluster, service: &str) -> BTreeSet<String> {
+fn running_task_ids(cluster: &Cluster, service: &str) -> BTreeSet<String> {
     cluster.running(service).into_iter().map(|task| task.id).collect()
 }
 
-/// Without its digest.
-fn image(spec: &Value) -> &str {
+/// Returns the image of a service spec, without its digest.
+fn image_tag(spec: &Value) -> &str {
     let image = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap();
     image.split_once("@sha256:").expect("a digest").0
 }
 
 #[test]
-fn dockers_cli_takes_a_service_through_updates_and_rollbacks_and_waits_for_each() {
+fn docker_cli_waits_for_updates_and_rollbacks() {
     let cluster = Cluster::up("docker-services", 1, 1);
     load_busybox(cluster.lab());
-    let api = Api::of(&cluster);
-    let docker = |line: &str| api.good(&words(line));
+    let api = DockerApi::start(&cluster);
+    let docker = |line: &str| api.docker_ok(&split_args(line));
     let web = || api.get("/services/web");
 
-    // The CLI pins the digest of an image that no registry has.
+    // The CLI pins the image's digest, although no registry has the image.
     docker(
         "service create --name web -p 80:80 --update-monitor 100ms --rollback-monitor 100ms web:1",
     );
@@ -44,7 +44,7 @@ fn dockers_cli_takes_a_service_through_updates_and_rollbacks_and_waits_for_each(
     assert_eq!(cluster.get(cluster.address("worker-1"), 80, "/").unwrap().0, 200);
     let listed = docker("service ls --format {{.Name}},{{.Replicas}},{{.Image}},{{.Ports}}");
     assert_eq!(listed, "web,1/1,web:1,*:80->80/tcp");
-    assert!(!cluster.good(&words("service ls")).contains("sha256"));
+    assert!(!cluster.ctl_ok(&split_args("service ls")).contains("sha256"));
     let created = web();
     assert!(
         created["Endpoint"]["VirtualIPs"][0]["Addr"].as_str().unwrap().ends_with("/20"),
@@ -55,22 +55,26 @@ fn dockers_cli_takes_a_service_through_updates_and_rollbacks_and_waits_for_each(
         "{created}"
     );
 
-    let first = tasks(&cluster, "web");
+    let first = running_task_ids(&cluster, "web");
     docker("service update --image web:2 --label-add stage=two web");
-    let second = tasks(&cluster, "web");
+    let second = running_task_ids(&cluster, "web");
     assert!(second.len() == 1 && second != first);
     let updated = web();
-    assert_eq!((image(&updated["Spec"]), &updated["PreviousSpec"]), ("web:2", &created["Spec"]));
+    assert_eq!(
+        (image_tag(&updated["Spec"]), &updated["PreviousSpec"]),
+        ("web:2", &created["Spec"])
+    );
 
-    // An older rollout must not end this wait, and the way back is that of the replicas alone.
+    // `service scale` must not return early because of the previous rollout, and the rollback must revert only the
+    // replica count.
     docker("service scale web=2");
     assert_eq!(cluster.running("web").len(), 2);
     docker("service rollback --detach web");
     assert_eq!(web()["Spec"], updated["Spec"]);
-    cluster.wait_running("web", 1, SOON);
+    cluster.wait_running("web", 1, SHORT_TIMEOUT);
 
     let failed =
-        api.docker(&words("service update --entrypoint /missing --label-add stage=three web"));
+        api.docker(&split_args("service update --entrypoint /missing --label-add stage=three web"));
     assert!(
         failed.code != 0 && failed.stderr.contains("clusterctl service update --resume web"),
         "{failed:?}"
@@ -80,13 +84,13 @@ fn dockers_cli_takes_a_service_through_updates_and_rollbacks_and_waits_for_each(
     assert_eq!(cluster.running("web").len(), 1);
 
     let stale = format!("/services/web/update?version={}", created["Version"]["Index"]);
-    for (path, status, ends) in
+    for (path, status, suffix) in
         [(stale.as_str(), 500, "update out of sequence"), ("/services/create", 409, "")]
     {
-        let (got, body) = request(&api.socket(), "POST", path, Some(&created["Spec"]));
+        let (actual_status, body) = request(&api.socket(), "POST", path, Some(&created["Spec"]));
         assert!(
-            got == status && body["message"].as_str().unwrap().ends_with(ends),
-            "{got}: {body}"
+            actual_status == status && body["message"].as_str().unwrap().ends_with(suffix),
+            "{actual_status}: {body}"
         );
     }
 
@@ -99,20 +103,20 @@ fn dockers_cli_takes_a_service_through_updates_and_rollbacks_and_waits_for_each(
     scaling_succeeds_while_an_update_is_paused(&cluster, &api);
     for constraint in ["node.role==manager", "node.role!=worker"] {
         let line = format!("service create -d --name ui --constraint {constraint} web:1");
-        let created = api.docker(&words(&line));
+        let created = api.docker(&split_args(&line));
         assert!(created.stderr.contains("no manager's machine has a worker"), "{created:?}");
         docker("service rm ui");
     }
 
     docker("service rm web job");
-    let gone = request(&api.socket(), "GET", "/services/web", None);
-    assert_eq!(gone, (404, json!({ "message": "service web not found" })));
+    let response = request(&api.socket(), "GET", "/services/web", None);
+    assert_eq!(response, (404, json!({ "message": "service web not found" })));
 }
 
-fn scaling_succeeds_while_an_update_is_paused(cluster: &Cluster, api: &Api) {
-    let bad_update = || api.docker(&words("service update --entrypoint /missing web"));
+fn scaling_succeeds_while_an_update_is_paused(cluster: &Cluster, api: &DockerApi) {
+    let bad_update = || api.docker(&split_args("service update --entrypoint /missing web"));
     assert_ne!(bad_update().code, 0);
-    let scaled = api.docker(&words("service scale web=2"));
+    let scaled = api.docker(&split_args("service scale web=2"));
     assert!(scaled.code == 0 && scaled.stderr.contains("still paused"), "{scaled:?}");
     assert_eq!(cluster.running("web").len(), 2);
     let repeated = bad_update();
@@ -133,33 +137,39 @@ volumes: {data: {}}
 ";
 
 #[test]
-fn a_stack_of_a_private_registry_keeps_its_tasks_and_what_clusterctl_gave_it() {
-    let cluster = Cluster::bare("docker-stack", 1, 1, |options| {
+fn private_registry_redeploy_keeps_tasks_and_native_settings() {
+    let cluster = Cluster::without_images("docker-stack", 1, 1, |options| {
         options.worker_args.extend(["--insecure-registry".into(), REGISTRY.into()]);
     });
-    let images = Images::read(&std::fs::read(install::web_archive()).unwrap()).unwrap();
-    let sockets = cluster.lab().inside(Place::Client, || Sockets::at(REGISTRY.parse().unwrap()));
-    let _registry = Registry::serve("basic-nginx", images, sockets.unwrap().unwrap());
-    let api = Api::of(&cluster);
-    let docker = |line: &str| api.good(&words(line));
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("stack.yaml"), STACK).unwrap();
-    std::fs::write(folder.path().join("key"), "sesame").unwrap();
+    let images =
+        ImageCatalog::from_archive(&std::fs::read(install::web_archive()).unwrap()).unwrap();
+    let sockets = cluster
+        .lab()
+        .in_netns(ExecTarget::Client, || RegistrySockets::bind(REGISTRY.parse().unwrap()));
+    let _registry = MockRegistry::serve("basic-nginx", images, sockets.unwrap().unwrap());
+    let api = DockerApi::start(&cluster);
+    let docker = |line: &str| api.docker_ok(&split_args(line));
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("stack.yaml"), STACK).unwrap();
+    std::fs::write(dir.path().join("key"), "sesame").unwrap();
     let deploy =
-        format!("stack deploy --with-registry-auth -c {}/stack.yaml shop", folder.path().display());
+        format!("stack deploy --with-registry-auth -c {}/stack.yaml shop", dir.path().display());
 
-    docker(&format!("login -u {} -p {} {REGISTRY}", USER.0, USER.1));
+    docker(&format!("login -u {} -p {} {REGISTRY}", DEFAULT_LOGIN.0, DEFAULT_LOGIN.1));
     docker(&deploy);
-    cluster.wait_running("shop_web", 1, SOON);
-    let first = tasks(&cluster, "shop_web");
-    assert_eq!(image(&api.get("/services/shop_web")["Spec"]), format!("{REGISTRY}/library/web:1"));
+    cluster.wait_running("shop_web", 1, SHORT_TIMEOUT);
+    let first = running_task_ids(&cluster, "shop_web");
+    assert_eq!(
+        image_tag(&api.get("/services/shop_web")["Spec"]),
+        format!("{REGISTRY}/library/web:1")
+    );
 
-    cluster.good(&words(
+    cluster.ctl_ok(&split_args(
         "service update --detach --priority 70 --route-add shop.test,tls=off \
          --label-add cluster.docker-api=view shop_web",
     ));
-    let ours = || {
-        let service = cluster.json(&words("service inspect shop_web"));
+    let native_settings = || {
+        let service = cluster.json(&split_args("service inspect shop_web"));
         let grant = &service["spec"]["labels"]["cluster.docker-api"];
         json!([
             service["revision"],
@@ -168,15 +178,18 @@ fn a_stack_of_a_private_registry_keeps_its_tasks_and_what_clusterctl_gave_it() {
             grant
         ])
     };
-    assert_eq!(ours(), json!([1, 70, "shop.test", "view"]));
-    // Without a login the CLI sends an empty one, and the tag is looked up with the cluster's.
+    assert_eq!(native_settings(), json!([1, 70, "shop.test", "view"]));
+    // After a logout the CLI sends empty credentials, and the cluster resolves the tag with its stored login.
     docker(&format!("logout {REGISTRY}"));
     docker(&deploy);
     docker("service update --detach --label-add a=b shop_web");
-    assert_eq!((ours(), tasks(&cluster, "shop_web")), (json!([1, 70, "shop.test", "view"]), first));
-    let logins = cluster.good(&words("registry ls"));
+    assert_eq!(
+        (native_settings(), running_task_ids(&cluster, "shop_web")),
+        (json!([1, 70, "shop.test", "view"]), first)
+    );
+    let logins = cluster.ctl_ok(&split_args("registry ls"));
     assert!(
-        logins.contains(&format!("{REGISTRY}/library/web")) && logins.contains(USER.0),
+        logins.contains(&format!("{REGISTRY}/library/web")) && logins.contains(DEFAULT_LOGIN.0),
         "{logins}"
     );
     let labels = api.get("/services/shop_web")["Spec"]["Labels"].to_string();

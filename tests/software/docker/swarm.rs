@@ -1,8 +1,8 @@
-//! Debian's `dockerd` on machines of a lab, beside our workers: alone, or as a Swarm.
+//! Runs Debian's `dockerd` on the hosts of a lab, next to our workers, either standalone or as a swarm.
 //!
-//! Each has its own data folder, sockets and containerd. All its processes are in its machine's namespaces and cgroup,
-//! so they end with the lab. A Swarm's ingress ports and virtual addresses need IPVS, which not every kernel has: tests
-//! publish with `mode=host` and use `dnsrr`.
+//! Each daemon has its own data directory, sockets and containerd. All its processes are in the namespaces and the
+//! cgroup of its host, so they terminate with the lab. A swarm's ingress ports and virtual IPs need IPVS, which some
+//! kernels lack, so tests publish ports with `mode=host` and use `dnsrr`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -10,196 +10,219 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use cluster_test_programs::{require, search_path};
-use cluster_tests::{Cluster, Ran, until};
+use cluster_tests::{Cluster, CommandOutput, until};
 use serde_json::{Value, json};
 
-use crate::machine::PATIENCE;
+use crate::machine::WAIT_TIMEOUT;
 
 const COMPOSE: &str = "/usr/bin/docker-compose";
 
-/// The `dockerd` of one machine.
+/// The `dockerd` on one host of a lab.
 pub struct Dockerd<'a> {
     cluster: &'a Cluster,
     pub node: String,
 }
 
 impl<'a> Dockerd<'a> {
-    /// Starts one on a worker, and returns when it answers.
+    /// Starts a daemon on a worker's host, and waits until it responds.
     pub fn start(cluster: &'a Cluster, node: &str) -> Self {
         let dockerd = Self::launch(cluster, node);
-        dockerd.await_answer();
+        dockerd.wait_until_ready();
         dockerd
     }
 
-    /// Starts one on each of these workers. The first manages a new Swarm, and the others join it as workers.
-    pub fn swarm(cluster: &'a Cluster, nodes: &[&str], init_flags: &[&str]) -> Vec<Self> {
-        let all: Vec<Self> = nodes.iter().map(|node| Self::launch(cluster, node)).collect();
-        all.iter().for_each(Self::await_answer);
-        let (manager, workers) = all.split_first().expect("a machine");
+    /// Starts a daemon on each of these hosts. The first becomes the manager of a new swarm, and the others join as
+    /// workers.
+    pub fn start_swarm(cluster: &'a Cluster, nodes: &[&str], init_flags: &[&str]) -> Vec<Self> {
+        let daemons: Vec<Self> = nodes.iter().map(|node| Self::launch(cluster, node)).collect();
+        daemons.iter().for_each(Self::wait_until_ready);
+        let (manager, workers) = daemons.split_first().expect("a machine");
         let address = manager.address();
-        manager.good(&[&["swarm", "init", "--advertise-addr", &address], init_flags].concat());
-        let token = manager.good(&["swarm", "join-token", "--quiet", "worker"]);
+        manager.docker_ok(&[&["swarm", "init", "--advertise-addr", &address], init_flags].concat());
+        let token = manager.docker_ok(&["swarm", "join-token", "--quiet", "worker"]);
         for worker in workers {
-            let (own, remote) = (worker.address(), format!("{address}:2377"));
-            worker.good(&["swarm", "join", "--token", &token, "--advertise-addr", &own, &remote]);
+            let (local, remote) = (worker.address(), format!("{address}:2377"));
+            worker.docker_ok(&[
+                "swarm",
+                "join",
+                "--token",
+                &token,
+                "--advertise-addr",
+                &local,
+                &remote,
+            ]);
         }
-        all
+        daemons
     }
 
     fn launch(cluster: &'a Cluster, node: &str) -> Self {
         let dockerd = Self { cluster, node: node.to_owned() };
         let lab = cluster.lab();
-        // The same path on all machines, as Docker has it; each mounts its own there.
-        let data = lab.folder().join("docker-data");
-        fs::create_dir_all(&data).expect("its data folder");
-        // In memory, since images have more files than some disks remove in a minute.
-        let shown = data.display().to_string();
-        dockerd.on_machine(&["mount", "-t", "tmpfs", "-o", "size=6g,mode=710", "tmpfs", &shown]);
+        // As usual with Docker, the data directory has the same path on all hosts. Each host mounts its own file system
+        // there.
+        let data = lab.dir().join("docker-data");
+        fs::create_dir_all(&data).expect("the data directory is created");
+        // Use a tmpfs, because the images have so many files that some disks need more than a minute to delete them.
+        let data_path = data.display().to_string();
+        dockerd.run_on_host(&[
+            "mount",
+            "-t",
+            "tmpfs",
+            "-o",
+            "size=6g,mode=710",
+            "tmpfs",
+            &data_path,
+        ]);
         let settings = json!({
             "data-root": data,
             "hosts": ["unix:///run/docker.sock", dockerd.host()],
             "cgroup-parent": format!("/clusterlab/{}/{node}/ctr/docker", lab.name()),
             "exec-opts": ["native.cgroupdriver=cgroupfs"],
-            // Else all machines share one id, in /etc/docker.
+            // Without this setting, all hosts would share the ID in /etc/docker.
             "deprecated-key-path": data.join("key.json"),
             "log-level": "warn",
         });
-        let path = dockerd.file("docker.json");
-        fs::write(&path, settings.to_string()).expect("its settings");
+        let path = dockerd.node_file("docker.json");
+        fs::write(&path, settings.to_string()).expect("the configuration is written");
         dockerd.spawn();
         dockerd
     }
 
-    /// Stops it and starts it again, after which a manager with autolock is locked.
+    /// Restarts the daemon. A swarm manager with autolock is locked afterwards.
     pub fn restart(&self) {
-        let pid = self.on_machine(&["cat", "/run/docker.pid"]);
-        self.on_machine(&["sh", "-c", &format!("kill {pid}")]);
-        until(&format!("dockerd on {} ends", self.node), PATIENCE, || {
-            let has_ended = self.run(&["test", "-e", "/run/docker.pid"], b"").code != 0;
-            if has_ended { Ok(()) } else { Err(self.log()) }
+        let pid = self.run_on_host(&["cat", "/run/docker.pid"]);
+        self.run_on_host(&["sh", "-c", &format!("kill {pid}")]);
+        until(&format!("dockerd on {} exits", self.node), WAIT_TIMEOUT, || {
+            let has_exited = self.run(&["test", "-e", "/run/docker.pid"], b"").code != 0;
+            if has_exited { Ok(()) } else { Err(self.log()) }
         });
         self.spawn();
-        self.await_answer();
+        self.wait_until_ready();
     }
 
     fn spawn(&self) {
-        let path = self.file("docker.json").display().to_string();
-        let log = File::create(self.file("docker.log")).expect("its log");
-        let line = ["setsid", "--fork", &require("dockerd"), "--config-file", &path];
-        let mut command = self.cluster.lab().command(&self.node, &line).expect("the machine is on");
-        // It starts containerd and its other helpers by name.
+        let path = self.node_file("docker.json").display().to_string();
+        let log = File::create(self.node_file("docker.log")).expect("the log file is created");
+        let argv = ["setsid", "--fork", &require("dockerd"), "--config-file", &path];
+        let mut command =
+            self.cluster.lab().command(&self.node, &argv).expect("the host is running");
+        // `dockerd` looks up containerd and its other helpers in `PATH`.
         command.env("PATH", search_path());
-        // Else a Swarm asks the registry before each task.
+        // Without this variable, a swarm contacts the registry before it starts each task.
         command.env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("its log")).stderr(log);
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("the log file is cloned"))
+            .stderr(log);
         assert!(command.status().expect("setsid starts").success(), "{}", self.log());
     }
 
-    fn await_answer(&self) {
-        until(&format!("dockerd on {} answers", self.node), PATIENCE, || {
-            let answers = self.socket().exists() && self.docker(&["version"]).code == 0;
-            if answers { Ok(()) } else { Err(self.log()) }
+    fn wait_until_ready(&self) {
+        until(&format!("dockerd on {} responds", self.node), WAIT_TIMEOUT, || {
+            let is_ready = self.socket().exists() && self.docker(&["version"]).code == 0;
+            if is_ready { Ok(()) } else { Err(self.log()) }
         });
     }
 
-    fn file(&self, name: &str) -> PathBuf {
-        self.cluster.lab().folder().join(&self.node).join(name)
+    fn node_file(&self, name: &str) -> PathBuf {
+        self.cluster.lab().dir().join(&self.node).join(name)
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.file("docker.log")).unwrap_or_default()
+        fs::read_to_string(self.node_file("docker.log")).unwrap_or_default()
     }
 
     fn address(&self) -> String {
         self.cluster.address(&self.node).to_string()
     }
 
-    /// Its socket, for the test and for all machines. Its own machine has it as `/run/docker.sock`, too.
+    /// Returns the socket path that the test and all hosts can use. The daemon's own host also has `/run/docker.sock`.
     pub fn socket(&self) -> PathBuf {
-        self.file("docker.sock")
+        self.node_file("docker.sock")
     }
 
-    /// The same as a value of `DOCKER_HOST`.
+    /// Returns the socket as a value for `DOCKER_HOST`.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
-    /// Loads an archive of `cargo xtask images`, or `install::web_archive()`.
-    pub fn load(&self, archive: &Path) {
-        self.good(&["load", "--quiet", "--input", &archive.display().to_string()]);
+    /// Loads an image archive from `cargo xtask images` or `install::web_archive()`.
+    pub fn load_image(&self, archive: &Path) {
+        self.docker_ok(&["load", "--quiet", "--input", &archive.display().to_string()]);
     }
 
-    /// Runs `docker` on its machine.
-    pub fn docker(&self, args: &[&str]) -> Ran {
+    /// Runs `docker` on the daemon's host.
+    pub fn docker(&self, args: &[&str]) -> CommandOutput {
         self.run(&[&[require("docker").as_str()], args].concat(), b"")
     }
 
-    /// Runs `docker`, which must succeed; returns what it printed, trimmed.
-    pub fn good(&self, args: &[&str]) -> String {
-        self.on_machine(&[&[require("docker").as_str()], args].concat())
+    /// Runs `docker`, asserts that it succeeds, and returns its trimmed stdout.
+    pub fn docker_ok(&self, args: &[&str]) -> String {
+        self.run_on_host(&[&[require("docker").as_str()], args].concat())
     }
 
-    /// The same with bytes on its standard input, as for `secret create NAME -`.
-    pub fn feed(&self, args: &[&str], input: &[u8]) -> String {
-        self.must_succeed(&[&[require("docker").as_str()], args].concat(), input)
+    /// Like [`Self::docker_ok`], with `input` on stdin, as for `secret create NAME -`.
+    pub fn docker_with_stdin(&self, args: &[&str], input: &[u8]) -> String {
+        self.run_ok(&[&[require("docker").as_str()], args].concat(), input)
     }
 
-    /// The one object that `docker ARGS` prints, as for `service inspect web`.
+    /// Runs an inspect command such as `service inspect web`, and returns the single object that it prints.
     pub fn inspect(&self, args: &[&str]) -> Value {
-        let mut all: Value = serde_json::from_str(&self.good(args)).expect("JSON");
-        all[0].take()
+        let mut objects: Value = serde_json::from_str(&self.docker_ok(args)).expect("JSON");
+        objects[0].take()
     }
 
     /// Runs `docker-compose`, which must succeed.
     pub fn compose(&self, args: &[&str]) -> String {
-        self.on_machine(&[&[COMPOSE], args].concat())
+        self.run_on_host(&[&[COMPOSE], args].concat())
     }
 
-    /// Runs our `clusterctl` on its machine, where it finds this `dockerd`. It runs in the lab's folder.
-    pub fn ctl(&self, args: &[&str]) -> Ran {
-        self.run(&self.ctl_line(args), b"")
+    /// Runs `clusterctl` in the lab's directory on the daemon's host, where it connects to this `dockerd`.
+    pub fn ctl(&self, args: &[&str]) -> CommandOutput {
+        self.run(&self.ctl_argv(args), b"")
     }
 
-    /// The same, for the caller to spawn.
+    /// Builds the command that [`Self::ctl`] runs, for the caller to spawn.
     pub fn ctl_command(&self, args: &[&str]) -> std::process::Command {
-        self.command(&self.ctl_line(args))
+        self.command(&self.ctl_argv(args))
     }
 
-    fn ctl_line<'b>(&self, args: &[&'b str]) -> Vec<&'b str> {
-        // Tests look for themselves whether what started stays up.
+    fn ctl_argv<'b>(&self, args: &[&'b str]) -> Vec<&'b str> {
+        // Shorten the settle time: the tests check themselves that started tasks stay up.
         [&["CLUSTERCTL_SETTLE=100ms", "clusterctl"], args].concat()
     }
 
-    /// Runs any program on its machine, which must succeed. Docker's data folder can be seen only there.
-    pub fn on_machine(&self, line: &[&str]) -> String {
-        self.must_succeed(line, b"")
+    /// Runs a command on the daemon's host, and asserts that it succeeds. Docker's data directory is visible only
+    /// there.
+    pub fn run_on_host(&self, argv: &[&str]) -> String {
+        self.run_ok(argv, b"")
     }
 
-    fn must_succeed(&self, line: &[&str], input: &[u8]) -> String {
-        let ran = self.run(line, input);
-        assert_eq!(ran.code, 0, "{line:?} on {}: {ran:?}\n{}", self.node, self.log());
-        ran.stdout.trim().to_owned()
+    fn run_ok(&self, argv: &[&str], input: &[u8]) -> String {
+        let output = self.run(argv, input);
+        assert_eq!(output.code, 0, "{argv:?} on {}: {output:?}\n{}", self.node, self.log());
+        output.stdout.trim().to_owned()
     }
 
-    fn command(&self, line: &[&str]) -> std::process::Command {
+    fn command(&self, argv: &[&str]) -> std::process::Command {
         let lab = self.cluster.lab();
-        let folder = lab.folder().display().to_string();
-        // Nothing of the user who runs the tests: no other daemon, no logins.
+        let dir = lab.dir().display().to_string();
+        // Isolate the command from the Docker daemon and the logins of the user who runs the tests.
         let (host, config) =
-            (format!("DOCKER_HOST={}", self.host()), format!("DOCKER_CONFIG={folder}/docker"));
-        let before = ["env", "--chdir", &folder, "--unset=DOCKER_CONTEXT", &host, &config];
-        lab.command(&self.node, &[&before, line].concat()).expect("the machine is on")
+            (format!("DOCKER_HOST={}", self.host()), format!("DOCKER_CONFIG={dir}/docker"));
+        let prefix = ["env", "--chdir", &dir, "--unset=DOCKER_CONTEXT", &host, &config];
+        lab.command(&self.node, &[&prefix, argv].concat()).expect("the host is running")
     }
 
-    fn run(&self, line: &[&str], input: &[u8]) -> Ran {
-        let mut command = self.command(line);
+    fn run(&self, argv: &[&str], input: &[u8]) -> CommandOutput {
+        let mut command = self.command(argv);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the program starts");
-        let mut stdin = child.stdin.take().expect("its input");
+        let mut stdin = child.stdin.take().expect("stdin is piped");
         std::thread::scope(|scope| {
-            // A program that fails may not read it.
+            // Ignore write errors: a command that fails may not read its input.
             scope.spawn(move || stdin.write_all(input).is_ok());
-            child.wait_with_output().expect("the program ends").into()
+            child.wait_with_output().expect("the command exits").into()
         })
     }
 }

@@ -1,56 +1,56 @@
-//! What clients asked and what they were told, in the order of one clock.
+//! The history of client requests and their responses, with timestamps from a single clock.
 //!
-//! Every write carries a *mark* of its own, so that whoever sees the object later knows which write
-//! it shows. A failure that does not say "this changed nothing" is [`Outcome::Unknown`]: the write
-//! may have happened, now or later.
+//! Every write carries a unique *write id* in a label, so that a later read shows which write produced the object's
+//! state. A failure that does not guarantee that nothing changed is [`OpOutcome::Unknown`]: the write may have been
+//! applied, or may still be applied later.
 
 use std::collections::BTreeMap;
 
-/// Microseconds since the run began.
+/// Microseconds since the start of the run.
 pub type Micros = u64;
 
-/// The label that tells which write an object shows; 0 for what no client wrote.
-pub type Mark = u64;
+/// Identifies the write that produced an object's state. It is 0 if no client of this run wrote the object.
+pub type WriteId = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ObjectKind {
     Service,
-    /// Managers write these too: versions move without a client's doing.
+    /// Managers also write nodes, so a node's version can change without a client request.
     Node,
 }
 
-/// One request.
+/// One client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum OpRequest {
     Create {
         name: String,
-        mark: Mark,
+        write_id: WriteId,
     },
-    /// Only if the object still has the version that was read.
+    /// A conditional update, which succeeds only if the object still has the version that was read.
     Update {
-        kind: Kind,
+        kind: ObjectKind,
         id: String,
-        read: u64,
-        mark: Mark,
+        read_version: u64,
+        write_id: WriteId,
     },
     Remove {
         id: String,
-        read: u64,
+        read_version: u64,
     },
     /// A linearizable read by name.
     Read {
-        kind: Kind,
+        kind: ObjectKind,
         name: String,
     },
 }
 
-impl Call {
-    /// Its line in the verdict.
-    pub fn noun(&self) -> &'static str {
+impl OpRequest {
+    /// Returns the name of the request's row in the verdict.
+    pub fn label(&self) -> &'static str {
         match self {
             Self::Create { .. } => "create",
-            Self::Update { kind: Kind::Service, .. } => "update",
-            Self::Update { kind: Kind::Node, .. } => "drain",
+            Self::Update { kind: ObjectKind::Service, .. } => "update",
+            Self::Update { kind: ObjectKind::Node, .. } => "drain",
             Self::Remove { .. } => "remove",
             Self::Read { .. } => "read",
         }
@@ -61,18 +61,18 @@ impl Call {
     }
 }
 
-/// An object as somebody saw it.
+/// The state of an object as a read or a watch returned it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObjectSnapshot {
     pub id: String,
     pub version: u64,
-    pub mark: Mark,
-    /// Log index of the state it was seen in.
+    pub write_id: WriteId,
+    /// Log index of the cluster state that the object was read from.
     pub index: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OpOutcome {
     Created {
         id: String,
         version: u64,
@@ -81,81 +81,80 @@ pub enum Outcome {
         version: u64,
     },
     Removed,
-    Found(Seen),
+    Found(ObjectSnapshot),
     Missing,
-    /// It certainly changed nothing.
-    Refused(Refusal),
+    /// The request definitely changed nothing.
+    Rejected(RejectionReason),
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    VersionMoved,
+pub enum RejectionReason {
+    VersionConflict,
     NotFound,
     NameTaken,
-    /// No leader, no manager, too busy: it was not even tried.
+    /// The request was not attempted: there was no leader or no reachable manager, or the manager was overloaded.
     Unavailable,
     Other(&'static str),
 }
 
-impl Outcome {
-    pub fn is_done(&self) -> bool {
-        !matches!(self, Self::Refused(_) | Self::Unknown)
+impl OpOutcome {
+    pub fn is_acknowledged(&self) -> bool {
+        !matches!(self, Self::Rejected(_) | Self::Unknown)
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Op {
+pub struct ClientOp {
     pub client: u32,
     pub invoked: Micros,
-    /// When the answer came, or when the client gave up.
+    /// Time at which the response arrived or the client timed out.
     pub returned: Micros,
-    pub call: Call,
-    pub outcome: Outcome,
+    pub request: OpRequest,
+    pub outcome: OpOutcome,
 }
 
-/// What a watch delivered.
+/// An object state that a watch delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sighting {
+pub struct WatchEvent {
     pub at: Micros,
-    pub seen: Seen,
+    pub state: ObjectSnapshot,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct History {
-    pub ops: Vec<Op>,
-    pub sightings: Vec<Sighting>,
+pub struct RunHistory {
+    pub ops: Vec<ClientOp>,
+    pub watch_events: Vec<WatchEvent>,
 }
 
-/// How many requests of one kind ended how.
+/// Number of requests of one kind, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    pub done: u64,
-    pub refused: u64,
+pub struct OutcomeCounts {
+    pub acknowledged: u64,
+    pub rejected: u64,
     pub unknown: u64,
 }
 
-impl History {
-    pub fn counts(&self) -> BTreeMap<&'static str, Counts> {
-        let mut counts: BTreeMap<&'static str, Counts> = BTreeMap::new();
+impl RunHistory {
+    pub fn counts(&self) -> BTreeMap<&'static str, OutcomeCounts> {
+        let mut counts: BTreeMap<&'static str, OutcomeCounts> = BTreeMap::new();
         for op in &self.ops {
-            let line = counts.entry(op.call.noun()).or_default();
+            let row = counts.entry(op.request.label()).or_default();
             match op.outcome {
-                Outcome::Refused(_) => line.refused += 1,
-                Outcome::Unknown => line.unknown += 1,
-                _ => line.done += 1,
+                OpOutcome::Rejected(_) => row.rejected += 1,
+                OpOutcome::Unknown => row.unknown += 1,
+                _ => row.acknowledged += 1,
             }
         }
         counts
     }
 
-    /// From each of these moments, how long until a write was acknowledged that had been asked for
-    /// after it; `None` where none was.
-    pub fn next_ack(&self, moment: Micros) -> Option<Micros> {
-        let acks = self
-            .ops
-            .iter()
-            .filter(|op| op.call.is_write() && op.outcome.is_done() && op.invoked >= moment);
-        acks.map(|op| op.returned - moment).min()
+    /// Returns the time from `start` to the first acknowledgement of a write that was sent at or after `start`, or
+    /// `None` if there was no such write.
+    pub fn time_to_next_ack(&self, start: Micros) -> Option<Micros> {
+        let acks = self.ops.iter().filter(|op| {
+            op.request.is_write() && op.outcome.is_acknowledged() && op.invoked >= start
+        });
+        acks.map(|op| op.returned - start).min()
     }
 }

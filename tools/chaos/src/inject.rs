@@ -1,8 +1,8 @@
-//! Doing a planned fault to a lab, and undoing it.
+//! Injects planned faults into a lab and reverts them.
 //!
-//! *Guarantees.* [`Injector::begin`] marks the nodes it meets as impaired before it touches them,
-//! and [`Injector::end`] marks them as recovered after the last touch. What a daemon must do under
-//! its fault (refuse a damaged log, say that its disk is full) is checked here.
+//! *Guarantees.* [`FaultInjector::inject`] marks the target nodes as faulty before it changes them, and
+//! [`FaultInjector::revert`] clears the mark after its last change. This module also checks how a daemon must react to
+//! a fault, such as rejecting a corrupt log or reporting a full disk.
 
 mod disks;
 mod files;
@@ -11,236 +11,268 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_lab::{Direction, Lab, Link, Process, Role};
+use cluster_lab::{Lab, LinkDirection, LinkShaping, NodeProcess, NodeRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::check::Objection;
-use crate::condition::Conditions;
+use crate::check::RuleViolation;
 use crate::error::Result;
-use crate::load::Load;
-use crate::schedule::{Fault, Planned};
+use crate::fault_tracker::FaultTracker;
+use crate::load::ClientLoad;
+use crate::schedule::{Fault, PlannedFault};
 
-const LEADER_WITHIN: Duration = Duration::from_secs(3);
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub struct Injector<'a> {
+pub struct FaultInjector<'a> {
     pub lab: &'a Lab,
-    pub load: &'a Load,
-    pub conditions: Arc<Conditions>,
-    pub nodes: Vec<Node>,
-    pub objections: Vec<Objection>,
+    pub load: &'a ClientLoad,
+    pub fault_tracker: Arc<FaultTracker>,
+    pub nodes: Vec<TargetNode>,
+    pub violations: Vec<RuleViolation>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct TargetNode {
     pub name: String,
-    pub role: Role,
+    pub role: NodeRole,
 }
 
-/// A fault under way.
+/// A fault that was injected and not yet reverted.
 #[derive(Debug)]
-pub struct Begun {
-    /// Whom it meets, for the story.
-    pub who: String,
-    pub what: String,
+pub struct ActiveFault {
+    /// The node name or "all hosts", as shown in the progress log.
+    pub target: String,
+    pub description: String,
     nodes: Vec<String>,
-    undo: Undo,
+    revert: RevertAction,
 }
 
 #[derive(Debug)]
-enum Undo {
+enum RevertAction {
     Nothing,
     StartAgent,
     StartNodes,
     ResumeAgent,
     ResumeNode,
     ResumeProcess(i32),
-    Heal,
+    HealNetwork,
     FreeDisk,
-    /// Puts this copy back in the place of the data folder.
+    /// Restores the data directory from this copy.
     Restore(PathBuf),
-    /// Takes the manager out, empties its folder and lets it join anew.
+    /// Removes the manager from the cluster, wipes its data directory and lets it rejoin.
     Replace,
 }
 
-impl Injector<'_> {
-    /// Does it; `None` when there is nothing to do it to, such as a container where none runs. What
-    /// cannot be done is objected to: the rest of the run still counts.
-    pub fn begin(&mut self, planned: &Planned) -> Option<Begun> {
-        self.try_begin(planned).unwrap_or_else(|error| {
-            let at = planned.node.as_deref().unwrap_or("the lab");
-            self.conditions.recover(at);
-            self.object("harness", format!("{} at {at}: {}", planned.fault.word(), chain(&error)));
+impl FaultInjector<'_> {
+    /// Injects a fault. Returns `None` if the fault has no target, for example on a node without containers. An error
+    /// is recorded as a `harness` violation, so that the run can continue.
+    pub fn inject(&mut self, planned: &PlannedFault) -> Option<ActiveFault> {
+        self.try_inject(planned).unwrap_or_else(|error| {
+            let target = planned.node.as_deref().unwrap_or("the lab");
+            self.fault_tracker.end_fault(target);
+            self.add_violation(
+                "harness",
+                format!("{} at {target}: {}", planned.fault.word(), format_error_chain(&error)),
+            );
             None
         })
     }
 
-    fn try_begin(&mut self, planned: &Planned) -> Result<Option<Begun>> {
-        let pick = planned.pick;
+    fn try_inject(&mut self, planned: &PlannedFault) -> Result<Option<ActiveFault>> {
+        let selector = planned.selector;
         let node = match (&planned.node, planned.fault) {
             (Some(node), _) => node.clone(),
             (None, Fault::Blackout) => return self.blackout().map(Some),
-            // Without a leader there is none to kill.
-            (None, _) => match self.load.leader(LEADER_WITHIN) {
-                Ok(leader) if !self.conditions.is_impaired(&leader) => leader,
+            // Skip the fault if there is no healthy leader to kill.
+            (None, _) => match self.load.leader(LEADER_LOOKUP_TIMEOUT) {
+                Ok(leader) if !self.fault_tracker.has_active_fault(&leader) => leader,
                 _ => return Ok(None),
             },
         };
-        let one = |what: String, undo: Undo| {
-            Some(Begun { who: node.clone(), what, nodes: vec![node.clone()], undo })
+        let on_node = |description: String, revert: RevertAction| {
+            Some(ActiveFault {
+                target: node.clone(),
+                description,
+                nodes: vec![node.clone()],
+                revert,
+            })
         };
-        let light = matches!(planned.fault, Fault::Shims | Fault::Containers | Fault::Hangs);
-        if !light {
-            self.conditions.impair(&node);
+        let is_process_fault =
+            matches!(planned.fault, Fault::Shims | Fault::Containers | Fault::Hangs);
+        if !is_process_fault {
+            self.fault_tracker.begin_fault(&node);
         }
-        let begun = match planned.fault {
+        let active = match planned.fault {
             Fault::Workers | Fault::Managers => {
                 self.lab.kill_agent(&node)?;
-                one("kill -9 of its daemon".to_owned(), Undo::StartAgent)
+                on_node("kill -9 of its daemon".to_owned(), RevertAction::StartAgent)
             }
             Fault::Leader => {
                 self.lab.kill_agent(&node)?;
-                one("kill -9 of the leader".to_owned(), Undo::StartAgent)
+                on_node("kill -9 of the leader".to_owned(), RevertAction::StartAgent)
             }
             Fault::Hosts | Fault::Blackout => {
                 self.lab.kill(&node)?;
-                one("power off".to_owned(), Undo::StartNodes)
+                on_node("power off".to_owned(), RevertAction::StartNodes)
             }
-            Fault::Pauses if pick.is_multiple_of(2) => {
+            Fault::Pauses if selector.is_multiple_of(2) => {
                 self.lab.pause_agent(&node)?;
-                one("SIGSTOP of its daemon".to_owned(), Undo::ResumeAgent)
+                on_node("SIGSTOP of its daemon".to_owned(), RevertAction::ResumeAgent)
             }
             Fault::Pauses => {
                 self.lab.pause(&node)?;
-                one("the whole host freezes".to_owned(), Undo::ResumeNode)
+                on_node("the whole host freezes".to_owned(), RevertAction::ResumeNode)
             }
             Fault::Cuts => {
-                let what = match pick % 3 {
-                    0 => self.lab.cut(&node).map(|()| "cut off")?,
-                    1 => self.one_way(&node, Direction::In, "hears nothing")?,
-                    _ => self.one_way(&node, Direction::Out, "is not heard")?,
+                let description = match selector % 3 {
+                    0 => self.lab.cut(&node).map(|()| "partitioned")?,
+                    1 => self.cut_one_way(&node, LinkDirection::In, "inbound traffic dropped")?,
+                    _ => self.cut_one_way(&node, LinkDirection::Out, "outbound traffic dropped")?,
                 };
-                one(what.to_owned(), Undo::Heal)
+                on_node(description.to_owned(), RevertAction::HealNetwork)
             }
             Fault::Links => {
-                let (what, link) = link_of(pick);
+                let (description, link) = degraded_link(selector);
                 self.lab.shape(&node, link)?;
-                one(what, Undo::Heal)
+                on_node(description, RevertAction::HealNetwork)
             }
             Fault::Shims | Fault::Containers | Fault::Hangs => {
-                return self.process(&node, planned.fault, pick);
+                return self.signal_process(&node, planned.fault, selector);
             }
             Fault::Disks => {
                 self.lab.fill_disk(&node)?;
-                one("its disk is full".to_owned(), Undo::FreeDisk)
+                on_node("its disk is full".to_owned(), RevertAction::FreeDisk)
             }
             Fault::Files => {
-                let (what, undo) = self.damage(&node, pick)?;
-                one(what, undo)
+                let (description, revert) = self.corrupt_state(&node, selector)?;
+                on_node(description, revert)
             }
         };
-        Ok(begun)
+        Ok(active)
     }
 
-    fn one_way(&self, node: &str, way: Direction, what: &'static str) -> Result<&'static str> {
-        self.lab.cut_one_way(node, way)?;
-        Ok(what)
+    fn cut_one_way(
+        &self,
+        node: &str,
+        direction: LinkDirection,
+        description: &'static str,
+    ) -> Result<&'static str> {
+        self.lab.cut_one_way(node, direction)?;
+        Ok(description)
     }
 
-    fn blackout(&mut self) -> Result<Begun> {
+    fn blackout(&mut self) -> Result<ActiveFault> {
         let names: Vec<String> = self.nodes.iter().map(|node| node.name.clone()).collect();
         for name in &names {
-            self.conditions.impair(name);
+            self.fault_tracker.begin_fault(name);
         }
         for name in &names {
             self.lab.kill(name)?;
         }
-        let what = "power off, everywhere".to_owned();
-        Ok(Begun { who: "all hosts".to_owned(), what, nodes: names, undo: Undo::StartNodes })
+        let description = "power off on all hosts".to_owned();
+        Ok(ActiveFault {
+            target: "all hosts".to_owned(),
+            description,
+            nodes: names,
+            revert: RevertAction::StartNodes,
+        })
     }
 
-    /// Meets one process of the node: a shim, or a container's program.
-    fn process(&self, node: &str, fault: Fault, pick: u64) -> Result<Option<Begun>> {
-        let wanted = |process: &Process| match fault {
+    /// Sends a signal to one process on the node: a shim or a process in a container.
+    fn signal_process(
+        &self,
+        node: &str,
+        fault: Fault,
+        selector: u64,
+    ) -> Result<Option<ActiveFault>> {
+        let is_candidate = |process: &NodeProcess| match fault {
             Fault::Containers => process.cgroup.starts_with("ctr/") && !process.argv.is_empty(),
             _ => process.name.starts_with("cluster-shim"),
         };
-        let found: Vec<Process> = self.lab.processes(node)?.into_iter().filter(wanted).collect();
-        let Some(place) = usize::try_from(pick).ok().and_then(|pick| pick.checked_rem(found.len()))
+        let candidates: Vec<NodeProcess> =
+            self.lab.processes(node)?.into_iter().filter(is_candidate).collect();
+        let Some(index) = usize::try_from(selector)
+            .ok()
+            .and_then(|selector| selector.checked_rem(candidates.len()))
         else {
             return Ok(None);
         };
-        let pid = found[place].pid;
-        let (signal, what, undo) = match fault {
-            Fault::Hangs => (Signal::SIGSTOP, "SIGSTOP of a shim", Undo::ResumeProcess(pid)),
-            Fault::Shims => (Signal::SIGKILL, "kill -9 of a shim", Undo::Nothing),
-            _ => (Signal::SIGKILL, "kill -9 of a container's program", Undo::Nothing),
+        let pid = candidates[index].pid;
+        let (signal, description, revert) = match fault {
+            Fault::Hangs => {
+                (Signal::SIGSTOP, "SIGSTOP of a shim", RevertAction::ResumeProcess(pid))
+            }
+            Fault::Shims => (Signal::SIGKILL, "kill -9 of a shim", RevertAction::Nothing),
+            _ => (Signal::SIGKILL, "kill -9 of a container's process", RevertAction::Nothing),
         };
-        // It may have ended meanwhile.
+        // The process may have exited in the meantime.
         let _ = kill(Pid::from_raw(pid), signal);
-        let what = format!("{what} (process {pid})");
-        Ok(Some(Begun { who: node.to_owned(), what, nodes: Vec::new(), undo }))
+        let description = format!("{description} (process {pid})");
+        Ok(Some(ActiveFault { target: node.to_owned(), description, nodes: Vec::new(), revert }))
     }
 
-    /// Undoes it; what there is to tell, if anything was to be undone.
-    pub fn end(&mut self, begun: Begun) -> Option<String> {
-        let told = self.try_end(&begun).unwrap_or_else(|error| {
-            self.object("harness", format!("undoing at {}: {}", begun.who, chain(&error)));
+    /// Reverts a fault. Returns a message for the progress log if there was anything to revert.
+    pub fn revert(&mut self, active: ActiveFault) -> Option<String> {
+        let message = self.try_revert(&active).unwrap_or_else(|error| {
+            self.add_violation(
+                "harness",
+                format!("undoing at {}: {}", active.target, format_error_chain(&error)),
+            );
             None
         });
-        for name in &begun.nodes {
-            self.conditions.recover(name);
+        for name in &active.nodes {
+            self.fault_tracker.end_fault(name);
         }
-        told
+        message
     }
 
-    fn try_end(&mut self, begun: &Begun) -> Result<Option<String>> {
-        let node = begun.who.as_str();
-        let told = match &begun.undo {
-            Undo::Nothing => None,
-            Undo::StartAgent => {
+    fn try_revert(&mut self, active: &ActiveFault) -> Result<Option<String>> {
+        let node = active.target.as_str();
+        let message = match &active.revert {
+            RevertAction::Nothing => None,
+            RevertAction::StartAgent => {
                 self.lab.start_agent(node)?;
-                Some("its daemon is started again".to_owned())
+                Some("its daemon is restarted".to_owned())
             }
-            Undo::StartNodes => {
-                for name in &begun.nodes {
+            RevertAction::StartNodes => {
+                for name in &active.nodes {
                     self.lab.start(name)?;
                 }
                 Some("power is back".to_owned())
             }
-            Undo::ResumeAgent => {
+            RevertAction::ResumeAgent => {
                 self.lab.resume_agent(node)?;
-                Some("its daemon goes on".to_owned())
+                Some("its daemon is resumed".to_owned())
             }
-            Undo::ResumeNode => {
+            RevertAction::ResumeNode => {
                 self.lab.resume(node)?;
-                Some("the host goes on".to_owned())
+                Some("the host is resumed".to_owned())
             }
-            Undo::ResumeProcess(pid) => {
+            RevertAction::ResumeProcess(pid) => {
                 let _ = kill(Pid::from_raw(*pid), Signal::SIGCONT);
-                Some("the shim goes on".to_owned())
+                Some("the shim is resumed".to_owned())
             }
-            Undo::Heal => {
+            RevertAction::HealNetwork => {
                 self.lab.heal(node)?;
-                Some("its links are whole again".to_owned())
+                Some("its links are restored".to_owned())
             }
-            Undo::FreeDisk => Some(self.free(node)?),
-            Undo::Restore(copy) => Some(self.restore(node, copy)?),
-            Undo::Replace => Some(self.replace(node)?),
+            RevertAction::FreeDisk => Some(self.free_disk(node)?),
+            RevertAction::Restore(copy) => Some(self.restore(node, copy)?),
+            RevertAction::Replace => Some(self.replace(node)?),
         };
-        Ok(told)
+        Ok(message)
     }
 
-    fn role(&self, node: &str) -> Role {
-        let known = self.nodes.iter().find(|known| known.name == node);
-        known.map_or(Role::Worker, |known| known.role)
+    fn role(&self, node: &str) -> NodeRole {
+        let target = self.nodes.iter().find(|target| target.name == node);
+        target.map_or(NodeRole::Worker, |target| target.role)
     }
 
-    fn object(&mut self, rule: &'static str, detail: String) {
-        self.objections.push(Objection::new(rule, detail));
+    fn add_violation(&mut self, rule: &'static str, detail: String) {
+        self.violations.push(RuleViolation::new(rule, detail));
     }
 
-    /// The last lines of a node's log.
+    /// Returns the last lines of a node's log.
     fn log_tail(&self, node: &str, lines: usize) -> String {
         let text = std::fs::read(self.lab.log_path(node)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -249,20 +281,20 @@ impl Injector<'_> {
     }
 }
 
-/// An error with what caused it, in one line.
-pub fn chain(error: &crate::Error) -> String {
+/// Formats an error and its causes as one line.
+pub fn format_error_chain(error: &crate::ChaosError) -> String {
     let causes = std::iter::successors(std::error::Error::source(error), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-fn link_of(pick: u64) -> (String, Link) {
-    let none = Link::default();
-    match pick % 3 {
+fn degraded_link(selector: u64) -> (String, LinkShaping) {
+    let healthy = LinkShaping::default();
+    match selector % 3 {
         0 => {
-            let link = Link { delay_ms: 150, jitter_ms: 100, ..none };
-            ("every frame is 150 to 250 ms late".to_owned(), link)
+            let link = LinkShaping { delay_ms: 150, jitter_ms: 100, ..healthy };
+            ("latency of 150 to 250 ms".to_owned(), link)
         }
-        1 => ("one frame of ten is lost".to_owned(), Link { loss_ppm: 100_000, ..none }),
-        _ => ("its link is down to 256 kbit/s".to_owned(), Link { rate_kbit: 256, ..none }),
+        1 => ("10% packet loss".to_owned(), LinkShaping { loss_ppm: 100_000, ..healthy }),
+        _ => ("bandwidth of 256 kbit/s".to_owned(), LinkShaping { rate_kbit: 256, ..healthy }),
     }
 }

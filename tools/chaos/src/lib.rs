@@ -1,69 +1,69 @@
-//! Chaos on a lab: faults drawn from a seed, clients that never rest, and a judge.
+//! Chaos testing on a lab: seeded random faults, continuous client load and invariant checks.
 //!
-//! *Flow.* [`run`] draws a plan (`schedule`), lets clients loose (`load`), does one fault after the
-//! other and undoes it (`inject`), while a monitor counts what really runs (`census`) and what
-//! daemons use (`gauges`). Then the faults stop: desired must equal running within a bound, what is
-//! removed must leave nothing, and the history is judged (`check`). The [`Verdict`] says it all.
+//! *Flow.* [`run`] generates a fault plan (`schedule`), starts the clients (`load`), and injects and reverts the faults
+//! in order (`inject`). Meanwhile a monitor samples the running containers (`container_scan`) and the daemons' resource
+//! usage (`usage`). After the last fault, the running tasks must converge to the desired state in time, removed
+//! services must leave nothing behind, and the history is checked (`check`). The result is a [`ChaosVerdict`].
 //!
-//! What lives here: breaking a cluster and judging it from outside, with the public API and the
-//! kernel. What never does: looking into daemons, or repairing what they should repair.
+//! This crate breaks a cluster and checks it from outside, through the public API and the kernel. It never inspects a
+//! daemon's internals, and never repairs anything that the daemons should repair themselves.
 //!
-//! Clients write by compare-and-set, update, drain, watch and send HTTP requests. No request is sent twice; its result
-//! is acknowledged, refused or unknown.
+//! Clients write by compare-and-set, update services, drain nodes, watch, and send HTTP requests. No request is sent
+//! twice; its outcome is acknowledged, rejected or unknown.
 
-mod census;
 mod check;
-mod condition;
+mod container_scan;
 mod error;
-mod gauges;
+mod fault_tracker;
 mod history;
 mod inject;
 mod load;
 mod monitor;
 mod run;
 mod schedule;
+mod usage;
 mod verdict;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub use crate::check::Objection;
-pub use crate::error::{Error, Result};
+pub use crate::check::RuleViolation;
+pub use crate::error::{ChaosError, Result};
 pub use crate::run::run;
 pub use crate::schedule::Fault;
-pub use crate::verdict::Verdict;
+pub use crate::verdict::ChaosVerdict;
 
-/// What a run does.
+/// Settings of a chaos run.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct ChaosOptions {
     pub seed: u64,
-    /// How long faults are done; start and judgement come on top.
-    pub lasts: Duration,
+    /// Length of the fault injection phase, excluding start-up and the final checks.
+    pub duration: Duration,
     pub faults: Vec<Fault>,
-    /// An image of the example web server that every worker has.
+    /// An image of the example web server, which must be present on every worker.
     pub image: String,
-    /// After the last fault, desired equals running within so long.
-    pub converges_within: Duration,
+    /// Maximum time after the last fault until the running tasks match the desired state.
+    pub convergence_timeout: Duration,
 }
 
-impl Options {
-    pub fn new(seed: u64, lasts: Duration) -> Self {
+impl ChaosOptions {
+    pub fn new(seed: u64, duration: Duration) -> Self {
         Self {
             seed,
-            lasts,
+            duration,
             faults: Fault::ALL.to_vec(),
             image: "web:1".to_owned(),
-            converges_within: Duration::from_secs(60),
+            convergence_timeout: Duration::from_secs(60),
         }
     }
 
-    /// Reads `workers,leader,…`; each word once, in the order of [`Fault::ALL`].
+    /// Parses a list such as `workers,leader`. The result has no duplicates and follows the order of [`Fault::ALL`].
     pub fn parse_faults(text: &str) -> std::result::Result<Vec<Fault>, String> {
-        let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
+        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
         let faults: BTreeSet<Fault> =
-            words.map(str::parse).collect::<std::result::Result<_, _>>()?;
+            names.map(str::parse).collect::<std::result::Result<_, _>>()?;
         if faults.is_empty() {
-            return Err("names no fault".to_owned());
+            return Err("the list of faults is empty".to_owned());
         }
         Ok(faults.into_iter().collect())
     }
@@ -74,13 +74,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_read_from_a_list() {
+    fn fault_list_is_parsed_and_validated() {
         assert_eq!(
-            Options::parse_faults("leader, workers"),
+            ChaosOptions::parse_faults("leader, workers"),
             Ok(vec![Fault::Workers, Fault::Leader])
         );
-        assert!(Options::parse_faults("").is_err());
-        let error = Options::parse_faults("worker").unwrap_err();
+        assert!(ChaosOptions::parse_faults("").is_err());
+        let error = ChaosOptions::parse_faults("worker").unwrap_err();
         assert!(error.contains("workers, managers, leader"), "{error}");
     }
 }

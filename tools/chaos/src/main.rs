@@ -1,4 +1,5 @@
-//! `cluster-chaos`: what `clusterctl lab chaos` starts. It breaks one lab of this machine and judges it.
+//! `cluster-chaos`, the binary behind `clusterctl lab chaos`. It injects faults into a local lab and checks the
+//! results.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -7,96 +8,99 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use cluster_chaos::{Error, Fault, Options, Verdict};
+use cluster_chaos::{ChaosError, ChaosOptions, ChaosVerdict, Fault};
 use cluster_lab::Lab;
 
-/// Break a lab at random for a while, under load, and judge what it does
+/// Inject random faults into a lab under load, and check its behaviour
 #[derive(Parser)]
 #[command(name = "cluster-chaos", version)]
-struct Args {
+struct ChaosArgs {
     /// The lab's name
     #[arg(long)]
     name: String,
-    /// How long faults are done; start and judgement come on top
-    #[arg(long, value_name = "M", default_value = "5", value_parser = minutes)]
+    /// How long to inject faults, excluding start-up and final checks
+    #[arg(long, value_name = "M", default_value = "5", value_parser = parse_minutes)]
     minutes: Duration,
-    /// The same seed does the same faults to the same nodes at the same times (default: by chance)
+    /// The same seed injects the same faults on the same nodes at the same times (default: random)
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Which faults (default: all)
-    #[arg(long, value_name = "LIST", value_parser = faults)]
-    kill: Option<Faults>,
+    #[arg(long, value_name = "LIST", value_parser = parse_fault_list)]
+    kill: Option<FaultList>,
     /// An image of the example web server that every worker has
     #[arg(long, default_value = "web:1")]
     image: String,
 }
 
-/// A list is one value of one flag.
+/// A wrapper that makes clap treat the list as a single flag value.
 #[derive(Clone)]
-struct Faults(Vec<Fault>);
+struct FaultList(Vec<Fault>);
 
-fn faults(text: &str) -> Result<Faults, String> {
-    Options::parse_faults(text).map(Faults)
+fn parse_fault_list(text: &str) -> Result<FaultList, String> {
+    ChaosOptions::parse_faults(text).map(FaultList)
 }
 
-fn minutes(text: &str) -> Result<Duration, String> {
+fn parse_minutes(text: &str) -> Result<Duration, String> {
     let minutes: f64 = text.parse().map_err(|_| "not a number of minutes".to_owned())?;
     Duration::try_from_secs_f64(minutes * 60.0).map_err(|error| error.to_string())
 }
 
 fn main() -> ExitCode {
-    let verdict = run(Args::parse());
-    let said = verdict.and_then(|verdict| {
+    let verdict = run(ChaosArgs::parse());
+    let passed = verdict.and_then(|verdict| {
         let written = writeln!(std::io::stdout(), "{verdict}");
-        written.map(|()| verdict.is_good()).map_err(|source| Error::Talk {
-            doing: "writing the verdict",
+        written.map(|()| verdict.passed()).map_err(|source| ChaosError::Request {
+            operation: "writing the verdict",
             reason: source.to_string(),
         })
     });
-    match said {
+    match passed {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            say(&format!("error: {error}"));
+            log_line(&format!("error: {error}"));
             let causes = std::iter::successors(std::error::Error::source(&error), |e| e.source());
-            causes.for_each(|cause| say(&format!("  cause: {cause}")));
+            causes.for_each(|cause| log_line(&format!("  cause: {cause}")));
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(args: Args) -> Result<Verdict, Error> {
+fn run(args: ChaosArgs) -> Result<ChaosVerdict, ChaosError> {
     let lab = Lab::open(&args.name)?;
-    let seed = args.seed.unwrap_or_else(by_chance);
-    let mut options = Options::new(seed, args.minutes);
+    let seed = args.seed.unwrap_or_else(random_seed);
+    let mut options = ChaosOptions::new(seed, args.minutes);
     options.image = args.image;
-    if let Some(Faults(faults)) = args.kill {
+    if let Some(FaultList(faults)) = args.kill {
         options.faults = faults;
     }
-    say(&format!("chaos on lab {}, seed {seed}; Ctrl-C ends it early and judges", lab.name()));
-    cluster_chaos::run(&lab, &options, &stop_on_interrupt(), &mut say)
+    log_line(&format!(
+        "chaos on lab {}, seed {seed}; Ctrl-C stops early and runs the checks",
+        lab.name()
+    ));
+    cluster_chaos::run(&lab, &options, &stop_on_interrupt(), &mut log_line)
 }
 
-fn say(line: &str) {
-    // Nobody reads it any more: the verdict still counts.
+fn log_line(line: &str) {
+    // Ignore a closed stderr, because the verdict is still needed.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// A seed that fits on a line of its own.
-fn by_chance() -> u64 {
+/// Returns a random seed that is short enough to retype.
+fn random_seed() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     u64::from(now.unwrap_or_default().subsec_nanos())
 }
 
-/// Set when the user has seen enough.
+/// Returns a flag that is set on Ctrl-C.
 fn stop_on_interrupt() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
-    let set = stop.clone();
+    let flag = stop.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let Ok(runtime) = runtime else { return };
         if runtime.block_on(tokio::signal::ctrl_c()).is_ok() {
-            set.store(true, Ordering::Release);
+            flag.store(true, Ordering::Release);
         }
     });
     stop

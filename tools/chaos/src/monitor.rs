@@ -1,4 +1,4 @@
-//! Looking at the machines while faults run: who lives, what runs, what it uses.
+//! Samples the nodes while faults are injected: daemon liveness, running containers and resource usage.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,154 +7,163 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
-use cluster_lab::{Lab, NodeState, Role};
+use cluster_lab::{Lab, NodeRole, NodeState};
 
-use crate::census::Census;
-use crate::check::Objection;
-use crate::check::slots::{Bounds, Circumstances, Judge};
-use crate::condition::Conditions;
-use crate::gauges::Gauges;
-use crate::load::{COUNTER, EVERYWHERE, Shared};
+use crate::check::RuleViolation;
+use crate::check::slots::{GracePeriods, RunContext, SlotChecker};
+use crate::container_scan::ContainerScanner;
+use crate::fault_tracker::FaultTracker;
+use crate::load::{COUNTER_SERVICE, GLOBAL_SERVICE, LoadState};
+use crate::usage::UsageSeries;
 
-const PERIOD: Duration = Duration::from_millis(400);
-const GAUGE_PERIOD: Duration = Duration::from_secs(5);
-/// How long after its last fault a node may still run what it should not: the time to find a
-/// manager, be told, and stop it gracefully.
-pub const BOUNDS: Bounds =
-    Bounds { settle: Duration::from_secs(15), removed: Duration::from_secs(15) };
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
+const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which a node may still run obsolete tasks after a fault or a removal. It covers reconnecting to a manager,
+/// receiving the assignments and stopping the tasks gracefully.
+pub const GRACE_PERIODS: GracePeriods =
+    GracePeriods { settle: Duration::from_secs(15), removal: Duration::from_secs(15) };
 
-/// What the monitor saw.
+/// The results that the monitor collected.
 #[derive(Debug, Default)]
-pub struct Watched {
-    pub objections: Vec<Objection>,
-    pub gauges: Gauges,
-    /// Samples in which slots could be judged.
-    pub judged: u64,
+pub struct MonitorResults {
+    pub violations: Vec<RuleViolation>,
+    pub usage: UsageSeries,
+    /// Number of samples in which slots could be checked.
+    pub checked_samples: u64,
     pub samples: u64,
 }
 
-pub struct Monitor {
+pub struct LabMonitor {
     stop: Arc<AtomicBool>,
-    watched: Arc<Mutex<Watched>>,
+    results: Arc<Mutex<MonitorResults>>,
     thread: JoinHandle<()>,
 }
 
-impl Monitor {
-    /// Watches a lab that is opened anew, so that nobody waits for anybody.
-    pub(crate) fn start(lab: Lab, shared: Arc<Shared>, conditions: Arc<Conditions>) -> Self {
+impl LabMonitor {
+    /// Starts the monitor thread. `lab` is a separate handle, so that the monitor and the injector do not block each
+    /// other.
+    pub(crate) fn start(
+        lab: Lab,
+        shared: Arc<LoadState>,
+        fault_tracker: Arc<FaultTracker>,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let watched = Arc::new(Mutex::new(Watched::default()));
-        let looking = Looking {
+        let results = Arc::new(Mutex::new(MonitorResults::default()));
+        let monitor = MonitorLoop {
             lab,
-            census: Census::default(),
-            judge: Judge::new(BOUNDS),
+            scanner: ContainerScanner::default(),
+            checker: SlotChecker::new(GRACE_PERIODS),
             shared,
-            conditions,
-            watched: watched.clone(),
+            fault_tracker,
+            results: results.clone(),
             down: BTreeMap::new(),
         };
-        let stopped = stop.clone();
-        let thread = std::thread::spawn(move || looking.run(&stopped));
-        Self { stop, watched, thread }
+        let stop_flag = stop.clone();
+        let thread = std::thread::spawn(move || monitor.run(&stop_flag));
+        Self { stop, results, thread }
     }
 
-    pub fn stop(self) -> Watched {
+    pub fn stop(self) -> MonitorResults {
         self.stop.store(true, Ordering::Release);
-        // A panic there is told on stderr, and what was seen before it counts.
+        // A panic of the thread is printed on stderr, and the results collected before it remain valid.
         let _ = self.thread.join();
-        let mut watched = lock(&self.watched);
-        std::mem::take(&mut *watched)
+        let mut results = lock(&self.results);
+        std::mem::take(&mut *results)
     }
 }
 
-struct Looking {
+struct MonitorLoop {
     lab: Lab,
-    census: Census,
-    judge: Judge,
-    shared: Arc<Shared>,
-    conditions: Arc<Conditions>,
-    watched: Arc<Mutex<Watched>>,
-    /// Nodes without a daemon although nothing is done to them, and since how many looks.
+    scanner: ContainerScanner,
+    checker: SlotChecker,
+    shared: Arc<LoadState>,
+    fault_tracker: Arc<FaultTracker>,
+    results: Arc<Mutex<MonitorResults>>,
+    /// For each node whose daemon is down without an active fault, the number of consecutive samples that showed this.
     down: BTreeMap<String, u32>,
 }
 
-impl Looking {
+impl MonitorLoop {
     fn run(mut self, stop: &AtomicBool) {
-        let mut gauged: Option<Instant> = None;
+        let mut last_usage_sample: Option<Instant> = None;
         while !stop.load(Ordering::Acquire) {
-            // Nodes that come or go meanwhile make a look worthless, not wrong.
+            // Reading the status can fail while a node starts or stops. Skip the sample.
             let Ok(status) = self.lab.status() else { continue };
-            if gauged.is_none_or(|at| at.elapsed() >= GAUGE_PERIOD) {
-                gauged = Some(Instant::now());
-                let at = self.shared.began.elapsed();
-                let mut watched = lock(&self.watched);
+            if last_usage_sample.is_none_or(|at| at.elapsed() >= USAGE_INTERVAL) {
+                last_usage_sample = Some(Instant::now());
+                let at = self.shared.started_at.elapsed();
+                let mut results = lock(&self.results);
                 for node in &status {
-                    watched.gauges.take(at, node, &self.lab.data_path(&node.name));
+                    results.usage.record(at, node, &self.lab.data_path(&node.name));
                 }
             }
             let workers: Vec<String> = status
                 .iter()
-                .filter(|node| node.role == Role::Worker && node.state != NodeState::Stopped)
+                .filter(|node| node.role == NodeRole::Worker && node.state != NodeState::Stopped)
                 .map(|node| node.name.clone())
                 .collect();
-            if let Ok(live) = self.census.take(&self.lab, &workers) {
-                let seen = Seen { conditions: &self.conditions, shared: &self.shared };
-                let objections = self.judge.feed(&live, &seen);
-                let mut watched = lock(&self.watched);
-                watched.objections.extend(objections);
-                watched.judged = self.judge.judged;
-                watched.samples += 1;
+            if let Ok(live) = self.scanner.scan(&self.lab, &workers) {
+                let context =
+                    MonitorContext { fault_tracker: &self.fault_tracker, shared: &self.shared };
+                let violations = self.checker.check_sample(&live, &context);
+                let mut results = lock(&self.results);
+                results.violations.extend(violations);
+                results.checked_samples = self.checker.checked_samples;
+                results.samples += 1;
             }
             for node in &status {
-                self.look_for_daemon(&node.name, node.state);
+                self.check_daemon(&node.name, node.state);
             }
-            std::thread::sleep(PERIOD);
+            std::thread::sleep(SAMPLE_INTERVAL);
         }
     }
 
-    /// A daemon that nobody killed must run. It is started again, so that the run can go on.
-    fn look_for_daemon(&mut self, node: &str, state: NodeState) {
-        if state != NodeState::AgentDown || self.conditions.is_impaired(node) {
+    /// Reports a daemon that exited without an injected fault, and restarts it so that the run can continue.
+    fn check_daemon(&mut self, node: &str, state: NodeState) {
+        if state != NodeState::AgentDown || self.fault_tracker.has_active_fault(node) {
             self.down.remove(node);
             return;
         }
-        let looks = self.down.entry(node.to_owned()).or_default();
-        *looks += 1;
-        if *looks < 3 {
+        let count = self.down.entry(node.to_owned()).or_default();
+        *count += 1;
+        if *count < 3 {
             return;
         }
         self.down.remove(node);
-        let how = self.lab.agent_exit(node).ok().flatten().unwrap_or_default();
+        let exit_status = self.lab.agent_exit(node).ok().flatten().unwrap_or_default();
         let log = std::fs::read(self.lab.log_path(node)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
-        let last = log.lines().rev().find(|line| line.contains("ERROR")).unwrap_or_default();
-        let detail = format!("the daemon of {node} {how}, and nobody killed it; it said: {last}");
-        let mut watched = lock(&self.watched);
-        watched.objections.push(Objection::new("stopped", detail));
+        let last_error = log.lines().rev().find(|line| line.contains("ERROR")).unwrap_or_default();
+        let detail = format!(
+            "the daemon of {node} {exit_status}, and nobody killed it; it said: {last_error}"
+        );
+        let mut results = lock(&self.results);
+        results.violations.push(RuleViolation::new("stopped", detail));
         let _ = self.lab.start_agent(node);
     }
 }
 
-struct Seen<'a> {
-    conditions: &'a Conditions,
-    shared: &'a Shared,
+struct MonitorContext<'a> {
+    fault_tracker: &'a FaultTracker,
+    shared: &'a LoadState,
 }
 
-impl Circumstances for Seen<'_> {
-    fn quiet_for(&self, node: &str) -> Duration {
-        self.conditions.quiet_for(node)
+impl RunContext for MonitorContext<'_> {
+    fn time_since_fault(&self, node: &str) -> Duration {
+        self.fault_tracker.time_since_fault(node)
     }
 
-    fn removed_for(&self, service_id: &str) -> Option<Duration> {
+    fn time_since_removal(&self, service_id: &str) -> Option<Duration> {
         self.shared.lock().removed.get(service_id).map(Instant::elapsed)
     }
 
-    fn per_slot(&self, service: &str) -> usize {
-        // Drains start a successor beside a task, but for those that write their data alone.
-        if [COUNTER, EVERYWHERE].contains(&service) { 1 } else { 2 }
+    fn max_tasks_per_slot(&self, service: &str) -> usize {
+        // A drain starts the new task before it stops the old one, except for global tasks and tasks with exclusive
+        // data.
+        if [COUNTER_SERVICE, GLOBAL_SERVICE].contains(&service) { 1 } else { 2 }
     }
 
     fn is_global(&self, service: &str) -> bool {
-        service == EVERYWHERE
+        service == GLOBAL_SERVICE
     }
 }

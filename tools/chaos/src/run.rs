@@ -1,312 +1,327 @@
-//! One run: faults, then calm, then judgement.
+//! The phases of one run: fault injection, convergence and final checks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster_lab::{Lab, NodeState, NodeStatus, Role};
+use cluster_lab::{Lab, NodeRole, NodeState, NodeStatus};
 
-use crate::Options;
-use crate::census::Census;
-use crate::check::slots::{self, Live, Wanted};
-use crate::check::{Objection, growth, writes};
-use crate::condition::Conditions;
-use crate::error::{Error, Result};
-use crate::inject::{self, Begun, Injector, Node};
-use crate::load::{Findings, Load, PREFIX, Setting};
-use crate::monitor::{Monitor, Watched};
-use crate::schedule::{self, Fault, Machines, Planned};
-use crate::verdict::{Daemon, Verdict};
+use crate::ChaosOptions;
+use crate::check::slots::{self, DesiredService, LiveContainer};
+use crate::check::{RuleViolation, growth, writes};
+use crate::container_scan::ContainerScanner;
+use crate::error::{ChaosError, Result};
+use crate::fault_tracker::FaultTracker;
+use crate::inject::{self, ActiveFault, FaultInjector, TargetNode};
+use crate::load::{ClientLoad, LoadConfig, LoadResults, SERVICE_PREFIX};
+use crate::monitor::{LabMonitor, MonitorResults};
+use crate::schedule::{self, Fault, FaultTargets, PlannedFault};
+use crate::verdict::{ChaosVerdict, DaemonUsage};
 
-const PAUSE: Duration = Duration::from_millis(50);
-/// For the standing services to run, before the first fault.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
-/// What is removed leaves nothing behind after this.
-const CLEAN_WITHIN: Duration = Duration::from_secs(30);
-const WATCHES_WITHIN: Duration = Duration::from_secs(10);
-/// After containers run as wanted, until all their nodes know.
-const NAMES_WITHIN: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for the long-running services to start, before the first fault.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for all processes of removed services to exit.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after convergence for all nodes to receive the final endpoints.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Carries the run out; `tell` gets the story line by line. When `stop` is set, no more faults
-/// come, and the run is judged by what there is.
+/// Executes a chaos run and passes each progress line to `log`. When `stop` is set, no further faults are injected, and
+/// the observations so far are checked.
 pub fn run(
     lab: &Lab,
-    options: &Options,
+    options: &ChaosOptions,
     stop: &AtomicBool,
-    tell: &mut dyn FnMut(&str),
-) -> Result<Verdict> {
-    let nodes = all_up(lab)?;
-    let machines = machines(lab, &nodes)?;
-    if !machines.disks && options.faults.contains(&Fault::Disks) {
-        tell(
-            "no disk is filled: this lab's disks have no bound (`lab up --disk 1G` gives them one)",
+    log: &mut dyn FnMut(&str),
+) -> Result<ChaosVerdict> {
+    let nodes = ensure_all_running(lab)?;
+    let targets = fault_targets(lab, &nodes)?;
+    if !targets.bounded_disks && options.faults.contains(&Fault::Disks) {
+        log(
+            "skipping disk faults: this lab's disks have no size limit (`lab up --disk 1G` sets one)",
         );
     }
-    let plan = schedule::plan(options.seed, options.lasts, &options.faults, &machines);
+    let plan = schedule::plan(options.seed, options.duration, &options.faults, &targets);
     if plan.is_empty() {
-        let problem = "nothing to do: the faults asked for do not fit into the time".to_owned();
-        return Err(Error::Impossible { problem });
+        let problem = "nothing to do: the selected faults do not fit into the duration".to_owned();
+        return Err(ChaosError::CannotRun { problem });
     }
-    let (conditions, began) = (Arc::new(Conditions::new()), Instant::now());
-    let workers = nodes.iter().filter(|node| node.role == Role::Worker);
-    let load = Load::start(Setting {
+    let (fault_tracker, started_at) = (Arc::new(FaultTracker::new()), Instant::now());
+    let workers = nodes.iter().filter(|node| node.role == NodeRole::Worker);
+    let load = ClientLoad::start(LoadConfig {
         lab,
         image: &options.image,
         seed: options.seed,
-        conditions: conditions.clone(),
-        began,
+        fault_tracker: fault_tracker.clone(),
+        started_at,
         workers: workers.map(|node| (node.name.clone(), node.address)).collect(),
     })?;
-    let base = lab.folder().parent().unwrap_or(lab.folder());
-    let again = Lab::open_in(base, lab.name())?;
-    let monitor = Monitor::start(again, load.shared.clone(), conditions.clone());
-    let known = nodes.iter().map(|node| Node { name: node.name.clone(), role: node.role });
-    let mut run = Run {
+    let base = lab.dir().parent().unwrap_or(lab.dir());
+    let monitor_lab = Lab::open_in(base, lab.name())?;
+    let monitor = LabMonitor::start(monitor_lab, load.shared.clone(), fault_tracker.clone());
+    let target_nodes =
+        nodes.iter().map(|node| TargetNode { name: node.name.clone(), role: node.role });
+    let mut run = ChaosRun {
         lab,
         options,
-        began,
+        started_at,
         load,
-        nodes: known.collect(),
-        conditions,
-        tell,
-        faults: 0,
-        failovers: Vec::new(),
-        objections: Vec::new(),
-        converged: None,
+        nodes: target_nodes.collect(),
+        fault_tracker,
+        log,
+        fault_count: 0,
+        leader_kills: Vec::new(),
+        violations: Vec::new(),
+        convergence_time: None,
     };
-    run.say("", "clients start");
+    run.log_progress("", "starting the clients");
     let started = run.wait_started();
     if started.is_ok()
-        && let Err(error) = run.act(&plan, stop)
+        && let Err(error) = run.execute(&plan, stop)
     {
-        // A cluster that cannot be asked any more is a finding, and what was seen before counts.
-        run.objections.push(Objection::new("harness", inject::chain(&error)));
+        // An unreachable cluster is a violation, and the earlier observations are still checked.
+        run.violations.push(RuleViolation::new("harness", inject::format_error_chain(&error)));
     }
-    let watched = monitor.stop();
+    let results = monitor.stop();
     started?;
-    Ok(run.judge(watched))
+    Ok(run.into_verdict(results))
 }
 
-fn all_up(lab: &Lab) -> Result<Vec<NodeStatus>> {
+fn ensure_all_running(lab: &Lab) -> Result<Vec<NodeStatus>> {
     let nodes = lab.status()?;
     match nodes.iter().find(|node| node.state != NodeState::Running) {
-        Some(node) => Err(Error::NotUp { node: node.name.clone(), state: node.state.to_string() }),
+        Some(node) => Err(ChaosError::NodeNotRunning {
+            node: node.name.clone(),
+            state: node.state.to_string(),
+        }),
         None => Ok(nodes),
     }
 }
 
-fn machines(lab: &Lab, nodes: &[NodeStatus]) -> Result<Machines> {
-    let of = |role| {
+fn fault_targets(lab: &Lab, nodes: &[NodeStatus]) -> Result<FaultTargets> {
+    let names_with_role = |role| {
         let all = nodes.iter().filter(move |node| node.role == role);
         all.map(|node| node.name.clone()).collect()
     };
-    Ok(Machines {
-        managers: of(Role::Manager),
-        workers: of(Role::Worker),
-        disks: lab.has_bounded_disks()?,
+    Ok(FaultTargets {
+        managers: names_with_role(NodeRole::Manager),
+        workers: names_with_role(NodeRole::Worker),
+        bounded_disks: lab.has_bounded_disks()?,
     })
 }
 
-struct Run<'a> {
+struct ChaosRun<'a> {
     lab: &'a Lab,
-    options: &'a Options,
-    began: Instant,
-    load: Load,
-    nodes: Vec<Node>,
-    conditions: Arc<Conditions>,
-    tell: &'a mut dyn FnMut(&str),
-    faults: usize,
-    /// When leaders were killed.
-    failovers: Vec<u64>,
-    objections: Vec<Objection>,
-    converged: Option<Duration>,
+    options: &'a ChaosOptions,
+    started_at: Instant,
+    load: ClientLoad,
+    nodes: Vec<TargetNode>,
+    fault_tracker: Arc<FaultTracker>,
+    log: &'a mut dyn FnMut(&str),
+    fault_count: usize,
+    /// Times at which a leader was killed.
+    leader_kills: Vec<u64>,
+    violations: Vec<RuleViolation>,
+    convergence_time: Option<Duration>,
 }
 
-impl Run<'_> {
-    /// Everything up to the judgement; what cannot be done ends it.
-    fn act(&mut self, plan: &[Planned], stop: &AtomicBool) -> Result<()> {
-        let found = self.faults(plan, stop);
-        self.objections.extend(found);
-        self.say("", "faults stop, writers end");
+impl ChaosRun<'_> {
+    /// Runs all phases up to the final checks, and stops at the first error.
+    fn execute(&mut self, plan: &[PlannedFault], stop: &AtomicBool) -> Result<()> {
+        let found = self.inject_faults(plan, stop);
+        self.violations.extend(found);
+        self.log_progress("", "stopping faults and writers");
         let since = Instant::now();
         self.load.quiesce()?;
-        let wanted = self.load.finals()?;
-        self.converge(&wanted, since)?;
-        self.objections.extend(self.load.unreached_names(NAMES_WITHIN)?);
-        self.objections.extend(self.load.watch_gaps(&wanted, WATCHES_WITHIN));
+        let desired = self.load.desired_services()?;
+        self.wait_for_convergence(&desired, since)?;
+        self.violations.extend(self.load.check_service_discovery(DISCOVERY_TIMEOUT)?);
+        self.violations.extend(self.load.watch_gaps(&desired, WATCH_TIMEOUT));
         self.load.remove_all()?;
-        let left = self.clean();
-        self.objections.extend(left);
-        self.say("", "all services are removed again");
+        let leftover = self.check_cleanup();
+        self.violations.extend(leftover);
+        self.log_progress("", "removed all services");
         Ok(())
     }
 
-    fn say(&mut self, who: &str, what: &str) {
-        let line = story_line(self.began.elapsed(), who, what);
-        (self.tell)(&line);
+    fn log_progress(&mut self, target: &str, message: &str) {
+        let line = progress_line(self.started_at.elapsed(), target, message);
+        (self.log)(&line);
     }
 
-    /// The standing services run: else every fault would be blamed for it.
+    /// Waits until the long-running services run, so that a failed start is not attributed to a fault.
     fn wait_started(&mut self) -> Result<()> {
-        let mut census = Census::default();
+        let mut scanner = ContainerScanner::default();
         let workers = self.workers();
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
-            let live = census.take(self.lab, &workers)?;
-            let standing = |live: &&Live| {
-                let role = live.role.as_ref();
-                role.is_some_and(|role| role.service.starts_with(PREFIX))
+            let live = scanner.scan(self.lab, &workers)?;
+            let is_chaos_task = |live: &&LiveContainer| {
+                let role = live.identity.as_ref();
+                role.is_some_and(|role| role.service.starts_with(SERVICE_PREFIX))
             };
-            if live.iter().filter(standing).count() >= workers.len() {
+            if live.iter().filter(is_chaos_task).count() >= workers.len() {
                 return Ok(());
             }
-            if begin.elapsed() > STARTS_WITHIN {
+            if start.elapsed() > START_TIMEOUT {
                 let problem = format!(
-                    "nothing runs after {STARTS_WITHIN:?}: is the image {} on every worker \
+                    "nothing runs after {START_TIMEOUT:?}: is the image {} on every worker \
                      (`lab load-image`)?",
                     self.options.image
                 );
-                return Err(Error::Impossible { problem });
+                return Err(ChaosError::CannotRun { problem });
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn workers(&self) -> Vec<String> {
-        let workers = self.nodes.iter().filter(|node| node.role == Role::Worker);
+        let workers = self.nodes.iter().filter(|node| node.role == NodeRole::Worker);
         workers.map(|node| node.name.clone()).collect()
     }
 
-    /// Does what is planned; faults under way when it is stopped are undone too.
-    fn faults(&mut self, plan: &[Planned], stop: &AtomicBool) -> Vec<Objection> {
-        let mut injector = Injector {
+    /// Injects and reverts the planned faults. When `stop` is set, active faults are reverted immediately.
+    fn inject_faults(&mut self, plan: &[PlannedFault], stop: &AtomicBool) -> Vec<RuleViolation> {
+        let mut injector = FaultInjector {
             lab: self.lab,
             load: &self.load,
-            conditions: self.conditions.clone(),
+            fault_tracker: self.fault_tracker.clone(),
             nodes: self.nodes.clone(),
-            objections: Vec::new(),
+            violations: Vec::new(),
         };
         let start = Instant::now();
-        let mut waiting = plan.iter().peekable();
-        let mut under_way: Vec<(Duration, Begun)> = Vec::new();
+        let mut pending = plan.iter().peekable();
+        let mut active: Vec<(Duration, ActiveFault)> = Vec::new();
         loop {
             let now = if stop.load(Ordering::Acquire) { Duration::MAX } else { start.elapsed() };
-            if let Some(place) = under_way.iter().position(|(ends, _)| *ends <= now) {
-                let (_, begun) = under_way.remove(place);
-                let who = begun.who.clone();
-                if let Some(told) = injector.end(begun) {
-                    (self.tell)(&story_line(self.began.elapsed(), &who, &told));
+            if let Some(index) = active.iter().position(|(end, _)| *end <= now) {
+                let (_, fault) = active.remove(index);
+                let target = fault.target.clone();
+                if let Some(message) = injector.revert(fault) {
+                    (self.log)(&progress_line(self.started_at.elapsed(), &target, &message));
                 }
                 continue;
             }
             if now == Duration::MAX {
-                return injector.objections;
+                return injector.violations;
             }
-            let Some(planned) = waiting.next_if(|planned| planned.at <= now) else {
-                if waiting.peek().is_none() && under_way.is_empty() {
-                    return injector.objections;
+            let Some(planned) = pending.next_if(|planned| planned.at <= now) else {
+                if pending.peek().is_none() && active.is_empty() {
+                    return injector.violations;
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(POLL_INTERVAL);
                 continue;
             };
-            let moment = self.load.shared.now();
-            if let Some(begun) = injector.begin(planned) {
-                self.faults += 1;
+            let injected_at = self.load.shared.now();
+            if let Some(fault) = injector.inject(planned) {
+                self.fault_count += 1;
                 if planned.fault == Fault::Leader {
-                    self.failovers.push(moment);
+                    self.leader_kills.push(injected_at);
                 }
-                let line = format!("{} ({})", begun.what, planned.fault.word());
-                (self.tell)(&story_line(self.began.elapsed(), &begun.who, &line));
-                under_way.push((start.elapsed().max(planned.ends()), begun));
+                let line = format!("{} ({})", fault.description, planned.fault.word());
+                (self.log)(&progress_line(self.started_at.elapsed(), &fault.target, &line));
+                active.push((start.elapsed().max(planned.end_time()), fault));
             }
         }
     }
 
-    /// Waits until what runs is what is asked for; objects to what is not so in time.
-    fn converge(&mut self, wanted: &[Wanted], since: Instant) -> Result<()> {
-        let mut census = Census::default();
+    /// Waits until the running tasks match the desired state. On timeout, records each difference as a violation.
+    fn wait_for_convergence(&mut self, desired: &[DesiredService], since: Instant) -> Result<()> {
+        let mut scanner = ContainerScanner::default();
         let workers = self.workers();
         loop {
-            let live = census.take(self.lab, &workers)?;
-            let differences = slots::differences(wanted, &workers, &live);
+            let live = scanner.scan(self.lab, &workers)?;
+            let differences = slots::differences(desired, &workers, &live);
             if differences.is_empty() {
-                let took = since.elapsed();
-                let line = format!("desired equals running after {:.1} s", took.as_secs_f64());
-                self.say("", &line);
-                self.converged = Some(took);
+                let elapsed = since.elapsed();
+                let line = format!("converged after {:.1} s", elapsed.as_secs_f64());
+                self.log_progress("", &line);
+                self.convergence_time = Some(elapsed);
                 return Ok(());
             }
-            if since.elapsed() > self.options.converges_within {
-                let object = |problem| Objection::new("convergence", problem);
-                self.objections.extend(differences.into_iter().map(object));
+            if since.elapsed() > self.options.convergence_timeout {
+                let to_violation = |problem| RuleViolation::new("convergence", problem);
+                self.violations.extend(differences.into_iter().map(to_violation));
                 return Ok(());
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// What the removed services leave behind, in the kernel and on the workers' disks.
-    fn clean(&mut self) -> Vec<Objection> {
-        let begin = Instant::now();
+    /// Waits for the processes of removed services to exit, and returns a violation for each one that remains.
+    fn check_cleanup(&mut self) -> Vec<RuleViolation> {
+        let start = Instant::now();
         let workers = self.workers();
         loop {
-            let left = leftovers(self.lab, &workers);
-            if left.is_empty() || begin.elapsed() > CLEAN_WITHIN {
-                return left.into_iter().map(|left| Objection::new("leftover", left)).collect();
+            let leftover = find_leftovers(self.lab, &workers);
+            if leftover.is_empty() || start.elapsed() > CLEANUP_TIMEOUT {
+                return leftover
+                    .into_iter()
+                    .map(|leftover| RuleViolation::new("leftover", leftover))
+                    .collect();
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn judge(self, watched: Watched) -> Verdict {
-        let mut objections = self.objections;
-        objections.extend(watched.objections);
-        objections.extend(self.lab.panics().into_iter().map(|line| Objection::new("panic", line)));
+    fn into_verdict(self, results: MonitorResults) -> ChaosVerdict {
+        let mut violations = self.violations;
+        violations.extend(results.violations);
+        violations
+            .extend(self.lab.panics().into_iter().map(|line| RuleViolation::new("panic", line)));
         let daemons = self.nodes.iter().filter_map(|node| {
-            let gauges = watched.gauges.nodes.get(&node.name)?;
-            let growth = growth::growth(gauges);
-            Some((growth::judge(&node.name, &growth), Daemon::new(&node.name, gauges, growth)))
+            let samples = results.usage.nodes.get(&node.name)?;
+            let growth = growth::compute_trends(samples);
+            Some((
+                growth::check(&node.name, &growth),
+                DaemonUsage::new(&node.name, samples, growth),
+            ))
         });
-        let (grown, daemons): (Vec<_>, Vec<_>) = daemons.unzip();
-        objections.extend(grown.into_iter().flatten());
-        let Findings { history, objections: seen, visits, counted } = self.load.finish();
-        objections.extend(seen);
-        objections.extend(writes::judge(&history));
-        let failovers = self.failovers.iter().filter_map(|moment| history.next_ack(*moment));
-        Verdict {
+        let (leaks, daemons): (Vec<_>, Vec<_>) = daemons.unzip();
+        violations.extend(leaks.into_iter().flatten());
+        let LoadResults { history, violations: seen, probe_stats: visits, max_counter: counted } =
+            self.load.finish();
+        violations.extend(seen);
+        violations.extend(writes::check(&history));
+        let failovers = self
+            .leader_kills
+            .iter()
+            .filter_map(|injected_at| history.time_to_next_ack(*injected_at));
+        ChaosVerdict {
             seed: self.options.seed,
-            lasted: self.began.elapsed(),
-            faults: self.faults,
+            duration: self.started_at.elapsed(),
+            faults: self.fault_count,
             counts: history.counts(),
-            sightings: history.sightings.len(),
-            visits,
-            counted,
+            watch_events: history.watch_events.len(),
+            probe_stats: visits,
+            max_counter: counted,
             failovers: failovers.map(Duration::from_micros).collect(),
-            converged: self.converged,
-            samples: (watched.judged, watched.samples),
+            convergence_time: self.convergence_time,
+            samples: (results.checked_samples, results.samples),
             daemons,
-            objections,
+            violations,
         }
     }
 }
 
-fn story_line(at: Duration, who: &str, what: &str) -> String {
+fn progress_line(at: Duration, target: &str, message: &str) -> String {
     let seconds = at.as_secs_f64();
     let minutes = at.as_secs() / 60;
-    format!("{minutes:02}:{:04.1}  {who:<10} {what}", seconds - 60.0 * minutes as f64)
+    format!("{minutes:02}:{:04.1}  {target:<10} {message}", seconds - 60.0 * minutes as f64)
 }
 
-/// Containers, their cgroups and their folders.
-fn leftovers(lab: &Lab, workers: &[String]) -> Vec<String> {
-    let mut left = Vec::new();
+/// Lists the container processes and shims that still run on the workers.
+fn find_leftovers(lab: &Lab, workers: &[String]) -> Vec<String> {
+    let mut found = Vec::new();
     for worker in workers {
         let processes = lab.processes(worker).unwrap_or_default();
         for process in processes.iter().filter(|process| process.cgroup.starts_with("ctr/")) {
             let argv = process.argv.join(" ");
-            left.push(format!("{worker}: process {} ({argv}) in {}", process.pid, process.cgroup));
+            found.push(format!("{worker}: process {} ({argv}) in {}", process.pid, process.cgroup));
         }
         let shims = processes.iter().filter(|process| process.name.starts_with("cluster-shim"));
-        left.extend(shims.map(|shim| format!("{worker}: shim {}", shim.pid)));
+        found.extend(shims.map(|shim| format!("{worker}: shim {}", shim.pid)));
     }
-    left
+    found
 }

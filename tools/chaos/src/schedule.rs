@@ -1,9 +1,9 @@
-//! Which fault comes when, to whom and for how long: drawn from a seed, known before the run.
+//! Generates the fault plan from a seed before the run: the time, target and duration of each fault.
 //!
-//! Faults are dealt like cards from a shuffled deck, so that each kind comes before any comes
-//! again. At no moment are more managers impaired than the group can lose, nor so many workers that
-//! the storm guard would stop replacing; only a blackout takes all at once. Time that a node needs
-//! to come back counts as impaired.
+//! Fault kinds are drawn from a shuffled list without replacement, so every kind occurs before any kind repeats. The
+//! plan never impairs more managers than the Raft group tolerates, nor so many workers that the storm guard would stop
+//! replacing tasks. Only a blackout affects all nodes at once. A node counts as impaired until it has had time to
+//! recover.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 
 macro_rules! faults {
     ($($name:ident $word:literal $doc:literal;)*) => {
-        /// What can be done to a lab, by the words of `--kill`.
+        /// A kind of fault, named as in `--kill`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Fault { $(#[doc = $doc] $name,)* }
 
@@ -28,18 +28,18 @@ macro_rules! faults {
 }
 
 faults! {
-    Workers "workers" "kill -9 of a worker process; its containers live on";
+    Workers "workers" "kill -9 of a worker process; its containers keep running";
     Managers "managers" "kill -9 of a manager process";
     Leader "leader" "kill -9 of the leader, three times in a row";
     Shims "shims" "kill -9 of a container's shim";
-    Containers "containers" "kill -9 of a container's program";
+    Containers "containers" "kill -9 of a container's process";
     Hosts "hosts" "a host loses power";
     Pauses "pauses" "SIGSTOP of a daemon, or a whole host frozen";
     Hangs "hangs" "SIGSTOP of a container's shim: its runtime hangs";
-    Cuts "cuts" "a silent partition, both ways or one way";
-    Links "links" "a link that delays, loses or slows down";
+    Cuts "cuts" "a network partition that drops packets in one or both directions";
+    Links "links" "latency, packet loss or low bandwidth on a link";
     Disks "disks" "a full disk";
-    Files "files" "state files flipped or deleted between restarts";
+    Files "files" "state files corrupted or deleted between restarts";
     Blackout "blackout" "all hosts lose power at once";
 }
 
@@ -47,52 +47,52 @@ impl std::str::FromStr for Fault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let known = Self::ALL.iter().find(|fault| fault.word() == text);
-        known.copied().ok_or_else(|| {
-            let words: Vec<_> = Self::ALL.iter().map(|fault| fault.word()).collect();
-            format!("`{text}` is no fault; there are {}", words.join(", "))
+        let found = Self::ALL.iter().find(|fault| fault.word() == text);
+        found.copied().ok_or_else(|| {
+            let names: Vec<_> = Self::ALL.iter().map(|fault| fault.word()).collect();
+            format!("`{text}` is not a fault; valid faults are {}", names.join(", "))
         })
     }
 }
 
 /// One fault of the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedFault {
     pub at: Duration,
     pub fault: Fault,
-    /// None: whoever leads then, or everybody.
+    /// The target node. `None` means the leader at that time, or all nodes for a blackout.
     pub node: Option<String>,
-    /// Chooses among what the fault can do or meets.
-    pub pick: u64,
-    pub lasts: Duration,
+    /// A random number that selects the variant of the fault or its target process.
+    pub selector: u64,
+    pub duration: Duration,
 }
 
-impl Planned {
-    pub fn ends(&self) -> Duration {
-        self.at + self.lasts
+impl PlannedFault {
+    pub fn end_time(&self) -> Duration {
+        self.at + self.duration
     }
 }
 
-/// The machines that faults meet.
+/// The nodes on which faults can be injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Machines {
+pub struct FaultTargets {
     pub managers: Vec<String>,
     pub workers: Vec<String>,
-    /// Whether their disks can be filled.
-    pub disks: bool,
+    /// Whether the nodes' disks have a size limit and can therefore be filled.
+    pub bounded_disks: bool,
 }
 
-/// Before the first fault, and after the last.
-const LEAD: Duration = Duration::from_secs(3);
+/// Delay before the first fault.
+const INITIAL_DELAY: Duration = Duration::from_secs(3);
 const GAP_MILLIS: std::ops::Range<u64> = 1000..3000;
-/// What a node needs to be whole again after its fault.
-const RECOVERY: Duration = Duration::from_secs(4);
-/// How far a fault may be planned before one that was drawn earlier.
-const AHEAD: Duration = Duration::from_secs(6);
+/// Time that a node needs to recover after its fault is reverted.
+const RECOVERY_TIME: Duration = Duration::from_secs(4);
+/// Maximum time by which a fault may be scheduled before a fault that was drawn earlier.
+const MAX_REORDERING: Duration = Duration::from_secs(6);
 const LEADER_KILLS: u32 = 3;
-const LEADER_PERIOD: Duration = Duration::from_secs(4);
+const LEADER_KILL_INTERVAL: Duration = Duration::from_secs(4);
 
-fn seconds(fault: Fault) -> std::ops::Range<u64> {
+fn duration_range_secs(fault: Fault) -> std::ops::Range<u64> {
     match fault {
         Fault::Workers => 0..6,
         Fault::Managers => 1..6,
@@ -109,107 +109,118 @@ fn seconds(fault: Fault) -> std::ops::Range<u64> {
     }
 }
 
-/// The plan of a run that lasts `total`: the last fault is over by then.
-pub fn plan(seed: u64, total: Duration, faults: &[Fault], machines: &Machines) -> Vec<Planned> {
-    let mut random = StdRng::seed_from_u64(seed);
-    let possible: Vec<Fault> =
-        faults.iter().copied().filter(|fault| *fault != Fault::Disks || machines.disks).collect();
-    let mut deck: Vec<Fault> = Vec::new();
-    let mut busy = Busy::new(machines);
+/// Returns the plan for a run of length `total`. All faults end within that time.
+pub fn plan(
+    seed: u64,
+    total: Duration,
+    faults: &[Fault],
+    targets: &FaultTargets,
+) -> Vec<PlannedFault> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let possible: Vec<Fault> = faults
+        .iter()
+        .copied()
+        .filter(|fault| *fault != Fault::Disks || targets.bounded_disks)
+        .collect();
+    let mut remaining: Vec<Fault> = Vec::new();
+    let mut availability = NodeAvailability::new(targets);
     let mut planned = Vec::new();
-    let mut now = LEAD;
+    let mut now = INITIAL_DELAY;
     while !possible.is_empty() {
-        if deck.is_empty() {
-            deck.clone_from(&possible);
-            deck.shuffle(&mut random);
+        if remaining.is_empty() {
+            remaining.clone_from(&possible);
+            remaining.shuffle(&mut rng);
         }
-        let Some(fault) = deck.pop() else { break };
-        let lasts = Duration::from_millis(random.random_range(0..1000))
-            + Duration::from_secs(random.random_range(seconds(fault)));
-        let pick = random.random::<u32>().into();
-        let Some((at, nodes)) = busy.place(fault, now, lasts, &mut random) else { continue };
+        let Some(fault) = remaining.pop() else { break };
+        let duration = Duration::from_millis(rng.random_range(0..1000))
+            + Duration::from_secs(rng.random_range(duration_range_secs(fault)));
+        let selector = rng.random::<u32>().into();
+        let Some((at, node)) = availability.reserve(fault, now, duration, &mut rng) else {
+            continue;
+        };
         let kills = if fault == Fault::Leader { LEADER_KILLS } else { 1 };
-        let first = Planned { at, fault, node: nodes, pick, lasts };
-        if first.ends() + LEADER_PERIOD * (kills - 1) > total {
+        let first = PlannedFault { at, fault, node, selector, duration };
+        if first.end_time() + LEADER_KILL_INTERVAL * (kills - 1) > total {
             break;
         }
         for kill in 0..kills {
-            planned.push(Planned { at: at + LEADER_PERIOD * kill, ..first.clone() });
+            planned.push(PlannedFault { at: at + LEADER_KILL_INTERVAL * kill, ..first.clone() });
         }
-        // Who waits for its node does not hold up faults of others, for a while.
-        let gap = Duration::from_millis(random.random_range(GAP_MILLIS));
-        now = (now + gap).max(at.saturating_sub(AHEAD));
+        // A fault that waits for its node delays later faults only if the wait exceeds `MAX_REORDERING`.
+        let gap = Duration::from_millis(rng.random_range(GAP_MILLIS));
+        now = (now + gap).max(at.saturating_sub(MAX_REORDERING));
     }
-    planned.sort_by_key(|one| one.at);
+    planned.sort_by_key(|entry| entry.at);
     planned
 }
 
-/// Until when each node is impaired by what is planned already.
-struct Busy<'a> {
-    machines: &'a Machines,
+/// For each node, the time until which the faults planned so far impair it.
+struct NodeAvailability<'a> {
+    targets: &'a FaultTargets,
     managers: Vec<Duration>,
     workers: Vec<Duration>,
 }
 
-impl<'a> Busy<'a> {
-    fn new(machines: &'a Machines) -> Self {
-        let managers = vec![Duration::ZERO; machines.managers.len()];
-        let workers = vec![Duration::ZERO; machines.workers.len()];
-        Self { machines, managers, workers }
+impl<'a> NodeAvailability<'a> {
+    fn new(targets: &'a FaultTargets) -> Self {
+        let managers = vec![Duration::ZERO; targets.managers.len()];
+        let workers = vec![Duration::ZERO; targets.workers.len()];
+        Self { targets, managers, workers }
     }
 
-    /// The first moment from `now` on at which the fault fits, and whom it meets. `None` if it
-    /// never does.
-    fn place(
+    /// Reserves a target for the fault, and returns the earliest possible time from `now` with that target. Returns
+    /// `None` if there is no target.
+    fn reserve(
         &mut self,
         fault: Fault,
         now: Duration,
-        lasts: Duration,
-        random: &mut StdRng,
+        duration: Duration,
+        rng: &mut StdRng,
     ) -> Option<(Duration, Option<String>)> {
         let managers_only = matches!(fault, Fault::Managers | Fault::Leader);
         let workers_only =
             matches!(fault, Fault::Workers | Fault::Shims | Fault::Containers | Fault::Hangs);
         let both = !managers_only && !workers_only;
-        let of_managers = managers_only || (both && random.random_ratio(2, 5));
-        let free_at = |all: &[Duration], count: usize| {
-            let mut all = all.to_vec();
-            all.sort_unstable();
-            // So many must be free, and one more to be met.
-            all.get(count).copied().unwrap_or(Duration::ZERO)
+        let targets_manager = managers_only || (both && rng.random_ratio(2, 5));
+        let free_at = |times: &[Duration], count: usize| {
+            let mut times = times.to_vec();
+            times.sort_unstable();
+            // `count` nodes must stay healthy, and one more must be available as the target.
+            times.get(count).copied().unwrap_or(Duration::ZERO)
         };
         match fault {
             Fault::Blackout => {
-                let all = self.managers.iter().chain(&self.workers).copied();
-                let at = all.max().unwrap_or_default().max(now);
-                let until = at + lasts + RECOVERY;
+                let times = self.managers.iter().chain(&self.workers).copied();
+                let at = times.max().unwrap_or_default().max(now);
+                let until = at + duration + RECOVERY_TIME;
                 self.managers.fill(until);
                 self.workers.fill(until);
                 Some((at, None))
             }
             Fault::Leader => {
                 let at = self.managers.iter().copied().max()?.max(now);
-                self.managers.fill(at + LEADER_PERIOD * LEADER_KILLS + RECOVERY);
+                self.managers.fill(at + LEADER_KILL_INTERVAL * LEADER_KILLS + RECOVERY_TIME);
                 Some((at, None))
             }
             _ => {
-                let (names, busy) = if of_managers {
-                    (&self.machines.managers, &mut self.managers)
+                let (names, busy_until) = if targets_manager {
+                    (&self.targets.managers, &mut self.managers)
                 } else {
-                    (&self.machines.workers, &mut self.workers)
+                    (&self.targets.workers, &mut self.workers)
                 };
-                // All but a minority must be well.
-                let well =
+                // Only a minority may be impaired (or one node, if the group is too small for that).
+                let min_healthy =
                     names.len() - (names.len().saturating_sub(1) / 2).max(1).min(names.len());
-                // What a container loses its node need not recover from.
-                let light = matches!(fault, Fault::Shims | Fault::Containers);
-                let at = free_at(busy, if light { 0 } else { well }).max(now);
-                let free: Vec<usize> = (0..busy.len()).filter(|place| busy[*place] <= at).collect();
-                let place = *free.get(random.random_range(0..free.len().max(1)))?;
-                if !light {
-                    busy[place] = at + lasts + RECOVERY;
+                // Killing a container or a shim does not impair its node.
+                let container_only = matches!(fault, Fault::Shims | Fault::Containers);
+                let at = free_at(busy_until, if container_only { 0 } else { min_healthy }).max(now);
+                let free: Vec<usize> =
+                    (0..busy_until.len()).filter(|index| busy_until[*index] <= at).collect();
+                let index = *free.get(rng.random_range(0..free.len().max(1)))?;
+                if !container_only {
+                    busy_until[index] = at + duration + RECOVERY_TIME;
                 }
-                Some((at, Some(names[place].clone())))
+                Some((at, Some(names[index].clone())))
             }
         }
     }
@@ -219,64 +230,66 @@ impl<'a> Busy<'a> {
 mod tests {
     use super::*;
 
-    fn machines(managers: usize, workers: usize) -> Machines {
+    fn targets(managers: usize, workers: usize) -> FaultTargets {
         let named = |role: &str, count| (1..=count).map(|n| format!("{role}-{n}")).collect();
-        Machines {
+        FaultTargets {
             managers: named("manager", managers),
             workers: named("worker", workers),
-            disks: true,
+            bounded_disks: true,
         }
     }
 
     const TOTAL: Duration = Duration::from_secs(300);
 
     #[test]
-    fn a_seed_is_a_plan() {
-        let machines = machines(3, 3);
-        assert_eq!(plan(7, TOTAL, Fault::ALL, &machines), plan(7, TOTAL, Fault::ALL, &machines));
-        assert_ne!(plan(7, TOTAL, Fault::ALL, &machines), plan(8, TOTAL, Fault::ALL, &machines));
+    fn same_seed_gives_same_plan() {
+        let targets = targets(3, 3);
+        assert_eq!(plan(7, TOTAL, Fault::ALL, &targets), plan(7, TOTAL, Fault::ALL, &targets));
+        assert_ne!(plan(7, TOTAL, Fault::ALL, &targets), plan(8, TOTAL, Fault::ALL, &targets));
     }
 
     #[test]
-    fn every_kind_comes_and_all_is_over_in_time() {
+    fn plan_has_every_fault_and_ends_in_time() {
         for seed in 0..50 {
-            let planned = plan(seed, TOTAL, Fault::ALL, &machines(3, 3));
+            let planned = plan(seed, TOTAL, Fault::ALL, &targets(3, 3));
             for fault in Fault::ALL {
-                assert!(planned.iter().any(|one| one.fault == *fault), "{seed}: {fault:?}");
+                assert!(planned.iter().any(|entry| entry.fault == *fault), "{seed}: {fault:?}");
             }
-            assert!(planned.iter().all(|one| one.ends() <= TOTAL));
+            assert!(planned.iter().all(|entry| entry.end_time() <= TOTAL));
             assert!(planned.len() > 30, "{}", planned.len());
         }
     }
 
     #[test]
-    fn a_majority_is_always_well() {
+    fn majority_of_nodes_is_always_healthy() {
         for seed in 0..50 {
             for (managers, workers) in [(3, 3), (5, 6), (3, 2)] {
-                let planned = plan(seed, TOTAL, Fault::ALL, &machines(managers, workers));
-                for moment in planned.iter().map(|one| one.at) {
-                    let light = [Fault::Shims, Fault::Containers];
-                    let met = |role: &str| {
-                        let now = planned.iter().filter(|one| {
-                            !light.contains(&one.fault) && one.at <= moment && moment < one.ends()
+                let planned = plan(seed, TOTAL, Fault::ALL, &targets(managers, workers));
+                for time in planned.iter().map(|entry| entry.at) {
+                    let container_only = [Fault::Shims, Fault::Containers];
+                    let impaired = |role: &str| {
+                        let active = planned.iter().filter(|entry| {
+                            !container_only.contains(&entry.fault)
+                                && entry.at <= time
+                                && time < entry.end_time()
                         });
-                        let nodes = now.filter_map(|one| one.node.as_ref());
+                        let nodes = active.filter_map(|entry| entry.node.as_ref());
                         nodes.filter(|node| node.starts_with(role)).count()
                     };
-                    assert!(met("manager") <= (managers - 1) / 2, "{seed}: {moment:?}");
-                    assert!(met("worker") <= ((workers - 1) / 2).max(1), "{seed}: {moment:?}");
+                    assert!(impaired("manager") <= (managers - 1) / 2, "{seed}: {time:?}");
+                    assert!(impaired("worker") <= ((workers - 1) / 2).max(1), "{seed}: {time:?}");
                 }
             }
         }
     }
 
     #[test]
-    fn only_what_is_asked_for_and_can_be_done() {
-        let planned = plan(1, TOTAL, &[Fault::Leader, Fault::Hosts], &machines(3, 3));
-        assert!(planned.iter().all(|one| matches!(one.fault, Fault::Leader | Fault::Hosts)));
-        assert!(planned.is_sorted_by_key(|one| one.at));
-        let bare = Machines { disks: false, ..machines(3, 3) };
-        assert_eq!(plan(1, TOTAL, &[Fault::Disks], &bare), []);
+    fn plan_has_only_selected_and_possible_faults() {
+        let planned = plan(1, TOTAL, &[Fault::Leader, Fault::Hosts], &targets(3, 3));
+        assert!(planned.iter().all(|entry| matches!(entry.fault, Fault::Leader | Fault::Hosts)));
+        assert!(planned.is_sorted_by_key(|entry| entry.at));
+        let unbounded = FaultTargets { bounded_disks: false, ..targets(3, 3) };
+        assert_eq!(plan(1, TOTAL, &[Fault::Disks], &unbounded), []);
         assert!("leaders".parse::<Fault>().is_err());
         assert_eq!("leader".parse(), Ok(Fault::Leader));
     }

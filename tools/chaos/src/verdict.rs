@@ -1,168 +1,173 @@
-//! What a run came to, for people and for exit codes.
+//! The result of a run, which determines the printed summary and the exit code.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::check::Objection;
-use crate::check::growth::{Gauge, Growth, Trend};
-use crate::history::Counts;
-use crate::load::Visits;
+use crate::check::RuleViolation;
+use crate::check::growth::{DaemonTrends, UsageSample, UsageTrend};
+use crate::history::OutcomeCounts;
+use crate::load::ProbeStats;
 
-/// Objections of one rule that are shown.
-const SHOWN_MAX: usize = 10;
+/// Maximum number of violations that are printed for each rule.
+const MAX_PRINTED_VIOLATIONS: usize = 10;
 const MIB: f64 = (1 << 20) as f64;
 
-/// The whole outcome of a run.
+/// The statistics and violations of a run.
 #[derive(Debug)]
-pub struct Verdict {
+pub struct ChaosVerdict {
     pub(crate) seed: u64,
-    pub(crate) lasted: Duration,
+    pub(crate) duration: Duration,
     pub(crate) faults: usize,
-    pub(crate) counts: BTreeMap<&'static str, Counts>,
-    pub(crate) sightings: usize,
-    pub(crate) visits: BTreeMap<String, Visits>,
-    /// The highest number that the service with data told somebody.
-    pub(crate) counted: u64,
+    pub(crate) counts: BTreeMap<&'static str, OutcomeCounts>,
+    pub(crate) watch_events: usize,
+    pub(crate) probe_stats: BTreeMap<String, ProbeStats>,
+    /// The highest number that the counter service returned.
+    pub(crate) max_counter: u64,
     pub(crate) failovers: Vec<Duration>,
-    pub(crate) converged: Option<Duration>,
-    /// Samples in which slots could be judged, and all.
+    pub(crate) convergence_time: Option<Duration>,
+    /// Number of samples in which slots could be checked, and the total number of samples.
     pub(crate) samples: (u64, u64),
-    pub(crate) daemons: Vec<Daemon>,
-    pub(crate) objections: Vec<Objection>,
+    pub(crate) daemons: Vec<DaemonUsage>,
+    pub(crate) violations: Vec<RuleViolation>,
 }
 
-/// What one daemon used.
+/// The resource usage of one daemon.
 #[derive(Debug)]
-pub(crate) struct Daemon {
+pub(crate) struct DaemonUsage {
     name: String,
-    lives: usize,
-    last: Option<Gauge>,
-    growth: Growth,
+    lifetimes: usize,
+    last: Option<UsageSample>,
+    trends: DaemonTrends,
 }
 
-impl Daemon {
-    pub fn new(name: &str, gauges: &[Gauge], growth: Growth) -> Self {
-        let lives = gauges.chunk_by(|a, b| a.pid == b.pid).count();
-        Self { name: name.to_owned(), lives, last: gauges.last().copied(), growth }
+impl DaemonUsage {
+    pub fn new(name: &str, samples: &[UsageSample], trends: DaemonTrends) -> Self {
+        let lifetimes = samples.chunk_by(|a, b| a.pid == b.pid).count();
+        Self { name: name.to_owned(), lifetimes, last: samples.last().copied(), trends }
     }
 }
 
-impl Verdict {
-    /// Nothing to object to.
-    pub fn is_good(&self) -> bool {
-        self.objections.is_empty()
+impl ChaosVerdict {
+    /// Returns whether the run found no violations.
+    pub fn passed(&self) -> bool {
+        self.violations.is_empty()
     }
 
-    pub fn objections(&self) -> &[Objection] {
-        &self.objections
+    pub fn violations(&self) -> &[RuleViolation] {
+        &self.violations
     }
 
-    /// Faults that were done.
+    /// Returns the number of injected faults.
     pub fn faults(&self) -> usize {
         self.faults
     }
 
-    /// Requests that were acknowledged, of this kind (`create`, `update`, `remove`, `drain`,
-    /// `read`).
-    pub fn acknowledged(&self, noun: &str) -> u64 {
-        self.counts.get(noun).map_or(0, |counts| counts.done)
+    /// Returns the number of acknowledged requests of one kind: `create`, `update`, `remove`, `drain` or `read`.
+    pub fn acknowledged(&self, kind: &str) -> u64 {
+        self.counts.get(kind).map_or(0, |counts| counts.acknowledged)
     }
 
-    /// Visits that were answered, through all workers.
-    pub fn visits(&self) -> u64 {
-        self.visits.values().map(|visits| visits.answered).sum()
+    /// Returns the number of successful HTTP probes through all workers.
+    pub fn successful_probes(&self) -> u64 {
+        self.probe_stats.values().map(|stats| stats.succeeded).sum()
     }
 
-    /// Numbers that the service with data gave out; none may come twice.
-    pub fn counted(&self) -> u64 {
-        self.counted
+    /// Returns the highest number that the counter service returned.
+    pub fn max_counter(&self) -> u64 {
+        self.max_counter
     }
 
-    /// Samples in which at least one slot could be judged.
-    pub fn judged_samples(&self) -> u64 {
+    /// Returns the number of samples in which at least one slot could be checked.
+    pub fn checked_samples(&self) -> u64 {
         self.samples.0
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for ChaosVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "{} faults in {:.0} s, seed {}",
             self.faults,
-            self.lasted.as_secs_f64(),
+            self.duration.as_secs_f64(),
             self.seed
         )?;
         writeln!(f, "\nrequests      acknowledged   refused   unknown")?;
-        for (noun, counts) in &self.counts {
-            let Counts { done, refused, unknown } = counts;
-            writeln!(f, "  {noun:<12}{done:>12}{refused:>10}{unknown:>10}")?;
+        for (kind, counts) in &self.counts {
+            let OutcomeCounts { acknowledged: done, rejected: refused, unknown } = counts;
+            writeln!(f, "  {kind:<12}{done:>12}{refused:>10}{unknown:>10}")?;
         }
-        writeln!(f, "  {:<12}{:>12}", "watched", self.sightings)?;
-        self.visitors(f)?;
-        self.times(f)?;
-        self.usage(f)?;
-        self.judgement(f)
+        writeln!(f, "  {:<12}{:>12}", "watched", self.watch_events)?;
+        self.write_probe_stats(f)?;
+        self.write_timings(f)?;
+        self.write_usage(f)?;
+        self.write_violations(f)
     }
 }
 
-impl Verdict {
-    fn visitors(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl ChaosVerdict {
+    fn write_probe_stats(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "\nvisits through    answered    failed  of those unprovoked  longest gap")?;
-        for (node, visits) in &self.visits {
-            let Visits { answered, failed, failed_though_settled, longest_gap, .. } = visits;
+        for (node, stats) in &self.probe_stats {
+            let ProbeStats {
+                succeeded: answered,
+                failed,
+                failed_without_fault: failed_though_settled,
+                longest_gap,
+                ..
+            } = stats;
             let gap = longest_gap.as_secs_f64();
             writeln!(
                 f,
                 "  {node:<14}{answered:>10}{failed:>10}{failed_though_settled:>21}{gap:>11.1} s"
             )?;
         }
-        let reasons = self.visits.values().flat_map(|visits| &visits.reasons);
+        let reasons = self.probe_stats.values().flat_map(|stats| &stats.reasons);
         for reason in reasons.collect::<std::collections::BTreeSet<_>>() {
             writeln!(f, "    unprovoked: {reason}")?;
         }
         Ok(())
     }
 
-    fn times(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\nthe service with data counted to {}", self.counted)?;
-        if let Some(most) = self.failovers.iter().max() {
+    fn write_timings(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "\nthe service with data counted to {}", self.max_counter)?;
+        if let Some(max) = self.failovers.iter().max() {
             let mut all = self.failovers.clone();
             all.sort_unstable();
-            let middle = all[all.len() / 2];
+            let median = all[all.len() / 2];
             writeln!(
                 f,
                 "leader killed {} times: the next write acknowledged after {:.1} s (middle), {:.1} s (most)",
                 all.len(),
-                middle.as_secs_f64(),
-                most.as_secs_f64()
+                median.as_secs_f64(),
+                max.as_secs_f64()
             )?;
         }
-        match self.converged {
-            Some(took) => writeln!(
+        match self.convergence_time {
+            Some(elapsed) => writeln!(
                 f,
                 "desired equals running {:.1} s after the last fault",
-                took.as_secs_f64()
+                elapsed.as_secs_f64()
             )?,
             None => writeln!(f, "desired does not equal running")?,
         }
         writeln!(f, "slots judged in {} of {} samples", self.samples.0, self.samples.1)
     }
 
-    fn usage(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn write_usage(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "\ndaemon        lives  memory MiB       descriptors      data folder MiB")?;
         for daemon in &self.daemons {
-            let last = |value: fn(&Gauge) -> u64| daemon.last.as_ref().map_or(0, value);
-            let Growth { rss, fds, disk } = daemon.growth;
+            let last = |value: fn(&UsageSample) -> u64| daemon.last.as_ref().map_or(0, value);
+            let DaemonTrends { rss, fds, disk } = daemon.trends;
             writeln!(
                 f,
                 "  {:<12}{:>5}  {:<16} {:<16} {}",
                 daemon.name,
-                daemon.lives,
-                shown(rss, last(|gauge| gauge.rss_bytes), MIB),
-                shown(fds, last(|gauge| gauge.fds), 1.0),
-                shown(disk, last(|gauge| gauge.disk_bytes), MIB),
+                daemon.lifetimes,
+                format_trend(rss, last(|sample| sample.rss_bytes), MIB),
+                format_trend(fds, last(|sample| sample.fds), 1.0),
+                format_trend(disk, last(|sample| sample.disk_bytes), MIB),
             )?;
         }
         writeln!(
@@ -171,26 +176,26 @@ impl Verdict {
         )
     }
 
-    fn judgement(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_good() {
+    fn write_violations(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.passed() {
             return write!(f, "\nverdict: good, nothing to object to");
         }
-        let mut rules: BTreeMap<&str, Vec<&Objection>> = BTreeMap::new();
-        for objection in &self.objections {
-            rules.entry(objection.rule).or_default().push(objection);
+        let mut rules: BTreeMap<&str, Vec<&RuleViolation>> = BTreeMap::new();
+        for violation in &self.violations {
+            rules.entry(violation.rule).or_default().push(violation);
         }
-        writeln!(f, "\nverdict: BAD, {} objections", self.objections.len())?;
+        writeln!(f, "\nverdict: BAD, {} objections", self.violations.len())?;
         for (rule, all) in rules {
             writeln!(f, "  {rule} ({})", all.len())?;
-            for objection in all.iter().take(SHOWN_MAX) {
-                writeln!(f, "    {}", objection.detail)?;
+            for violation in all.iter().take(MAX_PRINTED_VIOLATIONS) {
+                writeln!(f, "    {}", violation.detail)?;
             }
         }
         write!(f, "the same faults again: --seed {}", self.seed)
     }
 }
 
-fn shown(trend: Option<Trend>, last: u64, unit: f64) -> String {
+fn format_trend(trend: Option<UsageTrend>, last: u64, unit: f64) -> String {
     let digits = usize::from(unit > 1.0);
     match trend {
         Some(trend) => {
@@ -204,34 +209,34 @@ fn shown(trend: Option<Trend>, last: u64, unit: f64) -> String {
 mod tests {
     use super::*;
 
-    fn verdict(objections: Vec<Objection>) -> Verdict {
-        let counts = Counts { done: 7, refused: 1, unknown: 2 };
-        Verdict {
+    fn verdict(violations: Vec<RuleViolation>) -> ChaosVerdict {
+        let counts = OutcomeCounts { acknowledged: 7, rejected: 1, unknown: 2 };
+        ChaosVerdict {
             seed: 42,
-            lasted: Duration::from_secs(60),
+            duration: Duration::from_secs(60),
             faults: 9,
             counts: BTreeMap::from([("update", counts)]),
-            sightings: 3,
-            visits: BTreeMap::from([("worker-1".to_owned(), Visits::default())]),
-            counted: 12,
+            watch_events: 3,
+            probe_stats: BTreeMap::from([("worker-1".to_owned(), ProbeStats::default())]),
+            max_counter: 12,
             failovers: vec![Duration::from_millis(900)],
-            converged: Some(Duration::from_secs(2)),
+            convergence_time: Some(Duration::from_secs(2)),
             samples: (1, 2),
             daemons: Vec::new(),
-            objections,
+            violations,
         }
     }
 
     #[test]
-    fn a_good_run_says_so() {
+    fn passing_run_prints_verdict_and_counts() {
         let text = verdict(Vec::new()).to_string();
         assert!(text.contains("verdict: good"), "{text}");
         assert!(text.contains("update                 7         1         2"), "{text}");
     }
 
     #[test]
-    fn a_bad_run_names_rules_and_seed() {
-        let text = verdict(vec![Objection::new("slot", "two of one")]).to_string();
+    fn failing_run_prints_rules_and_seed() {
+        let text = verdict(vec![RuleViolation::new("slot", "two of one")]).to_string();
         assert!(text.contains("verdict: BAD, 1 objections"), "{text}");
         assert!(text.contains("slot (1)") && text.contains("--seed 42"), "{text}");
     }

@@ -1,88 +1,88 @@
-//! Small files that programs keep from one start to the next.
+//! Fuzz targets for state files that persist across restarts.
 
 use std::fs;
 
 use cluster_identity::{Context, Identity};
 use cluster_model::TaskId;
 use cluster_worker::assignments::store;
-use cluster_worker::contact::Contact;
-use cluster_worker::managers::member::Member;
+use cluster_worker::contact::ManagerContact;
+use cluster_worker::managers::member::MemberRecord;
 use cluster_worker::node::data_dir::DataDir;
-use cluster_worker::task::record::Record;
+use cluster_worker::task::record::TaskRecord;
 
 use crate::scratch;
 
-/// An identity or a context, as a file says it.
+/// Loads the input as an identity file and as a context file.
 pub fn identity(data: &[u8]) {
-    let folder = scratch::folder();
-    fs::write(Identity::path(folder.path()), data).expect("the input is written");
-    if let Ok(identity) = Identity::load_any_age(folder.path()) {
-        let _ = identity.check_dates(1_700_000_000);
-        identity.store(folder.path()).expect("an identity that reads can be written");
-        Identity::load_any_age(folder.path()).expect("an identity that was written reads");
+    let temp = scratch::temp_dir();
+    fs::write(Identity::path(temp.path()), data).expect("the input is written");
+    if let Ok(identity) = Identity::load_ignoring_expiry(temp.path()) {
+        let _ = identity.check_validity_period(1_700_000_000);
+        identity.store(temp.path()).expect("a loaded identity can be stored");
+        Identity::load_ignoring_expiry(temp.path()).expect("a stored identity loads");
     }
-    let path = folder.path().join("context.json");
+    let path = temp.path().join("context.json");
     fs::write(&path, data).expect("the input is written");
     if let Ok(context) = Context::load(&path) {
-        context.save(&path).expect("a context that reads can be written");
-        Context::load(&path).expect("a context that was written reads");
+        context.save(&path).expect("a loaded context can be saved");
+        Context::load(&path).expect("a saved context loads");
     }
 }
 
-/// The first byte says which file the rest is.
-pub fn worker(data: &[u8]) {
+/// Loads the input as one of a worker's state files. The first byte selects the file.
+pub fn worker_files(data: &[u8]) {
     let Some((&kind, data)) = data.split_first() else { return };
-    let folder = scratch::folder();
-    let dir = DataDir::new(folder.path());
+    let temp = scratch::temp_dir();
+    let dir = DataDir::new(temp.path());
     match kind % 5 {
-        0 => assignments(&dir, data),
+        0 => round_trip_assignments(&dir, data),
         1 => {
-            // The checksum is made to hold.
+            // Prepend a valid checksum.
             let mut bytes = format!("{:08x}\n", crc32fast::hash(data)).into_bytes();
             bytes.extend_from_slice(data);
-            assignments(&dir, &bytes);
+            round_trip_assignments(&dir, &bytes);
         }
         2 => {
             fs::write(dir.member(), data).expect("the input is written");
-            if let Ok(Some(member)) = Member::load(&dir) {
-                member.store(&dir).expect("what reads can be written");
-                assert_eq!(Member::load(&dir).ok().flatten(), Some(member));
+            if let Ok(Some(member)) = MemberRecord::load(&dir) {
+                member.store(&dir).expect("a loaded file can be stored");
+                assert_eq!(MemberRecord::load(&dir).ok().flatten(), Some(member));
             }
         }
         3 => {
             let task = dir.task(TaskId(1));
-            fs::create_dir_all(&task).expect("a folder");
+            fs::create_dir_all(&task).expect("the task directory is created");
             fs::write(task.join("record.json"), data).expect("the input is written");
-            let _ = Record::load(&task);
+            let _ = TaskRecord::load(&task);
         }
         _ => {
             fs::write(dir.contact(), data).expect("the input is written");
-            let _ = Contact::load(dir.contact()).silence_ms();
+            let _ = ManagerContact::load(dir.contact()).elapsed_ms();
         }
     }
 }
 
-fn assignments(dir: &DataDir, bytes: &[u8]) {
+fn round_trip_assignments(dir: &DataDir, bytes: &[u8]) {
     let path = dir.assignments();
     fs::write(&path, bytes).expect("the input is written");
     if let Ok(table) = store::load(&path) {
-        store::save(&path, &table).expect("a table that reads can be written");
-        assert_eq!(store::load(&path).ok(), Some(table), "a table changes by being written");
+        store::save(&path, &table).expect("a loaded table can be saved");
+        assert_eq!(store::load(&path).ok(), Some(table), "the table does not round-trip");
     }
 }
 
-/// Files of `cluster snapshot save`. The first byte says whether the header's checksum is made to
-/// hold, so that what lies behind it is reached.
+/// Reads the input as a file from `cluster snapshot save`. The first byte selects whether the header checksum is
+/// repaired, so that the fuzzer reaches the data after it.
 pub fn state_file(data: &[u8]) {
     let Some((&kind, data)) = data.split_first() else { return };
     let mut bytes = data.to_vec();
     if kind % 2 == 1 {
-        cluster_archive::fuzzing::mend(&mut bytes);
+        cluster_archive::fuzzing::fix_checksums(&mut bytes);
     }
     if let Ok((header, state)) = cluster_archive::read(bytes.as_slice()) {
-        let mut again = Vec::new();
-        cluster_archive::write(&header, &state, &mut again).expect("what reads can be written");
-        let read = cluster_archive::read(again.as_slice()).expect("what was written reads");
-        assert_eq!(read, (header, state));
+        let mut encoded = Vec::new();
+        cluster_archive::write(&header, &state, &mut encoded).expect("a decoded file encodes");
+        let decoded = cluster_archive::read(encoded.as_slice()).expect("an encoded file decodes");
+        assert_eq!(decoded, (header, state));
     }
 }

@@ -1,4 +1,4 @@
-//! What images bring: documents, layers and archives; and files that users copy.
+//! Fuzz targets for image manifests, layers and archives, and for files that users copy from containers.
 
 use std::fs;
 use std::io::Cursor;
@@ -6,18 +6,18 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use cluster_image::fuzzing;
-use cluster_image::{ImageStore, Limits, PullPolicy, RegistryOptions};
+use cluster_image::{ImageLimits, ImageStore, PullPolicy, RegistryOptions};
 use tokio::runtime::Runtime;
 
 use crate::scratch;
 
-/// Small, so that every bound is met by small inputs.
-const LIMITS: Limits = Limits {
+/// The limits are low, so that small inputs reach all of them.
+const LIMITS: ImageLimits = ImageLimits {
     layer_entries: 200,
     layer_bytes: 1 << 20,
     path_bytes: 64 << 10,
-    ratio: 100,
-    ratio_free_bytes: 64 << 10,
+    compression_ratio: 100,
+    ratio_exempt_bytes: 64 << 10,
     layers: 8,
     document_bytes: 64 << 10,
     header_bytes: 64 << 10,
@@ -32,87 +32,87 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 
 /// The input is a manifest or index, a zero byte, and a configuration.
 pub fn documents(data: &[u8]) {
-    let at = data.iter().position(|byte| *byte == 0).unwrap_or(data.len());
-    let (manifest, config) = data.split_at(at);
-    let _ = fuzzing::documents(manifest, config.get(1..).unwrap_or_default());
+    let separator = data.iter().position(|byte| *byte == 0).unwrap_or(data.len());
+    let (manifest, config) = data.split_at(separator);
+    let _ = fuzzing::parse_documents(manifest, config.get(1..).unwrap_or_default());
 }
 
 /// The input is a `WWW-Authenticate` header.
 pub fn challenge(data: &[u8]) {
-    fuzzing::challenges(&String::from_utf8_lossy(data));
+    fuzzing::parse_challenges(&String::from_utf8_lossy(data));
 }
 
-/// The input is a packed layer. Whatever is in it stays in its folder and in its bounds.
+/// Unpacks the input as a compressed layer. It must stay inside the target directory and within the size limit.
 pub fn layer(data: &[u8]) {
-    let folder = scratch::folder();
-    let (packed, into) = (folder.path().join("packed"), folder.path().join("into"));
-    let secret = folder.path().join("secret");
+    let dir = scratch::temp_dir();
+    let (packed, target) = (dir.path().join("packed"), dir.path().join("into"));
+    let secret = dir.path().join("secret");
     fs::write(&packed, data).expect("the input is written");
-    fs::write(&secret, "untouched").expect("a file beside it");
-    fs::create_dir(&into).expect("a folder to unpack into");
-    let _ = fuzzing::layer(&packed, &into, LIMITS);
-    assert_eq!(fs::read(&secret).expect("the file beside"), b"untouched", "the layer got out");
-    let mut beside: Vec<_> = fs::read_dir(folder.path())
-        .expect("the folder")
+    fs::write(&secret, "untouched").expect("the sibling file is written");
+    fs::create_dir(&target).expect("the target directory is created");
+    let _ = fuzzing::unpack_layer(&packed, &target, LIMITS);
+    assert_eq!(fs::read(&secret).expect("the sibling file"), b"untouched", "the layer escaped");
+    let mut siblings: Vec<_> = fs::read_dir(dir.path())
+        .expect("the scratch directory")
         .map(|entry| entry.expect("an entry").file_name())
         .collect();
-    beside.sort();
-    assert_eq!(beside, ["into", "packed", "secret"], "the layer got out");
-    let mut found = Found::default();
-    look(&into, &mut found, 0);
-    assert!(found.bytes <= LIMITS.layer_bytes, "{} bytes were unpacked", found.bytes);
+    siblings.sort();
+    assert_eq!(siblings, ["into", "packed", "secret"], "the layer escaped");
+    let mut usage = DiskUsage::default();
+    add_disk_usage(&target, &mut usage, 0);
+    assert!(usage.bytes <= LIMITS.layer_bytes, "{} bytes were unpacked", usage.bytes);
 }
 
-/// The input is an archive of files on their way out of a container. Nothing gets out of its folder.
+/// Unpacks the input as an archive of files copied from a container. No file may escape the target directory.
 pub fn copied_files(data: &[u8]) {
-    let folder = scratch::folder();
-    let (into, secret) = (folder.path().join("into"), folder.path().join("secret"));
-    fs::write(&secret, "untouched").expect("a file beside it");
-    fs::create_dir(&into).expect("a folder to unpack into");
-    let _ = cluster_copy::unpack(data, &into, false);
-    assert_eq!(fs::read(&secret).expect("the file beside"), b"untouched", "the files got out");
-    assert_eq!(fs::read_dir(folder.path()).expect("the folder").count(), 2, "the files got out");
+    let dir = scratch::temp_dir();
+    let (target, secret) = (dir.path().join("into"), dir.path().join("secret"));
+    fs::write(&secret, "untouched").expect("the sibling file is written");
+    fs::create_dir(&target).expect("the target directory is created");
+    let _ = cluster_copy::unpack(data, &target, false);
+    assert_eq!(fs::read(&secret).expect("the sibling file"), b"untouched", "a file escaped");
+    assert_eq!(fs::read_dir(dir.path()).expect("the directory").count(), 2, "a file escaped");
 }
 
 #[derive(Default)]
-struct Found {
+struct DiskUsage {
     bytes: u64,
 }
 
-/// Adds up what is really there; symbolic links are not followed.
-fn look(folder: &Path, found: &mut Found, depth: usize) {
-    assert!(depth < 5_000, "folders in folders without end");
-    let Ok(entries) = fs::read_dir(folder) else { return };
+/// Adds the disk usage of `dir` to `usage`, without following symbolic links.
+fn add_disk_usage(dir: &Path, usage: &mut DiskUsage, depth: usize) {
+    assert!(depth < 5_000, "directories are nested too deeply");
+    let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
-            look(&entry.path(), found, depth + 1);
+            add_disk_usage(&entry.path(), usage, depth + 1);
         } else if kind.is_file() {
             use std::os::unix::fs::MetadataExt as _;
             let Ok(metadata) = entry.metadata() else { continue };
-            found.bytes += metadata.blocks() * 512 / metadata.nlink().max(1);
+            usage.bytes += metadata.blocks() * 512 / metadata.nlink().max(1);
         }
     }
 }
 
-/// The input is an archive. What is imported is there afterwards, and importing it again changes
-/// nothing.
+/// Imports the input as an image archive. Imported images must be in the store, and a second import must return the
+/// same result.
 pub fn archive(data: &[u8]) {
-    let folder = scratch::folder();
-    let store = ImageStore::open_with(&folder.path().join("store"), LIMITS).expect("a store");
+    let dir = scratch::temp_dir();
+    let store = ImageStore::open_with(&dir.path().join("store"), LIMITS).expect("a store");
     let data = data.to_vec();
     RUNTIME.block_on(async {
         let Ok(imported) = store.import_from(Cursor::new(data.clone())).await else {
-            let list = store.list().await.expect("the store lists");
-            assert!(list.is_empty(), "a refused archive left {list:?}");
+            let list = store.list().await.expect("the store can be listed");
+            assert!(list.is_empty(), "a rejected archive left {list:?}");
             return;
         };
         for name in imported.iter().flat_map(|image| &image.names) {
             let options = RegistryOptions::default();
             let image = store.ensure(name, PullPolicy::Never, &options, None, None).await;
-            image.unwrap_or_else(|error| panic!("{name} was imported and is not there: {error}"));
+            image.unwrap_or_else(|error| panic!("{name} was imported but is missing: {error}"));
         }
-        let again = store.import_from(Cursor::new(data)).await;
-        assert_eq!(again.expect("what was imported can be imported"), imported);
+        let reimported = store.import_from(Cursor::new(data)).await;
+        assert_eq!(reimported.expect("the second import succeeds"), imported);
     });
 }

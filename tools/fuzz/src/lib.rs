@@ -1,43 +1,42 @@
-//! The fuzz targets: functions that give any bytes to a parser of outside input and judge what it
-//! does. None may panic, hang, or take memory out of proportion; many hold stronger properties,
-//! such as that what reads is written to what reads the same.
+//! Fuzz targets: functions that pass arbitrary bytes to a parser of untrusted input and check its behaviour. No parser
+//! may panic, hang or allocate excessive memory. Many targets check stronger properties, such as round trips.
 //!
-//! `main.rs` runs one of them under libFuzzer; `cargo xtask fuzz` builds it with flags of its
-//! own. The test of this crate, part of the default test command, gives every kept input to them,
-//! so that what was fixed stays fixed where no fuzzer runs.
+//! `main.rs` runs one target under libFuzzer, and `cargo xtask fuzz` builds it with the necessary flags. This crate's
+//! test, which is part of the default test command, replays the whole corpus, so regressions are caught without a
+//! fuzzer.
 //!
-//! Never here: product code. A parser that is private has a door in its crate's `fuzzing` module.
+//! This crate contains no product code. Private parsers are exposed through the `fuzzing` module of their crate.
 
-mod chain;
+mod allocator;
+mod cert_chain;
 mod files;
 mod images;
-mod memory;
+mod parsers;
 mod raft;
 mod requests;
 mod routes;
 mod scratch;
 mod spec;
-mod texts;
 mod wire;
 
-pub use memory::{Bounded, LARGEST};
+pub use allocator::{BoundedAllocator, MAX_ALLOCATION_BYTES};
 
 /// A parser under test.
-pub struct Target {
-    /// Also the name of its corpus folder.
+pub struct FuzzTarget {
+    /// Name of the target and of its corpus directory.
     pub name: &'static str,
-    /// What outside input it reads, for people.
-    pub reads: &'static str,
-    /// Gives it one input; panics when a property does not hold.
+    /// Description of the input that the target parses.
+    pub description: &'static str,
+    /// Runs the parser on one input, and panics if a property is violated.
     pub run: fn(&[u8]),
 }
 
-const fn target(name: &'static str, reads: &'static str, run: fn(&[u8])) -> Target {
-    Target { name, reads, run }
+const fn target(name: &'static str, description: &'static str, run: fn(&[u8])) -> FuzzTarget {
+    FuzzTarget { name, description, run }
 }
 
-/// All of them, in the order in which they run.
-pub const TARGETS: &[Target] = &[
+/// All targets, in the order in which they run.
+pub const TARGETS: &[FuzzTarget] = &[
     target("spec", "a service spec, from the wire to a plan", spec::spec),
     target("session", "messages between workers and managers", wire::session),
     target("raft_messages", "messages between managers", raft::messages),
@@ -46,35 +45,35 @@ pub const TARGETS: &[Target] = &[
     target("snapshot", "snapshot files and the state in them", raft::snapshot),
     target("state_file", "saved snapshots of a whole cluster", files::state_file),
     target("documents", "image manifests, indexes and configurations", images::documents),
-    target("challenge", "how registries want to be logged in to", images::challenge),
+    target("challenge", "authentication challenges of registries", images::challenge),
     target("layer", "layers of images, unpacked", images::layer),
     target("archive", "image archives, imported", images::archive),
     target("copied_files", "archives of files that users copy", images::copied_files),
-    target("reference", "image references and digests", texts::reference),
-    target("constraint", "placement constraints, compared with a node", texts::constraint),
-    target("compose", "Compose files, printed and read again", texts::compose),
-    target("cron", "schedules and time zones", texts::cron),
-    target("flags", "values of clusterctl's flags", texts::flags),
-    target("route", "values of --route, printed and read again", routes::flag),
+    target("reference", "image references and digests", parsers::reference),
+    target("constraint", "placement constraints, compared with a node", parsers::constraint),
+    target("compose", "Compose files, round-tripped", parsers::compose),
+    target("cron", "schedules and time zones", parsers::cron),
+    target("flags", "values of clusterctl's flags", parsers::flags),
+    target("route", "values of --route, round-tripped", routes::route_flag),
     target("traefik", "Traefik's rules and labels", routes::traefik),
     target("docker", "requests of Docker's API", cluster_docker::fuzzing::request),
-    target("command_line", "clusterctl's whole command line", texts::command_line),
-    target("token", "join tokens, ids and roles", texts::token),
-    target("backup_target", "targets of backups and their credentials", texts::backup_target),
-    target("log_target", "addresses of log targets and their headers", texts::log_target),
-    target("mail_server", "the mail server of alerts and its login", texts::mail_server),
-    target("certificate", "certificates and certificate requests", texts::certificate),
-    target("uploaded_chain", "certificates and keys that users upload", chain::uploaded),
+    target("command_line", "clusterctl's whole command line", parsers::command_line),
+    target("token", "join tokens, ids and roles", parsers::token),
+    target("backup_target", "targets of backups and their credentials", parsers::backup_target),
+    target("log_target", "addresses of log targets and their headers", parsers::log_target),
+    target("mail_server", "the mail server of alerts and its login", parsers::mail_server),
+    target("certificate", "certificates and certificate requests", parsers::certificate),
+    target("uploaded_chain", "certificates and keys that users upload", cert_chain::uploaded_chain),
     target("identity", "identity files and context files", files::identity),
-    target("worker_files", "what a worker keeps on its disk", files::worker),
-    target("container", "the shim's protocol, logs, and users of an image", texts::container),
-    target("mesh", "first bytes between workers, subnets", texts::mesh),
+    target("worker_files", "a worker's state files", files::worker_files),
+    target("container", "the shim's protocol, logs, and users of an image", parsers::container),
+    target("mesh", "mesh preambles and frames, subnets", parsers::mesh),
     target("request", "hosts, paths and PROXY headers at ingress", requests::request),
-    target("names", "questions about names, answers, resolv.conf", texts::names),
-    target("router", "the kernel's connections, probes; services, as elements", texts::router),
+    target("names", "DNS queries and responses, resolv.conf", parsers::dns),
+    target("router", "conntrack dumps, probes, firewall set elements", parsers::router),
 ];
 
-/// The target of this name.
-pub fn find(name: &str) -> Option<&'static Target> {
+/// Returns the target with this name.
+pub fn find(name: &str) -> Option<&'static FuzzTarget> {
     TARGETS.iter().find(|target| target.name == name)
 }

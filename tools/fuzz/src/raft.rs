@@ -1,45 +1,45 @@
-//! What managers read from each other and from their disks.
+//! Fuzz targets for Raft messages, log records and snapshots.
 
 use arbitrary::Unstructured;
 use cluster_raft::fuzzing;
 
-/// Records that one input is made into.
+/// Maximum number of records that are generated from one input.
 const RECORDS_MAX: usize = 64;
-/// Commands that one input is made into.
+/// Maximum number of commands that are parsed from one input.
 const COMMANDS_MAX: usize = 256;
 
 pub fn messages(data: &[u8]) {
     fuzzing::envelope(data);
 }
 
-/// The input is a list of commands, each behind its length in two bytes.
+/// Applies the input as a list of commands, each with a two-byte length prefix.
 pub fn commands(data: &[u8]) {
     let mut rest = data;
     let mut commands = Vec::new();
-    while let Some((length, more)) = rest.split_first_chunk::<2>()
+    while let Some((length, tail)) = rest.split_first_chunk::<2>()
         && commands.len() < COMMANDS_MAX
     {
-        let length = usize::from(u16::from_le_bytes(*length)).min(more.len());
-        let (command, more) = more.split_at(length);
+        let length = usize::from(u16::from_le_bytes(*length)).min(tail.len());
+        let (command, tail) = tail.split_at(length);
         commands.push(command);
-        rest = more;
+        rest = tail;
     }
     fuzzing::commands(&commands);
 }
 
-/// The first byte says how the rest is taken: as it is, as a file, or as bodies that get frames
-/// whose checksums hold, then a cut and one changed byte.
+/// Parses the input as log data. The first byte selects the mode: raw records, a segment file, or record bodies that
+/// are framed with valid checksums, then truncated and corrupted in one byte.
 pub fn records(data: &[u8]) {
     let Some((&kind, data)) = data.split_first() else { return };
     match kind % 4 {
         0 => drop(fuzzing::records(data)),
         1 => fuzzing::segment(data, false),
         2 => fuzzing::segment(data, true),
-        _ => drop(framed(data)),
+        _ => drop(check_framed_records(data)),
     }
 }
 
-fn framed(data: &[u8]) -> arbitrary::Result<()> {
+fn check_framed_records(data: &[u8]) -> arbitrary::Result<()> {
     let mut input = Unstructured::new(data);
     let mut bytes = Vec::new();
     let mut ends = Vec::new();
@@ -50,24 +50,24 @@ fn framed(data: &[u8]) -> arbitrary::Result<()> {
         ends.push(bytes.len());
     }
     bytes.extend(std::iter::repeat_n(0, usize::from(input.arbitrary::<u8>()?)));
-    // A crash may leave a record unfinished; the ones before it must stay readable, and nothing
-    // behind the cut may be taken for a record.
-    let cut = input.int_in_range(0..=bytes.len())?;
-    let (whole, _) = fuzzing::records(&bytes);
-    bytes[cut..].fill(0);
-    let (left, _) = fuzzing::records(&bytes);
-    let uncut = ends.iter().filter(|end| **end <= cut).count();
-    assert_eq!(left, uncut.min(whole), "of {uncut} records before the cut");
+    // A crash may leave a torn record. The records before it must stay readable, and no data after the truncation point
+    // may parse as a record.
+    let truncate_at = input.int_in_range(0..=bytes.len())?;
+    let (total, _) = fuzzing::records(&bytes);
+    bytes[truncate_at..].fill(0);
+    let (remaining, _) = fuzzing::records(&bytes);
+    let intact = ends.iter().filter(|end| **end <= truncate_at).count();
+    assert_eq!(remaining, intact.min(total), "{intact} records precede the truncation point");
     if !bytes.is_empty() {
-        let at = input.int_in_range(0..=bytes.len() - 1)?;
-        bytes[at] ^= input.arbitrary::<u8>()?;
+        let offset = input.int_in_range(0..=bytes.len() - 1)?;
+        bytes[offset] ^= input.arbitrary::<u8>()?;
         fuzzing::records(&bytes);
     }
     Ok(())
 }
 
-/// The first byte says how the rest is taken: as a file, as one whose header is made to check, or
-/// as the state inside.
+/// Parses the input as a snapshot. The first byte selects the mode: a raw file, a file with a repaired header checksum,
+/// or the encoded state alone.
 pub fn snapshot(data: &[u8]) {
     let Some((&kind, data)) = data.split_first() else { return };
     match kind % 3 {

@@ -1,8 +1,8 @@
-//! What strangers send to ingress, as far as our own code parses it.
+//! Fuzz target for the parts of untrusted ingress traffic that this project's own code parses.
 
 use cluster_ingress::fuzzing;
 
-/// The same bytes as each kind of input. Behind a space may stand the path of a route.
+/// Passes the same bytes to each parser. Text after the first space is used as the path of the route.
 pub fn request(data: &[u8]) {
     fuzzing::proxy_header(data);
     let Ok(text) = std::str::from_utf8(data) else { return };

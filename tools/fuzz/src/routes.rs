@@ -1,35 +1,37 @@
-//! Routes as people write them: for `--route`, and for Traefik.
+//! Fuzz targets for user-written routes: `--route` values and Traefik labels.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cluster_compose::stack::{self, Surroundings, routing_problem, traefik_rule};
-use cluster_compose::{Outside, Source, load};
-use cluster_values::route::{route, written};
+use cluster_compose::stack::{self, StackContext, routing_problem, traefik_rule};
+use cluster_compose::{ComposeSource, LoadContext, load};
+use cluster_values::route::{format_route, route};
 
-/// What is printed reads the same.
-pub fn flag(data: &[u8]) {
+/// Parses the input as a `--route` value, which must round-trip through its printed form.
+pub fn route_flag(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let Ok(read) = route(text) else { return };
-    let printed = written(&read);
-    assert_eq!(route(&printed), Ok(read), "`{text}` changes by being shown as `{printed}`");
+    let Ok(parsed) = route(text) else { return };
+    let printed = format_route(&parsed);
+    assert_eq!(route(&printed), Ok(parsed), "`{text}` does not round-trip through `{printed}`");
 }
 
-/// The input as one rule, and its lines as the labels of a service: they never make a file fail.
+/// Parses the input as one Traefik rule, and its lines as service labels. Labels must never make a Compose file
+/// invalid.
 pub fn traefik(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match traefik_rule::parse(text) {
-        Ok(alternatives) => assert!(alternatives.len() <= traefik_rule::ALTERNATIVES_MAX),
+        Ok(alternatives) => assert!(alternatives.len() <= traefik_rule::MAX_ALTERNATIVES),
         Err(problem) => assert!(!problem.contains(char::is_control), "{problem:?}"),
     }
     let labels: Vec<String> = text.lines().map(|line| format!("traefik.{line}")).collect();
     let file = serde_json::json!({ "services": { "web": { "image": "web", "labels": labels } } });
-    let source = Source { name: "compose.yaml".into(), text: file.to_string() };
-    let outside = Outside { variables: &|_| None, read: &|_| Err("there is none".to_owned()) };
-    let Ok(loaded) = load(&[source], &outside) else { return };
-    let around = Surroundings {
+    let source = ComposeSource { name: "compose.yaml".into(), text: file.to_string() };
+    let load_context =
+        LoadContext { variables: &|_| None, read_file: &|_| Err("no such file".to_owned()) };
+    let Ok(loaded) = load(&[source], &load_context) else { return };
+    let stack_context = StackContext {
         name: "shop",
-        folder: Path::new("/nonexistent"),
+        dir: Path::new("/nonexistent"),
         variables: &|_| None,
         profiles: &[],
         builds: false,
@@ -38,7 +40,9 @@ pub fn traefik(data: &[u8]) {
         prunes: false,
         allows_writable_secrets: true,
     };
-    for member in stack::read(&loaded.root, &around).expect("labels are never refused").services {
+    for member in
+        stack::read(&loaded.root, &stack_context).expect("labels are never rejected").services
+    {
         assert_eq!(routing_problem(&member.spec, &member.routing), None);
     }
 }

@@ -1,12 +1,12 @@
-//! Folders for targets whose parsers read files: in memory where the machine allows it.
+//! Temporary directories for targets whose parsers read files. They are created on tmpfs if possible.
 
 use std::path::Path;
 
 use tempfile::TempDir;
 
-/// A fresh folder, gone with the value.
-pub fn folder() -> TempDir {
-    let memory = Path::new("/dev/shm");
-    let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-    made.expect("a folder for the input")
+/// Creates a directory that is removed on drop.
+pub fn temp_dir() -> TempDir {
+    let shm = Path::new("/dev/shm");
+    let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() };
+    dir.expect("failed to create a temporary directory")
 }

@@ -1,48 +1,52 @@
-//! Messages of the session between a worker and a manager, through the conversions of both.
+//! Fuzz target for the session messages between a worker and a manager, and for their conversions on both sides.
 
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::{dispatch, object};
 use cluster_worker::assignments::store;
-use cluster_worker::assignments::{Intake, Table};
-use cluster_worker::endpoints::EndpointsIntake;
+use cluster_worker::assignments::{AssignmentReceiver, AssignmentTable};
+use cluster_worker::endpoints::EndpointsReceiver;
 use prost::Message as _;
 
 use crate::scratch;
 
-/// Messages that one input is made into.
+/// Maximum number of messages that are parsed from one input.
 const MESSAGES_MAX: usize = 64;
 
-/// The first byte says who speaks; then messages, each behind its length in two bytes.
+/// The first byte selects the sender. The rest is a list of messages, each with a two-byte length prefix.
 pub fn session(data: &[u8]) {
     let Some((&kind, mut rest)) = data.split_first() else { return };
     let mut messages = Vec::new();
-    while let Some((length, more)) = rest.split_first_chunk::<2>()
+    while let Some((length, tail)) = rest.split_first_chunk::<2>()
         && messages.len() < MESSAGES_MAX
     {
-        let length = usize::from(u16::from_le_bytes(*length)).min(more.len());
-        let (message, more) = more.split_at(length);
+        let length = usize::from(u16::from_le_bytes(*length)).min(tail.len());
+        let (message, tail) = tail.split_at(length);
         messages.push(message);
-        rest = more;
+        rest = tail;
     }
-    if kind % 2 == 0 { worker_speaks(&messages) } else { manager_speaks(&messages) }
+    if kind % 2 == 0 { check_worker_messages(&messages) } else { check_manager_messages(&messages) }
 }
 
-fn worker_speaks(messages: &[&[u8]]) {
+fn check_worker_messages(messages: &[&[u8]]) {
     use pb::worker_message::Item;
     for bytes in messages {
         let Ok(message) = pb::WorkerMessage::decode(*bytes) else { continue };
         match message.item {
             Some(Item::Hello(hello)) => {
                 let Some(description) = hello.description else { continue };
-                let Ok(read) = object::description_from_pb(description) else { continue };
-                let again = object::description_from_pb(object::description_to_pb(&read));
-                assert_eq!(again.as_ref(), Ok(&read), "a description changes on its way");
+                let Ok(decoded) = object::description_from_pb(description) else { continue };
+                let round_trip = object::description_from_pb(object::description_to_pb(&decoded));
+                assert_eq!(
+                    round_trip.as_ref(),
+                    Ok(&decoded),
+                    "the description does not round-trip"
+                );
             }
             Some(Item::Report(report)) => {
                 for task in report.tasks {
-                    let Ok(read) = dispatch::report_from_pb(task) else { continue };
-                    let again = dispatch::report_from_pb(dispatch::report_to_pb(&read));
-                    assert_eq!(again.as_ref(), Ok(&read), "a report changes on its way");
+                    let Ok(decoded) = dispatch::report_from_pb(task) else { continue };
+                    let round_trip = dispatch::report_from_pb(dispatch::report_to_pb(&decoded));
+                    assert_eq!(round_trip.as_ref(), Ok(&decoded), "the report does not round-trip");
                 }
             }
             Some(
@@ -61,31 +65,31 @@ fn worker_speaks(messages: &[&[u8]]) {
     }
 }
 
-fn manager_speaks(messages: &[&[u8]]) {
+fn check_manager_messages(messages: &[&[u8]]) {
     use pb::manager_message::Item;
-    let (mut intake, mut table, mut told) =
-        (Intake::default(), Table::default(), EndpointsIntake::default());
+    let (mut intake, mut table, mut endpoint_intake) =
+        (AssignmentReceiver::default(), AssignmentTable::default(), EndpointsReceiver::default());
     for bytes in messages {
         let Ok(message) = pb::ManagerMessage::decode(*bytes) else { continue };
         match message.item {
             Some(Item::Assignments(assignments)) => match intake.accept(&table, assignments) {
                 Ok(Some(next)) => {
-                    assert!(next.stamp >= table.stamp, "a worker went back");
+                    assert!(next.stamp >= table.stamp, "the worker accepted older assignments");
                     table = next;
                 }
                 Ok(None) => {}
-                // A session that breaks the rules ends; so do its parts.
-                Err(_) => intake = Intake::default(),
+                // A protocol violation ends the session, which discards any partially received assignments.
+                Err(_) => intake = AssignmentReceiver::default(),
             },
-            Some(Item::Endpoints(endpoints)) => drop(told.accept(endpoints)),
+            Some(Item::Endpoints(endpoints)) => drop(endpoint_intake.accept(endpoints)),
             _ => {}
         }
     }
     if !table.tasks.is_empty() {
-        let folder = scratch::folder();
-        let path = folder.path().join("assignments");
-        store::save(&path, &table).expect("a table can be written down");
-        let read = store::load(&path).expect("a table that was written reads");
-        assert_eq!(read, table, "a table changes by being written down");
+        let dir = scratch::temp_dir();
+        let path = dir.path().join("assignments");
+        store::save(&path, &table).expect("the table can be saved");
+        let decoded = store::load(&path).expect("a saved table loads");
+        assert_eq!(decoded, table, "the table does not round-trip");
     }
 }

@@ -1,29 +1,28 @@
-//! Gives every kept input to its target, as a fuzzer would, and holds the lists together: targets
-//! in code, replays, folders of inputs.
+//! Replays every corpus input against its target, and checks that the targets, the replay tests and the corpus
+//! directories match.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_fuzz::{Bounded, TARGETS, Target};
+use cluster_fuzz::{BoundedAllocator, FuzzTarget, TARGETS};
 
 #[global_allocator]
-static ALLOCATOR: Bounded = Bounded;
+static ALLOCATOR: BoundedAllocator = BoundedAllocator;
 
-/// An input for which a target needs more CPU time is refused like one that makes it panic. They
-/// need some milliseconds.
+/// An input fails if its target needs more CPU time than this. Inputs normally need a few milliseconds.
 const CPU_TIME_MAX: Duration = Duration::from_secs(10);
-/// A kept input is small.
-const BYTES_MAX: u64 = 64 << 10;
+/// Maximum size of a corpus input.
+const MAX_INPUT_BYTES: u64 = 64 << 10;
 
-fn fuzz() -> PathBuf {
+fn crate_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).to_owned()
 }
 
-fn inputs(target: &Target) -> Vec<PathBuf> {
-    let folder = fuzz().join("corpus").join(target.name);
-    let entries = fs::read_dir(&folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+fn inputs(target: &FuzzTarget) -> Vec<PathBuf> {
+    let dir = crate_dir().join("corpus").join(target.name);
+    let entries = fs::read_dir(&dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
     paths
@@ -39,14 +38,14 @@ fn thread_cpu_time() -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-fn replay(target: &Target) {
+fn replay(target: &FuzzTarget) {
     let inputs = inputs(target);
     assert!(!inputs.is_empty(), "{} has no inputs", target.name);
     for path in inputs {
-        let bytes = fs::read(&path).expect("a kept input");
-        // The last line before a panic says which input it was.
+        let bytes = fs::read(&path).expect("a corpus input");
+        // The last line printed before a panic identifies the failing input.
         println!("{}", path.display());
-        assert!(bytes.len() as u64 <= BYTES_MAX, "{} is too large to keep", path.display());
+        assert!(bytes.len() as u64 <= MAX_INPUT_BYTES, "{} is too large to keep", path.display());
         let before = thread_cpu_time();
         (target.run)(&bytes);
         let used = thread_cpu_time() - before;
@@ -104,9 +103,9 @@ replays![
     mail_server,
 ];
 
-/// What no input of a corpus holds: nothing, and a lot of the same.
+/// Covers inputs that no corpus contains: empty input and long runs of one byte.
 #[test]
-fn nothing_and_monotony_are_survived() {
+fn targets_accept_empty_and_repetitive_input() {
     for target in TARGETS {
         (target.run)(&[]);
         for byte in [0, b'(', b'[', b'{', 0x80, 0xff] {
@@ -118,10 +117,10 @@ fn nothing_and_monotony_are_survived() {
 #[test]
 fn every_target_is_replayed_and_has_inputs() {
     let targets: BTreeSet<&str> = TARGETS.iter().map(|target| target.name).collect();
-    assert_eq!(targets.len(), TARGETS.len(), "two targets have one name");
+    assert_eq!(targets.len(), TARGETS.len(), "duplicate target name");
     assert_eq!(REPLAYED.iter().copied().collect::<BTreeSet<_>>(), targets, "replays");
-    let folders = fs::read_dir(fuzz().join("corpus")).unwrap();
-    let folders: BTreeSet<String> =
-        folders.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect();
-    assert_eq!(folders, targets.into_iter().map(str::to_owned).collect(), "corpus");
+    let dirs = fs::read_dir(crate_dir().join("corpus")).unwrap();
+    let dirs: BTreeSet<String> =
+        dirs.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect();
+    assert_eq!(dirs, targets.into_iter().map(str::to_owned).collect(), "corpus");
 }

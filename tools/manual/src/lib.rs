@@ -1,11 +1,11 @@
-//! What packages say about our programs: manual pages, completions of shells and files of settings; and the
-//! list of commands in `docs/`. All taken from the definitions of their command lines, so that none of them can drift.
+//! Generates man pages, shell completions and settings files for the packages, and the command list in `docs/`. All are
+//! derived from the clap definitions, so they cannot drift from the binaries.
 //!
-//! What never lives here: prose of its own about single options. That is the help text beside the option.
+//! This crate contains no descriptions of individual options. These belong in each option's help text.
 
 #[cfg(test)]
 mod commands;
-mod pages;
+mod man_pages;
 mod settings;
 
 use std::fs;
@@ -15,53 +15,53 @@ use anyhow::{Context as _, Result};
 use clap::{Command, CommandFactory as _};
 use clap_complete::Shell;
 
-/// One of our programs.
-pub struct Program {
+/// A binary for which documentation is generated.
+pub struct DocumentedBinary {
     pub command: Command,
-    /// Of the manual.
+    /// The man page section.
     pub section: &'static str,
-    /// Of programs that systemd starts.
+    /// The contents of the systemd unit, if the binary is a daemon.
     pub unit: Option<&'static str>,
 }
 
-/// Those that people call.
-pub fn programs() -> [Program; 3] {
+/// Returns the binaries that users run directly.
+pub fn binaries() -> [DocumentedBinary; 3] {
     [
-        Program {
-            command: cluster_manager::cli::Program::command(),
+        DocumentedBinary {
+            command: cluster_manager::cli::ManagerCommand::command(),
             section: "8",
             unit: Some(include_str!("../../../deploy/systemd/cluster-manager.service")),
         },
-        Program {
-            command: cluster_worker::cli::Cli::command(),
+        DocumentedBinary {
+            command: cluster_worker::cli::WorkerCli::command(),
             section: "8",
             unit: Some(include_str!("../../../deploy/systemd/cluster-worker.service")),
         },
-        Program { command: cluster_ctl::Cli::command(), section: "1", unit: None },
+        DocumentedBinary { command: cluster_ctl::Cli::command(), section: "1", unit: None },
     ]
 }
 
-/// Writes a folder for each program, with what its package installs: `man/`, `completions/` and, for
+/// Writes one directory for each binary, with the files that its package installs: `man/`, `completions/` and, for
 /// daemons, `default`.
-pub fn write(folder: &Path) -> Result<()> {
-    for Program { mut command, section, unit } in programs() {
-        // Here and not on the machine that runs it: none of its variables belongs into a page.
+pub fn write(dir: &Path) -> Result<()> {
+    for DocumentedBinary { mut command, section, unit } in binaries() {
+        // This runs on the build host, whose environment variables must not end up in a page.
         command = command.mut_args(|arg| arg.hide_env_values(true));
         let name = command.get_name().to_owned();
-        let place = folder.join(&name);
-        let (man, completions) = (place.join("man"), place.join("completions"));
-        for folder in [&man, &completions] {
-            let _ = fs::remove_dir_all(folder);
-            fs::create_dir_all(folder).with_context(|| format!("creating {}", folder.display()))?;
+        let binary_dir = dir.join(&name);
+        let (man, completions) = (binary_dir.join("man"), binary_dir.join("completions"));
+        for dir in [&man, &completions] {
+            let _ = fs::remove_dir_all(dir);
+            fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
-        pages::write(&command, section, &man).with_context(|| format!("pages of {name}"))?;
+        man_pages::write(&command, section, &man).with_context(|| format!("pages of {name}"))?;
         for (shell, file) in [
             (Shell::Bash, name.clone()),
             (Shell::Zsh, format!("_{name}")),
             (Shell::Fish, format!("{name}.fish")),
         ] {
             let script = match name.as_str() {
-                // It also knows the names of services and nodes.
+                // This script also completes the names of services and nodes.
                 "clusterctl" => cluster_ctl::completion::script(&shell.to_string(), &name)?,
                 _ => {
                     let mut script = Vec::new();
@@ -73,7 +73,7 @@ pub fn write(folder: &Path) -> Result<()> {
                 .with_context(|| format!("writing {file}"))?;
         }
         if let Some(unit) = unit {
-            fs::write(place.join("default"), settings::file(&command, unit))
+            fs::write(binary_dir.join("default"), settings::render(&command, unit))
                 .with_context(|| format!("writing the settings of {name}"))?;
         }
     }
@@ -85,12 +85,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_program_gets_pages_completions_and_daemons_settings() {
-        let folder = tempfile::tempdir().unwrap();
-        write(folder.path()).unwrap();
-        // A second time over the first.
-        write(folder.path()).unwrap();
-        let text = |path: &str| fs::read_to_string(folder.path().join(path)).unwrap();
+    fn writes_man_pages_completions_and_daemon_settings() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path()).unwrap();
+        // A second run must overwrite the first.
+        write(dir.path()).unwrap();
+        let text = |path: &str| fs::read_to_string(dir.path().join(path)).unwrap();
         let page = text("cluster-manager/man/cluster-manager.8");
         assert!(page.starts_with(".ie") && page.contains("\n.ad l\n.nh\n.SH NAME\n"), "{page}");
         assert!(text("cluster-manager/man/cluster-manager-recover.8").contains("from\\-snapshot"));
@@ -100,6 +100,6 @@ mod tests {
         assert!(text("cluster-worker/completions/_cluster-worker").contains("#compdef"));
         assert!(text("cluster-worker/completions/cluster-worker.fish").contains("mesh-port"));
         assert!(text("cluster-worker/default").contains("#CLUSTER_WORKER_MESH_PORT=7101\n"));
-        assert!(!folder.path().join("clusterctl/default").exists());
+        assert!(!dir.path().join("clusterctl/default").exists());
     }
 }

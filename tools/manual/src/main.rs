@@ -1,10 +1,10 @@
-//! `cluster-manual FOLDER`: writes manual pages, completions and files of settings; see the library.
+//! `cluster-manual DIR`: writes man pages, shell completions and settings files. See the library for details.
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
 fn main() -> Result<()> {
-    let folder = std::env::args_os().nth(1).context("name the folder to write to")?;
-    cluster_manual::write(&PathBuf::from(folder))
+    let dir = std::env::args_os().nth(1).context("missing argument: the output directory")?;
+    cluster_manual::write(&PathBuf::from(dir))
 }

@@ -1,18 +1,18 @@
-//! The file of settings of a daemon, `/etc/default/<daemon>`: each option as a comment, with its help
-//! and what holds without it.
+//! Generates a daemon's settings file, `/etc/default/<daemon>`. Each option appears as a comment, with its help text
+//! and its default value.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use clap::{Arg, ArgAction, Command};
 
-const WIDTH: usize = 90;
+const LINE_WIDTH: usize = 90;
 
-pub(crate) fn file(command: &Command, unit: &str) -> String {
+pub(crate) fn render(command: &Command, unit: &str) -> String {
     let name = command.get_name();
-    let of_unit = environment(unit);
+    let unit_env = unit_environment(unit);
     let mut text = String::new();
-    comment(
+    write_comment(
         &mut text,
         &format!(
             "Settings of {name}: its unit reads this file last, so it wins over what joining wrote into \
@@ -20,20 +20,20 @@ pub(crate) fn file(command: &Command, unit: &str) -> String {
              run `systemctl restart {name}`. An upgrade keeps your changes."
         ),
     );
-    let own = command.get_arguments().filter(|arg| !arg.is_hide_set());
-    for (arg, variable) in own.filter_map(|arg| Some((arg, arg.get_env()?.to_str()?))) {
+    let visible_args = command.get_arguments().filter(|arg| !arg.is_hide_set());
+    for (arg, variable) in visible_args.filter_map(|arg| Some((arg, arg.get_env()?.to_str()?))) {
         text.push('\n');
         let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string);
-        comment(&mut text, &help.unwrap_or_default());
+        write_comment(&mut text, &help.unwrap_or_default());
         for hint in hints(arg) {
-            comment(&mut text, &hint);
+            write_comment(&mut text, &hint);
         }
-        let value = of_unit.get(variable).map(|value| (*value).to_owned());
-        let value = value.or_else(|| default(arg)).unwrap_or_default();
+        let value = unit_env.get(variable).map(|value| (*value).to_owned());
+        let value = value.or_else(|| default_value(arg)).unwrap_or_default();
         let _ = writeln!(text, "#{variable}={value}");
     }
     text.push('\n');
-    comment(
+    write_comment(
         &mut text,
         "How much is logged: error, warn, info (as without it), debug, or a filter such as \
          warn,cluster_worker=debug",
@@ -42,8 +42,8 @@ pub(crate) fn file(command: &Command, unit: &str) -> String {
     text
 }
 
-/// What the unit sets before it reads any file.
-fn environment(unit: &str) -> BTreeMap<&str, &str> {
+/// Returns the variables that the systemd unit sets before it reads any environment file.
+fn unit_environment(unit: &str) -> BTreeMap<&str, &str> {
     let lines = unit.lines().filter_map(|line| line.strip_prefix("Environment="));
     lines.filter_map(|setting| setting.split_once('=')).collect()
 }
@@ -52,7 +52,7 @@ fn is_flag(arg: &Arg) -> bool {
     matches!(arg.get_action(), ArgAction::SetTrue)
 }
 
-fn default(arg: &Arg) -> Option<String> {
+fn default_value(arg: &Arg) -> Option<String> {
     if is_flag(arg) {
         return Some("false".to_owned());
     }
@@ -70,7 +70,7 @@ fn hints(arg: &Arg) -> Vec<String> {
     } else if !possible.is_empty() {
         hints.push(format!("One of: {}", possible.join(", ")));
     } else if let Some(names) = arg.get_value_names()
-        // Without a name of its own a value has that of its option.
+        // Skip a value name that only repeats the option's name, which is clap's default.
         && names.iter().any(|name| !name.eq_ignore_ascii_case(arg.get_id().as_str()))
     {
         hints.push(format!("Form: {}", names.join(" ")));
@@ -87,12 +87,12 @@ fn hints(arg: &Arg) -> Vec<String> {
     hints
 }
 
-/// As lines of comment, broken between words.
-fn comment(text: &mut String, words: &str) {
+/// Appends `words` as comment lines, wrapped at `LINE_WIDTH`.
+fn write_comment(text: &mut String, words: &str) {
     for paragraph in words.lines() {
         let mut line = String::from("#");
         for word in paragraph.split_whitespace() {
-            if line.chars().count() + 1 + word.chars().count() > WIDTH {
+            if line.chars().count() + 1 + word.chars().count() > LINE_WIDTH {
                 let _ = writeln!(text, "{line}");
                 "#".clone_into(&mut line);
             }
@@ -119,22 +119,22 @@ mod tests {
     }
 
     #[test]
-    fn every_variable_is_there_as_a_comment_with_what_holds_without_it() {
-        let text = file(&command(), "[Service]\nEnvironment=D_DATA=/var/lib/d\n");
+    fn variables_are_commented_out_with_their_defaults() {
+        let text = render(&command(), "[Service]\nEnvironment=D_DATA=/var/lib/d\n");
         assert!(text.contains("# Form: DIR\n# Several are separated by `,`.\n#D_DATA"), "{text}");
         for line in ["# Folder", "# Form: DIR", "#D_DATA=/var/lib/d", "#D_NEW=false", "#D_PORT=7"] {
             assert!(text.lines().any(|found| found == line), "{line}:\n{text}");
         }
         assert!(text.lines().all(|line| line.is_empty() || line.starts_with('#')), "{text}");
-        assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= LINE_WIDTH), "{text}");
         assert!(!text.contains("other"));
     }
 
     #[test]
-    fn every_option_of_the_daemons_is_there() {
-        for program in crate::programs() {
+    fn every_visible_daemon_option_is_listed_once() {
+        for program in crate::binaries() {
             let Some(unit) = program.unit else { continue };
-            let text = file(&program.command, unit);
+            let text = render(&program.command, unit);
             for arg in program.command.get_arguments() {
                 let Some(variable) = arg.get_env() else { continue };
                 let start = format!("#{}=", variable.to_string_lossy());
@@ -145,11 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn units_set_no_variable_that_no_option_has() {
-        for program in crate::programs() {
+    fn units_set_only_known_variables() {
+        for program in crate::binaries() {
             let known = program.command.get_arguments().filter_map(Arg::get_env);
             let known: Vec<_> = known.map(|name| name.to_string_lossy().into_owned()).collect();
-            for variable in environment(program.unit.unwrap_or_default()).keys() {
+            for variable in unit_environment(program.unit.unwrap_or_default()).keys() {
                 assert!(known.iter().any(|name| name == variable), "{variable}");
             }
         }

@@ -1,4 +1,4 @@
-//! What the repositories hold: small images of every form, or those of an archive.
+//! The images that a mock registry serves: small samples in every format, or the images of an archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _, Write as _};
@@ -9,53 +9,53 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
-const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+";
+const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
+const OCI_LAYER_PREFIX: &str = "application/vnd.oci.image.layer.v1.tar+";
 const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
 const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
-/// Enough that a connection can break in the middle.
-const LARGE_BYTES: usize = 300_000;
+/// Size of a layer that is large enough to interrupt its download halfway.
+const LARGE_LAYER_BYTES: usize = 300_000;
 
 pub fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
 #[derive(Clone, Default)]
-pub struct Images {
+pub struct ImageCatalog {
     blobs: BTreeMap<String, Arc<[u8]>>,
-    /// With their media types.
+    /// Media type and content of each manifest, by digest.
     manifests: BTreeMap<String, (String, Arc<[u8]>)>,
-    /// By `REPOSITORY:TAG`; by `:TAG` what every repository has.
+    /// Manifest digests by `REPOSITORY:TAG_LEN`. A key of the form `:TAG_LEN` applies to every repository.
     tags: BTreeMap<String, String>,
     layers: BTreeSet<String>,
 }
 
-/// How an image is written.
+/// The manifest format and layer compression of an image.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum ImageFormat {
     Oci,
     Zstd,
     Docker,
 }
 
-impl Images {
-    /// In every repository: an OCI index for two platforms as `1` and `latest`, a list of Docker as
-    /// `list`, one of layers packed with zstd as `zstd`, and images without any as `single` and
-    /// `docker`.
+impl ImageCatalog {
+    /// Returns sample images that every repository serves. The tags `1` and `latest` are an OCI index for two
+    /// platforms, `list` is a Docker manifest list, and `zstd` is an index with zstd layers. `single` (OCI) and
+    /// `docker` are plain manifests without an index.
     pub fn samples() -> &'static Self {
-        static SAMPLES: LazyLock<Images> = LazyLock::new(|| {
-            let mut images = Images::default();
-            images.add_index("1", Form::Oci);
-            images.add_index("list", Form::Docker);
-            images.add_index("zstd", Form::Zstd);
+        static SAMPLES: LazyLock<ImageCatalog> = LazyLock::new(|| {
+            let mut images = ImageCatalog::default();
+            images.add_index("1", ImageFormat::Oci);
+            images.add_index("list", ImageFormat::Docker);
+            images.add_index("zstd", ImageFormat::Zstd);
             let latest = images.tags[":1"].clone();
             images.tags.insert(":latest".to_owned(), latest);
-            for (tag, form) in [("single", Form::Oci), ("docker", Form::Docker)] {
-                let manifest = images.image(tag, native(), form);
+            for (tag, format) in [("single", ImageFormat::Oci), ("docker", ImageFormat::Docker)] {
+                let manifest = images.build_image(tag, host_architecture(), format);
                 images.add_manifest(&manifest, Some(tag));
             }
             images
@@ -63,8 +63,8 @@ impl Images {
         &SAMPLES
     }
 
-    /// The images of an OCI layout in a tar archive; each repository has all of their tags.
-    pub fn read(archive: &[u8]) -> io::Result<Self> {
+    /// Reads the images of an OCI layout in a tar archive. Every repository serves all of their tags.
+    pub fn from_archive(archive: &[u8]) -> io::Result<Self> {
         let mut images = Self::default();
         let mut index = Value::Null;
         for entry in tar::Archive::new(archive).entries()? {
@@ -78,35 +78,36 @@ impl Images {
                 index = serde_json::from_slice(&bytes)?;
             }
         }
-        for described in index["manifests"].as_array().into_iter().flatten() {
-            let tag = described["annotations"]["org.opencontainers.image.ref.name"].as_str();
-            let digest = described["digest"].as_str().unwrap_or_default();
+        for descriptor in index["manifests"].as_array().into_iter().flatten() {
+            let tag = descriptor["annotations"]["org.opencontainers.image.ref.name"].as_str();
+            let digest = descriptor["digest"].as_str().unwrap_or_default();
             let Some(manifest) = images.blobs.get(digest).cloned() else { continue };
             images.tags.insert(format!(":{}", tag.unwrap_or("1")), digest.to_owned());
-            images.manifests.insert(digest.to_owned(), (MANIFEST.to_owned(), manifest));
+            images.manifests.insert(digest.to_owned(), (OCI_MANIFEST.to_owned(), manifest));
         }
         Ok(images)
     }
 
-    pub(crate) fn offer<'a>(
+    pub(crate) fn add_image<'a>(
         &mut self,
         name: &str,
         manifest: &[u8],
         blobs: impl IntoIterator<Item = &'a [u8]>,
     ) {
         let document: Value = serde_json::from_slice(manifest).unwrap_or_default();
-        let kind = if document["manifests"].is_array() { INDEX } else { MANIFEST };
-        self.manifests.insert(digest(manifest), (kind.to_owned(), manifest.into()));
+        let media_type = if document["manifests"].is_array() { OCI_INDEX } else { OCI_MANIFEST };
+        self.manifests.insert(digest(manifest), (media_type.to_owned(), manifest.into()));
         self.tags.insert(name.to_owned(), digest(manifest));
         self.blobs.extend(blobs.into_iter().map(|blob| (digest(blob), blob.into())));
     }
 
-    pub(crate) fn tagged(&self, tag: &str) -> Option<&String> {
+    pub(crate) fn tag_digest(&self, tag: &str) -> Option<&String> {
         self.tags.get(&format!(":{tag}"))
     }
 
     pub(crate) fn manifest(&self, repository: &str, name: &str) -> Option<(String, Arc<[u8]>)> {
-        let digest = self.tags.get(&format!("{repository}:{name}")).or_else(|| self.tagged(name));
+        let digest =
+            self.tags.get(&format!("{repository}:{name}")).or_else(|| self.tag_digest(name));
         self.manifests.get(digest.map_or(name, String::as_str)).cloned()
     }
 
@@ -119,74 +120,78 @@ impl Images {
     }
 
     pub(crate) fn is_large(&self, digest: &str) -> bool {
-        self.is_layer(digest) && self.blobs[digest].len() >= LARGE_BYTES
+        self.is_layer(digest) && self.blobs[digest].len() >= LARGE_LAYER_BYTES
     }
 
-    fn add_blob(&mut self, kind: &str, bytes: Vec<u8>) -> Value {
-        let described = json!({ "mediaType": kind, "size": bytes.len(), "digest": digest(&bytes) });
+    fn add_blob(&mut self, media_type: &str, bytes: Vec<u8>) -> Value {
+        let descriptor =
+            json!({ "mediaType": media_type, "size": bytes.len(), "digest": digest(&bytes) });
         self.blobs.insert(digest(&bytes), bytes.into());
-        described
+        descriptor
     }
 
     fn add_manifest(&mut self, document: &Value, tag: Option<&str>) -> Value {
-        let kind = document["mediaType"].as_str().unwrap_or_default().to_owned();
+        let media_type = document["mediaType"].as_str().unwrap_or_default().to_owned();
         let bytes = document.to_string().into_bytes();
         let digest = digest(&bytes);
-        let described = json!({ "mediaType": kind, "size": bytes.len(), "digest": digest });
+        let descriptor = json!({ "mediaType": media_type, "size": bytes.len(), "digest": digest });
         self.tags.extend(tag.map(|tag| (format!(":{tag}"), digest.clone())));
-        self.manifests.insert(digest, (kind, bytes.into()));
-        described
+        self.manifests.insert(digest, (media_type, bytes.into()));
+        descriptor
     }
 
-    fn add_index(&mut self, tag: &str, form: Form) {
+    fn add_index(&mut self, tag: &str, format: ImageFormat) {
         let mut entries = Vec::new();
         for architecture in ["arm64", "amd64"] {
-            let manifest = self.image(tag, architecture, form);
-            let mut described = self.add_manifest(&manifest, None);
-            described["platform"] = json!({ "architecture": architecture, "os": "linux" });
-            entries.push(described.clone());
-            if form != Form::Docker {
-                entries.push(self.attestation(&described));
+            let manifest = self.build_image(tag, architecture, format);
+            let mut descriptor = self.add_manifest(&manifest, None);
+            descriptor["platform"] = json!({ "architecture": architecture, "os": "linux" });
+            entries.push(descriptor.clone());
+            if format != ImageFormat::Docker {
+                entries.push(self.add_attestation(&descriptor));
             }
         }
-        let kind = if form == Form::Docker { DOCKER_LIST } else { INDEX };
-        let index = json!({ "schemaVersion": 2, "mediaType": kind, "manifests": entries });
+        let media_type = if format == ImageFormat::Docker { DOCKER_LIST } else { OCI_INDEX };
+        let index = json!({ "schemaVersion": 2, "mediaType": media_type, "manifests": entries });
         self.add_manifest(&index, Some(tag));
     }
 
-    /// What BuildKit puts beside each image.
-    fn attestation(&mut self, about: &Value) -> Value {
+    /// Adds the attestation manifest that BuildKit puts next to each image.
+    fn add_attestation(&mut self, subject: &Value) -> Value {
         let config = json!({ "architecture": "unknown", "os": "unknown", "config": {} });
-        let config = self.add_blob(CONFIG, config.to_string().into_bytes());
+        let config = self.add_blob(OCI_CONFIG, config.to_string().into_bytes());
         let statement = json!({ "_type": "https://in-toto.io/Statement/v0.1", "subject": [] });
-        let kind = "application/vnd.in-toto+json";
-        let statement = self.add_blob(kind, statement.to_string().into_bytes());
+        let media_type = "application/vnd.in-toto+json";
+        let statement = self.add_blob(media_type, statement.to_string().into_bytes());
         let manifest = json!({
-            "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [statement],
+            "schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": [statement],
         });
-        let mut described = self.add_manifest(&manifest, None);
-        described["platform"] = json!({ "architecture": "unknown", "os": "unknown" });
-        described["annotations"] = json!({
-            "vnd.docker.reference.digest": about["digest"],
+        let mut descriptor = self.add_manifest(&manifest, None);
+        descriptor["platform"] = json!({ "architecture": "unknown", "os": "unknown" });
+        descriptor["annotations"] = json!({
+            "vnd.docker.reference.digest": subject["digest"],
             "vnd.docker.reference.type": "attestation-manifest",
         });
-        described
+        descriptor
     }
 
-    /// Two layers, a small one and one that does not get smaller.
-    fn image(&mut self, name: &str, architecture: &str, form: Form) -> Value {
+    /// Adds the config and two layers, one small and one incompressible, and returns the manifest.
+    fn build_image(&mut self, name: &str, architecture: &str, format: ImageFormat) -> Value {
         let seed = format!("{name}/{architecture}");
         let tars = [
             tar("name", seed.as_bytes()),
-            tar("noise", &noise(&seed, if name == "1" { LARGE_BYTES } else { 1000 })),
+            tar(
+                "noise",
+                &pseudo_random_bytes(&seed, if name == "1" { LARGE_LAYER_BYTES } else { 1000 }),
+            ),
         ];
         let diff_ids = tars.each_ref().map(|tar| digest(tar));
-        let layers = tars.map(|tar| match form {
-            Form::Oci => self.add_blob(&format!("{LAYER}gzip"), gzip(&tar)),
-            Form::Docker => self.add_blob(DOCKER_LAYER, gzip(&tar)),
-            Form::Zstd => {
-                let packed = zstd::encode_all(&tar[..], 1).expect("memory does not fail");
-                self.add_blob(&format!("{LAYER}zstd"), packed)
+        let layers = tars.map(|tar| match format {
+            ImageFormat::Oci => self.add_blob(&format!("{OCI_LAYER_PREFIX}gzip"), gzip(&tar)),
+            ImageFormat::Docker => self.add_blob(DOCKER_LAYER, gzip(&tar)),
+            ImageFormat::Zstd => {
+                let compressed = zstd::encode_all(&tar[..], 1).expect("in-memory write");
+                self.add_blob(&format!("{OCI_LAYER_PREFIX}zstd"), compressed)
             }
         });
         self.layers.extend(layers.iter().filter_map(|l| l["digest"].as_str().map(str::to_owned)));
@@ -196,17 +201,17 @@ impl Images {
             "config": { "Entrypoint": ["/nothing"] },
             "rootfs": { "type": "layers", "diff_ids": diff_ids },
         });
-        let (kind, config_kind) = match form {
-            Form::Docker => (DOCKER_MANIFEST, DOCKER_CONFIG),
-            Form::Oci | Form::Zstd => (MANIFEST, CONFIG),
+        let (media_type, config_type) = match format {
+            ImageFormat::Docker => (DOCKER_MANIFEST, DOCKER_CONFIG),
+            ImageFormat::Oci | ImageFormat::Zstd => (OCI_MANIFEST, OCI_CONFIG),
         };
-        let config = self.add_blob(config_kind, config.to_string().into_bytes());
-        json!({ "schemaVersion": 2, "mediaType": kind, "config": config, "layers": layers })
+        let config = self.add_blob(config_type, config.to_string().into_bytes());
+        json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers })
     }
 }
 
-/// This machine's architecture as images name it.
-fn native() -> &'static str {
+/// Returns the OCI name of this host's architecture.
+fn host_architecture() -> &'static str {
     if std::env::consts::ARCH == "aarch64" { "arm64" } else { "amd64" }
 }
 
@@ -216,16 +221,16 @@ fn tar(path: &str, content: &[u8]) -> Vec<u8> {
     header.set_mode(0o644);
     header.set_size(content.len() as u64);
     let written = builder.append_data(&mut header, path, content);
-    written.and_then(|()| builder.into_inner()).expect("memory does not fail")
+    written.and_then(|()| builder.into_inner()).expect("in-memory write")
 }
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     let written = encoder.write_all(bytes);
-    written.and_then(|()| encoder.finish()).expect("memory does not fail")
+    written.and_then(|()| encoder.finish()).expect("in-memory write")
 }
 
-fn noise(seed: &str, length: usize) -> Vec<u8> {
+fn pseudo_random_bytes(seed: &str, length: usize) -> Vec<u8> {
     let blocks = (0u32..).map(|n| Sha256::digest(format!("{seed}/{n}")));
     blocks.flatten().take(length).collect()
 }

@@ -1,15 +1,15 @@
-//! Container registries as they are in the world, for tests of whatever pulls images.
+//! Mocks of real container registries, for testing code that pulls images.
 //!
-//! [`KINDS`] is a table of registries and of single habits that real ones have, each with what a client
-//! should make of it. [`Registry`] plays one of them: the registry itself, its storage and its token
-//! server are three hosts to a client, and all of them are threads of this process.
+//! [`PROFILES`] is a table of registries and of individual quirks, each with the pull results that a client should get.
+//! [`MockRegistry`] serves one profile. The registry, its storage and its token server appear to a client as three
+//! hosts, and all run as threads of this process.
 //!
-//! Lives here: what registries, token servers and storage answer. Never here: anything that pulls, nor
-//! any address that is not given or on loopback.
+//! This crate implements only the server side. It never pulls, and uses only loopback addresses or addresses that the
+//! caller provides.
 
 mod images;
-mod kind;
-mod kinds;
+mod profile;
+mod profiles;
 mod protocol;
 mod request;
 mod server;
@@ -20,186 +20,195 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use images::{Images, digest};
-pub use kind::{Kind, Outcome};
-pub use kinds::KINDS;
-pub use request::{Reply, Request, Role};
+pub use images::{ImageCatalog, digest};
+pub use profile::{PullOutcome, RegistryProfile};
+pub use profiles::PROFILES;
+pub use request::{HostRole, HttpRequest, StubResponse};
 
-use kind::{Quirk, Who};
-use protocol::Site;
+use profile::{LoginKind, RegistryQuirk};
+use protocol::RegistryState;
 
-/// The user of all registries that have no special one.
-pub const USER: (&str, &str) = ("zoo", "lion");
-/// For a port that is free at three addresses.
-const ATTEMPTS: u32 = 50;
+/// User name and password for all profiles that do not define their own.
+pub const DEFAULT_LOGIN: (&str, &str) = ("zoo", "lion");
+/// Number of attempts to find a port that is free on all three addresses.
+const BIND_ATTEMPTS: u32 = 50;
 
-/// The password that a registry may be sent as it is, as a token.
-pub const TOKEN: &str = "registry-token";
+/// A bearer token that clients may send directly, without contacting the token server.
+pub const STATIC_TOKEN: &str = "registry-token";
 
-/// A registry that is served until it is dropped.
-pub struct Registry {
-    /// `HOST:PORT`, as in names of images.
+/// A mock registry that serves requests until it is dropped.
+pub struct MockRegistry {
+    /// `HOST:PORT`, as used in image references.
     pub address: String,
-    site: Arc<Site>,
+    state: Arc<RegistryState>,
 }
 
-/// Where it is served: the registry, its storage (or the registry behind it), its token server.
-pub struct Sockets {
+/// The listeners of the registry, its storage (or upstream registry) and its token server.
+pub struct RegistrySockets {
     pub registry: TcpListener,
     pub storage: TcpListener,
     pub tokens: TcpListener,
 }
 
-/// A whole test: what to pull, as whom, and what should come of it.
+/// A test case: the image to pull, the credentials and the expected outcome.
 #[derive(Debug)]
-pub struct Case {
+pub struct PullCase {
     pub image: String,
-    pub login: Login,
-    pub outcome: Outcome,
-    /// For clients that look there for images of Docker Hub, such as `docker.io/library/app:1`.
+    pub login: PullLogin,
+    pub outcome: PullOutcome,
+    /// The mirror URL, for clients that use it to pull Docker Hub images such as `docker.io/library/app:1`.
     pub mirror: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Login {
-    Nobody,
+pub enum PullLogin {
+    Anonymous,
     Password {
         username: String,
         password: String,
     },
-    /// What `docker login` keeps instead of a password.
-    Identity(String),
+    /// The identity token that `docker login` stores instead of a password.
+    IdentityToken(String),
 }
 
-impl Registry {
-    /// With an image of every form, on a free port of 127.0.0.1, its storage on 127.0.0.2, its token
-    /// server on 127.0.0.3.
+impl MockRegistry {
+    /// Starts a registry with the sample images on a free port of 127.0.0.1. Its storage listens on 127.0.0.2 and its
+    /// token server on 127.0.0.3.
     ///
     /// # Panics
-    /// If there is no such kind, or no free port.
-    pub fn start(kind: &str) -> Self {
-        Self::start_with(kind, Images::samples().clone())
+    /// If the profile is unknown or no port is free.
+    pub fn start(profile: &str) -> Self {
+        Self::start_with(profile, ImageCatalog::samples().clone())
     }
 
-    /// The same with these images.
+    /// Like [`Self::start`], but serves the given images.
     ///
     /// # Panics
-    /// If there is no such kind, or no free port.
-    pub fn start_with(kind: &str, images: Images) -> Self {
-        let found = Kind::find(kind);
-        let sockets = (0..ATTEMPTS).find_map(|_| Sockets::on_loopback(found).ok());
-        Self::serve(kind, images, sockets.expect("a free port"))
+    /// If the profile is unknown or no port is free.
+    pub fn start_with(profile: &str, images: ImageCatalog) -> Self {
+        let found = RegistryProfile::find(profile);
+        let sockets = (0..BIND_ATTEMPTS).find_map(|_| RegistrySockets::on_loopback(found).ok());
+        Self::serve(profile, images, sockets.expect("a free port"))
     }
 
-    /// On sockets that may have been made in another network namespace.
+    /// Serves on the given sockets, which may belong to another network namespace.
     ///
     /// # Panics
-    /// If there is no such kind, or a socket has no address.
-    pub fn serve(kind: &str, images: Images, sockets: Sockets) -> Self {
-        let Sockets { registry, storage, tokens } = sockets;
+    /// If the profile is unknown or a socket has no address.
+    pub fn serve(profile: &str, images: ImageCatalog, sockets: RegistrySockets) -> Self {
+        let RegistrySockets { registry, storage, tokens } = sockets;
         let host = |socket: &TcpListener| socket.local_addr().expect("its address").to_string();
         let address = host(&registry);
         let hosts = [&registry, &storage, &tokens].map(host);
-        let site = Arc::new(Site::new(Kind::find(kind), images, hosts));
-        for (role, socket) in
-            [(Role::Registry, registry), (Role::Storage, storage), (Role::Tokens, tokens)]
-        {
-            server::start(socket, role, Arc::clone(&site));
+        let state = Arc::new(RegistryState::new(RegistryProfile::find(profile), images, hosts));
+        for (role, socket) in [
+            (HostRole::Registry, registry),
+            (HostRole::Storage, storage),
+            (HostRole::TokenServer, tokens),
+        ] {
+            server::start(socket, role, Arc::clone(&state));
         }
-        Self { address, site }
+        Self { address, state }
     }
 
-    /// Offers an image as `REPOSITORY:TAG`, also by its digest. Other replies for its repository are
-    /// forgotten.
-    pub fn offer<'a>(
+    /// Adds an image under `REPOSITORY:TAG_LEN` and under its digest. Clears all stubbed responses for its repository.
+    pub fn add_image<'a>(
         &self,
         name: &str,
         manifest: &[u8],
         blobs: impl IntoIterator<Item = &'a [u8]>,
     ) {
         let repository = format!("/v2/{}/", name.split(':').next().unwrap_or_default());
-        self.site.replies().retain(|path, _| !path.starts_with(&repository));
-        self.site.images().offer(name, manifest, blobs);
+        self.state.stubs().retain(|path, _| !path.starts_with(&repository));
+        self.state.images().add_image(name, manifest, blobs);
     }
 
-    /// What is answered from now on for a path of the registry itself, right or wrong.
-    pub fn reply(&self, path: &str, reply: Reply) {
-        self.site.replies().insert(path.to_owned(), reply);
+    /// Overrides the response for a path of the registry host. The response does not have to be valid.
+    pub fn stub_response(&self, path: &str, stub_response: StubResponse) {
+        self.state.stubs().insert(path.to_owned(), stub_response);
     }
 
-    /// How long a cache is silent while it loads a layer.
-    pub fn be_slow(&self, silence: Duration) {
-        *self.site.silence() = silence;
+    /// Sets the delay before a large layer, which simulates a cache that is fetching it.
+    pub fn set_layer_delay(&self, delay: Duration) {
+        *self.state.layer_delay() = delay;
     }
 
-    /// What was asked so far of paths that have this part.
-    pub fn asked(&self, part: &str) -> Vec<Request> {
-        let asked = self.site.asked();
-        asked.iter().filter(|request| request.target.contains(part)).cloned().collect()
+    /// Returns the requests received so far whose target contains `pattern`.
+    pub fn requests(&self, pattern: &str) -> Vec<HttpRequest> {
+        let requests = self.state.requests();
+        requests.iter().filter(|request| request.target.contains(pattern)).cloned().collect()
     }
 
-    /// Logins that came to the storage, which must never happen.
-    pub fn leaks(&self) -> Vec<Request> {
-        let is_login = |request: &Request| match self.site.kind.quirk {
-            // The registry behind another one has tokens of its own.
-            Quirk::Gateway => request.authorization().0 == "basic",
+    /// Returns the requests that sent credentials to the storage, which a client must never do.
+    pub fn credential_leaks(&self) -> Vec<HttpRequest> {
+        let is_login = |request: &HttpRequest| match self.state.profile.quirk {
+            // The upstream registry of a gateway legitimately receives its own tokens.
+            RegistryQuirk::Gateway => request.authorization().0 == "basic",
             _ => request.header("authorization").is_some(),
         };
-        let mut asked = self.asked("");
-        asked.retain(|request| request.role == Role::Storage && is_login(request));
-        asked
+        let mut requests = self.requests("");
+        requests.retain(|request| request.role == HostRole::Storage && is_login(request));
+        requests
     }
 
-    pub fn cases(&self) -> Vec<Case> {
-        let kind = self.site.kind;
-        let images = self.site.images();
-        let (user, password) = kind.user;
-        let login = |username: &str, password: &str| Login::Password {
+    pub fn cases(&self) -> Vec<PullCase> {
+        let profile = self.state.profile;
+        let images = self.state.images();
+        let (user, password) = profile.user;
+        let login = |username: &str, password: &str| PullLogin::Password {
             username: username.to_owned(),
             password: password.to_owned(),
         };
-        let case = |(image, who, outcome): &(&str, Who, Outcome)| {
+        let case = |(image, login_kind, outcome): &(&str, LoginKind, PullOutcome)| {
             let (name, pinned) = image.split_once('@').unwrap_or((image, ""));
-            let pinned = images.tagged(pinned).map(|digest| format!("@{digest}"));
-            Case {
+            let pinned = images.tag_digest(pinned).map(|digest| format!("@{digest}"));
+            PullCase {
                 image: format!("{}/{name}{}", self.address, pinned.unwrap_or_default()),
-                login: match who {
-                    Who::Nobody => Login::Nobody,
-                    Who::User => login(user, password),
-                    Who::Wrong => login(user, "mouse"),
-                    Who::Expired => login("AWS", "expired"),
-                    Who::Identity => Login::Identity(kind.identity.unwrap_or_default().to_owned()),
+                login: match login_kind {
+                    LoginKind::Anonymous => PullLogin::Anonymous,
+                    LoginKind::User => login(user, password),
+                    LoginKind::WrongPassword => login(user, "mouse"),
+                    LoginKind::ExpiredPassword => login("AWS", "expired"),
+                    LoginKind::IdentityToken => PullLogin::IdentityToken(
+                        profile.identity_token.unwrap_or_default().to_owned(),
+                    ),
                 },
                 outcome: *outcome,
-                mirror: kind.mirror.map(|path| format!("http://{}{path}", self.address)),
+                mirror: profile.mirror.map(|path| format!("http://{}{path}", self.address)),
             }
         };
-        kind.cases.iter().map(case).collect()
+        profile.cases.iter().map(case).collect()
     }
 }
 
-impl Drop for Registry {
+impl Drop for MockRegistry {
     fn drop(&mut self) {
-        self.site.close();
+        self.state.close();
     }
 }
 
-impl Sockets {
-    /// The registry at this address, the others on free ports beside it: also three hosts to a client.
-    pub fn at(registry: SocketAddr) -> io::Result<Self> {
-        let beside = || TcpListener::bind((registry.ip(), 0));
-        Ok(Self { registry: TcpListener::bind(registry)?, storage: beside()?, tokens: beside()? })
+impl RegistrySockets {
+    /// Binds the registry to this address and the other two servers to free ports on the same IP address. A client
+    /// still treats them as three hosts.
+    pub fn bind(registry: SocketAddr) -> io::Result<Self> {
+        let bind_free_port = || TcpListener::bind((registry.ip(), 0));
+        Ok(Self {
+            registry: TcpListener::bind(registry)?,
+            storage: bind_free_port()?,
+            tokens: bind_free_port()?,
+        })
     }
 
-    fn on_loopback(kind: &Kind) -> io::Result<Self> {
-        if kind.quirk == Quirk::Ipv6 {
-            return Self::at(SocketAddr::from((Ipv6Addr::LOCALHOST, 0)));
+    fn on_loopback(profile: &RegistryProfile) -> io::Result<Self> {
+        if profile.quirk == RegistryQuirk::Ipv6 {
+            return Self::bind(SocketAddr::from((Ipv6Addr::LOCALHOST, 0)));
         }
-        let at = |last: u8, port| TcpListener::bind((Ipv4Addr::new(127, 0, 0, last), port));
-        let registry = at(1, 0)?;
+        let bind =
+            |last_octet: u8, port| TcpListener::bind((Ipv4Addr::new(127, 0, 0, last_octet), port));
+        let registry = bind(1, 0)?;
         let port = registry.local_addr()?.port();
-        // Nobody listens at the fourth, where some storage is said to be.
-        at(4, port).map_err(|_| io::Error::from(ErrorKind::AddrInUse))?;
-        Ok(Self { registry, storage: at(2, port)?, tokens: at(3, port)? })
+        // The port must be unused on 127.0.0.4, which serves as the address of unreachable storage.
+        bind(4, port).map_err(|_| io::Error::from(ErrorKind::AddrInUse))?;
+        Ok(Self { registry, storage: bind(2, port)?, tokens: bind(3, port)? })
     }
 }

@@ -1,43 +1,43 @@
-//! What was asked, and what is answered.
+//! HTTP request and response types of the mock registry.
 
 use std::sync::Arc;
 
 /// The three hosts of a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum HostRole {
     Registry,
-    /// Where blobs are, or the registry behind this one.
+    /// The blob storage, or the upstream registry.
     Storage,
-    Tokens,
+    TokenServer,
 }
 
 #[derive(Debug, Clone)]
-pub struct Request {
-    pub role: Role,
+pub struct HttpRequest {
+    pub role: HostRole,
     pub method: String,
-    /// With its query, as it came.
+    /// The raw request target, including the query.
     pub target: String,
-    /// Names in small letters.
+    /// Headers with lower-case names.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
-/// An answer that a test wants for a path.
+/// A response that a test configures for a path.
 #[derive(Debug, Clone)]
-pub enum Reply {
+pub enum StubResponse {
     Body(Vec<u8>),
     Status(u16, &'static str),
-    /// Accepts the request and says nothing.
-    Silence,
+    /// Accepts the request and never responds.
+    Hang,
 }
 
-impl Request {
+impl HttpRequest {
     pub fn header(&self, name: &str) -> Option<&str> {
-        let found = self.headers.iter().find(|(known, _)| known == name);
+        let found = self.headers.iter().find(|(key, _)| key == name);
         found.map(|(_, value)| value.as_str())
     }
 
-    /// The scheme in small letters, and what comes with it.
+    /// Returns the lower-case scheme and the credentials of the `Authorization` header.
     pub fn authorization(&self) -> (String, &str) {
         let header = self.header("authorization").unwrap_or_default();
         let (scheme, value) = header.split_once(' ').unwrap_or((header, ""));
@@ -49,21 +49,21 @@ impl Request {
     }
 
     pub(crate) fn query(&self, name: &str) -> Vec<String> {
-        values(self.target.split_once('?').map_or("", |(_, query)| query), name)
+        param_values(self.target.split_once('?').map_or("", |(_, query)| query), name)
     }
 
     pub(crate) fn form(&self, name: &str) -> Vec<String> {
-        values(&self.body, name)
+        param_values(&self.body, name)
     }
 }
 
-fn values(pairs: &str, name: &str) -> Vec<String> {
+fn param_values(pairs: &str, name: &str) -> Vec<String> {
     let pairs = pairs.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.filter(|(known, _)| *known == name).map(|(_, value)| decode(value)).collect()
+    pairs.filter(|(key, _)| *key == name).map(|(_, value)| url_decode(value)).collect()
 }
 
-/// Plus signs and `%3A`.
-fn decode(text: &str) -> String {
+/// Decodes form encoding: plus signs and percent escapes such as `%3A`.
+fn url_decode(text: &str) -> String {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
@@ -83,23 +83,23 @@ fn decode(text: &str) -> String {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Arc<[u8]>,
-    /// The connection breaks after so many bytes of the body.
-    pub(crate) cut: Option<usize>,
+    /// Number of body bytes after which the connection is closed.
+    pub(crate) truncate_at: Option<usize>,
     pub(crate) chunked: bool,
-    pub(crate) silent: bool,
+    pub(crate) hang: bool,
 }
 
-impl Answer {
-    pub(crate) fn new(status: u16, kind: &str, body: impl Into<Arc<[u8]>>) -> Self {
-        let headers = vec![("Content-Type".to_owned(), kind.to_owned())];
-        Self { status, headers, body: body.into(), cut: None, chunked: false, silent: false }
+impl HttpResponse {
+    pub(crate) fn new(status: u16, content_type: &str, body: impl Into<Arc<[u8]>>) -> Self {
+        let headers = vec![("Content-Type".to_owned(), content_type.to_owned())];
+        Self { status, headers, body: body.into(), truncate_at: None, chunked: false, hang: false }
     }
 
-    pub(crate) fn with(mut self, name: &str, value: impl Into<String>) -> Self {
+    pub(crate) fn with_header(mut self, name: &str, value: impl Into<String>) -> Self {
         self.headers.push((name.to_owned(), value.into()));
         self
     }
@@ -108,21 +108,21 @@ impl Answer {
         Self::new(status, "application/json", body.as_bytes())
     }
 
-    /// An error as registries write it.
+    /// Returns an error in the JSON format of registries.
     pub(crate) fn error(status: u16, code: &str, message: &str) -> Self {
         let error = serde_json::json!({ "errors": [{ "code": code, "message": message }] });
         Self::json(status, &error.to_string())
     }
 
-    /// An error as web servers write it.
-    pub(crate) fn page(status: u16, title: &str) -> Self {
+    /// Returns an HTML error page, as web servers do.
+    pub(crate) fn html(status: u16, title: &str) -> Self {
         let page = format!(
             "<html>\r\n<head><title>{title}</title></head>\r\n<body><center><h1>{title}</h1></center></body></html>"
         );
         Self::new(status, "text/html", page.as_bytes())
     }
 
-    /// An error as storage writes it.
+    /// Returns an error in the XML format of object storage.
     pub(crate) fn xml(status: u16, code: &str, message: &str) -> Self {
         let text = format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>{message}</Message></Error>"
@@ -131,6 +131,6 @@ impl Answer {
     }
 
     pub(crate) fn redirect(status: u16, to: String) -> Self {
-        Self::new(status, "text/html; charset=utf-8", &b""[..]).with("Location", to)
+        Self::new(status, "text/html; charset=utf-8", &b""[..]).with_header("Location", to)
     }
 }

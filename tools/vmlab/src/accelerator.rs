@@ -1,7 +1,7 @@
-//! What runs the machines' instructions: the processor itself, or qemu in software.
+//! Selects the QEMU accelerator: KVM or software emulation.
 //!
-//! `/dev/kvm` may be there and not work, for example where the computer is a virtual machine
-//! itself. So it is used only after a kernel has really started on it.
+//! `/dev/kvm` may exist but not work, for example if the host is itself a virtual machine. KVM is therefore used only
+//! after a test boot has succeeded.
 
 use std::fs;
 use std::path::Path;
@@ -11,43 +11,43 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::Base;
-use crate::error::{Error, Result};
+use crate::base_image::BaseImage;
+use crate::error::{Result, VmLabError};
 
-/// Where it works, the kernel is there after a second.
-const STARTS_WITHIN: Duration = Duration::from_secs(8);
-/// What the kernel says once it has started the first program.
-const STARTED: &str = "Run /init as init process";
+/// Timeout of the test boot. With working KVM, the kernel boots in about a second.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The message that the kernel logs when it starts init.
+const INIT_MESSAGE: &str = "Run /init process";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Accelerator {
+pub enum QemuAccelerator {
     Kvm,
     Emulation,
 }
 
-impl Accelerator {
+impl QemuAccelerator {
     pub(crate) fn qemu_args(self, memory_mb: u32) -> [String; 4] {
         // Whenever the cache of translated code is full, qemu empties it, and the machine stalls for seconds. Debug
         // builds fill 256 MB in 15 s.
         let emulation = format!("tcg,thread=multi,tb-size={}", (memory_mb / 2).clamp(256, 2000));
         let (accel, cpu) = match self {
             Self::Kvm => ("kvm", "host"),
-            // Addresses of 57 bits would only make page tables deeper.
+            // 57-bit addresses would only make the page tables deeper.
             Self::Emulation => (emulation.as_str(), "max,la57=off"),
         };
         ["-accel", accel, "-cpu", cpu].map(str::to_owned)
     }
 
-    /// How much longer than on real machines things may take.
-    pub fn patience(self) -> u32 {
+    /// Returns the factor by which timeouts are longer than on physical hosts.
+    pub fn timeout_factor(self) -> u32 {
         match self {
             Self::Kvm => 1,
             Self::Emulation => 10,
         }
     }
 
-    pub fn shown(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Kvm => "hardware virtualisation (KVM)",
             Self::Emulation => "software emulation (TCG)",
@@ -55,17 +55,17 @@ impl Accelerator {
     }
 }
 
-/// The best one that works on this computer, by a short boot.
-pub(crate) fn probe(base: &Base, scratch: &Path) -> Result<Accelerator> {
+/// Returns the fastest accelerator that works on this host, determined by a short test boot.
+pub(crate) fn probe(base: &BaseImage, scratch: &Path) -> Result<QemuAccelerator> {
     if !Path::new("/dev/kvm").exists() {
-        return Ok(Accelerator::Emulation);
+        return Ok(QemuAccelerator::Emulation);
     }
     let console = scratch.join("kvm-console.log");
     let _ = fs::remove_file(&console);
     let mut qemu = Command::new("qemu-system-x86_64")
         .args(["-M", "q35", "-m", "256", "-nodefaults", "-no-user-config", "-no-reboot"])
         .args(["-display", "none"])
-        .args(Accelerator::Kvm.qemu_args(256))
+        .args(QemuAccelerator::Kvm.qemu_args(256))
         .arg("-kernel")
         .arg(&base.kernel)
         .arg("-initrd")
@@ -76,16 +76,16 @@ pub(crate) fn probe(base: &Base, scratch: &Path) -> Result<Accelerator> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .map_err(|source| Error::Spawn { program: "qemu-system-x86_64".to_owned(), source })?;
-    let begin = Instant::now();
+        .map_err(|source| VmLabError::Spawn { program: "qemu-system-x86_64".to_owned(), source })?;
+    let start = Instant::now();
     let mut works = false;
-    while begin.elapsed() < STARTS_WITHIN && !works && matches!(qemu.try_wait(), Ok(None)) {
+    while start.elapsed() < BOOT_TIMEOUT && !works && matches!(qemu.try_wait(), Ok(None)) {
         thread::sleep(Duration::from_millis(100));
-        works =
-            fs::read(&console).is_ok_and(|said| String::from_utf8_lossy(&said).contains(STARTED));
+        works = fs::read(&console)
+            .is_ok_and(|log| String::from_utf8_lossy(&log).contains(INIT_MESSAGE));
     }
     let _ = qemu.kill();
     let _ = qemu.wait();
     let _ = fs::remove_file(&console);
-    Ok(if works { Accelerator::Kvm } else { Accelerator::Emulation })
+    Ok(if works { QemuAccelerator::Kvm } else { QemuAccelerator::Emulation })
 }

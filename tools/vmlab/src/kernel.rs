@@ -1,11 +1,11 @@
-//! The kernels that the machines can boot. Each has its own image, which holds its modules.
+//! The kernels that the machines can boot. Each has its own base image, which contains its modules.
 
 use serde::{Deserialize, Serialize};
 
 /// Both are Debian's generic kernels: the cloud flavour has no 9p file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kernel {
+pub enum GuestKernel {
     /// The kernel of Debian 12.
     #[default]
     Debian,
@@ -13,7 +13,7 @@ pub enum Kernel {
     Backports,
 }
 
-impl Kernel {
+impl GuestKernel {
     pub(crate) const ALL: [Self; 2] = [Self::Debian, Self::Backports];
 
     pub fn name(self) -> &'static str {
@@ -23,7 +23,7 @@ impl Kernel {
         }
     }
 
-    /// The package, in the form that `apt-get install` takes.
+    /// Returns the package name in the form that `apt-get install` accepts.
     pub(crate) fn package(self) -> &'static str {
         match self {
             Self::Debian => "linux-image-amd64",

@@ -1,100 +1,99 @@
-//! A lab: bringing it up, its machines' power, taking it down.
+//! The lifecycle of a lab: start-up, power control of its machines, and teardown.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::accelerator::{self, Accelerator};
-use crate::base::Base;
-use crate::error::{Error, Result};
-use crate::kernel::Kernel;
-use crate::machine::{self, Machine};
-use crate::state::{self, Folder, State, create, remove};
+use crate::accelerator::{self, QemuAccelerator};
+use crate::base_image::BaseImage;
+use crate::error::{Result, VmLabError};
+use crate::kernel::GuestKernel;
+use crate::machine::{self, VirtualMachine};
+use crate::state::{self, LabDir, LabState, create_dir, remove};
 use crate::{network, qemu, ssh};
 
-/// On real hardware a tenth of it does.
-const BOOTS_WITHIN: Duration = Duration::from_secs(60);
+/// Base timeout for a boot. Physical hardware needs about a tenth of it.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is asked for.
+/// The requested configuration of a lab.
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// Everything is kept here; absolute.
-    pub folder: PathBuf,
+pub struct VmLabOptions {
+    /// Absolute path of the directory that contains all files of the lab.
+    pub dir: PathBuf,
     pub managers: usize,
     pub workers: usize,
     pub memory_mb: u32,
     /// Virtual CPUs of each machine.
     pub cpus: u32,
-    pub kernel: Kernel,
-    /// Found out by a test boot unless given.
-    pub accelerator: Option<Accelerator>,
-    /// Where Debian packages come from; mmdebstrap's own choice unless given.
+    pub kernel: GuestKernel,
+    /// The accelerator to use. If `None`, a test boot selects it.
+    pub accelerator: Option<QemuAccelerator>,
+    /// The Debian package mirror. If `None`, mmdebstrap uses its default.
     pub mirror: Option<String>,
 }
 
-/// How one machine is.
+/// The power state of one machine.
 #[derive(Clone, Debug)]
 pub struct MachineStatus {
-    pub machine: Machine,
-    /// The qemu that runs it; `None` when it is off.
+    pub machine: VirtualMachine,
+    /// Process id of the machine's QEMU, or `None` if the machine is off.
     pub pid: Option<i32>,
 }
 
-/// A lab that is up.
+/// A running lab.
 #[derive(Debug)]
 pub struct VmLab {
-    folder: Folder,
-    base: Base,
-    state: State,
-    machines: Vec<Machine>,
+    dir: LabDir,
+    base: BaseImage,
+    state: LabState,
+    machines: Vec<VirtualMachine>,
 }
 
 impl VmLab {
-    /// Makes the image that machines begin with, unless there is one; [`VmLab::up`] would too.
-    pub fn prepare(options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
-        let folder = Folder::new(&options.folder);
-        let _lock = folder.lock()?;
-        // Disks of machines that are there build on the image as it is.
-        if folder.load()?.is_some() {
+    /// Builds the base image unless it is up to date. [`VmLab::up`] also does this.
+    pub fn prepare(options: &VmLabOptions, log: &mut dyn FnMut(&str)) -> Result<()> {
+        let dir = LabDir::new(&options.dir);
+        let _lock = dir.lock()?;
+        // The disks of existing machines are overlays of the current image, so it must not change.
+        if dir.load()?.is_some() {
             return Ok(());
         }
-        make_base(&Base::at(folder.root(), options.kernel), options, say)
+        ensure_base_image(&BaseImage::in_dir(dir.root(), options.kernel), options, log)
     }
 
-    /// Starts what is missing of it and returns when every machine lets us in; `say` is told what
-    /// is going on. What this call began is ended again if it fails; the machines' consoles are
-    /// kept then.
-    pub fn up(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Self> {
-        let folder = Folder::new(&options.folder);
-        let _lock = folder.lock()?;
-        state::claim(folder.root())?;
+    /// Starts all parts of the lab that are not running, and returns when every machine accepts SSH logins. Progress
+    /// messages go to `log`. If starting a new lab fails, the lab is torn down, but the console logs are kept.
+    pub fn up(options: &VmLabOptions, log: &mut dyn FnMut(&str)) -> Result<Self> {
+        let dir = LabDir::new(&options.dir);
+        let _lock = dir.lock()?;
+        state::claim(dir.root())?;
         let machines = machine::all(options.managers, options.workers)?;
-        let base = Base::at(folder.root(), options.kernel);
-        let before = folder.load()?;
-        if before.is_none() {
-            // What an interrupted start left; without its state nobody can use it.
-            clear(&folder)?;
-            state::claim(folder.root())?;
+        let base = BaseImage::in_dir(dir.root(), options.kernel);
+        let existing = dir.load()?;
+        if existing.is_none() {
+            // Remove the leftovers of an interrupted start, which are unusable without a state file.
+            tear_down(&dir)?;
+            state::claim(dir.root())?;
         }
-        let outcome = Self::bring_up(options, folder.clone(), base, machines, before.clone(), say);
-        if outcome.is_err() && before.is_none() {
-            let _ = keep_logs(&folder);
-            clear(&folder)?;
+        let outcome = Self::bring_up(options, dir.clone(), base, machines, existing.clone(), log);
+        if outcome.is_err() && existing.is_none() {
+            let _ = save_logs(&dir);
+            tear_down(&dir)?;
         }
         outcome
     }
 
     fn bring_up(
-        options: &Options,
-        folder: Folder,
-        base: Base,
-        machines: Vec<Machine>,
-        before: Option<State>,
-        say: &mut dyn FnMut(&str),
+        options: &VmLabOptions,
+        dir: LabDir,
+        base: BaseImage,
+        machines: Vec<VirtualMachine>,
+        existing: Option<LabState>,
+        log: &mut dyn FnMut(&str),
     ) -> Result<Self> {
-        let state = if let Some(state) = before {
-            let wanted = State {
+        let state = if let Some(state) = existing {
+            let requested = LabState {
                 managers: options.managers,
                 workers: options.workers,
                 memory_mb: options.memory_mb,
@@ -102,19 +101,22 @@ impl VmLab {
                 kernel: options.kernel,
                 ..state.clone()
             };
-            if wanted != state {
-                return Err(Error::OtherSize { found: state.size(), wanted: wanted.size() });
+            if requested != state {
+                return Err(VmLabError::SizeMismatch {
+                    actual: state.describe_size(),
+                    requested: requested.describe_size(),
+                });
             }
             state
         } else {
-            make_base(&base, options, say)?;
-            create(&folder.run())?;
+            ensure_base_image(&base, options, log)?;
+            create_dir(&dir.run_dir())?;
             let accelerator = match options.accelerator {
                 Some(accelerator) => accelerator,
-                None => accelerator::probe(&base, &folder.run())?,
+                None => accelerator::probe(&base, &dir.run_dir())?,
             };
-            say(&format!("machines run by {}", accelerator.shown()));
-            State {
+            log(&format!("machines use {}", accelerator.description()));
+            LabState {
                 managers: options.managers,
                 workers: options.workers,
                 memory_mb: options.memory_mb,
@@ -124,246 +126,253 @@ impl VmLab {
                 id: rand::random(),
             }
         };
-        folder.store(&state)?;
+        dir.store(&state)?;
         network::create(&machines)?;
-        ssh::write_config(&folder, &base, &machines)?;
-        let lab = Self { folder, base, state, machines };
-        let begin = Instant::now();
+        ssh::write_config(&dir, &base, &machines)?;
+        let lab = Self { dir, base, state, machines };
+        let start = Instant::now();
         for machine in &lab.machines {
-            if qemu::pid(&lab.folder, &machine.name()).is_none() {
-                qemu::make_disk(&lab.folder, &lab.base, &machine.name())?;
-                qemu::start(&lab.folder, &lab.base, &lab.state, machine)?;
+            if qemu::pid(&lab.dir, &machine.name()).is_none() {
+                qemu::create_disk(&lab.dir, &lab.base, &machine.name())?;
+                qemu::start(&lab.dir, &lab.base, &lab.state, machine)?;
             }
         }
         for machine in &lab.machines {
-            lab.wait(&machine.name())?;
+            lab.wait_for_ssh(&machine.name())?;
             // `doctor` expects a name server. None listens there, so lookups fail at once.
             let resolver = format!("echo nameserver {} >/etc/resolv.conf", machine::gateway());
             lab.script(&machine.name(), &resolver)?;
-            say(&format!(
-                "{} at {} lets us in after {:.0} s",
+            log(&format!(
+                "{} at {} accepts SSH logins after {:.0} s",
                 machine.name(),
                 machine.address(),
-                begin.elapsed().as_secs_f64()
+                start.elapsed().as_secs_f64()
             ));
         }
         Ok(lab)
     }
 
-    /// The lab that is up.
-    pub fn open(folder: &Path) -> Result<Self> {
-        let folder = Folder::new(folder);
-        let state = folder.load()?.ok_or(Error::NotUp)?;
+    /// Opens the running lab.
+    pub fn open(dir: &Path) -> Result<Self> {
+        let dir = LabDir::new(dir);
+        let state = dir.load()?.ok_or(VmLabError::NotUp)?;
         let machines = machine::all(state.managers, state.workers)?;
-        let base = Base::at(folder.root(), state.kernel);
-        Ok(Self { folder, base, state, machines })
+        let base = BaseImage::in_dir(dir.root(), state.kernel);
+        Ok(Self { dir, base, state, machines })
     }
 
-    /// Removes the lab, whatever state it is in, and says what could not be removed.
-    pub fn down(folder: &Path, with_base: bool) -> Result<Vec<String>> {
-        let folder = Folder::new(folder);
-        let lock = folder.lock()?;
-        clear(&folder)?;
+    /// Removes the lab, whatever state it is in, and returns a list of everything that could not be removed.
+    pub fn down(dir: &Path, with_base: bool) -> Result<Vec<String>> {
+        let dir = LabDir::new(dir);
+        let lock = dir.lock()?;
+        tear_down(&dir)?;
         if with_base {
-            for kernel in Kernel::ALL {
-                Base::at(folder.root(), kernel).remove()?;
+            for kernel in GuestKernel::ALL {
+                BaseImage::in_dir(dir.root(), kernel).remove()?;
             }
-            remove(&folder.logs())?;
+            remove(&dir.logs())?;
         }
         drop(lock);
-        Ok(leftovers(&folder))
+        Ok(leftovers(&dir))
     }
 
-    /// What `down` does, while a start of this very process is going on; nothing may come after.
-    pub fn abandon(folder: &Path) -> Result<()> {
-        let folder = Folder::new(folder);
-        clear(&folder)?;
-        // The start may have begun one more machine meanwhile, and can begin none without a folder.
-        if leftovers(&folder).is_empty() { Ok(()) } else { clear(&folder) }
+    /// Like `down`, but for use while this process is still starting the lab. The caller must not use the lab
+    /// afterwards.
+    pub fn abort_start(dir: &Path) -> Result<()> {
+        let dir = LabDir::new(dir);
+        tear_down(&dir)?;
+        // The concurrent start may have launched one more machine, but cannot launch any once the directory is gone.
+        if leftovers(&dir).is_empty() { Ok(()) } else { tear_down(&dir) }
     }
 
-    pub fn machines(&self) -> &[Machine] {
+    pub fn machines(&self) -> &[VirtualMachine] {
         &self.machines
     }
 
-    pub fn machine(&self, name: &str) -> Result<&Machine> {
+    pub fn machine(&self, name: &str) -> Result<&VirtualMachine> {
         self.machines.iter().find(|machine| machine.name() == name).ok_or_else(|| {
-            let known: Vec<_> = self.machines.iter().map(Machine::name).collect();
-            Error::NoSuchMachine { name: name.to_owned(), known: known.join(", ") }
+            let known: Vec<_> = self.machines.iter().map(VirtualMachine::name).collect();
+            VmLabError::NoSuchMachine { name: name.to_owned(), known: known.join(", ") }
         })
     }
 
-    pub fn accelerator(&self) -> Accelerator {
+    pub fn accelerator(&self) -> QemuAccelerator {
         self.state.accelerator
     }
 
-    /// What `down` removes; callers may keep files of their own here.
-    pub fn run_folder(&self) -> PathBuf {
-        self.folder.run()
+    /// Returns the directory that `down` removes. Callers may store their own files in it.
+    pub fn run_dir(&self) -> PathBuf {
+        self.dir.run_dir()
     }
 
     pub fn status(&self) -> Vec<MachineStatus> {
-        let status = |machine: &Machine| MachineStatus {
+        let status = |machine: &VirtualMachine| MachineStatus {
             machine: machine.clone(),
-            pid: qemu::pid(&self.folder, &machine.name()),
+            pid: qemu::pid(&self.dir, &machine.name()),
         };
         self.machines.iter().map(status).collect()
     }
 
-    /// Power off without a warning. One that is off stays off.
+    /// Cuts the power without a shutdown. Does nothing if the machine is already off.
     pub fn power_off(&self, name: &str) -> Result<()> {
         self.machine(name)?;
-        // The shared connection would only find out after minutes; ending it says nothing to the
-        // machine that a user's closing of a terminal would not.
-        ssh::disconnect(&self.folder, name);
-        qemu::cut(&self.folder, name)
+        // The shared SSH connection would take minutes to time out. Closing it first does not warn the machine, because
+        // it looks like a user closing a terminal.
+        ssh::disconnect(&self.dir, name);
+        qemu::power_off(&self.dir, name)
     }
 
-    /// Power on, with the same disk; does not wait.
+    /// Powers the machine on with its existing disk, without waiting for the boot.
     pub fn power_on(&self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
-        if qemu::pid(&self.folder, name).is_some() {
+        if qemu::pid(&self.dir, name).is_some() {
             return Ok(());
         }
-        qemu::start(&self.folder, &self.base, &self.state, machine)
+        qemu::start(&self.dir, &self.base, &self.state, machine)
     }
 
     /// Starts an orderly reboot; does not wait.
     pub fn reboot(&self, name: &str) -> Result<()> {
-        self.end_system(name, "reboot")
+        self.schedule_shutdown(name, "reboot")
     }
 
     /// Starts an orderly shutdown; does not wait.
     pub fn shut_down(&self, name: &str) -> Result<()> {
-        self.end_system(name, "poweroff")
+        self.schedule_shutdown(name, "poweroff")
     }
 
-    fn end_system(&self, name: &str, verb: &str) -> Result<()> {
+    fn schedule_shutdown(&self, name: &str, verb: &str) -> Result<()> {
         // The delay lets ssh return, and the shared connection end, before the network goes down.
         let delayed = "systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1";
         self.script(name, &format!("{delayed} systemctl {verb}"))?;
-        ssh::disconnect(&self.folder, name);
+        ssh::disconnect(&self.dir, name);
         Ok(())
     }
 
-    /// What the machine has written to its serial console, in all boots.
+    /// Returns the machine's serial console output from all boots.
     pub fn console(&self, name: &str) -> Result<String> {
         self.machine(name)?;
-        let path = self.folder.console(name);
-        let bytes = fs::read(&path).map_err(|source| Error::file("reading", path, source))?;
+        let path = self.dir.console(name);
+        let bytes = fs::read(&path).map_err(|source| VmLabError::file("reading", path, source))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Waits until the machine lets us in.
-    pub fn wait(&self, name: &str) -> Result<()> {
+    /// Waits until the machine accepts SSH logins.
+    pub fn wait_for_ssh(&self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
-        self.must_be_on(name)?;
-        // Machines that boot at once share the processors.
+        self.ensure_powered_on(name)?;
+        // Machines that boot at the same time share the host's CPUs.
         let count = u32::try_from(self.machines.len()).unwrap_or(u32::MAX);
-        let within = BOOTS_WITHIN * count.max(2) * self.state.accelerator.patience().min(2);
-        ssh::wait(&self.folder, machine, within)
+        let timeout = BOOT_TIMEOUT * count.max(2) * self.state.accelerator.timeout_factor().min(2);
+        ssh::wait_for_login(&self.dir, machine, timeout)
     }
 
-    fn must_be_on(&self, name: &str) -> Result<()> {
-        match qemu::pid(&self.folder, name) {
+    fn ensure_powered_on(&self, name: &str) -> Result<()> {
+        match qemu::pid(&self.dir, name) {
             Some(_) => Ok(()),
-            None => Err(Error::Off { machine: name.to_owned() }),
+            None => Err(VmLabError::PoweredOff { machine: name.to_owned() }),
         }
     }
 
-    /// Runs a shell script on the machine; returns what it printed.
+    /// Runs a shell script on the machine and returns its stdout.
     pub fn script(&self, name: &str, script: &str) -> Result<String> {
         self.machine(name)?;
-        self.must_be_on(name)?;
-        ssh::script(&self.folder, name, script)
+        self.ensure_powered_on(name)?;
+        ssh::script(&self.dir, name, script)
     }
 
-    /// The same with input; for what must be on no command line.
+    /// Like [`Self::script`], but passes `input` on stdin, for data that must not appear on a command line.
     pub fn script_with_input(&self, name: &str, script: &str, input: &[u8]) -> Result<String> {
         self.machine(name)?;
-        self.must_be_on(name)?;
-        ssh::script_with_input(&self.folder, name, script, input)
+        self.ensure_powered_on(name)?;
+        ssh::script_with_input(&self.dir, name, script, input)
     }
 
-    /// Copies files and folders into a folder of the machine.
+    /// Copies files and directories into a directory on the machine.
     pub fn copy(&self, name: &str, files: &[&Path], target: &str) -> Result<()> {
         self.machine(name)?;
-        self.must_be_on(name)?;
-        ssh::copy(&self.folder, name, files, target)
+        self.ensure_powered_on(name)?;
+        ssh::copy(&self.dir, name, files, target)
     }
 
-    /// `ssh` to the machine, with the caller's terminal.
+    /// Returns an `ssh` command for the machine that uses the caller's terminal.
     pub fn ssh(&self, name: &str, script: Option<&str>) -> Result<Command> {
         self.machine(name)?;
-        self.must_be_on(name)?;
-        Ok(ssh::command(&self.folder, name, script))
+        self.ensure_powered_on(name)?;
+        Ok(ssh::command(&self.dir, name, script))
     }
 
-    /// A program of this computer that will run on the machines' network.
+    /// Returns a command that runs a host binary in the lab's network namespace.
     pub fn command(&self, program: &Path) -> Command {
         network::command(&program.to_string_lossy())
     }
 
-    /// Runs `act` on a thread that is on the machines' network.
-    pub fn inside<T: Send>(&self, act: impl FnOnce() -> T + Send) -> Result<T> {
-        network::inside(act)
+    /// Runs `action` on a thread in the lab's network namespace.
+    pub fn in_namespace<T: Send>(&self, action: impl FnOnce() -> T + Send) -> Result<T> {
+        network::in_namespace(action)
     }
 
-    /// Copies what machines and qemu said to a folder that outlives the lab; returns it.
-    pub fn keep_logs(&self) -> Result<PathBuf> {
-        keep_logs(&self.folder)
+    /// Copies the console and QEMU logs to a directory that survives `down`, and returns its path.
+    pub fn save_logs(&self) -> Result<PathBuf> {
+        save_logs(&self.dir)
     }
 }
 
-fn make_base(base: &Base, options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
-    if base.is_fresh() {
+fn ensure_base_image(
+    base: &BaseImage,
+    options: &VmLabOptions,
+    log: &mut dyn FnMut(&str),
+) -> Result<()> {
+    if base.is_up_to_date() {
         return Ok(());
     }
-    let begin = Instant::now();
-    say("making the Debian image, once");
+    let start = Instant::now();
+    log("building the Debian image (cached for later runs)");
     base.build(options.mirror.as_deref())?;
-    say(&format!("the Debian image took {:.0} s", begin.elapsed().as_secs_f64()));
+    log(&format!("the Debian image took {:.0} s", start.elapsed().as_secs_f64()));
     Ok(())
 }
 
-/// Ends and removes everything of the lab but image and kept logs.
-fn clear(folder: &Folder) -> Result<()> {
-    for name in names(folder) {
-        ssh::disconnect(folder, &name);
-        qemu::cut(folder, &name)?;
+/// Stops and removes everything in the lab except the base image and the saved logs.
+fn tear_down(dir: &LabDir) -> Result<()> {
+    for name in machine_names(dir) {
+        ssh::disconnect(dir, &name);
+        qemu::power_off(dir, &name)?;
     }
     network::remove()?;
-    remove(&folder.run())?;
-    state::release(folder.root())
+    remove(&dir.run_dir())?;
+    state::release(dir.root())
 }
 
-/// The machines that have a disk, known or not to a state.
-fn names(folder: &Folder) -> Vec<String> {
-    let entries = fs::read_dir(folder.run()).into_iter().flatten().flatten();
+/// Returns the names of all machines that have a disk, even if the state file does not list them.
+fn machine_names(dir: &LabDir) -> Vec<String> {
+    let entries = fs::read_dir(dir.run_dir()).into_iter().flatten().flatten();
     let machines = entries
-        .filter(|entry| entry.file_name().to_str().is_some_and(|name| folder.disk(name).exists()));
+        .filter(|entry| entry.file_name().to_str().is_some_and(|name| dir.disk(name).exists()));
     machines.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-fn keep_logs(folder: &Folder) -> Result<PathBuf> {
-    let logs = folder.logs();
-    create(&logs)?;
-    for name in names(folder) {
-        for (what, path) in [("console", folder.console(&name)), ("qemu", folder.qemu_log(&name))] {
-            let target = logs.join(format!("{name}-{what}.log"));
+fn save_logs(dir: &LabDir) -> Result<PathBuf> {
+    let logs = dir.logs();
+    create_dir(&logs)?;
+    for name in machine_names(dir) {
+        for (kind, path) in [("console", dir.console(&name)), ("qemu", dir.qemu_log(&name))] {
+            let target = logs.join(format!("{name}-{kind}.log"));
             if path.exists() {
-                fs::copy(&path, &target).map_err(|source| Error::file("copying", &path, source))?;
+                fs::copy(&path, &target)
+                    .map_err(|source| VmLabError::file("copying", &path, source))?;
             }
         }
     }
     Ok(logs)
 }
 
-/// Processes whose command line names the lab's folder, and what else `down` should have removed.
-fn leftovers(folder: &Folder) -> Vec<String> {
-    let needle = folder.run().to_string_lossy().into_owned();
+/// Lists everything that `down` should have removed: processes whose command line contains the run directory, the
+/// network namespace and the directory itself.
+fn leftovers(dir: &LabDir) -> Vec<String> {
+    let needle = dir.run_dir().to_string_lossy().into_owned();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut left: Vec<String> = entries
+    let mut found: Vec<String> = entries
         .filter_map(|entry| {
             let pid = entry.file_name().into_string().ok()?.parse::<u32>().ok()?;
             let line = String::from_utf8_lossy(&fs::read(entry.path().join("cmdline")).ok()?)
@@ -372,10 +381,10 @@ fn leftovers(folder: &Folder) -> Vec<String> {
         })
         .collect();
     if Path::new("/run/netns").join(network::NAMESPACE).exists() {
-        left.push(format!("network namespace {}", network::NAMESPACE));
+        found.push(format!("network namespace {}", network::NAMESPACE));
     }
-    if folder.run().exists() {
-        left.push(format!("folder {}", folder.run().display()));
+    if dir.run_dir().exists() {
+        found.push(format!("folder {}", dir.run_dir().display()));
     }
-    left
+    found
 }

@@ -1,19 +1,17 @@
-//! Virtual machines for a cluster: each with its own kernel, systemd and cgroup v2, which the
-//! namespaces of `crates/lab` cannot give. `cargo xtask vm-lab` uses it.
+//! Virtual machines for testing a cluster. Each has its own kernel, systemd and cgroup v2, which the namespaces of
+//! `crates/lab` cannot provide. `cargo xtask vm-lab` uses this crate.
 //!
-//! What lives here: the image all machines begin with, their network, qemu, and getting in by ssh;
-//! losing power and getting it back. What never does: the cluster. Packages, joining and the drill
-//! are the caller's.
+//! The crate handles the base image, the network, QEMU, SSH access and power control. It does not set up the cluster:
+//! installing packages, joining nodes and running the failure drill are up to the caller.
 //!
-//! No packet leaves the lab: the machines meet on a bridge in a network namespace of its own that
-//! has no way out. Whoever drives the lab enters that namespace ([`VmLab::inside`], or a command
-//! through `ip netns exec`).
+//! No packet leaves the lab: the machines share a bridge in a dedicated network namespace without an external route. A
+//! caller enters that namespace with [`VmLab::in_namespace`] or `ip netns exec`.
 //!
-//! Everything is synchronous. What a lab consists of is in `lab.json` of its folder, so that any
-//! process can open it; that of one machine is in the machine's folder. One lab per computer.
+//! All functions are synchronous. The lab's configuration is stored in `lab.json` in its directory, so that any process
+//! can open it, and each machine's files are in a subdirectory. Only one lab can run on a host.
 
 mod accelerator;
-mod base;
+mod base_image;
 mod error;
 mod exec;
 mod kernel;
@@ -25,9 +23,9 @@ mod qmp;
 mod ssh;
 mod state;
 
-pub use crate::accelerator::Accelerator;
-pub use crate::base::Base;
-pub use crate::error::{Error, Result};
-pub use crate::kernel::Kernel;
-pub use crate::lab::{MachineStatus, Options, VmLab};
-pub use crate::machine::{Machine, NETWORK, Role};
+pub use crate::accelerator::QemuAccelerator;
+pub use crate::base_image::BaseImage;
+pub use crate::error::{Result, VmLabError};
+pub use crate::kernel::GuestKernel;
+pub use crate::lab::{MachineStatus, VmLab, VmLabOptions};
+pub use crate::machine::{NETWORK, VirtualMachine, VmRole};

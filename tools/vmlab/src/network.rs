@@ -8,9 +8,9 @@ use std::thread;
 
 use nix::sched::{CloneFlags, setns};
 
-use crate::error::{Error, Result};
+use crate::error::{Result, VmLabError};
 use crate::exec::run;
-use crate::machine::{Machine, gateway};
+use crate::machine::{VirtualMachine, gateway};
 
 pub(crate) const NAMESPACE: &str = "cluster-vm-lab";
 const BRIDGE: &str = "machines";
@@ -23,27 +23,27 @@ fn ip(args: &[&str]) -> Result<()> {
     run(Command::new("ip").args(args)).map(drop)
 }
 
-fn ip_inside(args: &[&str]) -> Result<()> {
+fn ip_in_namespace(args: &[&str]) -> Result<()> {
     ip(&[&["-n", NAMESPACE], args].concat())
 }
 
-/// Creates what is missing of it.
-pub(crate) fn create(machines: &[Machine]) -> Result<()> {
+/// Creates the namespace, the bridge and the tap devices, unless they exist.
+pub(crate) fn create(machines: &[VirtualMachine]) -> Result<()> {
     if !exists() {
         ip(&["netns", "add", NAMESPACE])?;
-        ip_inside(&["link", "set", "lo", "up"])?;
-        ip_inside(&["link", "add", BRIDGE, "type", "bridge", "stp_state", "0"])?;
-        ip_inside(&["address", "add", &format!("{}/24", gateway()), "dev", BRIDGE])?;
-        ip_inside(&["link", "set", BRIDGE, "up"])?;
+        ip_in_namespace(&["link", "set", "lo", "up"])?;
+        ip_in_namespace(&["link", "add", BRIDGE, "type", "bridge", "stp_state", "0"])?;
+        ip_in_namespace(&["address", "add", &format!("{}/24", gateway()), "dev", BRIDGE])?;
+        ip_in_namespace(&["link", "set", BRIDGE, "up"])?;
     }
-    let present = run(Command::new("ip").args(["-n", NAMESPACE, "-o", "link", "show"]))?;
+    let links = run(Command::new("ip").args(["-n", NAMESPACE, "-o", "link", "show"]))?;
     for machine in machines {
         let tap = machine.tap();
-        if present.contains(&format!(" {tap}:")) {
+        if links.contains(&format!(" {tap}:")) {
             continue;
         }
-        ip_inside(&["tuntap", "add", &tap, "mode", "tap"])?;
-        ip_inside(&["link", "set", &tap, "master", BRIDGE, "up"])?;
+        ip_in_namespace(&["tuntap", "add", &tap, "mode", "tap"])?;
+        ip_in_namespace(&["link", "set", &tap, "master", BRIDGE, "up"])?;
     }
     Ok(())
 }
@@ -52,23 +52,24 @@ pub(crate) fn remove() -> Result<()> {
     if exists() { ip(&["netns", "delete", NAMESPACE]) } else { Ok(()) }
 }
 
-/// A command that will run in the namespace.
+/// Returns a command that runs in the namespace.
 pub(crate) fn command(program: &str) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", NAMESPACE, program]);
     command
 }
 
-/// Runs `act` on a thread inside the namespace.
-pub(crate) fn inside<T: Send>(act: impl FnOnce() -> T + Send) -> Result<T> {
+/// Runs `action` on a thread inside the namespace.
+pub(crate) fn in_namespace<T: Send>(action: impl FnOnce() -> T + Send) -> Result<T> {
     let path = std::path::Path::new("/run/netns").join(NAMESPACE);
-    let namespace = File::open(&path).map_err(|source| Error::file("opening", &path, source))?;
+    let namespace =
+        File::open(&path).map_err(|source| VmLabError::file("opening", &path, source))?;
     thread::scope(|scope| {
-        let ran = scope.spawn(move || -> Result<T> {
+        let handle = scope.spawn(move || -> Result<T> {
             setns(&namespace, CloneFlags::CLONE_NEWNET)
-                .map_err(|errno| Error::system("entering the machines' network", errno))?;
-            Ok(act())
+                .map_err(|errno| VmLabError::system("entering the machines' network", errno))?;
+            Ok(action())
         });
-        ran.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

@@ -1,4 +1,4 @@
-//! Telling qemu what to do: its machine protocol, one JSON object per line.
+//! A minimal client of the QEMU Machine Protocol (QMP), which sends one JSON object per line.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -7,35 +7,35 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::error::{Error, Result};
+use crate::error::{Result, VmLabError};
 
-/// Longer than qemu takes to close its disks.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// Events may come between a command and its answer, but not without end.
-const MOST_LINES: usize = 100;
+/// Longer than QEMU takes to close its disks.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of lines to read while waiting for a response. Events may arrive before the response.
+const MAX_LINES: usize = 100;
 
-/// Ends qemu at once, as a power cut ends a machine: the guest is told nothing.
+/// Terminates QEMU immediately without notifying the guest, like a power cut.
 pub(crate) fn quit(machine: &str, socket: &Path) -> Result<()> {
-    let failed = |reason: String| Error::Control { machine: machine.to_owned(), reason };
+    let qmp_error = |reason: String| VmLabError::Qmp { machine: machine.to_owned(), reason };
     let stream = UnixStream::connect(socket)
-        .map_err(|error| failed(format!("connecting to {}: {error}", socket.display())))?;
+        .map_err(|error| qmp_error(format!("connecting to {}: {error}", socket.display())))?;
     stream
-        .set_read_timeout(Some(ANSWER_WITHIN))
-        .map_err(|error| failed(format!("setting a timeout: {error}")))?;
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .map_err(|error| qmp_error(format!("setting a timeout: {error}")))?;
     let mut input = BufReader::new(&stream);
     for command in ["qmp_capabilities", "quit"] {
         let line = format!("{}\n", json!({ "execute": command }));
         (&stream)
             .write_all(line.as_bytes())
-            .map_err(|error| failed(format!("sending {command}: {error}")))?;
-        answer(&mut input).map_err(|reason| failed(format!("{command}: {reason}")))?;
+            .map_err(|error| qmp_error(format!("sending {command}: {error}")))?;
+        read_response(&mut input).map_err(|reason| qmp_error(format!("{command}: {reason}")))?;
     }
     Ok(())
 }
 
-/// Reads until the answer to a command; the greeting and events are passed over.
-fn answer(input: &mut impl BufRead) -> Result<(), String> {
-    for _ in 0..MOST_LINES {
+/// Reads the response to a command, skipping the greeting and events.
+fn read_response(input: &mut impl BufRead) -> Result<(), String> {
+    for _ in 0..MAX_LINES {
         let mut line = String::new();
         let read = input.read_line(&mut line).map_err(|error| error.to_string())?;
         if read == 0 {
@@ -50,7 +50,7 @@ fn answer(input: &mut impl BufRead) -> Result<(), String> {
             return Ok(());
         }
     }
-    Err("no answer among many events".to_owned())
+    Err("too many events without a response".to_owned())
 }
 
 #[cfg(test)]
@@ -58,20 +58,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greetings_and_events_are_passed_over() {
+    fn greeting_and_events_are_skipped() {
         let mut text = "{\"QMP\": {}}\n{\"event\": \"RESUME\"}\n{\"return\": {}}\n".as_bytes();
-        assert_eq!(answer(&mut text), Ok(()));
+        assert_eq!(read_response(&mut text), Ok(()));
     }
 
     #[test]
-    fn a_refusal_says_why() {
+    fn error_response_returns_its_description() {
         let mut text = "{\"error\": {\"class\": \"X\", \"desc\": \"not now\"}}\n".as_bytes();
-        assert_eq!(answer(&mut text), Err("not now".to_owned()));
+        assert_eq!(read_response(&mut text), Err("not now".to_owned()));
     }
 
     #[test]
-    fn an_end_and_nonsense_are_errors() {
-        assert!(answer(&mut "".as_bytes()).unwrap_err().contains("closed"));
-        assert!(answer(&mut "hello\n".as_bytes()).unwrap_err().contains("hello"));
+    fn eof_and_invalid_json_are_errors() {
+        assert!(read_response(&mut "".as_bytes()).unwrap_err().contains("closed"));
+        assert!(read_response(&mut "hello\n".as_bytes()).unwrap_err().contains("hello"));
     }
 }

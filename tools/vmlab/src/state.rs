@@ -1,4 +1,4 @@
-//! Where a lab keeps things, and the file that says what it consists of.
+//! The directory layout of a lab and its state file.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,28 +7,28 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use crate::accelerator::Accelerator;
-use crate::error::{Error, Result};
-use crate::kernel::Kernel;
+use crate::accelerator::QemuAccelerator;
+use crate::error::{Result, VmLabError};
+use crate::kernel::GuestKernel;
 
-/// Sockets, whose paths must be short, and whose the lab is.
-const RUN: &str = "/run/cluster-vm-lab";
+/// Directory for the sockets, whose paths must be short, and for the file that records the lab's owner.
+const RUNTIME_DIR: &str = "/run/cluster-vm-lab";
 
-/// `lab.json`.
+/// The contents of `lab.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct LabState {
     pub(crate) managers: usize,
     pub(crate) workers: usize,
     pub(crate) memory_mb: u32,
     pub(crate) cpus: u32,
-    pub(crate) kernel: Kernel,
-    pub(crate) accelerator: Accelerator,
-    /// Makes the machines' ids differ from those of other labs.
+    pub(crate) kernel: GuestKernel,
+    pub(crate) accelerator: QemuAccelerator,
+    /// A random value that makes the machine ids differ between labs.
     pub(crate) id: u64,
 }
 
-impl State {
-    pub(crate) fn size(&self) -> String {
+impl LabState {
+    pub(crate) fn describe_size(&self) -> String {
         let Self { managers, workers, memory_mb, cpus, kernel, .. } = self;
         format!(
             "{managers} managers and {workers} workers with {memory_mb} MB, {cpus} CPUs and the {} kernel",
@@ -37,13 +37,13 @@ impl State {
     }
 }
 
-/// The folder of the lab and its parts.
+/// The lab's directory, with the paths of the files in it.
 #[derive(Clone, Debug)]
-pub(crate) struct Folder {
+pub(crate) struct LabDir {
     root: PathBuf,
 }
 
-impl Folder {
+impl LabDir {
     pub(crate) fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
@@ -52,8 +52,8 @@ impl Folder {
         &self.root
     }
 
-    /// What `down` removes.
-    pub(crate) fn run(&self) -> PathBuf {
+    /// Returns the directory that `down` removes.
+    pub(crate) fn run_dir(&self) -> PathBuf {
         self.root.join("run")
     }
 
@@ -62,7 +62,7 @@ impl Folder {
     }
 
     pub(crate) fn machine(&self, name: &str) -> PathBuf {
-        self.run().join(name)
+        self.run_dir().join(name)
     }
 
     pub(crate) fn disk(&self, name: &str) -> PathBuf {
@@ -82,94 +82,95 @@ impl Folder {
     }
 
     pub(crate) fn ssh_config(&self) -> PathBuf {
-        self.run().join("ssh_config")
+        self.run_dir().join("ssh_config")
     }
 
     pub(crate) fn known_hosts(&self) -> PathBuf {
-        self.run().join("known_hosts")
+        self.run_dir().join("known_hosts")
     }
 
-    fn state(&self) -> PathBuf {
-        self.run().join("lab.json")
+    fn state_file(&self) -> PathBuf {
+        self.run_dir().join("lab.json")
     }
 
-    /// `None` when no lab is up.
-    pub(crate) fn load(&self) -> Result<Option<State>> {
-        let path = self.state();
+    /// Loads the state file. Returns `None` if no lab is running.
+    pub(crate) fn load(&self) -> Result<Option<LabState>> {
+        let path = self.state_file();
         match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map(Some)
-                .map_err(|source| Error::BadState { path, source }),
+                .map_err(|source| VmLabError::BadState { path, source }),
             Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(Error::file("reading", path, source)),
+            Err(source) => Err(VmLabError::file("reading", path, source)),
         }
     }
 
-    pub(crate) fn store(&self, state: &State) -> Result<()> {
-        let path = self.state();
+    pub(crate) fn store(&self, state: &LabState) -> Result<()> {
+        let path = self.state_file();
         let text = serde_json::to_vec_pretty(state)
-            .map_err(|source| Error::BadState { path: path.clone(), source })?;
-        fs::write(&path, text).map_err(|source| Error::file("writing", path, source))
+            .map_err(|source| VmLabError::BadState { path: path.clone(), source })?;
+        fs::write(&path, text).map_err(|source| VmLabError::file("writing", path, source))
     }
 
-    /// Held by whoever changes the lab.
+    /// Takes the lock that every command must hold while it changes the lab.
     pub(crate) fn lock(&self) -> Result<Flock<File>> {
-        create(&self.root)?;
+        create_dir(&self.root)?;
         let path = self.root.join("lock");
-        let file = File::create(&path).map_err(|source| Error::file("creating", &path, source))?;
+        let file =
+            File::create(&path).map_err(|source| VmLabError::file("creating", &path, source))?;
         Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-            nix::Error::EWOULDBLOCK => Error::Busy { path },
-            errno => Error::system(format!("locking {}", path.display()), errno),
+            nix::Error::EWOULDBLOCK => VmLabError::Busy { path },
+            errno => VmLabError::system(format!("locking {}", path.display()), errno),
         })
     }
 }
 
-/// The socket by which one machine's qemu is told what to do.
+/// Returns the path of a machine's QMP socket.
 pub(crate) fn control_socket(name: &str) -> PathBuf {
-    Path::new(RUN).join(format!("{name}.qmp"))
+    Path::new(RUNTIME_DIR).join(format!("{name}.qmp"))
 }
 
-/// The socket of the connection that all ssh commands to a machine share.
+/// Returns the control socket of the connection that all ssh commands to a machine share.
 pub(crate) fn ssh_socket(name: &str) -> PathBuf {
-    Path::new(RUN).join(format!("{name}.ssh"))
+    Path::new(RUNTIME_DIR).join(format!("{name}.ssh"))
 }
 
-/// Makes the lab in `root` the one of this computer.
+/// Registers the lab in `root` as this host's only lab. Fails if another lab is running.
 pub(crate) fn claim(root: &Path) -> Result<()> {
-    create(Path::new(RUN))?;
-    let path = Path::new(RUN).join("owner");
+    create_dir(Path::new(RUNTIME_DIR))?;
+    let path = Path::new(RUNTIME_DIR).join("owner");
     if let Some(owner) = owner()
         && owner != root
-        && Folder::new(&owner).run().exists()
+        && LabDir::new(&owner).run_dir().exists()
     {
-        return Err(Error::OtherLab { owner });
+        return Err(VmLabError::OtherLabRunning { owner });
     }
     fs::write(&path, root.as_os_str().as_encoded_bytes())
-        .map_err(|source| Error::file("writing", path, source))
+        .map_err(|source| VmLabError::file("writing", path, source))
 }
 
 fn owner() -> Option<PathBuf> {
-    fs::read_to_string(Path::new(RUN).join("owner")).ok().map(PathBuf::from)
+    fs::read_to_string(Path::new(RUNTIME_DIR).join("owner")).ok().map(PathBuf::from)
 }
 
-/// Gives the claim back, unless it is another's.
+/// Releases the claim, unless it belongs to another lab.
 pub(crate) fn release(root: &Path) -> Result<()> {
-    if owner().is_some_and(|owner| owner != root && Folder::new(&owner).run().exists()) {
+    if owner().is_some_and(|owner| owner != root && LabDir::new(&owner).run_dir().exists()) {
         return Ok(());
     }
-    remove(Path::new(RUN))
+    remove(Path::new(RUNTIME_DIR))
 }
 
-pub(crate) fn create(folder: &Path) -> Result<()> {
-    fs::create_dir_all(folder).map_err(|source| Error::file("creating", folder, source))
+pub(crate) fn create_dir(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir).map_err(|source| VmLabError::file("creating", dir, source))
 }
 
-/// Removes a file or folder; one that is not there is fine.
+/// Removes a file or directory. Succeeds if it does not exist.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     match removed {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(Error::file("removing", path, source))
+            Err(VmLabError::file("removing", path, source))
         }
         _ => Ok(()),
     }
@@ -180,31 +181,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_comes_back_as_it_was_stored() {
+    fn state_round_trips_through_its_file() {
         let root = tempfile::tempdir().unwrap();
-        let folder = Folder::new(root.path());
-        assert_eq!(folder.load().unwrap(), None);
-        create(&folder.run()).unwrap();
-        let state = State {
+        let dir = LabDir::new(root.path());
+        assert_eq!(dir.load().unwrap(), None);
+        create_dir(&dir.run_dir()).unwrap();
+        let state = LabState {
             managers: 3,
             workers: 2,
             memory_mb: 512,
             cpus: 2,
-            kernel: Kernel::Backports,
-            accelerator: Accelerator::Emulation,
+            kernel: GuestKernel::Backports,
+            accelerator: QemuAccelerator::Emulation,
             id: u64::MAX,
         };
-        folder.store(&state).unwrap();
-        assert_eq!(folder.load().unwrap(), Some(state));
+        dir.store(&state).unwrap();
+        assert_eq!(dir.load().unwrap(), Some(state));
     }
 
     #[test]
-    fn two_commands_do_not_change_a_lab_at_once() {
+    fn lock_excludes_concurrent_commands() {
         let root = tempfile::tempdir().unwrap();
-        let folder = Folder::new(root.path());
-        let held = folder.lock().unwrap();
-        assert!(matches!(folder.lock(), Err(Error::Busy { .. })));
-        drop(held);
-        folder.lock().unwrap();
+        let dir = LabDir::new(root.path());
+        let guard = dir.lock().unwrap();
+        assert!(matches!(dir.lock(), Err(VmLabError::Busy { .. })));
+        drop(guard);
+        dir.lock().unwrap();
     }
 }

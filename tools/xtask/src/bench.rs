@@ -1,14 +1,14 @@
-//! `cargo xtask bench`: the figures that docs/benchmarks.md keeps, as medians, beside Docker Swarm's.
+//! `cargo xtask bench`: measures the median latencies in docs/benchmarks.md, and compares them with Docker Swarm.
 //!
-//! Both run on the same machines of a lab, three managers and three workers, one after the other,
-//! and lose power in the same way. `ours` and `swarm` measure, `figures` keeps and prints,
-//! `idle` weighs processes that do nothing, `load` counts requests that fail meanwhile. The table goes to stdout as
-//! markdown. `cargo xtask bench scale` is another matter: many simulated workers, no containers.
+//! Both orchestrators run one after the other on the same lab topology, three managers and three workers, and get the
+//! same simulated power failures. `own_cluster` and `swarm` run the scenarios, `report` collects and prints the
+//! samples, `idle` measures the resource usage of idle processes, and `load` counts the requests that fail during a
+//! disruption. The results go to stdout as a Markdown table. `cargo xtask bench scale` is different: it uses many
+//! simulated workers and no containers.
 
 pub mod check;
 mod data;
 mod docker;
-mod figures;
 mod idle;
 mod images;
 mod ingress;
@@ -16,7 +16,8 @@ mod lists;
 mod load;
 mod measure;
 mod network;
-mod ours;
+mod own_cluster;
+mod report;
 mod scale;
 mod swarm;
 
@@ -24,27 +25,27 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::cluster::{Cluster, Speed};
+use crate::cluster::{BuildProfile, LabCluster};
 use crate::image;
 use crate::interrupt;
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::setup;
 
-use self::figures::Report;
+use self::report::BenchReport;
 
-/// Medians of fewer runs say little.
-const LEAST_RUNS: usize = 10;
+/// Default number of runs. A median of fewer runs is not meaningful.
+const DEFAULT_RUNS: usize = 10;
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Args {
+pub struct BenchArgs {
     #[command(subcommand)]
-    what: Option<What>,
-    /// Use the programs in this folder instead of building them.
+    what: Option<BenchCommand>,
+    /// Use the binaries in this directory instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
-    /// Runs of each measurement.
-    #[arg(long, default_value_t = LEAST_RUNS)]
+    /// Number of runs of each measurement.
+    #[arg(long, default_value_t = DEFAULT_RUNS)]
     runs: usize,
     /// Measure only our own cluster.
     #[arg(long)]
@@ -55,57 +56,60 @@ pub struct Args {
 }
 
 #[derive(clap::Subcommand)]
-enum What {
+enum BenchCommand {
     /// Measure managers with thousands of simulated workers.
-    Scale(scale::Args),
-    /// Count the instructions of planners, lists and loops: against stored figures, and at two cluster sizes.
-    Check(check::Args),
+    Scale(scale::ScaleBenchArgs),
+    /// Count the instructions of planners, lists and loops; compare them with the baseline and between two cluster
+    /// sizes.
+    Check(check::CheckArgs),
     /// Measure lists, deploys and an idle leader with thousands of services.
-    Lists(lists::Args),
-    /// Measure loading and pulling images beside Docker.
-    Images(images::Args),
-    /// Measure traffic between tasks, published ports and names, beside Docker and HAProxy.
-    Network(network::Args),
-    /// Measure what routes cost, beside nginx, HAProxy and Caddy.
-    Ingress(ingress::Args),
-    /// Measure what moves, second copies, takeovers, backups and rollbacks cost a PostgreSQL.
-    Data(data::Args),
-    /// Measure the CPU time that a worker takes to measure 200 containers.
+    Lists(lists::ListBenchArgs),
+    /// Measure loading and pulling images, compared with Docker.
+    Images(images::ImageBenchArgs),
+    /// Measure task-to-task traffic, published ports and DNS, compared with Docker and HAProxy.
+    Network(network::NetworkBenchArgs),
+    /// Measure the cost of routes, compared with nginx, HAProxy and Caddy.
+    Ingress(ingress::IngressBenchArgs),
+    /// Measure the impact of moves, second copies, takeovers, backups and rollbacks on PostgreSQL.
+    Data(data::DataBenchArgs),
+    /// Measure the CPU time that a worker needs to collect the metrics of 200 containers.
     Measure,
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(args: &BenchArgs) -> Result<()> {
     match &args.what {
-        Some(What::Scale(args)) => scale::run(args),
-        Some(What::Check(args)) => check::run(args),
-        Some(What::Lists(args)) => lists::run(args),
-        Some(What::Images(args)) => images::run(args),
-        Some(What::Network(args)) => network::run(args),
-        Some(What::Ingress(args)) => ingress::run(args),
-        Some(What::Data(args)) => data::run(args),
-        Some(What::Measure) => measure::run(),
-        None => waits(args),
+        Some(BenchCommand::Scale(args)) => scale::run(args),
+        Some(BenchCommand::Check(args)) => check::run(args),
+        Some(BenchCommand::Lists(args)) => lists::run(args),
+        Some(BenchCommand::Images(args)) => images::run(args),
+        Some(BenchCommand::Network(args)) => network::run(args),
+        Some(BenchCommand::Ingress(args)) => ingress::run(args),
+        Some(BenchCommand::Data(args)) => data::run(args),
+        Some(BenchCommand::Measure) => measure::run(),
+        None => compare_with_swarm(args),
     }
 }
 
-fn waits(args: &Args) -> Result<()> {
-    let mut phases = Phases::new();
-    phases.run("set-up", || setup::ensure(&[setup::LAB]))?;
-    let bin_dir =
-        phases.run("build", || Cluster::build(args.bin_dir.as_deref(), Speed::OfRunning))?;
+fn compare_with_swarm(args: &BenchArgs) -> Result<()> {
+    let mut phases = PhaseTimer::new();
+    phases.run("set-up", || setup::ensure_root_and_tools(&[setup::LAB]))?;
+    let bin_dir = phases.run("build", || {
+        LabCluster::build_binaries(args.bin_dir.as_deref(), BuildProfile::Release)
+    })?;
     let archive = phases.run("image", image::build)?;
-    interrupt::remove_labs(&[ours::NAME, swarm::NAME])?;
-    let mut report = Report::new(args.runs);
+    interrupt::remove_labs_on_signal(&[own_cluster::LAB_NAME, swarm::LAB_NAME])?;
+    let mut report = BenchReport::new(args.runs);
     if !args.only_swarm {
-        phases.run("cluster", || ours::measure(&bin_dir, &archive, args.runs, &mut report))?;
+        phases
+            .run("cluster", || own_cluster::measure(&bin_dir, &archive, args.runs, &mut report))?;
     }
     if args.no_swarm {
         report.note("Docker Swarm was left out as asked.");
-    } else if setup::installed("dockerd") && setup::installed("docker") {
-        // Ours stay worth printing when the other does not run on this kernel.
-        let measured =
+    } else if setup::has_binary("dockerd") && setup::has_binary("docker") {
+        // Our own results are still printed if Swarm does not run on this kernel.
+        let result =
             phases.run("swarm", || swarm::measure(&bin_dir, &archive, args.runs, &mut report));
-        if let Err(error) = measured {
+        if let Err(error) = result {
             report.note(&format!("Docker Swarm could not be measured to the end: {error:#}."));
         }
     } else {

@@ -1,4 +1,4 @@
-//! Calling cargo, and knowing where things are.
+//! Runs cargo and other commands, and reads the workspace metadata.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -9,36 +9,36 @@ use serde::Deserialize;
 
 /// The part of `cargo metadata` that we read.
 #[derive(Deserialize)]
-pub struct Metadata {
-    pub packages: Vec<Package>,
+pub struct WorkspaceMetadata {
+    pub packages: Vec<CargoPackage>,
     pub target_directory: PathBuf,
     pub workspace_root: PathBuf,
 }
 
 #[derive(Deserialize)]
-pub struct Package {
+pub struct CargoPackage {
     pub name: String,
     pub version: String,
     pub description: Option<String>,
-    /// What the manifest says to other tools than cargo.
+    /// The manifest's `[package.metadata]` table, which configures other tools.
     pub metadata: serde_json::Value,
     pub manifest_path: PathBuf,
-    pub dependencies: Vec<Dependency>,
-    pub targets: Vec<Target>,
+    pub dependencies: Vec<CargoDependency>,
+    pub targets: Vec<CargoTarget>,
 }
 
 #[derive(Deserialize)]
-pub struct Dependency {
+pub struct CargoDependency {
     pub name: String,
     /// `None` for a normal dependency, else `dev` or `build`.
     pub kind: Option<String>,
 }
 
 #[derive(Deserialize)]
-pub struct Target {
+pub struct CargoTarget {
     pub kind: Vec<String>,
     pub src_path: PathBuf,
-    /// Whether it is built with its tests, too.
+    /// Whether cargo also builds this target as a test binary.
     pub test: bool,
 }
 
@@ -55,14 +55,14 @@ pub fn build_optimised() -> Result<Command> {
     Ok(command)
 }
 
-/// Builds one program with [`build_optimised`], and returns its path.
-pub fn optimised_program(name: &str) -> Result<PathBuf> {
+/// Builds one binary with [`build_optimised`], and returns its path.
+pub fn build_optimised_binary(name: &str) -> Result<PathBuf> {
     run(build_optimised()?.args(["--bin", name]))?;
     Ok(metadata()?.target_directory.join("debug").join(name))
 }
 
 /// Reads the workspace members; respects `CARGO_TARGET_DIR` and cargo's configuration.
-pub fn metadata() -> Result<Metadata> {
+pub fn metadata() -> Result<WorkspaceMetadata> {
     let output = cargo(["metadata", "--format-version=1", "--no-deps"])
         .stderr(Stdio::inherit())
         .output()
@@ -70,10 +70,10 @@ pub fn metadata() -> Result<Metadata> {
     if !output.status.success() {
         bail!("cargo metadata failed ({})", output.status);
     }
-    serde_json::from_slice(&output.stdout).context("reading the answer of cargo metadata")
+    serde_json::from_slice(&output.stdout).context("parsing the output of cargo metadata")
 }
 
-/// A cargo command of the toolchain that runs us.
+/// Returns a cargo command that uses the same toolchain as xtask.
 pub fn cargo<I, S>(args: I) -> Command
 where
     I: IntoIterator<Item = S>,
@@ -81,8 +81,7 @@ where
 {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(args);
-    // `cargo xtask` hands its own package's variables down; build scripts of others must not
-    // see them.
+    // Cargo sets these variables for the xtask package. They must not leak into the build scripts of other packages.
     for (name, _) in std::env::vars_os() {
         if name
             .to_str()
@@ -94,18 +93,18 @@ where
     command
 }
 
-/// Runs a command to its end; a non-zero exit is an error naming the command.
+/// Runs a command to completion. A non-zero exit status is an error that names the command.
 pub fn run(command: &mut Command) -> Result<()> {
-    let shown = shown(command);
-    let status = command.status().with_context(|| format!("running `{shown}`"))?;
+    let command_line = format_command(command);
+    let status = command.status().with_context(|| format!("running `{command_line}`"))?;
     if !status.success() {
-        bail!("`{shown}` failed ({status})");
+        bail!("`{command_line}` failed ({status})");
     }
     Ok(())
 }
 
-/// The command as one would type it.
-pub fn shown(command: &Command) -> String {
+/// Formats a command as a user would type it.
+pub fn format_command(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let mut text =
         program.file_name().unwrap_or(program.as_os_str()).to_string_lossy().into_owned();

@@ -1,8 +1,8 @@
-//! `cargo xtask chaos`: a cluster on this machine, broken at random under load, and judged.
+//! `cargo xtask chaos`: injects random faults into a local cluster under load, and checks its behaviour.
 //!
-//! Builds, starts a lab whose disks can be filled, runs `clusterctl lab chaos` on it, keeps the
-//! logs if the verdict is bad, and removes the lab. Ctrl-C ends the faults early; the run is judged
-//! and the lab removed all the same.
+//! The command builds the binaries, starts a lab whose disks can be filled, runs `clusterctl lab chaos` on it, saves
+//! the logs if the run fails, and removes the lab. Ctrl-C stops the fault injection early; the run is still evaluated
+//! and the lab is still removed.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -12,23 +12,23 @@ use cluster_lab::{Lab, LabOptions};
 use nix::sys::signal::{SigSet, Signal};
 
 use crate::cargo;
-use crate::cluster::{Cluster, Speed};
+use crate::cluster::{BuildProfile, LabCluster};
 use crate::image;
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::setup;
 
-/// Room for images, containers and logs; what is not used costs no memory.
-const DISK: u64 = 1 << 30;
+/// Disk size of each node, for images, containers and logs. Unused space costs no memory.
+const DISK_BYTES: u64 = 1 << 30;
 
 #[derive(clap::Args)]
-pub struct Args {
-    /// How long faults are done.
+pub struct ChaosArgs {
+    /// Duration of the fault injection.
     #[arg(long, default_value = "5")]
     minutes: String,
-    /// The same seed does the same faults to the same nodes at the same times.
+    /// The same seed injects the same faults into the same nodes at the same times.
     #[arg(long)]
     seed: Option<u64>,
-    /// Which faults, such as `workers,leader`; `clusterctl lab chaos --help` lists them.
+    /// The faults to inject, such as `workers,leader`; `clusterctl lab chaos --help` lists them.
     #[arg(long, value_name = "LIST")]
     kill: Option<String>,
     #[arg(long, default_value_t = 3)]
@@ -38,7 +38,7 @@ pub struct Args {
     /// The lab's name; labs of different names can run side by side.
     #[arg(long, default_value = "chaos")]
     name: String,
-    /// Use the programs in this folder instead of building them.
+    /// Use the binaries in this directory instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
     /// Leave the lab running at the end; `clusterctl lab down --name NAME` removes it.
@@ -46,14 +46,15 @@ pub struct Args {
     keep: bool,
 }
 
-pub fn run(args: &Args) -> Result<()> {
-    let mut phases = Phases::new();
-    phases.run("set-up", || setup::ensure(&[setup::LAB]))?;
-    let bin_dir =
-        phases.run("build", || Cluster::build(args.bin_dir.as_deref(), Speed::OfRunning))?;
+pub fn run(args: &ChaosArgs) -> Result<()> {
+    let mut phases = PhaseTimer::new();
+    phases.run("set-up", || setup::ensure_root_and_tools(&[setup::LAB]))?;
+    let bin_dir = phases.run("build", || {
+        LabCluster::build_binaries(args.bin_dir.as_deref(), BuildProfile::Release)
+    })?;
     let archive = phases.run("image", image::build)?;
 
-    // From here on Ctrl-C is for the program we start, which gets it too.
+    // From here on, Ctrl-C is handled by the child process, which also receives the signal.
     let mut interrupt = SigSet::empty();
     interrupt.add(Signal::SIGINT);
     interrupt.thread_block().context("blocking Ctrl-C")?;
@@ -61,9 +62,9 @@ pub fn run(args: &Args) -> Result<()> {
     let mut options = LabOptions::new(&args.name, &bin_dir);
     options.managers = args.managers;
     options.workers = args.workers;
-    options.disk = Some(DISK);
+    options.disk = Some(DISK_BYTES);
     Lab::remove_in(&options.base, &args.name).context("removing an earlier lab")?;
-    let cluster = Cluster::with(&options)?;
+    let cluster = LabCluster::with_options(&options)?;
     cluster.lab.load_image(&archive).context("loading the image")?;
 
     let mut command = Command::new(bin_dir.join("clusterctl"));
@@ -74,18 +75,18 @@ pub fn run(args: &Args) -> Result<()> {
     if let Some(kill) = &args.kill {
         command.args(["--kill", kill]);
     }
-    let judged = command.status().context("running clusterctl lab chaos");
-    let good = judged.as_ref().is_ok_and(std::process::ExitStatus::success);
-    if !good {
-        let folder = cargo::metadata()?.target_directory.join("chaos-logs");
-        cluster.save_logs(&folder)?;
-        eprintln!("the nodes' logs are in {}", folder.display());
+    let result = command.status().context("running clusterctl lab chaos");
+    let passed = result.as_ref().is_ok_and(std::process::ExitStatus::success);
+    if !passed {
+        let dir = cargo::metadata()?.target_directory.join("chaos-logs");
+        cluster.save_logs(&dir)?;
+        eprintln!("the nodes' logs are in {}", dir.display());
     }
     if args.keep {
         eprintln!("the lab is still up: `clusterctl lab status --name {}`", args.name);
     } else {
         cluster.down()?;
     }
-    let status = judged?;
-    if status.success() { Ok(()) } else { bail!("chaos found something ({status})") }
+    let status = result?;
+    if status.success() { Ok(()) } else { bail!("the chaos run failed ({status})") }
 }

@@ -1,5 +1,5 @@
-//! A lab with the real programs, as demo and bench use it: what a user does with `clusterctl`,
-//! and what a visitor sees on port 80.
+//! A lab that runs the real binaries, for the demo and the benchmarks. It offers `clusterctl` commands, and HTTP
+//! requests to port 80.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use cluster_lab::{Lab, LabOptions, Process, Role};
+use cluster_lab::{Lab, LabOptions, NodeProcess, NodeRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::cargo;
 
-const ANSWER_WITHIN: Duration = Duration::from_millis(400);
-const POLL: Duration = Duration::from_millis(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The programs that a lab needs, each after its package. `clusterctl lab chaos` starts the last one.
-const PROGRAMS: [(&str, &str); 6] = [
+/// The binaries that a lab needs, as pairs of package and binary. `clusterctl lab chaos` starts the last one.
+const BINARIES: [(&str, &str); 6] = [
     ("cluster-ctl", "clusterctl"),
     ("cluster-manager", "cluster-manager"),
     ("cluster-runtime", "cluster-shim"),
@@ -29,67 +29,67 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("cluster-chaos", "cluster-chaos"),
 ];
 
-/// What the programs are built for.
+/// The cargo profile with which the binaries are built.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Speed {
-    /// Not optimised, and shared with the build of the tests.
-    OfBuilding,
-    /// As users get them.
-    OfRunning,
+pub enum BuildProfile {
+    /// Unoptimised. This build shares its artifacts with the build of the tests.
+    Debug,
+    /// Optimised, as in a release.
+    Release,
 }
 
-/// One replica as it shows itself to visitors.
+/// The identity that a replica of the demo web server reports in its response.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Replica {
+pub struct WebReplica {
     pub task: String,
     pub slot: String,
     pub node: String,
 }
 
 /// A running lab and its `clusterctl`.
-pub struct Cluster {
+pub struct LabCluster {
     pub lab: Lab,
     ctl: PathBuf,
 }
 
-impl Cluster {
-    /// Builds the programs, unless there are some to use already; returns the folder they are in.
-    pub fn build(present: Option<&Path>, speed: Speed) -> Result<PathBuf> {
-        if let Some(folder) = present {
-            return folder.canonicalize().with_context(|| format!("opening {}", folder.display()));
+impl LabCluster {
+    /// Builds the binaries unless a `prebuilt` directory is given, and returns their directory.
+    pub fn build_binaries(prebuilt: Option<&Path>, profile: BuildProfile) -> Result<PathBuf> {
+        if let Some(dir) = prebuilt {
+            return dir.canonicalize().with_context(|| format!("opening {}", dir.display()));
         }
-        let (mut command, folder) = match speed {
-            Speed::OfBuilding => (cargo::build_with_test_features(), "debug"),
-            Speed::OfRunning => (cargo::cargo(["build", "--release"]), "release"),
+        let (mut command, dir) = match profile {
+            BuildProfile::Debug => (cargo::build_with_test_features(), "debug"),
+            BuildProfile::Release => (cargo::cargo(["build", "--release"]), "release"),
         };
-        for (package, program) in PROGRAMS {
-            command.args(["--bin", program]);
-            if speed == Speed::OfRunning {
+        for (package, binary) in BINARIES {
+            command.args(["--bin", binary]);
+            if profile == BuildProfile::Release {
                 command.args(["--package", package]);
             }
         }
         cargo::run(&mut command)?;
-        Ok(cargo::metadata()?.target_directory.join(folder))
+        Ok(cargo::metadata()?.target_directory.join(dir))
     }
 
-    /// Starts three managers and three workers under this name; what a killed earlier run left
-    /// behind goes first.
+    /// Starts a lab with three managers and three workers, after removing the leftovers of an earlier lab with this
+    /// name.
     pub fn up(name: &str, bin_dir: &Path) -> Result<Self> {
         let options = LabOptions::new(name, bin_dir);
         Lab::remove_in(&options.base, name).context("removing an earlier lab")?;
-        Self::with(&options)
+        Self::with_options(&options)
     }
 
-    /// Starts a lab as asked.
-    pub fn with(options: &LabOptions) -> Result<Self> {
+    /// Starts a lab with these options.
+    pub fn with_options(options: &LabOptions) -> Result<Self> {
         let lab = Lab::up(options).context("starting the lab")?;
         Ok(Self { lab, ctl: options.helper.clone() })
     }
 
-    /// Runs `clusterctl` as the client; an error carries what it said.
+    /// Runs `clusterctl` on the lab's client and returns its stdout. An error includes its output.
     pub fn ctl(&self, args: &[&str]) -> Result<String> {
         let ctl = self.ctl.to_string_lossy();
-        // Whoever calls this looks for itself whether what started stays up.
+        // The settle time is short, because callers check for themselves that started tasks stay up.
         let argv = [&["env", "CLUSTERCTL_SETTLE=100ms", ctl.as_ref()], args].concat();
         let output = self.lab.exec_output("client", &argv)?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -106,27 +106,28 @@ impl Cluster {
             .with_context(|| format!("clusterctl {} printed no JSON", args.join(" ")))
     }
 
-    /// The manager that leads.
+    /// Returns the name of the current leader.
     pub fn leader(&self) -> Result<String> {
         let info = self.ctl_json(&["cluster", "info"])?;
         let managers = info["managers"].as_array().context("cluster info lists no managers")?;
         let leader = managers.iter().find(|manager| manager["leader"] == true);
         let name = leader.and_then(|leader| leader["name"].as_str());
-        Ok(name.context("no manager leads")?.to_owned())
+        Ok(name.context("the cluster has no leader")?.to_owned())
     }
 
-    /// Whether this manager by itself answers a linearizable read, hence holds all that was
-    /// committed before.
-    pub fn is_current(&self, manager: &str, address: IpAddr) -> Result<bool> {
+    /// Returns whether this manager alone serves a linearizable read, which proves that it has all earlier commits.
+    pub fn is_up_to_date(&self, manager: &str, address: IpAddr) -> Result<bool> {
         let text =
             fs::read(self.lab.client_context_file()).context("reading the client's context")?;
         let mut context: Value =
             serde_json::from_slice(&text).context("reading the client's context")?;
-        let all = context["managers"].as_array().context("the context names no managers")?;
+        let endpoints = context["managers"].as_array().context("the context names no managers")?;
         let prefix = format!("{address}:");
-        let only = all.iter().find(|one| one.as_str().is_some_and(|one| one.starts_with(&prefix)));
-        context["managers"] = Value::Array(only.cloned().into_iter().collect());
-        let path = self.lab.folder().join(format!("{manager}-context.json"));
+        let endpoint = endpoints
+            .iter()
+            .find(|entry| entry.as_str().is_some_and(|entry| entry.starts_with(&prefix)));
+        context["managers"] = Value::Array(endpoint.cloned().into_iter().collect());
+        let path = self.lab.dir().join(format!("{manager}-context.json"));
         fs::write(&path, context.to_string())
             .with_context(|| format!("writing {}", path.display()))?;
         Ok(self
@@ -134,96 +135,98 @@ impl Cluster {
             .is_ok())
     }
 
-    /// Names and addresses of the workers that are on.
+    /// Returns the names and addresses of the workers that are powered on.
     pub fn workers(&self) -> Result<Vec<(String, IpAddr)>> {
         let status = self.lab.status()?.into_iter();
-        let on = status.filter(|node| {
-            node.role == Role::Worker && node.state != cluster_lab::NodeState::Stopped
+        let running = status.filter(|node| {
+            node.role == NodeRole::Worker && node.state != cluster_lab::NodeState::Stopped
         });
-        Ok(on.map(|node| (node.name, node.address)).collect())
+        Ok(running.map(|node| (node.name, node.address)).collect())
     }
 
-    /// Asks every worker's port until the replicas that answered satisfy `enough`; returns them
-    /// and how long it took. A worker that does not answer is asked again.
-    pub fn visit_until(
+    /// Polls port 80 of every worker until the replicas that have responded satisfy `predicate`. Returns these replicas
+    /// and the elapsed time. Failed requests are retried.
+    pub fn wait_for_replicas(
         &self,
-        within: Duration,
-        enough: impl Fn(&BTreeMap<String, Replica>) -> bool + Send + 'static,
-    ) -> Result<(Vec<Replica>, Duration)> {
+        timeout: Duration,
+        predicate: impl Fn(&BTreeMap<String, WebReplica>) -> bool + Send + 'static,
+    ) -> Result<(Vec<WebReplica>, Duration)> {
         let addresses: Vec<_> = self
             .workers()?
             .into_iter()
             .map(|(_, address)| SocketAddr::from((address, 80)))
             .collect();
-        let begin = Instant::now();
-        let seen = self.lab.inside("client", move || {
+        let started = Instant::now();
+        let seen = self.lab.in_netns("client", move || {
             let mut seen = BTreeMap::new();
-            while begin.elapsed() < within {
+            while started.elapsed() < timeout {
                 for address in &addresses {
                     if let Some(replica) =
-                        ask(*address, "/").ok().as_deref().and_then(parse_replica)
+                        http_get(*address, "/").ok().as_deref().and_then(parse_replica)
                     {
                         seen.insert(replica.task.clone(), replica);
                     }
                 }
-                if enough(&seen) {
-                    return Ok((seen.into_values().collect(), begin.elapsed()));
+                if predicate(&seen) {
+                    return Ok((seen.into_values().collect(), started.elapsed()));
                 }
-                std::thread::sleep(POLL);
+                std::thread::sleep(POLL_INTERVAL);
             }
             Err(seen)
         })?;
-        seen.map_err(|seen| anyhow::anyhow!("not within {within:?}; answers came from {seen:?}"))
+        seen.map_err(|seen| {
+            anyhow::anyhow!("timed out after {timeout:?}; responses came from {seen:?}")
+        })
     }
 
-    /// One visit through every worker; every worker must answer.
-    pub fn visit_each(&self) -> Result<Vec<(String, Replica)>> {
+    /// Sends one request through each worker, and returns the replica that served it. Fails if any request fails.
+    pub fn request_each_worker(&self) -> Result<Vec<(String, WebReplica)>> {
         let workers = self.workers()?;
-        self.lab.inside("client", move || {
-            let visit = |(name, address): (String, IpAddr)| {
-                let answer = ask(SocketAddr::from((address, 80)), "/")
-                    .with_context(|| format!("{name} does not answer"))?;
-                let replica = parse_replica(&answer)
-                    .with_context(|| format!("{name} answered {answer:?}"))?;
+        self.lab.in_netns("client", move || {
+            let request = |(name, address): (String, IpAddr)| {
+                let response = http_get(SocketAddr::from((address, 80)), "/")
+                    .with_context(|| format!("{name} does not respond"))?;
+                let replica = parse_replica(&response)
+                    .with_context(|| format!("{name} responded with {response:?}"))?;
                 Ok((name, replica))
             };
-            workers.into_iter().map(visit).collect()
+            workers.into_iter().map(request).collect()
         })?
     }
 
-    /// The web server's process of the replica on `node`.
-    pub fn web_process(&self, node: &str) -> Result<Process> {
+    /// Returns the web server process of the replica on `node`.
+    pub fn web_process(&self, node: &str) -> Result<NodeProcess> {
         let processes = self.lab.processes(node)?.into_iter();
-        let mut webs = processes
-            .filter(|process| process.argv.first().is_some_and(|program| program == "/web"));
-        webs.next().with_context(|| format!("no web server runs on {node}"))
+        let mut servers =
+            processes.filter(|process| process.argv.first().is_some_and(|binary| binary == "/web"));
+        servers.next().with_context(|| format!("no web server runs on {node}"))
     }
 
-    /// Keeps the logs of all nodes for whoever must find out what went wrong.
-    pub fn save_logs(&self, folder: &Path) -> Result<()> {
-        fs::create_dir_all(folder).with_context(|| format!("creating {}", folder.display()))?;
+    /// Copies the logs of all nodes to `dir` for debugging.
+    pub fn save_logs(&self, dir: &Path) -> Result<()> {
+        fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         for node in self.lab.status()? {
-            let target = folder.join(format!("{}.log", node.name));
+            let target = dir.join(format!("{}.log", node.name));
             fs::copy(self.lab.log_path(&node.name), &target)
                 .with_context(|| format!("writing {}", target.display()))?;
         }
         Ok(())
     }
 
-    /// Removes the lab and proves that nothing of it is left.
+    /// Removes the lab, and verifies that nothing is left behind.
     pub fn down(self) -> Result<()> {
-        let (name, folder) = (self.lab.name().to_owned(), self.lab.folder().to_owned());
+        let (name, dir) = (self.lab.name().to_owned(), self.lab.dir().to_owned());
         self.lab.down().context("removing the lab")?;
-        let base = folder.parent().unwrap_or(&folder);
-        let mut left = Lab::leftovers_in(base, &name)?;
-        left.extend(processes_naming(&folder));
-        if left.is_empty() { Ok(()) } else { bail!("left behind: {}", left.join(", ")) }
+        let base = dir.parent().unwrap_or(&dir);
+        let mut leftovers = Lab::leftovers_in(base, &name)?;
+        leftovers.extend(processes_referencing(&dir));
+        if leftovers.is_empty() { Ok(()) } else { bail!("left behind: {}", leftovers.join(", ")) }
     }
 }
 
-/// Processes whose command line names the lab's folder.
-fn processes_naming(folder: &Path) -> Vec<String> {
-    let needle = folder.to_string_lossy().into_owned();
+/// Lists the processes whose command line contains the lab's directory.
+fn processes_referencing(dir: &Path) -> Vec<String> {
+    let needle = dir.to_string_lossy().into_owned();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let lines = entries.filter_map(|entry| {
         let pid = entry.file_name().into_string().ok()?.parse::<u32>().ok()?;
@@ -234,36 +237,40 @@ fn processes_naming(folder: &Path) -> Vec<String> {
     lines.collect()
 }
 
-/// SIGKILL to a process of this machine, as a crash would end it.
+/// Sends SIGKILL to a process on this host, to simulate a crash.
 pub fn kill_process(pid: i32) -> Result<()> {
     kill(Pid::from_raw(pid), Signal::SIGKILL).with_context(|| format!("killing process {pid}"))
 }
 
-/// One GET; the body of a 200.
-pub fn ask(address: SocketAddr, path: &str) -> io::Result<String> {
-    ask_within(address, path, ANSWER_WITHIN)
+/// Sends a GET request and returns the response body. Any status other than 200 is an error.
+pub fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
+    http_get_with_timeout(address, path, REQUEST_TIMEOUT)
 }
 
-/// The same, with time for a slow machine.
-pub fn ask_within(address: SocketAddr, path: &str, within: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, within)?;
-    stream.set_read_timeout(Some(within))?;
+/// Like [`http_get`], with a custom timeout for slow hosts.
+pub fn http_get_with_timeout(
+    address: SocketAddr,
+    path: &str,
+    timeout: Duration,
+) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.take(64 * 1024).read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    let mut response = String::new();
+    stream.take(64 * 1024).read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
     if !head.starts_with("HTTP/1.1 200") {
         return Err(io::Error::other(head.lines().next().unwrap_or_default().to_owned()));
     }
     Ok(body.to_owned())
 }
 
-pub fn parse_replica(body: &str) -> Option<Replica> {
+pub fn parse_replica(body: &str) -> Option<WebReplica> {
     let field = |name: &str| {
         let mut lines = body.lines().filter_map(|line| line.split_once(' '));
         lines.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
     };
-    Some(Replica { task: field("task")?, slot: field("slot")?, node: field("node")? })
+    Some(WebReplica { task: field("task")?, slot: field("slot")?, node: field("node")? })
 }
 
 #[cfg(test)]
@@ -271,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_names_its_replica() {
+    fn replica_is_parsed_from_response_body() {
         let replica =
             parse_replica("version 1\nservice web\ntask abc\nslot 2\nnode worker-3\n").unwrap();
         assert_eq!(

@@ -1,8 +1,8 @@
-//! `cargo xtask deb`: Debian packages of the managers, the workers and the command line.
+//! `cargo xtask deb`: builds the Debian packages of the manager, the worker and the CLI.
 //!
-//! They are packed as `[package.metadata.deb]` of the three crates says. What no manifest can hold is made before:
-//! manual pages, completions and settings (by `tools/manual`), and the changelog. Then the packages are judged:
-//! which C library they need, and what lintian says.
+//! The packages are defined by `[package.metadata.deb]` of the three crates. Files that a manifest cannot contain are
+//! generated first: manual pages, completions and settings (by `tools/manual`), and the changelog. Afterwards the
+//! packages are checked for the glibc version that they require, and with lintian.
 
 mod check;
 mod glibc;
@@ -15,14 +15,14 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cargo::{self, Metadata};
-use crate::phases::Phases;
-use crate::setup::{self, Tool};
+use crate::cargo::{self, WorkspaceMetadata};
+use crate::phases::PhaseTimer;
+use crate::setup::{self, RequiredTool};
 use crate::verify::dependencies;
 
-use self::pack::Packer;
+use self::pack::PackageBuilder;
 
-/// Crates, and the packages they become.
+/// Pairs of a crate and the name of its Debian package.
 const PACKAGES: [(&str, &str); 3] = [
     ("cluster-manager", "cluster-manager"),
     ("cluster-worker", "cluster-worker"),
@@ -30,33 +30,41 @@ const PACKAGES: [(&str, &str); 3] = [
 ];
 const BINARIES: [&str; 5] =
     ["cluster-manager", "cluster-worker", "cluster-shim", "clusterctl", "cluster-chaos"];
-/// Small, as people download them.
-const SMALL: [&str; 1] = ["-Zxz"];
-/// For packages that are looked at and thrown away.
-const QUICK: [&str; 2] = ["-Zgzip", "-z1"];
-pub const TOOLS: &[Tool] = &[
-    Tool { program: "git", package: "git", purpose: "the date of the packages" },
-    Tool { program: "strip", package: "binutils", purpose: "making programs smaller" },
-    Tool { program: "dpkg-shlibdeps", package: "dpkg-dev", purpose: "finding what packages need" },
-    Tool { program: "objdump", package: "binutils", purpose: "finding which C library they need" },
-    Tool { program: "lintian", package: "lintian", purpose: "judging packages" },
+/// Compression for released packages, which should be small to download.
+const RELEASE_COMPRESSION: [&str; 1] = ["-Zxz"];
+/// Compression for temporary packages that are only used in tests.
+const FAST_COMPRESSION: [&str; 2] = ["-Zgzip", "-z1"];
+pub const TOOLS: &[RequiredTool] = &[
+    RequiredTool { program: "git", package: "git", purpose: "the date of the packages" },
+    RequiredTool { program: "strip", package: "binutils", purpose: "stripping binaries" },
+    RequiredTool {
+        program: "dpkg-shlibdeps",
+        package: "dpkg-dev",
+        purpose: "finding library dependencies",
+    },
+    RequiredTool {
+        program: "objdump",
+        package: "binutils",
+        purpose: "finding the required glibc version",
+    },
+    RequiredTool { program: "lintian", package: "lintian", purpose: "linting packages" },
 ];
-/// The tools that pack, without those that check.
-const PACKING: &[Tool] = TOOLS.split_at(3).0;
+/// The tools that build packages, without the tools that check them.
+const PACKAGING_TOOLS: &[RequiredTool] = TOOLS.split_at(3).0;
 
 #[derive(clap::Args)]
-pub struct Args {
-    /// Also install, upgrade, remove and purge them in a fresh Debian 12 in a folder (about a minute).
+pub struct DebArgs {
+    /// Also install, upgrade, remove and purge the packages in a fresh Debian 12 chroot (about a minute).
     #[arg(long)]
     check: bool,
-    /// Counts packages of the same version; a higher one is an upgrade.
+    /// The Debian revision. A package with the same version and a higher revision is an upgrade.
     #[arg(long, default_value_t = 1, value_name = "NUMBER")]
     revision: u32,
-    /// Pack the programs in this folder instead of building them, keep no package, and have systemd of a fresh
-    /// Debian 12 run a service with what they install: the tests do it. Without a value, the debug build is packed.
+    /// Package the binaries in this directory instead of building them, and run a service with them under systemd in a
+    /// fresh Debian 12. No package is kept; the test suite uses this. Without a value, the debug build is packaged.
     #[arg(long, value_name = "FOLDER", conflicts_with = "check")]
     programs: Option<Option<PathBuf>>,
-    /// Only pack, without xz and without checks, into this directory: for `vm-lab up --packages`.
+    /// Only build the packages into this directory, without xz and without checks: for `vm-lab up --packages`.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "check")]
     quick: Option<PathBuf>,
     /// Build without checking the dependencies for security advisories. Not for releases.
@@ -64,20 +72,28 @@ pub struct Args {
     skip_advisories: bool,
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(args: &DebArgs) -> Result<()> {
     let metadata = cargo::metadata()?;
-    let debug = || metadata.target_directory.join("debug");
-    let programs = args.programs.clone().map(|folder| folder.unwrap_or_else(debug));
+    let debug_dir = || metadata.target_directory.join("debug");
+    let bin_dir = args.programs.clone().map(|dir| dir.unwrap_or_else(debug_dir));
     if let Some(directory) = &args.quick {
-        return quick(programs.as_deref(), args.revision, directory);
+        return build_quick_packages(bin_dir.as_deref(), args.revision, directory);
     }
-    let mut phases = Phases::new();
-    phases.run("set-up", || setup::programs(&[TOOLS]))?;
-    let fresh = tempfile::tempdir().context("making a folder")?;
+    let mut phases = PhaseTimer::new();
+    phases.run("set-up", || setup::ensure_tools(&[TOOLS]))?;
+    let staging = tempfile::tempdir().context("creating a directory")?;
     let revision = |number: u32| Ok(format!("{}-{number}", version(&metadata)?)) as Result<String>;
-    if let Some(programs) = &programs {
-        let make = || pack(&metadata, programs, &revision(args.revision)?, &QUICK, fresh.path());
-        let debs = phases.run("packages", make)?;
+    if let Some(bin_dir) = &bin_dir {
+        let build_debs = || {
+            build_packages(
+                &metadata,
+                bin_dir,
+                &revision(args.revision)?,
+                &FAST_COMPRESSION,
+                staging.path(),
+            )
+        };
+        let debs = phases.run("packages", build_debs)?;
         phases.run("lintian", || lint(&debs))?;
         phases.run("trial", || trial::run(&debs))?;
         println!("deb: {}", phases.summary());
@@ -89,19 +105,35 @@ pub fn run(args: &Args) -> Result<()> {
         let checked = phases.run("dependencies", || dependencies::check_with_advisories(false));
         checked.context("packages for your own use can be built with --skip-advisories")?;
     }
-    phases.run("build", build)?;
-    let programs = metadata.target_directory.join("release");
-    let make = || pack(&metadata, &programs, &revision(args.revision)?, &SMALL, fresh.path());
-    let debs = phases.run("packages", make)?;
-    phases.run("C library", || glibc::check(&programs))?;
+    phases.run("build", build_binaries)?;
+    let bin_dir = metadata.target_directory.join("release");
+    let build_debs = || {
+        build_packages(
+            &metadata,
+            &bin_dir,
+            &revision(args.revision)?,
+            &RELEASE_COMPRESSION,
+            staging.path(),
+        )
+    };
+    let debs = phases.run("packages", build_debs)?;
+    phases.run("C library", || glibc::check(&bin_dir))?;
     phases.run("lintian", || lint(&debs))?;
     if args.check {
-        let next = revision(args.revision + 1)?;
-        let newer = tempfile::tempdir().context("making a folder")?;
+        let next_version = revision(args.revision + 1)?;
+        let upgrade_dir = tempfile::tempdir().context("creating a directory")?;
         let upgrade = phases.run("packages of the next revision", || {
-            pack(&metadata, &programs, &next, &QUICK, newer.path())
+            build_packages(
+                &metadata,
+                &bin_dir,
+                &next_version,
+                &FAST_COMPRESSION,
+                upgrade_dir.path(),
+            )
         })?;
-        phases.run("install, upgrade, remove, purge", || check::run(&debs, &upgrade, &next))?;
+        phases.run("install, upgrade, remove, purge", || {
+            check::run(&debs, &upgrade, &next_version)
+        })?;
     }
     for deb in publish(&debs, &metadata.target_directory.join("debian"))? {
         let bytes = fs::metadata(&deb).with_context(|| format!("reading {}", deb.display()))?.len();
@@ -111,38 +143,42 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Packs these programs, or a release build, with gzip: emulated machines are slow at unpacking xz.
-pub fn quick(programs: Option<&Path>, revision: u32, directory: &Path) -> Result<()> {
-    setup::programs(&[PACKING])?;
+/// Packages the binaries in `bin_dir`, or a release build, with gzip, because emulated VMs are slow at unpacking xz.
+pub fn build_quick_packages(bin_dir: Option<&Path>, revision: u32, directory: &Path) -> Result<()> {
+    setup::ensure_tools(&[PACKAGING_TOOLS])?;
     let metadata = cargo::metadata()?;
-    let programs = match programs {
-        Some(programs) => programs.to_owned(),
-        None => build().map(|()| metadata.target_directory.join("release"))?,
+    let bin_dir = match bin_dir {
+        Some(bin_dir) => bin_dir.to_owned(),
+        None => build_binaries().map(|()| metadata.target_directory.join("release"))?,
     };
-    let fresh = tempfile::tempdir().context("making a directory")?;
+    let staging = tempfile::tempdir().context("creating a directory")?;
     let version = format!("{}-{revision}", version(&metadata)?);
-    publish(&pack(&metadata, &programs, &version, &QUICK, fresh.path())?, directory).map(drop)
+    publish(
+        &build_packages(&metadata, &bin_dir, &version, &FAST_COMPRESSION, staging.path())?,
+        directory,
+    )
+    .map(drop)
 }
 
-/// Puts them there in place of those of other versions.
-fn publish(debs: &[PathBuf], folder: &Path) -> Result<Vec<PathBuf>> {
-    fs::create_dir_all(folder).with_context(|| format!("creating {}", folder.display()))?;
+/// Copies the packages into `dir`, and removes other versions of them from there.
+fn publish(debs: &[PathBuf], dir: &Path) -> Result<Vec<PathBuf>> {
+    fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     for (_, package) in PACKAGES {
-        for old in found(folder, package)? {
+        for old in find_debs(dir, package)? {
             fs::remove_file(&old).with_context(|| format!("removing {}", old.display()))?;
         }
     }
     let copies = debs.iter().map(|deb| {
-        let copy = folder.join(deb.file_name().context("a package without a name")?);
+        let copy = dir.join(deb.file_name().context("the package path has no file name")?);
         fs::copy(deb, &copy).with_context(|| format!("writing {}", copy.display()))?;
         Ok(copy)
     });
     copies.collect()
 }
 
-fn build() -> Result<()> {
+fn build_binaries() -> Result<()> {
     let mut command = cargo::cargo(["build", "--release"]);
-    // Not the whole workspace: its tests switch on features that users' programs do without.
+    // Building the whole workspace would enable test-only features that the released binaries must not have.
     for package in [
         "cluster-manager",
         "cluster-worker",
@@ -159,52 +195,53 @@ fn build() -> Result<()> {
     cargo::run(&mut command)
 }
 
-fn version(metadata: &Metadata) -> Result<&str> {
+fn version(metadata: &WorkspaceMetadata) -> Result<&str> {
     let manager = metadata.packages.iter().find(|package| package.name == "cluster-manager");
     Ok(&manager.context("the workspace has no cluster-manager")?.version)
 }
 
-/// Makes all packages of this version; answers their paths in `folder`.
-fn pack(
-    metadata: &Metadata,
-    programs: &Path,
+/// Builds all packages with this version in `dir`, and returns their paths.
+fn build_packages(
+    metadata: &WorkspaceMetadata,
+    bin_dir: &Path,
     version: &str,
     compression: &[&str],
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Vec<PathBuf>> {
     let root = &metadata.workspace_root;
-    write_texts(root, &programs.join("cluster-manual"), version)?;
+    generate_files(root, &bin_dir.join("cluster-manual"), version)?;
     let date = commit_date(root, "%at")?.parse().context("reading the date of the last commit")?;
-    let packer = Packer { programs, version, date, compression };
+    let packer = PackageBuilder { bin_dir, version, date, compression };
     let debs = PACKAGES.iter().map(|(name, _)| {
         let package = metadata.packages.iter().find(|package| package.name == *name);
         let package = package.with_context(|| format!("the workspace has no {name}"))?;
-        packer.pack(package, folder).with_context(|| format!("packing {name}"))
+        packer.build(package, dir).with_context(|| format!("packing {name}"))
     });
     debs.collect()
 }
 
-/// What the manifests of the crates refer to as `target/package`, wherever the target folder is.
-fn write_texts(root: &Path, writer: &Path, version: &str) -> Result<()> {
-    let folder = root.join("target/package");
-    cargo::run(Command::new(writer).arg(&folder))?;
-    // In the form of mail.
+/// Generates the files that the manifests refer to below `target/package`. That path is fixed, even if cargo uses
+/// another target directory.
+fn generate_files(root: &Path, generator: &Path, version: &str) -> Result<()> {
+    let dir = root.join("target/package");
+    cargo::run(Command::new(generator).arg(&dir))?;
+    // The changelog needs the date in RFC 2822 format.
     let date = commit_date(root, "%aD")?;
     for (_, package) in PACKAGES {
-        let path = folder.join(package).join("changelog");
+        let path = dir.join(package).join("changelog");
         fs::write(&path, changelog(package, version, &date))
             .with_context(|| format!("writing {}", path.display()))?;
     }
     Ok(())
 }
 
-fn commit_date(root: &Path, form: &str) -> Result<String> {
+fn commit_date(root: &Path, date_format: &str) -> Result<String> {
     let mut git = Command::new("git");
-    git.arg("-C").arg(root).args(["log", "-1"]).arg(format!("--format={form}"));
+    git.arg("-C").arg(root).args(["log", "-1"]).arg(format!("--format={date_format}"));
     let output = git.output().context("running git, for the date of the last commit")?;
     if !output.status.success() {
         bail!(
-            "git told no date of the last commit ({}): packages are built from a clone",
+            "failed to get the date of the last commit ({}): packages must be built from a git clone",
             output.status
         );
     }
@@ -219,21 +256,21 @@ fn changelog(package: &str, version: &str, date: &str) -> String {
     )
 }
 
-/// Files of this package; the version and the architecture are part of their names.
-fn found(folder: &Path, package: &str) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder).with_context(|| format!("listing {}", folder.display()))?;
+/// Returns the `.deb` files of a package in `dir`, for any version and architecture.
+fn find_debs(dir: &Path, package: &str) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(dir).with_context(|| format!("listing {}", dir.display()))?;
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-    let is_ours = |path: &PathBuf| {
+    let is_match = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         name.starts_with(&format!("{package}_")) && name.ends_with(".deb")
     };
-    Ok(paths.into_iter().filter(is_ours).collect())
+    Ok(paths.into_iter().filter(is_match).collect())
 }
 
 fn lint(debs: &[PathBuf]) -> Result<()> {
     let mut lintian = Command::new("lintian");
     lintian.args(["--fail-on", "error,warning", "--tag-display-limit", "0", "--info"]).args(debs);
-    // It refuses to be root without being told that this is meant.
+    // lintian refuses to run as root without this flag.
     cargo::run(lintian.arg("--allow-root"))
 }
 
@@ -242,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_changelog_is_in_debians_form() {
+    fn changelog_has_debian_format() {
         let text = changelog("clusterctl", "0.1.0-2", "Sun, 29 Nov 2026 22:00:00 +0000");
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "clusterctl (0.1.0-2) unstable; urgency=medium");

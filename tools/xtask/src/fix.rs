@@ -1,22 +1,22 @@
-//! `cargo xtask fix`: what `verify` would complain about and a program can repair.
+//! `cargo xtask fix`: repairs the findings of `verify` that can be fixed automatically.
 
 use anyhow::Result;
 
 use crate::cargo;
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::verify;
 
 pub fn run() -> Result<()> {
-    let mut phases = Phases::new();
+    let mut phases = PhaseTimer::new();
     phases.run("clippy", || {
-        verify::require("clippy", "clippy")?;
-        let workspace = ["clippy", "--fix", "--workspace", "--all-targets", "--quiet"];
-        // Whoever calls this is in the middle of a change.
-        cargo::run(cargo::cargo(workspace).args(["--allow-dirty", "--allow-staged"]))
+        verify::require_subcommand("clippy", "clippy")?;
+        let args = ["clippy", "--fix", "--workspace", "--all-targets", "--quiet"];
+        // This command normally runs on uncommitted changes.
+        cargo::run(cargo::cargo(args).args(["--allow-dirty", "--allow-staged"]))
     })?;
-    // Last, because fixes are not formatted.
+    // Formatting comes last, because clippy does not format its fixes.
     phases.run("format", || {
-        verify::require("fmt", "rustfmt")?;
+        verify::require_subcommand("fmt", "rustfmt")?;
         cargo::run(&mut cargo::cargo(["fmt", "--all"]))
     })?;
     println!("fix: {}; `git diff` shows what changed", phases.summary());

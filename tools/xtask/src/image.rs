@@ -1,4 +1,4 @@
-//! `cargo xtask image`: writes the demo images to `images/web.tar` of the target folder.
+//! `cargo xtask image`: writes the demo images to `images/web.tar` in the target directory.
 
 use std::fs;
 use std::io::Write as _;
@@ -19,11 +19,11 @@ pub fn build() -> Result<PathBuf> {
     let missing =
         "this program was built without the demo image: install libc6-dev and build it again";
     let bytes = cluster_demo_image::archive().context(missing)?;
-    let folder = cargo::metadata()?.target_directory.join("images");
-    fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
-    let archive = folder.join("web.tar");
-    // Written aside and renamed: a reader sees the old archive or the new one.
-    let mut partial = tempfile::NamedTempFile::new_in(&folder).context("creating the archive")?;
+    let dir = cargo::metadata()?.target_directory.join("images");
+    fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
+    let archive = dir.join("web.tar");
+    // Write a temporary file and rename it, so that readers never see a partial archive.
+    let mut partial = tempfile::NamedTempFile::new_in(&dir).context("creating the archive")?;
     partial.write_all(bytes).context("writing the archive")?;
     partial.as_file().set_permissions(fs::Permissions::from_mode(0o644))?;
     partial

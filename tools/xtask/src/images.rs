@@ -1,16 +1,16 @@
-//! `cargo xtask images`: images like the official ones, made of Debian, PyPI and npm packages, as
-//! archives in `images` of the target folder.
+//! `cargo xtask images`: builds images that resemble the official ones from Debian, PyPI and npm packages, and writes
+//! their archives to `images` in the target directory.
 //!
-//! `recipes` has them, each like a short Dockerfile. An archive is made again only when its recipe
-//! changes; the minimal systems below are kept, too. Nothing here knows the product: what it does with
-//! the archives is the matter of `tests/software` and the demo.
+//! `recipes` defines each image like a short Dockerfile. An archive is rebuilt only when its recipe changes, and the
+//! Debian base layers are cached too. This module does not depend on the product; `tests/software` and the demo use the
+//! archives.
 
 mod archive;
 mod debian;
 mod layer;
 mod recipe;
 mod recipes;
-mod workshop;
+mod sandbox;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,29 +22,30 @@ use anyhow::{Context, Result, bail};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use self::layer::Layer;
-use self::recipe::{Debian, From, Recipe, Step};
-use self::recipes::ALL;
-use self::workshop::Workshop;
+use self::layer::ImageLayer;
+use self::recipe::{BaseImage, BuildStep, DebianSystem, ImageRecipe};
+use self::recipes::RECIPES;
+use self::sandbox::BuildSandbox;
 use crate::cargo;
-use crate::phases::seconds;
-use crate::setup::{self, Tool};
+use crate::phases::format_elapsed;
+use crate::setup::{self, RequiredTool};
 
-/// Goes up when the same recipe gives another image.
-const EDITION: u32 = 1;
-pub const TOOLS: &[Tool] = &[
-    Tool { program: "mmdebstrap", package: "mmdebstrap", purpose: "images' Debian" },
-    Tool { program: "pip3", package: "python3-pip", purpose: "images' Python packages" },
+/// Part of every cache key. Increment it when the same recipe produces a different image.
+const CACHE_VERSION: u32 = 1;
+pub const TOOLS: &[RequiredTool] = &[
+    RequiredTool { program: "mmdebstrap", package: "mmdebstrap", purpose: "images' Debian" },
+    RequiredTool { program: "pip3", package: "python3-pip", purpose: "images' Python packages" },
 ];
-const NPM: &[Tool] = &[Tool { program: "npm", package: "npm", purpose: "images' Node packages" }];
+const NPM_TOOLS: &[RequiredTool] =
+    &[RequiredTool { program: "npm", package: "npm", purpose: "images' Node packages" }];
 
 #[derive(clap::Args)]
-pub struct Args {
-    /// Make only these; without a name, all.
+pub struct ImagesArgs {
+    /// Build only these images [default: all].
     names: Vec<String>,
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(args: &ImagesArgs) -> Result<()> {
     let names: Vec<&str> = args.names.iter().map(String::as_str).collect();
     for archive in build(&names)? {
         println!("{}", archive.display());
@@ -52,140 +53,154 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Makes the images with these names, or all, unless they are there; answers their archives.
+/// Builds the named images, or all if `names` is empty, unless they are up to date. Returns the paths of their
+/// archives.
 pub fn build(names: &[&str]) -> Result<Vec<PathBuf>> {
-    if let Some(name) = names.iter().find(|name| ALL.iter().all(|recipe| recipe.name != **name)) {
-        let known: Vec<&str> = ALL.iter().map(|recipe| recipe.name).collect();
+    if let Some(name) = names.iter().find(|name| RECIPES.iter().all(|recipe| recipe.name != **name))
+    {
+        let known: Vec<&str> = RECIPES.iter().map(|recipe| recipe.name).collect();
         bail!("there is no image {name}; there are {}", known.join(", "));
     }
-    let folder = cargo::metadata()?.target_directory.join("images");
-    fs::create_dir_all(folder.join("base"))
-        .with_context(|| format!("creating {}", folder.display()))?;
-    let wanted = || ALL.iter().filter(|one| names.is_empty() || names.contains(&one.name));
-    let missing: Vec<&Recipe> = wanted().copied().filter(|one| !is_made(&folder, one)).collect();
+    let dir = cargo::metadata()?.target_directory.join("images");
+    fs::create_dir_all(dir.join("base")).with_context(|| format!("creating {}", dir.display()))?;
+    let selected =
+        || RECIPES.iter().filter(|candidate| names.is_empty() || names.contains(&candidate.name));
+    let missing: Vec<&ImageRecipe> =
+        selected().copied().filter(|candidate| !is_up_to_date(&dir, candidate)).collect();
     if !missing.is_empty() {
-        make(&folder, &missing)?;
+        build_recipes(&dir, &missing)?;
     }
-    Ok(wanted().map(|recipe| path(&folder, recipe)).collect())
+    Ok(selected().map(|recipe| archive_path(&dir, recipe)).collect())
 }
 
-fn path(folder: &Path, recipe: &Recipe) -> PathBuf {
-    folder.join(format!("{}.tar", recipe.name))
+fn archive_path(dir: &Path, recipe: &ImageRecipe) -> PathBuf {
+    dir.join(format!("{}.tar", recipe.name))
 }
 
-/// What an archive was made from; lies beside it.
-fn key(made_from: &impl std::fmt::Debug) -> String {
-    hex::encode(Sha256::digest(format!("{EDITION} {made_from:?}")))
+/// Returns the cache key of a build input. An archive's key is stored in a file next to it.
+fn cache_key(input: &impl std::fmt::Debug) -> String {
+    hex::encode(Sha256::digest(format!("{CACHE_VERSION} {input:?}")))
 }
 
-fn is_made(folder: &Path, recipe: &Recipe) -> bool {
-    let made = fs::read_to_string(path(folder, recipe).with_extension("key"));
-    made.is_ok_and(|made| made == key(recipe)) && path(folder, recipe).exists()
+fn is_up_to_date(dir: &Path, recipe: &ImageRecipe) -> bool {
+    let stored_key = fs::read_to_string(archive_path(dir, recipe).with_extension("key"));
+    stored_key.is_ok_and(|stored_key| stored_key == cache_key(recipe))
+        && archive_path(dir, recipe).exists()
 }
 
-fn make(folder: &Path, recipes: &[&'static Recipe]) -> Result<()> {
-    setup::ensure(&[TOOLS])?;
+fn build_recipes(dir: &Path, recipes: &[&'static ImageRecipe]) -> Result<()> {
+    setup::ensure_root_and_tools(&[TOOLS])?;
     if recipes.iter().any(|recipe| uses_npm(recipe)) {
-        setup::programs(&[NPM])?;
+        setup::ensure_tools(&[NPM_TOOLS])?;
     }
-    Workshop::open(|workshop| {
-        let mut maker = Maker { workshop, folder, shared: BTreeMap::new() };
+    BuildSandbox::scoped(|sandbox| {
+        let mut builder = ImageBuilder { sandbox, dir, layer_cache: BTreeMap::new() };
         for recipe in recipes {
-            let begin = Instant::now();
-            maker.archive(recipe).with_context(|| format!("making the image {}", recipe.name))?;
-            let size = fs::metadata(path(folder, recipe))?.len() >> 20;
-            eprintln!("    {}: {size} MiB, {}", recipe.reference(), seconds(begin.elapsed()));
+            let started = Instant::now();
+            builder
+                .build_archive(recipe)
+                .with_context(|| format!("building the image {}", recipe.name))?;
+            let size = fs::metadata(archive_path(dir, recipe))?.len() >> 20;
+            eprintln!(
+                "    {}: {size} MiB, {}",
+                recipe.reference(),
+                format_elapsed(started.elapsed())
+            );
         }
         Ok(())
     })
 }
 
-fn uses_npm(recipe: &Recipe) -> bool {
-    recipe.layers.iter().copied().flatten().any(|step| matches!(step, Step::Npm(..)))
+fn uses_npm(recipe: &ImageRecipe) -> bool {
+    recipe.layers.iter().copied().flatten().any(|step| matches!(step, BuildStep::Npm(..)))
 }
 
-/// A layer, and its files for those above.
-struct Made {
-    layer: Layer,
-    /// In memory, until no image needs them any more.
-    home: TempDir,
+/// A layer and its unpacked files, on which later layers are built.
+struct BuiltLayer {
+    layer: ImageLayer,
+    /// A directory on tmpfs, which is removed when no image needs the layer any more.
+    layer_dir: TempDir,
 }
 
-impl Made {
-    fn files(home: &TempDir) -> PathBuf {
-        home.path().join("files")
+impl BuiltLayer {
+    fn files_dir(layer_dir: &TempDir) -> PathBuf {
+        layer_dir.path().join("files")
     }
 }
 
-struct Maker<'a> {
-    workshop: &'a Workshop,
-    folder: &'a Path,
-    /// Layers that several images share, by what they were made from.
-    shared: BTreeMap<String, Vec<Rc<Made>>>,
+struct ImageBuilder<'a> {
+    sandbox: &'a BuildSandbox,
+    dir: &'a Path,
+    /// Layers that several images share, by the name of the base image or the cache key of the base system.
+    layer_cache: BTreeMap<String, Vec<Rc<BuiltLayer>>>,
 }
 
-impl Maker<'_> {
-    fn archive(&mut self, recipe: &'static Recipe) -> Result<()> {
-        let (path, temporary) = (path(self.folder, recipe), self.workshop.folder()?);
-        let layers = self.image(recipe)?;
-        let layers: Vec<&Layer> = layers.iter().map(|made| &made.layer).collect();
-        archive::write(recipe, &layers, temporary.path(), &path)?;
-        fs::write(path.with_extension("key"), key(recipe)).context("writing the archive's key")
+impl ImageBuilder<'_> {
+    fn build_archive(&mut self, recipe: &'static ImageRecipe) -> Result<()> {
+        let (path, scratch) = (archive_path(self.dir, recipe), self.sandbox.temp_dir()?);
+        let layers = self.build_layers(recipe)?;
+        let layers: Vec<&ImageLayer> = layers.iter().map(|built| &built.layer).collect();
+        archive::write(recipe, &layers, scratch.path(), &path)?;
+        fs::write(path.with_extension("key"), cache_key(recipe))
+            .context("writing the archive's key")
     }
 
-    fn image(&mut self, recipe: &'static Recipe) -> Result<Vec<Rc<Made>>> {
-        if let Some(layers) = self.shared.get(recipe.name) {
+    fn build_layers(&mut self, recipe: &'static ImageRecipe) -> Result<Vec<Rc<BuiltLayer>>> {
+        if let Some(layers) = self.layer_cache.get(recipe.name) {
             return Ok(layers.clone());
         }
         let mut layers = match &recipe.from {
-            From::Scratch => Vec::new(),
-            From::Debian(debian) => vec![self.system(debian)?],
-            From::Image(base) => self.image(base)?,
+            BaseImage::Scratch => Vec::new(),
+            BaseImage::Debian(debian) => vec![self.base_layer(debian)?],
+            BaseImage::Image(base) => self.build_layers(base)?,
         };
         for steps in recipe.layers {
-            let home = self.home()?;
-            let below: Vec<PathBuf> = layers.iter().map(|made| Made::files(&made.home)).collect();
-            let below: Vec<&Path> = below.iter().map(PathBuf::as_path).collect();
-            let files = Made::files(&home);
-            self.workshop.layer(recipe.debian(), &below, &files, steps)?;
-            let made_by: Vec<String> = steps.iter().map(ToString::to_string).collect();
-            let layer = layer::pack(&files, home.path().join("layer.tar"), made_by.join(" && "))?;
-            layers.push(Rc::new(Made { layer, home }));
+            let layer_dir = self.create_layer_dir()?;
+            let lower_dirs: Vec<PathBuf> =
+                layers.iter().map(|built| BuiltLayer::files_dir(&built.layer_dir)).collect();
+            let lower_dirs: Vec<&Path> = lower_dirs.iter().map(PathBuf::as_path).collect();
+            let files = BuiltLayer::files_dir(&layer_dir);
+            self.sandbox.build_layer(recipe.debian(), &lower_dirs, &files, steps)?;
+            let commands: Vec<String> = steps.iter().map(ToString::to_string).collect();
+            let layer =
+                layer::pack(&files, layer_dir.path().join("layer.tar"), commands.join(" && "))?;
+            layers.push(Rc::new(BuiltLayer { layer, layer_dir }));
         }
         if recipes::is_base(recipe) {
-            self.shared.insert(recipe.name.to_owned(), layers.clone());
+            self.layer_cache.insert(recipe.name.to_owned(), layers.clone());
         }
         Ok(layers)
     }
 
-    /// The lowest layer, kept from run to run.
-    fn system(&mut self, debian: &Debian) -> Result<Rc<Made>> {
-        let key = key(debian);
-        if let Some([system]) = self.shared.get(&key).map(Vec::as_slice) {
-            return Ok(Rc::clone(system));
+    /// Returns the Debian base layer, which is cached on disk between runs.
+    fn base_layer(&mut self, debian: &DebianSystem) -> Result<Rc<BuiltLayer>> {
+        let key = cache_key(debian);
+        if let Some([base]) = self.layer_cache.get(&key).map(Vec::as_slice) {
+            return Ok(Rc::clone(base));
         }
-        let tar = self.folder.join("base").join(format!("{key}.tar"));
-        let home = self.home()?;
-        let files = Made::files(&home);
+        let tar = self.dir.join("base").join(format!("{key}.tar"));
+        let layer_dir = self.create_layer_dir()?;
+        let files = BuiltLayer::files_dir(&layer_dir);
         if tar.exists() {
             layer::unpack(&tar, &files)?;
         } else {
-            let begin = Instant::now();
-            self.workshop.apt(debian)?.bootstrap(&files)?;
+            let started = Instant::now();
+            self.sandbox.apt(debian)?.bootstrap(&files)?;
             let partial = tar.with_extension("partial");
             layer::pack(&files, partial.clone(), String::new())?;
-            fs::rename(&partial, &tar).with_context(|| format!("keeping {}", tar.display()))?;
-            eprintln!("    {debian}: {}", seconds(begin.elapsed()));
+            fs::rename(&partial, &tar).with_context(|| format!("caching {}", tar.display()))?;
+            eprintln!("    {debian}: {}", format_elapsed(started.elapsed()));
         }
-        let layer = Layer::open(tar, debian.to_string())?;
-        let system = Rc::new(Made { layer, home });
-        self.shared.insert(key, vec![Rc::clone(&system)]);
-        Ok(system)
+        let layer = ImageLayer::open(tar, debian.to_string())?;
+        let base = Rc::new(BuiltLayer { layer, layer_dir });
+        self.layer_cache.insert(key, vec![Rc::clone(&base)]);
+        Ok(base)
     }
 
-    fn home(&self) -> Result<TempDir> {
-        let home = self.workshop.folder()?;
-        fs::create_dir(Made::files(&home)).context("making a folder in memory")?;
-        Ok(home)
+    fn create_layer_dir(&self) -> Result<TempDir> {
+        let layer_dir = self.sandbox.temp_dir()?;
+        fs::create_dir(BuiltLayer::files_dir(&layer_dir))
+            .context("creating a directory on tmpfs")?;
+        Ok(layer_dir)
     }
 }

@@ -1,4 +1,4 @@
-//! Ctrl-C in the middle of a lab: it is removed before we end.
+//! Handles Ctrl-C while a lab is running: the lab is removed before the process exits.
 
 use std::process::exit;
 use std::thread;
@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use cluster_lab::{Lab, default_base};
 use nix::sys::signal::{SigSet, Signal};
 
-/// As shells report a command that Ctrl-C ended.
-pub const INTERRUPTED: i32 = 130;
+/// The exit code that shells report for a command that SIGINT terminated.
+pub const EXIT_INTERRUPTED: i32 = 130;
 
-/// From now on SIGINT and SIGTERM remove the labs `names` and end this process. Call it from the
-/// main thread before others are started, since threads inherit what is blocked.
-pub fn remove_labs(names: &'static [&'static str]) -> Result<()> {
+/// Makes SIGINT, SIGTERM and SIGHUP remove the labs `names` and exit. Call it on the main thread before spawning other
+/// threads, because threads inherit the signal mask.
+pub fn remove_labs_on_signal(names: &'static [&'static str]) -> Result<()> {
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
         signals.add(signal);
@@ -26,7 +26,7 @@ pub fn remove_labs(names: &'static [&'static str]) -> Result<()> {
                     eprintln!("error: {error}; `clusterctl lab down --name {name}` tries again");
                 }
             }
-            exit(INTERRUPTED);
+            exit(EXIT_INTERRUPTED);
         }
     });
     Ok(())

@@ -1,5 +1,5 @@
-//! `cargo xtask lint`: what is not Rust. shellcheck on every shell script, `systemd-analyze verify` on
-//! every unit.
+//! `cargo xtask lint`: lints the files that are not Rust. It runs shellcheck on every shell script, and
+//! `systemd-analyze verify` on every unit.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,34 +8,42 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::cargo;
-use crate::setup::{self, Tool};
+use crate::setup::{self, RequiredTool};
 
-pub const TOOLS: &[Tool] = &[
-    Tool { program: "git", package: "git", purpose: "listing the files of the repository" },
-    Tool { program: "shellcheck", package: "shellcheck", purpose: "checking shell scripts" },
-    Tool { program: "systemd-analyze", package: "systemd", purpose: "checking systemd units" },
+pub const TOOLS: &[RequiredTool] = &[
+    RequiredTool { program: "git", package: "git", purpose: "listing the files of the repository" },
+    RequiredTool {
+        program: "shellcheck",
+        package: "shellcheck",
+        purpose: "checking shell scripts",
+    },
+    RequiredTool {
+        program: "systemd-analyze",
+        package: "systemd",
+        purpose: "checking systemd units",
+    },
 ];
-/// Programs that our packages install.
-const OURS: [&str; 2] = ["/usr/bin/cluster-", "/usr/lib/cluster-"];
-const UNITS: &str = "deploy/systemd";
-const KINDS: [&str; 5] = ["service", "slice", "target", "timer", "socket"];
+/// Path prefixes of the binaries that our packages install.
+const OWN_BINARY_PREFIXES: [&str; 2] = ["/usr/bin/cluster-", "/usr/lib/cluster-"];
+const UNIT_DIR: &str = "deploy/systemd";
+const UNIT_TYPES: [&str; 5] = ["service", "slice", "target", "timer", "socket"];
 
 pub fn run() -> Result<()> {
-    setup::programs(&[TOOLS])?;
+    setup::ensure_tools(&[TOOLS])?;
     let root = cargo::metadata()?.workspace_root;
-    scripts(&root)?;
-    units(&root)
+    lint_scripts(&root)?;
+    lint_units(&root)
 }
 
-fn scripts(root: &Path) -> Result<()> {
+fn lint_scripts(root: &Path) -> Result<()> {
     let mut git = Command::new("git");
-    // Also those that are not committed yet.
+    // Include files that are not committed yet.
     git.arg("-C").arg(root).args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]);
-    let output = git.output().context("running git, for the names of all files")?;
+    let output = git.output().context("listing the files with git")?;
     ensure!(output.status.success(), "git listed no files ({})", output.status);
     let names = String::from_utf8_lossy(&output.stdout).into_owned();
     let scripts: Vec<&str> = names.split('\0').filter(|name| is_script(&root.join(name))).collect();
-    ensure!(!scripts.is_empty(), "no shell script was found, and there are some");
+    ensure!(!scripts.is_empty(), "found no shell scripts, although the repository has some");
     cargo::run(
         Command::new("shellcheck").arg("--external-sources").args(&scripts).current_dir(root),
     )?;
@@ -43,7 +51,7 @@ fn scripts(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// By its name, or by the program that its first line names.
+/// Detects a shell script by its extension or its shebang line.
 fn is_script(path: &Path) -> bool {
     use std::io::Read as _;
     if !path.is_file() {
@@ -54,63 +62,65 @@ fn is_script(path: &Path) -> bool {
     if read.is_err() {
         return false;
     }
-    let first = String::from_utf8_lossy(&head).lines().next().unwrap_or_default().to_owned();
-    names_shell(&first) || path.extension().is_some_and(|extension| extension == "sh")
+    let first_line = String::from_utf8_lossy(&head).lines().next().unwrap_or_default().to_owned();
+    is_shell_shebang(&first_line) || path.extension().is_some_and(|extension| extension == "sh")
 }
 
-fn names_shell(first: &str) -> bool {
-    let Some(program) = first.strip_prefix("#!") else { return false };
-    let word = |word: &str| matches!(word.rsplit('/').next(), Some("sh" | "bash" | "dash"));
-    program.split_ascii_whitespace().take(2).any(word)
+fn is_shell_shebang(first_line: &str) -> bool {
+    let Some(program) = first_line.strip_prefix("#!") else { return false };
+    let is_shell =
+        |is_shell: &str| matches!(is_shell.rsplit('/').next(), Some("sh" | "bash" | "dash"));
+    program.split_ascii_whitespace().take(2).any(is_shell)
 }
 
-/// Copies are verified, beside the units of this machine: what they name must exist, but for our own
-/// programs.
-fn units(root: &Path) -> Result<()> {
-    let folder = root.join(UNITS);
-    let entries = fs::read_dir(&folder).with_context(|| format!("listing {}", folder.display()))?;
+/// Verifies copies of our units together with the host's units. Everything that they reference must exist, except our
+/// own binaries.
+fn lint_units(root: &Path) -> Result<()> {
+    let dir = root.join(UNIT_DIR);
+    let entries = fs::read_dir(&dir).with_context(|| format!("listing {}", dir.display()))?;
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
     paths.retain(|path| {
-        path.extension().is_some_and(|kind| KINDS.iter().any(|known| kind == *known))
+        path.extension().is_some_and(|kind| UNIT_TYPES.iter().any(|known| kind == *known))
     });
     paths.sort();
-    let machine = tempfile::tempdir().context("making a folder")?;
-    let here = machine.path().join("units");
-    fs::create_dir(&here).context("making a folder")?;
+    let temp_dir = tempfile::tempdir().context("creating a directory")?;
+    let copy_dir = temp_dir.path().join("units");
+    fs::create_dir(&copy_dir).context("creating a directory")?;
     let mut copies = Vec::new();
     for path in &paths {
-        let name = path.file_name().context("a unit without a name")?;
+        let name = path.file_name().context("the unit path has no file name")?;
         let text =
             fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-        let copy = here.join(name);
-        fs::write(&copy, with_programs_of_here(&text)).context("copying a unit")?;
+        let copy = copy_dir.join(name);
+        fs::write(&copy, stub_own_binaries(&text)).context("copying a unit")?;
         copies.push(copy);
     }
     let mut verify = Command::new("systemd-analyze");
     verify.args(["verify", "--man=no", "--recursive-errors=yes"]).args(&copies);
-    // Its own path comes first, and the machine's units, which ours refer to, after it.
-    verify.env("SYSTEMD_UNIT_PATH", format!("{}:", here.display()));
+    // The trailing colon appends the default search path, which has the host's units that ours refer to.
+    verify.env("SYSTEMD_UNIT_PATH", format!("{}:", copy_dir.display()));
     let output = verify.output().context("running systemd-analyze")?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let about_ours = said.lines().filter(|line| {
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let own_unit_lines = stderr.lines().filter(|line| {
         paths
             .iter()
             .filter_map(|path| path.file_name())
             .any(|name| line.contains(&*name.to_string_lossy()))
     });
-    let complaints: Vec<&str> = about_ours.collect();
-    if !output.status.success() || !complaints.is_empty() {
-        bail!("systemd-analyze verify ({}):\n{said}", output.status);
+    let warnings: Vec<&str> = own_unit_lines.collect();
+    if !output.status.success() || !warnings.is_empty() {
+        bail!("systemd-analyze verify ({}):\n{stderr}", output.status);
     }
     println!("    systemd-analyze verify: {} units", paths.len());
     Ok(())
 }
 
-/// Our programs may not be installed where units are verified.
-fn with_programs_of_here(unit: &str) -> String {
+/// Replaces our binaries with `/bin/true`, because they may not be installed on the host that verifies the units.
+fn stub_own_binaries(unit: &str) -> String {
     let line = |line: &str| match line.split_once('=') {
         Some((key, program))
-            if key.starts_with("Exec") && OURS.iter().any(|ours| program.starts_with(ours)) =>
+            if key.starts_with("Exec")
+                && OWN_BINARY_PREFIXES.iter().any(|prefix| program.starts_with(prefix)) =>
         {
             format!("{key}=/bin/true")
         }
@@ -124,23 +134,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_are_told_by_their_first_line() {
+    fn shell_scripts_are_detected_by_shebang() {
         for shell in ["#!/bin/sh", "#!/bin/sh -e", "#!/usr/bin/env bash", "#! /bin/bash"] {
-            assert!(names_shell(shell), "{shell}");
+            assert!(is_shell_shebang(shell), "{shell}");
         }
         for other in
             ["", "# /bin/sh", "#!/usr/bin/env python3", "#![deny(missing_docs)]", "#!/bin/fish"]
         {
-            assert!(!names_shell(other), "{other}");
+            assert!(!is_shell_shebang(other), "{other}");
         }
     }
 
     #[test]
-    fn programs_that_are_not_installed_are_replaced() {
+    fn own_binaries_are_stubbed_in_units() {
         let unit = "[Service]\nExecStart=/usr/bin/cluster-worker\nExecStart=/bin/false\n\
                     ExecStartPost=/usr/lib/cluster-worker/x $MAINPID\n";
         let expected =
             "[Service]\nExecStart=/bin/true\nExecStart=/bin/false\nExecStartPost=/bin/true\n";
-        assert_eq!(with_programs_of_here(unit), expected);
+        assert_eq!(stub_own_binaries(unit), expected);
     }
 }

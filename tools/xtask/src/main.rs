@@ -1,6 +1,5 @@
-//! `cargo xtask <command>`: everything a person or CI does with this repository beyond
-//! `cargo build`. It needs nothing but cargo; what a command needs besides, it installs (`test`)
-//! or names.
+//! `cargo xtask <command>`: all development and CI tasks of this repository beyond `cargo build`. xtask itself needs
+//! only cargo. A command that needs other tools either installs them (`test`) or reports that they are missing.
 
 mod bench;
 mod cargo;
@@ -28,38 +27,38 @@ use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Build, show, check and measure this repository")]
-struct Cli {
+struct XtaskCli {
     #[command(subcommand)]
-    command: Command,
+    command: XtaskCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    /// Build everything, start a cluster on this machine and watch it repair itself.
-    Demo(demo::Args),
+enum XtaskCommand {
+    /// Build everything, start a cluster on this host and watch it recover from failures.
+    Demo(demo::DemoArgs),
     /// Set up missing tools, then run the default tests or the named suites.
-    Test(test::Args),
-    /// The part of `vm-lab cargo-test` that runs inside the machine.
+    Test(test::TestArgs),
+    /// The part of `vm-lab cargo-test` that runs inside the VM.
     #[command(hide = true)]
     TestPrebuilt { plan: std::path::PathBuf },
-    /// Check format, lints, layers, dependencies and house rules; changes nothing.
+    /// Check formatting, lints, layers, dependencies and project conventions; changes nothing.
     Verify,
     /// Format the code and apply clippy's fixes.
     Fix,
-    /// Build everything, start a cluster and break it at random under load; judge what it does.
-    Chaos(chaos::Args),
-    /// Measure the promises of the design, beside Docker Swarm where it is installed.
-    Bench(bench::Args),
-    /// Search every parser of outside input for inputs that break it, for a bounded time.
-    Fuzz(fuzz::Args),
-    /// Simulate whole clusters under faults; a seed decides and replays a run.
-    Sim(sim::Args),
-    /// Write the demo web server to images/web.tar of the target folder.
+    /// Build everything, start a cluster, inject random faults under load and check its behaviour.
+    Chaos(chaos::ChaosArgs),
+    /// Run the benchmarks, and compare with Docker Swarm if it is installed.
+    Bench(bench::BenchArgs),
+    /// Fuzz every parser of untrusted input for a bounded time.
+    Fuzz(fuzz::FuzzArgs),
+    /// Simulate whole clusters under faults; the same seed reproduces a run.
+    Sim(sim::SimArgs),
+    /// Write the demo web server's image to images/web.tar in the target directory.
     Image,
-    /// Make images like the official ones of nginx, PostgreSQL, Node and others, for tests and demo.
-    Images(images::Args),
+    /// Build images like the official ones of nginx, PostgreSQL, Node and others, for tests and the demo.
+    Images(images::ImagesArgs),
     /// Build Debian packages of managers, workers and clusterctl, and check them.
-    Deb(deb::Args),
+    Deb(deb::DebArgs),
     /// Check the licences, versions and sources of dependencies against deny.toml.
     Dependencies {
         /// Also fetch the database of security advisories from GitHub and check it; fails if that is not possible.
@@ -68,37 +67,37 @@ enum Command {
     },
     /// Check shell scripts and systemd units.
     Lint,
-    /// A cluster on virtual machines of this computer: up, test, down.
-    VmLab(vm_lab::Args),
-    /// Check layers and house rules alone.
+    /// Run a cluster on local virtual machines: up, test, down.
+    VmLab(vm_lab::VmLabArgs),
+    /// Check only the crate layers and project conventions.
     Tidy,
 }
 
 fn main() -> ExitCode {
-    if let Some(error) = verify::lints::compile() {
+    if let Some(error) = verify::lints::exec_if_rustc_wrapper() {
         eprintln!("error: starting a compiler: {error}");
         return ExitCode::FAILURE;
     }
-    let outcome = match Cli::parse().command {
-        Command::Demo(args) => demo::run(&args),
-        Command::Test(args) => test::run(&args),
-        Command::TestPrebuilt { plan } => test::run_prebuilt(&plan),
-        Command::Chaos(args) => chaos::run(&args),
-        Command::Verify => verify::run(),
-        Command::Fix => fix::run(),
-        Command::Bench(args) => bench::run(&args),
-        Command::Fuzz(args) => fuzz::run(&args),
-        Command::Sim(args) => sim::run(&args),
-        Command::Image => image::run(),
-        Command::Images(args) => images::run(&args),
-        Command::Deb(args) => deb::run(&args),
-        Command::Dependencies { advisories: true } => {
+    let outcome = match XtaskCli::parse().command {
+        XtaskCommand::Demo(args) => demo::run(&args),
+        XtaskCommand::Test(args) => test::run(&args),
+        XtaskCommand::TestPrebuilt { plan } => test::run_prebuilt(&plan),
+        XtaskCommand::Chaos(args) => chaos::run(&args),
+        XtaskCommand::Verify => verify::run(),
+        XtaskCommand::Fix => fix::run(),
+        XtaskCommand::Bench(args) => bench::run(&args),
+        XtaskCommand::Fuzz(args) => fuzz::run(&args),
+        XtaskCommand::Sim(args) => sim::run(&args),
+        XtaskCommand::Image => image::run(),
+        XtaskCommand::Images(args) => images::run(&args),
+        XtaskCommand::Deb(args) => deb::run(&args),
+        XtaskCommand::Dependencies { advisories: true } => {
             verify::dependencies::check_with_advisories(true)
         }
-        Command::Dependencies { advisories: false } => verify::dependencies::check(true),
-        Command::Lint => lint::run(),
-        Command::VmLab(args) => vm_lab::run(&args),
-        Command::Tidy => tidy::run(),
+        XtaskCommand::Dependencies { advisories: false } => verify::dependencies::check(true),
+        XtaskCommand::Lint => lint::run(),
+        XtaskCommand::VmLab(args) => vm_lab::run(&args),
+        XtaskCommand::Tidy => tidy::run(),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

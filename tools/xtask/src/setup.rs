@@ -16,17 +16,18 @@ use crate::cargo;
 
 pub use self::tools::*;
 
-pub const BECOME_ROOT: &str = "run the command as root (`sudo -E env PATH=$PATH cargo xtask …`)";
+pub const RUN_AS_ROOT_HINT: &str =
+    "run the command as root (`sudo -E env PATH=$PATH cargo xtask …`)";
 
 /// Sets up missing tools for a command that needs root.
-pub fn ensure(tools: &[&[Tool]]) -> Result<()> {
-    ensure!(is_root(), "containers, namespaces and port 80 need root; {BECOME_ROOT}");
-    programs(tools)
+pub fn ensure_root_and_tools(tools: &[&[RequiredTool]]) -> Result<()> {
+    ensure!(is_root(), "containers, namespaces and port 80 need root; {RUN_AS_ROOT_HINT}");
+    ensure_tools(tools)
 }
 
 /// Sets up missing tools. Without root or apt, the error lists the packages to install.
-pub fn programs(tools: &[&[Tool]]) -> Result<()> {
-    let has_apt = installed("apt-get");
+pub fn ensure_tools(tools: &[&[RequiredTool]]) -> Result<()> {
+    let has_apt = has_binary("apt-get");
     let root = cargo::metadata()?.target_directory.join(cluster_test_programs::UNPACKED_ROOT);
     let (mut to_install, mut to_unpack) = (Vec::new(), Vec::new());
     for tool in tools.iter().copied().flatten() {
@@ -34,7 +35,7 @@ pub fn programs(tools: &[&[Tool]]) -> Result<()> {
         let action = match unpacked {
             Some((package, version)) => {
                 let request = format!("{package}={version}");
-                if to_unpack.contains(&request) || marker(&root, &request).exists() {
+                if to_unpack.contains(&request) || marker_path(&root, &request).exists() {
                     continue;
                 }
                 to_unpack.push(request);
@@ -52,22 +53,27 @@ pub fn programs(tools: &[&[Tool]]) -> Result<()> {
         let packages = to_install.join(" ");
         ensure!(has_apt, "this machine has no apt; install the equivalents of {packages}");
         ensure!(is_root(), "install them as root: `apt-get install {packages}`");
-        // A package that conflicts with one of the machine must not replace it.
+        // `--no-remove` keeps a conflicting package from replacing one that the host already has.
         let install = ["install", "--yes", "--no-install-recommends", "--no-remove"];
-        apt(&[&install[..], &to_install].concat(), Path::new("/"))?;
+        apt_get(&[&install[..], &to_install].concat(), Path::new("/"))?;
     }
     to_unpack.iter().try_for_each(|request| unpack(request, &root))
 }
 
 /// Runs `apt-get`. Its package lists may be absent or outdated, so it updates them and tries again after a failure.
-fn apt(args: &[&str], directory: &Path) -> Result<()> {
+fn apt_get(args: &[&str], directory: &Path) -> Result<()> {
     let run = |args: &[&str]| {
         let mut command = Command::new("apt-get");
         command.args(args).env("DEBIAN_FRONTEND", "noninteractive").current_dir(directory);
         let output = command.stdin(Stdio::null()).output().context("running apt-get")?;
         if !output.status.success() {
             let error = String::from_utf8_lossy(&output.stderr);
-            bail!("`{}` failed ({}): {}", cargo::shown(&command), output.status, error.trim());
+            bail!(
+                "`{}` failed ({}): {}",
+                cargo::format_command(&command),
+                output.status,
+                error.trim()
+            );
         }
         Ok(())
     };
@@ -77,32 +83,33 @@ fn apt(args: &[&str], directory: &Path) -> Result<()> {
 /// Downloads `PACKAGE=VERSION` and extracts its files into `root`. No script of the package runs.
 fn unpack(request: &str, root: &Path) -> Result<()> {
     let downloads = tempfile::tempdir().context("creating a download directory")?;
-    apt(&["download", request], downloads.path())
+    apt_get(&["download", request], downloads.path())
         .with_context(|| format!("downloading {request}, which Debian 12 has"))?;
     let archive = fs::read_dir(downloads.path())?.next().context("apt downloaded no file")??;
     fs::create_dir_all(root).with_context(|| format!("creating {}", root.display()))?;
     cargo::run(Command::new("dpkg-deb").arg("--extract").arg(archive.path()).arg(root))?;
-    let marker = marker(root, request);
+    let marker = marker_path(root, request);
     fs::write(&marker, "").with_context(|| format!("writing {}", marker.display()))
 }
 
 /// The file that records that a package was unpacked completely.
-fn marker(root: &Path, request: &str) -> PathBuf {
+fn marker_path(root: &Path, request: &str) -> PathBuf {
     root.join(format!(".{}", request.trim_end_matches('*')))
 }
 
-fn is_present(tool: &Tool) -> bool {
+fn is_present(tool: &RequiredTool) -> bool {
     let mut query = Command::new("dpkg-query");
     query.args(["--show", "--showformat=${db:Status-Status} ", tool.package]);
-    let is_installed = |text: &[u8]| text.split(|&byte| byte == b' ').any(|it| it == b"installed");
-    installed(tool.program) || query.output().is_ok_and(|output| is_installed(&output.stdout))
+    let is_installed =
+        |text: &[u8]| text.split(|&byte| byte == b' ').any(|word| word == b"installed");
+    has_binary(tool.program) || query.output().is_ok_and(|output| is_installed(&output.stdout))
 }
 
-/// Whether the machine itself has this program.
-pub fn installed(program: &str) -> bool {
+/// Returns whether this binary is installed on the host, in `PATH` or in an `sbin` directory.
+pub fn has_binary(program: &str) -> bool {
     let path = env::var_os("PATH").unwrap_or_default();
     let sbin = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(Into::into);
-    env::split_paths(&path).chain(sbin).any(|folder| folder.join(program).is_file())
+    env::split_paths(&path).chain(sbin).any(|dir| dir.join(program).is_file())
 }
 
 pub fn is_root() -> bool {

@@ -1,8 +1,8 @@
 //! `cargo xtask test`: sets up, builds and runs the default tests, or the selected suites.
 
+mod binaries;
 mod cleanup;
 mod panics;
-mod programs;
 mod report;
 mod runner;
 mod selection;
@@ -16,19 +16,20 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::{cargo, image, setup, tidy, verify};
 
-pub use self::programs::{Program, Test, build};
-use self::report::Report;
-use self::runner::Job;
-use self::suites::{Check, DEFAULT, SUITES, Suite};
+pub use self::binaries::{TestBinary, TestCase, build};
+use self::report::TestReport;
+use self::runner::TestJob;
+use self::suites::{DEFAULT, SUITES, SuiteCommand, TestSuite};
 
-/// A suite's command that takes longer is assumed to hang. The slowest one is the drill, under emulation and with its build.
+/// A suite's command that takes longer is assumed to hang. The slowest command is the VM drill under emulation,
+/// including its build.
 const COMMAND_TIMEOUT: &str = "3h";
 
 #[derive(clap::Args)]
-pub struct Args {
+pub struct TestArgs {
     /// Run only tests whose name contains one of these. Without --suite, all suites are searched.
     filters: Vec<String>,
     /// Run these suites instead of the default tests.
@@ -46,18 +47,18 @@ pub struct Args {
     /// Also fail for unformatted code, for warnings of rustc and clippy, and for unexpectedly skipped tests.
     #[arg(long)]
     strict: bool,
-    /// The option of 0.3.0 for `--suite software,data,docker`.
+    /// Alias of `--suite software,data,docker`, for compatibility with 0.3.0.
     #[arg(long, hide = true)]
     software: bool,
 }
 
 fn suite_names() -> PossibleValuesParser {
-    let describe = |suite: &&Suite| PossibleValue::new(suite.name).help(suite.description);
+    let describe = |suite: &&TestSuite| PossibleValue::new(suite.name).help(suite.description);
     SUITES.iter().map(describe).collect::<Vec<_>>().into()
 }
 
-impl Args {
-    fn suites(&self) -> Result<Vec<&'static Suite>> {
+impl TestArgs {
+    fn suites(&self) -> Result<Vec<&'static TestSuite>> {
         let mut names: Vec<&str> = self.suite.iter().map(String::as_str).collect();
         if self.software {
             names.extend(["software", "data", "docker"]);
@@ -69,23 +70,25 @@ impl Args {
             names.push(DEFAULT.name);
         }
         if self.rotate {
-            names.push(selection::in_rotation(commit_count()?).name);
+            names.push(selection::rotating_suite(commit_count()?).name);
         }
         Ok(SUITES.iter().copied().filter(|suite| names.contains(&suite.name)).collect())
     }
 
-    /// A filter must have the whole name of a command, because a short filter would otherwise start one that takes an hour.
-    fn commands(&self, suite: &Suite) -> impl Iterator<Item = &'static Check> {
-        let is_named = |check: &Check| self.filters.iter().any(|filter| filter == check.name);
-        suite.commands.iter().filter(move |check| self.filters.is_empty() || is_named(check))
+    /// Returns the suite's selected commands. A filter must match a command's whole name, because a short filter could
+    /// otherwise start a command that takes an hour.
+    fn commands(&self, suite: &TestSuite) -> impl Iterator<Item = &'static SuiteCommand> {
+        let is_named =
+            |command: &SuiteCommand| self.filters.iter().any(|filter| filter == command.name);
+        suite.commands.iter().filter(move |command| self.filters.is_empty() || is_named(command))
     }
 
     /// Fails for a filter that selects nothing, so that a misspelt name does not pass unnoticed beside a correct one.
-    fn check_filters(&self, suites: &[&Suite], test_names: &[String]) -> Result<()> {
+    fn check_filters(&self, suites: &[&TestSuite], test_names: &[String]) -> Result<()> {
         for filter in &self.filters {
             let mut commands = suites.iter().flat_map(|suite| suite.commands);
             ensure!(
-                commands.any(|check| check.name == filter)
+                commands.any(|command| command.name == filter)
                     || test_names.iter().any(|name| name.contains(filter.as_str())),
                 "the filter `{filter}` matches no test of the selected suites; \
                  `cargo xtask test --all --list` lists all tests"
@@ -94,7 +97,7 @@ impl Args {
         Ok(())
     }
 
-    fn selects(&self, name: &str) -> bool {
+    fn matches_filters(&self, name: &str) -> bool {
         self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter.as_str()))
     }
 }
@@ -107,10 +110,10 @@ fn commit_count() -> Result<usize> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().parse()?)
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(args: &TestArgs) -> Result<()> {
     cluster_tests::wait::try_slowdown().map_err(anyhow::Error::msg)?;
-    cleanup::on_interrupt()?;
-    let (mut phases, mut report) = (Phases::new(), Report::default());
+    cleanup::install_signal_handler()?;
+    let (mut phases, mut report) = (PhaseTimer::new(), TestReport::default());
     let outcome = run_phases(args, &mut phases, &mut report);
     cleanup::remove_labs();
     if args.list {
@@ -122,46 +125,48 @@ pub fn run(args: &Args) -> Result<()> {
     outcome.and(report.verdict(args.strict))
 }
 
-fn run_phases(args: &Args, phases: &mut Phases, report: &mut Report) -> Result<()> {
+fn run_phases(args: &TestArgs, phases: &mut PhaseTimer, report: &mut TestReport) -> Result<()> {
     let suites = args.suites()?;
     if !setup::is_root() && !args.list {
-        let wants_suite = args.filters.is_empty() && suites.iter().any(|it| !it.is_default());
+        let wants_suite =
+            args.filters.is_empty() && suites.iter().any(|selected| !selected.is_default());
         ensure!(
             !wants_suite && !args.strict,
             "suites and --strict need root; {}",
-            setup::BECOME_ROOT
+            setup::RUN_AS_ROOT_HINT
         );
     } else if !args.list {
-        phases.run("set-up", || setup::ensure(DEFAULT.tools))?;
+        phases.run("set-up", || setup::ensure_root_and_tools(DEFAULT.tools))?;
     }
     phases.run("tidy", tidy::run_without_warnings)?;
     if args.strict {
-        phases.run("format", verify::format)?;
+        phases.run("format", verify::check_format)?;
     }
     let mut tests = Vec::new();
     if suites.iter().any(|suite| !suite.tests.is_empty()) {
-        let programs = phases.run("build", || {
+        let binaries = phases.run("build", || {
             image::build()?;
-            programs::build(args.strict)
+            binaries::build(args.strict)
         })?;
-        tests = selection::assign(programs::list(&programs)?)?;
+        tests = selection::assign(binaries::list(&binaries)?)?;
     }
     tests.retain(|(suite, test)| {
-        suites.iter().any(|it| it.name == suite.name) && args.selects(&test.full_name())
+        suites.iter().any(|selected| selected.name == suite.name)
+            && args.matches_filters(&test.full_name())
     });
     let names: Vec<String> = tests.iter().map(|(_, test)| test.full_name()).collect();
     args.check_filters(&suites, &names)?;
     if args.list {
         tests.iter().for_each(|(suite, test)| println!("{:10} {}", suite.name, test.full_name()));
         for suite in suites {
-            args.commands(suite).for_each(|it| println!("{:10} {}", suite.name, it.name));
+            args.commands(suite).for_each(|command| println!("{:10} {}", suite.name, command.name));
         }
         return Ok(());
     }
     for suite in suites {
-        let own = tests.iter().filter(|(owner, _)| owner.name == suite.name);
-        let jobs = own.map(|(_, test)| Job::from(test.clone())).collect();
-        // A suite that cannot be set up does not keep the others from running.
+        let suite_tests = tests.iter().filter(|(owner, _)| owner.name == suite.name);
+        let jobs = suite_tests.map(|(_, test)| TestJob::from(test.clone())).collect();
+        // A suite whose set-up fails does not prevent the remaining suites from running.
         if let Err(error) = run_suite(suite, jobs, args, phases, report) {
             report.add_failure(format!("suite {}: {error:#}", suite.name));
         }
@@ -170,19 +175,19 @@ fn run_phases(args: &Args, phases: &mut Phases, report: &mut Report) -> Result<(
 }
 
 fn run_suite(
-    suite: &Suite,
-    mut jobs: Vec<Job>,
-    args: &Args,
-    phases: &mut Phases,
-    report: &mut Report,
+    suite: &TestSuite,
+    mut jobs: Vec<TestJob>,
+    args: &TestArgs,
+    phases: &mut PhaseTimer,
+    report: &mut TestReport,
 ) -> Result<()> {
     if !setup::is_root() {
-        let needs_root = |job: &mut Job| !suite.is_default() || suites::needs_root(&job.name);
+        let needs_root = |job: &mut TestJob| !suite.is_default() || suites::needs_root(&job.name);
         report.without_root.extend(jobs.extract_if(.., needs_root).map(|job| job.name));
     }
     if !jobs.is_empty() && !suite.is_default() {
         phases.run(&format!("{}: set-up", suite.name), || {
-            setup::ensure(suite.tools)?;
+            setup::ensure_root_and_tools(suite.tools)?;
             (suite.prepare)(&mut jobs)
         })?;
     }
@@ -193,12 +198,12 @@ fn run_suite(
         })?;
     }
     let xtask = cargo::metadata()?.target_directory.join("debug/xtask");
-    for Check { name, arguments } in args.commands(suite) {
+    for SuiteCommand { name, arguments } in args.commands(suite) {
         if !setup::is_root() {
             report.without_root.push((*name).to_owned());
             continue;
         }
-        let _running = cleanup::postpone();
+        let _running = cleanup::delay_cleanup();
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--kill-after=1m", COMMAND_TIMEOUT]);
         let run = || cargo::run(command.arg(&xtask).args(arguments.split(' ')));
@@ -208,19 +213,20 @@ fn run_suite(
     Ok(())
 }
 
-/// Lists the tests of these programs: all of them, or only the default tests.
-pub fn list(programs: &[Program], only_default: bool) -> Result<Vec<Test>> {
-    let tests = selection::assign(programs::list(programs)?)?.into_iter();
+/// Lists the tests in these binaries: all of them, or only the default tests.
+pub fn list(binaries: &[TestBinary], only_default: bool) -> Result<Vec<TestCase>> {
+    let tests = selection::assign(binaries::list(binaries)?)?.into_iter();
     let tests = tests.filter(|(suite, _)| suite.is_default() || !only_default);
     Ok(tests.map(|(_, test)| test).collect())
 }
 
-/// Runs tests that were built on another computer. The file holds a JSON list of [`Test`].
+/// Runs tests that were built on another host. The file holds a JSON list of [`TestCase`].
 pub fn run_prebuilt(file: &Path) -> Result<()> {
     let text = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
-    let tests: Vec<Test> = serde_json::from_slice(&text).context("reading the list of tests")?;
-    let jobs = tests.into_iter().map(Job::from).collect();
-    let mut report = Report::default();
+    let tests: Vec<TestCase> =
+        serde_json::from_slice(&text).context("reading the list of tests")?;
+    let jobs = tests.into_iter().map(TestJob::from).collect();
+    let mut report = TestReport::default();
     runner::run(jobs, true, &mut report);
     report.print(&file.with_file_name("test-times.txt"))?;
     report.verdict(false)
@@ -233,23 +239,23 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Cli {
+    struct TestCli {
         #[command(flatten)]
-        args: Args,
+        args: TestArgs,
     }
 
-    fn parse(arguments: &[&str]) -> Args {
-        Cli::parse_from(["test"].iter().chain(arguments)).args
+    fn parse(arguments: &[&str]) -> TestArgs {
+        TestCli::parse_from(["test"].iter().chain(arguments)).args
     }
 
     #[test]
-    fn a_command_is_selected_only_by_its_whole_name() {
+    fn command_is_selected_only_by_whole_name() {
         let selected = |filter| parse(&[filter]).commands(&suites::VM).count();
         assert_eq!((selected("drill"), selected("dri")), (1, 0));
     }
 
     #[test]
-    fn every_filter_must_select_something() {
+    fn filter_without_matches_is_rejected() {
         let tests = ["cluster-network::it mesh::connects".to_owned()];
         parse(&["mesh::", "drill"]).check_filters(SUITES, &tests).unwrap();
         let error = parse(&["mesh::", "mseh::"]).check_filters(SUITES, &tests).unwrap_err();

@@ -1,8 +1,8 @@
-//! `cargo xtask tidy`: the rules of the house that no lint knows.
+//! `cargo xtask tidy`: checks the project conventions that no lint covers.
 //!
-//! `layers` says which of our crates may use which, and what the pure ones must not use; `files`
-//! looks at the sources, `links` at the manual. Also run by `verify` and `test`; layers and links are unit
-//! tests of this crate too, so that breaking one fails any test run.
+//! `layers` checks the dependencies between our crates and the forbidden dependencies of the pure crates, `files`
+//! checks the source files, and `links` checks the manual. `verify` and `test` also run these checks. The layer and
+//! link checks are unit tests of this crate too, so a violation fails any test run.
 
 mod files;
 mod layers;
@@ -12,9 +12,9 @@ use anyhow::{Result, bail};
 
 use crate::cargo;
 
-/// What tidy found: `problems` fail it, `warnings` are only told.
+/// The results of the checks. `problems` fail the command, while `warnings` are only printed.
 #[derive(Default)]
-struct Findings {
+struct TidyFindings {
     problems: Vec<String>,
     warnings: Vec<String>,
 }
@@ -30,7 +30,7 @@ pub fn run_without_warnings() -> Result<()> {
 
 fn check(print_warnings: bool) -> Result<()> {
     let metadata = cargo::metadata()?;
-    let mut findings = Findings::default();
+    let mut findings = TidyFindings::default();
     layers::check(&metadata, &mut findings);
     files::check(&metadata, &mut findings)?;
     links::check(&metadata, &mut findings)?;

@@ -1,15 +1,14 @@
-//! `cargo xtask vm-lab`: a cluster on virtual machines of this computer, and a drill on it.
+//! `cargo xtask vm-lab`: runs a cluster on local virtual machines, and the drill (an end-to-end failure test) on it.
 //!
-//! The machines are `tools/vmlab`'s. Here is what makes a cluster of them, with the packages and
-//! the scripts that users of `deploy/vagrant` run as well, and the drill. It is also the suite `vm` of
-//! `cargo xtask test`.
+//! `tools/vmlab` manages the VMs. This module provisions a cluster on them, with the same packages and scripts that
+//! users of `deploy/vagrant` run, and contains the drill. The drill is also the suite `vm` of `cargo xtask test`.
 
 mod client;
 mod drill;
-mod form;
 mod guest_tests;
+mod probe;
+mod provision;
 mod qemu;
-mod visit;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,35 +16,35 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use clap::builder::RangedU64ValueParser;
-use cluster_vmlab::{Accelerator, Kernel, Options, VmLab};
+use cluster_vmlab::{GuestKernel, QemuAccelerator, VmLab, VmLabOptions};
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::{cargo, deb};
 
-/// Enough for a system, a daemon, some containers and restic.
+/// Default memory of a VM, which suffices for the OS, a daemon, some containers and restic.
 const MEMORY_MB: u32 = 1024;
 
 #[derive(clap::Args)]
-pub struct Args {
+pub struct VmLabArgs {
     #[command(subcommand)]
-    command: Command,
+    command: VmLabCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    /// Start the machines and make them a cluster; what is there already stays.
-    Up(Up),
-    /// Run the drill on the lab that is up. It removes all services and volumes.
-    Test(drill::Args),
+enum VmLabCommand {
+    /// Start the machines and form a cluster; existing machines are kept.
+    Up(UpArgs),
+    /// Run the drill on the running lab. It removes all services and volumes.
+    Test(drill::DrillArgs),
     /// Run the tests that depend on the kernel inside one new machine.
-    CargoTest(guest_tests::Args),
-    /// Do everything from nothing: build the packages, then `up`, `test` and `down`.
+    CargoTest(guest_tests::GuestTestArgs),
+    /// Do everything from scratch: build the packages, then `up`, `test` and `down`.
     Run {
         #[command(flatten)]
-        up: Up,
+        up: UpArgs,
         #[command(flatten)]
-        test: drill::Args,
+        test: drill::DrillArgs,
     },
     /// Show the machines.
     Status,
@@ -60,20 +59,20 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
-    /// Power off, without a warning.
+    /// Cut the power of a machine, without a shutdown.
     Kill { machine: String },
-    /// Power on again.
+    /// Power a machine on again.
     Start { machine: String },
-    /// Remove the machines and everything of theirs.
+    /// Remove the machines and all their data.
     Down {
-        /// Also the Debian image, which takes a minute or two to make again, and kept logs.
+        /// Also remove the saved logs and the Debian image, which takes a minute or two to rebuild.
         #[arg(long)]
         all: bool,
     },
 }
 
 #[derive(clap::Args)]
-struct Up {
+struct UpArgs {
     #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     managers: usize,
     #[arg(long, default_value_t = 2)]
@@ -87,27 +86,26 @@ struct Up {
     /// The kernel that the machines boot.
     #[arg(long, value_enum, default_value = "debian")]
     kernel: KernelChoice,
-    /// How long a silent worker counts as alive; only a new cluster takes it [default: 20s under
-    /// emulation, otherwise that of `cluster-manager init`].
+    /// How long an unreachable worker counts as alive; applies only to a new cluster [default: 20s under emulation,
+    /// otherwise that of `cluster-manager init`].
     #[arg(long, value_name = "DURATION")]
     lease: Option<String>,
-    /// Folder with the packages [default: `debian` in the target folder, where `cargo xtask deb`
-    /// puts them].
+    /// Directory with the packages [default: `debian` in the target directory, where `cargo xtask deb` puts them].
     #[arg(long)]
     packages: Option<PathBuf>,
-    /// Machines alone, without packages and cluster.
+    /// Start only the machines, without packages or a cluster.
     #[arg(long)]
     plain: bool,
-    /// What runs the machines [default: kvm if a short test boot succeeds].
+    /// The qemu accelerator [default: kvm if a short test boot succeeds].
     #[arg(long, value_enum)]
-    accelerator: Option<Acceleration>,
-    /// Where Debian packages for the image come from [default: Debian's own mirrors].
+    accelerator: Option<AcceleratorChoice>,
+    /// The Debian mirror for building the image [default: Debian's own mirrors].
     #[arg(long, value_name = "URL")]
     mirror: Option<String>,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-enum Acceleration {
+enum AcceleratorChoice {
     Kvm,
     Emulation,
 }
@@ -120,7 +118,7 @@ enum KernelChoice {
     Backports,
 }
 
-impl From<KernelChoice> for Kernel {
+impl From<KernelChoice> for GuestKernel {
     fn from(choice: KernelChoice) -> Self {
         match choice {
             KernelChoice::Debian => Self::Debian,
@@ -129,56 +127,57 @@ impl From<KernelChoice> for Kernel {
     }
 }
 
-pub fn run(args: &Args) -> Result<()> {
-    let folder = cargo::metadata()?.target_directory.join("vm-lab");
+pub fn run(args: &VmLabArgs) -> Result<()> {
+    let dir = cargo::metadata()?.target_directory.join("vm-lab");
     match &args.command {
-        Command::Up(args) => {
-            up(&folder, args, args.packages.as_deref()).map(|lab| say_how(&lab, args.plain))
+        VmLabCommand::Up(args) => {
+            up(&dir, args, args.packages.as_deref()).map(|lab| print_usage_hints(&lab, args.plain))
         }
-        Command::Run { up, test } => run_all(&folder, up, test),
-        Command::Test(args) => drill::run(&folder, args),
-        Command::CargoTest(args) => guest_tests::run(&folder, args),
-        Command::Status => status(&folder),
-        Command::Ssh { machine, command } => {
+        VmLabCommand::Run { up, test } => run_all(&dir, up, test),
+        VmLabCommand::Test(args) => drill::run(&dir, args),
+        VmLabCommand::CargoTest(args) => guest_tests::run(&dir, args),
+        VmLabCommand::Status => print_status(&dir),
+        VmLabCommand::Ssh { machine, command } => {
             let script = (!command.is_empty()).then(|| command.join(" "));
-            pass_on(VmLab::open(&folder)?.ssh(machine, script.as_deref())?)
+            run_interactive(VmLab::open(&dir)?.ssh(machine, script.as_deref())?)
         }
-        Command::Ctl { args } => {
-            let mut command = form::ctl(&VmLab::open(&folder)?);
+        VmLabCommand::Ctl { args } => {
+            let mut command = provision::ctl(&VmLab::open(&dir)?);
             command.args(args);
-            pass_on(command)
+            run_interactive(command)
         }
-        Command::Kill { machine } => Ok(VmLab::open(&folder)?.power_off(machine)?),
-        Command::Start { machine } => {
-            let lab = VmLab::open(&folder)?;
+        VmLabCommand::Kill { machine } => Ok(VmLab::open(&dir)?.power_off(machine)?),
+        VmLabCommand::Start { machine } => {
+            let lab = VmLab::open(&dir)?;
             lab.power_on(machine)?;
-            Ok(lab.wait(machine)?)
+            Ok(lab.wait_for_ssh(machine)?)
         }
-        Command::Down { all } => down(&folder, *all),
+        VmLabCommand::Down { all } => down(&dir, *all),
     }
 }
 
-/// The machines are removed whatever the result is; the logs of a failure stay.
-fn run_all(folder: &Path, args: &Up, test: &drill::Args) -> Result<()> {
+/// Builds the packages, starts the lab and runs the drill. The VMs are removed whatever the result is; the logs of a
+/// failure are kept.
+fn run_all(dir: &Path, args: &UpArgs, test: &drill::DrillArgs) -> Result<()> {
     if args.plain {
         bail!("the drill needs a cluster: leave out --plain");
     }
-    if VmLab::open(folder).is_ok() {
+    if VmLab::open(dir).is_ok() {
         bail!(
             "a lab is up: use `cargo xtask vm-lab test`, or remove it with `cargo xtask vm-lab down`"
         );
     }
-    let built = folder.join("packages");
+    let package_dir = dir.join("packages");
     if args.packages.is_none() {
-        Phases::new().run("packages", || deb::quick(None, 1, &built))?;
+        PhaseTimer::new().run("packages", || deb::build_quick_packages(None, 1, &package_dir))?;
     }
-    up(folder, args, Some(args.packages.as_deref().unwrap_or(&built)))?;
-    let tested = drill::run(folder, test);
-    tested.and(down(folder, false))
+    up(dir, args, Some(args.packages.as_deref().unwrap_or(&package_dir)))?;
+    let result = drill::run(dir, test);
+    result.and(down(dir, false))
 }
 
-fn up(folder: &Path, args: &Up, packages: Option<&Path>) -> Result<VmLab> {
-    let mut phases = Phases::new();
+fn up(dir: &Path, args: &UpArgs, packages: Option<&Path>) -> Result<VmLab> {
+    let mut phases = PhaseTimer::new();
     phases.run("set-up", qemu::ensure)?;
     let packages = if args.plain {
         None
@@ -187,38 +186,39 @@ fn up(folder: &Path, args: &Up, packages: Option<&Path>) -> Result<VmLab> {
             Some(packages) => packages.to_owned(),
             None => cargo::metadata()?.target_directory.join("debian"),
         };
-        // Before minutes are spent on machines.
-        Some(form::Packages::find(&packages)?)
+        // Check the packages now, before spending minutes on starting the VMs.
+        Some(provision::PackageSet::find(&packages)?)
     };
-    let existed = VmLab::open(folder).is_ok();
-    let options = Options {
-        folder: folder.to_owned(),
+    let existed = VmLab::open(dir).is_ok();
+    let options = VmLabOptions {
+        dir: dir.to_owned(),
         managers: args.managers,
         workers: args.workers,
         memory_mb: args.memory,
         cpus: args.cpus,
         kernel: args.kernel.into(),
         accelerator: args.accelerator.map(|accelerator| match accelerator {
-            Acceleration::Kvm => Accelerator::Kvm,
-            Acceleration::Emulation => Accelerator::Emulation,
+            AcceleratorChoice::Kvm => QemuAccelerator::Kvm,
+            AcceleratorChoice::Emulation => QemuAccelerator::Emulation,
         }),
         mirror: args.mirror.clone(),
     };
-    let mut say = |line: &str| eprintln!("    {line}");
-    // Ctrl-C ends this one with us; the programs that make the image clean up after themselves.
-    phases.run("image", || Ok(VmLab::prepare(&options, &mut say)?))?;
-    end_on_interrupt(folder, existed)?;
-    let lab = phases.run("machines", || Ok(VmLab::up(&options, &mut say)?))?;
+    let mut print_progress = |line: &str| eprintln!("    {line}");
+    // During this phase Ctrl-C needs no handler, because the tools that build the image clean up after themselves.
+    phases.run("image", || Ok(VmLab::prepare(&options, &mut print_progress)?))?;
+    exit_on_interrupt(dir, existed)?;
+    let lab = phases.run("machines", || Ok(VmLab::up(&options, &mut print_progress)?))?;
     if let Some(packages) = packages {
-        let formed = phases.run("cluster", || form::form(&lab, &packages, args.lease.as_deref()));
-        if let Err(error) = formed {
-            let logs = form::save_logs(&lab)?;
-            eprintln!("what the machines said is in {}", logs.display());
+        let result = phases
+            .run("cluster", || provision::form_cluster(&lab, &packages, args.lease.as_deref()));
+        if let Err(error) = result {
+            let logs = provision::save_logs(&lab)?;
+            eprintln!("the machines' logs are in {}", logs.display());
             if existed {
-                eprintln!("the machines were there before and stay: the same command goes on");
+                eprintln!("the existing machines are kept: run the same command again to resume");
             } else {
                 drop(lab);
-                down(folder, false)?;
+                down(dir, false)?;
             }
             return Err(error);
         }
@@ -227,7 +227,7 @@ fn up(folder: &Path, args: &Up, packages: Option<&Path>) -> Result<VmLab> {
     Ok(lab)
 }
 
-fn say_how(lab: &VmLab, plain: bool) {
+fn print_usage_hints(lab: &VmLab, plain: bool) {
     if plain {
         return;
     }
@@ -238,33 +238,33 @@ fn say_how(lab: &VmLab, plain: bool) {
     println!("  cargo xtask vm-lab down");
 }
 
-/// Ctrl-C while machines start: those of this command go, those from before stay.
-fn end_on_interrupt(folder: &Path, existed: bool) -> Result<()> {
-    const INTERRUPTED: i32 = 130;
+/// Installs a signal handler that exits the process. It first removes the VMs, unless they existed before this command.
+fn exit_on_interrupt(dir: &Path, existed: bool) -> Result<()> {
+    const EXIT_INTERRUPTED: i32 = 130;
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
         signals.add(signal);
     }
     signals.thread_block().context("blocking signals")?;
-    let folder = folder.to_owned();
+    let dir = dir.to_owned();
     std::thread::spawn(move || {
         if signals.wait().is_ok() {
             if existed {
                 eprintln!("\ninterrupted; the machines stay");
             } else {
                 eprintln!("\ninterrupted; removing the machines");
-                if let Err(error) = VmLab::abandon(&folder) {
+                if let Err(error) = VmLab::abort_start(&dir) {
                     eprintln!("error: {error}; `cargo xtask vm-lab down` tries again");
                 }
             }
-            std::process::exit(INTERRUPTED);
+            std::process::exit(EXIT_INTERRUPTED);
         }
     });
     Ok(())
 }
 
-fn status(folder: &Path) -> Result<()> {
-    let lab = VmLab::open(folder)?;
+fn print_status(dir: &Path) -> Result<()> {
+    let lab = VmLab::open(dir)?;
     for status in lab.status() {
         let machine = status.machine;
         let power = match status.pid {
@@ -273,17 +273,17 @@ fn status(folder: &Path) -> Result<()> {
         };
         println!("{:<12} {:<12} {power}", machine.name(), machine.address());
     }
-    println!("run by {}", lab.accelerator().shown());
+    println!("run by {}", lab.accelerator().description());
     Ok(())
 }
 
-fn down(folder: &Path, all: bool) -> Result<()> {
-    let left = VmLab::down(folder, all)?;
-    if left.is_empty() { Ok(()) } else { bail!("left behind: {}", left.join(", ")) }
+fn down(dir: &Path, all: bool) -> Result<()> {
+    let leftovers = VmLab::down(dir, all)?;
+    if leftovers.is_empty() { Ok(()) } else { bail!("left behind: {}", leftovers.join(", ")) }
 }
 
-/// Runs it with our terminal, and ends as it did.
-fn pass_on(mut command: std::process::Command) -> Result<()> {
+/// Runs a command on our terminal, and exits with its exit code if it fails.
+fn run_interactive(mut command: std::process::Command) -> Result<()> {
     let status = command.status().context("running ip netns exec")?;
     match status.code() {
         Some(0) => Ok(()),
@@ -291,7 +291,7 @@ fn pass_on(mut command: std::process::Command) -> Result<()> {
     }
 }
 
-/// A path that no later command of another folder misreads.
-fn absolute(path: &Path) -> Result<PathBuf> {
+/// Returns the absolute path, which stays valid for later commands that run in another working directory.
+fn absolute_path(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).with_context(|| format!("opening {}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! The calls that have one request, each marked as a read or a write.
+//! Client methods for the RPCs that take a single request message. Each is marked as a read or a write.
 
 use cluster_pb::control::v1 as pb;
 use tonic::Streaming;
@@ -11,7 +11,7 @@ macro_rules! calls {
         impl Client {
             $(#[doc = concat!("Sends a [`", stringify!($request), "`](pb::", stringify!($request), ").")]
             pub async fn $name(&mut self, request: pb::$request) -> Result<$response, Error> {
-                // Unlike the body of an async function, this one is not compiled again in each crate that calls it.
+                // Unlike the body of an async function, this function is not compiled again in each calling crate.
                 fn send(mut control: Control, request: pb::$request) -> Attempt {
                     Box::pin(async move {
                         let response = control.$name(request).await?;
@@ -19,7 +19,7 @@ macro_rules! calls {
                     })
                 }
                 let requirement = cluster_pb::min_version(&request);
-                // Requests carry whole specs: on the heap, commands stay small.
+                // Requests contain whole specs. Boxing the future keeps the callers' futures small.
                 Box::pin(self.call(CallKind::$kind, requirement, request, send)).await
             })*
         }

@@ -1,9 +1,9 @@
-//! Finding a manager that responds.
+//! Dials the managers and picks the first one that responds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster_identity::{ChannelOptions, ConnectError, connect, date};
+use cluster_identity::{ChannelOptions, ConnectError, connect, format_date};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
@@ -12,79 +12,81 @@ use tonic::transport::Channel;
 use super::Client;
 use crate::error::Error;
 
-/// Bound on one manager, in one attempt or several.
-const ONE_MANAGER: Duration = Duration::from_secs(3);
-/// A manager that has not responded by then gets competition from the next in the list: one that
-/// lost power would otherwise cost every command [`ONE_MANAGER`].
-const PATIENCE: Duration = Duration::from_millis(100);
-/// A dead connection is noticed after this time, however long the caller's timeout is.
-const KEEP_ALIVE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// The wait before a manager that refused the connection is dialled again: it listens only after it has read its state.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Timeout for connecting to one manager, including redials.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after which the next manager in the list is dialled in parallel. Without it, a manager that lost power would
+/// delay every command by [`CONNECT_TIMEOUT`].
+const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(100);
+/// Maximum time to detect a dead connection, regardless of the caller's timeout.
+const MAX_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Delay before a manager that refused the connection is dialled again. A starting manager listens only after it has
+/// loaded its state.
+const REDIAL_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
-    /// A channel to the first manager that responds, and its index in the list. Managers that
-    /// proved useless are dialled again only when no other is left.
+    /// Returns the index of the first manager that responds, and a channel to it. Managers that failed earlier are
+    /// dialled again only when all managers have failed.
     pub(super) async fn dial(&mut self) -> Result<(usize, Channel), Error> {
-        if self.useless.len() >= self.managers.len() {
-            self.useless.clear();
+        if self.failed_managers.len() >= self.managers.len() {
+            self.failed_managers.clear();
         }
         let mut options = ChannelOptions {
-            connect_timeout: ONE_MANAGER.min(self.timeout),
+            connect_timeout: CONNECT_TIMEOUT.min(self.timeout),
             ..ChannelOptions::default()
         };
         if self.managers.len() == 1 {
-            // No other manager could take over, so a busy one gets the whole timeout.
+            // There is no other manager to fail over to, so a busy manager gets the whole timeout.
             options.keep_alive_timeout =
-                self.timeout.clamp(options.keep_alive_timeout, KEEP_ALIVE_TIMEOUT_MAX);
+                self.timeout.clamp(options.keep_alive_timeout, MAX_KEEP_ALIVE_TIMEOUT);
         }
-        let places: Vec<usize> =
-            (0..self.managers.len()).filter(|place| !self.useless.contains(place)).collect();
-        let mut waiting = places.into_iter().peekable();
+        let candidates: Vec<usize> = (0..self.managers.len())
+            .filter(|index| !self.failed_managers.contains(index))
+            .collect();
+        let mut untried = candidates.into_iter().peekable();
         let mut attempts = FuturesUnordered::new();
-        let attempt = |place: usize, pause| {
-            let (tls, address) = (self.tls.clone(), self.managers[place].clone());
+        let attempt = |index: usize, delay| {
+            let (tls, address) = (self.tls.clone(), self.managers[index].clone());
             let options = options.clone();
             async move {
-                tokio::time::sleep(pause).await;
-                (place, connect(&address, &tls, &options).await)
+                tokio::time::sleep(delay).await;
+                (index, connect(&address, &tls, &options).await)
             }
         };
         let mut failures: BTreeMap<usize, ConnectError> = BTreeMap::new();
-        let begin = Instant::now();
-        let mut next_at = begin;
+        let start = Instant::now();
+        let mut next_at = start;
         loop {
-            let is_time = Instant::now() >= next_at || attempts.is_empty();
-            if let Some(place) = waiting.next_if(|_| is_time) {
-                attempts.push(attempt(place, Duration::ZERO));
-                next_at = Instant::now() + PATIENCE;
+            let is_due = Instant::now() >= next_at || attempts.is_empty();
+            if let Some(index) = untried.next_if(|_| is_due) {
+                attempts.push(attempt(index, Duration::ZERO));
+                next_at = Instant::now() + NEXT_MANAGER_DELAY;
             }
             if attempts.is_empty() {
-                return Err(self.none_responds(&failures));
+                return Err(self.unreachable_error(&failures));
             }
             tokio::select! {
-                Some((place, outcome)) = attempts.next() => match outcome {
-                    Ok(channel) => return Ok((place, channel)),
+                Some((index, outcome)) = attempts.next() => match outcome {
+                    Ok(channel) => return Ok((index, channel)),
                     Err(error) => {
-                        if may_be_starting(&error) && begin.elapsed() + PAUSE < options.connect_timeout {
-                            attempts.push(attempt(place, PAUSE));
+                        if may_be_starting(&error) && start.elapsed() + REDIAL_DELAY < options.connect_timeout {
+                            attempts.push(attempt(index, REDIAL_DELAY));
                         }
-                        failures.insert(place, error);
+                        failures.insert(index, error);
                         next_at = Instant::now();
                     }
                 },
-                () = sleep_until(next_at), if waiting.len() > 0 => {}
-                () = sleep_until(begin + self.timeout) => {
-                    return Err(self.none_responds(&failures));
+                () = sleep_until(next_at), if untried.len() > 0 => {}
+                () = sleep_until(start + self.timeout) => {
+                    return Err(self.unreachable_error(&failures));
                 }
             }
         }
     }
 
-    fn none_responds(&self, failures: &BTreeMap<usize, ConnectError>) -> Error {
+    fn unreachable_error(&self, failures: &BTreeMap<usize, ConnectError>) -> Error {
         // No manager would accept an expired certificate.
         let expired = failures.values().find_map(|error| match error {
-            ConnectError::OwnExpired { not_after } => Some(date(*not_after)),
+            ConnectError::LocalCertExpired { not_after } => Some(format_date(*not_after)),
             _ => None,
         });
         if let Some(expired) = expired {
@@ -101,13 +103,13 @@ impl Client {
             "no manager of the context `{}` answers",
             self.context.name
         ));
-        for (place, address) in self.managers.iter().enumerate() {
-            error = match failures.get(&place) {
-                Some(failure) => error.cause(chain(failure)),
+        for (index, address) in self.managers.iter().enumerate() {
+            error = match failures.get(&index) {
+                Some(failure) => error.cause(format_error_chain(failure)),
                 None => error.cause(format!("{address} did not answer within {:?}", self.timeout)),
             };
         }
-        match failures.values().next().and_then(hint) {
+        match failures.values().next().and_then(connect_hint) {
             Some(hint) => error.hint(hint),
             None => error.hint(
                 "check that the managers run and that this machine can reach them; if they are elsewhere \
@@ -117,7 +119,8 @@ impl Client {
     }
 }
 
-/// Refused by the machine, or closed by a proxy whose manager does not listen yet.
+/// Returns whether the manager may still be starting: its host refused the connection, or a proxy closed it because the
+/// manager is not listening yet.
 fn may_be_starting(error: &ConnectError) -> bool {
     match error {
         ConnectError::Unreachable { source, .. } => {
@@ -128,11 +131,11 @@ fn may_be_starting(error: &ConnectError) -> bool {
     }
 }
 
-fn hint(error: &ConnectError) -> Option<&'static str> {
+fn connect_hint(error: &ConnectError) -> Option<&'static str> {
     match error {
         ConnectError::OtherCluster { .. }
         | ConnectError::WrongPeer { .. }
-        | ConnectError::RefusedForeign { .. } => Some(
+        | ConnectError::RejectedIssuer { .. } => Some(
             "`clusterctl context ls` lists all contexts; if this cluster's CA was replaced, another administrator \
              makes a new one with `clusterctl context create`, and managers have admin.json in their data folders",
         ),
@@ -145,16 +148,16 @@ fn hint(error: &ConnectError) -> Option<&'static str> {
         ),
         ConnectError::PeerExpired { .. }
         | ConnectError::PeerNotYetValid { .. }
-        | ConnectError::OwnNotYetValid { .. }
-        | ConnectError::RefusedDates { .. } => {
+        | ConnectError::LocalCertNotYetValid { .. }
+        | ConnectError::RejectedValidity { .. } => {
             Some("compare this machine's clock with the managers' clocks")
         }
         _ => None,
     }
 }
 
-/// An error with all its causes, on one line; a cause that only repeats is left out.
-fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its causes on one line. A cause whose text is already included is omitted.
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

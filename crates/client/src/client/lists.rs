@@ -1,4 +1,4 @@
-//! Lists that managers return page by page.
+//! Fetches complete lists from the paginated RPCs, and checks which features the current manager supports.
 
 use cluster_model::ClusterVersion;
 use cluster_pb::control::v1::{
@@ -12,7 +12,7 @@ use super::Client;
 use crate::error::Error;
 
 impl Client {
-    /// All services. With `stale`, the manager reads its own state without asking the leader.
+    /// Returns all services. With `stale`, the manager reads its local state without contacting the leader.
     pub async fn all_services(&mut self, stale: bool) -> Result<Vec<Service>, Error> {
         let (mut services, mut after) = (Vec::new(), String::new());
         loop {
@@ -25,14 +25,14 @@ impl Client {
         }
     }
 
-    /// Changes of services that wait for other services, or were given up. Managers before 0.3.0 have none.
+    /// Returns the service changes that wait for other services or were abandoned. Managers before 0.3.0 have none.
     pub async fn queued_changes(&mut self, stale: bool) -> Result<Vec<QueuedChange>, Error> {
         if !self.queues_changes() {
             return Ok(Vec::new());
         }
         match self.list_queued_changes(ListQueuedChangesRequest { stale }).await {
             Err(error) if error.code == Some(Code::OlderManager) => Ok(Vec::new()),
-            listed => Ok(listed?.changes),
+            result => Ok(result?.changes),
         }
     }
 
@@ -40,32 +40,34 @@ impl Client {
         self.manager_version.is_none_or(|manager| manager >= version)
     }
 
-    /// False if the manager in use has responded as one before 0.3.0, which knows neither dependencies nor roles.
+    /// Returns false if the current manager is known to be older than 0.3.0, and so supports neither dependencies nor
+    /// roles.
     pub fn queues_changes(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }
 
-    /// False if the manager in use has responded as one of a release without routes.
+    /// Returns false if the current manager is known to be too old for routes.
     pub fn knows_routes(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }
 
-    /// False if the manager in use has responded as one of a release without second copies, snapshots and backups.
+    /// Returns false if the current manager is known to be too old for second copies, snapshots and backups.
     pub fn protects_volumes(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }
 
-    /// False if the manager in use has responded as one of a release without `ListWarnings`.
+    /// Returns false if the current manager is known to be too old for `ListWarnings`.
     pub fn lists_warnings(&self) -> bool {
         self.may_support(ClusterVersion::V0_4)
     }
 
-    /// False if the manager in use has responded as one of a release without Docker's API.
+    /// Returns false if the current manager is known to be too old to serve the Docker API.
     pub fn serves_docker(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }
 
-    /// For commands that would otherwise ask a user to agree to what such managers cannot do.
+    /// Fails if the managers are too old for second copies, snapshots and backups. Commands call this before they
+    /// prompt, so that the user does not confirm an unsupported operation.
     pub async fn refuse_unless_protects_volumes(&mut self) -> Result<(), Error> {
         self.get_data_settings(GetDataSettingsRequest { stale: true }).await.map(drop).map_err(|error| {
             let message = "the managers are of an earlier release, which has no second copies, snapshots or backups";
@@ -76,7 +78,7 @@ impl Client {
         })
     }
 
-    /// All routes of a service, as one page. An empty name stands for all services.
+    /// Returns all routes of a service, merged into one page. An empty name selects all services.
     pub async fn all_routes(
         &mut self,
         service: &str,
@@ -86,14 +88,14 @@ impl Client {
             |after| ListRoutesRequest { service: service.to_owned(), stale, after, limit: 0 };
         let mut all = self.list_routes(page(String::new())).await?;
         while !all.next.is_empty() {
-            let more = self.list_routes(page(all.next)).await?;
-            all.routes.extend(more.routes);
-            all.next = more.next;
+            let next_page = self.list_routes(page(all.next)).await?;
+            all.routes.extend(next_page.routes);
+            all.next = next_page.next;
         }
         Ok(all)
     }
 
-    /// All nodes; `stale` as in [`Self::all_services`].
+    /// Returns all nodes. For `stale`, see [`Self::all_services`].
     pub async fn all_nodes(&mut self, stale: bool) -> Result<Vec<Node>, Error> {
         let (mut nodes, mut after) = (Vec::new(), String::new());
         loop {
@@ -106,7 +108,7 @@ impl Client {
         }
     }
 
-    /// All tasks of a service on a node. An empty name stands for all services, or for all nodes.
+    /// Returns all tasks of a service on a node. An empty name selects all services or all nodes, respectively.
     pub async fn all_tasks(
         &mut self,
         service: &str,

@@ -1,8 +1,8 @@
-//! A fresh certificate for a context, from a manager that still knows the present one.
+//! Renews a context's certificate while the managers still accept the current one.
 
 use std::time::Duration;
 
-use cluster_identity::{Context, Identity, KeyAndCsr, Leaf, now_unix, renew_at};
+use cluster_identity::{Context, Identity, KeyAndCsr, LeafCertificate, now_unix, renew_at};
 use cluster_pb::ca::v1::RenewRequest;
 use cluster_pb::ca::v1::ca_client::CaClient;
 
@@ -10,8 +10,8 @@ use super::Client;
 use crate::contexts;
 use crate::error::Error;
 
-/// The bound on an automatic renewal; the next client tries again.
-const AUTOMATIC_MAX: Duration = Duration::from_secs(2);
+/// Timeout for an automatic renewal. If it expires, the next client retries the renewal.
+const AUTO_RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Returns the context with a new key and certificate, and with the current CAs.
@@ -20,8 +20,8 @@ impl Client {
         let request = RenewRequest { csr_der: key.csr_pem.clone().into_bytes() };
         let (_, channel) = self.dial().await?;
         let mut ca = CaClient::new(channel);
-        let asked = tokio::time::timeout(self.timeout, ca.renew(request)).await;
-        let response = asked
+        let result = tokio::time::timeout(self.timeout, ca.renew(request)).await;
+        let response = result
             .map_err(|_| Error::timed_out("no manager renewed the certificate in time"))?
             .map_err(|status| Error::from_status(&status))?
             .into_inner();
@@ -32,29 +32,31 @@ impl Client {
         Ok(Context { learned: context.learned.clone(), ..fresh })
     }
 
-    /// Renews a stored context once half of its certificate's life is over, so that occasional use is enough to keep
-    /// access to the cluster. A failure does not affect the request.
-    pub(super) async fn keep_fresh(&mut self) {
+    /// Renews a stored context once half of its certificate's lifetime has passed, so that occasional use is enough to
+    /// keep access to the cluster. A failed renewal does not affect the request.
+    pub(super) async fn renew_if_due(&mut self) {
         let Some(file) = self.file.clone() else { return };
-        if std::mem::replace(&mut self.checked_expiry, true) || !is_due(&self.context) {
+        if std::mem::replace(&mut self.checked_expiry, true) || !is_renewal_due(&self.context) {
             return;
         }
-        let before = self.context.clone();
-        if let Ok(Ok(fresh)) = tokio::time::timeout(AUTOMATIC_MAX, self.renew(&before)).await {
-            contexts::keep_renewed(&file, &before, fresh);
+        let old = self.context.clone();
+        if let Ok(Ok(fresh)) = tokio::time::timeout(AUTO_RENEW_TIMEOUT, self.renew(&old)).await {
+            contexts::save_renewed(&file, &old, fresh);
         }
     }
 }
 
-/// Half of the certificate's life is over.
-fn is_due(context: &Context) -> bool {
-    let leaf = Leaf::from_pem(&context.chain_pem);
+/// Returns whether half of the certificate's lifetime has passed.
+fn is_renewal_due(context: &Context) -> bool {
+    let leaf = LeafCertificate::from_pem(&context.chain_pem);
     leaf.is_ok_and(|leaf| now_unix() >= renew_at(leaf.not_before, leaf.not_after, 0.0))
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_identity::{Ca, Protocol, Role, Subject, TlsIdentity, TlsServer, serve_tls};
+    use cluster_identity::{
+        AlpnProtocol, ClusterCa, Role, Subject, TlsIdentity, TlsServer, serve_tls,
+    };
     use cluster_pb::ca::v1 as pb;
     use cluster_pb::ca::v1::ca_server::{Ca as CaRpc, CaServer};
     use tokio::net::TcpListener;
@@ -67,16 +69,16 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    fn subject(ca: &Ca) -> Subject {
+    fn subject(ca: &ClusterCa) -> Subject {
         let (role, cluster_id) = (Role::Admin, ca.cluster_id().to_owned());
         Subject { role, node_id: "admin1".into(), cluster_id }
     }
 
-    /// A manager that renews certificates, and does nothing else.
-    struct Signer(Ca);
+    /// A fake manager that only renews certificates.
+    struct FakeCaServer(ClusterCa);
 
     #[tonic::async_trait]
-    impl CaRpc for Signer {
+    impl CaRpc for FakeCaServer {
         async fn renew(
             &self,
             request: Request<RenewRequest>,
@@ -109,30 +111,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_context_in_use_is_renewed_from_half_of_its_life_on() -> Result<(), Error> {
+    async fn stored_context_is_renewed_after_half_its_lifetime() -> Result<(), Error> {
         let authority = ca("c1");
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::at(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::at(dir.path());
         let identity = TlsIdentity::new(member(&authority, Role::Manager, "m1")).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let incoming = serve_tls(listener, TlsServer::new(&identity, Protocol::Grpc));
-        let signer = Ca::from_pem(authority.cert_pem(), authority.key_pem()).unwrap();
-        let server = Server::builder().add_service(CaServer::new(Signer(signer)));
+        let incoming = serve_tls(listener, TlsServer::new(&identity, AlpnProtocol::Grpc));
+        let signer = ClusterCa::from_pem(authority.cert_pem(), authority.key_pem()).unwrap();
+        let server = Server::builder().add_service(CaServer::new(FakeCaServer(signer)));
         tokio::spawn(server.serve_with_incoming(incoming));
         for (name, age, is_renewed) in [("young", 40, false), ("old", 50, true)] {
-            let made = now_unix() - age * DAY.as_secs();
-            let user = authority.issue(&subject(&authority), made, 90 * DAY).unwrap();
+            let issued_at = now_unix() - age * DAY.as_secs();
+            let user = authority.issue(&subject(&authority), issued_at, 90 * DAY).unwrap();
             let context = Context::new(name, vec![address.clone()], &user).unwrap();
             store.save(&context, false)?;
             let mut client = Client::new(&context, Duration::from_secs(10))?;
-            client.keep_fresh().await;
-            assert_eq!(store.load(name)?.chain_pem, context.chain_pem, "not ours to change");
+            client.renew_if_due().await;
+            assert_eq!(
+                store.load(name)?.chain_pem,
+                context.chain_pem,
+                "the client has no file to update"
+            );
             client.file = Some(store.path(name));
-            client.keep_fresh().await;
-            let kept = store.load(name)?;
-            assert_eq!(kept.chain_pem != context.chain_pem, is_renewed, "{name}");
-            assert!(!is_due(&kept));
+            client.renew_if_due().await;
+            let stored = store.load(name)?;
+            assert_eq!(stored.chain_pem != context.chain_pem, is_renewed, "{name}");
+            assert!(!is_renewal_due(&stored));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The targets of alerts, their mail server, and the open troubles.
+//! JSON views of alert targets, the mail settings, and active alert conditions ("troubles").
 
 use cluster_pb::control::v1 as pb;
 use serde::Serialize;
@@ -13,24 +13,24 @@ pub struct AlertsView {
 #[derive(Debug, Serialize)]
 pub struct AlertTargetView {
     pub name: String,
-    /// webhook, mail or alive
+    /// The kind of target: `webhook`, `mail` or `alive`.
     pub kind: String,
-    /// Its scheme and host alone.
+    /// The scheme and host of the URL; the rest is omitted.
     pub url: String,
-    /// json, slack, discord, teams or text
+    /// The payload format: `json`, `slack`, `discord`, `teams` or `text`.
     pub format: String,
     pub recipients: Vec<String>,
     pub only: Vec<String>,
     pub only_when_down: bool,
     pub lines: u32,
     pub created_at_ms: u64,
-    /// Null: never.
+    /// Time of the last delivery, or null if there was none.
     pub delivered_at_ms: Option<u64>,
     pub waiting: u32,
     pub lost: u64,
-    /// Why the last attempt failed.
+    /// The error of the last delivery attempt.
     pub failure: String,
-    /// Null: it did not.
+    /// Time since which deliveries have been failing, or null if they are not failing.
     pub failing_since_ms: Option<u64>,
 }
 
@@ -38,12 +38,12 @@ pub struct AlertTargetView {
 pub struct TroubleView {
     pub kind: String,
     pub object: String,
-    /// Null: unknown.
+    /// Start of the alert condition, or null if it is unknown.
     pub since_ms: Option<u64>,
     pub text: String,
-    /// The command that tells more.
+    /// A command that shows more details.
     pub more: String,
-    /// `KIND/OBJECT` of the trouble that it follows from.
+    /// `KIND/OBJECT` of the alert condition that caused this one.
     pub cause: String,
 }
 
@@ -51,12 +51,12 @@ pub struct TroubleView {
 pub struct MailView {
     pub server: String,
     pub from: String,
-    /// The name of a secret.
+    /// Name of the secret with the SMTP credentials.
     pub login: String,
     pub has_ca: bool,
 }
 
-fn moment(ms: u64) -> Option<u64> {
+fn optional_timestamp(ms: u64) -> Option<u64> {
     (ms > 0).then_some(ms)
 }
 
@@ -84,11 +84,11 @@ impl From<pb::AlertTargetStatus> for AlertTargetView {
             only_when_down: target.only_when_down,
             lines: target.lines.unwrap_or_default(),
             created_at_ms: status.created_at_ms,
-            delivered_at_ms: moment(status.delivered_at_ms),
+            delivered_at_ms: optional_timestamp(status.delivered_at_ms),
             waiting: status.waiting,
             lost: status.lost,
             failure: status.failure,
-            failing_since_ms: moment(status.failing_since_ms),
+            failing_since_ms: optional_timestamp(status.failing_since_ms),
         }
     }
 }
@@ -96,6 +96,6 @@ impl From<pb::AlertTargetStatus> for AlertTargetView {
 impl From<pb::Trouble> for TroubleView {
     fn from(trouble: pb::Trouble) -> Self {
         let pb::Trouble { kind, object, since_ms, text, more, cause, .. } = trouble;
-        Self { kind, object, since_ms: moment(since_ms), text, more, cause }
+        Self { kind, object, since_ms: optional_timestamp(since_ms), text, more, cause }
     }
 }

@@ -1,19 +1,19 @@
-//! The cluster's settings for the data of volumes.
+//! JSON view of the cluster's settings for volume data.
 
 use cluster_pb::control::v1 as control;
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
 pub struct DataView {
-    /// Where backups go; empty: nowhere.
+    /// The backup target, or empty if none is configured.
     pub backup_to: String,
-    /// The name of a secret.
+    /// Name of the secret with the target's credentials.
     pub backup_credentials: String,
-    /// Of new volumes.
+    /// Default number of copies for new volumes.
     pub volume_copies: u32,
-    /// When the managers' state was last stored with the backups; null: never.
+    /// Time of the last backup of the managers' state, or null if there was none.
     pub state_backup_at_ms: Option<u64>,
-    /// Why the last try failed.
+    /// The error of the last attempt to back up the state.
     pub state_backup_error: String,
 }
 

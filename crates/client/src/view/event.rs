@@ -1,26 +1,26 @@
-//! An event of the cluster.
+//! JSON view of a cluster event.
 
 use cluster_pb::control::v1 as pb;
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
 pub struct ClusterEventView {
-    /// For `--after`.
+    /// The event's position in the history, which can be passed to `--after`.
     pub cursor: String,
     pub at_ms: u64,
     pub kind: String,
     pub action: String,
     pub name: String,
-    /// For people; it may change between releases.
+    /// A human-readable description, which may change between releases.
     pub text: String,
     pub service: Option<String>,
     pub stack: Option<String>,
     pub node: Option<String>,
     pub task_id: Option<String>,
     pub user: Option<String>,
-    /// The cursor of its cause.
+    /// The cursor of the event that caused this one.
     pub follows: Option<String>,
-    /// How often the same has happened in a row.
+    /// Number of consecutive occurrences of this event.
     pub count: u32,
     pub first_at_ms: u64,
     pub exit_code: Option<i32>,
@@ -28,7 +28,7 @@ pub struct ClusterEventView {
 
 impl From<pb::ClusterEvent> for ClusterEventView {
     fn from(event: pb::ClusterEvent) -> Self {
-        let given = |text: String| Some(text).filter(|text| !text.is_empty());
+        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
             cursor: event.cursor,
             at_ms: event.at_ms,
@@ -36,12 +36,12 @@ impl From<pb::ClusterEvent> for ClusterEventView {
             action: event.action,
             name: event.name,
             text: event.text,
-            service: given(event.service),
-            stack: given(event.stack),
-            node: given(event.node),
-            task_id: given(event.task_id),
-            user: given(event.user),
-            follows: given(event.follows),
+            service: non_empty(event.service),
+            stack: non_empty(event.stack),
+            node: non_empty(event.node),
+            task_id: non_empty(event.task_id),
+            user: non_empty(event.user),
+            follows: non_empty(event.follows),
             count: event.count,
             first_at_ms: event.first_at_ms,
             exit_code: event.exit_code,

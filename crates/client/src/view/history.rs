@@ -1,4 +1,4 @@
-//! What happened: revisions, rollouts, runs, events, explanations.
+//! JSON views of a service's history: revisions, rollouts, job runs, events and explanations.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
@@ -12,9 +12,9 @@ pub struct RevisionView {
     pub created_at_ms: u64,
     /// Whether this is the service's current revision.
     pub current: bool,
-    /// Whether a rollback without a number goes here.
+    /// Whether this is the default target of a rollback.
     pub previous: bool,
-    /// Tasks that run it.
+    /// Number of tasks that run this revision.
     pub tasks: u32,
     pub spec: TaskSpecView,
 }
@@ -39,7 +39,7 @@ pub struct RolloutView {
 #[derive(Debug, Serialize)]
 pub struct RunView {
     pub started_at_ms: u64,
-    /// Null while it runs.
+    /// End of the run, or null while it is in progress.
     pub finished_at_ms: Option<u64>,
     /// `unfinished`, `succeeded`, `failed` or `timed-out`
     pub outcome: String,
@@ -57,7 +57,7 @@ pub struct ExplainView {
     pub service_id: String,
     pub remarks: Vec<String>,
     pub slots: Vec<SlotView>,
-    /// The oldest first.
+    /// The service's events, oldest first.
     pub events: Vec<EventView>,
 }
 
@@ -68,7 +68,7 @@ pub struct SlotView {
     pub verdict: String,
     pub obstacles: Vec<ObstacleView>,
     pub remedies: Vec<String>,
-    /// The newest first.
+    /// The slot's previous tasks, newest first.
     pub history: Vec<TaskView>,
 }
 
@@ -127,13 +127,13 @@ impl From<pb::Event> for EventView {
 }
 
 impl From<control::ExplainResponse> for ExplainView {
-    fn from(answer: control::ExplainResponse) -> Self {
+    fn from(response: control::ExplainResponse) -> Self {
         Self {
-            service: answer.service_name,
-            service_id: answer.service_id,
-            remarks: answer.remarks,
-            slots: answer.slots.into_iter().map(SlotView::from).collect(),
-            events: answer.events.into_iter().map(EventView::from).collect(),
+            service: response.service_name,
+            service_id: response.service_id,
+            remarks: response.remarks,
+            slots: response.slots.into_iter().map(SlotView::from).collect(),
+            events: response.events.into_iter().map(EventView::from).collect(),
         }
     }
 }

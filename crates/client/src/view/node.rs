@@ -1,4 +1,4 @@
-//! A node, and the cluster.
+//! JSON views of nodes, managers and the cluster.
 
 use std::collections::BTreeMap;
 
@@ -40,9 +40,9 @@ pub struct NodeView {
     pub capacity: ResourcesView,
     pub reserved: ResourcesView,
     pub generic: Vec<GenericView>,
-    /// Null: no drain, or none with a deadline.
+    /// Deadline of the drain, or null if the node is not draining or the drain has no deadline.
     pub drain_deadline_ms: Option<u64>,
-    /// Tasks that a drain still waits for, and for what.
+    /// The tasks that still block the drain, each with the reason.
     pub drain_waits: Vec<String>,
     pub version: u64,
 }
@@ -66,12 +66,12 @@ impl From<pb::GenericResource> for GenericView {
 }
 
 impl NodeView {
-    /// Why the node takes no new tasks although it is ready.
+    /// Returns the reason why the node accepts no new tasks although it is ready.
     pub fn trouble(&self) -> Option<&str> {
         NoticeKind::Unhealthy.find(&self.notices).filter(|_| !self.healthy)
     }
 
-    /// The notice of a panic that one of the node's processes had in the last 24 hours.
+    /// Returns the notice about a panic in one of the node's processes in the last 24 hours.
     pub fn panic(&self) -> Option<&str> {
         let is_panic =
             |notice: &&String| NoticeKind::Panic.find(std::slice::from_ref(notice)).is_some();
@@ -81,7 +81,7 @@ impl NodeView {
 
 impl From<pb::Node> for NodeView {
     fn from(node: pb::Node) -> Self {
-        let described = node.description.unwrap_or_default();
+        let description = node.description.unwrap_or_default();
         Self {
             id: node.id,
             name: node.name,
@@ -89,23 +89,23 @@ impl From<pb::Node> for NodeView {
             state: node.state,
             availability: node.availability,
             manager_status: node.manager_status,
-            address: described.address,
+            address: description.address,
             message: node.message,
             state_since_ms: node.state_since_ms,
             created_at_ms: node.created_at_ms,
             tasks: node.tasks,
             labels: node.labels,
-            engine_labels: described.labels,
-            os: described.os,
-            arch: described.arch,
-            agent_version: described.agent_version,
-            runtime: described.runtime,
-            healthy: described.healthy,
-            notices: described.notices,
-            mesh_port: described.mesh_port,
-            capacity: described.capacity.unwrap_or_default().into(),
+            engine_labels: description.labels,
+            os: description.os,
+            arch: description.arch,
+            agent_version: description.agent_version,
+            runtime: description.runtime,
+            healthy: description.healthy,
+            notices: description.notices,
+            mesh_port: description.mesh_port,
+            capacity: description.capacity.unwrap_or_default().into(),
             reserved: node.reserved.unwrap_or_default().into(),
-            generic: described.generic.into_iter().map(GenericView::from).collect(),
+            generic: description.generic.into_iter().map(GenericView::from).collect(),
             drain_deadline_ms: (node.drain_deadline_ms != 0).then_some(node.drain_deadline_ms),
             drain_waits: node.drain_waits,
             version: node.version,
@@ -129,14 +129,14 @@ pub struct ClusterView {
     pub workers_ready: u32,
     /// `spread` or `bin-pack`
     pub strategy: String,
-    /// Why tasks of unresponsive nodes are not replaced; empty when all is well.
+    /// The reason why tasks of unresponsive nodes are not being replaced; normally empty.
     pub storm: String,
     pub managers: Vec<ManagerView>,
     /// SHA-256 of the state at `index`.
     pub state_hash: String,
-    /// 0: off.
+    /// Time after which an unreachable voter is replaced by a spare; 0 disables this.
     pub replace_dead_managers_after_ms: u64,
-    /// 0: off.
+    /// Interval of scheduled snapshots; 0 disables them.
     pub snapshot_every_ms: u64,
     pub snapshot_keep: u32,
     /// The settings for all routes.
@@ -159,13 +159,13 @@ pub struct ManagerView {
     pub role: String,
     pub heard: bool,
     pub silent_ms: u64,
-    /// Null when not known.
+    /// Number of log entries that the manager is behind, or null if unknown.
     pub lag: Option<u64>,
     pub version: String,
-    /// 0: no snapshot is known.
+    /// Time of the last scheduled snapshot, or 0 if none is known.
     pub snapshot_at_ms: u64,
     pub snapshot_failure: String,
-    /// Whether it was overloaded within the last seconds.
+    /// Whether the manager was overloaded within the last few seconds.
     pub busy: bool,
 }
 

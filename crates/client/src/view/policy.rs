@@ -1,11 +1,11 @@
-//! Policies of a spec.
+//! JSON views of the policies in a service spec.
 
 use cluster_pb::types::v1 as pb;
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
 pub struct UpdateView {
-    /// A number or a percentage; `0` is all.
+    /// Number or percentage of tasks that are updated at once; `0` means all.
     pub parallelism: String,
     pub delay_ms: u64,
     pub monitor_ms: u64,
@@ -14,7 +14,7 @@ pub struct UpdateView {
     /// `pause`, `continue` or `rollback`
     pub failure_action: &'static str,
     pub max_failure_ratio: f64,
-    /// Null: none.
+    /// Null if there is no deadline.
     pub progress_deadline_ms: Option<u64>,
     pub canary: u32,
     pub auto_promote: bool,
@@ -24,7 +24,7 @@ pub struct UpdateView {
 pub struct DisconnectView {
     /// `replace`, `wait` or `stop-after`
     pub policy: &'static str,
-    /// Of stop-after.
+    /// Set only for the policy `stop-after`.
     pub after_ms: Option<u64>,
 }
 
@@ -41,7 +41,7 @@ pub struct ScheduleView {
 
 #[derive(Debug, Serialize)]
 pub struct HealthView {
-    /// The image's HEALTHCHECK is not honoured.
+    /// Whether the image's HEALTHCHECK is ignored.
     pub ignore_image: bool,
     pub liveness: Option<ProbeView>,
     pub readiness: Option<ProbeView>,
@@ -64,11 +64,11 @@ pub struct ProbeView {
 
 #[derive(Debug, Serialize)]
 pub struct AffinityView {
-    /// Empty when it is about nodes.
+    /// Name of the other service; empty for a node affinity.
     pub service: String,
-    /// A constraint; empty when it is about a service.
+    /// A node constraint; empty for a service affinity.
     pub node: String,
-    /// Negative is anti-affinity.
+    /// A negative weight means anti-affinity.
     pub weight: i32,
 }
 

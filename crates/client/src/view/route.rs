@@ -1,4 +1,4 @@
-//! Routes, their certificates, and the settings for all of them.
+//! JSON views of routes, their certificates, and the ingress settings.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::Serialize;
 pub struct RouteView {
     pub host: String,
     pub path: String,
-    /// Of the container; null: the one that the image exposes.
+    /// The container port, or null for the port that the image exposes.
     pub port: Option<u32>,
     pub strip: bool,
     pub redirect: String,
@@ -21,7 +21,7 @@ pub struct RouteView {
     pub timeout_ms: Option<u64>,
     pub max_body_bytes: Option<u64>,
     pub sticky: bool,
-    /// USER:HASH
+    /// Basic authentication credentials, each as `USER:HASH`.
     pub auth: Vec<String>,
     pub allow: Vec<String>,
     pub compress: bool,
@@ -30,7 +30,7 @@ pub struct RouteView {
 }
 
 impl RouteView {
-    /// Host and path, as users write them.
+    /// Returns the host and path in the form that users write.
     pub fn name(&self) -> String {
         format!("{}{}", self.host, self.path.trim_end_matches('/'))
     }
@@ -83,19 +83,19 @@ impl From<pb::Scaling> for ScalingView {
 pub struct RouteStatusView {
     #[serde(flatten)]
     pub route: RouteView,
-    /// What visitors type.
+    /// The route's public URL.
     pub url: String,
     pub service: String,
-    /// Tasks that take requests, and those that should.
+    /// Number of tasks that accept requests. `desired` is the number that should.
     pub ready: u32,
     pub desired: u32,
     pub https: bool,
-    /// Null: none yet, or none is needed.
+    /// Null if no certificate has been issued yet, or none is needed.
     pub certificate: Option<CertificateView>,
-    /// The first certificate is being issued.
+    /// Whether the first certificate is being issued.
     pub awaits_certificate: bool,
     pub paused: bool,
-    /// Empty: all is well.
+    /// A description of the route's problem, or empty if it has none.
     pub problem: String,
 }
 
@@ -103,10 +103,8 @@ impl From<control::RouteStatus> for RouteStatusView {
     fn from(status: control::RouteStatus) -> Self {
         let route = status.route.unwrap_or_default();
         let scheme = if status.https { "https" } else { "http" };
-        let host = match route.host.contains(':') {
-            true => format!("[{}]", route.host),
-            false => route.host.clone(),
-        };
+        let host =
+            if route.host.contains(':') { format!("[{}]", route.host) } else { route.host.clone() };
         Self {
             url: format!("{scheme}://{host}{}", route.path.trim_end_matches('/')),
             route: route.into(),
@@ -138,7 +136,7 @@ impl From<control::RouteCertificate> for CertificateView {
     }
 }
 
-/// What is empty has its default.
+/// The settings that apply to all routes. An empty field means that the default is used.
 #[derive(Debug, Default, Serialize)]
 pub struct IngressView {
     pub trusted_proxies: Vec<String>,

@@ -1,4 +1,4 @@
-//! A service and its spec.
+//! JSON views of a service and its spec.
 
 use std::collections::BTreeMap;
 
@@ -19,39 +19,40 @@ pub struct ServiceView {
     pub name: String,
     /// `replicated`, `global`, `replicated-job` or `global-job`
     pub mode: &'static str,
-    /// As asked for; of a replicated job: completions; 0 for global modes.
+    /// The requested number of replicas, or of completions for a replicated job. It is 0 for global modes.
     pub replicas: u32,
-    /// Tasks that there should be: of global modes, one for each node that takes part.
+    /// The desired number of tasks. In global modes, this is one for each eligible node.
     pub desired: u32,
     pub running: u32,
-    /// Of jobs: slots that completed in the current run; of services: slots that are not restarted.
+    /// For a job, the number of slots that completed in the current run. For a service, the number that completed and
+    /// are not restarted.
     pub completed: u32,
-    /// Tasks that still run an older revision.
+    /// Number of tasks that still run an older revision.
     pub outdated: u32,
     pub image: String,
     pub ports: Vec<PortView>,
     pub routes: Vec<RouteView>,
-    /// Null: `replicas` says how many run.
+    /// The autoscaling settings, or null if `replicas` determines the number of tasks.
     pub scaling: Option<ScalingView>,
-    /// It has a deploy hook.
+    /// Whether the service has a deploy hook.
     pub has_hook: bool,
-    /// The address that its name resolves to in the cluster's network; empty: none yet.
+    /// The address to which the service's name resolves in the cluster's network; empty until one is assigned.
     pub address: String,
     pub revision: u32,
-    /// Where a rollback goes; null: nowhere.
+    /// The default target of a rollback, or null if there is none.
     pub previous_revision: Option<u32>,
     pub version: u64,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
-    /// The last move between revisions; null before the first.
+    /// The latest update or rollback; null before the first one.
     pub rollout: Option<RolloutView>,
-    /// Of jobs: the present run.
+    /// The current run; set only for jobs.
     pub run: Option<RunView>,
-    /// The scheduled service that launched this job; empty: none.
+    /// Id of the scheduled service that launched this job; empty for all other services.
     pub parent_id: String,
     pub next_launch_ms: Option<u64>,
     pub last_launch_ms: Option<u64>,
-    /// The oldest first.
+    /// The service's events, oldest first.
     pub events: Vec<EventView>,
     pub spec: SpecView,
 }
@@ -64,7 +65,7 @@ pub struct SpecView {
     pub rollback: UpdateView,
     pub disconnect: DisconnectView,
     pub priority: u32,
-    /// A number or a percentage.
+    /// Number or percentage of slots that a drain or preemption may leave without a healthy task.
     pub max_unavailable: String,
     pub schedule: Option<ScheduleView>,
     pub ttl_after_finished_ms: Option<u64>,
@@ -73,7 +74,7 @@ pub struct SpecView {
     pub task: TaskSpecView,
 }
 
-/// The part of a spec that a revision consists of.
+/// The task template: the fields of a spec that make up a revision.
 #[derive(Debug, Serialize)]
 pub struct TaskSpecView {
     pub container: ContainerView,
@@ -82,9 +83,9 @@ pub struct TaskSpecView {
     pub restart: RestartView,
     pub constraints: Vec<String>,
     pub spread_over: Vec<String>,
-    /// 0: no limit.
+    /// Maximum number of tasks on one node; 0 means no limit.
     pub max_per_node: u32,
-    /// `spread` or `bin-pack`; empty: the cluster's.
+    /// `spread` or `bin-pack`; empty for the cluster's default.
     pub strategy: String,
     pub affinities: Vec<AffinityView>,
     pub generic: BTreeMap<String, u64>,
@@ -108,7 +109,7 @@ pub struct ContainerView {
     pub stop_signal: Option<String>,
     pub stop_grace_period_ms: u64,
     pub labels: BTreeMap<String, String>,
-    /// Only what was set.
+    /// The container options. Only options that were set are included.
     pub options: ContainerOptions,
 }
 
@@ -129,13 +130,13 @@ pub struct MountView {
 #[derive(Debug, Serialize)]
 pub struct RestartView {
     pub condition: &'static str,
-    /// Null: the exponential back-off.
+    /// Fixed delay before a restart, or null for exponential back-off.
     pub delay_ms: Option<u64>,
-    /// Null: no limit.
+    /// Null if the number of attempts is unlimited.
     pub max_attempts: Option<u32>,
-    /// Null: all attempts count.
+    /// The window in which attempts are counted, or null if all attempts count.
     pub window_ms: Option<u64>,
-    /// Longest wait of the back-off.
+    /// Maximum delay of the back-off.
     pub max_delay_ms: u64,
 }
 
@@ -182,7 +183,7 @@ impl From<pb::Service> for ServiceView {
         let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
         let host_ports = spec.task.as_ref().map(|task| task.host_ports.as_slice());
         let routing = service.routing.unwrap_or_default();
-        let moment = |ms: u64| (ms != 0).then_some(ms);
+        let optional_timestamp = |ms: u64| (ms != 0).then_some(ms);
         Self {
             id: service.id,
             name: spec.name.clone(),
@@ -211,15 +212,15 @@ impl From<pb::Service> for ServiceView {
             rollout: service.rollout.map(RolloutView::from),
             run: service.run.map(RunView::from),
             parent_id: service.parent_id,
-            next_launch_ms: moment(service.next_launch_ms),
-            last_launch_ms: moment(service.last_launch_ms),
+            next_launch_ms: optional_timestamp(service.next_launch_ms),
+            last_launch_ms: optional_timestamp(service.last_launch_ms),
             events: service.events.into_iter().map(EventView::from).collect(),
             spec: spec.into(),
         }
     }
 }
 
-/// The mode as `--mode` names it.
+/// Returns the name of the mode, as `--mode` accepts it.
 fn mode(spec: &pb::ServiceSpec) -> &'static str {
     use pb::service_spec::Mode;
     match spec.mode() {

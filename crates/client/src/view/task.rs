@@ -1,4 +1,4 @@
-//! A task.
+//! JSON view of a task.
 
 use cluster_pb::types::v1 as pb;
 use serde::Serialize;
@@ -6,23 +6,23 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 pub struct TaskView {
     pub id: String,
-    /// `web.1`; of a service with a slot for each node `web.worker-1`.
+    /// The task's name, such as `web.1`, or `web.worker-1` for a global service.
     pub name: String,
     pub service: String,
     pub service_id: String,
     pub slot: u32,
     pub revision: u32,
     pub image: String,
-    /// Name of the node; empty while none is chosen.
+    /// Name of the node; empty until the task is scheduled.
     pub node: String,
     pub node_id: String,
     pub desired_state: String,
     pub observed_state: String,
     pub observed_at_ms: u64,
     pub error: String,
-    /// The reason for its desired state.
+    /// The reason for the task's desired state.
     pub reason: String,
-    /// Why it waits, or what is being done.
+    /// The reason why the task is waiting, or its current activity.
     pub message: String,
     pub exit_code: Option<i32>,
     pub oom: bool,
@@ -30,18 +30,18 @@ pub struct TaskView {
     pub created_at_ms: u64,
     pub started_at_ms: Option<u64>,
     pub not_before_ms: Option<u64>,
-    /// Of a running task: whether it receives connections.
+    /// Whether the task is running and receives connections.
     pub ready: bool,
-    /// Id of the older task of its slot that it starts beside; empty: none.
+    /// Id of the older task in the same slot alongside which this task starts; empty if there is none.
     pub beside: String,
-    /// It ended several times in a row and waits before the next attempt.
+    /// Whether the task exited several times in a row and is backing off before the next attempt.
     pub crash_loop: bool,
-    /// Its address in the cluster's network; empty: none.
+    /// The task's address in the cluster's network; empty if it has none.
     pub address: String,
     pub version: u64,
 }
 
-/// The name by which users know a task.
+/// Returns the task's display name, such as `web.1`.
 pub fn task_name(task: &pb::Task) -> String {
     match task.target_node_name.as_str() {
         "" => format!("{}.{}", task.service_name, task.slot),
@@ -51,7 +51,7 @@ pub fn task_name(task: &pb::Task) -> String {
 
 impl From<pb::Task> for TaskView {
     fn from(task: pb::Task) -> Self {
-        let moment = |ms: u64| (ms != 0).then_some(ms);
+        let optional_timestamp = |ms: u64| (ms != 0).then_some(ms);
         Self {
             name: task_name(&task),
             id: task.id,
@@ -72,8 +72,8 @@ impl From<pb::Task> for TaskView {
             oom: task.oom,
             restarts: task.restarts,
             created_at_ms: task.created_at_ms,
-            started_at_ms: moment(task.started_at_ms),
-            not_before_ms: moment(task.not_before_ms),
+            started_at_ms: optional_timestamp(task.started_at_ms),
+            not_before_ms: optional_timestamp(task.not_before_ms),
             ready: task.ready,
             beside: task.beside,
             crash_loop: task.crash_loop,

@@ -1,4 +1,4 @@
-//! What a service, a task or a node uses.
+//! JSON views of the resource usage of services, tasks and nodes.
 
 use cluster_pb::control::v1 as pb;
 use serde::Serialize;
@@ -9,7 +9,7 @@ pub struct ServiceUsageView {
     pub name: String,
     pub running: u32,
     pub desired: u32,
-    /// Running tasks that the amounts lack.
+    /// Number of running tasks that are not included in the totals.
     pub unmeasured: u32,
     #[serde(flatten)]
     pub in_use: InUseView,
@@ -20,11 +20,11 @@ pub struct ServiceUsageView {
 pub struct TaskUsageView {
     pub id: String,
     pub name: String,
-    /// Name of the node; empty while none is chosen.
+    /// Name of the node; empty until the task is scheduled.
     pub node: String,
     #[serde(flatten)]
     pub in_use: InUseView,
-    /// Of its slot.
+    /// The failures in the task's slot.
     pub last_hour: FailuresView,
 }
 
@@ -34,18 +34,19 @@ pub struct NodeUsageView {
     pub name: String,
     pub state: String,
     pub tasks: u32,
-    /// Of the whole machine.
+    /// The usage of the whole host.
     #[serde(flatten)]
     pub in_use: InUseView,
     pub disk_free_bytes: Option<u64>,
     pub disk_size_bytes: Option<u64>,
 }
 
-/// All are null where nothing was measured.
+/// Measured resource usage. All fields are null if there is no measurement.
 #[derive(Debug, Default, Serialize)]
 pub struct InUseView {
     pub cpu_cores: Option<f64>,
-    /// The used share of the limit: of a service that of its fullest task, of a node that of the machine.
+    /// The fraction of the limit that is in use. For a service, this is the maximum over its tasks; for a node, it is
+    /// relative to the whole host.
     pub cpu_ratio: Option<f64>,
     pub memory_bytes: Option<u64>,
     pub memory_ratio: Option<f64>,
@@ -58,9 +59,9 @@ pub struct InUseView {
 #[derive(Debug, Serialize)]
 pub struct FailuresView {
     pub failures: u32,
-    /// There were others, whose tasks are no longer kept.
+    /// Whether there were further failures, whose tasks are no longer retained.
     pub more: bool,
-    /// Of the latest.
+    /// The cause of the latest failure.
     pub cause: String,
 }
 
@@ -84,7 +85,7 @@ impl From<pb::NodeUsage> for NodeUsageView {
     fn from(node: pb::NodeUsage) -> Self {
         let pb::NodeUsage { id, name, state, tasks, in_use, disk } = node;
         let (disk_free_bytes, disk_size_bytes) =
-            disk.map(|it| (it.free_bytes, it.size_bytes)).unzip();
+            disk.map(|disk| (disk.free_bytes, disk.size_bytes)).unzip();
         Self { id, name, state, tasks, in_use: in_use.into(), disk_free_bytes, disk_size_bytes }
     }
 }

@@ -7,14 +7,15 @@ use cluster_pb::types::v1 as pb;
 
 use super::StackService;
 
-/// The label of a service that gets routes from Traefik's labels and a Docker socket from a mount, as in 0.3.0.
+/// Marks a service that follows the rules of 0.3.0: Traefik labels create routes, and a socket mount creates a Docker
+/// socket.
 ///
-/// 0.2.0 ignored both, and no release before 0.4.0 wrote this label. Without it, a mount that 0.2.0 ignored cannot be
-/// distinguished from a mount that was just added to the file.
+/// 0.2.0 ignored both, and no release before 0.4.0 wrote this label. Without the label, a mount that 0.2.0 ignored
+/// cannot be distinguished from a mount that was just added to the file.
 pub const COMPOSE_RULES_LABEL: &str = "cluster.compose-rules";
-const COMPOSE_RULES: &str = "0.3";
+const COMPOSE_RULES_VERSION: &str = "0.3";
 
-/// Finds a service by its name in the cluster. `services` is sorted by name.
+/// Finds a service by its name in the cluster. `services` must be sorted by name.
 pub fn find<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
     let name_of = |service: &'a pb::Service| service.spec.as_ref().map(|spec| spec.name.as_str());
     services.get(services.binary_search_by_key(&Some(name), name_of).ok()?)
@@ -35,14 +36,14 @@ fn find_legacy<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Se
     })
 }
 
-/// Whether 0.2.0 may have deployed the service and ignored a mount of Docker's socket.
+/// Returns whether 0.2.0 may have deployed the service and ignored a mount of the Docker socket.
 pub fn may_have_ignored_socket(services: &[pb::Service], name: &str) -> bool {
     find_legacy(services, name).is_some_and(|service| {
         options(service).is_none_or(|options| options.docker_socket.is_none())
     })
 }
 
-/// Whether 0.2.0 may have deployed the service and ignored the Traefik labels that `spec` has.
+/// Returns whether 0.2.0 may have deployed the service and ignored the Traefik labels in `spec`.
 pub fn may_have_ignored_labels(services: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
     let labels = traefik_labels(spec);
     !labels.is_empty()
@@ -55,15 +56,15 @@ pub fn may_have_ignored_labels(services: &[pb::Service], spec: &pb::ServiceSpec)
 /// Adds [`COMPOSE_RULES_LABEL`], unless the label would change the meaning of the same file in the next deploy.
 ///
 /// A job gets no label. A client of 0.3.0 would remove it, and that change would run the job again.
-pub fn label_rules(member: &mut StackService, services: &[pb::Service], mounts_socket: bool) {
+pub fn add_rules_label(member: &mut StackService, services: &[pb::Service], mounts_socket: bool) {
     let keeps_old_rules = may_have_ignored_labels(services, &member.spec)
         || (mounts_socket && may_have_ignored_socket(services, &member.spec.name));
     if !keeps_old_rules && !member.is_job() {
-        member.spec.labels.insert(COMPOSE_RULES_LABEL.to_owned(), COMPOSE_RULES.to_owned());
+        member.spec.labels.insert(COMPOSE_RULES_LABEL.to_owned(), COMPOSE_RULES_VERSION.to_owned());
     }
 }
 
-/// Returns the labels in lower case, because 0.2.0 stored an unquoted `True` as it was written.
+/// Returns the Traefik labels in lower case, because 0.2.0 stored an unquoted `True` verbatim.
 fn traefik_labels(spec: &pb::ServiceSpec) -> Vec<String> {
     let containers = spec.task.iter().flat_map(|task| &task.container);
     let labels = containers.flat_map(|container| &container.labels).chain(&spec.labels);

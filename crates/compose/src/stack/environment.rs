@@ -1,145 +1,157 @@
-//! Variables and labels of a service: `environment`, and files of both.
+//! Parses a service's `environment`, `env_file` and `label_file`.
 
 use std::collections::BTreeMap;
 
 use cluster_pb::types::v1 as pb;
-use cluster_values::environment::{key_of, put};
+use cluster_values::environment::{key_of, upsert_variable};
 use cluster_values::template;
 
-use super::Notice;
-use super::beside::Beside;
-use super::objects::Objects;
-use super::part::Part;
-use crate::{Meaning, Problem, SourcePlace, Unset, Value, meaning, read_env_file};
+use super::StackNotice;
+use super::field::YamlField;
+use super::local_files::LocalEntry;
+use super::objects::StackObjects;
+use crate::{
+    ComposeError, ResolvedScalar, SourceLocation, UnsetVariable, YamlValue, read_env_file,
+    resolve_scalar,
+};
 
-/// Reads `env_file` as Compose does: quotes are removed and variables are substituted, including those of the service's
-/// `own` environment. The last file wins.
-pub fn env_files(
-    part: &Part<'_>,
-    own: &BTreeMap<String, Option<String>>,
+/// Reads `env_file` as Compose does: quotes are removed and variables are interpolated, including the variables in
+/// `service_env`. The last file wins.
+pub fn read_env_files(
+    field: &YamlField<'_>,
+    service_env: &BTreeMap<String, Option<String>>,
     container: &mut pb::ContainerSpec,
-    objects: &Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Problem> {
-    for item in part.items()? {
-        item.only(&["path", "required", "format"])?;
-        let path = item.get("path").ok_or_else(|| item.refuse("needs `path:`"))?;
+    objects: &StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<(), ComposeError> {
+    for item in field.items()? {
+        item.check_keys(&["path", "required", "format"])?;
+        let path = item.get("path").ok_or_else(|| item.error("needs `path:`"))?;
         let is_required =
-            item.get("required").map(|part| part.switch()).transpose()?.unwrap_or(true);
-        let Some(text) = text_of(&path, objects)? else {
+            item.get("required").map(|field| field.parse_bool()).transpose()?.unwrap_or(true);
+        let Some(text) = read_text(&path, objects)? else {
             if is_required {
-                return Err(no_file(&path));
+                return Err(missing_file_error(&path));
             }
             continue;
         };
         if item.get("format").is_some_and(|format| format.text().is_ok_and(|text| text == "raw")) {
-            raw_variables(&text).for_each(|line| put(&mut container.env, line));
+            raw_variables(&text).for_each(|line| upsert_variable(&mut container.env, line));
             continue;
         }
-        let known = |name: &str| objects.variable(name).or_else(|| own.get(name)?.clone());
-        for (key, value) in pairs_of(&text, &path, &known, notices)? {
+        let lookup = |name: &str| objects.variable(name).or_else(|| service_env.get(name)?.clone());
+        for (key, value) in parse_pairs(&text, &path, &lookup, notices)? {
             if let Some(value) = value.or_else(|| objects.variable(&key)) {
-                put(&mut container.env, format!("{key}={value}"));
+                upsert_variable(&mut container.env, format!("{key}={value}"));
             }
         }
     }
     Ok(())
 }
 
-/// Reads `label_file`, which has the format of `env_file`; these files see only each other's variables. `labels`
-/// overrides them.
-pub fn label_files(
-    part: &Part<'_>,
+/// Reads `label_file`, which has the format of `env_file`. Label files can refer only to each other's variables. The
+/// `labels` key overrides them.
+pub fn read_label_files(
+    field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
-    objects: &Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Problem> {
-    for path in part.items()? {
-        let text = text_of(&path, objects)?.ok_or_else(|| no_file(&path))?;
+    objects: &StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<(), ComposeError> {
+    for path in field.items()? {
+        let text = read_text(&path, objects)?.ok_or_else(|| missing_file_error(&path))?;
         let labels = container.labels.clone();
-        let pairs = pairs_of(&text, &path, &|name| labels.get(name).cloned(), notices)?;
+        let pairs = parse_pairs(&text, &path, &|name| labels.get(name).cloned(), notices)?;
         let pairs = pairs.into_iter();
         container.labels.extend(pairs.map(|(key, value)| (key, value.unwrap_or_default())));
     }
     Ok(())
 }
 
-fn text_of(path: &Part<'_>, objects: &Objects<'_>) -> Result<Option<String>, Problem> {
-    let Beside::File(file) = objects.look(path.text()?, path)? else { return Ok(None) };
+fn read_text(
+    path: &YamlField<'_>,
+    objects: &StackObjects<'_>,
+) -> Result<Option<String>, ComposeError> {
+    let LocalEntry::File(file) = objects.read_local(path.text()?, path)? else { return Ok(None) };
     let text = cluster_input::text::decode(&file.content);
     text.map(Some)
-        .map_err(|problem| path.refuse(format!("{}: {problem}", path.text().unwrap_or_default())))
+        .map_err(|error| path.error(format!("{}: {error}", path.text().unwrap_or_default())))
 }
 
-fn no_file(path: &Part<'_>) -> Problem {
-    path.refuse(format!("there is no file `{}`", path.text().unwrap_or_default()))
+fn missing_file_error(path: &YamlField<'_>) -> ComposeError {
+    path.error(format!("there is no file `{}`", path.text().unwrap_or_default()))
 }
 
-fn pairs_of(
+fn parse_pairs(
     text: &str,
-    path: &Part<'_>,
-    known: &dyn Fn(&str) -> Option<String>,
-    notices: &mut Vec<Notice>,
-) -> Result<Vec<(String, Option<String>)>, Problem> {
-    let place = |line| SourcePlace { file: path.text().unwrap_or_default().into(), line };
-    let read =
-        read_env_file(text, known).map_err(|(line, problem)| Problem::new(place(line), problem))?;
-    for (line, name) in read.unset {
-        let unset = Unset { name, place: place(line), dollar: Unset::IN_QUOTES };
-        notices.push(Notice { at: unset.place.to_string(), effect: unset.effect() });
+    path: &YamlField<'_>,
+    lookup: &dyn Fn(&str) -> Option<String>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<Vec<(String, Option<String>)>, ComposeError> {
+    let location = |line| SourceLocation { file: path.text().unwrap_or_default().into(), line };
+    let parsed = read_env_file(text, lookup)
+        .map_err(|(line, error)| ComposeError::new(location(line), error))?;
+    for (line, name) in parsed.unset {
+        let unset = UnsetVariable {
+            name,
+            location: location(line),
+            escape_hint: UnsetVariable::ENV_FILE_HINT,
+        };
+        notices
+            .push(StackNotice { location: unset.location.to_string(), message: unset.message() });
     }
-    Ok(read.pairs)
+    Ok(parsed.pairs)
 }
 
-/// As `docker run` reads them: everything after the equals sign is the value.
+/// Parses a `format: raw` file as `docker run` does: everything after the equals sign is the value.
 fn raw_variables(text: &str) -> impl Iterator<Item = String> {
     let lines = text.lines().map(str::trim_start);
     lines.filter(|line| !line.starts_with('#') && line.contains('=')).map(str::to_owned)
 }
 
 /// Reads `environment` of the service whose key in the file is `service`.
-pub fn environment(
+pub fn read_environment(
     service: &str,
-    part: &Part<'_>,
+    field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
-    objects: &Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Problem> {
-    for (key, part) in part.named()? {
+    objects: &StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<(), ComposeError> {
+    for (key, field) in field.all_entries()? {
         if key.is_empty() {
             continue;
         }
-        // A key alone takes its value from this machine's environment, or is unset, even if a file sets it.
-        let Some(value) = part.printed()?.or_else(|| objects.variable(key)) else {
+        // A key without a value is inherited from this host's environment or else unset, even if an env file sets it.
+        let Some(value) = field.canonical_text()?.or_else(|| objects.variable(key)) else {
             container.env.retain(|pair| key_of(pair) != key);
-            notices.push(
-                part.notice("has no value here, so the container has it only if the image sets it"),
-            );
+            notices
+                .push(field.notice(
+                    "has no value here, so the container has it only if the image sets it",
+                ));
             continue;
         };
-        if let Value::Plain(written) = &part.node.value
-            && *written != value
+        if let YamlValue::Plain(literal) = &field.node.value
+            && *literal != value
         {
-            // 0.2.0 passed unquoted values on as text. A deploy of the same file must not change a password.
-            let pair = format!("{key}={written}");
+            // 0.2.0 passed unquoted values verbatim. Redeploying the same file must not change a password.
+            let pair = format!("{key}={literal}");
             if objects.deployed_env(service).contains(&pair) {
-                notices.push(part.notice(format!(
-                    "`{written}` is kept as text, because the service already has that value; \
+                notices.push(field.notice(format!(
+                    "`{literal}` is kept as text, because the service already has that value; \
                      put it in quotes, or a new service gets {value}"
                 )));
-                put(&mut container.env, pair);
+                upsert_variable(&mut container.env, pair);
                 continue;
             }
-            let what = match meaning(written) {
-                Meaning::Number(_) => "the number ",
-                Meaning::Switch(_) | Meaning::Text => "",
+            let kind = match resolve_scalar(literal) {
+                ResolvedScalar::Number(_) => "the number ",
+                ResolvedScalar::Bool(_) | ResolvedScalar::Text => "",
             };
-            notices.push(part.notice(format!(
-                "`{written}` is read as {what}{value}, as in Compose; put it in quotes to keep the text"
+            notices.push(field.notice(format!(
+                "`{literal}` is read as {kind}{value}, as in Compose; put it in quotes to keep the text"
             )));
         }
-        notices.extend(template::unknown(&value).map(|problem| part.notice(problem)));
-        put(&mut container.env, format!("{key}={value}"));
+        notices.extend(template::unknown_placeholder(&value).map(|error| field.notice(error)));
+        upsert_variable(&mut container.env, format!("{key}={value}"));
     }
     Ok(())
 }

@@ -1,94 +1,101 @@
-//! Graphics processors, which Compose files ask for in three ways. Nodes have them as devices of their CDI files.
+//! Converts GPU requests to the CDI devices that nodes provide. Compose has three forms: `gpus`, device reservations
+//! and `runtime: nvidia`.
 
 use std::collections::BTreeSet;
 
-use cluster_values::digits;
+use cluster_values::parse_digits;
 
-use super::Notice;
-use super::part::Part;
-use crate::{Problem, Value};
+use super::StackNotice;
+use super::field::YamlField;
+use crate::{ComposeError, YamlValue};
 
-/// The kind of device in the CDI file that NVIDIA's tools write.
-const KIND: &str = "nvidia.com/gpu";
+/// The device kind in the CDI spec that NVIDIA's tools generate.
+const NVIDIA_CDI_KIND: &str = "nvidia.com/gpu";
 
-/// The devices that a service asks for.
-pub fn read(service: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>, Problem> {
+/// Returns the devices that a service requests.
+pub fn read(
+    service: &YamlField<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<Vec<String>, ComposeError> {
     let mut devices = Vec::new();
     let reserved = service
         .get("deploy")
         .and_then(|deploy| deploy.get("resources")?.get("reservations")?.get("devices"));
-    for part in [service.get("gpus"), reserved].into_iter().flatten() {
-        let all = match part.node.value {
-            Value::List(_) => part.items()?,
-            _ => vec![part],
+    for field in [service.get("gpus"), reserved].into_iter().flatten() {
+        let requests = match field.node.value {
+            YamlValue::List(_) => field.items()?,
+            _ => vec![field],
         };
-        for one in all {
-            devices.extend(device(&one, notices)?);
+        for request in requests {
+            devices.extend(parse_request(&request, notices)?);
         }
     }
     let runtime = service.get("runtime").map(|runtime| runtime.text()).transpose()?;
     if runtime == Some("nvidia") && devices.is_empty() {
-        devices.extend(visible(service));
+        devices.extend(visible_devices(service));
     }
     devices.sort();
     devices.dedup();
     Ok(devices)
 }
 
-/// Constraints for nodes whose workers report such devices.
+/// Returns constraints that select the nodes whose workers report these kinds of device.
 pub fn constraints(devices: &[String]) -> Vec<String> {
     let kinds = devices.iter().filter_map(|device| device.split_once('='));
     let kinds: BTreeSet<String> = kinds.map(|(kind, _)| kind.replace('/', ".")).collect();
     kinds.into_iter().map(|kind| format!("engine.labels.cdi.{kind} exists")).collect()
 }
 
-/// `all`, a number, or a request with `count` or `device_ids`.
-fn device(part: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>, Problem> {
-    if part.node.map().is_none() {
-        return first(part);
+/// Parses one request: `all`, a number, or a map with `count` or `device_ids`.
+fn parse_request(
+    field: &YamlField<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<Vec<String>, ComposeError> {
+    if field.node.map().is_none() {
+        return first_devices(field);
     }
-    let driver = part.get("driver").map(|driver| driver.text()).transpose()?.unwrap_or_default();
-    let ids = part.get("device_ids").map(|ids| ids.texts()).transpose()?;
-    let capabilities = part.get("capabilities").map(|all| all.texts()).transpose()?;
+    let driver = field.get("driver").map(|driver| driver.text()).transpose()?.unwrap_or_default();
+    let ids = field.get("device_ids").map(|ids| ids.texts()).transpose()?;
+    let capabilities = field.get("capabilities").map(|list| list.texts()).transpose()?;
     let is_gpu =
-        capabilities.is_none_or(|all| all.iter().any(|one| one == "gpu" || one == "nvidia"));
+        capabilities.is_none_or(|list| list.iter().any(|name| name == "gpu" || name == "nvidia"));
     match (driver, ids) {
         ("cdi", Some(names)) => Ok(names),
-        ("" | "nvidia", Some(ids)) if is_gpu => Ok(ids.iter().map(|id| named(id)).collect()),
-        ("" | "nvidia", None) if is_gpu => match part.get("count") {
-            Some(count) => first(&count),
-            None => Ok(vec![named("all")]),
+        ("" | "nvidia", Some(ids)) if is_gpu => Ok(ids.iter().map(|id| cdi_name(id)).collect()),
+        ("" | "nvidia", None) if is_gpu => match field.get("count") {
+            Some(count) => first_devices(&count),
+            None => Ok(vec![cdi_name("all")]),
         },
         _ => {
-            notices.push(part.notice("not honoured; name the devices under `devices`"));
+            notices.push(field.notice("not honoured; name the devices under `devices`"));
             Ok(Vec::new())
         }
     }
 }
 
-/// That many devices, counted from the first: services share them, as on one machine.
-fn first(count: &Part<'_>) -> Result<Vec<String>, Problem> {
+/// Returns the first `count` devices. Services share the devices, as on a single host.
+fn first_devices(count: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
     match count.text()? {
-        "all" | "-1" => Ok(vec![named("all")]),
-        text => match digits::<u32>(text).filter(|count| *count <= 64) {
-            Some(count) => Ok((0..count).map(|number| named(&number.to_string())).collect()),
-            None => Err(count.refuse("is neither `all` nor a number")),
+        "all" | "-1" => Ok(vec![cdi_name("all")]),
+        text => match parse_digits::<u32>(text).filter(|count| *count <= 64) {
+            Some(count) => Ok((0..count).map(|number| cdi_name(&number.to_string())).collect()),
+            None => Err(count.error("is neither `all` nor a number")),
         },
     }
 }
 
-/// Images for NVIDIA's runtime name their devices in a variable.
-fn visible(service: &Part<'_>) -> Vec<String> {
+/// Returns the devices in `NVIDIA_VISIBLE_DEVICES`, which images for the NVIDIA runtime use.
+fn visible_devices(service: &YamlField<'_>) -> Vec<String> {
     const VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
-    let pairs = service.get("environment").and_then(|part| part.pairs().ok()).unwrap_or_default();
-    let wanted = pairs.into_iter().find_map(|(key, value)| value.filter(|_| key == VARIABLE));
-    match wanted.as_deref() {
-        None | Some("all") => vec![named("all")],
+    let pairs = service.get("environment").and_then(|field| field.pairs().ok()).unwrap_or_default();
+    let requested = pairs.into_iter().find_map(|(key, value)| value.filter(|_| key == VARIABLE));
+    match requested.as_deref() {
+        None | Some("all") => vec![cdi_name("all")],
         Some("none" | "void" | "") => Vec::new(),
-        Some(ids) => ids.split(',').map(|id| named(id.trim())).collect(),
+        Some(ids) => ids.split(',').map(|id| cdi_name(id.trim())).collect(),
     }
 }
 
-fn named(id: &str) -> String {
-    format!("{KIND}={id}")
+fn cdi_name(id: &str) -> String {
+    format!("{NVIDIA_CDI_KIND}={id}")
 }

@@ -1,40 +1,40 @@
-//! `healthcheck`.
+//! Parses a service's `healthcheck`.
 
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::probe::{Check, Exec};
 use cluster_values::duration::milliseconds;
 use cluster_values::probe::retries;
 
-use super::part::{Part, unknown};
-use crate::{Problem, Value};
+use super::field::{YamlField, unknown_key};
+use crate::{ComposeError, YamlValue};
 
-const KEYS: [&str; 7] =
+const HEALTHCHECK_KEYS: [&str; 7] =
     ["test", "interval", "timeout", "retries", "start_period", "start_interval", "disable"];
 
-pub fn read(part: &Part<'_>, task: &mut pb::TaskSpec) -> Result<(), Problem> {
+pub fn read(field: &YamlField<'_>, task: &mut pb::TaskSpec) -> Result<(), ComposeError> {
     let mut times = pb::CheckTimes::default();
     let mut command: Option<Vec<String>> = None;
-    let mut is_off = false;
-    for (key, part) in part.entries()? {
+    let mut is_disabled = false;
+    for (key, field) in field.entries()? {
         match key {
-            "test" => match test(&part)? {
-                Test::Command(words) => command = Some(words),
-                Test::Off => is_off = true,
-                Test::OfImage => {}
+            "test" => match parse_test(&field)? {
+                HealthTest::Command(words) => command = Some(words),
+                HealthTest::Disabled => is_disabled = true,
+                HealthTest::ImageDefault => {}
             },
-            // Docker takes 0 for its default.
-            "interval" | "timeout" | "retries" if is_zero(part.text()?) => {}
-            "interval" => times.interval_ms = Some(part.parse(milliseconds)?),
-            "timeout" => times.timeout_ms = Some(part.parse(milliseconds)?),
-            "retries" => times.retries = Some(part.parse(retries)?),
-            "start_period" => times.start_period_ms = Some(part.parse(milliseconds)?),
-            "start_interval" => times.start_interval_ms = Some(part.parse(milliseconds)?),
-            "disable" => is_off |= part.switch()?,
-            _ => return Err(unknown(&part, &KEYS)),
+            // In Docker, 0 selects the default.
+            "interval" | "timeout" | "retries" if is_zero(field.text()?) => {}
+            "interval" => times.interval_ms = Some(field.parse(milliseconds)?),
+            "timeout" => times.timeout_ms = Some(field.parse(milliseconds)?),
+            "retries" => times.retries = Some(field.parse(retries)?),
+            "start_period" => times.start_period_ms = Some(field.parse(milliseconds)?),
+            "start_interval" => times.start_interval_ms = Some(field.parse(milliseconds)?),
+            "disable" => is_disabled |= field.parse_bool()?,
+            _ => return Err(unknown_key(&field, &HEALTHCHECK_KEYS)),
         }
     }
     let health = task.health.get_or_insert_default();
-    if is_off {
+    if is_disabled {
         health.ignore_image = true;
         return Ok(());
     }
@@ -58,32 +58,32 @@ fn is_zero(text: &str) -> bool {
     text.trim_end_matches(char::is_alphabetic) == "0"
 }
 
-enum Test {
+enum HealthTest {
     Command(Vec<String>),
-    Off,
-    OfImage,
+    Disabled,
+    ImageDefault,
 }
 
-fn test(part: &Part<'_>) -> Result<Test, Problem> {
-    let shell = |line: String| Test::Command(vec!["/bin/sh".into(), "-c".into(), line]);
-    if !matches!(part.node.value, Value::List(_)) {
-        return Ok(match part.text()? {
-            "" => Test::OfImage,
+fn parse_test(field: &YamlField<'_>) -> Result<HealthTest, ComposeError> {
+    let shell = |line: String| HealthTest::Command(vec!["/bin/sh".into(), "-c".into(), line]);
+    if !matches!(field.node.value, YamlValue::List(_)) {
+        return Ok(match field.text()? {
+            "" => HealthTest::ImageDefault,
             line => shell(line.to_owned()),
         });
     }
-    let words = part.texts()?;
+    let words = field.texts()?;
     match words.split_first() {
-        None => Ok(Test::OfImage),
-        Some((first, _)) if first == "NONE" => Ok(Test::Off),
+        None => Ok(HealthTest::ImageDefault),
+        Some((first, _)) if first == "NONE" => Ok(HealthTest::Disabled),
         Some((first, line)) if first == "CMD-SHELL" && !line.is_empty() => {
             Ok(shell(line.join(" ")))
         }
         Some((first, command)) if first == "CMD" && !command.is_empty() => {
-            Ok(Test::Command(command.to_vec()))
+            Ok(HealthTest::Command(command.to_vec()))
         }
         Some(_) => {
-            Err(part.refuse("a list begins with CMD, CMD-SHELL or NONE, and then has the command"))
+            Err(field.error("a list begins with CMD, CMD-SHELL or NONE, and then has the command"))
         }
     }
 }

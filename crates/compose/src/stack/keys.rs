@@ -1,12 +1,12 @@
-//! Keys of services that have no effect here, and unknown ones.
+//! Handles service keys that are ignored, unsupported or unknown.
 
-use super::Notice;
+use super::StackNotice;
 use super::container::OPTIONS;
-use super::part::{Part, unknown};
-use crate::Problem;
+use super::field::{YamlField, unknown_key};
+use crate::ComposeError;
 
-/// Keys without effect, each with its notice; empty where users lose nothing.
-const IGNORED: [(&str, &str); 36] = [
+/// Keys that are ignored, each with its notice. The notice is empty if users lose nothing.
+const IGNORED_KEYS: [(&str, &str); 36] = [
     ("annotations", "not honoured: only labels are kept"),
     ("attach", ""),
     ("blkio_config", "limits of disk traffic are not honoured"),
@@ -46,7 +46,7 @@ const IGNORED: [(&str, &str); 36] = [
 ];
 
 /// Keys that cannot be ignored safely, each with an alternative.
-const REFUSED: [(&str, &str); 7] = [
+const REJECTED_KEYS: [(&str, &str); 7] = [
     (
         "pre_start",
         "write it as a service, and wait for it in `depends_on` with `condition: service_completed_successfully`",
@@ -59,9 +59,9 @@ const REFUSED: [(&str, &str); 7] = [
     ("provider", "nothing here makes such a service; name an image that does its work"),
 ];
 
-/// Keys that select a sandbox, each with the values that mean an ordinary container. All other values are refused,
-/// because the service would run with less isolation than the file asks for.
-const SANDBOXES: [(&str, &[&str]); 2] = [
+/// Keys that select a sandbox, each with the values that mean an ordinary container. All other values are rejected,
+/// because the service would run with less isolation than the file requests.
+const SANDBOX_KEYS: [(&str, &[&str]); 2] = [
     ("runtime", &["", "runc", "io.containerd.runc.v2", "nvidia"]),
     ("isolation", &["", "default", "process"]),
 ];
@@ -70,8 +70,8 @@ const SANDBOXES: [(&str, &[&str]); 2] = [
 const OTHER_RUNTIMES: [&str; 4] =
     ["crun", "youki", "io.containerd.runc.v1", "io.containerd.runtime.v1.linux"];
 
-/// The keys that are honoured, beside those in [`OPTIONS`].
-const KEYS: [&str; 34] = [
+/// The supported keys, in addition to the keys in [`OPTIONS`].
+const SUPPORTED_KEYS: [&str; 34] = [
     "pull_policy",
     "image",
     "command",
@@ -108,51 +108,52 @@ const KEYS: [&str; 34] = [
     "extends",
 ];
 
-fn honoured() -> impl Iterator<Item = &'static str> {
-    KEYS.into_iter().chain(OPTIONS.iter().map(|(key, _)| *key))
+fn supported_keys() -> impl Iterator<Item = &'static str> {
+    SUPPORTED_KEYS.into_iter().chain(OPTIONS.iter().map(|(key, _)| *key))
 }
 
-/// Whether services have such a key.
+/// Returns whether `key` is a supported or ignored service key.
 pub fn is_known(key: &str) -> bool {
-    honoured().any(|known| known == key) || IGNORED.iter().any(|(known, _)| *known == key)
+    supported_keys().any(|name| name == key) || IGNORED_KEYS.iter().any(|(name, _)| *name == key)
 }
 
-/// Refuses a key that Compose does not have, or that cannot be ignored safely.
-pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
-    if let Some((_, way_out)) = REFUSED.iter().find(|(known, _)| *known == key) {
-        return Err(part.refuse(format!("cannot be honoured on a cluster; {way_out}")));
+/// Rejects a key that Compose does not define, or that cannot be ignored safely.
+pub fn check(key: &str, field: &YamlField<'_>) -> Result<(), ComposeError> {
+    if let Some((_, alternative)) = REJECTED_KEYS.iter().find(|(name, _)| *name == key) {
+        return Err(field.error(format!("cannot be honoured on a cluster; {alternative}")));
     }
-    if let Some((_, ordinary)) = SANDBOXES.iter().find(|(known, _)| *known == key) {
-        let value = part.text()?;
-        if !ordinary.contains(&value) && !is_other_runtime(key, part) {
-            return Err(part.refuse(format!(
+    if let Some((_, ordinary)) = SANDBOX_KEYS.iter().find(|(name, _)| *name == key) {
+        let value = field.text()?;
+        if !ordinary.contains(&value) && !is_other_runtime(key, field) {
+            return Err(field.error(format!(
                 "`{value}` is not supported; remove `{key}` to run the service as an ordinary container, \
                  without an additional sandbox"
             )));
         }
     }
-    let ignored = IGNORED.iter().map(|(known, _)| *known);
-    let refused = REFUSED.iter().map(|(known, _)| *known);
-    let known: Vec<&str> = honoured().chain(ignored).chain(refused).collect();
-    if known.contains(&key) { Ok(()) } else { Err(unknown(part, &known)) }
+    let ignored = IGNORED_KEYS.iter().map(|(name, _)| *name);
+    let rejected = REJECTED_KEYS.iter().map(|(name, _)| *name);
+    let all_keys: Vec<&str> = supported_keys().chain(ignored).chain(rejected).collect();
+    if all_keys.contains(&key) { Ok(()) } else { Err(unknown_key(field, &all_keys)) }
 }
 
-fn is_other_runtime(key: &str, part: &Part<'_>) -> bool {
-    key == "runtime" && part.text().is_ok_and(|text| OTHER_RUNTIMES.contains(&text))
+fn is_other_runtime(key: &str, field: &YamlField<'_>) -> bool {
+    key == "runtime" && field.text().is_ok_and(|text| OTHER_RUNTIMES.contains(&text))
 }
 
-/// Adds the notice for a key that is not honoured.
-pub fn ignore(key: &str, part: &Part<'_>, notices: &mut Vec<Notice>) {
+/// Adds the notice for an ignored key.
+pub fn ignore(key: &str, field: &YamlField<'_>, notices: &mut Vec<StackNotice>) {
     // Every container has private namespaces anyway, except for the user namespace.
-    let is_private = part.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
+    let is_private = field.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
     if is_private && key != "userns_mode" {
         return;
     }
-    if is_other_runtime(key, part) {
-        notices.push(part.notice("not honoured: the node's own runtime is used"));
+    if is_other_runtime(key, field) {
+        notices.push(field.notice("not honoured: the node's own runtime is used"));
     }
-    let effect = IGNORED.iter().find(|(known, _)| *known == key).map_or("", |(_, effect)| effect);
-    if !effect.is_empty() {
-        notices.push(part.notice(effect));
+    let message =
+        IGNORED_KEYS.iter().find(|(name, _)| *name == key).map_or("", |(_, message)| message);
+    if !message.is_empty() {
+        notices.push(field.notice(message));
     }
 }

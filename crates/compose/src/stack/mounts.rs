@@ -1,4 +1,4 @@
-//! `volumes` of a service: each entry is read, classified, and then handled by the function of its kind.
+//! Parses a service's `volumes`. Each entry is parsed, classified, and passed to the handler for its kind.
 
 mod local;
 
@@ -11,22 +11,22 @@ use cluster_values::amount::bytes;
 use cluster_values::mount::{DOCKER_SOCKETS, slug};
 
 use self::local::LocalMount;
-use super::beside::is_file;
-use super::objects::Objects;
-use super::part::{Part, unknown};
-use super::{Notice, secrets};
-use crate::Problem;
+use super::field::{YamlField, unknown_key};
+use super::local_files::looks_like_file;
+use super::objects::StackObjects;
+use super::{StackNotice, secrets};
+use crate::ComposeError;
 
-const KEYS: [&str; 9] =
+const MOUNT_KEYS: [&str; 9] =
     ["type", "source", "target", "read_only", "bind", "volume", "tmpfs", "image", "consistency"];
-/// Types of Compose that a cluster does not have, each with an alternative.
-const OTHER_TYPES: [(&str, &str); 3] = [
+/// Compose mount types that the cluster does not support, each with an alternative.
+const UNSUPPORTED_TYPES: [(&str, &str); 3] = [
     ("image", "let a service with that image copy the files into a volume before"),
     ("cluster", "write `type: volume`: the cluster's own volumes follow their tasks"),
     ("npipe", "there are no workers on Windows"),
 ];
-/// Paths that every machine has, and that are the same for a program's purposes.
-const OF_MACHINES: [&str; 9] = [
+/// System paths that exist on every host and are equivalent for applications.
+const SYSTEM_PATHS: [&str; 9] = [
     "/",
     "/dev",
     "/etc/localtime",
@@ -38,47 +38,52 @@ const OF_MACHINES: [&str; 9] = [
     "/var/run/docker.sock",
 ];
 
-/// One entry of `volumes`, as it is written.
-struct Entry<'a> {
+/// One parsed entry of `volumes`.
+struct MountEntry<'a> {
     /// The value of `type`.
     type_name: &'a str,
     mount: pb::Mount,
-    /// `bind.create_host_path`
+    /// The value of `bind.create_host_path`.
     creates_source: bool,
-    /// `tmpfs.mode`
+    /// The value of `tmpfs.mode`.
     tmpfs_mode: Option<u32>,
 }
 
 enum MountKind {
-    Memory,
+    Tmpfs,
     Volume,
     DockerSocket,
-    /// A file or folder of the node that runs the task.
+    /// A file or directory on the node that runs the task.
     NodePath,
-    /// A file or folder of this machine, named from the Compose file's folder or the user's home.
+    /// A file or directory on this host, relative to the Compose file or to the user's home directory.
     LocalPath,
 }
 
 pub fn read(
     service: &str,
-    part: &Part<'_>,
+    field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
-    objects: &mut Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Problem> {
-    let items = part.items()?;
+    objects: &mut StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<(), ComposeError> {
+    let items = field.items()?;
     for item in &items {
-        let entry = entry(item, objects, notices)?;
+        let entry = parse_entry(item, objects, notices)?;
         match classify(&entry, item)? {
-            MountKind::Memory => add_memory(entry, container),
+            MountKind::Tmpfs => add_tmpfs(entry, container),
             MountKind::Volume => {
-                container.mounts.push(volume(service, entry.mount, item, objects, notices)?)
+                container.mounts.push(volume_mount(service, entry.mount, item, objects, notices)?)
             }
             MountKind::DockerSocket => {
                 objects.socket_users.insert(service.to_owned());
-                notices.push(item.notice(add_socket(service, entry.mount, container, objects)));
+                notices.push(item.notice(add_docker_socket(
+                    service,
+                    entry.mount,
+                    container,
+                    objects,
+                )));
             }
-            MountKind::NodePath => container.mounts.push(node_path(entry)),
+            MountKind::NodePath => container.mounts.push(bind_mount(entry)),
             MountKind::LocalPath => {
                 LocalMount { service, item, mount: entry.mount, container, objects, notices }
                     .add(&items)?;
@@ -88,88 +93,89 @@ pub fn read(
     Ok(())
 }
 
-fn entry<'a>(
-    item: &Part<'a>,
-    objects: &Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<Entry<'a>, Problem> {
-    let mut entry = Entry {
+fn parse_entry<'a>(
+    item: &YamlField<'a>,
+    objects: &StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<MountEntry<'a>, ComposeError> {
+    let mut entry = MountEntry {
         type_name: "volume",
         mount: pb::Mount::default(),
         creates_source: true,
         tmpfs_mode: None,
     };
     let mount = &mut entry.mount;
-    for (key, part) in item.entries()? {
+    for (key, field) in item.entries()? {
         match key {
-            "type" => entry.type_name = part.text()?,
-            "source" => mount.source = objects.relative(part.text()?),
-            "target" => part.text()?.trim_end_matches('/').clone_into(&mut mount.target),
-            "read_only" => mount.read_only = part.switch()?,
+            "type" => entry.type_name = field.text()?,
+            "source" => mount.source = objects.relative_path(field.text()?),
+            "target" => field.text()?.trim_end_matches('/').clone_into(&mut mount.target),
+            "read_only" => mount.read_only = field.parse_bool()?,
             "bind" => {
-                part.only(&["propagation", "create_host_path", "selinux", "recursive"])?;
-                if let Some(creates) = part.get("create_host_path") {
-                    entry.creates_source = creates.switch()?;
+                field.check_keys(&["propagation", "create_host_path", "selinux", "recursive"])?;
+                if let Some(creates) = field.get("create_host_path") {
+                    entry.creates_source = creates.parse_bool()?;
                 }
-                let propagation = part.get("propagation").map(|part| (part.text(), part));
-                if let Some((Ok("rslave" | "slave" | "rshared" | "shared"), part)) = propagation {
-                    notices.push(part.notice(
-                        "not honoured: what a node mounts there later is not seen by containers that run",
+                let propagation = field.get("propagation").map(|field| (field.text(), field));
+                if let Some((Ok("rslave" | "slave" | "rshared" | "shared"), field)) = propagation {
+                    notices.push(field.notice(
+                        "not honoured: running containers do not see later mounts on the node",
                     ));
                 }
             }
-            // The first has no effect on Linux; the type of the second is refused.
+            // `consistency` has no effect on Linux, and `classify` rejects mounts of type `image`.
             "consistency" | "image" => {}
             "volume" => {
-                part.only(&["subpath", "nocopy", "labels"])?;
-                if let Some(subpath) = part.get("subpath") {
+                field.check_keys(&["subpath", "nocopy", "labels"])?;
+                if let Some(subpath) = field.get("subpath") {
                     mount.subpath = subpath.text()?.trim_matches('/').to_owned();
                 }
-                if let Some(no_copy) = part.get("nocopy") {
-                    mount.no_copy = no_copy.switch()?;
+                if let Some(no_copy) = field.get("nocopy") {
+                    mount.no_copy = no_copy.parse_bool()?;
                 }
             }
             "tmpfs" => {
-                part.only(&["size", "mode"])?;
-                if let Some(size) = part.get("size") {
+                field.check_keys(&["size", "mode"])?;
+                if let Some(size) = field.get("size") {
                     mount.size_bytes = size.parse(bytes)?;
                 }
-                entry.tmpfs_mode = part.get("mode").map(|mode| secrets::mode(&mode)).transpose()?;
+                entry.tmpfs_mode =
+                    field.get("mode").map(|mode| secrets::parse_mode(&mode)).transpose()?;
             }
-            _ => return Err(unknown(&part, &KEYS)),
+            _ => return Err(unknown_key(&field, &MOUNT_KEYS)),
         }
     }
     if !mount.target.starts_with('/') {
-        return Err(item.refuse("needs a target that begins with /, the path in the container"));
+        return Err(item.error("needs a target that begins with /, the path in the container"));
     }
     Ok(entry)
 }
 
-fn classify(entry: &Entry<'_>, item: &Part<'_>) -> Result<MountKind, Problem> {
+fn classify(entry: &MountEntry<'_>, item: &YamlField<'_>) -> Result<MountKind, ComposeError> {
     let source = entry.mount.source.as_str();
     match entry.type_name {
-        "tmpfs" => Ok(MountKind::Memory),
+        "tmpfs" => Ok(MountKind::Tmpfs),
         "volume" => Ok(MountKind::Volume),
         "bind" if DOCKER_SOCKETS.contains(&source) => Ok(MountKind::DockerSocket),
         "bind" if source.starts_with('/') => Ok(MountKind::NodePath),
         "bind" => Ok(MountKind::LocalPath),
-        other => Err(item.refuse(match OTHER_TYPES.iter().find(|(known, _)| *known == other) {
-            Some((_, way_out)) => {
-                format!("type `{other}` cannot be honoured on a cluster; {way_out}")
+        other => Err(item.error(match UNSUPPORTED_TYPES.iter().find(|(name, _)| *name == other) {
+            Some((_, alternative)) => {
+                format!("type `{other}` cannot be honoured on a cluster; {alternative}")
             }
             None => format!("type `{other}` is unknown; use bind, volume or tmpfs"),
         })),
     }
 }
 
-/// Returns what to say about it.
-fn add_socket(
+/// Adds a Docker socket to the container if possible, and returns the notice for the user.
+fn add_docker_socket(
     service: &str,
     pb::Mount { target, read_only, .. }: pb::Mount,
     container: &mut pb::ContainerSpec,
-    objects: &Objects<'_>,
+    objects: &StackObjects<'_>,
 ) -> String {
-    if objects.stays_without_socket(service) {
+    if objects.omits_docker_socket(service) {
         return format!(
             "left out, because the service already runs without a Docker socket; to give it one, add \
              `{DOCKER_API_LABEL}: discover` to its `deploy.labels`, or run `clusterctl service update --docker-api \
@@ -182,17 +188,17 @@ fn add_socket(
         return format!("left out: a task has one Docker socket, and that is at {}", first.target);
     }
     *socket = Some(pb::DockerSocket { target, read_only });
-    let more = if read_only { "view" } else { "view|manage" };
+    let scopes = if read_only { "view" } else { "view|manage" };
     format!(
         "leads to the cluster, and only lists what runs unless more is granted: `clusterctl service update \
-         --docker-api {more} {}`",
+         --docker-api {scopes} {}`",
         objects.service_name(service)
     )
 }
 
-/// A mount has no field for a mode, so memory with a mode becomes the option `tmpfs`.
-fn add_memory(entry: Entry<'_>, container: &mut pb::ContainerSpec) {
-    let Entry { mount, tmpfs_mode, .. } = entry;
+/// Adds a tmpfs. A mount has no mode field, so a tmpfs with a mode becomes the container option `tmpfs` instead.
+fn add_tmpfs(entry: MountEntry<'_>, container: &mut pb::ContainerSpec) {
+    let MountEntry { mount, tmpfs_mode, .. } = entry;
     let Some(mode) = tmpfs_mode else {
         return container.mounts.push(pb::Mount { kind: Kind::Tmpfs.into(), ..mount });
     };
@@ -204,39 +210,40 @@ fn add_memory(entry: Entry<'_>, container: &mut pb::ContainerSpec) {
     container.options.get_or_insert_default().tmpfs.push(tmpfs);
 }
 
-fn volume(
+fn volume_mount(
     service: &str,
     mount: pb::Mount,
-    item: &Part<'_>,
-    objects: &mut Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<pb::Mount, Problem> {
+    item: &YamlField<'_>,
+    objects: &mut StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<pb::Mount, ComposeError> {
     let (source, volume) = match mount.source.as_str() {
         "" => {
-            // An anonymous volume: the two dots keep its name apart from all others.
-            let name = objects.own_name(&format!("{service}..{}", slug(&mount.target)));
-            (name, Some(objects.own_volume()))
+            // An anonymous volume. The two dots prevent a collision with other volume names.
+            let name = objects.scoped_name(&format!("{service}..{}", slug(&mount.target)));
+            (name, Some(objects.default_volume_spec()))
         }
-        key => objects.volume(key, item, notices)?,
+        key => objects.use_volume(key, item, notices)?,
     };
     Ok(pb::Mount { kind: Kind::Volume.into(), source, volume, ..mount })
 }
 
-fn node_path(entry: Entry<'_>) -> pb::Mount {
-    let Entry { mount, creates_source, .. } = entry;
-    let make_source = creates_source && !is_file(&mount.source) && !is_of_machines(&mount.source);
+fn bind_mount(entry: MountEntry<'_>) -> pb::Mount {
+    let MountEntry { mount, creates_source, .. } = entry;
+    let make_source =
+        creates_source && !looks_like_file(&mount.source) && !is_system_path(&mount.source);
     pb::Mount { kind: Kind::Bind.into(), make_source, ..mount }
 }
 
-fn is_of_machines(source: &str) -> bool {
-    OF_MACHINES.contains(&source)
+fn is_system_path(source: &str) -> bool {
+    SYSTEM_PATHS.contains(&source)
 }
 
-/// Whether a container is a database server, judged by image and program; other containers use the same image as a
-/// client. Docker keeps the contents of an image's own volumes when it restarts a container.
-pub fn keeps_data(container: &pb::ContainerSpec) -> bool {
-    const SERVERS: [&str; 4] = ["mariadbd", "mongod", "mysqld", "postgres"];
-    const DATABASES: [&str; 14] = [
+/// Returns whether a container is a database server. The command is checked as well as the image, because clients use
+/// the same image. Docker preserves the image's anonymous volumes when it restarts a container.
+pub fn is_database_server(container: &pb::ContainerSpec) -> bool {
+    const SERVER_BINARIES: [&str; 4] = ["mariadbd", "mongod", "mysqld", "postgres"];
+    const DATABASE_IMAGES: [&str; 14] = [
         "cassandra",
         "clickhouse-server",
         "couchdb",
@@ -254,31 +261,32 @@ pub fn keeps_data(container: &pb::ContainerSpec) -> bool {
     ];
     let name = container.image.rsplit('/').next().unwrap_or_default();
     let program = container.entrypoint.iter().chain(&container.args).next();
-    program.is_none_or(|first| first.starts_with('-') || SERVERS.contains(&first.as_str()))
-        && DATABASES.contains(&name.split([':', '@']).next().unwrap_or_default())
+    program.is_none_or(|first| first.starts_with('-') || SERVER_BINARIES.contains(&first.as_str()))
+        && DATABASE_IMAGES.contains(&name.split([':', '@']).next().unwrap_or_default())
 }
 
-/// Notices for folders of nodes that several services mount: they see the same files only on the same node.
-pub fn of_several(services: &[(&str, Part<'_>)]) -> Vec<Notice> {
-    let mut folders: BTreeMap<String, Vec<(&str, Part<'_>)>> = BTreeMap::new();
+/// Returns notices for node directories that several services mount. The services see the same files only if they run
+/// on the same node.
+pub fn shared_bind_notices(services: &[(&str, YamlField<'_>)]) -> Vec<StackNotice> {
+    let mut dirs: BTreeMap<String, Vec<(&str, YamlField<'_>)>> = BTreeMap::new();
     for (key, service) in services {
         let mounts = service.get("volumes").and_then(|volumes| volumes.items().ok());
         for mount in mounts.unwrap_or_default() {
             let text = |key| mount.get(key)?.text().ok();
-            let is_shared = |source: &&str| source.starts_with('/') && !is_of_machines(source);
+            let is_shared = |source: &&str| source.starts_with('/') && !is_system_path(source);
             let source = text("source").filter(|_| text("type") == Some("bind")).filter(is_shared);
             let Some(source) = source.map(str::to_owned) else { continue };
-            let users = folders.entry(source).or_default();
+            let users = dirs.entry(source).or_default();
             if users.iter().all(|(other, _)| other != key) {
                 users.push((key, mount));
             }
         }
     }
-    let shared = folders.into_iter().filter(|(_, users)| users.len() > 1);
-    let notice = |(folder, users): (String, Vec<(&str, Part<'_>)>)| {
+    let shared = dirs.into_iter().filter(|(_, users)| users.len() > 1);
+    let notice = |(dir, users): (String, Vec<(&str, YamlField<'_>)>)| {
         let names: Vec<&str> = users.iter().map(|(key, _)| *key).collect();
         users[0].1.notice(format!(
-            "{folder} is a folder of each node: {} see the same files only on one node, where \
+            "{dir} is a folder of each node: {} see the same files only on one node, where \
              `placement: {{constraints: [node.hostname == NAME]}}` under `deploy` keeps them",
             names.join(" and ")
         ))

@@ -1,68 +1,71 @@
-//! `networks` and `network_mode` of a service.
+//! Parses a service's `networks` and `network_mode`.
 
 use cluster_pb::types::v1 as pb;
 
-use super::Notice;
-use super::objects::Objects;
-use super::part::{Part, unknown};
-use crate::Problem;
+use super::StackNotice;
+use super::field::{YamlField, unknown_key};
+use super::objects::StackObjects;
+use crate::ComposeError;
 
 pub fn read(
-    service: &Part<'_>,
-    objects: &mut Objects<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<Vec<pb::NetworkAttachment>, Problem> {
-    let alone =
+    service: &YamlField<'_>,
+    objects: &mut StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<Vec<pb::NetworkAttachment>, ComposeError> {
+    let attach_only =
         |name: &str| vec![pb::NetworkAttachment { network: name.to_owned(), ..Default::default() }];
     if let Some(mode) = service.get("network_mode") {
         match mode.text()? {
-            own @ ("host" | "none") => return Ok(alone(own)),
+            reserved @ ("host" | "none") => return Ok(attach_only(reserved)),
             "" | "bridge" | "default" => {}
-            // The owner of that network is resolved after all services are read.
+            // The owner of the shared network is resolved after all services are parsed.
             shared if shared.starts_with("service:") || shared.starts_with("container:") => {
-                return Ok(alone(shared));
+                return Ok(attach_only(shared));
             }
             other => {
-                return Err(mode.refuse(format!(
+                return Err(mode.error(format!(
                     "`{other}` is unknown; use host, none or service:NAME, or name a network under `networks`"
                 )));
             }
         }
     }
-    let wanted = service.get("networks").map(|part| part.named()).transpose()?.unwrap_or_default();
-    let own_names = own_names(service, notices)?;
-    if wanted.is_empty() {
-        let mut attachments = alone(&objects.network("default", service)?);
-        attachments[0].aliases.extend(own_names);
+    let listed =
+        service.get("networks").map(|field| field.all_entries()).transpose()?.unwrap_or_default();
+    let extra_aliases = container_aliases(service, notices)?;
+    if listed.is_empty() {
+        let mut attachments = attach_only(&objects.use_network("default", service)?);
+        attachments[0].aliases.extend(extra_aliases);
         return Ok(attachments);
     }
     let mut attachments = Vec::new();
-    for (key, part) in wanted {
-        let mut attachment =
-            pb::NetworkAttachment { network: objects.network(key, &part)?, ..Default::default() };
-        for (key, part) in part.entries()? {
+    for (key, field) in listed {
+        let mut attachment = pb::NetworkAttachment {
+            network: objects.use_network(key, &field)?,
+            ..Default::default()
+        };
+        for (key, field) in field.entries()? {
             match key {
-                "aliases" => attachment.aliases = part.texts()?,
-                "use_service_name_alias" if part.switch()? => {}
+                "aliases" => attachment.aliases = field.texts()?,
+                "use_service_name_alias" if field.parse_bool()? => {}
                 "priority"
                 | "gw_priority"
                 | "link_local_ips"
                 | "driver_opts"
                 | "interface_name"
                 | "use_service_name_alias" => {
-                    notices.push(part.notice("not honoured"));
+                    notices.push(field.notice("not honoured"));
                 }
                 "ipv4_address" | "ipv6_address" | "mac_address" => {
                     notices.push(
-                        part.notice("addresses are the cluster's to give; use the service's name"),
+                        field.notice("the cluster assigns addresses; use the service's name"),
                     );
                 }
-                _ => return Err(unknown(&part, &["aliases", "ipv4_address", "ipv6_address"])),
+                _ => return Err(unknown_key(&field, &["aliases", "ipv4_address", "ipv6_address"])),
             }
         }
-        // `host` and `none` may be named here too; they have no aliases.
-        let is_apart = cluster_model::network::is_reserved(&attachment.network);
-        for name in own_names.iter().filter(|_| !is_apart) {
+        // `host` and `none` may be listed here too, but have no aliases.
+        let is_reserved = cluster_model::network::is_reserved(&attachment.network);
+        for name in extra_aliases.iter().filter(|_| !is_reserved) {
             if !attachment.aliases.contains(name) {
                 attachment.aliases.push(name.clone());
             }
@@ -72,22 +75,24 @@ pub fn read(
     Ok(attachments)
 }
 
-/// Other services use the container's names as they use the service's.
-fn own_names(service: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>, Problem> {
+/// Returns `container_name` and `hostname` as network aliases, because other services use them like the service name.
+fn container_aliases(
+    service: &YamlField<'_>,
+    notices: &mut Vec<StackNotice>,
+) -> Result<Vec<String>, ComposeError> {
     let mut names = Vec::new();
-    for part in ["container_name", "hostname"].iter().filter_map(|key| service.get(key)) {
-        let name = part.text()?;
-        let is_known = name.is_empty()
+    for field in ["container_name", "hostname"].iter().filter_map(|key| service.get(key)) {
+        let name = field.text()?;
+        let is_redundant = name.is_empty()
             || service.path.strip_prefix("services.") == Some(name)
-            || names.iter().any(|known| known == name);
+            || names.iter().any(|existing| existing == name);
         match cluster_model::validate::name("", name) {
-            _ if is_known => {}
+            _ if is_redundant => {}
             Ok(()) => names.push(name.to_owned()),
-            // A template gives each task another name.
+            // A template gives each task a different name, so it cannot be an alias.
             Err(_) if name.contains("{{") => {}
-            Err(invalid) => {
-                notices.push(part.notice(format!("leads nowhere: {}", invalid.problem)))
-            }
+            Err(invalid) => notices
+                .push(field.notice(format!("is not usable as a DNS name: {}", invalid.problem))),
         }
     }
     Ok(names)

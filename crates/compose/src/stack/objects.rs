@@ -1,4 +1,5 @@
-//! What services share: networks, volumes, secrets and configs. Only objects that a service uses are created.
+//! Collects the networks, volumes, secrets and configs that services refer to. Only objects that a service uses are
+//! created.
 
 mod networks;
 mod volumes;
@@ -13,207 +14,227 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::mount::slug;
 use cluster_values::protection::ProtectionChange;
 
-use super::beside::{self, Beside, Sent};
-use super::folders::{DataFolder, Folders};
-use super::part::{Part, unknown};
-use super::{External, ExternalKind, LABEL, Notice, StoredFile, Surroundings, deployed};
-use crate::{Node, Problem};
+use super::data_dirs::{DataDir, DataDirs};
+use super::field::{YamlField, unknown_key};
+use super::local_files::{self, LocalEntry, LocalFile};
+use super::{
+    ExternalKind, ExternalObject, STACK_LABEL, StackContext, StackNotice, StoredFile, deployed,
+};
+use crate::{ComposeError, YamlNode};
 
-/// The longest name that the cluster takes.
-const NAME_MAX: usize = 63;
+/// Maximum length of an object name in the cluster.
+const MAX_NAME_LEN: usize = 63;
 
-pub struct Objects<'a> {
-    whole: &'a Part<'a>,
-    around: &'a Surroundings<'a>,
+pub struct StackObjects<'a> {
+    top_level: &'a YamlField<'a>,
+    context: &'a StackContext<'a>,
     networks: BTreeSet<String>,
     files: Vec<StoredFile>,
     /// The kinds and names of `files`.
     file_names: BTreeSet<(FileKind, String)>,
-    externals: Vec<External>,
-    /// The names of secrets and configs that were made from files, by the files' paths.
-    sent: BTreeMap<(FileKind, String), String>,
-    missing: Vec<Problem>,
-    folders: Folders,
-    /// What `driver_opts` say of it, by the volumes' names.
+    externals: Vec<ExternalObject>,
+    /// The names of the secrets and configs that were created from local files, by kind and path.
+    uploaded: BTreeMap<(FileKind, String), String>,
+    missing: Vec<ComposeError>,
+    data_dirs: DataDirs,
+    /// The data protection settings from `driver_opts`, by volume name.
     pub protection: BTreeMap<String, ProtectionChange>,
-    /// The keys of the services that mount Docker's socket in the file, whether they get one or not.
+    /// The keys of the services that mount the Docker socket in the file, even if the mount is omitted.
     pub socket_users: BTreeSet<String>,
 }
 
-/// Everything that services use.
-type Used = (Vec<CreateNetworkRequest>, Vec<StoredFile>, Vec<External>);
+/// The networks, files and external objects that services use.
+type UsedObjects = (Vec<CreateNetworkRequest>, Vec<StoredFile>, Vec<ExternalObject>);
 
-impl<'a> Objects<'a> {
-    pub fn new(whole: &'a Part<'a>, around: &'a Surroundings<'a>) -> Self {
+impl<'a> StackObjects<'a> {
+    pub fn new(top_level: &'a YamlField<'a>, context: &'a StackContext<'a>) -> Self {
         let mut objects = Self {
-            whole,
-            around,
+            top_level,
+            context,
             networks: BTreeSet::new(),
             files: Vec::new(),
             file_names: BTreeSet::new(),
             externals: Vec::new(),
-            sent: BTreeMap::new(),
+            uploaded: BTreeMap::new(),
             missing: Vec::new(),
-            folders: Folders::default(),
+            data_dirs: DataDirs::default(),
             protection: BTreeMap::new(),
             socket_users: BTreeSet::new(),
         };
-        if let Some(services) = whole.get("services") {
-            objects.folders = Folders::of(&services, &objects);
+        if let Some(services) = top_level.get("services") {
+            objects.data_dirs = DataDirs::from_services(&services, &objects);
         }
         objects
     }
 
     pub fn variable(&self, name: &str) -> Option<String> {
-        (self.around.variables)(name)
+        (self.context.variables)(name)
     }
 
-    /// Records something that the stack needs but this machine lacks, such as a file. The rest can still be inspected.
-    pub fn misses(&mut self, problem: Problem) {
-        self.missing.push(problem);
+    /// Records a prerequisite that is missing on this host, such as a file. Parsing continues, so that the rest of the
+    /// stack can be inspected.
+    pub fn record_missing(&mut self, error: ComposeError) {
+        self.missing.push(error);
     }
 
-    /// Where the data of a folder beside the Compose file is kept, if it is a place for data.
-    pub fn data_folder(&self, path: &str) -> Option<DataFolder> {
-        self.folders.find(path)
+    /// Returns the volume and subpath of a local directory, if it is a data directory.
+    pub fn data_dir(&self, path: &str) -> Option<DataDir> {
+        self.data_dirs.find(path)
     }
 
-    /// Places for data within a folder, by their paths from it, with their volumes.
-    pub fn data_folders_below(&self, path: &str) -> Vec<(String, String)> {
-        self.folders.below(path)
+    /// Returns the data directories inside `path`, each as its relative path and volume name.
+    pub fn data_dirs_under(&self, path: &str) -> Vec<(String, String)> {
+        self.data_dirs.nested_in(path)
     }
 
-    /// Whether the cluster is known to have a volume.
+    /// Returns whether the volume is known to exist in the cluster.
     pub fn has_volume(&self, name: &str) -> bool {
-        self.around.volumes.contains(name)
+        self.context.volumes.contains(name)
     }
 
-    /// The `KEY=VALUE` pairs that a service of the file has in the cluster; empty if it is not known to exist.
+    /// Returns the `KEY=VALUE` pairs of the deployed service with this key. Empty if the service is not known to exist.
     pub fn deployed_env(&self, key: &str) -> &[String] {
-        let service = deployed::find(self.around.services, &self.service_name(key));
+        let service = deployed::find(self.context.services, &self.service_name(key));
         let container = service.and_then(deployed::container);
         container.map(|container| container.env.as_slice()).unwrap_or_default()
     }
 
-    /// Whether a mount of Docker's socket is omitted, because 0.2.0 may have ignored it and the file names no scope.
-    pub fn stays_without_socket(&self, key: &str) -> bool {
-        let declared = self.declared("services", key);
+    /// Returns whether a mount of the Docker socket is omitted, because 0.2.0 may have ignored it and the file sets no
+    /// API scope.
+    pub fn omits_docker_socket(&self, key: &str) -> bool {
+        let declared = self.declaration("services", key);
         let scope =
-            declared.and_then(|part| part.get("deploy")?.get("labels")?.get(DOCKER_API_LABEL));
+            declared.and_then(|field| field.get("deploy")?.get("labels")?.get(DOCKER_API_LABEL));
         scope.is_none()
-            && deployed::may_have_ignored_socket(self.around.services, &self.service_name(key))
+            && deployed::may_have_ignored_socket(self.context.services, &self.service_name(key))
     }
 
-    /// A mount's path, made relative if it is in the Compose file's folder: `$PWD/data` becomes `data`.
-    pub fn relative(&self, path: &str) -> String {
+    /// Makes a path relative if it is inside the Compose file's directory: `$PWD/data` becomes `./data`.
+    pub fn relative_path(&self, path: &str) -> String {
         let inside = || {
-            let folder = self.around.folder.canonicalize().ok()?;
-            let rest = Path::new(path).strip_prefix(folder).ok()?;
+            let dir = self.context.dir.canonicalize().ok()?;
+            let rest = Path::new(path).strip_prefix(dir).ok()?;
             Some(format!("./{}", rest.to_str()?))
         };
         inside().unwrap_or_else(|| path.to_owned())
     }
 
-    pub fn missing(&mut self) -> Vec<Problem> {
+    pub fn take_missing(&mut self) -> Vec<ComposeError> {
         std::mem::take(&mut self.missing)
     }
 
     pub fn allows_writable_secrets(&self) -> bool {
-        self.around.allows_writable_secrets
+        self.context.allows_writable_secrets
     }
 
     pub fn builds(&self) -> bool {
-        self.around.builds
+        self.context.builds
     }
 
-    /// A path of the file as this program finds it; addresses stay as they are.
+    /// Resolves a path in the Compose file to a path on this host. URLs are returned unchanged.
     pub fn path(&self, path: &str) -> String {
-        match path.contains("://") || path.starts_with("git@") {
-            true => path.to_owned(),
-            false => {
-                beside::place(self.around.folder, path, self.variable("HOME")).display().to_string()
-            }
+        if path.contains("://") || path.starts_with("git@") {
+            path.to_owned()
+        } else {
+            local_files::resolve_path(self.context.dir, path, self.variable("HOME"))
+                .display()
+                .to_string()
         }
     }
 
-    /// Whether a folder belongs to what a service's image is built from.
-    pub fn is_built_from(&self, service: &str, path: &str) -> bool {
-        let build = self.declared("services", service).and_then(|service| service.get("build"));
+    /// Returns whether a directory is inside the service's build context.
+    pub fn is_in_build_context(&self, service: &str, path: &str) -> bool {
+        let build = self.declaration("services", service).and_then(|service| service.get("build"));
         let Some(build) = build else { return false };
         let context = build.get("context").and_then(|context| context.text().ok()).unwrap_or(".");
         // `./src` and `src` are the same, and `.` contains every path that does not leave it.
-        let plain =
+        let strip_dot =
             |path: &str| Path::new(path).strip_prefix(".").map_or(path.into(), PathBuf::from);
-        let (context, path) = (plain(context), plain(path));
+        let (context, path) = (strip_dot(context), strip_dot(path));
         path.starts_with(&context) && (context.starts_with("..") || !path.starts_with(".."))
     }
 
-    /// The label that every object of the stack has.
-    pub fn label(&self) -> (String, String) {
-        (LABEL.to_owned(), self.around.name.to_owned())
+    /// Returns the label that every object of the stack carries.
+    pub fn stack_label(&self) -> (String, String) {
+        (STACK_LABEL.to_owned(), self.context.name.to_owned())
     }
 
-    /// Services are looked up by what follows the stack's name, so the key is never shortened.
+    /// Returns the service's name in the cluster. The key is never shortened, because services are looked up by the
+    /// text after the stack's name.
     pub fn service_name(&self, key: &str) -> String {
-        format!("{}_{key}", self.around.name)
+        format!("{}_{key}", self.context.name)
     }
 
-    /// The name of any other object. One that would be too long is shortened, and ends with a checksum.
-    pub fn own_name(&self, key: &str) -> String {
+    /// Returns the cluster name of any other object. A name that is too long is truncated and ends with a checksum.
+    pub fn scoped_name(&self, key: &str) -> String {
         let name = self.service_name(key);
-        match name.len() > NAME_MAX && name.is_ascii() {
-            true => {
-                let begin = name[..NAME_MAX - 9].trim_end_matches(['-', '.', '_']);
-                format!("{begin}-{:08x}", crc32fast::hash(name.as_bytes()))
-            }
-            false => name,
+        if name.len() > MAX_NAME_LEN && name.is_ascii() {
+            let prefix = name[..MAX_NAME_LEN - 9].trim_end_matches(['-', '.', '_']);
+            format!("{prefix}-{:08x}", crc32fast::hash(name.as_bytes()))
+        } else {
+            name
         }
     }
 
-    /// An object's declaration at the top of the file, even an empty one.
-    fn declared(&self, section: &str, key: &str) -> Option<Part<'a>> {
-        let node = self.whole.node.map()?.get(section)?.map()?.get(key)?;
-        Some(Part { path: format!("{section}.{key}"), node })
+    /// Returns an object's top-level declaration, even if it is empty.
+    fn declaration(&self, section: &str, key: &str) -> Option<YamlField<'a>> {
+        let node = self.top_level.node.map()?.get(section)?.map()?.get(key)?;
+        Some(YamlField { path: format!("{section}.{key}"), node })
     }
 
-    fn needed(&self, section: &str, key: &str, user: &Part<'_>) -> Result<Part<'a>, Problem> {
-        self.declared(section, key).ok_or_else(|| {
-            user.refuse(format!(
+    fn require_declaration(
+        &self,
+        section: &str,
+        key: &str,
+        referrer: &YamlField<'_>,
+    ) -> Result<YamlField<'a>, ComposeError> {
+        self.declaration(section, key).ok_or_else(|| {
+            referrer.error(format!(
                 "names `{key}`, which the file does not have; add it under `{section}:`"
             ))
         })
     }
 
-    /// The cluster's name for an object, and whether it is external.
-    fn name_of(&self, key: &str, declared: &Part<'_>) -> Result<(String, bool), Problem> {
-        let external = declared.get("external").map(|part| part.switch()).transpose()?;
+    /// Returns an object's name in the cluster, and whether the object is external.
+    fn resolve_name(
+        &self,
+        key: &str,
+        declared: &YamlField<'_>,
+    ) -> Result<(String, bool), ComposeError> {
+        let external = declared.get("external").map(|field| field.parse_bool()).transpose()?;
         let is_external = external.unwrap_or(false);
-        let named = declared.get("name").map(|part| part.text().map(str::to_owned)).transpose()?;
-        let name = match named {
+        let explicit =
+            declared.get("name").map(|field| field.text().map(str::to_owned)).transpose()?;
+        let name = match explicit {
             Some(name) => name,
             None if is_external => key.to_owned(),
-            None => self.own_name(key),
+            None => self.scoped_name(key),
         };
         Ok((name, is_external))
     }
 
-    fn external(&mut self, kind: ExternalKind, name: &str, user: &Part<'_>) {
-        if self.externals.iter().all(|known| known.kind != kind || known.name != name) {
-            let place = user.node.place.clone();
-            self.externals.push(External { kind, name: name.to_owned(), place });
+    fn add_external(&mut self, kind: ExternalKind, name: &str, referrer: &YamlField<'_>) {
+        if self.externals.iter().all(|existing| existing.kind != kind || existing.name != name) {
+            let location = referrer.node.location.clone();
+            self.externals.push(ExternalObject { kind, name: name.to_owned(), location });
         }
     }
 
-    /// The name of a secret or config of the file.
-    pub fn file(&mut self, kind: FileKind, key: &str, user: &Part<'_>) -> Result<String, Problem> {
+    /// Registers a declared secret or config, and returns its name in the cluster.
+    pub fn use_file(
+        &mut self,
+        kind: FileKind,
+        key: &str,
+        referrer: &YamlField<'_>,
+    ) -> Result<String, ComposeError> {
         let section = match kind {
             FileKind::Secret => "secrets",
             FileKind::Config => "configs",
         };
-        let declared = self.needed(section, key, user)?;
-        let (name, is_external) = self.name_of(key, &declared)?;
+        let declared = self.require_declaration(section, key, referrer)?;
+        let (name, is_external) = self.resolve_name(key, &declared)?;
         if is_external {
-            self.external(ExternalKind::File(kind), &name, &declared);
+            self.add_external(ExternalKind::File(kind), &name, &declared);
             return Ok(name);
         }
         if self.file_names.contains(&(kind, name.clone())) {
@@ -221,156 +242,165 @@ impl<'a> Objects<'a> {
         }
         let mut content = None;
         let mut template = false;
-        for (key, part) in declared.entries()? {
+        for (key, field) in declared.entries()? {
             match key {
                 "name" | "external" | "labels" => {}
-                "file" => content = Some(self.read(kind, &part)?),
-                "content" => content = Some(part.text()?.as_bytes().to_vec()),
+                "file" => content = Some(self.read_content(kind, &field)?),
+                "content" => content = Some(field.text()?.as_bytes().to_vec()),
                 "environment" => {
-                    let variable = part.text()?;
+                    let variable = field.text()?;
                     let value = self.variable(variable);
                     let value = value
-                        .ok_or_else(|| part.refuse(format!("variable {variable} is not set")))?;
+                        .ok_or_else(|| field.error(format!("variable {variable} is not set")))?;
                     content = Some(value.into_bytes());
                 }
-                "template_driver" if part.text()? == "golang" => template = true,
+                "template_driver" if field.text()? == "golang" => template = true,
                 "driver" | "driver_opts" | "template_driver" => {
                     return Err(
-                        part.refuse("there are no drivers; the cluster stores the content itself")
+                        field.error("there are no drivers; the cluster stores the content itself")
                     );
                 }
                 _ => {
                     let keys = ["file", "content", "environment", "external", "name", "labels"];
-                    return Err(unknown(&part, &keys));
+                    return Err(unknown_key(&field, &keys));
                 }
             }
         }
         let content = content.ok_or_else(|| {
-            declared.refuse(
+            declared.error(
                 "has no content; write `file: PATH`, or `external: true` if the cluster has it",
             )
         })?;
         let content = match kind {
             FileKind::Secret if content.is_empty() => {
-                return Err(declared.refuse("what it is made of is empty"));
+                return Err(declared.error("its content is empty"));
             }
             FileKind::Secret => content,
-            FileKind::Config => of_some_length(content),
+            FileKind::Config => ensure_non_empty(content),
         };
-        // Secrets without placeholders were stored as plain secrets, and cannot become templates.
+        // A secret without placeholders was stored as a plain secret, and cannot become a template.
         template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
-        let place = declared.node.place.clone();
+        let location = declared.node.location.clone();
         self.file_names.insert((kind, name.clone()));
-        self.files.push(StoredFile { kind, name: name.clone(), content, template, place });
+        self.files.push(StoredFile { kind, name: name.clone(), content, template, location });
         Ok(name)
     }
 
-    fn read(&mut self, kind: FileKind, part: &Part<'_>) -> Result<Vec<u8>, Problem> {
-        let path = part.text()?;
-        let found = self.look(path, part)?;
-        let Beside::File(Sent { content, .. }) = found else {
-            self.misses(part.refuse(format!("there is no file {path}")));
-            // A stand-in, so that the rest of the stack can be inspected.
+    fn read_content(
+        &mut self,
+        kind: FileKind,
+        field: &YamlField<'_>,
+    ) -> Result<Vec<u8>, ComposeError> {
+        let path = field.text()?;
+        let entry = self.read_local(path, field)?;
+        let LocalEntry::File(LocalFile { content, .. }) = entry else {
+            self.record_missing(field.error(format!("there is no file {path}")));
+            // Return placeholder content, so that the rest of the stack can be inspected.
             return Ok(vec![b'\n']);
         };
-        match content.len() > kind.bytes_max() {
-            true => {
-                Err(part.refuse(format!("`{path}` is larger than {} KiB", kind.bytes_max() >> 10)))
-            }
-            false => Ok(content),
+        if content.len() > kind.bytes_max() {
+            Err(field.error(format!("`{path}` is larger than {} KiB", kind.bytes_max() >> 10)))
+        } else {
+            Ok(content)
         }
     }
 
-    pub fn look(&self, path: &str, part: &Part<'_>) -> Result<Beside, Problem> {
-        self.look_without(path, &[], part)
+    pub fn read_local(
+        &self,
+        path: &str,
+        field: &YamlField<'_>,
+    ) -> Result<LocalEntry, ComposeError> {
+        self.read_local_except(path, &[], field)
     }
 
-    /// The same, without the folders in it that other mounts hide.
-    pub fn look_without(
+    /// Reads a local file or directory, except for the subpaths in `hidden`, which other mounts cover.
+    pub fn read_local_except(
         &self,
         path: &str,
         hidden: &[String],
-        part: &Part<'_>,
-    ) -> Result<Beside, Problem> {
-        let place = beside::place(self.around.folder, path, self.variable("HOME"));
-        beside::look(&place, hidden).map_err(|problem| part.refuse(problem))
+        field: &YamlField<'_>,
+    ) -> Result<LocalEntry, ComposeError> {
+        let resolved = local_files::resolve_path(self.context.dir, path, self.variable("HOME"));
+        local_files::read_entry(&resolved, hidden).map_err(|error| field.error(error))
     }
 
-    /// Whether a deployed service already has the private file at this path as a config, as releases before 0.4.0
-    /// stored it.
+    /// Returns whether a deployed service already uses the private file at this path as a config. Releases before 0.4.0
+    /// stored private files as configs.
     pub fn is_deployed_as_private_config(&self, path: &str) -> bool {
-        let sent = self.sent.get(&(FileKind::Config, path.to_owned())).cloned();
-        let name = sent.unwrap_or_else(|| self.unused(path, &["configs"]));
-        let options = self.around.services.iter().filter_map(deployed::options);
-        options.flat_map(|options| &options.files).any(|using| {
-            using.kind() == pb::FileKind::Config
-                && using.name == name
-                && using.mode.is_some_and(beside::is_private)
+        let uploaded = self.uploaded.get(&(FileKind::Config, path.to_owned())).cloned();
+        let name = uploaded.unwrap_or_else(|| self.unused_name(path, &["configs"]));
+        let options = self.context.services.iter().filter_map(deployed::options);
+        options.flat_map(|options| &options.files).any(|file_use| {
+            file_use.kind() == pb::FileKind::Config
+                && file_use.name == name
+                && file_use.mode.is_some_and(local_files::is_private)
         })
     }
 
-    /// Turns a file beside the Compose file into a config or a secret, and returns its name.
-    pub fn send(
+    /// Registers a local file as a config or a secret, and returns its name.
+    pub fn add_local_file(
         &mut self,
         path: &str,
         kind: FileKind,
         writable: bool,
         content: Vec<u8>,
-        node: &Node,
+        node: &YamlNode,
     ) -> String {
-        if let Some(name) = self.sent.get(&(kind, path.to_owned())) {
+        if let Some(name) = self.uploaded.get(&(kind, path.to_owned())) {
             return name.clone();
         }
         // Read-only secrets keep the names that earlier releases gave them.
-        let name = match kind == FileKind::Secret && writable {
-            true => self.unused(path, &["configs", "secrets"]),
-            false => self.unused(path, &["configs"]),
+        let name = if kind == FileKind::Secret && writable {
+            self.unused_name(path, &["configs", "secrets"])
+        } else {
+            self.unused_name(path, &["configs"])
         };
-        let place = node.place.clone();
+        let location = node.location.clone();
         let file = StoredFile {
             kind,
             name: name.clone(),
-            content: of_some_length(content),
+            content: ensure_non_empty(content),
             template: false,
-            place,
+            location,
         };
         self.files.push(file);
         self.file_names.insert((kind, name.clone()));
-        self.sent.insert((kind, path.to_owned()), name.clone());
+        self.uploaded.insert((kind, path.to_owned()), name.clone());
         name
     }
 
-    /// An unused name for the file at a path. Different paths may give the same name, and long ones do not fit.
-    /// The keys that the file declares in `sections` count as used.
-    fn unused(&self, path: &str, sections: &[&str]) -> String {
-        let (stack, path) = (self.own_name(""), slug(path));
-        let numbered = (1..).map(|number: u32| {
-            let end = if number == 1 { String::new() } else { format!("-{number}") };
+    /// Returns an unused object name for a local file. Names are truncated to fit, and numbered if different paths
+    /// collide. The keys declared in `sections` count as used.
+    fn unused_name(&self, path: &str, sections: &[&str]) -> String {
+        let (stack, path) = (self.scoped_name(""), slug(path));
+        let candidates = (1..).map(|number: u32| {
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
             // The end of a path is more specific than its beginning.
-            let room = NAME_MAX.saturating_sub(stack.len() + end.len());
-            let key = path[path.len().saturating_sub(room)..].trim_matches(['-', '.', '_']);
-            format!("{key}{end}")
+            let max_len = MAX_NAME_LEN.saturating_sub(stack.len() + suffix.len());
+            let key = path[path.len().saturating_sub(max_len)..].trim_matches(['-', '.', '_']);
+            format!("{key}{suffix}")
         });
         let is_free = |key: &String| {
-            let name = self.own_name(key);
-            sections.iter().all(|section| self.declared(section, key).is_none())
+            let name = self.scoped_name(key);
+            sections.iter().all(|section| self.declaration(section, key).is_none())
                 && [FileKind::Secret, FileKind::Config]
                     .iter()
                     .all(|kind| !self.file_names.contains(&(*kind, name.clone())))
         };
-        let key = numbered.take(10_000).find(is_free);
-        self.own_name(&key.unwrap_or(path))
+        let key = candidates.take(10_000).find(is_free);
+        self.scoped_name(&key.unwrap_or(path))
     }
 
-    pub fn used(self, notices: &mut Vec<Notice>) -> Result<Used, Problem> {
+    pub fn into_used(self, notices: &mut Vec<StackNotice>) -> Result<UsedObjects, ComposeError> {
         let networks = self.networks.iter().map(|key| self.network_request(key, notices));
         let networks = networks.collect::<Result<_, _>>()?;
         Ok((networks, self.files, self.externals))
     }
 }
 
-/// The cluster stores no empty file. Programs read an empty line the same way.
-fn of_some_length(mut content: Vec<u8>) -> Vec<u8> {
+/// Replaces empty content with a newline, because the cluster does not store empty files. Applications treat both
+/// alike.
+fn ensure_non_empty(mut content: Vec<u8>) -> Vec<u8> {
     if content.is_empty() {
         content.push(b'\n');
     }

@@ -1,25 +1,25 @@
-//! A service starts after its dependencies, and stops before them.
+//! Orders services by dependency: a service starts after its dependencies, and stops before them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::StackService;
-use crate::Problem;
+use crate::ComposeError;
 
-/// The label of a service that lists the services it depends on, by their names and separated by commas.
+/// The service label that lists the names of the service's dependencies, separated by commas.
 pub const DEPENDS_ON_LABEL: &str = "cluster.depends-on";
-/// The longest value of a label that managers accept.
-const LABEL_BYTES_MAX: usize = 4096;
+/// Maximum size of a label value that managers accept.
+const MAX_LABEL_BYTES: usize = 4096;
 
-/// Keeps the file's order otherwise.
-pub fn by_dependency(members: Vec<StackService>) -> Result<Vec<StackService>, Problem> {
+/// Sorts the services topologically. Independent services keep the order of the file.
+pub fn sort_by_dependency(members: Vec<StackService>) -> Result<Vec<StackService>, ComposeError> {
     let mut dependents: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (position, member) in members.iter().enumerate() {
-        for dependency in &member.after {
-            dependents.entry(dependency.on.clone()).or_default().push(position);
+        for dependency in &member.dependencies {
+            dependents.entry(dependency.service.clone()).or_default().push(position);
         }
     }
-    let mut unmet: Vec<usize> = members.iter().map(|member| member.after.len()).collect();
-    let mut ready: BTreeSet<usize> = (0..unmet.len()).filter(|at| unmet[*at] == 0).collect();
+    let mut unmet: Vec<usize> = members.iter().map(|member| member.dependencies.len()).collect();
+    let mut ready: BTreeSet<usize> = (0..unmet.len()).filter(|index| unmet[*index] == 0).collect();
     let mut waiting: Vec<Option<StackService>> = members.into_iter().map(Some).collect();
     let mut ordered = Vec::with_capacity(waiting.len());
     while let Some(member) = ready.pop_first().and_then(|position| waiting[position].take()) {
@@ -30,19 +30,21 @@ pub fn by_dependency(members: Vec<StackService>) -> Result<Vec<StackService>, Pr
         ordered.push(member);
     }
     let Some(first) = waiting.iter().flatten().next() else { return Ok(ordered) };
-    let circle: Vec<&str> = waiting.iter().flatten().map(|member| member.key.as_str()).collect();
-    let problem = format!("services depend on each other in a circle: {}", circle.join(", "));
-    Err(Problem::new(first.place.clone(), problem))
+    let cycle: Vec<&str> = waiting.iter().flatten().map(|member| member.key.as_str()).collect();
+    let message = format!("services depend on each other in a circle: {}", cycle.join(", "));
+    Err(ComposeError::new(first.location.clone(), message))
 }
 
-/// Records the dependencies in labels, because `stack rm` has no file. `ordered` is the result of [`by_dependency`].
+/// Records the dependencies in labels, because `stack rm` has no Compose file. `ordered` is the result of
+/// [`sort_by_dependency`].
 ///
-/// A job gets no label, because any change of its spec may run it again. Its dependencies count for its dependents.
+/// A job gets no label, because any change of its spec may run it again. Its dependents inherit its dependencies.
 pub fn label_dependencies(ordered: &mut [StackService]) {
-    // The names that a dependency on each key stands for.
+    // Maps each service key to the service names that a dependency on it resolves to.
     let mut resolved: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for member in ordered {
-        let direct = member.after.iter().filter_map(|dependency| resolved.get(&dependency.on));
+        let direct =
+            member.dependencies.iter().filter_map(|dependency| resolved.get(&dependency.service));
         let names: BTreeSet<String> = direct.flatten().cloned().collect();
         if member.is_job() {
             resolved.insert(member.key.clone(), names);
@@ -50,7 +52,7 @@ pub fn label_dependencies(ordered: &mut [StackService]) {
         }
         resolved.insert(member.key.clone(), BTreeSet::from([member.spec.name.clone()]));
         let value = Vec::from_iter(names).join(",");
-        if !value.is_empty() && value.len() <= LABEL_BYTES_MAX {
+        if !value.is_empty() && value.len() <= MAX_LABEL_BYTES {
             member.spec.labels.insert(DEPENDS_ON_LABEL.to_owned(), value);
         }
     }
@@ -68,7 +70,7 @@ pub fn stop_groups<'a: 'b, 'b, T>(
         let (needed, free): (Vec<&T>, Vec<&T>) =
             remaining.into_iter().partition(|&item| names.contains(name(item)));
         if free.is_empty() {
-            // The dependencies form a cycle, so the rest has no order.
+            // The dependencies form a cycle, so the remaining items stop together.
             groups.push(needed);
             break;
         }

@@ -1,49 +1,55 @@
-//! `x-routes` and `x-scaling`, and what keeps two services from having their routes at the same time.
+//! Parses `x-routes` and `x-scaling`, and detects conflicts between the routes and ports of two services.
 
-use cluster_model::ingress::{PORTS, Tls};
+use cluster_model::ingress::{PORTS, RouteTls};
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
-use cluster_values::amount::{Replicas, per_replica, replicas_or_range};
-use cluster_values::route::{is_key, name, route};
+use cluster_values::amount::{ReplicaSetting, per_replica, replicas_or_range};
+use cluster_values::route::{is_route_option, route, route_name};
 use cluster_wire::ingress::{route_from_pb, routing_from_pb};
 use cluster_wire::spec::service_spec_from_pb;
 
-use super::part::Part;
-use super::{Notice, StackService};
-use crate::{Problem, Value};
+use super::field::YamlField;
+use super::{StackNotice, StackService};
+use crate::{ComposeError, YamlValue};
 
-pub const ROUTES: &str = "x-routes";
-const SCALING: &str = "x-scaling";
-/// Other `x-` keys are the user's own, so even these are not refused.
-const MISTYPED: [(&str, &str); 4] =
-    [("x-route", ROUTES), ("x-routing", ROUTES), ("x-scale", SCALING), ("x-autoscaling", SCALING)];
+pub const ROUTES_KEY: &str = "x-routes";
+const SCALING_KEY: &str = "x-scaling";
+/// Common misspellings, each with the intended key. They get only a notice, because users may define any `x-` key.
+const MISSPELLED_KEYS: [(&str, &str); 4] = [
+    ("x-route", ROUTES_KEY),
+    ("x-routing", ROUTES_KEY),
+    ("x-scale", SCALING_KEY),
+    ("x-autoscaling", SCALING_KEY),
+];
 
 pub fn read(
-    service: &Part<'_>,
+    service: &YamlField<'_>,
     member: &mut StackService,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Problem> {
-    notices.extend(without_effect(service));
-    if let Some(routes) = service.get(ROUTES) {
+    notices: &mut Vec<StackNotice>,
+) -> Result<(), ComposeError> {
+    notices.extend(ineffective_key_notices(service));
+    if let Some(routes) = service.get(ROUTES_KEY) {
         // YAML reads `[a.test/api,strip]` as two items, and `strip` would pass as a host.
-        let is_split =
-            |item: &&Part<'_>| matches!(&item.node.value, Value::Plain(text) if is_key(text));
+        let is_split = |item: &&YamlField<'_>| matches!(&item.node.value, YamlValue::Plain(text) if is_route_option(text));
         if let Some(key) = routes.items()?.iter().skip(1).find(is_split) {
-            return Err(key.refuse(
+            return Err(key.error(
                 "is a key of a route; between [ and ], a route with commas needs quotes, as in \
                  [\"app.example.com/api,strip\"]",
             ));
         }
         member.routing.routes = routes.parse_each(route)?;
     }
-    let Some(scaling) = service.get(SCALING) else { return Ok(()) };
-    let form = || scaling.refuse("write for example {replicas: \"2..10\", per-replica: 50}");
+    let Some(scaling) = service.get(SCALING_KEY) else { return Ok(()) };
+    let syntax_error = || scaling.error("write for example {replicas: \"2..10\", per-replica: 50}");
     if scaling.entries()?.len() != 2 {
-        return Err(form());
+        return Err(syntax_error());
     }
-    let replicas = scaling.get("replicas").ok_or_else(form)?.parse(replicas_or_range)?;
-    let requests_per_replica = scaling.get("per-replica").ok_or_else(form)?.parse(per_replica)?;
-    let Replicas::Range(min_replicas, max_replicas) = replicas else { return Err(form()) };
+    let replicas = scaling.get("replicas").ok_or_else(syntax_error)?.parse(replicas_or_range)?;
+    let requests_per_replica =
+        scaling.get("per-replica").ok_or_else(syntax_error)?.parse(per_replica)?;
+    let ReplicaSetting::Range(min_replicas, max_replicas) = replicas else {
+        return Err(syntax_error());
+    };
     member.routing.scaling = Some(pb::Scaling { min_replicas, max_replicas, requests_per_replica });
     if !member.has_replicas && !member.is_global() {
         member.spec.replicas = min_replicas;
@@ -51,79 +57,83 @@ pub fn read(
     Ok(())
 }
 
-fn without_effect(service: &Part<'_>) -> Vec<Notice> {
-    let mistyped = MISTYPED.into_iter().filter_map(|(typed, meant)| {
-        Some(service.get(typed)?.notice(format!("has no effect; did you mean `{meant}`?")))
+fn ineffective_key_notices(service: &YamlField<'_>) -> Vec<StackNotice> {
+    let mistyped = MISSPELLED_KEYS.into_iter().filter_map(|(typed, intended)| {
+        Some(service.get(typed)?.notice(format!("has no effect; did you mean `{intended}`?")))
     });
-    let misplaced = [ROUTES, SCALING].into_iter().filter_map(|key| {
+    let misplaced = [ROUTES_KEY, SCALING_KEY].into_iter().filter_map(|key| {
         Some(service.get("deploy")?.get(key)?.notice("has no effect here; write it beside `image`"))
     });
     mistyped.chain(misplaced).collect()
 }
 
-/// Refuses what no manager would take, once the service has all its routes.
-pub fn check(service: &Part<'_>, member: &StackService) -> Result<(), Problem> {
-    let Some((field, problem)) = problem(&member.spec, &member.routing) else { return Ok(()) };
-    let key = if field.starts_with("scaling") { SCALING } else { ROUTES };
+/// Rejects routing that managers would reject. Call it after all routes of the service are known.
+pub fn check(service: &YamlField<'_>, member: &StackService) -> Result<(), ComposeError> {
+    let Some((field, problem)) = validation_error(&member.spec, &member.routing) else {
+        return Ok(());
+    };
+    let key = if field.starts_with("scaling") { SCALING_KEY } else { ROUTES_KEY };
     let problem = problem.replace("with --route, or give --replicas one number", "in `x-routes`");
-    let of_key = field.split_once("].").map(|(_, key)| format!("{key} ")).unwrap_or_default();
-    Err(service.get(key).as_ref().unwrap_or(service).refuse(of_key + &problem))
+    let key_prefix = field.split_once("].").map(|(_, key)| format!("{key} ")).unwrap_or_default();
+    Err(service.get(key).as_ref().unwrap_or(service).error(key_prefix + &problem))
 }
 
-/// The field and the problem that the managers would refuse routes for.
-pub fn problem(spec: &pb::ServiceSpec, routing: &pb::Routing) -> Option<(String, String)> {
-    // What only a later release can read is for its managers to judge.
+/// Validates the routing as managers do, and returns the invalid field and the error message.
+pub fn validation_error(spec: &pb::ServiceSpec, routing: &pb::Routing) -> Option<(String, String)> {
+    // A spec that only a later release can decode is left to that release's managers to validate.
     let spec = service_spec_from_pb(spec.clone()).ok()?;
     let routing = routing_from_pb(routing.clone()).ok()?;
     validate::routing(&spec, &routing).err().map(|invalid| (invalid.field, invalid.problem))
 }
 
-/// What a service has of ports 80 and 443: either one of them for itself, or routes.
+/// A service's use of ports 80 and 443: it either publishes one of them or has routes.
 #[derive(Clone, Copy)]
-pub struct Share<'a> {
+pub struct WebPortUsage<'a> {
     pub port: Option<u32>,
     pub routes: &'a [pb::Route],
 }
 
-impl<'a> Share<'a> {
-    pub fn wanted_by(member: &'a StackService) -> Self {
+impl<'a> WebPortUsage<'a> {
+    pub fn from_member(member: &'a StackService) -> Self {
         Self { port: web_port(&member.spec), routes: &member.routing.routes }
     }
 
-    pub fn held_by(service: &'a pb::Service) -> Self {
+    pub fn from_service(service: &'a pb::Service) -> Self {
         Self {
             port: service.spec.as_ref().and_then(web_port),
             routes: service.routing.as_ref().map_or(&[], |routing| &routing.routes),
         }
     }
 
-    /// Why it cannot be had while the service `owner` has `held`. Two published ports are compared elsewhere.
-    pub fn clash(self, held: Share<'_>, owner: &str) -> Option<String> {
-        if let (Some(port), Some(route)) = (self.port, held.routes.first()) {
-            let route = name(route);
+    /// Describes the conflict, if any, with the usage `existing` of the service `owner`. Conflicts between two
+    /// published ports are detected elsewhere.
+    pub fn conflict_with(self, existing: WebPortUsage<'_>, owner: &str) -> Option<String> {
+        if let (Some(port), Some(route)) = (self.port, existing.routes.first()) {
+            let route = route_name(route);
             return Some(format!(
                 "port {port} serves routes, such as {route} of service `{owner}`"
             ));
         }
-        if let (Some(port), Some(_)) = (held.port, self.routes.first()) {
+        if let (Some(port), Some(_)) = (existing.port, self.routes.first()) {
             return Some(format!("routes need port {port}, which service `{owner}` publishes"));
         }
         self.routes.iter().find_map(|route| {
-            let known = held.routes.iter().find(|known| excludes(known, route))?;
-            Some(match known.path == route.path {
-                true => format!("service `{owner}` has the route {}", name(route)),
-                false => format!("service `{owner}` serves {} with another `tls`", route.host),
+            let other = existing.routes.iter().find(|other| routes_conflict(other, route))?;
+            Some(if other.path == route.path {
+                format!("service `{owner}` has the route {}", route_name(route))
+            } else {
+                format!("service `{owner}` serves {} with another `tls`", route.host)
             })
         })
     }
 }
 
-/// A host and path belong to one service, and a host has one certificate.
-pub fn excludes(one: &pb::Route, other: &pb::Route) -> bool {
-    let tls = |route: &pb::Route| -> Option<Tls> {
-        route_from_pb(route.clone()).ok().map(|route| route.tls_in_force())
+/// Returns whether two routes conflict. Each host and path belongs to one service, and each host has one certificate.
+pub fn routes_conflict(left: &pb::Route, right: &pb::Route) -> bool {
+    let tls = |route: &pb::Route| -> Option<RouteTls> {
+        route_from_pb(route.clone()).ok().map(|route| route.effective_tls())
     };
-    one.host == other.host && (one.path == other.path || tls(one) != tls(other))
+    left.host == right.host && (left.path == right.path || tls(left) != tls(right))
 }
 
 pub fn is_web_port(port: &pb::PortSpec) -> bool {
@@ -132,6 +142,6 @@ pub fn is_web_port(port: &pb::PortSpec) -> bool {
 }
 
 fn web_port(spec: &pb::ServiceSpec) -> Option<u32> {
-    let of_hosts = spec.task.iter().flat_map(|task| &task.host_ports);
-    spec.ports.iter().chain(of_hosts).find(|port| is_web_port(port)).map(|port| port.published)
+    let host_ports = spec.task.iter().flat_map(|task| &task.host_ports);
+    spec.ports.iter().chain(host_ports).find(|port| is_web_port(port)).map(|port| port.published)
 }

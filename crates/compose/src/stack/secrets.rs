@@ -1,66 +1,66 @@
-//! `secrets` and `configs` of a service.
+//! Parses a service's `secrets` and `configs`.
 
 use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 
-use super::objects::Objects;
-use super::part::{Part, unknown};
-use crate::{Meaning, Problem, Value, meaning};
+use super::field::{YamlField, unknown_key};
+use super::objects::StackObjects;
+use crate::{ComposeError, ResolvedScalar, YamlValue, resolve_scalar};
 
-pub fn files(
+pub fn read_file_uses(
     kind: FileKind,
-    part: &Part<'_>,
+    field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
-    objects: &mut Objects<'_>,
-) -> Result<(), Problem> {
-    let (number, folder) = match kind {
+    objects: &mut StackObjects<'_>,
+) -> Result<(), ComposeError> {
+    let (pb_kind, default_dir) = match kind {
         FileKind::Secret => (pb::FileKind::Secret, "/run/secrets/"),
         FileKind::Config => (pb::FileKind::Config, "/"),
     };
-    for item in part.items()? {
-        let mut using = pb::FileUse { kind: number.into(), ..Default::default() };
-        let id = |part: &Part<'_>| {
-            part.text()?
+    for item in field.items()? {
+        let mut file_use = pb::FileUse { kind: pb_kind.into(), ..Default::default() };
+        let parse_id = |field: &YamlField<'_>| {
+            field
+                .text()?
                 .parse::<u32>()
-                .map_err(|_| part.refuse("is not the number of a user or group"))
+                .map_err(|_| field.error("is not the number of a user or group"))
         };
         let mut source = "";
-        for (key, part) in item.entries()? {
+        for (key, field) in item.entries()? {
             match key {
-                "source" => source = part.text()?,
-                "target" => part.text()?.clone_into(&mut using.target),
-                "uid" => using.uid = id(&part)?,
-                "gid" => using.gid = id(&part)?,
-                "mode" => using.mode = Some(mode(&part)?),
-                _ => return Err(unknown(&part, &["source", "target", "uid", "gid", "mode"])),
+                "source" => source = field.text()?,
+                "target" => field.text()?.clone_into(&mut file_use.target),
+                "uid" => file_use.uid = parse_id(&field)?,
+                "gid" => file_use.gid = parse_id(&field)?,
+                "mode" => file_use.mode = Some(parse_mode(&field)?),
+                _ => return Err(unknown_key(&field, &["source", "target", "uid", "gid", "mode"])),
             }
         }
         if source.is_empty() {
-            return Err(
-                item.refuse("needs `source:` with the name of one under the file's own key")
-            );
+            return Err(item
+                .error("needs `source:` with a name from the top-level `secrets:` or `configs:`"));
         }
-        using.name = objects.file(kind, source, &item)?;
-        if using.target.is_empty() {
-            source.clone_into(&mut using.target);
+        file_use.name = objects.use_file(kind, source, &item)?;
+        if file_use.target.is_empty() {
+            source.clone_into(&mut file_use.target);
         }
-        if !using.target.starts_with('/') {
-            using.target.insert_str(0, folder);
+        if !file_use.target.starts_with('/') {
+            file_use.target.insert_str(0, default_dir);
         }
-        container.options.get_or_insert_default().files.push(using);
+        container.options.get_or_insert_default().files.push(file_use);
     }
     Ok(())
 }
 
-/// A text is octal. A number is what YAML takes it for: octal only if it begins with 0.
-pub fn mode(part: &Part<'_>) -> Result<u32, Problem> {
-    let text = part.text()?;
-    let mode = match &part.node.value {
-        Value::Plain(_) => match meaning(text) {
-            Meaning::Number(number) => number.parse().ok(),
+/// Parses a file mode. A string is octal. A number follows YAML's rules, so it is octal only if it begins with 0.
+pub fn parse_mode(field: &YamlField<'_>) -> Result<u32, ComposeError> {
+    let text = field.text()?;
+    let mode = match &field.node.value {
+        YamlValue::Plain(_) => match resolve_scalar(text) {
+            ResolvedScalar::Number(number) => number.parse().ok(),
             _ => None,
         },
         _ => u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok(),
     };
-    mode.filter(|mode| *mode <= 0o7777).ok_or_else(|| part.refuse("write for example 0440"))
+    mode.filter(|mode| *mode <= 0o7777).ok_or_else(|| field.error("write for example 0440"))
 }

@@ -1,85 +1,94 @@
-//! Templates name secrets and configs as the service finds them, `{{secret "db_password"}}` for example, as in Swarm. The
-//! cluster knows them by their own names.
+//! Rewrites references to secrets and configs in templates. As in Swarm, a template uses the name that the service
+//! sees, such as `{{secret "db_password"}}`, but the cluster needs the object's name.
 
 use std::collections::BTreeSet;
 
 use cluster_model::secrets::FileKind;
-use cluster_model::secrets::template::{self, Named};
+use cluster_model::secrets::template::{self, TemplateReference};
 use cluster_pb::types::v1 as pb;
-use cluster_values::secrets::kind_number;
+use cluster_values::secrets::file_kind_number;
 
 use super::{StackService, StoredFile};
-use crate::Problem;
+use crate::ComposeError;
 
-/// Puts the cluster's names into the templates of the file.
-pub fn name_files(files: &mut [StoredFile], members: &[StackService]) -> Result<(), Problem> {
+/// Replaces the references in the file's templates with the objects' names in the cluster.
+pub fn resolve_references(
+    files: &mut [StoredFile],
+    members: &[StackService],
+) -> Result<(), ComposeError> {
     for file in files.iter_mut().filter(|file| file.template) {
-        let refuse = |problem: String| {
-            let problem = format!("{} {}: {problem}", file.kind.name(), file.name);
-            Problem::new(file.place.clone(), problem)
+        let to_error = |message: String| {
+            let message = format!("{} {}: {message}", file.kind.name(), file.name);
+            ComposeError::new(file.location.clone(), message)
         };
-        template::check(&file.content).map_err(|problem| match file.kind {
-            FileKind::Config => refuse(problem),
-            // Errors show no part of a secret.
+        template::check(&file.content).map_err(|message| match file.kind {
+            FileKind::Config => to_error(message),
+            // An error must not reveal any part of a secret.
             FileKind::Secret => {
-                let line = problem.split(':').next().unwrap_or_default();
-                refuse(format!("{line} has an unknown placeholder"))
+                let line = message.split(':').next().unwrap_or_default();
+                to_error(format!("{line} has an unknown placeholder"))
             }
         })?;
         let text = String::from_utf8_lossy(&file.content).into_owned();
         let containers = members.iter().filter_map(|member| {
             let container = member.spec.task.as_ref()?.container.as_ref()?;
-            let is_it = |using: &pb::FileUse| {
-                using.kind == kind_number(file.kind) && using.name == file.name
+            let is_this_file = |file_use: &pb::FileUse| {
+                file_use.kind == file_kind_number(file.kind) && file_use.name == file.name
             };
-            files_of(container).iter().any(is_it).then_some((member.key.as_str(), container))
+            file_uses(container)
+                .iter()
+                .any(is_this_file)
+                .then_some((member.key.as_str(), container))
         });
         let containers: Vec<(&str, &pb::ContainerSpec)> = containers.collect();
-        let mut wrong = None;
-        let named = template::renamed(&text, |named| match named {
+        let mut first_error = None;
+        let named = template::replace_references(&text, |named| match named {
             // Swarm treats an unset variable as empty.
-            Named::Variable(name) => {
-                let begins = format!("{name}=");
+            TemplateReference::Variable(name) => {
+                let prefix = format!("{name}=");
                 let mut variables = containers.iter().flat_map(|(_, container)| &container.env);
-                (!variables.any(|pair| pair.starts_with(&begins))).then(String::new)
+                (!variables.any(|pair| pair.starts_with(&prefix))).then(String::new)
             }
-            Named::File(kind, name) => match of_cluster(kind, name, &containers) {
-                // Rewriting it without need would create a new version, and replace tasks.
-                Ok(other) if other == name => None,
-                Ok(other) => Some(format!("{{{{{} \"{other}\"}}}}", kind.name())),
-                Err(problem) => {
-                    wrong.get_or_insert(problem);
+            TemplateReference::File(kind, name) => match cluster_name(kind, name, &containers) {
+                // An unnecessary rewrite would create a new version and replace tasks.
+                Ok(resolved) if resolved == name => None,
+                Ok(resolved) => Some(format!("{{{{{} \"{resolved}\"}}}}", kind.name())),
+                Err(message) => {
+                    first_error.get_or_insert(message);
                     None
                 }
             },
         });
-        if let Some(problem) = wrong {
-            return Err(refuse(problem));
+        if let Some(message) = first_error {
+            return Err(to_error(message));
         }
         file.content = named.into_bytes();
     }
     Ok(())
 }
 
-fn files_of(container: &pb::ContainerSpec) -> &[pb::FileUse] {
+fn file_uses(container: &pb::ContainerSpec) -> &[pb::FileUse] {
     container.options.as_ref().map(|options| options.files.as_slice()).unwrap_or_default()
 }
 
-/// The cluster's name for the secret or config that services know by this name: matched by target, or else by name.
-fn of_cluster(
+/// Returns the cluster's name for the secret or config that the services call `name`. Matches by target first, then by
+/// name.
+fn cluster_name(
     kind: FileKind,
     name: &str,
     containers: &[(&str, &pb::ContainerSpec)],
 ) -> Result<String, String> {
-    let folder = if kind == FileKind::Secret { "/run/secrets/" } else { "/" };
-    let target = if name.starts_with('/') { name.to_owned() } else { format!("{folder}{name}") };
+    let dir = if kind == FileKind::Secret { "/run/secrets/" } else { "/" };
+    let target = if name.starts_with('/') { name.to_owned() } else { format!("{dir}{name}") };
     let mut found = BTreeSet::new();
     for (service, container) in containers {
-        let files = || files_of(container).iter().filter(|using| using.kind == kind_number(kind));
-        let by_name = || files().find(|using| using.name == name);
-        let using = files().find(|using| using.target == target).or_else(by_name);
+        let files = || {
+            file_uses(container).iter().filter(|file_use| file_use.kind == file_kind_number(kind))
+        };
+        let by_name = || files().find(|file_use| file_use.name == name);
+        let file_use = files().find(|file_use| file_use.target == target).or_else(by_name);
         let kind = kind.name();
-        found.insert(&using.ok_or_else(|| {
+        found.insert(&file_use.ok_or_else(|| {
             format!("names {kind} `{name}`, which service {service} does not have; add it under its `{kind}s:`")
         })?.name);
     }

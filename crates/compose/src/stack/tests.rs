@@ -1,27 +1,27 @@
-//! Trees as what they ask for.
+//! Tests for the conversion of Compose files to stacks, and their shared helpers.
 
-mod labelled_samples;
-mod mistakes;
-mod places;
+mod errors;
 mod redeploy;
 mod routes;
 mod samples;
+mod single_host;
 mod traefik;
+mod traefik_samples;
 mod values;
 
 use std::collections::BTreeSet;
 use std::fs;
 
 use super::*;
-use crate::{Outside, Source, load};
+use crate::{ComposeSource, LoadContext, load};
 
 static NO_VOLUMES: BTreeSet<String> = BTreeSet::new();
 
-/// The surroundings of the stack `shop` in an empty cluster of this release.
-fn surroundings(folder: &Path) -> Surroundings<'_> {
-    Surroundings {
+/// Returns the context for the stack `shop` in an empty cluster of this release.
+fn default_context(dir: &Path) -> StackContext<'_> {
+    StackContext {
         name: "shop",
-        folder,
+        dir,
         variables: &no_variable,
         profiles: &[],
         builds: false,
@@ -36,49 +36,49 @@ fn no_variable(_name: &str) -> Option<String> {
     None
 }
 
-/// Loads `text` as `compose.yaml` and reads it.
-fn read_text(text: &str, around: &Surroundings<'_>) -> Result<Stack, Problem> {
-    let read_file = |path: &str| {
-        fs::read_to_string(around.folder.join(path)).map_err(|error| error.to_string())
-    };
-    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
-    let loaded = load(&[source], &Outside { variables: around.variables, read: &read_file })?;
-    super::read(&loaded.root, around)
+/// Loads `text` as `compose.yaml` and converts it to a stack.
+fn read_text(text: &str, context: &StackContext<'_>) -> Result<Stack, ComposeError> {
+    let read_file =
+        |path: &str| fs::read_to_string(context.dir.join(path)).map_err(|error| error.to_string());
+    let source = ComposeSource { name: "compose.yaml".into(), text: text.to_owned() };
+    let loaded =
+        load(&[source], &LoadContext { variables: context.variables, read_file: &read_file })?;
+    super::read(&loaded.root, context)
 }
 
-/// Reads a file as if it lay in `folder`, for a cluster that has these services.
-fn redeploy(folder: &Path, text: &str, services: &[pb::Service]) -> Stack {
-    read_text(text, &Surroundings { services, ..surroundings(folder) }).unwrap()
+/// Converts a file in `dir` for a cluster that already runs `services`.
+fn redeploy(dir: &Path, text: &str, services: &[pb::Service]) -> Stack {
+    read_text(text, &StackContext { services, ..default_context(dir) }).unwrap()
 }
 
-/// Reads a file as if it lay in `folder`.
-fn stack_in(folder: &Path, text: &str, profiles: &[&str]) -> Result<Stack, Problem> {
-    stack_beside(folder, text, profiles, &BTreeSet::new())
+/// Converts a file in `dir` for an empty cluster.
+fn stack_in(dir: &Path, text: &str, profiles: &[&str]) -> Result<Stack, ComposeError> {
+    stack_with_volumes(dir, text, profiles, &BTreeSet::new())
 }
 
-/// The same in a cluster that has these volumes.
-fn stack_beside(
-    folder: &Path,
+/// Converts a file in `dir` for a cluster that already has `volumes`.
+fn stack_with_volumes(
+    dir: &Path,
     text: &str,
     profiles: &[&str],
     volumes: &BTreeSet<String>,
-) -> Result<Stack, Problem> {
+) -> Result<Stack, ComposeError> {
     let variables = |name: &str| (name == "TOKEN").then(|| "t0".to_owned());
     let profiles: Vec<String> = profiles.iter().map(|name| (*name).to_owned()).collect();
-    let around = Surroundings {
+    let context = StackContext {
         variables: &variables,
         profiles: &profiles,
         volumes,
-        ..surroundings(folder)
+        ..default_context(dir)
     };
-    read_text(text, &around)
+    read_text(text, &context)
 }
 
-fn stack(text: &str) -> Result<Stack, Problem> {
+fn stack(text: &str) -> Result<Stack, ComposeError> {
     stack_in(tempfile::tempdir().unwrap().path(), text, &[])
 }
 
-/// The only service of a file that has these keys for it.
+/// Returns the spec of a single service with these additional keys.
 fn service(keys: &str) -> pb::ServiceSpec {
     let text = format!("services:\n  web:\n    image: nginx\n{keys}volumes: {{data: }}\n");
     stack(&text).unwrap().services.remove(0).spec
@@ -88,12 +88,12 @@ fn container(spec: pb::ServiceSpec) -> pb::ContainerSpec {
     spec.task.unwrap().container.unwrap()
 }
 
-fn said(text: &str) -> String {
+fn error_of(text: &str) -> String {
     stack(text).unwrap_err().to_string()
 }
 
 #[test]
-fn docker_s_socket_becomes_the_task_s_own() {
+fn docker_socket_mount_becomes_task_socket() {
     let text = "services:
   proxy:
     image: nginx
@@ -107,13 +107,13 @@ fn docker_s_socket_becomes_the_task_s_own() {
         assert_eq!(container.options.unwrap().docker_socket, Some(socket));
         assert_eq!(container.mounts, []);
     }
-    assert!(stack.notices[0].effect.ends_with("--docker-api view shop_proxy`"));
-    assert!(stack.notices[1].effect.starts_with("left out: a task has one Docker socket"));
+    assert!(stack.notices[0].message.ends_with("--docker-api view shop_proxy`"));
+    assert!(stack.notices[1].message.starts_with("left out: a task has one Docker socket"));
 }
 
-/// As in Docker, where only `tty` makes a terminal.
+/// As in Docker, only `tty` allocates a terminal.
 #[test]
-fn an_open_input_is_no_terminal() {
+fn stdin_open_does_not_allocate_a_tty() {
     let open = container(service("    stdin_open: true\n    stop_signal: RTMIN\n"));
     assert!(open.labels.contains_key(cluster_model::spec::OPEN_STDIN_LABEL));
     assert!(!open.options.unwrap_or_default().tty);
@@ -123,7 +123,7 @@ fn an_open_input_is_no_terminal() {
 }
 
 #[test]
-fn names_belong_to_the_stack() {
+fn object_names_are_scoped_to_the_stack() {
     let stack = stack(
         "services:
   web: {image: a, networks: [back, proxy], volumes: ['data:/d', '/cache']}
@@ -139,21 +139,22 @@ volumes:
     .unwrap();
     let web = &stack.services[0];
     assert_eq!(web.spec.name, "shop_web");
-    assert_eq!(web.spec.labels.get(LABEL).map(String::as_str), Some("shop"));
+    assert_eq!(web.spec.labels.get(STACK_LABEL).map(String::as_str), Some("shop"));
     let container = container(web.spec.clone());
     let options = container.options.unwrap();
-    let networks: Vec<&str> = options.networks.iter().map(|one| one.network.as_str()).collect();
+    let networks: Vec<&str> =
+        options.networks.iter().map(|network| network.network.as_str()).collect();
     assert_eq!(networks, ["shop_back", "public"]);
     let volumes: Vec<&str> = container.mounts.iter().map(|mount| mount.source.as_str()).collect();
     assert_eq!(volumes, ["shared", "shop_web..cache"]);
-    let made: Vec<(&str, bool)> =
-        stack.networks.iter().map(|one| (one.name.as_str(), one.internal)).collect();
-    assert_eq!(made, [("shop_back", true), ("shop_default", false)]);
+    let created: Vec<(&str, bool)> =
+        stack.networks.iter().map(|network| (network.name.as_str(), network.internal)).collect();
+    assert_eq!(created, [("shop_back", true), ("shop_default", false)]);
     assert_eq!(stack.externals[0].name, "public");
 }
 
 #[test]
-fn container_options_are_those_of_the_flags() {
+fn container_keys_set_container_options() {
     let spec = service(
         "    command: sh -c 'a b'
     entrypoint: [/init]
@@ -192,22 +193,22 @@ fn container_options_are_those_of_the_flags() {
 }
 
 #[test]
-fn ports_are_never_opened_wider_than_the_file_says() {
+fn host_local_ports_are_not_published() {
     let text = "services:\n  web:\n    image: a\n    ports: ['127.0.0.1:5432:5432', '80:8080', '53:53/udp', 9000]\n";
     let stack = stack(text).unwrap();
     let ports: Vec<(u32, u32)> =
         stack.services[0].spec.ports.iter().map(|port| (port.published, port.target)).collect();
     assert_eq!(ports, [(80, 8080), (53, 53), (0, 9000)]);
-    assert_eq!(stack.notices[0].at, "compose.yaml:4: services.web.ports[0]");
-    assert!(stack.notices[0].effect.starts_with("not published"));
+    assert_eq!(stack.notices[0].location, "compose.yaml:4: services.web.ports[0]");
+    assert!(stack.notices[0].message.starts_with("not published"));
     assert!(
-        said("services:\n  web:\n    image: a\n    ports: ['10.0.0.1:80:80']\n")
+        error_of("services:\n  web:\n    image: a\n    ports: ['10.0.0.1:80:80']\n")
             .contains("10.0.0.1")
     );
 }
 
 #[test]
-fn what_ends_is_a_job_and_others_wait_for_it() {
+fn one_shot_services_become_ordered_jobs() {
     let stack = stack(
         "services:
   web: {image: a, depends_on: {migrate: {condition: service_completed_successfully}}}
@@ -219,21 +220,21 @@ fn what_ends_is_a_job_and_others_wait_for_it() {
     .unwrap();
     let order: Vec<&str> = stack.services.iter().map(|member| member.key.as_str()).collect();
     assert_eq!(order, ["backup", "db", "migrate", "web"]);
-    let mode = |place: usize| stack.services[place].spec.mode();
+    let mode = |index: usize| stack.services[index].spec.mode();
     use pb::service_spec::Mode::{ReplicatedJob, Unspecified};
     assert_eq!(
         (mode(0), mode(1), mode(2), mode(3)),
         (ReplicatedJob, Unspecified, ReplicatedJob, Unspecified)
     );
     assert!(
-        said("services:\n  a: {image: x, depends_on: [b]}\n  b: {image: x, depends_on: [a]}\n")
+        error_of("services:\n  a: {image: x, depends_on: [b]}\n  b: {image: x, depends_on: [a]}\n")
             .contains("circle")
     );
-    assert!(said("services:\n  a: {image: x, depends_on: [c]}\n").contains("`c`"));
+    assert!(error_of("services:\n  a: {image: x, depends_on: [c]}\n").contains("`c`"));
 }
 
 #[test]
-fn what_ends_is_started_again_as_the_file_says() {
+fn restart_condition_follows_the_file() {
     use pb::restart_policy::Condition::{Any, None as Never, OnFailure, Unspecified};
     let text = "services:
   plain: {image: a}
@@ -246,63 +247,63 @@ fn what_ends_is_started_again_as_the_file_says() {
 ";
     let stack = stack(text).unwrap();
     let member = |key: &str| stack.services.iter().find(|member| member.key == key).unwrap();
-    let of = |key: &str| {
+    let policy_of = |key: &str| {
         let restart = member(key).spec.task.clone().unwrap().restart.unwrap_or_default();
-        (restart.condition(), member(key).is_job(), member(key).may_end())
+        (restart.condition(), member(key).is_job(), member(key).may_exit())
     };
-    assert_eq!(of("plain"), (OnFailure, false, true));
-    assert_eq!(of("always"), (Any, false, false));
-    assert_eq!(of("swarm"), (Unspecified, false, false));
-    assert_eq!(of("tests"), (Never, false, true));
-    assert_eq!(of("once"), (Never, true, false));
-    assert_eq!(of("ends"), (Never, true, false));
-    // A job takes no visitors.
+    assert_eq!(policy_of("plain"), (OnFailure, false, true));
+    assert_eq!(policy_of("always"), (Any, false, false));
+    assert_eq!(policy_of("swarm"), (Unspecified, false, false));
+    assert_eq!(policy_of("tests"), (Never, false, true));
+    assert_eq!(policy_of("once"), (Never, true, false));
+    assert_eq!(policy_of("ends"), (Never, true, false));
+    // A job publishes no ports.
     assert!(member("ends").spec.ports.is_empty());
-    assert!(stack.notices[0].effect.contains("not published"), "{:?}", stack.notices);
+    assert!(stack.notices[0].message.contains("not published"), "{:?}", stack.notices);
 }
 
 #[test]
-fn files_beside_the_compose_file_are_sent_along() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("nginx.conf"), "events {}").unwrap();
-    fs::create_dir(folder.path().join("html")).unwrap();
-    fs::write(folder.path().join("html/index.html"), "hello").unwrap();
+fn local_files_are_uploaded() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("nginx.conf"), "events {}").unwrap();
+    fs::create_dir(dir.path().join("html")).unwrap();
+    fs::write(dir.path().join("html/index.html"), "hello").unwrap();
     let text = "services:
   web:
     image: nginx
     volumes: ['./nginx.conf:/etc/nginx/nginx.conf:ro', './html:/srv:ro', './data:/data', '/etc/hosts:/h:ro']
 ";
-    let stack = stack_in(folder.path(), text, &[]).unwrap();
+    let stack = stack_in(dir.path(), text, &[]).unwrap();
     let names: Vec<&str> = stack.files.iter().map(|file| file.name.as_str()).collect();
     assert_eq!(names, ["shop_nginx.conf", "shop_html-index.html"]);
     let container = container(stack.services[0].spec.clone());
     let targets: Vec<String> =
-        container.options.unwrap().files.into_iter().map(|using| using.target).collect();
+        container.options.unwrap().files.into_iter().map(|file_use| file_use.target).collect();
     assert_eq!(targets, ["/etc/nginx/nginx.conf", "/srv/index.html"]);
     let mounts =
         container.mounts.iter().map(|mount| (mount.source.as_str(), mount.target.as_str()));
-    // What the image has in the folder is hidden, as by any mount.
+    // As with any mount, the image's files in the directory are hidden.
     let expected = [("", "/srv"), ("shop_.data", "/data"), ("/etc/hosts", "/h")];
     assert_eq!(mounts.collect::<Vec<_>>(), expected);
-    assert!(stack.notices[0].effect.contains("keeps the data in volumes"), "{:?}", stack.notices);
+    assert!(stack.notices[0].message.contains("keeps the data in volumes"), "{:?}", stack.notices);
 }
 
 #[test]
-fn profiles_choose_services() {
+fn profiles_select_services() {
     let text = "services:\n  web: {image: a}\n  debug: {image: b, profiles: [dev]}\n";
-    let folder = tempfile::tempdir().unwrap();
-    let run = |profiles: &[&str]| stack_in(folder.path(), text, profiles).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let run = |profiles: &[&str]| stack_in(dir.path(), text, profiles).unwrap();
     assert_eq!((run(&[]).services.len(), run(&["dev"]).services.len()), (1, 2));
-    assert!(run(&[]).notices[0].effect.contains("debug; --profile dev"));
-    // So --prune leaves it alone.
+    assert!(run(&[]).notices[0].message.contains("debug; --profile dev"));
+    // `--prune` does not remove the services in this list.
     assert_eq!(
-        (run(&[]).left_out, run(&["dev"]).left_out),
+        (run(&[]).disabled_services, run(&["dev"]).disabled_services),
         (vec!["shop_debug".to_owned()], vec![])
     );
 }
 
 #[test]
-fn health_checks_are_the_files_or_the_images() {
+fn healthcheck_overrides_or_adjusts_the_image_check() {
     let task = |keys: &str| service(&format!("    healthcheck: {keys}\n")).task.unwrap();
     let liveness = |keys: &str| task(keys).health.unwrap().liveness.unwrap().check.unwrap();
     let exec = |words: &[&str]| {
@@ -317,39 +318,39 @@ fn health_checks_are_the_files_or_the_images() {
 }
 
 #[test]
-fn options_of_volumes_are_those_of_dockers_own_driver() {
-    let with = |options: &str| {
+fn driver_opts_follow_dockers_local_driver() {
+    let with_options = |options: &str| {
         let web = "services:\n  web: {image: a, volumes: ['data:/d']}\n";
         stack(&format!("{web}volumes:\n  data: {{driver_opts: {options}}}\n"))
     };
     let volume = |options: &str| {
-        let mut stack = with(options).unwrap();
+        let mut stack = with_options(options).unwrap();
         let mount = container(stack.services.remove(0).spec).mounts.remove(0);
         (mount.volume.unwrap(), stack.notices.len())
     };
     assert_eq!(volume("{size: 2G}").0.size_bytes, 2 << 30);
-    // A plugin's gigabytes.
+    // Volume plugins interpret a size without a unit as gigabytes.
     let (bare, notices) = volume("{size: 25}");
     assert_eq!((bare.size_bytes, bare.options.len(), notices), (0, 0, 1));
-    let (films, _) = volume("{type: nfs, o: 'addr=10.0.0.9', device: ':/films'}");
-    assert_eq!(films.options.len(), 3);
-    let beside = with("{type: none, o: bind, device: ./data}").unwrap_err().to_string();
-    assert!(beside.contains("at the service"), "{beside}");
-    let mistyped = with("{backup-evry: 6h}").unwrap_err().to_string();
+    let (nfs, _) = volume("{type: nfs, o: 'addr=10.0.0.9', device: ':/films'}");
+    assert_eq!(nfs.options.len(), 3);
+    let local_bind = with_options("{type: none, o: bind, device: ./data}").unwrap_err().to_string();
+    assert!(local_bind.contains("at the service"), "{local_bind}");
+    let mistyped = with_options("{backup-evry: 6h}").unwrap_err().to_string();
     assert!(mistyped.contains("backup-every"), "{mistyped}");
-    let refused = with("{iops: 1000}").unwrap_err().to_string();
+    let rejected = with_options("{iops: 1000}").unwrap_err().to_string();
     assert!(
-        refused.starts_with("compose.yaml:4: volumes.data") && refused.contains("iops"),
-        "{refused}"
+        rejected.starts_with("compose.yaml:4: volumes.data") && rejected.contains("iops"),
+        "{rejected}"
     );
 }
 
 #[test]
-fn a_network_is_that_of_the_last_in_a_row() {
-    let file = |way: &str| {
+fn chained_network_mode_resolves_to_the_last_service() {
+    let file = |extra_keys: &str| {
         format!(
             "services:\n  web: {{image: a, network_mode: 'service:app'}}\n  app: {{image: a, network_mode: \
-             'container:out'}}\n  way: {{image: a, container_name: out{way}}}\n"
+             'container:out'}}\n  way: {{image: a, container_name: out{extra_keys}}}\n"
         )
     };
     let stack = stack(&file("")).unwrap();
@@ -361,11 +362,11 @@ fn a_network_is_that_of_the_last_in_a_row() {
         (networks("web"), networks("app")),
         ("service:shop_way".into(), "service:shop_way".into())
     );
-    assert!(said(&file(", network_mode: 'service:web'")).contains("leads back"));
+    assert!(error_of(&file(", network_mode: 'service:web'")).contains("leads back"));
 }
 
 #[test]
-fn a_service_waits_for_what_it_could_do_without() {
+fn optional_dependency_is_kept_only_if_deployed() {
     let text = "services:
   web:
     image: a
@@ -376,14 +377,14 @@ fn a_service_waits_for_what_it_could_do_without() {
     let stack = stack(text).unwrap();
     let web = &stack.services[1];
     assert_eq!(web.key, "web");
-    let needed: Vec<(&str, bool)> =
-        web.after.iter().map(|needed| (needed.on.as_str(), needed.is_required)).collect();
-    assert_eq!(needed, [("migrate", false)]);
+    let dependencies: Vec<(&str, bool)> =
+        web.dependencies.iter().map(|dep| (dep.service.as_str(), dep.is_required)).collect();
+    assert_eq!(dependencies, [("migrate", false)]);
 }
 
-/// `userDefinedKeys` of compose-go: there such a name is one like others.
+/// Under the `userDefinedKeys` of compose-go, a name that begins with `x-` is an ordinary name.
 #[test]
-fn names_may_begin_as_extensions_do() {
+fn object_names_may_have_the_extension_prefix() {
     let text = "services:
   x-all: {restart: always}
   x-db: {image: a}
@@ -399,7 +400,7 @@ networks: {x-net: }
 }
 
 #[test]
-fn zero_attempts_are_no_limit_as_in_docker() {
+fn zero_restart_attempts_means_unlimited() {
     for keys in ["restart: on-failure:0", "deploy: {restart_policy: {max_attempts: 0}}"] {
         let task = service(&format!("    {keys}\n")).task.unwrap();
         assert_eq!(task.restart.unwrap().max_attempts, None, "{keys}");

@@ -1,15 +1,16 @@
-//! Traefik's labels as routes.
+//! Converts Traefik labels to routes.
 //!
-//! *Flow.* `labels` collects them, those of Traefik 1 rewritten by `first`. `routers` makes a claim of each host and path
-//! that a `rule` names, with what its `middlewares` do; `overlap` decides which claims become routes. `proxy` reads how
-//! the file's own Traefik is set up, and this file decides whether that one stays.
+//! *Flow.* `labels` collects the labels, and `v1` rewrites Traefik 1 labels to the current syntax. `routers` creates a
+//! route candidate for each host and path in a `rule`, with the effect of its `middlewares`. `overlap` decides which
+//! candidates become routes. `proxy` parses the configuration of the file's own Traefik service, and this module
+//! decides whether that service is kept.
 //!
-//! *Guarantees.* Labels never make a file fail: what cannot be carried is a notice. No route serves a URL with less
-//! protection than Traefik gave it, as far as the file shows. A Traefik that the cluster runs keeps running, and its
-//! labels stay its own, until the file says `x-own-traefik: replace`. Until then, a service that 0.2.0 may have deployed
-//! gets no first route from unchanged labels, because 0.2.0 ignored them and the service may be private.
+//! *Guarantees.* Labels never make a file invalid: a label that cannot be converted produces a notice. No route serves
+//! a URL with less protection than Traefik gave it, as far as the file shows. A Traefik that already runs in the
+//! cluster keeps running and serving its labels until the file sets `x-own-traefik: replace`. Until then, unchanged
+//! labels do not create the first route of a service that 0.2.0 may have deployed, because 0.2.0 ignored them and the
+//! service may be private.
 
-mod first;
 mod labels;
 mod middlewares;
 mod overlap;
@@ -17,188 +18,210 @@ mod proxy;
 mod routers;
 pub mod rule;
 mod unsupported;
+mod v1;
 
 use cluster_pb::types::v1 as pb;
-use cluster_values::route::written;
+use cluster_values::route::format_route;
 
-use self::labels::Labelled;
-use self::proxy::{Proxy, is_traefik, uses_host_network};
-use super::part::Part;
-use super::routes::Share;
-use super::{LABEL, Notice, Stack, StackService, Surroundings, deployed};
+use self::labels::LabelledService;
+use self::proxy::{TraefikConfig, is_traefik, uses_host_network};
+use super::field::YamlField;
+use super::routes::WebPortUsage;
+use super::{STACK_LABEL, Stack, StackContext, StackNotice, StackService, deployed};
 
-const CHOICE: &str = "x-own-traefik";
+const MODE_KEY: &str = "x-own-traefik";
 
-/// What becomes of the labels.
+/// The result of converting the labels.
 #[derive(Default)]
-pub struct Translation {
-    /// By the key of their service.
+pub struct LabelTranslation {
+    /// The routes, each with the key of its service.
     pub routes: Vec<(String, pb::Route)>,
-    /// Keys of the file's own Traefiks, which are left out.
+    /// The keys of the file's Traefik services that are replaced by routes and not deployed.
     pub replaced: Vec<String>,
-    pub notices: Vec<Notice>,
+    pub notices: Vec<StackNotice>,
 }
 
+/// The value of `x-own-traefik`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Choice {
-    Unsaid,
+enum TraefikMode {
+    Unset,
     Keep,
     Replace,
 }
 
-/// `stack` is the file with all its services.
-pub fn translate(whole: &Part<'_>, stack: &Stack, around: &Surroundings<'_>) -> Translation {
-    let part = |member: &StackService| whole.get("services")?.get(&member.key);
-    let services: Vec<Labelled<'_>> =
-        stack.services.iter().filter_map(|it| Some(Labelled::read(it, part(it)?))).collect();
-    let proxies: Vec<&Labelled<'_>> =
+/// Converts the labels in `stack`, which must contain all services of the file, including Traefik.
+pub fn translate(
+    top_level: &YamlField<'_>,
+    stack: &Stack,
+    context: &StackContext<'_>,
+) -> LabelTranslation {
+    let field = |member: &StackService| top_level.get("services")?.get(&member.key);
+    let services: Vec<LabelledService<'_>> = stack
+        .services
+        .iter()
+        .filter_map(|svc| Some(LabelledService::read(svc, field(svc)?)))
+        .collect();
+    let proxies: Vec<&LabelledService<'_>> =
         services.iter().filter(|service| is_traefik(&service.member.spec)).collect();
-    let choice = match whole.get(CHOICE) {
-        None => Choice::Unsaid,
-        Some(part) => match part.text() {
-            Ok("keep") => Choice::Keep,
-            Ok("replace") => Choice::Replace,
+    let mode = match top_level.get(MODE_KEY) {
+        None => TraefikMode::Unset,
+        Some(field) => match field.text() {
+            Ok("keep") => TraefikMode::Keep,
+            Ok("replace") => TraefikMode::Replace,
             _ => {
-                return untouched(
-                    part.notice("is keep or replace; Traefik's labels make no routes"),
+                return no_routes(
+                    field.notice("is keep or replace; Traefik's labels make no routes"),
                 );
             }
         },
     };
-    let has_routers = services.iter().any(Labelled::has_routers);
-    if choice == Choice::Keep || !has_routers && proxies.is_empty() {
-        return Translation::default();
+    let has_routers = services.iter().any(LabelledService::has_routers);
+    if mode == TraefikMode::Keep || !has_routers && proxies.is_empty() {
+        return LabelTranslation::default();
     }
-    let staying = staying(stack, around);
-    let proxy = proxies.first().map(|service| Proxy::read(&service.member.spec));
+    let unaffected = unaffected_services(stack, context);
+    let proxy = proxies.first().map(|service| TraefikConfig::read(&service.member.spec));
     let uses_routes = stack.services.iter().any(|member| !member.routing.routes.is_empty())
-        || around.services.iter().any(|service| service.routing.is_some());
-    let obstacle = match (choice, &proxy) {
-        (Choice::Unsaid, Some(proxy)) => reason_to_keep(&proxies, proxy, around, uses_routes),
+        || context.services.iter().any(|service| service.routing.is_some());
+    let obstacle = match (mode, &proxy) {
+        (TraefikMode::Unset, Some(proxy)) => reason_to_keep(&proxies, proxy, context, uses_routes),
         _ => None,
     };
-    if let Some(why) = obstacle.or_else(|| in_the_way(stack, &staying, choice)) {
-        let effect = format!("Traefik's labels make no routes: {why}");
-        return match has_routers {
-            true => untouched(Notice { at: String::new(), effect }),
-            false => Translation::default(),
+    if let Some(reason) = obstacle.or_else(|| routing_obstacle(stack, &unaffected, mode)) {
+        let message = format!("Traefik's labels make no routes: {reason}");
+        return if has_routers {
+            no_routes(StackNotice { location: String::new(), message })
+        } else {
+            LabelTranslation::default()
         };
     }
-    let held = staying.iter().map(|service| (name_of(service), Share::held_by(service)));
-    let own = stack.services.iter().map(|it| (it.spec.name.as_str(), Share::wanted_by(it)));
-    let taken = held.chain(own).map(|(name, share)| (name, Share { port: None, ..share }));
+    let existing =
+        unaffected.iter().map(|service| (name_of(service), WebPortUsage::from_service(service)));
+    let planned =
+        stack.services.iter().map(|svc| (svc.spec.name.as_str(), WebPortUsage::from_member(svc)));
+    let taken =
+        existing.chain(planned).map(|(name, usage)| (name, WebPortUsage { port: None, ..usage }));
     let mut notices = Vec::new();
-    let claims = routers::claims(&services, proxy.as_ref(), &mut notices);
-    let withheld = |place: usize| {
-        let service = services.get(place).filter(|_| choice == Choice::Unsaid)?;
-        reason_to_withhold(service.member, around)
+    let candidates = routers::collect_candidates(&services, proxy.as_ref(), &mut notices);
+    let withheld = |index: usize| {
+        let service = services.get(index).filter(|_| mode == TraefikMode::Unset)?;
+        reason_to_withhold(service.member, context)
     };
-    let settled = overlap::settle(claims, &taken.collect::<Vec<_>>(), &withheld, &mut notices);
-    let mut translation = Translation { notices, ..Translation::default() };
-    for (place, route) in settled {
-        let Some(service) = services.get(place) else { continue };
-        let effect = format!("Traefik's labels make the route {}", without_hashes(&route));
-        translation.notices.push(service.part.notice(effect));
+    let accepted =
+        overlap::select_routes(candidates, &taken.collect::<Vec<_>>(), &withheld, &mut notices);
+    let mut translation = LabelTranslation { notices, ..LabelTranslation::default() };
+    for (index, route) in accepted {
+        let Some(service) = services.get(index) else { continue };
+        let message = format!("Traefik's labels make the route {}", format_redacted(&route));
+        translation.notices.push(service.field.notice(message));
         translation.routes.push((service.member.key.clone(), route));
     }
-    // Ports 80 and 443 cannot serve both.
+    // Traefik and routes cannot both use ports 80 and 443.
     let has_routes = uses_routes || !translation.routes.is_empty();
-    for service in proxies.iter().filter(|_| has_routes || choice == Choice::Replace) {
+    for service in proxies.iter().filter(|_| has_routes || mode == TraefikMode::Replace) {
         translation.replaced.push(service.member.key.clone());
-        translation.notices.push(service.part.notice(format!(
-            "left out: workers serve routes and get certificates themselves; `{CHOICE}: keep` at the top of the file \
+        translation.notices.push(service.field.notice(format!(
+            "left out: workers serve routes and get certificates themselves; `{MODE_KEY}: keep` at the top of the file \
              runs it instead"
         )));
-        for setting in Proxy::read(&service.member.spec).unsupported {
-            let effect = format!("routes do not take over this setting: {setting}");
-            translation.notices.push(service.part.notice(effect));
+        for setting in TraefikConfig::read(&service.member.spec).unsupported {
+            let message = format!("routes do not take over this setting: {setting}");
+            translation.notices.push(service.field.notice(message));
         }
     }
     translation
 }
 
-pub fn untouched(notice: Notice) -> Translation {
-    Translation { notices: vec![notice], ..Translation::default() }
+/// Returns a translation that creates no routes and has only this notice.
+pub fn no_routes(notice: StackNotice) -> LabelTranslation {
+    LabelTranslation { notices: vec![notice], ..LabelTranslation::default() }
 }
 
-/// Returns why a deployed service gets no routes from its labels.
-fn reason_to_withhold(member: &StackService, around: &Surroundings<'_>) -> Option<String> {
-    deployed::may_have_ignored_labels(around.services, &member.spec).then(|| {
+/// Returns the reason, if any, why a deployed service gets no routes from its labels.
+fn reason_to_withhold(member: &StackService, context: &StackContext<'_>) -> Option<String> {
+    deployed::may_have_ignored_labels(context.services, &member.spec).then(|| {
         format!(
-            "`{}` already runs with these labels and without routes (`{CHOICE}: replace` at the top of the file \
+            "`{}` already runs with these labels and without routes (`{MODE_KEY}: replace` at the top of the file \
              makes them)",
             member.key
         )
     })
 }
 
-/// Why the file's own Traefik is not replaced unasked.
+/// Returns the reason, if any, why the file's Traefik is not replaced by default.
 ///
-/// Unsupported settings are no reason while routes occupy ports 80 and 443. In particular, 0.3.0 replaced such a Traefik,
-/// and deploying the same file again must not remove the routes that serve the site.
+/// Unsupported settings do not count if routes already use ports 80 and 443. In particular, 0.3.0 replaced such a
+/// Traefik, and redeploying the same file must not remove the routes that serve the site.
 fn reason_to_keep(
-    proxies: &[&Labelled<'_>],
-    proxy: &Proxy,
-    around: &Surroundings<'_>,
+    proxies: &[&LabelledService<'_>],
+    proxy: &TraefikConfig,
+    context: &StackContext<'_>,
     uses_routes: bool,
 ) -> Option<String> {
     let member = proxies.first()?.member;
-    let why = if around.services.iter().any(|service| name_of(service) == member.spec.name) {
+    let reason = if context.services.iter().any(|service| name_of(service) == member.spec.name) {
         "already runs".to_owned()
     } else if proxies.len() > 1 {
         "is one of several".to_owned()
-    } else if let Some(why) = proxy.beyond_labels {
-        why.to_owned()
+    } else if let Some(reason) = proxy.keep_reason {
+        reason.to_owned()
     } else if uses_routes || proxy.unsupported.is_empty() {
         return None;
     } else {
         format!("uses {}", proxy.unsupported.join(" and "))
     };
     Some(format!(
-        "the file's own Traefik, `{}`, {why}, so it stays; `{CHOICE}: replace` at the top of the file trades it for \
-         routes, and `{CHOICE}: keep` ends this notice",
+        "the file's own Traefik, `{}`, {reason}, so it stays; `{MODE_KEY}: replace` at the top of the file replaces it with \
+         routes, and `{MODE_KEY}: keep` ends this notice",
         member.key
     ))
 }
 
-/// Why the cluster cannot serve routes after this deploy. With `replace`, the deploy is refused for that instead.
-fn in_the_way(stack: &Stack, staying: &[&pb::Service], choice: Choice) -> Option<String> {
-    if choice == Choice::Replace {
+/// Returns the reason, if any, why the cluster cannot serve routes after this deploy. In `replace` mode, such a
+/// conflict fails the deploy instead.
+fn routing_obstacle(
+    stack: &Stack,
+    unaffected: &[&pb::Service],
+    mode: TraefikMode,
+) -> Option<String> {
+    if mode == TraefikMode::Replace {
         return None;
     }
-    let of_file = stack.services.iter().filter(|member| !is_traefik(&member.spec));
-    let of_file = of_file.map(|member| (&member.spec, Share::wanted_by(member)));
-    let held = staying.iter().filter_map(|it| Some((it.spec.as_ref()?, Share::held_by(it))));
-    let (owner, share) = held.chain(of_file).find(|(spec, share)| {
-        share.port.is_some() || is_traefik(spec) && uses_host_network(spec)
+    let planned = stack.services.iter().filter(|member| !is_traefik(&member.spec));
+    let planned = planned.map(|member| (&member.spec, WebPortUsage::from_member(member)));
+    let existing = unaffected
+        .iter()
+        .filter_map(|service| Some((service.spec.as_ref()?, WebPortUsage::from_service(service))));
+    let (owner, usage) = existing.chain(planned).find(|(spec, usage)| {
+        usage.port.is_some() || is_traefik(spec) && uses_host_network(spec)
     })?;
     Some(format!(
-        "they need port {}, which service `{}` has; `{CHOICE}: keep` at the top of the file ends this notice",
-        share.port.unwrap_or(80),
+        "they need port {}, which service `{}` has; `{MODE_KEY}: keep` at the top of the file ends this notice",
+        usage.port.unwrap_or(80),
         owner.name
     ))
 }
 
-/// The cluster's services that this deploy neither writes nor removes.
-fn staying<'a>(stack: &Stack, around: &Surroundings<'a>) -> Vec<&'a pb::Service> {
-    let stays = |service: &&pb::Service| {
+/// Returns the cluster's services that this deploy neither updates nor removes.
+fn unaffected_services<'a>(stack: &Stack, context: &StackContext<'a>) -> Vec<&'a pb::Service> {
+    let is_unaffected = |service: &&pb::Service| {
         let name = name_of(service);
-        let label = service.spec.as_ref().and_then(|spec| spec.labels.get(LABEL));
-        let is_pruned = around.prunes
+        let label = service.spec.as_ref().and_then(|spec| spec.labels.get(STACK_LABEL));
+        let is_pruned = context.prunes
             && label == Some(&stack.name)
             && name.starts_with(&format!("{}_", stack.name))
-            && stack.left_out.iter().all(|out| out != name);
+            && stack.disabled_services.iter().all(|disabled| disabled != name);
         !is_pruned && stack.services.iter().all(|member| member.spec.name != name)
     };
-    around.services.iter().filter(stays).collect()
+    context.services.iter().filter(is_unaffected).collect()
 }
 
 fn name_of(service: &pb::Service) -> &str {
     service.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
-/// Notices end up in the logs of CI.
-fn without_hashes(route: &pb::Route) -> String {
+/// Formats a route without its password hashes, because notices appear in CI logs.
+fn format_redacted(route: &pb::Route) -> String {
     let user = |login: &String| format!("{}:…", login.split(':').next().unwrap_or_default());
-    written(&pb::Route { auth: route.auth.iter().map(user).collect(), ..route.clone() })
+    format_route(&pb::Route { auth: route.auth.iter().map(user).collect(), ..route.clone() })
 }

@@ -1,5 +1,5 @@
-//! The help pages whose wording matters most are recorded: `UPDATE=1 cargo test -p cluster-ctl help` writes them anew,
-//! and the difference is read in review. docs/commands.md shows changes of the others.
+//! Tests of command-line parsing. The most important help pages have golden files: regenerate them with `UPDATE=1 cargo
+//! test -p cluster-ctl help` and review the diff. Changes to other pages show up in docs/commands.md.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,46 +8,51 @@ use clap::CommandFactory;
 
 use super::Cli;
 
-const WIDTH: usize = 100;
-const RECORDED: [&str; 4] = [
+const TERMINAL_WIDTH: usize = 100;
+const GOLDEN_COMMANDS: [&str; 4] = [
     "clusterctl",
     "clusterctl service create",
     "clusterctl service update",
     "clusterctl stack deploy",
 ];
 
-fn folder() -> PathBuf {
+fn golden_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/help")
 }
 
-fn help(command: &str) -> String {
+fn render_help(command: &str) -> String {
     let error = Cli::command()
-        .term_width(WIDTH)
+        .term_width(TERMINAL_WIDTH)
         .try_get_matches_from(command.split(' ').chain(["--help"]))
-        .expect_err("help is not a match");
+        .expect_err("clap returns help as an error");
     error.to_string()
 }
 
 #[test]
-fn help_pages_are_as_recorded() {
-    for command in RECORDED {
-        let (file, page) = (folder().join(command.replace(' ', "-") + ".txt"), help(command));
+fn help_pages_match_golden_files() {
+    for command in GOLDEN_COMMANDS {
+        let (file, page) =
+            (golden_dir().join(command.replace(' ', "-") + ".txt"), render_help(command));
         if std::env::var_os("UPDATE").is_some() {
             fs::write(&file, &page).unwrap();
         }
-        let recorded = fs::read_to_string(&file).unwrap_or_default();
-        assert_eq!(page, recorded, "{} differs; UPDATE=1 records it", file.display());
+        let golden = fs::read_to_string(&file).unwrap_or_default();
+        assert_eq!(page, golden, "{} differs; UPDATE=1 records it", file.display());
     }
-    assert_eq!(fs::read_dir(folder()).unwrap().count(), RECORDED.len(), "a page is not checked");
+    assert_eq!(
+        fs::read_dir(golden_dir()).unwrap().count(),
+        GOLDEN_COMMANDS.len(),
+        "a page is not checked"
+    );
 }
 
 #[test]
-fn the_command_line_is_sound() {
+fn clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn one_variable_restores_the_defaults_of_0_2_0() {
+fn legacy_defaults_variable_restores_0_2_0_defaults() {
     let cli = Cli::command();
     for (noun, verb, flag) in [
         ("stack", "config", "allow-missing"),
@@ -63,14 +68,14 @@ fn one_variable_restores_the_defaults_of_0_2_0() {
     }
 }
 
-/// The message and the exit code.
-fn refused(line: &str) -> (String, i32) {
-    let error = Cli::parse_words(line.split(' ')).expect_err(line);
+/// Returns the error message and exit code for an invalid command line.
+fn parse_error(line: &str) -> (String, i32) {
+    let error = Cli::parse_args(line.split(' ')).expect_err(line);
     (error.to_string(), error.exit_code())
 }
 
 #[test]
-fn refusals_name_the_flag_and_the_fix() {
+fn parse_errors_name_the_flag_and_a_fix() {
     for (line, flag, fix) in [
         ("clusterctl service create --replicas -1 web:1", "--replicas", "0, 1, 2"),
         ("clusterctl service create --publish 0:80 web:1", "--publish", "1-65535"),
@@ -159,31 +164,31 @@ fn refusals_name_the_flag_and_the_fix() {
         ("clusterctl volume restore --at 1h --snapshot 2 db", "--snapshot", "cannot be used"),
         ("clusterctl --timeout soon node ls", "--timeout", "5s"),
     ] {
-        let (said, code) = refused(line);
-        assert!(said.contains(flag) && said.contains(fix), "{line}: {said}");
+        let (message, code) = parse_error(line);
+        assert!(message.contains(flag) && message.contains(fix), "{line}: {message}");
         assert_eq!(code, 2, "{line}");
     }
 }
 
 #[test]
-fn a_very_long_value_is_cut_in_its_refusal() {
+fn very_long_value_is_truncated_in_error() {
     let line = format!(
         "clusterctl service create --constraint node.labels.a=={} web:1",
         "x".repeat(10_000)
     );
-    let (said, code) = refused(&line);
-    assert!(said.contains("--constraint") && said.contains("more than 1024"), "{said}");
-    assert!(said.len() < 600 && code == 2, "{said}");
+    let (message, code) = parse_error(&line);
+    assert!(message.contains("--constraint") && message.contains("more than 1024"), "{message}");
+    assert!(message.len() < 600 && code == 2, "{message}");
 }
 
 #[test]
-fn an_update_may_be_paused_and_nothing_else() {
-    let (said, _) = refused("clusterctl service update --pause --image web:2 web");
+fn pause_conflicts_with_flags_that_change_the_service() {
+    let (message, _) = parse_error("clusterctl service update --pause --image web:2 web");
     let expected = "'--pause' cannot be used with 'flags that change the service'";
-    assert!(said.contains(expected), "{said}");
+    assert!(message.contains(expected), "{message}");
     for line in
         ["clusterctl service update --pause web", "clusterctl service update --resume -d web"]
     {
-        assert!(Cli::parse_words(line.split(' ')).is_ok(), "{line}");
+        assert!(Cli::parse_args(line.split(' ')).is_ok(), "{line}");
     }
 }

@@ -1,4 +1,4 @@
-//! `alert create|ls|rm|test`: who is told when something is wrong.
+//! `alert create|ls|rm|test`: manages the targets that are notified of troubles (alert conditions).
 
 mod create;
 mod ls;
@@ -14,34 +14,34 @@ use cluster_wire::Code;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
-    /// Add a target that is told of troubles, by webhook or by mail
-    Create(create::Args),
+pub enum AlertCommand {
+    /// Add a target that is notified of troubles, by webhook or by mail
+    Create(create::AlertCreateArgs),
     /// List the targets and the open troubles
-    Ls(ls::Args),
+    Ls(ls::AlertLsArgs),
     /// Remove targets, with the messages that wait for them
-    Rm(Names),
+    Rm(AlertTargetArgs),
     /// Send targets a test message now
-    Test(Names),
+    Test(AlertTargetArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Names {
+pub struct AlertTargetArgs {
     /// Names of targets
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &AlertCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Create(args) => create::run(args, invocation).await,
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::Rm(args) => remove(args, invocation).await,
-        Verb::Test(args) => test(args, invocation).await,
+        AlertCommand::Create(args) => create::run(args, invocation).await,
+        AlertCommand::Ls(args) => ls::run(args, invocation).await,
+        AlertCommand::Rm(args) => remove(args, invocation).await,
+        AlertCommand::Test(args) => test(args, invocation).await,
     }
 }
 
-async fn remove(args: &Names, invocation: &mut Invocation) -> Result<(), Error> {
+async fn remove(args: &AlertTargetArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.names, async |invocation, name| {
         let request = RemoveAlertTargetRequest { name: name.clone() };
@@ -51,14 +51,14 @@ async fn remove(args: &Names, invocation: &mut Invocation) -> Result<(), Error> 
     .await
 }
 
-async fn test(args: &Names, invocation: &mut Invocation) -> Result<(), Error> {
+async fn test(args: &AlertTargetArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.names, async |invocation, name| {
         let request = TestAlertTargetRequest { name: name.clone() };
-        let tested = client.test_alert_target(request).await.map_err(with_hint)?;
-        if !tested.failure.is_empty() {
-            let message = format!("manager {} did not reach alert target {name}", tested.manager);
-            return Err(Error::refused(message).cause(one_line(&tested.failure)));
+        let response = client.test_alert_target(request).await.map_err(with_hint)?;
+        if !response.failure.is_empty() {
+            let message = format!("manager {} did not reach alert target {name}", response.manager);
+            return Err(Error::refused(message).cause(one_line(&response.failure)));
         }
         invocation.printer.data(name)
     })

@@ -16,7 +16,7 @@ use cluster_client::Error;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum ClusterCommand {
     /// Set up a cluster on remote machines over SSH
     ///
     /// The packages must be installed on these machines. Each machine runs its own `cluster-manager
@@ -24,26 +24,26 @@ pub enum Verb {
     /// (keys or an agent), as root or as a user who may use sudo without one. The context is then
     /// imported on this machine. If a step fails, fix the reported problem and run the same command
     /// again: it resumes from that step.
-    Init(init::Args),
+    Init(init::ClusterInitArgs),
     /// Show the cluster and its managers
-    Info(info::Args),
+    Info(info::ClusterInfoArgs),
     /// Print a join token and the command to join with it
-    Token(token::Args),
+    Token(token::ClusterTokenArgs),
     /// Change settings of the whole cluster
-    Update(Box<update::Args>),
+    Update(Box<update::ClusterUpdateArgs>),
     /// Save, inspect and restore snapshots of the cluster's state
     #[command(subcommand)]
-    Snapshot(snapshot::Verb),
+    Snapshot(snapshot::SnapshotCommand),
     /// Manage the certificate authority (CA)
     #[command(subcommand)]
-    Ca(ca::Verb),
+    Ca(ca::CaCommand),
     /// Turn autolock on or off: locked managers need a key to start
     ///
     /// With autolock on, a manager that starts serves no requests until it is given the unlock key. A stolen disk
     /// reveals neither the state nor the keys.
-    Autolock(autolock::Args),
+    Autolock(autolock::ClusterAutolockArgs),
     /// Print the key that a locked manager needs to start
-    UnlockKey(unlock_key::Args),
+    UnlockKey(unlock_key::ClusterUnlockKeyArgs),
     /// Print the key that encrypts backups; keep it outside the cluster
     ///
     /// It is the password of all restic repositories at the target of `cluster update --backup-to`. Without it, no
@@ -51,16 +51,16 @@ pub enum Verb {
     BackupKey,
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &ClusterCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Init(args) => init::run(args, invocation).await,
-        Verb::Info(args) => info::run(args, invocation).await,
-        Verb::Token(args) => token::run(args, invocation).await,
-        Verb::Update(args) => update::run(args, invocation).await,
-        Verb::Snapshot(verb) => snapshot::run(verb, invocation).await,
-        Verb::Ca(verb) => ca::run(verb, invocation).await,
-        Verb::Autolock(args) => autolock::run(args, invocation).await,
-        Verb::UnlockKey(args) => unlock_key::run(args, invocation).await,
-        Verb::BackupKey => backup_key::run(invocation).await,
+        ClusterCommand::Init(args) => init::run(args, invocation).await,
+        ClusterCommand::Info(args) => info::run(args, invocation).await,
+        ClusterCommand::Token(args) => token::run(args, invocation).await,
+        ClusterCommand::Update(args) => update::run(args, invocation).await,
+        ClusterCommand::Snapshot(verb) => snapshot::run(verb, invocation).await,
+        ClusterCommand::Ca(verb) => ca::run(verb, invocation).await,
+        ClusterCommand::Autolock(args) => autolock::run(args, invocation).await,
+        ClusterCommand::UnlockKey(args) => unlock_key::run(args, invocation).await,
+        ClusterCommand::BackupKey => backup_key::run(invocation).await,
     }
 }

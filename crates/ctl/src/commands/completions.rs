@@ -8,21 +8,21 @@ use cluster_client::Error;
 
 use crate::invocation::Invocation;
 
-/// With this in its environment, the program completes a line for a shell and does nothing else.
-pub const VARIABLE: &str = "CLUSTERCTL_COMPLETE";
+/// If this environment variable is set, clusterctl only prints completions for a shell and exits.
+pub const COMPLETE_ENV_VAR: &str = "CLUSTERCTL_COMPLETE";
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "For bash, put `source <(clusterctl completions bash)` into ~/.bashrc. The \
                         packages install completions for you."
 )]
-pub struct Args {
+pub struct CompletionsArgs {
     /// The shell to complete for
     shell: Shell,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    // This very program, also where it is not on the path.
+pub fn run(args: &CompletionsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    // Use the full path of this executable, so that completion also works if it is not in `PATH`.
     let program =
         std::env::current_exe().ok().and_then(|path| path.into_os_string().into_string().ok());
     let program = program.unwrap_or_else(|| "clusterctl".to_owned());
@@ -31,19 +31,19 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     invocation.printer.raw(&script)
 }
 
-/// The script that a shell reads to complete for `program`.
+/// Returns the script that registers `program` as the completer in `shell`.
 pub fn script(shell: &str, program: &str) -> io::Result<Vec<u8>> {
     let shells = Shells::builtins();
     let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("no shell {shell}"));
     let mut script = Vec::new();
     let name = "clusterctl";
     let completer = shells.completer(shell).ok_or_else(unknown)?;
-    completer.write_registration(VARIABLE, name, name, program, &mut script)?;
+    completer.write_registration(COMPLETE_ENV_VAR, name, name, program, &mut script)?;
     if shell == "zsh" {
-        // As a file of zsh's own it is read at the first tab, which must not be in vain.
-        let first =
+        // When zsh autoloads the script, it reads it at the first Tab press, which must already complete.
+        let autoload_call =
             "[[ $funcstack[1] = _clusterctl ]] && _clap_dynamic_completer_clusterctl \"$@\"";
-        writeln!(script, "{first}")?;
+        writeln!(script, "{autoload_call}")?;
     }
     Ok(script)
 }
@@ -53,10 +53,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_ask_the_program() {
+    fn scripts_invoke_the_binary_for_completions() {
         for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
             let script = String::from_utf8(script(shell, "/opt/clusterctl").unwrap()).unwrap();
-            assert!(script.contains("/opt/clusterctl") && script.contains(VARIABLE), "{script}");
+            assert!(
+                script.contains("/opt/clusterctl") && script.contains(COMPLETE_ENV_VAR),
+                "{script}"
+            );
         }
         assert!(script("tcsh", "x").is_err());
     }

@@ -1,4 +1,5 @@
-//! `context ls|use|show|import|renew|rm`, and `create|revoke|users` for those of others
+//! `context ls|use|show|import|renew|rm` manage local contexts; `context create|revoke|users` manage the contexts of
+//! other users.
 
 mod create;
 pub mod expiry;
@@ -17,43 +18,43 @@ use cluster_client::Error;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum ContextCommand {
     /// List the contexts
-    Ls(ls::Args),
+    Ls(ls::ContextLsArgs),
     /// Make a context the current one
-    Use(select::Args),
+    Use(select::ContextUseArgs),
     /// Show a context, without its key
-    Show(show::Args),
+    Show(show::ContextShowArgs),
     /// Import a context file and make it the current context
-    Import(import::Args),
+    Import(import::ContextImportArgs),
     /// Renew a context's certificate and update its CA
-    Renew(renew::Args),
+    Renew(renew::ContextRenewArgs),
     /// Remove contexts
-    Rm(rm::Args),
+    Rm(rm::ContextRmArgs),
     /// Create a context file for another person or a program
     ///
     /// Its owner becomes a user of the cluster with a certificate of their own, which can be revoked.
     /// Logs name the user.
-    Create(create::Args),
+    Create(create::ContextCreateArgs),
     /// List the users: who has a certificate, since when, by whom and until when
-    Users(users::Args),
+    Users(users::ContextUsersArgs),
     /// Revoke contexts of users: their certificates stop working at once, on every manager
     ///
-    /// `admin.json` stands for the context file that the first manager wrote, which may have many
-    /// copies. Managers replace it in their folders, and all copies stop working.
-    Revoke(revoke::Args),
+    /// `admin.json` stands for the context file that the first manager wrote, which may have many copies. Managers
+    /// replace it in their data directories, and all copies stop working.
+    Revoke(revoke::ContextRevokeArgs),
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &ContextCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Ls(args) => ls::run(args, invocation),
-        Verb::Use(args) => select::run(args, invocation),
-        Verb::Show(args) => show::run(args, invocation),
-        Verb::Import(args) => import::run(args, invocation),
-        Verb::Renew(args) => renew::run(args, invocation).await,
-        Verb::Rm(args) => rm::run(args, invocation),
-        Verb::Create(args) => create::run(args, invocation).await,
-        Verb::Users(args) => users::run(args, invocation).await,
-        Verb::Revoke(args) => revoke::run(args, invocation).await,
+        ContextCommand::Ls(args) => ls::run(args, invocation),
+        ContextCommand::Use(args) => select::run(args, invocation),
+        ContextCommand::Show(args) => show::run(args, invocation),
+        ContextCommand::Import(args) => import::run(args, invocation),
+        ContextCommand::Renew(args) => renew::run(args, invocation).await,
+        ContextCommand::Rm(args) => rm::run(args, invocation),
+        ContextCommand::Create(args) => create::run(args, invocation).await,
+        ContextCommand::Users(args) => users::run(args, invocation).await,
+        ContextCommand::Revoke(args) => revoke::run(args, invocation).await,
     }
 }

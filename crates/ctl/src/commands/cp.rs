@@ -1,41 +1,45 @@
 //! `cp TASK:PATH PATH|-` and `cp PATH|- TASK:PATH`
 
-mod files;
-mod place;
+mod location;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::fs;
 use std::io::IsTerminal as _;
 use std::path::Path;
 
 use cluster_client::Error;
-use cluster_copy::Kind;
+use cluster_copy::PathKind;
 use cluster_pb::control::v1::copy_files::Action;
 use cluster_pb::control::v1::{PackFiles, UnpackFiles};
 
-use self::files::{Ends, Remote};
-use self::place::{CopyPlace, Target, named, names_content, names_folder, target};
+use self::location::{
+    CopyLocation, UnpackTarget, base_name, is_dir_content, requires_dir, unpack_target,
+};
+use self::transfer::{LocalEndpoint, RemoteContainer};
 use crate::invocation::Invocation;
 
-const OPEN: [&str; 4] = ["/dev/std", "/dev/fd/", "/proc/self/fd/", "/proc/thread-self/fd/"];
+/// Path prefixes of the kernel's links to open file descriptors.
+const FD_LINK_PREFIXES: [&str; 4] =
+    ["/dev/std", "/dev/fd/", "/proc/self/fd/", "/proc/thread-self/fd/"];
 
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "clusterctl cp [OPTIONS] TASK:PATH PATH|-\n       clusterctl cp [OPTIONS] PATH|- TASK:PATH",
-    after_help = "A folder is copied with its content: into the destination if that folder exists, \
-                  otherwise to that name. FOLDER/. copies only the content. - is a tar archive on \
+    after_help = "A directory is copied with its content: into the destination if that directory exists, \
+                  otherwise to that name. DIR/. copies only the content. - is a tar archive on \
                   standard input or output. Paths in a container begin at its root. Write ./ or / \
                   before a local path that contains a colon."
 )]
-pub struct Args {
+pub struct CpArgs {
     /// Source; TASK as for `clusterctl exec`
     #[arg(value_name = "FROM")]
-    from: CopyPlace,
+    from: CopyLocation,
 
     /// Destination
     #[arg(value_name = "TO")]
-    to: CopyPlace,
+    to: CopyLocation,
 
     /// Keep numeric user and group ids; otherwise files in a container belong to root, and local
     /// files to you
@@ -46,114 +50,121 @@ pub struct Args {
     #[arg(long, short = 'L')]
     follow_link: bool,
 
-    /// Do not report what was left out, such as sockets
+    /// Do not report skipped files, such as sockets
     #[arg(long, short)]
     quiet: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let said = match (&args.from, &args.to) {
-        (CopyPlace::Task { task, path }, to) if !matches!(to, CopyPlace::Task { .. }) => {
-            out(args, &mut Remote::new(invocation.client()?, task), path, to).await
+pub async fn run(args: &CpArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let warnings = match (&args.from, &args.to) {
+        (CopyLocation::Task { task, path }, to) if !matches!(to, CopyLocation::Task { .. }) => {
+            copy_from_task(args, &mut RemoteContainer::new(invocation.client()?, task), path, to)
+                .await
         }
-        (from, CopyPlace::Task { task, path }) if !matches!(from, CopyPlace::Task { .. }) => {
-            into(args, &mut Remote::new(invocation.client()?, task), from, path).await
+        (from, CopyLocation::Task { task, path }) if !matches!(from, CopyLocation::Task { .. }) => {
+            copy_to_task(args, &mut RemoteContainer::new(invocation.client()?, task), from, path)
+                .await
         }
-        (CopyPlace::Task { .. }, _) => Err(Error::usage("both are in tasks")
+        (CopyLocation::Task { .. }, _) => Err(Error::usage("both are in tasks")
             .hint("copy through a pipe: clusterctl cp ONE:PATH - | clusterctl cp - OTHER:FOLDER")),
         _ => {
             Err(Error::usage("neither is in a task")
                 .hint("name one TASK:PATH, for example web.1:/srv"))
         }
     }?;
-    if !said.is_empty() && !args.quiet {
-        invocation.printer.say(&said);
+    if !warnings.is_empty() && !args.quiet {
+        invocation.printer.message(&warnings);
     }
     Ok(())
 }
 
-async fn out(
-    args: &Args,
-    remote: &mut Remote,
+async fn copy_from_task(
+    args: &CpArgs,
+    container: &mut RemoteContainer,
     path: &str,
-    to: &CopyPlace,
+    to: &CopyLocation,
 ) -> Result<String, Error> {
     let pack = |name: String| {
         Action::Pack(PackFiles { path: path.to_owned(), name, follow: args.follow_link })
     };
-    let CopyPlace::Here(to) = to else {
+    let CopyLocation::Local(to) = to else {
         if std::io::stdout().is_terminal() {
             return Err(
                 Error::usage("standard output is a terminal").hint("pipe the archive to tar x")
             );
         }
-        return remote.copy(pack(named(path)), Ends::archive_out()).await;
+        return container.copy(pack(base_name(path)), LocalEndpoint::stdout()).await;
     };
-    let found = Kind::of(Path::new(to));
-    // Only a folder can become one.
-    if found == Kind::Nothing
-        && names_folder(to)
-        && (names_content(to) || remote.look(path).await?.kind != Kind::Folder)
+    let dest_kind = PathKind::from_path(Path::new(to));
+    // A missing destination that ends in `/` is created only if the source is a directory.
+    if dest_kind == PathKind::Missing
+        && requires_dir(to)
+        && (is_dir_content(to) || container.stat(path).await?.kind != PathKind::Directory)
     {
         return Err(Error::refused(format!("there is no folder {to}")));
     }
-    let Target { folder, name } = target(path, &written_here(to, found)?, found);
-    remote.copy(pack(name), Ends::unpacked(folder.into(), args.archive)?).await
+    let UnpackTarget { dir: folder, name } =
+        unpack_target(path, &resolve_local_dest(to, dest_kind)?, dest_kind);
+    container.copy(pack(name), LocalEndpoint::unpack_into(folder.into(), args.archive)?).await
 }
 
-async fn into(
-    args: &Args,
-    remote: &mut Remote,
-    from: &CopyPlace,
+async fn copy_to_task(
+    args: &CpArgs,
+    container: &mut RemoteContainer,
+    from: &CopyLocation,
     path: &str,
 ) -> Result<String, Error> {
-    let unpack = |folder: String| Action::Unpack(UnpackFiles { folder, owners: args.archive });
-    let CopyPlace::Here(from) = from else {
+    let unpack = |dir: String| Action::Unpack(UnpackFiles { folder: dir, owners: args.archive });
+    let CopyLocation::Local(from) = from else {
         if std::io::stdin().is_terminal() {
             return Err(
                 Error::usage("standard input is a terminal").hint("pipe an archive of tar c here")
             );
         }
-        return remote.copy(unpack(path.to_owned()), Ends::archive_in()).await;
+        return container.copy(unpack(path.to_owned()), LocalEndpoint::stdin()).await;
     };
-    // A link that leads nowhere can be copied, too.
+    // Without `--follow-link`, a dangling symlink can be copied too.
     let source = if args.follow_link { fs::metadata(from) } else { fs::symlink_metadata(from) };
     let Ok(source) = source else {
         return Err(Error::refused(format!("there is no {from}")));
     };
-    let found = remote.look(path).await?;
-    if source.is_dir() && found.kind == Kind::File {
+    let dest = container.stat(path).await?;
+    if source.is_dir() && dest.kind == PathKind::File {
         return Err(Error::refused(format!("{path} is a file, and {from} is a folder")));
     }
-    // Only a folder can become one.
-    if found.kind == Kind::Nothing
-        && names_folder(path)
-        && (names_content(path) || !source.is_dir())
+    // A missing destination that ends in `/` is created only if the source is a directory.
+    if dest.kind == PathKind::Missing
+        && requires_dir(path)
+        && (is_dir_content(path) || !source.is_dir())
     {
         return Err(Error::refused(format!("the container has no folder {path}")));
     }
-    let Target { folder, name } = target(&with_a_name(from), &found.path, found.kind);
-    remote.copy(unpack(folder), Ends::packed(from.into(), name.into(), args.follow_link)?).await
+    let UnpackTarget { dir: folder, name } =
+        unpack_target(&absolutize_dot_dot(from), &dest.path, dest.kind);
+    container
+        .copy(unpack(folder), LocalEndpoint::pack_from(from.into(), name.into(), args.follow_link)?)
+        .await
 }
 
-/// The path under which something is written here: where it leads, if it is a link.
-fn written_here(to: &str, found: Kind) -> Result<String, Error> {
-    if found == Kind::Folder {
+/// Returns the local path to write to, with symlinks resolved unless it is a directory.
+fn resolve_local_dest(to: &str, dest_kind: PathKind) -> Result<String, Error> {
+    if dest_kind == PathKind::Directory {
         return Ok(to.to_owned());
     }
-    // A link of the system's own, such as /dev/stdout, leads to what is open, and not to a name for it.
-    if found == Kind::File && OPEN.iter().any(|place| to.starts_with(place)) {
+    // A link such as /dev/stdout refers to an open file descriptor, not to a file that may be replaced by name.
+    if dest_kind == PathKind::File && FD_LINK_PREFIXES.iter().any(|prefix| to.starts_with(prefix)) {
         return Err(Error::refused(format!("{to} is no place for a file"))
             .hint("write - for an archive on standard output"));
     }
-    let end = cluster_copy::end_of_links(Path::new(to)).map_err(|error| Error::caused(&error))?;
-    let no_text = |_| Error::refused(format!("{to} leads to a path that is no text"));
-    end.into_os_string().into_string().map_err(no_text)
+    let resolved =
+        cluster_copy::resolve_symlinks(Path::new(to)).map_err(|error| Error::caused(&error))?;
+    let not_utf8 = |_| Error::refused(format!("{to} leads to a path that is no text"));
+    resolved.into_os_string().into_string().map_err(not_utf8)
 }
 
-/// `..` stands for a folder whose name only the absolute path shows.
-fn with_a_name(from: &str) -> String {
-    let whole = Path::new(from).ends_with("..").then(|| std::path::absolute(from).ok());
-    let whole = whole.flatten().and_then(|path| path.into_os_string().into_string().ok());
-    whole.unwrap_or_else(|| from.to_owned())
+/// Makes a path that ends in `..` absolute, because only then does it contain the directory's name.
+fn absolutize_dot_dot(from: &str) -> String {
+    let absolute = Path::new(from).ends_with("..").then(|| std::path::absolute(from).ok());
+    let absolute = absolute.flatten().and_then(|path| path.into_os_string().into_string().ok());
+    absolute.unwrap_or_else(|| from.to_owned())
 }

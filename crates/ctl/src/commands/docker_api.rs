@@ -1,4 +1,4 @@
-//! `docker-api`: Docker's Engine API on a Unix socket, with the rights of the user's context.
+//! `docker-api`: serves Docker's Engine API on a Unix socket, with the permissions of the user's context.
 
 mod clients;
 mod socket;
@@ -8,50 +8,50 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_client::Error;
-use cluster_docker::{Caller, Engine};
+use cluster_docker::{CallerContext, DockerEngine};
 use cluster_pb::control::v1::GetClusterRequest;
 
 use self::clients::Clients;
-use self::socket::Socket;
+use self::socket::ApiSocket;
 use crate::invocation::Invocation;
-use crate::signals::Signals;
+use crate::signals::SignalListener;
 
-/// After a failure to accept, such as too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept`, for example because of too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Let Docker's programs drive the cluster, until Ctrl-C
 ///
-/// Answers Docker's Engine API on a Unix socket that only you can open. Whoever can open it acts as you.
+/// Serves Docker's Engine API on a Unix socket that only you can open. Anyone who can open it acts as you.
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct DockerApiArgs {
     /// Where to listen [default: cluster.sock in $XDG_RUNTIME_DIR, or beside the stored contexts]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &DockerApiArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     client.get_cluster(GetClusterRequest::default()).await?;
     clients::check(&client)?;
-    let mut signals = Signals::listen()?;
-    let socket = Socket::listen(args.socket.as_deref())?;
+    let mut signals = SignalListener::listen()?;
+    let socket = ApiSocket::listen(args.socket.as_deref())?;
     let host = format!("unix://{}", socket.path().display());
     let quoted = shlex::try_quote(&host).unwrap_or_default();
-    invocation.printer.say(&format!(
+    invocation.printer.message(&format!(
         "Listening until Ctrl-C. In another terminal:\n  export DOCKER_HOST={quoted}\nor, once:\n  \
          docker context create cluster --docker host={quoted}\n  docker context use cluster"
     ));
     let control = Arc::new(Clients::new(&invocation.global)?);
-    let engine = Engine::new(control.clone());
+    let engine = DockerEngine::new(control.clone());
     loop {
         tokio::select! {
             _ = signals.next() => return Ok(()),
             accepted = socket.accept() => match accepted {
                 Ok(connection) => {
-                    let (engine, caller) = (engine.clone(), Caller { control: control.clone() });
+                    let (engine, caller) = (engine.clone(), CallerContext { control: control.clone() });
                     tokio::spawn(async move { engine.serve(connection, caller).await });
                 }
-                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },
         }
     }

@@ -7,23 +7,24 @@ use clap::ValueEnum;
 use cluster_client::Error;
 use cluster_identity::{CaDigest, JoinToken};
 use cluster_setup::preflight::{
-    Finding, Level, Options, Role as Checked, Subnet, examine, text, worst,
+    DaemonRole as Checked, PreflightFinding, PreflightOptions, Severity, Subnet, format_findings,
+    max_severity, run_checks,
 };
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 
-/// Nothing fails, but not all of it will work.
-const DEGRADED: i32 = 5;
-/// Far more than a token has.
-const TOKEN_FILE_MAX: u64 = 4096;
+/// Exit code if no check fails, but some features will not work.
+const EXIT_DEGRADED: i32 = 5;
+/// Maximum size of a token file; a token is much smaller.
+const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Role of the machine [default: those that are installed, or both]
+pub struct DoctorArgs {
+    /// Role of the machine [default: the installed roles, or both]
     #[arg(long)]
-    role: Option<Role>,
+    role: Option<DoctorRole>,
 
     /// A manager of the cluster to join, to check that it can be reached; may be repeated
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
@@ -37,7 +38,7 @@ pub struct Args {
     #[arg(long)]
     name: Option<String>,
 
-    /// Data folder [default: that of the role's package]
+    /// Data directory [default: that of the role's package]
     #[arg(long, value_name = "DIR", requires = "role")]
     data_dir: Option<PathBuf>,
 
@@ -55,31 +56,31 @@ pub struct Args {
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Role {
+enum DoctorRole {
     Manager,
     Worker,
 }
 
 #[derive(Serialize)]
 struct DoctorView {
-    level: Level,
-    findings: Vec<Finding>,
+    level: Severity,
+    findings: Vec<PreflightFinding>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
+pub async fn run(args: &DoctorArgs, invocation: &mut Invocation) -> Result<i32, Error> {
     let roles = match args.role {
-        Some(Role::Manager) => vec![Checked::Manager],
-        Some(Role::Worker) => vec![Checked::Worker],
-        None => installed_roles(&program_directories()),
+        Some(DoctorRole::Manager) => vec![Checked::Manager],
+        Some(DoctorRole::Worker) => vec![Checked::Worker],
+        None => installed_roles(&binary_dirs()),
     };
-    let ca = args.token_file.as_deref().map(ca_of).transpose()?;
+    let ca = args.token_file.as_deref().map(read_ca_digest).transpose()?;
     let mut findings = Vec::new();
     for role in roles {
-        let mut options = Options::new(role);
+        let mut options = PreflightOptions::new(role);
         options.name.clone_from(&args.name);
         options.managers.clone_from(&args.join);
         options.listen = args.listen;
@@ -89,46 +90,46 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error>
         if let Some(data_dir) = &args.data_dir {
             options.data_dir.clone_from(data_dir);
         }
-        findings.extend(examine(&options).await);
+        findings.extend(run_checks(&options).await);
     }
-    let level = worst(&findings);
+    let level = max_severity(&findings);
     match args.output {
-        Format::Json => invocation.printer.json(&DoctorView { level, findings })?,
-        Format::Table => invocation.printer.raw(text(&findings).as_bytes())?,
+        OutputFormat::Json => invocation.printer.json(&DoctorView { level, findings })?,
+        OutputFormat::Table => invocation.printer.raw(format_findings(&findings).as_bytes())?,
     }
-    if level > Level::Warn && !rustix::process::geteuid().is_root() {
-        invocation.printer.say("Several checks fail without root. Run `sudo clusterctl doctor` before you follow this advice.");
+    if level > Severity::Warn && !rustix::process::geteuid().is_root() {
+        invocation.printer.message("Several checks fail without root. Run `sudo clusterctl doctor` before you follow this advice.");
     }
     Ok(match level {
-        Level::Ok | Level::Warn => 0,
-        Level::Degraded => DEGRADED,
-        Level::Fail => 1,
+        Severity::Ok | Severity::Warn => 0,
+        Severity::Degraded => EXIT_DEGRADED,
+        Severity::Fail => 1,
     })
 }
 
-/// Where the daemons may be: in `PATH`, or beside this program.
-fn program_directories() -> Vec<PathBuf> {
+/// Returns the directories that may contain the daemons: all of `PATH`, and the directory of this executable.
+fn binary_dirs() -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let own = std::env::current_exe().ok().and_then(|file| Some(file.parent()?.to_owned()));
-    std::env::split_paths(&path).chain(own).collect()
+    let exe_dir = std::env::current_exe().ok().and_then(|file| Some(file.parent()?.to_owned()));
+    std::env::split_paths(&path).chain(exe_dir).collect()
 }
 
-/// The roles whose daemons are installed. A machine without either may still become both.
+/// Returns the roles whose daemons are installed, or both roles if neither daemon is.
 fn installed_roles(directories: &[PathBuf]) -> Vec<Checked> {
     let all = [Checked::Manager, Checked::Worker];
     let is_installed =
-        |role: &Checked| directories.iter().any(|path| path.join(role.program()).is_file());
+        |role: &Checked| directories.iter().any(|path| path.join(role.binary_name()).is_file());
     let installed: Vec<Checked> = all.into_iter().filter(is_installed).collect();
     if installed.is_empty() { all.into() } else { installed }
 }
 
-fn ca_of(path: &Path) -> Result<CaDigest, Error> {
-    let unusable = || format!("cannot use the join token in {}", path.display());
+fn read_ca_digest(path: &Path) -> Result<CaDigest, Error> {
+    let message = || format!("cannot use the join token in {}", path.display());
     let text = std::fs::File::open(path)
-        .and_then(|file| cluster_input::text::read(file, TOKEN_FILE_MAX))
-        .map_err(|error| Error::refused(unusable()).cause(error.to_string()))?;
+        .and_then(|file| cluster_input::text::read(file, MAX_TOKEN_FILE_BYTES))
+        .map_err(|error| Error::refused(message()).cause(error.to_string()))?;
     let token = text.parse::<JoinToken>();
-    Ok(token.map_err(|error| Error::refused(unusable()).cause(error.to_string()))?.ca_digest)
+    Ok(token.map_err(|error| Error::refused(message()).cause(error.to_string()))?.ca_digest)
 }
 
 #[cfg(test)]
@@ -150,20 +151,20 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_taken_fails_with_its_fix_and_exit_code() {
+    fn port_in_use_fails_with_fix_and_exit_code() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port().to_string();
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path().to_str().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().to_str().unwrap();
         let context = context(&ca("c1"), "a", vec!["127.0.0.1:1".into()]);
-        let line = ["doctor", "--role", "manager", "--port", &port, "--data-dir", folder];
-        let ran = clusterctl(&context, &line);
-        assert_eq!(ran.code, 1, "{ran:?}");
-        assert!(ran.out.contains("FAIL      port"), "{}", ran.out);
-        assert!(ran.out.contains("fix: stop that program"), "{}", ran.out);
+        let args = ["doctor", "--role", "manager", "--port", &port, "--data-dir", dir];
+        let output = clusterctl(&context, &args);
+        assert_eq!(output.code, 1, "{output:?}");
+        assert!(output.out.contains("FAIL      port"), "{}", output.out);
+        assert!(output.out.contains("fix: stop that program"), "{}", output.out);
 
-        let ran = clusterctl(&context, &[&line[..], &["--output", "json"]].concat());
-        let json: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
+        let output = clusterctl(&context, &[&args[..], &["--output", "json"]].concat());
+        let json: serde_json::Value = serde_json::from_str(&output.out).unwrap();
         assert_eq!(json["level"], "FAIL");
         let findings = json["findings"].as_array().unwrap();
         let port = findings.iter().find(|finding| finding["name"] == "port").unwrap();
@@ -173,7 +174,7 @@ mod tests {
         );
 
         drop(listener);
-        let ran = clusterctl(&context, &line);
-        assert_eq!(ran.code, 0, "{ran:?}");
+        let output = clusterctl(&context, &args);
+        assert_eq!(output.code, 0, "{output:?}");
     }
 }

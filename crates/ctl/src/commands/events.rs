@@ -1,50 +1,51 @@
-//! `events`: what happened in the cluster.
+//! `events`: prints the cluster's event history, and optionally follows new events.
 //!
-//! *On failure* of the manager asked, another goes on after the last cursor.
+//! *On failure* of the connected manager, the stream resumes on another manager after the last cursor.
 
-mod lines;
-mod story;
+mod failure_logs;
+mod formatter;
 
 use std::time::{Duration, Instant};
 
 use clap::builder::PossibleValuesParser;
 use cluster_client::view::ClusterEventView;
 use cluster_client::{Client, Error, Exit};
-use cluster_model::event::{Cursor, Kind};
+use cluster_model::event::{EventCursor, EventKind};
 use cluster_pb::control::v1::{EventQuery, GetClusterRequest, WatchRequest, WatchResponse};
 
-use self::story::Story;
+use self::formatter::EventFormatter;
 use crate::invocation::Invocation;
-use crate::local_time::{Time, Zone, time};
-use crate::output::{Format, Printer};
+use crate::local_time::{TimeArg, UserTimeZone, parse_time};
+use crate::output::{OutputFormat, Printer};
 
-/// For so long a stream that has begun is asked for again.
-const BLIND_MAX: Duration = Duration::from_secs(60);
-/// Streams that may end early, as they do when their manager stops.
-const UNFINISHED_MAX: u32 = 5;
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum time to keep reconnecting after an established stream was lost.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of retries, without `--follow`, for streams that end early, as they do when their manager stops.
+const MAX_EARLY_CLOSES: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Show what happened in the cluster during the last day
 ///
-/// A condition that is given twice admits either value. An indented line follows from the one above it. After three
-/// repeats, one line counts the rest.
+/// A filter that is given twice matches either value. An indented line is a consequence of the line above it. After
+/// three repeats, one line counts the rest.
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct EventsArgs {
     /// Follow new events until Ctrl-C
     #[arg(long, short, conflicts_with = "until")]
     follow: bool,
 
     /// Only since then: 1h (ago), '2026-12-01 14:00' (local time), or RFC 3339
-    #[arg(long, value_name = "MOMENT", value_parser = time)]
-    since: Option<Time>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_time)]
+    since: Option<TimeArg>,
 
     /// Only until then
-    #[arg(long, value_name = "MOMENT", value_parser = time)]
-    until: Option<Time>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_time)]
+    until: Option<TimeArg>,
 
-    /// Go on after this cursor of --output json. If events in between were forgotten, it says so and exits with 1
+    /// Resume after this cursor of --output json. If events in between were discarded, this is reported and the exit
+    /// code is 1
     #[arg(long, value_name = "CURSOR")]
-    after: Option<Cursor>,
+    after: Option<EventCursor>,
 
     /// Only of this service, by name; it may have been removed
     #[arg(long, value_name = "NAME")]
@@ -59,7 +60,7 @@ pub struct Args {
     node: Vec<String>,
 
     /// Only of this kind
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Kind::ALL.map(Kind::as_str)))]
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(EventKind::ALL.map(EventKind::as_str)))]
     kind: Vec<String>,
 
     /// Last log lines to show below recent failures, in a table
@@ -68,56 +69,64 @@ pub struct Args {
 
     /// Output format; json prints one object on each line
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
     stale: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &EventsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let query = query(args, &mut client).await?;
-    let story = Story::new(Zone::local_or_utc());
-    let mut reading =
-        Reading { args, query, story, has_begun: false, lost_at: None, has_gap: false };
-    let mut unfinished = 0;
+    let query = build_query(args, &mut client).await?;
+    let formatter = EventFormatter::new(UserTimeZone::local_or_utc());
+    let mut reader = EventReader {
+        args,
+        query,
+        formatter,
+        has_started: false,
+        disconnected_at: None,
+        has_gap: false,
+    };
+    let mut early_closes = 0;
     loop {
-        let error = match reading.read(&mut client, &mut invocation.printer).await {
+        let error = match reader.read(&mut client, &mut invocation.printer).await {
             Ok(true) => break,
-            Ok(false) if unfinished < UNFINISHED_MAX || args.follow => {
-                unfinished += 1;
+            Ok(false) if early_closes < MAX_EARLY_CLOSES || args.follow => {
+                early_closes += 1;
                 Error { exit: Exit::Unreachable, ..Error::refused("the manager ended the stream") }
             }
             Ok(false) => return Err(Error::refused("the managers do not send the last events")),
-            Err(error) if reading.has_begun && error.exit == Exit::Unreachable => error,
+            Err(error) if reader.has_started && error.exit == Exit::Unreachable => error,
             Err(error) => return Err(error),
         };
-        if reading.lost_at.is_none() {
-            invocation.printer.say(&format!("notice: {error}; asking another manager"));
+        if reader.disconnected_at.is_none() {
+            invocation.printer.message(&format!("notice: {error}; asking another manager"));
         }
-        if reading.lost_at.get_or_insert_with(Instant::now).elapsed() > BLIND_MAX {
-            return Err(error.hint(format!("to go on later, add --after {}", reading.query.after)));
+        if reader.disconnected_at.get_or_insert_with(Instant::now).elapsed() > RECONNECT_TIMEOUT {
+            return Err(error.hint(format!("to go on later, add --after {}", reader.query.after)));
         }
         client.leave_manager();
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    if reading.has_gap {
+    if reader.has_gap {
         return Err(Error::refused("some events were forgotten before they were read"));
     }
-    if args.output == Format::Table && reading.story.is_empty() {
-        invocation.printer.say("No event matches.");
+    if args.output == OutputFormat::Table && reader.formatter.is_empty() {
+        invocation.printer.message("No event matches.");
     }
     Ok(())
 }
 
-async fn query(args: &Args, client: &mut Client) -> Result<EventQuery, Error> {
-    // The cluster's time is known only after a response.
+async fn build_query(args: &EventsArgs, client: &mut Client) -> Result<EventQuery, Error> {
+    // The client learns the cluster's time from the first response.
     if args.since.or(args.until).is_some() {
         client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
     }
     let now_ms = client.clock().now_ms();
-    let at_ms = |time: Option<Time>| time.map(|time| time.at_ms(now_ms, Zone::local)).transpose();
+    let at_ms = |time: Option<TimeArg>| {
+        time.map(|time| time.at_ms(now_ms, UserTimeZone::local)).transpose()
+    };
     let (since_ms, until_ms) = (at_ms(args.since)?.unwrap_or(0), at_ms(args.until)?);
     if until_ms.is_some_and(|until_ms| until_ms < since_ms) {
         return Err(
@@ -135,21 +144,22 @@ async fn query(args: &Args, client: &mut Client) -> Result<EventQuery, Error> {
     })
 }
 
-struct Reading<'a> {
-    args: &'a Args,
-    /// `after` follows what was printed.
+/// State of the command that is kept across reconnects.
+struct EventReader<'a> {
+    args: &'a EventsArgs,
+    /// The event filter. Its `after` cursor advances as events are printed.
     query: EventQuery,
-    story: Story,
-    has_begun: bool,
-    /// Since when no manager responds.
-    lost_at: Option<Instant>,
+    formatter: EventFormatter,
+    has_started: bool,
+    /// The time at which the stream was lost, if no manager has responded since.
+    disconnected_at: Option<Instant>,
     has_gap: bool,
 }
 
-impl Reading<'_> {
-    /// One stream, to its end. False: it ended early.
+impl EventReader<'_> {
+    /// Reads one stream to its end. Returns false if the stream ended early.
     async fn read(&mut self, client: &mut Client, printer: &mut Printer) -> Result<bool, Error> {
-        let Args { follow, stale, .. } = *self.args;
+        let EventsArgs { follow, stale, .. } = *self.args;
         let request =
             WatchRequest { events: Some(self.query.clone()), follow, stale, ..Default::default() };
         let mut stream = client.watch(request).await?;
@@ -172,15 +182,15 @@ impl Reading<'_> {
         printer: &mut Printer,
     ) -> Result<(), Error> {
         let WatchResponse { events, cursor, kept_since_ms, gap, current, .. } = response;
-        let kept_since = Zone::local_or_utc().show(kept_since_ms);
+        let kept_since = UserTimeZone::local_or_utc().format(kept_since_ms);
         if gap {
-            printer.say(&format!(
+            printer.message(&format!(
                 "notice: events before {kept_since} were forgotten before they were read"
             ));
         }
-        let is_first = !self.has_begun;
-        (self.has_begun, self.lost_at, self.has_gap) = (true, None, self.has_gap || gap);
-        if self.args.output == Format::Json {
+        let is_first = !self.has_started;
+        (self.has_started, self.disconnected_at, self.has_gap) = (true, None, self.has_gap || gap);
+        if self.args.output == OutputFormat::Json {
             for event in events {
                 let line = serde_json::to_string(&ClusterEventView::from(event));
                 printer
@@ -190,12 +200,13 @@ impl Reading<'_> {
             }
         } else {
             if is_first {
-                printer.say(&format!("Events are kept since {kept_since}."));
+                printer.message(&format!("Events are kept since {kept_since}."));
             }
-            let wanted = if current { self.args.lines } else { 0 };
-            let lines = lines::of_failures(client, &events, wanted).await;
-            for line in
-                events.iter().flat_map(|event| self.story.tell(event, lines.get(&event.cursor)))
+            let line_count = if current { self.args.lines } else { 0 };
+            let logs = failure_logs::fetch(client, &events, line_count).await;
+            for line in events
+                .iter()
+                .flat_map(|event| self.formatter.format_event(event, logs.get(&event.cursor)))
             {
                 printer.data(&line)?;
             }

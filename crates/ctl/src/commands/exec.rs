@@ -1,5 +1,5 @@
-//! `exec [-it] [--toolbox IMAGE] TASK|SERVICE[.SLOT] [--] COMMAND…`: a program in a running task, as if it ran
-//! here.
+//! `exec [-it] [--toolbox IMAGE] TASK|SERVICE[.SLOT] [--] COMMAND…`: runs a program in a running task, attached to the
+//! local standard streams.
 
 pub mod streams;
 pub mod terminal;
@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use cluster_client::Error;
 use cluster_pb::control::v1::{ExecStart, TerminalSize, Toolbox};
 
-use self::streams::Streams;
-use crate::commands::service::doubts;
+use self::streams::ExecStreams;
+use crate::commands::service::warnings;
 use crate::flags;
 use crate::invocation::Invocation;
 
@@ -26,7 +26,7 @@ use crate::invocation::Invocation;
                   The program then runs as root, with the task's processes and network; the \
                   task's files are below /proc/1/root."
 )]
-pub struct Args {
+pub struct ExecArgs {
     /// A task (web.2, or at least the first six characters of its id), or a service, which stands
     /// for its first running task
     #[arg(value_name = "TASK|SERVICE[.SLOT]")]
@@ -65,36 +65,34 @@ pub struct Args {
     toolbox: Option<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
-    let mut doubts = Vec::new();
-    let start = start(args, &mut doubts)?;
-    doubts::warn(invocation, &doubts);
-    join(start, invocation).await
+pub async fn run(args: &ExecArgs, invocation: &mut Invocation) -> Result<i32, Error> {
+    let mut warnings = Vec::new();
+    let start = start_request(args, &mut warnings)?;
+    warnings::warn(invocation, &warnings);
+    run_attached(start, invocation).await
 }
 
 /// Runs a program with the streams and signals of this process, and returns its exit code.
-pub async fn join(start: ExecStart, invocation: &mut Invocation) -> Result<i32, Error> {
-    let streams = Streams::of_process(start.input, start.terminal.is_some());
+pub async fn run_attached(start: ExecStart, invocation: &mut Invocation) -> Result<i32, Error> {
+    let streams = ExecStreams::from_stdio(start.input, start.terminal.is_some());
     let mut client = invocation.client()?;
-    let (say, heard) = client.exec(start).await?;
-    let ended = streams.join(say, heard).await;
-    let ended = client.or_refusal(ended).await?;
-    let refusal = (!ended.reason.is_empty()).then(|| Error::refused(ended.reason));
-    match (ended.exit_code, refusal) {
-        (Some(code), refusal) => {
-            if let Some(refusal) = refusal {
-                invocation.printer.error(&refusal);
+    let (requests, responses) = client.exec(start).await?;
+    let exit = streams.attach(requests, responses).await;
+    let exit = client.or_refusal(exit).await?;
+    let error = (!exit.reason.is_empty()).then(|| Error::refused(exit.reason));
+    match (exit.exit_code, error) {
+        (Some(code), error) => {
+            if let Some(error) = error {
+                invocation.printer.error(&error);
             }
             Ok(i32::try_from(code).unwrap_or(1))
         }
-        (None, refusal) => {
-            Err(refusal.unwrap_or_else(|| Error::refused("its exit code is unknown")))
-        }
+        (None, error) => Err(error.unwrap_or_else(|| Error::refused("its exit code is unknown"))),
     }
 }
 
-/// The terminal for a program, if it is to have one.
-pub fn terminal(interactive: bool, tty: bool) -> Result<Option<TerminalSize>, Error> {
+/// Returns the terminal size to request, or `None` without `--tty`.
+pub fn requested_terminal(interactive: bool, tty: bool) -> Result<Option<TerminalSize>, Error> {
     if tty && interactive && !std::io::stdin().is_terminal() {
         return Err(Error::usage("standard input is not a terminal")
             .hint("leave --tty out: input and output are then passed on unchanged"));
@@ -102,19 +100,19 @@ pub fn terminal(interactive: bool, tty: bool) -> Result<Option<TerminalSize>, Er
     Ok(tty.then(terminal::size))
 }
 
-fn start(args: &Args, doubts: &mut Vec<String>) -> Result<ExecStart, Error> {
-    let terminal = terminal(args.interactive, args.tty)?;
-    let own = |key: &str| std::env::var(key).ok();
-    // What is said on the command line comes after it, and wins.
-    let mut env = flags::environment(&args.env_file, &[], own, doubts)?;
+fn start_request(args: &ExecArgs, warnings: &mut Vec<String>) -> Result<ExecStart, Error> {
+    let terminal = requested_terminal(args.interactive, args.tty)?;
+    let local_var = |key: &str| std::env::var(key).ok();
+    // `--env` entries are appended after the files' entries, so they take precedence.
+    let mut env = flags::build_environment(&args.env_file, &[], local_var, warnings)?;
     for entry in &args.env {
         match entry.split_once('=') {
             Some(("", _)) => {
                 return Err(Error::usage(format!("--env {entry}: the variable has no name")));
             }
             Some(_) => env.push(entry.clone()),
-            // As Docker: what is not set here is not set there.
-            None => env.extend(own(entry).map(|value| format!("{entry}={value}"))),
+            // As in Docker, a variable that is not set locally is not set in the container.
+            None => env.extend(local_var(entry).map(|value| format!("{entry}={value}"))),
         }
     }
     let (command, toolbox) = match args.toolbox.clone() {

@@ -1,17 +1,17 @@
-//! `explain SERVICE|TASK|STACK`: why tasks are where they are, or nowhere, and what led to it.
+//! `explain SERVICE|TASK|STACK`: shows why tasks run on their nodes or remain pending, and their history.
 
 use cluster_client::view::{ExplainView, SlotView, TaskView};
 use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{ExplainRequest, ExplainResponse};
 use cluster_wire::Code;
-use cluster_wire::states::{HasState, Observed};
+use cluster_wire::states::{HasState, ObservedState};
 
-use crate::commands::service::images::{advice, lacks_image};
+use crate::commands::service::image_hints::{image_hint, lacks_image};
 use crate::commands::service::ls::replicas;
 use crate::commands::stack::{is_complete, queue, stack_of};
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
@@ -19,102 +19,106 @@ use crate::text::ago;
     after_help = "For each slot, shows its task and node, why the task runs there or why it \
                         waits, what would help, and earlier tasks; then the events of the service."
 )]
-pub struct Args {
+pub struct ExplainArgs {
     /// A service or a task: name (web, web.2), id, or at least its first six characters; or a stack
     #[arg(value_name = "SERVICE|TASK|STACK")]
     object: String,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
     stale: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ExplainArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ExplainRequest { object: args.object.clone(), stale: args.stale };
     let mut client = invocation.client()?;
-    let explained = client.explain(request).await;
-    let mut queue = match &explained {
+    let result = client.explain(request).await;
+    let mut queue = match &result {
         Err(error) if error.code != Some(Code::NotFound) => Vec::new(),
         _ => client.queued_changes(args.stale).await?,
     };
-    let name = explained.as_ref().map_or(&args.object, |service| &service.service_name).clone();
-    queue.retain(|queued| queued.service == name || explained.is_err() && queued.stack == name);
-    let mut answer = match explained {
+    let name = result.as_ref().map_or(&args.object, |service| &service.service_name).clone();
+    queue.retain(|queued| queued.service == name || result.is_err() && queued.stack == name);
+    let mut response = match result {
         Err(error) if error.code == Some(Code::NotFound) => {
             if let Some(queued) = queue.iter().find(|queued| queued.service == name) {
                 let (service_id, service_name) = (queued.service_id.clone(), name);
                 ExplainResponse { service_id, service_name, ..Default::default() }
             } else {
                 queue::report(&queue, invocation);
-                return match of_stack(args, &mut client).await?.as_slice() {
+                return match explain_stack(args, &mut client).await?.as_slice() {
                     [] => Err(error),
-                    services => show_stack(args, services, invocation),
+                    services => print_stack(args, services, invocation),
                 };
             }
         }
-        explained => explained?,
+        result => result?,
     };
-    answer.remarks.extend(queue.iter().map(queue::describe));
-    let view = ExplainView::from(with_images(answer, &mut client).await);
+    response.remarks.extend(queue.iter().map(queue::describe));
+    let view = ExplainView::from(with_image_advice(response, &mut client).await);
     match args.output {
-        Format::Json => invocation.printer.json(&view),
-        Format::Table => print(page(&view, invocation.clock.now_ms()), invocation),
+        OutputFormat::Json => invocation.printer.json(&view),
+        OutputFormat::Table => {
+            print_lines(format_service(&view, invocation.clock.now_ms()), invocation)
+        }
     }
 }
 
-/// Managers do not know which workers have an image.
-async fn with_images(mut answer: ExplainResponse, client: &mut Client) -> ExplainResponse {
-    for slot in &mut answer.slots {
-        // One that runs may be what an update would have replaced.
+/// Adds advice for a task whose image is missing. The client does this, because managers do not know which workers have
+/// an image.
+async fn with_image_advice(mut response: ExplainResponse, client: &mut Client) -> ExplainResponse {
+    for slot in &mut response.slots {
+        // Check the newest task: the running task may be the old one that a failed update was meant to replace.
         let newest = slot.task.iter().chain(&slot.history).max_by_key(|task| task.created_at_ms);
         if let Some(task) = newest.filter(|task| lacks_image(task)) {
-            slot.remedies.push(advice(task, client).await);
-            // The others lack the same.
+            slot.remedies.push(image_hint(task, client).await);
+            // The other slots lack the same image, so the advice is given once.
             break;
         }
     }
-    answer
+    response
 }
 
-fn print(lines: Vec<String>, invocation: &mut Invocation) -> Result<(), Error> {
+fn print_lines(lines: Vec<String>, invocation: &mut Invocation) -> Result<(), Error> {
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
     invocation.printer.raw(text.as_bytes())
 }
 
-/// A service of a stack, and whether it is as it should be.
-struct ServiceState {
+/// The explanation of one service of a stack, and whether the service has reached its desired state.
+struct StackMember {
     view: ExplainView,
     state: String,
     is_complete: bool,
 }
 
-async fn of_stack(args: &Args, client: &mut Client) -> Result<Vec<ServiceState>, Error> {
+async fn explain_stack(args: &ExplainArgs, client: &mut Client) -> Result<Vec<StackMember>, Error> {
     let mut members = Vec::new();
     for service in client.all_services(args.stale).await? {
         if stack_of(&service) != Some(&args.object) {
             continue;
         }
         let request = ExplainRequest { object: service.id.clone(), stale: args.stale };
-        let answer = client.explain(request).await?;
-        let view = with_images(answer, client).await.into();
+        let response = client.explain(request).await?;
+        let view = with_image_advice(response, client).await.into();
         let is_complete = is_complete(&service);
         let state = replicas(&service.into(), client.clock().now_ms());
-        members.push(ServiceState { view, state, is_complete });
+        members.push(StackMember { view, state, is_complete });
     }
     Ok(members)
 }
 
-/// A line for each service, and all about those that are not as they should be.
-fn show_stack(
-    args: &Args,
-    members: &[ServiceState],
+/// Prints a summary line for each service, then the full explanation of each service that has not reached its desired
+/// state.
+fn print_stack(
+    args: &ExplainArgs,
+    members: &[StackMember],
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         let views: Vec<&ExplainView> = members.iter().map(|member| &member.view).collect();
         return invocation.printer.json(&views);
     }
@@ -128,17 +132,17 @@ fn show_stack(
         .extend(members.iter().map(|member| format!("  {} {}", member.view.service, member.state)));
     for member in members.iter().filter(|member| !member.is_complete) {
         lines.push(String::new());
-        lines.extend(page(&member.view, invocation.clock.now_ms()));
+        lines.extend(format_service(&member.view, invocation.clock.now_ms()));
     }
-    print(lines, invocation)
+    print_lines(lines, invocation)
 }
 
-fn page(view: &ExplainView, now: u64) -> Vec<String> {
+fn format_service(view: &ExplainView, now: u64) -> Vec<String> {
     let mut lines = vec![format!("service {} ({})", view.service, view.service_id)];
     lines.extend(view.remarks.iter().map(|remark| format!("  ! {}", one_line(remark))));
-    for one in &view.slots {
+    for slot_view in &view.slots {
         lines.push(String::new());
-        lines.extend(slot(one, &view.service, now));
+        lines.extend(format_slot(slot_view, &view.service, now));
     }
     if !view.events.is_empty() {
         lines.extend([String::new(), "events, the newest first:".to_owned()]);
@@ -151,45 +155,47 @@ fn page(view: &ExplainView, now: u64) -> Vec<String> {
     lines
 }
 
-fn slot(slot: &SlotView, service: &str, now: u64) -> Vec<String> {
+fn format_slot(format_slot: &SlotView, service: &str, now: u64) -> Vec<String> {
     let mut lines = Vec::new();
-    match &slot.task {
+    match &format_slot.task {
         Some(task) => {
-            let place = match task.node.as_str() {
+            let location = match task.node.as_str() {
                 "" => "on no node".to_owned(),
                 node => format!("on {node}"),
             };
             let since = ago(task.observed_at_ms, now);
             lines.push(format!(
-                "{} ({}) is {} {place}, since {since}",
+                "{} ({}) is {} {location}, since {since}",
                 task.name, task.id, task.observed_state
             ));
         }
-        None => lines.push(format!("{service}.{} has no task", slot.slot)),
+        None => lines.push(format!("{service}.{} has no task", format_slot.slot)),
     }
-    // Why others do not run yet is the verdict's.
-    let running = slot.task.as_ref().filter(|task| task.is(Observed::Running));
+    // If the task is not running yet, the verdict below gives the reason.
+    let running = format_slot.task.as_ref().filter(|task| task.is(ObservedState::Running));
     if let Some(task) = running.filter(|task| !task.message.is_empty()) {
         lines.push(format!("  but:    {}", one_line(&task.message)));
     }
-    if !slot.verdict.is_empty() {
-        lines.push(format!("  why:    {}", one_line(&slot.verdict)));
+    if !format_slot.verdict.is_empty() {
+        lines.push(format!("  why:    {}", one_line(&format_slot.verdict)));
     }
-    for obstacle in &slot.obstacles {
+    for obstacle in &format_slot.obstacles {
         let examples = match obstacle.examples.as_slice() {
             [] => String::new(),
             names => format!(" (such as {})", names.join(", ")),
         };
         let plural = if obstacle.nodes == 1 { "" } else { "s" };
-        let why = one_line(&obstacle.why);
-        lines.push(format!("  no:     {} node{plural}: {why}{examples}", obstacle.nodes));
+        let reason = one_line(&obstacle.why);
+        lines.push(format!("  no:     {} node{plural}: {reason}{examples}", obstacle.nodes));
     }
-    lines.extend(slot.remedies.iter().map(|text| format!("  helps:  {}", one_line(text))));
-    lines.extend(slot.history.iter().map(|task| format!("  before: {}", past(task, now))));
+    lines.extend(format_slot.remedies.iter().map(|text| format!("  helps:  {}", one_line(text))));
+    lines.extend(
+        format_slot.history.iter().map(|task| format!("  before: {}", format_past_task(task, now))),
+    );
     lines
 }
 
-fn past(task: &TaskView, now: u64) -> String {
+fn format_past_task(task: &TaskView, now: u64) -> String {
     let node = match task.node.as_str() {
         "" => String::new(),
         node => format!(" on {node}"),
@@ -224,12 +230,12 @@ mod tests {
             node_name: node.into(),
             ..Default::default()
         };
-        let before = pb::Task {
+        let previous = pb::Task {
             exit_code: Some(7),
             reason: "restart".into(),
             ..task("t1", "failed", "worker-1")
         };
-        let answer = control::ExplainResponse {
+        let response = control::ExplainResponse {
             service_id: "s1".into(),
             service_name: "web".into(),
             slots: vec![control::SlotExplanation {
@@ -242,7 +248,7 @@ mod tests {
                     examples: vec!["worker-1".into(), "worker-2".into()],
                 }],
                 remedies: vec!["64 MiB of memory on one node".into()],
-                history: vec![before],
+                history: vec![previous],
             }],
             events: vec![
                 pb::Event { at_ms: 1_000, text: "created".into() },
@@ -252,7 +258,7 @@ mod tests {
             index: 1,
         };
         assert_eq!(
-            page(&ExplainView::from(answer), 61_000),
+            format_service(&ExplainView::from(response), 61_000),
             [
                 "service web (s1)",
                 "  ! the update is paused",

@@ -1,4 +1,4 @@
-//! `image load|ls|rm|prune`: what the workers store.
+//! `image load|ls|rm|prune`: manages the images that the workers store.
 
 pub mod load;
 mod ls;
@@ -14,62 +14,64 @@ use cluster_wire::states::{HasState, NodeRole, NodeState};
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum ImageCommand {
     /// Load images from an archive onto the workers: `docker save app:1 | clusterctl image load -`
-    Load(load::Args),
+    Load(load::ImageLoadArgs),
     /// List the images on the workers
-    Ls(ls::Args),
+    Ls(ls::ImageLsArgs),
     /// Remove images from the workers
-    Rm(rm::Args),
+    Rm(rm::ImageRmArgs),
     /// Remove unused images that have no tag
-    Prune(rm::PruneArgs),
+    Prune(rm::ImagePruneArgs),
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &ImageCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Load(args) => load::run(args, invocation).await,
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::Rm(args) => rm::run(args, invocation).await,
-        Verb::Prune(args) => rm::prune(args, invocation).await,
+        ImageCommand::Load(args) => load::run(args, invocation).await,
+        ImageCommand::Ls(args) => ls::run(args, invocation).await,
+        ImageCommand::Rm(args) => rm::run(args, invocation).await,
+        ImageCommand::Prune(args) => rm::prune(args, invocation).await,
     }
 }
 
-/// Of nodes that are away.
-const NAMED: usize = 5;
+/// Maximum number of skipped workers that are listed by name.
+const MAX_LISTED_NODES: usize = 5;
 
-/// Says which workers were not asked. Managers ask those that are ready, unless one is named: `only`.
-async fn tell_left_out(invocation: &mut Invocation, only: Option<&str>) {
+/// Reports the workers that were skipped. Managers contact only ready workers, unless `only` selects a single node.
+async fn report_skipped_workers(invocation: &mut Invocation, only: Option<&str>) {
     if only.is_some() {
         return;
     }
-    // What was asked for is done; this only explains it.
+    // The command's work is already done and this notice is only informational, so errors are ignored.
     let Ok(mut client) = invocation.client() else { return };
     let Ok(nodes) = client.all_nodes(false).await else { return };
-    let is_away = |node: &&Node| node.is(NodeRole::Worker) && !node.is(NodeState::Ready);
-    let away: Vec<&str> = nodes.iter().filter(is_away).map(|node| node.name.as_str()).collect();
-    let (named, more) = away.split_at(away.len().min(NAMED));
+    let is_skipped = |node: &&Node| node.is(NodeRole::Worker) && !node.is(NodeState::Ready);
+    let skipped: Vec<&str> =
+        nodes.iter().filter(is_skipped).map(|node| node.name.as_str()).collect();
+    let (listed, more) = skipped.split_at(skipped.len().min(MAX_LISTED_NODES));
     let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
-    if !named.is_empty() {
-        let named = named.join(", ");
-        invocation.printer.say(&format!("{named}{more}: left out, as not ready"));
+    if !listed.is_empty() {
+        let listed = listed.join(", ");
+        invocation.printer.message(&format!("{listed}{more}: left out, as not ready"));
     }
 }
 
-/// An error if a node did not do it, which names each and says why. `doing` is the rest of a sentence.
-fn refuse_failures<'a>(
-    doing: &str,
+/// Returns an error that lists each failed node with its reason, if any node failed. `action` completes the message
+/// "NODE did not …".
+fn check_node_errors<'a>(
+    action: &str,
     nodes: impl IntoIterator<Item = &'a NodeImages>,
 ) -> Result<(), Error> {
     let failed: Vec<&NodeImages> =
         nodes.into_iter().filter(|node| !node.error.is_empty()).collect();
-    let who = match failed.as_slice() {
+    let subject = match failed.as_slice() {
         [] => return Ok(()),
         [one] => one.node_name.clone(),
         several => format!("{} nodes", several.len()),
     };
-    let error = Error::refused(format!("{who} did not {doing}"));
-    let why = failed.iter().map(|node| format!("{}: {}", node.node_name, node.error));
-    Err(why.fold(error, Error::cause))
+    let error = Error::refused(format!("{subject} did not {action}"));
+    let causes = failed.iter().map(|node| format!("{}: {}", node.node_name, node.error));
+    Err(causes.fold(error, Error::cause))
 }
 
 #[cfg(test)]

@@ -9,26 +9,26 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use cluster_client::Error;
-use cluster_import::engine::Host;
-use cluster_import::procedure::{self, Options};
+use cluster_import::engine::DockerEndpoint;
+use cluster_import::procedure::{self, MigrationOptions};
 use cluster_values::duration::duration;
 
 use self::frontend::CliFrontend;
 use crate::invocation::Invocation;
-use crate::output::Format;
-use crate::signals::Signals;
+use crate::output::OutputFormat;
+use crate::signals::SignalListener;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum ImportCommand {
     /// Write Compose files for what runs on Docker, and move it here
     ///
     /// Run it on a manager of a Swarm, or on a machine with Compose. Without --go and --back it only
     /// reads from Docker, needs no cluster, and reports each setting that would differ here.
-    Docker(Args),
+    Docker(ImportDockerArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ImportDockerArgs {
     /// A stack, a Compose project, or a service or container that belongs to neither [default: all]
     application: Option<String>,
 
@@ -44,14 +44,14 @@ pub struct Args {
     #[arg(long, requires = "back", conflicts_with = "go")]
     keep_old_data: bool,
 
-    /// With --back: also overwrite or delete files that were changed in Docker's folders after the move
+    /// With --back: also overwrite or delete files that were changed in Docker's directories after the move
     #[arg(long, requires = "back", conflicts_with_all = ["go", "keep_old_data"])]
     overwrite_changes: bool,
 
     #[command(flatten)]
-    moving: Flags,
+    moving: MoveArgs,
 
-    /// Folder for the Compose files and the state of moves
+    /// Directory for the Compose files and the state of moves
     #[arg(long, value_name = "DIR", default_value = "import")]
     dir: PathBuf,
 
@@ -61,13 +61,13 @@ pub struct Args {
 
     /// Output format of the report
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Debug, clap::Args)]
-struct Flags {
-    /// With --go: the machine whose data a volume gets, if several have some; `none`: nothing is copied
-    #[arg(long, value_name = "VOLUME=NODE", requires = "go", conflicts_with = "back", value_parser = choice)]
+struct MoveArgs {
+    /// With --go: the machine to copy a volume's data from, if several have data; `none`: nothing is copied
+    #[arg(long, value_name = "VOLUME=NODE", requires = "go", conflicts_with = "back", value_parser = parse_data_source)]
     data_from: Vec<(String, String)>,
 
     /// With --go: use the secret, config or volume of this name that the cluster has, instead of Docker's
@@ -79,29 +79,32 @@ struct Flags {
     wait_timeout: Duration,
 }
 
-fn choice(text: &str) -> Result<(String, String), String> {
-    let parted =
-        text.split_once('=').filter(|(volume, node)| !volume.is_empty() && !node.is_empty());
-    let (volume, node) = parted.ok_or("write VOLUME=NODE, such as shop_data=worker-1")?;
+fn parse_data_source(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(volume, node)| !volume.is_empty() && !node.is_empty());
+    let (volume, node) = pair.ok_or("write VOLUME=NODE, such as shop_data=worker-1")?;
     Ok((volume.to_owned(), node.to_owned()))
 }
 
-impl Args {
-    fn host(&self) -> Result<Host, Error> {
-        Ok(Host::chosen(self.host.as_deref(), |name| std::env::var(name).ok())?)
+impl ImportDockerArgs {
+    fn host(&self) -> Result<DockerEndpoint, Error> {
+        Ok(DockerEndpoint::resolve(self.host.as_deref(), |name| std::env::var(name).ok())?)
     }
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
-    let Verb::Docker(args) = verb;
+pub async fn run(verb: &ImportCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    let ImportCommand::Docker(args) = verb;
     match &args.application {
         Some(name) if args.go || args.back => Box::pin(run_move(name, args, invocation)).await,
         _ => report::run(args, invocation).await,
     }
 }
 
-async fn run_move(name: &str, args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let options = Options {
+async fn run_move(
+    name: &str,
+    args: &ImportDockerArgs,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let options = MigrationOptions {
         go: args.go,
         keep_old_data: args.keep_old_data,
         overwrite_changes: args.overwrite_changes,
@@ -111,6 +114,6 @@ async fn run_move(name: &str, args: &Args, invocation: &mut Invocation) -> Resul
         dir: args.dir.clone(),
         host: args.host.clone(),
     };
-    let signal = async { Ok(Signals::listen()?.next().await.as_raw_value()) };
+    let signal = async { Ok(SignalListener::listen()?.next().await.as_raw_value()) };
     procedure::run(name, &options, &mut CliFrontend { args, invocation }, signal).await
 }

@@ -1,4 +1,4 @@
-//! `inspect OBJECT`: a service or a node, whichever has the name.
+//! `inspect OBJECT`: inspects the service or node with that name.
 
 use clap::ValueEnum;
 use cluster_client::Error;
@@ -7,34 +7,34 @@ use cluster_wire::Code;
 
 use super::{node, service};
 use crate::invocation::Invocation;
-use crate::output::{Focus, Show};
+use crate::output::{DockerInspectArgs, OutputArgs};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ObjectInspectArgs {
     /// A service or a node: name, id, or at least its first six characters
     #[arg(value_name = "SERVICE|NODE")]
     object: String,
 
     /// Type of the object (default: a service if there is one, else a node)
     #[arg(long = "type", value_name = "TYPE")]
-    kind: Option<Kind>,
+    kind: Option<ObjectKind>,
 
     #[command(flatten)]
-    focus: Focus,
+    focus: DockerInspectArgs,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Kind {
+enum ObjectKind {
     Service,
     Node,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ObjectInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let (object, focus, show) = (args.object.clone(), args.focus.clone(), args.show.clone());
-    if args.kind != Some(Kind::Node) {
+    if args.kind != Some(ObjectKind::Node) {
         let service = service::Inspect {
             services: vec![object.clone()],
             focus: focus.clone(),
@@ -42,7 +42,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         };
         match service::inspect(&service, invocation).await {
             Err(error) if error.code == Some(Code::NotFound) && args.kind.is_none() => {}
-            done => return done,
+            result => return result,
         }
     }
     let node = node::Inspect { nodes: vec![object], focus, show };

@@ -1,4 +1,4 @@
-//! `log-target create|ls|rm`: where workers send the output of tasks.
+//! `log-target create|ls|rm`: manages the destinations to which workers forward task logs.
 
 mod create;
 mod ls;
@@ -11,27 +11,27 @@ use cluster_wire::Code;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum LogTargetCommand {
     /// Forward what tasks write from now on to Loki, an OpenTelemetry collector or syslog
-    Create(create::Args),
+    Create(create::LogTargetCreateArgs),
     /// List log targets, with lost lines and the nodes that cannot send
-    Ls(ls::Args),
+    Ls(ls::LogTargetLsArgs),
     /// Remove log targets; lines that still wait are not sent
-    Rm(RmArgs),
+    Rm(LogTargetRmArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct RmArgs {
+pub struct LogTargetRmArgs {
     /// Names of log targets
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &LogTargetCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Create(args) => create::run(args, invocation).await,
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::Rm(args) => {
+        LogTargetCommand::Create(args) => create::run(args, invocation).await,
+        LogTargetCommand::Ls(args) => ls::run(args, invocation).await,
+        LogTargetCommand::Rm(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.names, async |invocation, name| {
                 client
@@ -56,11 +56,11 @@ fn with_hint(error: Error) -> Error {
 mod tests {
     use cluster_pb::control::v1 as pb;
 
-    use crate::testing::fake::Script;
+    use crate::testing::fake::ManagerScript;
     use crate::testing::run;
 
     #[test]
-    fn the_list_names_each_error_once_and_what_is_left_out() {
+    fn ls_groups_errors_and_shows_exclusions() {
         let failing = (1..=7).map(|number| pb::FailingNode {
             node_name: format!("n{number}"),
             error: "HTTP 401".into(),
@@ -76,21 +76,21 @@ mod tests {
         };
         let (targets, older_nodes) = (vec![target], vec!["old".to_owned()]);
         let log_targets = pb::ListLogTargetsResponse { targets, older_nodes, index: 1 };
-        let (ran, _manager) =
-            run(Script { log_targets, ..Script::default() }, &["log-target", "ls"]);
+        let (output, _manager) =
+            run(ManagerScript { log_targets, ..ManagerScript::default() }, &["log-target", "ls"]);
         for cell in ["all but loki", "fails on 7/9 nodes", "12+"] {
-            assert!(ran.out.contains(cell), "{}", ran.out);
+            assert!(output.out.contains(cell), "{}", output.out);
         }
-        let remarks = "logs fails on n1, n2, n3, n4, n5 and 2 more: HTTP 401\n\
+        let expected_stderr = "logs fails on n1, n2, n3, n4, n5 and 2 more: HTTP 401\n\
                        warning: workers of an earlier release forward nothing: old\n";
-        assert_eq!((ran.code, ran.err.as_str()), (0, remarks));
+        assert_eq!((output.code, output.err.as_str()), (0, expected_stderr));
     }
 
     #[test]
-    fn an_empty_file_does_not_stand_for_the_usual_cas() {
-        let line = ["log-target", "create", "logs", "syslog+tls://a.example", "--ca", "/dev/null"];
-        let (ran, manager) = run(Script::default(), &line);
-        assert!(ran.code == 2 && ran.err.contains("it is empty"), "{}", ran.err);
-        assert!(manager.sent::<pb::CreateLogTargetRequest>().is_empty());
+    fn empty_ca_file_is_rejected() {
+        let args = ["log-target", "create", "logs", "syslog+tls://a.example", "--ca", "/dev/null"];
+        let (output, manager) = run(ManagerScript::default(), &args);
+        assert!(output.code == 2 && output.err.contains("it is empty"), "{}", output.err);
+        assert!(manager.received::<pb::CreateLogTargetRequest>().is_empty());
     }
 }

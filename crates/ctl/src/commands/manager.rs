@@ -1,32 +1,32 @@
 //! `manager ls|promote|demote|rm`
 
 mod ls;
-mod steer;
+mod membership;
 
 use clap::Subcommand;
 use cluster_client::Error;
-pub use ls::heard;
+pub use ls::format_reachability;
 
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum ManagerCommand {
     /// List the managers with their role, reachability and problems
-    Ls(ls::Args),
+    Ls(ls::ManagerLsArgs),
     /// Make a spare a voting manager
-    Promote(steer::Args),
+    Promote(membership::ManagerChangeArgs),
     /// Make a voting manager a spare: it keeps the log, but does not vote
-    Demote(steer::Args),
+    Demote(membership::ManagerChangeArgs),
     /// Remove a manager from the cluster; if it runs, it stops by itself
-    Rm(steer::RmArgs),
+    Rm(membership::ManagerRmArgs),
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &ManagerCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::Promote(args) => steer::run("promote", args, invocation).await,
-        Verb::Demote(args) => steer::run("demote", args, invocation).await,
-        Verb::Rm(args) => steer::rm(args, invocation).await,
+        ManagerCommand::Ls(args) => ls::run(args, invocation).await,
+        ManagerCommand::Promote(args) => membership::run("promote", args, invocation).await,
+        ManagerCommand::Demote(args) => membership::run("demote", args, invocation).await,
+        ManagerCommand::Rm(args) => membership::rm(args, invocation).await,
     }
 }
 

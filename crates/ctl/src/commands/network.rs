@@ -1,4 +1,4 @@
-//! `network create|ls|inspect|update|rm|check`: networks, in which services find each other by name.
+//! `network create|ls|inspect|update|rm|check`: manages networks, in which services find each other by name.
 
 mod check;
 mod create;
@@ -17,52 +17,52 @@ use serde::Serialize;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum NetworkCommand {
     /// Create a network; `service create --network` puts services into it
-    Create(create::Args),
+    Create(create::NetworkCreateArgs),
     /// List networks
-    Ls(ls::Args),
+    Ls(ls::NetworkLsArgs),
     /// Show networks and the services in them
-    Inspect(inspect::Args),
+    Inspect(inspect::NetworkInspectArgs),
     /// Give a network more addresses
-    Update(UpdateArgs),
+    Update(NetworkUpdateArgs),
     /// Remove networks that no service uses
-    Rm(RmArgs),
+    Rm(NetworkRmArgs),
     /// Test whether a task can reach a name, and report what prevents it
-    Check(check::Args),
+    Check(check::NetworkCheckArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct UpdateArgs {
+pub struct NetworkUpdateArgs {
     /// Name or id
     #[arg(value_name = "NETWORK")]
     network: String,
 
-    /// A further range of addresses, such as 10.201.0.0/24, for a network that was created with `--subnet`
+    /// An additional address range, such as 10.201.0.0/24, for a network that was created with `--subnet`
     #[arg(long, required = true, value_name = "SUBNET")]
     subnet_add: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct RmArgs {
+pub struct NetworkRmArgs {
     /// Names or ids
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &NetworkCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Create(args) => create::run(args, invocation).await,
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::Inspect(args) => inspect::run(args, invocation).await,
-        Verb::Check(args) => check::run(args, invocation).await,
-        Verb::Update(UpdateArgs { network, subnet_add }) => {
+        NetworkCommand::Create(args) => create::run(args, invocation).await,
+        NetworkCommand::Ls(args) => ls::run(args, invocation).await,
+        NetworkCommand::Inspect(args) => inspect::run(args, invocation).await,
+        NetworkCommand::Check(args) => check::run(args, invocation).await,
+        NetworkCommand::Update(NetworkUpdateArgs { network, subnet_add }) => {
             let (network, add_subnets) = (network.clone(), subnet_add.clone());
             let request = UpdateNetworkRequest { network: network.clone(), add_subnets };
             invocation.client()?.update_network(request).await?;
             invocation.printer.data(&network)
         }
-        Verb::Rm(args) => {
+        NetworkCommand::Rm(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.networks, async |invocation, network| {
                 let request = RemoveNetworkRequest { network: network.clone() };
@@ -74,20 +74,20 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
     }
 }
 
-/// A network as it is printed.
+/// A network as shown in tables and JSON output.
 #[derive(Debug, Serialize)]
 struct NetworkView {
     id: String,
     name: String,
-    /// Without a way out of the cluster.
+    /// Whether the network has no route out of the cluster.
     internal: bool,
-    /// Between nodes. None: that is decided with the first task.
+    /// Whether traffic between nodes is encrypted. `None` until the first task decides it.
     encrypted: Option<bool>,
-    /// Its tasks have IPv6 addresses too.
+    /// Whether tasks also have IPv6 addresses.
     ipv6: bool,
     subnets: Vec<String>,
     services: Vec<String>,
-    /// Tasks that have an address in it.
+    /// Number of tasks that have an address in the network.
     tasks: u32,
     labels: BTreeMap<String, String>,
     created_at_ms: u64,
@@ -110,8 +110,8 @@ impl From<Network> for NetworkView {
     }
 }
 
-/// Whether packets are encrypted between nodes, in a word.
-fn encryption(encrypted: Option<bool>) -> &'static str {
+/// Formats whether traffic between nodes is encrypted.
+fn format_encryption(encrypted: Option<bool>) -> &'static str {
     match encrypted {
         Some(true) => "yes",
         Some(false) => "no",
@@ -119,7 +119,10 @@ fn encryption(encrypted: Option<bool>) -> &'static str {
     }
 }
 
-async fn all(invocation: &mut Invocation, stale: bool) -> Result<Vec<NetworkView>, Error> {
+async fn list_networks(
+    invocation: &mut Invocation,
+    stale: bool,
+) -> Result<Vec<NetworkView>, Error> {
     let request = ListNetworksRequest { stale };
     let networks = invocation.client()?.list_networks(request).await?.networks;
     Ok(networks.into_iter().map(NetworkView::from).collect())

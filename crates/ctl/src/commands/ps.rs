@@ -1,23 +1,23 @@
-//! `ps`: Docker's list of what runs, of the whole cluster.
+//! `ps`: lists the tasks of the whole cluster, like `docker ps`.
 
 use cluster_client::Error;
 use cluster_client::view::TaskView;
 
-use crate::commands::service::{TaskList, in_order, is_wanted};
+use crate::commands::service::{TaskListArgs, should_run, sort_tasks};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Also tasks that have ended
+pub struct PsArgs {
+    /// Include tasks that have ended
     #[arg(long, short)]
     all: bool,
 
     #[command(flatten)]
-    list: TaskList,
+    list: TaskListArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &PsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let tasks = invocation.client()?.all_tasks("", "", args.list.show.stale).await?;
-    let rows: Vec<TaskView> = in_order(tasks).filter(|row| args.all || is_wanted(row)).collect();
+    let rows: Vec<TaskView> = sort_tasks(tasks).filter(|row| args.all || should_run(row)).collect();
     args.list.print(rows, invocation)
 }

@@ -1,5 +1,5 @@
-//! `route ls|logs|pause|resume|retry|cert|ca|rotate-…`: hosts and paths that lead to services. Services own their
-//! routes, so `service create` and `service update` add and remove them.
+//! `route ls|logs|pause|resume|retry|cert|ca|rotate-…`: a route maps an HTTP host and path to a service. Services own
+//! their routes, so `service create` and `service update` add and remove them.
 
 pub mod announce;
 mod cert;
@@ -15,19 +15,19 @@ use super::service::logs;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum RouteCommand {
     /// List routes, with their certificates and problems
-    Ls(ls::Args),
+    Ls(ls::RouteLsArgs),
     /// Print the access log of a host, one JSON object for each request
-    Logs(LogsArgs),
-    /// Answer all requests for a host with 503, as during maintenance
-    Pause(PauseArgs),
+    Logs(RouteLogsArgs),
+    /// Respond to all requests for a host with 503, for example during maintenance
+    Pause(RoutePauseArgs),
     /// Let requests for a paused host reach its services again
-    Resume(Host),
-    /// Order a host's certificate now, whatever DNS says and whatever failed before
-    Retry(RetryArgs),
+    Resume(RouteHostArgs),
+    /// Order a host's certificate now, regardless of DNS checks and earlier failures
+    Retry(RouteRetryArgs),
     /// Upload a certificate that was issued elsewhere, or remove it
-    Cert(cert::Args),
+    Cert(cert::RouteCertArgs),
     /// Print the CA that signs for private names such as app.internal, for clients to trust
     Ca,
     /// Replace the CA for private names, in two steps
@@ -37,78 +37,79 @@ pub enum Verb {
     /// from the clients.
     ///
     /// Every run without --finish creates another CA, which replaces that of an unfinished rotation.
-    RotateCa(rotate::CaArgs),
+    RotateCa(rotate::RouteRotateCaArgs),
     /// Replace the key of the account with Let's Encrypt or another ACME server
-    RotateAcmeKey(rotate::AcmeKeyArgs),
+    RotateAcmeKey(rotate::RouteRotateAcmeKeyArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Host {
-    /// As routes name it, such as app.example.com or '*.example.com'
+pub struct RouteHostArgs {
+    /// Host name of a route, such as app.example.com or '*.example.com'
     #[arg(value_name = "HOST", value_parser = host)]
     host: String,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct LogsArgs {
+pub struct RouteLogsArgs {
     #[command(flatten)]
-    of: Host,
+    of: RouteHostArgs,
 
     #[command(flatten)]
-    lines: logs::RouteLines,
+    lines: logs::AccessLogArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct PauseArgs {
+pub struct RoutePauseArgs {
     #[command(flatten)]
-    of: Host,
+    of: RouteHostArgs,
 
-    /// Text for visitors
+    /// Message that clients see
     #[arg(long, value_name = "TEXT")]
     message: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct RetryArgs {
+pub struct RouteRetryArgs {
     #[command(flatten)]
-    of: Host,
+    of: RouteHostArgs,
 
     /// The key is compromised: replace the certificate now, and revoke it at its ACME CA
     #[arg(long)]
     new_key: bool,
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::RotateCa(args) => rotate::ca(args, invocation).await,
-        Verb::RotateAcmeKey(args) => rotate::acme_key(args, invocation).await,
-        Verb::Cert(args) => cert::run(args, invocation).await,
-        Verb::Logs(LogsArgs { of, lines }) => logs::of_route(&of.host, lines, invocation).await,
-        Verb::Pause(PauseArgs { of: Host { host }, message }) => {
+pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    match command {
+        RouteCommand::Ls(args) => ls::run(args, invocation).await,
+        RouteCommand::RotateCa(args) => rotate::rotate_ca(args, invocation).await,
+        RouteCommand::RotateAcmeKey(args) => rotate::rotate_acme_key(args, invocation).await,
+        RouteCommand::Cert(args) => cert::run(args, invocation).await,
+        RouteCommand::Logs(RouteLogsArgs { of, lines }) => {
+            logs::print_route_logs(&of.host, lines, invocation).await
+        }
+        RouteCommand::Pause(RoutePauseArgs { of: RouteHostArgs { host }, message }) => {
             let message = message.clone().unwrap_or_default();
             let request = PauseHostRequest { host: host.clone(), paused: true, message };
             invocation.client()?.pause_host(request).await?;
             invocation.printer.data(host)
         }
-        Verb::Resume(Host { host }) => {
+        RouteCommand::Resume(RouteHostArgs { host }) => {
             let request = PauseHostRequest { host: host.clone(), ..Default::default() };
             invocation.client()?.pause_host(request).await?;
             invocation.printer.data(host)
         }
-        Verb::Retry(RetryArgs { of: Host { host }, new_key }) => {
+        RouteCommand::Retry(RouteRetryArgs { of: RouteHostArgs { host }, new_key }) => {
             let request = RetryRouteCertificateRequest { host: host.clone(), new_key: *new_key };
             invocation.client()?.retry_route_certificate(request).await?;
-            invocation.printer.say(match new_key {
-                true => "the certificate is being ordered; see `clusterctl route ls`",
-                false => {
-                    "the certificate is ordered now if it is missing or due (--new-key replaces \
+            invocation.printer.message(if *new_key {
+                "the certificate is being ordered; see `clusterctl route ls`"
+            } else {
+                "the certificate is ordered now if it is missing or due (--new-key replaces \
                      a good one); see `clusterctl route ls`"
-                }
             });
             invocation.printer.data(host)
         }
-        Verb::Ca => {
+        RouteCommand::Ca => {
             let ca = invocation.client()?.get_route_ca(GetRouteCaRequest {}).await?;
             invocation.printer.data(ca.certificate.trim_end())
         }

@@ -1,12 +1,12 @@
-//! `run [-it] [--rm] [--like SERVICE] IMAGE [ARG]…`: a program that runs once, such as a migration. A job
-//! service underneath, so it runs to its end also when nobody looks any more. With `-i` or `-t` the program waits
-//! for us, has our streams, and ends with us.
+//! `run [-it] [--rm] [--like SERVICE] IMAGE [ARG]…`: runs a one-off program, such as a migration. The program runs as a
+//! job, so it completes even if the CLI disconnects. With `-i` or `-t`, it starts only when the CLI attaches, uses the
+//! CLI's standard streams, and terminates with the CLI.
 
 use std::path::PathBuf;
 
 use cluster_client::{Client, Error, Exit};
-use cluster_compose::stack::LABEL;
-use cluster_model::spec::ATTENDED_LABEL;
+use cluster_compose::stack::STACK_LABEL;
+use cluster_model::spec::ATTACHED_LABEL;
 use cluster_pb::control::v1::{
     CreateServiceRequest, ExecStart, RemoveServiceRequest, WatchServiceRequest,
 };
@@ -14,25 +14,25 @@ use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_values::mount::mount;
-use cluster_values::words::{Words, words};
+use cluster_values::shell_words::{ShellWords, split_words};
 use cluster_wire::Code;
-use cluster_wire::states::{HasState, Observed, is_over};
+use cluster_wire::states::{HasState, ObservedState, is_terminal};
 
 use super::exec;
-use super::service::create::name_for;
+use super::service::create::generate_name;
 use super::service::registry::{RegistryArgs, warn};
-use super::service::{converge, doubts, logs};
+use super::service::{converge, logs, warnings};
 use crate::flags;
 use crate::invocation::Invocation;
 use crate::output::Printer;
 
-/// So often in a row a manager may break a watch off.
-const BREAKS_MAX: u32 = 60;
-const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
+/// Maximum number of consecutive retries after a watch fails.
+const MAX_WATCH_RETRIES: u32 = 60;
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 /// The exit code that shells use for Ctrl-C.
-const INTERRUPTED: i32 = 130;
-/// When the service goes if we cannot remove it ourselves.
-const TTL_MS: u64 = 3_600_000;
+const EXIT_INTERRUPTED: i32 = 130;
+/// With `--rm`, the managers remove the finished service after this time, in case the CLI could not.
+const FINISHED_JOB_TTL_MS: u64 = 3_600_000;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -42,7 +42,7 @@ const TTL_MS: u64 = 3_600_000;
                   or -t, it gets standard input or a terminal, ends with this command, and leaves \
                   no log."
 )]
-pub struct Args {
+pub struct RunArgs {
     /// The image, then the arguments that replace the image's own command
     #[arg(
         required = true,
@@ -82,8 +82,8 @@ pub struct Args {
     env_file: Vec<PathBuf>,
 
     /// Command that replaces the image's entrypoint, split as a shell would
-    #[arg(long, value_name = "COMMAND", value_parser = words, allow_hyphen_values = true)]
-    entrypoint: Option<Words>,
+    #[arg(long, value_name = "COMMAND", value_parser = split_words, allow_hyphen_values = true)]
+    entrypoint: Option<ShellWords>,
 
     /// User to run as: NAME|UID[:GROUP|GID]
     #[arg(long, short, value_name = "USER")]
@@ -101,101 +101,102 @@ pub struct Args {
     registry: RegistryArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
-    let terminal = exec::terminal(args.interactive, args.tty)?;
+pub async fn run(args: &RunArgs, invocation: &mut Invocation) -> Result<i32, Error> {
+    let terminal = exec::requested_terminal(args.interactive, args.tty)?;
     let mut client = invocation.client()?;
-    let like = match &args.like {
-        Some(name) => converge::read(&mut client, name).await?.spec.unwrap_or_default(),
+    let template = match &args.like {
+        Some(name) => converge::get_service(&mut client, name).await?.spec.unwrap_or_default(),
         None => pb::ServiceSpec::default(),
     };
-    let mut doubts = Vec::new();
-    let spec = build(args, like, &mut doubts)?;
-    doubts::warn(invocation, &doubts);
-    args.registry.hand_over(&mut client, &spec, invocation).await?;
+    let mut input_warnings = Vec::new();
+    let spec = build_spec(args, template, &mut input_warnings)?;
+    warnings::warn(invocation, &input_warnings);
+    args.registry.send_credentials(&mut client, &spec, invocation).await?;
     let name = spec.name.clone();
     let keep_tag = args.registry.no_resolve_image;
     let request = CreateServiceRequest { spec: Some(spec), keep_tag, ..Default::default() };
     let created = client.create_service(request).await?;
     warn(invocation, &created.warnings);
-    let ended = if args.is_attended() {
+    let outcome = if args.is_attached() {
         let start = ExecStart { input: args.interactive, terminal, ..Default::default() };
-        attend(invocation, &mut client, &created.id, start).await
+        attach(invocation, &mut client, &created.id, start).await
     } else {
         tokio::select! {
-            ended = follow(invocation, &mut client, &created.id) => ended.map(Some),
+            ended = follow_output(invocation, &mut client, &created.id) => ended.map(Some),
             _ = tokio::signal::ctrl_c() => Ok(None),
         }
     };
-    if args.rm || matches!(ended, Ok(None)) {
+    if args.rm || matches!(outcome, Ok(None)) {
         client.remove_service(RemoveServiceRequest { service: created.id, version: None }).await?;
     }
-    match ended? {
-        None => Ok(INTERRUPTED),
-        Some(Ended::Code(code)) => Ok(code),
-        Some(Ended::Without(why)) => {
-            Err(Error::refused(format!("{name} did not complete")).cause(why))
+    match outcome? {
+        None => Ok(EXIT_INTERRUPTED),
+        Some(RunOutcome::Exited(code)) => Ok(code),
+        Some(RunOutcome::NoExitCode(reason)) => {
+            Err(Error::refused(format!("{name} did not complete")).cause(reason))
         }
     }
 }
 
-/// How the program ended.
-enum Ended {
-    Code(i32),
-    /// Without a code of its own, for this reason.
-    Without(String),
+/// The result of running the program.
+enum RunOutcome {
+    Exited(i32),
+    /// The task ended without an exit code, for this reason.
+    NoExitCode(String),
 }
 
-impl From<pb::Task> for Ended {
+impl From<pb::Task> for RunOutcome {
     fn from(task: pb::Task) -> Self {
         match task.exit_code {
-            Some(code) => Self::Code(code),
+            Some(code) => Self::Exited(code),
             None => {
-                let why = [task.error, task.message].into_iter().find(|text| !text.is_empty());
-                Self::Without(why.unwrap_or_else(|| format!("it is {}", task.observed_state)))
+                let reason = [task.error, task.message].into_iter().find(|text| !text.is_empty());
+                Self::NoExitCode(reason.unwrap_or_else(|| format!("it is {}", task.observed_state)))
             }
         }
     }
 }
 
-/// Runs the program that waits for us, on our streams; none when we were interrupted before.
-async fn attend(
+/// Waits for the task, then starts its program attached to the CLI's standard streams. Returns `None` if the user
+/// presses Ctrl-C before that.
+async fn attach(
     invocation: &mut Invocation,
     client: &mut Client,
     service: &str,
     start: ExecStart,
-) -> Result<Option<Ended>, Error> {
-    let waits = |task: &pb::Task| task.is(Observed::Running) || is_over(task);
+) -> Result<Option<RunOutcome>, Error> {
+    let is_running_or_over = |task: &pb::Task| task.is(ObservedState::Running) || is_terminal(task);
     let task = tokio::select! {
-        task = task(invocation, client, service, waits) => task?,
+        task = wait_for_task(invocation, client, service, is_running_or_over) => task?,
         _ = tokio::signal::ctrl_c() => return Ok(None),
     };
-    if is_over(&task) {
+    if is_terminal(&task) {
         return Ok(Some(task.into()));
     }
     let start = ExecStart { target: task.id, own_command: true, ..start };
-    exec::join(start, invocation).await.map(|code| Some(Ended::Code(code)))
+    exec::run_attached(start, invocation).await.map(|code| Some(RunOutcome::Exited(code)))
 }
 
-impl Args {
-    /// The program runs on our streams.
-    fn is_attended(&self) -> bool {
+impl RunArgs {
+    /// Returns whether the program is attached to the CLI's standard streams.
+    fn is_attached(&self) -> bool {
         self.interactive || self.tty
     }
 }
 
-fn build(
-    args: &Args,
-    like: pb::ServiceSpec,
-    doubts: &mut Vec<String>,
+fn build_spec(
+    args: &RunArgs,
+    template: pb::ServiceSpec,
+    input_warnings: &mut Vec<String>,
 ) -> Result<pb::ServiceSpec, Error> {
-    let (image, rest) = match args.image_and_args.as_slice() {
-        [image, rest @ ..] => (image.clone(), rest.to_vec()),
+    let (image, command_args) = match args.image_and_args.as_slice() {
+        [image, command_args @ ..] => (image.clone(), command_args.to_vec()),
         [] => return Err(Error::usage("IMAGE is missing")),
     };
-    let mut task = like.task.unwrap_or_default();
+    let mut task = template.task.unwrap_or_default();
     let mut container = task.container.take().unwrap_or_default();
-    let own = |key: &str| std::env::var(key).ok();
-    let env = flags::environment(&args.env_file, &args.env, own, doubts)?;
+    let lookup_env = |key: &str| std::env::var(key).ok();
+    let env = flags::build_environment(&args.env_file, &args.env, lookup_env, input_warnings)?;
     let key = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
     container.env.retain(|entry| !env.iter().any(|new| key(new) == key(entry)));
     container.env.extend(env);
@@ -203,23 +204,24 @@ fn build(
     container.mounts.extend(args.mount.iter().cloned());
     if let Some(options) = &mut container.options {
         options.image_digest = None;
-        // It finds others, and nobody takes it for the service.
+        // The job joins the service's networks without its aliases, so that it receives none of the service's traffic.
         options.networks.iter_mut().for_each(|network| network.aliases.clear());
     }
-    // By short names it finds those of the same stack.
-    let stack = like.labels.get(LABEL).map(|stack| (LABEL.to_owned(), stack.clone()));
-    let attended = args.is_attended().then(|| (ATTENDED_LABEL.to_owned(), "true".to_owned()));
+    // The stack label lets the job resolve the services of the same stack by their short names.
+    let stack =
+        template.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
+    let attached_label = args.is_attached().then(|| (ATTACHED_LABEL.to_owned(), "true".to_owned()));
     let container = pb::ContainerSpec {
-        args: rest,
+        args: command_args,
         user: args.user.clone().or(container.user),
         workdir: args.workdir.clone().or(container.workdir),
-        // The service's own command, and what others know it by.
+        // The service's entrypoint, hostname and container labels are not inherited.
         entrypoint: args.entrypoint.clone().map(|words| words.0).unwrap_or_default(),
         hostname: None,
-        labels: attended.into_iter().collect(),
+        labels: attached_label.into_iter().collect(),
         ..container
     };
-    let name = args.name.clone().unwrap_or_else(|| name_for(&image));
+    let name = args.name.clone().unwrap_or_else(|| generate_name(&image));
     let task = pb::TaskSpec {
         container: Some(pb::ContainerSpec { image, ..container }),
         restart: Some(pb::RestartPolicy {
@@ -232,72 +234,73 @@ fn build(
         max_per_node: 0,
         ..task
     };
-    let ttl = args.rm.then_some(TTL_MS);
+    let ttl = args.rm.then_some(FINISHED_JOB_TTL_MS);
     Ok(pb::ServiceSpec {
         name,
         mode: Mode::ReplicatedJob.into(),
         replicas: 1,
         task: Some(task),
         job: Some(pb::JobPolicy { ttl_after_finished_ms: ttl, ..Default::default() }),
-        priority: like.priority,
+        priority: template.priority,
         labels: stack.into_iter().collect(),
         ..Default::default()
     })
 }
 
-/// Shows what the program writes.
-async fn follow(
+/// Streams the program's output until it ends. If its node is lost, follows the replacement task.
+async fn follow_output(
     invocation: &mut Invocation,
     client: &mut Client,
     service: &str,
-) -> Result<Ended, Error> {
-    let mut lost = Vec::new();
+) -> Result<RunOutcome, Error> {
+    let mut lost_task_ids = Vec::new();
     loop {
-        let task = task(invocation, client, service, |task| {
-            !lost.contains(&task.id) && (task.started_at_ms > 0 || is_over(task))
+        let task = wait_for_task(invocation, client, service, |task| {
+            !lost_task_ids.contains(&task.id) && (task.started_at_ms > 0 || is_terminal(task))
         })
         .await?;
         if task.started_at_ms > 0 {
-            logs::of_task(&task.id, invocation).await?;
+            logs::follow_task_logs(&task.id, invocation).await?;
         }
-        let is_its_end = |now: &pb::Task| now.id == task.id && is_over(now);
-        let ended = self::task(invocation, client, service, is_its_end).await?;
-        if !ended.is(Observed::Lost) {
-            return Ok(ended.into());
+        let has_ended = |latest: &pb::Task| latest.id == task.id && is_terminal(latest);
+        let final_task = self::wait_for_task(invocation, client, service, has_ended).await?;
+        if !final_task.is(ObservedState::Lost) {
+            return Ok(final_task.into());
         }
-        let line = format!("notice: node {} was lost; it runs again elsewhere", ended.node_name);
-        invocation.printer.say(&line);
-        lost.push(ended.id);
+        let line =
+            format!("notice: node {} was lost; it runs again elsewhere", final_task.node_name);
+        invocation.printer.message(&line);
+        lost_task_ids.push(final_task.id);
     }
 }
 
-/// How far a pull is, on a terminal, until it is done.
-fn show_preparing(printer: &mut Printer, tasks: &[pb::Task]) {
-    let prepares = |task: &&pb::Task| task.is(Observed::Preparing);
-    let messages = tasks.iter().filter(prepares).map(|task| task.message.clone());
+/// Shows the progress of the image pull on a terminal, and clears it when the pull is done.
+fn show_pull_progress(printer: &mut Printer, tasks: &[pb::Task]) {
+    let is_preparing = |task: &&pb::Task| task.is(ObservedState::Preparing);
+    let messages = tasks.iter().filter(is_preparing).map(|task| task.message.clone());
     let messages: Vec<String> = messages.filter(|message| !message.is_empty()).collect();
-    if printer.is_live() && (printer.has_drawn() || !messages.is_empty()) {
+    if printer.can_redraw() && (printer.has_drawn() || !messages.is_empty()) {
         printer.draw(&messages);
     }
 }
 
-/// Waits for a task of the service, through any manager that responds.
-async fn task(
+/// Watches the service until one of its tasks satisfies `predicate`. Fails over to another manager if necessary.
+async fn wait_for_task(
     invocation: &mut Invocation,
     client: &mut Client,
     service: &str,
-    is_wanted: impl Fn(&pb::Task) -> bool,
+    predicate: impl Fn(&pb::Task) -> bool,
 ) -> Result<pb::Task, Error> {
-    let mut breaks = 0;
+    let mut failures = 0;
     loop {
         let request = WatchServiceRequest { service: service.to_owned() };
         let error = match client.watch_service(request).await {
             Ok(mut changes) => loop {
                 match changes.message().await {
                     Ok(Some(change)) => {
-                        breaks = 0;
-                        show_preparing(&mut invocation.printer, &change.tasks);
-                        if let Some(task) = change.tasks.into_iter().find(&is_wanted) {
+                        failures = 0;
+                        show_pull_progress(&mut invocation.printer, &change.tasks);
+                        if let Some(task) = change.tasks.into_iter().find(&predicate) {
                             return Ok(task);
                         }
                     }
@@ -311,12 +314,12 @@ async fn task(
             }
             Err(error) => error,
         };
-        breaks += 1;
-        if error.exit != Exit::Unreachable || breaks > BREAKS_MAX {
+        failures += 1;
+        if error.exit != Exit::Unreachable || failures > MAX_WATCH_RETRIES {
             return Err(error);
         }
         client.leave_manager();
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -328,14 +331,14 @@ mod tests {
     use crate::cli::Cli;
     use crate::commands::Command;
 
-    fn built(words: &[&str], like: pb::ServiceSpec) -> pb::ServiceSpec {
-        let line = ["clusterctl", "run"].iter().chain(words);
-        let Command::Run(args) = Cli::parse_from(line).command else { panic!("{words:?}") };
-        build(&args, like, &mut Vec::new()).expect("a spec")
+    fn spec_from_args(cli_args: &[&str], template: pb::ServiceSpec) -> pb::ServiceSpec {
+        let line = ["clusterctl", "run"].iter().chain(cli_args);
+        let Command::Run(args) = Cli::parse_from(line).command else { panic!("{cli_args:?}") };
+        build_spec(&args, template, &mut Vec::new()).expect("the spec is valid")
     }
 
     #[test]
-    fn a_program_is_like_a_service_but_for_what_others_see() {
+    fn like_copies_settings_but_not_service_identity() {
         let container = pb::ContainerSpec {
             image: "web:1".into(),
             entrypoint: vec!["/serve".into()],
@@ -350,12 +353,13 @@ mod tests {
             health: Some(pb::Health::default()),
             ..Default::default()
         };
-        let labels =
-            [(LABEL, "shop"), ("route", "web")].map(|(key, value)| (key.into(), value.into()));
+        let labels = [(STACK_LABEL, "shop"), ("route", "web")]
+            .map(|(key, value)| (key.into(), value.into()));
         let labels = labels.into();
-        let like = pb::ServiceSpec { replicas: 5, task: Some(task), labels, ..Default::default() };
-        let words = ["--rm", "--name", "m", "-e", "DB=b", "web:2", "migrate", "-v", "--rm"];
-        let spec = built(&words, like);
+        let template =
+            pb::ServiceSpec { replicas: 5, task: Some(task), labels, ..Default::default() };
+        let cli_args = ["--rm", "--name", "m", "-e", "DB=b", "web:2", "migrate", "-v", "--rm"];
+        let spec = spec_from_args(&cli_args, template);
         assert_eq!((spec.name.as_str(), spec.replicas, spec.mode()), ("m", 1, Mode::ReplicatedJob));
         assert_eq!(spec.labels.into_values().collect::<Vec<_>>(), ["shop"]);
         let task = spec.task.expect("a task");
@@ -369,13 +373,13 @@ mod tests {
     }
 
     #[test]
-    fn a_program_with_our_streams_waits_for_them() {
-        let container = |words: &[&str]| {
-            built(words, pb::ServiceSpec::default()).task.unwrap().container.unwrap()
+    fn interactive_and_tty_flags_set_attach_label() {
+        let container = |cli_args: &[&str]| {
+            spec_from_args(cli_args, pb::ServiceSpec::default()).task.unwrap().container.unwrap()
         };
         for flags in [&["-it"][..], &["-i"], &["--tty", "--rm"]] {
             let container = container(&[flags, &["-u", "web", "web:1", "sh", "-it"]].concat());
-            assert!(container.labels.contains_key(ATTENDED_LABEL), "{flags:?}");
+            assert!(container.labels.contains_key(ATTACHED_LABEL), "{flags:?}");
             assert_eq!(
                 (container.args.join(" "), container.user.as_deref()),
                 ("sh -it".into(), Some("web"))

@@ -1,6 +1,6 @@
-//! `secret|config create|ls|inspect|update|rm`, `config cat`: files that services get, in numbered versions.
+//! `secret|config create|ls|inspect|update|rm`, `config cat`: manages versioned files that are provided to services.
 
-mod rolling;
+mod dry_run;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,49 +13,49 @@ use cluster_pb::control::v1::{
     UpdateFileRequest,
 };
 use cluster_values::label::{Label, label};
-use cluster_values::secrets::{kind_number, version};
+use cluster_values::secrets::{file_kind_number, name_and_version};
 use serde::Serialize;
 
 use super::service::DryRun;
-use super::service::converge::{self, Goal, Patience};
-use crate::flags::secret_content;
+use super::service::converge::{self, ConvergenceGoal, WaitArgs};
+use crate::flags::read_secret_content;
 use crate::invocation::{Invocation, for_each};
-use crate::output::{Format, Show, Table, pairs};
-use crate::text::moment;
+use crate::output::{OutputArgs, OutputFormat, Table, format_pairs};
+use crate::text::format_rfc3339;
 
 #[derive(Debug, Subcommand)]
-pub enum SecretVerb {
+pub enum SecretCommand {
     /// Store a file or standard input under a name
-    Create(CreateArgs),
+    Create(FileCreateArgs),
     #[command(flatten)]
-    Stored(Verb),
+    Stored(StoredFileCommand),
 }
 
-/// What secrets and configs have in common, once they are stored.
+/// The subcommands that secrets and configs share.
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum StoredFileCommand {
     /// List names and versions, without contents
-    Ls(LsArgs),
+    Ls(FileLsArgs),
     /// Show versions, and the services that use them
-    Inspect(InspectArgs),
+    Inspect(FileInspectArgs),
     /// Store a new version, and update the services that use it
-    Update(UpdateArgs),
+    Update(FileUpdateArgs),
     /// Remove entries or versions that no service uses
-    Rm(RmArgs),
+    Rm(FileRmArgs),
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ConfigVerb {
+pub enum ConfigCommand {
     /// Store a file or standard input under a name
-    Create(CreateConfigArgs),
+    Create(ConfigCreateArgs),
     #[command(flatten)]
-    Stored(Verb),
+    Stored(StoredFileCommand),
     /// Print the content of a config
-    Cat(CatArgs),
+    Cat(ConfigCatArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct CreateArgs {
+pub struct FileCreateArgs {
     name: String,
 
     /// A file, or `-` for standard input
@@ -68,47 +68,47 @@ pub struct CreateArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct CreateConfigArgs {
+pub struct ConfigCreateArgs {
     #[command(flatten)]
-    common: CreateArgs,
+    common: FileCreateArgs,
 
     /// Put each task's own values in place of {{.Task.Slot}}, {{.Service.Name}}, {{.Node.Hostname}},
     /// {{.Node.Labels.zone}}, {{env "X"}}, {{secret "name"}} and {{config "name"}}
     #[arg(long)]
     template: bool,
 
-    // Docker's word for it.
+    // This is Docker's flag for `--template`.
     #[arg(long, hide = true, value_parser = ["golang"])]
     template_driver: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct LsArgs {
+pub struct FileLsArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct InspectArgs {
+pub struct FileInspectArgs {
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Waits until the services that use it have been updated, as `service update` does; Ctrl-C \
                         detaches.",
-    // 0.2.0 did not wait and refuses `--detach`, so a script that serves both releases needs a variable.
+    // Release 0.2.0 does not wait and rejects `--detach`, so a script that supports both releases needs a variable.
     mut_arg("detach", |arg| {
         arg.env("CLUSTERCTL_LEGACY_DEFAULTS")
             .hide_env_values(true)
             .value_parser(clap::builder::FalseyValueParser::new())
     })
 )]
-pub struct UpdateArgs {
+pub struct FileUpdateArgs {
     name: String,
 
     /// A file, or `-` for standard input
@@ -124,11 +124,11 @@ pub struct UpdateArgs {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct RmArgs {
+pub struct FileRmArgs {
     /// NAME, or NAME@VERSION to destroy one version
     #[arg(required = true, value_name = "NAME[@VERSION]")]
     names: Vec<String>,
@@ -139,21 +139,21 @@ pub struct RmArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct CatArgs {
+pub struct ConfigCatArgs {
     /// NAME, or NAME@VERSION for an older one
     #[arg(value_name = "NAME[@VERSION]")]
     name: String,
 }
 
-pub async fn run_config(verb: &ConfigVerb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        ConfigVerb::Create(CreateConfigArgs { common, template, template_driver }) => {
+pub async fn run_config(command: &ConfigCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    match command {
+        ConfigCommand::Create(ConfigCreateArgs { common, template, template_driver }) => {
             let template = *template || template_driver.is_some();
             create(FileKind::Config, common, template, invocation).await
         }
-        ConfigVerb::Stored(verb) => run(FileKind::Config, verb, invocation).await,
-        ConfigVerb::Cat(CatArgs { name }) => {
-            let (name, version) = version(name).map_err(Error::usage)?;
+        ConfigCommand::Stored(command) => run(FileKind::Config, command, invocation).await,
+        ConfigCommand::Cat(ConfigCatArgs { name }) => {
+            let (name, version) = name_and_version(name).map_err(Error::usage)?;
             let request = ReadConfigRequest { name: name.to_owned(), version };
             let config = invocation.client()?.read_config(request).await?;
             invocation.printer.raw(&config.content)
@@ -161,22 +161,22 @@ pub async fn run_config(verb: &ConfigVerb, invocation: &mut Invocation) -> Resul
     }
 }
 
-pub async fn run_secret(verb: &SecretVerb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        SecretVerb::Create(args) => create(FileKind::Secret, args, false, invocation).await,
-        SecretVerb::Stored(verb) => run(FileKind::Secret, verb, invocation).await,
+pub async fn run_secret(command: &SecretCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    match command {
+        SecretCommand::Create(args) => create(FileKind::Secret, args, false, invocation).await,
+        SecretCommand::Stored(command) => run(FileKind::Secret, command, invocation).await,
     }
 }
 
 async fn create(
     kind: FileKind,
-    args: &CreateArgs,
+    args: &FileCreateArgs,
     template: bool,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     let request = CreateFileRequest {
-        content: secret_content(kind, &args.file, &mut invocation.printer)?,
-        kind: kind_number(kind),
+        content: read_secret_content(kind, &args.file, &mut invocation.printer)?,
+        kind: file_kind_number(kind),
         name: args.name.clone(),
         labels: args.label.iter().cloned().collect(),
         template,
@@ -185,17 +185,23 @@ async fn create(
     invocation.printer.data(&args.name)
 }
 
-async fn run(kind: FileKind, verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        Verb::Ls(args) => list(kind, args, invocation).await,
-        Verb::Inspect(args) => inspect(kind, args, invocation).await,
-        Verb::Update(args) if args.dry_run.dry_run => rolling::show(kind, args, invocation).await,
-        Verb::Update(args) => update(kind, args, invocation).await,
-        Verb::Rm(args) => {
+async fn run(
+    kind: FileKind,
+    command: &StoredFileCommand,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    match command {
+        StoredFileCommand::Ls(args) => list(kind, args, invocation).await,
+        StoredFileCommand::Inspect(args) => inspect(kind, args, invocation).await,
+        StoredFileCommand::Update(args) if args.dry_run.dry_run => {
+            dry_run::show_forecast(kind, args, invocation).await
+        }
+        StoredFileCommand::Update(args) => update(kind, args, invocation).await,
+        StoredFileCommand::Rm(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.names, async |invocation, name| {
-                let (file, version) = version(name).map_err(Error::usage)?;
-                let (kind, file, force) = (kind_number(kind), file.to_owned(), args.force);
+                let (file, version) = name_and_version(name).map_err(Error::usage)?;
+                let (kind, file, force) = (file_kind_number(kind), file.to_owned(), args.force);
                 let request = RemoveFileRequest { kind, name: file, version, force };
                 client.remove_file(request).await?;
                 invocation.printer.data(name)
@@ -207,12 +213,12 @@ async fn run(kind: FileKind, verb: &Verb, invocation: &mut Invocation) -> Result
 
 async fn update(
     kind: FileKind,
-    args: &UpdateArgs,
+    args: &FileUpdateArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let UpdateArgs { name, file, no_roll, patience, .. } = args;
-    let content = secret_content(kind, file, &mut invocation.printer)?;
-    let (kind, keep_services) = (kind_number(kind), *no_roll);
+    let FileUpdateArgs { name, file, no_roll, patience, .. } = args;
+    let content = read_secret_content(kind, file, &mut invocation.printer)?;
+    let (kind, keep_services) = (file_kind_number(kind), *no_roll);
     let request = UpdateFileRequest { kind, name: name.clone(), content, keep_services };
     let mut client = invocation.client()?;
     let updated = client.update_file(request).await?;
@@ -220,42 +226,43 @@ async fn update(
         let line = format!(
             "warning: service {service} keeps the version that it has; `clusterctl explain {service}` says why"
         );
-        invocation.printer.say(&line);
+        invocation.printer.message(&line);
     }
     invocation.printer.data(&format!("{name}@{}", updated.version))?;
     if !updated.rolling.is_empty() {
         let rolling = updated.rolling.join(", ");
-        invocation.printer.say(&format!("these services are being updated to it: {rolling}"));
+        invocation.printer.message(&format!("these services are being updated to it: {rolling}"));
     }
     for_each(invocation, &updated.rolling, async |invocation, service| {
-        let goal = Goal::rolling(&converge::read(&mut client, service).await?);
+        let goal =
+            ConvergenceGoal::for_rollout(&converge::get_service(&mut client, service).await?);
         converge::wait(invocation, &mut client, &goal, patience).await
     })
     .await
 }
 
-/// A secret or config as it is printed.
+/// The output format of a secret or config.
 #[derive(Debug, Serialize)]
 struct FileView {
     name: String,
     labels: BTreeMap<String, String>,
     created_at_ms: u64,
     updated_at_ms: u64,
-    /// Each task gets it with its own values.
+    /// Whether the content is a template that is rendered for each task.
     template: bool,
-    /// The newest last.
+    /// The stored versions, oldest first.
     versions: Vec<u32>,
-    users: Vec<UserView>,
+    users: Vec<FileUserView>,
 }
 
 #[derive(Debug, Serialize)]
-struct UserView {
+struct FileUserView {
     service: String,
     version: u32,
 }
 
 impl FileView {
-    fn newest(&self) -> u32 {
+    fn latest_version(&self) -> u32 {
         self.versions.last().copied().unwrap_or_default()
     }
 }
@@ -271,63 +278,63 @@ impl From<StoredFile> for FileView {
             template: file.template,
             versions: file.versions,
             users: users
-                .map(|user| UserView { service: user.service, version: user.version })
+                .map(|user| FileUserView { service: user.service, version: user.version })
                 .collect(),
         }
     }
 }
 
-async fn all(
+async fn fetch_files(
     kind: FileKind,
     stale: bool,
     invocation: &mut Invocation,
 ) -> Result<Vec<FileView>, Error> {
-    let request = ListFilesRequest { stale, kind: kind_number(kind) };
+    let request = ListFilesRequest { stale, kind: file_kind_number(kind) };
     let files = invocation.client()?.list_files(request).await?.files;
     Ok(files.into_iter().map(FileView::from).collect())
 }
 
-async fn list(kind: FileKind, args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let files = all(kind, args.show.stale, invocation).await?;
+async fn list(kind: FileKind, args: &FileLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let files = fetch_files(kind, args.show.stale, invocation).await?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return files.iter().try_for_each(|file| printer.data(&file.name));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&files);
     }
     let mut table = Table::new(["NAME", "VERSION", "SERVICES", "UPDATED"]);
     for file in files {
-        let (version, users) = (file.newest().to_string(), file.users.len().to_string());
-        table.row([file.name, version, users, moment(file.updated_at_ms)]);
+        let (version, users) = (file.latest_version().to_string(), file.users.len().to_string());
+        table.row([file.name, version, users, format_rfc3339(file.updated_at_ms)]);
     }
     printer.table(&table)
 }
 
 async fn inspect(
     kind: FileKind,
-    args: &InspectArgs,
+    args: &FileInspectArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let known = all(kind, args.show.stale, invocation).await?;
-    for_each(invocation, &args.names, async |invocation, wanted| {
-        let found = known.iter().find(|file| file.name == *wanted).ok_or_else(|| {
+    let files = fetch_files(kind, args.show.stale, invocation).await?;
+    for_each(invocation, &args.names, async |invocation, name| {
+        let found = files.iter().find(|file| file.name == *name).ok_or_else(|| {
             let kind = kind.name();
-            Error::refused(format!("this cluster has no {kind} `{wanted}`"))
+            Error::refused(format!("this cluster has no {kind} `{name}`"))
                 .hint(format!("`clusterctl {kind} ls` lists them"))
         })?;
-        args.show.one(&mut invocation.printer, &found.name, found, describe)
+        args.show.print_object(&mut invocation.printer, &found.name, found, describe)
     })
     .await
 }
 
 fn describe(file: &FileView) -> String {
     let join = |texts: Vec<String>| texts.join(", ");
-    let user = |user: &UserView| format!("{} (version {})", user.service, user.version);
-    pairs(&[
+    let user = |user: &FileUserView| format!("{} (version {})", user.service, user.version);
+    format_pairs(&[
         ("name", file.name.clone()),
-        ("created", moment(file.created_at_ms)),
-        ("updated", moment(file.updated_at_ms)),
+        ("created", format_rfc3339(file.created_at_ms)),
+        ("updated", format_rfc3339(file.updated_at_ms)),
         ("versions", join(file.versions.iter().map(u32::to_string).collect())),
         ("services", join(file.users.iter().map(user).collect())),
         ("labels", join(file.labels.iter().map(|(key, value)| format!("{key}={value}")).collect())),

@@ -5,86 +5,86 @@ pub(super) mod converge;
 pub(super) mod create;
 pub(super) mod diff;
 pub(super) mod docker_socket;
-pub(super) mod doubts;
 pub(super) mod dry_run;
 mod history;
 mod hook;
-pub(super) mod images;
+pub(super) mod image_hints;
 mod inspect;
+pub(super) mod list_order;
 pub(super) mod logs;
 pub mod ls;
 mod options;
-pub(super) mod order;
 mod ps;
 pub(super) mod registry;
 mod removal;
 mod restart;
 mod rm;
 mod rollback;
+mod rollout_action;
 pub(super) mod routing;
 mod scale;
 mod settings;
-mod steer;
 mod update;
 mod version;
+pub(super) mod warnings;
 
 use clap::Subcommand;
 use cluster_client::Error;
 
-pub use self::dry_run::{DryRun, show as show_forecast};
-pub use self::inspect::{Args as Inspect, run as inspect};
-pub use self::ps::{TaskList, in_order, is_wanted};
-pub use self::settings::placement::Strategy;
+pub use self::dry_run::{DryRun, show_forecast};
+pub use self::inspect::{ServiceInspectArgs as Inspect, run as inspect};
+pub use self::ps::{TaskListArgs, should_run, sort_tasks};
+pub use self::settings::placement::PlacementStrategy;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum ServiceCommand {
     /// Create a service and wait until it runs
-    Create(Box<create::Args>),
+    Create(Box<create::ServiceCreateArgs>),
     /// List services
-    Ls(ls::Args),
+    Ls(ls::ServiceLsArgs),
     /// List the tasks of services, the newest of each slot first
-    Ps(ps::Args),
+    Ps(ps::ServicePsArgs),
     /// Show everything about a service
-    Inspect(inspect::Args),
+    Inspect(inspect::ServiceInspectArgs),
     /// Set the number of replicas of services
-    Scale(scale::Args),
+    Scale(scale::ServiceScaleArgs),
     /// Change a service and wait until the change runs
-    Update(Box<update::Args>),
+    Update(Box<update::ServiceUpdateArgs>),
     /// Roll back to an older revision and wait until it runs
-    Rollback(rollback::Args),
+    Rollback(rollback::ServiceRollbackArgs),
     /// List the revisions of a service
-    History(history::Args),
+    History(history::ServiceHistoryArgs),
     /// Show the differences between two revisions of a service
-    Diff(diff::Args),
+    Diff(diff::ServiceDiffArgs),
     /// Promote the canaries of an update and wait until the update completes
-    Promote(steer::PromoteArgs),
+    Promote(rollout_action::ServicePromoteArgs),
     /// Replace every task under the update policy, and wait until that is done
-    Restart(restart::Args),
+    Restart(restart::ServiceRestartArgs),
     /// Print a URL that lets CI deploy another tag of a service's image
-    Hook(hook::Args),
+    Hook(hook::ServiceHookArgs),
     /// Remove services
-    Rm(rm::Args),
+    Rm(rm::ServiceRmArgs),
     /// Print the logs of a service or of one task
-    Logs(logs::Args),
+    Logs(logs::ServiceLogsArgs),
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        Verb::Create(args) => create::run(args, invocation).await,
-        Verb::Ls(args) => ls::run(args, invocation).await,
-        Verb::Ps(args) => ps::run(args, invocation).await,
-        Verb::Inspect(args) => inspect::run(args, invocation).await,
-        Verb::Scale(args) => scale::run(args, invocation).await,
-        Verb::Update(args) => update::run(args, invocation).await,
-        Verb::Rollback(args) => rollback::run(args, invocation).await,
-        Verb::History(args) => history::run(args, invocation).await,
-        Verb::Diff(args) => diff::run(args, invocation).await,
-        Verb::Promote(args) => steer::promote(args, invocation).await,
-        Verb::Restart(args) => restart::run(args, invocation).await,
-        Verb::Hook(args) => hook::run(args, invocation).await,
-        Verb::Rm(args) => rm::run(args, invocation).await,
-        Verb::Logs(args) => logs::run(args, invocation).await,
+pub async fn run(command: &ServiceCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    match command {
+        ServiceCommand::Create(args) => create::run(args, invocation).await,
+        ServiceCommand::Ls(args) => ls::run(args, invocation).await,
+        ServiceCommand::Ps(args) => ps::run(args, invocation).await,
+        ServiceCommand::Inspect(args) => inspect::run(args, invocation).await,
+        ServiceCommand::Scale(args) => scale::run(args, invocation).await,
+        ServiceCommand::Update(args) => update::run(args, invocation).await,
+        ServiceCommand::Rollback(args) => rollback::run(args, invocation).await,
+        ServiceCommand::History(args) => history::run(args, invocation).await,
+        ServiceCommand::Diff(args) => diff::run(args, invocation).await,
+        ServiceCommand::Promote(args) => rollout_action::promote(args, invocation).await,
+        ServiceCommand::Restart(args) => restart::run(args, invocation).await,
+        ServiceCommand::Hook(args) => hook::run(args, invocation).await,
+        ServiceCommand::Rm(args) => rm::run(args, invocation).await,
+        ServiceCommand::Logs(args) => logs::run(args, invocation).await,
     }
 }
 

@@ -1,21 +1,21 @@
-//! `stack deploy|cancel|diff|config|ls|services|ps|logs|inspect|rm`: services of Compose files.
+//! `stack deploy|cancel|diff|config|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
 
 mod build;
+mod cluster_objects;
 mod compare;
 mod config;
 mod deploy;
 mod diff;
+pub mod docker_import;
 mod files;
-mod fixed;
 mod forecast;
-pub mod importing;
-mod outcome;
-mod present;
+mod immutable;
 pub mod protection;
 pub mod queue;
 mod rm;
+mod route_index;
 mod routes;
-mod share_index;
+mod service_status;
 mod short_names;
 mod show;
 mod teardown;
@@ -23,49 +23,49 @@ mod teardown;
 use clap::Subcommand;
 use cluster_client::Error;
 
-pub use self::compare::check;
-pub use self::files::{Files, Project};
-pub use self::present::stack_of;
+pub use self::cluster_objects::stack_of;
+pub use self::compare::validate_stack;
+pub use self::files::{ComposeFileArgs, ComposeProject};
 pub use self::show::is_complete;
 use super::service::logs;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum StackCommand {
     /// Deploy a Compose file, and wait until its services run
-    Deploy(Box<deploy::Args>),
-    /// Withdraw what a deploy has left waiting for other services
-    Cancel(queue::CancelArgs),
+    Deploy(Box<deploy::StackDeployArgs>),
+    /// Cancel the queued changes of a deploy that still wait for other services
+    Cancel(queue::StackCancelArgs),
     /// Show what a deploy would change, key by key
-    Diff(diff::Args),
+    Diff(diff::StackDiffArgs),
     /// Print the merged and resolved Compose file
-    Config(config::Args),
+    Config(config::StackConfigArgs),
     /// List stacks
-    Ls(show::LsArgs),
+    Ls(show::StackLsArgs),
     /// List the services of a stack
-    Services(show::ServicesArgs),
+    Services(show::StackServicesArgs),
     /// List the tasks of a stack
-    Ps(show::PsArgs),
+    Ps(show::StackPsArgs),
     /// Show or search the output of all tasks of a stack
-    Logs(logs::StackArgs),
+    Logs(logs::StackLogsArgs),
     /// Show what a stack consists of
-    Inspect(show::InspectArgs),
+    Inspect(show::StackInspectArgs),
     /// Remove stacks; their volumes stay
-    Rm(rm::Args),
+    Rm(rm::StackRmArgs),
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        Verb::Deploy(args) => deploy::run(args, invocation).await,
-        Verb::Cancel(args) => queue::cancel(args, invocation).await,
-        Verb::Diff(args) => diff::run(args, invocation).await,
-        Verb::Config(args) => config::run(args, invocation),
-        Verb::Ls(args) => show::ls(args, invocation).await,
-        Verb::Services(args) => show::services(args, invocation).await,
-        Verb::Ps(args) => show::ps(args, invocation).await,
-        Verb::Logs(args) => logs::of_stack(args, invocation).await,
-        Verb::Inspect(args) => show::inspect(args, invocation).await,
-        Verb::Rm(args) => rm::run(args, invocation).await,
+pub async fn run(command: &StackCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    match command {
+        StackCommand::Deploy(args) => deploy::run(args, invocation).await,
+        StackCommand::Cancel(args) => queue::cancel(args, invocation).await,
+        StackCommand::Diff(args) => diff::run(args, invocation).await,
+        StackCommand::Config(args) => config::run(args, invocation),
+        StackCommand::Ls(args) => show::ls(args, invocation).await,
+        StackCommand::Services(args) => show::services(args, invocation).await,
+        StackCommand::Ps(args) => show::ps(args, invocation).await,
+        StackCommand::Logs(args) => logs::print_stack_logs(args, invocation).await,
+        StackCommand::Inspect(args) => show::inspect(args, invocation).await,
+        StackCommand::Rm(args) => rm::run(args, invocation).await,
     }
 }
 

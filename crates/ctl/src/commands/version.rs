@@ -1,46 +1,46 @@
-//! `version`: of this program and of the managers.
+//! `version`: prints the versions of the client and the managers.
 
 use cluster_client::Error;
 use cluster_pb::control::v1::GetClusterRequest;
 use serde_json::json;
 
 use crate::invocation::Invocation;
-use crate::output::{Focus, Format, pairs};
+use crate::output::{DockerInspectArgs, OutputFormat, format_pairs};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct VersionArgs {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     #[command(flatten)]
-    focus: Focus,
+    focus: DockerInspectArgs,
 }
 
-/// Prints its own version even when no manager responds.
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let own = env!("CARGO_PKG_VERSION");
+/// Prints the client's version even if no manager responds.
+pub async fn run(args: &VersionArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let local = env!("CARGO_PKG_VERSION");
     let request = GetClusterRequest { stale: true, ..Default::default() };
-    let asked = match invocation.client() {
+    let response = match invocation.client() {
         Ok(mut client) => client.get_cluster(request).await,
         Err(error) => Err(error),
     };
-    let (server, failure) = match asked {
+    let (server, failure) = match response {
         Ok(cluster) => (cluster.version, None),
         Err(error) => (String::new(), Some(error)),
     };
     let printer = &mut invocation.printer;
-    match args.focus.shape() {
+    match args.focus.custom_format() {
         Some(shape) => {
-            let versions = json!({ "Client": { "Version": own }, "Server": { "Version": server } });
-            printer.focus(&versions, shape)?;
+            let versions =
+                json!({ "Client": { "Version": local }, "Server": { "Version": server } });
+            printer.formatted_object(&versions, shape)?;
         }
-        None if args.output == Format::Json => {
-            printer.json(&json!({ "client": own, "cluster": server }))?;
+        None if args.output == OutputFormat::Json => {
+            printer.json(&json!({ "client": local, "cluster": server }))?;
         }
-        None => {
-            printer.raw(pairs(&[("client", own.to_owned()), ("cluster", server)]).as_bytes())?
-        }
+        None => printer
+            .raw(format_pairs(&[("client", local.to_owned()), ("cluster", server)]).as_bytes())?,
     }
     failure.map_or(Ok(()), Err)
 }

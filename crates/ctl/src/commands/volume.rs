@@ -1,105 +1,112 @@
-//! `volume create|ls|inspect|update|move|backup|restore|rm` and more: data that outlives the tasks that use it.
+//! `volume create|ls|inspect|update|move|backup|restore|rm` and more: manages data that outlives the tasks that use it.
+//!
+//! A *part* is one node-local instance of a volume, such as `db/1`. Its *home* is the node that stores it, and its
+//! *second copy* is its replica on another node.
 
-mod aside;
 mod backups;
 mod create;
-mod growing;
-mod importing;
-mod moving;
+mod import;
+mod move_part;
 pub mod protection;
+mod resize;
 pub mod restore;
+mod set_aside;
 mod show;
 mod takeover;
 pub mod update;
 pub mod view;
-pub mod waiting;
+pub mod watch;
 
 use clap::Subcommand;
 use cluster_client::Error;
-use cluster_model::volume::restoring::ASIDE_MS;
+use cluster_model::volume::restore::ASIDE_RETENTION_MS;
 use cluster_pb::control::v1::{
     ListVolumesRequest, RemoveVolumeRequest, ResetVolumeRequest, Volume, VolumePart,
 };
 
-use self::backups::Work;
+use self::backups::BackupOperation;
 use crate::invocation::{Invocation, for_each};
 
-const ASIDE_DAYS: u64 = ASIDE_MS / (24 * 60 * 60 * 1000);
+const SET_ASIDE_DAYS: u64 = ASIDE_RETENTION_MS / (24 * 60 * 60 * 1000);
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum VolumeCommand {
     /// Create a volume; `--mount source=NAME,target=…` also creates a missing one
-    Create(create::Args),
-    /// Copy the rest of a folder that `volume create --from --live` imports
-    Finish(importing::Args),
+    Create(create::VolumeCreateArgs),
+    /// Copy the remaining changes of a `volume create --from --live` import
+    Finish(import::VolumeFinishArgs),
     /// List volumes, and where their data is
-    Ls(show::LsArgs),
+    Ls(show::VolumeLsArgs),
     /// Show volumes, their data and the services that use them
-    Inspect(show::InspectArgs),
+    Inspect(show::VolumeInspectArgs),
     /// Change the labels, copies, snapshots or backups of a volume, or increase its size
-    Update(update::Args),
+    Update(update::VolumeUpdateArgs),
     /// Move data to another node
-    Move(moving::Args),
+    Move(move_part::VolumeMoveArgs),
     /// Back up a part now
-    Backup(backups::Args),
+    Backup(backups::VolumeBackupArgs),
     /// List the backups of a part
-    Backups(backups::ListArgs),
-    /// Try the newest backup of a part: restore it into a scratch folder
-    Verify(backups::Args),
-    /// Bring back earlier data: a backup, a snapshot, or what was set aside
-    Restore(restore::Args),
-    /// Go on with the second copy of a part whose home is down
-    Takeover(takeover::Args),
+    Backups(backups::VolumeListBackupsArgs),
+    /// Test the newest backup of a part by restoring it into a temporary directory
+    Verify(backups::VolumeBackupArgs),
+    /// Restore a backup, a snapshot, or data that was set aside
+    Restore(restore::VolumeRestoreArgs),
+    /// Fail over to the second copy of a part whose home is down
+    Takeover(takeover::VolumeTakeoverArgs),
     /// Discard data: the next task starts with an empty part
-    Reset(ResetArgs),
+    Reset(VolumeResetArgs),
     /// Remove volumes that no service uses, with their data, or data that was set aside
-    Rm(RmArgs),
+    Rm(VolumeRmArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct ResetArgs {
-    /// Such as db/1, or db/1~7 for only what was set aside; the volume's name alone if it has one part
+pub struct VolumeResetArgs {
+    /// Such as db/1, or db/1~7 for only the set-aside data; the volume's name alone if it has one part
     #[arg(required = true, value_name = "VOLUME[/PART]")]
     parts: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct RmArgs {
-    /// Such as db, or db/1~7 for only what was set aside
+pub struct VolumeRmArgs {
+    /// Such as db, or db/1~7 for only the set-aside data
     #[arg(required = true, value_name = "VOLUME")]
     names: Vec<String>,
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
-    match verb {
-        Verb::Create(args) => create::run(args, invocation).await,
-        Verb::Ls(args) => show::list(args, invocation).await,
-        Verb::Inspect(args) => show::inspect(args, invocation).await,
-        Verb::Update(args) => update::run(args, invocation).await,
-        Verb::Finish(args) => importing::finish(args, invocation).await,
-        Verb::Backup(args) => backups::run(Work::Backup, args, invocation).await,
-        Verb::Backups(args) => backups::list(args, invocation).await,
-        Verb::Verify(args) => backups::run(Work::Verify, args, invocation).await,
-        Verb::Restore(args) => restore::run(args, invocation).await,
-        Verb::Takeover(args) => takeover::run(args, invocation).await,
-        Verb::Move(args) => moving::run(args, invocation).await,
-        Verb::Reset(args) => {
+pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result<(), Error> {
+    match command {
+        VolumeCommand::Create(args) => create::run(args, invocation).await,
+        VolumeCommand::Ls(args) => show::list(args, invocation).await,
+        VolumeCommand::Inspect(args) => show::inspect(args, invocation).await,
+        VolumeCommand::Update(args) => update::run(args, invocation).await,
+        VolumeCommand::Finish(args) => import::finish(args, invocation).await,
+        VolumeCommand::Backup(args) => {
+            backups::run(BackupOperation::Backup, args, invocation).await
+        }
+        VolumeCommand::Backups(args) => backups::list(args, invocation).await,
+        VolumeCommand::Verify(args) => {
+            backups::run(BackupOperation::Verify, args, invocation).await
+        }
+        VolumeCommand::Restore(args) => restore::run(args, invocation).await,
+        VolumeCommand::Takeover(args) => takeover::run(args, invocation).await,
+        VolumeCommand::Move(args) => move_part::run(args, invocation).await,
+        VolumeCommand::Reset(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.parts, async |invocation, text| {
-                if let Some((named, number)) = aside::parse(text)? {
-                    return aside::remove(named, number, invocation).await;
+                if let Some((part_name, number)) = set_aside::parse(text)? {
+                    return set_aside::remove(part_name, number, invocation).await;
                 }
-                let (volume, part) = part(text);
+                let (volume, part) = split_part_name(text);
                 let reset = client.reset_volume(ResetVolumeRequest { volume, part }).await?;
                 invocation.printer.data(&reset.part)
             })
             .await
         }
-        Verb::Rm(args) => {
+        VolumeCommand::Rm(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.names, async |invocation, name| {
-                if let Some((named, number)) = aside::parse(name)? {
-                    return aside::remove(named, number, invocation).await;
+                if let Some((part_name, number)) = set_aside::parse(name)? {
+                    return set_aside::remove(part_name, number, invocation).await;
                 }
                 if name.contains('/') {
                     return Err(Error::usage(format!("`{name}` is a part of a volume")).hint(
@@ -114,7 +121,7 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
     }
 }
 
-async fn all(
+async fn fetch_volumes(
     stale: bool,
     measured: bool,
     invocation: &mut Invocation,
@@ -123,18 +130,28 @@ async fn all(
     Ok(invocation.client()?.list_volumes(request).await?.volumes)
 }
 
-async fn find(name: &str, stale: bool, invocation: &mut Invocation) -> Result<Volume, Error> {
-    let found = all(stale, false, invocation).await?.into_iter().find(|volume| volume.name == name);
-    found.ok_or_else(|| unknown(name))
+async fn fetch_volume(
+    name: &str,
+    stale: bool,
+    invocation: &mut Invocation,
+) -> Result<Volume, Error> {
+    let found = fetch_volumes(stale, false, invocation)
+        .await?
+        .into_iter()
+        .find(|volume| volume.name == name);
+    found.ok_or_else(|| volume_not_found(name))
 }
 
-/// With what only its nodes know.
-async fn measured(name: &str, invocation: &mut Invocation) -> Result<Volume, Error> {
-    let found = all(false, true, invocation).await?.into_iter().find(|volume| volume.name == name);
-    found.ok_or_else(|| unknown(name))
+/// Fetches a volume together with the measurements that only its nodes can provide.
+async fn fetch_measured_volume(name: &str, invocation: &mut Invocation) -> Result<Volume, Error> {
+    let found = fetch_volumes(false, true, invocation)
+        .await?
+        .into_iter()
+        .find(|volume| volume.name == name);
+    found.ok_or_else(|| volume_not_found(name))
 }
 
-fn unknown(name: &str) -> Error {
+fn volume_not_found(name: &str) -> Error {
     let hint = match name.split_once('/') {
         Some((volume, _)) => format!("this command is for all parts of a volume: name `{volume}`"),
         None => "`clusterctl volume ls` lists them".to_owned(),
@@ -142,29 +159,32 @@ fn unknown(name: &str) -> Error {
     Error::refused(format!("this cluster has no volume `{name}`")).hint(hint)
 }
 
-/// An empty name stands for the only one.
-fn part_of<'a>(volume: &'a Volume, name: &str) -> Result<&'a VolumePart, Error> {
-    let of = &volume.name;
+/// Returns the part with this name. An empty name selects the volume's only part.
+fn select_part<'a>(volume: &'a Volume, name: &str) -> Result<&'a VolumePart, Error> {
+    let volume_name = &volume.name;
     let message = match (name, volume.parts.as_slice()) {
         ("", [only]) => return Ok(only),
-        (_, []) => format!("no task has used volume `{of}` yet, so it has no data"),
+        (_, []) => format!("no task has used volume `{volume_name}` yet, so it has no data"),
         ("", [first, ..]) => {
-            format!("volume `{of}` has several parts; name one, such as {of}/{}", first.name)
+            format!(
+                "volume `{volume_name}` has several parts; name one, such as {volume_name}/{}",
+                first.name
+            )
         }
         (_, parts) => match parts.iter().find(|part| part.name == name) {
             Some(part) => return Ok(part),
-            None => format!("volume `{of}` has no part `{name}`"),
+            None => format!("volume `{volume_name}` has no part `{name}`"),
         },
     };
     Err(Error::refused(message).hint("`clusterctl volume ls` lists the parts"))
 }
 
-fn given(text: String) -> Option<String> {
+fn none_if_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// `db/1`: the volume and its part; the part is empty where none is named.
-fn part(text: &str) -> (String, String) {
+/// Splits a name such as `db/1` into the volume and the part. The part is empty if the name has none.
+fn split_part_name(text: &str) -> (String, String) {
     let (volume, part) = text.split_once('/').unwrap_or((text, ""));
     (volume.to_owned(), part.to_owned())
 }

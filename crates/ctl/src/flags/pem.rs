@@ -1,24 +1,25 @@
-//! Certificates and keys, from the files that flags name.
+//! Reads certificates and keys from the files that flags name.
 
 use std::fs::File;
 use std::path::Path;
 
 use cluster_client::Error;
 
-/// As much as managers take.
-const BYTES_MAX: u64 = 64 << 10;
+/// Maximum file size, the same limit as on the managers.
+const FILE_BYTES_MAX: u64 = 64 << 10;
 
-pub fn text_file(flag: &str, path: &Path) -> Result<String, Error> {
-    let text = File::open(path).and_then(|file| cluster_input::text::read(file, BYTES_MAX));
+pub fn read_text_file(flag: &str, path: &Path) -> Result<String, Error> {
+    let text = File::open(path).and_then(|file| cluster_input::text::read(file, FILE_BYTES_MAX));
     text.map_err(|error| {
         Error::usage(format!("{flag}: reading {}", path.display())).cause(error.to_string())
     })
 }
 
-/// The file's blocks of one kind. Some programs keep the key in the certificates' file, and it must not travel as one.
-pub fn pem(flag: &str, path: &Path, kind: &str) -> Result<String, Error> {
+/// Returns only the file's PEM blocks of the given kind. Some tools store the private key in the certificate file, and
+/// it must not be sent as a certificate.
+pub fn read_pem(flag: &str, path: &Path, kind: &str) -> Result<String, Error> {
     let (mut blocks, mut is_inside) = (String::new(), false);
-    for line in text_file(flag, path)?.lines().map(str::trim) {
+    for line in read_text_file(flag, path)?.lines().map(str::trim) {
         is_inside |= line.starts_with("-----BEGIN ") && line.ends_with(&format!(" {kind}-----"));
         if is_inside {
             blocks.extend([line, "\n"]);

@@ -1,4 +1,4 @@
-//! The content of a secret or config, from the file that an argument names.
+//! Reads the content of a secret or config from the file that an argument names.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
@@ -9,16 +9,16 @@ use cluster_model::secrets::FileKind;
 
 use crate::output::Printer;
 
-/// The bytes of the file, unchanged; `-` is stdin.
-pub fn secret_content(
+/// Returns the file's bytes unchanged. The path `-` means stdin.
+pub fn read_secret_content(
     kind: FileKind,
     path: &Path,
     printer: &mut Printer,
 ) -> Result<Vec<u8>, Error> {
-    let from: Box<dyn Read> = match path.to_str() {
+    let reader: Box<dyn Read> = match path.to_str() {
         Some("-") => {
             if std::io::stdin().is_terminal() {
-                printer.say("reading what you type; Ctrl-D ends it");
+                printer.message("reading what you type; Ctrl-D ends it");
             }
             Box::new(std::io::stdin())
         }
@@ -28,8 +28,8 @@ pub fn secret_content(
     };
     let mut content = Vec::new();
     let max = kind.bytes_max();
-    // One more, to notice what is too long.
-    from.take(max as u64 + 1).read_to_end(&mut content).map_err(|error| {
+    // Read one byte beyond the limit to detect oversized content.
+    reader.take(max as u64 + 1).read_to_end(&mut content).map_err(|error| {
         Error::usage(format!("reading {}", path.display())).cause(error.to_string())
     })?;
     if content.is_empty() {
@@ -41,7 +41,9 @@ pub fn secret_content(
     }
     let lines = content.iter().filter(|byte| **byte == b'\n').count();
     if kind == FileKind::Secret && lines == 1 && content.ends_with(b"\n") {
-        printer.say("it ends with a line break, which is stored too; `printf %s TEXT` prints none");
+        printer.message(
+            "it ends with a line break, which is stored too; `printf %s TEXT` prints none",
+        );
     }
     Ok(content)
 }

@@ -1,51 +1,51 @@
-//! Connections to managers, as users of the command line see them.
+//! Tests how the CLI connects to managers and reports connection errors.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use cluster_identity::{Ca, Context, Role, Subject, now_unix};
+use cluster_identity::{ClusterCa, Context, Role, Subject, now_unix};
 use cluster_pb::control::v1::{
     ListImagesRequest, ListImagesResponse, NodeImages, StoredImage, Volume, VolumePart,
 };
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use crate::testing::fake::{FakeManager, Script};
-use crate::testing::{Ran, ca, clusterctl, context};
+use crate::testing::fake::{FakeManager, ManagerScript};
+use crate::testing::{CliOutput, ca, clusterctl, context};
 
 const HOUR: u64 = 3600;
 
-fn to(ca: &Ca, addresses: &[SocketAddr]) -> Context {
+fn context_for(ca: &ClusterCa, addresses: &[SocketAddr]) -> Context {
     context(ca, "test", addresses.iter().map(ToString::to_string).collect())
 }
 
-/// A port that refuses.
-fn closed() -> SocketAddr {
+/// Returns an address that refuses connections.
+fn closed_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-fn failing(code: Code) -> Script {
-    Script { fail: Some(Failure::new(code, "told so")), ..Default::default() }
+fn failing_script(code: Code) -> ManagerScript {
+    ManagerScript { fail: Some(ApiError::new(code, "scripted failure")), ..Default::default() }
 }
 
-fn info(context: &Context) -> Ran {
+fn cluster_info(context: &Context) -> CliOutput {
     clusterctl(context, &["cluster", "info", "--quiet"])
 }
 
 #[test]
-fn the_next_manager_is_asked_when_one_is_away() {
+fn unreachable_manager_fails_over_to_the_next() {
     let ca = ca("c1");
-    let manager = FakeManager::start(&ca, Script::default());
-    let ran = info(&to(&ca, &[closed(), manager.address]));
-    assert_eq!((ran.code, ran.out.as_str()), (0, "c1\n"), "{}", ran.err);
+    let manager = FakeManager::start(&ca, ManagerScript::default());
+    let output = cluster_info(&context_for(&ca, &[closed_port(), manager.address]));
+    assert_eq!((output.code, output.out.as_str()), (0, "c1\n"), "{}", output.err);
 }
 
-/// One that starts listens only when it has read its state.
+/// A starting manager listens only after it has loaded its state.
 #[test]
-fn a_manager_that_starts_is_waited_for() {
+fn client_waits_for_a_starting_manager() {
     let ca = ca("c1");
     let starting = TcpListener::bind("127.0.0.1:0").unwrap();
-    let context = to(&ca, &[starting.local_addr().unwrap()]);
-    let manager = FakeManager::start(&ca, Script::default());
+    let context = context_for(&ca, &[starting.local_addr().unwrap()]);
+    let manager = FakeManager::start(&ca, ManagerScript::default());
     let address = manager.address;
     std::thread::spawn(move || {
         // The first two connections are closed at once, and later ones reach the manager.
@@ -57,77 +57,81 @@ fn a_manager_that_starts_is_waited_for() {
             }
         }
     });
-    let ran = clusterctl(&context, &["--timeout", "60s", "cluster", "info", "--quiet"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
+    let output = clusterctl(&context, &["--timeout", "60s", "cluster", "info", "--quiet"]);
+    assert_eq!(output.code, 0, "{}", output.err);
 }
 
 #[test]
-fn a_silent_machine_costs_little() {
+fn unresponsive_managers_do_not_exhaust_the_timeout() {
     let ca = ca("c1");
-    // They accept in the kernel and say nothing, as frozen managers do. Dialled one after the other, for 3 s each, they
-    // would use up the whole timeout.
+    // The kernel accepts these connections but nothing responds, as with frozen managers. Dialled sequentially, for 3 s
+    // each, they would use up the whole timeout.
     let frozen: Vec<TcpListener> =
         (0..21).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let manager = FakeManager::start(&ca, Script::default());
+    let manager = FakeManager::start(&ca, ManagerScript::default());
     let mut addresses: Vec<SocketAddr> =
         frozen.iter().map(|listener| listener.local_addr().unwrap()).collect();
     addresses.push(manager.address);
-    let ran = clusterctl(&to(&ca, &addresses), &["--timeout", "60s", "cluster", "info", "--quiet"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
+    let output = clusterctl(
+        &context_for(&ca, &addresses),
+        &["--timeout", "60s", "cluster", "info", "--quiet"],
+    );
+    assert_eq!(output.code, 0, "{}", output.err);
 }
 
 #[test]
-fn nobody_there_names_every_address() {
+fn connection_error_lists_every_address() {
     let ca = ca("c1");
-    let (first, second) = (closed(), closed());
-    let context = to(&ca, &[first, second]);
-    let ran = clusterctl(&context, &["--timeout", "300ms", "cluster", "info"]);
-    assert_eq!(ran.code, 3);
+    let (first, second) = (closed_port(), closed_port());
+    let context = context_for(&ca, &[first, second]);
+    let output = clusterctl(&context, &["--timeout", "300ms", "cluster", "info"]);
+    assert_eq!(output.code, 3);
     for address in [first, second] {
-        assert!(ran.err.contains(&address.to_string()), "{}", ran.err);
+        assert!(output.err.contains(&address.to_string()), "{}", output.err);
     }
-    assert!(ran.err.contains("refused") && ran.err.contains("hint"), "{}", ran.err);
+    assert!(output.err.contains("refused") && output.err.contains("hint"), "{}", output.err);
 }
 
-/// Busy means that nothing was done: the same manager is asked again, after a wait.
+/// `Busy` means that the request had no effect, so the client retries on the same manager after a delay.
 #[test]
-fn a_manager_with_too_much_to_do_is_asked_again() {
+fn busy_manager_is_retried() {
     let ca = ca("c1");
-    let manager = FakeManager::start(&ca, Script { busy: 2, ..Default::default() });
-    let ran = info(&to(&ca, &[manager.address]));
-    assert_eq!((ran.code, ran.out.as_str()), (0, "c1\n"), "{}", ran.err);
-    assert_eq!(manager.script.lock().unwrap().asked, 3);
+    let manager =
+        FakeManager::start(&ca, ManagerScript { busy_responses: 2, ..Default::default() });
+    let output = cluster_info(&context_for(&ca, &[manager.address]));
+    assert_eq!((output.code, output.out.as_str()), (0, "c1\n"), "{}", output.err);
+    assert_eq!(manager.script.lock().unwrap().request_count, 3);
 
-    // As long as the user waits, and then it says so.
-    manager.script.lock().unwrap().busy = usize::MAX;
-    let context = to(&ca, &[manager.address]);
-    let ran = clusterctl(&context, &["--timeout", "500ms", "cluster", "info"]);
-    assert_ne!(ran.code, 0);
-    assert!(ran.err.contains("E0304"), "{}", ran.err);
+    // The client retries until the timeout, and then reports the error.
+    manager.script.lock().unwrap().busy_responses = usize::MAX;
+    let context = context_for(&ca, &[manager.address]);
+    let output = clusterctl(&context, &["--timeout", "500ms", "cluster", "info"]);
+    assert_ne!(output.code, 0);
+    assert!(output.err.contains("E0304"), "{}", output.err);
 }
 
 #[test]
-fn time_runs_out_in_silence() {
+fn unresponsive_manager_times_out() {
     let ca = ca("c1");
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
-    let context = to(&ca, &[frozen.local_addr().unwrap()]);
-    let ran = clusterctl(&context, &["--timeout", "300ms", "cluster", "info"]);
-    assert_eq!(ran.code, 3, "{}", ran.err);
-    assert!(ran.err.contains("did not answer within 300ms"), "{}", ran.err);
+    let context = context_for(&ca, &[frozen.local_addr().unwrap()]);
+    let output = clusterctl(&context, &["--timeout", "300ms", "cluster", "info"]);
+    assert_eq!(output.code, 3, "{}", output.err);
+    assert!(output.err.contains("did not answer within 300ms"), "{}", output.err);
 }
 
 #[test]
-fn another_clusters_manager_is_not_believed() {
-    let (ours, theirs) = (ca("c1"), ca("c2"));
-    let manager = FakeManager::start(&theirs, Script::default());
-    let ran = info(&to(&ours, &[manager.address]));
-    assert_eq!(ran.code, 3);
-    assert!(ran.err.contains("another cluster"), "{}", ran.err);
-    assert_eq!(manager.script.lock().unwrap().asked, 0);
+fn manager_of_another_cluster_is_rejected() {
+    let (own_ca, foreign_ca) = (ca("c1"), ca("c2"));
+    let manager = FakeManager::start(&foreign_ca, ManagerScript::default());
+    let output = cluster_info(&context_for(&own_ca, &[manager.address]));
+    assert_eq!(output.code, 3);
+    assert!(output.err.contains("another cluster"), "{}", output.err);
+    assert_eq!(manager.script.lock().unwrap().request_count, 0);
 }
 
 #[test]
-fn a_port_that_is_no_managers_is_named() {
+fn non_tls_port_is_diagnosed() {
     let ca = ca("c1");
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = web.local_addr().unwrap();
@@ -137,133 +141,150 @@ fn a_port_that_is_no_managers_is_named() {
         let _ = stream.read(&mut [0; 64]);
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
     });
-    let ran = info(&to(&ca, &[address]));
+    let output = cluster_info(&context_for(&ca, &[address]));
     served.join().unwrap();
-    assert_eq!(ran.code, 3);
-    assert!(ran.err.contains("does not speak TLS") && ran.err.contains("addresses"), "{}", ran.err);
-}
-
-#[test]
-fn an_expired_certificate_is_said_before_anything_is_dialled() {
-    let ca = ca("c1");
-    let subject = Subject { role: Role::Admin, node_id: "a1".into(), cluster_id: "c1".into() };
-    let long_ago = now_unix() - 48 * HOUR;
-    let identity = ca.issue(&subject, long_ago, Duration::from_secs(HOUR)).unwrap();
-    let manager = FakeManager::start(&ca, Script::default());
-    let context = Context::new("old", vec![manager.address.to_string()], &identity).unwrap();
-    let ran = info(&context);
-    assert_eq!(ran.code, 3);
-    let expired = "the certificate of the context `old` expired at 20";
-    assert!(ran.err.contains(expired) && ran.err.contains("admin.json"), "{}", ran.err);
-}
-
-#[test]
-fn a_manager_without_a_leader_passes_the_question_on() {
-    let ca = ca("c1");
-    let lost = FakeManager::start(&ca, failing(Code::NoLeader));
-    let good = FakeManager::start(&ca, Script::default());
-    let context = to(&ca, &[lost.address, good.address]);
-    let ran = clusterctl(&context, &["service", "create", "--detach", "web:1"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    assert_eq!(good.script.lock().unwrap().created.len(), 1);
-
-    let ran = info(&to(&ca, &[lost.address]));
-    assert_eq!(ran.code, 3);
-    assert!(ran.err.starts_with("error[E0301]: told so"), "{}", ran.err);
-}
-
-#[test]
-fn a_write_of_unknown_fate_is_never_repeated() {
-    let ca = ca("c1");
-    // The client dials the second manager too if the first is slow, so either may get the write.
-    let [first, second] = [(); 2].map(|()| FakeManager::start(&ca, failing(Code::UnknownOutcome)));
-    let context = to(&ca, &[first.address, second.address]);
-    let ran = clusterctl(&context, &["service", "create", "--detach", "web:1"]);
-    assert_eq!(ran.code, 4);
-    assert!(ran.err.contains("error[E0302]") && ran.err.contains("may or may not"), "{}", ran.err);
-    assert!([first, second].iter().any(|manager| manager.script.lock().unwrap().asked == 0));
-}
-
-#[test]
-fn no_answer_in_time_is_code_4() {
-    let ca = ca("c1");
-    let manager = FakeManager::start(&ca, Script { silent: true, ..Default::default() });
-    let context = to(&ca, &[manager.address]);
-    let line = ["--timeout", "500ms", "service", "create", "--detach", "web:1"];
-    let ran = clusterctl(&context, &line);
-    assert_eq!(ran.code, 4, "{}", ran.err);
-    assert!(ran.err.contains("may or may not"), "{}", ran.err);
-}
-
-#[test]
-fn a_refusal_is_code_1_with_code_and_hint() {
-    let ca = ca("c1");
-    let manager = FakeManager::start(&ca, failing(Code::PortTaken));
-    let ran = clusterctl(&to(&ca, &[manager.address]), &["service", "create", "web:1"]);
-    assert_eq!((ran.code, ran.out.as_str()), (1, ""));
+    assert_eq!(output.code, 3);
     assert!(
-        ran.err.starts_with("error[E0104]: told so\nhint: publish another port"),
+        output.err.contains("does not speak TLS") && output.err.contains("addresses"),
         "{}",
-        ran.err
+        output.err
     );
 }
 
 #[test]
-fn older_managers_get_no_option_that_they_would_pass_over() {
+fn expired_certificate_is_reported_before_dialling() {
     let ca = ca("c1");
-    let understands = Some(cluster_model::ClusterVersion::V0_2);
-    let older = FakeManager::start(&ca, Script { understands, ..Script::default() });
-    let context = to(&ca, &[older.address]);
+    let subject = Subject { role: Role::Admin, node_id: "a1".into(), cluster_id: "c1".into() };
+    let long_ago = now_unix() - 48 * HOUR;
+    let identity = ca.issue(&subject, long_ago, Duration::from_secs(HOUR)).unwrap();
+    let manager = FakeManager::start(&ca, ManagerScript::default());
+    let context = Context::new("old", vec![manager.address.to_string()], &identity).unwrap();
+    let output = cluster_info(&context);
+    assert_eq!(output.code, 3);
+    let expired = "the certificate of the context `old` expired at 20";
+    assert!(output.err.contains(expired) && output.err.contains("admin.json"), "{}", output.err);
+}
+
+#[test]
+fn leaderless_manager_fails_over_to_the_next() {
+    let ca = ca("c1");
+    let leaderless = FakeManager::start(&ca, failing_script(Code::NoLeader));
+    let healthy = FakeManager::start(&ca, ManagerScript::default());
+    let context = context_for(&ca, &[leaderless.address, healthy.address]);
+    let output = clusterctl(&context, &["service", "create", "--detach", "web:1"]);
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert_eq!(healthy.script.lock().unwrap().created.len(), 1);
+
+    let output = cluster_info(&context_for(&ca, &[leaderless.address]));
+    assert_eq!(output.code, 3);
+    assert!(output.err.starts_with("error[E0301]: scripted failure"), "{}", output.err);
+}
+
+#[test]
+fn write_with_unknown_outcome_is_not_retried() {
+    let ca = ca("c1");
+    // The client dials the second manager too if the first is slow, so either may get the write.
+    let [first, second] =
+        [(); 2].map(|()| FakeManager::start(&ca, failing_script(Code::UnknownOutcome)));
+    let context = context_for(&ca, &[first.address, second.address]);
+    let output = clusterctl(&context, &["service", "create", "--detach", "web:1"]);
+    assert_eq!(output.code, 4);
+    assert!(
+        output.err.contains("error[E0302]") && output.err.contains("may or may not"),
+        "{}",
+        output.err
+    );
+    assert!(
+        [first, second].iter().any(|manager| manager.script.lock().unwrap().request_count == 0)
+    );
+}
+
+#[test]
+fn response_timeout_exits_with_4() {
+    let ca = ca("c1");
+    let manager =
+        FakeManager::start(&ca, ManagerScript { unresponsive: true, ..Default::default() });
+    let context = context_for(&ca, &[manager.address]);
+    let line = ["--timeout", "500ms", "service", "create", "--detach", "web:1"];
+    let output = clusterctl(&context, &line);
+    assert_eq!(output.code, 4, "{}", output.err);
+    assert!(output.err.contains("may or may not"), "{}", output.err);
+}
+
+#[test]
+fn rejection_exits_with_1_and_prints_hint() {
+    let ca = ca("c1");
+    let manager = FakeManager::start(&ca, failing_script(Code::PortTaken));
+    let output = clusterctl(&context_for(&ca, &[manager.address]), &["service", "create", "web:1"]);
+    assert_eq!((output.code, output.out.as_str()), (1, ""));
+    assert!(
+        output.err.starts_with("error[E0104]: scripted failure\nhint: publish another port"),
+        "{}",
+        output.err
+    );
+}
+
+#[test]
+fn options_unsupported_by_old_managers_are_rejected() {
+    let ca = ca("c1");
+    let feature_version = Some(cluster_model::ClusterVersion::V0_2);
+    let older =
+        FakeManager::start(&ca, ManagerScript { feature_version, ..ManagerScript::default() });
+    let context = context_for(&ca, &[older.address]);
     let create = |options: &[&str]| {
         let line = ["service", "create", "--detach", "--name", "web"];
         clusterctl(&context, &[&line[..], options, &["web:1"]].concat())
     };
     for options in [["--route", "a.test"], ["--mount", "source=data,target=/data,copies=2"]] {
-        let ran = create(&options);
-        let named = format!("error[E0312]: {}: ", options[0]);
-        assert!(ran.code == 1 && ran.err.contains(&named), "{}", ran.err);
-        assert!(ran.err.contains("upgrade the managers first"), "{}", ran.err);
+        let output = create(&options);
+        let expected = format!("error[E0312]: {}: ", options[0]);
+        assert!(output.code == 1 && output.err.contains(&expected), "{}", output.err);
+        assert!(output.err.contains("upgrade the managers first"), "{}", output.err);
     }
     assert!(older.script.lock().unwrap().created.is_empty());
-    let known = create(&["--publish", "80:80", "--mount", "source=data,target=/data"]);
-    assert_eq!(known.code, 0, "{}", known.err);
+    let supported = create(&["--publish", "80:80", "--mount", "source=data,target=/data"]);
+    assert_eq!(supported.code, 0, "{}", supported.err);
 
-    // In the middle of an upgrade there is one that takes it.
-    let older = FakeManager::start(&ca, Script { is_of_first_release: true, ..Script::default() });
-    let newer = FakeManager::start(&ca, Script::default());
-    let context = to(&ca, &[older.address, newer.address]);
-    let ran = clusterctl(&context, &["service", "create", "--detach", "--init", "web:1"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
+    // During an upgrade, the client finds a manager that supports the option.
+    let older = FakeManager::start(
+        &ca,
+        ManagerScript { is_first_release: true, ..ManagerScript::default() },
+    );
+    let newer = FakeManager::start(&ca, ManagerScript::default());
+    let context = context_for(&ca, &[older.address, newer.address]);
+    let output = clusterctl(&context, &["service", "create", "--detach", "--init", "web:1"]);
+    assert_eq!(output.code, 0, "{}", output.err);
     assert_eq!(newer.script.lock().unwrap().created.len(), 1);
 }
 
 #[test]
-fn a_call_that_older_managers_do_not_know_is_no_missing_object() {
+fn unknown_rpc_is_not_reported_as_not_found() {
     let ca = ca("c1");
-    let said = "there is no RPC `/cluster.control.v1.Control/RemoveVolume` here";
-    let fail = Some(Failure::new(Code::NotFound, said));
-    let manager = FakeManager::start(&ca, Script { fail, ..Default::default() });
-    let ran = clusterctl(&to(&ca, &[manager.address]), &["volume", "rm", "data"]);
-    assert_eq!(ran.code, 1, "{}", ran.err);
-    let told = ran.err.contains("E0312") && ran.err.contains("earlier release");
-    assert!(told && !ran.err.contains("E0102"), "{}", ran.err);
+    let message = "there is no RPC `/cluster.control.v1.Control/RemoveVolume` here";
+    let fail = Some(ApiError::new(Code::NotFound, message));
+    let manager = FakeManager::start(&ca, ManagerScript { fail, ..Default::default() });
+    let output = clusterctl(&context_for(&ca, &[manager.address]), &["volume", "rm", "data"]);
+    assert_eq!(output.code, 1, "{}", output.err);
+    let reports_old_release =
+        output.err.contains("E0312") && output.err.contains("earlier release");
+    assert!(reports_old_release && !output.err.contains("E0102"), "{}", output.err);
 }
 
 #[test]
-fn the_only_manager_gets_the_whole_timeout_even_if_it_answers_no_pings() {
-    let script = Script::default().answer(|_: &ListImagesRequest| {
+fn sole_manager_gets_full_timeout_despite_missed_pings() {
+    let script = ManagerScript::default().with_handler(|_: &ListImagesRequest| {
         // This blocks the manager's only thread for longer than a ping normally may take.
         std::thread::sleep(Duration::from_secs(6));
         Ok(ListImagesResponse::default())
     });
-    let (ran, manager) = crate::testing::run(script, &["--timeout", "5m", "image", "ls"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    assert_eq!(manager.sent::<ListImagesRequest>().len(), 1);
+    let (output, manager) = crate::testing::run(script, &["--timeout", "5m", "image", "ls"]);
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert_eq!(manager.received::<ListImagesRequest>().len(), 1);
 }
 
-/// Lists that do not come in pages: 100 images on each of 5,000 nodes, and a volume with data of 50,000 tasks.
+/// These lists are not paginated: 100 images on each of 5,000 nodes, and a volume with parts for 50,000 tasks.
 #[test]
-fn the_longest_answers_of_a_large_cluster_are_read() {
+fn largest_unpaginated_responses_are_accepted() {
     let image = |number: u64| StoredImage {
         name: format!("registry.example.com/shop/service:{number:03}"),
         digest: format!("sha256:{number:064x}"),
@@ -286,12 +307,17 @@ fn the_longest_answers_of_a_large_cluster_are_read() {
     let parts = (1..=50_000).map(part).collect();
     let volume = Volume { name: "data".into(), parts, ..Volume::default() };
     let images = (0..5000).map(node).collect();
-    let script = Script { images, volumes: vec![volume], ..Script::default() };
+    let script = ManagerScript { images, volumes: vec![volume], ..ManagerScript::default() };
     let ca = ca("c1");
     let manager = FakeManager::start(&ca, script);
-    let context = to(&ca, &[manager.address]);
+    let context = context_for(&ca, &[manager.address]);
     for (kind, rows) in [("image", 100), ("volume", 50_000)] {
-        let ran = clusterctl(&context, &["--timeout", "5m", kind, "ls"]);
-        assert_eq!((ran.code, ran.out.lines().count()), (0, 1 + rows), "{kind}: {}", ran.err);
+        let output = clusterctl(&context, &["--timeout", "5m", kind, "ls"]);
+        assert_eq!(
+            (output.code, output.out.lines().count()),
+            (0, 1 + rows),
+            "{kind}: {}",
+            output.err
+        );
     }
 }

@@ -1,14 +1,14 @@
-//! Columns for people: headers in capitals, three spaces between columns, no lines.
+//! Human-readable tables: upper-case headers, three spaces between columns, no borders.
 //!
-//! In a window that is too narrow, columns stand closer, those that matter least are left out, which
-//! `…` behind the header says, and a long last column goes below its row. Pipes get everything.
+//! If the terminal is too narrow, the gaps shrink, optional columns are dropped (marked by `…` after the header), and a
+//! long last column moves below its row. Output to a pipe is always complete.
 
 use std::fmt;
 
 use cluster_input::quote::one_line;
 use serde_json::{Map, Value};
 
-use super::shape::field_of;
+use super::docker_format::field_name;
 
 const GAP: usize = 3;
 const NARROW_GAP: usize = 2;
@@ -17,32 +17,38 @@ const INDENT: &str = "    ";
 pub struct Table {
     header: Vec<String>,
     rows: Vec<Vec<String>>,
-    spare: &'static [&'static str],
-    last_below: bool,
-    /// Of each row what only templates show, or show in another way.
+    optional_columns: &'static [&'static str],
+    wrap_last_column: bool,
+    /// For each row, the template fields that have no column or that override a column's text.
     fields: Vec<Map<String, Value>>,
 }
 
 impl Table {
     pub fn new<const N: usize>(header: [&str; N]) -> Self {
-        Self::of(header.map(str::to_owned).to_vec())
+        Self::from_header(header.map(str::to_owned).to_vec())
     }
 
-    pub fn of(header: Vec<String>) -> Self {
-        Self { header, rows: Vec::new(), fields: Vec::new(), spare: &[], last_below: false }
+    pub fn from_header(header: Vec<String>) -> Self {
+        Self {
+            header,
+            rows: Vec::new(),
+            fields: Vec::new(),
+            optional_columns: &[],
+            wrap_last_column: false,
+        }
     }
 
-    /// Columns that a narrow window does without, the first of them first.
+    /// Sets the columns that may be dropped on a narrow terminal, in the order of dropping.
     #[must_use]
-    pub fn spare(mut self, columns: &'static [&'static str]) -> Self {
-        self.spare = columns;
+    pub fn optional_columns(mut self, columns: &'static [&'static str]) -> Self {
+        self.optional_columns = columns;
         self
     }
 
-    /// In a narrow window the last column goes below its row.
+    /// Allows the last column to move below its row on a narrow terminal.
     #[must_use]
-    pub fn last_below(mut self) -> Self {
-        self.last_below = true;
+    pub fn wrap_last_column(mut self) -> Self {
+        self.wrap_last_column = true;
         self
     }
 
@@ -55,96 +61,95 @@ impl Table {
         self.fields.push(Map::new());
     }
 
-    /// A field of the last row for templates.
+    /// Adds a template field to the last row.
     pub fn field(&mut self, name: &str, value: impl Into<Value>) {
         if let Some(fields) = self.fields.last_mut() {
             fields.insert(name.to_owned(), value.into());
         }
     }
 
-    /// The rows with a field for each column.
-    pub fn objects(&self) -> Vec<Value> {
-        let names: Vec<String> = self.header.iter().map(|title| field_of(title)).collect();
-        let rows = self.rows.iter().zip(&self.fields).map(|(cells, further)| {
+    /// Returns the rows as JSON objects for templates, with a field for each column.
+    pub fn to_objects(&self) -> Vec<Value> {
+        let names: Vec<String> = self.header.iter().map(|title| field_name(title)).collect();
+        let rows = self.rows.iter().zip(&self.fields).map(|(cells, extra_fields)| {
             let cells = cells.iter().map(|cell| Value::from(cell.as_str()));
             let named = names.iter().cloned().zip(cells).filter(|(name, _)| !name.is_empty());
             let mut fields: Map<String, Value> = named.collect();
-            fields.extend(further.clone());
+            fields.extend(extra_fields.clone());
             Value::Object(fields)
         });
         rows.collect()
     }
 
-    /// As it suits a window of so many columns.
-    pub fn fitting(&self, window: usize) -> String {
+    /// Renders the table for a terminal that is `max_width` characters wide.
+    pub fn render_for_width(&self, max_width: usize) -> String {
         let all: Vec<usize> = (0..self.header.len()).collect();
-        if self.width(&all, GAP) <= window {
+        if self.width(&all, GAP) <= max_width {
             return self.to_string();
         }
-        if let Some(kept) = self.without_spare(all.clone(), window) {
-            return self.text(&kept, NARROW_GAP, None);
+        if let Some(kept) = self.drop_until_fit(all.clone(), max_width) {
+            return self.render(&kept, NARROW_GAP, None);
         }
         let (last, others) = all.split_last().expect("a table has columns");
-        match self.last_below {
-            false => self.text(&self.least(all), NARROW_GAP, None),
-            true => {
-                let kept = self
-                    .without_spare(others.to_vec(), window)
-                    .unwrap_or_else(|| self.least(others.to_vec()));
-                self.text(&kept, NARROW_GAP, Some(*last))
-            }
+        if self.wrap_last_column {
+            let kept = self
+                .drop_until_fit(others.to_vec(), max_width)
+                .unwrap_or_else(|| self.required_columns(others.to_vec()));
+            self.render(&kept, NARROW_GAP, Some(*last))
+        } else {
+            self.render(&self.required_columns(all), NARROW_GAP, None)
         }
     }
 
-    /// Leaves out as few columns as will do.
-    fn without_spare(&self, mut columns: Vec<usize>, window: usize) -> Option<Vec<usize>> {
-        for name in self.spare {
-            if self.width(&columns, NARROW_GAP) <= window {
+    /// Drops as few optional columns as needed. Returns `None` if the remaining columns still do not fit.
+    fn drop_until_fit(&self, mut columns: Vec<usize>, max_width: usize) -> Option<Vec<usize>> {
+        for name in self.optional_columns {
+            if self.width(&columns, NARROW_GAP) <= max_width {
                 break;
             }
             columns.retain(|column| self.header[*column] != *name);
         }
-        (self.width(&columns, NARROW_GAP) <= window).then_some(columns)
+        (self.width(&columns, NARROW_GAP) <= max_width).then_some(columns)
     }
 
-    fn least(&self, mut columns: Vec<usize>) -> Vec<usize> {
-        columns.retain(|column| !self.spare.contains(&self.header[*column].as_str()));
+    fn required_columns(&self, mut columns: Vec<usize>) -> Vec<usize> {
+        columns.retain(|column| !self.optional_columns.contains(&self.header[*column].as_str()));
         columns
     }
 
-    fn all(&self) -> impl Iterator<Item = &Vec<String>> {
+    fn header_and_rows(&self) -> impl Iterator<Item = &Vec<String>> {
         std::iter::once(&self.header).chain(&self.rows)
     }
 
     fn column_width(&self, column: usize) -> usize {
-        let cells = self.all().filter_map(|row| row.get(column));
+        let cells = self.header_and_rows().filter_map(|row| row.get(column));
         cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
     }
 
     fn width(&self, columns: &[usize], gap: usize) -> usize {
         let cells: usize = columns.iter().map(|column| self.column_width(*column)).sum();
-        // Two more for the sign of what is left out.
-        let sign = if columns.len() < self.header.len() { 2 } else { 0 };
-        cells + gap * columns.len().saturating_sub(1) + sign
+        // The `…` marker for dropped columns takes two more characters.
+        let marker = if columns.len() < self.header.len() { 2 } else { 0 };
+        cells + gap * columns.len().saturating_sub(1) + marker
     }
 
-    fn text(&self, columns: &[usize], gap: usize, below: Option<usize>) -> String {
-        let shown = columns.len() + usize::from(below.is_some());
+    fn render(&self, columns: &[usize], gap: usize, below: Option<usize>) -> String {
+        let visible = columns.len() + usize::from(below.is_some());
         let widths: Vec<usize> = columns.iter().map(|column| self.column_width(*column)).collect();
         let mut text = String::new();
-        for (place, row) in self.all().enumerate() {
+        for (index, row) in self.header_and_rows().enumerate() {
             let mut line = String::new();
             for (column, width) in columns.iter().zip(&widths) {
                 let cell = row.get(*column).map_or("", String::as_str);
                 line.push_str(&format!("{cell:width$}{:gap$}", ""));
             }
             text.push_str(line.trim_end());
-            if place == 0 && shown < self.header.len() {
+            if index == 0 && visible < self.header.len() {
                 text.push_str(" …");
             }
             text.push('\n');
             let below = below.and_then(|column| row.get(column)).filter(|cell| !cell.is_empty());
-            if let Some(cell) = below.filter(|_| place > 0) {
+            if let Some(cell) = below.filter(|_| index > 0) {
                 text.push_str(&format!("{INDENT}{cell}\n"));
             }
         }
@@ -155,15 +160,15 @@ impl Table {
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all: Vec<usize> = (0..self.header.len()).collect();
-        f.write_str(&self.text(&all, GAP, None))
+        f.write_str(&self.render(&all, GAP, None))
     }
 }
 
-/// Names and values, one pair a line; pairs without a value are left out.
-pub fn pairs(rows: &[(&str, String)]) -> String {
-    let shown = || rows.iter().filter(|(_, value)| !value.is_empty());
-    let width = shown().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
-    shown()
+/// Formats aligned `name: value` lines. Pairs with an empty value are omitted.
+pub fn format_pairs(rows: &[(&str, String)]) -> String {
+    let visible = || rows.iter().filter(|(_, value)| !value.is_empty());
+    let width = visible().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
+    visible()
         .map(|(name, value)| format!("{:width$} {}\n", format!("{name}:"), one_line(value)))
         .collect()
 }
@@ -173,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_and_nothing_trails() {
+    fn columns_align_without_trailing_spaces() {
         let mut table = Table::new(["ID", "NAME"]);
         table.row(["abc".to_owned(), "ünïcode".to_owned()]);
         table.row(["a".to_owned(), String::new()]);
@@ -181,19 +186,32 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_window_gets_what_matters() {
-        let mut table = Table::new(["ID", "NAME", "IMAGE", "WHY"]).spare(&["IMAGE"]).last_below();
+    fn narrow_terminal_drops_optional_columns() {
+        let mut table = Table::new(["ID", "NAME", "IMAGE", "WHY"])
+            .optional_columns(&["IMAGE"])
+            .wrap_last_column();
         table.row(["a", "web", "registry/web:1", "no room anywhere"].map(str::to_owned));
         table.row(["b", "db", "db:1", ""].map(str::to_owned));
-        assert_eq!(table.fitting(80), table.to_string());
-        assert!(table.fitting(42).starts_with("ID  NAME  IMAGE"), "{}", table.fitting(42));
-        assert_eq!(table.fitting(30), "ID  NAME  WHY …\na   web   no room anywhere\nb   db\n");
-        assert_eq!(table.fitting(20), "ID  NAME …\na   web\n    no room anywhere\nb   db\n");
+        assert_eq!(table.render_for_width(80), table.to_string());
+        assert!(
+            table.render_for_width(42).starts_with("ID  NAME  IMAGE"),
+            "{}",
+            table.render_for_width(42)
+        );
+        assert_eq!(
+            table.render_for_width(30),
+            "ID  NAME  WHY …\na   web   no room anywhere\nb   db\n"
+        );
+        assert_eq!(
+            table.render_for_width(20),
+            "ID  NAME …\na   web\n    no room anywhere\nb   db\n"
+        );
     }
 
     #[test]
-    fn pairs_leave_out_what_is_empty() {
-        let text = pairs(&[("id", "1".into()), ("user", String::new()), ("image", "w\n".into())]);
+    fn pairs_with_empty_values_are_omitted() {
+        let text =
+            format_pairs(&[("id", "1".into()), ("user", String::new()), ("image", "w\n".into())]);
         assert_eq!(text, "id:    1\nimage: w\n");
     }
 }

@@ -1,76 +1,80 @@
-//! The rollout that a wait watches: whose it is, and what its states mean for the wait.
+//! Tracks a service's rollout during a wait: whether the awaited change caused it, and how its state affects the
+//! verdict.
 
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 
 use super::ProgressVerdict;
 
-const ROLLED_BACK: &str = "the service is as it was before the change, except for settings such as replicas, routes and published ports";
+const ROLLED_BACK_HINT: &str = "the service is as it was before the change, except for settings such as replicas, routes and published ports";
 
-/// The service before the change that is waited for.
+/// The state of the service before the awaited change.
 #[derive(Clone, Debug, Default)]
-pub struct Before {
-    /// Its revision; none when it did not exist.
+pub struct ServiceBaseline {
+    /// The previous revision; `None` if the service did not exist.
     pub revision: Option<u32>,
-    /// Its rollout: the same one seen afterwards is not the change's doing.
+    /// The previous rollout. If the same rollout is observed later, the change did not cause it.
     pub rollout: Option<pb::Rollout>,
-    /// The change is itself a rollback.
-    pub going_back: bool,
-    /// Its tasks have to stay up as if they were new, although they ran before.
-    pub in_doubt: bool,
+    /// Whether the change is itself a rollback.
+    pub is_rollback: bool,
+    /// Whether tasks that were already running must pass the settle time like new tasks.
+    pub is_unstable: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Moving {
-    before: Before,
-    now: Option<pb::Rollout>,
+pub(super) struct RolloutTracker {
+    baseline: ServiceBaseline,
+    current: Option<pb::Rollout>,
     /// The service's name.
     name: String,
-    /// Why the managers gave the update up.
-    gave_up: Option<String>,
+    /// The reason why the managers aborted the update and rolled it back.
+    rollback_reason: Option<String>,
 }
 
-impl Moving {
-    pub fn new(before: Before) -> Self {
-        Self { before, now: None, name: String::new(), gave_up: None }
+impl RolloutTracker {
+    pub fn new(baseline: ServiceBaseline) -> Self {
+        Self { baseline, current: None, name: String::new(), rollback_reason: None }
     }
 
     pub fn observe(&mut self, service: &pb::Service) {
-        self.now.clone_from(&service.rollout);
+        self.current.clone_from(&service.rollout);
         self.name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-        if let Some(rollout) = self.now.as_ref().filter(|rollout| rollout.is(RolloutKind::Rollback))
+        if let Some(rollout) =
+            self.current.as_ref().filter(|rollout| rollout.is(RolloutKind::Rollback))
             && self.is_new()
-            && !self.before.going_back
-            && self.gave_up.is_none()
+            && !self.baseline.is_rollback
+            && self.rollback_reason.is_none()
         {
-            self.gave_up = Some(rollout.message.clone());
+            self.rollback_reason = Some(rollout.message.clone());
         }
     }
 
-    /// It began with or after the change that is waited for.
+    /// Returns whether the current rollout started with or after the awaited change.
     fn is_new(&self) -> bool {
         let identity = |rollout: &pb::Rollout| {
             (rollout.kind.clone(), rollout.from, rollout.to, rollout.started_at_ms)
         };
-        self.now.as_ref().map(identity) != self.before.rollout.as_ref().map(identity)
+        self.current.as_ref().map(identity) != self.baseline.rollout.as_ref().map(identity)
     }
 
-    /// Slots move, or will without a user's word.
+    /// Returns whether the rollout is running, so that it proceeds without user action.
     pub fn is_active(&self) -> bool {
-        self.now.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Running))
+        self.current.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Running))
     }
 
-    /// How the wait ends because of the rollout, if it does.
+    /// Returns a verdict if the rollout's state ends the wait.
     pub fn verdict(&self) -> Option<ProgressVerdict> {
-        let rollout = self.now.as_ref()?;
+        let rollout = self.current.as_ref()?;
         let pb::Rollout { kind, to, message, .. } = rollout;
-        let reason = match (rollout.typed(), &self.gave_up) {
-            (Some(RolloutState::AwaitingPromotion), _) => return Some(ProgressVerdict::Awaiting),
-            (Some(RolloutState::Completed), Some(why)) => {
-                format!("the update failed and was rolled back to revision {to}: {why}")
+        let reason = match (rollout.typed(), &self.rollback_reason) {
+            (Some(RolloutState::AwaitingPromotion), _) => {
+                return Some(ProgressVerdict::AwaitingPromotion);
             }
-            (Some(RolloutState::Paused), Some(why)) => {
-                format!("the update failed ({why}) and the rollback is paused: {message}")
+            (Some(RolloutState::Completed), Some(cause)) => {
+                format!("the update failed and was rolled back to revision {to}: {cause}")
+            }
+            (Some(RolloutState::Paused), Some(cause)) => {
+                format!("the update failed ({cause}) and the rollback is paused: {message}")
             }
             (Some(RolloutState::Paused), None) => {
                 format!("the {kind} to revision {to} is paused: {message}")
@@ -81,37 +85,39 @@ impl Moving {
             _ => return None,
         };
         // A repeated command joins a rollout that is under way, and shares its failure.
-        let was_running =
-            self.before.rollout.as_ref().is_some_and(|it| it.is(RolloutState::Running));
-        Some(match self.is_new() || (was_running && rollout.is(RolloutState::Paused)) {
-            true => {
-                let ways_on = match rollout.typed() {
-                    Some(RolloutState::Completed) => ROLLED_BACK.to_owned(),
-                    _ => self.ways_on(rollout),
-                };
-                ProgressVerdict::Failing { reason, ways_on: Some(ways_on) }
+        let was_running = self
+            .baseline
+            .rollout
+            .as_ref()
+            .is_some_and(|previous| previous.is(RolloutState::Running));
+        Some(if self.is_new() || (was_running && rollout.is(RolloutState::Paused)) {
+            let next_steps = match rollout.typed() {
+                Some(RolloutState::Completed) => ROLLED_BACK_HINT.to_owned(),
+                _ => self.next_steps(rollout),
+            };
+            ProgressVerdict::Failing { reason, next_steps: Some(next_steps) }
+        } else {
+            // The rollout was already paused, and the change did not ask to resume it.
+            ProgressVerdict::StillPaused {
+                reason: format!("{reason}; {}", self.next_steps(rollout)),
             }
-            // It was so before, and the change asked for nothing else.
-            false => ProgressVerdict::StillPaused {
-                reason: format!("{reason}; {}", self.ways_on(rollout)),
-            },
         })
     }
 
-    fn ways_on(&self, rollout: &pb::Rollout) -> String {
+    fn next_steps(&self, rollout: &pb::Rollout) -> String {
         let name = &self.name;
-        let on = format!("`clusterctl service update --resume {name}` continues it");
+        let resume_hint = format!("`clusterctl service update --resume {name}` continues it");
         match rollout.typed() {
-            Some(RolloutKind::Rollback) => on,
-            _ => format!("{on}, `clusterctl service rollback {name}` rolls back"),
+            Some(RolloutKind::Rollback) => resume_hint,
+            _ => format!("{resume_hint}, `clusterctl service rollback {name}` rolls back"),
         }
     }
 
-    /// For people; empty when there is nothing to tell.
+    /// Returns a human-readable status line, which is empty unless a failed update is being rolled back.
     pub fn describe(&self) -> String {
-        let Some(rollout) = &self.now else { return String::new() };
-        match (rollout.typed(), &self.gave_up) {
-            // Why is told in the end.
+        let Some(rollout) = &self.current else { return String::new() };
+        match (rollout.typed(), &self.rollback_reason) {
+            // The reason is reported at the end of the wait.
             (Some(RolloutState::Running), Some(_)) => {
                 format!("the update failed; rolling back to revision {}", rollout.to)
             }
@@ -125,12 +131,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_fails_with_a_rollout_that_was_already_running() {
+    fn pause_of_a_joined_rollout_fails_the_command() {
         let rollout = |state: &str| Some(pb::Rollout { state: state.into(), ..Default::default() });
         let verdict = |before| {
-            let mut moving = Moving::new(Before { rollout: rollout(before), ..Before::default() });
-            moving.observe(&pb::Service { rollout: rollout("paused"), ..Default::default() });
-            moving.verdict()
+            let mut tracker = RolloutTracker::new(ServiceBaseline {
+                rollout: rollout(before),
+                ..ServiceBaseline::default()
+            });
+            tracker.observe(&pb::Service { rollout: rollout("paused"), ..Default::default() });
+            tracker.verdict()
         };
         assert!(matches!(verdict("running"), Some(ProgressVerdict::Failing { .. })));
         assert!(matches!(verdict("paused"), Some(ProgressVerdict::StillPaused { .. })));

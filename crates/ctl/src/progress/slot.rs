@@ -1,4 +1,4 @@
-//! One slot: its present task, what failed in it, since when it stands still.
+//! Tracks one slot: its current task, its failures, and the time of its last progress.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -7,58 +7,59 @@ use cluster_model::task::StatusReason;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::conditions;
 use cluster_wire::legacy::restarts_exhausted;
-use cluster_wire::states::{Desired, HasState, Observed, is_over};
+use cluster_wire::states::{DesiredState, HasState, ObservedState, is_terminal};
 
-use super::Line;
+use super::SlotLine;
 
 #[derive(Debug)]
-pub struct Slot {
-    /// Of the task, or of the lack of one: what has to change for the slot to count as moving.
-    pub mark: String,
-    pub since: Instant,
-    pub line: Line,
+pub struct SlotProgress {
+    /// A summary of the task's state, empty without a task. The slot makes progress when this value changes.
+    pub progress_key: String,
+    pub last_progress_at: Instant,
+    pub line: SlotLine,
     pub running: bool,
-    /// Its program has begun, whatever became of it.
+    /// Whether a task has started, even if it has exited since.
     pub started: bool,
-    /// It runs, and its health check may still have to find out how it is.
-    pub is_checked: bool,
-    /// It runs, and its worker looks for a while whether somebody in it listens.
+    /// Whether the task is starting or running, so that its health check may still be pending.
+    pub awaits_health_check: bool,
+    /// Whether the task is running and its worker is waiting for it to listen on its port.
     pub awaits_listener: bool,
     pub failed: BTreeSet<String>,
     pub last_failure: String,
-    /// What failed last had ended by itself, with code 0.
-    pub ended_well: bool,
-    pub exhausted: bool,
-    pub waits_its_turn: bool,
-    /// Its task completed.
+    /// Whether the last failure was an exit with code 0.
+    pub exited_cleanly: bool,
+    pub restarts_exhausted: bool,
+    pub awaits_turn: bool,
+    /// Whether the slot's task completed.
     pub done: bool,
-    /// Its next task is prepared and waits out the back-off.
-    pub waits_for_start: bool,
-    /// Its next task waits until the one before has ended.
-    pub waits_for_stop: bool,
+    /// Whether the next task is prepared and waiting for the restart back-off.
+    pub awaits_start: bool,
+    /// Whether the next task is waiting for the previous task to stop.
+    pub awaits_stop: bool,
 }
 
-/// What is shown of one slot at one moment.
+/// The tasks of one slot in a single observation.
 #[derive(Default)]
-pub struct Seen<'a> {
-    /// Tasks of the present revision.
+pub struct SlotTasks<'a> {
+    /// Tasks of the current revision.
     pub current: Vec<&'a pb::Task>,
-    /// Those of them that failed, and of which nobody knew before the change.
+    /// The tasks in `current` that failed, except for failures that predate the change.
     pub failed: Vec<&'a pb::Task>,
-    /// The task of an older revision that still fills the slot.
+    /// The task of an older revision that still occupies the slot.
     pub outdated: Option<&'a pb::Task>,
-    /// A task that was asked to end and has not yet.
+    /// A task that should stop but has not stopped yet.
     pub stopping: Option<&'a pb::Task>,
-    /// Nobody connects to what has an end, although its image may name a port.
-    pub has_end: bool,
+    /// Whether the service is a job. Jobs receive no connections, so readiness is ignored even if the image exposes a
+    /// port.
+    pub is_job: bool,
 }
 
-impl Slot {
+impl SlotProgress {
     pub fn new(number: u32, now: Instant) -> Self {
         Self {
-            mark: String::new(),
-            since: now,
-            line: Line {
+            progress_key: String::new(),
+            last_progress_at: now,
+            line: SlotLine {
                 slot: number,
                 node: String::new(),
                 state: "new".to_owned(),
@@ -67,133 +68,138 @@ impl Slot {
             },
             running: false,
             started: false,
-            is_checked: false,
+            awaits_health_check: false,
             awaits_listener: false,
             failed: BTreeSet::new(),
             last_failure: String::new(),
-            ended_well: false,
-            exhausted: false,
-            waits_its_turn: true,
+            exited_cleanly: false,
+            restarts_exhausted: false,
+            awaits_turn: true,
             done: false,
-            waits_for_start: false,
-            waits_for_stop: false,
+            awaits_start: false,
+            awaits_stop: false,
         }
     }
 
-    /// Whether it moved.
-    pub fn observe(&mut self, seen: &Seen<'_>, now: Instant) -> bool {
-        for failed in &seen.failed {
+    /// Updates the slot from its tasks, and returns whether it made progress.
+    pub fn observe(&mut self, tasks: &SlotTasks<'_>, now: Instant) -> bool {
+        for failed in &tasks.failed {
             if self.failed.insert(failed.id.clone()) {
-                self.last_failure = failure(failed);
-                self.ended_well = ended_well(failed);
+                self.last_failure = describe_failure(failed);
+                self.exited_cleanly = exited_cleanly(failed);
             }
         }
-        // In a rollback, the history of a slot that waits for its turn has a stopped task of the present revision.
-        let is_history = |task: &&pb::Task| seen.outdated.is_some() && task.is(Observed::Shutdown);
-        let task = present(&seen.current).filter(|task| !is_history(task));
-        let mark = task.map(mark).unwrap_or_default();
-        let moved = mark != self.mark;
-        if moved {
-            self.mark = mark;
-            self.since = now;
+        // During a rollback, a slot that is waiting for its turn has an old, stopped task of the current revision.
+        // Ignore that task.
+        let is_history =
+            |task: &&pb::Task| tasks.outdated.is_some() && task.is(ObservedState::Shutdown);
+        let task = representative_task(&tasks.current).filter(|task| !is_history(task));
+        let progress_key = task.map(progress_key).unwrap_or_default();
+        let progressed = progress_key != self.progress_key;
+        if progressed {
+            self.progress_key = progress_key;
+            self.last_progress_at = now;
         }
-        self.waits_its_turn = task.is_none();
-        let serves = |task: &pb::Task| task.ready || seen.has_end;
-        self.running = task.is_some_and(|task| runs(task) && serves(task));
+        self.awaits_turn = task.is_none();
+        let is_ready = |task: &pb::Task| task.ready || tasks.is_job;
+        self.running = task.is_some_and(|task| is_running(task) && is_ready(task));
         self.awaits_listener = task.is_some_and(awaits_listener);
-        self.started = seen
-            .current
-            .iter()
-            .any(|task| task.is_any(&[Observed::Running, Observed::Complete, Observed::Failed]));
-        self.is_checked =
-            task.is_some_and(|task| task.is_any(&[Observed::Starting, Observed::Running]));
-        self.done = task.is_some_and(|task| task.is(Observed::Complete));
-        self.waits_for_start = task.is_some_and(|task| task.is(Desired::Ready));
-        self.waits_for_stop = self.waits_for_start && seen.stopping.is_some();
-        self.exhausted = task.is_some_and(|t| !fills(t) && has_failed(t) && restarts_exhausted(t));
-        if self.exhausted && self.last_failure.is_empty() {
-            self.last_failure = task.map(failure).unwrap_or_default();
-            self.ended_well = task.is_some_and(ended_well);
+        self.started = tasks.current.iter().any(|task| {
+            task.is_any(&[ObservedState::Running, ObservedState::Complete, ObservedState::Failed])
+        });
+        self.awaits_health_check = task
+            .is_some_and(|task| task.is_any(&[ObservedState::Starting, ObservedState::Running]));
+        self.done = task.is_some_and(|task| task.is(ObservedState::Complete));
+        self.awaits_start = task.is_some_and(|task| task.is(DesiredState::Ready));
+        self.awaits_stop = self.awaits_start && tasks.stopping.is_some();
+        self.restarts_exhausted =
+            task.is_some_and(|t| !occupies_slot(t) && has_failed(t) && restarts_exhausted(t));
+        if self.restarts_exhausted && self.last_failure.is_empty() {
+            self.last_failure = task.map(describe_failure).unwrap_or_default();
+            self.exited_cleanly = task.is_some_and(exited_cleanly);
         }
-        let (state, detail) = match (task, seen.outdated) {
-            (Some(task), _) if self.running && awaits_listener(task) => ("running", place(task)),
-            (Some(task), _) => (state(task), detail(task)),
-            (None, Some(old)) => ("outdated", detail(old)),
+        let (state, detail) = match (task, tasks.outdated) {
+            (Some(task), _) if self.running && awaits_listener(task) => {
+                ("running", describe_node(task))
+            }
+            (Some(task), _) => (state_label(task), describe_task(task)),
+            (None, Some(old)) => ("outdated", describe_task(old)),
             (None, None) => ("new", String::new()),
         };
         self.line.failure = match task {
-            Some(task) if has_failed(task) => reason(task),
-            Some(task) if tries_again(task) => task.message.clone(),
+            Some(task) if has_failed(task) => failure_reason(task),
+            Some(task) if is_retrying_pull(task) => task.message.clone(),
             Some(task) if !self.running && task.message.is_empty() => match &*self.last_failure {
                 "" => String::new(),
                 failure => format!("last failure: {failure}"),
             },
             _ => String::new(),
         };
-        if let Some(task) = task.or(seen.outdated) {
+        if let Some(task) = task.or(tasks.outdated) {
             self.line.node.clone_from(&task.target_node_name);
         }
-        let detail = match seen.stopping.filter(|_| self.waits_for_stop) {
+        let detail = match tasks.stopping.filter(|_| self.awaits_stop) {
             Some(old) => format!("{detail}, waits until the task before it has ended ({})", old.id),
             None => detail,
         };
         self.line.state = state.to_owned();
         self.line.detail = detail;
-        moved
+        progressed
     }
 }
 
-/// Wanted and not over.
-pub fn fills(task: &pb::Task) -> bool {
-    task.is_any(&[Desired::Ready, Desired::Running, Desired::Complete]) && !is_over(task)
+/// Returns whether the task is desired and has not terminated.
+pub fn occupies_slot(task: &pb::Task) -> bool {
+    task.is_any(&[DesiredState::Ready, DesiredState::Running, DesiredState::Complete])
+        && !is_terminal(task)
 }
 
-/// Asked to end, and not over.
-pub fn stops(task: &pb::Task) -> bool {
-    task.is_any(&[Desired::Shutdown, Desired::Remove])
-        && task.is_any(&[Observed::Starting, Observed::Running])
+/// Returns whether the task should stop but is still starting or running.
+pub fn is_stopping(task: &pb::Task) -> bool {
+    task.is_any(&[DesiredState::Shutdown, DesiredState::Remove])
+        && task.is_any(&[ObservedState::Starting, ObservedState::Running])
 }
 
-fn runs(task: &pb::Task) -> bool {
-    task.is_any(&[Desired::Running, Desired::Complete]) && task.is(Observed::Running)
+fn is_running(task: &pb::Task) -> bool {
+    task.is_any(&[DesiredState::Running, DesiredState::Complete]) && task.is(ObservedState::Running)
 }
 
-/// The state in a word.
-fn state(task: &pb::Task) -> &str {
+/// Returns a short label for the task's state.
+fn state_label(task: &pb::Task) -> &str {
     match task.typed() {
-        Some(Observed::Running) if !task.ready => "not ready",
+        Some(ObservedState::Running) if !task.ready => "not ready",
         _ if task.crash_loop => "crash loop",
         _ => &task.observed_state,
     }
 }
 
-/// Ended by itself. A lost node or an order to stop is not the task's failure.
+/// Returns whether the task terminated on its own, even with code 0. A lost node or a requested stop does not count.
 pub fn has_failed(task: &pb::Task) -> bool {
-    task.is_any(&[Observed::Failed, Observed::Rejected, Observed::Complete])
+    task.is_any(&[ObservedState::Failed, ObservedState::Rejected, ObservedState::Complete])
 }
 
-/// The task that stands for its slot: the one that fills it, else the newest.
-fn present<'a>(tasks: &[&'a pb::Task]) -> Option<&'a pb::Task> {
-    let newest = |task: &&&pb::Task| (fills(task), task.created_at_ms, task.version);
-    tasks.iter().max_by_key(newest).copied()
+/// Returns the task that represents a slot: the task that occupies it, or else the newest.
+fn representative_task<'a>(tasks: &[&'a pb::Task]) -> Option<&'a pb::Task> {
+    let rank = |task: &&&pb::Task| (occupies_slot(task), task.created_at_ms, task.version);
+    tasks.iter().max_by_key(rank).copied()
 }
 
-/// Why a task is pending may be retold in other words without anything having moved.
-fn mark(task: &pb::Task) -> String {
+/// Summarizes a task's state. The message of a pending task is excluded, because it can change without any progress.
+fn progress_key(task: &pb::Task) -> String {
     match task.typed() {
-        Some(Observed::New | Observed::Pending) => format!("{} waits", task.slot),
+        Some(ObservedState::New | ObservedState::Pending) => format!("{} waits", task.slot),
         _ => format!("{} {} {}", task.id, task.observed_state, task.message),
     }
 }
 
-fn failure(task: &pb::Task) -> String {
+fn describe_failure(task: &pb::Task) -> String {
     match task.node_name.as_str() {
-        "" => reason(task),
-        node => format!("{} (on {node})", reason(task)),
+        "" => failure_reason(task),
+        node => format!("{} (on {node})", failure_reason(task)),
     }
 }
 
-fn reason(task: &pb::Task) -> String {
+fn failure_reason(task: &pb::Task) -> String {
     let code = task.exit_code.map(|code| format!("exited with code {code}"));
     match (task.error.as_str(), task.oom) {
         ("", true) => "ran out of memory".to_owned(),
@@ -202,44 +208,46 @@ fn reason(task: &pb::Task) -> String {
     }
 }
 
-/// Its image did not come, and the worker asks a few times. Otherwise it says how far it is.
-fn tries_again(task: &pb::Task) -> bool {
-    let is_progress = conditions::of_task(task).reason == Some(StatusReason::Pulling);
-    task.is(Observed::Preparing) && !task.message.is_empty() && !is_progress
+/// Returns whether the worker is retrying a failed image pull. Otherwise the message of a preparing task reports
+/// progress.
+fn is_retrying_pull(task: &pb::Task) -> bool {
+    let is_progress = conditions::from_task(task).reason == Some(StatusReason::Pulling);
+    task.is(ObservedState::Preparing) && !task.message.is_empty() && !is_progress
 }
 
-fn ended_well(task: &pb::Task) -> bool {
-    task.is(Observed::Complete)
+fn exited_cleanly(task: &pb::Task) -> bool {
+    task.is(ObservedState::Complete)
 }
 
-/// Where it is and what is said of it: why it is not running yet, or what is wrong although it runs.
-fn detail(task: &pb::Task) -> String {
-    let is_failure = has_failed(task) || tries_again(task);
-    let story = if is_failure { "" } else { task.message.as_str() };
-    joined([&place(task), story])
+/// Returns the task's node and its status message, which explains why it is not running yet or warns about a running
+/// task.
+fn describe_task(task: &pb::Task) -> String {
+    let is_failure = has_failed(task) || is_retrying_pull(task);
+    let message = if is_failure { "" } else { task.message.as_str() };
+    join_non_empty([&describe_node(task), message])
 }
 
-fn place(task: &pb::Task) -> String {
+fn describe_node(task: &pb::Task) -> String {
     match task.node_name.as_str() {
         "" => String::new(),
         node => format!("on {node}"),
     }
 }
 
-/// As workers say it of a program without a health check.
+/// Returns whether the worker reports that a task without a health check is not listening yet.
 fn awaits_listener(task: &pb::Task) -> bool {
-    !task.ready && conditions::of_task(task).reason == Some(StatusReason::NotListening)
+    !task.ready && conditions::from_task(task).reason == Some(StatusReason::NotListening)
 }
 
-pub fn joined(parts: [&str; 2]) -> String {
+pub fn join_non_empty(parts: [&str; 2]) -> String {
     let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     parts.join(", ")
 }
 
-/// Why a slot does not move.
-pub fn stuck(number: u32, slot: &Slot) -> String {
-    let Line { state, detail, failure, .. } = &slot.line;
-    let detail = joined([detail, failure]);
+/// Returns the reason why a slot makes no progress.
+pub fn stall_reason(number: u32, slot: &SlotProgress) -> String {
+    let SlotLine { state, detail, failure, .. } = &slot.line;
+    let detail = join_non_empty([detail, failure]);
     let state = match state.as_str() {
         "new" => "has no task yet",
         "outdated" => "still runs an older revision",
@@ -252,15 +260,15 @@ pub fn stuck(number: u32, slot: &Slot) -> String {
     }
 }
 
-/// The slots that a service of so many replicas has: those with tasks that are not being removed,
-/// and as many of the lowest free numbers as are missing. A scale-down may leave gaps.
+/// Returns the slot numbers of a service with `replicas` replicas: the slots whose tasks are not being removed, filled
+/// up with the lowest free numbers. A scale-down may leave gaps.
 pub fn slot_numbers(tasks: &[pb::Task], replicas: u32) -> BTreeSet<u32> {
-    let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
-    let kept = tasks.iter().filter(|task| !task.is(Desired::Remove));
+    let desired = usize::try_from(replicas).unwrap_or(usize::MAX);
+    let kept = tasks.iter().filter(|task| !task.is(DesiredState::Remove));
     let claimed: BTreeSet<u32> = kept.map(|task| task.slot).collect();
-    let mut numbers: BTreeSet<u32> = claimed.into_iter().take(wanted).collect();
+    let mut numbers: BTreeSet<u32> = claimed.into_iter().take(desired).collect();
     let mut free = 1..;
-    while numbers.len() < wanted {
+    while numbers.len() < desired {
         numbers.extend(free.next());
     }
     numbers

@@ -1,43 +1,43 @@
 use super::*;
 
-const LIMITS: Limits = Limits {
-    patience: Duration::from_secs(60),
-    check: Duration::ZERO,
-    rollout_start: Duration::ZERO,
-    job: None,
-    settle: Duration::from_millis(100),
-    may_end: false,
+const LIMITS: WaitLimits = WaitLimits {
+    stall_timeout: Duration::from_secs(60),
+    health_check_timeout: Duration::ZERO,
+    rollout_start_timeout: Duration::ZERO,
+    job_timeout: None,
+    settle_time: Duration::from_millis(100),
+    may_exit: false,
     only_started: false,
 };
 
-struct Scene {
-    tracker: Tracker,
-    begin: Instant,
+struct TrackerFixture {
+    tracker: ProgressTracker,
+    start: Instant,
     service: pb::Service,
 }
 
-impl Scene {
+impl TrackerFixture {
     fn new(desired: u32, revision_before: Option<u32>) -> Self {
-        let begin = Instant::now();
+        let start = Instant::now();
         Self {
-            tracker: Tracker::new(
+            tracker: ProgressTracker::new(
                 LIMITS,
-                Before { revision: revision_before, ..Before::default() },
-                begin,
+                ServiceBaseline { revision: revision_before, ..ServiceBaseline::default() },
+                start,
             ),
-            begin,
+            start,
             service: pb::Service { desired, revision: 1, ..Default::default() },
         }
     }
 
     fn at(&self, ms: u64) -> Instant {
-        self.begin + Duration::from_millis(ms)
+        self.start + Duration::from_millis(ms)
     }
 
-    fn see(&mut self, ms: u64, tasks: &[pb::Task]) -> ProgressVerdict {
+    fn observe(&mut self, ms: u64, tasks: &[pb::Task]) -> ProgressVerdict {
         let now = self.at(ms);
-        let old = |task: &&pb::Task| fills(task) && task.revision != self.service.revision;
-        self.service.outdated = count(tasks.iter().filter(old));
+        let old = |task: &&pb::Task| occupies_slot(task) && task.revision != self.service.revision;
+        self.service.outdated = count_u32(tasks.iter().filter(old));
         self.tracker.observe(&self.service, tasks, now);
         self.tracker.verdict(now)
     }
@@ -65,257 +65,270 @@ fn is_waiting(verdict: &ProgressVerdict) -> bool {
 }
 
 #[test]
-fn slot_with_history_waits_for_its_turn_in_a_slow_rollback() {
-    let mut scene = Scene::new(1, Some(2));
-    scene.service.rollout = Some(pb::Rollout { state: "running".into(), ..Default::default() });
+fn slot_with_history_awaits_its_turn_in_rollback() {
+    let mut fixture = TrackerFixture::new(1, Some(2));
+    fixture.service.rollout = Some(pb::Rollout { state: "running".into(), ..Default::default() });
     let outdated = pb::Task { revision: 2, ..task("b", 1, "running", "running") };
     let tasks = [task("a", 1, "shutdown", "shutdown"), outdated];
-    assert!(is_waiting(&scene.see(0, &tasks)));
-    assert!(is_waiting(&scene.see(100_000, &tasks)));
+    assert!(is_waiting(&fixture.observe(0, &tasks)));
+    assert!(is_waiting(&fixture.observe(100_000, &tasks)));
 }
 
 #[test]
-fn what_is_new_must_stay_up_and_what_ran_before_need_not() {
+fn only_new_tasks_need_settle_time() {
     let run = |slot: u32| task(&slot.to_string(), slot, "running", "running");
-    let mut created = Scene::new(2, None);
-    assert!(is_waiting(&created.see(0, &[run(1), run(2)])));
-    assert!(is_waiting(&created.see(99, &[run(1), run(2)])));
-    assert_eq!(created.see(100, &[run(1), run(2)]), ProgressVerdict::Converged);
-    let mut smaller = Scene::new(1, Some(1));
-    assert!(is_waiting(&smaller.see(0, &[run(1), run(2)])));
-    assert_eq!(smaller.see(10, &[run(1)]), ProgressVerdict::Converged);
-    let mut larger = Scene::new(2, Some(1));
-    assert!(is_waiting(&larger.see(0, &[run(1)])));
-    assert!(is_waiting(&larger.see(10, &[run(1), run(2)])));
-    assert_eq!(larger.see(110, &[run(1), run(2)]), ProgressVerdict::Converged);
+    let mut created = TrackerFixture::new(2, None);
+    assert!(is_waiting(&created.observe(0, &[run(1), run(2)])));
+    assert!(is_waiting(&created.observe(99, &[run(1), run(2)])));
+    assert_eq!(created.observe(100, &[run(1), run(2)]), ProgressVerdict::Converged);
+    let mut scaled_down = TrackerFixture::new(1, Some(1));
+    assert!(is_waiting(&scaled_down.observe(0, &[run(1), run(2)])));
+    assert_eq!(scaled_down.observe(10, &[run(1)]), ProgressVerdict::Converged);
+    let mut scaled_up = TrackerFixture::new(2, Some(1));
+    assert!(is_waiting(&scaled_up.observe(0, &[run(1)])));
+    assert!(is_waiting(&scaled_up.observe(10, &[run(1), run(2)])));
+    assert_eq!(scaled_up.observe(110, &[run(1), run(2)]), ProgressVerdict::Converged);
 }
 
 #[test]
-fn two_replicas_run() {
-    let mut scene = Scene::new(2, None);
-    assert!(is_waiting(&scene.tracker.verdict(scene.at(0))));
-    assert!(is_waiting(&scene.see(0, &[])));
+fn service_converges_when_all_replicas_run() {
+    let mut fixture = TrackerFixture::new(2, None);
+    assert!(is_waiting(&fixture.tracker.verdict(fixture.at(0))));
+    assert!(is_waiting(&fixture.observe(0, &[])));
     let starting = [task("a", 1, "running", "running"), task("b", 2, "running", "preparing")];
-    assert!(is_waiting(&scene.see(10, &starting)));
-    assert_eq!(scene.tracker.picture().running, 1);
+    assert!(is_waiting(&fixture.observe(10, &starting)));
+    assert_eq!(fixture.tracker.view().running, 1);
     let running = [task("a", 1, "running", "running"), task("b", 2, "running", "running")];
-    assert_eq!(scene.see(20, &running), ProgressVerdict::Waiting { until: Some(scene.at(120)) });
-    assert_eq!(scene.tracker.verdict(scene.at(120)), ProgressVerdict::Converged);
+    assert_eq!(
+        fixture.observe(20, &running),
+        ProgressVerdict::Waiting { until: Some(fixture.at(120)) }
+    );
+    assert_eq!(fixture.tracker.verdict(fixture.at(120)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn a_prepared_task_does_not_count_as_running() {
-    let mut scene = Scene::new(1, None);
-    scene.see(0, &[task("a", 1, "ready", "running")]);
-    assert!(is_waiting(&scene.tracker.verdict(scene.at(1_000))));
+fn prepared_task_does_not_count_as_running() {
+    let mut fixture = TrackerFixture::new(1, None);
+    fixture.observe(0, &[task("a", 1, "ready", "running")]);
+    assert!(is_waiting(&fixture.tracker.verdict(fixture.at(1_000))));
 }
 
 #[test]
-fn a_failure_makes_it_look_longer() {
-    let mut scene = Scene::new(1, None);
-    scene.see(0, &[failed("a", 1), task("b", 1, "running", "running")]);
-    assert!(is_waiting(&scene.tracker.verdict(scene.at(900))));
-    assert_eq!(scene.tracker.verdict(scene.at(1_000)), ProgressVerdict::Converged);
+fn failure_extends_the_settle_time() {
+    let mut fixture = TrackerFixture::new(1, None);
+    fixture.observe(0, &[failed("a", 1), task("b", 1, "running", "running")]);
+    assert!(is_waiting(&fixture.tracker.verdict(fixture.at(900))));
+    assert_eq!(fixture.tracker.verdict(fixture.at(1_000)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn what_keeps_failing_ends_with_the_last_error() {
-    let mut scene = Scene::new(1, None);
-    assert!(is_waiting(&scene.see(0, &[failed("a", 7), task("b", 1, "running", "running")])));
-    assert!(is_waiting(&scene.see(100, &[failed("a", 7), failed("b", 7)])));
-    // History forgets the oldest; we do not.
+fn repeated_failures_report_the_last_error() {
+    let mut fixture = TrackerFixture::new(1, None);
+    assert!(is_waiting(&fixture.observe(0, &[failed("a", 7), task("b", 1, "running", "running")])));
+    assert!(is_waiting(&fixture.observe(100, &[failed("a", 7), failed("b", 7)])));
+    // The task history drops the oldest failure, but the tracker still counts it.
     let third = [failed("b", 7), failed("c", 9), task("d", 1, "ready", "ready")];
-    let ProgressVerdict::Failing { reason, .. } = scene.see(1_000, &third) else { panic!() };
+    let ProgressVerdict::Failing { reason, .. } = fixture.observe(1_000, &third) else { panic!() };
     assert_eq!(reason, "slot 1 failed 3 times, last: exited with code 9 (on w1)");
 }
 
 #[test]
-fn an_exhausted_policy_ends_at_once() {
-    let mut scene = Scene::new(1, None);
+fn exhausted_restart_policy_fails_immediately() {
+    let mut fixture = TrackerFixture::new(1, None);
     let mut last = failed("a", 3);
-    last.reason = EXHAUSTED.into();
-    let ProgressVerdict::Failing { reason, .. } = scene.see(0, &[last]) else { panic!() };
+    last.reason = RESTARTS_EXHAUSTED.into();
+    let ProgressVerdict::Failing { reason, .. } = fixture.observe(0, &[last]) else { panic!() };
     assert!(reason.contains("exited with code 3") && reason.contains("policy"), "{reason}");
 }
 
 #[test]
-fn what_may_end_is_good_when_it_has_ended_well() {
+fn clean_exit_converges_only_if_allowed() {
     let ended = |code| {
         let state = if code == 0 { "complete" } else { "failed" };
-        let reason = EXHAUSTED.to_owned();
+        let reason = RESTARTS_EXHAUSTED.to_owned();
         pb::Task { observed_state: state.into(), reason, ..failed("a", code) }
     };
-    let verdict = |may_end, code| {
-        let mut scene = Scene::new(1, None);
-        scene.tracker.limits.may_end = may_end;
-        scene.see(0, &[ended(code)])
+    let verdict = |may_exit, code| {
+        let mut fixture = TrackerFixture::new(1, None);
+        fixture.tracker.limits.may_exit = may_exit;
+        fixture.observe(0, &[ended(code)])
     };
     assert_eq!(verdict(true, 0), ProgressVerdict::Converged);
     assert!(matches!(verdict(true, 1), ProgressVerdict::Failing { .. }));
-    assert!(matches!(verdict(false, 0), ProgressVerdict::Ending { .. }));
+    assert!(matches!(verdict(false, 0), ProgressVerdict::TasksExit { .. }));
 }
 
 #[test]
-fn a_program_that_ends_well_again_and_again_is_no_service() {
-    let mut scene = Scene::new(1, None);
+fn repeated_clean_exits_end_the_wait() {
+    let mut fixture = TrackerFixture::new(1, None);
     let ended = |id: &str| pb::Task { observed_state: "complete".into(), ..failed(id, 0) };
     let reason = "slot 1 ended 3 times, last: exited with code 0 (on w1)".to_owned();
     assert_eq!(
-        scene.see(0, &[ended("a"), ended("b"), ended("c")]),
-        ProgressVerdict::Ending { reason: reason.clone() }
+        fixture.observe(0, &[ended("a"), ended("b"), ended("c")]),
+        ProgressVerdict::TasksExit { reason: reason.clone() }
     );
 }
 
 #[test]
-fn what_is_wrong_with_a_task_that_runs_is_shown() {
-    let mut scene = Scene::new(1, None);
-    let mut silent = task("a", 1, "running", "running");
-    silent.message = "port 9000 is published, but nothing listens on it".into();
-    scene.see(0, &[silent]);
-    let shown = draw::whole(&scene.tracker.picture(), usize::MAX);
-    assert_eq!(shown[1], "1/1: running   port 9000 is published, but nothing listens on it");
+fn warning_of_running_task_is_shown() {
+    let mut fixture = TrackerFixture::new(1, None);
+    let mut not_listening = task("a", 1, "running", "running");
+    not_listening.message = "port 9000 is published, but nothing listens on it".into();
+    fixture.observe(0, &[not_listening]);
+    let lines = render::full_display(&fixture.tracker.view(), usize::MAX);
+    assert_eq!(lines[1], "1/1: running   port 9000 is published, but nothing listens on it");
 }
 
-/// Images name a port for all that is in them, such as the migration beside the web server.
+/// An image exposes its port for all of its commands, such as a migration that ships with a web server.
 #[test]
-fn a_port_that_only_the_image_names_ends_no_wait() {
-    let see = |mode: Mode| {
-        let mut scene = Scene::new(1, None);
-        scene.tracker.limits.patience = Duration::from_secs(2);
-        scene.service.spec = Some(pb::ServiceSpec { mode: mode.into(), ..Default::default() });
-        let mut silent = task("a", 1, "running", "running");
-        (silent.ready, silent.message) = (false, "nothing listens on port 80 yet".into());
-        let verdict = scene.see(0, &[silent]);
-        (verdict, draw::whole(&scene.tracker.picture(), usize::MAX).remove(1))
+fn unused_image_port_does_not_fail_the_wait() {
+    let observe_in_mode = |mode: Mode| {
+        let mut fixture = TrackerFixture::new(1, None);
+        fixture.tracker.limits.stall_timeout = Duration::from_secs(2);
+        fixture.service.spec = Some(pb::ServiceSpec { mode: mode.into(), ..Default::default() });
+        let mut not_listening = task("a", 1, "running", "running");
+        (not_listening.ready, not_listening.message) =
+            (false, "nothing listens on port 80 yet".into());
+        let verdict = fixture.observe(0, &[not_listening]);
+        (verdict, render::full_display(&fixture.tracker.view(), usize::MAX).remove(1))
     };
-    let (verdict, shown) = see(Mode::ReplicatedJob);
+    let (verdict, line) = observe_in_mode(Mode::ReplicatedJob);
     assert_eq!(
-        (verdict, shown.as_str()),
+        (verdict, line.as_str()),
         (ProgressVerdict::Waiting { until: None }, "1/1: running")
     );
-    let (verdict, shown) = see(Mode::Replicated);
+    let (verdict, line) = observe_in_mode(Mode::Replicated);
     let ProgressVerdict::Waiting { until: Some(until) } = verdict else { panic!("{verdict:?}") };
-    assert!(until > Instant::now() + Duration::from_secs(10) && shown.contains("not ready"));
+    assert!(until > Instant::now() + Duration::from_secs(10) && line.contains("not ready"));
 }
 
 #[test]
-fn a_log_leaves_the_reason_to_the_end() {
-    let mut scene = Scene::new(1, None);
-    let before = scene.tracker.picture();
-    scene.see(0, &[failed("a", 7)]);
-    let after = scene.tracker.picture();
-    assert_eq!(draw::changes(&before, &after)[0], "1/1: failed    on w1");
-    assert_eq!(draw::whole(&after, usize::MAX)[1], "1/1: failed    on w1, exited with code 7");
-    let mut again = task("b", 1, "running", "preparing");
-    again.message = "registry r cannot be reached".into();
-    scene.see(1, &[again]);
-    let after = scene.tracker.picture();
-    assert_eq!(draw::changes(&before, &after)[0], "1/1: preparing");
-    assert_eq!(draw::whole(&after, usize::MAX)[1], "1/1: preparing registry r cannot be reached");
+fn log_output_omits_failure_reasons() {
+    let mut fixture = TrackerFixture::new(1, None);
+    let before = fixture.tracker.view();
+    fixture.observe(0, &[failed("a", 7)]);
+    let after = fixture.tracker.view();
+    assert_eq!(render::changes(&before, &after)[0], "1/1: failed    on w1");
+    assert_eq!(
+        render::full_display(&after, usize::MAX)[1],
+        "1/1: failed    on w1, exited with code 7"
+    );
+    let mut retrying = task("b", 1, "running", "preparing");
+    retrying.message = "registry r cannot be reached".into();
+    fixture.observe(1, &[retrying]);
+    let after = fixture.tracker.view();
+    assert_eq!(render::changes(&before, &after)[0], "1/1: preparing");
+    assert_eq!(
+        render::full_display(&after, usize::MAX)[1],
+        "1/1: preparing registry r cannot be reached"
+    );
 }
 
 #[test]
-fn a_lost_node_is_nobodys_failure() {
-    let mut scene = Scene::new(1, None);
+fn lost_tasks_do_not_count_as_failures() {
+    let mut fixture = TrackerFixture::new(1, None);
     for id in ["a", "b", "c", "d"] {
-        assert!(is_waiting(&scene.see(0, &[task(id, 1, "shutdown", "lost")])));
+        assert!(is_waiting(&fixture.observe(0, &[task(id, 1, "shutdown", "lost")])));
     }
 }
 
 #[test]
-fn pending_for_too_long_ends_with_the_reason() {
-    let mut scene = Scene::new(1, None);
+fn pending_task_times_out_with_its_reason() {
+    let mut fixture = TrackerFixture::new(1, None);
     let mut pending = task("a", 1, "running", "pending");
     pending.message = "constraints refused 3 nodes".into();
     assert_eq!(
-        scene.see(0, &[pending.clone()]),
-        ProgressVerdict::Waiting { until: Some(scene.at(60_000)) }
+        fixture.observe(0, &[pending.clone()]),
+        ProgressVerdict::Waiting { until: Some(fixture.at(60_000)) }
     );
     pending.message = "constraints refused 2 nodes".into();
-    scene.see(30_000, &[pending]);
-    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else {
+    fixture.observe(30_000, &[pending]);
+    let ProgressVerdict::Stuck { reason } = fixture.tracker.verdict(fixture.at(60_000)) else {
         panic!()
     };
     assert_eq!(reason, "slot 1: pending, constraints refused 2 nodes");
 }
 
 #[test]
-fn preparing_may_take_long_while_it_moves() {
-    let mut scene = Scene::new(1, None);
+fn pull_progress_resets_the_stall_timeout() {
+    let mut fixture = TrackerFixture::new(1, None);
     let mut pulling = task("a", 1, "running", "preparing");
     for step in 0..10u64 {
         pulling.message = format!("pulling {step}0%");
-        assert!(is_waiting(&scene.see(step * 50_000, &[pulling.clone()])), "{step}");
+        assert!(is_waiting(&fixture.observe(step * 50_000, &[pulling.clone()])), "{step}");
     }
-    assert!(matches!(scene.tracker.verdict(scene.at(600_000)), ProgressVerdict::Stuck { .. }));
+    assert!(matches!(fixture.tracker.verdict(fixture.at(600_000)), ProgressVerdict::Stuck { .. }));
 }
 
 #[test]
-fn no_task_at_all_is_said_so() {
-    let mut scene = Scene::new(1, None);
-    scene.see(0, &[]);
-    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else {
+fn slot_without_task_times_out() {
+    let mut fixture = TrackerFixture::new(1, None);
+    fixture.observe(0, &[]);
+    let ProgressVerdict::Stuck { reason } = fixture.tracker.verdict(fixture.at(60_000)) else {
         panic!()
     };
     assert_eq!(reason, "slot 1: has no task yet");
 }
 
 #[test]
-fn an_update_is_done_when_the_old_revision_is_gone() {
-    let mut scene = Scene::new(1, Some(1));
-    scene.service.revision = 2;
+fn update_converges_when_old_revision_is_gone() {
+    let mut fixture = TrackerFixture::new(1, Some(1));
+    fixture.service.revision = 2;
     let old = task("a", 1, "running", "running");
-    assert!(is_waiting(&scene.see(0, std::slice::from_ref(&old))));
-    assert_eq!(scene.tracker.picture().leaving, 1);
+    assert!(is_waiting(&fixture.observe(0, std::slice::from_ref(&old))));
+    assert_eq!(fixture.tracker.view().to_stop, 1);
     let new = pb::Task { revision: 2, ..task("b", 1, "running", "running") };
     let stopped = task("a", 1, "shutdown", "shutdown");
-    scene.see(10, &[new, stopped]);
-    assert_eq!(scene.tracker.verdict(scene.at(110)), ProgressVerdict::Converged);
+    fixture.observe(10, &[new, stopped]);
+    assert_eq!(fixture.tracker.verdict(fixture.at(110)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn scaling_forgives_failures_from_before() {
-    let mut scene = Scene::new(1, Some(1));
+fn scaling_ignores_earlier_failures() {
+    let mut fixture = TrackerFixture::new(1, Some(1));
     let old = [failed("a", 1), failed("b", 1), failed("c", 1), task("d", 1, "running", "running")];
-    scene.see(0, &old);
-    assert_eq!(scene.tracker.verdict(scene.at(100)), ProgressVerdict::Converged);
+    fixture.observe(0, &old);
+    assert_eq!(fixture.tracker.verdict(fixture.at(100)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn scaling_down_waits_for_the_surplus_and_zero_is_a_number() {
-    let mut scene = Scene::new(0, Some(1));
-    assert!(is_waiting(&scene.see(0, &[task("a", 1, "running", "running")])));
-    assert_eq!(scene.see(10, &[task("a", 1, "remove", "running")]), ProgressVerdict::Converged);
+fn scaling_to_zero_waits_for_surplus_tasks() {
+    let mut fixture = TrackerFixture::new(0, Some(1));
+    assert!(is_waiting(&fixture.observe(0, &[task("a", 1, "running", "running")])));
+    assert_eq!(
+        fixture.observe(10, &[task("a", 1, "remove", "running")]),
+        ProgressVerdict::Converged
+    );
 }
 
 #[test]
-fn pictures_become_lines() {
-    let mut scene = Scene::new(2, None);
-    let before = scene.tracker.picture();
+fn view_renders_as_full_display_and_changes() {
+    let mut fixture = TrackerFixture::new(2, None);
+    let before = fixture.tracker.view();
     let mut pulling = task("b", 2, "running", "preparing");
     pulling.message = "pulling\nweb:1".into();
     pulling.node_name = "w2".into();
     let mut running = task("a", 1, "running", "running");
     running.node_name = "w1".into();
-    scene.see(0, &[running, pulling]);
-    let after = scene.tracker.picture();
-    let whole = draw::whole(&after, usize::MAX);
+    fixture.observe(0, &[running, pulling]);
+    let after = fixture.tracker.view();
+    let lines = render::full_display(&after, usize::MAX);
     assert_eq!(
-        whole,
+        lines,
         [
             "overall progress: 1 out of 2 tasks",
             "1/2: running   on w1",
             "2/2: preparing on w2, pulling web:1",
         ]
     );
-    let changes = draw::changes(&before, &after);
-    assert_eq!(changes, [whole[1].clone(), whole[2].clone(), whole[0].clone()]);
-    assert!(draw::changes(&after, &after).is_empty());
+    let changes = render::changes(&before, &after);
+    assert_eq!(changes, [lines[1].clone(), lines[2].clone(), lines[0].clone()]);
+    assert!(render::changes(&after, &after).is_empty());
 }
 
 #[test]
-fn many_slots_are_counted() {
-    let mut scene = Scene::new(30, None);
+fn many_slots_are_summarized_by_state() {
+    let mut fixture = TrackerFixture::new(30, None);
     let tasks: Vec<pb::Task> = (1..=30)
         .map(|slot| {
             let state = if slot <= 10 { "running" } else { "pending" };
@@ -324,52 +337,52 @@ fn many_slots_are_counted() {
             task
         })
         .collect();
-    scene.see(0, &tasks);
+    fixture.observe(0, &tasks);
     assert_eq!(
-        draw::whole(&scene.tracker.picture(), usize::MAX),
+        render::full_display(&fixture.tracker.view(), usize::MAX),
         ["overall progress: 10 out of 30 tasks", "20 pending no room", "10 running"]
     );
 }
 
 #[test]
-fn slots_wait_their_turn_while_an_update_moves() {
-    let mut scene = Scene::new(3, Some(1));
-    scene.service.revision = 2;
+fn waiting_slots_do_not_stall_while_update_progresses() {
+    let mut fixture = TrackerFixture::new(3, Some(1));
+    fixture.service.revision = 2;
     let old = |slot| task(&format!("o{slot}"), slot, "running", "running");
     let new =
         |slot, state| pb::Task { revision: 2, ..task(&format!("n{slot}"), slot, "running", state) };
-    scene.see(0, &[old(1), old(2), old(3)]);
-    assert_eq!(scene.tracker.picture().lines[2].state, "outdated");
-    assert!(is_waiting(&scene.see(50_000, &[new(1, "running"), old(2), old(3)])));
-    assert!(is_waiting(&scene.see(100_000, &[new(1, "running"), new(2, "running"), old(3)])));
-    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(160_000)) else {
+    fixture.observe(0, &[old(1), old(2), old(3)]);
+    assert_eq!(fixture.tracker.view().lines[2].state, "outdated");
+    assert!(is_waiting(&fixture.observe(50_000, &[new(1, "running"), old(2), old(3)])));
+    assert!(is_waiting(&fixture.observe(100_000, &[new(1, "running"), new(2, "running"), old(3)])));
+    let ProgressVerdict::Stuck { reason } = fixture.tracker.verdict(fixture.at(160_000)) else {
         panic!()
     };
     assert_eq!(reason, "slot 3: still runs an older revision");
 }
 
 #[test]
-fn surplus_that_nobody_stops_ends_the_wait() {
-    let mut scene = Scene::new(0, Some(1));
-    scene.see(0, &[task("a", 1, "running", "running")]);
-    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else {
+fn surplus_task_that_keeps_running_times_out() {
+    let mut fixture = TrackerFixture::new(0, Some(1));
+    fixture.observe(0, &[task("a", 1, "running", "running")]);
+    let ProgressVerdict::Stuck { reason } = fixture.tracker.verdict(fixture.at(60_000)) else {
         panic!()
     };
     assert!(reason.contains("1 to be stopped"), "{reason}");
 }
 
 #[test]
-fn of_very_large_services_the_counts_decide() {
-    let mut scene = Scene::new(SLOTS_MAX + 500, None);
+fn large_service_converges_by_its_counters() {
+    let mut fixture = TrackerFixture::new(SLOTS_MAX + 500, None);
     let tasks: Vec<pb::Task> = (1..=SLOTS_MAX + 100)
         .map(|slot| task(&format!("t{slot}"), slot, "running", "running"))
         .collect();
-    scene.service.running = SLOTS_MAX + 100;
-    assert!(is_waiting(&scene.see(0, &tasks)));
-    assert!(is_waiting(&scene.tracker.verdict(scene.at(1_000))));
-    scene.service.running = SLOTS_MAX + 500;
-    scene.see(2_000, &tasks);
-    assert_eq!(scene.tracker.verdict(scene.at(2_100)), ProgressVerdict::Converged);
+    fixture.service.running = SLOTS_MAX + 100;
+    assert!(is_waiting(&fixture.observe(0, &tasks)));
+    assert!(is_waiting(&fixture.tracker.verdict(fixture.at(1_000))));
+    fixture.service.running = SLOTS_MAX + 500;
+    fixture.observe(2_000, &tasks);
+    assert_eq!(fixture.tracker.verdict(fixture.at(2_100)), ProgressVerdict::Converged);
 }
 
 fn rollout(kind: &str, state: &str) -> Option<pb::Rollout> {
@@ -377,120 +390,120 @@ fn rollout(kind: &str, state: &str) -> Option<pb::Rollout> {
 }
 
 #[test]
-fn while_an_update_moves_its_policy_decides_about_failures() {
-    let mut scene = Scene::new(1, Some(1));
-    scene.service.revision = 2;
-    scene.service.rollout = rollout("update", "running");
+fn failures_are_ignored_while_rollout_is_active() {
+    let mut fixture = TrackerFixture::new(1, Some(1));
+    fixture.service.revision = 2;
+    fixture.service.rollout = rollout("update", "running");
     let failed = |id: &str| pb::Task { revision: 2, ..failed(id, 7) };
     let four = [failed("a"), failed("b"), failed("c"), failed("d")];
-    assert!(is_waiting(&scene.see(0, &four)));
-    scene.service.rollout = rollout("update", "completed");
-    assert!(matches!(scene.see(100, &four), ProgressVerdict::Failing { .. }));
+    assert!(is_waiting(&fixture.observe(0, &four)));
+    fixture.service.rollout = rollout("update", "completed");
+    assert!(matches!(fixture.observe(100, &four), ProgressVerdict::Failing { .. }));
 }
 
 #[test]
-fn an_updates_delay_is_no_standstill() {
-    let mut scene = Scene::new(2, Some(1));
-    scene.service.revision = 2;
-    scene.service.rollout = rollout("update", "running");
+fn update_delay_is_not_a_stall() {
+    let mut fixture = TrackerFixture::new(2, Some(1));
+    fixture.service.revision = 2;
+    fixture.service.rollout = rollout("update", "running");
     let new = pb::Task { revision: 2, ..task("n1", 1, "running", "running") };
     let old = task("o2", 2, "running", "running");
-    scene.see(0, &[new.clone(), old]);
-    assert!(is_waiting(&scene.tracker.verdict(scene.at(600_000))));
-    // But a task that cannot be placed is one.
+    fixture.observe(0, &[new.clone(), old]);
+    assert!(is_waiting(&fixture.tracker.verdict(fixture.at(600_000))));
+    // A task that cannot be scheduled is a stall.
     let pending = pb::Task { revision: 2, ..task("n2", 2, "running", "pending") };
-    scene.see(600_000, &[new, pending]);
-    assert!(matches!(scene.tracker.verdict(scene.at(660_000)), ProgressVerdict::Stuck { .. }));
+    fixture.observe(600_000, &[new, pending]);
+    assert!(matches!(fixture.tracker.verdict(fixture.at(660_000)), ProgressVerdict::Stuck { .. }));
 }
 
 #[test]
-fn all_running_is_not_the_end_of_a_watched_update() {
-    let mut scene = Scene::new(1, Some(1));
-    scene.service.revision = 2;
-    scene.service.rollout = rollout("update", "running");
+fn wait_continues_until_rollout_completes() {
+    let mut fixture = TrackerFixture::new(1, Some(1));
+    fixture.service.revision = 2;
+    fixture.service.rollout = rollout("update", "running");
     let new = [pb::Task { revision: 2, ..task("n1", 1, "running", "running") }];
-    scene.see(0, &new);
+    fixture.observe(0, &new);
     assert_eq!(
-        scene.tracker.verdict(scene.at(1_000_000)),
+        fixture.tracker.verdict(fixture.at(1_000_000)),
         ProgressVerdict::Waiting { until: None }
     );
-    scene.service.rollout = rollout("update", "completed");
-    assert_eq!(scene.see(1_000_001, &new), ProgressVerdict::Converged);
+    fixture.service.rollout = rollout("update", "completed");
+    assert_eq!(fixture.observe(1_000_001, &new), ProgressVerdict::Converged);
 }
 
 #[test]
-fn a_task_that_gets_no_connections_is_not_there_yet() {
-    let mut scene = Scene::new(1, None);
+fn unready_task_does_not_count_as_running() {
+    let mut fixture = TrackerFixture::new(1, None);
     let mut warming = task("a", 1, "running", "running");
     warming.ready = false;
-    assert!(is_waiting(&scene.see(0, &[warming.clone()])));
-    assert_eq!(scene.tracker.picture().lines[0].state, "not ready");
-    assert!(matches!(scene.tracker.verdict(scene.at(60_000)), ProgressVerdict::Stuck { .. }));
+    assert!(is_waiting(&fixture.observe(0, &[warming.clone()])));
+    assert_eq!(fixture.tracker.view().lines[0].state, "not ready");
+    assert!(matches!(fixture.tracker.verdict(fixture.at(60_000)), ProgressVerdict::Stuck { .. }));
     warming.ready = true;
-    scene.see(60_000, &[warming]);
-    assert_eq!(scene.tracker.verdict(scene.at(60_100)), ProgressVerdict::Converged);
+    fixture.observe(60_000, &[warming]);
+    assert_eq!(fixture.tracker.verdict(fixture.at(60_100)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn older_revisions_that_run_the_same_may_stay() {
-    let mut scene = Scene::new(1, Some(1));
-    scene.service.revision = 2;
-    let now = scene.at(0);
-    // The service counts none as outdated: only the placement changed.
-    scene.tracker.observe(&scene.service, &[task("a", 1, "running", "running")], now);
-    assert_eq!(scene.tracker.verdict(scene.at(100)), ProgressVerdict::Converged);
+fn equivalent_tasks_of_older_revision_converge() {
+    let mut fixture = TrackerFixture::new(1, Some(1));
+    fixture.service.revision = 2;
+    let now = fixture.at(0);
+    // The service counts no task as outdated, because only the placement changed.
+    fixture.tracker.observe(&fixture.service, &[task("a", 1, "running", "running")], now);
+    assert_eq!(fixture.tracker.verdict(fixture.at(100)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn gaps_in_the_numbers_are_no_surplus() {
-    let mut scene = Scene::new(2, Some(1));
-    scene.see(0, &[task("a", 1, "running", "running"), task("c", 3, "running", "running")]);
-    assert_eq!(scene.tracker.picture().leaving, 0);
-    assert_eq!(scene.tracker.verdict(scene.at(100)), ProgressVerdict::Converged);
+fn gaps_in_slot_numbers_are_not_surplus() {
+    let mut fixture = TrackerFixture::new(2, Some(1));
+    fixture.observe(0, &[task("a", 1, "running", "running"), task("c", 3, "running", "running")]);
+    assert_eq!(fixture.tracker.view().to_stop, 0);
+    assert_eq!(fixture.tracker.verdict(fixture.at(100)), ProgressVerdict::Converged);
 }
 
 #[test]
-fn a_job_may_take_its_time_but_not_wait_for_a_node_for_ever() {
+fn job_times_out_only_while_pending() {
     use pb::service_spec::Mode;
-    let mut scene = Scene::new(3, None);
-    scene.service.spec =
+    let mut fixture = TrackerFixture::new(3, None);
+    fixture.service.spec =
         Some(pb::ServiceSpec { mode: Mode::ReplicatedJob.into(), ..Default::default() });
     let running = task("a", 1, "running", "running");
-    scene.see(0, std::slice::from_ref(&running));
+    fixture.observe(0, std::slice::from_ref(&running));
     assert_eq!(
-        scene.tracker.verdict(scene.at(10_000_000)),
+        fixture.tracker.verdict(fixture.at(10_000_000)),
         ProgressVerdict::Waiting { until: None }
     );
     let backs_off = task("b", 2, "ready", "ready");
-    scene.see(0, &[running.clone(), backs_off]);
-    assert!(is_waiting(&scene.tracker.verdict(scene.at(10_000_000))));
-    scene.see(0, &[running, task("c", 3, "running", "pending")]);
-    assert!(matches!(scene.tracker.verdict(scene.at(60_000)), ProgressVerdict::Stuck { .. }));
+    fixture.observe(0, &[running.clone(), backs_off]);
+    assert!(is_waiting(&fixture.tracker.verdict(fixture.at(10_000_000))));
+    fixture.observe(0, &[running, task("c", 3, "running", "pending")]);
+    assert!(matches!(fixture.tracker.verdict(fixture.at(60_000)), ProgressVerdict::Stuck { .. }));
 }
 
 #[test]
-fn a_slow_stop_is_waited_for_and_named() {
-    let mut scene = Scene::new(1, None);
+fn stop_grace_period_extends_the_stall_timeout() {
+    let mut fixture = TrackerFixture::new(1, None);
     let container = pb::ContainerSpec { stop_grace_period_ms: Some(300_000), ..Default::default() };
     let spec = pb::TaskSpec { container: Some(container), ..Default::default() };
-    scene.service.spec = Some(pb::ServiceSpec { task: Some(spec), ..Default::default() });
+    fixture.service.spec = Some(pb::ServiceSpec { task: Some(spec), ..Default::default() });
     let new = pb::Task { node_name: "w3".into(), ..task("new", 1, "ready", "ready") };
     let old = pb::Task { revision: 0, ..task("old", 1, "shutdown", "running") };
     let tasks = [new, old];
-    assert!(is_waiting(&scene.see(0, &tasks)));
-    assert!(is_waiting(&scene.see(359_000, &tasks)));
+    assert!(is_waiting(&fixture.observe(0, &tasks)));
+    assert!(is_waiting(&fixture.observe(359_000, &tasks)));
     let reason = "slot 1: ready, on w3, waits until the task before it has ended (old)";
-    assert_eq!(scene.see(360_000, &tasks), ProgressVerdict::Stuck { reason: reason.into() });
+    assert_eq!(fixture.observe(360_000, &tasks), ProgressVerdict::Stuck { reason: reason.into() });
 }
 
 #[test]
-fn only_what_has_begun_gets_the_time_of_its_check() {
-    for (state, patience) in [("pending", 60), ("starting", 90)] {
-        let mut scene = Scene::new(1, None);
-        scene.tracker.limits.check = Duration::from_secs(90);
-        let until = scene.at(patience * 1000);
+fn health_check_timeout_applies_only_to_started_tasks() {
+    for (state, timeout_secs) in [("pending", 60), ("starting", 90)] {
+        let mut fixture = TrackerFixture::new(1, None);
+        fixture.tracker.limits.health_check_timeout = Duration::from_secs(90);
+        let until = fixture.at(timeout_secs * 1000);
         assert_eq!(
-            scene.see(0, &[task("a", 1, "running", state)]),
+            fixture.observe(0, &[task("a", 1, "running", state)]),
             ProgressVerdict::Waiting { until: Some(until) }
         );
     }

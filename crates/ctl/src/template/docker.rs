@@ -1,5 +1,5 @@
-//! Objects with the fields that Docker's API gives them, for templates: `{{.Spec.Name}}`. Only the usual
-//! ones; `--output json` has everything, under our names.
+//! Converts views to objects with the field names of Docker's API, for templates such as `{{.Spec.Name}}`. Only the
+//! common fields are included; `--output json` has all fields, under our own names.
 
 use cluster_client::view::{
     ClusterView, NodeView, PortView, ResourcesView, RolloutView, ServiceView, UpdateView,
@@ -7,24 +7,24 @@ use cluster_client::view::{
 use cluster_wire::states::{HasState, ManagerStatus, NodeRole, RolloutKind, RolloutState};
 use serde_json::{Value, json};
 
-use crate::text::{capital, moment};
+use crate::text::{capitalize, format_rfc3339};
 
-const NANOS: u64 = 1_000_000;
+const NANOS_PER_MS: u64 = 1_000_000;
 
-pub fn service(view: &ServiceView) -> Value {
-    let ports: Vec<Value> = view.ports.iter().map(port).collect();
+pub fn service_object(view: &ServiceView) -> Value {
+    let ports: Vec<Value> = view.ports.iter().map(port_config).collect();
     json!({
         "ID": view.id,
         "Version": { "Index": view.version },
-        "CreatedAt": moment(view.created_at_ms),
-        "UpdatedAt": moment(view.updated_at_ms),
+        "CreatedAt": format_rfc3339(view.created_at_ms),
+        "UpdatedAt": format_rfc3339(view.updated_at_ms),
         "Spec": {
             "Name": view.name,
             "Labels": view.spec.labels,
             "TaskTemplate": task_template(view),
             "Mode": mode(view),
-            "UpdateConfig": policy(&view.spec.update),
-            "RollbackConfig": policy(&view.spec.rollback),
+            "UpdateConfig": update_config(&view.spec.update),
+            "RollbackConfig": update_config(&view.spec.rollback),
             "EndpointSpec": { "Ports": ports },
         },
         "Endpoint": { "Ports": ports },
@@ -60,7 +60,7 @@ fn task_template(view: &ServiceView) -> Value {
             "Hostname": container.hostname,
             "ReadOnly": container.read_only,
             "StopSignal": container.stop_signal,
-            "StopGracePeriod": container.stop_grace_period_ms * NANOS,
+            "StopGracePeriod": container.stop_grace_period_ms * NANOS_PER_MS,
             "Mounts": mounts.collect::<Vec<Value>>(),
         },
         "Resources": {
@@ -69,9 +69,9 @@ fn task_template(view: &ServiceView) -> Value {
         },
         "RestartPolicy": {
             "Condition": task.restart.condition,
-            "Delay": task.restart.delay_ms.map(|ms| ms * NANOS),
+            "Delay": task.restart.delay_ms.map(|ms| ms * NANOS_PER_MS),
             "MaxAttempts": task.restart.max_attempts,
-            "Window": task.restart.window_ms.map(|ms| ms * NANOS),
+            "Window": task.restart.window_ms.map(|ms| ms * NANOS_PER_MS),
         },
         "Placement": { "Constraints": task.constraints, "MaxReplicas": task.max_per_node },
         "ForceUpdate": task.force_update,
@@ -90,16 +90,16 @@ fn mode(view: &ServiceView) -> Value {
     }
 }
 
-fn policy(policy: &UpdateView) -> Value {
-    // A number, unless it is a share.
-    let parallelism = policy.parallelism.parse::<u64>().map(Value::from);
+fn update_config(update_config: &UpdateView) -> Value {
+    // Parallelism is a JSON number, unless it is a percentage.
+    let parallelism = update_config.parallelism.parse::<u64>().map(Value::from);
     json!({
-        "Parallelism": parallelism.unwrap_or_else(|_| policy.parallelism.as_str().into()),
-        "Delay": policy.delay_ms * NANOS,
-        "Monitor": policy.monitor_ms * NANOS,
-        "FailureAction": policy.failure_action,
-        "MaxFailureRatio": policy.max_failure_ratio,
-        "Order": policy.order,
+        "Parallelism": parallelism.unwrap_or_else(|_| update_config.parallelism.as_str().into()),
+        "Delay": update_config.delay_ms * NANOS_PER_MS,
+        "Monitor": update_config.monitor_ms * NANOS_PER_MS,
+        "FailureAction": update_config.failure_action,
+        "MaxFailureRatio": update_config.max_failure_ratio,
+        "Order": update_config.order,
     })
 }
 
@@ -112,17 +112,17 @@ fn update_status(rollout: &RolloutView) -> Value {
     let state = if rollout.is(RolloutKind::Rollback) { rollback_state } else { state };
     json!({
         "State": state,
-        "StartedAt": moment(rollout.started_at_ms),
+        "StartedAt": format_rfc3339(rollout.started_at_ms),
         "Message": rollout.message,
     })
 }
 
-fn port(port: &PortView) -> Value {
+fn port_config(port_config: &PortView) -> Value {
     json!({
-        "Protocol": port.protocol,
-        "TargetPort": port.target,
-        "PublishedPort": port.published,
-        "PublishMode": port.mode,
+        "Protocol": port_config.protocol,
+        "TargetPort": port_config.target,
+        "PublishedPort": port_config.published,
+        "PublishMode": port_config.mode,
     })
 }
 
@@ -130,7 +130,7 @@ fn resources(resources: &ResourcesView) -> Value {
     json!({ "NanoCPUs": resources.cpu_nanos, "MemoryBytes": resources.memory_bytes })
 }
 
-pub fn node(view: &NodeView) -> Value {
+pub fn node_object(view: &NodeView) -> Value {
     let manager = (view.is(NodeRole::Manager)).then(|| {
         json!({
             "Leader": view.is(ManagerStatus::Leader),
@@ -141,7 +141,7 @@ pub fn node(view: &NodeView) -> Value {
     json!({
         "ID": view.id,
         "Version": { "Index": view.version },
-        "CreatedAt": moment(view.created_at_ms),
+        "CreatedAt": format_rfc3339(view.created_at_ms),
         "Spec": { "Labels": view.labels, "Role": view.role, "Availability": view.availability },
         "Description": {
             "Hostname": view.name,
@@ -158,16 +158,16 @@ fn reachability(view: &NodeView) -> &'static str {
     if view.is(ManagerStatus::Unreachable) { "unreachable" } else { "reachable" }
 }
 
-/// What Docker's lists say of a manager: `Leader`, `Reachable` or `Unreachable`.
+/// Returns the manager status as Docker's lists show it: `Leader`, `Reachable` or `Unreachable`.
 pub fn manager_status(view: &NodeView) -> String {
     match view.typed() {
         _ if view.manager_status.is_empty() => String::new(),
         Some(ManagerStatus::Leader) => "Leader".to_owned(),
-        _ => capital(reachability(view)),
+        _ => capitalize(reachability(view)),
     }
 }
 
-pub fn info(view: &ClusterView) -> Value {
+pub fn info_object(view: &ClusterView) -> Value {
     let managers = view.managers.len();
     json!({
         "ID": view.id,
@@ -179,7 +179,7 @@ pub fn info(view: &ClusterView) -> Value {
             "ControlAvailable": true,
             "Managers": managers,
             "Nodes": u64::from(view.workers) + u64::try_from(managers).unwrap_or_default(),
-            "Cluster": { "ID": view.id, "CreatedAt": moment(view.created_at_ms) },
+            "Cluster": { "ID": view.id, "CreatedAt": format_rfc3339(view.created_at_ms) },
         },
     })
 }

@@ -1,40 +1,40 @@
-//! What templates can do with values.
+//! The built-in functions of templates.
 
 use serde_json::Value;
 
-use super::render::{is_empty, shown};
+use super::render::{format_value, is_empty};
 
 #[derive(Clone, Copy, Debug)]
-pub struct Function {
+pub struct TemplateFunction {
     name: &'static str,
-    operands: usize,
+    arity: usize,
     call: fn(&[Value]) -> Result<Value, String>,
 }
 
-const FUNCTIONS: &[Function] = &[
-    of("eq", 2, |of| Ok(Value::from(shown(&of[0]) == shown(&of[1])))),
-    of("index", 2, |of| Ok(index(&of[0], &of[1]))),
-    of("join", 2, join),
-    of("json", 1, |of| Ok(Value::from(of[0].to_string()))),
-    of("len", 1, len),
-    of("lower", 1, |of| Ok(Value::from(shown(&of[0]).to_lowercase()))),
-    of("ne", 2, |of| Ok(Value::from(shown(&of[0]) != shown(&of[1])))),
-    of("not", 1, |of| Ok(Value::from(is_empty(&of[0])))),
-    of("println", 1, |of| Ok(Value::from(shown(&of[0]) + "\n"))),
-    of("title", 1, |of| Ok(Value::from(title(&shown(&of[0]))))),
-    of("upper", 1, |of| Ok(Value::from(shown(&of[0]).to_uppercase()))),
+const FUNCTIONS: &[TemplateFunction] = &[
+    builtin("eq", 2, |args| Ok(Value::from(format_value(&args[0]) == format_value(&args[1])))),
+    builtin("index", 2, |args| Ok(index(&args[0], &args[1]))),
+    builtin("join", 2, join),
+    builtin("json", 1, |args| Ok(Value::from(args[0].to_string()))),
+    builtin("len", 1, len),
+    builtin("lower", 1, |args| Ok(Value::from(format_value(&args[0]).to_lowercase()))),
+    builtin("ne", 2, |args| Ok(Value::from(format_value(&args[0]) != format_value(&args[1])))),
+    builtin("not", 1, |args| Ok(Value::from(is_empty(&args[0])))),
+    builtin("println", 1, |args| Ok(Value::from(format_value(&args[0]) + "\n"))),
+    builtin("title", 1, |args| Ok(Value::from(title(&format_value(&args[0]))))),
+    builtin("upper", 1, |args| Ok(Value::from(format_value(&args[0]).to_uppercase()))),
 ];
 
-const fn of(
+const fn builtin(
     name: &'static str,
-    operands: usize,
+    arity: usize,
     call: fn(&[Value]) -> Result<Value, String>,
-) -> Function {
-    Function { name, operands, call }
+) -> TemplateFunction {
+    TemplateFunction { name, arity, call }
 }
 
-impl Function {
-    pub fn named(name: &str) -> Result<Self, String> {
+impl TemplateFunction {
+    pub fn from_name(name: &str) -> Result<Self, String> {
         let found = FUNCTIONS.iter().find(|function| function.name == name);
         found.copied().ok_or_else(|| {
             let known: Vec<&str> = FUNCTIONS.iter().map(|function| function.name).collect();
@@ -46,37 +46,37 @@ impl Function {
     }
 
     pub fn call(&self, operands: &[Value]) -> Result<Value, String> {
-        let Self { name, operands: wanted, call } = self;
-        if operands.len() != *wanted {
-            return Err(format!("`{name}` takes {wanted} values, not {}", operands.len()));
+        let Self { name, arity, call } = self;
+        if operands.len() != *arity {
+            return Err(format!("`{name}` takes {arity} values, not {}", operands.len()));
         }
         call(operands)
     }
 }
 
-fn index(within: &Value, key: &Value) -> Value {
+fn index(container: &Value, key: &Value) -> Value {
     let found = match key {
         Value::Number(_) => key
             .as_u64()
-            .and_then(|place| usize::try_from(place).ok())
-            .and_then(|place| within.get(place)),
-        key => within.get(key.as_str().unwrap_or_default()),
+            .and_then(|position| usize::try_from(position).ok())
+            .and_then(|position| container.get(position)),
+        key => container.get(key.as_str().unwrap_or_default()),
     };
     found.cloned().unwrap_or(Value::Null)
 }
 
-/// Go's order is list, separator; a pipe gives the list last.
-fn join(of: &[Value]) -> Result<Value, String> {
-    let (list, separator) = match of {
+/// Go's argument order is list, separator, but a pipe passes the list last, so both orders are accepted.
+fn join(args: &[Value]) -> Result<Value, String> {
+    let (list, separator) = match args {
         [Value::Array(list), separator] | [separator, Value::Array(list)] => (list, separator),
         _ => return Err("`join` takes a list and a text".to_owned()),
     };
-    let parts: Vec<String> = list.iter().map(shown).collect();
-    Ok(Value::from(parts.join(&shown(separator))))
+    let parts: Vec<String> = list.iter().map(format_value).collect();
+    Ok(Value::from(parts.join(&format_value(separator))))
 }
 
-fn len(of: &[Value]) -> Result<Value, String> {
-    match &of[0] {
+fn len(args: &[Value]) -> Result<Value, String> {
+    match &args[0] {
         Value::Array(list) => Ok(Value::from(list.len())),
         Value::Object(map) => Ok(Value::from(map.len())),
         Value::String(text) => Ok(Value::from(text.len())),

@@ -1,8 +1,8 @@
-//! Filling templates in.
+//! Evaluates a parsed template against JSON data.
 
 use serde_json::Value;
 
-use super::{Call, Node, Operand, Template};
+use super::{Operand, PipelineCall, Template, TemplateNode};
 
 impl Template {
     pub fn render(&self, data: &Value) -> Result<String, String> {
@@ -12,53 +12,61 @@ impl Template {
     }
 }
 
-fn render(nodes: &[Node], data: &Value, text: &mut String) -> Result<(), String> {
+fn render(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Result<(), String> {
     for node in nodes {
         match node {
-            Node::Text(literal) => text.push_str(literal),
-            Node::Print(pipeline) => text.push_str(&shown(&value(pipeline, data)?)),
-            Node::If { on, then, otherwise } => {
-                let branch = if is_empty(&value(on, data)?) { otherwise } else { then };
+            TemplateNode::Text(literal) => text.push_str(literal),
+            TemplateNode::Print(pipeline) => {
+                text.push_str(&format_value(&evaluate(pipeline, data)?))
+            }
+            TemplateNode::If { condition: on, then, otherwise } => {
+                let branch = if is_empty(&evaluate(on, data)?) { otherwise } else { then };
                 render(branch, data, text)?;
             }
-            Node::Range { over, each, otherwise } => match value(over, data)? {
-                none if is_empty(&none) => render(otherwise, data, text)?,
-                Value::Array(items) => {
-                    items.iter().try_for_each(|item| render(each, item, text))?;
+            TemplateNode::Range { collection: over, body: each, otherwise } => {
+                match evaluate(over, data)? {
+                    empty if is_empty(&empty) => render(otherwise, data, text)?,
+                    Value::Array(items) => {
+                        items.iter().try_for_each(|item| render(each, item, text))?;
+                    }
+                    Value::Object(items) => {
+                        items.values().try_for_each(|item| render(each, item, text))?;
+                    }
+                    other => {
+                        return Err(format!(
+                            "`range` takes a list or a map, not {}",
+                            format_value(&other)
+                        ));
+                    }
                 }
-                Value::Object(items) => {
-                    items.values().try_for_each(|item| render(each, item, text))?;
-                }
-                other => {
-                    return Err(format!("`range` takes a list or a map, not {}", shown(&other)));
-                }
-            },
+            }
         }
     }
     Ok(())
 }
 
-fn value(pipeline: &[Call], data: &Value) -> Result<Value, String> {
+fn evaluate(pipeline: &[PipelineCall], data: &Value) -> Result<Value, String> {
     let mut last: Option<Value> = None;
-    for Call { function, operands } in pipeline {
-        let mut given = operands
+    for PipelineCall { function, operands } in pipeline {
+        let mut args = operands
             .iter()
             .map(|operand| match operand {
-                Operand::Field(path) => field(path, data),
+                Operand::Field(path) => resolve_field(path, data),
                 Operand::Literal(value) => Ok(value.clone()),
             })
             .collect::<Result<Vec<Value>, String>>()?;
-        given.extend(last.take());
+        args.extend(last.take());
         last = match function {
-            Some(function) => Some(function.call(&given)?),
-            None => given.into_iter().next(),
+            Some(function) => Some(function.call(&args)?),
+            None => args.into_iter().next(),
         };
     }
     Ok(last.unwrap_or_default())
 }
 
-/// Fields begin with a capital; other names are keys of the user's, which need not be there.
-fn field(path: &[String], data: &Value) -> Result<Value, String> {
+/// Resolves a field path. Capitalized names are fields and must exist; other names are user-defined keys, such as
+/// labels, and may be missing.
+fn resolve_field(path: &[String], data: &Value) -> Result<Value, String> {
     let mut value = data;
     for name in path {
         value = match value.get(name) {
@@ -66,14 +74,14 @@ fn field(path: &[String], data: &Value) -> Result<Value, String> {
             None if value.is_null() || !name.starts_with(|c: char| c.is_uppercase()) => {
                 &Value::Null
             }
-            None => return Err(no_field(name, value)),
+            None => return Err(unknown_field_error(name, value)),
         };
     }
     Ok(value.clone())
 }
 
-fn no_field(name: &str, within: &Value) -> String {
-    let known = within.as_object().into_iter().flat_map(|map| map.keys());
+fn unknown_field_error(name: &str, parent: &Value) -> String {
+    let known = parent.as_object().into_iter().flat_map(|map| map.keys());
     let known: Vec<String> = known.map(|name| format!(".{name}")).collect();
     match known.as_slice() {
         [] => format!("there is no field .{name}"),
@@ -81,7 +89,7 @@ fn no_field(name: &str, within: &Value) -> String {
     }
 }
 
-/// As Go counts it.
+/// Returns whether Go templates treat the value as empty, and therefore false.
 pub fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -93,17 +101,17 @@ pub fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// As Go prints it.
-pub fn shown(value: &Value) -> String {
+/// Formats a value as Go templates print it.
+pub fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "<no value>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(items) => {
-            format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(" "))
+            format!("[{}]", items.iter().map(format_value).collect::<Vec<_>>().join(" "))
         }
         Value::Object(items) => {
             let items: Vec<String> =
-                items.iter().map(|(key, value)| format!("{key}:{}", shown(value))).collect();
+                items.iter().map(|(key, value)| format!("{key}:{}", format_value(value))).collect();
             format!("map[{}]", items.join(" "))
         }
         other => other.to_string(),

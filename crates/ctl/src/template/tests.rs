@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::Template;
 
-fn filled(template: &str) -> Result<String, String> {
+fn render(template: &str) -> Result<String, String> {
     let data = json!({
         "Name": "web",
         "Replicas": 2,
@@ -16,7 +16,7 @@ fn filled(template: &str) -> Result<String, String> {
 }
 
 #[test]
-fn templates_are_filled_in_as_go_does() {
+fn templates_render_as_in_go() {
     for (template, expected) in [
         ("plain", "plain"),
         ("{{.Name}}: {{ .Replicas }}", "web: 2"),
@@ -33,13 +33,13 @@ fn templates_are_filled_in_as_go_does() {
         ("{{.Labels.zone}} {{.Labels.none}}", "a <no value>"),
         ("a  {{- .Name -}}  b", "awebb"),
     ] {
-        assert_eq!(filled(template), Ok(expected.to_owned()), "{template}");
+        assert_eq!(render(template), Ok(expected.to_owned()), "{template}");
     }
 }
 
 #[test]
-fn what_is_wrong_is_named() {
-    for (template, fault) in [
+fn invalid_templates_report_the_error() {
+    for (template, expected) in [
         ("{{.Name", "without `}}`"),
         ("{{if .Name}}x", "without `end`"),
         ("{{end}}", "without `if`"),
@@ -49,7 +49,7 @@ fn what_is_wrong_is_named() {
         ("{{.Nmae}}", "there are .Env, .Labels, .Name"),
         ("{{json}}", "takes 1"),
     ] {
-        let said = filled(template).unwrap_err();
-        assert!(said.contains(fault), "{template}: {said}");
+        let error = render(template).unwrap_err();
+        assert!(error.contains(expected), "{template}: {error}");
     }
 }

@@ -1,20 +1,20 @@
 //! A scripted manager, over real mutual TLS on a loopback port.
 //!
-//! It keeps every request: `manager.sent::<RemoveNodeRequest>()`. A [`Script`] has the responses; [`Script::answer`]
-//! adds one that only a single test needs.
+//! The manager records every request: `manager.received::<RemoveNodeRequest>()`. A [`ManagerScript`] holds the
+//! responses, and [`ManagerScript::with_handler`] adds a response that only a single test needs.
 
 use std::any::Any;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
-use cluster_identity::{Ca, Protocol, Role, TlsIdentity, TlsServer, serve_tls};
+use cluster_identity::{AlpnProtocol, ClusterCa, Role, TlsIdentity, TlsServer, serve_tls};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_server::{Control, ControlServer};
 use cluster_pb::control::v1::exec_request::Item as ToTask;
 use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::types::v1 as types;
-use cluster_wire::{Code, Failure, time, version};
+use cluster_wire::{ApiError, Code, time, version};
 use futures::{Stream, StreamExt, stream};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -23,24 +23,24 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::member;
 
-type Kept = Box<dyn Any + Send>;
-/// Returns the response to a request, if that is of its type.
-type Own = Box<dyn FnMut(&dyn Any) -> Option<Kept> + Send>;
+type AnyMessage = Box<dyn Any + Send>;
+/// A handler that returns a response if the request has the type that it handles.
+type RequestHandler = Box<dyn FnMut(&dyn Any) -> Option<AnyMessage> + Send>;
 
-/// What the fake returns, and what it received.
+/// The responses of the fake manager, and the requests that it received.
 #[derive(Default)]
-pub struct Script {
+pub struct ManagerScript {
     /// The error for every request, when set.
-    pub fail: Option<Failure>,
-    /// So many questions are put off first.
-    pub busy: usize,
+    pub fail: Option<ApiError>,
+    /// Number of initial requests to reject as busy.
+    pub busy_responses: usize,
     /// Never respond.
-    pub silent: bool,
-    /// Do not say how much is understood.
-    pub is_of_first_release: bool,
-    /// Say this instead of what this release understands.
-    pub understands: Option<cluster_model::ClusterVersion>,
-    /// The cluster's time; none: nothing is said of it.
+    pub unresponsive: bool,
+    /// Omit the feature version header, as the first release does.
+    pub is_first_release: bool,
+    /// The feature version to report instead of the current one.
+    pub feature_version: Option<cluster_model::ClusterVersion>,
+    /// The cluster time to report; `None` omits the header.
     pub time_ms: Option<u64>,
     pub service: pb::GetServiceResponse,
     pub queue: Vec<pb::QueuedChange>,
@@ -49,20 +49,20 @@ pub struct Script {
     pub watch: Vec<pb::WatchServiceResponse>,
     /// Ends watches after the last response, instead of keeping them open.
     pub watch_ends: bool,
-    /// So many watches end before they send anything, as when a manager stops.
-    pub watches_cut: usize,
+    /// Number of initial watches that end without a response, as when a manager stops.
+    pub aborted_watches: usize,
     pub logs: Vec<pb::LogsResponse>,
-    /// Those that were taken are listed from then on.
+    /// The accepted create requests. Their services appear in later lists.
     pub created: Vec<pb::CreateServiceRequest>,
     pub security: pb::GetSecurityResponse,
     pub cluster: pb::GetClusterResponse,
     pub revisions: Vec<types::Revision>,
     pub explanation: pb::ExplainResponse,
     pub forecast: pb::ForecastResponse,
-    /// What `get_node` shows one after another, the last again and again; empty: the first of
-    /// `nodes`.
-    pub node_story: Vec<types::Node>,
-    pub asked: usize,
+    /// Successive responses of `get_node`; the last one repeats. If this is empty, the first entry of `nodes` is
+    /// returned.
+    pub node_sequence: Vec<types::Node>,
+    pub request_count: usize,
     pub managers: pb::ListManagersResponse,
     pub snapshot: Vec<pb::SaveSnapshotResponse>,
     pub logins: Vec<pb::RegistryLogin>,
@@ -71,34 +71,34 @@ pub struct Script {
     pub volumes: Vec<pb::Volume>,
     pub files: Vec<pb::StoredFile>,
     pub images: Vec<pb::NodeImages>,
-    /// What a program in a task says.
+    /// The responses that an exec session sends.
     pub program: Vec<pb::ExecResponse>,
-    pub own: Vec<Own>,
-    pub sent: Vec<Kept>,
+    pub handlers: Vec<RequestHandler>,
+    pub received: Vec<AnyMessage>,
 }
 
-impl Script {
-    /// Overrides the response to requests of this type. The last override counts.
+impl ManagerScript {
+    /// Overrides the response to requests of this type. The last override wins.
     #[must_use]
-    pub fn answer<Q: 'static, A: Send + 'static>(
+    pub fn with_handler<Q: 'static, A: Send + 'static>(
         mut self,
-        mut answer: impl FnMut(&Q) -> Result<A, Failure> + Send + 'static,
+        mut handler: impl FnMut(&Q) -> Result<A, ApiError> + Send + 'static,
     ) -> Self {
-        self.own.push(Box::new(move |request: &dyn Any| {
-            let answer: Kept = Box::new(answer(request.downcast_ref::<Q>()?));
-            Some(answer)
+        self.handlers.push(Box::new(move |request: &dyn Any| {
+            let response: AnyMessage = Box::new(handler(request.downcast_ref::<Q>()?));
+            Some(response)
         }));
         self
     }
 
     #[must_use]
-    pub fn refuse<Q: 'static, A: Send + 'static>(self, failure: Failure) -> Self {
-        self.answer(move |_: &Q| Err::<A, Failure>(failure.clone()))
+    pub fn with_failure<Q: 'static, A: Send + 'static>(self, failure: ApiError) -> Self {
+        self.with_handler(move |_: &Q| Err::<A, ApiError>(failure.clone()))
     }
 
-    fn own_answer<A: 'static>(&mut self, request: &dyn Any) -> Option<Result<A, Failure>> {
-        let answer = self.own.iter_mut().rev().find_map(|own| own(request))?;
-        Some(*answer.downcast().expect("an answer of the kind that the request has"))
+    fn run_handler<A: 'static>(&mut self, request: &dyn Any) -> Option<Result<A, ApiError>> {
+        let response = self.handlers.iter_mut().rev().find_map(|handler| handler(request))?;
+        Some(*response.downcast().expect("the handler's response type matches the request"))
     }
 
     fn services(&self, is_first_page: bool) -> Vec<types::Service> {
@@ -113,15 +113,15 @@ impl Script {
     }
 }
 
-/// Serves until dropped.
+/// A manager that serves a script until it is dropped.
 pub struct FakeManager {
     pub address: SocketAddr,
-    pub script: Arc<Mutex<Script>>,
+    pub script: Arc<Mutex<ManagerScript>>,
     _runtime: Runtime,
 }
 
 impl FakeManager {
-    pub fn start(ca: &Ca, script: Script) -> Self {
+    pub fn start(ca: &ClusterCa, script: ManagerScript) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -133,21 +133,22 @@ impl FakeManager {
         let address = runtime.block_on(async move {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let incoming = serve_tls(listener, TlsServer::new(&identity, Protocol::Grpc));
+            let incoming = serve_tls(listener, TlsServer::new(&identity, AlpnProtocol::Grpc));
             tokio::spawn(Server::builder().add_service(service).serve_with_incoming(incoming));
             address
         });
         Self { address, script, _runtime: runtime }
     }
 
-    /// All requests of a kind, the first first.
-    pub fn sent<Q: Clone + 'static>(&self) -> Vec<Q> {
+    /// Returns all received requests of one type, oldest first.
+    pub fn received<Q: Clone + 'static>(&self) -> Vec<Q> {
         let script = self.script.lock().unwrap();
-        script.sent.iter().filter_map(|request| request.downcast_ref().cloned()).collect()
+        script.received.iter().filter_map(|request| request.downcast_ref().cloned()).collect()
     }
 }
 
-struct Fake(Arc<Mutex<Script>>);
+/// The gRPC service behind [`FakeManager`].
+struct Fake(Arc<Mutex<ManagerScript>>);
 
 type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -156,46 +157,47 @@ fn streamed<T: Send + 'static>(items: Vec<T>) -> Streamed<T> {
 }
 
 impl Fake {
-    /// Keeps the request, and returns the usual response unless the script overrides it.
+    /// Records the request, and returns the default response unless the script overrides it.
     async fn answer<Q: Send + 'static, A: 'static>(
         &self,
         request: Q,
-        usual: impl FnOnce(&mut Script, &Q) -> A + Send,
+        default_handler: impl FnOnce(&mut ManagerScript, &Q) -> A + Send,
     ) -> Result<Response<A>, Status> {
         {
             let mut script = self.0.lock().unwrap();
-            script.asked += 1;
-            if script.busy > 0 {
-                script.busy -= 1;
-                return Err(Failure::new(Code::Busy, "overloaded").into());
+            script.request_count += 1;
+            if script.busy_responses > 0 {
+                script.busy_responses -= 1;
+                return Err(ApiError::new(Code::Busy, "overloaded").into());
             }
             if let Some(failure) = script.fail.clone() {
                 return Err(failure.into());
             }
-            if !script.silent {
-                let answer = match script.own_answer(&request) {
-                    Some(own) => own.map_err(Status::from),
-                    None => Ok(usual(&mut script, &request)),
+            if !script.unresponsive {
+                let response = match script.run_handler(&request) {
+                    Some(result) => result.map_err(Status::from),
+                    None => Ok(default_handler(&mut script, &request)),
                 };
-                script.sent.push(Box::new(request));
-                let mut answer = Response::new(answer?);
+                script.received.push(Box::new(request));
+                let mut response = Response::new(response?);
                 if let Some(now_ms) = script.time_ms {
-                    answer.metadata_mut().insert(time::KEY, now_ms.into());
+                    response.metadata_mut().insert(time::HEADER, now_ms.into());
                 }
-                if !script.is_of_first_release {
+                if !script.is_first_release {
                     let level =
-                        script.understands.unwrap_or(cluster_model::ClusterVersion::CURRENT);
-                    answer.metadata_mut().insert(version::HEADER, u32::from(level).into());
+                        script.feature_version.unwrap_or(cluster_model::ClusterVersion::CURRENT);
+                    response.metadata_mut().insert(version::HEADER, u32::from(level).into());
                 }
-                return Ok(answer);
+                return Ok(response);
             }
         }
         std::future::pending().await
     }
 }
 
-/// One line for each call whose request and response are single messages.
-macro_rules! usual {
+/// Implements the `Control` service. The macro takes one entry for each unary RPC, and defines the streaming RPCs
+/// itself.
+macro_rules! impl_control {
     ($($call:ident($request:ident) -> $response:ident: $answer:expr;)*) => {
         #[tonic::async_trait]
         impl Control for Fake {
@@ -229,9 +231,9 @@ macro_rules! usual {
                 request: Request<pb::LogsRequest>,
             ) -> Result<Response<Self::LogsStream>, Status> {
                 let request = request.into_inner();
-                // Managers know tasks by their ids alone.
+                // Managers accept only task ids, not names such as `web.1`.
                 if request.service.contains('.') || request.task.contains('.') {
-                    return Err(Failure::not_found("task", &request.task).into());
+                    return Err(ApiError::not_found("task", &request.task).into());
                 }
                 self.answer(request, |script, _| streamed(script.logs.clone())).await
             }
@@ -243,7 +245,7 @@ macro_rules! usual {
                 self.answer(request.into_inner(), |script, _| streamed(script.snapshot.clone())).await
             }
 
-            /// The archive is kept as if it had come in one piece.
+            /// Records the archive as a single request, with all chunks concatenated.
             async fn load_images(
                 &self,
                 request: Request<Streaming<pb::LoadImagesRequest>>,
@@ -276,46 +278,46 @@ macro_rules! usual {
     };
 }
 
-fn watch(script: &mut Script) -> Streamed<pb::WatchServiceResponse> {
-    let told = streamed(script.watch.clone());
-    if script.watches_cut > 0 {
-        script.watches_cut -= 1;
+fn watch(script: &mut ManagerScript) -> Streamed<pb::WatchServiceResponse> {
+    let responses = streamed(script.watch.clone());
+    if script.aborted_watches > 0 {
+        script.aborted_watches -= 1;
         Box::pin(stream::empty())
     } else if script.watch_ends {
-        script.fail = Some(Failure::not_found("service", "s1"));
-        told
+        script.fail = Some(ApiError::not_found("service", "s1"));
+        responses
     } else {
-        Box::pin(told.chain(stream::pending()))
+        Box::pin(responses.chain(stream::pending()))
     }
 }
 
-/// Says its input again, if it has any, and then what the script says.
+/// Simulates an exec session: echoes its input, if any, and then sends the scripted responses.
 fn run(
-    program: Vec<pb::ExecResponse>,
-    said: Option<Streaming<pb::ExecRequest>>,
+    scripted: Vec<pb::ExecResponse>,
+    input: Option<Streaming<pb::ExecRequest>>,
 ) -> Streamed<pb::ExecResponse> {
-    let program = streamed(program);
-    let Some(said) = said else { return program };
-    let hear = |item| Ok(pb::ExecResponse { item: Some(item) });
-    let echo = stream::unfold(said, move |mut said| async move {
-        let bytes = match said.message().await.ok()??.item? {
+    let scripted = streamed(scripted);
+    let Some(input) = input else { return scripted };
+    let response = |item| Ok(pb::ExecResponse { item: Some(item) });
+    let echo = stream::unfold(input, move |mut input| async move {
+        let bytes = match input.message().await.ok()??.item? {
             ToTask::Input(bytes) => bytes,
             _ => return None,
         };
         let length = bytes.len() as u64;
-        let heard = [hear(FromTask::Credit(length)), hear(FromTask::Stdout(bytes))];
-        Some((stream::iter(heard), said))
+        let responses = [response(FromTask::Credit(length)), response(FromTask::Stdout(bytes))];
+        Some((stream::iter(responses), input))
     });
-    let credit = stream::iter([hear(FromTask::Credit(1000))]);
-    Box::pin(credit.chain(echo.flatten()).chain(program))
+    let credit = stream::iter([response(FromTask::Credit(1000))]);
+    Box::pin(credit.chain(echo.flatten()).chain(scripted))
 }
 
-usual! {
+impl_control! {
     create_service(CreateServiceRequest) -> CreateServiceResponse: |script, request| {
-        let is_replaced = |known: &types::Service| {
-            request.replaces.as_ref().is_some_and(|replaced| replaced.id == known.id)
+        let is_replaced = |existing: &types::Service| {
+            request.replaces.as_ref().is_some_and(|replaced| replaced.id == existing.id)
         };
-        script.service.service = script.service.service.take().filter(|known| !is_replaced(known));
+        script.service.service = script.service.service.take().filter(|existing| !is_replaced(existing));
         script.created.push(request.clone());
         pb::CreateServiceResponse { id: "s1".into(), version: 5, ..Default::default() }
     };
@@ -324,7 +326,7 @@ usual! {
     };
     remove_service(RemoveServiceRequest) -> RemoveServiceResponse: |script, request| {
         let name = &request.service;
-        script.service.service = script.service.service.take().filter(|known| known.id != *name);
+        script.service.service = script.service.service.take().filter(|existing| existing.id != *name);
         pb::RemoveServiceResponse { id: format!("id-of-{name}") }
     };
     list_queued_changes(ListQueuedChangesRequest) -> ListQueuedChangesResponse: |script, _| {
@@ -336,7 +338,7 @@ usual! {
     };
     get_service(GetServiceRequest) -> GetServiceResponse: |script, _| script.service.clone();
     list_services(ListServicesRequest) -> ListServicesResponse: |script, request| {
-        // Two pages.
+        // The list always has two pages.
         let is_first = request.after.is_empty();
         let next = if is_first { "web".into() } else { String::new() };
         pb::ListServicesResponse { services: script.services(is_first), index: 1, next }
@@ -346,10 +348,10 @@ usual! {
         pb::ListNodesResponse { nodes: script.nodes.clone(), index: 1, next: String::new() }
     };
     get_node(GetNodeRequest) -> GetNodeResponse: |script, _| {
-        let node = match script.node_story.len() {
+        let node = match script.node_sequence.len() {
             0 => script.nodes.first().cloned(),
-            1 => script.node_story.first().cloned(),
-            _ => Some(script.node_story.remove(0)),
+            1 => script.node_sequence.first().cloned(),
+            _ => Some(script.node_sequence.remove(0)),
         };
         pb::GetNodeResponse { node, index: 1 }
     };
@@ -442,9 +444,9 @@ usual! {
         pb::CreateNetworkResponse { id: "n1".into(), encrypted, warnings: Vec::new() }
     };
     update_network(UpdateNetworkRequest) -> UpdateNetworkResponse: |script, request| {
-        let mut known = script.networks.iter_mut();
-        if let Some(known) = known.find(|known| known.name == request.network) {
-            known.subnets.extend(request.add_subnets.clone());
+        let mut network = script.networks.iter_mut();
+        if let Some(network) = network.find(|network| network.name == request.network) {
+            network.subnets.extend(request.add_subnets.clone());
         }
         pb::UpdateNetworkResponse {}
     };

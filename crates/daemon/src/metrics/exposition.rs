@@ -1,4 +1,4 @@
-//! Prometheus' text format 0.0.4, written from samples in any order.
+//! Writes the Prometheus text format 0.0.4 from samples that are added in any order.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,31 +6,35 @@ use std::fmt::{self, Write as _};
 
 use super::{Metric, MetricKind};
 
-/// The text of one scrape. Series that come and go, such as those of services, are added here and never registered.
-/// The caller adds each series once.
+/// The response body of one scrape. Dynamic series, such as per-service series, are added here instead of being
+/// registered. The caller must add each series only once.
 #[derive(Debug, Default)]
 pub struct Exposition {
-    /// The declaration and the lines of each metric, by its name.
+    /// The declaration and the rendered sample lines of each metric, by name.
     families: BTreeMap<Cow<'static, str>, (&'static Metric, String)>,
 }
 
-/// Labels as they are rendered, without braces.
+/// A rendered list of labels, without the enclosing braces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Labels(String);
+pub struct LabelSet(String);
 
-impl Labels {
+impl LabelSet {
     pub fn new<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        pairs.into_iter().fold(Self::default(), |labels, (name, value)| labels.and(name, value))
+        pairs
+            .into_iter()
+            .fold(Self::default(), |labels, (name, value)| labels.with_label(name, value))
     }
 
+    /// Pairs the metric's label names with `values`.
+    ///
     /// # Panics
-    /// If the metric has another number of labels.
-    pub(super) fn of(metric: &Metric, values: &[&str]) -> Self {
-        assert_eq!(metric.labels.len(), values.len(), "the labels of {}", metric.name);
+    /// Panics if the number of label values is wrong.
+    pub(super) fn for_metric(metric: &Metric, values: &[&str]) -> Self {
+        assert_eq!(metric.labels.len(), values.len(), "wrong label count for {}", metric.name);
         Self::new(metric.labels.iter().copied().zip(values.iter().copied()))
     }
 
-    pub(super) fn and(mut self, name: &str, value: &str) -> Self {
+    pub(super) fn with_label(mut self, name: &str, value: &str) -> Self {
         let comma = if self.0.is_empty() { "" } else { "," };
         // Writing to a String cannot fail.
         let _ = write!(self.0, "{comma}{name}=\"{}\"", escape(value).replace('"', "\\\""));
@@ -39,40 +43,45 @@ impl Labels {
 }
 
 impl Exposition {
-    /// Adds the series with these values of the metric's labels.
+    /// Adds a sample with these label values.
     ///
     /// # Panics
-    /// If the metric has another number of labels.
+    /// Panics if the number of label values is wrong.
     pub fn add(&mut self, metric: &'static Metric, values: &[&str], value: f64) {
-        self.add_with(metric, &Labels::default(), values, value);
+        self.add_with_labels(metric, &LabelSet::default(), values, value);
     }
 
-    /// As [`Exposition::add`], with further labels that many metrics share.
-    pub fn add_with(
+    /// Like [`Exposition::add`], with additional labels that many metrics share.
+    pub fn add_with_labels(
         &mut self,
         metric: &'static Metric,
-        shared: &Labels,
+        shared: &LabelSet,
         values: &[&str],
         value: f64,
     ) {
-        self.line(metric, "", [shared, &Labels::of(metric, values)], Float(value));
+        self.write_sample(
+            metric,
+            "",
+            [shared, &LabelSet::for_metric(metric, values)],
+            PrometheusFloat(value),
+        );
     }
 
-    /// Adds a metric without labels whose name is known only now: `part` takes the place of the `*` in the pattern's
-    /// name. A part that would make no valid name, or one that is taken, is left out.
+    /// Adds an unlabeled metric whose name is known only at run time: `part` replaces the `*` in the name of `pattern`.
+    /// The sample is skipped if the resulting name is invalid or already present.
     pub fn add_named(&mut self, pattern: &'static Metric, part: &str, value: f64) {
         if part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             let name = pattern.name.replace('*', part);
-            let line = format!("{name} {}\n", Float(value));
+            let line = format!("{name} {}\n", PrometheusFloat(value));
             self.families.entry(name.into()).or_insert((pattern, line));
         }
     }
 
-    pub(super) fn line(
+    pub(super) fn write_sample(
         &mut self,
         metric: &'static Metric,
         suffix: &str,
-        [Labels(first), Labels(second)]: [&Labels; 2],
+        [LabelSet(first), LabelSet(second)]: [&LabelSet; 2],
         value: impl fmt::Display,
     ) {
         let name = metric.name;
@@ -101,10 +110,10 @@ impl fmt::Display for Exposition {
     }
 }
 
-/// A number as the format spells it.
-pub(super) struct Float(pub f64);
+/// Formats a number as Prometheus expects, including `+Inf` and `-Inf`.
+pub(super) struct PrometheusFloat(pub f64);
 
-impl fmt::Display for Float {
+impl fmt::Display for PrometheusFloat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             f64::INFINITY => f.write_str("+Inf"),
@@ -114,7 +123,7 @@ impl fmt::Display for Float {
     }
 }
 
-/// For help and label values alike; only the latter escape quotes too.
+/// Escapes help texts and label values. For label values, the caller must also escape quotes.
 fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\n', "\\n")
 }

@@ -1,14 +1,14 @@
-//! How long something took, counted in fixed buckets.
+//! A histogram of durations with fixed buckets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::exposition::Float;
-use super::{Exposition, Labels, Metric};
+use super::exposition::PrometheusFloat;
+use super::{Exposition, LabelSet, Metric};
 
-/// Upper bounds in seconds: from a write to a quick disk up to an election.
-const BOUNDS: [f64; 15] = [
+/// Upper bounds of the buckets, in seconds. They range from a fast disk write to a leader election.
+const BUCKET_BOUNDS: [f64; 15] = [
     0.0005,
     0.001,
     0.0025,
@@ -26,35 +26,35 @@ const BOUNDS: [f64; 15] = [
     f64::INFINITY,
 ];
 
-/// Clones share it.
+/// A histogram of durations. Clones share the counts.
 #[derive(Clone, Debug, Default)]
-pub struct Histogram(Arc<Counts>);
+pub struct Histogram(Arc<HistogramCounts>);
 
 #[derive(Debug, Default)]
-struct Counts {
-    /// Each observation is in one of them; rendering adds them up.
-    buckets: [AtomicU64; BOUNDS.len()],
+struct HistogramCounts {
+    /// Non-cumulative counts: each observation is in one bucket, and rendering accumulates them.
+    buckets: [AtomicU64; BUCKET_BOUNDS.len()],
     sum_nanos: AtomicU64,
 }
 
 impl Histogram {
-    pub fn observe(&self, time: Duration) {
-        let bucket = BOUNDS.partition_point(|bound| *bound < time.as_secs_f64());
+    pub fn observe(&self, duration: Duration) {
+        let bucket = BUCKET_BOUNDS.partition_point(|bound| *bound < duration.as_secs_f64());
         self.0.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.0.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    pub(super) fn write(&self, text: &mut Exposition, metric: &'static Metric, labels: &Labels) {
-        let none = Labels::default();
+    pub(super) fn write(&self, text: &mut Exposition, metric: &'static Metric, labels: &LabelSet) {
+        let no_labels = LabelSet::default();
         let mut count = 0;
-        for (bound, bucket) in BOUNDS.into_iter().zip(&self.0.buckets) {
+        for (bound, bucket) in BUCKET_BOUNDS.into_iter().zip(&self.0.buckets) {
             count += bucket.load(Ordering::Relaxed);
-            let bound = Labels::default().and("le", &Float(bound).to_string());
-            text.line(metric, "_bucket", [labels, &bound], count);
+            let bound = LabelSet::default().with_label("le", &PrometheusFloat(bound).to_string());
+            text.write_sample(metric, "_bucket", [labels, &bound], count);
         }
         let sum = Duration::from_nanos(self.0.sum_nanos.load(Ordering::Relaxed));
-        text.line(metric, "_sum", [labels, &none], sum.as_secs_f64());
-        text.line(metric, "_count", [labels, &none], count);
+        text.write_sample(metric, "_sum", [labels, &no_labels], sum.as_secs_f64());
+        text.write_sample(metric, "_count", [labels, &no_labels], count);
     }
 }

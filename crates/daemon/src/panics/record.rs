@@ -1,7 +1,8 @@
 //! The panic record: a file in the data directory to which every process of a node appends a line when it panics.
 //!
-//! A process often survives a panic, or is restarted at once, so the node would look healthy. The record makes the
-//! panic visible in `node ls`, in metrics and in tests. It holds no panic message, which may quote a secret.
+//! A process often survives a panic or is restarted immediately, so the node would otherwise appear healthy. The record
+//! makes the panic visible in `node ls`, in metrics and in tests. It omits the panic message, which may contain a
+//! secret.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -11,34 +12,36 @@ use std::panic;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use crate::date_ms;
+use crate::unix_time_ms;
 
 /// Name of the record in a data directory.
 pub const FILE_NAME: &str = "panics.log";
-/// Passes the record's path to child processes. The test runner sets it to collect the panics of each test.
+/// Environment variable that passes the record's path to child processes. The test runner sets it to collect the panics
+/// of each test.
 pub const PATH_VARIABLE: &str = "CLUSTER_PANIC_LOG";
 
-/// The record is emptied when it exceeds this size.
+/// The record is truncated when it exceeds this size.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 const MAX_LINE_BYTES: usize = 300;
-/// How long a node reports a panic.
-const REPORTED_FOR_MS: u64 = 24 * 60 * 60 * 1000;
+/// Duration for which a node reports a panic.
+const REPORT_WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The record of this process.
-static PATH: OnceLock<PathBuf> = OnceLock::new();
+/// Path of the record that this process uses.
+static RECORD_PATH: OnceLock<PathBuf> = OnceLock::new();
 
 /// One line of the record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Panic {
+pub struct PanicEntry {
     pub at_ms: u64,
     pub program: String,
     /// File, line and column in the source code.
     pub location: String,
 }
 
-impl Panic {
+impl PanicEntry {
     fn parse(line: &str) -> Option<Self> {
-        // The unprivileged ingress process can write to the record, and its lines end up on terminals.
+        // Lines are untrusted: the unprivileged ingress process can write to the record, and lines are printed on
+        // terminals.
         if line.len() > MAX_LINE_BYTES || line.contains(char::is_control) {
             return None;
         }
@@ -55,36 +58,37 @@ impl Panic {
         if file.metadata()?.len() > MAX_FILE_BYTES {
             file.set_len(0)?;
         }
-        // A single write, so that the lines of concurrent processes do not interleave.
+        // A single write keeps the lines of concurrent processes from interleaving.
         file.write_all(format!("{} {} {}\n", self.at_ms, self.program, self.location).as_bytes())
     }
 }
 
-impl fmt::Display for Panic {
+impl fmt::Display for PanicEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.program, self.location)
     }
 }
 
-/// Records the panics of a daemon in its data directory, unless [`PATH_VARIABLE`] names another file. The file is
-/// created by the first panic. Call this after `telemetry::init`, which replaces the panic hook.
-pub fn record_in(data_dir: &Path, program: &'static str) {
+/// Installs a hook that records a daemon's panics in its data directory, unless [`PATH_VARIABLE`] names another file.
+/// The first panic creates the file. Call this after `telemetry::init`, which replaces the panic hook.
+pub fn record_in_data_dir(data_dir: &Path, program: &'static str) {
     let default = || data_dir.join(FILE_NAME);
     let path =
         path().unwrap_or_else(|| std::path::absolute(default()).unwrap_or_else(|_| default()));
-    PATH.get_or_init(|| path);
-    record_with_parent(program);
+    RECORD_PATH.get_or_init(|| path);
+    record_in_parent_file(program);
 }
 
-/// Records the panics of a child process in the file that [`PATH_VARIABLE`] names, if it is set.
-pub fn record_with_parent(program: &'static str) {
+/// Installs a hook that records a child process's panics in the file that [`PATH_VARIABLE`] names, if it is set.
+pub fn record_in_parent_file(program: &'static str) {
     if let Some(path) = path() {
         add_hook(program, move || open(&path));
     }
 }
 
-/// Like [`record_with_parent`], but opens the file now, for a process that gives up its access to the file system.
-pub fn record_with_parent_in_open_file(program: &'static str) {
+/// Like [`record_in_parent_file`], but opens the file immediately, for a process that later drops its file system
+/// access.
+pub fn record_in_preopened_file(program: &'static str) {
     match path().map(|path| open(&path)) {
         Some(Ok(file)) => add_hook(program, move || file.try_clone()),
         Some(Err(error)) => tracing::warn!(%error, "failed to open the panic record"),
@@ -92,37 +96,37 @@ pub fn record_with_parent_in_open_file(program: &'static str) {
     }
 }
 
-/// The environment variable that makes a child process use the record of this process.
+/// Returns the environment variable that makes a child process use the record of this process.
 pub fn child_environment() -> Option<(&'static str, PathBuf)> {
     path().map(|path| (PATH_VARIABLE, path))
 }
 
-/// All panics in the record of this process, oldest first.
-pub fn recorded() -> Vec<Panic> {
+/// Returns all panics in the record of this process, oldest first.
+pub fn recorded() -> Vec<PanicEntry> {
     path().map(|path| read(&path)).unwrap_or_default()
 }
 
-/// The first panic of the last 24 hours. Later panics are often its consequence, and each change of a node's
-/// description costs a write to the Raft log.
-pub fn recent() -> Option<Panic> {
-    first_recent(recorded(), date_ms())
+/// Returns the first panic of the last 24 hours. The first is reported because later panics are often its consequence,
+/// and each change of a node's description costs a write to the Raft log.
+pub fn recent() -> Option<PanicEntry> {
+    first_recent(recorded(), unix_time_ms())
 }
 
-/// The panics in a record. A missing file has none, and damaged lines are skipped.
-pub fn read(path: &Path) -> Vec<Panic> {
+/// Reads the panics from a record. A missing file counts as empty, and malformed lines are skipped.
+pub fn read(path: &Path) -> Vec<PanicEntry> {
     let mut bytes = Vec::new();
-    // What was read before an error still counts.
+    // After a read error, the bytes read so far are still parsed.
     let _ = File::open(path).and_then(|file| file.take(2 * MAX_FILE_BYTES).read_to_end(&mut bytes));
-    String::from_utf8_lossy(&bytes).lines().filter_map(Panic::parse).collect()
+    String::from_utf8_lossy(&bytes).lines().filter_map(PanicEntry::parse).collect()
 }
 
-fn first_recent(panics: Vec<Panic>, now_ms: u64) -> Option<Panic> {
-    panics.into_iter().find(|panic| panic.at_ms.abs_diff(now_ms) < REPORTED_FOR_MS)
+fn first_recent(panics: Vec<PanicEntry>, now_ms: u64) -> Option<PanicEntry> {
+    panics.into_iter().find(|panic| panic.at_ms.abs_diff(now_ms) < REPORT_WINDOW_MS)
 }
 
 fn path() -> Option<PathBuf> {
     let inherited = || std::env::var_os(PATH_VARIABLE).filter(|path| !path.is_empty());
-    PATH.get().cloned().or_else(|| inherited().map(PathBuf::from))
+    RECORD_PATH.get().cloned().or_else(|| inherited().map(PathBuf::from))
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -133,7 +137,7 @@ fn add_hook(program: &'static str, open: impl Fn() -> io::Result<File> + Send + 
     let previous = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         let location = info.location().map_or_else(|| "?".to_owned(), ToString::to_string);
-        let panic = Panic { at_ms: date_ms(), program: program.to_owned(), location };
+        let panic = PanicEntry { at_ms: unix_time_ms(), program: program.to_owned(), location };
         // If this fails, the previous hook still logs the panic.
         let _ = open().and_then(|file| panic.append_to(&file));
         previous(info);
@@ -146,14 +150,14 @@ mod tests {
 
     use super::*;
 
-    fn panic_at(at_ms: u64) -> Panic {
-        Panic { at_ms, program: "traffic".into(), location: "src/a b.rs:1:2".into() }
+    fn panic_at(at_ms: u64) -> PanicEntry {
+        PanicEntry { at_ms, program: "traffic".into(), location: "src/a b.rs:1:2".into() }
     }
 
     #[test]
-    fn lines_keep_their_format_and_damaged_ones_are_skipped() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join(FILE_NAME);
+    fn record_round_trips_and_skips_malformed_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE_NAME);
         assert_eq!(read(&path), []);
         panic_at(7).append_to(&open(&path).unwrap()).unwrap();
         let line = "7 traffic src/a b.rs:1:2\n";
@@ -165,9 +169,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_record_starts_again_and_keeps_the_newest_panic() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join(FILE_NAME);
+    fn full_record_is_truncated_before_appending() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE_NAME);
         let file = open(&path).unwrap();
         (0..5000).for_each(|at_ms| panic_at(at_ms).append_to(&file).unwrap());
         assert!(file.metadata().unwrap().len() <= MAX_FILE_BYTES + MAX_LINE_BYTES as u64);
@@ -175,25 +179,25 @@ mod tests {
     }
 
     #[test]
-    fn the_first_panic_of_the_last_day_is_reported() {
+    fn first_panic_of_last_day_is_reported() {
         let panics = vec![panic_at(10), panic_at(20), panic_at(30)];
         assert_eq!(first_recent(panics.clone(), 40), Some(panic_at(10)));
-        assert_eq!(first_recent(panics.clone(), REPORTED_FOR_MS + 15), Some(panic_at(20)));
-        assert_eq!(first_recent(panics, REPORTED_FOR_MS + 30), None);
+        assert_eq!(first_recent(panics.clone(), REPORT_WINDOW_MS + 15), Some(panic_at(20)));
+        assert_eq!(first_recent(panics, REPORT_WINDOW_MS + 30), None);
     }
 
-    /// The hook is global, so the panic happens in a second process that runs only this test.
+    /// The hook is global, so the panic happens in a subprocess that runs only this test.
     #[test]
-    fn a_panic_in_a_thread_is_recorded_although_the_process_survives() {
-        const CHILD: &str = "PANIC_RECORD_TEST_CHILD";
-        if std::env::var_os(CHILD).is_some() {
-            record_with_parent("child");
+    fn thread_panic_is_recorded_without_its_message() {
+        const CHILD_ENV: &str = "PANIC_RECORD_TEST_CHILD";
+        if std::env::var_os(CHILD_ENV).is_some() {
+            record_in_parent_file("child");
             return assert!(std::thread::spawn(|| panic!("a secret")).join().is_err());
         }
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join(FILE_NAME);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE_NAME);
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        child.arg("a_panic_in_a_thread_is_recorded").env(CHILD, "1").env(PATH_VARIABLE, &path);
+        child.arg("thread_panic_is_recorded").env(CHILD_ENV, "1").env(PATH_VARIABLE, &path);
         assert!(child.output().unwrap().status.success());
         let [panic] = &read(&path)[..] else { panic!("expected one line") };
         assert!(panic.to_string().starts_with(&format!("child at {}:", file!())), "{panic}");

@@ -1,5 +1,5 @@
-//! Events in systemd's journal: the message with its fields as text, for people, and each field once more
-//! as a field of the journal, so that `journalctl CLUSTER_TASK_ID=…` finds what happened to a task.
+//! Sends log events to the systemd journal. Each field appears in the message text and also as a journal field, so that
+//! `journalctl CLUSTER_TASK_ID=…` finds the events of a task.
 
 use std::error::Error as StdError;
 use std::fmt::{self, Write as _};
@@ -14,22 +14,22 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-/// Where journald listens.
-pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
-/// In front of our fields, so that none is mistaken for one of the journal's own.
-const PREFIX: &str = "CLUSTER_";
-/// The journal's own bound on the names of fields.
-const NAME_MAX: usize = 64;
-/// One datagram takes more; longer values are cut.
-const VALUE_MAX: usize = 32 << 10;
+/// Path of journald's socket.
+pub(super) const JOURNALD_SOCKET: &str = "/run/systemd/journal/socket";
+/// Prefix of our field names, which avoids collisions with the journal's own fields.
+const FIELD_PREFIX: &str = "CLUSTER_";
+/// The journal's limit on the length of a field name.
+const MAX_FIELD_NAME_LEN: usize = 64;
+/// Longer values are truncated. The limit is below the maximum size of a datagram.
+const MAX_VALUE_BYTES: usize = 32 << 10;
 
-pub(super) struct Journal {
+pub(super) struct JournalLayer {
     socket: UnixDatagram,
-    /// The program, as `journalctl -t` knows it.
+    /// The binary's name, which `journalctl -t` matches.
     identifier: String,
 }
 
-impl Journal {
+impl JournalLayer {
     pub(super) fn connect(path: &Path) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         socket.connect(path)?;
@@ -39,30 +39,30 @@ impl Journal {
     }
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Journal {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for JournalLayer {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        let mut fields = Fields::default();
+        let mut fields = JournalFields::default();
         attributes.record(&mut fields);
         span.extensions_mut().insert(fields);
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut fields = Fields::default();
+        let mut fields = JournalFields::default();
         event.record(&mut fields);
-        // The enclosing spans name the object.
+        // The fields of the enclosing spans identify the object that the event concerns.
         for span in context.event_scope(event).into_iter().flatten() {
-            if let Some(of_span) = span.extensions().get::<Fields>() {
-                fields.text.push_str(&of_span.text);
-                fields.encoded.extend_from_slice(&of_span.encoded);
+            if let Some(span_fields) = span.extensions().get::<JournalFields>() {
+                fields.text.push_str(&span_fields.text);
+                fields.encoded.extend_from_slice(&span_fields.encoded);
             }
         }
         let metadata = event.metadata();
         let mut entry = Vec::with_capacity(512);
-        put(&mut entry, "MESSAGE", &format!("{}{}", fields.message, fields.text));
-        put(&mut entry, "PRIORITY", priority(*metadata.level()));
-        put(&mut entry, "SYSLOG_IDENTIFIER", &self.identifier);
-        put(&mut entry, "CLUSTER_TARGET", metadata.target());
+        append_field(&mut entry, "MESSAGE", &format!("{}{}", fields.message, fields.text));
+        append_field(&mut entry, "PRIORITY", priority(*metadata.level()));
+        append_field(&mut entry, "SYSLOG_IDENTIFIER", &self.identifier);
+        append_field(&mut entry, "CLUSTER_TARGET", metadata.target());
         entry.extend(fields.encoded);
         if let Err(error) = self.socket.send(&entry) {
             // If this fails too, there is nowhere left to report it.
@@ -71,7 +71,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Journal {
     }
 }
 
-/// The priority as syslog numbers it.
+/// Returns the syslog priority of a level.
 pub(super) fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "3",
@@ -82,26 +82,26 @@ pub(super) fn priority(level: Level) -> &'static str {
 }
 
 #[derive(Default)]
-struct Fields {
+struct JournalFields {
     message: String,
-    /// ` name=value` of all others.
+    /// All fields except the message, each formatted as ` name=value`.
     text: String,
     encoded: Vec<u8>,
 }
 
-impl Fields {
-    fn add(&mut self, field: &Field, shown: &str, value: &str) {
-        let _ = write!(self.text, " {}={shown}", field.name());
+impl JournalFields {
+    fn add(&mut self, field: &Field, display: &str, value: &str) {
+        let _ = write!(self.text, " {}={display}", field.name());
         let name = field.name().chars().map(|c| match c.to_ascii_uppercase() {
             c @ ('A'..='Z' | '0'..='9') => c,
             _ => '_',
         });
-        let name: String = PREFIX.chars().chain(name).take(NAME_MAX).collect();
-        put(&mut self.encoded, &name, value);
+        let name: String = FIELD_PREFIX.chars().chain(name).take(MAX_FIELD_NAME_LEN).collect();
+        append_field(&mut self.encoded, &name, value);
     }
 }
 
-impl Visit for Fields {
+impl Visit for JournalFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => value.clone_into(&mut self.message),
@@ -110,7 +110,7 @@ impl Visit for Fields {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn StdError + 'static)) {
-        let chain = crate::chain(value);
+        let chain = crate::error_chain(value);
         self.add(field, &chain, &chain);
     }
 
@@ -123,9 +123,9 @@ impl Visit for Fields {
     }
 }
 
-/// One field in the journal's form. A value of several lines is sent with its length.
-fn put(entry: &mut Vec<u8>, name: &str, value: &str) {
-    let mut ends = (0..=VALUE_MAX.min(value.len())).rev();
+/// Appends a field in the journal's native format. A multi-line value is length-prefixed.
+fn append_field(entry: &mut Vec<u8>, name: &str, value: &str) {
+    let mut ends = (0..=MAX_VALUE_BYTES.min(value.len())).rev();
     let end = ends.find(|end| value.is_char_boundary(*end)).unwrap_or_default();
     let value = &value[..end];
     entry.extend_from_slice(name.as_bytes());
@@ -149,16 +149,16 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("writing the log")]
-    struct Outer(#[source] io::Error);
+    struct WriteError(#[source] io::Error);
 
-    /// What journald would receive.
-    fn sent(log: impl FnOnce()) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("journal");
+    /// Runs `log` and returns the datagram that journald would receive.
+    fn capture_entry(log: impl FnOnce()) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
         let journald = UnixDatagram::bind(&path).unwrap();
         let hang_timeout = Duration::from_secs(60);
         journald.set_read_timeout(Some(hang_timeout)).unwrap();
-        let journal = Journal::connect(&path).unwrap();
+        let journal = JournalLayer::connect(&path).unwrap();
         let subscriber = tracing_subscriber::registry().with(journal);
         tracing::subscriber::with_default(subscriber, log);
         let mut bytes = vec![0; 1 << 20];
@@ -167,10 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_text_for_people_and_fields_for_searching() {
-        let error = Outer(io::Error::other("disk full"));
+    fn event_fields_appear_in_message_and_journal_fields() {
+        let error = WriteError(io::Error::other("disk full"));
         let error = &error as &dyn StdError;
-        let entry = sent(|| tracing::warn!(task_id = "t1", slot = 3, error, "task failed"));
+        let entry =
+            capture_entry(|| tracing::warn!(task_id = "t1", slot = 3, error, "task failed"));
         let lines: Vec<&str> = entry.lines().collect();
         for line in [
             "MESSAGE=task failed task_id=\"t1\" slot=3 error=writing the log: disk full",
@@ -186,8 +187,8 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_the_fields_of_its_spans() {
-        let entry = sent(|| {
+    fn event_inherits_span_fields() {
+        let entry = capture_entry(|| {
             let span = tracing::info_span!("task", task_id = "t2");
             span.in_scope(|| tracing::info!(attempt = 1, "started"));
         });
@@ -196,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn several_lines_go_with_their_length_and_what_is_long_is_cut() {
-        let entry = sent(|| tracing::info!(reason = "a\nb", "two"));
+    fn multiline_values_are_framed_and_long_values_truncated() {
+        let entry = capture_entry(|| tracing::info!(reason = "a\nb", "two"));
         assert!(entry.contains("CLUSTER_REASON\n\x03\0\0\0\0\0\0\0a\nb\n"), "{entry:?}");
-        // Shown on one line.
+        // The message text stays on one line.
         assert!(entry.starts_with("MESSAGE=two reason=\"a\\nb\"\n"), "{entry:?}");
-        let long = "ä".repeat(VALUE_MAX);
-        let entry = sent(|| tracing::info!(long, "three"));
-        assert!(entry.len() < 3 * VALUE_MAX, "{}", entry.len());
+        let long = "ä".repeat(MAX_VALUE_BYTES);
+        let entry = capture_entry(|| tracing::info!(long, "three"));
+        assert!(entry.len() < 3 * MAX_VALUE_BYTES, "{}", entry.len());
     }
 }

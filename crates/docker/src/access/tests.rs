@@ -1,118 +1,137 @@
-//! The scopes of all routes, and the admission of a task's requests.
+//! Tests the scope of every route, and the admission of a task's requests.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::FutureExt as _;
 use http::Method;
 use tokio::sync::watch;
 
-use super::Answer::{Statistics, Stream, Whole};
+use super::ResponseKind::{StatsStream, Stream, Unary};
 use super::*;
 use crate::route_table;
 use crate::{reply, route};
 
-/// A manager that learns of changes when it catches up.
-struct Follower {
-    leaders: watch::Sender<Option<Grant>>,
-    known: watch::Sender<Grant>,
+/// A fake follower whose local grant is updated from the leader only by `catch_up`.
+struct FakeFollower {
+    leader_grant: watch::Sender<Option<AccessGrant>>,
+    replicated_grant: watch::Sender<AccessGrant>,
 }
 
 #[async_trait::async_trait]
-impl Grants for Follower {
-    fn known(&self) -> Result<Grant, String> {
-        Ok(self.known.borrow().clone())
+impl GrantSource for FakeFollower {
+    fn local_grant(&self) -> Result<AccessGrant, String> {
+        Ok(self.replicated_grant.borrow().clone())
     }
 
-    async fn catch_up(&self) -> Result<(), Failure> {
-        let grant = self.leaders.borrow().clone();
-        self.known.send_replace(grant.ok_or_else(|| Failure::new(Code::NoLeader, "none"))?);
+    async fn catch_up(&self) -> Result<(), ApiError> {
+        let grant = self.leader_grant.borrow().clone();
+        self.replicated_grant
+            .send_replace(grant.ok_or_else(|| ApiError::new(Code::NoLeader, "none"))?);
         Ok(())
     }
 
-    async fn lacks(&self, scope: Scope) {
-        self.known.subscribe().wait_for(|grant| grant.scope() < scope).await.unwrap();
+    async fn wait_until_revoked(&self, scope: AccessScope) {
+        self.replicated_grant
+            .subscribe()
+            .wait_for(|grant| grant.effective_scope() < scope)
+            .await
+            .unwrap();
     }
 }
 
-fn grant(granted: Scope) -> Grant {
+fn grant(scope: AccessScope) -> AccessGrant {
     let (service, task_id, node_id) = ("proxy".into(), "t".into(), "n".into());
-    Grant { service, granted, read_only: false, task_id, node_id, is_global: false }
+    AccessGrant {
+        service,
+        granted_scope: scope,
+        read_only: false,
+        task_id,
+        node_id,
+        is_global: false,
+    }
 }
 
-fn visit(scope: Scope) -> (Arc<Follower>, Visit) {
-    let leaders = watch::Sender::new(Some(grant(scope)));
-    let follower = Arc::new(Follower { leaders, known: watch::Sender::new(grant(scope)) });
-    (follower.clone(), Visit::new(Arc::new(TaskSocket::new(follower))))
+fn connect(scope: AccessScope) -> (Arc<FakeFollower>, TaskConnection) {
+    let leader_grant = watch::Sender::new(Some(grant(scope)));
+    let follower =
+        Arc::new(FakeFollower { leader_grant, replicated_grant: watch::Sender::new(grant(scope)) });
+    (follower.clone(), TaskConnection::new(Arc::new(TaskSocket::new(follower))))
 }
 
-async fn status(visit: &Visit, needs: Scope, answer: Answer) -> u16 {
-    visit.admit(needs, answer).await.map_or_else(|error| error.status.as_u16(), |_| 200)
+async fn status(connection: &TaskConnection, required: AccessScope, kind: ResponseKind) -> u16 {
+    connection.admit(required, kind).await.map_or_else(|error| error.status.as_u16(), |_| 200)
 }
 
 #[test]
-fn a_label_grants_only_what_it_names_and_read_only_never_more_than_view() {
-    let scopes = [None, Some("Manage"), Some("view"), Some("manage")].map(Scope::granted);
-    assert_eq!(scopes, [Scope::Discover, Scope::Discover, Scope::View, Scope::Manage]);
-    let read_only = Grant { read_only: true, ..grant(Scope::Manage) };
-    assert_eq!(read_only.clone().admit(Scope::Discover).unwrap().scope, Scope::View);
-    assert!(read_only.admit(Scope::Manage).unwrap_err().message.contains("remove :ro"));
-    let refusal = grant(Scope::Discover).admit(Scope::View).unwrap_err();
-    assert!(refusal.message.ends_with("clusterctl service update --docker-api view proxy"));
+fn label_selects_scope_and_read_only_caps_it_at_view() {
+    let scopes = [None, Some("Manage"), Some("view"), Some("manage")].map(AccessScope::from_label);
+    assert_eq!(
+        scopes,
+        [AccessScope::Discover, AccessScope::Discover, AccessScope::View, AccessScope::Manage]
+    );
+    let read_only = AccessGrant { read_only: true, ..grant(AccessScope::Manage) };
+    assert_eq!(
+        read_only.clone().authorize(AccessScope::Discover).unwrap().scope,
+        AccessScope::View
+    );
+    assert!(read_only.authorize(AccessScope::Manage).unwrap_err().message.contains("remove :ro"));
+    let error = grant(AccessScope::Discover).authorize(AccessScope::View).unwrap_err();
+    assert!(error.message.ends_with("clusterctl service update --docker-api view proxy"));
 }
 
 #[tokio::test]
-async fn a_grant_and_its_withdrawal_hold_for_the_next_request() {
-    let (follower, visit) = visit(Scope::Discover);
-    assert_eq!(status(&visit, Scope::Manage, Whole).await, 403);
-    follower.leaders.send_replace(Some(grant(Scope::Manage)));
-    assert_eq!(status(&visit, Scope::Manage, Whole).await, 200);
-    follower.leaders.send_replace(None);
-    assert_eq!(status(&visit, Scope::Manage, Whole).await, 503);
-    follower.leaders.send_replace(Some(grant(Scope::Discover)));
-    let (rights, _) = visit.admit(Scope::Discover, Whole).await.unwrap();
+async fn grant_and_revocation_apply_to_next_request() {
+    let (follower, connection) = connect(AccessScope::Discover);
+    assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 403);
+    follower.leader_grant.send_replace(Some(grant(AccessScope::Manage)));
+    assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 200);
+    follower.leader_grant.send_replace(None);
+    assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 503);
+    follower.leader_grant.send_replace(Some(grant(AccessScope::Discover)));
+    let (rights, _) = connection.admit(AccessScope::Discover, Unary).await.unwrap();
     assert_eq!(rights.variable("KEY=secret"), "KEY=***");
-    follower.leaders.send_replace(None);
-    assert_eq!(status(&visit, Scope::Discover, Whole).await, 200);
+    follower.leader_grant.send_replace(None);
+    assert_eq!(status(&connection, AccessScope::Discover, Unary).await, 200);
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_its_right_and_an_idle_connection_stays() {
-    let (follower, visit) = visit(Scope::Manage);
-    let (_, pass) = visit.admit(Scope::View, Stream).await.unwrap();
-    let logs = visit.accompany(reply::empty(StatusCode::OK), pass);
-    follower.known.send_replace(grant(Scope::View));
-    assert!(visit.withdrawn().now_or_never().is_none());
-    follower.known.send_replace(grant(Scope::Discover));
-    assert!(visit.withdrawn().now_or_never().is_some());
+async fn revocation_closes_streams_but_not_idle_connections() {
+    let (follower, connection) = connect(AccessScope::Manage);
+    let (_, permit) = connection.admit(AccessScope::View, Stream).await.unwrap();
+    let logs = connection.attach_permit(reply::empty(StatusCode::OK), permit);
+    follower.replicated_grant.send_replace(grant(AccessScope::View));
+    assert!(connection.revoked().now_or_never().is_none());
+    follower.replicated_grant.send_replace(grant(AccessScope::Discover));
+    assert!(connection.revoked().now_or_never().is_some());
     drop(logs);
-    assert!(visit.withdrawn().now_or_never().is_none());
+    assert!(connection.revoked().now_or_never().is_none());
 
-    let (_, pass) = visit.admit(Scope::Manage, Stream).await.unwrap();
-    drop(visit.accompany(reply::empty(StatusCode::SWITCHING_PROTOCOLS), pass));
-    follower.known.send_replace(grant(Scope::View));
-    assert!(visit.withdrawn().now_or_never().is_some());
+    let (_, permit) = connection.admit(AccessScope::Manage, Stream).await.unwrap();
+    drop(connection.attach_permit(reply::empty(StatusCode::SWITCHING_PROTOCOLS), permit));
+    follower.replicated_grant.send_replace(grant(AccessScope::View));
+    assert!(connection.revoked().now_or_never().is_some());
 }
 
 #[tokio::test]
-async fn streams_beyond_the_limit_are_refused_and_requests_wait() {
-    let (_, visit) = visit(Scope::Discover);
-    let mut passes = Vec::new();
-    for answer in [[Stream; 256].as_slice(), &[Statistics; 256], &[Whole; 64]].concat() {
-        passes.push(visit.admit(Scope::Discover, answer).await.unwrap());
+async fn excess_streams_are_rejected_and_unary_requests_queue() {
+    let (_, connection) = connect(AccessScope::Discover);
+    let mut permits = Vec::new();
+    for kind in [[Stream; 256].as_slice(), &[StatsStream; 256], &[Unary; 64]].concat() {
+        permits.push(connection.admit(AccessScope::Discover, kind).await.unwrap());
     }
-    assert_eq!(status(&visit, Scope::Discover, Stream).await, 429);
-    assert_eq!(status(&visit, Scope::Discover, Statistics).await, 429);
-    let mut waiting = Box::pin(status(&visit, Scope::Discover, Whole));
+    assert_eq!(status(&connection, AccessScope::Discover, Stream).await, 429);
+    assert_eq!(status(&connection, AccessScope::Discover, StatsStream).await, 429);
+    let mut waiting = Box::pin(status(&connection, AccessScope::Discover, Unary));
     assert!(tokio::time::timeout(Duration::ZERO, &mut waiting).await.is_err());
-    passes.pop();
+    permits.pop();
     assert_eq!(waiting.await, 200);
 }
 
-/// A new route fails here until somebody has decided who may read it.
+/// A new route fails this test until its scope has been chosen and listed here.
 #[test]
-fn every_route_has_the_scope_that_was_decided() {
+fn every_route_requires_the_expected_scope() {
     const DISCOVER: &[&str] = &[
         "/_ping",
         "/version",
@@ -147,20 +166,21 @@ fn every_route_has_the_scope_that_was_decided() {
         "/containers/{}/top",
         "/containers/{}/stats",
     ];
-    let refuses = |route: &route::Route| {
-        let is_it =
-            |other: &route::Route| (&other.method, other.path) == (&route.method, route.path);
-        crate::unsupported::ROUTES.iter().any(is_it)
+    let is_unsupported = |route: &route::ApiRoute| {
+        let is_same_route =
+            |other: &route::ApiRoute| (&other.method, other.path) == (&route.method, route.path);
+        crate::unsupported::ROUTES.iter().any(is_same_route)
     };
-    let wrong = route_table::all().filter(|route| !refuses(route)).filter(|route| {
-        let decided = match route.path {
-            _ if ![Method::GET, Method::HEAD].contains(&route.method) => Scope::Manage,
-            path if DISCOVER.contains(&path) => Scope::Discover,
-            path if VIEW.contains(&path) => Scope::View,
-            _ => Scope::Manage,
+    let mismatches = route_table::all().filter(|route| !is_unsupported(route)).filter(|route| {
+        let expected = match route.path {
+            _ if ![Method::GET, Method::HEAD].contains(&route.method) => AccessScope::Manage,
+            path if DISCOVER.contains(&path) => AccessScope::Discover,
+            path if VIEW.contains(&path) => AccessScope::View,
+            _ => AccessScope::Manage,
         };
-        route.needs != decided
+        route.required_scope != expected
     });
-    let wrong: Vec<_> = wrong.map(|route| (&route.method, route.path, route.needs)).collect();
-    assert!(wrong.is_empty(), "{wrong:?}");
+    let mismatches: Vec<_> =
+        mismatches.map(|route| (&route.method, route.path, route.required_scope)).collect();
+    assert!(mismatches.is_empty(), "{mismatches:?}");
 }

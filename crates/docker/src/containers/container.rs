@@ -1,4 +1,4 @@
-//! A task with its service and spec, and what Docker would say of its container.
+//! Derives the properties of a Docker container from a task, its service and its spec.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -8,22 +8,23 @@ use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::{
     ContainerOptions, ContainerSpec, Node, PortSpec, Service, Task, TaskSpec, port_spec,
 };
-use cluster_wire::states::{HasState, Observed};
+use cluster_wire::states::{HasState, ObservedState};
 
 use crate::ids;
-use crate::mirror::Objects;
+use crate::mirror::ClusterSnapshot;
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// A copy that was read after a service's removal has its tasks, but not their specs.
-static UNKNOWN: LazyLock<(TaskSpec, ContainerSpec, ContainerOptions)> =
+/// Fallback for missing specs: a snapshot that was loaded after a service's removal has its tasks, but not their specs.
+static EMPTY_SPECS: LazyLock<(TaskSpec, ContainerSpec, ContainerOptions)> =
     LazyLock::new(Default::default);
 
+/// A task, viewed as a Docker container.
 #[derive(Clone, Copy)]
-pub struct Container<'a> {
-    pub objects: &'a Objects,
+pub struct TaskContainer<'a> {
+    pub objects: &'a ClusterSnapshot,
     pub task: &'a Task,
-    /// None: it was removed.
+    /// The task's service, or `None` if the service was removed.
     pub service: Option<&'a Service>,
     pub task_spec: &'a TaskSpec,
     pub spec: &'a ContainerSpec,
@@ -31,32 +32,32 @@ pub struct Container<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum ContainerState {
     Created,
     Running,
     Exited,
-    /// Lost with its node.
+    /// The task was lost together with its node.
     Dead,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Health {
+pub enum HealthStatus {
     Starting,
     Healthy,
     Unhealthy,
 }
 
-impl<'a> Container<'a> {
-    pub fn of(objects: &'a Objects, task: &'a Task) -> Self {
+impl<'a> TaskContainer<'a> {
+    pub fn new(objects: &'a ClusterSnapshot, task: &'a Task) -> Self {
         let service = objects.services.get(&task.service_id).map(|service| &**service);
-        let task_spec = objects.revision(&task.service_id, task.revision).unwrap_or(&UNKNOWN.0);
-        let spec = task_spec.container.as_ref().unwrap_or(&UNKNOWN.1);
-        let options = spec.options.as_deref().unwrap_or(&UNKNOWN.2);
+        let task_spec = objects.revision(&task.service_id, task.revision).unwrap_or(&EMPTY_SPECS.0);
+        let spec = task_spec.container.as_ref().unwrap_or(&EMPTY_SPECS.1);
+        let options = spec.options.as_deref().unwrap_or(&EMPTY_SPECS.2);
         Self { objects, task, service, task_spec, spec, options }
     }
 
     pub fn id(&self) -> String {
-        ids::container(&self.task.id)
+        ids::container_id(&self.task.id)
     }
 
     pub fn node(&self) -> Option<&'a Node> {
@@ -67,11 +68,12 @@ impl<'a> Container<'a> {
         Some(self.service?.spec.as_ref()?.mode())
     }
 
-    pub fn is_of_job(&self) -> bool {
+    pub fn is_job(&self) -> bool {
         matches!(self.mode(), Some(Mode::ReplicatedJob | Mode::GlobalJob))
     }
 
-    /// As a swarm counts: jobs from 0, which it leaves out, as it does for a slot of a node.
+    /// Returns the slot as Swarm numbers it. Swarm counts the slots of jobs from 0, and omits both slot 0 and the slots
+    /// of global tasks.
     pub fn slot(&self) -> Option<u32> {
         let slot = match self.mode() {
             Some(Mode::Global | Mode::GlobalJob) => 0,
@@ -82,92 +84,98 @@ impl<'a> Container<'a> {
         Some(slot).filter(|slot| *slot > 0)
     }
 
-    /// False for a task that has not come as far as a container, or has ended without one.
+    /// Returns false if the task has not created its container yet, or has terminated without one.
     pub fn exists(&self) -> bool {
         match self.state() {
-            State::Created => self.task.is(Observed::Ready),
-            State::Running => true,
-            State::Exited | State::Dead => self.has_run(),
+            ContainerState::Created => self.task.is(ObservedState::Ready),
+            ContainerState::Running => true,
+            ContainerState::Exited | ContainerState::Dead => self.has_run(),
         }
     }
 
-    /// A task that fails its first health checks has an exit code, but never was `running`.
+    /// Checks the exit code too, because a task that fails its initial health checks never reaches `running`.
     fn has_run(&self) -> bool {
         self.task.started_at_ms > 0 || self.task.exit_code.is_some()
     }
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> ContainerState {
         match self.task.typed() {
-            // A task stays `starting` until its checks pass.
-            Some(Observed::Starting | Observed::Running) => State::Running,
+            // A task stays in `starting` until its health checks pass.
+            Some(ObservedState::Starting | ObservedState::Running) => ContainerState::Running,
             Some(
-                Observed::Complete | Observed::Shutdown | Observed::Failed | Observed::Rejected,
-            ) => State::Exited,
-            Some(Observed::Lost) => State::Dead,
-            _ => State::Created,
+                ObservedState::Complete
+                | ObservedState::Shutdown
+                | ObservedState::Failed
+                | ObservedState::Rejected,
+            ) => ContainerState::Exited,
+            Some(ObservedState::Lost) => ContainerState::Dead,
+            _ => ContainerState::Created,
         }
     }
 
     pub fn is_running(&self) -> bool {
-        self.state() == State::Running
+        self.state() == ContainerState::Running
     }
 
-    /// 0: never. Of a task with checks, when they first passed.
+    /// Returns the start time, or 0 if the container never started. With health checks, this is when they first passed.
     pub fn started_at_ms(&self) -> u64 {
         match (self.task.started_at_ms, self.state()) {
-            (0, State::Running) => self.task.observed_at_ms,
-            (0, State::Exited) if self.has_run() => self.task.created_at_ms,
+            (0, ContainerState::Running) => self.task.observed_at_ms,
+            (0, ContainerState::Exited) if self.has_run() => self.task.created_at_ms,
             (at_ms, _) => at_ms,
         }
     }
 
-    /// 0: not yet.
+    /// Returns the exit time, or 0 if the container has not exited.
     pub fn finished_at_ms(&self) -> u64 {
-        if self.state() > State::Running { self.task.observed_at_ms } else { 0 }
+        if self.state() > ContainerState::Running { self.task.observed_at_ms } else { 0 }
     }
 
-    pub fn health(&self) -> Option<Health> {
+    pub fn health(&self) -> Option<HealthStatus> {
         let Task { ready, .. } = self.task;
         let has_check = self.task_spec.health.as_ref().is_some_and(|checks| {
             checks.startup.is_some() || checks.liveness.is_some() || checks.readiness.is_some()
         });
-        let ignores_image = self.task_spec.health.as_ref().is_some_and(|it| it.ignore_image);
-        let has_check = has_check || !ignores_image && self.image().has_health_check;
-        let reason = cluster_wire::conditions::of_task(self.task).reason;
-        let fails = matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotReady));
+        let ignores_image =
+            self.task_spec.health.as_ref().is_some_and(|health| health.ignore_image);
+        let has_check = has_check || !ignores_image && self.image_config().has_health_check;
+        let reason = cluster_wire::conditions::from_task(self.task).reason;
+        let is_failing = matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotReady));
         match self.task.typed() {
-            Some(Observed::Starting) => Some(Health::Starting),
-            Some(Observed::Running) if fails => Some(Health::Unhealthy),
-            Some(Observed::Running) if has_check && *ready => Some(Health::Healthy),
-            Some(Observed::Running) if has_check => Some(Health::Starting),
+            Some(ObservedState::Starting) => Some(HealthStatus::Starting),
+            Some(ObservedState::Running) if is_failing => Some(HealthStatus::Unhealthy),
+            Some(ObservedState::Running) if has_check && *ready => Some(HealthStatus::Healthy),
+            Some(ObservedState::Running) if has_check => Some(HealthStatus::Starting),
             _ => None,
         }
     }
 
     pub fn labels(&self) -> BTreeMap<String, String> {
-        let of_service = self.service.and_then(|service| service.spec.as_ref());
-        let stack = of_service.and_then(|spec| spec.labels.get_key_value(STACK_LABEL));
-        let labels = self.image().labels.iter().chain(stack).chain(&self.spec.labels);
-        let of_swarm = [
+        let service_spec = self.service.and_then(|service| service.spec.as_ref());
+        let stack = service_spec.and_then(|spec| spec.labels.get_key_value(STACK_LABEL));
+        let labels = self.image_config().labels.iter().chain(stack).chain(&self.spec.labels);
+        let swarm_labels = [
             ("node.id", self.task.node_id.clone()),
             ("service.id", self.task.service_id.clone()),
             ("service.name", self.task.service_name.clone()),
             ("task", String::new()),
-            ("task.id", ids::task(&self.task.id)),
+            ("task.id", ids::reverse_task_id(&self.task.id)),
             ("task.name", self.name()),
         ];
-        let of_swarm = of_swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value));
-        labels.map(|(key, value)| (key.clone(), value.clone())).chain(of_swarm).collect()
+        let swarm_labels =
+            swarm_labels.map(|(key, value)| (format!("com.docker.swarm.{key}"), value));
+        labels.map(|(key, value)| (key.clone(), value.clone())).chain(swarm_labels).collect()
     }
 
-    /// Those of the mesh lead to the container too, but are not `host`: they are not bound for it alone.
+    /// Returns the host ports and the mesh ports. Mesh ports reach the container too, but have `host` unset because
+    /// they are not bound for this container alone.
     pub fn ports(&self) -> impl Iterator<Item = &'a PortSpec> + use<'a> {
-        let of_mesh = self.service.into_iter().flat_map(|service| &service.ports);
-        self.task_spec.host_ports.iter().chain(of_mesh.filter(|port| !port.host))
+        let mesh_ports = self.service.into_iter().flat_map(|service| &service.ports);
+        self.task_spec.host_ports.iter().chain(mesh_ports.filter(|port| !port.host))
     }
 }
 
-impl State {
+impl ContainerState {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
@@ -178,7 +186,7 @@ impl State {
     }
 }
 
-impl Health {
+impl HealthStatus {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",

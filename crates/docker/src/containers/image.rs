@@ -1,4 +1,5 @@
-//! Merges the settings of a container with those of its image, as the worker does when it creates the container.
+//! Merges the settings of a container with the defaults from its image, as the worker does when it creates the
+//! container.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -6,12 +7,12 @@ use std::sync::LazyLock;
 use cluster_pb::control::v1::ImageConfig;
 use cluster_values::stack::exposed_ports;
 
-use super::{Container, protocol};
+use super::{TaskContainer, protocol};
 
-static UNKNOWN: LazyLock<ImageConfig> = LazyLock::new(Default::default);
+static EMPTY_CONFIG: LazyLock<ImageConfig> = LazyLock::new(Default::default);
 
-impl<'a> Container<'a> {
-    /// Returns the name under which the worker has the image.
+impl<'a> TaskContainer<'a> {
+    /// Returns the reference under which the worker stores the image.
     pub fn image_reference(&self) -> String {
         match &self.options.image_digest {
             Some(digest) if !self.spec.image.contains('@') => {
@@ -21,23 +22,25 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Identifies the image's content. A tag without a digest may mean another image in each revision.
+    /// Returns a cache key for the image's content. A tag without a digest may refer to a different image in each
+    /// revision.
     pub fn image_key(&self) -> String {
-        let named = self.spec.image.split_once('@').map(|(_, digest)| digest);
-        match named.or(self.options.image_digest.as_deref()) {
+        let digest_in_name = self.spec.image.split_once('@').map(|(_, digest)| digest);
+        match digest_in_name.or(self.options.image_digest.as_deref()) {
             Some(digest) => digest.to_owned(),
             None => format!("{}/{}", self.task.service_id, self.task.revision),
         }
     }
 
-    /// The result is empty unless the objects come from [`crate::call::Call::with_images`].
-    pub fn image(&self) -> &'a ImageConfig {
-        self.objects.image_configs.get(&self.image_key()).map_or(&UNKNOWN, |config| config)
+    /// Returns the image's configuration, which is empty unless the snapshot comes from
+    /// [`crate::context::RequestContext::with_image_configs`].
+    pub fn image_config(&self) -> &'a ImageConfig {
+        self.objects.image_configs.get(&self.image_key()).map_or(&EMPTY_CONFIG, |config| config)
     }
 
     pub fn entrypoint(&self) -> &'a [String] {
         if self.spec.entrypoint.is_empty() {
-            &self.image().entrypoint
+            &self.image_config().entrypoint
         } else {
             &self.spec.entrypoint
         }
@@ -46,21 +49,25 @@ impl<'a> Container<'a> {
     /// A container with its own entrypoint does not get the image's arguments.
     pub fn args(&self) -> &'a [String] {
         let uses_image = self.spec.entrypoint.is_empty() && self.spec.args.is_empty();
-        if uses_image { &self.image().cmd } else { &self.spec.args }
+        if uses_image { &self.image_config().cmd } else { &self.spec.args }
     }
 
     pub fn environment(&self) -> impl Iterator<Item = String> {
         let is_inherited = |variable: &&String| {
-            self.spec.env.iter().all(|own| own.split('=').next() != variable.split('=').next())
+            self.spec
+                .env
+                .iter()
+                .all(|overriding| overriding.split('=').next() != variable.split('=').next())
         };
-        let own = self.spec.env.iter().map(|variable| self.filled(variable));
-        own.chain(self.image().env.iter().filter(is_inherited).cloned())
+        let spec_env = self.spec.env.iter().map(|variable| self.expand_template(variable));
+        spec_env.chain(self.image_config().env.iter().filter(is_inherited).cloned())
     }
 
-    /// Returns the numbers and protocols of the ports that the image or the Compose file only exposes.
+    /// Returns the number and protocol of each port that the image or the Compose file exposes but that is not
+    /// published.
     pub fn unpublished_ports(&self) -> BTreeSet<(u32, &'a str)> {
         let spec = self.service.and_then(|service| service.spec.as_ref());
-        let mut ports = exposed_ports(&self.image().exposed_ports, spec);
+        let mut ports = exposed_ports(&self.image_config().exposed_ports, spec);
         for port in self.ports() {
             ports.remove(&(port.target, protocol(port)));
         }

@@ -1,49 +1,53 @@
-//! What a container is called: by Docker's clients, and by its own kernel.
+//! The Docker name and the hostname of a container.
 
-use super::Container;
+use super::TaskContainer;
 use crate::ids;
 
-const HOSTNAME_MAX: usize = 63;
+const MAX_HOSTNAME_LEN: usize = 63;
 
-impl Container<'_> {
-    /// Also of its task: `web.1.ID`, with the node's id where there is no slot.
+impl TaskContainer<'_> {
+    /// Returns the name of the container and of its task, such as `web.1.ID`. Without a slot, the node's ID is used
+    /// instead.
     pub fn name(&self) -> String {
-        let place = self.slot().map_or_else(|| self.task.node_id.clone(), |slot| slot.to_string());
-        format!("{}.{place}.{}", self.task.service_name, ids::task(&self.task.id))
+        let slot_or_node =
+            self.slot().map_or_else(|| self.task.node_id.clone(), |slot| slot.to_string());
+        format!("{}.{slot_or_node}.{}", self.task.service_name, ids::reverse_task_id(&self.task.id))
     }
 
-    /// As its worker sets it: see `hostname` in crate `network`, and `as_hostname` in `model`.
+    /// Returns the hostname that the worker sets. See `hostname` in crate `network` and `sanitize_hostname` in crate `model`.
     pub fn hostname(&self) -> String {
-        let plain = |text: &str, kept: &str, length: usize| -> String {
-            let plain =
-                |c: char| if c.is_ascii_alphanumeric() || kept.contains(c) { c } else { '-' };
-            text.chars().map(plain).take(length).collect()
+        let sanitize = |text: &str, allowed: &str, max_len: usize| -> String {
+            let sanitize_char =
+                |c: char| if c.is_ascii_alphanumeric() || allowed.contains(c) { c } else { '-' };
+            text.chars().map(sanitize_char).take(max_len).collect()
         };
-        let given = self.spec.hostname.as_deref().unwrap_or_default();
-        let given = plain(&self.filled(given), "._", HOSTNAME_MAX);
-        match given.trim_matches(['-', '.', '_']) {
+        let configured = self.spec.hostname.as_deref().unwrap_or_default();
+        let configured = sanitize(&self.expand_template(configured), "._", MAX_HOSTNAME_LEN);
+        match configured.trim_matches(['-', '.', '_']) {
             "" => {
-                let end = format!("-{}", self.task.slot);
-                plain(&self.task.service_name, "", HOSTNAME_MAX - end.len()) + &end
+                let suffix = format!("-{}", self.task.slot);
+                sanitize(&self.task.service_name, "", MAX_HOSTNAME_LEN - suffix.len()) + &suffix
             }
-            given => given.to_owned(),
+            configured => configured.to_owned(),
         }
     }
 
-    /// With this task's values in place of placeholders such as `{{.Task.Slot}}`.
-    pub fn filled(&self, text: &str) -> String {
+    /// Replaces placeholders such as `{{.Task.Slot}}` with this task's values.
+    pub fn expand_template(&self, text: &str) -> String {
         let mut pieces = text.split("{{");
         let first = pieces.next().unwrap_or_default().to_owned();
-        pieces.fold(first, |filled, piece| {
-            let inside = piece.split_once("}}");
-            match inside.and_then(|(name, rest)| Some((self.value(name.trim())?, rest))) {
-                Some((value, rest)) => filled + &value + rest,
-                None => filled + "{{" + piece,
+        pieces.fold(first, |expanded, piece| {
+            let placeholder = piece.split_once("}}");
+            match placeholder
+                .and_then(|(name, rest)| Some((self.placeholder_value(name.trim())?, rest)))
+            {
+                Some((value, rest)) => expanded + &value + rest,
+                None => expanded + "{{" + piece,
             }
         })
     }
 
-    fn value(&self, placeholder: &str) -> Option<String> {
+    fn placeholder_value(&self, placeholder: &str) -> Option<String> {
         let task = self.task;
         Some(match placeholder {
             ".Service.Name" => task.service_name.clone(),
@@ -55,8 +59,8 @@ impl Container<'_> {
             ".Node.ID" => task.node_id.clone(),
             other => {
                 let (key, node) = (other.strip_prefix(".Node.Labels.")?, self.node()?);
-                let told = || node.description.as_ref()?.labels.get(key);
-                node.labels.get(key).or_else(told).cloned().unwrap_or_default()
+                let reported = || node.description.as_ref()?.labels.get(key);
+                node.labels.get(key).or_else(reported).cloned().unwrap_or_default()
             }
         })
     }
@@ -67,14 +71,15 @@ mod tests {
     use cluster_pb::types::v1::ContainerSpec;
 
     use super::*;
-    use crate::containers::samples::{cluster, task};
+    use crate::containers::fixtures::{cluster, task};
 
     #[test]
-    fn a_host_name_has_its_placeholders_filled_and_is_never_empty() {
+    fn hostname_expands_placeholders_and_is_never_empty() {
         let (objects, task) = (cluster(Vec::new()), task(2, "running"));
-        let hostname = |given: &str| {
-            let spec = ContainerSpec { hostname: Some(given.to_owned()), ..Default::default() };
-            Container { spec: &spec, ..Container::of(&objects, &task) }.hostname()
+        let hostname = |configured: &str| {
+            let spec =
+                ContainerSpec { hostname: Some(configured.to_owned()), ..Default::default() };
+            TaskContainer { spec: &spec, ..TaskContainer::new(&objects, &task) }.hostname()
         };
         assert_eq!(hostname("{{.Node.Hostname}}.{{ .Task.Slot }}"), "worker-1.2");
         assert_eq!(hostname("{{.Node.Labels.zone}}"), "shop-web-2");

@@ -1,5 +1,5 @@
-//! What a container uses. Managers know rates, and Docker's clients take differences of counters: so the rates are
-//! added up here, from the first request for a container on. Differences are right; totals begin late.
+//! Resource usage of a container. Managers report rates, but Docker's clients compute deltas of counters, so the rates
+//! are integrated here. Deltas are accurate, but totals only cover the time since the first request for the container.
 
 use std::time::Duration;
 
@@ -9,83 +9,91 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::Container;
-use super::meters::{Meter, PERIOD_MS};
-use crate::call::Call;
-use crate::error::Error;
+use super::TaskContainer;
+use super::counters::{SAMPLE_INTERVAL_MS, UsageCounters};
+use crate::context::RequestContext;
+use crate::error::DockerError;
 use crate::reply::{self, Reply};
-use crate::time::{NANOS_PER_MS, moment, now_ms};
+use crate::time::{NANOS_PER_MS, format_time, now_ms};
 
-/// Periods without figures before a single answer is refused, and before a stream breaks.
-const SINGLE_MISSES_MAX: u32 = 5;
-const STREAM_MISSES_MAX: u32 = 60;
+/// Number of intervals without usage data after which a one-shot request fails.
+const MAX_ONE_SHOT_ATTEMPTS: u32 = 5;
+/// Number of intervals without usage data after which a stream fails.
+const MAX_STREAM_ATTEMPTS: u32 = 60;
 const NANOS_PER_CORE: u64 = 1_000_000_000;
 
-enum Sample {
+enum StatsSample {
     Measured(Value),
-    /// Of a container that does not run: no figures, and none follow.
-    Last(Value),
+    /// The container is not running: this sample is empty and ends the stream.
+    Final(Value),
 }
 
-pub async fn stats(call: Call) -> Result<Reply, Error> {
-    let id = super::find(&*call.objects().await?, &call.rights, &call.name)?.id();
-    if call.switch("stream") == Some(false) {
-        let (Sample::Measured(sample) | Sample::Last(sample)) =
-            next(&call, &id, SINGLE_MISSES_MAX).await?;
+pub async fn stats(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let id = super::find(&*ctx.objects().await?, &ctx.rights, &ctx.name)?.id();
+    if ctx.bool_param("stream") == Some(false) {
+        let (StatsSample::Measured(sample) | StatsSample::Final(sample)) =
+            sample_with_retries(&ctx, &id, MAX_ONE_SHOT_ATTEMPTS).await?;
         return Ok(reply::ok(sample));
     }
-    let mut ticks = interval(Duration::from_millis(PERIOD_MS));
+    let mut ticks = interval(Duration::from_millis(SAMPLE_INTERVAL_MS));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let samples = stream::unfold(Some((call, id, ticks)), |going| async {
-        let (call, id, mut ticks) = going?;
+    let samples = stream::unfold(Some((ctx, id, ticks)), |state| async {
+        let (ctx, id, mut ticks) = state?;
         ticks.tick().await;
-        Some(match next(&call, &id, STREAM_MISSES_MAX).await {
-            Ok(Sample::Measured(sample)) => (Ok(sample), Some((call, id, ticks))),
-            Ok(Sample::Last(sample)) => (Ok(sample), None),
+        Some(match sample_with_retries(&ctx, &id, MAX_STREAM_ATTEMPTS).await {
+            Ok(StatsSample::Measured(sample)) => (Ok(sample), Some((ctx, id, ticks))),
+            Ok(StatsSample::Final(sample)) => (Ok(sample), None),
             Err(error) => (Err(error), None),
         })
     });
-    Ok(reply::stream(reply::JSON, samples.map(|sample| sample.map(reply::line))))
+    Ok(reply::stream(reply::JSON, samples.map(|sample| sample.map(reply::json_line))))
 }
 
-async fn next(call: &Call, id: &str, misses_max: u32) -> Result<Sample, Error> {
-    for _ in 1..misses_max {
-        match sample(call, id).await {
+async fn sample_with_retries(
+    ctx: &RequestContext,
+    id: &str,
+    max_attempts: u32,
+) -> Result<StatsSample, DockerError> {
+    for _ in 1..max_attempts {
+        match take_sample(ctx, id).await {
             Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {}
-            done => return done,
+            result => return result,
         }
-        tokio::time::sleep(Duration::from_millis(PERIOD_MS)).await;
+        tokio::time::sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await;
     }
-    sample(call, id).await
+    take_sample(ctx, id).await
 }
 
-async fn sample(call: &Call, id: &str) -> Result<Sample, Error> {
-    let objects = call.objects().await?;
-    let container = super::find(&objects, &call.rights, id).ok();
-    let last = || Sample::Last(without_figures(id, container.as_ref()));
-    let Some(container) = container.filter(Container::is_running) else { return Ok(last()) };
+async fn take_sample(ctx: &RequestContext, id: &str) -> Result<StatsSample, DockerError> {
+    let objects = ctx.objects().await?;
+    let container = super::find(&objects, &ctx.rights, id).ok();
+    let final_sample = || StatsSample::Final(empty_stats_json(id, container.as_ref()));
+    let Some(container) = container.filter(TaskContainer::is_running) else {
+        return Ok(final_sample());
+    };
     let task = container.task;
-    let usage = match call.engine.lists.usage(&task.service_id).await {
-        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(last()),
+    let usage = match ctx.engine.lists.usage(&task.service_id).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(final_sample()),
         usage => usage?,
     };
-    let Some(in_use) = usage.tasks.iter().find(|it| it.id == task.id).and_then(|it| it.in_use)
+    let Some(task_usage) =
+        usage.tasks.iter().find(|entry| entry.id == task.id).and_then(|entry| entry.in_use)
     else {
-        let why = usage.notices.first().map_or("nothing was measured yet", String::as_str);
-        let message = format!("no figures of container {}: {why}", container.name());
-        return Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message));
+        let reason = usage.notices.first().map_or("nothing was measured yet", String::as_str);
+        let message = format!("no statistics for container {}: {reason}", container.name());
+        return Err(DockerError::new(StatusCode::SERVICE_UNAVAILABLE, message));
     };
-    let meter = call.engine.meters.read(&task.id, &in_use, now_ms());
-    Ok(Sample::Measured(figures(&container, &in_use, &meter)))
+    let counters = ctx.engine.usage_counters.update(&task.id, &task_usage, now_ms());
+    Ok(StatsSample::Measured(stats_json(&container, &task_usage, &counters)))
 }
 
-fn without_figures(id: &str, container: Option<&Container>) -> Value {
+fn empty_stats_json(id: &str, container: Option<&TaskContainer>) -> Value {
     let cpu = json!({ "cpu_usage": { "total_usage": 0 } });
     json!({
         "id": id,
         "name": container.map(|container| format!("/{}", container.name())),
-        "read": moment(0),
-        "preread": moment(0),
+        "read": format_time(0),
+        "preread": format_time(0),
         "cpu_stats": cpu,
         "precpu_stats": cpu,
         "memory_stats": {},
@@ -94,29 +102,32 @@ fn without_figures(id: &str, container: Option<&Container>) -> Value {
     })
 }
 
-fn figures(container: &Container, in_use: &InUse, meter: &Meter) -> Value {
+fn stats_json(container: &TaskContainer, task_usage: &InUse, counters: &UsageCounters) -> Value {
     let node = container.node().and_then(|node| node.description.as_ref()?.capacity);
     let node = node.unwrap_or_default();
     let cores = node.cpu_nanos.div_ceil(NANOS_PER_CORE).max(1);
     let cpu = |ago_ms: u64| {
-        let used = meter.cpu_nanos.saturating_sub(in_use.cpu_microcores.saturating_mul(ago_ms));
-        let machine = meter.counted_ms.saturating_sub(ago_ms).saturating_mul(NANOS_PER_MS * cores);
-        json!({ "cpu_usage": { "total_usage": used }, "system_cpu_usage": machine, "online_cpus": cores })
+        let used =
+            counters.cpu_nanos.saturating_sub(task_usage.cpu_microcores.saturating_mul(ago_ms));
+        let system_usage =
+            counters.elapsed_ms.saturating_sub(ago_ms).saturating_mul(NANOS_PER_MS * cores);
+        json!({ "cpu_usage": { "total_usage": used }, "system_cpu_usage": system_usage, "online_cpus": cores })
     };
-    let limit = container.task_spec.limits.map(|it| it.memory_bytes).filter(|bytes| *bytes > 0);
-    let [received, transmitted, read, written] = meter.traffic.map(|sum| sum / 1000);
+    let limit =
+        container.task_spec.limits.map(|limits| limits.memory_bytes).filter(|bytes| *bytes > 0);
+    let [received, transmitted, read, written] = counters.io_millibytes.map(|sum| sum / 1000);
     let disk = |op: &str, bytes: u64| json!({ "major": 0, "minor": 0, "op": op, "value": bytes });
     json!({
         "id": container.id(),
         "name": format!("/{}", container.name()),
-        "read": moment(meter.at_ms),
-        "preread": moment(meter.at_ms.saturating_sub(PERIOD_MS)),
+        "read": format_time(counters.updated_at_ms),
+        "preread": format_time(counters.updated_at_ms.saturating_sub(SAMPLE_INTERVAL_MS)),
         "cpu_stats": cpu(0),
-        "precpu_stats": cpu(PERIOD_MS),
+        "precpu_stats": cpu(SAMPLE_INTERVAL_MS),
         "memory_stats": {
-            "usage": in_use.memory_bytes,
+            "usage": task_usage.memory_bytes,
             "limit": limit.unwrap_or(node.memory_bytes),
-            // Clients subtract the cache, which is not in our figure.
+            // Clients subtract the page cache, but our value already excludes it.
             "stats": { "inactive_file": 0 },
         },
         "pids_stats": {},
@@ -128,34 +139,35 @@ fn figures(container: &Container, in_use: &InUse, meter: &Meter) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::containers::meters::Meters;
-    use crate::containers::samples::{cluster, task};
+    use crate::containers::counters::UsageCounterStore;
+    use crate::containers::fixtures::{cluster, task};
 
-    /// As Docker's clients compute it.
-    fn percent(before: &Value, now: &Value) -> u64 {
-        let grown = |path| {
+    /// Computes the CPU percentage as Docker's clients do.
+    fn cpu_percent(before: &Value, now: &Value) -> u64 {
+        let delta = |path| {
             now.pointer(path).unwrap().as_u64().unwrap()
                 - before.pointer(path).unwrap().as_u64().unwrap()
         };
-        100 * grown("/cpu_usage/total_usage") * now["online_cpus"].as_u64().unwrap()
-            / grown("/system_cpu_usage")
+        100 * delta("/cpu_usage/total_usage") * now["online_cpus"].as_u64().unwrap()
+            / delta("/system_cpu_usage")
     }
 
     #[test]
-    fn differences_give_the_rates_within_an_answer_and_between_two() {
-        let (objects, task, meters) = (cluster(Vec::new()), task(1, "running"), Meters::default());
+    fn counter_deltas_match_rates_within_and_across_responses() {
+        let (objects, task, store) =
+            (cluster(Vec::new()), task(1, "running"), UsageCounterStore::default());
         let sample = |cpu_microcores, now_ms| {
-            let in_use = InUse { cpu_microcores, receive_rate: 7, ..Default::default() };
-            figures(
-                &Container::of(&objects, &task),
-                &in_use,
-                &meters.read(&task.id, &in_use, now_ms),
+            let task_usage = InUse { cpu_microcores, receive_rate: 7, ..Default::default() };
+            stats_json(
+                &TaskContainer::new(&objects, &task),
+                &task_usage,
+                &store.update(&task.id, &task_usage, now_ms),
             )
         };
         let (first, later) = (sample(250_000, 5_000), sample(1_500_000, 15_000));
-        assert_eq!(percent(&first["precpu_stats"], &first["cpu_stats"]), 25);
-        assert_eq!(percent(&later["precpu_stats"], &later["cpu_stats"]), 150);
-        assert_eq!(percent(&first["cpu_stats"], &later["cpu_stats"]), 150);
-        assert_eq!([&first, &later].map(|it| &it["networks"]["eth0"]["rx_bytes"]), [7, 77]);
+        assert_eq!(cpu_percent(&first["precpu_stats"], &first["cpu_stats"]), 25);
+        assert_eq!(cpu_percent(&later["precpu_stats"], &later["cpu_stats"]), 150);
+        assert_eq!(cpu_percent(&first["cpu_stats"], &later["cpu_stats"]), 150);
+        assert_eq!([&first, &later].map(|stats| &stats["networks"]["eth0"]["rx_bytes"]), [7, 77]);
     }
 }

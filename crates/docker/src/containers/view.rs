@@ -1,55 +1,61 @@
-//! A container as Docker's API shows it.
+//! Renders a container as Docker's JSON.
 
 use cluster_model::spec::OPEN_STDIN_LABEL;
-use cluster_model::spec::options::{HOST_NETWORK, NO_NETWORK, service_with_network};
+use cluster_model::spec::options::{HOST_NETWORK, NO_NETWORK, parse_service_network};
 use cluster_pb::control::v1::Network;
 use cluster_pb::types::v1::{Mount, NetworkAddress, PortSpec, mount};
 use serde_json::{Map, Value, json};
 
-use super::{Container, Health, State, protocol};
-use crate::access::Rights;
-use crate::time::moment;
+use super::{ContainerState, HealthStatus, TaskContainer, protocol};
+use crate::access::CallerRights;
+use crate::time::format_time;
 use crate::{networks, spec, volumes};
 
 const ANY_ADDRESS: &str = "0.0.0.0";
 
-impl Container<'_> {
-    /// Each with the container's address there.
+impl TaskContainer<'_> {
+    /// Returns the container's networks, each with the container's address in that network.
     pub fn networks<'b>(
         &'b self,
         all: &'b [Network],
     ) -> impl Iterator<Item = (&'b Network, &'b NetworkAddress)> {
-        self.task
-            .addresses
-            .iter()
-            .filter_map(|own| Some((all.iter().find(|network| network.id == own.network_id)?, own)))
+        self.task.addresses.iter().filter_map(|address| {
+            Some((all.iter().find(|network| network.id == address.network_id)?, address))
+        })
     }
 
     pub fn network_mode(&self) -> String {
-        let first = self.options.networks.first().map_or("default", |it| it.network.as_str());
-        let Some(owner) = service_with_network(first) else { return first.to_owned() };
+        let first = self
+            .options
+            .networks
+            .first()
+            .map_or("default", |attachment| attachment.network.as_str());
+        let Some(owner) = parse_service_network(first) else { return first.to_owned() };
         let owners = self.objects.find_service(owner).into_iter();
         let tasks = owners.flat_map(|service| self.objects.tasks_of(&service.id));
-        let beside = tasks.filter(|task| task.node_id == self.task.node_id);
-        let running =
-            beside.map(|task| Container::of(self.objects, task)).find(Container::is_running);
-        format!("container:{}", running.map_or_else(|| owner.to_owned(), |it| it.id()))
+        let on_same_node = tasks.filter(|task| task.node_id == self.task.node_id);
+        let running = on_same_node
+            .map(|task| TaskContainer::new(self.objects, task))
+            .find(TaskContainer::is_running);
+        format!(
+            "container:{}",
+            running.map_or_else(|| owner.to_owned(), |container| container.id())
+        )
     }
 
     fn command(&self) -> impl Iterator<Item = &String> {
         self.entrypoint().iter().chain(self.args())
     }
 
-    /// Those of a stopped container lead nowhere.
+    /// Returns the ports of a running container. A stopped container has no reachable ports.
     fn open_ports(&self) -> impl Iterator<Item = &PortSpec> {
         self.ports().filter(|_| self.is_running())
     }
 }
 
-/// For lists.
-pub fn summary(container: &Container, networks: &[Network], now_ms: u64) -> Value {
-    let quoted =
-        |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
+/// Renders an entry of the container list.
+pub fn summary(container: &TaskContainer, networks: &[Network], now_ms: u64) -> Value {
+    let quote = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
     let port = |port: &PortSpec| {
         json!({
             "IP": port.host.then_some(ANY_ADDRESS),
@@ -66,21 +72,22 @@ pub fn summary(container: &Container, networks: &[Network], now_ms: u64) -> Valu
         "Names": [format!("/{}", container.name())],
         "Image": container.task.image,
         "ImageID": container.options.image_digest.as_deref().unwrap_or_default(),
-        "Command": container.command().map(quoted).collect::<Vec<_>>().join(" "),
+        "Command": container.command().map(quote).collect::<Vec<_>>().join(" "),
         "Created": container.task.created_at_ms / 1000,
         "Ports": container.open_ports().map(port).chain(unpublished).collect::<Value>(),
         "Labels": container.labels(),
         "State": container.state().as_str(),
-        "Status": status(container, now_ms),
+        "Status": status_text(container, now_ms),
         "HostConfig": { "NetworkMode": container.network_mode() },
         "NetworkSettings": { "Networks": endpoints(container, networks) },
         "Mounts": mounts(container),
     })
 }
 
-pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> Value {
-    let Container { task, spec, options, .. } = container;
-    let variables = container.environment().map(|it| rights.variable(&it));
+/// Renders the response of `docker inspect`.
+pub fn details(container: &TaskContainer, networks: &[Network], rights: &CallerRights) -> Value {
+    let TaskContainer { task, spec, options, .. } = container;
+    let variables = container.environment().map(|variable| rights.variable(&variable));
     let mut exposed: Map<_, _> =
         container.ports().map(|port| (port_key(port), json!({}))).collect();
     let mut ports = bindings(container.open_ports());
@@ -92,12 +99,12 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
     json!({
         "Id": container.id(),
         "Name": format!("/{}", container.name()),
-        "Created": moment(task.created_at_ms),
+        "Created": format_time(task.created_at_ms),
         "Path": container.command().next().map_or("", String::as_str),
         "Args": container.command().skip(1).collect::<Vec<_>>(),
         "State": state(container, rights),
         "Image": options.image_digest.as_ref().unwrap_or(&task.image),
-        // A task that ends is replaced, never started again.
+        // A task that exits is replaced, never restarted.
         "RestartCount": 0,
         "Driver": "overlay2",
         "Platform": "linux",
@@ -106,7 +113,7 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
         "Config": {
             "Hostname": container.hostname(),
             "Domainname": "",
-            "User": spec.user.as_ref().unwrap_or(&container.image().user),
+            "User": spec.user.as_ref().unwrap_or(&container.image_config().user),
             "AttachStdin": false,
             "AttachStdout": false,
             "AttachStderr": false,
@@ -118,13 +125,13 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
             "Entrypoint": container.entrypoint(),
             "Cmd": container.args(),
             "Image": task.image,
-            "WorkingDir": spec.workdir.as_ref().unwrap_or(&container.image().working_dir),
+            "WorkingDir": spec.workdir.as_ref().unwrap_or(&container.image_config().working_dir),
             "Labels": container.labels(),
             "StopSignal": spec.stop_signal,
             "StopTimeout": spec.stop_grace_period_ms.map(|ms| ms.div_ceil(1000)),
         },
         "NetworkSettings": {
-            // That of Docker's default bridge.
+            // This field is the address on Docker's default bridge, which does not exist here.
             "IPAddress": "",
             "Ports": ports,
             "Networks": endpoints(container, networks),
@@ -132,27 +139,27 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
     })
 }
 
-fn state(container: &Container, rights: &Rights) -> Value {
+fn state(container: &TaskContainer, rights: &CallerRights) -> Value {
     let task = container.task;
-    let health = |health: Health| json!({ "Status": health.as_str(), "Log": [] });
+    let health = |health: HealthStatus| json!({ "Status": health.as_str(), "Log": [] });
     json!({
         "Status": container.state().as_str(),
         "Running": container.is_running(),
         "Paused": false,
         "Restarting": false,
         "OOMKilled": task.oom,
-        "Dead": container.state() == State::Dead,
+        "Dead": container.state() == ContainerState::Dead,
         "Pid": 0,
         "ExitCode": task.exit_code.unwrap_or(0),
         "Error": rights.message(&task.error),
-        "StartedAt": moment(container.started_at_ms()),
-        "FinishedAt": moment(container.finished_at_ms()),
+        "StartedAt": format_time(container.started_at_ms()),
+        "FinishedAt": format_time(container.finished_at_ms()),
         "Health": container.health().map(health),
     })
 }
 
-fn host_config(container: &Container) -> Value {
-    let Container { task_spec, spec, options, .. } = container;
+fn host_config(container: &TaskContainer) -> Value {
+    let TaskContainer { task_spec, spec, options, .. } = container;
     let limits = task_spec.limits.unwrap_or_default();
     let hosts = options.hosts.iter().map(|host| format!("{}:{}", host.name, host.address));
     json!({
@@ -190,26 +197,30 @@ fn port_key(port: &PortSpec) -> String {
 fn bindings<'a>(ports: impl Iterator<Item = &'a PortSpec>) -> Map<String, Value> {
     let mut bindings = Map::new();
     for port in ports {
-        let bound = json!({ "HostIp": ANY_ADDRESS, "HostPort": port.published.to_string() });
-        if let Value::Array(all) = bindings.entry(port_key(port)).or_insert(json!([])) {
-            all.extend(port.host.then_some(bound));
+        let binding = json!({ "HostIp": ANY_ADDRESS, "HostPort": port.published.to_string() });
+        if let Value::Array(entries) = bindings.entry(port_key(port)).or_insert(json!([])) {
+            entries.extend(port.host.then_some(binding));
         }
     }
     bindings
 }
 
-fn endpoints(container: &Container, networks: &[Network]) -> Map<String, Value> {
+fn endpoints(container: &TaskContainer, networks: &[Network]) -> Map<String, Value> {
     let endpoint = |(network, address): (&Network, &NetworkAddress)| {
-        // Another task may have the address of a stopped one by now.
+        // The address of a stopped task may have been reassigned.
         let cidr =
             if container.is_running() { spec::cidr(address, networks) } else { String::new() };
-        let (address, length) = cidr.split_once('/').unwrap_or_default();
-        let asked = container.options.networks.iter().filter(|it| it.network == network.name);
+        let (address, prefix_len) = cidr.split_once('/').unwrap_or_default();
+        let attachments = container
+            .options
+            .networks
+            .iter()
+            .filter(|attachment| attachment.network == network.name);
         let endpoint = json!({
             "NetworkID": network.id,
             "IPAddress": address,
-            "IPPrefixLen": length.parse().unwrap_or(0),
-            "Aliases": asked.flat_map(|it| &it.aliases).collect::<Vec<_>>(),
+            "IPPrefixLen": prefix_len.parse().unwrap_or(0),
+            "Aliases": attachments.flat_map(|attachment| &attachment.aliases).collect::<Vec<_>>(),
         });
         (network.name.clone(), endpoint)
     };
@@ -222,14 +233,14 @@ fn endpoints(container: &Container, networks: &[Network]) -> Map<String, Value> 
     }
 }
 
-fn mounts(container: &Container) -> Value {
-    let shown = |mount: &Mount| {
+fn mounts(container: &TaskContainer) -> Value {
+    let to_json = |mount: &Mount| {
         let (kind, name, source) = match mount.kind() {
             mount::Kind::Volume => {
                 ("volume", Some(&mount.source), volumes::mountpoint(&mount.source))
             }
             mount::Kind::Tmpfs => ("tmpfs", None, String::new()),
-            _ => ("bind", None, container.filled(&mount.source)),
+            _ => ("bind", None, container.expand_template(&mount.source)),
         };
         json!({
             "Type": kind,
@@ -242,27 +253,27 @@ fn mounts(container: &Container) -> Value {
             "Propagation": "",
         })
     };
-    container.spec.mounts.iter().map(shown).collect()
+    container.spec.mounts.iter().map(to_json).collect()
 }
 
-/// Programs search this text for `Up`, `Exited (0)` and `(healthy)`.
-fn status(container: &Container, now_ms: u64) -> String {
-    let since = |at_ms: u64| roughly(now_ms.saturating_sub(at_ms) / 1000);
+/// Returns the `Status` text. Clients search it for `Up`, `Exited (0)` and `(healthy)`.
+fn status_text(container: &TaskContainer, now_ms: u64) -> String {
+    let since = |at_ms: u64| human_duration(now_ms.saturating_sub(at_ms) / 1000);
     let up = || format!("Up {}", since(container.started_at_ms()));
     match (container.state(), container.health()) {
-        (State::Created, _) => "Created".to_owned(),
-        (State::Dead, _) => "Dead".to_owned(),
-        (State::Running, None) => up(),
-        (State::Running, Some(Health::Starting)) => up() + " (health: starting)",
-        (State::Running, Some(health)) => format!("{} ({})", up(), health.as_str()),
-        (State::Exited, _) => {
+        (ContainerState::Created, _) => "Created".to_owned(),
+        (ContainerState::Dead, _) => "Dead".to_owned(),
+        (ContainerState::Running, None) => up(),
+        (ContainerState::Running, Some(HealthStatus::Starting)) => up() + " (health: starting)",
+        (ContainerState::Running, Some(health)) => format!("{} ({})", up(), health.as_str()),
+        (ContainerState::Exited, _) => {
             let code = container.task.exit_code.unwrap_or(0);
             format!("Exited ({code}) {} ago", since(container.finished_at_ms()))
         }
     }
 }
 
-fn roughly(seconds: u64) -> String {
+fn human_duration(seconds: u64) -> String {
     let (hours, days) = ((seconds + 1800) / 3600, (seconds + 1800) / 86_400);
     match (seconds, days) {
         (0, _) => "Less than a second".to_owned(),
@@ -286,14 +297,14 @@ mod tests {
     use cluster_values::stack::EXPOSE_LABEL;
 
     use super::*;
-    use crate::access::Scope;
-    use crate::containers::samples::{cluster, service, task};
+    use crate::access::AccessScope;
+    use crate::containers::fixtures::{cluster, service, task};
 
     #[test]
-    fn the_status_reads_as_docker_s() {
+    fn status_text_matches_docker_format() {
         let objects = cluster(Vec::new());
         let unhealthy = Task { message: "unhealthy: 503".into(), ..task(1, "running") };
-        for (task, now_ms, wanted) in [
+        for (task, now_ms, expected) in [
             (task(1, "running"), 16_000, "Up 5 seconds"),
             (task(1, "starting"), 170_000, "Up About a minute (health: starting)"),
             (unhealthy, 10_800_000, "Up 3 hours (unhealthy)"),
@@ -303,21 +314,21 @@ mod tests {
                 "Exited (3) 3 days ago",
             ),
         ] {
-            assert_eq!(status(&Container::of(&objects, &task), now_ms), wanted);
+            assert_eq!(status_text(&TaskContainer::new(&objects, &task), now_ms), expected);
         }
     }
 
     #[test]
-    fn a_caller_that_only_discovers_gets_no_value_of_a_variable() {
+    fn discover_scope_masks_environment_values() {
         let (objects, task) = (cluster(Vec::new()), task(1, "running"));
-        let mut rights = Rights::OF_USERS;
-        rights.scope = Scope::Discover;
-        let details = details(&Container::of(&objects, &task), &[], &rights);
+        let mut rights = CallerRights::UNRESTRICTED;
+        rights.scope = AccessScope::Discover;
+        let details = details(&TaskContainer::new(&objects, &task), &[], &rights);
         assert_eq!(details["Config"]["Env"], json!(["PASSWORD=***"]));
     }
 
     #[test]
-    fn container_has_the_settings_of_its_image_unless_it_overrides_them() {
+    fn container_inherits_image_settings_unless_overridden() {
         let (mut objects, task, mut service) = (cluster(Vec::new()), task(1, "running"), service());
         let labels = &mut service.spec.get_or_insert_default().labels;
         labels.insert(EXPOSE_LABEL.into(), "80,53-54/udp,x".into());
@@ -330,21 +341,22 @@ mod tests {
             has_health_check: true,
             ..Default::default()
         };
-        let key = Container::of(&objects, &task).image_key();
+        let key = TaskContainer::new(&objects, &task).image_key();
         objects.image_configs.insert(key, image.into());
-        let container = Container { service: Some(&service), ..Container::of(&objects, &task) };
-        let shown = details(&container, &[], &Rights::OF_USERS);
+        let container =
+            TaskContainer { service: Some(&service), ..TaskContainer::new(&objects, &task) };
+        let rendered = details(&container, &[], &CallerRights::UNRESTRICTED);
         let ports = json!({ "53/udp": [], "54/udp": [], "80/tcp": [], "81/tcp": [] });
-        assert_eq!(shown["NetworkSettings"]["Ports"], ports);
-        assert_eq!(shown["State"]["Health"]["Status"], "healthy");
-        assert_eq!(shown["Config"]["Env"], json!(["PASSWORD=hidden", "PATH=/bin"]));
-        assert_eq!(shown["Config"]["Labels"]["vendor"], "us");
+        assert_eq!(rendered["NetworkSettings"]["Ports"], ports);
+        assert_eq!(rendered["State"]["Health"]["Status"], "healthy");
+        assert_eq!(rendered["Config"]["Env"], json!(["PASSWORD=hidden", "PATH=/bin"]));
+        assert_eq!(rendered["Config"]["Labels"]["vendor"], "us");
         assert_eq!(summary(&container, &[], 0)["Command"], "/web serve");
 
         let spec = pb::ContainerSpec { entrypoint: vec!["/sh".into()], ..Default::default() };
         let health = Some(pb::Health { ignore_image: true, ..Default::default() });
         let task_spec = pb::TaskSpec { health, ..Default::default() };
-        let container = Container { spec: &spec, task_spec: &task_spec, ..container };
+        let container = TaskContainer { spec: &spec, task_spec: &task_spec, ..container };
         assert_eq!(summary(&container, &[], 0)["Command"], "/sh");
         assert_eq!(container.health(), None);
     }

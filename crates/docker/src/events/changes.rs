@@ -1,107 +1,123 @@
-//! The events that lie between two copies of the cluster. However far apart these are, a container that one of them
-//! has gets each of its steps.
+//! Derives events by comparing two cluster snapshots. A container in either snapshot gets an event for each lifecycle
+//! step, however much time lies between the snapshots.
 
 use std::sync::Arc;
 
 use cluster_pb::types::v1::{Node, Service};
-use cluster_wire::states::{HasState, Observed, RolloutKind, RolloutState};
+use cluster_wire::states::{HasState, ObservedState, RolloutKind, RolloutState};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use super::event::Event;
-use crate::access::Rights;
-use crate::containers::{self, Container, Health, State};
-use crate::mirror::Objects;
+use super::event::DockerEvent;
+use crate::access::CallerRights;
+use crate::containers::{self, ContainerState, HealthStatus, TaskContainer};
+use crate::mirror::ClusterSnapshot;
 
-pub fn between(old: &Objects, new: &Objects, rights: &Rights, at_ms: u64) -> Vec<Event> {
-    let nodes = changed(&old.workers, &new.workers).filter_map(|it| of_node(it, at_ms));
-    let services = changed(&old.services, &new.services).filter_map(|it| of_service(it, at_ms));
-    let containers = changed(&old.tasks, &new.tasks).flat_map(|(before, now)| {
-        let [before, now] =
-            [before, now].map(|task| task.filter(|it| rights.sees_containers_of(&it.node_id)));
-        let before = before.map(|task| Container::of(old, task)).filter(Container::exists);
-        let now = now.map(|task| Container::of(new, task)).filter(Container::exists);
-        let actions = actions(before.as_ref(), now.as_ref()).into_iter();
-        actions.filter_map(move |action| Some(of_container(&now.or(before)?, action, at_ms)))
+pub fn between(
+    old: &ClusterSnapshot,
+    new: &ClusterSnapshot,
+    rights: &CallerRights,
+    at_ms: u64,
+) -> Vec<DockerEvent> {
+    let nodes =
+        diff_objects(&old.workers, &new.workers).filter_map(|entry| node_event(entry, at_ms));
+    let services =
+        diff_objects(&old.services, &new.services).filter_map(|entry| service_event(entry, at_ms));
+    let containers = diff_objects(&old.tasks, &new.tasks).flat_map(|(before, after)| {
+        let [before, after] = [before, after]
+            .map(|task| task.filter(|entry| rights.can_see_containers_on(&entry.node_id)));
+        let before = before.map(|task| TaskContainer::new(old, task)).filter(TaskContainer::exists);
+        let after = after.map(|task| TaskContainer::new(new, task)).filter(TaskContainer::exists);
+        let actions = container_actions(before.as_ref(), after.as_ref()).into_iter();
+        actions.filter_map(move |action| Some(container_event(&after.or(before)?, action, at_ms)))
     });
     nodes.chain(services).chain(containers).collect()
 }
 
-/// What the containers that are listed have been through. When their health changed is not kept.
-pub fn past(objects: &Objects, rights: &Rights) -> Vec<Event> {
+/// Reconstructs the past events of the listed containers. Health events are omitted, because their times are not
+/// recorded.
+pub fn past_events(objects: &ClusterSnapshot, rights: &CallerRights) -> Vec<DockerEvent> {
     let events = containers::all(objects, rights).flat_map(|container| {
-        actions(None, Some(&container)).into_iter().filter_map(move |action| {
+        container_actions(None, Some(&container)).into_iter().filter_map(move |action| {
             let at_ms = match action {
                 "create" => container.task.created_at_ms,
                 "start" => container.started_at_ms(),
                 "oom" | "die" | "stop" => container.finished_at_ms(),
                 _ => return None,
             };
-            Some(of_container(&container, action, at_ms))
+            Some(container_event(&container, action, at_ms))
         })
     });
     events.collect()
 }
 
-/// An object before and after; None where it is not there.
-type Change<'a, T> = (Option<&'a T>, Option<&'a T>);
+/// An object's old and new version. `None` means that the object did not exist.
+type ObjectChange<'a, T> = (Option<&'a T>, Option<&'a T>);
 
-fn changed<'a, T: PartialEq>(
+fn diff_objects<'a, T: PartialEq>(
     old: &'a OrdMap<String, Arc<T>>,
     new: &'a OrdMap<String, Arc<T>>,
-) -> impl Iterator<Item = Change<'a, T>> {
+) -> impl Iterator<Item = ObjectChange<'a, T>> {
     old.diff(new).map(|item| match item {
-        DiffItem::Add(_, now) => (None, Some(&**now)),
-        DiffItem::Update { old: (_, before), new: (_, now) } => (Some(&**before), Some(&**now)),
+        DiffItem::Add(_, after) => (None, Some(&**after)),
+        DiffItem::Update { old: (_, before), new: (_, after) } => (Some(&**before), Some(&**after)),
         DiffItem::Remove(_, before) => (Some(&**before), None),
     })
 }
 
-fn actions(before: Option<&Container>, now: Option<&Container>) -> Vec<&'static str> {
-    let was = before.map(Container::state);
-    let Some(now) = now else {
-        let steps = [(was == Some(State::Running), "die"), (was.is_some(), "destroy")];
+fn container_actions(
+    before: Option<&TaskContainer>,
+    after: Option<&TaskContainer>,
+) -> Vec<&'static str> {
+    let old_state = before.map(TaskContainer::state);
+    let Some(after) = after else {
+        let steps =
+            [(old_state == Some(ContainerState::Running), "die"), (old_state.is_some(), "destroy")];
         return steps
             .into_iter()
             .filter_map(|(happened, action)| happened.then_some(action))
             .collect();
     };
-    let reached = |state: State| was < Some(state) && now.state() >= state;
-    let has_ended = reached(State::Exited);
-    let health = (before.and_then(Container::health), now.health());
-    // Also where the check is the image's, and so shows only until it passes: proxies wait for this event.
-    let is_well = now.is_running() && matches!(health.1, None | Some(Health::Healthy));
+    let reached = |state: ContainerState| old_state < Some(state) && after.state() >= state;
+    let has_ended = reached(ContainerState::Exited);
+    let health = (before.and_then(TaskContainer::health), after.health());
+    // Also emitted for an image's health check, which is only visible until it passes, because proxies wait for this
+    // event.
+    let is_healthy = after.is_running() && matches!(health.1, None | Some(HealthStatus::Healthy));
     let steps = [
-        (reached(State::Created), "create"),
-        (reached(State::Running), "start"),
-        (health.0 != health.1 && is_well, "health_status: healthy"),
-        (health.0 != health.1 && health.1 == Some(Health::Unhealthy), "health_status: unhealthy"),
-        (has_ended && now.task.oom, "oom"),
+        (reached(ContainerState::Created), "create"),
+        (reached(ContainerState::Running), "start"),
+        (health.0 != health.1 && is_healthy, "health_status: healthy"),
+        (
+            health.0 != health.1 && health.1 == Some(HealthStatus::Unhealthy),
+            "health_status: unhealthy",
+        ),
+        (has_ended && after.task.oom, "oom"),
         (has_ended, "die"),
-        (has_ended && now.task.is(Observed::Shutdown), "stop"),
+        (has_ended && after.task.is(ObservedState::Shutdown), "stop"),
     ];
     steps.into_iter().filter_map(|(happened, action)| happened.then_some(action)).collect()
 }
 
-fn of_container(container: &Container, action: &'static str, at_ms: u64) -> Event {
+fn container_event(container: &TaskContainer, action: &'static str, at_ms: u64) -> DockerEvent {
     let mut attributes = container.labels();
     attributes.insert("name".to_owned(), container.name());
     attributes.insert("image".to_owned(), container.task.image.clone());
     let exit_code = container.task.exit_code.filter(|_| action == "die");
     attributes.extend(exit_code.map(|code| ("exitCode".to_owned(), code.to_string())));
-    Event { at_ms, kind: "container", action, id: container.id(), attributes }
+    DockerEvent { at_ms, kind: "container", action, id: container.id(), attributes }
 }
 
-/// Their counts of tasks change often, and are no event.
-fn of_service(change: Change<Service>, at_ms: u64) -> Option<Event> {
+/// Returns the event for a changed service. Task counts change often and produce no event.
+fn service_event(change: ObjectChange<Service>, at_ms: u64) -> Option<DockerEvent> {
     let service = change.1.or(change.0)?;
     let event = |action| {
-        Some(Event::new(at_ms, "service", action, &service.id, &service.spec.as_ref()?.name))
+        Some(DockerEvent::new(at_ms, "service", action, &service.id, &service.spec.as_ref()?.name))
     };
-    let (Some(before), Some(now)) = change else {
+    let (Some(before), Some(after)) = change else {
         return event(if change.1.is_some() { "create" } else { "remove" });
     };
-    let told = |service: &Service| {
+    let tracked_attributes = |service: &Service| {
         let spec = service.spec.as_ref();
         let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
         [
@@ -110,7 +126,12 @@ fn of_service(change: Change<Service>, at_ms: u64) -> Option<Event> {
             ("updatestate", update_state(service).map(str::to_owned)),
         ]
     };
-    updated(event("update")?, told(before), told(now), before.spec != now.spec)
+    update_event(
+        event("update")?,
+        tracked_attributes(before),
+        tracked_attributes(after),
+        before.spec != after.spec,
+    )
 }
 
 fn update_state(service: &Service) -> Option<&'static str> {
@@ -125,29 +146,34 @@ fn update_state(service: &Service) -> Option<&'static str> {
     })
 }
 
-fn of_node(change: Change<Node>, at_ms: u64) -> Option<Event> {
+fn node_event(change: ObjectChange<Node>, at_ms: u64) -> Option<DockerEvent> {
     let node = change.1.or(change.0)?;
-    let event = |action| Event::new(at_ms, "node", action, &node.id, &node.name);
-    let (Some(before), Some(now)) = change else {
+    let event = |action| DockerEvent::new(at_ms, "node", action, &node.id, &node.name);
+    let (Some(before), Some(after)) = change else {
         return Some(event(if change.1.is_some() { "create" } else { "remove" }));
     };
-    let told = |node: &Node| {
+    let tracked_attributes = |node: &Node| {
         [("availability", Some(node.availability.clone())), ("state", Some(node.state.clone()))]
     };
-    updated(event("update"), told(before), told(now), before.labels != now.labels)
+    update_event(
+        event("update"),
+        tracked_attributes(before),
+        tracked_attributes(after),
+        before.labels != after.labels,
+    )
 }
 
-type Told<const N: usize> = [(&'static str, Option<String>); N];
+type TrackedAttributes<const N: usize> = [(&'static str, Option<String>); N];
 
-/// With `KEY.old` and `KEY.new` for each value that differs. None if nothing does.
-fn updated<const N: usize>(
-    mut event: Event,
-    before: Told<N>,
-    now: Told<N>,
-    differs_otherwise: bool,
-) -> Option<Event> {
-    let differs = differs_otherwise || before != now;
-    for ((key, old), (_, new)) in before.into_iter().zip(now).filter(|(old, new)| old != new) {
+/// Adds `KEY.old` and `KEY.new` to the event for each changed attribute. Returns `None` if nothing changed.
+fn update_event<const N: usize>(
+    mut event: DockerEvent,
+    before: TrackedAttributes<N>,
+    after: TrackedAttributes<N>,
+    has_other_changes: bool,
+) -> Option<DockerEvent> {
+    let differs = has_other_changes || before != after;
+    for ((key, old), (_, new)) in before.into_iter().zip(after).filter(|(old, new)| old != new) {
         event.attributes.extend(old.map(|value| (format!("{key}.old"), value)));
         event.attributes.extend(new.map(|value| (format!("{key}.new"), value)));
     }
@@ -160,59 +186,66 @@ mod tests {
     use cluster_pb::types::v1::Task;
 
     use super::*;
-    use crate::containers::samples::{cluster, service, task};
+    use crate::containers::fixtures::{cluster, service, task};
 
-    fn told(before: Option<Task>, now: Option<Task>) -> String {
-        let [old, new] = [before, now].map(|task| cluster(Vec::from_iter(task)));
-        let events = between(&old, &new, &Rights::OF_USERS, 1);
+    fn actions_between(before: Option<Task>, after: Option<Task>) -> String {
+        let [old, new] = [before, after].map(|task| cluster(Vec::from_iter(task)));
+        let events = between(&old, &new, &CallerRights::UNRESTRICTED, 1);
         events.iter().map(|event| event.action).collect::<Vec<_>>().join(", ")
     }
 
     #[test]
-    fn a_container_has_each_step_once_however_far_apart_the_copies_are() {
-        let is = |state| Some(task(1, state));
+    fn each_lifecycle_step_is_emitted_exactly_once() {
+        let task_in = |state| Some(task(1, state));
         let unhealthy = Some(Task { message: "unhealthy: 503".into(), ..task(1, "running") });
-        for (before, now, wanted) in [
-            (None, is("pending"), ""),
-            (is("pending"), is("rejected"), ""),
-            (is("assigned"), is("running"), "create, start"),
-            (is("ready"), is("starting"), "start"),
-            (is("starting"), is("running"), "health_status: healthy"),
-            (is("running"), unhealthy.clone(), "health_status: unhealthy"),
-            (unhealthy, is("failed"), "die"),
-            (None, is("shutdown"), "create, start, die, stop"),
-            (is("lost"), is("failed"), ""),
-            (is("running"), None, "die, destroy"),
-            (is("failed"), None, "destroy"),
+        for (before, after, expected) in [
+            (None, task_in("pending"), ""),
+            (task_in("pending"), task_in("rejected"), ""),
+            (task_in("assigned"), task_in("running"), "create, start"),
+            (task_in("ready"), task_in("starting"), "start"),
+            (task_in("starting"), task_in("running"), "health_status: healthy"),
+            (task_in("running"), unhealthy.clone(), "health_status: unhealthy"),
+            (unhealthy, task_in("failed"), "die"),
+            (None, task_in("shutdown"), "create, start, die, stop"),
+            (task_in("lost"), task_in("failed"), ""),
+            (task_in("running"), None, "die, destroy"),
+            (task_in("failed"), None, "destroy"),
         ] {
-            assert_eq!(told(before.clone(), now.clone()), wanted, "{before:?} to {now:?}");
+            assert_eq!(
+                actions_between(before.clone(), after.clone()),
+                expected,
+                "{before:?} to {after:?}"
+            );
         }
     }
 
     #[test]
-    fn a_service_is_updated_by_its_spec_and_not_by_its_tasks() {
+    fn service_update_event_ignores_task_counts() {
         let old = cluster(Vec::new());
-        let with = |service| {
+        let events_for = |service| {
             let mut new = old.clone();
             new.apply(WatchResponse { services: vec![service], ..Default::default() });
-            between(&old, &new, &Rights::OF_USERS, 1)
+            between(&old, &new, &CallerRights::UNRESTRICTED, 1)
         };
-        assert!(with(Service { running: 1, version: 9, ..service() }).is_empty());
+        assert!(events_for(Service { running: 1, version: 9, ..service() }).is_empty());
         let mut scaled = service();
         scaled.spec.as_mut().unwrap().replicas = 3;
-        let wanted =
+        let expected =
             serde_json::json!({ "name": "shop_web", "replicas.old": "0", "replicas.new": "3" });
-        assert_eq!(with(scaled).remove(0).into_json()["Actor"]["Attributes"], wanted);
+        assert_eq!(events_for(scaled).remove(0).into_json()["Actor"]["Attributes"], expected);
     }
 
     #[test]
-    fn a_caller_that_sees_one_node_hears_nothing_of_containers_elsewhere() {
-        let mut rights = Rights::OF_USERS;
-        (rights.is_local, rights.node_id) = (true, Some("other".into()));
+    fn node_scoped_caller_gets_no_events_from_other_nodes() {
+        let mut rights = CallerRights::UNRESTRICTED;
+        (rights.is_node_scoped, rights.node_id) = (true, Some("other".into()));
         let running = cluster(vec![task(1, "running")]);
         assert!(between(&cluster(Vec::new()), &running, &rights, 1).is_empty());
-        assert!(past(&running, &rights).is_empty());
-        let times: Vec<_> = past(&running, &Rights::OF_USERS).iter().map(|it| it.at_ms).collect();
+        assert!(past_events(&running, &rights).is_empty());
+        let times: Vec<_> = past_events(&running, &CallerRights::UNRESTRICTED)
+            .iter()
+            .map(|event| event.at_ms)
+            .collect();
         assert_eq!(times, [1_000, 11_000]);
     }
 }

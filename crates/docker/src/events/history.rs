@@ -1,84 +1,86 @@
-//! The cluster's own events as Docker's. They name objects by name, so one whose object is gone has that as its id,
-//! unless this stream knew the object.
+//! Translates the cluster's event log into Docker events. The log identifies objects by name, so the event of a removed
+//! object has the name as its ID, unless this stream has seen the object before.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cluster_model::event::Cursor;
+use cluster_model::event::EventCursor;
 use cluster_pb::control::v1::{ClusterEvent, EventQuery, WatchRequest, WatchResponse};
 use cluster_pb::types::v1::FileKind;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::Batches;
-use super::event::Event;
-use crate::call::Call;
-use crate::control::{Control, Streamed};
-use crate::error::Error;
+use super::EventBatches;
+use super::event::DockerEvent;
+use crate::context::RequestContext;
+use crate::control::{Control, RpcStream};
+use crate::error::DockerError;
 use crate::ids;
-use crate::lists::Lists;
-use crate::mirror::Objects;
-use crate::retry::Retries;
-use crate::shared::Shared;
+use crate::list_cache::ListCache;
+use crate::mirror::ClusterSnapshot;
+use crate::retry::RetryState;
+use crate::shared::EngineState;
 
-/// Kinds whose objects are in the copy of the cluster, which tells of their changes from its index on.
-const COPIED: [&str; 3] = ["service", "rollout", "node"];
-const FOLLOWED: [&str; 4] = ["network", "volume", "secret", "config"];
+/// Event kinds whose objects are in the mirror. Their changes after the snapshot's index are derived from the mirror.
+const MIRRORED_KINDS: [&str; 3] = ["service", "rollout", "node"];
+/// Event kinds that are streamed from the event log.
+const STREAMED_KINDS: [&str; 4] = ["network", "volume", "secret", "config"];
 
-pub struct History {
-    engine: Arc<Shared>,
+pub struct EventLogReader {
+    engine: Arc<EngineState>,
     control: Arc<dyn Control>,
     cursor: String,
-    ids: Ids,
-    retries: Retries,
+    ids: ObjectIds,
+    retries: RetryState,
 }
 
-/// By Docker's type and name: the id, and when the object was created.
+/// Maps an object's Docker type and name to its ID and creation time.
 #[derive(Default)]
-struct Ids(HashMap<(&'static str, String), (String, u64)>);
+struct ObjectIds(HashMap<(&'static str, String), (String, u64)>);
 
-impl History {
-    /// Also returns the past, if `since_ms` asks for it.
+impl EventLogReader {
+    /// Opens the event log, and also returns the past events if `since_ms` is set.
     pub async fn open(
-        call: &Call,
-        objects: &Objects,
+        ctx: &RequestContext,
+        objects: &ClusterSnapshot,
         since_ms: Option<u64>,
-    ) -> Result<(Self, Vec<Event>), Error> {
-        let kinds = COPIED.into_iter().chain(FOLLOWED).map(str::to_owned).collect();
+    ) -> Result<(Self, Vec<DockerEvent>), DockerError> {
+        let kinds = MIRRORED_KINDS.into_iter().chain(STREAMED_KINDS).map(str::to_owned).collect();
         let query =
             EventQuery { since_ms: since_ms.unwrap_or(u64::MAX), kinds, ..Default::default() };
         let request = WatchRequest { events: Some(query), ..Default::default() };
-        let pages: Vec<WatchResponse> = call.control.watch(request).await?.try_collect().await?;
-        let ids = Ids::read(&call.engine.lists).await?;
-        let copied = Ids::of(objects);
-        let told = |event: &ClusterEvent| match COPIED.contains(&event.kind.as_str()) {
-            true => {
-                let Cursor(index, _) = event.cursor.parse().ok()?;
-                copied.event(event).filter(|_| index <= objects.index)
+        let pages: Vec<WatchResponse> = ctx.control.watch(request).await?.try_collect().await?;
+        let ids = ObjectIds::fetch(&ctx.engine.lists).await?;
+        let mirrored_ids = ObjectIds::from_snapshot(objects);
+        let translate = |event: &ClusterEvent| {
+            if MIRRORED_KINDS.contains(&event.kind.as_str()) {
+                let EventCursor(index, _) = event.cursor.parse().ok()?;
+                mirrored_ids.event(event).filter(|_| index <= objects.index)
+            } else {
+                ids.event(event)
             }
-            false => ids.event(event),
         };
-        let past = pages.iter().flat_map(|page| &page.events).filter_map(told).collect();
+        let past = pages.iter().flat_map(|page| &page.events).filter_map(translate).collect();
         let cursor = pages.last().map(|page| page.cursor.clone()).unwrap_or_default();
-        let (engine, control) = (call.engine.clone(), call.control.clone());
-        Ok((Self { engine, control, cursor, ids, retries: Retries::default() }, past))
+        let (engine, control) = (ctx.engine.clone(), ctx.control.clone());
+        Ok((Self { engine, control, cursor, ids, retries: RetryState::default() }, past))
     }
 
-    pub fn follow(self) -> Batches {
-        let next = |(mut history, responses): (Self, Option<Streamed<WatchResponse>>)| async move {
-            let (response, responses) = history.next(responses).await?;
-            let events = history.events(response).await?;
+    pub fn follow(self) -> EventBatches {
+        let next = |(mut history, responses): (Self, Option<RpcStream<WatchResponse>>)| async move {
+            let (response, responses) = history.next_response(responses).await?;
+            let events = history.translate_response(response).await?;
             Ok(Some((events, (history, Some(responses)))))
         };
         stream::try_unfold((self, None), next).boxed()
     }
 
-    /// Any manager goes on at the cursor.
-    async fn next(
+    /// Returns the next response, reconnecting after a failure. Any manager can resume from the cursor.
+    async fn next_response(
         &mut self,
-        responses: Option<Streamed<WatchResponse>>,
-    ) -> Result<(WatchResponse, Streamed<WatchResponse>), Failure> {
-        let kinds = FOLLOWED.map(str::to_owned).into();
+        responses: Option<RpcStream<WatchResponse>>,
+    ) -> Result<(WatchResponse, RpcStream<WatchResponse>), ApiError> {
+        let kinds = STREAMED_KINDS.map(str::to_owned).into();
         let query = EventQuery { after: self.cursor.clone(), kinds, ..Default::default() };
         let request = WatchRequest { events: Some(query), follow: true, ..Default::default() };
         let open = || self.control.watch(request.clone());
@@ -90,7 +92,7 @@ impl History {
             let failure = match opened {
                 Ok(mut responses) => match responses.try_next().await {
                     Ok(Some(response)) => return Ok((response, responses)),
-                    Ok(None) => Failure::new(Code::Stopping, "the manager sends no more events"),
+                    Ok(None) => ApiError::new(Code::Stopping, "the manager sends no more events"),
                     Err(failure) => failure,
                 },
                 Err(failure) => failure,
@@ -99,53 +101,68 @@ impl History {
         }
     }
 
-    async fn events(&mut self, response: WatchResponse) -> Result<Vec<Event>, Error> {
+    async fn translate_response(
+        &mut self,
+        response: WatchResponse,
+    ) -> Result<Vec<DockerEvent>, DockerError> {
         self.cursor = response.cursor;
         if response.events.is_empty() {
             return Ok(Vec::new());
         }
-        self.engine.lists.forget().await;
-        // Without a leader for a moment, an event is worth more than its id.
-        let mut present = Ids::read(&self.engine.lists).await.unwrap_or_default();
-        let told = |event: &ClusterEvent| match event.action.as_str() {
+        self.engine.lists.invalidate().await;
+        // If the lookup fails, for example during an election, an event without its ID is better than no event.
+        let mut current_ids = ObjectIds::fetch(&self.engine.lists).await.unwrap_or_default();
+        let translate = |event: &ClusterEvent| match event.action.as_str() {
             "removed" => self.ids.event(event),
-            _ => present.event(event),
+            _ => current_ids.event(event),
         };
-        let events: Vec<Event> = response.events.iter().filter_map(told).collect();
-        // An object that is gone from the lists keeps its id until its removal has been told.
+        let events: Vec<DockerEvent> = response.events.iter().filter_map(translate).collect();
+        // The ID of an object that is no longer listed is kept until its removal event has been emitted.
         for event in events.iter().filter(|event| matches!(event.action, "remove" | "destroy")) {
             self.ids.0.retain(|_, (id, _)| *id != event.id);
         }
-        self.ids.0.extend(present.0.drain());
+        self.ids.0.extend(current_ids.0.drain());
         Ok(events)
     }
 }
 
-impl Ids {
-    fn of(objects: &Objects) -> Self {
-        let services = objects.services.values().filter_map(|it| {
-            Some((("service", it.spec.as_ref()?.name.clone()), (it.id.clone(), it.created_at_ms)))
+impl ObjectIds {
+    fn from_snapshot(objects: &ClusterSnapshot) -> Self {
+        let services = objects.services.values().filter_map(|service| {
+            Some((
+                ("service", service.spec.as_ref()?.name.clone()),
+                (service.id.clone(), service.created_at_ms),
+            ))
         });
         let nodes = objects.workers.values();
-        let nodes = nodes.map(|it| (("node", it.name.clone()), (it.id.clone(), it.created_at_ms)));
+        let nodes =
+            nodes.map(|node| (("node", node.name.clone()), (node.id.clone(), node.created_at_ms)));
         Self(services.chain(nodes).collect())
     }
 
-    async fn read(lists: &Lists) -> Result<Self, Error> {
+    async fn fetch(lists: &ListCache) -> Result<Self, DockerError> {
         let mut ids = HashMap::new();
-        for it in lists.networks().await?.iter() {
-            ids.insert(("network", it.name.clone()), (it.id.clone(), it.created_at_ms));
+        for network in lists.networks().await?.iter() {
+            ids.insert(
+                ("network", network.name.clone()),
+                (network.id.clone(), network.created_at_ms),
+            );
         }
-        for (kind, word) in [(FileKind::Secret, "secret"), (FileKind::Config, "config")] {
-            for it in lists.files(kind).await?.iter() {
-                ids.insert((word, it.name.clone()), (ids::file(kind, it.id), it.created_at_ms));
+        for (kind, type_name) in [(FileKind::Secret, "secret"), (FileKind::Config, "config")] {
+            for stored in lists.files(kind).await?.iter() {
+                ids.insert(
+                    (type_name, stored.name.clone()),
+                    (ids::file_id(kind, stored.id), stored.created_at_ms),
+                );
             }
         }
         Ok(Self(ids))
     }
 
-    fn event(&self, event: &ClusterEvent) -> Option<Event> {
-        let kind = COPIED.into_iter().chain(FOLLOWED).find(|kind| *kind == event.kind)?;
+    /// Translates a cluster event. Returns `None` if Docker has no equivalent.
+    fn event(&self, event: &ClusterEvent) -> Option<DockerEvent> {
+        let kind =
+            MIRRORED_KINDS.into_iter().chain(STREAMED_KINDS).find(|kind| *kind == event.kind)?;
         let kind = if kind == "rollout" { "service" } else { kind };
         let action = match (kind, event.action.as_str()) {
             (_, "created" | "joined") => "create",
@@ -154,12 +171,12 @@ impl Ids {
             ("volume", _) | (_, "noted") => return None,
             _ => "update",
         };
-        // An object that was created later has only taken the name.
-        let known = self.0.get(&(kind, event.name.clone()));
-        let id = known
+        // An object that was created after the event is a different object with the same name.
+        let entry = self.0.get(&(kind, event.name.clone()));
+        let id = entry
             .filter(|(_, since_ms)| *since_ms <= event.at_ms)
             .map_or(&event.name, |(id, _)| id);
-        Some(Event::new(event.at_ms, kind, action, id, &event.name))
+        Some(DockerEvent::new(event.at_ms, kind, action, id, &event.name))
     }
 }
 
@@ -168,17 +185,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_has_the_id_only_of_an_object_that_was_there() {
-        let ids = Ids([(("secret", "key".to_owned()), ("id".to_owned(), 5))].into());
-        let told = |kind: &str, action: &str, at_ms| {
+    fn event_gets_id_only_if_object_already_existed() {
+        let ids = ObjectIds([(("secret", "key".to_owned()), ("id".to_owned(), 5))].into());
+        let describe = |kind: &str, action: &str, at_ms| {
             let (kind, action) = (kind.to_owned(), action.to_owned());
             let event =
                 ClusterEvent { kind, action, at_ms, name: "key".into(), ..Default::default() };
-            ids.event(&event).map(|it| format!("{} {} {}", it.kind, it.action, it.id))
+            ids.event(&event).map(|translated| {
+                format!("{} {} {}", translated.kind, translated.action, translated.id)
+            })
         };
-        assert_eq!(told("secret", "created", 5).unwrap(), "secret create id");
-        assert_eq!(told("secret", "removed", 4).unwrap(), "secret remove key");
-        assert_eq!(told("rollout", "completed", 6).unwrap(), "service update key");
-        assert_eq!(told("access", "exec", 6), None);
+        assert_eq!(describe("secret", "created", 5).unwrap(), "secret create id");
+        assert_eq!(describe("secret", "removed", 4).unwrap(), "secret remove key");
+        assert_eq!(describe("rollout", "completed", 6).unwrap(), "service update key");
+        assert_eq!(describe("access", "exec", 6), None);
     }
 }

@@ -1,7 +1,8 @@
-//! Joins one program with its client's streams.
+//! Relays input and output between an exec process and its client.
 //!
-//! *Guarantees*: a program starts at most once, and its exit code is recorded before the client sees the end of its
-//! output. Input waits with the client until the worker has room for it. The end of input does not end the output.
+//! *Guarantees*: a process starts at most once, and its exit code is recorded before the client sees the end of the
+//! output. Input is read from the client only when the worker has granted credit for it. Closing the input does not
+//! close the output.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -19,140 +20,149 @@ use tokio::io::{self, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-use super::records::{Exec, Progress};
-use crate::control::{Control, Streamed};
-use crate::error::Error;
-use crate::frames::{Channel, Framing};
+use super::instances::{ExecInstance, ExecState};
+use crate::control::{Control, RpcStream};
+use crate::error::DockerError;
+use crate::frames::{StreamChannel, StreamFraming};
 
-const INPUT_BYTES: usize = 32 << 10;
-/// How often a silent program's client is looked for.
-const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// As in Docker.
-const NOT_STARTED: u32 = 126;
-/// Clients would take an absent code for 0.
-const UNKNOWN: u32 = 255;
+const INPUT_BUFFER_BYTES: usize = 32 << 10;
+/// Interval for checking that the client is still connected while the process produces no output.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Exit code of a process that failed to start, as in Docker.
+const EXIT_CODE_NOT_STARTED: u32 = 126;
+/// Reported when the real exit code is unknown. Clients would interpret a missing code as 0.
+const EXIT_CODE_UNKNOWN: u32 = 255;
 
-/// Dropping it ends the record, whatever became of the program.
-pub struct Relay {
-    exec: Arc<Exec>,
+/// Runs one exec instance. Dropping the relay marks the instance as ended, regardless of the process's outcome.
+pub struct ExecRelay {
+    exec: Arc<ExecInstance>,
     control: Arc<dyn Control>,
-    framing: Framing,
-    ended: ExecEnded,
+    framing: StreamFraming,
+    outcome: ExecEnded,
 }
 
-impl Relay {
+impl ExecRelay {
     pub fn claim(
-        exec: Arc<Exec>,
+        exec: Arc<ExecInstance>,
         control: Arc<dyn Control>,
-        framing: Framing,
-    ) -> Result<Self, Error> {
-        let is_first = exec.progress.send_if_modified(|progress| {
-            let is_new = *progress == Progress::Created;
+        framing: StreamFraming,
+    ) -> Result<Self, DockerError> {
+        let is_first = exec.state.send_if_modified(|state| {
+            let is_new = *state == ExecState::Created;
             if is_new {
-                *progress = Progress::Starting;
+                *state = ExecState::Starting;
             }
             is_new
         });
         if !is_first {
             let message = "this exec command has already run; create another";
-            return Err(Error::new(StatusCode::CONFLICT, message));
+            return Err(DockerError::new(StatusCode::CONFLICT, message));
         }
-        Ok(Self { exec, control, framing, ended: ExecEnded::default() })
+        Ok(Self { exec, control, framing, outcome: ExecEnded::default() })
     }
 
     pub async fn run(mut self, input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + Unpin) {
-        let joined = self.join(input, &mut output).await;
-        self.ended =
-            joined.unwrap_or_else(|error| ExecEnded { exit_code: None, reason: error.message });
-        let channel = if self.exec.wants_stderr { Channel::Stderr } else { Channel::Stdout };
-        let end: &[u8] = if self.framing.is_terminal { b"\r\n" } else { b"\n" };
-        let reason = self.ended.reason.as_bytes();
-        let said = (!reason.is_empty()).then(|| self.framing.frame(channel, &[reason, end]));
+        let result = self.forward_streams(input, &mut output).await;
+        self.outcome =
+            result.unwrap_or_else(|error| ExecEnded { exit_code: None, reason: error.message });
+        let channel =
+            if self.exec.attach_stderr { StreamChannel::Stderr } else { StreamChannel::Stdout };
+        let newline: &[u8] = if self.framing.is_terminal { b"\r\n" } else { b"\n" };
+        let reason = self.outcome.reason.as_bytes();
+        let error_frame =
+            (!reason.is_empty()).then(|| self.framing.frame(channel, &[reason, newline]));
         drop(self);
-        // The client may have left.
-        let _ = write(&mut output, &said.unwrap_or_default()).await;
+        // Errors are ignored because the client may have disconnected.
+        let _ = write_and_flush(&mut output, &error_frame.unwrap_or_default()).await;
     }
 
-    async fn join(
+    async fn forward_streams(
         &self,
         input: impl AsyncRead + Unpin,
         output: impl AsyncWrite + Unpin,
-    ) -> Result<ExecEnded, Error> {
+    ) -> Result<ExecEnded, DockerError> {
         let mut sizes = self.exec.size.subscribe();
         let terminal = self.exec.start.terminal.map(|_| *sizes.borrow_and_update());
         let start = ExecStart { terminal, ..self.exec.start.clone() };
         let (requests, responses) = self.control.exec(start).await?;
         let credit = Semaphore::new(0);
         tokio::select! {
-            ended = self.receive(responses, &credit, output) => ended,
+            ended = self.forward_output(responses, &credit, output) => ended,
             never = send_input(input, &credit, &requests), if self.exec.start.input => match never {},
             never = send_sizes(sizes, &requests) => match never {},
         }
     }
 
-    async fn receive(
+    async fn forward_output(
         &self,
-        mut responses: Streamed<ExecResponse>,
+        mut responses: RpcStream<ExecResponse>,
         credit: &Semaphore,
         mut output: impl AsyncWrite + Unpin,
-    ) -> Result<ExecEnded, Error> {
-        let broken = |why: &str| {
-            Error::new(StatusCode::BAD_GATEWAY, format!("{why}; the program is killed"))
+    ) -> Result<ExecEnded, DockerError> {
+        let relay_error = |reason: &str| {
+            DockerError::new(StatusCode::BAD_GATEWAY, format!("{reason}; the program is killed"))
         };
-        let left = |_| broken("the client has left");
+        let client_gone = |_| relay_error("the client disconnected");
         loop {
-            let Ok(response) = timeout(PROBE_PERIOD, responses.try_next()).await else {
-                // Reading cannot tell a client that has left from one whose input has ended. Writing nothing can.
-                output.write(&[]).await.map_err(left)?;
+            let Ok(response) = timeout(PROBE_INTERVAL, responses.try_next()).await else {
+                // A read cannot distinguish a disconnect from closed input, but an empty write can.
+                output.write(&[]).await.map_err(client_gone)?;
                 continue;
             };
-            let response = response.map_err(|failure| broken(&failure.message))?;
-            let (channel, bytes) = match response.ok_or_else(|| broken("the worker has left"))?.item
-            {
-                Some(FromProgram::Stdout(bytes)) if self.exec.wants_stdout => {
-                    (Channel::Stdout, bytes)
-                }
-                Some(FromProgram::Stderr(bytes)) if self.exec.wants_stderr => {
-                    (Channel::Stderr, bytes)
-                }
-                Some(FromProgram::Ended(ended)) => return Ok(ended),
-                Some(FromProgram::Started(_)) => {
-                    self.exec.progress.send_replace(Progress::Running);
-                    continue;
-                }
-                Some(FromProgram::Credit(bytes)) => {
-                    let room = Semaphore::MAX_PERMITS - credit.available_permits();
-                    credit.add_permits(usize::try_from(bytes).unwrap_or(room).min(room));
-                    continue;
-                }
-                _ => continue,
-            };
-            write(&mut output, &self.framing.frame(channel, &[&bytes])).await.map_err(left)?;
+            let response = response.map_err(|failure| relay_error(&failure.message))?;
+            let (channel, bytes) =
+                match response.ok_or_else(|| relay_error("the worker disconnected"))?.item {
+                    Some(FromProgram::Stdout(bytes)) if self.exec.attach_stdout => {
+                        (StreamChannel::Stdout, bytes)
+                    }
+                    Some(FromProgram::Stderr(bytes)) if self.exec.attach_stderr => {
+                        (StreamChannel::Stderr, bytes)
+                    }
+                    Some(FromProgram::Ended(ended)) => return Ok(ended),
+                    Some(FromProgram::Started(_)) => {
+                        self.exec.state.send_replace(ExecState::Running);
+                        continue;
+                    }
+                    Some(FromProgram::Credit(bytes)) => {
+                        let capacity = Semaphore::MAX_PERMITS - credit.available_permits();
+                        credit
+                            .add_permits(usize::try_from(bytes).unwrap_or(capacity).min(capacity));
+                        continue;
+                    }
+                    _ => continue,
+                };
+            write_and_flush(&mut output, &self.framing.frame(channel, &[&bytes]))
+                .await
+                .map_err(client_gone)?;
         }
     }
 }
 
-impl Drop for Relay {
+impl Drop for ExecRelay {
     fn drop(&mut self) {
-        let ExecEnded { exit_code, reason } = std::mem::take(&mut self.ended);
-        self.exec.progress.send_modify(|progress| {
-            let has_run = *progress == Progress::Running;
-            let exit_code = exit_code.unwrap_or(if has_run { UNKNOWN } else { NOT_STARTED });
-            *progress = Progress::Ended {
+        let ExecEnded { exit_code, reason } = std::mem::take(&mut self.outcome);
+        self.exec.state.send_modify(|state| {
+            let has_run = *state == ExecState::Running;
+            let exit_code = exit_code.unwrap_or(if has_run {
+                EXIT_CODE_UNKNOWN
+            } else {
+                EXIT_CODE_NOT_STARTED
+            });
+            *state = ExecState::Ended {
                 at: Instant::now(),
                 exit_code,
-                refusal: (!has_run).then_some(reason),
+                start_error: (!has_run).then_some(reason),
             };
         });
     }
 }
 
-async fn write(output: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+async fn write_and_flush(output: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     output.write_all(bytes).await?;
     output.flush().await
 }
 
-/// If a request cannot be sent, the responses say why.
+/// Returns false if the request could not be sent. The response stream then reports the reason.
 async fn send(requests: &mpsc::Sender<ExecRequest>, item: ToProgram) -> bool {
     requests.send(ExecRequest { item: Some(item) }).await.is_ok()
 }
@@ -162,14 +172,14 @@ async fn send_input(
     credit: &Semaphore,
     requests: &mpsc::Sender<ExecRequest>,
 ) -> Infallible {
-    let mut part = vec![0; INPUT_BYTES];
-    while let Ok(first) = credit.acquire().await {
-        drop(first);
-        let room = credit.available_permits().min(INPUT_BYTES);
-        // Input that cannot be read has ended.
-        let length = input.read(&mut part[..room]).await.unwrap_or(0);
+    let mut buffer = vec![0; INPUT_BUFFER_BYTES];
+    while let Ok(permit) = credit.acquire().await {
+        drop(permit);
+        let capacity = credit.available_permits().min(INPUT_BUFFER_BYTES);
+        // A read error is treated as the end of input.
+        let length = input.read(&mut buffer[..capacity]).await.unwrap_or(0);
         credit.forget_permits(length);
-        if length == 0 || !send(requests, ToProgram::Input(part[..length].to_vec())).await {
+        if length == 0 || !send(requests, ToProgram::Input(buffer[..length].to_vec())).await {
             break;
         }
     }

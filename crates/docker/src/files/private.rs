@@ -4,23 +4,24 @@
 
 use cluster_pb::control::v1::StoredFile;
 use cluster_pb::types::v1::{FileKind, FileUse, Service};
-use cluster_values::stack::LABEL;
+use cluster_values::stack::STACK_LABEL;
 
-use crate::mirror::Objects;
+use crate::mirror::ClusterSnapshot;
 
-/// Whether a service gets the config as a writable file that only its owner may read. The mode is known only from the
+/// Whether a service mounts the config as a writable file that only its owner may read. The mode is known only from the
 /// services, so a stack's config also counts as private before its service is created and after its last use.
-pub(super) fn is_private(config: &StoredFile, objects: &Objects) -> bool {
-    let all = objects.services.values().filter_map(|service| files_of(service)).flatten();
-    let uses: Vec<&FileUse> =
-        all.filter(|file| file.kind() == FileKind::Config && file.name == config.name).collect();
+pub(super) fn is_private(config: &StoredFile, objects: &ClusterSnapshot) -> bool {
+    let all_uses = objects.services.values().filter_map(|service| file_uses(service)).flatten();
+    let uses: Vec<&FileUse> = all_uses
+        .filter(|file| file.kind() == FileKind::Config && file.name == config.name)
+        .collect();
     if uses.is_empty() {
-        return config.labels.contains_key(LABEL);
+        return config.labels.contains_key(STACK_LABEL);
     }
     uses.iter().any(|file| file.writable && file.mode.is_some_and(|mode| mode & 0o044 == 0))
 }
 
-fn files_of(service: &Service) -> Option<&[FileUse]> {
+fn file_uses(service: &Service) -> Option<&[FileUse]> {
     let container = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?;
     Some(container.options.as_ref()?.files.as_slice())
 }
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owner_only_files_and_unused_configs_of_stacks_are_private() {
+    fn owner_only_and_unused_stack_configs_are_private() {
         let file = |name: &str, mode: u32, writable: bool| FileUse {
             kind: FileKind::Config.into(),
             name: name.to_owned(),
@@ -48,12 +49,12 @@ mod tests {
             file("page", 0o644, true),
             file("declared", 0o400, false),
         ];
-        let mut objects = Objects::default();
+        let mut objects = ClusterSnapshot::default();
         objects.services.insert("web".to_owned(), Arc::new(service));
         for (name, private) in
             [("key", true), ("page", false), ("declared", false), ("unused", true)]
         {
-            let labels = [(LABEL.to_owned(), "shop".to_owned())].into();
+            let labels = [(STACK_LABEL.to_owned(), "shop".to_owned())].into();
             let config = StoredFile { name: name.to_owned(), labels, ..StoredFile::default() };
             assert_eq!(is_private(&config, &objects), private, "{name}");
         }

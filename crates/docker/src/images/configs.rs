@@ -1,6 +1,6 @@
-//! A cache of the configurations of images, which Docker merges into its containers and which only workers know.
+//! A cache of image configurations. Docker merges them into its container objects, but only workers know them.
 //!
-//! If no worker answers, a container is shown without its image's settings, and the lookup is repeated later.
+//! If no worker responds, a container is rendered without its image's settings, and the lookup is retried later.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use futures::{StreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::containers::container::Container;
+use crate::containers::container::TaskContainer;
 use crate::control::Control;
-use crate::mirror::Objects;
+use crate::mirror::ClusterSnapshot;
 
-const ENTRIES_MAX: usize = 10_000;
+const MAX_ENTRIES: usize = 10_000;
 const CONCURRENT_LOOKUPS: usize = 16;
-/// The limit for all lookups of one request.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for all lookups of one request together.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The keys are those of [`Container::image_key`].
+/// Image configurations, keyed by [`TaskContainer::image_key`].
 #[derive(Default)]
-pub struct ImageConfigs(Mutex<HashMap<String, Arc<Mutex<Entry>>>>);
+pub struct ImageConfigCache(Mutex<HashMap<String, Arc<Mutex<CacheEntry>>>>);
 
 #[derive(Default)]
-enum Entry {
+enum CacheEntry {
     #[default]
     Unknown,
     Cached(Arc<ImageConfig>),
@@ -38,18 +38,22 @@ enum Entry {
     },
 }
 
-impl ImageConfigs {
-    /// Returns a copy of `objects` in which these containers have the configurations of their images.
+impl ImageConfigCache {
+    /// Returns a copy of `objects` that includes the image configurations of these containers.
     pub async fn attach(
         &self,
         control: &dyn Control,
-        objects: &Objects,
-        mut containers: Vec<Container<'_>>,
-    ) -> Objects {
-        // The last container of each image is used, and the node of a running one certainly has the image.
-        containers.sort_by_key(|it| (is_reachable(it), it.is_running(), it.task.created_at_ms));
-        let by_key: HashMap<_, _> = containers.iter().map(|it| (it.image_key(), *it)).collect();
-        let deadline = Instant::now() + TIMEOUT;
+        objects: &ClusterSnapshot,
+        mut containers: Vec<TaskContainer<'_>>,
+    ) -> ClusterSnapshot {
+        // The last container of each image is queried. Running containers sort last, because their node must have the
+        // image.
+        containers.sort_by_key(|entry| {
+            (is_node_ready(entry), entry.is_running(), entry.task.created_at_ms)
+        });
+        let by_key: HashMap<_, _> =
+            containers.iter().map(|entry| (entry.image_key(), *entry)).collect();
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
         let mut lookups = Vec::new();
         for (key, container) in by_key {
             lookups.push(async move {
@@ -68,42 +72,43 @@ impl ImageConfigs {
         &self,
         control: &dyn Control,
         key: &str,
-        container: Container<'_>,
+        container: TaskContainer<'_>,
         deadline: Instant,
     ) -> Option<Arc<ImageConfig>> {
         let entry = self.entry(key).await;
         let mut entry = entry.lock().await;
         let (task, now) = (container.task, Instant::now());
         match &*entry {
-            Entry::Cached(config) => return Some(config.clone()),
-            Entry::Failed { task_id, retry_at } if *task_id == task.id && now < *retry_at => {
+            CacheEntry::Cached(config) => return Some(config.clone()),
+            CacheEntry::Failed { task_id, retry_at } if *task_id == task.id && now < *retry_at => {
                 return None;
             }
-            _ if !is_reachable(&container) || now >= deadline => return None,
+            _ if !is_node_ready(&container) || now >= deadline => return None,
             _ => {}
         }
         let request =
             InspectImageRequest { node: task.node_id.clone(), image: container.image_reference() };
         let response = timeout_at(deadline, control.inspect_image(request)).await;
-        let config = response.ok().and_then(|it| it.ok()?.config).map(Arc::new);
+        let config = response.ok().and_then(|result| result.ok()?.config).map(Arc::new);
         *entry = match &config {
-            Some(config) => Entry::Cached(config.clone()),
-            None => {
-                Entry::Failed { task_id: task.id.clone(), retry_at: Instant::now() + RETRY_DELAY }
-            }
+            Some(config) => CacheEntry::Cached(config.clone()),
+            None => CacheEntry::Failed {
+                task_id: task.id.clone(),
+                retry_at: Instant::now() + RETRY_DELAY,
+            },
         };
         config
     }
 
-    async fn entry(&self, key: &str) -> Arc<Mutex<Entry>> {
+    async fn entry(&self, key: &str) -> Arc<Mutex<CacheEntry>> {
         let mut entries = self.0.lock().await;
-        if entries.len() >= ENTRIES_MAX {
+        if entries.len() >= MAX_ENTRIES {
             entries.clear();
         }
         entries.entry(key.to_owned()).or_default().clone()
     }
 }
 
-fn is_reachable(container: &Container) -> bool {
+fn is_node_ready(container: &TaskContainer) -> bool {
     container.node().is_some_and(|node| node.is(NodeState::Ready))
 }

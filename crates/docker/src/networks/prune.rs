@@ -1,4 +1,4 @@
-//! `POST /networks/prune`: removes the networks that no service and no task is in.
+//! `POST /networks/prune`: removes the networks that no service or task uses.
 
 use cluster_pb::control::v1 as pb;
 use cluster_values::duration::milliseconds;
@@ -6,25 +6,26 @@ use cluster_wire::Code;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::call::Call;
-use crate::error::Error;
-use crate::filters::Filters;
+use crate::context::RequestContext;
+use crate::error::DockerError;
+use crate::filters::QueryFilters;
 use crate::reply::{self, Reply};
-use crate::time::{NANOS_PER_MS, now_ms, read_nanos};
+use crate::time::{NANOS_PER_MS, now_ms, parse_unix_nanos};
 
 const FILTERS: &[&str] = &["label", "label!", "until"];
 
-pub async fn prune(call: Call) -> Result<Reply, Error> {
-    let filters = call.filters(FILTERS)?;
-    let until_ms = until_ms(&filters, now_ms())?;
-    call.engine.lists.forget().await;
-    let networks = call.engine.lists.networks().await?;
+pub async fn prune(ctx: RequestContext) -> Result<Reply, DockerError> {
+    let filters = ctx.filters(FILTERS)?;
+    let until_ms = parse_until(&filters, now_ms())?;
+    ctx.engine.lists.invalidate().await;
+    let networks = ctx.engine.lists.networks().await?;
     let mut removed = Vec::new();
-    let unused: Vec<_> = networks.iter().filter(|it| goes(it, &filters, until_ms)).collect();
+    let unused: Vec<_> =
+        networks.iter().filter(|candidate| should_prune(candidate, &filters, until_ms)).collect();
     for network in unused {
         let request = pb::RemoveNetworkRequest { network: network.id.clone() };
-        let outcome = call.control.remove_network(request).await;
-        call.engine.lists.forget().await;
+        let outcome = ctx.control.remove_network(request).await;
+        ctx.engine.lists.invalidate().await;
         match outcome {
             Ok(_) => removed.push(&network.name),
             Err(failure) if matches!(failure.code, Code::NetworkInUse | Code::NotFound) => {}
@@ -34,30 +35,31 @@ pub async fn prune(call: Call) -> Result<Reply, Error> {
     Ok(reply::ok(json!({ "NetworksDeleted": removed })))
 }
 
-fn goes(network: &pb::Network, filters: &Filters, until_ms: u64) -> bool {
-    let is_spared =
-        !filters.values("label!").is_empty() && filters.admit_labels("label!", &network.labels);
+fn should_prune(network: &pb::Network, filters: &QueryFilters, until_ms: u64) -> bool {
+    let is_excluded =
+        !filters.values("label!").is_empty() && filters.matches_labels("label!", &network.labels);
     network.services.is_empty()
         && !super::is_permanent(network)
         && network.created_at_ms <= until_ms
-        && filters.admit_labels("label", &network.labels)
-        && !is_spared
+        && filters.matches_labels("label", &network.labels)
+        && !is_excluded
 }
 
-/// Clients pass this filter on as it was typed.
-fn until_ms(filters: &Filters, now_ms: u64) -> Result<u64, Error> {
-    let read = |text: &str| {
-        let moment = || text.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok();
+/// Parses the `until` filter. Clients forward the user's input unchanged, so it may be a Unix time, a timestamp or an
+/// age.
+fn parse_until(filters: &QueryFilters, now_ms: u64) -> Result<u64, DockerError> {
+    let parse = |text: &str| {
+        let timestamp = || text.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok();
         let age = || Some(now_ms.saturating_sub(milliseconds(text).ok()?));
-        read_nanos(text).map(|nanos| nanos / NANOS_PER_MS).or_else(moment).or_else(age)
+        parse_unix_nanos(text).map(|nanos| nanos / NANOS_PER_MS).or_else(timestamp).or_else(age)
     };
     let until_ms = match filters.values("until") {
         [] => Some(u64::MAX),
-        [text] => read(text),
+        [text] => parse(text),
         _ => None,
     };
     until_ms.ok_or_else(|| {
-        Error::invalid(
+        DockerError::invalid(
             "invalid filter 'until'; give one age such as 24h, or a time such as 2030-01-31T12:00:00Z",
         )
     })
@@ -67,8 +69,8 @@ fn until_ms(filters: &Filters, now_ms: u64) -> Result<u64, Error> {
 mod tests {
     use super::*;
 
-    /// Of a network that is made in the 60th second, 40 s later.
-    fn prunes(filters: &str, name: &str, services: &[&str]) -> Result<bool, Error> {
+    /// Returns whether a network that was created at second 60 is pruned at second 100.
+    fn is_pruned(filters: &str, name: &str, services: &[&str]) -> Result<bool, DockerError> {
         let network = pb::Network {
             name: name.into(),
             labels: [("keep".to_owned(), "yes".to_owned())].into(),
@@ -76,13 +78,13 @@ mod tests {
             services: services.iter().map(ToString::to_string).collect(),
             ..Default::default()
         };
-        let filters = Filters::parse(Some(filters), FILTERS)?;
-        Ok(goes(&network, &filters, until_ms(&filters, 100_000)?))
+        let filters = QueryFilters::parse(Some(filters), FILTERS)?;
+        Ok(should_prune(&network, &filters, parse_until(&filters, 100_000)?))
     }
 
     #[test]
-    fn only_unused_networks_that_meet_all_filters_go() {
-        for (filters, wanted) in [
+    fn only_unused_networks_matching_all_filters_are_pruned() {
+        for (filters, expected) in [
             ("{}", true),
             (r#"{"label":["keep=no"]}"#, false),
             (r#"{"label!":["keep"]}"#, false),
@@ -92,10 +94,10 @@ mod tests {
             (r#"{"until":["59.5"]}"#, false),
             (r#"{"until":["1970-01-01T00:01:01Z"]}"#, true),
         ] {
-            assert_eq!(prunes(filters, "back", &[]), Ok(wanted), "{filters}");
+            assert_eq!(is_pruned(filters, "back", &[]), Ok(expected), "{filters}");
         }
-        assert_eq!(prunes("{}", "back", &["web"]), Ok(false));
-        assert_eq!(prunes("{}", cluster_model::network::DEFAULT, &[]), Ok(false));
-        assert!(prunes(r#"{"until":["yesterday"]}"#, "back", &[]).is_err());
+        assert_eq!(is_pruned("{}", "back", &["web"]), Ok(false));
+        assert_eq!(is_pruned("{}", cluster_model::network::DEFAULT_NETWORK, &[]), Ok(false));
+        assert!(is_pruned(r#"{"until":["yesterday"]}"#, "back", &[]).is_err());
     }
 }

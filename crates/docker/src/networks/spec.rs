@@ -1,4 +1,4 @@
-//! The body of `POST /networks/create`.
+//! Translates the body of `POST /networks/create`.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -6,19 +6,19 @@ use std::net::Ipv4Addr;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
+use crate::error::DockerError;
 
 type Labels = BTreeMap<String, String>;
 
-pub const ENCRYPTED: &str = "encrypted";
-const MTU: &str = "com.docker.network.driver.mtu";
-/// The label that keeps [`Sent`].
-const SENT: &str = "cluster.docker-api.sent";
-const OF_COMPOSE: &str = "com.docker.compose.network";
+pub const ENCRYPTED_OPTION: &str = "encrypted";
+const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// The label that stores [`NetworkExtras`].
+const EXTRAS_LABEL: &str = "cluster.docker-api.sent";
+const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Spec {
+pub struct NetworkCreateBody {
     pub name: String,
     driver: String,
     scope: String,
@@ -32,7 +32,7 @@ pub struct Spec {
     #[serde(rename = "EnableIPv6")]
     ipv6: bool,
     #[serde(rename = "IPAM")]
-    ipam: Ipam,
+    ipam: IpamSpec,
     options: Labels,
     labels: Labels,
 }
@@ -45,15 +45,15 @@ struct ConfigFrom {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Ipam {
+struct IpamSpec {
     driver: String,
     options: Labels,
-    config: Vec<Range>,
+    config: Vec<IpamRange>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Range {
+struct IpamRange {
     subnet: String,
     #[serde(rename = "IPRange")]
     part: String,
@@ -61,19 +61,20 @@ struct Range {
     auxiliary_addresses: Labels,
 }
 
-impl Range {
+impl IpamRange {
     /// Whether the gateway is absent, or is the subnet's first address, which Docker would choose itself.
     fn has_default_gateway(&self) -> bool {
-        let number = |text: &str| text.parse().ok().map(Ipv4Addr::to_bits);
-        let first = self.subnet.split('/').next().and_then(|it| number(it)?.checked_add(1));
-        self.gateway.is_empty() || first.is_some() && first == number(&self.gateway)
+        let parse_address = |text: &str| text.parse().ok().map(Ipv4Addr::to_bits);
+        let first =
+            self.subnet.split('/').next().and_then(|base| parse_address(base)?.checked_add(1));
+        self.gateway.is_empty() || first.is_some() && first == parse_address(&self.gateway)
     }
 }
 
-/// What changes nothing here, but must come back: Ansible and Terraform replace a network that differs in it.
+/// Settings that have no effect here but must be returned on inspect, or Ansible and Terraform recreate the network.
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Sent {
+pub struct NetworkExtras {
     pub attachable: bool,
     pub options: Labels,
     /// The gateways by subnet.
@@ -81,33 +82,38 @@ pub struct Sent {
     pub gateways: Labels,
 }
 
-/// The user's labels, and what ours holds.
-pub fn split(labels: &Labels) -> (Labels, Sent) {
+/// Splits the stored labels into the user's labels and the settings in our internal label.
+pub fn split_labels(labels: &Labels) -> (Labels, NetworkExtras) {
     let mut labels = labels.clone();
-    let sent = labels.remove(SENT).and_then(|text| serde_json::from_str(&text).ok());
-    (labels, sent.unwrap_or_default())
+    let extras = labels.remove(EXTRAS_LABEL).and_then(|text| serde_json::from_str(&text).ok());
+    (labels, extras.unwrap_or_default())
 }
 
-impl Spec {
-    /// With warnings.
-    pub fn request(self) -> Result<(CreateNetworkRequest, Vec<String>), Error> {
-        // The first write of `docker compose up`, which would fail later and leave the network behind.
-        if self.labels.contains_key(OF_COMPOSE) {
-            return Err(crate::unsupported::compose());
+impl NetworkCreateBody {
+    /// Converts the body into a request for the cluster API, and also returns warnings.
+    pub fn into_request(self) -> Result<(CreateNetworkRequest, Vec<String>), DockerError> {
+        // Creating a network is the first write of `docker compose up`, which would fail later and leave the network
+        // behind.
+        if self.labels.contains_key(COMPOSE_NETWORK_LABEL) {
+            return Err(crate::unsupported::compose_error());
         }
-        if let Some((field, fix)) = self.refused() {
-            return Err(Error::invalid(format!("field {field}: {fix}")));
+        if let Some((field, hint)) = self.find_unsupported_field() {
+            return Err(DockerError::invalid(format!("field {field}: {hint}")));
         }
-        let mtu = format!("{MTU} has no effect; workers find the MTU, or take it from --mtu");
-        let warnings = self.options.contains_key(MTU).then_some(mtu).into_iter().collect();
-        // Without the option the cluster decides, and encrypts where it can.
-        let encrypted = self.options.get(ENCRYPTED).filter(|it| *it != "false").map(|_| true);
+        let mtu_warning =
+            format!("{MTU_OPTION} has no effect; workers find the MTU, or take it from --mtu");
+        let warnings =
+            self.options.contains_key(MTU_OPTION).then_some(mtu_warning).into_iter().collect();
+        // Without this option the cluster decides, and enables encryption where possible.
+        let encrypted =
+            self.options.get(ENCRYPTED_OPTION).filter(|entry| *entry != "false").map(|_| true);
         let mut labels = self.labels;
         let with_gateway = self.ipam.config.iter().filter(|range| !range.gateway.is_empty());
-        let gateways = with_gateway.map(|it| (it.subnet.clone(), it.gateway.clone())).collect();
-        let sent = Sent { attachable: self.attachable, options: self.options, gateways };
-        if sent != Sent::default() {
-            labels.insert(SENT.into(), serde_json::json!(sent).to_string());
+        let gateways =
+            with_gateway.map(|entry| (entry.subnet.clone(), entry.gateway.clone())).collect();
+        let extras = NetworkExtras { attachable: self.attachable, options: self.options, gateways };
+        if extras != NetworkExtras::default() {
+            labels.insert(EXTRAS_LABEL.into(), serde_json::json!(extras).to_string());
         }
         let subnets = self.ipam.config.into_iter().map(|range| range.subnet);
         let subnets = subnets.filter(|subnet| !subnet.is_empty()).collect();
@@ -115,32 +121,41 @@ impl Spec {
         Ok((CreateNetworkRequest { name, labels, internal, subnets, encrypted, ipv6 }, warnings))
     }
 
-    fn refused(&self) -> Option<(&'static str, &'static str)> {
-        let is_other = |value: &str, only| !value.is_empty() && value != only;
-        let any_range = |is_set: fn(&Range) -> bool| self.ipam.config.iter().any(is_set);
-        let has_other_option = self.options.keys().any(|key| key != ENCRYPTED && key != MTU);
-        let (all_nodes, only_subnet) =
+    fn find_unsupported_field(&self) -> Option<(&'static str, &'static str)> {
+        let is_set_other_than = |value: &str, supported| !value.is_empty() && value != supported;
+        let any_range = |is_set: fn(&IpamRange) -> bool| self.ipam.config.iter().any(is_set);
+        let has_other_option =
+            self.options.keys().any(|key| key != ENCRYPTED_OPTION && key != MTU_OPTION);
+        let (overlay_hint, subnet_hint) =
             ("networks span all nodes; use --driver overlay", "leave it out; give only the subnet");
-        let no_templates = "leave it out; give the settings with the network itself";
+        let config_hint = "leave it out; give the settings with the network itself";
         let checks = [
-            (is_other(&self.driver, "overlay"), "Driver", all_nodes),
-            (is_other(&self.scope, "swarm"), "Scope", all_nodes),
+            (is_set_other_than(&self.driver, "overlay"), "Driver", overlay_hint),
+            (is_set_other_than(&self.scope, "swarm"), "Scope", overlay_hint),
             (self.ingress, "Ingress", "leave it out; published ports need no network"),
-            (self.config_only, "ConfigOnly", no_templates),
-            (!self.config_from.network.is_empty(), "ConfigFrom", no_templates),
+            (self.config_only, "ConfigOnly", config_hint),
+            (!self.config_from.network.is_empty(), "ConfigFrom", config_hint),
             (self.ipv4 == Some(false), "EnableIPv4", "leave it out; every network has IPv4"),
-            (is_other(&self.ipam.driver, "default"), "IPAM.Driver", only_subnet),
-            (!self.ipam.options.is_empty(), "IPAM.Options", only_subnet),
-            (any_range(|it| !it.part.is_empty()), "IPAM.Config.IPRange", only_subnet),
-            (any_range(|it| !it.has_default_gateway()), "IPAM.Config.Gateway", only_subnet),
+            (is_set_other_than(&self.ipam.driver, "default"), "IPAM.Driver", subnet_hint),
+            (!self.ipam.options.is_empty(), "IPAM.Options", subnet_hint),
             (
-                any_range(|it| !it.auxiliary_addresses.is_empty()),
+                any_range(|ipam_range| !ipam_range.part.is_empty()),
+                "IPAM.Config.IPRange",
+                subnet_hint,
+            ),
+            (
+                any_range(|ipam_range| !ipam_range.has_default_gateway()),
+                "IPAM.Config.Gateway",
+                subnet_hint,
+            ),
+            (
+                any_range(|ipam_range| !ipam_range.auxiliary_addresses.is_empty()),
                 "IPAM.Config.AuxiliaryAddresses",
-                only_subnet,
+                subnet_hint,
             ),
             (has_other_option, "Options", "leave out all but `encrypted`"),
         ];
-        checks.into_iter().find(|(fails, ..)| *fails).map(|(_, field, fix)| (field, fix))
+        checks.into_iter().find(|(fails, ..)| *fails).map(|(_, field, hint)| (field, hint))
     }
 }
 
@@ -150,26 +165,26 @@ mod tests {
 
     use super::*;
 
-    fn request(sent: &Value) -> Result<CreateNetworkRequest, Error> {
-        Ok(crate::lenient::read::<Spec>(sent)?.request()?.0)
+    fn request(sent: &Value) -> Result<CreateNetworkRequest, DockerError> {
+        Ok(crate::lenient::from_value::<NetworkCreateBody>(sent)?.into_request()?.0)
     }
 
     #[test]
-    fn what_changes_nothing_comes_back_and_is_no_label_of_the_user() {
+    fn extras_round_trip_without_appearing_in_user_labels() {
         let sent =
             json!({ "Attachable": true, "Options": { "encrypted": "" }, "Labels": { "a": "" } });
         let request = request(&sent).unwrap();
         assert_eq!(request.encrypted, Some(true));
-        let (labels, kept) = split(&request.labels);
+        let (labels, extras) = split_labels(&request.labels);
         assert_eq!(
-            (json!(labels), json!(kept.options)),
+            (json!(labels), json!(extras.options)),
             (json!({ "a": "" }), json!({ "encrypted": "" }))
         );
-        assert!(kept.attachable);
+        assert!(extras.attachable);
     }
 
     #[test]
-    fn what_cannot_be_honoured_is_refused_by_its_name() {
+    fn unsupported_field_is_rejected_by_name() {
         for (sent, field) in [
             (json!({ "Driver": "bridge" }), "Driver"),
             (json!({ "EnableIPv4": false }), "EnableIPv4"),
@@ -185,12 +200,12 @@ mod tests {
 
     #[test]
     fn only_the_default_gateway_is_accepted() {
-        let with = |gateway: &str| {
+        let with_gateway = |gateway: &str| {
             let range = json!({ "Subnet": "10.50.0.0/24", "Gateway": gateway });
             request(&json!({ "IPAM": { "Config": [range] } }))
         };
-        let (_, sent) = split(&with("10.50.0.1").unwrap().labels);
-        assert_eq!(sent.gateways["10.50.0.0/24"], "10.50.0.1");
-        assert!(with("10.50.0.254").is_err() && with("x").is_err());
+        let (_, extras) = split_labels(&with_gateway("10.50.0.1").unwrap().labels);
+        assert_eq!(extras.gateways["10.50.0.0/24"], "10.50.0.1");
+        assert!(with_gateway("10.50.0.254").is_err() && with_gateway("x").is_err());
     }
 }

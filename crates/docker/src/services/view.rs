@@ -1,4 +1,4 @@
-//! A service as Docker shows it. Values in, values out.
+//! Renders a service as Docker's JSON. This module does no I/O.
 
 use cluster_pb::control::v1::Network;
 use cluster_pb::types::v1::service_spec::Mode;
@@ -6,75 +6,79 @@ use cluster_pb::types::v1::{NetworkAddress, Service, ServiceSpec};
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 use serde_json::{Value, json};
 
-use crate::access::Rights;
-use crate::mirror::Objects;
+use crate::access::CallerRights;
+use crate::mirror::ClusterSnapshot;
 use crate::spec::{self, Port, Spec};
-use crate::time::moment;
+use crate::time::format_time;
 
-pub struct View<'a> {
-    pub objects: &'a Objects,
+pub struct ServiceRenderer<'a> {
+    pub objects: &'a ClusterSnapshot,
     pub networks: &'a [Network],
-    pub rights: &'a Rights,
+    pub rights: &'a CallerRights,
 }
 
-impl View<'_> {
-    pub fn service(&self, service: &Service, inserts_defaults: bool) -> Value {
-        let mut shown = spec::present(service, self.networks);
+impl ServiceRenderer<'_> {
+    pub fn service(&self, service: &Service, insert_defaults: bool) -> Value {
+        let mut current = spec::to_docker_spec(service, self.networks);
         let revision = self.objects.revision(&service.id, service.previous);
-        let mut previous =
-            spec::previous(service, &shown, revision, self.networks).map(|it| it.spec);
-        for spec in previous.iter_mut().chain([&mut shown]) {
-            spec::conceal(&mut spec.task_template, self.rights);
+        let mut previous = spec::previous_spec(service, &current, revision, self.networks)
+            .map(|before| before.spec);
+        for spec in previous.iter_mut().chain([&mut current]) {
+            spec::redact(&mut spec.task_template, self.rights);
         }
-        if inserts_defaults {
-            spec::with_defaults(&mut shown);
+        if insert_defaults {
+            spec::insert_defaults(&mut current);
         }
         let job = service.run.as_ref().map(|run| {
-            json!({ "JobIteration": { "Index": service.revision }, "LastExecution": moment(run.started_at_ms) })
+            json!({ "JobIteration": { "Index": service.revision }, "LastExecution": format_time(run.started_at_ms) })
         });
-        let mut all = json!({
+        let mut rendered = json!({
             "ID": service.id,
-            "CreatedAt": moment(service.created_at_ms),
-            "UpdatedAt": moment(service.updated_at_ms),
-            "Spec": shown,
+            "CreatedAt": format_time(service.created_at_ms),
+            "UpdatedAt": format_time(service.updated_at_ms),
+            "Spec": current,
             "PreviousSpec": previous,
         });
-        all["Version"] = json!({ "Index": service.version });
-        all["Endpoint"] = self.endpoint(service, &shown);
-        all["UpdateStatus"] = update_status(service, &shown.name, self.rights).into();
-        all["JobStatus"] = job.into();
-        all
+        rendered["Version"] = json!({ "Index": service.version });
+        rendered["Endpoint"] = self.endpoint(service, &current);
+        rendered["UpdateStatus"] = update_status(service, &current.name, self.rights).into();
+        rendered["JobStatus"] = job.into();
+        rendered
     }
 
-    fn endpoint(&self, service: &Service, shown: &Spec) -> Value {
-        let asked = shown.endpoint_spec.clone().unwrap_or_default();
+    fn endpoint(&self, service: &Service, current: &Spec) -> Value {
+        let endpoint_spec = current.endpoint_spec.clone().unwrap_or_default();
         let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         let ports = service.ports.iter().chain(task.into_iter().flat_map(|task| &task.host_ports));
-        let named = |mut port: Port| {
-            let is_it = |it: &&Port| {
-                (it.target_port, &it.protocol) == (port.target_port, &port.protocol)
-                    && [0, port.published_port].contains(&it.published_port)
+        let with_name = |mut port: Port| {
+            let is_same_port = |entry: &&Port| {
+                (entry.target_port, &entry.protocol) == (port.target_port, &port.protocol)
+                    && [0, port.published_port].contains(&entry.published_port)
             };
-            port.name =
-                asked.ports.iter().find(is_it).map(|it| it.name.clone()).unwrap_or_default();
+            port.name = endpoint_spec
+                .ports
+                .iter()
+                .find(is_same_port)
+                .map(|entry| entry.name.clone())
+                .unwrap_or_default();
             port
         };
-        let ports: Vec<Port> = ports.map(spec::port).map(named).collect();
-        let addresses = service.addresses.iter().filter(|_| asked.mode != "dnsrr");
-        let address = |it: &NetworkAddress| {
-            let address = spec::cidr(it, self.networks);
-            json!({ "Addr": address, "NetworkID": it.network_id })
+        let ports: Vec<Port> = ports.map(spec::port).map(with_name).collect();
+        let addresses = service.addresses.iter().filter(|_| endpoint_spec.mode != "dnsrr");
+        let address = |entry: &NetworkAddress| {
+            let address = spec::cidr(entry, self.networks);
+            json!({ "Addr": address, "NetworkID": entry.network_id })
         };
         let addresses: Vec<Value> = addresses.map(address).collect();
         json!({
-            "Spec": asked,
+            "Spec": endpoint_spec,
             "Ports": (!ports.is_empty()).then_some(ports),
             "VirtualIPs": (!addresses.is_empty()).then_some(addresses),
         })
     }
 }
 
-/// As the filter names it.
+/// Returns the service's mode as the `mode` filter spells it.
 pub fn mode(spec: &ServiceSpec) -> &'static str {
     match spec.mode() {
         Mode::Unspecified | Mode::Replicated => "replicated",
@@ -85,9 +89,9 @@ pub fn mode(spec: &ServiceSpec) -> &'static str {
 }
 
 pub fn status(service: &Service) -> Value {
-    // Of a job, Docker desires those that may run now.
+    // For a job, Docker counts as desired only the tasks that may run now.
     let desired = match service.spec.as_ref().map(|spec| (spec.mode(), spec.max_concurrent)) {
-        Some((Mode::ReplicatedJob, at_once @ 1..)) => at_once,
+        Some((Mode::ReplicatedJob, max_concurrent @ 1..)) => max_concurrent,
         Some((Mode::GlobalJob, _)) => service.desired.saturating_sub(service.completed),
         _ => service.desired,
     };
@@ -95,29 +99,32 @@ pub fn status(service: &Service) -> Value {
     json!({ "RunningTasks": service.running, "DesiredTasks": desired, "CompletedTasks": completed })
 }
 
-/// Docker's CLI stops waiting at `completed`, so a rollout that is over shows only while it is that of the last update.
-fn update_status(service: &Service, name: &str, rights: &Rights) -> Option<Value> {
+/// Renders `UpdateStatus`. A completed rollout is reported only if it belongs to the last update, because Docker's CLI
+/// stops waiting when it sees `completed`.
+fn update_status(service: &Service, name: &str, rights: &CallerRights) -> Option<Value> {
     let rollout = service.rollout.as_ref().filter(|_| !spec::was_scaled_while_paused(service))?;
-    let (is_back, is_over) =
+    let (is_rollback, is_completed) =
         (rollout.is(RolloutKind::Rollback), rollout.is(RolloutState::Completed));
-    if is_over && (rollout.since_ms < service.updated_at_ms || (rollout.total == 0 && !is_back)) {
+    if is_completed
+        && (rollout.since_ms < service.updated_at_ms || (rollout.total == 0 && !is_rollback))
+    {
         return None;
     }
-    let (state, back_state, way_on) = match rollout.typed() {
+    let (state, rollback_state, resume_command) = match rollout.typed() {
         Some(RolloutState::Completed) => ("completed", "rollback_completed", None),
         Some(RolloutState::Running) => ("updating", "rollback_started", None),
         Some(RolloutState::AwaitingPromotion) => ("paused", "rollback_paused", Some("promote")),
         _ => ("paused", "rollback_paused", Some("update --resume")),
     };
-    let why = rights.message(&rollout.message);
-    let message = match way_on {
-        Some(verb) => format!("{why}; go on with `clusterctl service {verb} {name}`"),
-        None => why.to_owned(),
+    let reason = rights.message(&rollout.message);
+    let message = match resume_command {
+        Some(verb) => format!("{reason}; go on with `clusterctl service {verb} {name}`"),
+        None => reason.to_owned(),
     };
     Some(json!({
-        "State": if is_back { back_state } else { state },
-        "StartedAt": moment(rollout.started_at_ms),
-        "CompletedAt": is_over.then(|| moment(rollout.since_ms)),
+        "State": if is_rollback { rollback_state } else { state },
+        "StartedAt": format_time(rollout.started_at_ms),
+        "CompletedAt": is_completed.then(|| format_time(rollout.since_ms)),
         "Message": message,
     }))
 }
@@ -129,15 +136,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_rollout_of_the_last_update_can_end_a_wait() {
-        let shown = |kind: &str, state: &str, since_ms, total| {
+    fn completed_is_reported_only_for_latest_update() {
+        let status_for = |kind: &str, state: &str, since_ms, total| {
             let (kind, state, message) = (kind.into(), state.into(), "why".into());
             let rollout =
                 Some(Rollout { kind, state, since_ms, total, message, ..Default::default() });
             let service = Service { updated_at_ms: 10, rollout, ..Default::default() };
-            update_status(&service, "web", &Rights::OF_USERS)
+            update_status(&service, "web", &CallerRights::UNRESTRICTED)
         };
-        for (kind, state, since_ms, total, wanted) in [
+        for (kind, state, since_ms, total, expected) in [
             ("update", "running", 5, 1, Some("updating")),
             ("update", "completed", 11, 1, Some("completed")),
             ("update", "completed", 9, 1, None),
@@ -147,30 +154,30 @@ mod tests {
             ("rollback", "paused", 11, 1, Some("rollback_paused")),
             ("rollback", "completed", 10, 0, Some("rollback_completed")),
         ] {
-            let status = shown(kind, state, since_ms, total);
+            let status = status_for(kind, state, since_ms, total);
             assert_eq!(
-                status.as_ref().and_then(|it| it["State"].as_str()),
-                wanted,
+                status.as_ref().and_then(|value| value["State"].as_str()),
+                expected,
                 "{kind} {state} {since_ms}"
             );
         }
-        let waiting = shown("update", "awaiting-promotion", 11, 1).unwrap();
+        let waiting = status_for("update", "awaiting-promotion", 11, 1).unwrap();
         assert_eq!(waiting["Message"], "why; go on with `clusterctl service promote web`");
     }
 
     #[test]
-    fn a_job_desires_the_tasks_that_may_run_now() {
+    fn job_desired_count_is_currently_runnable_tasks() {
         let desired = |mode: Mode, max_concurrent| {
             let spec =
                 Some(ServiceSpec { mode: mode.into(), max_concurrent, ..Default::default() });
             let run = Some(JobRun::default());
             status(&Service { spec, run, desired: 5, completed: 2, ..Default::default() })["DesiredTasks"].clone()
         };
-        let all = [
+        let rendered = [
             desired(Mode::ReplicatedJob, 1),
             desired(Mode::ReplicatedJob, 0),
             desired(Mode::GlobalJob, 0),
         ];
-        assert_eq!(all, [1, 5, 3]);
+        assert_eq!(rendered, [1, 5, 3]);
     }
 }

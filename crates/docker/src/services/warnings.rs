@@ -1,15 +1,15 @@
-//! Warnings about a service that was written successfully, but does not behave as it would in a swarm.
+//! Warnings for a service that was created or updated successfully, but behaves differently than it would in Swarm.
 
-use cluster_values::constraint::ON_MANAGERS;
+use cluster_values::constraint::MANAGER_CONSTRAINT;
 
-use crate::call::Call;
-use crate::nodes::has_manager_beside;
+use crate::context::RequestContext;
+use crate::nodes::has_colocated_manager;
 use crate::spec;
 
-/// The write has happened, so a failed read only costs the warnings.
-pub async fn after_write(call: &Call, id: &str) -> Vec<String> {
+/// Returns the warnings for a service. The write has already succeeded, so a failed read only omits warnings.
+pub async fn after_write(ctx: &RequestContext, id: &str) -> Vec<String> {
     let mut warnings = Vec::new();
-    let Ok(objects) = call.objects().await else { return warnings };
+    let Ok(objects) = ctx.objects().await else { return warnings };
     let Some(service) = objects.services.get(id) else { return warnings };
     let Some(spec) = &service.spec else { return warnings };
     let name = &spec.name;
@@ -19,10 +19,11 @@ pub async fn after_write(call: &Call, id: &str) -> Vec<String> {
         ));
     }
     let constraints = spec.task.as_ref().map_or(&[][..], |task| &task.constraints);
-    let needs_manager = constraints.iter().any(|it| it == ON_MANAGERS || it == "node.role!=worker");
+    let needs_manager =
+        constraints.iter().any(|text| text == MANAGER_CONSTRAINT || text == "node.role!=worker");
     if needs_manager
-        && let Ok(cluster) = call.engine.lists.cluster().await
-        && !objects.workers.values().any(|worker| has_manager_beside(worker, &cluster.managers))
+        && let Ok(cluster) = ctx.engine.lists.cluster().await
+        && !objects.workers.values().any(|worker| has_colocated_manager(worker, &cluster.managers))
     {
         warnings.push(format!(
             "service {name} cannot start, because no manager's machine has a worker; remove its constraint on \

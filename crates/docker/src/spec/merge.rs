@@ -1,8 +1,8 @@
-//! Applies what a client changed to the stored spec, and nothing else.
+//! A three-way merge that applies only the client's changes to the stored spec.
 //!
-//! There are three specs: `own` is stored, `base` is what Docker's view of it reads as, `new` is what the client sent.
-//! A field in which `new` equals `base` keeps its stored value. So all that Docker cannot see survives, and a spec that
-//! is posted back replaces no task.
+//! `stored` is the stored spec, `base` is the same spec after a round trip through Docker's format, and `new` is the
+//! spec that the client sent. A field in which `new` equals `base` keeps its stored value. Settings that Docker cannot
+//! represent are therefore preserved, and posting a spec back unchanged replaces no task.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ macro_rules! take_changed {
     };
 }
 
-/// The three of a part that may be absent.
+/// Selects an optional field from all three specs, using the default where it is absent.
 macro_rules! parts {
     ($own:expr, $base:expr, $new:expr; $field:ident) => {
         (
@@ -30,110 +30,151 @@ macro_rules! parts {
     };
 }
 
-pub fn service(own: &mut pb::ServiceSpec, base: pb::ServiceSpec, mut new: pb::ServiceSpec) {
-    // A grant is shown only if a client of Docker's API made it, and only then can such a client take it away.
+pub fn merge_service(
+    stored: &mut pb::ServiceSpec,
+    base: pb::ServiceSpec,
+    mut new: pb::ServiceSpec,
+) {
+    // A grant is visible to Docker's clients only if it was made through the Docker API, and only then can they revoke
+    // it.
     if !base.labels.contains_key(DOCKER_API_LABEL)
-        && let Some((label, grant)) = own.labels.remove_entry(DOCKER_API_LABEL)
+        && let Some((label, grant)) = stored.labels.remove_entry(DOCKER_API_LABEL)
     {
         new.labels.entry(label).or_insert(grant);
     }
-    own.labels = new.labels;
-    take_changed!(own, base, new; name, mode, replicas, max_concurrent);
-    for (own, base, new) in [parts!(own, base, new; update), parts!(own, base, new; rollback)] {
-        take_changed!(own, base, new; parallelism, delay_ms, monitor_ms, order, failure_action, max_failure_ratio_ppm);
-    }
-    ports(&mut own.ports, &base.ports, new.ports);
-    let (own, base, new) = parts!(own, base, new; task);
-    task(own, base, new);
-}
-
-fn task(own: &mut pb::TaskSpec, base: pb::TaskSpec, new: pb::TaskSpec) {
-    take_changed!(own, base, new; limits, reservations, force_update, spread_over, max_per_node, generic);
-    if new.restart != base.restart {
-        let max_delay_ms = own.restart.and_then(|policy| policy.max_delay_ms);
-        own.restart = Some(pb::RestartPolicy { max_delay_ms, ..new.restart.unwrap_or_default() });
-    }
-    set(&mut own.constraints, &base.constraints, new.constraints, String::clone);
-    ports(&mut own.host_ports, &base.host_ports, new.host_ports);
+    stored.labels = new.labels;
+    take_changed!(stored, base, new; name, mode, replicas, max_concurrent);
+    for (stored, base, new) in
+        [parts!(stored, base, new; update), parts!(stored, base, new; rollback)]
     {
-        let (own, base, new) = parts!(own, base, new; health);
-        take_changed!(own, base, new; ignore_image, liveness);
+        take_changed!(stored, base, new; parallelism, delay_ms, monitor_ms, order, failure_action, max_failure_ratio_ppm);
     }
-    let (own, base, new) = parts!(own, base, new; container);
-    container(own, base, new);
+    merge_ports(&mut stored.ports, &base.ports, new.ports);
+    let (stored, base, new) = parts!(stored, base, new; task);
+    merge_task(stored, base, new);
 }
 
-fn container(own: &mut pb::ContainerSpec, base: pb::ContainerSpec, new: pb::ContainerSpec) {
-    let mut places = mounted(own);
-    list(&mut places, &mounted(&base), mounted(&new), Mounted::target, Mounted::adopt);
-    let options = own.options.get_or_insert_default();
-    (own.mounts, options.tmpfs, options.docker_socket) = Default::default();
-    for place in places {
-        match place {
-            Mounted::Mount(mount) => own.mounts.push(*mount),
-            Mounted::Tmpfs(mount) => options.tmpfs.push(mount),
-            Mounted::Socket(socket) => options.docker_socket = Some(socket),
+fn merge_task(stored: &mut pb::TaskSpec, base: pb::TaskSpec, new: pb::TaskSpec) {
+    take_changed!(stored, base, new; limits, reservations, force_update, spread_over, max_per_node, generic);
+    if new.restart != base.restart {
+        let max_delay_ms = stored.restart.and_then(|policy| policy.max_delay_ms);
+        stored.restart =
+            Some(pb::RestartPolicy { max_delay_ms, ..new.restart.unwrap_or_default() });
+    }
+    merge_visible_list(&mut stored.constraints, &base.constraints, new.constraints, String::clone);
+    merge_ports(&mut stored.host_ports, &base.host_ports, new.host_ports);
+    {
+        let (stored, base, new) = parts!(stored, base, new; health);
+        take_changed!(stored, base, new; ignore_image, liveness);
+    }
+    let (stored, base, new) = parts!(stored, base, new; container);
+    merge_container(stored, base, new);
+}
+
+fn merge_container(
+    stored: &mut pb::ContainerSpec,
+    base: pb::ContainerSpec,
+    new: pb::ContainerSpec,
+) {
+    let mut entries = mount_entries(stored);
+    merge_partial_list(
+        &mut entries,
+        &mount_entries(&base),
+        mount_entries(&new),
+        MountEntry::target,
+        MountEntry::inherit_hidden_fields,
+    );
+    let options = stored.options.get_or_insert_default();
+    (stored.mounts, options.tmpfs, options.docker_socket) = Default::default();
+    for entry in entries {
+        match entry {
+            MountEntry::Mount(mount) => stored.mounts.push(*mount),
+            MountEntry::Tmpfs(mount) => options.tmpfs.push(mount),
+            MountEntry::Socket(socket) => options.docker_socket = Some(socket),
         }
     }
-    // Docker's CLI writes `web` as `web:latest` with every update. The same name without its digest is looked up again.
-    if !is_same_image(&new.image, &base.image) && !is_same_image(&new.image, &own.image) {
-        (own.image, options.image_digest) = (new.image, None);
+    // Docker's CLI rewrites `web` as `web:latest` on every update. The same name without its digest is resolved again.
+    if !is_same_image(&new.image, &base.image) && !is_same_image(&new.image, &stored.image) {
+        (stored.image, options.image_digest) = (new.image, None);
     }
-    take_changed!(own, base, new; entrypoint, args, workdir, user, hostname, read_only, stop_signal);
-    take_changed!(own, base, new; stop_grace_period_ms, labels);
-    set(&mut own.env, &base.env, new.env, |pair| key_of(pair).to_owned());
-    self::options(options, *base.options.unwrap_or_default(), *new.options.unwrap_or_default());
+    take_changed!(stored, base, new; entrypoint, args, workdir, user, hostname, read_only, stop_signal);
+    take_changed!(stored, base, new; stop_grace_period_ms, labels);
+    merge_visible_list(&mut stored.env, &base.env, new.env, |pair| key_of(pair).to_owned());
+    self::merge_options(
+        options,
+        *base.options.unwrap_or_default(),
+        *new.options.unwrap_or_default(),
+    );
 }
 
-pub fn is_same_image(one: &str, other: &str) -> bool {
-    one == other || image_name::parse(one).is_ok_and(|one| image_name::parse(other) == Ok(one))
+pub fn is_same_image(left: &str, right: &str) -> bool {
+    left == right || image_name::parse(left).is_ok_and(|left| image_name::parse(right) == Ok(left))
 }
 
-fn options(own: &mut pb::ContainerOptions, base: pb::ContainerOptions, new: pb::ContainerOptions) {
-    take_changed!(own, base, new; sysctls, init, dns, dns_search, dns_options, tty, pids_limit, oom_score_adj);
-    take_changed!(own, base, new; image_check, endpoint_mode);
-    set(&mut own.cap_add, &base.cap_add, new.cap_add, String::clone);
-    set(&mut own.cap_drop, &base.cap_drop, new.cap_drop, String::clone);
-    set(&mut own.groups, &base.groups, new.groups, String::clone);
-    set(&mut own.ulimits, &base.ulimits, new.ulimits, |limit| limit.name.clone());
-    set(&mut own.hosts, &base.hosts, new.hosts, |host| host.name.clone());
-    set(&mut own.networks, &base.networks, new.networks, |it| it.network.clone());
-    let subject = |option: &String| {
-        let end = if option.starts_with("label=") { ':' } else { '=' };
-        option.split(end).next().unwrap_or_default().to_owned()
+fn merge_options(
+    stored: &mut pb::ContainerOptions,
+    base: pb::ContainerOptions,
+    new: pb::ContainerOptions,
+) {
+    take_changed!(stored, base, new; sysctls, init, dns, dns_search, dns_options, tty, pids_limit, oom_score_adj);
+    take_changed!(stored, base, new; image_check, endpoint_mode);
+    merge_visible_list(&mut stored.cap_add, &base.cap_add, new.cap_add, String::clone);
+    merge_visible_list(&mut stored.cap_drop, &base.cap_drop, new.cap_drop, String::clone);
+    merge_visible_list(&mut stored.groups, &base.groups, new.groups, String::clone);
+    merge_visible_list(&mut stored.ulimits, &base.ulimits, new.ulimits, |limit| limit.name.clone());
+    merge_visible_list(&mut stored.hosts, &base.hosts, new.hosts, |host| host.name.clone());
+    merge_visible_list(&mut stored.networks, &base.networks, new.networks, |attachment| {
+        attachment.network.clone()
+    });
+    let option_key = |option: &String| {
+        let separator = if option.starts_with("label=") { ':' } else { '=' };
+        option.split(separator).next().unwrap_or_default().to_owned()
     };
-    list(&mut own.security_opts, &base.security_opts, new.security_opts, subject, |_, _| {});
-    let place = |using: &pb::FileUse| (using.target.clone(), using.variable.clone());
-    list(&mut own.files, &base.files, new.files, place, |new, own| {
-        if (new.kind, new.file) == (own.kind, own.file) {
-            (new.version, new.pinned, new.writable) = (own.version, own.pinned, own.writable);
+    merge_partial_list(
+        &mut stored.security_opts,
+        &base.security_opts,
+        new.security_opts,
+        option_key,
+        |_, _| {},
+    );
+    let file_key = |file_use: &pb::FileUse| (file_use.target.clone(), file_use.variable.clone());
+    merge_partial_list(&mut stored.files, &base.files, new.files, file_key, |new, stored| {
+        if (new.kind, new.file) == (stored.kind, stored.file) {
+            (new.version, new.pinned, new.writable) =
+                (stored.version, stored.pinned, stored.writable);
         }
     });
-    let (own, base, new) = parts!(own, base, new; log);
-    take_changed!(own, base, new; max_size_bytes, max_files, keep_off);
+    let (stored, base, new) = parts!(stored, base, new; log);
+    take_changed!(stored, base, new; max_size_bytes, max_files, keep_off);
 }
 
-fn ports(own: &mut Vec<pb::PortSpec>, base: &[pb::PortSpec], new: Vec<pb::PortSpec>) {
-    list(own, base, new, |port| (port.published, port.protocol, port.target), |_, _| {});
+fn merge_ports(stored: &mut Vec<pb::PortSpec>, base: &[pb::PortSpec], new: Vec<pb::PortSpec>) {
+    merge_partial_list(
+        stored,
+        base,
+        new,
+        |port| (port.published, port.protocol, port.target),
+        |_, _| {},
+    );
 }
 
-/// One list for Docker, three for us.
+/// An entry of Docker's single mount list. Our spec stores the three kinds in separate fields.
 #[derive(Clone, PartialEq)]
-enum Mounted {
+enum MountEntry {
     Mount(Box<pb::Mount>),
     Tmpfs(pb::TmpfsMount),
     Socket(pb::DockerSocket),
 }
 
-fn mounted(container: &pb::ContainerSpec) -> Vec<Mounted> {
+fn mount_entries(container: &pb::ContainerSpec) -> Vec<MountEntry> {
     let tmpfs = container.options.iter().flat_map(|options| &options.tmpfs).cloned();
     let mounts = container.mounts.iter().cloned().map(Box::new);
     let socket = container.options.as_ref().and_then(|options| options.docker_socket.clone());
-    let all = mounts.map(Mounted::Mount).chain(tmpfs.map(Mounted::Tmpfs));
-    all.chain(socket.map(Mounted::Socket)).collect()
+    let all = mounts.map(MountEntry::Mount).chain(tmpfs.map(MountEntry::Tmpfs));
+    all.chain(socket.map(MountEntry::Socket)).collect()
 }
 
-impl Mounted {
+impl MountEntry {
     fn target(&self) -> String {
         match self {
             Self::Mount(mount) => mount.target.clone(),
@@ -142,58 +183,69 @@ impl Mounted {
         }
     }
 
-    fn adopt(&mut self, own: &Self) {
-        if let (Self::Mount(new), Self::Mount(own)) = (self, own)
-            && (new.kind, &new.source, &new.subpath) == (own.kind, &own.source, &own.subpath)
+    fn inherit_hidden_fields(&mut self, stored: &Self) {
+        if let (Self::Mount(new), Self::Mount(stored)) = (self, stored)
+            && (new.kind, &new.source, &new.subpath)
+                == (stored.kind, &stored.source, &stored.subpath)
         {
-            new.file_mode = own.file_mode;
-            new.make_source |= own.make_source;
+            new.file_mode = stored.file_mode;
+            new.make_source |= stored.make_source;
         }
     }
 }
 
 /// Whether two lists differ in more than their order. Docker's CLI sorts several of them with every update.
-fn differ<T: PartialEq, K: Ord>(one: &[T], other: &[T], key: impl Fn(&T) -> K) -> bool {
-    let [one, other] = [one, other].map(|list| {
+fn differs_ignoring_order<T: PartialEq, K: Ord>(
+    left: &[T],
+    right: &[T],
+    key: impl Fn(&T) -> K,
+) -> bool {
+    let [left, right] = [left, right].map(|list| {
         let mut list: Vec<&T> = list.iter().collect();
         list.sort_by_cached_key(|item| key(item));
         list
     });
-    one != other
+    left != right
 }
 
-/// A list of which Docker sees all.
-fn set<T: PartialEq, K: Ord>(own: &mut Vec<T>, base: &[T], new: Vec<T>, key: impl Fn(&T) -> K) {
-    if differ(base, &new, key) {
-        *own = new;
+/// Merges a list that Docker can represent completely.
+fn merge_visible_list<T: PartialEq, K: Ord>(
+    stored: &mut Vec<T>,
+    base: &[T],
+    new: Vec<T>,
+    key: impl Fn(&T) -> K,
+) {
+    if differs_ignoring_order(base, &new, key) {
+        *stored = new;
     }
 }
 
-/// A list with items, or fields of items, that Docker does not see. A changed item can `adopt` from the stored one.
-fn list<T: Clone + PartialEq, K: Ord>(
-    own: &mut Vec<T>,
+/// Merges a list with items or item fields that Docker cannot represent. `inherit` copies such fields from the stored
+/// item to a changed item.
+fn merge_partial_list<T: Clone + PartialEq, K: Ord>(
+    current: &mut Vec<T>,
     base: &[T],
     mut new: Vec<T>,
     key: impl Fn(&T) -> K,
-    adopt: impl Fn(&mut T, &T),
+    inherit: impl Fn(&mut T, &T),
 ) {
-    if !differ(base, &new, &key) {
+    if !differs_ignoring_order(base, &new, &key) {
         return;
     }
-    let mut stored: BTreeMap<K, &T> = own.iter().map(|item| (key(item), item)).collect();
+    let mut unmatched: BTreeMap<K, &T> = current.iter().map(|item| (key(item), item)).collect();
     for item in &mut new {
-        match stored.remove(&key(item)) {
-            Some(stored) if base.contains(item) => item.clone_from(stored),
-            Some(stored) => adopt(item, stored),
+        match unmatched.remove(&key(item)) {
+            Some(existing) if base.contains(item) => item.clone_from(existing),
+            Some(existing) => inherit(item, existing),
             None => {}
         }
     }
     for item in base {
-        stored.remove(&key(item));
+        unmatched.remove(&key(item));
     }
-    new.extend(own.iter().filter(|item| stored.contains_key(&key(item))).cloned());
-    // Another order alone would replace the tasks.
-    let places: BTreeMap<K, usize> = own.iter().map(&key).zip(0..).collect();
-    new.sort_by_cached_key(|item| places.get(&key(item)).copied().unwrap_or(usize::MAX));
-    *own = new;
+    new.extend(current.iter().filter(|item| unmatched.contains_key(&key(item))).cloned());
+    // Keep the stored order, because reordering alone would replace the tasks.
+    let positions: BTreeMap<K, usize> = current.iter().map(&key).zip(0..).collect();
+    new.sort_by_cached_key(|item| positions.get(&key(item)).copied().unwrap_or(usize::MAX));
+    *current = new;
 }

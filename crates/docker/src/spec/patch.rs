@@ -1,11 +1,11 @@
-//! The difference between two JSON values: a merge patch (RFC 7386) in which a list that keeps its length is patched by
-//! the places of its items.
+//! Computes and applies JSON merge patches (RFC 7386), with one extension: an array whose length is unchanged is
+//! patched by index.
 
 use serde_json::{Map, Value};
 
-pub fn between(from: &Value, to: &Value) -> Value {
+pub fn diff(from: &Value, to: &Value) -> Value {
     let changed =
-        |(key, from, to): (String, &Value, &Value)| (from != to).then(|| (key, between(from, to)));
+        |(key, from, to): (String, &Value, &Value)| (from != to).then(|| (key, diff(from, to)));
     match (from, to) {
         (Value::Object(old), Value::Object(new)) => {
             let keys = old.keys().chain(new.keys().filter(|key| !old.contains_key(*key)));
@@ -16,7 +16,7 @@ pub fn between(from: &Value, to: &Value) -> Value {
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             let pairs = old.iter().zip(new).enumerate();
-            let pairs = pairs.map(|(place, (from, to))| (place.to_string(), from, to));
+            let pairs = pairs.map(|(index, (from, to))| (index.to_string(), from, to));
             pairs.filter_map(changed).collect::<Map<_, _>>().into()
         }
         _ => to.clone(),
@@ -34,8 +34,8 @@ pub fn apply(target: &mut Value, patch: &Value) {
             }
         }
         (Value::Array(items), Value::Object(changes)) => {
-            for (place, change) in changes {
-                if let Some(item) = place.parse().ok().and_then(|place: usize| items.get_mut(place))
+            for (index, change) in changes {
+                if let Some(item) = index.parse().ok().and_then(|index: usize| items.get_mut(index))
                 {
                     apply(item, change);
                 }
@@ -52,11 +52,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_patch_has_only_what_differs_and_leads_from_one_to_the_other() {
+    fn patch_is_minimal_and_reproduces_target() {
         let from =
             json!({ "Same": 1, "Gone": {}, "Items": [{ "A": 1 }, { "A": 2 }], "Longer": [1] });
         let to = json!({ "Same": 1, "New": {}, "Items": [{ "A": 1 }, { "A": 2, "B": 3 }], "Longer": [1, 2] });
-        let patch = between(&from, &to);
+        let patch = diff(&from, &to);
         assert_eq!(
             patch,
             json!({ "Gone": null, "New": {}, "Items": { "1": { "B": 3 } }, "Longer": [1, 2] })

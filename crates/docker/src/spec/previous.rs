@@ -1,32 +1,33 @@
-//! `PreviousSpec`: the whole spec before the last update.
+//! Supports `PreviousSpec`, the complete spec before the last update.
 //!
-//! Our revisions have the task alone, and an update that leaves the task makes none. Programs compare both specs to
-//! learn whether their update changed anything, and `docker service rollback` after `scale` must not bring back an
-//! older image. So a label says what the last update through this API changed beside the task. It lapses when
-//! `clusterctl` changes the service.
+//! Our revisions contain only the task spec, and an update that leaves the task spec unchanged creates no revision. But
+//! clients compare both specs to detect whether their update changed anything, and `docker service rollback` after
+//! `scale` must not restore an older image. A label therefore records the changes that the last Docker API update made
+//! outside the task spec. The record becomes invalid when `clusterctl` changes the service.
 
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::as_sent::{NOTE_BYTES_MAX, hash};
+use super::as_sent::{MAX_LABEL_BYTES, hash};
 use super::types::{Labels, Spec};
 use super::{PREVIOUS_LABEL, patch};
 
 #[derive(Serialize, Deserialize)]
-pub struct Note {
-    /// Before the update.
+pub struct UpdateRecord {
+    /// The service's revision before the update.
     revision: u32,
     pub is_same_task: bool,
-    /// Of the fields beside the task, after the update.
+    /// Hash of the service-level fields after the update.
     hash: String,
-    /// Leads back from these.
+    /// Patch that restores the previous service-level fields.
     patch: Value,
 }
 
-/// Without the grant: no rollback brings back one that was taken away.
-fn beside_task(spec: &Spec) -> Value {
+/// Returns the fields outside the task spec. The grant label is excluded, so that a rollback cannot restore a revoked
+/// grant.
+fn service_fields(spec: &Spec) -> Value {
     let mut labels = spec.labels.clone();
     labels.remove(DOCKER_API_LABEL);
     json!(Spec {
@@ -39,46 +40,53 @@ fn beside_task(spec: &Spec) -> Value {
     })
 }
 
-/// `spec` with all that `other` has beside its task.
-pub fn with_rest_of(spec: Spec, other: Spec) -> Spec {
+/// Returns `spec` with the service-level fields of `other`, except for the grant label.
+pub fn with_service_fields_of(spec: Spec, other: Spec) -> Spec {
     let Spec { mut labels, mode, update_config, rollback_config, endpoint_spec, .. } = other;
     labels.remove(DOCKER_API_LABEL);
     labels.extend(
-        spec.labels.get_key_value(DOCKER_API_LABEL).map(|(key, it)| (key.clone(), it.clone())),
+        spec.labels
+            .get_key_value(DOCKER_API_LABEL)
+            .map(|(key, value)| (key.clone(), value.clone())),
     );
     Spec { labels, mode, update_config, rollback_config, endpoint_spec, ..spec }
 }
 
-/// `before` and `after` are the specs as clients see them.
-pub fn remember(
+/// Records an update in the label. `before` and `after` are the specs as Docker's clients see them.
+pub fn write_label(
     revision: u32,
     is_same_task: bool,
     before: &Spec,
     after: &Spec,
     labels: &mut Labels,
 ) {
-    let (before, after) = (beside_task(before), beside_task(after));
-    let mut note =
-        Note { revision, is_same_task, hash: hash(&after), patch: patch::between(&after, &before) };
-    if json!(note).to_string().len() > NOTE_BYTES_MAX {
-        note.patch = json!({});
+    let (before, after) = (service_fields(before), service_fields(after));
+    let mut record = UpdateRecord {
+        revision,
+        is_same_task,
+        hash: hash(&after),
+        patch: patch::diff(&after, &before),
+    };
+    if json!(record).to_string().len() > MAX_LABEL_BYTES {
+        record.patch = json!({});
     }
-    labels.insert(PREVIOUS_LABEL.to_owned(), json!(note).to_string());
+    labels.insert(PREVIOUS_LABEL.to_owned(), json!(record).to_string());
 }
 
-impl Note {
-    /// None if there is none, or it has lapsed.
-    pub fn of(service: &pb::Service, shown: &Spec) -> Option<Self> {
-        let note: Self =
+impl UpdateRecord {
+    /// Returns `None` if the service has no record or the record is out of date.
+    pub fn from_service(service: &pb::Service, current: &Spec) -> Option<Self> {
+        let record: Self =
             serde_json::from_str(service.spec.as_ref()?.labels.get(PREVIOUS_LABEL)?).ok()?;
-        let revision = if note.is_same_task { service.revision } else { service.previous };
-        (note.revision == revision && note.hash == hash(&beside_task(shown))).then_some(note)
+        let revision = if record.is_same_task { service.revision } else { service.previous };
+        (record.revision == revision && record.hash == hash(&service_fields(current)))
+            .then_some(record)
     }
 
-    /// What the spec had beside its task.
-    pub fn rest(&self, shown: &Spec) -> Option<Spec> {
-        let mut rest = beside_task(shown);
-        patch::apply(&mut rest, &self.patch);
-        serde_json::from_value(rest).ok()
+    /// Returns the service-level fields as they were before the update.
+    pub fn previous_fields(&self, current: &Spec) -> Option<Spec> {
+        let mut fields = service_fields(current);
+        patch::apply(&mut fields, &self.patch);
+        serde_json::from_value(fields).ok()
     }
 }

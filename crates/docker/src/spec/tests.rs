@@ -1,4 +1,4 @@
-//! What the tests of reading, updating and refusing share: a cluster with a network, a secret and a config.
+//! Shared helpers for the spec translation tests: a cluster with one network, one secret and one config.
 
 mod fields;
 mod updates;
@@ -7,8 +7,8 @@ use cluster_pb::types::v1::FileKind;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 
 use super::*;
-use crate::error::Error;
-use crate::route::VERSION;
+use crate::error::DockerError;
+use crate::route::API_VERSION;
 use crate::{ids, lenient};
 
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -18,55 +18,63 @@ fn networks() -> Vec<Network> {
     vec![Network { id: "backid".into(), name: "back".into(), subnets, ..Default::default() }]
 }
 
-fn with_known<T>(work: impl FnOnce(&Known<'_>) -> T) -> T {
+fn with_refs<T>(action: impl FnOnce(&ReferencedObjects<'_>) -> T) -> T {
     let file = |name: &str, id| [StoredFile { name: name.into(), id, ..Default::default() }];
-    work(&Known { networks: &networks(), secrets: &file("key", 7), configs: &file("site", 8) })
+    action(&ReferencedObjects {
+        networks: &networks(),
+        secrets: &file("key", 7),
+        configs: &file("site", 8),
+    })
 }
 
-/// As the managers return it.
-fn normal(spec: pb::ServiceSpec) -> pb::ServiceSpec {
+/// Normalizes a spec as the managers do.
+fn normalize(spec: pb::ServiceSpec) -> pb::ServiceSpec {
     service_spec_to_pb(&service_spec_from_pb(spec).unwrap())
 }
 
-fn stored(spec: pb::ServiceSpec) -> pb::Service {
-    pb::Service { spec: Some(normal(spec)), revision: 1, ..Default::default() }
+fn stored_service(spec: pb::ServiceSpec) -> pb::Service {
+    pb::Service { spec: Some(normalize(spec)), revision: 1, ..Default::default() }
 }
 
-fn try_create(sent: &Value) -> Result<Written, Error> {
-    with_known(|known| create(lenient::read(sent)?, known))
+fn try_create(sent: &Value) -> Result<PreparedSpec, DockerError> {
+    with_refs(|refs| create(lenient::from_value(sent)?, refs))
 }
 
 fn created(sent: &Value) -> pb::Service {
-    stored(try_create(sent).unwrap().spec)
+    stored_service(try_create(sent).unwrap().spec)
 }
 
-/// The service after the managers took a spec.
-fn after(service: &pb::Service, spec: pb::ServiceSpec) -> pb::Service {
-    let mut next = pb::Service { spec: Some(normal(spec)), ..service.clone() };
+/// Returns the service as it is after the managers have applied `spec`.
+fn apply_spec(service: &pb::Service, spec: pb::ServiceSpec) -> pb::Service {
+    let mut next = pb::Service { spec: Some(normalize(spec)), ..service.clone() };
     if task(&next) != task(service) {
         (next.previous, next.revision) = (service.revision, service.revision + 1);
     }
     next
 }
 
-fn try_update(service: &pb::Service, sent: &Value, version: u32) -> Result<Written, Error> {
-    with_known(|known| update(lenient::read(sent)?, service, version, known))
+fn try_update(
+    service: &pb::Service,
+    sent: &Value,
+    version: u32,
+) -> Result<PreparedSpec, DockerError> {
+    with_refs(|refs| update(lenient::from_value(sent)?, service, version, refs))
 }
 
 fn updated(service: &pb::Service, sent: &Value) -> pb::Service {
-    after(service, try_update(service, sent, VERSION).unwrap().spec)
+    apply_spec(service, try_update(service, sent, API_VERSION).unwrap().spec)
 }
 
-fn shown(service: &pb::Service) -> Value {
-    json!(present(service, &networks()))
+fn inspect(service: &pb::Service) -> Value {
+    json!(to_docker_spec(service, &networks()))
 }
 
-fn own(service: &pb::Service) -> &pb::ServiceSpec {
+fn stored_spec(service: &pb::Service) -> &pb::ServiceSpec {
     service.spec.as_ref().unwrap()
 }
 
 fn task(service: &pb::Service) -> &pb::TaskSpec {
-    own(service).task.as_ref().unwrap()
+    stored_spec(service).task.as_ref().unwrap()
 }
 
 fn container(service: &pb::Service) -> &pb::ContainerSpec {
@@ -77,52 +85,52 @@ fn options(service: &pb::Service) -> pb::ContainerOptions {
     *container(service).options.clone().unwrap_or_default()
 }
 
-/// The least spec, with a merge patch.
-fn web(more: Value) -> Value {
+/// Returns a minimal spec with the merge patch `overrides` applied.
+fn web(overrides: Value) -> Value {
     let mut spec =
         json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "web:1" } } });
-    patch::apply(&mut spec, &more);
+    patch::apply(&mut spec, &overrides);
     spec
 }
 
-fn web_with_container(more: Value) -> Value {
-    web(json!({ "TaskTemplate": { "ContainerSpec": more } }))
+fn web_with_container(overrides: Value) -> Value {
+    web(json!({ "TaskTemplate": { "ContainerSpec": overrides } }))
 }
 
-/// Every field that we honour, as a swarm returns it.
-fn full() -> Value {
+/// Returns a spec with every supported field, in the form that Swarm returns.
+fn full_spec() -> Value {
     let mut spec: Value = serde_json::from_str(include_str!("tests/full.json")).unwrap();
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
-    container["Secrets"][0]["SecretID"] = ids::file(FileKind::Secret, 7).into();
-    container["Configs"][0]["ConfigID"] = ids::file(FileKind::Config, 8).into();
+    container["Secrets"][0]["SecretID"] = ids::file_id(FileKind::Secret, 7).into();
+    container["Configs"][0]["ConfigID"] = ids::file_id(FileKind::Config, 8).into();
     spec
 }
 
 #[test]
-fn an_address_has_the_length_of_its_own_subnet() {
-    let of = |network_id: &str| {
+fn address_uses_prefix_length_of_its_subnet() {
+    let cidr_in = |network_id: &str| {
         cidr(
             &pb::NetworkAddress { network_id: network_id.into(), address: "10.1.0.5".into() },
             &networks(),
         )
     };
-    assert_eq!([of("backid"), of("gone")], ["10.1.0.5/20", "10.1.0.5/32"]);
+    assert_eq!([cidr_in("backid"), cidr_in("gone")], ["10.1.0.5/20", "10.1.0.5/32"]);
 }
 
 #[test]
-fn neither_the_scope_discover_nor_a_label_gets_the_value_of_a_variable() {
-    let mut sent = full();
+fn env_values_leak_neither_to_labels_nor_discover_scope() {
+    let mut sent = full_spec();
     sent["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["UNSET", "PASSWORD=sesame"]);
     let service = updated(&created(&sent), &sent);
-    assert!(!json!(own(&service).labels).to_string().contains("sesame"));
-    let rights = Rights { scope: Scope::Discover, ..Rights::OF_USERS };
+    assert!(!json!(stored_spec(&service).labels).to_string().contains("sesame"));
+    let rights = CallerRights { scope: AccessScope::Discover, ..CallerRights::UNRESTRICTED };
     assert_eq!(
         task_template(task(&service), &[], &rights)["ContainerSpec"]["Env"],
         json!(["PASSWORD=***"])
     );
-    let mut spec = present(&service, &networks());
+    let mut spec = to_docker_spec(&service, &networks());
     assert!(json!(spec).to_string().contains("password=share"));
-    conceal(&mut spec.task_template, &rights);
+    redact(&mut spec.task_template, &rights);
     let text = json!(spec).to_string();
     assert!(!text.contains("sesame") && !text.contains("password=share"), "{text}");
 }

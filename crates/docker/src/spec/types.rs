@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub type Labels = BTreeMap<String, String>;
 
-/// As in Go, a field is left out while it is empty, unless it stands under `always`.
+/// Defines Docker's JSON structs. Like Go's `omitempty`, an empty field is omitted unless it is listed under `always`.
 macro_rules! records {
     ($(
         $(#[$about:meta])*
@@ -31,8 +31,8 @@ pub fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// None for what is empty.
-pub fn present<T: Default + PartialEq>(value: T) -> Option<T> {
+/// Returns `None` if the value equals its type's default.
+pub fn non_empty<T: Default + PartialEq>(value: T) -> Option<T> {
     (!is_empty(&value)).then_some(value)
 }
 
@@ -41,7 +41,7 @@ records! {
         name: String,
         update_config: Option<UpdateConfig>,
         rollback_config: Option<UpdateConfig>,
-        /// Their place before API 1.25. They count if the task names none.
+        /// The location of networks before API 1.25. This field applies only if the task template lists no networks.
         networks: Vec<Attachment>,
         endpoint_spec: Option<Endpoint>,
     }, always { labels: Labels, task_template: Task, mode: Mode, };
@@ -52,6 +52,7 @@ records! {
         replicated_job: Option<ReplicatedJob>,
         global_job: Option<Nothing>,
     };
+    /// An object without fields, of which only the presence matters.
     Nothing {};
     Replicated { replicas: Option<u32>, };
     ReplicatedJob { max_concurrent: Option<u32>, total_completions: Option<u32>, };
@@ -67,8 +68,10 @@ records! {
         published_port: u16,
         publish_mode: String,
     };
+    /// A service's attachment to a network.
     Attachment { target: String, aliases: Vec<String>, driver_opts: Labels, };
 
+    /// Docker's `TaskTemplate`.
     Task {
         container_spec: Option<Container>,
         resources: Option<Resources>,
@@ -86,7 +89,9 @@ records! {
         memory_bytes: u64,
         generic_resources: Vec<Generic>,
     };
+    /// A reservation of a generic resource, such as a GPU.
     Generic { discrete_resource_spec: Option<Discrete>, named_resource_spec: Option<Nothing>, };
+    /// A generic resource that is requested by count.
     Discrete { kind: String, value: u64, };
 
     RestartPolicy { condition: String, delay: Option<u64>, window: Option<u64>, },
@@ -142,6 +147,7 @@ records! {
         app_armor: Option<Confinement>,
     }, always { no_new_privileges: bool, };
     Selinux {}, always { disable: bool, user: String, role: String, kind as "Type": String, level: String, };
+    /// The mode of seccomp or AppArmor.
     Confinement { mode: String, };
 
     Healthcheck {

@@ -1,6 +1,7 @@
-//! The cluster as `/info` and `/swarm` describe it.
+//! Renders the cluster for `/info` and `/swarm`.
 //!
-//! Figures are those of the nodes whose containers the caller sees, so that shares of CPU and memory come out right.
+//! Totals cover only the nodes whose containers the caller may see, so that clients compute correct CPU and memory
+//! shares.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +9,16 @@ use cluster_pb::control::v1::GetClusterResponse;
 use serde_json::{Value, json};
 
 use super::{PRODUCT, SERVER_VERSION, kernel_arch, plugins_by_kind};
-use crate::access::Rights;
+use crate::access::CallerRights;
 use crate::containers;
-use crate::mirror::Objects;
-use crate::nodes::{self, Machine};
-use crate::time::{moment, nanos};
+use crate::mirror::ClusterSnapshot;
+use crate::nodes::{self, SwarmNode};
+use crate::time::{format_time, ms_to_nanos};
 
 const NANOS_PER_CORE: u64 = 1_000_000_000;
 
-/// What the CLI warns of unless it is true.
-const ABILITIES: [&str; 11] = [
+/// Feature flags for which Docker's CLI prints a warning unless they are true.
+const FEATURE_FLAGS: [&str; 11] = [
     "MemoryLimit",
     "SwapLimit",
     "KernelMemory",
@@ -32,50 +33,50 @@ const ABILITIES: [&str; 11] = [
 ];
 
 pub fn info(
-    objects: &Objects,
+    objects: &ClusterSnapshot,
     cluster: &GetClusterResponse,
-    rights: &Rights,
+    rights: &CallerRights,
     now_ms: u64,
 ) -> Value {
-    let machines = nodes::all(objects, cluster);
-    let own = nodes::own(&machines, rights);
-    let seen = machines.iter().filter(|machine| rights.sees_containers_of(machine.id()));
-    let seen: Vec<_> = seen.filter_map(|machine| machine.description()).collect();
-    let capacities = || seen.iter().filter_map(|known| known.capacity);
-    let arch = own.and_then(Machine::description).or(seen.first().copied());
+    let swarm_nodes = nodes::all(objects, cluster);
+    let local = nodes::local_node(&swarm_nodes, rights);
+    let visible = swarm_nodes.iter().filter(|node| rights.can_see_containers_on(node.id()));
+    let visible: Vec<_> = visible.filter_map(|node| node.description()).collect();
+    let capacities = || visible.iter().filter_map(|description| description.capacity);
+    let arch = local.and_then(SwarmNode::description).or(visible.first().copied());
     let containers: Vec<_> = containers::all(objects, rights).collect();
     let running = containers.iter().filter(|container| container.is_running()).count();
-    // Those that containers use: for all of them, each worker would have to be asked.
-    let images: BTreeSet<&str> = containers.iter().map(|it| it.task.image.as_str()).collect();
-    let labels = own.into_iter().flat_map(Machine::engine_labels);
+    // Count only the images in use: counting all images would require querying every worker.
+    let images: BTreeSet<&str> = containers.iter().map(|entry| entry.task.image.as_str()).collect();
+    let labels = local.into_iter().flat_map(SwarmNode::engine_labels);
     let mut info = json!({
         "ID": rights.node_id.as_ref().unwrap_or(&cluster.id),
-        "Name": own.map_or(cluster.name.as_str(), Machine::name),
+        "Name": local.map_or(cluster.name.as_str(), SwarmNode::name),
         "Labels": labels.map(|(key, value)| format!("{key}={value}")).collect::<Value>(),
         "ServerVersion": SERVER_VERSION,
         "OperatingSystem": PRODUCT,
         "OSType": "linux",
-        "Architecture": kernel_arch(arch.map_or(std::env::consts::ARCH, |known| &known.arch)),
-        "NCPU": capacities().map(|it| it.cpu_nanos).sum::<u64>().div_ceil(NANOS_PER_CORE),
-        "MemTotal": capacities().map(|it| it.memory_bytes).sum::<u64>(),
+        "Architecture": kernel_arch(arch.map_or(std::env::consts::ARCH, |description| &description.arch)),
+        "NCPU": capacities().map(|entry| entry.cpu_nanos).sum::<u64>().div_ceil(NANOS_PER_CORE),
+        "MemTotal": capacities().map(|entry| entry.memory_bytes).sum::<u64>(),
         "Containers": containers.len(),
         "ContainersRunning": running,
         "ContainersPaused": 0,
         "ContainersStopped": containers.len() - running,
         "Images": images.len(),
-        "SystemTime": moment(now_ms),
-        "Swarm": membership(&machines, own, cluster),
-        "Warnings": cluster.warnings.iter().map(|it| format!("WARNING: {it}")).collect::<Value>(),
+        "SystemTime": format_time(now_ms),
+        "Swarm": swarm_info(&swarm_nodes, local, cluster),
+        "Warnings": cluster.warnings.iter().map(|entry| format!("WARNING: {entry}")).collect::<Value>(),
     });
-    if let (Some(fields), Value::Object(fixed)) = (info.as_object_mut(), settings()) {
+    if let (Some(fields), Value::Object(fixed)) = (info.as_object_mut(), static_fields()) {
         fields.extend(fixed);
-        fields.extend(ABILITIES.map(|name| (name.to_owned(), true.into())));
+        fields.extend(FEATURE_FLAGS.map(|name| (name.to_owned(), true.into())));
     }
     info
 }
 
-/// What is the same in every cluster. Scripts index these keys without looking.
-fn settings() -> Value {
+/// Returns the fields that are the same in every cluster. Scripts access these keys without checking that they exist.
+fn static_fields() -> Value {
     json!({
         "Driver": "overlayfs",
         "DriverStatus": [],
@@ -98,42 +99,45 @@ fn settings() -> Value {
         "OomKillDisable": false,
         "Debug": false,
         "ExperimentalBuild": false,
-        // Containers outlive their worker.
+        // Containers keep running when their worker stops.
         "LiveRestoreEnabled": true,
     })
 }
 
-fn membership(machines: &[Machine], own: Option<Machine>, cluster: &GetClusterResponse) -> Value {
-    let remote = |machine: &Machine| {
-        Some(json!({ "NodeID": machine.id(), "Addr": machine.manager()?.address }))
-    };
+fn swarm_info(
+    swarm_nodes: &[SwarmNode],
+    local: Option<SwarmNode>,
+    cluster: &GetClusterResponse,
+) -> Value {
+    let remote =
+        |node: &SwarmNode| Some(json!({ "NodeID": node.id(), "Addr": node.manager()?.address }));
     json!({
-        "NodeID": own.map_or("", Machine::id),
-        "NodeAddr": own.map(Machine::address).unwrap_or_default(),
+        "NodeID": local.map_or("", SwarmNode::id),
+        "NodeAddr": local.map(SwarmNode::address).unwrap_or_default(),
         "LocalNodeState": "active",
-        // Also on a worker: `docker stack deploy` and Portainer ask for services only where it is true.
+        // This is true even on a worker, because `docker stack deploy` and Portainer query services only if it is.
         "ControlAvailable": true,
         "Error": "",
-        "RemoteManagers": machines.iter().filter_map(remote).collect::<Value>(),
-        "Nodes": machines.len(),
+        "RemoteManagers": swarm_nodes.iter().filter_map(remote).collect::<Value>(),
+        "Nodes": swarm_nodes.len(),
         "Managers": cluster.managers.len(),
         "Cluster": swarm(cluster),
     })
 }
 
-/// Settings without a counterpart are left out.
+/// Renders the swarm object. Settings without an equivalent are omitted.
 pub fn swarm(cluster: &GetClusterResponse) -> Value {
     json!({
         "ID": cluster.id,
         "Version": { "Index": cluster.object_version },
-        "CreatedAt": moment(cluster.created_at_ms),
-        "UpdatedAt": moment(cluster.created_at_ms),
+        "CreatedAt": format_time(cluster.created_at_ms),
+        "UpdatedAt": format_time(cluster.created_at_ms),
         "Spec": {
             "Name": cluster.name,
             "Labels": {},
             "Orchestration": {},
             "Raft": {},
-            "Dispatcher": { "HeartbeatPeriod": nanos(cluster.heartbeat_period_ms) },
+            "Dispatcher": { "HeartbeatPeriod": ms_to_nanos(cluster.heartbeat_period_ms) },
             "CAConfig": {},
             "TaskDefaults": {},
             "EncryptionConfig": {},

@@ -1,38 +1,38 @@
-//! A task as Docker's API shows it.
+//! Renders a task as Docker's JSON.
 
 use std::collections::HashMap;
 
 use cluster_pb::control::v1::Network;
 use cluster_pb::types::v1::{NetworkAddress, PortSpec, Task};
-use cluster_wire::states::{HasState, Observed};
+use cluster_wire::states::{HasState, ObservedState};
 use serde_json::{Value, json};
 
-use crate::access::Rights;
-use crate::containers::{Container, protocol};
-use crate::time::moment;
+use crate::access::CallerRights;
+use crate::containers::{TaskContainer, protocol};
+use crate::time::format_time;
 use crate::{ids, networks, spec};
 
-/// For one answer, in which many tasks share a spec.
-pub struct Views<'a> {
+/// Renders the tasks of one response. Rendered specs are cached, because many tasks share a spec.
+pub struct TaskRenderer<'a> {
     networks: &'a [Network],
-    rights: &'a Rights,
+    rights: &'a CallerRights,
     specs: HashMap<(String, u32), Value>,
 }
 
-impl<'a> Views<'a> {
-    pub fn new(networks: &'a [Network], rights: &'a Rights) -> Self {
+impl<'a> TaskRenderer<'a> {
+    pub fn new(networks: &'a [Network], rights: &'a CallerRights) -> Self {
         Self { networks, rights, specs: HashMap::new() }
     }
 
-    pub fn task(&mut self, container: &Container) -> Value {
+    pub fn render(&mut self, container: &TaskContainer) -> Value {
         let task = container.task;
         let attachments = task.addresses.iter().filter_map(|address| self.attachment(address));
         let attachments: Vec<Value> = attachments.collect();
         json!({
-            "ID": ids::task(&task.id),
+            "ID": ids::reverse_task_id(&task.id),
             "Version": { "Index": task.version },
-            "CreatedAt": moment(task.created_at_ms),
-            "UpdatedAt": moment(task.observed_at_ms.max(task.created_at_ms)),
+            "CreatedAt": format_time(task.created_at_ms),
+            "UpdatedAt": format_time(task.observed_at_ms.max(task.created_at_ms)),
             "Labels": {},
             "Spec": self.spec(container),
             "ServiceID": task.service_id,
@@ -40,17 +40,17 @@ impl<'a> Views<'a> {
             "NodeID": Some(&task.node_id).filter(|id| !id.is_empty()),
             "Status": status(container, self.rights),
             "DesiredState": task.desired_state,
-            // Each revision of a job is a run.
-            "JobIteration": container.is_of_job().then(|| json!({ "Index": task.revision })),
+            // Each run of a job has its own revision.
+            "JobIteration": container.is_job().then(|| json!({ "Index": task.revision })),
             "NetworksAttachments": attachments,
         })
     }
 
-    fn spec(&mut self, container: &Container) -> Value {
+    fn spec(&mut self, container: &TaskContainer) -> Value {
         let task = container.task;
         let template = || {
             let mut template = spec::task_template(container.task_spec, self.networks, self.rights);
-            // Of a removed service only the tasks may be known.
+            // The spec of a removed service may be unavailable, in which case only the task's image is known.
             if container.spec.image.is_empty() {
                 template["ContainerSpec"] = json!({ "Image": task.image });
             }
@@ -62,18 +62,18 @@ impl<'a> Views<'a> {
     fn attachment(&self, address: &NetworkAddress) -> Option<Value> {
         let network = self.networks.iter().find(|network| network.id == address.network_id)?;
         let subnets: Vec<Value> =
-            network.subnets.iter().map(|it| json!({ "Subnet": it })).collect();
+            network.subnets.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
         let driver = json!({ "Name": "overlay" });
         let ipam = json!({ "Driver": { "Name": "default" }, "Configs": subnets });
         Some(json!({
             "Network": {
                 "ID": network.id,
                 "Version": {},
-                "CreatedAt": moment(network.created_at_ms),
-                "UpdatedAt": moment(network.created_at_ms),
+                "CreatedAt": format_time(network.created_at_ms),
+                "UpdatedAt": format_time(network.created_at_ms),
                 "Spec": {
                     "Name": network.name,
-                    "Labels": networks::spec::split(&network.labels).0,
+                    "Labels": networks::spec::split_labels(&network.labels).0,
                     "DriverConfiguration": driver,
                     "Internal": network.internal.then_some(true),
                     "IPAMOptions": { "Driver": { "Name": "default" } },
@@ -87,38 +87,42 @@ impl<'a> Views<'a> {
     }
 }
 
-fn status(container: &Container, rights: &Rights) -> Value {
+fn status(container: &TaskContainer, rights: &CallerRights) -> Value {
     let task = container.task;
-    let (message, error) = texts(task);
+    let (message, error) = message_and_error(task);
     let (message, error) = (rights.message(message), rights.message(error));
-    let state = if task.is(Observed::Lost) { "orphaned" } else { &task.observed_state };
+    let state = if task.is(ObservedState::Lost) { "orphaned" } else { &task.observed_state };
     let ports = container.task_spec.host_ports.iter().filter(|_| container.is_running());
     let ports: Vec<Value> = ports.map(host_port).collect();
-    let of_container = || json!({ "ContainerID": container.id(), "PID": 0, "ExitCode": task.exit_code.unwrap_or(0) });
+    let container_status = || json!({ "ContainerID": container.id(), "PID": 0, "ExitCode": task.exit_code.unwrap_or(0) });
     json!({
-        "Timestamp": moment(task.observed_at_ms.max(task.created_at_ms)),
+        "Timestamp": format_time(task.observed_at_ms.max(task.created_at_ms)),
         "State": state,
         "Message": message,
         "Err": Some(error).filter(|error| !error.is_empty()),
-        "ContainerStatus": container.exists().then(of_container),
+        "ContainerStatus": container.exists().then(container_status),
         "PortStatus": { "Ports": (!ports.is_empty()).then_some(ports) },
     })
 }
 
-/// The message and the error. Docker's clients show only the latter, so it also says why a task finds no node.
-fn texts(task: &Task) -> (&str, &str) {
-    let usual = match task.typed() {
-        Some(Observed::New) => "created",
-        Some(Observed::Pending) => "pending task scheduling",
-        Some(Observed::Ready) => "prepared",
-        Some(Observed::Running | Observed::Failed) => "started",
-        Some(Observed::Complete) => "finished",
+/// Returns the status message and the error. Docker's clients display only the error, so it also carries the reason why
+/// a task is unscheduled.
+fn message_and_error(task: &Task) -> (&str, &str) {
+    let default_message = match task.typed() {
+        Some(ObservedState::New) => "created",
+        Some(ObservedState::Pending) => "pending task scheduling",
+        Some(ObservedState::Ready) => "prepared",
+        Some(ObservedState::Running | ObservedState::Failed) => "started",
+        Some(ObservedState::Complete) => "finished",
         _ => &task.observed_state,
     };
     match task.message.as_str() {
-        "" => (usual, &task.error),
-        why if task.error.is_empty() && task.is_any(&[Observed::New, Observed::Pending]) => {
-            (usual, why)
+        "" => (default_message, &task.error),
+        reason
+            if task.error.is_empty()
+                && task.is_any(&[ObservedState::New, ObservedState::Pending]) =>
+        {
+            (default_message, reason)
         }
         message => (message, &task.error),
     }
@@ -136,18 +140,20 @@ fn host_port(port: &PortSpec) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::Scope;
-    use crate::containers::samples::{cluster, task};
+    use crate::access::AccessScope;
+    use crate::containers::fixtures::{cluster, task};
 
     #[test]
-    fn who_may_only_discover_does_not_get_what_a_check_printed() {
-        let (told, printed) = ("unhealthy: liveness: sh: exit code 7", ": no db://me:sesame@db");
-        let (message, error) = (format!("{told}{printed}"), format!("{told}{printed}"));
+    fn discover_scope_hides_health_check_output() {
+        let (summary, output) = ("unhealthy: liveness: sh: exit code 7", ": no db://me:sesame@db");
+        let (message, error) = (format!("{summary}{output}"), format!("{summary}{output}"));
         let (objects, task) = (cluster(Vec::new()), Task { message, error, ..task(1, "failed") });
-        for (scope, wanted) in [(Scope::Discover, told), (Scope::View, task.error.as_str())] {
-            let rights = Rights { scope, ..Rights::OF_USERS };
-            let status = status(&Container::of(&objects, &task), &rights);
-            assert_eq!([&status["Message"], &status["Err"]], [wanted; 2]);
+        for (scope, expected) in
+            [(AccessScope::Discover, summary), (AccessScope::View, task.error.as_str())]
+        {
+            let rights = CallerRights { scope, ..CallerRights::UNRESTRICTED };
+            let status = status(&TaskContainer::new(&objects, &task), &rights);
+            assert_eq!([&status["Message"], &status["Err"]], [expected; 2]);
         }
     }
 }

@@ -1,45 +1,46 @@
-//! Whose a data folder is, told without its key: the key may be sealed, and who asks may only want to
-//! know whether the folder is free.
+//! Identifies the node that owns a data directory, without loading its private key. The key may be sealed, and the
+//! caller may only need to know whether the directory is in use.
 
 use std::io;
 use std::path::Path;
 
-use super::{Error, Identity, Stored};
+use super::{Identity, IdentityError, StoredIdentity};
 use crate::certificate::{self, CaDigest};
 use crate::file;
 use crate::role::Role;
 
-/// What the identity file of a folder says.
+/// The node that a data directory belongs to, according to its identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Owner {
+pub struct DataDirOwner {
     pub cluster_id: String,
     pub node_id: String,
     pub role: Role,
-    /// Digests of the CAs that are trusted or once were.
-    cas: Vec<String>,
+    /// Digests of the current and former trusted CAs.
+    ca_digests: Vec<String>,
 }
 
-impl Owner {
-    /// The owner of a folder, if it has one.
-    pub fn of(dir: &Path) -> Result<Option<Self>, Error> {
+impl DataDirOwner {
+    /// Reads the owner of `dir`. Returns `None` if there is no identity file.
+    pub fn load(dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = Identity::path(dir);
         let text = match file::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(Error::Read { path, source }),
+            Err(source) => return Err(IdentityError::Read { path, source }),
         };
-        let stored: Stored =
-            serde_json::from_str(&text).map_err(|source| Error::Damaged { path, source })?;
-        let present = certificate::chain_der(&stored.ca).unwrap_or_default();
-        let present = present.iter().map(|der| CaDigest::of_der(der).to_string());
-        let cas = present.chain(stored.former_cas).collect();
-        let Stored { cluster_id, node_id, role, .. } = stored;
-        Ok(Some(Self { cluster_id, node_id, role, cas }))
+        let stored: StoredIdentity = serde_json::from_str(&text)
+            .map_err(|source| IdentityError::Damaged { path, source })?;
+        let current = certificate::chain_der(&stored.ca).unwrap_or_default();
+        let current = current.iter().map(|der| CaDigest::from_der(der).to_string());
+        let ca_digests = current.chain(stored.former_cas).collect();
+        let StoredIdentity { cluster_id, node_id, role, .. } = stored;
+        Ok(Some(Self { cluster_id, node_id, role, ca_digests }))
     }
 
-    /// Whether a join token with this digest is of the owner's cluster.
-    pub fn knew_ca(&self, digest: &CaDigest) -> bool {
-        self.cas.contains(&digest.to_string())
+    /// Returns whether the owner has ever trusted this CA, that is, whether a join token that pins it belongs to the
+    /// owner's cluster.
+    pub fn has_trusted_ca(&self, digest: &CaDigest) -> bool {
+        self.ca_digests.contains(&digest.to_string())
     }
 }
 
@@ -49,18 +50,18 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn a_folder_says_whose_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Owner::of(folder.path()).unwrap(), None);
+    fn owner_is_read_without_unsealing_the_key() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(DataDirOwner::load(dir.path()).unwrap(), None);
         let ca = testing::ca("c1");
         let identity = testing::member(&ca, Role::Worker, "n1");
-        identity.store_sealed(folder.path(), |_| "sealed".into()).unwrap();
-        let owner = Owner::of(folder.path()).unwrap().expect("an owner");
+        identity.store_sealed(dir.path(), |_| "sealed".into()).unwrap();
+        let owner = DataDirOwner::load(dir.path()).unwrap().expect("an owner");
         assert_eq!((owner.node_id.as_str(), owner.role), ("n1", Role::Worker));
-        assert!(owner.knew_ca(&CaDigest::of_pem(&identity.ca_pem).unwrap()));
+        assert!(owner.has_trusted_ca(&CaDigest::from_pem(&identity.ca_pem).unwrap()));
         let other = testing::member(&testing::ca("c2"), Role::Worker, "n1");
-        assert!(!owner.knew_ca(&CaDigest::of_pem(&other.ca_pem).unwrap()));
-        std::fs::write(Identity::path(folder.path()), "{").unwrap();
-        assert!(Owner::of(folder.path()).is_err());
+        assert!(!owner.has_trusted_ca(&CaDigest::from_pem(&other.ca_pem).unwrap()));
+        std::fs::write(Identity::path(dir.path()), "{").unwrap();
+        assert!(DataDirOwner::load(dir.path()).is_err());
     }
 }

@@ -4,28 +4,28 @@ use std::os::unix::fs::PermissionsExt;
 use super::*;
 use crate::testing::{DAY, ca, member, member_signed_ago, member_signed_ahead};
 
-fn stored(identity: &Identity) -> (tempfile::TempDir, PathBuf) {
+fn store_in_temp_dir(identity: &Identity) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     identity.store(dir.path()).unwrap();
     let path = Identity::path(dir.path());
     (dir, path)
 }
 
-/// Stores an identity, lets `damage` change the file's JSON, and loads it.
-fn load_damaged(damage: impl FnOnce(&mut serde_json::Value)) -> Error {
-    let (dir, path) = stored(&member(&ca("clusterone"), Role::Worker, "node1"));
+/// Stores an identity, corrupts the file's JSON with `corrupt`, and returns the error from loading it.
+fn load_corrupted(corrupt: impl FnOnce(&mut serde_json::Value)) -> IdentityError {
+    let (dir, path) = store_in_temp_dir(&member(&ca("clusterone"), Role::Worker, "node1"));
     let mut value: serde_json::Value =
         serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
-    damage(&mut value);
+    corrupt(&mut value);
     fs::write(&path, value.to_string()).unwrap();
     Identity::load(dir.path()).unwrap_err()
 }
 
 #[test]
-fn store_and_load() {
+fn stored_identity_loads_and_can_be_replaced() {
     let ca = ca("clusterone");
     let first = member(&ca, Role::Worker, "node1");
-    let (dir, path) = stored(&first);
+    let (dir, path) = store_in_temp_dir(&first);
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let loaded = Identity::load(dir.path()).unwrap();
     assert_eq!(loaded.subject(), first.subject());
@@ -41,86 +41,95 @@ fn store_and_load() {
 }
 
 #[test]
-fn an_absent_or_unreadable_file_is_told_apart() {
+fn missing_and_unreadable_files_have_distinct_errors() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(matches!(Identity::load(dir.path()).unwrap_err(), Error::NotFound { .. }));
+    assert!(matches!(Identity::load(dir.path()).unwrap_err(), IdentityError::NotFound { .. }));
     fs::create_dir(Identity::path(dir.path())).unwrap();
-    assert!(matches!(Identity::load(dir.path()).unwrap_err(), Error::Read { .. }));
+    assert!(matches!(Identity::load(dir.path()).unwrap_err(), IdentityError::Read { .. }));
     let identity = member(&ca("clusterone"), Role::Worker, "node1");
-    assert!(matches!(identity.store(&dir.path().join("no")).unwrap_err(), Error::Write { .. }));
+    assert!(matches!(
+        identity.store(&dir.path().join("no")).unwrap_err(),
+        IdentityError::Write { .. }
+    ));
 }
 
 #[test]
-fn every_truncation_is_recognised() {
-    let (dir, path) = stored(&member(&ca("clusterone"), Role::Worker, "node1"));
+fn truncated_file_is_detected() {
+    let (dir, path) = store_in_temp_dir(&member(&ca("clusterone"), Role::Worker, "node1"));
     let text = fs::read(&path).unwrap();
     for length in (0..text.len()).step_by(37) {
         fs::write(&path, &text[..length]).unwrap();
         let error = Identity::load(dir.path()).unwrap_err();
-        assert!(matches!(error, Error::Truncated { .. }), "{length}: {error:?}");
+        assert!(matches!(error, IdentityError::Truncated { .. }), "{length}: {error:?}");
         assert!(error.to_string().contains("identity.json"));
     }
 }
 
 #[test]
-fn every_flipped_bit_that_matters_is_noticed() {
+fn bit_flips_never_load_a_different_identity() {
     let identity = member(&ca("clusterone"), Role::Worker, "node1");
-    let (dir, path) = stored(&identity);
+    let (dir, path) = store_in_temp_dir(&identity);
     let text = fs::read(&path).unwrap();
-    for at in (0..text.len()).step_by(11) {
-        let mut damaged = text.clone();
-        damaged[at] ^= 0x04;
-        fs::write(&path, &damaged).unwrap();
-        // Some flips leave the meaning alone (a line break inside PEM); then all must be as before.
+    for offset in (0..text.len()).step_by(11) {
+        let mut corrupted = text.clone();
+        corrupted[offset] ^= 0x04;
+        fs::write(&path, &corrupted).unwrap();
+        // Some bit flips are harmless, such as in a PEM line break. The loaded identity must then be unchanged.
         if let Ok(loaded) = Identity::load(dir.path()) {
-            assert_eq!(loaded.subject(), identity.subject(), "byte {at}");
+            assert_eq!(loaded.subject(), identity.subject(), "byte {offset}");
             let ders = |identity: &Identity| certificate::chain_der(&identity.chain_pem).unwrap();
-            assert_eq!(ders(&loaded)[0], ders(&identity)[0], "byte {at}");
+            assert_eq!(ders(&loaded)[0], ders(&identity)[0], "byte {offset}");
         }
     }
 }
 
 #[test]
-fn parts_that_do_not_belong_together_are_named() {
+fn mismatched_fields_have_specific_errors() {
     let other = member(&ca("clusterone"), Role::Worker, "node1");
     assert!(matches!(
-        load_damaged(|value| value["key"] = other.key_pem.expose().into()),
-        Error::KeyMismatch
+        load_corrupted(|value| value["key"] = other.key_pem.expose().into()),
+        IdentityError::KeyMismatch
     ));
     assert!(matches!(
-        load_damaged(|value| value["ca"] = other.ca_pem.clone().into()),
-        Error::ForeignCa
+        load_corrupted(|value| value["ca"] = other.ca_pem.clone().into()),
+        IdentityError::ForeignCa
     ));
-    assert!(matches!(load_damaged(|value| value["key"] = "".into()), Error::Key(_)));
+    assert!(matches!(load_corrupted(|value| value["key"] = "".into()), IdentityError::Key(_)));
     assert!(matches!(
-        load_damaged(|value| value["certificate"] = "".into()),
-        Error::Certificate(_)
+        load_corrupted(|value| value["certificate"] = "".into()),
+        IdentityError::Certificate(_)
     ));
-    assert!(matches!(load_damaged(|value| value["ca"] = "".into()), Error::CaCertificate(_)));
     assert!(matches!(
-        load_damaged(|value| value["version"] = 2.into()),
-        Error::UnknownVersion { found: 2, .. }
+        load_corrupted(|value| value["ca"] = "".into()),
+        IdentityError::CaCertificate(_)
     ));
-    assert!(matches!(load_damaged(|value| value["role"] = "king".into()), Error::Damaged { .. }));
-    let error = load_damaged(|value| value["node_id"] = "node2".into());
+    assert!(matches!(
+        load_corrupted(|value| value["version"] = 2.into()),
+        IdentityError::UnknownVersion { found: 2, .. }
+    ));
+    assert!(matches!(
+        load_corrupted(|value| value["role"] = "king".into()),
+        IdentityError::Damaged { .. }
+    ));
+    let error = load_corrupted(|value| value["node_id"] = "node2".into());
     let text = error.to_string();
     assert!(text.contains("worker node1") && text.contains("worker node2"), "{text}");
     assert!(matches!(
-        load_damaged(|value| value["role"] = "manager".into()),
-        Error::WrongSubject { .. }
+        load_corrupted(|value| value["role"] = "manager".into()),
+        IdentityError::WrongSubject { .. }
     ));
 }
 
 #[test]
-fn dates_are_checked_unless_asked_not_to() {
+fn validity_period_is_checked_by_default() {
     let ca = ca("clusterone");
-    let (dir, _) = stored(&member_signed_ago(&ca, Role::Manager, "node1", 3 * DAY));
+    let (dir, _) = store_in_temp_dir(&member_signed_ago(&ca, Role::Manager, "node1", 3 * DAY));
     let error = Identity::load(dir.path()).unwrap_err();
-    assert!(matches!(error, Error::Expired { .. }), "{error:?}");
-    assert_eq!(Identity::load_any_age(dir.path()).unwrap().node_id, "node1");
+    assert!(matches!(error, IdentityError::Expired { .. }), "{error:?}");
+    assert_eq!(Identity::load_ignoring_expiry(dir.path()).unwrap().node_id, "node1");
 
-    let (dir, _) = stored(&member_signed_ahead(&ca, Role::Manager, "node1", 2 * DAY));
+    let (dir, _) = store_in_temp_dir(&member_signed_ahead(&ca, Role::Manager, "node1", 2 * DAY));
     let error = Identity::load(dir.path()).unwrap_err();
-    assert!(matches!(error, Error::NotYetValid { .. }), "{error:?}");
+    assert!(matches!(error, IdentityError::NotYetValid { .. }), "{error:?}");
     assert!(error.to_string().contains("clock"), "{error}");
 }

@@ -1,7 +1,8 @@
-//! The CA for names that no public CA signs. Users install its root in their browsers.
+//! The private CA for host names that no public CA signs. Users install its root certificate in their browsers.
 //!
-//! Clients are strict about what they accept from such a CA. Apple's want `serverAuth`, the name among the alternative
-//! names and at most 825 days; Python's and `openssl -x509_strict` want both key identifiers and the root's key usage.
+//! Clients have strict requirements for such a CA. Apple's clients require `serverAuth`, the host name as a subject
+//! alternative name, and a validity of at most 825 days. Python and `openssl -x509_strict` require both key identifiers
+//! and a key usage on the root.
 
 use std::time::Duration;
 
@@ -10,16 +11,16 @@ use rcgen::{
     SanType,
 };
 
-use super::chain::{Chain, Error};
+use super::chain::{CertificateChain, RouteCertError};
 use super::key::generate;
 use crate::ca::{BACKDATE, ROOT_VALIDITY, base_params};
 use crate::certificate::certificate_pem;
 use crate::secret::SecretPem;
 
 const LEAF_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
-/// `ub-common-name` of RFC 5280.
-const COMMON_NAME_MAX: usize = 64;
-/// With a space, so it is no cluster's id, and the root cannot be taken for a cluster's own CA.
+/// Maximum length of a common name (`ub-common-name` in RFC 5280).
+const MAX_COMMON_NAME_LEN: usize = 64;
+/// The space makes this an invalid cluster id, so the root cannot be mistaken for a cluster CA.
 const ORGANIZATION: &str = "Cluster routes";
 
 pub struct RouteCa {
@@ -28,22 +29,22 @@ pub struct RouteCa {
 }
 
 impl RouteCa {
-    /// `owner` becomes part of the root's name.
-    pub fn create(owner: &str, now_unix: u64) -> Result<Self, Error> {
+    /// Creates a root CA whose common name includes `owner`.
+    pub fn create(owner: &str, now_unix: u64) -> Result<Self, RouteCertError> {
         let key = generate()?;
         let mut params = base_params(now_unix, ROOT_VALIDITY);
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
-        // Browsers tell the roots of several clusters apart by their names.
+        // Browsers distinguish the roots of different clusters by name.
         params.distinguished_name.push(DnType::CommonName, format!("Route CA of {owner}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let root = params.self_signed(&key).map_err(Error::Make)?;
+        let root = params.self_signed(&key).map_err(RouteCertError::Generate)?;
         Ok(Self { cert_pem: certificate_pem(root.der()), issuer: Issuer::new(params, key) })
     }
 
-    pub fn from_pem(cert_pem: &str, key_pem: &SecretPem) -> Result<Self, Error> {
-        let key = KeyPair::from_pem(key_pem.expose()).map_err(Error::Make)?;
-        let issuer = Issuer::from_ca_cert_pem(cert_pem, key).map_err(Error::Make)?;
+    pub fn from_pem(cert_pem: &str, key_pem: &SecretPem) -> Result<Self, RouteCertError> {
+        let key = KeyPair::from_pem(key_pem.expose()).map_err(RouteCertError::Generate)?;
+        let issuer = Issuer::from_ca_cert_pem(cert_pem, key).map_err(RouteCertError::Generate)?;
         Ok(Self { cert_pem: cert_pem.to_owned(), issuer })
     }
 
@@ -55,20 +56,22 @@ impl RouteCa {
         SecretPem::new(self.issuer.key().serialize_pem())
     }
 
-    /// A new key and its certificate, for a name or a wildcard. Clients have the root, so the chain does not.
-    pub fn issue(&self, host: &str, now_unix: u64) -> Result<Chain, Error> {
+    /// Issues a key and a certificate for a host name or wildcard. The chain omits the root, which clients already
+    /// have.
+    pub fn issue(&self, host: &str, now_unix: u64) -> Result<CertificateChain, RouteCertError> {
         let key = generate()?;
         let mut params = base_params(now_unix, LEAF_VALIDITY - BACKDATE);
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
-        if host.len() <= COMMON_NAME_MAX {
+        if host.len() <= MAX_COMMON_NAME_LEN {
             params.distinguished_name.push(DnType::CommonName, host);
         }
-        params.subject_alt_names = vec![SanType::DnsName(host.try_into().map_err(Error::Make)?)];
+        params.subject_alt_names =
+            vec![SanType::DnsName(host.try_into().map_err(RouteCertError::Generate)?)];
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
-        let leaf = params.signed_by(&key, &self.issuer).map_err(Error::Make)?;
-        Chain::read(host, &certificate_pem(leaf.der()), &key.serialize_pem(), now_unix)
+        let leaf = params.signed_by(&key, &self.issuer).map_err(RouteCertError::Generate)?;
+        CertificateChain::parse(host, &certificate_pem(leaf.der()), &key.serialize_pem(), now_unix)
     }
 }

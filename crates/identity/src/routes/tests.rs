@@ -1,26 +1,26 @@
-//! Files are made, and results checked, by the machine's `openssl`.
+//! These tests use the host's `openssl` to create input files and to verify results.
 
 use std::process::Command;
 
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Ca, now_unix};
+use crate::{ClusterCa, now_unix};
 
 const HOST: &str = "app.example.com";
-const P256: &str = "ecparam -name prime256v1 -genkey -out key";
+const GENERATE_P256_KEY: &str = "ecparam -name prime256v1 -genkey -out key";
 
-struct Files(TempDir);
+struct PkiFixture(TempDir);
 
-impl Files {
-    /// A root, and an intermediate that it signed.
+impl PkiFixture {
+    /// Creates a root CA and an intermediate CA that the root signed.
     fn new() -> Self {
-        let files = Self(tempfile::tempdir().unwrap());
-        let new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90";
-        files.openssl(&format!("{new} -keyout root.key -out root -subj /CN=Root"));
-        let signed = "-CA root -CAkey root.key -subj /O=Company/CN=Issuing";
-        files.openssl(&format!("{new} -keyout ca.key -out ca {signed}"));
-        files
+        let pki = Self(tempfile::tempdir().unwrap());
+        let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90";
+        pki.openssl(&format!("{request} -keyout root.key -out root -subj /CN=Root"));
+        let issuer_args = "-CA root -CAkey root.key -subj /O=Company/CN=Issuing";
+        pki.openssl(&format!("{request} -keyout ca.key -out ca {issuer_args}"));
+        pki
     }
 
     fn openssl(&self, args: &str) {
@@ -29,131 +29,153 @@ impl Files {
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// Writes `key` with this command, and `leaf` with these options.
-    fn leaf(&self, key: &str, options: &str) {
-        self.openssl(key);
+    /// Creates the file `key` with the openssl command `key_command`, and the certificate `leaf` with `options`.
+    fn create_leaf(&self, key_command: &str, options: &str) {
+        self.openssl(key_command);
         let request = "req -x509 -key key -out leaf -subj /CN=leaf -days 30 -CA ca -CAkey ca.key";
         self.openssl(&format!("{request} -addext basicConstraints=CA:FALSE {options}"));
     }
 
-    fn text(&self, names: &str) -> String {
+    fn read_files(&self, names: &str) -> String {
         let read = |name| std::fs::read_to_string(self.0.path().join(name)).unwrap();
         names.split(' ').map(read).collect()
     }
 
-    fn read(&self, host: &str, chain: &str, key: &str) -> Result<Chain, Error> {
-        Chain::read(host, &self.text(chain), &self.text(key), now_unix())
+    fn parse(
+        &self,
+        host: &str,
+        chain: &str,
+        key: &str,
+    ) -> Result<CertificateChain, RouteCertError> {
+        CertificateChain::parse(host, &self.read_files(chain), &self.read_files(key), now_unix())
     }
 
-    fn refusal(&self, host: &str, chain: &str, key: &str) -> String {
-        self.read(host, chain, key).err().expect("it should be refused").to_string()
+    fn parse_error(&self, host: &str, chain: &str, key: &str) -> String {
+        self.parse(host, chain, key).err().expect("parsing should fail").to_string()
     }
 }
 
-fn for_host() -> String {
+fn host_san_option() -> String {
     format!("-addext subjectAltName=DNS:{HOST}")
 }
 
 #[test]
-fn keys_are_read_as_openssl_and_certbot_write_them() {
-    let files = Files::new();
+fn openssl_and_certbot_key_formats_are_accepted() {
+    let pki = PkiFixture::new();
     for (command, label) in [
         ("genrsa -traditional -out key 2048", "RSA PRIVATE KEY"),
         ("genrsa -out key 2048", "PRIVATE KEY"),
-        (P256, "EC PRIVATE KEY"),
+        (GENERATE_P256_KEY, "EC PRIVATE KEY"),
         ("ecparam -name secp384r1 -genkey -noout -out key", "EC PRIVATE KEY"),
         ("genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-256 -out key", "PRIVATE KEY"),
     ] {
-        files.leaf(command, &for_host());
-        let chain = files.read(HOST, "leaf ca", "key").unwrap();
+        pki.create_leaf(command, &host_san_option());
+        let chain = pki.parse(HOST, "leaf ca", "key").unwrap();
         assert!(chain.key_pem.expose().starts_with(&format!("-----BEGIN {label}-----\n")));
-        assert_eq!(chain.chain_pem, files.text("leaf ca"));
+        assert_eq!(chain.chain_pem, pki.read_files("leaf ca"));
         assert_eq!((chain.issuer.as_str(), &chain.warnings[..]), ("Company", &[][..]));
         assert_eq!((chain.not_after - chain.not_before + 60) / 86_400, 30);
     }
 }
 
 #[test]
-fn keys_that_cannot_be_served_are_refused_with_the_way_out() {
-    let files = Files::new();
+fn unusable_keys_are_rejected_with_a_hint() {
+    let pki = PkiFixture::new();
     for command in ["genrsa -out key 1024", "ecparam -name secp521r1 -genkey -out key"] {
-        files.leaf(command, &for_host());
-        assert!(files.refusal(HOST, "leaf", "key").contains("use RSA of 2048 to 4096 bits"));
+        pki.create_leaf(command, &host_san_option());
+        assert!(pki.parse_error(HOST, "leaf", "key").contains("use RSA of 2048 to 4096 bits"));
     }
-    files.leaf(P256, &for_host());
+    pki.create_leaf(GENERATE_P256_KEY, &host_san_option());
     for command in ["pkey", "ec"] {
-        files.openssl(&format!("{command} -in key -aes128 -passout pass:secret -out locked"));
-        assert!(files.refusal(HOST, "leaf", "locked").contains("is encrypted"), "{command}");
+        pki.openssl(&format!("{command} -in key -aes128 -passout pass:secret -out locked"));
+        assert!(pki.parse_error(HOST, "leaf", "locked").contains("is encrypted"), "{command}");
     }
-    let other = files.refusal(HOST, "ca leaf", "root.key");
-    assert_eq!(other, "the key does not belong to the certificate for `app.example.com`");
-    assert!(files.refusal(HOST, "leaf", "leaf").contains("no private key"));
-    assert!(files.refusal(HOST, "key", "leaf").contains("no `BEGIN CERTIFICATE`"));
-    files.leaf("genpkey -algorithm ed25519 -out key", &for_host());
-    assert_eq!(files.read(HOST, "leaf ca", "key").unwrap().warnings, [Warning::Ed25519]);
+    let mismatch = pki.parse_error(HOST, "ca leaf", "root.key");
+    assert_eq!(mismatch, "the key does not belong to the certificate for `app.example.com`");
+    assert!(pki.parse_error(HOST, "leaf", "leaf").contains("no private key"));
+    assert!(pki.parse_error(HOST, "key", "leaf").contains("no `BEGIN CERTIFICATE`"));
+    pki.create_leaf("genpkey -algorithm ed25519 -out key", &host_san_option());
+    assert_eq!(pki.parse(HOST, "leaf ca", "key").unwrap().warnings, [ChainWarning::Ed25519]);
 }
 
 #[test]
-fn the_certificate_must_cover_the_host_and_be_for_servers() {
-    let files = Files::new();
-    files.leaf(P256, "-addext subjectAltName=DNS:*.Example.com,DNS:a.example.org");
+fn certificate_must_match_host_and_allow_server_auth() {
+    let pki = PkiFixture::new();
+    pki.create_leaf(
+        GENERATE_P256_KEY,
+        "-addext subjectAltName=DNS:*.Example.com,DNS:a.example.org",
+    );
     for host in [HOST, "*.example.com", "a.example.org"] {
-        assert!(files.read(host, "leaf", "key").is_ok(), "{host}");
+        assert!(pki.parse(host, "leaf", "key").is_ok(), "{host}");
     }
     for host in ["example.com", "a.b.example.com", "*.example.org"] {
         let expected = format!("is for `*.example.com`, `a.example.org`, not for `{host}`");
-        assert!(files.refusal(host, "leaf", "key").ends_with(&expected));
+        assert!(pki.parse_error(host, "leaf", "key").ends_with(&expected));
     }
-    let later =
-        Chain::read(HOST, &files.text("leaf"), &files.text("key"), now_unix() + 31 * 86_400);
-    assert!(matches!(later, Err(Error::Expired(_))));
-    files.leaf(P256, "");
-    assert!(files.refusal("leaf", "leaf", "key").contains("subjectAltName=DNS:leaf"));
-    files.leaf(P256, &format!("{} -addext extendedKeyUsage=clientAuth", for_host()));
-    assert!(files.refusal(HOST, "leaf", "key").contains("serverAuth"));
+    let expired = CertificateChain::parse(
+        HOST,
+        &pki.read_files("leaf"),
+        &pki.read_files("key"),
+        now_unix() + 31 * 86_400,
+    );
+    assert!(matches!(expired, Err(RouteCertError::Expired(_))));
+    pki.create_leaf(GENERATE_P256_KEY, "");
+    assert!(pki.parse_error("leaf", "leaf", "key").contains("subjectAltName=DNS:leaf"));
+    pki.create_leaf(
+        GENERATE_P256_KEY,
+        &format!("{} -addext extendedKeyUsage=clientAuth", host_san_option()),
+    );
+    assert!(pki.parse_error(HOST, "leaf", "key").contains("serverAuth"));
 }
 
 #[test]
-fn a_chain_is_put_in_order_and_keeps_nothing_else() {
-    let files = Files::new();
-    files.leaf(P256, &for_host());
-    let mixed = files.read(HOST, "root key ca leaf ca", "leaf key").unwrap();
-    assert_eq!(mixed.chain_pem, files.text("leaf ca root"));
+fn chain_is_reordered_and_unrelated_blocks_dropped() {
+    let pki = PkiFixture::new();
+    pki.create_leaf(GENERATE_P256_KEY, &host_san_option());
+    let mixed = pki.parse(HOST, "root key ca leaf ca", "leaf key").unwrap();
+    assert_eq!(mixed.chain_pem, pki.read_files("leaf ca root"));
     assert!(!mixed.key_pem.expose().contains("CERTIFICATE"));
-    assert_eq!(mixed.warnings, [Warning::Reordered]);
-    let gap = files.read(HOST, "leaf root", "key").unwrap();
+    assert_eq!(mixed.warnings, [ChainWarning::Reordered]);
+    let incomplete = pki.parse(HOST, "leaf root", "key").unwrap();
     let issuer = "O=Company, CN=Issuing".to_owned();
     assert_eq!(
-        gap.warnings,
-        [Warning::Unrelated("CN=Root".into()), Warning::NoIntermediate(issuer)]
+        incomplete.warnings,
+        [ChainWarning::Unrelated("CN=Root".into()), ChainWarning::NoIntermediate(issuer)]
     );
 
-    let read = |chain: &str| Chain::read(HOST, chain, &files.text("key"), now_unix());
-    let whole = files.text("leaf ca");
-    let from_windows = format!("\u{feff}{}", whole.replace('\n', "\r\n"));
-    let joined = format!("{}{}", files.text("leaf").trim_end(), files.text("ca"));
-    for text in [from_windows, joined, format!("Bag Attributes\n  localKeyID: 01\n{whole}")] {
-        assert_eq!(read(&text).unwrap().chain_pem, whole);
+    let parse =
+        |chain: &str| CertificateChain::parse(HOST, chain, &pki.read_files("key"), now_unix());
+    let full_chain = pki.read_files("leaf ca");
+    let from_windows = format!("\u{feff}{}", full_chain.replace('\n', "\r\n"));
+    let joined = format!("{}{}", pki.read_files("leaf").trim_end(), pki.read_files("ca"));
+    for text in [from_windows, joined, format!("Bag Attributes\n  localKeyID: 01\n{full_chain}")] {
+        assert_eq!(parse(&text).unwrap().chain_pem, full_chain);
     }
-    assert!(matches!(read(&whole[..whole.len() - 100]), Err(Error::Damaged(2))));
-    assert!(matches!(read(&whole.repeat(100)), Err(Error::ChainTooLarge)));
+    assert!(matches!(
+        parse(&full_chain[..full_chain.len() - 100]),
+        Err(RouteCertError::Damaged(2))
+    ));
+    assert!(matches!(parse(&full_chain.repeat(100)), Err(RouteCertError::ChainTooLarge)));
 }
 
 #[test]
-fn strict_clients_accept_what_the_route_ca_issues() {
-    let files = Files(tempfile::tempdir().unwrap());
+fn route_ca_certificates_pass_strict_verification() {
+    let pki = PkiFixture(tempfile::tempdir().unwrap());
     let created = RouteCa::create("c1", now_unix()).unwrap();
     let ca = RouteCa::from_pem(created.cert_pem(), &created.key_pem()).unwrap();
-    std::fs::write(files.0.path().join("root"), ca.cert_pem()).unwrap();
+    std::fs::write(pki.0.path().join("root"), ca.cert_pem()).unwrap();
     let long = format!("{0}.{0}.internal", "a".repeat(60));
-    for (host, asked) in [("nas", "nas"), ("*.lab.internal", "a.lab.internal"), (&long, &long)] {
+    for (host, hostname) in [("nas", "nas"), ("*.lab.internal", "a.lab.internal"), (&long, &long)] {
         let chain = ca.issue(host, now_unix()).unwrap();
         assert_eq!(chain.not_after - chain.not_before, 90 * 86_400);
         assert!(renewal_id_parts(&chain.chain_pem).is_some());
-        std::fs::write(files.0.path().join("leaf"), chain.chain_pem).unwrap();
+        std::fs::write(pki.0.path().join("leaf"), chain.chain_pem).unwrap();
         let strict = "verify -x509_strict -purpose sslserver -auth_level 2 -CAfile root";
-        files.openssl(&format!("{strict} -verify_hostname {asked} leaf"));
+        pki.openssl(&format!("{strict} -verify_hostname {hostname} leaf"));
     }
-    assert!(Ca::from_pem(ca.cert_pem(), &ca.key_pem()).is_err(), "it is no CA of a cluster");
+    assert!(
+        ClusterCa::from_pem(ca.cert_pem(), &ca.key_pem()).is_err(),
+        "a route CA must not load as a cluster CA"
+    );
     assert_eq!(trusted_roots(ca.cert_pem()).unwrap().len(), 1);
 }

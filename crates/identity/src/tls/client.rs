@@ -1,4 +1,4 @@
-//! Dialling: TCP, TLS, the checks of who answered, and gRPC channels on top.
+//! The client side: connects over TCP and TLS, verifies the server's identity, and builds gRPC channels.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,171 +17,182 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::certificate::{CaDigest, Leaf};
-use crate::net::{Net, Socket};
+use crate::certificate::{CaDigest, LeafCertificate};
+use crate::net::{NetSocket, NetTransport};
 use crate::role::{Role, node_server_name, role_server_name};
 use crate::tls::connect_error::{ConnectError, find_connect_error};
-use crate::tls::pinned::{PinnedVerifier, SeenCa};
-use crate::tls::{Error, Protocol, TlsIdentity, is_address, provider, roots};
+use crate::tls::pinned::{PinnedCa, PinnedVerifier};
+use crate::tls::{
+    AlpnProtocol, TlsError, TlsIdentity, crypto_provider, is_valid_address, root_store,
+};
 
-/// Enough for the SETTINGS frame that an HTTP/2 server sends first.
+/// Size of the first read, which fits the initial SETTINGS frame of an HTTP/2 server.
 const FIRST_READ_BYTES: usize = 1024;
 
-/// Whom to dial as whom. Cheap to clone; follows [`TlsIdentity::replace`].
+/// A TLS connector: the client's credentials and the expected server. It is cheap to clone, and picks up a new identity
+/// after [`TlsIdentity::replace`].
 #[derive(Clone, Debug)]
 pub struct TlsClient {
-    trust: Trust,
-    net: Net,
+    auth: ClientAuth,
+    net: NetTransport,
 }
 
 #[derive(Clone, Debug)]
-enum Trust {
-    Member { identity: TlsIdentity, protocol: Protocol, role: Role, node_id: Option<String> },
+enum ClientAuth {
+    Member { identity: TlsIdentity, protocol: AlpnProtocol, role: Role, node_id: Option<String> },
     Pinned { config: Arc<ClientConfig>, verifier: Arc<PinnedVerifier> },
     Anonymous { config: Arc<ClientConfig>, cluster_id: String },
 }
 
 impl TlsClient {
-    /// Any manager of our cluster, over gRPC.
+    /// Creates a gRPC client that accepts any manager of the cluster.
     pub fn manager(identity: &TlsIdentity) -> Self {
-        Self::member(identity, Protocol::Grpc, Role::Manager, None)
+        Self::member(identity, AlpnProtocol::Grpc, Role::Manager, None)
     }
 
-    /// Exactly the manager `node_id`, over gRPC: for talk between managers, where the wrong one
-    /// (an address that was given to another) must not be believed.
+    /// Creates a gRPC client that accepts only the manager `node_id`. Managers use it among themselves, because an
+    /// address may have been reassigned to another manager.
     pub fn manager_node(identity: &TlsIdentity, node_id: &str) -> Self {
-        Self::member(identity, Protocol::Grpc, Role::Manager, Some(node_id))
+        Self::member(identity, AlpnProtocol::Grpc, Role::Manager, Some(node_id))
     }
 
-    /// Exactly the worker `node_id`, over the routing mesh.
+    /// Creates a routing mesh client that accepts only the worker `node_id`.
     pub fn mesh(identity: &TlsIdentity, node_id: &str) -> Self {
-        Self::member(identity, Protocol::Mesh, Role::Worker, Some(node_id))
+        Self::member(identity, AlpnProtocol::Mesh, Role::Worker, Some(node_id))
     }
 
-    /// Any worker of our cluster, over the routing mesh. Sessions are resumed per name, so
+    /// Creates a routing mesh client that accepts any worker of the cluster. Sessions are cached by server name, so
     /// [`TlsClient::mesh`] reconnects faster.
     pub fn mesh_any(identity: &TlsIdentity) -> Self {
-        Self::member(identity, Protocol::Mesh, Role::Worker, None)
+        Self::member(identity, AlpnProtocol::Mesh, Role::Worker, None)
     }
 
-    /// A joiner: no certificate yet, trusts the CA that has the digest in its token.
-    pub fn pinned(ca_digest: CaDigest) -> Result<Self, Error> {
+    /// Creates a client for a joining node. It has no certificate, and trusts the CA whose digest the join token pins.
+    pub fn pinned(ca_digest: CaDigest) -> Result<Self, TlsError> {
         let verifier = Arc::new(PinnedVerifier::new(ca_digest));
-        let mut config = ClientConfig::builder_with_provider(provider())
+        let mut config = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(|source| Error::Configure { node_id: "joiner".into(), source })?
+            .map_err(|source| TlsError::Configure { node_id: "joiner".into(), source })?
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone())
             .with_no_client_auth();
-        config.alpn_protocols = vec![Protocol::Grpc.alpn().to_vec()];
+        config.alpn_protocols = vec![AlpnProtocol::Grpc.alpn().to_vec()];
         config.resumption = Resumption::disabled();
         Ok(Self {
-            trust: Trust::Pinned { config: Arc::new(config), verifier },
-            net: Net::default(),
+            auth: ClientAuth::Pinned { config: Arc::new(config), verifier },
+            net: NetTransport::default(),
         })
     }
 
-    /// Any manager of our cluster, without showing a certificate: for a node whose own expired.
-    pub fn anonymous(identity: &TlsIdentity) -> Result<Self, Error> {
+    /// Creates a client without a certificate that accepts any manager of the cluster, for a node whose certificate has
+    /// expired.
+    pub fn anonymous(identity: &TlsIdentity) -> Result<Self, TlsError> {
         let loaded = identity.loaded();
         let node_id = loaded.identity.node_id.clone();
-        let mut config = ClientConfig::builder_with_provider(provider())
+        let mut config = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(|source| Error::Configure { node_id, source })?
-            .with_root_certificates(roots(&loaded.identity)?)
+            .map_err(|source| TlsError::Configure { node_id, source })?
+            .with_root_certificates(root_store(&loaded.identity)?)
             .with_no_client_auth();
-        config.alpn_protocols = vec![Protocol::Grpc.alpn().to_vec()];
+        config.alpn_protocols = vec![AlpnProtocol::Grpc.alpn().to_vec()];
         config.resumption = Resumption::disabled();
         let cluster_id = loaded.identity.cluster_id.clone();
-        let trust = Trust::Anonymous { config: Arc::new(config), cluster_id };
-        Ok(Self { trust, net: identity.net().clone() })
+        let auth = ClientAuth::Anonymous { config: Arc::new(config), cluster_id };
+        Ok(Self { auth, net: identity.transport().clone() })
     }
 
-    /// The CA that a [`TlsClient::pinned`] client met; `None` before it connected.
-    pub fn seen_ca(&self) -> Option<SeenCa> {
-        match &self.trust {
-            Trust::Pinned { verifier, .. } => verifier.seen(),
-            Trust::Member { .. } | Trust::Anonymous { .. } => None,
+    /// Returns the CA that a [`TlsClient::pinned`] client verified, or `None` before it has connected.
+    pub fn pinned_ca(&self) -> Option<PinnedCa> {
+        match &self.auth {
+            ClientAuth::Pinned { verifier, .. } => verifier.pinned_ca(),
+            ClientAuth::Member { .. } | ClientAuth::Anonymous { .. } => None,
         }
     }
 
     fn member(
         identity: &TlsIdentity,
-        protocol: Protocol,
+        protocol: AlpnProtocol,
         role: Role,
         node_id: Option<&str>,
     ) -> Self {
-        let (identity, net) = (identity.clone(), identity.net().clone());
+        let (identity, net) = (identity.clone(), identity.transport().clone());
         let node_id = node_id.map(str::to_owned);
-        Self { trust: Trust::Member { identity, protocol, role, node_id }, net }
+        Self { auth: ClientAuth::Member { identity, protocol, role, node_id }, net }
     }
 
-    /// The same over another network.
-    pub fn through(mut self, net: &Net) -> Self {
+    /// Sets the transport that the client connects over.
+    pub fn with_transport(mut self, net: &NetTransport) -> Self {
         self.net = net.clone();
         self
     }
 
-    /// Connects to `address` (`HOST:PORT`) within `timeout`, checks included.
+    /// Connects to `address` (`HOST:PORT`) and verifies the server, all within `timeout`.
     ///
-    /// Over gRPC this also waits for the server's first bytes: TLS 1.3 tells a client that its own
-    /// certificate was refused only after the handshake looks complete.
+    /// For gRPC, this also waits for the server's first bytes. In TLS 1.3, a client learns that its certificate was
+    /// rejected only after the handshake appears complete.
     pub async fn dial(
         &self,
         address: &str,
         timeout: Duration,
     ) -> Result<ClientStream, ConnectError> {
-        if !is_address(address) {
+        if !is_valid_address(address) {
             return Err(ConnectError::BadAddress { address: address.chars().take(80).collect() });
         }
         let timed_out = |_| ConnectError::Timeout { address: address.into(), after: timeout };
-        tokio::time::timeout(timeout, self.dial_unbounded(address)).await.map_err(timed_out)?
+        tokio::time::timeout(timeout, self.dial_without_timeout(address))
+            .await
+            .map_err(timed_out)?
     }
 
-    async fn dial_unbounded(&self, address: &str) -> Result<ClientStream, ConnectError> {
-        let plan = self.plan(address)?;
+    async fn dial_without_timeout(&self, address: &str) -> Result<ClientStream, ConnectError> {
+        let params = self.handshake_params(address)?;
         let socket = self.net.connect(address).await.map_err(|source| {
             ConnectError::Unreachable { address: address.into(), source: Arc::new(source) }
         })?;
-        socket.tune();
-        let failed = |error| ConnectError::from_tls(address, &plan.expected, plan.pinned, error);
-        let tls =
-            TlsConnector::from(plan.config).connect(plan.name, socket).await.map_err(failed)?;
-        let leaf = check_peer(address, &tls, plan.role, plan.protocol, &plan.expected)?;
-        if let Trust::Member { identity, .. } = &self.trust
+        socket.set_tcp_options();
+        let to_error =
+            |error| ConnectError::from_tls(address, &params.expected, params.pinned, error);
+        let tls = TlsConnector::from(params.config)
+            .connect(params.name, socket)
+            .await
+            .map_err(to_error)?;
+        let leaf = check_peer(address, &tls, params.role, params.protocol, &params.expected)?;
+        if let ClientAuth::Member { identity, .. } = &self.auth
             && identity.is_denied(&leaf.subject.node_id)
         {
             let node_id = leaf.subject.node_id;
             return Err(ConnectError::PeerRemoved { address: address.into(), node_id });
         }
-        let mut stream = ClientStream { tls, first: Vec::new(), taken: 0 };
-        if plan.protocol == Protocol::Grpc {
-            stream.read_first().await.map_err(failed)?;
+        let mut stream = ClientStream { tls, prefetched: Vec::new(), consumed: 0 };
+        if params.protocol == AlpnProtocol::Grpc {
+            stream.prefetch().await.map_err(to_error)?;
         }
         Ok(stream)
     }
 
-    fn plan(&self, address: &str) -> Result<Plan, ConnectError> {
-        let (config, name, role, protocol, expected, pinned) = match &self.trust {
-            Trust::Pinned { config, .. } => {
-                // The verifier decides by digest and role; this name is not looked at.
+    fn handshake_params(&self, address: &str) -> Result<HandshakeParams, ConnectError> {
+        let (config, name, role, protocol, expected, pinned) = match &self.auth {
+            ClientAuth::Pinned { config, .. } => {
+                // The pinned verifier checks the CA digest and the role, and ignores this name.
                 let name = role_server_name(Role::Manager, "unknown");
                 let expected = "a manager".to_owned();
-                (config.clone(), name, Role::Manager, Protocol::Grpc, expected, true)
+                (config.clone(), name, Role::Manager, AlpnProtocol::Grpc, expected, true)
             }
-            Trust::Anonymous { config, cluster_id } => {
+            ClientAuth::Anonymous { config, cluster_id } => {
                 let name = role_server_name(Role::Manager, cluster_id);
                 let expected = format!("a manager of cluster {cluster_id}");
-                (config.clone(), name, Role::Manager, Protocol::Grpc, expected, false)
+                (config.clone(), name, Role::Manager, AlpnProtocol::Grpc, expected, false)
             }
-            Trust::Member { identity, protocol, role, node_id } => {
+            ClientAuth::Member { identity, protocol, role, node_id } => {
                 let loaded = identity.loaded();
                 let now = crate::now_unix();
                 if now > loaded.leaf.not_after {
-                    return Err(ConnectError::OwnExpired { not_after: loaded.leaf.not_after });
+                    return Err(ConnectError::LocalCertExpired {
+                        not_after: loaded.leaf.not_after,
+                    });
                 }
                 if now < loaded.leaf.not_before {
-                    return Err(ConnectError::OwnNotYetValid {
+                    return Err(ConnectError::LocalCertNotYetValid {
                         not_before: loaded.leaf.not_before,
                     });
                 }
@@ -193,35 +204,36 @@ impl TlsClient {
                         format!("a {role} of cluster {cluster_id}"),
                     ),
                 };
-                (loaded.client(*protocol), name, *role, *protocol, expected, false)
+                (loaded.client_config(*protocol), name, *role, *protocol, expected, false)
             }
         };
         let name = ServerName::try_from(name).map_err(|_| ConnectError::WrongPeer {
             address: address.into(),
             expected: expected.clone(),
         })?;
-        Ok(Plan { config, name, role, protocol, expected, pinned })
+        Ok(HandshakeParams { config, name, role, protocol, expected, pinned })
     }
 }
 
-struct Plan {
+struct HandshakeParams {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     role: Role,
-    protocol: Protocol,
-    /// Who is meant, in words, for errors.
+    protocol: AlpnProtocol,
+    /// Description of the expected server, for error messages.
     expected: String,
     pinned: bool,
 }
 
-/// What a full handshake checked, again: a resumed one trusts what was checked at its start.
+/// Checks the server's protocol, role and expiry after the handshake, because a resumed session skips certificate
+/// verification.
 fn check_peer(
     address: &str,
-    tls: &TlsStream<Socket>,
+    tls: &TlsStream<NetSocket>,
     role: Role,
-    protocol: Protocol,
+    protocol: AlpnProtocol,
     expected: &str,
-) -> Result<Leaf, ConnectError> {
+) -> Result<LeafCertificate, ConnectError> {
     let (_, session) = tls.get_ref();
     if session.alpn_protocol() != Some(protocol.alpn()) {
         return Err(ConnectError::WrongProtocol { address: address.into() });
@@ -229,7 +241,7 @@ fn check_peer(
     let leaf = session
         .peer_certificates()
         .and_then(|chain| chain.first())
-        .and_then(|der| Leaf::from_der(der).ok())
+        .and_then(|der| LeafCertificate::from_der(der).ok())
         .filter(|leaf| leaf.subject.role == role)
         .ok_or_else(|| ConnectError::WrongPeer {
             address: address.into(),
@@ -246,10 +258,10 @@ fn check_peer(
 
 /// A connection to a verified peer.
 pub struct ClientStream {
-    tls: TlsStream<Socket>,
-    /// Read during [`TlsClient::dial`], not yet given to the reader.
-    first: Vec<u8>,
-    taken: usize,
+    tls: TlsStream<NetSocket>,
+    /// Bytes that [`TlsClient::dial`] has read and that the caller has not consumed yet.
+    prefetched: Vec<u8>,
+    consumed: usize,
 }
 
 impl ClientStream {
@@ -257,19 +269,19 @@ impl ClientStream {
         self.tls.get_ref().0.peer_addr()
     }
 
-    /// Whether the handshake was shortened by an earlier session.
+    /// Returns whether the handshake resumed an earlier TLS session.
     pub fn is_resumed(&self) -> bool {
         self.tls.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed)
     }
 
-    async fn read_first(&mut self) -> io::Result<()> {
-        let mut first = vec![0; FIRST_READ_BYTES];
-        let read = self.tls.read(&mut first).await?;
+    async fn prefetch(&mut self) -> io::Result<()> {
+        let mut prefetched = vec![0; FIRST_READ_BYTES];
+        let read = self.tls.read(&mut prefetched).await?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        first.truncate(read);
-        self.first = first;
+        prefetched.truncate(read);
+        self.prefetched = prefetched;
         Ok(())
     }
 }
@@ -280,17 +292,17 @@ impl AsyncRead for ClientStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let waiting = self.first.len() - self.taken;
-        if waiting == 0 {
+        let buffered = self.prefetched.len() - self.consumed;
+        if buffered == 0 {
             return Pin::new(&mut self.tls).poll_read(cx, buf);
         }
-        let give = waiting.min(buf.remaining());
-        let start = self.taken;
-        buf.put_slice(&self.first[start..start + give]);
-        self.taken += give;
-        if self.taken == self.first.len() {
-            self.first = Vec::new();
-            self.taken = 0;
+        let len = buffered.min(buf.remaining());
+        let start = self.consumed;
+        buf.put_slice(&self.prefetched[start..start + len]);
+        self.consumed += len;
+        if self.consumed == self.prefetched.len() {
+            self.prefetched = Vec::new();
+            self.consumed = 0;
         }
         Poll::Ready(Ok(()))
     }
@@ -298,20 +310,20 @@ impl AsyncRead for ClientStream {
 
 forward_async_write!(ClientStream);
 
-/// How a gRPC channel behaves; the defaults suit a lease of a few seconds.
+/// Timeouts and flow control of a gRPC channel. The defaults suit a lease of a few seconds.
 #[derive(Clone, Debug)]
 pub struct ChannelOptions {
-    /// Bound on TCP, TLS and the first bytes together, for each (re)connection.
+    /// Timeout of each connection attempt, including TCP, TLS and the server's first bytes.
     pub connect_timeout: Duration,
-    /// Bound on each call, streams included; `None` leaves it to the caller.
+    /// Timeout of each request, including streaming requests. With `None`, the caller is responsible for timeouts.
     pub request_timeout: Option<Duration>,
-    /// HTTP/2 pings while the channel is open, in use or not.
+    /// Interval of HTTP/2 pings, which are also sent while the channel is idle.
     pub keep_alive_interval: Duration,
-    /// How long a ping may stay unanswered before the connection counts as dead.
+    /// Time to wait for a ping response before the connection is considered dead.
     pub keep_alive_timeout: Duration,
-    /// Bytes a peer may send on one stream before we read them.
+    /// HTTP/2 flow-control window of each stream, in bytes.
     pub stream_window: u32,
-    /// Bytes a peer may send on one connection before we read them.
+    /// HTTP/2 flow-control window of the connection, in bytes.
     pub connection_window: u32,
 }
 
@@ -330,16 +342,17 @@ impl Default for ChannelOptions {
 
 impl ChannelOptions {
     fn endpoint(&self, address: &str) -> Result<Endpoint, ConnectError> {
-        let bad = || ConnectError::BadAddress { address: address.chars().take(80).collect() };
-        if !is_address(address) {
-            return Err(bad());
+        let bad_address =
+            || ConnectError::BadAddress { address: address.chars().take(80).collect() };
+        if !is_valid_address(address) {
+            return Err(bad_address());
         }
         let uri = Uri::builder()
             .scheme("http")
             .authority(address)
             .path_and_query("/")
             .build()
-            .map_err(|_| bad())?;
+            .map_err(|_| bad_address())?;
         let endpoint = Endpoint::from(uri)
             .http2_keep_alive_interval(self.keep_alive_interval)
             .keep_alive_timeout(self.keep_alive_timeout)
@@ -353,7 +366,7 @@ impl ChannelOptions {
     }
 }
 
-/// A gRPC channel to `address` (`HOST:PORT`), connected; reconnects by itself when it breaks.
+/// Opens a gRPC channel to `address` (`HOST:PORT`). The channel reconnects automatically after a failure.
 pub async fn connect(
     address: &str,
     client: &TlsClient,
@@ -368,8 +381,8 @@ pub async fn connect(
     })
 }
 
-/// As [`connect`], but dials at the first call. [`find_connect_error`] reads the cause out of a
-/// failed call's status.
+/// Like [`connect`], but connects on the first request. Use [`find_connect_error`] to extract the cause from the status
+/// of a failed request.
 pub fn connect_lazy(
     address: &str,
     client: &TlsClient,

@@ -1,4 +1,4 @@
-//! Why a connection could not be made, told apart far enough that the user knows what to do.
+//! Connection errors, classified in enough detail for the user to know how to fix them.
 
 use std::io;
 use std::sync::Arc;
@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use rustls::{AlertDescription, CertificateError};
 
-use crate::date;
+use crate::format_date;
 use crate::role::Role;
 
-/// Clonable, because the HTTP/2 layer hands errors out by reference only.
+/// The reason why a connection failed. It implements `Clone`, because the HTTP/2 layer exposes errors only by
+/// reference.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("{address:?} is not an address: expected HOST:PORT")]
@@ -64,7 +65,7 @@ pub enum ConnectError {
         "{address} belongs to another cluster than the join token, or its CA was replaced since the \
          token was made"
     )]
-    OtherClusterThanToken { address: String },
+    TokenCaMismatch { address: String },
     #[error("{address} is not {expected}")]
     WrongPeer { address: String, expected: String },
     #[error("{address} is node {node_id}, which was removed from the cluster")]
@@ -72,23 +73,23 @@ pub enum ConnectError {
     #[error(
         "our certificate expired at {}: a node comes back by itself or joins again, a user imports a \
          fresh context from a manager's admin.json",
-        date(*not_after)
+        format_date(*not_after)
     )]
-    OwnExpired { not_after: u64 },
+    LocalCertExpired { not_after: u64 },
     #[error(
         "our certificate is valid only from {}: this machine's clock is probably behind",
-        date(*not_before)
+        format_date(*not_before)
     )]
-    OwnNotYetValid { not_before: u64 },
+    LocalCertNotYetValid { not_before: u64 },
     #[error(
         "{address} refused our certificate as expired or not valid yet: the clock here or there \
          is wrong, or the certificate must be renewed"
     )]
-    RefusedDates { address: String },
+    RejectedValidity { address: String },
     #[error("{address} refused our certificate: it is from another cluster")]
-    RefusedForeign { address: String },
+    RejectedIssuer { address: String },
     #[error("{address} refused our certificate: a {role} is not expected there")]
-    RefusedRole { address: String, role: Role },
+    RejectedRole { address: String, role: Role },
     #[error("the TLS handshake with {address} failed")]
     Handshake {
         address: String,
@@ -104,8 +105,8 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Reads the cause out of what rustls reports. `expected` says in words who was meant;
-    /// `pinned` whether the trust came from a join token.
+    /// Classifies a rustls error. `expected` describes the expected server, and `pinned` is true if the trusted CA came
+    /// from a join token.
     pub(crate) fn from_tls(address: &str, expected: &str, pinned: bool, error: io::Error) -> Self {
         let address = address.to_owned();
         let Some(cause) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>())
@@ -114,21 +115,21 @@ impl ConnectError {
         };
         match cause {
             rustls::Error::InvalidMessage(_) => Self::NotTls { address, source: cause.clone() },
-            rustls::Error::InvalidCertificate(bad) => {
-                Self::from_certificate(address, expected, pinned, bad.clone(), error)
+            rustls::Error::InvalidCertificate(cert_error) => {
+                Self::from_certificate(address, expected, pinned, cert_error.clone(), error)
             }
             rustls::Error::NoApplicationProtocol
             | rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
                 Self::WrongProtocol { address }
             }
             rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
-                Self::RefusedDates { address }
+                Self::RejectedValidity { address }
             }
             rustls::Error::AlertReceived(
                 AlertDescription::UnknownCA
                 | AlertDescription::DecryptError
                 | AlertDescription::BadCertificate,
-            ) => Self::RefusedForeign { address },
+            ) => Self::RejectedIssuer { address },
             _ => Self::Handshake { address, source: Arc::new(error) },
         }
     }
@@ -137,18 +138,18 @@ impl ConnectError {
         address: String,
         expected: &str,
         pinned: bool,
-        bad: CertificateError,
+        cert_error: CertificateError,
         error: io::Error,
     ) -> Self {
-        match bad {
+        match cert_error {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                Self::PeerExpired { address, source: bad.into() }
+                Self::PeerExpired { address, source: cert_error.into() }
             }
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                Self::PeerNotYetValid { address, source: bad.into() }
+                Self::PeerNotYetValid { address, source: cert_error.into() }
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature if pinned => {
-                Self::OtherClusterThanToken { address }
+                Self::TokenCaMismatch { address }
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 Self::OtherCluster { address }
@@ -169,7 +170,7 @@ impl ConnectError {
         }
     }
 
-    /// Whether trying again, here or at another manager, can help without anybody acting.
+    /// Returns whether a retry, at this or another manager, can succeed without operator action.
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
@@ -182,7 +183,7 @@ impl ConnectError {
     }
 }
 
-/// The [`ConnectError`] behind an error of a channel or a call, if that is what it was.
+/// Returns the [`ConnectError`] in the source chain of a channel or request error, if there is one.
 pub fn find_connect_error<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> Option<&'a ConnectError> {

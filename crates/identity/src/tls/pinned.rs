@@ -1,4 +1,4 @@
-//! The joiner's check of a manager: it knows no CA yet, only the digest in its token.
+//! Server verification for a joining node, which knows only the CA digest from its join token.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -10,33 +10,33 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::certificate::{CaDigest, Leaf, certificate_pem};
+use crate::certificate::{CaDigest, LeafCertificate, certificate_pem};
 use crate::role::{Role, role_server_name};
-use crate::tls::provider;
+use crate::tls::crypto_provider;
 
-/// The CA that a joiner found behind the digest in its token.
+/// The CA certificate that matched the digest in the join token, and the id of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeenCa {
+pub struct PinnedCa {
     pub ca_pem: String,
     pub cluster_id: String,
 }
 
-/// Accepts a chain whose root has the pinned digest and whose leaf is a manager in its dates.
+/// Accepts a chain whose root has the pinned digest and whose leaf is a currently valid manager certificate.
 #[derive(Debug)]
 pub(crate) struct PinnedVerifier {
     digest: CaDigest,
     algorithms: WebPkiSupportedAlgorithms,
-    seen: Mutex<Option<SeenCa>>,
+    pinned_ca: Mutex<Option<PinnedCa>>,
 }
 
 impl PinnedVerifier {
     pub(crate) fn new(digest: CaDigest) -> Self {
-        let algorithms = provider().signature_verification_algorithms;
-        Self { digest, algorithms, seen: Mutex::new(None) }
+        let algorithms = crypto_provider().signature_verification_algorithms;
+        Self { digest, algorithms, pinned_ca: Mutex::new(None) }
     }
 
-    pub(crate) fn seen(&self) -> Option<SeenCa> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn pinned_ca(&self) -> Option<PinnedCa> {
+        self.pinned_ca.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -51,21 +51,22 @@ impl ServerCertVerifier for PinnedVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let root = intermediates
             .iter()
-            .find(|certificate| CaDigest::of_der(certificate) == self.digest)
+            .find(|certificate| CaDigest::from_der(certificate) == self.digest)
             .ok_or(CertificateError::UnknownIssuer)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;
-        let leaf = Leaf::from_der(end_entity).map_err(other)?;
-        // The joiner cannot know the cluster's id; the leaf states it, and the chain that ends in
-        // the pinned root vouches for the leaf.
+        let leaf = LeafCertificate::from_der(end_entity).map_err(invalid_certificate)?;
+        // A joining node does not know the cluster id, so it is taken from the leaf. This is safe because the leaf is
+        // verified against the pinned root.
         let name = role_server_name(Role::Manager, &leaf.subject.cluster_id);
-        let name = ServerName::try_from(name).map_err(other)?;
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+        let name = ServerName::try_from(name).map_err(invalid_certificate)?;
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider())
             .build()
-            .map_err(other)?
+            .map_err(invalid_certificate)?
             .verify_server_cert(end_entity, intermediates, &name, ocsp_response, now)?;
-        let seen = SeenCa { ca_pem: certificate_pem(root), cluster_id: leaf.subject.cluster_id };
-        *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(seen);
+        let pinned_ca =
+            PinnedCa { ca_pem: certificate_pem(root), cluster_id: leaf.subject.cluster_id };
+        *self.pinned_ca.lock().unwrap_or_else(PoisonError::into_inner) = Some(pinned_ca);
         Ok(ServerCertVerified::assertion())
     }
 
@@ -92,6 +93,6 @@ impl ServerCertVerifier for PinnedVerifier {
     }
 }
 
-fn other(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn invalid_certificate(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))
 }

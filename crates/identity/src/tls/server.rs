@@ -1,7 +1,7 @@
-//! Accepting: bounded concurrent handshakes, and who is at the other end.
+//! The server side: accepts connections, limits concurrent TLS handshakes, and identifies the peer.
 //!
-//! A stranger (garbage, plain HTTP, a client that says nothing) costs one of a bounded number of
-//! slots for a bounded time and at most one log line a window; it never delays the others.
+//! A misbehaving client (garbage, plain HTTP or no data) occupies one handshake slot for a limited time, and its log
+//! lines are rate-limited. It does not block other clients.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,24 +20,24 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
-use crate::certificate::Leaf;
-use crate::net::{Listener, Socket};
+use crate::certificate::LeafCertificate;
+use crate::net::{NetListener, NetSocket};
 use crate::role::Role;
-use crate::tls::gate::LogGate;
-use crate::tls::waiting::Waiting;
-use crate::tls::{Protocol, TlsIdentity};
+use crate::tls::handshake_queue::HandshakeQueue;
+use crate::tls::log_limiter::LogRateLimiter;
+use crate::tls::{AlpnProtocol, TlsIdentity};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Handshakes under way at once. When thousands come together, few at a time are done in time, and
-/// many at a time all run out of it; the others wait.
+/// Maximum number of concurrent handshakes. Further connections are queued. When thousands arrive at once, a small
+/// batch finishes in time, whereas running all handshakes together would make them all time out.
 const MAX_HANDSHAKES: usize = 256;
-/// With every slot taken and others waiting, the oldest handshake gives way once it is this old: honest
-/// ones take milliseconds, and longer where the machine is busy with many.
-const PATIENCE_WHEN_FULL: Duration = Duration::from_secs(2);
-/// Finished connections that the server has not picked up yet.
-const READY_CONNECTIONS: usize = 64;
-/// After a failed accept (out of file descriptors, mostly).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Age at which the oldest handshake is aborted if all slots are taken and connections are queued. Legitimate
+/// handshakes take milliseconds, or longer when the host is busy with many handshakes.
+const EVICT_HANDSHAKE_AFTER: Duration = Duration::from_secs(2);
+/// Maximum number of established connections that wait for the server to take them.
+const MAX_READY_CONNECTIONS: usize = 64;
+/// Delay after a failed accept, which usually means that the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
@@ -63,21 +63,22 @@ pub enum AcceptError {
     Handshake(#[source] io::Error),
 }
 
-/// Who a connection's certificate speaks for.
+/// The authenticated identity of a client, taken from its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct TlsPeer {
     pub role: Role,
     pub node_id: String,
     pub cluster_id: String,
-    /// Of an administrator who has a certificate of their own.
+    /// The user name, if the certificate was issued to an individual administrator.
     pub user: Option<String>,
-    /// Unix seconds. Connections can outlive it; long-lived streams should look.
+    /// The certificate's expiry, in Unix seconds. A connection can outlive it, so long-lived streams should check it.
     pub not_after: u64,
     certificate: std::sync::Arc<[u8]>,
 }
 
-impl Peer {
-    /// Whether exactly this CA (PEM) issued the certificate, whichever chain was shown with it.
+impl TlsPeer {
+    /// Returns whether the first CA in `ca_pem` directly issued the certificate, regardless of the chain that the peer
+    /// presented.
     pub fn is_issued_by(&self, ca_pem: &str) -> bool {
         let roots = crate::certificate::chain_der(ca_pem).unwrap_or_default();
         let first = &roots[..roots.len().min(1)];
@@ -85,43 +86,43 @@ impl Peer {
     }
 }
 
-/// In the extensions of every gRPC request that came through [`serve_tls`].
+/// The client's address and identity, available in the extensions of every gRPC request served through [`serve_tls`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     pub addr: SocketAddr,
-    /// `None`: the client showed no certificate. Only joiners have a reason to.
-    pub peer: Option<Peer>,
+    /// `None` if the client presented no certificate, as a joining node does.
+    pub peer: Option<TlsPeer>,
 }
 
-/// How to accept. Cheap to clone; follows [`TlsIdentity::replace`].
+/// A TLS acceptor. It is cheap to clone, and picks up a new identity after [`TlsIdentity::replace`].
 #[derive(Clone, Debug)]
 pub struct TlsServer {
     identity: TlsIdentity,
-    protocol: Protocol,
-    handshakes: Option<Handle>,
+    protocol: AlpnProtocol,
+    handshake_runtime: Option<Handle>,
 }
 
 impl TlsServer {
-    pub fn new(identity: &TlsIdentity, protocol: Protocol) -> Self {
-        Self { identity: identity.clone(), protocol, handshakes: None }
+    pub fn new(identity: &TlsIdentity, protocol: AlpnProtocol) -> Self {
+        Self { identity: identity.clone(), protocol, handshake_runtime: None }
     }
 
-    /// [`serve_tls`] runs handshakes on these threads, with `None` on its caller's. Thousands of new
-    /// connections then do not keep those waiting that are being served.
-    pub fn with_handshakes_on(mut self, threads: Option<Handle>) -> Self {
-        self.handshakes = threads;
+    /// Sets the runtime on which [`serve_tls`] runs handshakes. With `None`, it uses the caller's runtime. A separate
+    /// runtime keeps thousands of new connections from delaying established connections.
+    pub fn with_handshake_runtime(mut self, runtime: Option<Handle>) -> Self {
+        self.handshake_runtime = runtime;
         self
     }
 
-    /// The handshake on one accepted connection, within its time limit.
+    /// Performs the TLS handshake on an accepted connection, with a timeout.
     pub async fn accept(
         &self,
-        socket: impl Into<Socket>,
+        socket: impl Into<NetSocket>,
         addr: SocketAddr,
     ) -> Result<TlsConn, AcceptError> {
         let socket = socket.into();
-        socket.tune();
-        let acceptor = TlsAcceptor::from(self.identity.loaded().server(self.protocol));
+        socket.set_tcp_options();
+        let acceptor = TlsAcceptor::from(self.identity.loaded().server_config(self.protocol));
         let tls = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket))
             .await
             .map_err(|_| AcceptError::Timeout)?
@@ -131,10 +132,10 @@ impl TlsServer {
             return Err(AcceptError::WrongProtocol);
         }
         let peer = match session.peer_certificates().and_then(|chain| chain.first()) {
-            Some(der) => Some(peer_of(der)?),
+            Some(der) => Some(parse_peer(der)?),
             None => None,
         };
-        if self.protocol == Protocol::Mesh {
+        if self.protocol == AlpnProtocol::Mesh {
             match &peer {
                 Some(peer) if self.identity.is_denied(&peer.node_id) => {
                     return Err(AcceptError::Removed(peer.node_id.clone()));
@@ -144,18 +145,19 @@ impl TlsServer {
                 None => return Err(AcceptError::Subject),
             }
         }
-        Ok(TlsConn { tls, info: PeerInfo { addr, peer }, _place: None, end: None })
+        Ok(TlsConn { tls, info: PeerInfo { addr, peer }, _permit: None, deadline: None })
     }
 }
 
-/// A resumed session brings the certificate it began with, so the dates are checked here again.
-fn peer_of(der: &[u8]) -> Result<Peer, AcceptError> {
-    let leaf = Leaf::from_der(der).map_err(|_| AcceptError::Subject)?;
+/// Extracts the peer from its certificate. The validity period is checked again, because a resumed session reuses the
+/// certificate of the original handshake.
+fn parse_peer(der: &[u8]) -> Result<TlsPeer, AcceptError> {
+    let leaf = LeafCertificate::from_der(der).map_err(|_| AcceptError::Subject)?;
     if !leaf.is_valid_at(crate::now_unix()) {
         return Err(AcceptError::Subject);
     }
     let subject = leaf.subject;
-    Ok(Peer {
+    Ok(TlsPeer {
         role: subject.role,
         node_id: subject.node_id,
         cluster_id: subject.cluster_id,
@@ -187,15 +189,15 @@ fn handshake_error(error: io::Error) -> AcceptError {
     }
 }
 
-type End = Pin<Box<dyn Future<Output = ()> + Send>>;
+type DeadlineFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An accepted connection.
+/// An accepted connection whose TLS handshake is complete.
 pub struct TlsConn {
-    tls: TlsStream<Socket>,
+    tls: TlsStream<NetSocket>,
     info: PeerInfo,
-    _place: Option<OwnedSemaphorePermit>,
-    /// When it is over, the connection breaks.
-    end: Option<End>,
+    _permit: Option<OwnedSemaphorePermit>,
+    /// Reads fail once this future completes.
+    deadline: Option<DeadlineFuture>,
 }
 
 impl TlsConn {
@@ -203,35 +205,36 @@ impl TlsConn {
         &self.info
     }
 
-    /// The socket below, to set or ask what concerns TCP; none over a [`Network`](crate::Network).
+    /// Returns the underlying TCP stream, for access to socket options. Returns `None` on a
+    /// [`CustomNetwork`](crate::net::CustomNetwork).
     pub fn tcp(&self) -> Option<&TcpStream> {
         self.tls.get_ref().0.tcp()
     }
 
-    /// Keeps a place among a bounded number of connections for as long as this one is open.
-    pub fn holding(mut self, place: OwnedSemaphorePermit) -> Self {
-        self._place = Some(place);
+    /// Holds `permit` until the connection is dropped, so that the caller can limit the number of open connections.
+    pub fn with_permit(mut self, permit: OwnedSemaphorePermit) -> Self {
+        self._permit = Some(permit);
         self
     }
 
-    /// For a server on another runtime than the one that shook hands: that runtime notices what comes in.
+    /// Registers the connection with `runtime`, for a server that runs on a different runtime than the handshake.
     ///
     /// # Errors
     ///
-    /// The connection is of no more use.
-    pub fn on(mut self, runtime: &Handle) -> io::Result<Self> {
-        self.tls.get_mut().0.move_to(runtime)?;
+    /// The connection is lost if the move fails.
+    pub fn move_to_runtime(mut self, runtime: &Handle) -> io::Result<Self> {
+        self.tls.get_mut().0.move_to_runtime(runtime)?;
         Ok(self)
     }
 
-    /// Breaks after so long, whatever goes on: reads fail.
-    pub fn breaking_after(self, stay: Duration) -> Self {
-        self.breaking_when(tokio::time::sleep(stay))
+    /// Makes reads fail after `lifetime`, even if the connection is active.
+    pub fn expire_after(self, lifetime: Duration) -> Self {
+        self.expire_when(tokio::time::sleep(lifetime))
     }
 
-    /// Breaks when `end` is over, whatever goes on: reads fail.
-    pub fn breaking_when(mut self, end: impl Future<Output = ()> + Send + 'static) -> Self {
-        self.end = Some(Box::pin(end));
+    /// Makes reads fail once `deadline` completes, even if the connection is active.
+    pub fn expire_when(mut self, deadline: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.deadline = Some(Box::pin(deadline));
         self
     }
 }
@@ -250,9 +253,9 @@ impl AsyncRead for TlsConn {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
-            // It may be asked again.
-            self.end = Some(Box::pin(std::future::poll_fn(|_| Poll::Ready(()))));
+        if self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
+            // A completed future must not be polled again, so it is replaced with a future that is always ready.
+            self.deadline = Some(Box::pin(std::future::poll_fn(|_| Poll::Ready(()))));
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.tls).poll_read(cx, buf)
@@ -261,46 +264,46 @@ impl AsyncRead for TlsConn {
 
 forward_async_write!(TlsConn);
 
-/// Accepts and shakes hands in the background until the returned stream is dropped.
+/// Accepts connections and performs handshakes in the background until the returned stream is dropped.
 ///
-/// For `Server::serve_with_incoming` and `_shutdown`. The stream never yields an error: a failed
-/// accept or handshake is logged (rate bounded) and the next connection follows.
-pub fn serve_tls(listener: impl Into<Listener>, server: TlsServer) -> TlsIncoming {
+/// Pass the stream to `Server::serve_with_incoming` or `serve_with_incoming_shutdown`. It never yields an error: a
+/// failed accept or handshake is logged, with a rate limit, and skipped.
+pub fn serve_tls(listener: impl Into<NetListener>, server: TlsServer) -> TlsIncoming {
     serve_bounded(listener.into(), server, MAX_HANDSHAKES, std::future::pending())
 }
 
-/// As [`serve_tls`], until `closing` completes: then new connections are refused, those whose
-/// handshake is under way still come, and after the last of them the stream ends.
+/// Like [`serve_tls`], with graceful shutdown. Once `shutdown` completes, new connections are refused, and the stream
+/// ends after the handshakes in progress have finished.
 pub fn serve_tls_until(
-    listener: impl Into<Listener>,
+    listener: impl Into<NetListener>,
     server: TlsServer,
-    closing: impl Future<Output = ()> + Send + 'static,
+    shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> TlsIncoming {
-    serve_bounded(listener.into(), server, MAX_HANDSHAKES, closing)
+    serve_bounded(listener.into(), server, MAX_HANDSHAKES, shutdown)
 }
 
 pub(crate) fn serve_bounded(
-    listener: Listener,
+    listener: NetListener,
     server: TlsServer,
     max_handshakes: usize,
-    closing: impl Future<Output = ()> + Send + 'static,
+    shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> TlsIncoming {
-    let (ready, connections) = mpsc::channel(READY_CONNECTIONS);
-    let accepting = Accepting {
+    let (ready, connections) = mpsc::channel(MAX_READY_CONNECTIONS);
+    let accept_loop = AcceptLoop {
         server,
         ready,
         max_handshakes,
-        waiting: Waiting::new(),
+        queue: HandshakeQueue::new(),
         handshakes: JoinSet::new(),
         oldest_first: VecDeque::new(),
-        refused: LogGate::default(),
-        failed: LogGate::default(),
-        crowded: LogGate::default(),
+        rejection_log: LogRateLimiter::default(),
+        accept_error_log: LogRateLimiter::default(),
+        overflow_log: LogRateLimiter::default(),
     };
-    TlsIncoming { connections, task: tokio::spawn(accepting.run(listener, closing)) }
+    TlsIncoming { connections, task: tokio::spawn(accept_loop.run(listener, shutdown)) }
 }
 
-/// Connections that have completed their handshake. Dropping it stops accepting.
+/// A stream of connections that have completed their handshake. Dropping it stops the accept loop.
 pub struct TlsIncoming {
     connections: mpsc::Receiver<TlsConn>,
     task: JoinHandle<()>,
@@ -320,51 +323,51 @@ impl Drop for TlsIncoming {
     }
 }
 
-/// The next connection; none ever comes to a closed listener.
-async fn accept(listener: Option<&mut Listener>) -> io::Result<(Socket, SocketAddr)> {
+/// Accepts the next connection. Never completes if the listener is closed (`None`).
+async fn accept(listener: Option<&mut NetListener>) -> io::Result<(NetSocket, SocketAddr)> {
     match listener {
         Some(listener) => listener.accept().await,
         None => std::future::pending().await,
     }
 }
 
-type Handshake = Result<(), (SocketAddr, AcceptError)>;
+type HandshakeResult = Result<(), (SocketAddr, AcceptError)>;
 
-struct Accepting {
+struct AcceptLoop {
     server: TlsServer,
     ready: mpsc::Sender<TlsConn>,
     max_handshakes: usize,
-    waiting: Waiting<(Socket, SocketAddr)>,
-    handshakes: JoinSet<Handshake>,
+    queue: HandshakeQueue<(NetSocket, SocketAddr)>,
+    handshakes: JoinSet<HandshakeResult>,
     oldest_first: VecDeque<(Instant, AbortHandle)>,
-    refused: LogGate,
-    failed: LogGate,
-    crowded: LogGate,
+    rejection_log: LogRateLimiter,
+    accept_error_log: LogRateLimiter,
+    overflow_log: LogRateLimiter,
 }
 
-impl Accepting {
-    async fn run(mut self, listener: Listener, closing: impl Future<Output = ()>) {
-        let mut closing = std::pin::pin!(closing);
+impl AcceptLoop {
+    async fn run(mut self, listener: NetListener, shutdown: impl Future<Output = ()>) {
+        let mut shutdown = std::pin::pin!(shutdown);
         let mut listener = Some(listener);
         while listener.is_some() || !self.handshakes.is_empty() {
-            self.begin_next();
+            self.start_queued_handshakes();
             let evict_at = self.evict_at();
             tokio::select! {
-                Some(done) = self.handshakes.join_next() => self.note(done),
-                () = &mut closing, if listener.is_some() => {
+                Some(result) = self.handshakes.join_next() => self.log_handshake_result(result),
+                () = &mut shutdown, if listener.is_some() => {
                     listener = None;
-                    self.waiting.clear();
+                    self.queue.clear();
                 }
                 accepted = accept(listener.as_mut()) => match accepted {
-                    Ok(client) => self.admit(client),
+                    Ok(client) => self.enqueue(client),
                     Err(error) => {
-                        if let Some(suppressed) = self.failed.pass(Instant::now()) {
+                        if let Some(suppressed) = self.accept_error_log.check(Instant::now()) {
                             tracing::warn!(%error, suppressed, "accepting a connection failed");
                         }
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
-                () = tokio::time::sleep_until(evict_at.into()), if !self.waiting.is_empty() => {
+                () = tokio::time::sleep_until(evict_at.into()), if !self.queue.is_empty() => {
                     if let Some((_, oldest)) = self.oldest_first.pop_front() {
                         oldest.abort();
                     }
@@ -373,60 +376,60 @@ impl Accepting {
         }
     }
 
-    fn admit(&mut self, client: (Socket, SocketAddr)) {
+    fn enqueue(&mut self, client: (NetSocket, SocketAddr)) {
         let now = Instant::now();
-        if let Some((_, addr)) = self.waiting.push(client, now)
-            && let Some(suppressed) = self.crowded.pass(now)
+        if let Some((_, addr)) = self.queue.push(client, now)
+            && let Some(suppressed) = self.overflow_log.check(now)
         {
-            tracing::warn!(%addr, suppressed, "too many connections wait for a TLS handshake: dropped one");
+            tracing::warn!(%addr, suppressed, "TLS handshake queue is full; dropped the oldest connection");
         }
     }
 
-    /// Shakes hands with those who wait, as far as there are slots.
-    fn begin_next(&mut self) {
+    /// Starts handshakes for queued connections while slots are free.
+    fn start_queued_handshakes(&mut self) {
         while self.handshakes.len() < self.max_handshakes
-            && let Some((socket, addr)) = self.waiting.pop(Instant::now())
+            && let Some((socket, addr)) = self.queue.pop(Instant::now())
         {
-            // One that has given up costs no more.
+            // Skip clients that disconnected while they were queued.
             if !socket.is_closed_by_peer() {
-                self.begin(socket, addr);
+                self.start_handshake(socket, addr);
             }
         }
     }
 
-    fn begin(&mut self, socket: Socket, addr: SocketAddr) {
+    fn start_handshake(&mut self, socket: NetSocket, addr: SocketAddr) {
         let (server, ready) = (self.server.clone(), self.ready.clone());
-        let threads = server.handshakes.clone().unwrap_or_else(Handle::current);
+        let runtime = server.handshake_runtime.clone().unwrap_or_else(Handle::current);
         let handshake = async move {
             let connection = server.accept(socket, addr).await.map_err(|error| (addr, error))?;
-            // A closed receiver means that the server is going away, and this task with it.
+            // The receiver is closed only when the server shuts down, which also stops this task.
             let _ = ready.send(connection).await;
             Ok(())
         };
-        let handshake = self.handshakes.spawn_on(handshake, &threads);
+        let handshake = self.handshakes.spawn_on(handshake, &runtime);
         if self.oldest_first.len() >= 2 * self.max_handshakes {
             self.oldest_first.retain(|(_, handshake)| !handshake.is_finished());
         }
         self.oldest_first.push_back((Instant::now(), handshake));
     }
 
-    /// When the oldest handshake still under way may be given up for a new one.
+    /// Returns the time at which the oldest running handshake may be aborted to free its slot.
     fn evict_at(&mut self) -> Instant {
         while self.oldest_first.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
             self.oldest_first.pop_front();
         }
         let started = self.oldest_first.front().map_or_else(Instant::now, |(started, _)| *started);
-        started + PATIENCE_WHEN_FULL
+        started + EVICT_HANDSHAKE_AFTER
     }
 
-    fn note(&mut self, done: Result<Handshake, JoinError>) {
-        let Ok(Err((addr, error))) = done else { return };
-        // A port probe connects and leaves; that is nobody's concern.
+    fn log_handshake_result(&mut self, result: Result<HandshakeResult, JoinError>) {
+        let Ok(Err((addr, error))) = result else { return };
+        // Port probes connect and disconnect immediately, which is not worth a warning.
         if matches!(error, AcceptError::Closed(_)) {
             tracing::debug!(%addr, error = &error as &dyn std::error::Error, "connection closed early");
             return;
         }
-        match self.refused.pass(Instant::now()) {
+        match self.rejection_log.check(Instant::now()) {
             Some(suppressed) => tracing::warn!(
                 %addr, suppressed, error = &error as &dyn std::error::Error, "connection refused"
             ),

@@ -1,9 +1,9 @@
-//! Real handshakes on loopback. The gRPC layer is real too; only the service is a stand-in that
-//! answers with what it was told about its peer.
+//! Tests with real TLS handshakes and a real gRPC layer on loopback. Only the service is a stub, which responds with
+//! the identity of its peer.
 
+mod bad_peers;
 mod grpc;
 mod mesh;
-mod strangers;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -16,13 +16,13 @@ use tonic::transport::{Channel, Server};
 use tower::ServiceExt;
 
 use crate::tls::server::serve_bounded;
-use crate::{Identity, PeerInfo, Protocol, TlsIdentity, TlsServer};
+use crate::{AlpnProtocol, Identity, PeerInfo, TlsIdentity, TlsServer};
 
-/// Only stops a test that hangs.
+/// This timeout only stops a hung test.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn soon<T>(wait: impl Future<Output = T>) -> T {
-    tokio::time::timeout(HANG_TIMEOUT, wait).await.expect("nothing happened in time")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(HANG_TIMEOUT, future).await.expect("the test timed out")
 }
 
 fn tls(identity: Identity) -> TlsIdentity {
@@ -35,36 +35,36 @@ async fn listen() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// A gRPC server that ends with the test.
-struct Running {
+/// A gRPC server that stops when dropped.
+struct TestServer {
     address: String,
     task: JoinHandle<()>,
 }
 
-impl Drop for Running {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn start(identity: &TlsIdentity) -> Running {
-    start_bounded(identity, 64).await
+async fn start_server(identity: &TlsIdentity) -> TestServer {
+    start_bounded_server(identity, 64).await
 }
 
-async fn start_bounded(identity: &TlsIdentity, max_handshakes: usize) -> Running {
+async fn start_bounded_server(identity: &TlsIdentity, max_handshakes: usize) -> TestServer {
     let (listener, address) = listen().await;
-    let server = TlsServer::new(identity, Protocol::Grpc);
+    let server = TlsServer::new(identity, AlpnProtocol::Grpc);
     let incoming = serve_bounded(listener.into(), server, max_handshakes, std::future::pending());
     let service = tower::service_fn(|request: http::Request<Body>| async move {
         let peer = request.extensions().get::<PeerInfo>().unwrap();
-        let who = match &peer.peer {
+        let caller = match &peer.peer {
             Some(peer) => {
                 format!("{} {} {} {}", peer.role, peer.node_id, peer.cluster_id, peer.not_after)
             }
-            None => "nobody".into(),
+            None => "anonymous".into(),
         };
         let response = http::Response::builder()
-            .header("who", who)
+            .header("who", caller)
             .header("addr", peer.addr.to_string())
             .body(Body::empty())
             .unwrap();
@@ -73,13 +73,13 @@ async fn start_bounded(identity: &TlsIdentity, max_handshakes: usize) -> Running
     let task = tokio::spawn(async move {
         Server::builder().serve_with_incoming(service, incoming).await.unwrap();
     });
-    Running { address, task }
+    TestServer { address, task }
 }
 
-/// What the server at the other end of `channel` knows about us.
-async fn who(channel: &Channel) -> Result<String, tonic::transport::Error> {
+/// Returns the client's identity as the server behind `channel` sees it.
+async fn whoami(channel: &Channel) -> Result<String, tonic::transport::Error> {
     let request = http::Request::builder().uri("/any").body(Body::empty()).unwrap();
-    let response = soon(channel.clone().oneshot(request)).await?;
+    let response = with_timeout(channel.clone().oneshot(request)).await?;
     let header = |name| response.headers()[name].to_str().unwrap().to_owned();
     assert!(header("addr").parse::<SocketAddr>().unwrap().ip().is_loopback());
     Ok(header("who"))

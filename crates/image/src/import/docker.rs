@@ -1,21 +1,23 @@
-//! Images of a classic `docker save` archive, which Bazel and others write as well.
+//! Reads images from a classic `docker save` archive, a format that Bazel and other tools also write.
 //!
-//! It has no OCI manifest, so one is written for it: equal archives give equal
-//! manifests.
+//! The format has no OCI manifest, so one is generated. Identical archives yield identical manifests.
 
 use serde::Deserialize;
 
-use super::{Find, Found, descriptor};
+use super::{ArchiveImage, ImportContext, descriptor};
+use crate::compression::CompressionFormat;
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
-use crate::error::{Error, Result};
-use crate::manifest::{CONFIG, Descriptor, Document, LAYER, MANIFEST, Manifest, malformed};
-use crate::packing::Packing;
-use crate::reference::Reference;
+use crate::error::{ImageError, Result};
+use crate::manifest::{
+    Descriptor, ImageManifest, ManifestOrIndex, OCI_CONFIG_TYPE, OCI_LAYER_TYPE, OCI_MANIFEST_TYPE,
+    malformed,
+};
+use crate::reference::ImageReference;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Item {
+struct DockerManifestEntry {
     config: String,
     #[serde(default)]
     repo_tags: Option<Vec<String>>,
@@ -23,53 +25,62 @@ struct Item {
     layers: Option<Vec<String>>,
 }
 
-/// The images whose configuration `wanted` asks for. Where the index gave some, it is no mistake when
-/// one of the others is missing or for another platform.
-pub(super) fn images(
-    find: &Find<'_>,
-    wanted: impl Fn(&[u8]) -> bool,
-    has_others: bool,
-) -> Result<Vec<Found>> {
-    let mut found = Vec::new();
-    for item in items(find)? {
-        let config = match find.members.by_name(&item.config).and_then(|c| find.members.small(&c)) {
+/// Returns the images whose configuration passes `filter`. If the OCI index already yielded images (`has_oci_images`),
+/// an image that is missing or built for another platform is skipped instead of failing the import.
+pub(super) fn find_images(
+    context: &ImportContext<'_>,
+    filter: impl Fn(&[u8]) -> bool,
+    has_oci_images: bool,
+) -> Result<Vec<ArchiveImage>> {
+    let mut images = Vec::new();
+    for entry in read_entries(context)? {
+        let config = match context
+            .members
+            .open_member(&entry.config)
+            .and_then(|c| context.members.read_bounded(&c))
+        {
             Ok(config) => config,
-            Err(_) if has_others => continue,
+            Err(_) if has_oci_images => continue,
             Err(error) => return Err(error),
         };
-        let digest = Digest::of(&config);
-        if !wanted(&config) || found.iter().any(|image: &Found| image.config_digest == digest) {
+        let digest = Digest::sha256(&config);
+        if !filter(&config)
+            || images.iter().any(|image: &ArchiveImage| image.config_digest == digest)
+        {
             continue;
         }
-        match image(find, &item, config, &digest) {
-            Err(Error::WrongPlatform { .. }) if has_others => {}
-            image => found.push(image?),
+        match read_image(context, &entry, config, &digest) {
+            Err(ImageError::WrongPlatform { .. }) if has_oci_images => {}
+            image => images.push(image?),
         }
     }
-    Ok(found)
+    Ok(images)
 }
 
-/// The tags `manifest.json` has for a configuration, when there is one.
-pub(super) fn names_of(find: &Find<'_>, config: &Digest) -> Result<Vec<Reference>> {
-    if !find.members.has("manifest.json") {
+/// Returns the tags that `manifest.json`, if present, lists for the configuration with this digest.
+pub(super) fn tags_for_config(
+    context: &ImportContext<'_>,
+    config: &Digest,
+) -> Result<Vec<ImageReference>> {
+    if !context.members.contains("manifest.json") {
         return Ok(Vec::new());
     }
-    for item in items(find)? {
-        // That of another platform may be missing.
-        let Ok(content) = find.members.by_name(&item.config) else { continue };
-        if config.like(&find.members.small(&content)?) == *config {
-            return names(&item);
+    for entry in read_entries(context)? {
+        // The configuration of another platform's image may be missing.
+        let Ok(content) = context.members.open_member(&entry.config) else { continue };
+        if config.hash_with_same_algorithm(&context.members.read_bounded(&content)?) == *config {
+            return parse_tags(&entry);
         }
     }
     Ok(Vec::new())
 }
 
-fn items(find: &Find<'_>) -> Result<Vec<Item>> {
-    let bytes = find.members.small(&find.members.by_name("manifest.json")?)?;
+fn read_entries(context: &ImportContext<'_>) -> Result<Vec<DockerManifestEntry>> {
+    let bytes = context.members.read_bounded(&context.members.open_member("manifest.json")?)?;
     // Kaniko writes null when it was given no `--destination`.
-    let items: Result<Option<Vec<Item>>, _> = serde_json::from_slice(&bytes);
-    items.map(Option::unwrap_or_default).map_err(|e| {
-        let reason = match Document::parse(&bytes, "manifest.json") {
+    let entries: Result<Option<Vec<DockerManifestEntry>>, _> = serde_json::from_slice(&bytes);
+    entries.map(Option::unwrap_or_default).map_err(|e| {
+        let reason = match ManifestOrIndex::parse(&bytes, "manifest.json") {
             Ok(_) => {
                 "it is that of a folder of skopeo's `dir:` or Podman's `docker-dir`: write an \
                  `oci-archive` or `docker-archive`"
@@ -80,35 +91,43 @@ fn items(find: &Find<'_>) -> Result<Vec<Item>> {
     })
 }
 
-fn image(find: &Find<'_>, item: &Item, config: Vec<u8>, digest: &Digest) -> Result<Found> {
-    let parsed = ConfigDocument::parse(&config, &item.config)?;
-    let names_of_layers = item.layers.iter().flatten();
-    let contents: Result<Vec<_>> = names_of_layers.map(|name| find.members.by_name(name)).collect();
+fn read_image(
+    context: &ImportContext<'_>,
+    entry: &DockerManifestEntry,
+    config: Vec<u8>,
+    digest: &Digest,
+) -> Result<ArchiveImage> {
+    let parsed = ConfigDocument::parse(&config, &entry.config)?;
+    let layer_names = entry.layers.iter().flatten();
+    let contents: Result<Vec<_>> =
+        layer_names.map(|name| context.members.open_member(name)).collect();
     let contents = contents?;
     let mut layers: Vec<Descriptor> = Vec::new();
     for (i, content) in contents.iter().enumerate() {
-        // A plain layer is its own archive, whose digest the configuration knows.
-        let known =
-            parsed.diff_ids().get(i).filter(|_| matches!(content.packing(), Ok(Packing::Plain)));
-        let digest = match known {
+        // The digest of an uncompressed layer equals its diff ID, which the configuration lists.
+        let known_digest = parsed
+            .diff_ids()
+            .get(i)
+            .filter(|_| matches!(content.compression(), Ok(CompressionFormat::Uncompressed)));
+        let digest = match known_digest {
             Some(diff_id) => diff_id.clone(),
-            None => content.digest(find.cancel)?,
+            None => content.compute_digest(context.cancel)?,
         };
-        layers.push(descriptor(LAYER, &digest, content.size));
+        layers.push(descriptor(OCI_LAYER_TYPE, &digest, content.size));
     }
-    let manifest = Manifest {
+    let manifest = ImageManifest {
         schema_version: 2,
-        media_type: MANIFEST.to_owned(),
-        config: descriptor(CONFIG, digest, config.len() as u64),
+        media_type: OCI_MANIFEST_TYPE.to_owned(),
+        config: descriptor(OCI_CONFIG_TYPE, digest, config.len() as u64),
         layers,
     };
     let bytes = serde_json::to_vec(&manifest)
         .map_err(|e| malformed("manifest.json", "no manifest can be made from it", e))?;
-    find.assemble(names(item)?, &manifest, bytes, config, Ok(contents))
+    context.assemble_image(parse_tags(entry)?, &manifest, bytes, config, Ok(contents))
 }
 
-fn names(item: &Item) -> Result<Vec<Reference>> {
-    // rules_oci once made an empty one of the last line's end.
-    let tags = item.repo_tags.iter().flatten().filter(|tag| !tag.is_empty());
+fn parse_tags(entry: &DockerManifestEntry) -> Result<Vec<ImageReference>> {
+    // Earlier releases of rules_oci turned a trailing newline into an empty tag.
+    let tags = entry.repo_tags.iter().flatten().filter(|tag| !tag.is_empty());
     tags.map(|tag| tag.parse()).collect()
 }

@@ -1,8 +1,7 @@
-//! What an archive or a folder holds, by name.
+//! Looks up the members of an archive or a directory by name.
 //!
-//! A plain archive in a file is only looked through, from header to header, and read where it lies.
-//! One that is packed, or comes through a pipe, is written into such a file first. No name from outside
-//! becomes a path of ours.
+//! An uncompressed archive file is indexed by scanning its headers, and its members are read in place. A compressed or
+//! piped archive is first spooled to such a file. Member names are untrusted and are never used as paths in the store.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,201 +12,204 @@ use std::sync::Arc;
 
 use tar::EntryType;
 
-use super::file::{Jumps, Section, check_size, spool, stop_if};
-use crate::digest::{Digest, Hasher};
-use crate::error::{Error, IoContext, Result};
-use crate::limits::Limits;
+use super::archive_file::{FileSection, SeekingSource, check_cancelled, check_size, spool};
+use crate::compression::CompressionFormat;
+use crate::digest::{Digest, DigestHasher};
+use crate::error::{ImageError, IoContext, Result};
+use crate::limits::ImageLimits;
 use crate::manifest::Descriptor;
-use crate::packing::Packing;
-use crate::unpack::entries::Entries;
 use crate::unpack::split_path;
-use crate::unpack::stream::Cancel;
+use crate::unpack::stream::CancelFlag;
+use crate::unpack::tar_reader::TarReader;
 
-const COPY_BYTES: usize = 256 << 10;
-const LINKS_FOLLOWED_MAX: u32 = 8;
+const COPY_BUFFER_BYTES: usize = 256 << 10;
+const MAX_LINK_DEPTH: u32 = 8;
 
-/// Where images come from.
-pub(crate) enum Origin {
-    /// An archive that can be read at any place.
+/// The input of an import.
+pub(crate) enum ImportSource {
+    /// A seekable archive file.
     File(File),
-    /// An archive that comes only once.
+    /// An archive that can be read only once, sequentially.
     Stream(Box<dyn Read + Send>),
-    /// An unpacked archive.
-    Folder(PathBuf),
+    /// A directory with an extracted archive.
+    Directory(PathBuf),
 }
 
-pub(super) struct Members {
-    place: Place,
-    limits: Limits,
+pub(super) struct ArchiveMembers {
+    storage: MemberStorage,
+    limits: ImageLimits,
 }
 
-enum Place {
-    Archive { file: Arc<File>, members: HashMap<String, Member> },
-    Folder(PathBuf),
+enum MemberStorage {
+    Archive { file: Arc<File>, members: HashMap<String, ArchiveMember> },
+    Directory(PathBuf),
 }
 
 #[derive(Debug, Clone)]
-enum Member {
+enum ArchiveMember {
     File {
-        at: u64,
+        offset: u64,
         size: u64,
     },
-    /// Where a link of the archive points, as a member name.
+    /// A link within the archive, with the name of the member that it points to.
     Link(String),
 }
 
-/// One file of the archive.
+/// The location of one member's content.
 #[derive(Debug, Clone)]
-pub(super) struct Content {
+pub(super) struct MemberFile {
     pub(super) name: String,
     pub(super) size: u64,
     file: Arc<File>,
-    at: u64,
+    offset: u64,
 }
 
-impl Members {
+impl ArchiveMembers {
     pub(super) fn open(
-        origin: Origin,
+        source: ImportSource,
         scratch: &Path,
-        limits: Limits,
-        cancel: &Cancel,
+        limits: ImageLimits,
+        cancel: &CancelFlag,
     ) -> Result<Self> {
-        let place = match origin {
-            Origin::Folder(path) => Place::Folder(path),
-            Origin::File(file) => {
-                let mut start = [0; 6];
-                let n = file.read_at(&mut start, 0).at("reading", "the archive")?;
-                let file = match Packing::of(&start[..n]) {
-                    Packing::Plain => file,
+        let storage = match source {
+            ImportSource::Directory(path) => MemberStorage::Directory(path),
+            ImportSource::File(file) => {
+                let mut magic = [0; 6];
+                let n = file.read_at(&mut magic, 0).io_context("reading", "the archive")?;
+                let file = match CompressionFormat::detect(&magic[..n]) {
+                    CompressionFormat::Uncompressed => file,
                     _ => spool(file, scratch, limits, cancel)?,
                 };
-                archive(file, limits, cancel)?
+                index_archive(file, limits, cancel)?
             }
-            Origin::Stream(stream) => {
-                archive(spool(stream, scratch, limits, cancel)?, limits, cancel)?
+            ImportSource::Stream(stream) => {
+                index_archive(spool(stream, scratch, limits, cancel)?, limits, cancel)?
             }
         };
-        Ok(Self { place, limits })
+        Ok(Self { storage, limits })
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        match &self.place {
-            Place::Archive { members, .. } => members.contains_key(name),
-            Place::Folder(root) => root.join(name).is_file(),
+    pub(super) fn contains(&self, name: &str) -> bool {
+        match &self.storage {
+            MemberStorage::Archive { members, .. } => members.contains_key(name),
+            MemberStorage::Directory(root) => root.join(name).is_file(),
         }
     }
 
-    /// The file under a member name, through links of the archive.
-    pub(super) fn by_name(&self, name: &str) -> Result<Content> {
-        let missing = || Error::malformed(name, "it is named in the archive but not in it");
-        let clean = clean(name)?;
-        let (file, members) = match &self.place {
-            Place::Archive { file, members } => (file, members),
-            Place::Folder(root) => {
-                let path = root.join(&clean);
+    /// Returns the member with this name, following links within the archive.
+    pub(super) fn open_member(&self, name: &str) -> Result<MemberFile> {
+        let missing = || ImageError::malformed(name, "it is named in the archive but not in it");
+        let normalized = normalize_name(name)?;
+        let (file, members) = match &self.storage {
+            MemberStorage::Archive { file, members } => (file, members),
+            MemberStorage::Directory(root) => {
+                let path = root.join(&normalized);
                 let file = match File::open(&path) {
                     Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(missing()),
-                    file => file.at("opening", &path)?,
+                    file => file.io_context("opening", &path)?,
                 };
-                let size = file.metadata().at("inspecting", &path)?.len();
-                return Ok(Content { name: clean, size, file: Arc::new(file), at: 0 });
+                let size = file.metadata().io_context("inspecting", &path)?.len();
+                return Ok(MemberFile { name: normalized, size, file: Arc::new(file), offset: 0 });
             }
         };
-        let mut at = clean.as_str();
-        for _ in 0..LINKS_FOLLOWED_MAX {
-            match members.get(at).ok_or_else(missing)? {
-                Member::File { at, size } => {
+        let mut current = normalized.as_str();
+        for _ in 0..MAX_LINK_DEPTH {
+            match members.get(current).ok_or_else(missing)? {
+                ArchiveMember::File { offset: at, size } => {
                     let file = Arc::clone(file);
-                    return Ok(Content { name: clean, size: *size, file, at: *at });
+                    return Ok(MemberFile { name: normalized, size: *size, file, offset: *at });
                 }
-                Member::Link(target) => at = target,
+                ArchiveMember::Link(target) => current = target,
             }
         }
-        Err(Error::malformed(name, "links in the archive form a loop"))
+        Err(ImageError::malformed(name, "links in the archive form a loop"))
     }
 
-    /// The blob a descriptor speaks of. Whoever reads it checks its digest.
-    pub(super) fn blob(&self, descriptor: &Descriptor) -> Result<Content> {
-        let content = self.by_name(&blob_name(&descriptor.digest))?;
+    /// Returns the blob that a descriptor references. The caller must verify its digest while reading it.
+    pub(super) fn open_blob(&self, descriptor: &Descriptor) -> Result<MemberFile> {
+        let content = self.open_member(&blob_name(&descriptor.digest))?;
         if content.size != descriptor.size {
-            let (said, is) = (descriptor.size, content.size);
-            let reason = format!("it should have {said} bytes and has {is}");
-            return Err(Error::malformed(content.name, reason));
+            let (expected, actual) = (descriptor.size, content.size);
+            let reason = format!("it should have {expected} bytes and has {actual}");
+            return Err(ImageError::malformed(content.name, reason));
         }
         Ok(content)
     }
 
     pub(super) fn has_blob(&self, descriptor: &Descriptor) -> bool {
-        self.has(&blob_name(&descriptor.digest))
+        self.contains(&blob_name(&descriptor.digest))
     }
 
-    /// A manifest, an index or a configuration.
-    pub(super) fn document(&self, descriptor: &Descriptor) -> Result<Vec<u8>> {
-        let content = self.blob(descriptor)?;
-        let bytes = self.small(&content)?;
-        let actual = descriptor.digest.like(&bytes);
+    /// Reads a manifest, an index or a configuration, and verifies its digest.
+    pub(super) fn read_document(&self, descriptor: &Descriptor) -> Result<Vec<u8>> {
+        let content = self.open_blob(descriptor)?;
+        let bytes = self.read_bounded(&content)?;
+        let actual = descriptor.digest.hash_with_same_algorithm(&bytes);
         if actual == descriptor.digest {
             return Ok(bytes);
         }
-        Err(Error::DigestMismatch {
-            what: format!("`{}` in the archive", content.name),
+        Err(ImageError::DigestMismatch {
+            subject: format!("`{}` in the archive", content.name),
             expected: descriptor.digest.to_string(),
             actual: actual.to_string(),
         })
     }
 
-    pub(super) fn small(&self, content: &Content) -> Result<Vec<u8>> {
+    /// Reads a whole member into memory, up to the size limit for documents.
+    pub(super) fn read_bounded(&self, content: &MemberFile) -> Result<Vec<u8>> {
         let limit = self.limits.document_bytes;
         if content.size > limit {
-            let what = format!("`{}`", content.name);
-            return Err(Error::TooLarge { what, limit, unit: "bytes" });
+            let subject = format!("`{}`", content.name);
+            return Err(ImageError::TooLarge { subject, limit, unit: "bytes" });
         }
         let mut bytes = Vec::new();
-        content.reader().read_to_end(&mut bytes).at("reading", &content.name)?;
+        content.reader().read_to_end(&mut bytes).io_context("reading", &content.name)?;
         Ok(bytes)
     }
 
-    /// Whether it looks like the files of a machine.
-    pub(super) fn is_file_system(&self) -> bool {
-        match &self.place {
-            Place::Archive { members, .. } => is_file_system(members),
-            Place::Folder(root) => root.join("etc").is_dir() && root.join("usr").is_dir(),
+    /// Returns whether the members look like a root file system instead of an image.
+    pub(super) fn is_root_fs(&self) -> bool {
+        match &self.storage {
+            MemberStorage::Archive { members, .. } => is_root_fs(members),
+            MemberStorage::Directory(root) => {
+                root.join("etc").is_dir() && root.join("usr").is_dir()
+            }
         }
     }
 }
 
-fn is_file_system(members: &HashMap<String, Member>) -> bool {
-    let has = |folder: &str| members.keys().any(|member| member.starts_with(folder));
-    has(".dockerenv") || has("etc/") && has("usr/")
+fn is_root_fs(members: &HashMap<String, ArchiveMember>) -> bool {
+    let has_prefix = |prefix: &str| members.keys().any(|member| member.starts_with(prefix));
+    has_prefix(".dockerenv") || has_prefix("etc/") && has_prefix("usr/")
 }
 
-/// What to say of an archive that holds the files of a container.
-pub(super) fn no_image() -> Error {
-    Error::malformed(
+/// Returns the error for an archive that holds a container's file system instead of an image.
+pub(super) fn root_fs_error() -> ImageError {
+    ImageError::malformed(
         "(all)",
         "it holds the files of a machine and no image, as `docker export` writes them; \
          write the image with `docker save IMAGE`, or make one with `docker import`",
     )
 }
 
-impl Content {
-    pub(super) fn reader(&self) -> Section {
-        Section { file: Arc::clone(&self.file), at: self.at, left: self.size }
+impl MemberFile {
+    pub(super) fn reader(&self) -> FileSection {
+        FileSection { file: Arc::clone(&self.file), offset: self.offset, remaining: self.size }
     }
 
-    pub(super) fn packing(&self) -> Result<Packing> {
-        let mut start = Vec::new();
-        self.reader().take(6).read_to_end(&mut start).at("reading", &self.name)?;
-        Ok(Packing::of(&start))
+    pub(super) fn compression(&self) -> Result<CompressionFormat> {
+        let mut magic = Vec::new();
+        self.reader().take(6).read_to_end(&mut magic).io_context("reading", &self.name)?;
+        Ok(CompressionFormat::detect(&magic))
     }
 
-    pub(super) fn digest(&self, cancel: &Cancel) -> Result<Digest> {
-        let (mut reader, mut hasher) = (self.reader(), Hasher::default());
-        let mut buffer = vec![0; COPY_BYTES];
+    pub(super) fn compute_digest(&self, cancel: &CancelFlag) -> Result<Digest> {
+        let (mut reader, mut hasher) = (self.reader(), DigestHasher::default());
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
-            stop_if(cancel)?;
-            match reader.read(&mut buffer).at("reading", &self.name)? {
-                0 => return Ok(hasher.digest()),
+            check_cancelled(cancel)?;
+            match reader.read(&mut buffer).io_context("reading", &self.name)? {
+                0 => return Ok(hasher.finalize()),
                 n => hasher.update(&buffer[..n]),
             }
         }
@@ -215,99 +217,100 @@ impl Content {
 }
 
 fn blob_name(digest: &Digest) -> String {
-    format!("blobs/{}/{}", digest.kind(), digest.hex())
+    format!("blobs/{}/{}", digest.algorithm(), digest.hex())
 }
 
-/// Finds the members of a plain archive.
-fn archive(file: File, limits: Limits, cancel: &Cancel) -> Result<Place> {
-    let length = file.metadata().at("inspecting", "the archive")?.len();
+/// Indexes the members of an uncompressed archive.
+fn index_archive(file: File, limits: ImageLimits, cancel: &CancelFlag) -> Result<MemberStorage> {
+    let length = file.metadata().io_context("inspecting", "the archive")?.len();
     check_size(length, limits)?;
     let file = Arc::new(file);
-    let mut entries = Entries::new(Jumps::new(Arc::clone(&file), length), limits.header_bytes);
+    let mut entries =
+        TarReader::new(SeekingSource::new(Arc::clone(&file), length), limits.header_bytes);
     let mut members = HashMap::new();
     let (mut count, mut name_bytes) = (0, 0);
     let mut bad_link = None;
-    while let Some(head) = entries.next()? {
-        stop_if(cancel)?;
+    while let Some(meta) = entries.next_entry()? {
+        check_cancelled(cancel)?;
         count += 1;
-        if count > limits.archive_entries && is_file_system(&members) {
-            return Err(no_image());
+        if count > limits.archive_entries && is_root_fs(&members) {
+            return Err(root_fs_error());
         }
         if count > limits.archive_entries {
-            return Err(Error::TooLarge {
-                what: "the archive".to_owned(),
+            return Err(ImageError::TooLarge {
+                subject: "the archive".to_owned(),
                 limit: limits.archive_entries,
                 unit: "entries",
             });
         }
-        if head.name.starts_with('/') {
-            return Err(Error::UnsafePath {
-                entry: head.name,
+        if meta.name.starts_with('/') {
+            return Err(ImageError::UnsafePath {
+                entry: meta.name,
                 reason: "an absolute path could lead anywhere",
             });
         }
-        let name = String::from_utf8_lossy(&head.path.join(&b'/')).into_owned();
-        name_bytes += (name.len() + head.link.as_ref().map_or(0, Vec::len)) as u64;
+        let name = String::from_utf8_lossy(&meta.path.join(&b'/')).into_owned();
+        name_bytes += (name.len() + meta.link.as_ref().map_or(0, Vec::len)) as u64;
         if name_bytes > limits.path_bytes {
-            return Err(Error::TooLarge {
-                what: "the archive".to_owned(),
+            return Err(ImageError::TooLarge {
+                subject: "the archive".to_owned(),
                 limit: limits.path_bytes,
                 unit: "bytes of names",
             });
         }
         let link =
-            || String::from_utf8_lossy(head.link.as_deref().unwrap_or_default()).into_owned();
-        let member = match head.kind {
-            EntryType::Regular | EntryType::Continuous if head.parts.is_none() => {
-                Member::File { at: entries.data_position(), size: head.size }
+            || String::from_utf8_lossy(meta.link.as_deref().unwrap_or_default()).into_owned();
+        let member = match meta.kind {
+            EntryType::Regular | EntryType::Continuous if meta.extents.is_none() => {
+                ArchiveMember::File { offset: entries.data_position(), size: meta.size }
             }
             EntryType::Symlink => match link_target(&name, &link()) {
-                Ok(target) => Member::Link(target),
+                Ok(target) => ArchiveMember::Link(target),
                 Err(error) => {
                     bad_link.get_or_insert(error);
                     continue;
                 }
             },
-            EntryType::Link => Member::Link(clean(&link())?),
-            // Nothing that an image needs.
+            EntryType::Link => ArchiveMember::Link(normalize_name(&link())?),
+            // Image archives need no other entry types.
             _ => continue,
         };
-        // Some writers repeat a blob that two images share; as with tar, the last one counts.
+        // Some tools repeat a blob that two images share. As in tar, the last occurrence wins.
         members.insert(name, member);
     }
     match bad_link {
-        // The files of a machine are full of them; that is told better.
-        Some(error) if !is_file_system(&members) => Err(error),
-        _ => Ok(Place::Archive { file, members }),
+        // A root file system is full of such links, and the caller reports a more helpful error for it.
+        Some(error) if !is_root_fs(&members) => Err(error),
+        _ => Ok(MemberStorage::Archive { file, members }),
     }
 }
 
-fn clean(name: &str) -> Result<String> {
-    let parts = split_path(name.as_bytes(), name)?;
-    Ok(String::from_utf8_lossy(&parts.join(&b'/')).into_owned())
+fn normalize_name(name: &str) -> Result<String> {
+    let components = split_path(name.as_bytes(), name)?;
+    Ok(String::from_utf8_lossy(&components.join(&b'/')).into_owned())
 }
 
-/// `docker save` links equal layers as `../<other>/layer.tar`.
+/// Resolves a symlink's target to a member name. `docker save` links identical layers as `../<other>/layer.tar`.
 fn link_target(name: &str, target: &str) -> Result<String> {
-    let outside = || Error::UnsafePath {
+    let escape_error = || ImageError::UnsafePath {
         entry: name.to_owned(),
         reason: "it is a symbolic link out of the archive",
     };
     if target.starts_with('/') {
-        return Err(outside());
+        return Err(escape_error());
     }
-    let mut parts: Vec<&str> = name.split('/').collect();
-    parts.pop();
-    for part in target.split('/') {
-        match part {
+    let mut components: Vec<&str> = name.split('/').collect();
+    components.pop();
+    for component in target.split('/') {
+        match component {
             "" | "." => {}
             ".." => {
-                parts.pop().ok_or_else(outside)?;
+                components.pop().ok_or_else(escape_error)?;
             }
-            part => parts.push(part),
+            component => components.push(component),
         }
     }
-    Ok(parts.join("/"))
+    Ok(components.join("/"))
 }
 
 #[cfg(test)]
@@ -315,10 +318,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_stay_in_the_archive() {
+    fn link_targets_cannot_escape_the_archive() {
         assert_eq!(link_target("a/layer.tar", "../b/layer.tar").unwrap(), "b/layer.tar");
         for bad in ["/etc/passwd", "../../x"] {
-            assert!(matches!(link_target("a/l", bad), Err(Error::UnsafePath { .. })));
+            assert!(matches!(link_target("a/l", bad), Err(ImageError::UnsafePath { .. })));
         }
     }
 }

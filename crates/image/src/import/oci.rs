@@ -1,106 +1,115 @@
-//! Images of an OCI layout, also the kind newer `docker save`s write.
+//! Reads images from an OCI layout, which newer versions of `docker save` also write.
 
-use super::{Find, Found, docker};
-use crate::error::{Error, Result};
-use crate::manifest::{Descriptor, Document, INDEXES_MAX, Index, Manifest};
+use super::{ArchiveImage, ImportContext, docker};
+use crate::error::{ImageError, Result};
+use crate::manifest::{Descriptor, ImageIndex, ImageManifest, MAX_INDEX_DEPTH, ManifestOrIndex};
 use crate::platform::Platform;
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 
-const FULL_NAME: &str = "io.containerd.image.name";
-const REF_NAME: &str = "org.opencontainers.image.ref.name";
+const FULL_NAME_ANNOTATION: &str = "io.containerd.image.name";
+const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
-pub(super) fn images(find: &Find<'_>) -> Result<Vec<Found>> {
-    let bytes = find.members.small(&find.members.by_name("index.json")?)?;
-    let Document::Index(index) = Document::parse(&bytes, "index.json")? else {
-        return Err(Error::malformed("index.json", "it lists no manifests"));
+pub(super) fn find_images(context: &ImportContext<'_>) -> Result<Vec<ArchiveImage>> {
+    let bytes = context.members.read_bounded(&context.members.open_member("index.json")?)?;
+    let ManifestOrIndex::Index(index) = ManifestOrIndex::parse(&bytes, "index.json")? else {
+        return Err(ImageError::malformed("index.json", "it lists no manifests"));
     };
-    let mut found: Vec<Found> = Vec::new();
-    let mut other_platform = None;
+    let mut images: Vec<ArchiveImage> = Vec::new();
+    let mut platform_error = None;
     for entry in index.manifests.iter().filter(|d| !d.is_attestation()) {
-        let image = match image(find, entry) {
+        let image = match read_image(context, entry) {
             Ok(Some(image)) => image,
             Ok(None) => continue,
-            // One name may be listed once per platform; ours may come later.
-            Err(e @ Error::WrongPlatform { .. }) => {
-                other_platform.get_or_insert(e);
+            // A name may be listed once for each platform, and this node's platform may come later.
+            Err(e @ ImageError::WrongPlatform { .. }) => {
+                platform_error.get_or_insert(e);
                 continue;
             }
             Err(e) => return Err(e),
         };
-        match found.iter_mut().find(|f| f.digest == image.digest) {
-            // One entry per name.
-            Some(same) => same.add_names(image.names),
-            None => found.push(image),
+        match images.iter_mut().find(|f| f.digest == image.digest) {
+            // The index has a separate entry for each name of an image.
+            Some(existing) => existing.add_names(image.names),
+            None => images.push(image),
         }
     }
-    match (found.is_empty(), other_platform) {
+    match (images.is_empty(), platform_error) {
         (true, Some(e)) => Err(e),
-        _ => Ok(found),
+        _ => Ok(images),
     }
 }
 
-/// `None` for signatures and the like, and where the other list of the archive tells more: Docker 25.0.0
-/// leaves all layers out of this one.
-fn image(find: &Find<'_>, entry: &Descriptor) -> Result<Option<Found>> {
-    let (manifest, bytes) = manifest(find, entry)?;
-    let is_elsewhere = manifest.layers.is_empty() && find.members.has("manifest.json");
-    if is_elsewhere || !manifest.is_image() {
+/// Reads the image of an index entry. Returns `None` for signatures and similar artifacts, and for images that only
+/// `manifest.json` describes fully: Docker 25.0.0 omits all layers from the OCI manifest.
+fn read_image(context: &ImportContext<'_>, entry: &Descriptor) -> Result<Option<ArchiveImage>> {
+    let (manifest, bytes) = select_manifest(context, entry)?;
+    let needs_docker_manifest =
+        manifest.layers.is_empty() && context.members.contains("manifest.json");
+    if needs_docker_manifest || !manifest.is_image() {
         return Ok(None);
     }
-    let mut names = names(entry)?;
+    let mut names = parse_names(entry)?;
     if names.is_empty() {
-        names = docker::names_of(find, &manifest.config.digest)?;
+        names = docker::tags_for_config(context, &manifest.config.digest)?;
     }
-    find.image(names, &manifest, bytes).map(Some)
+    context.read_image(names, &manifest, bytes).map(Some)
 }
 
-/// Whether an image can be there. Of platforms that it has not pulled, Docker writes the manifest alone.
-fn has(find: &Find<'_>, entry: &Descriptor) -> bool {
-    let document = || Document::parse(&find.members.document(entry).ok()?, "").ok();
-    match find.members.has_blob(entry).then(document) {
+/// Returns whether the archive may contain the entry's image. For platforms that it has not pulled, Docker writes only
+/// the manifest.
+fn is_present(context: &ImportContext<'_>, entry: &Descriptor) -> bool {
+    let document = || ManifestOrIndex::parse(&context.members.read_document(entry).ok()?, "").ok();
+    match context.members.has_blob(entry).then(document) {
         None => false,
-        Some(Some(Document::Manifest(manifest))) => find.members.has_blob(&manifest.config),
-        // What is wrong with it is told when it is read.
+        Some(Some(ManifestOrIndex::Manifest(manifest))) => {
+            context.members.has_blob(&manifest.config)
+        }
+        // Any error in the document is reported later, when the image is read.
         Some(_) => true,
     }
 }
 
-/// The manifest for this node. An archive may hold one platform alone of those that its indexes list.
-fn manifest(find: &Find<'_>, entry: &Descriptor) -> Result<(Manifest, Vec<u8>)> {
-    let (title, wanted) = (title(entry), Platform::host());
-    let choose = |index: &Index| {
-        let any = index.manifests.iter().any(|d| !d.is_attestation() && has(find, d));
-        index.choose(&wanted, &title, |d| !any || has(find, d)).cloned()
+/// Selects the manifest for this node's platform. An archive may contain only one of the platforms that its indexes
+/// list.
+fn select_manifest(
+    context: &ImportContext<'_>,
+    entry: &Descriptor,
+) -> Result<(ImageManifest, Vec<u8>)> {
+    let (name, host) = (display_name(entry), Platform::host());
+    let choose = |index: &ImageIndex| {
+        let any_present =
+            index.manifests.iter().any(|d| !d.is_attestation() && is_present(context, d));
+        index.select_platform(&host, &name, |d| !any_present || is_present(context, d)).cloned()
     };
-    let alone =
-        Index { schema_version: 2, media_type: String::new(), manifests: vec![entry.clone()] };
-    let mut entry = choose(&alone)?;
-    for _ in 0..INDEXES_MAX {
-        let bytes = find.members.document(&entry)?;
-        match Document::parse(&bytes, &entry.digest.to_string())? {
-            Document::Manifest(manifest) => return Ok((manifest, bytes)),
-            Document::Index(index) => entry = choose(&index)?,
+    let single_entry_index =
+        ImageIndex { schema_version: 2, media_type: String::new(), manifests: vec![entry.clone()] };
+    let mut entry = choose(&single_entry_index)?;
+    for _ in 0..MAX_INDEX_DEPTH {
+        let bytes = context.members.read_document(&entry)?;
+        match ManifestOrIndex::parse(&bytes, &entry.digest.to_string())? {
+            ManifestOrIndex::Manifest(manifest) => return Ok((manifest, bytes)),
+            ManifestOrIndex::Index(index) => entry = choose(&index)?,
         }
     }
-    Err(Error::malformed(title, "its indexes point to further ones without end"))
+    Err(ImageError::malformed(name, "its indexes point to further ones without end"))
 }
 
-/// The full name where a tool wrote one; else the short one when it is more
-/// than a tag, for a tag alone names nothing.
-fn names(entry: &Descriptor) -> Result<Vec<Reference>> {
-    let full = entry.annotation(FULL_NAME);
-    let short = entry.annotation(REF_NAME);
+/// Returns the entry's full name if it has one. Otherwise returns its OCI ref name, unless that is a bare tag, which
+/// does not identify an image.
+fn parse_names(entry: &Descriptor) -> Result<Vec<ImageReference>> {
+    let full = entry.annotation(FULL_NAME_ANNOTATION);
+    let short = entry.annotation(REF_NAME_ANNOTATION);
     let short = short.filter(|name| name.contains([':', '/', '@']));
     full.or(short).map(str::parse).into_iter().collect()
 }
 
-fn title(entry: &Descriptor) -> String {
-    let name = entry.annotation(FULL_NAME).or(entry.annotation(REF_NAME));
+fn display_name(entry: &Descriptor) -> String {
+    let name = entry.annotation(FULL_NAME_ANNOTATION).or(entry.annotation(REF_NAME_ANNOTATION));
     name.map_or_else(|| entry.digest.to_string(), str::to_owned)
 }
 
-impl Found {
-    fn add_names(&mut self, names: Vec<Reference>) {
+impl ArchiveImage {
+    fn add_names(&mut self, names: Vec<ImageReference>) {
         for name in names {
             if !self.names.contains(&name) {
                 self.names.push(name);

@@ -1,4 +1,4 @@
-//! One blob from the registry into a file of ours: resumed, bounded, verified.
+//! Downloads one blob to a local file, with resumption, a size limit and digest verification.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -8,176 +8,177 @@ use std::time::Duration;
 
 use cluster_daemon::lock;
 
-use crate::digest::{Digest, Hasher};
-use crate::error::{Error, IoContext, Result};
+use crate::digest::{Digest, DigestHasher};
+use crate::error::{ImageError, IoContext, Result};
 use crate::manifest::Descriptor;
-use crate::registry::Registry;
-use crate::store::blocking;
-use crate::store::layout::Layout;
+use crate::registry::RegistryClient;
+use crate::store::layout::StoreLayout;
+use crate::store::run_blocking;
 
-/// In a row that bring nothing: proxies and storage cut off a long download more than once.
-const ATTEMPTS_MAX: u32 = 3;
-/// An attempt that brings one of so many parts of a blob counts as progress.
-const PARTS: u64 = 1000;
-const PAUSE: Duration = Duration::from_millis(200);
-/// Collected before they are written and hashed, which blocks.
-const PIECE_BYTES: usize = 1 << 20;
+/// Maximum number of consecutive attempts without progress. Proxies and storage backends may cut off a long download
+/// several times.
+const MAX_ATTEMPTS: u32 = 3;
+/// An attempt counts as progress if it downloads more than the blob's size divided by this number.
+const PROGRESS_DIVISOR: u64 = 1000;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Number of bytes that are buffered before each blocking write and hash update.
+const BUFFER_BYTES: usize = 1 << 20;
 
-/// What lies in `partial/` for a blob, and what comes next.
-struct Partial {
+/// A blob's file in `partial/`, and the received bytes that are not yet written to it.
+struct PartialDownload {
     path: PathBuf,
-    written: Arc<Mutex<Written>>,
-    /// The hasher of an empty one.
-    nothing: Hasher,
-    /// Written, and waiting to be.
+    output: Arc<Mutex<HashedFile>>,
+    /// A hasher in its initial state, used when the download restarts.
+    initial_hasher: DigestHasher,
+    /// Number of bytes received, whether written or still buffered.
     bytes: u64,
-    piece: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-/// A file and the digest of its content. Only one piece is written at a time.
-struct Written {
+/// A file and the running hash of its content. Only one buffer is written at a time.
+struct HashedFile {
     file: File,
-    hasher: Hasher,
+    hasher: DigestHasher,
 }
 
-/// Downloads a blob and gives the file, which is the caller's. `count` hears of every byte, negative
-/// when some have to be loaded again.
-pub(super) async fn blob(
-    layout: &Layout,
-    registry: &Registry,
+/// Downloads a blob and returns the path of its file, which the caller then owns. `on_progress` receives byte counts as
+/// data arrives, and a negative count when bytes must be downloaded again.
+pub(super) async fn download_blob(
+    layout: &StoreLayout,
+    registry: &RegistryClient,
     descriptor: &Descriptor,
-    count: &(dyn Fn(i64) + Sync),
+    on_progress: &(dyn Fn(i64) + Sync),
 ) -> Result<PathBuf> {
-    let path = layout.partial(&descriptor.digest);
-    let (mut attempt, mut reached) = (0, None);
+    let path = layout.partial_path(&descriptor.digest);
+    let (mut attempt, mut last_progress) = (0, None);
     loop {
         attempt += 1;
-        let mut partial = Partial::open(&path, &descriptor.digest).await?;
+        let mut partial = PartialDownload::open(&path, &descriptor.digest).await?;
         let resumed = partial.bytes > 0;
-        let before = *reached.get_or_insert(partial.bytes);
-        count(signed(partial.bytes));
-        let fetched = fetch(registry, descriptor, &mut partial, count).await;
+        let baseline = *last_progress.get_or_insert(partial.bytes);
+        on_progress(saturating_i64(partial.bytes));
+        let fetched = fetch(registry, descriptor, &mut partial, on_progress).await;
         let bytes = partial.bytes;
-        // What came before an error is worth keeping, too.
-        let written = partial.flush().await;
-        let result = match (fetched, written) {
+        // Keep the bytes that arrived before an error, so that the next attempt can resume.
+        let flushed = partial.flush().await;
+        let result = match (fetched, flushed) {
             (Ok(()), Ok(())) => partial.verify(descriptor),
             (Err(e), _) | (_, Err(e)) => Err(e),
         };
         let Err(error) = result else { return Ok(path) };
-        if bytes > before + descriptor.size / PARTS {
-            (attempt, reached) = (1, Some(bytes));
+        if bytes > baseline + descriptor.size / PROGRESS_DIVISOR {
+            (attempt, last_progress) = (1, Some(bytes));
         }
-        let ours_was_bad = resumed && matches!(error, Error::DigestMismatch { .. });
-        if (error.is_permanent() && !ours_was_bad) || attempt == ATTEMPTS_MAX {
+        let partial_was_corrupt = resumed && matches!(error, ImageError::DigestMismatch { .. });
+        if (error.is_permanent() && !partial_was_corrupt) || attempt == MAX_ATTEMPTS {
             return Err(error);
         }
-        count(-signed(bytes));
-        tracing::debug!(digest = %descriptor.digest, attempt, %error, "download goes on");
-        tokio::time::sleep(PAUSE * attempt).await;
+        on_progress(-saturating_i64(bytes));
+        tracing::debug!(digest = %descriptor.digest, attempt, %error, "retrying the download");
+        tokio::time::sleep(RETRY_DELAY * attempt).await;
     }
 }
 
 async fn fetch(
-    registry: &Registry,
+    registry: &RegistryClient,
     descriptor: &Descriptor,
-    partial: &mut Partial,
-    count: &(dyn Fn(i64) + Sync),
+    partial: &mut PartialDownload,
+    on_progress: &(dyn Fn(i64) + Sync),
 ) -> Result<()> {
     if partial.bytes >= descriptor.size && partial.bytes > 0 {
-        return Ok(()); // whole, or wrong: the digest tells
+        return Ok(()); // complete or corrupt; the digest check decides
     }
-    let mut blob = registry.blob(descriptor, partial.bytes).await?;
-    if blob.from != partial.bytes {
-        count(-signed(partial.bytes));
+    let mut blob = registry.open_blob(descriptor, partial.bytes).await?;
+    if blob.offset != partial.bytes {
+        on_progress(-saturating_i64(partial.bytes));
         partial.restart()?;
     }
-    while let Some(chunk) = registry.piece(&mut blob).await? {
+    while let Some(chunk) = registry.next_chunk(&mut blob).await? {
         partial.bytes += chunk.len() as u64;
         if partial.bytes > descriptor.size {
             partial.discard()?;
-            return Err(Error::DigestMismatch {
-                what: registry.name_blob(descriptor),
+            return Err(ImageError::DigestMismatch {
+                subject: registry.describe_blob(descriptor),
                 expected: format!("{} of {} bytes", descriptor.digest, descriptor.size),
                 actual: "a longer content".to_owned(),
             });
         }
-        partial.piece.extend_from_slice(&chunk);
-        count(signed(chunk.len() as u64));
-        if partial.piece.len() >= PIECE_BYTES {
+        partial.buffer.extend_from_slice(&chunk);
+        on_progress(saturating_i64(chunk.len() as u64));
+        if partial.buffer.len() >= BUFFER_BYTES {
             partial.flush().await?;
         }
     }
     Ok(())
 }
 
-impl Partial {
+impl PartialDownload {
     async fn open(path: &Path, digest: &Digest) -> Result<Self> {
-        let (path, nothing) = (path.to_path_buf(), Hasher::like(digest));
-        blocking("reading a partial download", move || {
+        let (path, initial_hasher) = (path.to_path_buf(), DigestHasher::for_digest(digest));
+        run_blocking("reading a partial download", move || {
             let mut options = File::options();
             options.create(true).read(true).write(true).truncate(false);
-            let mut file = options.open(&path).at("opening", &path)?;
-            let (mut hasher, mut bytes) = (nothing.clone(), 0);
-            let mut piece = vec![0; PIECE_BYTES];
+            let mut file = options.open(&path).io_context("opening", &path)?;
+            let (mut hasher, mut bytes) = (initial_hasher.clone(), 0);
+            let mut buffer = vec![0; BUFFER_BYTES];
             loop {
-                let n = file.read(&mut piece).at("reading", &path)?;
+                let n = file.read(&mut buffer).io_context("reading", &path)?;
                 if n == 0 {
                     break;
                 }
-                hasher.update(&piece[..n]);
+                hasher.update(&buffer[..n]);
                 bytes += n as u64;
             }
-            piece.clear();
-            let written = Arc::new(Mutex::new(Written { file, hasher }));
-            Ok(Self { path, written, nothing, bytes, piece })
+            buffer.clear();
+            let output = Arc::new(Mutex::new(HashedFile { file, hasher }));
+            Ok(Self { path, output, initial_hasher, bytes, buffer })
         })
         .await
     }
 
-    /// Writes and hashes what waits.
+    /// Writes and hashes the buffered bytes.
     async fn flush(&mut self) -> Result<()> {
-        let mut piece = std::mem::take(&mut self.piece);
-        let (written, path) = (Arc::clone(&self.written), self.path.clone());
-        self.piece = blocking("writing a download", move || {
-            let mut written = lock(&written);
-            written.file.write_all(&piece).at("writing", &path)?;
-            written.hasher.update(&piece);
-            piece.clear();
-            Ok(piece)
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let (output, path) = (Arc::clone(&self.output), self.path.clone());
+        self.buffer = run_blocking("writing a download", move || {
+            let mut output = lock(&output);
+            output.file.write_all(&buffer).io_context("writing", &path)?;
+            output.hasher.update(&buffer);
+            buffer.clear();
+            Ok(buffer)
         })
         .await?;
         Ok(())
     }
 
     fn restart(&mut self) -> Result<()> {
-        let mut written = lock(&self.written);
-        written.file.set_len(0).at("truncating", &self.path)?;
-        written.file.rewind().at("truncating", &self.path)?;
-        written.hasher = self.nothing.clone();
+        let mut output = lock(&self.output);
+        output.file.set_len(0).io_context("truncating", &self.path)?;
+        output.file.rewind().io_context("truncating", &self.path)?;
+        output.hasher = self.initial_hasher.clone();
         self.bytes = 0;
         Ok(())
     }
 
     fn discard(&self) -> Result<()> {
-        std::fs::remove_file(&self.path).at("removing", &self.path)
+        std::fs::remove_file(&self.path).io_context("removing", &self.path)
     }
 
     fn verify(&self, descriptor: &Descriptor) -> Result<()> {
-        let written = lock(&self.written);
-        let actual = written.hasher.clone().digest();
+        let output = lock(&self.output);
+        let actual = output.hasher.clone().finalize();
         if actual == descriptor.digest {
             return Ok(());
         }
         self.discard()?;
-        Err(Error::DigestMismatch {
-            what: format!("the downloaded blob of {} bytes", self.bytes),
+        Err(ImageError::DigestMismatch {
+            subject: format!("the downloaded blob of {} bytes", self.bytes),
             expected: descriptor.digest.to_string(),
             actual: actual.to_string(),
         })
     }
 }
 
-fn signed(bytes: u64) -> i64 {
+fn saturating_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

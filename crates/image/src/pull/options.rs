@@ -1,29 +1,29 @@
-//! What a caller may say about a pull, and what it hears back.
+//! Pull policy and progress reporting.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum PullPolicy {
-    /// Pull only what is not on this node.
+    /// Pull only if the image is not on this node.
     #[default]
     Missing,
-    /// Ask the registry each time; layers already here are not loaded again.
+    /// Query the registry every time. Layers that are already present are not downloaded again.
     Always,
-    /// Only what is on this node.
+    /// Never pull; use only images that are on this node.
     Never,
 }
 
-/// How far a pull is; sent through a watch channel, so only the latest counts.
+/// Progress of a pull. Updates go through a watch channel, so receivers see only the latest one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Progress {
-    pub phase: Phase,
+pub struct PullProgress {
+    pub phase: PullPhase,
     pub layers_total: u32,
-    /// Layers unpacked and committed, or here already.
+    /// Number of layers that are unpacked or were already present.
     pub layers_done: u32,
     pub bytes_total: u64,
     pub bytes_done: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Phase {
+pub enum PullPhase {
     #[default]
     Resolving,
     Pulling,

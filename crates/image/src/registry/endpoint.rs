@@ -1,4 +1,4 @@
-//! One address of a registry: requests with credentials, patience and a second try.
+//! One registry or mirror endpoint. Sends requests with authentication, timeouts and retries.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,179 +8,204 @@ use reqwest::redirect::Policy;
 use reqwest::{Client, Method, StatusCode, Url};
 use rustls::pki_types::ServerName;
 
-use super::address::Resolver;
-use super::answer::{Answer, Patience};
-use super::challenge::Challenge;
-use super::login::{Login, Logins, is_token};
-use super::options::{Auth, RegistryOptions, is_loopback, split_host};
-use super::quiet::Quiet;
-use super::refusal::Failure;
+use super::auth::{AuthenticatorMap, HostAuthenticator, is_bearer};
+use super::challenge::AuthChallenge;
+use super::failure::RequestFailure;
+use super::options::{RegistryCredentials, RegistryOptions, is_loopback, split_host};
+use super::rate_limit::RateLimits;
+use super::resolver::HappyEyeballsResolver;
+use super::response::{RegistryResponse, RequestTimeouts};
 use super::tls;
-use crate::manifest::{DOCKER_LIST, DOCKER_MANIFEST, INDEX, MANIFEST};
+use crate::manifest::{
+    DOCKER_MANIFEST_LIST_TYPE, DOCKER_MANIFEST_TYPE, OCI_INDEX_TYPE, OCI_MANIFEST_TYPE,
+};
 
-/// Attempts while a registry is busy or out of order for a moment.
-const ATTEMPTS_MAX: u32 = 3;
-/// When it says itself how long to wait.
-const ATTEMPTS_ASKED_MAX: u32 = 6;
-const PAUSE: Duration = Duration::from_millis(200);
-/// A registry that wants more than that is left to whoever wants the image.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Changes of the login for one request: an old token is dropped, a new one fetched.
-const RENEWALS_MAX: u32 = 2;
-const REDIRECTS_MAX: u32 = 10;
+/// Maximum number of attempts after transient failures.
+const MAX_ATTEMPTS: u32 = 3;
+/// Maximum number of attempts when the registry sends `Retry-After`.
+const MAX_RETRY_AFTER_ATTEMPTS: u32 = 6;
+const BASE_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Longest `Retry-After` that a request waits for. With a longer one, the request fails and the caller decides when to
+/// retry.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum number of re-authentications for one request: one to drop an expired token and one to fetch a new token.
+const MAX_AUTH_RENEWALS: u32 = 2;
+const MAX_REDIRECTS: u32 = 10;
 
-pub(super) struct Endpoint {
+pub(super) struct RegistryEndpoint {
     client: Client,
-    /// `https://HOST[:PORT][/PATH]/v2/`
+    /// Base URL of the API: `https://HOST[:PORT][/PATH]/v2/`.
     pub(super) url: Url,
-    logins: Logins,
-    /// Whom the registry knows us as when it asks for silence.
-    who: (String, Option<Auth>),
-    quiet: Arc<Quiet>,
-    manifests: Patience,
-    blobs: Patience,
+    authenticators: AuthenticatorMap,
+    /// The URL and credentials under which this endpoint's rate limit is recorded.
+    rate_limit_key: (String, Option<RegistryCredentials>),
+    rate_limits: Arc<RateLimits>,
+    manifest_timeouts: RequestTimeouts,
+    blob_timeouts: RequestTimeouts,
 }
 
-/// What is asked of whichever address answers.
-pub(super) struct Question {
+/// A registry API request that can be sent to any endpoint.
+pub(super) struct RegistryRequest {
     pub(super) method: Method,
-    /// Below `/v2/`.
+    /// Path relative to `/v2/`.
     pub(super) path: String,
-    /// Whether a manifest is wanted.
-    pub(super) manifest: bool,
-    /// The first byte of a blob that is wanted. An answer may begin before it.
-    pub(super) from: u64,
+    /// Whether the request is for a manifest rather than a blob.
+    pub(super) is_manifest: bool,
+    /// Offset of the first requested byte of a blob. The response may start earlier.
+    pub(super) offset: u64,
 }
 
-/// How an address is reached.
-pub(super) struct Site<'a> {
-    /// `https://HOST[:PORT][/PATH]`
+/// The URL and TLS settings of an endpoint.
+pub(super) struct EndpointAddress<'a> {
+    /// URL in the form `https://HOST[:PORT][/PATH]`.
     pub(super) url: String,
-    /// `HOST[:PORT]` as certificates are filed under it.
+    /// `HOST[:PORT]`, which names the endpoint's directory in `certs.d`.
     pub(super) name: &'a str,
-    pub(super) anybody: bool,
+    pub(super) skip_verify: bool,
 }
 
-impl Endpoint {
+impl RegistryEndpoint {
     pub(super) async fn new(
-        site: Site<'_>,
+        target: EndpointAddress<'_>,
         repository: &str,
-        auth: Option<Auth>,
+        auth: Option<RegistryCredentials>,
         options: &RegistryOptions,
-        quiet: &Arc<Quiet>,
-    ) -> Result<Self, Failure> {
-        let (name, folders) = (site.name.to_owned(), options.certificates.clone());
-        let is_plain = site.url.starts_with("http:");
-        let anybody = site.anybody || is_plain;
-        // Reads the system's certificates.
-        let tls = tokio::task::spawn_blocking(move || tls::config(&name, &folders, anybody)).await;
-        let failed = |reason: String| Failure::Unreachable { reason };
-        let tls = tls.map_err(|e| failed(e.to_string()))?.map_err(|e| failed(e.to_string()))?;
-        let address = site.url.split_once("://").map_or(site.url.as_str(), |(_, rest)| rest);
+        rate_limits: &Arc<RateLimits>,
+    ) -> Result<Self, RequestFailure> {
+        let (name, cert_dirs) = (target.name.to_owned(), options.cert_dirs.clone());
+        let is_plain = target.url.starts_with("http:");
+        let skip_verify = target.skip_verify || is_plain;
+        // Loading the system's certificates blocks.
+        let tls =
+            tokio::task::spawn_blocking(move || tls::client_config(&name, &cert_dirs, skip_verify))
+                .await;
+        let unreachable = |reason: String| RequestFailure::Unreachable { reason };
+        let tls =
+            tls.map_err(|e| unreachable(e.to_string()))?.map_err(|e| unreachable(e.to_string()))?;
+        let address = target.url.split_once("://").map_or(target.url.as_str(), |(_, rest)| rest);
         let address = address.split('/').next().unwrap_or_default();
         let (host, port) = split_host(address);
         let port = port.unwrap_or(if is_plain { 80 } else { 443 });
-        let unknown =
-            |reason: &str| failed(format!("the name `{host}` cannot be resolved: {reason}"));
+        let unresolvable =
+            |reason: &str| unreachable(format!("the name `{host}` cannot be resolved: {reason}"));
         if ServerName::try_from(host).is_err() {
-            return Err(unknown("it is no name that a host can have"));
+            return Err(unresolvable("it is no name that a host can have"));
         }
-        let url = Url::parse(&format!("{}/v2/", site.url)).map_err(|e| unknown(&e.to_string()))?;
+        let url =
+            Url::parse(&format!("{}/v2/", target.url)).map_err(|e| unresolvable(&e.to_string()))?;
         let mut client = Client::builder()
             .tls_backend_preconfigured(tls)
-            .dns_resolver(Resolver { host: host.to_owned(), port })
+            .dns_resolver(HappyEyeballsResolver { host: host.to_owned(), port })
             .connect_timeout(options.connect_timeout)
-            // Each host gets a login of its own, or none, and errors name the one that failed.
+            // Redirects are followed manually, so that each host gets only its own credentials and errors name the host
+            // that failed.
             .redirect(Policy::none())
             .user_agent(concat!("cluster-image/", env!("CARGO_PKG_VERSION")));
         if is_loopback(address) {
-            // No proxy can reach it.
+            // A proxy cannot reach a loopback address.
             client = client.no_proxy();
         }
-        let client = client.build().map_err(|e| failed(e.to_string()))?;
-        let silence = options.read_timeout;
+        let client = client.build().map_err(|e| unreachable(e.to_string()))?;
+        let idle = options.read_timeout;
         Ok(Self {
             client,
-            who: (site.url, auth.clone()),
-            logins: Logins::new(&url, auth, repository, anybody),
+            rate_limit_key: (target.url, auth.clone()),
+            authenticators: AuthenticatorMap::new(&url, auth, repository, skip_verify),
             url,
-            quiet: Arc::clone(quiet),
-            manifests: Patience { begin: options.connect_timeout + silence, silence },
-            blobs: Patience { begin: options.blob_timeout, silence },
+            rate_limits: Arc::clone(rate_limits),
+            manifest_timeouts: RequestTimeouts { headers: options.connect_timeout + idle, idle },
+            blob_timeouts: RequestTimeouts { headers: options.blob_timeout, idle },
         })
     }
 
-    /// Whether somebody here speaks this protocol.
-    pub(super) async fn is_there(&self) -> Result<(), Failure> {
-        let answer = self.root().await?;
-        // Or whoever sends everybody to it: no login would follow there.
-        let wants_tls = answer.redirect().is_some_and(|to| to.scheme() == "https");
-        // Many servers answer so when they expect TLS.
-        match answer.status() {
-            StatusCode::BAD_REQUEST => Err(Failure::of(answer).await),
-            _ if wants_tls && self.url.scheme() == "http" => Err(Failure::of(answer).await),
+    /// Checks that a server at this endpoint serves its URL scheme (HTTP or HTTPS).
+    pub(super) async fn probe(&self) -> Result<(), RequestFailure> {
+        let response = self.get_api_root().await?;
+        // A redirect to HTTPS rules out plain HTTP, because the credentials would not follow the redirect.
+        let redirects_to_tls = response.redirect_url().is_some_and(|to| to.scheme() == "https");
+        // Many servers that expect TLS respond to plain HTTP with 400.
+        match response.status() {
+            StatusCode::BAD_REQUEST => Err(RequestFailure::from_response(response).await),
+            _ if redirects_to_tls && self.url.scheme() == "http" => {
+                Err(RequestFailure::from_response(response).await)
+            }
             _ => Ok(()),
         }
     }
 
-    async fn root(&self) -> Result<Answer, Failure> {
+    async fn get_api_root(&self) -> Result<RegistryResponse, RequestFailure> {
         let request = self.client.get(self.url.clone());
-        Answer::to(request, self.logins.whom(&self.url), self.manifests).await
+        RegistryResponse::send(
+            request,
+            self.authenticators.remote_host(&self.url),
+            self.manifest_timeouts,
+        )
+        .await
     }
 
-    pub(super) async fn ask(&self, question: &Question) -> Result<Answer, Failure> {
-        if let Some((said, left)) = self.quiet.wanted(&self.who, Instant::now()) {
-            return Err(Failure::Passing { said, after: Some(left) });
+    pub(super) async fn send_with_retries(
+        &self,
+        request: &RegistryRequest,
+    ) -> Result<RegistryResponse, RequestFailure> {
+        if let Some((detail, remaining)) =
+            self.rate_limits.active_limit(&self.rate_limit_key, Instant::now())
+        {
+            return Err(RequestFailure::Transient {
+                response: detail,
+                retry_after: Some(remaining),
+            });
         }
         let mut attempts = 0;
         loop {
-            let failure = match self.once(question).await {
-                Ok(answer) => return Ok(answer),
+            let failure = match self.attempt(request).await {
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let Failure::Passing { said, after } = &failure else { return Err(failure) };
+            let RequestFailure::Transient { response: said, retry_after: after } = &failure else {
+                return Err(failure);
+            };
             attempts += 1;
-            let pause = match after {
-                Some(wanted) if *wanted > PAUSE_MAX => {
-                    self.quiet.begin(&self.who, said, *wanted, Instant::now());
+            let delay = match after {
+                Some(requested) if *requested > MAX_RETRY_DELAY => {
+                    self.rate_limits.record(&self.rate_limit_key, said, *requested, Instant::now());
                     return Err(failure);
                 }
-                Some(wanted) if attempts < ATTEMPTS_ASKED_MAX => *wanted,
-                None if attempts < ATTEMPTS_MAX => PAUSE * 2u32.pow(attempts),
+                Some(requested) if attempts < MAX_RETRY_AFTER_ATTEMPTS => *requested,
+                None if attempts < MAX_ATTEMPTS => BASE_RETRY_DELAY * 2u32.pow(attempts),
                 _ => return Err(failure),
             };
-            tracing::debug!(registry = %self.url, %said, ?pause, "asking again");
-            tokio::time::sleep(pause).await;
+            tracing::debug!(registry = %self.url, %said, ?delay, "retrying the request");
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// One answer, with the redirects and logins on the way to it.
-    async fn once(&self, question: &Question) -> Result<Answer, Failure> {
+    /// Makes one attempt at a request, following redirects and authenticating as needed.
+    async fn attempt(&self, request: &RegistryRequest) -> Result<RegistryResponse, RequestFailure> {
         let mut url = self.url.clone();
-        url.set_path(&format!("{}{}", self.url.path(), question.path));
-        let (mut redirects, mut renewals, mut has_asked_how) = (0, 0, false);
-        let mut from = question.from;
+        url.set_path(&format!("{}{}", self.url.path(), request.path));
+        let (mut redirects, mut renewals, mut tried_root_login) = (0, 0, false);
+        let mut offset = request.offset;
         loop {
-            let login = self.logins.at(&url);
-            let used = login.header().await;
-            let answer = self.send(question, from, &url, used.as_ref()).await?;
-            // A part that was not asked for, or none at all: then it is the whole (RFC 9110, 15.5.17).
-            let is_other_part = match answer.status() {
-                StatusCode::PARTIAL_CONTENT => answer.begins_at() != Some(from),
+            let authenticator = self.authenticators.for_url(&url);
+            let sent_header = authenticator.header().await;
+            let response = self.send(request, offset, &url, sent_header.as_ref()).await?;
+            // After a wrong or unsatisfiable range, request the whole blob instead (RFC 9110, 15.5.17).
+            let is_wrong_range = match response.status() {
+                StatusCode::PARTIAL_CONTENT => response.body_offset() != Some(offset),
                 status => status == StatusCode::RANGE_NOT_SATISFIABLE,
             };
-            if from > 0 && is_other_part {
-                from = 0;
+            if offset > 0 && is_wrong_range {
+                offset = 0;
                 continue;
             }
-            if answer.status().is_success() {
-                return Ok(answer);
+            if response.status().is_success() {
+                return Ok(response);
             }
-            if let Some(next) = answer.redirect() {
+            if let Some(next) = response.redirect_url() {
                 redirects += 1;
-                if redirects > REDIRECTS_MAX {
-                    let whom = self.logins.whom(&url);
-                    return Err(whom.failure("sends from one address to the next without end"));
+                if redirects > MAX_REDIRECTS {
+                    let remote = self.authenticators.remote_host(&url);
+                    return Err(remote.failure("sends from one address to the next without end"));
                 }
                 if next.origin() != url.origin() {
                     renewals = 0;
@@ -188,83 +213,98 @@ impl Endpoint {
                 url = next;
                 continue;
             }
-            // One that was fetched for this question is not refused for its age.
-            let may_be_old = renewals == 0 || used.is_none();
-            let again = match answer.status().as_u16() {
-                401 if may_be_old && renewals < RENEWALS_MAX => {
+            // A token that was just fetched for this request cannot have expired.
+            let may_be_expired = renewals == 0 || sent_header.is_none();
+            let should_retry = match response.status().as_u16() {
+                401 if may_be_expired && renewals < MAX_AUTH_RENEWALS => {
                     renewals += 1;
-                    self.renew(&login, &Challenge::all(answer.headers()), used.as_ref()).await?
+                    self.renew_auth(
+                        &authenticator,
+                        &AuthChallenge::from_headers(response.headers()),
+                        sent_header.as_ref(),
+                    )
+                    .await?
                 }
-                // Amazon's public gallery says so that a token is too old.
-                400 if may_be_old && used.as_ref().is_some_and(is_token) => {
+                // Amazon ECR Public reports an expired token with 400.
+                400 if may_be_expired && sent_header.as_ref().is_some_and(is_bearer) => {
                     renewals += 1;
-                    self.renew(&login, &[], used.as_ref()).await?
+                    self.renew_auth(&authenticator, &[], sent_header.as_ref()).await?
                 }
-                // Some hide from strangers what they have.
-                403 | 404 if !has_asked_how && login.is_held_back().await => {
-                    has_asked_how = true;
-                    self.log_in(&login).await?
+                // Some registries hide private repositories from anonymous clients.
+                403 | 404 if !tried_root_login && authenticator.has_unsent_credentials().await => {
+                    tried_root_login = true;
+                    self.authenticate_via_root(&authenticator).await?
                 }
                 _ => false,
             };
-            if !again {
-                return Err(refusal(question, answer).await);
+            if !should_retry {
+                return Err(classify_failure(request, response).await);
             }
         }
     }
 
-    async fn renew(
+    async fn renew_auth(
         &self,
-        login: &Login,
-        challenges: &[Challenge],
-        used: Option<&HeaderValue>,
-    ) -> Result<bool, Failure> {
-        login.renew(&self.client, self.manifests, challenges, used).await
+        authenticator: &HostAuthenticator,
+        challenges: &[AuthChallenge],
+        sent_header: Option<&HeaderValue>,
+    ) -> Result<bool, RequestFailure> {
+        authenticator.renew(&self.client, self.manifest_timeouts, challenges, sent_header).await
     }
 
-    /// As `/v2/` says it, which knows nothing of the repository; `false` if it does not.
-    async fn log_in(&self, login: &Login) -> Result<bool, Failure> {
-        let root = self.root().await?;
+    /// Authenticates with the challenge from `/v2/`, ignoring its scope because that is not specific to the repository.
+    /// Returns `false` if `/v2/` sends no challenge.
+    async fn authenticate_via_root(
+        &self,
+        authenticator: &HostAuthenticator,
+    ) -> Result<bool, RequestFailure> {
+        let root = self.get_api_root().await?;
         if !root.headers().contains_key(WWW_AUTHENTICATE) {
             return Ok(false);
         }
-        let mut challenges = Challenge::all(root.headers());
-        challenges.iter_mut().for_each(|challenge| challenge.forget("scope"));
-        self.renew(login, &challenges, None).await
+        let mut challenges = AuthChallenge::from_headers(root.headers());
+        challenges.iter_mut().for_each(|challenge| challenge.remove_param("scope"));
+        self.renew_auth(authenticator, &challenges, None).await
     }
 
     async fn send(
         &self,
-        question: &Question,
-        from: u64,
+        request: &RegistryRequest,
+        offset: u64,
         url: &Url,
         authorization: Option<&HeaderValue>,
-    ) -> Result<Answer, Failure> {
-        let mut request = self.client.request(question.method.clone(), url.clone());
-        if question.manifest {
-            for kind in [MANIFEST, INDEX, DOCKER_MANIFEST, DOCKER_LIST] {
-                request = request.header(ACCEPT, kind);
+    ) -> Result<RegistryResponse, RequestFailure> {
+        let mut builder = self.client.request(request.method.clone(), url.clone());
+        if request.is_manifest {
+            for media_type in
+                [OCI_MANIFEST_TYPE, OCI_INDEX_TYPE, DOCKER_MANIFEST_TYPE, DOCKER_MANIFEST_LIST_TYPE]
+            {
+                builder = builder.header(ACCEPT, media_type);
             }
         }
-        if from > 0 {
-            request = request.header(RANGE, format!("bytes={from}-"));
+        if offset > 0 {
+            builder = builder.header(RANGE, format!("bytes={offset}-"));
         }
         if let Some(authorization) = authorization {
-            request = request.header(AUTHORIZATION, authorization);
+            builder = builder.header(AUTHORIZATION, authorization);
         }
-        let patience = if question.manifest { self.manifests } else { self.blobs };
-        Answer::to(request, self.logins.whom(url), patience).await
+        let timeouts =
+            if request.is_manifest { self.manifest_timeouts } else { self.blob_timeouts };
+        RegistryResponse::send(builder, self.authenticators.remote_host(url), timeouts).await
     }
 }
 
-/// Storage that refuses says nothing about the image or the login: the registry sent us there.
-async fn refusal(question: &Question, answer: Answer) -> Failure {
-    let is_storage = !question.manifest && answer.elsewhere().is_some();
-    match Failure::of(answer).await {
-        Failure::Refused(said) | Failure::Missing(said) | Failure::Other { said, .. }
+/// Classifies an error response. An error from external blob storage does not mean that the image is missing or the
+/// credentials are wrong, because the registry itself redirected the request there.
+async fn classify_failure(request: &RegistryRequest, response: RegistryResponse) -> RequestFailure {
+    let is_storage = !request.is_manifest && response.external_host().is_some();
+    match RequestFailure::from_response(response).await {
+        RequestFailure::Unauthorized(detail)
+        | RequestFailure::NotFound(detail)
+        | RequestFailure::Other { response: detail, .. }
             if is_storage =>
         {
-            Failure::Elsewhere { reason: said.to_string() }
+            RequestFailure::ExternalHostFailed { reason: detail.to_string() }
         }
         failure => failure,
     }
@@ -277,22 +317,23 @@ mod tests {
 
     use super::*;
 
-    /// As reverse proxies do it at port 80.
+    /// Reverse proxies commonly send this redirect on port 80.
     #[tokio::test]
-    async fn whoever_sends_everybody_to_tls_does_not_speak_without() {
+    async fn redirect_to_https_fails_the_plain_http_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let name = listener.local_addr().unwrap().to_string();
         let proxy = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let _request = stream.read(&mut [0; 1024]).unwrap();
-            let answer = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://r.example/v2/\r\n\
+            let response = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://r.example/v2/\r\n\
                           Content-Length: 0\r\n\r\n";
-            stream.write_all(answer.as_bytes()).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
         });
-        let site = Site { url: format!("http://{name}"), name: &name, anybody: true };
+        let target =
+            EndpointAddress { url: format!("http://{name}"), name: &name, skip_verify: true };
         let options = RegistryOptions::default();
-        let plain = Endpoint::new(site, "web", None, &options, &Arc::default()).await;
-        assert!(plain.unwrap().is_there().await.is_err());
+        let plain = RegistryEndpoint::new(target, "web", None, &options, &Arc::default()).await;
+        assert!(plain.unwrap().probe().await.is_err());
         proxy.join().unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! How registries are reached, and as whom.
+//! Connection settings and credentials for registries.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,28 +6,28 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::helper::Helper;
+use super::credential_helper::CredentialHelper;
 
-/// How registries are reached; the same for the whole worker.
+/// Registry connection settings, shared by all pulls of a worker.
 #[derive(Debug, Clone)]
 pub struct RegistryOptions {
-    /// Registries that may have unknown certificates or none. Those on loopback addresses may always.
-    pub insecure: Vec<Insecure>,
-    /// Asked before Docker Hub, in this order.
-    pub mirrors: Vec<Mirror>,
-    /// Folders with certificates for single registries, laid out as Docker's `certs.d`. The first that
-    /// knows a registry counts.
-    pub certificates: Vec<PathBuf>,
-    /// Who knows logins that do not last. They take precedence over those that come with a pull.
-    pub helpers: Vec<Helper>,
-    /// For name resolution, TCP and TLS together.
+    /// Registries that may use an untrusted certificate or plain HTTP. Registries on loopback addresses always may.
+    pub insecure: Vec<InsecureRegistry>,
+    /// Mirrors that are tried before Docker Hub, in this order.
+    pub mirrors: Vec<RegistryMirror>,
+    /// Directories with per-registry certificates, in the layout of Docker's `certs.d`. The first directory that has an
+    /// entry for a registry is used.
+    pub cert_dirs: Vec<PathBuf>,
+    /// Helpers that provide short-lived credentials. These take precedence over the credentials passed with a pull.
+    pub helpers: Vec<CredentialHelper>,
+    /// Timeout for name resolution, TCP connect and TLS handshake together.
     pub connect_timeout: Duration,
-    /// Longest silence in the middle of an answer.
+    /// Maximum idle time while reading a response.
     pub read_timeout: Duration,
-    /// Longest wait for the beginning of a blob: some caches load it whole before they answer.
+    /// Maximum wait for a blob response to start. Some caches fetch the whole blob before they respond.
     pub blob_timeout: Duration,
-    /// Layers in flight at once.
-    pub parallel: usize,
+    /// Maximum number of layers that one pull fetches concurrently.
+    pub parallel_layers: usize,
 }
 
 impl Default for RegistryOptions {
@@ -35,46 +35,46 @@ impl Default for RegistryOptions {
         Self {
             insecure: Vec::new(),
             mirrors: Vec::new(),
-            certificates: vec!["/etc/cluster/certs.d".into(), "/etc/docker/certs.d".into()],
+            cert_dirs: vec!["/etc/cluster/certs.d".into(), "/etc/docker/certs.d".into()],
             helpers: Vec::new(),
-            // A dead name server alone costs 5 s, and dead addresses some more.
+            // One dead name server alone takes 5 s, and dead addresses add to that.
             connect_timeout: Duration::from_secs(30),
             read_timeout: Duration::from_secs(30),
             blob_timeout: Duration::from_secs(600),
-            parallel: 3,
+            parallel_layers: 3,
         }
     }
 }
 
-/// Registries that are trusted without a known certificate.
+/// Selects registries that may be used without a trusted certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Insecure {
-    /// `HOST[:PORT]`, as in names of images.
+pub enum InsecureRegistry {
+    /// A single registry, as `HOST[:PORT]` appears in image references.
     Host(String),
-    /// All whose address is in a block, `10.0.0.0/8`.
-    Block { address: IpAddr, prefix: u8 },
+    /// All registries whose address is in a CIDR block such as `10.0.0.0/8`.
+    Cidr { address: IpAddr, prefix: u8 },
 }
 
-impl Insecure {
-    pub(super) fn is_host(&self, registry: &str) -> bool {
+impl InsecureRegistry {
+    pub(super) fn matches_host(&self, registry: &str) -> bool {
         matches!(self, Self::Host(host) if host == registry)
     }
 
-    pub(super) fn has(&self, ip: IpAddr) -> bool {
-        let Self::Block { address, prefix } = self else { return false };
-        let (ours, theirs, bits) = match (address, ip.to_canonical()) {
+    pub(super) fn contains_ip(&self, ip: IpAddr) -> bool {
+        let Self::Cidr { address, prefix } = self else { return false };
+        let (network, candidate, bits) = match (address, ip.to_canonical()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
                 (u128::from(a.to_bits()), u128::from(b.to_bits()), 32)
             }
             (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits(), b.to_bits(), 128),
             _ => return false,
         };
-        // A shift by all bits is no shift.
-        (ours ^ theirs).checked_shr(bits - u32::from(*prefix)).unwrap_or(0) == 0
+        // For a /0 prefix the shift can overflow; every address matches then.
+        (network ^ candidate).checked_shr(bits - u32::from(*prefix)).unwrap_or(0) == 0
     }
 }
 
-impl FromStr for Insecure {
+impl FromStr for InsecureRegistry {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -82,50 +82,52 @@ impl FromStr for Insecure {
             return Err("leave out the scheme: use HOST[:PORT], or a block such as 10.0.0.0/8");
         }
         let Some((address, prefix)) = text.split_once('/') else {
-            return match text.is_empty() || text.contains(char::is_whitespace) {
-                true => Err("use HOST[:PORT], or a block such as 10.0.0.0/8"),
-                false => Ok(Self::Host(text.to_owned())),
+            return if text.is_empty() || text.contains(char::is_whitespace) {
+                Err("use HOST[:PORT], or a block such as 10.0.0.0/8")
+            } else {
+                Ok(Self::Host(text.to_owned()))
             };
         };
-        const BAD: &str = "a block is an address and the number of its fixed bits, as 10.0.0.0/8";
-        let address: IpAddr = address.parse().map_err(|_| BAD)?;
-        let prefix: u8 = prefix.parse().map_err(|_| BAD)?;
+        const USAGE: &str = "a block is an address and the number of its fixed bits, as 10.0.0.0/8";
+        let address: IpAddr = address.parse().map_err(|_| USAGE)?;
+        let prefix: u8 = prefix.parse().map_err(|_| USAGE)?;
         match prefix > if address.is_ipv4() { 32 } else { 128 } {
-            true => Err(BAD),
-            false => Ok(Self::Block { address, prefix }),
+            true => Err(USAGE),
+            false => Ok(Self::Cidr { address, prefix }),
         }
     }
 }
 
-/// Where images of Docker Hub are looked for first: `https://HOST[:PORT][/PATH]`.
+/// A mirror of Docker Hub, which is tried first: `https://HOST[:PORT][/PATH]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mirror {
+pub struct RegistryMirror {
     pub(super) url: String,
 }
 
-impl FromStr for Mirror {
+impl FromStr for RegistryMirror {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const BAD: &str = "use https://HOST[:PORT][/PATH], or http:// for a mirror without TLS";
+        const USAGE: &str = "use https://HOST[:PORT][/PATH], or http:// for a mirror without TLS";
         let url = text.trim_end_matches('/');
-        let rest = url.strip_prefix("https://").or(url.strip_prefix("http://")).ok_or(BAD)?;
-        match rest.is_empty() || rest.starts_with('/') || rest.contains(['?', '#', '@', ' ']) {
-            true => Err(BAD),
-            false => Ok(Self { url: url.to_owned() }),
+        let rest = url.strip_prefix("https://").or(url.strip_prefix("http://")).ok_or(USAGE)?;
+        if rest.is_empty() || rest.starts_with('/') || rest.contains(['?', '#', '@', ' ']) {
+            Err(USAGE)
+        } else {
+            Ok(Self { url: url.to_owned() })
         }
     }
 }
 
-impl Mirror {
-    /// `HOST[:PORT]`
+impl RegistryMirror {
+    /// Returns the mirror's `HOST[:PORT]`.
     pub(super) fn host(&self) -> &str {
         let rest = self.url.split_once("://").map_or("", |(_, rest)| rest);
         rest.split('/').next().unwrap_or_default()
     }
 }
 
-/// Host and port of a registry as names of images have it.
+/// Splits the registry part of an image reference into host and port.
 pub(super) fn split_host(registry: &str) -> (&str, Option<u16>) {
     if let Some(v6) = registry.strip_prefix('[') {
         let (host, rest) = v6.split_once(']').unwrap_or((v6, ""));
@@ -142,21 +144,21 @@ pub(super) fn is_loopback(registry: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Credentials for one registry. Never printed.
+/// Credentials for one registry. The `Debug` output redacts them.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub enum Auth {
+pub enum RegistryCredentials {
     Basic {
         username: String,
         password: String,
     },
-    /// Changed for a token of short life at each pull; what `docker login` keeps for registries
-    /// that give one.
+    /// A refresh token that each pull exchanges for a short-lived access token. `docker login` stores it for registries
+    /// that issue one.
     IdentityToken(String),
-    /// Sent to the registry as it is.
+    /// A bearer token that is sent to the registry unchanged.
     RegistryToken(String),
 }
 
-impl fmt::Debug for Auth {
+impl fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Basic { .. } => "Auth::Basic(redacted)",
@@ -171,31 +173,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn insecure_registries_are_hosts_and_blocks() {
-        let insecure = |text: &str| text.parse::<Insecure>().unwrap();
-        assert!(insecure("r.example:5000").is_host("r.example:5000"));
-        assert!(!insecure("r.example").is_host("r.example:5000"));
+    fn insecure_registry_matches_hosts_and_cidrs() {
+        let insecure = |text: &str| text.parse::<InsecureRegistry>().unwrap();
+        assert!(insecure("r.example:5000").matches_host("r.example:5000"));
+        assert!(!insecure("r.example").matches_host("r.example:5000"));
         for (block, inside, outside) in [
             ("10.0.0.0/8", "10.255.0.1", "11.0.0.1"),
             ("192.168.7.1/32", "192.168.7.1", "192.168.7.2"),
             ("fd00::/8", "fd12::1", "fe80::1"),
         ] {
-            assert!(insecure(block).has(inside.parse().unwrap()), "{block}");
-            assert!(!insecure(block).has(outside.parse().unwrap()), "{block}");
+            assert!(insecure(block).contains_ip(inside.parse().unwrap()), "{block}");
+            assert!(!insecure(block).contains_ip(outside.parse().unwrap()), "{block}");
         }
-        assert!(insecure("0.0.0.0/0").has("8.8.8.8".parse().unwrap()));
+        assert!(insecure("0.0.0.0/0").contains_ip("8.8.8.8".parse().unwrap()));
         for bad in ["", "http://r.example", "10.0.0.0/33", "x/8", "a b"] {
-            assert!(bad.parse::<Insecure>().is_err(), "{bad}");
+            assert!(bad.parse::<InsecureRegistry>().is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn mirrors_are_urls_as_docker_takes_them() {
+    fn mirror_accepts_docker_style_urls() {
         for (url, host) in [
             ("https://m.example:5000", "m.example:5000"),
             ("https://m.example/artifactory/api/docker/hub", "m.example"),
         ] {
-            let mirror: Mirror = format!("{url}/").parse().unwrap();
+            let mirror: RegistryMirror = format!("{url}/").parse().unwrap();
             assert_eq!((mirror.url.as_str(), mirror.host()), (url, host));
         }
         for bad in [
@@ -206,13 +208,13 @@ mod tests {
             "https://m.example/?ns=x",
             "ftp://m.example",
         ] {
-            assert!(bad.parse::<Mirror>().is_err(), "{bad}");
+            assert!(bad.parse::<RegistryMirror>().is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn credentials_do_not_show() {
-        let auth = Auth::Basic { username: "u".into(), password: "secret".into() };
+    fn debug_output_redacts_credentials() {
+        let auth = RegistryCredentials::Basic { username: "u".into(), password: "secret".into() };
         assert!(!format!("{auth:?}").contains("secret"));
     }
 }

@@ -1,4 +1,4 @@
-//! Whom to trust: the system's certificates, those of Docker's `certs.d`, or anybody.
+//! TLS client configuration: trusts the system's certificates and Docker's `certs.d`, or skips verification.
 
 use std::fs;
 use std::io;
@@ -17,106 +17,112 @@ use rustls::{
 };
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
-/// What a folder of `certs.d` has for one registry.
+/// The certificates in one registry's `certs.d` directory.
 #[derive(Default)]
-struct Own {
-    /// `*.crt`: who may sign the registry's certificate, or that itself.
+struct RegistryCerts {
+    /// The `*.crt` files: CAs for the registry's certificate, or that certificate itself.
     trusted: Vec<CertificateDer<'static>>,
-    /// `*.cert` with its `*.key`: who we are.
+    /// The client certificate and its key, from `*.cert` and `*.key`.
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
-/// For one registry, by its name in `certs.d`. Blocking.
-pub(super) fn config(host: &str, folders: &[PathBuf], anybody: bool) -> io::Result<ClientConfig> {
-    let own = match folders.iter().map(|folder| folder.join(host)).find(|path| path.is_dir()) {
-        Some(folder) => Own::read(&folder)
-            .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", folder.display())))?,
-        None => Own::default(),
+/// Builds the TLS configuration for the registry whose `certs.d` entry is `host`. Blocking.
+pub(super) fn client_config(
+    host: &str,
+    cert_dirs: &[PathBuf],
+    skip_verify: bool,
+) -> io::Result<ClientConfig> {
+    let certs = match cert_dirs.iter().map(|dir| dir.join(host)).find(|path| path.is_dir()) {
+        Some(dir) => RegistryCerts::read(&dir)
+            .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", dir.display())))?,
+        None => RegistryCerts::default(),
     };
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = match anybody {
-        true => Verifier { known: None, trusted: Vec::new(), provider: Arc::clone(&provider) },
-        false => {
-            let mut trusted = rustls_native_certs::load_native_certs().certs;
-            trusted.extend(own.trusted);
-            Verifier::new(trusted, &provider)?
-        }
+    let verifier = if skip_verify {
+        RegistryCertVerifier { webpki: None, trusted: Vec::new(), provider: Arc::clone(&provider) }
+    } else {
+        let mut trusted = rustls_native_certs::load_native_certs().certs;
+        trusted.extend(certs.trusted);
+        RegistryCertVerifier::new(trusted, &provider)?
     };
-    let builder = builder(verifier)?;
-    match own.identity {
+    let builder = config_builder(verifier)?;
+    match certs.identity {
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(io::Error::other),
         None => Ok(builder.with_no_client_auth()),
     }
 }
 
-/// For other servers, by the same rules: trusts only the certificates in `pem`, or if that is empty, the system's.
-/// Blocking.
-pub fn tls_trusting(pem: &str) -> io::Result<ClientConfig> {
+/// Builds a TLS configuration for servers other than registries, with the same verification rules. Trusts only the
+/// certificates in `pem`, or the system's certificates if `pem` is empty. Blocking.
+pub fn tls_config_from_pem(pem: &str) -> io::Result<ClientConfig> {
     let trusted = match pem {
         "" => rustls_native_certs::load_native_certs().certs,
         _ => CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect(),
     };
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    Ok(builder(Verifier::new(trusted, &provider)?)?.with_no_client_auth())
+    Ok(config_builder(RegistryCertVerifier::new(trusted, &provider)?)?.with_no_client_auth())
 }
 
-fn builder(verifier: Verifier) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+fn config_builder(
+    verifier: RegistryCertVerifier,
+) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&verifier.provider));
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
-impl Own {
-    fn read(folder: &Path) -> io::Result<Self> {
-        let mut own = Self::default();
+impl RegistryCerts {
+    fn read(dir: &Path) -> io::Result<Self> {
+        let mut certs = Self::default();
         let mut files: Vec<PathBuf> =
-            fs::read_dir(folder)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
+            fs::read_dir(dir)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
         files.sort();
         for file in files {
             match file.extension().and_then(|extension| extension.to_str()) {
-                Some("crt") => own.trusted.extend(certificates(&file)?),
+                Some("crt") => certs.trusted.extend(read_certificates(&file)?),
                 Some("cert") => {
                     let key = file.with_extension("key");
-                    let pem = pem(&key)?;
-                    let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|e| broken(&key, &e))?;
-                    own.identity = Some((certificates(&file)?, key));
+                    let pem = read_pem(&key)?;
+                    let key = PrivateKeyDer::from_pem_slice(&pem)
+                        .map_err(|e| invalid_pem_error(&key, &e))?;
+                    certs.identity = Some((read_certificates(&file)?, key));
                 }
                 _ => {}
             }
         }
-        Ok(own)
+        Ok(certs)
     }
 }
 
-fn certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let pem = pem(file)?;
-    let found = CertificateDer::pem_slice_iter(&pem);
-    found.collect::<Result<_, _>>().map_err(|e| broken(file, &e))
+fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let pem = read_pem(file)?;
+    let sections = CertificateDer::pem_slice_iter(&pem);
+    sections.collect::<Result<_, _>>().map_err(|e| invalid_pem_error(file, &e))
 }
 
-/// Comments beside the certificates may be in any encoding.
-fn pem(file: &Path) -> io::Result<Vec<u8>> {
-    let named =
+/// Reads a PEM file. Comments around the certificates may be in any encoding.
+fn read_pem(file: &Path) -> io::Result<Vec<u8>> {
+    let with_path =
         |error: io::Error| io::Error::new(error.kind(), format!("`{}`: {error}", file.display()));
-    let bytes = fs::read(file).map_err(named)?;
+    let bytes = fs::read(file).map_err(with_path)?;
     Ok(cluster_input::text::decode(&bytes).map(String::into_bytes).unwrap_or(bytes))
 }
 
-fn broken(file: &Path, error: &rustls::pki_types::pem::Error) -> io::Error {
+fn invalid_pem_error(file: &Path, error: &rustls::pki_types::pem::Error) -> io::Error {
     io::Error::other(format!("`{}` cannot be used: {error}", file.display()))
 }
 
-/// The usual rules, and one that other clients have: a certificate that is trusted itself is good, also
-/// when it says that it is a CA. `openssl req -x509` makes such.
+/// Standard WebPKI verification, plus a rule that other clients also have: a server certificate that is itself in the
+/// trust store is accepted even if it is marked as a CA. `openssl req -x509` creates such certificates.
 #[derive(Debug)]
-struct Verifier {
-    /// None trusts anybody.
-    known: Option<Arc<WebPkiServerVerifier>>,
+struct RegistryCertVerifier {
+    /// The standard verifier. `None` accepts every certificate.
+    webpki: Option<Arc<WebPkiServerVerifier>>,
     trusted: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Verifier {
+impl RegistryCertVerifier {
     fn new(
         trusted: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
@@ -124,51 +130,52 @@ impl Verifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         if roots.is_empty() {
-            let words = "no certificate is trusted; is `ca-certificates` installed?";
-            return Err(io::Error::other(words));
+            let message = "no certificate is trusted; is `ca-certificates` installed?";
+            return Err(io::Error::other(message));
         }
-        let known =
+        let webpki =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
-        let known = Some(known.build().map_err(io::Error::other)?);
-        Ok(Self { known, trusted, provider: Arc::clone(provider) })
+        let webpki = Some(webpki.build().map_err(io::Error::other)?);
+        Ok(Self { webpki, trusted, provider: Arc::clone(provider) })
     }
 }
 
-/// Name and dates of a certificate that needs nobody's signature.
-fn check_itself(
+/// Checks the name and validity period of a directly trusted certificate, which needs no signature check.
+fn verify_directly_trusted(
     certificate: &CertificateDer<'_>,
     name: &ServerName<'_>,
     now: UnixTime,
 ) -> Result<(), rustls::Error> {
     let parsed = ParsedCertificate::try_from(certificate)?;
     rustls::client::verify_server_name(&parsed, name)?;
-    let bad = |_| rustls::Error::from(CertificateError::BadEncoding);
-    let (_, dates) = X509Certificate::from_der(certificate).map_err(|e| bad(e.to_string()))?;
+    let bad_encoding = |_| rustls::Error::from(CertificateError::BadEncoding);
+    let (_, x509) =
+        X509Certificate::from_der(certificate).map_err(|e| bad_encoding(e.to_string()))?;
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-    let now = ASN1Time::from_timestamp(now).map_err(|e| bad(e.to_string()))?;
-    match (dates.validity().not_before > now, dates.validity().not_after < now) {
+    let now = ASN1Time::from_timestamp(now).map_err(|e| bad_encoding(e.to_string()))?;
+    match (x509.validity().not_before > now, x509.validity().not_after < now) {
         (true, _) => Err(CertificateError::NotValidYet.into()),
         (_, true) => Err(CertificateError::Expired.into()),
         _ => Ok(()),
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for RegistryCertVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(known) = &self.known else { return Ok(ServerCertVerified::assertion()) };
-        let verdict = known.verify_server_cert(certificate, between, name, ocsp, now);
-        if verdict.is_err() && self.trusted.iter().any(|trusted| trusted == certificate) {
-            check_itself(certificate, name, now)?;
+        let Some(webpki) = &self.webpki else { return Ok(ServerCertVerified::assertion()) };
+        let result = webpki.verify_server_cert(certificate, intermediates, name, ocsp, now);
+        if result.is_err() && self.trusted.iter().any(|trusted| trusted == certificate) {
+            verify_directly_trusted(certificate, name, now)?;
             return Ok(ServerCertVerified::assertion());
         }
-        verdict
+        result
     }
 
     fn verify_tls12_signature(
@@ -202,7 +209,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
     use rustls::{ClientConnection, ServerConfig, ServerConnection};
 
-    /// As `openssl req -x509 -addext subjectAltName=…` makes it.
+    /// Creates a certificate like the output of `openssl req -x509 -addext subjectAltName=…`.
     fn self_signed(is_ca: bool) -> (CertificateDer<'static>, String, KeyPair) {
         let mut params = CertificateParams::new(vec!["r.example".to_owned()]).unwrap();
         if is_ca {
@@ -213,7 +220,7 @@ mod tests {
         (certificate.der().clone(), certificate.pem(), key)
     }
 
-    fn shake_hands(
+    fn handshake(
         client: ClientConfig,
         name: &str,
         (certificate, _, key): &(CertificateDer<'static>, String, KeyPair),
@@ -243,25 +250,25 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_one_s_own_is_trusted_for_its_registry_alone() {
+    fn custom_certificate_is_trusted_only_for_its_registry() {
         let dir = tempfile::tempdir().unwrap();
-        let folders = [dir.path().join("none"), dir.path().to_path_buf()];
+        let cert_dirs = [dir.path().join("none"), dir.path().to_path_buf()];
         for is_ca in [true, false] {
-            let made = self_signed(is_ca);
-            let folder = dir.path().join("r.example:5000");
-            fs::create_dir_all(&folder).unwrap();
-            // As editors on Windows save it.
-            fs::write(folder.join("ca.crt"), format!("\u{feff}{}", made.1)).unwrap();
-            let trusting = || config("r.example:5000", &folders, false).unwrap();
-            shake_hands(trusting(), "r.example", &made).unwrap();
-            assert!(shake_hands(trusting(), "other.example", &made).is_err());
+            let generated = self_signed(is_ca);
+            let registry_dir = dir.path().join("r.example:5000");
+            fs::create_dir_all(&registry_dir).unwrap();
+            // Editors on Windows add a byte order mark.
+            fs::write(registry_dir.join("ca.crt"), format!("\u{feff}{}", generated.1)).unwrap();
+            let registry_config = || client_config("r.example:5000", &cert_dirs, false).unwrap();
+            handshake(registry_config(), "r.example", &generated).unwrap();
+            assert!(handshake(registry_config(), "other.example", &generated).is_err());
             let other = self_signed(is_ca);
-            assert!(shake_hands(trusting(), "r.example", &other).is_err());
-            let anybody = config("other", &folders, true).unwrap();
-            shake_hands(anybody, "r.example", &made).unwrap();
+            assert!(handshake(registry_config(), "r.example", &other).is_err());
+            let skip_verify = client_config("other", &cert_dirs, true).unwrap();
+            handshake(skip_verify, "r.example", &generated).unwrap();
         }
         fs::write(dir.path().join("r.example:5000/client.cert"), "").unwrap();
-        let error = config("r.example:5000", &folders, false).unwrap_err();
+        let error = client_config("r.example:5000", &cert_dirs, false).unwrap_err();
         assert!(error.to_string().contains("client.key"), "{error}");
     }
 }

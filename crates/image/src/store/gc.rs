@@ -1,5 +1,5 @@
-//! Making room: names that nobody needs, then mark and sweep over what names, live images and the
-//! caller keep.
+//! Garbage collection: removes unused references, then runs mark and sweep over the content. References, live images
+//! and the caller's keep set protect content from the sweep.
 
 use std::collections::HashSet;
 use std::fs;
@@ -7,153 +7,165 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use crate::digest::Digest;
-use crate::error::{Error, IoContext, Result};
-use crate::image::{Freed, Keep};
-use crate::reference::Reference;
-use crate::store::Inner;
-use crate::store::layout::Scratch;
-use crate::store::refs::Entry;
+use crate::error::{ImageError, IoContext, Result};
+use crate::image::{KeepSet, PruneStats};
+use crate::reference::ImageReference;
+use crate::store::StoreInner;
+use crate::store::layout::ScratchDir;
+use crate::store::refs::RefEntry;
 
-/// New names may end a pass early; what is left then goes next time.
-const PASSES_MAX: u32 = 5;
+/// Maximum number of passes. A new reference aborts a pass; any garbage left at the end waits for the next collection.
+const MAX_PASSES: u32 = 5;
 
-/// Removes names unused for `older_than`, and all content that nobody needs.
-pub(super) fn prune(store: &Inner, keep: &Keep, older_than: Duration) -> Result<Freed> {
+/// Removes references that have been unused for `older_than`, and all unreferenced content.
+pub(super) fn prune(
+    store: &StoreInner,
+    keep: &KeepSet,
+    older_than: Duration,
+) -> Result<PruneStats> {
     let now = SystemTime::now();
-    remove(store, keep, |_, entry| {
+    prune_matching(store, keep, |_, entry| {
         now.duration_since(entry.last_used()).unwrap_or_default() >= older_than
     })
 }
 
-/// Removes what has no tag, and all content that nobody needs.
-pub(super) fn prune_untagged(store: &Inner, keep: &Keep) -> Result<Freed> {
-    remove(store, keep, |name, entry| {
-        // What an archive brought without a name has this one alone, and perhaps nobody else has it.
+/// Removes untagged images and all unreferenced content.
+pub(super) fn prune_untagged(store: &StoreInner, keep: &KeepSet) -> Result<PruneStats> {
+    prune_matching(store, keep, |name, entry| {
+        // Keep an image that was imported without a tag: this is its only reference, and it may exist nowhere else.
         name.digest().is_some() && (is_replaced(name, entry) || !entry.is_loaded())
     })
 }
 
-/// It came in an archive, and another image has got its name since.
-fn is_replaced(name: &Reference, entry: &Entry) -> bool {
+/// Returns whether the image was loaded from an archive and another image has since taken over its tag.
+fn is_replaced(name: &ImageReference, entry: &RefEntry) -> bool {
     entry.is_loaded() && name.tag().is_some() && name.digest().is_some()
 }
 
-fn remove(
-    store: &Inner,
-    keep: &Keep,
-    may_go: impl Fn(&Reference, &Entry) -> bool,
-) -> Result<Freed> {
+fn prune_matching(
+    store: &StoreInner,
+    keep: &KeepSet,
+    is_removable: impl Fn(&ImageReference, &RefEntry) -> bool,
+) -> Result<PruneStats> {
     let references = store.refs.remove(&store.layout, |name, entry| {
-        may_go(name, entry) && !is_kept(store, keep, name, entry)
+        is_removable(name, entry) && !is_kept(store, keep, name, entry)
     })?;
-    let mut freed = Freed { references, ..Freed::default() };
-    sweep_all(store, keep, &mut freed)?;
+    let mut freed = PruneStats { references, ..PruneStats::default() };
+    collect_garbage(store, keep, &mut freed)?;
     tracing::debug!(?freed, "images pruned");
     Ok(freed)
 }
 
-/// Removes content that nobody needs, then the longest-unused names with theirs, until so many bytes
-/// are free or nothing is left that may go.
-pub(super) fn make_room(store: &Inner, keep: &Keep, wanted: u64) -> Result<Freed> {
-    let mut freed = Freed::default();
-    sweep_all(store, keep, &mut freed)?;
+/// Removes unreferenced content, then evicts the least recently used images until `min_free_bytes` are free or no
+/// removable image remains.
+pub(super) fn reclaim_space(
+    store: &StoreInner,
+    keep: &KeepSet,
+    min_free_bytes: u64,
+) -> Result<PruneStats> {
+    let mut freed = PruneStats::default();
+    collect_garbage(store, keep, &mut freed)?;
     let mut names = store.refs.all();
     names.sort_by_key(|(_, entry)| entry.last_used());
     for (name, _) in names {
-        if store.layout.space()?.free >= wanted {
+        if store.layout.capacity()?.free >= min_free_bytes {
             break;
         }
-        // Looked at again: it may have been used meanwhile.
+        // Check the current entry, because the image may have been used since the list was taken.
         let removed = store.refs.remove(&store.layout, |other, entry| {
             *other == name && !is_kept(store, keep, other, entry)
         })?;
         if removed > 0 {
-            tracing::info!(image = %name, "the disk is short of room: an unused image is removed");
+            tracing::info!(image = %name, "disk space is low; removed an unused image");
             freed.references += removed;
-            sweep_all(store, keep, &mut freed)?;
+            collect_garbage(store, keep, &mut freed)?;
         }
     }
     Ok(freed)
 }
 
-fn is_kept(store: &Inner, keep: &Keep, name: &Reference, entry: &Entry) -> bool {
+fn is_kept(store: &StoreInner, keep: &KeepSet, name: &ImageReference, entry: &RefEntry) -> bool {
     keep.references.contains(name)
-        || keep.digests.iter().any(|digest| entry.is(digest))
+        || keep.digests.iter().any(|digest| entry.matches_digest(digest))
         || name.digest().is_some_and(|digest| keep.digests.contains(digest))
         || (keep.loaded && entry.is_loaded() && !is_replaced(name, entry))
-        || store.leases.held(&entry.manifest)
+        || store.leases.is_leased(&entry.manifest)
 }
 
-fn sweep_all(store: &Inner, keep: &Keep, freed: &mut Freed) -> Result<()> {
-    for _ in 0..PASSES_MAX {
-        if pass(store, &keep.digests, freed)? {
+fn collect_garbage(store: &StoreInner, keep: &KeepSet, freed: &mut PruneStats) -> Result<()> {
+    for _ in 0..MAX_PASSES {
+        if mark_and_sweep(store, &keep.digests, freed)? {
             break;
         }
     }
     Ok(())
 }
 
-/// One mark and sweep; `false` when a new name ended it early.
-fn pass(store: &Inner, keep: &HashSet<Digest>, freed: &mut Freed) -> Result<bool> {
+/// Runs one mark-and-sweep pass. Returns `false` if a new reference aborted it.
+fn mark_and_sweep(
+    store: &StoreInner,
+    keep: &HashSet<Digest>,
+    freed: &mut PruneStats,
+) -> Result<bool> {
     let layout = &store.layout;
-    // Listed before marking: content that arrives later is leased or named by
-    // then, and is not in the list.
-    let layers = listed(&layout.layers())?;
-    let blobs = listed(&layout.blobs())?;
+    // List before marking. Content that arrives later is not in these lists, and is leased or referenced by then.
+    let layers = list_digests(&layout.layers_dir())?;
+    let blobs = list_digests(&layout.blobs_dir())?;
     let generation = store.refs.generation();
     let marked = mark(store, keep)?;
-    let scratch = layout.scratch()?;
+    let scratch = layout.create_scratch()?;
     let sweep = |digest: &Digest, path: &Path| sweep(store, digest, path, &scratch, generation);
     for digest in layers.iter().filter(|d| !marked.layers.contains(d)) {
-        let path = layout.layer(digest);
+        let path = layout.layer_dir(digest);
         let bytes = layout.layer_record(digest).map_or(0, |r| r.unpacked_bytes);
         match sweep(digest, &path)? {
-            Swept::Removed => {
+            SweepOutcome::Removed => {
                 freed.layers += 1;
                 freed.bytes += bytes;
             }
-            Swept::Leased => {}
-            Swept::Outdated => return Ok(false),
+            SweepOutcome::Leased => {}
+            SweepOutcome::StaleMarks => return Ok(false),
         }
     }
     for digest in blobs.iter().filter(|d| !marked.blobs.contains(d)) {
-        let path = layout.blob(digest);
+        let path = layout.blob_path(digest);
         let bytes = fs::metadata(&path).map_or(0, |m| m.len());
         match sweep(digest, &path)? {
-            Swept::Removed => {
+            SweepOutcome::Removed => {
                 freed.blobs += 1;
                 freed.bytes += bytes;
             }
-            Swept::Leased => {}
-            Swept::Outdated => return Ok(false),
+            SweepOutcome::Leased => {}
+            SweepOutcome::StaleMarks => return Ok(false),
         }
     }
     Ok(true)
 }
 
-/// Apart, because a plain layer has one digest as a blob and unpacked.
-struct Marked {
+/// The reachable content. Blobs and layers have separate sets, because an uncompressed layer's blob digest equals its
+/// diff ID.
+struct MarkedContent {
     blobs: HashSet<Digest>,
     layers: HashSet<Digest>,
 }
 
-/// Everything reachable from a name or from `keep`.
-fn mark(store: &Inner, keep: &HashSet<Digest>) -> Result<Marked> {
-    let named = store.refs.all().into_iter().map(|(_, e)| e.manifest);
-    let roots: HashSet<Digest> = named.chain(keep.iter().cloned()).collect();
-    let mut marked = Marked { blobs: roots.clone(), layers: keep.clone() };
+/// Marks all content that is reachable from a reference or from `keep`.
+fn mark(store: &StoreInner, keep: &HashSet<Digest>) -> Result<MarkedContent> {
+    let referenced = store.refs.all().into_iter().map(|(_, e)| e.manifest);
+    let roots: HashSet<Digest> = referenced.chain(keep.iter().cloned()).collect();
+    let mut marked = MarkedContent { blobs: roots.clone(), layers: keep.clone() };
     for root in &roots {
-        let documents = match store.documents(root, None) {
+        let documents = match store.read_documents(root, None) {
             Ok(Some(documents)) => documents,
             Ok(None) => continue,
-            // Not knowing what it needs, nothing may be thrown away.
-            Err(e @ (Error::Corrupt { .. } | Error::Io { .. })) => return Err(e),
-            // A diff id, which is no manifest.
+            // The content that this image needs is unknown, so nothing can be removed safely.
+            Err(e @ (ImageError::Corrupt { .. } | ImageError::Io { .. })) => return Err(e),
+            // The digest is a diff ID, not a manifest.
             Err(_) => continue,
         };
         marked.blobs.insert(documents.config_digest);
         for (blob, diff_id) in documents.layers {
-            // Only the unpacked form is kept.
+            // A layer's blob is needed only until the layer is unpacked.
             if !store.layout.has_layer(&diff_id) {
                 marked.blobs.insert(blob.digest);
             }
@@ -163,37 +175,37 @@ fn mark(store: &Inner, keep: &HashSet<Digest>) -> Result<Marked> {
     Ok(marked)
 }
 
-enum Swept {
+enum SweepOutcome {
     Removed,
     Leased,
-    /// A name was added since the marking, perhaps for this very content.
-    Outdated,
+    /// A reference was added after the mark phase, and it may point to this content.
+    StaleMarks,
 }
 
 fn sweep(
-    store: &Inner,
+    store: &StoreInner,
     digest: &Digest,
     path: &Path,
-    scratch: &Scratch,
+    scratch: &ScratchDir,
     generation: u64,
-) -> Result<Swept> {
-    let removed = store.leases.unless_held(digest, || {
-        // Content is named before its lease ends, so a name that this marking
-        // missed shows here.
+) -> Result<SweepOutcome> {
+    let removed = store.leases.unless_leased(digest, || {
+        // Content gets its reference before its lease ends, so this check detects any reference that the mark phase
+        // missed.
         if store.refs.generation() != generation {
-            return Ok(Swept::Outdated);
+            return Ok(SweepOutcome::StaleMarks);
         }
         store.layout.discard(path, scratch)?;
-        Ok(Swept::Removed)
+        Ok(SweepOutcome::Removed)
     });
-    removed.unwrap_or(Ok(Swept::Leased))
+    removed.unwrap_or(Ok(SweepOutcome::Leased))
 }
 
-fn listed(dir: &Path) -> Result<Vec<Digest>> {
+fn list_digests(dir: &Path) -> Result<Vec<Digest>> {
     let mut digests = Vec::new();
-    for entry in fs::read_dir(dir).at("listing", dir)? {
-        let name = entry.at("listing", dir)?.file_name();
-        // Anything else is not ours to judge.
+    for entry in fs::read_dir(dir).io_context("listing", dir)? {
+        let name = entry.io_context("listing", dir)?.file_name();
+        // Ignore files whose names are not digests.
         digests.extend(Digest::from_hex(&name.to_string_lossy()));
     }
     Ok(digests)

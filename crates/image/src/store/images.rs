@@ -1,40 +1,43 @@
-//! Images that are in the store: put together from their documents and layers.
+//! Assembles stored images from their manifest, configuration and layers.
 
 use std::fs::File;
 use std::sync::Arc;
 
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
-use crate::error::{Error, IoContext, Result};
-use crate::image::{Image, Summary};
-use crate::manifest::{Descriptor, Document, pair_layers};
-use crate::reference::Reference;
-use crate::store::layers::Ready;
+use crate::error::{ImageError, IoContext, Result};
+use crate::image::{Image, ImageSummary};
+use crate::manifest::{Descriptor, ManifestOrIndex, pair_layers};
+use crate::reference::ImageReference;
+use crate::store::layers::StagedLayer;
 use crate::store::lease::Lease;
-use crate::store::{Inner, StopOnDrop, blocking};
-use crate::unpack::{self, adopt};
+use crate::store::{CancelOnDrop, StoreInner, run_blocking};
+use crate::unpack::{self, implicit_dirs};
 
-/// The documents of a stored image.
-pub(crate) struct Documents {
+/// The parsed manifest and configuration of a stored image.
+pub(crate) struct ImageDocuments {
     pub(crate) config_digest: Digest,
     pub(crate) config: ConfigDocument,
-    /// Blob and diff id of each layer, lowest first.
+    /// Blob descriptor and diff ID of each layer, lowest first.
     pub(crate) layers: Vec<(Descriptor, Digest)>,
 }
 
-impl Inner {
-    /// The image under a name, unpacking again what is only packed here.
-    pub(crate) async fn local(self: &Arc<Self>, reference: &Reference) -> Result<Option<Image>> {
+impl StoreInner {
+    /// Looks up an image in the store, unpacking any layer that is present only as a blob.
+    pub(crate) async fn lookup_local(
+        self: &Arc<Self>,
+        reference: &ImageReference,
+    ) -> Result<Option<Image>> {
         let store = Arc::clone(self);
         let name = reference.clone();
-        let found = blocking("looking up the image", move || {
-            let named = store.refs.lookup(&store.layout, &name);
-            let Some(manifest) = named.or_else(|| store.nameless(&name)) else {
+        let found = run_blocking("looking up the image", move || {
+            let referenced = store.refs.lookup(&store.layout, &name);
+            let Some(manifest) = referenced.or_else(|| store.find_unreferenced(&name)) else {
                 return Ok(None);
             };
-            let lease = store.leases.lease();
+            let lease = store.leases.new_lease();
             lease.add(&manifest);
-            let documents = store.documents(&manifest, Some(&lease))?;
+            let documents = store.read_documents(&manifest, Some(&lease))?;
             let missing: Vec<_> = match &documents {
                 Some(documents) => documents
                     .layers
@@ -49,44 +52,44 @@ impl Inner {
         let Some((manifest, documents, lease, missing)) = found.await? else {
             return Ok(None);
         };
-        // An earlier version kept packed layers, too.
-        if missing.iter().any(|(blob, _)| !self.layout.blob(&blob.digest).exists()) {
+        // A missing layer can be restored only from its blob, which earlier versions kept.
+        if missing.iter().any(|(blob, _)| !self.layout.blob_path(&blob.digest).exists()) {
             return Ok(None);
         }
-        let mut ready = Vec::new();
+        let mut staged = Vec::new();
         for (blob, diff_id) in &missing {
-            ready.push(self.unpack_kept(&blob.digest, diff_id).await?);
+            staged.push(self.unpack_legacy_blob(&blob.digest, diff_id).await?);
         }
         let store = Arc::clone(self);
         let reference = reference.clone();
-        let image = blocking("assembling the image", move || {
-            if !ready.is_empty() {
-                store.commit(&ready, [])?;
-                adopt::implicit_dirs(&store.layout, &documents.diff_ids())?;
+        let image = run_blocking("assembling the image", move || {
+            if !staged.is_empty() {
+                store.commit(&staged, [])?;
+                implicit_dirs::inherit_attributes(&store.layout, &documents.diff_ids())?;
             }
-            store.image(reference, manifest, documents, lease)
+            store.assemble_image(reference, manifest, documents, lease)
         });
         image.await.map(Some)
     }
 
-    /// Content that is asked for by its digest and has no name any more: earlier versions took it away
-    /// when another image got the same one.
-    fn nameless(&self, reference: &Reference) -> Option<Digest> {
+    /// Finds an image by digest although no reference points to it. Earlier versions dropped an image's reference when
+    /// another image took over its tag.
+    fn find_unreferenced(&self, reference: &ImageReference) -> Option<Digest> {
         let digest = reference.digest()?;
-        matches!(self.documents(digest, None), Ok(Some(_))).then(|| digest.clone())
+        matches!(self.read_documents(digest, None), Ok(Some(_))).then(|| digest.clone())
     }
 
-    /// Manifest and configuration, verified; `None` when either is not here.
-    pub(crate) fn documents(
+    /// Reads and verifies an image's manifest and configuration. Returns `None` if either is missing.
+    pub(crate) fn read_documents(
         &self,
         manifest: &Digest,
         lease: Option<&Lease>,
-    ) -> Result<Option<Documents>> {
+    ) -> Result<Option<ImageDocuments>> {
         let Some(bytes) = self.layout.read_blob(manifest)? else {
             return Ok(None);
         };
         let name = manifest.to_string();
-        let Document::Manifest(parsed) = Document::parse(&bytes, &name)? else {
+        let ManifestOrIndex::Manifest(parsed) = ManifestOrIndex::parse(&bytes, &name)? else {
             return Ok(None);
         };
         if let Some(lease) = lease {
@@ -103,14 +106,14 @@ impl Inner {
                 lease.add(diff_id);
             }
         }
-        Ok(Some(Documents { config_digest: parsed.config.digest, config, layers }))
+        Ok(Some(ImageDocuments { config_digest: parsed.config.digest, config, layers }))
     }
 
-    fn image(
+    fn assemble_image(
         &self,
-        reference: Reference,
+        reference: ImageReference,
         manifest_digest: Digest,
-        documents: Documents,
+        documents: ImageDocuments,
         lease: Lease,
     ) -> Result<Image> {
         let diff_ids = documents.diff_ids();
@@ -133,20 +136,20 @@ impl Inner {
         Ok(total)
     }
 
-    pub(super) fn summaries(&self) -> Result<Vec<Summary>> {
+    pub(super) fn summaries(&self) -> Result<Vec<ImageSummary>> {
         let mut summaries = Vec::new();
         for (reference, entry) in self.refs.all() {
-            // One bad image does not hide the others.
-            let documents = self.documents(&entry.manifest, None).unwrap_or_else(|error| {
-                tracing::warn!(image = %reference, %error, "image cannot be read");
+            // One unreadable image must not fail the whole listing.
+            let documents = self.read_documents(&entry.manifest, None).unwrap_or_else(|error| {
+                tracing::warn!(image = %reference, %error, "failed to read the image");
                 None
             });
             let diff_ids = documents.map(|d| d.diff_ids()).unwrap_or_default();
-            summaries.push(Summary {
+            summaries.push(ImageSummary {
                 reference,
                 last_used: entry.last_used(),
                 manifest_digest: entry.manifest,
-                // A layer may be gone; the listing still shows the name.
+                // List the image even if one of its layers is missing.
                 size: self.unpacked_bytes(&diff_ids).unwrap_or_default(),
                 diff_ids,
             });
@@ -154,31 +157,38 @@ impl Inner {
         Ok(summaries)
     }
 
-    /// Unpacks a packed layer that an earlier version kept.
-    async fn unpack_kept(self: &Arc<Self>, blob: &Digest, diff_id: &Digest) -> Result<Arc<Ready>> {
-        let alone = self.layer_locks.lock(diff_id).await;
+    /// Unpacks a layer from a blob that an earlier version kept.
+    async fn unpack_legacy_blob(
+        self: &Arc<Self>,
+        blob: &Digest,
+        diff_id: &Digest,
+    ) -> Result<Arc<StagedLayer>> {
+        let guard = self.layer_locks.lock(diff_id).await;
         let store = Arc::clone(self);
-        let (path, blob, diff_id) = (self.layout.blob(blob), blob.clone(), diff_id.clone());
-        let stop = StopOnDrop::default();
-        let cancel = Arc::clone(&stop.0);
-        blocking("unpacking", move || {
-            let _alone = alone;
-            if let Some(ready) = store.unpacked.get(&diff_id) {
-                return Ok(ready);
+        let (path, blob, diff_id) = (self.layout.blob_path(blob), blob.clone(), diff_id.clone());
+        let cancel_guard = CancelOnDrop::default();
+        let cancel = Arc::clone(&cancel_guard.0);
+        run_blocking("unpacking", move || {
+            let _guard = guard;
+            if let Some(staged) = store.staged_layers.get(&diff_id) {
+                return Ok(staged);
             }
-            let packed = File::open(&path).at("opening", &path)?;
-            let layer = unpack::Layer { packed, name: format!("layer {blob}"), diff_id };
-            store.unpack(layer, cancel).map_err(|error| match error.is_permanent() {
-                // It was good once.
-                true => Error::Corrupt { path, source: Some(Arc::new(error)) },
-                false => error,
+            let reader = File::open(&path).io_context("opening", &path)?;
+            let layer = unpack::LayerInput { reader, name: format!("layer {blob}"), diff_id };
+            store.stage_layer(layer, cancel).map_err(|error| {
+                if error.is_permanent() {
+                    // The blob was valid when it was stored, so it has been corrupted since.
+                    ImageError::Corrupt { path, source: Some(Arc::new(error)) }
+                } else {
+                    error
+                }
             })
         })
         .await
     }
 }
 
-impl Documents {
+impl ImageDocuments {
     pub(crate) fn diff_ids(&self) -> Vec<Digest> {
         self.layers.iter().map(|(_, id)| id.clone()).collect()
     }

@@ -1,11 +1,14 @@
-//! Where things lie in the store's directory, and the only ways files get there.
+//! The on-disk layout of the store, and the only operations that add files to it.
 //!
-//! `blobs/sha256/<hex>` manifests and configurations; `layers/<diff-id hex>/{layer.json,fs/}`
-//! unpacked layers, the only form in which layers are kept; `refs.json` names; `partial/<hex>`
-//! downloads; `tmp/` everything that has no final name yet. Final names appear by rename after the
-//! content was synced, so they always name whole things. Blobs of packed layers are from earlier
-//! versions: used while there, and garbage once their layer is unpacked. What is known by a SHA-512 has
-//! 128 digits in the same folders.
+//! - `blobs/sha256/<hex>`: manifests and configurations.
+//! - `layers/<diff-id hex>/{layer.json,fs/}`: unpacked layers, the only form in which layers are kept.
+//! - `refs.json`: image references.
+//! - `partial/<hex>`: incomplete downloads.
+//! - `tmp/`: all content that is not committed yet.
+//!
+//! Content is synced and then renamed to its final path, so a final path always holds complete content. Layer blobs
+//! were written by earlier versions: they are used while they exist, and become garbage once the layer is unpacked.
+//! Content with a SHA-512 digest is stored in the same directories, under 128 hex digits.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{Read, Write};
@@ -18,193 +21,194 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::error::{Error, IoContext, Result};
-use crate::image::Space;
-use crate::limits::Limits;
+use crate::error::{ImageError, IoContext, Result};
+use crate::image::StoreCapacity;
+use crate::limits::ImageLimits;
 
-const PARTIAL_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
-const LAYER_RECORD_BYTES_MAX: u64 = 64 << 20;
+const PARTIAL_DOWNLOAD_TTL: Duration = Duration::from_secs(24 * 3600);
+const MAX_LAYER_RECORD_BYTES: u64 = 64 << 20;
 
 #[derive(Debug)]
-pub(crate) struct Layout {
+pub(crate) struct StoreLayout {
     root: PathBuf,
-    pub(crate) limits: Limits,
+    pub(crate) limits: ImageLimits,
     scratch_count: AtomicU64,
     _lock: Flock<File>,
 }
 
-/// What is known of an unpacked layer; `layer.json` beside its `fs`.
+/// Metadata of an unpacked layer, stored as `layer.json` next to its `fs` directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LayerRecord {
     pub(crate) unpacked_bytes: u64,
     pub(crate) entries: u64,
-    /// Directories (hex of the path) that had no entry of their own.
+    /// Hex-encoded paths of the directories that had no archive entry of their own.
     #[serde(default)]
     pub(crate) implicit: Vec<String>,
 }
 
-impl Layout {
-    pub(crate) fn open(root: &Path, limits: Limits) -> Result<Self> {
+impl StoreLayout {
+    pub(crate) fn open(root: &Path, limits: ImageLimits) -> Result<Self> {
         for dir in ["", "blobs/sha256", "layers", "partial", "tmp"] {
-            make_dir(&root.join(dir))?;
+            create_private_dir(&root.join(dir))?;
         }
-        // Absolute, because mounts outlive the caller's working directory.
-        let root = root.canonicalize().at("resolving", root)?;
+        // The path must be absolute, because mounts outlive the caller's working directory.
+        let root = root.canonicalize().io_context("resolving", root)?;
         let path = root.join("lock");
-        let file = File::create(&path).at("creating", &path)?;
-        let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
-            .map_err(|(_, e)| Error::errno("locking (does another worker use it?)", &path, e))?;
+        let file = File::create(&path).io_context("creating", &path)?;
+        let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, e)| {
+            ImageError::errno("locking (does another worker use it?)", &path, e)
+        })?;
         let layout = Self { root, limits, scratch_count: AtomicU64::new(0), _lock: lock };
         layout.sweep_leftovers()?;
         Ok(layout)
     }
 
-    pub(crate) fn space(&self) -> Result<Space> {
-        let found = nix::sys::statvfs::statvfs(&self.root).at("inspecting", &self.root)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-        Ok(Space { total: bytes(found.blocks()), free: bytes(found.blocks_available()) })
+    pub(crate) fn capacity(&self) -> Result<StoreCapacity> {
+        let stats = nix::sys::statvfs::statvfs(&self.root).io_context("inspecting", &self.root)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+        Ok(StoreCapacity { total: bytes(stats.blocks()), free: bytes(stats.blocks_available()) })
     }
 
-    pub(crate) fn refs(&self) -> PathBuf {
+    pub(crate) fn refs_path(&self) -> PathBuf {
         self.root.join("refs.json")
     }
 
-    pub(crate) fn blobs(&self) -> PathBuf {
+    pub(crate) fn blobs_dir(&self) -> PathBuf {
         self.root.join("blobs/sha256")
     }
 
-    pub(crate) fn blob(&self, digest: &Digest) -> PathBuf {
-        self.blobs().join(digest.hex())
+    pub(crate) fn blob_path(&self, digest: &Digest) -> PathBuf {
+        self.blobs_dir().join(digest.hex())
     }
 
-    pub(crate) fn partial(&self, digest: &Digest) -> PathBuf {
+    pub(crate) fn partial_path(&self, digest: &Digest) -> PathBuf {
         self.root.join("partial").join(digest.hex())
     }
 
-    pub(crate) fn layers(&self) -> PathBuf {
+    pub(crate) fn layers_dir(&self) -> PathBuf {
         self.root.join("layers")
     }
 
-    pub(crate) fn layer(&self, diff_id: &Digest) -> PathBuf {
-        self.layers().join(diff_id.hex())
+    pub(crate) fn layer_dir(&self, diff_id: &Digest) -> PathBuf {
+        self.layers_dir().join(diff_id.hex())
     }
 
-    /// The directory to mount.
+    /// Returns the directory that is mounted as the layer.
     pub(crate) fn layer_fs(&self, diff_id: &Digest) -> PathBuf {
-        self.layer(diff_id).join("fs")
+        self.layer_dir(diff_id).join("fs")
     }
 
     pub(crate) fn has_layer(&self, diff_id: &Digest) -> bool {
-        self.layer(diff_id).join("layer.json").exists()
+        self.layer_dir(diff_id).join("layer.json").exists()
     }
 
     pub(crate) fn layer_record(&self, diff_id: &Digest) -> Result<LayerRecord> {
-        let path = self.layer(diff_id).join("layer.json");
-        let bytes = read_bounded(&path, LAYER_RECORD_BYTES_MAX)?;
+        let path = self.layer_dir(diff_id).join("layer.json");
+        let bytes = read_bounded(&path, MAX_LAYER_RECORD_BYTES)?;
         serde_json::from_slice(&bytes)
-            .map_err(|e| Error::io("reading the layer record", &path, e.into()))
+            .map_err(|e| ImageError::io("reading the layer record", &path, e.into()))
     }
 
-    /// A fresh directory that goes away with the returned value.
-    pub(crate) fn scratch(&self) -> Result<Scratch> {
+    /// Creates a scratch directory that is deleted when the returned value is dropped.
+    pub(crate) fn create_scratch(&self) -> Result<ScratchDir> {
         let n = self.scratch_count.fetch_add(1, Ordering::Relaxed);
         let path = self.root.join(format!("tmp/{n}"));
-        make_dir(&path)?;
-        Ok(Scratch { path })
+        create_private_dir(&path)?;
+        Ok(ScratchDir { path })
     }
 
-    /// Gives layers (directories holding `fs` and their record) and documents their final names.
-    /// All of it reaches the disk first, with one sync for thousands of files: a rename alone promises
-    /// nothing about content after a power loss.
+    /// Moves layers (directories that hold `fs` and the layer record) and documents to their final paths. A single
+    /// `syncfs` first flushes all their files, which may be thousands, because a rename alone does not make content
+    /// survive a power loss.
     pub(crate) fn commit<'a>(
         &self,
         layers: impl Iterator<Item = (&'a Digest, &'a Path)>,
         documents: impl Iterator<Item = (&'a Digest, &'a Vec<u8>)>,
     ) -> Result<()> {
-        let scratch = self.scratch()?;
+        let scratch = self.create_scratch()?;
         let mut written = Vec::new();
         for (digest, bytes) in documents {
             let path = scratch.path().join(digest.hex());
-            fs::write(&path, bytes).at("writing", &path)?;
+            fs::write(&path, bytes).io_context("writing", &path)?;
             written.push((digest, path));
         }
-        let root = File::open(&self.root).at("opening", &self.root)?;
-        nix::unistd::syncfs(&root).at("syncing", &self.root)?;
+        let root = File::open(&self.root).io_context("opening", &self.root)?;
+        nix::unistd::syncfs(&root).io_context("syncing", &self.root)?;
         for (digest, from) in written {
-            let to = self.blob(digest);
+            let to = self.blob_path(digest);
             match fs::rename(&from, &to) {
-                // The same document twice.
+                // The same document was listed twice.
                 Err(_) if to.exists() => {}
-                done => done.at("renaming into place", &to)?,
+                result => result.io_context("renaming into place", &to)?,
             }
         }
-        sync_dir(&self.blobs())?;
-        let mut any = false;
+        sync_dir(&self.blobs_dir())?;
+        let mut has_layers = false;
         for (diff_id, from) in layers {
-            let to = self.layer(diff_id);
+            let to = self.layer_dir(diff_id);
             match fs::rename(from, &to) {
-                // Somebody else was faster with the same content.
+                // A concurrent operation already committed the same layer.
                 Err(_) if self.has_layer(diff_id) => {}
-                done => done.at("renaming into place", &to)?,
+                result => result.io_context("renaming into place", &to)?,
             }
-            any = true;
+            has_layers = true;
         }
-        if any { sync_dir(&self.layers()) } else { Ok(()) }
+        if has_layers { sync_dir(&self.layers_dir()) } else { Ok(()) }
     }
 
-    /// A whole blob that must be small; `None` when it is not here.
+    /// Reads and verifies a blob, up to the size limit for documents. Returns `None` if the blob does not exist.
     pub(crate) fn read_blob(&self, digest: &Digest) -> Result<Option<Vec<u8>>> {
-        let path = self.blob(digest);
+        let path = self.blob_path(digest);
         if !path.exists() {
             return Ok(None);
         }
         let bytes = read_bounded(&path, self.limits.document_bytes)?;
-        if digest.like(&bytes) == *digest {
+        if digest.hash_with_same_algorithm(&bytes) == *digest {
             Ok(Some(bytes))
         } else {
-            Err(Error::Corrupt { path, source: None })
+            Err(ImageError::Corrupt { path, source: None })
         }
     }
 
-    /// What is known of a layer, beside its `fs`.
+    /// Writes a layer's record next to its `fs` directory.
     pub(crate) fn write_record(&self, dir: &Path, record: &LayerRecord) -> Result<()> {
         let path = dir.join("layer.json");
         let json = serde_json::to_vec(record)
-            .map_err(|e| Error::io("encoding the layer record", &path, e.into()))?;
-        fs::write(&path, json).at("writing", &path)
+            .map_err(|e| ImageError::io("encoding the layer record", &path, e.into()))?;
+        fs::write(&path, json).io_context("writing", &path)
     }
 
-    /// Replaces a file with new content; readers see the old or the new.
-    pub(crate) fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        let scratch = self.scratch()?;
+    /// Replaces a file atomically: readers see either the old or the new content.
+    pub(crate) fn write_atomic(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        let scratch = self.create_scratch()?;
         let from = scratch.path().join("new");
-        let mut file = File::create(&from).at("creating", &from)?;
-        file.write_all(bytes).at("writing", &from)?;
-        file.sync_all().at("syncing", &from)?;
-        fs::rename(&from, path).at("renaming into place", path)?;
+        let mut file = File::create(&from).io_context("creating", &from)?;
+        file.write_all(bytes).io_context("writing", &from)?;
+        file.sync_all().io_context("syncing", &from)?;
+        fs::rename(&from, path).io_context("renaming into place", path)?;
         sync_dir(&self.root)
     }
 
-    /// Takes a path out of sight at once; its content goes with the scratch.
-    pub(crate) fn discard(&self, path: &Path, scratch: &Scratch) -> Result<()> {
+    /// Removes a path atomically by moving it into `scratch`. The content is deleted when `scratch` is dropped.
+    pub(crate) fn discard(&self, path: &Path, scratch: &ScratchDir) -> Result<()> {
         let n = self.scratch_count.fetch_add(1, Ordering::Relaxed);
-        fs::rename(path, scratch.path().join(n.to_string())).at("removing", path)
+        fs::rename(path, scratch.path().join(n.to_string())).io_context("removing", path)
     }
 
     fn sweep_leftovers(&self) -> Result<()> {
         let tmp = self.root.join("tmp");
-        for entry in fs::read_dir(&tmp).at("listing", &tmp)? {
-            let path = entry.at("listing", &tmp)?.path();
-            tracing::info!(path = %path.display(), "removing what an earlier run left unfinished");
-            remove_any(&path).at("removing", &path)?;
+        for entry in fs::read_dir(&tmp).io_context("listing", &tmp)? {
+            let path = entry.io_context("listing", &tmp)?.path();
+            tracing::info!(path = %path.display(), "removing temporary files of a previous run");
+            remove_path(&path).io_context("removing", &path)?;
         }
         let partial = self.root.join("partial");
-        for entry in fs::read_dir(&partial).at("listing", &partial)? {
-            let entry = entry.at("listing", &partial)?;
+        for entry in fs::read_dir(&partial).io_context("listing", &partial)? {
+            let entry = entry.io_context("listing", &partial)?;
             let modified = entry.metadata().and_then(|m| m.modified());
             let age = modified.map(|at| SystemTime::now().duration_since(at).unwrap_or_default());
-            if age.is_ok_and(|age| age > PARTIAL_KEPT_FOR) {
-                remove_any(&entry.path()).at("removing", entry.path())?;
+            if age.is_ok_and(|age| age > PARTIAL_DOWNLOAD_TTL) {
+                remove_path(&entry.path()).io_context("removing", entry.path())?;
             }
         }
         Ok(())
@@ -213,36 +217,36 @@ impl Layout {
 
 /// A directory under `tmp/` that is removed with everything in it on drop.
 #[derive(Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct ScratchDir {
     path: PathBuf,
 }
 
-impl Scratch {
+impl ScratchDir {
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            // The next start sweeps it.
-            tracing::debug!(path = %self.path.display(), %error, "scratch directory stays");
+            // The next start-up removes the directory.
+            tracing::debug!(path = %self.path.display(), %error, "failed to remove the scratch directory");
         }
     }
 }
 
-fn make_dir(path: &Path) -> Result<()> {
-    // 0700: setuid programs of images must not be reachable by the host's users.
-    DirBuilder::new().recursive(true).mode(0o700).create(path).at("creating", path)
+fn create_private_dir(path: &Path) -> Result<()> {
+    // Mode 0700 keeps the setuid binaries in images out of reach of the host's users.
+    DirBuilder::new().recursive(true).mode(0o700).create(path).io_context("creating", path)
 }
 
 pub(crate) fn sync_dir(path: &Path) -> Result<()> {
-    let dir = File::open(path).at("opening", path)?;
-    dir.sync_all().at("syncing", path)
+    let dir = File::open(path).io_context("opening", path)?;
+    dir.sync_all().io_context("syncing", path)
 }
 
-pub(crate) fn remove_any(path: &Path) -> std::io::Result<()> {
+pub(crate) fn remove_path(path: &Path) -> std::io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         fs::remove_dir_all(path)
     } else {
@@ -251,12 +255,12 @@ pub(crate) fn remove_any(path: &Path) -> std::io::Result<()> {
 }
 
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>> {
-    let file = File::open(path).at("opening", path)?;
+    let file = File::open(path).io_context("opening", path)?;
     let mut bytes = Vec::new();
-    file.take(limit + 1).read_to_end(&mut bytes).at("reading", path)?;
+    file.take(limit + 1).read_to_end(&mut bytes).io_context("reading", path)?;
     if bytes.len() as u64 > limit {
-        return Err(Error::TooLarge {
-            what: format!("`{}`", path.display()),
+        return Err(ImageError::TooLarge {
+            subject: format!("`{}`", path.display()),
             limit,
             unit: "bytes",
         });

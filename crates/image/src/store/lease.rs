@@ -1,9 +1,7 @@
-//! Leases: content that somebody is fetching or about to use.
+//! Leases protect content that is being fetched or used from garbage collection.
 //!
-//! A digest is leased *before* its presence is looked up, and the sweep checks
-//! leases under the same lock in which it takes a file away. So either the
-//! lease is seen by the sweep, or the file is already gone when its holder
-//! looks.
+//! A digest is leased *before* its presence is checked, and the sweep holds the lease table's lock while it removes a
+//! file. So either the sweep sees the lease, or the file is already gone when the lease holder checks for it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,43 +11,47 @@ use cluster_daemon::lock;
 use crate::digest::Digest;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Leases(Arc<Mutex<HashMap<Digest, usize>>>);
+pub(crate) struct LeaseTable(Arc<Mutex<HashMap<Digest, usize>>>);
 
-impl Leases {
-    pub(crate) fn lease(&self) -> Lease {
-        Lease { leases: self.clone(), held: Mutex::new(Vec::new()) }
+impl LeaseTable {
+    pub(crate) fn new_lease(&self) -> Lease {
+        Lease { table: self.clone(), digests: Mutex::new(Vec::new()) }
     }
 
-    /// Runs `remove` unless the digest is leased; no lease can start meanwhile.
-    pub(crate) fn unless_held<T>(&self, digest: &Digest, remove: impl FnOnce() -> T) -> Option<T> {
-        let held = lock(&self.0);
-        (!held.contains_key(digest)).then(remove)
+    /// Runs `remove` unless the digest is leased. No lease can be taken while it runs.
+    pub(crate) fn unless_leased<T>(
+        &self,
+        digest: &Digest,
+        remove: impl FnOnce() -> T,
+    ) -> Option<T> {
+        let counts = lock(&self.0);
+        (!counts.contains_key(digest)).then(remove)
     }
 
-    pub(crate) fn held(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_leased(&self, digest: &Digest) -> bool {
         lock(&self.0).contains_key(digest)
     }
 }
 
-/// Dropping it gives everything back.
+/// A set of leased digests. Dropping the lease releases all of them.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    leases: Leases,
-    held: Mutex<Vec<Digest>>,
+    table: LeaseTable,
+    digests: Mutex<Vec<Digest>>,
 }
 
 impl Lease {
     pub(crate) fn add(&self, digest: &Digest) {
-        *lock(&self.leases.0).entry(digest.clone()).or_default() += 1;
-        lock(&self.held).push(digest.clone());
+        *lock(&self.table.0).entry(digest.clone()).or_default() += 1;
+        lock(&self.digests).push(digest.clone());
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut counts = lock(&self.leases.0);
-        let held = self.held.get_mut().unwrap_or_else(PoisonError::into_inner);
-        for digest in held.drain(..) {
+        let mut counts = lock(&self.table.0);
+        let digests = self.digests.get_mut().unwrap_or_else(PoisonError::into_inner);
+        for digest in digests.drain(..) {
             if let Some(count) = counts.get_mut(&digest) {
                 *count -= 1;
                 if *count == 0 {
@@ -65,15 +67,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_until_the_last_lease_goes() {
-        let leases = Leases::default();
-        let digest = Digest::of(b"x");
-        let (a, b) = (leases.lease(), leases.lease());
+    fn digest_stays_leased_until_last_lease_drops() {
+        let leases = LeaseTable::default();
+        let digest = Digest::sha256(b"x");
+        let (a, b) = (leases.new_lease(), leases.new_lease());
         a.add(&digest);
         b.add(&digest);
         drop(a);
-        assert!(leases.unless_held(&digest, || ()).is_none());
+        assert!(leases.unless_leased(&digest, || ()).is_none());
         drop(b);
-        assert!(leases.unless_held(&digest, || ()).is_some());
+        assert!(leases.unless_leased(&digest, || ()).is_some());
     }
 }

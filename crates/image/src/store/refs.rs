@@ -1,54 +1,54 @@
-//! Names of images: which manifest each means and when it was last used.
+//! Maps each image reference to its manifest and its last-use time.
 //!
-//! A name that comes to mean something else leaves its old content a name with the digest: tasks and
-//! revisions of services were given that content, and an archive's may be nowhere else.
+//! When a tag moves to another image, the previous image keeps a reference pinned to its digest. Tasks and service
+//! revisions may be pinned to that image, and an image from an archive may exist nowhere else.
 //!
-//! Held in memory, written whole on every change of a meaning. Last-use times
-//! are written lazily, because starting a container must not cost a sync;
-//! after a crash they may be up to `TOUCH_SAVED_EVERY` old.
+//! The map is held in memory, and the whole file is rewritten whenever a reference changes. Last-use times are saved
+//! lazily, because starting a container must not cost an fsync. After a crash they may be stale by up to
+//! `LAST_USED_SAVE_INTERVAL`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cluster_daemon::{date_ms, lock, since_epoch};
+use cluster_daemon::{lock, since_epoch, unix_time_ms};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::error::{Error, Result};
-use crate::image::Loaded;
-use crate::reference::Reference;
-use crate::store::layout::{self, Layout};
+use crate::error::{ImageError, Result};
+use crate::image::LoadedImage;
+use crate::reference::ImageReference;
+use crate::store::layout::{self, StoreLayout};
 
-const VERSION: u32 = 1;
-const FILE_BYTES_MAX: u64 = 64 << 20;
-const TOUCH_SAVED_EVERY: Duration = Duration::from_secs(3600);
+const FORMAT_VERSION: u32 = 1;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+const LAST_USED_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub(crate) struct RefEntry {
     pub(crate) manifest: Digest,
     last_used_s: u64,
-    /// Of the list of platforms the manifest was chosen from, where there was one: registries
-    /// and people know the image by it.
+    /// Digest of the multi-platform index that the manifest was selected from, if any. Registries and users identify
+    /// the image by this digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     index: Option<Digest>,
-    /// Came in an archive, so no registry need know it.
+    /// Whether the image was loaded from an archive, in which case it may not exist in any registry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     loaded: bool,
-    /// When it came. Earlier versions did not note it.
+    /// The time at which the image was loaded. Earlier versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     loaded_at_ms: Option<u64>,
 }
 
-/// What a name comes to mean.
+/// The image that a new or updated reference points to.
 #[derive(Debug, Clone)]
-pub(crate) struct Meaning {
+pub(crate) struct RefTarget {
     pub(crate) manifest: Digest,
     pub(crate) index: Option<Digest>,
     pub(crate) loaded: bool,
 }
 
-impl Entry {
+impl RefEntry {
     pub(crate) fn last_used(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(self.last_used_s)
     }
@@ -57,58 +57,59 @@ impl Entry {
         self.loaded
     }
 
-    /// The digest that managers are told: that of the list, so that nodes of every platform can use it.
-    fn known_as(&self) -> &Digest {
+    /// Returns the digest that is reported to managers: the index digest if there is one, so that nodes of every
+    /// platform can use it.
+    fn repo_digest(&self) -> &Digest {
         self.index.as_ref().unwrap_or(&self.manifest)
     }
 
-    /// Whether the digest is one by which the image is known.
-    pub(crate) fn is(&self, digest: &Digest) -> bool {
+    /// Returns whether `digest` is the digest of the image's manifest or index.
+    pub(crate) fn matches_digest(&self, digest: &Digest) -> bool {
         self.manifest == *digest || self.index.as_ref() == Some(digest)
     }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Document {
+struct RefsFile {
     version: u32,
-    refs: BTreeMap<Reference, Entry>,
+    refs: BTreeMap<ImageReference, RefEntry>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Refs {
-    /// Every change is undone before an error leaves the lock.
-    held: Mutex<Held>,
+pub(crate) struct RefStore {
+    /// A change that cannot be saved is rolled back before the lock is released.
+    state: Mutex<RefStoreState>,
 }
 
 #[derive(Debug)]
-struct Held {
-    refs: BTreeMap<Reference, Entry>,
+struct RefStoreState {
+    refs: BTreeMap<ImageReference, RefEntry>,
     saved_at: SystemTime,
-    /// Counts insertions.
+    /// Incremented on every insertion.
     generation: u64,
 }
 
-impl Refs {
-    pub(crate) fn load(layout: &Layout) -> Result<Self> {
-        let path = layout.refs();
+impl RefStore {
+    pub(crate) fn load(layout: &StoreLayout) -> Result<Self> {
+        let path = layout.refs_path();
         let document = if path.exists() {
-            let bytes = layout::read_bounded(&path, FILE_BYTES_MAX)?;
-            let document: Document = serde_json::from_slice(&bytes)
-                .map_err(|e| Error::io("reading image names from", &path, e.into()))?;
-            if document.version > VERSION {
+            let bytes = layout::read_bounded(&path, MAX_FILE_BYTES)?;
+            let document: RefsFile = serde_json::from_slice(&bytes)
+                .map_err(|e| ImageError::io("reading image names from", &path, e.into()))?;
+            if document.version > FORMAT_VERSION {
                 let newer = std::io::Error::other(format!(
-                    "it has version {}, and this program knows version {VERSION}: start the newer \
+                    "it has version {}, and this program knows version {FORMAT_VERSION}: start the newer \
                      cluster-worker that wrote it",
                     document.version
                 ));
-                return Err(Error::io("reading image names from", &path, newer));
+                return Err(ImageError::io("reading image names from", &path, newer));
             }
             document
         } else {
-            Document::default()
+            RefsFile::default()
         };
         Ok(Self {
-            held: Mutex::new(Held {
+            state: Mutex::new(RefStoreState {
                 refs: document.refs,
                 saved_at: SystemTime::now(),
                 generation: 0,
@@ -116,126 +117,131 @@ impl Refs {
         })
     }
 
-    /// The digest under which a loaded image is known here.
-    pub(crate) fn loaded(&self, reference: &Reference) -> Option<Loaded> {
-        let held = lock(&self.held);
-        let entry = held.refs.get(reference).filter(|entry| entry.loaded)?;
-        Some(Loaded { digest: entry.known_as().clone(), at_ms: entry.loaded_at_ms })
+    /// Returns the digest and load time if this reference points to an image that was loaded from an archive.
+    pub(crate) fn loaded_image(&self, reference: &ImageReference) -> Option<LoadedImage> {
+        let state = lock(&self.state);
+        let entry = state.refs.get(reference).filter(|entry| entry.loaded)?;
+        Some(LoadedImage { digest: entry.repo_digest().clone(), loaded_at_ms: entry.loaded_at_ms })
     }
 
-    /// The name means what a registry gave for it.
-    pub(crate) fn is_pulled(&self, reference: &Reference) -> bool {
-        lock(&self.held).refs.get(reference).is_some_and(|entry| !entry.loaded)
+    /// Returns whether this reference points to an image that was pulled from a registry.
+    pub(crate) fn is_pulled(&self, reference: &ImageReference) -> bool {
+        lock(&self.state).refs.get(reference).is_some_and(|entry| !entry.loaded)
     }
 
-    /// The manifest a name means; a name pinned by digest also matches any
-    /// other name of that very content.
-    pub(crate) fn lookup(&self, layout: &Layout, reference: &Reference) -> Option<Digest> {
-        let mut held = lock(&self.held);
-        let key = if held.refs.contains_key(reference) {
+    /// Returns the manifest digest for a reference and updates its last-use time. A pinned reference also matches any
+    /// other reference with the same content.
+    pub(crate) fn lookup(
+        &self,
+        layout: &StoreLayout,
+        reference: &ImageReference,
+    ) -> Option<Digest> {
+        let mut state = lock(&self.state);
+        let key = if state.refs.contains_key(reference) {
             reference.clone()
         } else {
             let pinned = reference.digest()?;
-            let same = held.refs.iter().find(|(_, entry)| entry.is(pinned));
-            same.map(|(key, _)| key.clone())?
+            let matching = state.refs.iter().find(|(_, entry)| entry.matches_digest(pinned));
+            matching.map(|(key, _)| key.clone())?
         };
-        let entry = held.refs.get_mut(&key)?;
+        let entry = state.refs.get_mut(&key)?;
         entry.last_used_s = since_epoch().as_secs();
         let manifest = entry.manifest.clone();
-        let stale = held.saved_at.elapsed().unwrap_or_default() > TOUCH_SAVED_EVERY;
-        if stale && let Err(error) = save(&mut held, layout) {
-            tracing::warn!(%error, "last-use times of images are not saved");
+        let stale = state.saved_at.elapsed().unwrap_or_default() > LAST_USED_SAVE_INTERVAL;
+        if stale && let Err(error) = save(&mut state, layout) {
+            tracing::warn!(%error, "failed to save the last-use times of images");
         }
         Some(manifest)
     }
 
     pub(crate) fn insert<'a>(
         &self,
-        layout: &Layout,
-        names: impl IntoIterator<Item = (&'a Reference, Meaning)>,
+        layout: &StoreLayout,
+        names: impl IntoIterator<Item = (&'a ImageReference, RefTarget)>,
     ) -> Result<()> {
-        let mut held = lock(&self.held);
-        let before = held.refs.clone();
-        for (name, Meaning { manifest, index, loaded }) in names {
-            let loaded_at_ms = loaded.then(date_ms);
-            let entry = Entry {
+        let mut state = lock(&self.state);
+        let previous = state.refs.clone();
+        for (name, RefTarget { manifest, index, loaded }) in names {
+            let loaded_at_ms = loaded.then(unix_time_ms);
+            let entry = RefEntry {
                 manifest,
                 last_used_s: since_epoch().as_secs(),
                 index,
                 loaded,
                 loaded_at_ms,
             };
-            give(&mut held.refs, name, entry);
+            set_ref(&mut state.refs, name, entry);
         }
-        held.generation += 1;
-        save(&mut held, layout).inspect_err(|_| held.refs = before)
+        state.generation += 1;
+        save(&mut state, layout).inspect_err(|_| state.refs = previous)
     }
 
-    /// Gives an image one more name; `false` when there is none under `source`.
+    /// Adds `name` as another reference to the image `source`. Returns `false` if `source` does not exist.
     pub(crate) fn tag(
         &self,
-        layout: &Layout,
-        source: &Reference,
-        name: &Reference,
+        layout: &StoreLayout,
+        source: &ImageReference,
+        name: &ImageReference,
     ) -> Result<bool> {
-        let mut held = lock(&self.held);
-        let Some(entry) = held.refs.get(source).cloned() else { return Ok(false) };
-        let before = held.refs.clone();
-        give(&mut held.refs, name, entry);
-        held.generation += 1;
-        save(&mut held, layout).inspect_err(|_| held.refs = before)?;
+        let mut state = lock(&self.state);
+        let Some(entry) = state.refs.get(source).cloned() else { return Ok(false) };
+        let previous = state.refs.clone();
+        set_ref(&mut state.refs, name, entry);
+        state.generation += 1;
+        save(&mut state, layout).inspect_err(|_| state.refs = previous)?;
         Ok(true)
     }
 
-    /// Changes whenever a name is added or gets another meaning.
+    /// Returns a counter that changes whenever a reference is added or retargeted.
     pub(crate) fn generation(&self) -> u64 {
-        lock(&self.held).generation
+        lock(&self.state).generation
     }
 
-    /// Removes the names for which `doomed` says so; gives their number.
+    /// Removes the references that match `should_remove` and returns their number.
     pub(crate) fn remove(
         &self,
-        layout: &Layout,
-        doomed: impl Fn(&Reference, &Entry) -> bool,
+        layout: &StoreLayout,
+        should_remove: impl Fn(&ImageReference, &RefEntry) -> bool,
     ) -> Result<u64> {
-        let mut held = lock(&self.held);
-        let before = held.refs.clone();
-        held.refs.retain(|name, entry| !doomed(name, entry));
-        let removed = before.len() - held.refs.len();
+        let mut state = lock(&self.state);
+        let previous = state.refs.clone();
+        state.refs.retain(|name, entry| !should_remove(name, entry));
+        let removed = previous.len() - state.refs.len();
         if removed > 0 {
-            save(&mut held, layout).inspect_err(|_| held.refs = before)?;
+            save(&mut state, layout).inspect_err(|_| state.refs = previous)?;
         }
         Ok(removed as u64)
     }
 
-    pub(crate) fn all(&self) -> Vec<(Reference, Entry)> {
-        let held = lock(&self.held);
-        held.refs.iter().map(|(r, e)| (r.clone(), e.clone())).collect()
+    pub(crate) fn all(&self) -> Vec<(ImageReference, RefEntry)> {
+        let state = lock(&self.state);
+        state.refs.iter().map(|(r, e)| (r.clone(), e.clone())).collect()
     }
 }
 
-/// Lets the name mean the entry, and keeps what it meant before under that one's digest.
-fn give(refs: &mut BTreeMap<Reference, Entry>, name: &Reference, entry: Entry) {
-    let (manifest, returned) = (entry.manifest.clone(), name.pinned(entry.known_as().clone()));
-    let before = refs.insert(name.clone(), entry);
-    let Some(before) = before.filter(|before| before.manifest != manifest) else { return };
+/// Points `name` at `entry`. The image that `name` pointed to before keeps a reference pinned to its digest.
+fn set_ref(refs: &mut BTreeMap<ImageReference, RefEntry>, name: &ImageReference, entry: RefEntry) {
+    let (manifest, pinned_name) =
+        (entry.manifest.clone(), name.pinned(entry.repo_digest().clone()));
+    let previous = refs.insert(name.clone(), entry);
+    let Some(previous) = previous.filter(|previous| previous.manifest != manifest) else { return };
     if name.digest().is_some() {
         return;
     }
-    refs.entry(name.pinned(before.known_as().clone())).or_insert(before);
-    // Content that comes back to its name needs no second one.
-    if refs.get(&returned).is_some_and(|same| same.loaded) {
-        refs.remove(&returned);
+    refs.entry(name.pinned(previous.repo_digest().clone())).or_insert(previous);
+    // An image that regains its tag no longer needs its pinned reference.
+    if refs.get(&pinned_name).is_some_and(|matching| matching.loaded) {
+        refs.remove(&pinned_name);
     }
 }
 
-fn save(held: &mut Held, layout: &Layout) -> Result<()> {
-    let path = layout.refs();
-    let document = Document { version: VERSION, refs: std::mem::take(&mut held.refs) };
+fn save(state: &mut RefStoreState, layout: &StoreLayout) -> Result<()> {
+    let path = layout.refs_path();
+    let document = RefsFile { version: FORMAT_VERSION, refs: std::mem::take(&mut state.refs) };
     let bytes = serde_json::to_vec_pretty(&document);
-    held.refs = document.refs;
-    let bytes = bytes.map_err(|e| Error::io("encoding image names for", &path, e.into()))?;
-    layout.replace(&path, &bytes)?;
-    held.saved_at = SystemTime::now();
+    state.refs = document.refs;
+    let bytes = bytes.map_err(|e| ImageError::io("encoding image names for", &path, e.into()))?;
+    layout.write_atomic(&path, &bytes)?;
+    state.saved_at = SystemTime::now();
     Ok(())
 }

@@ -1,74 +1,82 @@
-//! Files with holes, as GNU tar and bsdtar describe them in extended records.
+//! Parses the PAX records with which GNU tar and bsdtar describe sparse files.
 //!
-//! Version 0.0 repeats records for each part, 0.1 has one list, 1.0 puts the list before the data.
+//! Format 0.0 repeats records for each extent, 0.1 has a single list, and 1.0 stores the list before the file's data.
 
-use crate::unpack::entries::BLOCK;
-use crate::unpack::head::{Extended, Part};
+use crate::unpack::metadata::{DataExtent, ExtendedHeaders};
+use crate::unpack::tar_reader::BLOCK_BYTES;
 
-const BAD: &str = "the map of its holes is malformed";
+const MALFORMED: &str = "the map of its holes is malformed";
 
-pub(crate) struct Described {
+pub(crate) struct SparseInfo {
     pub(crate) size: u64,
-    /// `None` when they are in the data.
-    pub(crate) parts: Option<Vec<Part>>,
+    /// The data extents, or `None` if the sparse map precedes the file's data (format 1.0).
+    pub(crate) extents: Option<Vec<DataExtent>>,
 }
 
-/// What the records say of holes, if they do.
-pub(crate) fn described(extended: &Extended) -> Option<Result<Described, &'static str>> {
+/// Parses an entry's sparse records. Returns `None` if the entry is not sparse.
+pub(crate) fn parse_sparse_info(
+    extended: &ExtendedHeaders,
+) -> Option<Result<SparseInfo, &'static str>> {
     let size = extended.number("GNU.sparse.realsize").or(extended.number("GNU.sparse.size"));
-    let in_data = extended.number("GNU.sparse.major") == Some(1);
-    if size.is_none() && !in_data {
+    let is_inline = extended.number("GNU.sparse.major") == Some(1);
+    if size.is_none() && !is_inline {
         return None;
     }
-    let parts = match (in_data, extended.text("GNU.sparse.map")) {
+    let extents = match (is_inline, extended.value("GNU.sparse.map")) {
         (true, _) => Ok(None),
-        (false, Some(list)) => pairs(list.split(|b| *b == b',')).map(Some),
+        (false, Some(list)) => parse_extents(list.split(|b| *b == b',')).map(Some),
         (false, None) => {
             let records = extended.records.iter();
             let numbers = records.filter_map(|(key, value)| {
-                let wanted = [&b"GNU.sparse.offset"[..], b"GNU.sparse.numbytes"];
-                wanted.contains(&key.as_slice()).then_some(value.as_slice())
+                let keys = [&b"GNU.sparse.offset"[..], b"GNU.sparse.numbytes"];
+                keys.contains(&key.as_slice()).then_some(value.as_slice())
             });
-            pairs(numbers).map(Some)
+            parse_extents(numbers).map(Some)
         }
     };
-    Some(parts.and_then(|parts| Ok(Described { size: size.ok_or(BAD)?, parts })))
+    Some(extents.and_then(|extents| Ok(SparseInfo { size: size.ok_or(MALFORMED)?, extents })))
 }
 
-fn pairs<'a>(numbers: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Part>, &'static str> {
-    let numbers: Option<Vec<u64>> = numbers.map(decimal).collect();
-    let numbers = numbers.ok_or(BAD)?;
+fn parse_extents<'a>(
+    numbers: impl Iterator<Item = &'a [u8]>,
+) -> Result<Vec<DataExtent>, &'static str> {
+    let numbers: Option<Vec<u64>> = numbers.map(parse_decimal).collect();
+    let numbers = numbers.ok_or(MALFORMED)?;
     if numbers.len() % 2 == 1 {
-        return Err(BAD);
+        return Err(MALFORMED);
     }
-    Ok(numbers.chunks_exact(2).map(|pair| Part { offset: pair[0], bytes: pair[1] }).collect())
+    Ok(numbers.chunks_exact(2).map(|pair| DataExtent { offset: pair[0], bytes: pair[1] }).collect())
 }
 
-fn decimal(text: &[u8]) -> Option<u64> {
+fn parse_decimal(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The list before the data: lines with the count of parts, then offset and length of each.
+/// An incremental parser for the sparse map of format 1.0. The map has one number per line: the count of extents, then
+/// the offset and length of each.
 #[derive(Default)]
-pub(crate) struct InData {
+pub(crate) struct InlineMapParser {
     text: Vec<u8>,
     lines: usize,
 }
 
-impl InData {
-    /// Gives the parts once their last block was read.
-    pub(crate) fn block(&mut self, block: &[u8; BLOCK]) -> Result<Option<Vec<Part>>, &'static str> {
+impl InlineMapParser {
+    /// Adds one block of the map. Returns the extents once the map is complete.
+    pub(crate) fn block(
+        &mut self,
+        block: &[u8; BLOCK_BYTES],
+    ) -> Result<Option<Vec<DataExtent>>, &'static str> {
         self.text.extend_from_slice(block);
         self.lines += block.iter().filter(|byte| **byte == b'\n').count();
         let mut lines = self.text.split(|byte| *byte == b'\n');
         if self.lines == 0 {
-            return Err(BAD);
+            return Err(MALFORMED);
         }
-        let count = lines.next().and_then(decimal).ok_or(BAD)?;
-        let count = usize::try_from(count).ok().and_then(|n| n.checked_mul(2)).ok_or(BAD)?;
+        let count = lines.next().and_then(parse_decimal).ok_or(MALFORMED)?;
+        let count = usize::try_from(count).ok().and_then(|n| n.checked_mul(2)).ok_or(MALFORMED)?;
         if self.lines <= count {
             return Ok(None);
         }
-        pairs(lines.take(count)).map(Some)
+        parse_extents(lines.take(count)).map(Some)
     }
 }

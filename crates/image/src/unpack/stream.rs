@@ -1,7 +1,7 @@
-//! The bytes of a tar archive, made ready by a thread of their own: read, unpacked, hashed, bounded.
+//! Reads, decompresses and hashes a layer's archive on a background thread, and enforces the size limits.
 //!
-//! Whoever takes them writes files meanwhile, so both halves of the work have a processor. Buffers go
-//! round between the two; there are never more than `PIECES`.
+//! The consumer writes files in the meantime, so each half of the work can use its own processor. The two threads
+//! recycle a fixed pool of buffers, sized by `BUFFER_COUNT`.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -9,87 +9,94 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread::JoinHandle;
 
-use crate::digest::{Digest, Hasher};
-use crate::error::{Error, Result};
-use crate::limits::Limits;
-use crate::packing;
-use crate::unpack::entries::Source;
+use crate::compression;
+use crate::digest::{Digest, DigestHasher};
+use crate::error::{ImageError, Result};
+use crate::limits::ImageLimits;
+use crate::unpack::tar_reader::TarSource;
 
-const PIECES: usize = 6;
-const PIECE_BYTES: usize = 256 << 10;
+const BUFFER_COUNT: usize = 6;
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Set when nobody waits for the result any more; read with every piece.
-pub(crate) type Cancel = Arc<AtomicBool>;
+/// A flag that is set when the result is no longer needed. It is checked before every chunk.
+pub(crate) type CancelFlag = Arc<AtomicBool>;
 
-/// What holds while bytes flow.
+/// The limits, hasher and cancellation flag of a stream.
 #[derive(Clone)]
-pub(crate) struct Bounds {
-    /// For messages: "layer sha256:…".
-    pub(crate) what: String,
-    pub(crate) limits: Limits,
-    pub(crate) bytes_max: u64,
-    /// Of the kind that the layer's digest needs.
-    pub(crate) hasher: Hasher,
-    pub(crate) cancel: Cancel,
+pub(crate) struct StreamConfig {
+    /// Name of the layer in error messages, such as "layer sha256:…".
+    pub(crate) name: String,
+    pub(crate) limits: ImageLimits,
+    pub(crate) max_bytes: u64,
+    /// A hasher for the algorithm of the layer's diff ID.
+    pub(crate) hasher: DigestHasher,
+    pub(crate) cancel: CancelFlag,
 }
 
-pub(crate) struct Stream {
+pub(crate) struct LayerStream {
     filled: Receiver<Result<Vec<u8>>>,
     emptied: Sender<Vec<u8>>,
-    piece: Vec<u8>,
-    at: usize,
+    chunk: Vec<u8>,
+    offset: usize,
     position: u64,
-    worker: JoinHandle<Hasher>,
+    worker: JoinHandle<DigestHasher>,
 }
 
-impl Stream {
-    pub(crate) fn open(packed: impl Read + Send + 'static, bounds: Bounds) -> Result<Self> {
-        let packed_bytes = Arc::new(AtomicU64::new(0));
-        let counted = Counted { inner: packed, bytes: Arc::clone(&packed_bytes) };
-        let (_, inside) = packing::unpacked(counted).map_err(|e| unreadable(&bounds.what, e))?;
-        // Of all pieces one is with each side, so sending never waits when there is a free buffer.
-        let (send, filled) = sync_channel(PIECES);
+impl LayerStream {
+    pub(crate) fn open(input: impl Read + Send + 'static, config: StreamConfig) -> Result<Self> {
+        let compressed_bytes = Arc::new(AtomicU64::new(0));
+        let counted = CountingReader { inner: input, bytes: Arc::clone(&compressed_bytes) };
+        let (_, decompressed) =
+            compression::decompress(counted).map_err(|e| read_error(&config.name, e))?;
+        // Each thread holds one buffer, so the channel always has space when the producer sends a filled one.
+        let (filled_tx, filled) = sync_channel(BUFFER_COUNT);
         let (emptied, buffers) = channel();
-        for _ in 0..PIECES {
-            // Both ends are held here.
+        for _ in 0..BUFFER_COUNT {
+            // The send cannot fail, because the receiver is still in scope.
             let _ = emptied.send(Vec::new());
         }
-        let producer = Producer { inside, packed_bytes, bounds, solid: 0, total: 0 };
+        let producer = ChunkProducer {
+            decompressed,
+            compressed_bytes,
+            config,
+            nonzero_bytes: 0,
+            total_bytes: 0,
+        };
         let worker = std::thread::Builder::new()
             .name("image-stream".to_owned())
             .stack_size(512 << 10)
-            .spawn(move || producer.run(&send, &buffers))
-            .map_err(|e| Error::io("starting a thread for", "an archive", e))?;
-        Ok(Self { filled, emptied, piece: Vec::new(), at: 0, position: 0, worker })
+            .spawn(move || producer.run(&filled_tx, &buffers))
+            .map_err(|e| ImageError::io("starting a thread for", "an archive", e))?;
+        Ok(Self { filled, emptied, chunk: Vec::new(), offset: 0, position: 0, worker })
     }
 
-    /// Reads what is left; gives the digest of all of it.
+    /// Reads the rest of the stream and returns the digest of the whole archive.
     pub(crate) fn finish(mut self) -> Result<Digest> {
-        while !self.fill()?.is_empty() {
-            self.consume(self.piece.len() - self.at);
+        while !self.fill_buf()?.is_empty() {
+            self.consume(self.chunk.len() - self.offset);
         }
         drop((self.filled, self.emptied));
         let hasher = self.worker.join();
-        Ok(hasher.map_err(|_| Error::Interrupted { action: "reading an archive" })?.digest())
+        Ok(hasher.map_err(|_| ImageError::Interrupted { action: "reading an archive" })?.finalize())
     }
 }
 
-impl Source for Stream {
-    fn fill(&mut self) -> Result<&[u8]> {
-        if self.at == self.piece.len() {
-            // The thread may have ended; then nobody needs the buffer.
-            let _ = self.emptied.send(std::mem::take(&mut self.piece));
-            self.at = 0;
-            // A closed channel is the end.
-            if let Ok(piece) = self.filled.recv() {
-                self.piece = piece?;
+impl TarSource for LayerStream {
+    fn fill_buf(&mut self) -> Result<&[u8]> {
+        if self.offset == self.chunk.len() {
+            // The send fails only if the thread has exited, and then the buffer is not needed.
+            let _ = self.emptied.send(std::mem::take(&mut self.chunk));
+            self.offset = 0;
+            // A closed channel marks the end of the stream.
+            if let Ok(chunk) = self.filled.recv() {
+                self.chunk = chunk?;
             }
         }
-        Ok(&self.piece[self.at..])
+        Ok(&self.chunk[self.offset..])
     }
 
     fn consume(&mut self, bytes: usize) {
-        self.at += bytes;
+        self.offset += bytes;
         self.position += bytes as u64;
     }
 
@@ -98,73 +105,80 @@ impl Source for Stream {
     }
 }
 
-struct Producer {
-    inside: Box<dyn Read + Send>,
-    packed_bytes: Arc<AtomicU64>,
-    bounds: Bounds,
-    total: u64,
-    /// Without pieces that are nothing but zeros, which take no room on the disk.
-    solid: u64,
+struct ChunkProducer {
+    decompressed: Box<dyn Read + Send>,
+    compressed_bytes: Arc<AtomicU64>,
+    config: StreamConfig,
+    total_bytes: u64,
+    /// Bytes read, excluding all-zero chunks, which take no disk space.
+    nonzero_bytes: u64,
 }
 
-impl Producer {
-    fn run(mut self, filled: &SyncSender<Result<Vec<u8>>>, buffers: &Receiver<Vec<u8>>) -> Hasher {
-        let mut hasher = self.bounds.hasher.clone();
+impl ChunkProducer {
+    fn run(
+        mut self,
+        filled: &SyncSender<Result<Vec<u8>>>,
+        buffers: &Receiver<Vec<u8>>,
+    ) -> DigestHasher {
+        let mut hasher = self.config.hasher.clone();
         while let Ok(buffer) = buffers.recv() {
-            let piece = self.piece(buffer);
-            if let Ok(piece) = &piece {
-                if piece.is_empty() {
+            let chunk = self.read_chunk(buffer);
+            if let Ok(chunk) = &chunk {
+                if chunk.is_empty() {
                     break;
                 }
-                hasher.update(piece);
+                hasher.update(chunk);
             }
-            let failed = piece.is_err();
-            if filled.send(piece).is_err() || failed {
+            let failed = chunk.is_err();
+            if filled.send(chunk).is_err() || failed {
                 break;
             }
         }
         hasher
     }
 
-    fn piece(&mut self, mut buffer: Vec<u8>) -> Result<Vec<u8>> {
-        let Bounds { what, limits, bytes_max, cancel, .. } = &self.bounds;
+    fn read_chunk(&mut self, mut buffer: Vec<u8>) -> Result<Vec<u8>> {
+        let StreamConfig { name: what, limits, max_bytes: bytes_max, cancel, .. } = &self.config;
         if cancel.load(Ordering::Relaxed) {
-            return Err(Error::Interrupted { action: "unpacking" });
+            return Err(ImageError::Interrupted { action: "unpacking" });
         }
         buffer.clear();
-        buffer.reserve_exact(PIECE_BYTES);
-        let read = self.inside.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut buffer);
-        read.map_err(|e| unreadable(what, e))?;
-        self.total += buffer.len() as u64;
+        buffer.reserve_exact(CHUNK_BYTES);
+        let read = self.decompressed.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut buffer);
+        read.map_err(|e| read_error(what, e))?;
+        self.total_bytes += buffer.len() as u64;
         if buffer.iter().any(|byte| *byte != 0) {
-            self.solid += buffer.len() as u64;
+            self.nonzero_bytes += buffer.len() as u64;
         }
-        let too_large = |limit, unit| Err(Error::TooLarge { what: what.clone(), limit, unit });
-        if self.total > *bytes_max {
+        let too_large =
+            |limit, unit| Err(ImageError::TooLarge { subject: what.clone(), limit, unit });
+        if self.total_bytes > *bytes_max {
             return too_large(*bytes_max, "bytes");
         }
-        let packed = self.packed_bytes.load(Ordering::Relaxed);
-        if self.solid > limits.ratio_free_bytes && self.solid / limits.ratio.max(1) > packed {
-            return too_large(limits.ratio, "times its packed size");
+        let compressed = self.compressed_bytes.load(Ordering::Relaxed);
+        if self.nonzero_bytes > limits.ratio_exempt_bytes
+            && self.nonzero_bytes / limits.compression_ratio.max(1) > compressed
+        {
+            return too_large(limits.compression_ratio, "times its packed size");
         }
         Ok(buffer)
     }
 }
 
-fn unreadable(what: &str, source: io::Error) -> Error {
-    Error::MalformedArchive {
-        entry: what.to_owned(),
+fn read_error(name: &str, source: io::Error) -> ImageError {
+    ImageError::MalformedArchive {
+        entry: name.to_owned(),
         reason: "it cannot be read on".to_owned(),
         source: Some(Arc::new(source)),
     }
 }
 
-struct Counted<R> {
+struct CountingReader<R> {
     inner: R,
     bytes: Arc<AtomicU64>,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.inner.read(buf)?;
         self.bytes.fetch_add(n as u64, Ordering::Relaxed);

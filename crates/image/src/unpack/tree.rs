@@ -1,9 +1,8 @@
-//! A directory tree that is written without ever leaving it.
+//! A directory tree whose writes cannot escape its root.
 //!
-//! Parents are resolved by the kernel with the tree as root (`openat2`,
-//! `RESOLVE_IN_ROOT`), so symbolic links of the archive lead where they would
-//! lead inside a container; the last part of a path is never followed. All
-//! changes go through descriptors of resolved parents.
+//! The kernel resolves parent directories with the tree as root (`openat2`, `RESOLVE_IN_ROOT`), so the archive's
+//! symlinks resolve as they would inside a container. The last component of a path is never followed. All changes go
+//! through file descriptors of resolved parents.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -20,213 +19,228 @@ use nix::sys::stat::{FileStat, Mode, SFlag, fstatat, mkdirat, mknodat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 use xattr::FileExt as _;
 
-use crate::error::{Error, IoContext, Result};
+use crate::error::{ImageError, IoContext, Result};
 
-const OPAQUE: &str = "trusted.overlay.opaque";
+const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 const DIR_MODE: Mode = Mode::from_bits_truncate(0o755);
-const RESOLVE_ATTEMPTS_MAX: u32 = 16;
-/// As the kernel has it.
-const LINKS_FOLLOWED_MAX: u32 = 40;
+const MAX_RESOLVE_ATTEMPTS: u32 = 16;
+/// Maximum number of symlinks followed in one path, the same as the kernel's limit.
+const MAX_SYMLINK_DEPTH: u32 = 40;
 
-pub(crate) struct Tree {
+pub(crate) struct ConfinedTree {
     root: Rc<OwnedFd>,
     path: PathBuf,
-    /// The parent used last: archives list a directory's entries together.
-    last: Option<(PathBuf, Rc<OwnedFd>)>,
-    implicit: BTreeSet<PathBuf>,
-    implied: Implied,
+    /// Caches the most recently used parent, because archives list a directory's entries together.
+    last_parent: Option<(PathBuf, Rc<OwnedFd>)>,
+    implicit_dirs: BTreeSet<PathBuf>,
+    implicit_stats: ImplicitDirStats,
 }
 
-/// How many directories were made for want of an entry, whatever became of them.
+/// Totals for all directories that were created implicitly, including any that later got an entry or were removed.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Implied {
+pub(crate) struct ImplicitDirStats {
     pub(crate) count: u64,
     pub(crate) path_bytes: u64,
 }
 
-/// One entry's place: an open parent and the name in it.
-pub(crate) struct Place<'a> {
+/// The location of an entry: an open parent directory and a name in it.
+pub(crate) struct EntryLocation<'a> {
     pub(crate) parent: Rc<OwnedFd>,
     pub(crate) name: &'a OsStr,
 }
 
-impl Tree {
+impl ConfinedTree {
     pub(crate) fn new(path: &Path) -> Result<Self> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-        let root = nix::fcntl::open(path, flags, Mode::empty()).at("opening", path)?;
+        let root = nix::fcntl::open(path, flags, Mode::empty()).io_context("opening", path)?;
         Ok(Self {
             root: Rc::new(root),
             path: path.to_path_buf(),
-            last: None,
-            implicit: BTreeSet::new(),
-            implied: Implied::default(),
+            last_parent: None,
+            implicit_dirs: BTreeSet::new(),
+            implicit_stats: ImplicitDirStats::default(),
         })
     }
 
-    pub(crate) fn implied(&self) -> Implied {
-        self.implied
+    pub(crate) fn implicit_stats(&self) -> ImplicitDirStats {
+        self.implicit_stats
     }
 
-    /// Directories that were made only because something lies in them.
-    pub(crate) fn implicit(&self) -> &BTreeSet<PathBuf> {
-        &self.implicit
+    /// Returns the directories that have no archive entry and were created only as parents of other entries.
+    pub(crate) fn implicit_dirs(&self) -> &BTreeSet<PathBuf> {
+        &self.implicit_dirs
     }
 
     pub(crate) fn root(&self) -> Rc<OwnedFd> {
         Rc::clone(&self.root)
     }
 
-    /// The place of an entry; its parents are made where the archive left them
-    /// out. `parts` is not empty.
-    pub(crate) fn place<'a>(&mut self, parts: &'a [Vec<u8>], entry: &str) -> Result<Place<'a>> {
-        let (name, parents) =
-            parts.split_last().ok_or_else(|| Error::malformed(entry, "it has no name"))?;
-        let parent = self.parent(parents, entry)?;
-        Ok(Place { parent, name: OsStr::from_bytes(name) })
+    /// Returns the location of an entry, creating any parents that the archive omitted. `components` must not be empty.
+    pub(crate) fn locate<'a>(
+        &mut self,
+        components: &'a [Vec<u8>],
+        entry: &str,
+    ) -> Result<EntryLocation<'a>> {
+        let (name, parents) = components
+            .split_last()
+            .ok_or_else(|| ImageError::malformed(entry, "it has no name"))?;
+        let parent = self.open_parent(parents, entry)?;
+        Ok(EntryLocation { parent, name: OsStr::from_bytes(name) })
     }
 
-    /// The place of something that must be there already.
-    pub(crate) fn find<'a>(&self, parts: &'a [Vec<u8>], entry: &str) -> Result<Place<'a>> {
-        let missing = || Error::malformed(entry, "it links to what is not in its layer");
-        let (name, parents) = parts.split_last().ok_or_else(missing)?;
+    /// Returns the location of an entry that must already exist, without creating parents.
+    pub(crate) fn locate_existing<'a>(
+        &self,
+        components: &'a [Vec<u8>],
+        entry: &str,
+    ) -> Result<EntryLocation<'a>> {
+        let missing = || ImageError::malformed(entry, "it links to what is not in its layer");
+        let (name, parents) = components.split_last().ok_or_else(missing)?;
         let parent = self.resolve(&join(parents)).map_err(|_| missing())?;
-        Ok(Place { parent: Rc::new(parent), name: OsStr::from_bytes(name) })
+        Ok(EntryLocation { parent: Rc::new(parent), name: OsStr::from_bytes(name) })
     }
 
-    fn parent(&mut self, parts: &[Vec<u8>], entry: &str) -> Result<Rc<OwnedFd>> {
-        if parts.is_empty() {
+    fn open_parent(&mut self, components: &[Vec<u8>], entry: &str) -> Result<Rc<OwnedFd>> {
+        if components.is_empty() {
             return Ok(self.root());
         }
-        let path = join(parts);
-        if let Some((last, fd)) = &self.last
+        let path = join(components);
+        if let Some((last, fd)) = &self.last_parent
             && *last == path
         {
             return Ok(Rc::clone(fd));
         }
         let fd = match self.resolve(&path) {
             Ok(fd) => Rc::new(fd),
-            Err(Errno::ENOENT | Errno::ENOTDIR) => self.make_parents(parts, entry)?,
-            Err(e) => return Err(self.unresolved(entry, e)),
+            Err(Errno::ENOENT | Errno::ENOTDIR) => self.create_parents(components, entry)?,
+            Err(e) => return Err(self.resolve_error(entry, e)),
         };
-        self.last = Some((path, Rc::clone(&fd)));
+        self.last_parent = Some((path, Rc::clone(&fd)));
         Ok(fd)
     }
 
-    /// Makes the directories that the archive left out. A link on the way may lead to one that only a
-    /// lower layer describes (`var/run` to `/run`); it is then made where the link leads.
-    fn make_parents(&mut self, parts: &[Vec<u8>], entry: &str) -> Result<Rc<OwnedFd>> {
-        let mut parts: Vec<Vec<u8>> = parts.to_vec();
+    /// Creates the parent directories that the archive omitted. A symlink in the path may point to a directory that
+    /// exists only in a lower layer (`var/run` to `/run`); that directory is then created at the symlink's target.
+    fn create_parents(&mut self, components: &[Vec<u8>], entry: &str) -> Result<Rc<OwnedFd>> {
+        let mut components: Vec<Vec<u8>> = components.to_vec();
         let mut links = 0;
-        let mut at = self.root();
-        let mut done = 0;
-        while done < parts.len() {
-            let path = join(&parts[..=done]);
+        let mut current = self.root();
+        let mut depth = 0;
+        while depth < components.len() {
+            let path = join(&components[..=depth]);
             match self.resolve(&path) {
-                Ok(fd) => at = Rc::new(fd),
+                Ok(fd) => current = Rc::new(fd),
                 Err(Errno::ENOENT | Errno::ENOTDIR) => {
-                    let place = Place { parent: at, name: OsStr::from_bytes(&parts[done]) };
-                    if let Some(target) = place.link().at("inspecting", entry)? {
+                    let location = EntryLocation {
+                        parent: current,
+                        name: OsStr::from_bytes(&components[depth]),
+                    };
+                    if let Some(target) = location.read_link().io_context("inspecting", entry)? {
                         links += 1;
-                        if links > LINKS_FOLLOWED_MAX {
-                            return Err(self.unresolved(entry, Errno::ELOOP));
+                        if links > MAX_SYMLINK_DEPTH {
+                            return Err(self.resolve_error(entry, Errno::ELOOP));
                         }
-                        parts = lead(&parts, done, target.as_bytes());
-                        (at, done) = (self.root(), 0);
+                        components = expand_symlink(&components, depth, target.as_bytes());
+                        (current, depth) = (self.root(), 0);
                         continue;
                     }
-                    self.make_missing(&place, entry)?;
-                    self.implied.count += 1;
-                    self.implied.path_bytes += path.as_os_str().len() as u64;
-                    self.implicit.insert(path.clone());
-                    let made = self.resolve(&path);
-                    at = Rc::new(made.map_err(|e| self.unresolved(entry, e))?);
+                    self.create_missing_dir(&location, entry)?;
+                    self.implicit_stats.count += 1;
+                    self.implicit_stats.path_bytes += path.as_os_str().len() as u64;
+                    self.implicit_dirs.insert(path.clone());
+                    let created = self.resolve(&path);
+                    current = Rc::new(created.map_err(|e| self.resolve_error(entry, e))?);
                 }
-                Err(e) => return Err(self.unresolved(entry, e)),
+                Err(e) => return Err(self.resolve_error(entry, e)),
             }
-            done += 1;
+            depth += 1;
         }
-        Ok(at)
+        Ok(current)
     }
 
-    /// Makes a directory where resolution found none.
-    fn make_missing(&mut self, place: &Place<'_>, entry: &str) -> Result<()> {
-        match place.stat().at("inspecting", entry)? {
-            None => place.make_dir(false).at("creating", entry),
+    /// Creates a directory for a path component that did not resolve.
+    fn create_missing_dir(&mut self, location: &EntryLocation<'_>, entry: &str) -> Result<()> {
+        match location.stat().io_context("inspecting", entry)? {
+            None => location.create_dir(false).io_context("creating", entry),
             Some(stat) if is_whiteout(&stat) => {
-                self.remove(place, entry)?;
-                place.make_dir(true).at("creating", entry)
+                self.remove(location, entry)?;
+                location.create_dir(true).io_context("creating", entry)
             }
-            Some(_) => Err(Error::malformed(entry, "a part of its path is not a directory")),
+            Some(_) => Err(ImageError::malformed(entry, "a part of its path is not a directory")),
         }
     }
 
-    /// Removes whatever is at the place.
-    pub(crate) fn remove(&mut self, place: &Place<'_>, entry: &str) -> Result<()> {
-        self.last = None;
-        match unlinkat(&*place.parent, place.name, UnlinkatFlags::NoRemoveDir) {
+    /// Removes the file or directory at `location`, if there is one.
+    pub(crate) fn remove(&mut self, location: &EntryLocation<'_>, entry: &str) -> Result<()> {
+        self.last_parent = None;
+        match unlinkat(&*location.parent, location.name, UnlinkatFlags::NoRemoveDir) {
             Ok(()) | Err(Errno::ENOENT) => Ok(()),
-            // The standard library's removal does not follow links either.
+            // `remove_dir_all` does not follow symlinks either.
             Err(Errno::EISDIR | Errno::EPERM) => {
-                std::fs::remove_dir_all(place.proc_path()).at("replacing", entry)
+                std::fs::remove_dir_all(location.proc_path()).io_context("replacing", entry)
             }
-            Err(e) => Err(Error::errno("replacing", entry, e)),
+            Err(e) => Err(ImageError::errno("replacing", entry, e)),
         }
     }
 
-    /// Makes something new, instead of what may be at the place. That is rare, so it is not looked
-    /// for first.
-    pub(crate) fn make<T>(
+    /// Runs `create`, replacing any existing entry at `location`. Conflicts are rare, so the function tries first and
+    /// removes the entry only on `EEXIST`.
+    pub(crate) fn create_or_replace<T>(
         &mut self,
-        place: &Place<'_>,
+        location: &EntryLocation<'_>,
         entry: &str,
-        make: impl Fn(&Place<'_>) -> nix::Result<T>,
+        create: impl Fn(&EntryLocation<'_>) -> nix::Result<T>,
     ) -> Result<T> {
-        match make(place) {
+        match create(location) {
             Err(Errno::EEXIST) => {
-                self.remove(place, entry)?;
-                make(place).at("creating", entry)
+                self.remove(location, entry)?;
+                create(location).io_context("creating", entry)
             }
-            made => made.at("creating", entry),
+            created => created.io_context("creating", entry),
         }
     }
 
-    /// Makes an entry's own directory, keeping one that is there.
-    pub(crate) fn dir(&mut self, place: &Place<'_>, entry: &str) -> Result<File> {
-        match mkdirat(&*place.parent, place.name, DIR_MODE) {
-            Ok(()) => return place.open_dir().at("opening", entry),
+    /// Creates and opens the directory for a directory entry, keeping an existing directory.
+    pub(crate) fn ensure_dir(&mut self, location: &EntryLocation<'_>, entry: &str) -> Result<File> {
+        match mkdirat(&*location.parent, location.name, DIR_MODE) {
+            Ok(()) => return location.open_dir().io_context("opening", entry),
             Err(Errno::EEXIST) => {}
-            Err(e) => return Err(Error::errno("creating", entry, e)),
+            Err(e) => return Err(ImageError::errno("creating", entry, e)),
         }
-        let there = place.stat().at("inspecting", entry)?;
-        if let Some(stat) = there.filter(|stat| kind(stat) != SFlag::S_IFDIR) {
-            self.remove(place, entry)?;
-            // What the whiteout hid stays hidden behind the new directory.
-            place.make_dir(is_whiteout(&stat)).at("creating", entry)?;
+        let existing = location.stat().io_context("inspecting", entry)?;
+        if let Some(stat) = existing.filter(|stat| file_type(stat) != SFlag::S_IFDIR) {
+            self.remove(location, entry)?;
+            // A directory that replaces a whiteout is opaque, so that the lower layers' content stays hidden.
+            location.create_dir(is_whiteout(&stat)).io_context("creating", entry)?;
         }
-        place.open_dir().at("opening", entry)
+        location.open_dir().io_context("opening", entry)
     }
 
-    /// An entry for a directory that had been made for want of one.
-    pub(crate) fn explicit(&mut self, parts: &[Vec<u8>]) -> PathBuf {
-        let path = join(parts);
-        self.implicit.remove(&path);
+    /// Records that a directory has its own archive entry and is therefore not implicit. Returns its path.
+    pub(crate) fn mark_explicit(&mut self, components: &[Vec<u8>]) -> PathBuf {
+        let path = join(components);
+        self.implicit_dirs.remove(&path);
         path
     }
 
-    /// A directory that may be there; never through a link at the end of its path.
-    pub(crate) fn open(&self, path: &Path) -> Option<File> {
+    /// Opens a directory if it exists, without following a symlink in the last component.
+    pub(crate) fn open_existing_dir(&self, path: &Path) -> Option<File> {
         let parent = self.resolve(path.parent()?).ok()?;
-        Place { parent: Rc::new(parent), name: path.file_name()? }.open_dir().ok()
+        EntryLocation { parent: Rc::new(parent), name: path.file_name()? }.open_dir().ok()
     }
 
-    /// Hides `place` of the layers below; content of this layer stays.
-    pub(crate) fn whiteout(&mut self, place: &Place<'_>, entry: &str) -> Result<()> {
-        match place.stat().at("inspecting", entry)? {
-            None => mknodat(&*place.parent, place.name, SFlag::S_IFCHR, Mode::empty(), 0)
-                .at("marking as deleted", entry),
-            Some(stat) if kind(&stat) == SFlag::S_IFDIR => {
-                let dir = place.open_dir().at("opening", entry)?;
-                set_opaque(&dir).at("marking as opaque", entry)
+    /// Hides the lower layers' content at `location`. Content of this layer stays visible.
+    pub(crate) fn create_whiteout(
+        &mut self,
+        location: &EntryLocation<'_>,
+        entry: &str,
+    ) -> Result<()> {
+        match location.stat().io_context("inspecting", entry)? {
+            None => mknodat(&*location.parent, location.name, SFlag::S_IFCHR, Mode::empty(), 0)
+                .io_context("marking as deleted", entry),
+            Some(stat) if file_type(&stat) == SFlag::S_IFDIR => {
+                let dir = location.open_dir().io_context("opening", entry)?;
+                set_opaque(&dir).io_context("marking as opaque", entry)
             }
             Some(_) => Ok(()),
         }
@@ -237,28 +251,28 @@ impl Tree {
             .flags(OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-        for _ in 1..RESOLVE_ATTEMPTS_MAX {
-            // The kernel gives up when anything on the machine is renamed meanwhile.
+        for _ in 1..MAX_RESOLVE_ATTEMPTS {
+            // The kernel returns `EAGAIN` if a rename happens anywhere on the host during the lookup.
             match openat2(&*self.root, path, how) {
                 Err(Errno::EAGAIN | Errno::EINTR) => {}
-                done => return done,
+                result => return result,
             }
         }
         openat2(&*self.root, path, how)
     }
 
-    fn unresolved(&self, entry: &str, e: Errno) -> Error {
+    fn resolve_error(&self, entry: &str, e: Errno) -> ImageError {
         match e {
-            Errno::ELOOP => Error::UnsafePath {
+            Errno::ELOOP => ImageError::UnsafePath {
                 entry: entry.to_owned(),
                 reason: "symbolic links on its path form a loop",
             },
-            e => Error::errno("resolving in the layer", self.path.join(entry), e),
+            e => ImageError::errno("resolving in the layer", self.path.join(entry), e),
         }
     }
 }
 
-impl Place<'_> {
+impl EntryLocation<'_> {
     pub(crate) fn stat(&self) -> nix::Result<Option<FileStat>> {
         match fstatat(&*self.parent, self.name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Ok(stat) => Ok(Some(stat)),
@@ -267,8 +281,8 @@ impl Place<'_> {
         }
     }
 
-    /// Where it leads, if it is a symbolic link.
-    fn link(&self) -> nix::Result<Option<OsString>> {
+    /// Returns the target if the entry is a symlink.
+    fn read_link(&self) -> nix::Result<Option<OsString>> {
         match readlinkat(&*self.parent, self.name) {
             Ok(target) => Ok(Some(target)),
             Err(Errno::EINVAL | Errno::ENOENT) => Ok(None),
@@ -281,21 +295,21 @@ impl Place<'_> {
         openat(&*self.parent, self.name, flags, Mode::empty()).map(File::from)
     }
 
-    pub(crate) fn create(&self) -> nix::Result<File> {
+    pub(crate) fn create_file(&self) -> nix::Result<File> {
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let mode = Mode::S_IRUSR | Mode::S_IWUSR;
         openat(&*self.parent, self.name, flags | OFlag::O_WRONLY, mode).map(File::from)
     }
 
-    fn make_dir(&self, opaque: bool) -> io::Result<()> {
+    fn create_dir(&self, opaque: bool) -> io::Result<()> {
         mkdirat(&*self.parent, self.name, DIR_MODE)?;
         let dir = self.open_dir()?;
-        // Independent of our umask.
+        // Set the mode explicitly, so that it does not depend on the umask.
         nix::sys::stat::fchmod(&dir, DIR_MODE)?;
         if opaque { set_opaque(&dir) } else { Ok(()) }
     }
 
-    /// A path for calls that take no descriptor; its parent cannot be swapped.
+    /// Returns a `/proc/self/fd` path for functions that take no descriptor. The parent in this path cannot be swapped.
     fn proc_path(&self) -> PathBuf {
         let fd = self.parent.as_fd().as_raw_fd();
         Path::new("/proc/self/fd").join(fd.to_string()).join(self.name)
@@ -303,32 +317,32 @@ impl Place<'_> {
 }
 
 pub(crate) fn set_opaque(dir: &File) -> io::Result<()> {
-    dir.set_xattr(OPAQUE, b"y")
+    dir.set_xattr(OPAQUE_XATTR, b"y")
 }
 
-pub(crate) fn kind(stat: &FileStat) -> SFlag {
+pub(crate) fn file_type(stat: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT
 }
 
 fn is_whiteout(stat: &FileStat) -> bool {
-    kind(stat) == SFlag::S_IFCHR && stat.st_rdev == 0
+    file_type(stat) == SFlag::S_IFCHR && stat.st_rdev == 0
 }
 
-/// The path `parts` when its part `at` is a link to `target`. As in a container, `..` ends at the root.
-fn lead(parts: &[Vec<u8>], at: usize, target: &[u8]) -> Vec<Vec<u8>> {
-    let from = if target.starts_with(b"/") { 0 } else { at };
-    let mut led = parts[..from].to_vec();
-    for part in target.split(|byte| *byte == b'/') {
-        match part {
+/// Replaces the component at `index`, a symlink, with its `target`. As in a container, `..` stops at the root.
+fn expand_symlink(components: &[Vec<u8>], index: usize, target: &[u8]) -> Vec<Vec<u8>> {
+    let prefix_len = if target.starts_with(b"/") { 0 } else { index };
+    let mut expanded = components[..prefix_len].to_vec();
+    for component in target.split(|byte| *byte == b'/') {
+        match component {
             b"" | b"." => {}
-            b".." => drop(led.pop()),
-            part => led.push(part.to_vec()),
+            b".." => drop(expanded.pop()),
+            component => expanded.push(component.to_vec()),
         }
     }
-    led.extend_from_slice(&parts[at + 1..]);
-    led
+    expanded.extend_from_slice(&components[index + 1..]);
+    expanded
 }
 
-fn join(parts: &[Vec<u8>]) -> PathBuf {
-    parts.iter().map(|part| OsStr::from_bytes(part)).collect()
+fn join(components: &[Vec<u8>]) -> PathBuf {
+    components.iter().map(|component| OsStr::from_bytes(component)).collect()
 }

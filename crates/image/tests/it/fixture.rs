@@ -1,15 +1,17 @@
-//! Small images made in memory.
+//! Test fixtures: small images built in memory, and temporary stores.
 
 use std::io::{Cursor, Read, Write};
 use std::path::Path;
 
-use cluster_image::{Digest, Error, ImageStore, Imported, Limits, Platform, Reference};
+use cluster_image::{
+    Digest, ImageError, ImageLimits, ImageReference, ImageStore, ImportedImage, Platform,
+};
 use serde_json::{Value, json};
 use tar::{Builder, EntryType, Header};
 
-pub struct Tar(Builder<Vec<u8>>);
+pub struct TarBuilder(Builder<Vec<u8>>);
 
-impl Tar {
+impl TarBuilder {
     pub fn new() -> Self {
         Self(Builder::new(Vec::new()))
     }
@@ -30,7 +32,7 @@ impl Tar {
         self.raw(EntryType::Link, path, target, 0o644, b"")
     }
 
-    /// An entry without the writer's own checks; owner 1000:1001.
+    /// Appends an entry with owner 1000:1001, bypassing the path validation of the `tar` crate.
     pub fn raw(mut self, kind: EntryType, path: &str, link: &str, mode: u32, data: &[u8]) -> Self {
         let mut header = Header::new_gnu();
         header.set_entry_type(kind);
@@ -52,8 +54,8 @@ impl Tar {
         self
     }
 
-    /// A file whose name is too long for the header, with the entry that GNU tar puts before it.
-    pub fn gnu_long(mut self, path: &str, content: &[u8]) -> Self {
+    /// Appends a file whose name is too long for the header, preceded by a GNU long-name entry.
+    pub fn gnu_long_file(mut self, path: &str, content: &[u8]) -> Self {
         let mut header = Header::new_gnu();
         header.set_mode(0o644);
         header.set_uid(0);
@@ -80,38 +82,38 @@ pub fn zstd(bytes: &[u8]) -> Vec<u8> {
 }
 
 pub fn xz(bytes: &[u8]) -> Vec<u8> {
-    let mut packed = Vec::new();
-    liblzma::read::XzEncoder::new(bytes, 1).read_to_end(&mut packed).unwrap();
-    packed
+    let mut compressed = Vec::new();
+    liblzma::read::XzEncoder::new(bytes, 1).read_to_end(&mut compressed).unwrap();
+    compressed
 }
 
 pub fn bzip2(bytes: &[u8]) -> Vec<u8> {
-    let mut packed = Vec::new();
+    let mut compressed = Vec::new();
     let level = bzip2::Compression::fast();
-    bzip2::read::BzEncoder::new(bytes, level).read_to_end(&mut packed).unwrap();
-    packed
+    bzip2::read::BzEncoder::new(bytes, level).read_to_end(&mut compressed).unwrap();
+    compressed
 }
 
-/// As `pigz` writes it: several members, one after the other.
+/// Compresses like `pigz`: several concatenated gzip members.
 pub fn pigz(bytes: &[u8]) -> Vec<u8> {
     let (one, two) = bytes.split_at(bytes.len() / 2);
     [gzip(one), gzip(two)].concat()
 }
 
-/// As `pzstd` writes it: frames without content say how long the next one is.
+/// Compresses like `pzstd`: a skippable frame before each frame holds that frame's length.
 pub fn pzstd(bytes: &[u8]) -> Vec<u8> {
     let (one, two) = bytes.split_at(bytes.len() / 2);
-    let part = |bytes: &[u8]| {
-        let packed = zstd(bytes);
-        let length = u32::try_from(packed.len()).unwrap().to_le_bytes();
-        [&[0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0][..], &length, &packed].concat()
+    let frame = |bytes: &[u8]| {
+        let compressed = zstd(bytes);
+        let length = u32::try_from(compressed.len()).unwrap().to_le_bytes();
+        [&[0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0][..], &length, &compressed].concat()
     };
-    [part(one), part(two)].concat()
+    [frame(one), frame(two)].concat()
 }
 
-pub type Pack = fn(&[u8]) -> Vec<u8>;
+pub type CompressFn = fn(&[u8]) -> Vec<u8>;
 
-pub const PACKINGS: [(&str, Pack); 7] = [
+pub const COMPRESSORS: [(&str, CompressFn); 7] = [
     ("plain", <[u8]>::to_vec),
     ("gzip", gzip),
     ("pigz", pigz),
@@ -124,7 +126,7 @@ pub const PACKINGS: [(&str, Pack); 7] = [
 #[derive(Clone)]
 pub struct TestImage {
     pub config: Vec<u8>,
-    /// As they travel.
+    /// Layer blobs as they are transferred, possibly compressed.
     pub layers: Vec<Vec<u8>>,
     pub manifest: Vec<u8>,
     pub platform: Platform,
@@ -135,8 +137,8 @@ impl TestImage {
         Self::build(layers, <[u8]>::to_vec, &Platform::host())
     }
 
-    pub fn build(tars: Vec<Vec<u8>>, pack: fn(&[u8]) -> Vec<u8>, platform: &Platform) -> Self {
-        let diff_ids: Vec<Digest> = tars.iter().map(|tar| Digest::of(tar)).collect();
+    pub fn build(tars: Vec<Vec<u8>>, compress: fn(&[u8]) -> Vec<u8>, platform: &Platform) -> Self {
+        let diff_ids: Vec<Digest> = tars.iter().map(|tar| Digest::sha256(tar)).collect();
         let config = json!({
             "architecture": platform.architecture, "os": platform.os,
             "config": {
@@ -147,15 +149,15 @@ impl TestImage {
             },
             "rootfs": {"type": "layers", "diff_ids": diff_ids},
         });
-        Self::with_config(config, tars.iter().map(|tar| pack(tar)).collect(), platform)
+        Self::with_config(config, tars.iter().map(|tar| compress(tar)).collect(), platform)
     }
 
     pub fn with_config(config: Value, layers: Vec<Vec<u8>>, platform: &Platform) -> Self {
         let config = serde_json::to_vec(&config).unwrap();
-        let describe = |bytes: &Vec<u8>| {
+        let descriptor = |bytes: &Vec<u8>| {
             json!({
                 "mediaType": "application/vnd.oci.image.layer.v1.tar",
-                "digest": Digest::of(bytes), "size": bytes.len(),
+                "digest": Digest::sha256(bytes), "size": bytes.len(),
             })
         };
         let manifest = json!({
@@ -163,9 +165,9 @@ impl TestImage {
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "config": {
                 "mediaType": "application/vnd.oci.image.config.v1+json",
-                "digest": Digest::of(&config), "size": config.len(),
+                "digest": Digest::sha256(&config), "size": config.len(),
             },
-            "layers": layers.iter().map(describe).collect::<Vec<_>>(),
+            "layers": layers.iter().map(descriptor).collect::<Vec<_>>(),
         });
         Self {
             config,
@@ -176,14 +178,14 @@ impl TestImage {
     }
 
     pub fn digest(&self) -> Digest {
-        Digest::of(&self.manifest)
+        Digest::sha256(&self.manifest)
     }
 
     pub fn blobs(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.layers.iter().chain([&self.config])
     }
 
-    fn entry(&self, name: &str) -> Value {
+    fn index_entry(&self, name: &str) -> Value {
         json!({
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "digest": self.digest(), "size": self.manifest.len(), "platform": self.platform,
@@ -193,16 +195,16 @@ impl TestImage {
 }
 
 pub fn index(images: &[(&str, &TestImage)]) -> Vec<u8> {
-    let manifests: Vec<_> = images.iter().map(|(name, i)| i.entry(name)).collect();
+    let manifests: Vec<_> = images.iter().map(|(name, i)| i.index_entry(name)).collect();
     serde_json::to_vec(&json!({"schemaVersion": 2, "manifests": manifests})).unwrap()
 }
 
 pub fn blob_name(bytes: &[u8]) -> String {
-    format!("blobs/sha256/{}", Digest::of(bytes).hex())
+    format!("blobs/sha256/{}", Digest::sha256(bytes).hex())
 }
 
 pub fn oci_archive(images: &[(&str, &TestImage)]) -> Vec<u8> {
-    let mut tar = Tar::new().file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#);
+    let mut tar = TarBuilder::new().file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#);
     tar = tar.file("index.json", &index(images));
     for (_, image) in images {
         for blob in image.blobs().chain([&image.manifest]) {
@@ -212,16 +214,16 @@ pub fn oci_archive(images: &[(&str, &TestImage)]) -> Vec<u8> {
     tar.bytes()
 }
 
-/// The classic layout; the second of two equal layers is a link to the first.
+/// Builds a classic `docker save` archive. A repeated layer is a symlink to its first occurrence.
 pub fn docker_archive(tags: &[&str], image: &TestImage) -> Vec<u8> {
-    let config = format!("{}.json", Digest::of(&image.config).hex());
-    let mut tar = Tar::new().file(&config, &image.config);
+    let config = format!("{}.json", Digest::sha256(&image.config).hex());
+    let mut tar = TarBuilder::new().file(&config, &image.config);
     let mut names = Vec::new();
     for (i, layer) in image.layers.iter().enumerate() {
         let name = format!("layer{i}/layer.tar");
         tar = tar.dir(&format!("layer{i}/"), 0o755);
         tar = match image.layers[..i].iter().position(|l| l == layer) {
-            Some(same) => tar.symlink(&name, &format!("../layer{same}/layer.tar")),
+            Some(first) => tar.symlink(&name, &format!("../layer{first}/layer.tar")),
             None => tar.file(&name, layer),
         };
         names.push(name);
@@ -232,37 +234,37 @@ pub fn docker_archive(tags: &[&str], image: &TestImage) -> Vec<u8> {
         .bytes()
 }
 
-/// A store in a directory of its own.
-pub struct Fresh {
+/// An image store in its own temporary directory.
+pub struct TestStore {
     pub store: ImageStore,
     pub dir: tempfile::TempDir,
 }
 
-impl Fresh {
+impl TestStore {
     pub fn new() -> Self {
-        Self::with(Limits::default())
+        Self::with_limits(ImageLimits::default())
     }
 
-    pub fn with(limits: Limits) -> Self {
+    pub fn with_limits(limits: ImageLimits) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open_with(dir.path(), limits).unwrap();
         Self { store, dir }
     }
 
-    pub async fn import(&self, archive: Vec<u8>) -> Result<Vec<Imported>, Error> {
+    pub async fn import(&self, archive: Vec<u8>) -> Result<Vec<ImportedImage>, ImageError> {
         self.store.import_from(Cursor::new(archive)).await
     }
 
-    /// No blobs, no layers, nothing in scratch, no names.
+    /// Asserts that the store has no blobs, layers, scratch files or references.
     pub fn assert_untouched(&self) {
         for dir in ["blobs/sha256", "layers", "tmp"] {
-            assert_eq!(names_in(&self.dir.path().join(dir)), Vec::<String>::new(), "{dir}");
+            assert_eq!(file_names(&self.dir.path().join(dir)), Vec::<String>::new(), "{dir}");
         }
         assert!(!self.dir.path().join("refs.json").exists());
     }
 }
 
-pub fn names_in(dir: &Path) -> Vec<String> {
+pub fn file_names(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir).unwrap();
     let name = |e: std::io::Result<std::fs::DirEntry>| e.unwrap().file_name();
     let mut names: Vec<_> = entries.map(|e| name(e).to_string_lossy().into_owned()).collect();
@@ -270,7 +272,7 @@ pub fn names_in(dir: &Path) -> Vec<String> {
     names
 }
 
-pub fn reference(text: &str) -> Reference {
+pub fn reference(text: &str) -> ImageReference {
     text.parse().unwrap()
 }
 

@@ -1,18 +1,18 @@
-//! The image store from the outside: archives, registries, directories.
+//! Integration tests of the image store with archives, registries and directories.
 //!
-//! Needs root, as the store does (owners, device nodes for deletions). No test
-//! talks to anything but loopback.
+//! Like the store itself, the tests need root to set owners and create whiteout devices. They use only loopback
+//! networking.
 
-// The lint's exception for tests covers test functions, not what they call.
-#![allow(clippy::unwrap_used)] // A test that cannot go on has failed.
+// `allow-unwrap-in-tests` covers test functions but not their helpers.
+#![allow(clippy::unwrap_used)] // A panic in a helper fails the test, as intended.
 
+mod archive_layouts;
 mod archives;
 mod fixture;
 mod formats;
-mod kinds;
-mod layouts;
 mod pulls;
 mod registry;
+mod registry_kinds;
 mod store;
-mod tools;
-mod unpacking;
+mod tool_quirks;
+mod unpack;

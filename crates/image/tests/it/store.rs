@@ -1,31 +1,31 @@
-//! The store as a directory: restarts, corruption, garbage.
+//! Tests of the on-disk store: restarts, corruption and garbage collection.
 
 use std::collections::HashSet;
 use std::fs;
 use std::time::Duration;
 
-use cluster_image::{Error, ImageStore, Keep, PullPolicy, RegistryOptions};
+use cluster_image::{ImageError, ImageStore, KeepSet, PullPolicy, RegistryOptions};
 
-use crate::fixture::{Fresh, Tar, TestImage, names_in, oci_archive, reference};
+use crate::fixture::{TarBuilder, TestImage, TestStore, file_names, oci_archive, reference};
 
 fn sample(content: &[u8]) -> TestImage {
-    let shared = Tar::new().file("shared", b"s").bytes();
-    TestImage::new(vec![shared, Tar::new().file("own", content).bytes()])
+    let shared = TarBuilder::new().file("shared", b"s").bytes();
+    TestImage::new(vec![shared, TarBuilder::new().file("own", content).bytes()])
 }
 
 #[tokio::test]
-async fn everything_is_still_there_after_a_restart() {
-    let fresh = Fresh::new();
-    fresh.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
-    let Fresh { store, dir } = fresh;
+async fn images_survive_a_restart() {
+    let fixture = TestStore::new();
+    fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
+    let TestStore { store, dir } = fixture;
     let locked = ImageStore::open(dir.path()).unwrap_err();
     assert!(locked.to_string().contains("another worker"), "{locked}");
     drop(store);
-    // What a crash in the middle of an import leaves.
+    // Simulate the leftovers of a crash during an import.
     fs::create_dir_all(dir.path().join("tmp/17/half/fs/etc")).unwrap();
     fs::write(dir.path().join("tmp/stray"), b"x").unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
-    assert_eq!(names_in(&dir.path().join("tmp")), Vec::<String>::new());
+    assert_eq!(file_names(&dir.path().join("tmp")), Vec::<String>::new());
     let image = store.resolve_local(&reference("web:1")).await.unwrap().unwrap();
     assert!(image.layers.iter().all(|l| l.is_dir() && l.is_absolute()));
     let list = store.list().await.unwrap();
@@ -33,12 +33,13 @@ async fn everything_is_still_there_after_a_restart() {
     assert_eq!((list[0].size, list[0].diff_ids.len()), (2, 2));
 }
 
-/// Earlier versions kept layers packed, too, and wrote names without where they came from.
-fn as_earlier_versions_kept_it(fresh: Fresh, image: &TestImage) -> Fresh {
-    let Fresh { store, dir } = fresh;
+/// Converts the store to the format of earlier versions, which also kept layer blobs and did not record where a
+/// reference came from.
+fn convert_to_legacy_format(fixture: TestStore, image: &TestImage) -> TestStore {
+    let TestStore { store, dir } = fixture;
     drop(store);
     for layer in &image.layers {
-        let digest = cluster_image::Digest::of(layer);
+        let digest = cluster_image::Digest::sha256(layer);
         fs::write(dir.path().join("blobs/sha256").join(digest.hex()), layer).unwrap();
     }
     let names = format!(
@@ -46,62 +47,62 @@ fn as_earlier_versions_kept_it(fresh: Fresh, image: &TestImage) -> Fresh {
         image.digest()
     );
     fs::write(dir.path().join("refs.json"), names).unwrap();
-    Fresh { store: ImageStore::open(dir.path()).unwrap(), dir }
+    TestStore { store: ImageStore::open(dir.path()).unwrap(), dir }
 }
 
 #[tokio::test]
-async fn a_store_of_an_earlier_version_is_used_and_shrinks() {
-    let (fresh, image) = (Fresh::new(), sample(b"1"));
-    fresh.import(oci_archive(&[("web:1", &image)])).await.unwrap();
-    let stored = names_in(&fresh.dir.path().join("blobs/sha256"));
-    assert_eq!(stored.len(), 2, "each layer once, unpacked");
-    let fresh = as_earlier_versions_kept_it(fresh, &image);
-    let resolve = || async { fresh.store.resolve_local(&reference("web:1")).await };
+async fn legacy_store_works_and_its_blobs_are_pruned() {
+    let (fixture, image) = (TestStore::new(), sample(b"1"));
+    fixture.import(oci_archive(&[("web:1", &image)])).await.unwrap();
+    let stored = file_names(&fixture.dir.path().join("blobs/sha256"));
+    assert_eq!(stored.len(), 2, "only the manifest and the configuration are stored as blobs");
+    let fixture = convert_to_legacy_format(fixture, &image);
+    let resolve = || async { fixture.store.resolve_local(&reference("web:1")).await };
     let found = resolve().await.unwrap().unwrap();
-    // A layer that was only packed is unpacked.
+    // A layer that exists only as a blob is unpacked on lookup.
     fs::remove_dir_all(found.layers[1].parent().unwrap()).unwrap();
     drop(found);
     let found = resolve().await.unwrap().unwrap();
     assert_eq!(fs::read(found.layers[1].join("own")).unwrap(), b"1");
     drop(found);
-    let freed = fresh.store.prune(Keep::default(), Duration::MAX).await.unwrap();
+    let freed = fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
     assert_eq!((freed.references, freed.blobs, freed.layers), (0, 2, 0));
-    assert_eq!(names_in(&fresh.dir.path().join("blobs/sha256")), stored);
+    assert_eq!(file_names(&fixture.dir.path().join("blobs/sha256")), stored);
     assert!(resolve().await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn corruption_names_the_file() {
+async fn corruption_error_names_the_file() {
     let image = sample(b"1");
-    let fresh = Fresh::new();
-    fresh.import(oci_archive(&[("web:1", &image)])).await.unwrap();
-    let fresh = as_earlier_versions_kept_it(fresh, &image);
-    let resolve = || async { fresh.store.resolve_local(&reference("web:1")).await };
-    let held = resolve().await.unwrap().unwrap();
-    let layer = held.layers[1].parent().unwrap().to_owned();
+    let fixture = TestStore::new();
+    fixture.import(oci_archive(&[("web:1", &image)])).await.unwrap();
+    let fixture = convert_to_legacy_format(fixture, &image);
+    let resolve = || async { fixture.store.resolve_local(&reference("web:1")).await };
+    let in_use = resolve().await.unwrap().unwrap();
+    let layer = in_use.layers[1].parent().unwrap().to_owned();
     fs::remove_dir_all(&layer).unwrap();
     let blob =
-        |digest: &cluster_image::Digest| fresh.dir.path().join("blobs/sha256").join(digest.hex());
-    let damaged = blob(&cluster_image::Digest::of(&image.layers[1]));
+        |digest: &cluster_image::Digest| fixture.dir.path().join("blobs/sha256").join(digest.hex());
+    let damaged = blob(&cluster_image::Digest::sha256(&image.layers[1]));
     let mut bytes = fs::read(&damaged).unwrap();
     bytes[3] ^= 0x40;
     fs::write(&damaged, bytes).unwrap();
     let error = resolve().await.unwrap_err();
-    assert!(matches!(&error, Error::Corrupt { path, .. } if *path == damaged), "{error}");
+    assert!(matches!(&error, ImageError::Corrupt { path, .. } if *path == damaged), "{error}");
     let manifest = blob(&image.digest());
     fs::write(&manifest, b"{}").unwrap();
     let error = resolve().await.unwrap_err();
-    assert!(matches!(&error, Error::Corrupt { path, .. } if *path == manifest), "{error}");
-    // A good copy mends it.
-    fresh.import(oci_archive(&[("web:1", &image)])).await.unwrap();
+    assert!(matches!(&error, ImageError::Corrupt { path, .. } if *path == manifest), "{error}");
+    // Importing an intact copy repairs the image.
+    fixture.import(oci_archive(&[("web:1", &image)])).await.unwrap();
     assert!(resolve().await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn unreadable_names_stop_the_start() {
-    let fresh = Fresh::new();
-    fresh.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
-    let Fresh { store, dir } = fresh;
+async fn unreadable_refs_file_prevents_opening() {
+    let fixture = TestStore::new();
+    fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
+    let TestStore { store, dir } = fixture;
     drop(store);
     fs::write(dir.path().join("refs.json"), b"{\"version\":1,").unwrap();
     let error = ImageStore::open(dir.path()).unwrap_err();
@@ -111,164 +112,167 @@ async fn unreadable_names_stop_the_start() {
 }
 
 #[tokio::test]
-async fn never_means_never() {
-    let fresh = Fresh::new();
+async fn never_policy_uses_only_local_images() {
+    let fixture = TestStore::new();
     let options = RegistryOptions::default();
     let name = reference("web:1");
-    let ask = || fresh.store.ensure(&name, PullPolicy::Never, &options, None, None);
-    let error = ask().await.unwrap_err();
-    assert!(matches!(error, Error::NotFound { .. }));
+    let ensure = || fixture.store.ensure(&name, PullPolicy::Never, &options, None, None);
+    let error = ensure().await.unwrap_err();
+    assert!(matches!(error, ImageError::NotFound { .. }));
     assert!(error.to_string().contains("`web:1`"), "{error}");
-    fresh.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
-    assert!(ask().await.is_ok());
+    fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
+    assert!(ensure().await.is_ok());
 }
 
 #[tokio::test]
-async fn garbage_goes_and_what_is_needed_stays() {
-    let fresh = Fresh::new();
+async fn gc_removes_only_unneeded_content() {
+    let fixture = TestStore::new();
     let gc = |digests: HashSet<_>| {
-        let store = fresh.store.clone();
-        let keep = Keep { digests, ..Keep::default() };
+        let store = fixture.store.clone();
+        let keep = KeepSet { digests, ..KeepSet::default() };
         async move { store.prune(keep, Duration::from_secs(3600)).await.unwrap() }
     };
     for (name, content) in [("a:1", b"a"), ("b:1", b"b"), ("c:1", b"c")] {
-        fresh.import(oci_archive(&[(name, &sample(content))])).await.unwrap();
+        fixture.import(oci_archive(&[(name, &sample(content))])).await.unwrap();
     }
-    assert_eq!(gc(HashSet::new()).await, cluster_image::Freed::default());
-    let c = fresh.store.resolve_local(&reference("c:1")).await.unwrap().unwrap();
+    assert_eq!(gc(HashSet::new()).await, cluster_image::PruneStats::default());
+    let c = fixture.store.resolve_local(&reference("c:1")).await.unwrap().unwrap();
     let kept = c.diff_ids.clone();
     drop(c);
-    let held = fresh.store.resolve_local(&reference("b:1")).await.unwrap().unwrap();
+    let in_use = fixture.store.resolve_local(&reference("b:1")).await.unwrap().unwrap();
     for name in ["a:1", "b:1", "c:1"] {
-        assert!(fresh.store.remove(&reference(name)).await.unwrap());
-        assert!(!fresh.store.remove(&reference(name)).await.unwrap());
+        assert!(fixture.store.remove(&reference(name)).await.unwrap());
+        assert!(!fixture.store.remove(&reference(name)).await.unwrap());
     }
-    // a's own layer goes; b is held, c's layers are kept, all share one.
+    // Only a's own layer is removed: b is in use, c's layers are in the keep set, and all three share the base layer.
     let freed = gc(kept.into_iter().collect()).await;
     assert_eq!(freed.layers, 1);
-    assert_eq!(names_in(&fresh.dir.path().join("layers")).len(), 3);
-    assert!(held.layers.iter().all(|l| l.is_dir()));
-    drop(held);
+    assert_eq!(file_names(&fixture.dir.path().join("layers")).len(), 3);
+    assert!(in_use.layers.iter().all(|l| l.is_dir()));
+    drop(in_use);
     gc(HashSet::new()).await;
     for dir in ["layers", "blobs/sha256", "tmp"] {
-        assert_eq!(names_in(&fresh.dir.path().join(dir)), Vec::<String>::new(), "{dir}");
+        assert_eq!(file_names(&fixture.dir.path().join(dir)), Vec::<String>::new(), "{dir}");
     }
 }
 
 #[tokio::test]
-async fn unused_names_age_away_unless_in_use() {
-    let fresh = Fresh::new();
+async fn prune_expires_references_unless_kept_or_leased() {
+    let fixture = TestStore::new();
     let images: Vec<_> = [b"a", b"b", b"c", b"d"].map(|content| sample(content)).into();
     let names = ["a:1", "b:1", "c:1", "d:1"];
     let pairs: Vec<_> = names.into_iter().zip(&images).collect();
-    fresh.import(oci_archive(&pairs)).await.unwrap();
-    let held = fresh.store.resolve_local(&reference("a:1")).await.unwrap();
-    let keep = Keep {
+    fixture.import(oci_archive(&pairs)).await.unwrap();
+    let in_use = fixture.store.resolve_local(&reference("a:1")).await.unwrap();
+    let keep = KeepSet {
         references: HashSet::from([reference("c:1")]),
         digests: HashSet::from([images[1].digest()]),
         loaded: false,
     };
-    let all = Keep { loaded: true, ..keep.clone() };
-    let freed = fresh.store.prune(all, Duration::ZERO).await.unwrap();
+    let keep_loaded = KeepSet { loaded: true, ..keep.clone() };
+    let freed = fixture.store.prune(keep_loaded, Duration::ZERO).await.unwrap();
     assert_eq!((freed.references, freed.layers), (0, 0));
-    let freed = fresh.store.prune(keep.clone(), Duration::ZERO).await.unwrap();
+    let freed = fixture.store.prune(keep.clone(), Duration::ZERO).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
-    drop(held);
-    let freed = fresh.store.prune(keep, Duration::ZERO).await.unwrap();
+    drop(in_use);
+    let freed = fixture.store.prune(keep, Duration::ZERO).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
     for name in ["b:1", "c:1"] {
-        assert!(fresh.store.resolve_local(&reference(name)).await.unwrap().is_some(), "{name}");
+        assert!(fixture.store.resolve_local(&reference(name)).await.unwrap().is_some(), "{name}");
     }
 }
 
 #[tokio::test]
-async fn room_is_made_for_as_much_as_is_wanted() {
-    let fresh = Fresh::new();
-    fresh.import(oci_archive(&[("a:1", &sample(b"a")), ("b:1", &sample(b"b"))])).await.unwrap();
-    let space = fresh.store.space().await.unwrap();
+async fn images_are_evicted_only_when_space_is_needed() {
+    let fixture = TestStore::new();
+    fixture.import(oci_archive(&[("a:1", &sample(b"a")), ("b:1", &sample(b"b"))])).await.unwrap();
+    let space = fixture.store.capacity().await.unwrap();
     assert!(space.free > 0 && space.free <= space.total);
-    let freed = fresh.store.make_room(Keep::default(), 0).await.unwrap();
-    assert_eq!(freed, cluster_image::Freed::default());
-    // More than there can be.
-    let keep = Keep { references: HashSet::from([reference("a:1")]), ..Keep::default() };
-    let freed = fresh.store.make_room(keep, u64::MAX).await.unwrap();
+    let freed = fixture.store.reclaim_space(KeepSet::default(), 0).await.unwrap();
+    assert_eq!(freed, cluster_image::PruneStats::default());
+    // Request more free space than the disk can have.
+    let keep = KeepSet { references: HashSet::from([reference("a:1")]), ..KeepSet::default() };
+    let freed = fixture.store.reclaim_space(keep, u64::MAX).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
-    assert!(fresh.store.resolve_local(&reference("a:1")).await.unwrap().is_some());
+    assert!(fixture.store.resolve_local(&reference("a:1")).await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn an_image_may_have_more_names() {
-    let fresh = Fresh::new();
-    fresh.import(oci_archive(&[("a:1", &sample(b"a"))])).await.unwrap();
-    fresh.store.tag(&reference("a:1"), &reference("r.example/b:2")).await.unwrap();
-    assert!(fresh.store.remove(&reference("a:1")).await.unwrap());
-    fresh.store.prune(Keep::default(), Duration::MAX).await.unwrap();
-    assert!(fresh.store.resolve_local(&reference("r.example/b:2")).await.unwrap().is_some());
-    let missing = fresh.store.tag(&reference("a:1"), &reference("c:1")).await;
-    assert!(matches!(missing, Err(Error::NotFound { .. })));
+async fn second_tag_keeps_the_image_alive() {
+    let fixture = TestStore::new();
+    fixture.import(oci_archive(&[("a:1", &sample(b"a"))])).await.unwrap();
+    fixture.store.tag(&reference("a:1"), &reference("r.example/b:2")).await.unwrap();
+    assert!(fixture.store.remove(&reference("a:1")).await.unwrap());
+    fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
+    assert!(fixture.store.resolve_local(&reference("r.example/b:2")).await.unwrap().is_some());
+    let missing = fixture.store.tag(&reference("a:1"), &reference("c:1")).await;
+    assert!(matches!(missing, Err(ImageError::NotFound { .. })));
 }
 
-/// Managers write down which content a name had when a service was created, and ask for that.
+/// Managers record the digest that a tag had when a service was created, and request the image by that digest.
 #[tokio::test]
-async fn a_newer_archive_leaves_what_had_its_name_before() {
-    let fresh = Fresh::new();
+async fn replaced_image_stays_available_by_digest() {
+    let fixture = TestStore::new();
     let (old, new) = (sample(b"old"), sample(b"new"));
     let name = reference("app:1");
     let (old_name, new_name) = (name.pinned(old.digest()), name.pinned(new.digest()));
-    let content = async |name: &cluster_image::Reference| {
-        let image = fresh.store.resolve_local(name).await.unwrap()?;
+    let content = async |name: &cluster_image::ImageReference| {
+        let image = fixture.store.resolve_local(name).await.unwrap()?;
         Some(String::from_utf8(fs::read(image.layers[1].join("own")).unwrap()).unwrap())
     };
     let mut before_ms = 1;
     for image in [&old, &new, &old, &new] {
-        fresh.import(oci_archive(&[("app:1", image)])).await.unwrap();
-        let loaded = fresh.store.loaded(&name).unwrap();
+        fixture.import(oci_archive(&[("app:1", image)])).await.unwrap();
+        let loaded = fixture.store.loaded_image(&name).unwrap();
         assert_eq!(loaded.digest, image.digest());
-        assert!(loaded.at_ms.unwrap() >= before_ms);
-        before_ms = loaded.at_ms.unwrap();
+        assert!(loaded.loaded_at_ms.unwrap() >= before_ms);
+        before_ms = loaded.loaded_at_ms.unwrap();
     }
     let names: Vec<_> =
-        fresh.store.list().await.unwrap().into_iter().map(|i| i.reference).collect();
+        fixture.store.list().await.unwrap().into_iter().map(|i| i.reference).collect();
     assert_eq!(names, [name.clone(), old_name.clone()]);
     for (name, expected) in [(&name, "new"), (&old_name, "old"), (&new_name, "new")] {
         assert_eq!(content(name).await.as_deref(), Some(expected), "{name}");
     }
 
-    // A revision that is kept may ask for it again, also where no container has it now.
-    let kept =
-        Keep { references: HashSet::from([old_name.clone()]), loaded: true, ..Keep::default() };
-    fresh.store.make_room(kept.clone(), u64::MAX).await.unwrap();
-    fresh.store.prune_untagged(kept).await.unwrap();
-    fresh.store.prune(Keep::default(), Duration::MAX).await.unwrap();
+    // A retained revision may need the old image again, even if no container uses it now.
+    let kept = KeepSet {
+        references: HashSet::from([old_name.clone()]),
+        loaded: true,
+        ..KeepSet::default()
+    };
+    fixture.store.reclaim_space(kept.clone(), u64::MAX).await.unwrap();
+    fixture.store.prune_untagged(kept).await.unwrap();
+    fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
     assert_eq!(content(&old_name).await.as_deref(), Some("old"));
-    // Nothing does: it makes room, and what has the name stays.
-    let loaded = Keep { loaded: true, ..Keep::default() };
-    let freed = fresh.store.make_room(loaded, u64::MAX).await.unwrap();
+    // Once no revision needs it, the old image is evicted, and the tagged image stays.
+    let loaded = KeepSet { loaded: true, ..KeepSet::default() };
+    let freed = fixture.store.reclaim_space(loaded, u64::MAX).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
     assert_eq!(content(&old_name).await, None);
     assert_eq!(content(&name).await.as_deref(), Some("new"));
 }
 
 #[tokio::test]
-async fn content_that_an_earlier_version_left_without_a_name_is_found_by_its_digest() {
-    let (fresh, old) = (Fresh::new(), sample(b"old"));
-    fresh.import(oci_archive(&[("app:1", &old)])).await.unwrap();
-    let Fresh { store, dir } = fresh;
+async fn unreferenced_legacy_image_is_found_by_digest() {
+    let (fixture, old) = (TestStore::new(), sample(b"old"));
+    fixture.import(oci_archive(&[("app:1", &old)])).await.unwrap();
+    let TestStore { store, dir } = fixture;
     drop(store);
     fs::write(dir.path().join("refs.json"), r#"{"version":1,"refs":{}}"#).unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
-    let asked = reference("app:1").pinned(old.digest());
-    assert!(store.resolve_local(&asked).await.unwrap().is_some());
-    // The digest of a configuration names no image.
-    let config = reference("app:1").pinned(cluster_image::Digest::of(&old.config));
+    let pinned = reference("app:1").pinned(old.digest());
+    assert!(store.resolve_local(&pinned).await.unwrap().is_some());
+    // The digest of a configuration does not identify an image.
+    let config = reference("app:1").pinned(cluster_image::Digest::sha256(&old.config));
     assert!(store.resolve_local(&config).await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn pruning_spares_what_has_a_tag_or_nothing_but_its_digest() {
-    let (fresh, image) = (Fresh::new(), sample(b"a"));
-    // Without a tag of its own, as some tools write it.
-    fresh.import(oci_archive(&[("latest", &image), ("b:1", &sample(b"b"))])).await.unwrap();
-    let freed = fresh.store.prune_untagged(Keep::default()).await.unwrap();
-    assert_eq!(freed, cluster_image::Freed::default());
+async fn prune_untagged_keeps_tagged_and_unnamed_imports() {
+    let (fixture, image) = (TestStore::new(), sample(b"a"));
+    // The first image has only a bare tag, as some tools write it, so it is named by its digest.
+    fixture.import(oci_archive(&[("latest", &image), ("b:1", &sample(b"b"))])).await.unwrap();
+    let freed = fixture.store.prune_untagged(KeepSet::default()).await.unwrap();
+    assert_eq!(freed, cluster_image::PruneStats::default());
 }

@@ -1,164 +1,184 @@
-//! The containers of one service of Compose, or a single one: their `Config`, without what the image says itself.
+//! Converts a standalone container, or the replicas of a Compose service. Settings inherited from the image are
+//! omitted.
 
-use cluster_compose::{Node, Value as Yaml};
+use cluster_compose::{YamlNode, YamlValue as Yaml};
 use serde_json::Value;
 
-use super::{Writer, host, images, mounts, networks, own_labels, process};
-use crate::fields::{Fields, keys, text, texts};
-use crate::tree::{Block, block, entries, node};
-use crate::{Member, Weight};
+use super::{DraftWriter, host_config, images, mounts, networks, process, user_labels};
+use crate::fields::{JsonFields, json_keys, json_str, json_strings};
+use crate::tree::{YamlMapBuilder, map_entries, new_node, yaml_map};
+use crate::{ApplicationMember, Severity};
 
-/// What the client that created it did with its streams, and what only builds and Windows read.
-const NO_SETTINGS: [&str; 7] =
+/// Fields that record how the creating client attached its streams, or that apply only to builds or to Windows.
+const IGNORED_FIELDS: [&str; 7] =
     ["AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce", "ArgsEscaped", "OnBuild", "Shell"];
 
-pub fn write(writer: &mut Writer<'_>, replicas: &[Member]) -> Node {
-    let running: Vec<&Member> = replicas.iter().filter(|member| !member.is_stopped()).collect();
+pub fn convert_replicas(writer: &mut DraftWriter<'_>, replicas: &[ApplicationMember]) -> YamlNode {
+    let running: Vec<&ApplicationMember> =
+        replicas.iter().filter(|member| !member.is_stopped()).collect();
     let first = running.first().copied().unwrap_or(&replicas[0]);
-    let mut service = one(writer, first);
-    let written = service.clone().done();
+    let mut service = convert_container(writer, first);
+    let first_node = service.clone().build();
     for other in running.iter().skip(1) {
-        let theirs = one(writer, other).done();
-        let differs = |a: &Node, b: &Node| -> Vec<String> {
-            let is_same = |key, node: &Node| {
-                b.map().and_then(|b| b.get(key)).is_some_and(|it| it.says_as(node))
+        let other_node = convert_container(writer, other).build();
+        let differing_keys = |a: &YamlNode, b: &YamlNode| -> Vec<String> {
+            let is_same = |key, node: &YamlNode| {
+                b.map().and_then(|b| b.get(key)).is_some_and(|value| value.has_same_value(node))
             };
-            entries(Some(a))
+            map_entries(Some(a))
                 .filter(|(key, node)| !is_same(key, node))
                 .map(|(key, _)| key.to_owned())
                 .collect()
         };
-        let mut keys = [differs(&written, &theirs), differs(&theirs, &written)].concat();
+        let mut keys =
+            [differing_keys(&first_node, &other_node), differing_keys(&other_node, &first_node)]
+                .concat();
         keys.sort();
         keys.dedup();
         if !keys.is_empty() {
             let (other, first, keys) = (&other.name, &first.name, keys.join(", "));
-            writer.remark(
-                Weight::Difference,
+            writer.report(
+                Severity::Difference,
                 &[],
                 format!("{other} differs from {first} in {keys}; all replicas get the same"),
             );
         }
     }
-    let policy = text(&first.json["HostConfig"]["RestartPolicy"]["Name"]);
+    let policy = json_str(&first.json["HostConfig"]["RestartPolicy"]["Name"]);
     let has_completed = first.json["State"]["Status"] == "exited"
         && first.json["State"]["ExitCode"] == 0
         && ["", "no", "on-failure"].contains(&policy);
     match running.len() {
-        // Whoever names a stopped application wants it to run.
+        // A stopped application is imported only if the user names it, so assume that it should run.
         0 if writer.application.is_stopped() => {}
         0 if has_completed => {
-            if !service.has("restart") {
-                service.text("restart", "no");
+            if !service.contains_key("restart") {
+                service.string("restart", "no");
             }
-            writer.remark(
-                Weight::Difference,
+            writer.report(
+                Severity::Difference,
                 &[],
                 "has completed on Docker, and runs once more here",
             );
         }
         0 => {
             service.number("scale", Some(0));
-            writer.remark_on_tree(Weight::Note, &["scale"], "is stopped on Docker");
+            writer.report_generated_only(Severity::Note, &["scale"], "is stopped on Docker");
         }
         1 => {}
         count => drop(service.number("scale", Some(count))),
     }
     if running.len() <= 1 {
-        service.text("container_name", &first.name);
+        service.string("container_name", &first.name);
     }
-    service.done()
+    service.build()
 }
 
-fn one(writer: &mut Writer<'_>, member: &Member) -> Block {
-    let image = writer.docker.image_of(&member.json);
+fn convert_container(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -> YamlMapBuilder {
+    let image = writer.docker.container_image(&member.json);
     if !image.is_null() && image["Id"] != member.json["Image"] {
         let text = "Docker no longer has the image that the container runs; the one that has its name now moves";
-        writer.remark(Weight::Difference, &["image"], text);
+        writer.report(Severity::Difference, &["image"], text);
     }
-    let mut config = Fields::new("Config", &member.json["Config"]);
-    let mut host = Fields::new("HostConfig", &member.json["HostConfig"]);
-    let mut service = block();
-    config.skip(&NO_SETTINGS);
-    service.text("image", images::of_container(writer, &config.text("Image"), image));
-    program(&mut config, &image["Config"], &mut service);
-    process::environment(writer, config.texts("Env"), image, true, &mut service);
-    let mut labels = own_labels(config.pairs("Labels"));
+    let mut config = JsonFields::new("Config", &member.json["Config"]);
+    let mut host = JsonFields::new("HostConfig", &member.json["HostConfig"]);
+    let mut service = yaml_map();
+    config.skip(&IGNORED_FIELDS);
+    service
+        .string("image", images::pin_container_image(writer, &config.take_string("Image"), image));
+    convert_process(&mut config, &image["Config"], &mut service);
+    process::environment(writer, config.take_strings("Env"), image, true, &mut service);
+    let mut labels = user_labels(config.take_pairs("Labels"));
     labels.retain(|(key, value)| image["Config"]["Labels"][key] != **value);
     service.pairs("labels", labels);
-    service.block("depends_on", &mut dependencies(writer, member));
+    service.nested("depends_on", &mut convert_depends_on(writer, member));
 
-    let mode = if config.flag("NetworkDisabled") { "none" } else { text(host.peek("NetworkMode")) }
-        .to_owned();
+    let mode = if config.take_bool("NetworkDisabled") {
+        "none"
+    } else {
+        json_str(host.peek("NetworkMode"))
+    }
+    .to_owned();
     host.skip(&["NetworkMode"]);
-    // Unless the user gave one, it is the container's id, or the name of whoever owns the network.
-    let hostname = config.text("Hostname");
-    let is_given = member.id.get(..12) != Some(&hostname)
+    // Unless the user set a hostname, Docker uses the container's short ID or the hostname of the network namespace's
+    // owner.
+    let hostname = config.take_string("Hostname");
+    let is_user_set = member.id.get(..12) != Some(&hostname)
         && !mode.starts_with("container:")
         && !(mode == "host" && hostname == writer.docker.hostname());
-    service.text("hostname", if is_given { &hostname } else { "" });
+    service.string("hostname", if is_user_set { &hostname } else { "" });
     service
-        .text("domainname", config.text("Domainname"))
-        .text("mac_address", config.text("MacAddress"));
-    let links = networks::of_container(writer, member, &mode, &mut service);
-    host::links(writer, links, &mut host, &mut service);
+        .string("domainname", config.take_string("Domainname"))
+        .string("mac_address", config.take_string("MacAddress"));
+    let links = networks::convert_container_networks(writer, member, &mode, &mut service);
+    host_config::convert_links(writer, links, &mut host, &mut service);
     let exposed = config.take("ExposedPorts");
-    host::ports(writer, member, &exposed, &mut host, &mut service);
-    let is_own = |port: &&str| {
+    host_config::convert_ports(writer, member, &exposed, &mut host, &mut service);
+    let is_extra_port = |port: &&str| {
         image["Config"]["ExposedPorts"][*port].is_null()
             && member.json["HostConfig"]["PortBindings"].get(*port).is_none()
     };
-    service.texts("expose", keys(&exposed).filter(is_own));
+    service.strings("expose", json_keys(&exposed).filter(is_extra_port));
 
-    // `Mounts` at the top has these.
+    // The container's top-level `Mounts` list already includes these volumes.
     config.skip(&["Volumes"]);
-    mounts::add(mounts::of_container(writer, member, &mut host), &mut service);
-    host::write(writer, &mut host, &mut service);
-    writer.remark_on_rest(&["services", &member.key], config);
-    writer.remark_on_rest(&["services", &member.key], host);
+    mounts::add_mounts(mounts::convert_container_mounts(writer, member, &mut host), &mut service);
+    host_config::convert_host_config(writer, &mut host, &mut service);
+    writer.report_unconsumed(&["services", &member.key], config);
+    writer.report_unconsumed(&["services", &member.key], host);
     service
 }
 
-fn program(config: &mut Fields, image: &Value, service: &mut Block) {
-    let (mut entrypoint, command) = (config.texts("Entrypoint"), config.texts("Cmd"));
+fn convert_process(config: &mut JsonFields, image: &Value, service: &mut YamlMapBuilder) {
+    let (mut entrypoint, command) = (config.take_strings("Entrypoint"), config.take_strings("Cmd"));
     if entrypoint == [""] {
         entrypoint.clear();
     }
-    // Giving an entrypoint is the only way to get rid of the image's command.
-    let drops_command = command.is_empty() && !texts(&image["Cmd"]).is_empty();
-    if entrypoint != texts(&image["Entrypoint"]) || drops_command {
-        service.put("entrypoint", node(Yaml::List(Vec::new()))).texts("entrypoint", entrypoint);
+    // Setting an entrypoint is the only way to clear the image's command.
+    let drops_command = command.is_empty() && !json_strings(&image["Cmd"]).is_empty();
+    if entrypoint != json_strings(&image["Entrypoint"]) || drops_command {
+        service
+            .put("entrypoint", new_node(Yaml::List(Vec::new())))
+            .strings("entrypoint", entrypoint);
     }
-    if service.has("entrypoint") || command != texts(&image["Cmd"]) {
-        service.texts("command", command);
+    if service.contains_key("entrypoint") || command != json_strings(&image["Cmd"]) {
+        service.strings("command", command);
     }
     for field in ["WorkingDir", "User", "StopSignal", "Healthcheck"] {
         config.skip_default(field, image[field].clone());
     }
-    if text(&image["WorkingDir"]).is_empty() {
+    if json_str(&image["WorkingDir"]).is_empty() {
         config.skip_default("WorkingDir", "/");
     }
-    // -1, for ever, has no form in a file, and is reported.
-    let timeout = config.peek("StopTimeout").as_u64().and_then(|_| config.number("StopTimeout"));
+    // Compose cannot express a timeout of -1 (wait forever), so that value stays unconsumed and is reported.
+    let timeout = config.peek("StopTimeout").as_u64().and_then(|_| config.take_i64("StopTimeout"));
     service
-        .text("working_dir", config.text("WorkingDir"))
-        .text("user", config.text("User"))
-        .flag("tty", config.flag("Tty"))
-        .flag("stdin_open", config.flag("OpenStdin"))
-        .text("stop_signal", config.text("StopSignal"))
-        .text("stop_grace_period", timeout.map(|seconds| format!("{seconds}s")).unwrap_or_default())
-        .block("healthcheck", &mut config.within("Healthcheck", process::healthcheck));
+        .string("working_dir", config.take_string("WorkingDir"))
+        .string("user", config.take_string("User"))
+        .flag("tty", config.take_bool("Tty"))
+        .flag("stdin_open", config.take_bool("OpenStdin"))
+        .string("stop_signal", config.take_string("StopSignal"))
+        .string(
+            "stop_grace_period",
+            timeout.map(|seconds| format!("{seconds}s")).unwrap_or_default(),
+        )
+        .nested("healthcheck", &mut config.with_object("Healthcheck", process::healthcheck));
 }
 
-/// Compose 2 notes them in a label, as `db:service_healthy:false,…`.
-fn dependencies(writer: &Writer<'_>, member: &Member) -> Block {
-    let mut all = block();
-    let keys = writer.application.keys();
-    for one in text(&member.json["Config"]["Labels"]["com.docker.compose.depends_on"]).split(',') {
-        let mut parts = one.split(':');
+/// Builds `depends_on` from the label in which Compose 2 records dependencies as `db:service_healthy:false,…`.
+fn convert_depends_on(writer: &DraftWriter<'_>, member: &ApplicationMember) -> YamlMapBuilder {
+    let mut depends_on = yaml_map();
+    let keys = writer.application.service_keys();
+    for entry in
+        json_str(&member.json["Config"]["Labels"]["com.docker.compose.depends_on"]).split(',')
+    {
+        let mut parts = entry.split(':');
         if let Some(key) = parts.next().filter(|key| keys.contains(key) && *key != member.key) {
-            all.block(key, block().text("condition", parts.next().unwrap_or("service_started")));
+            depends_on.nested(
+                key,
+                yaml_map().string("condition", parts.next().unwrap_or("service_started")),
+            );
         }
     }
-    all
+    depends_on
 }

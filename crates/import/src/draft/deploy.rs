@@ -1,181 +1,209 @@
-//! What a Swarm's service has below `deploy`.
+//! Builds the `deploy` section of a Swarm service.
 
 use serde_json::Value;
 
-use super::{Writer, own_labels};
-use crate::fields::{Fields, text};
-use crate::tree::{Block, block, decimal};
-use crate::{Member, Weight};
+use super::{DraftWriter, user_labels};
+use crate::fields::{JsonFields, json_str};
+use crate::tree::{YamlMapBuilder, format_decimal, yaml_map};
+use crate::{ApplicationMember, Severity};
 
-pub fn write(writer: &mut Writer<'_>, member: &Member, spec: &mut Fields) -> Block {
-    let mut deploy = block();
-    spec.within("Mode", |fields| mode(writer, fields, &mut deploy));
+pub fn convert_deploy(
+    writer: &mut DraftWriter<'_>,
+    member: &ApplicationMember,
+    spec: &mut JsonFields,
+) -> YamlMapBuilder {
+    let mut deploy = yaml_map();
+    spec.with_object("Mode", |fields| mode(writer, fields, &mut deploy));
     spec.skip_default("EndpointSpec.Mode", "vip");
     deploy
-        .text("endpoint_mode", spec.text("EndpointSpec.Mode"))
-        .pairs("labels", own_labels(spec.pairs("Labels")))
-        .block("placement", &mut spec.within("TaskTemplate.Placement", |it| placement(writer, it)))
-        .block("resources", &mut spec.within("TaskTemplate.Resources", resources))
-        .block("restart_policy", &mut spec.within("TaskTemplate.RestartPolicy", restart_policy))
-        .block("update_config", &mut spec.within("UpdateConfig", rollout))
-        .block("rollback_config", &mut spec.within("RollbackConfig", rollout));
+        .string("endpoint_mode", spec.take_string("EndpointSpec.Mode"))
+        .pairs("labels", user_labels(spec.take_pairs("Labels")))
+        .nested(
+            "placement",
+            &mut spec.with_object("TaskTemplate.Placement", |fields| placement(writer, fields)),
+        )
+        .nested("resources", &mut spec.with_object("TaskTemplate.Resources", resources))
+        .nested(
+            "restart_policy",
+            &mut spec.with_object("TaskTemplate.RestartPolicy", restart_policy),
+        )
+        .nested("update_config", &mut spec.with_object("UpdateConfig", rollout))
+        .nested("rollback_config", &mut spec.with_object("RollbackConfig", rollout));
     let labels = &member.json["Spec"]["Labels"];
     if labels["swarm.cronjob.enable"] == "true" {
-        schedule(writer, text(&labels["swarm.cronjob.schedule"]));
+        schedule(writer, json_str(&labels["swarm.cronjob.schedule"]));
     } else if has_completed(member) {
-        writer.remark(Weight::Difference, &[], "has completed on Docker, and runs once more here");
+        writer.report(
+            Severity::Difference,
+            &[],
+            "has completed on Docker, and runs once more here",
+        );
     }
     deploy
 }
 
-/// Always written: it tells `stack deploy` that the file is for a Swarm, where unhealthy tasks are replaced.
-fn mode(writer: &mut Writer<'_>, mode: &mut Fields, deploy: &mut Block) {
+/// Always writes `mode`, because `stack deploy` then treats the file as a Swarm file and replaces unhealthy tasks.
+fn mode(writer: &mut DraftWriter<'_>, mode: &mut JsonFields, deploy: &mut YamlMapBuilder) {
     let modes =
         [("Global", "global"), ("GlobalJob", "global-job"), ("ReplicatedJob", "replicated-job")];
-    let found = modes.into_iter().find(|(field, _)| mode.peek(field).is_object());
-    deploy.text("mode", found.map_or("replicated", |(_, word)| word));
-    let at_once = mode.number("ReplicatedJob.MaxConcurrent");
-    let total = mode.number("ReplicatedJob.TotalCompletions").or(at_once);
-    deploy.number("replicas", mode.number("Replicated.Replicas").or(total));
-    if let Some(at_once) = at_once.filter(|at_once| Some(*at_once) < total) {
+    let matched_mode = modes.into_iter().find(|(field, _)| mode.peek(field).is_object());
+    deploy.string("mode", matched_mode.map_or("replicated", |(_, name)| name));
+    let max_concurrent = mode.take_i64("ReplicatedJob.MaxConcurrent");
+    let total = mode.take_i64("ReplicatedJob.TotalCompletions").or(max_concurrent);
+    deploy.number("replicas", mode.take_i64("Replicated.Replicas").or(total));
+    if let Some(max_concurrent) =
+        max_concurrent.filter(|max_concurrent| Some(*max_concurrent) < total)
+    {
         let text = format!(
-            "Docker runs {at_once} of them at a time, which a file cannot say; here all start together"
+            "Docker runs {max_concurrent} of them at a time, which a file cannot say; here all start together"
         );
-        writer.remark(Weight::Difference, &["deploy", "replicas"], text);
+        writer.report(Severity::Difference, &["deploy", "replicas"], text);
     }
 }
 
-fn has_completed(member: &Member) -> bool {
+fn has_completed(member: &ApplicationMember) -> bool {
     let spec = &member.json["Spec"];
     let is_job = spec["Mode"]["ReplicatedJob"].is_object() || spec["Mode"]["GlobalJob"].is_object();
-    let may_end =
-        matches!(text(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]), "none" | "on-failure");
-    let has = |state: &str| member.tasks.iter().any(|task| task["Status"]["State"] == state);
-    (is_job || may_end) && has("complete") && !has("running")
+    let may_exit = matches!(
+        json_str(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]),
+        "none" | "on-failure"
+    );
+    let has_task_in =
+        |state: &str| member.tasks.iter().any(|task| task["Status"]["State"] == state);
+    (is_job || may_exit) && has_task_in("complete") && !has_task_in("running")
 }
 
-fn schedule(writer: &mut Writer<'_>, schedule: &str) {
+fn schedule(writer: &mut DraftWriter<'_>, schedule: &str) {
     let fields: Vec<&str> = schedule.split_whitespace().collect();
-    // swarm-cronjob may have seconds first; our schedules have none.
-    let ours = match fields.as_slice() {
+    // A swarm-cronjob schedule may start with a seconds field, which the cluster's schedules do not have.
+    let converted = match fields.as_slice() {
         [seconds, rest @ ..] if rest.len() == 5 && seconds.parse::<u8>().is_ok() => rest.join(" "),
         [_] | [_, _, _, _, _] => fields.join(" "),
         _ => "MINUTE HOUR DAY MONTH WEEKDAY".to_owned(),
     };
     let text = format!(
         "swarm-cronjob starts it at `{schedule}`, which the cluster does not read; make it with \
-         `clusterctl service create --schedule \"{ours}\"`"
+         `clusterctl service create --schedule \"{converted}\"`"
     );
-    writer.remark(Weight::NeedsYou, &["deploy", "labels", "swarm.cronjob.schedule"], text);
+    writer.report(Severity::NeedsYou, &["deploy", "labels", "swarm.cronjob.schedule"], text);
 }
 
-fn placement(writer: &mut Writer<'_>, fields: &mut Fields) -> Block {
-    // Docker's client copies them from the image.
+fn placement(writer: &mut DraftWriter<'_>, fields: &mut JsonFields) -> YamlMapBuilder {
+    // The Docker CLI copies the platforms from the image.
     fields.skip(&["Platforms"]);
-    let constraints = fields.texts("Constraints").into_iter();
-    let constraints: Vec<String> = constraints.map(|text| constraint(writer, text)).collect();
-    let preferences = fields.each("Preferences", |preference| {
-        let spread = preference.text("Spread.SpreadDescriptor");
-        remark_on_label(
+    let constraints = fields.take_strings("Constraints").into_iter();
+    let constraints: Vec<String> =
+        constraints.map(|text| convert_constraint(writer, text)).collect();
+    let preferences = fields.map_items("Preferences", |preference| {
+        let spread = preference.take_string("Spread.SpreadDescriptor");
+        report_node_label(
             writer,
-            Weight::Difference,
+            Severity::Difference,
             &spread,
             &["deploy", "placement", "preferences"],
         );
-        (!spread.is_empty()).then(|| block().text("spread", spread).done())
+        (!spread.is_empty()).then(|| yaml_map().string("spread", spread).build())
     });
-    let mut placement = block();
-    placement.texts("constraints", constraints).list("preferences", preferences);
-    placement.number("max_replicas_per_node", fields.amount("MaxReplicas"));
+    let mut placement = yaml_map();
+    placement.strings("constraints", constraints).list("preferences", preferences);
+    placement.number("max_replicas_per_node", fields.take_nonzero("MaxReplicas"));
     placement
 }
 
-/// The ids of the Swarm's nodes mean nothing here, so host names take their place.
-fn constraint(writer: &mut Writer<'_>, written: String) -> String {
-    let parted = ["==", "!="].into_iter().find_map(|sign| Some((sign, written.split_once(sign)?)));
-    let Some((sign, (key, value))) = parted else { return written };
+/// Rewrites a `node.id` constraint to `node.hostname`, because Swarm node IDs do not exist in the cluster.
+fn convert_constraint(writer: &mut DraftWriter<'_>, original: String) -> String {
+    let parsed = ["==", "!="]
+        .into_iter()
+        .find_map(|operator| Some((operator, original.split_once(operator)?)));
+    let Some((operator, (key, value))) = parsed else { return original };
     let (key, value) = (key.trim(), value.trim());
     let path = |constraint| ["deploy", "placement", "constraints", constraint];
     if !key.eq_ignore_ascii_case("node.id") {
-        remark_on_label(writer, Weight::NeedsYou, key, &path(&written));
-        return written;
+        report_node_label(writer, Severity::NeedsYou, key, &path(&original));
+        return original;
     }
     let Some(node) = writer.docker.node(value) else {
         let text = "names a node that the Swarm does not have, and no node here has that id";
-        writer.remark(Weight::NeedsYou, &path(&written), text);
-        return written;
+        writer.report(Severity::NeedsYou, &path(&original), text);
+        return original;
     };
-    let ours = format!("node.hostname{sign}{}", text(&node["Description"]["Hostname"]));
-    writer.remark(
-        Weight::Note,
-        &path(&ours),
-        format!("is `{written}` on Docker; nodes have other ids here"),
+    let converted =
+        format!("node.hostname{operator}{}", json_str(&node["Description"]["Hostname"]));
+    writer.report(
+        Severity::Note,
+        &path(&converted),
+        format!("is `{original}` on Docker; nodes have other ids here"),
     );
-    ours
+    converted
 }
 
-/// Labels belong to the Swarm's nodes, and to no application.
-fn remark_on_label(writer: &mut Writer<'_>, weight: Weight, key: &str, path: &[&str]) {
-    let (name, pointer, way) = match key.split_once(".labels.") {
+/// Reports the node labels that `key` refers to. They belong to Swarm nodes, not to an application, and are not
+/// imported.
+fn report_node_label(writer: &mut DraftWriter<'_>, severity: Severity, key: &str, path: &[&str]) {
+    let (name, pointer, instruction) = match key.split_once(".labels.") {
         Some(("node", name)) => (name, "/Spec/Labels", "with `clusterctl node update --label-add`"),
         Some(("engine", name)) => {
             (name, "/Description/Engine/Labels", "with `cluster-worker --label`")
         }
         _ => return,
     };
-    let labelled = |node: &Value| {
+    let describe_label = |node: &Value| {
         let value = node.pointer(pointer)?.get(name)?.as_str()?;
-        Some(format!("{name}={value} on {}", text(&node["Description"]["Hostname"])))
+        Some(format!("{name}={value} on {}", json_str(&node["Description"]["Hostname"])))
     };
-    let mut all: Vec<String> = writer.docker.nodes.iter().filter_map(labelled).collect();
-    all.sort();
-    if !all.is_empty() {
-        let text = format!("labels of nodes do not move; set {} {way}", all.join(", "));
-        writer.remark(weight, path, text);
+    let mut labels: Vec<String> = writer.docker.nodes.iter().filter_map(describe_label).collect();
+    labels.sort();
+    if !labels.is_empty() {
+        let text = format!("labels of nodes do not move; set {} {instruction}", labels.join(", "));
+        writer.report(severity, path, text);
     }
 }
 
-fn resources(fields: &mut Fields) -> Block {
-    let mut resources = block();
+fn resources(fields: &mut JsonFields) -> YamlMapBuilder {
+    let mut resources = yaml_map();
     for (field, key) in [("Limits", "limits"), ("Reservations", "reservations")] {
-        let mut side = block();
-        fields.within(field, |fields| {
-            let generic = fields.each("GenericResources", |resource| {
-                let mut spec = block();
-                spec.number("value", Some(resource.number("DiscreteResourceSpec.Value")?));
-                spec.text("kind", resource.text("DiscreteResourceSpec.Kind"));
-                Some(block().block("discrete_resource_spec", &mut spec).done())
+        let mut values = yaml_map();
+        fields.with_object(field, |fields| {
+            let generic = fields.map_items("GenericResources", |resource| {
+                let mut spec = yaml_map();
+                spec.number("value", Some(resource.take_i64("DiscreteResourceSpec.Value")?));
+                spec.string("kind", resource.take_string("DiscreteResourceSpec.Kind"));
+                Some(yaml_map().nested("discrete_resource_spec", &mut spec).build())
             });
-            side.cores("cpus", fields.amount("NanoCPUs"))
-                .bytes("memory", fields.amount("MemoryBytes"))
-                .number("pids", fields.amount("Pids"))
+            values
+                .cores("cpus", fields.take_nonzero("NanoCPUs"))
+                .bytes("memory", fields.take_nonzero("MemoryBytes"))
+                .number("pids", fields.take_nonzero("Pids"))
                 .list("generic_resources", generic);
         });
-        resources.block(key, &mut side);
+        resources.nested(key, &mut values);
     }
     resources
 }
 
-fn restart_policy(fields: &mut Fields) -> Block {
-    let mut policy = block();
+fn restart_policy(fields: &mut JsonFields) -> YamlMapBuilder {
+    let mut policy = yaml_map();
     policy
-        .text("condition", fields.text("Condition"))
-        .duration("delay", fields.number("Delay"))
-        .number("max_attempts", fields.amount("MaxAttempts"))
-        .duration("window", fields.amount("Window"));
+        .string("condition", fields.take_string("Condition"))
+        .duration("delay", fields.take_i64("Delay"))
+        .number("max_attempts", fields.take_nonzero("MaxAttempts"))
+        .duration("window", fields.take_nonzero("Window"));
     policy
 }
 
-fn rollout(fields: &mut Fields) -> Block {
-    // Docker has a float of 32 bits, and we have millionths.
+fn rollout(fields: &mut JsonFields) -> YamlMapBuilder {
+    // Docker stores the ratio as a 32-bit float, while the cluster stores millionths.
     let ratio = fields.take("MaxFailureRatio").as_f64().filter(|ratio| *ratio > 0.0);
-    let mut rollout = block();
+    let mut rollout = yaml_map();
     rollout
-        .number("parallelism", fields.number("Parallelism"))
-        .duration("delay", fields.amount("Delay"))
-        .text("failure_action", fields.text("FailureAction"))
-        .duration("monitor", fields.amount("Monitor"))
-        .number("max_failure_ratio", ratio.map(|ratio| decimal((ratio * 1e6).round() as i64, 6)))
-        .text("order", fields.text("Order"));
+        .number("parallelism", fields.take_i64("Parallelism"))
+        .duration("delay", fields.take_nonzero("Delay"))
+        .string("failure_action", fields.take_string("FailureAction"))
+        .duration("monitor", fields.take_nonzero("Monitor"))
+        .number(
+            "max_failure_ratio",
+            ratio.map(|ratio| format_decimal((ratio * 1e6).round() as i64, 6)),
+        )
+        .string("order", fields.take_string("Order"));
     rollout
 }

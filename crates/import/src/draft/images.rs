@@ -1,14 +1,14 @@
-//! Which image a file names, and where the cluster can get it.
+//! Chooses the image reference for the Compose file, and records whether the cluster can pull the image.
 
 use serde_json::Value;
 
-use super::Writer;
+use super::DraftWriter;
 use crate::digests::{RepoDigest, repo_digest};
-use crate::fields::{items, text};
-use crate::{Image, Weight};
+use crate::fields::{json_array, json_str};
+use crate::{DockerImage, Severity};
 
-/// `image` is what this machine has of it.
-pub fn add(writer: &mut Writer<'_>, name: &str, image: &Value) {
+/// Adds an image to the application. `image` is its inspect response, or `Null` if the local daemon does not have it.
+pub fn add_image(writer: &mut DraftWriter<'_>, name: &str, image: &Value) {
     if writer.application.images.iter().any(|known| known.name == name) {
         return;
     }
@@ -20,67 +20,68 @@ pub fn add(writer: &mut Writer<'_>, name: &str, image: &Value) {
              `clusterctl image load`",
             writer.docker.hostname()
         );
-        writer.remark(Weight::Note, &["image"], text);
+        writer.report(Severity::Note, &["image"], text);
     }
-    let is_first_of = |host: &&str| {
-        let of_host = |known: &Image| known.is_in_registry && registry(&known.name) == Some(host);
-        is_in_registry && !writer.application.images.iter().any(of_host)
+    let is_new_registry = |host: &&str| {
+        let is_from_host =
+            |known: &DockerImage| known.is_in_registry && registry_host(&known.name) == Some(host);
+        is_in_registry && !writer.application.images.iter().any(is_from_host)
     };
-    if let Some(host) = registry(name).filter(is_first_of) {
+    if let Some(host) = registry_host(name).filter(is_new_registry) {
         let text = format!(
             "Docker does not give out logins; if {host} needs one, run `clusterctl registry login {host}`"
         );
-        writer.remark(Weight::Note, &["image"], text);
+        writer.report(Severity::Note, &["image"], text);
     }
-    writer.application.images.push(Image { name: name.to_owned(), id, is_in_registry });
+    writer.application.images.push(DockerImage { name: name.to_owned(), id, is_in_registry });
 }
 
-/// The name of exactly the image that a container runs: its tag may lead to a later one by now.
-pub fn of_container(writer: &mut Writer<'_>, name: &str, image: &Value) -> String {
-    let id = text(&image["Id"]);
+/// Returns a reference to the exact image that a container runs, whose tag may point to a newer image by now.
+pub fn pin_container_image(writer: &mut DraftWriter<'_>, name: &str, image: &Value) -> String {
+    let id = json_str(&image["Id"]);
     let is_id = |name: &str| {
         id.trim_start_matches("sha256:").starts_with(name.trim_start_matches("sha256:"))
     };
-    let name = match items(&image["RepoTags"]).first() {
-        Some(tag) if is_id(name) => text(tag),
+    let name = match json_array(&image["RepoTags"]).first() {
+        Some(tag) if is_id(name) => json_str(tag),
         _ => name,
     };
-    let exact = match digest(name, image) {
+    let pinned = match published_digest(name, image) {
         Some(digest) if !name.contains('@') => format!("{name}@{digest}"),
         _ => name.to_owned(),
     };
-    let is_tagged = items(&image["RepoTags"]).iter().any(|tag| tag == name);
+    let is_tagged = json_array(&image["RepoTags"]).iter().any(|tag| tag == name);
     if !is_tagged && writer.docker.image(name)["Id"] != id {
         let text = format!("{name} is no longer the image that the container runs");
-        match exact.contains('@') {
-            true => writer.remark(Weight::Note, &["image"], text),
-            // A later release may convert the data, after which the old one cannot read it.
+        match pinned.contains('@') {
+            true => writer.report(Severity::Note, &["image"], text),
+            // A newer version of the software may upgrade the data to a format that the old version cannot read.
             false if writer.docker.image(name).is_object() => {
                 let text = format!(
                     "{text}, and `--go` takes the later one; `docker tag {id} {name}` keeps this one"
                 );
-                writer.remark(Weight::NeedsYou, &["image"], text);
+                writer.report(Severity::NeedsYou, &["image"], text);
             }
-            false => writer.remark(Weight::Difference, &["image"], text),
+            false => writer.report(Severity::Difference, &["image"], text),
         }
     } else if is_id(name) {
         let text = format!("the image has no name; give it one with `docker tag {name} NAME`");
-        writer.remark_on_tree(Weight::NeedsYou, &["image"], text);
+        writer.report_generated_only(Severity::NeedsYou, &["image"], text);
     }
-    add(writer, &exact, image);
-    exact
+    add_image(writer, &pinned, image);
+    pinned
 }
 
-/// The one that the image's registry gave it.
-fn digest<'a>(name: &str, image: &'a Value) -> Option<&'a str> {
+/// Returns the image's digest if Docker has recorded that the registry has it.
+fn published_digest<'a>(name: &str, image: &'a Value) -> Option<&'a str> {
     match repo_digest(name, image)? {
         RepoDigest::Published(digest) => Some(digest),
         RepoDigest::Unconfirmed(_) => None,
     }
 }
 
-/// Unless it is Docker Hub.
-fn registry(name: &str) -> Option<&str> {
+/// Returns the registry host of an image reference, or `None` for Docker Hub.
+fn registry_host(name: &str) -> Option<&str> {
     let (host, _) = name.split_once('/')?;
     (host.contains(['.', ':']) && host != "docker.io").then_some(host)
 }

@@ -1,45 +1,49 @@
-//! Mounts. A container's `Binds` and `VolumesFrom` are first put into the form that services have.
+//! Converts mounts. A container's `Binds` and `VolumesFrom` are first normalized to the mount format of Swarm services.
 
-use cluster_compose::Node;
+use cluster_compose::YamlNode;
 use serde_json::{Value, json};
 
-use super::{Writer, volumes};
-use crate::fields::{Fields, items, text, texts};
-use crate::tree::{Block, block};
-use crate::{Member, Weight};
+use super::{DraftWriter, volumes};
+use crate::fields::{JsonFields, json_array, json_str, json_strings};
+use crate::tree::{YamlMapBuilder, yaml_map};
+use crate::{ApplicationMember, Severity};
 
-pub enum Mount {
-    /// An item of `volumes`.
-    Long(Node),
-    /// An item of `tmpfs`, which alone has all options.
-    Memory(String),
+pub enum ComposeMount {
+    /// An entry of `volumes`, in the long syntax.
+    Long(YamlNode),
+    /// An entry of `tmpfs`, the only syntax that can express all tmpfs options.
+    Tmpfs(String),
 }
 
-pub fn add(mounts: Vec<Mount>, service: &mut Block) {
-    let (mut long, mut memory) = (Vec::new(), Vec::new());
+pub fn add_mounts(mounts: Vec<ComposeMount>, service: &mut YamlMapBuilder) {
+    let (mut long, mut tmpfs) = (Vec::new(), Vec::new());
     for mount in mounts {
         match mount {
-            Mount::Long(node) => long.push(node),
-            Mount::Memory(text) => memory.push(text),
+            ComposeMount::Long(node) => long.push(node),
+            ComposeMount::Tmpfs(text) => tmpfs.push(text),
         }
     }
-    service.list("volumes", long).set("tmpfs", memory);
+    service.list("volumes", long).unique_strings("tmpfs", tmpfs);
 }
 
-pub fn of_container(writer: &mut Writer<'_>, member: &Member, host: &mut Fields) -> Vec<Mount> {
-    // `Mounts` at the top has what became of these.
+pub fn convert_container_mounts(
+    writer: &mut DraftWriter<'_>,
+    member: &ApplicationMember,
+    host: &mut JsonFields,
+) -> Vec<ComposeMount> {
+    // The container's top-level `Mounts` list has the mounts that resulted from these fields.
     host.skip(&["Binds", "VolumesFrom", "VolumeDriver"]);
-    let memory = host.pairs("Tmpfs");
-    let mut actual: Vec<&Value> = items(&member.json["Mounts"]).iter().collect();
-    actual.sort_by_key(|mount| text(&mount["Destination"]));
-    let mut mounts = host.each("Mounts", |mount| {
-        let target = text(mount.peek("Target")).trim_end_matches('/');
-        let place = actual.iter().position(|it| it["Destination"] == target);
-        write(writer, mount, Some(place.map_or(&Value::Null, |place| actual.remove(place))))
+    let tmpfs = host.take_pairs("Tmpfs");
+    let mut actual: Vec<&Value> = json_array(&member.json["Mounts"]).iter().collect();
+    actual.sort_by_key(|mount| json_str(&mount["Destination"]));
+    let mut mounts = host.map_items("Mounts", |mount| {
+        let target = json_str(mount.peek("Target")).trim_end_matches('/');
+        let index = actual.iter().position(|entry| entry["Destination"] == target);
+        convert_mount(writer, mount, Some(index.map_or(&Value::Null, |index| actual.remove(index))))
     });
     for mount in actual.into_iter().filter(|mount| mount["Type"] != "tmpfs") {
-        let options: Vec<&str> = text(&mount["Mode"]).split(',').collect();
-        let mut fields = Fields::new(
+        let options: Vec<&str> = json_str(&mount["Mode"]).split(',').collect();
+        let mut fields = JsonFields::new(
             "Mounts",
             &json!({
                 "Type": mount["Type"],
@@ -53,82 +57,102 @@ pub fn of_container(writer: &mut Writer<'_>, member: &Member, host: &mut Fields)
         if mount["Type"] == "bind" && options.iter().any(|option| option.eq_ignore_ascii_case("z"))
         {
             let text = "Docker labels it for SELinux; containers have no such labels here";
-            writer.remark(Weight::Note, &["volumes", self::text(&mount["Destination"])], text);
+            writer.report(
+                Severity::Note,
+                &["volumes", self::json_str(&mount["Destination"])],
+                text,
+            );
         }
-        mounts.extend(write(writer, &mut fields, Some(mount)));
+        mounts.extend(convert_mount(writer, &mut fields, Some(mount)));
     }
-    let short = |(target, options): (String, String)| match options.is_empty() {
-        true => Mount::Memory(target),
-        false => Mount::Memory(format!("{target}:{options}")),
+    let to_tmpfs_mount = |(target, options): (String, String)| {
+        if options.is_empty() {
+            ComposeMount::Tmpfs(target)
+        } else {
+            ComposeMount::Tmpfs(format!("{target}:{options}"))
+        }
     };
-    mounts.extend(memory.into_iter().map(short));
+    mounts.extend(tmpfs.into_iter().map(to_tmpfs_mount));
     mounts
 }
 
-/// `actual`: for a container, what Docker made of the mount.
-pub fn write(writer: &mut Writer<'_>, mount: &mut Fields, actual: Option<&Value>) -> Option<Mount> {
-    // The first has no effect on Linux, and the second is what files ask for anyway.
+/// Converts one mount. For a container, `actual` is the matching entry of its top-level `Mounts` list.
+pub fn convert_mount(
+    writer: &mut DraftWriter<'_>,
+    mount: &mut JsonFields,
+    actual: Option<&Value>,
+) -> Option<ComposeMount> {
+    // `Consistency` has no effect on Linux, and Compose files imply `CreateMountpoint`.
     mount.skip(&["Consistency", "BindOptions.CreateMountpoint"]);
     mount.skip_default("BindOptions.Propagation", "rprivate");
-    let kind =
-        Some(mount.text("Type")).filter(|kind| !kind.is_empty()).unwrap_or("bind".to_owned());
-    let (mut source, target) = (mount.text("Source"), mount.text("Target"));
-    let is_read_only = mount.flag("ReadOnly");
+    let kind = Some(mount.take_string("Type"))
+        .filter(|kind| !kind.is_empty())
+        .unwrap_or("bind".to_owned());
+    let (mut source, target) = (mount.take_string("Source"), mount.take_string("Target"));
+    let is_read_only = mount.take_bool("ReadOnly");
     if kind == "tmpfs"
-        && let Some(memory) = memory(mount, &target, is_read_only)
+        && let Some(tmpfs) = short_tmpfs_mount(mount, &target, is_read_only)
     {
-        return Some(memory);
+        return Some(tmpfs);
     }
     if kind == "volume" {
         let name = actual.and_then(|actual| actual["Name"].as_str()).unwrap_or(&source).to_owned();
-        source = volumes::key(writer, &name, &target, mount);
+        source = volumes::volume_key(writer, &name, &target, mount);
     }
     if kind == "bind" {
-        remark_on_folder(writer, &source, &target);
+        report_bind_source(writer, &source, &target);
     }
-    let mut volume = block();
-    volume.flag("nocopy", mount.flag("VolumeOptions.NoCopy"));
-    volume.text("subpath", mount.text("VolumeOptions.Subpath"));
-    let mut written = block();
-    written
-        .text("type", kind)
-        .text("source", source)
-        .text("target", target)
+    let mut volume = yaml_map();
+    volume.flag("nocopy", mount.take_bool("VolumeOptions.NoCopy"));
+    volume.string("subpath", mount.take_string("VolumeOptions.Subpath"));
+    let mut entry = yaml_map();
+    entry
+        .string("type", kind)
+        .string("source", source)
+        .string("target", target)
         .flag("read_only", is_read_only)
-        .block("bind", block().text("propagation", mount.text("BindOptions.Propagation")))
-        .block("volume", &mut volume)
-        .block("tmpfs", block().number("size", mount.amount("TmpfsOptions.SizeBytes")));
-    Some(Mount::Long(written.done()))
+        .nested(
+            "bind",
+            yaml_map().string("propagation", mount.take_string("BindOptions.Propagation")),
+        )
+        .nested("volume", &mut volume)
+        .nested("tmpfs", yaml_map().number("size", mount.take_nonzero("TmpfsOptions.SizeBytes")));
+    Some(ComposeMount::Long(entry.build()))
 }
 
-/// Unless the long form can say it.
-fn memory(mount: &mut Fields, target: &str, is_read_only: bool) -> Option<Mount> {
+/// Returns a `tmpfs` entry, or `None` if the long `volumes` syntax can express the mount.
+fn short_tmpfs_mount(
+    mount: &mut JsonFields,
+    target: &str,
+    is_read_only: bool,
+) -> Option<ComposeMount> {
     mount.skip_default("TmpfsOptions.Mode", 0o1777);
-    let mut options: Vec<String> = items(&mount.take("TmpfsOptions.Options"))
+    let mut options: Vec<String> = json_array(&mount.take("TmpfsOptions.Options"))
         .iter()
-        .map(|pair| texts(pair).join("="))
+        .map(|pair| json_strings(pair).join("="))
         .collect();
-    options.extend(mount.amount("TmpfsOptions.Mode").map(|mode| format!("mode={mode:o}")));
+    options.extend(mount.take_nonzero("TmpfsOptions.Mode").map(|mode| format!("mode={mode:o}")));
     if options.is_empty() {
         return None;
     }
-    options.extend(mount.amount("TmpfsOptions.SizeBytes").map(|size| format!("size={size}")));
+    options.extend(mount.take_nonzero("TmpfsOptions.SizeBytes").map(|size| format!("size={size}")));
     options.extend(is_read_only.then(|| "ro".to_owned()));
-    Some(Mount::Memory(format!("{target}:{}", options.join(","))))
+    Some(ComposeMount::Tmpfs(format!("{target}:{}", options.join(","))))
 }
 
-fn remark_on_folder(writer: &mut Writer<'_>, source: &str, target: &str) {
-    let root = text(&writer.docker.info["DockerRootDir"]);
-    let of_all =
+fn report_bind_source(writer: &mut DraftWriter<'_>, source: &str, target: &str) {
+    let root = json_str(&writer.docker.info["DockerRootDir"]);
+    let system_paths =
         ["/dev", "/etc/localtime", "/etc/timezone", "/lib", "/proc", "/run", "/sys", "/var/run"];
-    let is_below =
-        |folder: &str| !folder.is_empty() && std::path::Path::new(source).starts_with(folder);
-    if is_below(root) {
+    let source_is_under =
+        |dir: &str| !dir.is_empty() && std::path::Path::new(source).starts_with(dir);
+    if source_is_under(root) {
         let text = format!("{source} is Docker's own, and has nothing of the cluster's containers");
-        writer.remark(Weight::Difference, &["volumes", target], text);
-    } else if !writer.application.kind.is_of_swarm() && !of_all.into_iter().any(is_below) {
-        let machine = writer.docker.hostname();
-        let text = format!("{source} stays on {machine}, so `--go` keeps the service there");
-        writer.remark_on_tree(Weight::Note, &["volumes", target], text);
+        writer.report(Severity::Difference, &["volumes", target], text);
+    } else if !writer.application.kind.is_swarm() && !system_paths.into_iter().any(source_is_under)
+    {
+        let hostname = writer.docker.hostname();
+        let text = format!("{source} stays on {hostname}, so `--go` keeps the service there");
+        writer.report_generated_only(Severity::Note, &["volumes", target], text);
     }
 }

@@ -1,17 +1,17 @@
-//! Networks, and the names by which services find each other in them.
+//! Converts networks, and the aliases by which services discover each other.
 
 use std::net::Ipv4Addr;
 
-use cluster_compose::Node;
+use cluster_compose::YamlNode;
 use serde_json::Value;
 
-use super::{Writer, own_labels, subnets};
-use crate::fields::{Fields, items, keys, text};
-use crate::tree::{Block, block};
-use crate::{Member, Object, Weight};
+use super::{DraftWriter, subnets, user_labels};
+use crate::fields::{JsonFields, json_array, json_keys, json_str};
+use crate::tree::{YamlMapBuilder, yaml_map};
+use crate::{ApplicationMember, DockerObject, Severity};
 
-/// What Docker gives an endpoint, as opposed to what a user asked for.
-const OF_ENDPOINTS: [&str; 9] = [
+/// Endpoint fields that Docker assigns, as opposed to fields that the user sets.
+const ENDPOINT_RUNTIME_FIELDS: [&str; 9] = [
     "DNSNames",
     "EndpointID",
     "Gateway",
@@ -22,7 +22,7 @@ const OF_ENDPOINTS: [&str; 9] = [
     "IPv6Gateway",
     "MacAddress",
 ];
-const OF_SANDBOXES: [&str; 9] = [
+const SANDBOX_RUNTIME_FIELDS: [&str; 9] = [
     "Bridge",
     "HairpinMode",
     "LinkLocalIPv6Address",
@@ -33,180 +33,203 @@ const OF_SANDBOXES: [&str; 9] = [
     "SecondaryIPAddresses",
     "SecondaryIPv6Addresses",
 ];
-/// Options that Docker writes itself.
-const OPTIONS_OF_DOCKER: [&str; 3] = [
+/// Network options that Docker sets itself.
+const DOCKER_MANAGED_OPTIONS: [&str; 3] = [
     "com.docker.network.driver.overlay.vxlanid_list",
     "com.docker.network.enable_ipv4",
     "com.docker.network.enable_ipv6",
 ];
 
-pub fn of_service(
-    writer: &mut Writer<'_>,
-    member: &Member,
-    spec: &mut Fields,
-    service: &mut Block,
+pub fn convert_service_networks(
+    writer: &mut DraftWriter<'_>,
+    member: &ApplicationMember,
+    spec: &mut JsonFields,
+    service: &mut YamlMapBuilder,
 ) {
-    let name_here = format!("{}_{}", writer.application.name, member.key);
-    if name_here != member.name {
-        let text =
-            format!("is called {name_here} here; in its networks {} leads to it, too", member.name);
-        writer.remark(Weight::Note, &[], text);
+    let cluster_name = format!("{}_{}", writer.application.name, member.key);
+    if cluster_name != member.name {
+        let text = format!(
+            "is called {cluster_name} here; in its networks {} leads to it, too",
+            member.name
+        );
+        writer.report(Severity::Note, &[], text);
     }
-    let field = match items(spec.peek("TaskTemplate.Networks")) {
+    let field = match json_array(spec.peek("TaskTemplate.Networks")) {
         [] => "Networks",
         _ => {
             spec.skip(&["Networks"]);
             "TaskTemplate.Networks"
         }
     };
-    let mut networks = block();
-    spec.each(field, |attachment| {
-        let network = writer.docker.network(text(attachment.peek("Target")))?;
+    let mut networks = yaml_map();
+    spec.map_items(field, |attachment| {
+        let network = writer.docker.network(json_str(attachment.peek("Target")))?;
         attachment.skip(&["Target"]);
-        // Tasks reach the outside without it.
+        // Tasks have outbound connectivity without the default bridge.
         if network["Name"] == "bridge" {
             return None;
         }
-        let mut aliases = attachment.texts("Aliases");
-        if name_here != member.name && network["Name"] != "host" {
+        let mut aliases = attachment.take_strings("Aliases");
+        if cluster_name != member.name && network["Name"] != "host" {
             aliases.push(member.name.clone());
         }
-        networks.put(&key(writer, network), with_aliases(writer, network, aliases).done());
+        networks
+            .put(&network_key(writer, network), build_attachment(writer, network, aliases).build());
         Some(())
     });
-    service.block("networks", &mut networks);
+    service.nested("networks", &mut networks);
 }
 
-/// Returns the links that the container has in its networks.
-pub fn of_container(
-    writer: &mut Writer<'_>,
-    member: &Member,
+/// Converts a container's network attachments, and returns the links that they define.
+pub fn convert_container_networks(
+    writer: &mut DraftWriter<'_>,
+    member: &ApplicationMember,
     mode: &str,
-    service: &mut Block,
+    service: &mut YamlMapBuilder,
 ) -> Vec<String> {
     let json = &member.json["NetworkSettings"];
-    let mut settings = Fields::new("NetworkSettings", json);
-    settings.skip(&OF_SANDBOXES);
-    settings.skip(&OF_ENDPOINTS);
+    let mut settings = JsonFields::new("NetworkSettings", json);
+    settings.skip(&SANDBOX_RUNTIME_FIELDS);
+    settings.skip(&ENDPOINT_RUNTIME_FIELDS);
     settings.skip(&["Networks"]);
-    writer.remark_on_rest(&["services", &member.key], settings);
-    let (mut networks, mut links) = (block(), Vec::new());
-    for name in keys(&json["Networks"]) {
+    writer.report_unconsumed(&["services", &member.key], settings);
+    let (mut networks, mut links) = (yaml_map(), Vec::new());
+    for name in json_keys(&json["Networks"]) {
         let mut endpoint =
-            Fields::new(&format!("NetworkSettings.Networks.{name}"), &json["Networks"][name]);
-        endpoint.skip(&OF_ENDPOINTS);
-        links.extend(endpoint.texts("Links"));
-        let id = endpoint.text("NetworkID");
+            JsonFields::new(&format!("NetworkSettings.Networks.{name}"), &json["Networks"][name]);
+        endpoint.skip(&ENDPOINT_RUNTIME_FIELDS);
+        links.extend(endpoint.take_strings("Links"));
+        let id = endpoint.take_string("NetworkID");
         let network = writer.docker.network(&id).or(writer.docker.network(name));
         match network {
             _ if ["bridge", "host", "none"].contains(&name) => {}
             None => {
                 let text = format!("its network {name} no longer exists, and is left out");
-                writer.remark(Weight::Difference, &[], text);
+                writer.report(Severity::Difference, &[], text);
                 continue;
             }
             Some(network) => {
-                let mut aliases = endpoint.texts("Aliases");
+                let mut aliases = endpoint.take_strings("Aliases");
                 aliases.retain(|alias| member.id.get(..12) != Some(alias) && *alias != member.name);
-                let mut attachment = with_aliases(writer, network, aliases);
+                let mut attachment = build_attachment(writer, network, aliases);
                 attachment
-                    .text("ipv4_address", endpoint.text("IPAMConfig.IPv4Address"))
-                    .text("ipv6_address", endpoint.text("IPAMConfig.IPv6Address"))
-                    .set("link_local_ips", endpoint.texts("IPAMConfig.LinkLocalIPs"));
-                networks.put(&key(writer, network), attachment.done());
+                    .string("ipv4_address", endpoint.take_string("IPAMConfig.IPv4Address"))
+                    .string("ipv6_address", endpoint.take_string("IPAMConfig.IPv6Address"))
+                    .unique_strings(
+                        "link_local_ips",
+                        endpoint.take_strings("IPAMConfig.LinkLocalIPs"),
+                    );
+                networks.put(&network_key(writer, network), attachment.build());
             }
         }
-        writer.remark_on_rest(&["services", &member.key, "networks"], endpoint);
+        writer.report_unconsumed(&["services", &member.key, "networks"], endpoint);
     }
-    if !service.block("networks", &mut networks).has("networks") {
-        service.text("network_mode", network_mode(writer, mode));
+    if !service.nested("networks", &mut networks).contains_key("networks") {
+        service.string("network_mode", network_mode(writer, mode));
     }
     links
 }
 
-fn network_mode(writer: &Writer<'_>, mode: &str) -> String {
+fn network_mode(writer: &DraftWriter<'_>, mode: &str) -> String {
     let Some(other) = mode.strip_prefix("container:") else {
         return if ["host", "none"].contains(&mode) { mode } else { "bridge" }.to_owned();
     };
-    let is_it = |json: &Value| {
-        text(&json["Name"]).trim_start_matches('/') == other || text(&json["Id"]).starts_with(other)
+    let is_target = |json: &Value| {
+        json_str(&json["Name"]).trim_start_matches('/') == other
+            || json_str(&json["Id"]).starts_with(other)
     };
-    if let Some(member) = writer.application.members.iter().find(|member| is_it(&member.json)) {
+    if let Some(member) = writer.application.members.iter().find(|member| is_target(&member.json)) {
         return format!("service:{}", member.key);
     }
-    let found = writer.docker.containers.iter().find(|json| is_it(json));
-    format!("container:{}", found.map_or(other, |json| text(&json["Name"]).trim_start_matches('/')))
+    let container = writer.docker.containers.iter().find(|json| is_target(json));
+    format!(
+        "container:{}",
+        container.map_or(other, |json| json_str(&json["Name"]).trim_start_matches('/'))
+    )
 }
 
-/// A service's key needs no alias within its application, but other applications may use it.
-fn with_aliases(writer: &Writer<'_>, network: &Value, mut aliases: Vec<String>) -> Block {
+/// Builds a network attachment. The service key is kept as an alias only if other applications use the network, because
+/// it already resolves within the application.
+fn build_attachment(
+    writer: &DraftWriter<'_>,
+    network: &Value,
+    mut aliases: Vec<String>,
+) -> YamlMapBuilder {
     let mut users = writer.docker.users_of_network(network);
     let is_private =
         users.all(|user| writer.application.members.iter().any(|member| member.id == user));
-    aliases.retain(|alias| !is_private || *alias != writer.key);
+    aliases.retain(|alias| !is_private || *alias != writer.service_key);
     aliases.sort();
-    let mut attachment = block();
-    attachment.set("aliases", aliases);
+    let mut attachment = yaml_map();
+    attachment.unique_strings("aliases", aliases);
     attachment
 }
 
-fn key(writer: &mut Writer<'_>, network: &Value) -> String {
-    let name = text(&network["Name"]);
+fn network_key(writer: &mut DraftWriter<'_>, network: &Value) -> String {
+    let name = json_str(&network["Name"]);
     let is_external = !writer.owns(&network["Labels"]);
-    let wanted = if is_external { name } else { writer.short(name) };
-    writer.declared("networks", name, wanted, |writer, key| {
+    let preferred_key = if is_external { name } else { writer.strip_app_prefix(name) };
+    writer.declare_once("networks", name, preferred_key, |writer, key| {
         if name != "host" {
-            let (id, json) = (text(&network["Id"]).to_owned(), network.clone());
-            writer.application.networks.push(Object {
+            let (id, json) = (json_str(&network["Id"]).to_owned(), network.clone());
+            writer.application.networks.push(DockerObject {
                 id,
                 name: name.to_owned(),
                 is_external,
                 json,
             });
         }
-        subnets::remark_on_addresses(writer, key, network);
-        match is_external {
-            true => block().text("name", name).flag("external", true).done(),
-            false => declare(writer, key, network),
+        subnets::report_dropped_subnets(writer, key, network);
+        if is_external {
+            yaml_map().string("name", name).flag("external", true).build()
+        } else {
+            declare_network(writer, key, network)
         }
     })
 }
 
-fn declare(writer: &mut Writer<'_>, key: &str, network: &Value) -> Node {
-    let mut fields = Fields::new("Network", network);
+fn declare_network(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> YamlNode {
+    let mut fields = JsonFields::new("Network", network);
     fields.skip(&["Id", "Created", "Scope", "Containers", "Peers", "Services", "Status"]);
     fields.skip_default(
         "Driver",
-        if writer.application.kind.is_of_swarm() { "overlay" } else { "bridge" },
+        if writer.application.kind.is_swarm() { "overlay" } else { "bridge" },
     );
     fields.skip_default("IPAM.Driver", "default");
-    // Docker 28.0 to 28.2 say so of every overlay network, though all have IPv4.
+    // Docker 28.0 to 28.2 report `EnableIPv4: false` for every overlay network, although all of them have IPv4.
     if fields.take("EnableIPv4") == false && network["Driver"] != "overlay" {
         let text = "has no IPv4 on Docker; here it has";
-        writer.remarks.push(super::Remark::new(Weight::Difference, &["networks", key], text));
+        writer.diagnostics.push(super::Diagnostic::new(
+            Severity::Difference,
+            &["networks", key],
+            text,
+        ));
     }
-    let mut options = fields.pairs("Options");
-    options.retain(|(key, _)| !OPTIONS_OF_DOCKER.contains(&key.as_str()));
-    let subnets = fields.each("IPAM.Config", |config| {
-        let (info, whole) = (&writer.docker.info, config.whole());
-        let is_wanted = subnets::is_carried(info, writer.application, network, whole);
-        let subnet = config.text("Subnet");
+    let mut options = fields.take_pairs("Options");
+    options.retain(|(key, _)| !DOCKER_MANAGED_OPTIONS.contains(&key.as_str()));
+    let subnets = fields.map_items("IPAM.Config", |config| {
+        let (info, raw_config) = (&writer.docker.info, config.remaining());
+        let is_preserved = subnets::is_preserved(info, writer.application, network, raw_config);
+        let subnet = config.take_string("Subnet");
         if let Some((start, _)) = subnet.split_once('/') {
             let first = start.parse::<Ipv4Addr>().map(|start| Ipv4Addr::from(start.to_bits() | 1));
-            config.skip_default("Gateway", first.map_or(format!("{start}1"), |it| it.to_string()));
+            config.skip_default(
+                "Gateway",
+                first.map_or(format!("{start}1"), |address| address.to_string()),
+            );
         }
-        is_wanted.then(|| block().text("subnet", subnet).done())
+        is_preserved.then(|| yaml_map().string("subnet", subnet).build())
     });
-    let mut declared = block();
-    declared
-        .text("name", fields.text("Name"))
-        .text("driver", fields.text("Driver"))
+    let mut declaration = yaml_map();
+    declaration
+        .string("name", fields.take_string("Name"))
+        .string("driver", fields.take_string("Driver"))
         .pairs("driver_opts", options)
-        .flag("attachable", fields.flag("Attachable") && writer.application.kind.is_of_swarm())
-        .flag("internal", fields.flag("Internal"))
-        .flag("enable_ipv6", fields.flag("EnableIPv6"))
-        .block("ipam", block().list("config", subnets))
-        .pairs("labels", own_labels(fields.pairs("Labels")));
-    writer.remark_on_rest(&["networks", key], fields);
-    declared.done()
+        .flag("attachable", fields.take_bool("Attachable") && writer.application.kind.is_swarm())
+        .flag("internal", fields.take_bool("Internal"))
+        .flag("enable_ipv6", fields.take_bool("EnableIPv6"))
+        .nested("ipam", yaml_map().list("config", subnets))
+        .pairs("labels", user_labels(fields.take_pairs("Labels")));
+    writer.report_unconsumed(&["networks", key], fields);
+    declaration.build()
 }

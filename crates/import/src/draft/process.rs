@@ -1,80 +1,82 @@
-//! What services and containers say in the same form: variables, health checks, ulimits, logging.
+//! Converts the settings that have the same format in services and containers: environment, health check, ulimits and
+//! logging.
 
 use serde_json::Value;
 
-use super::Writer;
-use crate::Weight;
-use crate::fields::{Fields, texts};
-use crate::tree::{Block, block};
+use super::DraftWriter;
+use crate::Severity;
+use crate::fields::{JsonFields, json_strings};
+use crate::tree::{YamlMapBuilder, yaml_map};
 
-/// Leaves out what the image sets itself, if `inherits`: Docker has copied that into a container's list.
+/// Converts environment variables. If `includes_image_env` is set, the image's own variables are omitted: Docker copies
+/// them into a container's list.
 pub fn environment(
-    writer: &mut Writer<'_>,
+    writer: &mut DraftWriter<'_>,
     variables: Vec<String>,
     image: &Value,
-    inherits: bool,
-    service: &mut Block,
+    includes_image_env: bool,
+    service: &mut YamlMapBuilder,
 ) {
-    let of_image = texts(&image["Config"]["Env"]);
+    let image_env = json_strings(&image["Config"]["Env"]);
     let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
     let mut pairs = Vec::new();
-    for (place, variable) in variables.iter().enumerate() {
-        if variables[place + 1..].iter().any(|later| name(later) == name(variable)) {
+    for (index, variable) in variables.iter().enumerate() {
+        if variables[index + 1..].iter().any(|later| name(later) == name(variable)) {
             continue;
         }
         match variable.split_once('=') {
-            Some(_) if inherits && of_image.contains(variable) => {}
+            Some(_) if includes_image_env && image_env.contains(variable) => {}
             Some((key, value)) => pairs.push((key.to_owned(), value.to_owned())),
-            // In a file, a name alone would take its value from the shell.
-            None if image.is_null() || of_image.iter().any(|pair| name(pair) == *variable) => {
+            // In a Compose file, a name without a value would take its value from the shell.
+            None if image.is_null() || image_env.iter().any(|pair| name(pair) == *variable) => {
                 let text =
                     format!("{variable} is unset on Docker; here it has the image's value, if any");
-                writer.remark(Weight::Difference, &["environment"], text);
+                writer.report(Severity::Difference, &["environment"], text);
             }
             None => {}
         }
     }
     let placeholders = ["{{.Service.", "{{.Task.", "{{.Node."];
-    for (key, value) in pairs.iter().filter(|_| inherits) {
-        if placeholders.iter().any(|start| value.replace("{{ ", "{{").contains(start)) {
+    for (key, value) in pairs.iter().filter(|_| includes_image_env) {
+        if placeholders.iter().any(|prefix| value.replace("{{ ", "{{").contains(prefix)) {
             let text = "has a placeholder of Swarm, which is filled in here, but not for a plain container";
-            writer.remark(Weight::Difference, &["environment", key], text);
+            writer.report(Severity::Difference, &["environment", key], text);
         }
     }
     service.pairs("environment", pairs);
 }
 
-pub fn healthcheck(check: &mut Fields) -> Block {
-    let mut written = block();
-    written.texts("test", check.texts("Test"));
+pub fn healthcheck(check: &mut JsonFields) -> YamlMapBuilder {
+    let mut map = yaml_map();
+    map.strings("test", check.take_strings("Test"));
     for (field, key) in [
         ("Interval", "interval"),
         ("Timeout", "timeout"),
         ("StartPeriod", "start_period"),
         ("StartInterval", "start_interval"),
     ] {
-        written.duration(key, check.amount(field));
+        map.duration(key, check.take_nonzero(field));
     }
-    written.number("retries", check.amount("Retries"));
-    written
+    map.number("retries", check.take_nonzero("Retries"));
+    map
 }
 
-pub fn ulimits(fields: &mut Fields) -> Block {
-    let mut all = block();
-    fields.each("Ulimits", |limit| {
-        let mut sides = block();
-        sides.number("soft", limit.number("Soft").or(Some(0)));
-        sides.number("hard", limit.number("Hard").or(Some(0)));
-        all.block(&limit.text("Name"), &mut sides);
+pub fn ulimits(fields: &mut JsonFields) -> YamlMapBuilder {
+    let mut limits = yaml_map();
+    fields.map_items("Ulimits", |limit| {
+        let mut values = yaml_map();
+        values.number("soft", limit.take_i64("Soft").or(Some(0)));
+        values.number("hard", limit.take_i64("Hard").or(Some(0)));
+        limits.nested(&limit.take_string("Name"), &mut values);
         Some(())
     });
-    all
+    limits
 }
 
-pub fn logging(driver: &str, options: Vec<(String, String)>) -> Block {
-    let mut logging = block();
+pub fn logging(driver: &str, options: Vec<(String, String)>) -> YamlMapBuilder {
+    let mut logging = yaml_map();
     if driver != "json-file" || !options.is_empty() {
-        logging.text("driver", driver).pairs("options", options);
+        logging.string("driver", driver).pairs("options", options);
     }
     logging
 }

@@ -1,161 +1,170 @@
-//! A Swarm's service: its `ServiceSpec`, except what goes below `deploy`.
+//! Converts the `ServiceSpec` of a Swarm service, except for the `deploy` section.
 
-use cluster_compose::{Node, Value as Yaml};
+use cluster_compose::{YamlNode, YamlValue as Yaml};
 use serde_json::Value;
 
-use super::{Writer, deploy, images, mounts, networks, not_carried, own_labels, process, secrets};
-use crate::fields::{Fields, items, keys, text};
-use crate::tree::{Block, block, node};
-use crate::{Member, Weight};
+use super::{
+    DraftWriter, deploy, images, mounts, networks, not_imported_message, process, secrets,
+    user_labels,
+};
+use crate::fields::{JsonFields, json_array, json_keys, json_str};
+use crate::tree::{YamlMapBuilder, new_node, yaml_map};
+use crate::{ApplicationMember, Severity};
 
-/// Compose has them, and so do we.
-const UNKNOWN_TO_STACKS: [&str; 3] = ["group_add", "dns_opt", "oom_score_adj"];
+/// Keys that Compose and the cluster support, but that `docker stack deploy` may reject.
+const COMPOSE_ONLY_KEYS: [&str; 3] = ["group_add", "dns_opt", "oom_score_adj"];
 
-pub fn write(writer: &mut Writer<'_>, member: &Member) -> Node {
-    let mut spec = Fields::new("Spec", &member.json["Spec"]);
-    let mut service = block();
-    // `ForceUpdate` counts restarts.
+pub fn convert_service(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -> YamlNode {
+    let mut spec = JsonFields::new("Spec", &member.json["Spec"]);
+    let mut service = yaml_map();
+    // `ForceUpdate` is only a counter of forced restarts.
     spec.skip(&["Name", "TaskTemplate.ForceUpdate"]);
     spec.skip_default("TaskTemplate.Runtime", "container");
-    spec.within("TaskTemplate.ContainerSpec", |container| {
-        program(writer, container, &mut service);
-        rights(container, &mut service);
-        names(container, &mut service);
-        let mounts = container.each("Mounts", |mount| mounts::write(writer, mount, None));
-        mounts::add(mounts, &mut service);
-        secrets::write(writer, container, &mut service);
+    spec.with_object("TaskTemplate.ContainerSpec", |container| {
+        convert_process(writer, container, &mut service);
+        convert_security(container, &mut service);
+        convert_name_resolution(container, &mut service);
+        let mounts =
+            container.map_items("Mounts", |mount| mounts::convert_mount(writer, mount, None));
+        mounts::add_mounts(mounts, &mut service);
+        secrets::convert_references(writer, container, &mut service);
     });
-    let driver = spec.text("TaskTemplate.LogDriver.Name");
-    let options = spec.pairs("TaskTemplate.LogDriver.Options");
-    service.block("logging", &mut process::logging(&driver, options));
-    service.list("ports", ports(&mut spec, &member.json));
-    networks::of_service(writer, member, &mut spec, &mut service);
-    service.block("deploy", &mut deploy::write(writer, member, &mut spec));
+    let driver = spec.take_string("TaskTemplate.LogDriver.Name");
+    let options = spec.take_pairs("TaskTemplate.LogDriver.Options");
+    service.nested("logging", &mut process::logging(&driver, options));
+    service.list("ports", convert_ports(&mut spec, &member.json));
+    networks::convert_service_networks(writer, member, &mut spec, &mut service);
+    service.nested("deploy", &mut deploy::convert_deploy(writer, member, &mut spec));
 
-    for key in UNKNOWN_TO_STACKS.into_iter().filter(|key| service.has(key)) {
+    for key in COMPOSE_ONLY_KEYS.into_iter().filter(|key| service.contains_key(key)) {
         let text = "is honoured here; `docker stack deploy` may not know this key";
-        writer.remark(Weight::Note, &[key], text);
+        writer.report(Severity::Note, &[key], text);
     }
-    // Here 0 is a setting, too.
+    // For these fields 0 is a real setting, which the generic check for unconsumed fields would treat as unset.
     for field in ["TaskTemplate.Resources.SwapBytes", "TaskTemplate.Resources.MemorySwappiness"] {
-        if let Some(number) = spec.number(field) {
-            writer.remark(
-                Weight::Difference,
+        if let Some(number) = spec.take_i64(field) {
+            writer.report(
+                Severity::Difference,
                 &[],
-                not_carried(&format!("Spec.{field}"), &number.into()),
+                not_imported_message(&format!("Spec.{field}"), &number.into()),
             );
         }
     }
-    if matches!(text(&member.json["UpdateStatus"]["State"]), "updating" | "paused") {
+    if matches!(json_str(&member.json["UpdateStatus"]["State"]), "updating" | "paused") {
         let text = "its last update has not finished, so some tasks run older settings than these";
-        writer.remark(Weight::Difference, &[], text);
+        writer.report(Severity::Difference, &[], text);
     }
-    writer.remark_on_rest(&["services", &member.key], spec);
-    service.done()
+    writer.report_unconsumed(&["services", &member.key], spec);
+    service.build()
 }
 
-fn program(writer: &mut Writer<'_>, container: &mut Fields, service: &mut Block) {
-    let name = container.text("Image");
+fn convert_process(
+    writer: &mut DraftWriter<'_>,
+    container: &mut JsonFields,
+    service: &mut YamlMapBuilder,
+) {
+    let name = container.take_string("Image");
     let image = writer.docker.image(&name);
-    images::add(writer, &name, image);
-    service.text("image", &name);
-    match container.texts("Command").as_slice() {
-        [only] if only.is_empty() => service.put("entrypoint", node(Yaml::List(Vec::new()))),
-        words => service.texts("entrypoint", words),
+    images::add_image(writer, &name, image);
+    service.string("image", &name);
+    match container.take_strings("Command").as_slice() {
+        [only] if only.is_empty() => service.put("entrypoint", new_node(Yaml::List(Vec::new()))),
+        words => service.strings("entrypoint", words),
     };
-    service.texts("command", container.texts("Args"));
-    process::environment(writer, container.texts("Env"), image, false, service);
+    service.strings("command", container.take_strings("Args"));
+    process::environment(writer, container.take_strings("Env"), image, false, service);
     service
-        .text("working_dir", container.text("Dir"))
-        .text("user", container.text("User"))
-        .set("group_add", container.texts("Groups"))
-        .pairs("labels", own_labels(container.pairs("Labels")))
-        .flag("init", container.flag("Init"))
-        .flag("tty", container.flag("TTY"))
-        .flag("stdin_open", container.flag("OpenStdin"))
-        .text("stop_signal", container.text("StopSignal"))
-        .duration("stop_grace_period", container.number("StopGracePeriod"))
-        .block("healthcheck", &mut container.within("Healthcheck", process::healthcheck));
-    let mounts = items(container.peek("Mounts"));
+        .string("working_dir", container.take_string("Dir"))
+        .string("user", container.take_string("User"))
+        .unique_strings("group_add", container.take_strings("Groups"))
+        .pairs("labels", user_labels(container.take_pairs("Labels")))
+        .flag("init", container.take_bool("Init"))
+        .flag("tty", container.take_bool("TTY"))
+        .flag("stdin_open", container.take_bool("OpenStdin"))
+        .string("stop_signal", container.take_string("StopSignal"))
+        .duration("stop_grace_period", container.take_i64("StopGracePeriod"))
+        .nested("healthcheck", &mut container.with_object("Healthcheck", process::healthcheck));
+    let mounts = json_array(container.peek("Mounts"));
     let is_mounted = |path: &str| {
-        let same = |mount: &Value| {
-            text(&mount["Target"]).trim_end_matches('/') == path.trim_end_matches('/')
+        let has_target = |mount: &Value| {
+            json_str(&mount["Target"]).trim_end_matches('/') == path.trim_end_matches('/')
         };
-        mounts.iter().any(same)
+        mounts.iter().any(has_target)
     };
-    for path in keys(&image["Config"]["Volumes"]).filter(|path| !is_mounted(path)) {
+    for path in json_keys(&image["Config"]["Volumes"]).filter(|path| !is_mounted(path)) {
         let text = format!(
             "has a volume without a name at {path}; `--go` moves its data only if the task runs on this machine"
         );
-        writer.remark(Weight::Note, &["image"], text);
+        writer.report(Severity::Note, &["image"], text);
     }
 }
 
-fn rights(container: &mut Fields, service: &mut Block) {
+fn convert_security(container: &mut JsonFields, service: &mut YamlMapBuilder) {
     container.skip_default("Isolation", "default");
     service
-        .flag("read_only", container.flag("ReadOnly"))
-        .set("cap_add", container.texts("CapabilityAdd"))
-        .set("cap_drop", container.texts("CapabilityDrop"))
-        .pairs("sysctls", container.pairs("Sysctls"))
-        .block("ulimits", &mut process::ulimits(container))
-        .number("oom_score_adj", container.amount("OomScoreAdj"))
-        .set("security_opt", container.within("Privileges", security_options));
+        .flag("read_only", container.take_bool("ReadOnly"))
+        .unique_strings("cap_add", container.take_strings("CapabilityAdd"))
+        .unique_strings("cap_drop", container.take_strings("CapabilityDrop"))
+        .pairs("sysctls", container.take_pairs("Sysctls"))
+        .nested("ulimits", &mut process::ulimits(container))
+        .number("oom_score_adj", container.take_nonzero("OomScoreAdj"))
+        .unique_strings("security_opt", container.with_object("Privileges", security_options));
 }
 
-fn security_options(privileges: &mut Fields) -> Vec<String> {
+fn security_options(privileges: &mut JsonFields) -> Vec<String> {
     let mut options = Vec::new();
-    if privileges.flag("NoNewPrivileges") {
+    if privileges.take_bool("NoNewPrivileges") {
         options.push("no-new-privileges".to_owned());
     }
-    for (field, off, key) in
+    for (field, disabled_value, key) in
         [("Seccomp.Mode", "unconfined", "seccomp"), ("AppArmor.Mode", "disabled", "apparmor")]
     {
         privileges.skip_default(field, "default");
-        if privileges.peek(field) == off {
+        if privileges.peek(field) == disabled_value {
             privileges.skip(&[field]);
             options.push(format!("{key}=unconfined"));
         }
     }
-    // There are no SELinux labels here, so the other fields of the context are reported.
-    if privileges.flag("SELinuxContext.Disable") {
+    // The cluster does not use SELinux labels, so the other fields of the context stay unconsumed and are reported.
+    if privileges.take_bool("SELinuxContext.Disable") {
         options.push("label=disable".to_owned());
     }
     options
 }
 
-fn names(container: &mut Fields, service: &mut Block) {
-    // Each is a line of /etc/hosts.
-    let lines = container.texts("Hosts");
+fn convert_name_resolution(container: &mut JsonFields, service: &mut YamlMapBuilder) {
+    // Each entry has the format of a line in /etc/hosts.
+    let lines = container.take_strings("Hosts");
     let hosts = lines.iter().flat_map(|line| {
         let mut words = line.split_whitespace();
         let address = words.next().unwrap_or_default();
         words.map(move |name| format!("{name}:{address}"))
     });
     service
-        .text("hostname", container.text("Hostname"))
-        .set("extra_hosts", hosts.collect())
-        .set("dns", container.texts("DNSConfig.Nameservers"))
-        .set("dns_search", container.texts("DNSConfig.Search"))
-        .set("dns_opt", container.texts("DNSConfig.Options"));
+        .string("hostname", container.take_string("Hostname"))
+        .unique_strings("extra_hosts", hosts.collect())
+        .unique_strings("dns", container.take_strings("DNSConfig.Nameservers"))
+        .unique_strings("dns_search", container.take_strings("DNSConfig.Search"))
+        .unique_strings("dns_opt", container.take_strings("DNSConfig.Options"));
 }
 
-fn ports(spec: &mut Fields, service: &Value) -> Vec<Node> {
-    let wanted = items(spec.peek("EndpointSpec.Ports")).to_vec();
-    // Clients know the ports that the Swarm chose, so they stay.
-    let mut chosen: Vec<&Value> = items(&service["Endpoint"]["Ports"]).iter().collect();
-    chosen.retain(|port| !wanted.contains(port));
-    spec.each("EndpointSpec.Ports", |port| {
-        let (target, protocol) = (port.number("TargetPort"), port.text("Protocol"));
-        let published = port.amount("PublishedPort").or_else(|| {
-            let is_it =
-                |it: &&Value| it["TargetPort"].as_i64() == target && it["Protocol"] == *protocol;
-            chosen.remove(chosen.iter().position(is_it)?)["PublishedPort"].as_i64()
+fn convert_ports(spec: &mut JsonFields, service: &Value) -> Vec<YamlNode> {
+    let requested = json_array(spec.peek("EndpointSpec.Ports")).to_vec();
+    // Keep the ports that the Swarm assigned automatically, because clients already use them.
+    let mut assigned: Vec<&Value> = json_array(&service["Endpoint"]["Ports"]).iter().collect();
+    assigned.retain(|port| !requested.contains(port));
+    spec.map_items("EndpointSpec.Ports", |port| {
+        let (target, protocol) = (port.take_i64("TargetPort"), port.take_string("Protocol"));
+        let published = port.take_nonzero("PublishedPort").or_else(|| {
+            let is_match = |candidate: &&Value| {
+                candidate["TargetPort"].as_i64() == target && candidate["Protocol"] == *protocol
+            };
+            assigned.remove(assigned.iter().position(is_match)?)["PublishedPort"].as_i64()
         });
         port.skip_default("PublishMode", "ingress");
-        let mut written = block();
-        written.number("target", target).number("published", published);
-        written.text("protocol", if protocol == "tcp" { "" } else { &protocol });
-        Some(written.text("mode", port.text("PublishMode")).done())
+        let mut entry = yaml_map();
+        entry.number("target", target).number("published", published);
+        entry.string("protocol", if protocol == "tcp" { "" } else { &protocol });
+        Some(entry.string("mode", port.take_string("PublishMode")).build())
     })
 }

@@ -1,4 +1,5 @@
-//! What `--go` and `--back` share: both sides, the application's folder, and the phase that is noted there.
+//! The context that `--go` and `--back` share: the Docker and cluster clients, the application's directory, and its
+//! persisted phase.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -6,22 +7,24 @@ use std::time::{Duration, Instant};
 use cluster_client::{Client, Error};
 use serde_json::Value;
 
-use super::frontend::Frontend;
-use crate::engine::Engine;
-use crate::moving::progress::{Copies, Phase, Progress, Stored as _};
-use crate::moving::text;
+use super::frontend::MigrationFrontend;
+use crate::engine::DockerClient;
+use crate::migration::json_str;
+use crate::migration::progress::{
+    CopiedObjects, MigrationPhase, MigrationProgress, StateFile as _,
+};
 
-/// The first pause between two looks is short, since the application may be away meanwhile.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Polling starts with a short interval, because the wait may add to the application's downtime.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The flags of `import docker`, whose help describes them.
-pub struct Options {
+/// The flags of `import docker`. The command's help describes them.
+pub struct MigrationOptions {
     /// True for `--go`, false for `--back`.
     pub go: bool,
     pub keep_old_data: bool,
     pub overwrite_changes: bool,
-    /// Pairs of a volume and a node.
+    /// Pairs of a volume name and the node to copy its data from.
     pub data_from: Vec<(String, String)>,
     pub use_existing: Vec<String>,
     pub wait_timeout: Duration,
@@ -29,22 +32,23 @@ pub struct Options {
     pub host: Option<String>,
 }
 
-/// A run of `--go` or `--back`.
-pub struct Move<'a> {
+/// The state of one run of `--go` or `--back`.
+pub struct MigrationContext<'a> {
     pub name: &'a str,
-    pub options: &'a Options,
-    /// The application's own, as an absolute path.
-    pub folder: PathBuf,
-    pub docker: Engine,
-    /// Docker's `GET /info`.
+    pub options: &'a MigrationOptions,
+    /// The absolute path of the application's directory.
+    pub app_dir: PathBuf,
+    pub docker: DockerClient,
+    /// Docker's response to `GET /info`.
     pub info: Value,
     pub client: Client,
     pub cluster_id: String,
-    pub frontend: &'a mut dyn Frontend,
+    pub frontend: &'a mut dyn MigrationFrontend,
 }
 
-impl Move<'_> {
-    pub fn refuse_other_sides(&self, progress: &Progress) -> Result<(), Error> {
+impl MigrationContext<'_> {
+    /// Fails if the migration in `progress` was started with another cluster or another Docker.
+    pub fn ensure_same_endpoints(&self, progress: &MigrationProgress) -> Result<(), Error> {
         let (side, hint) = if progress.cluster != self.cluster_id {
             ("cluster", "choose its context with --context")
         } else if progress.docker != self.docker_id(progress.kind) {
@@ -53,78 +57,86 @@ impl Move<'_> {
             return Ok(());
         };
         let message =
-            format!("the move in {} was begun with another {side}", self.folder.display());
+            format!("the move in {} was begun with another {side}", self.app_dir.display());
         Err(Error::refused(message).hint(hint))
     }
 
-    /// Any manager speaks for a Swarm.
-    pub fn docker_id(&self, kind: crate::Kind) -> &str {
-        text(if kind.is_of_swarm() {
+    /// Returns the Swarm's ID for Swarm applications, so that any manager can resume a migration, and otherwise the
+    /// daemon's ID.
+    pub fn docker_id(&self, kind: crate::ApplicationKind) -> &str {
+        json_str(if kind.is_swarm() {
             &self.info["Swarm"]["Cluster"]["ID"]
         } else {
             &self.info["ID"]
         })
     }
 
-    pub fn say(&mut self, line: impl AsRef<str>) {
+    pub fn report(&mut self, line: impl AsRef<str>) {
         self.frontend.progress(line.as_ref());
     }
 
-    /// This command with another flag, for the user to type.
-    pub fn command(&self, flag: &str) -> String {
-        let mut words = vec!["clusterctl", "import", "docker", self.name, flag];
+    /// Returns the current command line with `flag` as its action, for use in hints.
+    pub fn command_with_flag(&self, flag: &str) -> String {
+        let mut args = vec!["clusterctl", "import", "docker", self.name, flag];
         let dir = self.options.dir.to_string_lossy();
         if dir != "import" {
-            words.extend(["--dir", &dir]);
+            args.extend(["--dir", &dir]);
         }
-        words.extend(self.options.host.iter().flat_map(|host| ["--host", host]));
-        line(words)
+        args.extend(self.options.host.iter().flat_map(|host| ["--host", host]));
+        shell_join(args)
     }
 
-    pub fn enter(&self, progress: &mut Progress, phase: Phase) -> Result<(), Error> {
+    pub fn enter_phase(
+        &self,
+        progress: &mut MigrationProgress,
+        phase: MigrationPhase,
+    ) -> Result<(), Error> {
         progress.phase = phase;
-        progress.write(&self.folder)
+        progress.write(&self.app_dir)
     }
 
-    pub fn copies(&self) -> Result<Copies, Error> {
-        Copies::read(&self.folder).map(Option::unwrap_or_default)
+    pub fn read_copied_objects(&self) -> Result<CopiedObjects, Error> {
+        CopiedObjects::read(&self.app_dir).map(Option::unwrap_or_default)
     }
 
-    pub fn patience(&self) -> Duration {
+    pub fn wait_timeout(&self) -> Duration {
         self.options.wait_timeout
     }
 }
 
-/// As a shell takes it.
-pub fn line<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
+/// Joins arguments into a command line with shell quoting.
+pub fn shell_join<'a>(args: impl IntoIterator<Item = &'a str>) -> String {
     let quoted = |word: &str| shlex::try_quote(word).map_or(word.to_owned(), String::from);
-    words.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
+    args.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
-/// A wait that is bounded in time.
-pub struct Wait {
-    begun: Instant,
-    bound: Duration,
+/// Paces a polling loop, and fails it after a timeout.
+pub struct BoundedPoller {
+    started: Instant,
+    timeout: Duration,
 }
 
-impl Wait {
-    pub fn at_most(bound: Duration) -> Self {
-        Self { begun: Instant::now(), bound }
+impl BoundedPoller {
+    pub fn new(timeout: Duration) -> Self {
+        Self { started: Instant::now(), timeout }
     }
 
-    /// Pauses before the next look. `state` says what is not over yet.
-    pub async fn more(&self, state: impl FnOnce() -> String) -> Result<(), Error> {
-        let waited = self.begun.elapsed();
-        if waited >= self.bound {
-            let message = format!("{}, after {} s", state(), waited.as_secs());
+    /// Sleeps until the next poll, or fails if the timeout has expired. `describe_pending` provides the error message.
+    pub async fn sleep_or_time_out(
+        &self,
+        describe_pending: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
+        let waited = self.started.elapsed();
+        if waited >= self.timeout {
+            let message = format!("{}, after {} s", describe_pending(), waited.as_secs());
             return Err(Error::timed_out(message).hint("--wait-timeout allows more time"));
         }
-        tokio::time::sleep((waited / 20).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        tokio::time::sleep((waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
         Ok(())
     }
 }
 
-/// How long a step took, for the user.
-pub fn since(begun: Instant) -> String {
-    format!("{:.1} s", begun.elapsed().as_secs_f64())
+/// Formats the time since `started` for progress messages.
+pub fn format_elapsed(started: Instant) -> String {
+    format!("{:.1} s", started.elapsed().as_secs_f64())
 }

@@ -1,4 +1,4 @@
-//! Stopping the application on Docker, and starting it there again. Nothing of it is removed.
+//! Stops the application on Docker and restores it there. Its services, containers and volumes are never removed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,53 +7,62 @@ use cluster_client::Error;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::context::{Move, Wait};
-use crate::Member;
-use crate::engine::{Engine, escaped};
-use crate::moving::data::{Anonymous, Folder};
-use crate::moving::order::stop_order;
-use crate::moving::progress::Progress;
-use crate::moving::{LABEL, items, specs, text};
+use super::context::{BoundedPoller, MigrationContext};
+use crate::ApplicationMember;
+use crate::engine::{DockerClient, percent_encode};
+use crate::migration::order::stop_order;
+use crate::migration::progress::MigrationProgress;
+use crate::migration::volume_plan::{AnonymousVolume, DataDir};
+use crate::migration::{IMPORT_LABEL, json_array, json_str, specs};
 
-/// So often a service may change between reading and writing it.
-const CONFLICTS_MAX: u32 = 10;
-/// What Docker gives a container to stop, unless it has a time of its own.
-const GRACE: Duration = Duration::from_secs(10);
-/// For ports that the cluster still holds, and containers whose namespaces others use.
-const START_WITHIN: Duration = Duration::from_secs(15);
+/// Maximum number of retries when a service changes between reading and updating it.
+const MAX_CONFLICT_RETRIES: u32 = 10;
+/// Docker's stop grace period for containers that do not set their own.
+const DEFAULT_STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Time limit for retrying a container start. The cluster may still hold its ports, or it may share the namespaces of a
+/// container that is not running yet.
+const START_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// None, unless this Docker manages a Swarm.
-pub async fn services(it: &Move<'_>) -> Result<Vec<Value>, Error> {
-    if it.info["Swarm"]["ControlAvailable"] != true {
+/// Lists the Swarm's services. Returns an empty list if this Docker is not a Swarm manager.
+pub async fn list_services(ctx: &MigrationContext<'_>) -> Result<Vec<Value>, Error> {
+    if ctx.info["Swarm"]["ControlAvailable"] != true {
         return Ok(Vec::new());
     }
-    Ok(items(&it.docker.get("/services").await?).to_vec())
+    Ok(json_array(&ctx.docker.get("/services").await?).to_vec())
 }
 
-fn time_to_stop(it: &Move<'_>, progress: &Progress) -> Duration {
-    let grace = |member: &Member| {
-        let of_service = &member.json["Spec"]["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"];
-        let of_container = member.json["Config"]["StopTimeout"].as_u64().map(Duration::from_secs);
-        of_service.as_u64().map(Duration::from_nanos).or(of_container).unwrap_or(GRACE)
+fn stop_timeout(ctx: &MigrationContext<'_>, progress: &MigrationProgress) -> Duration {
+    let grace = |member: &ApplicationMember| {
+        let service_grace =
+            &member.json["Spec"]["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"];
+        let container_grace =
+            member.json["Config"]["StopTimeout"].as_u64().map(Duration::from_secs);
+        service_grace
+            .as_u64()
+            .map(Duration::from_nanos)
+            .or(container_grace)
+            .unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
     };
-    it.patience() + progress.members.iter().map(grace).max().unwrap_or(GRACE)
+    ctx.wait_timeout()
+        + progress.members.iter().map(grace).max().unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
 }
 
 /// Returns when all containers of the application have stopped. A service stops before its dependencies, so that
 /// it can flush its last writes.
-pub async fn stop(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
-    let bound = time_to_stop(it, progress);
-    let docker = &it.docker.waiting(bound);
-    for volume in anonymous(progress) {
-        hold(it, progress, volume).await?;
+pub async fn stop(ctx: &MigrationContext<'_>, progress: &MigrationProgress) -> Result<(), Error> {
+    let timeout = stop_timeout(ctx, progress);
+    let docker = &ctx.docker.with_timeout(timeout);
+    for volume in anonymous_volumes(progress) {
+        retain_anonymous_volume(ctx, progress, volume).await?;
     }
-    let folder = &it.folder.display().to_string();
-    let stop = async |member: &Member| match progress.kind.is_of_swarm() {
-        true => update(docker, member, |service| specs::stopped(service, folder)).await,
-        false => {
-            // Else it would come back with the next start of Docker.
-            set_restart(docker, member, &json!({ "Name": "no" })).await?;
-            docker.post(&path(false, member, "/stop"), &Value::Null).await?;
+    let dir = &ctx.app_dir.display().to_string();
+    let stop_member = async |member: &ApplicationMember| {
+        if progress.kind.is_swarm() {
+            update_service(docker, member, |service| specs::stopped_spec(service, dir)).await
+        } else {
+            // Disable the restart policy, or the container would start again when Docker restarts.
+            set_restart_policy(docker, member, &json!({ "Name": "no" })).await?;
+            docker.post(&api_path(false, member, "/stop"), &Value::Null).await?;
             Ok(())
         }
     };
@@ -62,89 +71,107 @@ pub async fn stop(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
         stopped.extend(group.iter().copied().map(|member| member.name.as_str()));
         let mut stops = Vec::new();
         for member in group {
-            stops.push(stop(member));
+            stops.push(stop_member(member));
         }
         join_all(stops).await.into_iter().collect::<Result<(), Error>>()?;
-        let wait = Wait::at_most(bound);
+        let poller = BoundedPoller::new(timeout);
         loop {
-            let names = running(it, progress).await?;
+            let names = running_members(ctx, progress).await?;
             let Some(member) = names.iter().find(|name| stopped.contains(name)) else { break };
-            wait.more(|| format!("{member} still runs on Docker")).await?;
+            poller.sleep_or_time_out(|| format!("{member} still runs on Docker")).await?;
         }
     }
     Ok(())
 }
 
-/// After a stop that broke off: waits for the containers that Docker is still stopping. Else a service would get a
+/// Waits for the containers that Docker is still stopping after an interrupted stop. Otherwise a service would get a
 /// second task on the same data, and a container would stop after it was started.
-pub async fn settle(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
-    if !progress.kind.is_of_swarm() {
-        // Docker does not say which ones it is stopping. If this fails, starting them is still worth a try.
-        let _ = stop(it, progress).await;
+pub async fn finish_interrupted_stop(
+    ctx: &MigrationContext<'_>,
+    progress: &MigrationProgress,
+) -> Result<(), Error> {
+    if !progress.kind.is_swarm() {
+        // Docker does not report which containers it is stopping, so stop all of them. Ignore errors, because starting
+        // them may still succeed.
+        let _ = stop(ctx, progress).await;
         return Ok(());
     }
-    let wait = Wait::at_most(time_to_stop(it, progress));
-    let services = services(it).await?;
+    let poller = BoundedPoller::new(stop_timeout(ctx, progress));
+    let services = list_services(ctx).await?;
     let is_stopped = |name: &&str| {
-        services.iter().any(|it| it["Spec"]["Name"] == *name && specs::stopped_by(it).is_some())
+        services.iter().any(|service| {
+            service["Spec"]["Name"] == *name && specs::migration_dir(service).is_some()
+        })
     };
-    while let Some(member) = running(it, progress).await?.into_iter().find(is_stopped) {
-        wait.more(|| format!("{member} is still stopping on Docker")).await?;
+    while let Some(member) = running_members(ctx, progress).await?.into_iter().find(is_stopped) {
+        poller.sleep_or_time_out(|| format!("{member} is still stopping on Docker")).await?;
     }
     Ok(())
 }
 
-/// The names of the members that have a container which runs.
-pub async fn running<'a>(it: &Move<'_>, progress: &'a Progress) -> Result<Vec<&'a str>, Error> {
+/// Returns the names of the members that have a running container.
+pub async fn running_members<'a>(
+    ctx: &MigrationContext<'_>,
+    progress: &'a MigrationProgress,
+) -> Result<Vec<&'a str>, Error> {
     let mut names = Vec::new();
-    if progress.kind.is_of_swarm() {
-        let tasks = tasks(it, progress).await?;
-        let lives = |member: &&Member| {
-            tasks.iter().any(|task| task["ServiceID"] == member.id && specs::lives(task))
+    if progress.kind.is_swarm() {
+        let tasks = list_tasks(ctx, progress).await?;
+        let has_active_task = |member: &&ApplicationMember| {
+            tasks.iter().any(|task| task["ServiceID"] == member.id && specs::is_task_active(task))
         };
-        names.extend(progress.members.iter().filter(lives).map(|member| member.name.as_str()));
+        names.extend(
+            progress.members.iter().filter(has_active_task).map(|member| member.name.as_str()),
+        );
         return Ok(names);
     }
     for member in &progress.members {
-        let container = it.docker.find(&path(false, member, "/json")).await?;
-        names.extend(container.filter(specs::runs).map(|_| member.name.as_str()));
+        let container = ctx.docker.find(&api_path(false, member, "/json")).await?;
+        names.extend(container.filter(specs::is_container_active).map(|_| member.name.as_str()));
     }
     Ok(names)
 }
 
-async fn tasks(it: &Move<'_>, progress: &Progress) -> Result<Vec<Value>, Error> {
+async fn list_tasks(
+    ctx: &MigrationContext<'_>,
+    progress: &MigrationProgress,
+) -> Result<Vec<Value>, Error> {
     let ids: Vec<&str> = progress.members.iter().map(|member| member.id.as_str()).collect();
-    let filter = escaped(&json!({ "service": ids }).to_string());
-    Ok(items(&it.docker.get(&format!("/tasks?filters={filter}")).await?).to_vec())
+    let filter = percent_encode(&json!({ "service": ids }).to_string());
+    Ok(json_array(&ctx.docker.get(&format!("/tasks?filters={filter}")).await?).to_vec())
 }
 
-/// Gives each member its old spec.
-pub async fn restore(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
-    let docker = &it.docker.waiting(it.patience());
-    let restore = async |member: &Member| {
-        if progress.kind.is_of_swarm() {
-            let kept: Vec<&Anonymous> =
-                anonymous(progress).filter(|it| it.service == member.id).collect();
-            // The stop may not have got to it.
-            let spec = |now: &Value| match specs::stopped_by(now) {
+/// Restores each member's original spec.
+pub async fn restore(
+    ctx: &MigrationContext<'_>,
+    progress: &MigrationProgress,
+) -> Result<(), Error> {
+    let docker = &ctx.docker.with_timeout(ctx.wait_timeout());
+    let restore_member = async |member: &ApplicationMember| {
+        if progress.kind.is_swarm() {
+            let preserved: Vec<&AnonymousVolume> =
+                anonymous_volumes(progress).filter(|volume| volume.service == member.id).collect();
+            // An interrupted stop may not have modified this service.
+            let spec = |current: &Value| match specs::migration_dir(current) {
                 Some(_) => {
-                    let mut spec = specs::restored(&member.json, &kept, &progress.node_id);
-                    if let Some(node) = home(it, progress, member) {
-                        specs::constrain(&mut spec, &format!("node.id=={node}"));
+                    let mut spec =
+                        specs::restored_spec(&member.json, &preserved, &progress.node_id);
+                    if let Some(node) = pinned_node(ctx, progress, member) {
+                        specs::add_constraint(&mut spec, &format!("node.id=={node}"));
                     }
                     spec
                 }
-                None => now["Spec"].clone(),
+                None => current["Spec"].clone(),
             };
-            return update(docker, member, spec).await;
+            return update_service(docker, member, spec).await;
         }
-        set_restart(docker, member, &member.json["HostConfig"]["RestartPolicy"]).await?;
-        if !specs::runs(&member.json) {
+        set_restart_policy(docker, member, &member.json["HostConfig"]["RestartPolicy"]).await?;
+        if !specs::is_container_active(&member.json) {
             return Ok(());
         }
-        let wait = Wait::at_most(START_WITHIN);
-        while let Err(error) = docker.post(&path(false, member, "/start"), &Value::Null).await {
-            if wait.more(String::new).await.is_err() {
+        let poller = BoundedPoller::new(START_RETRY_TIMEOUT);
+        while let Err(error) = docker.post(&api_path(false, member, "/start"), &Value::Null).await {
+            if poller.sleep_or_time_out(String::new).await.is_err() {
                 return Err(error.into());
             }
         }
@@ -155,99 +182,119 @@ pub async fn restore(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
     for group in stop_order(&progress.members, &progress.depends_on).into_iter().rev() {
         let mut starts = Vec::new();
         for member in group {
-            starts.push(restore(member));
+            starts.push(restore_member(member));
         }
         results.extend(join_all(starts).await);
     }
     results.into_iter().collect::<Result<(), Error>>()?;
-    for volume in anonymous(progress) {
-        remove(docker, &format!("/containers/{}", holder(volume))).await?;
+    for volume in anonymous_volumes(progress) {
+        delete_if_exists(docker, &format!("/containers/{}", placeholder_name(volume))).await?;
     }
     Ok(())
 }
 
-fn home<'a>(it: &Move<'_>, progress: &Progress, member: &'a Member) -> Option<&'a str> {
-    specs::home(member, &progress.folders).filter(|_| it.info["Swarm"]["Nodes"] != 1)
+fn pinned_node<'a>(
+    ctx: &MigrationContext<'_>,
+    progress: &MigrationProgress,
+    member: &'a ApplicationMember,
+) -> Option<&'a str> {
+    specs::data_node(member, &progress.folders).filter(|_| ctx.info["Swarm"]["Nodes"] != 1)
 }
 
-/// Until each service that had a running task has one.
-pub async fn await_running(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
-    if !progress.kind.is_of_swarm() {
+/// Waits until each service that had a running task before the migration has one again.
+pub async fn await_running(
+    ctx: &mut MigrationContext<'_>,
+    progress: &MigrationProgress,
+) -> Result<(), Error> {
+    if !progress.kind.is_swarm() {
         return Ok(());
     }
-    for volume in anonymous(progress) {
+    for volume in anonymous_volumes(progress) {
         let (name, target) = (&volume.name, &volume.target);
-        it.say(format!(
+        ctx.report(format!(
             "notice: to keep its data at {target}, a service now names the volume {name}"
         ));
     }
     for member in &progress.members {
-        if let Some(node) = home(it, progress, member) {
+        if let Some(node) = pinned_node(ctx, progress, member) {
             let name = &member.name;
-            it.say(format!(
+            ctx.report(format!(
                 "notice: to keep its data, {name} now has the constraint node.id=={node}"
             ));
         }
     }
-    let runs = |task: &Value| task["Status"]["State"] == "running";
-    let wait = Wait::at_most(it.patience());
+    let is_running = |task: &Value| task["Status"]["State"] == "running";
+    let poller = BoundedPoller::new(ctx.wait_timeout());
     loop {
-        let tasks = tasks(it, progress).await?;
-        let is_missing = |member: &&Member| {
-            let runs_now = tasks.iter().any(|task| task["ServiceID"] == member.id && runs(task));
-            member.tasks.iter().any(runs) && !runs_now
+        let tasks = list_tasks(ctx, progress).await?;
+        let is_missing = |member: &&ApplicationMember| {
+            let is_running_now =
+                tasks.iter().any(|task| task["ServiceID"] == member.id && is_running(task));
+            member.tasks.iter().any(is_running) && !is_running_now
         };
         let Some(member) = progress.members.iter().find(is_missing) else { return Ok(()) };
         let name = &member.name;
-        let waited =
-            wait.more(|| format!("service {name} is back on Docker, but does not run")).await;
-        waited.map_err(|error| error.hint(format!("`docker service ps {name}` says why")))?;
+        let result = poller
+            .sleep_or_time_out(|| format!("service {name} is back on Docker, but does not run"))
+            .await;
+        result.map_err(|error| error.hint(format!("`docker service ps {name}` says why")))?;
     }
 }
 
-pub async fn refuse_removed(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
-    let is_service = progress.kind.is_of_swarm();
+pub async fn ensure_members_exist(
+    ctx: &MigrationContext<'_>,
+    progress: &MigrationProgress,
+) -> Result<(), Error> {
+    let is_service = progress.kind.is_swarm();
     for member in &progress.members {
-        let path = path(is_service, member, if is_service { "" } else { "/json" });
-        if it.docker.find(&path).await?.is_none() {
+        let path = api_path(is_service, member, if is_service { "" } else { "/json" });
+        if ctx.docker.find(&path).await?.is_none() {
             let message =
                 format!("{} was removed from Docker, so there is no way back", member.name);
             return Err(Error::refused(message).hint(
-                "deploy the application on Docker anew, and fetch its data with `clusterctl cp`",
+                "deploy the application on Docker again, and fetch its data with `clusterctl cp`",
             ));
         }
     }
     Ok(())
 }
 
-/// Their writes would be missed by the copy, and undone by the way back.
-pub async fn refuse_other_writers(
-    it: &Move<'_>,
-    members: &[Member],
-    folders: &[Folder],
+/// Fails if another container or service can write to one of the directories. The copy would miss its writes, and a
+/// rollback would undo them.
+pub async fn ensure_no_other_writers(
+    ctx: &MigrationContext<'_>,
+    members: &[ApplicationMember],
+    dirs: &[DataDir],
 ) -> Result<(), Error> {
-    let is_own = |id: &Value| members.iter().any(|member| *id == member.id);
+    let is_member = |id: &Value| members.iter().any(|member| *id == member.id);
     let mut writers: Vec<(String, String)> = Vec::new();
-    for container in items(&it.docker.get("/containers/json").await?) {
-        if !is_own(&container["Id"]) && !is_own(&container["Labels"]["com.docker.swarm.service.id"])
+    for container in json_array(&ctx.docker.get("/containers/json").await?) {
+        if !is_member(&container["Id"])
+            && !is_member(&container["Labels"]["com.docker.swarm.service.id"])
         {
             let name =
-                format!("container {}", text(&container["Names"][0]).trim_start_matches('/'));
-            let written = items(&container["Mounts"]).iter().filter(|mount| mount["RW"] == true);
-            writers.extend(written.map(|mount| (name.clone(), folder_of(it, mount, "Name"))));
+                format!("container {}", json_str(&container["Names"][0]).trim_start_matches('/'));
+            let writable =
+                json_array(&container["Mounts"]).iter().filter(|mount| mount["RW"] == true);
+            writers
+                .extend(writable.map(|mount| (name.clone(), mount_host_path(ctx, mount, "Name"))));
         }
     }
-    for service in services(it).await?.iter().filter(|service| !is_own(&service["ID"])) {
+    for service in list_services(ctx).await?.iter().filter(|service| !is_member(&service["ID"])) {
         let spec = &service["Spec"];
-        if spec["Mode"]["Replicated"]["Replicas"] != 0 && specs::stopped_by(service).is_none() {
-            let name = format!("service {}", text(&spec["Name"]));
-            let mounts = items(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"]).iter();
-            let written = mounts.filter(|mount| mount["ReadOnly"] != true);
-            writers.extend(written.map(|mount| (name.clone(), folder_of(it, mount, "Source"))));
+        if spec["Mode"]["Replicated"]["Replicas"] != 0 && specs::migration_dir(service).is_none() {
+            let name = format!("service {}", json_str(&spec["Name"]));
+            let mounts = json_array(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"]).iter();
+            let writable = mounts.filter(|mount| mount["ReadOnly"] != true);
+            writers.extend(
+                writable.map(|mount| (name.clone(), mount_host_path(ctx, mount, "Source"))),
+            );
         }
     }
-    for Folder { volume, path, .. } in folders {
-        if let Some((name, _)) = writers.iter().find(|(_, it)| Path::new(it).starts_with(path)) {
+    for DataDir { volume, path, .. } in dirs {
+        if let Some((name, _)) =
+            writers.iter().find(|(_, written_dir)| Path::new(written_dir).starts_with(path))
+        {
             let message =
                 format!("{name} on Docker writes {path} too, the data of volume {volume}");
             return Err(Error::refused(message).hint("stop it first"));
@@ -256,17 +303,22 @@ pub async fn refuse_other_writers(
     Ok(())
 }
 
-/// `key` has the name, if the mount is of a volume.
-fn folder_of(it: &Move<'_>, mount: &Value, key: &str) -> String {
-    match mount["Type"] == "volume" {
-        true => format!("{}/volumes/{}/_data", text(&it.info["DockerRootDir"]), text(&mount[key])),
-        false => text(&mount["Source"]).to_owned(),
+/// Returns the host path of a mount. For a volume mount, `name_field` is the field that holds the volume's name.
+fn mount_host_path(ctx: &MigrationContext<'_>, mount: &Value, name_field: &str) -> String {
+    if mount["Type"] == "volume" {
+        format!(
+            "{}/volumes/{}/_data",
+            json_str(&ctx.info["DockerRootDir"]),
+            json_str(&mount[name_field])
+        )
+    } else {
+        json_str(&mount["Source"]).to_owned()
     }
 }
 
-async fn update(
-    docker: &Engine,
-    member: &Member,
+async fn update_service(
+    docker: &DockerClient,
+    member: &ApplicationMember,
     spec: impl Fn(&Value) -> Value,
 ) -> Result<(), Error> {
     if specs::is_job(&member.json) {
@@ -274,65 +326,82 @@ async fn update(
     }
     let mut conflicts = 0;
     loop {
-        let now = docker.get(&path(true, member, "")).await?;
-        let wanted = spec(&now);
-        if wanted == now["Spec"] {
+        let current = docker.get(&api_path(true, member, "")).await?;
+        let desired = spec(&current);
+        if desired == current["Spec"] {
             return Ok(());
         }
-        let update = path(true, member, &format!("/update?version={}", now["Version"]["Index"]));
-        match docker.post(&update, &wanted).await {
+        let update_path =
+            api_path(true, member, &format!("/update?version={}", current["Version"]["Index"]));
+        match docker.post(&update_path, &desired).await {
             Err(error)
-                if error.to_string().ends_with("out of sequence") && conflicts < CONFLICTS_MAX =>
+                if error.to_string().ends_with("out of sequence")
+                    && conflicts < MAX_CONFLICT_RETRIES =>
             {
                 conflicts += 1;
             }
-            done => return Ok(done.map(drop)?),
+            result => return Ok(result.map(drop)?),
         }
     }
 }
 
-async fn set_restart(docker: &Engine, member: &Member, policy: &Value) -> Result<(), Error> {
-    docker.post(&path(false, member, "/update"), &json!({ "RestartPolicy": policy })).await?;
+async fn set_restart_policy(
+    docker: &DockerClient,
+    member: &ApplicationMember,
+    policy: &Value,
+) -> Result<(), Error> {
+    docker.post(&api_path(false, member, "/update"), &json!({ "RestartPolicy": policy })).await?;
     Ok(())
 }
 
-fn path(is_service: bool, member: &Member, rest: &str) -> String {
-    format!("/{}/{}{rest}", if is_service { "services" } else { "containers" }, escaped(&member.id))
+fn api_path(is_service: bool, member: &ApplicationMember, suffix: &str) -> String {
+    format!(
+        "/{}/{}{suffix}",
+        if is_service { "services" } else { "containers" },
+        percent_encode(&member.id)
+    )
 }
 
-fn anonymous(progress: &Progress) -> impl Iterator<Item = &Anonymous> {
-    progress.folders.iter().filter_map(|folder| folder.anonymous.as_ref())
+fn anonymous_volumes(progress: &MigrationProgress) -> impl Iterator<Item = &AnonymousVolume> {
+    progress.folders.iter().filter_map(|dir| dir.anonymous.as_ref())
 }
 
-fn holder(volume: &Anonymous) -> String {
+fn placeholder_name(volume: &AnonymousVolume) -> String {
     format!("clusterctl-keeps-{}", volume.name.chars().take(12).collect::<String>())
 }
 
-/// A Swarm removes the anonymous volumes of a task with it, unless another container has them. This one never runs.
-async fn hold(it: &Move<'_>, progress: &Progress, volume: &Anonymous) -> Result<(), Error> {
-    let name = holder(volume);
-    if it.docker.find(&format!("/containers/{name}/json")).await?.is_some() {
+/// Creates a placeholder container that mounts the volume and never runs. A Swarm removes a task's anonymous volumes
+/// together with the task, unless another container refers to them.
+async fn retain_anonymous_volume(
+    ctx: &MigrationContext<'_>,
+    progress: &MigrationProgress,
+    volume: &AnonymousVolume,
+) -> Result<(), Error> {
+    let name = placeholder_name(volume);
+    if ctx.docker.find(&format!("/containers/{name}/json")).await?.is_some() {
         return Ok(());
     }
-    // Docker would make an empty one of this name.
-    it.docker.get(&format!("/volumes/{}", escaped(&volume.name))).await?;
-    let filter = escaped(&json!({ "volume": [volume.name] }).to_string());
-    let users = it.docker.get(&format!("/containers/json?all=1&filters={filter}")).await?;
-    let own = anonymous(progress).filter(|other| other.service == volume.service);
-    let mounts: Vec<Value> =
-        own.map(|it| json!({ "Type": "volume", "Source": it.name, "Target": it.target })).collect();
+    // Check that the volume exists, or Docker would create an empty volume with this name.
+    ctx.docker.get(&format!("/volumes/{}", percent_encode(&volume.name))).await?;
+    let filter = percent_encode(&json!({ "volume": [volume.name] }).to_string());
+    let users = ctx.docker.get(&format!("/containers/json?all=1&filters={filter}")).await?;
+    let service_volumes =
+        anonymous_volumes(progress).filter(|other| other.service == volume.service);
+    let mounts: Vec<Value> = service_volumes
+        .map(|mount| json!({ "Type": "volume", "Source": mount.name, "Target": mount.target }))
+        .collect();
     let container = json!({
         "Image": users[0]["ImageID"],
         "Entrypoint": ["/never-runs"],
-        "Labels": { LABEL: it.name },
+        "Labels": { IMPORT_LABEL: ctx.name },
         "HostConfig": { "Mounts": mounts, "NetworkMode": "none" },
     });
-    it.docker.post(&format!("/containers/create?name={name}"), &container).await?;
+    ctx.docker.post(&format!("/containers/create?name={name}"), &container).await?;
     Ok(())
 }
 
-/// Of what a move has made. Fine if it is gone.
-pub async fn remove(docker: &Engine, path: &str) -> Result<(), Error> {
+/// Deletes an object that the migration created on Docker, and succeeds if it no longer exists.
+pub async fn delete_if_exists(docker: &DockerClient, path: &str) -> Result<(), Error> {
     match docker.delete(path).await {
         Err(error) if error.status() != Some(404) => Err(error.into()),
         _ => Ok(()),

@@ -1,4 +1,5 @@
-//! The traits through which a move prints and uses other commands of `clusterctl`. Single RPCs go through [`Client`].
+//! The traits through which a migration prints output and calls other `clusterctl` commands. Individual RPCs use
+//! [`Client`] directly.
 
 use std::io::Read;
 
@@ -10,29 +11,29 @@ use cluster_pb::control::v1::{ExecStart, NodeImages, StoredFile, Volume};
 use cluster_pb::types::v1::Service;
 
 use crate::Application;
-use crate::engine::Engine;
+use crate::engine::DockerClient;
 
-/// Prints the progress and the result of a move.
-pub trait Reporter {
+/// Prints the progress and the result of a migration.
+pub trait ProgressReporter {
     fn progress(&mut self, line: &str);
     fn error(&mut self, error: &Error);
     /// Prints a line to standard output.
     fn result(&mut self, line: &str) -> Result<(), Error>;
 }
 
-/// The operations that a move shares with other commands.
+/// The operations that a migration shares with other commands.
 #[async_trait(?Send)]
-pub trait Frontend: Reporter {
-    async fn connect_docker(&self) -> Result<Engine, Error>;
+pub trait MigrationFrontend: ProgressReporter {
+    async fn connect_docker(&self) -> Result<DockerClient, Error>;
     fn connect_cluster(&self) -> Result<Client, Error>;
     /// Writes and reviews the application's Compose files, as `import docker APPLICATION` does.
-    async fn review(&self, docker: &Engine) -> Result<Option<Application>, Error>;
+    async fn review(&self, docker: &DockerClient) -> Result<Option<Application>, Error>;
     async fn read_cluster(&self, client: &mut Client) -> Result<Box<dyn ClusterView>, Error>;
     /// Runs `stack deploy` with these arguments.
     async fn deploy_stack(&mut self, args: &[String]) -> Result<(), Error>;
-    /// Succeeds also if the stack does not exist.
+    /// Removes a stack, and succeeds if it does not exist.
     async fn remove_stack(&mut self, client: &mut Client, stack: &str) -> Result<(), Error>;
-    /// Loads an image archive on one worker, or on all.
+    /// Loads an image archive on the worker `node`, or on all workers if `node` is `None`.
     async fn load_images(
         &self,
         archive: Box<dyn Read + Send>,
@@ -49,9 +50,9 @@ pub trait ClusterView {
     fn volumes(&self) -> &[Volume];
     fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile>;
     fn has(&self, kind: ExternalKind, name: &str) -> bool;
-    /// Reads the files that these arguments of `stack deploy` name. Volumes of an earlier attempt are ignored, and the
-    /// directories beside the files count as imported.
+    /// Parses the files that these `stack deploy` arguments refer to. Volumes of an earlier attempt are ignored, and
+    /// the directories next to the files are treated as imported volumes.
     fn read_stack(&self, args: &[String]) -> Result<Stack, Error>;
-    /// Makes the checks of `stack deploy`, and changes nothing in the cluster.
+    /// Runs the checks of `stack deploy` without changing the cluster.
     async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error>;
 }

@@ -1,4 +1,5 @@
-//! Images: those that only Docker has, the digests of the others, and that of this program.
+//! Makes images available in the cluster: copies local-only images, pins registry images by digest, and loads the
+//! helper image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
@@ -15,169 +16,190 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
 
-use super::context::{Move, Wait};
-use super::plan::Plan;
+use super::context::{BoundedPoller, MigrationContext};
+use super::plan::MigrationPlan;
 use crate::Application;
 use crate::digests::{RepoDigest, is_public, repo_digest};
-use crate::engine::escaped;
-use crate::moving::additions::{Addition, Additions, container};
-use crate::moving::data::Folder;
-use crate::moving::progress::Stored as _;
-use crate::moving::{helper, text};
+use crate::engine::percent_encode;
+use crate::migration::overrides::{ComposeOverrides, ServiceOverride, container_spec};
+use crate::migration::progress::StateFile as _;
+use crate::migration::volume_plan::DataDir;
+use crate::migration::{helper_image, json_str};
 
-const UNLOADED_WITHIN: Duration = Duration::from_secs(10);
+const HELPER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where the workers get the images from.
+/// The source from which the workers get each image.
 #[derive(Default)]
-pub struct Origins {
-    /// From Docker: their names, and their ids there.
+pub struct ImageSources {
+    /// Images that must be copied from Docker, as a map from name to Docker image ID.
     pub unpublished: BTreeMap<String, String>,
-    /// From a registry, where the tag may lead to something else by now.
-    pub digests: Additions,
+    /// Digest pins for registry images, whose tags may point to other images by now.
+    pub digests: ComposeOverrides,
 }
 
-pub async fn inspect(it: &Move<'_>, image: &str) -> Result<Option<Value>, Error> {
-    Ok(it.docker.find(&format!("/images/{}/json", escaped(image))).await?)
+pub async fn inspect(ctx: &MigrationContext<'_>, image: &str) -> Result<Option<Value>, Error> {
+    Ok(ctx.docker.find(&format!("/images/{}/json", percent_encode(image))).await?)
 }
 
-pub async fn origins(
-    it: &mut Move<'_>,
+pub async fn resolve_sources(
+    ctx: &mut MigrationContext<'_>,
     stack: &Stack,
     application: &Application,
-) -> Result<Origins, Error> {
-    let mut origins = Origins::default();
-    for member in &stack.services {
-        let name = container(member).map_or("", |container| container.image.as_str());
+) -> Result<ImageSources, Error> {
+    let mut sources = ImageSources::default();
+    for service in &stack.services {
+        let name = container_spec(service).map_or("", |container| container.image.as_str());
         if name.contains('@') {
             continue;
         }
-        // A container runs what its tag led to when it was made.
-        let mut old = application.members.iter().filter(|old| old.key == member.key);
-        let old = old.find(|old| old.json["Config"]["Image"] == name);
-        let ran = old.map_or(name, |old| text(&old.json["Image"]));
-        // With containerd's store, a build drops the image that a container runs.
-        let image = match inspect(it, ran).await? {
-            None if ran != name => inspect(it, name).await?,
+        // A container runs the image that its tag pointed to when the container was created.
+        let mut docker_member =
+            application.members.iter().filter(|docker_member| docker_member.key == service.key);
+        let docker_member =
+            docker_member.find(|docker_member| docker_member.json["Config"]["Image"] == name);
+        let running_image =
+            docker_member.map_or(name, |docker_member| json_str(&docker_member.json["Image"]));
+        // With the containerd image store, a rebuild deletes the image that a container runs.
+        let image = match inspect(ctx, running_image).await? {
+            None if running_image != name => inspect(ctx, name).await?,
             image => image,
         };
         let Some(image) = image else { continue };
         let digest = match repo_digest(name, &image) {
             Some(RepoDigest::Published(digest)) => Some(digest),
             Some(RepoDigest::Unconfirmed(digest)) => {
-                is_in_registry(it, name, digest).await?.then_some(digest)
+                is_in_registry(ctx, name, digest).await?.then_some(digest)
             }
             None => None,
         };
         match digest {
             Some(digest) => {
-                let pinned =
-                    Addition { image: Some(format!("{name}@{digest}")), ..Addition::default() };
-                origins.digests.0.insert(member.key.clone(), pinned);
+                let pinned = ServiceOverride {
+                    image: Some(format!("{name}@{digest}")),
+                    ..ServiceOverride::default()
+                };
+                sources.digests.0.insert(service.key.clone(), pinned);
             }
             None => {
-                let tagged = inspect(it, name).await?;
-                origins
+                let tagged = inspect(ctx, name).await?;
+                sources
                     .unpublished
-                    .extend(tagged.map(|it| (name.to_owned(), text(&it["Id"]).to_owned())));
+                    .extend(tagged.map(|json| (name.to_owned(), json_str(&json["Id"]).to_owned())));
             }
         }
     }
-    Ok(origins)
+    Ok(sources)
 }
 
-/// Asks Docker first, which can look up any digest but has no login. The workers have the cluster's logins, but can only
-/// look up tags.
-async fn is_in_registry(it: &mut Move<'_>, name: &str, digest: &str) -> Result<bool, Error> {
-    if is_public(&it.docker, name, digest).await {
+/// Whether the registry has this digest. Queries through Docker first, which can look up any digest but has no
+/// credentials. The workers have the cluster's credentials, but can only look up tags.
+async fn is_in_registry(
+    ctx: &mut MigrationContext<'_>,
+    name: &str,
+    digest: &str,
+) -> Result<bool, Error> {
+    if is_public(&ctx.docker, name, digest).await {
         return Ok(true);
     }
     let request = ResolveImageRequest { image: name.to_owned(), credentials: None };
-    let found = it.client.resolve_image(request).await?;
-    Ok(!found.loaded && found.digest == digest)
+    let resolved = ctx.client.resolve_image(request).await?;
+    Ok(!resolved.loaded && resolved.digest == digest)
 }
 
-/// Hands the workers what no registry has, unless an earlier attempt did.
-pub async fn load(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
-    let mut copies = it.copies()?;
+/// Loads the images that no registry has on the workers, unless an earlier attempt already did.
+pub async fn load_unpublished(
+    ctx: &mut MigrationContext<'_>,
+    plan: &MigrationPlan,
+) -> Result<(), Error> {
+    let mut copies = ctx.read_copied_objects()?;
     for (name, id) in &plan.unpublished {
-        let loaded = digest_everywhere(it, name).await?.map(|digest| (id.clone(), digest));
+        let loaded = common_digest(ctx, name).await?.map(|digest| (id.clone(), digest));
         if loaded.is_some() && loaded.as_ref() == copies.images.get(name) {
             continue;
         }
-        let sent = send(it, name).await;
+        let sent = stream_image(ctx, name).await;
         sent.map_err(|error| Error { message: format!("image {name}: {error}"), ..error })?;
-        it.say(format!("image {name} is loaded on the workers that are ready; deploys do not ask a registry for this name"));
-        if let Some(digest) = digest_everywhere(it, name).await? {
-            if loaded.is_some_and(|(_, before)| before != digest) {
-                it.say(format!("notice: on the workers, {name} was another image until now"));
+        ctx.report(format!("image {name} is loaded on the workers that are ready; deploys do not ask a registry for this name"));
+        if let Some(digest) = common_digest(ctx, name).await? {
+            if loaded.is_some_and(|(_, previous)| previous != digest) {
+                ctx.report(format!("notice: on the workers, {name} was another image until now"));
             }
             copies.images.insert(name.clone(), (id.clone(), digest));
-            copies.write(&it.folder)?;
+            copies.write(&ctx.app_dir)?;
         }
     }
     Ok(())
 }
 
-/// What a name leads to, if that is the same on all workers.
-async fn digest_everywhere(it: &mut Move<'_>, name: &str) -> Result<Option<String>, Error> {
-    let nodes = it.client.list_images(ListImagesRequest::default()).await?.nodes;
-    let whole = |name: &str| {
+/// Returns the digest of an image name, if all workers that respond report the same digest.
+async fn common_digest(
+    ctx: &mut MigrationContext<'_>,
+    name: &str,
+) -> Result<Option<String>, Error> {
+    let nodes = ctx.client.list_images(ListImagesRequest::default()).await?.nodes;
+    let normalize = |name: &str| {
         let tag = name.rsplit_once(':').map(|(_, tag)| tag).filter(|tag| !tag.contains('/'));
         format!("{}:{}", repository(name), tag.unwrap_or("latest"))
     };
     let digest = |node: NodeImages| {
-        node.images.into_iter().find(|image| whole(&image.name) == whole(name)).map(|it| it.digest)
+        node.images
+            .into_iter()
+            .find(|image| normalize(&image.name) == normalize(name))
+            .map(|matched| matched.digest)
     };
-    let answering = nodes.into_iter().filter(|node| node.error.is_empty());
-    let mut digests: BTreeSet<Option<String>> = answering.map(digest).collect();
+    let responding = nodes.into_iter().filter(|node| node.error.is_empty());
+    let mut digests: BTreeSet<Option<String>> = responding.map(digest).collect();
     Ok(digests.pop_first().filter(|_| digests.is_empty()).flatten())
 }
 
-/// From Docker to the workers, without a file in between.
-async fn send(it: &Move<'_>, name: &str) -> Result<(), Error> {
-    let no_pipe = |error: io::Error| Error::refused("making a pipe").cause(error.to_string());
-    let (reader, writer) = io::pipe().map_err(no_pipe)?;
-    let mut writer = pipe::Sender::from_owned_fd(writer.into()).map_err(no_pipe)?;
-    // Docker packs all of it before it answers.
-    let docker = it.docker.waiting(it.patience() * 10);
-    // Without a tag, it would pack all tags.
+/// Streams an image from Docker to the workers, without a temporary file.
+async fn stream_image(ctx: &MigrationContext<'_>, name: &str) -> Result<(), Error> {
+    let pipe_error = |error: io::Error| Error::refused("creating a pipe").cause(error.to_string());
+    let (reader, writer) = io::pipe().map_err(pipe_error)?;
+    let mut writer = pipe::Sender::from_owned_fd(writer.into()).map_err(pipe_error)?;
+    // Docker builds the whole archive before it responds.
+    let docker = ctx.docker.with_timeout(ctx.wait_timeout() * 10);
+    // Without a tag, Docker would export all tags of the repository.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-    let path =
-        format!("/images/get?names={}{}", escaped(name), if has_tag { "" } else { ":latest" });
+    let path = format!(
+        "/images/get?names={}{}",
+        percent_encode(name),
+        if has_tag { "" } else { ":latest" }
+    );
     let fetch = async move {
         let mut download = docker.download(&path).await?;
-        while let Some(part) = download.next().await? {
-            // The other end says why it has stopped reading.
-            if writer.write_all(&part).await.is_err() {
+        while let Some(chunk) = download.next_chunk().await? {
+            // The upload reports the reason why it stopped reading.
+            if writer.write_all(&chunk).await.is_err() {
                 break;
             }
         }
         Ok::<(), Error>(())
     };
-    let put = it.frontend.load_images(Box::new(reader), None);
-    let ((), nodes) = tokio::try_join!(fetch, put)?;
-    refuse_failure(&nodes)
+    let upload = ctx.frontend.load_images(Box::new(reader), None);
+    let ((), nodes) = tokio::try_join!(fetch, upload)?;
+    ensure_loaded(&nodes)
 }
 
-fn refuse_failure(nodes: &[NodeImages]) -> Result<(), Error> {
+fn ensure_loaded(nodes: &[NodeImages]) -> Result<(), Error> {
     nodes.iter().find(|node| !node.error.is_empty()).map_or(Ok(()), |node| {
         Err(Error::refused(format!("{} did not load it", node.node_name)).cause(node.error.clone()))
     })
 }
 
 pub fn helper_archive(name: &str) -> Result<Vec<u8>, Error> {
-    helper::archive(name).map_err(|error| {
+    helper_image::build_archive(name).map_err(|error| {
         Error::refused("packing this program as an image").cause(error.to_string())
     })
 }
 
-/// This program, for the machines with these folders.
-pub async fn load_helper(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
-    let archive = helper_archive(&helper::name(it.name))?;
-    for node in nodes_of(folders) {
+/// Loads the helper image on the workers that have these directories.
+pub async fn load_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) -> Result<(), Error> {
+    let archive = helper_archive(&helper_image::image_name(ctx.name))?;
+    for node in nodes_of(dirs) {
         let archive = Box::new(Cursor::new(archive.clone()));
-        let nodes = it.frontend.load_images(archive, Some(node)).await;
-        nodes.and_then(|nodes| refuse_failure(&nodes)).map_err(|error| Error {
+        let nodes = ctx.frontend.load_images(archive, Some(node)).await;
+        nodes.and_then(|nodes| ensure_loaded(&nodes)).map_err(|error| Error {
             message: format!(
                 "the image of this program, which copies data back on {node}: {error}"
             ),
@@ -187,27 +209,30 @@ pub async fn load_helper(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Er
     Ok(())
 }
 
-/// A worker refuses until it has cleaned up after the last container. If that takes long, the image stays until its disk
-/// is full.
-pub async fn unload_helper(it: &mut Move<'_>, folders: &[Folder]) {
-    let wait = Wait::at_most(UNLOADED_WITHIN);
-    for node in nodes_of(folders) {
-        let request =
-            RemoveImagesRequest { node: node.to_owned(), image: helper::name(it.name), all: false };
-        let keeps = |node: &NodeImages| !node.error.is_empty() && !is_image_absent(node);
-        while it
+/// Removes the helper image. A worker rejects the removal until it has cleaned up the last container. After a timeout,
+/// the image remains until the worker's disk is full.
+pub async fn unload_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) {
+    let poller = BoundedPoller::new(HELPER_REMOVAL_TIMEOUT);
+    for node in nodes_of(dirs) {
+        let request = RemoveImagesRequest {
+            node: node.to_owned(),
+            image: helper_image::image_name(ctx.name),
+            all: false,
+        };
+        let still_has_image = |node: &NodeImages| !node.error.is_empty() && !is_image_absent(node);
+        while ctx
             .client
             .remove_images(request.clone())
             .await
-            .is_ok_and(|done| done.nodes.iter().any(keeps))
+            .is_ok_and(|response| response.nodes.iter().any(still_has_image))
         {
-            if wait.more(String::new).await.is_err() {
+            if poller.sleep_or_time_out(String::new).await.is_err() {
                 break;
             }
         }
     }
 }
 
-fn nodes_of(folders: &[Folder]) -> BTreeSet<&str> {
-    folders.iter().map(|folder| folder.node.as_str()).collect()
+fn nodes_of(dirs: &[DataDir]) -> BTreeSet<&str> {
+    dirs.iter().map(|dir| dir.node.as_str()).collect()
 }

@@ -1,4 +1,4 @@
-//! The plan of a move: `checks` builds it, and the steps of `--go` follow it.
+//! The migration plan: `preflight` builds it, and the steps of `--go` follow it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,25 +7,26 @@ use cluster_compose::stack::Stack;
 
 use super::frontend::ClusterView;
 use crate::Application;
-use crate::moving::data::{Folder, Wanted};
+use crate::migration::volume_plan::{DataDir, PlannedVolume};
 
-/// A move that nothing is known to stand against.
-pub struct Plan {
+/// A migration that has passed all preflight checks.
+pub struct MigrationPlan {
     pub application: Application,
-    /// With the images that ran.
+    /// The stack to deploy, pinned to the images that ran on Docker.
     pub stack: Stack,
-    /// What follows `stack deploy`.
-    pub deploy: Vec<String>,
+    /// The arguments for `stack deploy`.
+    pub deploy_args: Vec<String>,
+    /// The override file that pins images by digest, if one is needed.
     pub digests: Option<PathBuf>,
-    /// Images that only Docker has: their names, and their ids there.
+    /// Images that only Docker has, as a map from name to Docker image ID.
     pub unpublished: BTreeMap<String, String>,
-    pub volumes: Vec<Wanted>,
-    pub present: Box<dyn ClusterView>,
-    pub remarks: Vec<String>,
+    pub volumes: Vec<PlannedVolume>,
+    pub cluster: Box<dyn ClusterView>,
+    pub notices: Vec<String>,
 }
 
-impl Plan {
-    pub fn folders(&self) -> impl Iterator<Item = &Folder> {
-        self.volumes.iter().filter_map(|volume| volume.from.as_ref())
+impl MigrationPlan {
+    pub fn data_dirs(&self) -> impl Iterator<Item = &DataDir> {
+        self.volumes.iter().filter_map(|volume| volume.source.as_ref())
     }
 }

@@ -1,6 +1,7 @@
-//! The data of a move: copied while the application runs, completed after its stop, and copied back.
+//! Copies volume data: an initial copy while the application runs, a final sync after it stops, and the copy back for a
+//! rollback.
 //!
-//! A volume that a move has made has the label [`LABEL`], with the folder that it came from.
+//! A volume that a migration creates has the label [`IMPORT_LABEL`], whose value is its source directory.
 
 use std::time::{Duration, Instant};
 
@@ -11,70 +12,94 @@ use cluster_pb::control::v1::{
 };
 use cluster_values::stack::{name_of, stack_of};
 
-use super::context::{Move, Wait, since};
+use super::context::{BoundedPoller, MigrationContext, format_elapsed};
 use super::frontend::ClusterView;
 use super::helper_jobs;
-use super::plan::Plan;
-use crate::moving::LABEL;
-use crate::moving::data::{Folder, NONE, Wanted};
-use crate::moving::progress::{Copies, Progress, Stored as _};
+use super::plan::MigrationPlan;
+use crate::migration::IMPORT_LABEL;
+use crate::migration::progress::{CopiedObjects, MigrationProgress, StateFile as _};
+use crate::migration::volume_plan::{DataDir, NO_SOURCE, PlannedVolume};
 
-/// A copy that fails says so, and one that does not may be large.
-const COPY_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-const KEEP_OLD: &str = "--keep-old-data goes back without what was written here";
+/// The timeout is long because volumes may be large, and a failed copy is reported without waiting for it.
+const COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+const KEEP_OLD_DATA_HINT: &str = "--keep-old-data goes back without what was written here";
 
-/// What happens to a volume before the data is copied.
+/// The action to take on a cluster volume before its data is copied.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
-    Made,
-    /// An earlier attempt made it, and it has nothing that Docker lacks.
-    Replaced,
-    /// An earlier attempt has begun the same copy.
-    Continued,
-    /// Nothing is copied into it.
-    Used,
-    Taken,
+enum VolumeAction {
+    Create,
+    /// An earlier attempt created the volume, and it has no data that Docker lacks.
+    Replace,
+    /// An earlier attempt has started the same copy.
+    Resume,
+    /// The existing volume is used, and nothing is copied into it.
+    Reuse,
+    /// A volume with this name has its own data, so the migration cannot proceed.
+    Conflict,
 }
 
-fn fate(wanted: &Wanted, known: Option<&Volume>, copies: &Copies, is_chosen: bool) -> Fate {
-    let Some(known) = known else { return Fate::Made };
-    if is_chosen {
-        return Fate::Used;
+fn choose_action(
+    planned: &PlannedVolume,
+    existing: Option<&Volume>,
+    copies: &CopiedObjects,
+    use_existing: bool,
+) -> VolumeAction {
+    let Some(existing) = existing else { return VolumeAction::Create };
+    if use_existing {
+        return VolumeAction::Reuse;
     }
-    if copies.spare_volumes.get(&known.name) == Some(&known.created_at_ms) {
-        return Fate::Replaced;
+    if copies.spare_volumes.get(&existing.name) == Some(&existing.created_at_ms) {
+        return VolumeAction::Replace;
     }
-    let place = wanted.from.as_ref().map_or(NONE.to_owned(), Folder::place);
-    let is_unused = known.parts.iter().all(|part| part.incoming);
-    match origin(known) {
+    let location = planned.source.as_ref().map_or(NO_SOURCE.to_owned(), DataDir::location);
+    let is_unused = existing.parts.iter().all(|part| part.incoming);
+    match import_source(existing) {
         Some(origin) if is_unused => {
-            let is_well =
-                known.parts.first().map_or(wanted.from.is_none(), |it| it.trouble.is_empty());
-            if origin == place && is_well { Fate::Continued } else { Fate::Replaced }
+            let is_healthy = existing
+                .parts
+                .first()
+                .map_or(planned.source.is_none(), |first_part| first_part.trouble.is_empty());
+            if origin == location && is_healthy {
+                VolumeAction::Resume
+            } else {
+                VolumeAction::Replace
+            }
         }
-        _ if wanted.from.is_none() => Fate::Used,
-        _ => Fate::Taken,
+        _ if planned.source.is_none() => VolumeAction::Reuse,
+        _ => VolumeAction::Conflict,
     }
 }
 
-fn origin(volume: &Volume) -> Option<&str> {
-    volume.spec.as_ref()?.labels.get(LABEL).map(String::as_str)
+fn import_source(volume: &Volume) -> Option<&str> {
+    volume.spec.as_ref()?.labels.get(IMPORT_LABEL).map(String::as_str)
 }
 
-fn fates<'a>(it: &Move<'_>, plan: &'a Plan) -> Result<Vec<(&'a Wanted, Fate)>, Error> {
-    let copies = it.copies()?;
-    // The managers make those with placeholders, one for each task.
-    let plain = plan.volumes.iter().filter(|wanted| !wanted.name.contains("{{"));
-    let with_fate = |wanted: &'a Wanted| {
-        let known = plan.present.volumes().iter().find(|known| known.name == wanted.name);
-        (wanted, fate(wanted, known, &copies, it.options.use_existing.contains(&wanted.name)))
+fn plan_actions<'a>(
+    ctx: &MigrationContext<'_>,
+    plan: &'a MigrationPlan,
+) -> Result<Vec<(&'a PlannedVolume, VolumeAction)>, Error> {
+    let copies = ctx.read_copied_objects()?;
+    // Skip templated names: the managers create one such volume for each task.
+    let untemplated = plan.volumes.iter().filter(|planned| !planned.name.contains("{{"));
+    let with_action = |planned: &'a PlannedVolume| {
+        let existing = plan.cluster.volumes().iter().find(|existing| existing.name == planned.name);
+        (
+            planned,
+            choose_action(
+                planned,
+                existing,
+                &copies,
+                ctx.options.use_existing.contains(&planned.name),
+            ),
+        )
     };
-    Ok(plain.map(with_fate).collect())
+    Ok(untemplated.map(with_action).collect())
 }
 
-pub fn refuse_taken(it: &Move<'_>, plan: &Plan) -> Result<(), Error> {
-    let taken = fates(it, plan)?.into_iter().find(|(_, fate)| *fate == Fate::Taken);
-    taken.map_or(Ok(()), |(Wanted { name, .. }, _)| {
+pub fn ensure_no_conflicts(ctx: &MigrationContext<'_>, plan: &MigrationPlan) -> Result<(), Error> {
+    let conflict =
+        plan_actions(ctx, plan)?.into_iter().find(|(_, action)| *action == VolumeAction::Conflict);
+    conflict.map_or(Ok(()), |(PlannedVolume { name, .. }, _)| {
         Err(Error::refused(format!("the cluster has a volume `{name}` with data of its own")).hint(format!(
             "after `clusterctl volume rm {name}`, Docker's data is copied; `--use-existing {name}` starts without \
              Docker's data"
@@ -82,132 +107,147 @@ pub fn refuse_taken(it: &Move<'_>, plan: &Plan) -> Result<(), Error> {
     })
 }
 
-/// Returns when all that there is has been copied.
-pub async fn begin(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
-    for (wanted, fate) in fates(it, plan)? {
-        let name = &wanted.name;
-        if fate == Fate::Replaced {
-            it.client.remove_volume(RemoveVolumeRequest { name: name.clone() }).await?;
-            it.say(format!("volume {name} of an earlier attempt is removed"));
+/// Creates the volumes, and waits until the initial copy of their data is complete.
+pub async fn run_initial_copy(
+    ctx: &mut MigrationContext<'_>,
+    plan: &MigrationPlan,
+) -> Result<(), Error> {
+    for (planned, action) in plan_actions(ctx, plan)? {
+        let name = &planned.name;
+        if action == VolumeAction::Replace {
+            ctx.client.remove_volume(RemoveVolumeRequest { name: name.clone() }).await?;
+            ctx.report(format!("volume {name} of an earlier attempt is removed"));
         }
-        // From here on it may get data that no way back gives to Docker.
-        let mut copies = it.copies()?;
+        // From now on the volume may receive data that is never copied back to Docker, so it must not be replaced.
+        let mut copies = ctx.read_copied_objects()?;
         if copies.spare_volumes.remove(name).is_some() {
-            copies.write(&it.folder)?;
+            copies.write(&ctx.app_dir)?;
         }
-        if matches!(fate, Fate::Made | Fate::Replaced) {
-            let made = it.client.create_volume(creation(wanted)).await;
-            made.map_err(|error| Error { message: format!("volume {name}: {error}"), ..error })?;
+        if matches!(action, VolumeAction::Create | VolumeAction::Replace) {
+            let created = ctx.client.create_volume(create_request(planned)).await;
+            created
+                .map_err(|error| Error { message: format!("volume {name}: {error}"), ..error })?;
         }
-        it.say(match &wanted.from {
-            Some(folder) => format!("volume {name}: copying {}", folder.place()),
-            None if fate == Fate::Used => format!("volume {name} is used as it is"),
+        ctx.report(match &planned.source {
+            Some(dir) => format!("volume {name}: copying {}", dir.location()),
+            None if action == VolumeAction::Reuse => format!("volume {name} is used as it is"),
             None => format!("volume {name} begins empty"),
         });
     }
-    let folders: Vec<Folder> = plan.folders().cloned().collect();
-    await_all(it, &folders, |_, part| part.awaits_finish).await
+    let dirs: Vec<DataDir> = plan.data_dirs().cloned().collect();
+    await_copies(ctx, &dirs, |_, part| part.awaits_finish).await
 }
 
-fn creation(wanted: &Wanted) -> CreateVolumeRequest {
-    let mut spec = wanted.spec.clone();
-    spec.labels
-        .insert(LABEL.to_owned(), wanted.from.as_ref().map_or(NONE.to_owned(), Folder::place));
+fn create_request(planned: &PlannedVolume) -> CreateVolumeRequest {
+    let mut spec = planned.spec.clone();
+    spec.labels.insert(
+        IMPORT_LABEL.to_owned(),
+        planned.source.as_ref().map_or(NO_SOURCE.to_owned(), DataDir::location),
+    );
     let (from_node, from_path) =
-        wanted.from.clone().map(|folder| (folder.node, folder.path)).unwrap_or_default();
-    let live = wanted.from.is_some();
-    CreateVolumeRequest { name: wanted.name.clone(), spec: Some(spec), from_node, from_path, live }
+        planned.source.clone().map(|dir| (dir.node, dir.path)).unwrap_or_default();
+    let live = planned.source.is_some();
+    CreateVolumeRequest { name: planned.name.clone(), spec: Some(spec), from_node, from_path, live }
 }
 
-/// Copies the last changes of all folders at once.
-pub async fn finish(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
-    if folders.is_empty() {
+/// Copies the final changes of all directories concurrently.
+pub async fn run_final_sync(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) -> Result<(), Error> {
+    if dirs.is_empty() {
         return Ok(());
     }
-    let (begun, volumes) = (Instant::now(), list(it).await?);
-    for folder in folders {
-        if part(&volumes, folder)?.1.incoming {
-            it.client.finish_volume(FinishVolumeRequest { volume: folder.volume.clone() }).await?;
+    let (started, volumes) = (Instant::now(), list_volumes(ctx).await?);
+    for dir in dirs {
+        if find_imported_part(&volumes, dir)?.1.incoming {
+            ctx.client.finish_volume(FinishVolumeRequest { volume: dir.volume.clone() }).await?;
         }
     }
-    await_all(it, folders, |_, part| !part.incoming).await?;
-    it.say(format!("the data is complete, after {}", since(begun)));
+    await_copies(ctx, dirs, |_, part| !part.incoming).await?;
+    ctx.report(format!("the data is complete, after {}", format_elapsed(started)));
     Ok(())
 }
 
-async fn list(it: &mut Move<'_>) -> Result<Vec<Volume>, Error> {
-    Ok(it.client.list_volumes(ListVolumesRequest::default()).await?.volumes)
+async fn list_volumes(ctx: &mut MigrationContext<'_>) -> Result<Vec<Volume>, Error> {
+    Ok(ctx.client.list_volumes(ListVolumesRequest::default()).await?.volumes)
 }
 
-/// The volume that was made of a folder, and the part of it that has this data.
-fn part<'a>(volumes: &'a [Volume], folder: &Folder) -> Result<(&'a Volume, &'a VolumePart), Error> {
-    let place = folder.place();
-    let volume = volumes.iter().find(|it| it.name == folder.volume && origin(it) == Some(&place));
+/// Returns the volume that was imported from `dir`, and its part (node-local instance) that holds this data.
+fn find_imported_part<'a>(
+    volumes: &'a [Volume],
+    dir: &DataDir,
+) -> Result<(&'a Volume, &'a VolumePart), Error> {
+    let location = dir.location();
+    let volume = volumes.iter().find(|candidate| {
+        candidate.name == dir.volume && import_source(candidate) == Some(&location)
+    });
     let found = volume.and_then(|volume| {
         let per = volume.spec.as_ref().map_or("", |spec| spec.per.as_str());
         let name = match per {
-            "node" => folder.node.as_str(),
+            "node" => dir.node.as_str(),
             "all" => "all",
             _ => "1",
         };
         Some((volume, volume.parts.iter().find(|part| part.name == name && !part.lost)?))
     });
     found.ok_or_else(|| {
-        Error::refused(format!("volume {} no longer has the data of {place}", folder.volume))
+        Error::refused(format!("volume {} no longer has the data of {location}", dir.volume))
     })
 }
 
-async fn await_all(
-    it: &mut Move<'_>,
-    folders: &[Folder],
-    is_done: impl Fn(&Folder, &VolumePart) -> bool,
+async fn await_copies(
+    ctx: &mut MigrationContext<'_>,
+    dirs: &[DataDir],
+    is_done: impl Fn(&DataDir, &VolumePart) -> bool,
 ) -> Result<(), Error> {
-    let wait = Wait::at_most(COPY_MAX);
-    let mut open: Vec<&Folder> = folders.iter().collect();
-    while !open.is_empty() {
-        let volumes = list(it).await?;
-        for folder in std::mem::take(&mut open) {
-            let (_, part) = part(&volumes, folder)?;
-            if is_done(folder, part) {
+    let poller = BoundedPoller::new(COPY_TIMEOUT);
+    let mut pending: Vec<&DataDir> = dirs.iter().collect();
+    while !pending.is_empty() {
+        let volumes = list_volumes(ctx).await?;
+        for dir in std::mem::take(&mut pending) {
+            let (_, part) = find_imported_part(&volumes, dir)?;
+            if is_done(dir, part) {
                 continue;
             }
-            let failed =
-                Error::refused(format!("the data of volume {} was not copied", folder.volume));
+            let error = Error::refused(format!("the data of volume {} was not copied", dir.volume));
             if part.node_down {
-                return Err(failed.cause(format!("{} is down", part.node)));
+                return Err(error.cause(format!("{} is down", part.node)));
             }
-            let is_off =
+            let has_failed =
                 if part.incoming { !part.trouble.is_empty() } else { part.moves_to.is_empty() };
-            if is_off {
-                return Err(failed.cause(part.trouble.clone()));
+            if has_failed {
+                return Err(error.cause(part.trouble.clone()));
             }
-            open.push(folder);
+            pending.push(dir);
         }
-        if let Some(folder) = open.first() {
-            wait.more(|| format!("volume {} is still being copied", folder.volume)).await?;
+        if let Some(dir) = pending.first() {
+            poller
+                .sleep_or_time_out(|| format!("volume {} is still being copied", dir.volume))
+                .await?;
         }
     }
     Ok(())
 }
 
-/// Refuses volumes that cannot be copied back: an empty one would empty Docker's folder.
-pub fn refuse_unfit(
-    present: &dyn ClusterView,
+/// Fails if a volume cannot be copied back. For example, an empty volume would erase Docker's directory.
+pub fn ensure_can_copy_back(
+    cluster: &dyn ClusterView,
     stack: &str,
-    folders: &[Folder],
+    dirs: &[DataDir],
 ) -> Result<(), Error> {
-    for folder in folders {
-        let (volume, part) =
-            part(present.volumes(), folder).map_err(|error| error.hint(KEEP_OLD))?;
+    for dir in dirs {
+        let (volume, part) = find_imported_part(cluster.volumes(), dir)
+            .map_err(|error| error.hint(KEEP_OLD_DATA_HINT))?;
         let name = &volume.name;
         if part.node_down {
             let message = format!("{}, which has the data of volume {name}, is down", part.node);
-            return Err(Error::refused(message).hint(format!("start it; {KEEP_OLD}")));
+            return Err(Error::refused(message).hint(format!("start it; {KEEP_OLD_DATA_HINT}")));
         }
-        let is_other = |user: &&String| {
-            present.services().iter().any(|it| name_of(it) == *user && stack_of(it) != Some(stack))
+        let is_outside_stack = |user: &&String| {
+            cluster
+                .services()
+                .iter()
+                .any(|service| name_of(service) == *user && stack_of(service) != Some(stack))
         };
-        if let Some(other) = volume.services.iter().find(is_other) {
+        if let Some(other) = volume.services.iter().find(is_outside_stack) {
             let message = format!("service {other} uses volume {name}, too");
             return Err(Error::refused(message).hint("remove it first"));
         }
@@ -215,55 +255,65 @@ pub fn refuse_unfit(
     Ok(())
 }
 
-/// Reports the volumes of these services that are not copied back to Docker.
-pub async fn tell_of_others(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
-    let folders = progress.folders_to_copy_back();
-    for volume in list(it).await? {
-        let is_stored = volume.spec.as_ref().is_none_or(|spec| spec.options.is_empty());
-        let is_own = volume.services.iter().any(|user| progress.services.contains(user));
-        if is_stored && is_own && folders.iter().all(|folder| folder.volume != volume.name) {
-            it.say(format!("notice: volume {} keeps data that Docker does not get", volume.name));
+/// Reports the volumes of the application's services that are not copied back to Docker.
+pub async fn report_uncopied_volumes(
+    ctx: &mut MigrationContext<'_>,
+    progress: &MigrationProgress,
+) -> Result<(), Error> {
+    let dirs = progress.dirs_to_copy_back();
+    for volume in list_volumes(ctx).await? {
+        let is_cluster_managed = volume.spec.as_ref().is_none_or(|spec| spec.options.is_empty());
+        let is_used_by_app = volume.services.iter().any(|user| progress.services.contains(user));
+        if is_cluster_managed && is_used_by_app && dirs.iter().all(|dir| dir.volume != volume.name)
+        {
+            ctx.report(format!(
+                "notice: volume {} keeps data that Docker does not get",
+                volume.name
+            ));
         }
     }
     Ok(())
 }
 
-/// No task has the volumes any more. Files that changed in Docker's folders after `since_ms` are saved.
+/// Copies the volumes back to Docker's directories. No task may use the volumes any more. Files that changed in the
+/// directories after `since_ms` are backed up.
 pub async fn copy_back(
-    it: &mut Move<'_>,
-    folders: &[Folder],
+    ctx: &mut MigrationContext<'_>,
+    dirs: &[DataDir],
     since_ms: Option<u64>,
 ) -> Result<(), Error> {
-    let volumes = list(it).await?;
-    for folder in folders {
-        let (_, part) = part(&volumes, folder)?;
-        if part.node != folder.node || !part.moves_to.is_empty() {
-            it.say(format!("volume {} returns to {}", folder.volume, folder.node));
-            let (volume, part, node) =
-                (folder.volume.clone(), part.name.clone(), folder.node.clone());
-            it.client.move_volume(MoveVolumeRequest { volume, part, node }).await?;
+    let volumes = list_volumes(ctx).await?;
+    for dir in dirs {
+        let (_, part) = find_imported_part(&volumes, dir)?;
+        if part.node != dir.node || !part.moves_to.is_empty() {
+            ctx.report(format!("volume {} returns to {}", dir.volume, dir.node));
+            let (volume, part, node) = (dir.volume.clone(), part.name.clone(), dir.node.clone());
+            ctx.client.move_volume(MoveVolumeRequest { volume, part, node }).await?;
         }
     }
-    await_all(it, folders, |folder, part| part.node == folder.node && part.moves_to.is_empty())
-        .await?;
-    Box::pin(helper_jobs::mirror(it, folders, since_ms)).await
+    await_copies(ctx, dirs, |dir, part| part.node == dir.node && part.moves_to.is_empty()).await?;
+    Box::pin(helper_jobs::mirror(ctx, dirs, since_ms)).await
 }
 
-/// The volumes stay. If Docker `has_all` of their data, the next move may replace them.
-pub async fn release(it: &mut Move<'_>, folders: &[Folder], has_all: bool) -> Result<(), Error> {
-    let (volumes, mut copies) = (list(it).await?, it.copies()?);
-    for (volume, _) in folders.iter().filter_map(|folder| part(&volumes, folder).ok()) {
+/// Marks the volumes as replaceable by the next migration if Docker has all their data. The volumes are not removed.
+pub async fn mark_replaceable(
+    ctx: &mut MigrationContext<'_>,
+    dirs: &[DataDir],
+    docker_has_all_data: bool,
+) -> Result<(), Error> {
+    let (volumes, mut copies) = (list_volumes(ctx).await?, ctx.read_copied_objects()?);
+    for (volume, _) in dirs.iter().filter_map(|dir| find_imported_part(&volumes, dir).ok()) {
         let name = &volume.name;
-        if has_all && volume.parts.len() == 1 {
+        if docker_has_all_data && volume.parts.len() == 1 {
             copies.spare_volumes.insert(name.clone(), volume.created_at_ms);
-            it.say(format!(
+            ctx.report(format!(
                 "volume {name} has nothing that Docker lacks; the next --go replaces it"
             ));
         } else {
-            it.say(format!("notice: volume {name} keeps data that Docker does not get"));
+            ctx.report(format!("notice: volume {name} keeps data that Docker does not get"));
         }
     }
-    copies.write(&it.folder)
+    copies.write(&ctx.app_dir)
 }
 
 #[cfg(test)]
@@ -273,32 +323,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_volume_without_data_of_its_own_is_replaced() {
-        let folder =
-            Folder { volume: "v".into(), node: "a".into(), path: "/p".into(), anonymous: None };
-        let wanted = Wanted { name: "v".into(), spec: VolumeSpec::default(), from: Some(folder) };
-        let known = |origin: Option<&str>, incoming: bool, trouble: &str| Volume {
+    fn only_volume_without_own_data_is_replaced() {
+        let dir =
+            DataDir { volume: "v".into(), node: "a".into(), path: "/p".into(), anonymous: None };
+        let planned =
+            PlannedVolume { name: "v".into(), spec: VolumeSpec::default(), source: Some(dir) };
+        let existing = |origin: Option<&str>, incoming: bool, error: &str| Volume {
             name: "v".into(),
             created_at_ms: 7,
             spec: Some(VolumeSpec {
                 labels: origin
-                    .map(|origin| (LABEL.to_owned(), origin.to_owned()))
+                    .map(|origin| (IMPORT_LABEL.to_owned(), origin.to_owned()))
                     .into_iter()
                     .collect(),
                 ..Default::default()
             }),
-            parts: vec![VolumePart { incoming, trouble: trouble.into(), ..Default::default() }],
+            parts: vec![VolumePart { incoming, trouble: error.into(), ..Default::default() }],
             ..Default::default()
         };
-        let spare =
-            |at| Copies { spare_volumes: [("v".to_owned(), at)].into(), ..Copies::default() };
-        let of = |known: Volume, spare_at| fate(&wanted, Some(&known), &spare(spare_at), false);
-        assert_eq!(of(known(Some("a:/p"), true, ""), 0), Fate::Continued);
-        assert_eq!(of(known(Some("a:/p"), true, "the disk is full"), 0), Fate::Replaced);
-        assert_eq!(of(known(Some("b:/p"), true, ""), 0), Fate::Replaced);
-        assert_eq!(of(known(Some("a:/p"), false, ""), 7), Fate::Replaced);
-        assert_eq!(of(known(Some("a:/p"), false, ""), 6), Fate::Taken);
-        assert_eq!(of(known(None, true, ""), 0), Fate::Taken);
-        assert_eq!(fate(&wanted, Some(&known(None, false, "")), &spare(7), true), Fate::Used);
+        let spare = |created_at| CopiedObjects {
+            spare_volumes: [("v".to_owned(), created_at)].into(),
+            ..CopiedObjects::default()
+        };
+        let action_for = |existing: Volume, spare_at| {
+            choose_action(&planned, Some(&existing), &spare(spare_at), false)
+        };
+        assert_eq!(action_for(existing(Some("a:/p"), true, ""), 0), VolumeAction::Resume);
+        assert_eq!(
+            action_for(existing(Some("a:/p"), true, "the disk is full"), 0),
+            VolumeAction::Replace
+        );
+        assert_eq!(action_for(existing(Some("b:/p"), true, ""), 0), VolumeAction::Replace);
+        assert_eq!(action_for(existing(Some("a:/p"), false, ""), 7), VolumeAction::Replace);
+        assert_eq!(action_for(existing(Some("a:/p"), false, ""), 6), VolumeAction::Conflict);
+        assert_eq!(action_for(existing(None, true, ""), 0), VolumeAction::Conflict);
+        assert_eq!(
+            choose_action(&planned, Some(&existing(None, false, "")), &spare(7), true),
+            VolumeAction::Reuse
+        );
     }
 }

@@ -1,109 +1,119 @@
-//! Later releases of Docker, and daemons with settings of their own.
+//! Tests with newer Docker releases and with non-default daemon settings.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{container, docker, finding, import, service};
-use crate::{Application, Snapshot, Weight, carried_subnets};
+use super::{base_snapshot, container, finding, import, service};
+use crate::{Application, DockerSnapshot, Severity, preserved_subnets};
 
-/// The container `one`, and its file.
-fn one(docker: &Snapshot) -> (Application, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let one = import(docker, "one", folder.path());
-    let file = fs::read_to_string(&one.files[0]).unwrap();
-    (one, file)
+/// Imports the container `one`, and returns the application and its generated file.
+fn import_container(docker: &DockerSnapshot) -> (Application, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let app = import(docker, "one", dir.path());
+    let file = fs::read_to_string(&app.files[0]).unwrap();
+    (app, file)
 }
 
-fn texts(application: &Application) -> String {
-    application.findings.iter().map(|it| it.text.as_str()).collect::<Vec<_>>().join("\n")
+fn finding_texts(application: &Application) -> String {
+    application.findings.iter().map(|entry| entry.text.as_str()).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
-fn what_the_daemon_does_to_all_containers_is_reported() {
-    let said = |options: &[&str], more: Value| {
-        let mut docker = Snapshot { containers: vec![container("one", more)], ..docker() };
+fn daemon_wide_security_settings_are_reported() {
+    let report = |options: &[&str], overrides: Value| {
+        let mut docker =
+            DockerSnapshot { containers: vec![container("one", overrides)], ..base_snapshot() };
         docker.info["SecurityOptions"] = json!(options);
-        texts(&one(&docker).0)
+        finding_texts(&import_container(&docker).0)
     };
-    let usual = ["name=apparmor", "name=seccomp,profile=builtin", "name=cgroupns"];
-    assert_eq!(said(&usual, json!({})), "");
-    for (option, says) in [
+    let defaults = ["name=apparmor", "name=seccomp,profile=builtin", "name=cgroupns"];
+    assert_eq!(report(&defaults, json!({})), "");
+    for (option, expected) in [
         ("name=userns", "userns-remap"),
         ("name=rootless", "rootless"),
         ("name=no-new-privileges", "no-new-privileges"),
         ("name=seccomp,profile=/etc/strict.json", "/etc/strict.json"),
     ] {
-        assert!(said(&[option], json!({})).contains(says), "{option}");
+        assert!(report(&[option], json!({})).contains(expected), "{option}");
     }
     let opts_out = json!({"HostConfig": {"UsernsMode": "host"}});
-    assert!(!said(&["name=userns"], opts_out).contains("userns-remap"));
+    assert!(!report(&["name=userns"], opts_out).contains("userns-remap"));
 }
 
 #[test]
-fn an_image_that_a_build_dropped_is_known_by_its_name() {
-    let gone = container("one", json!({"Image": "sha256:bb"}));
-    let (one, file) = one(&Snapshot { containers: vec![gone], ..docker() });
+fn deleted_image_is_resolved_by_name() {
+    let orphaned = container("one", json!({"Image": "sha256:bb"}));
+    let (app, file) =
+        import_container(&DockerSnapshot { containers: vec![orphaned], ..base_snapshot() });
     assert!(!file.contains("PATH") && !file.contains("entrypoint"), "{file}");
-    assert_eq!((one.findings.len(), one.images[0].id.as_deref()), (1, Some("sha256:aa")));
+    assert_eq!((app.findings.len(), app.images[0].id.as_deref()), (1, Some("sha256:aa")));
 }
 
 #[test]
-fn a_tag_that_leads_to_a_later_image_needs_the_user() {
+fn tag_moved_to_newer_image_needs_user_action() {
     let old = container("one", json!({"Image": "sha256:bb"}));
-    let mut docker = Snapshot { containers: vec![old], ..docker() };
+    let mut docker = DockerSnapshot { containers: vec![old], ..base_snapshot() };
     docker.images.insert("sha256:bb".to_owned(), json!({"Id": "sha256:bb"}));
-    let folder = tempfile::tempdir().unwrap();
-    let one = import(&docker, "one", folder.path());
-    assert_eq!(finding(&one, "`docker tag sha256:bb web:1`").0.weight, Weight::NeedsYou);
+    let dir = tempfile::tempdir().unwrap();
+    let app = import(&docker, "one", dir.path());
+    assert_eq!(finding(&app, "`docker tag sha256:bb web:1`").0.weight, Severity::NeedsYou);
 }
 
 #[test]
-fn digest_that_equals_the_id_counts_if_docker_has_pulled_the_image() {
+fn digest_equal_to_id_is_pinned_only_if_pulled() {
     let name = "registry.test/team/app:latest";
-    let with = |identity: Value| {
+    let is_pinned_with = |identity: Value| {
         let image = json!({
             "Id": "sha256:aa", "RepoTags": [name], "RepoDigests": ["registry.test/team/app@sha256:aa"],
             "Identity": identity,
         });
         let containers = vec![container("one", json!({"Config": {"Image": name}}))];
         let images = [(name.to_owned(), image.clone()), ("sha256:aa".to_owned(), image)].into();
-        let (one, file) = one(&Snapshot { containers, images, ..docker() });
-        assert!(texts(&one).contains("registry login registry.test"), "{}", texts(&one));
+        let (app, file) =
+            import_container(&DockerSnapshot { containers, images, ..base_snapshot() });
+        assert!(
+            finding_texts(&app).contains("registry login registry.test"),
+            "{}",
+            finding_texts(&app)
+        );
         file.contains("app:latest@sha256:aa")
     };
-    assert!(with(json!({"Pull": [{"Repository": "registry.test/team/app"}]})));
-    assert!(!with(json!({"Pull": [{"Repository": "docker.io/library/other"}]})));
-    assert!(!with(Value::Null));
+    assert!(is_pinned_with(json!({"Pull": [{"Repository": "registry.test/team/app"}]})));
+    assert!(!is_pinned_with(json!({"Pull": [{"Repository": "docker.io/library/other"}]})));
+    assert!(!is_pinned_with(Value::Null));
 }
 
 #[test]
-fn an_overlay_network_has_ipv4_whatever_docker_28_says() {
-    let mut docker = Snapshot { services: vec![service("shop", "web", json!({}))], ..docker() };
+fn overlay_enable_ipv4_false_is_ignored() {
+    let mut docker =
+        DockerSnapshot { services: vec![service("shop", "web", json!({}))], ..base_snapshot() };
     docker.networks[0]["EnableIPv4"] = json!(false);
-    let folder = tempfile::tempdir().unwrap();
-    assert!(!texts(&import(&docker, "shop", folder.path())).contains("IPv4"));
+    let dir = tempfile::tempdir().unwrap();
+    assert!(!finding_texts(&import(&docker, "shop", dir.path())).contains("IPv4"));
 }
 
 #[test]
-fn a_given_subnet_is_carried_and_an_address_in_another_is_reported() {
-    let with = |config: Value| {
-        let more = json!({
+fn user_subnet_is_preserved_and_automatic_subnet_reported() {
+    let import_with = |config: Value| {
+        let overrides = json!({
             "Config": {"Env": ["DB=172.20.0.1:5432", "OTHER=172.21.0.1"]},
             "NetworkSettings": {"Networks": {"back": {}}},
         });
-        let mut docker = Snapshot { containers: vec![container("one", more)], ..docker() };
+        let mut docker =
+            DockerSnapshot { containers: vec![container("one", overrides)], ..base_snapshot() };
         docker.networks[1]["Scope"] = json!("local");
         docker.networks[1]["IPAM"] = json!({"Config": [config]});
-        let (one, _) = one(&docker);
-        (carried_subnets(&docker.info, &one, &docker.networks[1]), texts(&one))
+        let (app, _) = import_container(&docker);
+        (preserved_subnets(&docker.info, &app, &docker.networks[1]), finding_texts(&app))
     };
-    let (subnets, said) = with(json!({"Subnet": "172.20.0.0/16"}));
-    assert!(subnets == ["172.20.0.0/16"] && !said.contains("172.2"), "{said}");
-    let (subnets, said) = with(json!({"Subnet": "172.20.0.0/16", "Gateway": "172.20.0.1"}));
-    assert!(said.contains("the subnet 172.20.0.0/16 looks like"), "{said}");
+    let (subnets, report) = import_with(json!({"Subnet": "172.20.0.0/16"}));
+    assert!(subnets == ["172.20.0.0/16"] && !report.contains("172.2"), "{report}");
+    let (subnets, report) =
+        import_with(json!({"Subnet": "172.20.0.0/16", "Gateway": "172.20.0.1"}));
+    assert!(report.contains("the subnet 172.20.0.0/16 looks like"), "{report}");
     assert!(
-        subnets.is_empty() && said.contains("172.20.0.1,") && !said.contains("172.21"),
-        "{said}"
+        subnets.is_empty() && report.contains("172.20.0.1,") && !report.contains("172.21"),
+        "{report}"
     );
 }

@@ -1,4 +1,4 @@
-//! The client, against sockets of the test's own.
+//! Tests of the Engine API client against mock servers on Unix sockets.
 
 use std::time::Duration;
 
@@ -6,62 +6,65 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
-use crate::Snapshot;
+use crate::DockerSnapshot;
 use crate::digests::is_public;
-use crate::engine::{Error, Host, Reader};
+use crate::engine::{DockerEndpoint, DockerReader, EngineError};
 
 #[test]
-fn hosts_are_read_as_docker_reads_them() {
-    let chosen = |flag, variables: &[(&str, &str)]| {
-        let variable = |name: &str| {
-            variables.iter().find(|(key, _)| *key == name).map(|(_, it)| (*it).to_owned())
+fn endpoint_resolution_matches_the_docker_cli() {
+    let resolve = |flag, variables: &[(&str, &str)]| {
+        let get_env = |name: &str| {
+            variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
         };
-        Host::chosen(flag, variable)
+        DockerEndpoint::resolve(flag, get_env)
             .map(|host| host.to_string())
             .map_err(cluster_client::Error::from)
     };
-    assert_eq!(chosen(None, &[("DOCKER_HOST", "")]).unwrap(), Host::DEFAULT);
-    assert_eq!(chosen(None, &[("DOCKER_HOST", "tcp://[::1]")]).unwrap(), "tcp://[::1]:2375");
-    assert_eq!(chosen(Some("/a.sock"), &[("DOCKER_HOST", "tcp://a")]).unwrap(), "unix:///a.sock");
-    for refused in [
-        chosen(Some("ssh://me@a"), &[]),
-        chosen(Some("tcp://a:2376"), &[]),
-        chosen(Some("tcp://a:1"), &[("DOCKER_TLS_VERIFY", "1")]),
+    assert_eq!(resolve(None, &[("DOCKER_HOST", "")]).unwrap(), DockerEndpoint::DEFAULT);
+    assert_eq!(resolve(None, &[("DOCKER_HOST", "tcp://[::1]")]).unwrap(), "tcp://[::1]:2375");
+    assert_eq!(resolve(Some("/a.sock"), &[("DOCKER_HOST", "tcp://a")]).unwrap(), "unix:///a.sock");
+    for unsupported in [
+        resolve(Some("ssh://me@a"), &[]),
+        resolve(Some("tcp://a:2376"), &[]),
+        resolve(Some("tcp://a:1"), &[("DOCKER_TLS_VERIFY", "1")]),
     ] {
-        assert!(refused.unwrap_err().hint.unwrap().contains("ssh -NL"));
+        assert!(unsupported.unwrap_err().hint.unwrap().contains("ssh -NL"));
     }
-    assert!(chosen(Some("tcp://a:b"), &[]).is_err());
+    assert!(resolve(Some("tcp://a:b"), &[]).is_err());
 }
 
-/// Opens a socket that gives this answer, or none.
-async fn open(answer: Option<&'static str>) -> Error {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("docker.sock");
+/// Connects to a mock server that sends `response`, or never responds, and returns the client's error.
+async fn connect_error(response: Option<&'static str>) -> EngineError {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
     let serve = async {
         let (mut socket, _) = listener.accept().await.unwrap();
         assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
-        socket.write_all(answer.unwrap_or_default().as_bytes()).await.unwrap();
+        socket.write_all(response.unwrap_or_default().as_bytes()).await.unwrap();
         socket
     };
-    let patience = Duration::from_millis(if answer.is_some() { 60_000 } else { 200 });
-    tokio::join!(serve, Reader::open(Host::Unix(path), patience)).1.unwrap_err()
+    let timeout = Duration::from_millis(if response.is_some() { 60_000 } else { 200 });
+    tokio::join!(serve, DockerReader::open(DockerEndpoint::Unix(path), timeout)).1.unwrap_err()
 }
 
 #[tokio::test]
-async fn refusals_other_servers_and_silence_are_told_apart() {
-    let refusal =
-        open(Some("HTTP/1.1 403 No\r\nContent-Length: 20\r\n\r\n{\"message\":\"denied\"}")).await;
-    assert_eq!(refusal.to_string(), "GET /version: Docker answered 403: denied");
-    let page = open(Some("HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>")).await;
-    assert!(matches!(page, Error::Unreadable { .. }), "{page}");
-    assert!(matches!(open(Some("SSH-2.0\r\n")).await, Error::Broken { .. }));
-    assert!(matches!(open(None).await, Error::Silent { .. }));
+async fn api_protocol_and_timeout_errors_are_distinguished() {
+    let api_error = connect_error(Some(
+        "HTTP/1.1 403 No\r\nContent-Length: 20\r\n\r\n{\"message\":\"denied\"}",
+    ))
+    .await;
+    assert_eq!(api_error.to_string(), "GET /version: Docker answered 403: denied");
+    let html_error =
+        connect_error(Some("HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>")).await;
+    assert!(matches!(html_error, EngineError::InvalidJson { .. }), "{html_error}");
+    assert!(matches!(connect_error(Some("SSH-2.0\r\n")).await, EngineError::Connection { .. }));
+    assert!(matches!(connect_error(None).await, EngineError::Timeout { .. }));
 }
 
-/// Serves these answers by their paths, and status 500 for all others.
-async fn serve(folder: &std::path::Path, answers: Value) -> Reader {
-    let path = folder.join("docker.sock");
+/// Starts a mock server that serves `responses` by request path, and status 500 for all other paths.
+async fn serve(dir: &std::path::Path, responses: Value) -> DockerReader {
+    let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move {
         loop {
@@ -71,38 +74,38 @@ async fn serve(folder: &std::path::Path, answers: Value) -> Reader {
                 head.push(socket.read_u8().await.unwrap());
             }
             let head = String::from_utf8(head).unwrap();
-            let body = &answers[head.split(' ').nth(1).unwrap()];
+            let body = &responses[head.split(' ').nth(1).unwrap()];
             let status = if body.is_null() { 500 } else { 200 };
-            let answer = format!("HTTP/1.0 {status} Any\r\n\r\n{body}");
-            socket.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.0 {status} Any\r\n\r\n{body}");
+            socket.write_all(response.as_bytes()).await.unwrap();
         }
     });
-    Reader::open(Host::Unix(path), Duration::from_secs(60)).await.unwrap()
+    DockerReader::open(DockerEndpoint::Unix(path), Duration::from_secs(60)).await.unwrap()
 }
 
 #[tokio::test]
-async fn registry_is_asked_for_the_digest_rather_than_the_tag() {
-    let folder = tempfile::tempdir().unwrap();
-    let answers = json!({
+async fn registry_lookup_uses_digest_instead_of_tag() {
+    let dir = tempfile::tempdir().unwrap();
+    let responses = json!({
         "/version": {},
         "/distribution/postgres:17@sha256:aa/json": {"Descriptor": {"digest": "sha256:aa"}},
     });
-    let docker = serve(folder.path(), answers).await;
+    let docker = serve(dir.path(), responses).await;
     assert!(is_public(&docker, "postgres:17", "sha256:aa").await);
     assert!(!is_public(&docker, "postgres:17", "sha256:bb").await);
 }
 
 #[tokio::test]
-async fn snapshot_has_the_files_of_layers_and_survives_a_failure_to_list_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let answers = json!({
+async fn snapshot_lists_layer_files_and_tolerates_failures() {
+    let dir = tempfile::tempdir().unwrap();
+    let responses = json!({
         "/version": {}, "/info": {}, "/networks": [], "/volumes": {},
         "/containers/json?all=1": [{"Id": "a"}, {"Id": "b"}],
         "/containers/a/json": {"Id": "a", "State": {"Running": true}},
         "/containers/b/json": {"Id": "b", "State": {"Running": true}},
         "/containers/a/changes": [{"Path": "/inline", "Kind": 1}],
     });
-    let snapshot = Snapshot::read(&serve(folder.path(), answers).await).await.unwrap();
+    let snapshot = DockerSnapshot::read(&serve(dir.path(), responses).await).await.unwrap();
     assert_eq!(snapshot.layer_files["a"], Ok(vec!["/inline".to_owned()]));
     assert!(snapshot.layer_files["b"].is_err());
 }

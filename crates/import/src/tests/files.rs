@@ -1,24 +1,24 @@
-//! Which files are written, and which stay.
+//! Tests of when a generated Compose file is rewritten and when it is preserved.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use serde_json::json;
 
-use super::{docker, finding, import, service};
-use crate::Snapshot;
+use super::{base_snapshot, finding, import, service};
+use crate::DockerSnapshot;
 
-fn with_replicas(replicas: u32) -> Snapshot {
-    let more = json!({"Mode": {"Replicated": {"Replicas": replicas}}});
-    Snapshot { services: vec![service("shop", "web", more)], ..docker() }
+fn with_replicas(replicas: u32) -> DockerSnapshot {
+    let overrides = json!({"Mode": {"Replicated": {"Replicas": replicas}}});
+    DockerSnapshot { services: vec![service("shop", "web", overrides)], ..base_snapshot() }
 }
 
 #[test]
-fn a_file_follows_docker_until_the_user_edits_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let run = |replicas| import(&with_replicas(replicas), "shop", folder.path());
-    let (file, fresh) =
-        (folder.path().join("shop/compose.yaml"), folder.path().join("shop/compose.docker.yaml"));
+fn file_is_regenerated_until_the_user_edits_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |replicas| import(&with_replicas(replicas), "shop", dir.path());
+    let (file, regenerated) =
+        (dir.path().join("shop/compose.yaml"), dir.path().join("shop/compose.docker.yaml"));
     let text = || fs::read_to_string(&file).unwrap();
     run(1);
     assert_eq!(run(2).findings, []);
@@ -28,19 +28,19 @@ fn a_file_follows_docker_until_the_user_edits_it() {
     let edited = text().replace("web:1", "web:2");
     fs::write(&file, &edited).unwrap();
     finding(&run(2), "so it was kept");
-    assert!(!fresh.exists());
+    assert!(!regenerated.exists());
     finding(&run(3), "Docker has changed since");
-    assert!(fs::read_to_string(&fresh).unwrap().contains("replicas: 3"));
+    assert!(fs::read_to_string(&regenerated).unwrap().contains("replicas: 3"));
     assert_eq!(text(), edited);
     run(2);
-    assert!(!fresh.exists());
+    assert!(!regenerated.exists());
 }
 
 #[test]
-fn a_file_stays_while_its_application_has_moved() {
-    let folder = tempfile::tempdir().unwrap();
-    let shop = import(&with_replicas(2), "shop", folder.path());
+fn file_is_not_regenerated_after_migration() {
+    let dir = tempfile::tempdir().unwrap();
+    let shop = import(&with_replicas(2), "shop", dir.path());
     fs::write(shop.folder.join("move.json"), "{}").unwrap();
-    import(&with_replicas(0), "shop", folder.path());
+    import(&with_replicas(0), "shop", dir.path());
     assert!(fs::read_to_string(&shop.files[0]).unwrap().contains("replicas: 2"));
 }

@@ -1,14 +1,14 @@
-//! Formats one line.
+//! Formats an access log entry as a JSON line.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-/// Longer values are cut, so that a few requests cannot push all others out of the log.
-const LONGEST_VALUE: usize = 1024;
-const HOOK: &str = "well-known/cluster/";
+/// Longer values are truncated, so that a few requests cannot push all other entries out of the log.
+const MAX_VALUE_BYTES: usize = 1024;
+const HOOK_PATH: &str = "well-known/cluster/";
 
-pub struct Fields<'a> {
+pub struct AccessLogEntry<'a> {
     pub host: &'a str,
     pub route_host: &'a str,
     pub route_path: &'a str,
@@ -17,55 +17,56 @@ pub struct Fields<'a> {
     pub status: u16,
     pub bytes: u64,
     pub duration: Duration,
-    pub visitor: IpAddr,
+    pub client_ip: IpAddr,
     pub service: &'a str,
     pub task: &'a str,
     pub reason: &'a str,
 }
 
-impl Fields<'_> {
-    pub(super) fn write(&self, to: &mut Vec<u8>, now: SystemTime) -> io::Result<()> {
-        write!(to, "{{\"time\":\"{}", humantime::format_rfc3339_micros(now))?;
-        text(to, "\",\"host\":\"", self.host);
-        text(to, "\",\"route\":\"", self.route_host);
-        text(to, "", self.route_path);
-        text(to, "\",\"method\":\"", self.method);
-        // Anywhere in the path, since a mistyped address holds the key too.
-        match self.path.contains(HOOK).then(|| self.path.split_once(HOOK)).flatten() {
+impl AccessLogEntry<'_> {
+    pub(super) fn write_json(&self, out: &mut Vec<u8>, now: SystemTime) -> io::Result<()> {
+        write!(out, "{{\"time\":\"{}", humantime::format_rfc3339_micros(now))?;
+        write_escaped(out, "\",\"host\":\"", self.host);
+        write_escaped(out, "\",\"route\":\"", self.route_host);
+        write_escaped(out, "", self.route_path);
+        write_escaped(out, "\",\"method\":\"", self.method);
+        // Redact the hook key wherever the hook path occurs, because a mistyped URL contains the key too.
+        match self.path.contains(HOOK_PATH).then(|| self.path.split_once(HOOK_PATH)).flatten() {
             Some((start, _)) => {
-                text(to, "\",\"path\":\"", start);
-                text(to, HOOK, "KEY");
+                write_escaped(out, "\",\"path\":\"", start);
+                write_escaped(out, HOOK_PATH, "KEY");
             }
-            None => text(to, "\",\"path\":\"", self.path),
+            None => write_escaped(out, "\",\"path\":\"", self.path),
         }
         let micros = self.duration.as_micros() as u64;
-        let Self { status, bytes, visitor, .. } = self;
+        let Self { status, bytes, client_ip: visitor, .. } = self;
         write!(
-            to,
+            out,
             "\",\"status\":{status},\"bytes\":{bytes},\"duration_ms\":{}.{:03},\"visitor\":\"{visitor}",
             micros / 1000,
             micros % 1000
         )?;
-        text(to, "\",\"service\":\"", self.service);
-        text(to, "\",\"task\":\"", self.task);
-        text(to, "\",\"reason\":\"", self.reason);
-        to.write_all(b"\"}\n")
+        write_escaped(out, "\",\"service\":\"", self.service);
+        write_escaped(out, "\",\"task\":\"", self.task);
+        write_escaped(out, "\",\"reason\":\"", self.reason);
+        out.write_all(b"\"}\n")
     }
 }
 
-/// Only printable ASCII is written, so no request can steer the terminal of who reads the log.
-fn text(to: &mut Vec<u8>, before: &str, value: &str) {
-    to.extend_from_slice(before.as_bytes());
-    let value = &value.as_bytes()[..value.len().min(LONGEST_VALUE)];
+/// Appends `prefix` and the escaped `value`. The output is printable ASCII, so a request cannot inject escape sequences
+/// into the terminal that displays the log.
+fn write_escaped(out: &mut Vec<u8>, prefix: &str, value: &str) {
+    out.extend_from_slice(prefix.as_bytes());
+    let value = &value.as_bytes()[..value.len().min(MAX_VALUE_BYTES)];
     let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
     if value.iter().all(is_plain) {
-        return to.extend_from_slice(value);
+        return out.extend_from_slice(value);
     }
     for byte in value {
         match byte {
-            b'"' | b'\\' => to.extend([b'\\', *byte]),
-            _ if is_plain(byte) => to.push(*byte),
-            _ => to.extend(format!("%{byte:02X}").bytes()),
+            b'"' | b'\\' => out.extend([b'\\', *byte]),
+            _ if is_plain(byte) => out.push(*byte),
+            _ => out.extend(format!("%{byte:02X}").bytes()),
         }
     }
 }

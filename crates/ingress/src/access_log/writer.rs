@@ -1,4 +1,4 @@
-//! Collects lines in memory and writes them from a thread of its own, so that no request waits for the disk.
+//! Buffers log lines in memory and writes them from a dedicated thread, so that requests never wait for the disk.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -10,51 +10,53 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::{CURRENT, FILE_BYTES, Fields, PREVIOUS};
+use super::{AccessLogEntry, CURRENT_FILE, MAX_FILE_BYTES, ROTATED_FILE};
 use crate::lock;
 
-/// Lines beyond this are dropped and counted.
-const QUEUED_BYTES: usize = 2 * 1024 * 1024;
-/// How long lines gather before they are written.
-const GATHER: Duration = Duration::from_millis(25);
+/// Maximum size of the queue. Further lines are dropped and counted.
+const MAX_QUEUED_BYTES: usize = 2 * 1024 * 1024;
+/// Time for which lines are batched before they are written.
+const BATCH_DELAY: Duration = Duration::from_millis(25);
 
-pub struct Writer {
-    log: Arc<Log>,
-    // After `log`, so that the thread wakes to find it gone.
+pub struct AccessLogWriter {
+    log: Arc<WriterState>,
+    // Must be dropped after `log`, so that the woken thread fails to upgrade its weak reference and exits.
     thread: WakeOnDrop,
 }
 
 struct WakeOnDrop(Thread);
 
-struct Log {
-    folder: PathBuf,
-    queue: Mutex<Queue>,
-    /// Held while writing, which keeps batches in order. True while the disk fails.
+struct WriterState {
+    dir: PathBuf,
+    queue: Mutex<LineQueue>,
+    /// Whether the last write failed. The lock is held during each write, which keeps batches in order.
     is_failing: Mutex<bool>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct LineQueue {
     lines: Vec<u8>,
     dropped: u64,
 }
 
-impl Writer {
-    pub fn start(folder: PathBuf) -> Option<Self> {
-        let log = Arc::new(Log { folder, queue: Mutex::default(), is_failing: Mutex::default() });
+impl AccessLogWriter {
+    pub fn start(dir: PathBuf) -> Option<Self> {
+        let log =
+            Arc::new(WriterState { dir, queue: Mutex::default(), is_failing: Mutex::default() });
         let weak = Arc::downgrade(&log);
-        let thread = thread::Builder::new().name("access-log".into()).spawn(move || run(&weak));
         let thread =
-            thread.inspect_err(|error| tracing::warn!(%error, "cannot start the access log"));
+            thread::Builder::new().name("access-log".into()).spawn(move || flush_loop(&weak));
+        let thread =
+            thread.inspect_err(|error| tracing::warn!(%error, "failed to start the access log"));
         Some(Self { log, thread: WakeOnDrop(thread.ok()?.thread().clone()) })
     }
 
-    pub fn write(&self, fields: &Fields<'_>) {
+    pub fn write(&self, entry: &AccessLogEntry<'_>) {
         let mut queue = lock(&self.log.queue);
         let is_first = queue.lines.is_empty();
-        // The time is taken under the lock, so lines are in its order.
-        if queue.lines.len() >= QUEUED_BYTES
-            || fields.write(&mut queue.lines, SystemTime::now()).is_err()
+        // The timestamp is taken under the lock, so lines are in chronological order.
+        if queue.lines.len() >= MAX_QUEUED_BYTES
+            || entry.write_json(&mut queue.lines, SystemTime::now()).is_err()
         {
             queue.dropped += 1;
         }
@@ -64,7 +66,7 @@ impl Writer {
         }
     }
 
-    /// Blocks until what is queued is written.
+    /// Blocks until all queued lines are written.
     pub fn flush(&self) {
         self.log.flush();
     }
@@ -76,47 +78,48 @@ impl Drop for WakeOnDrop {
     }
 }
 
-fn run(log: &Weak<Log>) {
+fn flush_loop(log: &Weak<WriterState>) {
     loop {
         thread::park();
-        thread::sleep(GATHER);
+        thread::sleep(BATCH_DELAY);
         let Some(log) = log.upgrade() else { return };
         log.flush();
     }
 }
 
-impl Log {
+impl WriterState {
     fn flush(&self) {
         let mut is_failing = lock(&self.is_failing);
-        let Queue { lines, dropped } = std::mem::take(&mut *lock(&self.queue));
+        let LineQueue { lines, dropped } = std::mem::take(&mut *lock(&self.queue));
         if dropped > 0 {
-            tracing::warn!(dropped, "the disk is too slow for the access log: lines were dropped");
+            tracing::warn!(dropped, "dropped access log lines because the disk is too slow");
         }
         if lines.is_empty() {
             return;
         }
         let written = self.append(&lines);
         if let (Err(error), false) = (&written, *is_failing) {
-            tracing::warn!(folder = %self.folder.display(), %error, "cannot write the access log");
+            tracing::warn!(folder = %self.dir.display(), %error, "failed to write the access log");
         }
         *is_failing = written.is_err();
     }
 
-    /// During an upgrade two processes write here. So the file is opened anew each time, under a lock on the folder.
+    /// Appends `lines`, rotating the file first if necessary. Two processes write the log during an upgrade, so each
+    /// call reopens the file while holding a lock on the directory.
     fn append(&self, lines: &[u8]) -> io::Result<()> {
-        let folder = File::open(&self.folder).or_else(|_| {
-            fs::create_dir_all(&self.folder)?;
-            File::open(&self.folder)
+        let dir = File::open(&self.dir).or_else(|_| {
+            fs::create_dir_all(&self.dir)?;
+            File::open(&self.dir)
         })?;
-        flock(&folder, FlockOperation::LockExclusive)?;
-        let path = self.folder.join(CURRENT);
+        flock(&dir, FlockOperation::LockExclusive)?;
+        let path = self.dir.join(CURRENT_FILE);
         let mut size = fs::metadata(&path).map_or(0, |file| file.len());
-        if size + lines.len() as u64 > FILE_BYTES {
-            fs::rename(&path, self.folder.join(PREVIOUS))?;
+        if size + lines.len() as u64 > MAX_FILE_BYTES {
+            fs::rename(&path, self.dir.join(ROTATED_FILE))?;
             size = 0;
         }
         let mut file = File::options().append(true).create(true).mode(0o600).open(&path)?;
-        // On a full disk, half a line would spoil the next one too.
+        // Undo a partial write (on a full disk), because an incomplete line would corrupt the next line too.
         file.write_all(lines).inspect_err(|_| drop(file.set_len(size)))
     }
 }

@@ -1,138 +1,155 @@
-//! What a client's connection is doing, and so how long it may stay quiet.
+//! Tracks the activity of a client connection, which determines the timeout that applies to it.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::Limits;
+use crate::limits::ProxyLimits;
 use crate::lock;
 
 #[derive(Clone, Copy)]
-pub enum Overdue {
+pub enum ClientTimeout {
+    /// The request head did not arrive in time.
     Head,
+    /// The connection was idle between requests.
     Idle,
-    /// The client does not read its response.
+    /// A request made no progress, typically because the client is not reading the response.
     Stalled,
 }
 
-pub enum Received {
+/// The state of an HTTP/1.1 connection at the time when bytes arrive.
+pub enum ReadPhase {
     StartOfHead,
-    MoreOfHead,
+    ContinuedHead,
     DuringRequest,
 }
 
-pub struct Activity(Mutex<State>);
+pub struct ConnectionActivity(Mutex<ActivityState>);
 
-struct State {
-    requests: u32,
-    has_served: bool,
-    /// When a request last began, ended, or moved a part of a body.
-    moved_at: Instant,
-    /// The longest silence that one of the requests allows.
-    patience: Duration,
-    head_since: Option<Instant>,
+struct ActivityState {
+    active_requests: u32,
+    has_received_request: bool,
+    /// The last time at which a request started, finished or transferred body data.
+    last_progress_at: Instant,
+    /// The largest idle timeout among the requests on this connection.
+    idle_timeout: Duration,
+    head_started_at: Option<Instant>,
     is_write_blocked: bool,
-    has_unread: bool,
+    has_unread_input: bool,
 }
 
-impl Activity {
+impl ConnectionActivity {
     pub fn new() -> Self {
         let now = Instant::now();
-        Self(Mutex::new(State {
-            requests: 0,
-            has_served: false,
-            moved_at: now,
-            patience: Duration::ZERO,
-            head_since: Some(now),
+        Self(Mutex::new(ActivityState {
+            active_requests: 0,
+            has_received_request: false,
+            last_progress_at: now,
+            idle_timeout: Duration::ZERO,
+            head_started_at: Some(now),
             is_write_blocked: false,
-            has_unread: false,
+            has_unread_input: false,
         }))
     }
 
     pub fn begin_request(&self, now: Instant) {
         let mut state = lock(&self.0);
-        if state.requests == 0 {
-            state.patience = Duration::ZERO;
+        if state.active_requests == 0 {
+            state.idle_timeout = Duration::ZERO;
         }
-        state.requests += 1;
-        state.has_served = true;
-        state.moved_at = now;
-        state.head_since = None;
+        state.active_requests += 1;
+        state.has_received_request = true;
+        state.last_progress_at = now;
+        state.head_started_at = None;
     }
 
     pub fn end_request(&self, now: Instant) {
         let mut state = lock(&self.0);
-        state.requests -= 1;
-        state.moved_at = now;
+        state.active_requests -= 1;
+        state.last_progress_at = now;
     }
 
-    pub fn allow_silence(&self, silence: Duration) {
+    pub fn raise_idle_timeout(&self, timeout: Duration) {
         let mut state = lock(&self.0);
-        state.patience = state.patience.max(silence);
+        state.idle_timeout = state.idle_timeout.max(timeout);
     }
 
-    pub fn moved(&self, now: Instant) {
-        lock(&self.0).moved_at = now;
+    pub fn record_progress(&self, now: Instant) {
+        lock(&self.0).last_progress_at = now;
     }
 
-    /// Records that bytes of HTTP/1.1 have arrived, and returns what they belong to.
-    pub fn received(&self) -> Received {
+    /// Records that bytes arrived on an HTTP/1.1 connection, and returns the phase that they belong to.
+    pub fn record_read(&self) -> ReadPhase {
         let mut state = lock(&self.0);
-        if state.requests > 0 {
-            Received::DuringRequest
-        } else if state.head_since.is_some() {
-            Received::MoreOfHead
+        if state.active_requests > 0 {
+            ReadPhase::DuringRequest
+        } else if state.head_started_at.is_some() {
+            ReadPhase::ContinuedHead
         } else {
-            state.head_since = Some(Instant::now());
-            Received::StartOfHead
+            state.head_started_at = Some(Instant::now());
+            ReadPhase::StartOfHead
         }
     }
 
     pub fn is_reading_head(&self) -> bool {
-        lock(&self.0).head_since.is_some()
+        lock(&self.0).head_started_at.is_some()
     }
 
     pub fn set_write_blocked(&self, is_blocked: bool) {
         let mut state = lock(&self.0);
         state.is_write_blocked = is_blocked;
-        state.moved_at = Instant::now();
+        state.last_progress_at = Instant::now();
     }
 
-    /// The client may still be sending when we close.
-    pub fn leave_unread(&self) {
-        lock(&self.0).has_unread = true;
+    /// Records that the client may still be sending when the proxy closes the connection.
+    pub fn mark_unread_input(&self) {
+        lock(&self.0).has_unread_input = true;
     }
 
-    pub fn has_unread(&self) -> bool {
-        lock(&self.0).has_unread
+    pub fn has_unread_input(&self) -> bool {
+        lock(&self.0).has_unread_input
     }
 
     pub fn is_write_blocked(&self) -> bool {
         lock(&self.0).is_write_blocked
     }
 
-    pub fn has_served(&self) -> bool {
-        lock(&self.0).has_served
+    pub fn has_received_request(&self) -> bool {
+        lock(&self.0).has_received_request
     }
 
     pub fn is_busy(&self) -> bool {
-        lock(&self.0).requests > 0
+        lock(&self.0).active_requests > 0
     }
 
-    pub fn deadline(&self, limits: &Limits, retiring_since: Option<Instant>) -> (Instant, Overdue) {
+    pub fn deadline(
+        &self,
+        limits: &ProxyLimits,
+        shutdown_since: Option<Instant>,
+    ) -> (Instant, ClientTimeout) {
         let state = lock(&self.0);
-        if state.requests > 0 || state.is_write_blocked {
-            // Requests have timers of their own, which answer with a page. This one must ring after those.
-            let silence = if state.patience.is_zero() { limits.silence } else { state.patience };
-            return (state.moved_at + silence + 2 * limits.wait, Overdue::Stalled);
+        if state.active_requests > 0 || state.is_write_blocked {
+            // Requests have their own timers, which produce an error page. The connection timer must fire later.
+            let timeout = if state.idle_timeout.is_zero() {
+                limits.request_idle_timeout
+            } else {
+                state.idle_timeout
+            };
+            return (
+                state.last_progress_at + timeout + 2 * limits.queue_timeout,
+                ClientTimeout::Stalled,
+            );
         }
-        match (state.head_since, retiring_since) {
-            (Some(since), _) => (since + limits.head, Overdue::Head),
-            (None, Some(since)) => {
-                (since.max(state.moved_at) + limits.idle_client_retiring, Overdue::Idle)
+        match (state.head_started_at, shutdown_since) {
+            (Some(since), _) => (since + limits.head_timeout, ClientTimeout::Head),
+            (None, Some(since)) => (
+                since.max(state.last_progress_at) + limits.shutdown_idle_timeout,
+                ClientTimeout::Idle,
+            ),
+            (None, None) => {
+                (state.last_progress_at + limits.client_idle_timeout, ClientTimeout::Idle)
             }
-            (None, None) => (state.moved_at + limits.idle_client, Overdue::Idle),
         }
     }
 }

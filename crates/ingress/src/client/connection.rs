@@ -13,28 +13,29 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::activity::{Activity, Overdue};
-use super::stream::Watched;
-use super::{Client, close, handshake, http2, refusal, watch};
-use crate::limits::{BUFFER_BYTES, HEAD_BYTES};
+use super::activity::{ClientTimeout, ConnectionActivity};
+use super::stream::MonitoredStream;
+use super::{ClientConnection, drive_connection, handshake, http2, lingering_close, parse_error};
+use crate::limits::{MAX_BUFFER_BYTES, MAX_HEAD_BYTES};
 use crate::request::RequestBody;
 use crate::shared::Shared;
-use crate::{Connection, Scheme, lock, request};
+use crate::{ByteStream, Scheme, lock, request};
 
 const TOO_SLOW: &[u8] = b"HTTP/1.1 408 Request Timeout\r\n\
     connection: close\r\ncluster-reason: client-silent\r\ncontent-length: 0\r\n\r\n";
 
 pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
     // Each phase is boxed, so that a connection holds only the memory of the one that it is in.
-    let opening = Box::pin(timeout(shared.limits.head, handshake::open(&shared, socket, scheme)));
+    let opening =
+        Box::pin(timeout(shared.limits.head_timeout, handshake::accept(&shared, socket, scheme)));
     let Ok(Some(opened)) = opening.await else { return };
-    let client = Arc::new(Client {
+    let client = Arc::new(ClientConnection {
         peer: opened.peer,
-        peer_text: request::headers::address_value(opened.peer.ip()),
-        replaced_address: opened.replaced_address,
+        peer_header: request::headers::address_value(opened.peer.ip()),
+        original_source: opened.original_source,
         server_name: opened.server_name,
         identity: opened.identity,
-        activity: Activity::new(),
+        activity: ConnectionActivity::new(),
         tunnel: Mutex::default(),
         shared,
     });
@@ -44,7 +45,7 @@ pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
         let tunnel = lock(&client.tunnel).take();
         match tunnel {
             Some(tunnel) => Box::pin(tunnel.run(stream, unread)).await,
-            None => Box::pin(close(&client, stream)).await,
+            None => Box::pin(lingering_close(&client, stream)).await,
         }
     }
     // It refers to the client, so one that never ran would keep both alive.
@@ -54,51 +55,56 @@ pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
 
 /// Returns the stream and what was read ahead, unless the connection is to be cut.
 async fn serve_http1(
-    client: &Arc<Client>,
-    stream: Box<dyn Connection>,
-) -> Option<(Box<dyn Connection>, bytes::Bytes)> {
+    client: &Arc<ClientConnection>,
+    stream: Box<dyn ByteStream>,
+) -> Option<(Box<dyn ByteStream>, bytes::Bytes)> {
     let service = service_fn(|request| {
         let response = request::handle(client, request.map(RequestBody::Http1));
         Box::pin(response.map(Ok::<_, Infallible>))
     });
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
-        .max_header_size(HEAD_BYTES)
-        .max_buf_size(BUFFER_BYTES)
-        .serve_connection(TokioIo::new(Watched::new(stream, client.clone())), service);
+        .max_header_size(MAX_HEAD_BYTES)
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(MonitoredStream::new(stream, client.clone())), service);
     // hyper's graceful shutdown closes an idle connection at once, though a request may be on its way. Our responses
     // say `Connection: close` instead.
-    let mut end = watch(client, Pin::new(&mut connection), |_| {}).await;
+    let mut end = drive_connection(client, Pin::new(&mut connection), |_| {}).await;
     if matches!(end, Ok(Ok(()))) && client.activity.is_write_blocked() {
         // After any request with `Upgrade`, hyper ends once without writing what it has queued.
-        end = watch(client, Pin::new(&mut connection), |_| {}).await;
+        end = drive_connection(client, Pin::new(&mut connection), |_| {}).await;
     }
     let parts = connection.into_parts();
     let has_begun = !parts.read_buf.trim_ascii().is_empty();
     if has_begun {
-        client.activity.leave_unread();
+        client.activity.mark_unread_input();
     }
     let watched = parts.io.into_inner();
     let owes_error_page = watched.has_discarded_error_response;
     let (mut stream, head) = watched.into_parts();
-    let linger = client.shared.limits.linger;
+    let linger = client.shared.limits.linger_timeout;
     match end {
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.is_parse() => {
-            client.activity.leave_unread();
-            refusal::log(client, &head, refusal::status(&error), refusal::BAD_REQUEST);
+            client.activity.mark_unread_input();
+            parse_error::log(
+                client,
+                &head,
+                parse_error::status(&error),
+                parse_error::BAD_REQUEST_REASON,
+            );
             if owes_error_page {
-                let response = refusal::response(&error, &head);
+                let response = parse_error::response(&error, &head);
                 timeout(linger, stream.write_all(response.as_bytes())).await.ok()?.ok()?;
             }
         }
         // An orderly close could make a response that broke off look whole.
-        Ok(Err(_)) | Err(Overdue::Stalled) => return None,
-        Err(Overdue::Head) if has_begun => {
-            refusal::log(client, &head, StatusCode::REQUEST_TIMEOUT, "client-silent");
+        Ok(Err(_)) | Err(ClientTimeout::Stalled) => return None,
+        Err(ClientTimeout::Head) if has_begun => {
+            parse_error::log(client, &head, StatusCode::REQUEST_TIMEOUT, "client-silent");
             timeout(linger, stream.write_all(TOO_SLOW)).await.ok()?.ok()?;
         }
-        Err(Overdue::Head | Overdue::Idle) => {}
+        Err(ClientTimeout::Head | ClientTimeout::Idle) => {}
     }
     Some((stream, parts.read_buf))
 }

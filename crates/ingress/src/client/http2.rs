@@ -1,4 +1,4 @@
-//! A client's HTTP/2 connection.
+//! Serves a client's HTTP/2 connection.
 //!
 //! This module uses h2 directly, because hyper's server can neither resize flow-control windows nor send interim
 //! responses.
@@ -22,62 +22,66 @@ use tokio::time::{sleep, timeout};
 
 pub use self::body::Http2Body;
 use self::resets::ResetLogger;
-pub use self::response::Responder;
-use self::windows::Windows;
-use super::activity::Overdue;
-use super::{Client, close, watch};
-use crate::limits::{BUFFER_BYTES, HEAD_BYTES, HTTP2_STREAMS};
+pub use self::response::Http2Responder;
+use self::windows::ReceiveWindows;
+use super::activity::ClientTimeout;
+use super::{ClientConnection, drive_connection, lingering_close};
+use crate::limits::{MAX_BUFFER_BYTES, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS};
 use crate::request::RequestBody;
-use crate::{Connection, memory, request};
+use crate::{ByteStream, memory, request};
 
 /// h2 closes a connection on which the overhead of small buffered frames exceeds this. At this size, a stream can fill
 /// its window with messages of 16 bytes.
 const SMALL_FRAME_BUDGET: usize = 4 << 20;
-/// While memory is short, a connection's further requests wait or are refused, because each response needs buffers.
+/// Streams served per connection under memory pressure. Further requests wait or are refused, because each response
+/// needs buffers.
 const STREAMS_UNDER_MEMORY_PRESSURE: usize = 8;
 
-pub async fn serve(client: &Arc<Client>, mut stream: Box<dyn Connection>) {
+pub async fn serve(client: &Arc<ClientConnection>, mut stream: Box<dyn ByteStream>) {
     let handshake = h2::server::Builder::new()
-        .max_concurrent_streams(HTTP2_STREAMS)
+        .max_concurrent_streams(MAX_HTTP2_STREAMS)
         .data_frame_budget(SMALL_FRAME_BUDGET)
-        // A browser that leaves a page cancels all its requests at once. Beyond this h2 closes the connection.
-        .max_pending_accept_reset_streams(HTTP2_STREAMS as usize)
-        .max_header_list_size(HEAD_BYTES as u32)
-        .max_send_buffer_size(BUFFER_BYTES)
+        // A browser that leaves a page cancels all its requests at once. Above this limit h2 closes the connection.
+        .max_pending_accept_reset_streams(MAX_HTTP2_STREAMS as usize)
+        .max_header_list_size(MAX_HEAD_BYTES as u32)
+        .max_send_buffer_size(MAX_BUFFER_BYTES)
         .handshake(ResetLogger::new(&mut stream, client));
-    let Ok(Ok(connection)) = watch(client, Box::pin(handshake).as_mut(), |_| {}).await else {
+    let Ok(Ok(connection)) = drive_connection(client, Box::pin(handshake).as_mut(), |_| {}).await
+    else {
         return;
     };
-    let windows = Windows::new(client.shared.upload_budget.clone());
-    let mut server = Server { client, connection, windows, running: Arc::default() };
-    let end =
-        watch(client, Pin::new(&mut server), |mut it| it.connection.graceful_shutdown()).await;
-    if matches!(end, Err(Overdue::Head | Overdue::Idle)) {
-        // GOAWAY tells the client that a request which crosses our close was not processed.
+    let windows = ReceiveWindows::new(client.shared.upload_budget.clone());
+    let mut server = Http2Server { client, connection, windows, active_streams: Arc::default() };
+    let result = drive_connection(client, Pin::new(&mut server), |mut pinned| {
+        pinned.connection.graceful_shutdown()
+    })
+    .await;
+    if matches!(result, Err(ClientTimeout::Head | ClientTimeout::Idle)) {
+        // GOAWAY informs the client that a request which races with the close was not processed.
         server.connection.graceful_shutdown();
-        let shutdown = timeout(client.shared.limits.linger, &mut server).await;
+        let shutdown = timeout(client.shared.limits.linger_timeout, &mut server).await;
         if shutdown.is_err() && client.activity.is_busy() {
-            let _ = watch(client, Pin::new(&mut server), |_| {}).await;
+            let _ = drive_connection(client, Pin::new(&mut server), |_| {}).await;
         }
     }
     drop(server);
-    if matches!(end, Ok(Ok(())) | Err(Overdue::Idle)) {
-        // A client that is still reading sends window updates.
-        client.activity.leave_unread();
-        close(client, stream).await;
+    if matches!(result, Ok(Ok(())) | Err(ClientTimeout::Idle)) {
+        // A client that is still reading keeps sending window updates, which must be drained before the close.
+        client.activity.mark_unread_input();
+        lingering_close(client, stream).await;
     }
 }
 
 /// Accepts streams until the connection ends.
-struct Server<'a> {
-    client: &'a Arc<Client>,
+struct Http2Server<'a> {
+    client: &'a Arc<ClientConnection>,
     connection: h2::server::Connection<ResetLogger<'a>, Bytes>,
-    windows: Windows,
+    windows: ReceiveWindows,
     /// The number of streams that are being served.
-    running: Arc<AtomicUsize>,
+    active_streams: Arc<AtomicUsize>,
 }
 
-impl Future for Server<'_> {
+impl Future for Http2Server<'_> {
     type Output = Result<(), h2::Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -85,54 +89,56 @@ impl Future for Server<'_> {
         loop {
             server.windows.grow(&mut server.connection);
             match ready!(server.connection.poll_accept(cx)?) {
-                Some((request, respond)) => server.spawn(request, respond),
+                Some((request, respond)) => server.spawn_request(request, respond),
                 None => return Poll::Ready(Ok(())),
             }
         }
     }
 }
 
-impl Server<'_> {
-    fn spawn(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
-        // git itself uses HTTP/2 only with TLS. It does not repeat a request whose reset comes with GOAWAY.
+impl Http2Server<'_> {
+    fn spawn_request(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
+        // git uses HTTP/2 only over TLS, and does not retry a request whose reset arrives together with GOAWAY.
         if downgrade::needs_http1(&request)
             && self.client.identity.is_some()
             && !self.client.shared.is_retiring()
         {
             return respond.send_reset(Reason::HTTP_1_1_REQUIRED);
         }
-        // An upload must not wait, because its unread data would fill the window that the running uploads need.
+        // An upload must not wait, because its unread data would fill the connection window that the active uploads
+        // need.
         let may_wait = request.body().is_end_stream();
-        if !may_wait && is_over_limit(self.client, &self.running) {
+        if !may_wait && is_over_stream_limit(self.client, &self.active_streams) {
             return respond.send_reset(Reason::REFUSED_STREAM);
         }
-        let responder = Responder::new(respond);
+        let responder = Http2Responder::new(respond);
         let (head, stream) = request.into_parts();
         let body = Http2Body::new(stream, &head.headers, &self.windows, responder.clone());
         let request = Request::from_parts(head, RequestBody::Http2(body));
         // The future is large. Boxing it avoids copying it into and within the spawned task.
         let handler = Box::pin(request::handle(self.client, request));
-        let (client, running) = (self.client.clone(), self.running.clone());
+        let (client, active_streams) = (self.client.clone(), self.active_streams.clone());
         if !may_wait {
-            running.fetch_add(1, Relaxed);
+            active_streams.fetch_add(1, Relaxed);
         }
         tokio::spawn(async move {
             if may_wait {
-                while is_over_limit(&client, &running) {
-                    if responder.unless_reset(pin!(sleep(memory::PERIOD))).await.is_none() {
+                while is_over_stream_limit(&client, &active_streams) {
+                    if responder.run_until_reset(pin!(sleep(memory::POLL_INTERVAL))).await.is_none()
+                    {
                         return;
                     }
                 }
-                running.fetch_add(1, Relaxed);
+                active_streams.fetch_add(1, Relaxed);
             }
-            if let Some(response) = responder.unless_reset(handler).await {
+            if let Some(response) = responder.run_until_reset(handler).await {
                 responder.send(response).await;
             }
-            running.fetch_sub(1, Relaxed);
+            active_streams.fetch_sub(1, Relaxed);
         });
     }
 }
 
-fn is_over_limit(client: &Client, running: &AtomicUsize) -> bool {
-    running.load(Relaxed) >= STREAMS_UNDER_MEMORY_PRESSURE && !client.shared.has_room()
+fn is_over_stream_limit(client: &ClientConnection, active_streams: &AtomicUsize) -> bool {
+    active_streams.load(Relaxed) >= STREAMS_UNDER_MEMORY_PRESSURE && !client.shared.has_room()
 }

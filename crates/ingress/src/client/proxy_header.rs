@@ -1,41 +1,45 @@
-//! HAProxy's PROXY protocol, versions 1 and 2: a load balancer names the client before the client's first byte.
+//! Parser for HAProxy's PROXY protocol, versions 1 and 2. A load balancer uses it to send the client's address ahead of
+//! the client's data.
 
 use std::net::{IpAddr, SocketAddr};
 
-const TEXT: &[u8] = b"PROXY ";
-const LONGEST_TEXT: usize = 107;
-const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+const V1_SIGNATURE: &[u8] = b"PROXY ";
+const MAX_V1_BYTES: usize = 107;
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Parsed {
+pub enum ParseOutcome {
     Incomplete,
     Invalid,
-    /// No source: the balancer speaks for itself, as in a health check.
+    /// A valid header. `source` is `None` if the load balancer connects on its own behalf, as in a health check.
     Complete {
         length: usize,
         source: Option<SocketAddr>,
     },
 }
 
-pub fn parse(bytes: &[u8]) -> Parsed {
-    if bytes.starts_with(TEXT) {
-        let line = &bytes[..bytes.len().min(LONGEST_TEXT)];
+pub fn parse(bytes: &[u8]) -> ParseOutcome {
+    if bytes.starts_with(V1_SIGNATURE) {
+        let line = &bytes[..bytes.len().min(MAX_V1_BYTES)];
         match line.windows(2).position(|pair| pair == b"\r\n") {
-            Some(end) => text(&line[TEXT.len()..end])
-                .map_or(Parsed::Invalid, |source| Parsed::Complete { length: end + 2, source }),
-            None if line.len() == LONGEST_TEXT => Parsed::Invalid,
-            None => Parsed::Incomplete,
+            Some(end) => {
+                parse_v1(&line[V1_SIGNATURE.len()..end]).map_or(ParseOutcome::Invalid, |source| {
+                    ParseOutcome::Complete { length: end + 2, source }
+                })
+            }
+            None if line.len() == MAX_V1_BYTES => ParseOutcome::Invalid,
+            None => ParseOutcome::Incomplete,
         }
-    } else if let Some(rest) = bytes.strip_prefix(BINARY) {
-        binary(rest)
-    } else if TEXT.starts_with(bytes) || BINARY.starts_with(bytes) {
-        Parsed::Incomplete
+    } else if let Some(rest) = bytes.strip_prefix(V2_SIGNATURE) {
+        parse_v2(rest)
+    } else if V1_SIGNATURE.starts_with(bytes) || V2_SIGNATURE.starts_with(bytes) {
+        ParseOutcome::Incomplete
     } else {
-        Parsed::Invalid
+        ParseOutcome::Invalid
     }
 }
 
-fn text(line: &[u8]) -> Option<Option<SocketAddr>> {
+fn parse_v1(line: &[u8]) -> Option<Option<SocketAddr>> {
     if line.starts_with(b"UNKNOWN") {
         return Some(None);
     }
@@ -44,34 +48,34 @@ fn text(line: &[u8]) -> Option<Option<SocketAddr>> {
         return None;
     };
     let address =
-        |word: &str| word.parse().ok().filter(|it: &IpAddr| it.is_ipv4() == (family == "TCP4"));
+        |word: &str| word.parse().ok().filter(|ip: &IpAddr| ip.is_ipv4() == (family == "TCP4"));
     let port = |word: &str| word.parse::<u16>().ok().filter(|_| !word.starts_with('+'));
     address(target).and(port(target_port))?;
     Some(Some(SocketAddr::new(address(source)?, port(source_port)?)))
 }
 
-fn binary(bytes: &[u8]) -> Parsed {
+fn parse_v2(bytes: &[u8]) -> ParseOutcome {
     const LOCAL: u8 = 0x20;
     const PROXY: u8 = 0x21;
-    let [command, family, high, low, rest @ ..] = bytes else { return Parsed::Incomplete };
+    let [command, family, high, low, rest @ ..] = bytes else { return ParseOutcome::Incomplete };
     if !matches!(*command, LOCAL | PROXY) {
-        return Parsed::Invalid;
+        return ParseOutcome::Invalid;
     }
     let Some(body) = rest.get(..usize::from(u16::from_be_bytes([*high, *low]))) else {
-        return Parsed::Incomplete;
+        return ParseOutcome::Incomplete;
     };
-    let length = BINARY.len() + 4 + body.len();
+    let length = V2_SIGNATURE.len() + 4 + body.len();
     let source = match (*command, family >> 4) {
-        (LOCAL, _) | (_, 0 | 3) => return Parsed::Complete { length, source: None },
-        (_, 1) => source::<4>(body),
-        (_, 2) => source::<16>(body),
+        (LOCAL, _) | (_, 0 | 3) => return ParseOutcome::Complete { length, source: None },
+        (_, 1) => parse_v2_source::<4>(body),
+        (_, 2) => parse_v2_source::<16>(body),
         _ => None,
     };
-    if source.is_some() { Parsed::Complete { length, source } } else { Parsed::Invalid }
+    if source.is_some() { ParseOutcome::Complete { length, source } } else { ParseOutcome::Invalid }
 }
 
-/// Two addresses of `N` bytes, two ports, and extensions that we have no use for.
-fn source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
+/// Returns the source address from a version 2 body: two addresses of `N` bytes, two ports, and ignored extensions.
+fn parse_v2_source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
 where
     IpAddr: From<[u8; N]>,
 {

@@ -1,4 +1,4 @@
-//! Two thin layers over a client's byte stream.
+//! Adapters for a client's byte stream: one replays read-ahead bytes, and one monitors activity.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -8,40 +8,40 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::Client;
-use super::activity::Received;
-use crate::Connection;
+use super::ClientConnection;
+use super::activity::ReadPhase;
+use crate::ByteStream;
 
-/// How much of a request's head is kept for the log, in case hyper refuses it.
+/// Bytes of a request head that are kept for the access log, in case hyper rejects the request.
 const HEAD_PREFIX_BYTES: usize = 1024;
 
-/// Gives again what was read ahead.
-pub struct Rewound<S> {
-    pub unread: Bytes,
+/// A stream that replays read-ahead bytes before it reads from the inner stream.
+pub struct ReplayStream<S> {
+    pub read_ahead: Bytes,
     pub stream: S,
 }
 
-impl<S: Connection> AsyncRead for Rewound<S> {
+impl<S: ByteStream> AsyncRead for ReplayStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.unread.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(cx, to);
+        if self.read_ahead.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
-        let count = self.unread.len().min(to.remaining());
-        to.put_slice(&self.unread[..count]);
-        self.unread.advance(count);
-        if self.unread.is_empty() {
+        let count = self.read_ahead.len().min(buf.remaining());
+        buf.put_slice(&self.read_ahead[..count]);
+        self.read_ahead.advance(count);
+        if self.read_ahead.is_empty() {
             // Frees the buffer.
-            self.unread = Bytes::new();
+            self.read_ahead = Bytes::new();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: Connection> AsyncWrite for Rewound<S> {
+impl<S: ByteStream> AsyncWrite for ReplayStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -53,9 +53,9 @@ impl<S: Connection> AsyncWrite for Rewound<S> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -71,20 +71,22 @@ impl<S: Connection> AsyncWrite for Rewound<S> {
     }
 }
 
-/// Reports to the client's activity, and leaves closing to us.
-pub struct Watched {
-    stream: Box<dyn Connection>,
-    client: Arc<Client>,
+/// A stream that reports reads and blocked writes to the [`ConnectionActivity`](super::activity::ConnectionActivity).
+/// Its shutdown only flushes, so that the caller controls the close.
+pub struct MonitoredStream {
+    stream: Box<dyn ByteStream>,
+    client: Arc<ClientConnection>,
     is_blocked: bool,
     head_prefix: Vec<u8>,
-    /// Whether all earlier responses had been written when the current head began.
+    /// Whether all earlier responses had been written when the current request head started.
     was_flushed: bool,
-    /// hyper answers a head that it cannot parse without any explanation. The caller sends an error page instead.
+    /// Whether hyper's response to an unparsable head was discarded. That response has no explanation, so the caller
+    /// sends an error page instead.
     pub has_discarded_error_response: bool,
 }
 
-impl Watched {
-    pub fn new(stream: Box<dyn Connection>, client: Arc<Client>) -> Self {
+impl MonitoredStream {
+    pub fn new(stream: Box<dyn ByteStream>, client: Arc<ClientConnection>) -> Self {
         Self {
             stream,
             client,
@@ -95,34 +97,35 @@ impl Watched {
         }
     }
 
-    /// Returns the stream, and the beginning of a head that did not become a request.
-    pub fn into_parts(self) -> (Box<dyn Connection>, Vec<u8>) {
+    /// Returns the stream, and the prefix of the last head if that head was incomplete or invalid.
+    pub fn into_parts(self) -> (Box<dyn ByteStream>, Vec<u8>) {
         let is_current = self.client.activity.is_reading_head();
         (self.stream, if is_current { self.head_prefix } else { Vec::new() })
     }
 
     fn record_read(&mut self, bytes: &[u8]) {
-        match self.client.activity.received() {
-            Received::DuringRequest => return,
-            Received::MoreOfHead => {}
-            Received::StartOfHead => {
+        match self.client.activity.record_read() {
+            ReadPhase::DuringRequest => return,
+            ReadPhase::ContinuedHead => {}
+            ReadPhase::StartOfHead => {
                 self.head_prefix.clear();
                 self.was_flushed = !self.is_blocked;
             }
         }
-        let room = HEAD_PREFIX_BYTES - self.head_prefix.len();
-        self.head_prefix.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let free_space = HEAD_PREFIX_BYTES - self.head_prefix.len();
+        self.head_prefix.extend_from_slice(&bytes[..bytes.len().min(free_space)]);
     }
 
-    /// A response that is written before its request has begun can only be hyper's own.
-    fn discards(&mut self, bytes: &[u8]) -> bool {
+    /// Returns whether to discard `bytes`. A response that is written while the head is still being read can only be
+    /// hyper's own error response.
+    fn should_discard(&mut self, bytes: &[u8]) -> bool {
         self.has_discarded_error_response |= bytes.starts_with(b"HTTP/1.1 4")
             && self.was_flushed
             && self.client.activity.is_reading_head();
         self.has_discarded_error_response
     }
 
-    fn note<T>(&mut self, written: Poll<T>) -> Poll<T> {
+    fn record_write<T>(&mut self, written: Poll<T>) -> Poll<T> {
         if self.is_blocked != written.is_pending() {
             self.is_blocked = written.is_pending();
             self.client.activity.set_write_blocked(self.is_blocked);
@@ -131,46 +134,46 @@ impl Watched {
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for MonitoredStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = to.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, to);
-        if to.filled().len() > before {
-            self.record_read(&to.filled()[before..]);
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > before {
+            self.record_read(&buf.filled()[before..]);
         }
         read
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for MonitoredStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.discards(bytes) {
+        if self.should_discard(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note(written)
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let [first, ..] = parts
-            && self.discards(first)
+        if let [first, ..] = slices
+            && self.should_discard(first)
         {
             return Poll::Ready(Ok(first.len()));
         }
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.note(written)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -179,7 +182,7 @@ impl AsyncWrite for Watched {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.note(flushed)
+        self.record_write(flushed)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

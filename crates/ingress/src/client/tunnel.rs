@@ -1,4 +1,4 @@
-//! After `101 Switching Protocols`: bytes both ways, for WebSockets and whatever else the two ends agreed on.
+//! Relays bytes in both directions after `101 Switching Protocols`, for WebSockets and other upgraded protocols.
 
 use std::future::poll_fn;
 use std::io;
@@ -11,77 +11,85 @@ use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 
-use crate::Connection;
-use crate::reply::{Record, Silence};
-use crate::task::Lease;
+use crate::ByteStream;
+use crate::reply::{IdleTimeout, RequestRecord};
+use crate::task::TaskLease;
 
-const SMALLEST_READ: usize = 2 * 1024;
-const LARGEST_READ: usize = 64 * 1024;
+const MIN_READ_BYTES: usize = 2 * 1024;
+const MAX_READ_BYTES: usize = 64 * 1024;
 
-pub struct Tunnel {
-    pub task: Box<dyn Connection>,
-    /// What the task sent right behind its response.
-    pub unread: Bytes,
-    pub lease: Lease,
-    pub silence: Duration,
-    pub record: Record,
+pub struct UpgradeTunnel {
+    pub task: Box<dyn ByteStream>,
+    /// Bytes that the task sent directly after its response head.
+    pub read_ahead: Bytes,
+    pub lease: TaskLease,
+    pub idle_timeout: Duration,
+    pub record: RequestRecord,
 }
 
-impl Tunnel {
-    pub async fn run(mut self: Box<Self>, mut client: Box<dyn Connection>, unread: Bytes) {
-        let mut up = Direction::new(unread);
-        let mut down = Direction::new(std::mem::take(&mut self.unread));
-        let mut silence = Silence::new(self.silence);
+impl UpgradeTunnel {
+    pub async fn run(mut self: Box<Self>, mut client: Box<dyn ByteStream>, read_ahead: Bytes) {
+        let mut upstream = TunnelHalf::new(read_ahead);
+        let mut downstream = TunnelHalf::new(std::mem::take(&mut self.read_ahead));
+        let mut idle_timeout = IdleTimeout::new(self.idle_timeout);
         let mut drained = self.lease.drained();
-        let linger = self.record.client.shared.limits.linger;
+        let linger = self.record.client.shared.limits.linger_timeout;
         let reason = poll_fn(|cx| {
-            let before = up.bytes + down.bytes;
-            let sent = up.poll(cx, &mut client, &mut self.task);
-            let received = down.poll(cx, &mut self.task, &mut client);
+            let before = upstream.bytes + downstream.bytes;
+            let sent = upstream.poll(cx, &mut client, &mut self.task);
+            let received = downstream.poll(cx, &mut self.task, &mut client);
             match (sent, received) {
-                // One end alone may close its half, and still read.
+                // Wait for both directions, because a peer may half-close its side and keep reading.
                 (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(None),
                 (Poll::Ready(Err(_)), _) | (_, Poll::Ready(Err(_))) => return Poll::Ready(None),
                 _ => {}
             }
-            if up.bytes + down.bytes > before {
-                silence.break_at(Instant::now());
+            if upstream.bytes + downstream.bytes > before {
+                idle_timeout.record_activity(Instant::now());
             }
-            if down.is_closed && silence.longest() > linger {
-                // The task is done. A client that never closes must not stay for an hour.
-                silence = Silence::new(linger);
+            if downstream.is_closed && idle_timeout.duration() > linger {
+                // The task has closed its side. Shorten the timeout, so that a client that never closes does not stay
+                // for an hour.
+                idle_timeout = IdleTimeout::new(linger);
             }
             if drained.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Some("task-left"));
             }
-            silence.poll(cx).map(|()| (!down.is_closed).then_some("task-silent"))
+            idle_timeout.poll(cx).map(|()| (!downstream.is_closed).then_some("task-silent"))
         })
         .await;
         self.record.reason = reason;
-        self.record.bytes = down.bytes;
+        self.record.bytes = downstream.bytes;
     }
 }
 
-struct Direction {
+/// The copy state for one direction of a tunnel.
+struct TunnelHalf {
     buffer: BytesMut,
-    /// Grows with the traffic, so that the many quiet WebSockets stay small.
+    /// The read size grows with the traffic, so that mostly idle WebSockets keep small buffers.
     read_size: usize,
     bytes: u64,
-    has_ended: bool,
+    has_reached_eof: bool,
     is_closed: bool,
 }
 
-impl Direction {
-    fn new(unread: Bytes) -> Self {
-        let buffer = BytesMut::from(&unread[..]);
-        Self { buffer, read_size: SMALLEST_READ, bytes: 0, has_ended: false, is_closed: false }
+impl TunnelHalf {
+    fn new(read_ahead: Bytes) -> Self {
+        let buffer = BytesMut::from(&read_ahead[..]);
+        Self {
+            buffer,
+            read_size: MIN_READ_BYTES,
+            bytes: 0,
+            has_reached_eof: false,
+            is_closed: false,
+        }
     }
 
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        from: &mut Box<dyn Connection>,
-        to: &mut Box<dyn Connection>,
+        from: &mut Box<dyn ByteStream>,
+        to: &mut Box<dyn ByteStream>,
     ) -> Poll<io::Result<()>> {
         while !self.is_closed {
             if !self.buffer.is_empty() {
@@ -91,7 +99,7 @@ impl Direction {
                 }
                 self.buffer.advance(count);
                 self.bytes += count as u64;
-            } else if self.has_ended {
+            } else if self.has_reached_eof {
                 ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
                 self.is_closed = true;
             } else {
@@ -101,9 +109,9 @@ impl Direction {
                         ready!(Pin::new(&mut *to).poll_flush(cx))?;
                         return Poll::Pending;
                     }
-                    Poll::Ready(Ok(0)) => self.has_ended = true,
+                    Poll::Ready(Ok(0)) => self.has_reached_eof = true,
                     Poll::Ready(Ok(count)) if count >= self.read_size => {
-                        self.read_size = (2 * self.read_size).min(LARGEST_READ);
+                        self.read_size = (2 * self.read_size).min(MAX_READ_BYTES);
                     }
                     Poll::Ready(Ok(_)) => {}
                     Poll::Ready(Err(error)) => {

@@ -1,4 +1,4 @@
-//! gzip and zstd for text, as it streams.
+//! Streaming gzip and zstd compression of text responses.
 
 use std::io::{self, Write};
 use std::pin::pin;
@@ -11,64 +11,64 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use hyper::body::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Cut, Download, Polled};
+use super::{AbortReason, FramePoll, TaskBody};
 use crate::request::headers::{has_item, items, media_type};
 
-/// Each takes up to 1 MiB. Further responses go out as they are.
-pub const COMPRESSORS: usize = 32;
-const SMALL_BYTES: u64 = 1024;
-/// After so much input other connections get their turn.
-const TURN_BYTES: usize = 256 * 1024;
+/// Maximum number of concurrent compressors, each using up to 1 MiB. Further responses are sent uncompressed.
+pub const MAX_COMPRESSORS: usize = 32;
+const SMALL_BODY_BYTES: u64 = 1024;
+/// Input bytes after which a compressor yields to other connections.
+const YIELD_AFTER_BYTES: usize = 256 * 1024;
 
 #[derive(Clone, Copy)]
-pub enum Encoding {
+pub enum ContentEncoding {
     Gzip,
     Zstd,
 }
 
-pub struct Compressor {
-    /// None after the end.
-    encoder: Option<Encoder>,
+pub struct BodyCompressor {
+    /// The encoder, or `None` after the body has ended.
+    encoder: Option<StreamEncoder>,
     has_unflushed: bool,
-    turn_bytes: usize,
+    bytes_since_yield: usize,
     trailers: Option<HeaderMap>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-enum Encoder {
+enum StreamEncoder {
     Gzip(Box<GzEncoder<Vec<u8>>>),
     Zstd(zstd::Encoder<'static, Vec<u8>>),
 }
 
-impl Compressor {
-    /// By the weights of `Accept-Encoding`; zstd among equals, for it costs less.
-    pub fn choose(request: &HeaderMap) -> Option<Encoding> {
+impl BodyCompressor {
+    /// Chooses an encoding by the weights in `Accept-Encoding`. zstd wins a tie because it is cheaper.
+    pub fn negotiate(request: &HeaderMap) -> Option<ContentEncoding> {
         let weight = |name: &str| {
             items(request, &header::ACCEPT_ENCODING).find_map(|item| {
                 let item = str::from_utf8(item).ok()?;
                 let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
                 let weight =
-                    weight.split_once('=').and_then(|(_, it)| it.trim().parse::<f32>().ok());
+                    weight.split_once('=').and_then(|(_, value)| value.trim().parse::<f32>().ok());
                 coding.trim().eq_ignore_ascii_case(name).then(|| weight.unwrap_or(0.0))
             })
         };
         let gzip = weight("gzip").or_else(|| weight("*")).unwrap_or(0.0);
         match weight("zstd") {
-            Some(zstd) if zstd > 0.0 && zstd >= gzip => Some(Encoding::Zstd),
-            _ => (gzip > 0.0).then_some(Encoding::Gzip),
+            Some(zstd) if zstd > 0.0 && zstd >= gzip => Some(ContentEncoding::Zstd),
+            _ => (gzip > 0.0).then_some(ContentEncoding::Gzip),
         }
     }
 
-    /// Changes the response's headers to fit. None: it goes out as it is.
+    /// Creates a compressor and adjusts the response headers. Returns `None` if the response is sent uncompressed.
     pub fn start(
-        places: &Arc<Semaphore>,
-        encoding: Option<Encoding>,
+        permits: &Arc<Semaphore>,
+        encoding: Option<ContentEncoding>,
         response: &mut Parts,
     ) -> Option<Box<Self>> {
         let headers = &mut response.headers;
         let length =
-            headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-        if length.is_some_and(|length: u64| length <= SMALL_BYTES)
+            headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        if length.is_some_and(|length: u64| length <= SMALL_BODY_BYTES)
             || response.status == StatusCode::PARTIAL_CONTENT
             || headers.contains_key(header::CONTENT_ENCODING)
             || has_item(headers, &header::CACHE_CONTROL, "no-transform")
@@ -79,22 +79,25 @@ impl Compressor {
         if !has_item(headers, &header::VARY, "accept-encoding") {
             headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
         }
-        let (encoding, place) = (encoding?, places.clone().try_acquire_owned().ok()?);
+        let (encoding, permit) = (encoding?, permits.clone().try_acquire_owned().ok()?);
         let (name, encoder) = match encoding {
-            Encoding::Gzip => (
+            ContentEncoding::Gzip => (
                 "gzip",
-                Encoder::Gzip(Box::new(GzEncoder::new(Vec::new(), flate2::Compression::new(4)))),
+                StreamEncoder::Gzip(Box::new(GzEncoder::new(
+                    Vec::new(),
+                    flate2::Compression::new(4),
+                ))),
             ),
-            Encoding::Zstd => {
+            ContentEncoding::Zstd => {
                 let mut encoder = zstd::Encoder::new(Vec::new(), 1).ok()?;
                 encoder.window_log(17).ok()?;
-                ("zstd", Encoder::Zstd(encoder))
+                ("zstd", StreamEncoder::Zstd(encoder))
             }
         };
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(name));
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::ACCEPT_RANGES);
-        // A strong tag promises the same bytes.
+        // Weaken the ETag, because a strong ETag guarantees identical bytes.
         if let Some(tag) =
             headers.get_mut(header::ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"))
             && let Ok(weak) = HeaderValue::try_from([b"W/", tag.as_bytes()].concat())
@@ -105,25 +108,29 @@ impl Compressor {
         Some(Box::new(Self {
             encoder,
             has_unflushed: false,
-            turn_bytes: 0,
+            bytes_since_yield: 0,
             trailers: None,
-            _place: place,
+            _permit: permit,
         }))
     }
 
-    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>, download: &mut Download) -> Polled {
-        let failed = |_: io::Error| Cut("compression-failed");
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        task_body: &mut TaskBody,
+    ) -> FramePoll {
+        let failed = |_: io::Error| AbortReason("compression-failed");
         while let Some(encoder) = &mut self.encoder {
-            if self.turn_bytes >= TURN_BYTES {
-                self.turn_bytes = 0;
-                // Unlike `wake_by_ref`, this lets tokio poll sockets and timers before the next turn.
+            if self.bytes_since_yield >= YIELD_AFTER_BYTES {
+                self.bytes_since_yield = 0;
+                // Unlike `wake_by_ref`, this lets tokio poll sockets and timers before compression resumes.
                 ready!(pin!(tokio::task::yield_now()).poll(cx));
             }
-            match download.poll_frame(cx)?.map(|frame| frame.map(Frame::into_data)) {
-                Poll::Ready(Some(Ok(part))) => {
-                    encoder.input().write_all(&part).map_err(failed)?;
+            match task_body.poll_frame(cx)?.map(|frame| frame.map(Frame::into_data)) {
+                Poll::Ready(Some(Ok(chunk))) => {
+                    encoder.input().write_all(&chunk).map_err(failed)?;
                     self.has_unflushed = true;
-                    self.turn_bytes += part.len();
+                    self.bytes_since_yield += chunk.len();
                 }
                 Poll::Ready(end) => {
                     self.trailers = end.and_then(|frame| frame.err()?.into_trailers().ok());
@@ -131,7 +138,7 @@ impl Compressor {
                     self.encoder = None;
                     return Poll::Ready(Some(Ok(Frame::data(rest.into()))));
                 }
-                // What the task has sent must not wait for what it has not.
+                // Flush while the task has no more data, so that data already received is not delayed.
                 Poll::Pending if std::mem::take(&mut self.has_unflushed) => {
                     encoder.input().flush().map_err(failed)?;
                 }
@@ -146,7 +153,7 @@ impl Compressor {
     }
 }
 
-impl Encoder {
+impl StreamEncoder {
     fn input(&mut self) -> &mut dyn Write {
         match self {
             Self::Gzip(encoder) => encoder,
@@ -171,6 +178,6 @@ impl Encoder {
 }
 
 fn is_text(media_type: &[u8]) -> bool {
-    let ends = [&b"json"[..], b"/xml", b"+xml", b"javascript", b"yaml", b"/wasm"];
-    media_type.starts_with(b"text/") || ends.iter().any(|end| media_type.ends_with(end))
+    let suffixes = [&b"json"[..], b"/xml", b"+xml", b"javascript", b"yaml", b"/wasm"];
+    media_type.starts_with(b"text/") || suffixes.iter().any(|suffix| media_type.ends_with(suffix))
 }

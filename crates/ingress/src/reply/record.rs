@@ -1,4 +1,5 @@
-//! What is known of a request. Dropping it ends the request and writes its line, however the request ended.
+//! Per-request data for metrics and the access log. Dropping the record finishes the request and writes its log line,
+//! regardless of how the request ended.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,41 +8,41 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Uri};
 use tokio::time::Instant;
 
-use crate::access_log::Fields;
-use crate::client::Client;
-use crate::table::Entry;
-use crate::task::Member;
+use crate::access_log::AccessLogEntry;
+use crate::client::ClientConnection;
+use crate::table::RouteEntry;
+use crate::task::TaskEndpoint;
 
-/// nginx's number for a client that left before its response.
+/// nginx's status code for a client that disconnected before the response.
 const CLIENT_CLOSED: u16 = 499;
 
-pub struct Record {
-    pub client: Arc<Client>,
-    pub began: Instant,
+pub struct RequestRecord {
+    pub client: Arc<ClientConnection>,
+    pub started_at: Instant,
     method: Method,
     uri: Uri,
-    pub visitor: IpAddr,
+    pub client_ip: IpAddr,
     pub authority: Option<HeaderValue>,
-    /// Any route of the host.
-    pub host_entry: Option<Arc<Entry>>,
-    pub entry: Option<Arc<Entry>>,
-    pub task: Option<Arc<Member>>,
+    /// Any route of the requested host. It attributes the log line to the host even if no route matches the path.
+    pub host_entry: Option<Arc<RouteEntry>>,
+    pub entry: Option<Arc<RouteEntry>>,
+    pub task: Option<Arc<TaskEndpoint>>,
     pub status: u16,
     pub bytes: u64,
     pub reason: Option<&'static str>,
-    /// The 503 of a paused host is not counted, because alert rules would take it for a failure.
+    /// Whether the host is paused. Its 503 responses are not counted, because alert rules would treat them as failures.
     pub is_paused: bool,
 }
 
-impl Record {
-    pub fn begin(client: Arc<Client>, head: &Parts) -> Self {
-        let began = Instant::now();
-        client.activity.begin_request(began);
+impl RequestRecord {
+    pub fn begin(client: Arc<ClientConnection>, head: &Parts) -> Self {
+        let started_at = Instant::now();
+        client.activity.begin_request(started_at);
         Self {
-            began,
+            started_at,
             method: head.method.clone(),
             uri: head.uri.clone(),
-            visitor: client.peer.ip(),
+            client_ip: client.peer.ip(),
             authority: None,
             host_entry: None,
             entry: None,
@@ -59,7 +60,7 @@ impl Record {
     }
 }
 
-impl Drop for Record {
+impl Drop for RequestRecord {
     fn drop(&mut self) {
         let now = Instant::now();
         self.client.activity.end_request(now);
@@ -68,20 +69,24 @@ impl Drop for Record {
             entry.map_or(&shared.unrouted, |entry| &entry.requests).record(self.status);
         }
         let Some(log) = &shared.log else { return };
-        let has_left = self.status == CLIENT_CLOSED && self.reason.is_none();
-        log.write(&Fields {
-            host: self.authority.as_ref().and_then(|it| it.to_str().ok()).unwrap_or_default(),
-            route_host: self.host_entry.as_ref().map_or("", |it| &it.route.host),
-            route_path: entry.map_or("", |it| &it.route.path),
+        let has_disconnected = self.status == CLIENT_CLOSED && self.reason.is_none();
+        log.write(&AccessLogEntry {
+            host: self.authority.as_ref().and_then(|value| value.to_str().ok()).unwrap_or_default(),
+            route_host: self.host_entry.as_ref().map_or("", |matched| &matched.route.host),
+            route_path: entry.map_or("", |matched| &matched.route.path),
             method: self.method.as_str(),
             path: self.uri.path(),
             status: self.status,
             bytes: self.bytes,
-            duration: now - self.began,
-            visitor: self.visitor,
-            service: entry.map_or("", |it| &it.service_name),
-            task: self.task.as_ref().map_or("", |it| &it.id),
-            reason: if has_left { "client-closed" } else { self.reason.unwrap_or_default() },
+            duration: now - self.started_at,
+            client_ip: self.client_ip,
+            service: entry.map_or("", |matched| &matched.service_name),
+            task: self.task.as_ref().map_or("", |task| &task.id),
+            reason: if has_disconnected {
+                "client-closed"
+            } else {
+                self.reason.unwrap_or_default()
+            },
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Basic authentication against the hashes that `htpasswd` writes: bcrypt, `$apr1$` and `{SHA}`.
+//! HTTP basic authentication with `htpasswd` hashes: bcrypt, `$apr1$` and `{SHA}`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -15,87 +15,94 @@ use tokio::time::Instant;
 
 use crate::lock;
 
-const REMEMBERED_FOR: Duration = Duration::from_secs(60);
-const REMEMBERED: usize = 4096;
-const QUEUED: usize = 256;
-/// The cost of `$apr1$` grows with the password; `htpasswd` takes 255 bytes.
-const LONGEST_CREDENTIALS: usize = 1024;
+const CACHE_TTL: Duration = Duration::from_secs(60);
+const MAX_CACHE_ENTRIES: usize = 4096;
+const MAX_QUEUED_CHECKS: usize = 256;
+/// Maximum size of the encoded credentials. The cost of `$apr1$` grows with the password length, and `htpasswd` accepts
+/// at most 255 bytes.
+const MAX_CREDENTIALS_BYTES: usize = 1024;
 
-pub enum Login {
+pub enum AuthOutcome {
     Accepted,
-    Refused,
-    /// Too many passwords wait to be checked.
+    Rejected,
+    /// Too many password checks are queued.
     Busy,
 }
 
-pub struct Logins {
-    /// By a digest of hash and password, so a changed hash takes effect at once.
-    results: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
+pub struct BasicAuthenticator {
+    /// Cached verification results. The key is a digest of hash, user and password, so a changed hash takes effect
+    /// immediately.
+    cache: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
     queue: Semaphore,
-    /// One at a time: guessing passwords takes one core at most.
-    hashing: Arc<Semaphore>,
+    /// Allows one hash computation at a time, so that brute-force attempts use at most one core.
+    hash_permit: Arc<Semaphore>,
 }
 
-impl Default for Logins {
+impl Default for BasicAuthenticator {
     fn default() -> Self {
-        let hashing = Arc::new(Semaphore::new(1));
-        Self { results: Mutex::default(), queue: Semaphore::new(QUEUED), hashing }
+        let hash_permit = Arc::new(Semaphore::new(1));
+        Self { cache: Mutex::default(), queue: Semaphore::new(MAX_QUEUED_CHECKS), hash_permit }
     }
 }
 
-impl Logins {
-    pub async fn check(&self, users: &[String], headers: &HeaderMap) -> Login {
-        let Some((user, password)) = credentials(headers) else { return Login::Refused };
+impl BasicAuthenticator {
+    pub async fn check(&self, users: &[String], headers: &HeaderMap) -> AuthOutcome {
+        let Some((user, password)) = parse_credentials(headers) else {
+            return AuthOutcome::Rejected;
+        };
         let mut users = users.iter().filter_map(|line| line.split_once(':'));
-        let known = users.clone().find(|(name, _)| name.as_bytes() == user);
-        // An unknown user takes as long as a known one.
-        let Some((_, hash)) = known.or_else(|| users.next()) else { return Login::Refused };
+        let matching_user = users.clone().find(|(name, _)| name.as_bytes() == user);
+        // Verify an unknown user against another user's hash, so that timing does not reveal which users exist.
+        let Some((_, hash)) = matching_user.or_else(|| users.next()) else {
+            return AuthOutcome::Rejected;
+        };
         match self.verify(&user, password, hash).await {
-            Some(true) if known.is_some() => Login::Accepted,
-            Some(_) => Login::Refused,
-            None => Login::Busy,
+            Some(true) if matching_user.is_some() => AuthOutcome::Accepted,
+            Some(_) => AuthOutcome::Rejected,
+            None => AuthOutcome::Busy,
         }
     }
 
     async fn verify(&self, user: &[u8], password: Vec<u8>, hash: &str) -> Option<bool> {
-        let all = [hash.as_bytes(), user, &password].join(&b':');
-        let key: [u8; 32] = digest::digest(&digest::SHA256, &all).as_ref().try_into().ok()?;
-        if let Some(result) = self.remembered(&key) {
+        let key_material = [hash.as_bytes(), user, &password].join(&b':');
+        let key: [u8; 32] =
+            digest::digest(&digest::SHA256, &key_material).as_ref().try_into().ok()?;
+        if let Some(result) = self.cached_result(&key) {
             return Some(result);
         }
         let _queued = self.queue.try_acquire().ok()?;
-        let turn = self.hashing.clone().acquire_owned().await.ok()?;
-        // A browser sends many requests with one password at once.
-        if let Some(result) = self.remembered(&key) {
+        let permit = self.hash_permit.clone().acquire_owned().await.ok()?;
+        // Check the cache again, because a browser sends many concurrent requests with the same password.
+        if let Some(result) = self.cached_result(&key) {
             return Some(result);
         }
         let hash = hash.to_owned();
-        // The turn goes along, since the work goes on if the client leaves.
-        let work = tokio::task::spawn_blocking(move || (matches(&password, &hash), turn));
-        let (result, _turn) = work.await.ok()?;
-        let mut results = lock(&self.results);
-        if results.len() >= REMEMBERED {
-            // Wrong guesses must not push out those who are logged in.
-            results.retain(|_, (is_right, at)| *is_right && at.elapsed() < REMEMBERED_FOR);
+        // The permit moves into the blocking task, which keeps running if the client disconnects.
+        let work = tokio::task::spawn_blocking(move || (verify_password(&password, &hash), permit));
+        let (result, _permit) = work.await.ok()?;
+        let mut cache = lock(&self.cache);
+        if cache.len() >= MAX_CACHE_ENTRIES {
+            // Evict failed and expired entries only, so that wrong guesses cannot push out authenticated users.
+            cache.retain(|_, (is_valid, cached_at)| *is_valid && cached_at.elapsed() < CACHE_TTL);
         }
-        if results.len() < REMEMBERED {
-            results.insert(key, (result, Instant::now()));
+        if cache.len() < MAX_CACHE_ENTRIES {
+            cache.insert(key, (result, Instant::now()));
         }
         Some(result)
     }
 
-    fn remembered(&self, key: &[u8; 32]) -> Option<bool> {
-        let (result, at) = *lock(&self.results).get(key)?;
-        (at.elapsed() < REMEMBERED_FOR).then_some(result)
+    fn cached_result(&self, key: &[u8; 32]) -> Option<bool> {
+        let (result, cached_at) = *lock(&self.cache).get(key)?;
+        (cached_at.elapsed() < CACHE_TTL).then_some(result)
     }
 }
 
-fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
-    let mut lines = headers.get_all(header::AUTHORIZATION).iter();
-    // The application might take its user from a second line, which nobody has checked.
-    let line = lines.next().filter(|_| lines.next().is_none())?;
-    let (scheme, encoded) = line.to_str().ok()?.split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") || encoded.len() > LONGEST_CREDENTIALS {
+fn parse_credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    // Reject a second `Authorization` header: the application might take its user from that unverified header.
+    let value = values.next().filter(|_| values.next().is_none())?;
+    let (scheme, encoded) = value.to_str().ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") || encoded.len() > MAX_CREDENTIALS_BYTES {
         return None;
     }
     let decoded = STANDARD.decode(encoded.trim()).ok()?;
@@ -103,23 +110,27 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((decoded[..colon].to_vec(), decoded[colon + 1..].to_vec()))
 }
 
-fn matches(password: &[u8], hash: &str) -> bool {
-    let same = |made: String, stored: &str| made.as_bytes().ct_eq(stored.as_bytes()).into();
+fn verify_password(password: &[u8], hash: &str) -> bool {
+    let is_equal =
+        |computed: String, stored: &str| computed.as_bytes().ct_eq(stored.as_bytes()).into();
     if let Some(stored) = hash.strip_prefix("{SHA}") {
-        same(STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, password)), stored)
+        is_equal(
+            STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, password)),
+            stored,
+        )
     } else if let Some((salt, stored)) =
-        hash.strip_prefix("$apr1$").and_then(|it| it.split_once('$'))
+        hash.strip_prefix("$apr1$").and_then(|rest| rest.split_once('$'))
     {
-        same(apr1(password, salt.as_bytes()), stored)
+        is_equal(apr1(password, salt.as_bytes()), stored)
     } else {
         bcrypt::verify(password, hash).unwrap_or(false)
     }
 }
 
-/// Apache's variant of MD5-crypt.
+/// Computes Apache's variant of MD5-crypt.
 fn apr1(password: &[u8], salt: &[u8]) -> String {
     const ALPHABET: &[u8] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    /// The digest's bytes, in the order in which their bits are written.
+    /// The order in which the digest's bytes are encoded.
     const ORDER: [usize; 16] = [12, 6, 0, 13, 7, 1, 14, 8, 2, 15, 9, 3, 5, 10, 4, 11];
 
     let mixed = Md5::digest([password, salt, password].concat());
@@ -137,6 +148,6 @@ fn apr1(password: &[u8], salt: &[u8]) -> String {
         let middle = if round % 7 == 0 { &[] } else { password };
         sum = Md5::digest([start, salt, middle, end].concat());
     }
-    let number = u128::from_le_bytes(ORDER.map(|at| sum[at]));
+    let number = u128::from_le_bytes(ORDER.map(|index| sum[index]));
     (0..22).map(|digit| char::from(ALPHABET[(number >> (6 * digit)) as usize & 63])).collect()
 }

@@ -1,4 +1,4 @@
-//! The body of a client's request, in either version of HTTP.
+//! The body of a client's request, for both HTTP/1.1 and HTTP/2.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming};
 
-use crate::client::{Http2Body, Responder};
-use crate::task::Fault;
+use crate::client::{Http2Body, Http2Responder};
+use crate::task::UploadError;
 
 pub enum RequestBody {
     Http1(Incoming),
@@ -18,10 +18,10 @@ impl RequestBody {
     pub fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         match self {
-            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|_| Fault::Broken),
-            Self::Http2(body) => body.poll_frame(cx).map_err(|_| Fault::Broken),
+            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|_| UploadError::Malformed),
+            Self::Http2(body) => body.poll_frame(cx).map_err(|_| UploadError::Malformed),
         }
     }
 
@@ -32,7 +32,7 @@ impl RequestBody {
         }
     }
 
-    /// The announced length. It is valid only before the body is read.
+    /// Returns the declared length. The result is valid only before the body is read.
     pub fn length(&self) -> Option<u64> {
         match self {
             Self::Http1(body) => body.size_hint().exact(),
@@ -40,9 +40,9 @@ impl RequestBody {
         }
     }
 
-    /// The sender of interim responses. hyper's HTTP/1.1 server has none: it only sends `100 Continue` when the body is
-    /// first read.
-    pub fn responder(&self) -> Option<&Responder> {
+    /// Returns the handle for sending interim responses. hyper's HTTP/1.1 server has no such handle: it only sends `100
+    /// Continue` when the body is first read.
+    pub fn responder(&self) -> Option<&Http2Responder> {
         match self {
             Self::Http1(_) => None,
             Self::Http2(body) => Some(&body.responder),

@@ -1,6 +1,7 @@
-//! The conventional spelling of header names that some HTTP/1.1 peers compare case-sensitively.
+//! Restores the conventional case of header names that some HTTP/1.1 peers compare case-sensitively.
 //!
-//! Preserving each client's spelling instead would slow down all requests, and HTTP/2 has no spelling to preserve.
+//! Preserving each client's original case instead would slow down all requests, and HTTP/2 header names are always
+//! lower case.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -12,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 
-const SAMPLE: &[u8] = b"GET / HTTP/1.0\r\n\
+const SAMPLE_REQUEST: &[u8] = b"GET / HTTP/1.0\r\n\
     Connection:\r\n\
     Upgrade:\r\n\
     Sec-WebSocket-Accept:\r\n\
@@ -22,14 +23,14 @@ const SAMPLE: &[u8] = b"GET / HTTP/1.0\r\n\
     Sec-WebSocket-Version:\r\n\
     SOAPAction:\r\n\r\n";
 
-/// hyper's map of spellings is a private type, which only its parser can create.
-static EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
+/// Extensions that hold hyper's header case map. The map is a private type that only hyper's parser can create.
+static CASE_MAP_EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
     let parsed = OnceLock::new();
     let service = service_fn(|request| {
         parsed.get_or_init(|| request.extensions().clone());
         pending::<Result<Response<String>, Infallible>>()
     });
-    let stream = TokioIo::new(tokio::io::join(SAMPLE, Vec::new()));
+    let stream = TokioIo::new(tokio::io::join(SAMPLE_REQUEST, Vec::new()));
     let _ = http1::Builder::new()
         .preserve_header_case(true)
         .serve_connection(stream, service)
@@ -37,9 +38,9 @@ static EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
     parsed.into_inner().unwrap_or_default()
 });
 
-/// Makes hyper use the conventional spelling in a message that needs it.
+/// Makes hyper write the conventional case if the message has an `Upgrade` or `SOAPAction` header.
 pub fn restore(headers: &HeaderMap, extensions: &mut Extensions) {
     if headers.keys().any(|name| matches!(name.as_str(), "upgrade" | "soapaction")) {
-        extensions.extend(EXTENSIONS.clone());
+        extensions.extend(CASE_MAP_EXTENSIONS.clone());
     }
 }

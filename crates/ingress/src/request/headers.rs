@@ -1,4 +1,4 @@
-//! Headers that a proxy must not pass on, and those that tell the task who called.
+//! Header processing: removes hop-by-hop and spoofed headers, and adds the forwarding headers that identify the client.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,8 +6,8 @@ use http::header::{self, Entry};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::framing::is_hop_by_hop;
-use crate::client::Client;
-use crate::table::{OwnHeader, Table};
+use crate::client::ClientConnection;
+use crate::table::{HeaderRule, RoutingTable};
 
 static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -16,26 +16,31 @@ static FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefi
 static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
-/// Who sent a request, as far as we believe it.
+/// The original client of a request, determined from the connection and from the headers of trusted proxies.
 #[derive(Clone, Copy)]
-pub struct Visitor {
+pub struct ClientInfo {
     pub address: IpAddr,
-    /// See [`Client::replaced_address`]. `allow` accepts either address.
-    pub replaced_address: Option<IpAddr>,
-    /// It came by HTTPS, to us or to a trusted proxy.
+    /// See [`ClientConnection::original_source`]. A route's `allow` list may match either address.
+    pub original_source: Option<IpAddr>,
+    /// Whether the client used HTTPS, to this proxy or to a trusted proxy in front of it.
     pub is_secure: bool,
     pub is_behind_proxy: bool,
 }
 
-impl Visitor {
-    pub fn of(client: &Client, table: &Table, headers: &HeaderMap) -> Self {
+impl ClientInfo {
+    pub fn from_request(
+        client: &ClientConnection,
+        table: &RoutingTable,
+        headers: &HeaderMap,
+    ) -> Self {
         let mut address = client.peer.ip();
         let mut is_secure = client.identity.is_some();
-        let replaced_address = client.replaced_address;
-        // A trusted proxy on this machine does not make the machine's tasks trusted.
-        let is_behind_proxy = replaced_address.is_none() && table.trusts(address);
+        let original_source = client.original_source;
+        // Trusting a proxy on this host does not make the host's tasks trusted.
+        let is_behind_proxy = original_source.is_none() && table.trusts(address);
         if is_behind_proxy {
-            // Each proxy appends its peer. What stands before the first stranger is that stranger's own claim.
+            // Each proxy appends its peer's address. Entries before the last untrusted address are client-supplied, so
+            // stop there.
             for hop in items(headers, &FORWARDED_FOR).rev() {
                 let Some(hop) = parse_address(hop) else { break };
                 address = hop;
@@ -44,27 +49,27 @@ impl Visitor {
                 }
             }
             let proto = items(headers, &FORWARDED_PROTO).next();
-            // Traefik says `wss` for WebSockets.
+            // Traefik sends `wss` for WebSockets.
             is_secure |= proto.is_some_and(|proto| {
                 proto.eq_ignore_ascii_case(b"https") || proto.eq_ignore_ascii_case(b"wss")
             });
         }
-        Self { address, replaced_address, is_secure, is_behind_proxy }
+        Self { address, original_source, is_secure, is_behind_proxy }
     }
 }
 
-/// Some balancers add the port.
+/// Parses an `X-Forwarded-For` entry. Some load balancers include the port.
 fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?;
-    let address = text.parse().or_else(|_| text.parse().map(|it: SocketAddr| it.ip()));
-    address.ok().map(|it| it.to_canonical())
+    let address = text.parse().or_else(|_| text.parse().map(|socket: SocketAddr| socket.ip()));
+    address.ok().map(|ip| ip.to_canonical())
 }
 
 pub fn address_value(address: IpAddr) -> HeaderValue {
     HeaderValue::try_from(address.to_string()).unwrap_or(HeaderValue::from_static("unknown"))
 }
 
-/// The items of a list, over all its lines.
+/// Returns the items of a comma-separated list header, across all its field lines.
 pub fn items<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -75,21 +80,21 @@ pub fn items<'a>(
 }
 
 pub fn has_item(headers: &HeaderMap, name: &HeaderName, item: &str) -> bool {
-    items(headers, name).any(|it| it.eq_ignore_ascii_case(item.as_bytes()))
+    items(headers, name).any(|value| value.eq_ignore_ascii_case(item.as_bytes()))
 }
 
-/// The content type without its parameters.
+/// Returns the content type without its parameters.
 pub fn media_type(headers: &HeaderMap) -> &[u8] {
     let value = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     value.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii()
 }
 
-/// Not gRPC-Web, which is made for HTTP/1.1.
+/// Returns whether the content type is gRPC. gRPC-Web does not count, because it works over HTTP/1.1.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     matches!(media_type(headers).strip_prefix(b"application/grpc"), Some([] | [b'+', ..]))
 }
 
-/// RFC 9110, section 7.6.1.
+/// Removes the hop-by-hop headers (RFC 9110, section 7.6.1).
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let named = items(headers, &header::CONNECTION)
         .filter(|item| !item.eq_ignore_ascii_case(b"keep-alive"))
@@ -100,8 +105,9 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     remove_where(headers, is_hop_by_hop);
 }
 
-/// Clients of HTTP/1.1 forgive a length that is repeated, or that a 204 has. curl refuses both in HTTP/2.
-pub fn mend_length(headers: &mut HeaderMap, status: StatusCode) {
+/// Removes a `Content-Length` that is duplicated or belongs to a 204. HTTP/1.1 clients tolerate both, but curl rejects
+/// them in HTTP/2.
+pub fn normalize_content_length(headers: &mut HeaderMap, status: StatusCode) {
     let Entry::Occupied(mut lines) = headers.entry(header::CONTENT_LENGTH) else { return };
     if status == StatusCode::NO_CONTENT {
         lines.remove();
@@ -110,54 +116,57 @@ pub fn mend_length(headers: &mut HeaderMap, status: StatusCode) {
     }
 }
 
-/// Removes what only a proxy may say.
-pub fn remove_forged(headers: &mut HeaderMap, is_trusted: bool) {
-    let is_claim =
+/// Removes the `Proxy` header, look-alikes of forwarding headers, and the forwarding headers of an untrusted peer.
+pub fn remove_spoofed(headers: &mut HeaderMap, is_trusted: bool) {
+    let is_forwarding =
         |name: &str| name.starts_with("x-forwarded-") || matches!(name, "forwarded" | "x-real-ip");
     remove_where(headers, |name| {
-        // CGI and its heirs turn `-` and `_` into the same variable, and `Proxy` into `HTTP_PROXY`. A trusted proxy
-        // may have passed these on unseen.
+        // CGI-style servers map `-` and `_` to the same variable, and `Proxy` to `HTTP_PROXY`. Even a trusted proxy may
+        // have forwarded such headers unchecked.
         let is_look_alike = || {
             name.starts_with('x')
                 && name.bytes().any(|byte| matches!(byte, b'_' | b'.'))
-                && is_claim(&name.replace(['_', '.'], "-"))
+                && is_forwarding(&name.replace(['_', '.'], "-"))
         };
-        name == "proxy" || is_look_alike() || !is_trusted && is_claim(name)
+        name == "proxy" || is_look_alike() || !is_trusted && is_forwarding(name)
     });
 }
 
-fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) {
-    while let Some(name) = headers.keys().find(|name| is_unwanted(name.as_str())).cloned() {
+fn remove_where(headers: &mut HeaderMap, should_remove: impl Fn(&str) -> bool) {
+    while let Some(name) = headers.keys().find(|name| should_remove(name.as_str())).cloned() {
         headers.remove(name);
     }
 }
 
-/// Values that are there already come from a trusted proxy, and stay.
+/// Adds the `X-Forwarded-*` and `X-Real-IP` headers. Existing `X-Forwarded-*` values come from a trusted proxy and are
+/// kept.
 pub fn add_forwarding(
     headers: &mut HeaderMap,
-    client: &Client,
-    visitor: Visitor,
+    client: &ClientConnection,
+    client_info: ClientInfo,
     host: &HeaderValue,
     port: Option<u16>,
 ) {
-    let (proto, usual_port) = if visitor.is_secure { ("https", "443") } else { ("http", "80") };
-    headers.append(&FORWARDED_FOR, client.peer_text.clone());
-    if visitor.is_behind_proxy {
+    let (proto, default_port) =
+        if client_info.is_secure { ("https", "443") } else { ("http", "80") };
+    headers.append(&FORWARDED_FOR, client.peer_header.clone());
+    if client_info.is_behind_proxy {
         join(headers, &FORWARDED_FOR, b", ");
     }
     headers.entry(&FORWARDED_PROTO).or_insert(HeaderValue::from_static(proto));
     headers.entry(&FORWARDED_HOST).or_insert_with(|| host.clone());
-    let port = || port.map_or(HeaderValue::from_static(usual_port), HeaderValue::from);
+    let port = || port.map_or(HeaderValue::from_static(default_port), HeaderValue::from);
     headers.entry(&FORWARDED_PORT).or_insert_with(port);
-    if visitor.address == client.peer.ip() {
-        headers.entry(&REAL_IP).or_insert_with(|| client.peer_text.clone());
+    if client_info.address == client.peer.ip() {
+        headers.entry(&REAL_IP).or_insert_with(|| client.peer_header.clone());
     } else {
-        // Many balancers write only `X-Forwarded-For`, and pass on whatever the visitor claims here.
-        headers.insert(&REAL_IP, address_value(visitor.address));
+        // Overwrite the header: many load balancers set only `X-Forwarded-For` and forward a client-supplied
+        // `X-Real-IP`.
+        headers.insert(&REAL_IP, address_value(client_info.address));
     }
 }
 
-/// Behind what a trusted proxy has stripped before.
+/// Appends `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has already stripped.
 pub fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
     if let Ok(prefix) = HeaderValue::try_from(prefix) {
         headers.append(&FORWARDED_PREFIX, prefix);
@@ -165,7 +174,7 @@ pub fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
     }
 }
 
-/// Makes one line of several, for applications that read only one.
+/// Joins the field lines of a header into one line, for applications that read only a single line.
 pub fn join(headers: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
     if headers.get_all(name).iter().nth(1).is_some()
         && let Entry::Occupied(mut lines) = headers.entry(name)
@@ -177,8 +186,8 @@ pub fn join(headers: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
     }
 }
 
-pub fn set_own(headers: &mut HeaderMap, own: &[OwnHeader]) {
-    for (name, value) in own {
+pub fn apply_rules(headers: &mut HeaderMap, rules: &[HeaderRule]) {
+    for (name, value) in rules {
         match value {
             Some(value) => headers.insert(name, value.clone()),
             None => headers.remove(name),

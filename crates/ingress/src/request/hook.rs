@@ -8,67 +8,76 @@ use http::{HeaderValue, Method, StatusCode, header};
 use ring::digest;
 use subtle::ConstantTimeEq;
 
-use super::headers::Visitor;
-use crate::reply::{Page, Record};
-use crate::table::{Entry, Table};
-use crate::{Deploy, Tls};
+use super::headers::ClientInfo;
+use crate::reply::{LocalReply, RequestRecord};
+use crate::table::{RouteEntry, RoutingTable};
+use crate::{DeployHookRequest, TlsMode};
 
-pub const PATH: &str = "/.well-known/cluster/";
-const LONGEST_WAIT_SECONDS: u64 = 3600;
+pub const PATH_PREFIX: &str = "/.well-known/cluster/";
+const MAX_WAIT_SECONDS: u64 = 3600;
 
-/// The path never reaches an application: one that answers 200 to all would make a removed hook look like a deploy.
-pub async fn call(
-    table: &Table,
-    routes: &[Arc<Entry>],
+/// Handles a deploy hook request. Such requests are never forwarded: an application that returns 200 for every path
+/// would make a removed hook look like a successful deployment.
+pub async fn handle(
+    table: &RoutingTable,
+    routes: &[Arc<RouteEntry>],
     head: &Parts,
     key: &str,
-    visitor: Visitor,
-    record: &mut Record,
-) -> Page {
-    let digest_of = |entry: &Entry| {
+    client_info: ClientInfo,
+    record: &mut RequestRecord,
+) -> LocalReply {
+    let hook_digest = |entry: &RouteEntry| {
         table.config.services.get(&entry.balancer.service_id)?.hook_digest.as_deref()
     };
-    let given = hex::encode(digest::digest(&digest::SHA256, key.as_bytes()));
-    let fits = |entry: &&Arc<Entry>| {
-        digest_of(entry).is_some_and(|digest| digest.as_bytes().ct_eq(given.as_bytes()).into())
+    let key_digest = hex::encode(digest::digest(&digest::SHA256, key.as_bytes()));
+    let key_matches = |entry: &&Arc<RouteEntry>| {
+        hook_digest(entry)
+            .is_some_and(|digest| digest.as_bytes().ct_eq(key_digest.as_bytes()).into())
     };
-    let own: Vec<_> = routes.iter().filter(fits).collect();
-    let Some(&entry) = own.first() else { return Page::no_hook() };
+    let matching: Vec<_> = routes.iter().filter(key_matches).collect();
+    let Some(&entry) = matching.first() else { return LocalReply::no_hook() };
     record.entry = Some(entry.clone());
-    if !visitor.is_secure && own.iter().all(|entry| entry.route.tls == Tls::Required) {
-        return Page::hook_in_clear(&entry.service_name);
+    if !client_info.is_secure && matching.iter().all(|entry| entry.route.tls == TlsMode::Required) {
+        return LocalReply::hook_without_tls(&entry.service_name);
     }
-    if !own.iter().any(|entry| super::is_allowed(&entry.route, visitor)) {
-        return Page::not_allowed(visitor.address);
+    if !matching.iter().any(|entry| super::is_allowed(&entry.route, client_info)) {
+        return LocalReply::not_allowed(client_info.address);
     }
     if head.method != Method::POST {
-        let page = Page::bad_request("A deploy hook takes only POST: curl -X POST ADDRESS");
-        let page = page.with_status(StatusCode::METHOD_NOT_ALLOWED);
-        return page.with(header::ALLOW, HeaderValue::from_static("POST"));
+        let reply = LocalReply::bad_request("A deploy hook takes only POST: curl -X POST ADDRESS");
+        let reply = reply.with_status(StatusCode::METHOD_NOT_ALLOWED);
+        return reply.with_header(header::ALLOW, HeaderValue::from_static("POST"));
     }
-    let (tag, wait) = match parameters(head.uri.query().unwrap_or_default()) {
+    let (tag, wait) = match parse_query(head.uri.query().unwrap_or_default()) {
         Ok(parameters) => parameters,
-        Err(problem) => return Page::bad_request(problem),
+        Err(problem) => return LocalReply::bad_request(problem),
     };
     let client = &record.client;
-    client.activity.allow_silence(client.shared.limits.silence + wait.unwrap_or_default());
+    client
+        .activity
+        .raise_idle_timeout(client.shared.limits.request_idle_timeout + wait.unwrap_or_default());
     let service_id = entry.balancer.service_id.clone();
-    let deploy = Deploy { service_id, key: key.to_owned(), tag, wait };
+    let deploy = DeployHookRequest { service_id, key: key.to_owned(), tag, wait };
     let outcome = client.shared.backends.deploy(deploy).await;
-    let status = StatusCode::from_u16(outcome.status).ok().filter(|it| !it.is_informational());
-    Page::document(status.unwrap_or(StatusCode::BAD_GATEWAY), "application/json", outcome.json)
+    let status = StatusCode::from_u16(outcome.status).ok().filter(|code| !code.is_informational());
+    LocalReply::document(
+        status.unwrap_or(StatusCode::BAD_GATEWAY),
+        "application/json",
+        outcome.json,
+    )
 }
 
-/// A mistyped or empty parameter is refused: it would deploy something else than was meant.
-pub fn parameters(query: &str) -> Result<(Option<String>, Option<Duration>), &'static str> {
+/// Parses `tag` and `wait` from the query. A mistyped or empty parameter is rejected, because ignoring it would deploy
+/// something that the caller did not intend.
+pub fn parse_query(query: &str) -> Result<(Option<String>, Option<Duration>), &'static str> {
     let (mut tag, mut wait) = (None, None);
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
         match parameter.split_once('=').unwrap_or((parameter, "")) {
             ("tag", value) if tag.is_none() => {
-                let is_word = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+                let is_tag_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
                 if !(1..=128).contains(&value.len())
                     || value.starts_with(['.', '-'])
-                    || !value.bytes().all(is_word)
+                    || !value.bytes().all(is_tag_byte)
                 {
                     return Err(
                         "`tag` must be an image's tag, such as 1.4.2: up to 128 letters, digits and _ . -",
@@ -77,7 +86,7 @@ pub fn parameters(query: &str) -> Result<(Option<String>, Option<Duration>), &'s
                 tag = Some(value.to_owned());
             }
             ("wait", value) if wait.is_none() => {
-                let seconds = value.parse().ok().filter(|it| *it <= LONGEST_WAIT_SECONDS);
+                let seconds = value.parse().ok().filter(|secs| *secs <= MAX_WAIT_SECONDS);
                 wait = Some(seconds.ok_or("`wait` must be a number of seconds, at most 3600.")?);
             }
             _ => {

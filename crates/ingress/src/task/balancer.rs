@@ -1,4 +1,4 @@
-//! A service's ready tasks, and which of them gets the next request.
+//! Least-requests load balancing across the ready tasks of a service.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -11,75 +11,78 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::pool::Pool;
-use crate::{Service, Task, lock};
+use super::pool::ConnectionPool;
+use crate::{ServiceConfig, TaskConfig, lock};
 
-/// How long a task that could not be reached comes last. Having no requests, it would otherwise come first.
-const AVOIDED_FOR: Duration = Duration::from_secs(2);
+/// Time for which an unreachable task is ranked last. It has no in-flight requests, so it would otherwise be ranked
+/// first.
+const PENALTY_DURATION: Duration = Duration::from_secs(2);
 
-/// It lives as long as its service is in the config.
-pub struct Balancer {
+/// The load balancer of one service. It exists for as long as the service is in the configuration.
+pub struct LoadBalancer {
     pub service_id: String,
     pub changed: Notify,
-    under_way: AtomicU32,
-    waiting: AtomicUsize,
-    state: Mutex<State>,
+    in_flight: AtomicU32,
+    queued: AtomicUsize,
+    state: Mutex<BalancerState>,
 }
 
 #[derive(Default)]
-struct State {
-    tasks: Vec<Arc<Member>>,
-    /// When the last task left.
+struct BalancerState {
+    tasks: Vec<Arc<TaskEndpoint>>,
+    /// The time at which the last task was removed.
     emptied_at: Option<Instant>,
-    /// Where the next pick begins, so that equals take turns.
-    next: usize,
+    /// The index at which the next pick starts, so that equally ranked tasks are picked round-robin.
+    next_index: usize,
 }
 
-/// A task, from when it is listed until its last request ends.
-pub struct Member {
+/// The runtime state of a task, kept from its addition to the configuration until its last request finishes.
+pub struct TaskEndpoint {
     pub id: String,
-    /// Stands for it in cookies, the same on all nodes.
+    /// The value that identifies the task in sticky-session cookies. All nodes compute the same value.
     pub cookie: u64,
-    pub pool: Arc<Pool>,
-    pub left: CancellationToken,
+    pub pool: Arc<ConnectionPool>,
+    /// Cancelled when the task is removed from the configuration.
+    pub removed: CancellationToken,
     is_local: bool,
     requests: AtomicU32,
     stream_drain_ms: AtomicU64,
-    avoided_until: Mutex<Option<Instant>>,
+    penalized_until: Mutex<Option<Instant>>,
 }
 
-/// A request under way at a task.
-pub struct Lease {
-    pub task: Arc<Member>,
+/// Counts a request as in flight at a task until dropped.
+pub struct TaskLease {
+    pub task: Arc<TaskEndpoint>,
 }
 
-/// A request under way at a service.
-pub struct Counted(Arc<Balancer>);
+/// Counts a request as in flight at a service until dropped.
+pub struct InFlightGuard(Arc<LoadBalancer>);
 
-/// A request's place in the queue of requests that wait for a task.
-pub struct QueuePlace {
-    balancer: Arc<Balancer>,
+/// A permit for one request to wait in the queue for a task.
+pub struct QueuePermit {
+    balancer: Arc<LoadBalancer>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Balancer {
+impl LoadBalancer {
     pub fn new(service_id: &str) -> Arc<Self> {
         Arc::new(Self {
             service_id: service_id.to_owned(),
             changed: Notify::new(),
-            under_way: AtomicU32::new(0),
-            waiting: AtomicUsize::new(0),
+            in_flight: AtomicU32::new(0),
+            queued: AtomicUsize::new(0),
             state: Mutex::default(),
         })
     }
 
-    pub fn follow(&self, service: &Service) {
+    pub fn update_tasks(&self, service: &ServiceConfig) {
         let mut state = lock(&self.state);
         let before = std::mem::take(&mut state.tasks);
         let mut old: HashMap<_, _> = before.iter().map(|task| (&task.id, task)).collect();
-        let member =
-            |task: &Task| old.remove(&task.id).cloned().unwrap_or_else(|| Member::new(task));
-        state.tasks = service.tasks.iter().map(member).collect();
+        let endpoint = |task: &TaskConfig| {
+            old.remove(&task.id).cloned().unwrap_or_else(|| TaskEndpoint::new(task))
+        };
+        state.tasks = service.tasks.iter().map(endpoint).collect();
         if state.tasks.is_empty() && !before.is_empty() {
             state.emptied_at = Some(Instant::now());
         }
@@ -87,35 +90,37 @@ impl Balancer {
             task.stream_drain_ms.store(service.stream_drain_ms, Relaxed);
         }
         drop(state);
-        old.values().for_each(|task| task.leave());
+        old.values().for_each(|task| task.mark_removed());
         self.changed.notify_waiters();
     }
 
-    /// The service is gone: nobody waits for it.
+    /// Removes all tasks of a deleted service, and wakes its queued requests so that they fail.
     pub fn close(&self) {
         let state = std::mem::take(&mut *lock(&self.state));
-        state.tasks.iter().for_each(|task| task.leave());
+        state.tasks.iter().for_each(|task| task.mark_removed());
         self.changed.notify_waiters();
     }
 
-    /// The task that a cookie names; else the one with the fewest requests, then one on this node.
-    pub fn pick(&self, cookies: &[u64], tried: &[Arc<Member>]) -> Option<Lease> {
+    /// Picks an untried task. A task named by a sticky cookie wins; otherwise the task with the fewest in-flight
+    /// requests, preferring local tasks.
+    pub fn pick(&self, cookies: &[u64], tried: &[Arc<TaskEndpoint>]) -> Option<TaskLease> {
         let mut state = lock(&self.state);
         let count = state.tasks.len();
-        let turns = (0..count).map(|turn| (state.next + turn) % count);
-        let untried = turns.filter(|at| !tried.iter().any(|it| Arc::ptr_eq(it, &state.tasks[*at])));
-        let at = untried.min_by_key(|at| {
-            let task = &state.tasks[*at];
-            let is_named = cookies.contains(&task.cookie);
-            (!is_named, task.is_avoided(), task.requests.load(Relaxed), !task.is_local)
+        let indices = (0..count).map(|offset| (state.next_index + offset) % count);
+        let untried = indices
+            .filter(|index| !tried.iter().any(|task| Arc::ptr_eq(task, &state.tasks[*index])));
+        let index = untried.min_by_key(|index| {
+            let task = &state.tasks[*index];
+            let is_sticky = cookies.contains(&task.cookie);
+            (!is_sticky, task.is_penalized(), task.requests.load(Relaxed), !task.is_local)
         })?;
-        state.next = at + 1;
-        let task = state.tasks[at].clone();
+        state.next_index = index + 1;
+        let task = state.tasks[index].clone();
         task.requests.fetch_add(1, Relaxed);
-        Some(Lease { task })
+        Some(TaskLease { task })
     }
 
-    pub fn size(&self) -> usize {
+    pub fn task_count(&self) -> usize {
         lock(&self.state).tasks.len()
     }
 
@@ -124,82 +129,84 @@ impl Balancer {
         !state.tasks.is_empty() || state.emptied_at.is_some_and(|at| at.elapsed() < period)
     }
 
-    pub fn count(self: &Arc<Self>) -> Counted {
-        self.under_way.fetch_add(1, Relaxed);
-        Counted(self.clone())
+    pub fn track_request(self: &Arc<Self>) -> InFlightGuard {
+        self.in_flight.fetch_add(1, Relaxed);
+        InFlightGuard(self.clone())
     }
 
-    /// A service gets another place only while it holds fewer than are free, so some remain for other services.
-    pub fn enqueue(self: &Arc<Self>, queue: &Arc<Semaphore>) -> Option<QueuePlace> {
-        if self.waiting.load(Relaxed) >= queue.available_permits() {
+    /// Grants a queue permit only while the service holds fewer permits than are free, so that some remain for other
+    /// services.
+    pub fn enqueue(self: &Arc<Self>, queue: &Arc<Semaphore>) -> Option<QueuePermit> {
+        if self.queued.load(Relaxed) >= queue.available_permits() {
             return None;
         }
         let permit = queue.clone().try_acquire_owned().ok()?;
-        self.waiting.fetch_add(1, Relaxed);
-        Some(QueuePlace { balancer: self.clone(), _permit: permit })
+        self.queued.fetch_add(1, Relaxed);
+        Some(QueuePermit { balancer: self.clone(), _permit: permit })
     }
 
-    pub fn under_way(&self) -> u32 {
-        self.under_way.load(Relaxed)
+    pub fn in_flight(&self) -> u32 {
+        self.in_flight.load(Relaxed)
     }
 }
 
-impl Member {
-    fn new(task: &Task) -> Arc<Self> {
+impl TaskEndpoint {
+    fn new(task: &TaskConfig) -> Arc<Self> {
         let digest = digest::digest(&digest::SHA256, task.id.as_bytes());
         Arc::new(Self {
             id: task.id.clone(),
             cookie: digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes),
             pool: Arc::default(),
-            left: CancellationToken::new(),
+            removed: CancellationToken::new(),
             is_local: task.is_local,
             requests: AtomicU32::new(0),
             stream_drain_ms: AtomicU64::new(0),
-            avoided_until: Mutex::default(),
+            penalized_until: Mutex::default(),
         })
     }
 
-    pub fn avoid(&self) {
-        *lock(&self.avoided_until) = Some(Instant::now() + AVOIDED_FOR);
+    pub fn penalize(&self) {
+        *lock(&self.penalized_until) = Some(Instant::now() + PENALTY_DURATION);
     }
 
-    fn is_avoided(&self) -> bool {
-        let mut until = lock(&self.avoided_until);
+    fn is_penalized(&self) -> bool {
+        let mut until = lock(&self.penalized_until);
         until.take_if(|until| *until <= Instant::now());
         until.is_some()
     }
 
-    fn leave(&self) {
-        self.left.cancel();
+    fn mark_removed(&self) {
+        self.removed.cancel();
         self.pool.close();
     }
 }
 
-impl Lease {
-    /// Ready when a stream that has no end of its own must end.
+impl TaskLease {
+    /// Returns a future that completes when the task has been removed and its drain period is over. Long-lived streams
+    /// must end then.
     pub fn drained(&self) -> BoxFuture<'static, ()> {
         let task = self.task.clone();
         Box::pin(async move {
-            task.left.cancelled().await;
+            task.removed.cancelled().await;
             tokio::time::sleep(Duration::from_millis(task.stream_drain_ms.load(Relaxed))).await;
         })
     }
 }
 
-impl Drop for Lease {
+impl Drop for TaskLease {
     fn drop(&mut self) {
         self.task.requests.fetch_sub(1, Relaxed);
     }
 }
 
-impl Drop for Counted {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.under_way.fetch_sub(1, Relaxed);
+        self.0.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
-impl Drop for QueuePlace {
+impl Drop for QueuePermit {
     fn drop(&mut self) {
-        self.balancer.waiting.fetch_sub(1, Relaxed);
+        self.balancer.queued.fetch_sub(1, Relaxed);
     }
 }

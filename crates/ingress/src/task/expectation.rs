@@ -1,7 +1,8 @@
 //! `Expect: 100-continue` (RFC 9110, section 10.1.1).
 //!
-//! The client is asked for the body only when the task has asked for it, so the task can refuse an upload before it
-//! begins. Many servers ignore the header and wait for the body, so the client is also asked after a timeout.
+//! The proxy sends `100 Continue` to the client only after the task has sent it, so the task can reject an upload
+//! before it starts. Many servers ignore the header and wait for the body, so the proxy also sends `100 Continue` after
+//! a timeout.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -9,20 +10,20 @@ use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
 
-pub struct Expectation {
-    /// Zero if there is nothing to wait for.
+pub struct ExpectContinue {
+    /// Maximum time to wait for the task. Zero if no wait is needed.
     timeout: Duration,
-    /// It starts when the request's head is sent to a task.
+    /// The timer starts when the request head is sent to a task.
     timer: Option<Pin<Box<Sleep>>>,
     waker: Option<Waker>,
 }
 
-impl Expectation {
+impl ExpectContinue {
     pub fn new(timeout: Duration) -> Self {
         Self { timeout, timer: None, waker: None }
     }
 
-    /// Ends the wait for the task.
+    /// Stops waiting for the task, so that the client may send the body.
     pub fn release(&mut self) {
         self.timeout = Duration::ZERO;
         if let Some(waker) = self.waker.take() {
@@ -30,7 +31,7 @@ impl Expectation {
         }
     }
 
-    /// Ready when the client should get `100 Continue`.
+    /// Returns `Ready` when `100 Continue` should be sent to the client.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.timeout.is_zero() {
             return Poll::Ready(());

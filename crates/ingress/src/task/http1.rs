@@ -1,7 +1,8 @@
 //! An HTTP/1.1 connection to a task.
 //!
-//! hyper's client is a future that is usually spawned. Here the request that uses the connection polls it, which saves
-//! several trips through the scheduler for each request. While it is idle nobody does, so a close is seen at its next use.
+//! hyper's client connection is a future that is usually spawned. Here the request that uses the connection polls it,
+//! which saves several scheduler round trips per request. An idle connection is not polled, so a close is detected only
+//! at its next use.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -17,45 +18,46 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::Failure;
+use super::AttemptError;
 use super::upload::UploadBody;
-use crate::limits::{BUFFER_BYTES, HEAD_BYTES};
-use crate::{Connection, lock};
+use crate::limits::{MAX_BUFFER_BYTES, MAX_HEAD_BYTES};
+use crate::{ByteStream, lock};
 
-/// Then other connections get their turn.
-const ROUNDS: usize = 8;
+/// Maximum number of poll rounds before yielding to other connections.
+const MAX_POLL_ROUNDS: usize = 8;
 
-pub struct Http1 {
+pub struct Http1Connection {
     pub port: u16,
     /// The number of requests that were sent on this connection.
     pub requests: u64,
     sender: http1::SendRequest<UploadBody>,
-    /// None once it has ended.
-    connection: Option<http1::Connection<TokioIo<Wire>, UploadBody>>,
-    /// The stream of a connection that has ended, and what was read ahead.
-    remains: Option<(Box<dyn Connection>, Bytes)>,
-    signals: Arc<Signals>,
+    /// hyper's connection future, or `None` after it has finished.
+    connection: Option<http1::Connection<TokioIo<TrackedStream>, UploadBody>>,
+    /// The stream and the read-ahead bytes that are left after hyper's connection has finished.
+    released_stream: Option<(Box<dyn ByteStream>, Bytes)>,
+    signals: Arc<IoSignals>,
     waker: Waker,
 }
 
+/// The connection's waker, and the I/O progress of the current request.
 #[derive(Default)]
-struct Signals {
+struct IoSignals {
     wake: Mutex<WakeState>,
-    /// Since the present request began.
+    /// Whether any bytes of the current request have been written.
     has_written: AtomicBool,
     reads: AtomicUsize,
-    /// Whether the response begins like HTTP.
+    /// Whether the response starts with `HTTP/`.
     is_http: AtomicBool,
 }
 
 #[derive(Default)]
 struct WakeState {
     is_woken: bool,
-    /// The request, unless that is polling just now.
+    /// The waker of the request, or `None` while the request is being polled.
     waiter: Option<Waker>,
 }
 
-impl Wake for Signals {
+impl Wake for IoSignals {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -71,19 +73,19 @@ impl Wake for Signals {
     }
 }
 
-impl Http1 {
-    pub async fn start(stream: Box<dyn Connection>, port: u16) -> Option<Box<Self>> {
-        let signals = Arc::new(Signals::default());
-        let wire = Wire { stream, signals: signals.clone(), is_broken: false };
+impl Http1Connection {
+    pub async fn start(stream: Box<dyn ByteStream>, port: u16) -> Option<Box<Self>> {
+        let signals = Arc::new(IoSignals::default());
+        let tracked = TrackedStream { stream, signals: signals.clone(), has_write_failed: false };
         let (sender, connection) = http1::Builder::new()
-            // Some old applications know only this spelling.
+            // Some legacy applications accept only title-case header names.
             .title_case_headers(true)
-            // RFC 9112, sections 5.1 and 5.2, let a proxy mend these.
+            // RFC 9112, sections 5.1 and 5.2, allow a proxy to repair these malformed headers.
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
-            .max_header_size(HEAD_BYTES)
-            .max_buf_size(BUFFER_BYTES)
-            .handshake(TokioIo::new(wire))
+            .max_header_size(MAX_HEAD_BYTES)
+            .max_buf_size(MAX_BUFFER_BYTES)
+            .handshake(TokioIo::new(tracked))
             .await
             .ok()?;
         let waker = Waker::from(signals.clone());
@@ -93,15 +95,15 @@ impl Http1 {
             requests: 0,
             sender,
             connection: Some(connection),
-            remains: None,
+            released_stream: None,
             signals,
             waker,
         }))
     }
 
-    /// Whether it is open, and done with its last request.
+    /// Returns whether the connection is open and has finished its last request.
     pub fn is_ready(&mut self) -> bool {
-        self.advance();
+        self.poll_if_woken();
         self.connection.is_some() && self.sender.is_ready()
     }
 
@@ -119,23 +121,23 @@ impl Http1 {
         &mut self,
         cx: &mut Context<'_>,
         mut response: Pin<&mut impl Future<Output = hyper::Result<Response<Incoming>>>>,
-    ) -> Poll<Result<Response<Incoming>, Failure>> {
+    ) -> Poll<Result<Response<Incoming>, AttemptError>> {
         self.drive(cx, |cx| response.as_mut().poll(cx)).map_err(|error| {
             if !self.signals.has_written.load(Relaxed) {
-                Failure::Unsent
+                AttemptError::Unsent
             } else if self.reads() == 0 {
-                Failure::ClosedWithoutByte
+                AttemptError::ClosedBeforeResponse
             } else if error.is_parse() && self.signals.is_http.load(Relaxed) {
-                Failure::Malformed(error)
+                AttemptError::Malformed(error)
             } else if error.is_parse() {
-                Failure::WrongProtocol(error.to_string())
+                AttemptError::WrongProtocol(error.to_string())
             } else {
-                Failure::Closed
+                AttemptError::ClosedDuringResponse
             }
         })
     }
 
-    /// How often bytes have arrived since the current request was sent.
+    /// Returns the number of reads that produced data since the current request was sent.
     pub fn reads(&self) -> usize {
         self.signals.reads.load(Relaxed)
     }
@@ -148,14 +150,14 @@ impl Http1 {
         poll_fn(|cx| self.poll_response(cx, response.as_mut())).await.is_ok()
     }
 
-    /// Polls the connection together with something that depends on it.
+    /// Drives the connection while polling an operation that depends on it.
     pub fn drive<T>(
         &mut self,
         cx: &mut Context<'_>,
         mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        for _ in 0..ROUNDS {
-            self.advance();
+        for _ in 0..MAX_POLL_ROUNDS {
+            self.poll_if_woken();
             if let Poll::Ready(value) = poll(&mut Context::from_waker(&self.waker)) {
                 return Poll::Ready(value);
             }
@@ -169,73 +171,74 @@ impl Http1 {
         Poll::Pending
     }
 
-    /// After `101 Switching Protocols`.
-    pub fn into_stream(mut self: Box<Self>) -> Option<(Box<dyn Connection>, Bytes)> {
-        self.end();
-        self.remains
+    /// Returns the raw stream and its read-ahead bytes after `101 Switching Protocols`.
+    pub fn into_stream(mut self: Box<Self>) -> Option<(Box<dyn ByteStream>, Bytes)> {
+        self.release_stream();
+        self.released_stream
     }
 
-    fn advance(&mut self) {
+    fn poll_if_woken(&mut self) {
         let state = std::mem::take(&mut *lock(&self.signals.wake));
         if state.is_woken
             && let Some(connection) = &mut self.connection
             && connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)).is_ready()
         {
-            self.end();
+            self.release_stream();
         }
     }
 
-    /// Dropping hyper's part fails whatever still waits for it.
-    fn end(&mut self) {
+    /// Takes the stream back and drops hyper's connection, which fails all operations that are still waiting for it.
+    fn release_stream(&mut self) {
         if let Some(parts) = self.connection.take().map(http1::Connection::into_parts) {
-            self.remains = Some((parts.io.into_inner().stream, parts.read_buf));
+            self.released_stream = Some((parts.io.into_inner().stream, parts.read_buf));
         }
     }
 }
 
-/// Notes whether bytes have moved.
-struct Wire {
-    stream: Box<dyn Connection>,
-    signals: Arc<Signals>,
-    is_broken: bool,
+/// A stream that records reads and writes in [`IoSignals`].
+struct TrackedStream {
+    stream: Box<dyn ByteStream>,
+    signals: Arc<IoSignals>,
+    has_write_failed: bool,
 }
 
-impl Wire {
+impl TrackedStream {
     fn write(
         &mut self,
-        write: impl FnOnce(Pin<&mut Box<dyn Connection>>) -> Poll<io::Result<usize>>,
+        write: impl FnOnce(Pin<&mut Box<dyn ByteStream>>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        if self.is_broken {
+        if self.has_write_failed {
             return Poll::Pending;
         }
         let written = ready!(write(Pin::new(&mut self.stream)));
         if written.is_ok() {
             self.signals.has_written.store(true, Relaxed);
         } else if self.signals.has_written.load(Relaxed) {
-            // A task that refuses an upload answers and closes. Reading brings that answer, or else the error.
-            self.is_broken = true;
+            // A task that rejects an upload responds and closes. Suppress the write error: reading returns that
+            // response, or else an error.
+            self.has_write_failed = true;
             return Poll::Pending;
         }
         Poll::Ready(written)
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for TrackedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = to.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, to);
-        if to.filled().len() > before && self.signals.reads.fetch_add(1, Relaxed) == 0 {
-            self.signals.is_http.store(to.filled()[before..].starts_with(b"HTTP/"), Relaxed);
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > before && self.signals.reads.fetch_add(1, Relaxed) == 0 {
+            self.signals.is_http.store(buf.filled()[before..].starts_with(b"HTTP/"), Relaxed);
         }
         read
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for TrackedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -247,9 +250,9 @@ impl AsyncWrite for Wire {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.write(|stream| stream.poll_write_vectored(cx, parts))
+        self.write(|stream| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -1,7 +1,7 @@
-//! A request's body on its way to a task.
+//! Streams a request body to a task.
 //!
-//! It streams. But hyper takes its first parts before it knows whether the connection works, so those are remembered
-//! for the next try.
+//! hyper reads the first chunks before it knows whether the connection works, so these chunks are buffered for replay
+//! on a retry.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,81 +13,81 @@ use http::{HeaderMap, StatusCode};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, timeout};
 
-use super::Expectation;
-use crate::client::Client;
-use crate::limits::BUFFER_BYTES;
+use super::ExpectContinue;
+use crate::client::ClientConnection;
+use crate::limits::MAX_BUFFER_BYTES;
 use crate::lock;
 use crate::request::{RequestBody, headers};
 
-const REMEMBERED_PARTS: usize = 32;
+const MAX_REPLAY_CHUNKS: usize = 32;
 
-/// What the client did wrong.
+/// An error in the request body that the client caused.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub enum Fault {
+pub enum UploadError {
     #[error("the body has more than {0} bytes")]
     TooLarge(u64),
     #[error("the body is malformed or cut short")]
-    Broken,
+    Malformed,
 }
 
-pub struct Upload(Arc<Mutex<State>>);
+pub struct ReplayableUpload(Arc<Mutex<UploadState>>);
 
-struct State {
+struct UploadState {
     body: RequestBody,
-    /// Present while the client waits for `100 Continue`.
-    expectation: Option<Expectation>,
-    client: Arc<Client>,
-    most: Option<u64>,
-    bytes: u64,
-    /// All that was read so far, while that is little.
-    start: Option<Vec<Bytes>>,
-    /// The parts of `start` that this try has yet to send, the last one first.
-    again: Vec<Bytes>,
-    /// Counts tries. The bodies of earlier ones get nothing more.
+    /// Set while the client waits for `100 Continue`.
+    expectation: Option<ExpectContinue>,
+    client: Arc<ClientConnection>,
+    max_bytes: Option<u64>,
+    bytes_read: u64,
+    /// All chunks read so far, or `None` once the body can no longer be replayed.
+    replay_buffer: Option<Vec<Bytes>>,
+    /// The buffered chunks that the current attempt has yet to send, in reverse order.
+    pending_replay: Vec<Bytes>,
+    /// The number of the current attempt. The bodies of earlier attempts receive no more data.
     attempt: u32,
-    moved_at: Option<Instant>,
-    /// Whoever waits for the client just now.
+    last_progress_at: Option<Instant>,
+    /// The waker of the reader that is currently waiting for data from the client.
     reader: Option<Waker>,
     has_ended: bool,
-    fault: Option<Fault>,
+    error: Option<UploadError>,
 }
 
-impl Upload {
-    /// None without a body.
+impl ReplayableUpload {
+    /// Creates an upload, or returns `None` if the request has no body.
     pub fn new(
         body: RequestBody,
-        expectation: Option<Expectation>,
-        most: Option<u64>,
-        client: &Arc<Client>,
+        expectation: Option<ExpectContinue>,
+        max_bytes: Option<u64>,
+        client: &Arc<ClientConnection>,
     ) -> Option<Self> {
         (!body.is_end_stream()).then(|| {
-            Self(Arc::new(Mutex::new(State {
+            Self(Arc::new(Mutex::new(UploadState {
                 body,
                 expectation,
                 client: client.clone(),
-                most,
-                bytes: 0,
-                start: Some(Vec::new()),
-                again: Vec::new(),
+                max_bytes,
+                bytes_read: 0,
+                replay_buffer: Some(Vec::new()),
+                pending_replay: Vec::new(),
                 attempt: 0,
-                moved_at: None,
+                last_progress_at: None,
                 reader: None,
                 has_ended: false,
-                fault: None,
+                error: None,
             })))
         })
     }
 
-    /// For a request that goes to no task.
-    pub fn discard(body: RequestBody, client: &Arc<Client>) {
+    /// Discards the body of a request that is not forwarded to a task.
+    pub fn discard(body: RequestBody, client: &Arc<ClientConnection>) {
         drop(Self::new(body, None, None, client));
     }
 
-    /// Prepares another try, if all that was read is still there.
+    /// Prepares a retry. Returns false if the data read so far is no longer buffered.
     pub fn rewind(&self) -> bool {
         let mut state = lock(&self.0);
-        let Some(start) = &state.start else { return false };
-        state.again = start.iter().rev().cloned().collect();
+        let Some(chunks) = &state.replay_buffer else { return false };
+        state.pending_replay = chunks.iter().rev().cloned().collect();
         state.end_attempt();
         true
     }
@@ -96,22 +96,22 @@ impl Upload {
     pub fn continue_callback(&self) -> Option<impl Fn() + Send + Sync + use<>> {
         lock(&self.0).expectation.as_ref()?;
         let state = self.0.clone();
-        Some(move || lock(&state).expectation.iter_mut().for_each(Expectation::release))
+        Some(move || lock(&state).expectation.iter_mut().for_each(ExpectContinue::release))
     }
 
-    pub fn forget_start(&self) {
-        lock(&self.0).start = None;
+    pub fn drop_replay_buffer(&self) {
+        lock(&self.0).replay_buffer = None;
     }
 
-    pub fn fault(&self) -> Option<Fault> {
-        lock(&self.0).fault
+    pub fn error(&self) -> Option<UploadError> {
+        lock(&self.0).error
     }
 
-    pub fn moved_at(&self) -> Option<Instant> {
-        lock(&self.0).moved_at
+    pub fn last_progress_at(&self) -> Option<Instant> {
+        lock(&self.0).last_progress_at
     }
 
-    pub fn awaits_client(&self) -> bool {
+    pub fn is_waiting_for_client(&self) -> bool {
         lock(&self.0).reader.is_some()
     }
 
@@ -120,20 +120,21 @@ impl Upload {
     }
 }
 
-/// The response has ended, or is a refusal.
-impl Drop for Upload {
+/// An upload is dropped when its response has ended or its request is rejected. The rest of the body is then discarded.
+impl Drop for ReplayableUpload {
     fn drop(&mut self) {
         let mut state = lock(&self.0);
         if state.has_ended() {
             return;
         }
         state.end_attempt();
-        state.client.activity.leave_unread();
-        // Dropping the body would reset its stream. RFC 9113 allows that, but curl 7 then throws the response away.
+        state.client.activity.mark_unread_input();
+        // Drain the body, because dropping it would reset its stream. RFC 9113 allows that, but curl 7 then discards
+        // the response.
         if matches!(state.body, RequestBody::Http2(_))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (linger, upload) = (state.client.shared.limits.linger, self.0.clone());
+            let (linger, upload) = (state.client.shared.limits.linger_timeout, self.0.clone());
             runtime.spawn(timeout(linger, async move {
                 let next = |cx: &mut Context<'_>| lock(&upload).body.poll_frame(cx);
                 while let Some(Ok(_)) = poll_fn(next).await {}
@@ -142,7 +143,7 @@ impl Drop for Upload {
     }
 }
 
-impl State {
+impl UploadState {
     fn end_attempt(&mut self) {
         self.attempt += 1;
         if let Some(reader) = self.reader.take() {
@@ -151,14 +152,17 @@ impl State {
     }
 
     fn has_ended(&self) -> bool {
-        self.again.is_empty()
-            && self.fault.is_none()
+        self.pending_replay.is_empty()
+            && self.error.is_none()
             && (self.has_ended || self.body.is_end_stream())
     }
 
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        if let Some(part) = self.again.pop() {
-            return Poll::Ready(Some(Ok(Frame::data(part))));
+    fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
+        if let Some(chunk) = self.pending_replay.pop() {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
         if self.has_ended {
             return Poll::Ready(None);
@@ -176,60 +180,62 @@ impl State {
         };
         self.reader = None;
         let now = Instant::now();
-        self.moved_at = Some(now);
-        self.client.activity.moved(now);
+        self.last_progress_at = Some(now);
+        self.client.activity.record_progress(now);
         let Some(frame) = frame else {
             self.has_ended = true;
             return Poll::Ready(None);
         };
-        let frame = frame.and_then(|frame| self.check(frame));
-        self.fault = frame.as_ref().err().copied();
+        let frame = frame.and_then(|frame| self.process_frame(frame));
+        self.error = frame.as_ref().err().copied();
         Poll::Ready(Some(frame))
     }
 
-    fn check(&mut self, mut frame: Frame<Bytes>) -> Result<Frame<Bytes>, Fault> {
+    fn process_frame(&mut self, mut frame: Frame<Bytes>) -> Result<Frame<Bytes>, UploadError> {
         if let Some(trailers) = frame.trailers_mut() {
-            headers::remove_forged(trailers, false);
-            (self.start, self.has_ended) = (None, true);
-        } else if let Some(part) = frame.data_ref() {
-            self.bytes += part.len() as u64;
-            if let Some(most) = self.most.filter(|most| self.bytes > *most) {
-                return Err(Fault::TooLarge(most));
+            headers::remove_spoofed(trailers, false);
+            (self.replay_buffer, self.has_ended) = (None, true);
+        } else if let Some(chunk) = frame.data_ref() {
+            self.bytes_read += chunk.len() as u64;
+            if let Some(max_bytes) = self.max_bytes.filter(|max_bytes| self.bytes_read > *max_bytes)
+            {
+                return Err(UploadError::TooLarge(max_bytes));
             }
-            match &mut self.start {
-                Some(start)
-                    if self.bytes <= BUFFER_BYTES as u64 && start.len() < REMEMBERED_PARTS =>
+            match &mut self.replay_buffer {
+                Some(chunks)
+                    if self.bytes_read <= MAX_BUFFER_BYTES as u64
+                        && chunks.len() < MAX_REPLAY_CHUNKS =>
                 {
-                    start.push(part.clone());
+                    chunks.push(chunk.clone());
                 }
-                _ => self.start = None,
+                _ => self.replay_buffer = None,
             }
         }
         Ok(frame)
     }
 }
 
-/// The body of one try. Its length is in the request's headers.
-pub struct UploadBody(Option<(Arc<Mutex<State>>, u32)>);
+/// The request body of one attempt. Its length is declared in the request headers, not in the size hint.
+pub struct UploadBody(Option<(Arc<Mutex<UploadState>>, u32)>);
 
 impl UploadBody {
-    pub fn new(upload: Option<&Upload>) -> Self {
+    pub fn new(upload: Option<&ReplayableUpload>) -> Self {
         Self(upload.map(|upload| (upload.0.clone(), lock(&upload.0).attempt)))
     }
 }
 
 impl Body for UploadBody {
     type Data = Bytes;
-    type Error = Fault;
+    type Error = UploadError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         let Some((state, attempt)) = &self.0 else { return Poll::Ready(None) };
         let mut state = lock(state);
         if state.attempt != *attempt {
-            return Poll::Ready(Some(Err(Fault::Broken)));
+            return Poll::Ready(Some(Err(UploadError::Malformed)));
         }
         state.poll_frame(cx)
     }

@@ -1,10 +1,10 @@
-//! Bursts of HTTP/2 frames that honest clients send, and that h2 would take for floods.
+//! Bursts of HTTP/2 frames that legitimate clients send, but that h2's default limits treat as floods.
 
-use super::world::{World, route};
+use super::fixture::{TestProxy, route};
 
 const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
-const RESET: u8 = 3;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 pub const END_STREAM: u8 = 1;
@@ -12,7 +12,7 @@ pub const END_HEADERS: u8 = 4;
 /// `POST http://a.test/` in HPACK.
 pub const POST: &[u8] = b"\x83\x86\x84\x01\x06a.test";
 /// `:status: 200` in HPACK.
-const OK: u8 = 0x88;
+const STATUS_OK: u8 = 0x88;
 
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
@@ -24,33 +24,34 @@ pub fn preface() -> Vec<u8> {
 }
 
 /// Sends all frames in one write, and expects a 200 on `stream`.
-async fn is_answered(frames: Vec<u8>, stream: u32) {
-    let mut world = World::new().await;
-    world.service("web", [route("a.test")]).await;
-    let mut client = world.client().await;
+async fn assert_responds_ok(frames: Vec<u8>, stream: u32) {
+    let mut proxy = TestProxy::new().await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    let mut client = proxy.client().await;
     client.send_bytes(&[preface(), frames].concat()).await;
     loop {
-        let head = client.bytes(9).await;
+        let head = client.read_bytes(9).await;
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
-        let payload = client.bytes(length as usize).await;
+        let payload = client.read_bytes(length as usize).await;
         assert_ne!(head[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
         if head[3] == HEADERS && head[5..] == stream.to_be_bytes() {
-            return assert_eq!(payload[0], OK);
+            return assert_eq!(payload[0], STATUS_OK);
         }
     }
 }
 
 #[tokio::test]
-async fn a_page_may_cancel_all_its_requests_at_once() {
+async fn client_may_cancel_all_streams_at_once() {
     let request = |stream| frame(HEADERS, END_HEADERS | END_STREAM, stream, POST);
-    let cancelled = |stream| [request(stream), frame(RESET, 0, stream, &[0, 0, 0, 8])].concat();
+    let cancelled =
+        |stream| [request(stream), frame(RST_STREAM, 0, stream, &[0, 0, 0, 8])].concat();
     let frames = (1..200).step_by(2).flat_map(cancelled).chain(request(201));
-    is_answered(frames.collect(), 201).await;
+    assert_responds_ok(frames.collect(), 201).await;
 }
 
 #[tokio::test]
-async fn a_stream_may_consist_of_many_small_messages() {
+async fn stream_may_carry_many_small_frames() {
     let head = frame(HEADERS, END_HEADERS, 1, POST);
     let messages = frame(DATA, 0, 1, &[0; 20]).repeat(3000);
-    is_answered([head, messages, frame(DATA, END_STREAM, 1, &[])].concat(), 1).await;
+    assert_responds_ok([head, messages, frame(DATA, END_STREAM, 1, &[])].concat(), 1).await;
 }

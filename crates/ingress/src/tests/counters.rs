@@ -1,32 +1,32 @@
-//! The counters of finished requests.
+//! Tests of the per-route request counters.
 
-use super::world::{World, route};
+use super::fixture::{TestProxy, route};
 
 #[tokio::test]
-async fn requests_are_counted_by_route_for_as_long_as_it_exists() {
-    let mut world = World::new().await;
-    world.service("web", [route("*.a.test/api"), route("unused.test")]).await;
-    world.change_service("down", |service| service.routes = vec![route("down.test")]);
+async fn requests_are_counted_until_route_is_removed() {
+    let mut proxy = TestProxy::new().await;
+    proxy.add_echo_service("web", [route("*.a.test/api"), route("unused.test")]).await;
+    proxy.change_service("down", |service| service.routes = vec![route("down.test")]);
     for host in ["x.a.test", "y.a.test", "down.test", "unknown.test", "other.test"] {
-        world.get(host, &format!("/api/{host}")).await;
+        proxy.get(host, &format!("/api/{host}")).await;
     }
-    let counters = |world: &World| -> Vec<_> {
-        let routes = world.ingress.route_requests().into_iter();
-        routes.map(|it| format!("{} {} {:?}", it.service, it.route, it.by_class)).collect()
+    let counters = |proxy: &TestProxy| -> Vec<_> {
+        let routes = proxy.ingress.route_requests().into_iter();
+        routes.map(|row| format!("{} {} {:?}", row.service, row.route, row.by_class)).collect()
     };
     let (unrouted, web) = ("  [0, 0, 0, 2, 0]", "web *.a.test/api [0, 2, 0, 0, 0]");
-    assert_eq!(counters(&world), [unrouted, "down down.test/ [0, 0, 0, 0, 1]", web]);
+    assert_eq!(counters(&proxy), [unrouted, "down down.test/ [0, 0, 0, 0, 1]", web]);
 
-    world.change_service("web", |service| service.routes[0].compress = true);
-    world.change_service("down", |service| service.routes.clear());
-    assert_eq!(counters(&world), [unrouted, web]);
+    proxy.change_service("web", |service| service.routes[0].compress = true);
+    proxy.change_service("down", |service| service.routes.clear());
+    assert_eq!(counters(&proxy), [unrouted, web]);
 }
 
 #[tokio::test]
-async fn a_pause_does_not_count_as_server_errors() {
-    let mut world = World::new().await;
-    world.service("web", [route("a.test")]).await;
-    world.change(|config| config.paused = [("a.test".into(), String::new())].into());
-    assert_eq!(world.get("a.test", "/").await.outcome(), "503 paused");
-    assert_eq!(world.ingress.route_requests(), []);
+async fn paused_responses_are_not_counted() {
+    let mut proxy = TestProxy::new().await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    proxy.change(|config| config.paused = [("a.test".into(), String::new())].into());
+    assert_eq!(proxy.get("a.test", "/").await.outcome(), "503 paused");
+    assert_eq!(proxy.ingress.route_requests(), []);
 }

@@ -1,4 +1,4 @@
-//! Bounds on the memory of HTTP/2 clients.
+//! Tests of the memory bounds for HTTP/2 clients.
 
 use std::fs;
 
@@ -7,38 +7,45 @@ use http::Request;
 use tempfile::TempDir;
 
 use super::bursts::{END_HEADERS, END_STREAM, HEADERS, POST, frame, preface};
+use super::fixture::{TestProxy, route};
 use super::http2;
-use super::peer::{Peer, soon, until};
-use super::world::{World, route};
-use crate::limits::Limits;
-use crate::memory::PERIOD;
-use crate::{MemoryLimit, Options, lock};
+use super::peer::{RawPeer, wait_until, with_timeout};
+use crate::limits::ProxyLimits;
+use crate::memory::POLL_INTERVAL;
+use crate::{MemoryLimit, ProxyOptions, lock};
 
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
-const LIMIT: u32 = 16 << 20;
+const MEMORY_LIMIT: u32 = 16 << 20;
 
-async fn world_in_cgroup() -> (World, TempDir) {
+async fn proxy_in_cgroup() -> (TestProxy, TempDir) {
     let cgroup = tempfile::tempdir().unwrap();
-    for (name, value) in [("memory.max", LIMIT), ("memory.current", 0), ("memory.stat", 0)] {
+    for (name, value) in [("memory.max", MEMORY_LIMIT), ("memory.current", 0), ("memory.stat", 0)] {
         fs::write(cgroup.path().join(name), value.to_string()).unwrap();
     }
     let memory = Some(MemoryLimit::open(cgroup.path()).unwrap());
-    (World::with(Options { memory, ..Options::default() }, Limits::default()).await, cgroup)
+    (
+        TestProxy::with_options(
+            ProxyOptions { memory, ..ProxyOptions::default() },
+            ProxyLimits::default(),
+        )
+        .await,
+        cgroup,
+    )
 }
 
-/// Begins uploads on a new connection, and returns the credit that it gets beyond the default window.
-async fn begin_uploads(world: &World, count: u32) -> (Peer, u32) {
-    let (mut client, mut credit) = (world.client().await, 0);
+/// Starts `count` uploads on a new connection. Returns the client and its window credit beyond the default window.
+async fn begin_uploads(proxy: &TestProxy, count: u32) -> (RawPeer, u32) {
+    let (mut client, mut credit) = (proxy.client().await, 0);
     let heads = (0..count).flat_map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, POST));
     client.send_bytes(&[preface(), heads.collect()].concat()).await;
-    // The reply to the first ping may overtake the window updates.
+    // Ping twice, because the first acknowledgement may arrive before the window updates.
     for _ in 0..2 {
         client.send_bytes(&frame(PING, 0, 0, &[0; 8])).await;
         loop {
-            let head = client.bytes(9).await;
-            let payload = client.bytes(u16::from_be_bytes([head[1], head[2]]).into()).await;
+            let head = client.read_bytes(9).await;
+            let payload = client.read_bytes(u16::from_be_bytes([head[1], head[2]]).into()).await;
             match head[3] {
                 PING => break,
                 WINDOW_UPDATE => credit += u32::from_be_bytes(payload.try_into().unwrap()),
@@ -51,60 +58,60 @@ async fn begin_uploads(world: &World, count: u32) -> (Peer, u32) {
 
 #[tokio::test]
 async fn all_connections_share_one_upload_budget() {
-    let (mut world, _cgroup) = world_in_cgroup().await;
-    world.service("web", [route("a.test")]).await;
-    let (_idle, credit) = begin_uploads(&world, 0).await;
+    let (mut proxy, _cgroup) = proxy_in_cgroup().await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    let (_idle, credit) = begin_uploads(&proxy, 0).await;
     assert_eq!(credit, 0);
-    let (first, credit) = begin_uploads(&world, 20).await;
-    assert!((LIMIT / 16..=LIMIT / 8).contains(&credit), "{credit}");
-    assert_eq!(begin_uploads(&world, 20).await.1, 0);
+    let (first, credit) = begin_uploads(&proxy, 20).await;
+    assert!((MEMORY_LIMIT / 16..=MEMORY_LIMIT / 8).contains(&credit), "{credit}");
+    assert_eq!(begin_uploads(&proxy, 20).await.1, 0);
 
     // An upload still succeeds while the budget is exhausted.
-    let mut client = http2::client(&world).await;
+    let mut client = http2::client(&proxy).await;
     let request = Request::post("http://a.test/").body(()).unwrap();
     let (response, mut body) = client.send_request(request, false).unwrap();
     body.send_data(vec![0; 200_000].into(), true).unwrap();
-    assert_eq!(soon(response).await.unwrap().headers()["content-length"], "200000");
+    assert_eq!(with_timeout(response).await.unwrap().headers()["content-length"], "200000");
 
     drop((first, body));
-    until(|| world.ingress.under_way().is_empty()).await;
-    assert_eq!(begin_uploads(&world, 20).await.1, credit);
+    wait_until(|| proxy.ingress.in_flight_requests().is_empty()).await;
+    assert_eq!(begin_uploads(&proxy, 20).await.1, credit);
 }
 
 #[tokio::test]
-async fn stalled_uploads_leave_a_large_window_for_one_that_progresses() {
-    let (mut world, _cgroup) = world_in_cgroup().await;
-    let _silent = world.played("stalled", [route("a.test")]).await;
-    let task = world.played("web", [route("b.test")]).await;
-    let _stalled = [begin_uploads(&world, 20).await, begin_uploads(&world, 20).await];
+async fn stalled_uploads_do_not_starve_progressing_upload() {
+    let (mut proxy, _cgroup) = proxy_in_cgroup().await;
+    let _unresponsive = proxy.add_manual_service("stalled", [route("a.test")]).await;
+    let task = proxy.add_manual_service("web", [route("b.test")]).await;
+    let _stalled = [begin_uploads(&proxy, 20).await, begin_uploads(&proxy, 20).await];
 
-    let mut client = http2::client(&world).await;
+    let mut client = http2::client(&proxy).await;
     let request = Request::post("http://b.test/").body(()).unwrap();
     let (_response, mut body) = client.send_request(request, false).unwrap();
     body.send_data(vec![0; 2 << 20].into(), false).unwrap();
     body.reserve_capacity(1 << 20);
-    let (mut connection, _) = soon(task.0.accept()).await.unwrap();
+    let (mut connection, _) = with_timeout(task.0.accept()).await.unwrap();
     tokio::spawn(async move { tokio::io::copy(&mut connection, &mut tokio::io::sink()).await });
-    until(|| body.capacity() > 128 << 10).await;
+    wait_until(|| body.capacity() > 128 << 10).await;
 }
 
 #[tokio::test]
-async fn further_requests_wait_and_further_uploads_are_refused_while_memory_is_short() {
-    let (mut world, cgroup) = world_in_cgroup().await;
-    let _task = world.played("web", [route("a.test")]).await;
-    let (mut client, _) = begin_uploads(&world, 0).await;
-    fs::write(cgroup.path().join("memory.current"), LIMIT.to_string()).unwrap();
-    tokio::time::sleep(PERIOD).await;
+async fn memory_pressure_delays_requests_and_refuses_uploads() {
+    let (mut proxy, cgroup) = proxy_in_cgroup().await;
+    let _task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let (mut client, _) = begin_uploads(&proxy, 0).await;
+    fs::write(cgroup.path().join("memory.current"), MEMORY_LIMIT.to_string()).unwrap();
+    tokio::time::sleep(POLL_INTERVAL).await;
     let heads =
         (0..20).flat_map(|index| frame(HEADERS, END_HEADERS | END_STREAM, 2 * index + 1, POST));
     client.send_bytes(&heads.collect::<Vec<_>>()).await;
-    let started = || lock(&world.tasks.calls).len();
-    until(|| started() >= 8).await;
+    let started = || lock(&proxy.backends.connect_attempts).len();
+    wait_until(|| started() >= 8).await;
 
     client.send_bytes(&frame(HEADERS, END_HEADERS, 41, POST)).await;
     let reset = frame(RST_STREAM, 0, 41, &u32::from(Reason::REFUSED_STREAM).to_be_bytes());
-    assert_eq!(client.bytes(reset.len()).await, reset);
+    assert_eq!(client.read_bytes(reset.len()).await, reset);
     assert_eq!(started(), 8);
     fs::write(cgroup.path().join("memory.current"), "0").unwrap();
-    until(|| started() == 20).await;
+    wait_until(|| started() == 20).await;
 }

@@ -1,4 +1,4 @@
-//! Third-party servers and clients with known quirks.
+//! Tests with third-party servers and clients that have known quirks.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -11,11 +11,11 @@ use nix::sched::{CloneFlags, unshare};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::process::Command;
 
-use super::peer::soon;
-use super::world::{Task, World, route};
+use super::fixture::{ManualTask, TestProxy, route};
+use super::peer::with_timeout;
 use super::{GET, POST};
 
-/// Like Django, it cleans up after sending the response, which delays uWSGI's close.
+/// A WSGI application that, like Django, cleans up after sending the response, which delays uWSGI's close.
 const WSGI_APPLICATION: &str = "
 import time
 def application(environ, start_response):
@@ -26,11 +26,12 @@ def application(environ, start_response):
 ";
 
 #[tokio::test]
-async fn no_post_to_uwsgi_fails() {
+async fn posts_to_uwsgi_never_fail() {
     let Some(uwsgi) = find_or_skip("uwsgi-core") else { return };
     for clients in [1, 10] {
-        let mut world = World::new().await;
-        let listener = world.played("web", [route("a.test")]).await.0.into_std().unwrap();
+        let mut proxy = TestProxy::new().await;
+        let listener =
+            proxy.add_manual_service("web", [route("a.test")]).await.0.into_std().unwrap();
         let _uwsgi = Command::new(&uwsgi)
             .args(["--plugin", "python3", "--http-socket", "fd://0", "--threads", "4"])
             .args(["--eval", WSGI_APPLICATION])
@@ -40,9 +41,9 @@ async fn no_post_to_uwsgi_fails() {
             .spawn()
             .unwrap();
         join_all((0..clients).map(async |_| {
-            let mut client = world.client().await;
+            let mut client = proxy.client().await;
             for request in [POST, POST, GET, POST].repeat(500 / clients) {
-                assert_eq!(client.ask(request).await.outcome(), "200");
+                assert_eq!(client.round_trip(request).await.outcome(), "200");
             }
         }))
         .await;
@@ -56,19 +57,20 @@ async fn git(directory: &Path, arguments: &str, input: Stdio) -> Vec<u8> {
     git.env("GIT_TRACE_CURL", directory.join("trace")).env("GIT_TRACE_CURL_NO_DATA", "1");
     git.args(["-c", "user.name=Test", "-c", "user.email=test@a.test", "-c", "core.compression=0"]);
     git.args(arguments.split(' ')).current_dir(directory).stdin(input).kill_on_drop(true);
-    let output = soon(git.output()).await.unwrap();
+    let output = with_timeout(git.output()).await.unwrap();
     assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
 }
 
-/// Accepts pushes to the repository `remote` by git's smart HTTP protocol.
-async fn serve_pushes(task: Task, directory: &Path) {
+/// Accepts pushes to the repository `remote` over git's smart HTTP protocol.
+async fn serve_pushes(task: ManualTask, directory: &Path) {
     loop {
         let mut connection = task.accept().await;
-        let request = connection.message().await;
-        let (kind, prefix, option) = match request.line.starts_with("GET") {
-            true => ("advertisement", "001f# service=git-receive-pack\n0000", " --advertise-refs"),
-            false => ("result", "", ""),
+        let request = connection.read_message().await;
+        let (kind, prefix, option) = if request.start_line.starts_with("GET") {
+            ("advertisement", "001f# service=git-receive-pack\n0000", " --advertise-refs")
+        } else {
+            ("result", "", "")
         };
         fs::write(directory.join("request"), request.body).unwrap();
         let input = fs::File::open(directory.join("request")).unwrap();
@@ -85,7 +87,7 @@ async fn serve_pushes(task: Task, directory: &Path) {
 }
 
 #[tokio::test]
-async fn git_that_prefers_http2_pushes_20_mb() {
+async fn large_git_push_succeeds_when_http2_is_preferred() {
     if find_or_skip("/usr/bin/git").is_none() {
         return;
     }
@@ -97,16 +99,16 @@ async fn git_that_prefers_http2_pushes_20_mb() {
     fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 87040 87040").unwrap();
     let mut ip = Command::new(require("ip"));
     assert!(ip.args(["link", "set", "lo", "up", "mtu", "1500"]).status().await.unwrap().success());
-    let mut world = World::new().await;
-    let task = world.played("git", [route("127.0.0.1")]).await;
-    world.certify(&["127.0.0.1"]);
+    let mut proxy = TestProxy::new().await;
+    let task = proxy.add_manual_service("git", [route("127.0.0.1")]).await;
+    proxy.add_certificate(&["127.0.0.1"]);
 
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let mut content = vec![0; 20_000_000];
     SystemRandom::new().fill(&mut content).unwrap();
     fs::write(path.join("large"), content).unwrap();
-    fs::write(path.join("ca.pem"), &world.config.certificates["127.0.0.1"].chain_pem).unwrap();
+    fs::write(path.join("ca.pem"), &proxy.config.certificates["127.0.0.1"].chain_pem).unwrap();
     let run = async |arguments: &str| git(path, arguments, Stdio::null()).await;
     for arguments in ["init -b main", "add large", "commit -m large"] {
         run(arguments).await;
@@ -120,7 +122,7 @@ async fn git_that_prefers_http2_pushes_20_mb() {
         for (agent, buffer, version) in cases {
             run("init --bare remote").await;
             let options = format!("-c http.userAgent={agent} -c http.postBuffer={buffer}");
-            run(&format!("{options} -c http.version=HTTP/2 push https://{}/ HEAD", world.https))
+            run(&format!("{options} -c http.version=HTTP/2 push https://{}/ HEAD", proxy.https))
                 .await;
             let trace = fs::read_to_string(path.join("trace")).unwrap();
             let post = trace.lines().rfind(|line| line.contains("Send header: POST")).unwrap();

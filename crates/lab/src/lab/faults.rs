@@ -1,4 +1,4 @@
-//! What can be done to a node: the ways in which hosts and networks break, and their undoing.
+//! Fault injection: host, agent and network failures, and the recovery from each.
 
 use std::time::Duration;
 
@@ -7,41 +7,46 @@ use nix::sys::signal::Signal;
 use super::Lab;
 use crate::error::Result;
 use crate::netns::CLIENT;
-use crate::node::Hall;
-use crate::state::State;
-use crate::switch::{Cut, Direction};
+use crate::node::NodeDriver;
+use crate::state::LabState;
+use crate::switch::{LinkDirection, PartitionRule};
 
 impl Lab {
-    /// Power-off: the cable goes first, so that peers hear nothing, then agent, shims and
-    /// containers die at once. Fine for a node that is off.
+    /// Simulates a power-off. The network is disconnected first, so that peers see no connection resets. Then the
+    /// agent, shims and containers are killed at once. Succeeds if the node is already off.
     pub fn kill(&self, node: &str) -> Result<()> {
-        self.change(|hall, state| {
+        self.update(|driver, state| {
             let init = state.node(node)?.init;
-            hall.switch_off(&state.name, node, init)?;
-            crate::loops::detach(&self.data_path(node));
+            driver.power_off(&state.name, node, init)?;
+            crate::loop_devices::detach(&self.data_path(node));
             state.node_mut(node)?.init = None;
             Ok(())
         })
     }
 
-    /// Power-on, with the data the node had. Fine for a node that is on.
+    /// Powers the node on with its existing data. Succeeds if the node is already on.
     pub fn start(&self, node: &str) -> Result<()> {
-        self.change_off(|hall, state| {
-            if state.node(node)?.running().is_some() {
+        self.update_offline(|driver, state| {
+            if state.node(node)?.running_init().is_some() {
                 return Ok(());
             }
-            self.restore_network(hall, state)?;
-            self.power_on(hall, state, node)
+            self.restore_network(driver, state)?;
+            self.power_on(driver, state, node)
         })
     }
 
-    pub(super) fn power_on(&self, hall: &Hall<'_>, state: &mut State, node: &str) -> Result<()> {
+    pub(super) fn power_on(
+        &self,
+        driver: &NodeDriver<'_>,
+        state: &mut LabState,
+        node: &str,
+    ) -> Result<()> {
         let init = state.node(node)?.init;
-        hall.switch_off(&state.name, node, init)?;
-        let init = hall.switch_on(state, node)?;
+        driver.power_off(&state.name, node, init)?;
+        let init = driver.power_on(state, node)?;
         state.node_mut(node)?.init = Some(init);
         if state.shapes.iter().any(|shape| shape.node == node) {
-            self.relay(state, node)?;
+            self.reconcile_relay(state, node)?;
         }
         Ok(())
     }
@@ -58,81 +63,82 @@ impl Lab {
         self.cgroups.freeze(&self.name, node, false)
     }
 
-    /// A silent partition of the node from everyone.
+    /// Partitions the node from all peers by silently dropping its traffic.
     pub fn cut(&self, node: &str) -> Result<()> {
         self.add_cuts(vec![
-            Cut::Node { node: node.to_owned(), direction: Direction::In },
-            Cut::Node { node: node.to_owned(), direction: Direction::Out },
+            PartitionRule::Node { node: node.to_owned(), direction: LinkDirection::In },
+            PartitionRule::Node { node: node.to_owned(), direction: LinkDirection::Out },
         ])
     }
 
-    /// A partition in one direction only.
-    pub fn cut_one_way(&self, node: &str, direction: Direction) -> Result<()> {
-        self.add_cuts(vec![Cut::Node { node: node.to_owned(), direction }])
+    /// Drops the node's traffic in one direction only.
+    pub fn cut_one_way(&self, node: &str, direction: LinkDirection) -> Result<()> {
+        self.add_cuts(vec![PartitionRule::Node { node: node.to_owned(), direction }])
     }
 
-    /// Drops what `from` sends to `to`; both may also be `client`.
+    /// Drops the traffic from `from` to `to`. Either endpoint may be `client`.
     pub fn cut_link(&self, from: &str, to: &str) -> Result<()> {
-        self.add_cuts(vec![Cut::Link { from: from.to_owned(), to: to.to_owned() }])
+        self.add_cuts(vec![PartitionRule::Link { from: from.to_owned(), to: to.to_owned() }])
     }
 
-    fn add_cuts(&self, cuts: Vec<Cut>) -> Result<()> {
-        self.change(|hall, state| {
+    fn add_cuts(&self, cuts: Vec<PartitionRule>) -> Result<()> {
+        self.update(|driver, state| {
             for cut in cuts {
-                let places = match &cut {
-                    Cut::Node { node, .. } => vec![node],
-                    Cut::Link { from, to } => vec![from, to],
+                let endpoints = match &cut {
+                    PartitionRule::Node { node, .. } => vec![node],
+                    PartitionRule::Link { from, to } => vec![from, to],
                 };
-                for place in places {
-                    if place != CLIENT {
-                        state.node(place)?;
+                for endpoint in endpoints {
+                    if endpoint != CLIENT {
+                        state.node(endpoint)?;
                     }
                 }
                 state.cuts.push(cut);
             }
             state.cuts.sort();
             state.cuts.dedup();
-            hall.switch.set_cuts(&state.cuts)
+            driver.switch.set_partitions(&state.cuts)
         })
     }
 
-    /// Removes every cut that concerns the node, and whatever slows its links down.
+    /// Removes all partitions and all link shaping that involve the node.
     pub fn heal(&self, node: &str) -> Result<()> {
-        self.change(|hall, state| {
+        self.update(|driver, state| {
             state.node(node)?;
-            state.cuts.retain(|cut| !cut.concerns(node));
-            hall.switch.set_cuts(&state.cuts)?;
-            self.forget_shapes(state, node)
+            state.cuts.retain(|cut| !cut.involves(node));
+            driver.switch.set_partitions(&state.cuts)?;
+            self.remove_shaping(state, node)
         })
     }
 
-    /// SIGSTOP to the agent alone: its containers and shims run on, its sockets stay open.
+    /// Sends SIGSTOP to the agent only. Its containers and shims keep running, and its sockets stay open.
     pub fn pause_agent(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.hall(|hall| hall.signal_agent(&self.name, node, Signal::SIGSTOP))
+        self.with_driver(|driver| driver.signal_agent(&self.name, node, Signal::SIGSTOP))
     }
 
     /// Undoes [`Lab::pause_agent`].
     pub fn resume_agent(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.hall(|hall| hall.signal_agent(&self.name, node, Signal::SIGCONT))
+        self.with_driver(|driver| driver.signal_agent(&self.name, node, Signal::SIGCONT))
     }
 
-    /// SIGKILL to the agent alone; shims and containers live on.
+    /// Sends SIGKILL to the agent only. Its shims and containers keep running.
     pub fn kill_agent(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.hall(|hall| hall.kill_agent(&self.name, node))
+        self.with_driver(|driver| driver.kill_agent(&self.name, node))
     }
 
-    /// Starts the agent of a node and looks at it for so long; how it ended, if it did.
-    pub fn try_agent(&self, node: &str, within: Duration) -> Result<Option<String>> {
+    /// Starts the agent and waits up to `timeout` for it to exit. Returns its exit status, or `None` if it is still
+    /// running.
+    pub fn try_start_agent(&self, node: &str, timeout: Duration) -> Result<Option<String>> {
         self.require_running(node)?;
-        self.hall(|hall| hall.try_agent(node, within))
+        self.with_driver(|driver| driver.try_start_agent(node, timeout))
     }
 
-    /// Starts the agent of a node that is on. Fine when it runs.
+    /// Starts the agent of a running node. Succeeds if the agent is already running.
     pub fn start_agent(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.hall(|hall| hall.start_agent(&self.name, node))
+        self.with_driver(|driver| driver.start_agent(&self.name, node))
     }
 }

@@ -1,63 +1,69 @@
-//! Bringing a whole lab back, after its nodes were switched off or the machine was.
+//! Restarts a whole lab after its nodes were powered off or the host was rebooted.
 //!
-//! A reboot takes processes, namespaces and cgroups, and with them whatever was done to links; the nodes'
-//! folders stay. What is there is left alone, so this may be asked for again when a part of it failed,
-//! such as a port that somebody else has taken.
+//! A reboot destroys processes, namespaces and cgroups, and with them all partitions and link shaping. The nodes'
+//! directories survive. The restart is idempotent, so it can be retried after a partial failure, such as a port that
+//! another process has taken.
 
 use std::time::Duration;
 
 use super::Lab;
-use crate::doors;
-use crate::error::{Error, Result};
+use crate::error::{LabError, Result};
 use crate::netns::CLIENT;
-use crate::node::{Hall, is_mount_point};
-use crate::state::{Node, State};
+use crate::node::{NodeDriver, is_mount_point};
+use crate::port_forward;
+use crate::state::{LabNode, LabState};
 use crate::teardown;
 
 impl Lab {
-    /// Switches on every node that is off, with the data it had; returns their names.
+    /// Powers on every stopped node with its existing data, and restarts exited agents. Returns the names of the
+    /// affected nodes.
     pub fn start_all(&self) -> Result<Vec<String>> {
-        self.change_off(|hall, state| {
-            self.restore_network(hall, state)?;
+        self.update_offline(|driver, state| {
+            self.restore_network(driver, state)?;
             let names: Vec<String> = state.nodes.iter().map(|node| node.name.clone()).collect();
             let mut started = Vec::new();
             for name in names {
-                if state.node(&name)?.running().is_none() {
-                    self.power_on(hall, state, &name)?;
-                } else if !revive(hall, &name)? {
+                if state.node(&name)?.running_init().is_none() {
+                    self.power_on(driver, state, &name)?;
+                } else if !restart_if_exited(driver, &name)? {
                     continue;
                 }
                 started.push(name);
             }
-            doors::reexpose(hall, state)?;
+            port_forward::restore_exposed_ports(driver, state)?;
             Ok(started)
         })
     }
 
-    /// Starts the agent of a node that is on if it has ended, and does not wait for it.
-    pub fn revive_agent(&self, node: &str) -> Result<()> {
+    /// Restarts the agent of a running node if it has exited, without waiting for it.
+    pub fn restart_exited_agent(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.hall(|hall| revive(hall, node)).map(|_| ())
+        self.with_driver(|driver| restart_if_exited(driver, node)).map(|_| ())
     }
 
-    /// Sees to it that nodes have a network to be plugged into, and the machine a way to the managers.
-    pub(super) fn restore_network(&self, hall: &Hall<'_>, state: &mut State) -> Result<()> {
-        if !hall.switch.exists() {
-            self.rewire(hall, state)?;
+    /// Ensures that the lab's switch exists and that the managers' ports are forwarded to the host.
+    pub(super) fn restore_network(
+        &self,
+        driver: &NodeDriver<'_>,
+        state: &mut LabState,
+    ) -> Result<()> {
+        if !driver.switch.exists() {
+            self.recreate_network(driver, state)?;
         }
-        doors::reopen_managers(hall, state)
+        port_forward::restore_manager_forwarder(driver, state)
     }
 
-    /// Lays the network anew after the machine has lost it.
-    fn rewire(&self, hall: &Hall<'_>, state: &mut State) -> Result<()> {
+    /// Recreates the lab's network after a host reboot.
+    fn recreate_network(&self, driver: &NodeDriver<'_>, state: &mut LabState) -> Result<()> {
         if !state.complete {
-            return Err(Error::HalfBuilt { name: self.name.clone() });
+            return Err(LabError::Incomplete { name: self.name.clone() });
         }
-        let lost = |node: &Node| {
-            state.own_disk(node.role).is_some() && !is_mount_point(&hall.folder.data(&node.name))
+        let has_lost_disk = |node: &LabNode| {
+            state.disk_size(node.role).is_some()
+                && !is_mount_point(&driver.paths.data_dir(&node.name))
         };
-        if state.nodes.iter().any(lost) {
-            return Err(Error::DisksLost { name: self.name.clone() });
+        if state.nodes.iter().any(has_lost_disk) {
+            return Err(LabError::DisksLost { name: self.name.clone() });
         }
         teardown::power_off(self, Some(state))?;
         state.nodes.iter_mut().for_each(|node| node.init = None);
@@ -65,16 +71,16 @@ impl Lab {
         state.cuts.clear();
         state.shapes.clear();
         state.relays.clear();
-        hall.switch.create()?;
-        hall.switch.plug(CLIENT, state.client, &state.client_cards())
+        driver.switch.create()?;
+        driver.switch.attach(CLIENT, state.client, &state.client_interfaces())
     }
 }
 
-/// Starts the agent if it has ended; returns whether it had.
-fn revive(hall: &Hall<'_>, node: &str) -> Result<bool> {
-    let ended = hall.agent_exit(node).is_some();
-    if ended {
-        hall.try_agent(node, Duration::ZERO)?;
+/// Restarts the agent if it has exited, and returns whether it had.
+fn restart_if_exited(driver: &NodeDriver<'_>, node: &str) -> Result<bool> {
+    let exited = driver.agent_exit(node).is_some();
+    if exited {
+        driver.try_start_agent(node, Duration::ZERO)?;
     }
-    Ok(ended)
+    Ok(exited)
 }

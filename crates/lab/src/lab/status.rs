@@ -1,4 +1,4 @@
-//! What a lab is made of and how each node is.
+//! Reports the nodes of a lab and their states.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use super::Lab;
 use crate::error::Result;
-use crate::role::Role;
-use crate::state::{Node, State};
+use crate::role::NodeRole;
+use crate::state::{LabNode, LabState};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
     Running,
-    /// The node is on, its agent is not.
+    /// The node is on, but its agent is not running.
     AgentDown,
     Stopped,
     Paused,
-    /// On, but some or all frames from or to it are dropped.
+    /// The node is on, but partitioned from some or all peers.
     Cut,
-    /// On, but frames from or to it are delayed, slowed down or lost at random.
+    /// The node is on, but its traffic is delayed, rate-limited or dropped at random.
     Degraded,
 }
 
@@ -37,16 +37,16 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// One row of `lab status`; who leads only the cluster itself can tell.
+/// One row of `lab status`. It does not include the Raft leader, which only the cluster knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     pub name: String,
-    pub role: Role,
-    /// By which the cluster knows it.
+    pub role: NodeRole,
+    /// The node's cluster address.
     pub address: IpAddr,
-    /// In the public network, where the lab has one.
+    /// The node's address in the public network, if the lab has one.
     pub public_address: Option<IpAddr>,
-    /// The agent's pid on this machine.
+    /// The agent's pid on the host.
     pub pid: Option<i32>,
     pub state: NodeState,
 }
@@ -57,27 +57,28 @@ impl Lab {
         state.nodes.iter().map(|node| self.node_status(&state, node)).collect()
     }
 
-    /// Whether `up` was finished; what a killed one left can only be removed.
+    /// Returns whether `up` has finished. A lab whose `up` was interrupted can only be removed.
     pub fn is_complete(&self) -> Result<bool> {
         Ok(self.load()?.complete)
     }
 
-    fn node_status(&self, state: &State, node: &Node) -> Result<NodeStatus> {
+    fn node_status(&self, state: &LabState, node: &LabNode) -> Result<NodeStatus> {
         let row = |state, pid| NodeStatus {
             name: node.name.clone(),
             role: node.role,
             address: node.address,
-            public_address: node.cards().public(),
+            public_address: node.interfaces().public_address(),
             pid,
             state,
         };
-        if node.running().is_none() {
+        if node.running_init().is_none() {
             return Ok(row(NodeState::Stopped, None));
         }
-        let pid = self.hall(|hall| hall.agent(&self.name, &node.name))?.map(|agent| agent.pid);
+        let pid =
+            self.with_driver(|driver| driver.agent(&self.name, &node.name))?.map(|agent| agent.pid);
         let summary = if self.cgroups.is_frozen(&self.name, &node.name) {
             NodeState::Paused
-        } else if state.cuts.iter().any(|cut| cut.concerns(&node.name)) {
+        } else if state.cuts.iter().any(|cut| cut.involves(&node.name)) {
             NodeState::Cut
         } else if pid.is_none() {
             NodeState::AgentDown

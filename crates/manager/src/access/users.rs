@@ -1,109 +1,120 @@
-//! Which administrators are let in: those whose certificate the state knows.
+//! Authorization of administrators: a certificate is accepted only if the cluster state lists its user.
 //!
-//! *Guarantees*: a revoked user is refused by each manager as soon as it has applied the revocation, and
-//! connections of the user that are open end then.
+//! *Guarantees*: each manager rejects a revoked user as soon as it has applied the revocation, and closes the user's
+//! open connections at that time.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::chain;
-use cluster_identity::{Peer, Role};
+use cluster_daemon::error_chain;
+use cluster_identity::{Role, TlsPeer};
 use cluster_model::State;
-use cluster_model::user::SHARED;
+use cluster_model::user::SHARED_ADMIN_NAME;
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use tokio::sync::watch;
 
-/// A manager that is behind learns of a new user within this time, or the connection ends.
-const KNOWN_WITHIN: Duration = Duration::from_secs(30);
+/// Time that a lagging manager gets to learn of a new user before the user's connection is closed.
+const NEW_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Cheap to clone.
+/// Checks administrators against the cluster state. Cheap to clone.
 #[derive(Clone)]
-pub struct Users {
-    admits: Arc<dyn Fn(&Peer) -> bool + Send + Sync>,
-    /// Log index of the last change.
+pub struct UserAuthorizer {
+    check: Arc<dyn Fn(&TlsPeer) -> bool + Send + Sync>,
+    /// Log index of the last change to the users.
     changed: watch::Receiver<u64>,
 }
 
-impl Users {
-    /// Those of the state, and what must run for connections to end.
-    pub fn of(raft: &RaftNode) -> (Self, impl Future<Output = Infallible> + use<>) {
+impl UserAuthorizer {
+    /// Returns an authorizer backed by the Raft state, and a future that must run so that the connections of revoked
+    /// users are closed.
+    pub fn from_raft(raft: &RaftNode) -> (Self, impl Future<Output = Infallible> + use<>) {
         let (notify, changed) = watch::channel(0);
-        let state = raft.clone();
-        let admits = move |peer: &Peer| {
-            // A manager that has no cluster in its state yet knows no user.
-            let admits = |state: &State| {
-                state.cluster().is_some() && state.admits(peer.user.as_deref(), &peer.node_id)
+        let reader = raft.clone();
+        let check = move |peer: &TlsPeer| {
+            // A manager whose state has no cluster yet accepts no user.
+            let is_allowed = |state: &State| {
+                state.cluster().is_some()
+                    && state.is_valid_admin(peer.user.as_deref(), &peer.node_id)
             };
-            state.look(|view| admits(&view.state))
+            reader.with_view(|view| is_allowed(&view.state))
         };
         let raft = raft.clone();
-        let following = async move {
-            let mut feed = raft.feed();
+        let watcher = async move {
+            let mut feed = raft.subscribe_applied();
             while feed.changed().await.is_ok() {
-                let version = raft.look(|view| view.state.users_version());
-                notify.send_if_modified(|known| std::mem::replace(known, version) != version);
+                let version = raft.with_view(|view| view.state.users_version());
+                notify.send_if_modified(|current| std::mem::replace(current, version) != version);
             }
             pending().await
         };
-        (Self { admits: Arc::new(admits), changed }, following)
+        (Self { check: Arc::new(check), changed }, watcher)
     }
 
-    /// Everybody but those with these ids.
+    /// Returns an authorizer that rejects only `id`, and only once `revoked` is not zero.
     #[cfg(test)]
-    pub fn except(revoked: watch::Receiver<u64>, id: &'static str) -> Self {
-        let now = revoked.clone();
-        let admits = move |peer: &Peer| *now.borrow() == 0 || peer.node_id != id;
-        Self { admits: Arc::new(admits), changed: revoked }
+    pub fn denying(revoked: watch::Receiver<u64>, id: &'static str) -> Self {
+        let current = revoked.clone();
+        let check = move |peer: &TlsPeer| *current.borrow() == 0 || peer.node_id != id;
+        Self { check: Arc::new(check), changed: revoked }
     }
 
-    /// Whether this manager's state, which may be behind, admits an administrator. Nodes are no matter of ours.
-    pub fn admits(&self, peer: &Peer) -> bool {
-        peer.role != Role::Admin || (self.admits)(peer)
+    /// Whether this manager's state, which may be stale, accepts an administrator. Nodes always pass this check.
+    pub fn is_authorized(&self, peer: &TlsPeer) -> bool {
+        peer.role != Role::Admin || (self.check)(peer)
     }
 
-    /// The same as the leader knows it.
-    pub async fn confirm(&self, raft: &RaftNode, peer: &Peer) -> Result<(), Failure> {
+    /// Catches up with the leader, and then checks the administrator.
+    pub async fn authorize_linearizable(
+        &self,
+        raft: &RaftNode,
+        peer: &TlsPeer,
+    ) -> Result<(), ApiError> {
         let read = raft.read_index().await;
-        read.map_err(|error| Failure::new(Code::NoLeader, chain(&error)))?;
-        if self.admits(peer) { Ok(()) } else { Err(revoked(peer)) }
+        read.map_err(|error| ApiError::new(Code::NoLeader, error_chain(&error)))?;
+        if self.is_authorized(peer) { Ok(()) } else { Err(revoked_error(peer)) }
     }
 
-    /// Is over when the administrator is no longer admitted.
-    pub fn until_refused(&self, peer: Peer) -> impl Future<Output = ()> + Send + use<> {
+    /// Returns a future that completes when the administrator is no longer authorized.
+    pub fn wait_until_revoked(&self, peer: TlsPeer) -> impl Future<Output = ()> + Send + use<> {
         let mut users = self.clone();
-        // Now, and not when somebody first waits: the user may be revoked by then.
-        let is_known = self.admits(&peer);
+        // Check now, not on the first poll: the user may have been revoked by then.
+        let is_known = self.is_authorized(&peer);
         async move {
             let is_known = is_known
-                || tokio::time::timeout(KNOWN_WITHIN, users.until(&peer, true)).await.is_ok();
+                || tokio::time::timeout(
+                    NEW_USER_TIMEOUT,
+                    users.wait_for_authorization(&peer, true),
+                )
+                .await
+                .is_ok();
             if is_known {
-                users.until(&peer, false).await;
+                users.wait_for_authorization(&peer, false).await;
             }
         }
     }
 
-    async fn until(&mut self, peer: &Peer, admitted: bool) {
-        while self.admits(peer) != admitted {
+    async fn wait_for_authorization(&mut self, peer: &TlsPeer, expected: bool) {
+        while self.is_authorized(peer) != expected {
             if self.changed.changed().await.is_err() {
-                // The server ends.
+                // The server is shutting down.
                 pending::<()>().await;
             }
         }
     }
 }
 
-/// What lists and logs call an administrator.
-pub fn name_of(peer: &Peer) -> &str {
-    peer.user.as_deref().unwrap_or(SHARED)
+/// Returns the name of an administrator as listings and logs show it.
+pub fn user_name(peer: &TlsPeer) -> &str {
+    peer.user.as_deref().unwrap_or(SHARED_ADMIN_NAME)
 }
 
-pub fn revoked(peer: &Peer) -> Failure {
+pub fn revoked_error(peer: &TlsPeer) -> ApiError {
     let message = match &peer.user {
         Some(user) => format!("user `{user}` was revoked, or created again since"),
-        None => format!("this certificate is of an {SHARED} that was replaced"),
+        None => format!("this certificate is of an {SHARED_ADMIN_NAME} that was replaced"),
     };
-    Failure::new(Code::Revoked, message)
+    ApiError::new(Code::Revoked, message)
 }

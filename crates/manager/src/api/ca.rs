@@ -1,37 +1,38 @@
-//! Joining, renewal and coming back: the only ways to a certificate.
+//! The CA service. Joining, renewal and recovery after expiry are the only ways for a node to get a certificate.
 
-use cluster_daemon::{chain, date_ms};
+use cluster_daemon::{error_chain, unix_time_ms};
 use cluster_identity::{
-    CaDigest, JoinSecret, JoinToken, Leaf, Role, SecretPem, Subject, id_of_joiner, now_unix,
+    CaDigest, JoinSecret, JoinToken, LeafCertificate, Role, SecretPem, Subject, derive_node_id,
+    now_unix,
 };
 use cluster_input::duration;
-use cluster_model::{CaPhase, Cluster, Command, NodeId, Secure, validate};
+use cluster_model::{CaPhase, Cluster, Command, NodeId, SecurityCommand, validate};
 use cluster_pb::ca::v1::ca_server::Ca as CaRpc;
 use cluster_pb::ca::v1::{
     ConfirmTrustRequest, ConfirmTrustResponse, JoinRequest, JoinResponse, RecoverRequest,
     RenewRequest, RenewResponse,
 };
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use tonic::{Request, Response, Status};
 
-use crate::access::users::revoked;
+use crate::access::users::revoked_error;
 use crate::access::{node_of, peer_of};
 use crate::api::control::users::renew_user;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::credentials::certificates::sign;
-use crate::ids::mint;
+use crate::ids::random_id;
 use crate::lookup;
 
-/// How far a joiner's clock may be off: certificates are backdated an hour, so more would make a
-/// fresh one look not yet valid.
+/// Maximum clock skew of a joining node. Certificates are backdated by one hour, so a much larger skew would make a new
+/// certificate appear not yet valid.
 const CLOCK_SKEW_MAX_MS: u64 = 30 * 60 * 1000;
-/// How long after its certificate expired a worker comes back by itself, seconds.
-const RECOVER_WITHIN_S: u64 = 30 * 24 * 3600;
-/// What an expired certificate's key signs, before the request: never to be taken for another use.
-pub const RECOVER_PURPOSE: &[u8] = b"cluster recover";
+/// Number of seconds after its certificate expired during which a worker can recover automatically.
+const RECOVERY_WINDOW_S: u64 = 30 * 24 * 3600;
+/// Prefix of the message that an expired certificate's key signs, so that the signature is valid for no other purpose.
+pub const RECOVER_SIGNATURE_PREFIX: &[u8] = b"cluster recover";
 
 pub struct CaService {
-    pub context: Context,
+    pub context: ManagerContext,
 }
 
 #[tonic::async_trait]
@@ -42,13 +43,13 @@ impl CaRpc for CaService {
         let request = request.into_inner();
         let name = request.name.clone();
         let response = join(&self.context, request).await.inspect_err(|failure| {
-            tracing::warn!(?address, name, reason = %failure, "refused a joining machine");
+            tracing::warn!(?address, name, reason = %failure, "rejected a join request");
         })?;
         tracing::info!(
             ?address,
             name,
             node_id = response.node_id,
-            "gave a machine its certificate"
+            "issued a certificate to a joining node"
         );
         Ok(Response::new(response))
     }
@@ -61,17 +62,17 @@ impl CaRpc for CaService {
         let view = self.context.read(false).await?;
         let cluster = lookup::cluster(&view.state)?;
         let id = peer.node_id.parse::<NodeId>().ok();
-        let member = match peer.role {
+        let is_member = match peer.role {
             Role::Worker => id.is_some_and(|id| view.state.node(id).is_some()),
             Role::Manager => id.is_some_and(|id| cluster.managers.contains_key(&id)),
-            Role::Admin if !view.state.admits(peer.user.as_deref(), &peer.node_id) => {
-                return Err(revoked(&peer).into());
+            Role::Admin if !view.state.is_valid_admin(peer.user.as_deref(), &peer.node_id) => {
+                return Err(revoked_error(&peer).into());
             }
             Role::Admin => true,
         };
-        if !member {
+        if !is_member {
             let message = format!("node `{}` is not in the cluster", peer.node_id);
-            return Err(Failure::new(Code::Removed, message).into());
+            return Err(ApiError::new(Code::Removed, message).into());
         }
         let subject =
             Subject { role: peer.role, node_id: peer.node_id, cluster_id: cluster.id.to_string() };
@@ -88,10 +89,10 @@ impl CaRpc for CaService {
         &self,
         request: Request<RecoverRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let answer = recover(&self.context, request.into_inner()).await.inspect_err(|failure| {
-            tracing::warn!(reason = %failure, "refused a node whose certificate expired");
+        let response = recover(&self.context, request.into_inner()).await.inspect_err(|failure| {
+            tracing::warn!(reason = %failure, "rejected the recovery of an expired certificate");
         })?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn confirm_trust(
@@ -102,82 +103,86 @@ impl CaRpc for CaService {
         let node = node_of(&request)?;
         let view = self.context.read(false).await?;
         let cluster = lookup::cluster(&view.state)?;
-        let done = Ok(Response::new(ConfirmTrustResponse {}));
-        let Some(rotation) = view.state.rotation() else { return done };
+        let ok = Ok(Response::new(ConfirmTrustResponse {}));
+        let Some(rotation) = view.state.rotation() else { return ok };
         if !peer.is_issued_by(&cluster.ca_certificate) {
             let message = "the certificate shown is not one of the new CA: renew it first";
-            return Err(Failure::new(Code::CaNotNow, message).into());
+            return Err(ApiError::new(Code::CaNotNow, message).into());
         }
         let digest = |pem: &str| {
-            CaDigest::of_pem(pem)
+            CaDigest::from_pem(pem)
                 .map(|digest| digest.to_string())
-                .map_err(|error| Failure::new(Code::Internal, chain(&error)))
+                .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))
         };
         let trusted = request.into_inner().ca_digests;
         let new = digest(&cluster.ca_certificate)?;
         let old = digest(&rotation.old_certificate)?;
         let phase = match trusted.contains(&old) {
-            _ if !trusted.contains(&new) => return done,
+            _ if !trusted.contains(&new) => return ok,
             true => CaPhase::Reissue,
             false => rotation.phase,
         };
         let started_at_ms = rotation.started_at_ms;
-        let confirm = Secure::ConfirmCa { node, started_at_ms, phase };
+        let confirm = SecurityCommand::ConfirmCa { node, started_at_ms, phase };
         self.context.propose(Command::Secure(confirm)).await?;
-        done
+        ok
     }
 }
 
-/// A fresh certificate for one that expired, whose key signed the request.
-async fn recover(context: &Context, request: RecoverRequest) -> Result<RenewResponse, Failure> {
+/// Issues a new certificate to a worker that has signed the request with the key of its expired certificate.
+async fn recover(
+    context: &ManagerContext,
+    request: RecoverRequest,
+) -> Result<RenewResponse, ApiError> {
     let view = context.read(false).await?;
     let state = &view.state;
     let cluster = lookup::cluster(state)?;
-    let message = [RECOVER_PURPOSE, &request.csr_der].concat();
+    let message = [RECOVER_SIGNATURE_PREFIX, &request.csr_der].concat();
     let trusted = state.trusted_cas();
-    let leaf = Leaf::verify(&request.certificate, &trusted, &message, &request.signature)
-        .map_err(|error| Failure::new(Code::NoCertificate, chain(&error)))?;
+    let leaf =
+        LeafCertificate::verify(&request.certificate, &trusted, &message, &request.signature)
+            .map_err(|error| ApiError::new(Code::NoCertificate, error_chain(&error)))?;
     let subject = leaf.subject;
     let id = subject.node_id.parse::<NodeId>().ok();
-    let member = subject.role == Role::Worker
+    let is_member = subject.role == Role::Worker
         && subject.cluster_id == cluster.id.to_string()
         && id.is_some_and(|id| state.node(id).is_some() && !state.is_revoked(id));
-    if !member {
+    if !is_member {
         let message = format!("worker `{}` is not in the cluster", subject.node_id);
-        return Err(Failure::new(Code::Removed, message));
+        return Err(ApiError::new(Code::Removed, message));
     }
     let late_s = now_unix().saturating_sub(leaf.not_after);
-    if late_s > RECOVER_WITHIN_S {
+    if late_s > RECOVERY_WINDOW_S {
         let message = format!(
             "the certificate of node `{}` expired {} days ago, more than {}",
             subject.node_id,
             late_s / 86_400,
-            RECOVER_WITHIN_S / 86_400
+            RECOVERY_WINDOW_S / 86_400
         );
-        return Err(Failure::new(Code::TooLate, message));
+        return Err(ApiError::new(Code::TooLate, message));
     }
     let chain = sign(state, &request.csr_der, &subject)?;
-    tracing::info!(node_id = subject.node_id, late_s, "took back a node whose certificate expired");
+    tracing::info!(node_id = subject.node_id, late_s, "reissued a node's expired certificate");
     Ok(RenewResponse { chain, ca: trusted })
 }
 
-async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, Failure> {
+async fn join(context: &ManagerContext, request: JoinRequest) -> Result<JoinResponse, ApiError> {
     validate::name("name", &request.name)?;
     let role: Role = request
         .role
         .parse()
         .ok()
         .filter(|role| *role != Role::Admin)
-        .ok_or_else(|| Failure::invalid_field("role", "use worker or manager"))?;
+        .ok_or_else(|| ApiError::invalid_field("role", "use worker or manager"))?;
     let view = context.read(false).await?;
     let cluster = lookup::cluster(&view.state)?;
     check_token(cluster, role, &request.token)?;
     check_clock(request.now_ms, view.state.cert_validity_s())?;
     let ca_key = SecretPem::new(cluster.ca_key.expose());
-    let asked = NodeId(id_of_joiner(&ca_key, &request.name, &request.csr_der));
-    // A removed node that asks again is a new node. A manager is registered later, by `JoinGroup`.
-    let is_new = role == Role::Manager || view.state.is_revoked(asked);
-    let node_id = if is_new { NodeId(mint()) } else { asked };
+    let derived_id = NodeId(derive_node_id(&ca_key, &request.name, &request.csr_der));
+    // A removed node that joins again gets a new id. A manager is registered later, by `JoinGroup`.
+    let is_new = role == Role::Manager || view.state.is_revoked(derived_id);
+    let node_id = if is_new { NodeId(random_id()) } else { derived_id };
     let subject =
         Subject { role, node_id: node_id.to_string(), cluster_id: cluster.id.to_string() };
     let chain = sign(&view.state, &request.csr_der, &subject)?;
@@ -186,15 +191,15 @@ async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, F
         let name = request.name;
         let register = Command::RegisterNode { id: node_id, name: name.clone(), at_ms };
         if let Err(failure) = context.propose(register).await {
-            // An earlier call of the same joiner did it, whose answer was lost.
-            let known = context.raft.view().state.node(node_id).cloned();
-            if known.is_none_or(|node| node.name != name) {
+            // An earlier request may have registered the same node, and its response was lost.
+            let registered = context.raft.view().state.node(node_id).cloned();
+            if registered.is_none_or(|node| node.name != name) {
                 return Err(failure);
             }
         }
     } else if cluster.managers.values().any(|manager| manager.name == request.name) {
         let message = format!("manager name `{}` is already taken", request.name);
-        return Err(Failure::new(Code::NameTaken, message));
+        return Err(ApiError::new(Code::NameTaken, message));
     }
     Ok(JoinResponse {
         node_id: node_id.to_string(),
@@ -205,45 +210,46 @@ async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, F
     })
 }
 
-/// Accepts the whole token or its secret part. An error reveals only what helps an honest caller: the right secret
-/// for the other role is recognised.
-fn check_token(cluster: &Cluster, role: Role, token: &str) -> Result<(), Failure> {
-    let wrong = |message: &str| Failure::new(Code::WrongToken, message);
+/// Validates a join token, given either in full or as its secret part. Errors reveal only enough to help a legitimate
+/// caller: a valid secret for the other role is reported as such.
+fn check_token(cluster: &Cluster, role: Role, token: &str) -> Result<(), ApiError> {
+    let token_error = |message: &str| ApiError::new(Code::WrongToken, message);
     let secret = match token.parse::<JoinToken>() {
         Ok(token) => token.secret,
         Err(_) => JoinSecret::parse(token)
-            .map_err(|_| wrong("the token is not a join token of this kind of cluster"))?,
+            .map_err(|_| token_error("the token is not a join token of this kind of cluster"))?,
     };
     let matches = |stored: &cluster_model::cluster::Secret| {
         JoinSecret::parse(stored.expose()).is_ok_and(|stored| stored.matches(&secret))
     };
-    let (wanted, other) = match role {
+    let (expected, other) = match role {
         Role::Manager => (&cluster.manager_token, &cluster.worker_token),
         _ => (&cluster.worker_token, &cluster.manager_token),
     };
-    if matches(wanted) {
+    if matches(expected) {
         return Ok(());
     }
     if matches(other) {
         let message = format!("the token is valid, but not for joining as a {role}");
-        return Err(wrong(&message));
+        return Err(token_error(&message));
     }
-    Err(wrong(
+    Err(token_error(
         "the token is not this cluster's present token: it was rotated, or is another cluster's",
     ))
 }
 
-/// Whose clock is ahead by more than certificates live would take a fresh one for expired.
-fn check_clock(theirs_ms: u64, validity_s: u64) -> Result<(), Failure> {
-    let ours_ms = date_ms();
-    let is_ahead = theirs_ms > ours_ms;
-    let life_ms = if is_ahead { validity_s.saturating_mul(1000) } else { u64::MAX };
-    let off_ms = theirs_ms.abs_diff(ours_ms);
-    if theirs_ms == 0 || off_ms <= CLOCK_SKEW_MAX_MS.min(life_ms) {
+/// Rejects a joining node whose clock skew is too large. A clock that is ahead by more than the certificate lifetime
+/// would make a new certificate appear expired.
+fn check_clock(remote_ms: u64, validity_s: u64) -> Result<(), ApiError> {
+    let local_ms = unix_time_ms();
+    let is_ahead = remote_ms > local_ms;
+    let lifetime_ms = if is_ahead { validity_s.saturating_mul(1000) } else { u64::MAX };
+    let skew_ms = remote_ms.abs_diff(local_ms);
+    if remote_ms == 0 || skew_ms <= CLOCK_SKEW_MAX_MS.min(lifetime_ms) {
         return Ok(());
     }
-    let (off, direction) =
-        (duration::exact(off_ms / 1000 * 1000), if is_ahead { "ahead of" } else { "behind" });
-    let message = format!("the joining machine's clock is {off} {direction} the manager's");
-    Err(Failure::new(Code::ClockOff, message))
+    let (skew, direction) =
+        (duration::exact(skew_ms / 1000 * 1000), if is_ahead { "ahead of" } else { "behind" });
+    let message = format!("the joining machine's clock is {skew} {direction} the manager's");
+    Err(ApiError::new(Code::ClockOff, message))
 }

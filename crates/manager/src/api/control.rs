@@ -1,5 +1,5 @@
-//! The API for users. This file only routes: each RPC is a function with the RPC's name in the module of its
-//! object (`node::remove_node`), or `run` where the module has that name (`forecast::run`).
+//! The user API. This file only routes requests. Each RPC is handled by a function of the same name in the module of
+//! its object (`node::remove_node`), or by `run` if the module is named after the RPC (`forecast::run`).
 
 mod alerts;
 mod cluster;
@@ -16,7 +16,7 @@ pub(crate) mod logs;
 mod managers;
 mod networks;
 mod node;
-mod page;
+mod pagination;
 mod queue;
 mod route_certificates;
 pub(crate) mod routes;
@@ -39,23 +39,24 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::volumes::{backups, copies, restores};
 use crate::access::peer_of;
-use crate::access::users::name_of;
-use crate::context::Context;
+use crate::access::users::user_name;
+use crate::context::ManagerContext;
 
 pub struct ControlService {
-    pub context: Context,
+    pub context: ManagerContext,
 }
 
 impl ControlService {
-    fn context_of<T>(&self, request: &Request<T>) -> Result<Context, Status> {
-        Ok(self.context.by(name_of(&peer_of(request)?)))
+    /// Returns a context that attributes proposed commands to the request's user.
+    fn context_of<T>(&self, request: &Request<T>) -> Result<ManagerContext, Status> {
+        Ok(self.context.with_user(user_name(&peer_of(request)?)))
     }
 }
 
-type Streamed<T> = BoxStream<'static, Result<T, Status>>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// One line for each RPC whose handler has its name, takes one message and returns one. The others follow in
-/// braces, because `async_trait` needs all methods at once.
+/// Implements `Control`. Each unary RPC whose handler has the RPC's name takes one line. The remaining methods follow
+/// in braces, because `async_trait` needs all methods in one block.
 macro_rules! control {
     ($($module:ident::$rpc:ident($request:ident) -> $response:ident;)* { $($others:tt)* }) => {
         #[tonic::async_trait]
@@ -157,12 +158,12 @@ control! {
     secrets::read_config(ReadConfigRequest) -> ReadConfigResponse;
 
     {
-        type WatchServiceStream = Streamed<pb::WatchServiceResponse>;
-        type WatchStream = Streamed<pb::WatchResponse>;
-        type LogsStream = Streamed<pb::LogsResponse>;
-        type SaveSnapshotStream = Streamed<pb::SaveSnapshotResponse>;
-        type LoadImagesStream = Streamed<pb::LoadImagesResponse>;
-        type ExecStream = Streamed<pb::ExecResponse>;
+        type WatchServiceStream = ResponseStream<pb::WatchServiceResponse>;
+        type WatchStream = ResponseStream<pb::WatchResponse>;
+        type LogsStream = ResponseStream<pb::LogsResponse>;
+        type SaveSnapshotStream = ResponseStream<pb::SaveSnapshotResponse>;
+        type LoadImagesStream = ResponseStream<pb::LoadImagesResponse>;
+        type ExecStream = ResponseStream<pb::ExecResponse>;
 
         async fn explain(
             &self,
@@ -223,7 +224,7 @@ control! {
         ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
             let context = self.context_of(&request)?;
             let stream = snapshot::save_snapshot(&context, request.into_inner()).await?;
-            context.record_reading("a snapshot of the cluster");
+            context.record_secret_read("a snapshot of the cluster");
             Ok(Response::new(Box::pin(stream)))
         }
 

@@ -1,4 +1,4 @@
-//! The API for workers; `crate::dispatch` does the work.
+//! The gRPC service for workers. The logic is in `crate::dispatch`.
 
 use std::pin::Pin;
 
@@ -13,41 +13,41 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::control::docker::{self, DockerSockets};
-use super::control::hooks::call::{self, RecentCalls};
+use super::control::hooks::call::{self, HookRateLimiter};
 use crate::access::node_of;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::dispatch::{archives, session};
 
 pub struct DispatcherService {
-    context: Context,
-    hook_calls: RecentCalls,
+    context: ManagerContext,
+    hook_limiter: HookRateLimiter,
     docker: DockerSockets,
 }
 
 impl DispatcherService {
-    /// `users`: the threads on which users are served, if they have their own.
-    pub fn new(context: Context, users: Option<Handle>) -> Self {
-        let docker = DockerSockets::new(&context, users);
-        Self { context, hook_calls: RecentCalls::default(), docker }
+    /// `user_runtime` is the runtime that serves users, if they have a separate one.
+    pub fn new(context: ManagerContext, user_runtime: Option<Handle>) -> Self {
+        let docker = DockerSockets::new(&context, user_runtime);
+        Self { context, hook_limiter: HookRateLimiter::default(), docker }
     }
 }
 
 #[tonic::async_trait]
 impl Dispatcher for DispatcherService {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<pb::ManagerMessage, Status>> + Send>>;
-    type FetchArchiveStream = archives::Parts;
+    type FetchArchiveStream = archives::ArchiveStream;
     type ServeExecStream = Pin<Box<dyn Stream<Item = Result<ExecRequest, Status>> + Send>>;
-    type ServeDockerStream = docker::Responses;
+    type ServeDockerStream = docker::DockerResponseStream;
 
     async fn session(
         &self,
         request: Request<Streaming<pb::WorkerMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let node = node_of(&request)?;
-        let (sender, receiver) = mpsc::channel(session::QUEUE);
+        let (sender, receiver) = mpsc::channel(session::SEND_QUEUE_CAPACITY);
         let session =
             session::run(self.context.dispatch.clone(), node, request.into_inner(), sender);
-        self.context.dispatch.calls.spawn("session", OnError::Log, session);
+        self.context.dispatch.request_scope.spawn("session", OnError::Log, session);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -65,8 +65,12 @@ impl Dispatcher for DispatcherService {
         request: Request<pb::CallHookRequest>,
     ) -> Result<Response<pb::CallHookResponse>, Status> {
         Ok(Response::new(
-            call::run(&self.context.by("the deploy hook"), &self.hook_calls, request.into_inner())
-                .await,
+            call::run(
+                &self.context.with_user("the deploy hook"),
+                &self.hook_limiter,
+                request.into_inner(),
+            )
+            .await,
         ))
     }
 
@@ -75,7 +79,7 @@ impl Dispatcher for DispatcherService {
         request: Request<pb::FetchArchiveRequest>,
     ) -> Result<Response<Self::FetchArchiveStream>, Status> {
         let id = request.into_inner().archive_id;
-        Ok(Response::new(self.context.dispatch.archives.open_anywhere(&id).await?))
+        Ok(Response::new(self.context.dispatch.archives.open(&id).await?))
     }
 
     async fn serve_exec(
@@ -83,7 +87,8 @@ impl Dispatcher for DispatcherService {
         request: Request<Streaming<pb::ServeExecRequest>>,
     ) -> Result<Response<Self::ServeExecStream>, Status> {
         let node = node_of(&request)?;
-        let requests = self.context.dispatch.execs.served(node, request.into_inner()).await?;
+        let requests =
+            self.context.dispatch.execs.accept_worker_stream(node, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(requests).map(Ok))))
     }
 

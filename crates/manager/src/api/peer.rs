@@ -1,4 +1,4 @@
-//! What managers ask of each other beside Raft.
+//! The gRPC service for requests between managers, apart from Raft.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use cluster_pb::control::v1::{ChangeManagerRequest, ChangeManagerResponse, ListM
 use cluster_pb::dispatcher::v1::FetchArchiveRequest;
 use cluster_pb::peer::v1 as pb;
 use cluster_pb::peer::v1::peer_server::Peer;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::Stream;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -18,43 +18,49 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::node_of;
 use crate::api::control::logs::coverage;
-use crate::context::Context;
-use crate::dispatch::logs::{LogSources, LogSubject, outgoing};
+use crate::context::ManagerContext;
+use crate::dispatch::logs::{LogSources, LogSubject, response_stream};
 use crate::dispatch::{archives, exec, loads};
-use crate::managers::admission::{self, Newcomer};
-use crate::managers::{change, survey};
+use crate::managers::admission::{self, AdmissionRequest};
+use crate::managers::{change, member_status};
 
-/// A follower reports its live nodes four times a second. After this long without a report, or after a third of a
-/// lease, the leader assumes that its workers have lost it.
-const LOST_AFTER: Duration = Duration::from_secs(1);
-/// A timer this late means that this process stood still, and that reports of followers wait to be read.
-const LATE: Duration = Duration::from_millis(500);
+/// A follower reports its live nodes four times a second. After this long without a report, or after a third of a lease
+/// if that is shorter, the leader assumes that the follower's workers have lost their manager.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A timer that fires this late indicates that this process was stalled, and that followers' reports may be waiting
+/// unread.
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 pub struct PeerService {
-    pub context: Context,
+    pub context: ManagerContext,
 }
 
-type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type HearStream = Streamed<pb::Heard>;
-    type CollectLogsStream = Streamed<cluster_pb::control::v1::LogsResponse>;
-    type FetchArchiveStream = archives::Parts;
-    type ExecStream = Streamed<cluster_pb::control::v1::ExecResponse>;
+    type HearStream = ResponseStream<pb::Heard>;
+    type CollectLogsStream = ResponseStream<cluster_pb::control::v1::LogsResponse>;
+    type FetchArchiveStream = archives::ArchiveStream;
+    type ExecStream = ResponseStream<cluster_pb::control::v1::ExecResponse>;
 
+    /// Receives a follower's stream of live-node reports, and acknowledges them. Only the leader accepts it.
     async fn hear(
         &self,
         request: Request<Streaming<pb::HeardNodes>>,
     ) -> Result<Response<Self::HearStream>, Status> {
         if !self.context.raft.leadership().borrow().this_node_leads_and_caught_up {
-            return Err(Failure::new(Code::NoLeader, "this manager does not lead").into());
+            return Err(ApiError::new(Code::NoLeader, "this manager does not lead").into());
         }
         let caller = node_of(&request)?;
         require_member(&self.context, caller)?;
         let (sender, receiver) = mpsc::channel(8);
         let receiving = receive_reports(self.context.clone(), caller, request.into_inner(), sender);
-        self.context.dispatch.calls.spawn("hear", OnError::Log, receiving);
+        self.context.dispatch.request_scope.spawn(
+            "receive follower reports",
+            OnError::Log,
+            receiving,
+        );
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -62,30 +68,31 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::CollectLogsRequest>,
     ) -> Result<Response<Self::CollectLogsStream>, Status> {
-        let missing = || Failure::invalid_field("request", "is missing");
+        let missing = || ApiError::invalid_field("request", "is missing");
         let pb::CollectLogsRequest { request, newer_request, kept_task_ids, .. } =
             request.into_inner();
         // Managers of 0.3.0 send some requests as `newer_request`.
         let request = request.or(newer_request).ok_or_else(missing)?;
-        // A silent keeper must not delay the others, so their lines are merged as if they were followed.
+        // An unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
         let (lines, gathered) = LogSources::new(request.follow || !kept_task_ids.is_empty());
-        let (calls, logs) = (&self.context.dispatch.calls, self.context.dispatch.logs.clone());
+        let (scope, logs) =
+            (&self.context.dispatch.request_scope, self.context.dispatch.logs.clone());
         if !kept_task_ids.is_empty() {
             let tasks: Vec<_> = kept_task_ids.iter().filter_map(|id| id.parse().ok()).collect();
-            logs.collect_kept(&tasks, &request, &lines);
-            return Ok(Response::new(Box::pin(outgoing(calls, gathered))));
+            logs.collect_last_lines(&tasks, &request, &lines);
+            return Ok(Response::new(Box::pin(response_stream(scope, gathered))));
         }
-        let unknown = |_| Failure::invalid_field("request.service", "is not an id");
-        let wanted = match request.task.as_str() {
+        let invalid_id = |_| ApiError::invalid_field("request.service", "is not an id");
+        let subject = match request.task.as_str() {
             _ if !request.route.is_empty() => LogSubject::Route,
             _ if !request.stack.is_empty() => LogSubject::Stack(request.stack.clone()),
-            "" => LogSubject::Service(request.service.parse().map_err(unknown)?),
-            text => LogSubject::Task(text.parse().map_err(unknown)?),
+            "" => LogSubject::Service(request.service.parse().map_err(invalid_id)?),
+            text => LogSubject::Task(text.parse().map_err(invalid_id)?),
         };
         let mut response =
-            Response::<Self::CollectLogsStream>::new(Box::pin(outgoing(calls, gathered)));
-        coverage::write_header(response.metadata_mut(), &logs.local_workers(&wanted));
-        calls.spawn("collect lines", OnError::Log, logs.collect(wanted, request, lines));
+            Response::<Self::CollectLogsStream>::new(Box::pin(response_stream(scope, gathered)));
+        coverage::write_header(response.metadata_mut(), &logs.local_workers(&subject));
+        scope.spawn("collect lines", OnError::Log, logs.collect(subject, request, lines));
         Ok(response)
     }
 
@@ -94,12 +101,13 @@ impl Peer for PeerService {
         request: Request<pb::AskImagesRequest>,
     ) -> Result<Response<pb::AskImagesResponse>, Status> {
         let pb::AskImagesRequest { request, node_ids, patience_ms } = request.into_inner();
-        let not_an_id = |_| Failure::invalid_field("node_ids", "is not an id");
-        let nodes = node_ids.iter().map(|id| id.parse::<NodeId>().map_err(not_an_id));
+        let invalid_id = |_| ApiError::invalid_field("node_ids", "is not an id");
+        let nodes = node_ids.iter().map(|id| id.parse::<NodeId>().map_err(invalid_id));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
-        let patience = Duration::from_millis(patience_ms);
+        let timeout = Duration::from_millis(patience_ms);
         let request = request.unwrap_or_default();
-        let answers = self.context.dispatch.images.ask_here(&nodes, &request, patience).await;
+        let answers =
+            self.context.dispatch.images.query_local_workers(&nodes, &request, timeout).await;
         Ok(Response::new(pb::AskImagesResponse { answers }))
     }
 
@@ -123,26 +131,27 @@ impl Peer for PeerService {
         request: Request<FetchArchiveRequest>,
     ) -> Result<Response<Self::FetchArchiveStream>, Status> {
         let id = request.into_inner().archive_id;
-        Ok(Response::new(self.context.dispatch.archives.open_here(&id)?))
+        Ok(Response::new(self.context.dispatch.archives.open_local(&id)?))
     }
 
     async fn exec(
         &self,
         request: Request<Streaming<cluster_pb::control::v1::ExecRequest>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let mut user = request.into_inner();
-        let start = exec::first(&mut user).await?;
-        let not_an_id = |_| Failure::invalid_field("start.target", "is not an id");
-        let task: TaskId = start.target.parse().map_err(not_an_id)?;
-        let place = self.context.dispatch.execs.place()?;
+        let mut requests = request.into_inner();
+        let start = exec::read_start(&mut requests).await?;
+        let invalid_id = |_| ApiError::invalid_field("start.target", "is not an id");
+        let task: TaskId = start.target.parse().map_err(invalid_id)?;
+        let permit = self.context.dispatch.execs.acquire_permit()?;
         let state = self.context.raft.view().state;
-        let gone = || Failure::new(Code::Stopping, "the task's worker has no session here");
-        let node = state.task(task).and_then(|task| state.node(task.node?)).ok_or_else(gone)?;
-        let line = self.context.dispatch.execs.open_here(node.id, &node.name, start).await?;
-        let (out, receiver) = mpsc::channel(exec::QUEUE);
-        self.context.dispatch.calls.spawn("pass a program on", OnError::Log, async move {
-            exec::relay(user, line, out).await;
-            drop(place);
+        let no_session = || ApiError::new(Code::Stopping, "the task's worker has no session here");
+        let node =
+            state.task(task).and_then(|task| state.node(task.node?)).ok_or_else(no_session)?;
+        let channel = self.context.dispatch.execs.open_local(node.id, &node.name, start).await?;
+        let (sender, receiver) = mpsc::channel(exec::EXEC_QUEUE_CAPACITY);
+        self.context.dispatch.request_scope.spawn("relay exec", OnError::Log, async move {
+            exec::relay(requests, channel, sender).await;
+            drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -156,12 +165,12 @@ impl Peer for PeerService {
         let id: NodeId = request
             .node_id
             .parse()
-            .map_err(|_| Failure::invalid_field("node_id", "is not an id"))?;
+            .map_err(|_| ApiError::invalid_field("node_id", "is not an id"))?;
         if caller != id {
-            return Err(Failure::new(Code::WrongRole, "a manager may only join as itself").into());
+            return Err(ApiError::new(Code::WrongRole, "a manager may only join as itself").into());
         }
         let pb::JoinGroupRequest { name, address, spare, .. } = request;
-        admission::admit(&self.context, Newcomer { id, name, address, spare }).await?;
+        admission::admit(&self.context, AdmissionRequest { id, name, address, spare }).await?;
         Ok(Response::new(pb::JoinGroupResponse {}))
     }
 
@@ -169,18 +178,19 @@ impl Peer for PeerService {
         &self,
         _: Request<pb::SurveyManagersRequest>,
     ) -> Result<Response<ListManagersResponse>, Status> {
-        let survey = survey::as_leader(&self.context);
-        let none = || Failure::new(Code::NoLeader, "this manager does not lead");
-        Ok(Response::new(survey.ok_or_else(none)?))
+        let survey = member_status::list_as_leader(&self.context);
+        let not_leader = || ApiError::new(Code::NoLeader, "this manager does not lead");
+        Ok(Response::new(survey.ok_or_else(not_leader)?))
     }
 
     async fn steer_manager(
         &self,
         request: Request<ChangeManagerRequest>,
     ) -> Result<Response<ChangeManagerResponse>, Status> {
-        Ok(Response::new(change::here(&self.context, &request.into_inner()).await?))
+        Ok(Response::new(change::execute_as_leader(&self.context, &request.into_inner()).await?))
     }
 
+    /// Reports whether the calling manager is still a member of the cluster.
     async fn standing(
         &self,
         request: Request<pb::StandingRequest>,
@@ -195,29 +205,30 @@ impl Peer for PeerService {
     }
 }
 
-fn is_member(context: &Context, id: NodeId) -> bool {
+fn is_member(context: &ManagerContext, id: NodeId) -> bool {
     context.raft.members().iter().any(|member| member.id == id)
 }
 
-fn require_member(context: &Context, id: NodeId) -> Result<(), Failure> {
+fn require_member(context: &ManagerContext, id: NodeId) -> Result<(), ApiError> {
     if is_member(context, id) {
         return Ok(());
     }
-    Err(Failure::new(Code::Removed, format!("manager {id} is not in the group")))
+    Err(ApiError::new(Code::Removed, format!("manager {id} is not in the group")))
 }
 
-/// Receives one follower's reports for as long as this manager leads. Each is acknowledged, so that the follower
-/// knows that it reaches the leader; acknowledgements that it does not read are merged and block nothing.
+/// Receives one follower's reports for as long as this manager is the leader. Each report is acknowledged, so that the
+/// follower knows that it reaches the leader. If the follower does not read, acknowledgements are coalesced and block
+/// nothing.
 async fn receive_reports(
-    context: Context,
+    context: ManagerContext,
     caller: NodeId,
     mut inbound: Streaming<pb::HeardNodes>,
     sender: mpsc::Sender<Result<pb::Heard, Status>>,
 ) {
     let mut leadership = context.raft.leadership();
     let mut withdrawn = context.dispatch.endpoints.watch_withdrawn();
-    let mut owed = true;
-    let mut reporter = Reporter::begin(&context, caller);
+    let mut ack_pending = true;
+    let mut monitor = FollowerMonitor::new(&context, caller);
     loop {
         if !leadership.borrow_and_update().this_node_leads_and_caught_up {
             return;
@@ -231,51 +242,52 @@ async fn receive_reports(
                         let _ = sender.try_send(Err(failure.into()));
                         return;
                     }
-                    context.dispatch.live_nodes.reported(caller, &report.nodes);
+                    context.dispatch.live_nodes.received_report(caller, &report.nodes);
                     context.dispatch.loads.set_manager(caller, loads::decode(report.requests));
-                    reporter.reported();
+                    monitor.record_report();
                     if let Some(manager) = report.manager {
-                        context.wellbeing.reported(caller, manager);
+                        context.health.record_peer_report(caller, manager);
                     }
-                    owed = true;
+                    ack_pending = true;
                 }
                 Ok(None) | Err(_) => return,
             },
-            permit = sender.reserve(), if owed => {
+            permit = sender.reserve(), if ack_pending => {
                 let Ok(permit) = permit else { return };
                 let withdrawn_version = *withdrawn.borrow_and_update();
                 let now_ms = Some(context.clock.now_ms());
                 permit.send(Ok(pb::Heard { withdrawn_version, now_ms }));
-                owed = false;
+                ack_pending = false;
             }
-            changed = withdrawn.changed(), if !owed => {
+            changed = withdrawn.changed(), if !ack_pending => {
                 if changed.is_err() {
                     return;
                 }
-                owed = true;
+                ack_pending = true;
             }
             changed = leadership.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(reporter.silent_at) => reporter.silent(),
+            () = tokio::time::sleep_until(monitor.deadline) => monitor.handle_timeout(),
         }
     }
 }
 
-/// A follower that reports its live nodes, until this is dropped.
-struct Reporter<'a> {
-    context: &'a Context,
+/// Monitors a follower's stream of reports. The follower is marked as lost when a report is overdue or the monitor is
+/// dropped.
+struct FollowerMonitor<'a> {
+    context: &'a ManagerContext,
     manager: NodeId,
     stream: u64,
-    reported: std::time::Instant,
-    silent_at: Instant,
+    last_report: std::time::Instant,
+    deadline: Instant,
 }
 
-impl<'a> Reporter<'a> {
-    fn begin(context: &'a Context, manager: NodeId) -> Self {
+impl<'a> FollowerMonitor<'a> {
+    fn new(context: &'a ManagerContext, manager: NodeId) -> Self {
         let stream = context.dispatch.live_nodes.stream_opened(manager);
-        let (reported, silent_at) = (std::time::Instant::now(), Instant::now());
-        let mut reporter = Self { context, manager, stream, reported, silent_at };
-        reporter.reported();
-        reporter
+        let (last_report, deadline) = (std::time::Instant::now(), Instant::now());
+        let mut monitor = Self { context, manager, stream, last_report, deadline };
+        monitor.record_report();
+        monitor
     }
 
     fn lease(&self) -> Duration {
@@ -283,32 +295,33 @@ impl<'a> Reporter<'a> {
         Duration::from_millis(state.cluster().map_or(0, |cluster| cluster.lease_ms))
     }
 
-    fn reported(&mut self) {
-        self.reported = std::time::Instant::now();
-        self.silent_at = Instant::now() + LOST_AFTER.min(self.lease() / 3);
+    fn record_report(&mut self) {
+        self.last_report = std::time::Instant::now();
+        self.deadline = Instant::now() + REPORT_TIMEOUT.min(self.lease() / 3);
     }
 
-    fn silent(&mut self) {
-        if self.silent_at.elapsed() < LATE {
-            self.lost();
+    fn handle_timeout(&mut self) {
+        if self.deadline.elapsed() < STALL_THRESHOLD {
+            self.mark_lost();
         }
-        self.silent_at = Instant::now() + LOST_AFTER.min(self.lease() / 3);
+        self.deadline = Instant::now() + REPORT_TIMEOUT.min(self.lease() / 3);
     }
 
-    fn lost(&self) {
+    fn mark_lost(&self) {
         let live_nodes = &self.context.dispatch.live_nodes;
-        let workers = live_nodes.lost(self.manager, self.stream, self.reported, self.lease());
+        let workers =
+            live_nodes.manager_lost(self.manager, self.stream, self.last_report, self.lease());
         if workers > 0 {
-            tracing::info!(manager = %self.manager, workers, "a manager is lost to its workers");
+            tracing::info!(manager = %self.manager, workers, "lost a follower; its workers get a grace period");
         }
     }
 }
 
-impl Drop for Reporter<'_> {
+impl Drop for FollowerMonitor<'_> {
     fn drop(&mut self) {
-        // The next leader starts afresh.
+        // After a loss of leadership there is nothing to record, because the next leader starts from scratch.
         if self.context.raft.leadership().borrow().this_node_leads_and_caught_up {
-            self.lost();
+            self.mark_lost();
         }
     }
 }

@@ -1,10 +1,10 @@
-//! This manager's own certificate and keys, kept as the state wants them.
+//! Reconciles this manager's certificate and keys with the cluster state.
 //!
-//! *Flow*: on every change of the state, and when a renewal is due: which CAs count, which nodes were
-//! removed, how long certificates live, how the folder is locked. What differs is made so; every
-//! manager holds the CA's key in its state and signs for itself.
-//! *Guarantees*: what is written down is whole after a crash, and the next start takes it up again.
-//! *On failure*: the loop is started again, with back-off.
+//! *Flow*: on every state change, and when a renewal is due, the loop reads the trusted CAs, the removed nodes, the
+//! certificate validity and the lock of the data directory, and corrects any difference. Every manager has the CA's key
+//! in its state and signs its own certificate.
+//! *Guarantees*: files are complete after a crash, and the next start resumes an interrupted change.
+//! *On failure*: the loop is restarted with back-off.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -12,55 +12,56 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_identity::{
-    Ca, Context as ContextFile, Identity, KeyAndCsr, Leaf, SecretPem, Subject, TlsIdentity,
-    UnlockKey, now_unix, renew_at,
+    ClusterCa, Context as ContextFile, Identity, KeyAndCsr, LeafCertificate, SecretPem, Subject,
+    TlsIdentity, UnlockKey, now_unix, renew_at,
 };
-use cluster_model::{CaPhase, Command, Secure, State};
-use cluster_raft::View;
-use cluster_wire::{Code, Failure};
+use cluster_model::{CaPhase, Command, SecurityCommand, State};
+use cluster_raft::StateView;
+use cluster_wire::{ApiError, Code};
 use tokio::time::Instant;
 
-use crate::context::Context;
-use crate::credentials::ADMIN_CONTEXT;
+use crate::context::ManagerContext;
+use crate::credentials::ADMIN_CONTEXT_FILE;
 use crate::credentials::keys::KeyStore;
 
-/// The date is looked at so often: a machine that was suspended notices, and one that signed for itself under
-/// a wrong date, which nobody talks to until then.
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
-/// The administrator's context file is looked at so often, or when a renewal of ours is nearer.
-const ADMIN_PERIOD: Duration = Duration::from_secs(60);
-/// Data keys that no file needs are looked for so often.
-const SWEEP_PERIOD: Duration = Duration::from_secs(300);
-/// How long a manager with an expired certificate waits for its own log to be applied.
-const RESCUE_PATIENCE: Duration = Duration::from_secs(20);
-const RESCUE_PAUSE: Duration = Duration::from_millis(50);
+/// Interval at which the wall clock is checked. The check detects that the host was suspended, or that the manager
+/// signed its certificate with a wrong clock, so that no peer accepts it.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum interval between checks of the administrator's context file. The loop's own delay is used if it is shorter.
+const ADMIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which data keys that no file needs are removed.
+const KEY_SWEEP_INTERVAL: Duration = Duration::from_secs(300);
+/// Time that a manager with an expired certificate waits for its own log to be applied.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(20);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Signs a request as the state wants it: by the CA that counts, and while it is being replaced with
-/// the chain to the old one.
-pub fn sign(state: &State, csr: &[u8], subject: &Subject) -> Result<String, Failure> {
+/// Signs a certificate request with the current CA. During a CA rotation, the result includes the chain to the old CA.
+pub fn sign(state: &State, csr: &[u8], subject: &Subject) -> Result<String, ApiError> {
     sign_for(state, csr, subject, None, state.cert_validity_s())
 }
 
-/// The same for a user, or for a certificate that lives for so many seconds.
+/// Like [`sign`], with an optional user name and an explicit validity in seconds.
 pub fn sign_for(
     state: &State,
     csr: &[u8],
     subject: &Subject,
     user: Option<&str>,
     validity_s: u64,
-) -> Result<String, Failure> {
-    let internal = |error: &dyn std::error::Error| Failure::new(Code::Internal, chain(error));
+) -> Result<String, ApiError> {
+    let internal =
+        |error: &dyn std::error::Error| ApiError::new(Code::Internal, error_chain(error));
     let cluster = state
         .cluster()
-        .ok_or_else(|| Failure::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))?;
+        .ok_or_else(|| ApiError::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))?;
     let key = SecretPem::new(cluster.ca_key.expose());
-    let ca = Ca::from_pem(&cluster.ca_certificate, &key).map_err(|error| internal(&error))?;
+    let ca =
+        ClusterCa::from_pem(&cluster.ca_certificate, &key).map_err(|error| internal(&error))?;
     let validity = Duration::from_secs(validity_s);
-    let signed = ca.sign_for(csr, subject, user, now_unix(), validity);
-    let mut signed = signed.map_err(|error| Failure::invalid_field("csr", chain(&error)))?;
-    if let Some(rotation) = state.rotation().filter(|known| known.phase == CaPhase::Reissue) {
+    let signed = ca.sign_for_user(csr, subject, user, now_unix(), validity);
+    let mut signed = signed.map_err(|error| ApiError::invalid_field("csr", error_chain(&error)))?;
+    if let Some(rotation) = state.rotation().filter(|current| current.phase == CaPhase::Reissue) {
         signed.push_str(&rotation.cross_certificate);
         signed.push_str(&rotation.old_certificate);
     }
@@ -73,44 +74,45 @@ fn issue(state: &State, subject: &Subject) -> anyhow::Result<Identity> {
     Ok(Identity::new(signed, key.key_pem, state.trusted_cas())?)
 }
 
-/// Whether an identity is as the state wants it, its age apart.
-fn is_wanted(identity: &Identity, leaf: &Leaf, state: &State, now: u64) -> bool {
+/// Whether an identity matches the state's CAs and validity setting. A due renewal is not considered.
+fn is_up_to_date(identity: &Identity, leaf: &LeafCertificate, state: &State, now: u64) -> bool {
     let Some(cluster) = state.cluster() else { return true };
     identity.ca_pem == state.trusted_cas()
         && identity.is_issued_by(&cluster.ca_certificate)
-        && has_good_dates(leaf, state, now)
+        && has_acceptable_validity(leaf, state, now)
 }
 
-/// It was not signed under a date that is still to come, nor does it end too late.
-fn has_good_dates(leaf: &Leaf, state: &State, now: u64) -> bool {
-    now >= leaf.not_before && leaf.ends_in_time(state.cert_validity_s(), now)
+/// Whether the certificate does not start in the future, and does not expire later than the configured validity allows.
+fn has_acceptable_validity(leaf: &LeafCertificate, state: &State, now: u64) -> bool {
+    now >= leaf.not_before && leaf.expires_within(state.cert_validity_s(), now)
 }
 
-/// A manager whose certificate expired while it was off, or was signed under a date that is still to come, signs
-/// itself the next one, if its own state says that it is a member: it holds the CA's key in any case.
-pub async fn rescue(context: &Context, keys: &KeyStore) -> anyhow::Result<()> {
+/// Reissues this manager's certificate if it expired while the manager was off, or if it starts in the future. The
+/// local state must list the manager as a member. Self-signing grants nothing new, because the manager has the CA's key
+/// anyway.
+pub async fn reissue_if_invalid(context: &ManagerContext, keys: &KeyStore) -> anyhow::Result<()> {
     let leaf = context.identity.leaf();
     if leaf.is_valid_at(now_unix()) {
         return Ok(());
     }
-    let known = async {
+    let membership = async {
         loop {
             let state = context.raft.view().state;
             if state.is_member(context.node_id) && !state.is_revoked(context.node_id) {
                 return Some(state);
             }
-            // The date was wrong, and is right now.
+            // The wall clock was wrong and has been corrected.
             if leaf.is_valid_at(now_unix()) {
                 return None;
             }
-            tokio::time::sleep(RESCUE_PAUSE).await;
+            tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
         }
     };
-    let state = match tokio::time::timeout(RESCUE_PATIENCE, known).await {
+    let state = match tokio::time::timeout(MEMBERSHIP_TIMEOUT, membership).await {
         Ok(Some(state)) => state,
         Ok(None) => return Ok(()),
         Err(_) if now_unix() < leaf.not_before => match context.raft.view().state {
-            // The date was set back in the middle of its join: it has the log, and cannot ask for the rest.
+            // The clock was set back during the join: the manager has the log, but cannot request the remaining steps.
             state if state.cluster().is_some() && !state.is_revoked(context.node_id) => state,
             // The clock may be behind for a while after a boot.
             _ => return Ok(()),
@@ -118,100 +120,109 @@ pub async fn rescue(context: &Context, keys: &KeyStore) -> anyhow::Result<()> {
         Err(_) => bail!(
             "this manager's certificate expired at {}, and its own log does not say that it is a \
              member of the cluster: join again with an empty data folder (--join, --token)",
-            cluster_identity::date(leaf.not_after)
+            cluster_identity::format_date(leaf.not_after)
         ),
     };
     let identity = issue(&state, &context.identity.identity().subject())?;
     keys.store_identity(&identity)?;
     context.identity.replace(identity)?;
-    let Leaf { not_before, not_after, .. } = leaf;
+    let LeafCertificate { not_before, not_after, .. } = leaf;
     tracing::warn!(
         not_before,
         not_after,
-        "the certificate had expired, or begins later; signed a new one"
+        "the certificate had expired or was not yet valid; issued a new one"
     );
     Ok(())
 }
 
-/// Keeps certificate and keys as the state wants them, for as long as the manager runs.
+/// Reconciles the certificate and keys for as long as the manager runs.
 pub async fn run(
-    context: Context,
+    context: ManagerContext,
     keys: Arc<KeyStore>,
     data_dir: impl AsRef<Path>,
 ) -> anyhow::Result<()> {
-    let mut feed = context.raft.feed();
+    let mut feed = context.raft.subscribe_applied();
     feed.mark_changed();
-    let (mut looked_at, mut known) = (None, Vec::new());
-    let mut sweep_at = Instant::now() + SWEEP_PERIOD;
-    let mut admin_at = Instant::now();
+    let (mut last_trust, mut last_managers) = (None, Vec::new());
+    let mut sweep_at = Instant::now() + KEY_SWEEP_INTERVAL;
+    let mut admin_check_at = Instant::now();
     let jitter = rand::random::<f64>();
     loop {
         let leaf = context.identity.leaf();
         let due = renew_at(leaf.not_before, leaf.not_after, jitter);
-        // Slept in pieces, so that a suspended machine notices that time has passed.
-        let left = Duration::from_secs(due.saturating_sub(now_unix()).max(1)).min(LOOK_PERIOD);
+        // Sleep in short steps, so that the loop notices the time that passed while the host was suspended.
+        let delay =
+            Duration::from_secs(due.saturating_sub(now_unix()).max(1)).min(CLOCK_CHECK_INTERVAL);
         tokio::select! {
             changed = feed.changed() => changed?,
-            () = tokio::time::sleep(left) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         let view = context.raft.view();
         let state = view.state.clone();
-        // Not a member yet, or no longer: nothing here is its business.
+        // A manager that is not a member yet, or was removed, has nothing to reconcile.
         if !state.is_member(context.node_id) {
             continue;
         }
         let trust = state.security().map_or(0, |security| security.trust_version);
         let now = now_unix();
         let is_due = now >= due;
-        if looked_at != Some(trust) || is_due || !has_good_dates(&leaf, &state, now) {
-            follow(&context, &keys, &state, is_due)?;
+        if last_trust != Some(trust) || is_due || !has_acceptable_validity(&leaf, &state, now) {
+            reconcile_certificate(&context, &keys, &state, is_due)?;
         }
-        // It has dates of its own, and names all managers.
-        let managers = addresses(&state);
-        if looked_at != Some(trust) || known != managers || Instant::now() >= admin_at {
-            admin_at = Instant::now() + ADMIN_PERIOD.min(left);
-            refresh_admin(&data_dir.as_ref().join(ADMIN_CONTEXT), &state);
+        // The context file has its own expiry, and lists all managers.
+        let managers = manager_addresses(&state);
+        if last_trust != Some(trust)
+            || last_managers != managers
+            || Instant::now() >= admin_check_at
+        {
+            admin_check_at = Instant::now() + ADMIN_CHECK_INTERVAL.min(delay);
+            refresh_admin_context(&data_dir.as_ref().join(ADMIN_CONTEXT_FILE), &state);
         }
-        (looked_at, known) = (Some(trust), managers);
-        lock(&context, &keys, &view).await?;
-        confirm(&context, &state).await?;
+        (last_trust, last_managers) = (Some(trust), managers);
+        reconcile_lock(&context, &keys, &view).await?;
+        confirm_ca_rotation(&context, &state).await?;
         if Instant::now() >= sweep_at {
-            sweep_at = Instant::now() + SWEEP_PERIOD;
-            sweep(&context, &keys)?;
+            sweep_at = Instant::now() + KEY_SWEEP_INTERVAL;
+            sweep_data_keys(&context, &keys)?;
         }
     }
 }
 
-/// Removed nodes are refused from now on.
+/// Puts the removed nodes on the TLS deny list, so that they are rejected from now on.
 pub fn deny_removed(tls: &TlsIdentity, state: &State) {
     let revoked = state.security().into_iter().flat_map(|security| security.revoked.keys());
-    tls.deny(revoked.map(ToString::to_string).collect::<HashSet<_>>());
+    tls.set_denied_nodes(revoked.map(ToString::to_string).collect::<HashSet<_>>());
 }
 
-fn follow(context: &Context, keys: &KeyStore, state: &State, is_due: bool) -> anyhow::Result<()> {
+fn reconcile_certificate(
+    context: &ManagerContext,
+    keys: &KeyStore,
+    state: &State,
+    is_due: bool,
+) -> anyhow::Result<()> {
     let tls: &TlsIdentity = &context.identity;
     deny_removed(tls, state);
     let now = now_unix();
-    if is_wanted(&tls.identity(), &tls.leaf(), state, now) && !is_due {
+    if is_up_to_date(&tls.identity(), &tls.leaf(), state, now) && !is_due {
         return Ok(());
     }
     let identity = issue(state, &tls.identity().subject())?;
     let not_after = identity.not_after()?;
-    // On disk first: a crash between must not leave a certificate that nobody keeps.
+    // Persist first, so that a crash in between cannot lose a certificate that is already in use.
     keys.store_identity(&identity)?;
     tls.replace(identity)?;
     tracing::info!(not_after, "certificate renewed");
     Ok(())
 }
 
-fn addresses(state: &State) -> Vec<String> {
+fn manager_addresses(state: &State) -> Vec<String> {
     let managers = state.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
     managers.map(|manager| manager.address.clone()).collect()
 }
 
-/// Renews the context file that founding left here, for as long as it is here: it is the administrator's way back
-/// when every other context has expired. It names every manager.
-fn refresh_admin(path: &Path, state: &State) {
+/// Renews the context file that the bootstrap wrote, for as long as it exists. It lets the administrator regain access
+/// when every other context has expired. The file lists every manager.
+fn refresh_admin_context(path: &Path, state: &State) {
     let refreshed = (|| -> anyhow::Result<()> {
         if !path.exists() {
             return Ok(());
@@ -220,20 +231,20 @@ fn refresh_admin(path: &Path, state: &State) {
         let identity = context.identity()?;
         let leaf = identity.leaf()?;
         if leaf.user.is_some() {
-            // Somebody put a context of their own there.
+            // A user replaced the file with a personal context.
             return Ok(());
         }
         let now = now_unix();
         let is_due = now >= renew_at(leaf.not_before, leaf.not_after, 0.0);
-        let managers = addresses(state);
-        // Another one takes its place when an administrator replaces it.
+        let managers = manager_addresses(state);
+        // The shared administrator gets a new id when a user revokes it, and the file must follow.
         let shared = state.shared_admin().map(|shared| shared.id.to_string());
         let is_replaced = shared.as_ref().is_some_and(|id| *id != identity.node_id);
-        let is_good = is_wanted(&identity, &leaf, state, now) && !is_due && !is_replaced;
-        if is_good && context.managers == managers {
+        let is_current = is_up_to_date(&identity, &leaf, state, now) && !is_due && !is_replaced;
+        if is_current && context.managers == managers {
             return Ok(());
         }
-        if !is_good {
+        if !is_current {
             let mut subject = identity.subject();
             subject.node_id = shared.unwrap_or(subject.node_id);
             let fresh = issue(state, &subject)?;
@@ -251,59 +262,63 @@ fn refresh_admin(path: &Path, state: &State) {
     }
 }
 
-/// Locks the folder, opens the lock or changes it, and makes new data keys, as the state wants.
-async fn lock(context: &Context, keys: &KeyStore, view: &View) -> anyhow::Result<()> {
+/// Locks or unlocks the data directory, changes its unlock key, and rotates the data key, as the state requires.
+async fn reconcile_lock(
+    context: &ManagerContext,
+    keys: &KeyStore,
+    view: &StateView,
+) -> anyhow::Result<()> {
     let (security, index) = (view.state.security(), view.applied_index);
-    let wanted = security.and_then(|security| security.unlock_key.as_ref());
-    let wanted = wanted.map(|key| UnlockKey::parse(key.expose())).transpose();
-    let wanted = wanted.context("the unlock key in the state cannot be read")?;
+    let desired = security.and_then(|security| security.unlock_key.as_ref());
+    let desired = desired.map(|key| UnlockKey::parse(key.expose())).transpose();
+    let desired = desired.context("the unlock key in the state cannot be read")?;
     let data_keys = security.map_or(0, |security| security.data_keys);
-    // After a loss of power the first view may be older than what the folder followed already.
+    // After a power loss, the first view may be older than the state that the key store has already applied.
     if index < keys.index() {
         return Ok(());
     }
-    let has_lock = keys.has_lock(wanted.as_ref());
-    if has_lock && keys.epoch() >= data_keys && keys.is_complete() {
+    let lock_matches = keys.is_locked_with(desired.as_ref());
+    if lock_matches && keys.epoch() >= data_keys && keys.is_lock_change_complete() {
         return Ok(());
     }
-    let locked = wanted.is_some();
-    if has_lock && keys.is_complete() {
+    let locked = desired.is_some();
+    if lock_matches && keys.is_lock_change_complete() {
         keys.rotate(data_keys)?;
-        tracing::info!("new data key");
+        tracing::info!("data key rotated");
     } else {
-        // A crash between the two is taken up here.
-        if !has_lock {
-            keys.set_lock(wanted, data_keys, index)?;
+        // After a crash between these two steps, the next run performs only the second.
+        if !lock_matches {
+            keys.set_lock(desired, data_keys, index)?;
         }
         keys.store_identity(&context.identity.identity())?;
-        tracing::info!(locked, "data folder locked as the cluster wants it");
+        tracing::info!(locked, "data folder locked or unlocked to match the cluster's setting");
     }
-    // What was written under older keys goes with the parts of the log that this makes superfluous.
+    // The snapshot makes the older log segments obsolete, which removes the data that was encrypted with older keys.
     context.raft.write_snapshot().await;
     Ok(())
 }
 
-/// Confirms that this manager has done what a rotation of the CA requires.
-async fn confirm(context: &Context, state: &State) -> anyhow::Result<()> {
+/// Confirms that this manager has completed the current phase of a CA rotation.
+async fn confirm_ca_rotation(context: &ManagerContext, state: &State) -> anyhow::Result<()> {
     let Some(rotation) = state.rotation() else { return Ok(()) };
     if rotation.confirmed.get(&context.node_id) >= Some(&rotation.phase) {
         return Ok(());
     }
     let (tls, now) = (&context.identity, now_unix());
-    if !is_wanted(&tls.identity(), &tls.leaf(), state, now) {
+    if !is_up_to_date(&tls.identity(), &tls.leaf(), state, now) {
         return Ok(());
     }
     let (node, started_at_ms, phase) = (context.node_id, rotation.started_at_ms, rotation.phase);
-    let confirm = Secure::ConfirmCa { node, started_at_ms, phase };
+    let confirm = SecurityCommand::ConfirmCa { node, started_at_ms, phase };
     context.propose(Command::Secure(confirm)).await?;
     Ok(())
 }
 
-fn sweep(context: &Context, keys: &KeyStore) -> anyhow::Result<()> {
+fn sweep_data_keys(context: &ManagerContext, keys: &KeyStore) -> anyhow::Result<()> {
     if keys.ring().all().len() > 1 {
-        let forgotten = keys.forget_unneeded(&context.raft.key_ids()?)?;
-        if forgotten > 0 {
-            tracing::info!(count = forgotten, "forgot data keys that no file needs any more");
+        let removed = keys.remove_unused_keys(&context.raft.key_ids()?)?;
+        if removed > 0 {
+            tracing::info!(count = removed, "removed unused data keys");
         }
     }
     Ok(())

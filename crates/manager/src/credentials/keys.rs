@@ -1,35 +1,33 @@
-//! Where a manager keeps its data keys: `keys.json` in its data folder.
+//! Stores a manager's data keys in `keys.json` in its data directory.
 //!
-//! Without a lock the keys stand there as they are, and only root reads the folder. With one they
-//! are sealed under the cluster's unlock key, and the manager's own private key is sealed with a
-//! key from the same file. Locking, unlocking for good and a new unlock key each make a new data
-//! key, so that a copy of the file from before does not open what is written afterwards; older
-//! data keys stay for as long as a file needs them.
+//! Without a lock, the keys are stored in plaintext, and only root can read the directory. With a lock, they are sealed
+//! with the cluster's unlock key, and the manager's private key is sealed with a key from the same file. Enabling the
+//! lock, disabling it and changing the unlock key each create a new data key, so that an earlier copy of the file
+//! cannot decrypt later data. Older data keys are kept for as long as a file needs them.
 //!
-//! The file is replaced in one step: a crash leaves the old one or the new one, and both open
-//! everything that is on disk.
+//! The file is replaced atomically: a crash leaves the old or the new version, and both can decrypt everything on disk.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use cluster_daemon::{fsx, lock};
+use cluster_daemon::{fs_util, lock};
 use cluster_identity::{Identity, IdentityError, UnlockKey};
 use serde::{Deserialize, Serialize};
 
-use cluster_raft::{DataKey, KEY, Keyring};
+use cluster_raft::{DATA_KEY_LEN, DataKey, Keyring};
 use cluster_raft::{seal_small, unseal_small};
 
-const FILE: &str = "keys.json";
+const KEYS_FILE: &str = "keys.json";
 const VERSION: u32 = 1;
-/// Longer than any file is being written.
-const GRACE: Duration = Duration::from_secs(3600);
-const RING: &[u8] = b"cluster data keys";
-const IDENTITY: &[u8] = b"cluster manager key";
+/// Time for which a retired key is kept. It exceeds the time that writing any file takes.
+const RETIRED_KEY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+const KEYRING_SEAL_LABEL: &[u8] = b"cluster data keys";
+const IDENTITY_SEAL_LABEL: &[u8] = b"cluster manager key";
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum KeyStoreError {
     #[error("cannot read {}", path.display())]
     Read {
         path: PathBuf,
@@ -38,8 +36,8 @@ pub enum Error {
     },
     #[error("{} is damaged; put it back from a backup of this manager, or join again with an empty data folder", path.display())]
     Damaged { path: PathBuf },
-    #[error("{} has version {found}, and this program reads only version {VERSION}", path.display())]
-    OtherVersion { path: PathBuf, found: u32 },
+    #[error("{} has version {found}, and this binary reads only version {VERSION}", path.display())]
+    UnsupportedVersion { path: PathBuf, found: u32 },
     #[error("{} is locked", path.display())]
     Locked { path: PathBuf },
     #[error(
@@ -48,7 +46,7 @@ pub enum Error {
         path.display()
     )]
     WrongKey { path: PathBuf },
-    #[error("cannot keep the manager's certificate")]
+    #[error("cannot store the manager's certificate")]
     Identity(#[from] IdentityError),
     #[error("cannot encode the keys for {}", path.display())]
     Encode {
@@ -60,20 +58,20 @@ pub enum Error {
     Write {
         path: PathBuf,
         #[source]
-        source: fsx::Error,
+        source: fs_util::FsError,
     },
 }
 
 #[derive(Serialize, Deserialize)]
-struct File {
+struct KeyFile {
     version: u32,
-    /// The wish of the state for new data keys that was followed last.
+    /// Log index of the last data key rotation request that was applied.
     #[serde(default)]
     epoch: u64,
-    /// Log index of the state that the lock follows.
+    /// Log index of the state from which the lock was last set.
     #[serde(default, skip_serializing_if = "is_zero")]
     index: u64,
-    /// In the clear, or sealed.
+    /// The keys in plaintext. In a locked file, `locked` holds them sealed instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     keys: Option<StoredKeys>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,100 +80,102 @@ struct File {
 
 #[derive(Serialize, Deserialize)]
 struct StoredKeys {
-    /// The current one first.
-    data: Vec<KeptKey>,
-    /// What the manager's private key is sealed with.
+    /// The data keys, starting with the current key.
+    data: Vec<StoredDataKey>,
+    /// The key that seals the manager's private key.
     identity: String,
-    /// What it was sealed with before, while it is being sealed anew.
+    /// The previous sealing key, kept until the private key has been sealed with the new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     identity_before: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct KeptKey {
+struct StoredDataKey {
     id: String,
     key: String,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn is_zero(index: &u64) -> bool {
     *index == 0
 }
 
-/// The keys of one data folder.
+/// The keys of one data directory.
 pub struct KeyStore {
     dir: PathBuf,
     ring: Keyring,
-    now: Mutex<CurrentKeys>,
+    inner: Mutex<KeyStoreInner>,
 }
 
 #[derive(Clone)]
-struct CurrentKeys {
-    lock: Option<UnlockKey>,
-    identity: [u8; KEY],
-    /// Until the private key is sealed with the new one.
-    identity_before: Option<[u8; KEY]>,
+struct KeyStoreInner {
+    unlock_key: Option<UnlockKey>,
+    identity: [u8; DATA_KEY_LEN],
+    /// The previous sealing key, kept until the private key has been sealed with the new one.
+    identity_before: Option<[u8; DATA_KEY_LEN]>,
     epoch: u64,
     index: u64,
-    /// Keys that were current in this process, and since when they are not: a file may just be
-    /// written with one.
+    /// The data keys that this process has replaced, with the time of their replacement. A file may still be being
+    /// written with such a key.
     retired: HashMap<u64, Instant>,
 }
 
 impl KeyStore {
-    /// Opens the folder's keys, making them if there are none; new ones are written down by
-    /// [`KeyStore::keep`]. A locked file needs its key.
-    pub fn open(dir: &Path, unlock: Option<&UnlockKey>) -> Result<Self, Error> {
-        let path = dir.join(FILE);
-        let damaged = || Error::Damaged { path: path.clone() };
+    /// Opens the directory's keys, or generates them if there are none. Generated keys are written by
+    /// [`KeyStore::persist`]. A locked file requires its unlock key.
+    pub fn open(dir: &Path, unlock: Option<&UnlockKey>) -> Result<Self, KeyStoreError> {
+        let path = dir.join(KEYS_FILE);
+        let damaged = || KeyStoreError::Damaged { path: path.clone() };
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Ok(Self::make(dir));
+                return Ok(Self::generate(dir));
             }
-            Err(source) => return Err(Error::Read { path, source }),
+            Err(source) => return Err(KeyStoreError::Read { path, source }),
         };
-        let file: File = serde_json::from_slice(&text).map_err(|_| damaged())?;
+        let file: KeyFile = serde_json::from_slice(&text).map_err(|_| damaged())?;
         if file.version != VERSION {
-            return Err(Error::OtherVersion { path, found: file.version });
+            return Err(KeyStoreError::UnsupportedVersion { path, found: file.version });
         }
-        let (kept, lock) = match (file.keys, file.locked) {
-            (Some(kept), None) => (kept, None),
+        let (stored, unlock_key) = match (file.keys, file.locked) {
+            (Some(stored), None) => (stored, None),
             (None, Some(sealed)) => {
-                let Some(key) = unlock else { return Err(Error::Locked { path }) };
+                let Some(key) = unlock else { return Err(KeyStoreError::Locked { path }) };
                 let sealed = hex::decode(sealed).map_err(|_| damaged())?;
-                let opened = unseal_small(key.as_bytes(), RING, &sealed);
-                let opened = opened.ok_or_else(|| Error::WrongKey { path: path.clone() })?;
-                let kept = serde_json::from_slice(&opened).map_err(|_| damaged())?;
-                (kept, Some(key.clone()))
+                let opened = unseal_small(key.as_bytes(), KEYRING_SEAL_LABEL, &sealed);
+                let opened =
+                    opened.ok_or_else(|| KeyStoreError::WrongKey { path: path.clone() })?;
+                let stored = serde_json::from_slice(&opened).map_err(|_| damaged())?;
+                (stored, Some(key.clone()))
             }
             _ => return Err(damaged()),
         };
-        let key = |text: &str| -> Option<[u8; KEY]> { hex::decode(text).ok()?.try_into().ok() };
-        let mut keys = Vec::with_capacity(kept.data.len());
-        for KeptKey { id, key: text } in &kept.data {
+        let key =
+            |text: &str| -> Option<[u8; DATA_KEY_LEN]> { hex::decode(text).ok()?.try_into().ok() };
+        let mut keys = Vec::with_capacity(stored.data.len());
+        for StoredDataKey { id, key: text } in &stored.data {
             let id = u64::from_str_radix(id, 16).map_err(|_| damaged())?;
             keys.push(DataKey::new(id, key(text).ok_or_else(damaged)?));
         }
         if keys.is_empty() {
             return Err(damaged());
         }
-        let identity = key(&kept.identity).ok_or_else(damaged)?;
-        let before = kept.identity_before.as_deref();
+        let identity = key(&stored.identity).ok_or_else(damaged)?;
+        let before = stored.identity_before.as_deref();
         let identity_before = before.map(|text| key(text).ok_or_else(damaged)).transpose()?;
         let current = keys.remove(0);
         let ring = Keyring::new(current, keys);
-        let File { epoch, index, .. } = file;
+        let KeyFile { epoch, index, .. } = file;
         let retired = HashMap::new();
-        let now = CurrentKeys { lock, identity, identity_before, epoch, index, retired };
-        Ok(Self { dir: dir.to_owned(), ring, now: Mutex::new(now) })
+        let inner = KeyStoreInner { unlock_key, identity, identity_before, epoch, index, retired };
+        Ok(Self { dir: dir.to_owned(), ring, inner: Mutex::new(inner) })
     }
 
-    fn make(dir: &Path) -> Self {
+    fn generate(dir: &Path) -> Self {
         let identity = *DataKey::generate().expose();
         let retired = HashMap::new();
-        let now = CurrentKeys {
-            lock: None,
+        let inner = KeyStoreInner {
+            unlock_key: None,
             identity,
             identity_before: None,
             epoch: 0,
@@ -183,84 +183,90 @@ impl KeyStore {
             retired,
         };
         let ring = Keyring::new(DataKey::generate(), Vec::new());
-        Self { dir: dir.to_owned(), ring, now: Mutex::new(now) }
+        Self { dir: dir.to_owned(), ring, inner: Mutex::new(inner) }
     }
 
-    /// Whether the folder has keys: one of an older program has none, and its files are in the clear.
-    pub fn is_kept(&self) -> bool {
-        self.dir.join(FILE).exists()
+    /// Whether the directory has a key file. A directory of an older release has none, and its files are not encrypted.
+    pub fn is_persisted(&self) -> bool {
+        self.dir.join(KEYS_FILE).exists()
     }
 
-    /// Writes keys that were made down, before anything is encrypted with them.
-    pub fn keep(&self) -> Result<(), Error> {
-        let now = self.now();
-        if self.is_kept() {
+    /// Writes newly generated keys to disk. This must happen before anything is encrypted with them.
+    pub fn persist(&self) -> Result<(), KeyStoreError> {
+        let inner = self.inner();
+        if self.is_persisted() {
             return Ok(());
         }
-        self.write(&now, &self.ring.all())
+        self.write(&inner, &self.ring.all())
     }
 
-    /// What log and snapshots are encrypted with; follows changes made here.
+    /// Returns the keyring that encrypts the log and snapshots. It reflects later changes to this store.
     pub fn ring(&self) -> Keyring {
         self.ring.clone()
     }
 
-    /// Whether the folder is locked with exactly this.
-    pub fn has_lock(&self, wanted: Option<&UnlockKey>) -> bool {
-        match (&self.now().lock, wanted) {
-            (Some(ours), Some(wanted)) => ours.matches(wanted),
+    /// Whether the directory is locked with exactly this key, or is unlocked if `desired` is `None`.
+    pub fn is_locked_with(&self, desired: Option<&UnlockKey>) -> bool {
+        match (&self.inner().unlock_key, desired) {
+            (Some(current), Some(desired)) => current.matches(desired),
             (None, None) => true,
             _ => false,
         }
     }
 
-    /// The wish for new data keys that was followed last.
+    /// Returns the log index of the last data key rotation request that was applied.
     pub fn epoch(&self) -> u64 {
-        self.now().epoch
+        self.inner().epoch
     }
 
-    /// What the folder is locked with.
-    pub fn lock(&self) -> Option<UnlockKey> {
-        self.now().lock.clone()
+    /// Returns the key with which the directory is locked.
+    pub fn unlock_key(&self) -> Option<UnlockKey> {
+        self.inner().unlock_key.clone()
     }
 
-    /// Log index of the state that the lock follows: what an older state asks for is ignored.
+    /// Returns the log index of the state from which the lock was last set. The settings of older states are ignored.
     pub fn index(&self) -> u64 {
-        self.now().index
+        self.inner().index
     }
 
-    /// Locks the folder with a key, or with none, as the state of a log index wants it; makes a new
-    /// data key, and a new one for the manager's private key, since copies of the old ones may exist.
-    /// The lock is complete once [`KeyStore::store_identity`] has sealed the private key with it.
-    pub fn set_lock(&self, lock: Option<UnlockKey>, epoch: u64, index: u64) -> Result<(), Error> {
-        let mut now = self.now();
-        let next = CurrentKeys {
-            lock,
+    /// Locks the directory with a key, or unlocks it, as the state at `index` requires. It also generates a new data
+    /// key and a new sealing key for the manager's private key, because copies of the old keys may exist. The change is
+    /// complete once [`KeyStore::store_identity`] has sealed the private key with the new key.
+    pub fn set_lock(
+        &self,
+        unlock_key: Option<UnlockKey>,
+        epoch: u64,
+        index: u64,
+    ) -> Result<(), KeyStoreError> {
+        let mut inner = self.inner();
+        let next = KeyStoreInner {
+            unlock_key,
             identity: *DataKey::generate().expose(),
-            identity_before: Some(now.identity),
+            identity_before: Some(inner.identity),
             epoch,
             index,
-            retired: now.retired.clone(),
+            retired: inner.retired.clone(),
         };
-        *now = self.renew(next)?;
+        *inner = self.add_data_key(next)?;
         Ok(())
     }
 
-    /// Whether the private key is kept as the lock wants it.
-    pub fn is_complete(&self) -> bool {
-        self.now().identity_before.is_none()
+    /// Whether the private key has been stored again since the last change of the lock.
+    pub fn is_lock_change_complete(&self) -> bool {
+        self.inner().identity_before.is_none()
     }
 
-    /// Makes a new data key; what is written from now on uses it.
-    pub fn rotate(&self, epoch: u64) -> Result<(), Error> {
-        let mut now = self.now();
-        let next = CurrentKeys { epoch, ..now.clone() };
-        *now = self.renew(next)?;
+    /// Generates a new data key, which encrypts all data written from now on.
+    pub fn rotate(&self, epoch: u64) -> Result<(), KeyStoreError> {
+        let mut inner = self.inner();
+        let next = KeyStoreInner { epoch, ..inner.clone() };
+        *inner = self.add_data_key(next)?;
         Ok(())
     }
 
-    /// On disk first: a file under a key that nobody has would be lost.
-    fn renew(&self, mut next: CurrentKeys) -> Result<CurrentKeys, Error> {
+    /// Generates a data key and makes it current. It is persisted first, because a file that is encrypted with a lost
+    /// key would be unreadable.
+    fn add_data_key(&self, mut next: KeyStoreInner) -> Result<KeyStoreInner, KeyStoreError> {
         let mut keys = vec![DataKey::generate()];
         keys.extend(self.ring.all());
         self.write(&next, &keys)?;
@@ -270,81 +276,87 @@ impl KeyStore {
         Ok(next)
     }
 
-    /// Forgets data keys that no file needs any more; returns how many.
-    pub fn forget_unneeded(&self, needed: &BTreeSet<Option<u64>>) -> Result<usize, Error> {
-        let now = self.now();
+    /// Removes the data keys that no file needs any more, and returns their number.
+    pub fn remove_unused_keys(
+        &self,
+        needed: &BTreeSet<Option<u64>>,
+    ) -> Result<usize, KeyStoreError> {
+        let inner = self.inner();
         let current = self.ring.current();
         let mut older = self.ring.all();
         older.remove(0);
         let before = older.len();
-        let may_be_used = |id| now.retired.get(&id).is_some_and(|at| at.elapsed() < GRACE);
+        let may_be_used =
+            |id| inner.retired.get(&id).is_some_and(|at| at.elapsed() < RETIRED_KEY_GRACE_PERIOD);
         older.retain(|key| needed.contains(&Some(key.id())) || may_be_used(key.id()));
-        let forgotten = before - older.len();
-        if forgotten > 0 {
+        let removed = before - older.len();
+        if removed > 0 {
             let all: Vec<_> = std::iter::once(&current).chain(&older).cloned().collect();
-            self.write(&now, &all)?;
+            self.write(&inner, &all)?;
             self.ring.replace(current, older);
         }
-        Ok(forgotten)
+        Ok(removed)
     }
 
-    /// The manager's identity, whatever its age.
+    /// Loads the manager's identity, even if it has expired.
     pub fn load_identity(&self) -> Result<Identity, IdentityError> {
-        let CurrentKeys { identity, identity_before, .. } = self.now().clone();
+        let KeyStoreInner { identity, identity_before, .. } = self.inner().clone();
         Identity::load_sealed(&self.dir, |sealed| {
             let sealed = hex::decode(sealed).ok()?;
             let mut secrets = std::iter::once(identity).chain(identity_before);
-            let opened = secrets.find_map(|secret| unseal_small(&secret, IDENTITY, &sealed))?;
+            let opened =
+                secrets.find_map(|secret| unseal_small(&secret, IDENTITY_SEAL_LABEL, &sealed))?;
             String::from_utf8(opened).ok()
         })
     }
 
-    /// Keeps the manager's identity, its key sealed while the folder is locked.
-    pub fn store_identity(&self, identity: &Identity) -> Result<(), Error> {
-        let mut now = self.now();
-        match now.lock {
+    /// Stores the manager's identity. The private key is sealed while the directory is locked.
+    pub fn store_identity(&self, identity: &Identity) -> Result<(), KeyStoreError> {
+        let mut inner = self.inner();
+        match inner.unlock_key {
             None => identity.store(&self.dir)?,
             Some(_) => identity.store_sealed(&self.dir, |pem| {
-                hex::encode(seal_small(&now.identity, IDENTITY, pem.as_bytes()))
+                hex::encode(seal_small(&inner.identity, IDENTITY_SEAL_LABEL, pem.as_bytes()))
             })?,
         }
-        if now.identity_before.is_some() {
-            let next = CurrentKeys { identity_before: None, ..now.clone() };
+        if inner.identity_before.is_some() {
+            let next = KeyStoreInner { identity_before: None, ..inner.clone() };
             self.write(&next, &self.ring.all())?;
-            *now = next;
+            *inner = next;
         }
         Ok(())
     }
 
-    fn write(&self, now: &CurrentKeys, keys: &[DataKey]) -> Result<(), Error> {
-        let kept = StoredKeys {
+    fn write(&self, inner: &KeyStoreInner, keys: &[DataKey]) -> Result<(), KeyStoreError> {
+        let stored = StoredKeys {
             data: keys
                 .iter()
-                .map(|key| KeptKey {
+                .map(|key| StoredDataKey {
                     id: format!("{:016x}", key.id()),
                     key: hex::encode(key.expose()),
                 })
                 .collect(),
-            identity: hex::encode(now.identity),
-            identity_before: now.identity_before.map(hex::encode),
+            identity: hex::encode(inner.identity),
+            identity_before: inner.identity_before.map(hex::encode),
         };
-        let path = self.dir.join(FILE);
-        let unencodable = |source| Error::Encode { path: path.clone(), source };
-        let (version, epoch, index) = (VERSION, now.epoch, now.index);
-        let file = match &now.lock {
-            None => File { version, epoch, index, keys: Some(kept), locked: None },
+        let path = self.dir.join(KEYS_FILE);
+        let encode_error = |source| KeyStoreError::Encode { path: path.clone(), source };
+        let (version, epoch, index) = (VERSION, inner.epoch, inner.index);
+        let file = match &inner.unlock_key {
+            None => KeyFile { version, epoch, index, keys: Some(stored), locked: None },
             Some(key) => {
-                let bytes = serde_json::to_vec(&kept).map_err(unencodable)?;
-                let sealed = hex::encode(seal_small(key.as_bytes(), RING, &bytes));
-                File { version, epoch, index, keys: None, locked: Some(sealed) }
+                let bytes = serde_json::to_vec(&stored).map_err(encode_error)?;
+                let sealed = hex::encode(seal_small(key.as_bytes(), KEYRING_SEAL_LABEL, &bytes));
+                KeyFile { version, epoch, index, keys: None, locked: Some(sealed) }
             }
         };
-        let bytes = serde_json::to_vec_pretty(&file).map_err(unencodable)?;
-        fsx::write_atomic(&path, &bytes, 0o600).map_err(|source| Error::Write { path, source })
+        let bytes = serde_json::to_vec_pretty(&file).map_err(encode_error)?;
+        fs_util::write_atomic(&path, &bytes, 0o600)
+            .map_err(|source| KeyStoreError::Write { path, source })
     }
 
-    fn now(&self) -> MutexGuard<'_, CurrentKeys> {
-        lock(&self.now)
+    fn inner(&self) -> MutexGuard<'_, KeyStoreInner> {
+        lock(&self.inner)
     }
 }
 

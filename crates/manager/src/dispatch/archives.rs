@@ -1,5 +1,5 @@
-//! Archives of images on their way from a user to the workers: kept on this manager's disk for as
-//! long as the request that brought them.
+//! Image archives in transit from a user to the workers. An archive is stored on this manager's disk for the duration
+//! of the request that uploaded it.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,108 +12,107 @@ use std::sync::{Arc, Mutex};
 use cluster_daemon::lock;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::ids::mint;
-use crate::peers::Peers;
+use crate::ids::random_id;
+use crate::peers::PeerClients;
 
-/// Bytes of one part.
-const CHUNK: usize = 256 * 1024;
-/// Parts that wait for a slow reader.
-const QUEUE: usize = 4;
-/// Archives that are kept at once.
+/// Size of one chunk.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Maximum number of chunks that wait for a slow reader.
+const QUEUED_CHUNKS_MAX: usize = 4;
+/// Maximum number of archives that are stored at the same time.
 const ARCHIVES_MAX: usize = 4;
 
-pub type Parts = Pin<Box<dyn Stream<Item = Result<pb::ArchivePart, Status>> + Send>>;
+pub type ArchiveStream = Pin<Box<dyn Stream<Item = Result<pb::ArchivePart, Status>> + Send>>;
 
-/// By the id of the archive.
+/// The archive files, keyed by archive id.
 type ArchiveFiles = Arc<Mutex<HashMap<String, Arc<File>>>>;
 
-pub struct Archives {
+pub struct ArchiveStore {
     raft: RaftNode,
-    peers: Peers,
-    kept: ArchiveFiles,
+    peers: PeerClients,
+    files: ArchiveFiles,
 }
 
-/// An archive that is here. It goes when this is dropped.
-pub struct KeptArchive {
+/// Keeps a registered archive available. Dropping the guard removes the archive.
+pub struct ArchiveGuard {
     pub id: String,
-    among: ArchiveFiles,
+    files: ArchiveFiles,
 }
 
-impl Drop for KeptArchive {
+impl Drop for ArchiveGuard {
     fn drop(&mut self) {
-        lock(&self.among).remove(&self.id);
+        lock(&self.files).remove(&self.id);
     }
 }
 
-/// Writes an archive down as it comes, into a file without a name: nothing is left of it when this
-/// process ends.
+/// Writes an archive to an anonymous file while it is received, so that nothing remains when this process exits.
 pub struct IncomingArchive {
     file: File,
     pub bytes: u64,
 }
 
 impl IncomingArchive {
-    pub fn new() -> Result<Self, Failure> {
-        // /tmp is memory on many machines, and archives are large.
+    pub fn new() -> Result<Self, ApiError> {
+        // /tmp is a tmpfs on many hosts, and archives are large.
         let disk = PathBuf::from("/var/tmp");
-        let folder = if disk.is_dir() { disk } else { std::env::temp_dir() };
-        let file = tempfile::tempfile_in(&folder).map_err(|error| {
-            let text = format!("cannot keep the archive in {}: {error}", folder.display());
-            Failure::new(Code::Internal, text)
+        let dir = if disk.is_dir() { disk } else { std::env::temp_dir() };
+        let file = tempfile::tempfile_in(&dir).map_err(|error| {
+            let text = format!("cannot keep the archive in {}: {error}", dir.display());
+            ApiError::new(Code::Internal, text)
         })?;
         Ok(Self { file, bytes: 0 })
     }
 
-    /// Blocking, for as long as a write to a file takes.
-    pub fn write(&mut self, chunk: &[u8]) -> Result<(), Failure> {
+    /// Appends a chunk. This blocks for the duration of the file write.
+    pub fn write(&mut self, chunk: &[u8]) -> Result<(), ApiError> {
         self.bytes += chunk.len() as u64;
         self.file.write_all(chunk).map_err(|error| {
             let text = format!("the manager's disk does not take the archive: {error}");
-            Failure::new(Code::Internal, text)
+            ApiError::new(Code::Internal, text)
         })
     }
 }
 
-impl Archives {
-    pub fn new(raft: &RaftNode, peers: &Peers) -> Self {
-        Self { raft: raft.clone(), peers: peers.clone(), kept: ArchiveFiles::default() }
+impl ArchiveStore {
+    pub fn new(raft: &RaftNode, peers: &PeerClients) -> Self {
+        Self { raft: raft.clone(), peers: peers.clone(), files: ArchiveFiles::default() }
     }
 
-    /// Lets workers fetch an archive.
-    pub fn keep(&self, archive: IncomingArchive) -> Result<KeptArchive, Failure> {
-        let id = format!("{:016x}{:016x}", mint(), mint());
-        let mut kept = lock(&self.kept);
-        if kept.len() >= ARCHIVES_MAX {
+    /// Makes an archive available to workers.
+    pub fn register(&self, archive: IncomingArchive) -> Result<ArchiveGuard, ApiError> {
+        let id = format!("{:016x}{:016x}", random_id(), random_id());
+        let mut files = lock(&self.files);
+        if files.len() >= ARCHIVES_MAX {
             let text = "this manager is handing out other archives; try again shortly";
-            return Err(Failure::new(Code::Busy, text));
+            return Err(ApiError::new(Code::Busy, text));
         }
-        kept.insert(id.clone(), Arc::new(archive.file));
-        Ok(KeptArchive { id, among: self.kept.clone() })
+        files.insert(id.clone(), Arc::new(archive.file));
+        Ok(ArchiveGuard { id, files: self.files.clone() })
     }
 
-    /// Reads an archive that this manager keeps.
-    pub fn open_here(&self, id: &str) -> Result<Parts, Failure> {
-        let file = lock(&self.kept).get(id).cloned();
-        let file = file.ok_or_else(|| Failure::not_found("archive", id))?;
-        let (out, parts) = mpsc::channel(QUEUE);
+    /// Opens an archive that is stored on this manager.
+    pub fn open_local(&self, id: &str) -> Result<ArchiveStream, ApiError> {
+        let file = lock(&self.files).get(id).cloned();
+        let file = file.ok_or_else(|| ApiError::not_found("archive", id))?;
+        let (sender, parts) = mpsc::channel(QUEUED_CHUNKS_MAX);
         tokio::task::spawn_blocking(move || {
-            let mut at = 0;
+            let mut offset = 0;
             loop {
-                let mut chunk = vec![0; CHUNK];
-                let part = file.read_at(&mut chunk, at).map(|read| {
+                let mut chunk = vec![0; CHUNK_BYTES];
+                let part = file.read_at(&mut chunk, offset).map(|read| {
                     chunk.truncate(read);
                     pb::ArchivePart { chunk, last: read == 0 }
                 });
                 let part = part.map_err(|error| Status::internal(format!("reading it: {error}")));
-                at += part.as_ref().map_or(0, |part| part.chunk.len() as u64);
-                let over = !matches!(&part, Ok(part) if !part.last);
-                if out.blocking_send(part).is_err() || over {
+                offset += part.as_ref().map_or(0, |part| part.chunk.len() as u64);
+                let is_last = !matches!(&part, Ok(part) if !part.last);
+                if sender.blocking_send(part).is_err() || is_last {
                     return;
                 }
             }
@@ -121,11 +120,11 @@ impl Archives {
         Ok(Box::pin(ReceiverStream::new(parts)))
     }
 
-    /// Reads an archive that this or another manager keeps.
-    pub async fn open_anywhere(&self, id: &str) -> Result<Parts, Failure> {
-        let here = self.open_here(id);
-        if here.is_ok() {
-            return here;
+    /// Opens an archive that is stored on this or another manager.
+    pub async fn open(&self, id: &str) -> Result<ArchiveStream, ApiError> {
+        let local = self.open_local(id);
+        if local.is_ok() {
+            return local;
         }
         let state = self.raft.view().state;
         for manager in self.peers.others(&state) {
@@ -135,6 +134,6 @@ impl Archives {
                 return Ok(parts.into_inner().boxed());
             }
         }
-        here
+        local
     }
 }

@@ -1,44 +1,44 @@
-//! Whether this manager is in contact with the leader. If it is cut off, the heartbeats of its workers reach no
-//! leader, and they would be declared down. So it ends their sessions early enough for them to reach another manager
-//! before their lease ends. The same loop notices when this manager is overloaded: nothing else on the threads that
-//! serve workers has so little to do.
+//! Tracks whether this manager is in contact with the leader. If it is partitioned, its workers' heartbeats reach no
+//! leader, and the workers would be marked down. It therefore closes their sessions early enough for them to reach
+//! another manager before their leases expire. The same loop detects overload from its own delays, because it is the
+//! lightest job on the threads that serve workers.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
-use cluster_identity::LogGate;
+use cluster_identity::LogRateLimiter;
 use cluster_raft::RaftNode;
 use tokio::sync::watch;
 
 use super::table::SessionTable;
-use crate::wellbeing::Wellbeing;
+use crate::health::HealthTracker;
 
-const LOOK_PERIOD: Duration = Duration::from_millis(250);
-/// Sessions that are ended in one look, or an eighth of all if that is more. All managers may have lost the leader
-/// because they are busy, and workers that all reconnect at once keep them busy. The leader excuses these workers
-/// for longer than that takes (`live_nodes`).
-const SENT_AWAY: usize = 250;
-const SENT_AWAY_PART: usize = 8;
-/// A look that is so late means that this process stood still: answers of the leader may wait to be
-/// read.
-const STALL: Duration = Duration::from_secs(1);
-const CUT_OFF: &str = "this manager has lost contact with the leader";
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of sessions that are closed per check, or an eighth of all sessions if that is more. All managers may have
+/// lost the leader because of overload, which workers that all reconnect at once would prolong. The leader's grace
+/// period for these workers is longer than closing all sessions takes (`live_nodes`).
+const CLOSE_BATCH_SIZE: usize = 250;
+const CLOSE_BATCH_DIVISOR: usize = 8;
+/// A gap this long between two checks indicates that this process was stalled, and that the leader's responses may be
+/// waiting unread.
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+const LOST_CONTACT_REASON: &str = "this manager has lost contact with the leader";
 
-pub struct Contact {
-    /// When this manager last led with a majority, or had an answer of the leader.
+pub struct LeaderContact {
+    /// The last time that this manager was the leader with a quorum, or received a response from the leader.
     last: watch::Sender<Instant>,
-    /// When this process last went on after it had stood still: paused, or without its turn.
-    resumed: Mutex<Option<Instant>>,
+    /// The last time that this process resumed after a stall, because it was paused or got no CPU time.
+    resumed_at: Mutex<Option<Instant>>,
 }
 
-impl Default for Contact {
+impl Default for LeaderContact {
     fn default() -> Self {
-        Self { last: watch::Sender::new(Instant::now()), resumed: Mutex::default() }
+        Self { last: watch::Sender::new(Instant::now()), resumed_at: Mutex::default() }
     }
 }
 
-impl Contact {
+impl LeaderContact {
     pub fn confirm(&self) {
         self.last.send_replace(Instant::now());
     }
@@ -47,50 +47,52 @@ impl Contact {
         self.last.subscribe()
     }
 
-    pub fn resumed(&self) -> Option<Instant> {
-        *lock(&self.resumed)
+    pub fn resumed_at(&self) -> Option<Instant> {
+        *lock(&self.resumed_at)
     }
 
-    /// Ends sessions that were of no use for two thirds of a lease. A worker that finds no better manager may come
-    /// back, and is then kept as long again: without any leader the workers move slowly from manager to manager, and
-    /// are connected when there is one again.
+    /// Closes the sessions that have had no contact with a leader for two thirds of a lease. A worker that finds no
+    /// better manager may reconnect, and is then kept for the same time again. Without any leader, workers thus move
+    /// slowly between managers, and are connected when a leader is elected.
     pub async fn run(
         &self,
         raft: &RaftNode,
         sessions: &SessionTable,
-        wellbeing: &Wellbeing,
+        health: &HealthTracker,
     ) -> anyhow::Result<()> {
-        let mut looked = Instant::now();
-        let mut log_gate = LogGate::default();
+        let mut last_check = Instant::now();
+        let mut log_gate = LogRateLimiter::default();
         loop {
-            let busy = wellbeing.next_turn(Instant::now() + LOOK_PERIOD);
-            if let Some(suppressed) = busy.then(|| log_gate.pass(Instant::now())).flatten() {
+            let is_overloaded = health.record_tick(Instant::now() + CHECK_INTERVAL);
+            if let Some(suppressed) =
+                is_overloaded.then(|| log_gate.check(Instant::now())).flatten()
+            {
                 tracing::warn!(
                     suppressed,
-                    "this manager cannot keep up; no node is blamed for what may wait to be read"
+                    "this manager is overloaded; nodes are not marked down while their heartbeats may be unread"
                 );
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let now = Instant::now();
-            if now.saturating_duration_since(looked) > STALL {
-                tracing::warn!("this manager stood still");
-                *lock(&self.resumed) = Some(now);
+            if now.saturating_duration_since(last_check) > STALL_THRESHOLD {
+                tracing::warn!("this manager was stalled");
+                *lock(&self.resumed_at) = Some(now);
             }
-            looked = now;
+            last_check = now;
             let state = raft.view().state;
             let Some(cluster) = state.cluster().filter(|cluster| cluster.managers.len() > 1) else {
                 continue;
             };
-            let patience = Duration::from_millis(cluster.lease_ms / 3 * 2);
-            let Some(before) = Instant::now().checked_sub(patience) else { continue };
+            let timeout = Duration::from_millis(cluster.lease_ms / 3 * 2);
+            let Some(cutoff) = Instant::now().checked_sub(timeout) else { continue };
             let last = Some(*self.last.borrow());
-            if last.max(self.resumed()) < Some(before) {
-                let max = SENT_AWAY.max(sessions.count().div_ceil(SENT_AWAY_PART));
-                let ended = sessions.close_opened_before(before, CUT_OFF, max);
-                if ended > 0 {
+            if last.max(self.resumed_at()) < Some(cutoff) {
+                let max = CLOSE_BATCH_SIZE.max(sessions.count().div_ceil(CLOSE_BATCH_DIVISOR));
+                let closed = sessions.close_opened_before(cutoff, LOST_CONTACT_REASON, max);
+                if closed > 0 {
                     tracing::warn!(
-                        sessions = ended,
-                        "no contact with a leader: workers are sent to other managers"
+                        sessions = closed,
+                        "no contact with a leader; closing sessions so that workers try other managers"
                     );
                 }
             }

@@ -1,150 +1,156 @@
-//! How the tasks of services stand, kept between the calls that list them: with a million tasks a look
-//! at all of them takes a fifth of a second, and mostly few services have changed.
+//! Caches the task counts of each service between list requests. With a million tasks, counting them all takes a fifth
+//! of a second, and usually few services have changed.
 //!
-//! The router reports what changes. A call compares its own view with what the router saw last, so its result is
-//! that of its own view, whichever is newer.
+//! The router reports each change. A request compares its own view with the router's latest state, so its result
+//! matches its own view, whichever of the two is newer.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
 
 use cluster_daemon::lock;
-use cluster_model::{Changes, NodeId, Service, ServiceId, State};
-use cluster_wire::object::{self, Counts};
+use cluster_model::{NodeId, Service, ServiceId, State, StateDiff};
+use cluster_wire::object::{self, TaskCounts};
 
-/// Tasks that are looked at to find which services a change concerns. Beyond that all are taken to be
-/// concerned: so it is when a manager starts, or has got a snapshot.
-const TASKS_MAX: usize = 50_000;
+/// Maximum number of tasks that are scanned to find the services that a change affects. Beyond it, the whole cache is
+/// invalidated, as happens when a manager starts or installs a snapshot.
+const SCANNED_TASKS_MAX: usize = 50_000;
 
-pub struct KeptCounts {
-    kept: Mutex<Cache>,
-    /// Beyond so many tasks all services are taken to be concerned by a change.
+pub struct TaskCountCache {
+    inner: Mutex<CountCacheInner>,
+    /// A change that involves more tasks than this invalidates the counts of all services.
     tasks_max: usize,
 }
 
 #[derive(Default)]
-struct Cache {
-    /// What the router saw last. It is never older than its last change, so it keeps nothing alive.
+struct CountCacheInner {
+    /// The router's latest state. It is replaced on every change, so it keeps no old data in memory.
     state: State,
-    /// Counts the changes that the router saw.
-    moment: u64,
-    /// The moment of the last change of so much that all services count as changed.
-    all: u64,
-    services: HashMap<ServiceId, Entry>,
+    /// The number of changes that the router has reported.
+    generation: u64,
+    /// The generation in which the whole cache was last invalidated.
+    invalidated_at: u64,
+    services: HashMap<ServiceId, CountEntry>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Entry {
-    counts: Option<Counts>,
-    /// The moment of the last change.
-    changed: u64,
+struct CountEntry {
+    counts: Option<TaskCounts>,
+    /// The generation in which the service last changed.
+    changed_at: u64,
 }
 
-impl Default for KeptCounts {
+impl Default for TaskCountCache {
     fn default() -> Self {
-        Self::bounded(TASKS_MAX)
+        Self::with_scan_limit(SCANNED_TASKS_MAX)
     }
 }
 
-impl KeptCounts {
-    pub(super) fn bounded(tasks_max: usize) -> Self {
-        Self { kept: Mutex::default(), tasks_max }
+impl TaskCountCache {
+    pub(super) fn with_scan_limit(tasks_max: usize) -> Self {
+        Self { inner: Mutex::default(), tasks_max }
     }
 
-    /// The router goes on from the state before to this one.
-    pub fn follow(&self, before: &State, state: &State, changes: &Changes) {
-        let concerned = (extent(before, state, changes) <= self.tasks_max)
-            .then(|| concerned(before, state, changes));
-        let mut kept = lock(&self.kept);
-        kept.moment += 1;
-        kept.state = state.clone();
-        let moment = kept.moment;
-        let Some(concerned) = concerned else {
-            kept.all = moment;
-            kept.services.clear();
+    /// Advances the cache from `before` to `state`, and invalidates the counts of the affected services. The router
+    /// calls this.
+    pub fn apply_changes(&self, before: &State, state: &State, changes: &StateDiff) {
+        let affected = (scan_cost(before, state, changes) <= self.tasks_max)
+            .then(|| affected_services(before, state, changes));
+        let mut inner = lock(&self.inner);
+        inner.generation += 1;
+        inner.state = state.clone();
+        let generation = inner.generation;
+        let Some(affected) = affected else {
+            inner.invalidated_at = generation;
+            inner.services.clear();
             return;
         };
-        for id in concerned {
+        for id in affected {
             match state.service(id) {
-                Some(_) => kept.services.insert(id, Entry { counts: None, changed: moment }),
-                None => kept.services.remove(&id),
+                Some(_) => {
+                    inner.services.insert(id, CountEntry { counts: None, changed_at: generation })
+                }
+                None => inner.services.remove(&id),
             };
         }
     }
 
     pub fn reader<'a>(&'a self, view: &'a State) -> CountsReader<'a> {
-        let (state, moment) = {
-            let kept = lock(&self.kept);
-            (kept.state.clone(), kept.moment)
+        let (state, generation) = {
+            let inner = lock(&self.inner);
+            (inner.state.clone(), inner.generation)
         };
-        let otherwise = concerned(&state, view, &view.changes(&state));
-        CountsReader { kept: self, view, otherwise, moment, found: Vec::new(), counted: 0 }
+        let diverged = affected_services(&state, view, &view.changes(&state));
+        CountsReader { cache: self, view, diverged, generation, computed: Vec::new(), misses: 0 }
     }
 }
 
-/// Reads counts of one view.
+/// Reads the task counts of one view through the cache.
 pub struct CountsReader<'a> {
-    kept: &'a KeptCounts,
+    cache: &'a TaskCountCache,
     view: &'a State,
-    /// Services that may stand otherwise in the view than where the router is.
-    otherwise: BTreeSet<ServiceId>,
-    /// Where the router was.
-    moment: u64,
-    found: Vec<(ServiceId, Counts)>,
-    /// Services whose tasks were looked at.
-    counted: usize,
+    /// The services whose counts may differ between the view and the router's state.
+    diverged: BTreeSet<ServiceId>,
+    /// The cache's generation when the reader was created.
+    generation: u64,
+    computed: Vec<(ServiceId, TaskCounts)>,
+    /// The number of services whose tasks had to be counted.
+    misses: usize,
 }
 
 impl CountsReader<'_> {
-    pub fn of(&mut self, service: &Service) -> Counts {
-        if self.otherwise.contains(&service.id) {
+    pub fn get(&mut self, service: &Service) -> TaskCounts {
+        if self.diverged.contains(&service.id) {
             return self.count(service);
         }
-        let entry = lock(&self.kept.kept).services.get(&service.id).copied().unwrap_or_default();
-        if let Some(counts) = entry.counts.filter(|_| entry.changed <= self.moment) {
+        let entry = lock(&self.cache.inner).services.get(&service.id).copied().unwrap_or_default();
+        if let Some(counts) = entry.counts.filter(|_| entry.changed_at <= self.generation) {
             return counts;
         }
         let counts = self.count(service);
-        self.found.push((service.id, counts));
+        self.computed.push((service.id, counts));
         counts
     }
 
-    fn count(&mut self, service: &Service) -> Counts {
-        self.counted += 1;
-        object::counts(self.view, service)
+    fn count(&mut self, service: &Service) -> TaskCounts {
+        self.misses += 1;
+        object::count_tasks(self.view, service)
     }
 
-    /// Keeps what was counted, except for services that have changed meanwhile. Returns how many
-    /// services were counted.
-    pub fn keep(self) -> usize {
-        let mut kept = lock(&self.kept.kept);
-        for (id, counts) in self.found {
-            if kept.state.service(id).is_none() {
+    /// Stores the computed counts in the cache, except for services that have changed in the meantime. Returns the
+    /// number of cache misses.
+    pub fn commit(self) -> usize {
+        let mut inner = lock(&self.cache.inner);
+        for (id, counts) in self.computed {
+            if inner.state.service(id).is_none() {
                 continue;
             }
-            let all = kept.all;
-            let entry = kept.services.entry(id).or_insert(Entry { counts: None, changed: all });
-            if entry.changed <= self.moment {
+            let invalidated_at = inner.invalidated_at;
+            let entry = inner
+                .services
+                .entry(id)
+                .or_insert(CountEntry { counts: None, changed_at: invalidated_at });
+            if entry.changed_at <= self.generation {
                 entry.counts = Some(counts);
             }
         }
-        self.counted
+        self.misses
     }
 }
 
-/// Tasks that would have to be looked at.
-fn extent(old: &State, new: &State, changes: &Changes) -> usize {
-    let of_node = |node: &NodeId| old.usage(*node).tasks.max(new.usage(*node).tasks) as usize;
-    changes.tasks.len() + changes.nodes.iter().map(of_node).sum::<usize>()
+/// Returns the number of tasks that must be scanned to find the affected services.
+fn scan_cost(old: &State, new: &State, changes: &StateDiff) -> usize {
+    let tasks_on_node = |node: &NodeId| old.usage(*node).tasks.max(new.usage(*node).tasks) as usize;
+    changes.tasks.len() + changes.nodes.iter().map(tasks_on_node).sum::<usize>()
 }
 
-/// Services whose counts may differ: those that changed, whose tasks did, or the nodes of their tasks.
-fn concerned(old: &State, new: &State, changes: &Changes) -> BTreeSet<ServiceId> {
-    let mut concerned: BTreeSet<ServiceId> = changes.services.iter().copied().collect();
-    concerned.extend(changes.tasks.iter().map(|change| change.service));
+/// Returns the services whose counts may differ, because the service, one of its tasks or one of their nodes changed.
+fn affected_services(old: &State, new: &State, changes: &StateDiff) -> BTreeSet<ServiceId> {
+    let mut affected: BTreeSet<ServiceId> = changes.services.iter().copied().collect();
+    affected.extend(changes.tasks.iter().map(|change| change.service));
     for node in &changes.nodes {
         for state in [old, new] {
-            concerned.extend(state.services_of_node(*node));
+            affected.extend(state.services_of_node(*node));
         }
     }
-    concerned
+    affected
 }

@@ -1,10 +1,11 @@
-//! Programs that users run in tasks: the way between a user and the task's worker.
+//! Connects a user's exec stream to the worker that runs the task.
 //!
-//! *Flow*: the manager with which the worker has its session offers the user's stream there; the worker
-//! answers with a stream of its own, over a connection of its own, and the two are joined. When that is
-//! another manager, it is asked with the same messages, and this one only passes them on.
-//! *Guarantees*: a program is started at most once. When either side leaves, the other is notified. Programs at once
-//! and messages waiting in each direction are bounded; a side that does not read stops the other.
+//! *Flow*: the manager that holds the worker's session sends an offer over that session. The worker opens its own
+//! stream on a separate connection, and the two streams are joined. If another manager holds the session, this manager
+//! only relays the messages to it.
+//! *Guarantees*: a process is started at most once. When either side disconnects, the other side is notified. The
+//! number of concurrent execs and the queue in each direction are bounded, so a side that does not read applies
+//! back-pressure.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,7 +20,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_raft::RaftNode;
 use cluster_wire::error::code_of;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -28,190 +29,201 @@ use tonic::{Status, Streaming};
 
 use super::table::SessionTable;
 use crate::ids;
-use crate::peers::Peers;
+use crate::peers::PeerClients;
 
-/// Messages waiting on each way.
-pub const QUEUE: usize = 4;
-/// Programs under way through one manager.
-const PROGRAMS_MAX: usize = 512;
-/// How long a worker may take to open its stream.
+/// Maximum number of queued messages in each direction.
+pub const EXEC_QUEUE_CAPACITY: usize = 4;
+/// Maximum number of concurrent execs through one manager.
+const CONCURRENT_EXECS_MAX: usize = 512;
+/// Timeout for a worker to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
-/// What another manager gets beside that.
-const PEER_MARGIN: Duration = Duration::from_secs(2);
+/// Time that is added to `OPEN_TIMEOUT` when the request goes through another manager.
+const PEER_TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 pub struct ExecRequests {
     raft: RaftNode,
-    peers: Peers,
+    peers: PeerClients,
     sessions: Arc<SessionTable>,
-    /// Offers that workers have not answered yet.
-    waiting: Mutex<HashMap<String, (NodeId, oneshot::Sender<ProgramLine>)>>,
-    room: Arc<Semaphore>,
+    /// The offers to which workers have not responded yet, keyed by request id.
+    pending: Mutex<HashMap<String, (NodeId, oneshot::Sender<ExecChannel>)>>,
+    permits: Arc<Semaphore>,
 }
 
-/// The way to a worker that stands by. Dropping it ends the program.
-pub struct ProgramLine {
+/// An open exec stream to a worker. Dropping it terminates the process.
+pub struct ExecChannel {
     pub requests: mpsc::Sender<control::ExecRequest>,
     pub responses: BoxStream<'static, Result<control::ExecResponse, Status>>,
 }
 
 impl ExecRequests {
-    pub fn new(raft: &RaftNode, peers: &Peers, sessions: &Arc<SessionTable>) -> Self {
+    pub fn new(raft: &RaftNode, peers: &PeerClients, sessions: &Arc<SessionTable>) -> Self {
         Self {
             raft: raft.clone(),
             peers: peers.clone(),
             sessions: sessions.clone(),
-            waiting: Mutex::default(),
-            room: Arc::new(Semaphore::new(PROGRAMS_MAX)),
+            pending: Mutex::default(),
+            permits: Arc::new(Semaphore::new(CONCURRENT_EXECS_MAX)),
         }
     }
 
-    /// A place among the programs under way.
-    pub fn place(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        let full = |_| {
-            let message = format!("{PROGRAMS_MAX} programs run through this manager already");
-            Failure::new(Code::Busy, message)
+    /// Acquires a permit for one exec, or fails if too many are running.
+    pub fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        let overloaded = |_| {
+            let message =
+                format!("{CONCURRENT_EXECS_MAX} programs run through this manager already");
+            ApiError::new(Code::Busy, message)
         };
-        self.room.clone().try_acquire_owned().map_err(full)
+        self.permits.clone().try_acquire_owned().map_err(overloaded)
     }
 
-    /// Joins a worker's stream with the user it is for; returns the messages for the worker.
-    pub async fn served(
+    /// Hands a worker's stream to the user request that waits for it. Returns the messages to send to the worker.
+    pub async fn accept_worker_stream(
         &self,
         node: NodeId,
         mut stream: Streaming<pb::ServeExecRequest>,
-    ) -> Result<mpsc::Receiver<control::ExecRequest>, Failure> {
-        let unknown = || Failure::new(Code::NotFound, "nobody waits for this program any more");
+    ) -> Result<mpsc::Receiver<control::ExecRequest>, ApiError> {
+        let unknown = || ApiError::new(Code::NotFound, "nobody waits for this program any more");
         let first = stream.message().await.ok().flatten().ok_or_else(unknown)?;
-        let user = {
-            let mut waiting = lock(&self.waiting);
-            let is_asked = waiting.get(&first.request_id).is_some_and(|(asked, _)| *asked == node);
-            let found = if is_asked { waiting.remove(&first.request_id) } else { None };
+        let waiter = {
+            let mut pending = lock(&self.pending);
+            let is_expected =
+                pending.get(&first.request_id).is_some_and(|(expected, _)| *expected == node);
+            let found = if is_expected { pending.remove(&first.request_id) } else { None };
             found.ok_or_else(unknown)?.1
         };
-        let (requests, receiver) = mpsc::channel(QUEUE);
+        let (requests, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         let responses = stream.filter_map(async |message| match message {
             Ok(message) => message.response.map(Ok),
             Err(status) => Some(Err(status)),
         });
-        user.send(ProgramLine { requests, responses: responses.boxed() }).map_err(|_| unknown())?;
+        waiter
+            .send(ExecChannel { requests, responses: responses.boxed() })
+            .map_err(|_| unknown())?;
         Ok(receiver)
     }
 
-    /// Finds the worker of a task, wherever its session is, and sends it what to run.
+    /// Opens a channel to the task's worker through the manager that holds its session, and sends the start message.
     pub async fn open(
         &self,
         task: &Task,
         start: control::ExecStart,
-    ) -> Result<ProgramLine, Failure> {
+    ) -> Result<ExecChannel, ApiError> {
         let state = self.raft.view().state;
-        let node = task.node.ok_or_else(|| Failure::new(Code::NotNow, "the task is on no node"))?;
+        let node =
+            task.node.ok_or_else(|| ApiError::new(Code::NotNow, "the task is on no node"))?;
         let name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let start = control::ExecStart { target: task.id.to_string(), ..start };
-        match self.open_here(node, &name, start.clone()).await {
+        match self.open_local(node, &name, start.clone()).await {
             Err(failure) if failure.code == Code::Stopping => {}
             opened => return opened,
         }
-        let mut asked: FuturesUnordered<_> = self
+        let mut attempts: FuturesUnordered<_> = self
             .peers
             .others(&state)
             .map(|manager| {
-                let asking = self.ask_manager(&manager.address, start.clone());
-                asking.map(|answer| (manager.name.as_str(), answer))
+                let request = self.open_via_peer(&manager.address, start.clone());
+                request.map(|result| (manager.name.as_str(), result))
             })
             .collect();
-        let mut silent = Vec::new();
-        while let Some((manager, answer)) = asked.next().await {
-            match answer {
-                Ok(line) => return Ok(line),
+        let mut problems = Vec::new();
+        while let Some((manager, result)) = attempts.next().await {
+            match result {
+                Ok(channel) => return Ok(channel),
                 Err(None) => {}
                 Err(Some(failure)) if failure.code == Code::NoLeader => {
-                    silent.push(format!("manager {manager} did not answer"));
+                    problems.push(format!("manager {manager} did not answer"));
                 }
                 Err(Some(failure)) => return Err(failure),
             }
         }
-        silent.insert(0, format!("worker {name} is in touch with no manager that could ask it"));
-        Err(Failure::new(Code::NotNow, silent.join("; ")))
+        problems.insert(0, format!("worker {name} is in touch with no manager that could ask it"));
+        Err(ApiError::new(Code::NotNow, problems.join("; ")))
     }
 
-    /// As [`Self::open`], for a worker whose session is here; E0303 for another.
-    pub async fn open_here(
+    /// Like [`Self::open`], for a worker whose session is on this manager. Fails with `Code::Stopping` (E0303) for any
+    /// other worker.
+    pub async fn open_local(
         &self,
         node: NodeId,
         name: &str,
         start: control::ExecStart,
-    ) -> Result<ProgramLine, Failure> {
-        let gone = || Failure::new(Code::Stopping, format!("worker {name} has no session here"));
-        let mailbox = self.sessions.get(node).ok_or_else(gone)?;
-        if !mailbox.knows.exec {
+    ) -> Result<ExecChannel, ApiError> {
+        let no_session =
+            || ApiError::new(Code::Stopping, format!("worker {name} has no session here"));
+        let mailbox = self.sessions.get(node).ok_or_else(no_session)?;
+        if !mailbox.supports.exec {
             let message =
                 format!("worker {name} is of an older release, which runs no programs for users");
-            return Err(Failure::new(Code::OlderWorker, message));
+            return Err(ApiError::new(Code::OlderWorker, message));
         }
         let id = ids::request_id();
-        let (user, line) = oneshot::channel();
-        let waiting = &self.waiting;
-        lock(waiting).insert(id.clone(), (node, user));
+        let (waiter, channel) = oneshot::channel();
+        let pending = &self.pending;
+        lock(pending).insert(id.clone(), (node, waiter));
         let offer = pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone() };
         let opened = match mailbox.requests.try_send(Out::ExecOffer(offer)) {
-            Ok(()) => tokio::time::timeout(OPEN_TIMEOUT, line).await.ok().and_then(Result::ok),
+            Ok(()) => tokio::time::timeout(OPEN_TIMEOUT, channel).await.ok().and_then(Result::ok),
             Err(_) => None,
         };
-        lock(waiting).remove(&id);
-        let silent = || match mailbox.requests.is_closed() {
-            true => gone(),
-            false => Failure::new(Code::NotNow, format!("worker {name} did not answer in time")),
+        lock(pending).remove(&id);
+        let no_response = || {
+            if mailbox.requests.is_closed() {
+                no_session()
+            } else {
+                ApiError::new(Code::NotNow, format!("worker {name} did not answer in time"))
+            }
         };
-        let line = opened.ok_or_else(silent)?;
-        // There is room for it; if the worker has left meanwhile, the receiving side notices.
-        let _ = line.requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });
-        Ok(line)
+        let channel = opened.ok_or_else(no_response)?;
+        // The new queue has capacity. If the worker has disconnected in the meantime, the receiving side detects that.
+        let _ =
+            channel.requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });
+        Ok(channel)
     }
 
-    /// Asks another manager; no failure when the worker has its session elsewhere.
-    async fn ask_manager(
+    /// Opens a channel through another manager. Returns `Err(None)` if that manager does not hold the worker's session.
+    async fn open_via_peer(
         &self,
         address: &str,
         start: control::ExecStart,
-    ) -> Result<ProgramLine, Option<Failure>> {
-        let silent = || Some(Failure::new(Code::NoLeader, "it did not answer"));
+    ) -> Result<ExecChannel, Option<ApiError>> {
+        let no_response = || Some(ApiError::new(Code::NoLeader, "it did not answer"));
         let mut peer = self.peers.dedicated(address).map_err(Some)?;
-        let (requests, receiver) = mpsc::channel(QUEUE);
-        // Empty until now.
+        let (requests, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
+        // The queue is empty, so this cannot fail.
         let _ = requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });
-        let asking = peer.exec(ReceiverStream::new(receiver));
-        let answered = tokio::time::timeout(OPEN_TIMEOUT + PEER_MARGIN, asking).await;
-        match answered.map_err(|_| silent())? {
-            Ok(response) => Ok(ProgramLine { requests, responses: response.into_inner().boxed() }),
+        let request = peer.exec(ReceiverStream::new(receiver));
+        let result = tokio::time::timeout(OPEN_TIMEOUT + PEER_TIMEOUT_MARGIN, request).await;
+        match result.map_err(|_| no_response())? {
+            Ok(response) => Ok(ExecChannel { requests, responses: response.into_inner().boxed() }),
             Err(status) => Err(match code_of(&status) {
                 Some(Code::Stopping) => None,
-                Some(code) => Some(Failure::new(code, status.message())),
-                None => silent(),
+                Some(code) => Some(ApiError::new(code, status.message())),
+                None => no_response(),
             }),
         }
     }
 }
 
-/// The user's first message.
-pub async fn first(
-    user: &mut Streaming<control::ExecRequest>,
-) -> Result<control::ExecStart, Failure> {
-    match user.message().await {
+/// Reads the client's first message, which must be `start`.
+pub async fn read_start(
+    client: &mut Streaming<control::ExecRequest>,
+) -> Result<control::ExecStart, ApiError> {
+    match client.message().await {
         Ok(Some(control::ExecRequest { item: Some(FromUser::Start(start)) })) => Ok(start),
-        Ok(_) => Err(Failure::new(Code::InvalidField, "the first message must be `start`")),
-        Err(status) => Err(Failure::new(Code::Internal, status.message())),
+        Ok(_) => Err(ApiError::new(Code::InvalidField, "the first message must be `start`")),
+        Err(status) => Err(ApiError::new(Code::Internal, status.message())),
     }
 }
 
-/// Passes everything on in both directions, until the program has ended or one side has left. Returns how the
-/// program ended, if the worker reported that.
+/// Relays messages in both directions until the process exits or one side disconnects. Returns the exit status, if the
+/// worker reported it.
 pub async fn relay(
-    user: impl Stream<Item = Result<control::ExecRequest, Status>> + Unpin,
-    mut line: ProgramLine,
-    out: mpsc::Sender<Result<control::ExecResponse, Status>>,
+    client: impl Stream<Item = Result<control::ExecRequest, Status>> + Unpin,
+    mut channel: ExecChannel,
+    sender: mpsc::Sender<Result<control::ExecResponse, Status>>,
 ) -> Option<control::ExecEnded> {
-    let outward = async {
-        while let Some(response) = line.responses.next().await {
+    let forward_responses = async {
+        while let Some(response) = channel.responses.next().await {
             let ended = match &response {
                 Ok(control::ExecResponse { item: Some(FromWorker::Ended(ended)) }) => {
                     Some(ended.clone())
@@ -219,29 +231,29 @@ pub async fn relay(
                 _ => None,
             };
             let is_last = ended.is_some() || response.is_err();
-            if out.send(response).await.is_err() || is_last {
+            if sender.send(response).await.is_err() || is_last {
                 return ended;
             }
         }
         None
     };
     tokio::select! {
-        ended = outward => ended,
-        () = inward(user, &line.requests) => None,
-        () = out.closed() => None,
+        ended = forward_responses => ended,
+        () = forward_requests(client, &channel.requests) => None,
+        () = sender.closed() => None,
     }
 }
 
-/// Ends when the user has left.
-async fn inward(
-    mut user: impl Stream<Item = Result<control::ExecRequest, Status>> + Unpin,
+/// Forwards the client's messages to the worker. Returns when the client disconnects.
+async fn forward_requests(
+    mut client: impl Stream<Item = Result<control::ExecRequest, Status>> + Unpin,
     requests: &mpsc::Sender<control::ExecRequest>,
 ) {
     loop {
-        match user.next().await.transpose() {
-            // A worker that has left is noticed on the other way.
+        match client.next().await.transpose() {
+            // A disconnected worker is detected on the response stream.
             Ok(Some(message)) => drop(requests.send(message).await),
-            // Nothing more comes, but the user may still listen.
+            // The client has closed its input, but may still be reading output.
             Ok(None) => std::future::pending().await,
             Err(_) => return,
         }

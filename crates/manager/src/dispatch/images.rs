@@ -1,22 +1,22 @@
-//! Asking workers about their images: what a name leads to, what they store, to load or remove some.
+//! Image requests to workers: resolve an image name, list the stored images, load or remove images.
 //!
-//! A request goes out on a worker's session and is answered there. Workers that talk to another
-//! manager are asked through that one. Bounded: requests at once, and how long each may take.
+//! A request and its reply travel on the worker's session. Requests for workers that are connected to another manager
+//! are forwarded to that manager. The number of pending requests and the duration of each are bounded.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::lock;
-use cluster_model::registry::{self, Credentials};
+use cluster_model::registry::{self, LoginCredentials};
 use cluster_model::spec::ContainerSpec;
-use cluster_model::{Desired, NodeId, NodeState, State, Task};
+use cluster_model::{DesiredState, NodeId, NodeState, State, Task};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_pb::peer::v1::{AskImagesRequest, ImageAnswer};
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -24,83 +24,87 @@ use tokio::sync::oneshot;
 
 use super::table::SessionTable;
 use super::volumes::VolumeIndex;
-use crate::ids::{self, mint};
-use crate::peers::Peers;
+use crate::ids::{self, random_id};
+use crate::peers::PeerClients;
 
-/// Requests under way on one manager.
-const REQUESTS_MAX: usize = 10_000;
-/// How often it is looked whether a node that is asked is still there.
-const DOWN_CHECK: Duration = Duration::from_secs(1);
-/// What another manager gets beside the workers' time.
-const PEER_MARGIN: Duration = Duration::from_secs(2);
+/// Maximum number of pending requests on one manager.
+const MAX_PENDING_REQUESTS: usize = 10_000;
+/// Interval at which a pending request checks whether its node went down or restarted.
+const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Extra time that a request forwarded to another manager gets on top of the workers' timeout.
+const PEER_TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 pub struct ImageRequests {
     raft: RaftNode,
-    peers: Peers,
+    peers: PeerClients,
     sessions: Arc<SessionTable>,
-    /// Requests that workers have not answered yet.
-    waiting: Mutex<HashMap<String, (NodeId, oneshot::Sender<pb::ImageReply>)>>,
+    /// Requests that await a worker's reply, by request id.
+    pending: Mutex<HashMap<String, (NodeId, oneshot::Sender<pb::ImageReply>)>>,
 }
 
 impl ImageRequests {
-    pub fn new(raft: &RaftNode, peers: &Peers, sessions: &Arc<SessionTable>) -> Self {
+    pub fn new(raft: &RaftNode, peers: &PeerClients, sessions: &Arc<SessionTable>) -> Self {
         Self {
             raft: raft.clone(),
             peers: peers.clone(),
             sessions: sessions.clone(),
-            waiting: Mutex::default(),
+            pending: Mutex::default(),
         }
     }
 
-    pub fn answered(&self, node: NodeId, reply: pb::ImageReply) {
-        let mut waiting = lock(&self.waiting);
-        if waiting.get(&reply.request_id).is_some_and(|(asked, _)| *asked == node)
-            && let Some((_, asker)) = waiting.remove(&reply.request_id)
+    pub fn handle_reply(&self, node: NodeId, reply: pb::ImageReply) {
+        let mut pending = lock(&self.pending);
+        if pending.get(&reply.request_id).is_some_and(|(target, _)| *target == node)
+            && let Some((_, sender)) = pending.remove(&reply.request_id)
         {
             // The caller may have given up.
-            let _ = asker.send(reply);
+            let _ = sender.send(reply);
         }
     }
 
-    /// Asks one worker whose session is here.
-    async fn ask(
+    /// Sends a request to one worker that has a session with this manager.
+    async fn query_worker(
         &self,
         node: NodeId,
         request: &pb::ImageRequest,
-        patience: Duration,
-    ) -> Result<pb::ImageReply, Failure> {
-        let gone = || Failure::new(Code::Stopping, "the worker has no session here");
-        let mailbox = self.sessions.get(node).ok_or_else(gone)?;
+        timeout: Duration,
+    ) -> Result<pb::ImageReply, ApiError> {
+        let no_session = || ApiError::new(Code::Stopping, "the worker has no session here");
+        let mailbox = self.sessions.get(node).ok_or_else(no_session)?;
         let id = ids::request_id();
-        let (asker, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         {
-            let mut waiting = lock(&self.waiting);
-            if waiting.len() >= REQUESTS_MAX {
-                return Err(Failure::new(Code::Busy, "too many questions about images; try again"));
+            let mut pending = lock(&self.pending);
+            if pending.len() >= MAX_PENDING_REQUESTS {
+                return Err(ApiError::new(
+                    Code::Busy,
+                    "too many questions about images; try again",
+                ));
             }
-            waiting.insert(id.clone(), (node, asker));
+            pending.insert(id.clone(), (node, sender));
         }
         let request = pb::ImageRequest { request_id: id.clone(), ..request.clone() };
         let sent = mailbox.requests.try_send(Out::ImageRequest(request));
-        let answered = match sent {
+        let result = match sent {
             Ok(()) => tokio::select! {
-                answered = tokio::time::timeout(patience, answer) => Some(answered),
-                () = self.goes_down_or_restarts(node, mailbox.boot) => None,
+                result = tokio::time::timeout(timeout, receiver) => Some(result),
+                () = self.wait_for_node_loss(node, mailbox.boot) => None,
             },
-            Err(_) => return Err(gone()),
+            Err(_) => return Err(no_session()),
         };
-        lock(&self.waiting).remove(&id);
-        let answered = answered
-            .ok_or_else(|| Failure::new(Code::Stopping, "the worker went down or restarted"))?;
-        match answered {
+        lock(&self.pending).remove(&id);
+        let result = result
+            .ok_or_else(|| ApiError::new(Code::Stopping, "the worker went down or restarted"))?;
+        match result {
             Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(_)) => Err(gone()),
-            Err(_) => Err(Failure::new(Code::Stopping, "the worker did not answer in time")),
+            Ok(Err(_)) => Err(no_session()),
+            Err(_) => Err(ApiError::new(Code::Stopping, "the worker did not answer in time")),
         }
     }
 
-    /// A worker that only reconnects still answers, but a restarted one has lost the request.
-    async fn goes_down_or_restarts(&self, node: NodeId, boot: u64) {
+    /// Resolves when the node is down or its worker has restarted. A worker that only reconnects still replies, but a
+    /// restarted worker has lost the request.
+    async fn wait_for_node_loss(&self, node: NodeId, boot: u64) {
         let is_gone = || {
             let state = self.raft.view().state;
             state
@@ -108,77 +112,81 @@ impl ImageRequests {
                 .is_none_or(|node| node.state == NodeState::Down || node.description.boot > boot)
         };
         while !is_gone() {
-            tokio::time::sleep(DOWN_CHECK).await;
+            tokio::time::sleep(NODE_CHECK_INTERVAL).await;
         }
     }
 
-    /// Asks the workers among these nodes whose sessions are here, or any one if none is named.
-    pub async fn ask_here(
+    /// Queries the workers in `nodes` that have a session with this manager. If `nodes` is empty, queries one random
+    /// worker.
+    pub async fn query_local_workers(
         &self,
         nodes: &[NodeId],
         request: &pb::ImageRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<ImageAnswer> {
-        let is_able =
-            |node: &NodeId| self.sessions.get(*node).is_some_and(|it| it.knows.image_requests);
-        let able: BTreeSet<NodeId> = match nodes {
-            [] => {
-                let all = self.sessions.with_images();
-                let any = usize::try_from(mint() % 1024).unwrap_or_default();
-                all.get(any % all.len().max(1)).copied().into_iter().collect()
-            }
-            _ => nodes.iter().copied().filter(is_able).collect(),
+        let supports_images = |node: &NodeId| {
+            self.sessions.get(*node).is_some_and(|mailbox| mailbox.supports.image_requests)
         };
-        let asked = able.into_iter().map(|node| async move {
-            let reply = self.ask(node, request, patience).await.ok()?;
+        let targets: BTreeSet<NodeId> = match nodes {
+            [] => {
+                let all = self.sessions.nodes_supporting_images();
+                let random = usize::try_from(random_id() % 1024).unwrap_or_default();
+                all.get(random % all.len().max(1)).copied().into_iter().collect()
+            }
+            _ => nodes.iter().copied().filter(supports_images).collect(),
+        };
+        let queries = targets.into_iter().map(|node| async move {
+            let reply = self.query_worker(node, request, timeout).await.ok()?;
             Some(ImageAnswer { node_id: node.to_string(), reply: Some(reply) })
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
-    /// As [`Self::ask_here`], through all managers at once. With no node named, the first answer of any
-    /// worker. Ends with the last answer that can come, so that a dead manager keeps nobody waiting.
-    pub async fn ask_everywhere(
+    /// Like [`Self::query_local_workers`], but also through all other managers concurrently. If `nodes` is empty,
+    /// returns the first reply of any worker. Returns as soon as all expected replies have arrived, so that a dead
+    /// manager causes no delay.
+    pub async fn query_workers(
         &self,
         nodes: &[NodeId],
         request: &pb::ImageRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<ImageAnswer> {
-        let wanted = nodes.len().max(1);
-        let mut answers = self.ask_here(nodes, request, patience).await;
+        let expected = nodes.len().max(1);
+        let mut answers = self.query_local_workers(nodes, request, timeout).await;
         let state = self.raft.view().state;
-        let mut asked: FuturesUnordered<_> = self
+        let mut queries: FuturesUnordered<_> = self
             .peers
             .others(&state)
-            .map(|manager| self.ask_manager(&manager.address, nodes, request, patience))
+            .map(|manager| self.query_via_manager(&manager.address, nodes, request, timeout))
             .collect();
-        while answers.len() < wanted
-            && let Some(more) = asked.next().await
+        while answers.len() < expected
+            && let Some(more) = queries.next().await
         {
             answers.extend(more);
         }
         answers
     }
 
-    /// A manager that cannot be reached has no workers either. A response that is lost for another reason is logged.
-    async fn ask_manager(
+    /// Forwards the request to another manager. An unreachable manager has no workers, so only other RPC errors are
+    /// logged.
+    async fn query_via_manager(
         &self,
         address: &str,
         nodes: &[NodeId],
         request: &pb::ImageRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<ImageAnswer> {
         let Ok(mut peer) = self.peers.shared(address) else { return Vec::new() };
         let request = AskImagesRequest {
             request: Some(request.clone()),
             node_ids: nodes.iter().map(ToString::to_string).collect(),
-            patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
+            patience_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
         };
-        match tokio::time::timeout(patience + PEER_MARGIN, peer.ask_images(request)).await {
+        match tokio::time::timeout(timeout + PEER_TIMEOUT_MARGIN, peer.ask_images(request)).await {
             Ok(Ok(response)) => response.into_inner().answers,
             Ok(Err(status)) => {
                 if status.code() != tonic::Code::Unavailable {
-                    tracing::warn!(address, error = %status, "lost the workers' replies about their images");
+                    tracing::warn!(address, error = %status, "failed to forward an image request to another manager");
                 }
                 Vec::new()
             }
@@ -187,7 +195,7 @@ impl ImageRequests {
     }
 }
 
-/// The logins that fit an image's repository: the one that counts, or none.
+/// Returns the registry login that applies to an image's repository, if there is one.
 pub fn login_for(state: &State, image: &str) -> Option<pb::Login> {
     let repository = registry::repository(image);
     let (scope, login) = registry::for_repository(state.logins(), &repository)?;
@@ -197,30 +205,31 @@ pub fn login_for(state: &State, image: &str) -> Option<pb::Login> {
     })
 }
 
-/// The logins for the images that a node's tasks may have to pull.
+/// Returns the registry logins for the images that a node's tasks may have to pull.
 pub(super) fn logins_for_node(state: &State, node: NodeId, volumes: &VolumeIndex) -> pb::Logins {
     if state.logins().next().is_none() {
         return pb::Logins::default();
     }
-    let runs = |task: &&Task| task.desired <= Desired::Running && !task.status.state.is_terminal();
-    let transfers = volumes.of_node(state, node).has_transfers(state).then(|| state.transfers());
-    let coming = transfers.into_iter().flatten().filter(|(.., transfer)| transfer.to == node);
+    let is_active =
+        |task: &&Task| task.desired <= DesiredState::Running && !task.status.state.is_terminal();
+    let transfers = volumes.for_node(state, node).has_transfers(state).then(|| state.transfers());
+    let incoming = transfers.into_iter().flatten().filter(|(.., transfer)| transfer.to == node);
     let images: BTreeSet<&str> = state
         .tasks_of_node(node)
-        .filter(runs)
-        .chain(coming.flat_map(|(.., part, _)| state.followers(part, node)))
+        .filter(is_active)
+        .chain(incoming.flat_map(|(.., part, _)| state.tasks_following_part(part, node)))
         .filter_map(|task| state.service(task.service)?.task_spec(task.revision))
         .map(|spec| spec.container.image.as_str())
         .collect();
     let mut logins: Vec<pb::Login> =
         images.into_iter().filter_map(|image| login_for(state, image)).collect();
-    logins.sort_by(|one, other| one.registry.cmp(&other.registry));
+    logins.sort_by(|a, b| a.registry.cmp(&b.registry));
     logins.dedup();
     pb::Logins { logins }
 }
 
-/// Every image that a kept revision of a service or a waiting queued change names.
-pub fn kept(state: &State) -> pb::KeptImages {
+/// Returns all images that a retained service revision or a waiting queued change refers to.
+pub fn images_to_keep(state: &State) -> pb::KeptImages {
     let revisions = state.services().flat_map(|service| service.revisions.values());
     let mut images: BTreeSet<String> =
         revisions.map(|revision| with_digest(&revision.task.container)).collect();
@@ -229,7 +238,7 @@ pub fn kept(state: &State) -> pb::KeptImages {
     pb::KeptImages { images: images.into_iter().collect() }
 }
 
-/// The image's name, with the content that is meant where that is known.
+/// Returns the image reference, pinned to its digest if that is known.
 pub fn with_digest(container: &ContainerSpec) -> String {
     match &container.options.image_digest {
         Some(digest) if !container.image.contains('@') => format!("{}@{digest}", container.image),
@@ -237,17 +246,21 @@ pub fn with_digest(container: &ContainerSpec) -> String {
     }
 }
 
-fn credentials_to_pb(credentials: &Credentials) -> control::Credentials {
-    let mut shown = control::Credentials {
+fn credentials_to_pb(credentials: &LoginCredentials) -> control::Credentials {
+    let mut encoded = control::Credentials {
         username: credentials.username().to_owned(),
         ..control::Credentials::default()
     };
     match credentials {
-        Credentials::Password { password, .. } => shown.password = password.expose().to_owned(),
-        Credentials::IdentityToken { token, .. } => {
-            shown.identity_token = token.expose().to_owned();
+        LoginCredentials::Password { password, .. } => {
+            encoded.password = password.expose().to_owned()
         }
-        Credentials::RegistryToken { token } => shown.registry_token = token.expose().to_owned(),
+        LoginCredentials::IdentityToken { token, .. } => {
+            encoded.identity_token = token.expose().to_owned();
+        }
+        LoginCredentials::RegistryToken { token } => {
+            encoded.registry_token = token.expose().to_owned()
+        }
     }
-    shown
+    encoded
 }

@@ -1,75 +1,75 @@
-//! Routes, certificates and rules, as the workers that serve them receive them with their endpoints.
+//! Encodes routes, certificates and ingress rules for ingress workers, which receive them with their endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::ingress::certificates::Certificate;
-use cluster_model::ingress::{Route, Tls};
-use cluster_model::{Changes, Service, ServiceId, State};
+use cluster_model::ingress::certificates::TlsCertificate;
+use cluster_model::ingress::{Route, RouteTls};
+use cluster_model::{Service, ServiceId, State, StateDiff};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::ingress::route_to_pb;
 use prost::Message;
 
-/// Of one part, give or take one service or certificate.
-const PART_BYTES: usize = 256 * 1024;
+/// Maximum size of one message. A single oversized service or certificate can exceed it.
+const MAX_CHUNK_BYTES: usize = 256 * 1024;
 
 pub fn full(state: &State) -> Vec<pb::Ingress> {
     let ids = state.routed_services().map(|service| service.id);
-    difference(&State::default(), state, ids)
+    diff(&State::default(), state, ids)
 }
 
-pub fn delta(old: &State, new: &State, changes: &Changes) -> Vec<pb::Ingress> {
-    difference(old, new, changes.services.iter().copied())
+pub fn delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ingress> {
+    diff(old, new, changes.services.iter().copied())
 }
 
-/// Of services, only those with these ids are compared.
-fn difference(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<pb::Ingress> {
-    let mut parts = Parts::default();
+/// Encodes the changes from `old` to `new`. Only the services in `ids` are compared.
+fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<pb::Ingress> {
+    let mut chunks = IngressChunks::default();
     let mut hosts = Vec::new();
     for id in ids {
         let services = [old, new].into_iter().filter_map(|state| state.service(id));
         hosts.extend(services.flat_map(Service::routes).map(|route| route.host.as_str()));
-        match (routed(old, id), routed(new, id)) {
-            (Some(_), None) => parts.add(id.to_string(), |part| &mut part.services_gone),
+        match (routed_service_to_pb(old, id), routed_service_to_pb(new, id)) {
+            (Some(_), None) => chunks.add(id.to_string(), |chunk| &mut chunk.services_gone),
             (before, Some(after)) if before.as_ref() != Some(&after) => {
-                parts.add(after, |part| &mut part.services);
+                chunks.add(after, |chunk| &mut chunk.services);
             }
             _ => {}
         }
     }
-    // Mostly only tasks came and went, and no certificate needs a look.
-    if parts.done.is_empty() && new.has_ingress_of(old) {
+    // In the common case only tasks changed, and certificates need not be compared.
+    if chunks.messages.is_empty() && new.has_same_ingress(old) {
         return Vec::new();
     }
     let (before, after) = match new.certificates_changed_since(old) {
         Some(changed) => {
             hosts.extend(changed);
-            (certificates_of(old, &hosts), certificates_of(new, &hosts))
+            (certificates_for_hosts(old, &hosts), certificates_for_hosts(new, &hosts))
         }
         None => (certificates(old), certificates(new)),
     };
     for host in before.keys().filter(|host| !after.contains_key(*host)) {
-        parts.add((*host).to_owned(), |part| &mut part.certificates_gone);
+        chunks.add((*host).to_owned(), |chunk| &mut chunk.certificates_gone);
     }
     for (host, certificate) in after {
-        if before.get(host).is_none_or(|known| known.chain_pem != certificate.chain_pem) {
+        if before.get(host).is_none_or(|previous| previous.chain_pem != certificate.chain_pem) {
             let (chain, key) = (certificate.chain_pem.clone(), certificate.key_pem.expose().into());
             let certificate = pb::HostCertificate { host: host.to_owned(), chain, key };
-            parts.add(certificate, |part| &mut part.certificates);
+            chunks.add(certificate, |chunk| &mut chunk.certificates);
         }
     }
     let rules = rules(new);
     if rules != self::rules(old) {
-        let part = parts.with_room(rules.encoded_len());
-        part.rules = Some(rules);
+        let chunk = chunks.chunk_with_capacity(rules.encoded_len());
+        chunk.rules = Some(rules);
     }
-    parts.done
+    chunks.messages
 }
 
-fn routed(state: &State, id: ServiceId) -> Option<pb::RoutedService> {
+fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedService> {
     let service: &Service = state.service(id).filter(|service| !service.removed)?;
     let routed = service.routed.as_ref()?;
     let encode = |route: &Route| {
-        let tls = if route.is_https() { Tls::Auto } else { Tls::Off };
+        let tls = if route.is_https() { RouteTls::Auto } else { RouteTls::Off };
         route_to_pb(&Route { tls, ..route.clone() })
     };
     Some(pb::RoutedService {
@@ -82,15 +82,19 @@ fn routed(state: &State, id: ServiceId) -> Option<pb::RoutedService> {
     })
 }
 
-/// Those that some route needs, by the host under which they are stored. No other key leaves the managers.
-pub fn certificates(state: &State) -> BTreeMap<&str, &Certificate> {
+/// Returns the certificates that some route needs, by the host under which they are stored. No other private key leaves
+/// the managers.
+pub fn certificates(state: &State) -> BTreeMap<&str, &TlsCertificate> {
     let https = state.routes().filter(|(route, _)| route.is_https());
-    https.filter_map(|(route, _)| state.certificates().serving(&route.host)).collect()
+    https.filter_map(|(route, _)| state.certificates().served_for(&route.host)).collect()
 }
 
-/// The entries of [`certificates`] that would serve these hosts.
-fn certificates_of<'a>(state: &'a State, hosts: &[&str]) -> BTreeMap<&'a str, &'a Certificate> {
-    let serving = |host: &str| state.certificates().serving(host);
+/// Returns the entries of [`certificates`] that would serve these hosts.
+fn certificates_for_hosts<'a>(
+    state: &'a State,
+    hosts: &[&str],
+) -> BTreeMap<&'a str, &'a TlsCertificate> {
+    let serving = |host: &str| state.certificates().served_for(host);
     let is_https = |host: &str| state.routes_of_host(host).any(|(route, _)| route.is_https());
     let (mut needed, mut wildcards) = (BTreeMap::new(), BTreeSet::new());
     for host in BTreeSet::from_iter(hosts) {
@@ -113,33 +117,36 @@ fn rules(state: &State) -> pb::IngressRules {
     let settings = state.ingress_settings();
     let challenges = state.certificates().challenges();
     pb::IngressRules {
-        challenges: challenges.map(|(token, answer)| (token.into(), answer.into())).collect(),
+        challenges: challenges
+            .map(|(token, key_authorization)| (token.into(), key_authorization.into()))
+            .collect(),
         paused: state.paused_hosts().clone().into_iter().collect(),
         trusted_proxies: settings.trusted_proxies.iter().map(ToString::to_string).collect(),
         proxy_protocol: settings.proxy_protocol,
     }
 }
 
+/// Collects ingress entries into messages of bounded size.
 #[derive(Default)]
-struct Parts {
-    done: Vec<pb::Ingress>,
-    /// Of the last one.
-    bytes: usize,
+struct IngressChunks {
+    messages: Vec<pb::Ingress>,
+    /// Encoded size of the last message.
+    last_bytes: usize,
 }
 
-impl Parts {
+impl IngressChunks {
     fn add<T: Message>(&mut self, entry: T, list: fn(&mut pb::Ingress) -> &mut Vec<T>) {
-        list(self.with_room(entry.encoded_len())).push(entry);
+        list(self.chunk_with_capacity(entry.encoded_len())).push(entry);
     }
 
-    fn with_room(&mut self, bytes: usize) -> &mut pb::Ingress {
-        if self.done.is_empty() || self.bytes + bytes > PART_BYTES {
-            self.done.push(pb::Ingress::default());
-            self.bytes = 0;
+    fn chunk_with_capacity(&mut self, bytes: usize) -> &mut pb::Ingress {
+        if self.messages.is_empty() || self.last_bytes + bytes > MAX_CHUNK_BYTES {
+            self.messages.push(pb::Ingress::default());
+            self.last_bytes = 0;
         }
-        self.bytes += bytes;
-        let last = self.done.len() - 1;
-        &mut self.done[last]
+        self.last_bytes += bytes;
+        let last = self.messages.len() - 1;
+        &mut self.messages[last]
     }
 }
 
@@ -148,18 +155,18 @@ mod tests {
     use cluster_model::cluster::Secret;
     use cluster_model::command::ServiceChange;
     use cluster_model::command::ServiceWrite;
-    use cluster_model::ingress::Routing;
-    use cluster_model::ingress::certificates::{CertificateChange, Source};
+    use cluster_model::ingress::RoutingSpec;
+    use cluster_model::ingress::certificates::{CertificateChange, CertificateSource};
     use cluster_model::{Command, apply, testing};
 
     use super::*;
 
     #[test]
-    fn wildcard_certificate_is_sent_with_its_first_route_and_withdrawn_with_its_last() {
-        let certificate = Some(Certificate {
+    fn wildcard_certificate_is_sent_only_while_routes_need_it() {
+        let certificate = Some(TlsCertificate {
             chain_pem: "chain".into(),
             key_pem: Secret::new("key".to_owned()),
-            source: Source::Uploaded,
+            source: CertificateSource::Uploaded,
             issuer: "issuer".into(),
             not_before_ms: 1,
             not_after_ms: 2,
@@ -168,7 +175,7 @@ mod tests {
         let upload = CertificateChange::Upload { host: "*.shop.test".into(), certificate };
         let create = |id, name: &str| {
             Command::from(ServiceWrite {
-                routing: Some(Routing {
+                routing: Some(RoutingSpec {
                     routes: vec![Route::new(&format!("{name}.shop.test"))],
                     scaling: None,
                 }),

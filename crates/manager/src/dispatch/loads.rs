@@ -1,5 +1,5 @@
-//! Requests under way, by service. Each manager adds up those of its own workers and reports them to the leader. They
-//! never go through Raft: only the resulting replicas do.
+//! Counts in-flight requests per service, for autoscaling. Each manager sums the counts of its own workers and reports
+//! them to the leader. The counts never go through Raft: only the resulting replica counts do.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -8,53 +8,55 @@ use std::time::{Duration, Instant};
 use cluster_daemon::lock;
 use cluster_model::{NodeId, ServiceId};
 
-/// Several periods of a manager's reports. Its workers report elsewhere by then.
-const REPORT_HOLDS: Duration = Duration::from_secs(2);
+/// Lifetime of a manager's report, which spans several report intervals. By the time it expires, that manager's workers
+/// report to another manager.
+const REPORT_TTL: Duration = Duration::from_secs(2);
 
-pub type Requests = BTreeMap<ServiceId, u32>;
+pub type RequestCounts = BTreeMap<ServiceId, u32>;
 
 #[derive(Default)]
-pub struct Loads {
-    /// Only sessions with requests.
-    sessions: Mutex<HashMap<u64, Requests>>,
-    managers: Mutex<HashMap<NodeId, (Instant, Requests)>>,
+pub struct LoadTable {
+    /// Contains only sessions that have in-flight requests.
+    sessions: Mutex<HashMap<u64, RequestCounts>>,
+    managers: Mutex<HashMap<NodeId, (Instant, RequestCounts)>>,
 }
 
-impl Loads {
-    /// Holds until the session's next report, or an empty one at its end.
-    pub fn set_session(&self, session: u64, requests: Requests) {
+impl LoadTable {
+    /// Records a session's counts. They stay valid until its next report; a session that ends reports empty counts.
+    pub fn set_session(&self, session: u64, requests: RequestCounts) {
         let mut sessions = lock(&self.sessions);
-        match requests.is_empty() {
-            true => sessions.remove(&session),
-            false => sessions.insert(session, requests),
+        if requests.is_empty() {
+            sessions.remove(&session)
+        } else {
+            sessions.insert(session, requests)
         };
     }
 
-    pub fn set_manager(&self, manager: NodeId, requests: Requests) {
+    pub fn set_manager(&self, manager: NodeId, requests: RequestCounts) {
         let mut managers = lock(&self.managers);
-        managers.retain(|_, (at, _)| at.elapsed() < REPORT_HOLDS);
+        managers.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
         managers.insert(manager, (Instant::now(), requests));
     }
 
-    pub fn of_sessions(&self) -> Requests {
-        lock(&self.sessions).values().fold(Requests::new(), add)
+    pub fn local_totals(&self) -> RequestCounts {
+        lock(&self.sessions).values().fold(RequestCounts::new(), add)
     }
 
-    /// Complete only on the leader.
-    pub fn of_cluster(&self) -> Requests {
-        let own = self.of_sessions();
+    /// Returns the totals of the whole cluster. They are complete only on the leader.
+    pub fn cluster_totals(&self) -> RequestCounts {
+        let own = self.local_totals();
         let managers = lock(&self.managers);
-        let fresh = managers.values().filter(|(at, _)| at.elapsed() < REPORT_HOLDS);
+        let fresh = managers.values().filter(|(at, _)| at.elapsed() < REPORT_TTL);
         fresh.map(|(_, requests)| requests).fold(own, add)
     }
 }
 
-/// What is no service's id counts for nothing.
-pub fn decode(requests: impl IntoIterator<Item = (String, u32)>) -> Requests {
+/// Decodes reported counts, and ignores keys that are not service ids.
+pub fn decode(requests: impl IntoIterator<Item = (String, u32)>) -> RequestCounts {
     requests.into_iter().filter_map(|(id, count)| Some((id.parse().ok()?, count))).collect()
 }
 
-fn add(mut sum: Requests, more: &Requests) -> Requests {
+fn add(mut sum: RequestCounts, more: &RequestCounts) -> RequestCounts {
     for (service, count) in more {
         let sum = sum.entry(*service).or_default();
         *sum = sum.saturating_add(*count);
@@ -67,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_report_of_each_session_and_manager_counts() {
-        let (loads, web) = (Loads::default(), ServiceId(1));
+    fn totals_use_latest_report_of_each_source() {
+        let (loads, web) = (LoadTable::default(), ServiceId(1));
         loads.set_session(1, [(web, 100)].into());
         loads.set_session(1, [(web, 3)].into());
         loads.set_session(2, [(web, 4)].into());
         loads.set_manager(NodeId(9), [(web, 10)].into());
-        assert_eq!((loads.of_sessions()[&web], loads.of_cluster()[&web]), (7, 17));
-        loads.set_session(2, Requests::new());
-        assert_eq!(loads.of_cluster()[&web], 13);
+        assert_eq!((loads.local_totals()[&web], loads.cluster_totals()[&web]), (7, 17));
+        loads.set_session(2, RequestCounts::new());
+        assert_eq!(loads.cluster_totals()[&web], 13);
     }
 }

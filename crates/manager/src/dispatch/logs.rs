@@ -1,18 +1,18 @@
-//! Log lines on their way from workers to a reader: the requests under way on this manager.
+//! Streams log lines from workers to a reader, and tracks this manager's pending log requests.
 //!
-//! A request goes out on the worker's session; the worker answers with a stream of its own, which
-//! ends when it has sent all, or, following, when the reader has gone. Bounded: requests at once,
-//! lines waiting; a reader that does not read stops the workers' reading, nothing piles up.
+//! A request is sent on the worker's session. The worker responds on a separate stream, which ends when all lines are
+//! sent or, in follow mode, when the reader disconnects. The numbers of pending requests and of buffered lines are
+//! bounded: a slow reader applies backpressure to the workers.
 //!
-//! *On failure*: a following reader misses nothing. When a worker breaks off or comes by another way, the whole
-//! stream ends as unavailable, and the reader asks again for what follows the lines that it has: only the
-//! reader knows which these are.
+//! *On failure*: a reader in follow mode misses no lines. When a worker's stream breaks or the worker reconnects, the
+//! whole stream ends as unavailable. The reader then sends a new request that starts after the lines it has received,
+//! because only the reader knows that position.
 
-mod access;
+mod access_log;
 mod keepers;
-mod kept;
+mod last_lines;
+mod selection;
 mod sources;
-mod wanted;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -25,49 +25,52 @@ use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
-use self::keepers::Keepers;
-pub use self::sources::{LogSources, LogStream, time_of};
-use self::wanted::LineRange;
-pub use self::wanted::LogSubject;
-use super::table::{Mailbox, SessionTable};
+use self::keepers::KeeperRing;
+use self::selection::LineRange;
+pub use self::selection::LogSubject;
+pub use self::sources::{LogSources, LogStream, item_timestamp};
+use super::table::{SessionMailbox, SessionTable};
 use crate::clock::ClusterClock;
 use crate::ids;
 
-/// Lines waiting for a slow reader; the workers wait with them.
-pub const QUEUE: usize = 1024;
-/// Requests under way on one manager. This is 1,024 more than the connections of Docker sockets, which may all follow logs.
-const REQUESTS_MAX: usize = 7168;
-/// How long a worker may take to open its stream.
+/// Number of lines that are buffered for a slow reader before the workers have to wait.
+pub const LINE_QUEUE_CAPACITY: usize = 1024;
+/// Maximum number of pending requests on one manager. This is 1,024 more than the connections of Docker sockets, which
+/// may all follow logs.
+const MAX_PENDING_REQUESTS: usize = 7168;
+/// Timeout for a worker to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for one that is down: its session may be no more than a connection that nobody has closed.
-const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same timeout for a worker that is down, whose session may be only a dead connection that was never closed.
+const DOWN_NODE_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After a worker broke off or came back, others may do the same: the reader asks again once for all.
-const SETTLE: Duration = Duration::from_millis(500);
-/// A reader that goes on is sent again what is so much older than its last line: that one may have begun
-/// while a longer line was being written.
-const OVERLAP_MS: u64 = 1000;
+/// Delay before a followed stream is interrupted. When one worker disconnects or reconnects, others may do the same,
+/// and the reader then retries only once for all of them.
+const INTERRUPT_DELAY: Duration = Duration::from_millis(500);
+/// A resumed request starts this long before the reader's last line, because that line may have begun while a longer
+/// line was still being written.
+const RESUME_OVERLAP_MS: u64 = 1000;
 
 pub type LogItem = Result<control::LogsResponse, Status>;
 pub type LogSender = mpsc::Sender<LogItem>;
 
-/// The stream for a reader. If it ends because this manager stops, an error shows the reader that it is incomplete.
-pub fn outgoing(calls: &Scope, lines: LogStream) -> impl Stream<Item = LogItem> + use<> {
+/// Returns the response stream for a reader. If it ends because this manager stops, a final error shows the reader that
+/// it is incomplete.
+pub fn response_stream(calls: &Scope, lines: LogStream) -> impl Stream<Item = LogItem> + use<> {
     let stopping = calls.token();
     let end = stream::once(async move {
         let message = "this manager stops: another one goes on";
-        stopping.is_cancelled().then(|| Err(Failure::new(Code::Stopping, message).into()))
+        stopping.is_cancelled().then(|| Err(ApiError::new(Code::Stopping, message).into()))
     });
     lines.chain(end.filter_map(std::future::ready))
 }
 
 pub struct LogRequests {
-    pub keepers: Keepers,
+    pub keepers: KeeperRing,
     raft: RaftNode,
     clock: ClusterClock,
     sessions: Arc<SessionTable>,
@@ -75,18 +78,18 @@ pub struct LogRequests {
     requests: Mutex<HashMap<String, PendingRequest>>,
 }
 
-/// A request to one worker that it has not answered yet.
+/// A request for which the worker has not opened its stream yet.
 struct PendingRequest {
     node: NodeId,
     node_name: String,
-    sources: HashMap<String, LineLabel>,
+    labels: HashMap<String, LineLabel>,
     lines: LogSender,
     follow: bool,
     /// Dropped when the worker has opened its stream.
     opened: oneshot::Sender<()>,
 }
 
-/// How lines of a task are labelled.
+/// The service name and slot that are attached to the lines of a task.
 struct LineLabel {
     service_name: String,
     slot: u32,
@@ -100,7 +103,7 @@ impl LogRequests {
         calls: &Arc<Scope>,
     ) -> Self {
         Self {
-            keepers: Keepers::default(),
+            keepers: KeeperRing::default(),
             raft: raft.clone(),
             clock: clock.clone(),
             sessions: sessions.clone(),
@@ -109,81 +112,84 @@ impl LogRequests {
         }
     }
 
-    /// Asks the workers whose sessions are here for the lines of the wanted tasks, and, when following,
-    /// of tasks that come later, until a worker comes here from elsewhere. Returns when all was asked, or when
-    /// the reader has gone.
+    /// Requests the subject's lines from the workers that have a session with this manager. In follow mode, also
+    /// requests the lines of later tasks, until a worker reconnects to this manager. Returns when all requests are
+    /// sent, or when the reader disconnects.
     pub async fn collect(
         self: Arc<Self>,
-        wanted: LogSubject,
+        subject: LogSubject,
         request: control::LogsRequest,
         lines: LogSources,
     ) {
-        if let LogSubject::Route = wanted {
-            return self.collect_access(request, lines).await;
+        if let LogSubject::Route = subject {
+            return self.collect_access_log(request, lines).await;
         }
-        let mut feed = self.raft.feed();
+        let mut feed = self.raft.subscribe_applied();
         let mut opened = self.sessions.watch_opened();
-        let mut range = LineRange::of(&request);
-        let mut asked = AskedSessions::default();
+        let mut range = LineRange::from_request(&request);
+        let mut queried = QueriedSessions::default();
         loop {
             let state = self.raft.view().state;
-            if let Some(node) = self.ask(&state, &wanted, &range, &mut asked, &lines) {
-                return interrupt(&lines.open(), format!("worker {node} is here again")).await;
+            if let Some(node) =
+                self.request_new_tasks(&state, &subject, &range, &mut queried, &lines)
+            {
+                return interrupt(&lines.open(), format!("worker {node} has reconnected")).await;
             }
-            if !request.follow || wanted.is_over(&state) {
+            if !request.follow || subject.is_finished(&state) {
                 return;
             }
-            // Tasks that come from now on are wanted from their first line.
+            // Tasks that appear from now on are read from their first line.
             range.tail = None;
             tokio::select! {
                 changed = feed.changed() => if changed.is_err() { return },
                 changed = opened.changed() => if changed.is_err() { return },
-                () = self.until(&request) => return,
+                () = self.wait_for_end_time(&request) => return,
                 () = lines.closed() => return,
             }
         }
     }
 
-    /// The workers with wanted lines whose sessions are on this manager.
-    pub fn local_workers(&self, wanted: &LogSubject) -> Vec<NodeId> {
-        let nodes = wanted.ready_nodes(&self.raft.view().state).into_iter();
+    /// Returns the workers that have lines of the subject and a session with this manager.
+    pub fn local_workers(&self, subject: &LogSubject) -> Vec<NodeId> {
+        let nodes = subject.ready_nodes(&self.raft.view().state).into_iter();
         nodes.filter(|node| self.sessions.get(*node).is_some()).collect()
     }
 
-    /// Returns when nothing new will come.
-    pub async fn over(&self, wanted: &LogSubject, request: &control::LogsRequest) {
-        let mut feed = self.raft.feed();
-        // Without a feed this manager ends.
-        let gone = async {
-            while !wanted.is_over(&self.raft.view().state) && feed.changed().await.is_ok() {}
+    /// Resolves when the request can produce no further lines.
+    pub async fn wait_until_finished(&self, subject: &LogSubject, request: &control::LogsRequest) {
+        let mut feed = self.raft.subscribe_applied();
+        // The feed closes only when this manager stops.
+        let finished = async {
+            while !subject.is_finished(&self.raft.view().state) && feed.changed().await.is_ok() {}
         };
         tokio::select! {
-            () = gone => {}
-            () = self.until(request) => {}
+            () = finished => {}
+            () = self.wait_for_end_time(request) => {}
         }
     }
 
-    /// Returns when the last moment that is wanted has passed.
-    async fn until(&self, request: &control::LogsRequest) {
+    /// Resolves when the request's end time has passed, or never if it has none.
+    async fn wait_for_end_time(&self, request: &control::LogsRequest) {
         let until_ms = request.search.as_ref().map_or(0, |search| search.until_ms);
         if until_ms == 0 {
             return std::future::pending().await;
         }
-        let left_ms = until_ms.saturating_sub(self.clock.date_ms());
-        tokio::time::sleep(Duration::from_millis(left_ms)).await;
+        let remaining_ms = until_ms.saturating_sub(self.clock.date_ms());
+        tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
     }
 
-    /// The name of a worker that came from elsewhere, if one did.
-    fn ask(
+    /// Requests the lines of tasks that were not queried yet. If a running task's worker has a new session, stops and
+    /// returns that worker's name.
+    fn request_new_tasks(
         self: &Arc<Self>,
         state: &State,
-        wanted: &LogSubject,
+        subject: &LogSubject,
         range: &LineRange,
-        asked: &mut AskedSessions,
+        queried: &mut QueriedSessions,
         lines: &LogSources,
     ) -> Option<String> {
         let mut by_node: HashMap<NodeId, Vec<&Task>> = HashMap::new();
-        for task in wanted.tasks(state) {
+        for task in subject.tasks(state) {
             let Some(node) = task.node else { continue };
             by_node.entry(node).or_default().push(task);
         }
@@ -191,33 +197,34 @@ impl LogRequests {
         for (node, tasks) in by_node {
             let mailbox = self.sessions.get(node);
             let session = mailbox.as_ref().map(|mailbox| mailbox.session);
-            if tasks.iter().any(|task| asked.has_moved(task, session)) {
+            if tasks.iter().any(|task| queried.has_new_session(task, session)) {
                 return Some(state.node(node).map(|node| node.name.clone()).unwrap_or_default());
             }
             if let Some(mailbox) = mailbox {
-                let is_new = |task: &&Task| !asked.sessions.contains_key(&task.id);
+                let is_new = |task: &&Task| !queried.sessions.contains_key(&task.id);
                 let new = tasks.iter().copied().filter(is_new).collect();
-                self.ask_for_tasks(state, node, &mailbox, new, range, lines);
+                self.request_task_logs(state, node, &mailbox, new, range, lines);
             }
-            // Of a worker that is away we remember whom we asked before: it may come back unchanged.
-            let known = |task: &Task| asked.sessions.get(&task.id).copied().flatten();
-            sessions.extend(tasks.iter().map(|task| (task.id, session.or_else(|| known(task)))));
+            // For a disconnected worker, remember the session that was queried before: the worker may come back
+            // unchanged.
+            let previous = |task: &Task| queried.sessions.get(&task.id).copied().flatten();
+            sessions.extend(tasks.iter().map(|task| (task.id, session.or_else(|| previous(task)))));
         }
-        *asked = AskedSessions { sessions };
+        *queried = QueriedSessions { sessions };
         None
     }
 
-    fn ask_for_tasks(
+    fn request_task_logs(
         self: &Arc<Self>,
         state: &State,
         node: NodeId,
-        mailbox: &Mailbox,
+        mailbox: &SessionMailbox,
         tasks: Vec<&Task>,
         range: &LineRange,
         lines: &LogSources,
     ) {
-        // It would send all its lines.
-        if range.search.is_some() && !mailbox.knows.search && !tasks.is_empty() {
+        // A worker that does not support search would send all its lines.
+        if range.search.is_some() && !mailbox.supports.search && !tasks.is_empty() {
             let name = state.node(node).map_or("", |node| &node.name);
             let text = format!("worker {name} is too old to search: its lines are missing");
             lines.notify(text);
@@ -225,20 +232,21 @@ impl LogRequests {
         }
         for (tasks, request) in range.split(tasks) {
             if !tasks.is_empty() {
-                let labels = tasks.iter().map(|task| (task.id.to_string(), source(state, task)));
+                let labels =
+                    tasks.iter().map(|task| (task.id.to_string(), label_for_task(state, task)));
                 let task_ids = tasks.iter().map(|task| task.id.to_string()).collect();
                 let request = pb::LogRequest { task_ids, ..request };
-                self.ask_worker(state, node, &mailbox.requests, labels.collect(), request, lines);
+                self.send_request(state, node, &mailbox.requests, labels.collect(), request, lines);
             }
         }
     }
 
-    fn ask_worker(
+    fn send_request(
         self: &Arc<Self>,
         state: &State,
         node: NodeId,
         worker: &mpsc::Sender<Out>,
-        sources: HashMap<String, LineLabel>,
+        labels: HashMap<String, LineLabel>,
         request: pb::LogRequest,
         lines: &LogSources,
     ) {
@@ -247,91 +255,98 @@ impl LogRequests {
         let message = pb::LogRequest { request_id: id.clone(), ..request };
         let follow = message.follow;
         let lines = lines.open();
-        let (opened, open) = oneshot::channel();
+        let (opened, open_signal) = oneshot::channel();
         let pending = PendingRequest {
             node,
             node_name: node_name.clone(),
-            sources,
+            labels,
             lines: lines.clone(),
             follow,
             opened,
         };
         let sent =
             self.register(id.clone(), pending) && worker.try_send(Out::LogRequest(message)).is_ok();
-        let worker = Silent { node, node_name, was_down: is_down(state, node) };
-        let waiting = self.clone().give_up(id, worker, lines, sent.then_some(open));
-        self.calls.spawn("log request", OnError::Log, waiting);
+        let worker = PendingWorker { node, node_name, was_down: is_down(state, node) };
+        let watchdog =
+            self.clone().cancel_if_unanswered(id, worker, lines, sent.then_some(open_signal));
+        self.calls.spawn("log request", OnError::Log, watchdog);
     }
 
-    /// Ends a request that a worker does not answer, or that could not be sent to it, and notifies the reader.
-    async fn give_up(
+    /// Cancels a request that could not be sent, or whose worker does not respond, and notifies the reader.
+    async fn cancel_if_unanswered(
         self: Arc<Self>,
         id: String,
-        worker: Silent,
+        worker: PendingWorker,
         lines: LogSender,
-        open: Option<oneshot::Receiver<()>>,
+        open_signal: Option<oneshot::Receiver<()>>,
     ) {
-        let Silent { node, node_name, was_down } = worker;
-        if let Some(open) = open {
+        let PendingWorker { node, node_name, was_down } = worker;
+        if let Some(open_signal) = open_signal {
             let goes_down = async {
-                let mut feed = self.raft.feed();
-                // Without a feed this manager ends.
+                let mut feed = self.raft.subscribe_applied();
+                // The feed closes only when this manager stops.
                 while !is_down(&self.raft.view().state, node) && feed.changed().await.is_ok() {}
             };
             tokio::select! {
                 // The worker has opened its stream.
-                _ = open => return,
+                _ = open_signal => return,
                 () = lines.closed() => {}
                 () = goes_down, if !was_down => {}
-                () = tokio::time::sleep(if was_down { DOWN_TIMEOUT } else { OPEN_TIMEOUT }) => {}
+                () = tokio::time::sleep(if was_down { DOWN_NODE_OPEN_TIMEOUT } else { OPEN_TIMEOUT }) => {}
             }
         }
-        self.take(&id);
+        self.take_pending(&id);
         if !was_down {
             let text = format!("worker {node_name} did not answer: its lines are missing");
-            // The reader may have gone.
+            // The reader may have disconnected.
             let _ = lines.send(notice(text)).await;
         }
     }
 
     fn register(&self, id: String, pending: PendingRequest) -> bool {
         let mut requests = lock(&self.requests);
-        let room = requests.len() < REQUESTS_MAX;
-        if room {
+        let has_capacity = requests.len() < MAX_PENDING_REQUESTS;
+        if has_capacity {
             requests.insert(id, pending);
         }
-        room
+        has_capacity
     }
 
-    fn take(&self, id: &str) -> Option<PendingRequest> {
+    fn take_pending(&self, id: &str) -> Option<PendingRequest> {
         lock(&self.requests).remove(id)
     }
 
-    /// Passes a worker's lines on until it has sent all or the reader has gone.
+    /// Forwards a worker's lines until the worker has sent all of them or the reader disconnects.
     pub async fn publish(
         &self,
         node: NodeId,
         mut stream: Streaming<pb::PublishLogsRequest>,
-    ) -> Result<(), Failure> {
-        let broke = |status: tonic::Status| Failure::new(Code::Internal, status.message());
-        let Some(first) = stream.message().await.map_err(broke)? else { return Ok(()) };
-        let unknown = || Failure::new(Code::NotFound, "nobody waits for these lines");
-        let PendingRequest { node: asked, node_name, sources, lines, follow, opened } =
-            self.take(&first.request_id).ok_or_else(unknown)?;
+    ) -> Result<(), ApiError> {
+        let stream_error = |status: tonic::Status| ApiError::new(Code::Internal, status.message());
+        let Some(first) = stream.message().await.map_err(stream_error)? else { return Ok(()) };
+        let unknown = || ApiError::new(Code::NotFound, "nobody waits for these lines");
+        let PendingRequest {
+            node: expected_node,
+            node_name,
+            labels: sources,
+            lines,
+            follow,
+            opened,
+        } = self.take_pending(&first.request_id).ok_or_else(unknown)?;
         drop(opened);
-        if asked != node {
+        if expected_node != node {
             return Err(unknown());
         }
         let mut message = first;
         loop {
             for line in message.lines {
-                let Some(response) = label(&sources, &node_name, line) else { continue };
+                let Some(response) = label_line(&sources, &node_name, line) else { continue };
                 if lines.send(Ok(response)).await.is_err() {
                     return Ok(());
                 }
             }
             if !message.notice.is_empty() {
-                // The reader may have gone.
+                // The reader may have disconnected.
                 let _ = lines.send(notice(format!("worker {node_name} {}", message.notice))).await;
             }
             let next = tokio::select! {
@@ -343,30 +358,31 @@ impl LogRequests {
                 Ok(None) => return Ok(()),
                 Err(status) => {
                     if follow {
-                        interrupt(&lines, format!("worker {node_name} broke off")).await;
+                        interrupt(&lines, format!("worker {node_name} disconnected")).await;
                     } else {
-                        let text =
-                            format!("worker {node_name} broke off: further lines may be missing");
-                        // The reader may have gone.
+                        let text = format!(
+                            "worker {node_name} disconnected: further lines may be missing"
+                        );
+                        // The reader may have disconnected.
                         let _ = lines.send(notice(text)).await;
                     }
-                    return Err(broke(status));
+                    return Err(stream_error(status));
                 }
             };
         }
     }
 }
 
-fn label(
-    sources: &HashMap<String, LineLabel>,
+fn label_line(
+    labels: &HashMap<String, LineLabel>,
     node_name: &str,
     line: pb::LogLine,
 ) -> Option<control::LogsResponse> {
-    let source = sources.get(&line.task_id)?;
+    let label = labels.get(&line.task_id)?;
     let line = control::LogLine {
         task_id: line.task_id,
-        service_name: source.service_name.clone(),
-        slot: source.slot,
+        service_name: label.service_name.clone(),
+        slot: label.slot,
         node_name: node_name.to_owned(),
         stream: line.stream,
         unix_nanos: line.unix_nanos,
@@ -377,49 +393,50 @@ fn label(
     Some(control::LogsResponse { item: Some(Item::Line(line)) })
 }
 
-/// A message for the reader that is no log line.
+/// Wraps a message for the reader that is not a log line.
 pub fn notice(text: String) -> LogItem {
     Ok(control::LogsResponse { item: Some(Item::Notice(text)) })
 }
 
-/// Ends a followed stream, so that its reader asks again.
+/// Ends a followed stream as unavailable, so that its reader retries.
 pub async fn interrupt(lines: &LogSender, reason: String) {
     tokio::select! {
         () = lines.closed() => return,
-        () = tokio::time::sleep(SETTLE) => {}
+        () = tokio::time::sleep(INTERRUPT_DELAY) => {}
     }
-    // The reader may have gone.
+    // The reader may have disconnected.
     let _ = lines.send(Err(Status::unavailable(reason))).await;
 }
 
-/// The tasks of one request that exist, and the session whose worker was asked for each; none when
-/// its worker has none here. An end of a session ends the worker's streams.
+/// Maps each existing task of a request to the session on which its lines were requested, or to `None` if its worker
+/// has no session with this manager. A worker's streams end when its session ends.
 #[derive(Default)]
-struct AskedSessions {
+struct QueriedSessions {
     sessions: HashMap<TaskId, Option<u64>>,
 }
 
-impl AskedSessions {
-    /// Of a task that runs the reader may have had lines from another session, here or elsewhere.
-    fn has_moved(&self, task: &Task, session: Option<u64>) -> bool {
-        let known = self.sessions.get(&task.id);
+impl QueriedSessions {
+    /// Returns whether the worker of a running task has a new session. The reader may then have received the task's
+    /// lines through another session, on this or another manager.
+    fn has_new_session(&self, task: &Task, session: Option<u64>) -> bool {
+        let previous = self.sessions.get(&task.id);
         session.is_some()
-            && known.is_some_and(|known| *known != session)
+            && previous.is_some_and(|previous| *previous != session)
             && !task.status.state.is_terminal()
     }
 }
 
-fn source(state: &State, task: &Task) -> LineLabel {
+fn label_for_task(state: &State, task: &Task) -> LineLabel {
     let service_name =
         state.service(task.service).map(|service| service.spec.name.clone()).unwrap_or_default();
     LineLabel { service_name, slot: task.slot }
 }
 
-/// A worker that has not answered yet.
-struct Silent {
+/// A worker that has not responded to a log request yet.
+struct PendingWorker {
     node: NodeId,
     node_name: String,
-    /// The reader was notified of that already.
+    /// Whether the node was down when the request was sent. The reader has then been notified already.
     was_down: bool,
 }
 

@@ -1,85 +1,88 @@
-//! Reports of all sessions, proposed in batches: at once when idle, grouped while a proposal is
-//! under way. One batch at a time, so that a task's reports keep their order.
+//! Proposes the task status reports of all sessions in batches. A report is proposed immediately when the loop is idle,
+//! and reports accumulate while a proposal is in flight. Only one proposal is in flight at a time, so that the reports
+//! of a task stay in order.
 //!
-//! Recording twice does no harm (`apply` takes reports only forward), so a batch whose outcome is
-//! unknown is simply proposed again: a change of leaders ends no session.
+//! Recording is idempotent, because `apply` only moves a status forward. A batch with an unknown outcome is therefore
+//! proposed again, and a leader change ends no session.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::{Command, NodeId, StatusReport};
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::store;
 
-/// Batches of sessions that may wait.
-pub const QUEUE: usize = 1024;
-/// Reports in one proposal.
-const REPORTS_MAX: usize = 4096;
-/// Text in one proposal, give or take one session's batch, which the size of messages bounds; both
-/// together stay below the largest command.
-const TEXT_MAX: usize = 2 * 1024 * 1024;
-/// Attempts at one proposal; each waits for a leader by itself.
-const ATTEMPTS: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of queued session batches.
+pub const QUEUE_CAPACITY: usize = 1024;
+/// Number of reports at which a proposal takes no further batches.
+const MAX_REPORTS_PER_PROPOSAL: usize = 4096;
+/// Limit for the message text in one proposal. One session's batch, which the message size limit bounds, can come on
+/// top; the sum stays below the maximum command size.
+const MAX_TEXT_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum number of attempts per proposal. Each attempt waits for a leader.
+const MAX_ATTEMPTS: u32 = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// One session's reports; answered when they are committed, dropped when that failed.
-pub struct Batch {
+/// Reports from one session. `done` is signalled when they are committed, and dropped if the proposal fails.
+pub struct ReportBatch {
     pub node: NodeId,
     pub reports: Vec<StatusReport>,
     pub done: oneshot::Sender<()>,
 }
 
-impl Batch {
-    fn text(&self) -> usize {
+impl ReportBatch {
+    fn text_bytes(&self) -> usize {
         let length = |text: &Option<Arc<str>>| text.as_deref().map_or(0, str::len);
         self.reports.iter().map(|report| length(&report.message) + length(&report.error)).sum()
     }
 }
 
-/// Has a worker's reports recorded together with those of others.
+/// Queues a worker's reports for the next proposal, and waits until they are committed.
 pub async fn record(
-    queue: &mpsc::Sender<Batch>,
+    queue: &mpsc::Sender<ReportBatch>,
     node: NodeId,
     reports: Vec<StatusReport>,
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let (done, recorded) = oneshot::channel();
-    let stopping = |_| Failure::new(Code::Stopping, "this manager is stopping");
-    queue.send(Batch { node, reports, done }).await.map_err(stopping)?;
-    let lost = |_| Failure::new(Code::NoLeader, "reports could not be recorded");
+    let stopping = |_| ApiError::new(Code::Stopping, "this manager is stopping");
+    queue.send(ReportBatch { node, reports, done }).await.map_err(stopping)?;
+    let lost = |_| ApiError::new(Code::NoLeader, "reports could not be recorded");
     recorded.await.map_err(lost)
 }
 
-pub async fn run(raft: RaftNode, mut queue: mpsc::Receiver<Batch>) {
+pub async fn run(raft: RaftNode, mut queue: mpsc::Receiver<ReportBatch>) {
     while let Some(first) = queue.recv().await {
-        let mut text = first.text();
-        let mut waiting = vec![first.done];
+        let mut text_bytes = first.text_bytes();
+        let mut waiters = vec![first.done];
         let mut reports: Vec<(NodeId, StatusReport)> =
             first.reports.into_iter().map(|report| (first.node, report)).collect();
-        while reports.len() < REPORTS_MAX && text < TEXT_MAX {
+        while reports.len() < MAX_REPORTS_PER_PROPOSAL && text_bytes < MAX_TEXT_BYTES {
             let Ok(batch) = queue.try_recv() else { break };
-            text += batch.text();
+            text_bytes += batch.text_bytes();
             reports.extend(batch.reports.into_iter().map(|report| (batch.node, report)));
-            waiting.push(batch.done);
+            waiters.push(batch.done);
         }
         let count = reports.len();
         match propose(&raft, reports).await {
             Ok(index) => {
                 tracing::debug!(count, index, "recorded reports");
-                for done in waiting {
-                    // A session that ended needs no answer: its worker repeats the report.
+                for done in waiters {
+                    // A session that has ended needs no response: its worker resends the report.
                     let _ = done.send(());
                 }
             }
-            // The sessions see their answers dropped and end; the workers repeat.
-            Err(failure) => tracing::warn!(count, reason = %failure, "could not record reports"),
+            // Dropping the senders ends the sessions, and the workers resend their reports.
+            Err(failure) => {
+                tracing::warn!(count, reason = %failure, "failed to record status reports")
+            }
         }
     }
 }
 
-async fn propose(raft: &RaftNode, reports: Vec<(NodeId, StatusReport)>) -> Result<u64, Failure> {
+async fn propose(raft: &RaftNode, reports: Vec<(NodeId, StatusReport)>) -> Result<u64, ApiError> {
     let command = Command::RecordStatus { reports };
     let mut attempt = 1;
     loop {
@@ -87,11 +90,12 @@ async fn propose(raft: &RaftNode, reports: Vec<(NodeId, StatusReport)>) -> Resul
             Ok((index, _)) => return Ok(index),
             Err(failure) => failure,
         };
-        if !matches!(failure.code, Code::NoLeader | Code::UnknownOutcome) || attempt == ATTEMPTS {
+        if !matches!(failure.code, Code::NoLeader | Code::UnknownOutcome) || attempt == MAX_ATTEMPTS
+        {
             return Err(failure);
         }
-        tracing::debug!(attempt, reason = %failure, "reports are proposed again");
+        tracing::debug!(attempt, reason = %failure, "retrying a proposal of status reports");
         attempt += 1;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

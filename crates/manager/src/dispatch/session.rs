@@ -1,76 +1,79 @@
-//! One worker's session.
+//! The session of one worker.
 //!
-//! *Flow*: hello; then, subscribed first and read second, welcome, the full set of assignments, unless the worker
-//! already holds exactly that, and the full set of endpoints; from then on deltas of both, receipts for reports, and
-//! requests for logs.
-//! `inbound` reads and never waits for what `outbound` writes, so that the heartbeats of a worker that is slow to
-//! read still count.
-//! *Guarantees*: assignment messages are numbered without gaps and stamped (term, version); a
-//! session that cannot keep up is ended, never silently skipped; one of an earlier start of the
-//! worker than the state knows is ended.
-//! *Assumes*: the worker repeats unanswered reports in its next session.
-//! *On failure*: the session ends and the worker opens another, here or elsewhere.
+//! *Flow*: the worker sends a hello. The manager subscribes to changes before it reads the state. It sends a welcome,
+//! the full set of assignments (unless the worker already has exactly that set) and the full set of endpoints. After
+//! that it sends deltas of both, acknowledgements of reports, and log requests. `inbound` never waits for the writes of
+//! `outbound`, so that the heartbeats of a worker that reads slowly still count.
+//!
+//! *Guarantees*: assignment messages are numbered without gaps and carry a (term, version) stamp. A session that cannot
+//! keep up is closed; messages are never skipped silently. A session is also closed if the state records a later boot
+//! of its worker.
+//!
+//! *Assumes*: the worker resends unacknowledged reports in its next session.
+//!
+//! *On failure*: the session ends, and the worker opens a new session with this or another manager.
 
-mod answers;
+mod heartbeats;
 mod inbound;
-mod older;
 mod outbound;
-mod receipts;
+mod report_acks;
+mod version_check;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::ClusterVersion;
-use cluster_model::node::Encryption;
+use cluster_model::node::NodeEncryption;
 use cluster_model::node::WorkerCapabilities;
-use cluster_model::scraping::WORKER_PORT;
+use cluster_model::scrape::WORKER_PORT;
 use cluster_model::{Node, NodeDescription, NodeId, State, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::worker_message::Item as In;
 use cluster_raft::RaftNode;
-use cluster_wire::{Code, Failure, object};
+use cluster_wire::{ApiError, Code, object};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use self::answers::{Answers, Footing};
-use self::inbound::Inbound;
-use self::outbound::Outbound;
-use super::Dispatch;
-use super::loads::Requests;
-use super::table::Knows;
-use crate::ids::mint;
+use self::heartbeats::{HeartbeatResponder, SharedSessionState};
+use self::inbound::InboundHandler;
+use self::outbound::OutboundHandler;
+use super::DispatchState;
+use super::loads::RequestCounts;
+use super::table::SupportedRequests;
+use crate::ids::random_id;
 use crate::store;
 
-/// Messages waiting for a slow worker before the session waits for it.
-pub const QUEUE: usize = 64;
-/// A worker sends hello at once.
+/// Number of messages that are buffered for a slow worker before sending blocks.
+pub const SEND_QUEUE_CAPACITY: usize = 64;
+/// Timeout for the worker's hello, which it sends immediately after connecting.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a worker may leave the session's messages unread.
+/// Timeout for queueing a message for a worker that does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a session waits to begin with the newest state rather than with what is known here.
-const CATCH_UP: Duration = Duration::from_secs(1);
+/// Time that a new session waits for the latest state before it falls back to this manager's local state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Sender = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
+type SessionSender = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
 
-/// Whose session it is.
+/// Identifies the worker process that owns a session.
 #[derive(Clone, Copy, Debug)]
-struct Who {
+struct WorkerInstance {
     node: NodeId,
     boot: u64,
 }
 
-impl Who {
-    /// The node as the state has it; an error when this session has no business going on.
-    fn standing(self, state: &State) -> Result<&Node, Failure> {
+impl WorkerInstance {
+    /// Returns the worker's node, or an error if the session must end because the node was removed or the worker has
+    /// restarted.
+    fn current_node(self, state: &State) -> Result<&Node, ApiError> {
         let Some(node) = state.node(self.node) else {
-            return Err(Failure::new(
+            return Err(ApiError::new(
                 Code::Removed,
                 format!("node `{}` is not in the cluster", self.node),
             ));
         };
         if node.description.boot > self.boot {
-            return Err(Failure::new(
+            return Err(ApiError::new(
                 Code::Stopping,
                 "a later start of this worker has taken over",
             ));
@@ -79,60 +82,62 @@ impl Who {
     }
 }
 
-/// Runs a session to its end.
+/// Runs a session until it ends.
 pub async fn run(
-    dispatch: Arc<Dispatch>,
+    dispatch: Arc<DispatchState>,
     node: NodeId,
     mut inbound: Streaming<pb::WorkerMessage>,
-    out: Sender,
+    out: SessionSender,
 ) {
-    // What is needed once is not carried along for as long as the session lasts.
-    let result = match Box::pin(hello(&mut inbound)).await {
+    // The future is boxed, so that its memory is not held for the lifetime of the session.
+    let result = match Box::pin(receive_hello(&mut inbound)).await {
         Ok(hello) => serve(&dispatch, node, hello, inbound, out.clone()).await,
         Err(failure) => Err(failure),
     };
     if let Err(failure) = result {
         tracing::info!(node_id = %node, reason = %failure, "session ended");
-        // The worker may be gone already.
+        // The worker may have disconnected already.
         let _ = timeout(SEND_TIMEOUT, out.send(Err(failure.into()))).await;
     }
 }
 
-/// What of the things that came later a worker knows.
+/// The features that a worker supports, which depend on its release.
 #[derive(Clone, Copy, Debug)]
-struct Abilities {
-    /// Of specs.
-    understands: ClusterVersion,
-    /// Its tasks share networks with those of other nodes.
+struct WorkerFeatures {
+    /// The newest feature version of task specs that the worker supports.
+    version: ClusterVersion,
+    /// Whether the worker's tasks share networks with tasks on other nodes.
     has_router: bool,
 }
 
 /// A worker's first message.
-struct Hello {
+struct WorkerHello {
     description: NodeDescription,
-    /// Digest of the assignments that it holds.
-    held: Vec<u8>,
-    knows: Knows,
+    /// Digest of the assignments that the worker already has.
+    assignments_digest: Vec<u8>,
+    supports: SupportedRequests,
 }
 
-async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Failure> {
+async fn receive_hello(
+    inbound: &mut Streaming<pb::WorkerMessage>,
+) -> Result<WorkerHello, ApiError> {
     let first = timeout(HELLO_TIMEOUT, inbound.message()).await;
-    let refuse = |what: &str| Failure::new(Code::InvalidField, what);
+    let invalid = |message: &str| ApiError::new(Code::InvalidField, message);
     match first {
         Ok(Ok(Some(pb::WorkerMessage { item: Some(In::Hello(hello)) }))) => {
             let description = hello
                 .description
-                .ok_or_else(|| Failure::invalid_field("hello.description", "is missing"))?;
+                .ok_or_else(|| ApiError::invalid_field("hello.description", "is missing"))?;
             let mut description = object::description_from_pb(description)?;
-            let encryption = hello.encryption.map(|given| {
-                let pb::Encryption { public_key, by_kernel } = given;
-                Encryption { public_key, by_kernel }
+            let encryption = hello.encryption.map(|offered| {
+                let pb::Encryption { public_key, by_kernel } = offered;
+                NodeEncryption { public_key, by_kernel }
             });
-            // It goes to all workers.
+            // The key is distributed to all workers, so it is validated here.
             let is_key =
                 |text: &str| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
-            if encryption.as_ref().is_some_and(|given| !is_key(&given.public_key)) {
-                return Err(Failure::invalid_field(
+            if encryption.as_ref().is_some_and(|offered| !is_key(&offered.public_key)) {
+                return Err(ApiError::invalid_field(
                     "hello.encryption.public_key",
                     "is not 64 hexadecimal digits",
                 ));
@@ -146,90 +151,98 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
                 encryption,
                 lacks_btrfs: hello.lacks_btrfs,
             };
-            Ok(Hello {
+            Ok(WorkerHello {
                 description,
-                held: hello.held,
-                knows: Knows {
+                assignments_digest: hello.held,
+                supports: SupportedRequests {
                     image_requests: hello.knows_image_requests,
                     exec: hello.knows_exec,
                     search: ClusterVersion::from(hello.understands) >= ClusterVersion::V0_3,
                 },
             })
         }
-        Ok(Ok(_)) => Err(refuse("the first message of a session must be hello")),
-        Ok(Err(status)) => Err(Failure::new(Code::Internal, status.message())),
-        Err(_) => Err(refuse("no hello came in time")),
+        Ok(Ok(_)) => Err(invalid("the first message of a session must be hello")),
+        Ok(Err(status)) => Err(ApiError::new(Code::Internal, status.message())),
+        Err(_) => Err(invalid("no hello came in time")),
     }
 }
 
 async fn serve(
-    dispatch: &Arc<Dispatch>,
+    dispatch: &Arc<DispatchState>,
     node: NodeId,
-    hello: Hello,
+    hello: WorkerHello,
     messages: Streaming<pb::WorkerMessage>,
-    out: Sender,
-) -> Result<(), Failure> {
-    let Hello { description, held, knows } = hello;
-    let who = Who { node, boot: description.boot };
-    let abilities = Abilities {
-        understands: description.worker.version,
+    out: SessionSender,
+) -> Result<(), ApiError> {
+    let WorkerHello { description, assignments_digest: held, supports: knows } = hello;
+    let worker = WorkerInstance { node, boot: description.boot };
+    let features = WorkerFeatures {
+        version: description.worker.version,
         has_router: description.worker.mtu.is_some(),
     };
-    let session = mint();
-    let (mailbox, requests) = dispatch.sessions.open(node, session, who.boot, knows);
-    let _open = Open { dispatch, node, session };
+    let session = random_id();
+    let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, knows);
+    let _guard = SessionGuard { dispatch, node, session };
     let endpoints = dispatch.endpoints.subscribe();
-    // A known node counts as seen at once; it will acknowledge its endpoints itself.
-    if who.standing(&dispatch.raft.view().state).is_ok() {
-        dispatch.live_nodes.acknowledged(node, 0);
+    // A known node counts as seen immediately. It acknowledges its actual endpoints version later.
+    if worker.current_node(&dispatch.raft.view().state).is_ok() {
+        dispatch.live_nodes.record_ack(node, 0);
     }
-    let footing = Footing::new(Box::pin(catch_up(&dispatch.raft, who)).await?);
-    dispatch.live_nodes.acknowledged(node, 0);
-    tracing::info!(node_id = %node, session_id = %TaskId(session), boot = who.boot, "session opened");
+    let shared = SharedSessionState::new(Box::pin(catch_up(&dispatch.raft, worker)).await?);
+    dispatch.live_nodes.record_ack(node, 0);
+    tracing::info!(node_id = %node, session_id = %TaskId(session), boot = worker.boot, "session opened");
     let (reported, recorded) = watch::channel(0);
-    let answers = Answers::new(dispatch, who, &footing, mailbox.clone());
-    let inbound = Inbound::new(dispatch, who, session, description, reported, answers, out.clone());
-    let outbound = Outbound::new(dispatch, who, mailbox.clone(), out, abilities, &footing);
+    let heartbeats = HeartbeatResponder::new(dispatch, worker, &shared, mailbox.clone());
+    let inbound = InboundHandler::new(
+        dispatch,
+        worker,
+        session,
+        description,
+        reported,
+        heartbeats,
+        out.clone(),
+    );
+    let outbound = OutboundHandler::new(dispatch, worker, mailbox.clone(), out, features, &shared);
     tokio::select! {
         ended = inbound.run(messages) => ended,
         ended = outbound.run(held, endpoints, recorded, requests) => ended,
-        reason = mailbox.closed() => Err(Failure::new(Code::Stopping, reason)),
+        reason = mailbox.closed() => Err(ApiError::new(Code::Stopping, reason)),
     }
 }
 
-/// Waits until the state here is at least what any manager has sent this worker before, as far as a
-/// leader can be asked. The worker may also have joined through another manager just now. Returns whether one
-/// answered.
-async fn catch_up(raft: &RaftNode, who: Who) -> Result<bool, Failure> {
-    let asked = match timeout(CATCH_UP, store::read(raft, false)).await {
-        Ok(asked) => asked,
-        Err(_) => Err(Failure::new(Code::NoLeader, "no leader answered in time")),
+/// Waits until the local state is at least as new as any state that a manager has sent to this worker, provided that a
+/// leader is reachable. The worker may also have just joined through another manager. Returns whether a leader
+/// responded.
+async fn catch_up(raft: &RaftNode, worker: WorkerInstance) -> Result<bool, ApiError> {
+    let read = match timeout(CATCH_UP_TIMEOUT, store::read(raft, false)).await {
+        Ok(read) => read,
+        Err(_) => Err(ApiError::new(Code::NoLeader, "no leader answered in time")),
     };
-    let is_current = asked.is_ok();
-    let view = match asked {
+    let is_current = read.is_ok();
+    let view = match read {
         Ok(view) => view,
-        // An unknown node proves nothing while this manager may be behind; and a worker that learns that it was
-        // removed ends its containers.
-        Err(failure) => {
-            Some(raft.view()).filter(|view| view.state.node(who.node).is_some()).ok_or(failure)?
-        }
+        // Do not report an unknown node as removed while this manager may be behind: a worker that learns of its
+        // removal stops its containers.
+        Err(failure) => Some(raft.view())
+            .filter(|view| view.state.node(worker.node).is_some())
+            .ok_or(failure)?,
     };
-    who.standing(&view.state)?;
+    worker.current_node(&view.state)?;
     Ok(is_current)
 }
 
-/// A session's place in the table, and its requests, for as long as it lasts.
-struct Open<'a> {
-    dispatch: &'a Dispatch,
+/// Removes a session from the table when it is dropped, together with its request counts, log report and usage.
+struct SessionGuard<'a> {
+    dispatch: &'a DispatchState,
     node: NodeId,
     session: u64,
 }
 
-impl Drop for Open<'_> {
+impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
         self.dispatch.sessions.close(self.node, self.session);
-        self.dispatch.loads.set_session(self.session, Requests::new());
+        self.dispatch.loads.set_session(self.session, RequestCounts::new());
         self.dispatch.log_targets.session_ended(self.node, self.session);
-        self.dispatch.usage.forget(self.node, self.session);
+        self.dispatch.usage.remove_session(self.node, self.session);
     }
 }

@@ -1,4 +1,4 @@
-//! Which nodes have a session with this manager, and each session's mailbox.
+//! The table of this manager's worker sessions, with a mailbox for each session.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -9,61 +9,61 @@ use cluster_model::{NodeId, TaskId};
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use tokio::sync::{Notify, mpsc, watch};
 
-/// Requests waiting for one worker; more are refused.
-const REQUESTS: usize = 64;
-const TAKEN_OVER: &str = "a newer session of this node took over";
+/// Maximum number of queued requests per worker. Further requests are refused.
+const REQUEST_QUEUE_CAPACITY: usize = 64;
+const SUPERSEDED_REASON: &str = "a newer session of this node took over";
 
-/// What others leave for a session to look at.
-pub struct Mailbox {
+/// Passes wake-ups, dirty tasks and requests from other components to a session.
+pub struct SessionMailbox {
     pub session: u64,
-    /// The count of starts of the worker process that has this session.
+    /// The boot counter of the worker process that owns this session.
     pub boot: u64,
-    opened: Instant,
+    opened_at: Instant,
     dirty: Mutex<BTreeSet<TaskId>>,
     pub wake: Notify,
-    /// Why the session has to end.
-    closing: watch::Sender<Option<&'static str>>,
-    /// Requests for the worker are put here.
+    /// Holds the reason once the session has to end.
+    close_reason: watch::Sender<Option<&'static str>>,
+    /// The queue of requests for the worker.
     pub requests: mpsc::Sender<Out>,
-    pub knows: Knows,
+    pub supports: SupportedRequests,
 }
 
-/// What a worker can be asked; older releases answer less.
+/// The kinds of request that a worker supports. Older releases support fewer.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Knows {
+pub struct SupportedRequests {
     pub image_requests: bool,
     pub exec: bool,
-    /// In logs, and in the last lines of others.
+    /// Whether the worker can search logs, and serve the last lines of other workers.
     pub search: bool,
 }
 
-impl Mailbox {
+impl SessionMailbox {
     /// Takes the tasks that changed since the last call.
     pub fn take_dirty(&self) -> BTreeSet<TaskId> {
         std::mem::take(&mut *lock(&self.dirty))
     }
 
-    /// Resolves, with the reason, when somebody wants the session to end.
+    /// Resolves with the reason when the session is asked to end.
     pub async fn closed(&self) -> &'static str {
-        let mut closing = self.closing.subscribe();
+        let mut closing = self.close_reason.subscribe();
         match closing.wait_for(Option::is_some).await.map(|reason| *reason) {
             Ok(Some(reason)) => reason,
-            // The sender lives as long as `self`, and a reason was waited for.
+            // Unreachable: the sender lives as long as `self`, and the wait ends only with a reason.
             _ => std::future::pending().await,
         }
     }
 
     fn close(&self, reason: &'static str) {
-        self.closing.send_replace(Some(reason));
+        self.close_reason.send_replace(Some(reason));
     }
 
     fn is_closing(&self) -> bool {
-        self.closing.borrow().is_some()
+        self.close_reason.borrow().is_some()
     }
 }
 
 pub struct SessionTable {
-    by_node: Mutex<HashMap<NodeId, Arc<Mailbox>>>,
+    by_node: Mutex<HashMap<NodeId, Arc<SessionMailbox>>>,
     /// Counts sessions that opened, to wake callers that wait for a worker.
     opened: watch::Sender<u64>,
 }
@@ -81,27 +81,27 @@ impl SessionTable {
         node: NodeId,
         session: u64,
         boot: u64,
-        knows: Knows,
-    ) -> (Arc<Mailbox>, mpsc::Receiver<Out>) {
-        let (requests, receiver) = mpsc::channel(REQUESTS);
-        let mailbox = Arc::new(Mailbox {
+        supports: SupportedRequests,
+    ) -> (Arc<SessionMailbox>, mpsc::Receiver<Out>) {
+        let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        let mailbox = Arc::new(SessionMailbox {
             session,
             boot,
-            opened: Instant::now(),
+            opened_at: Instant::now(),
             dirty: Mutex::default(),
             wake: Notify::new(),
-            closing: watch::Sender::new(None),
+            close_reason: watch::Sender::new(None),
             requests,
-            knows,
+            supports,
         });
         if let Some(older) = lock(&self.by_node).insert(node, mailbox.clone()) {
-            older.close(TAKEN_OVER);
+            older.close(SUPERSEDED_REASON);
         }
         self.opened.send_modify(|count| *count += 1);
         (mailbox, receiver)
     }
 
-    /// Forgets a session unless a newer one of the node has taken its place.
+    /// Removes a session, unless a newer session of the node has replaced it.
     pub fn close(&self, node: NodeId, session: u64) {
         let mut by_node = lock(&self.by_node);
         if by_node.get(&node).is_some_and(|mailbox| mailbox.session == session) {
@@ -109,10 +109,11 @@ impl SessionTable {
         }
     }
 
-    /// Closes at most `max` sessions that opened before a moment; returns how many.
-    pub fn close_opened_before(&self, moment: Instant, reason: &'static str, max: usize) -> usize {
+    /// Closes at most `max` sessions that opened before `cutoff`, and returns their number.
+    pub fn close_opened_before(&self, cutoff: Instant, reason: &'static str, max: usize) -> usize {
         let by_node = lock(&self.by_node);
-        let old = by_node.values().filter(|open| open.opened < moment && !open.is_closing());
+        let old =
+            by_node.values().filter(|mailbox| mailbox.opened_at < cutoff && !mailbox.is_closing());
         old.take(max).map(|mailbox| mailbox.close(reason)).count()
     }
 
@@ -120,33 +121,33 @@ impl SessionTable {
         lock(&self.by_node).len()
     }
 
-    pub fn get(&self, node: NodeId) -> Option<Arc<Mailbox>> {
+    pub fn get(&self, node: NodeId) -> Option<Arc<SessionMailbox>> {
         lock(&self.by_node).get(&node).cloned()
     }
 
-    /// The nodes whose workers can be asked about images here.
-    pub fn with_images(&self) -> Vec<NodeId> {
+    /// Returns the connected nodes whose workers support image requests.
+    pub fn nodes_supporting_images(&self) -> Vec<NodeId> {
         let by_node = lock(&self.by_node);
-        let able = by_node.iter().filter(|(_, mailbox)| mailbox.knows.image_requests);
-        able.map(|(node, _)| *node).collect()
+        let supporting = by_node.iter().filter(|(_, mailbox)| mailbox.supports.image_requests);
+        supporting.map(|(node, _)| *node).collect()
     }
 
-    /// Leaves a task for the node's session to look at.
-    pub fn mark(&self, node: NodeId, task: TaskId) {
+    /// Marks a task as dirty and wakes the node's session.
+    pub fn mark_dirty(&self, node: NodeId, task: TaskId) {
         if let Some(mailbox) = self.get(node) {
             lock(&mailbox.dirty).insert(task);
             mailbox.wake.notify_one();
         }
     }
 
-    /// Lets the node's session look at its node again.
+    /// Wakes the node's session, which then checks the state for changes.
     pub fn wake(&self, node: NodeId) {
         if let Some(mailbox) = self.get(node) {
             mailbox.wake.notify_one();
         }
     }
 
-    /// Lets every session look at the cluster again.
+    /// Wakes all sessions.
     pub fn wake_all(&self) {
         lock(&self.by_node).values().for_each(|mailbox| mailbox.wake.notify_one());
     }
@@ -161,9 +162,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_sessions_are_sent_away_a_few_at_a_time_and_each_once() {
+    fn old_sessions_are_closed_once_in_bounded_batches() {
         let table = SessionTable::default();
-        let open = |node| table.open(NodeId(node), node, 1, Knows::default()).0;
+        let open = |node| table.open(NodeId(node), node, 1, SupportedRequests::default()).0;
         let mut sessions: Vec<_> = (1..=5).map(open).collect();
         let opened = Instant::now();
         let before = std::iter::repeat_with(Instant::now).find(|now| *now > opened).unwrap();

@@ -1,7 +1,8 @@
-//! What the workers that have their session here measured last. It goes with the session, and never through Raft.
+//! The latest resource usage of the workers that have a session with this manager. It is dropped with the session, and
+//! never goes through Raft.
 //!
-//! While somebody watches, the workers concerned are asked to measure often. That ends by itself, so nobody has to say
-//! that they have left.
+//! While a client watches usage, the affected workers are asked to sample more often. That request expires, so clients
+//! need not unsubscribe.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -16,32 +17,32 @@ use tokio::time::Instant;
 
 use super::table::SessionTable;
 
-/// Older numbers are not shown: two rounds of measuring are missing.
-const AGE_MAX_MS: u64 = 25_000;
-/// How long a worker measures often after it was asked to. It is asked again when half of that is over.
-const WATCH: Duration = Duration::from_secs(12);
-/// How long the first numbers of a watch are waited for.
-pub const FIRST_NUMBERS: Duration = Duration::from_millis(700);
-/// Meanwhile. Waking at each of thousands of reports would cost more.
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
-/// Services, and tasks, that are kept of one worker.
-const SUMS_MAX: usize = 4096;
+/// Maximum age of a sample that is still shown. At this age, two sampling rounds are missing.
+const MAX_SAMPLE_AGE_MS: u64 = 25_000;
+/// Duration of fast sampling after a watch request. The request is renewed after half of this time.
+const WATCH_DURATION: Duration = Duration::from_secs(12);
+/// Timeout for the first samples of a watch.
+pub const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_millis(700);
+/// Poll interval while waiting for the first samples. Waking on each of thousands of reports would cost more.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of services, and of tasks, whose usage is kept per worker.
+const MAX_ITEMS_PER_WORKER: usize = 4096;
 
 pub struct UsageTable {
     sessions: Arc<SessionTable>,
-    nodes: Mutex<HashMap<NodeId, Entry>>,
+    nodes: Mutex<HashMap<NodeId, UsageEntry>>,
 }
 
 #[derive(Default)]
-struct Entry {
+struct UsageEntry {
     session: u64,
-    /// With its arrival. Its services are sorted by id.
+    /// The latest sample and its arrival time. Its services are sorted by id.
     last: Option<(Instant, Usage)>,
-    /// When the worker was last asked to measure often, and when by task.
-    asked: Option<Instant>,
-    asked_by_task: Option<Instant>,
-    /// When a watch began that has no numbers yet, and whether it is by task.
-    awaited: Option<(Instant, bool)>,
+    /// When fast sampling was last requested, and when it was last requested per task.
+    requested_at: Option<Instant>,
+    requested_by_task_at: Option<Instant>,
+    /// Start time of a watch that has no sample yet, and whether that watch is per task.
+    pending_watch: Option<(Instant, bool)>,
 }
 
 impl UsageTable {
@@ -51,38 +52,39 @@ impl UsageTable {
 
     pub fn record(&self, node: NodeId, session: u64, mut usage: Usage) {
         for sums in [&mut usage.services, &mut usage.tasks] {
-            sums.truncate(SUMS_MAX);
+            sums.truncate(MAX_ITEMS_PER_WORKER);
             sums.shrink_to_fit();
         }
         usage.services.sort_unstable_by_key(|sum| sum.id);
         let mut nodes = lock(&self.nodes);
-        let entry = entry(&mut nodes, node, session);
-        entry.awaited.take_if(|(_, by_task)| usage.by_task || !*by_task);
+        let entry = session_entry(&mut nodes, node, session);
+        entry.pending_watch.take_if(|(_, by_task)| usage.by_task || !*by_task);
         entry.last = Some((Instant::now(), usage));
     }
 
-    /// The session has ended. The worker repeats its numbers in the next one.
-    pub fn forget(&self, node: NodeId, session: u64) {
+    /// Drops the usage of a session that has ended. The worker resends it in its next session.
+    pub fn remove_session(&self, node: NodeId, session: u64) {
         let mut nodes = lock(&self.nodes);
         if nodes.get(&node).is_some_and(|entry| entry.session == session) {
             nodes.remove(&node);
         }
     }
 
-    /// Takes at most [`FIRST_NUMBERS`].
+    /// Returns the latest usage of the requested nodes. Waits at most [`FIRST_SAMPLE_TIMEOUT`] for a new watch.
     pub async fn collect(&self, request: &CollectUsageRequest) -> CollectUsageResponse {
-        let asked = || request.node_ids.iter().copied().map(NodeId);
+        let node_ids = || request.node_ids.iter().copied().map(NodeId);
         if request.watch {
             let by_task = !request.task_ids.is_empty();
-            asked().for_each(|node| self.watch(node, by_task));
-            let until = Instant::now() + FIRST_NUMBERS;
-            while Instant::now() < until && asked().any(|node| self.awaits(node)) {
-                tokio::time::sleep(LOOK_PERIOD).await;
+            node_ids().for_each(|node| self.watch(node, by_task));
+            let deadline = Instant::now() + FIRST_SAMPLE_TIMEOUT;
+            while Instant::now() < deadline && node_ids().any(|node| self.awaits_first_sample(node))
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         let tasks: HashSet<u64> = request.task_ids.iter().copied().collect();
-        // A lock for each node: sessions must not wait for all of this.
-        let fresh = |node: NodeId| {
+        // Lock once per node, so that sessions are not blocked for the whole request.
+        let fresh_sample = |node: NodeId| {
             let nodes = lock(&self.nodes);
             let (arrived, usage) = nodes.get(&node)?.last.as_ref()?;
             let age_ms = usage.age_ms.saturating_add(arrived.elapsed().as_millis() as u64);
@@ -92,46 +94,51 @@ impl UsageTable {
                 tasks: usage.tasks.iter().filter(|sum| tasks.contains(&sum.id)).copied().collect(),
                 ..*usage
             };
-            (age_ms <= AGE_MAX_MS).then_some((node.0, usage))
+            (age_ms <= MAX_SAMPLE_AGE_MS).then_some((node.0, usage))
         };
-        CollectUsageResponse { nodes: asked().filter_map(fresh).collect() }
+        CollectUsageResponse { nodes: node_ids().filter_map(fresh_sample).collect() }
     }
 
     fn watch(&self, node: NodeId, by_task: bool) {
-        // First: a session that ends now is forgotten only after this, and leaves no entry behind.
+        // Lock first: a session that ends now is then removed after this call, and leaves no entry behind.
         let mut nodes = lock(&self.nodes);
         let Some(mailbox) = self.sessions.get(node) else { return };
-        let entry = entry(&mut nodes, node, mailbox.session);
-        let since = if by_task { entry.asked_by_task } else { entry.asked }.map(|at| at.elapsed());
-        if since.is_some_and(|since| since < WATCH / 2) {
+        let entry = session_entry(&mut nodes, node, mailbox.session);
+        let elapsed = if by_task { entry.requested_by_task_at } else { entry.requested_at }
+            .map(|at| at.elapsed());
+        if elapsed.is_some_and(|elapsed| elapsed < WATCH_DURATION / 2) {
             return;
         }
-        let watch = WatchUsage { for_ms: WATCH.as_millis() as u32, by_task };
-        // A worker that does not read is asked at the next call.
+        let watch = WatchUsage { for_ms: WATCH_DURATION.as_millis() as u32, by_task };
+        // If the queue is full, the next call retries.
         if mailbox.requests.try_send(Out::WatchUsage(watch)).is_err() {
             return;
         }
         let now = Instant::now();
-        entry.asked = Some(now);
+        entry.requested_at = Some(now);
         if by_task {
-            entry.asked_by_task = Some(now);
+            entry.requested_by_task_at = Some(now);
         }
-        if since.is_none_or(|since| since >= WATCH) {
-            entry.awaited = Some((now, by_task));
+        if elapsed.is_none_or(|elapsed| elapsed >= WATCH_DURATION) {
+            entry.pending_watch = Some((now, by_task));
         }
     }
 
-    fn awaits(&self, node: NodeId) -> bool {
-        let awaited = lock(&self.nodes).get(&node).and_then(|entry| entry.awaited);
-        awaited.is_some_and(|(since, _)| since.elapsed() < FIRST_NUMBERS)
+    fn awaits_first_sample(&self, node: NodeId) -> bool {
+        let pending_watch = lock(&self.nodes).get(&node).and_then(|entry| entry.pending_watch);
+        pending_watch.is_some_and(|(since, _)| since.elapsed() < FIRST_SAMPLE_TIMEOUT)
     }
 }
 
-/// What an earlier session was asked, the worker has forgotten.
-fn entry(nodes: &mut HashMap<NodeId, Entry>, node: NodeId, session: u64) -> &mut Entry {
+/// Returns the node's entry. A new session resets it, because the worker forgets watches with the session.
+fn session_entry(
+    nodes: &mut HashMap<NodeId, UsageEntry>,
+    node: NodeId,
+    session: u64,
+) -> &mut UsageEntry {
     let entry = nodes.entry(node).or_default();
     if entry.session != session {
-        *entry = Entry { session, ..Entry::default() };
+        *entry = UsageEntry { session, ..UsageEntry::default() };
     }
     entry
 }

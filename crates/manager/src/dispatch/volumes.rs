@@ -1,4 +1,5 @@
-//! What a worker has to know of volumes: what its tasks get, and what it has to do beside them.
+//! Builds the volume information for a worker: the volumes of its tasks, and its background work on volumes. Also
+//! measures parts and records the workers' volume reports.
 
 mod backup_sets;
 mod index;
@@ -10,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster_model::ClusterVersion;
-use cluster_model::volume::moving::{Copied, Sending};
-use cluster_model::volume::protection::Form;
+use cluster_model::volume::protection::StorageKind;
+use cluster_model::volume::transfer::{TransferPass, TransferReport};
 use cluster_model::volume::{Part, PartCopy, PartName, Volume};
 use cluster_model::{Command, NodeId, State, Task};
 use cluster_pb::dispatcher::v1 as pb;
@@ -19,78 +20,82 @@ use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_planner::transfers;
 use cluster_raft::RaftNode;
 
-use super::Dispatch;
+use super::DispatchState;
 use super::images::{ImageRequests, with_digest};
 use crate::store;
 pub(super) use index::{NodeVolumes, VolumeIndex};
 pub(super) use isolation::{is_hidden, tasks_awaiting_restore};
-use protection::Named;
-pub use protection::{repository, wake_protected};
+use protection::NamedPart;
+pub use protection::{nodes_to_wake, repository};
 
-/// A listing of volumes waits this long for the slowest node.
-const MEASURING: Duration = Duration::from_secs(2);
+/// Time that a volume listing waits for the slowest node.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each node of a request receives the parts of all its nodes, so one request for all would take quadratic time.
 const NODES_PER_REQUEST: usize = 8;
 
-/// By the volume's name, part and epoch. Volumes that one command made have the same id.
-pub type Measured = BTreeMap<(String, PartName, u64), pb::MeasuredPart>;
+/// Measurements by volume name, part and epoch. The key is not the volume id, because volumes that one command created
+/// have the same id.
+pub type PartMeasurements = BTreeMap<(String, PartName, u64), pb::MeasuredPart>;
 
-pub fn of_task(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
+pub fn task_volumes(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
     let Some(service) = state.service(task.service) else { return Vec::new() };
     let spec = service.task_spec(task.revision);
     let Some(spec) = spec.filter(|spec| state.uses_volume_objects(spec)) else { return Vec::new() };
-    let kept = state.parts_of_task(task).map(|(name, volume, part, kept)| pb::TaskVolume {
+    let stored = state.parts_of_task(task).map(|(name, volume, part, stored)| pb::TaskVolume {
         name: name.to_owned(),
-        copy: Some(copy(&volume.copy(name, part, kept.epoch))),
-        written: kept.written,
-        alone: volume.is_written_alone(service) && spec.writes_volume(name),
-        size_bytes: volume.spec.size_of(kept.form),
-        btrfs: kept.is_btrfs(),
+        copy: Some(part_copy(&volume.copy(name, part, stored.epoch))),
+        written: stored.written,
+        alone: volume.is_single_writer(service) && spec.writes_volume(name),
+        size_bytes: volume.spec.size_limit(stored.form),
+        btrfs: stored.is_btrfs(),
         ..pb::TaskVolume::default()
     });
     let mounted = spec.volumes().filter_map(|name| {
-        let volume: &Volume = state.volume(name).filter(|volume| volume.spec.is_mounted())?;
+        let volume: &Volume = state.volume(name).filter(|volume| volume.spec.is_external())?;
         let (name, options) = (name.to_owned(), volume.spec.options.clone());
         Some(pb::TaskVolume { name, options, ..pb::TaskVolume::default() })
     });
-    kept.chain(mounted).collect()
+    stored.chain(mounted).collect()
 }
 
-pub(super) fn work(state: &State, node: NodeId, volumes: &NodeVolumes) -> pb::VolumeWork {
-    let discard = state.discards().filter(|(of, _)| *of == node);
+pub(super) fn build_work(state: &State, node: NodeId, volumes: &NodeVolumes) -> pb::VolumeWork {
+    let discard = state.discards().filter(|(owner, _)| *owner == node);
     let mut work = pb::VolumeWork {
-        discard: discard.map(|(_, of)| copy(of)).collect(),
-        sizes: sizes(state, node, volumes),
+        discard: discard.map(|(_, discarded)| part_copy(discarded)).collect(),
+        sizes: sized_parts(state, node, volumes),
         ..pb::VolumeWork::default()
     };
     if volumes.has_transfers(state) {
-        work.send = state.sendings(node).filter_map(|sending| send(state, &sending)).collect();
-        work.receive = receive(state, node);
+        work.send = state
+            .due_transfer_passes(node)
+            .filter_map(|sending| outgoing_transfer(state, &sending))
+            .collect();
+        work.receive = incoming_transfers(state, node);
     }
     if state.has_had_protection() {
-        protection::add(state, node, volumes, &mut work);
+        protection::add_work(state, node, volumes, &mut work);
         backup_sets::add_partners(state, &mut work.restore);
         work.isolate = isolation::isolated_tasks(state, node, volumes);
     }
     work
 }
 
-fn receive(state: &State, node: NodeId) -> Vec<pb::ReceivePart> {
-    let coming = state.transfers().filter(|(.., transfer)| transfer.to == node);
-    let receive = coming.map(|(name, volume, part, kept, transfer)| pb::ReceivePart {
+fn incoming_transfers(state: &State, node: NodeId) -> Vec<pb::ReceivePart> {
+    let incoming = state.transfers().filter(|(.., transfer)| transfer.to == node);
+    let orders = incoming.map(|(name, volume, part, record, transfer)| pb::ReceivePart {
         ticket: transfer.ticket,
-        to: Some(copy(&volume.copy(name, part, transfer.epoch))),
+        to: Some(part_copy(&volume.copy(name, part, transfer.epoch))),
         size_bytes: volume.spec.size_bytes,
-        from_node_id: transfer.from(kept).to_string(),
-        images: images_of(state, kept, node),
-        btrfs: transfer.form == Some(Form::Btrfs),
+        from_node_id: transfer.source_node(record).to_string(),
+        images: images_for_part(state, record, node),
+        btrfs: transfer.form == Some(StorageKind::Btrfs),
     });
-    receive.collect()
+    orders.collect()
 }
 
-/// What the tasks that have a part would need on another node.
-fn images_of(state: &State, part: &Part, node: NodeId) -> Vec<String> {
-    let specs = state.followers(part, node).filter_map(|task| {
+/// Returns the images that the tasks of a part would need on `node`.
+fn images_for_part(state: &State, part: &Part, node: NodeId) -> Vec<String> {
+    let specs = state.tasks_following_part(part, node).filter_map(|task| {
         let service = state.service(task.service)?;
         service.task_spec(task.revision)
     });
@@ -98,44 +103,48 @@ fn images_of(state: &State, part: &Part, node: NodeId) -> Vec<String> {
     images.into_iter().collect()
 }
 
-/// What the data takes on its nodes, as far as they answer soon.
-pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
-    ask_sizes(workers, parts_by_node(state, false)).await
+/// Measures the disk usage of parts, on the nodes that respond in time.
+pub async fn measure(workers: &ImageRequests, state: &State) -> PartMeasurements {
+    request_measurements(workers, parts_by_node(state, false)).await
 }
 
-/// Measures only the parts that have a size. That is cheap, because their nodes need not count files.
-pub async fn measure_sized(workers: &ImageRequests, state: &State) -> Measured {
-    ask_sizes(workers, parts_by_node(state, true)).await
+/// Measures only the parts that have a size limit. That is cheap, because their nodes need not count files.
+pub async fn measure_sized(workers: &ImageRequests, state: &State) -> PartMeasurements {
+    request_measurements(workers, parts_by_node(state, true)).await
 }
 
 fn parts_by_node(state: &State, only_sized: bool) -> Vec<(NodeId, Vec<pb::SizedPart>)> {
-    let kept = protection::parts(state).flat_map(|part| {
-        let Named { volume, kept, .. } = part;
-        let own = (kept.epoch > 0 && !kept.lost).then_some((kept.home, kept.epoch));
+    let copies = protection::all_parts(state).flat_map(|part| {
+        let NamedPart { volume, record: kept, .. } = part;
+        let primary = (kept.epoch > 0 && !kept.lost).then_some((kept.home, kept.epoch));
         let second = kept.second.as_ref().map(|second| (second.node, second.epoch));
-        let there = own.into_iter().chain(second).filter(|(node, _)| !state.is_down(*node));
-        there.map(move |(node, epoch)| {
-            let (copy, size_bytes) = (part.copy(epoch), volume.spec.size_of(kept.form));
+        let reachable = primary.into_iter().chain(second).filter(|(node, _)| !state.is_down(*node));
+        reachable.map(move |(node, epoch)| {
+            let (copy, size_bytes) = (part.copy_at(epoch), volume.spec.size_limit(kept.form));
             (node, pb::SizedPart { copy, size_bytes, ..pb::SizedPart::default() })
         })
     });
     let mut by_node = BTreeMap::<NodeId, Vec<pb::SizedPart>>::new();
-    for (node, part) in kept.filter(|(_, part)| !only_sized || part.size_bytes > 0) {
+    for (node, part) in copies.filter(|(_, part)| !only_sized || part.size_bytes > 0) {
         by_node.entry(node).or_default().push(part);
     }
     by_node.into_iter().collect()
 }
 
-async fn ask_sizes(workers: &ImageRequests, parts: Vec<(NodeId, Vec<pb::SizedPart>)>) -> Measured {
+async fn request_measurements(
+    workers: &ImageRequests,
+    parts: Vec<(NodeId, Vec<pb::SizedPart>)>,
+) -> PartMeasurements {
     let mut requests = Vec::new();
     for chunk in parts.chunks(NODES_PER_REQUEST) {
         let (nodes, parts): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
         let ask = Some(Ask::Measure(pb::MeasureParts { parts: parts.concat() }));
         let request = pb::ImageRequest { ask, ..pb::ImageRequest::default() };
-        requests.push(async move { workers.ask_everywhere(&nodes, &request, MEASURING).await });
+        requests
+            .push(async move { workers.query_workers(&nodes, &request, MEASURE_TIMEOUT).await });
     }
-    let answers = futures::future::join_all(requests).await.into_iter().flatten();
-    let parts = answers.filter_map(|answer| answer.reply).flat_map(|reply| reply.parts);
+    let responses = futures::future::join_all(requests).await.into_iter().flatten();
+    let parts = responses.filter_map(|response| response.reply).flat_map(|reply| reply.parts);
     let measured = parts.filter_map(|part| {
         let copy = part.copy.as_ref()?;
         Some(((copy.volume.clone(), copy.part.parse().ok()?, copy.epoch), part))
@@ -143,83 +152,98 @@ async fn ask_sizes(workers: &ImageRequests, parts: Vec<(NodeId, Vec<pb::SizedPar
     measured.collect()
 }
 
-fn sizes(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPart> {
-    let here = volumes.parts(state).filter(|it| it.kept.home == node && it.kept.written);
-    let parts = here.map(|part| pb::SizedPart {
-        copy: part.copy(part.kept.epoch),
-        size_bytes: part.volume.spec.size_of(part.kept.form),
+fn sized_parts(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPart> {
+    let local = volumes.parts(state).filter(|part| part.record.home == node && part.record.written);
+    let parts = local.map(|part| pb::SizedPart {
+        copy: part.copy_at(part.record.epoch),
+        size_bytes: part.volume.spec.size_limit(part.record.form),
         snapshots: part.volume.spec.protection.snapshots_kept(),
-        known_snapshots: part.kept.snapshots.iter().map(|snapshot| snapshot.number).collect(),
-        asides: part.asides(node),
-        removed_asides: part.kept.removed_asides.clone(),
+        known_snapshots: part.record.snapshots.iter().map(|snapshot| snapshot.number).collect(),
+        asides: part.set_aside_numbers(node),
+        removed_asides: part.record.removed_asides.clone(),
     });
     parts.filter(|part| part.size_bytes > 0).collect()
 }
 
-/// None while the receiving node cannot take it.
-fn send(state: &State, sending: &Sending<'_>) -> Option<pb::SendPart> {
+/// Encodes an outgoing transfer. Returns `None` while the receiving node cannot accept it.
+fn outgoing_transfer(state: &State, sending: &TransferPass<'_>) -> Option<pb::SendPart> {
     let transfer = sending.transfer;
     let to = state.node(transfer.to)?;
     if !to.supports(ClusterVersion::V0_2) {
         return None;
     }
-    let (volume, kept) = (sending.of, sending.part);
-    let part = Named { name: sending.volume, volume, part: sending.name, kept };
-    let of = |epoch| part.copy(epoch);
-    let is_converted = volume.form(kept) != volume.spec.form(transfer.form);
+    let (volume, record) = (sending.volume, sending.part);
+    let part = NamedPart {
+        volume_name: sending.volume_name,
+        volume,
+        part_name: sending.part_name,
+        record,
+    };
+    let copy_at = |epoch| part.copy_at(epoch);
+    let is_converted = volume.part_storage(record) != volume.spec.form(transfer.form);
     Some(pb::SendPart {
         ticket: transfer.ticket,
-        from: of(sending.part.epoch),
+        from: copy_at(sending.part.epoch),
         path: transfer.source.as_ref().map(|source| source.path.clone()).unwrap_or_default(),
-        to: of(transfer.epoch),
+        to: copy_at(transfer.epoch),
         node_id: transfer.to.to_string(),
         address: to.description.address.clone(),
         mesh_port: to.description.mesh_port.into(),
-        last: sending.last,
-        size_bytes: volume.spec.size_of(kept.form),
-        written: kept.written,
-        btrfs: kept.is_btrfs(),
-        stored: is_converted.then(|| part.stored(transfer.epoch, transfer.form)),
+        last: sending.is_final,
+        size_bytes: volume.spec.size_limit(record.form),
+        written: record.written,
+        btrfs: record.is_btrfs(),
+        stored: is_converted.then(|| part.stored_copy(transfer.epoch, transfer.form)),
     })
 }
 
-fn copy(copy: &PartCopy) -> pb::PartCopy {
+/// Converts the identity of a copy to its protobuf form.
+fn part_copy(part_copy: &PartCopy) -> pb::PartCopy {
     pb::PartCopy {
-        volume: copy.volume.clone(),
-        volume_id: copy.volume_id,
-        part: copy.part.to_string(),
-        epoch: copy.epoch,
+        volume: part_copy.volume.clone(),
+        volume_id: part_copy.volume_id,
+        part: part_copy.part.to_string(),
+        epoch: part_copy.epoch,
     }
 }
 
-/// Records what a worker did. It repeats its report until the work that it is sent reflects it.
-pub async fn record(dispatch: &Dispatch, node: NodeId, report: pb::VolumeReport) {
-    let Dispatch { raft, clock, volumes, .. } = dispatch;
+/// Records a worker's volume report. The worker resends the report until the work that it receives reflects it.
+pub async fn record_report(dispatch: &DispatchState, node: NodeId, report: pb::VolumeReport) {
+    let DispatchState { raft, clock, volumes, .. } = dispatch;
     let at_ms = clock.now_ms();
-    let changes = raft.look(|view| {
-        let volumes = volumes.of_node(&view.state, node);
-        reports::changes(&view.state, node, &volumes, &report, at_ms)
+    let changes = raft.with_view(|view| {
+        let volumes = volumes.for_node(&view.state, node);
+        reports::to_changes(&view.state, node, &volumes, &report, at_ms)
     });
     let changes = changes.into_iter().map(|change| Command::ChangeData { change, at_ms });
-    for command in changes.chain(moved(raft, node, report, at_ms)).collect::<Vec<_>>() {
+    for command in changes.chain(transfer_command(raft, node, report, at_ms)).collect::<Vec<_>>() {
         if let Err(failure) = store::propose(raft, command).await {
-            tracing::debug!(node_id = %node, reason = %failure, "could not record a volume report; the worker repeats it");
+            tracing::debug!(node_id = %node, reason = %failure, "failed to record a volume report; the worker will resend it");
         }
     }
 }
 
-/// What a report says of moves and discards, if anything.
-fn moved(raft: &RaftNode, node: NodeId, report: pb::VolumeReport, at_ms: u64) -> Option<Command> {
+/// Returns the command that records the report's moves and discards, if there are any.
+fn transfer_command(
+    raft: &RaftNode,
+    node: NodeId,
+    report: pb::VolumeReport,
+    at_ms: u64,
+) -> Option<Command> {
     if report.copied.is_empty() && report.discarded.is_empty() {
         return None;
     }
     let copied = {
-        // Kept no longer than that: it keeps alive what changes after it.
+        // Hold the state only in this block: it keeps outdated data in memory.
         let state = raft.view().state;
         let copied = report.copied.into_iter().map(|copied| {
             let pb::CopiedPart { ticket, last, error } = copied;
             let error = Some(error).filter(|error| !error.is_empty());
-            Copied { ticket, last, error: error.or_else(|| objection(&state, ticket)) }
+            TransferReport {
+                ticket,
+                last,
+                error: error.or_else(|| transfer_blocker(&state, ticket)),
+            }
         });
         transfers::outcomes_to_record(&state, &copied.collect::<Vec<_>>())
     };
@@ -233,9 +257,10 @@ fn moved(raft: &RaftNode, node: NodeId, report: pb::VolumeReport, at_ms: u64) ->
     Some(Command::RecordVolumes { node, copied, discarded: discarded.collect(), at_ms })
 }
 
-/// The tasks that use the part are stopped next, which must not happen if the other node cannot run them any more.
-fn objection(state: &State, ticket: u64) -> Option<String> {
+/// Returns why the destination of a transfer can no longer run the part's tasks. These tasks are stopped next, which
+/// must not happen in that case.
+fn transfer_blocker(state: &State, ticket: u64) -> Option<String> {
     let mut open = state.transfers().filter(|(.., transfer)| !transfer.closed);
     let (volume, _, part, _, transfer) = open.find(|(.., transfer)| transfer.ticket == ticket)?;
-    transfers::objection(state, volume, part, transfer.to)
+    transfers::destination_misfit(state, volume, part, transfer.to)
 }

@@ -1,54 +1,54 @@
-//! Looks for troubles every second, records the messages about them, and has a courier for each target.
+//! Evaluates alerts every second, records their messages, and runs a sender for each alert target.
 //!
-//! The planner decides what is said to whom. A message is in the state before it is sent and until its delivery is
-//! recorded, so the next leader sends what this one did not, or repeats it under the same id. In a cluster without a
-//! target nothing runs.
+//! The planner decides which messages go to which target. A message is stored in the state before it is sent, and stays
+//! there until its delivery is recorded. The next leader therefore sends undelivered messages, and any duplicate has
+//! the same id. Nothing runs in a cluster without an alert target.
 
 pub mod channel;
-mod courier;
-mod lines;
+mod last_lines;
 mod mail;
 mod render;
+mod sender;
 mod webhook;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster_model::alerts::{AlertChange, Warning};
+use cluster_model::alerts::{AlertChange, ClusterWarning};
 use cluster_model::monitoring::MonitoringChange;
 use cluster_model::{Command, State};
-use cluster_planner::Now;
-use cluster_planner::alerts::Lookout;
-use cluster_wire::Failure;
+use cluster_planner::PlanTime;
+use cluster_planner::alerts::AlertEvaluator;
+use cluster_wire::ApiError;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use self::channel::Route;
-use self::courier::Courier;
-use self::lines::Lines;
-use crate::context::Context;
-use crate::ids::mint;
-use crate::warnings::{self, Measurements};
+use self::channel::DeliveryConfig;
+use self::last_lines::LastLinesCache;
+use self::sender::AlertSender;
+use crate::context::ManagerContext;
+use crate::ids::random_id;
+use crate::warnings::{self, WorkerMeasurements};
 
-pub use render::Letter;
+pub use render::Notification;
 
-const PERIOD: Duration = Duration::from_secs(1);
-/// Warnings count after a minute, and take longer to gather.
-const WARNINGS_PERIOD: Duration = Duration::from_secs(5);
-/// Workers are asked for measurements once in this many periods.
-const PERIODS_PER_MEASUREMENT: u32 = 3;
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
+/// Warnings are gathered less often: they raise an alert only after a minute, and are more expensive to compute.
+const WARNINGS_INTERVAL: Duration = Duration::from_secs(5);
+/// Measurements are requested from the workers once in this many warning intervals.
+const INTERVALS_PER_MEASUREMENT: u32 = 3;
 
-/// Of one term of leadership. Dropping it ends the loop and its couriers.
+/// Owns the alert loop for one term of leadership. Dropping it stops the loop and its senders.
 #[derive(Default)]
-pub struct Alerting(JoinSet<()>);
+pub struct AlertLoop(JoinSet<()>);
 
-impl Alerting {
-    /// Starts the loop if there are targets and it does not run. To be called about every second.
-    pub fn look(&mut self, context: &Context, state: &State) {
+impl AlertLoop {
+    /// Starts the loop if there are targets and it is not running. Call this about every second.
+    pub fn ensure_running(&mut self, context: &ManagerContext, state: &State) {
         if let Some(Err(error)) = self.0.try_join_next() {
-            tracing::error!(%error, "the loop of alerts begins anew");
+            tracing::error!(%error, "the alert loop failed; restarting it");
         }
         if self.0.is_empty() && !state.monitoring().alerts.targets.is_empty() {
             self.0.spawn(run(context.clone()));
@@ -56,22 +56,28 @@ impl Alerting {
     }
 }
 
-pub async fn change(context: &Context, change: AlertChange) -> Result<(), Failure> {
+/// Proposes a change to the alert state, and waits until it is applied.
+pub async fn change(context: &ManagerContext, change: AlertChange) -> Result<(), ApiError> {
     let (change, at_ms) = (MonitoringChange::Alerts(change), context.clock.now_ms());
     context.propose(Command::ChangeMonitoring { change, at_ms }).await.map(drop)
 }
 
-/// For the planner, on any manager.
-pub fn now(context: &Context) -> Now {
+/// Returns the current time as the planner needs it. This works on any manager.
+pub fn planner_now(context: &ManagerContext) -> PlanTime {
     let clock = context.clock.reading();
-    let leads_since = context.wellbeing.leads_since().unwrap_or_else(Instant::now);
+    let leads_since = context.health.leader_since().unwrap_or_else(Instant::now);
     let (date_ms, leads_since_ms) = (context.clock.date_ms(), clock.at_ms(leads_since));
-    Now { ms: clock.now_ms(), date_ms, leads_since_ms, set: clock.set }
+    PlanTime {
+        ms: clock.now_ms(),
+        wall_ms: date_ms,
+        leader_since_ms: leads_since_ms,
+        adjustment: clock.last_adjustment,
+    }
 }
 
-/// Ends with the last target.
-async fn run(context: Context) {
-    // A worker that is slow to answer must not delay the alert about a service.
+/// Runs until the last target is removed.
+async fn run(context: ManagerContext) {
+    // Warnings are gathered concurrently, so that a slow worker does not delay an alert about a service.
     let (sender, warnings) = watch::channel(Arc::default());
     tokio::select! {
         () = gather_warnings(&context, sender) => {}
@@ -79,74 +85,80 @@ async fn run(context: Context) {
     }
 }
 
-async fn gather_warnings(context: &Context, sender: watch::Sender<Arc<Vec<Warning>>>) {
-    let mut measurements = Measurements::default();
+async fn gather_warnings(
+    context: &ManagerContext,
+    sender: watch::Sender<Arc<Vec<ClusterWarning>>>,
+) {
+    let mut measurements = WorkerMeasurements::default();
     loop {
         measurements.refresh(context).await;
-        for _ in 0..PERIODS_PER_MEASUREMENT {
+        for _ in 0..INTERVALS_PER_MEASUREMENT {
             match warnings::gather(context, &measurements, false).await {
                 Ok(gathered) => drop(sender.send_replace(Arc::new(gathered))),
                 Err(failure) => tracing::error!(reason = %failure, "failed to compute warnings"),
             }
-            sleep(WARNINGS_PERIOD).await;
+            sleep(WARNINGS_INTERVAL).await;
         }
     }
 }
 
-async fn evaluate(context: Context, warnings: watch::Receiver<Arc<Vec<Warning>>>) {
-    let began = Instant::now();
-    let (mut lookout, mut couriers) = (Lookout::default(), Couriers::default());
+async fn evaluate(context: ManagerContext, warnings: watch::Receiver<Arc<Vec<ClusterWarning>>>) {
+    let started = Instant::now();
+    let (mut evaluator, mut senders) = (AlertEvaluator::default(), AlertSenders::default());
     loop {
         let warnings = warnings.borrow().clone();
-        let (state, now) = (context.raft.view().state, now(&context));
+        let (state, now) = (context.raft.view().state, planner_now(&context));
         if state.monitoring().alerts.targets.is_empty() {
             return;
         }
-        let uptime_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let looking = context.background.run(move || {
-            let record = lookout.plan(&state, &warnings, now, uptime_ms, &mut mint);
-            (lookout, record)
+        let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let evaluation = context.background.run(move || {
+            let record = evaluator.plan(&state, &warnings, now, uptime_ms, &mut random_id);
+            (evaluator, record)
         });
         let record;
-        (lookout, record) = looking.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "troubles were not looked for");
+        (evaluator, record) = evaluation.await.unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to evaluate alerts");
             Default::default()
         });
         if let Some(record) = record
             && let Err(failure) = change(&context, AlertChange::Record(Box::new(record))).await
         {
-            tracing::warn!(reason = %failure, "troubles are not recorded yet");
+            tracing::warn!(reason = %failure, "failed to record alerts");
         }
-        couriers.follow(&context);
-        sleep(PERIOD).await;
+        senders.reconcile(&context);
+        sleep(EVALUATION_INTERVAL).await;
     }
 }
 
 #[derive(Default)]
-struct Couriers {
+struct AlertSenders {
     tasks: JoinSet<()>,
-    /// By target.
-    running: BTreeMap<String, (Route, AbortHandle)>,
-    lines: Lines,
+    /// The running senders, by target name.
+    running: BTreeMap<String, (DeliveryConfig, AbortHandle)>,
+    lines: LastLinesCache,
     wake: watch::Sender<()>,
 }
 
-impl Couriers {
-    /// A target whose settings were mended gets a new courier, which tries at once.
-    fn follow(&mut self, context: &Context) {
+impl AlertSenders {
+    /// Starts and stops senders to match the targets. A target whose settings changed gets a new sender, which retries
+    /// immediately.
+    fn reconcile(&mut self, context: &ManagerContext) {
         while self.tasks.try_join_next().is_some() {}
         let state = context.raft.view().state;
         let alerts = &state.monitoring().alerts;
-        self.lines.follow(context, alerts, &mut self.tasks);
+        self.lines.prefetch(context, alerts, &mut self.tasks);
         let mut before = std::mem::take(&mut self.running);
         for (name, target) in &alerts.targets {
-            let route = Route::of(&state, &target.spec);
-            let is_same = |(old, task): &(Route, AbortHandle)| *old == route && !task.is_finished();
-            let kept = before.get(name).is_some_and(is_same).then(|| before.remove(name)).flatten();
-            let running = kept.unwrap_or_else(|| {
-                let courier = Courier::new(context.clone(), name.clone(), route.clone());
-                let running = courier.run(self.lines.clone(), self.wake.subscribe());
-                (route, self.tasks.spawn(running))
+            let config = DeliveryConfig::from_spec(&state, &target.spec);
+            let is_same =
+                |(old, task): &(DeliveryConfig, AbortHandle)| *old == config && !task.is_finished();
+            let reused =
+                before.get(name).is_some_and(is_same).then(|| before.remove(name)).flatten();
+            let running = reused.unwrap_or_else(|| {
+                let sender = AlertSender::new(context.clone(), name.clone(), config.clone());
+                let running = sender.run(self.lines.clone(), self.wake.subscribe());
+                (config, self.tasks.spawn(running))
             });
             self.running.insert(name.clone(), running);
         }

@@ -5,22 +5,23 @@ use std::time::Duration;
 use cluster_model::Command;
 use cluster_model::monitoring::MonitoringChange;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-const PERIOD: Duration = Duration::from_secs(1);
-/// A look at more waiting tasks would hold up the thread that serves workers.
-const WAITING_FEW: usize = 1000;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// With more unassigned tasks than this, the scan runs in the background, so that it does not block the thread that
+/// serves workers.
+const MAX_INLINE_TASKS: usize = 1000;
 
-pub async fn run(context: Context, term: u64) -> anyhow::Result<()> {
+pub async fn run(context: ManagerContext, term: u64) -> anyhow::Result<()> {
     loop {
-        if let Err(failure) = look(&context, term).await {
-            tracing::debug!(reason = %failure, "events are recorded later");
+        if let Err(failure) = record_events(&context, term).await {
+            tracing::debug!(reason = %failure, "failed to record events; will retry");
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(context: &Context, term: u64) -> Result<(), cluster_wire::Failure> {
+async fn record_events(context: &ManagerContext, term: u64) -> Result<(), cluster_wire::ApiError> {
     let at_ms = context.clock.now_ms();
     let begin = Command::ChangeMonitoring { change: MonitoringChange::BeginEvents, at_ms };
     let state = context.raft.view().state;
@@ -28,10 +29,11 @@ async fn look(context: &Context, term: u64) -> Result<(), cluster_wire::Failure>
         context.propose(begin).await?;
     }
     let state = context.raft.view().state;
-    let (is_long, leader) = (state.unassigned_tasks().nth(WAITING_FEW).is_some(), context.node_id);
+    let (is_expensive, leader) =
+        (state.unassigned_tasks().nth(MAX_INLINE_TASKS).is_some(), context.node_id);
     let find = move || cluster_planner::events::unrecorded(&state, leader, term, at_ms);
     let events =
-        if is_long { context.background.run(find).await.unwrap_or_default() } else { find() };
+        if is_expensive { context.background.run(find).await.unwrap_or_default() } else { find() };
     if !events.is_empty() {
         context.propose(Command::RecordEvents { events, at_ms }).await?;
     }

@@ -1,45 +1,45 @@
-//! What the leader's HTTP clients share: roots of trust, bounds, and the proxy that `HTTPS_PROXY` and `NO_PROXY` name.
+//! Shared setup of the leader's HTTP clients: trust roots, limits, and the proxy from `HTTPS_PROXY` and `NO_PROXY`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_identity::routes::trusted_roots;
 use http::HeaderValue;
 use reqwest::redirect::Policy;
 use rustls::{ClientConfig, RootCertStore};
 
-const AGENT: &str = concat!("cluster-manager/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT: &str = concat!("cluster-manager/", env!("CARGO_PKG_VERSION"));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Follows no redirect.
-pub fn builder(roots: RootCertStore) -> anyhow::Result<reqwest::ClientBuilder> {
+/// Returns a builder for a client that does not follow redirects.
+pub fn client_builder(roots: RootCertStore) -> anyhow::Result<reqwest::ClientBuilder> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
     let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
-    Ok(builder.user_agent(AGENT).redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT))
+    Ok(builder.user_agent(USER_AGENT).redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT))
 }
 
-/// The machine's CAs and these. Blocking.
-pub fn roots(ca_pem: &str) -> anyhow::Result<RootCertStore> {
+/// Loads the system's CAs and the CAs in `ca_pem`. This function blocks.
+pub fn load_roots(ca_pem: &str) -> anyhow::Result<RootCertStore> {
     let mut roots = if ca_pem.is_empty() { RootCertStore::empty() } else { trusted_roots(ca_pem)? };
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     anyhow::ensure!(!roots.is_empty(), "the leader trusts no CA; install `ca-certificates` there");
     Ok(roots)
 }
 
-/// None: it is longer.
-pub async fn body(
+/// Reads a response body. Returns `None` if it is longer than `max_bytes`.
+pub async fn read_body(
     mut response: reqwest::Response,
-    most: usize,
+    max_bytes: usize,
 ) -> reqwest::Result<Option<Vec<u8>>> {
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
-        if body.len() + chunk.len() > most {
+        if body.len() + chunk.len() > max_bytes {
             return Ok(None);
         }
         body.extend_from_slice(&chunk);
@@ -47,20 +47,21 @@ pub async fn body(
     Ok(Some(body))
 }
 
-/// The innermost cause: the outer ones only say that a request was being sent.
-pub fn cause(error: &reqwest::Error) -> String {
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
-    causes.last().map_or_else(|| chain(error), ToString::to_string)
+/// Returns the innermost cause of an error. The outer errors only state that a request was being sent.
+pub fn root_cause(error: &reqwest::Error) -> String {
+    let causes =
+        std::iter::successors(Some(error as &dyn std::error::Error), |outer| outer.source());
+    causes.last().map_or_else(|| error_chain(error), ToString::to_string)
 }
 
-/// Seconds, or a date.
-pub fn retry_after(header: &HeaderValue, now: SystemTime) -> Option<Duration> {
+/// Parses a `Retry-After` header, which holds seconds or a date.
+pub fn parse_retry_after(header: &HeaderValue, now: SystemTime) -> Option<Duration> {
     let text = header.to_str().ok()?.trim();
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default(),
     };
-    Some(wait.min(RETRY_AFTER_MAX))
+    Some(wait.min(MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]
@@ -68,13 +69,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_after_is_seconds_or_a_date_and_bounded() {
+    fn retry_after_is_parsed_and_capped() {
         let now = httpdate::parse_http_date("Fri, 25 Dec 2026 10:00:00 GMT").unwrap();
-        let read = |text| retry_after(&HeaderValue::from_static(text), now).map(|it| it.as_secs());
+        let read = |text| {
+            parse_retry_after(&HeaderValue::from_static(text), now).map(|wait| wait.as_secs())
+        };
         assert_eq!(read("120"), Some(120));
         assert_eq!(read("Fri, 25 Dec 2026 11:00:00 GMT"), Some(3600));
         assert_eq!(read("Fri, 25 Dec 2026 09:00:00 GMT"), Some(0));
-        assert_eq!(read("18446744073709551615"), Some(RETRY_AFTER_MAX.as_secs()));
+        assert_eq!(read("18446744073709551615"), Some(MAX_RETRY_AFTER.as_secs()));
         assert_eq!(read("soon"), None);
     }
 }

@@ -1,44 +1,44 @@
-//! The planning loop: wake, look at what changed, plan, propose. A wake-up carries no data; the
-//! loop compares views, and a periodic full pass must find nothing.
+//! The planning loop: wakes, determines the changes, plans, and proposes the plan. A wake-up carries no data. The loop
+//! compares views of the state, and a periodic full pass must find nothing left to do.
 //!
-//! Full passes skip services at rest, and debug builds check this shortcut. Changed nodes and waiting tasks do not wait
-//! for a full pass.
+//! Full passes skip services in steady state, and debug builds verify this shortcut. Changed nodes and pending tasks
+//! are handled without waiting for a full pass.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::{Change, Command, Reply, Service, ServiceId, State};
-use cluster_planner::storm::{self, Storm};
-use cluster_planner::{ClockSet, Ids, Note, Now, Plan, Scope};
+use cluster_model::{ApplyReply, Command, PlanStep, Service, ServiceId, State};
+use cluster_planner::storm::{self, StormReport};
+use cluster_planner::{ClockAdjustment, IdGenerator, PlanNote, PlanScope, PlanTime, ReconcilePlan};
 
-use crate::clock::Reading;
-use crate::context::Context;
-use crate::ids::mint;
+use crate::clock::ClockReading;
+use crate::context::ManagerContext;
+use crate::ids::random_id;
 use crate::metrics::PLAN;
 
-/// How often everything is looked at although nothing changed.
-const FULL_PASS_PERIOD: Duration = Duration::from_secs(30);
-/// Pause after a plan that could not be proposed, so that a group without majority is not flooded.
-const PROPOSE_PAUSE: Duration = Duration::from_millis(200);
-/// Of the time, full passes that follow changes of nodes take at most one part in so many. What is on
-/// a node that changed is looked at at once.
-const FULL_PASS_SHARE: u32 = 10;
-/// After a pass that took time, as much time is left to everything else, within this bound: what
-/// changes meanwhile is looked at together. Small clusters do not notice.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Shortest time between passes on a timer that come to nothing.
-const IDLE_PAUSE: Duration = Duration::from_millis(50);
+/// Interval of full passes when nothing changes.
+const FULL_PASS_INTERVAL: Duration = Duration::from_secs(30);
+/// Delay after a failed proposal, so that a Raft group without a quorum is not flooded.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// After a full pass, a node change triggers the next full pass only after this multiple of its duration. The services
+/// on the changed node are still planned immediately.
+const FULL_PASS_COOLDOWN_FACTOR: u32 = 10;
+/// After a slow pass the loop sleeps for as long as the pass took, up to this limit. This leaves time for other work
+/// and batches the changes that arrive meanwhile. Small clusters are not affected.
+const MAX_COOLDOWN: Duration = Duration::from_millis(250);
+const MIN_COOLDOWN: Duration = Duration::from_millis(2);
+/// Minimum delay between timer-driven passes that make no progress.
+const IDLE_DELAY: Duration = Duration::from_millis(50);
 
-pub async fn run(context: Context) -> anyhow::Result<()> {
-    let mut feed = context.raft.feed();
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let mut feed = context.raft.subscribe_applied();
     feed.mark_changed();
     let mut last: Option<State> = None;
-    let mut full_pass_at = Instant::now() + FULL_PASS_PERIOD;
+    let mut full_pass_at = Instant::now() + FULL_PASS_INTERVAL;
     let mut wake_at: Option<Instant> = None;
     let mut storms = StormLog::default();
-    let mut full_pass = FullPass::default();
+    let mut full_pass = LastFullPass::default();
     let leads_since = Instant::now();
     let plans = context.metrics.histogram(PLAN, &[]);
     let mut time = context.clock.watch();
@@ -52,105 +52,111 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
         }
         let before = std::mem::replace(&mut clock, *time.borrow_and_update());
         if clock != before {
-            keep_deadlines(&context, before, clock).await;
+            shift_deadlines(&context, before, clock).await;
         }
         let state = context.raft.view().state;
-        // A timer that is due counts whatever the wake-up was. When the clock was set, all are due.
+        // A due timer counts regardless of the cause of the wake-up. After a clock step, all timers are due.
         let now = Instant::now();
         let due = now >= timer || clock != before;
         let before = last.replace(state.clone());
-        // At a lower priority than the sessions: a pass over thousands of tasks must delay no heartbeat, and its
-        // plan cannot be sent faster than the sessions run.
+        // Plan at a lower priority than the sessions: a pass over thousands of tasks must not delay heartbeats, and its
+        // plan cannot be dispatched faster than the sessions run.
         let pass = context.background.run({
             let (context, state) = (context.clone(), state.clone());
             move || {
-                let look = match &before {
-                    None => Look::All,
-                    // Which service a timer belongs to is the planner's knowledge.
-                    Some(_) if due => Look::All,
-                    Some(last) => Look::of(last, &state, full_pass.may_begin(now)),
+                let scope = match &before {
+                    None => PassScope::All,
+                    // Only the planner knows which service a timer belongs to.
+                    Some(_) if due => PassScope::All,
+                    Some(last) => PassScope::from_changes(last, &state, full_pass.is_allowed(now)),
                 };
                 let date_ms = context.clock.date_ms();
                 let leads_since_ms = clock.at_ms(leads_since);
-                let now = Now { ms: clock.now_ms(), date_ms, leads_since_ms, set: clock.set };
-                let plan = look.plan(&state, now);
-                (look, plan)
+                let now = PlanTime {
+                    ms: clock.now_ms(),
+                    wall_ms: date_ms,
+                    leader_since_ms: leads_since_ms,
+                    adjustment: clock.last_adjustment,
+                };
+                let plan = scope.plan(&state, now);
+                (scope, plan)
             }
         });
-        let (look, plan) = pass.await?;
-        if let Look::Services { all_follow: true, .. } = look {
-            let at = full_pass.next();
-            wake_at = Some(wake_at.map_or(at, |known| known.min(at)));
+        let (scope, plan) = pass.await?;
+        if let PassScope::Services { needs_full: true, .. } = scope {
+            let at = full_pass.next_allowed();
+            wake_at = Some(wake_at.map_or(at, |old| old.min(at)));
         }
-        if matches!(look, Look::All) {
-            storms.look(&state, clock.now_ms());
+        if matches!(scope, PassScope::All) {
+            storms.update(&state, clock.now_ms());
         }
         let Some(plan) = plan else { continue };
         let took = now.elapsed();
         plans.observe(took);
         log_notes(&plan);
-        if matches!(look, Look::All) {
-            full_pass = FullPass::ended(now);
-            full_pass_at = now + FULL_PASS_PERIOD;
+        if matches!(scope, PassScope::All) {
+            full_pass = LastFullPass::ended(now);
+            full_pass_at = now + FULL_PASS_INTERVAL;
             wake_at = None;
         }
-        let done = match plan.changes.is_empty() {
-            true => PassResult::Nothing,
+        let result = match plan.changes.is_empty() {
+            true => PassResult::NoChanges,
             false if is(Mutant::DoublePlacement) => propose_unawaited(&context, plan.changes).await,
             false => propose(&context, plan.changes).await,
         };
         if let Some(at_ms) = plan.wake_at_ms {
-            let at = done.not_before(clock.instant_at(at_ms));
-            wake_at = Some(wake_at.map_or(at, |known| known.min(at)));
+            let at = result.next_wake_time(clock.instant_at(at_ms));
+            wake_at = Some(wake_at.map_or(at, |old| old.min(at)));
         }
-        if matches!(done, PassResult::Failed) {
-            // Nothing in the state shows that this was not done.
+        if matches!(result, PassResult::Failed) {
+            // The state does not show that the plan failed, so force a full pass.
             last = None;
             feed.mark_changed();
         }
-        if took > PAUSE_MIN {
-            tokio::time::sleep(took.min(PAUSE_MAX)).await;
+        if took > MIN_COOLDOWN {
+            tokio::time::sleep(took.min(MAX_COOLDOWN)).await;
         }
     }
 }
 
-/// The clock was set: deadlines go with it, before anybody takes them for over.
-async fn keep_deadlines(context: &Context, before: Reading, clock: Reading) {
-    let moment = Instant::now();
-    let set = ClockSet { from_ms: before.at_ms(moment), to_ms: clock.at_ms(moment) };
-    for command in cluster_planner::keep_deadlines(&context.raft.view().state, set) {
+/// Shifts drain deadlines by a step of the clock, before they can be mistaken for expired.
+async fn shift_deadlines(context: &ManagerContext, before: ClockReading, clock: ClockReading) {
+    let now = Instant::now();
+    let set = ClockAdjustment { from_ms: before.at_ms(now), to_ms: clock.at_ms(now) };
+    for command in cluster_planner::shift_drain_deadlines(&context.raft.view().state, set) {
         if let Err(failure) = context.propose(command).await {
-            tracing::warn!(reason = %failure, "the deadline of a drain is not set with the clock");
+            tracing::warn!(reason = %failure, "failed to shift a drain deadline after a clock step");
         }
     }
 }
 
-/// What became of a pass.
+/// The outcome of a planning pass.
 enum PassResult {
-    Nothing,
-    Some,
-    /// Every step was stale: what made it so is a change that wakes the loop by itself.
-    Refused,
+    NoChanges,
+    Applied,
+    /// Every change in the plan was stale. The state change that caused this wakes the loop again.
+    Stale,
     Failed,
 }
 
 impl PassResult {
-    /// A pass that got nowhere is not repeated at once, whatever the planner thinks.
-    fn not_before(&self, at: Instant) -> Instant {
+    /// Returns the next wake-up time. A pass that made no progress is not repeated immediately, even if the planner
+    /// asks for that.
+    fn next_wake_time(&self, at: Instant) -> Instant {
         let now = Instant::now();
         match self {
-            PassResult::Nothing | PassResult::Refused | PassResult::Failed if at <= now => {
-                now + IDLE_PAUSE
+            PassResult::NoChanges | PassResult::Stale | PassResult::Failed if at <= now => {
+                now + IDLE_DELAY
             }
             _ => at,
         }
     }
 }
 
-fn log_notes(plan: &Plan) {
+fn log_notes(plan: &ReconcilePlan) {
     for note in &plan.notes {
         match note {
-            Note::Refused { .. } => tracing::warn!(%note, "a planner contradicts the state"),
+            PlanNote::Refused { .. } => tracing::warn!(%note, "a planner contradicts the state"),
             _ => tracing::debug!(%note, "planned"),
         }
     }
@@ -159,96 +165,103 @@ fn log_notes(plan: &Plan) {
 /// Logs when a storm begins, grows and ends.
 #[derive(Default)]
 struct StormLog {
-    logged: Option<Storm>,
+    logged: Option<StormReport>,
 }
 
 impl StormLog {
-    fn look(&mut self, state: &State, now_ms: u64) {
-        let now = storm::assess(state, now_ms);
-        if now == self.logged {
+    fn update(&mut self, state: &State, now_ms: u64) {
+        let current = storm::detect(state, now_ms);
+        if current == self.logged {
             return;
         }
-        match &now {
-            Some(storm) => tracing::error!(reason = storm.text, "replacing nothing"),
-            None => tracing::warn!("the storm is over: silent nodes are replaced again"),
+        match &current {
+            Some(storm) => tracing::error!(
+                reason = storm.text,
+                "storm detected; tasks of unreachable nodes are not replaced"
+            ),
+            None => {
+                tracing::warn!("the storm is over: tasks of unreachable nodes are replaced again")
+            }
         }
-        self.logged = now;
+        self.logged = current;
     }
 }
 
-/// The last full pass: when it ended and what it took.
+/// The end time and the duration of the last full pass.
 #[derive(Clone, Copy, Default)]
-struct FullPass(Option<(Instant, Duration)>);
+struct LastFullPass(Option<(Instant, Duration)>);
 
-impl FullPass {
-    fn ended(begun: Instant) -> Self {
-        Self(Some((Instant::now(), begun.elapsed())))
+impl LastFullPass {
+    fn ended(started: Instant) -> Self {
+        Self(Some((Instant::now(), started.elapsed())))
     }
 
-    /// When the next one may follow a change of a node.
-    fn next(self) -> Instant {
-        self.0.map_or_else(Instant::now, |(ended, took)| ended + took * FULL_PASS_SHARE)
+    /// Returns the earliest time at which a node change may trigger the next full pass.
+    fn next_allowed(self) -> Instant {
+        self.0.map_or_else(Instant::now, |(ended, took)| ended + took * FULL_PASS_COOLDOWN_FACTOR)
     }
 
-    fn may_begin(self, now: Instant) -> bool {
-        self.next() <= now
+    fn is_allowed(self, now: Instant) -> bool {
+        self.next_allowed() <= now
     }
 }
 
-/// What a pass looks at.
-enum Look {
+/// The services that a planning pass covers.
+enum PassScope {
     All,
     Services {
         services: BTreeSet<ServiceId>,
-        /// A node changed, so all of them have to be looked at soon.
-        all_follow: bool,
+        /// A node changed, so a full pass must follow soon.
+        needs_full: bool,
     },
 }
 
-impl Look {
-    fn of(last: &State, state: &State, all_may: bool) -> Self {
+impl PassScope {
+    fn from_changes(last: &State, state: &State, full_pass_allowed: bool) -> Self {
         let changes = state.changes(last);
-        let nodes = !changes.nodes.is_empty();
-        if changes.cluster || nodes && all_may {
-            return Look::All;
+        let nodes_changed = !changes.nodes.is_empty();
+        if changes.cluster || nodes_changed && full_pass_allowed {
+            return PassScope::All;
         }
-        let mut services = cluster_planner::concerned(last, state, &changes);
+        let mut services = cluster_planner::affected_services(last, state, &changes);
         for node in &changes.nodes {
             services.extend(state.services_of_node(*node));
         }
-        if nodes {
+        if nodes_changed {
             let global = |service: &&Service| service.spec.mode.is_global() && !service.removed;
             services.extend(state.services().filter(global).map(|service| service.id));
         }
-        Look::Services { services, all_follow: nodes }
+        PassScope::Services { services, needs_full: nodes_changed }
     }
 
-    fn plan(&self, state: &State, now: Now) -> Option<Plan> {
-        let mut ids = Ids::new(mint());
+    fn plan(&self, state: &State, now: PlanTime) -> Option<ReconcilePlan> {
+        let mut ids = IdGenerator::new(random_id());
         let scope = match self {
-            Look::All => Scope::All,
-            // Tasks that wait for a node are looked at in any case.
-            Look::Services { services, all_follow: false } if services.is_empty() => return None,
-            Look::Services { services, .. } => Scope::Services(services),
+            PassScope::All => PlanScope::All,
+            // After a node change, pending tasks are planned even if no service is affected.
+            PassScope::Services { services, needs_full: false } if services.is_empty() => {
+                return None;
+            }
+            PassScope::Services { services, .. } => PlanScope::Services(services),
         };
         Some(cluster_planner::plan(state, scope, now, &mut ids))
     }
 }
 
-/// A ticket allows its holder to send data, and what the planner derives from its seed can be computed from the ids
-/// of tasks.
-fn draw_tickets(changes: &mut [Change]) {
+/// Replaces the planner's tickets with random values. A ticket authorizes its holder to send data, and values derived
+/// from the planner's seed can be computed from task ids.
+fn randomize_tickets(changes: &mut [PlanStep]) {
     for change in changes {
-        if let Change::MovePart { ticket, .. } = change {
-            *ticket = mint();
+        if let PlanStep::MovePart { ticket, .. } = change {
+            *ticket = random_id();
         }
     }
 }
 
-async fn propose(context: &Context, mut changes: Vec<Change>) -> PassResult {
-    draw_tickets(&mut changes);
+async fn propose(context: &ManagerContext, mut changes: Vec<PlanStep>) -> PassResult {
+    randomize_tickets(&mut changes);
     if changes.is_empty() {
-        return PassResult::Nothing;
+        return PassResult::NoChanges;
     }
     let count = changes.len();
     let at_ms = context.clock.now_ms();
@@ -256,23 +269,23 @@ async fn propose(context: &Context, mut changes: Vec<Change>) -> PassResult {
         Ok((index, reply)) => {
             tracing::debug!(count, index, ?reply, "plan applied");
             match reply {
-                Reply::Counted { taken: 0, .. } => PassResult::Refused,
-                _ => PassResult::Some,
+                ApplyReply::Counted { taken: 0, .. } => PassResult::Stale,
+                _ => PassResult::Applied,
             }
         }
         Err(failure) => {
             tracing::warn!(count, reason = %failure, "plan not applied");
-            tokio::time::sleep(PROPOSE_PAUSE).await;
+            tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
             PassResult::Failed
         }
     }
 }
 
-/// A deliberate bug for the simulation: the next pass looks at everything before this plan is applied.
-async fn propose_unawaited(context: &Context, changes: Vec<Change>) -> PassResult {
+/// A deliberate bug for the simulation: the next full pass starts before this plan is applied.
+async fn propose_unawaited(context: &ManagerContext, changes: Vec<PlanStep>) -> PassResult {
     let context = context.clone();
     tokio::spawn(async move { propose(&context, changes).await });
-    tokio::time::sleep(PAUSE_MIN).await;
+    tokio::time::sleep(MIN_COOLDOWN).await;
     PassResult::Failed
 }
 
@@ -284,8 +297,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_ticket_reveals_another() {
-        let moving = |slot| Change::MovePart {
+    fn move_tickets_are_randomized_independently() {
+        let moving = |slot| PlanStep::MovePart {
             volume: "data".to_owned(),
             part: PartName::Slot(slot),
             epoch: 1,
@@ -293,8 +306,9 @@ mod tests {
             ticket: 7,
         };
         let mut changes = [moving(1), moving(2)];
-        draw_tickets(&mut changes);
-        let [Change::MovePart { ticket: one, .. }, Change::MovePart { ticket: two, .. }] = changes
+        randomize_tickets(&mut changes);
+        let [PlanStep::MovePart { ticket: one, .. }, PlanStep::MovePart { ticket: two, .. }] =
+            changes
         else {
             panic!("{changes:?}")
         };

@@ -8,40 +8,41 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::clock::LeaderTime;
-use crate::context::Context;
+use crate::clock::LeaderClockSync;
+use crate::context::ManagerContext;
 
-/// Well under a lease, so that it adds little to the time until a lost node is noticed.
-const PERIOD: Duration = Duration::from_millis(250);
-/// How long acknowledgements are gathered.
+/// Interval between reports. It is much shorter than a lease, so that it adds little to the time until a lost node is
+/// detected.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which acknowledgements are batched.
 const DEBOUNCE: Duration = Duration::from_millis(2);
-/// Pause before the stream is opened again.
-const RETRY: Duration = Duration::from_millis(100);
-/// Nodes in one message.
-const NODES_MAX: usize = 5000;
-/// Messages waiting for the connection.
-const QUEUE: usize = 4;
+/// Delay before the stream is reopened.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of nodes in one message.
+const MAX_NODES_PER_MESSAGE: usize = 5000;
+/// Number of messages that are buffered for the connection.
+const QUEUE_CAPACITY: usize = 4;
 
-pub async fn run(context: Context, leader_address: String) -> anyhow::Result<()> {
+pub async fn run(context: ManagerContext, leader_address: String) -> anyhow::Result<()> {
     loop {
         if let Err(error) = report(&context, &leader_address).await {
             tracing::debug!(address = leader_address, error = %error, "cannot report to the leader");
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Sends and receives concurrently, so that neither side waits for the other to read.
-async fn report(context: &Context, leader_address: &str) -> anyhow::Result<()> {
+async fn report(context: &ManagerContext, leader_address: &str) -> anyhow::Result<()> {
     let mut client = context.peers.shared(leader_address)?;
-    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let receive = async {
         let mut replies = client.hear(ReceiverStream::new(receiver)).await?.into_inner();
-        let mut time = LeaderTime::new(context.clock.clone());
+        let mut time = LeaderClockSync::new(context.clock.clone());
         while let Some(reply) = replies.next().await {
             context.dispatch.contact.confirm();
             let reply = reply?;
-            time.take(reply.now_ms);
+            time.observe(reply.now_ms);
             context.dispatch.endpoints.raise_withdrawn(reply.withdrawn_version);
         }
         anyhow::bail!("the stream ended")
@@ -52,19 +53,22 @@ async fn report(context: &Context, leader_address: &str) -> anyhow::Result<()> {
     }
 }
 
-async fn send_reports(context: &Context, sender: mpsc::Sender<HeardNodes>) -> anyhow::Result<()> {
+async fn send_reports(
+    context: &ManagerContext,
+    sender: mpsc::Sender<HeardNodes>,
+) -> anyhow::Result<()> {
     let mut acknowledged = context.dispatch.live_nodes.watch_acknowledged();
-    let mut period = tokio::time::interval(PERIOD);
-    period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(REPORT_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut all = true;
     loop {
-        let digest = context.dispatch.live_nodes.digest(std::mem::take(&mut all));
+        let live_nodes = context.dispatch.live_nodes.take_report(std::mem::take(&mut all));
         // Sent even when empty: the reply proves that there is a leader.
-        let mut rest = digest.as_slice();
+        let mut rest = live_nodes.as_slice();
         loop {
-            let (nodes, more) = rest.split_at(rest.len().min(NODES_MAX));
-            let manager = Some(context.own_wellbeing());
-            let requests = context.dispatch.loads.of_sessions().into_iter();
+            let (nodes, more) = rest.split_at(rest.len().min(MAX_NODES_PER_MESSAGE));
+            let manager = Some(context.local_health());
+            let requests = context.dispatch.loads.local_totals().into_iter();
             let requests = requests.map(|(id, count)| (id.to_string(), count)).collect();
             sender.send(HeardNodes { nodes: nodes.to_vec(), requests, manager }).await?;
             if more.is_empty() {
@@ -73,14 +77,14 @@ async fn send_reports(context: &Context, sender: mpsc::Sender<HeardNodes>) -> an
             rest = more;
         }
         tokio::select! {
-            // Stop signals wait for acknowledgements, so these do not wait for the period. All workers acknowledge a
-            // change at once, so those that arrive together are reported together.
+            // Stop signals wait for these acknowledgements, so they are reported without waiting for the next tick. All
+            // workers acknowledge a change at about the same time, so their acknowledgements are batched.
             changed = acknowledged.changed() => {
                 changed?;
                 tokio::time::sleep(DEBOUNCE).await;
                 acknowledged.mark_unchanged();
             }
-            _ = period.tick() => {}
+            _ = ticker.tick() => {}
         }
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! *New repositories:* a worker creates one with its own password, and the leader adds the key after the backup.
 //!
-//! *Repositories of 0.3.0* have only the key. The leader adds the workers' password to those of all volumes and the
-//! state's password to its repository, and then proposes `SeparatePasswords`. Until that is applied, which needs all
-//! managers to be upgraded, workers receive the key.
+//! *Repositories of 0.3.0* have only the key. The leader adds the workers' password to the repositories of all volumes
+//! and the state's password to the state's repository, and then proposes `SeparatePasswords`. Workers receive the key
+//! until that is applied, which requires all managers to be upgraded.
 //!
 //! *On failure* a step is retried, and `cluster info` warns once it has failed for some minutes. Progress is only in
 //! memory: all steps are idempotent, and a new leader repeats them.
@@ -13,25 +13,25 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_model::alerts::WarningKind;
 use cluster_model::volume::change::DataChange;
 use cluster_model::volume::protection::state_repository;
 use cluster_model::{Command, State};
-use cluster_restic::Error;
+use cluster_restic::ResticError;
 
 use crate::backup_passwords::{self, for_state, for_volumes};
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after the first failure. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-const DOUBLINGS_MAX: u32 = 5;
+const MAX_DOUBLINGS: u32 = 5;
 /// This many failures take five minutes, unless backups are more frequent.
 const FAILURES_BEFORE_WARNING: u32 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Action {
+enum PasswordAction {
     AddWorkerPassword,
     AddKey,
     /// Adds the state's password and proposes the change.
@@ -39,72 +39,72 @@ enum Action {
 }
 
 /// An action and the address of its repository.
-type Step = (Action, String);
+type PasswordStep = (PasswordAction, String);
 
-struct Wanted {
+struct DesiredStep {
     /// The step is repeated when this changes, because a user may have replaced the repository.
     version: String,
-    /// The repository is known to exist. Otherwise a failure is ignored.
+    /// Whether the repository is known to exist. If it is not, failures are ignored.
     has_backups: bool,
 }
 
 #[derive(Default)]
-struct Attempt {
+struct StepProgress {
     version: String,
     /// The number of consecutive failures.
     failures: u32,
     error: String,
     /// The last attempt found no repository, although a worker has stored a backup in it.
     is_missing: bool,
-    /// It is `None` when the step is done.
+    /// Time of the next attempt, or `None` when the step is done.
     retry_at: Option<Instant>,
 }
 
-pub async fn run(context: Context) -> anyhow::Result<()> {
-    let mut attempts = BTreeMap::<Step, Attempt>::new();
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let mut steps = BTreeMap::<PasswordStep, StepProgress>::new();
     loop {
-        tokio::time::sleep(PERIOD).await;
-        let wanted = wanted(&context.raft.view().state);
-        attempts.retain(|step, _| wanted.contains_key(step));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let desired = desired_steps(&context.raft.view().state);
+        steps.retain(|step, _| desired.contains_key(step));
         let mut are_volumes_ready = true;
-        for (step, Wanted { version, has_backups }) in wanted {
-            let attempt = attempts.entry(step.clone()).or_default();
-            let is_due = attempt.version != version
-                || attempt.retry_at.is_some_and(|at| at <= Instant::now());
-            if is_due && (step.0 != Action::SeparatePasswords || are_volumes_ready) {
-                let outcome = Box::pin(carry_out(&context, &step)).await;
-                attempt.version = version;
-                attempt.record(
+        for (step, DesiredStep { version, has_backups }) in desired {
+            let progress = steps.entry(step.clone()).or_default();
+            let is_due = progress.version != version
+                || progress.retry_at.is_some_and(|at| at <= Instant::now());
+            if is_due && (step.0 != PasswordAction::SeparatePasswords || are_volumes_ready) {
+                let outcome = Box::pin(run_step(&context, &step)).await;
+                progress.version = version;
+                progress.record(
                     outcome.or_else(|error| if has_backups { Err(error) } else { Ok(true) }),
                 );
             }
-            are_volumes_ready &= attempt.retry_at.is_none();
+            are_volumes_ready &= progress.retry_at.is_none();
         }
-        context.wellbeing.set_warning(WarningKind::BackupPasswords, warning(&attempts));
-        context.wellbeing.set_warning(WarningKind::BackupTargetNotShared, not_shared(&attempts));
+        context.health.set_warning(WarningKind::BackupPasswords, failure_warning(&steps));
+        context.health.set_warning(WarningKind::BackupTargetNotShared, not_shared_warning(&steps));
     }
 }
 
-impl Attempt {
-    /// `Ok(false)` means that the step has to wait, which is no failure.
+impl StepProgress {
+    /// Records the outcome of an attempt. `Ok(false)` means that the step has to wait, which is not a failure.
     fn record(&mut self, outcome: anyhow::Result<bool>) {
-        let delay = RETRY_DELAY * (1u32 << self.failures.min(DOUBLINGS_MAX));
+        let delay = RETRY_DELAY * (1u32 << self.failures.min(MAX_DOUBLINGS));
         self.retry_at = (!matches!(outcome, Ok(true))).then(|| Instant::now() + delay);
         let error = outcome.as_ref().err().and_then(|error| error.downcast_ref());
-        self.is_missing = matches!(error, Some(Error::Missing { .. }));
+        self.is_missing = matches!(error, Some(ResticError::Missing { .. }));
         match outcome {
             Ok(_) => self.failures = 0,
             Err(error) => {
                 (self.failures, self.error) =
-                    (self.failures.saturating_add(1), chain(error.as_ref()));
+                    (self.failures.saturating_add(1), error_chain(error.as_ref()));
                 tracing::warn!(error = %self.error, "failed to add a password to a backup repository");
             }
         }
     }
 }
 
-/// The steps that this state needs. Their order puts [`Action::SeparatePasswords`] last.
-fn wanted(state: &State) -> BTreeMap<Step, Wanted> {
+/// Returns the steps that this state needs. [`PasswordAction::SeparatePasswords`] sorts last.
+fn desired_steps(state: &State) -> BTreeMap<PasswordStep, DesiredStep> {
     let (settings, mut steps) = (state.data_settings(), BTreeMap::new());
     let is_separate = settings.separate_passwords;
     // Without a stored state there is nothing to protect, and the managers may be unable to reach the target.
@@ -119,31 +119,40 @@ fn wanted(state: &State) -> BTreeMap<Step, Wanted> {
             }
             let address = settings.part_repository(name, *part_name);
             let has_backups = backups.last.is_some();
-            // Work may have failed because the repository lacks the workers' password.
+            // A backup or check may have failed because the repository lacks the workers' password.
             let outcomes = backups.backed_up.iter().chain(&backups.checked);
-            let failed: Vec<u64> =
-                outcomes.filter(|it| it.error.is_some()).map(|it| it.ticket).collect();
+            let failed: Vec<u64> = outcomes
+                .filter(|outcome| outcome.error.is_some())
+                .map(|outcome| outcome.ticket)
+                .collect();
             if !is_separate || !failed.is_empty() {
-                let wanted = Wanted { version: format!("{has_backups} {failed:?}"), has_backups };
-                steps.insert((Action::AddWorkerPassword, address.clone()), wanted);
+                let desired =
+                    DesiredStep { version: format!("{has_backups} {failed:?}"), has_backups };
+                steps.insert((PasswordAction::AddWorkerPassword, address.clone()), desired);
             }
             if let Some(last) = backups.last.as_ref().filter(|_| is_separate) {
                 steps.insert(
-                    (Action::AddKey, address),
-                    Wanted { version: last.id.clone(), has_backups },
+                    (PasswordAction::AddKey, address),
+                    DesiredStep { version: last.id.clone(), has_backups },
                 );
             }
         }
     }
     if !is_separate {
-        let wanted = Wanted { version: "once".to_owned(), has_backups: true };
-        steps.insert((Action::SeparatePasswords, state_repository(&settings.backup_to)), wanted);
+        let desired = DesiredStep { version: "once".to_owned(), has_backups: true };
+        steps.insert(
+            (PasswordAction::SeparatePasswords, state_repository(&settings.backup_to)),
+            desired,
+        );
     }
     steps
 }
 
-/// Returns false if the step has to wait, for example for the upgrade of a manager.
-async fn carry_out(context: &Context, (action, address): &Step) -> anyhow::Result<bool> {
+/// Runs one step. Returns false if it has to wait, for example for the upgrade of a manager.
+async fn run_step(
+    context: &ManagerContext,
+    (action, address): &PasswordStep,
+) -> anyhow::Result<bool> {
     let (repository, key) = {
         let state = context.raft.view().state;
         let settings = state.data_settings();
@@ -155,19 +164,19 @@ async fn carry_out(context: &Context, (action, address): &Step) -> anyhow::Resul
         (backup_passwords::repository(&state, address)?, backup_passwords::key(settings).to_owned())
     };
     let (repository, password) = match action {
-        Action::AddWorkerPassword => (repository, for_volumes(&key)),
-        Action::AddKey => (repository.with_password(&for_volumes(&key)), key),
-        Action::SeparatePasswords => (repository, for_state(&key)),
+        PasswordAction::AddWorkerPassword => (repository, for_volumes(&key)),
+        PasswordAction::AddKey => (repository.with_password(&for_volumes(&key)), key),
+        PasswordAction::SeparatePasswords => (repository, for_state(&key)),
     };
     match Box::pin(repository.add_password(&password)).await {
-        Err(error @ Error::Denied { .. }) if repository.target().path().is_some() => {
+        Err(error @ ResticError::Denied { .. }) if repository.target().path().is_some() => {
             anyhow::bail!(
                 "{error}; give the backup target to the managers with `chown -R cluster-manager`"
             )
         }
         added => added?,
     };
-    if *action != Action::SeparatePasswords {
+    if *action != PasswordAction::SeparatePasswords {
         return Ok(true);
     }
     let (change, at_ms) = (DataChange::SeparatePasswords, context.clock.now_ms());
@@ -181,33 +190,36 @@ async fn carry_out(context: &Context, (action, address): &Step) -> anyhow::Resul
     Ok(proposed.is_ok())
 }
 
-/// Names the first repository that a worker has written to a path where the leader does not see it.
-fn not_shared(attempts: &BTreeMap<Step, Attempt>) -> Option<String> {
-    let ((_, address), _) = attempts.iter().find(|(step, attempt)| is_not_shared(step, attempt))?;
+/// Returns a warning about the first repository that a worker has written to a path where the leader cannot find it.
+fn not_shared_warning(steps: &BTreeMap<PasswordStep, StepProgress>) -> Option<String> {
+    let ((_, address), _) = steps.iter().find(|(step, progress)| is_not_shared(step, progress))?;
     Some(format!(
         "a worker stored a backup in {address}, but the leader does not find it there, so it may be on that worker's \
          own disk; mount the same storage on all machines, and move the backups to it"
     ))
 }
 
-fn is_not_shared((action, address): &Step, attempt: &Attempt) -> bool {
-    attempt.is_missing && *action == Action::AddKey && address.starts_with('/')
+fn is_not_shared((action, address): &PasswordStep, progress: &StepProgress) -> bool {
+    progress.is_missing && *action == PasswordAction::AddKey && address.starts_with('/')
 }
 
-/// Describes the first step that keeps failing.
-fn warning(attempts: &BTreeMap<Step, Attempt>) -> Option<String> {
-    let ((action, address), attempt) = attempts.iter().find(|(step, attempt)| {
-        attempt.failures >= FAILURES_BEFORE_WARNING && !is_not_shared(step, attempt)
+/// Returns a warning about the first step that keeps failing.
+fn failure_warning(steps: &BTreeMap<PasswordStep, StepProgress>) -> Option<String> {
+    let ((action, address), progress) = steps.iter().find(|(step, progress)| {
+        progress.failures >= FAILURES_BEFORE_WARNING && !is_not_shared(step, progress)
     })?;
-    let is_migrating = attempts.keys().any(|(action, _)| *action == Action::SeparatePasswords);
+    let is_migrating = steps.keys().any(|(action, _)| *action == PasswordAction::SeparatePasswords);
     let consequence = match action {
         _ if is_migrating => "workers still receive the backup key",
-        Action::AddKey => "plain restic may not accept the backup key",
-        Action::AddWorkerPassword | Action::SeparatePasswords => {
+        PasswordAction::AddKey => "plain restic may not accept the backup key",
+        PasswordAction::AddWorkerPassword | PasswordAction::SeparatePasswords => {
             "workers may be unable to open a backup repository"
         }
     };
-    Some(format!("{consequence}: the leader cannot add a password to {address}: {}", attempt.error))
+    Some(format!(
+        "{consequence}: the leader cannot add a password to {address}: {}",
+        progress.error
+    ))
 }
 
 #[cfg(test)]
@@ -215,12 +227,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_lasting_failures_cause_a_warning() {
-        let step = (Action::SeparatePasswords, "/backups/state".to_owned());
-        let mut attempts = BTreeMap::from([(step.clone(), Attempt::default())]);
+    fn only_repeated_failures_cause_a_warning() {
+        let step = (PasswordAction::SeparatePasswords, "/backups/state".to_owned());
+        let mut steps = BTreeMap::from([(step.clone(), StepProgress::default())]);
         let mut record = |outcome| {
-            attempts.get_mut(&step).unwrap().record(outcome);
-            warning(&attempts)
+            steps.get_mut(&step).unwrap().record(outcome);
+            failure_warning(&steps)
         };
         for _ in 1..FAILURES_BEFORE_WARNING {
             assert_eq!(record(Err(anyhow::anyhow!("denied"))), None);

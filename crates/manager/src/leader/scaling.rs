@@ -1,34 +1,36 @@
-//! Lets the replicas of services follow their requests.
+//! The autoscaler loop: adjusts the replica counts of services to their in-flight requests.
 
 use std::time::{Duration, Instant};
 
 use cluster_model::Command;
-use cluster_planner::scale::Scaler;
+use cluster_planner::scale::RequestAutoscaler;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-/// Short beside the second between a worker's reports.
-const PERIOD: Duration = Duration::from_millis(250);
+/// Interval between evaluations. It is short compared with the one second between a worker's reports.
+const EVALUATION_INTERVAL: Duration = Duration::from_millis(250);
 
-pub async fn run(context: Context) -> anyhow::Result<()> {
-    let (mut scaler, begun) = (Scaler::default(), Instant::now());
-    let mut feed = context.raft.feed();
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let (mut scaler, started) = (RequestAutoscaler::default(), Instant::now());
+    let mut feed = context.raft.subscribe_applied();
     loop {
-        // Most clusters scale nothing, and their leader sleeps.
-        let scales =
-            |state: &cluster_model::State| state.routed_services().any(|it| it.scaling().is_some());
-        if !scales(&context.raft.view().state) {
+        // Most clusters use no autoscaling, so their leader sleeps until the state changes.
+        let uses_autoscaling = |state: &cluster_model::State| {
+            state.routed_services().any(|service| service.scaling().is_some())
+        };
+        if !uses_autoscaling(&context.raft.view().state) {
             feed.changed().await?;
         }
-        tokio::time::sleep(PERIOD).await;
-        let uptime_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let (requests, at_ms) = (context.dispatch.loads.of_cluster(), context.clock.now_ms());
+        tokio::time::sleep(EVALUATION_INTERVAL).await;
+        let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let (requests, at_ms) = (context.dispatch.loads.cluster_totals(), context.clock.now_ms());
         let changes = scaler.plan(&context.raft.view().state, &requests, uptime_ms, at_ms);
-        let proposals = changes.into_iter().map(|it| context.propose(Command::ChangeIngress(it)));
+        let proposals =
+            changes.into_iter().map(|change| context.propose(Command::ChangeIngress(change)));
         for failure in
             futures::future::join_all(proposals).await.into_iter().filter_map(Result::err)
         {
-            tracing::debug!(reason = %failure, "a service was not scaled");
+            tracing::debug!(reason = %failure, "failed to scale a service");
         }
     }
 }

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use cluster_model::{ClusterVersion, Command};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub async fn run(context: Context) -> anyhow::Result<()> {
-    while context.raft.look(|view| view.state.version()) < ClusterVersion::CURRENT {
-        // No user asked for this, so it must not lock out an older manager that is unreachable.
-        if context.raft.all_report(ClusterVersion::CURRENT) {
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    while context.raft.with_view(|view| view.state.version()) < ClusterVersion::CURRENT {
+        // The version is raised without a user's request, so this must not lock out an older manager that is
+        // unreachable.
+        if context.raft.all_report_version(ClusterVersion::CURRENT) {
             match context.propose(Command::RaiseVersion).await {
                 Ok(_) => {
                     tracing::info!(version = %ClusterVersion::CURRENT, "raised the cluster version")

@@ -1,53 +1,53 @@
-//! What a manager takes from its machine, so that a simulation can give it another one.
+//! The host resources that a manager uses, so that a simulation can replace them.
 
 use std::sync::Arc;
 
-use cluster_daemon::Background;
-use cluster_identity::net::Net;
+use cluster_daemon::BackgroundExecutor;
+use cluster_identity::net::NetTransport;
 use tokio::runtime::Handle;
 
 use cluster_raft::RaftConfig;
 use cluster_raft::disk::{Disk, OsDisk};
 
-/// Changes the settings of consensus before it starts.
-pub type Adapt = Arc<dyn Fn(&mut RaftConfig) + Send + Sync>;
+/// A hook that changes the Raft configuration before Raft starts.
+pub type RaftConfigHook = Arc<dyn Fn(&mut RaftConfig) + Send + Sync>;
 
-/// The machine under a manager. The default is the real one.
+/// The network, disk and runtimes of a manager. The default is the real host.
 #[derive(Clone)]
-pub struct Host {
-    pub net: Net,
-    /// Where the log and the snapshots are.
+pub struct HostEnvironment {
+    pub net: NetTransport,
+    /// The disk that holds the log and the snapshots.
     pub disk: Arc<dyn Disk>,
-    pub adapt: Option<Adapt>,
-    /// Where users are served, plans are made and snapshots written: threads that step back for
-    /// everything else. With none all of it shares the manager's own.
-    pub users: Option<Handle>,
-    /// Where TLS handshakes run. With none on the manager's own threads.
-    pub handshakes: Option<Handle>,
+    pub config_hook: Option<RaftConfigHook>,
+    /// The low-priority runtime that serves users, computes plans and writes snapshots. If it is `None`, this work runs
+    /// on the manager's own threads.
+    pub user_runtime: Option<Handle>,
+    /// The runtime for TLS handshakes. If it is `None`, they run on the manager's own threads.
+    pub handshake_runtime: Option<Handle>,
 }
 
-impl Default for Host {
+impl Default for HostEnvironment {
     fn default() -> Self {
         Self {
-            net: Net::default(),
+            net: NetTransport::default(),
             disk: Arc::new(OsDisk),
-            adapt: None,
-            users: None,
-            handshakes: None,
+            config_hook: None,
+            user_runtime: None,
+            handshake_runtime: None,
         }
     }
 }
 
-impl Host {
-    pub(crate) fn background(&self) -> Background {
-        self.users.clone().map(Background::on).unwrap_or_default()
+impl HostEnvironment {
+    pub(crate) fn background(&self) -> BackgroundExecutor {
+        self.user_runtime.clone().map(BackgroundExecutor::new).unwrap_or_default()
     }
 
-    pub(crate) fn adapted(&self, mut config: RaftConfig) -> RaftConfig {
+    pub(crate) fn apply_to_config(&self, mut config: RaftConfig) -> RaftConfig {
         config.disk = self.disk.clone();
         config.background = self.background();
-        if let Some(adapt) = &self.adapt {
-            adapt(&mut config);
+        if let Some(config_hook) = &self.config_hook {
+            config_hook(&mut config);
         }
         config
     }

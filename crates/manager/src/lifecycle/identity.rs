@@ -1,27 +1,28 @@
-//! Who a manager is when it starts: as its data folder says, or newly founded or joined.
+//! Determines a manager's identity at start-up: loads it from the data directory, or obtains it by bootstrapping or
+//! joining a cluster.
 
 use anyhow::{Context as _, bail};
 use cluster_identity::{Identity, Role, TlsIdentity, now_unix};
 use cluster_raft::RaftNode;
 
-use super::founding::{self, Founding};
-use super::host::Host;
-use super::{join, marks, raft_dir};
-use crate::cli::Cli;
+use super::bootstrap::{self, BootstrapRecord};
+use super::host::HostEnvironment;
+use super::{join, markers, raft_dir};
+use crate::cli::ManagerArgs;
 use crate::credentials::keys::KeyStore;
 
-/// What is wrong with a folder whose log is gone.
-const LOST: &str = "holds a manager's certificate but no log: the folder is damaged. Do not restore it from a \
+/// The error text for a data directory whose log is missing.
+const MISSING_LOG_ERROR: &str = "holds a manager's certificate but no log: the folder is damaged. Do not restore it from a \
                     copy, which lacks what this manager promised since: remove the manager \
                     (`clusterctl manager rm`) and join again with an empty one (--join, --token)";
 
-/// The machine's name.
+/// Returns the host name.
 pub fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname().context("cannot read the host name; give --name")?;
     Ok(name.to_string_lossy().trim().to_owned())
 }
 
-pub fn name(cli: &Cli) -> anyhow::Result<String> {
+pub fn manager_name(cli: &ManagerArgs) -> anyhow::Result<String> {
     let name = match &cli.name {
         Some(name) => name.clone(),
         None => host_name()?,
@@ -31,27 +32,27 @@ pub fn name(cli: &Cli) -> anyhow::Result<String> {
     Ok(name)
 }
 
-/// The identity in the data folder, or a new one: founded or given for a token.
-pub async fn find(
-    cli: &Cli,
+/// Loads the identity from the data directory, or obtains a new one by bootstrapping or with a join token.
+pub async fn load_or_obtain(
+    cli: &ManagerArgs,
     name: &str,
-    host: &Host,
+    host: &HostEnvironment,
     keys: &KeyStore,
-) -> anyhow::Result<(Identity, Option<Founding>)> {
+) -> anyhow::Result<(Identity, Option<BootstrapRecord>)> {
     let has_state = || RaftNode::has_state(&*host.disk, &raft_dir(&cli.data_dir));
     // A member that lost its log must not vote again as if it had never voted.
-    let was_begun = marks::LOG_BEGUN
+    let had_log = markers::LOG_CREATED
         .is_set(&cli.data_dir)
-        .with_context(|| format!("cannot look into {}", cli.data_dir.display()))?;
-    if was_begun && !has_state()? {
-        bail!("{} {LOST}", cli.data_dir.display());
+        .with_context(|| format!("cannot read {}", cli.data_dir.display()))?;
+    if had_log && !has_state()? {
+        bail!("{} {MISSING_LOG_ERROR}", cli.data_dir.display());
     }
-    if let Some(founding) = founding::pending(&cli.data_dir)? {
-        let identity = founding::credentials(&cli.data_dir, &founding)?;
-        return Ok((identity, Some(founding)));
+    if let Some(record) = bootstrap::load_pending(&cli.data_dir)? {
+        let identity = bootstrap::create_credentials(&cli.data_dir, &record)?;
+        return Ok((identity, Some(record)));
     }
     if Identity::path(&cli.data_dir).exists() {
-        // One that expired is no end: see `certificates::rescue`.
+        // An expired certificate is not fatal: see `certificates::reissue_if_invalid`.
         let identity = keys.load_identity().with_context(|| {
             format!(
                 "cannot use {}; restore this file alone, or join again with an empty data folder",
@@ -61,9 +62,9 @@ pub async fn find(
         if identity.role != Role::Manager {
             bail!("{} belongs to a {}, not to a manager", cli.data_dir.display(), identity.role);
         }
-        // A crash while joining leaves a certificate alone, and joining goes on from there.
+        // A crash while joining leaves a certificate without a log, and the join resumes from there.
         if cli.join.is_empty() && !has_state()? {
-            bail!("{} {LOST}", cli.data_dir.display());
+            bail!("{} {MISSING_LOG_ERROR}", cli.data_dir.display());
         }
         return Ok((identity, None));
     }
@@ -75,9 +76,9 @@ pub async fn find(
         );
     }
     if cli.bootstrap {
-        let founding = founding::begin(cli, name)?;
-        let identity = founding::credentials(&cli.data_dir, &founding)?;
-        return Ok((identity, Some(founding)));
+        let record = bootstrap::load_or_create(cli, name)?;
+        let identity = bootstrap::create_credentials(&cli.data_dir, &record)?;
+        return Ok((identity, Some(record)));
     }
     if cli.join.is_empty() {
         bail!(
@@ -86,43 +87,44 @@ pub async fn find(
             cli.data_dir.display()
         );
     }
-    let identity = join::certificate(cli, name, &host.net).await?;
+    let identity = join::request_certificate(cli, name, &host.net).await?;
     keys.store_identity(&identity)?;
     Ok((identity, None))
 }
 
-/// Whether a join came to nothing before the machine's date was set right: the certificate can be shown to nobody, and
-/// no group knows this manager, which could renew it.
-pub fn is_useless(identity: &TlsIdentity, raft: &RaftNode) -> bool {
-    !identity.leaf().is_valid_at(now_unix()) && raft.is_blank()
+/// Returns whether an unfinished join left a certificate that is not valid now, because the host's clock was corrected
+/// since. No peer accepts that certificate, and no Raft group knows this manager and could renew it.
+pub fn needs_rejoin(identity: &TlsIdentity, raft: &RaftNode) -> bool {
+    !identity.leaf().is_valid_at(now_unix()) && raft.is_uninitialized()
 }
 
-/// Joins once more, under a new id. Safe to break off anywhere: the certificate goes last.
+/// Joins again under a new id. This is safe to interrupt at any point, because the certificate is replaced last.
 ///
-/// None: no manager gives it another certificate now. Then all is as it was: perhaps the date is wrong only at present.
-pub async fn join_again(
-    cli: &Cli,
+/// Returns `None` and changes nothing if no manager issues a new certificate now. The clock may be wrong only
+/// temporarily.
+pub async fn rejoin(
+    cli: &ManagerArgs,
     name: &str,
-    host: &Host,
+    host: &HostEnvironment,
     keys: &KeyStore,
     raft: &RaftNode,
 ) -> anyhow::Result<Option<Identity>> {
-    let identity = match join::certificate(cli, name, &host.net).await {
+    let identity = match join::request_certificate(cli, name, &host.net).await {
         Ok(identity) => identity,
         Err(error) => {
             let reason = format!("{error:#}");
             tracing::warn!(
                 reason,
-                "the certificate is of another date, and there is no new one yet"
+                "the certificate is not valid at this date, and there is no new one yet"
             );
             return Ok(None);
         }
     };
     tracing::warn!(
-        "the certificate is of another date, and no group knows this manager: it joins again"
+        "the certificate is not valid at this date, and no group knows this manager: it joins again"
     );
-    marks::LOG_BEGUN.clear(&cli.data_dir).context("cannot take the mark of a log away")?;
-    raft.forget().await?;
+    markers::LOG_CREATED.clear(&cli.data_dir).context("cannot remove the log's marker file")?;
+    raft.shutdown_and_erase().await?;
     keys.store_identity(&identity)?;
     Ok(Some(identity))
 }

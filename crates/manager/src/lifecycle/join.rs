@@ -1,10 +1,10 @@
-//! Joining a cluster as a further manager: a certificate for the token, then membership.
+//! Joins a cluster as an additional manager: exchanges the token for a certificate, then requests membership.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use cluster_daemon::date_ms;
-use cluster_identity::net::Net;
+use cluster_daemon::unix_time_ms;
+use cluster_identity::net::NetTransport;
 use cluster_identity::{
     ChannelOptions, Identity, JoinToken, KeyAndCsr, Role, TlsClient, TlsIdentity, connect, now_unix,
 };
@@ -15,16 +15,20 @@ use cluster_pb::peer::v1::peer_client::PeerClient;
 use cluster_wire::Code;
 use cluster_wire::error::{code_of, hint_of};
 
-use crate::cli::Cli;
+use crate::cli::ManagerArgs;
 
-/// How long one attempt at membership may take: the leader brings the newcomer up to date first.
-const ATTEMPT: Duration = Duration::from_secs(20);
-/// Attempts to become a member before giving up.
-const ATTEMPTS: u32 = 30;
-const PAUSE: Duration = Duration::from_millis(500);
+/// Timeout for one membership request. The leader first brings the new manager's log up to date.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of attempts to become a member.
+const MAX_ATTEMPTS: u32 = 30;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Asks the managers in turn for a certificate.
-pub async fn certificate(cli: &Cli, name: &str, net: &Net) -> anyhow::Result<Identity> {
+/// Requests a certificate from each configured manager in turn, until one issues it.
+pub async fn request_certificate(
+    cli: &ManagerArgs,
+    name: &str,
+    net: &NetTransport,
+) -> anyhow::Result<Identity> {
     let text = cli.token.as_deref().context(
         "--token (or CLUSTER_JOIN_TOKEN) is needed to join: get one with `clusterctl cluster token \
          --role manager`",
@@ -38,7 +42,7 @@ pub async fn certificate(cli: &Cli, name: &str, net: &Net) -> anyhow::Result<Ide
     }
     let mut failures = Vec::new();
     for address in &cli.join {
-        match certificate_from(address, &token, name, net).await {
+        match request_certificate_from(address, &token, name, net).await {
             Ok(identity) => return Ok(identity),
             Err(error) => failures.push(format!("{address}: {error:#}")),
         }
@@ -46,13 +50,13 @@ pub async fn certificate(cli: &Cli, name: &str, net: &Net) -> anyhow::Result<Ide
     bail!("no manager gave this machine a certificate:\n  {}", failures.join("\n  "))
 }
 
-async fn certificate_from(
+async fn request_certificate_from(
     address: &str,
     token: &JoinToken,
     name: &str,
-    net: &Net,
+    net: &NetTransport,
 ) -> anyhow::Result<Identity> {
-    let client = TlsClient::pinned(token.ca_digest)?.through(net);
+    let client = TlsClient::pinned(token.ca_digest)?.with_transport(net);
     let channel = connect(address, &client, &ChannelOptions::default()).await?;
     let key = KeyAndCsr::generate()?;
     let request = JoinRequest {
@@ -60,15 +64,15 @@ async fn certificate_from(
         csr_der: key.csr_pem.clone().into_bytes(),
         name: name.to_owned(),
         role: Role::Manager.to_string(),
-        now_ms: date_ms(),
+        now_ms: unix_time_ms(),
     };
     let response = CaClient::new(channel).join(request).await;
-    let response = response.map_err(|status| refused(&status))?.into_inner();
+    let response = response.map_err(|status| refusal_to_error(&status))?.into_inner();
     Ok(Identity::new(response.chain, key.key_pem, response.ca)?)
 }
 
-/// A manager's refusal, and what to do about it.
-fn refused(status: &tonic::Status) -> anyhow::Error {
+/// Converts a manager's refusal into an error with a hint.
+fn refusal_to_error(status: &tonic::Status) -> anyhow::Error {
     let hint = match code_of(status) {
         Some(Code::NameTaken) => Some(
             "give this machine another with --name NAME, or remove the manager that had it: \
@@ -83,26 +87,26 @@ fn refused(status: &tonic::Status) -> anyhow::Error {
     }
 }
 
-/// Asking again would change nothing.
+/// This manager was removed from the cluster, so retrying is pointless.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "this manager was removed from the cluster; to join again, use an empty data folder (--join, --token)"
 )]
-pub struct Removed;
+pub struct ManagerRemovedError;
 
-/// Asks to become a member until one manager agrees. Safe to repeat.
-pub async fn membership(
+/// Requests membership until a manager grants it. This is idempotent.
+pub async fn request_membership(
     addresses: impl Fn() -> Vec<String>,
     identity: &TlsIdentity,
-    newcomer: &JoinGroupRequest,
+    request: &JoinGroupRequest,
 ) -> anyhow::Result<()> {
     let client = TlsClient::manager(identity);
-    let mut last = String::new();
+    let mut last_error = String::new();
     let is_valid = || identity.leaf().is_valid_at(now_unix());
     let was_valid = is_valid();
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..MAX_ATTEMPTS {
         if attempt > 0 {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         // No attempt can succeed any more, but the next start gets another certificate.
         if was_valid && !is_valid() {
@@ -111,22 +115,27 @@ pub async fn membership(
             );
         }
         for address in &addresses() {
-            let asked = async {
+            let rpc = async {
                 let channel = connect(address, &client, &ChannelOptions::default()).await?;
-                let answer = PeerClient::new(channel).join_group(newcomer.clone()).await;
-                answer.map(drop).map_err(|status| match code_of(&status) {
-                    Some(Code::Removed) => anyhow::Error::new(Removed),
+                let response = PeerClient::new(channel).join_group(request.clone()).await;
+                response.map(drop).map_err(|status| match code_of(&status) {
+                    Some(Code::Removed) => anyhow::Error::new(ManagerRemovedError),
                     _ => anyhow::anyhow!("{}", status.message()),
                 })
             };
-            match tokio::time::timeout(ATTEMPT, asked).await {
+            match tokio::time::timeout(ATTEMPT_TIMEOUT, rpc).await {
                 Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) if error.downcast_ref::<Removed>().is_some() => return Err(error),
-                Ok(Err(error)) => last = format!("{address}: {error:#}"),
-                Err(_) => last = format!("{address}: no answer within {} s", ATTEMPT.as_secs()),
+                Ok(Err(error)) if error.downcast_ref::<ManagerRemovedError>().is_some() => {
+                    return Err(error);
+                }
+                Ok(Err(error)) => last_error = format!("{address}: {error:#}"),
+                Err(_) => {
+                    last_error =
+                        format!("{address}: no answer within {} s", ATTEMPT_TIMEOUT.as_secs())
+                }
             }
-            tracing::info!(reason = last, "not yet a member");
+            tracing::info!(reason = last_error, "not yet a member");
         }
     }
-    bail!("the managers did not make this one a member; last: {last}")
+    bail!("the managers did not make this one a member; last: {last_error}")
 }

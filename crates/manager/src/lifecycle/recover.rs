@@ -1,53 +1,53 @@
-//! `cluster-manager recover`: a new beginning after most managers were lost for good.
+//! `cluster-manager recover`: rebuilds the cluster from one manager after a permanent loss of quorum.
 //!
-//! *Flow:* `source` reads what there is, from a survivor's folder, a snapshot or the backups; `report` prints what
-//! will be kept, lost and dropped; with --yes `folder` founds a manager with a new id whose group is
-//! itself alone. At its first start that manager writes one entry (`Command::Recover`) which names
-//! it as the only manager, and then serves.
+//! *Flow:* `source` reads the state from a surviving manager's data directory, a snapshot or the backups. `report`
+//! prints which data will be kept, lost and dropped. With --yes, `staging` creates a manager with a new id that is the
+//! only member of its Raft group. At its first start, that manager commits one entry (`Command::Recover`) that names it
+//! as the only manager, and then serves.
 //!
-//! *Why old managers cannot disturb:* the new manager has an id and a certificate of its own, so what
-//! is meant for the old one is refused; its terms and log indexes begin far above any that were
-//! used, so workers refuse assignments of a group of old managers, and old managers that ask (they
-//! do, `managers::standing`) learn that they are out and end.
+//! *Why old managers cannot interfere:* the new manager has its own id and certificate, so messages for the old manager
+//! are refused. Its terms and log indexes start far above any that were used, so workers reject assignments from a
+//! group of old managers. Old managers check their membership periodically, learn that they were removed, and exit.
 //!
-//! *On failure:* nothing of the old folder is changed before everything new is durable; the swap is
-//! finished by the next `recover` or start. What was there stays beside, renamed.
+//! *On failure:* the old data directory is not modified until all new files are durable. The next `recover` or start
+//! finishes an interrupted swap. The old files are renamed and stay in the directory.
 //!
-//! *What is kept:* also the survivor's uncommitted entries, because they may have been acknowledged. Workers recognise
-//! the jump of the indexes and report all their tasks again.
+//! *Uncommitted entries* of the surviving manager are kept too, because they may have been acknowledged. Workers
+//! recognise the jump of the indexes and report all their tasks again.
 
 mod backup;
-mod folder;
 mod report;
 mod source;
+mod staging;
 
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
-use cluster_daemon::{DataDirLock, fsx};
-use cluster_model::{Command, Refusal};
-use cluster_raft::{Leadership, ProposeError};
+use cluster_daemon::{DataDirLock, fs_util};
+use cluster_model::{ApplyError, Command};
+use cluster_raft::{LeadershipState, ProposeError};
 
-use crate::cli::Recover;
-use crate::context::Context;
+use crate::cli::RecoverArgs;
+use crate::context::ManagerContext;
 
-pub use folder::{finish_swap, pending};
+pub use staging::{finish_swap, load_pending};
 
-/// How long the new group of one may take to lead.
-const LEAD_WITHIN: std::time::Duration = std::time::Duration::from_secs(20);
+/// Timeout for the recovered manager to become the leader of its single-member group.
+const ELECTION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// Runs the command and passes its output to `say`. It runs as root, which the manager often does not.
-pub fn run(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
-    let recovered = recover(cli, say);
+/// Runs the command and passes its output to `print`. The command runs as root and the manager often does not, so the
+/// files are handed to the data directory's owner afterwards.
+pub fn run(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
+    let recovered = recover(cli, print);
     if cli.data_dir.is_dir() {
-        fsx::give_to_owner(&cli.data_dir).with_context(|| {
-            format!("cannot give what is in {} to its owner", cli.data_dir.display())
+        fs_util::chown_to_dir_owner(&cli.data_dir).with_context(|| {
+            format!("cannot change the owner of the files in {}", cli.data_dir.display())
         })?;
     }
     recovered
 }
 
-fn recover(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
+fn recover(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
     let dir = &cli.data_dir;
     if cli.from_data && !dir.is_dir() {
         bail!("{} (--data-dir) does not exist: there is nothing to recover from", dir.display());
@@ -56,46 +56,43 @@ fn recover(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
         format!("cannot use {} (--data-dir); stop its manager first", dir.display())
     })?;
     if finish_swap(dir)? {
-        say(&format!(
+        print(&format!(
             "A recovery of {} that was interrupted is finished now. Start its manager as usual.",
             dir.display()
         ));
         return Ok(());
     }
-    let source = match cli.from_data {
-        true => source::from_data(cli)?,
-        false => source::from_snapshot(cli)?,
-    };
+    let source = if cli.from_data { source::from_data(cli)? } else { source::from_snapshot(cli)? };
     let state = source.recovered_state(cli)?;
-    say(&report::before(cli, &source));
-    say(&report::backups(&source, &state));
+    print(&report::preview(cli, &source));
+    print(&report::backup_summary(&source, &state));
     if cli.machines_are_lost {
-        say(&report::volumes(&state));
+        print(&report::volume_summary(&state));
     }
     if !cli.yes {
-        say("Nothing was changed; add --yes to do it.");
+        print("Nothing was changed; add --yes to do it.");
         return Ok(());
     }
-    folder::found(dir, &source, &state)?;
+    staging::stage(dir, &source, &state)?;
     finish_swap(dir)?;
     drop(lock);
-    say(&report::after(cli, &source));
+    print(&report::next_steps(cli, &source));
     Ok(())
 }
 
-/// At the first start after a recovery: once this manager leads its group of one, it becomes the
-/// only manager in the state. Safe to repeat.
+/// Completes a recovery at the first start: once this manager leads its single-member group, it records itself as the
+/// only manager in the state. This is idempotent.
 pub async fn complete(
-    context: &Context,
+    context: &ManagerContext,
     data_dir: &Path,
-    recovery: folder::Pending,
+    recovery: staging::PendingRecovery,
 ) -> anyhow::Result<()> {
     let mut leadership = context.raft.leadership();
-    let leads = |known: &Leadership| known.this_node_leads_and_caught_up;
-    let leading = leadership.wait_for(leads);
+    let is_leader = |status: &LeadershipState| status.this_node_leads_and_caught_up;
+    let leading = leadership.wait_for(is_leader);
     let waited = tokio::select! {
-        waited = tokio::time::timeout(LEAD_WITHIN, leading) => waited.map(|_| ()),
-        reason = context.raft.failed() => bail!("{reason}"),
+        waited = tokio::time::timeout(ELECTION_TIMEOUT, leading) => waited.map(|_| ()),
+        reason = context.raft.wait_for_failure() => bail!("{reason}"),
     };
     waited.context("the recovered manager does not lead its group of one")?;
     let command = Command::Recover {
@@ -107,10 +104,10 @@ pub async fn complete(
         Ok(applied) => {
             tracing::warn!(index = applied.index, "recovered: this is the only manager now")
         }
-        // The crash came after the entry.
-        Err(ProposeError::Refused(Refusal::VersionMoved { .. })) => {}
+        // An earlier start crashed after it had committed the entry.
+        Err(ProposeError::Refused(ApplyError::VersionMoved { .. })) => {}
         Err(error) => return Err(error).context("cannot write the first entry after the recovery"),
     }
-    let path = folder::pending_path(data_dir);
+    let path = staging::pending_path(data_dir);
     std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
 }

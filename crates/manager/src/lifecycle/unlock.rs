@@ -1,8 +1,8 @@
-//! A locked manager serves only one small endpoint, on a Unix socket in its data folder, until it receives the
-//! unlock key.
+//! Unlocking of a manager with autolock. A locked manager serves only a Unix socket in its data directory until it
+//! receives the unlock key.
 //!
-//! Only root and the manager's own user reach the socket. A wrong key is refused and changes nothing; the caller may
-//! try again.
+//! Only root and the manager's own user can use the socket. A wrong key is rejected and changes nothing, so the client
+//! may retry.
 
 use std::io::{BufRead as _, BufReader, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,46 +11,49 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use cluster_daemon::{chain, systemd};
+use cluster_daemon::{error_chain, systemd};
 use cluster_identity::UnlockKey;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::cli::{Cli, Unlock};
-use crate::credentials::keys::{Error, KeyStore};
+use crate::cli::{ManagerArgs, UnlockArgs};
+use crate::credentials::keys::{KeyStore, KeyStoreError};
 
-const SOCKET: &str = "unlock.sock";
-/// A key is far shorter.
-const LINE_MAX: u64 = 512;
-/// How long a caller may take to send the key.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SOCKET_NAME: &str = "unlock.sock";
+/// Maximum length of the input that contains the key. A valid key is far shorter.
+const MAX_LINE_BYTES: u64 = 512;
+/// Time limit for a client to send the key, and for the manager to respond.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens the keys of a folder whose manager does not run; a locked one needs the file with its key.
-pub fn open_with(dir: &Path, key_file: Option<&Path>) -> anyhow::Result<KeyStore> {
+/// Opens the key store of a manager that is not running. A locked store requires `key_file`.
+pub fn open_offline(dir: &Path, key_file: Option<&Path>) -> anyhow::Result<KeyStore> {
     match (KeyStore::open(dir, None), key_file) {
-        (Err(Error::Locked { .. }), Some(path)) => Ok(KeyStore::open(dir, Some(&read_key(path)?))?),
-        (Err(locked @ Error::Locked { .. }), None) => {
+        (Err(KeyStoreError::Locked { .. }), Some(path)) => {
+            Ok(KeyStore::open(dir, Some(&read_key(path)?))?)
+        }
+        (Err(locked @ KeyStoreError::Locked { .. }), None) => {
             Err(locked).context("give the unlock key with --unlock-key-file")
         }
-        (opened, _) => Ok(opened?),
+        (result, _) => Ok(result?),
     }
 }
 
-/// Opens the folder's keys; of a locked folder, once the key was brought.
-pub async fn open(cli: &Cli) -> anyhow::Result<KeyStore> {
+/// Opens the key store at start-up. If it is locked, reads the unlock key from `--unlock-key-file` or waits until a
+/// client sends it.
+pub async fn open_key_store(cli: &ManagerArgs) -> anyhow::Result<KeyStore> {
     let locked = match KeyStore::open(&cli.data_dir, None) {
-        Err(locked @ Error::Locked { .. }) => locked,
-        opened => return Ok(opened?),
+        Err(locked @ KeyStoreError::Locked { .. }) => locked,
+        result => return Ok(result?),
     };
     let Some(path) = &cli.unlock_key_file else {
         tracing::debug!(reason = %locked, "waiting for the unlock key");
-        return wait(&cli.data_dir).await;
+        return wait_for_key(&cli.data_dir).await;
     };
     Ok(KeyStore::open(&cli.data_dir, Some(&read_key(path)?))?)
 }
 
-async fn wait(dir: &Path) -> anyhow::Result<KeyStore> {
-    let path = dir.join(SOCKET);
+async fn wait_for_key(dir: &Path) -> anyhow::Result<KeyStore> {
+    let path = dir.join(SOCKET_NAME);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("cannot remove {}", path.display()));
@@ -65,43 +68,44 @@ async fn wait(dir: &Path) -> anyhow::Result<KeyStore> {
         )
     })?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("cannot protect {}", path.display()))?;
+        .with_context(|| format!("cannot set the permissions of {}", path.display()))?;
     tracing::warn!(
         data_dir = %dir.display(),
         "this manager is locked and serves nothing: run `cluster-manager unlock --data-dir DIR` on \
          this machine and give it the key that `clusterctl cluster unlock-key` prints on another one"
     );
-    // The service manager must not wait for a person.
+    // Report readiness now, so that systemd does not wait for an operator.
     systemd::ready("locked: waiting for the unlock key, see `cluster-manager unlock`");
     let store = loop {
         let (stream, _) = listener.accept().await.context("cannot accept an unlock key")?;
-        match tokio::time::timeout(PATIENCE, serve(stream, dir)).await {
+        match tokio::time::timeout(UNLOCK_TIMEOUT, handle_client(stream, dir)).await {
             Ok(Ok(Some(store))) => break store,
             Ok(Ok(None)) => {}
-            Ok(Err(error)) => tracing::info!(%error, "whoever wanted to unlock went away"),
-            Err(_) => tracing::info!("no unlock key was said in time"),
+            Ok(Err(error)) => tracing::info!(%error, "unlock client disconnected"),
+            Err(_) => tracing::info!("timed out reading the unlock key from a client"),
         }
     };
-    // A socket that is left is removed by the next start.
+    // If the removal fails, the next start removes the stale socket.
     let _ = std::fs::remove_file(&path);
     tracing::info!("unlocked");
     systemd::status("unlocked: starting");
     Ok(store)
 }
 
-async fn serve(mut stream: UnixStream, dir: &Path) -> std::io::Result<Option<KeyStore>> {
-    let (ours, theirs) = (nix::unistd::geteuid().as_raw(), stream.peer_cred()?.uid());
-    if theirs != 0 && theirs != ours {
+/// Handles one unlock attempt. Returns the key store if the client sent the correct key.
+async fn handle_client(mut stream: UnixStream, dir: &Path) -> std::io::Result<Option<KeyStore>> {
+    let (own_uid, peer_uid) = (nix::unistd::geteuid().as_raw(), stream.peer_cred()?.uid());
+    if peer_uid != 0 && peer_uid != own_uid {
         stream.write_all(b"error: only root may unlock\n").await?;
         return Ok(None);
     }
     let mut line = String::new();
-    tokio::io::BufReader::new((&mut stream).take(LINE_MAX)).read_line(&mut line).await?;
-    let opened = match UnlockKey::parse(&line) {
-        Ok(key) => KeyStore::open(dir, Some(&key)).map_err(|error| chain(&error)),
-        Err(error) => Err(chain(&error)),
+    tokio::io::BufReader::new((&mut stream).take(MAX_LINE_BYTES)).read_line(&mut line).await?;
+    let result = match UnlockKey::parse(&line) {
+        Ok(key) => KeyStore::open(dir, Some(&key)).map_err(|error| error_chain(&error)),
+        Err(error) => Err(error_chain(&error)),
     };
-    match opened {
+    match result {
         Ok(store) => {
             stream.write_all(b"unlocked\n").await?;
             Ok(Some(store))
@@ -116,15 +120,15 @@ async fn serve(mut stream: UnixStream, dir: &Path) -> std::io::Result<Option<Key
 
 fn read_key(path: &Path) -> anyhow::Result<UnlockKey> {
     let text = std::fs::File::open(path)
-        .and_then(|file| cluster_input::text::read(file, LINE_MAX))
+        .and_then(|file| cluster_input::text::read(file, MAX_LINE_BYTES))
         .with_context(|| format!("cannot read the unlock key from {}", path.display()))?;
     UnlockKey::parse(&text).with_context(|| format!("cannot use {}", path.display()))
 }
 
-/// `cluster-manager unlock`: brings a key to the manager of a folder.
-#[expect(clippy::print_stderr, reason = "the prompt and the answer of an interactive command")]
-pub fn ask(cli: &Unlock) -> anyhow::Result<()> {
-    let path: PathBuf = cli.data_dir.join(SOCKET);
+/// `cluster-manager unlock`: sends the unlock key to the manager that uses the data directory.
+#[expect(clippy::print_stderr, reason = "the prompt and the result of an interactive command")]
+pub fn send_key(cli: &UnlockArgs) -> anyhow::Result<()> {
+    let path: PathBuf = cli.data_dir.join(SOCKET_NAME);
     let mut stream = StdUnixStream::connect(&path).with_context(|| {
         format!(
             "no locked manager waits at {}: start it first, or it is unlocked already",
@@ -140,17 +144,19 @@ pub fn ask(cli: &Unlock) -> anyhow::Result<()> {
             let mut text = String::new();
             std::io::stdin()
                 .lock()
-                .take(LINE_MAX)
+                .take(MAX_LINE_BYTES)
                 .read_line(&mut text)
                 .context("cannot read the unlock key from standard input")?;
             UnlockKey::parse(&text)?
         }
     };
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.write_all(format!("{}\n", key.expose()).as_bytes()).context("cannot reach it")?;
-    let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer).context("the manager did not answer")?;
-    match answer.trim() {
+    stream.set_read_timeout(Some(UNLOCK_TIMEOUT))?;
+    stream
+        .write_all(format!("{}\n", key.expose()).as_bytes())
+        .context("cannot send the key to the manager")?;
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response).context("the manager did not answer")?;
+    match response.trim() {
         "unlocked" => {
             eprintln!("unlocked");
             Ok(())

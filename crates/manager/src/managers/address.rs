@@ -1,80 +1,87 @@
-//! Where others reach this manager: it reports a changed address to its group.
+//! Reports changes of this manager's advertised address to the Raft group.
 //!
-//! *Flow:* the address of the settings, or the one that the machine has now, is compared with the state and the list
-//! of members. A different one is sent to all other managers in turn, until the leader has recorded it. The leader
-//! itself, and a manager that is alone, records it without asking.
-//! *Guarantees:* safe to repeat; name and vote stay as they are. An address at which it does not answer replaces none.
-//! *On failure:* it tries again for as long as it runs. Managers that moved at the same time do not find each
-//! other: docs/recovery.md says what to do when most have.
+//! *Flow:* the configured address, or the host's currently detected address, is compared with the replicated state and
+//! the Raft membership. If it differs, it is sent to the other managers in turn until the leader has recorded it. The
+//! leader, including a single manager, records its own address directly.
+//! *Guarantees:* the report is idempotent, and changes neither the manager's name nor its voter status. An address at
+//! which the manager does not respond never replaces the recorded one.
+//! *On failure:* the manager retries for as long as it runs. Managers whose addresses changed at the same time cannot
+//! find each other; docs/recovery.md describes the recovery if a majority is affected.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cluster_daemon::{Backoff, blocking};
+use cluster_daemon::{Backoff, run_blocking};
 use cluster_model::{NodeId, State};
 use cluster_pb::peer::v1::JoinGroupRequest;
-use cluster_raft::Member;
+use cluster_raft::RaftMember;
 use cluster_wire::error::code_of;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use super::admission::{Newcomer, admit};
-use crate::context::Context;
+use super::admission::{AdmissionRequest, admit};
+use crate::context::ManagerContext;
 
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
-/// How long one manager may take: a spare is brought up to date first.
-const PATIENCE: Duration = Duration::from_secs(20);
-const RETRY_MIN: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for the request to one manager. It includes the time that a spare needs to catch up.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Where others reach this manager.
+/// The address at which other nodes reach this manager.
 #[derive(Clone, Copy, Debug)]
-pub struct OwnAddress {
-    /// From the settings.
+pub struct AdvertisedAddress {
+    /// The address in the manager's settings.
     pub advertised: SocketAddr,
-    /// Nobody chose that address: it is the machine's, which may have another now.
-    pub was_found: bool,
+    /// Whether the address was auto-detected rather than chosen by the user. A detected address may have changed since.
+    pub auto_detected: bool,
 }
 
-impl OwnAddress {
-    /// Where it is now; none when the machine has no address that others could reach.
-    async fn now(self, others: Vec<String>) -> Option<SocketAddr> {
-        let Self { advertised, was_found } = self;
+impl AdvertisedAddress {
+    /// Returns the current address, or `None` if the host has no address that the other managers could reach.
+    async fn current(self, peers: Vec<String>) -> Option<SocketAddr> {
+        let Self { advertised, auto_detected: was_found } = self;
         if !was_found {
             return Some(advertised);
         }
-        let find = move || cluster_setup::address::now(advertised.ip(), &others);
-        let ip = blocking(find).await.ok().flatten()?;
+        let detect = move || cluster_setup::address::detect_current(advertised.ip(), &peers);
+        let ip = run_blocking(detect).await.ok().flatten()?;
         Some(SocketAddr::new(ip, advertised.port()))
     }
 }
 
-/// Keeps the group informed for as long as the manager runs.
-pub async fn run(context: Context, place: OwnAddress) {
-    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
-    // A machine that is starting may have only some of its addresses: one that was found counts when seen twice.
-    let mut seen = place.advertised;
+/// Keeps the recorded address up to date for as long as the manager runs.
+pub async fn run(context: ManagerContext, configured: AdvertisedAddress) {
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+    // A booting host may have only some of its addresses, so a detected address must be seen twice in a row.
+    let mut previous = configured.advertised;
     loop {
-        let others = others(&context);
-        let now = place.now(others.clone()).await;
-        let steady = now.filter(|now| std::mem::replace(&mut seen, *now) == *now);
+        let peers = peer_addresses(&context);
+        let current = configured.current(peers.clone()).await;
+        let stable =
+            current.filter(|current| std::mem::replace(&mut previous, *current) == *current);
         let state = context.raft.view().state;
-        let moved = steady.map(|at| at.to_string()).and_then(|address| {
-            let name = outdated(&state, &context.raft.members(), context.node_id, &address)?;
+        let change = stable.map(|addr| addr.to_string()).and_then(|address| {
+            let name = name_if_address_changed(
+                &state,
+                &context.raft.members(),
+                context.node_id,
+                &address,
+            )?;
             Some((name.to_owned(), address))
         });
-        let Some((name, address)) = moved else {
+        let Some((name, address)) = change else {
             backoff.reset();
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         };
-        match report(&context, &others, &name, &address).await {
-            Ok(()) => tracing::info!(address, "the managers know the new address of this one"),
+        match report_address(&context, &peers, &name, &address).await {
+            Ok(()) => tracing::info!(address, "recorded this manager's new address"),
             Err(failure) => {
                 if backoff.attempts().is_power_of_two() {
                     tracing::warn!(
                         address,
                         reason = failure.message,
-                        "the managers do not take this address for this one"
+                        "failed to record this manager's new address"
                     );
                 }
             }
@@ -83,93 +90,105 @@ pub async fn run(context: Context, place: OwnAddress) {
     }
 }
 
-/// The name of a member whose group looks for it elsewhere.
-fn outdated<'a>(
+/// Returns the name of member `own_id` if the state or the Raft membership has an address other than `address` for it.
+fn name_if_address_changed<'a>(
     state: &'a State,
-    members: &[Member],
-    own: NodeId,
+    members: &[RaftMember],
+    own_id: NodeId,
     address: &str,
 ) -> Option<&'a str> {
-    let known = state.cluster()?.managers.get(&own)?;
-    // Started again without --advertise, it may listen for a proxy on this machine.
-    if is_local(address) && !is_local(&known.address) {
+    let recorded = state.cluster()?.managers.get(&own_id)?;
+    // A manager that was restarted without --advertise may listen on loopback, behind a proxy on this host.
+    if is_loopback(address) && !is_loopback(&recorded.address) {
         return None;
     }
-    let member = members.iter().find(|member| member.id == own);
-    let is_known = known.address == address && member.is_none_or(|m| m.address == address);
-    (!is_known).then_some(known.name.as_str())
+    let member = members.iter().find(|member| member.id == own_id);
+    let is_current = recorded.address == address && member.is_none_or(|m| m.address == address);
+    (!is_current).then_some(recorded.name.as_str())
 }
 
-fn is_local(address: &str) -> bool {
+fn is_loopback(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
-/// Where the other managers were last.
-fn others(context: &Context) -> Vec<String> {
-    let others = context.raft.members().into_iter().filter(|member| member.id != context.node_id);
-    others.map(|member| member.address).collect()
+/// Returns the last known addresses of the other managers.
+fn peer_addresses(context: &ManagerContext) -> Vec<String> {
+    let peers = context.raft.members().into_iter().filter(|member| member.id != context.node_id);
+    peers.map(|member| member.address).collect()
 }
 
-async fn report(
-    context: &Context,
-    others: &[String],
+async fn report_address(
+    context: &ManagerContext,
+    peers: &[String],
     name: &str,
     address: &str,
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let (id, name, address) = (context.node_id, name.to_owned(), address.to_owned());
     if context.raft.leadership().borrow().this_node_leads_and_caught_up {
-        return admit(context, Newcomer { id, name, address, spare: true }).await;
+        return admit(context, AdmissionRequest { id, name, address, spare: true }).await;
     }
     let request = JoinGroupRequest { node_id: id.to_string(), name, address, spare: true };
-    let mut last = Failure::new(Code::NoLeader, "nobody leads yet");
-    for other in others {
-        let Err(Failure { code, message, .. }) = ask(context, other, request.clone()).await else {
+    let mut last_error = ApiError::new(Code::NoLeader, "nobody leads yet");
+    for peer_address in peers {
+        let Err(ApiError { code, message, .. }) =
+            send_join_request(context, peer_address, request.clone()).await
+        else {
             return Ok(());
         };
-        last = Failure::new(code, format!("{other}: {message}"));
-        // The others only reply that they do not lead.
+        last_error = ApiError::new(code, format!("{peer_address}: {message}"));
+        // Followers return a retryable error. Any other error is final.
         if !code.is_retryable() {
             break;
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn ask(context: &Context, other: &str, request: JoinGroupRequest) -> Result<(), Failure> {
-    let unheard = |why: &str| Failure::new(Code::NoLeader, why);
-    let mut peer = context.peers.shared(other).map_err(|failure| unheard(&failure.message))?;
-    match tokio::time::timeout(PATIENCE, peer.join_group(request)).await {
+async fn send_join_request(
+    context: &ManagerContext,
+    peer_address: &str,
+    request: JoinGroupRequest,
+) -> Result<(), ApiError> {
+    let no_leader = |reason: &str| ApiError::new(Code::NoLeader, reason);
+    let mut peer =
+        context.peers.shared(peer_address).map_err(|failure| no_leader(&failure.message))?;
+    match tokio::time::timeout(REQUEST_TIMEOUT, peer.join_group(request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => {
             let code = code_of(&status).unwrap_or(Code::NoLeader);
-            Err(Failure::new(code, status.message()))
+            Err(ApiError::new(code, status.message()))
         }
-        Err(_) => Err(unheard("no answer")),
+        Err(_) => Err(no_leader("no answer")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_model::{Command, Manager, apply, testing};
+    use cluster_model::{Command, ManagerMember, apply, testing};
 
     use super::*;
 
     #[test]
-    fn a_member_is_outdated_where_state_or_group_know_another_address() {
-        let (own, old, new) = (NodeId(1), "10.0.0.1:7100", "10.0.0.9:7100");
+    fn address_change_is_detected_in_state_or_membership() {
+        let (own_id, old, new) = (NodeId(1), "10.0.0.1:7100", "10.0.0.9:7100");
         let mut cluster = testing::cluster(7);
-        let manager = Manager { name: "m1".into(), address: old.into(), joined_at_ms: 1 };
-        cluster.managers.insert(own, manager);
+        let manager = ManagerMember { name: "m1".into(), address: old.into(), joined_at_ms: 1 };
+        cluster.managers.insert(own_id, manager);
         let mut state = State::default();
         apply(&mut state, 1, &Command::Bootstrap(Box::new(cluster)));
-        let look = |own: NodeId, member: &str, address: &str| {
-            let member = Member { id: own, address: member.into(), voter: true, matched: None };
-            outdated(&state, &[member], own, address).map(str::to_owned)
+        let check = |own_id: NodeId, member: &str, address: &str| {
+            let member =
+                RaftMember { id: own_id, address: member.into(), voter: true, matched: None };
+            name_if_address_changed(&state, &[member], own_id, address).map(str::to_owned)
         };
-        assert_eq!(look(own, old, old), None);
-        assert_eq!(look(own, old, new), Some("m1".to_owned()));
-        assert_eq!(look(own, new, old), Some("m1".to_owned()), "a change that was cut off");
-        assert_eq!(look(own, old, "127.0.0.1:7100"), None, "nobody else could reach that");
-        assert_eq!(look(NodeId(2), old, new), None, "not a member");
+        assert_eq!(check(own_id, old, old), None);
+        assert_eq!(check(own_id, old, new), Some("m1".to_owned()));
+        assert_eq!(check(own_id, new, old), Some("m1".to_owned()), "an interrupted address change");
+        assert_eq!(
+            check(own_id, old, "127.0.0.1:7100"),
+            None,
+            "other hosts cannot reach a loopback address"
+        );
+        assert_eq!(check(NodeId(2), old, new), None, "not a member");
     }
 }

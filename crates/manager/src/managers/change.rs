@@ -1,142 +1,151 @@
-//! Promoting, demoting and removing a manager, by the leader.
+//! Promotes, demotes and removes managers.
 //!
-//! *Flow:* any manager takes the request and passes it to the leader, which judges it by which managers respond now.
-//! A leader that is to lose its own vote hands over first and lets the next one do it.
-//! *Guarantees:* all steps are safe to repeat; a removal that was interrupted is finished by
-//! asking again.
+//! *Flow:* any manager accepts the request and forwards it to the leader, which checks that the change is safe given
+//! the managers that are currently reachable. A leader that would lose its own vote first transfers leadership, and its
+//! successor makes the change.
+//! *Guarantees:* all steps are idempotent. Repeating the request completes an interrupted removal.
 
 use std::time::Duration;
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
-use cluster_planner::managers::{self as rules, Change};
+use cluster_planner::managers::{self as rules, VoterChange};
 use cluster_raft::MembersError;
 use cluster_wire::error::code_of;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use tonic::Status;
 
-use super::survey;
-use crate::context::Context;
+use super::member_status;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-/// How long a change looks for a leader that does it, in all.
-const PATIENCE: Duration = Duration::from_secs(9);
-const PAUSE: Duration = Duration::from_millis(100);
+/// Total time limit for finding a leader that executes the change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(9);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Has the leader do it.
-pub async fn change(
-    context: &Context,
+/// Executes a membership change on the leader, and retries across leader changes.
+pub async fn submit(
+    context: &ManagerContext,
     request: pb::ChangeManagerRequest,
 ) -> Result<pb::ChangeManagerResponse, Status> {
-    // Refused here, so that every manager gives the same reason.
-    parse(&request.change, NodeId(0))?;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    // Validate before forwarding, so that every manager returns the same error.
+    parse_change(&request.change, NodeId(0))?;
+    let deadline = tokio::time::Instant::now() + CHANGE_TIMEOUT;
     loop {
-        let failed: Status = match context.raft.leader() {
-            Some((id, _)) if id == context.node_id => match here(context, &request).await {
-                Ok(done) => return Ok(done),
-                Err(failure) => failure.into(),
-            },
+        let error: Status = match context.raft.leader() {
+            Some((id, _)) if id == context.node_id => {
+                match execute_as_leader(context, &request).await {
+                    Ok(response) => return Ok(response),
+                    Err(failure) => failure.into(),
+                }
+            }
             Some((_, address)) => {
                 let mut client = context.peers.shared(&address)?;
                 match tokio::time::timeout_at(deadline, client.steer_manager(request.clone())).await
                 {
-                    Ok(Ok(done)) => return Ok(done.into_inner()),
+                    Ok(Ok(response)) => return Ok(response.into_inner()),
                     Ok(Err(status)) => status,
                     Err(_) => return Err(no_leader("the leader did not answer in time").into()),
                 }
             }
             None => no_leader("no manager leads").into(),
         };
-        // Someone else leads now, or will.
-        let elsewhere = matches!(code_of(&failed), Some(Code::NoLeader | Code::Stopping))
-            || (code_of(&failed).is_none() && failed.code() == tonic::Code::Unavailable);
-        if !elsewhere || tokio::time::Instant::now() >= deadline {
-            return Err(failed);
+        // Retry if leadership has moved or is about to move.
+        let is_retryable = matches!(code_of(&error), Some(Code::NoLeader | Code::Stopping))
+            || (code_of(&error).is_none() && error.code() == tonic::Code::Unavailable);
+        if !is_retryable || tokio::time::Instant::now() >= deadline {
+            return Err(error);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-fn no_leader(text: &str) -> Failure {
-    Failure::new(Code::NoLeader, text)
+fn no_leader(text: &str) -> ApiError {
+    ApiError::new(Code::NoLeader, text)
 }
 
-fn parse(text: &str, id: NodeId) -> Result<Change, Failure> {
+fn parse_change(text: &str, id: NodeId) -> Result<VoterChange, ApiError> {
     match text {
-        "promote" => Ok(Change::Promote(id)),
-        "demote" => Ok(Change::Demote(id)),
-        "remove" => Ok(Change::Remove(id)),
+        "promote" => Ok(VoterChange::Promote(id)),
+        "demote" => Ok(VoterChange::Demote(id)),
+        "remove" => Ok(VoterChange::Remove(id)),
         _ => {
             let problem = "use promote, demote or remove";
-            Err(Failure::invalid_field("change", problem))
+            Err(ApiError::invalid_field("change", problem))
         }
     }
 }
 
-/// Does it as the leader, or hands over to one that can.
-pub async fn here(
-    context: &Context,
+/// Executes the change on this manager, which must be the leader. If the change would take away the leader's own vote,
+/// transfers leadership instead and returns a retryable error.
+pub async fn execute_as_leader(
+    context: &ManagerContext,
     request: &pb::ChangeManagerRequest,
-) -> Result<pb::ChangeManagerResponse, Failure> {
+) -> Result<pb::ChangeManagerResponse, ApiError> {
     if !context.raft.leadership().borrow().this_node_leads_and_caught_up {
         return Err(no_leader("this manager does not lead"));
     }
-    let failed = |error: MembersError| Failure::new(Code::NoLeader, chain(&error));
-    // What is judged below are votes that count.
-    context.raft.finish_change().await.map_err(failed)?;
+    let to_failure = |error: MembersError| ApiError::new(Code::NoLeader, error_chain(&error));
+    // Complete any unfinished membership change first, so that the checks below see the effective set of voters.
+    context.raft.finish_change().await.map_err(to_failure)?;
     let view = context.read(false).await?;
-    let (id, name) = find(context, &view.state, &request.manager)?;
-    let change = parse(&request.change, id)?;
-    let seats = survey::seats(context).ok_or_else(|| no_leader("this manager does not lead"))?;
-    rules::check(&seats, change).map_err(|why| Failure::new(Code::QuorumAtRisk, why))?;
-    let seat = seats.iter().find(|seat| seat.id == id);
-    let votes = seat.is_some_and(|seat| seat.voter);
-    if let (Change::Remove(_), Some(seat)) = (change, seat)
-        && seat.voter
-        && seat.is_heard()
+    let (id, name) = find_manager(context, &view.state, &request.manager)?;
+    let change = parse_change(&request.change, id)?;
+    let peers = member_status::peer_statuses(context)
+        .ok_or_else(|| no_leader("this manager does not lead"))?;
+    rules::check_change(&peers, change)
+        .map_err(|reason| ApiError::new(Code::QuorumAtRisk, reason))?;
+    let peer = peers.iter().find(|peer| peer.id == id);
+    let is_voter = peer.is_some_and(|peer| peer.voter);
+    if let (VoterChange::Remove(_), Some(peer)) = (change, peer)
+        && peer.voter
+        && peer.is_reachable()
         && !request.force
     {
         let message = format!(
             "manager {name} votes and is heard: `clusterctl manager demote {name}` first, or use \
              --force"
         );
-        return Err(Failure::new(Code::NotNow, message));
+        return Err(ApiError::new(Code::NotNow, message));
     }
-    let leaves = matches!(change, Change::Demote(_) | Change::Remove(_)) && votes;
-    if id == context.node_id && leaves {
-        let to = context.raft.hand_over().await;
-        let to = to.ok_or_else(|| {
-            Failure::new(Code::NotNow, format!("{name} leads and no voter took over in time"))
+    let loses_vote = matches!(change, VoterChange::Demote(_) | VoterChange::Remove(_)) && is_voter;
+    if id == context.node_id && loses_vote {
+        let successor = context.raft.hand_over_leadership().await;
+        let successor = successor.ok_or_else(|| {
+            ApiError::new(Code::NotNow, format!("{name} leads and no voter took over in time"))
         })?;
-        tracing::info!(leader = %to, "handed over, in order to give up the vote");
+        tracing::info!(leader = %successor, "transferred leadership before giving up the vote");
         return Err(no_leader("this manager has handed over"));
     }
-    let done = match change {
-        Change::Promote(_) if votes => format!("{name} votes already"),
-        Change::Promote(_) => {
-            context.raft.promote_here(id).await.map_err(failed)?;
+    let summary = match change {
+        VoterChange::Promote(_) if is_voter => format!("{name} votes already"),
+        VoterChange::Promote(_) => {
+            context.raft.promote_learner(id).await.map_err(to_failure)?;
             format!("{name} votes now")
         }
-        Change::Demote(_) if !votes => format!("{name} is a spare already"),
-        Change::Demote(_) => {
-            context.raft.demote_here(id).await.map_err(failed)?;
+        VoterChange::Demote(_) if !is_voter => format!("{name} is a spare already"),
+        VoterChange::Demote(_) => {
+            context.raft.demote_voter(id).await.map_err(to_failure)?;
             format!("{name} is a spare now: it holds the log and does not vote")
         }
-        Change::Remove(_) => {
-            context.raft.remove_manager(id).await.map_err(failed)?;
+        VoterChange::Remove(_) => {
+            context.raft.remove_manager(id).await.map_err(to_failure)?;
             context.propose(Command::RemoveManager { id }).await?;
             format!("{name} is removed; if it runs, it ends by itself")
         }
     };
     tracing::info!(node_id = %id, name, change = request.change, "manager changed");
-    let done = format!("{done}. {}", outlook(context));
-    Ok(pb::ChangeManagerResponse { id: id.to_string(), name, done })
+    let summary = format!("{summary}. {}", fault_tolerance_summary(context));
+    Ok(pb::ChangeManagerResponse { id: id.to_string(), name, done: summary })
 }
 
-/// A manager of the state, or a member of the group that never came so far; that one by its id only.
-fn find(context: &Context, state: &State, text: &str) -> Result<(NodeId, String), Failure> {
+/// Finds a manager in the state. A Raft member that was never recorded in the state is found by its full ID only.
+fn find_manager(
+    context: &ManagerContext,
+    state: &State,
+    text: &str,
+) -> Result<(NodeId, String), ApiError> {
     lookup::manager(state, text).or_else(|failure| {
         let members = context.raft.members();
         let member = members.iter().find(|member| member.id.to_string() == text);
@@ -144,14 +153,14 @@ fn find(context: &Context, state: &State, text: &str) -> Result<(NodeId, String)
     })
 }
 
-/// What the group bears now.
-fn outlook(context: &Context) -> String {
-    let seats = survey::seats(context).unwrap_or_default();
-    let voters = seats.iter().filter(|seat| seat.voter).count();
-    let vote = if voters == 1 { "1 voter".to_owned() } else { format!("{voters} voters") };
-    match rules::may_fail(&seats) {
-        0 => format!("{vote}; none may fail"),
-        1 => format!("{vote}; 1 may fail"),
-        more => format!("{vote}; {more} may fail"),
+/// Describes the number of voters and how many of them may fail.
+fn fault_tolerance_summary(context: &ManagerContext) -> String {
+    let peers = member_status::peer_statuses(context).unwrap_or_default();
+    let voters = peers.iter().filter(|peer| peer.voter).count();
+    let voters_text = if voters == 1 { "1 voter".to_owned() } else { format!("{voters} voters") };
+    match rules::failure_tolerance(&peers) {
+        0 => format!("{voters_text}; none may fail"),
+        1 => format!("{voters_text}; 1 may fail"),
+        count => format!("{voters_text}; {count} may fail"),
     }
 }

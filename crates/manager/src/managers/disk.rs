@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use cluster_pb::control::v1::DiskSpace;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-const PERIOD: Duration = Duration::from_secs(10);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
-pub async fn run(context: Context, data_dir: PathBuf) {
+pub async fn run(context: ManagerContext, data_dir: PathBuf) {
     loop {
         let path = data_dir.clone();
-        let space = cluster_daemon::blocking(move || rustix::fs::statvfs(path)).await;
-        context.wellbeing.disk_measured(space.ok().and_then(Result::ok).map(|it| DiskSpace {
-            free_bytes: it.f_bavail.saturating_mul(it.f_frsize),
-            size_bytes: it.f_blocks.saturating_mul(it.f_frsize),
+        let space = cluster_daemon::run_blocking(move || rustix::fs::statvfs(path)).await;
+        context.health.record_disk_space(space.ok().and_then(Result::ok).map(|stat| DiskSpace {
+            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+            size_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
         }));
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(MEASURE_INTERVAL).await;
     }
 }

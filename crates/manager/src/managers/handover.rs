@@ -1,20 +1,20 @@
-//! A leader that is stopping, or that no longer reaches a manager which the next leader will reach, hands over
-//! first, so that no write has to wait for an election.
+//! Leadership transfer. A leader transfers leadership before it stops, so that no write has to wait for an election. It
+//! also does so when it can no longer reach a manager that the next leader will reach.
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-/// Hands over if this manager leads and another can take over; logs the result.
-pub async fn before_stopping(context: &Context) {
+/// Transfers leadership if this manager is the leader and another voter can take over. Logs the result.
+pub async fn transfer_if_leader(context: &ManagerContext) {
     if !context.raft.leadership().borrow().this_node_leads_and_caught_up {
         return;
     }
-    to_another(context).await;
+    transfer_leadership(context).await;
 }
 
-/// Hands over to the responding voter with the longest log.
-pub async fn to_another(context: &Context) {
-    match context.raft.hand_over().await {
-        Some(leader) => tracing::info!(%leader, "handed leadership over"),
-        None => tracing::info!("nobody is there to hand leadership over to"),
+/// Transfers leadership to the reachable voter with the longest log.
+pub async fn transfer_leadership(context: &ManagerContext) {
+    match context.raft.hand_over_leadership().await {
+        Some(leader) => tracing::info!(%leader, "transferred leadership"),
+        None => tracing::info!("no voter is available for a leadership transfer"),
     }
 }

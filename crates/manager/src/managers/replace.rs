@@ -1,61 +1,62 @@
-//! The leader replaces voters that were silent for too long by spares, if users want that.
+//! If enabled, the leader replaces voters that have been unreachable for too long with spares.
 //!
-//! The planner decides each time from which managers respond now; nothing is remembered, and a new leader counts
-//! silence anew.
+//! The planner decides from the current peer status on each check. No state is kept, so a new leader measures the
+//! unreachable time from zero.
 
 use std::time::{Duration, Instant};
 
 use cluster_model::alerts::WarningKind;
-use cluster_planner::managers::{Replacement, replacement};
+use cluster_planner::managers::{VoterReplacement, plan_replacement};
 
-use super::survey;
-use crate::context::Context;
+use super::member_status;
+use crate::context::ManagerContext;
 
-/// How often the managers are looked at.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// A look this late means that this process stood still: what others sent meanwhile waits to be read.
-const STALL: Duration = Duration::from_secs(4);
+/// Interval between checks of the managers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A longer gap between checks means that this process was stalled. The check is then skipped, because messages from
+/// peers may still be unread.
+const STALL_THRESHOLD: Duration = Duration::from_secs(4);
 
-pub async fn run(context: Context) -> anyhow::Result<()> {
-    let mut looked = Instant::now();
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let mut last_check = Instant::now();
     loop {
-        tokio::time::sleep(LOOK_PERIOD).await;
-        let stalled = looked.elapsed() > STALL;
-        looked = Instant::now();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let stalled = last_check.elapsed() > STALL_THRESHOLD;
+        last_check = Instant::now();
         if !stalled {
-            look(&context).await;
+            replace_dead_voter(&context).await;
         }
     }
 }
 
-async fn look(context: &Context) {
+async fn replace_dead_voter(context: &ManagerContext) {
     let state = context.raft.view().state;
     let Some(cluster) = state.cluster() else { return };
-    let wellbeing = &context.wellbeing;
+    let health = &context.health;
     let members = context.raft.members();
-    wellbeing.retain(|id| members.iter().any(|member| member.id == id));
-    let Some(seats) = survey::seats(context) else { return };
-    let name = |id| seats.iter().find(|seat| seat.id == id).map_or("", |seat| seat.name.as_str());
-    match replacement(&seats, cluster.upkeep.replace_dead_after_ms) {
-        Replacement::Nothing { .. } => {
-            wellbeing.set_warning(WarningKind::ManagerNotReplaced, None);
+    health.retain_members(|id| members.iter().any(|member| member.id == id));
+    let Some(peers) = member_status::peer_statuses(context) else { return };
+    let name = |id| peers.iter().find(|peer| peer.id == id).map_or("", |peer| peer.name.as_str());
+    match plan_replacement(&peers, cluster.upkeep.replace_dead_after_ms) {
+        VoterReplacement::NotNeeded { .. } => {
+            health.set_warning(WarningKind::ManagerNotReplaced, None);
         }
-        Replacement::Held(why) => {
-            if wellbeing.set_warning(WarningKind::ManagerNotReplaced, Some(why.clone())) {
-                tracing::warn!(reason = why, "a dead manager is not replaced");
+        VoterReplacement::Blocked(message) => {
+            if health.set_warning(WarningKind::ManagerNotReplaced, Some(message.clone())) {
+                tracing::warn!(reason = message, "not replacing a dead manager");
             }
         }
-        Replacement::Swap { promote, demote } => {
-            wellbeing.set_warning(WarningKind::ManagerNotReplaced, None);
-            match context.raft.swap_here(promote, demote).await {
+        VoterReplacement::Swap { promote, demote } => {
+            health.set_warning(WarningKind::ManagerNotReplaced, None);
+            match context.raft.swap_voter(promote, demote).await {
                 Ok(index) => tracing::warn!(
                     promoted = name(promote),
                     demoted = name(demote),
                     index,
-                    "a spare votes in place of a dead manager"
+                    "replaced a dead manager with a spare"
                 ),
                 Err(error) => {
-                    tracing::warn!(error = %error, "a dead manager could not be replaced");
+                    tracing::warn!(error = %error, "failed to replace a dead manager");
                 }
             }
         }

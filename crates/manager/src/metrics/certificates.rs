@@ -1,22 +1,26 @@
-//! The leader's metrics of the certificates of routes.
+//! Route certificate metrics, exported by the leader.
 
 use std::collections::BTreeSet;
 
 use cluster_daemon::metrics::Exposition;
 use cluster_model::State;
 
-use super::seconds;
+use super::ms_to_seconds;
 
 pub(super) fn write(text: &mut Exposition, state: &State, date_ms: u64) {
     let routes = state.routes().map(|(route, _)| route).filter(|route| route.is_https());
     let hosts: BTreeSet<&str> = routes.map(|route| route.host.as_str()).collect();
     for host in hosts {
-        let serving = state.certificates().serving(host);
+        let serving = state.certificates().served_for(host);
         text.add(super::ROUTE_CERTIFICATE_MISSING, &[host], serving.is_none().into());
         if let Some((_, certificate)) = serving {
-            let left = seconds(certificate.not_after_ms) - seconds(date_ms);
-            text.add(super::ROUTE_CERTIFICATE_EXPIRES, &[host], left.floor());
-            text.add(super::ROUTE_CERTIFICATE_LIFETIME, &[host], seconds(certificate.life_ms()));
+            let remaining_s = ms_to_seconds(certificate.not_after_ms) - ms_to_seconds(date_ms);
+            text.add(super::ROUTE_CERTIFICATE_EXPIRES, &[host], remaining_s.floor());
+            text.add(
+                super::ROUTE_CERTIFICATE_LIFETIME,
+                &[host],
+                ms_to_seconds(certificate.lifetime_ms()),
+            );
         }
     }
 }

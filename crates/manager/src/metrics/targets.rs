@@ -1,4 +1,4 @@
-//! The leader's metrics of log targets and alert targets.
+//! Metrics of log targets and alert targets, exported by the leader.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,12 @@ use cluster_daemon::metrics::Exposition;
 use cluster_model::State;
 use cluster_pb::dispatcher::v1::LogReport;
 
-/// `reports` is keyed by node name. Each node has its own series, because a sum would fall while a worker is away,
-/// which Prometheus would take for a counter reset.
+/// `reports` is keyed by node name. Each node has its own series, because a sum would drop while a worker is offline,
+/// which Prometheus would interpret as a counter reset.
 pub(super) fn write(text: &mut Exposition, state: &State, reports: &BTreeMap<String, LogReport>) {
     for (name, target) in &state.monitoring().log_targets {
         for (node, report) in reports {
-            let Some(progress) = report.targets.iter().find(|it| it.id == target.id) else {
+            let Some(progress) = report.targets.iter().find(|entry| entry.id == target.id) else {
                 continue;
             };
             text.add(super::LOG_TARGET_UP, &[name, node], progress.error.is_empty().into());

@@ -1,17 +1,17 @@
-//! The leader's metrics of failures, jobs and volumes, and their use in the shipped rules and dashboard.
+//! Tests of the failure, job and volume metrics, and of the metric names in the bundled Prometheus rules.
 
 use std::sync::Arc;
 
 use cluster_model::monitoring::MonitoringChange;
-use cluster_model::spec::{Mode, Overlap, RestartCondition, Schedule, ServiceSpec};
+use cluster_model::spec::{JobSchedule, OverlapPolicy, RestartCondition, ServiceMode, ServiceSpec};
 use cluster_model::testing::service;
-use cluster_model::volume::backups::{Backup, Method};
+use cluster_model::volume::backups::{BackupMethod, BackupRecord};
 use cluster_model::volume::copies::{CopyState, SecondCopy};
-use cluster_model::volume::{Outcome, Part, VolumeSpec};
+use cluster_model::volume::{OperationOutcome, Part, VolumeSpec};
 use cluster_model::{
-    Command, NodeDescription, NodeId, Observed, ServiceId, State, StatusReport, apply,
+    Command, NodeDescription, NodeId, ObservedState, ServiceId, State, StatusReport, apply,
 };
-use cluster_planner::{Ids, Scope};
+use cluster_planner::{IdGenerator, PlanScope};
 
 use super::failures::FailureCounters;
 use super::*;
@@ -19,7 +19,7 @@ use super::*;
 const NODE: NodeId = NodeId(1);
 
 #[derive(Default)]
-struct Fixture {
+struct MetricsFixture {
     state: State,
     index: u64,
     now_ms: u64,
@@ -27,7 +27,7 @@ struct Fixture {
     is_follower: bool,
 }
 
-impl Fixture {
+impl MetricsFixture {
     fn new(spec: ServiceSpec) -> Self {
         let mut fixture = Self::default();
         let description = Box::new(NodeDescription { healthy: true, ..Default::default() });
@@ -44,21 +44,26 @@ impl Fixture {
         let old = self.state.clone();
         self.index += 1;
         apply(&mut self.state, self.index, command).reply.unwrap();
-        self.counters.follow(&old, &self.state, &self.state.changes(&old), !self.is_follower);
+        self.counters.record_changes(
+            &old,
+            &self.state,
+            &self.state.changes(&old),
+            !self.is_follower,
+        );
     }
 
     fn advance(&mut self, seconds: u64) {
         self.now_ms += seconds * 1000;
         for _ in 0..4 {
-            let mut ids = Ids::new(self.index << 16);
+            let mut ids = IdGenerator::new(self.index << 16);
             let changes =
-                cluster_planner::plan(&self.state, Scope::All, self.now_ms, &mut ids).changes;
+                cluster_planner::plan(&self.state, PlanScope::All, self.now_ms, &mut ids).changes;
             self.apply(&Command::Plan { at_ms: self.now_ms, changes });
         }
     }
 
-    /// Ends the current task, and lets a minute pass.
-    fn end_task(&mut self, state: Observed, oom: bool, error: &str) {
+    /// Terminates the current task and advances the clock by a minute.
+    fn end_task(&mut self, state: ObservedState, oom: bool, error: &str) {
         let task = self.state.tasks().find(|task| task.fills_slot()).unwrap();
         assert_eq!(task.node, Some(NODE), "the report of an unplaced task would be ignored");
         let report = StatusReport {
@@ -73,22 +78,23 @@ impl Fixture {
         self.advance(60);
     }
 
-    fn failures(&self) -> [f64; 4] {
+    fn failure_counts(&self) -> [f64; 4] {
         let mut text = Exposition::default();
         self.counters.write(&mut text, &self.state);
-        ["out_of_memory", "unhealthy", "start_failed", "exited"]
-            .map(|cause| value(&text, &format!(r#"{{service="app",cause="{cause}"}}"#)).unwrap())
+        ["out_of_memory", "unhealthy", "start_failed", "exited"].map(|cause| {
+            sample_value(&text, &format!(r#"{{service="app",cause="{cause}"}}"#)).unwrap()
+        })
     }
 
-    fn job(&self) -> [Option<f64>; 3] {
+    fn job_metrics(&self) -> [Option<f64>; 3] {
         let mut text = Exposition::default();
         jobs::write(&mut text, &self.state, self.now_ms);
-        [JOB_LAST_SUCCESS, JOB_FAILED, JOB_OVERDUE].map(|metric| value(&text, metric.name))
+        [JOB_LAST_SUCCESS, JOB_FAILED, JOB_OVERDUE].map(|metric| sample_value(&text, metric.name))
     }
 }
 
-/// The value of the only sample that contains `pattern`.
-fn value(text: &Exposition, pattern: &str) -> Option<f64> {
+/// Returns the value of the only sample that contains `pattern`.
+fn sample_value(text: &Exposition, pattern: &str) -> Option<f64> {
     let text = text.to_string();
     let mut samples = text.lines().filter(|line| !line.starts_with('#') && line.contains(pattern));
     let sample = samples.next()?;
@@ -96,19 +102,19 @@ fn value(text: &Exposition, pattern: &str) -> Option<f64> {
     sample.rsplit(' ').next()?.parse().ok()
 }
 
-fn job_every_minute(kept: u32) -> Fixture {
+fn job_every_minute(history_limit: u32) -> MetricsFixture {
     let mut spec = service("app", 1);
-    spec.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 1 };
+    spec.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 };
     spec.task.restart.condition = RestartCondition::None;
-    spec.job.schedule = Some(Schedule {
+    spec.job.schedule = Some(JobSchedule {
         cron: "* * * * *".into(),
         time_zone: String::new(),
-        overlap: Overlap::Forbid,
+        overlap: OverlapPolicy::Forbid,
         starting_deadline_ms: None,
-        keep_succeeded: kept,
-        keep_failed: kept,
+        keep_succeeded: history_limit,
+        keep_failed: history_limit,
     });
-    let mut fixture = Fixture::new(spec);
+    let mut fixture = MetricsFixture::new(spec);
     fixture.advance(60);
     fixture
 }
@@ -116,10 +122,10 @@ fn job_every_minute(kept: u32) -> Fixture {
 #[test]
 fn names_are_unique_and_have_prefix_and_unit() {
     let all = [ALL, cluster_raft::metrics::ALL].concat();
-    assert_eq!(cluster_daemon::metrics::problems("cluster_", &all), Vec::<String>::new());
+    assert_eq!(cluster_daemon::metrics::lint_metrics("cluster_", &all), Vec::<String>::new());
 }
 
-/// The tests of the rules supply their own series, so they cannot notice a misspelt or renamed metric.
+/// The rules' own tests supply their input series, so they cannot detect a misspelt or renamed metric.
 #[test]
 fn rules_use_only_declared_metrics() {
     let declared = ALL.iter().chain(cluster_raft::metrics::ALL).map(|metric| metric.name);
@@ -132,57 +138,57 @@ fn rules_use_only_declared_metrics() {
 }
 
 #[test]
-fn leader_counts_each_failure_once_beyond_the_task_history() {
+fn leader_counts_each_failure_once_despite_history_pruning() {
     let mut spec = service("app", 1);
     spec.task.restart.max_delay_ms = Some(10_000);
-    let mut fixture = Fixture::new(spec);
-    assert_eq!(fixture.failures(), [0.0; 4]);
-    (0..8).for_each(|_| fixture.end_task(Observed::Failed, true, ""));
-    fixture.end_task(Observed::Failed, false, "unhealthy: no answer");
-    fixture.end_task(Observed::Rejected, false, "no such image");
-    fixture.end_task(Observed::Failed, false, "");
-    fixture.end_task(Observed::Complete, false, "");
+    let mut fixture = MetricsFixture::new(spec);
+    assert_eq!(fixture.failure_counts(), [0.0; 4]);
+    (0..8).for_each(|_| fixture.end_task(ObservedState::Failed, true, ""));
+    fixture.end_task(ObservedState::Failed, false, "unhealthy: no answer");
+    fixture.end_task(ObservedState::Rejected, false, "no such image");
+    fixture.end_task(ObservedState::Failed, false, "");
+    fixture.end_task(ObservedState::Complete, false, "");
     fixture.is_follower = true;
-    fixture.end_task(Observed::Failed, true, "");
+    fixture.end_task(ObservedState::Failed, true, "");
     let (empty, state) = (State::default(), &fixture.state);
-    fixture.counters.follow(&empty, state, &state.changes(&empty), true);
-    assert_eq!(fixture.failures(), [8.0, 1.0, 1.0, 2.0]);
+    fixture.counters.record_changes(&empty, state, &state.changes(&empty), true);
+    assert_eq!(fixture.failure_counts(), [8.0, 1.0, 1.0, 2.0]);
 }
 
 #[test]
 fn clean_exit_that_needs_no_restart_is_not_a_failure() {
     let mut spec = service("app", 1);
     spec.task.restart.condition = RestartCondition::OnFailure;
-    let mut fixture = Fixture::new(spec);
-    fixture.end_task(Observed::Complete, false, "");
-    assert_eq!(fixture.failures(), [0.0; 4]);
+    let mut fixture = MetricsFixture::new(spec);
+    fixture.end_task(ObservedState::Complete, false, "");
+    assert_eq!(fixture.failure_counts(), [0.0; 4]);
 }
 
 #[test]
 fn scheduled_job_is_overdue_when_it_hangs_or_fails() {
     let mut fixture = job_every_minute(1);
-    assert_eq!(fixture.job(), [None, Some(0.0), Some(0.0)]);
+    assert_eq!(fixture.job_metrics(), [None, Some(0.0), Some(0.0)]);
     fixture.advance(60);
-    assert_eq!(fixture.job(), [None, Some(0.0), Some(1.0)]);
-    fixture.end_task(Observed::Complete, false, "");
-    assert_eq!(fixture.job(), [Some(121.0), Some(0.0), Some(0.0)]);
-    fixture.end_task(Observed::Failed, false, "");
-    assert_eq!(fixture.job(), [Some(121.0), Some(1.0), Some(1.0)]);
-    assert_eq!(fixture.failures(), [0.0, 0.0, 0.0, 1.0]);
+    assert_eq!(fixture.job_metrics(), [None, Some(0.0), Some(1.0)]);
+    fixture.end_task(ObservedState::Complete, false, "");
+    assert_eq!(fixture.job_metrics(), [Some(121.0), Some(0.0), Some(0.0)]);
+    fixture.end_task(ObservedState::Failed, false, "");
+    assert_eq!(fixture.job_metrics(), [Some(121.0), Some(1.0), Some(1.0)]);
+    assert_eq!(fixture.failure_counts(), [0.0, 0.0, 0.0, 1.0]);
 }
 
 #[test]
-fn job_without_kept_launches_is_judged_by_its_last_event() {
+fn job_without_history_uses_its_last_event() {
     let mut fixture = job_every_minute(0);
-    fixture.end_task(Observed::Complete, false, "");
-    assert_eq!(fixture.job(), [Some(61.0), Some(0.0), Some(0.0)]);
-    fixture.end_task(Observed::Failed, false, "");
-    assert_eq!(fixture.job(), [None, Some(1.0), None]);
+    fixture.end_task(ObservedState::Complete, false, "");
+    assert_eq!(fixture.job_metrics(), [Some(61.0), Some(0.0), Some(0.0)]);
+    fixture.end_task(ObservedState::Failed, false, "");
+    assert_eq!(fixture.job_metrics(), [None, Some(1.0), None]);
 }
 
 #[test]
-fn unmeasured_volume_still_reports_its_late_copy_and_failed_backup() {
-    let mut fixture = Fixture::new(service("app", 0));
+fn unmeasured_volume_reports_replication_lag_and_failed_backup() {
+    let mut fixture = MetricsFixture::new(service("app", 0));
     let spec = VolumeSpec::default();
     fixture.apply(&Command::CreateVolume { name: "db".into(), spec, from: None, at_ms: 1 });
     let mut volume = fixture.state.volume("db").unwrap().clone();
@@ -193,8 +199,9 @@ fn unmeasured_volume_still_reports_its_late_copy_and_failed_backup() {
     let second: SecondCopy = serde_json::from_value(second).unwrap();
     let mut part = Part { written: true, second: Some(second), ..Part::new(NODE, 1) };
     part.backups.last =
-        Some(Backup { id: "a".into(), at_ms: 10_000, bytes: 1, method: Method::Dump });
-    part.backups.backed_up = Some(Outcome { ticket: 1, at_ms: 90_000, error: Some("full".into()) });
+        Some(BackupRecord { id: "a".into(), at_ms: 10_000, bytes: 1, method: BackupMethod::Dump });
+    part.backups.backed_up =
+        Some(OperationOutcome { ticket: 1, at_ms: 90_000, error: Some("full".into()) });
     volume.parts.insert("1".parse().unwrap(), part);
 
     let mut text = Exposition::default();
@@ -209,6 +216,6 @@ fn unmeasured_volume_still_reports_its_late_copy_and_failed_backup() {
         (BACKUP_CHECK_FAILED, None),
     ] {
         let series = format!(r#"{}{{volume="db",part="1"}}"#, metric.name);
-        assert_eq!(value(&text, &series), expected, "{series}");
+        assert_eq!(sample_value(&text, &series), expected, "{series}");
     }
 }

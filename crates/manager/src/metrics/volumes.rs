@@ -1,15 +1,20 @@
-//! The leader's metrics of volumes, their second copies and backups. An unknown value has no series.
+//! Metrics of volumes, their second copies (replicas) and backups, exported by the leader. Unknown values are omitted.
 
 use cluster_daemon::metrics::Exposition;
 use cluster_model::State;
 use cluster_model::volume::copies::CopyState;
-use cluster_model::volume::{Outcome, Part, PartName, Volume};
+use cluster_model::volume::{OperationOutcome, Part, PartName, Volume};
 use cluster_planner::data::backups::is_overdue;
 
-use super::seconds;
-use crate::dispatch::volumes::Measured;
+use super::ms_to_seconds;
+use crate::dispatch::volumes::PartMeasurements;
 
-pub(super) fn write(text: &mut Exposition, state: &State, measured: &Measured, now_ms: u64) {
+pub(super) fn write(
+    text: &mut Exposition,
+    state: &State,
+    measured: &PartMeasurements,
+    now_ms: u64,
+) {
     for (name, volume) in state.volumes() {
         write_volume(text, state, (name, volume), measured, now_ms);
     }
@@ -17,7 +22,7 @@ pub(super) fn write(text: &mut Exposition, state: &State, measured: &Measured, n
     if !settings.backup_to.is_empty() {
         text.add(super::STATE_BACKUP_FAILED, &[], settings.state_backup_error.is_some().into());
         if let at_ms @ 1.. = settings.state_backup_at_ms {
-            text.add(super::STATE_BACKUP_AGE, &[], seconds(now_ms.saturating_sub(at_ms)));
+            text.add(super::STATE_BACKUP_AGE, &[], ms_to_seconds(now_ms.saturating_sub(at_ms)));
         }
     }
 }
@@ -26,16 +31,18 @@ pub(super) fn write_volume(
     text: &mut Exposition,
     state: &State,
     (name, volume): (&str, &Volume),
-    measured: &Measured,
+    measured: &PartMeasurements,
     now_ms: u64,
 ) {
     let protection = &volume.spec.protection;
-    let failed = |outcome: &Option<Outcome>| outcome.as_ref().map(|it| it.error.is_some().into());
+    let failed = |outcome: &Option<OperationOutcome>| {
+        outcome.as_ref().map(|result| result.error.is_some().into())
+    };
     for (part_name, part) in &volume.parts {
         let measurement = |epoch| measured.get(&(name.to_owned(), *part_name, epoch));
-        let space = measurement(part.epoch).filter(|it| it.size_bytes > 0);
+        let space = measurement(part.epoch).filter(|usage| usage.size_bytes > 0);
         let lag_ms = part.second.as_ref().and_then(|second| {
-            measurement(second.epoch).and_then(|it| it.age_ms).or(match second.state {
+            measurement(second.epoch).and_then(|usage| usage.age_ms).or(match second.state {
                 CopyState::Late { as_of_ms } => as_of_ms.map(|at_ms| now_ms.saturating_sub(at_ms)),
                 CopyState::Filling | CopyState::Current => None,
             })
@@ -45,11 +52,14 @@ pub(super) fn write_volume(
         let overdue = (protection.backup_every_ms > 0).then(|| is_overdue(volume, part, now_ms));
         let label = part_label(state, *part_name);
         for (metric, value) in [
-            (super::VOLUME_USED, space.and_then(|it| it.used_bytes).map(|bytes| bytes as f64)),
-            (super::VOLUME_SIZE, space.map(|it| it.size_bytes as f64)),
+            (
+                super::VOLUME_USED,
+                space.and_then(|usage| usage.used_bytes).map(|bytes| bytes as f64),
+            ),
+            (super::VOLUME_SIZE, space.map(|usage| usage.size_bytes as f64)),
             (super::REPLICATION_UP, needs_copy.then(|| is_replicated(state, part).into())),
-            (super::REPLICATION_LAG, lag_ms.map(seconds)),
-            (super::BACKUP_AGE, backup_age_ms.map(seconds)),
+            (super::REPLICATION_LAG, lag_ms.map(ms_to_seconds)),
+            (super::BACKUP_AGE, backup_age_ms.map(ms_to_seconds)),
             (super::BACKUP_OVERDUE, overdue.map(f64::from)),
             (super::BACKUP_FAILED, failed(&backups.backed_up)),
             (super::BACKUP_CHECK_FAILED, failed(&backups.checked)),
@@ -60,13 +70,17 @@ pub(super) fn write_volume(
 }
 
 fn is_replicated(state: &State, part: &Part) -> bool {
-    part.second.as_ref().is_some_and(|it| it.state == CopyState::Current && !state.is_down(it.node))
+    part.second
+        .as_ref()
+        .is_some_and(|copy| copy.state == CopyState::Current && !state.is_down(copy.node))
 }
 
-/// The name that `volume ls` shows.
+/// Returns the name of a part as `volume ls` shows it.
 fn part_label(state: &State, part: PartName) -> String {
     match part {
-        PartName::Node(id) => state.node(id).map_or_else(|| id.to_string(), |it| it.name.clone()),
+        PartName::Node(id) => {
+            state.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
+        }
         _ => part.to_string(),
     }
 }

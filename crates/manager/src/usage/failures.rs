@@ -1,23 +1,23 @@
-//! The failures of the last hour, as far as the state still has their tasks.
+//! Summarizes the task failures of the last hour, as far as the state still contains the failed tasks.
 
 use std::collections::BTreeMap;
 
 use cluster_model::spec::RestartCondition;
 use cluster_model::task::FailureReason;
-use cluster_model::{Observed, Reason, Service, Task};
+use cluster_model::{ObservedState, Service, Task, TaskReason};
 use cluster_pb::control::v1::Failures;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Among these tasks of the service, which are all that the state has of their slots.
-pub fn last_hour<'a>(
+/// Summarizes the failures among `tasks`, which must contain all tasks that the state has for their slots.
+pub fn failures_in_last_hour<'a>(
     service: &Service,
     tasks: impl Iterator<Item = &'a Task>,
     now_ms: u64,
 ) -> Failures {
     let since_ms = now_ms.saturating_sub(HOUR_MS);
-    let ended = tasks.filter(|task| task.status.at_ms >= since_ms && has_failed(service, task));
-    let failed: Vec<&Task> = ended.collect();
+    let recent = tasks.filter(|task| task.status.at_ms >= since_ms && has_failed(service, task));
+    let failed: Vec<&Task> = recent.collect();
     let Some(latest) = failed.iter().max_by_key(|task| task.status.at_ms) else {
         return Failures::default();
     };
@@ -28,20 +28,23 @@ pub fn last_hour<'a>(
             *first = task;
         }
     }
-    // It was made within the hour for one that had ended, and that one is not here.
-    let more = first_of_slot.values().any(|it| it.restarts > 0 && it.created_at_ms >= since_ms);
-    Failures { count: failed.len() as u32, more, cause: cause(latest) }
+    // If the oldest failed task of a slot was itself a restart within the hour, an earlier failure is no longer in the
+    // state.
+    let more = first_of_slot
+        .values()
+        .any(|oldest| oldest.restarts > 0 && oldest.created_at_ms >= since_ms);
+    Failures { count: failed.len() as u32, more, cause: describe_cause(latest) }
 }
 
 pub fn has_failed(service: &Service, task: &Task) -> bool {
     match task.status.state {
-        Observed::Failed | Observed::Rejected | Observed::Lost => true,
-        // A server that ends without an error is started again all the same.
-        Observed::Complete => {
+        ObservedState::Failed | ObservedState::Rejected | ObservedState::Lost => true,
+        // A long-running service is restarted even after a successful exit, so that exit counts as a failure.
+        ObservedState::Complete => {
             let condition = service.task_spec(task.revision).map(|spec| spec.restart.condition);
             !service.spec.mode.is_job()
-                && task.reason != Reason::Exhausted
-                && condition.is_none_or(|it| it == RestartCondition::Any)
+                && task.reason != TaskReason::Exhausted
+                && condition.is_none_or(|policy| policy == RestartCondition::Any)
         }
         _ => false,
     }
@@ -49,7 +52,7 @@ pub fn has_failed(service: &Service, task: &Task) -> bool {
 
 /// Why a task failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum FailureCause {
     OutOfMemory,
     Unhealthy,
     NodeLost,
@@ -57,7 +60,7 @@ pub enum Cause {
     Exited,
 }
 
-impl Cause {
+impl FailureCause {
     pub const ALL: [Self; 5] =
         [Self::OutOfMemory, Self::Unhealthy, Self::NodeLost, Self::StartFailed, Self::Exited];
 
@@ -66,15 +69,15 @@ impl Cause {
             task.is_unhealthy() || task.conditions().failure == Some(FailureReason::Unhealthy);
         match task.status.state {
             _ if task.status.oom => Self::OutOfMemory,
-            Observed::Lost => Self::NodeLost,
+            ObservedState::Lost => Self::NodeLost,
             _ if is_unhealthy => Self::Unhealthy,
-            Observed::Rejected => Self::StartFailed,
+            ObservedState::Rejected => Self::StartFailed,
             _ if task.failed_to_listen() => Self::StartFailed,
             _ => Self::Exited,
         }
     }
 
-    /// The value of the label `cause` in metrics.
+    /// Returns the value of the `cause` label in metrics.
     pub fn label(self) -> &'static str {
         match self {
             Self::OutOfMemory => "out_of_memory",
@@ -86,13 +89,13 @@ impl Cause {
     }
 }
 
-fn cause(task: &Task) -> String {
-    match (Cause::from_task(task), task.status.details.exit_code) {
-        (Cause::OutOfMemory, _) => "out of memory".to_owned(),
-        (Cause::Unhealthy, _) => "unhealthy".to_owned(),
-        (Cause::NodeLost, _) => "node lost".to_owned(),
-        (Cause::StartFailed, _) => "could not start".to_owned(),
-        (Cause::Exited, Some(code)) => format!("exit code {code}"),
-        (Cause::Exited, None) => "ended".to_owned(),
+fn describe_cause(task: &Task) -> String {
+    match (FailureCause::from_task(task), task.status.details.exit_code) {
+        (FailureCause::OutOfMemory, _) => "out of memory".to_owned(),
+        (FailureCause::Unhealthy, _) => "unhealthy".to_owned(),
+        (FailureCause::NodeLost, _) => "node lost".to_owned(),
+        (FailureCause::StartFailed, _) => "could not start".to_owned(),
+        (FailureCause::Exited, Some(code)) => format!("exit code {code}"),
+        (FailureCause::Exited, None) => "ended".to_owned(),
     }
 }

@@ -1,4 +1,4 @@
-//! Collects the inputs of warnings that are not in the replicated state.
+//! Collects the inputs for the evaluation of warnings that are not part of the replicated state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,42 +7,44 @@ use cluster_model::{NodeId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::{LogReport, Usage};
 use cluster_pb::peer::v1::CollectUsageRequest;
-use cluster_planner::Now;
+use cluster_planner::PlanTime;
 
-use super::log_targets::Losses;
+use super::log_targets::LogLossTracker;
 use crate::api::control::{log_targets, volumes};
-use crate::context::Context;
-use crate::dispatch::volumes::{Measured, measure_sized};
+use crate::context::ManagerContext;
+use crate::dispatch::volumes::{PartMeasurements, measure_sized};
 use crate::usage;
 
-/// What the workers report. A worker that does not answer in time is left out.
+/// Measurements that the workers report. A worker that does not respond in time is omitted.
 #[derive(Clone, Default)]
-pub struct Measurements {
+pub struct WorkerMeasurements {
     pub(super) usage: BTreeMap<NodeId, Usage>,
-    pub(super) parts: Arc<Measured>,
-    /// By the name of the node.
+    pub(super) parts: Arc<PartMeasurements>,
+    /// Log forwarding reports, keyed by node name.
     pub(super) log_reports: BTreeMap<String, LogReport>,
-    pub(super) log_losses: Losses,
+    pub(super) log_losses: LogLossTracker,
 }
 
-impl Measurements {
-    pub async fn take(context: &Context) -> Self {
+impl WorkerMeasurements {
+    pub async fn collect(context: &ManagerContext) -> Self {
         let mut measurements = Self::default();
         measurements.refresh(context).await;
         measurements
     }
 
-    pub async fn refresh(&mut self, context: &Context) {
+    pub async fn refresh(&mut self, context: &ManagerContext) {
         let state = context.raft.view().state;
-        let reporting = || state.nodes().filter(|it| usage::reports(it)).map(|it| it.id);
+        let reporting_nodes =
+            || state.nodes().filter(|worker| usage::reports_usage(worker)).map(|worker| worker.id);
         let request = CollectUsageRequest {
-            node_ids: reporting().map(|id| id.0).collect(),
+            node_ids: reporting_nodes().map(|id| id.0).collect(),
             ..Default::default()
         };
         let log_reports = async {
-            match state.monitoring().log_targets.is_empty() {
-                true => BTreeMap::new(),
-                false => log_targets::reports(context, &state).await,
+            if state.monitoring().log_targets.is_empty() {
+                BTreeMap::new()
+            } else {
+                log_targets::gather_reports(context, &state).await
             }
         };
         let (usage, parts, log_reports) = futures::join!(
@@ -50,28 +52,30 @@ impl Measurements {
             Box::pin(measure_sized(&context.dispatch.images, &state)),
             Box::pin(log_reports),
         );
-        self.usage = reporting().filter_map(|id| Some((id, usage.of(id)?.clone()))).collect();
+        self.usage =
+            reporting_nodes().filter_map(|id| Some((id, usage.for_node(id)?.clone()))).collect();
         self.parts = Arc::new(parts);
         self.log_reports =
-            log_reports.into_iter().map(|(node, it)| (node.to_owned(), it)).collect();
+            log_reports.into_iter().map(|(node, report)| (node.to_owned(), report)).collect();
         self.log_losses.update(&state, &self.log_reports, context.clock.now_ms());
     }
 }
 
-pub(super) struct Observations {
+/// All inputs of one evaluation of the warnings, apart from the replicated state.
+pub(super) struct WarningInputs {
     pub managers: pb::ListManagersResponse,
     pub settings: pb::GetDataSettingsResponse,
     pub volumes: Vec<pb::Volume>,
-    pub measurements: Measurements,
-    pub now: Now,
+    pub measurements: WorkerMeasurements,
+    pub now: PlanTime,
 }
 
-impl Observations {
+impl WarningInputs {
     pub fn new(
         state: &State,
         managers: pb::ListManagersResponse,
-        measurements: Measurements,
-        now: Now,
+        measurements: WorkerMeasurements,
+        now: PlanTime,
     ) -> Self {
         let settings = volumes::backups::data_settings(state);
         let volumes = volumes::with_possible_warnings(state, &measurements.parts, now.ms);

@@ -1,13 +1,13 @@
-//! The password that workers receive opens the repositories of volumes, but not that of the state. The tests run the
-//! real restic in the worker's place.
+//! Tests that the password which workers receive opens the repositories of volumes, but not the repository of the
+//! cluster state. The tests run the real restic on behalf of the fake worker.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cluster_archive::Header;
+use cluster_archive::ArchiveHeader;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::PartName;
-use cluster_model::volume::backups::{Backup, Method, Work};
+use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::{Command, State};
 use cluster_pb::control::v1 as control;
@@ -16,53 +16,58 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::worker_message::Item;
 use cluster_planner::data::backups;
-use cluster_restic::{Error, Label, Repository, Target};
+use cluster_restic::{RepositoryTarget, ResticError, ResticRepository, SnapshotLabel};
 
-use crate::backups::{backup_directory, recover_with, settings, target};
-use crate::harness::{Cluster, LEASE, Session, eventually};
-use crate::volumes::with_volume;
+use crate::backups::{backup_directory, get_data_settings, recover_with_flags, set_target_request};
+use crate::harness::{LEASE, TestCluster, WorkerSession, eventually};
+use crate::volumes::spec_with_volume;
 
-fn repository(target: &Path, name: &str, password: &str) -> Repository {
-    Repository::new(Target::new(target.join(name).to_str().unwrap(), b"").unwrap(), password)
+fn repository(target: &Path, name: &str, password: &str) -> ResticRepository {
+    ResticRepository::new(
+        RepositoryTarget::new(target.join(name).to_str().unwrap(), b"").unwrap(),
+        password,
+    )
 }
 
-async fn opens(repository: &Repository) -> bool {
+async fn can_open(repository: &ResticRepository) -> bool {
     match Box::pin(repository.snapshots()).await {
         Ok(_) => true,
-        Err(Error::WrongPassword { .. }) => false,
+        Err(ResticError::WrongPassword { .. }) => false,
         Err(error) => panic!("{error}"),
     }
 }
 
-/// Tests wait for these files, because each run of restic takes half a second of CPU time from the manager.
+/// Lists the key files of a repository. Tests poll these files instead of running restic, because each run takes half a
+/// second of CPU time from the manager.
 fn key_files(repository: &Path) -> Vec<PathBuf> {
     fs::read_dir(repository.join("keys")).unwrap().map(|key| key.unwrap().path()).collect()
 }
 
 /// Starts a service with the volume `data` on this worker.
-async fn use_volume(cluster: &Cluster, home: &mut Session) {
-    let request = control::CreateServiceRequest { spec: Some(with_volume()), ..Default::default() };
+async fn start_volume_service(cluster: &TestCluster, home: &mut WorkerSession) {
+    let request =
+        control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
-    home.run(1).await;
+    home.run_tasks(1).await;
 }
 
-/// Orders a backup, and returns its ticket and the password that the worker receives.
-async fn order_backup(cluster: &Cluster, home: &mut Session) -> (u64, String) {
+/// Requests a backup, and returns its ticket and the password that the worker receives.
+async fn request_backup(cluster: &TestCluster, home: &mut WorkerSession) -> (u64, String) {
     let request = control::BackUpVolumeRequest { volume: "data".into(), ..Default::default() };
     let ticket = cluster.control(0).back_up_volume(request).await.unwrap().into_inner().ticket;
-    home.until("a backup", |known| !known.volume_work.back_up.is_empty()).await;
-    (ticket, home.heard.volume_work.back_up[0].repository.clone().unwrap().password)
+    home.wait_for("a backup", |view| !view.volume_work.back_up.is_empty()).await;
+    (ticket, home.view.volume_work.back_up[0].repository.clone().unwrap().password)
 }
 
-async fn finish_backup(home: &mut Session, ticket: u64) {
+async fn finish_backup(home: &mut WorkerSession, ticket: u64) {
     let backup =
         control::Backup { id: "00ff00ff".into(), method: "in-use".into(), ..Default::default() };
     let finished = vec![pb::FinishedWork { ticket, backup: Some(backup), ..Default::default() }];
     home.send(Item::VolumeReport(pb::VolumeReport { finished, ..Default::default() })).await;
-    home.until("the end of the backup", |known| known.volume_work.back_up.is_empty()).await;
+    home.wait_for("the end of the backup", |view| view.volume_work.back_up.is_empty()).await;
 }
 
-async fn saved_state(cluster: &Cluster) -> (Header, State) {
+async fn download_state(cluster: &TestCluster) -> (ArchiveHeader, State) {
     let saved = cluster.control(0).save_snapshot(control::SaveSnapshotRequest::default()).await;
     let (mut stream, mut bytes) = (saved.unwrap().into_inner(), Vec::new());
     while let Some(message) = stream.message().await.unwrap() {
@@ -74,57 +79,68 @@ async fn saved_state(cluster: &Cluster) -> (Header, State) {
 }
 
 #[tokio::test]
-async fn workers_cannot_open_the_state_and_the_key_opens_new_repositories() {
-    let cluster = Cluster::with_lease(1, LEASE * 20).await;
-    let worker = cluster.worker("worker-1").await;
-    let mut home = worker.ready(&cluster.managers[0]).await;
-    use_volume(&cluster, &mut home).await;
-    let folder = backup_directory().unwrap();
-    let backups = folder.path();
-    cluster.control(0).update_data_settings(target(backups.to_str().unwrap(), None)).await.unwrap();
+async fn backup_key_opens_volumes_and_workers_cannot_open_state() {
+    let cluster = TestCluster::with_lease(1, LEASE * 20).await;
+    let worker = cluster.join_worker("worker-1").await;
+    let mut home = worker.connect(&cluster.managers[0]).await;
+    start_volume_service(&cluster, &mut home).await;
+    let dir = backup_directory().unwrap();
+    let backups = dir.path();
+    cluster
+        .control(0)
+        .update_data_settings(set_target_request(backups.to_str().unwrap(), None))
+        .await
+        .unwrap();
     let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
     let key = key.unwrap().into_inner().key;
 
-    let (ticket, password) = order_backup(&cluster, &mut home).await;
+    let (ticket, password) = request_backup(&cluster, &mut home).await;
     Box::pin(repository(backups, "volumes/data/1", &password).open()).await.unwrap();
     finish_backup(&mut home, ticket).await;
     let is_added = async || (key_files(&backups.join("volumes/data/1")).len() > 1).then_some(());
     eventually("a second key", is_added).await;
     let with_key = repository(backups, "volumes/data/1", &key);
-    eventually("the key to open the volume", async || opens(&with_key).await.then_some(())).await;
+    eventually("the key to open the volume", async || can_open(&with_key).await.then_some(()))
+        .await;
 
-    let is_stored = async || (settings(&cluster).await.state_backup_at_ms > 0).then_some(());
+    let is_stored =
+        async || (get_data_settings(&cluster).await.state_backup_at_ms > 0).then_some(());
     eventually("a stored state", is_stored).await;
     for password in [&password, &key] {
-        assert!(!opens(&repository(backups, "state", password)).await);
+        assert!(!can_open(&repository(backups, "state", password)).await);
     }
 }
 
 #[tokio::test]
 async fn backups_to_an_unmounted_share_cause_warnings() {
     const WARNINGS: [&str; 2] = ["on the leader's own disk", "on that worker's own disk"];
-    let cluster = Cluster::with_lease(1, LEASE * 20).await;
-    let worker = cluster.worker("worker-1").await;
-    let mut home = worker.ready(&cluster.managers[0]).await;
-    use_volume(&cluster, &mut home).await;
-    // Unlike /tmp, this is rarely a file system of its own.
+    let cluster = TestCluster::with_lease(1, LEASE * 20).await;
+    let worker = cluster.join_worker("worker-1").await;
+    let mut home = worker.connect(&cluster.managers[0]).await;
+    start_volume_service(&cluster, &mut home).await;
+    // Unlike /tmp, this directory is rarely a separate file system.
     let directory = tempfile::tempdir_in("/proc/self/root/var/tmp").unwrap();
     let share = directory.path().join("share/backups");
-    cluster.control(0).update_data_settings(target(share.to_str().unwrap(), None)).await.unwrap();
-    let (ticket, _) = order_backup(&cluster, &mut home).await;
+    cluster
+        .control(0)
+        .update_data_settings(set_target_request(share.to_str().unwrap(), None))
+        .await
+        .unwrap();
+    let (ticket, _) = request_backup(&cluster, &mut home).await;
     finish_backup(&mut home, ticket).await;
-    let are_shown = async |expected: bool| {
-        let shown = cluster.info(0).await?.warnings.concat();
-        WARNINGS.iter().all(|text| shown.contains(text) == expected).then_some(())
+    let warnings_match = async |expected: bool| {
+        let warnings = cluster.info(0).await?.warnings.concat();
+        WARNINGS.iter().all(|text| warnings.contains(text) == expected).then_some(())
     };
-    eventually("both warnings", async || are_shown(true).await).await;
-    cluster.control(0).update_data_settings(target("", None)).await.unwrap();
-    eventually("the end of the warnings", async || are_shown(false).await).await;
+    eventually("both warnings", async || warnings_match(true).await).await;
+    cluster.control(0).update_data_settings(set_target_request("", None)).await.unwrap();
+    eventually("the end of the warnings", async || warnings_match(false).await).await;
 }
 
-/// Replaces the manager by one that is recovered from a target as 0.3.0 wrote it. The part data/1 has a backup there.
-async fn recover_from_shared_key(cluster: &mut Cluster, backups: &Path, key: &str) {
-    let (header, mut state) = saved_state(cluster).await;
+/// Replaces the manager with one that is recovered from a backup target in the format of 0.3.0. The part data/1 has a
+/// backup in that target.
+async fn recover_from_shared_key(cluster: &mut TestCluster, backups: &Path, key: &str) {
+    let (header, mut state) = download_state(cluster).await;
     let settings = DataChange::Settings {
         backup_to: Some(backups.to_str().unwrap().to_owned()),
         backup_credentials: None,
@@ -138,62 +154,74 @@ async fn recover_from_shared_key(cluster: &mut Cluster, backups: &Path, key: &st
     apply(&mut state, settings);
     let part = state.volume("data").unwrap().parts[&PartName::Slot(1)].clone();
     let at = PartAt { volume: "data".into(), part: PartName::Slot(1), epoch: part.epoch };
-    let run = backups::run_for(&state, &at, Work::Backup, 1, header.created_at_ms).unwrap();
-    let backup = Some(Backup { id: "00ff00ff".into(), at_ms: 0, bytes: 1, method: Method::InUse });
+    let run = backups::prepare_run(&state, &at, BackupOperation::Backup, 1, header.created_at_ms)
+        .unwrap();
+    let backup = Some(BackupRecord {
+        id: "00ff00ff".into(),
+        at_ms: 0,
+        bytes: 1,
+        method: BackupMethod::InUse,
+    });
     for change in [
         PartChange::BeginRun { run, after: None },
         PartChange::Finished { ticket: 1, error: None, backup },
     ] {
         apply(&mut state, DataChange::Part { at: at.clone(), change });
     }
-    let header = Header::of(&state, (header.term, header.index), 1, "0.3.0").unwrap();
+    let header =
+        ArchiveHeader::from_state(&state, (header.term, header.index), 1, "0.3.0").unwrap();
     let mut bytes = Vec::new();
     cluster_archive::write(&header, &state, &mut bytes).unwrap();
     let stored = repository(backups, "state", key);
     Box::pin(stored.open()).await.unwrap();
-    let label = Label { host: "cluster", method: "state", is_set_aside: false };
+    let label = SnapshotLabel { host: "cluster", method: "state", is_set_aside: false };
     Box::pin(stored.store_bytes(label, "state.snapshot", &bytes)).await.unwrap();
 
     cluster.managers[0].kill();
-    fs::remove_dir_all(&cluster.managers[0].data).unwrap();
-    let (went_well, said) = recover_with(cluster, backups, key, &["--yes"]);
-    assert!(went_well, "{said}");
+    fs::remove_dir_all(&cluster.managers[0].data_dir).unwrap();
+    let (succeeded, output) = recover_with_flags(cluster, backups, key, &["--yes"]);
+    assert!(succeeded, "{output}");
 }
 
 #[tokio::test]
 async fn repositories_with_the_shared_key_get_separate_passwords() {
     const KEY: &str = "the key of release 0.3.0";
-    let mut cluster = Cluster::with_lease(1, LEASE * 20).await;
-    let mut worker = cluster.worker("worker-1").await;
-    let mut home = worker.ready(&cluster.managers[0]).await;
-    use_volume(&cluster, &mut home).await;
-    let folder = backup_directory().unwrap();
-    let backups = folder.path().join("backups");
+    let mut cluster = TestCluster::with_lease(1, LEASE * 20).await;
+    let mut worker = cluster.join_worker("worker-1").await;
+    let mut home = worker.connect(&cluster.managers[0]).await;
+    start_volume_service(&cluster, &mut home).await;
+    let dir = backup_directory().unwrap();
+    let backups = dir.path().join("backups");
     for name in ["volumes/data/1", "volumes/removed/1"] {
         Box::pin(repository(&backups, name, KEY).open()).await.unwrap();
     }
     Box::pin(recover_from_shared_key(&mut cluster, &backups, KEY)).await;
     let shared_key = key_files(&backups.join("state")).remove(0);
-    cluster.managers[0].start_again(&[]);
+    cluster.managers[0].restart(&[]);
     eventually("a leader", async || cluster.info(0).await).await;
-    worker.has_images = true;
-    let mut home = worker.ready(&cluster.managers[0]).await;
+    worker.supports_images = true;
+    let mut home = worker.connect(&cluster.managers[0]).await;
 
     eventually("the key's removal", async || (!shared_key.exists()).then_some(())).await;
-    assert!(!opens(&repository(&backups, "state", KEY)).await);
-    let (_, password) = order_backup(&cluster, &mut home).await;
+    assert!(!can_open(&repository(&backups, "state", KEY)).await);
+    let (_, password) = request_backup(&cluster, &mut home).await;
     assert_ne!(password, KEY);
-    assert!(opens(&repository(&backups, "volumes/data/1", &password)).await);
+    assert!(can_open(&repository(&backups, "volumes/data/1", &password)).await);
 
-    // The state does not know a removed volume, so its repository gets the password when the worker cannot list it.
+    // A removed volume is not in the state, so its repository gets the new password only after the worker fails to list
+    // it.
     let mut client = cluster.control(0);
     let request = control::ListBackupsRequest { volume: "removed".into(), part: "1".into() };
-    let answering = async {
-        home.answer(pb::ImageReply { error: "wrong password".into(), ..Default::default() }).await;
-        home.answer(pb::ImageReply::default()).await.ask
+    let reply = async {
+        home.reply_to_image_request(pb::ImageReply {
+            error: "wrong password".into(),
+            ..Default::default()
+        })
+        .await;
+        home.reply_to_image_request(pb::ImageReply::default()).await.ask
     };
-    let (listed, ask) = tokio::join!(client.list_backups(request), answering);
+    let (listed, worker_request) = tokio::join!(client.list_backups(request), reply);
     listed.unwrap();
-    let Some(Ask::ListBackups(given)) = ask else { panic!("not a request for a list") };
-    assert!(opens(&repository(&backups, "volumes/removed/1", &given.password)).await);
+    let Some(Ask::ListBackups(repo)) = worker_request else { panic!("not a request for a list") };
+    assert!(can_open(&repository(&backups, "volumes/removed/1", &repo.password)).await);
 }

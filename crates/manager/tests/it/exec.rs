@@ -1,4 +1,4 @@
-//! Programs between users and workers.
+//! Tests of exec streams between users and workers.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::exec_request::Item as Say;
@@ -10,71 +10,73 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::harness::{Cluster, hang_timeout};
+use crate::harness::{TestCluster, hang_timeout};
 
-type User = (mpsc::Sender<control::ExecRequest>, Streaming<control::ExecResponse>);
+type ExecStreams = (mpsc::Sender<control::ExecRequest>, Streaming<control::ExecResponse>);
 
-fn say(item: Say) -> control::ExecRequest {
+fn exec_request(item: Say) -> control::ExecRequest {
     control::ExecRequest { item: Some(item) }
 }
 
-/// Asks a manager for a program in the service `web`.
-async fn begin(cluster: &Cluster, manager: usize) -> Result<User, Status> {
-    let (out, receiver) = mpsc::channel(4);
+/// Asks a manager to run a command in the service `web`.
+async fn start_exec(cluster: &TestCluster, manager: usize) -> Result<ExecStreams, Status> {
+    let (sender, receiver) = mpsc::channel(4);
     let args = vec!["ls".to_owned()];
     let start = control::ExecStart { target: "web".into(), args, ..Default::default() };
-    out.send(say(Say::Start(start))).await.unwrap();
-    let heard = cluster.control(manager).exec(ReceiverStream::new(receiver)).await?;
-    Ok((out, heard.into_inner()))
+    sender.send(exec_request(Say::Start(start))).await.unwrap();
+    let from_worker = cluster.control(manager).exec(ReceiverStream::new(receiver)).await?;
+    Ok((sender, from_worker.into_inner()))
 }
 
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(hang_timeout(), what).await.expect("it did not come in time")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(hang_timeout(), future).await.expect("timed out")
 }
 
 #[tokio::test]
-async fn user_and_worker_are_joined_across_managers_and_part_together() {
-    let cluster = Cluster::of(3).await;
-    let worker = cluster.worker("worker-1").await;
-    let mut session = worker.ready(&cluster.managers[0]).await;
-    cluster.service("web", 1, 0).await;
-    let task = session.run(1).await.remove(0);
+async fn exec_is_relayed_across_managers_until_user_disconnects() {
+    let cluster = TestCluster::with_managers(3).await;
+    let worker = cluster.join_worker("worker-1").await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    let task = session.run_tasks(1).await.remove(0);
     for manager in [0, 2] {
-        let (user, (answers, mut told)) =
-            soon(async { tokio::join!(begin(&cluster, manager), session.stand_by()) }).await;
-        let (user, mut heard) = user.unwrap();
-        let start = soon(told.message()).await.unwrap().unwrap().item;
+        let (user, (to_user, mut from_user)) = with_timeout(async {
+            tokio::join!(start_exec(&cluster, manager), session.accept_exec())
+        })
+        .await;
+        let (user, mut from_worker) = user.unwrap();
+        let start = with_timeout(from_user.message()).await.unwrap().unwrap().item;
         let Some(Say::Start(start)) = start else { panic!("{start:?}") };
         assert_eq!(
             (start.target.as_str(), start.args.as_slice()),
             (&*task, &["ls".to_owned()][..])
         );
 
-        user.send(say(Say::Input(b"in".to_vec()))).await.unwrap();
-        let input = soon(told.message()).await.unwrap().unwrap().item;
+        user.send(exec_request(Say::Input(b"in".to_vec()))).await.unwrap();
+        let input = with_timeout(from_user.message()).await.unwrap().unwrap().item;
         assert_eq!(input, Some(Say::Input(b"in".to_vec())));
         let item = Some(Heard::Stdout(b"out".to_vec()));
         let response = Some(control::ExecResponse { item: item.clone() });
-        answers.send(pb::ServeExecRequest { response, ..Default::default() }).await.unwrap();
-        assert_eq!(soon(heard.message()).await.unwrap().unwrap().item, item);
+        to_user.send(pb::ServeExecRequest { response, ..Default::default() }).await.unwrap();
+        assert_eq!(with_timeout(from_worker.message()).await.unwrap().unwrap().item, item);
 
-        // The worker hears that the user has left.
-        drop((user, heard));
-        assert!(matches!(soon(told.message()).await, Ok(None) | Err(_)));
+        // The worker's stream ends when the user disconnects.
+        drop((user, from_worker));
+        assert!(matches!(with_timeout(from_user.message()).await, Ok(None) | Err(_)));
     }
 }
 
 #[tokio::test]
-async fn a_worker_of_an_older_release_is_named() {
-    let cluster = Cluster::of(3).await;
-    let mut worker = cluster.worker("worker-1").await;
-    worker.knows_exec = false;
-    let mut session = worker.ready(&cluster.managers[0]).await;
-    cluster.service("web", 1, 0).await;
-    session.run(1).await;
+async fn exec_error_names_worker_without_exec_support() {
+    let cluster = TestCluster::with_managers(3).await;
+    let mut worker = cluster.join_worker("worker-1").await;
+    worker.supports_exec = false;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    session.run_tasks(1).await;
     for manager in [0, 1] {
-        let refused = soon(begin(&cluster, manager)).await.map(drop).unwrap_err();
-        assert_eq!(code_of(&refused), Some(Code::OlderWorker), "{refused}");
-        assert!(refused.message().contains("worker-1"), "{refused}");
+        let error = with_timeout(start_exec(&cluster, manager)).await.map(drop).unwrap_err();
+        assert_eq!(code_of(&error), Some(Code::OlderWorker), "{error}");
+        assert!(error.message().contains("worker-1"), "{error}");
     }
 }

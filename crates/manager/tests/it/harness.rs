@@ -1,4 +1,4 @@
-//! Managers as processes on loopback, and clients for them.
+//! Test harness: runs managers as processes on loopback, and creates clients for them.
 
 mod worker;
 
@@ -26,17 +26,18 @@ use tempfile::TempDir;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-pub use worker::{Known, Session, Worker};
+pub use worker::{FakeWorker, WorkerSession, WorkerView};
 
-/// Only stops a test that hangs.
+/// Returns a generous timeout that only serves to fail a hung test.
 pub fn hang_timeout() -> Duration {
     Duration::from_secs(60) * test_slowdown()
 }
 
 pub const LEASE: Duration = Duration::from_millis(1500);
 
-/// A loopback address for a server that starts later, or restarts. A socket that is bound but does not listen keeps the
-/// kernel from giving the port to others until this process ends, and `SO_REUSEADDR` lets the server use it.
+/// Reserves a loopback address for a server that starts later, or restarts. A socket that is bound but does not listen
+/// keeps the kernel from assigning the port to other sockets until this process exits, and `SO_REUSEADDR` lets the
+/// server use it.
 pub fn reserve_address() -> String {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -46,37 +47,37 @@ pub fn reserve_address() -> String {
     address
 }
 
-pub struct Manager {
+pub struct ManagerProcess {
     pub address: String,
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     child: Child,
 }
 
-impl Manager {
+impl ManagerProcess {
     fn start(dir: &Path, name: &str, args: &[&str]) -> Self {
         let address = reserve_address();
-        let data = dir.join(name);
-        let child = spawn(&data, &address, args);
-        Self { address, data, child }
+        let data_dir = dir.join(name);
+        let child = spawn_manager(&data_dir, &address, args);
+        Self { address, data_dir, child }
     }
 
-    /// Starts it again on its folder and address, after it was killed or stopped.
-    pub fn start_again(&mut self, args: &[&str]) {
-        self.child = spawn(&self.data, &self.address, args);
+    /// Restarts the manager with the same data directory and address, after it was killed or stopped.
+    pub fn restart(&mut self, args: &[&str]) {
+        self.child = spawn_manager(&self.data_dir, &self.address, args);
     }
 
-    /// Asks it to stop and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self) {
         self.signal(Signal::SIGTERM);
         self.child.wait().unwrap();
     }
 
-    /// What it wrote to its log since it was started last.
-    pub fn told(&self) -> String {
-        std::fs::read_to_string(self.data.with_extension("log")).unwrap_or_default()
+    /// Returns the manager's log output since its last start.
+    pub fn read_log(&self) -> String {
+        std::fs::read_to_string(self.data_dir.with_extension("log")).unwrap_or_default()
     }
 
-    /// Stops the process in its tracks, or lets it go on.
+    /// Sends a signal to the process, for example to suspend or resume it.
     pub fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.child.id().cast_signed()), signal).unwrap();
     }
@@ -87,14 +88,18 @@ impl Manager {
     }
 }
 
-fn spawn(data: &Path, address: &str, args: &[&str]) -> Child {
-    let name = data.file_name().unwrap().to_str().unwrap();
-    let log = File::create(data.with_extension("log")).unwrap();
-    let (program, hosts) = (env!("CARGO_BIN_EXE_cluster-manager"), data.with_file_name("hosts"));
-    let mut command =
-        if hosts.exists() { with_own_names(&hosts, program) } else { Command::new(program) };
+fn spawn_manager(data_dir: &Path, address: &str, args: &[&str]) -> Child {
+    let name = data_dir.file_name().unwrap().to_str().unwrap();
+    let log = File::create(data_dir.with_extension("log")).unwrap();
+    let (program, hosts) =
+        (env!("CARGO_BIN_EXE_cluster-manager"), data_dir.with_file_name("hosts"));
+    let mut command = if hosts.exists() {
+        command_with_hosts_file(&hosts, program)
+    } else {
+        Command::new(program)
+    };
     command
-        .args(["--data-dir", data.to_str().unwrap(), "--listen", address, "--name", name])
+        .args(["--data-dir", data_dir.to_str().unwrap(), "--listen", address, "--name", name])
         .args(args)
         .env("CLUSTER_TEST_RAFT_SLOWDOWN", test_slowdown().to_string())
         .stdin(Stdio::null())
@@ -104,8 +109,8 @@ fn spawn(data: &Path, address: &str, args: &[&str]) -> Child {
         .unwrap()
 }
 
-/// Runs a program in a mount namespace where this file is all that the resolver knows.
-fn with_own_names(hosts: &Path, program: &str) -> Command {
+/// Returns a command that runs `program` in a mount namespace where names are resolved only from the file `hosts`.
+fn command_with_hosts_file(hosts: &Path, program: &str) -> Command {
     let script = r#"mount --bind "$0" /etc/hosts && mount --bind "$0.order" /etc/nsswitch.conf && exec "$@""#;
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(hosts).arg(program);
@@ -113,24 +118,24 @@ fn with_own_names(hosts: &Path, program: &str) -> Command {
     command
 }
 
-impl Drop for Manager {
+impl Drop for ManagerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-pub struct Cluster {
-    pub managers: Vec<Manager>,
+pub struct TestCluster {
+    pub managers: Vec<ManagerProcess>,
     pub admin: TlsIdentity,
     dir: TempDir,
 }
 
-impl Drop for Cluster {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for manager in &self.managers {
-                let log = manager.data.with_extension("log");
+                let log = manager.data_dir.with_extension("log");
                 eprintln!(
                     "--- {}\n{}",
                     log.display(),
@@ -141,45 +146,46 @@ impl Drop for Cluster {
     }
 }
 
-impl Cluster {
-    /// One manager that leads.
+impl TestCluster {
+    /// Starts a cluster with a single manager.
     pub async fn new() -> Self {
-        Self::of(1).await
+        Self::with_managers(1).await
     }
 
-    pub async fn of(managers: usize) -> Self {
+    pub async fn with_managers(managers: usize) -> Self {
         Self::with_lease(managers, LEASE).await
     }
 
     pub async fn with_lease(managers: usize, lease: Duration) -> Self {
-        Self::in_folder(tempfile::tempdir().unwrap(), managers, lease).await
+        Self::start_in_dir(tempfile::tempdir().unwrap(), managers, lease).await
     }
 
-    /// Its managers ask no DNS server, and know only the names of [`Cluster::add_name`].
-    pub async fn with_own_names(managers: usize) -> Option<Self> {
+    /// Starts a cluster whose managers query no DNS server, and resolve only the names added with
+    /// [`TestCluster::add_host_entry`]. Returns `None` if this user cannot create a mount namespace.
+    pub async fn with_private_dns(managers: usize) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let hosts = dir.path().join("hosts");
         std::fs::write(&hosts, "").unwrap();
         std::fs::write(hosts.with_extension("order"), "hosts: files\n").unwrap();
-        if !with_own_names(&hosts, "true").status().is_ok_and(|status| status.success()) {
-            eprintln!("SKIPPED: this user may not make a mount namespace");
+        if !command_with_hosts_file(&hosts, "true").status().is_ok_and(|status| status.success()) {
+            eprintln!("SKIPPED: this user may not create a mount namespace");
             return None;
         }
-        Some(Self::in_folder(dir, managers, LEASE * 4).await)
+        Some(Self::start_in_dir(dir, managers, LEASE * 4).await)
     }
 
-    pub fn add_name(&self, name: &str, address: &str) {
+    pub fn add_host_entry(&self, name: &str, address: &str) {
         let hosts = File::options().append(true).open(self.dir.path().join("hosts"));
         hosts.unwrap().write_all(format!("{address} {name}\n").as_bytes()).unwrap();
     }
 
-    async fn in_folder(dir: TempDir, managers: usize, lease: Duration) -> Self {
-        // The lease must outlast an election, and `spawn` slows elections down.
+    async fn start_in_dir(dir: TempDir, managers: usize, lease: Duration) -> Self {
+        // The lease must outlast an election, and `spawn_manager` slows elections down.
         let lease = if managers > 1 { lease * test_slowdown() } else { lease };
         let lease = format!("{}ms", lease.as_millis());
         let args = ["--bootstrap", "--heartbeat-period", "200ms", "--lease", &lease];
-        let first = Manager::start(dir.path(), "manager-1", &args);
-        let path = first.data.join("admin.json");
+        let first = ManagerProcess::start(dir.path(), "manager-1", &args);
+        let path = first.data_dir.join("admin.json");
         let context = eventually("the context file", async || Context::load(&path).ok()).await;
         let admin = TlsIdentity::new(context.identity().unwrap()).unwrap();
         let mut cluster = Self { managers: vec![first], admin, dir };
@@ -188,34 +194,35 @@ impl Cluster {
         for number in 2..=managers {
             let join = cluster.managers[0].address.clone();
             let args = ["--join", &join, "--token", &token];
-            let manager = Manager::start(cluster.dir.path(), &format!("manager-{number}"), &args);
+            let manager =
+                ManagerProcess::start(cluster.dir.path(), &format!("manager-{number}"), &args);
             cluster.managers.push(manager);
         }
-        let voters = async || {
+        let all_joined = async || {
             let info = cluster.info(0).await?;
             let voters = info.managers.iter().filter(|manager| manager.voter).count();
-            // The state comes to know a manager a moment after the group does.
+            // A manager appears in the state shortly after it appears in the Raft membership.
             let mut control = cluster.control(0);
             let nodes = control.list_nodes(control::ListNodesRequest::default()).await;
             let nodes = nodes.ok()?.into_inner().nodes;
-            let known = nodes.iter().filter(|node| node.role == "manager").count();
-            (voters == managers && known == managers).then_some(())
+            let recorded = nodes.iter().filter(|node| node.role == "manager").count();
+            (voters == managers && recorded == managers).then_some(())
         };
-        eventually("all managers to be members", voters).await;
+        eventually("all managers to be members", all_joined).await;
         cluster
     }
 
-    /// Starts one more manager, on the folder of its name beside the others.
-    pub fn start(&mut self, name: &str, args: &[&str]) {
-        self.managers.push(Manager::start(self.dir.path(), name, args));
+    /// Starts another manager, with a data directory called `name` next to the existing ones.
+    pub fn start_manager(&mut self, name: &str, args: &[&str]) {
+        self.managers.push(ManagerProcess::start(self.dir.path(), name, args));
     }
 
-    /// Adds a manager that hears workers and takes no part in votes; answers its place.
-    pub async fn spare(&mut self) -> usize {
+    /// Adds a spare, which serves workers but does not vote. Returns its index in `managers`.
+    pub async fn add_spare(&mut self) -> usize {
         let (join, token) = (self.managers[0].address.clone(), self.token("manager").await);
         let name = format!("manager-{}", self.managers.len() + 1);
-        self.start(&name, &["--join", &join, "--token", &token, "--spare"]);
-        eventually("the spare to be told of", async || {
+        self.start_manager(&name, &["--join", &join, "--token", &token, "--spare"]);
+        eventually("the spare to be reachable", async || {
             let managers = self.info(0).await?.managers;
             managers.iter().any(|manager| manager.name == name && manager.heard).then_some(())
         })
@@ -232,9 +239,9 @@ impl Cluster {
         self.control(manager).get_cluster(request).await.ok().map(Response::into_inner)
     }
 
-    /// Place in `managers` of the one that leads.
-    pub async fn leader(&self, asked: usize) -> Option<usize> {
-        let info = self.info(asked).await?;
+    /// Queries the manager at index `via`, and returns the index of the leader in `managers`.
+    pub async fn leader(&self, via: usize) -> Option<usize> {
+        let info = self.info(via).await?;
         let leader = info.managers.into_iter().find(|manager| manager.leader)?;
         self.managers.iter().position(|manager| manager.address == leader.address)
     }
@@ -244,13 +251,13 @@ impl Cluster {
         self.control(0).get_token(request).await.unwrap().into_inner().token
     }
 
-    pub async fn worker(&self, name: &str) -> Worker {
+    pub async fn join_worker(&self, name: &str) -> FakeWorker {
         let token = self.token("worker").await;
-        Worker::new(join(&self.managers[0].address, &token, "worker", name).await.unwrap())
+        FakeWorker::new(join(&self.managers[0].address, &token, "worker", name).await.unwrap())
     }
 
-    /// Creates a service of some image and answers its id.
-    pub async fn service(&self, name: &str, replicas: u32, published: u32) -> String {
+    /// Creates a service with a placeholder image and returns its ID.
+    pub async fn create_service(&self, name: &str, replicas: u32, published: u32) -> String {
         let request = control::CreateServiceRequest {
             spec: Some(spec(name, replicas, published)),
             ..Default::default()
@@ -301,7 +308,7 @@ pub fn channel(address: &str, identity: &TlsIdentity) -> Channel {
     connect_lazy(address, &TlsClient::manager(identity), &options).unwrap()
 }
 
-/// A machine's first call: a certificate for a token.
+/// Joins as a new node: exchanges a join token for a certificate.
 pub async fn join(
     address: &str,
     token: &str,
@@ -310,7 +317,7 @@ pub async fn join(
 ) -> Result<TlsIdentity, Status> {
     let key = KeyAndCsr::generate().unwrap();
     let request = join_request(token, role, name, &key);
-    let JoinResponse { chain, ca, .. } = ask_to_join(address, token, request).await?;
+    let JoinResponse { chain, ca, .. } = send_join(address, token, request).await?;
     Ok(TlsIdentity::new(Identity::new(chain, key.key_pem, ca).unwrap()).unwrap())
 }
 
@@ -324,7 +331,7 @@ pub fn join_request(token: &str, role: &str, name: &str, key: &KeyAndCsr) -> Joi
     }
 }
 
-pub async fn ask_to_join(
+pub async fn send_join(
     address: &str,
     token: &str,
     request: JoinRequest,
@@ -335,20 +342,20 @@ pub async fn ask_to_join(
     Ok(CaClient::new(channel).join(request).await?.into_inner())
 }
 
-/// The stable code of a refusal.
-pub fn refusal<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> (Code, String) {
-    let status = result.expect_err("it should be refused");
+/// Asserts that a request failed, and returns its error code and message.
+pub fn expect_error<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> (Code, String) {
+    let status = result.expect_err("the request should be rejected");
     (code_of(&status).unwrap_or_else(|| panic!("no code: {status:?}")), status.message().to_owned())
 }
 
-/// Asks again until there is an answer.
-pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+/// Polls until `poll` returns a value. Panics with `description` after a timeout.
+pub async fn eventually<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let start = Instant::now();
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(value) = poll().await {
+            return value;
         }
-        assert!(begun.elapsed() < hang_timeout(), "waited in vain for {what}");
+        assert!(start.elapsed() < hang_timeout(), "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

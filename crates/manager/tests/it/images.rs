@@ -1,203 +1,215 @@
-//! What managers ask of workers about images, and the logins they hand out.
+//! Tests of the image requests that managers send to workers, and of the distribution of registry credentials.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::types::v1 as types;
 
-use crate::harness::{Cluster, Session, spec};
+use crate::harness::{TestCluster, WorkerSession, spec};
 
-const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
-const TWO: &str = "sha256:2222222222222222222222222222222222222222222222222222222222222222";
+const DIGEST_1: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
+const DIGEST_2: &str = "sha256:2222222222222222222222222222222222222222222222222222222222222222";
 
+/// Returns an image reply that contains only `digest`.
 fn digest(digest: &str) -> pb::ImageReply {
     pb::ImageReply { digest: digest.into(), ..Default::default() }
 }
 
-async fn service(cluster: &Cluster) -> types::Service {
+async fn get_web(cluster: &TestCluster) -> types::Service {
     let request = control::GetServiceRequest { service: "web".into(), stale: false };
     cluster.control(0).get_service(request).await.unwrap().into_inner().service.unwrap()
 }
 
-fn pinned(service: &types::Service) -> Option<String> {
+fn pinned_digest(service: &types::Service) -> Option<String> {
     let container = service.spec.clone()?.task?.container?;
     container.options?.image_digest
 }
 
-/// Nothing was loaded under the name, and a registry has it.
-async fn from_registry(session: &mut Session, answer: pb::ImageReply) {
-    let loaded = session.answer(pb::ImageReply::default()).await;
+/// Acts as a worker that has no loaded image with this name, and returns `reply` as the result of the registry lookup.
+async fn resolve_from_registry(session: &mut WorkerSession, reply: pb::ImageReply) {
+    let loaded = session.reply_to_image_request(pb::ImageReply::default()).await;
     assert_eq!(loaded.ask, Some(Ask::Loaded("web:1".into())));
-    let resolved = session.answer(answer).await;
+    let resolved = session.reply_to_image_request(reply).await;
     assert_eq!(resolved.ask, Some(Ask::Resolve("web:1".into())));
 }
 
-/// Sends an update of the service as it was read, and lets the worker answer what is asked.
-async fn update(
-    cluster: &Cluster,
-    session: &mut Session,
+/// Updates the service with its unchanged spec. If `reply` is set, the worker resolves the tag with it.
+async fn update_web(
+    cluster: &TestCluster,
+    session: &mut WorkerSession,
     look_up_tag: bool,
-    answer: Option<pb::ImageReply>,
+    reply: Option<pb::ImageReply>,
 ) -> control::UpdateServiceResponse {
-    let read = service(cluster).await;
+    let current = get_web(cluster).await;
     let request = control::UpdateServiceRequest {
-        id: read.id,
-        version: read.version,
-        spec: read.spec,
+        id: current.id,
+        version: current.version,
+        spec: current.spec,
         look_up_tag,
         ..Default::default()
     };
     let mut control = cluster.control(0);
-    let updating = control.update_service(request);
-    let answering = async {
-        if let Some(answer) = answer {
-            from_registry(session, answer).await;
+    let update = control.update_service(request);
+    let replies = async {
+        if let Some(reply) = reply {
+            resolve_from_registry(session, reply).await;
         }
     };
-    tokio::join!(updating, answering).0.unwrap().into_inner()
+    tokio::join!(update, replies).0.unwrap().into_inner()
 }
 
 #[tokio::test]
-async fn a_revision_runs_the_content_that_its_tag_had() {
-    let cluster = Cluster::of(2).await;
-    let mut worker = cluster.worker("worker-1").await;
-    worker.has_images = true;
-    // The manager that is asked finds the worker through the other one.
-    let mut session = worker.ready(&cluster.managers[1]).await;
+async fn revision_pins_the_digest_of_its_tag() {
+    let cluster = TestCluster::with_managers(2).await;
+    let mut worker = cluster.join_worker("worker-1").await;
+    worker.supports_images = true;
+    // The worker is connected to the other manager, which must relay the image request.
+    let mut session = worker.connect(&cluster.managers[1]).await;
     let request =
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
     let mut control = cluster.control(0);
-    let asked = from_registry(&mut session, digest(ONE));
-    let (created, ()) = tokio::join!(control.create_service(request), asked);
+    let lookup = resolve_from_registry(&mut session, digest(DIGEST_1));
+    let (created, ()) = tokio::join!(control.create_service(request), lookup);
     assert_eq!(created.unwrap().into_inner().warnings, [""; 0]);
-    let first = service(&cluster).await;
-    assert_eq!(pinned(&first).as_deref(), Some(ONE));
+    let first = get_web(&cluster).await;
+    assert_eq!(pinned_digest(&first).as_deref(), Some(DIGEST_1));
 
-    // An update that is not about the image asks nobody.
-    update(&cluster, &mut session, false, None).await;
-    assert_eq!(service(&cluster).await.revision, first.revision);
-    // The tag moved: the same text is another revision, and a rollback goes back.
-    update(&cluster, &mut session, true, Some(digest(TWO))).await;
-    let second = service(&cluster).await;
-    assert_eq!((pinned(&second).as_deref(), second.revision), (Some(TWO), first.revision + 1));
-    let back = control::RollBackServiceRequest { id: second.id, version: second.version, to: 0 };
-    cluster.control(0).roll_back_service(back).await.unwrap();
-    assert_eq!(pinned(&service(&cluster).await).as_deref(), Some(ONE));
-    // Left to the workers: nothing of the image before remains.
-    let read = service(&cluster).await;
-    let mut other = read.spec.unwrap();
+    // An update that does not affect the image causes no lookup.
+    update_web(&cluster, &mut session, false, None).await;
+    assert_eq!(get_web(&cluster).await.revision, first.revision);
+    // The tag has moved: the same spec creates a new revision, and a rollback restores the old digest.
+    update_web(&cluster, &mut session, true, Some(digest(DIGEST_2))).await;
+    let second = get_web(&cluster).await;
+    assert_eq!(
+        (pinned_digest(&second).as_deref(), second.revision),
+        (Some(DIGEST_2), first.revision + 1)
+    );
+    let rollback =
+        control::RollBackServiceRequest { id: second.id, version: second.version, to: 0 };
+    cluster.control(0).roll_back_service(rollback).await.unwrap();
+    assert_eq!(pinned_digest(&get_web(&cluster).await).as_deref(), Some(DIGEST_1));
+    // With `keep_tag` the workers resolve the tag, and the digest of the previous image is cleared.
+    let current = get_web(&cluster).await;
+    let mut other = current.spec.unwrap();
     other.task.as_mut().unwrap().container.as_mut().unwrap().image = "other:1".into();
     let request = control::UpdateServiceRequest {
-        id: read.id,
-        version: read.version,
+        id: current.id,
+        version: current.version,
         spec: Some(other),
         keep_tag: true,
         ..Default::default()
     };
     cluster.control(0).update_service(request).await.unwrap();
-    let read = service(&cluster).await;
-    assert_eq!(pinned(&read), None);
-    let back = control::RollBackServiceRequest { id: read.id, version: read.version, to: 0 };
-    cluster.control(0).roll_back_service(back).await.unwrap();
+    let current = get_web(&cluster).await;
+    assert_eq!(pinned_digest(&current), None);
+    let rollback =
+        control::RollBackServiceRequest { id: current.id, version: current.version, to: 0 };
+    cluster.control(0).roll_back_service(rollback).await.unwrap();
 
-    // A registry that does not answer changes nothing, and that is said.
+    // An unavailable registry causes a warning and leaves the digest unchanged.
     let down = pb::ImageReply { error: "the registry is down".into(), ..Default::default() };
-    let warnings = update(&cluster, &mut session, true, Some(down)).await.warnings;
+    let warnings = update_web(&cluster, &mut session, true, Some(down)).await.warnings;
     assert!(warnings[0].contains("the registry is down"), "{warnings:?}");
-    assert_eq!(pinned(&service(&cluster).await).as_deref(), Some(ONE));
+    assert_eq!(pinned_digest(&get_web(&cluster).await).as_deref(), Some(DIGEST_1));
 }
 
-/// Docker Hub may have somebody else's image under the name.
+/// Docker Hub may have an unrelated image with the same name.
 #[tokio::test]
-async fn what_any_worker_has_loaded_is_meant_and_no_registry_is_asked() {
-    let cluster = Cluster::of(2).await;
+async fn loaded_image_takes_precedence_over_registry() {
+    let cluster = TestCluster::with_managers(2).await;
     let mut sessions = Vec::new();
     for (name, manager) in [("worker-1", 0), ("worker-2", 1), ("worker-3", 1), ("worker-4", 0)] {
-        let mut worker = cluster.worker(name).await;
-        worker.has_images = true;
-        sessions.push(worker.ready(&cluster.managers[manager]).await);
+        let mut worker = cluster.join_worker(name).await;
+        worker.supports_images = true;
+        sessions.push(worker.connect(&cluster.managers[manager]).await);
     }
     let request =
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
     let mut control = cluster.control(0);
-    // Two were away when another archive was loaded, and one has joined since.
-    let loaded = |at_ms, of| pb::ImageReply { loaded_at_ms: Some(at_ms), ..digest(of) };
-    let answers = [loaded(5, ONE), loaded(6, ONE), loaded(7, TWO), pb::ImageReply::default()];
-    let answering = sessions.iter_mut().zip(answers).map(|(session, reply)| session.answer(reply));
-    let (created, asked) =
-        tokio::join!(control.create_service(request), futures::future::join_all(answering));
+    // Two workers were offline when a newer archive was loaded, and one has joined since.
+    let loaded =
+        |at_ms, image_digest| pb::ImageReply { loaded_at_ms: Some(at_ms), ..digest(image_digest) };
+    let worker_replies =
+        [loaded(5, DIGEST_1), loaded(6, DIGEST_1), loaded(7, DIGEST_2), pb::ImageReply::default()];
+    let replies = sessions
+        .iter_mut()
+        .zip(worker_replies)
+        .map(|(session, reply)| session.reply_to_image_request(reply));
+    let (created, requests) =
+        tokio::join!(control.create_service(request), futures::future::join_all(replies));
     let warnings = created.unwrap().into_inner().warnings;
     assert!(warnings[0].contains("another image on worker-1, worker-2 than"), "{warnings:?}");
-    assert!(asked.iter().all(|request| request.ask == Some(Ask::Loaded("web:1".into()))));
-    assert_eq!(pinned(&service(&cluster).await).as_deref(), Some(TWO));
+    assert!(requests.iter().all(|request| request.ask == Some(Ask::Loaded("web:1".into()))));
+    assert_eq!(pinned_digest(&get_web(&cluster).await).as_deref(), Some(DIGEST_2));
 }
 
-/// Each worker's answer fits into a message of the usual size, and all that another manager has heard does not.
+/// Each worker's reply fits into the default message size limit, but the other manager's combined response does not.
 #[tokio::test]
-async fn workers_of_another_manager_may_have_many_images() {
-    let cluster = Cluster::of(2).await;
+async fn large_image_lists_are_relayed_between_managers() {
+    let cluster = TestCluster::with_managers(2).await;
     let mut sessions = Vec::new();
     for name in ["worker-1", "worker-2"] {
-        let mut worker = cluster.worker(name).await;
-        worker.has_images = true;
-        sessions.push(worker.ready(&cluster.managers[1]).await);
+        let mut worker = cluster.join_worker(name).await;
+        worker.supports_images = true;
+        sessions.push(worker.connect(&cluster.managers[1]).await);
     }
     let image = |number| control::StoredImage {
         name: format!("registry.example.com/shop/service:{number}"),
-        digest: ONE.into(),
+        digest: DIGEST_1.into(),
         size_bytes: 200 << 20,
     };
     let images: Vec<_> = (0..25_000).map(image).collect();
     let reply = pb::ImageReply { images, ..Default::default() };
-    let answering = sessions.iter_mut().map(|session| session.answer(reply.clone()));
-    // As much as `clusterctl` takes.
+    let replies = sessions.iter_mut().map(|session| session.reply_to_image_request(reply.clone()));
+    // Use the same size limit as `clusterctl`.
     let mut control = cluster.control(0).max_decoding_message_size(64 << 20);
     let list = control.list_images(control::ListImagesRequest::default());
-    let (listed, _) = tokio::join!(list, futures::future::join_all(answering));
+    let (listed, _) = tokio::join!(list, futures::future::join_all(replies));
     let nodes = listed.unwrap().into_inner().nodes;
-    let told: Vec<_> = nodes.iter().map(|node| (node.images.len(), node.error.as_str())).collect();
-    assert_eq!(told, [(25_000, ""); 2]);
+    let counts: Vec<_> =
+        nodes.iter().map(|node| (node.images.len(), node.error.as_str())).collect();
+    assert_eq!(counts, [(25_000, ""); 2]);
 }
 
 #[tokio::test]
-async fn a_load_fails_for_a_worker_that_restarts_within_its_lease() {
-    let cluster = Cluster::with_lease(1, std::time::Duration::from_secs(3600)).await;
-    let mut worker = cluster.worker("worker-1").await;
-    worker.has_images = true;
-    let mut session = worker.ready(&cluster.managers[0]).await;
+async fn image_load_fails_if_worker_restarts_within_lease() {
+    let cluster = TestCluster::with_lease(1, std::time::Duration::from_secs(3600)).await;
+    let mut worker = cluster.join_worker("worker-1").await;
+    worker.supports_images = true;
+    let mut session = worker.connect(&cluster.managers[0]).await;
     let upload = control::LoadImagesRequest { chunk: b"archive".to_vec(), ..Default::default() };
     let loading = cluster.control(0).load_images(tokio_stream::iter([upload])).await;
     let mut results = loading.unwrap().into_inner();
-    session.until("the request", |known| !known.image_requests.is_empty()).await;
+    session.wait_for("the request", |view| !view.image_requests.is_empty()).await;
     worker.boot += 1;
-    let _restarted = worker.ready(&cluster.managers[0]).await;
+    let _restarted = worker.connect(&cluster.managers[0]).await;
     let result = tokio::time::timeout(crate::harness::hang_timeout(), results.message()).await;
     let node = result.expect("the load hangs").unwrap().unwrap().node.unwrap();
     assert!(node.error.contains("restarted"), "{node:?}");
 }
 
-/// A client of 0.1.0 reads a service, changes something and sends back what it knows.
+/// A 0.1.0 client reads a service, changes it, and sends back only the fields that it knows.
 #[tokio::test]
-async fn an_older_client_takes_no_options_away() {
-    let cluster = Cluster::new().await;
-    let mut wanted = spec("web", 1, 0);
-    let container = wanted.task.as_mut().unwrap().container.as_mut().unwrap();
+async fn update_from_older_client_preserves_options() {
+    let cluster = TestCluster::new().await;
+    let mut with_init = spec("web", 1, 0);
+    let container = with_init.task.as_mut().unwrap().container.as_mut().unwrap();
     let options = types::ContainerOptions { init: true, ..Default::default() };
     container.options = Some(Box::new(options));
-    let request = control::CreateServiceRequest { spec: Some(wanted), ..Default::default() };
+    let request = control::CreateServiceRequest { spec: Some(with_init), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     let update = async |options: Option<Box<types::ContainerOptions>>| {
-        let read = service(&cluster).await;
-        let mut sent = read.spec.unwrap();
+        let current = get_web(&cluster).await;
+        let mut sent = current.spec.unwrap();
         sent.task.as_mut().unwrap().container.as_mut().unwrap().options = options;
         let request = control::UpdateServiceRequest {
-            id: read.id,
-            version: read.version,
+            id: current.id,
+            version: current.version,
             spec: Some(sent),
             ..Default::default()
         };
         cluster.control(0).update_service(request).await.unwrap();
-        let service = service(&cluster).await;
+        let service = get_web(&cluster).await;
         let container = service.spec.clone().unwrap().task.unwrap().container.unwrap();
         (container.options.is_some_and(|options| options.init), service.revision)
     };
@@ -206,8 +218,8 @@ async fn an_older_client_takes_no_options_away() {
 }
 
 #[tokio::test]
-async fn logins_go_to_workers_that_pull_and_to_no_others() {
-    let cluster = Cluster::new().await;
+async fn logins_reach_only_workers_that_pull() {
+    let cluster = TestCluster::new().await;
     let login = |registry: &str, password: Option<&str>| control::SetLoginRequest {
         registry: registry.into(),
         credentials: password.map(|password| control::Credentials {
@@ -224,13 +236,13 @@ async fn logins_go_to_workers_that_pull_and_to_no_others() {
     assert_eq!(listed.len(), 2);
     assert!(!format!("{listed:?}").contains("secret"));
 
-    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
-    let mut busy = one.ready(&cluster.managers[0]).await;
-    cluster.service("web", 1, 0).await;
-    busy.until("the login", |known| known.logins == ["docker.io"]).await;
-    let idle = two.ready(&cluster.managers[0]).await;
-    assert_eq!(idle.heard.logins, [""; 0]);
-    // Gone with the next change.
+    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut busy = one.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    busy.wait_for("the login", |view| view.logins == ["docker.io"]).await;
+    let idle = two.connect(&cluster.managers[0]).await;
+    assert_eq!(idle.view.logins, [""; 0]);
+    // A removed login is withdrawn from the worker with the next update.
     cluster.control(0).set_login(login("docker.io", None)).await.unwrap();
-    busy.until("the login to be taken back", |known| known.logins.is_empty()).await;
+    busy.wait_for("the login to be withdrawn", |view| view.logins.is_empty()).await;
 }

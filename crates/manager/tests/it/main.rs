@@ -1,13 +1,15 @@
-//! A manager as its clients see it: real processes, real certificates, the gRPC API, and workers
-//! that are played by the tests.
+//! Integration tests of the manager from its clients' point of view: real processes, real certificates, the gRPC API,
+//! and fake workers.
 
-#![allow(clippy::unwrap_used)] // A test that cannot go on has failed.
+#![allow(clippy::unwrap_used)] // A panic is the intended way for a test to fail.
 
 mod exec;
 mod files;
 mod harness;
 
 mod api;
+mod authorization;
+mod autolock;
 mod backup_keys;
 mod backup_sets;
 mod backup_targets;
@@ -15,15 +17,13 @@ mod backups;
 mod certificates;
 mod images;
 mod leases;
-mod locks;
 mod log_targets;
 mod logs;
-mod protection;
 mod route_certificates;
 mod routes;
 mod sessions;
 mod snapshots;
-mod strangers;
 mod usage;
 mod users;
+mod volume_protection;
 mod volumes;

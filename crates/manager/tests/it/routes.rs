@@ -1,4 +1,4 @@
-//! Routes between users, managers and workers.
+//! Tests of routes, from the user API through the managers to the workers.
 
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::worker_message::Item;
@@ -6,74 +6,83 @@ use cluster_pb::dispatcher::v1::{CallHookRequest, IngressStatus, Load, TaskRepor
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 
-use crate::harness::{Cluster, eventually, refusal, spec};
+use crate::harness::{TestCluster, eventually, expect_error, spec};
 use cluster_model::ClusterVersion;
 
-/// The service `web`, with routes in clear.
-async fn create(cluster: &Cluster, hosts: &[&str], scaling: Option<types::Scaling>) -> String {
+/// Creates the service `web` with plain HTTP routes.
+async fn create_web(
+    cluster: &TestCluster,
+    hosts: &[&str],
+    scaling: Option<types::Scaling>,
+) -> String {
     let route = |host: &&str| types::Route {
         host: (*host).to_owned(),
         port: 8080,
         tls: types::route::Tls::Off.into(),
         ..Default::default()
     };
-    create_with(cluster, types::Routing { routes: hosts.iter().map(route).collect(), scaling })
-        .await
+    create_web_with_routing(
+        cluster,
+        types::Routing { routes: hosts.iter().map(route).collect(), scaling },
+    )
+    .await
 }
 
-async fn create_with(cluster: &Cluster, routing: types::Routing) -> String {
+async fn create_web_with_routing(cluster: &TestCluster, routing: types::Routing) -> String {
     let routing = Some(routing);
     let request =
         pb::CreateServiceRequest { spec: Some(spec("web", 1, 0)), routing, ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap().into_inner().id
 }
 
-async fn list(cluster: &Cluster, after: &str, limit: u32) -> pb::ListRoutesResponse {
+async fn list_routes(cluster: &TestCluster, after: &str, limit: u32) -> pb::ListRoutesResponse {
     let request = pb::ListRoutesRequest { after: after.into(), limit, ..Default::default() };
     cluster.control(0).list_routes(request).await.unwrap().into_inner()
 }
 
 #[tokio::test]
-async fn the_list_says_why_a_route_does_not_answer() {
-    let cluster = Cluster::new().await;
-    let id = create(&cluster, &["b.example", "a.example"], None).await;
-    let first = list(&cluster, "", 1).await;
+async fn route_list_explains_unavailable_routes() {
+    let cluster = TestCluster::new().await;
+    let id = create_web(&cluster, &["b.example", "a.example"], None).await;
+    let first = list_routes(&cluster, "", 1).await;
     assert!(first.routes[0].problem.starts_with("no worker serves routes"), "{first:?}");
-    let second = list(&cluster, &first.next, 1).await;
+    let second = list_routes(&cluster, &first.next, 1).await;
     assert_eq!(
         (second.routes[0].route.as_ref().unwrap().host.as_str(), &*second.next),
         ("b.example", "")
     );
 
-    let mut session = cluster.worker("worker-1").await.ready(&cluster.managers[0]).await;
-    let task = session.run(1).await.remove(0);
-    assert_eq!(session.heard.assignments[&task].target_ports, [8080]);
-    session.until("the backend", |known| known.backends[&id].contains(&task)).await;
-    assert_eq!(list(&cluster, "", 0).await.routes[0].problem, "");
+    let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
+    let task = session.run_tasks(1).await.remove(0);
+    assert_eq!(session.view.assignments[&task].target_ports, [8080]);
+    session.wait_for("the backend", |view| view.backends[&id].contains(&task)).await;
+    assert_eq!(list_routes(&cluster, "", 0).await.routes[0].problem, "");
 
     session.send(Item::IngressStatus(IngressStatus { trouble: "port 80 is taken".into() })).await;
     let warning =
-        eventually("a warning", async || list(&cluster, "", 0).await.warnings.pop()).await;
+        eventually("a warning", async || list_routes(&cluster, "", 0).await.warnings.pop()).await;
     assert_eq!(warning, "worker worker-1 serves no routes: port 80 is taken");
     session.send(Item::IngressStatus(IngressStatus::default())).await;
-    eventually("its end", async || list(&cluster, "", 0).await.warnings.is_empty().then_some(()))
-        .await;
+    eventually("the warning to clear", async || {
+        list_routes(&cluster, "", 0).await.warnings.is_empty().then_some(())
+    })
+    .await;
 
-    // As a client that knows no routes.
+    // Scale down with a request that omits the routes, as a client without route support does.
     cluster.scale(&id, 0).await;
     eventually("no ready task", async || {
-        (list(&cluster, "", 0).await.routes[0].ready == 0).then_some(())
+        (list_routes(&cluster, "", 0).await.routes[0].ready == 0).then_some(())
     })
     .await;
     assert_eq!(
-        list(&cluster, "", 0).await.routes[0].problem,
+        list_routes(&cluster, "", 0).await.routes[0].problem,
         "no replicas: `clusterctl service scale web=1`"
     );
 }
 
 #[tokio::test]
-async fn the_list_names_a_wrong_port_and_a_circle_of_redirects() {
-    let cluster = Cluster::new().await;
+async fn route_list_reports_wrong_port_and_redirect_loop() {
+    let cluster = TestCluster::new().await;
     let route = |(host, port, redirect): (&str, u32, &str)| types::Route {
         host: host.into(),
         port,
@@ -82,14 +91,18 @@ async fn the_list_names_a_wrong_port_and_a_circle_of_redirects() {
         ..Default::default()
     };
     let routes = [("a", 0, ""), ("b", 8080, ""), ("c", 0, "d"), ("d", 0, "c"), ("e", 0, "a")];
-    create_with(&cluster, types::Routing { routes: routes.map(route).into(), scaling: None }).await;
-    let mut session = cluster.worker("worker-1").await.ready(&cluster.managers[0]).await;
-    let task = session.run(1).await.remove(0);
-    let circle = "its redirects lead back to it; remove one of them";
-    let other = "nothing listens on port 8080: give the route `port=3000`";
-    for (readiness, port, wanted) in [
-        (1, 80, ["nothing listens on port 80: give the route `port=3000`", other]),
-        (2, 8080, ["", other]),
+    create_web_with_routing(
+        &cluster,
+        types::Routing { routes: routes.map(route).into(), scaling: None },
+    )
+    .await;
+    let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
+    let task = session.run_tasks(1).await.remove(0);
+    let redirect_loop = "its redirects lead back to it; remove one of them";
+    let wrong_port = "nothing listens on port 8080: give the route `port=3000`";
+    for (readiness, port, expected) in [
+        (1, 80, ["nothing listens on port 80: give the route `port=3000`", wrong_port]),
+        (2, 8080, ["", wrong_port]),
     ] {
         let message = format!(
             "port {port} is published, but nothing listens on it in the container (its programs \
@@ -105,53 +118,56 @@ async fn the_list_names_a_wrong_port_and_a_circle_of_redirects() {
             ..Default::default()
         };
         let sequence = session.send_report(vec![report]).await;
-        session.until("the remark to be recorded", |known| known.reported >= sequence).await;
-        let routes = list(&cluster, "", 0).await.routes;
+        session
+            .wait_for("the status message to be recorded", |view| view.acked_report >= sequence)
+            .await;
+        let routes = list_routes(&cluster, "", 0).await.routes;
         let problems: Vec<&str> = routes.iter().map(|route| route.problem.as_str()).collect();
-        assert_eq!(problems, [wanted[0], wanted[1], circle, circle, ""]);
+        assert_eq!(problems, [expected[0], expected[1], redirect_loop, redirect_loop, ""]);
     }
 }
 
 #[tokio::test]
-async fn a_host_name_finds_its_routes() {
-    let cluster = Cluster::new().await;
-    create(&cluster, &["*.example", "a.example"], None).await;
-    let ask = async |name: &str| {
+async fn routes_are_found_by_host_name() {
+    let cluster = TestCluster::new().await;
+    create_web(&cluster, &["*.example", "a.example"], None).await;
+    let lookup = async |name: &str| {
         let request = pb::ListRoutesRequest { service: name.into(), ..Default::default() };
         cluster.control(0).list_routes(request).await
     };
     for (name, host) in [("A.example", "a.example"), ("b.example", "*.example")] {
-        let routes = ask(name).await.unwrap().into_inner().routes;
-        let hosts: Vec<String> = routes.into_iter().map(|it| it.route.unwrap().host).collect();
+        let routes = lookup(name).await.unwrap().into_inner().routes;
+        let hosts: Vec<String> =
+            routes.into_iter().map(|status| status.route.unwrap().host).collect();
         assert_eq!(hosts, [host]);
     }
-    assert_eq!(refusal(ask("b.test").await).0, Code::NotFound);
-    for (host, instead) in [("b.example", "belongs to `*.example`"), ("web", "of that service")] {
+    assert_eq!(expect_error(lookup("b.test").await).0, Code::NotFound);
+    for (host, hint) in [("b.example", "belongs to `*.example`"), ("web", "of that service")] {
         let request =
             pb::PauseHostRequest { host: host.into(), paused: true, ..Default::default() };
-        let (code, text) = refusal(cluster.control(0).pause_host(request).await);
-        assert!(code == Code::NotFound && text.contains(instead), "{text}");
+        let (code, text) = expect_error(cluster.control(0).pause_host(request).await);
+        assert!(code == Code::NotFound && text.contains(hint), "{text}");
     }
 }
 
 #[tokio::test]
-async fn only_the_workers_that_serve_routes_receive_them() {
-    let cluster = Cluster::new().await;
-    let mut older = cluster.worker("older").await;
-    older.understands = ClusterVersion::V0_2;
-    let mut older = older.ready(&cluster.managers[0]).await;
-    let id = create(&cluster, &["a.example"], None).await;
-    let task = older.run(1).await.remove(0);
+async fn only_ingress_workers_receive_routes() {
+    let cluster = TestCluster::new().await;
+    let mut older = cluster.join_worker("older").await;
+    older.feature_version = ClusterVersion::V0_2;
+    let mut older = older.connect(&cluster.managers[0]).await;
+    let id = create_web(&cluster, &["a.example"], None).await;
+    let task = older.run_tasks(1).await.remove(0);
     older
-        .until("the backend", |known| known.backends.get(&id).is_some_and(|it| it.contains(&task)))
+        .wait_for("the backend", |view| {
+            view.backends.get(&id).is_some_and(|tasks| tasks.contains(&task))
+        })
         .await;
-    assert!(
-        older.heard.routed.is_empty() && older.heard.assignments[&task].target_ports.is_empty()
-    );
-    assert!(list(&cluster, "", 0).await.warnings[0].contains(": older; upgrade"));
+    assert!(older.view.routed.is_empty() && older.view.assignments[&task].target_ports.is_empty());
+    assert!(list_routes(&cluster, "", 0).await.warnings[0].contains(": older; upgrade"));
 
-    let mut session = cluster.worker("worker-1").await.ready(&cluster.managers[0]).await;
-    session.until("the routes", |known| known.routed.contains_key(&id)).await;
+    let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
+    session.wait_for("the routes", |view| view.routed.contains_key(&id)).await;
     for (constraint, serves) in
         [("node.labels.edge==true", false), ("node.hostname==worker-1", true)]
     {
@@ -159,24 +175,24 @@ async fn only_the_workers_that_serve_routes_receive_them() {
             Some(pb::update_ingress_settings_request::List { items: vec![constraint.into()] });
         let request = pb::UpdateIngressSettingsRequest { nodes, ..Default::default() };
         cluster.control(0).update_ingress_settings(request).await.unwrap();
-        session.until(constraint, |known| known.routed.contains_key(&id) == serves).await;
+        session.wait_for(constraint, |view| view.routed.contains_key(&id) == serves).await;
     }
 }
 
 #[tokio::test]
-async fn the_leader_adds_up_the_requests_of_all_managers() {
-    let cluster = Cluster::of(2).await;
+async fn autoscaling_sums_load_from_all_managers() {
+    let cluster = TestCluster::with_managers(2).await;
     let mut sessions = Vec::new();
     for (name, manager) in ["worker-1", "worker-2"].into_iter().zip(&cluster.managers) {
-        sessions.push(cluster.worker(name).await.ready(manager).await);
+        sessions.push(cluster.join_worker(name).await.connect(manager).await);
         if sessions.len() == 1 {
             let scaling =
                 types::Scaling { min_replicas: 1, max_replicas: 9, requests_per_replica: 10 };
-            create(&cluster, &["a.example"], Some(scaling)).await;
-            sessions[0].run(1).await;
+            create_web(&cluster, &["a.example"], Some(scaling)).await;
+            sessions[0].run_tasks(1).await;
         }
     }
-    let (id, routed) = sessions[1].heard.routed.pop_first().unwrap();
+    let (id, routed) = sessions[1].view.routed.pop_first().unwrap();
     assert!(routed.reports_load);
     for session in &sessions {
         session.send(Item::Load(Load { requests: [(id.clone(), 25)].into() })).await;
@@ -186,11 +202,11 @@ async fn the_leader_adds_up_the_requests_of_all_managers() {
 }
 
 #[tokio::test]
-async fn a_hook_obeys_only_its_newest_key_and_never_guesses_an_image() {
-    let cluster = Cluster::new().await;
-    let session = cluster.worker("worker-1").await.ready(&cluster.managers[0]).await;
-    let id = create(&cluster, &["*.example", "a.example"], None).await;
-    let set = async |rotate| {
+async fn hook_requires_newest_key_and_resolvable_image() {
+    let cluster = TestCluster::new().await;
+    let session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
+    let id = create_web(&cluster, &["*.example", "a.example"], None).await;
+    let set_hook = async |rotate| {
         let request = pb::SetHookRequest { service: "web".into(), rotate, remove: false };
         cluster.control(0).set_hook(request).await
     };
@@ -199,9 +215,9 @@ async fn a_hook_obeys_only_its_newest_key_and_never_guesses_an_image() {
         let request = CallHookRequest { service_id: id.clone(), key, tag: "2".into(), wait_ms: 0 };
         session.call_hook(request).await.status
     };
-    let old = set(false).await.unwrap().into_inner().url;
-    assert_eq!(refusal(set(false).await).0, Code::NotNow);
-    let new = set(true).await.unwrap().into_inner().url;
-    // This worker looks no image up.
+    let old = set_hook(false).await.unwrap().into_inner().url;
+    assert_eq!(expect_error(set_hook(false).await).0, Code::NotNow);
+    let new = set_hook(true).await.unwrap().into_inner().url;
+    // This worker does not support image lookups, so the tag cannot be resolved.
     assert_eq!([call(&old).await, call(&new).await, call(&new).await], [404, 422, 429]);
 }

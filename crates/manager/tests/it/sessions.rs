@@ -1,4 +1,4 @@
-//! Sessions of workers: what they are told, in which order, and when they end.
+//! Tests of worker sessions: which messages workers receive, in which order, and when sessions end.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use cluster_model::TaskId;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
+use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::error::code_of;
-use cluster_wire::held::{self, HeldTask};
 
-use crate::harness::{Cluster, Known, eventually, spec};
+use crate::harness::{TestCluster, WorkerView, eventually, spec};
 
 #[tokio::test]
-async fn the_lease_of_a_running_cluster_can_be_changed() {
-    let cluster = Cluster::new().await;
-    let worker = cluster.worker("worker-1").await;
+async fn lease_can_be_changed_at_runtime() {
+    let cluster = TestCluster::new().await;
+    let worker = cluster.join_worker("worker-1").await;
     let mut control = cluster.control(0);
     let version = cluster.info(0).await.unwrap().object_version;
     let update = |lease_ms, strategy: &str| control::UpdateClusterRequest {
@@ -24,179 +24,183 @@ async fn the_lease_of_a_running_cluster_can_be_changed() {
         strategy: strategy.into(),
         ..Default::default()
     };
-    let refused = control.update_cluster(update(1, "bin-pack")).await.unwrap_err();
-    assert_eq!(code_of(&refused), Some(Code::InvalidField));
+    let error = control.update_cluster(update(1, "bin-pack")).await.unwrap_err();
+    assert_eq!(code_of(&error), Some(Code::InvalidField));
     assert_eq!(cluster.info(0).await.unwrap().strategy, "spread", "nothing was changed");
     control.update_cluster(update(60_000, "bin-pack")).await.unwrap();
     let info = cluster.info(0).await.unwrap();
     assert_eq!((info.lease_ms, info.strategy.as_str()), (60_000, "bin-pack"));
-    let session = worker.ready(&cluster.managers[0]).await;
-    assert_eq!(session.heard.welcome.as_ref().unwrap().lease_ms, 60_000);
+    let session = worker.connect(&cluster.managers[0]).await;
+    assert_eq!(session.view.welcome.as_ref().unwrap().lease_ms, 60_000);
 }
 
 #[tokio::test]
-async fn a_task_is_assigned_reported_and_published() {
-    let cluster = Cluster::new().await;
-    let worker = cluster.worker("worker-1").await;
-    let mut session = worker.ready(&cluster.managers[0]).await;
-    let welcome = session.heard.welcome.clone().expect("welcome comes first");
+async fn task_is_assigned_reported_and_published() {
+    let cluster = TestCluster::new().await;
+    let worker = cluster.join_worker("worker-1").await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    let welcome = session.view.welcome.clone().expect("welcome comes first");
     assert_eq!((welcome.node_name.as_str(), welcome.lease_ms), ("worker-1", 1500));
-    assert_eq!(session.heard.managers, [cluster.managers[0].address.clone()]);
+    assert_eq!(session.view.managers, [cluster.managers[0].address.clone()]);
 
-    let id = cluster.service("web", 1, 8080).await;
-    session.until("an assignment", |known| known.assignments.len() == 1).await;
-    let assignment = session.heard.assignments.values().next().unwrap().clone();
+    let id = cluster.create_service("web", 1, 8080).await;
+    session.wait_for("an assignment", |view| view.assignments.len() == 1).await;
+    let assignment = session.view.assignments.values().next().unwrap().clone();
     assert_eq!((assignment.desired_state.as_str(), assignment.slot), ("running", 1));
     assert_eq!(assignment.target_ports, [8080]);
     let container = assignment.spec.unwrap().container.unwrap();
     assert_eq!(container.image, "web:1");
-    assert!(session.heard.backends[&id].is_empty(), "it does not run yet");
+    assert!(session.view.backends[&id].is_empty(), "the task is not running yet");
 
-    let sequence = session.heard.sequence;
-    session.becomes(&assignment.task_id, "starting").await;
-    session.becomes(&assignment.task_id, "running").await;
-    session.until("the backend", |known| known.backends[&id].len() == 1).await;
-    assert_eq!(session.heard.sequence, sequence, "a report changes nothing that is assigned");
+    let sequence = session.view.sequence;
+    session.set_task_state(&assignment.task_id, "starting").await;
+    session.set_task_state(&assignment.task_id, "running").await;
+    session.wait_for("the backend", |view| view.backends[&id].len() == 1).await;
+    assert_eq!(session.view.sequence, sequence, "a report causes no new assignments");
     let task = cluster.tasks(0, "web").await.remove(0);
     assert_eq!((task.observed_state.as_str(), task.node_id), ("running", worker.id.clone()));
 
-    // The same again from a new session: a full set, and no doubt about repeated reports.
-    let mut second = worker.ready(&cluster.managers[0]).await;
-    let status = session.end().await;
+    // A new session receives the full set of assignments, and repeated reports are harmless.
+    let mut second = worker.connect(&cluster.managers[0]).await;
+    let status = session.wait_for_close().await;
     assert_eq!(code_of(&status), Some(Code::Stopping));
-    assert_eq!(second.heard.desired(&assignment.task_id), Some("running"));
-    assert_eq!(second.heard.backends[&id].len(), 1);
-    second.becomes(&assignment.task_id, "starting").await;
-    second.becomes(&assignment.task_id, "running").await;
-    second.becomes(&assignment.task_id, "failed").await;
-    second.until("a successor", |known| known.assignments.len() == 2).await;
-    second.until("the endpoints", |known| known.backends[&id].is_empty()).await;
+    assert_eq!(second.view.desired_state(&assignment.task_id), Some("running"));
+    assert_eq!(second.view.backends[&id].len(), 1);
+    second.set_task_state(&assignment.task_id, "starting").await;
+    second.set_task_state(&assignment.task_id, "running").await;
+    second.set_task_state(&assignment.task_id, "failed").await;
+    second.wait_for("a successor", |view| view.assignments.len() == 2).await;
+    second.wait_for("the endpoints", |view| view.backends[&id].is_empty()).await;
 
     let remove = control::RemoveServiceRequest { service: id.clone(), version: None };
     cluster.control(0).remove_service(remove).await.unwrap();
-    second.until("the endpoints to go", |known| !known.backends.contains_key(&id)).await;
-    let removal = |known: &Known| known.assignments.values().all(|t| t.desired_state == "remove");
-    second.until("removal", removal).await;
-    let left: Vec<String> = second.heard.assignments.keys().cloned().collect();
-    for task in left {
-        second.becomes(&task, "shutdown").await;
+    second.wait_for("the endpoints to be removed", |view| !view.backends.contains_key(&id)).await;
+    let all_removed =
+        |view: &WorkerView| view.assignments.values().all(|t| t.desired_state == "remove");
+    second.wait_for("removal", all_removed).await;
+    let remaining: Vec<String> = second.view.assignments.keys().cloned().collect();
+    for task in remaining {
+        second.set_task_state(&task, "shutdown").await;
     }
-    second.until("nothing to be left", |known| known.assignments.is_empty()).await;
+    second.wait_for("all assignments to be removed", |view| view.assignments.is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_worker_is_told_only_what_it_does_not_hold() {
-    let cluster = Cluster::new().await;
-    let mut worker = cluster.worker("worker-1").await;
-    let mut first = worker.ready(&cluster.managers[0]).await;
-    let id = cluster.service("web", 2, 8080).await;
-    let tasks = first.run(2).await;
+async fn matching_digest_skips_full_assignment_sync() {
+    let cluster = TestCluster::new().await;
+    let mut worker = cluster.join_worker("worker-1").await;
+    let mut first = worker.connect(&cluster.managers[0]).await;
+    let id = cluster.create_service("web", 2, 8080).await;
+    let tasks = first.run_tasks(2).await;
 
-    let held = first.heard.assignments.iter().map(|(task, assignment)| {
-        (task.parse::<TaskId>().unwrap(), HeldTask::from_pb(assignment).unwrap())
+    let current = first.view.assignments.iter().map(|(task, assignment)| {
+        (task.parse::<TaskId>().unwrap(), AssignmentState::from_pb(assignment).unwrap())
     });
-    worker.held = held::digest(held);
-    let mut second = worker.ready(&cluster.managers[0]).await;
-    assert!(second.heard.as_held && second.heard.assignments.is_empty());
-    second.heard.assignments = first.heard.assignments.clone();
+    worker.assignments_digest = assignment_state::digest(current);
+    let mut second = worker.connect(&cluster.managers[0]).await;
+    assert!(second.view.digest_matched && second.view.assignments.is_empty());
+    second.view.assignments = first.view.assignments.clone();
     cluster.scale(&id, 1).await;
-    let ended = |known: &Known| tasks.iter().any(|task| known.desired(task) != Some("running"));
-    second.until("the end of one", ended).await;
+    let any_stopped =
+        |view: &WorkerView| tasks.iter().any(|task| view.desired_state(task) != Some("running"));
+    second.wait_for("one task to be stopped", any_stopped).await;
 
-    // It no longer holds what it should.
-    let third = worker.ready(&cluster.managers[0]).await;
-    assert!(!third.heard.as_held);
-    assert_eq!(third.heard.assignments.len(), 2);
+    // The worker's digest is outdated now, so it receives the full set.
+    let third = worker.connect(&cluster.managers[0]).await;
+    assert!(!third.view.digest_matched);
+    assert_eq!(third.view.assignments.len(), 2);
 }
 
 #[tokio::test]
-async fn an_earlier_start_of_a_worker_is_fenced() {
-    let cluster = Cluster::new().await;
-    let mut worker = cluster.worker("worker-1").await;
+async fn session_from_earlier_boot_is_fenced() {
+    let cluster = TestCluster::new().await;
+    let mut worker = cluster.join_worker("worker-1").await;
     worker.boot = 2;
-    let _session = worker.ready(&cluster.managers[0]).await;
+    let _session = worker.connect(&cluster.managers[0]).await;
     eventually("boot 2", async || {
         let node = cluster.node(0, "worker-1").await;
         (node.description.unwrap().boot == 2).then_some(())
     })
     .await;
     worker.boot = 1;
-    let status = worker.open(&cluster.managers[0]).await.end().await;
+    let status = worker.open_session(&cluster.managers[0]).await.wait_for_close().await;
     assert_eq!(code_of(&status), Some(Code::Stopping));
     assert_eq!(cluster.node(0, "worker-1").await.description.unwrap().boot, 2);
 }
 
 #[tokio::test]
-async fn a_task_is_withdrawn_when_every_worker_has_said_so() {
-    let cluster = Cluster::new().await;
+async fn withdrawal_completes_after_all_workers_acknowledge() {
+    let cluster = TestCluster::new().await;
     let manager = &cluster.managers[0];
-    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
-    let (mut first, mut second) = (one.ready(manager).await, two.ready(manager).await);
-    let id = cluster.service("web", 2, 8080).await;
-    let mut tasks = first.run(1).await;
-    tasks.extend(second.run(1).await);
-    first.until("both backends", |known| known.backends[&id].len() == 2).await;
+    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let (mut first, mut second) = (one.connect(manager).await, two.connect(manager).await);
+    let id = cluster.create_service("web", 2, 8080).await;
+    let mut tasks = first.run_tasks(1).await;
+    tasks.extend(second.run_tasks(1).await);
+    first.wait_for("both backends", |view| view.backends[&id].len() == 2).await;
 
     cluster.scale(&id, 1).await;
-    let leaving = |known: &Known| {
-        known.assignments.values().find(|task| task.desired_state != "running").map(|t| t.withdrawn)
+    let withdrawal_version = |view: &WorkerView| {
+        view.assignments.values().find(|task| task.desired_state != "running").map(|t| t.withdrawn)
     };
-    let gone = |known: &Known| known.backends[&id].len() == 1;
-    first.until("the endpoints to shrink", gone).await;
-    second.until("the endpoints to shrink", gone).await;
-    // The assignment may come after the endpoints, to whichever worker has the task.
-    let version = eventually("the withdrawal stamp", async || {
+    let has_one_backend = |view: &WorkerView| view.backends[&id].len() == 1;
+    first.wait_for("the endpoints to shrink", has_one_backend).await;
+    second.wait_for("the endpoints to shrink", has_one_backend).await;
+    // The assignment may arrive after the endpoints, and at either worker.
+    let version = eventually("the withdrawal version", async || {
         for session in [&mut first, &mut second] {
-            session.never(Duration::from_millis(20), "", |_| false).await;
+            session.assert_never(Duration::from_millis(20), "", |_| false).await;
         }
-        leaving(&first.heard).or(leaving(&second.heard))
+        withdrawal_version(&first.view).or(withdrawal_version(&second.view))
     })
     .await;
     assert!(version > 0);
-    let first_waits = leaving(&first.heard).is_some();
+    let first_waits = withdrawal_version(&first.view).is_some();
 
     first.acknowledge(version).await;
-    let early = "one worker still sends there";
-    first.never(Duration::from_millis(400), early, |known| known.withdrawn >= version).await;
-    assert!(second.heard.withdrawn < version);
+    let message = "one worker still routes to the task";
+    first
+        .assert_never(Duration::from_millis(400), message, |view| view.withdrawn_version >= version)
+        .await;
+    assert!(second.view.withdrawn_version < version);
     second.acknowledge(version).await;
-    // Nobody else has to know.
+    // Only the worker that runs the task needs the notification.
     let waiting = if first_waits { &mut first } else { &mut second };
-    waiting.until("the withdrawal", |known| known.withdrawn >= version).await;
+    waiting.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
 
-    // Who was away meanwhile is told when it comes back.
-    let mut third = two.open(manager).await;
-    third.until("the withdrawal", |known| known.withdrawn >= version).await;
+    // A worker that was disconnected receives the version when it reconnects.
+    let mut third = two.open_session(manager).await;
+    third.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
 }
 
-/// It would run the container without its options, and nobody would know.
+/// An older worker would silently run the container without its options.
 #[tokio::test]
-async fn a_task_waits_for_a_worker_that_understands_its_spec() {
-    let cluster = Cluster::new().await;
-    let mut older = cluster.worker("older").await;
-    older.understands = ClusterVersion::V0_1;
-    let mut session = older.ready(&cluster.managers[0]).await;
+async fn task_waits_for_worker_that_supports_its_spec() {
+    let cluster = TestCluster::new().await;
+    let mut older = cluster.join_worker("older").await;
+    older.feature_version = ClusterVersion::V0_1;
+    let mut session = older.connect(&cluster.managers[0]).await;
     let mut confined = spec("confined", 1, 0);
     let options = types::ContainerOptions { cap_drop: vec!["ALL".into()], ..Default::default() };
     confined.task.as_mut().unwrap().container.as_mut().unwrap().options = Some(Box::new(options));
     let request = control::CreateServiceRequest { spec: Some(confined), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
-    eventually("the task to say what it waits for", async || {
+    eventually("the task's pending reason", async || {
         let tasks = cluster.tasks(0, "confined").await;
         let mut waiting = tasks.iter().filter(|task| task.observed_state == "pending");
         waiting.any(|task| task.message.contains("1 node runs an older release")).then_some(())
     })
     .await;
 
-    // Others it gets, before and after, and this one when it knows more.
-    let plain = cluster.service("plain", 1, 0).await;
-    session.until("an assignment", |known| !known.assignments.is_empty()).await;
-    assert!(session.heard.assignments.values().all(|task| task.service_id == plain));
-    older.understands = ClusterVersion::CURRENT;
-    let mut session = older.ready(&cluster.managers[0]).await;
-    let running = |known: &Known| {
-        let mut tasks = known.assignments.values();
+    // The older worker still receives other tasks, and receives this one after its upgrade.
+    let plain = cluster.create_service("plain", 1, 0).await;
+    session.wait_for("an assignment", |view| !view.assignments.is_empty()).await;
+    assert!(session.view.assignments.values().all(|task| task.service_id == plain));
+    older.feature_version = ClusterVersion::CURRENT;
+    let mut session = older.connect(&cluster.managers[0]).await;
+    let running = |view: &WorkerView| {
+        let mut tasks = view.assignments.values();
         tasks.any(|task| task.service_id != plain && task.desired_state == "running")
     };
-    session.until("the confined task", running).await;
+    session.wait_for("the confined task", running).await;
 }

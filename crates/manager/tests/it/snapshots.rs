@@ -1,4 +1,4 @@
-//! The snapshots that clients of each release receive.
+//! Tests of the snapshot format that clients of each release receive.
 
 use cluster_model::ClusterVersion;
 use cluster_model::State;
@@ -6,9 +6,9 @@ use cluster_model::testing::oldest_reader;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::save_snapshot_response::Part;
 
-use crate::harness::{Cluster, eventually};
+use crate::harness::{TestCluster, eventually};
 
-async fn save(cluster: &Cluster, any_format: bool) -> State {
+async fn save_snapshot(cluster: &TestCluster, any_format: bool) -> State {
     let request = pb::SaveSnapshotRequest { stale: false, any_format };
     let mut parts = cluster.control(0).save_snapshot(request).await.unwrap().into_inner();
     let mut file = Vec::new();
@@ -21,17 +21,17 @@ async fn save(cluster: &Cluster, any_format: bool) -> State {
 }
 
 #[tokio::test]
-async fn older_clients_get_a_format_of_0_2_or_else_the_whole_state() {
-    let cluster = Cluster::new().await;
-    cluster.service("web", 1, 0).await;
-    eventually("events", async || save(&cluster, true).await.events().map(|_| ())).await;
-    let reduced = save(&cluster, false).await;
+async fn older_clients_get_0_2_format_or_full_state() {
+    let cluster = TestCluster::new().await;
+    cluster.create_service("web", 1, 0).await;
+    eventually("events", async || save_snapshot(&cluster, true).await.events().map(|_| ())).await;
+    let reduced = save_snapshot(&cluster, false).await;
     assert_eq!(oldest_reader(&reduced), ClusterVersion::V0_2);
     assert_eq!(reduced.services().count(), 1);
 
     cluster.control(0).get_route_ca(pb::GetRouteCaRequest {}).await.unwrap();
-    let whole = save(&cluster, false).await;
-    assert!(whole.certificates().ca().is_some() && whole.events().is_some());
-    assert_eq!(whole.version(), ClusterVersion::V0_3, "a client of 0.3.0 can inspect it");
-    assert_eq!(save(&cluster, true).await.version(), ClusterVersion::CURRENT);
+    let full = save_snapshot(&cluster, false).await;
+    assert!(full.certificates().ca().is_some() && full.events().is_some());
+    assert_eq!(full.version(), ClusterVersion::V0_3, "a client of 0.3.0 can inspect it");
+    assert_eq!(save_snapshot(&cluster, true).await.version(), ClusterVersion::CURRENT);
 }

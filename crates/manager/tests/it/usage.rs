@@ -1,4 +1,4 @@
-//! What workers measure, through any manager.
+//! Tests that the workers' usage reports are available through any manager.
 
 use std::time::Duration;
 
@@ -11,114 +11,123 @@ use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::dispatcher::v1::{Usage, UsageSum};
 use nix::sys::signal::Signal;
 
-use crate::harness::{Cluster, eventually, hang_timeout};
+use crate::harness::{TestCluster, eventually, hang_timeout};
 
-fn sum(id: u64, memory_bytes: u64) -> UsageSum {
+fn usage_sum(id: u64, memory_bytes: u64) -> UsageSum {
     UsageSum { id, count: 1, in_use: Some(InUse { memory_bytes, ..Default::default() }) }
 }
 
-fn measured(service: &str, memory_bytes: u64, age_ms: u64) -> Said {
-    let services = vec![sum(service.parse::<ServiceId>().unwrap().0, memory_bytes)];
+fn usage_report(service: &str, memory_bytes: u64, age_ms: u64) -> Said {
+    let services = vec![usage_sum(service.parse::<ServiceId>().unwrap().0, memory_bytes)];
     Said::Usage(Usage { age_ms, services, ..Default::default() })
 }
 
-async fn ask(cluster: &Cluster, manager: usize, service: &str) -> GetUsageResponse {
+async fn get_usage(cluster: &TestCluster, manager: usize, service: &str) -> GetUsageResponse {
     let request = GetUsageRequest { service: service.into(), nodes: false };
     cluster.control(manager).get_usage(request).await.unwrap().into_inner()
 }
 
-/// Waits until the only service has so much memory, and lacks so many tasks. Returns the notices.
-async fn shows(cluster: &Cluster, manager: usize, expected: (Option<u64>, u32)) -> Vec<String> {
+/// Waits until the only service has the expected memory usage and number of unmeasured tasks. Returns the notices.
+async fn wait_for_usage(
+    cluster: &TestCluster,
+    manager: usize,
+    expected: (Option<u64>, u32),
+) -> Vec<String> {
     eventually(&format!("{expected:?}"), async || {
-        let GetUsageResponse { services, notices, .. } = ask(cluster, manager, "").await;
-        let shown = (services[0].in_use.map(|it| it.memory_bytes), services[0].unmeasured);
-        (shown == expected).then_some(notices)
+        let GetUsageResponse { services, notices, .. } = get_usage(cluster, manager, "").await;
+        let actual = (services[0].in_use.map(|total| total.memory_bytes), services[0].unmeasured);
+        (actual == expected).then_some(notices)
     })
     .await
 }
 
 #[tokio::test]
-async fn reports_of_disks_and_certificates_reach_other_managers() {
-    let mut cluster = Cluster::with_lease(1, Duration::from_secs(60)).await;
-    let spare = cluster.spare().await;
-    let worker = cluster.worker("worker-1").await;
-    let session = worker.ready(&cluster.managers[spare]).await;
+async fn disk_and_certificate_reports_reach_other_managers() {
+    let mut cluster = TestCluster::with_lease(1, Duration::from_secs(60)).await;
+    let spare = cluster.add_spare().await;
+    let worker = cluster.join_worker("worker-1").await;
+    let session = worker.connect(&cluster.managers[spare]).await;
     let disk = Some(DiskSpace { free_bytes: 4, size_bytes: 100 });
     let usage = Usage { disk, overdue_certificate_not_after: Some(1), ..Default::default() };
     let listed = eventually("warnings about the worker", async || {
         session.send(Said::Usage(usage.clone())).await;
         let listed = cluster.control(0).list_warnings(ListWarningsRequest::default()).await;
         let mut listed = listed.ok()?.into_inner();
-        listed.warnings.retain(|it| it.object == "node worker-1");
+        listed.warnings.retain(|warning| warning.object == "node worker-1");
         (!listed.warnings.is_empty()).then_some(listed)
     })
     .await;
-    let kinds: Vec<_> = listed.warnings.iter().map(|it| it.kind.as_str()).collect();
+    let kinds: Vec<_> = listed.warnings.iter().map(|warning| warning.kind.as_str()).collect();
     assert_eq!(kinds, ["node_disk_almost_full", "node_certificate_not_renewed"]);
     assert!(listed.additional_texts.concat().contains("worker-1 is 96 % full"), "{listed:?}");
     eventually("the disks of both managers", async || {
         let managers = cluster.info(0).await?.managers;
-        managers.iter().all(|it| it.disk.is_some_and(|disk| disk.size_bytes > 0)).then_some(())
+        managers
+            .iter()
+            .all(|manager| manager.disk.is_some_and(|disk| disk.size_bytes > 0))
+            .then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn sums_come_from_all_managers_count_once_and_outlast_a_hung_manager() {
-    // Long enough that no task is lost while a manager hangs.
-    let cluster = Cluster::with_lease(3, Duration::from_secs(60)).await;
-    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
-    let mut first = one.ready(&cluster.managers[1]).await;
-    let mut second = two.ready(&cluster.managers[2]).await;
-    let web = cluster.service("web", 2, 0).await;
-    first.run(1).await;
-    second.run(1).await;
-    first.send(measured(&web, 1, 0)).await;
-    second.send(measured(&web, 20, 60_000)).await;
-    let notices = shows(&cluster, 0, (Some(1), 1)).await;
+async fn usage_is_deduplicated_and_tolerates_hung_managers() {
+    // The lease is long enough that no task is lost while a manager hangs.
+    let cluster = TestCluster::with_lease(3, Duration::from_secs(60)).await;
+    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut first = one.connect(&cluster.managers[1]).await;
+    let mut second = two.connect(&cluster.managers[2]).await;
+    let web = cluster.create_service("web", 2, 0).await;
+    first.run_tasks(1).await;
+    second.run_tasks(1).await;
+    first.send(usage_report(&web, 1, 0)).await;
+    second.send(usage_report(&web, 20, 60_000)).await;
+    let notices = wait_for_usage(&cluster, 0, (Some(1), 1)).await;
     assert_eq!(notices, ["no numbers from worker-2: nothing measured lately"]);
-    second.send(measured(&web, 20, 0)).await;
-    assert!(shows(&cluster, 0, (Some(21), 0)).await.is_empty());
+    second.send(usage_report(&web, 20, 0)).await;
+    assert!(wait_for_usage(&cluster, 0, (Some(21), 0)).await.is_empty());
 
-    // Its old session is still open, so two managers have numbers of it.
-    let moved = one.ready(&cluster.managers[2]).await;
-    moved.send(measured(&web, 300, 0)).await;
-    shows(&cluster, 2, (Some(320), 0)).await;
+    // The worker's old session is still open, so two managers have a report from it.
+    let moved = one.connect(&cluster.managers[2]).await;
+    moved.send(usage_report(&web, 300, 0)).await;
+    wait_for_usage(&cluster, 2, (Some(320), 0)).await;
 
-    // No worker needs this one any more.
+    // This manager has no report that is still needed, so stopping it changes nothing.
     cluster.managers[1].signal(Signal::SIGSTOP);
-    assert!(shows(&cluster, 0, (Some(320), 0)).await.is_empty());
-    // But this one; and with it the majority is gone.
+    assert!(wait_for_usage(&cluster, 0, (Some(320), 0)).await.is_empty());
+    // This manager has the current reports of both workers. Stopping it also loses the quorum.
     cluster.managers[2].signal(Signal::SIGSTOP);
-    // The stopped managers never continue, so any answer proves that they are not waited for.
-    let answer = tokio::time::timeout(hang_timeout(), ask(&cluster, 0, "")).await;
-    let GetUsageResponse { services, notices, .. } = answer.expect("the request hangs");
+    // The stopped managers never resume, so any response proves that the request does not block on them.
+    let response = tokio::time::timeout(hang_timeout(), get_usage(&cluster, 0, "")).await;
+    let GetUsageResponse { services, notices, .. } = response.expect("the request hangs");
     assert_eq!((services[0].in_use, services[0].unmeasured), (None, 2));
-    let named = "no numbers from worker-1, worker-2: manager ";
-    assert!(notices.iter().any(|notice| notice.starts_with(named)), "{notices:?}");
+    let prefix = "no numbers from worker-1, worker-2: manager ";
+    assert!(notices.iter().any(|notice| notice.starts_with(prefix)), "{notices:?}");
 }
 
 #[tokio::test]
-async fn tasks_are_asked_for_only_by_who_watches_them_and_older_workers_are_named() {
-    let cluster = Cluster::new().await;
-    let (new, mut old) = (cluster.worker("new").await, cluster.worker("old").await);
-    old.understands = ClusterVersion::V0_2;
-    let mut session = new.ready(&cluster.managers[0]).await;
-    cluster.service("web", 1, 0).await;
-    let task: TaskId = session.run(1).await[0].parse().unwrap();
-    let _old = old.ready(&cluster.managers[0]).await;
+async fn task_usage_is_on_demand_and_older_workers_are_named() {
+    let cluster = TestCluster::new().await;
+    let (new, mut old) = (cluster.join_worker("new").await, cluster.join_worker("old").await);
+    old.feature_version = ClusterVersion::V0_2;
+    let mut session = new.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    let task: TaskId = session.run_tasks(1).await[0].parse().unwrap();
+    let _old = old.connect(&cluster.managers[0]).await;
 
-    assert_eq!(ask(&cluster, 0, "").await.notices[0], "no numbers from old: older release");
-    session.until("a watch", |known| !known.watches.is_empty()).await;
-    assert!(!session.heard.watches[0].by_task);
+    assert_eq!(get_usage(&cluster, 0, "").await.notices[0], "no numbers from old: older release");
+    session.wait_for("a watch", |view| !view.watches.is_empty()).await;
+    assert!(!session.view.watches[0].by_task);
 
-    assert_eq!(ask(&cluster, 0, "web").await.tasks[0].in_use, None);
-    session.until("a watch by task", |known| known.watches.iter().any(|it| it.by_task)).await;
-    let tasks = vec![sum(task.0 ^ 1, 1), sum(task.0, 5)];
+    assert_eq!(get_usage(&cluster, 0, "web").await.tasks[0].in_use, None);
+    session
+        .wait_for("a watch by task", |view| view.watches.iter().any(|watch| watch.by_task))
+        .await;
+    let tasks = vec![usage_sum(task.0 ^ 1, 1), usage_sum(task.0, 5)];
     session.send(Said::Usage(Usage { by_task: true, tasks, ..Default::default() })).await;
-    let row = eventually("its numbers", async || {
-        ask(&cluster, 0, "web").await.tasks.pop().filter(|row| row.in_use.is_some())
+    let row = eventually("the task's usage", async || {
+        get_usage(&cluster, 0, "web").await.tasks.pop().filter(|row| row.in_use.is_some())
     })
     .await;
-    assert_eq!((&*row.name, &*row.node_name, row.in_use), ("web.1", "new", sum(0, 5).in_use));
+    assert_eq!((&*row.name, &*row.node_name, row.in_use), ("web.1", "new", usage_sum(0, 5).in_use));
 }

@@ -1,4 +1,4 @@
-//! A target of alerts: where its messages go, which ones it wants, and how delivery stands.
+//! Alert targets: their destination, their filters and their delivery status.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,54 +7,56 @@ use serde::{Deserialize, Serialize};
 
 use super::mail::{check_address, check_ca};
 use crate::cluster::Secret;
-use crate::validate::{self, Invalid};
+use crate::validate::{self, ValidationError};
 
-pub const LINES_DEFAULT: u32 = 10;
-pub const LINES_MAX: u32 = 50;
-const RECIPIENTS_MAX: usize = 20;
-const FILTERS_MAX: usize = 50;
-const URL_BYTES_MAX: usize = 2048;
+pub const DEFAULT_ALERT_LINES: u32 = 10;
+pub const MAX_ALERT_LINES: u32 = 50;
+const MAX_RECIPIENTS: usize = 20;
+const MAX_FILTERS: usize = 50;
+const MAX_URL_BYTES: usize = 2048;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
-    pub spec: TargetSpec,
+pub struct AlertTarget {
+    pub spec: AlertTargetSpec,
     pub created_at_ms: u64,
-    pub pace: Pace,
-    /// 0: never.
+    /// The state of this target's rate limiter.
+    pub pace: RateLimitState,
+    /// Time of the last successful delivery, or 0 if there was none.
     pub delivered_at_ms: u64,
-    /// None: the last attempt went well.
-    pub failure: Option<TargetFailure>,
-    /// Messages that were given up.
+    /// The current delivery failure. `None` if the last attempt succeeded.
+    pub failure: Option<DeliveryFailure>,
+    /// Number of messages that were dropped without being delivered.
     pub lost: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TargetSpec {
-    pub destination: Destination,
-    /// One of them must match; empty: all troubles.
-    pub only: Vec<Only>,
-    /// Leaves out services that still have a ready task.
+pub struct AlertTargetSpec {
+    pub destination: AlertDestination,
+    /// Filters, of which at least one must match. An empty list selects all alerts.
+    pub only: Vec<AlertFilter>,
+    /// Whether to skip alerts about services that still have a ready task.
     pub only_when_down: bool,
-    /// Log lines in a message.
+    /// Number of log lines to include in a message.
     pub lines: u32,
-    /// The name of a secret with HTTP headers for a webhook or an alive call.
+    /// The name of a secret with HTTP headers for webhook and heartbeat requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub header_secret: Option<String>,
 }
 
-/// A `ca_pem` is trusted beside the CAs of the machine.
+/// The receiver of a target's messages. A `ca_pem` is trusted in addition to the host's trust store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Destination {
+pub enum AlertDestination {
     Webhook {
         url: Secret,
-        format: Format,
+        format: WebhookFormat,
         ca_pem: String,
     },
     Mail {
         recipients: Vec<String>,
     },
-    /// Gets no messages: it is called every minute, and notices silence.
+    /// A dead man's switch. This URL receives no messages, only a heartbeat request every minute, so that the receiver
+    /// can detect an outage.
     Alive {
         url: Secret,
         ca_pem: String,
@@ -63,7 +65,7 @@ pub enum Destination {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Format {
+pub enum WebhookFormat {
     Json,
     Slack,
     Discord,
@@ -73,104 +75,114 @@ pub enum Format {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Only {
+pub enum AlertFilter {
     Stack(String),
     Service(String),
 }
 
-/// What keeps a target from being flooded.
+/// State of the rate limiter that protects a target from floods of messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Pace {
-    /// When it got its messages of the last hour.
+pub struct RateLimitState {
+    /// Times of the messages that were sent in the last hour.
     pub sent_ms: Vec<u64>,
-    /// How many wait for the next summary, since when, and the titles of the last of them.
+    /// Number of messages that are held back for the next summary.
     pub held: u32,
+    /// Time at which the first of these messages was held back.
     pub held_since_ms: u64,
+    /// Titles of the most recent messages that are held back.
     pub held_titles: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TargetFailure {
+pub struct DeliveryFailure {
     pub since_ms: u64,
     pub reason: String,
 }
 
-impl TargetSpec {
-    pub fn takes_messages(&self) -> bool {
-        !matches!(self.destination, Destination::Alive { .. })
+impl AlertTargetSpec {
+    pub fn accepts_messages(&self) -> bool {
+        !matches!(self.destination, AlertDestination::Alive { .. })
     }
 
-    pub fn check(&self) -> Result<(), Invalid> {
-        let refuse = |field: &str, problem: String| Err(Invalid { field: field.into(), problem });
+    pub fn check(&self) -> Result<(), ValidationError> {
+        let refuse =
+            |field: &str, problem: String| Err(ValidationError { field: field.into(), problem });
         match &self.destination {
-            Destination::Webhook { url, ca_pem, .. } | Destination::Alive { url, ca_pem } => {
-                if url.expose().len() > URL_BYTES_MAX {
-                    return refuse("url", format!("use at most {URL_BYTES_MAX} characters"));
+            AlertDestination::Webhook { url, ca_pem, .. }
+            | AlertDestination::Alive { url, ca_pem } => {
+                if url.expose().len() > MAX_URL_BYTES {
+                    return refuse("url", format!("use at most {MAX_URL_BYTES} characters"));
                 }
                 check_ca("ca", ca_pem)?;
             }
-            Destination::Mail { recipients } => {
+            AlertDestination::Mail { recipients } => {
                 if self.header_secret.is_some() {
                     return refuse(
                         "header_secret",
                         "mail has no HTTP headers; leave it out".into(),
                     );
                 }
-                if !(1..=RECIPIENTS_MAX).contains(&recipients.len()) {
-                    return refuse("recipients", format!("give 1 to {RECIPIENTS_MAX} addresses"));
+                if !(1..=MAX_RECIPIENTS).contains(&recipients.len()) {
+                    return refuse("recipients", format!("give 1 to {MAX_RECIPIENTS} addresses"));
                 }
                 recipients.iter().try_for_each(|address| check_address("recipients", address))?;
             }
         }
-        if self.lines > LINES_MAX {
-            return refuse("lines", format!("use 0 to {LINES_MAX}"));
+        if self.lines > MAX_ALERT_LINES {
+            return refuse("lines", format!("use 0 to {MAX_ALERT_LINES}"));
         }
-        if self.only.len() > FILTERS_MAX {
-            return refuse("only", format!("give at most {FILTERS_MAX}"));
+        if self.only.len() > MAX_FILTERS {
+            return refuse("only", format!("give at most {MAX_FILTERS}"));
         }
-        if !self.takes_messages() && (self.only_when_down || !self.only.is_empty()) {
+        if !self.accepts_messages() && (self.only_when_down || !self.only.is_empty()) {
             return refuse("only", "an alive call is about the whole cluster; leave it out".into());
         }
-        self.only
-            .iter()
-            .try_for_each(|(Only::Stack(name) | Only::Service(name))| validate::name("only", name))
+        self.only.iter().try_for_each(|(AlertFilter::Stack(name) | AlertFilter::Service(name))| {
+            validate::name("only", name)
+        })
     }
 }
 
-impl Format {
+impl WebhookFormat {
     pub fn name(self) -> &'static str {
         match self {
-            Format::Json => "json",
-            Format::Slack => "slack",
-            Format::Discord => "discord",
-            Format::Teams => "teams",
-            Format::Text => "text",
+            WebhookFormat::Json => "json",
+            WebhookFormat::Slack => "slack",
+            WebhookFormat::Discord => "discord",
+            WebhookFormat::Teams => "teams",
+            WebhookFormat::Text => "text",
         }
     }
 }
 
-impl FromStr for Format {
-    type Err = Invalid;
+impl FromStr for WebhookFormat {
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let mut all =
-            [Format::Json, Format::Slack, Format::Discord, Format::Teams, Format::Text].into_iter();
-        all.find(|format| format.name() == text).ok_or_else(|| Invalid {
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
+        let mut formats = [
+            WebhookFormat::Json,
+            WebhookFormat::Slack,
+            WebhookFormat::Discord,
+            WebhookFormat::Teams,
+            WebhookFormat::Text,
+        ]
+        .into_iter();
+        formats.find(|format| format.name() == text).ok_or_else(|| ValidationError {
             field: "format".into(),
             problem: "use json, slack, discord, teams or text".into(),
         })
     }
 }
 
-impl FromStr for Only {
-    type Err = Invalid;
+impl FromStr for AlertFilter {
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
         match text.split_once('=') {
-            Some(("stack", name)) => Ok(Only::Stack(name.to_owned())),
-            Some(("service", name)) => Ok(Only::Service(name.to_owned())),
-            _ => Err(Invalid {
+            Some(("stack", name)) => Ok(AlertFilter::Stack(name.to_owned())),
+            Some(("service", name)) => Ok(AlertFilter::Service(name.to_owned())),
+            _ => Err(ValidationError {
                 field: "only".into(),
                 problem: "write stack=NAME or service=NAME".into(),
             }),
@@ -178,11 +190,11 @@ impl FromStr for Only {
     }
 }
 
-impl fmt::Display for Only {
+impl fmt::Display for AlertFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Only::Stack(name) => write!(f, "stack={name}"),
-            Only::Service(name) => write!(f, "service={name}"),
+            AlertFilter::Stack(name) => write!(f, "stack={name}"),
+            AlertFilter::Service(name) => write!(f, "service={name}"),
         }
     }
 }

@@ -29,7 +29,7 @@ macro_rules! warning_kinds {
 }
 
 // The columns are the kind, its name and the prefix of its object. Some objects are whole clauses, because 0.3.0 sent
-// those and receivers may match them.
+// them in that form and receivers may match on them.
 warning_kinds! {
     ManagerSilent: "manager_silent", "";
     ManagerLeaving: "manager_leaving", "manager ";
@@ -87,13 +87,13 @@ impl WarningKind {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
-    /// Returns the object as troubles and messages store it. The kind is part of that string because `apply`
-    /// identifies a trouble by [`super::Kind::key`], which must be the same in every release.
+    /// Returns the object in the form that alerts and messages store. The kind is part of that string because `apply`
+    /// identifies an alert by [`super::AlertKind::key`], which must be the same in every release.
     pub fn qualify(self, object: &str) -> String {
         format!("{object}#{}", self.name())
     }
 
-    /// Reverses [`Self::qualify`]. Other troubles, and warnings that 0.3.0 recorded, have no kind of warning.
+    /// Reverses [`Self::qualify`]. The kind is `None` for other alerts, and for warnings that 0.3.0 recorded.
     pub fn split(stored: &str) -> (&str, Option<Self>) {
         match stored.rsplit_once('#') {
             Some((object, name)) => (object, Self::from_name(name)),
@@ -103,7 +103,7 @@ impl WarningKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning {
+pub struct ClusterWarning {
     pub kind: WarningKind,
     pub object: String,
     pub text: String,
@@ -113,7 +113,7 @@ pub struct Warning {
     pub services: Vec<String>,
 }
 
-impl Warning {
+impl ClusterWarning {
     /// `name` is passed to [`WarningKind::object`].
     pub fn new(kind: WarningKind, name: &str, text: impl Into<String>) -> Self {
         let (nodes, services) = (Vec::new(), Vec::new());

@@ -1,39 +1,39 @@
-//! Certificates for the hosts of routes. Whatever workers have to follow raises the version of endpoints.
+//! Applies changes to the TLS certificates of routes. Every change that workers need bumps the endpoints version.
 
 mod replacement;
 
 use std::sync::Arc;
 
-use super::Step;
-use crate::command::{Refusal, Reply};
-use crate::event::{Happened, Kind};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply};
+use crate::event::{EventDetail, EventKind};
 use crate::ingress::certificates::{
-    Account, Certificate, CertificateChange, Challenge, HostStep, InternalCa, Issuance,
-    IssuanceStep, Issuers, Source, UPLOADS_MAX,
+    AcmeAccount, AcmeChallenge, CertificateChange, CertificateIssuers, CertificateSource,
+    InternalCa, IssuanceState, IssuanceStep, IssuanceUpdate, MAX_UPLOADS, TlsCertificate,
 };
-use crate::ingress::{ROUTES_MAX, Tls};
-use crate::validate::{self, Invalid};
+use crate::ingress::{MAX_ROUTES, RouteTls};
+use crate::validate::{self, ValidationError};
 
-const ACCOUNTS_MAX: usize = 4;
-/// The leader keeps far below these: it drops certificates without a route, and has few orders at once.
-const ISSUANCES_MAX: usize = 2 * ROUTES_MAX;
-const CHALLENGES_MAX: usize = 64;
+const MAX_ACME_ACCOUNTS: usize = 4;
+/// The leader stays far below these limits: it drops certificates without a route, and limits concurrent orders.
+const MAX_ISSUANCES: usize = 2 * MAX_ROUTES;
+const MAX_CHALLENGES: usize = 64;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn change_certificates(
         &mut self,
         change: &CertificateChange,
-    ) -> Result<Reply, Refusal> {
-        let known = self.state.certificates();
+    ) -> Result<ApplyReply, ApplyError> {
+        let store = self.state.certificates();
         match change {
             CertificateChange::Upload { host, certificate } => {
-                self.upload(host, certificate.as_ref())?;
+                self.set_upload(host, certificate.as_ref())?;
             }
             CertificateChange::Retry { host, new_key } => self.retry_issuance(host, *new_key)?,
-            CertificateChange::CreateCa(ca) if known.ca().is_none() => {
+            CertificateChange::CreateCa(ca) if store.ca().is_none() => {
                 self.edit_issuers(|issuers| issuers.ca = Some(ca.clone()));
             }
-            CertificateChange::CreateSelfCheck(check) if known.self_check().is_none() => {
+            CertificateChange::CreateSelfCheck(check) if store.self_check().is_none() => {
                 self.edit_issuers(|issuers| issuers.self_check = Some(check.clone()));
                 self.state.tables.endpoints_version = self.index;
             }
@@ -42,14 +42,14 @@ impl Step<'_> {
                 self.set_account(directory, before.as_ref(), account.as_ref())?;
             }
             CertificateChange::Advance(steps) => {
-                let (mut taken, mut refused) = (0, 0);
+                let (mut accepted, mut refused) = (0, 0);
                 for step in steps {
                     match self.advance_issuance(step) {
-                        Some(()) => taken += 1,
+                        Some(()) => accepted += 1,
                         None => refused += 1,
                     }
                 }
-                return Ok(Reply::Counted { taken, refused });
+                return Ok(ApplyReply::Counted { taken: accepted, refused });
             }
             CertificateChange::BeginCaRotation(next) => self.begin_route_ca_rotation(next)?,
             CertificateChange::FinishCaRotation { certificate_pem } => {
@@ -64,12 +64,12 @@ impl Step<'_> {
                 self.record_revocation(*id, outcome)
             }
         }
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    fn begin_route_ca_rotation(&mut self, next: &InternalCa) -> Result<(), Refusal> {
+    fn begin_route_ca_rotation(&mut self, next: &InternalCa) -> Result<(), ApplyError> {
         let Some(current) = self.state.certificates().ca() else {
-            return Err(Refusal::NotNow("the cluster has no CA for routes yet".to_owned()));
+            return Err(ApplyError::NotNow("the cluster has no CA for routes yet".to_owned()));
         };
         // The command may be repeated after its rotation has finished.
         if current != next {
@@ -78,14 +78,14 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn finish_route_ca_rotation(&mut self, certificate_pem: &str) -> Result<(), Refusal> {
-        let known = self.state.certificates();
-        if known.ca().is_some_and(|ca| ca.certificate_pem == certificate_pem) {
+    fn finish_route_ca_rotation(&mut self, certificate_pem: &str) -> Result<(), ApplyError> {
+        let store = self.state.certificates();
+        if store.ca().is_some_and(|ca| ca.certificate_pem == certificate_pem) {
             return Ok(());
         }
-        if known.next_ca().is_none_or(|next| next.certificate_pem != certificate_pem) {
+        if store.next_ca().is_none_or(|next| next.certificate_pem != certificate_pem) {
             let reason = "another rotation of the CA for routes has begun meanwhile";
-            return Err(Refusal::NotNow(reason.to_owned()));
+            return Err(ApplyError::NotNow(reason.to_owned()));
         }
         self.edit_issuers(|issuers| {
             issuers.ca = issuers.next_ca.take();
@@ -94,33 +94,37 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn upload(&mut self, host: &str, certificate: Option<&Certificate>) -> Result<(), Refusal> {
-        validate::host("host", host).map_err(Refusal::Invalid)?;
+    fn set_upload(
+        &mut self,
+        host: &str,
+        certificate: Option<&TlsCertificate>,
+    ) -> Result<(), ApplyError> {
+        validate::host("host", host).map_err(ApplyError::Invalid)?;
         let uploaded = &self.state.certificates().uploaded;
         let before = uploaded.get(host).map(Arc::as_ref);
         if before == certificate {
             return Ok(());
         }
-        if before.is_none() && uploaded.len() >= UPLOADS_MAX {
-            let problem = format!("a cluster has at most {UPLOADS_MAX} uploaded certificates");
-            return Err(Refusal::Invalid(Invalid { field: "host".into(), problem }));
+        if before.is_none() && uploaded.len() >= MAX_UPLOADS {
+            let problem = format!("a cluster has at most {MAX_UPLOADS} uploaded certificates");
+            return Err(ApplyError::Invalid(ValidationError { field: "host".into(), problem }));
         }
-        self.state.edit_certificates(|all| match certificate {
-            Some(new) => all.uploaded.insert(host.to_owned(), Arc::new(new.clone())),
-            None => all.uploaded.remove(host),
+        self.state.edit_certificates(|store| match certificate {
+            Some(new) => store.uploaded.insert(host.to_owned(), Arc::new(new.clone())),
+            None => store.uploaded.remove(host),
         });
         self.state.tables.endpoints_version = self.index;
         Ok(())
     }
 
-    fn retry_issuance(&mut self, host: &str, new_key: bool) -> Result<(), Refusal> {
-        if self.issuer_of(host) == Tls::Off {
-            return Err(Refusal::NotNow(format!(
+    fn retry_issuance(&mut self, host: &str, new_key: bool) -> Result<(), ApplyError> {
+        if self.issuer_for_host(host) == RouteTls::Off {
+            return Err(ApplyError::NotNow(format!(
                 "the cluster obtains no certificate for `{host}`"
             )));
         }
         let before = self.state.certificates().issuance(host).cloned().unwrap_or_default();
-        let after = Issuance {
+        let after = IssuanceState {
             needs_new_key: before.needs_new_key || new_key && before.certificate.is_some(),
             is_forced: true,
             dns: None,
@@ -137,116 +141,143 @@ impl Step<'_> {
         &mut self,
         directory: &str,
         before: Option<&String>,
-        account: Option<&Account>,
-    ) -> Result<(), Refusal> {
-        let known = self.state.certificates().account(directory).map(|known| &known.url);
-        if known != before || account.is_some_and(|new| new.directory != directory) {
-            return Err(Refusal::NotNow("the ACME account changed meanwhile".to_owned()));
+        account: Option<&AcmeAccount>,
+    ) -> Result<(), ApplyError> {
+        let current = self.state.certificates().account(directory).map(|current| &current.url);
+        if current != before || account.is_some_and(|new| new.directory != directory) {
+            return Err(ApplyError::NotNow("the ACME account changed meanwhile".to_owned()));
         }
         self.edit_issuers(|issuers| {
-            issuers.accounts.retain(|known| known.directory != directory);
+            issuers.accounts.retain(|current| current.directory != directory);
             issuers.accounts.splice(..0, account.cloned());
-            issuers.accounts.truncate(ACCOUNTS_MAX);
+            issuers.accounts.truncate(MAX_ACME_ACCOUNTS);
         });
         Ok(())
     }
 
-    /// None: refused.
-    fn advance_issuance(&mut self, HostStep { host, version, step }: &HostStep) -> Option<()> {
-        let all = self.state.certificates();
-        let known = all.issuance(host);
-        let has_room = known.is_some() || all.issuances.len() < ISSUANCES_MAX;
-        let mut it = known.cloned().unwrap_or_default();
-        if it.version != *version || !has_room || !self.admits(host, &it, step) {
+    /// Applies one issuance step. Returns `None` if the step is refused.
+    fn advance_issuance(
+        &mut self,
+        IssuanceUpdate { host, version, step }: &IssuanceUpdate,
+    ) -> Option<()> {
+        let store = self.state.certificates();
+        let current = store.issuance(host);
+        let has_capacity = current.is_some() || store.issuances.len() < MAX_ISSUANCES;
+        let mut issuance = current.cloned().unwrap_or_default();
+        if issuance.version != *version
+            || !has_capacity
+            || !self.is_step_allowed(host, &issuance, step)
+        {
             return None;
         }
         let mut challenge = None;
-        let ended =
-            Issuance { is_forced: false, dns: None, order: None, failure: None, ..it.clone() };
+        let reset = IssuanceState {
+            is_forced: false,
+            dns: None,
+            order: None,
+            failure: None,
+            ..issuance.clone()
+        };
         match step {
-            IssuanceStep::LookedUp(dns) => it.dns.clone_from(dns),
-            IssuanceStep::Ordered(order) => (it.order, it.dns) = (Some(order.clone()), None),
+            IssuanceStep::LookedUp(dns) => issuance.dns.clone_from(dns),
+            IssuanceStep::Ordered(order) => {
+                (issuance.order, issuance.dns) = (Some(order.clone()), None)
+            }
             IssuanceStep::Challenged(new) => challenge = Some(new),
             IssuanceStep::Failed { failure, keeps_order } => {
                 let why = failure.problem.as_str().into();
-                self.record_of(Kind::Certificate, host, Happened::NotIssued { why });
-                let order = it.order.filter(|_| *keeps_order);
-                it = Issuance { order, failure: Some(failure.clone()), ..ended };
+                self.record_object_event(
+                    EventKind::Certificate,
+                    host,
+                    EventDetail::NotIssued { why },
+                );
+                let order = issuance.order.filter(|_| *keeps_order);
+                issuance = IssuanceState { order, failure: Some(failure.clone()), ..reset };
             }
             IssuanceStep::Issued { certificate, at_ms } => {
-                self.record_of(Kind::Certificate, host, Happened::Issued);
+                self.record_object_event(EventKind::Certificate, host, EventDetail::Issued);
                 let certificate = Some(certificate.clone());
-                it = Issuance { certificate, obtained_ms: *at_ms, ..Issuance::default() };
+                issuance =
+                    IssuanceState { certificate, obtained_ms: *at_ms, ..IssuanceState::default() };
                 self.state.tables.endpoints_version = self.index;
             }
-            IssuanceStep::Window { start_ms, end_ms } => it.window_ms = Some((*start_ms, *end_ms)),
-            IssuanceStep::Abandon => it = ended,
-            IssuanceStep::Forget => it = Issuance::default(),
+            IssuanceStep::Window { start_ms, end_ms } => {
+                issuance.window_ms = Some((*start_ms, *end_ms))
+            }
+            IssuanceStep::Abandon => issuance = reset,
+            IssuanceStep::Forget => issuance = IssuanceState::default(),
         }
         self.set_challenge(host, challenge);
-        self.write_issuance(host, it);
+        self.write_issuance(host, issuance);
         Some(())
     }
 
-    /// Routes, uploads and settings may have changed since the step was made.
-    fn admits(&self, host: &str, issuance: &Issuance, step: &IssuanceStep) -> bool {
-        let (all, issuer) = (self.state.certificates(), self.issuer_of(host));
+    /// Returns whether the step is still valid. Routes, uploads and settings may have changed since it was proposed.
+    fn is_step_allowed(&self, host: &str, issuance: &IssuanceState, step: &IssuanceStep) -> bool {
+        let (store, issuer) = (self.state.certificates(), self.issuer_for_host(host));
         let directory = self.state.ingress_settings().acme.directory_url();
         match step {
-            IssuanceStep::LookedUp(_) | IssuanceStep::Failed { .. } => issuer == Tls::Auto,
+            IssuanceStep::LookedUp(_) | IssuanceStep::Failed { .. } => issuer == RouteTls::Auto,
             IssuanceStep::Ordered(order) => {
-                issuer == Tls::Auto
-                    && all.account(directory).is_some_and(|it| it.url == order.account_url)
+                issuer == RouteTls::Auto
+                    && store
+                        .account(directory)
+                        .is_some_and(|account| account.url == order.account_url)
             }
             IssuanceStep::Challenged(_) => {
-                let has_room = all.challenges.len() < CHALLENGES_MAX;
-                issuer == Tls::Auto && issuance.order.is_some() && has_room
+                let has_capacity = store.challenges.len() < MAX_CHALLENGES;
+                issuer == RouteTls::Auto && issuance.order.is_some() && has_capacity
             }
             IssuanceStep::Issued { certificate, .. } => match certificate.source {
-                Source::Uploaded => false,
-                Source::Internal => issuer == Tls::Internal,
-                // It counts against the CA's limits, so it is kept even if its route has just gone.
-                Source::Acme { .. } => {
-                    issuer != Tls::Internal
+                CertificateSource::Uploaded => false,
+                CertificateSource::Internal => issuer == RouteTls::Internal,
+                // The certificate counts against the CA's rate limits, so it is kept even if its route was just
+                // removed.
+                CertificateSource::Acme { .. } => {
+                    issuer != RouteTls::Internal
                         && issuance.order.is_some()
-                        && certificate.is_from(directory)
+                        && certificate.is_issued_by(directory)
                 }
             },
             IssuanceStep::Window { start_ms, end_ms } => {
                 issuance.certificate.is_some() && issuance.order.is_none() && start_ms < end_ms
             }
             IssuanceStep::Abandon => true,
-            IssuanceStep::Forget => issuer == Tls::Off,
+            IssuanceStep::Forget => issuer == RouteTls::Off,
         }
     }
 
-    /// [`Tls::Off`] also for a host without a route, or with an uploaded certificate.
-    fn issuer_of(&self, host: &str) -> Tls {
+    /// Returns the issuer of a host's certificate, or [`RouteTls::Off`] if the host has no route or has an uploaded
+    /// certificate.
+    fn issuer_for_host(&self, host: &str) -> RouteTls {
         let route = self.state.routes_of_host(host).next();
         let route = route.filter(|_| self.state.certificates().uploaded_for(host).is_none());
-        route.map_or(Tls::Off, |(route, _)| route.tls_in_force())
+        route.map_or(RouteTls::Off, |(route, _)| route.effective_tls())
     }
 
-    fn write_issuance(&mut self, host: &str, issuance: Issuance) {
+    fn write_issuance(&mut self, host: &str, issuance: IssuanceState) {
         let is_empty = issuance.certificate.is_none() && !issuance.has_attempt();
-        let stored = Arc::new(Issuance { version: self.index, ..issuance });
-        self.state.edit_certificates(|all| match is_empty {
-            true => all.issuances.remove(host),
-            false => all.issuances.insert(host.to_owned(), stored),
+        let stored = Arc::new(IssuanceState { version: self.index, ..issuance });
+        self.state.edit_certificates(|store| {
+            if is_empty {
+                store.issuances.remove(host)
+            } else {
+                store.issuances.insert(host.to_owned(), stored)
+            }
         });
     }
 
-    fn set_challenge(&mut self, host: &str, challenge: Option<&Challenge>) {
+    fn set_challenge(&mut self, host: &str, challenge: Option<&AcmeChallenge>) {
         if self.state.certificates().challenge(host) != challenge {
-            self.state.edit_certificates(|all| match challenge {
-                Some(new) => all.challenges.insert(host.to_owned(), new.clone()),
-                None => all.challenges.remove(host),
+            self.state.edit_certificates(|store| match challenge {
+                Some(new) => store.challenges.insert(host.to_owned(), new.clone()),
+                None => store.challenges.remove(host),
             });
             self.state.tables.endpoints_version = self.index;
         }
     }
 
-    fn edit_issuers(&mut self, edit: impl FnOnce(&mut Issuers)) {
-        self.state.edit_certificates(|all| edit(Arc::make_mut(&mut all.issuers)));
+    fn edit_issuers(&mut self, edit: impl FnOnce(&mut CertificateIssuers)) {
+        self.state.edit_certificates(|store| edit(Arc::make_mut(&mut store.issuers)));
     }
 }

@@ -1,73 +1,76 @@
-//! Writes events. Those of services, tasks and nodes come from comparing the object before and after a write, so no
-//! path to a change is missed.
+//! Records events. Events of services, tasks and nodes are derived by comparing the object before and after a write, so
+//! no code path that changes an object is missed.
 //!
-//! They are written straight into the state: a command that takes its writes back takes its events back too.
+//! Events are written directly into the state, so a command that reverts its writes also reverts its events.
 
 mod commands;
 mod services;
 mod tasks;
 
-use super::Step;
-use crate::event::{Event, Happened, Kind};
+use super::ApplyContext;
+use crate::event::{Event, EventDetail, EventKind};
 use crate::node::{Node, NodeState};
 
-impl Step<'_> {
-    pub(super) fn record(&mut self, event: Event) {
+impl ApplyContext<'_> {
+    pub(super) fn record_event(&mut self, event: Event) {
         let user = if event.user.is_empty() { self.user.to_owned() } else { event.user };
         if let Some(history) = self.state.events_mut() {
-            history.forget_old(self.at_ms);
+            history.evict_expired(self.at_ms);
             history.add(self.index, Event { user, ..event });
         }
     }
 
-    /// An event of this moment.
-    pub(super) fn record_of(&mut self, kind: Kind, name: &str, happened: Happened) {
-        let node = if kind == Kind::Node { name.to_owned() } else { String::new() };
-        self.record(Event { node, ..Event::new(self.at_ms, kind, name, happened) });
+    /// Records an event about the named object, with the time of the current command.
+    pub(super) fn record_object_event(&mut self, kind: EventKind, name: &str, detail: EventDetail) {
+        let node = if kind == EventKind::Node { name.to_owned() } else { String::new() };
+        self.record_event(Event { node, ..Event::new(self.at_ms, kind, name, detail) });
     }
 
-    /// Who asks for a service means its volumes too.
-    pub(super) fn event_of_volume(&self, name: &str, happened: Happened) -> Event {
-        let owner = self.state.volume(name).and_then(|it| self.state.service_named(&it.owner));
+    /// Builds a volume event. It names the owning service, so that a query for the service includes its volumes.
+    pub(super) fn volume_event(&self, name: &str, detail: EventDetail) -> Event {
+        let owner =
+            self.state.volume(name).and_then(|volume| self.state.service_named(&volume.owner));
         match owner.and_then(|id| self.state.service(id)) {
             Some(owner) => Event {
                 name: name.to_owned(),
-                ..Event::of_service(self.at_ms, Kind::Volume, owner, happened)
+                ..Event::for_service(self.at_ms, EventKind::Volume, owner, detail)
             },
-            None => Event::new(self.at_ms, Kind::Volume, name, happened),
+            None => Event::new(self.at_ms, EventKind::Volume, name, detail),
         }
     }
 
-    /// What managers saw outside the log.
-    pub(super) fn record_seen(&mut self, events: &[Event]) {
+    /// Records events that managers observed outside the Raft log.
+    pub(super) fn record_observed_events(&mut self, events: &[Event]) {
         let last = events.last().zip(self.state.events());
-        if last.is_some_and(|(last, history)| !history.has_just_had(last)) {
-            events.iter().for_each(|event| self.record(event.clone()));
+        if last.is_some_and(|(last, history)| !history.has_recent_duplicate(last)) {
+            events.iter().for_each(|event| self.record_event(event.clone()));
         }
     }
 
-    /// Before `new` is written.
-    pub(super) fn record_node(&mut self, new: &Node) {
+    /// Records the differences between the stored node and `new`. Must be called before `new` is stored.
+    pub(super) fn record_node_events(&mut self, new: &Node) {
         let Some(old) = self.state.node(new.id) else {
-            return self.record_of(Kind::Node, &new.name, Happened::Joined);
+            return self.record_object_event(EventKind::Node, &new.name, EventDetail::Joined);
         };
         let state = match (old.state, new.state) {
-            (NodeState::Down, NodeState::Ready) => Some(Happened::Back),
+            (NodeState::Down, NodeState::Ready) => Some(EventDetail::Back),
             (NodeState::Down, _) => None,
-            (_, NodeState::Down) => Some(Happened::Down { why: new.message.clone() }),
+            (_, NodeState::Down) => Some(EventDetail::Down { why: new.message.clone() }),
             _ => None,
         };
-        let health = match (old.description.trouble(), new.description.trouble()) {
-            (None, Some(why)) => Some(Happened::Unhealthy { why: why.into() }),
-            (Some(_), None) => Some(Happened::Healthy),
+        let health = match (old.description.unhealthy_reason(), new.description.unhealthy_reason())
+        {
+            (None, Some(reason)) => Some(EventDetail::Unhealthy { why: reason.into() }),
+            (Some(_), None) => Some(EventDetail::Healthy),
             _ => None,
         };
-        let spec = match old.spec.availability == new.spec.availability {
-            true => (old.spec != new.spec).then_some(Happened::Changed),
-            false => Some(Happened::Availability { to: new.spec.availability }),
+        let spec = if old.spec.availability == new.spec.availability {
+            (old.spec != new.spec).then_some(EventDetail::Changed)
+        } else {
+            Some(EventDetail::Availability { to: new.spec.availability })
         };
-        for happened in [state, health, spec].into_iter().flatten() {
-            self.record_of(Kind::Node, &new.name, happened);
+        for detail in [state, health, spec].into_iter().flatten() {
+            self.record_object_event(EventKind::Node, &new.name, detail);
         }
     }
 }

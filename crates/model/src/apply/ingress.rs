@@ -1,22 +1,22 @@
-//! Routes of services, and what else workers serve on ports 80 and 443, but for certificates.
+//! Applies changes to the routes of services and to the ingress on ports 80 and 443, except for certificates.
 
 use std::sync::Arc;
 
-use super::Step;
-use crate::command::{NewContent, NewVolume, Refusal, Reply, ServiceChange};
-use crate::event::{Happened, Kind};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply, NewContent, NewVolume, ServiceChange};
+use crate::event::{EventDetail, EventKind};
 use crate::id::{NodeId, ServiceId};
-use crate::ingress::{self, IngressChange, ROUTES_MAX, Route, Routed, Routing};
-use crate::queue::Dependency;
+use crate::ingress::{self, IngressChange, MAX_ROUTES, Route, RoutingSpec, RoutingState};
+use crate::queue::ServiceDependency;
 use crate::service::Service;
-use crate::spec::{Mode, Port, ServiceSpec};
-use crate::validate::{self, Invalid};
+use crate::spec::{NodePort, ServiceMode, ServiceSpec};
+use crate::validate::{self, ValidationError};
 
-/// Their texts reach workers in one message.
-const PAUSED_MAX: usize = 1_000;
+/// Maximum number of paused hosts. Their pause texts are sent to workers in a single message.
+const MAX_PAUSED_HOSTS: usize = 1_000;
 
-/// Whether workers that serve routes have to learn of a write.
-pub(super) fn is_routed_otherwise(old: &Service, new: &Service) -> bool {
+/// Returns whether a write to a service must be propagated to the workers that serve routes.
+pub(super) fn has_routing_changed(old: &Service, new: &Service) -> bool {
     let (Some(before), Some(after)) = (&old.routed, &new.routed) else {
         return old.routed.is_some() != new.routed.is_some();
     };
@@ -25,18 +25,18 @@ pub(super) fn is_routed_otherwise(old: &Service, new: &Service) -> bool {
         || old.spec.task.drain_timeout_ms != new.spec.task.drain_timeout_ms
 }
 
-impl Step<'_> {
-    /// All or nothing. The old routes leave first and the new ones come last, so one write can trade a published port
-    /// 80 for a route, or the other way round.
-    pub(super) fn write_routed(
+impl ApplyContext<'_> {
+    /// Writes a service and its routes atomically. The old routes are removed first and the new routes are added last,
+    /// so one write can replace a published port 80 with a route, or vice versa.
+    pub(super) fn write_with_routes(
         &mut self,
         volumes: &[NewVolume],
         contents: &[NewContent],
         change: &ServiceChange,
-        routing: &Routing,
+        routing: &RoutingSpec,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        validate::routing(change.spec(), routing).map_err(Refusal::Invalid)?;
+    ) -> Result<ApplyReply, ApplyError> {
+        validate::routing(change.spec(), routing).map_err(ApplyError::Invalid)?;
         let before = self.state.clone();
         let old = match change {
             ServiceChange::Create { .. } => None,
@@ -47,122 +47,129 @@ impl Step<'_> {
         if let (Some(old), ServiceChange::Update { .. }) = (old, change) {
             self.state.put_service(Arc::new(Service { routed: None, ..old.clone() }));
         }
-        let written = self.write_with_needs(volumes, contents, change, at_ms).and_then(|reply| {
-            self.set_routing(change.id(), old, routing, at_ms)?;
-            Ok(reply)
-        });
-        if written.is_err() {
+        let result =
+            self.write_with_resources(volumes, contents, change, at_ms).and_then(|reply| {
+                self.set_routing(change.id(), old, routing, at_ms)?;
+                Ok(reply)
+            });
+        if result.is_err() {
             *self.state = before;
         }
-        written
+        result
     }
 
-    /// Other services' routes and ports are checked when the change is made: the changes before it may free them.
-    pub(super) fn queue_routed(
+    /// Queues a change with routes. Conflicts with the routes and ports of other services are checked when the change
+    /// is applied, because earlier changes may release them.
+    pub(super) fn queue_with_routes(
         &mut self,
         volumes: &[NewVolume],
         change: &ServiceChange,
-        after: &[Dependency],
-        routing: &Routing,
+        after: &[ServiceDependency],
+        routing: &RoutingSpec,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        validate::routing(change.spec(), routing).map_err(Refusal::Invalid)?;
+    ) -> Result<ApplyReply, ApplyError> {
+        validate::routing(change.spec(), routing).map_err(ApplyError::Invalid)?;
         let reply = self.queue_change(change, volumes, after, at_ms)?;
         self.state.set_queued_routing(&change.spec().name, Some(routing));
         Ok(reply)
     }
 
-    /// For a service that was just written without routes; `old` is what it was, or what it replaces.
+    /// Sets the routes of a service that was just written without any. `old` is its previous version, or the service
+    /// that it replaces.
     fn set_routing(
         &mut self,
         id: ServiceId,
         old: Option<&Service>,
-        routing: &Routing,
+        routing: &RoutingSpec,
         at_ms: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApplyError> {
         let mut service = self.existing_service(id)?.clone();
         self.check_routes(&routing.routes)?;
-        let kept = old.and_then(|old| old.routed.as_deref());
-        let has_same_start = old.is_some_and(|old| old.spec.mode == service.spec.mode);
-        let goes_on = has_same_start && routing.scaling.is_some();
-        let routed = Routed {
+        let previous = old.and_then(|old| old.routed.as_deref());
+        let has_same_replicas = old.is_some_and(|old| old.spec.mode == service.spec.mode);
+        let keeps_scale = has_same_replicas && routing.scaling.is_some();
+        let routed = RoutingState {
             routing: routing.clone(),
-            hook_digest: kept.and_then(|kept| kept.hook_digest.clone()),
-            replicas: kept.and_then(|kept| kept.replicas).filter(|_| goes_on),
+            hook_digest: previous.and_then(|previous| previous.hook_digest.clone()),
+            replicas: previous.and_then(|previous| previous.replicas).filter(|_| keeps_scale),
         };
         service.routed = (!routing.routes.is_empty()).then(|| Arc::new(routed));
-        self.check_routed(&service, &service.spec)?;
+        self.check_spec_against_routes(&service, &service.spec)?;
         let old = old.filter(|old| old.id == id);
         if old.is_some_and(|old| old.routes() != service.routes()) {
-            service.note(at_ms, "routes changed");
-            self.record_about(
+            service.record_event(at_ms, "routes changed");
+            self.record_service_event(
                 &service,
-                Kind::Service,
-                Happened::Noted { text: "routes changed".into() },
+                EventKind::Service,
+                EventDetail::Noted { text: "routes changed".into() },
             );
         }
-        if old.is_none_or(|old| is_routed_otherwise(old, &service)) {
+        if old.is_none_or(|old| has_routing_changed(old, &service)) {
             self.state.tables.endpoints_version = self.index;
         }
         self.state.put_service(Arc::new(service));
         Ok(())
     }
 
-    fn check_routes(&self, routes: &[Route]) -> Result<(), Refusal> {
+    fn check_routes(&self, routes: &[Route]) -> Result<(), ApplyError> {
         if routes.is_empty() {
             return Ok(());
         }
         for port in ingress::PORTS {
-            let on_workers = self.state.port_owner(port).and_then(|id| self.state.service(id));
-            let on_hosts = || self.state.any_host_port_owner(Port::from(port));
-            if let Some(owner) = on_workers.or_else(on_hosts) {
-                return Err(Refusal::RoutesNeedPort { port, service: owner.spec.name.clone() });
+            let mesh_owner = self.state.port_owner(port).and_then(|id| self.state.service(id));
+            let host_owner = || self.state.any_host_port_owner(NodePort::from(port));
+            if let Some(owner) = mesh_owner.or_else(host_owner) {
+                return Err(ApplyError::RoutesNeedPort { port, service: owner.spec.name.clone() });
             }
         }
-        for (place, new) in routes.iter().enumerate() {
-            for (known, owner) in self.state.routes_of_host(&new.host) {
+        for (index, new) in routes.iter().enumerate() {
+            for (existing, owner) in self.state.routes_of_host(&new.host) {
                 let service = owner.spec.name.clone();
-                if known.path == new.path {
-                    return Err(Refusal::RouteTaken { route: new.to_string(), service });
+                if existing.path == new.path {
+                    return Err(ApplyError::RouteTaken { route: new.to_string(), service });
                 }
                 // A host has one certificate, and one redirect from HTTP.
-                if known.tls_in_force() != new.tls_in_force() {
+                if existing.effective_tls() != new.effective_tls() {
                     let problem = format!(
-                        "differs from that of route `{known}` of service `{service}`; all routes of \
+                        "differs from that of route `{existing}` of service `{service}`; all routes of \
                          a host need the same"
                     );
-                    let field = format!("routes[{place}].tls");
-                    return Err(Refusal::Invalid(Invalid { field, problem }));
+                    let field = format!("routes[{index}].tls");
+                    return Err(ApplyError::Invalid(ValidationError { field, problem }));
                 }
             }
         }
-        if self.state.route_count() + routes.len() > ROUTES_MAX {
-            let problem = format!("a cluster has at most {ROUTES_MAX}; use a wildcard");
-            return Err(Refusal::Invalid(Invalid { field: "routes".into(), problem }));
+        if self.state.route_count() + routes.len() > MAX_ROUTES {
+            let problem = format!("a cluster has at most {MAX_ROUTES}; use a wildcard");
+            return Err(ApplyError::Invalid(ValidationError { field: "routes".into(), problem }));
         }
         Ok(())
     }
 
-    /// A spec has to suit the service's routes, also one that comes by a rollback, and to hold with the most replicas
-    /// that the leader may choose.
-    pub(super) fn check_routed(
+    /// Checks that a spec is compatible with the service's routes, and valid at the autoscaler's maximum replica count.
+    /// This also applies to a spec that a rollback restores.
+    pub(super) fn check_spec_against_routes(
         &self,
         service: &Service,
         spec: &ServiceSpec,
-    ) -> Result<(), Refusal> {
-        self.refuse_ports_of_routes(spec)?;
+    ) -> Result<(), ApplyError> {
+        self.check_ingress_ports(spec)?;
         let Some(routed) = &service.routed else { return Ok(()) };
-        validate::routing(spec, &routed.routing).map_err(Refusal::Invalid)?;
+        validate::routing(spec, &routed.routing).map_err(ApplyError::Invalid)?;
         let Some(scaling) = routed.routing.scaling else { return Ok(()) };
-        let mode = Mode::Replicated { replicas: scaling.max_replicas };
+        let mode = ServiceMode::Replicated { replicas: scaling.max_replicas };
         self.check_volumes(service.id, &ServiceSpec { mode, ..spec.clone() })
     }
 
-    pub(super) fn refuse_ports_of_routes(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
+    /// Refuses a spec that publishes port 80 or 443 while any route exists.
+    pub(super) fn check_ingress_ports(&self, spec: &ServiceSpec) -> Result<(), ApplyError> {
         let Some((route, owner)) = self.state.routes().next() else { return Ok(()) };
-        let asked = || spec.ports.iter().chain(&spec.task.host_ports).map(|port| port.port());
-        match ingress::PORTS.into_iter().find(|port| asked().any(|it| it == Port::from(*port))) {
-            Some(port) => Err(Refusal::PortServesRoutes {
+        let requested = || spec.ports.iter().chain(&spec.task.host_ports).map(|port| port.port());
+        match ingress::PORTS
+            .into_iter()
+            .find(|port| requested().any(|used| used == NodePort::from(*port)))
+        {
+            Some(port) => Err(ApplyError::PortServesRoutes {
                 port,
                 route: route.to_string(),
                 service: owner.spec.name.clone(),
@@ -171,11 +178,11 @@ impl Step<'_> {
         }
     }
 
-    pub(super) fn remove_with_pauses(
+    pub(super) fn remove_service_and_pauses(
         &mut self,
         id: ServiceId,
         version: Option<u64>,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let had_routes = self.state.service(id).is_some_and(|service| service.routed.is_some());
         let reply = self.remove_service(id, version)?;
         if had_routes {
@@ -184,7 +191,8 @@ impl Step<'_> {
         Ok(reply)
     }
 
-    /// Not when routes change: a host stays paused while its route moves from one service to another.
+    /// Unpauses hosts that have no route. This is not done on route changes, so a host stays paused while its route
+    /// moves from one service to another.
     fn resume_unrouted_hosts(&mut self) {
         let is_unrouted = |host: &&String| self.state.routes_of_host(host).next().is_none();
         let hosts: Vec<String> =
@@ -194,40 +202,45 @@ impl Step<'_> {
         }
     }
 
-    pub(super) fn change_ingress(&mut self, change: &IngressChange) -> Result<Reply, Refusal> {
+    pub(super) fn change_ingress(
+        &mut self,
+        change: &IngressChange,
+    ) -> Result<ApplyReply, ApplyError> {
         match change {
             IngressChange::Settings(change) => {
-                let settings = self.state.ingress_settings().changed(change);
-                validate::ingress_settings(&settings).map_err(Refusal::Invalid)?;
+                let settings = self.state.ingress_settings().with_change(change);
+                validate::ingress_settings(&settings).map_err(ApplyError::Invalid)?;
                 self.state.edit_ingress(|tables| tables.settings = Arc::new(settings));
                 self.state.tables.endpoints_version = self.index;
             }
-            IngressChange::Pause { host, message } => self.pause(host, message.as_deref())?,
+            IngressChange::Pause { host, message } => {
+                self.set_host_pause(host, message.as_deref())?
+            }
             IngressChange::Hook { service, before, digest, at_ms } => {
                 self.set_hook(*service, before.as_deref(), digest.as_deref(), *at_ms)?;
             }
             IngressChange::Trouble { node, trouble } => {
                 self.existing_node(*node)?;
-                self.set_trouble(*node, trouble.as_ref());
+                self.set_ingress_error(*node, trouble.as_ref());
             }
             IngressChange::Scale { service, from, to, requests, at_ms } => {
-                self.scale(*service, (*from, *to), *requests, *at_ms)?;
+                self.autoscale(*service, (*from, *to), *requests, *at_ms)?;
             }
         }
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    fn pause(&mut self, host: &str, message: Option<&str>) -> Result<(), Refusal> {
+    fn set_host_pause(&mut self, host: &str, message: Option<&str>) -> Result<(), ApplyError> {
         if self.state.routes_of_host(host).next().is_none() {
-            return Err(Refusal::NotFound { kind: "route".into(), id: host.to_owned() });
+            return Err(ApplyError::NotFound { kind: "route".into(), id: host.to_owned() });
         }
-        validate::pause_message(message.unwrap_or_default()).map_err(Refusal::Invalid)?;
+        validate::pause_message(message.unwrap_or_default()).map_err(ApplyError::Invalid)?;
         let paused = self.state.paused_hosts();
         let others = paused.keys().filter(|other| *other != host);
         let others = others.filter(|other| self.state.routes_of_host(other).next().is_some());
-        if message.is_some() && others.count() >= PAUSED_MAX {
-            return Err(Refusal::NotNow(format!(
-                "{PAUSED_MAX} hosts are paused already; resume some"
+        if message.is_some() && others.count() >= MAX_PAUSED_HOSTS {
+            return Err(ApplyError::NotNow(format!(
+                "{MAX_PAUSED_HOSTS} hosts are paused already; resume some"
             )));
         }
         self.resume_unrouted_hosts();
@@ -245,47 +258,53 @@ impl Step<'_> {
         before: Option<&str>,
         digest: Option<&str>,
         at_ms: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApplyError> {
         let mut service = self.existing_service(id)?.clone();
-        let routed = service.routed.as_mut().filter(|it| it.hook_digest.as_deref() == before);
+        let routed = service.routed.as_mut().filter(|state| state.hook_digest.as_deref() == before);
         let Some(routed) = routed else {
             let name = &service.spec.name;
-            return Err(Refusal::NotNow(format!(
+            return Err(ApplyError::NotNow(format!(
                 "the routes or the hook of `{name}` just changed"
             )));
         };
         Arc::make_mut(routed).hook_digest = digest.map(str::to_owned);
-        service.note(at_ms, if digest.is_some() { "new key for the hook" } else { "hook removed" });
+        service.record_event(
+            at_ms,
+            if digest.is_some() { "new key for the hook" } else { "hook removed" },
+        );
         self.write_service(service);
         Ok(())
     }
 
-    pub(super) fn set_trouble(&mut self, node: NodeId, trouble: Option<&String>) {
-        if self.state.ingress_troubles().get(&node) != trouble {
-            self.state.edit_ingress(|tables| match trouble {
-                Some(trouble) => tables.troubles.insert(node, trouble.clone()),
+    pub(super) fn set_ingress_error(&mut self, node: NodeId, error: Option<&String>) {
+        if self.state.ingress_errors().get(&node) != error {
+            self.state.edit_ingress(|tables| match error {
+                Some(error) => tables.troubles.insert(node, error.clone()),
                 None => tables.troubles.remove(&node),
             });
         }
     }
 
-    /// The service's version stays: it is that of users' writes, which scaling must not make stale.
-    fn scale(
+    /// Applies an autoscaling decision. The service's version is not bumped, so that autoscaling does not make users'
+    /// updates stale.
+    fn autoscale(
         &mut self,
         id: ServiceId,
         (from, to): (u32, u32),
         requests: u32,
         at_ms: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApplyError> {
         let mut service = self.existing_service(id)?.clone();
         let is_allowed = service.replicas() == from
-            && service.scaling().is_some_and(|scaling| scaling.bound(to) == to);
+            && service.scaling().is_some_and(|scaling| scaling.clamp_replicas(to) == to);
         let Some(routed) = service.routed.as_mut().filter(|_| is_allowed) else {
-            return Err(Refusal::NotNow("the service's replicas changed meanwhile".to_owned()));
+            return Err(ApplyError::NotNow("the service's replicas changed meanwhile".to_owned()));
         };
         Arc::make_mut(routed).replicas = Some(to);
-        service
-            .note(at_ms, format!("scaled from {from} to {to} for {requests} requests under way"));
+        service.record_event(
+            at_ms,
+            format!("scaled from {from} to {to} for {requests} requests under way"),
+        );
         self.write_service(service);
         Ok(())
     }

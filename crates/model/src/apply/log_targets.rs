@@ -1,29 +1,29 @@
-//! Creating and removing log targets.
+//! Creates and removes log targets.
 
-use super::Step;
-use crate::command::{Refusal, Reply};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply};
 use crate::log_target::{self, LogTarget, LogTargetChange, LogTargetSpec, TARGETS_MAX};
-use crate::secrets::{Content, FileKind};
+use crate::secrets::{FileContent, FileKind};
 use crate::validate;
 
 const KIND: &str = "log target";
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn change_log_target(
         &mut self,
         change: &LogTargetChange,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         match change {
             LogTargetChange::Create { name, spec } => self.create_log_target(name, spec, at_ms)?,
             LogTargetChange::Remove { name } => {
                 if !self.state.monitoring().log_targets.contains_key(name) {
-                    return Err(Refusal::NotFound { kind: KIND.into(), id: name.clone() });
+                    return Err(ApplyError::NotFound { kind: KIND.into(), id: name.clone() });
                 }
                 self.state.edit_monitoring(|monitoring| monitoring.log_targets.remove(name));
             }
         }
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
     fn create_log_target(
@@ -31,16 +31,17 @@ impl Step<'_> {
         name: &str,
         spec: &LogTargetSpec,
         at_ms: u64,
-    ) -> Result<(), Refusal> {
-        validate::name("name", name).map_err(Refusal::Invalid)?;
-        let address = spec.check().map_err(Refusal::Invalid)?;
+    ) -> Result<(), ApplyError> {
+        validate::name("name", name).map_err(ApplyError::Invalid)?;
+        let address = spec.check().map_err(ApplyError::Invalid)?;
         let targets = &self.state.monitoring().log_targets;
         if targets.contains_key(name) {
-            return Err(Refusal::NameTaken { kind: KIND.into(), name: name.to_owned() });
+            return Err(ApplyError::NameTaken { kind: KIND.into(), name: name.to_owned() });
         }
         if targets.len() >= TARGETS_MAX {
-            let why = format!("a cluster has at most {TARGETS_MAX} log targets; remove one first");
-            return Err(Refusal::NotNow(why));
+            let reason =
+                format!("a cluster has at most {TARGETS_MAX} log targets; remove one first");
+            return Err(ApplyError::NotNow(reason));
         }
         self.check_header_secret(spec.header_secret.as_deref())?;
         let is_service = self.state.service_named(&address.host).is_some();
@@ -50,42 +51,49 @@ impl Step<'_> {
                 "workers reach service `{host}` through a published port, and none leads to its port {port}; \
                  publish it first"
             );
-            return Err(Refusal::Invalid(log_target::invalid("url", problem)));
+            return Err(ApplyError::Invalid(log_target::invalid("url", problem)));
         }
         let target =
             LogTarget { id: self.index, created_at_ms: at_ms, is_service, spec: spec.clone() };
-        self.state.edit_monitoring(|all| all.log_targets.insert(name.to_owned(), target));
+        self.state
+            .edit_monitoring(|monitoring| monitoring.log_targets.insert(name.to_owned(), target));
         Ok(())
     }
 
     /// Checks that the secret, if one is named, exists and holds HTTP headers.
-    pub(super) fn check_header_secret(&self, name: Option<&str>) -> Result<(), Refusal> {
+    pub(super) fn check_header_secret(&self, name: Option<&str>) -> Result<(), ApplyError> {
         let Some(name) = name else { return Ok(()) };
         let file = self.state.file(FileKind::Secret, name);
         let content = file.and_then(|file| file.contents.values().next_back());
-        let missing = || Refusal::NotFound { kind: "secret".into(), id: name.to_owned() };
+        let missing = || ApplyError::NotFound { kind: "secret".into(), id: name.to_owned() };
         check_headers("header_secret", name, content.ok_or_else(missing)?)
     }
 
-    /// Log targets and alert targets that take their headers from this file, as refusals name them.
+    /// Returns the log and alert targets that read their headers from this file, formatted for error messages.
     pub(super) fn targets_using(&self, kind: FileKind, name: &str) -> Vec<String> {
         let monitoring = self.state.monitoring();
         let logs = monitoring
             .log_targets
             .iter()
-            .map(|(target, it)| (KIND, target, &it.spec.header_secret));
+            .map(|(target, entry)| (KIND, target, &entry.spec.header_secret));
         let alerts = monitoring.alerts.targets.iter();
-        logs.chain(alerts.map(|(target, it)| (super::alerts::KIND, target, &it.spec.header_secret)))
-            .filter(|(.., secret)| kind == FileKind::Secret && secret.as_deref() == Some(name))
-            .map(|(kind, target, _)| format!("{kind} {target}"))
-            .collect()
+        logs.chain(
+            alerts.map(|(target, entry)| (super::alerts::KIND, target, &entry.spec.header_secret)),
+        )
+        .filter(|(.., secret)| kind == FileKind::Secret && secret.as_deref() == Some(name))
+        .map(|(kind, target, _)| format!("{kind} {target}"))
+        .collect()
     }
 }
 
-pub(super) fn check_headers(field: &str, secret: &str, content: &Content) -> Result<(), Refusal> {
-    log_target::headers(content.expose()).map(drop).map_err(|problem| {
+pub(super) fn check_headers(
+    field: &str,
+    secret: &str,
+    content: &FileContent,
+) -> Result<(), ApplyError> {
+    log_target::parse_headers(content.expose()).map(drop).map_err(|problem| {
         let problem =
             format!("secret `{secret}` must hold HTTP headers for a target, but {problem}");
-        Refusal::Invalid(log_target::invalid(field, problem))
+        ApplyError::Invalid(log_target::invalid(field, problem))
     })
 }

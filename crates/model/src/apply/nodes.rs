@@ -1,26 +1,26 @@
-//! Nodes: joining, hellos, changes by users, removal.
+//! Applies node changes: registration, hello messages from workers, updates by users, and removal.
 
-use super::Step;
-use crate::command::{Refusal, Reply};
-use crate::event::{Happened, Kind};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply};
+use crate::event::{EventDetail, EventKind};
 use crate::id::{NodeId, TaskId};
 use crate::mutants::{Mutant, is};
 use crate::node::{Node, NodeDescription, NodeSpec, NodeState};
 use crate::validate;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn register_node(
         &mut self,
         id: NodeId,
         name: &str,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        validate::name("name", name).map_err(Refusal::Invalid)?;
+    ) -> Result<ApplyReply, ApplyError> {
+        validate::name("name", name).map_err(ApplyError::Invalid)?;
         if self.state.node(id).is_some() {
-            return Err(Refusal::IdTaken(id.to_string()));
+            return Err(ApplyError::IdTaken(id.to_string()));
         }
         if self.state.node_named(name).is_some() {
-            return Err(Refusal::NameTaken { kind: "node".into(), name: name.to_owned() });
+            return Err(ApplyError::NameTaken { kind: "node".into(), name: name.to_owned() });
         }
         self.write_node(Node {
             id,
@@ -36,7 +36,7 @@ impl Step<'_> {
             down_index: 0,
             is_beside_manager: false,
         });
-        Ok(Reply::Node { id, version: self.index })
+        Ok(ApplyReply::Node { id, version: self.index })
     }
 
     pub(super) fn node_ready(
@@ -44,14 +44,14 @@ impl Step<'_> {
         id: NodeId,
         description: &NodeDescription,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let mut node = self.existing_node(id)?.clone();
-        // A hello of an earlier start of the worker came late.
+        // Ignore a delayed hello from an earlier start of the worker.
         if description.boot < node.description.boot {
-            return Ok(Reply::Node { id, version: node.version });
+            return Ok(ApplyReply::Node { id, version: node.version });
         }
-        // Tasks of a node that is not ready are no endpoints.
-        let moved = node.state != NodeState::Ready
+        // Tasks on a node that is not ready are not endpoints.
+        let affects_endpoints = node.state != NodeState::Ready
             || (&node.description.address, node.description.mesh_port)
                 != (&description.address, description.mesh_port)
             || node.description.worker.encryption.as_ref()
@@ -64,10 +64,10 @@ impl Step<'_> {
         }
         node.description = description.clone();
         self.write_node(node);
-        if moved && (self.is_backend(id) || self.state.holds_addresses(id)) {
+        if affects_endpoints && (self.has_backends(id) || self.state.holds_addresses(id)) {
             self.state.tables.endpoints_version = self.index;
         }
-        Ok(Reply::Node { id, version: self.index })
+        Ok(ApplyReply::Node { id, version: self.index })
     }
 
     pub(super) fn update_node(
@@ -75,19 +75,19 @@ impl Step<'_> {
         id: NodeId,
         version: u64,
         spec: &NodeSpec,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let mut node = self.existing_node(id)?.clone();
         if node.version != version {
-            return Err(Refusal::VersionMoved {
+            return Err(ApplyError::VersionMoved {
                 kind: "node".into(),
                 read: version,
                 current: node.version,
             });
         }
-        validate::labels("labels", spec.labels.iter()).map_err(Refusal::Invalid)?;
+        validate::labels("labels", spec.labels.iter()).map_err(ApplyError::Invalid)?;
         node.spec = spec.clone();
         self.write_node(node);
-        Ok(Reply::Node { id, version: self.index })
+        Ok(ApplyReply::Node { id, version: self.index })
     }
 
     pub(super) fn remove_node(
@@ -95,38 +95,41 @@ impl Step<'_> {
         id: NodeId,
         force: bool,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let node = self.existing_node(id)?;
         if node.state == NodeState::Ready && !force {
-            return Err(Refusal::NodeReady { name: node.name.clone() });
+            return Err(ApplyError::NodeReady { name: node.name.clone() });
         }
-        let only = self.only_copies(id);
-        if !only.is_empty() && !force {
-            return Err(Refusal::HasData { name: node.name.clone(), parts: only.join(", ") });
+        let sole_copies = self.sole_copies_on(id);
+        if !sole_copies.is_empty() && !force {
+            return Err(ApplyError::HasData {
+                name: node.name.clone(),
+                parts: sole_copies.join(", "),
+            });
         }
         let name = node.name.clone();
-        self.record_of(Kind::Node, &name, Happened::Removed);
+        self.record_object_event(EventKind::Node, &name, EventDetail::Removed);
         let tasks: Vec<TaskId> = self.state.tasks_of_node(id).map(|task| task.id).collect();
         for task in tasks {
-            self.lose_task(task, at_ms, "node removed");
+            self.mark_task_lost(task, at_ms, "node removed");
         }
         self.state.remove_node(id);
-        self.set_trouble(id, None);
-        self.take_back_addresses(id);
+        self.set_ingress_error(id, None);
+        self.release_node_addresses(id);
         self.state.forget_volumes_of(id);
-        self.forget_parts_of(id, at_ms);
-        self.revoke(id);
-        Ok(Reply::Done)
+        self.forget_parts_on(id, at_ms);
+        self.revoke_node(id);
+        Ok(ApplyReply::Done)
     }
 
-    pub(super) fn existing_node(&self, id: NodeId) -> Result<&Node, Refusal> {
-        let missing = || Refusal::NotFound { kind: "node".into(), id: id.to_string() };
+    pub(super) fn existing_node(&self, id: NodeId) -> Result<&Node, ApplyError> {
+        let missing = || ApplyError::NotFound { kind: "node".into(), id: id.to_string() };
         self.state.node(id).ok_or_else(missing)
     }
 
     pub(super) fn write_node(&mut self, mut node: Node) {
         node.version = self.index;
-        self.record_node(&node);
+        self.record_node_events(&node);
         self.state.put_node(node);
     }
 }

@@ -1,80 +1,84 @@
-//! Plans: each step is checked against the state as it is now and refused when stale.
+//! Applies plans. Each step is checked against the current state, and refused if it is stale.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::mutants::{Mutant, is};
 
-use super::job::JobRoom;
-use super::{Step, count};
-use crate::command::{Change, NewTask, Reply};
-use crate::fit::{Seeker, fits};
+use super::job::JobCapacity;
+use super::{ApplyContext, saturating_u32};
+use crate::command::{ApplyReply, NewTask, PlanStep};
+use crate::fit::{PlacementRequest, fits};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::NodeState;
 use crate::sparse::Sparse;
 use crate::task::{
-    Conditions, Desired, Extras, Observed, PendingReason, Reason, StatusReason, Task, TaskStatus,
+    DesiredState, ObservedState, PendingReason, StatusConditions, StatusReason, Task, TaskExtras,
+    TaskReason, TaskStatus,
 };
 
-impl Step<'_> {
-    pub(super) fn plan(&mut self, at_ms: u64, changes: &[Change]) -> Reply {
-        let mut taken = 0;
+impl ApplyContext<'_> {
+    pub(super) fn apply_plan(&mut self, at_ms: u64, changes: &[PlanStep]) -> ApplyReply {
+        let mut accepted = 0;
         let mut refused = 0;
-        for change in changes {
-            let (good, all) = self.change(at_ms, change);
-            taken += good;
-            refused += all - good;
+        for plan_step in changes {
+            let (applied, total) = self.plan_step(at_ms, plan_step);
+            accepted += applied;
+            refused += total - applied;
         }
-        Reply::Counted { taken, refused }
+        ApplyReply::Counted { taken: accepted, refused }
     }
 
-    /// Returns how many of how many steps were taken.
-    fn change(&mut self, at_ms: u64, change: &Change) -> (u32, u32) {
-        let one = |done: bool| (u32::from(done), 1);
-        match change {
-            Change::CreateTasks { service, revision, base, tasks } => {
-                (self.create_tasks(at_ms, *service, *revision, *base, tasks), count(tasks.len()))
+    /// Applies one step. Returns the number of accepted operations and the total number of operations.
+    fn plan_step(&mut self, at_ms: u64, plan_step: &PlanStep) -> (u32, u32) {
+        let single = |is_applied: bool| (u32::from(is_applied), 1);
+        match plan_step {
+            PlanStep::CreateTasks { service, revision, base, tasks } => (
+                self.create_tasks(at_ms, *service, *revision, *base, tasks),
+                saturating_u32(tasks.len()),
+            ),
+            PlanStep::Assign { task, node } => single(self.assign_task(at_ms, *task, *node)),
+            PlanStep::SetDesired { task, desired, reason } => {
+                single(self.set_desired(*task, *desired, reason))
             }
-            Change::Assign { task, node } => one(self.assign(at_ms, *task, *node)),
-            Change::SetDesired { task, desired, reason } => {
-                one(self.set_desired(*task, *desired, reason))
+            PlanStep::Explain { task, reason, message } => {
+                single(self.set_pending_reason(*task, *reason, message))
             }
-            Change::Explain { task, reason, message } => one(self.explain(*task, *reason, message)),
-            Change::Delete { task } => one(self.delete(*task)),
-            Change::NodeDown { node, version, message } => {
-                one(self.node_down(at_ms, *node, *version, message))
+            PlanStep::Delete { task } => single(self.delete_task(*task)),
+            PlanStep::NodeDown { node, version, message } => {
+                single(self.mark_node_down(at_ms, *node, *version, message))
             }
-            Change::Lose { task } => one(self.lose(at_ms, *task)),
-            Change::SetRollout { service, version, rollout } => {
-                one(self.set_rollout(at_ms, *service, *version, rollout))
+            PlanStep::Lose { task } => single(self.mark_lost_if_node_down(at_ms, *task)),
+            PlanStep::SetRollout { service, version, rollout } => {
+                single(self.set_rollout(at_ms, *service, *version, rollout))
             }
-            Change::RollBack { service, version, message } => {
-                one(self.roll_back(at_ms, *service, *version, message))
+            PlanStep::RollBack { service, version, message } => {
+                single(self.roll_back_automatically(at_ms, *service, *version, message))
             }
-            Change::FinishJob { service, started_at_ms, outcome } => {
-                one(self.finish_job(at_ms, *service, *started_at_ms, *outcome))
+            PlanStep::FinishJob { service, started_at_ms, outcome } => {
+                single(self.finish_job(at_ms, *service, *started_at_ms, *outcome))
             }
-            Change::Launch { parent, child, scheduled_at_ms } => {
-                one(self.launch(at_ms, *parent, *child, *scheduled_at_ms))
+            PlanStep::Launch { parent, child, scheduled_at_ms } => {
+                single(self.launch_job(at_ms, *parent, *child, *scheduled_at_ms))
             }
-            Change::SkipLaunch { parent, scheduled_at_ms, message } => {
-                one(self.skip_launch(at_ms, *parent, *scheduled_at_ms, message))
+            PlanStep::SkipLaunch { parent, scheduled_at_ms, message } => {
+                single(self.skip_launch(at_ms, *parent, *scheduled_at_ms, message))
             }
-            Change::RemoveJob { service, started_at_ms, finished_at_ms } => {
-                one(self.remove_job_of(*service, *started_at_ms, *finished_at_ms))
+            PlanStep::RemoveJob { service, started_at_ms, finished_at_ms } => {
+                single(self.remove_job_if_unchanged(*service, *started_at_ms, *finished_at_ms))
             }
-            Change::BindVolumes { task } => one(self.bind_volumes(*task)),
-            Change::SetBackLaunches { parent, last_launch_ms, date_ms } => {
-                one(self.set_back_launches(at_ms, *parent, *last_launch_ms, *date_ms))
+            PlanStep::BindVolumes { task } => single(self.bind_volumes(*task)),
+            PlanStep::SetBackLaunches { parent, last_launch_ms, date_ms } => {
+                single(self.rewind_schedule(at_ms, *parent, *last_launch_ms, *date_ms))
             }
-            Change::MovePart { volume, part, epoch, to, ticket } => {
-                one(self.move_part_on(at_ms, volume, *part, *epoch, (*to, *ticket)))
+            PlanStep::MovePart { volume, part, epoch, to, ticket } => {
+                single(self.move_part_for_plan(at_ms, volume, *part, *epoch, (*to, *ticket)))
             }
-            Change::MakeQueued { service, version } => {
-                one(self.make_queued_change(at_ms, service, *version))
+            PlanStep::MakeQueued { service, version } => {
+                single(self.apply_queued_change(at_ms, service, *version))
             }
-            Change::GiveUpQueued { service, version, why } => {
-                one(self.give_up_change(service, *version, why))
+            PlanStep::GiveUpQueued { service, version, why } => {
+                single(self.fail_queued_change(service, *version, why))
             }
         }
     }
@@ -87,48 +91,49 @@ impl Step<'_> {
         base: TaskId,
         tasks: &[NewTask],
     ) -> u32 {
-        let known = self
+        let current = self
             .state
             .service(service)
             .filter(|service| !service.removed && service.revisions.contains_key(&revision));
-        let Some(known) = known else { return 0 };
-        // Another leader's clock may have been ahead when the rollout was looked at first; what it
-        // creates must not seem older than itself.
-        let begun_ms = known
+        let Some(current) = current else { return 0 };
+        // An earlier leader with a fast clock may have set the rollout's start time. The rollout's tasks must not
+        // appear to be older than the rollout.
+        let rollout_start_ms = current
             .rollout
             .as_ref()
             .filter(|rollout| rollout.to == revision && !rollout.state.is_over())
             .map_or(0, |rollout| rollout.started_at_ms);
-        let created_at_ms = at_ms.max(begun_ms);
-        let mut job = self.job_room(known, revision);
+        let created_at_ms = at_ms.max(rollout_start_ms);
+        let mut job = self.job_capacity(current, revision);
         let mut owners = self.slot_owners(service, tasks);
-        let owned = known.spec.mode.is_global();
-        let mut top = self.state.top_slot(service);
-        let mut taken = 0;
+        let is_global = current.spec.mode.is_global();
+        let mut highest_slot = self.state.highest_slot(service);
+        let mut accepted = 0;
         for (ordinal, new) in (0u64..).zip(tasks) {
             let id = TaskId(base.0.wrapping_add(ordinal));
-            let orphan = new.beside.is_some_and(|beside| {
+            let lacks_partner = new.beside.is_some_and(|beside| {
                 self.state.task(beside).is_none_or(|task| {
                     !task.fills_slot() || (task.service, task.slot) != (service, new.slot)
                 })
             });
             let (mut filled, mut alive) = (false, false);
-            // Beyond the highest slot there is nothing to look at.
-            let known = (new.slot <= top).then(|| self.state.tasks_of_slot(service, new.slot));
-            for task in known.into_iter().flatten() {
+            // Slots above the highest slot are empty, so the lookup is skipped.
+            let slot_tasks =
+                (new.slot <= highest_slot).then(|| self.state.tasks_of_slot(service, new.slot));
+            for task in slot_tasks.into_iter().flatten() {
                 filled |= task.fills_slot() && Some(task.id) != new.beside;
-                alive |= new.desired == Desired::Running && blocks(task, id, new.beside);
+                alive |= new.desired == DesiredState::Running && blocks_start(task, id, new.beside);
             }
-            let waits = matches!(new.desired, Desired::Ready | Desired::Running);
-            let double = (filled || alive) && !is(Mutant::DoublePlacement);
-            if double || orphan || !waits || self.state.task(id).is_some() {
+            let is_desired = matches!(new.desired, DesiredState::Ready | DesiredState::Running);
+            let is_duplicate = (filled || alive) && !is(Mutant::DoublePlacement);
+            if is_duplicate || lacks_partner || !is_desired || self.state.task(id).is_some() {
                 continue;
             }
-            // The plan may be for a service of another mode that had this id before.
-            let beyond_job = |job: &mut JobRoom| job.refuses(new);
-            if new.target.is_some() != owned
-                || owners.refuses(new)
-                || job.as_mut().is_some_and(beyond_job)
+            // The plan may be for an earlier service that had the same id but another mode.
+            let exceeds_job = |job: &mut JobCapacity| job.reject_or_reserve(new);
+            if new.target.is_some() != is_global
+                || owners.reject_or_claim(new)
+                || job.as_mut().is_some_and(exceeds_job)
             {
                 continue;
             }
@@ -144,87 +149,87 @@ impl Step<'_> {
                 reason: new.reason.clone(),
                 restarts: new.restarts,
                 withdrawn: 0,
-                status: TaskStatus::new(Observed::Pending, at_ms),
-                extras: Sparse::new(Extras {
+                status: TaskStatus::new(ObservedState::Pending, at_ms),
+                extras: Sparse::new(TaskExtras {
                     not_before_ms: new.not_before_ms,
                     target: new.target,
                     beside: new.beside,
                     generic: Vec::new(),
                 }),
             });
-            top = top.max(new.slot);
-            taken += 1;
+            highest_slot = highest_slot.max(new.slot);
+            accepted += 1;
         }
-        if taken > 0 {
-            self.job_goes_on(service, at_ms);
+        if accepted > 0 {
+            self.reopen_global_job(service, at_ms);
         }
-        taken
+        accepted
     }
 
-    /// Whether a task of the slot may be running that must not while this one does.
-    fn slot_alive(
+    /// Returns whether the slot has a task that may still be running and must not overlap with task `id`.
+    fn is_slot_blocked(
         &self,
         service: ServiceId,
         slot: u32,
         id: TaskId,
         beside: Option<TaskId>,
     ) -> bool {
-        self.state.tasks_of_slot(service, slot).any(|task| blocks(task, id, beside))
+        self.state.tasks_of_slot(service, slot).any(|task| blocks_start(task, id, beside))
     }
 
-    /// The slots that belong to nodes.
+    /// Returns the mapping between nodes and slots of a global service.
     fn slot_owners(&self, service: ServiceId, tasks: &[NewTask]) -> SlotOwners {
         let mut owners = SlotOwners::default();
         if tasks.iter().any(|task| task.target.is_some()) {
             for task in self.state.tasks_of_service(service) {
                 if let Some(target) = task.extras.target {
-                    owners.slot_of.insert(target, task.slot);
-                    owners.node_of.insert(task.slot, target);
+                    owners.slot_by_node.insert(target, task.slot);
+                    owners.node_by_slot.insert(task.slot, target);
                 }
             }
         }
         owners
     }
 
-    fn assign(&mut self, at_ms: u64, id: TaskId, node: NodeId) -> bool {
+    fn assign_task(&mut self, at_ms: u64, id: TaskId, node: NodeId) -> bool {
         let Some(task) = self.state.task(id) else { return false };
-        let spec = self.state.service(task.service).and_then(|s| s.rules_of(task.revision));
+        let spec = self.state.service(task.service).and_then(|s| s.placement_spec(task.revision));
         let (Some(spec), Some(target)) = (spec, self.state.node(node)) else { return false };
         if task.node.is_some() || !task.fills_slot() {
             return false;
         }
-        let seeker = Seeker { service: task.service, spec, task };
-        let Ok(generic) = fits(self.state, target, seeker) else { return false };
+        let request = PlacementRequest { service: task.service, spec, task };
+        let Ok(generic) = fits(self.state, target, request) else { return false };
         let mut task = task.clone();
         task.node = Some(node);
         task.extras.edit(|extras| extras.generic = generic);
-        task.status.state = Observed::Assigned;
+        task.status.state = ObservedState::Assigned;
         task.status.at_ms = at_ms;
-        task.status.details.edit(|details| details.set_message(None, Conditions::NONE));
+        task.status.details.edit(|details| details.set_message(None, StatusConditions::NONE));
         self.record_placed(&task, node);
         self.write_task(task);
-        self.admit_task(id, node);
-        self.give_parts(id, node);
+        self.assign_task_addresses(id, node);
+        self.attach_parts(id, node);
         true
     }
 
-    fn set_desired(&mut self, id: TaskId, desired: Desired, reason: &Reason) -> bool {
+    fn set_desired(&mut self, id: TaskId, desired: DesiredState, reason: &TaskReason) -> bool {
         let Some(task) = self.state.task(id) else { return false };
         if desired <= task.desired {
             return false;
         }
-        if desired == Desired::Running
-            && (self.slot_alive(task.service, task.slot, id, task.extras.beside)
-                || self.slot_done(task))
+        if desired == DesiredState::Running
+            && (self.is_slot_blocked(task.service, task.slot, id, task.extras.beside)
+                || self.is_slot_completed(task))
         {
             return false;
         }
         let mut task = task.clone();
-        if desired > Desired::Running {
+        if desired > DesiredState::Running {
             task.reason = reason.clone();
-            // Nothing was ever started for it anywhere.
+            // A task without a node was never started, so it is shut down immediately.
             if task.node.is_none() && !task.status.state.is_terminal() {
-                task.status.state = Observed::Shutdown;
+                task.status.state = ObservedState::Shutdown;
             }
         }
         task.desired = desired;
@@ -232,38 +237,43 @@ impl Step<'_> {
         true
     }
 
-    fn explain(&mut self, id: TaskId, reason: PendingReason, message: &Arc<str>) -> bool {
+    fn set_pending_reason(
+        &mut self,
+        id: TaskId,
+        reason: PendingReason,
+        message: &Arc<str>,
+    ) -> bool {
         let Some(task) = self.state.task(id) else { return false };
-        let down = task
+        let is_node_down = task
             .node
             .and_then(|node| self.state.node(node))
             .is_some_and(|node| node.state == NodeState::Down);
-        if (task.node.is_some() && !down) || task.status.state.is_terminal() {
+        if (task.node.is_some() && !is_node_down) || task.status.state.is_terminal() {
             return false;
         }
         let mut task = task.clone();
-        // When the state was entered does not change with what is said of it.
+        // A new message does not change the time at which the state was entered.
         let conditions = if task.node.is_none() {
             StatusReason::Pending(reason).into()
         } else {
-            Conditions::NONE
+            StatusConditions::NONE
         };
         task.status.details.edit(|details| details.set_message(Some(message.clone()), conditions));
         self.write_task(task);
         true
     }
 
-    fn delete(&mut self, id: TaskId) -> bool {
+    fn delete_task(&mut self, id: TaskId) -> bool {
         let Some(task) = self.state.task(id) else { return false };
         if !task.status.state.is_terminal() || task.fills_slot() {
             return false;
         }
         let service = task.service;
-        self.forget_task(id, service);
+        self.purge_task(id, service);
         true
     }
 
-    fn node_down(&mut self, at_ms: u64, id: NodeId, version: u64, message: &Arc<str>) -> bool {
+    fn mark_node_down(&mut self, at_ms: u64, id: NodeId, version: u64, message: &Arc<str>) -> bool {
         let Some(node) = self.state.node(id) else { return false };
         if node.version != version || node.state == NodeState::Down {
             return false;
@@ -275,8 +285,8 @@ impl Step<'_> {
         node.down_index = self.index;
         node.message = message.clone();
         self.write_node(node);
-        // Its tasks are not endpoints any more; what else becomes of them the planner decides.
-        if self.is_backend(id) || self.state.holds_addresses(id) {
+        // The node's tasks are no longer endpoints. The planner decides whether to replace them.
+        if self.has_backends(id) || self.state.holds_addresses(id) {
             self.state.tables.endpoints_version = self.index;
         }
         true
@@ -290,39 +300,39 @@ impl Step<'_> {
         true
     }
 
-    fn lose(&mut self, at_ms: u64, id: TaskId) -> bool {
+    fn mark_lost_if_node_down(&mut self, at_ms: u64, id: TaskId) -> bool {
         let Some(task) = self.state.task(id) else { return false };
-        let down = task
+        let is_node_down = task
             .node
             .and_then(|node| self.state.node(node))
             .is_some_and(|node| node.state == NodeState::Down);
-        if !down || task.status.state.is_terminal() {
+        if !is_node_down || task.status.state.is_terminal() {
             return false;
         }
-        self.lose_task(id, at_ms, "node down");
+        self.mark_task_lost(id, at_ms, "node down");
         true
     }
 }
 
-/// The task may be running and must not while this other one of its slot does.
-fn blocks(task: &Task, id: TaskId, beside: Option<TaskId>) -> bool {
-    let pair = task.extras.beside == Some(id) || beside == Some(task.id);
-    task.id != id && !pair && task.holds_resources()
+/// Returns whether `task` may still be running and must not overlap with task `id` of the same slot.
+fn blocks_start(task: &Task, id: TaskId, beside: Option<TaskId>) -> bool {
+    let is_pair = task.extras.beside == Some(id) || beside == Some(task.id);
+    task.id != id && !is_pair && task.holds_resources()
 }
 
-/// Of services with a slot for each node: which slot is whose.
+/// The one-to-one mapping between the nodes and the slots of a global service.
 #[derive(Default)]
 struct SlotOwners {
-    slot_of: BTreeMap<NodeId, u32>,
-    node_of: BTreeMap<u32, NodeId>,
+    slot_by_node: BTreeMap<NodeId, u32>,
+    node_by_slot: BTreeMap<u32, NodeId>,
 }
 
 impl SlotOwners {
-    /// Whether the task would give a node a second slot or a slot a second node; it owns the slot
-    /// otherwise.
-    fn refuses(&mut self, new: &NewTask) -> bool {
+    /// Returns `true` if the task would give a node a second slot, or a slot a second node. Otherwise assigns the slot
+    /// to the task's node.
+    fn reject_or_claim(&mut self, new: &NewTask) -> bool {
         let Some(target) = new.target else { return false };
-        *self.slot_of.entry(target).or_insert(new.slot) != new.slot
-            || *self.node_of.entry(new.slot).or_insert(target) != target
+        *self.slot_by_node.entry(target).or_insert(new.slot) != new.slot
+            || *self.node_by_slot.entry(new.slot).or_insert(target) != target
     }
 }

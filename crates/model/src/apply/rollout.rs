@@ -1,98 +1,99 @@
-//! Moves between revisions: who starts them, how users steer them, what planners may write.
+//! Rollouts between revisions: starts them, applies users' pause, resume and promote actions, and stores the planner's
+//! progress.
 
 use std::sync::Arc;
 
-use super::Step;
-use crate::command::{Refusal, Reply, Steer, WRITTEN_BY_THIS_PLAN};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply, RolloutAction, WRITTEN_BY_THIS_PLAN};
 use crate::id::ServiceId;
 use crate::service::{Rollout, RolloutKind, RolloutState, Service};
-use crate::task::{Reason, Task};
-use crate::validate::{self, Invalid};
+use crate::task::{Task, TaskReason};
+use crate::validate::{self, ValidationError};
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn roll_back_service(
         &mut self,
         id: ServiceId,
         version: u64,
         to: Option<u32>,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        let mut service = self.service_at(id, version)?;
+    ) -> Result<ApplyReply, ApplyError> {
+        let mut service = self.service_at_version(id, version)?;
         let Some(to) = to.or(service.previous) else {
             let problem = format!("service `{}` has no earlier revision", service.spec.name);
-            return Err(Refusal::NotNow(problem));
+            return Err(ApplyError::NotNow(problem));
         };
         let Some(task) = service.task_spec(to) else {
-            let kept: Vec<String> = service.revisions.keys().map(u32::to_string).collect();
-            return Err(Refusal::Invalid(Invalid {
+            let available: Vec<String> = service.revisions.keys().map(u32::to_string).collect();
+            return Err(ApplyError::Invalid(ValidationError {
                 field: "to".into(),
-                problem: format!("revision {to} is not kept; there are {}", kept.join(", ")),
+                problem: format!("revision {to} is not kept; there are {}", available.join(", ")),
             }));
         };
         if to == service.revision || **task == service.spec.task {
             let problem = format!("revision {to} is what the service already asks for");
-            return Err(Refusal::NotNow(problem));
+            return Err(ApplyError::NotNow(problem));
         }
-        service.note(at_ms, format!("rolled back by a user to revision {to}"));
-        self.move_to(&mut service, to, RolloutKind::Rollback, at_ms, "asked for by a user");
-        // What was valid then may contradict what was changed since, such as a port.
-        validate::service(&service.spec).map_err(Refusal::Invalid)?;
+        service.record_event(at_ms, format!("rolled back by a user to revision {to}"));
+        self.start_rollout(&mut service, to, RolloutKind::Rollback, at_ms, "asked for by a user");
+        // The old revision may conflict with settings that have changed since, such as a port.
+        validate::service(&service.spec).map_err(ApplyError::Invalid)?;
         self.check_networks(id, &service.spec)?;
         self.check_volumes(id, &service.spec)?;
-        self.check_routed(&service, &service.spec)?;
-        self.with_files(&service.spec).map_err(|refusal| match refusal {
-            Refusal::NotFound { kind, id } => Refusal::NotNow(format!(
+        self.check_spec_against_routes(&service, &service.spec)?;
+        self.resolve_files(&service.spec).map_err(|refusal| match refusal {
+            ApplyError::NotFound { kind, id } => ApplyError::NotNow(format!(
                 "revision {to} used {kind} `{id}`, which was removed, so it cannot come back"
             )),
             other => other,
         })?;
         service.version = self.index;
         service.updated_at_ms = at_ms;
-        let new_run = service.spec.mode.is_job();
+        let starts_new_run = service.spec.mode.is_job();
         self.write_service(service);
-        if new_run {
-            self.end_run(id);
+        if starts_new_run {
+            self.remove_run_tasks(id);
         }
-        Ok(Reply::Service { id, version: self.index })
+        Ok(ApplyReply::Service { id, version: self.index })
     }
 
-    pub(super) fn steer_rollout(
+    pub(super) fn control_rollout(
         &mut self,
         id: ServiceId,
-        steer: Steer,
+        action: RolloutAction,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let mut service = self.existing_service(id)?.clone();
         let name = service.spec.name.clone();
         let canaries = service.canaries();
-        let not_now = |what: &str| Refusal::NotNow(format!("service `{name}` {what}"));
+        let not_now = |problem: &str| ApplyError::NotNow(format!("service `{name}` {problem}"));
         let Some(rollout) = service.rollout.as_mut().filter(|rollout| !rollout.state.is_over())
         else {
             return Err(not_now("has no update under way"));
         };
         let paused = matches!(rollout.state, RolloutState::PausedByUser | RolloutState::Paused);
-        let said = match steer {
-            Steer::Pause if paused => return Err(not_now("is paused already")),
-            Steer::Pause => {
+        let note = match action {
+            RolloutAction::Pause if paused => return Err(not_now("is paused already")),
+            RolloutAction::Pause => {
                 rollout.state = RolloutState::PausedByUser;
                 "paused by a user"
             }
-            Steer::Resume if !paused => return Err(not_now("is not paused")),
-            Steer::Resume => {
+            RolloutAction::Resume if !paused => return Err(not_now("is not paused")),
+            RolloutAction::Resume => {
                 rollout.state = RolloutState::Running;
-                // What failed before does not count again.
+                // Failures from before the pause are not counted again.
                 rollout.started_at_ms = at_ms;
                 rollout.failures = 0;
                 rollout.done = 0;
                 "resumed by a user"
             }
-            Steer::Promote if canaries == 0 => {
+            RolloutAction::Promote if canaries == 0 => {
                 return Err(not_now("has no canaries that wait for promotion"));
             }
-            Steer::Promote => {
+            RolloutAction::Promote => {
                 rollout.state = RolloutState::Running;
                 rollout.promoted = true;
-                // The user who promotes the canaries has seen what failed.
+                // A user who promotes the canaries accepts the failures so far.
                 rollout.started_at_ms = at_ms;
                 rollout.failures = 0;
                 "canaries promoted by a user"
@@ -100,14 +101,14 @@ impl Step<'_> {
         };
         rollout.since_ms = at_ms;
         rollout.progress_at_ms = 0;
-        rollout.message = said.into();
+        rollout.message = note.into();
         rollout.version = self.index;
-        service.note(at_ms, said);
+        service.record_event(at_ms, note);
         self.write_service(service);
-        Ok(Reply::Service { id, version: self.index })
+        Ok(ApplyReply::Service { id, version: self.index })
     }
 
-    /// What the planner says of a rollout.
+    /// Stores the rollout status that the planner computed.
     pub(super) fn set_rollout(
         &mut self,
         at_ms: u64,
@@ -115,68 +116,77 @@ impl Step<'_> {
         version: u64,
         rollout: &Rollout,
     ) -> bool {
-        let Some(mut service) = self.rolling(id, version) else { return false };
+        let Some(mut service) = self.service_with_active_rollout(id, version) else { return false };
         let Some(old) = &service.rollout else { return false };
-        let told = (old.state, &old.message) != (rollout.state, &rollout.message);
+        let has_changed = (old.state, &old.message) != (rollout.state, &rollout.message);
         let mut rollout = rollout.clone();
         rollout.version = self.index;
-        if told {
-            service.note(at_ms, format!("{}: {}", describe(&rollout), rollout.message));
+        if has_changed {
+            service.record_event(
+                at_ms,
+                format!("{}: {}", describe_rollout(&rollout), rollout.message),
+            );
         }
         service.rollout = Some(rollout);
         self.write_service(service);
         true
     }
 
-    /// A rollout failed and its policy wants the revision before it.
-    pub(super) fn roll_back(
+    /// Rolls a failed update back to the previous revision, as its failure policy requires.
+    pub(super) fn roll_back_automatically(
         &mut self,
         at_ms: u64,
         id: ServiceId,
         version: u64,
         message: &Arc<str>,
     ) -> bool {
-        let Some(service) = self.rolling(id, version) else { return false };
+        let Some(service) = self.service_with_active_rollout(id, version) else { return false };
         let Some(rollout) = service.rollout.as_ref() else { return false };
         let from = rollout.from;
         if rollout.kind != RolloutKind::Update || !service.revisions.contains_key(&from) {
             return false;
         }
-        let mut back = service.clone();
-        back.note(at_ms, Service::rollback_note(from, message));
-        if back.task_spec(from).is_some_and(|spec| self.state.uses_btrfs(spec)) {
-            let command = format!("clusterctl service rollback --with-data {}", back.spec.name);
-            back.note(at_ms, format!("its data stays as it is; `{command}` takes that back too"));
+        let mut rolled_back = service.clone();
+        rolled_back.record_event(at_ms, Service::rollback_note(from, message));
+        if rolled_back.task_spec(from).is_some_and(|spec| self.state.uses_btrfs(spec)) {
+            let command =
+                format!("clusterctl service rollback --with-data {}", rolled_back.spec.name);
+            rolled_back.record_event(
+                at_ms,
+                format!("its data stays as it is; `{command}` takes that back too"),
+            );
         }
-        self.move_to(&mut back, from, RolloutKind::Rollback, at_ms, message);
-        let valid = validate::service(&back.spec).map_err(Refusal::Invalid);
-        if let Err(refusal) = valid.and_then(|()| self.check_routed(&back, &back.spec)) {
-            let why = format!("{message}; no way back to revision {from}: {refusal}");
-            self.pause_rollout(service, at_ms, why);
+        self.start_rollout(&mut rolled_back, from, RolloutKind::Rollback, at_ms, message);
+        let valid = validate::service(&rolled_back.spec).map_err(ApplyError::Invalid);
+        if let Err(refusal) =
+            valid.and_then(|()| self.check_spec_against_routes(&rolled_back, &rolled_back.spec))
+        {
+            let reason = format!("{message}; no way back to revision {from}: {refusal}");
+            self.pause_rollout(service, at_ms, reason);
             return true;
         }
-        let mut service = back;
-        // Nobody means the revision that failed when they ask for the one before.
+        let mut service = rolled_back;
+        // A later manual rollback must not default to the revision that failed.
         service.previous = None;
-        // The spec has changed for callers that read it before.
+        // The spec has changed, so updates that are based on an earlier read must be refused.
         service.version = self.index;
         service.updated_at_ms = at_ms;
         self.write_service(service);
         true
     }
 
-    fn pause_rollout(&mut self, mut service: Service, at_ms: u64, why: String) {
-        service.note(at_ms, format!("paused: {why}"));
+    fn pause_rollout(&mut self, mut service: Service, at_ms: u64, reason: String) {
+        service.record_event(at_ms, format!("paused: {reason}"));
         if let Some(rollout) = &mut service.rollout {
             rollout.state = RolloutState::Paused;
             rollout.since_ms = at_ms;
-            rollout.message = why.into();
+            rollout.message = reason.into();
             rollout.version = self.index;
         }
         self.write_service(service);
     }
 
-    fn rolling(&self, id: ServiceId, version: u64) -> Option<Service> {
+    fn service_with_active_rollout(&self, id: ServiceId, version: u64) -> Option<Service> {
         let service = self.existing_service(id).ok()?;
         let rollout = service.rollout.as_ref()?;
         let expected = match version {
@@ -186,9 +196,9 @@ impl Step<'_> {
         (rollout.version == expected && !rollout.state.is_over()).then(|| service.clone())
     }
 
-    /// Makes a kept revision the one that tasks should run, and begins the rollout to it. A rollout
-    /// that was not over is given up: where it came from stays where to go back to.
-    pub(super) fn move_to(
+    /// Makes a stored revision the desired revision and starts the rollout to it. An unfinished rollout is abandoned,
+    /// and its source revision remains the rollback target.
+    pub(super) fn start_rollout(
         &self,
         service: &mut Service,
         to: u32,
@@ -198,7 +208,7 @@ impl Step<'_> {
     ) {
         let unfinished = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
         let from = match kind {
-            // A revision that was being left because it failed is none to go back to.
+            // The source of a rollback is a failed revision, so it must not become the rollback target.
             RolloutKind::Update => match unfinished {
                 Some(Rollout { kind: RolloutKind::Update, from, .. }) => *from,
                 Some(_) | None => service.revision,
@@ -219,7 +229,7 @@ impl Step<'_> {
             service.rollout = None;
             return;
         }
-        let total = self.slots_to_move(service);
+        let total = self.count_outdated_slots(service);
         service.rollout = Some(Rollout {
             version: self.index,
             kind,
@@ -231,37 +241,44 @@ impl Step<'_> {
             total,
             failures: 0,
             done: 0,
-            // Until the leader has seen it: its clock and that of who took the request may differ.
+            // The leader sets this when it first sees the rollout, because its clock may differ from that of the
+            // manager that received the request.
             progress_at_ms: 0,
             promoted: false,
             message: if total == 0 { "no task had to move".into() } else { message.into() },
         });
     }
 
-    /// Slots whose task has to make way for another.
-    fn slots_to_move(&self, service: &Service) -> u32 {
+    /// Returns the number of slots whose task must be replaced.
+    fn count_outdated_slots(&self, service: &Service) -> u32 {
         let tasks: Vec<&Task> = self.state.tasks_of_service(service.id).collect();
-        let moves = |all: &&[&Task]| {
-            let slot: Vec<&Task> = all.iter().copied().filter(|task| task.is_wanted()).collect();
-            if slot.is_empty() {
-                // Spent under another revision: the new one tries it again.
-                let spent = |task: &&&Task| task.reason == Reason::Exhausted;
-                return all.iter().any(|task| spent(&task) && !service.is_current(task.revision));
+        let is_outdated = |history: &&[&Task]| {
+            let desired: Vec<&Task> =
+                history.iter().copied().filter(|task| task.should_run()).collect();
+            if desired.is_empty() {
+                // A slot that exhausted its restart attempts under another revision is retried with the new revision.
+                let is_exhausted = |task: &&&Task| task.reason == TaskReason::Exhausted;
+                return history
+                    .iter()
+                    .any(|task| is_exhausted(&task) && !service.is_current(task.revision));
             }
-            // What ended counts only in a slot that nothing fills.
-            let filled = slot.iter().any(|task| task.fills_slot());
-            let counts = |task: &Task| !filled || task.fills_slot();
-            let beside = |task: &Task| {
-                slot.iter().any(|other| counts(other) && task.extras.beside == Some(other.id))
+            // Terminated tasks count only if no task fills the slot.
+            let filled = desired.iter().any(|task| task.fills_slot());
+            let is_relevant = |task: &Task| !filled || task.fills_slot();
+            let is_successor = |task: &Task| {
+                desired
+                    .iter()
+                    .any(|other| is_relevant(other) && task.extras.beside == Some(other.id))
             };
-            slot.iter()
-                .any(|task| counts(task) && !beside(task) && self.state.is_outdated(service, task))
+            desired.iter().any(|task| {
+                is_relevant(task) && !is_successor(task) && self.state.is_outdated(service, task)
+            })
         };
-        super::count(tasks.chunk_by(|a, b| a.slot == b.slot).filter(moves).count())
+        super::saturating_u32(tasks.chunk_by(|a, b| a.slot == b.slot).filter(is_outdated).count())
     }
 }
 
-fn describe(rollout: &Rollout) -> String {
+fn describe_rollout(rollout: &Rollout) -> String {
     let kind = match rollout.kind {
         RolloutKind::Update => "update",
         RolloutKind::Rollback => "rollback",

@@ -1,69 +1,74 @@
-//! Certificates and locks.
+//! Applies security commands: certificate lifetime, revocation, CA rotation, and the keys that encrypt the managers'
+//! data.
 
 use std::sync::Arc;
 
-use super::Step;
-use crate::command::{Refusal, Reply};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply};
 use crate::id::NodeId;
 use crate::node::NodeState;
 use crate::security::{
-    CERT_VALIDITY_MAX_S, CERT_VALIDITY_MIN_S, CaPhase, CaRotation, NewCa, REVOKED_MAX, Secure,
-    Security,
+    CERT_VALIDITY_MAX_S, CERT_VALIDITY_MIN_S, CaPhase, CaRotation, NewCa, REVOKED_MAX,
+    SecurityCommand, SecuritySettings,
 };
 use crate::state::State;
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
-impl Step<'_> {
-    pub(super) fn secure(&mut self, secure: &Secure) -> Result<Reply, Refusal> {
+impl ApplyContext<'_> {
+    pub(super) fn security_command(
+        &mut self,
+        security_command: &SecurityCommand,
+    ) -> Result<ApplyReply, ApplyError> {
         if self.state.cluster().is_none() {
-            return Err(Refusal::NotBootstrapped);
+            return Err(ApplyError::NotBootstrapped);
         }
-        match secure {
-            Secure::SetCertValidity { seconds } => self.set_cert_validity(*seconds),
-            Secure::SetUnlockKey { key } => {
+        match security_command {
+            SecurityCommand::SetCertValidity { seconds } => self.set_cert_validity(*seconds),
+            SecurityCommand::SetUnlockKey { key } => {
                 self.edit_security(|security| security.unlock_key = key.clone())
             }
-            Secure::RotateDataKeys => {
+            SecurityCommand::RotateDataKeys => {
                 let index = self.index;
                 self.edit_security(|security| security.data_keys = index)
             }
-            Secure::RotateCa(new) => self.rotate_ca(new),
-            Secure::ForceCa => self.edit_rotation(|rotation| rotation.force = true),
-            Secure::ConfirmCa { node, started_at_ms, phase } => {
+            SecurityCommand::RotateCa(new) => self.rotate_ca(new),
+            SecurityCommand::ForceCa => self.edit_rotation(|rotation| rotation.force = true),
+            SecurityCommand::ConfirmCa { node, started_at_ms, phase } => {
                 self.confirm_ca(*node, *started_at_ms, *phase)
             }
-            Secure::AdvanceCa { started_at_ms, phase, at_ms } => {
+            SecurityCommand::AdvanceCa { started_at_ms, phase, at_ms } => {
                 self.advance_ca(*started_at_ms, *phase, *at_ms)
             }
         }
     }
 
-    /// The certificate of a node that was removed counts no more.
-    pub(super) fn revoke(&mut self, node: NodeId) {
+    /// Revokes the certificate of a removed node.
+    pub(super) fn revoke_node(&mut self, node: NodeId) {
         let index = self.index;
-        let security = self.security();
+        let security = self.security_mut();
         security.revoked.insert(node, index);
         security.trust_version = index;
         while security.revoked.len() > REVOKED_MAX {
-            let oldest = security.revoked.iter().min_by_key(|(id, at)| (**at, **id));
+            let oldest =
+                security.revoked.iter().min_by_key(|(id, revoked_at)| (**revoked_at, **id));
             let Some(oldest) = oldest.map(|(id, _)| *id) else { break };
             security.revoked.remove(&oldest);
         }
     }
 
-    /// An id that is a member again, as a manager that joins group after group may be.
-    pub(super) fn readmit(&mut self, node: NodeId) {
+    /// Lifts the revocation of an id that is a member again, as when a manager rejoins the group.
+    pub(super) fn unrevoke_node(&mut self, node: NodeId) {
         if self.state.security().is_some_and(|security| security.revoked.contains_key(&node)) {
             let index = self.index;
-            let security = self.security();
+            let security = self.security_mut();
             security.revoked.remove(&node);
             security.trust_version = index;
         }
     }
 
-    fn set_cert_validity(&mut self, seconds: u64) -> Result<Reply, Refusal> {
+    fn set_cert_validity(&mut self, seconds: u64) -> Result<ApplyReply, ApplyError> {
         if !(CERT_VALIDITY_MIN_S..=CERT_VALIDITY_MAX_S).contains(&seconds) {
-            return Err(Refusal::Invalid(Invalid {
+            return Err(ApplyError::Invalid(ValidationError {
                 field: "cert_validity".into(),
                 problem: "is between 10s and 3650d, such as 24h or 90d".into(),
             }));
@@ -75,14 +80,16 @@ impl Step<'_> {
         })
     }
 
-    fn rotate_ca(&mut self, new: &NewCa) -> Result<Reply, Refusal> {
+    fn rotate_ca(&mut self, new: &NewCa) -> Result<ApplyReply, ApplyError> {
         if self.state.rotation().is_some() {
-            return Err(Refusal::CaNotNow("a change of the CA is under way".into()));
+            return Err(ApplyError::CaNotNow("a change of the CA is under way".into()));
         }
         let replaced = self.state.cluster().map(|cluster| cluster.ca_certificate.clone());
         let replaced = replaced.unwrap_or_default();
         if replaced != new.replaces {
-            return Err(Refusal::CaNotNow("the CA was changed meanwhile; look and repeat".into()));
+            return Err(ApplyError::CaNotNow(
+                "the CA was changed meanwhile; look and repeat".into(),
+            ));
         }
         self.edit_cluster(|cluster| {
             cluster.ca_certificate.clone_from(&new.certificate);
@@ -110,14 +117,14 @@ impl Step<'_> {
         node: NodeId,
         started_at_ms: u64,
         phase: CaPhase,
-    ) -> Result<Reply, Refusal> {
-        let fits = self.state.rotation().is_some_and(|rotation| {
+    ) -> Result<ApplyReply, ApplyError> {
+        let is_applicable = self.state.rotation().is_some_and(|rotation| {
             rotation.started_at_ms == started_at_ms
                 && phase <= rotation.phase
-                && rotation.confirmed.get(&node).is_none_or(|known| *known < phase)
+                && rotation.confirmed.get(&node).is_none_or(|confirmed| *confirmed < phase)
         });
-        if !fits || !self.state.is_member(node) {
-            return Ok(Reply::Done);
+        if !is_applicable || !self.state.is_member(node) {
+            return Ok(ApplyReply::Done);
         }
         self.edit_rotation(|rotation| {
             rotation.confirmed.insert(node, phase);
@@ -129,14 +136,14 @@ impl Step<'_> {
         started_at_ms: u64,
         phase: CaPhase,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        let stale = || Refusal::CaNotNow("the change of the CA is elsewhere by now".into());
+    ) -> Result<ApplyReply, ApplyError> {
+        let stale = || ApplyError::CaNotNow("the change of the CA is elsewhere by now".into());
         let rotation = self.state.rotation().ok_or_else(stale)?;
         if rotation.started_at_ms != started_at_ms || rotation.phase != phase {
             return Err(stale());
         }
-        if let Some(node) = self.state.ca_waits_for().next() {
-            return Err(Refusal::CaNotNow(format!("node {node} has not confirmed yet")));
+        if let Some(node) = self.state.ca_rotation_blockers().next() {
+            return Err(ApplyError::CaNotNow(format!("node {node} has not confirmed yet")));
         }
         let index = self.index;
         match phase {
@@ -159,32 +166,38 @@ impl Step<'_> {
         self.edit_security(|security| security.trust_version = index)
     }
 
-    /// Nodes and managers look again at what they must know.
-    pub(super) fn trust_changed(&mut self) {
+    /// Bumps the trust version, so that workers and managers reload their trust settings.
+    pub(super) fn mark_trust_changed(&mut self) {
         let index = self.index;
-        self.security().trust_version = index;
+        self.security_mut().trust_version = index;
     }
 
-    fn security(&mut self) -> &mut Security {
+    fn security_mut(&mut self) -> &mut SecuritySettings {
         Arc::make_mut(self.state.tables.security.get_or_insert_default())
     }
 
-    fn edit_security(&mut self, edit: impl FnOnce(&mut Security)) -> Result<Reply, Refusal> {
-        edit(self.security());
-        Ok(Reply::Done)
+    fn edit_security(
+        &mut self,
+        edit: impl FnOnce(&mut SecuritySettings),
+    ) -> Result<ApplyReply, ApplyError> {
+        edit(self.security_mut());
+        Ok(ApplyReply::Done)
     }
 
-    fn edit_rotation(&mut self, edit: impl FnOnce(&mut CaRotation)) -> Result<Reply, Refusal> {
-        let none = || Refusal::CaNotNow("no change of the CA is under way".into());
-        edit(self.security().rotation.as_mut().ok_or_else(none)?);
-        Ok(Reply::Done)
+    fn edit_rotation(
+        &mut self,
+        edit: impl FnOnce(&mut CaRotation),
+    ) -> Result<ApplyReply, ApplyError> {
+        let no_rotation = || ApplyError::CaNotNow("no change of the CA is under way".into());
+        edit(self.security_mut().rotation.as_mut().ok_or_else(no_rotation)?);
+        Ok(ApplyReply::Done)
     }
 }
 
-/// Reading.
+/// Read access to the security settings.
 impl State {
-    /// None: nothing was ever set, all is as by default.
-    pub fn security(&self) -> Option<&Security> {
+    /// Returns the security settings, or `None` if they were never changed from the defaults.
+    pub fn security(&self) -> Option<&SecuritySettings> {
         self.tables.security.as_deref()
     }
 
@@ -192,12 +205,13 @@ impl State {
         self.security()?.rotation.as_ref()
     }
 
-    /// How long a certificate lives, seconds.
+    /// Returns the lifetime of a certificate in seconds.
     pub fn cert_validity_s(&self) -> u64 {
-        self.security().map_or(crate::security::CERT_VALIDITY_S, |known| known.cert_validity_s)
+        self.security()
+            .map_or(crate::security::CERT_VALIDITY_S, |security| security.cert_validity_s)
     }
 
-    /// PEM of all CAs that count, the one that signs first.
+    /// Returns the PEM bundle of all trusted CAs, with the signing CA first.
     pub fn trusted_cas(&self) -> String {
         let Some(cluster) = self.cluster() else { return String::new() };
         match self.rotation() {
@@ -212,30 +226,30 @@ impl State {
         self.security().is_some_and(|security| security.revoked.contains_key(&node))
     }
 
-    /// Whether a worker or a manager has this id.
+    /// Returns whether a worker or a manager has this id.
     pub fn is_member(&self, node: NodeId) -> bool {
         self.node(node).is_some()
             || self.cluster().is_some_and(|cluster| cluster.managers.contains_key(&node))
     }
 
-    /// Members that have not done what the present phase of a change of the CA asks.
-    pub fn ca_missing(&self) -> impl Iterator<Item = NodeId> {
+    /// Returns the members that have not confirmed the current phase of the CA rotation.
+    pub fn ca_unconfirmed_members(&self) -> impl Iterator<Item = NodeId> {
         let rotation = self.rotation();
         let managers = self.cluster().into_iter().flat_map(|cluster| cluster.managers.keys());
         let members = managers.copied().chain(self.nodes().map(|node| node.id));
         members.filter(move |id| {
-            rotation.is_some_and(|known| known.confirmed.get(id) < Some(&known.phase))
+            rotation.is_some_and(|active| active.confirmed.get(id) < Some(&active.phase))
         })
     }
 
-    /// Those of them that the phase waits for. While certificates are made anew, that is everybody,
-    /// or when forced everybody who is there. Dropping the old CA is not waited for with nodes that are
-    /// down, nor with managers, who do it by themselves as soon as they know.
-    pub fn ca_waits_for(&self) -> impl Iterator<Item = NodeId> {
+    /// Returns the unconfirmed members that block the current phase. The reissue phase waits for all members, or only
+    /// for ready nodes if it is forced. The retire phase waits only for ready nodes. Managers drop the old CA on their
+    /// own once they learn of that phase.
+    pub fn ca_rotation_blockers(&self) -> impl Iterator<Item = NodeId> {
         let (phase, force) = self
             .rotation()
             .map_or((CaPhase::Retire, false), |rotation| (rotation.phase, rotation.force));
-        self.ca_missing().filter(move |id| {
+        self.ca_unconfirmed_members().filter(move |id| {
             let ready = self.node(*id).is_some_and(|node| node.state == NodeState::Ready);
             ready || (phase == CaPhase::Reissue && !force)
         })

@@ -1,4 +1,4 @@
-//! Unit tests of `apply`: what is refused, what follows from a write.
+//! Unit tests of `apply`: refusals, and the side effects of writes.
 
 mod alerts;
 mod certificates;

@@ -1,70 +1,76 @@
-//! Users and the certificate that nobody owns.
+//! Applies changes to users and to the shared admin certificate, which belongs to no user.
 
-use super::Step;
-use crate::command::{Refusal, Reply};
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply};
 use crate::id::NodeId;
 use crate::security::{CERT_VALIDITY_MAX_S, CERT_VALIDITY_MIN_S};
-use crate::user::{SHARED, Shared, USERS_MAX, User, UserChange};
-use crate::validate::{self, Invalid};
+use crate::user::{SHARED_ADMIN_NAME, SharedAdmin, USERS_MAX, User, UserChange};
+use crate::validate::{self, ValidationError};
 
-impl Step<'_> {
-    pub(super) fn change_users(&mut self, change: &UserChange) -> Result<Reply, Refusal> {
+impl ApplyContext<'_> {
+    pub(super) fn change_users(&mut self, change: &UserChange) -> Result<ApplyReply, ApplyError> {
         if self.state.cluster().is_none() {
-            return Err(Refusal::NotBootstrapped);
+            return Err(ApplyError::NotBootstrapped);
         }
         match change {
             UserChange::Create { name, user } => self.create_user(name, user),
             UserChange::Renew { name, id, not_after } => self.renew_user(name, *id, *not_after),
             UserChange::Revoke { name } => self.revoke_user(name),
             UserChange::ReplaceShared { id, at_ms } => {
-                let shared = Shared { id: *id, since_ms: *at_ms };
+                let shared = SharedAdmin { id: *id, since_ms: *at_ms };
                 self.state.edit_users(self.index, |users| users.shared = Some(shared));
-                // Managers look at the files that they keep.
-                self.trust_changed();
-                Ok(Reply::Done)
+                // Managers must rewrite their files with the shared certificate.
+                self.mark_trust_changed();
+                Ok(ApplyReply::Done)
             }
         }
     }
 
-    fn create_user(&mut self, name: &str, user: &User) -> Result<Reply, Refusal> {
-        check(name, user.cert_validity_s).map_err(Refusal::Invalid)?;
+    fn create_user(&mut self, name: &str, user: &User) -> Result<ApplyReply, ApplyError> {
+        check_new_user(name, user.cert_validity_s).map_err(ApplyError::Invalid)?;
         if self.state.user(name).is_some() {
-            return Err(Refusal::NameTaken { kind: "user".into(), name: name.to_owned() });
+            return Err(ApplyError::NameTaken { kind: "user".into(), name: name.to_owned() });
         }
         if self.state.users().count() >= USERS_MAX {
             let message = format!("the cluster has {USERS_MAX} users already; revoke one first");
-            return Err(Refusal::NotNow(message));
+            return Err(ApplyError::NotNow(message));
         }
         self.state.put_user(self.index, name, user.clone());
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    fn renew_user(&mut self, name: &str, id: NodeId, not_after: u64) -> Result<Reply, Refusal> {
+    fn renew_user(
+        &mut self,
+        name: &str,
+        id: NodeId,
+        not_after: u64,
+    ) -> Result<ApplyReply, ApplyError> {
         let user = self.state.user(name).filter(|user| user.id == id).cloned();
-        let mut user = user.ok_or_else(|| missing(name))?;
-        // Responses may overtake each other.
+        let mut user = user.ok_or_else(|| user_not_found(name))?;
+        // Renewals may be applied out of order.
         user.not_after = user.not_after.max(not_after);
         self.state.put_user(self.index, name, user);
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    fn revoke_user(&mut self, name: &str) -> Result<Reply, Refusal> {
-        self.state.user(name).ok_or_else(|| missing(name))?;
+    fn revoke_user(&mut self, name: &str) -> Result<ApplyReply, ApplyError> {
+        self.state.user(name).ok_or_else(|| user_not_found(name))?;
         self.state.edit_users(self.index, |users| users.users.remove(name));
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 }
 
-fn missing(name: &str) -> Refusal {
-    Refusal::NotFound { kind: "user".into(), id: name.to_owned() }
+fn user_not_found(name: &str) -> ApplyError {
+    ApplyError::NotFound { kind: "user".into(), id: name.to_owned() }
 }
 
-/// What a new user may be like.
-pub fn check(name: &str, cert_validity_s: Option<u64>) -> Result<(), Invalid> {
-    let invalid =
-        |field: &str, problem: &str| Err(Invalid { field: field.into(), problem: problem.into() });
+/// Validates the name and the certificate lifetime of a new user.
+pub fn check_new_user(name: &str, cert_validity_s: Option<u64>) -> Result<(), ValidationError> {
+    let invalid = |field: &str, problem: &str| {
+        Err(ValidationError { field: field.into(), problem: problem.into() })
+    };
     validate::name("name", name)?;
-    if name == SHARED {
+    if name == SHARED_ADMIN_NAME {
         return invalid("name", "stands for the file that managers keep; choose another");
     }
     match cert_validity_s {
@@ -91,30 +97,30 @@ mod tests {
         let user = User {
             id: NodeId(id),
             created_at_ms: 5,
-            created_by: SHARED.into(),
+            created_by: SHARED_ADMIN_NAME.into(),
             not_after: 100,
             cert_validity_s: None,
         };
         UserChange::Create { name: name.into(), user }
     }
 
-    fn change(state: &mut State, index: u64, change: UserChange) -> Result<Reply, Refusal> {
+    fn change(state: &mut State, index: u64, change: UserChange) -> Result<ApplyReply, ApplyError> {
         apply(state, index, &Command::ChangeUsers(change)).reply
     }
 
     fn admits(state: &State, user: Option<&str>, id: u64) -> bool {
-        state.admits(user, &NodeId(id).to_string())
+        state.is_valid_admin(user, &NodeId(id).to_string())
     }
 
     #[test]
-    fn a_certificate_counts_for_as_long_as_its_user_is_there() {
+    fn certificate_is_valid_while_its_user_exists() {
         let mut state = bootstrapped();
-        assert!(!admits(&state, Some("anna"), 7), "of a state that never knew her");
+        assert!(!admits(&state, Some("anna"), 7), "the user does not exist yet");
         change(&mut state, 10, create("anna", 7)).unwrap();
         assert!(admits(&state, Some("anna"), 7));
         assert!(!admits(&state, Some("anna"), 8) && !admits(&state, Some("ben"), 7));
         let taken = change(&mut state, 11, create("anna", 8)).unwrap_err();
-        assert!(matches!(taken, Refusal::NameTaken { .. }), "{taken}");
+        assert!(matches!(taken, ApplyError::NameTaken { .. }), "{taken}");
 
         let renew = |id| UserChange::Renew { name: "anna".into(), id: NodeId(id), not_after: 200 };
         change(&mut state, 12, renew(7)).unwrap();
@@ -124,33 +130,36 @@ mod tests {
         assert_eq!((admits(&state, Some("anna"), 7), state.users_version()), (false, 13));
         assert!(change(&mut state, 14, revoke()).is_err());
 
-        // The next user of the name has nothing to do with the old certificates.
+        // A new user with the same name does not make the old certificates valid again.
         change(&mut state, 15, create("anna", 9)).unwrap();
         assert!(!admits(&state, Some("anna"), 7) && admits(&state, Some("anna"), 9));
-        assert!(change(&mut state, 16, renew(7)).is_err(), "revoked while it was renewed");
+        assert!(
+            change(&mut state, 16, renew(7)).is_err(),
+            "the user was revoked during the renewal"
+        );
     }
 
     #[test]
-    fn certificates_without_a_name_count_until_they_are_replaced() {
+    fn shared_certificates_are_valid_until_replaced() {
         let mut state = bootstrapped();
         assert!(admits(&state, None, 1) && admits(&state, None, 2));
         let trust = state.security().map_or(0, |security| security.trust_version);
         let replace = UserChange::ReplaceShared { id: NodeId(3), at_ms: 9 };
         change(&mut state, 20, replace).unwrap();
         assert!(!admits(&state, None, 1) && admits(&state, None, 3));
-        assert!(state.security().unwrap().trust_version > trust, "managers have files to write");
+        assert!(state.security().unwrap().trust_version > trust, "managers must rewrite files");
     }
 
     #[test]
-    fn users_are_named_and_bounded() {
+    fn user_names_are_validated_and_count_is_limited() {
         let mut state = bootstrapped();
-        for name in ["", "a b", SHARED] {
-            assert!(matches!(change(&mut state, 9, create(name, 1)), Err(Refusal::Invalid(_))));
+        for name in ["", "a b", SHARED_ADMIN_NAME] {
+            assert!(matches!(change(&mut state, 9, create(name, 1)), Err(ApplyError::Invalid(_))));
         }
         for number in 0..1024u64 {
             change(&mut state, 10 + number, create(&format!("u{number}"), number)).unwrap();
         }
-        let full = change(&mut state, 2000, create("more", 1)).unwrap_err();
-        assert!(full.to_string().contains("revoke one first"), "{full}");
+        let limit_error = change(&mut state, 2000, create("more", 1)).unwrap_err();
+        assert!(limit_error.to_string().contains("revoke one first"), "{limit_error}");
     }
 }

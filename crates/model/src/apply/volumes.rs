@@ -1,41 +1,44 @@
-//! Volumes: made, bound to the node of their first task, moved; and the only commands that end data.
+//! Creates and removes volumes, and resets their parts. Only these commands delete volume data. The submodules bind
+//! parts to the node of their first task, and move them.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that has it.
 
-mod changing;
 mod moves;
 mod parts;
+mod update;
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::Step;
+use super::ApplyContext;
 use crate::ClusterVersion;
-use crate::command::{NewContent, NewVolume, Refusal, Reply, ServiceChange};
-use crate::event::{Happened, Kind};
+use crate::command::{ApplyError, ApplyReply, NewContent, NewVolume, ServiceChange};
+use crate::event::{EventDetail, EventKind};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::Node;
 use crate::service::Service;
 use crate::spec::{MountKind, ServiceSpec};
 use crate::state::State;
-use crate::task::{Desired, Task};
-use crate::validate::{self, Invalid};
-use crate::volume::moving::{Source, Transfer};
-use crate::volume::{Part, PartName, Per, Volume, VolumeSpec};
+use crate::task::{DesiredState, Task};
+use crate::validate::{self, ValidationError};
+use crate::volume::transfer::{ImportLocation, PartTransfer};
+use crate::volume::{Part, PartName, PartScope, Volume, VolumeSpec};
 
-/// Named when something cannot be done because of them.
-const NAMED: usize = 5;
+/// Maximum number of services or parts listed in an error message.
+const MAX_LISTED_NAMES: usize = 5;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn create_volume(
         &mut self,
         name: &str,
         spec: &VolumeSpec,
-        from: Option<&(Source, u64)>,
+        from: Option<&(ImportLocation, u64)>,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        validate::volume(name, spec).map_err(Refusal::Invalid)?;
-        if self.state.volume(name).is_some() || self.state.is_plain_volume(name) {
-            return Err(Refusal::NameTaken { kind: "volume".into(), name: name.to_owned() });
+    ) -> Result<ApplyReply, ApplyError> {
+        validate::volume(name, spec).map_err(ApplyError::Invalid)?;
+        if self.state.volume(name).is_some() || self.state.is_legacy_volume(name) {
+            return Err(ApplyError::NameTaken { kind: "volume".into(), name: name.to_owned() });
         }
         self.check_protection(spec)?;
         let mut volume = Volume {
@@ -47,59 +50,65 @@ impl Step<'_> {
             parts: OrdMap::new(),
         };
         if let Some((source, ticket)) = from {
-            let node = self.working_node(source.node)?;
+            let node = self.available_node(source.node)?;
             if spec.protection.needs_btrfs() && !node.supports(ClusterVersion::V0_3) {
-                return Err(Refusal::NotNow(format!("upgrade the worker of {} first", node.name)));
+                return Err(ApplyError::NotNow(format!(
+                    "upgrade the worker of {} first",
+                    node.name
+                )));
             }
             let part = match spec.per {
-                None | Some(Per::Slot) => PartName::Slot(1),
-                Some(Per::Node) => PartName::Node(source.node),
-                Some(Per::All) => PartName::All,
+                None | Some(PartScope::Slot) => PartName::Slot(1),
+                Some(PartScope::Node) => PartName::Node(source.node),
+                Some(PartScope::All) => PartName::All,
             };
-            let transfer = Transfer {
+            let transfer = PartTransfer {
                 ticket: *ticket,
                 to: source.node,
                 epoch: volume.next_epoch(),
                 begun_at_ms: at_ms,
                 closed: true,
                 source: Some(source.clone()),
-                form: spec.new_form(),
+                form: spec.initial_storage(),
                 awaits_finish: false,
             };
-            let coming = Part { transfer: Some(transfer), ..Part::new(source.node, 0) };
-            volume.parts.insert(part, coming);
+            let importing = Part { transfer: Some(transfer), ..Part::new(source.node, 0) };
+            volume.parts.insert(part, importing);
         }
         if !spec.protection.is_none() {
-            self.state.begin_protection();
+            self.state.mark_protection_used();
         }
         self.state.put_volume(name, volume);
-        self.record_of(Kind::Volume, name, Happened::Created);
-        Ok(Reply::Done)
+        self.record_object_event(EventKind::Volume, name, EventDetail::Created);
+        Ok(ApplyReply::Done)
     }
 
-    /// What is missing or new, and the service that needs it: all or nothing.
-    pub(super) fn write_with_needs(
+    /// Atomically writes a service together with the missing volumes and the new file versions that it needs.
+    pub(super) fn write_with_resources(
         &mut self,
         volumes: &[NewVolume],
         contents: &[NewContent],
         service: &ServiceChange,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let before = self.state.clone();
         let missing = |state: &State, name: &str| {
-            state.volume(name).is_none() && !state.is_plain_volume(name)
+            state.volume(name).is_none() && !state.is_legacy_volume(name)
         };
-        let make_room = match service {
+        let remove_old = match service {
             ServiceChange::Replace { old, version, .. } => {
                 self.remove_service(*old, Some(*version)).map(drop)
             }
             ServiceChange::Create { .. } | ServiceChange::Update { .. } => Ok(()),
         };
-        let done = make_room
+        let result = remove_old
             .and_then(|()| {
-                volumes.iter().try_for_each(|new| match missing(self.state, &new.name) {
-                    true => self.create_volume(&new.name, &new.spec, None, at_ms).map(drop),
-                    false => Ok(()),
+                volumes.iter().try_for_each(|new| {
+                    if missing(self.state, &new.name) {
+                        self.create_volume(&new.name, &new.spec, None, at_ms).map(drop)
+                    } else {
+                        Ok(())
+                    }
                 })
             })
             .and_then(|()| {
@@ -115,39 +124,43 @@ impl Step<'_> {
                     self.update_service(*id, *version, spec, at_ms, give_up)
                 }
             });
-        if done.is_err() {
+        if result.is_err() {
             *self.state = before;
         }
-        done
+        result
     }
 
-    pub(super) fn remove_volume(&mut self, name: &str, at_ms: u64) -> Result<Reply, Refusal> {
+    pub(super) fn remove_volume(
+        &mut self,
+        name: &str,
+        at_ms: u64,
+    ) -> Result<ApplyReply, ApplyError> {
         let volume = self.existing_volume(name)?.clone();
         let users = self.state.users_of_volume(name).map(|service| service.spec.name.clone());
-        refuse_if_used(name, users.take(NAMED).collect())?;
-        for (part, kept) in &volume.parts {
-            self.discard_part(name, &volume, *part, kept, at_ms);
+        refuse_if_used(name, users.take(MAX_LISTED_NAMES).collect())?;
+        for (part, stored) in &volume.parts {
+            self.discard_part(name, &volume, *part, stored, at_ms);
         }
         self.state.remove_volume(name);
-        self.forget_users(name);
-        Ok(Reply::Done)
+        self.remove_past_volume_tasks(name);
+        Ok(ApplyReply::Done)
     }
 
-    /// Past tasks that had the volume no longer show where its data is: it would come back as one of
-    /// those that earlier releases made.
-    fn forget_users(&mut self, name: &str) {
-        let had_it = |service: &Service, revision: u32| {
+    /// Removes the past tasks that used the volume. Otherwise they would be taken as evidence of its data, and the
+    /// volume would reappear as a legacy volume.
+    fn remove_past_volume_tasks(&mut self, name: &str) {
+        let used_volume = |service: &Service, revision: u32| {
             let spec = service.task_spec(revision);
             spec.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
         let users = self.state.services_with_volume(name);
         let past = users.flat_map(|service| {
             let tasks = self.state.tasks_of_service(service.id);
-            tasks.filter(|task| !task.is_wanted() && had_it(service, task.revision))
+            tasks.filter(|task| !task.should_run() && used_volume(service, task.revision))
         });
         let past: Vec<Task> = past.cloned().collect();
-        for mut task in past.into_iter().filter(|task| task.desired != Desired::Remove) {
-            task.desired = Desired::Remove;
+        for mut task in past.into_iter().filter(|task| task.desired != DesiredState::Remove) {
+            task.desired = DesiredState::Remove;
             self.write_task(task);
         }
     }
@@ -157,35 +170,38 @@ impl Step<'_> {
         name: &str,
         part: PartName,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        let (_, kept) = self.existing_part(name, part)?;
-        // What runs on a silent node is given up with the data, and what is being stopped ends before it goes.
-        let holders = kept.tasks.iter().filter(|_| !self.state.is_away(kept));
-        let wanted = holders.filter_map(|id| self.state.task(*id)).filter(|task| task.is_wanted());
-        let services = wanted.filter_map(|task| self.state.service(task.service));
-        let names = services.take(NAMED);
+    ) -> Result<ApplyReply, ApplyError> {
+        let (_, stored) = self.existing_part(name, part)?;
+        // Only desired tasks on a reachable home block the reset. Tasks on an unreachable home are marked lost, and
+        // stopping tasks exit before the data is deleted.
+        let holders = stored.tasks.iter().filter(|_| !self.state.is_home_down(stored));
+        let desired =
+            holders.filter_map(|id| self.state.task(*id)).filter(|task| task.should_run());
+        let services = desired.filter_map(|task| self.state.service(task.service));
+        let names = services.take(MAX_LISTED_NAMES);
         let mut names: Vec<String> = names.map(|service| service.spec.name.clone()).collect();
-        // An update that fails goes back to the data.
-        let goes_back = |service: &&Service| {
+        // A failed update would roll back to a revision that uses the data.
+        let may_roll_back = |service: &&Service| {
             let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
             let before = rollout.and_then(|rollout| service.task_spec(rollout.from));
             !service.removed && before.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
-        if !self.state.is_away(kept) {
-            let services = self.state.services_with_volume(name).filter(goes_back).take(NAMED);
+        if !self.state.is_home_down(stored) {
+            let services =
+                self.state.services_with_volume(name).filter(may_roll_back).take(MAX_LISTED_NAMES);
             names.extend(services.map(|service| service.spec.name.clone()));
         }
         names.dedup();
         refuse_if_used(&format!("{name}/{part}"), names)?;
-        if self.state.is_away(kept) {
-            let holders: Vec<TaskId> = kept.tasks.iter().copied().collect();
-            holders.into_iter().for_each(|id| self.lose_task(id, at_ms, "its data was reset"));
+        if self.state.is_home_down(stored) {
+            let holders: Vec<TaskId> = stored.tasks.iter().copied().collect();
+            holders.into_iter().for_each(|id| self.mark_task_lost(id, at_ms, "its data was reset"));
         }
-        let (volume, kept) = self.existing_part(name, part)?;
-        let (volume, kept) = (volume.clone(), kept.clone());
-        self.discard_part(name, &volume, part, &kept, at_ms);
+        let (volume, stored) = self.existing_part(name, part)?;
+        let (volume, stored) = (volume.clone(), stored.clone());
+        self.discard_part(name, &volume, part, &stored, at_ms);
         self.state.edit_volume(name, |volume| volume.parts.remove(&part));
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
     fn discard_part(
@@ -193,17 +209,17 @@ impl Step<'_> {
         name: &str,
         volume: &Volume,
         part: PartName,
-        kept: &Part,
+        stored: &Part,
         at_ms: u64,
     ) {
-        for (node, epoch) in kept.copies() {
+        for (node, epoch) in stored.copies() {
             if self.state.node(node).is_some() {
-                self.state.discard(node, volume.copy(name, part, epoch), at_ms);
+                self.state.request_discard(node, volume.copy(name, part, epoch), at_ms);
             }
         }
     }
 
-    /// Changes a part, and gives up the copies that it no longer names.
+    /// Modifies a part, and schedules the deletion of the copies that it no longer references.
     pub(super) fn change_part(
         &mut self,
         name: &str,
@@ -211,37 +227,37 @@ impl Step<'_> {
         at_ms: u64,
         change: impl FnOnce(&mut Volume, &mut Part),
     ) {
-        let given_up = self.state.edit_volume(name, |volume| {
-            let mut kept = volume.parts.get(&part)?.clone();
-            let (before, epoch) = (kept.copies(), kept.epoch);
+        let dropped = self.state.edit_volume(name, |volume| {
+            let mut stored = volume.parts.get(&part)?.clone();
+            let (before, epoch) = (stored.copies(), stored.epoch);
             let ticket = |part: &Part| part.second.as_ref().map(|second| second.ticket);
-            let old_ticket = ticket(&kept);
-            change(volume, &mut kept);
-            if ticket(&kept) != old_ticket || kept.transfer.is_some() || kept.epoch != epoch {
-                // Moves, restores and takeovers know only one second copy. The planner starts again afterwards.
-                // A new ticket means that the data or the lease changed, so the replacement's state is outdated too.
-                kept.replacement = None;
+            let old_ticket = ticket(&stored);
+            change(volume, &mut stored);
+            if ticket(&stored) != old_ticket || stored.transfer.is_some() || stored.epoch != epoch {
+                // Moves, restores and takeovers support only one second copy, so the planner restarts the replacement
+                // afterwards. A new ticket means that the data or the lease changed, so the replacement's state is
+                // outdated too.
+                stored.replacement = None;
             }
-            let given_up = &before - &kept.copies();
-            volume.parts.insert(part, kept);
-            let named = |(node, epoch)| (node, volume.copy(name, part, epoch));
-            Some(given_up.into_iter().map(named).collect::<Vec<_>>())
+            let dropped = &before - &stored.copies();
+            volume.parts.insert(part, stored);
+            let to_copy = |(node, epoch)| (node, volume.copy(name, part, epoch));
+            Some(dropped.into_iter().map(to_copy).collect::<Vec<_>>())
         });
-        for (node, copy) in given_up.flatten().unwrap_or_default() {
+        for (node, copy) in dropped.flatten().unwrap_or_default() {
             if self.state.node(node).is_some() {
-                self.state.discard(node, copy, at_ms);
+                self.state.request_discard(node, copy, at_ms);
             }
         }
     }
 
-    /// A node that can copy data now.
-    pub(super) fn working_node(&self, id: NodeId) -> Result<&Node, Refusal> {
+    /// Returns the node if it is not down, and can therefore copy data.
+    pub(super) fn available_node(&self, id: NodeId) -> Result<&Node, ApplyError> {
         let node = self.existing_node(id)?;
-        match self.state.is_down(id) {
-            true => {
-                Err(Refusal::NotNow(format!("node {} is down; start its worker first", node.name)))
-            }
-            false => Ok(node),
+        if self.state.is_down(id) {
+            Err(ApplyError::NotNow(format!("node {} is down; start its worker first", node.name)))
+        } else {
+            Ok(node)
         }
     }
 
@@ -249,8 +265,8 @@ impl Step<'_> {
         self.state.edit_volume(name, |volume| volume.parts.get_mut(&part).map(edit));
     }
 
-    pub(super) fn existing_volume(&self, name: &str) -> Result<&Volume, Refusal> {
-        let missing = || Refusal::NotFound { kind: "volume".into(), id: name.to_owned() };
+    pub(super) fn existing_volume(&self, name: &str) -> Result<&Volume, ApplyError> {
+        let missing = || ApplyError::NotFound { kind: "volume".into(), id: name.to_owned() };
         self.state.volume(name).ok_or_else(missing)
     }
 
@@ -258,30 +274,36 @@ impl Step<'_> {
         &self,
         name: &str,
         part: PartName,
-    ) -> Result<(&Volume, &Part), Refusal> {
+    ) -> Result<(&Volume, &Part), ApplyError> {
         let volume = self.existing_volume(name)?;
-        let missing =
-            || Refusal::NotFound { kind: "part of a volume".into(), id: format!("{name}/{part}") };
+        let missing = || ApplyError::NotFound {
+            kind: "part of a volume".into(),
+            id: format!("{name}/{part}"),
+        };
         Ok((volume, volume.parts.get(&part).ok_or_else(missing)?))
     }
 
-    /// What services ask of volumes that somebody made for one purpose.
-    pub(super) fn check_volumes(&self, id: ServiceId, spec: &ServiceSpec) -> Result<(), Refusal> {
-        for (place, mount) in spec.task.container.mounts.iter().enumerate() {
+    /// Checks that the spec's mounts are compatible with each volume's `per` setting.
+    pub(super) fn check_volumes(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+    ) -> Result<(), ApplyError> {
+        for (index, mount) in spec.task.container.mounts.iter().enumerate() {
             let MountKind::Volume { name } = &mount.kind else { continue };
             let Some(volume) = self.state.volume(name) else { continue };
             let invalid = |problem: String| {
-                let field = format!("mounts[{place}].source");
-                Err(Refusal::Invalid(Invalid { field, problem }))
+                let field = format!("mounts[{index}].source");
+                Err(ApplyError::Invalid(ValidationError { field, problem }))
             };
             match volume.spec.per {
-                Some(Per::All) if spec.mode.is_global() => {
+                Some(PartScope::All) if spec.mode.is_global() => {
                     return invalid(format!(
                         "volume `{name}` is on one node, and a global service runs on all; use a volume with \
                          per=node"
                     ));
                 }
-                Some(Per::Slot) => {
+                Some(PartScope::Slot) => {
                     let owner = self.state.data_owner(id).map(|service| service.id);
                     let mut users = self.state.users_of_volume(name);
                     let other = users.find(|user| user.id != id && Some(user.id) != owner);
@@ -293,33 +315,36 @@ impl Step<'_> {
                         ));
                     }
                 }
-                None | Some(Per::Node | Per::All) => {}
+                None | Some(PartScope::Node | PartScope::All) => {}
             }
         }
         Ok(())
     }
 }
 
-fn refuse_if_used(name: &str, users: Vec<String>) -> Result<(), Refusal> {
-    match users.is_empty() {
-        true => Ok(()),
-        false => Err(Refusal::VolumeInUse { name: name.to_owned(), by: users.join(", ") }),
+fn refuse_if_used(name: &str, users: Vec<String>) -> Result<(), ApplyError> {
+    if users.is_empty() {
+        Ok(())
+    } else {
+        Err(ApplyError::VolumeInUse { name: name.to_owned(), by: users.join(", ") })
     }
 }
 
 impl State {
-    /// Services that are not removed, also those that an update that fails would bring back.
+    /// Returns the services that use the volume now, or would use it after the rollback of a running update. Removed
+    /// services are excluded.
     pub fn users_of_volume<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Service> {
         self.services_with_volume(name).filter(move |service| {
             let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
-            let used = [Some(service.revision), rollout.map(|rollout| rollout.from)];
-            let mut specs = used.into_iter().flatten().filter_map(|one| service.task_spec(one));
+            let revisions = [Some(service.revision), rollout.map(|rollout| rollout.from)];
+            let mut specs =
+                revisions.into_iter().flatten().filter_map(|revision| service.task_spec(revision));
             !service.removed && specs.any(|spec: &Arc<_>| spec.volumes().any(|used| used == name))
         })
     }
 
-    /// Services have it as releases before volumes were objects made it.
-    pub fn is_plain_volume(&self, name: &str) -> bool {
+    /// Returns whether this is a volume without a volume object, as earlier releases created them.
+    pub fn is_legacy_volume(&self, name: &str) -> bool {
         self.volume(name).is_none()
             && (self.has_plain_data(name) || self.users_of_volume(name).next().is_some())
     }

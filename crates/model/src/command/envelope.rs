@@ -23,7 +23,7 @@ impl From<Command> for Envelope {
 }
 
 impl Command {
-    /// When it was proposed. None: it does not say.
+    /// Returns the time at which the command was proposed, or `None` if the command has no timestamp.
     pub fn at_ms(&self) -> Option<u64> {
         match self {
             Command::WriteService(write) => Some(write.at_ms),

@@ -1,13 +1,13 @@
-//! What `apply` returns.
+//! The results of `apply`.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId};
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
-/// What `apply` returns for an accepted command.
+/// The result of an accepted command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum ApplyReply {
     Done,
     /// Id and version of the object that was written.
     Service {
@@ -18,16 +18,16 @@ pub enum Reply {
         id: NodeId,
         version: u64,
     },
-    /// How many steps of a plan, or reports, were taken and how many refused as stale.
+    /// The number of plan steps or reports that were accepted (`taken`), and the number that were refused as stale.
     Counted {
         taken: u32,
         refused: u32,
     },
 }
 
-/// Why `apply` refused a command. Nothing was changed.
+/// The reason why `apply` refused a command. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum ApplyError {
     #[error("this cluster has no such {kind}: `{id}`")]
     NotFound { kind: String, id: String },
     #[error("{kind} name `{name}` is already taken")]
@@ -38,6 +38,7 @@ pub enum Refusal {
     PortTaken { port: u16, service: String },
     #[error("no free port is left in 30000-32767")]
     NoFreePort,
+    /// An optimistic concurrency conflict.
     #[error(
         "the {kind} changed since it was read (version {read}, now {current}); read it again and \
          repeat the change"
@@ -46,15 +47,17 @@ pub enum Refusal {
     #[error("field `{field}` cannot be changed after creation")]
     Immutable { field: String },
     #[error("{0}")]
-    Invalid(Invalid),
+    Invalid(ValidationError),
     #[error("node `{name}` is ready; drain or stop it first, or force its removal")]
     NodeReady { name: String },
+    /// A precondition is not met in the current state.
     #[error("{0}")]
     NotNow(String),
     #[error("the cluster is already bootstrapped")]
     AlreadyBootstrapped,
     #[error("the cluster is not bootstrapped")]
     NotBootstrapped,
+    /// A precondition of a CA rotation is not met.
     #[error("{0}")]
     CaNotNow(String),
     #[error("network `{name}` is used by {by}")]

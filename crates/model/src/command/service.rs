@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Command;
 use crate::id::{ServiceId, TaskId};
-use crate::ingress::Routing;
-use crate::queue::Dependency;
-use crate::secrets::{Content, FileKind};
+use crate::ingress::RoutingSpec;
+use crate::queue::ServiceDependency;
+use crate::secrets::{FileContent, FileKind};
 use crate::spec::ServiceSpec;
 use crate::volume::VolumeSpec;
 
@@ -22,10 +22,10 @@ pub struct ServiceWrite {
     /// New versions of the service's secrets and configs. A queued change cannot have any.
     pub contents: Vec<NewContent>,
     /// `None` leaves the routes unchanged.
-    pub routing: Option<Routing>,
+    pub routing: Option<RoutingSpec>,
     /// Queues the change until these dependencies are met, and replaces an earlier queued change of the service. `None`
     /// applies it at once.
-    pub after: Option<Vec<Dependency>>,
+    pub after: Option<Vec<ServiceDependency>>,
     pub at_ms: u64,
 }
 
@@ -74,7 +74,7 @@ pub struct NewVolume {
 pub struct NewContent {
     pub kind: FileKind,
     pub name: String,
-    pub content: Content,
+    pub content: FileContent,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +101,7 @@ pub enum ServiceChange {
 }
 
 impl ServiceChange {
-    /// Of the service as it is afterwards.
+    /// Returns the id that the service has after the change.
     pub fn id(&self) -> ServiceId {
         let (Self::Create { id, .. } | Self::Update { id, .. } | Self::Replace { id, .. }) = self;
         *id

@@ -1,87 +1,86 @@
-//! What is less than what: numbers and versions, nothing else.
+//! Ordering of constraint values. Only numbers and versions are ordered.
 
 use std::cmp::Ordering;
 
-/// Numbers compare as numbers; what is not a number on both sides compares as versions. None when
-/// one side is neither.
+/// Compares two values as numbers if both are numbers, and otherwise as versions. Returns `None` if that fails too.
 pub(super) fn compare(left: &str, right: &str) -> Option<Ordering> {
-    if let (Some(left), Some(right)) = (number(left), number(right)) {
+    if let (Some(left), Some(right)) = (parse_number(left), parse_number(right)) {
         return left.partial_cmp(&right);
     }
-    Some(Version::read(left)?.cmp(&Version::read(right)?))
+    Some(ParsedVersion::parse(left)?.cmp(&ParsedVersion::parse(right)?))
 }
 
-/// Whether a text can be compared with anything.
-pub(super) fn comparable(text: &str) -> bool {
-    number(text).is_some() || Version::read(text).is_some()
+/// Returns whether `text` is a number or a version.
+pub(super) fn is_comparable(text: &str) -> bool {
+    parse_number(text).is_some() || ParsedVersion::parse(text).is_some()
 }
 
-/// Digits with an optional sign and fraction; no exponent, no infinity.
-fn number(text: &str) -> Option<f64> {
+/// Parses digits with an optional sign and fraction. Exponents and infinity are not accepted.
+fn parse_number(text: &str) -> Option<f64> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
-    let good = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    if good(whole) && good(fraction) { text.parse().ok() } else { None }
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    if is_digits(whole) && is_digits(fraction) { text.parse().ok() } else { None }
 }
 
-/// Dotted numbers with an optional leading `v` and an optional `-pre`, which comes before the
-/// version without it.
+/// A version of dotted numbers with an optional leading `v` and an optional pre-release suffix. A pre-release sorts
+/// before its release.
 #[derive(Debug, PartialEq, Eq)]
-struct Version<'a> {
+struct ParsedVersion<'a> {
     numbers: Vec<u64>,
     pre: Option<&'a str>,
 }
 
-impl<'a> Version<'a> {
-    fn read(text: &'a str) -> Option<Self> {
+impl<'a> ParsedVersion<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
         let text = text.strip_prefix(['v', 'V']).unwrap_or(text);
         let (numbers, pre) = match text.split_once('-') {
             Some((numbers, pre)) => (numbers, Some(pre)),
             None => (text, None),
         };
-        let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '+' | '_');
-        if pre.is_some_and(|pre| pre.is_empty() || !pre.chars().all(good)) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '+' | '_');
+        if pre.is_some_and(|pre| pre.is_empty() || !pre.chars().all(is_allowed)) {
             return None;
         }
-        let mut read = Vec::new();
+        let mut components = Vec::new();
         for part in numbers.split('.') {
             if part.is_empty() || !part.bytes().all(|byte| byte.is_ascii_digit()) {
                 return None;
             }
-            read.push(part.parse().ok()?);
+            components.push(part.parse().ok()?);
         }
-        // 1.2 is 1.2.0.
-        while read.len() > 1 && read.last() == Some(&0) {
-            read.pop();
+        // Trailing zeros are dropped, so that 1.2 equals 1.2.0.
+        while components.len() > 1 && components.last() == Some(&0) {
+            components.pop();
         }
-        Some(Self { numbers: read, pre })
+        Some(Self { numbers: components, pre })
     }
 }
 
-impl Ord for Version<'_> {
+impl Ord for ParsedVersion<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         self.numbers.cmp(&other.numbers).then_with(|| match (self.pre, other.pre) {
             (None, None) => Ordering::Equal,
             (None, Some(_)) => Ordering::Greater,
             (Some(_), None) => Ordering::Less,
-            (Some(one), Some(two)) => compare_pre(one, two),
+            (Some(left), Some(right)) => compare_prerelease(left, right),
         })
     }
 }
 
-impl PartialOrd for Version<'_> {
+impl PartialOrd for ParsedVersion<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-/// As semantic versions do it: part by part, numbers before words.
-fn compare_pre(one: &str, two: &str) -> Ordering {
+/// Compares pre-release suffixes as semantic versioning does: component by component, with numbers before words.
+fn compare_prerelease(left: &str, right: &str) -> Ordering {
     let part = |text: &str| match text.parse::<u64>() {
         Ok(number) => (0, number, String::new()),
         Err(_) => (1, 0, text.to_owned()),
     };
-    one.split('.').map(part).cmp(two.split('.').map(part))
+    left.split('.').map(part).cmp(right.split('.').map(part))
 }
 
 #[cfg(test)]
@@ -89,20 +88,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_compare_as_numbers_and_the_rest_as_versions() {
-        let is = |left, order, right| assert_eq!(compare(left, right), order, "{left} {right}");
-        is("9", Some(Ordering::Less), "10");
-        is("-1", Some(Ordering::Less), "0.5");
-        is("1.9", Some(Ordering::Greater), "1.10");
-        is("v1.9", Some(Ordering::Less), "1.10");
-        is("1.9.0", Some(Ordering::Less), "1.10.0");
-        is("1.2", Some(Ordering::Equal), "1.2.0");
-        is("5.15.0-91-generic", Some(Ordering::Less), "5.15.0");
-        is("5.15.0-91-generic", Some(Ordering::Greater), "5.4.0");
-        is("1.0.0-rc.2", Some(Ordering::Less), "1.0.0-rc.10");
-        is("ssd", None, "1");
-        is("", None, "1");
-        is("1..2", None, "1");
-        is("inf", None, "1");
+    fn values_compare_as_numbers_or_else_as_versions() {
+        let assert_order =
+            |left, order, right| assert_eq!(compare(left, right), order, "{left} {right}");
+        assert_order("9", Some(Ordering::Less), "10");
+        assert_order("-1", Some(Ordering::Less), "0.5");
+        assert_order("1.9", Some(Ordering::Greater), "1.10");
+        assert_order("v1.9", Some(Ordering::Less), "1.10");
+        assert_order("1.9.0", Some(Ordering::Less), "1.10.0");
+        assert_order("1.2", Some(Ordering::Equal), "1.2.0");
+        assert_order("5.15.0-91-generic", Some(Ordering::Less), "5.15.0");
+        assert_order("5.15.0-91-generic", Some(Ordering::Greater), "5.4.0");
+        assert_order("1.0.0-rc.2", Some(Ordering::Less), "1.0.0-rc.10");
+        assert_order("ssd", None, "1");
+        assert_order("", None, "1");
+        assert_order("1..2", None, "1");
+        assert_order("inf", None, "1");
     }
 }

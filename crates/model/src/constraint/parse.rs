@@ -1,18 +1,18 @@
-//! Constraints as text: a bounded parser, and a printer whose text parses back.
+//! The syntax of constraints: a parser with bounded input, and a formatter whose output parses back.
 
 use std::fmt;
 use std::str::FromStr;
 
-use super::{Constraint, Key, Rule, order};
+use super::{Constraint, ConstraintKey, ConstraintRule, order};
 
-/// Longest text of a constraint.
-pub const CHARACTERS_MAX: usize = 1024;
-/// Values in one list.
-pub const VALUES_MAX: usize = 64;
+/// Maximum length of a constraint, in characters.
+pub const MAX_CONSTRAINT_CHARS: usize = 1024;
+/// Maximum number of values in one list.
+pub const MAX_LIST_VALUES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseConstraintError {
-    #[error("is {0} characters long, at most {CHARACTERS_MAX} are allowed")]
+    #[error("is {0} characters long, at most {MAX_CONSTRAINT_CHARS} are allowed")]
     TooLong(usize),
     #[error(
         "`{0}` has no operator: write KEY==VALUE or KEY!=VALUE, or use <, <=, >, >=, in (A, B), \
@@ -24,22 +24,22 @@ pub enum ParseConstraintError {
     #[error(
         "`{0}` has text after the operator, which takes no value; write node.labels.gpu exists"
     )]
-    Surplus(String),
+    TrailingText(String),
     #[error(
-        "`{0}` is no list: write one to {VALUES_MAX} values in parentheses, with commas between \
+        "`{0}` is no list: write one to {MAX_LIST_VALUES} values in parentheses, with commas between \
          them; for example node.labels.zone in (a, b)"
     )]
-    List(String),
+    InvalidList(String),
     #[error(
-        "`{0}` has {1} values in its list, at most {VALUES_MAX} are allowed; split it or give the \
+        "`{0}` has {1} values in its list, at most {MAX_LIST_VALUES} are allowed; split it or give the \
          nodes a label in common"
     )]
-    TooMany(String, usize),
+    TooManyValues(String, usize),
     #[error(
         "`{0}` compares with what is neither a number nor a version; write for example \
          node.labels.disks>=4 or engine.labels.kernel>=5.15.0"
     )]
-    Unordered(String),
+    NotComparable(String),
     #[error(
         "`{0}` is not a key: use node.id, node.hostname, node.ip, node.role, node.platform.os, \
          node.platform.arch, node.labels.NAME or engine.labels.NAME"
@@ -47,8 +47,8 @@ pub enum ParseConstraintError {
     UnknownKey(String),
 }
 
-/// User text for an error: one line, bounded as it is shown.
-fn shown(text: &str) -> String {
+/// Escapes and truncates user input, so that it fits on one line of an error message.
+fn escape_for_error(text: &str) -> String {
     let mut escaped = text.chars().flat_map(char::escape_debug);
     let mut short: String = escaped.by_ref().take(120).collect();
     if escaped.next().is_some() {
@@ -57,7 +57,7 @@ fn shown(text: &str) -> String {
     short
 }
 
-/// No key has these, so the first of them ends it.
+/// Returns whether `c` terminates a key. Keys never contain these characters.
 fn ends_key(c: char) -> bool {
     c.is_whitespace() || matches!(c, '=' | '!' | '<' | '>')
 }
@@ -67,120 +67,124 @@ impl FromStr for Constraint {
 
     fn from_str(text: &str) -> Result<Self, ParseConstraintError> {
         let length = text.chars().count();
-        if length > CHARACTERS_MAX {
+        if length > MAX_CONSTRAINT_CHARS {
             return Err(ParseConstraintError::TooLong(length));
         }
         let trimmed = text.trim();
         let (key, rest) = trimmed.split_at(trimmed.find(ends_key).unwrap_or(trimmed.len()));
-        let rule = rule(text, rest.trim_start())?;
+        let rule = parse_rule(text, rest.trim_start())?;
         Ok(Self { key: key.parse()?, rule })
     }
 }
 
-/// An operator of signs, the rule it makes, and whether it is an order.
-type Sign = (&'static str, fn(String) -> Rule, bool);
+/// An operator's symbol, the constructor of its rule, and whether it is an ordering comparison.
+type SymbolOperator = (&'static str, fn(String) -> ConstraintRule, bool);
 
-fn rule(text: &str, rest: &str) -> Result<Rule, ParseConstraintError> {
-    let signs: [Sign; 6] = [
-        ("==", Rule::Equal, false),
-        ("!=", Rule::NotEqual, false),
-        ("<=", Rule::AtMost, true),
-        (">=", Rule::AtLeast, true),
-        ("<", Rule::Less, true),
-        (">", Rule::Greater, true),
+fn parse_rule(text: &str, rest: &str) -> Result<ConstraintRule, ParseConstraintError> {
+    let operators: [SymbolOperator; 6] = [
+        ("==", ConstraintRule::Equal, false),
+        ("!=", ConstraintRule::NotEqual, false),
+        ("<=", ConstraintRule::AtMost, true),
+        (">=", ConstraintRule::AtLeast, true),
+        ("<", ConstraintRule::Less, true),
+        (">", ConstraintRule::Greater, true),
     ];
-    for (sign, make, ordered) in signs {
-        let Some(value) = rest.strip_prefix(sign) else { continue };
+    for (symbol, to_rule, is_ordering) in operators {
+        let Some(value) = rest.strip_prefix(symbol) else { continue };
         let value = value.trim();
         if value.is_empty() {
-            return Err(ParseConstraintError::NoValue(shown(text)));
+            return Err(ParseConstraintError::NoValue(escape_for_error(text)));
         }
-        if ordered && !order::comparable(value) {
-            return Err(ParseConstraintError::Unordered(shown(text)));
+        if is_ordering && !order::is_comparable(value) {
+            return Err(ParseConstraintError::NotComparable(escape_for_error(text)));
         }
-        return Ok(make(value.to_owned()));
+        return Ok(to_rule(value.to_owned()));
     }
     let (negated, word) = match rest.strip_prefix('!') {
         Some(word) => (true, word.trim_start()),
-        None => match after_word(rest, "not") {
+        None => match strip_keyword(rest, "not") {
             Some(word) => (true, word.trim_start()),
             None => (false, rest),
         },
     };
-    if let Some(after) = after_word(word, "exists") {
+    if let Some(after) = strip_keyword(word, "exists") {
         if !after.trim().is_empty() {
-            return Err(ParseConstraintError::Surplus(shown(text)));
+            return Err(ParseConstraintError::TrailingText(escape_for_error(text)));
         }
-        return Ok(if negated { Rule::NotExists } else { Rule::Exists });
+        return Ok(if negated { ConstraintRule::NotExists } else { ConstraintRule::Exists });
     }
-    if let Some(after) = after_word(word, "in") {
+    if let Some(after) = strip_keyword(word, "in") {
         let values = list(text, after.trim())?;
-        return Ok(if negated { Rule::NotIn(values) } else { Rule::In(values) });
+        return Ok(if negated {
+            ConstraintRule::NotIn(values)
+        } else {
+            ConstraintRule::In(values)
+        });
     }
-    Err(ParseConstraintError::NoOperator(shown(text)))
+    Err(ParseConstraintError::NoOperator(escape_for_error(text)))
 }
 
-/// What follows a word that ends there.
-fn after_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
+/// Returns the rest of `text` if it starts with `word` as a whole word.
+fn strip_keyword<'a>(text: &'a str, word: &str) -> Option<&'a str> {
     let rest = text.strip_prefix(word)?;
     (rest.is_empty() || rest.starts_with(|c: char| c.is_whitespace() || c == '(')).then_some(rest)
 }
 
 fn list(text: &str, list: &str) -> Result<Vec<String>, ParseConstraintError> {
-    let refused = || ParseConstraintError::List(shown(text));
+    let invalid = || ParseConstraintError::InvalidList(escape_for_error(text));
     let inner =
-        list.strip_prefix('(').and_then(|list| list.strip_suffix(')')).ok_or_else(refused)?;
+        list.strip_prefix('(').and_then(|list| list.strip_suffix(')')).ok_or_else(invalid)?;
     let values: Vec<&str> = inner.split(',').map(str::trim).collect();
-    if values.len() > VALUES_MAX {
-        return Err(ParseConstraintError::TooMany(shown(text), values.len()));
+    if values.len() > MAX_LIST_VALUES {
+        return Err(ParseConstraintError::TooManyValues(escape_for_error(text), values.len()));
     }
     if values.iter().any(|value| value.is_empty() || value.contains(['(', ')'])) {
-        return Err(refused());
+        return Err(invalid());
     }
     Ok(values.into_iter().map(str::to_owned).collect())
 }
 
-impl FromStr for Key {
+impl FromStr for ConstraintKey {
     type Err = ParseConstraintError;
 
     fn from_str(text: &str) -> Result<Self, ParseConstraintError> {
         let label = |prefix: &str| {
             text.strip_prefix(prefix)
-                .filter(|name| !name.is_empty() && name.len() <= CHARACTERS_MAX)
+                .filter(|name| !name.is_empty() && name.len() <= MAX_CONSTRAINT_CHARS)
                 .filter(|name| !name.contains(ends_key))
                 .map(str::to_owned)
         };
         Ok(match text {
-            "node.id" => Key::NodeId,
-            "node.hostname" => Key::NodeHostname,
-            "node.ip" => Key::NodeIp,
-            "node.role" => Key::NodeRole,
-            "node.platform.os" => Key::PlatformOs,
-            "node.platform.arch" => Key::PlatformArch,
+            "node.id" => ConstraintKey::NodeId,
+            "node.hostname" => ConstraintKey::NodeHostname,
+            "node.ip" => ConstraintKey::NodeIp,
+            "node.role" => ConstraintKey::NodeRole,
+            "node.platform.os" => ConstraintKey::PlatformOs,
+            "node.platform.arch" => ConstraintKey::PlatformArch,
             _ => {
                 if let Some(name) = label("node.labels.") {
-                    Key::NodeLabel(name)
+                    ConstraintKey::NodeLabel(name)
                 } else if let Some(name) = label("engine.labels.") {
-                    Key::EngineLabel(name)
+                    ConstraintKey::EngineLabel(name)
                 } else {
-                    return Err(ParseConstraintError::UnknownKey(shown(text)));
+                    return Err(ParseConstraintError::UnknownKey(escape_for_error(text)));
                 }
             }
         })
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ConstraintKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Key::NodeId => f.write_str("node.id"),
-            Key::NodeHostname => f.write_str("node.hostname"),
-            Key::NodeIp => f.write_str("node.ip"),
-            Key::NodeRole | Key::MachineRole => f.write_str("node.role"),
-            Key::PlatformOs => f.write_str("node.platform.os"),
-            Key::PlatformArch => f.write_str("node.platform.arch"),
-            Key::NodeLabel(name) => write!(f, "node.labels.{name}"),
-            Key::EngineLabel(name) => write!(f, "engine.labels.{name}"),
+            ConstraintKey::NodeId => f.write_str("node.id"),
+            ConstraintKey::NodeHostname => f.write_str("node.hostname"),
+            ConstraintKey::NodeIp => f.write_str("node.ip"),
+            ConstraintKey::NodeRole | ConstraintKey::MachineRole => f.write_str("node.role"),
+            ConstraintKey::PlatformOs => f.write_str("node.platform.os"),
+            ConstraintKey::PlatformArch => f.write_str("node.platform.arch"),
+            ConstraintKey::NodeLabel(name) => write!(f, "node.labels.{name}"),
+            ConstraintKey::EngineLabel(name) => write!(f, "engine.labels.{name}"),
         }
     }
 }
@@ -189,16 +193,16 @@ impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = &self.key;
         match &self.rule {
-            Rule::Equal(value) => write!(f, "{key}=={value}"),
-            Rule::NotEqual(value) => write!(f, "{key}!={value}"),
-            Rule::Less(value) => write!(f, "{key}<{value}"),
-            Rule::AtMost(value) => write!(f, "{key}<={value}"),
-            Rule::Greater(value) => write!(f, "{key}>{value}"),
-            Rule::AtLeast(value) => write!(f, "{key}>={value}"),
-            Rule::In(values) => write!(f, "{key} in ({})", values.join(", ")),
-            Rule::NotIn(values) => write!(f, "{key} !in ({})", values.join(", ")),
-            Rule::Exists => write!(f, "{key} exists"),
-            Rule::NotExists => write!(f, "{key} !exists"),
+            ConstraintRule::Equal(value) => write!(f, "{key}=={value}"),
+            ConstraintRule::NotEqual(value) => write!(f, "{key}!={value}"),
+            ConstraintRule::Less(value) => write!(f, "{key}<{value}"),
+            ConstraintRule::AtMost(value) => write!(f, "{key}<={value}"),
+            ConstraintRule::Greater(value) => write!(f, "{key}>{value}"),
+            ConstraintRule::AtLeast(value) => write!(f, "{key}>={value}"),
+            ConstraintRule::In(values) => write!(f, "{key} in ({})", values.join(", ")),
+            ConstraintRule::NotIn(values) => write!(f, "{key} !in ({})", values.join(", ")),
+            ConstraintRule::Exists => write!(f, "{key} exists"),
+            ConstraintRule::NotExists => write!(f, "{key} !exists"),
         }
     }
 }

@@ -29,18 +29,18 @@ fn parse(text: &str) -> Constraint {
 }
 
 #[test]
-fn swarm_strings_parse_and_print_back() {
+fn swarm_constraints_round_trip() {
     for text in ["node.labels.rack==a", "node.hostname!=worker-1", "node.role==worker"] {
         assert_eq!(parse(text).to_string(), text);
     }
     assert_eq!(parse("node.labels.rack == a").to_string(), "node.labels.rack==a");
-    assert_eq!(parse("node.labels.x==a!=b").rule, Rule::Equal("a!=b".into()));
+    assert_eq!(parse("node.labels.x==a!=b").rule, ConstraintRule::Equal("a!=b".into()));
 }
 
 #[test]
-fn operators_mean_what_they_say() {
+fn operators_evaluate_as_documented() {
     let node = node(&[("rack", "A"), ("disks", "12"), ("kernel", "v5.15.0"), ("empty", "")]);
-    for (text, holds) in [
+    for (text, expected) in [
         ("node.labels.rack==a", true),
         ("node.labels.rack!=a", false),
         ("node.labels.none==a", false),
@@ -65,12 +65,12 @@ fn operators_mean_what_they_say() {
         ("node.ip exists", true),
         ("node.platform.os exists", false),
     ] {
-        assert_eq!(parse(text).holds(&node), holds, "{text}");
+        assert_eq!(parse(text).matches_node(&node), expected, "{text}");
     }
 }
 
 #[test]
-fn errors_name_the_mend() {
+fn parse_errors_suggest_a_fix() {
     let error = |t: &str| t.parse::<Constraint>().expect_err(t).to_string();
     assert!(error("node.role").contains("no operator"));
     assert!(error("node.labels.a=b").contains("KEY==VALUE"));
@@ -91,7 +91,7 @@ fn errors_name_the_mend() {
 }
 
 #[test]
-fn addresses_match_blocks() {
+fn ip_addresses_match_cidr_blocks() {
     assert!(ip_matches("10.1.2.3", "10.1.0.0/16"));
     assert!(!ip_matches("10.2.2.3", "10.1.0.0/16"));
     assert!(ip_matches("10.2.2.3", "0.0.0.0/0"));
@@ -99,48 +99,48 @@ fn addresses_match_blocks() {
     assert!(!ip_matches("", "10.2.2.3"));
 }
 
-fn key() -> impl Strategy<Value = Key> {
+fn key() -> impl Strategy<Value = ConstraintKey> {
     prop_oneof![
-        Just(Key::NodeId),
-        Just(Key::NodeIp),
-        Just(Key::NodeRole),
-        "[a-z./(),-]{1,12}".prop_map(Key::NodeLabel),
-        "in|exists|not|[a-zA-Z0-9_.]{1,12}".prop_map(Key::EngineLabel),
+        Just(ConstraintKey::NodeId),
+        Just(ConstraintKey::NodeIp),
+        Just(ConstraintKey::NodeRole),
+        "[a-z./(),-]{1,12}".prop_map(ConstraintKey::NodeLabel),
+        "in|exists|not|[a-zA-Z0-9_.]{1,12}".prop_map(ConstraintKey::EngineLabel),
     ]
 }
 
-fn rule() -> impl Strategy<Value = Rule> {
+fn rule() -> impl Strategy<Value = ConstraintRule> {
     let value = || "[!-~]([ -~]{0,10}[!-~])?";
     let ordered = || "v?[0-9]{1,3}(\\.[0-9]{1,3}){0,2}(-rc\\.[0-9])?";
     let list = || prop::collection::vec("[a-z0-9=!<>./]{1,6}", 1..5);
     prop_oneof![
-        value().prop_map(Rule::Equal),
-        value().prop_map(Rule::NotEqual),
-        ordered().prop_map(Rule::Less),
-        ordered().prop_map(Rule::AtMost),
-        ordered().prop_map(Rule::Greater),
-        ordered().prop_map(Rule::AtLeast),
-        list().prop_map(Rule::In),
-        list().prop_map(Rule::NotIn),
-        Just(Rule::Exists),
-        Just(Rule::NotExists),
+        value().prop_map(ConstraintRule::Equal),
+        value().prop_map(ConstraintRule::NotEqual),
+        ordered().prop_map(ConstraintRule::Less),
+        ordered().prop_map(ConstraintRule::AtMost),
+        ordered().prop_map(ConstraintRule::Greater),
+        ordered().prop_map(ConstraintRule::AtLeast),
+        list().prop_map(ConstraintRule::In),
+        list().prop_map(ConstraintRule::NotIn),
+        Just(ConstraintRule::Exists),
+        Just(ConstraintRule::NotExists),
     ]
 }
 
 proptest! {
     #[test]
-    fn what_is_printed_parses_back((key, rule) in (key(), rule())) {
+    fn formatted_constraint_parses_back((key, rule) in (key(), rule())) {
         let constraint = Constraint { key, rule };
         let text = constraint.to_string();
         prop_assert_eq!(text.parse::<Constraint>(), Ok(constraint), "{}", text);
     }
 
     #[test]
-    fn no_text_breaks_the_parser(text in "(node\\.labels\\.a)?[ -~\u{e9}]{0,40}") {
+    fn arbitrary_input_does_not_panic(text in "(node\\.labels\\.a)?[ -~\u{e9}]{0,40}") {
         if let Ok(constraint) = text.parse::<Constraint>() {
             let again = constraint.to_string().parse::<Constraint>();
             prop_assert_eq!(again, Ok(constraint.clone()));
-            constraint.holds(&node(&[("a", "1")]));
+            constraint.matches_node(&node(&[("a", "1")]));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The events that are kept: in order, bounded, and with repeats counted.
+//! The retained events: an ordered, bounded history in which repeats are counted.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -6,29 +6,29 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::{Cursor, Event, Happened, Kind, Repeats};
+use super::{Event, EventCursor, EventDetail, EventKind, EventRepeats};
 use crate::service::{JobOutcome, RolloutState};
 
-pub const KEPT_MS: u64 = 24 * 60 * 60 * 1000;
-pub const EVENTS_MAX: usize = 20_000;
-pub const BYTES_MAX: usize = 4 << 20;
-/// What an event counts for beside its texts.
-const BYTES_EACH: usize = 128;
-/// Workers, registries and CAs choose some of the texts.
-const TEXT_MAX: usize = 500;
-/// Repeats after these share one event.
-const ALONE_MAX: u32 = 3;
-/// After a longer pause the same is no repeat. It exceeds the longest delay of restarts.
-const REPEAT_WITHIN_MS: u64 = 10 * 60 * 1000;
-/// Nodes that an event of moved tasks names.
-const NODES_NAMED: usize = 3;
+pub const EVENT_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
+pub const MAX_EVENTS: usize = 20_000;
+pub const MAX_HISTORY_BYTES: usize = 4 << 20;
+/// The size that is charged for each event in addition to its strings.
+const EVENT_OVERHEAD_BYTES: usize = 128;
+/// Maximum length of an event's text. Some texts come from workers, registries and CAs.
+const MAX_TEXT_BYTES: usize = 500;
+/// Number of repeats that are kept as separate events. Further repeats are collapsed into one event.
+const MAX_SEPARATE_REPEATS: u32 = 3;
+/// Maximum gap between two events that count as repeats. It exceeds the longest restart back-off.
+const REPEAT_WINDOW_MS: u64 = 10 * 60 * 1000;
+/// Maximum number of destination nodes listed in an event about moved tasks.
+const MAX_LISTED_NODES: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredHistory", into = "StoredHistory")]
-pub struct History {
+pub struct EventHistory {
     stored: StoredHistory,
     // Derived from the events.
-    latest: OrdMap<Topic, Cursor>,
+    latest: OrdMap<EventTopic, EventCursor>,
     bytes: usize,
 }
 
@@ -36,19 +36,21 @@ pub struct History {
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredHistory {
     #[serde(with = "crate::format::rows")]
-    pub events: OrdMap<Cursor, Arc<Event>>,
+    pub events: OrdMap<EventCursor, Arc<Event>>,
     pub since_ms: u64,
-    pub forgotten: Cursor,
+    /// The cursor of the newest evicted event.
+    pub forgotten: EventCursor,
     pub leader_term: u64,
 }
 
-/// Events of which the latest matters: to count repeats, to find a cause, or to say nothing twice.
+/// A group of related events. The history indexes the latest event of each topic, to count repeats, find causes and
+/// avoid duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Topic {
-    /// By service. It stays first, see [`History::waiting`].
+pub enum EventTopic {
+    /// The pending tasks of a service. This variant must stay first; see [`EventHistory::waiting`].
     Waiting(String),
     Storm,
-    /// Why tasks may leave a node.
+    /// Node events that can cause tasks to leave the node.
     Node(String),
     /// Tasks of a service that leave a node.
     Leaving {
@@ -56,25 +58,25 @@ pub enum Topic {
         node: String,
         is_lost: bool,
     },
-    /// Counted when it repeats.
+    /// Events that are counted when they repeat.
     Repeating {
-        kind: Kind,
+        kind: EventKind,
         object: String,
         action: &'static str,
-        /// What else must be equal.
+        /// Further data that must be equal for two events to count as repeats.
         detail: String,
         user: String,
     },
 }
 
 impl Event {
-    fn topic(&self) -> Option<Topic> {
-        let leaving = |is_lost| Topic::Leaving {
+    fn topic(&self) -> Option<EventTopic> {
+        let leaving = |is_lost| EventTopic::Leaving {
             service: self.service.clone(),
             node: self.node.clone(),
             is_lost,
         };
-        let repeating = |detail| Topic::Repeating {
+        let repeating = |detail| EventTopic::Repeating {
             kind: self.kind,
             object: if self.service.is_empty() { &self.name } else { &self.service }.clone(),
             action: self.happened.action(),
@@ -82,56 +84,62 @@ impl Event {
             user: self.user.clone(),
         };
         Some(match &self.happened {
-            Happened::Waits { .. } | Happened::WaitEnded => Topic::Waiting(self.service.clone()),
-            Happened::Storm { .. } | Happened::StormEnded => Topic::Storm,
-            Happened::Down { .. } | Happened::Availability { .. } | Happened::Removed
-                if self.kind == Kind::Node =>
+            EventDetail::Waits { .. } | EventDetail::WaitEnded => {
+                EventTopic::Waiting(self.service.clone())
+            }
+            EventDetail::Storm { .. } | EventDetail::StormEnded => EventTopic::Storm,
+            EventDetail::Down { .. } | EventDetail::Availability { .. } | EventDetail::Removed
+                if self.kind == EventKind::Node =>
             {
-                Topic::Node(self.name.clone())
+                EventTopic::Node(self.name.clone())
             }
-            Happened::Lost { .. } => leaving(true),
-            Happened::Moved { .. } => leaving(false),
-            Happened::Failed { exit_code, .. } => repeating(format!("{exit_code:?}")),
-            Happened::NotIssued { .. } | Happened::Read | Happened::Exec | Happened::Copied => {
-                repeating(String::new())
-            }
-            _ if self.kind == Kind::Task => repeating(String::new()),
-            // What the cluster does by the minute or by the slot would push out all else.
+            EventDetail::Lost { .. } => leaving(true),
+            EventDetail::Moved { .. } => leaving(false),
+            EventDetail::Failed { exit_code, .. } => repeating(format!("{exit_code:?}")),
+            EventDetail::NotIssued { .. }
+            | EventDetail::Read
+            | EventDetail::Exec
+            | EventDetail::Copied => repeating(String::new()),
+            _ if self.kind == EventKind::Task => repeating(String::new()),
+            // The automatic events below occur every minute or for every slot. Without counting, they would evict all
+            // other events.
             _ if !self.user.is_empty() => return None,
-            Happened::JobEnded { outcome } if self.name != self.service => {
+            EventDetail::JobEnded { outcome } if self.name != self.service => {
                 repeating(format!("{outcome:?}"))
             }
-            Happened::Noted { text } if self.kind == Kind::Service => repeating(wording(text)),
-            Happened::Rollout { state: RolloutState::Running, to, why, .. } => {
-                repeating(format!("{to} {}", wording(why)))
+            EventDetail::Noted { text } if self.kind == EventKind::Service => {
+                repeating(letters_only(text))
+            }
+            EventDetail::Rollout { state: RolloutState::Running, to, why, .. } => {
+                repeating(format!("{to} {}", letters_only(why)))
             }
             _ => return None,
         })
     }
 
-    /// Since when it stands for events that were replaced by it.
-    pub fn stands_since_ms(&self) -> u64 {
-        let replacing = self.repeats.filter(|repeats| repeats.count > ALONE_MAX + 1);
-        replacing.map_or(self.at_ms, |repeats| repeats.first_at_ms)
+    /// Returns the start of the period that this event covers, including the repeats that were collapsed into it.
+    pub fn covers_since_ms(&self) -> u64 {
+        let collapsed = self.repeats.filter(|repeats| repeats.count > MAX_SEPARATE_REPEATS + 1);
+        collapsed.map_or(self.at_ms, |repeats| repeats.first_at_ms)
     }
 
-    fn bytes(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         let names = [&self.name, &self.service, &self.stack, &self.node, &self.user];
-        let others = match &self.happened {
-            Happened::Moved { to, .. } => to.iter().map(String::len).sum(),
-            Happened::DataMoved { to } => to.len(),
+        let detail_bytes = match &self.happened {
+            EventDetail::Moved { to, .. } => to.iter().map(String::len).sum(),
+            EventDetail::DataMoved { to } => to.len(),
             other => other.text().map_or(0, |text| text.len()),
         };
-        BYTES_EACH + names.iter().map(|name| name.len()).sum::<usize>() + others
+        EVENT_OVERHEAD_BYTES + names.iter().map(|name| name.len()).sum::<usize>() + detail_bytes
     }
 }
 
-/// A text without its numbers.
-fn wording(text: &str) -> String {
+/// Strips everything but letters, so that texts that differ only in numbers compare equal.
+fn letters_only(text: &str) -> String {
     text.chars().filter(char::is_ascii_alphabetic).collect()
 }
 
-impl Happened {
+impl EventDetail {
     fn text(&self) -> Option<Arc<str>> {
         self.clone().text_mut().cloned()
     }
@@ -150,19 +158,19 @@ impl Happened {
         }
     }
 
-    /// Adds the tasks of another event. False: the two do not add up.
-    fn add(&mut self, other: &Self) -> bool {
+    /// Adds the tasks of another event to this event. Returns `false` if the two cannot be merged.
+    fn merge(&mut self, other: &Self) -> bool {
         match (self, other) {
             (Self::Lost { tasks }, Self::Lost { tasks: more }) => *tasks += more,
             (
                 Self::Moved { tasks, why, to, to_more },
-                Self::Moved { tasks: more, why: also, to: nodes, .. },
-            ) if why == also => {
+                Self::Moved { tasks: more, why: other_why, to: nodes, .. },
+            ) if why == other_why => {
                 *tasks += more;
                 for node in nodes {
                     match to.contains(node) {
                         true => {}
-                        false if to.len() < NODES_NAMED => to.push(node.clone()),
+                        false if to.len() < MAX_LISTED_NODES => to.push(node.clone()),
                         false => *to_more = true,
                     }
                 }
@@ -173,117 +181,130 @@ impl Happened {
     }
 }
 
-impl History {
+impl EventHistory {
     pub(crate) fn since(since_ms: u64) -> Self {
         StoredHistory { since_ms, ..StoredHistory::default() }.into()
     }
 
-    /// Nothing that happened after this moment is missing.
+    /// Returns the time after which the history is complete.
     pub fn since_ms(&self) -> u64 {
         self.stored.since_ms
     }
 
-    /// The newest event that is no longer kept.
-    pub fn forgotten(&self) -> Cursor {
+    /// Returns the cursor of the newest evicted event.
+    pub fn last_evicted(&self) -> EventCursor {
         self.stored.forgotten
     }
 
-    /// Of the last leader that had an event, also if that is forgotten.
+    /// Returns the term of the last leader event, even if that event was evicted.
     pub fn leader_term(&self) -> u64 {
         self.stored.leader_term
     }
 
-    /// The newest event.
-    pub fn end(&self) -> Cursor {
+    /// Returns the cursor of the newest event.
+    pub fn end(&self) -> EventCursor {
         self.stored.events.get_max().map_or(self.stored.forgotten, |(cursor, _)| *cursor)
     }
 
-    pub fn after(&self, cursor: Cursor) -> impl DoubleEndedIterator<Item = (Cursor, &Event)> {
+    pub fn after(
+        &self,
+        cursor: EventCursor,
+    ) -> impl DoubleEndedIterator<Item = (EventCursor, &Event)> {
         let later = self.stored.events.range((Bound::Excluded(cursor), Bound::Unbounded));
         later.map(|(cursor, event)| (*cursor, &**event))
     }
 
-    pub fn latest(&self, topic: &Topic) -> Option<(Cursor, &Event)> {
+    pub fn latest(&self, topic: &EventTopic) -> Option<(EventCursor, &Event)> {
         let cursor = *self.latest.get(topic)?;
         Some((cursor, &**self.stored.events.get(&cursor)?))
     }
 
-    /// The end of the launch of a scheduled service that ended last.
+    /// Returns the event of the most recently finished job that a scheduled service launched.
     pub fn last_launch(&self, service: &str) -> Option<&Event> {
         let outcomes = [JobOutcome::Succeeded, JobOutcome::Failed, JobOutcome::TimedOut];
         let ends = outcomes.into_iter().filter_map(|outcome| {
-            let like = Event::new(0, Kind::Service, "", Happened::JobEnded { outcome });
-            self.latest(&Event { service: service.to_owned(), ..like }.topic()?)
+            let template = Event::new(0, EventKind::Service, "", EventDetail::JobEnded { outcome });
+            self.latest(&Event { service: service.to_owned(), ..template }.topic()?)
         });
         ends.max_by_key(|(cursor, _)| *cursor).map(|(_, event)| event)
     }
 
-    /// The waits that have begun and not ended.
+    /// Returns the latest event of each service whose tasks are still pending.
     pub fn waiting(&self) -> impl Iterator<Item = &Event> {
-        let topics = self.latest.keys().take_while(|topic| matches!(topic, Topic::Waiting(_)));
+        let topics = self.latest.keys().take_while(|topic| matches!(topic, EventTopic::Waiting(_)));
         let events = topics.filter_map(|topic| Some(self.latest(topic)?.1));
-        events.filter(|event| matches!(event.happened, Happened::Waits { .. }))
+        events.filter(|event| matches!(event.happened, EventDetail::Waits { .. }))
     }
 
-    /// A command whose answer was lost is applied twice, with few others between.
-    pub(crate) fn has_just_had(&self, event: &Event) -> bool {
-        self.after(Cursor::default()).rev().take(256).any(|(_, had)| {
-            had.at_ms == event.at_ms && *had == Event { repeats: had.repeats, ..event.clone() }
+    /// Returns whether the same event was recorded recently. A command whose response was lost is applied twice, with
+    /// few other commands in between.
+    pub(crate) fn has_recent_duplicate(&self, event: &Event) -> bool {
+        self.after(EventCursor::default()).rev().take(256).any(|(_, recent)| {
+            recent.at_ms == event.at_ms
+                && *recent == Event { repeats: recent.repeats, ..event.clone() }
         })
     }
 
     pub(crate) fn add(&mut self, index: u64, mut event: Event) {
-        if let Some(text) = event.happened.text_mut().filter(|text| text.len() > TEXT_MAX) {
-            let end = (0..=TEXT_MAX).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+        if let Some(text) = event.happened.text_mut().filter(|text| text.len() > MAX_TEXT_BYTES) {
+            let end = (0..=MAX_TEXT_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
             *text = format!("{}…", &text[..end]).into();
         }
-        if let Happened::Leads { term } = event.happened {
-            // The word of a deposed leader may reach the log through its successor.
+        if let EventDetail::Leads { term } = event.happened {
+            // A deposed leader's event may reach the log through its successor.
             if term <= self.stored.leader_term {
                 return;
             }
             self.stored.leader_term = term;
         }
         let end = self.end();
-        let mut cursor = if end.0 == index { Cursor(index, end.1 + 1) } else { Cursor(index, 0) };
+        let mut cursor =
+            if end.0 == index { EventCursor(index, end.1 + 1) } else { EventCursor(index, 0) };
         let topic = event.topic();
         let latest = topic.as_ref().and_then(|topic| self.latest(topic));
-        match (&topic, latest.map(|(at, latest)| (at, latest.clone()))) {
-            (Some(Topic::Repeating { .. }), Some((at, latest)))
-                if event.at_ms.abs_diff(latest.at_ms) <= REPEAT_WITHIN_MS =>
+        match (&topic, latest.map(|(previous, latest)| (previous, latest.clone()))) {
+            (Some(EventTopic::Repeating { .. }), Some((previous, latest)))
+                if event.at_ms.abs_diff(latest.at_ms) <= REPEAT_WINDOW_MS =>
             {
-                let first_at_ms = latest.repeats.map_or(latest.at_ms, |it| it.first_at_ms);
+                let first_at_ms =
+                    latest.repeats.map_or(latest.at_ms, |repeats| repeats.first_at_ms);
                 event.repeats =
-                    Some(Repeats { count: latest.count().saturating_add(1), first_at_ms });
-                // The new count gets a new cursor, so that those who follow see it.
-                if latest.count() > ALONE_MAX {
-                    self.remove(at);
+                    Some(EventRepeats { count: latest.count().saturating_add(1), first_at_ms });
+                // The updated count gets a new cursor, so that clients that follow the events receive it.
+                if latest.count() > MAX_SEPARATE_REPEATS {
+                    self.remove(previous);
                 }
             }
-            // Nobody has seen what the same command wrote.
-            (_, Some((at, mut latest))) => {
-                if at.0 == index && latest.happened.add(&event.happened) {
-                    self.remove(at);
-                    (cursor, event) = (at, latest);
+            // No client has seen an event that the same command wrote, so it can be merged in place.
+            (_, Some((previous, mut latest))) => {
+                if previous.0 == index && latest.happened.merge(&event.happened) {
+                    self.remove(previous);
+                    (cursor, event) = (previous, latest);
                 }
             }
             (_, None) => {}
         }
-        self.note(cursor, &event);
+        self.index_event(cursor, &event);
         self.stored.events.insert(cursor, Arc::new(event));
-        while self.stored.events.len() > EVENTS_MAX || self.bytes > BYTES_MAX {
-            self.forget_oldest();
+        while self.stored.events.len() > MAX_EVENTS || self.bytes > MAX_HISTORY_BYTES {
+            self.evict_oldest();
         }
     }
 
-    pub(crate) fn forget_old(&mut self, now_ms: u64) {
-        let is_old = |(_, event): (_, &Event)| event.at_ms.saturating_add(KEPT_MS) < now_ms;
-        while self.stored.events.get_min().is_some_and(|(at, event)| is_old((*at, &**event))) {
-            self.forget_oldest();
+    pub(crate) fn evict_expired(&mut self, now_ms: u64) {
+        let is_old =
+            |(_, event): (_, &Event)| event.at_ms.saturating_add(EVENT_RETENTION_MS) < now_ms;
+        while self
+            .stored
+            .events
+            .get_min()
+            .is_some_and(|(cursor, event)| is_old((*cursor, &**event)))
+        {
+            self.evict_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         let Some((cursor, oldest)) = self.stored.events.get_min() else { return };
         let (cursor, at_ms) = (*cursor, oldest.at_ms);
         self.stored.since_ms = self.stored.since_ms.max(at_ms);
@@ -291,30 +312,30 @@ impl History {
         self.remove(cursor);
     }
 
-    fn note(&mut self, cursor: Cursor, event: &Event) {
-        self.bytes += event.bytes();
+    fn index_event(&mut self, cursor: EventCursor, event: &Event) {
+        self.bytes += event.size_bytes();
         self.latest.extend(event.topic().map(|topic| (topic, cursor)));
     }
 
-    fn remove(&mut self, cursor: Cursor) {
+    fn remove(&mut self, cursor: EventCursor) {
         let Some(event) = self.stored.events.remove(&cursor) else { return };
-        self.bytes -= event.bytes();
+        self.bytes -= event.size_bytes();
         if let Some(topic) = event.topic().filter(|topic| self.latest.get(topic) == Some(&cursor)) {
             self.latest.remove(&topic);
         }
     }
 }
 
-impl From<StoredHistory> for History {
+impl From<StoredHistory> for EventHistory {
     fn from(stored: StoredHistory) -> Self {
         let mut history = Self { stored: stored.clone(), ..Self::default() };
-        stored.events.iter().for_each(|(cursor, event)| history.note(*cursor, event));
+        stored.events.iter().for_each(|(cursor, event)| history.index_event(*cursor, event));
         history
     }
 }
 
-impl From<History> for StoredHistory {
-    fn from(history: History) -> Self {
+impl From<EventHistory> for StoredHistory {
+    fn from(history: EventHistory) -> Self {
         history.stored
     }
 }

@@ -4,16 +4,16 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Change, StatusReport};
+use crate::command::{PlanStep, StatusReport};
 use crate::is_default;
-use crate::task::{Conditions, StatusReason, Task};
+use crate::task::{StatusConditions, StatusReason, Task};
 
 /// The fields that were added to tasks, plan steps and status reports after their positional layout was frozen.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct RowExtension {
     #[serde(skip_serializing_if = "is_default")]
-    conditions: Conditions,
+    conditions: StatusConditions,
 }
 
 pub(super) trait BulkRow: Clone {
@@ -24,12 +24,12 @@ pub(super) trait BulkRow: Clone {
 
 /// A stored row. Most rows have an empty extension, which takes one byte.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Extended<'a, T: Clone> {
+pub(super) struct ExtendedRow<'a, T: Clone> {
     row: Cow<'a, T>,
     extension_json: Option<String>,
 }
 
-impl<'a, T: BulkRow> Extended<'a, T> {
+impl<'a, T: BulkRow> ExtendedRow<'a, T> {
     pub(super) fn new(row: &'a T) -> serde_json::Result<Self> {
         let (row, extension) = row.split();
         let extension_json = (!is_default(&extension)).then(|| serde_json::to_string(&extension));
@@ -60,7 +60,7 @@ impl BulkRow for StatusReport {
         let mut row = Cow::Borrowed(self);
         let conditions = self.conditions.clone();
         if !is_default(&conditions) {
-            row.to_mut().conditions = Conditions::default();
+            row.to_mut().conditions = StatusConditions::default();
         }
         (row, RowExtension { conditions })
     }
@@ -70,17 +70,17 @@ impl BulkRow for StatusReport {
     }
 }
 
-impl BulkRow for Change {
+impl BulkRow for PlanStep {
     fn split(&self) -> (Cow<'_, Self>, RowExtension) {
         let conditions = match self {
-            Change::Explain { reason, .. } => StatusReason::Pending(*reason).into(),
-            _ => Conditions::default(),
+            PlanStep::Explain { reason, .. } => StatusReason::Pending(*reason).into(),
+            _ => StatusConditions::default(),
         };
         (Cow::Borrowed(self), RowExtension { conditions })
     }
 
     fn extend(&mut self, extension: RowExtension) {
-        if let (Change::Explain { reason, .. }, Some(StatusReason::Pending(stored))) =
+        if let (PlanStep::Explain { reason, .. }, Some(StatusReason::Pending(stored))) =
             (self, extension.conditions.reason)
         {
             *reason = stored;

@@ -4,7 +4,7 @@ use super::*;
 use crate::apply::{apply, apply_entry};
 use crate::command::NewTask;
 use crate::id::{ServiceId, TaskId};
-use crate::task::{Observed, PendingReason, Reason, StatusReason};
+use crate::task::{ObservedState, PendingReason, StatusReason, TaskReason};
 use crate::testing::{self, round_trip};
 
 fn encoded(state: &State) -> Vec<u8> {
@@ -18,10 +18,10 @@ fn service_and_plan(tasks: u32, reason: PendingReason, message: &str) -> (State,
     let mut state = State::default();
     let create = Command::create_service(ServiceId(1), Arc::new(testing::service("web", tasks)), 1);
     apply(&mut state, 1, &create).reply.unwrap();
-    let tasks = (1..=tasks).map(|slot| NewTask::new(slot, Reason::ScaleUp)).collect();
+    let tasks = (1..=tasks).map(|slot| NewTask::new(slot, TaskReason::ScaleUp)).collect();
     let changes = vec![
-        Change::CreateTasks { service: ServiceId(1), revision: 1, base: TaskId(1), tasks },
-        Change::Explain { task: TaskId(1), reason, message: message.into() },
+        PlanStep::CreateTasks { service: ServiceId(1), revision: 1, base: TaskId(1), tasks },
+        PlanStep::Explain { task: TaskId(1), reason, message: message.into() },
     ];
     (state, Command::Plan { at_ms: 2, changes })
 }
@@ -46,7 +46,7 @@ fn formats_of_0_3_0_are_written_until_the_version_is_raised() {
 }
 
 #[test]
-fn conditions_are_stored_whatever_the_message_is() {
+fn conditions_are_stored_independently_of_the_message() {
     let (mut state, plan) = service_and_plan(20_000, PendingReason::Volume, "any text");
     replicate(&mut state, 2, Command::RaiseVersion);
     replicate(&mut state, 3, plan);
@@ -56,7 +56,8 @@ fn conditions_are_stored_whatever_the_message_is() {
     assert!(read == state);
 
     let conditions = StatusReason::Unhealthy.into();
-    let report = StatusReport { conditions, ..StatusReport::new(TaskId(1), Observed::Running, 4) };
+    let report =
+        StatusReport { conditions, ..StatusReport::new(TaskId(1), ObservedState::Running, 4) };
     let body = Command::RecordStatus { reports: vec![(NodeId(1), report)] };
     let envelope =
         Envelope { version: ClusterVersion::CURRENT, user: "anna".into(), at_ms: Some(4), body };

@@ -1,6 +1,6 @@
-//! Certificates for the hosts of routes: those that users uploaded, and those that the leader obtains.
+//! TLS certificates for the hosts of routes, either uploaded by users or obtained by the leader.
 //!
-//! Moments here are dates, as in certificates, and not cluster time.
+//! Times in this module are wall-clock times, as in certificates, and not cluster time.
 
 mod issuance;
 
@@ -12,57 +12,59 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Secret;
 use crate::is_default;
 
-pub use issuance::{Challenge, DnsProblem, FailedOrder, HostStep, Issuance, IssuanceStep, Order};
+pub use issuance::{
+    AcmeChallenge, AcmeOrder, DnsProblem, FailedOrder, IssuanceState, IssuanceStep, IssuanceUpdate,
+};
 
-/// Uploaded certificates of a cluster.
-pub const UPLOADS_MAX: usize = 10_000;
+/// Maximum number of uploaded certificates in a cluster.
+pub const MAX_UPLOADS: usize = 10_000;
 
-/// The tables are by host: an exact name or a wildcard.
+/// All route certificates of a cluster. The tables are keyed by host, which is an exact name or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Certificates {
+pub struct CertificateStore {
     #[serde(with = "crate::format::rows")]
-    pub(crate) uploaded: OrdMap<String, Arc<Certificate>>,
+    pub(crate) uploaded: OrdMap<String, Arc<TlsCertificate>>,
     #[serde(with = "crate::format::rows")]
-    pub(crate) issuances: OrdMap<String, Arc<Issuance>>,
-    /// Of the orders that are under way.
+    pub(crate) issuances: OrdMap<String, Arc<IssuanceState>>,
+    /// The ACME challenges of the pending orders.
     #[serde(with = "crate::format::rows")]
-    pub(crate) challenges: OrdMap<String, Challenge>,
-    pub(crate) issuers: Arc<Issuers>,
+    pub(crate) challenges: OrdMap<String, AcmeChallenge>,
+    pub(crate) issuers: Arc<CertificateIssuers>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Certificate {
-    /// The host's own certificate first.
+pub struct TlsCertificate {
+    /// The certificate chain, with the leaf first.
     pub chain_pem: String,
     pub key_pem: Secret,
-    pub source: Source,
-    /// For people.
+    pub source: CertificateSource,
+    /// The issuer's name, for display.
     pub issuer: String,
     pub not_before_ms: u64,
     pub not_after_ms: u64,
-    /// The [`Certificates::ca_generation`] of the internal CA that signed it; 0 for other sources.
+    /// The [`CertificateStore::ca_generation`] of the internal CA that signed this certificate; 0 for other sources.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ca_generation: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
+pub enum CertificateSource {
     Uploaded,
     Internal,
     Acme { directory: String },
 }
 
-/// What all hosts share. Each part is made when it is first needed.
+/// The issuer state that all hosts share. Each item is created on first use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Issuers {
+pub(crate) struct CertificateIssuers {
     pub ca: Option<InternalCa>,
-    /// One a directory, the newest first. Some CAs accept a binding only once, so a trial of another directory must not
-    /// cost the account.
-    pub accounts: Vec<Account>,
-    pub self_check: Option<Challenge>,
+    /// One account per ACME directory, newest first. Some CAs accept an external account binding only once, so trying
+    /// another directory must not discard the account.
+    pub accounts: Vec<AcmeAccount>,
+    pub self_check: Option<AcmeChallenge>,
     /// The successor of `ca` during a rotation. It signs nothing yet, so that users can make their clients trust it first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_ca: Option<InternalCa>,
@@ -70,12 +72,12 @@ pub(crate) struct Issuers {
     #[serde(skip_serializing_if = "is_default")]
     pub ca_generation: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub revocations: Vec<Arc<Revocation>>,
+    pub revocations: Vec<Arc<PendingRevocation>>,
 }
 
-/// An ordered certificate whose key is compromised. The leader revokes it once it is no longer served.
+/// An ACME certificate whose key is compromised. The leader revokes it once it is no longer served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revocation {
+pub struct PendingRevocation {
     /// The log index of the request.
     pub id: u64,
     pub host: String,
@@ -95,39 +97,40 @@ pub enum RevocationOutcome {
     Postponed(String),
 }
 
-/// Signs for private names. No node trusts it.
+/// The CA that signs certificates for private hostnames. Nodes do not trust it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InternalCa {
     pub certificate_pem: String,
     pub key_pem: Secret,
 }
 
-/// With an ACME server.
+/// An account with an ACME server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Account {
+pub struct AcmeAccount {
     pub directory: String,
     pub url: String,
-    /// PKCS#8, in hexadecimal.
+    /// The account key as PKCS#8, in hexadecimal.
     pub key: Secret,
-    /// As the server knows it.
+    /// The contact address that is registered with the server.
     pub email: String,
     pub binding_key_id: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CertificateChange {
-    /// Stores a certificate that was issued elsewhere; none removes it.
-    Upload { host: String, certificate: Option<Certificate> },
-    /// A user ends all waiting for a host's certificate.
+    /// Stores a certificate that was issued elsewhere. `None` removes it.
+    Upload { host: String, certificate: Option<TlsCertificate> },
+    /// Retries the issuance for a host immediately at a user's request, skipping the back-off and the DNS check.
     Retry { host: String, new_key: bool },
-    /// The first one stays.
+    /// Stores the internal CA, unless one exists.
     CreateCa(InternalCa),
-    /// A challenge that workers answer for ever, by which the leader recognizes them. The first one stays.
-    CreateSelfCheck(Challenge),
-    /// Refused unless `before` is the URL of the directory's account. None forgets it.
-    SetAccount { directory: String, before: Option<String>, account: Option<Account> },
-    /// Each step is taken or refused by itself.
-    Advance(Vec<HostStep>),
+    /// Stores a permanent challenge that workers serve, which lets the leader recognize them. Ignored if one exists.
+    CreateSelfCheck(AcmeChallenge),
+    /// Stores the account for an ACME directory. `None` removes it. Refused unless `before` is the URL of the current
+    /// account.
+    SetAccount { directory: String, before: Option<String>, account: Option<AcmeAccount> },
+    /// Applies issuance steps, each of which is accepted or refused individually.
+    Advance(Vec<IssuanceUpdate>),
     /// Stores the successor of the internal CA. It replaces an earlier successor, whose key may have been stolen too.
     BeginCaRotation(InternalCa),
     /// Replaces the internal CA by its successor, which must have this certificate. Hosts keep their certificates until
@@ -135,7 +138,7 @@ pub enum CertificateChange {
     FinishCaRotation { certificate_pem: String },
     /// Removes an upload. Hosts that have no other valid certificate at `date_ms` keep serving it until one is issued.
     RetireUpload { host: String, date_ms: u64 },
-    /// Acts as `Retry` with `new_key`, and also adds a [`Revocation`] of the host's ordered certificate.
+    /// Acts as `Retry` with `new_key`, and also adds a [`PendingRevocation`] of the host's ACME certificate.
     ReplaceKey { host: String },
     /// Records an attempt to revoke a certificate. An unknown `id` is ignored.
     RecordRevocation { id: u64, outcome: RevocationOutcome },
@@ -143,27 +146,27 @@ pub enum CertificateChange {
     WithdrawUpload { host: String },
 }
 
-impl Certificate {
-    pub fn life_ms(&self) -> u64 {
+impl TlsCertificate {
+    pub fn lifetime_ms(&self) -> u64 {
         self.not_after_ms.saturating_sub(self.not_before_ms)
     }
 
-    pub fn is_from(&self, directory_url: &str) -> bool {
-        matches!(&self.source, Source::Acme { directory } if directory == directory_url)
+    pub fn is_issued_by(&self, directory_url: &str) -> bool {
+        matches!(&self.source, CertificateSource::Acme { directory } if directory == directory_url)
     }
 }
 
-impl Certificates {
-    /// The certificate that serves a route's host, and the host under which it is stored.
-    pub fn serving(&self, host: &str) -> Option<(&str, &Certificate)> {
+impl CertificateStore {
+    /// Returns the certificate that is served for a route's host, and the name under which it is stored.
+    pub fn served_for(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
         self.uploaded_for(host).or_else(|| {
             let (name, issuance) = self.issuances.get_key_value(host)?;
             Some((name.as_str(), issuance.certificate.as_deref()?))
         })
     }
 
-    /// The one that was uploaded for this host, or else for its wildcard.
-    pub fn uploaded_for(&self, host: &str) -> Option<(&str, &Certificate)> {
+    /// Returns the certificate that was uploaded for this host, or else for its wildcard.
+    pub fn uploaded_for(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
         if self.uploaded.is_empty() {
             return None;
         }
@@ -172,12 +175,16 @@ impl Certificates {
         Some((name, &**certificate))
     }
 
-    /// The hosts that keep a removed upload until a certificate is issued, among those that `name` covers.
+    /// Returns the hosts covered by `name` that still serve a removed upload until a certificate is issued.
     pub fn hosts_with_retired_upload(&self, name: &str) -> Vec<String> {
         let zone = name.strip_prefix("*.");
         let matching = self.issuances().filter(|(host, issuance)| {
-            issuance.certificate.as_ref().is_some_and(|it| it.source == Source::Uploaded)
-                && (*host == name || host.split_once('.').is_some_and(|it| Some(it.1) == zone))
+            issuance
+                .certificate
+                .as_ref()
+                .is_some_and(|stored| stored.source == CertificateSource::Uploaded)
+                && (*host == name
+                    || host.split_once('.').is_some_and(|labels| Some(labels.1) == zone))
         });
         matching.map(|(host, _)| host.to_owned()).collect()
     }
@@ -186,22 +193,22 @@ impl Certificates {
         self.uploaded.keys().map(String::as_str)
     }
 
-    /// Tokens and key authorizations that port 80 has to answer.
+    /// Returns the tokens and key authorizations that workers must serve on port 80.
     pub fn challenges(&self) -> impl Iterator<Item = (&str, &str)> {
         let all = self.challenges.values().chain(self.self_check());
         all.map(|challenge| (challenge.token.as_str(), challenge.answer.as_str()))
     }
 
-    pub fn challenge(&self, host: &str) -> Option<&Challenge> {
+    pub fn challenge(&self, host: &str) -> Option<&AcmeChallenge> {
         self.challenges.get(host)
     }
 
-    pub fn issuance(&self, host: &str) -> Option<&Issuance> {
+    pub fn issuance(&self, host: &str) -> Option<&IssuanceState> {
         self.issuances.get(host).map(Arc::as_ref)
     }
 
-    /// Also of hosts whose route is gone.
-    pub fn issuances(&self) -> impl Iterator<Item = (&str, &Issuance)> {
+    /// Returns all issuances, including hosts whose route was removed.
+    pub fn issuances(&self) -> impl Iterator<Item = (&str, &IssuanceState)> {
         self.issuances.iter().map(|(host, issuance)| (host.as_str(), &**issuance))
     }
 
@@ -220,26 +227,26 @@ impl Certificates {
     }
 
     /// The pending revocations, sorted by host.
-    pub fn revocations(&self) -> &[Arc<Revocation>] {
+    pub fn revocations(&self) -> &[Arc<PendingRevocation>] {
         &self.issuers.revocations
     }
 
-    pub fn revocations_of(&self, host: &str) -> &[Arc<Revocation>] {
+    pub fn revocations_of(&self, host: &str) -> &[Arc<PendingRevocation>] {
         let all = self.revocations();
-        let rest = &all[all.partition_point(|it| it.host.as_str() < host)..];
-        &rest[..rest.partition_point(|it| it.host == host)]
+        let rest = &all[all.partition_point(|revocation| revocation.host.as_str() < host)..];
+        &rest[..rest.partition_point(|revocation| revocation.host == host)]
     }
 
     /// The accounts with all ACME servers, the most recently stored first.
-    pub fn accounts(&self) -> &[Account] {
+    pub fn accounts(&self) -> &[AcmeAccount] {
         &self.issuers.accounts
     }
 
-    pub fn account(&self, directory_url: &str) -> Option<&Account> {
+    pub fn account(&self, directory_url: &str) -> Option<&AcmeAccount> {
         self.issuers.accounts.iter().find(|account| account.directory == directory_url)
     }
 
-    pub fn self_check(&self) -> Option<&Challenge> {
+    pub fn self_check(&self) -> Option<&AcmeChallenge> {
         self.issuers.self_check.as_ref()
     }
 }

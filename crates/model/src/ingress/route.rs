@@ -1,4 +1,4 @@
-//! A route: a host and path that lead to a service.
+//! A route maps an HTTP host and path to a service.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,78 +7,85 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Endings that are reserved for private use (RFC 6761, 6762 and 8375, ICANN), or that home routers hand out.
-const PRIVATE_ENDINGS: [&str; 6] =
+/// Domain suffixes that are reserved for private use (RFC 6761, 6762 and 8375, ICANN), or that home routers assign.
+const PRIVATE_SUFFIXES: [&str; 6] =
     [".localhost", ".internal", ".local", ".lan", ".home.arpa", ".test"];
 
-/// `validate::routing` has the rules; the message `Route` of the protocol explains the fields.
+/// An HTTP route of a service. `validate::routing` enforces the rules, and the protobuf message `Route` documents all
+/// fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Route {
     pub host: String,
     pub path: String,
-    /// 0: the only TCP port that the image exposes, else 80.
+    /// The container port. 0 means the only TCP port that the image exposes, or else 80.
     pub port: u16,
+    /// Removes the route's path prefix before the request is forwarded.
     pub strip: bool,
+    /// The host to which requests are redirected, instead of being forwarded.
     pub redirect: Option<String>,
-    pub tls: Tls,
-    pub protocol: Protocol,
+    pub tls: RouteTls,
+    pub protocol: RouteProtocol,
     pub timeout_ms: Option<u64>,
     pub max_body_bytes: Option<u64>,
+    /// Enables session affinity: a cookie keeps each client on one task.
     pub sticky: bool,
+    /// Logins as `USER:HASH` in htpasswd format. If the list is empty, no login is required.
     pub auth: Vec<String>,
+    /// The allowed client address ranges. If the list is empty, all clients are allowed.
     pub allow: Vec<IpNet>,
     pub compress: bool,
     pub request_headers: BTreeMap<String, String>,
     pub response_headers: BTreeMap<String, String>,
 }
 
-/// Who issues the certificate, unless one was uploaded.
+/// The TLS mode of a route. It selects the issuer of the certificate, unless a certificate was uploaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Tls {
+pub enum RouteTls {
     #[default]
     Auto,
-    /// The cluster's CA for routes.
+    /// The cluster's own CA for routes issues the certificate.
     Internal,
     Off,
 }
 
-/// What tasks speak.
+/// The protocol in which requests are forwarded to tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Protocol {
+pub enum RouteProtocol {
     #[default]
     Http,
     H2c,
 }
 
 impl Route {
-    /// All of a host, with nothing else said.
+    /// Creates a route for all paths of a host, with default settings.
     pub fn new(host: &str) -> Self {
         Self { host: host.to_owned(), path: "/".to_owned(), ..Self::default() }
     }
 
-    /// What `tls` means for this host. [`Tls::Auto`] stays only where the ACME server is meant.
-    pub fn tls_in_force(&self) -> Tls {
-        // Clients send no name in the handshake when they connect to an address.
+    /// Returns the TLS mode that applies to this host. The result is [`RouteTls::Auto`] only if the ACME server is
+    /// used.
+    pub fn effective_tls(&self) -> RouteTls {
+        // Clients send no server name (SNI) when they connect to an IP address.
         if self.host == "*" || self.host.parse::<IpAddr>().is_ok() {
-            return Tls::Off;
+            return RouteTls::Off;
         }
         let is_private = !self.host.contains('.')
-            || PRIVATE_ENDINGS.iter().any(|ending| self.host.ends_with(ending));
-        if self.tls == Tls::Auto && is_private { Tls::Internal } else { self.tls }
+            || PRIVATE_SUFFIXES.iter().any(|suffix| self.host.ends_with(suffix));
+        if self.tls == RouteTls::Auto && is_private { RouteTls::Internal } else { self.tls }
     }
 
     pub fn is_https(&self) -> bool {
-        self.tls_in_force() != Tls::Off
+        self.effective_tls() != RouteTls::Off
     }
 }
 
-/// Host and path, as users write them.
+/// Formats the host and path as users write them.
 impl fmt::Display for Route {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}{}", self.host, self.path.trim_end_matches('/'))
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.host, self.path.trim_end_matches('/'))
     }
 }
 
@@ -87,18 +94,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_public_names_go_to_the_acme_server() {
-        let in_force = |host| Route::new(host).tls_in_force();
+    fn only_public_hosts_use_acme() {
+        let effective_tls = |host| Route::new(host).effective_tls();
         for host in ["app.example.com", "*.example.com", "local.example.com", "plan.io"] {
-            assert_eq!(in_force(host), Tls::Auto, "{host}");
+            assert_eq!(effective_tls(host), RouteTls::Auto, "{host}");
         }
         for host in ["localhost", "nas", "app.localhost", "*.lab.internal", "a.home.arpa", "a.test"]
         {
-            assert_eq!(in_force(host), Tls::Internal, "{host}");
+            assert_eq!(effective_tls(host), RouteTls::Internal, "{host}");
         }
         for host in ["*", "192.0.2.1", "2001:db8::1"] {
-            assert_eq!(in_force(host), Tls::Off, "{host}");
+            assert_eq!(effective_tls(host), RouteTls::Off, "{host}");
         }
-        assert_eq!(Route { tls: Tls::Off, ..Route::new("nas") }.tls_in_force(), Tls::Off);
+        assert_eq!(
+            Route { tls: RouteTls::Off, ..Route::new("nas") }.effective_tls(),
+            RouteTls::Off
+        );
     }
 }

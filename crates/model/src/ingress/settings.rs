@@ -1,4 +1,4 @@
-//! The settings that hold for all routes of a cluster.
+//! The ingress settings, which apply to all routes of a cluster.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -11,25 +11,25 @@ const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Settings {
-    /// Their `X-Forwarded-*` headers are kept.
+pub struct IngressSettings {
+    /// Address ranges of proxies whose `X-Forwarded-*` headers are kept.
     pub trusted_proxies: Vec<IpNet>,
     /// Connections from trusted proxies begin with a PROXY header.
     pub proxy_protocol: bool,
-    /// The workers that serve routes and get their keys.
+    /// Constraints that select the workers that serve routes and receive their private keys.
     pub nodes: Vec<Constraint>,
     pub acme: AcmeSettings,
 }
 
-/// What is empty has its default.
+/// Settings of the ACME client. An empty field means its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcmeSettings {
-    /// A URL, or `staging`.
+    /// The URL of the ACME directory, or `staging`.
     pub directory: String,
     pub email: String,
     pub profile: String,
-    /// Who signed the certificate of the ACME server itself.
+    /// The CA that signed the TLS certificate of the ACME server itself.
     pub ca_pem: String,
     pub binding: Option<AcmeBinding>,
 }
@@ -48,14 +48,15 @@ impl AcmeSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeBinding {
     pub key_id: String,
-    /// In base64url, as CAs hand it out.
+    /// The MAC key in base64url, as CAs provide it.
     pub hmac_key: Secret,
 }
 
-/// What is absent stays, so two users who change different settings do not undo each other.
+/// A partial update. Fields that are `None` keep their value, so two users who change different settings do not
+/// overwrite each other's changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SettingsChange {
+pub struct IngressSettingsChange {
     pub trusted_proxies: Option<Vec<IpNet>>,
     pub proxy_protocol: Option<bool>,
     pub nodes: Option<Vec<Constraint>>,
@@ -63,12 +64,12 @@ pub struct SettingsChange {
     pub acme_email: Option<String>,
     pub acme_profile: Option<String>,
     pub acme_ca_pem: Option<String>,
-    /// One without a key id removes the binding.
+    /// A binding with an empty key id removes the current binding.
     pub acme_binding: Option<AcmeBinding>,
 }
 
-impl Settings {
-    pub fn changed(&self, change: &SettingsChange) -> Self {
+impl IngressSettings {
+    pub fn with_change(&self, change: &IngressSettingsChange) -> Self {
         let (old, new) = (self.clone(), change.clone());
         Self {
             trusted_proxies: new.trusted_proxies.unwrap_or(old.trusted_proxies),
@@ -79,7 +80,10 @@ impl Settings {
                 email: new.acme_email.unwrap_or(old.acme.email),
                 profile: new.acme_profile.unwrap_or(old.acme.profile),
                 ca_pem: new.acme_ca_pem.unwrap_or(old.acme.ca_pem),
-                binding: new.acme_binding.or(old.acme.binding).filter(|it| !it.key_id.is_empty()),
+                binding: new
+                    .acme_binding
+                    .or(old.acme.binding)
+                    .filter(|binding| !binding.key_id.is_empty()),
             },
         }
     }

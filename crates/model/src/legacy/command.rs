@@ -8,28 +8,28 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{json, messages, node};
-use crate::cluster::{Cluster, Manager, Secret, Upkeep};
+use crate::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
 use crate::command::{
-    Change, Command, Envelope, NewContent, NewVolume, ServiceChange, ServiceWrite, StatusReport,
-    Steer,
+    Command, Envelope, NewContent, NewVolume, PlanStep, RolloutAction, ServiceChange, ServiceWrite,
+    StatusReport,
 };
 use crate::event::Event;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::certificates::CertificateChange;
-use crate::ingress::{IngressChange, Routing};
+use crate::ingress::{IngressChange, RoutingSpec};
 use crate::monitoring::MonitoringChange;
-use crate::network::{NetworkSpec, Range};
+use crate::network::{AddressRange, NetworkSpec};
 use crate::node::{NodeDescription, NodeSpec};
-use crate::queue::Dependency;
-use crate::registry::Credentials;
-use crate::secrets::{Content, FileKind};
-use crate::security::Secure;
-use crate::spec::{ServiceSpec, Strategy};
-use crate::task::Conditions;
+use crate::queue::ServiceDependency;
+use crate::registry::LoginCredentials;
+use crate::secrets::{FileContent, FileKind};
+use crate::security::SecurityCommand;
+use crate::spec::{PlacementStrategy, ServiceSpec};
+use crate::task::StatusConditions;
 use crate::user::UserChange;
 use crate::version::ClusterVersion;
 use crate::volume::change::DataChange;
-use crate::volume::moving::{Copied, Source};
+use crate::volume::transfer::{ImportLocation, TransferReport};
 use crate::volume::{PartCopy, PartName, VolumeSpec};
 
 /// The newest set that 0.3.0 reads.
@@ -44,42 +44,42 @@ enum OldCommand {
     UpdateService { id: ServiceId, version: u64, spec: Arc<ServiceSpec>, at_ms: u64, give_up: Vec<TaskId> },
     RemoveService { id: ServiceId, at_ms: u64, version: Option<u64> },
     RollBackService { id: ServiceId, version: u64, to: Option<u32>, at_ms: u64 },
-    SteerRollout { id: ServiceId, steer: Steer, at_ms: u64 },
-    UpdateCluster { version: u64, strategy: Strategy },
+    SteerRollout { id: ServiceId, steer: RolloutAction, at_ms: u64 },
+    UpdateCluster { version: u64, strategy: PlacementStrategy },
     RegisterNode { id: NodeId, name: String, at_ms: u64 },
     NodeReady { id: NodeId, #[serde(with = "node")] description: Box<NodeDescription>, at_ms: u64 },
     UpdateNode { id: NodeId, version: u64, spec: NodeSpec, at_ms: u64 },
     RemoveNode { id: NodeId, force: bool, at_ms: u64 },
-    PutManager { id: NodeId, manager: Manager },
+    PutManager { id: NodeId, manager: ManagerMember },
     RemoveManager { id: NodeId },
     SetWorkerToken(Secret),
     SetManagerToken(Secret),
-    Plan { at_ms: u64, changes: Vec<Change> },
+    Plan { at_ms: u64, changes: Vec<PlanStep> },
     RecordStatus { reports: Vec<(NodeId, StatusReport)> },
-    UpdateUpkeep { version: u64, upkeep: Upkeep },
-    Recover { version: u64, id: NodeId, manager: Manager },
-    Secure(Secure),
-    SetLogin { scope: String, credentials: Option<Credentials>, at_ms: u64 },
-    CreateNetwork { id: NetworkId, spec: NetworkSpec, pool: Range, at_ms: u64 },
+    UpdateUpkeep { version: u64, upkeep: MaintenanceSettings },
+    Recover { version: u64, id: NodeId, manager: ManagerMember },
+    Secure(SecurityCommand),
+    SetLogin { scope: String, credentials: Option<LoginCredentials>, at_ms: u64 },
+    CreateNetwork { id: NetworkId, spec: NetworkSpec, pool: AddressRange, at_ms: u64 },
     RemoveNetwork { id: NetworkId },
-    ExtendNetwork { id: NetworkId, subnets: Vec<Range> },
-    CreateFile { kind: FileKind, name: String, labels: Labels, template: bool, content: Content, at_ms: u64 },
-    UpdateFile { kind: FileKind, name: String, content: Content, roll: bool, at_ms: u64 },
+    ExtendNetwork { id: NetworkId, subnets: Vec<AddressRange> },
+    CreateFile { kind: FileKind, name: String, labels: Labels, template: bool, content: FileContent, at_ms: u64 },
+    UpdateFile { kind: FileKind, name: String, content: FileContent, roll: bool, at_ms: u64 },
     RemoveFile { kind: FileKind, name: String },
-    CreateVolume { name: String, #[serde(with = "json")] spec: VolumeSpec, from: Option<(Source, u64)>, at_ms: u64 },
+    CreateVolume { name: String, #[serde(with = "json")] spec: VolumeSpec, from: Option<(ImportLocation, u64)>, at_ms: u64 },
     WriteService { volumes: Vec<NewVolume>, contents: Vec<NewContent>, change: ServiceChange, at_ms: u64 },
     UpdateVolume { name: String, #[serde(with = "json")] spec: VolumeSpec },
     RemoveVolume { name: String, at_ms: u64 },
     ResetPart { volume: String, part: PartName, at_ms: u64 },
     MovePart { volume: String, part: PartName, to: Option<NodeId>, ticket: u64, at_ms: u64 },
     RemoveVersion { kind: FileKind, name: String, version: u32, force: bool },
-    RecordVolumes { node: NodeId, copied: Vec<Copied>, discarded: Vec<PartCopy>, at_ms: u64 },
+    RecordVolumes { node: NodeId, copied: Vec<TransferReport>, discarded: Vec<PartCopy>, at_ms: u64 },
     ChangeUsers(UserChange),
-    QueueChange { change: ServiceChange, volumes: Vec<NewVolume>, after: Vec<Dependency>, at_ms: u64 },
+    QueueChange { change: ServiceChange, volumes: Vec<NewVolume>, after: Vec<ServiceDependency>, at_ms: u64 },
     WithdrawChanges { changes: Vec<(String, u64)> },
     WriteRoutedService {
-        volumes: Vec<NewVolume>, contents: Vec<NewContent>, change: ServiceChange, after: Vec<Dependency>,
-        #[serde(with = "json")] routing: Routing, at_ms: u64,
+        volumes: Vec<NewVolume>, contents: Vec<NewContent>, change: ServiceChange, after: Vec<ServiceDependency>,
+        #[serde(with = "json")] routing: RoutingSpec, at_ms: u64,
     },
     ChangeIngress(#[serde(with = "json")] IngressChange),
     ChangeCertificates(#[serde(with = "json")] CertificateChange),
@@ -145,7 +145,7 @@ pub(crate) fn decode(set: u8, bytes: &[u8]) -> postcard::Result<Envelope> {
         }
         Command::Plan { changes, .. } => {
             for change in changes {
-                if let Change::Explain { message, reason, .. } = change {
+                if let PlanStep::Explain { message, reason, .. } = change {
                     *reason = messages::pending_reason(message);
                 }
             }
@@ -164,7 +164,7 @@ pub(crate) fn encode(envelope: &Envelope) -> postcard::Result<Vec<u8>> {
     }
     let mut body = envelope.body.clone();
     if let Command::RecordStatus { reports } = &mut body {
-        reports.iter_mut().for_each(|(_, report)| report.conditions = Conditions::default());
+        reports.iter_mut().for_each(|(_, report)| report.conditions = StatusConditions::default());
     }
     postcard::to_extend(&downgrade(body).ok_or(postcard::Error::SerdeSerCustom)?, bytes)
 }

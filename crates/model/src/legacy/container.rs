@@ -61,66 +61,69 @@ struct ContainerLayout {
     labels: BTreeMap<String, String>,
 }
 
-/// The stop signal, and the options where there are any.
+/// The stop signal, together with the container options, if any.
 struct StopSignal {
     signal: Option<String>,
     options: ContainerOptions,
 }
 
-/// As commands and snapshots hold it. The first two variants are the frozen `Option`.
+/// The binary layout in commands and snapshots. The first two variants match the original `Option`.
 #[derive(Serialize, Deserialize)]
-enum InBytes {
+enum BinaryStopSignal {
     Absent,
     Present(String),
     /// The options as JSON.
     AfterOptions(String, Option<String>),
 }
 
-/// As workers' files in JSON hold it.
+/// The layout in the JSON files of workers.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-enum InText {
+enum JsonStopSignal {
     Plain(Option<String>),
     WithOptions { options: Box<ContainerOptions>, signal: Option<String> },
 }
 
 impl Serialize for StopSignal {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { signal, options } = self;
         let signal = signal.clone();
-        if to.is_human_readable() {
-            return match options.is_empty() {
-                true => InText::Plain(signal),
-                false => InText::WithOptions { options: Box::new(options.clone()), signal },
+        if serializer.is_human_readable() {
+            return if options.is_empty() {
+                JsonStopSignal::Plain(signal)
+            } else {
+                JsonStopSignal::WithOptions { options: Box::new(options.clone()), signal }
             }
-            .serialize(to);
+            .serialize(serializer);
         }
         match (options.is_empty(), signal) {
-            (true, None) => InBytes::Absent,
-            (true, Some(signal)) => InBytes::Present(signal),
+            (true, None) => BinaryStopSignal::Absent,
+            (true, Some(signal)) => BinaryStopSignal::Present(signal),
             (false, signal) => {
-                let named = serde_json::to_string(options).map_err(S::Error::custom)?;
-                InBytes::AfterOptions(named, signal)
+                let json = serde_json::to_string(options).map_err(S::Error::custom)?;
+                BinaryStopSignal::AfterOptions(json, signal)
             }
         }
-        .serialize(to)
+        .serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for StopSignal {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let plain = |signal| Self { signal, options: ContainerOptions::default() };
-        if from.is_human_readable() {
-            return Ok(match InText::deserialize(from)? {
-                InText::Plain(signal) => plain(signal),
-                InText::WithOptions { options, signal } => Self { signal, options: *options },
+        if deserializer.is_human_readable() {
+            return Ok(match JsonStopSignal::deserialize(deserializer)? {
+                JsonStopSignal::Plain(signal) => plain(signal),
+                JsonStopSignal::WithOptions { options, signal } => {
+                    Self { signal, options: *options }
+                }
             });
         }
-        Ok(match InBytes::deserialize(from)? {
-            InBytes::Absent => plain(None),
-            InBytes::Present(signal) => plain(Some(signal)),
-            InBytes::AfterOptions(named, signal) => {
-                Self { signal, options: serde_json::from_str(&named).map_err(D::Error::custom)? }
+        Ok(match BinaryStopSignal::deserialize(deserializer)? {
+            BinaryStopSignal::Absent => plain(None),
+            BinaryStopSignal::Present(signal) => plain(Some(signal)),
+            BinaryStopSignal::AfterOptions(json, signal) => {
+                Self { signal, options: serde_json::from_str(&json).map_err(D::Error::custom)? }
             }
         })
     }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use crate::node::NodeDescription;
 use crate::service::Service;
-use crate::task::{ClosedPorts, Conditions, FailureReason, PendingReason, StatusReason, Task};
+use crate::task::{
+    ClosedPorts, FailureReason, PendingReason, StatusConditions, StatusReason, Task,
+};
 
 const UNHEALTHY: &str = "unhealthy";
 const AFTER_CLOSED_PORT: &str = " is published, but ";
@@ -39,7 +41,7 @@ const PENDING_PHRASES: [(PendingReason, &[&str]); 5] = [
 ];
 
 /// Returns the conditions that the message and the error of a worker's report describe.
-pub fn conditions(message: Option<&str>, error: Option<&str>) -> Conditions {
+pub fn conditions(message: Option<&str>, error: Option<&str>) -> StatusConditions {
     let message = message.unwrap_or_default();
     let by_prefix =
         PREFIXES.iter().find(|(prefix, _)| message.starts_with(prefix)).map(|(_, reason)| *reason);
@@ -47,7 +49,7 @@ pub fn conditions(message: Option<&str>, error: Option<&str>) -> Conditions {
     let oom_kills = message
         .split_once("out of memory: the kernel killed ")
         .map(|(_, rest)| rest.split(' ').next().and_then(|count| count.parse().ok()).unwrap_or(1));
-    Conditions {
+    StatusConditions {
         reason: by_prefix.or(is_pull_failure(message).then_some(StatusReason::PullFailed)),
         failure: error.and_then(failure_reason),
         oom_kills: oom_kills.unwrap_or(0),
@@ -186,7 +188,7 @@ mod tests {
         ] {
             assert_eq!(conditions(Some(message), None).reason, reason, "{message}");
         }
-        assert_eq!(conditions(None, Some("exited with code 1")), Conditions::default());
+        assert_eq!(conditions(None, Some("exited with code 1")), StatusConditions::default());
         assert_eq!(
             conditions(None, Some("unhealthy: timeout")).failure,
             Some(FailureReason::Unhealthy)

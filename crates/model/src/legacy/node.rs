@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::node::{Encryption, NodeDescription, WorkerCapabilities};
+use crate::node::{NodeDescription, NodeEncryption, WorkerCapabilities};
 use crate::version::ClusterVersion;
 
 const VERSION: &str = "cluster.understands";
@@ -25,7 +25,7 @@ pub(crate) fn serialize<T: Borrow<NodeDescription>, S: Serializer>(
     let mut description = description.borrow().clone();
     let worker = &mut description.worker;
     let version = std::mem::take(&mut worker.version);
-    let encryption = worker.encryption.take().map(|Encryption { public_key, by_kernel }| {
+    let encryption = worker.encryption.take().map(|NodeEncryption { public_key, by_kernel }| {
         format!("{} {public_key}", if by_kernel { "kernel" } else { "program" })
     });
     let labels = [
@@ -53,7 +53,7 @@ pub(crate) fn deserialize<'de, T: From<NodeDescription>, D: Deserializer<'de>>(
     let mut take = |name| description.labels.remove(name);
     let encryption = take(ENCRYPTION).and_then(|value| {
         let (implementation, key) = value.split_once(' ')?;
-        Some(Encryption { public_key: key.to_owned(), by_kernel: implementation == "kernel" })
+        Some(NodeEncryption { public_key: key.to_owned(), by_kernel: implementation == "kernel" })
     });
     let mut worker = WorkerCapabilities { encryption, ..WorkerCapabilities::default() };
     worker.version =

@@ -6,7 +6,7 @@
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::spec::{PortSpec, Protocol, Source};
+use crate::spec::{PortSpec, SourceMode, TransportProtocol};
 
 pub(crate) fn serialize<S: Serializer>(
     ports: &[PortSpec],
@@ -30,49 +30,57 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
 }
 
 #[derive(Serialize, Deserialize)]
-struct Pair {
+struct PortPair {
     published: u16,
     target: u16,
 }
 
-/// What stands before a port; bits, so that releases to come may add some.
-const UDP: u16 = 1;
-const SOURCES: [(Source, u16); 3] = [(Source::Node, 2), (Source::ProxyV1, 4), (Source::ProxyV2, 6)];
+/// Flags in the pair that precedes a port. They are bits, so that later releases could add more.
+const UDP_FLAG: u16 = 1;
+const SOURCE_FLAGS: [(SourceMode, u16); 3] =
+    [(SourceMode::Node, 2), (SourceMode::ProxyV1, 4), (SourceMode::ProxyV2, 6)];
 
-fn more(port: PortSpec) -> u16 {
-    let source = SOURCES.iter().find(|(source, _)| *source == port.source).map_or(0, |one| one.1);
-    source | if port.protocol == Protocol::Udp { UDP } else { 0 }
+fn encode_flags(port: PortSpec) -> u16 {
+    let source =
+        SOURCE_FLAGS.iter().find(|(source, _)| *source == port.source).map_or(0, |entry| entry.1);
+    source | if port.protocol == TransportProtocol::Udp { UDP_FLAG } else { 0 }
 }
 
-pub(super) fn write_pairs<S: Serializer>(ports: &[PortSpec], to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn write_pairs<S: Serializer>(
+    ports: &[PortSpec],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let mut pairs = Vec::with_capacity(ports.len());
     for port in ports {
-        if !port.is_of_first_release() {
-            pairs.push(Pair { published: more(*port), target: 0 });
+        if !port.has_default_options() {
+            pairs.push(PortPair { published: encode_flags(*port), target: 0 });
         }
-        pairs.push(Pair { published: port.published, target: port.target });
+        pairs.push(PortPair { published: port.published, target: port.target });
     }
-    pairs.serialize(to)
+    pairs.serialize(serializer)
 }
 
-pub(super) fn read_pairs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PortSpec>, D::Error> {
+pub(super) fn read_pairs<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<PortSpec>, D::Error> {
     let mut ports = Vec::new();
-    let mut told = 0;
-    for Pair { published, target } in Vec::<Pair>::deserialize(from)? {
+    let mut flags = 0;
+    for PortPair { published, target } in Vec::<PortPair>::deserialize(deserializer)? {
         if target == 0 {
-            told = published;
+            flags = published;
             continue;
         }
-        let source = match told & !UDP {
-            0 => Source::Visitor,
+        let source = match flags & !UDP_FLAG {
+            0 => SourceMode::Visitor,
             code => {
-                let known = SOURCES.iter().find(|(_, known)| *known == code);
+                let known = SOURCE_FLAGS.iter().find(|(_, known)| *known == code);
                 known.ok_or_else(|| D::Error::custom("a port of a newer release"))?.0
             }
         };
-        let protocol = if told & UDP == 0 { Protocol::Tcp } else { Protocol::Udp };
+        let protocol =
+            if flags & UDP_FLAG == 0 { TransportProtocol::Tcp } else { TransportProtocol::Udp };
         ports.push(PortSpec { published, target, protocol, source });
-        told = 0;
+        flags = 0;
     }
     Ok(ports)
 }
@@ -85,13 +93,15 @@ mod tests {
     struct Ports(#[serde(with = "super")] Vec<PortSpec>);
 
     #[test]
-    fn plain_ports_are_pairs_and_others_come_back_whole() {
+    fn ports_round_trip_as_pairs() {
         let plain = Ports(vec![PortSpec::new(80, 8080), PortSpec::new(0, 7)]);
         let pairs: Vec<(u16, u16)> = vec![(80, 8080), (0, 7)];
         assert_eq!(postcard::to_allocvec(&plain).unwrap(), postcard::to_allocvec(&pairs).unwrap());
         let mut all = plain.0;
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for source in [Source::Visitor, Source::Node, Source::ProxyV1, Source::ProxyV2] {
+        for protocol in [TransportProtocol::Tcp, TransportProtocol::Udp] {
+            for source in
+                [SourceMode::Visitor, SourceMode::Node, SourceMode::ProxyV1, SourceMode::ProxyV2]
+            {
                 all.push(PortSpec { protocol, source, ..PortSpec::new(53, 5353) });
             }
         }

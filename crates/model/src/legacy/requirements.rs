@@ -1,7 +1,7 @@
 //! The releases that specs and commands need for the features up to 0.4.0. Later features declare their version in
 //! the protobuf definitions or in `Command::min_version`.
 
-use crate::alerts::{Destination, Format, TargetSpec};
+use crate::alerts::{AlertDestination, AlertTargetSpec, WebhookFormat};
 use crate::secrets::FileKind;
 use crate::spec::{ContainerOptions, TaskSpec};
 use crate::version::ClusterVersion;
@@ -20,9 +20,9 @@ pub(crate) fn worker_version(spec: &TaskSpec) -> ClusterVersion {
     {
         return ClusterVersion::V0_2;
     }
-    if options.shares_no_network()
+    if options.lacks_cluster_network()
         || !options.files.is_empty()
-        || !spec.host_ports.iter().all(|port| port.is_of_first_release())
+        || !spec.host_ports.iter().all(|port| port.has_default_options())
     {
         return ClusterVersion(2);
     }
@@ -42,10 +42,10 @@ pub(crate) fn spec_needs_0_4(spec: &TaskSpec) -> bool {
     spec.min_version.is_some() || files.any(|file| file.writable && file.kind == FileKind::Secret)
 }
 
-pub(crate) fn alert_target_needs_0_4(target: &TargetSpec) -> bool {
+pub(crate) fn alert_target_needs_0_4(target: &AlertTargetSpec) -> bool {
     target.header_secret.is_some()
         || matches!(
             target.destination,
-            Destination::Webhook { format: Format::Teams | Format::Text, .. }
+            AlertDestination::Webhook { format: WebhookFormat::Teams | WebhookFormat::Text, .. }
         )
 }

@@ -16,21 +16,23 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::json::EmbeddedJson;
 use super::{messages, state_requirements};
 use crate::cluster::Cluster;
-use crate::event::{Cursor, Event, StoredHistory};
+use crate::event::{Event, EventCursor, StoredHistory};
 use crate::id::{NodeId, ServiceId};
-use crate::ingress::certificates::{Certificate, Certificates, Challenge, Issuance, Issuers};
-use crate::ingress::{Routed, Routing, Settings};
-use crate::monitoring::Monitoring;
-use crate::network::Networks;
+use crate::ingress::certificates::{
+    AcmeChallenge, CertificateIssuers, CertificateStore, IssuanceState, TlsCertificate,
+};
+use crate::ingress::{IngressSettings, RoutingSpec, RoutingState};
+use crate::monitoring::MonitoringSettings;
+use crate::network::NetworkTable;
 use crate::node::Node;
 use crate::queue::QueuedChange;
-use crate::registry::Login;
+use crate::registry::StoredLogin;
 use crate::secrets::{FileKind, StoredFile};
-use crate::security::Security;
+use crate::security::SecuritySettings;
 use crate::service::Service;
 use crate::state::{self, MonitoringTables, State, Tables, UserTables};
 use crate::task::Task;
-use crate::user::{Shared, User};
+use crate::user::{SharedAdmin, User};
 use crate::version::ClusterVersion;
 use crate::volume::protection::DataSettings;
 use crate::volume::{PartCopy, PlainPart, Volume};
@@ -52,17 +54,17 @@ pub(crate) struct Format1 {
     services: Rows<ServiceId, Arc<Service>>,
     /// A map by id.
     #[serde(serialize_with = "write_tasks", deserialize_with = "read_tasks")]
-    tasks: state::Pages<Task>,
+    tasks: state::PagedTable<Task>,
     endpoints_version: u64,
     #[serde(deserialize_with = "tail")]
-    security: Option<Arc<Security>>,
+    security: Option<Arc<SecuritySettings>>,
     #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
     next: Option<Format2>,
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Format2 {
-    logins: Rows<String, Arc<Login>>,
+    logins: Rows<String, Arc<StoredLogin>>,
     volume_homes: Rows<PlainPart, NodeId>,
     #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
     next: Option<Format3>,
@@ -70,7 +72,7 @@ struct Format2 {
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Format3 {
-    networks: Option<Arc<Networks>>,
+    networks: Option<Arc<NetworkTable>>,
     files: Rows<(FileKind, String), Arc<StoredFile>>,
     /// Present, even if empty, once the cluster has had volumes.
     #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
@@ -88,7 +90,7 @@ struct Format4 {
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Format5 {
     users: JsonRows<String, Arc<User>>,
-    shared: Option<Shared>,
+    shared: Option<SharedAdmin>,
     version: u64,
     #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
     next: Option<Format6>,
@@ -103,15 +105,15 @@ struct Format6 {
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Format7 {
-    routed: JsonRows<ServiceId, Arc<Routed>>,
-    queued: JsonRows<String, Arc<Routing>>,
+    routed: JsonRows<ServiceId, Arc<RoutingState>>,
+    queued: JsonRows<String, Arc<RoutingSpec>>,
     paused: Rows<String, String>,
     troubles: Rows<NodeId, String>,
-    settings: EmbeddedJson<Arc<Settings>>,
-    uploaded: JsonRows<String, Arc<Certificate>>,
-    issuances: JsonRows<String, Arc<Issuance>>,
-    challenges: JsonRows<String, Challenge>,
-    issuers: EmbeddedJson<Arc<Issuers>>,
+    settings: EmbeddedJson<Arc<IngressSettings>>,
+    uploaded: JsonRows<String, Arc<TlsCertificate>>,
+    issuances: JsonRows<String, Arc<IssuanceState>>,
+    challenges: JsonRows<String, AcmeChallenge>,
+    issuers: EmbeddedJson<Arc<CertificateIssuers>>,
     /// Present, even if empty, once the cluster has had protected volumes.
     #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
     next: Option<Format8>,
@@ -129,11 +131,11 @@ struct Format8 {
 struct Format9 {
     has_had_volumes: bool,
     has_had_protection: bool,
-    settings: EmbeddedJson<Arc<Monitoring>>,
+    settings: EmbeddedJson<Arc<MonitoringSettings>>,
     version: u64,
-    events: JsonRows<Cursor, Arc<Event>>,
+    events: JsonRows<EventCursor, Arc<Event>>,
     since_ms: u64,
-    forgotten: Cursor,
+    forgotten: EventCursor,
     leader_term: u64,
 }
 
@@ -245,7 +247,8 @@ pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
     let format7 = format6.next.unwrap_or_default();
     let has_format8 = format7.next.is_some();
     let format8 = format7.next.unwrap_or_default();
-    let flags = format8.next.as_ref().map(|it| (it.has_had_volumes, it.has_had_protection));
+    let flags =
+        format8.next.as_ref().map(|format9| (format9.has_had_volumes, format9.has_had_protection));
     let (has_had_volumes, has_had_protection) = flags.unwrap_or((has_format4, has_format8));
 
     let mut tables = Tables {
@@ -282,7 +285,7 @@ pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
     ingress.paused = table(format7.paused);
     ingress.troubles = table(format7.troubles);
     ingress.settings = format7.settings.0;
-    ingress.certificates = Certificates {
+    ingress.certificates = CertificateStore {
         uploaded: json_table(format7.uploaded),
         issuances: json_table(format7.issuances),
         challenges: json_table(format7.challenges),
@@ -308,7 +311,7 @@ impl State {
         state.tables.version = ClusterVersion::default();
         let mut without_events = state.clone();
         without_events.tables.monitoring = None;
-        let fits_0_2 = *self.monitoring() == Monitoring::default()
+        let fits_0_2 = *self.monitoring() == MonitoringSettings::default()
             && downgrade(&without_events).is_some_and(|(format, _)| format == FORMAT_OF_0_2);
         let state = if fits_0_2 { without_events } else { state };
         let is_complete = downgrade(&state)
@@ -318,7 +321,7 @@ impl State {
 }
 
 fn write_tasks<S: serde::Serializer>(
-    tasks: &state::Pages<Task>,
+    tasks: &state::PagedTable<Task>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     use serde::ser::SerializeSeq as _;
@@ -327,10 +330,12 @@ fn write_tasks<S: serde::Serializer>(
     rows.end()
 }
 
-fn read_tasks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<state::Pages<Task>, D::Error> {
+fn read_tasks<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<state::PagedTable<Task>, D::Error> {
     crate::format::rows::fold(
         deserializer,
-        |tasks: &mut state::Pages<Task>, (_, mut task): (u64, Task)| {
+        |tasks: &mut state::PagedTable<Task>, (_, mut task): (u64, Task)| {
             messages::derive_conditions(&mut task);
             tasks.insert(task);
         },

@@ -41,6 +41,6 @@ pub(super) fn state_needs_0_4(state: &State) -> bool {
 /// Whether 0.2.0 cannot decode a task spec of the state.
 pub(super) fn specs_need_0_3(state: &State) -> bool {
     task_specs(state).any(|spec| {
-        has_options_of_0_3(&spec.container.options) || spec.placement.asks_for_machine_role()
+        has_options_of_0_3(&spec.container.options) || spec.placement.uses_machine_role()
     })
 }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{container, ports};
-use crate::spec::{ContainerSpec, Health, Placement, PortSpec, Resources, RestartPolicy, TaskSpec};
+use crate::spec::{
+    ContainerSpec, HealthSpec, Placement, PortSpec, Resources, RestartPolicy, TaskSpec,
+};
 use crate::version::ClusterVersion;
 
 #[derive(Serialize, Deserialize)]
@@ -27,7 +29,7 @@ struct TaskSpecLayout {
     generic: BTreeMap<String, u64>,
     #[serde(serialize_with = "ports::write_pairs", deserialize_with = "ports::read_pairs")]
     host_ports: Vec<PortSpec>,
-    health: Health,
+    health: HealthSpec,
     drain_timeout_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     min_version: Option<ClusterVersion>,

@@ -1,4 +1,5 @@
-//! The URL of a log target. Only scheme, host and port are ever shown: the rest may hold credentials.
+//! The URL of a log target. Only the scheme, host and port are ever displayed, because the rest may contain
+//! credentials.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -6,44 +7,45 @@ use std::net::Ipv6Addr;
 use crate::cluster::Secret;
 
 const URL_BYTES_MAX: usize = 2048;
-const SCHEMES: [(&str, Format, bool, u16); 5] = [
-    ("loki+https", Format::Loki, true, 443),
-    ("loki+http", Format::Loki, false, 80),
-    ("otlp+https", Format::Otlp, true, 443),
-    ("otlp+http", Format::Otlp, false, 80),
-    ("syslog+tls", Format::Syslog, true, 6514),
+/// The supported schemes, each with its format, whether it uses TLS, and its default port.
+const SCHEMES: [(&str, LogTargetFormat, bool, u16); 5] = [
+    ("loki+https", LogTargetFormat::Loki, true, 443),
+    ("loki+http", LogTargetFormat::Loki, false, 80),
+    ("otlp+https", LogTargetFormat::Otlp, true, 443),
+    ("otlp+http", LogTargetFormat::Otlp, false, 80),
+    ("syslog+tls", LogTargetFormat::Syslog, true, 6514),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum LogTargetFormat {
     Loki,
     Otlp,
     Syslog,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct LogTargetAddress {
     scheme: &'static str,
-    pub format: Format,
+    pub format: LogTargetFormat,
     pub is_tls: bool,
-    /// Without brackets.
+    /// The host name or IP address. An IPv6 address has no brackets.
     pub host: String,
     pub port: u16,
-    /// `USER:PASSWORD`.
+    /// The credentials as `USER:PASSWORD`.
     pub login: Option<Secret>,
-    /// With its query; the format's usual one if the URL has none.
+    /// The path and query, or the format's default path if the URL has none.
     pub path: Secret,
 }
 
-impl Address {
+impl LogTargetAddress {
     pub fn parse(url: &str) -> Result<Self, &'static str> {
-        let unknown = "begin with loki+https://, otlp+https://, syslog+tls://, or without encryption \
+        let unknown_scheme = "begin with loki+https://, otlp+https://, syslog+tls://, or without encryption \
                        loki+http:// or otlp+http://";
-        let (scheme, rest) = url.split_once("://").ok_or(unknown)?;
+        let (scheme, rest) = url.split_once("://").ok_or(unknown_scheme)?;
         let known = SCHEMES.into_iter().find(|(name, ..)| *name == scheme);
-        let (scheme, format, is_tls, usual_port) = known.ok_or(unknown)?;
-        let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'\\');
-        if url.len() > URL_BYTES_MAX || !url.bytes().all(is_plain) {
+        let (scheme, format, is_tls, default_port) = known.ok_or(unknown_scheme)?;
+        let is_allowed = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'\\');
+        if url.len() > URL_BYTES_MAX || !url.bytes().all(is_allowed) {
             return Err(
                 "use at most 2048 ASCII characters, and percent signs for spaces, `#` and `\\`",
             );
@@ -53,34 +55,34 @@ impl Address {
             Some((login, server)) => (Some(Secret::new(login.to_owned())), server),
             None => (None, authority),
         };
-        let (host, port) = host_and_port(server)?;
+        let (host, port) = parse_host_and_port(server)?;
         let has_path = !matches!(path, "" | "/");
         let path = match format {
-            Format::Syslog if has_path || login.is_some() => {
+            LogTargetFormat::Syslog if has_path || login.is_some() => {
                 return Err("syslog takes only a host and a port");
             }
-            Format::Loki if !has_path => "/loki/api/v1/push",
-            Format::Otlp if !has_path => "/v1/logs",
+            LogTargetFormat::Loki if !has_path => "/loki/api/v1/push",
+            LogTargetFormat::Otlp if !has_path => "/v1/logs",
             _ => path,
         };
-        let (host, port) = (host.to_owned(), port.unwrap_or(usual_port));
+        let (host, port) = (host.to_owned(), port.unwrap_or(default_port));
         Ok(Self { scheme, format, is_tls, host, port, login, path: Secret::new(path.to_owned()) })
     }
 
-    /// `HOST:PORT`, as URLs have it.
+    /// Returns `HOST:PORT` in URL syntax.
     pub fn server(&self) -> String {
         let Self { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for LogTargetAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", self.scheme, self.server())
     }
 }
 
-fn host_and_port(server: &str) -> Result<(&str, Option<u16>), &'static str> {
+fn parse_host_and_port(server: &str) -> Result<(&str, Option<u16>), &'static str> {
     let (host, port) = match server.rsplit_once(':') {
         Some((host, port)) if !server.ends_with(']') => {
             let port = port.parse().ok().filter(|port| *port != 0);
@@ -88,10 +90,11 @@ fn host_and_port(server: &str) -> Result<(&str, Option<u16>), &'static str> {
         }
         _ => (server, None),
     };
-    let in_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    let is_name_byte =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(host) if host.parse::<Ipv6Addr>().is_ok() => Ok((host, port)),
-        None if !host.is_empty() && host.bytes().all(in_name) => Ok((host, port)),
+        None if !host.is_empty() && host.bytes().all(is_name_byte) => Ok((host, port)),
         _ => Err("the host must be a name, an IPv4 address, or an IPv6 address in brackets"),
     }
 }
@@ -101,23 +104,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_scheme_host_and_port_are_shown() {
-        for (url, shown, path) in [
+    fn display_has_only_scheme_host_and_port() {
+        for (url, displayed, path) in [
             ("loki+http://shop_loki:3100", "loki+http://shop_loki:3100", "/loki/api/v1/push"),
             ("loki+https://me:s3cret@a.example/s3cret", "loki+https://a.example:443", "/s3cret"),
             ("otlp+https://[::1]:4318/", "otlp+https://[::1]:4318", "/v1/logs"),
             ("otlp+http://[::1]/x?key=s3cret", "otlp+http://[::1]:80", "/x?key=s3cret"),
             ("syslog+tls://192.0.2.1", "syslog+tls://192.0.2.1:6514", ""),
         ] {
-            let address = Address::parse(url).unwrap();
-            assert_eq!((address.to_string().as_str(), address.path.expose()), (shown, path));
+            let address = LogTargetAddress::parse(url).unwrap();
+            assert_eq!((address.to_string().as_str(), address.path.expose()), (displayed, path));
             assert!(!format!("{address:?}").contains("s3cret"));
         }
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
-        for (url, says) in [
+    fn parse_error_names_the_problem() {
+        for (url, expected) in [
             ("https://a.example", "begin with"),
             ("loki+https://", "host"),
             ("loki+https://::1", "host"),
@@ -127,7 +130,7 @@ mod tests {
             ("loki+https://a.example/a b", "percent"),
             ("syslog+tls://a.example/path", "only a host"),
         ] {
-            assert!(Address::parse(url).unwrap_err().contains(says), "{url}");
+            assert!(LogTargetAddress::parse(url).unwrap_err().contains(expected), "{url}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Addresses that one node, or the services together, give away.
+//! A block of addresses that is owned by one node, or by all services together.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,29 +6,30 @@ use crate::mutants::{Mutant, is};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Block {
+pub(super) struct AddressBlock {
     pub prefix: u8,
-    /// Where the search for the next address begins.
+    /// The offset at which the search for the next free address starts.
     pub next: u8,
-    /// One bit an address.
+    /// A bitmap of the allocated addresses.
     pub taken: [u64; 4],
 }
 
-impl Block {
+impl AddressBlock {
     pub fn size(self) -> u32 {
         1 << (32 - self.prefix)
     }
 
-    pub fn taken_count(self) -> u32 {
+    pub fn allocated_count(self) -> u32 {
         self.taken.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Without the addresses that some programs take for those of whole networks.
-    pub fn usable(self, base: u32) -> u32 {
+    /// Returns the number of usable addresses. Addresses that end in 0 or 255 are excluded, because some programs treat
+    /// them as network or broadcast addresses.
+    pub fn usable_count(self, base: u32) -> u32 {
         self.size() - u32::from(base & 255 == 0) - u32::from((base + self.size()) & 255 == 0)
     }
 
-    pub fn take(&mut self, base: u32) -> Option<u32> {
+    pub fn allocate(&mut self, base: u32) -> Option<u32> {
         if is(Mutant::OneAddressForAll) {
             return Some(base + 1);
         }

@@ -1,4 +1,4 @@
-//! Ranges of addresses, and how a large one is cut up.
+//! IPv4 address ranges in CIDR notation, and their division into smaller ranges.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Addresses that begin alike.
+/// An IPv4 CIDR range, such as `10.200.0.0/24`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Range {
+pub struct AddressRange {
     pub(super) base: u32,
     pub(super) prefix: u8,
 }
@@ -18,7 +18,7 @@ pub struct Range {
 #[error("`{0}` is not a range of addresses; write for example 10.200.0.0/24")]
 pub struct ParseRangeError(String);
 
-impl Range {
+impl AddressRange {
     pub fn base(self) -> Ipv4Addr {
         self.base.into()
     }
@@ -33,7 +33,7 @@ impl Range {
             .is_some_and(|offset| u64::from(offset) < self.size())
     }
 
-    pub fn overlaps(self, other: Range) -> bool {
+    pub fn overlaps(self, other: AddressRange) -> bool {
         self.contains(other.base()) || other.contains(self.base())
     }
 
@@ -42,36 +42,40 @@ impl Range {
     }
 }
 
-impl fmt::Display for Range {
+impl fmt::Display for AddressRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.base(), self.prefix)
     }
 }
 
-impl FromStr for Range {
+impl FromStr for AddressRange {
     type Err = ParseRangeError;
 
     fn from_str(text: &str) -> Result<Self, ParseRangeError> {
-        let refuse = || ParseRangeError(text.chars().take(40).collect());
-        let (base, prefix) = text.split_once('/').ok_or_else(refuse)?;
-        let base: Ipv4Addr = base.parse().map_err(|_| refuse())?;
+        let error = || ParseRangeError(text.chars().take(40).collect());
+        let (base, prefix) = text.split_once('/').ok_or_else(error)?;
+        let base: Ipv4Addr = base.parse().map_err(|_| error())?;
         let prefix = prefix.parse().ok().filter(|prefix| (1..=32).contains(prefix));
-        let range = Range { base: base.into(), prefix: prefix.ok_or_else(refuse)? };
+        let range = AddressRange { base: base.into(), prefix: prefix.ok_or_else(error)? };
         match u64::from(range.base) % range.size() {
             0 => Ok(range),
-            _ => Err(refuse()),
+            _ => Err(error()),
         }
     }
 }
 
-/// The next part of `whole` that has this prefix and was not cut off before.
-pub(super) fn cut(whole: Range, done: &mut u64, prefix: u8) -> Option<Range> {
+/// Allocates the next aligned subrange of `parent` with this prefix length, and advances `cursor` past it.
+pub(super) fn allocate_subrange(
+    parent: AddressRange,
+    cursor: &mut u64,
+    prefix: u8,
+) -> Option<AddressRange> {
     let size = 1u64 << (32 - prefix);
-    let begin = done.next_multiple_of(size);
-    if prefix < whole.prefix || begin + size > whole.size() {
+    let start = cursor.next_multiple_of(size);
+    if prefix < parent.prefix || start + size > parent.size() {
         return None;
     }
-    *done = begin + size;
-    let base = u32::try_from(u64::from(whole.base) + begin).ok()?;
-    Some(Range { base, prefix })
+    *cursor = start + size;
+    let base = u32::try_from(u64::from(parent.base) + start).ok()?;
+    Some(AddressRange { base, prefix })
 }

@@ -1,11 +1,11 @@
-//! Placeholders, which each task gets with what it is in their place: in configs, and in the host name, environment
-//! and binds of containers.
+//! Template placeholders, which are expanded for each task. They can appear in configs, and in the host name,
+//! environment and bind mounts of a container.
 //!
-//! Placeholders are Docker's, `{{.Task.Slot}}` for example, without conditions and loops: those need a language, and
-//! a program in the container that reads one does it better.
+//! The syntax is Docker's, for example `{{.Task.Slot}}`, but without conditionals and loops. These would need a full
+//! template language, which is better left to a program in the container.
 //!
-//! `apply` checks templates and host names against the placeholders that all releases know. Newer ones are filled in
-//! where no command is judged by them: in the environment and in binds.
+//! `apply` validates templates and host names against the placeholders that all releases support. Newer placeholders
+//! are expanded only where they cannot affect whether a command is accepted: in the environment and in bind mounts.
 
 use crate::node::Node;
 use crate::service::Service;
@@ -13,17 +13,17 @@ use crate::spec::{ContainerSpec, Mount, MountKind};
 use crate::state::State;
 use crate::task::Task;
 
-use super::{FileKind, FileUse};
+use super::{FileKind, FileReference};
 
 const EXAMPLES: &str = "use for example {{.Service.Name}}, {{.Task.Slot}}, {{.Node.Hostname}}, \
                         {{.Node.Labels.zone}}, {{env \"X\"}} or {{secret \"name\"}}";
-/// What a template may grow to.
-const BYTES_MAX: usize = 4 << 20;
-/// The longest that the kernel takes.
+/// Maximum size of a rendered template.
+const RENDERED_BYTES_MAX: usize = 4 << 20;
+/// Maximum length of a host name that the kernel accepts.
 const HOSTNAME_MAX: usize = 63;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Piece<'a> {
+enum TemplateToken<'a> {
     Text(&'a str),
     ServiceName,
     ServiceId,
@@ -40,28 +40,28 @@ enum Piece<'a> {
     File(FileKind, &'a str),
 }
 
-/// A task that gets the file.
+/// The task for which a template is rendered, and the objects that its placeholders can refer to.
 #[derive(Clone, Copy)]
-pub struct TemplateReader<'a> {
+pub struct TemplateContext<'a> {
     pub state: &'a State,
     pub service: &'a Service,
     pub task: &'a Task,
     pub node: &'a Node,
 }
 
-/// What is wrong with it by itself, with the line.
+/// Checks the syntax of a template. An error includes the line number.
 pub fn check(content: &[u8]) -> Result<(), String> {
-    pieces(content).map(drop)
+    tokenize(content).map(drop)
 }
 
-/// Whether a container with these settings can have it: what it names must be there.
-pub fn check_for(content: &[u8], container: &ContainerSpec) -> Result<(), String> {
-    for part in pieces(content)? {
-        match part {
-            Piece::Variable(name) if variable(container, name).is_none() => {
+/// Checks that the container has every variable, secret and config that the template refers to.
+pub fn check_references(content: &[u8], container: &ContainerSpec) -> Result<(), String> {
+    for token in tokenize(content)? {
+        match token {
+            TemplateToken::Variable(name) if find_variable(container, name).is_none() => {
                 return Err(format!("the service has no variable {name}; add --env {name}=…"));
             }
-            Piece::File(kind, name) if given(container, kind, name).is_none() => {
+            TemplateToken::File(kind, name) if find_file(container, kind, name).is_none() => {
                 let kind = kind.name();
                 return Err(format!("the service does not use {kind} {name}; add --{kind} {name}"));
             }
@@ -71,56 +71,67 @@ pub fn check_for(content: &[u8], container: &ContainerSpec) -> Result<(), String
     Ok(())
 }
 
-/// The bytes for one task. None where something it names is gone.
-pub fn fill(content: &[u8], reader: TemplateReader<'_>) -> Option<Vec<u8>> {
-    let TemplateReader { state, service, task, node } = reader;
+/// Renders a template for one task. Returns `None` if an object that it refers to no longer exists.
+pub fn render(content: &[u8], context: TemplateContext<'_>) -> Option<Vec<u8>> {
+    let TemplateContext { state, service, task, node } = context;
     let container = &service.task_spec(task.revision)?.container;
-    let mut filled = Vec::new();
-    for part in pieces(content).ok()? {
-        let text = match part {
-            Piece::Text(text) => text.to_owned(),
-            Piece::Variable(name) => {
-                with_own(variable(container, name)?, |piece| own(piece, service, task, node))
+    let mut rendered = Vec::new();
+    for token in tokenize(content).ok()? {
+        let text = match token {
+            TemplateToken::Text(text) => text.to_owned(),
+            TemplateToken::Variable(name) => {
+                expand_placeholders(find_variable(container, name)?, |token| {
+                    property_value(token, service, task, node)
+                })
             }
-            Piece::File(kind, name) => {
-                let using = given(container, kind, name)?;
-                let file = state.file(kind, name).filter(|file| file.id == using.file)?;
-                filled.extend(file.contents.get(&using.version)?.expose());
+            TemplateToken::File(kind, name) => {
+                let reference = find_file(container, kind, name)?;
+                let file = state.file(kind, name).filter(|file| file.id == reference.file)?;
+                rendered.extend(file.contents.get(&reference.version)?.expose());
                 continue;
             }
-            piece => own(piece, service, task, node)?,
+            token => property_value(token, service, task, node)?,
         };
-        filled.extend(text.as_bytes());
-        if filled.len() > BYTES_MAX {
+        rendered.extend(text.as_bytes());
+        if rendered.len() > RENDERED_BYTES_MAX {
             return None;
         }
     }
-    Some(filled)
+    Some(rendered)
 }
 
-/// What a task, its service and its node are.
-fn own(piece: Piece<'_>, service: &Service, task: &Task, node: &Node) -> Option<String> {
-    Some(match piece {
-        Piece::ServiceName => service.spec.name.clone(),
-        Piece::ServiceId => service.id.to_string(),
-        Piece::TaskName => format!("{}.{}", service.spec.name, task.slot),
-        Piece::TaskSlot => task.slot.to_string(),
-        Piece::TaskId => task.id.to_string(),
-        Piece::NodeName => node.name.clone(),
-        Piece::NodeId => node.id.to_string(),
-        Piece::NodeLabel(name) => {
-            let told = || node.description.labels.get(name);
-            node.spec.labels.get(name).or_else(told).cloned().unwrap_or_default()
+/// Returns the value of a placeholder for a property of the task, its service or its node.
+fn property_value(
+    token: TemplateToken<'_>,
+    service: &Service,
+    task: &Task,
+    node: &Node,
+) -> Option<String> {
+    Some(match token {
+        TemplateToken::ServiceName => service.spec.name.clone(),
+        TemplateToken::ServiceId => service.id.to_string(),
+        TemplateToken::TaskName => format!("{}.{}", service.spec.name, task.slot),
+        TemplateToken::TaskSlot => task.slot.to_string(),
+        TemplateToken::TaskId => task.id.to_string(),
+        TemplateToken::NodeName => node.name.clone(),
+        TemplateToken::NodeId => node.id.to_string(),
+        TemplateToken::NodeLabel(name) => {
+            let reported = || node.description.labels.get(name);
+            node.spec.labels.get(name).or_else(reported).cloned().unwrap_or_default()
         }
-        Piece::NodeOs => node.description.os.clone(),
-        Piece::NodeArchitecture => as_the_kernel_says(&node.description.arch).to_owned(),
-        Piece::ServiceLabel(name) => service.spec.labels.get(name).cloned().unwrap_or_default(),
-        Piece::Text(_) | Piece::Variable(_) | Piece::File(..) => return None,
+        TemplateToken::NodeOs => node.description.os.clone(),
+        TemplateToken::NodeArchitecture => kernel_arch_name(&node.description.arch).to_owned(),
+        TemplateToken::ServiceLabel(name) => {
+            service.spec.labels.get(name).cloned().unwrap_or_default()
+        }
+        TemplateToken::Text(_) | TemplateToken::Variable(_) | TemplateToken::File(..) => {
+            return None;
+        }
     })
 }
 
-/// Swarm has the name from there, images that of Go.
-fn as_the_kernel_says(arch: &str) -> &str {
+/// Converts Go's name of an architecture, which images use, to the kernel's name, which Swarm uses.
+fn kernel_arch_name(arch: &str) -> &str {
     match arch {
         "amd64" => "x86_64",
         "arm64" => "aarch64",
@@ -130,71 +141,78 @@ fn as_the_kernel_says(arch: &str) -> &str {
     }
 }
 
-/// A text with what `value` says in place of what it knows. Others are templates of the program that reads them.
-fn with_own(text: &str, value: impl Fn(Piece<'_>) -> Option<String>) -> String {
-    let (mut filled, mut rest) = (String::with_capacity(text.len()), text);
+/// Replaces each placeholder that `value` resolves. Other placeholders are kept, because they may be meant for the
+/// program that reads the text.
+fn expand_placeholders(text: &str, value: impl Fn(TemplateToken<'_>) -> Option<String>) -> String {
+    let (mut rendered, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, after)) = rest.split_once("{{") {
-        filled.push_str(before);
-        let known = after.split_once("}}").and_then(|(inside, later)| {
+        rendered.push_str(before);
+        let resolved = after.split_once("}}").and_then(|(inside, tail)| {
             let inside = inside.trim();
-            let value = value(placeholder(inside).or_else(|| newer(inside))?)?;
-            Some((value, later))
+            let value =
+                value(parse_placeholder(inside).or_else(|| parse_newer_placeholder(inside))?)?;
+            Some((value, tail))
         });
-        match known {
-            Some((value, later)) => {
-                filled.push_str(&value);
-                rest = later;
+        match resolved {
+            Some((value, tail)) => {
+                rendered.push_str(&value);
+                rest = tail;
             }
             None => {
-                filled.push_str("{{");
+                rendered.push_str("{{");
                 rest = after;
             }
         }
     }
-    filled + rest
+    rendered + rest
 }
 
-/// A host name as some task would have it.
-pub fn sample(text: &str) -> String {
-    with_own(text, |piece| match piece {
-        Piece::Text(_) | Piece::Variable(_) | Piece::File(..) => None,
-        Piece::NodeOs | Piece::NodeArchitecture | Piece::ServiceLabel(_) => None,
+/// Expands a host name template with sample values, for validation.
+pub fn sample_hostname(text: &str) -> String {
+    expand_placeholders(text, |token| match token {
+        TemplateToken::Text(_) | TemplateToken::Variable(_) | TemplateToken::File(..) => None,
+        TemplateToken::NodeOs
+        | TemplateToken::NodeArchitecture
+        | TemplateToken::ServiceLabel(_) => None,
         _ => Some("1".to_owned()),
     })
 }
 
-/// The same for a variable or the source of a bind.
+/// Expands an environment variable or the source of a bind mount with sample values, for validation.
 pub fn sample_variable(text: &str) -> String {
-    with_own(text, |piece| match piece {
-        Piece::Text(_) | Piece::Variable(_) | Piece::File(..) => None,
+    expand_placeholders(text, |token| match token {
+        TemplateToken::Text(_) | TemplateToken::Variable(_) | TemplateToken::File(..) => None,
         _ => Some("1".to_owned()),
     })
 }
 
-/// What a template names of the service that uses it.
+/// A variable, secret or config of the service that a template refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Named<'a> {
+pub enum TemplateReference<'a> {
     Variable(&'a str),
     File(FileKind, &'a str),
 }
 
-/// A template with what `other` says in place of the placeholders that name something.
-pub fn renamed(template: &str, mut other: impl FnMut(Named<'_>) -> Option<String>) -> String {
+/// Returns the template with each reference replaced by the text that `replacement` returns for it, if any.
+pub fn replace_references(
+    template: &str,
+    mut replacement: impl FnMut(TemplateReference<'_>) -> Option<String>,
+) -> String {
     let (mut text, mut rest) = (String::with_capacity(template.len()), template);
     while let Some((before, after)) = rest.split_once("{{") {
         text.push_str(before);
-        let new = after.split_once("}}").and_then(|(inside, later)| {
-            let new = match placeholder(inside.trim())? {
-                Piece::Variable(name) => other(Named::Variable(name)),
-                Piece::File(kind, name) => other(Named::File(kind, name)),
+        let new = after.split_once("}}").and_then(|(inside, tail)| {
+            let new = match parse_placeholder(inside.trim())? {
+                TemplateToken::Variable(name) => replacement(TemplateReference::Variable(name)),
+                TemplateToken::File(kind, name) => replacement(TemplateReference::File(kind, name)),
                 _ => None,
             };
-            Some((new?, later))
+            Some((new?, tail))
         });
         match new {
-            Some((new, later)) => {
+            Some((new, tail)) => {
                 text.push_str(&new);
-                rest = later;
+                rest = tail;
             }
             None => {
                 text.push_str("{{");
@@ -205,103 +223,113 @@ pub fn renamed(template: &str, mut other: impl FnMut(Named<'_>) -> Option<String
     text + rest
 }
 
-/// The container of one task, if its service's has placeholders in its host name, environment or binds.
-pub fn container_of(service: &Service, task: &Task, node: &Node) -> Option<ContainerSpec> {
+/// Returns the task's container spec with the placeholders in its host name, environment and bind mounts expanded.
+/// Returns `None` if there are no placeholders.
+pub fn render_container(service: &Service, task: &Task, node: &Node) -> Option<ContainerSpec> {
     let container = &service.task_spec(task.revision)?.container;
-    let bind = |mount: &Mount| match &mount.kind {
+    let is_templated_bind = |mount: &Mount| match &mount.kind {
         MountKind::Bind { source } => source.contains("{{"),
         MountKind::Volume { .. } | MountKind::Tmpfs { .. } => false,
     };
-    let is_shared = !container.env.iter().any(|(_, value)| value.contains("{{"))
+    let is_literal = !container.env.iter().any(|(_, value)| value.contains("{{"))
         && !container.hostname.as_ref().is_some_and(|name| name.contains("{{"))
-        && !container.mounts.iter().any(bind);
-    if is_shared {
+        && !container.mounts.iter().any(is_templated_bind);
+    if is_literal {
         return None;
     }
-    let fill = |text: &str| with_own(text, |piece| own(piece, service, task, node));
-    let mut filled = container.clone();
-    filled.env.iter_mut().for_each(|(_, value)| *value = fill(value));
-    // Of a label that the node lacks nothing may be left: then it is called as others are.
-    let name = filled.hostname.map(|name| as_hostname(&fill(&name)));
-    filled.hostname = name.filter(|name| !name.is_empty());
-    for mount in &mut filled.mounts {
+    let expand =
+        |text: &str| expand_placeholders(text, |token| property_value(token, service, task, node));
+    let mut rendered = container.clone();
+    rendered.env.iter_mut().for_each(|(_, value)| *value = expand(value));
+    // The name may be empty if the node lacks a label. The container then gets the default host name.
+    let name = rendered.hostname.map(|name| sanitize_hostname(&expand(&name)));
+    rendered.hostname = name.filter(|name| !name.is_empty());
+    for mount in &mut rendered.mounts {
         if let MountKind::Bind { source } = &mut mount.kind {
-            *source = fill(source);
+            *source = expand(source);
         }
     }
-    Some(filled)
+    Some(rendered)
 }
 
-/// Labels may have any text, and several names in a row more than a host name has room for.
-fn as_hostname(text: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
-    let name: String = text.chars().map(plain).take(HOSTNAME_MAX).collect();
+/// Makes a text a valid host name. Labels may contain any character, and several placeholders together may be too long.
+fn sanitize_hostname(text: &str) -> String {
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+    let name: String = text.chars().map(sanitize).take(HOSTNAME_MAX).collect();
     name.trim_matches(['-', '.', '_']).to_owned()
 }
 
-fn variable<'a>(container: &'a ContainerSpec, name: &str) -> Option<&'a str> {
-    let mut set = container.env.iter().rev();
-    set.find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+fn find_variable<'a>(container: &'a ContainerSpec, name: &str) -> Option<&'a str> {
+    let mut env = container.env.iter().rev();
+    env.find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
-fn given<'a>(container: &'a ContainerSpec, kind: FileKind, name: &str) -> Option<&'a FileUse> {
-    container.options.files.iter().find(|using| using.kind == kind && using.name == name)
+fn find_file<'a>(
+    container: &'a ContainerSpec,
+    kind: FileKind,
+    name: &str,
+) -> Option<&'a FileReference> {
+    container
+        .options
+        .files
+        .iter()
+        .find(|reference| reference.kind == kind && reference.name == name)
 }
 
-fn pieces(content: &[u8]) -> Result<Vec<Piece<'_>>, String> {
+fn tokenize(content: &[u8]) -> Result<Vec<TemplateToken<'_>>, String> {
     let text = std::str::from_utf8(content).map_err(|_| "a template is text in UTF-8")?;
-    let (mut pieces, mut rest) = (Vec::new(), text);
+    let (mut tokens, mut rest) = (Vec::new(), text);
     while let Some((before, after)) = rest.split_once("{{") {
-        pieces.push(Piece::Text(before));
+        tokens.push(TemplateToken::Text(before));
         let line = text[..text.len() - after.len()].lines().count();
-        let refuse = |inside: &str| {
-            let shown: String = inside.chars().take(40).collect();
-            format!("line {line}: {{{{{shown}}}}} is no placeholder; {EXAMPLES}")
+        let error = |inside: &str| {
+            let excerpt: String = inside.chars().take(40).collect();
+            format!("line {line}: {{{{{excerpt}}}}} is no placeholder; {EXAMPLES}")
         };
-        let (inside, later) = after.split_once("}}").ok_or_else(|| refuse(after))?;
-        pieces.push(placeholder(inside.trim()).ok_or_else(|| refuse(inside))?);
-        rest = later;
+        let (inside, tail) = after.split_once("}}").ok_or_else(|| error(after))?;
+        tokens.push(parse_placeholder(inside.trim()).ok_or_else(|| error(inside))?);
+        rest = tail;
     }
-    pieces.push(Piece::Text(rest));
-    Ok(pieces)
+    tokens.push(TemplateToken::Text(rest));
+    Ok(tokens)
 }
 
-fn placeholder(text: &str) -> Option<Piece<'_>> {
+fn parse_placeholder(text: &str) -> Option<TemplateToken<'_>> {
     if let Some(label) = text.strip_prefix(".Node.Labels.") {
         return (!label.is_empty() && !label.contains(char::is_whitespace))
-            .then_some(Piece::NodeLabel(label));
+            .then_some(TemplateToken::NodeLabel(label));
     }
     Some(match text {
-        ".Service.Name" => Piece::ServiceName,
-        ".Service.ID" => Piece::ServiceId,
-        ".Task.Name" => Piece::TaskName,
-        ".Task.Slot" => Piece::TaskSlot,
-        ".Task.ID" => Piece::TaskId,
-        ".Node.Hostname" => Piece::NodeName,
-        ".Node.ID" => Piece::NodeId,
+        ".Service.Name" => TemplateToken::ServiceName,
+        ".Service.ID" => TemplateToken::ServiceId,
+        ".Task.Name" => TemplateToken::TaskName,
+        ".Task.Slot" => TemplateToken::TaskSlot,
+        ".Task.ID" => TemplateToken::TaskId,
+        ".Node.Hostname" => TemplateToken::NodeName,
+        ".Node.ID" => TemplateToken::NodeId,
         _ => {
             let (function, name) = text.split_once(char::is_whitespace)?;
             let name = name.trim().strip_prefix('"')?.strip_suffix('"')?;
             match function {
                 _ if name.is_empty() || name.contains('"') => return None,
-                "env" => Piece::Variable(name),
-                "secret" => Piece::File(FileKind::Secret, name),
-                "config" => Piece::File(FileKind::Config, name),
+                "env" => TemplateToken::Variable(name),
+                "secret" => TemplateToken::File(FileKind::Secret, name),
+                "config" => TemplateToken::File(FileKind::Config, name),
                 _ => return None,
             }
         }
     })
 }
 
-/// Those that `apply` does not know.
-fn newer(text: &str) -> Option<Piece<'_>> {
+/// Parses the newer placeholders, which `apply` does not accept.
+fn parse_newer_placeholder(text: &str) -> Option<TemplateToken<'_>> {
     match text {
-        ".Node.Platform.OS" => Some(Piece::NodeOs),
-        ".Node.Platform.Architecture" => Some(Piece::NodeArchitecture),
+        ".Node.Platform.OS" => Some(TemplateToken::NodeOs),
+        ".Node.Platform.Architecture" => Some(TemplateToken::NodeArchitecture),
         _ => {
             let label = text.strip_prefix(".Service.Labels.")?;
-            let is_one = !label.is_empty() && !label.contains(char::is_whitespace);
-            is_one.then_some(Piece::ServiceLabel(label))
+            let is_label = !label.is_empty() && !label.contains(char::is_whitespace);
+            is_label.then_some(TemplateToken::ServiceLabel(label))
         }
     }
 }
@@ -310,68 +338,71 @@ fn newer(text: &str) -> Option<Piece<'_>> {
 mod tests {
     use super::*;
 
-    /// What earlier releases refused stays refused: managers of both apply the same commands.
+    /// Templates that older releases rejected must still be rejected, because old and new managers apply the same
+    /// commands.
     #[test]
-    fn newer_placeholders_are_for_variables_alone() {
+    fn newer_placeholders_expand_only_in_variables() {
         for text in
             ["{{.Node.Platform.OS}}", "{{.Node.Platform.Architecture}}", "{{ .Service.Labels.a }}"]
         {
             assert_eq!(sample_variable(text), "1");
-            assert_eq!(sample(text), text);
+            assert_eq!(sample_hostname(text), text);
             assert!(check(text.as_bytes()).is_err());
         }
     }
 
     #[test]
-    fn what_a_template_names_may_get_another_name() {
+    fn references_can_be_replaced() {
         let text = "{{.Task.Slot}} {{secret \"a\"}} {{ config \"b\" }} {{env \"X\"}} {{";
-        let new = renamed(text, |named| match named {
-            Named::File(FileKind::Secret, "a") => Some("{{secret \"shop_a\"}}".to_owned()),
-            Named::Variable("X") => Some(String::new()),
+        let new = replace_references(text, |reference| match reference {
+            TemplateReference::File(FileKind::Secret, "a") => {
+                Some("{{secret \"shop_a\"}}".to_owned())
+            }
+            TemplateReference::Variable("X") => Some(String::new()),
             _ => None,
         });
         assert_eq!(new, "{{.Task.Slot}} {{secret \"shop_a\"}} {{ config \"b\" }}  {{");
     }
 
     #[test]
-    fn placeholders_are_dockers() {
+    fn docker_placeholders_are_tokenized() {
         let text = b"a {{.Task.Slot}}{{ env \"X\" }}{{secret \"pw\"}}\n{{.Node.Labels.zone}}";
-        let found = pieces(text).unwrap();
-        let wanted = [
-            Piece::Text("a "),
-            Piece::TaskSlot,
-            Piece::Text(""),
-            Piece::Variable("X"),
-            Piece::Text(""),
-            Piece::File(FileKind::Secret, "pw"),
-            Piece::Text("\n"),
-            Piece::NodeLabel("zone"),
-            Piece::Text(""),
+        let found = tokenize(text).unwrap();
+        let expected = [
+            TemplateToken::Text("a "),
+            TemplateToken::TaskSlot,
+            TemplateToken::Text(""),
+            TemplateToken::Variable("X"),
+            TemplateToken::Text(""),
+            TemplateToken::File(FileKind::Secret, "pw"),
+            TemplateToken::Text("\n"),
+            TemplateToken::NodeLabel("zone"),
+            TemplateToken::Text(""),
         ];
-        assert_eq!(found, wanted);
+        assert_eq!(found, expected);
     }
 
     #[test]
-    fn templates_of_others_stay_as_they_are() {
+    fn unknown_placeholders_are_kept() {
         assert_eq!(
-            sample("{{.Task.Slot}}-{{ .Level }}-{{secret \"x\"}}"),
+            sample_hostname("{{.Task.Slot}}-{{ .Level }}-{{secret \"x\"}}"),
             "1-{{ .Level }}-{{secret \"x\"}}"
         );
-        assert_eq!(sample("{{ {{.Node.Labels.a}}"), "{{ 1");
-        assert_eq!(sample("{{"), "{{");
+        assert_eq!(sample_hostname("{{ {{.Node.Labels.a}}"), "{{ 1");
+        assert_eq!(sample_hostname("{{"), "{{");
     }
 
     #[test]
-    fn a_hostname_is_one_whatever_is_filled_in() {
-        assert_eq!(as_hostname("rack 7_a.x-"), "rack-7_a.x");
-        assert_eq!(as_hostname(&"ab".repeat(50)).len(), HOSTNAME_MAX);
+    fn rendered_hostname_is_always_valid() {
+        assert_eq!(sanitize_hostname("rack 7_a.x-"), "rack-7_a.x");
+        assert_eq!(sanitize_hostname(&"ab".repeat(50)).len(), HOSTNAME_MAX);
     }
 
     #[test]
-    fn what_is_no_placeholder_is_named_with_its_line() {
+    fn invalid_placeholder_is_reported_with_its_line() {
         for text in ["{{if .X}}", "{{.Task.Slots}}", "{{env X}}", "{{", "{{secret \"\"}}", "{{}}"] {
-            let refusal = check(format!("one\ntwo {text}").as_bytes()).unwrap_err();
-            assert!(refusal.contains("line 2") && refusal.contains("{{.Task.Slot}}"), "{refusal}");
+            let error = check(format!("one\ntwo {text}").as_bytes()).unwrap_err();
+            assert!(error.contains("line 2") && error.contains("{{.Task.Slot}}"), "{error}");
         }
         assert!(check(b"\xff").is_err());
     }

@@ -1,44 +1,46 @@
-//! Probes: how a worker finds out whether a task is well.
+//! Health probes, with which a worker checks a task.
 //!
-//! Startup gates the other two; readiness decides about traffic, liveness about the task's life.
+//! The startup probe gates the other two. The readiness probe controls traffic, and the liveness probe can fail the
+//! task.
 
 use serde::{Deserialize, Serialize};
 
 /// A task's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Health {
-    /// The image's own HEALTHCHECK is not honoured. It is otherwise, as liveness, unless that is given here.
+pub struct HealthSpec {
+    /// Ignores the image's HEALTHCHECK. Otherwise it is used as the liveness probe, unless `liveness` is set.
     pub ignore_image: bool,
-    /// Until it succeeds once the task is starting and the other probes do not run. None: the
-    /// liveness probe's start period does the same for it alone.
+    /// Until this probe succeeds once, the task is starting and the other probes do not run. Without it, the liveness
+    /// probe's start period has the same effect, but only on that probe.
     pub startup: Option<Probe>,
-    /// A task whose probe fails `retries` times in a row has failed.
+    /// The task fails if this probe fails `retries` times in a row.
     pub liveness: Option<Probe>,
-    /// A task whose probe fails `retries` times in a row gets no new connections until it succeeds.
-    /// None: as liveness.
+    /// If this probe fails `retries` times in a row, the task gets no new connections until it succeeds again. If it is
+    /// `None`, readiness follows the liveness probe.
     pub readiness: Option<Probe>,
 }
 
-/// One probe. Durations are milliseconds.
+/// A health check with its timing and failure threshold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Probe {
-    pub check: Check,
+    pub check: ProbeAction,
     pub interval_ms: u64,
-    /// A check that takes longer has failed; its processes are killed.
+    /// A check that takes longer fails, and its processes are killed.
     pub timeout_ms: u64,
-    /// Failures in a row that count as one verdict.
+    /// The number of consecutive failed checks after which the probe fails.
     pub retries: u32,
-    /// Failures this long after the start do not count, unless it succeeded before.
+    /// Failures during this period after the start are ignored, unless the probe has already succeeded.
     pub start_period_ms: u64,
-    /// Interval during the start period.
+    /// The interval during the start period.
     pub start_interval_ms: u64,
 }
 
 impl Probe {
-    /// A probe with Docker's times: every 30 s (5 s while starting), 30 s patience, 3 retries.
-    pub fn new(check: Check) -> Self {
+    /// Creates a probe with Docker's defaults: an interval of 30 s (5 s while starting), a timeout of 30 s and 3
+    /// retries.
+    pub fn new(check: ProbeAction) -> Self {
         Self {
             check,
             interval_ms: 30_000,
@@ -51,11 +53,11 @@ impl Probe {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Check {
-    /// A command in the container; exit code 0 is success.
+pub enum ProbeAction {
+    /// Runs a command in the container. Exit code 0 means success.
     Exec(Vec<String>),
-    /// GET on a port of the container; a status of 200 to 399 is success.
+    /// Sends a GET request to a container port. A status of 200 to 399 means success.
     Http { port: u16, path: String },
-    /// Connecting to a port of the container.
+    /// Opens a TCP connection to a container port.
     Tcp { port: u16 },
 }

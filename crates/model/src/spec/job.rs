@@ -1,45 +1,44 @@
-//! What is asked of jobs: bounds of a run, and a schedule.
+//! Job settings: time limits and cron schedules.
 
 use serde::{Deserialize, Serialize};
 
-/// Durations are milliseconds.
+/// The settings that apply only to jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobPolicy {
-    /// A finished job removes itself after so long; none: it stays.
+    /// A finished job is removed after this time. With `None`, it is kept.
     pub ttl_after_finished_ms: Option<u64>,
-    /// A run that takes longer is stopped; none: no bound.
+    /// A run that takes longer is stopped. `None` means no limit.
     pub max_run_duration_ms: Option<u64>,
-    /// The service itself runs nothing: it launches a job of its own at each moment of the
-    /// schedule.
-    pub schedule: Option<Schedule>,
+    /// If set, the service runs no tasks itself. It launches a child job at each scheduled time.
+    pub schedule: Option<JobSchedule>,
 }
 
-/// When a job is launched.
+/// The cron schedule on which jobs are launched.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Schedule {
-    /// Five fields as in crontab(5).
+pub struct JobSchedule {
+    /// A cron expression with five fields, as in crontab(5).
     pub cron: String,
-    /// Name of the time zone database; empty: UTC.
+    /// A name from the time zone database. If it is empty, UTC is used.
     pub time_zone: String,
-    pub overlap: Overlap,
-    /// A launch that is later than so long is skipped, milliseconds; none: however late.
+    pub overlap: OverlapPolicy,
+    /// A launch that is overdue by more than this time is skipped. `None` means no deadline.
     pub starting_deadline_ms: Option<u64>,
-    /// Launches that ended well and are kept.
+    /// The number of successful launches that are kept.
     pub keep_succeeded: u32,
-    /// Launches that failed and are kept.
+    /// The number of failed launches that are kept.
     pub keep_failed: u32,
 }
 
-/// What happens when a launch is due while another still runs.
+/// The policy for a launch that is due while an earlier launch is still running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Overlap {
-    /// Both run.
+pub enum OverlapPolicy {
+    /// Both launches run.
     Allow,
-    /// The new one is skipped.
+    /// The new launch is skipped.
     #[default]
     Forbid,
-    /// The old one is removed.
+    /// The old launch is removed.
     Replace,
 }

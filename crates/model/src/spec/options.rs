@@ -1,236 +1,243 @@
-//! Options of containers that images ask for, under Docker's names. Most services use none.
+//! Optional container settings that some images need, under Docker's names. Most services use none of them.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::is_default;
-use crate::network::DEFAULT;
-use crate::secrets::FileUse;
+use crate::network::DEFAULT_NETWORK;
+use crate::secrets::FileReference;
 
-/// What goes beyond image, command, environment and mounts.
+/// The container settings other than the image, command, environment and mounts.
 ///
-/// Stored by name (see `spec::stored`): a release may add fields, and never renames or removes one.
+/// They are stored by field name, so a release may add fields, but must never rename or remove one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ContainerOptions {
-    /// Digest that the image's tag led to when a user asked for it. All tasks of the revision run
-    /// this content. Written by the managers; none: each worker takes what the tag leads to.
+    /// The digest that the image's tag resolved to at the time of the user's request. All tasks of the revision run
+    /// this image. The managers write it. If it is `None`, each worker resolves the tag itself.
     #[serde(skip_serializing_if = "is_default")]
     pub image_digest: Option<String>,
-    /// Capabilities beyond Docker's defaults, without `CAP_`; `ALL`.
+    /// Capabilities in addition to Docker's defaults, without the prefix `CAP_`, or `ALL`.
     #[serde(skip_serializing_if = "is_default")]
     pub cap_add: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub cap_drop: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub ulimits: Vec<Ulimit>,
-    /// Kernel settings of the container's own namespaces.
+    /// Kernel parameters of the container's own namespaces.
     #[serde(skip_serializing_if = "is_default")]
     pub sysctls: BTreeMap<String, String>,
-    /// A small first process that passes signals on and reaps zombies.
+    /// Runs a minimal init process that forwards signals and reaps zombies.
     #[serde(skip_serializing_if = "is_default")]
     pub init: bool,
     /// `PATH[:PATH_INSIDE[:rwm]]`, or the qualified name of a CDI device such as
     /// `nvidia.com/gpu=0`.
     #[serde(skip_serializing_if = "is_default")]
     pub devices: Vec<String>,
-    /// Addresses of name servers; none: the node's.
+    /// The addresses of DNS servers. If the list is empty, the node's servers are used.
     #[serde(skip_serializing_if = "is_default")]
     pub dns: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub dns_search: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub dns_options: Vec<String>,
-    /// Networks that the container shares with others; none: `default`. Its main address is the one in the
-    /// first.
+    /// The networks that the container is attached to. An empty list means the network `default`. The container's
+    /// primary address is in the first network.
     #[serde(skip_serializing_if = "is_default")]
-    pub networks: Vec<Attachment>,
-    /// What the service's name leads to.
+    pub networks: Vec<AttachmentSpec>,
+    /// Selects the addresses that the service's name resolves to.
     #[serde(skip_serializing_if = "is_default")]
     pub endpoint_mode: EndpointMode,
-    /// Lines of `/etc/hosts`.
+    /// Additional entries for `/etc/hosts`.
     #[serde(skip_serializing_if = "is_default")]
-    pub hosts: Vec<Host>,
+    pub hosts: Vec<ExtraHost>,
     /// Secrets and configs.
     #[serde(skip_serializing_if = "is_default")]
-    pub files: Vec<FileUse>,
-    /// How volumes are mounted that are not mounted whole, by their place in the container.
+    pub files: Vec<FileReference>,
+    /// Additional mount settings, such as a subpath, by the mount's target path in the container.
     #[serde(skip_serializing_if = "is_default")]
     pub volume_mounts: BTreeMap<String, VolumeMount>,
     /// Additional groups of the user, by name or number.
     #[serde(skip_serializing_if = "is_default")]
     pub groups: Vec<String>,
-    /// The first process has a terminal as its output.
+    /// Attaches the output of the main process to a terminal.
     #[serde(skip_serializing_if = "is_default")]
     pub tty: bool,
-    /// Most processes and threads; none: the worker's default, 0: no limit.
+    /// Maximum number of processes and threads. `None` means the worker's default, and 0 means no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub pids_limit: Option<u64>,
-    /// -1000 to 1000; the higher, the sooner the kernel kills it when memory is short.
+    /// A value from -1000 to 1000. The higher it is, the sooner the OOM killer selects the container.
     #[serde(skip_serializing_if = "is_default")]
     pub oom_score_adj: i32,
-    /// Size of `/dev/shm`; 0: 64 MiB.
+    /// The size of `/dev/shm`. 0 means 64 MiB.
     #[serde(skip_serializing_if = "is_default")]
     pub shm_size_bytes: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub tmpfs: Vec<Tmpfs>,
-    /// As Docker's: `no-new-privileges`, `seccomp=unconfined`, `apparmor=PROFILE`, `label=…`.
+    pub tmpfs: Vec<TmpfsSpec>,
+    /// Security options in Docker's syntax: `no-new-privileges`, `seccomp=unconfined`, `apparmor=PROFILE`, `label=…`.
     #[serde(skip_serializing_if = "is_default")]
     pub security_opts: Vec<String>,
-    /// All capabilities and devices. Nodes run it only if their worker allows it.
+    /// Grants all capabilities and devices. A node runs such a container only if its worker allows it.
     #[serde(skip_serializing_if = "is_default")]
     pub privileged: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub log: LogOptions,
-    /// Changes of the times of the image's own HEALTHCHECK.
+    /// Overrides for the timing of the image's HEALTHCHECK.
     #[serde(skip_serializing_if = "is_default")]
-    pub image_check: CheckTimes,
-    /// A task whose health check fails goes on, and connections come to it where no task of the service is healthy.
+    pub image_check: HealthCheckOverrides,
+    /// Keeps a task running when its health check fails. The task receives connections if the service has no healthy
+    /// task.
     #[serde(skip_serializing_if = "is_default")]
     pub keep_unhealthy: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub docker_socket: Option<DockerSocket>,
 }
 
-/// A socket on which the cluster answers Docker's API to this task alone.
+/// A socket on which the cluster serves the Docker API to this task only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DockerSocket {
-    /// Its path in the container.
+    /// The socket's path in the container.
     pub target: String,
-    /// Nothing can be changed through it, whatever the service was granted.
+    /// Rejects all changes through the socket, regardless of the service's grant.
     pub read_only: bool,
 }
 
 impl DockerSocket {
-    /// Where Docker's programs look for it.
-    pub const USUAL_TARGET: &str = "/var/run/docker.sock";
+    /// The path at which Docker clients expect the socket.
+    pub const DEFAULT_TARGET: &str = "/var/run/docker.sock";
 }
 
-/// What a container gets of a volume, or of a folder of the node.
+/// Additional settings of a volume mount or bind mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeMount {
-    /// A folder of the volume, made if it is not there; empty: all of it.
+    /// A directory in the volume, which is created if it is missing. If it is empty, the whole volume is mounted.
     #[serde(skip_serializing_if = "is_default")]
     pub subpath: String,
-    /// A new volume begins without what the image has at its place.
+    /// Does not populate a new volume with the image's files at the mount target.
     #[serde(skip_serializing_if = "is_default")]
     pub no_copy: bool,
-    /// The subpath is a file, made empty and with this mode if it is not there; 0: it is a folder.
+    /// If this is not 0, the subpath is a file instead of a directory. A missing file is created empty, with this mode.
     #[serde(skip_serializing_if = "is_default")]
     pub file_mode: u32,
-    /// Of a bind: a folder is made on the node if nothing is there, and the node is the only one.
+    /// For a bind mount: creates a missing source directory on the node, provided that the cluster has only one node
+    /// for tasks.
     #[serde(skip_serializing_if = "is_default")]
     pub make_source: bool,
 }
 
-/// A place in a network.
+/// A container's attachment to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Attachment {
+pub struct AttachmentSpec {
     pub network: String,
-    /// Other names that the service has there.
+    /// Additional DNS names of the service in this network.
     #[serde(skip_serializing_if = "is_default")]
     pub aliases: Vec<String>,
 }
 
-/// What a service's name leads to, under Docker's names.
+/// The way in which a service's name is resolved. The variants have Docker's names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndpointMode {
-    /// One address, which leads to all tasks that take connections.
+    /// The name resolves to one virtual IP, which balances connections across all ready tasks.
     #[default]
     Vip,
-    /// The addresses of those tasks.
+    /// DNS round robin: the name resolves to the addresses of all ready tasks.
     Dnsrr,
 }
 
-/// In place of a network: the container has its loopback alone.
+/// The network mode in which the container has only a loopback interface.
 pub const NO_NETWORK: &str = "none";
-/// In place of a network: the container uses the devices and addresses of its node.
+/// The network mode in which the container uses the interfaces and addresses of its node.
 pub const HOST_NETWORK: &str = "host";
 
-/// Begins what stands in place of a network: the container uses that of another service's container on its node.
-const OF_SERVICE: &str = "service:";
+/// Prefix of the network mode in which the container shares the network of another service's container on the same
+/// node.
+const SERVICE_MODE_PREFIX: &str = "service:";
 
-/// The service whose containers' network it stands for.
-pub fn service_with_network(name: &str) -> Option<&str> {
-    name.strip_prefix(OF_SERVICE)
+/// Returns the service's name if `name` is the network mode `service:NAME`.
+pub fn parse_service_network(name: &str) -> Option<&str> {
+    name.strip_prefix(SERVICE_MODE_PREFIX)
 }
 
 impl ContainerOptions {
-    /// The names of its networks, with the aliases there.
+    /// Returns the name of each attached network, with the service's aliases in it.
     pub fn attachments(&self) -> impl Iterator<Item = (&str, &[String])> {
-        let none: Option<(&str, &[String])> = self.networks.is_empty().then_some((DEFAULT, &[]));
-        let named = self.networks.iter().filter(|_| !self.shares_no_network());
-        named.map(|one| (one.network.as_str(), one.aliases.as_slice())).chain(none)
+        let fallback: Option<(&str, &[String])> =
+            self.networks.is_empty().then_some((DEFAULT_NETWORK, &[]));
+        let named = self.networks.iter().filter(|_| !self.lacks_cluster_network());
+        named
+            .map(|attachment| (attachment.network.as_str(), attachment.aliases.as_slice()))
+            .chain(fallback)
     }
 
-    /// It has no address of its own in the cluster: it stands alone, or uses its node's or another container's.
-    pub fn shares_no_network(&self) -> bool {
+    /// Whether the container has no cluster address of its own, because it has no network, or uses the network of its
+    /// node or of another container.
+    pub fn lacks_cluster_network(&self) -> bool {
         self.has_no_network() || self.uses_host_network() || self.network_owner().is_some()
     }
 
-    /// The service whose container's network it uses, on the same node.
+    /// Returns the service whose container shares its network with this container, on the same node.
     pub fn network_owner(&self) -> Option<&str> {
-        service_with_network(&self.networks.first()?.network)
+        parse_service_network(&self.networks.first()?.network)
     }
 
     pub fn has_no_network(&self) -> bool {
-        self.networks.first().is_some_and(|one| one.network == NO_NETWORK)
+        self.networks.first().is_some_and(|attachment| attachment.network == NO_NETWORK)
     }
 
     pub fn uses_host_network(&self) -> bool {
-        self.networks.first().is_some_and(|one| one.network == HOST_NETWORK)
+        self.networks.first().is_some_and(|attachment| attachment.network == HOST_NETWORK)
     }
 }
 
-/// A limit of each process, as `setrlimit` knows it.
+/// A per-process resource limit, as in `setrlimit`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
-    /// Such as `nofile`.
+    /// The name of the resource, such as `nofile`.
     pub name: String,
-    /// None: no limit.
+    /// The soft limit. For both limits, `None` means unlimited.
     pub soft: Option<u64>,
     pub hard: Option<u64>,
 }
 
-/// A name that the container finds in its `/etc/hosts`.
+/// An additional entry in the container's `/etc/hosts`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Host {
+pub struct ExtraHost {
     pub name: String,
-    /// An address, or `host-gateway` for the node's.
+    /// An IP address, or `host-gateway` for the node's address.
     pub address: String,
 }
 
-/// Memory mounted as a folder, with mount options as Docker's `--tmpfs` takes them.
+/// A tmpfs mount with options, as in Docker's `--tmpfs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Tmpfs {
+pub struct TmpfsSpec {
     pub target: String,
-    /// Such as `size=64m`, `mode=1777`, `exec`.
+    /// Mount options, such as `size=64m`, `mode=1777` or `exec`.
     pub options: Vec<String>,
 }
 
-/// How much of its log a container keeps; 0: the worker's default.
+/// The log rotation settings of a container. 0 means the worker's default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogOptions {
-    /// Size at which a new file begins.
+    /// The size at which the log file is rotated.
     pub max_size_bytes: u64,
     pub max_files: u32,
-    /// Its lines stay on its node unless a user asks for them.
+    /// The log option `keep=off`: the container's log lines leave its node only when a user requests them.
     #[serde(skip_serializing_if = "is_default")]
     pub keep_off: bool,
 }
 
-/// Times of a check; what is none stays as the image says. Durations are milliseconds.
+/// Overrides for the timing of a health check. A field that is `None` keeps the image's value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct CheckTimes {
+pub struct HealthCheckOverrides {
     #[serde(skip_serializing_if = "is_default")]
     pub interval_ms: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
@@ -244,7 +251,7 @@ pub struct CheckTimes {
 }
 
 impl ContainerOptions {
-    /// Nothing of it is used.
+    /// Whether all options have their default values.
     pub fn is_empty(&self) -> bool {
         is_default(self)
     }

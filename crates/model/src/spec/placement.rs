@@ -1,67 +1,70 @@
-//! Where tasks may run and where they would rather run. A change of this alone moves only tasks
-//! whose node no longer satisfies it.
+//! Placement constraints and preferences. A change of the placement alone moves only the tasks whose node no longer
+//! satisfies it.
 
 use serde::{Deserialize, Serialize};
 
-use crate::constraint::{Constraint, Key};
+use crate::constraint::{Constraint, ConstraintKey};
 use crate::node::Node;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
-    /// All must hold.
+    /// A node must satisfy all constraints.
     pub constraints: Vec<Constraint>,
     /// Labels to spread over, the most important first.
-    pub spread_over: Vec<Key>,
-    /// Tasks of the service on one node; 0: no limit.
+    pub spread_over: Vec<ConstraintKey>,
+    /// Maximum number of the service's tasks on one node. 0 means no limit.
     pub max_per_node: u32,
-    /// None: the cluster's.
-    pub strategy: Option<Strategy>,
+    /// `None` means the cluster's strategy.
+    pub strategy: Option<PlacementStrategy>,
     pub affinities: Vec<Affinity>,
 }
 
 impl Placement {
-    /// The node meets all constraints.
-    pub fn admits(&self, node: &Node) -> bool {
-        self.constraints.iter().all(|constraint| constraint.holds(node))
+    /// Whether the node meets all constraints.
+    pub fn allows_node(&self, node: &Node) -> bool {
+        self.constraints.iter().all(|constraint| constraint.matches_node(node))
     }
 
-    /// A task that is on the node may stay. The role of its machine does not count for that: a recovery leaves one manager
-    /// for a while, and must not take the tasks from the machines of the others.
-    pub fn keeps(&self, node: &Node) -> bool {
-        let mut lasting = self.constraints.iter().filter(|it| it.key != Key::MachineRole);
-        lasting.all(|constraint| constraint.holds(node))
+    /// Whether a task that is already on the node may stay. Constraints on the host's role are ignored: a recovery
+    /// temporarily leaves only one manager, and must not evict the tasks from the hosts of the other managers.
+    pub fn allows_existing_task(&self, node: &Node) -> bool {
+        let mut enforced = self
+            .constraints
+            .iter()
+            .filter(|constraint| constraint.key != ConstraintKey::MachineRole);
+        enforced.all(|constraint| constraint.matches_node(node))
     }
 
-    /// Whether a constraint has a key that came with 0.3.0.
-    pub(crate) fn asks_for_machine_role(&self) -> bool {
-        self.constraints.iter().any(|constraint| constraint.key == Key::MachineRole)
+    /// Whether a constraint uses the host's role, a key that was added in 0.3.0.
+    pub(crate) fn uses_machine_role(&self) -> bool {
+        self.constraints.iter().any(|constraint| constraint.key == ConstraintKey::MachineRole)
     }
 }
 
-/// Which of equally suitable nodes is better.
+/// The strategy for choosing among equally suitable nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Strategy {
-    /// The emptiest.
+pub enum PlacementStrategy {
+    /// Prefers the least loaded node.
     #[default]
     Spread,
-    /// The fullest that still has room.
+    /// Prefers the most loaded node that still has enough capacity.
     BinPack,
 }
 
-/// A soft wish: nodes that meet it are better, or worse when the weight is negative.
+/// A soft preference. Matching nodes rank higher, or lower if the weight is negative.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Affinity {
     pub target: AffinityTarget,
-    /// -100 to 100, never 0.
+    /// A value from -100 to 100, but not 0.
     pub weight: i8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AffinityTarget {
-    /// Nodes that run a task of the service of this name.
+    /// Nodes that run a task of the named service.
     Service(String),
-    /// Nodes that meet a condition.
+    /// Nodes that meet a constraint.
     Node(Constraint),
 }

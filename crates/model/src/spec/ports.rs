@@ -1,76 +1,76 @@
-//! Ports of nodes that lead to containers.
+//! Published ports, which map a port of a node to a container port.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A port and where it leads.
+/// The mapping from a published port to a container port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortSpec {
-    /// Port of nodes; 0 asks the managers to choose one of 30000-32767.
+    /// The port on the nodes. With 0, the managers allocate a port from 30000-32767.
     pub published: u16,
     /// Port inside the container.
     pub target: u16,
-    pub protocol: Protocol,
-    pub source: Source,
+    pub protocol: TransportProtocol,
+    pub source: SourceMode,
 }
 
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub enum Protocol {
+pub enum TransportProtocol {
     #[default]
     Tcp,
     Udp,
 }
 
-/// Whom the container takes for the one who connects.
+/// The source address that the container sees on incoming connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Source {
-    /// The visitor, by address and port.
+pub enum SourceMode {
+    /// The original address and port of the client.
     #[default]
     Visitor,
-    /// The node that runs the container.
+    /// The address of the node that runs the container.
     Node,
-    /// The node, which first names the visitor in a header of the PROXY protocol.
+    /// The address of the node, which first sends the client's address in a PROXY protocol header.
     ProxyV1,
     ProxyV2,
 }
 
-/// A port of a node. Each protocol has its own.
+/// A port number on a node with its protocol. TCP and UDP ports with the same number are distinct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Port {
+pub struct NodePort {
     pub number: u16,
-    pub protocol: Protocol,
+    pub protocol: TransportProtocol,
 }
 
 impl PortSpec {
     pub const fn new(published: u16, target: u16) -> Self {
-        Self { published, target, protocol: Protocol::Tcp, source: Source::Visitor }
+        Self { published, target, protocol: TransportProtocol::Tcp, source: SourceMode::Visitor }
     }
 
-    pub const fn port(self) -> Port {
-        Port { number: self.published, protocol: self.protocol }
+    pub const fn port(self) -> NodePort {
+        NodePort { number: self.published, protocol: self.protocol }
     }
 
-    /// Releases before networks know it.
-    pub fn is_of_first_release(self) -> bool {
+    /// Whether the port has the default protocol and source mode, so that releases without cluster networks support it.
+    pub fn has_default_options(self) -> bool {
         self == Self::new(self.published, self.target)
     }
 }
 
-impl From<u16> for Port {
+impl From<u16> for NodePort {
     fn from(number: u16) -> Self {
-        Port { number, protocol: Protocol::Tcp }
+        NodePort { number, protocol: TransportProtocol::Tcp }
     }
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for NodePort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.protocol {
-            Protocol::Tcp => write!(f, "{}", self.number),
-            Protocol::Udp => write!(f, "{}/udp", self.number),
+            TransportProtocol::Tcp => write!(f, "{}", self.number),
+            TransportProtocol::Udp => write!(f, "{}/udp", self.number),
         }
     }
 }

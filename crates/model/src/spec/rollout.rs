@@ -1,42 +1,43 @@
-//! How tasks move from one revision to another.
+//! Policies for rolling updates and rollbacks.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// One ratio of 1, as `max_failure_ratio_ppm` counts.
+/// A ratio of 1 in parts per million, the unit of `max_failure_ratio_ppm`.
 pub const PPM: u32 = 1_000_000;
 
-/// Durations are milliseconds.
+/// The settings of a rolling update or rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UpdatePolicy {
-    /// Slots that move at once; a count of 0 means all.
-    pub parallelism: Amount,
-    /// Wait between a slot's task running and the next slot.
+    /// The number of slots that are updated at the same time. A count of 0 means all slots.
+    pub parallelism: CountOrPercent,
+    /// The delay between the start of a slot's new task and the update of the next slot.
     pub delay_ms: u64,
-    /// A task that fails within so long after it ran counts as a failure of the rollout.
+    /// A task that fails within this time after it started running counts as a failure of the rollout.
     pub monitor_ms: u64,
-    pub order: Order,
+    pub order: UpdateOrder,
     pub failure_action: FailureAction,
-    /// Share of slots that may fail, millionths.
+    /// The fraction of slots that may fail, in parts per million.
     pub max_failure_ratio_ppm: u32,
-    /// A rollout in which no slot comes up for so long has failed; none: no deadline.
+    /// The rollout fails if no slot's new task comes up for this long. `None` means no deadline.
     pub progress_deadline_ms: Option<u64>,
-    /// Slots that get a task of the new revision beside the old one first, until promoted.
+    /// The number of slots that first run the new revision alongside the old revision, until it is promoted.
     pub canary: u32,
-    /// Healthy canaries promote themselves.
+    /// Promotes the canaries automatically once they are healthy.
     pub auto_promote: bool,
 }
 
 impl Default for UpdatePolicy {
-    /// One at a time, 5 s of monitoring, pause at the first failure, 10 minutes without progress.
+    /// Updates one slot at a time, monitors it for 5 s, pauses at the first failure, and has a progress deadline of 10
+    /// minutes.
     fn default() -> Self {
         Self {
-            parallelism: Amount::Count(1),
+            parallelism: CountOrPercent::Count(1),
             delay_ms: 0,
             monitor_ms: 5_000,
-            order: Order::StopFirst,
+            order: UpdateOrder::StopFirst,
             failure_action: FailureAction::Pause,
             max_failure_ratio_ppm: 0,
             progress_deadline_ms: Some(600_000),
@@ -46,20 +47,20 @@ impl Default for UpdatePolicy {
     }
 }
 
-/// A number, or a share of a service's slots.
+/// An absolute number of slots, or a percentage of a service's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Amount {
+pub enum CountOrPercent {
     Count(u32),
-    /// 1 to 100.
+    /// A value from 1 to 100.
     Percent(u32),
 }
 
-impl Amount {
-    /// How many of `total` that is, rounded up.
-    pub fn of(self, total: u32) -> u32 {
+impl CountOrPercent {
+    /// Returns the absolute number. A percentage refers to `total`, and is rounded up.
+    pub fn resolve(self, total: u32) -> u32 {
         match self {
-            Amount::Count(count) => count,
-            Amount::Percent(percent) => {
+            CountOrPercent::Count(count) => count,
+            CountOrPercent::Percent(percent) => {
                 let share = (u64::from(total) * u64::from(percent)).div_ceil(100);
                 u32::try_from(share).unwrap_or(u32::MAX)
             }
@@ -67,25 +68,25 @@ impl Amount {
     }
 }
 
-impl fmt::Display for Amount {
+impl fmt::Display for CountOrPercent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Amount::Count(count) => write!(f, "{count}"),
-            Amount::Percent(percent) => write!(f, "{percent}%"),
+            CountOrPercent::Count(count) => write!(f, "{count}"),
+            CountOrPercent::Percent(percent) => write!(f, "{percent}%"),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
-    /// The old task is gone before the new one runs.
+pub enum UpdateOrder {
+    /// The old task is stopped before the new task starts.
     #[default]
     StopFirst,
-    /// The new task runs and is healthy before the old one is stopped.
+    /// The new task must be running and healthy before the old task is stopped.
     StartFirst,
 }
 
-/// What a rollout does when too much of it failed.
+/// The action that a rollout takes when too many of its tasks have failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureAction {
     #[default]

@@ -11,32 +11,33 @@ use super::State;
 use crate::ClusterVersion;
 use crate::format::rows;
 use crate::id::{NodeId, ServiceId};
-use crate::ingress::certificates::Certificates;
-use crate::ingress::{Route, Routed, Routing, Settings};
+use crate::ingress::certificates::CertificateStore;
+use crate::ingress::{IngressSettings, Route, RoutingSpec, RoutingState};
 use crate::node::Node;
 use crate::service::Service;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct IngressTables {
-    /// An index of the services that have routes. It is here so that [`State::has_ingress_of`] notices their changes.
+    /// An index of the services that have routes. It is stored here so that [`State::has_same_ingress`] detects their
+    /// changes.
     #[serde(skip)]
-    pub routed: OrdMap<ServiceId, Arc<Routed>>,
+    pub routed: OrdMap<ServiceId, Arc<RoutingState>>,
     /// The routes of queued changes, by the name of the service.
     #[serde(with = "rows")]
-    pub queued: OrdMap<String, Arc<Routing>>,
+    pub queued: OrdMap<String, Arc<RoutingSpec>>,
     /// The message that clients get from each paused host.
     #[serde(with = "rows")]
     pub paused: OrdMap<String, String>,
     /// The errors of workers that cannot serve routes.
     #[serde(with = "rows")]
     pub troubles: OrdMap<NodeId, String>,
-    pub settings: Arc<Settings>,
-    pub certificates: Certificates,
+    pub settings: Arc<IngressSettings>,
+    pub certificates: CertificateStore,
 }
 
 impl State {
-    /// Some service has a route.
+    /// Whether any service has a route.
     pub fn has_routes(&self) -> bool {
         !self.route_owners.is_empty()
     }
@@ -45,21 +46,21 @@ impl State {
         self.route_owners.len()
     }
 
-    /// By host, then path.
+    /// Returns all routes, ordered by host and then by path.
     pub fn routes(&self) -> impl Iterator<Item = (&Route, &Service)> {
         self.routes_after("", "")
     }
 
-    /// Those that follow this host and path.
+    /// Returns the routes that sort after this host and path.
     pub fn routes_after<'a>(
         &'a self,
         host: &str,
         path: &str,
     ) -> impl Iterator<Item = (&'a Route, &'a Service)> + use<'a> {
         let after = (Bound::Excluded((host.to_owned(), path.to_owned())), Bound::Unbounded);
-        self.route_owners.range(after).filter_map(|(_, (id, place))| {
+        self.route_owners.range(after).filter_map(|(_, (id, index))| {
             let service = self.service(*id)?;
-            Some((service.routes().get(*place)?, service))
+            Some((service.routes().get(*index)?, service))
         })
     }
 
@@ -70,32 +71,32 @@ impl State {
         self.routes_after(host, "").take_while(move |(route, _)| route.host == host)
     }
 
-    /// Services that have routes, without removed ones.
+    /// Returns the services that have routes. Removed services are excluded.
     pub fn routed_services(&self) -> impl Iterator<Item = &Service> {
         let routed = self.tables.ingress.routed.keys().filter_map(|id| self.service(*id));
         routed.filter(|service| !service.removed)
     }
 
-    pub fn ingress_settings(&self) -> &Settings {
+    pub fn ingress_settings(&self) -> &IngressSettings {
         &self.tables.ingress.settings
     }
 
-    /// Whether the settings admit a worker to serve routes.
+    /// Whether the node meets the constraints of the ingress settings.
     pub fn is_ingress_node(&self, node: &Node) -> bool {
-        self.ingress_settings().nodes.iter().all(|constraint| constraint.holds(node))
+        self.ingress_settings().nodes.iter().all(|constraint| constraint.matches_node(node))
     }
 
-    /// Whether they do, and its release can.
+    /// Whether the node meets the ingress constraints and its worker's version supports routes.
     pub fn serves_routes(&self, node: &Node) -> bool {
         node.supports(ClusterVersion::V0_3) && self.is_ingress_node(node)
     }
 
-    pub fn certificates(&self) -> &Certificates {
+    pub fn certificates(&self) -> &CertificateStore {
         &self.tables.ingress.certificates
     }
 
-    /// The hosts whose certificates may differ from an earlier view. `None` means any host, because an upload changed,
-    /// which may be for a wildcard.
+    /// Returns the hosts whose certificates may differ from an earlier view. `None` means any host, because an uploaded
+    /// certificate has changed, and it may be a wildcard certificate.
     pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
         let (old, new) = (old.certificates(), self.certificates());
         let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
@@ -105,23 +106,24 @@ impl State {
         (old.uploaded == new.uploaded).then(|| hosts.collect())
     }
 
-    /// Texts for visitors, by host.
+    /// Returns the paused hosts, each with the message that its clients get.
     pub fn paused_hosts(&self) -> &OrdMap<String, String> {
         &self.tables.ingress.paused
     }
 
-    /// Why workers do not serve routes, by their own reports.
-    pub fn ingress_troubles(&self) -> &OrdMap<NodeId, String> {
+    /// Returns the errors that prevent workers from serving routes, as the workers reported them.
+    pub fn ingress_errors(&self) -> &OrdMap<NodeId, String> {
         &self.tables.ingress.troubles
     }
 
-    /// What the queued change of this service does to its routes; none: it leaves them.
-    pub fn queued_routing(&self, service: &str) -> Option<&Arc<Routing>> {
+    /// Returns the routing that the service's queued change will set, or `None` if the change leaves the routes
+    /// unchanged.
+    pub fn queued_routing(&self, service: &str) -> Option<&Arc<RoutingSpec>> {
         self.tables.ingress.queued.get(service)
     }
 
-    /// Whether routes, certificates and settings are surely the same in another view. Takes no time.
-    pub fn has_ingress_of(&self, other: &State) -> bool {
+    /// Whether another view is known to have the same routes, certificates and settings. This only compares pointers.
+    pub fn has_same_ingress(&self, other: &State) -> bool {
         Arc::ptr_eq(&self.tables.ingress, &other.tables.ingress)
     }
 
@@ -129,12 +131,15 @@ impl State {
         edit(Arc::make_mut(&mut self.volume_tables_mut().ingress))
     }
 
-    pub(crate) fn edit_certificates<T>(&mut self, edit: impl FnOnce(&mut Certificates) -> T) -> T {
+    pub(crate) fn edit_certificates<T>(
+        &mut self,
+        edit: impl FnOnce(&mut CertificateStore) -> T,
+    ) -> T {
         self.edit_ingress(|tables| edit(&mut tables.certificates))
     }
 
     /// Updates the index of routed services after a service was written or removed.
-    pub(super) fn index_routed(&mut self, id: ServiceId, routed: Option<&Arc<Routed>>) {
+    pub(super) fn index_routed(&mut self, id: ServiceId, routed: Option<&Arc<RoutingState>>) {
         if self.tables.ingress.routed.get(&id) != routed {
             self.edit_ingress(|tables| match routed {
                 Some(routed) => tables.routed.insert(id, routed.clone()),

@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use super::State;
 use crate::id::{NetworkId, NodeId};
-use crate::network::{Holder, Network, Networks, Range};
+use crate::network::{AddressRange, BlockOwner, Network, NetworkTable};
 use crate::node::NodeState;
 use crate::service::Service;
 use crate::spec::TaskSpec;
 use crate::task::Task;
 
 impl State {
-    /// What the ranges of all networks are cut from; none while there is no network.
-    pub fn network_pool(&self) -> Option<Range> {
-        Some(self.known_networks()?.pool())
+    /// Returns the pool from which all network ranges are allocated, or `None` until the first network is created.
+    pub fn network_pool(&self) -> Option<AddressRange> {
+        Some(self.network_table()?.pool())
     }
 
     pub fn networks(&self) -> impl Iterator<Item = &Network> {
-        self.known_networks().into_iter().flat_map(Networks::all)
+        self.network_table().into_iter().flat_map(NetworkTable::all)
     }
 
-    /// The networks of a service, the addresses that lead to all its tasks there, and its aliases there.
+    /// Returns each network of a service, with the service's virtual IP and aliases in it.
     pub fn addresses_of_service<'a>(
         &'a self,
         service: &'a Service,
@@ -33,7 +33,7 @@ impl State {
         })
     }
 
-    /// A task's own addresses, by network. None for those that began before there was one.
+    /// Returns a task's address in each of its networks. Tasks that started before the network existed have no address.
     pub fn addresses_of_task<'a>(
         &'a self,
         task: &'a Task,
@@ -46,7 +46,8 @@ impl State {
         })
     }
 
-    /// Some node has tasks that look up names. Until then no worker needs to know services without ports.
+    /// Whether any node owns an address block, and so may have tasks that resolve names. Until then, workers do not
+    /// need to know about services without ports.
     pub fn has_routers(&self) -> bool {
         self.networks().any(Network::has_nodes)
     }
@@ -55,14 +56,14 @@ impl State {
         self.networks().find(|network| network.spec.name == name)
     }
 
-    /// Whether a network can give an address to one more service or task; if need be from a block that a node does
-    /// not use.
-    pub(crate) fn has_address_for(&self, network: &Network, holder: Holder) -> bool {
-        network.has_room(holder) || self.idle_owners(network).next().is_some()
+    /// Whether a network can allocate another address for an owner, if necessary by reassigning a node's idle block.
+    pub(crate) fn has_address_for(&self, network: &Network, owner: BlockOwner) -> bool {
+        network.can_allocate(owner) || self.idle_block_owners(network).next().is_some()
     }
 
-    /// Nodes that can give a block back. One that is away may still use what the state believes free.
-    pub(crate) fn idle_owners<'a>(
+    /// Returns the ready nodes that own an idle block. An unreachable node may still use addresses that the state
+    /// considers free.
+    pub(crate) fn idle_block_owners<'a>(
         &'a self,
         network: &'a Network,
     ) -> impl Iterator<Item = NodeId> + 'a {
@@ -70,26 +71,29 @@ impl State {
         owners.filter(|id| self.node(*id).is_some_and(|node| node.state == NodeState::Ready))
     }
 
-    /// Some network of these tasks is encrypted.
+    /// Whether any network in the task spec is encrypted.
     pub fn is_encrypted(&self, spec: &TaskSpec) -> bool {
-        // Asked for each node that a task might go to.
-        self.known_networks().is_some()
+        // This is evaluated for each candidate node of a task.
+        self.network_table().is_some()
             && spec.container.options.attachments().any(|(name, _)| {
                 self.network_named(name).is_some_and(|network| network.encrypted() == Some(true))
             })
     }
 
-    /// Other nodes have to know where this one is.
+    /// Whether the node owns an address block. If so, other nodes need to know how to reach it.
     pub fn holds_addresses(&self, node: NodeId) -> bool {
-        self.networks().any(|network| network.held_by(node) > 0)
+        self.networks().any(|network| network.node_address_count(node) > 0)
     }
 
-    fn known_networks(&self) -> Option<&Networks> {
+    fn network_table(&self) -> Option<&NetworkTable> {
         self.tables.networks.as_deref()
     }
 
     /// Edits the networks. Does nothing before the first network is created.
-    pub(crate) fn edit_networks<T: Default>(&mut self, edit: impl FnOnce(&mut Networks) -> T) -> T {
+    pub(crate) fn edit_networks<T: Default>(
+        &mut self,
+        edit: impl FnOnce(&mut NetworkTable) -> T,
+    ) -> T {
         self.tables.networks.as_mut().map(Arc::make_mut).map(edit).unwrap_or_default()
     }
 }

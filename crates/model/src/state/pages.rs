@@ -1,104 +1,105 @@
-//! A sorted table of small objects: a tree whose pages views share.
+//! A sorted table of small entries, implemented as a persistent (copy-on-write) B+ tree.
 //!
-//! A clone is a view and costs next to nothing; a write copies what leads to the object, if a view
-//! still has it. Of a million tasks each byte and each pointer counts: objects lie beside each other
-//! in the order of their keys, and pages are full where keys came in order.
+//! A clone is a cheap view that shares all pages. A write copies the path to the entry only if a view still shares it.
+//! With a million tasks, every byte and pointer counts, so entries are stored inline in key order, and sequential
+//! inserts fill their pages completely.
 //!
-//! How objects are divided into pages depends on how they came. Nothing that can be read does.
+//! The division into pages depends on the insertion order, but readers cannot observe it.
 
 mod diff;
 
 use std::fmt;
 
-// Whether a page is shared is asked at each step of each write; without weak counts that is a plain look.
+// Each write checks at every level whether the node is shared. Without weak counts, that check is a single load.
 use triomphe::Arc;
 
-pub(crate) use diff::Difference;
+pub(crate) use diff::EntryDiff;
 
-/// Objects of a page, and branches of a tree node. More make walks cheaper, and writes while a view
-/// is held dearer.
-const WIDTH: usize = 32;
-/// Room is made for so many at a time.
-const ROOM: usize = 8;
+/// Maximum number of entries in a page, and of children of an internal node. A larger value makes iteration cheaper,
+/// but makes writes more expensive while a view exists.
+const FANOUT: usize = 32;
+/// The capacity of a node grows in steps of this many items.
+const CAPACITY_STEP: usize = 8;
 
-/// Something that knows its own key, which never changes.
-pub(crate) trait Entry: Clone + Eq {
+/// A table entry that contains its own key. The key never changes.
+pub(crate) trait TableEntry: Clone + Eq {
     type Key: Ord + Copy;
 
     fn key(&self) -> Self::Key;
 
-    /// How many objects further a key is where no number is left out between them: to look there
-    /// first spares most searches.
+    /// Returns the number of entries between two keys, assuming that the keys have no gaps. Checking that position
+    /// first avoids most binary searches.
     #[inline]
-    fn steps(_from: Self::Key, _to: Self::Key) -> usize {
+    fn key_distance(_from: Self::Key, _to: Self::Key) -> usize {
         0
     }
 }
 
 #[derive(Clone)]
-pub(crate) struct Pages<E: Entry> {
-    root: Arc<Node<E>>,
+pub(crate) struct PagedTable<E: TableEntry> {
+    root: Arc<TreeNode<E>>,
     len: usize,
-    /// What came last: the next one often follows it.
-    latest: Option<E::Key>,
+    /// The most recently inserted key. It is used to detect sequential inserts.
+    last_inserted: Option<E::Key>,
 }
 
-/// All pages are equally far from the root, and only the root may be empty.
+/// A node of the tree. All pages have the same depth, and only the root may be empty.
 #[derive(Clone)]
-enum Node<E: Entry> {
+enum TreeNode<E: TableEntry> {
     Page(Vec<E>),
-    Fork(Vec<Branch<E>>),
+    Internal(Vec<TreeBranch<E>>),
 }
 
 #[derive(Clone)]
-struct Branch<E: Entry> {
-    /// The key of its first object.
+struct TreeBranch<E: TableEntry> {
+    /// The smallest key in the subtree.
     first: E::Key,
-    node: Arc<Node<E>>,
+    node: Arc<TreeNode<E>>,
 }
 
-impl<E: Entry> Pages<E> {
+impl<E: TableEntry> PagedTable<E> {
     pub fn len(&self) -> usize {
         self.len
     }
 
     #[inline]
     pub fn get(&self, key: E::Key) -> Option<&E> {
-        let found = self.root.page_of(key);
-        found.page.get(place(found.page, found.first, key).ok()?)
+        let found = self.root.find_page(key);
+        found.page.get(search_page(found.page, found.first, key).ok()?)
     }
 
-    pub fn iter(&self) -> Walk<'_, E> {
-        Walk { table: self, page: [].iter(), next: self.root.first() }
+    pub fn iter(&self) -> TableIter<'_, E> {
+        TableIter { table: self, page: [].iter(), next: self.root.first() }
     }
 
-    /// In order, from a key on.
-    pub fn from(&self, key: E::Key) -> Walk<'_, E> {
-        let PageSearch { page, next, .. } = self.root.page_of(key);
+    /// Iterates in key order, starting at `key`.
+    pub fn iter_from(&self, key: E::Key) -> TableIter<'_, E> {
+        let PageSearch { page, next, .. } = self.root.find_page(key);
         let page = &page[page.partition_point(|entry| entry.key() < key)..];
-        Walk { table: self, page: page.iter(), next }
+        TableIter { table: self, page: page.iter(), next }
     }
 
-    /// The last one that does not lie beyond a key.
-    pub fn last_until(&self, key: E::Key) -> Option<&E> {
-        let page = self.root.page_of(key).page;
+    /// Returns the last entry whose key is at most `key`.
+    pub fn last_at_or_before(&self, key: E::Key) -> Option<&E> {
+        let page = self.root.find_page(key).page;
         page[..page.partition_point(|entry| entry.key() <= key)].last()
     }
 
-    /// Looks up many, of which most follow each other.
-    pub fn finder(&self) -> Finder<'_, E> {
-        Finder { table: self, page: &[], next: 0 }
+    /// Returns a cursor for many lookups of mostly consecutive keys.
+    pub fn lookup_cursor(&self) -> LookupCursor<'_, E> {
+        LookupCursor { table: self, page: &[], next: 0 }
     }
 
-    /// Returns what it takes the place of.
+    /// Inserts an entry, and returns the entry that it replaces.
     pub fn insert(&mut self, entry: E) -> Option<E> {
-        let latest = self.latest.replace(entry.key());
-        match insert(&mut self.root, None, entry, latest) {
-            Inserted::InsteadOf(old) => return Some(old),
-            Inserted::Added => {}
-            Inserted::Split { rest, .. } => {
-                let half = self.root.first().map(|first| Branch { first, node: self.root.clone() });
-                self.root = Arc::new(Node::Fork(half.into_iter().chain([rest]).collect()));
+        let last_inserted = self.last_inserted.replace(entry.key());
+        match insert(&mut self.root, None, entry, last_inserted) {
+            InsertOutcome::Replaced(old) => return Some(old),
+            InsertOutcome::Added => {}
+            InsertOutcome::Split { rest, .. } => {
+                let left =
+                    self.root.first().map(|first| TreeBranch { first, node: self.root.clone() });
+                self.root = Arc::new(TreeNode::Internal(left.into_iter().chain([rest]).collect()));
             }
         }
         self.len += 1;
@@ -106,11 +107,11 @@ impl<E: Entry> Pages<E> {
     }
 
     pub fn remove(&mut self, key: E::Key) -> Option<E> {
-        // Nothing is copied for what is not there.
+        // Avoid copying shared nodes if the key does not exist.
         self.get(key)?;
         let removed = remove(&mut self.root, key)?;
         self.len -= 1;
-        while let Node::Fork(branches) = &*self.root
+        while let TreeNode::Internal(branches) = &*self.root
             && let [only] = branches.as_slice()
         {
             self.root = only.node.clone();
@@ -119,18 +120,18 @@ impl<E: Entry> Pages<E> {
     }
 }
 
-impl<E: Entry> Node<E> {
+impl<E: TableEntry> TreeNode<E> {
     #[inline]
-    fn page_of(&self, key: E::Key) -> PageSearch<'_, E> {
+    fn find_page(&self, key: E::Key) -> PageSearch<'_, E> {
         let (mut node, mut first, mut next) = (self, None, None);
         loop {
             match node {
-                Node::Page(page) => return PageSearch { page, first, next },
-                Node::Fork(branches) => {
-                    let at = branch_of(branches, key);
-                    next = branches.get(at + 1).map(|branch| branch.first).or(next);
-                    first = Some(branches[at].first);
-                    node = &branches[at].node;
+                TreeNode::Page(page) => return PageSearch { page, first, next },
+                TreeNode::Internal(branches) => {
+                    let index = branch_index(branches, key);
+                    next = branches.get(index + 1).map(|branch| branch.first).or(next);
+                    first = Some(branches[index].first);
+                    node = &branches[index].node;
                 }
             }
         }
@@ -138,132 +139,139 @@ impl<E: Entry> Node<E> {
 
     fn first(&self) -> Option<E::Key> {
         match self {
-            Node::Page(page) => page.first().map(Entry::key),
-            Node::Fork(branches) => branches.first().map(|branch| branch.first),
+            TreeNode::Page(page) => page.first().map(TableEntry::key),
+            TreeNode::Internal(branches) => branches.first().map(|branch| branch.first),
         }
     }
 
     fn len(&self) -> usize {
         match self {
-            Node::Page(page) => page.len(),
-            Node::Fork(branches) => branches.len(),
+            TreeNode::Page(page) => page.len(),
+            TreeNode::Internal(branches) => branches.len(),
         }
     }
 }
 
-/// The page where a key is or would be.
-struct PageSearch<'a, E: Entry> {
+/// The page that contains a key, or would contain it.
+struct PageSearch<'a, E: TableEntry> {
     page: &'a [E],
-    /// Its first key, if that is known without a look at it.
+    /// The page's first key, if it is known without reading the page.
     first: Option<E::Key>,
-    /// Where the next page begins.
+    /// The first key of the next page.
     next: Option<E::Key>,
 }
 
-enum Inserted<E: Entry> {
+enum InsertOutcome<E: TableEntry> {
     Added,
-    InsteadOf(E),
-    /// The node was full: this one comes behind it. `run`: because keys come in order.
+    Replaced(E),
+    /// The node was full and has been split. `rest` is its new right sibling. `sequential` is set if keys are being
+    /// inserted in order.
     Split {
-        rest: Branch<E>,
-        run: bool,
+        rest: TreeBranch<E>,
+        sequential: bool,
     },
 }
 
-fn insert<E: Entry>(
-    node: &mut Arc<Node<E>>,
+fn insert<E: TableEntry>(
+    node: &mut Arc<TreeNode<E>>,
     first: Option<E::Key>,
     entry: E,
-    latest: Option<E::Key>,
-) -> Inserted<E> {
-    match own(node) {
-        Node::Page(page) => match place(page, first, entry.key()) {
-            Ok(at) => Inserted::InsteadOf(std::mem::replace(&mut page[at], entry)),
-            Err(at) => {
-                let run = at > 0 && latest == Some(page[at - 1].key());
-                match put(page, at, entry, run) {
+    last_inserted: Option<E::Key>,
+) -> InsertOutcome<E> {
+    match make_unique(node) {
+        TreeNode::Page(page) => match search_page(page, first, entry.key()) {
+            Ok(index) => InsertOutcome::Replaced(std::mem::replace(&mut page[index], entry)),
+            Err(index) => {
+                let sequential = index > 0 && last_inserted == Some(page[index - 1].key());
+                match insert_or_split(page, index, entry, sequential) {
                     Some(rest) => {
                         let first = rest[0].key();
-                        let node = Arc::new(Node::Page(rest));
-                        Inserted::Split { rest: Branch { first, node }, run }
+                        let node = Arc::new(TreeNode::Page(rest));
+                        InsertOutcome::Split { rest: TreeBranch { first, node }, sequential }
                     }
-                    None => Inserted::Added,
+                    None => InsertOutcome::Added,
                 }
             }
         },
-        Node::Fork(branches) => {
-            let at = branch_of(branches, entry.key());
-            let branch = &mut branches[at];
+        TreeNode::Internal(branches) => {
+            let index = branch_index(branches, entry.key());
+            let branch = &mut branches[index];
             let first = Some(branch.first);
             branch.first = branch.first.min(entry.key());
-            let (rest, run) = match insert(&mut branch.node, first, entry, latest) {
-                Inserted::Split { rest, run } => (rest, run),
-                inserted => return inserted,
+            let (rest, sequential) = match insert(&mut branch.node, first, entry, last_inserted) {
+                InsertOutcome::Split { rest, sequential: run } => (rest, run),
+                outcome => return outcome,
             };
-            match put(branches, at + 1, rest, run) {
+            match insert_or_split(branches, index + 1, rest, sequential) {
                 Some(rest) => {
                     let first = rest[0].first;
-                    let node = Arc::new(Node::Fork(rest));
-                    Inserted::Split { rest: Branch { first, node }, run }
+                    let node = Arc::new(TreeNode::Internal(rest));
+                    InsertOutcome::Split { rest: TreeBranch { first, node }, sequential }
                 }
-                None => Inserted::Added,
+                None => InsertOutcome::Added,
             }
         }
     }
 }
 
-/// Puts an item where it belongs. Of a full node it returns the part that is to be a node of its
-/// own, never an empty one: what lies behind the item where items come in order, so that nodes fill up; half of it
-/// elsewhere, so that both have room.
-fn put<T>(items: &mut Vec<T>, at: usize, item: T, run: bool) -> Option<Vec<T>> {
-    if items.len() < WIDTH {
-        make_room(items);
-        items.insert(at, item);
+/// Inserts an item at `index`. If the node is full, splits it and returns the items of the new right sibling, which is
+/// never empty. Sequential inserts split at the item, so that nodes fill up. Other inserts split in the middle, so that
+/// both nodes have free capacity.
+fn insert_or_split<T>(
+    items: &mut Vec<T>,
+    index: usize,
+    item: T,
+    sequential: bool,
+) -> Option<Vec<T>> {
+    if items.len() < FANOUT {
+        reserve_one(items);
+        items.insert(index, item);
         return None;
     }
-    let cut = if run { at } else { WIDTH / 2 };
-    let mut rest = items.split_off(cut);
-    items.shrink_to(cut.next_multiple_of(ROOM));
-    let (half, at) = if at <= cut && cut < WIDTH { (items, at) } else { (&mut rest, at - cut) };
-    make_room(half);
-    half.insert(at, item);
+    let split = if sequential { index } else { FANOUT / 2 };
+    let mut rest = items.split_off(split);
+    items.shrink_to(split.next_multiple_of(CAPACITY_STEP));
+    let (half, index) =
+        if index <= split && split < FANOUT { (items, index) } else { (&mut rest, index - split) };
+    reserve_one(half);
+    half.insert(index, item);
     Some(rest)
 }
 
-/// For one more.
+/// Reserves capacity for one more item.
 #[inline]
-fn make_room<T>(items: &mut Vec<T>) {
+fn reserve_one<T>(items: &mut Vec<T>) {
     if items.len() == items.capacity() {
-        items.reserve_exact((items.len() + 1).next_multiple_of(ROOM) - items.len());
+        items.reserve_exact((items.len() + 1).next_multiple_of(CAPACITY_STEP) - items.len());
     }
 }
 
 fn append<T: Clone>(items: &mut Vec<T>, more: &[T]) {
-    items.reserve_exact(more.len().next_multiple_of(ROOM));
+    items.reserve_exact(more.len().next_multiple_of(CAPACITY_STEP));
     items.extend_from_slice(more);
 }
 
-fn remove<E: Entry>(node: &mut Arc<Node<E>>, key: E::Key) -> Option<E> {
-    match own(node) {
-        Node::Page(page) => {
-            let removed = page.remove(place(page, None, key).ok()?);
-            if page.capacity() >= page.len() + 2 * ROOM {
-                page.shrink_to(page.len().next_multiple_of(ROOM));
+fn remove<E: TableEntry>(node: &mut Arc<TreeNode<E>>, key: E::Key) -> Option<E> {
+    match make_unique(node) {
+        TreeNode::Page(page) => {
+            let removed = page.remove(search_page(page, None, key).ok()?);
+            if page.capacity() >= page.len() + 2 * CAPACITY_STEP {
+                page.shrink_to(page.len().next_multiple_of(CAPACITY_STEP));
             }
             Some(removed)
         }
-        Node::Fork(branches) => {
-            let at = branch_of(branches, key);
-            let removed = remove(&mut branches[at].node, key);
-            match branches[at].node.first() {
-                Some(first) => branches[at].first = first,
-                None => drop(branches.remove(at)),
+        TreeNode::Internal(branches) => {
+            let index = branch_index(branches, key);
+            let removed = remove(&mut branches[index].node, key);
+            match branches[index].node.first() {
+                Some(first) => branches[index].first = first,
+                None => drop(branches.remove(index)),
             }
-            // What was left small goes together with a neighbour.
-            if branches.get(at).is_some_and(|branch| branch.node.len() <= WIDTH / 4) {
-                let joined = at > 0 && join(branches, at - 1);
-                if !joined && at + 1 < branches.len() {
-                    join(branches, at);
+            // Merge an underfull node with a sibling.
+            if branches.get(index).is_some_and(|branch| branch.node.len() <= FANOUT / 4) {
+                let merged = index > 0 && try_merge(branches, index - 1);
+                if !merged && index + 1 < branches.len() {
+                    try_merge(branches, index);
                 }
             }
             removed
@@ -271,27 +279,31 @@ fn remove<E: Entry>(node: &mut Arc<Node<E>>, key: E::Key) -> Option<E> {
     }
 }
 
-/// Makes one of a branch and the next if that leaves it room.
-fn join<E: Entry>(branches: &mut Vec<Branch<E>>, at: usize) -> bool {
-    if branches[at].node.len() + branches[at + 1].node.len() > WIDTH * 3 / 4 {
+/// Merges a branch with the next branch if the result still has free capacity. Returns whether they were merged.
+fn try_merge<E: TableEntry>(branches: &mut Vec<TreeBranch<E>>, index: usize) -> bool {
+    if branches[index].node.len() + branches[index + 1].node.len() > FANOUT * 3 / 4 {
         return false;
     }
-    let next = branches.remove(at + 1).node;
-    match (own(&mut branches[at].node), &*next) {
-        (Node::Page(page), Node::Page(next)) => append(page, next),
-        (Node::Fork(fork), Node::Fork(next)) => append(fork, next),
+    let next = branches.remove(index + 1).node;
+    match (make_unique(&mut branches[index].node), &*next) {
+        (TreeNode::Page(page), TreeNode::Page(next)) => append(page, next),
+        (TreeNode::Internal(children), TreeNode::Internal(next)) => append(children, next),
         _ => unreachable!("neighbours are equally high"),
     }
     true
 }
 
-/// Where a key is or would be. `first` is the page's first key, if known: objects are large, and each
-/// that is looked at has to come from memory.
+/// Searches a page like `binary_search`. `first` is the page's first key, if it is known. It is used to guess the
+/// position, because entries are large and each probe needs a memory access.
 #[inline]
-fn place<E: Entry>(page: &[E], first: Option<E::Key>, key: E::Key) -> Result<usize, usize> {
-    let near = first.map_or(0, |first| E::steps(first, key));
-    if page.get(near).is_some_and(|entry| entry.key() == key) {
-        return Ok(near);
+fn search_page<E: TableEntry>(
+    page: &[E],
+    first: Option<E::Key>,
+    key: E::Key,
+) -> Result<usize, usize> {
+    let guess = first.map_or(0, |first| E::key_distance(first, key));
+    if page.get(guess).is_some_and(|entry| entry.key() == key) {
+        return Ok(guess);
     }
     if page.last().is_none_or(|last| last.key() < key) {
         return Err(page.len());
@@ -300,53 +312,53 @@ fn place<E: Entry>(page: &[E], first: Option<E::Key>, key: E::Key) -> Result<usi
 }
 
 #[inline]
-fn branch_of<E: Entry>(branches: &[Branch<E>], key: E::Key) -> usize {
+fn branch_index<E: TableEntry>(branches: &[TreeBranch<E>], key: E::Key) -> usize {
     branches.partition_point(|branch| branch.first <= key).saturating_sub(1)
 }
 
-/// The node as the caller's own; views that share it keep it as it was.
+/// Returns the node for writing. If views share the node, it is copied first.
 #[inline]
-fn own<E: Entry>(node: &mut Arc<Node<E>>) -> &mut Node<E> {
+fn make_unique<E: TableEntry>(node: &mut Arc<TreeNode<E>>) -> &mut TreeNode<E> {
     Arc::make_mut(node)
 }
 
-/// Entries in order.
-pub(crate) struct Walk<'a, E: Entry> {
-    table: &'a Pages<E>,
+/// An iterator over entries in key order.
+pub(crate) struct TableIter<'a, E: TableEntry> {
+    table: &'a PagedTable<E>,
     page: std::slice::Iter<'a, E>,
-    /// Where the next page begins.
+    /// The first key of the next page.
     next: Option<E::Key>,
 }
 
-impl<'a, E: Entry> Iterator for Walk<'a, E> {
+impl<'a, E: TableEntry> Iterator for TableIter<'a, E> {
     type Item = &'a E;
 
-    // A pass over services at rest is little else.
+    // In the steady state, a pass over the services spends most of its time here.
     #[inline(always)]
     fn next(&mut self) -> Option<&'a E> {
         if let Some(entry) = self.page.next() {
             return Some(entry);
         }
-        let PageSearch { page, next, .. } = self.table.root.page_of(self.next?);
+        let PageSearch { page, next, .. } = self.table.root.find_page(self.next?);
         self.page = page.iter();
         self.next = next;
         self.page.next()
     }
 }
 
-/// Remembers where it was.
-pub(crate) struct Finder<'a, E: Entry> {
-    table: &'a Pages<E>,
+/// A cursor that remembers its position, so that lookups of consecutive keys need no search.
+pub(crate) struct LookupCursor<'a, E: TableEntry> {
+    table: &'a PagedTable<E>,
     page: &'a [E],
     next: usize,
 }
 
-impl<'a, E: Entry> Finder<'a, E> {
+impl<'a, E: TableEntry> LookupCursor<'a, E> {
     #[inline]
     pub fn get(&mut self, key: E::Key) -> Option<&'a E> {
         if self.page.get(self.next).is_none_or(|entry| entry.key() != key) {
-            let PageSearch { page, first, .. } = self.table.root.page_of(key);
-            self.next = place(page, first, key).ok()?;
+            let PageSearch { page, first, .. } = self.table.root.find_page(key);
+            self.next = search_page(page, first, key).ok()?;
             self.page = page;
         }
         self.next += 1;
@@ -354,14 +366,14 @@ impl<'a, E: Entry> Finder<'a, E> {
     }
 }
 
-impl<E: Entry> Default for Pages<E> {
+impl<E: TableEntry> Default for PagedTable<E> {
     fn default() -> Self {
-        Self { root: Arc::new(Node::Page(Vec::new())), len: 0, latest: None }
+        Self { root: Arc::new(TreeNode::Page(Vec::new())), len: 0, last_inserted: None }
     }
 }
 
-/// Of entries in any order; those that come in order fill their pages.
-impl<E: Entry> FromIterator<E> for Pages<E> {
+/// Accepts entries in any order. Sorted input produces full pages.
+impl<E: TableEntry> FromIterator<E> for PagedTable<E> {
     fn from_iter<I: IntoIterator<Item = E>>(entries: I) -> Self {
         let mut table = Self::default();
         for entry in entries {
@@ -371,15 +383,15 @@ impl<E: Entry> FromIterator<E> for Pages<E> {
     }
 }
 
-impl<E: Entry> PartialEq for Pages<E> {
+impl<E: TableEntry> PartialEq for PagedTable<E> {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.diff(other).next().is_none()
     }
 }
 
-impl<E: Entry> Eq for Pages<E> {}
+impl<E: TableEntry> Eq for PagedTable<E> {}
 
-impl<E: Entry + fmt::Debug> fmt::Debug for Pages<E> {
+impl<E: TableEntry + fmt::Debug> fmt::Debug for PagedTable<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }

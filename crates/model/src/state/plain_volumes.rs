@@ -11,7 +11,7 @@ impl State {
         !self.tables.volume_homes.is_empty()
     }
 
-    /// Whether any service had data in a plain volume of this name.
+    /// Whether any service has stored data in a plain volume of this name.
     pub(crate) fn has_plain_data(&self, volume: &str) -> bool {
         let first = PlainPart { volume: volume.to_owned(), service: String::new(), slot: 0 };
         self.volume_parts_from(&first).next().is_some_and(|(part, _)| part.volume == volume)

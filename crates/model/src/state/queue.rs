@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::State;
-use crate::ingress::Routing;
+use crate::ingress::RoutingSpec;
 use crate::queue::QueuedChange;
 
 impl State {
-    /// In the order of their services' names, also those that were given up.
+    /// Returns all queued changes, including failed changes, ordered by service name.
     pub fn queue(&self) -> impl Iterator<Item = &QueuedChange> {
         self.tables.queue.values().map(Arc::as_ref)
     }
@@ -16,10 +16,10 @@ impl State {
         self.tables.queue.get(service).map(Arc::as_ref)
     }
 
-    /// Whether the queue is the same in another view.
-    pub fn has_queue_of(&self, other: &State) -> bool {
-        let mark = |queued: &QueuedChange| (queued.version, queued.is_waiting());
-        self.queue().map(mark).eq(other.queue().map(mark))
+    /// Whether another view has the same queue.
+    pub fn has_same_queue(&self, other: &State) -> bool {
+        let fingerprint = |queued: &QueuedChange| (queued.version, queued.is_waiting());
+        self.queue().map(fingerprint).eq(other.queue().map(fingerprint))
     }
 
     pub(crate) fn put_queued(&mut self, queued: QueuedChange) {
@@ -31,7 +31,7 @@ impl State {
         self.set_queued_routing(service, None);
     }
 
-    pub(crate) fn set_queued_routing(&mut self, service: &str, routing: Option<&Routing>) {
+    pub(crate) fn set_queued_routing(&mut self, service: &str, routing: Option<&RoutingSpec>) {
         if self.queued_routing(service).map(Arc::as_ref) != routing {
             self.edit_ingress(|tables| match routing {
                 Some(new) => tables.queued.insert(service.to_owned(), Arc::new(new.clone())),

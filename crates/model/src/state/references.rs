@@ -9,7 +9,7 @@ use imbl::OrdSet;
 
 use super::State;
 use crate::id::ServiceId;
-use crate::secrets::{FileKind, FileUse, StoredFile};
+use crate::secrets::{FileKind, FileReference, StoredFile};
 use crate::service::Service;
 
 /// The id of a secret or config, and one of its versions.
@@ -17,11 +17,11 @@ type VersionKey = (u64, u32);
 /// A version with the name and kind of its file.
 type NamedVersion = (VersionKey, String, FileKind);
 
-const FIRST: ServiceId = ServiceId(0);
-const LAST: ServiceId = ServiceId(u64::MAX);
+const MIN_ID: ServiceId = ServiceId(0);
+const MAX_ID: ServiceId = ServiceId(u64::MAX);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct References {
+pub(super) struct ReferenceIndex {
     volumes: OrdSet<(String, ServiceId)>,
     files: OrdSet<(VersionKey, ServiceId)>,
     /// All stored versions except the newest of each file.
@@ -32,9 +32,9 @@ pub(super) struct References {
     file_bytes: usize,
 }
 
-impl References {
+impl ReferenceIndex {
     fn update_unreferenced(&mut self, key: VersionKey) {
-        let is_referenced = self.files.range((key, FIRST)..=(key, LAST)).next().is_some();
+        let is_referenced = self.files.range((key, MIN_ID)..=(key, MAX_ID)).next().is_some();
         let versions = self.old_versions.range((key, String::new(), FileKind::Secret)..);
         for version in versions.take_while(|version| version.0 == key) {
             set_member(&mut self.unreferenced, version.clone(), !is_referenced);
@@ -56,13 +56,13 @@ impl State {
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = &'a Service> + use<'a> {
-        let range = (name.to_owned(), FIRST)..=(name.to_owned(), LAST);
+        let range = (name.to_owned(), MIN_ID)..=(name.to_owned(), MAX_ID);
         self.references.volumes.range(range).filter_map(|(_, id)| self.service(*id))
     }
 
     /// The services with a revision that uses any version of the secret or config, in the order of their ids.
     pub fn services_with_file(&self, file: u64) -> impl Iterator<Item = &Service> {
-        let entries = self.references.files.range(((file, 0), FIRST)..=((file, u32::MAX), LAST));
+        let entries = self.references.files.range(((file, 0), MIN_ID)..=((file, u32::MAX), MAX_ID));
         let ids: BTreeSet<ServiceId> = entries.map(|(_, id)| *id).collect();
         ids.into_iter().filter_map(|id| self.service(id))
     }
@@ -84,7 +84,7 @@ impl State {
                 let volumes = &mut Arc::make_mut(&mut self.references).volumes;
                 set_member(volumes, (volume.to_owned(), service.id), is_stored);
             }
-            for key in task.container.options.files.iter().map(FileUse::key) {
+            for key in task.container.options.files.iter().map(FileReference::key) {
                 let references = Arc::make_mut(&mut self.references);
                 set_member(&mut references.files, (key, service.id), is_stored);
                 references.update_unreferenced(key);

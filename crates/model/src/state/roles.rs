@@ -1,4 +1,4 @@
-//! Which workers share their machine with a manager. It follows from the addresses of both, and is not stored.
+//! Determines which workers share a host with a manager. This is derived from their addresses, and is not stored.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ impl State {
     /// Whether a manager has the address of this worker.
     pub(super) fn has_manager_at(&self, node: &Node) -> bool {
         let mut managers = self.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
-        managers.any(|manager| manager.is_at(&node.description.address))
+        managers.any(|manager| manager.has_ip(&node.description.address))
     }
 
-    /// After managers came, went or moved.
+    /// Recomputes `Node::is_beside_manager` after managers were added or removed, or changed their address.
     pub(crate) fn derive_roles(&mut self) {
         let is_stale = |node: &&Node| node.is_beside_manager != self.has_manager_at(node);
         let stale: Vec<Node> = self.nodes().filter(is_stale).cloned().collect();

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use super::State;
-use crate::registry::Login;
+use crate::registry::StoredLogin;
 use crate::secrets::{FileKind, StoredFile};
 
 impl State {
     /// Returns the registry credentials, in the order of their scopes.
-    pub fn logins(&self) -> impl Iterator<Item = (&str, &Login)> {
+    pub fn logins(&self) -> impl Iterator<Item = (&str, &StoredLogin)> {
         self.tables.logins.iter().map(|(scope, login)| (scope.as_str(), &**login))
     }
 
-    /// In the order of kinds and names.
+    /// Returns all secrets and configs, ordered by kind and then by name.
     pub fn files(&self) -> impl Iterator<Item = (FileKind, &str, &StoredFile)> {
         self.tables.files.iter().map(|((kind, name), file)| (*kind, name.as_str(), &**file))
     }

@@ -1,15 +1,15 @@
-//! Tasks and what is found by them: by slot, by node, those that wait, what nodes have to carry.
+//! The task table and its indexes: tasks by slot, tasks by node, unassigned tasks, and the usage of each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::pages::Entry;
-use super::{State, Usage};
-use crate::fit::leaving;
+use super::pages::TableEntry;
+use super::{ReservedUsage, State};
+use crate::fit::is_stopping;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::spec::Resources;
 use crate::task::Task;
 
-impl Entry for Task {
+impl TableEntry for Task {
     type Key = TaskId;
 
     #[inline]
@@ -18,21 +18,21 @@ impl Entry for Task {
     }
 
     #[inline]
-    fn steps(from: TaskId, to: TaskId) -> usize {
+    fn key_distance(from: TaskId, to: TaskId) -> usize {
         usize::try_from(to.0.wrapping_sub(from.0)).unwrap_or(0)
     }
 }
 
-/// A task by its place in a service.
+/// An entry of the index of tasks by service and slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct InSlot {
+pub(super) struct SlotEntry {
     service: ServiceId,
     slot: u32,
     task: TaskId,
 }
 
-impl InSlot {
-    fn of(task: &Task) -> Self {
+impl SlotEntry {
+    fn from_task(task: &Task) -> Self {
         Self { service: task.service, slot: task.slot, task: task.id }
     }
 
@@ -41,7 +41,7 @@ impl InSlot {
     }
 }
 
-impl Entry for InSlot {
+impl TableEntry for SlotEntry {
     type Key = Self;
 
     #[inline]
@@ -50,27 +50,27 @@ impl Entry for InSlot {
     }
 
     #[inline]
-    fn steps(from: Self, to: Self) -> usize {
+    fn key_distance(from: Self, to: Self) -> usize {
         to.slot.wrapping_sub(from.slot) as usize
     }
 }
 
-/// A task by its node, with its service: a node that comes or goes concerns services, and to look
-/// hundreds of tasks up to learn which is what a thousand such nodes a second cannot afford.
+/// An entry of the index of tasks by node. It includes the service, because a node that goes up or down affects
+/// services. Looking up hundreds of tasks to find them would be too slow for a thousand such nodes a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct OnNode {
+pub(super) struct NodeTaskEntry {
     node: NodeId,
     task: TaskId,
     service: ServiceId,
 }
 
-impl OnNode {
-    fn of(task: &Task) -> Option<Self> {
+impl NodeTaskEntry {
+    fn from_task(task: &Task) -> Option<Self> {
         Some(Self { node: task.node?, task: task.id, service: task.service })
     }
 }
 
-impl Entry for OnNode {
+impl TableEntry for NodeTaskEntry {
     type Key = (NodeId, TaskId);
 
     #[inline]
@@ -79,14 +79,14 @@ impl Entry for OnNode {
     }
 }
 
-/// What a node has to carry.
+/// An entry of the index of resource usage by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct OfNode {
+pub(super) struct NodeUsageEntry {
     pub node: NodeId,
-    pub usage: Usage,
+    pub usage: ReservedUsage,
 }
 
-impl Entry for OfNode {
+impl TableEntry for NodeUsageEntry {
     type Key = NodeId;
 
     #[inline]
@@ -95,7 +95,7 @@ impl Entry for OfNode {
     }
 }
 
-impl Entry for TaskId {
+impl TableEntry for TaskId {
     type Key = Self;
 
     #[inline]
@@ -104,8 +104,8 @@ impl Entry for TaskId {
     }
 }
 
-/// By load.
-impl Entry for (u32, NodeId) {
+/// An entry of the index of nodes by load.
+impl TableEntry for (u32, NodeId) {
     type Key = Self;
 
     #[inline]
@@ -114,7 +114,7 @@ impl Entry for (u32, NodeId) {
     }
 }
 
-/// Reading.
+/// Read access.
 impl State {
     pub fn task(&self, id: TaskId) -> Option<&Task> {
         self.tables.tasks.get(id)
@@ -124,218 +124,219 @@ impl State {
         self.tables.tasks.iter()
     }
 
-    /// Tasks by id, from the first after an id on.
+    /// Returns the tasks whose ids are greater than `id`, ordered by id.
     pub fn tasks_after(&self, id: TaskId) -> impl Iterator<Item = &Task> {
-        self.tables.tasks.from(id).skip_while(move |task| task.id == id)
+        self.tables.tasks.iter_from(id).skip_while(move |task| task.id == id)
     }
 
-    /// Tasks whose ids begin with a text, by id.
-    pub fn tasks_beginning(&self, text: &str) -> impl Iterator<Item = &Task> {
-        let first = TaskId::first_beginning(text);
-        let tasks = first.into_iter().flat_map(|first| self.tables.tasks.from(first));
-        tasks.take_while(move |task| task.id.to_string().starts_with(text))
+    /// Returns the tasks whose ids start with `prefix`, ordered by id.
+    pub fn tasks_with_id_prefix(&self, prefix: &str) -> impl Iterator<Item = &Task> {
+        let first = TaskId::first_with_prefix(prefix);
+        let tasks = first.into_iter().flat_map(|first| self.tables.tasks.iter_from(first));
+        tasks.take_while(move |task| task.id.to_string().starts_with(prefix))
     }
 
     pub fn task_count(&self) -> usize {
         self.tables.tasks.len()
     }
 
-    /// Tasks of a service by slot, then by id.
+    /// Returns the tasks of a service, ordered by slot and then by id.
     pub fn tasks_of_service(&self, id: ServiceId) -> impl Iterator<Item = &Task> {
-        let tasks = self.slots.from(InSlot::first(id, 0));
-        self.all(tasks.take_while(move |task| task.service == id).map(|task| task.task))
+        let tasks = self.slots.iter_from(SlotEntry::first(id, 0));
+        self.lookup_tasks(tasks.take_while(move |task| task.service == id).map(|task| task.task))
     }
 
-    /// The highest slot of a service that any task is known of; 0 if there is none.
-    pub(crate) fn top_slot(&self, id: ServiceId) -> u32 {
-        let end = InSlot { service: id, slot: u32::MAX, task: TaskId(u64::MAX) };
-        let last = self.slots.last_until(end).filter(|last| last.service == id);
+    /// Returns the highest slot of a service that has a task, or 0 if the service has no tasks.
+    pub(crate) fn highest_slot(&self, id: ServiceId) -> u32 {
+        let end = SlotEntry { service: id, slot: u32::MAX, task: TaskId(u64::MAX) };
+        let last = self.slots.last_at_or_before(end).filter(|last| last.service == id);
         last.map_or(0, |last| last.slot)
     }
 
     pub fn tasks_of_slot(&self, id: ServiceId, slot: u32) -> impl Iterator<Item = &Task> {
-        let tasks = self.slots.from(InSlot::first(id, slot));
+        let tasks = self.slots.iter_from(SlotEntry::first(id, slot));
         let tasks = tasks.take_while(move |task| (task.service, task.slot) == (id, slot));
-        self.all(tasks.map(|task| task.task))
+        self.lookup_tasks(tasks.map(|task| task.task))
     }
 
     pub fn tasks_of_node(&self, id: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks_of_node_from(id, TaskId(0))
     }
 
-    /// By id, from an id on.
+    /// Returns the tasks of a node, ordered by id and starting at `from`.
     pub fn tasks_of_node_from(&self, id: NodeId, from: TaskId) -> impl Iterator<Item = &Task> {
-        self.all(self.known_of_node(id, from).map(|known| known.task))
+        self.lookup_tasks(self.node_task_entries(id, from).map(|entry| entry.task))
     }
 
-    /// The tasks of a node that belong to some services; the others are not even looked up.
-    pub fn tasks_of_node_in(
+    /// Returns the tasks of a node whose service matches `is_selected`. Other tasks are not looked up.
+    pub fn tasks_of_node_filtered(
         &self,
         id: NodeId,
-        of: impl Fn(ServiceId) -> bool,
+        is_selected: impl Fn(ServiceId) -> bool,
     ) -> impl Iterator<Item = &Task> {
         let mut last = None;
-        let wanted = self.known_of_node(id, TaskId(0)).filter(move |known| {
-            // Tasks that were made together follow each other.
-            let (_, wanted) = last
-                .filter(|(service, _)| *service == known.service)
-                .unwrap_or_else(|| (known.service, of(known.service)));
-            last = Some((known.service, wanted));
-            wanted
+        let entries = self.node_task_entries(id, TaskId(0)).filter(move |entry| {
+            // Tasks that were created together are adjacent, so the last result is cached.
+            let (_, selected) = last
+                .filter(|(service, _)| *service == entry.service)
+                .unwrap_or_else(|| (entry.service, is_selected(entry.service)));
+            last = Some((entry.service, selected));
+            selected
         });
-        self.all(wanted.map(|known| known.task))
+        self.lookup_tasks(entries.map(|entry| entry.task))
     }
 
-    /// The services that have tasks on a node.
+    /// Returns the services that have tasks on a node.
     pub fn services_of_node(&self, id: NodeId) -> BTreeSet<ServiceId> {
         let mut services = BTreeSet::new();
         let mut last = None;
-        for known in self.known_of_node(id, TaskId(0)) {
-            if last.replace(known.service) != Some(known.service) {
-                services.insert(known.service);
+        for entry in self.node_task_entries(id, TaskId(0)) {
+            if last.replace(entry.service) != Some(entry.service) {
+                services.insert(entry.service);
             }
         }
         services
     }
 
-    fn known_of_node(&self, id: NodeId, from: TaskId) -> impl Iterator<Item = &OnNode> {
-        self.node_tasks.from((id, from)).take_while(move |known| known.node == id)
+    fn node_task_entries(&self, id: NodeId, from: TaskId) -> impl Iterator<Item = &NodeTaskEntry> {
+        self.node_tasks.iter_from((id, from)).take_while(move |entry| entry.node == id)
     }
 
-    /// Tasks that wait for a node.
+    /// Returns the tasks that wait to be assigned to a node.
     pub fn unassigned_tasks(&self) -> impl Iterator<Item = &Task> {
-        self.all(self.unassigned.iter().copied())
+        self.lookup_tasks(self.unassigned.iter().copied())
     }
 
-    fn all(&self, ids: impl Iterator<Item = TaskId>) -> impl Iterator<Item = &Task> {
-        let mut finder = self.tables.tasks.finder();
-        ids.filter_map(move |id| finder.get(id))
+    fn lookup_tasks(&self, ids: impl Iterator<Item = TaskId>) -> impl Iterator<Item = &Task> {
+        let mut cursor = self.tables.tasks.lookup_cursor();
+        ids.filter_map(move |id| cursor.get(id))
     }
 }
 
-/// What of a task the indexes know.
+/// The properties of a task that the indexes depend on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Traces {
-    slot: InSlot,
-    node: Option<OnNode>,
-    waits: bool,
-    holds: Option<Reservation>,
+struct IndexKeys {
+    slot: SlotEntry,
+    node: Option<NodeTaskEntry>,
+    is_unassigned: bool,
+    reservation: Option<TaskReservation>,
 }
 
-/// What a task takes from its node.
+/// Identifies the resources that a task reserves on its node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Reservation {
+struct TaskReservation {
     node: NodeId,
     service: ServiceId,
     revision: u32,
-    leaving: bool,
+    stopping: bool,
 }
 
-impl Traces {
-    fn of(task: &Task) -> Self {
+impl IndexKeys {
+    fn from_task(task: &Task) -> Self {
         let node = task.node.filter(|_| task.holds_resources());
         Self {
-            slot: InSlot::of(task),
-            node: OnNode::of(task),
-            waits: task.node.is_none() && !task.status.state.is_terminal(),
-            holds: node.map(|node| Reservation {
+            slot: SlotEntry::from_task(task),
+            node: NodeTaskEntry::from_task(task),
+            is_unassigned: task.node.is_none() && !task.status.state.is_terminal(),
+            reservation: node.map(|node| TaskReservation {
                 node,
                 service: task.service,
                 revision: task.revision,
-                leaving: leaving(task),
+                stopping: is_stopping(task),
             }),
         }
     }
 }
 
-/// Writing, for `apply`: each call keeps table and indexes in step.
+/// Write access for `apply`. Each method keeps the table and indexes consistent.
 impl State {
     pub(crate) fn put_task(&mut self, task: Task) {
-        let new = Traces::of(&task);
+        let new = IndexKeys::from_task(&task);
         let old = self.tables.tasks.insert(task);
-        self.index_task(old.as_ref().map(Traces::of), Some(new));
+        self.index_task(old.as_ref().map(IndexKeys::from_task), Some(new));
     }
 
     pub(crate) fn remove_task(&mut self, id: TaskId) {
         let Some(old) = self.tables.tasks.remove(id) else { return };
-        self.index_task(Some(Traces::of(&old)), None);
+        self.index_task(Some(IndexKeys::from_task(&old)), None);
     }
 
-    /// For a state that was read: each index is made in its own order, which is faster than one task
-    /// after the other.
+    /// Rebuilds the indexes after a snapshot is loaded. Each index is built in its own key order, which is faster than
+    /// indexing one task at a time.
     pub(super) fn index_all_tasks(&mut self) {
         let tasks = || self.tables.tasks.iter();
         let mut slots = Vec::with_capacity(self.task_count());
-        slots.extend(tasks().map(InSlot::of));
+        slots.extend(tasks().map(SlotEntry::from_task));
         slots.sort_unstable();
         self.slots = slots.into_iter().collect();
         let mut node_tasks = Vec::with_capacity(self.task_count());
-        node_tasks.extend(tasks().filter_map(OnNode::of));
-        node_tasks.sort_unstable_by_key(OnNode::key);
+        node_tasks.extend(tasks().filter_map(NodeTaskEntry::from_task));
+        node_tasks.sort_unstable_by_key(NodeTaskEntry::key);
         self.node_tasks = node_tasks.into_iter().collect();
-        let waiting = tasks().filter(|task| Traces::of(task).waits);
+        let waiting = tasks().filter(|task| IndexKeys::from_task(task).is_unassigned);
         self.unassigned = waiting.map(|task| task.id).collect();
-        let mut usage: BTreeMap<NodeId, Usage> = BTreeMap::new();
-        for held in tasks().filter_map(|task| Traces::of(task).holds) {
-            usage.entry(held.node).or_default().add(self.reservation(held), held.leaving);
+        let mut usage: BTreeMap<NodeId, ReservedUsage> = BTreeMap::new();
+        for held in tasks().filter_map(|task| IndexKeys::from_task(task).reservation) {
+            usage.entry(held.node).or_default().add(self.reserved_resources(held), held.stopping);
         }
-        self.usage = usage.into_iter().map(|(node, usage)| OfNode { node, usage }).collect();
+        self.usage =
+            usage.into_iter().map(|(node, usage)| NodeUsageEntry { node, usage }).collect();
     }
 
-    /// Indexes are written only where they change: most writes move a task's state and nothing else.
-    fn index_task(&mut self, old: Option<Traces>, new: Option<Traces>) {
+    /// Updates only the indexes whose keys have changed. Most writes change only the task's state.
+    fn index_task(&mut self, old: Option<IndexKeys>, new: Option<IndexKeys>) {
         if old == new {
             return;
         }
-        let slot = |traces: Option<Traces>| traces.map(|traces| traces.slot);
+        let slot = |keys: Option<IndexKeys>| keys.map(|keys| keys.slot);
         if slot(old) != slot(new) {
-            slot(old).and_then(|known| self.slots.remove(known));
-            slot(new).and_then(|known| self.slots.insert(known));
+            slot(old).and_then(|entry| self.slots.remove(entry));
+            slot(new).and_then(|entry| self.slots.insert(entry));
         }
-        let node = |traces: Option<Traces>| traces.and_then(|traces| traces.node);
+        let node = |keys: Option<IndexKeys>| keys.and_then(|keys| keys.node);
         if node(old) != node(new) {
-            node(old).and_then(|known| self.node_tasks.remove(known.key()));
-            node(new).and_then(|known| self.node_tasks.insert(known));
+            node(old).and_then(|entry| self.node_tasks.remove(entry.key()));
+            node(new).and_then(|entry| self.node_tasks.insert(entry));
         }
-        let waits = |traces: &Traces| traces.waits;
-        match (old.filter(waits), new.filter(waits)) {
+        let is_unassigned = |keys: &IndexKeys| keys.is_unassigned;
+        match (old.filter(is_unassigned), new.filter(is_unassigned)) {
             (Some(old), None) => drop(self.unassigned.remove(old.slot.task)),
             (None, Some(new)) => drop(self.unassigned.insert(new.slot.task)),
             _ => {}
         }
-        let holds = |traces: Option<Traces>| traces.and_then(|traces| traces.holds);
-        if holds(old) == holds(new) {
+        let reservation = |keys: Option<IndexKeys>| keys.and_then(|keys| keys.reservation);
+        if reservation(old) == reservation(new) {
             return;
         }
-        if let Some(held) = holds(old) {
-            let resources = self.reservation(held);
-            self.change_usage(held.node, |usage| usage.subtract(resources, held.leaving));
+        if let Some(held) = reservation(old) {
+            let resources = self.reserved_resources(held);
+            self.change_usage(held.node, |usage| usage.subtract(resources, held.stopping));
         }
-        if let Some(held) = holds(new) {
-            let resources = self.reservation(held);
-            self.change_usage(held.node, |usage| usage.add(resources, held.leaving));
+        if let Some(held) = reservation(new) {
+            let resources = self.reserved_resources(held);
+            self.change_usage(held.node, |usage| usage.add(resources, held.stopping));
         }
     }
 
-    fn change_usage(&mut self, node: NodeId, change: impl FnOnce(&mut Usage)) {
+    fn change_usage(&mut self, node: NodeId, change: impl FnOnce(&mut ReservedUsage)) {
         let mut usage = self.usage(node);
         let before = usage.tasks;
         change(&mut usage);
-        // Nothing held is not remembered, or two equal states would differ.
-        if usage == Usage::default() {
+        // An empty usage has no entry. Otherwise, equal states could compare as different.
+        if usage == ReservedUsage::default() {
             self.usage.remove(node);
         } else {
-            self.usage.insert(OfNode { node, usage });
+            self.usage.insert(NodeUsageEntry { node, usage });
         }
-        // A node that takes no tasks, or was removed, may still have some.
+        // An unschedulable or removed node is not in `by_load`, but may still have tasks.
         if before != usage.tasks && self.by_load.remove((before, node)).is_some() {
             self.by_load.insert((usage.tasks, node));
         }
     }
 
-    /// What a task reserves: its revision's reservation. Revisions outlive their tasks, so this
-    /// returns the same when the task is put and when it is taken away.
-    fn reservation(&self, held: Reservation) -> Resources {
+    /// Returns the resources that the task's revision reserves. Revisions outlive their tasks, so the result is the
+    /// same when the task is inserted and when it is removed.
+    fn reserved_resources(&self, held: TaskReservation) -> Resources {
         self.service(held.service)
             .and_then(|service| service.task_spec(held.revision))
             .map(|spec| spec.reservations)

@@ -6,20 +6,20 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use crate::user::{Shared, User};
+use crate::user::{SharedAdmin, User};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct UserTables {
     #[serde(with = "crate::format::rows")]
     pub users: OrdMap<String, Arc<User>>,
-    pub shared: Option<Shared>,
+    pub shared: Option<SharedAdmin>,
     /// The log index of the last change to the other fields.
     pub version: u64,
 }
 
 impl State {
-    /// In the order of their names.
+    /// Returns all users, ordered by name.
     pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
         self.tables.users.users.iter().map(|(name, user)| (name.as_str(), &**user))
     }
@@ -28,24 +28,25 @@ impl State {
         self.tables.users.users.get(name).map(Arc::as_ref)
     }
 
-    /// None: it was never replaced.
-    pub fn shared_admin(&self) -> Option<Shared> {
+    /// Returns the identity of the shared admin certificate, or `None` if that certificate has never been replaced.
+    pub fn shared_admin(&self) -> Option<SharedAdmin> {
         self.tables.users.shared
     }
 
-    /// Whether an administrator's certificate counts: one of a user, or without a name.
-    pub fn admits(&self, user: Option<&str>, id: &str) -> bool {
-        let wanted = match user {
+    /// Whether an admin certificate with this id is valid. `user` is `None` for the shared certificate, which has no
+    /// name.
+    pub fn is_valid_admin(&self, user: Option<&str>, id: &str) -> bool {
+        let expected = match user {
             Some(name) => self.user(name).map(|user| user.id),
             None => match self.shared_admin() {
                 Some(shared) => Some(shared.id),
                 None => return true,
             },
         };
-        wanted.is_some_and(|wanted| wanted.to_string() == id)
+        expected.is_some_and(|expected| expected.to_string() == id)
     }
 
-    /// Log index of the last change of who is admitted.
+    /// Returns the log index of the last change to the users or to the shared admin certificate.
     pub fn users_version(&self) -> u64 {
         self.tables.users.version
     }

@@ -11,12 +11,12 @@ use crate::node::Node;
 use crate::volume::{Part, PartCopy, Volume};
 
 impl State {
-    /// In the order of their names.
+    /// Returns all volumes, ordered by name.
     pub fn volumes(&self) -> impl Iterator<Item = (&str, &Volume)> {
         self.tables.volumes.iter().map(|(name, volume)| (name.as_str(), &**volume))
     }
 
-    /// Nodes may have received volumes.
+    /// Whether the volume tables have ever been written. If so, nodes may have received volumes.
     pub fn has_had_volumes(&self) -> bool {
         self.tables.has_had_volumes
     }
@@ -32,37 +32,39 @@ impl State {
         !self.tables.volumes.is_empty()
     }
 
-    /// Volumes that have other copies of their parts, or on other ways, or another size or protection.
-    pub fn volumes_moved_since(&self, then: &State) -> Vec<String> {
-        let nothing = OrdMap::new();
-        let mut moved = Vec::new();
-        for difference in then.tables.volumes.diff(&self.tables.volumes) {
+    /// Returns the volumes whose size, protection, part copies or transfers differ from an earlier view.
+    pub fn volumes_changed_since(&self, earlier: &State) -> Vec<String> {
+        let empty = OrdMap::new();
+        let mut changed = Vec::new();
+        for difference in earlier.tables.volumes.diff(&self.tables.volumes) {
             if let DiffItem::Update { old: (name, old), new: (_, new) } = &difference
                 && (old.spec.size_bytes != new.spec.size_bytes
                     || old.spec.protection != new.spec.protection)
             {
-                moved.push((*name).clone());
+                changed.push((*name).clone());
                 continue;
             }
             let (name, old, new) = match difference {
-                DiffItem::Add(name, new) => (name, &nothing, &new.parts),
-                DiffItem::Remove(name, old) => (name, &old.parts, &nothing),
+                DiffItem::Add(name, new) => (name, &empty, &new.parts),
+                DiffItem::Remove(name, old) => (name, &old.parts, &empty),
                 DiffItem::Update { old: (name, old), new: (_, new) } => {
                     (name, &old.parts, &new.parts)
                 }
             };
-            let has_moved = |difference| match difference {
+            let has_changed = |difference| match difference {
                 DiffItem::Add(..) | DiffItem::Remove(..) => true,
-                DiffItem::Update { old: (_, old), new: (_, new) } => place(old) != place(new),
+                DiffItem::Update { old: (_, old), new: (_, new) } => {
+                    worker_fields(old) != worker_fields(new)
+                }
             };
-            if old.diff(new).any(has_moved) {
-                moved.push(name.clone());
+            if old.diff(new).any(has_changed) {
+                changed.push(name.clone());
             }
         }
-        moved
+        changed
     }
 
-    pub(crate) fn has_discards_of(&self, other: &State) -> bool {
+    pub(crate) fn has_same_discards(&self, other: &State) -> bool {
         self.tables.discards == other.tables.discards
     }
 
@@ -70,15 +72,15 @@ impl State {
         self.tables.volumes.get(name).map(Arc::as_ref)
     }
 
-    /// Copies that nodes are to throw away.
+    /// Returns the copies that nodes must delete.
     pub fn discards(&self) -> impl Iterator<Item = (NodeId, &PartCopy)> {
         self.tables.discards.keys().map(|(node, copy)| (*node, copy))
     }
 
     pub(crate) fn put_volume(&mut self, name: &str, volume: Volume) {
-        self.count_volume(name, false);
+        self.index_volume_bytes(name, false);
         self.volume_tables_mut().volumes.insert(name.to_owned(), Arc::new(volume));
-        self.count_volume(name, true);
+        self.index_volume_bytes(name, true);
     }
 
     pub(crate) fn edit_volume<T>(
@@ -86,60 +88,66 @@ impl State {
         name: &str,
         edit: impl FnOnce(&mut Volume) -> T,
     ) -> Option<T> {
-        let sized = |state: &State| {
+        let size_and_parts = |state: &State| {
             let volume = state.volume(name).filter(|volume| volume.spec.size_bytes > 0);
-            volume.map(|it| (it.spec.size_bytes, it.parts.clone())).unwrap_or_default()
+            volume
+                .map(|sized_volume| (sized_volume.spec.size_bytes, sized_volume.parts.clone()))
+                .unwrap_or_default()
         };
         self.volume(name)?;
-        let (old_bytes, old) = sized(self);
+        let (old_bytes, old) = size_and_parts(self);
         let edited = self.tables.volumes.get_mut(name).map(|volume| edit(Arc::make_mut(volume)));
-        let (new_bytes, new) = sized(self);
+        let (new_bytes, new) = size_and_parts(self);
         if old_bytes != new_bytes {
-            old.values().for_each(|part| self.count_part(part, old_bytes, false));
-            new.values().for_each(|part| self.count_part(part, new_bytes, true));
+            old.values().for_each(|part| self.index_part_bytes(part, old_bytes, false));
+            new.values().for_each(|part| self.index_part_bytes(part, new_bytes, true));
             return edited;
         }
-        // Mostly one of thousands of parts has changed.
+        // Usually only one of thousands of parts has changed.
         for difference in old.diff(&new) {
             let (old, new) = match difference {
                 DiffItem::Add(_, new) => (None, Some(new)),
                 DiffItem::Remove(_, old) => (Some(old), None),
                 DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
             };
-            old.into_iter().for_each(|part| self.count_part(part, old_bytes, false));
-            new.into_iter().for_each(|part| self.count_part(part, new_bytes, true));
+            old.into_iter().for_each(|part| self.index_part_bytes(part, old_bytes, false));
+            new.into_iter().for_each(|part| self.index_part_bytes(part, new_bytes, true));
         }
         edited
     }
 
-    /// For a recovered state, which others may have gone on from: it does not know what they wrote, moved and gave up.
-    /// So it ends no data. What was to be thrown away stays, moves are called off, and as they may have come to their
-    /// end, so does what they brought. New copies are numbered after `epoch`, and get no folder that somebody has.
+    /// Prepares the volumes of a state that was recovered from a snapshot. The original cluster may have written, moved
+    /// or dropped data since then, so no data is deleted. Pending deletions are dropped. Moves are cancelled, but their
+    /// copies are kept, because they may have completed. New copies are numbered after `epoch`, so that they never
+    /// reuse an existing directory.
     pub fn recover_volumes(&mut self, epoch: u64) {
         self.tables.discards = OrdMap::new();
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         for name in names {
             self.edit_volume(&name, |volume| {
                 volume.last_epoch = volume.last_epoch.max(epoch);
-                volume.parts =
-                    volume.parts.iter().map(|(name, part)| (*name, part.recovered())).collect();
+                volume.parts = volume
+                    .parts
+                    .iter()
+                    .map(|(name, part)| (*name, part.after_recovery()))
+                    .collect();
             });
         }
     }
 
-    /// For a recovery, which has just read this state from `target`: the backups that it knows are there too. The
-    /// credentials may not fit that target, which must not prevent the recovery.
+    /// Sets the backup target during a recovery. This state was just read from `target`, so the backups that it lists
+    /// are there too. The credentials may not match that target, which must not prevent the recovery.
     pub fn relocate_backups(&mut self, target: String) {
         self.edit_data_settings(|settings| settings.backup_to = target);
     }
 
-    /// For a recovery: backups use this secret from now on.
+    /// Sets the secret with the backup credentials during a recovery.
     pub fn set_backup_credentials(&mut self, secret: String) {
         self.edit_data_settings(|settings| settings.backup_credentials = secret);
     }
 
-    /// For a recovery: this cluster's backups get host names that differ from the original's. Without a key, the two
-    /// clusters will get different keys and cannot share a repository.
+    /// Gives a recovered cluster's backups host names that differ from the original's. Without a backup key this is not
+    /// needed, because the two clusters will get different keys and cannot share a repository.
     pub fn fork_backups(&mut self, date_ms: u64) {
         if self.data_settings().backup_key.is_some() {
             self.edit_data_settings(|settings| settings.recoveries_ms.push(date_ms));
@@ -147,57 +155,58 @@ impl State {
     }
 
     pub(crate) fn remove_volume(&mut self, name: &str) {
-        self.count_volume(name, false);
+        self.index_volume_bytes(name, false);
         self.volume_tables_mut().volumes.remove(name);
     }
 
-    /// Asked for every node that might take a new volume.
+    /// Returns the disk space that sized volumes reserve on a node. This is evaluated for each candidate node of a new
+    /// volume.
     pub fn volume_bytes(&self, node: NodeId) -> u128 {
         self.volume_bytes.get(&node).copied().unwrap_or_default()
     }
 
-    /// What more such volumes may take there; none if its worker does not say.
+    /// Returns the disk space that is left for sized volumes on a node, or `None` if its worker reports no capacity.
     pub fn free_volume_bytes(&self, node: &Node) -> Option<u128> {
-        let room = u128::from(node.description.worker.volume_capacity_bytes?);
-        Some(room.saturating_sub(self.volume_bytes(node.id)))
+        let capacity = u128::from(node.description.worker.volume_capacity_bytes?);
+        Some(capacity.saturating_sub(self.volume_bytes(node.id)))
     }
 
     pub(super) fn index_volumes(&mut self) {
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
-        names.iter().for_each(|name| self.count_volume(name, true));
+        names.iter().for_each(|name| self.index_volume_bytes(name, true));
     }
 
-    /// Adds what a volume takes on its nodes, or takes it away before the volume changes.
-    fn count_volume(&mut self, name: &str, is_there: bool) {
+    /// Adds the size of a volume to the totals of its nodes, or subtracts it before the volume changes.
+    fn index_volume_bytes(&mut self, name: &str, is_stored: bool) {
         let Some(volume) = self.volume(name).filter(|volume| volume.spec.size_bytes > 0) else {
             return;
         };
         let (bytes, parts) = (volume.spec.size_bytes, volume.parts.clone());
-        parts.values().for_each(|part| self.count_part(part, bytes, is_there));
+        parts.values().for_each(|part| self.index_part_bytes(part, bytes, is_stored));
     }
 
-    fn count_part(&mut self, part: &Part, bytes: u64, is_there: bool) {
+    fn index_part_bytes(&mut self, part: &Part, bytes: u64, is_stored: bool) {
         let bytes = u128::from(bytes);
-        for node in part.images() {
-            let held = self.volume_bytes(node);
-            match if is_there { held + bytes } else { held - bytes } {
+        for node in part.image_nodes() {
+            let current = self.volume_bytes(node);
+            match if is_stored { current + bytes } else { current - bytes } {
                 0 => self.volume_bytes.remove(&node),
-                left => self.volume_bytes.insert(node, left),
+                total => self.volume_bytes.insert(node, total),
             };
         }
     }
 
-    pub(crate) fn discard(&mut self, node: NodeId, copy: PartCopy, at_ms: u64) {
+    pub(crate) fn request_discard(&mut self, node: NodeId, copy: PartCopy, at_ms: u64) {
         self.volume_tables_mut().discards.insert((node, copy), at_ms);
     }
 
-    pub(crate) fn discarded(&mut self, node: NodeId, copy: &PartCopy) {
+    pub(crate) fn confirm_discard(&mut self, node: NodeId, copy: &PartCopy) {
         self.volume_tables_mut().discards.remove(&(node, copy.clone()));
     }
 }
 
 /// The fields of a part that are sent to workers. A change of one of them wakes the workers' sessions.
-fn place(part: &Part) -> impl PartialEq {
+fn worker_fields(part: &Part) -> impl PartialEq {
     // The pattern names every field, so that a new field cannot be forgotten here.
     let Part {
         home,
@@ -219,11 +228,11 @@ fn place(part: &Part) -> impl PartialEq {
         rolled_back: _,
         former_backup_target: _,
     } = part;
-    // The last of its data follows once nobody has it any more.
-    let is_left = part.is_closed() && !part.is_held();
-    // Its first task brings the size and the number of snapshots with it.
+    // The final pass of a transfer starts once no task has the part attached.
+    let is_released = part.is_closed() && !part.is_attached();
+    // The size and the number of snapshots are sent along with the part's first task.
     let is_in_use = part.is_btrfs() && *written;
     let copies = (second, replacement, snapshots, asides, removed_asides);
     let protection = (copies, restore, &backups.run, lost, is_in_use);
-    (home, epoch, transfer, trouble, is_left, protection)
+    (home, epoch, transfer, trouble, is_released, protection)
 }

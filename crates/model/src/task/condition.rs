@@ -1,11 +1,12 @@
-//! The typed conditions of a task. Programs decide by these, and the message and the error of a status are only for people.
+//! The typed conditions of a task. Code bases its decisions on these. The message and error of a status are only for
+//! humans.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::Task;
-use crate::spec::Protocol;
+use crate::spec::TransportProtocol;
 use crate::{Service, is_default};
 
 /// The maximum number of open ports in [`ClosedPorts::open`].
@@ -13,7 +14,7 @@ const MAX_OPEN_PORTS: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Conditions {
+pub struct StatusConditions {
     /// The cause that the status message describes.
     #[serde(skip_serializing_if = "is_default")]
     pub reason: Option<StatusReason>,
@@ -27,11 +28,11 @@ pub struct Conditions {
     pub closed_ports: Option<Arc<ClosedPorts>>,
 }
 
-impl Conditions {
+impl StatusConditions {
     pub const NONE: Self = Self { reason: None, failure: None, oom_kills: 0, closed_ports: None };
 }
 
-impl From<StatusReason> for Conditions {
+impl From<StatusReason> for StatusConditions {
     fn from(reason: StatusReason) -> Self {
         Self { reason: Some(reason), ..Self::NONE }
     }
@@ -144,7 +145,7 @@ impl OpenPorts {
 }
 
 impl Task {
-    pub fn conditions(&self) -> &Conditions {
+    pub fn conditions(&self) -> &StatusConditions {
         &self.status.details.conditions
     }
 
@@ -214,7 +215,7 @@ impl Task {
         // Only workers know the default port, which depends on the image. It is the port that nothing else names.
         let mut published = service.ports.iter().chain(&service.spec.task.host_ports);
         let is_named = published
-            .any(|port| (port.protocol, port.target) == (Protocol::Tcp, closed.first))
+            .any(|port| (port.protocol, port.target) == (TransportProtocol::Tcp, closed.first))
             || service.routes().iter().any(|route| route.port == closed.first);
         if route_port == closed.first || (route_port == 0 && !is_named) {
             return Some(closed.first);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Desired, Details, Extras, Observed, Reason, Task, TaskStatus};
+use super::{DesiredState, ObservedState, StatusDetails, Task, TaskExtras, TaskReason, TaskStatus};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::sparse::Sparse;
 
-type Generic = [(String, Vec<String>)];
+type GenericResources = [(String, Vec<String>)];
 
 // The order of fields is the stored format.
 #[derive(Serialize, Deserialize)]
@@ -21,20 +21,20 @@ struct StoredTask<'a> {
     version: u64,
     created_at_ms: u64,
     node: Option<NodeId>,
-    desired: Desired,
-    reason: Cow<'a, Reason>,
+    desired: DesiredState,
+    reason: Cow<'a, TaskReason>,
     not_before_ms: u64,
     restarts: u32,
     withdrawn: u64,
     status: Cow<'a, TaskStatus>,
     target: Option<NodeId>,
     beside: Option<TaskId>,
-    generic: Cow<'a, Generic>,
+    generic: Cow<'a, GenericResources>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredStatus {
-    state: Observed,
+    state: ObservedState,
     at_ms: u64,
     message: Option<Arc<str>>,
     error: Option<Arc<str>>,
@@ -85,7 +85,7 @@ impl<'de> Deserialize<'de> for Task {
             restarts: stored.restarts,
             withdrawn: stored.withdrawn,
             status: stored.status.into_owned(),
-            extras: Sparse::new(Extras {
+            extras: Sparse::new(TaskExtras {
                 not_before_ms: stored.not_before_ms,
                 target: stored.target,
                 beside: stored.beside,
@@ -122,11 +122,11 @@ impl<'de> Deserialize<'de> for TaskStatus {
             started_at_ms: stored.started_at_ms,
             ready: stored.ready,
             readiness: stored.readiness,
-            details: Sparse::new(Details {
+            details: Sparse::new(StatusDetails {
                 message: stored.message,
                 error: stored.error,
                 exit_code: stored.exit_code,
-                ..Details::default()
+                ..StatusDetails::default()
             }),
         })
     }

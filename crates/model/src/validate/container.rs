@@ -1,31 +1,32 @@
-//! What runs: image, command, environment, mounts, user.
+//! Validation of a container's image, command, environment, mounts and user.
 
 use std::collections::BTreeSet;
 
 use super::{
-    DURATION_MAX_MS, ENVIRONMENT_BYTES_MAX, Invalid, LIST_MAX, invalid, labels, name, shown, text,
+    DURATION_MAX_MS, ENVIRONMENT_BYTES_MAX, LIST_MAX, ValidationError, check_text, excerpt,
+    invalid, labels, name,
 };
 use crate::secrets::template;
 use crate::spec::options::VolumeMount;
 use crate::spec::{ContainerSpec, MountKind};
 
-/// Bytes of arguments and entrypoint together.
+/// Maximum total size of the arguments and the entrypoint.
 const ARGUMENT_BYTES_MAX: usize = 256 * 1024;
 
-/// Without SIG; as the runtime's.
+/// The signal names that the runtime supports, without the prefix `SIG`.
 const SIGNALS: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
     "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
     "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 ];
 
-pub(super) fn container(spec: &ContainerSpec) -> Result<(), Invalid> {
+pub(super) fn container(spec: &ContainerSpec) -> Result<(), ValidationError> {
     if spec.image.is_empty() {
         return invalid("image", "is empty; name an image such as web:1");
     }
     if spec.image.len() > 512 || spec.image.contains(|c: char| c.is_whitespace() || c.is_control())
     {
-        return invalid("image", format!("`{}` is not an image reference", shown(&spec.image)));
+        return invalid("image", format!("`{}` is not an image reference", excerpt(&spec.image)));
     }
     let arguments: usize = spec.entrypoint.iter().chain(&spec.args).map(|a| a.len() + 1).sum();
     if arguments > ARGUMENT_BYTES_MAX {
@@ -37,20 +38,20 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), Invalid> {
     environment(&spec.env)?;
     labels("container_labels", spec.labels.iter())?;
     if let Some(workdir) = &spec.workdir {
-        absolute("workdir", workdir)?;
+        check_absolute_path("workdir", workdir)?;
     }
     if let Some(user) = &spec.user
         && (user.is_empty()
             || user.len() > 128
             || user.contains(|c: char| c.is_whitespace() || c.is_control()))
     {
-        return invalid("user", format!("`{}` is not USER[:GROUP]", shown(user)));
+        return invalid("user", format!("`{}` is not USER[:GROUP]", excerpt(user)));
     }
     if let Some(hostname) = &spec.hostname {
-        name("hostname", &template::sample(hostname)).map_err(|invalid| {
-            // What it would be filled with is not what the user wrote.
-            let problem = format!("`{}`: {}", shown(hostname), invalid.problem);
-            if hostname.contains("{{") { Invalid { problem, ..invalid } } else { invalid }
+        name("hostname", &template::sample_hostname(hostname)).map_err(|invalid| {
+            // The error quotes the sample expansion, so add the template that the user wrote.
+            let problem = format!("`{}`: {}", excerpt(hostname), invalid.problem);
+            if hostname.contains("{{") { ValidationError { problem, ..invalid } } else { invalid }
         })?;
     }
     if let Some(signal) = &spec.stop_signal
@@ -60,7 +61,7 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), Invalid> {
             "stop_signal",
             format!(
                 "`{}` is not a Linux signal; write for example SIGTERM, SIGRTMIN+3 or 15",
-                shown(signal)
+                excerpt(signal)
             ),
         );
     }
@@ -70,7 +71,7 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), Invalid> {
     mounts(spec)
 }
 
-/// What the runtime knows: names with or without SIG, in any case, and the numbers 1 to 64.
+/// Whether the runtime supports this signal: a name in any case, with or without `SIG`, or a number from 1 to 64.
 fn is_signal(text: &str) -> bool {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         return text.parse::<u8>().is_ok_and(|number| (1..=64).contains(&number));
@@ -87,7 +88,7 @@ fn is_signal(text: &str) -> bool {
     }
 }
 
-fn environment(env: &[(String, String)]) -> Result<(), Invalid> {
+fn environment(env: &[(String, String)]) -> Result<(), ValidationError> {
     let bytes: usize = env.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
     if bytes > ENVIRONMENT_BYTES_MAX {
         let problem = format!(
@@ -95,58 +96,62 @@ fn environment(env: &[(String, String)]) -> Result<(), Invalid> {
         );
         return invalid("env", problem);
     }
-    for (place, (key, value)) in env.iter().enumerate() {
+    for (index, (key, value)) in env.iter().enumerate() {
         if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
-            return invalid(format!("env[{place}]"), format!("`{}` is not KEY=VALUE", shown(key)));
+            return invalid(
+                format!("env[{index}]"),
+                format!("`{}` is not KEY=VALUE", excerpt(key)),
+            );
         }
     }
     Ok(())
 }
 
-fn mounts(spec: &ContainerSpec) -> Result<(), Invalid> {
+fn mounts(spec: &ContainerSpec) -> Result<(), ValidationError> {
     if spec.mounts.len() > LIST_MAX {
         return invalid("mounts", format!("are more than {LIST_MAX}"));
     }
     let mut targets = BTreeSet::new();
-    for (place, mount) in spec.mounts.iter().enumerate() {
-        let field = format!("mounts[{place}]");
-        absolute(&format!("{field}.target"), &mount.target)?;
+    for (index, mount) in spec.mounts.iter().enumerate() {
+        let field = format!("mounts[{index}]");
+        check_absolute_path(&format!("{field}.target"), &mount.target)?;
         if mount.target == "/" {
             return invalid(format!("{field}.target"), "is the root; mount below it");
         }
         if !targets.insert(&mount.target) {
             return invalid(
                 format!("{field}.target"),
-                format!("`{}` is used twice", shown(&mount.target)),
+                format!("`{}` is used twice", excerpt(&mount.target)),
             );
         }
         match &mount.kind {
-            MountKind::Bind { source } => absolute(&format!("{field}.source"), source)?,
+            MountKind::Bind { source } => check_absolute_path(&format!("{field}.source"), source)?,
             MountKind::Volume { name: volume } => name(&format!("{field}.source"), volume)?,
             MountKind::Tmpfs { .. } => {}
         }
     }
-    for (target, how) in &spec.options.volume_mounts {
-        let kind = spec.mounts.iter().find(|mount| mount.target == *target).map(|one| &one.kind);
-        let of_bind = VolumeMount { make_source: true, ..VolumeMount::default() };
+    for (target, options) in &spec.options.volume_mounts {
+        let kind =
+            spec.mounts.iter().find(|mount| mount.target == *target).map(|mount| &mount.kind);
+        let bind_options = VolumeMount { make_source: true, ..VolumeMount::default() };
         match kind {
-            Some(MountKind::Volume { .. }) if !how.make_source => {}
-            Some(MountKind::Bind { .. }) if *how == of_bind => continue,
+            Some(MountKind::Volume { .. }) if !options.make_source => {}
+            Some(MountKind::Bind { .. }) if *options == bind_options => continue,
             _ => {
-                let problem = format!("names {}, where no volume is mounted", shown(target));
+                let problem = format!("names {}, where no volume is mounted", excerpt(target));
                 return invalid("volume_mounts", problem);
             }
         }
-        let is_inside = |part: &str| !matches!(part, "" | "." | "..");
-        text("subpath", &how.subpath)?;
-        if !how.subpath.is_empty() && !how.subpath.split('/').all(is_inside) {
+        let is_normal_segment = |part: &str| !matches!(part, "" | "." | "..");
+        check_text("subpath", &options.subpath)?;
+        if !options.subpath.is_empty() && !options.subpath.split('/').all(is_normal_segment) {
             let problem = format!(
                 "`{}` is no folder of a volume; write for example a/b",
-                shown(&how.subpath)
+                excerpt(&options.subpath)
             );
             return invalid("subpath", problem);
         }
-        if how.file_mode != 0 && (how.subpath.is_empty() || how.file_mode > 0o777) {
+        if options.file_mode != 0 && (options.subpath.is_empty() || options.file_mode > 0o777) {
             return invalid(
                 "file_mode",
                 "is the mode of the file that subpath names, such as 0600",
@@ -156,10 +161,10 @@ fn mounts(spec: &ContainerSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn absolute(field: &str, path: &str) -> Result<(), Invalid> {
-    text(field, path)?;
+fn check_absolute_path(field: &str, path: &str) -> Result<(), ValidationError> {
+    check_text(field, path)?;
     if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
-        return invalid(field, format!("`{}` is not an absolute path without `..`", shown(path)));
+        return invalid(field, format!("`{}` is not an absolute path without `..`", excerpt(path)));
     }
     Ok(())
 }

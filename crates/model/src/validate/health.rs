@@ -1,40 +1,42 @@
-//! Probes.
+//! Validation of health probes.
 
-use super::{DURATION_MAX_MS, Invalid, LIST_MAX, TEXT_MAX, at_most, between, invalid, shown};
-use crate::spec::{Check, Health, Probe};
+use super::{
+    DURATION_MAX_MS, LIST_MAX, TEXT_MAX, ValidationError, check_duration, check_max_duration,
+    excerpt, invalid,
+};
+use crate::spec::{HealthSpec, Probe, ProbeAction};
 
-/// Bytes of a command in all.
+/// Maximum total size of a probe's command.
 const COMMAND_BYTES_MAX: usize = 16 * 1024;
 const PATH_BYTES_MAX: usize = TEXT_MAX / 4;
 const RETRIES_MAX: u32 = 1_000;
 
-pub(super) fn health(health: &Health) -> Result<(), Invalid> {
-    let Health { ignore_image: _, startup, liveness, readiness } = health;
-    for (which, wanted) in [("startup", startup), ("liveness", liveness), ("readiness", readiness)]
-    {
-        if let Some(wanted) = wanted {
-            probe(&format!("health.{which}"), wanted)?;
+pub(super) fn health(health: &HealthSpec) -> Result<(), ValidationError> {
+    let HealthSpec { ignore_image: _, startup, liveness, readiness } = health;
+    for (kind, spec) in [("startup", startup), ("liveness", liveness), ("readiness", readiness)] {
+        if let Some(spec) = spec {
+            probe(&format!("health.{kind}"), spec)?;
         }
     }
     Ok(())
 }
 
-fn probe(field: &str, probe: &Probe) -> Result<(), Invalid> {
+fn probe(field: &str, probe: &Probe) -> Result<(), ValidationError> {
     let Probe { check, interval_ms, timeout_ms, retries, start_period_ms, start_interval_ms } =
         probe;
     match check {
-        Check::Exec(command) => exec(field, command)?,
-        Check::Http { port, path } => {
-            one_port(field, *port)?;
+        ProbeAction::Exec(command) => exec(field, command)?,
+        ProbeAction::Http { port, path } => {
+            check_port(field, *port)?;
             http_path(field, path)?;
         }
-        Check::Tcp { port } => one_port(field, *port)?,
+        ProbeAction::Tcp { port } => check_port(field, *port)?,
     }
-    let most = DURATION_MAX_MS;
-    between(&format!("{field}.interval"), *interval_ms, 1, most, "10s")?;
-    between(&format!("{field}.timeout"), *timeout_ms, 1, most, "5s")?;
-    between(&format!("{field}.start_interval"), *start_interval_ms, 1, most, "1s")?;
-    at_most(&format!("{field}.start_period"), *start_period_ms, most)?;
+    let max = DURATION_MAX_MS;
+    check_duration(&format!("{field}.interval"), *interval_ms, 1, max, "10s")?;
+    check_duration(&format!("{field}.timeout"), *timeout_ms, 1, max, "5s")?;
+    check_duration(&format!("{field}.start_interval"), *start_interval_ms, 1, max, "1s")?;
+    check_max_duration(&format!("{field}.start_period"), *start_period_ms, max)?;
     if !(1..=RETRIES_MAX).contains(retries) {
         let problem = format!("{retries} is not 1 to {RETRIES_MAX}; write for example 3");
         return invalid(format!("{field}.retries"), problem);
@@ -42,7 +44,7 @@ fn probe(field: &str, probe: &Probe) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn exec(field: &str, command: &[String]) -> Result<(), Invalid> {
+fn exec(field: &str, command: &[String]) -> Result<(), ValidationError> {
     let field = || format!("{field}.exec");
     if command.first().is_none_or(String::is_empty) {
         return invalid(field(), "names no program; write for example wget -q -O - localhost:80");
@@ -59,18 +61,18 @@ fn exec(field: &str, command: &[String]) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn one_port(field: &str, port: u16) -> Result<(), Invalid> {
+fn check_port(field: &str, port: u16) -> Result<(), ValidationError> {
     if port == 0 {
         return invalid(format!("{field}.port"), "is 0; use a port of 1-65535 of the container");
     }
     Ok(())
 }
 
-fn http_path(field: &str, path: &str) -> Result<(), Invalid> {
+fn http_path(field: &str, path: &str) -> Result<(), ValidationError> {
     let field = format!("{field}.path");
     if !path.starts_with('/') {
         let problem =
-            format!("`{}` does not begin with /; write for example /healthz", shown(path));
+            format!("`{}` does not begin with /; write for example /healthz", excerpt(path));
         return invalid(field, problem);
     }
     if path.len() > PATH_BYTES_MAX {
@@ -78,7 +80,8 @@ fn http_path(field: &str, path: &str) -> Result<(), Invalid> {
         return invalid(field, problem);
     }
     if path.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        let problem = format!("`{}` contains white space; write for example /healthz", shown(path));
+        let problem =
+            format!("`{}` contains white space; write for example /healthz", excerpt(path));
         return invalid(field, problem);
     }
     Ok(())

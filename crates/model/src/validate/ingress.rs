@@ -1,22 +1,24 @@
-//! Routes, scaling by requests, and the settings for all routes.
+//! Validation of routes, request-based autoscaling and the ingress settings.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{DAY_MS, Invalid, LIST_MAX, REPLICAS_MAX, TEXT_MAX, between, invalid, shown};
-use crate::ingress::{Route, Routing, Scaling, Settings, Tls};
-use crate::spec::{Mode, ServiceSpec};
+use super::{
+    DAY_MS, LIST_MAX, REPLICAS_MAX, TEXT_MAX, ValidationError, check_duration, excerpt, invalid,
+};
+use crate::ingress::{AutoscalePolicy, IngressSettings, Route, RouteTls, RoutingSpec};
+use crate::spec::{ServiceMode, ServiceSpec};
 
-/// Of one service.
+/// Maximum number of routes of one service.
 const ROUTES_MAX: usize = 1_000;
-/// Of all routes of a service together, so that they fit into one message to a worker.
+/// Maximum total size of a service's routes, so that they fit into one message to a worker.
 const ROUTING_BYTES_MAX: usize = 512 * 1024;
 const PATH_MAX: usize = 1024;
 const CA_BYTES_MAX: usize = 64 * 1024;
-/// A higher one takes seconds of a core for each wrong password.
+/// With a higher cost, each wrong password would take seconds of CPU time.
 const BCRYPT_COST_MAX: u8 = 14;
-/// They describe one connection or frame its messages, so only ingress sets them.
-const HEADERS_OF_CONNECTIONS: [&str; 10] = [
+/// Headers that describe one connection or frame its messages. Only the ingress may set them.
+const CONNECTION_HEADERS: [&str; 10] = [
     "connection",
     "content-length",
     "keep-alive",
@@ -29,9 +31,11 @@ const HEADERS_OF_CONNECTIONS: [&str; 10] = [
     "upgrade",
 ];
 
-pub fn routing(spec: &ServiceSpec, routing: &Routing) -> Result<(), Invalid> {
+pub fn routing(spec: &ServiceSpec, routing: &RoutingSpec) -> Result<(), ValidationError> {
     let routes = &routing.routes;
-    if routes.len() > ROUTES_MAX || routes.iter().map(bytes).sum::<usize>() > ROUTING_BYTES_MAX {
+    if routes.len() > ROUTES_MAX
+        || routes.iter().map(estimated_size).sum::<usize>() > ROUTING_BYTES_MAX
+    {
         let kib = ROUTING_BYTES_MAX / 1024;
         return invalid(
             "routes",
@@ -41,37 +45,43 @@ pub fn routing(spec: &ServiceSpec, routing: &Routing) -> Result<(), Invalid> {
     if !routes.is_empty() && (spec.mode.is_job() || spec.job.schedule.is_some()) {
         return invalid("routes", "jobs take no requests; use a replicated or global service");
     }
-    if !routes.is_empty() && spec.task.container.options.shares_no_network() {
+    if !routes.is_empty() && spec.task.container.options.lacks_cluster_network() {
         return invalid("routes", "need a service with a network of its own, not `host` or `none`");
     }
     let mut by_host: BTreeMap<&str, Vec<&Route>> = BTreeMap::new();
-    for (place, new) in routes.iter().enumerate() {
-        let field = format!("routes[{place}]");
-        route(new).or_else(|it| invalid(format!("{field}.{}", it.field), it.problem))?;
+    for (index, new) in routes.iter().enumerate() {
+        let field = format!("routes[{index}]");
+        route(new).or_else(|error| invalid(format!("{field}.{}", error.field), error.problem))?;
         let earlier = by_host.entry(&new.host).or_default();
-        if earlier.iter().any(|known| known.path == new.path) {
+        if earlier.iter().any(|other| other.path == new.path) {
             return invalid(field, format!("`{new}` is there twice; put its keys into one route"));
         }
-        if let Some(known) = earlier.iter().find(|it| it.tls_in_force() != new.tls_in_force()) {
+        if let Some(other) =
+            earlier.iter().find(|previous| previous.effective_tls() != new.effective_tls())
+        {
             let problem =
-                format!("differs from that of `{known}`; all routes of a host need the same");
+                format!("differs from that of `{other}`; all routes of a host need the same");
             return invalid(format!("{field}.tls"), problem);
         }
         earlier.push(new);
     }
-    routing.scaling.map_or(Ok(()), |it| scaling(spec, routes, it))
+    routing.scaling.map_or(Ok(()), |autoscaling| scaling(spec, routes, autoscaling))
 }
 
-fn bytes(route: &Route) -> usize {
+fn estimated_size(route: &Route) -> usize {
     let headers = route.request_headers.iter().chain(&route.response_headers);
     let texts = headers.flat_map(|(name, value)| [name, value]).chain(&route.auth);
     let texts = texts.chain([&route.host, &route.path]).chain(&route.redirect);
     texts.map(|text| text.len() + 8).sum::<usize>() + route.allow.len() * 48
 }
 
-fn scaling(spec: &ServiceSpec, routes: &[Route], scaling: Scaling) -> Result<(), Invalid> {
-    let Scaling { min_replicas: min, max_replicas: max, requests_per_replica } = scaling;
-    if !matches!(spec.mode, Mode::Replicated { .. }) {
+fn scaling(
+    spec: &ServiceSpec,
+    routes: &[Route],
+    scaling: AutoscalePolicy,
+) -> Result<(), ValidationError> {
+    let AutoscalePolicy { min_replicas: min, max_replicas: max, requests_per_replica } = scaling;
+    if !matches!(spec.mode, ServiceMode::Replicated { .. }) {
         return invalid("scaling", "only replicated services have a number of replicas");
     }
     if routes.iter().all(|route| route.redirect.is_some()) {
@@ -90,11 +100,11 @@ fn scaling(spec: &ServiceSpec, routes: &[Route], scaling: Scaling) -> Result<(),
     Ok(())
 }
 
-/// One route by itself; fields are named as its keys.
-pub fn route(route: &Route) -> Result<(), Invalid> {
+/// Validates a single route. Errors name the fields by their keys in `--route`.
+pub fn route(route: &Route) -> Result<(), ValidationError> {
     host("host", &route.host)?;
     path(&route.path)?;
-    if route.tls == Tls::Internal && !route.is_https() {
+    if route.tls == RouteTls::Internal && !route.is_https() {
         return invalid("tls", format!("`{}` is served in clear only; leave this out", route.host));
     }
     if let Some(target) = &route.redirect {
@@ -104,7 +114,7 @@ pub fn route(route: &Route) -> Result<(), Invalid> {
         }
     }
     if let Some(ms) = route.timeout_ms {
-        between("timeout", ms, 100, 7 * DAY_MS, "10m")?;
+        check_duration("timeout", ms, 100, 7 * DAY_MS, "10m")?;
     }
     let lengths = [
         ("auth", route.auth.len()),
@@ -115,7 +125,7 @@ pub fn route(route: &Route) -> Result<(), Invalid> {
     if let Some((field, length)) = lengths.into_iter().find(|(_, length)| *length > LIST_MAX) {
         return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));
     }
-    route.auth.iter().try_for_each(|it| login(it))?;
+    route.auth.iter().try_for_each(|entry| login(entry))?;
     headers("request-header", &route.request_headers)?;
     if route.request_headers.get("host").is_some_and(|host| host.trim().is_empty()) {
         let problem =
@@ -125,8 +135,8 @@ pub fn route(route: &Route) -> Result<(), Invalid> {
     headers("response-header", &route.response_headers)
 }
 
-/// A host as routes name it.
-pub fn host(field: &str, host: &str) -> Result<(), Invalid> {
+/// Validates the host of a route: a name, a wildcard or an IP address.
+pub fn host(field: &str, host: &str) -> Result<(), ValidationError> {
     let is_address = host.parse::<IpAddr>().is_ok_and(|address| address.to_string() == host);
     if host == "*" || is_address {
         return Ok(());
@@ -139,7 +149,7 @@ pub fn host(field: &str, host: &str) -> Result<(), Invalid> {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    // Browsers take such a name for an IPv4 address.
+    // Browsers interpret a name that ends in a number as an IPv4 address.
     let ends_in_number = name.rsplit('.').take(1).flat_map(str::chars).all(|c| c.is_ascii_digit());
     let advice = match () {
         () if host.len() <= 253 && name.split('.').all(is_label) && !ends_in_number => {
@@ -153,29 +163,31 @@ pub fn host(field: &str, host: &str) -> Result<(), Invalid> {
         () if name.contains('*') => "a wildcard is one whole first label, as in *.example.com",
         () => "write for example app.example.com, in lower case",
     };
-    invalid(field, format!("`{}` is no host name; {advice}", shown(host)))
+    invalid(field, format!("`{}` is no host name; {advice}", excerpt(host)))
 }
 
-fn path(path: &str) -> Result<(), Invalid> {
-    // RFC 3986's characters of a segment, without escapes and parameters: applications read those in different ways.
+fn path(path: &str) -> Result<(), ValidationError> {
+    // These are the segment characters of RFC 3986 without escapes and parameters, which applications interpret
+    // inconsistently.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()+,=:@".contains(c);
-    let is_segment = |it: &str| !["", ".", ".."].contains(&it) && it.chars().all(is_allowed);
+    let is_segment = |part: &str| !["", ".", ".."].contains(&part) && part.chars().all(is_allowed);
     let has_segments = path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment));
     if path == "/" || has_segments && path.len() <= PATH_MAX {
         return Ok(());
     }
     let problem = format!(
         "`{}` is no path of a route; write whole segments such as /api/v1, which match all below them",
-        shown(path)
+        excerpt(path)
     );
     invalid("path", problem)
 }
 
-/// The refusal never shows the text: it may be a password that was typed in the place of its hash.
-fn login(login: &str) -> Result<(), Invalid> {
+/// Validates a `USER:HASH` entry. The error never quotes it, because the user may have typed a password instead of its
+/// hash.
+fn login(login: &str) -> Result<(), ValidationError> {
     let (user, hash) = login.split_once(':').unwrap_or_default();
-    let is_plain = |text: &str| !text.is_empty() && !text.contains(char::is_control);
-    let is_known = match hash.split('$').collect::<Vec<_>>()[..] {
+    let is_printable = |text: &str| !text.is_empty() && !text.contains(char::is_control);
+    let is_supported_hash = match hash.split('$').collect::<Vec<_>>()[..] {
         ["", "2a" | "2b" | "2y", cost, digest] => match cost.parse::<u8>() {
             Ok(cost) if cost > BCRYPT_COST_MAX => {
                 let problem = format!("has a bcrypt cost of {cost}; at most {BCRYPT_COST_MAX}");
@@ -186,7 +198,7 @@ fn login(login: &str) -> Result<(), Invalid> {
         ["", "apr1", salt, digest] => (1..=8).contains(&salt.len()) && digest.len() == 22,
         _ => hash.strip_prefix("{SHA}").is_some_and(|digest| digest.len() == 28),
     };
-    if is_known && is_plain(user) && user.len() <= 255 && hash.is_ascii() {
+    if is_supported_hash && is_printable(user) && user.len() <= 255 && hash.is_ascii() {
         return Ok(());
     }
     let problem = "is not USER:HASH as `htpasswd -nB USER` prints it; keep the `$` signs with single \
@@ -194,33 +206,33 @@ fn login(login: &str) -> Result<(), Invalid> {
     invalid("auth", problem)
 }
 
-fn headers(field: &str, headers: &BTreeMap<String, String>) -> Result<(), Invalid> {
+fn headers(field: &str, headers: &BTreeMap<String, String>) -> Result<(), ValidationError> {
     for (name, value) in headers {
         let is_allowed =
             |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "!#$%&'*+-.^_`|~".contains(c);
         let problem = if name.is_empty() || name.len() > 255 || !name.chars().all(is_allowed) {
             "is no header name in lower case".to_owned()
-        } else if HEADERS_OF_CONNECTIONS.contains(&name.as_str()) {
+        } else if CONNECTION_HEADERS.contains(&name.as_str()) {
             "belongs to the connection and cannot be set; leave it out".to_owned()
         } else if value.len() > TEXT_MAX || value.contains(|c: char| c.is_control() && c != '\t') {
             format!("needs a value of one line and at most {TEXT_MAX} bytes")
         } else {
             continue;
         };
-        return invalid(field, format!("`{}` {problem}", shown(name)));
+        return invalid(field, format!("`{}` {problem}", excerpt(name)));
     }
     Ok(())
 }
 
-pub fn pause_message(message: &str) -> Result<(), Invalid> {
+pub fn pause_message(message: &str) -> Result<(), ValidationError> {
     match message.len() {
         0..=1024 => Ok(()),
         bytes => invalid("message", format!("has {bytes} bytes; at most 1024")),
     }
 }
 
-pub fn ingress_settings(settings: &Settings) -> Result<(), Invalid> {
-    let Settings { trusted_proxies, proxy_protocol, nodes, acme } = settings;
+pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationError> {
+    let IngressSettings { trusted_proxies, proxy_protocol, nodes, acme } = settings;
     for (field, length) in [("trusted_proxies", trusted_proxies.len()), ("nodes", nodes.len())] {
         if length > LIST_MAX {
             return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));
@@ -234,7 +246,7 @@ pub fn ingress_settings(settings: &Settings) -> Result<(), Invalid> {
     let is_word = |text: &str| text.len() <= TEXT_MAX && text.chars().all(|c| c.is_ascii_graphic());
     let url = acme.directory_url();
     if !is_word(url) || url.strip_prefix("https://").is_none_or(str::is_empty) {
-        let problem = format!("`{}` is neither `staging` nor a URL with https://", shown(url));
+        let problem = format!("`{}` is neither `staging` nor a URL with https://", excerpt(url));
         return invalid("acme_directory", problem);
     }
     let is_address = |(user, domain): (&str, &str)| {
@@ -242,7 +254,7 @@ pub fn ingress_settings(settings: &Settings) -> Result<(), Invalid> {
     };
     let email = &acme.email;
     if !(email.is_empty() || is_word(email) && email.split_once('@').is_some_and(is_address)) {
-        return invalid("acme_email", format!("`{}` is not one mail address", shown(email)));
+        return invalid("acme_email", format!("`{}` is not one mail address", excerpt(email)));
     }
     if !is_word(&acme.profile) {
         return invalid("acme_profile", "is one word that the CA offers, such as shortlived");

@@ -1,22 +1,24 @@
-//! Modes, and what is asked of jobs.
+//! Validation of service modes and job settings.
 
-use super::{DAY_MS, DURATION_MAX_MS, Invalid, REPLICAS_MAX, between, invalid, shown};
-use crate::apply::SCHEDULED_NAME_MAX;
-use crate::spec::{JobPolicy, Mode, Schedule, ServiceSpec};
+use super::{
+    DAY_MS, DURATION_MAX_MS, REPLICAS_MAX, ValidationError, check_duration, excerpt, invalid,
+};
+use crate::apply::MAX_SCHEDULED_NAME_LEN;
+use crate::spec::{JobPolicy, JobSchedule, ServiceMode, ServiceSpec};
 
 const CRON_BYTES_MAX: usize = 256;
 const TIME_ZONE_BYTES_MAX: usize = 64;
-/// Launches kept of each kind.
+/// Maximum number of successful launches, and of failed launches, that a schedule can keep.
 const KEEP_MAX: u32 = 100;
 const YEAR_MS: u64 = 365 * DAY_MS;
 const SECOND_MS: u64 = 1_000;
 
-pub(super) fn mode(spec: &ServiceSpec) -> Result<(), Invalid> {
+pub(super) fn mode(spec: &ServiceSpec) -> Result<(), ValidationError> {
     let replicas = spec.replicas();
     if replicas > REPLICAS_MAX {
         return invalid("replicas", format!("{replicas} is more than {REPLICAS_MAX}"));
     }
-    if let Mode::ReplicatedJob { completions, max_concurrent } = spec.mode {
+    if let ServiceMode::ReplicatedJob { completions, max_concurrent } = spec.mode {
         if completions == 0 {
             return invalid("replicas", "is 0, but a job completes at least once; write 1 or more");
         }
@@ -31,49 +33,56 @@ pub(super) fn mode(spec: &ServiceSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-pub(super) fn policy(spec: &ServiceSpec) -> Result<(), Invalid> {
-    let JobPolicy { ttl_after_finished_ms, max_run_duration_ms, schedule: timetable } = &spec.job;
+pub(super) fn policy(spec: &ServiceSpec) -> Result<(), ValidationError> {
+    let JobPolicy { ttl_after_finished_ms, max_run_duration_ms, schedule: job_schedule } =
+        &spec.job;
     let is_job = spec.mode.is_job();
-    for (field, given) in [
-        ("job.schedule", timetable.is_some()),
+    for (field, is_set) in [
+        ("job.schedule", job_schedule.is_some()),
         ("job.ttl_after_finished", ttl_after_finished_ms.is_some()),
         ("job.max_run_duration", max_run_duration_ms.is_some()),
     ] {
-        if given && !is_job {
+        if is_set && !is_job {
             return invalid(field, "is only for the modes replicated-job and global-job");
         }
     }
     if let Some(ttl) = *ttl_after_finished_ms {
-        between("job.ttl_after_finished", ttl, 0, YEAR_MS, "1h")?;
+        check_duration("job.ttl_after_finished", ttl, 0, YEAR_MS, "1h")?;
     }
-    if let Some(longest) = *max_run_duration_ms {
-        between("job.max_run_duration", longest, SECOND_MS, YEAR_MS, "1h")?;
+    if let Some(max_duration) = *max_run_duration_ms {
+        check_duration("job.max_run_duration", max_duration, SECOND_MS, YEAR_MS, "1h")?;
     }
-    match timetable {
-        Some(timetable) => schedule(spec, timetable),
+    match job_schedule {
+        Some(job_schedule) => schedule(spec, job_schedule),
         None => Ok(()),
     }
 }
 
-fn schedule(spec: &ServiceSpec, schedule: &Schedule) -> Result<(), Invalid> {
-    if spec.name.len() > SCHEDULED_NAME_MAX {
+fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), ValidationError> {
+    if spec.name.len() > MAX_SCHEDULED_NAME_LEN {
         let problem = format!(
-            "is {} characters long; a scheduled service's has at most {SCHEDULED_NAME_MAX}, \
+            "is {} characters long; a scheduled service's has at most {MAX_SCHEDULED_NAME_LEN}, \
              because its launches append a number",
             spec.name.len()
         );
         return invalid("name", problem);
     }
-    let Schedule { cron, time_zone, overlap: _, starting_deadline_ms, keep_succeeded, keep_failed } =
-        schedule;
-    printable("job.schedule.cron", cron, CRON_BYTES_MAX, "*/5 * * * *")?;
+    let JobSchedule {
+        cron,
+        time_zone,
+        overlap: _,
+        starting_deadline_ms,
+        keep_succeeded,
+        keep_failed,
+    } = schedule;
+    check_printable("job.schedule.cron", cron, CRON_BYTES_MAX, "*/5 * * * *")?;
     if cron.trim().is_empty() {
         return invalid("job.schedule.cron", "is empty; write five fields, such as `*/5 * * * *`");
     }
-    printable("job.schedule.time_zone", time_zone, TIME_ZONE_BYTES_MAX, "Europe/Berlin")?;
+    check_printable("job.schedule.time_zone", time_zone, TIME_ZONE_BYTES_MAX, "Europe/Berlin")?;
     if let Some(deadline) = *starting_deadline_ms {
         let field = "job.schedule.starting_deadline";
-        between(field, deadline, SECOND_MS, DURATION_MAX_MS, "5m")?;
+        check_duration(field, deadline, SECOND_MS, DURATION_MAX_MS, "5m")?;
     }
     for (field, keep) in [("keep_succeeded", keep_succeeded), ("keep_failed", keep_failed)] {
         if *keep > KEEP_MAX {
@@ -84,17 +93,24 @@ fn schedule(spec: &ServiceSpec, schedule: &Schedule) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn printable(field: &str, value: &str, most: usize, example: &str) -> Result<(), Invalid> {
-    if value.len() > most {
+fn check_printable(
+    field: &str,
+    value: &str,
+    max_len: usize,
+    example: &str,
+) -> Result<(), ValidationError> {
+    if value.len() > max_len {
         let problem = format!(
-            "is {} characters long, more than {most}; write for example {example}",
+            "is {} characters long, more than {max_len}; write for example {example}",
             value.len()
         );
         return invalid(field, problem);
     }
     if value.contains(char::is_control) {
-        let problem =
-            format!("`{}` contains control characters; write for example {example}", shown(value));
+        let problem = format!(
+            "`{}` contains control characters; write for example {example}",
+            excerpt(value)
+        );
         return invalid(field, problem);
     }
     Ok(())

@@ -1,16 +1,19 @@
-//! Options of containers. What depends on the node (whether a device exists, whether a kernel
-//! setting is known there) its worker says.
+//! Validation of container options. The worker checks everything that depends on the node, such as whether a device or
+//! a sysctl exists.
 
 use std::net::IpAddr;
 use std::path::{Component, Path};
 
-use super::{Invalid, LIST_MAX, between, invalid, name, shown, text};
+use super::{LIST_MAX, ValidationError, check_duration, check_text, excerpt, invalid, name};
 use crate::network;
-use crate::secrets::FileUse;
-use crate::spec::options::service_with_network;
-use crate::spec::{Attachment, CheckTimes, ContainerOptions, DockerSocket, Host, Tmpfs, Ulimit};
+use crate::secrets::FileReference;
+use crate::spec::options::parse_service_network;
+use crate::spec::{
+    AttachmentSpec, ContainerOptions, DockerSocket, ExtraHost, HealthCheckOverrides, TmpfsSpec,
+    Ulimit,
+};
 
-/// All that Linux has, without `CAP_`.
+/// All Linux capabilities, without the prefix `CAP_`.
 pub const CAPABILITIES: [&str; 41] = [
     "AUDIT_CONTROL",
     "AUDIT_READ",
@@ -55,10 +58,10 @@ pub const CAPABILITIES: [&str; 41] = [
     "WAKE_ALARM",
 ];
 
-/// Of one service.
+/// Maximum number of networks of one service.
 const NETWORKS_MAX: usize = 16;
 
-/// As `setrlimit` knows them.
+/// The resource names of `setrlimit`.
 const ULIMITS: [&str; 16] = [
     "as",
     "core",
@@ -78,7 +81,7 @@ const ULIMITS: [&str; 16] = [
     "stack",
 ];
 
-/// Kernel settings that each container has for itself.
+/// The `kernel.*` sysctls that are namespaced, so that a container may set them.
 const SYSCTLS: [&str; 8] = [
     "kernel.msgmax",
     "kernel.msgmnb",
@@ -111,43 +114,50 @@ const TMPFS_OPTIONS: [&str; 18] = [
     "uid",
 ];
 
-pub(super) fn options(options: &ContainerOptions) -> Result<(), Invalid> {
+pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError> {
     if let Some(digest) = &options.image_digest {
         let hex = digest.split_once(':').map(|(_, hex)| hex).unwrap_or_default();
         if hex.len() < 32 || hex.len() > 128 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return invalid("options.image_digest", format!("`{}` is no digest", shown(digest)));
+            return invalid("options.image_digest", format!("`{}` is no digest", excerpt(digest)));
         }
     }
     capabilities("options.cap_add", &options.cap_add)?;
     capabilities("options.cap_drop", &options.cap_drop)?;
-    each("options.ulimits", &options.ulimits, ulimit)?;
+    check_each("options.ulimits", &options.ulimits, ulimit)?;
     sysctls(options)?;
-    each("options.devices", &options.devices, |field, device: &String| {
+    check_each("options.devices", &options.devices, |field, device: &String| {
         if device.starts_with('/') || (device.contains('/') && device.contains('=')) {
-            return text(field, device);
+            return check_text(field, device);
         }
         let example = "write for example /dev/fuse or vendor.com/gpu=0";
-        invalid(field, format!("`{}` is neither a path nor a CDI device; {example}", shown(device)))
+        invalid(
+            field,
+            format!("`{}` is neither a path nor a CDI device; {example}", excerpt(device)),
+        )
     })?;
-    each("options.dns", &options.dns, |field, server: &String| match server.parse::<IpAddr>() {
-        Ok(_) => Ok(()),
-        Err(_) => invalid(field, format!("`{}` is not an IP address", shown(server))),
+    check_each("options.dns", &options.dns, |field, server: &String| {
+        match server.parse::<IpAddr>() {
+            Ok(_) => Ok(()),
+            Err(_) => invalid(field, format!("`{}` is not an IP address", excerpt(server))),
+        }
     })?;
-    each("options.dns_search", &options.dns_search, |field, value| word(field, value))?;
-    each("options.dns_options", &options.dns_options, |field, value| word(field, value))?;
+    check_each("options.dns_search", &options.dns_search, |field, value| check_word(field, value))?;
+    check_each("options.dns_options", &options.dns_options, |field, value| {
+        check_word(field, value)
+    })?;
     networks(&options.networks)?;
-    each("options.hosts", &options.hosts, host)?;
+    check_each("options.hosts", &options.hosts, host)?;
     files(&options.files)?;
     if let Some(socket) = &options.docker_socket {
-        file_path("options.docker_socket.target", &socket.target, DockerSocket::USUAL_TARGET)?;
+        file_path("options.docker_socket.target", &socket.target, DockerSocket::DEFAULT_TARGET)?;
     }
-    each("options.groups", &options.groups, |field, value| word(field, value))?;
+    check_each("options.groups", &options.groups, |field, value| check_word(field, value))?;
     if !(-1000..=1000).contains(&options.oom_score_adj) {
         let problem = format!("{} is not -1000 to 1000", options.oom_score_adj);
         return invalid("options.oom_score_adj", problem);
     }
-    each("options.tmpfs", &options.tmpfs, tmpfs)?;
-    each("options.security_opts", &options.security_opts, |field, option| {
+    check_each("options.tmpfs", &options.tmpfs, tmpfs)?;
+    check_each("options.security_opts", &options.security_opts, |field, option| {
         security_opt(field, option)
     })?;
     if options.log.max_size_bytes != 0 && options.log.max_size_bytes < 4096 {
@@ -156,90 +166,99 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), Invalid> {
     image_check(&options.image_check)
 }
 
-fn files(files: &[FileUse]) -> Result<(), Invalid> {
-    each("options.files", files, |field, using| {
-        name(&format!("{field}.name"), &using.name)?;
-        if !using.variable.is_empty() {
-            return variable(&format!("{field}.variable"), using, files);
+fn files(files: &[FileReference]) -> Result<(), ValidationError> {
+    check_each("options.files", files, |field, file| {
+        name(&format!("{field}.name"), &file.name)?;
+        if !file.variable.is_empty() {
+            return variable(&format!("{field}.variable"), file, files);
         }
-        let example = format!("/run/secrets/{}", using.name);
-        file_path(&format!("{field}.target"), &using.target, &example)?;
-        if using.mode > 0o7777 {
+        let example = format!("/run/secrets/{}", file.name);
+        file_path(&format!("{field}.target"), &file.target, &example)?;
+        if file.mode > 0o7777 {
             return invalid(format!("{field}.mode"), "is not 0 to 7777; write for example 0400");
         }
-        let twice = files.iter().filter(|other| other.target == using.target).count() > 1;
-        match twice {
-            true => invalid(
+        let is_duplicate = files.iter().filter(|other| other.target == file.target).count() > 1;
+        if is_duplicate {
+            invalid(
                 format!("{field}.target"),
-                format!("two secrets or configs are at {}", shown(&using.target)),
-            ),
-            false => Ok(()),
+                format!("two secrets or configs are at {}", excerpt(&file.target)),
+            )
+        } else {
+            Ok(())
         }
     })
 }
 
-fn file_path(field: &str, target: &str, example: &str) -> Result<(), Invalid> {
+fn file_path(field: &str, target: &str, example: &str) -> Result<(), ValidationError> {
     let path = Path::new(target);
-    let is_plain = path.components().all(|part| part != Component::ParentDir);
-    if !path.is_absolute() || path.file_name().is_none() || !is_plain {
+    let is_normalized = path.components().all(|part| part != Component::ParentDir);
+    if !path.is_absolute() || path.file_name().is_none() || !is_normalized {
         let problem = format!(
             "`{}` is not the absolute path of a file; write for example {example}",
-            shown(target)
+            excerpt(target)
         );
         return invalid(field, problem);
     }
-    text(field, target)
+    check_text(field, target)
 }
 
-fn variable(field: &str, using: &FileUse, files: &[FileUse]) -> Result<(), Invalid> {
-    let name = &using.variable;
-    word(field, name)?;
+fn variable(
+    field: &str,
+    file: &FileReference,
+    files: &[FileReference],
+) -> Result<(), ValidationError> {
+    let name = &file.variable;
+    check_word(field, name)?;
     if name.contains('=') {
-        return invalid(field, format!("`{}` has a `=`", shown(name)));
+        return invalid(field, format!("`{}` has a `=`", excerpt(name)));
     }
-    if !using.target.is_empty() {
+    if !file.target.is_empty() {
         return invalid(field, "comes with a target; a secret is a file or a variable");
     }
     match files.iter().filter(|other| other.variable == *name).count() {
         0 | 1 => Ok(()),
-        _ => invalid(field, format!("two secrets are in {}", shown(name))),
+        _ => invalid(field, format!("two secrets are in {}", excerpt(name))),
     }
 }
 
-fn each<T>(
+fn check_each<T>(
     field: &str,
     list: &[T],
-    check: impl Fn(&str, &T) -> Result<(), Invalid>,
-) -> Result<(), Invalid> {
+    check: impl Fn(&str, &T) -> Result<(), ValidationError>,
+) -> Result<(), ValidationError> {
     if list.len() > LIST_MAX {
         return invalid(field, format!("are more than {LIST_MAX}"));
     }
-    let mut places = list.iter().enumerate();
-    places.try_for_each(|(place, item)| check(&format!("{field}[{place}]"), item))
+    let mut items = list.iter().enumerate();
+    items.try_for_each(|(index, item)| check(&format!("{field}[{index}]"), item))
 }
 
-/// Something without spaces.
-fn word(field: &str, value: &str) -> Result<(), Invalid> {
+/// Checks that a value is not empty and contains no white space or control characters.
+fn check_word(field: &str, value: &str) -> Result<(), ValidationError> {
     if value.is_empty() || value.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return invalid(field, format!("`{}` is empty or has spaces", shown(value)));
+        return invalid(field, format!("`{}` is empty or has spaces", excerpt(value)));
     }
-    text(field, value)
+    check_text(field, value)
 }
 
-fn capabilities(field: &str, names: &[String]) -> Result<(), Invalid> {
-    each(field, names, |field, name| {
+fn capabilities(field: &str, names: &[String]) -> Result<(), ValidationError> {
+    check_each(field, names, |field, name| {
         if name == "ALL" || CAPABILITIES.contains(&name.as_str()) {
             return Ok(());
         }
-        let problem = format!("`{}` is not a capability; write for example NET_ADMIN", shown(name));
+        let problem =
+            format!("`{}` is not a capability; write for example NET_ADMIN", excerpt(name));
         invalid(field, problem)
     })
 }
 
-fn ulimit(field: &str, limit: &Ulimit) -> Result<(), Invalid> {
+fn ulimit(field: &str, limit: &Ulimit) -> Result<(), ValidationError> {
     if !ULIMITS.contains(&limit.name.as_str()) {
         let known = ULIMITS.join(", ");
-        return invalid(field, format!("`{}` is unknown; use one of {known}", shown(&limit.name)));
+        return invalid(
+            field,
+            format!("`{}` is unknown; use one of {known}", excerpt(&limit.name)),
+        );
     }
     let unlimited = u64::MAX;
     if limit.soft.unwrap_or(unlimited) > limit.hard.unwrap_or(unlimited) {
@@ -248,106 +267,106 @@ fn ulimit(field: &str, limit: &Ulimit) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn sysctls(options: &ContainerOptions) -> Result<(), Invalid> {
+fn sysctls(options: &ContainerOptions) -> Result<(), ValidationError> {
     let field = "options.sysctls";
     if options.sysctls.len() > LIST_MAX {
         return invalid(field, format!("are more than {LIST_MAX}"));
     }
     for (key, value) in &options.sysctls {
-        let own = key.starts_with("net.")
+        let is_namespaced = key.starts_with("net.")
             || key.starts_with("fs.mqueue.")
             || SYSCTLS.contains(&key.as_str());
-        if !own || key.contains("..") || key.contains('/') {
+        if !is_namespaced || key.contains("..") || key.contains('/') {
             let problem = format!(
                 "`{}` holds for the whole machine; a container may set net.…, fs.mqueue.…, \
                  kernel.shm…, kernel.msg… and kernel.sem",
-                shown(key)
+                excerpt(key)
             );
             return invalid(field, problem);
         }
-        text(field, value)?;
+        check_text(field, value)?;
     }
     Ok(())
 }
 
-fn networks(networks: &[Attachment]) -> Result<(), Invalid> {
+fn networks(networks: &[AttachmentSpec]) -> Result<(), ValidationError> {
     let field = "options.networks";
     if networks.len() > NETWORKS_MAX {
         return invalid(field, format!("are more than {NETWORKS_MAX}"));
     }
-    if let Some(apart) = networks.iter().find(|one| network::is_reserved(&one.network))
-        && (networks.len() > 1 || !apart.aliases.is_empty())
+    if let Some(reserved) = networks.iter().find(|entry| network::is_reserved(&entry.network))
+        && (networks.len() > 1 || !reserved.aliases.is_empty())
     {
         let problem = format!(
             "`{}` stands for no network, so it is alone and has no aliases; leave the rest out",
-            apart.network
+            reserved.network
         );
         return invalid(field, problem);
     }
-    each(field, networks, |field, attachment| {
-        name(field, service_with_network(&attachment.network).unwrap_or(&attachment.network))?;
+    check_each(field, networks, |field, attachment| {
+        name(field, parse_service_network(&attachment.network).unwrap_or(&attachment.network))?;
         let same = networks.iter().filter(|other| other.network == attachment.network);
         if same.count() > 1 {
             return invalid(field, format!("`{}` comes twice", attachment.network));
         }
         let aliases = format!("{field}.aliases");
-        each(&aliases, &attachment.aliases, |field, alias| name(field, alias))
+        check_each(&aliases, &attachment.aliases, |field, alias| name(field, alias))
     })
 }
 
-fn host(field: &str, Host { name: host, address }: &Host) -> Result<(), Invalid> {
+fn host(field: &str, ExtraHost { name: host, address }: &ExtraHost) -> Result<(), ValidationError> {
     name(field, host)?;
     if address != "host-gateway" && address.parse::<IpAddr>().is_err() {
-        let problem = format!("`{}` is not an IP address or host-gateway", shown(address));
+        let problem = format!("`{}` is not an IP address or host-gateway", excerpt(address));
         return invalid(field, problem);
     }
     Ok(())
 }
 
-fn tmpfs(field: &str, Tmpfs { target, options }: &Tmpfs) -> Result<(), Invalid> {
-    text(field, target)?;
+fn tmpfs(field: &str, TmpfsSpec { target, options }: &TmpfsSpec) -> Result<(), ValidationError> {
+    check_text(field, target)?;
     if !target.starts_with('/') || target == "/" || target.split('/').any(|part| part == "..") {
-        let problem = format!("`{}` is not an absolute path below the root", shown(target));
+        let problem = format!("`{}` is not an absolute path below the root", excerpt(target));
         return invalid(field, problem);
     }
     for option in options {
         let key = option.split('=').next().unwrap_or_default();
         if !TMPFS_OPTIONS.contains(&key) || option.contains(',') {
             let known = TMPFS_OPTIONS.join(", ");
-            return invalid(field, format!("`{}` is unknown; use {known}", shown(option)));
+            return invalid(field, format!("`{}` is unknown; use {known}", excerpt(option)));
         }
     }
     Ok(())
 }
 
-fn security_opt(field: &str, option: &str) -> Result<(), Invalid> {
+fn security_opt(field: &str, option: &str) -> Result<(), ValidationError> {
     let (key, value) = option.split_once('=').unwrap_or((option, ""));
-    let good = match key {
+    let is_valid = match key {
         "no-new-privileges" => matches!(value, "" | "true" | "false"),
         "seccomp" => value == "unconfined",
         "apparmor" | "label" => !value.is_empty(),
         "systempaths" => value == "unconfined",
         _ => false,
     };
-    if good {
-        return text(field, option);
+    if is_valid {
+        return check_text(field, option);
     }
     let known = "no-new-privileges, seccomp=unconfined, apparmor=PROFILE, label=…, \
                  systempaths=unconfined";
-    invalid(field, format!("`{}` is unknown; use {known}", shown(option)))
+    invalid(field, format!("`{}` is unknown; use {known}", excerpt(option)))
 }
 
-fn image_check(times: &CheckTimes) -> Result<(), Invalid> {
-    let longest = super::DURATION_MAX_MS;
+fn image_check(times: &HealthCheckOverrides) -> Result<(), ValidationError> {
+    let max = super::DURATION_MAX_MS;
     let durations = [
         ("interval", times.interval_ms, 1),
         ("timeout", times.timeout_ms, 1),
         ("start_period", times.start_period_ms, 0),
         ("start_interval", times.start_interval_ms, 1),
     ];
-    for (name, ms, least) in durations {
+    for (name, ms, min) in durations {
         let field = format!("options.image_check.{name}");
-        ms.map_or(Ok(()), |ms| between(&field, ms, least, longest, "30s"))?;
+        ms.map_or(Ok(()), |ms| check_duration(&field, ms, min, max, "30s"))?;
     }
     if times.retries == Some(0) {
         return invalid("options.image_check.retries", "is 0; use 1 or more");

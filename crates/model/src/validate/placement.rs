@@ -1,65 +1,70 @@
-//! Constraints, preferences, affinities.
+//! Validation of placement constraints, spread preferences and affinities.
 
 use std::net::IpAddr;
 
-use super::{Invalid, LIST_MAX, invalid, name, shown};
-use crate::constraint::{Constraint, Key};
+use super::{LIST_MAX, ValidationError, excerpt, invalid, name};
+use crate::constraint::{Constraint, ConstraintKey};
 use crate::spec::{AffinityTarget, Placement};
 
-/// Bytes of one constraint as text.
+/// Maximum length of one constraint in text form.
 pub const CONSTRAINT_BYTES_MAX: usize = 1024;
 const SPREAD_MAX: usize = 8;
 const AFFINITIES_MAX: usize = 64;
 
-pub(super) fn placement(placement: &Placement) -> Result<(), Invalid> {
+pub(super) fn placement(placement: &Placement) -> Result<(), ValidationError> {
     let Placement { constraints, spread_over, max_per_node: _, strategy: _, affinities } =
         placement;
     if constraints.len() > LIST_MAX {
         let problem = format!("{} constraints are more than {LIST_MAX}", constraints.len());
         return invalid("constraints", problem);
     }
-    for (place, constraint) in constraints.iter().enumerate() {
-        bounded(&format!("constraints[{place}]"), constraint)?;
+    for (index, constraint) in constraints.iter().enumerate() {
+        check_constraint(&format!("constraints[{index}]"), constraint)?;
     }
     if spread_over.len() > SPREAD_MAX {
         let problem = format!("{} preferences are more than {SPREAD_MAX}", spread_over.len());
         return invalid("spread_over", problem);
     }
-    for (place, key) in spread_over.iter().enumerate() {
-        if !matches!(key, Key::NodeLabel(_) | Key::EngineLabel(_) | Key::NodeHostname) {
+    for (index, key) in spread_over.iter().enumerate() {
+        if !matches!(
+            key,
+            ConstraintKey::NodeLabel(_)
+                | ConstraintKey::EngineLabel(_)
+                | ConstraintKey::NodeHostname
+        ) {
             let problem = format!(
                 "`{key}` cannot be spread over; use a label such as node.labels.rack, or \
                  node.hostname"
             );
-            return invalid(format!("spread_over[{place}]"), problem);
+            return invalid(format!("spread_over[{index}]"), problem);
         }
         if key.to_string().len() > CONSTRAINT_BYTES_MAX {
             let problem = format!("is longer than {CONSTRAINT_BYTES_MAX} bytes");
-            return invalid(format!("spread_over[{place}]"), problem);
+            return invalid(format!("spread_over[{index}]"), problem);
         }
     }
     if affinities.len() > AFFINITIES_MAX {
         let problem = format!("{} affinities are more than {AFFINITIES_MAX}", affinities.len());
         return invalid("affinities", problem);
     }
-    for (place, affinity) in affinities.iter().enumerate() {
+    for (index, affinity) in affinities.iter().enumerate() {
         if affinity.weight == 0 || !(-100..=100).contains(&affinity.weight) {
             let problem = format!("{} is not -100 to -1 or 1 to 100", affinity.weight);
-            return invalid(format!("affinities[{place}].weight"), problem);
+            return invalid(format!("affinities[{index}].weight"), problem);
         }
         match &affinity.target {
             AffinityTarget::Service(service) => {
-                name(&format!("affinities[{place}].service"), service)?;
+                name(&format!("affinities[{index}].service"), service)?;
             }
             AffinityTarget::Node(constraint) => {
-                bounded(&format!("affinities[{place}].node"), constraint)?;
+                check_constraint(&format!("affinities[{index}].node"), constraint)?;
             }
         }
     }
     Ok(())
 }
 
-fn bounded(field: &str, constraint: &Constraint) -> Result<(), Invalid> {
+fn check_constraint(field: &str, constraint: &Constraint) -> Result<(), ValidationError> {
     let text = constraint.to_string();
     if text.len() > CONSTRAINT_BYTES_MAX {
         let problem = format!(
@@ -69,7 +74,7 @@ fn bounded(field: &str, constraint: &Constraint) -> Result<(), Invalid> {
         );
         return invalid(field, problem);
     }
-    if constraint.key == Key::NodeIp {
+    if constraint.key == ConstraintKey::NodeIp {
         for value in constraint.rule.values() {
             address(field, value)?;
         }
@@ -83,23 +88,23 @@ fn bounded(field: &str, constraint: &Constraint) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// An address, or a block of them.
-fn address(field: &str, value: &str) -> Result<(), Invalid> {
+/// Validates an IP address or a CIDR range.
+fn address(field: &str, value: &str) -> Result<(), ValidationError> {
     let (base, bits) = match value.split_once('/') {
         Some((base, bits)) => (base, bits.parse::<u8>().ok()),
         None => (value, Some(0)),
     };
-    let good = match (base.parse::<IpAddr>(), bits) {
+    let is_valid = match (base.parse::<IpAddr>(), bits) {
         (Ok(IpAddr::V4(_)), Some(bits)) => bits <= 32,
         (Ok(IpAddr::V6(_)), Some(bits)) => bits <= 128,
         (Ok(_), None) | (Err(_), _) => false,
     };
-    if good {
+    if is_valid {
         return Ok(());
     }
     let problem = format!(
         "`{}` is neither an address nor a block; write for example node.ip==10.1.0.0/16",
-        shown(value)
+        excerpt(value)
     );
     invalid(field, problem)
 }

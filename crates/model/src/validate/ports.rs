@@ -1,14 +1,14 @@
-//! Ports of the whole cluster and of a task's own node.
+//! Validation of cluster-wide published ports and host ports.
 
 use std::collections::BTreeSet;
 
-use super::{Invalid, invalid};
-use crate::spec::{Port, PortSpec, Protocol, ServiceSpec, Source};
+use super::{ValidationError, invalid};
+use crate::spec::{NodePort, PortSpec, ServiceSpec, SourceMode, TransportProtocol};
 
-/// Of one service; FTP and telephony servers want hundreds.
+/// Maximum number of ports of one service. FTP and telephony servers need hundreds.
 const PORTS_MAX: usize = 1000;
 
-pub(super) fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
+pub(super) fn service(spec: &ServiceSpec) -> Result<(), ValidationError> {
     let host_ports = &spec.task.host_ports;
     if spec.mode.is_job() && !(spec.ports.is_empty() && host_ports.is_empty()) {
         return invalid("ports", "are not for jobs, which end; publish ports of a service instead");
@@ -19,7 +19,7 @@ pub(super) fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
         let problem = "name the service itself; name the one whose network it is to use";
         return invalid("options.networks", problem);
     }
-    if count > 0 && options.shares_no_network() {
+    if count > 0 && options.lacks_cluster_network() {
         let problem = match options.network_owner() {
             Some(owner) => format!("belong to service {owner}, whose network it uses; publish them there"),
             None if options.uses_host_network() => {
@@ -34,23 +34,27 @@ pub(super) fn service(spec: &ServiceSpec) -> Result<(), Invalid> {
         return invalid("ports", format!("{count} ports are more than {PORTS_MAX}"));
     }
     let mut seen = BTreeSet::new();
-    for (place, port) in spec.ports.iter().enumerate() {
-        one(&format!("ports[{place}]"), *port, &mut seen)?;
+    for (index, port) in spec.ports.iter().enumerate() {
+        check_port(&format!("ports[{index}]"), *port, &mut seen)?;
     }
-    for (place, port) in host_ports.iter().enumerate() {
-        let field = format!("host_ports[{place}]");
+    for (index, port) in host_ports.iter().enumerate() {
+        let field = format!("host_ports[{index}]");
         if port.published == 0 {
             let problem = "is 0, but nobody chooses ports of the host mode; write for example \
                            mode=host,published=8080,target=80";
             return invalid(format!("{field}.published"), problem);
         }
-        one(&field, *port, &mut seen)?;
+        check_port(&field, *port, &mut seen)?;
     }
     Ok(())
 }
 
-/// A port of the mesh is bound on every node, so the two kinds exclude each other.
-fn one(field: &str, port: PortSpec, seen: &mut BTreeSet<Port>) -> Result<(), Invalid> {
+/// Validates one port. Mesh ports are bound on every node, so they conflict with host ports, and both share `seen`.
+fn check_port(
+    field: &str,
+    port: PortSpec,
+    seen: &mut BTreeSet<NodePort>,
+) -> Result<(), ValidationError> {
     if port.target == 0 {
         return invalid(format!("{field}.target"), "is 0; use a port of 1-65535");
     }
@@ -59,7 +63,9 @@ fn one(field: &str, port: PortSpec, seen: &mut BTreeSet<Port>) -> Result<(), Inv
             format!("{} is published twice by this service; use another port", port.port());
         return invalid(format!("{field}.published"), problem);
     }
-    if port.protocol == Protocol::Udp && matches!(port.source, Source::ProxyV1 | Source::ProxyV2) {
+    if port.protocol == TransportProtocol::Udp
+        && matches!(port.source, SourceMode::ProxyV1 | SourceMode::ProxyV2)
+    {
         let problem = "is a header of the PROXY protocol, which is for tcp; use visitor or node";
         return invalid(format!("{field}.source"), problem);
     }

@@ -1,8 +1,8 @@
-//! CPU, memory and generic resources.
+//! Validation of CPU, memory and generic resources.
 
 use std::collections::BTreeMap;
 
-use super::{Invalid, invalid, shown};
+use super::{ValidationError, excerpt, invalid};
 use crate::spec::{Resources, TaskSpec};
 
 const MEMORY_MIN: u64 = 4 * 1024 * 1024;
@@ -12,16 +12,16 @@ const CPU_MAX: u64 = 100_000 * 1_000_000_000;
 const KINDS_MAX: usize = 64;
 const KIND_LENGTH_MAX: usize = 63;
 
-pub(super) fn resources(spec: &TaskSpec) -> Result<(), Invalid> {
-    amounts("limits", spec.limits)?;
-    amounts("reservations", spec.reservations)?;
-    for (what, limit, reserve) in [
+pub(super) fn resources(spec: &TaskSpec) -> Result<(), ValidationError> {
+    check_amounts("limits", spec.limits)?;
+    check_amounts("reservations", spec.reservations)?;
+    for (resource, limit, reserve) in [
         ("memory", spec.limits.memory_bytes, spec.reservations.memory_bytes),
         ("cpu", spec.limits.cpu_nanos, spec.reservations.cpu_nanos),
     ] {
         if limit != 0 && reserve > limit {
             return invalid(
-                format!("reservations.{what}"),
+                format!("reservations.{resource}"),
                 format!("{reserve} is more than the limit of {limit}; reserve at most the limit"),
             );
         }
@@ -29,8 +29,8 @@ pub(super) fn resources(spec: &TaskSpec) -> Result<(), Invalid> {
     generic(&spec.generic)
 }
 
-fn amounts(field: &str, wanted: Resources) -> Result<(), Invalid> {
-    let Resources { cpu_nanos, memory_bytes } = wanted;
+fn check_amounts(field: &str, requested: Resources) -> Result<(), ValidationError> {
+    let Resources { cpu_nanos, memory_bytes } = requested;
     if memory_bytes != 0 && !(MEMORY_MIN..=MEMORY_MAX).contains(&memory_bytes) {
         let problem =
             format!("{memory_bytes} bytes is outside 4 MiB to 1 PiB; write for example 64M");
@@ -45,17 +45,17 @@ fn amounts(field: &str, wanted: Resources) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn generic(wanted: &BTreeMap<String, u64>) -> Result<(), Invalid> {
-    if wanted.len() > KINDS_MAX {
-        return invalid("generic", format!("{} kinds are more than {KINDS_MAX}", wanted.len()));
+fn generic(requested: &BTreeMap<String, u64>) -> Result<(), ValidationError> {
+    if requested.len() > KINDS_MAX {
+        return invalid("generic", format!("{} kinds are more than {KINDS_MAX}", requested.len()));
     }
-    for (kind, count) in wanted {
-        let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-        if kind.is_empty() || kind.len() > KIND_LENGTH_MAX || !kind.chars().all(good) {
+    for (kind, count) in requested {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        if kind.is_empty() || kind.len() > KIND_LENGTH_MAX || !kind.chars().all(is_allowed) {
             let problem = format!(
                 "`{}` is not a kind; use 1-{KIND_LENGTH_MAX} letters, digits, `-` and `_`, such \
                  as gpu=1",
-                shown(kind)
+                excerpt(kind)
             );
             return invalid("generic", problem);
         }

@@ -1,10 +1,10 @@
-//! Update and rollback policies, and amounts.
+//! Validation of update and rollback policies, and of counts and percentages.
 
-use super::{DURATION_MAX_MS, Invalid, at_most, invalid};
+use super::{DURATION_MAX_MS, ValidationError, check_max_duration, invalid};
 use crate::spec::rollout::PPM;
-use crate::spec::{Amount, FailureAction, Mode, ServiceSpec, UpdatePolicy};
+use crate::spec::{CountOrPercent, FailureAction, ServiceMode, ServiceSpec, UpdatePolicy};
 
-pub(super) fn policies(spec: &ServiceSpec) -> Result<(), Invalid> {
+pub(super) fn policies(spec: &ServiceSpec) -> Result<(), ValidationError> {
     if spec.mode.is_job() {
         let problem = "is not for jobs: an update begins another run; leave the policy out";
         for (field, policy) in [("update", &spec.update), ("rollback", &spec.rollback)] {
@@ -16,9 +16,9 @@ pub(super) fn policies(spec: &ServiceSpec) -> Result<(), Invalid> {
     }
     policy("update", &spec.update)?;
     policy("rollback", &spec.rollback)?;
-    if let Mode::Replicated { replicas } = spec.mode
+    if let ServiceMode::Replicated { replicas } = spec.mode
         && spec.update.canary > replicas
-        // A service scaled to nothing keeps its policy for later.
+        // A service that is scaled to zero keeps its policy for later.
         && replicas != 0
     {
         let plural = if replicas == 1 { "" } else { "s" };
@@ -42,7 +42,7 @@ pub(super) fn policies(spec: &ServiceSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), Invalid> {
+fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), ValidationError> {
     let UpdatePolicy {
         parallelism,
         delay_ms,
@@ -55,10 +55,10 @@ fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), Invalid> {
         auto_promote: _,
     } = policy;
     amount(&format!("{field}.parallelism"), *parallelism)?;
-    at_most(&format!("{field}.delay"), *delay_ms, DURATION_MAX_MS)?;
-    at_most(&format!("{field}.monitor"), *monitor_ms, DURATION_MAX_MS)?;
+    check_max_duration(&format!("{field}.delay"), *delay_ms, DURATION_MAX_MS)?;
+    check_max_duration(&format!("{field}.monitor"), *monitor_ms, DURATION_MAX_MS)?;
     let deadline = progress_deadline_ms.unwrap_or(0);
-    at_most(&format!("{field}.progress_deadline"), deadline, DURATION_MAX_MS)?;
+    check_max_duration(&format!("{field}.progress_deadline"), deadline, DURATION_MAX_MS)?;
     if *max_failure_ratio_ppm > PPM {
         let problem = format!(
             "{max_failure_ratio_ppm} millionths are more than all of {PPM}; write a ratio of 0 to \
@@ -69,10 +69,10 @@ fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), Invalid> {
     Ok(())
 }
 
-pub(super) fn amount(field: &str, amount: Amount) -> Result<(), Invalid> {
+pub(super) fn amount(field: &str, amount: CountOrPercent) -> Result<(), ValidationError> {
     match amount {
-        Amount::Count(_) | Amount::Percent(1..=100) => Ok(()),
-        Amount::Percent(percent) => {
+        CountOrPercent::Count(_) | CountOrPercent::Percent(1..=100) => Ok(()),
+        CountOrPercent::Percent(percent) => {
             let problem = format!("{percent}% is not 1% to 100%; write for example 2 or 25%");
             invalid(field, problem)
         }

@@ -1,11 +1,11 @@
-//! Every limit refuses with the field's path, and the value at the limit passes.
+//! Tests that a value at each limit is accepted, and that a value beyond it is rejected with the field's path.
 
 use super::*;
-use crate::constraint::{Constraint, Key, Rule};
+use crate::constraint::{Constraint, ConstraintKey, ConstraintRule};
 use crate::spec::rollout::PPM;
 use crate::spec::{
-    Affinity, AffinityTarget, Amount, Check, FailureAction, Mode, Mount, MountKind, Order,
-    PortSpec, Probe, Schedule,
+    Affinity, AffinityTarget, CountOrPercent, FailureAction, JobSchedule, Mount, MountKind,
+    PortSpec, Probe, ProbeAction, ServiceMode, UpdateOrder,
 };
 use crate::testing;
 
@@ -13,13 +13,13 @@ fn spec() -> ServiceSpec {
     testing::service("web", 2)
 }
 
-fn job(completions: u32, max_concurrent: u32) -> Mode {
-    Mode::ReplicatedJob { completions, max_concurrent }
+fn job(completions: u32, max_concurrent: u32) -> ServiceMode {
+    ServiceMode::ReplicatedJob { completions, max_concurrent }
 }
 
-fn scheduled(spec: &mut ServiceSpec) -> &mut Schedule {
+fn scheduled(spec: &mut ServiceSpec) -> &mut JobSchedule {
     spec.mode = job(1, 0);
-    spec.job.schedule.insert(Schedule {
+    spec.job.schedule.insert(JobSchedule {
         cron: "*/5 * * * *".into(),
         time_zone: String::new(),
         overlap: Default::default(),
@@ -30,7 +30,7 @@ fn scheduled(spec: &mut ServiceSpec) -> &mut Schedule {
 }
 
 fn probe() -> Probe {
-    Probe::new(Check::Http { port: 80, path: "/healthz".into() })
+    Probe::new(ProbeAction::Http { port: 80, path: "/healthz".into() })
 }
 
 fn affinity(weight: i8) -> Affinity {
@@ -39,7 +39,7 @@ fn affinity(weight: i8) -> Affinity {
 
 fn constraint(length: usize) -> Constraint {
     let value = "x".repeat(length - "node.labels.a==".len());
-    Constraint { key: Key::NodeLabel("a".into()), rule: Rule::Equal(value) }
+    Constraint { key: ConstraintKey::NodeLabel("a".into()), rule: ConstraintRule::Equal(value) }
 }
 
 fn tmpfs(target: &str) -> Mount {
@@ -50,13 +50,13 @@ fn tmpfs(target: &str) -> Mount {
 type Edit = fn(&mut ServiceSpec);
 
 #[test]
-fn good_specs_pass_up_to_the_limits() {
+fn specs_at_the_limits_are_accepted() {
     let good: &[Edit] = &[
         |_| {},
         |s| s.name = "a".repeat(63),
         |s| s.name = "web-1_x.y".into(),
-        |s| s.mode = Mode::Replicated { replicas: 0 },
-        |s| s.mode = Mode::Replicated { replicas: REPLICAS_MAX },
+        |s| s.mode = ServiceMode::Replicated { replicas: 0 },
+        |s| s.mode = ServiceMode::Replicated { replicas: REPLICAS_MAX },
         |s| s.task.limits.memory_bytes = 4 << 20,
         |s| s.task.reservations.cpu_nanos = 1_000_000,
         |s| s.ports = vec![PortSpec::new(0, 80); 2],
@@ -66,28 +66,28 @@ fn good_specs_pass_up_to_the_limits() {
         |s| s.update.canary = 2,
         |s| {
             s.update.canary = 5;
-            s.mode = Mode::Replicated { replicas: 0 };
+            s.mode = ServiceMode::Replicated { replicas: 0 };
         },
         |s| {
             s.update.canary = 5;
-            s.mode = Mode::Global;
+            s.mode = ServiceMode::Global;
         },
-        |s| s.update.parallelism = Amount::Percent(100),
-        |s| s.update.parallelism = Amount::Count(0),
+        |s| s.update.parallelism = CountOrPercent::Percent(100),
+        |s| s.update.parallelism = CountOrPercent::Count(0),
         |s| s.update.max_failure_ratio_ppm = PPM,
         |s| s.update.delay_ms = DURATION_MAX_MS,
-        |s| s.max_unavailable = Amount::Percent(1),
+        |s| s.max_unavailable = CountOrPercent::Percent(1),
         |s| s.priority = 100,
-        |s| s.disconnect = Disconnect::StopAfter { after_ms: 1_000 },
+        |s| s.disconnect = DisconnectPolicy::StopAfter { after_ms: 1_000 },
         |s| s.task.drain_timeout_ms = DURATION_MAX_MS,
         |s| s.task.health.readiness = Some(probe()),
         |s| s.task.health.liveness = Some(Probe { interval_ms: 1, retries: 1, ..probe() }),
         |s| s.task.placement.constraints = vec![constraint(CONSTRAINT_BYTES_MAX); LIST_MAX],
-        |s| s.task.placement.spread_over = vec![Key::NodeHostname; 8],
+        |s| s.task.placement.spread_over = vec![ConstraintKey::NodeHostname; 8],
         |s| s.task.placement.affinities = vec![affinity(-100); 64],
         |s| s.task.generic = [("gpu-a_1".to_owned(), 1)].into(),
         |s| {
-            s.update.order = Order::StartFirst;
+            s.update.order = UpdateOrder::StartFirst;
             s.task.placement.max_per_node = 1;
             s.task.host_ports = vec![PortSpec::new(80, 80)];
         },
@@ -96,7 +96,7 @@ fn good_specs_pass_up_to_the_limits() {
             s.task.restart.max_attempts = Some(50);
         },
         |s| s.mode = job(1, 1),
-        |s| s.mode = Mode::GlobalJob,
+        |s| s.mode = ServiceMode::GlobalJob,
         |s| scheduled(s).cron = "x".repeat(256),
         |s| {
             s.name = "a".repeat(52);
@@ -104,15 +104,15 @@ fn good_specs_pass_up_to_the_limits() {
             s.job.ttl_after_finished_ms = Some(0);
         },
     ];
-    for (place, edit) in good.iter().enumerate() {
+    for (index, edit) in good.iter().enumerate() {
         let mut spec = spec();
         edit(&mut spec);
-        assert_eq!(service(&spec), Ok(()), "case {place}");
+        assert_eq!(service(&spec), Ok(()), "case {index}");
     }
 }
 
 #[test]
-fn bad_specs_are_refused_by_field() {
+fn invalid_spec_error_names_the_field() {
     let bad: &[(&str, Edit)] = &[
         ("name", |s| s.name = String::new()),
         ("name", |s| s.name = "a".repeat(64)),
@@ -120,7 +120,7 @@ fn bad_specs_are_refused_by_field() {
         ("name", |s| s.name = "line\nbreak".into()),
         ("name", |s| s.name = "-web".into()),
         ("name", |s| s.name = "wéb".into()),
-        ("replicas", |s| s.mode = Mode::Replicated { replicas: 1_000_000_000 }),
+        ("replicas", |s| s.mode = ServiceMode::Replicated { replicas: 1_000_000_000 }),
         ("labels", |s| drop(s.labels.insert("a b".into(), String::new()))),
         ("labels.a", |s| drop(s.labels.insert("a".into(), "x".repeat(5_000)))),
         ("ports[0].target", |s| s.ports = vec![PortSpec::new(80, 0)]),
@@ -159,29 +159,29 @@ fn bad_specs_are_refused_by_field() {
             s.task.container.mounts = vec![Mount { kind, ..tmpfs("/a") }];
         }),
     ];
-    refused(bad);
+    assert_rejected(bad);
 }
 
 #[test]
-fn bad_rollouts_are_refused_by_field() {
-    refused(&[
+fn invalid_rollout_error_names_the_field() {
+    assert_rejected(&[
         ("update.canary", |s| s.update.canary = 3),
-        ("update.parallelism", |s| s.update.parallelism = Amount::Percent(250)),
-        ("update.parallelism", |s| s.update.parallelism = Amount::Percent(0)),
+        ("update.parallelism", |s| s.update.parallelism = CountOrPercent::Percent(250)),
+        ("update.parallelism", |s| s.update.parallelism = CountOrPercent::Percent(0)),
         ("update.delay", |s| s.update.delay_ms = DURATION_MAX_MS + 1),
         ("update.monitor", |s| s.update.monitor_ms = u64::MAX),
         ("update.progress_deadline", |s| s.update.progress_deadline_ms = Some(u64::MAX)),
         ("update.max_failure_ratio", |s| s.update.max_failure_ratio_ppm = 2 * PPM),
         ("rollback.max_failure_ratio", |s| s.rollback.max_failure_ratio_ppm = PPM + 1),
-        ("rollback.parallelism", |s| s.rollback.parallelism = Amount::Percent(101)),
+        ("rollback.parallelism", |s| s.rollback.parallelism = CountOrPercent::Percent(101)),
         ("rollback.failure_action", |s| s.rollback.failure_action = FailureAction::Rollback),
         ("rollback.canary", |s| s.rollback.canary = 1),
         ("rollback.auto_promote", |s| s.rollback.auto_promote = true),
-        ("max_unavailable", |s| s.max_unavailable = Amount::Percent(0)),
-        ("max_unavailable", |s| s.max_unavailable = Amount::Percent(101)),
+        ("max_unavailable", |s| s.max_unavailable = CountOrPercent::Percent(0)),
+        ("max_unavailable", |s| s.max_unavailable = CountOrPercent::Percent(101)),
         ("priority", |s| s.priority = 101),
-        ("disconnect.after", |s| s.disconnect = Disconnect::StopAfter { after_ms: 999 }),
-        ("disconnect.after", |s| s.disconnect = Disconnect::StopAfter { after_ms: u64::MAX }),
+        ("disconnect.after", |s| s.disconnect = DisconnectPolicy::StopAfter { after_ms: 999 }),
+        ("disconnect.after", |s| s.disconnect = DisconnectPolicy::StopAfter { after_ms: u64::MAX }),
         ("drain_timeout", |s| s.task.drain_timeout_ms = DURATION_MAX_MS + 1),
         ("restart.window", |s| s.task.restart.window_ms = Some(0)),
         ("restart.window", |s| s.task.restart.window_ms = Some(u64::MAX)),
@@ -194,8 +194,8 @@ fn bad_rollouts_are_refused_by_field() {
 }
 
 #[test]
-fn bad_probes_are_refused_by_field() {
-    let http = |path: &str| Check::Http { port: 80, path: path.into() };
+fn invalid_probe_error_names_the_field() {
+    let http = |path: &str| ProbeAction::Http { port: 80, path: path.into() };
     let bad = [
         ("interval", Probe { interval_ms: 0, ..probe() }),
         ("timeout", Probe { timeout_ms: 0, ..probe() }),
@@ -203,16 +203,16 @@ fn bad_probes_are_refused_by_field() {
         ("start_period", Probe { start_period_ms: u64::MAX, ..probe() }),
         ("retries", Probe { retries: 0, ..probe() }),
         ("retries", Probe { retries: 1_001, ..probe() }),
-        ("port", Probe::new(Check::Tcp { port: 0 })),
-        ("port", Probe::new(Check::Http { port: 0, path: "/".into() })),
+        ("port", Probe::new(ProbeAction::Tcp { port: 0 })),
+        ("port", Probe::new(ProbeAction::Http { port: 0, path: "/".into() })),
         ("path", Probe::new(http("healthz"))),
         ("path", Probe::new(http(""))),
         ("path", Probe::new(http("/a b"))),
         ("path", Probe::new(http(&format!("/{}", "x".repeat(5_000))))),
-        ("exec", Probe::new(Check::Exec(vec![]))),
-        ("exec", Probe::new(Check::Exec(vec![String::new()]))),
-        ("exec", Probe::new(Check::Exec(vec!["a\0".into()]))),
-        ("exec", Probe::new(Check::Exec(vec!["x".repeat(20_000)]))),
+        ("exec", Probe::new(ProbeAction::Exec(vec![]))),
+        ("exec", Probe::new(ProbeAction::Exec(vec![String::new()]))),
+        ("exec", Probe::new(ProbeAction::Exec(vec!["a\0".into()]))),
+        ("exec", Probe::new(ProbeAction::Exec(vec!["x".repeat(20_000)]))),
     ];
     for (field, probe) in bad {
         let mut spec = spec();
@@ -228,14 +228,14 @@ fn bad_probes_are_refused_by_field() {
 }
 
 #[test]
-fn bad_placements_are_refused_by_field() {
-    refused(&[
+fn invalid_placement_error_names_the_field() {
+    assert_rejected(&[
         ("constraints[0]", |s| {
             s.task.placement.constraints = vec![constraint(CONSTRAINT_BYTES_MAX + 1)];
         }),
         ("constraints", |s| s.task.placement.constraints = vec![constraint(20); LIST_MAX + 1]),
-        ("spread_over[0]", |s| s.task.placement.spread_over = vec![Key::NodeRole]),
-        ("spread_over", |s| s.task.placement.spread_over = vec![Key::NodeHostname; 9]),
+        ("spread_over[0]", |s| s.task.placement.spread_over = vec![ConstraintKey::NodeRole]),
+        ("spread_over", |s| s.task.placement.spread_over = vec![ConstraintKey::NodeHostname; 9]),
         ("affinities[0].weight", |s| s.task.placement.affinities = vec![affinity(0)]),
         ("affinities[0].weight", |s| s.task.placement.affinities = vec![affinity(101)]),
         ("affinities", |s| s.task.placement.affinities = vec![affinity(1); 65]),
@@ -265,17 +265,17 @@ fn bad_placements_are_refused_by_field() {
 }
 
 #[test]
-fn bad_jobs_are_refused_by_field() {
-    refused(&[
+fn invalid_job_error_names_the_field() {
+    assert_rejected(&[
         ("replicas", |s| s.mode = job(0, 0)),
         ("replicas", |s| s.mode = job(REPLICAS_MAX + 1, 0)),
         ("max_concurrent", |s| s.mode = job(2, 3)),
         ("update", |s| {
             s.mode = job(2, 0);
-            s.update.order = Order::StartFirst;
+            s.update.order = UpdateOrder::StartFirst;
         }),
         ("update", |s| {
-            s.mode = Mode::GlobalJob;
+            s.mode = ServiceMode::GlobalJob;
             s.update.canary = 1;
         }),
         ("rollback", |s| {
@@ -287,7 +287,7 @@ fn bad_jobs_are_refused_by_field() {
             s.ports = vec![PortSpec::new(80, 80)];
         }),
         ("ports", |s| {
-            s.mode = Mode::GlobalJob;
+            s.mode = ServiceMode::GlobalJob;
             s.task.host_ports = vec![PortSpec::new(80, 80)];
         }),
         ("job.ttl_after_finished", |s| s.job.ttl_after_finished_ms = Some(1)),
@@ -302,7 +302,7 @@ fn bad_jobs_are_refused_by_field() {
         }),
         ("job.schedule", |s| {
             scheduled(s);
-            s.mode = Mode::Replicated { replicas: 1 };
+            s.mode = ServiceMode::Replicated { replicas: 1 };
         }),
         ("name", |s| {
             scheduled(s);
@@ -318,13 +318,13 @@ fn bad_jobs_are_refused_by_field() {
     ]);
 }
 
-fn refused(bad: &[(&str, Edit)]) {
+fn assert_rejected(bad: &[(&str, Edit)]) {
     for (field, edit) in bad {
         let mut spec = spec();
         edit(&mut spec);
-        let refusal = service(&spec).expect_err(field);
-        assert_eq!(refusal.field, *field);
-        let text = refusal.to_string();
+        let error = service(&spec).expect_err(field);
+        assert_eq!(error.field, *field);
+        let text = error.to_string();
         assert!(text.len() < 300 && !text.contains(char::is_control), "{text}");
     }
 }

@@ -1,44 +1,44 @@
-//! Volumes.
+//! Validation of volume specs and backup settings.
 
 use std::ops::RangeInclusive;
 
-use super::{Invalid, invalid, labels, name, shown, text};
+use super::{ValidationError, check_text, excerpt, invalid, labels, name};
 use crate::volume::protection::{BTRFS_SIZE_MIN, DataSettings};
-use crate::volume::{Per, VolumeSpec};
+use crate::volume::{PartScope, VolumeSpec};
 
-/// Of Docker's `local` driver.
-const OPTIONS: [&str; 3] = ["type", "o", "device"];
+/// The options of Docker's `local` driver.
+const DRIVER_OPTIONS: [&str; 3] = ["type", "o", "device"];
 
-/// The least size of a volume: a file system needs some for itself.
+/// Minimum size of a volume. The file system needs some space for its own metadata.
 pub const VOLUME_SIZE_MIN: u64 = 16 << 20;
 
-/// Differences are sent three times as often.
-const MAX_LOSS_MS: RangeInclusive<u64> = 3_000..=24 * 60 * 60 * 1000;
-const BACKUP_EVERY_MS: RangeInclusive<u64> = 5_000..=366 * 24 * 60 * 60 * 1000;
+/// The allowed range of `max_loss`. Changes are replicated three times within that interval.
+const MAX_LOSS_RANGE_MS: RangeInclusive<u64> = 3_000..=24 * 60 * 60 * 1000;
+const BACKUP_INTERVAL_RANGE_MS: RangeInclusive<u64> = 5_000..=366 * 24 * 60 * 60 * 1000;
 const SNAPSHOTS_MAX: u32 = 10;
 
-/// Checks all of a volume that needs no other object.
-pub fn volume(volume: &str, spec: &VolumeSpec) -> Result<(), Invalid> {
+/// Runs all checks of a volume that involve no other object.
+pub fn volume(volume: &str, spec: &VolumeSpec) -> Result<(), ValidationError> {
     name("name", volume)?;
     labels("labels", spec.labels.iter())?;
     for (key, value) in &spec.options {
-        let field = format!("options.{}", shown(key));
-        if !OPTIONS.contains(&key.as_str()) {
+        let field = format!("options.{}", excerpt(key));
+        if !DRIVER_OPTIONS.contains(&key.as_str()) {
             return invalid(
                 field,
                 "is unknown; use type, o and device, as for Docker's local driver",
             );
         }
-        text(&field, value)?;
+        check_text(&field, value)?;
     }
-    let given = |key: &str| spec.options.get(key).is_some_and(|value| !value.is_empty());
-    if spec.size_bytes > 0 && (spec.size_bytes < VOLUME_SIZE_MIN || spec.is_mounted()) {
+    let is_set = |key: &str| spec.options.get(key).is_some_and(|value| !value.is_empty());
+    if spec.size_bytes > 0 && (spec.size_bytes < VOLUME_SIZE_MIN || spec.is_external()) {
         let problem = "is at least 16M, and not for what is mounted from elsewhere";
         return invalid("size", problem);
     }
-    if spec.is_mounted() {
+    if spec.is_external() {
         for key in ["type", "device"] {
-            if !given(key) {
+            if !is_set(key) {
                 let example = "type=nfs, o=addr=10.0.0.9,rw, device=:/export/data";
                 return invalid(
                     format!("options.{key}"),
@@ -56,38 +56,38 @@ pub fn volume(volume: &str, spec: &VolumeSpec) -> Result<(), Invalid> {
     protection(spec)
 }
 
-fn protection(spec: &VolumeSpec) -> Result<(), Invalid> {
-    let asked = &spec.protection;
-    if asked.is_none() {
+fn protection(spec: &VolumeSpec) -> Result<(), ValidationError> {
+    let requested = &spec.protection;
+    if requested.is_none() {
         return Ok(());
     }
-    let field = match asked {
-        _ if asked.second_copy => "copies",
-        _ if asked.snapshots_kept() > 0 => "snapshots",
+    let field = match requested {
+        _ if requested.second_copy => "copies",
+        _ if requested.snapshots_kept() > 0 => "snapshots",
         _ => "backup",
     };
-    if spec.is_mounted() {
+    if spec.is_external() {
         return invalid(field, "is not for what is mounted from elsewhere; protect the data there");
     }
-    let is_backed_up = asked.backup_every_ms > 0;
-    if spec.per == Some(Per::Node) && (asked.needs_btrfs() || is_backed_up) {
+    let is_backed_up = requested.backup_every_ms > 0;
+    if spec.per == Some(PartScope::Node) && (requested.needs_btrfs() || is_backed_up) {
         return invalid(field, "is not for data that each node has for itself (per=node)");
     }
-    if asked.needs_btrfs() && spec.size_bytes < BTRFS_SIZE_MIN {
+    if requested.needs_btrfs() && spec.size_bytes < BTRFS_SIZE_MIN {
         return invalid("size", "is at least 128M with copies or snapshots");
     }
-    if !MAX_LOSS_MS.contains(&asked.max_loss_ms()) {
+    if !MAX_LOSS_RANGE_MS.contains(&requested.max_loss_ms()) {
         return invalid("max_loss", "is between 3s and 24h");
     }
-    if asked.snapshots_kept() > SNAPSHOTS_MAX {
+    if requested.snapshots_kept() > SNAPSHOTS_MAX {
         return invalid("snapshots", format!("is at most {SNAPSHOTS_MAX}"));
     }
-    if is_backed_up && !BACKUP_EVERY_MS.contains(&asked.backup_every_ms) {
+    if is_backed_up && !BACKUP_INTERVAL_RANGE_MS.contains(&requested.backup_every_ms) {
         return invalid("backup_every", "is between 5s and a year");
     }
-    text("backup_command", &asked.backup_command)?;
-    text("restore_command", &asked.restore_command)?;
-    if asked.backup_stop && !asked.backup_command.is_empty() {
+    check_text("backup_command", &requested.backup_command)?;
+    check_text("restore_command", &requested.restore_command)?;
+    if requested.backup_stop && !requested.backup_command.is_empty() {
         return invalid(
             "backup_stop",
             "a backup command needs the task to run; choose one of them",
@@ -96,18 +96,18 @@ fn protection(spec: &VolumeSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-pub fn data_settings(settings: &DataSettings) -> Result<(), Invalid> {
+pub fn data_settings(settings: &DataSettings) -> Result<(), ValidationError> {
     let target = settings.backup_to.as_str();
-    text("backup_to", target)?;
+    check_text("backup_to", target)?;
     let (scheme, rest) = target.split_once(':').unwrap_or_default();
-    // Without the slashes of a URL, and its own scheme.
-    let place = rest.split_once("//").map_or(rest, |(_, place)| place);
-    let (server, path) = place.split_once('/').unwrap_or((place, ""));
+    // Strip the `//` of a URL and any nested scheme, as in `s3:https://`.
+    let location = rest.split_once("//").map_or(rest, |(_, location)| location);
+    let (server, path) = location.split_once('/').unwrap_or((location, ""));
     let has_password = server.split_once('@').is_some_and(|(user, _)| user.contains(':'));
-    let is_whole = match scheme {
+    let is_complete = match scheme {
         _ if target.is_empty() || target.starts_with('/') => true,
         "s3" => !server.is_empty() && !path.trim_matches('/').is_empty(),
-        "sftp" => !place.starts_with('-') && (server.contains(':') || rest.starts_with("//")),
+        "sftp" => !location.starts_with('-') && (server.contains(':') || rest.starts_with("//")),
         _ => false,
     };
     if has_password {
@@ -116,11 +116,11 @@ pub fn data_settings(settings: &DataSettings) -> Result<(), Invalid> {
             "has a password; give it in the secret of --backup-credentials",
         );
     }
-    if !is_whole || target.contains(char::is_control) {
+    if !is_complete || target.contains(char::is_control) {
         let forms = "write s3:https://HOST/BUCKET, sftp:USER@HOST:/FOLDER or an absolute path";
         return invalid(
             "backup_to",
-            format!("`{}` is no place for backups; {forms}", shown(target)),
+            format!("`{}` is no place for backups; {forms}", excerpt(target)),
         );
     }
     if scheme == "s3" && settings.backup_credentials.is_empty() {

@@ -1,57 +1,61 @@
-//! Backups of a part. The state has the newest one and what is under way; the list of all is in the repository.
+//! Backups of a part. The state holds only the newest backup and the running operation. The full list is in the
+//! repository.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Outcome, PartAt};
+use super::{OperationOutcome, PartAt};
 use crate::id::{NodeId, TaskId};
 use crate::is_default;
 
-/// Each check reads one of so many parts of a repository.
+/// The number of subsets into which a repository is divided. Each check reads one subset.
 pub const CHECK_SUBSETS: u32 = 20;
-/// So many of the last backups stay, unless the user names a number.
-const NEWEST_KEPT: u32 = 5;
+/// The number of latest backups that are kept, unless the user specifies a number.
+const DEFAULT_KEEP_LAST: u32 = 5;
 
+/// The backup status of one part.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Backups {
-    /// When the first one was due; 0: none was yet.
+pub struct BackupHistory {
+    /// The start time of the first operation on the part's repository, or 0 if there has been none.
     #[serde(skip_serializing_if = "is_default")]
     pub since_ms: u64,
+    /// The operation in progress.
     #[serde(skip_serializing_if = "is_default")]
-    pub run: Option<Run>,
-    /// The newest good one.
+    pub run: Option<BackupRun>,
+    /// The newest successful backup.
     #[serde(skip_serializing_if = "is_default")]
-    pub last: Option<Backup>,
-    /// How the last try ended.
+    pub last: Option<BackupRecord>,
+    /// The outcome of the last backup attempt.
     #[serde(skip_serializing_if = "is_default")]
-    pub backed_up: Option<Outcome>,
-    /// How the last check or trial restore ended.
+    pub backed_up: Option<OperationOutcome>,
+    /// The outcome of the last check or trial restore.
     #[serde(skip_serializing_if = "is_default")]
-    pub checked: Option<Outcome>,
-    /// That was a trial restore.
+    pub checked: Option<OperationOutcome>,
+    /// Whether `checked` is the outcome of a trial restore.
     #[serde(skip_serializing_if = "is_default")]
     pub verified: bool,
-    /// So many checks went well: the next one reads the next subset.
+    /// The number of successful checks, which selects the subset that the next check reads.
     #[serde(skip_serializing_if = "is_default")]
     pub checks: u32,
 }
 
-/// Work on a part's repository.
+/// A running operation on a part's backup repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Run {
+pub struct BackupRun {
+    /// Identifies the run in the reports of its node.
     pub ticket: u64,
-    pub work: Work,
-    /// The home, or the node of the second copy.
+    pub work: BackupOperation,
+    /// The node that runs the operation: the home, or the node of the second copy.
     pub node: NodeId,
     pub begun_at_ms: u64,
-    /// Makes the dump.
+    /// The task that produces the dump.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task: Option<TaskId>,
-    /// The part is closed meanwhile.
+    /// Whether the part's tasks are stopped for the run, which closes the part.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stops: bool,
     /// All members of its backup set, this part included. It is empty if the part is backed up alone.
@@ -64,41 +68,42 @@ pub struct Run {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Work {
+pub enum BackupOperation {
     Backup,
     /// Reads a subset of the repository.
     Check,
-    /// Restores the newest backup into a scratch folder.
+    /// Restores the newest backup into a scratch directory.
     Verify,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Backup {
-    /// Of restic's snapshot.
+pub struct BackupRecord {
+    /// The id of the restic snapshot.
     pub id: String,
     pub at_ms: u64,
     pub bytes: u64,
-    pub method: Method,
+    pub method: BackupMethod,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Method {
-    /// The output of a command in the task.
+pub enum BackupMethod {
+    /// The backup is the output of a command that ran in the task.
     Dump,
-    /// Files of one moment, as after a power cut.
+    /// The files come from a snapshot, so they are crash-consistent.
     Snapshot,
-    /// Files that no task had meanwhile.
+    /// The files were read while no task was using them.
     Stopped,
-    /// Files that a task may have changed meanwhile.
+    /// The files were read while a task may have been changing them.
     InUse,
 }
 
-/// How many backups stay: the last ones, and the last one of so many hours, days and so on.
+/// The retention policy for backups: the number of latest backups to keep, and the number of hours, days and so on for
+/// which the last backup is kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
-pub struct Keep {
+pub struct BackupRetention {
     pub last: u32,
     pub hourly: u32,
     pub daily: u32,
@@ -107,55 +112,56 @@ pub struct Keep {
     pub yearly: u32,
 }
 
-impl Run {
+impl BackupRun {
     /// The ticket under which the node opens the repository. It differs from that of the backup, so that a repeated
     /// report of the first step cannot end the second.
     pub fn opening_ticket(&self) -> u64 {
         !self.ticket
     }
 
-    /// Whether no task may have the part at present.
+    /// Whether the run currently keeps tasks from using the part.
     pub fn closes_part(&self) -> bool {
         self.stops && !self.awaits_repository
     }
 }
 
-impl Backups {
+impl BackupHistory {
     pub(crate) fn end_run(&mut self, error: Option<String>, at_ms: u64) {
-        let Some(Run { ticket, work, .. }) = self.run.take() else { return };
-        self.checks += u32::from(work == Work::Check && error.is_none());
-        let outcome = Some(Outcome { ticket, at_ms, error });
+        let Some(BackupRun { ticket, work, .. }) = self.run.take() else { return };
+        self.checks += u32::from(work == BackupOperation::Check && error.is_none());
+        let outcome = Some(OperationOutcome { ticket, at_ms, error });
         match work {
-            Work::Backup => self.backed_up = outcome,
-            Work::Check | Work::Verify => {
-                (self.checked, self.verified) = (outcome, work == Work::Verify);
+            BackupOperation::Backup => self.backed_up = outcome,
+            BackupOperation::Check | BackupOperation::Verify => {
+                (self.checked, self.verified) = (outcome, work == BackupOperation::Verify);
             }
         }
     }
 }
 
-impl Keep {
-    pub const USUAL: Keep =
-        Keep { last: 0, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
+impl BackupRetention {
+    pub const DEFAULT: BackupRetention =
+        BackupRetention { last: 0, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
 
-    /// Rules by time alone would let a backup of damaged data push out the good one from minutes before.
-    pub fn with_newest(self) -> Self {
-        Self { last: if self.last == 0 { NEWEST_KEPT } else { self.last }, ..self }
+    /// Returns the policy with a default for `last`. With time-based rules alone, a backup of damaged data could evict
+    /// a good backup from minutes before.
+    pub fn with_default_last(self) -> Self {
+        Self { last: if self.last == 0 { DEFAULT_KEEP_LAST } else { self.last }, ..self }
     }
 
     fn counts(&mut self) -> [(&'static str, &mut u32); 6] {
-        let Keep { last, hourly, daily, weekly, monthly, yearly } = self;
+        let BackupRetention { last, hourly, daily, weekly, monthly, yearly } = self;
         [("", last), ("h", hourly), ("d", daily), ("w", weekly), ("m", monthly), ("y", yearly)]
     }
 }
 
-impl FromStr for Keep {
+impl FromStr for BackupRetention {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut keep = Keep::default();
+        let mut keep = BackupRetention::default();
         for item in text.split(',').map(str::trim) {
-            let wrong = || {
+            let error = || {
                 format!(
                     "`{item}` is no count of backups; write for example 7d,4w with the units h, d, w, m \
                      (months) and y, each once, or a number for the last ones"
@@ -163,30 +169,30 @@ impl FromStr for Keep {
             };
             let digits = item.find(|c: char| !c.is_ascii_digit()).unwrap_or(item.len());
             let (count, unit) = item.split_at(digits);
-            let count: u16 = count.parse().ok().filter(|count| *count > 0).ok_or_else(wrong)?;
-            let free = keep.counts().into_iter().find(|(name, kept)| *name == unit && **kept == 0);
-            *free.ok_or_else(wrong)?.1 = count.into();
+            let count: u16 = count.parse().ok().filter(|count| *count > 0).ok_or_else(error)?;
+            let unset = keep.counts().into_iter().find(|(name, kept)| *name == unit && **kept == 0);
+            *unset.ok_or_else(error)?.1 = count.into();
         }
         Ok(keep)
     }
 }
 
-impl fmt::Display for Keep {
+impl fmt::Display for BackupRetention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut keep = *self;
-        let given = keep.counts().into_iter().filter(|(_, count)| **count > 0);
-        let items: Vec<String> = given.map(|(unit, count)| format!("{count}{unit}")).collect();
+        let nonzero = keep.counts().into_iter().filter(|(_, count)| **count > 0);
+        let items: Vec<String> = nonzero.map(|(unit, count)| format!("{count}{unit}")).collect();
         f.write_str(&items.join(","))
     }
 }
 
-impl From<Keep> for String {
-    fn from(keep: Keep) -> Self {
+impl From<BackupRetention> for String {
+    fn from(keep: BackupRetention) -> Self {
         keep.to_string()
     }
 }
 
-impl TryFrom<String> for Keep {
+impl TryFrom<String> for BackupRetention {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -194,33 +200,38 @@ impl TryFrom<String> for Keep {
     }
 }
 
-impl Method {
+impl BackupMethod {
     pub const fn name(self) -> &'static str {
         match self {
-            Method::Dump => "dump",
-            Method::Snapshot => "snapshot",
-            Method::Stopped => "stopped",
-            Method::InUse => "in-use",
+            BackupMethod::Dump => "dump",
+            BackupMethod::Snapshot => "snapshot",
+            BackupMethod::Stopped => "stopped",
+            BackupMethod::InUse => "in-use",
         }
     }
 }
 
-impl FromStr for Method {
+impl FromStr for BackupMethod {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let all = [Method::Dump, Method::Snapshot, Method::Stopped, Method::InUse];
+        let all = [
+            BackupMethod::Dump,
+            BackupMethod::Snapshot,
+            BackupMethod::Stopped,
+            BackupMethod::InUse,
+        ];
         let found = all.into_iter().find(|method| method.name() == text);
         found.ok_or_else(|| format!("`{text}` is unknown; use dump, snapshot, stopped or in-use"))
     }
 }
 
-impl fmt::Display for Work {
+impl fmt::Display for BackupOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Work::Backup => "backup",
-            Work::Check => "check",
-            Work::Verify => "verify",
+            BackupOperation::Backup => "backup",
+            BackupOperation::Check => "check",
+            BackupOperation::Verify => "verify",
         })
     }
 }
@@ -230,13 +241,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_are_read_with_their_units_and_written_in_one_order() {
-        let keep: Keep = "4w, 7d,3".parse().unwrap();
-        assert_eq!(keep, Keep { last: 3, daily: 7, weekly: 4, ..Keep::default() });
+    fn retention_is_parsed_and_printed_in_canonical_order() {
+        let keep: BackupRetention = "4w, 7d,3".parse().unwrap();
+        assert_eq!(
+            keep,
+            BackupRetention { last: 3, daily: 7, weekly: 4, ..BackupRetention::default() }
+        );
         assert_eq!(keep.to_string(), "3,7d,4w");
-        // With nothing to keep, restic would keep everything or nothing, by its release.
-        for wrong in ["", "0d", "d", "7x", "7d,8d", "7d,", "-1", "99999999999d"] {
-            wrong.parse::<Keep>().expect_err(wrong);
+        // With an empty policy, restic would keep either everything or nothing, depending on its version.
+        for invalid in ["", "0d", "d", "7x", "7d,8d", "7d,", "-1", "99999999999d"] {
+            invalid.parse::<BackupRetention>().expect_err(invalid);
         }
     }
 }

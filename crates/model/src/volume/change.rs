@@ -1,12 +1,12 @@
-//! What [`crate::Command::ChangeData`] carries.
+//! The payload of [`crate::Command::ChangeData`]: changes to second copies, backups and restores.
 
 use serde::{Deserialize, Serialize};
 
 pub use super::PartAt;
-use super::backups::{Backup, Run};
-use super::copies::{Cause, CopyState};
-use super::moving::Source;
-use super::restoring::Snapshot;
+use super::backups::{BackupRecord, BackupRun};
+use super::copies::{CopyState, TakeoverCause};
+use super::restore::PartSnapshot;
+use super::transfer::ImportLocation;
 use super::{PartName, VolumeSpec};
 use crate::cluster::Secret;
 use crate::id::{NodeId, ServiceId};
@@ -14,95 +14,104 @@ use crate::id::{NodeId, ServiceId};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum DataChange {
-    /// What is none stays. The key is taken only with the first target.
+    /// Updates the data settings. Fields that are `None` keep their value. The key is stored only with the first
+    /// target.
     Settings {
         backup_to: Option<String>,
         backup_credentials: Option<String>,
         second_copy: Option<bool>,
         key: Secret,
     },
-    /// Precedes a change of the backup target, which forgets all backups: each part that has one records the target.
+    /// Records the current backup target in each part that has a backup. It precedes a change of the target, which
+    /// clears all backup records.
     RememberBackupTarget,
-    /// The leader has stored the state at this target, or failed to.
+    /// Records that the leader has backed up the state to this target, or has failed to.
     StateBackedUp { target: String, error: Option<String> },
     /// Workers no longer receive the backup key; see [`super::protection::DataSettings::separate_passwords`].
     SeparatePasswords,
-    /// A volume whose first part is copied from a folder that programs still write.
-    ImportLive { name: String, spec: Box<VolumeSpec>, source: Source, ticket: u64 },
-    /// They have stopped: the rest follows.
+    /// Creates a volume whose first part is copied from a directory that programs are still writing to.
+    ImportLive { name: String, spec: Box<VolumeSpec>, source: ImportLocation, ticket: u64 },
+    /// Starts the final pass of a live import, after the writing programs have stopped.
     FinishImport { name: String },
-    /// Refused unless the part has this epoch.
+    /// Changes one part. It is rejected unless the part has the epoch in `at`.
     Part { at: PartAt, change: PartChange },
-    /// Orders the second copies to take over, all or none. They are on one node.
-    OrderTakeover { parts: Vec<PartAt>, cause: Cause, accepts_loss: bool },
-    /// Makes them the homes, all or none.
+    /// Atomically orders the second copies of these parts to take over. All of these copies are on one node.
+    OrderTakeover { parts: Vec<PartAt>, cause: TakeoverCause, accepts_loss: bool },
+    /// Completes a takeover: atomically makes the node of the second copies the home of these parts.
     TakeOver { parts: Vec<PartAt>, order: u64, ticket: u64 },
-    /// A new volume whose first part gets earlier data of another one, which need not exist any more.
+    /// Creates a volume whose first part is restored from another volume, which may no longer exist.
     RestoreAs {
         name: String,
         spec: Box<VolumeSpec>,
         volume: String,
         part: PartName,
-        from: Earlier,
+        from: RestorePoint,
         node: NodeId,
         ticket: u64,
     },
-    /// As [`crate::Command::RollBackService`], and each part goes back to the snapshot of this number: all or nothing.
+    /// Like [`crate::Command::RollBackService`], but also reverts each part to the snapshot with the given number,
+    /// atomically.
     RollBack { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
-    /// After a recovery: all workers are gone for good, and parts come back from their newest backups.
+    /// Declares after a recovery that all workers are permanently lost. Parts are then restored from their newest
+    /// backups.
     LoseMachines,
-    /// Cancels the restores that have these tickets, all or none.
+    /// Atomically cancels the restores that have these tickets.
     CancelRestores { restores: Vec<(PartAt, u64)> },
-    /// As [`PartChange::BeginRun`] for each member of a backup set, all or none. A set may have one member. Tasks are
-    /// stopped only after [`PartChange::RepositoryOpened`].
-    BeginBackups { runs: Vec<(PartAt, Run, Option<u64>)> },
-    /// As [`PartChange::Restore`] for each part, with consecutive tickets. The parts that have data form a
-    /// [`super::restoring::RestoreSet`].
-    RestoreSet { parts: Vec<(PartAt, Earlier, Option<NodeId>)>, home_is_off: bool, ticket: u64 },
-    /// The replacements on this node become the second copies, all or none, and keep their tickets and states.
+    /// Atomically applies [`PartChange::BeginRun`] to each member of a backup set. A set may have a single member.
+    /// Tasks are stopped only after [`PartChange::RepositoryOpened`].
+    BeginBackups { runs: Vec<(PartAt, BackupRun, Option<u64>)> },
+    /// Applies [`PartChange::Restore`] to each part, with consecutive tickets. The parts that have data form a
+    /// [`super::restore::RestoreSet`].
+    RestoreSet {
+        parts: Vec<(PartAt, RestorePoint, Option<NodeId>)>,
+        home_is_off: bool,
+        ticket: u64,
+    },
+    /// Atomically makes the replacements on this node the second copies. They keep their tickets and states.
     PromoteReplacements { parts: Vec<PartAt>, node: NodeId },
-    /// As [`DataChange::RollBack`], and the parts on each node form a [`super::restoring::RestoreSet`].
+    /// Like [`DataChange::RollBack`], but the parts on each node form a [`super::restore::RestoreSet`].
     RollBackSets { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum PartChange {
-    /// Begins a transfer to btrfs on its home.
+    /// Starts a transfer that converts the part to btrfs on its home.
     Convert {
         ticket: u64,
     },
-    /// Places the second copy on this node, and gives up one elsewhere. A second copy or replacement that is already on
-    /// the node keeps its data.
+    /// Places the second copy on this node, and drops a second copy on any other node. A second copy or replacement
+    /// that is already on this node keeps its data.
     PlaceSecond {
         node: NodeId,
         leased: bool,
         ticket: u64,
     },
     DropSecond,
-    /// The home's report under this ticket.
+    /// The home's replication report for the copy with this ticket.
     Shipped {
         ticket: u64,
         state: CopyState,
         trouble: Option<String>,
         home_failed: bool,
     },
-    /// The report of the second copy's node on this order.
+    /// The response of the second copy's node to the takeover with this order.
     Ready {
         order: u64,
         is_late: bool,
         error: Option<String>,
     },
-    /// The home is back.
+    /// Cancels the takeover, because the home has returned.
     CallOffTakeover {
         order: u64,
     },
-    /// The home's report.
+    /// The home's report of the snapshots that it has.
     Snapshots {
-        kept: Vec<Snapshot>,
+        kept: Vec<PartSnapshot>,
+        /// Whether a snapshot was deleted because the volume is nearly full.
         for_room: bool,
     },
-    /// What was set aside under this number has had its time.
+    /// Drops the set-aside data with this number, because it has expired.
     DropAside {
         number: u64,
     },
@@ -110,29 +119,30 @@ pub enum PartChange {
     RemoveAside {
         number: u64,
     },
-    /// Refused while other work is under way, or the last backup is not the one whose try had the ticket `after`.
+    /// Starts a backup, check or trial restore. It is rejected while another run is in progress, or if `after` is not
+    /// the ticket of the last backup attempt.
     BeginRun {
-        run: Run,
+        run: BackupRun,
         after: Option<u64>,
     },
     Restore {
-        from: Earlier,
+        from: RestorePoint,
         node: Option<NodeId>,
         home_is_off: bool,
         ticket: u64,
     },
-    /// The next try of a restore that is needed.
+    /// Starts the next attempt of a restore that must be retried.
     TryRestore {
         node: NodeId,
         ticket: u64,
     },
-    /// The end of a run or a restore.
+    /// Reports the end of a backup run or a restore.
     Finished {
         ticket: u64,
         error: Option<String>,
-        backup: Option<Backup>,
+        backup: Option<BackupRecord>,
     },
-    /// Starts to fill a replacement for the second copy on this node. Without a node, it gives up the replacement.
+    /// Starts to fill a replacement for the second copy on this node. If `node` is `None`, the replacement is dropped.
     PlaceReplacement {
         node: Option<NodeId>,
         ticket: u64,
@@ -143,11 +153,11 @@ pub enum PartChange {
     },
 }
 
-/// Earlier data of a part, as users name it.
+/// The earlier data that a user selects for a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Earlier {
-    /// With a command it is a dump.
+pub enum RestorePoint {
+    /// A backup. It is a dump if `command` is not empty.
     Backup {
         id: String,
         command: String,
@@ -157,13 +167,13 @@ pub enum Earlier {
 }
 
 impl DataChange {
-    pub fn of_part(volume: &str, part: PartName, epoch: u64, change: PartChange) -> Self {
+    pub fn for_part(volume: &str, part: PartName, epoch: u64, change: PartChange) -> Self {
         DataChange::Part { at: PartAt { volume: volume.to_owned(), part, epoch }, change }
     }
 
-    /// What to propose instead while a manager of 0.3.0 does not understand this change. Backups must go on during an
-    /// upgrade, so the first member of a set is then backed up alone, and the others when they are due. A rollback
-    /// finishes part by part.
+    /// Returns the change to propose instead while the cluster has a manager of 0.3.0, which does not support this
+    /// change. Backups must continue during an upgrade, so the first member of a set is then backed up alone, and the
+    /// other members when they are due. A rollback completes part by part.
     pub fn for_older_managers(&self) -> Option<Self> {
         if let DataChange::RollBackSets { id, version, to, ref parts, ticket } = *self {
             return Some(DataChange::RollBack { id, version, to, parts: parts.clone(), ticket });

@@ -1,10 +1,12 @@
-//! Second copies, and how one takes over.
+//! Second copies, which are the replicas of parts, and takeover, which is the failover to a second copy.
 //!
-//! *Flow*: the home ships differences to another node, and reports when the copy is current or late. A container that
-//! has the part runs only while a manager or that node answers its worker: that is its *lease*. When the home is down,
-//! the other node is told to take over: it stops answering, waits for the end of the lease, and reports. Once the
-//! managers have waited for their part of the lease too, one entry of the log makes it the home.
-//! *On failure* before that entry nothing has changed: a home that returns ends the takeover.
+//! *Flow*: the home replicates changes to another node, and reports whether the copy is current or late. A container
+//! that uses the part runs only while a manager or that node responds to its worker: this is its *lease*. When the home
+//! is down, the other node is ordered to take over. It stops responding to the home, waits for the lease to expire, and
+//! reports that it is ready. Once the managers have also waited out their side of the lease, a single log entry makes
+//! that node the home.
+//!
+//! *On failure* before that entry, nothing has changed. If the home returns, the takeover is cancelled.
 
 use std::fmt;
 
@@ -16,12 +18,12 @@ use crate::is_default;
 use crate::mutants::{Mutant, is};
 use crate::state::State;
 
-/// Without an answer for so long, a worker stops the containers that have a leased part.
+/// After this time without a response, a worker stops the containers that use a leased part.
 pub const LEASE_STOP_MS: u64 = 15_000;
-/// After so long their shims kill them, whatever their grace period is.
+/// After this time, the shims kill these containers, regardless of their grace period.
 pub const LEASE_KILL_MS: u64 = 25_000;
-/// After so long they have surely ended.
-pub const LEASE_OVER_MS: u64 = LEASE_KILL_MS + 5_000;
+/// After this time, the containers have certainly exited.
+pub const LEASE_EXPIRY_MS: u64 = LEASE_KILL_MS + 5_000;
 /// A copy is replaced when its node has been down, or has failed to store it, for this long.
 pub const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
 
@@ -29,42 +31,43 @@ pub const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
 #[serde(deny_unknown_fields)]
 pub struct SecondCopy {
     pub node: NodeId,
-    /// Always higher than the part's, whose epoch it becomes.
+    /// The epoch of this copy. It is always higher than the part's epoch, and becomes the part's epoch on takeover.
     pub epoch: u64,
-    /// Random. What was reported under another one does not count.
+    /// A random id. Reports with a different ticket are ignored.
     pub ticket: u64,
     pub state: CopyState,
-    /// When it got this state.
+    /// The time at which the copy entered its state.
     pub since_ms: u64,
-    /// The home enforces the lease before it reports the copy as current.
+    /// Whether the home must enforce the lease before it reports the copy as current.
     #[serde(default, skip_serializing_if = "is_default")]
     pub leased: bool,
-    /// It was current under this ticket.
+    /// Whether the copy has been reported as current under this ticket.
     #[serde(default, skip_serializing_if = "is_default")]
     pub confirmed: bool,
-    /// Earlier epochs on its node that it goes on from, until it is current.
+    /// The epochs of earlier copies on the same node whose data this copy reuses, until it is current.
     #[serde(default, skip_serializing_if = "is_default")]
     pub continues: Vec<u64>,
-    /// The number of the [`super::restoring::Aside`] that their writable data becomes; 0: none.
+    /// The number of the [`super::restore::SetAsideData`] that receives the writable data of these earlier copies, or 0
+    /// if there is none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sets_aside: u64,
-    /// Why data does not get there.
+    /// The error that prevents replication to this copy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub trouble: Option<String>,
-    /// The home says that its own file system has I/O errors.
+    /// Whether the home has reported I/O errors on its own file system.
     #[serde(default, skip_serializing_if = "is_default")]
     pub home_failed: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub takeover: Option<Takeover>,
+    pub takeover: Option<PendingTakeover>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum CopyState {
-    /// Not whole: it never takes over.
+    /// The initial synchronization is incomplete, so the copy cannot take over.
     Filling,
     Current,
-    /// It has what was written until then, if that is known.
+    /// The copy is lagging. It has all writes up to `as_of_ms`, if that time is known.
     Late {
         as_of_ms: Option<u64>,
     },
@@ -72,28 +75,28 @@ pub enum CopyState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Takeover {
-    /// The log index of the order.
+pub struct PendingTakeover {
+    /// The log index at which the takeover was ordered.
     pub order: u64,
     pub begun_at_ms: u64,
-    pub cause: Cause,
-    /// A user has accepted what a late copy lacks.
+    pub cause: TakeoverCause,
+    /// Whether a user has accepted the loss of the writes that a late copy lacks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub accepts_loss: bool,
-    /// The node of the copy has done its waiting.
+    /// Whether the node of the second copy has waited for the lease to expire.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ready: bool,
 }
 
-/// Why the home's containers will have ended.
+/// The cause of a takeover, which determines how the home's containers are known to have stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Cause {
-    /// It is down, and the lease runs out.
+pub enum TakeoverCause {
+    /// The home is down, and its lease expires.
     Down,
-    /// It is down, and a user vouches that it is off.
+    /// The home is down, and a user has confirmed that it is powered off.
     Off,
-    /// Its file system has I/O errors. The part is closed, and the home reports the end of its tasks.
+    /// The home's file system has I/O errors. The part is closed, and the home reports when its tasks have stopped.
     Failed,
 }
 
@@ -115,14 +118,15 @@ impl SecondCopy {
         }
     }
 
-    /// It keeps its data, and is not current until its home says so again.
-    pub(crate) fn begin_again(&mut self, ticket: u64, at_ms: u64) {
+    /// Resets the copy under a new ticket. It keeps its data, but is not current until the home reports that again.
+    pub(crate) fn reset(&mut self, ticket: u64, at_ms: u64) {
         (self.ticket, self.since_ms, self.confirmed) = (ticket, at_ms, false);
         self.state = self.state_after(CopyState::Filling);
     }
 
-    /// Others may have gone on from the state that has this.
-    pub(super) fn recovered(self) -> Self {
+    /// Returns the copy for a state that was recovered from a snapshot. The original cluster may have changed it since
+    /// then.
+    pub(super) fn after_recovery(self) -> Self {
         Self {
             state: self.state_after(CopyState::Filling),
             takeover: None,
@@ -131,8 +135,8 @@ impl SecondCopy {
         }
     }
 
-    /// Its state after a report. A home that has restarted calls a copy filling that may well be whole: users can still
-    /// ask for that one, and its node refuses if it is not.
+    /// Returns the copy's state after a report. A restarted home may report a complete copy as filling. Such a copy
+    /// counts as late, so that users can still request a takeover, which its node rejects if the copy is incomplete.
     pub fn state_after(&self, reported: CopyState) -> CopyState {
         match (self.state, reported) {
             (_, CopyState::Current) => reported,
@@ -142,76 +146,76 @@ impl SecondCopy {
         }
     }
 
-    /// The home has said that it enforces the lease.
-    pub fn is_surely_leased(&self) -> bool {
+    /// Whether the home has confirmed that it enforces the lease.
+    pub fn is_lease_confirmed(&self) -> bool {
         self.leased && self.confirmed
     }
 
-    /// It has the part as it was at some moment.
-    pub fn is_whole(&self) -> bool {
+    /// Whether the copy holds a complete image of the part from some point in time.
+    pub fn is_consistent(&self) -> bool {
         self.state != CopyState::Filling
     }
 
-    /// It is whole, or it continues from the data of a former home.
+    /// Whether the copy is consistent, or reuses the data of a former home.
     pub fn has_complete_data(&self) -> bool {
-        self.is_whole() || !self.continues.is_empty()
+        self.is_consistent() || !self.continues.is_empty()
     }
 
-    /// The names that it may have on its node, the newest first.
+    /// Returns the epochs under which the copy may be stored on its node, newest first.
     pub fn epochs(&self) -> impl Iterator<Item = u64> {
         [self.epoch].into_iter().chain(self.continues.iter().rev().copied())
     }
 }
 
 impl Part {
-    /// The copies that the home replicates to: the second copy and its replacement.
+    /// Returns the copies that the home replicates to: the second copy and its replacement.
     pub fn replicas(&self) -> impl Iterator<Item = &SecondCopy> {
         self.second.iter().chain(&self.replacement)
     }
 
-    pub fn takeover(&self) -> Option<&Takeover> {
+    pub fn takeover(&self) -> Option<&PendingTakeover> {
         self.second.as_ref()?.takeover.as_ref()
     }
 }
 
 impl State {
-    /// Its home is down or gone.
-    pub fn is_away(&self, part: &Part) -> bool {
+    /// Whether the part's home is down or has been removed.
+    pub fn is_home_down(&self, part: &Part) -> bool {
         part.lost || self.is_down(part.home)
     }
 
     /// Whether the part has a replacement on `node` that protects it at least as well as its second copy does.
     pub fn can_promote_replacement(&self, part: &Part, node: NodeId, now_ms: u64) -> bool {
         let (Some(old), Some(new)) = (&part.second, &part.replacement) else { return false };
-        let since_ms = self.node(old.node).map_or(0, |it| it.state_since_ms);
-        let is_silent =
+        let since_ms = self.node(old.node).map_or(0, |old_node| old_node.state_since_ms);
+        let is_long_down =
             self.is_down(old.node) && now_ms.saturating_sub(since_ms) >= REPLACE_AFTER_MS;
-        // On a slow link a replacement may never be current. A user can still let a late copy take over, but not one
-        // whose node stays down.
+        // On a slow link, a replacement may never become current. A user can still fail over to a late copy, but not to
+        // a copy whose node stays down.
         let is_as_good = new.state == CopyState::Current
             || !old.has_complete_data()
-            || is_silent && new.is_whole();
-        let are_up = !self.is_away(part) && !self.is_down(node);
+            || is_long_down && new.is_consistent();
+        let are_up = !self.is_home_down(part) && !self.is_down(node);
         new.node == node && is_as_good && are_up && part.is_settled()
     }
 
-    /// Why its second copy cannot be told to take over, as the rest of a sentence about the part.
-    pub fn takeover_objection(
+    /// Returns the reason why the second copy cannot be ordered to take over, as the rest of a sentence about the part.
+    pub fn takeover_blocker(
         &self,
         part: &Part,
-        cause: Cause,
+        cause: TakeoverCause,
         accepts_loss: bool,
     ) -> Option<String> {
         let Some(second) = &part.second else { return Some("has no second copy".to_owned()) };
         let name = |id| self.node(id).map_or("its removed home", |node| node.name.as_str());
         let (home, other) = (name(part.home), name(second.node));
         let has_failed = match cause {
-            Cause::Down | Cause::Off => self.is_away(part),
-            // Another part of its task may be the one that failed.
-            Cause::Failed => !self.is_away(part),
+            TakeoverCause::Down | TakeoverCause::Off => self.is_home_down(part),
+            // The failed part may be another part of the same task.
+            TakeoverCause::Failed => !self.is_home_down(part),
         };
         let is_interrupted = part.is_restored_in_place()
-            && self.is_away(part)
+            && self.is_home_down(part)
             && part.restore.iter().all(|restore| !restore.is_needed);
         Some(match second.state {
             _ if !has_failed => {
@@ -229,21 +233,21 @@ impl State {
                 "was being restored on {home}, and its copy may have the earlier data or some of a dump; add \
                  --accept-loss to go on with that"
             ),
-            _ if cause == Cause::Down && !second.is_surely_leased() => format!(
+            _ if cause == TakeoverCause::Down && !second.is_lease_confirmed() => format!(
                 "may still be written on {home}; make sure that it is off, and add --home-is-off"
             ),
             CopyState::Current | CopyState::Late { .. } => return None,
         })
     }
 
-    /// The reason for a takeover has held ever since its order.
-    pub fn stands(&self, part: &Part, takeover: &Takeover) -> bool {
+    /// Whether the cause of a takeover has held continuously since it was ordered.
+    pub fn is_takeover_valid(&self, part: &Part, takeover: &PendingTakeover) -> bool {
         let home = self.node(part.home);
         match takeover.cause {
-            Cause::Down | Cause::Off => {
-                self.is_away(part) && home.is_none_or(|home| home.down_index < takeover.order)
+            TakeoverCause::Down | TakeoverCause::Off => {
+                self.is_home_down(part) && home.is_none_or(|home| home.down_index < takeover.order)
             }
-            Cause::Failed => !self.is_away(part),
+            TakeoverCause::Failed => !self.is_home_down(part),
         }
     }
 }

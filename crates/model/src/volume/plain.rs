@@ -1,8 +1,9 @@
-//! Volumes of services that earlier releases made: a folder on each node that used them, without an object.
+//! Plain volumes, which services of older releases use: a directory on each node that used the volume, without a volume
+//! object.
 //!
-//! Each slot of a service has its data on one node, its *home*, from the first task that started there on. Later
-//! tasks of the slot run there or wait: on another node they would find an empty folder. The record outlives the
-//! service, as the data does, and goes with the node.
+//! Each slot of a service has its data on one node, its *home*, where the slot's first task started. Later tasks of the
+//! slot run there or wait, because they would find an empty directory on any other node. Like the data, the record
+//! outlives the service. It is deleted when the node is removed.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,18 +11,18 @@ use crate::id::{NodeId, ServiceId};
 use crate::state::State;
 use crate::task::Task;
 
-/// What one slot of a service keeps in a volume. In an order that puts a volume's parts together.
+/// Identifies the data of one service slot in a plain volume. The sort order groups the parts of a volume together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct PlainPart {
     pub volume: String,
-    /// Name of the service. Jobs that a schedule launched share the parts of the scheduled service.
+    /// The name of the service. Jobs that a schedule launched share the parts of the scheduled service.
     pub service: String,
     pub slot: u32,
 }
 
 impl State {
-    /// The node that has the data of a task's plain volume. A task of a global service has its own node, and so its
-    /// data.
+    /// Returns the node that has the data of a task's plain volume. Returns `None` for a task of a global service,
+    /// which always uses the data of its own node.
     pub(super) fn plain_home(
         &self,
         volume: &str,
@@ -29,20 +30,21 @@ impl State {
         task: &Task,
     ) -> Option<NodeId> {
         let is_bound = task.extras.target.is_none() && self.has_plain_homes();
-        let part = is_bound.then(|| self.part(volume, service, task.slot)).flatten()?;
-        self.home_of(&part)
+        let part = is_bound.then(|| self.plain_part(volume, service, task.slot)).flatten()?;
+        self.resolve_plain_home(&part)
     }
 
-    /// A volume of the task has no home yet, or is used elsewhere than where others keep it.
+    /// Whether the task uses a plain part that has no home yet, or runs on a different node than the data of the
+    /// volume's other users.
     pub fn has_unbound_volume(&self, task: &Task) -> bool {
         self.unbound_parts(task).next().is_some()
     }
 
-    /// What a started task made on its node and nobody wrote down.
+    /// Returns the plain parts that a started task has created on its node, and whose home is not recorded yet.
     pub(crate) fn unbound_parts(&self, task: &Task) -> impl Iterator<Item = PlainPart> {
         let spec = self.service(task.service).and_then(|service| service.task_spec(task.revision));
-        let at_home = |part: &PlainPart| {
-            self.recorded_home(part).is_some() || self.home_of(part) == task.node
+        let is_bound = |part: &PlainPart| {
+            self.recorded_home(part).is_some() || self.resolve_plain_home(part) == task.node
         };
         let started = task.extras.target.is_none()
             && task.has_started()
@@ -50,27 +52,27 @@ impl State {
         let volumes = spec.filter(|_| started).into_iter().flat_map(|spec| spec.volumes());
         volumes
             .filter(|volume| self.volume(volume).is_none())
-            .filter_map(|volume| self.part(volume, task.service, task.slot))
-            .filter(move |part| !at_home(part))
+            .filter_map(|volume| self.plain_part(volume, task.service, task.slot))
+            .filter(move |part| !is_bound(part))
     }
 
-    fn part(&self, volume: &str, service: ServiceId, slot: u32) -> Option<PlainPart> {
+    fn plain_part(&self, volume: &str, service: ServiceId, slot: u32) -> Option<PlainPart> {
         let owner = self.data_owner(service)?;
         Some(PlainPart { volume: volume.to_owned(), service: owner.spec.name.clone(), slot })
     }
 
-    /// The part's own home. A slot that has none yet follows another service that has data in the
-    /// volume: the same slot of it if there is one.
-    fn home_of(&self, part: &PlainPart) -> Option<NodeId> {
+    /// Returns the home of a part. A part without a recorded home follows another service that has data in the volume,
+    /// preferably that service's slot with the same number.
+    fn resolve_plain_home(&self, part: &PlainPart) -> Option<NodeId> {
         self.recorded_home(part).or_else(|| {
             let first = PlainPart { service: String::new(), slot: 0, ..part.clone() };
             let parts = self.volume_parts_from(&first);
-            let mut of_others = parts
+            let mut other_parts = parts
                 .take_while(|(other, _)| other.volume == part.volume)
                 .filter(|(other, _)| other.service != part.service);
-            let (first, home) = of_others.next()?;
+            let (first, home) = other_parts.next()?;
             let same_slot = (first.slot != part.slot)
-                .then(|| of_others.find(|(other, _)| other.slot == part.slot))
+                .then(|| other_parts.find(|(other, _)| other.slot == part.slot))
                 .flatten();
             Some(same_slot.map_or(home, |(_, home)| home))
         })

@@ -1,55 +1,55 @@
-//! What users ask for to protect data, of one volume and of the cluster.
+//! Data protection settings (second copies, snapshots and backups), for one volume and for the whole cluster.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::backups::Keep;
-use super::{Part, PartName, Per, Volume, VolumeSpec};
+use super::backups::BackupRetention;
+use super::{Part, PartName, PartScope, Volume, VolumeSpec};
 use crate::cluster::Secret;
 use crate::is_default;
 
-/// What a second copy may lack unless its volume says otherwise.
-pub const MAX_LOSS_MS: u64 = 30_000;
-/// Kept of a volume with a second copy unless it says otherwise.
+/// The default for the maximum replication lag of a second copy.
+pub const DEFAULT_MAX_LOSS_MS: u64 = 30_000;
+/// The default number of snapshots that a volume with a second copy keeps.
 pub const SNAPSHOTS_WITH_COPIES: u32 = 3;
-/// Of a volume on btrfs that names no size.
-pub const BTRFS_SIZE: u64 = 10 << 30;
-/// `mkfs.btrfs` refuses much less.
+/// The default size of a volume on btrfs.
+pub const DEFAULT_BTRFS_SIZE: u64 = 10 << 30;
+/// Minimum size of a volume on btrfs. `mkfs.btrfs` rejects much smaller images.
 pub const BTRFS_SIZE_MIN: u64 = 128 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Protection {
-    /// Each part has a copy on another node.
+pub struct ProtectionSpec {
+    /// Whether each part has a replica on another node.
     #[serde(skip_serializing_if = "is_default")]
     pub second_copy: bool,
-    /// 0: [`MAX_LOSS_MS`].
+    /// The maximum replication lag. 0 means [`DEFAULT_MAX_LOSS_MS`].
     #[serde(skip_serializing_if = "is_default")]
     pub max_loss_ms: u64,
-    /// From before updates; see [`Protection::snapshots_kept`].
+    /// The number of pre-update snapshots to keep; see [`ProtectionSpec::snapshots_kept`].
     #[serde(skip_serializing_if = "is_default")]
     pub snapshots: Option<u32>,
-    /// 0: backups are made only when asked for.
+    /// The backup interval. With 0, backups are made only on request.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_every_ms: u64,
-    /// None: [`Keep::USUAL`].
+    /// The retention policy. `None` means [`BackupRetention::DEFAULT`].
     #[serde(skip_serializing_if = "is_default")]
-    pub backup_keep: Option<Keep>,
-    /// Runs in the task; its output is the backup.
+    pub backup_keep: Option<BackupRetention>,
+    /// A command that runs in the task. Its output is the backup.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_command: String,
     #[serde(skip_serializing_if = "is_default")]
     pub restore_command: String,
-    /// Tasks are off while files that are not on btrfs are read.
+    /// Stops the tasks while a backup reads files that are not on btrfs.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_stop: bool,
 }
 
-/// How a copy is stored on its node.
+/// The way in which a copy is stored on its node: as a plain directory, or as a file system image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Form {
+pub enum StorageKind {
     Folder,
     Ext4,
     Btrfs,
@@ -58,41 +58,41 @@ pub enum Form {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DataSettings {
-    /// Below it are the repositories, as restic names them. Empty: there are no backups.
+    /// The base location of the repositories, in restic's syntax. If it is empty, backups are disabled.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_to: String,
-    /// Name of a secret with lines `KEY=VALUE`; may be empty.
+    /// The name of a secret with `KEY=VALUE` lines. It may be empty.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_credentials: String,
-    /// The passwords of all repositories follow from it. It comes with the first target and never changes.
+    /// The key from which all repository passwords are derived. It is set with the first target, and never changes.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_key: Option<Secret>,
     /// Workers and the state's repository have derived passwords. Until this is set, both use the key itself, as in
-    /// 0.3.0. It is never so that a worker cannot obtain the key by causing a failure.
+    /// 0.3.0. It is never cleared, so that a worker cannot obtain the key by causing a failure.
     #[serde(skip_serializing_if = "is_default")]
     pub separate_passwords: bool,
-    /// The dates of the recoveries that led to this cluster, the oldest first; see [`super::backup_hosts`].
+    /// The times of the recoveries that led to this cluster, oldest first; see [`super::backup_hosts`].
     #[serde(skip_serializing_if = "is_default")]
     pub recoveries_ms: Vec<u64>,
-    /// New volumes have one unless they say otherwise.
+    /// Whether new volumes get a second copy by default.
     #[serde(skip_serializing_if = "is_default")]
     pub second_copy: bool,
-    /// When the state was last stored at this target; 0: never.
+    /// The time of the last state backup at this target, or 0 if there has been none.
     #[serde(skip_serializing_if = "is_default")]
     pub state_backup_at_ms: u64,
-    /// Of the last try.
+    /// The error of the last attempt to back up the state.
     #[serde(skip_serializing_if = "is_default")]
     pub state_backup_error: Option<String>,
 }
 
-impl Protection {
-    /// Earlier releases can read such a volume.
+impl ProtectionSpec {
+    /// Whether no protection is configured, so that older releases can read the volume.
     pub fn is_none(&self) -> bool {
         is_default(self)
     }
 
     pub fn max_loss_ms(&self) -> u64 {
-        if self.max_loss_ms == 0 { MAX_LOSS_MS } else { self.max_loss_ms }
+        if self.max_loss_ms == 0 { DEFAULT_MAX_LOSS_MS } else { self.max_loss_ms }
     }
 
     pub fn snapshots_kept(&self) -> u32 {
@@ -112,77 +112,80 @@ pub const MKFS_BTRFS_OPTIONS: [&str; 7] = [
     "--metadata=single",
     "--data=single",
     "--sectorsize=4096",
-    // With the usual nodes of 16 KiB, an image that large files have filled has no room for a snapshot or a rename.
+    // With the default node size of 16 KiB, an image that is full of large files has no space left for a snapshot or a
+    // rename.
     "--nodesize=4096",
 ];
 
 impl VolumeSpec {
-    /// With a size that will do for btrfs, if it needs that.
-    pub fn with_size(mut self) -> Self {
-        // So that turning everything off leaves a volume that earlier releases read.
+    /// Returns the spec with a size that is large enough for btrfs, if the protection settings need btrfs.
+    pub fn with_valid_size(mut self) -> Self {
+        // Disabling all protection must leave a volume that older releases can read.
         let has_second = self.protection.second_copy;
         self.protection.snapshots.take_if(|kept| *kept == 0 && !has_second);
         let size_bytes = match self.size_bytes {
-            size if !self.protection.needs_btrfs() || self.is_mounted() => size,
-            0 => BTRFS_SIZE,
+            size if !self.protection.needs_btrfs() || self.is_external() => size,
+            0 => DEFAULT_BTRFS_SIZE,
             size => size.max(BTRFS_SIZE_MIN),
         };
         Self { size_bytes, ..self }
     }
 
-    /// As a new volume, with what the cluster gives those that name no number of copies.
-    pub fn completed(mut self, settings: &DataSettings, names_copies: bool) -> Self {
-        let can_be_copied = !self.is_mounted() && self.per != Some(Per::Node);
-        self.protection.second_copy |= settings.second_copy && can_be_copied && !names_copies;
-        self.with_size()
+    /// Returns the spec for a new volume. The cluster's default for second copies applies unless the user specified the
+    /// number of copies.
+    pub fn with_defaults(mut self, settings: &DataSettings, copies_specified: bool) -> Self {
+        let can_be_copied = !self.is_external() && self.per != Some(PartScope::Node);
+        self.protection.second_copy |= settings.second_copy && can_be_copied && !copies_specified;
+        self.with_valid_size()
     }
 
-    /// As [`Part::form`] of a new part.
-    pub fn new_form(&self) -> Option<Form> {
-        self.protection.needs_btrfs().then_some(Form::Btrfs)
+    /// Returns the value of [`Part::form`] for a new part.
+    pub fn initial_storage(&self) -> Option<StorageKind> {
+        self.protection.needs_btrfs().then_some(StorageKind::Btrfs)
     }
 
-    /// What [`Part::form`] means in this volume.
-    pub fn form(&self, form: Option<Form>) -> Form {
-        form.unwrap_or(if self.size_bytes == 0 { Form::Folder } else { Form::Ext4 })
+    /// Resolves a value of [`Part::form`] to the storage kind that it means in this volume.
+    pub fn form(&self, form: Option<StorageKind>) -> StorageKind {
+        form.unwrap_or(if self.size_bytes == 0 { StorageKind::Folder } else { StorageKind::Ext4 })
     }
 
-    /// The bound of a copy of this form; 0: none.
-    pub fn size_of(&self, form: Option<Form>) -> u64 {
-        if form == Some(Form::Folder) { 0 } else { self.size_bytes }
+    /// Returns the size limit of a copy with this storage kind, or 0 if it has no limit.
+    pub fn size_limit(&self, form: Option<StorageKind>) -> u64 {
+        if form == Some(StorageKind::Folder) { 0 } else { self.size_bytes }
     }
 }
 
 impl Volume {
-    pub fn form(&self, part: &Part) -> Form {
+    pub fn part_storage(&self, part: &Part) -> StorageKind {
         self.spec.form(part.form)
     }
 
-    /// As [`Part::form`] of the part's next copy. What is on btrfs stays there.
-    pub fn next_form(&self, part: &Part) -> Option<Form> {
-        part.form.filter(|form| *form == Form::Btrfs).or(self.spec.new_form())
+    /// Returns the value of [`Part::form`] for the part's next copy. A part on btrfs stays on btrfs.
+    pub fn next_storage(&self, part: &Part) -> Option<StorageKind> {
+        part.form.filter(|form| *form == StorageKind::Btrfs).or(self.spec.initial_storage())
     }
 
-    /// Its volume asks for btrfs, and it is not there yet.
-    pub fn is_to_convert(&self, part: &Part) -> bool {
+    /// Whether the volume needs btrfs, but the part has not been converted yet.
+    pub fn needs_conversion(&self, part: &Part) -> bool {
         self.spec.protection.needs_btrfs() && !part.is_btrfs()
     }
 }
 
 impl Part {
     pub fn is_btrfs(&self) -> bool {
-        self.form == Some(Form::Btrfs)
+        self.form == Some(StorageKind::Btrfs)
     }
 }
 
 impl DataSettings {
-    /// Of the backups of a part. It has the volume's name, so a volume that is made anew finds those of the last one.
+    /// Returns the backup repository of a part. The path contains the volume's name, so a recreated volume finds the
+    /// backups of its predecessor.
     pub fn part_repository(&self, volume: &str, part: PartName) -> String {
         repository(&self.backup_to, &format!("volumes/{volume}/{part}"))
     }
 }
 
-/// Of the managers' own state below a target.
+/// Returns the repository for backups of the cluster state at a target.
 pub fn state_repository(target: &str) -> String {
     repository(target, "state")
 }
@@ -191,12 +194,12 @@ fn repository(target: &str, path: &str) -> String {
     format!("{}/{path}", target.trim_end_matches('/'))
 }
 
-impl fmt::Display for Form {
+impl fmt::Display for StorageKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Form::Folder => "folder",
-            Form::Ext4 => "ext4",
-            Form::Btrfs => "btrfs",
+            StorageKind::Folder => "folder",
+            StorageKind::Ext4 => "ext4",
+            StorageKind::Btrfs => "btrfs",
         })
     }
 }

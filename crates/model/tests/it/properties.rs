@@ -1,24 +1,24 @@
-//! Whatever is proposed, by right or wrong proposers: states only move forward, slots are filled
-//! once, capacities hold, indexes follow their tables, and the same log gives the same state.
+//! Invariants that hold for any log, even from faulty proposers: states only move forward, slots are filled once,
+//! capacities are respected, indexes match their tables, and the same log produces the same state.
 
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
 use cluster_model::node::NodeDescription;
-use cluster_model::spec::{Mode, PortSpec, Resources, ServiceSpec};
-use cluster_model::task::Moved;
+use cluster_model::spec::{PortSpec, Resources, ServiceMode, ServiceSpec};
+use cluster_model::task::RescheduleCause;
 use cluster_model::testing::round_trip;
 use cluster_model::{
-    Availability, Change, Command, Desired, NewTask, NodeId, NodeSpec, Observed, Reason, ServiceId,
-    State, StatusReport, Task, TaskId, endpoint,
+    Command, DesiredState, NewTask, NodeAvailability, NodeId, NodeSpec, ObservedState, PlanStep,
+    ServiceId, State, StatusReport, Task, TaskId, TaskReason, endpoint,
 };
 use proptest::prelude::*;
 
 fn spec(name: u64, memory: u64, port: u16, force_update: u64) -> Arc<ServiceSpec> {
     let mut spec = ServiceSpec {
         name: format!("s{name}"),
-        mode: Mode::Replicated { replicas: 2 },
+        mode: ServiceMode::Replicated { replicas: 2 },
         ports: if port == 9 { vec![] } else { vec![PortSpec::new(port, 80)] },
         ..ServiceSpec::default()
     };
@@ -28,42 +28,42 @@ fn spec(name: u64, memory: u64, port: u16, force_update: u64) -> Arc<ServiceSpec
     Arc::new(spec)
 }
 
-fn observed() -> impl Strategy<Value = Observed> {
+fn observed() -> impl Strategy<Value = ObservedState> {
     prop::sample::select(vec![
-        Observed::New,
-        Observed::Assigned,
-        Observed::Preparing,
-        Observed::Ready,
-        Observed::Running,
-        Observed::Running,
-        Observed::Complete,
-        Observed::Shutdown,
-        Observed::Failed,
-        Observed::Rejected,
-        Observed::Lost,
+        ObservedState::New,
+        ObservedState::Assigned,
+        ObservedState::Preparing,
+        ObservedState::Ready,
+        ObservedState::Running,
+        ObservedState::Running,
+        ObservedState::Complete,
+        ObservedState::Shutdown,
+        ObservedState::Failed,
+        ObservedState::Rejected,
+        ObservedState::Lost,
     ])
 }
 
-fn desired() -> impl Strategy<Value = Desired> {
+fn desired() -> impl Strategy<Value = DesiredState> {
     prop::sample::select(vec![
-        Desired::Ready,
-        Desired::Running,
-        Desired::Running,
-        Desired::Complete,
-        Desired::Shutdown,
-        Desired::Remove,
+        DesiredState::Ready,
+        DesiredState::Running,
+        DesiredState::Running,
+        DesiredState::Complete,
+        DesiredState::Shutdown,
+        DesiredState::Remove,
     ])
 }
 
-fn change() -> impl Strategy<Value = Change> {
+fn change() -> impl Strategy<Value = PlanStep> {
     let task = || (0u64..12).prop_map(TaskId);
     let node = || (0u64..4).prop_map(NodeId);
     let reason = || {
         prop::sample::select(vec![
-            Reason::ScaleUp,
-            Reason::Restart,
-            Reason::Reschedule(Moved::NodeDown),
-            Reason::Exhausted,
+            TaskReason::ScaleUp,
+            TaskReason::Restart,
+            TaskReason::Reschedule(RescheduleCause::NodeDown),
+            TaskReason::Exhausted,
         ])
     };
     let beside = prop::option::weighted(0.3, task());
@@ -72,20 +72,20 @@ fn change() -> impl Strategy<Value = Change> {
     });
     prop_oneof![
         4 => (0u64..3, 1u32..4, task(), prop::collection::vec(new, 1..4)).prop_map(
-            |(service, revision, base, tasks)| Change::CreateTasks {
+            |(service, revision, base, tasks)| PlanStep::CreateTasks {
                 service: ServiceId(service),
                 revision,
                 base,
                 tasks,
             }
         ),
-        6 => (task(), node()).prop_map(|(task, node)| Change::Assign { task, node }),
+        6 => (task(), node()).prop_map(|(task, node)| PlanStep::Assign { task, node }),
         4 => (task(), desired(), reason())
-            .prop_map(|(task, desired, reason)| Change::SetDesired { task, desired, reason }),
-        1 => task().prop_map(|task| Change::Explain { reason: Default::default(), task, message: "no room".into() }),
-        1 => task().prop_map(|task| Change::Delete { task }),
-        1 => task().prop_map(|task| Change::Lose { task }),
-        1 => (node(), 0u64..80).prop_map(|(node, version)| Change::NodeDown {
+            .prop_map(|(task, desired, reason)| PlanStep::SetDesired { task, desired, reason }),
+        1 => task().prop_map(|task| PlanStep::Explain { reason: Default::default(), task, message: "no room".into() }),
+        1 => task().prop_map(|task| PlanStep::Delete { task }),
+        1 => task().prop_map(|task| PlanStep::Lose { task }),
+        1 => (node(), 0u64..80).prop_map(|(node, version)| PlanStep::NodeDown {
             node,
             version,
             message: "silent".into(),
@@ -96,8 +96,11 @@ fn change() -> impl Strategy<Value = Change> {
 fn command() -> impl Strategy<Value = Command> {
     let node = || (0u64..4).prop_map(NodeId);
     let service = || (0u64..3).prop_map(ServiceId);
-    let availability =
-        prop::sample::select(vec![Availability::Active, Availability::Pause, Availability::Drain]);
+    let availability = prop::sample::select(vec![
+        NodeAvailability::Active,
+        NodeAvailability::Pause,
+        NodeAvailability::Drain,
+    ]);
     let report = (node(), 0u64..12, observed()).prop_map(|(node, task, state)| {
         let task = TaskId(task);
         let report = StatusReport::new(task, state, 7);
@@ -140,8 +143,8 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Names versions that exist often enough for updates to be taken.
-fn aim(state: &State, command: Command, honest: bool) -> Command {
+/// If `honest` is set, rewrites a command to name the current versions, so that enough updates are accepted.
+fn with_current_versions(state: &State, command: Command, honest: bool) -> Command {
     match command {
         Command::WriteService(write) if honest => {
             let ServiceWrite {
@@ -169,7 +172,7 @@ fn aim(state: &State, command: Command, honest: bool) -> Command {
         }
         Command::Plan { at_ms, mut changes } if honest => {
             for change in &mut changes {
-                if let Change::NodeDown { node, version, .. } = change {
+                if let PlanStep::NodeDown { node, version, .. } = change {
                     *version = state.node(*node).map_or(*version, |node| node.version);
                 }
             }
@@ -179,64 +182,67 @@ fn aim(state: &State, command: Command, honest: bool) -> Command {
     }
 }
 
-fn check(before: &State, after: &State, index: u64) {
+fn check_invariants(before: &State, after: &State, index: u64) {
     for task in after.tasks() {
         if let Some(old) = before.task(task.id).filter(|old| old.created_at_ms != 0) {
-            // An id that was forgotten within the command may have been used anew.
+            // An id that was deleted by this command may have been reused.
             if old.service == task.service && old.slot == task.slot && old.version != index {
                 let (from, to) = (old.status.state, task.status.state);
-                let renewed = task.node.is_none() && to == Observed::Pending;
-                assert!(renewed || task.desired >= old.desired);
-                assert!(renewed || from == to || from.can_advance_to(to), "{old:?} {task:?}");
+                let is_reused = task.node.is_none() && to == ObservedState::Pending;
+                assert!(is_reused || task.desired >= old.desired);
+                assert!(is_reused || from == to || from.can_advance_to(to), "{old:?} {task:?}");
             }
         }
         assert!(after.service(task.service).is_some(), "a task without a service: {task:?}");
-        let known = after.service(task.service).and_then(|s| s.task_spec(task.revision));
-        assert!(known.is_some(), "a revision in use was dropped: {task:?}");
+        let spec = after.service(task.service).and_then(|s| s.task_spec(task.revision));
+        assert!(spec.is_some(), "a revision in use was dropped: {task:?}");
         let slot: Vec<&Task> = after.tasks_of_slot(task.service, task.slot).collect();
-        let fill: Vec<&&Task> = slot.iter().filter(|task| task.fills_slot()).collect();
-        let pair = matches!(fill[..], [one, other] if one.is_beside(other));
-        assert!(fill.len() <= 1 || pair, "{slot:#?}");
-        if task.desired == Desired::Running && task.fills_slot() {
-            let barred = |other: &&&Task| other.id != task.id && !task.is_beside(other);
-            let other = slot.iter().filter(barred).find(|other| other.holds_resources());
+        let active: Vec<&&Task> = slot.iter().filter(|task| task.fills_slot()).collect();
+        let may_overlap = matches!(active[..], [one, other] if one.may_overlap(other));
+        assert!(active.len() <= 1 || may_overlap, "{slot:#?}");
+        if task.desired == DesiredState::Running && task.fills_slot() {
+            let conflicts = |other: &&&Task| other.id != task.id && !task.may_overlap(other);
+            let other = slot.iter().filter(conflicts).find(|other| other.holds_resources());
             assert!(other.is_none(), "may run twice: {slot:#?}");
         }
     }
     for node in after.nodes() {
-        let held = after.usage(node.id).reserved.memory_bytes;
-        assert!(held <= node.description.capacity.memory_bytes, "overbooked: {node:?}");
+        let reserved = after.usage(node.id).reserved.memory_bytes;
+        assert!(reserved <= node.description.capacity.memory_bytes, "overcommitted: {node:?}");
     }
     for service in after.services() {
         let same = |id| {
-            endpoint::of_service(before, id).map(|e| (e.ports, e.backends))
-                == endpoint::of_service(after, id).map(|e| (e.ports, e.backends))
+            endpoint::for_service(before, id).map(|e| (e.ports, e.backends))
+                == endpoint::for_service(after, id).map(|e| (e.ports, e.backends))
         };
         if !same(service.id) {
             assert_eq!(after.endpoints_version(), index, "endpoints changed silently");
         }
         if service.removed {
-            assert!(after.tasks_of_service(service.id).next().is_some(), "an empty shell stays");
+            assert!(
+                after.tasks_of_service(service.id).next().is_some(),
+                "a removed service without tasks was kept"
+            );
         }
     }
 }
 
 proptest! {
     #[test]
-    fn no_log_breaks_the_state(
+    fn any_log_preserves_state_invariants(
         log in prop::collection::vec((command(), prop::bool::weighted(0.8)), 1..150)
     ) {
         let mut state = State::default();
         let mut taken = Vec::new();
         let mut snapshot = None;
         for (index, (command, honest)) in (1u64..).zip(log) {
-            let command = aim(&state, command, honest);
+            let command = with_current_versions(&state, command, honest);
             let before = state.clone();
             let outcome = cluster_model::apply(&mut state, index, &command);
             if outcome.reply.is_err() {
-                prop_assert_eq!(&state, &before, "refused, but something changed");
+                prop_assert_eq!(&state, &before, "a rejected command changed the state");
             }
-            check(&before, &state, index);
+            check_invariants(&before, &state, index);
             taken.push(command);
             if index == 40 {
                 snapshot = Some(round_trip(&state));
@@ -248,9 +254,9 @@ proptest! {
             }
             state
         };
-        prop_assert_eq!(&replay(State::default(), 0), &state, "the same log, another state");
+        prop_assert_eq!(&replay(State::default(), 0), &state, "replaying the log produced a different state");
         if let Some(read) = snapshot {
-            prop_assert_eq!(&replay(read, 40), &state, "snapshot and tail, another state");
+            prop_assert_eq!(&replay(read, 40), &state, "replaying from a snapshot produced a different state");
         }
         let read = round_trip(&state);
         prop_assert_eq!(&read, &state, "indexes drifted from the tables");

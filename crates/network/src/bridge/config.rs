@@ -1,25 +1,24 @@
-//! How the bridge is named and addressed, and what may be wrong with it.
+//! Bridge configuration, its validation, and notices about degraded networking.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use super::passage::{Obstacle, Ports, Purpose};
-use super::{Attachment, Subnet};
+use super::host_firewall::{FirewallBlocker, FirewallTraffic, PortRange};
+use super::{BridgeAttachment, Subnet};
 use crate::kernel::nft;
 
-/// What two workers on one machine must not share.
+/// Names and addresses of a bridge. Two workers on one host must use different values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgeConfig {
     /// Device name, at most 15 characters.
     pub bridge_name: String,
     pub subnet: Subnet,
-    /// Run-time folder that holds one pinned namespace file per container and
-    /// nothing else.
+    /// Runtime directory that holds one pinned namespace file per container and nothing else.
     pub netns_dir: PathBuf,
-    /// Name of the packet filter table that is ours alone.
+    /// Name of the nftables table that this bridge owns exclusively.
     pub nft_table: String,
-    /// Start of the names of our ends of the cables, at most 4 characters.
+    /// Name prefix of the host ends of the veth pairs, at most 4 characters.
     pub veth_prefix: String,
 }
 
@@ -34,33 +33,33 @@ impl BridgeConfig {
         }
     }
 
-    pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let word = |text: &str, most: usize| {
-            (1..=most).contains(&text.len())
+    pub(super) fn validate(&self) -> Result<(), BridgeConfigError> {
+        let is_valid_name = |text: &str, max_len: usize| {
+            (1..=max_len).contains(&text.len())
                 && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         };
-        if !word(&self.bridge_name, 15) {
-            return Err(ConfigError::BridgeName(self.bridge_name.clone()));
+        if !is_valid_name(&self.bridge_name, 15) {
+            return Err(BridgeConfigError::BridgeName(self.bridge_name.clone()));
         }
-        if !word(&self.veth_prefix, VETH_PREFIX_MAX) {
-            return Err(ConfigError::VethPrefix(self.veth_prefix.clone()));
+        if !is_valid_name(&self.veth_prefix, VETH_PREFIX_MAX) {
+            return Err(BridgeConfigError::VethPrefix(self.veth_prefix.clone()));
         }
-        // nft takes a leading letter and no dashes.
+        // nft requires a leading letter and allows no dashes.
         let table = &self.nft_table;
-        let starts_well = table.starts_with(|c: char| c.is_ascii_alphabetic());
-        if !word(table, 64) || table.contains('-') || !starts_well {
-            return Err(ConfigError::Table(table.clone()));
+        let starts_with_letter = table.starts_with(|c: char| c.is_ascii_alphabetic());
+        if !is_valid_name(table, 64) || table.contains('-') || !starts_with_letter {
+            return Err(BridgeConfigError::TableName(table.clone()));
         }
         Ok(())
     }
 
     pub(super) fn host_device(&self, id: &str) -> String {
-        let tag = hash(id) >> (64 - 4 * VETH_TAG_LEN);
+        let tag = stable_hash(id) >> (64 - 4 * VETH_TAG_LEN);
         format!("{}{tag:0width$x}", self.veth_prefix, width = VETH_TAG_LEN)
     }
 
-    pub(super) fn attachment(&self, id: &str, ip: Ipv4Addr) -> Attachment {
-        Attachment {
+    pub(super) fn attachment(&self, id: &str, ip: Ipv4Addr) -> BridgeAttachment {
+        BridgeAttachment {
             netns: self.netns_dir.join(id),
             ip,
             gateway: self.subnet.gateway(),
@@ -71,94 +70,99 @@ impl BridgeConfig {
 }
 
 const VETH_PREFIX_MAX: usize = 4;
-/// Device names have 15 characters; 44 bits keep ids of one machine apart.
+/// Hex digits of the id's hash in a veth name. Device names are limited to 15 characters, and 44 bits are enough to
+/// avoid collisions on one host.
 const VETH_TAG_LEN: usize = 11;
 
-/// A name the kernel would not take.
+/// A configured name that the kernel would reject.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
+pub enum BridgeConfigError {
     #[error("bridge name `{0}` must be 1 to 15 letters, digits, - or _")]
     BridgeName(String),
     #[error("device prefix `{0}` must be 1 to 4 letters, digits, - or _")]
     VethPrefix(String),
     #[error("packet filter table `{0}` must be letters, digits or _, a letter first")]
-    Table(String),
+    TableName(String),
 }
 
-/// Something that works less well than it should.
+/// A warning that container networking on this host is degraded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Notice {
-    /// Containers reach each other and this machine, but not the world, and
-    /// are not shielded from it.
-    NoPacketFilter { reason: String },
-    /// A filter of somebody else drops what containers send to other machines, or the answers.
-    ForwardDropped { place: String, remedy: String },
-    /// A filter of somebody else closes ports of this machine to containers, published ones too.
-    PortsClosed { place: String, remedy: String },
-    /// A filter of somebody else keeps other nodes from ports where they must reach this one.
-    NodesShutOut { ports: Ports, place: String, remedy: String },
-    /// A wider route is hidden by the container subnet.
+pub enum NetworkNotice {
+    /// nftables is unusable. Containers can reach each other and this host, but have no outbound access and no
+    /// protection from inbound connections.
+    NoNftables { reason: String },
+    /// Another program's firewall drops outbound packets of containers, or the replies.
+    ForwardDropped { chain: String, remedy: String },
+    /// Another program's firewall blocks containers from this host's ports, including published ports.
+    HostPortsBlocked { chain: String, remedy: String },
+    /// Another program's firewall blocks ports that other nodes need to reach on this host.
+    NodePortsBlocked { ports: PortRange, chain: String, remedy: String },
+    /// The container subnet shadows part of a wider route.
     ShadowsRoute { subnet: Subnet, device: String },
-    /// Packets of encrypted networks do not leave this machine.
+    /// Packets of encrypted networks cannot leave this host.
     NoEncryption { reason: String },
-    /// The router does not follow what managers say of networks.
-    RouterBehind { reason: String },
-    /// Networks with IPv6 have IPv4 alone here.
+    /// The router fails to apply the network configuration that the managers send.
+    RouterOutOfSync { reason: String },
+    /// Dual-stack networks have only IPv4 on this host.
     NoIpv6 { reason: String },
 }
 
-impl Notice {
-    pub(super) fn no_packet_filter(error: &nft::Error) -> Self {
+impl NetworkNotice {
+    pub(super) fn no_nftables(error: &nft::NftError) -> Self {
         let reason = match std::error::Error::source(error) {
             Some(source) => format!("{error}: {source}"),
             None => error.to_string(),
         };
-        Notice::NoPacketFilter { reason }
+        NetworkNotice::NoNftables { reason }
     }
 
-    pub(super) fn of(obstacle: Obstacle) -> Self {
-        let Obstacle { way, place, remedy, .. } = obstacle;
+    pub(super) fn from_blocker(blocker: FirewallBlocker) -> Self {
+        let FirewallBlocker { traffic: way, chain: place, remedy, .. } = blocker;
         match way {
-            Purpose::Out | Purpose::Back => Notice::ForwardDropped { place, remedy },
-            Purpose::Here => Notice::PortsClosed { place, remedy },
-            Purpose::Ports(ports) => Notice::NodesShutOut { ports, place, remedy },
+            FirewallTraffic::Outbound | FirewallTraffic::Reply => {
+                NetworkNotice::ForwardDropped { chain: place, remedy }
+            }
+            FirewallTraffic::ToHost => NetworkNotice::HostPortsBlocked { chain: place, remedy },
+            FirewallTraffic::Inbound(ports) => {
+                NetworkNotice::NodePortsBlocked { ports, chain: place, remedy }
+            }
         }
     }
 }
 
-impl fmt::Display for Notice {
+impl fmt::Display for NetworkNotice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Notice::NoPacketFilter { reason } => write!(
+            NetworkNotice::NoNftables { reason } => write!(
                 f,
                 "no packet filter ({reason}): containers have no way out of this machine and no \
                  protection from outside; install nftables"
             ),
-            Notice::NoEncryption { reason } => {
+            NetworkNotice::NoEncryption { reason } => {
                 write!(f, "tasks of encrypted networks reach no other nodes: {reason}")
             }
-            Notice::RouterBehind { reason } => {
+            NetworkNotice::RouterOutOfSync { reason } => {
                 write!(f, "tasks here do not follow changes of the cluster's networks: {reason}")
             }
-            Notice::NoIpv6 { reason } => {
+            NetworkNotice::NoIpv6 { reason } => {
                 write!(f, "tasks have no IPv6 addresses on this machine: {reason}")
             }
-            Notice::ForwardDropped { place, remedy } => write!(
+            NetworkNotice::ForwardDropped { chain: place, remedy } => write!(
                 f,
                 "the packet filter `{place}` does not let containers reach other machines; allow it: \
                  {remedy}"
             ),
-            Notice::PortsClosed { place, remedy } => write!(
+            NetworkNotice::HostPortsBlocked { chain: place, remedy } => write!(
                 f,
                 "the packet filter `{place}` does not let containers reach ports of this machine, \
                  published ones too; allow it: {remedy}"
             ),
-            Notice::NodesShutOut { ports, place, remedy } => write!(
+            NetworkNotice::NodePortsBlocked { ports, chain: place, remedy } => write!(
                 f,
                 "the packet filter `{place}` does not let other nodes reach {ports} of this machine; \
                  allow it: {remedy}"
             ),
-            Notice::ShadowsRoute { subnet, device } => write!(
+            NetworkNotice::ShadowsRoute { subnet, device } => write!(
                 f,
                 "the container subnet {subnet} hides part of a network reached through {device}"
             ),
@@ -166,22 +170,22 @@ impl fmt::Display for Notice {
     }
 }
 
-/// Ids become file names.
-pub(crate) fn is_id(id: &str) -> bool {
+/// Returns whether a container id is safe to use as a file name.
+pub(crate) fn is_valid_id(id: &str) -> bool {
     (1..=64).contains(&id.len())
         && id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
 }
 
-/// FNV-1a: stable across runs, which the standard hasher is not.
-pub(crate) fn hash(id: &str) -> u64 {
+/// Computes the FNV-1a hash, which is stable across runs, unlike the standard hasher.
+pub(crate) fn stable_hash(id: &str) -> u64 {
     id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// A locally administered address made of the IP address, so that neighbours'
-/// caches stay right when an address moves to another container.
-pub(crate) fn mac(ip: Ipv4Addr) -> [u8; 6] {
+/// Derives a locally administered MAC address from an IP address, so that ARP caches stay valid when the IP address
+/// moves to another container.
+pub(crate) fn mac_for_ip(ip: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = ip.octets();
     [0x02, 0x42, a, b, c, d]
 }
@@ -202,16 +206,18 @@ mod tests {
     }
 
     #[test]
-    fn refuses_names_the_kernel_would_refuse() {
-        let good = BridgeConfig::new("/run/x");
+    fn invalid_names_are_rejected() {
+        let valid = BridgeConfig::new("/run/x");
         for name in ["", "a-name-of-16-chr", "a b", "a/b", "a\nb"] {
-            let config = BridgeConfig { bridge_name: name.to_owned(), ..good.clone() };
-            assert_eq!(config.validate(), Err(ConfigError::BridgeName(name.into())));
+            let config = BridgeConfig { bridge_name: name.to_owned(), ..valid.clone() };
+            assert_eq!(config.validate(), Err(BridgeConfigError::BridgeName(name.into())));
         }
         for table in ["", "1x", "a-b", "a b", "x;y"] {
-            let config = BridgeConfig { nft_table: table.to_owned(), ..good.clone() };
-            assert_eq!(config.validate(), Err(ConfigError::Table(table.into())));
+            let config = BridgeConfig { nft_table: table.to_owned(), ..valid.clone() };
+            assert_eq!(config.validate(), Err(BridgeConfigError::TableName(table.into())));
         }
-        assert!(!is_id("../x") && !is_id("") && !is_id("a.b") && is_id("0a-_Z"));
+        assert!(
+            !is_valid_id("../x") && !is_valid_id("") && !is_valid_id("a.b") && is_valid_id("0a-_Z")
+        );
     }
 }

@@ -1,15 +1,15 @@
-//! What can go wrong with the bridge, and how an I/O error becomes that.
+//! The bridge's error type, and helpers that add context to I/O errors.
 
 use std::io;
 use std::path::PathBuf;
 
-use super::{ConfigError, Subnet};
+use super::{BridgeConfigError, Subnet};
 
-/// Why the network of this machine or of a container could not be set up.
+/// A failure to set up or remove the bridge or a container's network.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum BridgeError {
     #[error("the bridge configuration is not usable")]
-    Config(#[from] ConfigError),
+    Config(#[from] BridgeConfigError),
     #[error("cannot set up the bridge {bridge}: {step}")]
     Bridge {
         bridge: String,
@@ -25,9 +25,9 @@ pub enum Error {
     )]
     SubnetTaken { subnet: Subnet, device: String },
     #[error("`{0}` cannot name a container network: 1 to 64 letters, digits, - and _")]
-    BadId(String),
+    InvalidId(String),
     #[error("the container subnet {0} has no free address left")]
-    Exhausted(Subnet),
+    SubnetExhausted(Subnet),
     #[error("cannot attach container {id}: {step}")]
     Attach {
         id: String,
@@ -42,7 +42,7 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    #[error("cannot look through {dir} for container networks")]
+    #[error("cannot scan {dir} for container networks")]
     Scan {
         dir: PathBuf,
         #[source]
@@ -52,17 +52,20 @@ pub enum Error {
     Interrupted(String),
 }
 
-pub(super) fn at_bridge(bridge: &str, step: &'static str) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn bridge_error(
+    bridge: &str,
+    step: &'static str,
+) -> impl FnOnce(io::Error) -> BridgeError {
     let bridge = bridge.to_owned();
-    move |source| Error::Bridge { bridge, step, source }
+    move |source| BridgeError::Bridge { bridge, step, source }
 }
 
-pub(super) fn at_attach(id: &str, step: &'static str) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn attach_error(id: &str, step: &'static str) -> impl FnOnce(io::Error) -> BridgeError {
     let id = id.to_owned();
-    move |source| Error::Attach { id, step, source }
+    move |source| BridgeError::Attach { id, step, source }
 }
 
-pub(super) fn at_detach(id: &str, step: &'static str) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn detach_error(id: &str, step: &'static str) -> impl FnOnce(io::Error) -> BridgeError {
     let id = id.to_owned();
-    move |source| Error::Detach { id, step, source }
+    move |source| BridgeError::Detach { id, step, source }
 }

@@ -1,42 +1,43 @@
-//! The packet filter rules of the bridge, in a table of our own.
+//! The bridge's firewall rules, in a dedicated nftables table.
 //!
-//! Loaded as one transaction, so there is no moment with half the rules. Other people's tables are looked
-//! at, never touched.
+//! The rules are loaded in one transaction, so a partial ruleset is never active. The tables of other programs are not
+//! modified here.
 
 use std::collections::BTreeSet;
 
 use super::subnet::Subnet;
 
-/// Keeps this machine from routing between its other networks. One for all workers of the machine, so it
-/// knows all their bridges.
+/// Name of the table that stops this host from routing between its other networks. All workers on the host share the
+/// table, so it lists all their bridges.
 ///
-/// Its sets and its chain have no `cl_` prefix. Unlike the other tables it is never replaced: it is a record that
-/// workers of earlier releases read by these names, after a downgrade too.
-pub const GUARD: &str = "cluster_guard";
+/// Its sets and its chain have no `cl_` prefix. Unlike the other tables it is never replaced: it holds state that
+/// workers of earlier releases read by these names, including after a downgrade.
+pub const GUARD_TABLE: &str = "cluster_guard";
 
-/// The set of [`GUARD`] with the devices by which packets of others may come, as somebody had them forward before us.
-pub const FORWARDERS: &str = "forwarders";
+/// Name of the set in [`GUARD_TABLE`] that lists the devices on which forwarding was enabled before our first change.
+/// Packets that arrive on these devices are still forwarded.
+pub const FORWARDERS_SET: &str = "forwarders";
 
-/// The rules of [`GUARD`] with one more bridge.
-pub fn guard(bridge: &str, forwarders: &BTreeSet<String>) -> String {
-    let add = |name: &String| format!("add element ip {GUARD} {FORWARDERS} {{ \"{name}\" }}\n");
+/// Returns the nft script that creates [`GUARD_TABLE`] and adds `bridge` to it.
+pub fn guard_rules(bridge: &str, forwarders: &BTreeSet<String>) -> String {
+    let add =
+        |name: &String| format!("add element ip {GUARD_TABLE} {FORWARDERS_SET} {{ \"{name}\" }}\n");
     let forwarders: String = forwarders.iter().map(add).collect();
     format!(
-        "add table ip {GUARD}\n\
-         add set ip {GUARD} {FORWARDERS} {{ type ifname; }}\n\
+        "add table ip {GUARD_TABLE}\n\
+         add set ip {GUARD_TABLE} {FORWARDERS_SET} {{ type ifname; }}\n\
          {forwarders}\
-         add set ip {GUARD} bridges {{ type ifname; }}\n\
-         add element ip {GUARD} bridges {{ \"{bridge}\" }}\n\
-         add chain ip {GUARD} forward {{ type filter hook forward priority 0; policy accept; }}\n\
-         flush chain ip {GUARD} forward\n\
-         add rule ip {GUARD} forward iifname != @{FORWARDERS} iifname != @bridges oifname != @bridges drop\n"
+         add set ip {GUARD_TABLE} bridges {{ type ifname; }}\n\
+         add element ip {GUARD_TABLE} bridges {{ \"{bridge}\" }}\n\
+         add chain ip {GUARD_TABLE} forward {{ type filter hook forward priority 0; policy accept; }}\n\
+         flush chain ip {GUARD_TABLE} forward\n\
+         add rule ip {GUARD_TABLE} forward iifname != @{FORWARDERS_SET} iifname != @bridges oifname != @bridges drop\n"
     )
 }
 
-/// The whole table: traffic leaving the subnet takes the machine's address,
-/// and nobody outside opens a connection into the subnet. The machine itself
-/// may, its packets are not forwarded ones.
-pub fn rules(table: &str, bridge: &str, subnet: Subnet) -> String {
+/// Returns the nft script for the bridge's table. It masquerades traffic that leaves the subnet and drops new
+/// connections into the subnet. The host itself can still connect, because its packets are not forwarded.
+pub fn bridge_rules(table: &str, bridge: &str, subnet: Subnet) -> String {
     format!(
         "table ip {table}\n\
          delete table ip {table}\n\
@@ -55,13 +56,14 @@ pub fn rules(table: &str, bridge: &str, subnet: Subnet) -> String {
     )
 }
 
-/// More chains of the table, loaded apart: some kernels lack what they need (`nft_socket`).
+/// Returns additional chains for the table. They are loaded separately, because some kernels lack `nft_socket`.
 ///
-/// The kernel translates no TCP segment that is far ahead of its connection, as after loss and reordering. An answer to
-/// a container then seems to be for the machine, which knows no such connection and would reset it. So segments of
-/// connections that are tracked here, but that no socket of the machine has, are dropped; they are sent again. Not those
-/// that end a connection: they may be for another program that forwards by itself.
-pub fn untranslated(table: &str) -> String {
+/// The kernel does not apply NAT to a TCP segment that is far ahead of its connection's window, as happens after loss
+/// and reordering. A reply to a container then appears to be addressed to the host, which has no such connection and
+/// would send a reset. These chains drop segments that conntrack marks as invalid and that match no socket on the host;
+/// the sender retransmits them. FIN and RST segments are exempt, because they may be for another program that does its
+/// own forwarding.
+pub fn untranslated_segment_rules(table: &str) -> String {
     format!(
         "table ip {table} {{\n\
          \tchain cl_untranslated {{\n\

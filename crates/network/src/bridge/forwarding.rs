@@ -1,11 +1,11 @@
-//! Forwarding of packets: for containers, and for nobody else.
+//! Enables IP forwarding for container traffic only.
 //!
-//! `net.ipv4.ip_forward` says whether this machine is a router, and is left as it is. Where it is off,
-//! each device is told to forward, which does not change it, and a table of ours drops what has nothing
-//! to do with containers. Once somebody switches it on, Docker for one, that table goes away.
+//! `net.ipv4.ip_forward` determines whether this host is a router, and is never changed here. If it is off, forwarding
+//! is enabled per device, which leaves the global setting alone, and a guard table drops forwarded packets that are
+//! unrelated to containers. If another program such as Docker turns the global setting on, the guard table is removed.
 //!
-//! A machine may also forward what comes by some devices only, as `IPv4Forwarding=` of systemd-networkd has it. Those
-//! that did so before the first change still do, with containers and without. The table is the record of them.
+//! A host may also forward on some devices only, as with `IPv4Forwarding=` in systemd-networkd. Devices that forwarded
+//! before our first change keep forwarding, with or without containers. The guard table records these devices.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,104 +16,114 @@ use std::sync::Mutex;
 use cluster_daemon::lock;
 use serde_json::Value;
 
-use super::firewall::{self, FORWARDERS, GUARD};
+use super::firewall::{self, FORWARDERS_SET, GUARD_TABLE};
 use crate::kernel::netlink::Link;
 use crate::kernel::nft;
 
-const ROUTER: &str = "/proc/sys/net/ipv4/ip_forward";
-const DEVICES: &str = "/proc/sys/net/ipv4/conf";
+const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
+const DEVICE_CONF_DIR: &str = "/proc/sys/net/ipv4/conf";
 
-/// The devices that forwarded before us, for when somebody flushes the record. None until it was looked for.
+/// Cache of the devices that forwarded before our first change, in case another program flushes the guard table. Holds
+/// `None` until the first discovery.
 #[derive(Debug, Default)]
-pub struct Forwarders(Mutex<Option<BTreeSet<String>>>);
+pub struct OriginalForwarders(Mutex<Option<BTreeSet<String>>>);
 
-impl Forwarders {
-    /// `is_first` if nobody has made the record yet.
-    async fn learn(&self, links: &[Link], is_first: bool) -> BTreeSet<String> {
-        let mut found = recorded().await;
-        // Devices to come forward too once we were here: without the record nobody knows which others did.
-        if is_first && !is_on(&device("default")) {
+impl OriginalForwarders {
+    /// Updates and returns the cached devices. `is_first` means that the guard table does not exist yet.
+    async fn discover(&self, links: &[Link], is_first: bool) -> BTreeSet<String> {
+        let mut devices = recorded_forwarders().await;
+        // If `default` is enabled, a worker has already enabled all devices, and only the guard table could show which
+        // of them forwarded originally.
+        if is_first && !is_enabled(&forwarding_path("default")) {
             let names = links.iter().map(|link| &link.name);
-            found.extend(names.filter(|name| is_on(&device(name))).cloned());
+            devices.extend(names.filter(|name| is_enabled(&forwarding_path(name))).cloned());
         }
-        let mut known = lock(&self.0);
-        let known = known.get_or_insert_default();
-        known.extend(found);
-        known.clone()
+        let mut cached = lock(&self.0);
+        let cached = cached.get_or_insert_default();
+        cached.extend(devices);
+        cached.clone()
     }
 }
 
-async fn recorded() -> BTreeSet<String> {
-    let listing = nft::ask(&["-j", "list", "set", "ip", GUARD, FORWARDERS], "").await;
+async fn recorded_forwarders() -> BTreeSet<String> {
+    let listing = nft::run_nft(&["-j", "list", "set", "ip", GUARD_TABLE, FORWARDERS_SET], "").await;
     let listing = listing.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
     let objects = listing.as_ref().and_then(|listing| listing["nftables"].as_array());
-    let elements = objects.into_iter().flatten().filter_map(|one| one["set"]["elem"].as_array());
+    let elements =
+        objects.into_iter().flatten().filter_map(|object| object["set"]["elem"].as_array());
     elements.flatten().filter_map(|name| Some(name.as_str()?.to_owned())).collect()
 }
 
-/// Makes it so, and so again after others changed it. Needs a packet filter that works: without one
-/// containers have no way out anyway, and nothing would keep strangers from using this machine as one.
-pub async fn ensure(bridge: &str, links: &[Link], forwarders: &Forwarders) -> io::Result<()> {
+/// Enables forwarding for containers, or repairs it after another program changed it. Requires working nftables:
+/// without it containers have no outbound access anyway, and other hosts could use this host as a router.
+pub async fn ensure(
+    bridge: &str,
+    links: &[Link],
+    forwarders: &OriginalForwarders,
+) -> io::Result<()> {
     if is_router() {
-        if nft::listing(GUARD).await.is_some() {
-            tracing::info!("somebody made this machine a router: it forwards for all");
-            nft::unload(GUARD).await.map_err(io::Error::other)?;
+        if nft::list_table(GUARD_TABLE).await.is_some() {
+            tracing::info!("global IP forwarding was enabled; removing the forwarding guard table");
+            nft::delete_table(GUARD_TABLE).await.map_err(io::Error::other)?;
         }
-        // Whoever switches it off again switches off all devices.
+        // Turning `ip_forward` off again disables forwarding on all devices, so the cache is obsolete.
         lock(&forwarders.0).take();
         return Ok(());
     }
-    let guard = nft::listing(GUARD).await;
-    let is_whole =
+    let guard = nft::list_table(GUARD_TABLE).await;
+    let is_complete =
         |guard: &String| guard.contains(&format!("\"{bridge}\"")) && guard.contains("drop");
-    let is_whole = guard.as_ref().is_some_and(is_whole);
-    let is_known = lock(&forwarders.0).is_some();
-    if !(is_whole && is_known) {
-        let forwarders = forwarders.learn(links, guard.is_none()).await;
-        if !is_whole {
-            let loaded = nft::load(&firewall::guard(bridge, &forwarders)).await;
+    let is_complete = guard.as_ref().is_some_and(is_complete);
+    let is_cached = lock(&forwarders.0).is_some();
+    if !(is_complete && is_cached) {
+        let forwarders = forwarders.discover(links, guard.is_none()).await;
+        if !is_complete {
+            let loaded = nft::load(&firewall::guard_rules(bridge, &forwarders)).await;
             loaded.map_err(io::Error::other)?;
         }
     }
-    allow(bridge, links)
+    enable_on_devices(bridge, links)
 }
 
-/// Whether this machine forwards for all.
+/// Returns whether global IP forwarding is enabled on this host.
 pub fn is_router() -> bool {
-    is_on(Path::new(ROUTER))
+    is_enabled(Path::new(IP_FORWARD_PATH))
 }
 
-/// Has each device forward, where the record of those that did so before is there. Nothing to do for a router.
-pub fn allow(bridge: &str, links: &[Link]) -> io::Result<()> {
+/// Enables forwarding on each device, unless it is enabled globally. The guard table must already record the devices
+/// that forwarded originally.
+pub fn enable_on_devices(bridge: &str, links: &[Link]) -> io::Result<()> {
     if is_router() {
         return Ok(());
     }
-    // Cables of containers are ports of the bridge, which counts for them.
-    let own = links.iter().find(|link| link.name == bridge).map(|link| link.index);
-    let ways = links.iter().filter(|link| link.controller.is_none() || link.controller != own);
-    // Also devices to come.
-    for name in ways.map(|link| link.name.as_str()).chain(["default"]) {
-        set(&device(name), "1")?;
+    // Skip the containers' veth devices: they are bridge ports, so the bridge's setting applies.
+    let bridge_index = links.iter().find(|link| link.name == bridge).map(|link| link.index);
+    let devices =
+        links.iter().filter(|link| link.controller.is_none() || link.controller != bridge_index);
+    // `default` applies to devices that are created later.
+    for name in devices.map(|link| link.name.as_str()).chain(["default"]) {
+        write_sysctl(&forwarding_path(name), "1")?;
     }
     Ok(())
 }
 
-/// Only those forward that did so before, unless this machine is a router.
-pub async fn end(links: &[Link]) -> io::Result<()> {
+/// Removes the guard table. Unless this host is a router, first disables forwarding on all devices that did not forward
+/// originally.
+pub async fn restore(links: &[Link]) -> io::Result<()> {
     if !is_router() {
-        let forwarders = recorded().await;
+        let forwarders = recorded_forwarders().await;
         let names = links.iter().map(|link| link.name.as_str()).chain(["default"]);
         for name in names.filter(|name| !forwarders.contains(*name)) {
-            set(&device(name), "0")?;
+            write_sysctl(&forwarding_path(name), "0")?;
         }
     }
-    nft::unload(GUARD).await.map_err(io::Error::other)
+    nft::delete_table(GUARD_TABLE).await.map_err(io::Error::other)
 }
 
-fn set(setting: &Path, value: &str) -> io::Result<()> {
+fn write_sysctl(setting: &Path, value: &str) -> io::Result<()> {
     match fs::read_to_string(setting) {
-        Ok(found) if found.trim() == value => Ok(()),
-        // The device has gone meanwhile.
+        Ok(current) if current.trim() == value => Ok(()),
+        // The device was removed in the meantime.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         _ => fs::write(setting, value).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot write {}: {error}", setting.display()))
@@ -121,10 +131,10 @@ fn set(setting: &Path, value: &str) -> io::Result<()> {
     }
 }
 
-fn device(name: &str) -> PathBuf {
-    Path::new(DEVICES).join(name).join("forwarding")
+fn forwarding_path(name: &str) -> PathBuf {
+    Path::new(DEVICE_CONF_DIR).join(name).join("forwarding")
 }
 
-fn is_on(setting: &Path) -> bool {
+fn is_enabled(setting: &Path) -> bool {
     fs::read_to_string(setting).is_ok_and(|value| value.trim() == "1")
 }

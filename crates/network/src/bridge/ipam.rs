@@ -1,9 +1,8 @@
-//! Which addresses of the subnet are taken.
+//! IP address management (IPAM) for the bridge's subnet.
 //!
-//! A bitmap plus the order in which addresses were given back: addresses never
-//! used come first, then the one free for longest, so that whoever still holds
-//! an old address (connection tracking, a client's cache) meets a stranger as
-//! late as possible. Rebuilt from the kernel at start; knows no files.
+//! The allocator is a bitmap plus a queue of freed addresses. It hands out never-used addresses first, then the least
+//! recently freed. This delays reuse, so that stale references (conntrack entries, client caches) are unlikely to reach
+//! a different container. The state is rebuilt from the kernel at start-up and is not persisted.
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
@@ -14,48 +13,53 @@ use super::subnet::Subnet;
 pub struct Ipam {
     subnet: Subnet,
     used: Vec<u64>,
-    /// First index that was never handed out.
-    fresh: u32,
-    /// Given back, oldest first.
+    /// The lowest index that was never allocated.
+    next_unused: u32,
+    /// Freed indexes, oldest first.
     freed: VecDeque<u32>,
 }
 
-/// `.0` is the network, `.1` the gateway.
-const FIRST: u32 = 2;
+/// The first allocatable index: `.0` is the network address and `.1` is the gateway.
+const FIRST_HOST_INDEX: u32 = 2;
 
 impl Ipam {
-    /// Starts with `taken` marked; addresses below the highest of them count
-    /// as freed, because a predecessor probably used them.
+    /// Creates an allocator with `taken` marked as used. Other addresses below the highest taken address count as
+    /// freed, because a previous worker process probably used them.
     pub fn new(subnet: Subnet, taken: &[Ipv4Addr]) -> Self {
         let words = subnet.size().div_ceil(64) as usize;
-        let mut ipam = Ipam { subnet, used: vec![0; words], fresh: FIRST, freed: VecDeque::new() };
+        let mut ipam = Ipam {
+            subnet,
+            used: vec![0; words],
+            next_unused: FIRST_HOST_INDEX,
+            freed: VecDeque::new(),
+        };
         for index in taken.iter().filter_map(|a| subnet.index_of(*a)) {
-            ipam.mark(index, true);
-            ipam.fresh = ipam.fresh.max(index + 1);
+            ipam.set_used(index, true);
+            ipam.next_unused = ipam.next_unused.max(index + 1);
         }
-        ipam.freed = (FIRST..ipam.fresh).filter(|i| !ipam.is_used(*i)).collect();
+        ipam.freed = (FIRST_HOST_INDEX..ipam.next_unused).filter(|i| !ipam.is_used(*i)).collect();
         ipam
     }
 
     pub fn allocate(&mut self) -> Option<Ipv4Addr> {
-        let last = self.subnet.size() - 2; // the one after is the broadcast address
-        let index = if self.fresh <= last {
-            self.fresh += 1;
-            self.fresh - 1
+        let last = self.subnet.size() - 2; // excludes the broadcast address
+        let index = if self.next_unused <= last {
+            self.next_unused += 1;
+            self.next_unused - 1
         } else {
             self.freed.pop_front()?
         };
-        self.mark(index, true);
+        self.set_used(index, true);
         Some(self.subnet.nth(index))
     }
 
-    /// Gives an address back; one that is not taken is left alone.
+    /// Releases an address. Does nothing if the address is not allocated.
     pub fn free(&mut self, address: Ipv4Addr) {
         let Some(index) = self.subnet.index_of(address) else {
             return;
         };
         if self.is_used(index) {
-            self.mark(index, false);
+            self.set_used(index, false);
             self.freed.push_back(index);
         }
     }
@@ -64,7 +68,7 @@ impl Ipam {
         self.used[(index / 64) as usize] & (1 << (index % 64)) != 0
     }
 
-    fn mark(&mut self, index: u32, used: bool) {
+    fn set_used(&mut self, index: u32, used: bool) {
         let word = &mut self.used[(index / 64) as usize];
         let bit = 1 << (index % 64);
         *word = if used { *word | bit } else { *word & !bit };
@@ -84,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn hands_out_every_address_once_and_then_says_no() {
+    fn each_address_is_allocated_once_until_exhausted() {
         let mut ipam = Ipam::new(subnet(), &[]);
         let all: Vec<_> = std::iter::from_fn(|| ipam.allocate()).collect();
         assert_eq!(all, (2..=6).map(ip).collect::<Vec<_>>());
@@ -92,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_never_used_addresses_before_freed_ones_and_the_oldest_freed_first() {
+    fn unused_addresses_precede_oldest_freed_addresses() {
         let mut ipam = Ipam::new(subnet(), &[]);
         let (two, three) = (ipam.allocate().unwrap(), ipam.allocate().unwrap());
         ipam.free(three);
@@ -102,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn freeing_twice_does_not_hand_out_twice() {
+    fn double_free_does_not_allocate_twice() {
         let mut ipam = Ipam::new(subnet(), &[]);
         let two = ipam.allocate().unwrap();
         ipam.free(two);
@@ -112,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_after_what_a_predecessor_left() {
+    fn allocation_resumes_after_adopted_addresses() {
         let mut ipam = Ipam::new(subnet(), &[ip(4)]);
         let next: Vec<_> = std::iter::from_fn(|| ipam.allocate()).collect();
         assert_eq!(next, vec![ip(5), ip(6), ip(2), ip(3)]);

@@ -1,4 +1,4 @@
-//! Which TCP ports the programs in a container's network listen on.
+//! Finds the TCP ports that are listening in a container's network namespace.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,56 +9,57 @@ use std::path::Path;
 
 use crate::kernel::netns;
 
-/// What is listened on, by whether it can be reached from outside the container.
+/// A container's listening ports, grouped by whether they are reachable from outside the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Listeners {
+pub struct ListeningPorts {
     reachable: BTreeSet<u16>,
-    /// At a loopback address.
-    hidden: BTreeSet<u16>,
+    /// Ports that are bound to a loopback address.
+    loopback: BTreeSet<u16>,
 }
 
-/// Why connections to a port of a container fail; its text is for people.
+/// The reason why connections to a container port fail. Its `Display` text is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unheard {
-    Nobody { port: u16, others: Vec<u16> },
-    LoopbackOnly { port: u16, others: Vec<u16> },
+pub enum UnreachablePort {
+    NotListening { port: u16, open_ports: Vec<u16> },
+    LoopbackOnly { port: u16, open_ports: Vec<u16> },
 }
 
-/// The kernel's number for a listening socket; these come first in its tables.
-const LISTENING: &str = "0A";
+/// The state code of a listening socket in `/proc/net/tcp`. The kernel lists these sockets first.
+const TCP_LISTEN: &str = "0A";
 /// The maximum number of open ports in the description of a closed one.
-const OTHERS_MAX: usize = 8;
+const MAX_LISTED_PORTS: usize = 8;
 
-impl Listeners {
-    /// Of the namespace pinned to `path`; `None` when there is none.
-    pub async fn of(path: &Path) -> io::Result<Option<Self>> {
-        netns::inside(path, || {
-            let mut found = Listeners::default();
+impl ListeningPorts {
+    /// Reads the listening ports of the namespace pinned to `path`. Returns `None` if there is no such namespace.
+    pub async fn from_netns(path: &Path) -> io::Result<Option<Self>> {
+        netns::run_in_pinned(path, || {
+            let mut ports = ListeningPorts::default();
             for table in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
                 match File::open(table) {
-                    Ok(table) => found.add(BufReader::new(table))?,
-                    // A kernel without IPv6.
+                    Ok(table) => ports.add_socket_table(BufReader::new(table))?,
+                    // The file is missing on a kernel without IPv6.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     Err(error) => return Err(error),
                 }
             }
-            Ok(found)
+            Ok(ports)
         })
         .await
     }
 
-    fn add(&mut self, table: impl BufRead) -> io::Result<()> {
+    fn add_socket_table(&mut self, table: impl BufRead) -> io::Result<()> {
         for line in table.lines().skip(1) {
             let line = line?;
             let mut fields = line.split_whitespace().skip(1);
             let (local, state) = (fields.next(), fields.nth(1));
-            if state != Some(LISTENING) {
+            if state != Some(TCP_LISTEN) {
                 break;
             }
-            let Some((address, port)) = local.and_then(place) else { continue };
-            match address.is_loopback() {
-                true => self.hidden.insert(port),
-                false => self.reachable.insert(port),
+            let Some((address, port)) = local.and_then(parse_socket_address) else { continue };
+            if address.is_loopback() {
+                self.loopback.insert(port)
+            } else {
+                self.reachable.insert(port)
             };
         }
         Ok(())
@@ -70,47 +71,47 @@ impl Listeners {
     }
 
     /// Returns the requested ports that cannot be reached from outside the container.
-    pub fn closed(&self, ports: &[u16]) -> Vec<Unheard> {
+    pub fn unreachable(&self, ports: &[u16]) -> Vec<UnreachablePort> {
         // Managers derive rollout gates from the listed ports, so the requested ones have priority. Routed ports are last.
         let requested = ports.iter().rev().filter(|port| self.reachable.contains(port));
         let mut open = BTreeSet::new();
         for port in requested.chain(&self.reachable) {
-            if open.len() < OTHERS_MAX {
+            if open.len() < MAX_LISTED_PORTS {
                 open.insert(*port);
             }
         }
         let describe = |&port: &u16| {
-            let others = open.iter().copied().collect();
-            if self.hidden.contains(&port) {
-                Unheard::LoopbackOnly { port, others }
+            let open_ports = open.iter().copied().collect();
+            if self.loopback.contains(&port) {
+                UnreachablePort::LoopbackOnly { port, open_ports }
             } else {
-                Unheard::Nobody { port, others }
+                UnreachablePort::NotListening { port, open_ports }
             }
         };
         ports.iter().filter(|port| !self.reachable.contains(port)).map(describe).collect()
     }
 }
 
-impl Unheard {
+impl UnreachablePort {
     pub fn port(&self) -> u16 {
-        let (Self::Nobody { port, .. } | Self::LoopbackOnly { port, .. }) = self;
+        let (Self::NotListening { port, .. } | Self::LoopbackOnly { port, .. }) = self;
         *port
     }
 
     /// Whether the program listens on another port or address, which suggests that it has finished starting.
     pub fn listens_elsewhere(&self) -> bool {
-        !matches!(self, Self::Nobody { others, .. } if others.is_empty())
+        !matches!(self, Self::NotListening { open_ports, .. } if open_ports.is_empty())
     }
 }
 
-impl fmt::Display for Unheard {
+impl fmt::Display for UnreachablePort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (others, label) = match self {
-            Unheard::Nobody { port, others } => {
+        let (open_ports, label) = match self {
+            UnreachablePort::NotListening { port, open_ports: others } => {
                 write!(f, "port {port} is published, but nothing listens on it in the container")?;
                 (others, "its programs listen on")
             }
-            Unheard::LoopbackOnly { port, others } => {
+            UnreachablePort::LoopbackOnly { port, open_ports: others } => {
                 write!(
                     f,
                     "port {port} is published, but its program listens on 127.0.0.1 only, which nobody \
@@ -119,20 +120,20 @@ impl fmt::Display for Unheard {
                 (others, "open ports:")
             }
         };
-        if !others.is_empty() {
-            let others: Vec<String> = others.iter().map(u16::to_string).collect();
-            write!(f, " ({label} {})", others.join(", "))?;
+        if !open_ports.is_empty() {
+            let open_ports: Vec<String> = open_ports.iter().map(u16::to_string).collect();
+            write!(f, " ({label} {})", open_ports.join(", "))?;
         }
         Ok(())
     }
 }
 
-/// An address as `/proc/net/tcp` writes it: words of the machine's byte order in hexadecimal.
-fn place(text: &str) -> Option<(IpAddr, u16)> {
+/// Parses an address from `/proc/net/tcp`, which prints hexadecimal 32-bit words in host byte order.
+fn parse_socket_address(text: &str) -> Option<(IpAddr, u16)> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    let word = |at: usize| {
-        let word = u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok()?;
+    let word = |index: usize| {
+        let word = u32::from_str_radix(address.get(index * 8..index * 8 + 8)?, 16).ok()?;
         Some(word.to_ne_bytes())
     };
     let address = match address.len() {
@@ -153,11 +154,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn description_of_a_closed_port_lists_the_requested_open_ports() {
+    fn closed_port_description_lists_requested_open_ports() {
         let listeners =
-            Listeners { reachable: (1..=20).chain([3000]).collect(), hidden: [9229].into() };
-        let closed = listeners.closed(&[9229, 81, 3000]);
-        assert_eq!(closed.iter().map(Unheard::port).collect::<Vec<_>>(), [9229, 81]);
+            ListeningPorts { reachable: (1..=20).chain([3000]).collect(), loopback: [9229].into() };
+        let closed = listeners.unreachable(&[9229, 81, 3000]);
+        assert_eq!(closed.iter().map(UnreachablePort::port).collect::<Vec<_>>(), [9229, 81]);
         assert!(closed[0].to_string().ends_with("(open ports: 1, 2, 3, 4, 5, 6, 7, 3000)"));
         assert!(closed[1].to_string().ends_with("listen on 1, 2, 3, 4, 5, 6, 7, 3000)"));
     }

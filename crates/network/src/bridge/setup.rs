@@ -1,29 +1,32 @@
-//! The steps that make the machine ready, and reading back what is there.
+//! Creates the bridge device, checks the host's routes and adopts existing attachments.
 
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
-use super::config::{self, BridgeConfig, Notice};
-use super::error::{Error, at_bridge};
-use super::survey::{LocalRoute, conflicts};
-use super::{Attachment, CONTAINER_DEVICE};
-use crate::kernel::netlink::{Link, Netlink, Route};
+use super::config::{self, BridgeConfig, NetworkNotice};
+use super::error::{BridgeError, bridge_error};
+use super::host_checks::{LocalRoute, conflicts};
+use super::{BridgeAttachment, CONTAINER_DEVICE};
+use crate::kernel::netlink::{KernelRoute, Link, Netlink};
 use crate::kernel::netns;
 
 pub(super) async fn ensure_device(
     config: &BridgeConfig,
     netlink: &Netlink,
     mtu: u32,
-) -> Result<Link, Error> {
+) -> Result<Link, BridgeError> {
     let name = &config.bridge_name;
-    let step = |step| at_bridge(name, step);
+    let step = |step| bridge_error(name, step);
     let gateway = config.subnet.gateway();
-    netlink.add_bridge(name, config::mac(gateway), mtu).await.map_err(step("creating it"))?;
-    let found = netlink.link(name).await.map_err(step("finding it"))?;
-    let mut bridge = found.ok_or_else(|| step("finding it")(io::ErrorKind::NotFound.into()))?;
+    netlink
+        .add_bridge(name, config::mac_for_ip(gateway), mtu)
+        .await
+        .map_err(step("creating it"))?;
+    let link = netlink.link(name).await.map_err(step("finding it"))?;
+    let mut bridge = link.ok_or_else(|| step("finding it")(io::ErrorKind::NotFound.into()))?;
     if !bridge.is_bridge {
-        return Err(Error::NameTaken(name.clone()));
+        return Err(BridgeError::NameTaken(name.clone()));
     }
     if bridge.mtu != mtu {
         let set = netlink.set_mtu(bridge.index, mtu).await;
@@ -39,93 +42,95 @@ pub(super) async fn ensure_device(
     Ok(bridge)
 }
 
-/// Finds the attachments that are complete: a pinned namespace with an address
-/// of ours and a cable.
-pub(super) async fn adopt(
+/// Finds the complete attachments: each has a pinned namespace, an address in our subnet and a veth pair.
+pub(super) async fn adopt_attachments(
     config: &BridgeConfig,
     netlink: &Netlink,
     bridge: &Link,
-) -> Result<HashMap<String, Attachment>, Error> {
+) -> Result<HashMap<String, BridgeAttachment>, BridgeError> {
     let mut attached = HashMap::new();
-    for id in ids_in(&config.netns_dir).await? {
-        match adopt_one(config, netlink, bridge, &id).await {
+    for id in list_container_ids(&config.netns_dir).await? {
+        match adopt_attachment(config, netlink, bridge, &id).await {
             Ok(Some(attachment)) => {
                 attached.insert(id, attachment);
             }
             Ok(None) => tracing::debug!(id, "container network is incomplete, not adopted"),
-            Err(error) => tracing::warn!(id, %error, "container network cannot be read"),
+            Err(error) => tracing::warn!(id, %error, "failed to read a container network"),
         }
     }
     Ok(attached)
 }
 
-async fn adopt_one(
+async fn adopt_attachment(
     config: &BridgeConfig,
     netlink: &Netlink,
     bridge: &Link,
     id: &str,
-) -> io::Result<Option<Attachment>> {
-    let Some(cable) = netlink.link(&config.host_device(id)).await? else {
+) -> io::Result<Option<BridgeAttachment>> {
+    let Some(veth) = netlink.link(&config.host_device(id)).await? else {
         return Ok(None);
     };
-    if cable.controller != Some(bridge.index) {
-        // The bridge was deleted and made anew.
-        netlink.plug(cable.index, bridge.index).await?;
+    if veth.controller != Some(bridge.index) {
+        // The bridge was deleted and recreated.
+        netlink.attach_to_bridge(veth.index, bridge.index).await?;
     }
-    let Some(inside) = netns::open(&config.netns_dir.join(id)).await? else {
+    let Some(namespace) = netns::open(&config.netns_dir.join(id)).await? else {
         return Ok(None);
     };
-    let Some(device) = inside.netlink.link(CONTAINER_DEVICE).await? else {
+    let Some(device) = namespace.netlink.link(CONTAINER_DEVICE).await? else {
         return Ok(None);
     };
-    let addresses = inside.netlink.addresses(device.index).await?;
-    let ours = addresses.iter().find(|(ip, _)| config.subnet.contains(*ip));
-    // The route is the last step of building one.
-    let routes = inside.netlink.routes().await?;
+    let addresses = namespace.netlink.addresses(device.index).await?;
+    let address = addresses.iter().find(|(ip, _)| config.subnet.contains(*ip));
+    // Adding the default route is the last step of an attach.
+    let routes = namespace.netlink.routes().await?;
     let complete = routes.iter().any(|route| route.prefix_len == 0);
-    Ok(ours.filter(|_| complete).map(|(ip, _)| config.attachment(id, *ip)))
+    Ok(address.filter(|_| complete).map(|(ip, _)| config.attachment(id, *ip)))
 }
 
-pub(super) async fn ids_in(dir: &Path) -> Result<Vec<String>, Error> {
-    let scan = |source| Error::Scan { dir: dir.to_owned(), source };
+pub(super) async fn list_container_ids(dir: &Path) -> Result<Vec<String>, BridgeError> {
+    let scan_error = |source| BridgeError::Scan { dir: dir.to_owned(), source };
     let mut ids = Vec::new();
-    let mut entries = tokio::fs::read_dir(dir).await.map_err(scan)?;
-    while let Some(entry) = entries.next_entry().await.map_err(scan)? {
+    let mut entries = tokio::fs::read_dir(dir).await.map_err(scan_error)?;
+    while let Some(entry) = entries.next_entry().await.map_err(scan_error)? {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if config::is_id(&name) {
+        if config::is_valid_id(&name) {
             ids.push(name);
         }
     }
     Ok(ids)
 }
 
-/// Refuses a subnet that leads elsewhere; a wider route is only worth a word,
-/// because ours is more specific and wins.
+/// Rejects a subnet that is already routed to another device. An overlapping wider route only causes a notice, because
+/// our route is more specific and takes precedence.
 pub(super) fn check_routes(
     config: &BridgeConfig,
-    routes: &[Route],
+    routes: &[KernelRoute],
     links: &[Link],
-) -> Result<Vec<Notice>, Error> {
+) -> Result<Vec<NetworkNotice>, BridgeError> {
     let subnet = config.subnet;
     let local: Vec<LocalRoute> = routes.iter().map(|route| LocalRoute::new(route, links)).collect();
-    let found = conflicts(subnet, &config.bridge_name, &local);
-    match found.taken {
-        Some(device) => Err(Error::SubnetTaken { subnet, device }),
+    let result = conflicts(subnet, &config.bridge_name, &local);
+    match result.taken {
+        Some(device) => Err(BridgeError::SubnetTaken { subnet, device }),
         None => {
-            let shadowed = found.shadowed.into_iter();
-            Ok(shadowed.map(|device| Notice::ShadowsRoute { subnet, device }).collect())
+            let shadowed = result.shadowed.into_iter();
+            Ok(shadowed.map(|device| NetworkNotice::ShadowsRoute { subnet, device }).collect())
         }
     }
 }
 
-/// The device the machine reaches the world through.
-pub(super) fn uplink<'a>(routes: &[Route], links: &'a [Link]) -> Option<&'a Link> {
+/// Returns the device of the host's default route.
+pub(super) fn default_route_link<'a>(
+    routes: &[KernelRoute],
+    links: &'a [Link],
+) -> Option<&'a Link> {
     let default = routes.iter().filter(|r| r.prefix_len == 0).min_by_key(|r| r.metric)?;
     links.iter().find(|link| Some(link.index) == default.device)
 }
 
-pub(crate) fn underlay_mtu(routes: &[Route], links: &[Link]) -> u32 {
-    uplink(routes, links).map_or(DEFAULT_MTU, |link| link.mtu)
+pub(crate) fn underlay_mtu(routes: &[KernelRoute], links: &[Link]) -> u32 {
+    default_route_link(routes, links).map_or(DEFAULT_MTU, |link| link.mtu)
 }
 
 const DEFAULT_MTU: u32 = 1500;

@@ -1,4 +1,4 @@
-//! An IPv4 range in CIDR notation, as the bridge uses it.
+//! An IPv4 subnet in CIDR notation.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -14,7 +14,7 @@ pub struct Subnet {
     prefix_len: u8,
 }
 
-/// Why a text is no usable subnet.
+/// The reason why a string is not a valid subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
     #[error("`{0}` is not a subnet in the form 10.88.0.0/16")]
@@ -22,14 +22,14 @@ pub enum SubnetError {
     #[error("`{0}` has address bits beyond its prefix")]
     HostBits(String),
     #[error("the prefix of `{0}` must be between /8 and /29")]
-    Size(String),
+    PrefixLength(String),
 }
 
 impl Subnet {
     pub const DEFAULT: Subnet = Subnet { base: u32::from_be_bytes([10, 88, 0, 0]), prefix_len: 16 };
 
-    /// Between a router and its machine.
-    pub(crate) const WAY_OUT: Subnet =
+    /// The link-local subnet between the router and its host.
+    pub(crate) const ROUTER_UPLINK: Subnet =
         Subnet { base: u32::from_be_bytes([169, 254, 2, 0]), prefix_len: 29 };
 
     pub fn prefix_len(self) -> u8 {
@@ -54,7 +54,7 @@ impl Subnet {
         u32::from(address) & mask == self.base
     }
 
-    /// How many addresses the range spans, the reserved ones included.
+    /// Returns the number of addresses in the subnet, including the reserved addresses.
     pub(crate) fn size(self) -> u32 {
         1u32 << (32 - u32::from(self.prefix_len))
     }
@@ -77,7 +77,7 @@ impl FromStr for Subnet {
         let base = u32::from(address.parse::<Ipv4Addr>().map_err(|_| malformed())?);
         let prefix_len: u8 = prefix.parse().map_err(|_| malformed())?;
         if !(8..=29).contains(&prefix_len) {
-            return Err(SubnetError::Size(text.to_owned()));
+            return Err(SubnetError::PrefixLength(text.to_owned()));
         }
         let subnet = Subnet { base, prefix_len };
         if !subnet.contains(Ipv4Addr::from(base)) {
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_and_prints_a_range() {
+    fn subnet_is_parsed_and_displayed() {
         let subnet: Subnet = "10.88.0.0/16".parse().unwrap();
         assert_eq!(subnet, Subnet::DEFAULT);
         assert_eq!(subnet.to_string(), "10.88.0.0/16");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_range() {
+    fn invalid_subnets_are_rejected() {
         for text in ["", "10.0.0.0", "10.0.0/8", "10.0.0.0/x", "10.0.0.0/99"] {
             assert!(text.parse::<Subnet>().is_err(), "{text}");
         }
@@ -131,6 +131,9 @@ mod tests {
             "10.88.1.0/16".parse::<Subnet>(),
             Err(SubnetError::HostBits("10.88.1.0/16".into()))
         );
-        assert_eq!("10.88.0.0/30".parse::<Subnet>(), Err(SubnetError::Size("10.88.0.0/30".into())));
+        assert_eq!(
+            "10.88.0.0/30".parse::<Subnet>(),
+            Err(SubnetError::PrefixLength("10.88.0.0/30".into()))
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Ending connections of programs from outside, when the other end cannot any more.
+//! Aborts TCP connections of other processes with `SOCK_DESTROY`, when the remote end can no longer close them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
@@ -11,60 +11,80 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use super::family::Family;
-use super::netfilter::conntrack::Direction;
-use super::netfilter::elements::outcome;
-use super::netfilter::{ACKNOWLEDGE, DONE, DUMP, ERROR, REQUEST, message, next_message, send};
+use super::family::IpFamily;
+use super::netfilter::conntrack::FlowTuple;
+use super::netfilter::elements::parse_ack;
+use super::netfilter::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, encode_message, next_message,
+    send,
+};
 
-/// Messages and structures of sock_diag.h and inet_diag.h.
-const FIND: u16 = 20;
-const DESTROY: u16 = 21;
-const STREAM: u8 = 6;
-/// The kernel's numbers for sockets of IPv4 and of IPv6. The latter may have connections of both.
+/// Message types and structure layouts from sock_diag.h and inet_diag.h.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const SOCK_DESTROY: u16 = 21;
+const IPPROTO_TCP: u8 = 6;
+/// `AF_INET` and `AF_INET6`. IPv6 sockets can also carry IPv4 connections.
 const FAMILIES: [u8; 2] = [2, 10];
-/// Of the answer: its ends are described as in the question.
-const ENDS: std::ops::Range<usize> = 4..52;
-const SOURCE_PORT: usize = 4;
-const DESTINATION_PORT: usize = 6;
-const SOURCE: usize = 8;
-const DESTINATION: usize = 24;
-/// All states but those of sockets that listen (10) or whose programs are gone (6 and 7).
-const OPEN: u32 = 0xfff & !(1 << 10 | 1 << 6 | 1 << 7);
-/// The kernel answers at once.
-const PATIENCE: i64 = 5;
+/// Position of `inet_diag_sockid` in a response. Requests identify a socket with the same structure.
+const SOCKET_ID: std::ops::Range<usize> = 4..52;
+const SOURCE_PORT_OFFSET: usize = 4;
+const DESTINATION_PORT_OFFSET: usize = 6;
+const SOURCE_OFFSET: usize = 8;
+const DESTINATION_OFFSET: usize = 24;
+/// Bit mask of all TCP states except `LISTEN` (10) and the states without an owning process (6 and 7).
+const OPEN_STATES: u32 = 0xfff & !(1 << 10 | 1 << 6 | 1 << 7);
+/// Receive timeout. The kernel normally responds immediately.
+const RECV_TIMEOUT_SECS: i64 = 5;
 
 static WARN_UNSUPPORTED: Once = Once::new();
 
-/// Ends the streams from the namespace of the calling thread that `are_over`. Their programs get an error, even if they
-/// only wait. A kernel that cannot do this is logged once.
-pub fn abort(family: Family, are_over: impl Fn(&Direction) -> bool) -> io::Result<()> {
-    let known = |end: SocketAddr| Some(SocketAddrV4::new(family.known(end.ip())?, end.port()));
+/// Aborts the TCP connections in the calling thread's namespace that `should_abort` selects. The owning processes get
+/// an error, even if they are only waiting. Missing kernel support is logged once.
+pub fn abort(family: IpFamily, should_abort: impl Fn(&FlowTuple) -> bool) -> io::Result<()> {
+    let to_ipv4 =
+        |addr: SocketAddr| Some(SocketAddrV4::new(family.extract_ipv4(addr.ip())?, addr.port()));
     abort_matching(|local, remote| {
-        known(local).zip(known(remote)).is_some_and(|(from, to)| are_over(&Direction { from, to }))
+        to_ipv4(local)
+            .zip(to_ipv4(remote))
+            .is_some_and(|(from, to)| should_abort(&FlowTuple { from, to }))
     })
 }
 
-/// Like [`abort`], for streams of both families, which `is_over` selects by their local and remote address.
-pub fn abort_matching(is_over: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
+/// Like [`abort`], but for both address families. `should_abort` receives the local and the remote address.
+pub fn abort_matching(should_abort: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
     let (kind, protocol) = (SockType::Raw, SockProtocol::NetlinkSockDiag);
     let open = || {
         let opened = socket(AddressFamily::Netlink, kind, SockFlag::SOCK_CLOEXEC, protocol)?;
-        setsockopt(&opened, ReceiveTimeout, &TimeVal::seconds(PATIENCE))?;
+        setsockopt(&opened, ReceiveTimeout, &TimeVal::seconds(RECV_TIMEOUT_SECS))?;
         io::Result::Ok(opened)
     };
     let (list, destroy) = (open()?, open()?);
-    for number in FAMILIES {
-        let which = [&OPEN.to_ne_bytes()[..], &[0; ENDS.end - ENDS.start]].concat();
-        send(&list, &message(FIND, REQUEST | DUMP, [number, STREAM, 0, 0], &which))?;
-        each(&list, |found| {
-            if ends(number, found).is_some_and(|(local, remote)| is_over(local, remote)) {
-                let which = [&u32::MAX.to_ne_bytes()[..], &found[ENDS]].concat();
-                let flags = REQUEST | ACKNOWLEDGE;
-                send(&destroy, &message(DESTROY, flags, [number, STREAM, 0, 0], &which))?;
-                let mut answer = [0; 4096];
-                let length = recv(destroy.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-                // Other errors mean that the connection has ended by itself.
-                if is_unsupported(&answer[..length]) {
+    for family in FAMILIES {
+        let request =
+            [&OPEN_STATES.to_ne_bytes()[..], &[0; SOCKET_ID.end - SOCKET_ID.start]].concat();
+        send(
+            &list,
+            &encode_message(
+                SOCK_DIAG_BY_FAMILY,
+                NLM_F_REQUEST | NLM_F_DUMP,
+                [family, IPPROTO_TCP, 0, 0],
+                &request,
+            ),
+        )?;
+        for_each_socket(&list, |entry| {
+            if parse_addresses(family, entry)
+                .is_some_and(|(local, remote)| should_abort(local, remote))
+            {
+                let request = [&u32::MAX.to_ne_bytes()[..], &entry[SOCKET_ID]].concat();
+                let flags = NLM_F_REQUEST | NLM_F_ACK;
+                send(
+                    &destroy,
+                    &encode_message(SOCK_DESTROY, flags, [family, IPPROTO_TCP, 0, 0], &request),
+                )?;
+                let mut response = [0; 4096];
+                let length = recv(destroy.as_raw_fd(), &mut response, MsgFlags::empty())?;
+                // Other errors mean that the connection has already closed.
+                if is_unsupported(&response[..length]) {
                     WARN_UNSUPPORTED.call_once(|| {
                         tracing::warn!(
                             "the kernel lacks CONFIG_INET_DIAG_DESTROY: connections to lost nodes stay open until \
@@ -79,46 +99,49 @@ pub fn abort_matching(is_over: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::R
     Ok(())
 }
 
-/// Whether the answer to `SOCK_DESTROY` says that the kernel was built without it.
-fn is_unsupported(answer: &[u8]) -> bool {
-    outcome(answer).is_err_and(|error| error.raw_os_error() == Some(libc::EOPNOTSUPP))
+/// Returns whether the response to `SOCK_DESTROY` shows that the kernel was built without it.
+fn is_unsupported(response: &[u8]) -> bool {
+    parse_ack(response).is_err_and(|error| error.raw_os_error() == Some(libc::EOPNOTSUPP))
 }
 
-fn each(list: &OwnedFd, mut work: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+fn for_each_socket(
+    list: &OwnedFd,
+    mut visit: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = recv(list.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         let mut rest = &buffer[..length];
         while let Some((kind, _, next)) = next_message(rest) {
-            if kind == DONE || kind == ERROR {
+            if kind == NLMSG_DONE || kind == NLMSG_ERROR {
                 return Ok(());
             }
-            work(body(rest))?;
+            visit(payload(rest))?;
             rest = next;
         }
     }
 }
 
-/// What is behind the common header.
-fn body(message: &[u8]) -> &[u8] {
-    message.get(HEADER..).unwrap_or_default()
+/// Returns the bytes after the netlink header.
+fn payload(message: &[u8]) -> &[u8] {
+    message.get(NLMSG_HDRLEN..).unwrap_or_default()
 }
 
-const HEADER: usize = 16;
+const NLMSG_HDRLEN: usize = 16;
 
-/// The local and the remote address of a found socket.
-fn ends(number: u8, found: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
-    let port = |at: usize| Some(u16::from_be_bytes(*found.get(at..)?.first_chunk()?));
-    let address = |at: usize| {
-        let ip: IpAddr = match number {
-            2 => Ipv4Addr::from(*found.get(at..)?.first_chunk::<4>()?).into(),
-            _ => Ipv6Addr::from(*found.get(at..)?.first_chunk::<16>()?).to_canonical(),
+/// Parses the local and the remote address from a socket dump entry.
+fn parse_addresses(family: u8, entry: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
+    let port = |offset: usize| Some(u16::from_be_bytes(*entry.get(offset..)?.first_chunk()?));
+    let address = |offset: usize| {
+        let ip: IpAddr = match family {
+            2 => Ipv4Addr::from(*entry.get(offset..)?.first_chunk::<4>()?).into(),
+            _ => Ipv6Addr::from(*entry.get(offset..)?.first_chunk::<16>()?).to_canonical(),
         };
         Some(ip)
     };
     Some((
-        SocketAddr::new(address(SOURCE)?, port(SOURCE_PORT)?),
-        SocketAddr::new(address(DESTINATION)?, port(DESTINATION_PORT)?),
+        SocketAddr::new(address(SOURCE_OFFSET)?, port(SOURCE_PORT_OFFSET)?),
+        SocketAddr::new(address(DESTINATION_OFFSET)?, port(DESTINATION_PORT_OFFSET)?),
     ))
 }
 
@@ -129,36 +152,39 @@ mod tests {
 
     use super::*;
 
-    fn ends_for_its_program_alone(server: &str) {
+    fn assert_aborts_only_selected_connection(server: &str) {
         let server = TcpListener::bind(server).expect("bind");
         let port = server.local_addr().expect("bound").port();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connect");
         let other = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connect");
-        let [(mut taken, _), (mut spared, _)] = [(); 2].map(|()| server.accept().expect("accept"));
+        let [(mut aborted, _), (mut unaffected, _)] =
+            [(); 2].map(|()| server.accept().expect("accept"));
         let SocketAddr::V4(to) = client.local_addr().expect("connected") else { panic!("IPv4") };
         for _ in 0..2 {
-            // The second time nothing of it is left, but for its server.
-            abort(Family::Ipv4, |stream| stream.to == to).expect("ended");
+            // The second call finds no such connection and must leave the listener intact.
+            abort(IpFamily::Ipv4, |stream| stream.to == to).expect("abort");
         }
-        taken.read(&mut [0]).expect_err("its program gets an error");
+        aborted.read(&mut [0]).expect_err("the aborted connection returns an error");
         drop(other);
-        assert_eq!(spared.read(&mut [0]).expect("another connection goes on"), 0);
-        let _client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("it listens");
-        server.accept().expect("it accepts");
+        assert_eq!(unaffected.read(&mut [0]).expect("the other connection is unaffected"), 0);
+        let _client =
+            TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("the server still listens");
+        server.accept().expect("the server still accepts");
     }
 
     #[test]
-    fn only_eopnotsupp_means_that_the_kernel_cannot_destroy_sockets() {
+    fn only_eopnotsupp_means_destroy_is_unsupported() {
         for (code, expected) in [(0, false), (libc::ENOENT, false), (libc::EOPNOTSUPP, true)] {
-            let answer = message(ERROR, 0, (-code).to_ne_bytes(), &[0; HEADER]);
-            assert_eq!(is_unsupported(&answer), expected, "error {code}");
+            let response =
+                encode_message(NLMSG_ERROR, 0, (-code).to_ne_bytes(), &[0; NLMSG_HDRLEN]);
+            assert_eq!(is_unsupported(&response), expected, "error {code}");
         }
     }
 
     #[test]
-    fn a_server_goes_on_whatever_becomes_of_its_connections() {
-        ends_for_its_program_alone("127.0.0.1:0");
-        // Most servers listen by both families at once.
-        ends_for_its_program_alone("[::]:0");
+    fn abort_spares_listener_and_other_connections() {
+        assert_aborts_only_selected_connection("127.0.0.1:0");
+        // Most servers listen on a dual-stack socket.
+        assert_aborts_only_selected_connection("[::]:0");
     }
 }

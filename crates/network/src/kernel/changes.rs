@@ -1,4 +1,4 @@
-//! Hearing from the kernel that somebody changed the packet filter or the forwarding.
+//! Kernel notifications about changes to firewall rules or forwarding settings.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -9,50 +9,50 @@ use nix::sys::socket::{
 };
 use tokio::net::UnixDatagram;
 
-/// Multicast groups, as bits: rules of nftables (nfnetlink.h), settings of devices such as whether they
-/// forward (rtnetlink.h).
-const RULES: u32 = 1 << 6;
-const SETTINGS: u32 = 1 << 23;
+/// Bit masks of the netlink multicast groups for nftables rules (nfnetlink.h) and for device settings such as
+/// forwarding (rtnetlink.h).
+const NFTABLES_GROUP: u32 = 1 << 6;
+const NETCONF_GROUP: u32 = 1 << 23;
 
-/// A subscription in the network namespace of the thread that made it.
+/// A subscription to changes in the network namespace of the thread that created it.
 #[derive(Debug, Clone)]
-pub struct Changes {
+pub struct ChangeSubscription {
     rules: Arc<UnixDatagram>,
     settings: Arc<UnixDatagram>,
 }
 
-impl Changes {
-    /// Needs an entered tokio runtime.
+impl ChangeSubscription {
+    /// Subscribes to changes. Must be called within a tokio runtime.
     pub fn subscribe() -> io::Result<Self> {
         let open = |protocol, groups| {
             let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
             let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
             bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-            // Reading datagrams is the same for every kind of socket.
+            // `UnixDatagram` works here, because receiving datagrams is the same for every socket type.
             UnixDatagram::from_std(socket.into()).map(Arc::new)
         };
-        Ok(Changes {
-            rules: open(SockProtocol::NetlinkNetFilter, RULES)?,
-            settings: open(SockProtocol::NetlinkRoute, SETTINGS)?,
+        Ok(ChangeSubscription {
+            rules: open(SockProtocol::NetlinkNetFilter, NFTABLES_GROUP)?,
+            settings: open(SockProtocol::NetlinkRoute, NETCONF_GROUP)?,
         })
     }
 
-    /// Resolves after a change. What it was is to be looked up: many may have come, or been lost.
-    pub async fn next(&self) -> io::Result<()> {
+    /// Waits for a change. The caller must re-read the state, because notifications may be coalesced or lost.
+    pub async fn changed(&self) -> io::Result<()> {
         tokio::select! {
-            heard = hear(&self.rules) => heard,
-            heard = hear(&self.settings) => heard,
+            result = drain_notifications(&self.rules) => result,
+            result = drain_notifications(&self.settings) => result,
         }
     }
 }
 
-async fn hear(socket: &UnixDatagram) -> io::Result<()> {
+async fn drain_notifications(socket: &UnixDatagram) -> io::Result<()> {
     socket.readable().await?;
     let mut message = [0; 4096];
     loop {
         match socket.try_recv(&mut message) {
             Ok(_) => {}
-            // More than the socket could hold is told once, as an error.
+            // The kernel reports an overflow of the receive buffer once, as an error.
             Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
             Err(_) => return Ok(()),
         }

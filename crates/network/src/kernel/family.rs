@@ -1,76 +1,77 @@
-//! Which addresses the kernel is asked about.
+//! Selects the IP family for kernel requests, and converts addresses to and from it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::AddressFamily;
 
-use super::netlink::Prefix;
+use super::netlink::Ipv4Cidr;
 use crate::Ipv6Prefix;
 
-/// Callers say all addresses in IPv4; with a prefix they mean the IPv6 addresses behind it.
+/// The IP family of a kernel request. Callers always pass IPv4 addresses; for IPv6, they are embedded in the prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Family {
+pub enum IpFamily {
     Ipv4,
     Ipv6(Ipv6Prefix),
 }
 
-impl Family {
+impl IpFamily {
     pub fn ip(self, address: Ipv4Addr) -> IpAddr {
         match self {
-            Family::Ipv4 => address.into(),
-            Family::Ipv6(prefix) => prefix.embed(address).into(),
+            IpFamily::Ipv4 => address.into(),
+            IpFamily::Ipv6(prefix) => prefix.embed(address).into(),
         }
     }
 
-    /// How callers call it. None for strangers, such as addresses that devices give themselves.
-    pub fn known(self, address: IpAddr) -> Option<Ipv4Addr> {
+    /// Converts a kernel address to the IPv4 form that callers use. Returns `None` for an address of another family or
+    /// prefix, such as an autoconfigured address.
+    pub fn extract_ipv4(self, address: IpAddr) -> Option<Ipv4Addr> {
         match (self, address) {
-            (Family::Ipv4, IpAddr::V4(address)) => Some(address),
-            (Family::Ipv6(prefix), IpAddr::V6(address)) => prefix.extract(address),
+            (IpFamily::Ipv4, IpAddr::V4(address)) => Some(address),
+            (IpFamily::Ipv6(prefix), IpAddr::V6(address)) => prefix.extract(address),
             _ => None,
         }
     }
 
-    pub fn prefix(self, (address, length): Prefix) -> (IpAddr, u8) {
+    pub fn prefix(self, (address, length): Ipv4Cidr) -> (IpAddr, u8) {
         match self {
-            Family::Ipv4 => (address.into(), length),
-            // All addresses, not only those of the cluster.
-            Family::Ipv6(_) if length == 0 => (Ipv6Addr::UNSPECIFIED.into(), 0),
-            Family::Ipv6(_) => (self.ip(address), Ipv6Prefix::LENGTH + length),
+            IpFamily::Ipv4 => (address.into(), length),
+            // A default route covers all IPv6 addresses, not only the cluster's prefix.
+            IpFamily::Ipv6(_) if length == 0 => (Ipv6Addr::UNSPECIFIED.into(), 0),
+            IpFamily::Ipv6(_) => (self.ip(address), Ipv6Prefix::LENGTH + length),
         }
     }
 
-    pub fn known_prefix(self, address: Option<IpAddr>, length: u8) -> Option<Prefix> {
+    pub fn extract_ipv4_prefix(self, address: Option<IpAddr>, length: u8) -> Option<Ipv4Cidr> {
         match (self, address) {
             (_, None) => (length == 0).then_some((Ipv4Addr::UNSPECIFIED, 0)),
-            (Family::Ipv4, Some(address)) => Some((self.known(address)?, length)),
-            (Family::Ipv6(_), Some(address)) => {
-                Some((self.known(address)?, length.checked_sub(Ipv6Prefix::LENGTH)?))
+            (IpFamily::Ipv4, Some(address)) => Some((self.extract_ipv4(address)?, length)),
+            (IpFamily::Ipv6(_), Some(address)) => {
+                Some((self.extract_ipv4(address)?, length.checked_sub(Ipv6Prefix::LENGTH)?))
             }
         }
     }
 
     pub fn address_family(self) -> AddressFamily {
         match self {
-            Family::Ipv4 => AddressFamily::Inet,
-            Family::Ipv6(_) => AddressFamily::Inet6,
+            IpFamily::Ipv4 => AddressFamily::Inet,
+            IpFamily::Ipv6(_) => AddressFamily::Inet6,
         }
     }
 
-    /// Its number in messages.
-    pub fn number(self) -> u8 {
+    /// Returns the `AF_*` number used in netlink messages.
+    pub fn af_number(self) -> u8 {
         match self {
-            Family::Ipv4 => 2,
-            Family::Ipv6(_) => 10,
+            IpFamily::Ipv4 => 2,
+            IpFamily::Ipv6(_) => 10,
         }
     }
 
-    /// What `nft` calls it.
-    pub fn word(self) -> &'static str {
+    /// Returns the family's keyword in nft scripts.
+    pub fn nft_keyword(self) -> &'static str {
         match self {
-            Family::Ipv4 => "ip",
-            Family::Ipv6(_) => "ip6",
+            IpFamily::Ipv4 => "ip",
+            IpFamily::Ipv6(_) => "ip6",
         }
     }
 
@@ -81,18 +82,18 @@ impl Family {
         }
     }
 
-    pub fn read(self, octets: &[u8]) -> Option<Ipv4Addr> {
+    pub fn parse_octets(self, octets: &[u8]) -> Option<Ipv4Addr> {
         let ip: IpAddr = match self {
-            Family::Ipv4 => <[u8; 4]>::try_from(octets).ok()?.into(),
-            Family::Ipv6(_) => <[u8; 16]>::try_from(octets).ok()?.into(),
+            IpFamily::Ipv4 => <[u8; 4]>::try_from(octets).ok()?.into(),
+            IpFamily::Ipv6(_) => <[u8; 16]>::try_from(octets).ok()?.into(),
         };
-        self.known(ip)
+        self.extract_ipv4(ip)
     }
 
     pub fn version(self) -> IpVersion {
         match self {
-            Family::Ipv4 => IpVersion::V4,
-            Family::Ipv6(_) => IpVersion::V6,
+            IpFamily::Ipv4 => IpVersion::V4,
+            IpFamily::Ipv6(_) => IpVersion::V6,
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Messages to the packet filter that are too frequent, or too special, for a program to send them: their
-//! common form. `nft` writes rules; this changes elements of sets, and forgets connections.
+//! Netlink message encoding for netfilter operations that are too frequent or too specialised for an external program.
+//! `nft` writes the rules; these modules update set elements and delete conntrack entries.
 
 pub mod conntrack;
 pub mod elements;
@@ -12,35 +12,42 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sendto, socket,
 };
 
-/// Flags and kinds of all netlink messages.
-pub(super) const REQUEST: u16 = 1;
-pub(super) const ACKNOWLEDGE: u16 = 4;
-pub(super) const DUMP: u16 = 0x300;
-const CREATE: u16 = 0x400;
-pub(super) const ERROR: u16 = 2;
-pub(super) const DONE: u16 = 3;
+/// Flags and message types that all netlink protocols share.
+pub(super) const NLM_F_REQUEST: u16 = 1;
+pub(super) const NLM_F_ACK: u16 = 4;
+pub(super) const NLM_F_DUMP: u16 = 0x300;
+const NLM_F_CREATE: u16 = 0x400;
+pub(super) const NLMSG_ERROR: u16 = 2;
+pub(super) const NLMSG_DONE: u16 = 3;
 
-const HEADER: usize = 16;
-/// What netfilter puts behind the header: the family of addresses, and for batches the subsystem.
-pub(super) const FAMILY: usize = 4;
-pub(super) const NESTED: u16 = 0x8000;
+const NLMSG_HDRLEN: usize = 16;
+/// Length of the netfilter header that follows the netlink header. It holds the address family and, for batches, the
+/// subsystem.
+pub(super) const FAMILY_HEADER_LEN: usize = 4;
+pub(super) const NLA_F_NESTED: u16 = 0x8000;
 
-/// In the namespace of the calling thread.
+/// Opens a netfilter socket in the namespace of the calling thread.
 fn open() -> io::Result<OwnedFd> {
     let protocol = SockProtocol::NetlinkNetFilter;
     Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?)
 }
 
-/// The kernel has done it when this returns.
+/// Sends messages to the kernel, which processes them before this call returns.
 pub(super) fn send(socket: &OwnedFd, messages: &[u8]) -> io::Result<()> {
     let kernel = NetlinkAddr::new(0, 0);
     sendto(socket.as_raw_fd(), messages, &kernel, MsgFlags::empty())?;
     Ok(())
 }
 
-pub(super) fn message(kind: u16, flags: u16, family: [u8; FAMILY], attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER + FAMILY + attributes.len()).unwrap_or(u32::MAX);
-    let mut message = Vec::with_capacity(HEADER + FAMILY + attributes.len());
+pub(super) fn encode_message(
+    kind: u16,
+    flags: u16,
+    family: [u8; FAMILY_HEADER_LEN],
+    attributes: &[u8],
+) -> Vec<u8> {
+    let length =
+        u32::try_from(NLMSG_HDRLEN + FAMILY_HEADER_LEN + attributes.len()).unwrap_or(u32::MAX);
+    let mut message = Vec::with_capacity(NLMSG_HDRLEN + FAMILY_HEADER_LEN + attributes.len());
     message.extend(length.to_ne_bytes());
     message.extend(kind.to_ne_bytes());
     message.extend(flags.to_ne_bytes());
@@ -50,32 +57,32 @@ pub(super) fn message(kind: u16, flags: u16, family: [u8; FAMILY], attributes: &
     message
 }
 
-/// Its kind, what is behind its header, and what comes after it.
+/// Splits off the first message. Returns its type, its payload and the remaining bytes.
 pub(super) fn next_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
     let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
     let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
     let next = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some((kind, bytes.get(HEADER..length)?, next))
+    Some((kind, bytes.get(NLMSG_HDRLEN..length)?, next))
 }
 
-/// An attribute. Its content must be short enough for 16 bits.
-pub(super) fn written(kind: u16, content: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(content.len() + 4).unwrap_or(u16::MAX);
-    let mut bytes = Vec::with_capacity(content.len().next_multiple_of(4) + 4);
+/// Encodes a netlink attribute. Its length must fit in 16 bits.
+pub(super) fn encode_attr(kind: u16, payload: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
+    let mut bytes = Vec::with_capacity(payload.len().next_multiple_of(4) + 4);
     bytes.extend(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
-    bytes.extend(content);
+    bytes.extend(payload);
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes
 }
 
-/// The attribute of this kind, with its header and without.
-pub(super) fn attribute(mut bytes: &[u8], wanted: u16) -> Option<(&[u8], &[u8])> {
+/// Finds the attribute of the given type. Returns the whole attribute, including its header, and its payload.
+pub(super) fn find_attr(mut bytes: &[u8], target_kind: u16) -> Option<(&[u8], &[u8])> {
     loop {
         let length = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
-        // The upper two bits say how it is written.
+        // The upper two bits are encoding flags.
         let kind = u16::from_ne_bytes(bytes.get(2..4)?.try_into().ok()?) & 0x3fff;
-        if kind == wanted {
+        if kind == target_kind {
             return Some((bytes.get(..length.next_multiple_of(4))?, bytes.get(4..length)?));
         }
         bytes = bytes.get(length.max(4).next_multiple_of(4)..)?;

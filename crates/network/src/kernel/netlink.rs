@@ -1,9 +1,8 @@
-//! Every rtnetlink message this crate sends, in one place: the crate breaks
-//! its API between minor releases, so nothing else may name its types.
+//! Wraps all rtnetlink requests of this crate. The `rtnetlink` crate breaks its API between minor releases, so other
+//! modules must not use its types.
 //!
-//! A netlink socket belongs to the network namespace of the thread that opened
-//! it. [`Netlink::open`] therefore has to be called on a thread that is where
-//! the socket shall act; afterwards it may be used from anywhere.
+//! A netlink socket belongs to the network namespace of the thread that opened it. [`Netlink::open`] must therefore be
+//! called on a thread in the target namespace; afterwards any thread may use the socket.
 
 mod direct;
 mod routing;
@@ -22,24 +21,24 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
-use super::family::Family;
+use super::family::IpFamily;
 use crate::Ipv6Prefix;
-pub use direct::Card;
-pub use routing::{NextHop, Prefix, Rule, Shortcut, Wire};
+pub use direct::NetworkInterface;
+pub use routing::{Ipv4Cidr, NextHop, RoutedVethPair, RoutingRule, SendOnlyVxlan};
 
-/// An open socket; its background task ends with the last clone.
+/// An open rtnetlink socket. Its background task stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Netlink {
     handle: Handle,
-    /// Of the addresses that it is asked about.
-    family: Family,
-    _connection: Arc<Connection>,
+    /// The IP family that address and route requests apply to.
+    family: IpFamily,
+    _connection: Arc<ConnectionTask>,
 }
 
 #[derive(Debug)]
-struct Connection(tokio::task::JoinHandle<()>);
+struct ConnectionTask(tokio::task::JoinHandle<()>);
 
-/// What we need to know of a network device.
+/// The properties of a network device that this crate uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub index: u32,
@@ -47,22 +46,22 @@ pub struct Link {
     pub mtu: u32,
     pub is_bridge: bool,
     pub is_up: bool,
-    /// Index of the bridge it is a port of.
+    /// Index of the bridge that the device is attached to.
     pub controller: Option<u32>,
 }
 
 /// An IPv4 route of the main table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
+pub struct KernelRoute {
     pub destination: Ipv4Addr,
     pub prefix_len: u8,
     pub device: Option<u32>,
     pub metric: u32,
 }
 
-/// The two ends of a container's cable.
+/// Parameters of the veth pair that connects a container to the bridge.
 #[derive(Debug)]
-pub struct Cable<'a> {
+pub struct BridgeVethPair<'a> {
     pub host_end: &'a str,
     pub container_end: &'a str,
     pub bridge: u32,
@@ -72,55 +71,54 @@ pub struct Cable<'a> {
 }
 
 impl Netlink {
-    /// Opens a socket in the calling thread's network namespace. Needs an
-    /// entered tokio runtime.
+    /// Opens a socket in the calling thread's network namespace. Must be called within a tokio runtime.
     pub fn open() -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
-        let connection = Arc::new(Connection(tokio::spawn(connection)));
-        Ok(Netlink { handle, family: Family::Ipv4, _connection: connection })
+        let connection = Arc::new(ConnectionTask(tokio::spawn(connection)));
+        Ok(Netlink { handle, family: IpFamily::Ipv4, _connection: connection })
     }
 
-    /// The same socket for IPv6: whoever says an IPv4 address to it means the one behind this prefix.
+    /// Returns an IPv6 handle to the same socket. IPv4 addresses passed to it are embedded in `prefix`.
     pub fn ipv6(&self, prefix: Ipv6Prefix) -> Self {
-        Netlink { family: Family::Ipv6(prefix), ..self.clone() }
+        Netlink { family: IpFamily::Ipv6(prefix), ..self.clone() }
     }
 
     pub async fn links(&self) -> io::Result<Vec<Link>> {
         let links: Vec<LinkMessage> =
             self.handle.link().get().execute().try_collect().await.map_err(into_io)?;
-        Ok(links.iter().map(link).collect())
+        Ok(links.iter().map(parse_link).collect())
     }
 
-    /// The device of that name, if there is one.
+    /// Returns the device with the given name, if it exists.
     pub async fn link(&self, name: &str) -> io::Result<Option<Link>> {
-        let found = self.handle.link().get().match_name(name).execute().try_next().await;
-        match found.map_err(into_io) {
-            Ok(message) => Ok(message.as_ref().map(link)),
+        let response = self.handle.link().get().match_name(name).execute().try_next().await;
+        match response.map_err(into_io) {
+            Ok(message) => Ok(message.as_ref().map(parse_link)),
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Adds a bridge that keeps `mac` whatever ports come and go. One that
-    /// exists already is fine.
+    /// Creates a bridge with a fixed MAC address, which does not change when ports are added or removed. Succeeds if
+    /// the device already exists.
     pub async fn add_bridge(&self, name: &str, mac: [u8; 6], mtu: u32) -> io::Result<()> {
         let message = LinkBridge::new(name).address(mac.to_vec()).mtu(mtu).build();
         let added = self.handle.link().add(message).execute().await;
-        tolerate(added, libc::EEXIST)
+        ignore_errno(added, libc::EEXIST)
     }
 
-    /// Creates both ends in one message: ours on the bridge and up, the other
-    /// one already inside the container's namespace.
-    pub async fn add_cable(&self, cable: Cable<'_>) -> io::Result<()> {
-        let peer = LinkUnspec::new_with_name(cable.container_end)
-            .setns_by_fd(cable.netns.as_raw_fd())
-            .address(cable.container_mac.to_vec())
-            .mtu(cable.mtu)
+    /// Creates a veth pair in one request. The host end is up and attached to the bridge, and the container end is
+    /// already in the container's namespace.
+    pub async fn add_bridge_veth(&self, veth: BridgeVethPair<'_>) -> io::Result<()> {
+        let peer = LinkUnspec::new_with_name(veth.container_end)
+            .setns_by_fd(veth.netns.as_raw_fd())
+            .address(veth.container_mac.to_vec())
+            .mtu(veth.mtu)
             .build();
-        let message = LinkVeth::new(cable.host_end, cable.container_end)
+        let message = LinkVeth::new(veth.host_end, veth.container_end)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
-            .controller(cable.bridge)
-            .mtu(cable.mtu)
+            .controller(veth.bridge)
+            .mtu(veth.mtu)
             .up()
             .build();
         let added = self.handle.link().add(message).execute().await;
@@ -134,7 +132,7 @@ impl Netlink {
     }
 
     /// Makes a device a port of the bridge.
-    pub async fn plug(&self, index: u32, bridge: u32) -> io::Result<()> {
+    pub async fn attach_to_bridge(&self, index: u32, bridge: u32) -> io::Result<()> {
         let port = LinkUnspec::new_with_index(index).controller(bridge).up();
         let set = self.handle.link().set(port.build()).execute().await;
         set.map_err(into_io)
@@ -146,14 +144,14 @@ impl Netlink {
         set.map_err(into_io)
     }
 
-    /// Deletes a device; one that is gone already is fine.
+    /// Deletes a device. Succeeds if the device does not exist.
     pub async fn delete_link(&self, index: u32) -> io::Result<()> {
         let deleted = self.handle.link().del(index).execute().await;
-        tolerate(deleted, libc::ENODEV)
+        ignore_errno(deleted, libc::ENODEV)
     }
 
     pub async fn addresses(&self, index: u32) -> io::Result<Vec<(Ipv4Addr, u8)>> {
-        let found: Vec<_> = self
+        let response: Vec<_> = self
             .handle
             .address()
             .get()
@@ -162,34 +160,34 @@ impl Netlink {
             .try_collect()
             .await
             .map_err(into_io)?;
-        Ok(found.iter().filter_map(|message| self.address(message)).collect())
+        Ok(response.iter().filter_map(|message| self.parse_address(message)).collect())
     }
 
-    /// The device that has this address, of whatever family.
-    pub async fn holder(&self, ip: IpAddr) -> io::Result<Option<u32>> {
-        let mut found = self.handle.address().get().set_address_filter(ip).execute();
-        let first = found.try_next().await.map_err(into_io)?;
+    /// Returns the index of the device that has this IPv4 or IPv6 address.
+    pub async fn link_with_address(&self, ip: IpAddr) -> io::Result<Option<u32>> {
+        let mut response = self.handle.address().get().set_address_filter(ip).execute();
+        let first = response.try_next().await.map_err(into_io)?;
         Ok(first.map(|message| message.header.index))
     }
 
-    fn address(&self, message: &AddressMessage) -> Option<Prefix> {
+    fn parse_address(&self, message: &AddressMessage) -> Option<Ipv4Cidr> {
         let ip = message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Local(ip) => Some(*ip),
-            // IPv6 has no other end.
+            // IPv6 addresses have no peer here, so the kernel reports them as `Address` rather than `Local`.
             AddressAttribute::Address(ip) if ip.is_ipv6() => Some(*ip),
             _ => None,
         });
-        self.family.known_prefix(Some(ip?), message.header.prefix_len)
+        self.family.extract_ipv4_prefix(Some(ip?), message.header.prefix_len)
     }
 
     pub async fn add_address(&self, index: u32, ip: Ipv4Addr, prefix_len: u8) -> io::Result<()> {
         let (ip, length) = self.family.prefix((ip, prefix_len));
         let mut request = self.handle.address().add(index, ip, length);
         if ip.is_ipv6() {
-            // Nobody else has it, so it can be used at once.
+            // The address is unique, so skip duplicate address detection and make it usable immediately.
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
-        tolerate(request.execute().await, libc::EEXIST)
+        ignore_errno(request.execute().await, libc::EEXIST)
     }
 
     pub async fn add_default_route(&self, gateway: Ipv4Addr, device: u32) -> io::Result<()> {
@@ -198,19 +196,19 @@ impl Netlink {
             .output_interface(device)
             .build();
         let added = self.handle.route().add(message).execute().await;
-        tolerate(added, libc::EEXIST)
+        ignore_errno(added, libc::EEXIST)
     }
 
-    pub async fn routes(&self) -> io::Result<Vec<Route>> {
+    pub async fn routes(&self) -> io::Result<Vec<KernelRoute>> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = AddressFamily::Inet;
-        let found: Vec<RouteMessage> =
+        let response: Vec<RouteMessage> =
             self.handle.route().get(filter).execute().try_collect().await.map_err(into_io)?;
-        Ok(found.iter().filter(|r| r.header.table == RT_TABLE_MAIN).map(route).collect())
+        Ok(response.iter().filter(|r| r.header.table == RT_TABLE_MAIN).map(parse_route).collect())
     }
 }
 
-impl Drop for Connection {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -218,7 +216,7 @@ impl Drop for Connection {
 
 const RT_TABLE_MAIN: u8 = 254;
 
-fn link(message: &LinkMessage) -> Link {
+fn parse_link(message: &LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
         name: String::new(),
@@ -241,8 +239,8 @@ fn link(message: &LinkMessage) -> Link {
     link
 }
 
-fn route(message: &RouteMessage) -> Route {
-    let mut route = Route {
+fn parse_route(message: &RouteMessage) -> KernelRoute {
+    let mut route = KernelRoute {
         destination: Ipv4Addr::UNSPECIFIED,
         prefix_len: message.header.destination_prefix_length,
         device: None,
@@ -266,7 +264,7 @@ fn into_io(error: rtnetlink::Error) -> io::Error {
     }
 }
 
-fn tolerate(result: Result<(), rtnetlink::Error>, errno: i32) -> io::Result<()> {
+fn ignore_errno(result: Result<(), rtnetlink::Error>, errno: i32) -> io::Result<()> {
     match result.map_err(into_io) {
         Err(error) if error.raw_os_error() == Some(errno) => Ok(()),
         other => other,

@@ -1,8 +1,7 @@
-//! Network namespaces kept alive by a bind mount on a file.
+//! Network namespaces that are pinned (kept alive) by a bind mount on a file.
 //!
-//! Entering a namespace changes the calling thread for good, so everything
-//! here happens on a thread of its own that ends right after; none of it ever
-//! runs on a thread of the runtime or of its blocking pool.
+//! Entering a namespace changes the calling thread permanently, so each operation runs on a dedicated, short-lived
+//! thread, never on a thread of the runtime or its blocking pool.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,53 +16,53 @@ use tokio::sync::oneshot;
 
 use super::netlink::Netlink;
 
-/// A namespace and a socket that acts inside it.
+/// An open network namespace and a netlink socket inside it.
 #[derive(Debug)]
-pub struct Inside {
+pub struct OpenNetns {
     pub netns: OwnedFd,
     pub netlink: Netlink,
 }
 
 /// Creates a namespace, writes `sysctls` in it and pins it to `path`, which
 /// must not exist yet. Leaves nothing behind when it fails.
-pub async fn create(path: &Path, sysctls: &'static [Sysctl]) -> io::Result<Inside> {
+pub async fn create(path: &Path, sysctls: &'static [Sysctl]) -> io::Result<OpenNetns> {
     let path = path.to_owned();
-    on_own_thread(move || {
+    run_on_new_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         for sysctl in sysctls {
             sysctl.write()?;
         }
-        let netns = OwnedFd::from(File::open(OWN_NETNS)?);
+        let netns = OwnedFd::from(File::open(THREAD_NETNS_PATH)?);
         let netlink = Netlink::open()?;
         File::create_new(&path)?;
         let none = None::<&str>;
-        if let Err(error) = mount(Some(OWN_NETNS), &path, none, MsFlags::MS_BIND, none) {
+        if let Err(error) = mount(Some(THREAD_NETNS_PATH), &path, none, MsFlags::MS_BIND, none) {
             let _ = fs::remove_file(&path);
             return Err(error.into());
         }
-        Ok(Inside { netns, netlink })
+        Ok(OpenNetns { netns, netlink })
     })
     .await
 }
 
-/// Opens the namespace pinned to `path`; `None` when the file pins nothing.
-pub async fn open(path: &Path) -> io::Result<Option<Inside>> {
-    let Some(netns) = pinned(path)? else { return Ok(None) };
-    on_own_thread(move || {
+/// Opens the namespace pinned to `path`. Returns `None` if the file pins no namespace.
+pub async fn open(path: &Path) -> io::Result<Option<OpenNetns>> {
+    let Some(netns) = open_pinned(path)? else { return Ok(None) };
+    run_on_new_thread(move || {
         setns(&netns, CloneFlags::CLONE_NEWNET)?;
         let netlink = Netlink::open()?;
-        Ok(Some(Inside { netns, netlink }))
+        Ok(Some(OpenNetns { netns, netlink }))
     })
     .await
 }
 
-/// Runs `work` in this namespace, on a thread of its own with the runtime entered.
-pub async fn within<T: Send + 'static>(
+/// Runs `work` in `netns`, on a dedicated thread that has entered the tokio runtime.
+pub async fn run_in<T: Send + 'static>(
     netns: BorrowedFd<'_>,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let netns = netns.try_clone_to_owned()?;
-    on_own_thread(move || {
+    run_on_new_thread(move || {
         setns(&netns, CloneFlags::CLONE_NEWNET)?;
         work()
     })
@@ -71,45 +70,45 @@ pub async fn within<T: Send + 'static>(
 }
 
 /// Runs `work` in a new namespace, which is deleted afterwards.
-pub async fn in_scratch<T: Send + 'static>(
+pub async fn run_in_scratch<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    on_own_thread(move || {
+    run_on_new_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         Ok(work())
     })
     .await
 }
 
-/// Pins a namespace that lives to `path` again, after somebody removed the file.
+/// Pins an existing namespace to `path` again, after another program removed the file.
 pub fn pin(netns: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     release(path)?;
     File::create_new(path)?;
-    let (none, own) = (None::<&str>, format!("/proc/self/fd/{}", netns.as_raw_fd()));
-    Ok(mount(Some(own.as_str()), path, none, MsFlags::MS_BIND, none)?)
+    let (none, fd_path) = (None::<&str>, format!("/proc/self/fd/{}", netns.as_raw_fd()));
+    Ok(mount(Some(fd_path.as_str()), path, none, MsFlags::MS_BIND, none)?)
 }
 
-/// Whether `path` pins this very namespace.
+/// Returns whether `path` pins the namespace `netns`.
 pub fn is_pinned(netns: BorrowedFd<'_>, path: &Path) -> io::Result<bool> {
-    let Some(found) = pinned(path)? else { return Ok(false) };
-    Ok(fstat(found)?.st_ino == fstat(netns)?.st_ino)
+    let Some(pinned_fd) = open_pinned(path)? else { return Ok(false) };
+    Ok(fstat(pinned_fd)?.st_ino == fstat(netns)?.st_ino)
 }
 
-/// Runs `work` in the namespace pinned to `path`; `None` when the file pins nothing.
-pub async fn inside<T: Send + 'static>(
+/// Runs `work` in the namespace pinned to `path`. Returns `None` if the file pins no namespace.
+pub async fn run_in_pinned<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<Option<T>> {
-    let Some(netns) = pinned(path)? else { return Ok(None) };
-    on_own_thread(move || {
+    let Some(netns) = open_pinned(path)? else { return Ok(None) };
+    run_on_new_thread(move || {
         setns(&netns, CloneFlags::CLONE_NEWNET)?;
         work().map(Some)
     })
     .await
 }
 
-/// What a file pins, if it is a namespace.
-pub fn pinned(path: &Path) -> io::Result<Option<OwnedFd>> {
+/// Opens the file at `path`. Returns `None` if it is missing or pins no namespace.
+pub fn open_pinned(path: &Path) -> io::Result<Option<OwnedFd>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -118,10 +117,10 @@ pub fn pinned(path: &Path) -> io::Result<Option<OwnedFd>> {
     Ok(is_netns(file.as_fd())?.then(|| OwnedFd::from(file)))
 }
 
-/// Lets go of the namespace and removes its file; both may be gone already.
+/// Unmounts the namespace and removes its file. Succeeds if either is already gone.
 pub fn release(path: &Path) -> io::Result<()> {
-    // One file may carry several mounts after an unlucky crash.
-    for _ in 0..MOUNTS_PER_FILE {
+    // A crash can leave several mounts stacked on one file.
+    for _ in 0..MAX_MOUNTS_PER_FILE {
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) => {}
             Err(nix::Error::EINVAL | nix::Error::ENOENT) => break,
@@ -139,20 +138,20 @@ pub fn release(path: &Path) -> io::Result<()> {
 pub struct Sysctl {
     pub key: &'static str,
     pub value: &'static str,
-    /// Whether a kernel that lacks or refuses it is good enough.
+    /// Whether to continue if the kernel lacks or rejects the setting.
     pub optional: bool,
 }
 
 impl Sysctl {
     pub fn write(&self) -> io::Result<()> {
         let path = Path::new("/proc/sys").join(self.key);
-        // Where /proc is read-only somebody may have set it for us.
+        // If /proc is read-only, the setting may already have the desired value.
         if fs::read_to_string(&path).is_ok_and(|value| value.trim() == self.value) {
             return Ok(());
         }
         match fs::write(&path, self.value) {
             Err(error) if self.optional => {
-                tracing::debug!(key = self.key, %error, "optional kernel setting left alone");
+                tracing::debug!(key = self.key, %error, "failed to set an optional sysctl");
                 Ok(())
             }
             Err(error) => Err(io::Error::new(
@@ -164,9 +163,9 @@ impl Sysctl {
     }
 }
 
-/// The link of the calling thread, not of the process.
-const OWN_NETNS: &str = "/proc/thread-self/ns/net";
-const MOUNTS_PER_FILE: usize = 8;
+/// The network namespace of the calling thread, which may differ from that of the process.
+const THREAD_NETNS_PATH: &str = "/proc/thread-self/ns/net";
+const MAX_MOUNTS_PER_FILE: usize = 8;
 /// File system type that namespace files report (linux/magic.h).
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
@@ -174,7 +173,7 @@ fn is_netns(file: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(fstatfs(file)?.filesystem_type().0 == NSFS_MAGIC)
 }
 
-async fn on_own_thread<T: Send + 'static>(
+async fn run_on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let runtime = tokio::runtime::Handle::current();

@@ -1,13 +1,13 @@
-//! WireGuard: encrypted tunnels between machines that know each other's public keys.
+//! WireGuard: encrypted tunnels between hosts that know each other's public keys.
 //!
-//! A tunnel is one device with a *peer* for each other machine. What is sent to a peer's addresses is encrypted
-//! for it, and what comes from it must have one of them. The kernel does that, or where it cannot, a program
-//! (`wireguard-go`). Both are told the same things in languages of their own.
+//! One device has a *peer* for each other host. Packets to a peer's allowed IPs are encrypted for that peer, and
+//! packets from the peer must have one of them as their source. The kernel implements this, with `wireguard-go` as the
+//! userspace fallback. Both receive the same configuration, through different protocols.
 
+mod genetlink;
 mod keys;
-mod messages;
-mod program;
-mod text;
+mod uapi;
+mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,131 +15,141 @@ use std::net::{IpAddr, SocketAddr};
 
 use cluster_daemon::since_epoch;
 
-pub use keys::{KeyError, PrivateKey, PublicKey};
-pub use program::start;
+pub use keys::{ParseKeyError, PrivateKey, PublicKey};
+pub use userspace::start;
 
-/// Address translation forgets UDP after half a minute of silence, or later.
+/// Keepalive interval. NAT devices expire idle UDP mappings after 30 seconds at the earliest.
 const KEEP_ALIVE_SECONDS: u16 = 25;
-/// After that nothing that was encrypted with its keys is taken.
-const SESSION_SECONDS: u64 = 180;
+/// Time after a handshake at which WireGuard rejects the session's keys.
+const SESSION_LIFETIME_SECONDS: u64 = 180;
 
 /// An address and the length of its prefix.
-pub type Allowed = (IpAddr, u8);
+pub type AllowedIp = (IpAddr, u8);
 
-/// Who does the work on a machine.
+/// The WireGuard implementation that a host uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encrypter {
+pub enum WireguardBackend {
     Kernel,
-    /// Slower: each packet goes to the program and back.
-    Program,
+    /// `wireguard-go`, which is slower because every packet passes through userspace.
+    Userspace,
 }
 
-/// A device as it is or shall be.
+/// The observed or desired configuration of a WireGuard device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tunnel {
+pub struct WireguardDevice {
     pub key: Option<PrivateKey>,
-    /// UDP port.
+    /// The UDP listen port.
     pub port: u16,
-    pub peers: BTreeMap<PublicKey, Peer>,
+    pub peers: BTreeMap<PublicKey, WireguardPeer>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peer {
-    /// Where the peer is at first. Who is behind address translation may speak from another port and address, and is
-    /// answered there for as long as it does.
+pub struct WireguardPeer {
+    /// The peer's initial endpoint. A peer behind NAT may send from another address and port, and replies go there for
+    /// as long as it does.
     pub endpoint: Option<SocketAddr>,
-    /// Wanted: it is no longer where it was said to be, so where it spoke from does not count either.
+    /// Desired state only: the peer's advertised address has changed, so a learned endpoint is obsolete too.
     pub has_moved: bool,
-    /// Found: it spoke a moment ago, from where it is.
-    pub is_heard: bool,
-    /// Something is sent now and then, so that translation on the way lets the peer's packets in.
+    /// Observed state only: the peer recently completed a handshake, so its current endpoint works.
+    pub has_session: bool,
+    /// Whether to send persistent keepalives, which keep NAT mappings open for the peer's packets.
     pub keep_alive: bool,
-    pub addresses: BTreeSet<Allowed>,
+    pub allowed_ips: BTreeSet<AllowedIp>,
 }
 
-/// What leads from one state of a tunnel to another. Peers that stay as they are keep their sessions.
+/// The difference between two device configurations. Unchanged peers keep their sessions.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Change<'a> {
-    own: Option<(&'a PrivateKey, u16)>,
-    gone: Vec<PublicKey>,
-    peers: Vec<(PublicKey, PeerChange<'a>)>,
+struct DeviceUpdate<'a> {
+    key_and_port: Option<(&'a PrivateKey, u16)>,
+    removed: Vec<PublicKey>,
+    peers: Vec<(PublicKey, PeerUpdate<'a>)>,
 }
 
-/// None: as it is.
+/// The changes to one peer. Fields that are `None` stay unchanged.
 #[derive(Debug, PartialEq, Eq)]
-struct PeerChange<'a> {
+struct PeerUpdate<'a> {
     endpoint: Option<SocketAddr>,
     keep_alive: Option<bool>,
-    addresses: &'a BTreeSet<Allowed>,
+    allowed_ips: &'a BTreeSet<AllowedIp>,
 }
 
-impl Peer {
-    fn change<'a>(&self, wanted: &'a Peer) -> PeerChange<'a> {
+impl WireguardPeer {
+    fn diff<'a>(&self, desired: &'a WireguardPeer) -> PeerUpdate<'a> {
         let ip = self.endpoint.map(|endpoint| endpoint.ip());
-        let is_settled = self.is_heard && !wanted.has_moved;
-        PeerChange {
-            endpoint: wanted.endpoint.filter(|wanted| Some(wanted.ip()) != ip && !is_settled),
-            keep_alive: Some(wanted.keep_alive).filter(|wanted| *wanted != self.keep_alive),
-            addresses: &wanted.addresses,
+        let keeps_endpoint = self.has_session && !desired.has_moved;
+        PeerUpdate {
+            endpoint: desired
+                .endpoint
+                .filter(|desired| Some(desired.ip()) != ip && !keeps_endpoint),
+            keep_alive: Some(desired.keep_alive).filter(|desired| *desired != self.keep_alive),
+            allowed_ips: &desired.allowed_ips,
         }
     }
 }
 
-impl Tunnel {
-    fn change<'a>(&self, wanted: &'a Tunnel) -> Change<'a> {
-        let is_own = (&self.key, self.port) == (&wanted.key, wanted.port);
-        let gone = self.peers.keys().filter(|key| !wanted.peers.contains_key(key));
-        let unknown = Peer::default();
-        let peers = wanted.peers.iter().filter_map(|(key, wanted)| {
-            let found = self.peers.get(key);
-            let change = found.unwrap_or(&unknown).change(wanted);
-            let is_same = found.is_some_and(|found| found.addresses == wanted.addresses)
-                && (change.endpoint, change.keep_alive) == (None, None);
-            (!is_same).then_some((*key, change))
+impl WireguardDevice {
+    fn diff<'a>(&self, desired: &'a WireguardDevice) -> DeviceUpdate<'a> {
+        let same_key_and_port = (&self.key, self.port) == (&desired.key, desired.port);
+        let removed = self.peers.keys().filter(|key| !desired.peers.contains_key(key));
+        let empty = WireguardPeer::default();
+        let peers = desired.peers.iter().filter_map(|(key, desired)| {
+            let current = self.peers.get(key);
+            let update = current.unwrap_or(&empty).diff(desired);
+            let is_same = current.is_some_and(|current| current.allowed_ips == desired.allowed_ips)
+                && (update.endpoint, update.keep_alive) == (None, None);
+            (!is_same).then_some((*key, update))
         });
-        Change {
-            own: wanted.key.as_ref().filter(|_| !is_own).map(|key| (key, wanted.port)),
-            gone: gone.copied().collect(),
+        DeviceUpdate {
+            key_and_port: desired
+                .key
+                .as_ref()
+                .filter(|_| !same_key_and_port)
+                .map(|key| (key, desired.port)),
+            removed: removed.copied().collect(),
             peers: peers.collect(),
         }
     }
 }
 
-/// Whether a session with a peer lives that shook hands then, in seconds since 1970. On a clock that was changed
-/// meanwhile it seems to be older, or to come.
-fn lives(handshake: u64) -> bool {
+/// Returns whether the session from a handshake at the given Unix time is still valid. After a clock change, the
+/// handshake may appear to be older, or in the future.
+fn is_session_active(handshake: u64) -> bool {
     let now = since_epoch().as_secs();
-    now.abs_diff(handshake) < SESSION_SECONDS
+    now.abs_diff(handshake) < SESSION_LIFETIME_SECONDS
 }
 
-/// Waits until the program behind a new device answers. Before that it may still look for its device where that
-/// was made.
-pub fn await_program(device: &str) -> io::Result<()> {
-    text::read(device).map(drop)
+/// Waits until the userspace process of a new device responds. Until then, the process may still look for the device in
+/// the namespace where it was created.
+pub fn wait_for_userspace(device: &str) -> io::Result<()> {
+    uapi::read(device).map(drop)
 }
 
-/// Makes the tunnel as wanted. For the kernel `device` is in the namespace of the calling thread; a program is
-/// found by the name that it was started with.
-pub fn set(by: Encrypter, device: &str, wanted: &Tunnel) -> io::Result<()> {
-    let found = match by {
-        Encrypter::Kernel => messages::read(device)?,
-        Encrypter::Program => text::read(device)?,
+/// Applies the desired configuration. A kernel device must be in the namespace of the calling thread; a userspace
+/// device is identified by the name that it was started with.
+pub fn configure(
+    backend: WireguardBackend,
+    device: &str,
+    desired: &WireguardDevice,
+) -> io::Result<()> {
+    let current = match backend {
+        WireguardBackend::Kernel => genetlink::read(device)?,
+        WireguardBackend::Userspace => uapi::read(device)?,
     };
-    let change = found.change(wanted);
-    if change == Change::default() {
+    let update = current.diff(desired);
+    if update == DeviceUpdate::default() {
         return Ok(());
     }
-    match by {
-        Encrypter::Kernel => messages::write(device, &change),
-        Encrypter::Program => text::write(device, &change),
+    match backend {
+        WireguardBackend::Kernel => genetlink::write(device, &update),
+        WireguardBackend::Userspace => uapi::write(device, &update),
     }
 }
 
-/// Reads any bytes in both languages.
+/// Parses arbitrary bytes with both protocol parsers.
 #[cfg(feature = "fuzzing")]
-pub fn read(bytes: &[u8]) {
-    messages::fuzz(bytes);
-    text::fuzz(&String::from_utf8_lossy(bytes));
+pub fn fuzz_parsers(bytes: &[u8]) {
+    genetlink::fuzz(bytes);
+    uapi::fuzz(&String::from_utf8_lossy(bytes));
 }
 
 #[cfg(test)]
@@ -150,27 +160,30 @@ mod sample {
         hex::encode([byte; 32]).parse().unwrap()
     }
 
-    /// With one peer over IPv4 and one over IPv6.
-    pub fn tunnel() -> Tunnel {
+    /// Returns a device with one IPv4 peer and one IPv6 peer.
+    pub fn device() -> WireguardDevice {
         let bytes: Vec<u8> = (0..32).collect();
-        let addresses = [([10, 1, 0, 16], 28), ([10, 3, 0, 0], 24)]
+        let allowed_ips = [([10, 1, 0, 16], 28), ([10, 3, 0, 0], 24)]
             .map(|(address, length)| (IpAddr::from(address), length));
-        let peers = [("192.0.2.2:7103", &addresses[..]), ("[2001:db8::3]:7103", &[])];
-        let peers = peers.map(|(endpoint, addresses)| Peer {
+        let peers = [("192.0.2.2:7103", &allowed_ips[..]), ("[2001:db8::3]:7103", &[])];
+        let peers = peers.map(|(endpoint, allowed_ips)| WireguardPeer {
             endpoint: Some(endpoint.parse().unwrap()),
-            addresses: addresses.iter().copied().collect(),
-            ..Peer::default()
+            allowed_ips: allowed_ips.iter().copied().collect(),
+            ..WireguardPeer::default()
         });
-        Tunnel {
+        WireguardDevice {
             key: Some(hex::encode(bytes).parse().unwrap()),
             port: 7103,
             peers: [key(2), key(3)].into_iter().zip(peers).collect(),
         }
     }
 
-    /// What has another peer, and nothing else yet.
-    pub fn before() -> Tunnel {
-        Tunnel { peers: [(key(1), Peer::default())].into(), ..Tunnel::default() }
+    /// Returns a device that has a different peer and is otherwise unconfigured.
+    pub fn outdated_device() -> WireguardDevice {
+        WireguardDevice {
+            peers: [(key(1), WireguardPeer::default())].into(),
+            ..WireguardDevice::default()
+        }
     }
 }
 
@@ -179,41 +192,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_lives_for_three_minutes() {
+    fn session_expires_after_three_minutes() {
         let now = since_epoch().as_secs();
-        assert!(lives(now) && lives(now - 170) && !lives(now - 190) && !lives(0));
-        assert!(!lives(now + 3600), "the clock was set back");
+        assert!(
+            is_session_active(now)
+                && is_session_active(now - 170)
+                && !is_session_active(now - 190)
+                && !is_session_active(0)
+        );
+        assert!(!is_session_active(now + 3600), "the clock was set back");
     }
 
     #[test]
-    fn only_what_differs_is_told() {
-        let wanted = sample::tunnel();
-        assert_eq!(wanted.change(&wanted), Change::default());
-        let change = sample::before();
-        let change = change.change(&wanted);
-        assert!(change.own.is_some() && change.gone == [sample::key(1)] && change.peers.len() == 2);
-        let mut moved = wanted.clone();
-        moved.peers.get_mut(&sample::key(3)).unwrap().addresses.insert(([10, 9, 0, 0].into(), 28));
-        let change = wanted.change(&moved);
-        assert!(change.own.is_none() && change.gone.is_empty());
-        assert_eq!(change.peers[0].0, sample::key(3));
+    fn diff_contains_only_changes() {
+        let desired = sample::device();
+        assert_eq!(desired.diff(&desired), DeviceUpdate::default());
+        let update = sample::outdated_device();
+        let update = update.diff(&desired);
+        assert!(
+            update.key_and_port.is_some()
+                && update.removed == [sample::key(1)]
+                && update.peers.len() == 2
+        );
+        let mut moved = desired.clone();
+        moved
+            .peers
+            .get_mut(&sample::key(3))
+            .unwrap()
+            .allowed_ips
+            .insert(([10, 9, 0, 0].into(), 28));
+        let update = desired.diff(&moved);
+        assert!(update.key_and_port.is_none() && update.removed.is_empty());
+        assert_eq!(update.peers[0].0, sample::key(3));
     }
 
     #[test]
-    fn a_peer_is_answered_where_translation_let_it_speak_from() {
-        let (wanted, key) = (sample::tunnel(), sample::key(2));
-        let mut heard = wanted.clone();
-        heard.peers.get_mut(&key).unwrap().endpoint = Some("192.0.2.2:41000".parse().unwrap());
-        assert_eq!(heard.change(&wanted), Change::default());
-        // From another address too, until it is silent or said to be elsewhere.
-        let peer = heard.peers.get_mut(&key).unwrap();
+    fn endpoint_learned_through_nat_is_kept() {
+        let (desired, key) = (sample::device(), sample::key(2));
+        let mut observed = desired.clone();
+        observed.peers.get_mut(&key).unwrap().endpoint = Some("192.0.2.2:41000".parse().unwrap());
+        assert_eq!(observed.diff(&desired), DeviceUpdate::default());
+        // A different IP address is kept too, until the session expires or the peer is reported to have moved.
+        let peer = observed.peers.get_mut(&key).unwrap();
         peer.endpoint = Some("198.51.100.7:7103".parse().unwrap());
-        peer.is_heard = true;
-        assert_eq!(heard.change(&wanted), Change::default());
-        let mut moved = wanted.clone();
+        peer.has_session = true;
+        assert_eq!(observed.diff(&desired), DeviceUpdate::default());
+        let mut moved = desired.clone();
         moved.peers.get_mut(&key).unwrap().has_moved = true;
-        assert_eq!(heard.change(&moved).peers[0].1.endpoint, wanted.peers[&key].endpoint);
-        heard.peers.get_mut(&key).unwrap().is_heard = false;
-        assert_eq!(heard.change(&wanted).peers[0].1.endpoint, wanted.peers[&key].endpoint);
+        assert_eq!(observed.diff(&moved).peers[0].1.endpoint, desired.peers[&key].endpoint);
+        observed.peers.get_mut(&key).unwrap().has_session = false;
+        assert_eq!(observed.diff(&desired).peers[0].1.endpoint, desired.peers[&key].endpoint);
     }
 }

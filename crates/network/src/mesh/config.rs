@@ -1,4 +1,4 @@
-//! Settings of the mesh, what it reports about itself, and its errors.
+//! Configuration, status and error types of the mesh.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,39 +6,39 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use cluster_daemon::metrics::Registry;
+use cluster_daemon::metrics::MetricsRegistry;
 use serde::{Deserialize, Serialize};
 
-use super::ports::Port;
-use crate::Containers;
+use super::ports::ProtocolPort;
+use crate::ContainerDialer;
 
-/// For the runtime of a mesh: half of the machine's processors, as the others are for tasks. A thread more than needed
-/// is woken for a good part of all requests.
-pub fn threads() -> usize {
-    (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, THREADS_MAX)
+/// Returns the number of threads for the mesh's runtime: half of the host's CPUs, leaving the rest for tasks. Surplus
+/// threads have a cost, because many requests would wake them needlessly.
+pub fn runtime_threads() -> usize {
+    (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, MAX_THREADS)
 }
 
-const THREADS_MAX: usize = 4;
+const MAX_THREADS: usize = 4;
 
-/// Who this worker is and where it listens.
+/// The identity, listen addresses and limits of this worker's mesh.
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
     pub node_id: String,
     /// Address the published ports are opened on, usually 0.0.0.0.
     pub publish_addr: IpAddr,
-    /// Where other workers reach this one.
+    /// The address on which the mesh listens for other workers.
     pub mesh_addr: SocketAddr,
-    /// How containers here are reached.
-    pub containers: Containers,
-    /// Where this node's worker waits for others that bring data of volumes.
-    pub worker: Option<PathBuf>,
-    /// That worker first receives the sending node's id, on a line of its own.
-    pub names_senders: bool,
-    /// Where ingress asks for connections to tasks, while this node serves routes.
+    /// Opens connections to local containers.
+    pub containers: ContainerDialer,
+    /// The Unix socket on which this node's worker accepts volume data from other workers.
+    pub worker_socket: Option<PathBuf>,
+    /// Whether each connection to `worker_socket` starts with a line that holds the sending node's id.
+    pub sends_peer_id: bool,
+    /// The socket on which ingress requests connections to tasks, while this node serves routes.
     pub ingress: Option<IngressSocket>,
-    pub limits: Limits,
-    /// Where the mesh registers its counters.
-    pub metrics: Registry,
+    pub limits: MeshLimits,
+    /// The registry for the mesh's metrics.
+    pub metrics: MetricsRegistry,
 }
 
 /// A Unix socket, and the only user who may connect to it.
@@ -48,42 +48,41 @@ pub struct IngressSocket {
     pub uid: u32,
 }
 
-/// Bounds; the defaults suit a machine, tests shorten them.
+/// Limits and timeouts of the mesh. The defaults suit production; tests shorten them.
 #[derive(Debug, Clone)]
-pub struct Limits {
+pub struct MeshLimits {
     pub connections_per_port: usize,
-    /// Clients that send datagrams, on all ports and through other workers.
-    pub flows: usize,
-    /// Connections other workers may hold to us, idle ones included.
+    /// Maximum number of UDP flows, across all ports and including flows from other workers.
+    pub udp_flows: usize,
+    /// Maximum number of connections from other workers, including idle connections.
     pub mesh_connections: usize,
-    /// Connections that ingress may hold to tasks.
+    /// Maximum number of connections from ingress to tasks.
     pub ingress_connections: usize,
     pub backlog: u32,
-    /// For reaching a container; twice that for another worker, with the
-    /// handshake. More than the second after which the kernel repeats the
-    /// first packet of a connection, as one may be lost.
+    /// Timeout for connecting to a container. Connections to another worker get twice as long, including the handshake.
+    /// The value exceeds one second, so that the kernel can retransmit a lost SYN.
     pub connect_timeout: Duration,
-    /// For a handshake another worker began.
+    /// Timeout for the TLS handshake of an incoming connection from another worker.
     pub handshake_timeout: Duration,
-    /// How long the other worker may take to catch up and to reach its
+    /// Timeout for another worker's reply, which includes catching up with our snapshot and connecting to its
     /// container.
     pub reply_timeout: Duration,
-    /// All attempts for one client together.
+    /// Total time for all connection attempts for one client.
     pub dial_deadline: Duration,
-    /// How long a connection that has sent no request yet is kept, on the
-    /// side that accepted it; the side that opened it gives up earlier.
+    /// Time after which the accepting side closes a connection that has sent no request. The connecting side discards
+    /// it earlier.
     pub idle_timeout: Duration,
-    /// Ready connections kept per other worker.
+    /// Number of idle pooled connections to each other worker.
     pub idle_per_node: usize,
-    /// First pause after a failure; doubles up to eight times as much, for other
-    /// workers up to twice.
+    /// Initial back-off after a failure. It doubles up to eight times this value, or up to twice this value for
+    /// connections to other workers.
     pub backoff: Duration,
-    /// How often another worker is pinged.
-    pub ping_every: Duration,
-    /// After this long without a reply connections to a worker are cut.
+    /// Interval between pings to each other worker.
+    pub ping_interval: Duration,
+    /// Time without a reply after which all connections to a worker are aborted.
     pub peer_timeout: Duration,
-    /// How long to wait for our own snapshot when another worker is ahead.
-    pub catch_up: Duration,
+    /// Maximum time to wait for a newer snapshot when another worker is ahead of this worker.
+    pub catch_up_timeout: Duration,
 }
 
 impl MeshConfig {
@@ -92,21 +91,21 @@ impl MeshConfig {
             node_id: node_id.into(),
             publish_addr: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             mesh_addr,
-            containers: Containers::default(),
-            worker: None,
-            names_senders: false,
+            containers: ContainerDialer::default(),
+            worker_socket: None,
+            sends_peer_id: false,
             ingress: None,
-            limits: Limits::default(),
-            metrics: Registry::default(),
+            limits: MeshLimits::default(),
+            metrics: MetricsRegistry::default(),
         }
     }
 }
 
-impl Default for Limits {
+impl Default for MeshLimits {
     fn default() -> Self {
-        Limits {
+        MeshLimits {
             connections_per_port: 10_000,
-            flows: 65_536,
+            udp_flows: 65_536,
             mesh_connections: 20_000,
             ingress_connections: 50_000,
             backlog: 1024,
@@ -117,34 +116,34 @@ impl Default for Limits {
             idle_timeout: Duration::from_secs(300),
             idle_per_node: 3,
             backoff: Duration::from_millis(500),
-            ping_every: Duration::from_secs(1),
+            ping_interval: Duration::from_secs(1),
             peer_timeout: Duration::from_secs(5),
-            catch_up: Duration::from_millis(500),
+            catch_up_timeout: Duration::from_millis(500),
         }
     }
 }
 
-/// What the mesh does at the moment.
+/// The current state of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshStatus {
     /// Version of the snapshot in effect.
     pub version: u64,
-    /// By port number, ascending.
+    /// The published ports, in ascending order.
     pub ports: Vec<PortStatus>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortStatus {
-    pub published: Port,
+    pub published: ProtocolPort,
     pub service_name: String,
     pub backends: usize,
-    /// Why the port is not open, with the address; it is tried again.
+    /// The reason why the port is not open, including its address. The mesh keeps retrying.
     pub error: Option<String>,
 }
 
-/// Why the mesh did not start.
+/// A failure to start the mesh.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum MeshError {
     #[error("cannot listen for other workers on {addr}")]
     Bind {
         addr: SocketAddr,
@@ -153,13 +152,13 @@ pub enum Error {
     },
 }
 
-/// A port of this machine that a task needs and that cannot be opened.
+/// A failure to open a host port that a task needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error(
     "host port {port} cannot be opened on this node: {reason}; end what uses it, or publish another \
      port of the host"
 )]
 pub struct HostPortError {
-    pub port: Port,
+    pub port: ProtocolPort,
     pub reason: String,
 }

@@ -1,5 +1,5 @@
-//! What all parts of a running mesh share, and the guards that keep the counts
-//! in [`Table`] right whatever way a connection ends.
+//! Shared state of a running mesh, and the guards that keep the counts in [`BackendTable`] correct however a connection
+//! ends.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -16,131 +16,131 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::channel::Channel;
 use super::config::MeshConfig;
-use super::counters::Counters;
-use super::pool::Pools;
+use super::counters::MeshCounters;
+use super::pool::ConnectionPools;
 use super::socket;
-use super::table::{Table, Tokens, Via};
+use super::table::{BackendTable, ConnectionOrigin, ConnectionTokens};
 use super::tls::MeshTls;
+use super::udp_tunnel::UdpTunnel;
 
-pub(super) struct Core {
+pub(super) struct MeshCore {
     pub config: MeshConfig,
     pub tls: Arc<dyn MeshTls>,
-    pub pools: Pools,
-    pub counters: Counters,
+    pub pools: ConnectionPools,
+    pub counters: MeshCounters,
     pub stop: CancellationToken,
-    /// Nothing new is accepted any more; what is open goes on.
+    /// Cancelled when the mesh stops accepting connections. Established connections continue.
     pub closing: CancellationToken,
-    /// All that accepts, and all that was accepted, from its first moment on.
-    pub serving: TaskTracker,
-    /// Room for clients that send datagrams.
-    pub flows: Arc<Semaphore>,
-    pub channels: Channels,
-    /// All sockets that accept connections or receive datagrams.
-    taking: Mutex<Vec<Weak<Taking>>>,
-    /// They, and those to come, are shared with another process.
-    shares: AtomicBool,
-    /// Listening sockets of that process that no port here has needed yet.
-    lent: Mutex<Vec<net::TcpListener>>,
-    /// Version in effect, for requests that wait until it is reached.
+    /// Tracks all accept loops, and every connection from the moment that it is accepted.
+    pub tracker: TaskTracker,
+    /// Limits the number of UDP flows.
+    pub flow_permits: Arc<Semaphore>,
+    pub udp_tunnels: UdpTunnels,
+    /// All open TCP listeners and UDP server sockets.
+    sockets: Mutex<Vec<Weak<ServerSocket>>>,
+    /// Whether current and future sockets share their ports with another process (`SO_REUSEPORT`).
+    shares_ports: AtomicBool,
+    /// Listening sockets that the other process handed over and that no port has claimed yet.
+    inherited: Mutex<Vec<net::TcpListener>>,
+    /// The version of the applied snapshot. Requests that need a newer version wait on this channel.
     pub version: watch::Sender<u64>,
-    table: Mutex<Table>,
+    table: Mutex<BackendTable>,
     released: Notify,
 }
 
-impl Core {
+impl MeshCore {
     pub fn new(
         config: MeshConfig,
         tls: Arc<dyn MeshTls>,
-        lent: Option<Vec<net::TcpListener>>,
+        inherited: Option<Vec<net::TcpListener>>,
     ) -> Arc<Self> {
         let stop = CancellationToken::new();
-        Arc::new(Core {
-            table: Mutex::new(Table::new(config.limits.backoff, stop.clone())),
-            flows: Arc::new(Semaphore::new(config.limits.flows)),
-            channels: Channels::default(),
-            taking: Mutex::default(),
-            shares: AtomicBool::new(lent.is_some()),
-            lent: Mutex::new(lent.unwrap_or_default()),
-            counters: Counters::register(&config.metrics),
+        Arc::new(MeshCore {
+            table: Mutex::new(BackendTable::new(config.limits.backoff, stop.clone())),
+            flow_permits: Arc::new(Semaphore::new(config.limits.udp_flows)),
+            udp_tunnels: UdpTunnels::default(),
+            sockets: Mutex::default(),
+            shares_ports: AtomicBool::new(inherited.is_some()),
+            inherited: Mutex::new(inherited.unwrap_or_default()),
+            counters: MeshCounters::register(&config.metrics),
             config,
             tls,
-            pools: Pools::default(),
+            pools: ConnectionPools::default(),
             closing: stop.child_token(),
             stop,
-            serving: TaskTracker::new(),
+            tracker: TaskTracker::new(),
             version: watch::Sender::new(0),
             released: Notify::new(),
         })
     }
 
-    pub fn shares(&self) -> bool {
-        self.shares.load(Ordering::Relaxed)
+    pub fn shares_ports(&self) -> bool {
+        self.shares_ports.load(Ordering::Relaxed)
     }
 
-    /// Lets another process open the same ports, or no more.
-    pub fn share(&self, shares: bool) -> io::Result<()> {
-        self.shares.store(shares, Ordering::Relaxed);
-        if !shares {
-            // Clients would wait there for nobody.
-            lock(&self.lent).clear();
+    /// Allows or forbids another process to bind the same ports.
+    pub fn set_port_sharing(&self, shares_ports: bool) -> io::Result<()> {
+        self.shares_ports.store(shares_ports, Ordering::Relaxed);
+        if !shares_ports {
+            // Close the unclaimed sockets, or clients would wait forever in their accept queues.
+            lock(&self.inherited).clear();
         }
-        let open: Vec<_> = lock(&self.taking).iter().filter_map(Weak::upgrade).collect();
-        open.iter().try_for_each(|socket| SockRef::from(&socket.as_fd()).set_reuse_port(shares))
+        let open: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
+        open.iter()
+            .try_for_each(|socket| SockRef::from(&socket.as_fd()).set_reuse_port(shares_ports))
     }
 
-    /// Opens a port. If the process that shares it has lent its socket, no client that connects meanwhile is lost.
+    /// Opens a TCP port. An inherited socket is preferred, so that no client is lost during the handover.
     pub fn listen(&self, addr: SocketAddr) -> io::Result<TcpListener> {
-        let mut lent = lock(&self.lent);
-        match lent.iter().position(|listener| socket::is_at(listener, addr)) {
-            Some(place) => TcpListener::from_std(lent.swap_remove(place)),
-            None => socket::listen(addr, self.config.limits.backlog, self.shares()),
+        let mut inherited = lock(&self.inherited);
+        match inherited.iter().position(|listener| socket::is_bound_to(listener, addr)) {
+            Some(index) => TcpListener::from_std(inherited.swap_remove(index)),
+            None => socket::listen(addr, self.config.limits.backlog, self.shares_ports()),
         }
     }
 
-    /// Listening sockets, by address, beginning behind `after`.
-    pub fn listening(
+    /// Returns up to `max` listening sockets, ordered by address and starting after `after`.
+    pub fn listening_sockets(
         &self,
         after: Option<SocketAddr>,
         max: usize,
     ) -> io::Result<Vec<net::TcpListener>> {
-        let open: Vec<_> = lock(&self.taking).iter().filter_map(Weak::upgrade).collect();
-        let mut found = BTreeMap::new();
-        for taking in &open {
-            let fd = taking.as_fd();
+        let open: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
+        let mut by_address = BTreeMap::new();
+        for entry in &open {
+            let fd = entry.as_fd();
             let socket = SockRef::from(&fd);
             if socket.is_listener()? {
-                found.insert(socket.local_addr()?.as_socket(), fd);
+                by_address.insert(socket.local_addr()?.as_socket(), fd);
             }
         }
-        let wanted = found.into_iter().filter(|(addr, _)| *addr > after).take(max);
-        wanted.map(|(_, fd)| Ok(fd.try_clone_to_owned()?.into())).collect()
+        let page = by_address.into_iter().filter(|(addr, _)| *addr > after).take(max);
+        page.map(|(_, fd)| Ok(fd.try_clone_to_owned()?.into())).collect()
     }
 
-    /// Remembers a socket for as long as it is open.
-    pub fn takes(&self, socket: &Arc<impl AsFd + Send + Sync + 'static>) {
-        let mut taking = lock(&self.taking);
-        taking.retain(|socket| socket.strong_count() > 0);
-        let socket: Arc<Taking> = socket.clone();
-        taking.push(Arc::downgrade(&socket));
+    /// Tracks a server socket for as long as it is open.
+    pub fn register_socket(&self, socket: &Arc<impl AsFd + Send + Sync + 'static>) {
+        let mut sockets = lock(&self.sockets);
+        sockets.retain(|socket| socket.strong_count() > 0);
+        let socket: Arc<ServerSocket> = socket.clone();
+        sockets.push(Arc::downgrade(&socket));
     }
 
-    /// Waits a little until this worker is as far as another one that chose a task.
+    /// Waits briefly until this worker has applied the snapshot version from which another worker chose a task.
     pub async fn catch_up(&self, version: u64) {
-        let mut own = self.version.subscribe();
-        let reached = own.wait_for(|own| *own >= version);
-        let _ = timeout(self.config.limits.catch_up, reached).await;
+        let mut current = self.version.subscribe();
+        let reached = current.wait_for(|current| *current >= version);
+        let _ = timeout(self.config.limits.catch_up_timeout, reached).await;
     }
 
-    /// Held for moments only, never over an await.
-    pub fn table(&self) -> MutexGuard<'_, Table> {
+    /// Locks the table. Hold the lock only briefly, and never across an await.
+    pub fn table(&self) -> MutexGuard<'_, BackendTable> {
         lock(&self.table)
     }
 
-    /// Waits until `condition` holds; it is checked whenever a connection or
-    /// an attempt ended.
-    pub async fn until(&self, condition: impl Fn(&Table) -> bool) {
+    /// Waits until `condition` holds. The condition is checked whenever a connection or an attempt ends.
+    pub async fn wait_until(&self, condition: impl Fn(&BackendTable) -> bool) {
         loop {
             let released = self.released.notified();
             tokio::pin!(released);
@@ -152,92 +152,95 @@ impl Core {
         }
     }
 
-    pub fn begin(
+    pub fn begin_dial(
         self: &Arc<Self>,
-        via: Via,
+        origin: ConnectionOrigin,
         task_id: &str,
         remote: Option<&str>,
-    ) -> Option<Attempt> {
-        let tokens = self.table().begin(via, task_id, remote)?;
-        Some(Attempt {
+    ) -> Option<DialAttempt> {
+        let tokens = self.table().begin_dial(origin, task_id, remote)?;
+        Some(DialAttempt {
             tokens,
-            via,
-            counted: Counted {
+            origin,
+            guard: CountGuard {
                 core: self.clone(),
                 task_id: task_id.to_owned(),
                 remote: remote.map(str::to_owned),
-                stage: Stage::Dialing,
+                stage: ConnectionStage::Dialing,
                 has_requests: AtomicBool::new(false),
             },
         })
     }
 
-    /// A connection from a port of this machine to a task here, and that task's address.
-    pub fn begin_host(self: &Arc<Self>, task_id: &str) -> Option<(Ipv4Addr, Open)> {
-        let (ip, cut) = self.table().begin_host(task_id)?;
-        let counted = Counted {
+    /// Counts a connection from a host port to a local task. Returns the task's address and the connection's guard.
+    pub fn begin_host_connection(
+        self: &Arc<Self>,
+        task_id: &str,
+    ) -> Option<(Ipv4Addr, OpenConnection)> {
+        let (ip, abort) = self.table().begin_host_connection(task_id)?;
+        let guard = CountGuard {
             core: self.clone(),
             task_id: task_id.to_owned(),
             remote: None,
-            stage: Stage::Host,
+            stage: ConnectionStage::HostPort,
             has_requests: AtomicBool::new(false),
         };
-        Some((ip, Open { cut, leaves: CancellationToken::new(), counted }))
+        Some((ip, OpenConnection { abort, withdrawn: CancellationToken::new(), guard }))
     }
 }
 
-type Taking = dyn AsFd + Send + Sync;
+type ServerSocket = dyn AsFd + Send + Sync;
 
-/// Connections to other workers that carry datagrams, by node.
-pub(super) type Channels = Mutex<HashMap<String, Arc<Channel>>>;
+/// The UDP tunnels to other workers, by node id.
+pub(super) type UdpTunnels = Mutex<HashMap<String, Arc<UdpTunnel>>>;
 
-/// A counted attempt to reach a task.
-pub(super) struct Attempt {
-    pub tokens: Tokens,
-    via: Via,
-    counted: Counted,
+/// A connection attempt to a task, which is counted in the table until it is dropped.
+pub(super) struct DialAttempt {
+    pub tokens: ConnectionTokens,
+    origin: ConnectionOrigin,
+    guard: CountGuard,
 }
 
-/// A counted connection to a task.
-pub(super) struct Open {
-    pub cut: CancellationToken,
-    /// The task accepts nothing new any more.
-    leaves: CancellationToken,
-    counted: Counted,
+/// An established connection to a task, which is counted in the table until it is dropped.
+pub(super) struct OpenConnection {
+    pub abort: CancellationToken,
+    /// Cancelled when the task is removed from the endpoints.
+    withdrawn: CancellationToken,
+    guard: CountGuard,
 }
 
-impl Open {
-    /// Resolves when the task accepts nothing new any more, or is gone.
-    pub async fn left(&self) {
+impl OpenConnection {
+    /// Waits until the task is removed from the endpoints or the connection is aborted.
+    pub async fn wait_withdrawn(&self) {
         tokio::select! {
-            () = self.cut.cancelled() => {}
-            () = self.leaves.cancelled() => {}
+            () = self.abort.cancelled() => {}
+            () = self.withdrawn.cancelled() => {}
         }
     }
 
-    /// The container has closed it without replying to the last bytes.
+    /// Records that the container closed the connection without replying to the client's last bytes.
     pub fn count_unanswered(&self) {
-        self.counted.core.table().count_unanswered(&self.counted.task_id);
+        self.guard.core.table().count_unanswered(&self.guard.task_id);
     }
 
-    /// The client has closed its sending side. If that is ingress, no request is under way any more, however long
-    /// the container keeps its own side open.
+    /// Records that the client has closed its sending side. If the client is ingress, no request is in flight any more,
+    /// however long the container keeps its own side open.
     pub fn end_requests(&self) {
-        self.counted.end_requests();
+        self.guard.end_requests();
     }
 }
 
-/// One unit in the table's counts, given back on drop.
-struct Counted {
-    core: Arc<Core>,
+/// Holds one unit of the table's connection counts, and releases it on drop.
+struct CountGuard {
+    core: Arc<MeshCore>,
     task_id: String,
     remote: Option<String>,
-    stage: Stage,
-    /// It is also counted among the connections of ingress.
+    stage: ConnectionStage,
+    /// Whether the connection is also counted as an ingress connection with requests in flight.
     has_requests: AtomicBool,
 }
 
-impl Counted {
+impl CountGuard {
     fn end_requests(&self) {
         if self.has_requests.swap(false, Ordering::Relaxed) {
             self.core.table().end_requests(&self.task_id);
@@ -247,38 +250,38 @@ impl Counted {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum ConnectionStage {
     Dialing,
     Open,
-    /// From a port of this machine, from its first moment on.
-    Host,
+    /// A connection from a host port, which has this stage both while dialing and while open.
+    HostPort,
 }
 
-impl Attempt {
-    /// The connection may be used from here on; `None` when the task was
-    /// removed while it was being made.
-    pub fn promote(mut self) -> Option<Open> {
-        let counted = &mut self.counted;
-        let promoted = counted.core.table().promote(self.via, &counted.task_id);
+impl DialAttempt {
+    /// Turns the attempt into an established connection. Returns `None` if the task was removed while dialing.
+    pub fn promote(mut self) -> Option<OpenConnection> {
+        let guard = &mut self.guard;
+        let promoted = guard.core.table().promote(self.origin, &guard.task_id);
         if promoted {
-            counted.stage = Stage::Open;
-            counted.has_requests = AtomicBool::new(matches!(self.via, Via::Ingress(_)));
+            guard.stage = ConnectionStage::Open;
+            guard.has_requests =
+                AtomicBool::new(matches!(self.origin, ConnectionOrigin::Ingress(_)));
         }
-        counted.core.released.notify_waiters();
-        let Tokens { stop_dialing: leaves, cut } = self.tokens;
-        promoted.then_some(Open { cut, leaves, counted: self.counted })
+        guard.core.released.notify_waiters();
+        let ConnectionTokens { stop_dialing: withdrawn, abort: cut } = self.tokens;
+        promoted.then_some(OpenConnection { abort: cut, withdrawn, guard: self.guard })
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.end_requests();
         let mut table = self.core.table();
         let remote = self.remote.as_deref();
         match self.stage {
-            Stage::Open => table.end_open(&self.task_id, remote),
-            Stage::Dialing => table.end_dial(&self.task_id, remote),
-            Stage::Host => table.end_host(&self.task_id),
+            ConnectionStage::Open => table.end_open(&self.task_id, remote),
+            ConnectionStage::Dialing => table.end_dial(&self.task_id, remote),
+            ConnectionStage::HostPort => table.end_host_connection(&self.task_id),
         }
         drop(table);
         self.core.released.notify_waiters();

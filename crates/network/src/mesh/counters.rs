@@ -1,12 +1,12 @@
-//! The mesh's series in the registry of metrics; [`crate::metrics`] describes each.
+//! The mesh's counters in the metrics registry; [`crate::metrics`] describes each of them.
 
-use cluster_daemon::metrics::{Counter, Registry};
+use cluster_daemon::metrics::{Counter, MetricsRegistry};
 
 use crate::metrics;
 
 /// Running totals since the mesh started.
 #[derive(Debug)]
-pub struct Counters {
+pub struct MeshCounters {
     pub accepted: Counter,
     pub connected: Counter,
     pub retries: Counter,
@@ -24,8 +24,8 @@ pub struct Counters {
     pub bytes_out: Counter,
 }
 
-impl Counters {
-    pub(super) fn register(registry: &Registry) -> Self {
+impl MeshCounters {
+    pub(super) fn register(registry: &MetricsRegistry) -> Self {
         Self {
             accepted: registry.counter(metrics::ACCEPTED, &[]),
             connected: registry.counter(metrics::ESTABLISHED, &[]),

@@ -1,7 +1,7 @@
-//! Finding a backend that accepts a connection, for one client.
+//! Selects a backend for a client and connects to it.
 //!
-//! No byte of the client is sent before a backend has accepted, so trying the
-//! next one is always safe.
+//! No client data is sent before a backend has accepted the connection, so retrying with another backend is always
+//! safe.
 
 use std::collections::HashSet;
 use std::io;
@@ -14,91 +14,100 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant as Deadline, sleep, sleep_until, timeout};
 
-use super::caller::Caller;
-use super::channel::{Channel, Flow};
-use super::core::{Core, Open};
+use super::client_info::ClientInfo;
+use super::core::{MeshCore, OpenConnection};
 use super::endpoints::Backend;
-use super::pool::Ready;
-use super::ports::{Port, Protocol};
-use super::preamble::{CHANNEL, DATAGRAMS, LEN, Preamble, ROUTED, Status, TELLS_CALLER};
-use super::table::{Suspect, Via};
+use super::pool::WorkerConnection;
+use super::ports::{PortProtocol, ProtocolPort};
+use super::preamble::{
+    FORMAT_ROUTED, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, PREAMBLE_LEN, Preamble, ReplyStatus,
+    UDP_TUNNEL_REQUEST,
+};
+use super::table::{ConnectionOrigin, OutlierId};
 use super::tls::BoxStream;
-use super::{datagrams, pool};
+use super::udp_tunnel::{TunnelFlow, UdpTunnel};
+use super::{pool, udp};
 
-/// The way to a backend.
-pub(super) enum Leg {
-    Stream(StreamLeg),
-    Datagrams(DatagramLeg),
+/// A connection to a backend, either directly or through its worker.
+pub(super) enum UpstreamConnection {
+    Tcp(TcpUpstream),
+    Udp(UdpUpstream),
 }
 
-pub(super) enum StreamLeg {
+pub(super) enum TcpUpstream {
     Container(TcpStream),
     Worker(BoxStream),
 }
 
-pub(super) enum DatagramLeg {
+pub(super) enum UdpUpstream {
     Container(UdpSocket),
-    Worker(Flow),
+    Worker(TunnelFlow),
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
-    #[error("the worker does not answer")]
+enum DialError {
+    #[error("the worker does not respond")]
     Node(#[source] io::Error),
-    #[error("the worker answered {0:?}")]
-    Refused(Status),
+    #[error("the worker responded with {0:?}")]
+    Refused(ReplyStatus),
     #[error("the container does not accept connections")]
     Container(#[source] io::Error),
     #[error("the container has no address here yet")]
     NotStarted,
     #[error("the worker is of an older release, which does not carry datagrams")]
-    Older,
+    UdpUnsupported,
 }
 
-impl Failure {
-    /// Whether it may be over in a moment: a worker that restarts closes connections, does not respond, or does not
-    /// know its tasks yet. A container that does not listen has refused by itself.
-    fn passes(&self) -> bool {
+impl DialError {
+    /// Returns whether a retry may succeed soon. A restarting worker closes connections, does not respond, or does not
+    /// know its tasks yet. A refusal by the container itself is final.
+    fn is_transient(&self) -> bool {
         match self {
-            Failure::Node(_) | Failure::Refused(Status::NotHere) | Failure::NotStarted => true,
-            Failure::Container(error) => !has_refused(error),
-            Failure::Refused(_) | Failure::Older => false,
+            DialError::Node(_)
+            | DialError::Refused(ReplyStatus::Unavailable)
+            | DialError::NotStarted => true,
+            DialError::Container(error) => !is_refused(error),
+            DialError::Refused(_) | DialError::UdpUnsupported => false,
         }
     }
 }
 
 /// The result of trying all backends once.
-enum Asked {
-    Found(Leg, Open),
-    /// There is none, or none of them will accept the client.
+enum DialOutcome {
+    Connected(UpstreamConnection, OpenConnection),
+    /// There are no backends, or all of them refused the client.
     Refused,
-    /// At least one could not be reached just now.
-    Missed,
+    /// At least one backend was temporarily unreachable.
+    TransientFailure,
 }
 
-/// A backend for one client; none only if all backends refuse it, or the deadline passes. Datagrams are not kept for so
-/// long: their sender repeats them.
-pub(super) async fn find(core: &Arc<Core>, port: Port, client: SocketAddr) -> Option<(Leg, Open)> {
+/// Connects a client to a backend, with retries. Returns `None` if all backends refuse or the deadline passes. UDP
+/// flows are not retried, because their sender retransmits.
+pub(super) async fn connect_any(
+    core: &Arc<MeshCore>,
+    port: ProtocolPort,
+    client: SocketAddr,
+) -> Option<(UpstreamConnection, OpenConnection)> {
     let limits = &core.config.limits;
     let deadline = Deadline::now() + limits.dial_deadline;
-    let mut pause = limits.backoff / 8;
+    let mut delay = limits.backoff / 8;
     loop {
-        match ask_each(core, port, client, deadline).await {
-            Asked::Found(leg, open) => return Some((leg, open)),
-            Asked::Refused => return None,
-            Asked::Missed if port.protocol == Protocol::Udp => return None,
-            Asked::Missed => {}
+        match try_backends(core, port, client, deadline).await {
+            DialOutcome::Connected(upstream, connection) => return Some((upstream, connection)),
+            DialOutcome::Refused => return None,
+            DialOutcome::TransientFailure if port.protocol == PortProtocol::Udp => return None,
+            DialOutcome::TransientFailure => {}
         }
         loop {
-            // Clients that wait for the same worker do not all come back at once.
-            let until = Deadline::now() + pause.mul_f64(rand::random_range(0.75..1.25));
-            if until >= deadline {
+            // Add jitter, so that clients that wait for the same worker do not all retry at once.
+            let retry_at = Deadline::now() + delay.mul_f64(rand::random_range(0.75..1.25));
+            if retry_at >= deadline {
                 return None;
             }
-            sleep_until(until).await;
-            pause = (pause * 2).min(limits.backoff);
-            // Whether a worker is back is for the keeper of its connections to find out, not for each client.
-            if core.table().may_answer(port, Instant::now()) {
+            sleep_until(retry_at).await;
+            delay = (delay * 2).min(limits.backoff);
+            // The pool's maintenance task detects when a worker recovers; clients do not probe it.
+            if core.table().should_retry(port, Instant::now()) {
                 break;
             }
         }
@@ -106,123 +115,139 @@ pub(super) async fn find(core: &Arc<Core>, port: Port, client: SocketAddr) -> Op
     }
 }
 
-/// Tries the backends of `port` in turn, each once at most.
-async fn ask_each(core: &Arc<Core>, port: Port, client: SocketAddr, deadline: Deadline) -> Asked {
+/// Tries the backends of `port` in round-robin order, each at most once.
+async fn try_backends(
+    core: &Arc<MeshCore>,
+    port: ProtocolPort,
+    client: SocketAddr,
+    deadline: Deadline,
+) -> DialOutcome {
     let (start, source) = {
         let mut table = core.table();
-        (table.take_turn(port, Instant::now()), table.source_of(port))
+        (table.advance_cursor(port, Instant::now()), table.source_mode(port))
     };
-    let caller = Caller::new(client, source);
+    let client_info = ClientInfo::new(client, source);
     let mut tried = HashSet::new();
-    let mut without = Asked::Refused;
+    let mut outcome = DialOutcome::Refused;
     loop {
-        let next = core.table().next(port, start, &tried, Instant::now());
-        let Some(backend) = next else { return without };
+        let next = core.table().next_backend(port, start, &tried, Instant::now());
+        let Some(backend) = next else { return outcome };
         if !tried.is_empty() {
             core.counters.retries.add(1);
         }
         tried.insert(backend.task_id.clone());
         let remote = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
-        let Some(attempt) = core.begin(Via::Published(port), &backend.task_id, remote) else {
-            // It has just left, or this worker starts and does not know its containers yet.
-            without = Asked::Missed;
+        let Some(attempt) =
+            core.begin_dial(ConnectionOrigin::Published(port), &backend.task_id, remote)
+        else {
+            // The task was just removed, or this worker is starting and does not know its containers yet.
+            outcome = DialOutcome::TransientFailure;
             continue;
         };
-        let reaching = async {
+        let dial = async {
             match (port.protocol, remote) {
-                (Protocol::Tcp, Some(_)) => worker(core, &backend, Some(&caller))
+                (PortProtocol::Tcp, Some(_)) => connect_remote(core, &backend, Some(&client_info))
                     .await
-                    .map(StreamLeg::Worker)
-                    .map(Leg::Stream),
-                (Protocol::Udp, Some(_)) => {
-                    let flow = channel(core, &backend, &caller).await?;
-                    Ok(Leg::Datagrams(DatagramLeg::Worker(flow)))
+                    .map(TcpUpstream::Worker)
+                    .map(UpstreamConnection::Tcp),
+                (PortProtocol::Udp, Some(_)) => {
+                    let flow = open_tunnel_flow(core, &backend, &client_info).await?;
+                    Ok(UpstreamConnection::Udp(UdpUpstream::Worker(flow)))
                 }
-                (protocol, None) => here(core, &backend, protocol, &caller).await,
+                (protocol, None) => connect_local(core, &backend, protocol, &client_info).await,
             }
         };
         let result = tokio::select! {
             biased;
             () = attempt.tokens.stop_dialing.cancelled() => continue,
-            () = sleep_until(deadline) => return Asked::Refused,
-            result = reaching => result,
+            () = sleep_until(deadline) => return DialOutcome::Refused,
+            result = dial => result,
         };
         match result {
-            Ok(leg) => {
-                if let Some(open) = attempt.promote() {
-                    let task = Suspect::Task(backend.task_id.clone());
-                    core.table().trust(&task);
-                    return Asked::Found(leg, open);
+            Ok(upstream) => {
+                if let Some(connection) = attempt.promote() {
+                    let task = OutlierId::Task(backend.task_id.clone());
+                    core.table().clear_outlier(&task);
+                    return DialOutcome::Connected(upstream, connection);
                 }
             }
             Err(failure) => {
-                blame(core, &backend, &failure);
-                if failure.passes() {
-                    without = Asked::Missed;
+                record_dial_failure(core, &backend, &failure);
+                if failure.is_transient() {
+                    outcome = DialOutcome::TransientFailure;
                 }
             }
         }
     }
 }
 
-/// The one task that ingress has chosen. It has others to try, so a node that is known to be silent is not waited for.
-pub(super) async fn routed(
-    core: &Arc<Core>,
+/// Connects to the task that ingress selected. Fails immediately if the task's node is known to be unresponsive,
+/// because ingress can try other tasks.
+pub(super) async fn connect_routed(
+    core: &Arc<MeshCore>,
     task_id: &str,
     port: u16,
-) -> Result<(StreamLeg, Open), Status> {
-    let backend = core.table().routed(task_id, port).cloned().ok_or(Status::NotHere)?;
+) -> Result<(TcpUpstream, OpenConnection), ReplyStatus> {
+    let backend =
+        core.table().routed_backend(task_id, port).cloned().ok_or(ReplyStatus::Unavailable)?;
     let remote = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
-    if remote.is_some_and(|node| core.table().is_silent(node, Instant::now())) {
-        return Err(Status::NotHere);
+    if remote.is_some_and(|node| core.table().is_unresponsive(node, Instant::now())) {
+        return Err(ReplyStatus::Unavailable);
     }
-    let attempt = core.begin(Via::Ingress(port), task_id, remote).ok_or(Status::NotHere)?;
-    let reaching = async {
+    let attempt = core
+        .begin_dial(ConnectionOrigin::Ingress(port), task_id, remote)
+        .ok_or(ReplyStatus::Unavailable)?;
+    let dial = async {
         if remote.is_none() {
-            let to = core.table().local_addr(task_id, port).ok_or(Failure::NotStarted)?;
-            let connected = container(core, to, &Caller::NODE).await;
-            return connected.map(StreamLeg::Container).map_err(Failure::Container);
+            let to = core.table().local_addr(task_id, port).ok_or(DialError::NotStarted)?;
+            let connected = connect_container(core, to, &ClientInfo::NODE).await;
+            return connected.map(TcpUpstream::Container).map_err(DialError::Container);
         }
-        let reached = match worker(core, &backend, None).await {
-            // A process that is being replaced closes what it has just accepted; its successor listens already.
-            Err(Failure::Node(error)) if error.kind() != io::ErrorKind::TimedOut => {
+        let result = match connect_remote(core, &backend, None).await {
+            // A process that is being replaced closes newly accepted connections, but its successor is already
+            // listening.
+            Err(DialError::Node(error)) if error.kind() != io::ErrorKind::TimedOut => {
                 core.counters.retries.add(1);
-                worker(core, &backend, None).await
+                connect_remote(core, &backend, None).await
             }
-            reached => reached,
+            result => result,
         };
-        reached.map(StreamLeg::Worker)
+        result.map(TcpUpstream::Worker)
     };
-    let reached = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = attempt.tokens.stop_dialing.cancelled() => return Err(Status::NotHere),
-        () = attempt.tokens.cut.cancelled() => return Err(Status::NotHere),
-        reached = reaching => reached,
+        () = attempt.tokens.stop_dialing.cancelled() => return Err(ReplyStatus::Unavailable),
+        () = attempt.tokens.abort.cancelled() => return Err(ReplyStatus::Unavailable),
+        result = dial => result,
     };
-    match reached {
-        Ok(leg) => Ok((leg, attempt.promote().ok_or(Status::NotHere)?)),
+    match result {
+        Ok(upstream) => Ok((upstream, attempt.promote().ok_or(ReplyStatus::Unavailable)?)),
         Err(failure) => {
-            blame(core, &backend, &failure);
-            Err(if failure.passes() { Status::NotHere } else { Status::Unreachable })
+            record_dial_failure(core, &backend, &failure);
+            Err(if failure.is_transient() {
+                ReplyStatus::Unavailable
+            } else {
+                ReplyStatus::Refused
+            })
         }
     }
 }
 
-/// Connects to a container of this machine, and sends the PROXY header if the port has one.
-pub(super) async fn container(
-    core: &Core,
+/// Connects to a local container, and sends the PROXY header if the port uses one.
+pub(super) async fn connect_container(
+    core: &MeshCore,
     to: SocketAddr,
-    caller: &Caller,
+    client_info: &ClientInfo,
 ) -> io::Result<TcpStream> {
     let dial = async {
         let mut stream = loop {
-            match core.config.containers.connect_from(caller.source_address(), to).await {
-                // That is no refusal: the rules of the router are just being loaded.
-                Err(error) if has_no_way(&error) => sleep(NO_WAY_PAUSE).await,
+            match core.config.containers.connect_from(client_info.source_address(), to).await {
+                // This error is transient: the router's rules are still being loaded.
+                Err(error) if is_unroutable(&error) => sleep(NO_ROUTE_RETRY_DELAY).await,
                 connected => break connected?,
             }
         };
-        if let Some(header) = caller.header(to) {
+        if let Some(header) = client_info.proxy_header(to) {
             stream.write_all(&header).await?;
         }
         Ok(stream)
@@ -230,130 +255,138 @@ pub(super) async fn container(
     timeout(core.config.limits.connect_timeout, dial).await?
 }
 
-/// Whether the container itself refused: then another attempt does not help.
-pub(super) fn has_refused(error: &io::Error) -> bool {
+/// Returns whether the container itself refused the connection, in which case a retry does not help.
+pub(super) fn is_refused(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionRefused | ConnectionReset)
 }
 
-fn has_no_way(error: &io::Error) -> bool {
+fn is_unroutable(error: &io::Error) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
     matches!(error.kind(), HostUnreachable | NetworkUnreachable)
 }
 
-const NO_WAY_PAUSE: Duration = Duration::from_millis(20);
+const NO_ROUTE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-async fn here(
-    core: &Core,
+async fn connect_local(
+    core: &MeshCore,
     backend: &Backend,
-    protocol: Protocol,
-    caller: &Caller,
-) -> Result<Leg, Failure> {
+    protocol: PortProtocol,
+    client_info: &ClientInfo,
+) -> Result<UpstreamConnection, DialError> {
     let ip = core.table().local_ip(&backend.task_id);
-    let to = SocketAddr::from((ip.ok_or(Failure::NotStarted)?, backend.target_port));
-    let reached = match protocol {
-        Protocol::Tcp => {
-            container(core, to, caller).await.map(StreamLeg::Container).map(Leg::Stream)
-        }
-        Protocol::Udp => {
-            let socket = datagrams::socket(core, to, caller).await;
-            socket.map(DatagramLeg::Container).map(Leg::Datagrams)
+    let to = SocketAddr::from((ip.ok_or(DialError::NotStarted)?, backend.target_port));
+    let result = match protocol {
+        PortProtocol::Tcp => connect_container(core, to, client_info)
+            .await
+            .map(TcpUpstream::Container)
+            .map(UpstreamConnection::Tcp),
+        PortProtocol::Udp => {
+            let socket = udp::connect_container(core, to, client_info).await;
+            socket.map(UdpUpstream::Container).map(UpstreamConnection::Udp)
         }
     };
-    reached.map_err(Failure::Container)
+    result.map_err(DialError::Container)
 }
 
-/// Without a caller it is for ingress.
-async fn worker(
-    core: &Core,
+/// Connects to a backend through its worker. `client_info` is `None` for ingress connections.
+async fn connect_remote(
+    core: &MeshCore,
     backend: &Backend,
-    caller: Option<&Caller>,
-) -> Result<BoxStream, Failure> {
-    if let Some(ready) = core.pools.take(&backend.node_id) {
+    client_info: Option<&ClientInfo>,
+) -> Result<BoxStream, DialError> {
+    if let Some(pooled) = core.pools.take(&backend.node_id) {
         core.counters.pool_hits.add(1);
-        match request(core, backend, ready, caller).await {
-            // It may have died of old age or with the worker's last process,
-            // which says nothing about the worker now.
-            Err(Failure::Node(error)) if error.kind() != io::ErrorKind::TimedOut => {
-                tracing::debug!(node_id = backend.node_id, %error, "ready connection was stale");
+        match request_connection(core, backend, pooled, client_info).await {
+            // The pooled connection may have expired or belonged to the worker's previous process, so this error does
+            // not mean that the worker is down.
+            Err(DialError::Node(error)) if error.kind() != io::ErrorKind::TimedOut => {
+                tracing::debug!(node_id = backend.node_id, %error, "pooled connection was stale");
             }
             result => return result,
         }
     }
     core.counters.pool_misses.add(1);
-    let ready = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-    request(core, backend, ready.map_err(Failure::Node)?, caller).await
+    let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
+    request_connection(core, backend, pooled.map_err(DialError::Node)?, client_info).await
 }
 
-async fn request(
-    core: &Core,
+async fn request_connection(
+    core: &MeshCore,
     backend: &Backend,
-    ready: Ready,
-    caller: Option<&Caller>,
-) -> Result<BoxStream, Failure> {
-    let Ready { mut stream, newest } = ready;
-    // An older worker lets ingress through only where the port is published, too.
-    let is_routed = caller.is_none() && newest >= ROUTED;
-    let caller = caller.copied().filter(|_| newest >= TELLS_CALLER);
-    let bytes = preamble(core, backend, caller, is_routed)?;
-    let answer = pool::exchange(core, &mut stream, &bytes).await;
-    match Status::decode(answer.map_err(Failure::Node)?) {
-        Some(Status::Connected) => Ok(stream),
-        Some(status) => Err(Failure::Refused(status)),
-        None => Err(Failure::Node(io::ErrorKind::InvalidData.into())),
+    pooled: WorkerConnection,
+    client_info: Option<&ClientInfo>,
+) -> Result<BoxStream, DialError> {
+    let WorkerConnection { mut stream, max_format: newest } = pooled;
+    // An older worker accepts ingress connections only if the port is also published.
+    let is_routed = client_info.is_none() && newest >= FORMAT_ROUTED;
+    let client_info = client_info.copied().filter(|_| newest >= FORMAT_WITH_CLIENT);
+    let bytes = encode_preamble(core, backend, client_info, is_routed)?;
+    let response = pool::exchange(core, &mut stream, &bytes).await;
+    match ReplyStatus::decode(response.map_err(DialError::Node)?) {
+        Some(ReplyStatus::Connected) => Ok(stream),
+        Some(status) => Err(DialError::Refused(status)),
+        None => Err(DialError::Node(io::ErrorKind::InvalidData.into())),
     }
 }
 
-fn preamble(
-    core: &Core,
+fn encode_preamble(
+    core: &MeshCore,
     backend: &Backend,
-    caller: Option<Caller>,
+    client_info: Option<ClientInfo>,
     is_routed: bool,
-) -> Result<[u8; LEN], Failure> {
+) -> Result<[u8; PREAMBLE_LEN], DialError> {
     let preamble = Preamble {
         task_id: backend.task_id.clone(),
         target_port: backend.target_port,
         version: *core.version.borrow(),
-        caller,
+        client_info,
         is_routed,
     };
-    preamble.encode().ok_or(Failure::NotStarted)
+    preamble.encode().ok_or(DialError::NotStarted)
 }
 
-/// A place on the connection that carries datagrams to the backend's worker.
-async fn channel(core: &Core, backend: &Backend, caller: &Caller) -> Result<Flow, Failure> {
-    let known = lock(&core.channels).get(&backend.node_id).cloned();
-    let channel = match known.filter(|channel| channel.is_open()) {
-        Some(channel) => channel,
+/// Opens a flow on the UDP tunnel to the backend's worker, and creates the tunnel if necessary.
+async fn open_tunnel_flow(
+    core: &MeshCore,
+    backend: &Backend,
+    client_info: &ClientInfo,
+) -> Result<TunnelFlow, DialError> {
+    let existing = lock(&core.udp_tunnels).get(&backend.node_id).cloned();
+    let tunnel = match existing.filter(|tunnel| tunnel.is_open()) {
+        Some(tunnel) => tunnel,
         None => {
-            let ready = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-            let Ready { mut stream, newest } = ready.map_err(Failure::Node)?;
-            if newest < CHANNEL {
-                return Err(Failure::Older);
+            let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
+            let WorkerConnection { mut stream, max_format: newest } =
+                pooled.map_err(DialError::Node)?;
+            if newest < FORMAT_UDP_TUNNEL {
+                return Err(DialError::UdpUnsupported);
             }
-            pool::exchange(core, &mut stream, &DATAGRAMS).await.map_err(Failure::Node)?;
-            let channel = Channel::over(core, stream);
-            lock(&core.channels).insert(backend.node_id.clone(), channel.clone());
-            channel
+            pool::exchange(core, &mut stream, &UDP_TUNNEL_REQUEST)
+                .await
+                .map_err(DialError::Node)?;
+            let tunnel = UdpTunnel::spawn(core, stream);
+            lock(&core.udp_tunnels).insert(backend.node_id.clone(), tunnel.clone());
+            tunnel
         }
     };
-    let preamble = preamble(core, backend, Some(*caller), false)?;
-    channel.begin(preamble).map_err(Failure::Node)
+    let preamble = encode_preamble(core, backend, Some(*client_info), false)?;
+    tunnel.open_flow(preamble).map_err(DialError::Node)
 }
 
-fn blame(core: &Core, backend: &Backend, failure: &Failure) {
+fn record_dial_failure(core: &MeshCore, backend: &Backend, failure: &DialError) {
     tracing::debug!(
         task_id = backend.task_id,
         node_id = backend.node_id,
         reason = %failure,
         "backend failed, trying another"
     );
-    let suspect = match failure {
-        Failure::Node(_) => {
-            core.pools.distrust(&backend.node_id);
-            Suspect::Node(backend.node_id.clone())
+    let outlier = match failure {
+        DialError::Node(_) => {
+            core.pools.discard_idle(&backend.node_id);
+            OutlierId::Node(backend.node_id.clone())
         }
-        _ => Suspect::Task(backend.task_id.clone()),
+        _ => OutlierId::Task(backend.task_id.clone()),
     };
-    core.table().suspect(suspect, Instant::now());
+    core.table().suspect(outlier, Instant::now());
 }

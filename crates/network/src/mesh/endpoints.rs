@@ -1,27 +1,27 @@
-//! The mesh's input: which port leads to which backends.
+//! The mesh's input: the backends of each port.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::ports::{Port, Protocol, Source};
+use super::ports::{ClientAddressMode, PortProtocol, ProtocolPort};
 
-/// One whole picture of all published ports of the cluster.
+/// A complete snapshot of the cluster's published ports. A port that is not listed is not published.
 ///
-/// `version` only grows; [`Mesh::apply`](super::Mesh::apply) refuses to go
-/// back. The picture is complete: what it does not list is not published.
+/// `version` increases monotonically, and [`Mesh::apply`](super::Mesh::apply) ignores older snapshots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     pub version: u64,
     pub ports: Vec<PublishedPort>,
-    /// Those that are not plainly for TCP: earlier releases, which may read what was kept, would open them so.
+    /// Published ports that are not plain TCP. They are separate from `ports`, because an earlier release may read the
+    /// persisted snapshot and would open them as plain TCP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub newer_ports: Vec<PublishedPort>,
-    /// Ports of tasks that routes lead to. No port of the machine is opened for them.
+    /// Task ports that routes point to. No port is opened on the host for them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routed: Vec<RoutedPort>,
-    /// Ingress runs on this node. Otherwise only that of other nodes reaches `routed`.
+    /// Whether ingress runs on this node. If not, only the ingress of other nodes uses `routed`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub serves_routes: bool,
 }
@@ -30,7 +30,7 @@ pub struct Endpoints {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutedPort {
     pub service_id: String,
-    /// Their target port may be 0: the default port, which only the task's own node knows.
+    /// A target port of 0 means the task's default port, which only the task's node knows.
     pub backends: Vec<Backend>,
 }
 
@@ -39,9 +39,9 @@ pub struct RoutedPort {
 pub struct PublishedPort {
     pub published: u16,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub source: Source,
+    pub source: ClientAddressMode,
     pub service_id: String,
     pub service_name: String,
     pub backends: Vec<Backend>,
@@ -63,23 +63,23 @@ pub struct Backend {
 }
 
 impl Endpoints {
-    pub(crate) fn all(&self) -> impl Iterator<Item = &PublishedPort> {
+    pub(crate) fn all_ports(&self) -> impl Iterator<Item = &PublishedPort> {
         self.ports.iter().chain(&self.newer_ports)
     }
 
-    /// Whether both lead to the same places, whatever their versions.
-    pub fn leads_like(&self, other: &Self) -> bool {
+    /// Returns whether both snapshots are equal apart from their versions.
+    pub fn has_same_routing(&self, other: &Self) -> bool {
         let Self { version: _, ports, newer_ports, routed, serves_routes } = self;
         (ports, newer_ports, routed, serves_routes)
             == (&other.ports, &other.newer_ports, &other.routed, &other.serves_routes)
     }
 
     /// The target ports that are published for each task.
-    pub(crate) fn targets(&self) -> HashMap<String, Vec<Port>> {
-        let mut targets: HashMap<String, Vec<Port>> = HashMap::new();
-        for port in self.all() {
+    pub(crate) fn target_ports(&self) -> HashMap<String, Vec<ProtocolPort>> {
+        let mut targets: HashMap<String, Vec<ProtocolPort>> = HashMap::new();
+        for port in self.all_ports() {
             for backend in &port.backends {
-                let target = Port { number: backend.target_port, protocol: port.protocol };
+                let target = ProtocolPort { number: backend.target_port, protocol: port.protocol };
                 targets.entry(backend.task_id.clone()).or_default().push(target);
             }
         }
@@ -88,7 +88,7 @@ impl Endpoints {
 }
 
 impl PublishedPort {
-    pub fn port(&self) -> Port {
-        Port { number: self.published, protocol: self.protocol }
+    pub fn port(&self) -> ProtocolPort {
+        ProtocolPort { number: self.published, protocol: self.protocol }
     }
 }

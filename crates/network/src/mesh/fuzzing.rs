@@ -1,27 +1,26 @@
-//! What fuzz targets call of the mesh: the first bytes that one worker sends another. The module
-//! exists under the feature `fuzzing` alone.
+//! Fuzzing entry points for the mesh's worker-to-worker protocol. This module requires the `fuzzing` feature.
 
 use futures::FutureExt;
 
-use super::channel;
-use super::preamble::{LEN, PING, Preamble, Status};
+use super::preamble::{PING, PREAMBLE_LEN, Preamble, ReplyStatus};
+use super::udp_tunnel;
 
-/// Reads what comes on a connection for datagrams.
+/// Parses arbitrary bytes as the frames of a UDP tunnel.
 pub fn frames(bytes: &[u8]) {
-    // Bytes that are here are never waited for.
-    let _ = channel::read_all(bytes).now_or_never();
+    // Reading from a slice never blocks.
+    let _ = udp_tunnel::read_all(bytes).now_or_never();
 }
 
-/// Reads the first bytes of a connection. What reads is written to the same bytes.
-pub fn preamble(bytes: &[u8; LEN]) {
-    if let Some(read) = Preamble::decode(bytes) {
+/// Parses arbitrary bytes as a preamble, and checks that a valid preamble encodes to the same bytes.
+pub fn preamble(bytes: &[u8; PREAMBLE_LEN]) {
+    if let Some(decoded) = Preamble::decode(bytes) {
         assert_ne!(*bytes, PING);
-        assert_eq!(read.encode().as_ref(), Some(bytes));
+        assert_eq!(decoded.encode().as_ref(), Some(bytes));
     }
-    if let Some(status) = Status::decode(bytes[0]) {
+    if let Some(status) = ReplyStatus::decode(bytes[0]) {
         assert_eq!(status as u8, bytes[0]);
     }
 }
 
-/// Their number.
-pub const PREAMBLE: usize = LEN;
+/// The length of a preamble in bytes.
+pub const PREAMBLE: usize = PREAMBLE_LEN;

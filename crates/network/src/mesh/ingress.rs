@@ -1,11 +1,11 @@
-//! The Unix socket at which ingress asks for connections to tasks.
+//! The Unix socket on which ingress requests connections to tasks.
 //!
-//! Ingress sends a preamble and receives a status byte, and with `Connected` a socket: the task's own if it runs
-//! here, else one whose bytes are carried to its worker. The connection counts until ingress closes the Unix
-//! connection. If this side closes that first, the connection was cut.
+//! Ingress sends a preamble and receives a status byte. With `Connected` it also receives a socket, which is connected
+//! directly to a local task or relayed to the worker of a remote task. The connection is counted until ingress closes
+//! the Unix connection. If the mesh closes it first, the connection was aborted.
 //!
-//! Ingress parses what strangers send, so it is trusted with nothing: it reaches only ports of routes, and cannot
-//! choose the address that tasks see.
+//! Ingress parses input from unauthenticated clients and is therefore untrusted: it can reach only the ports of routes,
+//! and cannot choose the source address that tasks see.
 
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
@@ -22,129 +22,131 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::DropGuard;
 
 use super::config::IngressSocket;
-use super::core::{Core, Open};
-use super::dial::{self, StreamLeg};
-use super::preamble::{LEN, Preamble, Status};
+use super::core::{MeshCore, OpenConnection};
+use super::dial::{self, TcpUpstream};
+use super::preamble::{PREAMBLE_LEN, Preamble, ReplyStatus};
 use super::relay;
 use super::tls::BoxStream;
 use crate::restart::restart_on_panic;
 
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
-/// After ingress has closed a connection, for its last bytes to leave and the task to close in order.
-const LINGER: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Time allowed after ingress closes a connection, for its last bytes to be sent and the task to close cleanly.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Listens until the guard is dropped; connections outlive it. The socket takes the place of a predecessor's, so this
-/// is called once the tasks are known.
-pub(super) fn start(core: &Arc<Core>, socket: &IngressSocket) -> DropGuard {
+/// Listens until the returned guard is dropped; established connections outlive the guard. The socket replaces that of
+/// the previous process, so call this only once the tasks are known.
+pub(super) fn start(core: &Arc<MeshCore>, socket: &IngressSocket) -> DropGuard {
     let cancel = core.closing.child_token();
     if cancel.is_cancelled() {
         return cancel.drop_guard();
     }
-    let mut opened = unix::listen_for(&socket.path, socket.uid);
+    let mut opened = unix::listen_for_uid(&socket.path, socket.uid);
     if let Err(error) = &opened {
         tracing::warn!(path = %socket.path.display(), %error, "ingress cannot reach tasks");
     }
-    let (serving, core, socket) = (&core.serving, core.clone(), socket.clone());
-    serving.spawn(cancel.clone().run_until_cancelled_owned(async move {
+    let (tracker, core, socket) = (&core.tracker, core.clone(), socket.clone());
+    tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
         loop {
             if let Ok(listener) = &opened {
-                let accept = || accept_each(&core, listener, socket.uid);
+                let accept = || accept_loop(&core, listener, socket.uid);
                 return restart_on_panic("ingress socket", accept).await;
             }
             sleep(core.config.limits.backoff).await;
-            opened = unix::listen_for(&socket.path, socket.uid);
+            opened = unix::listen_for_uid(&socket.path, socket.uid);
         }
     }));
     cancel.drop_guard()
 }
 
-async fn accept_each(core: &Arc<Core>, listener: &UnixListener, uid: u32) {
+async fn accept_loop(core: &Arc<MeshCore>, listener: &UnixListener, uid: u32) {
     let permits = Arc::new(Semaphore::new(core.config.limits.ingress_connections));
     while let Ok(permit) = permits.clone().acquire_owned().await {
         let Ok((ingress, _)) = listener.accept().await else {
-            // Out of file descriptors.
-            sleep(ACCEPT_PAUSE).await;
+            // The process is probably out of file descriptors.
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        if !unix::is_of(&ingress, uid) {
+        if !unix::is_peer_uid(&ingress, uid) {
             continue;
         }
-        let (serving, core) = (&core.serving, core.clone());
-        serving.spawn(async move {
+        let (tracker, core) = (&core.tracker, core.clone());
+        tracker.spawn(async move {
             if let Err(error) = serve(&core, ingress).await {
-                tracing::trace!(%error, "connection of ingress broke");
+                tracing::trace!(%error, "ingress connection failed");
             }
             drop(permit);
         });
     }
 }
 
-async fn serve(core: &Arc<Core>, mut ingress: UnixStream) -> io::Result<()> {
-    let mut bytes = [0; LEN];
+async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> {
+    let mut bytes = [0; PREAMBLE_LEN];
     timeout(core.config.limits.reply_timeout, ingress.read_exact(&mut bytes)).await??;
     let preamble = Preamble::decode(&bytes).filter(|preamble| preamble.is_routed);
     let Preamble { task_id, target_port, .. } = preamble.ok_or(io::ErrorKind::InvalidData)?;
-    let (leg, open) = match dial::routed(core, &task_id, target_port).await {
-        Ok(found) => found,
+    let (upstream, connection) = match dial::connect_routed(core, &task_id, target_port).await {
+        Ok(connected) => connected,
         Err(status) => {
             core.counters.ingress_refused.add(1);
             return ingress.write_u8(status as u8).await;
         }
     };
     core.counters.ingress_served.add(1);
-    match leg {
-        StreamLeg::Container(container) => lend(core, ingress, container, &open).await,
-        StreamLeg::Worker(worker) => carry(core, ingress, worker, &open).await,
+    match upstream {
+        TcpUpstream::Container(container) => {
+            serve_local(core, ingress, container, &connection).await
+        }
+        TcpUpstream::Worker(worker) => serve_remote(core, ingress, worker, &connection).await,
     }
 }
 
-/// No byte passes here; the socket is kept only to cut it.
-async fn lend(
-    core: &Core,
+/// Passes the container's socket to ingress. The mesh relays no data, and keeps its copy only to abort the connection.
+async fn serve_local(
+    core: &MeshCore,
     mut ingress: UnixStream,
     container: TcpStream,
-    open: &Open,
+    connection: &OpenConnection,
 ) -> io::Result<()> {
-    // Or each reply of the task would wake this process, too.
+    // Deregister the socket from tokio, or each reply of the task would also wake this process.
     let container = container.into_std()?;
-    hand_over(&ingress, &container).await?;
+    send_socket(&ingress, &container).await?;
     tokio::select! {
         _ = ingress.read_u8() => {}
-        () = open.cut.cancelled() => core.counters.aborted.add(1),
+        () = connection.abort.cancelled() => core.counters.aborted.add(1),
     }
     drop(ingress);
     container.shutdown(Shutdown::Both)
 }
 
-async fn carry(
-    core: &Core,
+async fn serve_remote(
+    core: &MeshCore,
     mut ingress: UnixStream,
     worker: BoxStream,
-    open: &Open,
+    connection: &OpenConnection,
 ) -> io::Result<()> {
-    let (mut ours, theirs) = UnixStream::pair()?;
-    hand_over(&ingress, &theirs.into_std()?).await?;
+    let (mut mesh_end, ingress_end) = UnixStream::pair()?;
+    send_socket(&ingress, &ingress_end.into_std()?).await?;
     let closed = async {
         let _ = ingress.read_u8().await;
-        sleep(LINGER).await;
+        sleep(LINGER_TIMEOUT).await;
     };
-    let carried = tokio::select! {
-        carried = relay::ingress(core, &mut ours, worker, open) => carried,
+    let result = tokio::select! {
+        result = relay::ingress_to_peer(core, &mut mesh_end, worker, connection) => result,
         () = closed => return Ok(()),
     };
-    if carried.is_ok() {
-        // It may not have read the end yet, and must not take it for a cut.
-        open.cut.run_until_cancelled(ingress.read_u8()).await;
+    if result.is_ok() {
+        // Ingress may not have read EOF yet, and must not mistake it for an abort.
+        connection.abort.run_until_cancelled(ingress.read_u8()).await;
     }
-    // Before `ours`, whose end would pass for the task's.
+    // Close this before `mesh_end`, or ingress would mistake that EOF for a clean close by the task.
     drop(ingress);
-    carried
+    result
 }
 
-async fn hand_over(ingress: &UnixStream, socket: &impl AsFd) -> io::Result<()> {
+async fn send_socket(ingress: &UnixStream, socket: &impl AsFd) -> io::Result<()> {
     let sockets = [socket.as_fd().as_raw_fd()];
     let send = || {
-        let status = [IoSlice::new(&[Status::Connected as u8])];
+        let status = [IoSlice::new(&[ReplyStatus::Connected as u8])];
         let rights = [ControlMessage::ScmRights(&sockets)];
         Ok(sendmsg::<()>(ingress.as_raw_fd(), &status, &rights, MsgFlags::MSG_NOSIGNAL, None)?)
     };

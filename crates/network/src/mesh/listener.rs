@@ -1,4 +1,4 @@
-//! One port that clients reach: open it, or keep trying, and hand them on.
+//! The listener of one published port or host port: binds it, with retries, and dispatches its clients.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -12,46 +12,43 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::core::Core;
-use super::dial::{self, Leg};
-use super::inbox::Inbox;
-use super::ports::{Leads, Port, Protocol};
-use super::socket::{self, guard_client, reset_on_close};
-use super::{datagrams, host, relay};
+use super::core::MeshCore;
+use super::dial::{self, UpstreamConnection};
+use super::ports::{Leads, PortProtocol, ProtocolPort};
+use super::socket::{self, configure_client_socket, reset_on_close};
+use super::udp_listener::UdpListener;
+use super::{host_port, relay, udp};
 use crate::restart::restart_on_panic;
 
-/// A port for as long as clients may use it. Connections outlive it.
-pub(super) struct Listener {
+/// Keeps a port open for clients. Established connections outlive the listener.
+pub(super) struct PortListener {
     cancel: CancellationToken,
     task: JoinHandle<()>,
     error: Arc<Mutex<Option<String>>>,
 }
 
-impl Listener {
-    /// The first try to open the port is over when this returns.
-    pub fn start(core: &Arc<Core>, port: Port, leads: Leads) -> Self {
+impl PortListener {
+    /// Starts the listener. The first attempt to bind the port completes before this returns.
+    pub fn start(core: &Arc<MeshCore>, port: ProtocolPort, port_target: Leads) -> Self {
         let cancel = core.closing.child_token();
         let error = Arc::new(Mutex::new(None));
-        let first = match cancel.is_cancelled() {
-            false => open(core, port, &error),
-            true => None,
-        };
-        let task = core.serving.spawn({
+        let first_attempt = if cancel.is_cancelled() { None } else { try_bind(core, port, &error) };
+        let task = core.tracker.spawn({
             let (core, cancel, error) = (core.clone(), cancel.clone(), error.clone());
             async move {
-                let opened = tokio::select! {
+                let socket = tokio::select! {
                     biased;
                     () = cancel.cancelled() => return,
-                    opened = opened(&core, port, first, &error) => opened,
+                    socket = bind_with_retry(&core, port, first_attempt, &error) => socket,
                 };
-                let serve = || take(&core, port, &leads, opened.clone(), &cancel);
+                let serve = || serve_port(&core, port, &port_target, socket.clone(), &cancel);
                 restart_on_panic("published port", serve).await;
             }
         });
-        Listener { cancel, task, error }
+        PortListener { cancel, task, error }
     }
 
-    /// The port is closed when this returns.
+    /// Stops the listener and waits until the port is closed.
     pub async fn stop(self) {
         self.cancel.cancel();
         let _ = self.task.await;
@@ -62,32 +59,38 @@ impl Listener {
     }
 }
 
-/// An open port.
+/// The bound socket of a port.
 #[derive(Clone)]
-enum Opened {
-    Streams(Arc<TcpListener>),
-    Datagrams(Arc<Inbox>),
+enum BoundSocket {
+    Tcp(Arc<TcpListener>),
+    Udp(Arc<UdpListener>),
 }
 
-fn open(core: &Core, port: Port, error: &Mutex<Option<String>>) -> Option<Opened> {
+fn try_bind(
+    core: &MeshCore,
+    port: ProtocolPort,
+    error: &Mutex<Option<String>>,
+) -> Option<BoundSocket> {
     let addr = SocketAddr::new(core.config.publish_addr, port.number);
-    let opened = match port.protocol {
-        Protocol::Tcp => core.listen(addr).map(Arc::new).map(Opened::Streams),
-        Protocol::Udp => Inbox::open(addr, core.shares()).map(Arc::new).map(Opened::Datagrams),
+    let socket = match port.protocol {
+        PortProtocol::Tcp => core.listen(addr).map(Arc::new).map(BoundSocket::Tcp),
+        PortProtocol::Udp => {
+            UdpListener::open(addr, core.shares_ports()).map(Arc::new).map(BoundSocket::Udp)
+        }
     };
     let mut error = lock(error);
-    match opened {
-        Ok(opened) => {
+    match socket {
+        Ok(socket) => {
             *error = None;
-            match &opened {
-                Opened::Streams(listener) => core.takes(listener),
-                Opened::Datagrams(inbox) => core.takes(inbox),
+            match &socket {
+                BoundSocket::Tcp(listener) => core.register_socket(listener),
+                BoundSocket::Udp(udp) => core.register_socket(udp),
             }
-            Some(opened)
+            Some(socket)
         }
         Err(reason) => {
             if error.is_none() {
-                tracing::warn!(%port, reason = %reason, "port cannot be opened");
+                tracing::warn!(%port, reason = %reason, "failed to open the port");
             }
             *error = Some(reason.to_string());
             None
@@ -95,51 +98,51 @@ fn open(core: &Core, port: Port, error: &Mutex<Option<String>>) -> Option<Opened
     }
 }
 
-/// The port, as soon as it can be opened.
-async fn opened(
-    core: &Core,
-    port: Port,
-    first: Option<Opened>,
+/// Retries binding the port with exponential back-off until it succeeds.
+async fn bind_with_retry(
+    core: &MeshCore,
+    port: ProtocolPort,
+    first_attempt: Option<BoundSocket>,
     error: &Mutex<Option<String>>,
-) -> Opened {
-    let mut pause = core.config.limits.backoff;
-    let mut opened = first;
+) -> BoundSocket {
+    let mut delay = core.config.limits.backoff;
+    let mut socket = first_attempt;
     loop {
-        if let Some(opened) = opened {
-            return opened;
+        if let Some(socket) = socket {
+            return socket;
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(core.config.limits.backoff * 8);
-        opened = open(core, port, error);
+        sleep(delay).await;
+        delay = (delay * 2).min(core.config.limits.backoff * 8);
+        socket = try_bind(core, port, error);
     }
 }
 
-async fn take(
-    core: &Arc<Core>,
-    port: Port,
-    leads: &Leads,
-    opened: Opened,
+async fn serve_port(
+    core: &Arc<MeshCore>,
+    port: ProtocolPort,
+    port_target: &Leads,
+    socket: BoundSocket,
     cancel: &CancellationToken,
 ) {
-    let listener = match opened {
-        Opened::Streams(listener) => listener,
-        Opened::Datagrams(inbox) => {
+    let listener = match socket {
+        BoundSocket::Tcp(listener) => listener,
+        BoundSocket::Udp(udp) => {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = datagrams::accept(core, port, leads, inbox) => return,
+                () = udp::receive_loop(core, port, port_target, udp) => return,
             }
         }
     };
     let permits = Arc::new(Semaphore::new(core.config.limits.connections_per_port));
-    accept_each(&listener, &permits, cancel, |client, permit| {
+    accept_loop(&listener, &permits, cancel, |client, permit| {
         core.counters.accepted.add(1);
-        let (serving, core, leads) = (&core.serving, core.clone(), leads.clone());
-        serving.spawn(async move {
-            match leads {
-                Leads::Balanced => serve(&core, port, client).await,
+        let (tracker, core, port_target) = (&core.tracker, core.clone(), port_target.clone());
+        tracker.spawn(async move {
+            match port_target {
+                Leads::Balanced => serve_client(&core, port, client).await,
                 Leads::Task { task_id, target, source } => {
-                    host::serve(&core, &task_id, target, source, client).await;
+                    host_port::serve(&core, &task_id, target, source, client).await;
                 }
             }
             drop(permit);
@@ -148,9 +151,9 @@ async fn take(
     .await;
 }
 
-/// Accepts until it is cancelled, and then the clients that have connected by then. Clients beyond the bound wait in
-/// the kernel's backlog.
-pub(super) async fn accept_each(
+/// Accepts connections until cancelled, then accepts the clients that are already queued. Clients beyond the connection
+/// limit wait in the kernel's backlog.
+pub(super) async fn accept_loop(
     listener: &TcpListener,
     permits: &Arc<Semaphore>,
     cancel: &CancellationToken,
@@ -166,40 +169,40 @@ pub(super) async fn accept_each(
             () = cancel.cancelled() => break,
             accepted = accepted => accepted,
         };
-        // Never closed.
+        // The semaphore is never closed.
         let Ok(permit) = permit else { return };
         match accepted {
             Ok((stream, _)) => handle(stream, permit),
             Err(error) => {
-                // Out of file descriptors or a client that left at once.
-                tracing::debug!(%error, "a connection could not be accepted");
-                sleep(ACCEPT_PAUSE).await;
+                // The process is out of file descriptors, or the client has already disconnected.
+                tracing::debug!(%error, "failed to accept a connection");
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
     while let Ok(permit) = permits.clone().try_acquire_owned()
-        && let Ok(stream) = socket::accept_now(listener)
+        && let Ok(stream) = socket::try_accept(listener)
     {
         handle(stream, permit);
     }
 }
 
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-async fn serve(core: &Arc<Core>, port: Port, client: TcpStream) {
-    let _ = guard_client(&client);
-    // Without an address it has left already.
-    let Ok(visitor) = client.peer_addr() else { return };
-    let found = tokio::select! {
-        found = dial::find(core, port, visitor) => found,
-        // It has given up. A client that has only closed its sending side still waits for a reply.
+async fn serve_client(core: &Arc<MeshCore>, port: ProtocolPort, client: TcpStream) {
+    let _ = configure_client_socket(&client);
+    // `peer_addr` fails if the client has already disconnected.
+    let Ok(client_addr) = client.peer_addr() else { return };
+    let connected = tokio::select! {
+        connected = dial::connect_any(core, port, client_addr) => connected,
+        // Stop dialing on a socket error only: a client that has half-closed the connection still expects a reply.
         _ = client.ready(Interest::ERROR) => None,
     };
-    let Some((Leg::Stream(leg), open)) = found else {
+    let Some((UpstreamConnection::Tcp(upstream), connection)) = connected else {
         core.counters.failed.add(1);
         reset_on_close(&client);
         return;
     };
     core.counters.connected.add(1);
-    relay::client(core, client, leg, &open).await;
+    relay::client(core, client, upstream, &connection).await;
 }

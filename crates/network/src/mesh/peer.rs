@@ -1,7 +1,7 @@
-//! The mesh port: requests of other workers for containers here.
+//! The server of the mesh port, which handles other workers' requests for local containers.
 //!
-//! Nothing is trusted before the handshake, and after it only what our own snapshot confirms: the task runs here and
-//! that port of it is published, or is one of a route.
+//! Nothing is trusted before the TLS handshake. After it, a request must match our own snapshot: the task is local, and
+//! the port is published or belongs to a route.
 
 use std::io;
 use std::sync::Arc;
@@ -12,25 +12,27 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::caller::Caller;
-use super::core::{Core, Open};
-use super::listener::accept_each;
-use super::preamble::{DATAGRAMS, LEN, NEWEST, PING, Preamble, Status, TO_WORKER};
-use super::socket::guard_peer;
-use super::table::Via;
+use super::client_info::ClientInfo;
+use super::core::{MeshCore, OpenConnection};
+use super::listener::accept_loop;
+use super::preamble::{
+    MAX_FORMAT, PING, PREAMBLE_LEN, Preamble, ReplyStatus, UDP_TUNNEL_REQUEST, VOLUME_DATA_REQUEST,
+};
+use super::socket::configure_peer_socket;
+use super::table::ConnectionOrigin;
 use super::tls::BoxStream;
-use super::{data, datagrams, dial, relay};
+use super::{dial, relay, udp, volume_data};
 use crate::restart::restart_on_panic;
 
-pub(super) async fn run(core: Arc<Core>, listener: Arc<TcpListener>) {
+pub(super) async fn run(core: Arc<MeshCore>, listener: Arc<TcpListener>) {
     restart_on_panic("mesh port", || accept(&core, &listener)).await;
 }
 
-async fn accept(core: &Arc<Core>, listener: &TcpListener) {
+async fn accept(core: &Arc<MeshCore>, listener: &TcpListener) {
     let permits = Arc::new(Semaphore::new(core.config.limits.mesh_connections));
-    accept_each(listener, &permits, &core.closing, |stream, permit| {
-        let (serving, core) = (&core.serving, core.clone());
-        serving.spawn(async move {
+    accept_loop(listener, &permits, &core.closing, |stream, permit| {
+        let (tracker, core) = (&core.tracker, core.clone());
+        tracker.spawn(async move {
             tokio::select! {
                 () = core.stop.cancelled() => {}
                 served = serve(&core, stream) => if let Err(error) = served {
@@ -43,64 +45,64 @@ async fn accept(core: &Arc<Core>, listener: &TcpListener) {
     .await;
 }
 
-async fn serve(core: &Arc<Core>, stream: TcpStream) -> io::Result<()> {
+async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
     let limits = &core.config.limits;
-    guard_peer(&stream, limits.peer_timeout)?;
+    configure_peer_socket(&stream, limits.peer_timeout)?;
     let handshake = timeout(limits.handshake_timeout, core.tls.accept(stream));
-    let shaken = tokio::select! {
+    let accepted = tokio::select! {
         () = core.closing.cancelled() => return Ok(()),
-        shaken = handshake => shaken,
+        accepted = handshake => accepted,
     };
-    let mut worker = match shaken.map_err(io::Error::from).and_then(|done| done) {
+    let mut worker = match accepted.map_err(io::Error::from).and_then(|result| result) {
         Ok(worker) => worker,
         Err(error) => {
             core.counters.rejected.add(1);
             return Err(error);
         }
     };
-    // A request that was not accepted yet is the other worker's to send elsewhere.
+    // On shutdown, drop a request that was not accepted yet; the other worker retries it elsewhere.
     let preamble = tokio::select! {
         () = core.closing.cancelled() => return Ok(()),
-        preamble = read_preamble(core, &mut worker) => preamble?,
+        preamble = read_request(core, &mut worker) => preamble?,
     };
     let preamble = match preamble {
-        Some(Request::Connect(preamble)) => preamble,
-        Some(Request::Datagrams) => {
-            reply(&mut worker, Status::Connected as u8).await?;
-            datagrams::serve_worker(core, worker).await;
+        Some(PeerRequest::Connect(preamble)) => preamble,
+        Some(PeerRequest::UdpTunnel) => {
+            reply(&mut worker, ReplyStatus::Connected as u8).await?;
+            udp::serve_tunnel(core, worker).await;
             return Ok(());
         }
-        Some(Request::ToWorker) => return data::serve(core, worker).await,
+        Some(PeerRequest::VolumeData) => return volume_data::serve(core, worker).await,
         None => return Ok(()),
     };
     let (status, connected) = match connect(core, &preamble).await {
-        Ok(connected) => (Status::Connected, Some(connected)),
+        Ok(connected) => (ReplyStatus::Connected, Some(connected)),
         Err(status) => (status, None),
     };
     reply(&mut worker, status as u8).await?;
-    let Some((container, open)) = connected else {
+    let Some((container, connection)) = connected else {
         core.counters.refused.add(1);
-        tracing::debug!(task_id = preamble.task_id, ?status, "another worker's request refused");
+        tracing::debug!(task_id = preamble.task_id, ?status, "refused another worker's request");
         return worker.shutdown().await;
     };
     core.counters.served.add(1);
-    relay::peer(core, worker, container, &open).await;
+    relay::peer_to_container(core, worker, container, &connection).await;
     Ok(())
 }
 
-/// What another worker wants of a connection.
-enum Request {
+/// The purpose for which another worker uses a connection.
+enum PeerRequest {
     Connect(Preamble),
-    Datagrams,
-    ToWorker,
+    UdpTunnel,
+    VolumeData,
 }
 
-/// Replies to pings until a request comes; `None` when the other worker closes a connection it did not need.
-async fn read_preamble(core: &Core, worker: &mut BoxStream) -> io::Result<Option<Request>> {
+/// Replies to pings until a request arrives. Returns `None` if the connection is closed or times out unused.
+async fn read_request(core: &MeshCore, worker: &mut BoxStream) -> io::Result<Option<PeerRequest>> {
     let limits = &core.config.limits;
-    let since = Instant::now();
-    while since.elapsed() < limits.idle_timeout {
-        let mut bytes = [0; LEN];
+    let started = Instant::now();
+    while started.elapsed() < limits.idle_timeout {
+        let mut bytes = [0; PREAMBLE_LEN];
         let Ok(first) = timeout(limits.idle_timeout, worker.read(&mut bytes)).await else {
             break;
         };
@@ -110,16 +112,16 @@ async fn read_preamble(core: &Core, worker: &mut BoxStream) -> io::Result<Option
         }
         timeout(limits.reply_timeout, worker.read_exact(&mut bytes[read..])).await??;
         if bytes == PING {
-            reply(worker, NEWEST).await?;
+            reply(worker, MAX_FORMAT).await?;
             continue;
         }
-        if bytes == DATAGRAMS {
-            return Ok(Some(Request::Datagrams));
+        if bytes == UDP_TUNNEL_REQUEST {
+            return Ok(Some(PeerRequest::UdpTunnel));
         }
-        if bytes == TO_WORKER {
-            return Ok(Some(Request::ToWorker));
+        if bytes == VOLUME_DATA_REQUEST {
+            return Ok(Some(PeerRequest::VolumeData));
         }
-        let decoded = Preamble::decode(&bytes).map(Request::Connect);
+        let decoded = Preamble::decode(&bytes).map(PeerRequest::Connect);
         if decoded.is_none() {
             core.counters.rejected.add(1);
         }
@@ -128,33 +130,41 @@ async fn read_preamble(core: &Core, worker: &mut BoxStream) -> io::Result<Option
     Ok(None)
 }
 
-pub(super) async fn reply(worker: &mut BoxStream, answer: u8) -> io::Result<()> {
-    worker.write_u8(answer).await?;
+pub(super) async fn reply(worker: &mut BoxStream, status: u8) -> io::Result<()> {
+    worker.write_u8(status).await?;
     worker.flush().await
 }
 
-async fn connect(core: &Arc<Core>, preamble: &Preamble) -> Result<(TcpStream, Open), Status> {
-    // The other worker may have learnt of a new task before we did.
+async fn connect(
+    core: &Arc<MeshCore>,
+    preamble: &Preamble,
+) -> Result<(TcpStream, OpenConnection), ReplyStatus> {
+    // The other worker may have a newer snapshot that contains a new task.
     core.catch_up(preamble.version).await;
-    let via = match preamble.is_routed {
-        true => Via::Ingress(preamble.target_port),
-        false => Via::Peer(preamble.target_port.into()),
+    let origin = if preamble.is_routed {
+        ConnectionOrigin::Ingress(preamble.target_port)
+    } else {
+        ConnectionOrigin::Peer(preamble.target_port.into())
     };
     let to = core.table().local_addr(&preamble.task_id, preamble.target_port);
-    let to = to.ok_or(Status::NotHere)?;
-    let attempt = core.begin(via, &preamble.task_id, None).ok_or(Status::NotHere)?;
-    // Nothing is known of the client if the other worker does not send it.
-    let caller = preamble.caller.unwrap_or(Caller::NODE);
+    let to = to.ok_or(ReplyStatus::Unavailable)?;
+    let attempt =
+        core.begin_dial(origin, &preamble.task_id, None).ok_or(ReplyStatus::Unavailable)?;
+    // Older workers and ingress send no client address.
+    let client_info = preamble.client_info.unwrap_or(ClientInfo::NODE);
     let container = tokio::select! {
         biased;
-        () = attempt.tokens.stop_dialing.cancelled() => return Err(Status::NotHere),
-        dialed = dial::container(core, to, &caller) => dialed,
+        () = attempt.tokens.stop_dialing.cancelled() => return Err(ReplyStatus::Unavailable),
+        dialed = dial::connect_container(core, to, &client_info) => dialed,
     };
-    let container = container.map_err(|error| match dial::has_refused(&error) {
-        true => Status::Unreachable,
-        // The other worker may try again.
-        false => Status::NotHere,
+    let container = container.map_err(|error| {
+        if dial::is_refused(&error) {
+            ReplyStatus::Refused
+        } else {
+            // The other worker may try again.
+            ReplyStatus::Unavailable
+        }
     })?;
-    let open = attempt.promote().ok_or(Status::NotHere)?;
-    Ok((container, open))
+    let connection = attempt.promote().ok_or(ReplyStatus::Unavailable)?;
+    Ok((container, connection))
 }

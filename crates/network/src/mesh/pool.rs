@@ -1,10 +1,9 @@
-//! Ready connections to the other workers, so that a client need not wait for
-//! a handshake.
+//! Pools of established connections to other workers, so that clients do not wait for a TLS handshake.
 //!
-//! One keeper task per node tops the pool up and pings the node every second. It alone ends the suspicion against a
-//! node, so clients are never the probe, and it cuts the connections to a node that has been silent for too long: the
-//! kernel would take minutes to notice a machine without power, and never notices a frozen process. When a node leaves
-//! the endpoints its keeper watches over the connections that still drain there.
+//! One maintenance task per node refills the pool and pings the node every second. Only this task marks a failed node
+//! as healthy again, so client connections never serve as probes. It also aborts the connections to a node that is
+//! unresponsive for too long: the kernel takes minutes to detect a powered-off host, and never detects a frozen
+//! process. When a node is removed from the endpoints, the task monitors it until its connections have drained.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,131 +18,136 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::core::Core;
+use super::core::MeshCore;
 use super::endpoints::Backend;
-use super::preamble::{LEN, PING};
-use super::table::Suspect;
+use super::preamble::{PING, PREAMBLE_LEN};
+use super::table::OutlierId;
 use super::tls::BoxStream;
 use crate::restart::restart_on_panic;
 
 #[derive(Default)]
-pub(super) struct Pools(Mutex<HashMap<String, Arc<Pool>>>);
+pub(super) struct ConnectionPools(Mutex<HashMap<String, Arc<NodePool>>>);
 
-struct Pool {
+struct NodePool {
     node_id: String,
     addr: SocketAddr,
-    idle: Mutex<Vec<Idle>>,
-    wanted: Notify,
-    /// The node has no backends any more.
+    idle: Mutex<Vec<IdleConnection>>,
+    refill: Notify,
+    /// Cancelled when the node has no backends any more, or its address has changed.
     retired: CancellationToken,
 }
 
-struct Idle {
-    ready: Ready,
+struct IdleConnection {
+    connection: WorkerConnection,
     expires: Instant,
 }
 
-/// A connection to another worker on which no request was sent yet.
-pub(super) struct Ready {
+/// An established connection to another worker on which no request was sent yet.
+pub(super) struct WorkerConnection {
     pub stream: BoxStream,
-    /// The newest form of requests that the worker knows.
-    pub newest: u8,
+    /// The highest preamble format that the worker supports.
+    pub max_format: u8,
 }
 
-impl Pools {
-    /// Follows a new snapshot: starts keepers for new nodes, retires others.
-    pub fn follow(&self, core: &Arc<Core>, nodes: &HashMap<String, Arc<Backend>>) {
+impl ConnectionPools {
+    /// Applies the nodes of a new snapshot: starts pools for new nodes and retires the pools of removed nodes.
+    pub fn sync_nodes(&self, core: &Arc<MeshCore>, nodes: &HashMap<String, Arc<Backend>>) {
         let mut pools = lock(&self.0);
         pools.retain(|id, pool| {
-            let keep = nodes.get(id).is_some_and(|b| b.node_mesh_addr == pool.addr);
-            if !keep {
+            let is_current = nodes.get(id).is_some_and(|b| b.node_mesh_addr == pool.addr);
+            if !is_current {
                 pool.retired.cancel();
             }
-            keep
+            is_current
         });
         for (id, backend) in nodes {
             if *id == core.config.node_id || pools.contains_key(id) {
                 continue;
             }
-            let pool = Arc::new(Pool {
+            let pool = Arc::new(NodePool {
                 node_id: id.clone(),
                 addr: backend.node_mesh_addr,
                 idle: Mutex::default(),
-                wanted: Notify::new(),
+                refill: Notify::new(),
                 retired: core.stop.child_token(),
             });
             pools.insert(id.clone(), pool.clone());
-            tokio::spawn(keep(core.clone(), pool));
+            tokio::spawn(run_maintenance(core.clone(), pool));
         }
     }
 
-    /// A connection that is ready and, as far as one can see, alive.
-    pub fn take(&self, node_id: &str) -> Option<Ready> {
+    /// Takes a pooled connection that appears to be alive, and triggers a refill.
+    pub fn take(&self, node_id: &str) -> Option<WorkerConnection> {
         let pool = lock(&self.0).get(node_id).cloned()?;
         let taken = pool.pop();
-        pool.wanted.notify_one();
+        pool.refill.notify_one();
         taken
     }
 
-    /// Discards ready connections, so that the keeper checks again whether the node responds.
-    pub fn distrust(&self, node_id: &str) {
+    /// Discards the node's idle connections, so that the maintenance task checks again whether the node responds.
+    pub fn discard_idle(&self, node_id: &str) {
         if let Some(pool) = lock(&self.0).get(node_id).cloned() {
             lock(&pool.idle).clear();
-            pool.wanted.notify_one();
+            pool.refill.notify_one();
         }
     }
 
-    fn has(&self, node_id: &str) -> bool {
+    fn contains(&self, node_id: &str) -> bool {
         lock(&self.0).contains_key(node_id)
     }
 }
 
-impl Pool {
-    fn pop(&self) -> Option<Ready> {
+impl NodePool {
+    fn pop(&self) -> Option<WorkerConnection> {
         let mut idle = lock(&self.idle);
-        while let Some(mut one) = idle.pop() {
-            if one.is_usable(Instant::now()) {
-                return Some(one.ready);
+        while let Some(mut entry) = idle.pop() {
+            if entry.is_usable(Instant::now()) {
+                return Some(entry.connection);
             }
         }
         None
     }
 
-    fn oldest(&self) -> Option<Idle> {
+    fn pop_oldest(&self) -> Option<IdleConnection> {
         let mut idle = lock(&self.idle);
         (!idle.is_empty()).then(|| idle.remove(0))
     }
 
-    /// How many are ready, after throwing out what is stale.
-    fn count(&self) -> usize {
+    /// Removes stale connections and returns the number of remaining connections.
+    fn prune_and_count(&self) -> usize {
         let mut idle = lock(&self.idle);
         let now = Instant::now();
-        idle.retain_mut(|one| one.is_usable(now));
+        idle.retain_mut(|entry| entry.is_usable(now));
         idle.len()
     }
 }
 
-impl Idle {
-    /// The other side only ever replies, so anything to read means that it closed.
+impl IdleConnection {
+    /// The remote side only sends replies, so a readable idle connection has been closed.
     fn is_usable(&mut self, now: Instant) -> bool {
-        now < self.expires && self.ready.stream.read_u8().now_or_never().is_none()
+        now < self.expires && self.connection.stream.read_u8().now_or_never().is_none()
     }
 }
 
-/// Makes a new connection to a worker, handshake included.
-pub(super) async fn connect(core: &Core, node_id: &str, addr: SocketAddr) -> io::Result<Ready> {
-    let limit = core.config.limits.connect_timeout * 2;
-    let mut stream = timeout(limit, core.tls.connect(addr, node_id, limit)).await??;
-    // Which request it will get is not known yet, and workers of two releases may meet.
-    let newest = exchange(core, &mut stream, &PING).await?;
-    Ok(Ready { stream, newest })
+/// Opens a new connection to a worker, including the handshake.
+pub(super) async fn connect(
+    core: &MeshCore,
+    node_id: &str,
+    addr: SocketAddr,
+) -> io::Result<WorkerConnection> {
+    let connect_timeout = core.config.limits.connect_timeout * 2;
+    let mut stream =
+        timeout(connect_timeout, core.tls.connect(addr, node_id, connect_timeout)).await??;
+    // Ask for the supported formats now: the request type is not known yet, and the worker may run another release.
+    let max_format = exchange(core, &mut stream, &PING).await?;
+    Ok(WorkerConnection { stream, max_format })
 }
 
-/// Sends one request on a ready connection and returns the status byte.
+/// Sends one request on an established connection and returns the status byte.
 pub(super) async fn exchange(
-    core: &Core,
+    core: &MeshCore,
     stream: &mut BoxStream,
-    request: &[u8; LEN],
+    request: &[u8; PREAMBLE_LEN],
 ) -> io::Result<u8> {
     let exchange = async {
         stream.write_all(request).await?;
@@ -153,104 +157,107 @@ pub(super) async fn exchange(
     timeout(core.config.limits.reply_timeout, exchange).await?
 }
 
-async fn keep(core: Arc<Core>, pool: Arc<Pool>) {
+async fn run_maintenance(core: Arc<MeshCore>, pool: Arc<NodePool>) {
     tokio::select! {
-        () = restart_on_panic("connection pool", || keep_ready(&core, &pool)) => {}
+        () = restart_on_panic("connection pool", || maintain_pool(&core, &pool)) => {}
         () = pool.retired.cancelled() => {}
     }
     lock(&pool.idle).clear();
-    watch_drain(&core, &pool).await;
+    monitor_draining_node(&core, &pool).await;
 }
 
-async fn keep_ready(core: &Core, pool: &Pool) {
+async fn maintain_pool(core: &MeshCore, pool: &NodePool) {
     let limits = &core.config.limits;
-    let mut pause = limits.backoff;
-    let mut silence = Silence::default();
+    let mut delay = limits.backoff;
+    let mut outage = NodeOutage::default();
     loop {
-        match look_after(core, pool).await {
+        match ping_and_refill(core, pool).await {
             Ok(()) => {
-                core.table().trust(&Suspect::Node(pool.node_id.clone()));
-                (pause, silence) = (limits.backoff, Silence::default());
+                core.table().clear_outlier(&OutlierId::Node(pool.node_id.clone()));
+                (delay, outage) = (limits.backoff, NodeOutage::default());
                 tokio::select! {
-                    () = pool.wanted.notified() => {}
-                    () = sleep(limits.ping_every) => {}
+                    () = pool.refill.notified() => {}
+                    () = sleep(limits.ping_interval) => {}
                 }
             }
             Err(error) => {
                 tracing::debug!(node_id = pool.node_id, addr = %pool.addr, %error,
-                    "worker does not answer");
+                    "worker does not respond");
                 lock(&pool.idle).clear();
-                let suspect = Suspect::Node(pool.node_id.clone());
-                core.table().suspect(suspect, Instant::now());
-                silence.goes_on(core, pool);
-                sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
-                // Visitors wait until this finds it.
-                pause = (pause * 2).min(limits.backoff * 2);
+                let outlier = OutlierId::Node(pool.node_id.clone());
+                core.table().suspect(outlier, Instant::now());
+                outage.record_failure(core, pool);
+                sleep(delay.mul_f64(rand::random_range(0.75..1.25))).await;
+                // Keep the back-off short, because clients wait until this loop detects the recovery.
+                delay = (delay * 2).min(limits.backoff * 2);
             }
         }
     }
 }
 
 /// Pings the node and fills the pool; an error means that the node does not respond.
-async fn look_after(core: &Core, pool: &Pool) -> io::Result<()> {
+async fn ping_and_refill(core: &MeshCore, pool: &NodePool) -> io::Result<()> {
     let limits = &core.config.limits;
-    if pool.count() == limits.idle_per_node
-        && let Some(mut one) = pool.oldest()
+    if pool.prune_and_count() == limits.idle_per_node
+        && let Some(mut entry) = pool.pop_oldest()
     {
-        match exchange(core, &mut one.ready.stream, &PING).await {
-            Ok(_) => lock(&pool.idle).push(one),
+        match exchange(core, &mut entry.connection.stream, &PING).await {
+            Ok(_) => lock(&pool.idle).push(entry),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
-            // Closed by the other side, which a new connection explains.
+            // The remote side closed the connection. The reconnect below shows whether the node is down.
             Err(_) => {}
         }
     }
-    while pool.count() < limits.idle_per_node {
-        let ready = connect(core, &pool.node_id, pool.addr).await?;
-        // Before the other side's idle timeout.
+    while pool.prune_and_count() < limits.idle_per_node {
+        let connection = connect(core, &pool.node_id, pool.addr).await?;
+        // Expire the connection before the remote side's idle timeout.
         let expires = Instant::now() + limits.idle_timeout * 4 / 5;
-        lock(&pool.idle).push(Idle { ready, expires });
+        lock(&pool.idle).push(IdleConnection { connection, expires });
     }
     Ok(())
 }
 
-/// How long a node has not responded.
+/// Tracks how long a node has been unresponsive.
 #[derive(Default)]
-struct Silence {
+struct NodeOutage {
     since: Option<Instant>,
-    is_cut: bool,
+    has_aborted: bool,
 }
 
-impl Silence {
-    /// Cuts the node's connections once it lasts too long.
-    fn goes_on(&mut self, core: &Core, pool: &Pool) {
+impl NodeOutage {
+    /// Records a failed check, and aborts the node's connections once the outage exceeds the peer timeout.
+    fn record_failure(&mut self, core: &MeshCore, pool: &NodePool) {
         let since = *self.since.get_or_insert_with(Instant::now);
-        if !self.is_cut && since.elapsed() >= core.config.limits.peer_timeout {
-            self.is_cut = true;
-            tracing::info!(node_id = pool.node_id, "worker is silent, cutting connections to it");
+        if !self.has_aborted && since.elapsed() >= core.config.limits.peer_timeout {
+            self.has_aborted = true;
+            tracing::info!(
+                node_id = pool.node_id,
+                "worker is unresponsive; aborting its connections"
+            );
             core.counters.nodes_lost.add(1);
-            core.table().lose_node(&pool.node_id);
+            core.table().abort_node_connections(&pool.node_id);
         }
     }
 }
 
-/// Lets connections to a node without backends run on for as long as the node responds; a node that left and is silent
-/// is not waited for.
-async fn watch_drain(core: &Core, pool: &Pool) {
-    let mut silence = Silence::default();
+/// Lets the connections to a node without backends drain for as long as the node responds. They are aborted after two
+/// consecutive failed checks.
+async fn monitor_draining_node(core: &MeshCore, pool: &NodePool) {
+    let mut outage = NodeOutage::default();
     let mut failures = 0;
-    while core.table().is_node_used(&pool.node_id) && !core.pools.has(&pool.node_id) {
+    while core.table().is_node_used(&pool.node_id) && !core.pools.contains(&pool.node_id) {
         match connect(core, &pool.node_id, pool.addr).await {
-            Ok(_) => (failures, silence) = (0, Silence::default()),
+            Ok(_) => (failures, outage) = (0, NodeOutage::default()),
             Err(_) => {
                 failures += 1;
                 if failures == 2 {
-                    silence.since = Instant::now().checked_sub(core.config.limits.peer_timeout);
+                    outage.since = Instant::now().checked_sub(core.config.limits.peer_timeout);
                 }
-                silence.goes_on(core, pool);
+                outage.record_failure(core, pool);
             }
         }
         tokio::select! {
-            () = sleep(core.config.limits.ping_every) => {}
+            () = sleep(core.config.limits.ping_interval) => {}
             () = core.stop.cancelled() => return,
         }
     }

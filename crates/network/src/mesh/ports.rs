@@ -1,4 +1,4 @@
-//! Ports that clients reach, and what containers see as the client.
+//! Port types, and the modes for passing a client's address to a container.
 
 use std::fmt;
 
@@ -8,44 +8,44 @@ use serde::{Deserialize, Serialize};
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "snake_case")]
-pub enum Protocol {
+pub enum PortProtocol {
     #[default]
     Tcp,
     Udp,
 }
 
-/// What a container sees as the client.
+/// Determines which source address a container sees for a client's connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
-    /// The visitor, by address and port, where its network allows it.
+pub enum ClientAddressMode {
+    /// The client's own address and port, if the container's network supports that.
     #[default]
     Visitor,
-    /// The container's node.
+    /// The address of the container's node.
     Node,
-    /// The node, which first names the visitor in a header of the PROXY protocol.
+    /// The node's address, with the client's address in a PROXY protocol header.
     ProxyV1,
     ProxyV2,
 }
 
-/// A port of a machine, or of a container.
+/// A port number with its protocol, on a host or in a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Port {
+pub struct ProtocolPort {
     pub number: u16,
-    pub protocol: Protocol,
+    pub protocol: PortProtocol,
 }
 
-impl From<u16> for Port {
+impl From<u16> for ProtocolPort {
     fn from(number: u16) -> Self {
-        Port { number, protocol: Protocol::Tcp }
+        ProtocolPort { number, protocol: PortProtocol::Tcp }
     }
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for ProtocolPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.protocol {
-            Protocol::Tcp => write!(f, "{}", self.number),
-            Protocol::Udp => write!(f, "{}/udp", self.number),
+            PortProtocol::Tcp => write!(f, "{}", self.number),
+            PortProtocol::Udp => write!(f, "{}/udp", self.number),
         }
     }
 }
@@ -56,5 +56,5 @@ pub(super) enum Leads {
     /// To the backends of a published port, in turn.
     Balanced,
     /// To this port of one task here.
-    Task { task_id: String, target: u16, source: Source },
+    Task { task_id: String, target: u16, source: ClientAddressMode },
 }

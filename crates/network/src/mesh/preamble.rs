@@ -1,48 +1,52 @@
-//! The few bytes one worker sends another before a client's bytes flow.
+//! The request that one worker sends to another before any client data.
 //!
-//! Request, always 80 bytes: `CMSH`, format, length of the task id, target port (big endian), endpoints
-//! version (big endian), the task id padded with zeros. A fixed size leaves nothing to bound and nothing to
-//! wait for.
+//! A request is always 80 bytes: `CMSH`, format, length of the task id, target port (big endian), endpoints version
+//! (big endian), and the zero-padded task id. The fixed size means that no length limit or delimiter is needed.
 //!
-//! | format | what it is |
+//! | format | meaning |
 //! | --- | --- |
-//! | 1 | 64 bytes for the task id. Without one it is a ping; the connection stays ready |
-//! | 2 | 45 bytes for the task id, then the client: source (1), address (16, IPv4 mapped), port (2) |
-//! | 3 | no task: the connection carries datagrams from now on (`channel`) |
-//! | 4 | no task: the connection is for the worker itself, which receives data of volumes |
-//! | 5 | as 1, for ingress: the port is one of a route, and 0 is the task's default port |
+//! | 1 | 64 bytes for the task id. An empty id is a ping, after which the connection stays usable |
+//! | 2 | 45 bytes for the task id, then the client: source mode (1), address (16, IPv4 mapped), port (2) |
+//! | 3 | no task: the connection becomes a UDP tunnel (`udp_tunnel`) |
+//! | 4 | no task: the connection carries volume data to the worker itself |
+//! | 5 | like 1, for ingress: the port belongs to a route, and 0 is the task's default port |
 //!
-//! Reply: one status byte. To a request without a task it is the newest format that the other worker knows, 0 from
-//! releases that know the first alone.
+//! The reply is one status byte. The reply to a ping is the highest format that the other worker supports, or 0 from
+//! releases that support only format 1.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use super::caller::Caller;
-use super::ports::Source;
+use super::client_info::ClientInfo;
+use super::ports::ClientAddressMode;
 
-pub(super) const LEN: usize = 80;
-/// The newest format.
-pub(super) const NEWEST: u8 = 5;
-/// The first that names the client.
-pub(super) const TELLS_CALLER: u8 = 2;
-/// For datagrams.
-pub(super) const CHANNEL: u8 = 3;
-/// For data of volumes.
-pub(super) const DATA: u8 = 4;
-/// For ingress.
-pub(super) const ROUTED: u8 = 5;
+pub(super) const PREAMBLE_LEN: usize = 80;
+/// The highest format that this release supports.
+pub(super) const MAX_FORMAT: u8 = 5;
+/// The first format that includes the client's address.
+pub(super) const FORMAT_WITH_CLIENT: u8 = 2;
+/// The format that opens a UDP tunnel.
+pub(super) const FORMAT_UDP_TUNNEL: u8 = 3;
+/// The format that opens a connection for volume data.
+pub(super) const FORMAT_VOLUME_DATA: u8 = 4;
+/// The format for connections from ingress.
+pub(super) const FORMAT_ROUTED: u8 = 5;
 
 const MAGIC: &[u8; 4] = b"CMSH";
-const ID_AT: usize = 16;
-const CALLER_AT: usize = 61;
-const SOURCES: [Source; 4] = [Source::Visitor, Source::Node, Source::ProxyV1, Source::ProxyV2];
+const ID_OFFSET: usize = 16;
+const CLIENT_OFFSET: usize = 61;
+const SOURCE_MODES: [ClientAddressMode; 4] = [
+    ClientAddressMode::Visitor,
+    ClientAddressMode::Node,
+    ClientAddressMode::ProxyV1,
+    ClientAddressMode::ProxyV2,
+];
 
-pub(super) const PING: [u8; LEN] = blank(1);
-pub(super) const DATAGRAMS: [u8; LEN] = blank(CHANNEL);
-pub(super) const TO_WORKER: [u8; LEN] = blank(DATA);
+pub(super) const PING: [u8; PREAMBLE_LEN] = empty_request(1);
+pub(super) const UDP_TUNNEL_REQUEST: [u8; PREAMBLE_LEN] = empty_request(FORMAT_UDP_TUNNEL);
+pub(super) const VOLUME_DATA_REQUEST: [u8; PREAMBLE_LEN] = empty_request(FORMAT_VOLUME_DATA);
 
-const fn blank(format: u8) -> [u8; LEN] {
-    let mut bytes = [0; LEN];
+const fn empty_request(format: u8) -> [u8; PREAMBLE_LEN] {
+    let mut bytes = [0; PREAMBLE_LEN];
     bytes[0] = MAGIC[0];
     bytes[1] = MAGIC[1];
     bytes[2] = MAGIC[2];
@@ -51,95 +55,96 @@ const fn blank(format: u8) -> [u8; LEN] {
     bytes
 }
 
-/// Which task a connection is for.
+/// A request to connect to a port of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Preamble {
     pub task_id: String,
     pub target_port: u16,
-    /// The snapshot the sender chose the task from.
+    /// The version of the snapshot from which the sender chose the task.
     pub version: u64,
-    /// Left out for workers that do not know it.
-    pub caller: Option<Caller>,
-    /// It is for ingress, and has no caller: one connection carries the requests of many visitors.
+    /// The client's address, which is omitted for workers that do not support it.
+    pub client_info: Option<ClientInfo>,
+    /// Whether the request is from ingress. It then names no client, because one connection carries the requests of
+    /// many clients.
     pub is_routed: bool,
 }
 
-/// The reply.
+/// The status byte that a worker sends in reply to a preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Status {
+pub(super) enum ReplyStatus {
     Connected = 0,
-    /// Not one of ours, or not published, or leaving, or not to be reached just now.
-    NotHere = 1,
+    /// The task is not on this node, is not published, is being removed, or is temporarily unreachable.
+    Unavailable = 1,
     /// The container refuses connections.
-    Unreachable = 2,
+    Refused = 2,
 }
 
 impl Preamble {
-    /// `None` when the task id does not fit.
-    pub fn encode(&self) -> Option<[u8; LEN]> {
+    /// Encodes the preamble. Returns `None` if the task id is empty or too long.
+    pub fn encode(&self) -> Option<[u8; PREAMBLE_LEN]> {
         let id = self.task_id.as_bytes();
-        let mut bytes = match self.caller {
-            Some(_) => blank(TELLS_CALLER),
-            None if self.is_routed => blank(ROUTED),
+        let mut bytes = match self.client_info {
+            Some(_) => empty_request(FORMAT_WITH_CLIENT),
+            None if self.is_routed => empty_request(FORMAT_ROUTED),
             None => PING,
         };
         bytes[5] = u8::try_from(id.len()).ok().filter(|len| *len > 0)?;
         bytes[6..8].copy_from_slice(&self.target_port.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.version.to_be_bytes());
-        let end = if self.caller.is_some() { CALLER_AT } else { LEN };
-        bytes[ID_AT..end].get_mut(..id.len())?.copy_from_slice(id);
-        if let Some(Caller { visitor, source }) = self.caller {
-            let place = SOURCES.iter().position(|known| *known == source).unwrap_or_default();
+        let end = if self.client_info.is_some() { CLIENT_OFFSET } else { PREAMBLE_LEN };
+        bytes[ID_OFFSET..end].get_mut(..id.len())?.copy_from_slice(id);
+        if let Some(ClientInfo { address: visitor, source }) = self.client_info {
+            let index = SOURCE_MODES.iter().position(|mode| *mode == source).unwrap_or_default();
             let ip = match visitor.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
             };
-            bytes[CALLER_AT] = u8::try_from(place).unwrap_or_default();
-            bytes[CALLER_AT + 1..LEN - 2].copy_from_slice(&ip.octets());
-            bytes[LEN - 2..].copy_from_slice(&visitor.port().to_be_bytes());
+            bytes[CLIENT_OFFSET] = u8::try_from(index).unwrap_or_default();
+            bytes[CLIENT_OFFSET + 1..PREAMBLE_LEN - 2].copy_from_slice(&ip.octets());
+            bytes[PREAMBLE_LEN - 2..].copy_from_slice(&visitor.port().to_be_bytes());
         }
         Some(bytes)
     }
 
-    /// `None` for anything `encode` does not produce.
-    pub fn decode(bytes: &[u8; LEN]) -> Option<Self> {
+    /// Decodes a preamble. Returns `None` for bytes that `encode` cannot produce.
+    pub fn decode(bytes: &[u8; PREAMBLE_LEN]) -> Option<Self> {
         let end = match bytes[4] {
-            1 | ROUTED => LEN,
-            TELLS_CALLER => CALLER_AT,
+            1 | FORMAT_ROUTED => PREAMBLE_LEN,
+            FORMAT_WITH_CLIENT => CLIENT_OFFSET,
             _ => return None,
         };
         let id_len = usize::from(bytes[5]);
-        if &bytes[..4] != MAGIC || id_len == 0 || id_len > end - ID_AT {
+        if &bytes[..4] != MAGIC || id_len == 0 || id_len > end - ID_OFFSET {
             return None;
         }
-        let (id, padding) = bytes[ID_AT..end].split_at(id_len);
+        let (id, padding) = bytes[ID_OFFSET..end].split_at(id_len);
         if padding.iter().any(|byte| *byte != 0) {
             return None;
         }
-        let caller = match end {
-            CALLER_AT => Some(caller(bytes)?),
+        let client_info = match end {
+            CLIENT_OFFSET => Some(decode_client(bytes)?),
             _ => None,
         };
         Some(Preamble {
             task_id: std::str::from_utf8(id).ok()?.to_owned(),
             target_port: u16::from_be_bytes(bytes[6..8].try_into().ok()?),
             version: u64::from_be_bytes(bytes[8..16].try_into().ok()?),
-            caller,
-            is_routed: bytes[4] == ROUTED,
+            client_info,
+            is_routed: bytes[4] == FORMAT_ROUTED,
         })
     }
 }
 
-fn caller(bytes: &[u8; LEN]) -> Option<Caller> {
-    let source = *SOURCES.get(usize::from(bytes[CALLER_AT]))?;
-    let ip: [u8; 16] = bytes[CALLER_AT + 1..LEN - 2].try_into().ok()?;
-    let port = u16::from_be_bytes(bytes[LEN - 2..].try_into().ok()?);
-    Some(Caller::new(SocketAddr::new(Ipv6Addr::from(ip).into(), port), source))
+fn decode_client(bytes: &[u8; PREAMBLE_LEN]) -> Option<ClientInfo> {
+    let source = *SOURCE_MODES.get(usize::from(bytes[CLIENT_OFFSET]))?;
+    let ip: [u8; 16] = bytes[CLIENT_OFFSET + 1..PREAMBLE_LEN - 2].try_into().ok()?;
+    let port = u16::from_be_bytes(bytes[PREAMBLE_LEN - 2..].try_into().ok()?);
+    Some(ClientInfo::new(SocketAddr::new(Ipv6Addr::from(ip).into(), port), source))
 }
 
-impl Status {
+impl ReplyStatus {
     pub fn decode(byte: u8) -> Option<Self> {
-        [Status::Connected, Status::NotHere, Status::Unreachable]
+        [ReplyStatus::Connected, ReplyStatus::Unavailable, ReplyStatus::Refused]
             .into_iter()
             .find(|status| *status as u8 == byte)
     }
@@ -154,13 +159,13 @@ mod tests {
             task_id: task_id.to_owned(),
             target_port: 8080,
             version: 1 << 40,
-            caller: None,
+            client_info: None,
             is_routed: false,
         }
     }
 
     #[test]
-    fn comes_back_as_it_went() {
+    fn preamble_round_trips() {
         for id in ["a", "0123456789abc", &"x".repeat(64)] {
             let bytes = preamble(id).encode().unwrap();
             assert_eq!(Preamble::decode(&bytes), Some(preamble(id)));
@@ -169,33 +174,33 @@ mod tests {
         assert_eq!(Preamble::decode(&routed.encode().unwrap()), Some(routed));
         assert_eq!(preamble(&"x".repeat(65)).encode(), None);
         assert_eq!(preamble(&"x".repeat(300)).encode(), None);
-        for visitor in ["192.0.2.7:999", "[2001:db8::7]:1"] {
-            for source in SOURCES {
-                let caller = Some(Caller::new(visitor.parse().unwrap(), source));
-                let told = Preamble { caller, ..preamble("0123456789abc") };
-                assert_eq!(Preamble::decode(&told.encode().unwrap()), Some(told));
+        for address in ["192.0.2.7:999", "[2001:db8::7]:1"] {
+            for source in SOURCE_MODES {
+                let client_info = Some(ClientInfo::new(address.parse().unwrap(), source));
+                let with_client = Preamble { client_info, ..preamble("0123456789abc") };
+                assert_eq!(Preamble::decode(&with_client.encode().unwrap()), Some(with_client));
             }
         }
     }
 
     #[test]
-    fn refuses_what_is_not_ours() {
-        let good = preamble("task").encode().unwrap();
-        for (at, byte) in [(0, b'X'), (4, 3), (5, 0), (5, 65), (5, 255), (5, 3), (16, 0xff)] {
-            let mut bad = good;
-            bad[at] = byte;
-            assert_eq!(Preamble::decode(&bad), None, "byte {at} = {byte}");
+    fn malformed_preamble_is_rejected() {
+        let valid = preamble("task").encode().unwrap();
+        for (offset, byte) in [(0, b'X'), (4, 3), (5, 0), (5, 65), (5, 255), (5, 3), (16, 0xff)] {
+            let mut invalid = valid;
+            invalid[offset] = byte;
+            assert_eq!(Preamble::decode(&invalid), None, "byte {offset} = {byte}");
         }
-        for bytes in [[0; LEN], PING, DATAGRAMS, TO_WORKER] {
+        for bytes in [[0; PREAMBLE_LEN], PING, UDP_TUNNEL_REQUEST, VOLUME_DATA_REQUEST] {
             assert_eq!(Preamble::decode(&bytes), None);
         }
     }
 
     #[test]
-    fn knows_its_status_bytes() {
-        for status in [Status::Connected, Status::NotHere, Status::Unreachable] {
-            assert_eq!(Status::decode(status as u8), Some(status));
+    fn status_bytes_round_trip() {
+        for status in [ReplyStatus::Connected, ReplyStatus::Unavailable, ReplyStatus::Refused] {
+            assert_eq!(ReplyStatus::decode(status as u8), Some(status));
         }
-        assert_eq!(Status::decode(3), None);
+        assert_eq!(ReplyStatus::decode(3), None);
     }
 }

@@ -1,8 +1,8 @@
-//! Carrying bytes both ways until both sides are done.
+//! Relays bytes in both directions until both sides have closed.
 
 mod direction;
+mod liveness;
 mod pipe;
-mod pulse;
 
 use std::future::poll_fn;
 use std::io;
@@ -14,28 +14,35 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use super::core::{Core, Open};
-use super::dial::StreamLeg;
-use super::socket::{let_pause, reset_on_close};
+use super::core::{MeshCore, OpenConnection};
+use super::dial::TcpUpstream;
+use super::socket::{clear_user_timeout, reset_on_close};
 use super::tls::BoxStream;
-use direction::Direction;
-use pipe::Pipe;
-use pulse::PeerWatch;
+use direction::RelayDirection;
+use liveness::LivenessMonitor;
+use pipe::SplicePipe;
 
-/// Between a client on a published port and a backend.
-pub(super) async fn client(core: &Arc<Core>, mut client: TcpStream, leg: StreamLeg, open: &Open) {
-    let cut = &open.cut;
-    let result = match leg {
-        StreamLeg::Container(container) => {
-            let mut container = Container::new(container, open);
-            let result = carry(core, &mut client, &mut container, cut).await;
+/// Relays between a client of a published port and a backend.
+pub(super) async fn client(
+    core: &Arc<MeshCore>,
+    mut client: TcpStream,
+    upstream: TcpUpstream,
+    connection: &OpenConnection,
+) {
+    let abort = &connection.abort;
+    let result = match upstream {
+        TcpUpstream::Container(container) => {
+            let mut container = ContainerStream::new(container, connection);
+            let result = copy_bidirectional(core, &mut client, &mut container, abort).await;
             if result.is_err() {
                 reset_on_close(&container.stream);
             }
             result
         }
-        // Dropped without TLS's close_notify, so the other worker knows it was cut.
-        StreamLeg::Worker(mut worker) => carry(core, &mut client, &mut worker, cut).await,
+        // On error the stream is dropped without a TLS close_notify, which signals the abort to the other worker.
+        TcpUpstream::Worker(mut worker) => {
+            copy_bidirectional(core, &mut client, &mut worker, abort).await
+        }
     };
     match result {
         Ok((sent, received)) => {
@@ -43,121 +50,139 @@ pub(super) async fn client(core: &Arc<Core>, mut client: TcpStream, leg: StreamL
             core.counters.bytes_out.add(received);
         }
         Err(error) => {
-            tracing::trace!(%error, "connection broke");
+            tracing::trace!(%error, "client connection failed");
             reset_on_close(&client);
         }
     }
 }
 
-/// Between another worker and a container here.
-pub(super) async fn peer(
-    core: &Arc<Core>,
+/// Relays between another worker and a local container.
+pub(super) async fn peer_to_container(
+    core: &Arc<MeshCore>,
     mut worker: BoxStream,
     container: TcpStream,
-    open: &Open,
+    connection: &OpenConnection,
 ) {
-    let mut container = Container::new(container, open);
-    if let Err(error) = carry(core, &mut worker, &mut container, &open.cut).await {
-        tracing::trace!(%error, "connection of another worker broke");
+    let mut container = ContainerStream::new(container, connection);
+    if let Err(error) =
+        copy_bidirectional(core, &mut worker, &mut container, &connection.abort).await
+    {
+        tracing::trace!(%error, "connection from another worker failed");
         reset_on_close(&container.stream);
     }
 }
 
-/// Between another worker and this node's.
-pub(super) async fn worker(
-    core: &Arc<Core>,
-    mut other: BoxStream,
-    mut here: UnixStream,
+/// Relays between another worker and this node's worker.
+pub(super) async fn peer_to_worker(
+    core: &Arc<MeshCore>,
+    mut remote: BoxStream,
+    mut local: UnixStream,
 ) -> io::Result<()> {
-    carry(core, &mut other, &mut here, &core.stop).await.map(drop)
+    copy_bidirectional(core, &mut remote, &mut local, &core.stop).await.map(drop)
 }
 
-/// Between ingress and the worker of its task.
-pub(super) async fn ingress(
-    core: &Core,
+/// Relays between ingress and the worker of a remote task.
+pub(super) async fn ingress_to_peer(
+    core: &MeshCore,
     ingress: &mut UnixStream,
     mut worker: BoxStream,
-    open: &Open,
+    connection: &OpenConnection,
 ) -> io::Result<()> {
-    carry(core, ingress, &mut worker, &open.cut).await.map(drop)
+    copy_bidirectional(core, ingress, &mut worker, &connection.abort).await.map(drop)
 }
 
-/// What a relay has on either side.
-trait End: AsyncRead + AsyncWrite + Unpin {
-    /// The socket, if nothing else notices that the other end is gone while bytes are under way to it.
-    fn watched(&self) -> Option<&TcpStream> {
+/// A stream on either side of a relay.
+trait RelayStream: AsyncRead + AsyncWrite + Unpin {
+    /// Returns the socket if the relay must check its peer's liveness while data is in flight.
+    fn monitored_socket(&self) -> Option<&TcpStream> {
         None
     }
 
-    /// Whether bytes may pass through a pipe, by the two below.
-    const IS_PLAIN: bool = false;
+    /// Whether the stream implements `poll_fill` and `poll_drain`, which splice data through a pipe.
+    const SUPPORTS_SPLICE: bool = false;
 
-    fn poll_fill(&mut self, _: &mut Context<'_>, _: &mut Pipe) -> Poll<io::Result<usize>> {
+    fn poll_fill(&mut self, _: &mut Context<'_>, _: &mut SplicePipe) -> Poll<io::Result<usize>> {
         Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
     }
 
-    fn poll_drain(&mut self, _: &mut Context<'_>, _: &mut Pipe) -> Poll<io::Result<()>> {
+    fn poll_drain(&mut self, _: &mut Context<'_>, _: &mut SplicePipe) -> Poll<io::Result<()>> {
         Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
     }
 }
 
-impl End for UnixStream {}
+impl RelayStream for UnixStream {}
 
-impl End for TcpStream {
-    const IS_PLAIN: bool = true;
+impl RelayStream for TcpStream {
+    const SUPPORTS_SPLICE: bool = true;
 
-    fn poll_fill(&mut self, context: &mut Context<'_>, pipe: &mut Pipe) -> Poll<io::Result<usize>> {
+    fn poll_fill(
+        &mut self,
+        context: &mut Context<'_>,
+        pipe: &mut SplicePipe,
+    ) -> Poll<io::Result<usize>> {
         pipe.poll_fill(context, self)
     }
 
-    fn poll_drain(&mut self, context: &mut Context<'_>, pipe: &mut Pipe) -> Poll<io::Result<()>> {
+    fn poll_drain(
+        &mut self,
+        context: &mut Context<'_>,
+        pipe: &mut SplicePipe,
+    ) -> Poll<io::Result<()>> {
         pipe.poll_drain(context, self)
     }
 }
 
-impl End for Container<'_> {
-    const IS_PLAIN: bool = true;
+impl RelayStream for ContainerStream<'_> {
+    const SUPPORTS_SPLICE: bool = true;
 
-    fn poll_fill(&mut self, context: &mut Context<'_>, pipe: &mut Pipe) -> Poll<io::Result<usize>> {
+    fn poll_fill(
+        &mut self,
+        context: &mut Context<'_>,
+        pipe: &mut SplicePipe,
+    ) -> Poll<io::Result<usize>> {
         let result = ready!(pipe.poll_fill(context, &self.stream));
-        self.has_given(!matches!(result, Ok(1..)));
+        self.record_read(!matches!(result, Ok(1..)));
         Poll::Ready(result)
     }
 
-    fn poll_drain(&mut self, context: &mut Context<'_>, pipe: &mut Pipe) -> Poll<io::Result<()>> {
-        self.is_asked = true;
+    fn poll_drain(
+        &mut self,
+        context: &mut Context<'_>,
+        pipe: &mut SplicePipe,
+    ) -> Poll<io::Result<()>> {
+        self.awaits_reply = true;
         pipe.poll_drain(context, &self.stream)
     }
 }
 
-impl End for BoxStream {
-    fn watched(&self) -> Option<&TcpStream> {
-        self.accepted()
+impl RelayStream for BoxStream {
+    fn monitored_socket(&self) -> Option<&TcpStream> {
+        self.accepted_socket()
     }
 }
 
-/// A connection to a container, which notices when the container closes it while the client waits for a reply.
-struct Container<'a> {
+/// A connection to a container, which detects when the container closes it while the client awaits a reply.
+struct ContainerStream<'a> {
     stream: TcpStream,
-    open: &'a Open,
-    /// The last bytes went there, and more may come.
-    is_asked: bool,
+    connection: &'a OpenConnection,
+    /// Whether the last data went to the container and the client has not closed its sending side.
+    awaits_reply: bool,
 }
 
-impl<'a> Container<'a> {
-    fn new(stream: TcpStream, open: &'a Open) -> Self {
-        Self { stream, open, is_asked: false }
+impl<'a> ContainerStream<'a> {
+    fn new(stream: TcpStream, connection: &'a OpenConnection) -> Self {
+        Self { stream, connection, awaits_reply: false }
     }
 
-    fn has_given(&mut self, its_end: bool) {
-        if its_end && self.is_asked {
-            self.open.count_unanswered();
+    fn record_read(&mut self, is_eof: bool) {
+        if is_eof && self.awaits_reply {
+            self.connection.count_unanswered();
         }
-        self.is_asked = false;
+        self.awaits_reply = false;
     }
 }
 
-impl AsyncRead for Container<'_> {
+impl AsyncRead for ContainerStream<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -165,20 +190,20 @@ impl AsyncRead for Container<'_> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        let its_end = result.is_err() || buffer.filled().len() == before;
-        self.has_given(its_end);
+        let is_eof = result.is_err() || buffer.filled().len() == before;
+        self.record_read(is_eof);
         Poll::Ready(result)
     }
 }
 
-impl AsyncWrite for Container<'_> {
+impl AsyncWrite for ContainerStream<'_> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
-        self.is_asked = true;
+        self.awaits_reply = true;
         Poll::Ready(Ok(written))
     }
 
@@ -187,37 +212,38 @@ impl AsyncWrite for Container<'_> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A client that has closed its sending side may want no reply.
-        self.is_asked = false;
-        self.open.end_requests();
+        // A client that has closed its sending side may not expect a reply.
+        self.awaits_reply = false;
+        self.connection.end_requests();
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 
-/// Passes the end of each direction on by itself; an error ends both. Returns how many bytes went each way.
-async fn carry(
-    core: &Core,
-    a: &mut impl End,
-    b: &mut impl End,
-    cut: &CancellationToken,
+/// Copies data in both directions and propagates each half-close separately. An error ends both directions. Returns the
+/// number of bytes copied from `a` to `b` and from `b` to `a`.
+async fn copy_bidirectional(
+    core: &MeshCore,
+    a: &mut impl RelayStream,
+    b: &mut impl RelayStream,
+    abort: &CancellationToken,
 ) -> io::Result<(u64, u64)> {
     let limits = &core.config.limits;
-    let (mut there, mut back) = (Direction::new(), Direction::new());
-    a.watched().map_or(Ok(()), let_pause)?;
-    let mut pulse = PeerWatch::new(limits.peer_timeout);
-    let both = poll_fn(|context| {
-        let ways = [there.poll(context, a, b)?, back.poll(context, b, a)?];
-        if ways.iter().all(Poll::is_ready) {
-            return Poll::Ready(Ok((there.carried, back.carried)));
+    let (mut a_to_b, mut b_to_a) = (RelayDirection::new(), RelayDirection::new());
+    a.monitored_socket().map_or(Ok(()), clear_user_timeout)?;
+    let mut liveness = LivenessMonitor::new(limits.peer_timeout);
+    let transfer = poll_fn(|context| {
+        let directions = [a_to_b.poll(context, a, b)?, b_to_a.poll(context, b, a)?];
+        if directions.iter().all(Poll::is_ready) {
+            return Poll::Ready(Ok((a_to_b.transferred, b_to_a.transferred)));
         }
-        match a.watched() {
-            Some(socket) => pulse.poll(context, socket, back.carried).map(Err),
+        match a.monitored_socket() {
+            Some(socket) => liveness.poll(context, socket, b_to_a.transferred).map(Err),
             None => Poll::Pending,
         }
     });
     tokio::select! {
-        result = both => result,
-        () = cut.cancelled() => {
+        result = transfer => result,
+        () = abort.cancelled() => {
             core.counters.aborted.add(1);
             Err(io::ErrorKind::ConnectionAborted.into())
         }

@@ -1,4 +1,4 @@
-//! Sockets with the options the mesh wants.
+//! Socket creation and socket options for the mesh.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,53 +7,54 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// Opens a listening socket, for all addresses both of IPv4 and of IPv6 where the machine has that; the error
-/// names the address. With `shares` another process that does the same may have the port.
-pub fn listen(addr: SocketAddr, backlog: u32, shares: bool) -> io::Result<TcpListener> {
+/// Opens a listening socket. The address 0.0.0.0 binds both IPv4 and IPv6 if the host supports IPv6. With `reuse_port`,
+/// another process that also sets it may bind the same port. Errors include the address.
+pub fn listen(addr: SocketAddr, backlog: u32, reuse_port: bool) -> io::Result<TcpListener> {
     let open = |addr: SocketAddr| {
         let socket = socket_for(addr)?;
         socket.set_reuseaddr(true)?;
-        socket.set_reuseport(shares)?;
+        socket.set_reuseport(reuse_port)?;
         if addr.is_ipv6() {
             SockRef::from(&socket).set_only_v6(!addr.ip().is_unspecified())?;
         }
         socket.bind(addr)?;
         socket.listen(backlog)
     };
-    let opened = match addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-        true => match open((Ipv6Addr::UNSPECIFIED, addr.port()).into()) {
-            Err(error) if lacks_ipv6(&error) => open(addr),
+    let opened = if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+        match open((Ipv6Addr::UNSPECIFIED, addr.port()).into()) {
+            Err(error) if is_ipv6_unsupported(&error) => open(addr),
             opened => opened,
-        },
-        false => open(addr),
+        }
+    } else {
+        open(addr)
     };
     opened.map_err(|error| io::Error::new(error.kind(), format!("{addr}: {error}")))
 }
 
-/// Whether it is what [`listen`] opens for that address.
-pub fn is_at(listener: &std::net::TcpListener, addr: SocketAddr) -> bool {
-    listener.local_addr().is_ok_and(|own| {
-        let is_any = own.ip().is_unspecified() && addr.ip().is_unspecified();
-        own.port() == addr.port() && (is_any || own.ip() == addr.ip())
+/// Returns whether `listener` is bound to the address that [`listen`] would bind for `addr`.
+pub fn is_bound_to(listener: &std::net::TcpListener, addr: SocketAddr) -> bool {
+    listener.local_addr().is_ok_and(|local| {
+        let is_any = local.ip().is_unspecified() && addr.ip().is_unspecified();
+        local.port() == addr.port() && (is_any || local.ip() == addr.ip())
     })
 }
 
-/// Accepts a client that has connected already, without waiting.
-pub(super) fn accept_now(listener: &TcpListener) -> io::Result<TcpStream> {
+/// Accepts a queued connection without blocking.
+pub(super) fn try_accept(listener: &TcpListener) -> io::Result<TcpStream> {
     let (socket, _) = SockRef::from(listener).accept()?;
     socket.set_nonblocking(true)?;
     TcpStream::from_std(socket.into())
 }
 
-/// Whether it failed because the machine has IPv4 alone.
-pub(super) fn lacks_ipv6(error: &io::Error) -> bool {
-    let known = [libc::EAFNOSUPPORT, libc::EADDRNOTAVAIL, libc::EPROTONOSUPPORT];
-    error.raw_os_error().is_some_and(|code| known.contains(&code))
+/// Returns whether the error means that the host has no IPv6.
+pub(super) fn is_ipv6_unsupported(error: &io::Error) -> bool {
+    let codes = [libc::EAFNOSUPPORT, libc::EADDRNOTAVAIL, libc::EPROTONOSUPPORT];
+    error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-/// Makes the kernel give the other worker up after `patience` without an acknowledgement, whether bytes are under way
-/// or not. It takes one that pauses for one that is gone: see [`let_pause`].
-pub(super) fn guard_peer(stream: &TcpStream, patience: Duration) -> io::Result<()> {
+/// Makes the kernel close the connection to another worker after `timeout` without an acknowledgement, whether or not
+/// data is in flight. This also closes it if the reader only pauses; see [`clear_user_timeout`].
+pub(super) fn configure_peer_socket(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new()
@@ -61,17 +62,17 @@ pub(super) fn guard_peer(stream: &TcpStream, patience: Duration) -> io::Result<(
         .with_interval(Duration::from_secs(1))
         .with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(Some(patience))
+    socket.set_tcp_user_timeout(Some(timeout))
 }
 
-/// From now on the other worker may read as slowly as its client. The relay checks whether it is there while bytes are
-/// under way.
-pub(super) fn let_pause(stream: &TcpStream) -> io::Result<()> {
+/// Disables `TCP_USER_TIMEOUT`, so that the other worker may read as slowly as its client. The relay then checks the
+/// worker's liveness while data is in flight.
+pub(super) fn clear_user_timeout(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_user_timeout(None)
 }
 
-/// Clients may be slow, but not dead for hours.
-pub(super) fn guard_client(stream: &TcpStream) -> io::Result<()> {
+/// Enables `TCP_NODELAY` and a keepalive that tolerates slow clients but detects dead clients within minutes.
+pub(super) fn configure_client_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(Duration::from_secs(60))
@@ -80,8 +81,7 @@ pub(super) fn guard_client(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// Makes closing this connection an error for the other end, which would otherwise take what it received so far for the
-/// whole.
+/// Makes closing the socket send a reset, so that the peer does not mistake truncated data for a complete stream.
 pub(super) fn reset_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

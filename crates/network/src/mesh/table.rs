@@ -1,13 +1,12 @@
-//! Which task may get a new connection: routes, local tasks, suspicion and counts.
+//! Decides which task may receive a new connection. Holds the backends, local tasks, outliers and connection counts.
 //!
-//! Plain data behind one lock (see [`Core`](super::core::Core)); no I/O, and
-//! the time comes in as an argument. Choosing a backend and counting the
-//! attempt happen in one critical section, so after
-//! [`Table::replace`] every attempt at a removed task is either counted or
-//! will be refused by [`Table::promote`].
+//! The table is plain data behind one lock (see [`MeshCore`](super::core::MeshCore)). It does no I/O and takes the time
+//! as an argument. Checking a backend and counting the attempt happen in one critical section, so after
+//! [`BackendTable::replace`] every attempt to reach a removed task is either counted or rejected by
+//! [`BackendTable::promote`].
 
 mod local;
-mod suspicion;
+mod outlier_detection;
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
@@ -17,132 +16,137 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::endpoints::{Backend, Endpoints};
-use super::ports::{Port, Source};
+use super::ports::{ClientAddressMode, ProtocolPort};
 use local::LocalTask;
-pub(super) use suspicion::Suspect;
-use suspicion::Suspicion;
+pub(super) use outlier_detection::OutlierId;
+use outlier_detection::OutlierState;
 
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct BackendTable {
     pub version: u64,
-    routes: HashMap<Port, Route>,
+    ports: HashMap<ProtocolPort, PortBackends>,
     /// Published target ports per task.
-    targets: HashMap<String, Vec<Port>>,
-    /// What ingress may reach, by task: one entry for each port.
+    targets: HashMap<String, Vec<ProtocolPort>>,
+    /// The backends that ingress may reach, by task id, with one entry for each port.
     routed: HashMap<String, Vec<Arc<Backend>>>,
     serves_routes: bool,
     local: HashMap<String, LocalTask>,
-    /// Nodes that connections of ours go to.
-    nodes: HashMap<String, NodeUse>,
-    usage: HashMap<String, Usage>,
-    suspects: HashMap<Suspect, Suspicion>,
+    /// The remote nodes to which this worker has connections.
+    nodes: HashMap<String, NodeConnections>,
+    usage: HashMap<String, TaskConnections>,
+    outliers: HashMap<OutlierId, OutlierState>,
     backoff: Duration,
     stop: CancellationToken,
 }
 
 #[derive(Debug)]
-struct Route {
+struct PortBackends {
     service_name: String,
     backends: Vec<Arc<Backend>>,
     cursor: usize,
-    source: Source,
+    source: ClientAddressMode,
 }
 
-/// Connections of one task that are being made or are open.
+/// Counts of one task's pending and open connections.
 #[derive(Debug)]
-struct Usage {
+struct TaskConnections {
     dialing: usize,
     open: usize,
-    /// On ports of this machine, dialling or open: no snapshot ends those.
-    host: usize,
-    /// Those of the open ones on which ingress may have a request under way.
+    /// Pending or open connections from host ports, which no snapshot cancels.
+    host_port: usize,
+    /// The number of open connections on which ingress may have a request in flight.
     requests: usize,
-    /// Ends attempts when the task is removed.
+    /// Cancels pending attempts when the task is removed.
     stop_dialing: CancellationToken,
 }
 
-impl Usage {
+impl TaskConnections {
     fn new(stop: &CancellationToken) -> Self {
-        Usage { dialing: 0, open: 0, host: 0, requests: 0, stop_dialing: stop.child_token() }
+        TaskConnections {
+            dialing: 0,
+            open: 0,
+            host_port: 0,
+            requests: 0,
+            stop_dialing: stop.child_token(),
+        }
     }
 }
 
 #[derive(Debug)]
-struct NodeUse {
+struct NodeConnections {
     connections: usize,
-    cut: CancellationToken,
+    abort: CancellationToken,
 }
 
-/// On whose behalf a connection is made.
+/// The party on whose behalf a connection is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Via {
+pub(super) enum ConnectionOrigin {
     /// A client on this published port.
-    Published(Port),
+    Published(ProtocolPort),
     /// Another worker, for this target port.
-    Peer(Port),
+    Peer(ProtocolPort),
     /// Ingress, here or on another node, for this port of a route.
     Ingress(u16),
 }
 
-/// What a connection attempt needs to know about its lifetime.
+/// The cancellation tokens of a connection attempt.
 #[derive(Debug, Clone)]
-pub(super) struct Tokens {
+pub(super) struct ConnectionTokens {
     pub stop_dialing: CancellationToken,
-    /// Cuts the established connection.
-    pub cut: CancellationToken,
+    /// Aborts the established connection.
+    pub abort: CancellationToken,
 }
 
-impl Table {
+impl BackendTable {
     pub fn new(backoff: Duration, stop: CancellationToken) -> Self {
-        Table {
+        BackendTable {
             version: 0,
-            routes: HashMap::new(),
+            ports: HashMap::new(),
             targets: HashMap::new(),
             routed: HashMap::new(),
             serves_routes: false,
             local: HashMap::new(),
             nodes: HashMap::new(),
             usage: HashMap::new(),
-            suspects: HashMap::new(),
+            outliers: HashMap::new(),
             backoff,
             stop,
         }
     }
 
-    /// Puts a snapshot in effect. Returns false, changing nothing, when it is
-    /// older than the present one.
+    /// Applies a snapshot. Returns false and changes nothing if the snapshot is older than the current version.
     pub fn replace(&mut self, snapshot: &Endpoints) -> bool {
         if snapshot.version < self.version {
             return false;
         }
-        let mut old = std::mem::take(&mut self.routes);
-        for port in snapshot.all() {
+        let mut old = std::mem::take(&mut self.ports);
+        for port in snapshot.all_ports() {
             let mut backends: Vec<_> = port.backends.iter().cloned().map(Arc::new).collect();
             backends.sort_by(|a, b| a.task_id.cmp(&b.task_id));
             backends.dedup_by(|a, b| a.task_id == b.task_id);
-            let route = Route {
+            let entry = PortBackends {
                 service_name: port.service_name.clone(),
                 backends,
-                cursor: old.remove(&port.port()).map_or(0, |route| route.cursor),
+                cursor: old.remove(&port.port()).map_or(0, |entry| entry.cursor),
                 source: port.source,
             };
-            if self.routes.insert(port.port(), route).is_some() {
+            if self.ports.insert(port.port(), entry).is_some() {
                 tracing::warn!(port = %port.port(), "a port is published twice");
             }
         }
         self.version = snapshot.version;
-        self.targets = snapshot.targets();
+        self.targets = snapshot.target_ports();
         self.serves_routes = snapshot.serves_routes;
         self.routed.clear();
         for backend in snapshot.routed.iter().flat_map(|port| &port.backends) {
             self.routed.entry(backend.task_id.clone()).or_default().push(Arc::new(backend.clone()));
-            // Listed, if without a published port.
+            // The task counts as listed even if it has no published port.
             self.targets.entry(backend.task_id.clone()).or_default();
         }
         let nodes = self.nodes();
-        self.suspects.retain(|suspect, _| match suspect {
-            Suspect::Node(id) => nodes.contains_key(id),
-            Suspect::Task(id) => self.targets.contains_key(id),
+        self.outliers.retain(|outlier, _| match outlier {
+            OutlierId::Node(id) => nodes.contains_key(id),
+            OutlierId::Task(id) => self.targets.contains_key(id),
         });
         for (task, usage) in &self.usage {
             if !self.targets.contains_key(task) {
@@ -152,76 +156,76 @@ impl Table {
         true
     }
 
-    pub fn published(&self) -> Vec<Port> {
-        self.routes.keys().copied().collect()
+    pub fn published_ports(&self) -> Vec<ProtocolPort> {
+        self.ports.keys().copied().collect()
     }
 
-    /// What containers are to see as the clients of this port.
-    pub fn source_of(&self, port: Port) -> Source {
-        self.routes.get(&port).map(|route| route.source).unwrap_or_default()
+    /// Returns the mode in which client addresses of this port are passed to containers.
+    pub fn source_mode(&self, port: ProtocolPort) -> ClientAddressMode {
+        self.ports.get(&port).map(|entry| entry.source).unwrap_or_default()
     }
 
-    pub fn service_of(&self, port: Port) -> Option<(&str, usize)> {
-        let route = self.routes.get(&port)?;
-        Some((&route.service_name, route.backends.len()))
+    pub fn service_summary(&self, port: ProtocolPort) -> Option<(&str, usize)> {
+        let entry = self.ports.get(&port)?;
+        Some((&entry.service_name, entry.backends.len()))
     }
 
-    /// One backend per node, enough to reach its mesh port.
+    /// Returns one backend per node, which provides the node's mesh address.
     pub fn nodes(&self) -> HashMap<String, Arc<Backend>> {
-        let published = self.routes.values().flat_map(|route| &route.backends);
+        let published = self.ports.values().flat_map(|entry| &entry.backends);
         let routed = self.routed.values().flatten().filter(|_| self.serves_routes);
         published.chain(routed).map(|backend| (backend.node_id.clone(), backend.clone())).collect()
     }
 
-    /// The task, if a route leads to this port of it.
-    pub fn routed(&self, task_id: &str, port: u16) -> Option<&Arc<Backend>> {
+    /// Returns the task's backend if a route points to the given port.
+    pub fn routed_backend(&self, task_id: &str, port: u16) -> Option<&Arc<Backend>> {
         self.routed.get(task_id)?.iter().find(|backend| backend.target_port == port)
     }
 
-    /// The next backend in turn, starting at `start` and leaving out `tried`;
-    /// suspects come last, because trying them is better than giving up.
-    pub fn next(
+    /// Returns the next backend in round-robin order from `start`, skipping `tried`. Outliers come last, because trying
+    /// them is better than failing.
+    pub fn next_backend(
         &self,
-        port: Port,
+        port: ProtocolPort,
         start: usize,
         tried: &HashSet<String>,
         now: Instant,
     ) -> Option<Arc<Backend>> {
-        let backends = &self.routes.get(&port)?.backends;
-        let in_turn = (0..backends.len()).map(|i| &backends[(start + i) % backends.len()]);
-        in_turn
+        let backends = &self.ports.get(&port)?.backends;
+        let round_robin = (0..backends.len()).map(|i| &backends[(start + i) % backends.len()]);
+        round_robin
             .filter(|backend| !tried.contains(&backend.task_id))
-            .min_by_key(|backend| self.is_suspect(backend, now)) // the first of equals
+            .min_by_key(|backend| self.is_outlier(backend, now)) // ties keep round-robin order
             .cloned()
     }
 
-    /// Whether to try again: some backend's node is believed to respond, or there is none at all.
-    pub fn may_answer(&self, port: Port, now: Instant) -> bool {
-        let Some(route) = self.routes.get(&port) else { return true };
-        let is_silent = |backend: &Arc<Backend>| self.is_silent(&backend.node_id, now);
-        route.backends.is_empty() || !route.backends.iter().all(is_silent)
+    /// Returns false only if the port has backends and all their nodes are unresponsive.
+    pub fn should_retry(&self, port: ProtocolPort, now: Instant) -> bool {
+        let Some(entry) = self.ports.get(&port) else { return true };
+        let is_unresponsive = |backend: &Arc<Backend>| self.is_unresponsive(&backend.node_id, now);
+        entry.backends.is_empty() || !entry.backends.iter().all(is_unresponsive)
     }
 
-    /// Moves the turn of `port` on by one connection.
-    pub fn take_turn(&mut self, port: Port, now: Instant) -> usize {
-        let start = self.routes.get(&port).map_or(0, |route| route.cursor);
-        let first = self.next(port, start, &HashSet::new(), now);
-        let Some(route) = self.routes.get_mut(&port) else {
+    /// Advances the round-robin cursor of `port`, and returns the index of the first backend to try.
+    pub fn advance_cursor(&mut self, port: ProtocolPort, now: Instant) -> usize {
+        let start = self.ports.get(&port).map_or(0, |entry| entry.cursor);
+        let first = self.next_backend(port, start, &HashSet::new(), now);
+        let Some(entry) = self.ports.get_mut(&port) else {
             return 0;
         };
-        // Step past the one that really gets it, or its neighbour would get
-        // the share of every suspect before it.
-        let at = first.and_then(|first| route.backends.iter().position(|b| *b == first));
-        let at = at.unwrap_or(0);
-        route.cursor = (at + 1) % route.backends.len().max(1);
-        at
+        // Advance past the backend that is actually chosen. Otherwise it would also receive the share of every outlier
+        // before it.
+        let index = first.and_then(|first| entry.backends.iter().position(|b| *b == first));
+        let index = index.unwrap_or(0);
+        entry.cursor = (index + 1) % entry.backends.len().max(1);
+        index
     }
 
-    /// Cuts the connections to a node that is lost.
-    pub fn lose_node(&mut self, node_id: &str) {
+    /// Aborts the connections to a lost node.
+    pub fn abort_node_connections(&mut self, node_id: &str) {
         if let Some(node) = self.nodes.get_mut(node_id) {
-            // Connections from now on are not part of the loss.
-            std::mem::replace(&mut node.cut, self.stop.child_token()).cancel();
+            // Later connections get a new token and are unaffected.
+            std::mem::replace(&mut node.abort, self.stop.child_token()).cancel();
         }
     }
 
@@ -229,66 +233,77 @@ impl Table {
         self.nodes.contains_key(node_id)
     }
 
-    /// Counts an attempt at `task_id`; `None` when it must not be made.
-    pub fn begin(&mut self, via: Via, task_id: &str, remote: Option<&str>) -> Option<Tokens> {
-        if !self.is_listed(via, task_id) {
+    /// Counts a connection attempt to `task_id`. Returns `None` if the attempt is not allowed.
+    pub fn begin_dial(
+        &mut self,
+        origin: ConnectionOrigin,
+        task_id: &str,
+        remote: Option<&str>,
+    ) -> Option<ConnectionTokens> {
+        if !self.is_listed(origin, task_id) {
             return None;
         }
         let stop = &self.stop;
-        let cut = match remote {
+        let abort = match remote {
             Some(id) => {
-                let node = self
-                    .nodes
-                    .entry(id.to_owned())
-                    .or_insert_with(|| NodeUse { connections: 0, cut: stop.child_token() });
+                let node = self.nodes.entry(id.to_owned()).or_insert_with(|| NodeConnections {
+                    connections: 0,
+                    abort: stop.child_token(),
+                });
                 node.connections += 1;
-                node.cut.clone()
+                node.abort.clone()
             }
-            None => self.local.get(task_id)?.gone.clone(),
+            None => self.local.get(task_id)?.removed.clone(),
         };
-        let usage = self.usage.entry(task_id.to_owned()).or_insert_with(|| Usage::new(stop));
+        let usage =
+            self.usage.entry(task_id.to_owned()).or_insert_with(|| TaskConnections::new(stop));
         if usage.stop_dialing.is_cancelled() {
-            // Removed and listed again while old connections drain.
+            // The task was removed and added again while its old connections were draining.
             usage.stop_dialing = stop.child_token();
         }
         usage.dialing += 1;
         let stop_dialing = usage.stop_dialing.clone();
-        Some(Tokens { stop_dialing, cut })
+        Some(ConnectionTokens { stop_dialing, abort })
     }
 
-    /// Turns an attempt into an open connection, unless the task was removed
-    /// meanwhile; then the attempt is still to be ended.
-    pub fn promote(&mut self, via: Via, task_id: &str) -> bool {
-        let listed = self.is_listed(via, task_id);
+    /// Turns an attempt into an open connection. Returns false if the task was removed in the meantime; the caller must
+    /// then still end the attempt.
+    pub fn promote(&mut self, origin: ConnectionOrigin, task_id: &str) -> bool {
+        let listed = self.is_listed(origin, task_id);
         if let Some(usage) = self.usage.get_mut(task_id).filter(|_| listed) {
             usage.dialing -= 1;
             usage.open += 1;
-            usage.requests += usize::from(matches!(via, Via::Ingress(_)));
+            usage.requests += usize::from(matches!(origin, ConnectionOrigin::Ingress(_)));
         }
         listed
     }
 
     pub fn end_dial(&mut self, task_id: &str, remote: Option<&str>) {
-        self.end(task_id, remote, |usage| usage.dialing -= 1);
+        self.release(task_id, remote, |usage| usage.dialing -= 1);
     }
 
     pub fn end_open(&mut self, task_id: &str, remote: Option<&str>) {
-        self.end(task_id, remote, |usage| usage.open -= 1);
+        self.release(task_id, remote, |usage| usage.open -= 1);
     }
 
-    /// Ingress is done with one of its connections, which may stay open for a while.
+    /// Records that ingress has no more requests on a connection, which may stay open for a while.
     pub fn end_requests(&mut self, task_id: &str) {
-        self.end(task_id, None, |usage| usage.requests -= 1);
+        self.release(task_id, None, |usage| usage.requests -= 1);
     }
 
     pub fn has_requests(&self, task_id: &str) -> bool {
         self.usage.get(task_id).is_some_and(|usage| usage.requests > 0)
     }
 
-    fn end(&mut self, task_id: &str, remote: Option<&str>, change: impl FnOnce(&mut Usage)) {
+    fn release(
+        &mut self,
+        task_id: &str,
+        remote: Option<&str>,
+        change: impl FnOnce(&mut TaskConnections),
+    ) {
         if let Some(usage) = self.usage.get_mut(task_id) {
             change(usage);
-            if usage.dialing == 0 && usage.open == 0 && usage.host == 0 {
+            if usage.dialing == 0 && usage.open == 0 && usage.host_port == 0 {
                 self.usage.remove(task_id);
             }
         }
@@ -300,48 +315,52 @@ impl Table {
         }
     }
 
-    /// Counts a connection from a port of this machine to a task here; none when it does not run.
-    pub fn begin_host(&mut self, task_id: &str) -> Option<(Ipv4Addr, CancellationToken)> {
-        let LocalTask { ip, gone, .. } = self.local.get(task_id)?.clone();
+    /// Counts a connection from a host port to a local task. Returns `None` if the task is not running here.
+    pub fn begin_host_connection(
+        &mut self,
+        task_id: &str,
+    ) -> Option<(Ipv4Addr, CancellationToken)> {
+        let LocalTask { ip, removed: gone, .. } = self.local.get(task_id)?.clone();
         let stop = &self.stop;
-        let usage = self.usage.entry(task_id.to_owned()).or_insert_with(|| Usage::new(stop));
-        usage.host += 1;
+        let usage =
+            self.usage.entry(task_id.to_owned()).or_insert_with(|| TaskConnections::new(stop));
+        usage.host_port += 1;
         Some((ip, gone))
     }
 
-    pub fn end_host(&mut self, task_id: &str) {
-        self.end(task_id, None, |usage| usage.host -= 1);
+    pub fn end_host_connection(&mut self, task_id: &str) {
+        self.release(task_id, None, |usage| usage.host_port -= 1);
     }
 
-    pub fn open(&self, task_id: &str) -> usize {
-        self.usage.get(task_id).map_or(0, |usage| usage.open + usage.host)
+    pub fn open_connections(&self, task_id: &str) -> usize {
+        self.usage.get(task_id).map_or(0, |usage| usage.open + usage.host_port)
     }
 
-    /// The open connections of all tasks.
-    pub fn all_open(&self) -> usize {
-        self.usage.values().map(|usage| usage.open + usage.host).sum()
+    /// Returns the number of open connections of all tasks.
+    pub fn total_open_connections(&self) -> usize {
+        self.usage.values().map(|usage| usage.open + usage.host_port).sum()
     }
 
     pub fn is_idle(&self, task_id: &str) -> bool {
         !self.usage.contains_key(task_id)
     }
 
-    /// Whether an attempt at a task that is not listed is still under way.
+    /// Returns whether a connection attempt to a removed task is still pending.
     pub fn has_stale_dials(&self) -> bool {
         let mut usage = self.usage.iter();
         usage.any(|(task, usage)| usage.dialing > 0 && !self.targets.contains_key(task))
     }
 
-    fn is_listed(&self, via: Via, task_id: &str) -> bool {
-        match via {
-            Via::Published(port) => self
-                .routes
+    fn is_listed(&self, origin: ConnectionOrigin, task_id: &str) -> bool {
+        match origin {
+            ConnectionOrigin::Published(port) => self
+                .ports
                 .get(&port)
-                .is_some_and(|route| route.backends.iter().any(|b| b.task_id == task_id)),
-            Via::Peer(target) => {
+                .is_some_and(|entry| entry.backends.iter().any(|b| b.task_id == task_id)),
+            ConnectionOrigin::Peer(target) => {
                 self.targets.get(task_id).is_some_and(|ports| ports.contains(&target))
             }
-            Via::Ingress(port) => self.routed(task_id, port).is_some(),
+            ConnectionOrigin::Ingress(port) => self.routed_backend(task_id, port).is_some(),
         }
     }
 }

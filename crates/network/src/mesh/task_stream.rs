@@ -1,4 +1,4 @@
-//! A connection to a task as ingress has it. The other side, and the protocol, are in `ingress`.
+//! The client that ingress uses to connect to a task. The `ingress` module has the server and describes the protocol.
 
 use std::io::{self, IoSlice, IoSliceMut, Read as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -13,76 +13,83 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, Interest, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::preamble::{LEN, Preamble, Status};
+use super::preamble::{PREAMBLE_LEN, Preamble, ReplyStatus};
 
-/// For a mesh that is being replaced, or started again after it died.
-const ABSENCE_MAX: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(20);
-/// Only a mesh that hangs takes so long: each of its own steps is bounded by less.
-const REPLY_MAX: Duration = Duration::from_secs(10);
+/// Maximum time to wait for a mesh that is being replaced or restarted after a crash.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Timeout for the mesh's reply. Only a hung mesh exceeds it, because each of its steps has a shorter timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The task counts as busy until this is dropped.
+/// A connection from ingress to a task. The task counts as busy until the stream is dropped.
 #[derive(Debug)]
 pub struct TaskStream {
-    /// Of TCP for a task on this node. Reading, writing and shutting down are the same for all stream sockets.
-    bytes: UnixStream,
-    /// Nothing more comes on it, so nothing polls it.
-    mesh: net::UnixStream,
+    /// The data socket. For a local task it is really a TCP socket, but reading, writing and shutting down are the same
+    /// for all stream sockets.
+    data: UnixStream,
+    /// The connection to the mesh. It carries no data after the reply, so it is not registered with tokio.
+    control: net::UnixStream,
 }
 
 impl TaskStream {
-    /// Returns once the task has accepted. Port 0 is its default port.
+    /// Connects to a task and returns once the task has accepted. Port 0 means the task's default port.
     pub async fn connect(socket: &Path, task_id: &str, port: u16) -> io::Result<Self> {
         let task_id = task_id.to_owned();
         let preamble =
-            Preamble { task_id, target_port: port, version: 0, caller: None, is_routed: true };
+            Preamble { task_id, target_port: port, version: 0, client_info: None, is_routed: true };
         let request = preamble.encode().ok_or(io::ErrorKind::InvalidInput)?;
-        let until = Instant::now() + ABSENCE_MAX;
-        let (mesh, status, bytes) = loop {
-            match timeout(REPLY_MAX, ask(socket, &request)).await? {
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let (control, status, data) = loop {
+            match timeout(REPLY_TIMEOUT, request_connection(socket, &request)).await? {
                 Ok(reply) => break reply,
-                Err(error) if Instant::now() >= until => {
-                    let words = format!("the traffic process does not answer: {error}");
-                    return Err(io::Error::new(io::ErrorKind::NotConnected, words));
+                Err(error) if Instant::now() >= deadline => {
+                    let message = format!("the traffic process does not answer: {error}");
+                    return Err(io::Error::new(io::ErrorKind::NotConnected, message));
                 }
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(RETRY_DELAY).await,
             }
         };
-        match (Status::decode(status), bytes) {
-            (Some(Status::Connected), Some(bytes)) => {
-                Ok(Self { bytes: UnixStream::from_std(bytes.into())?, mesh: mesh.into_std()? })
+        match (ReplyStatus::decode(status), data) {
+            (Some(ReplyStatus::Connected), Some(data)) => {
+                Ok(Self { data: UnixStream::from_std(data.into())?, control: control.into_std()? })
             }
-            (Some(Status::Unreachable), _) => Err(io::ErrorKind::ConnectionRefused.into()),
+            (Some(ReplyStatus::Refused), _) => Err(io::ErrorKind::ConnectionRefused.into()),
             _ => Err(io::ErrorKind::HostUnreachable.into()),
         }
     }
 
-    fn is_cut(&self) -> bool {
-        !(&self.mesh).read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    fn is_aborted(&self) -> bool {
+        !(&self.control)
+            .read(&mut [0])
+            .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 }
 
-async fn ask(socket: &Path, request: &[u8; LEN]) -> io::Result<(UnixStream, u8, Option<OwnedFd>)> {
-    let mut mesh = UnixStream::connect(socket).await?;
-    mesh.write_all(request).await?;
-    let (status, bytes) = mesh.async_io(Interest::READABLE, || receive(&mesh)).await?;
-    Ok((mesh, status, bytes))
+async fn request_connection(
+    socket: &Path,
+    request: &[u8; PREAMBLE_LEN],
+) -> io::Result<(UnixStream, u8, Option<OwnedFd>)> {
+    let mut control = UnixStream::connect(socket).await?;
+    control.write_all(request).await?;
+    let (status, data) = control.async_io(Interest::READABLE, || receive_reply(&control)).await?;
+    Ok((control, status, data))
 }
 
-fn receive(mesh: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
-    let (mut status, mut space) = ([0], nix::cmsg_space!(RawFd));
-    let mut parts = [IoSliceMut::new(&mut status)];
+fn receive_reply(control: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+    let (mut status, mut control_buffer) = ([0], nix::cmsg_space!(RawFd));
+    let mut buffers = [IoSliceMut::new(&mut status)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let message = recvmsg::<()>(mesh.as_raw_fd(), &mut parts, Some(&mut space), flags)?;
+    let message =
+        recvmsg::<()>(control.as_raw_fd(), &mut buffers, Some(&mut control_buffer), flags)?;
     if message.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let socket = message.cmsgs()?.find_map(|part| match part {
+    let socket = message.cmsgs()?.find_map(|cmsg| match cmsg {
         ControlMessageOwned::ScmRights(sockets) => sockets.first().copied(),
         _ => None,
     });
     #[expect(unsafe_code, reason = "received descriptors are plain numbers")]
-    // SAFETY: the kernel has just made it for this process, and the message is read once.
+    // SAFETY: the kernel has just created the descriptor for this process, and the message is read only once.
     let socket = socket.map(|received| unsafe { OwnedFd::from_raw_fd(received) });
     Ok((status[0], socket))
 }
@@ -93,10 +100,10 @@ impl AsyncRead for TaskStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let room = buffer.remaining();
-        ready!(Pin::new(&mut self.bytes).poll_read(context, buffer))?;
-        // A response without a length must not pass for complete.
-        if room > 0 && buffer.remaining() == room && self.is_cut() {
+        let capacity = buffer.remaining();
+        ready!(Pin::new(&mut self.data).poll_read(context, buffer))?;
+        // Report an abort as an error, so that a truncated response without a length does not appear complete.
+        if capacity > 0 && buffer.remaining() == capacity && self.is_aborted() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         Poll::Ready(Ok(()))
@@ -109,15 +116,15 @@ impl AsyncWrite for TaskStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.bytes).poll_write(context, bytes)
+        Pin::new(&mut self.data).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.bytes).poll_write_vectored(context, parts)
+        Pin::new(&mut self.data).poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -125,10 +132,10 @@ impl AsyncWrite for TaskStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.bytes).poll_flush(context)
+        Pin::new(&mut self.data).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.bytes).poll_shutdown(context)
+        Pin::new(&mut self.data).poll_shutdown(context)
     }
 }

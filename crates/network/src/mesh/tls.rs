@@ -1,26 +1,26 @@
-//! How connections between workers are secured.
+//! Mutual TLS for connections between workers.
 //!
-//! The mesh only needs streams whose other end is authenticated. [`IdentityTls`] is what workers use; the trait keeps
-//! the mesh's own tests free of certificates where they are not the point.
+//! The mesh only needs streams with an authenticated peer. Workers use [`IdentityTls`]; the trait lets the mesh's tests
+//! avoid certificates where they are irrelevant.
 
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::time::Duration;
 
-use cluster_identity::{ClientStream, Protocol, TlsClient, TlsConn, TlsIdentity, TlsServer};
+use cluster_identity::{AlpnProtocol, ClientStream, TlsClient, TlsConn, TlsIdentity, TlsServer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 /// A connection after its handshake.
 pub trait MeshStream: AsyncRead + AsyncWrite + Send + Unpin {
-    /// The node that opened it, as its certificate says; none: we did.
-    fn caller(&self) -> Option<&str> {
+    /// Returns the node id from the client's certificate, or `None` for an outgoing connection.
+    fn client_node_id(&self) -> Option<&str> {
         None
     }
 
-    /// The socket below, if the other end opened it.
-    fn accepted(&self) -> Option<&TcpStream> {
+    /// Returns the underlying socket of an incoming connection.
+    fn accepted_socket(&self) -> Option<&TcpStream> {
         None
     }
 }
@@ -28,45 +28,47 @@ pub trait MeshStream: AsyncRead + AsyncWrite + Send + Unpin {
 impl MeshStream for ClientStream {}
 
 impl MeshStream for TlsConn {
-    fn caller(&self) -> Option<&str> {
+    fn client_node_id(&self) -> Option<&str> {
         Some(&self.info().peer.as_ref()?.node_id)
     }
 
-    fn accepted(&self) -> Option<&TcpStream> {
+    fn accepted_socket(&self) -> Option<&TcpStream> {
         self.tcp()
     }
 }
 
 pub type BoxStream = Box<dyn MeshStream>;
 
-pub type Handshake<'a> = Pin<Box<dyn Future<Output = io::Result<BoxStream>> + Send + 'a>>;
+pub type HandshakeFuture<'a> = Pin<Box<dyn Future<Output = io::Result<BoxStream>> + Send + 'a>>;
 
 /// Mutual authentication of workers.
 pub trait MeshTls: Send + Sync + 'static {
-    /// Connects to the mesh port `addr`. Must fail unless the peer proves to
-    /// be the worker `node_id` of this cluster, and within `timeout`.
+    /// Connects to the mesh port at `addr`. Must fail unless the peer authenticates within `timeout` as the worker
+    /// `node_id` of this cluster.
     fn connect<'a>(
         &'a self,
         addr: SocketAddr,
         node_id: &'a str,
         timeout: Duration,
-    ) -> Handshake<'a>;
+    ) -> HandshakeFuture<'a>;
 
-    /// Opens the server side. Must fail unless the peer proves to be a worker
-    /// of this cluster.
-    fn accept(&self, stream: TcpStream) -> Handshake<'_>;
+    /// Performs the server side of the handshake. Must fail unless the peer authenticates as a worker of this cluster.
+    fn accept(&self, stream: TcpStream) -> HandshakeFuture<'_>;
 }
 
-/// The worker's own identity.
+/// Mutual TLS with the worker's node certificate.
 pub struct IdentityTls {
     identity: TlsIdentity,
     server: TlsServer,
 }
 
 impl IdentityTls {
-    /// Follows later replacements of the identity.
+    /// Creates an instance that also picks up later rotations of the identity.
     pub fn new(identity: &TlsIdentity) -> Self {
-        IdentityTls { identity: identity.clone(), server: TlsServer::new(identity, Protocol::Mesh) }
+        IdentityTls {
+            identity: identity.clone(),
+            server: TlsServer::new(identity, AlpnProtocol::Mesh),
+        }
     }
 }
 
@@ -76,7 +78,7 @@ impl MeshTls for IdentityTls {
         addr: SocketAddr,
         node_id: &'a str,
         timeout: Duration,
-    ) -> Handshake<'a> {
+    ) -> HandshakeFuture<'a> {
         Box::pin(async move {
             let client = TlsClient::mesh(&self.identity, node_id);
             let dialed = client.dial(&addr.to_string(), timeout).await;
@@ -85,7 +87,7 @@ impl MeshTls for IdentityTls {
         })
     }
 
-    fn accept(&self, stream: TcpStream) -> Handshake<'_> {
+    fn accept(&self, stream: TcpStream) -> HandshakeFuture<'_> {
         Box::pin(async move {
             let addr = stream.peer_addr()?;
             let accepted = self.server.accept(stream, addr).await;

@@ -1,119 +1,125 @@
-//! Changes of elements, in both languages that the packet filter understands: text for `nft`, and messages
-//! for the kernel.
+//! Batches of changes to nftables set elements, in two encodings: text for `nft`, and netlink messages for the kernel.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use super::rules::TABLE;
+use super::rules::NFT_TABLE;
 use crate::Subnet;
-use crate::kernel::family::Family;
-use crate::kernel::netfilter::elements::Transaction;
+use crate::kernel::family::IpFamily;
+use crate::kernel::netfilter::elements::NftTransaction;
 
-/// Changes that are made in one transaction.
+/// Changes that are applied in one transaction.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Batch(pub Vec<Change>);
+pub struct ElementBatch(pub Vec<SetChange>);
 
 /// Elements that are added to one set, or removed from it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Change {
-    pub family: Family,
-    pub is_new: bool,
+pub struct SetChange {
+    pub family: IpFamily,
+    pub is_add: bool,
     pub set: String,
-    pub elements: Vec<Element>,
+    pub elements: Vec<SetElement>,
 }
 
-/// An element of a set, or of a map that leads from it to an address.
+/// An element of a set, or an entry of a map whose values are addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Element {
-    pub key: Vec<Field>,
-    pub leads_to: Option<Ipv4Addr>,
+pub struct SetElement {
+    pub key: Vec<KeyField>,
+    pub value: Option<Ipv4Addr>,
 }
 
+/// One component of a concatenated set key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Field {
+pub enum KeyField {
     Device(String),
     Address(Ipv4Addr),
     Range(Subnet),
     Number(u32),
 }
 
-/// The kernel's length of device names.
-const DEVICE: usize = 16;
+/// Size of an interface name in the kernel (`IFNAMSIZ`).
+const IFNAME_LEN: usize = 16;
 
-impl Batch {
+impl ElementBatch {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// For the kernel; `None` if it contains a range. Ranges have many forms, and rarely change.
-    pub fn transaction(&self) -> Option<Transaction> {
-        let mut transaction = Transaction::new(TABLE);
+    /// Encodes the batch for netlink. Returns `None` if it contains a range: ranges have many encodings, and rarely
+    /// change.
+    pub fn to_transaction(&self) -> Option<NftTransaction> {
+        let mut transaction = NftTransaction::new(NFT_TABLE);
         for change in &self.0 {
-            let Change { family, is_new, set, elements } = change;
+            let SetChange { family, is_add: is_new, set, elements } = change;
             let elements: Option<Vec<_>> =
-                elements.iter().map(|element| element.bytes(*family)).collect();
-            transaction.change(family.number(), *is_new, set, &elements?);
+                elements.iter().map(|element| element.encode(*family)).collect();
+            transaction.update_elements(family.af_number(), *is_new, set, &elements?);
         }
         Some(transaction)
     }
 }
 
-impl Change {
-    pub fn new(is_new: bool, set: &str, elements: impl Iterator<Item = Element>) -> Self {
-        let (family, set) = (Family::Ipv4, set.to_owned());
-        Change { family, is_new, set, elements: elements.collect() }
+impl SetChange {
+    pub fn new(is_add: bool, set: &str, elements: impl Iterator<Item = SetElement>) -> Self {
+        let (family, set) = (IpFamily::Ipv4, set.to_owned());
+        SetChange { family, is_add, set, elements: elements.collect() }
     }
 }
 
-impl Element {
-    fn bytes(&self, family: Family) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
+impl SetElement {
+    fn encode(&self, family: IpFamily) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
         let fields: Option<Vec<Vec<u8>>> =
-            self.key.iter().map(|field| field.bytes(family)).collect();
-        Some((fields?.concat(), self.leads_to.map(|address| family.octets(address))))
+            self.key.iter().map(|field| field.encode(family)).collect();
+        Some((fields?.concat(), self.value.map(|address| family.octets(address))))
     }
 
-    fn write(&self, f: &mut fmt::Formatter<'_>, family: Family) -> fmt::Result {
-        for (number, field) in self.key.iter().enumerate() {
-            f.write_str(if number == 0 { "" } else { " . " })?;
+    fn write(&self, f: &mut fmt::Formatter<'_>, family: IpFamily) -> fmt::Result {
+        for (index, field) in self.key.iter().enumerate() {
+            f.write_str(if index == 0 { "" } else { " . " })?;
             match field {
-                Field::Device(name) => write!(f, "\"{name}\"")?,
-                Field::Address(address) => write!(f, "{}", family.ip(*address))?,
-                Field::Range(subnet) => {
+                KeyField::Device(name) => write!(f, "\"{name}\"")?,
+                KeyField::Address(address) => write!(f, "{}", family.ip(*address))?,
+                KeyField::Range(subnet) => {
                     let (base, length) = family.prefix((subnet.network(), subnet.prefix_len()));
                     write!(f, "{base}/{length}")?;
                 }
-                Field::Number(number) => write!(f, "{number}")?,
+                KeyField::Number(number) => write!(f, "{number}")?,
             }
         }
-        match self.leads_to {
+        match self.value {
             Some(address) => write!(f, " : {}", family.ip(address)),
             None => Ok(()),
         }
     }
 }
 
-impl Field {
-    fn bytes(&self, family: Family) -> Option<Vec<u8>> {
+impl KeyField {
+    fn encode(&self, family: IpFamily) -> Option<Vec<u8>> {
         match self {
-            Field::Device(name) => {
+            KeyField::Device(name) => {
                 let mut bytes = name.as_bytes().to_vec();
-                bytes.resize(DEVICE, 0);
+                bytes.resize(IFNAME_LEN, 0);
                 Some(bytes)
             }
-            Field::Address(address) => Some(family.octets(*address)),
-            Field::Number(number) => Some(number.to_ne_bytes().to_vec()),
-            Field::Range(_) => None,
+            KeyField::Address(address) => Some(family.octets(*address)),
+            KeyField::Number(number) => Some(number.to_ne_bytes().to_vec()),
+            KeyField::Range(_) => None,
         }
     }
 }
 
-impl fmt::Display for Batch {
+impl fmt::Display for ElementBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for change in &self.0 {
-            let command = if change.is_new { "add" } else { "delete" };
-            write!(f, "{command} element {} {TABLE} {} {{ ", change.family.word(), change.set)?;
-            for (number, element) in change.elements.iter().enumerate() {
-                f.write_str(if number == 0 { "" } else { ", " })?;
+            let command = if change.is_add { "add" } else { "delete" };
+            write!(
+                f,
+                "{command} element {} {NFT_TABLE} {} {{ ",
+                change.family.nft_keyword(),
+                change.set
+            )?;
+            for (index, element) in change.elements.iter().enumerate() {
+                f.write_str(if index == 0 { "" } else { ", " })?;
                 element.write(f, change.family)?;
             }
             writeln!(f, " }}")?;
@@ -122,8 +128,8 @@ impl fmt::Display for Batch {
     }
 }
 
-impl fmt::Display for Element {
+impl fmt::Display for SetElement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write(f, Family::Ipv4)
+        self.write(f, IpFamily::Ipv4)
     }
 }

@@ -1,230 +1,250 @@
-//! The direct way to machines on the same network: no tunnel, so nothing is added to packets of tasks.
+//! The direct path to hosts on the same LAN: task packets are sent without a tunnel, and so without encapsulation.
 //!
 //! ```text
-//! router ──direct── this machine's card ── switch ── card of a peer ──direct── its router
+//! router ──direct── host NIC ── switch ── peer NIC ──direct── peer router
 //! ```
 //!
-//! [`Device::keep`] makes the device `direct`, a cable between the router and this machine, and the machine's rules
-//! (`edge.rs`) that pass packets between the cable and the network card. In the router each peer has a hardware address
-//! that follows from its machine's address; the rules replace it by the true one. [`Probes`] find out which peers are
-//! reached that way: a peer that clouds, switches, firewalls or older workers block never counts as reached, and its
-//! packets go through the tunnel.
+//! [`DirectDevice::ensure`] creates the device `direct`, a veth pair between the router and the host. It also loads the
+//! host rules (`host_rules.rs`) that forward packets between this pair and the NIC. Inside the router, each peer has a
+//! virtual MAC address derived from its host's IP address, which the rules replace with the real MAC address.
+//! [`ProbeRunner`] detects which peers are reachable over this path. A peer that is blocked by a cloud network, a
+//! switch or a firewall, or that runs an older worker, never counts as reachable, and its packets use the tunnel.
 //!
-//! # How the router uses it
+//! # Usage by the router
 //!
-//! 1. Each comparison calls [`Device::keep`], then [`Probes::ask`] with its result and with the peers that the kernel
-//!    sends to directly at that moment. Those stay reached unless they stop answering, so a worker that restarts
-//!    changes nothing. All others begin as not reached.
-//! 2. [`Probes::reached`] is up to date at once after that, and reports later changes: then compare again.
-//! 3. Without a device, `ask(None, …)` ends all probing, and no peer is reached.
+//! 1. Each full resync calls [`DirectDevice::ensure`], and passes the result to [`ProbeRunner::set_device`]. That call
+//!    also takes a set of initially reachable peers, which stay reachable unless they stop responding. The set allows a
+//!    restart without a change of routes, but the reconciler passes an empty set. All other peers start as unreachable.
+//! 2. [`ProbeRunner::reachable`] is up to date immediately afterwards. The router reconciles again whenever it changes.
+//! 3. Without a device, `set_device(None, …)` stops all probing, and no peer is reachable.
 //!
-//! The device is up before any filter is there: the router marks nothing that comes from it, so nothing passes.
-//! Probes arrive with one hop left (`ip ttl 1`). They are seen before an `ingress` filter drops them.
+//! The device is up before any firewall rules exist. This is safe, because unmarked packets are not routed. Probes
+//! arrive with a TTL of 1, and the probe socket receives them before an `ingress` filter drops them.
 //!
-//! # Where there is none
+//! # When the direct path is disabled
 //!
-//! Providers of public networks watch for packets from and to addresses that they did not give out, and lock servers
-//! that send them. So there is no device, and nothing is sent, where the machine's address is public or no peer is on
-//! the same network.
+//! Hosting providers monitor public networks for addresses that they did not assign, and suspend servers that use them.
+//! So no device is created, and nothing is sent, if the host's address is public or no peer is on the same LAN.
 
-mod core;
-mod edge;
 pub(super) mod frame;
+mod host_rules;
+mod nic;
+mod prober;
 mod probes;
-mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 
-pub use core::Segment;
-pub use probes::Probes;
-pub use uplink::Objection;
+pub use nic::NicError;
+pub use prober::LanSegment;
+pub use probes::ProbeRunner;
 
-use super::error::Error;
-use super::loaded::Loaded;
-use super::wanted::{Carrier, Wanted};
-use super::{Inner, Router};
+use super::desired_state::{DesiredRouterState, TunnelKind};
+use super::error::RouterError;
+use super::host_table::HostTableState;
+use super::{Router, RouterInner};
 use crate::Subnet;
-use crate::kernel::netlink::{Card, Netlink, Wire};
-use frame::Mac;
+use crate::kernel::netlink::{Netlink, NetworkInterface, RoutedVethPair};
+use frame::MacAddress;
 
-pub const DIRECT: &str = "direct";
+pub const DIRECT_DEVICE: &str = "direct";
 
-/// Why all packets to other nodes take the tunnel, for people.
+/// The reason why the direct path is unavailable, so that all packets to other nodes use the tunnel.
 #[derive(Debug, thiserror::Error)]
-pub enum Unavailable {
-    #[error("no other node is on this machine's network with the same packet size")]
-    Alone,
-    #[error("{device} takes packets of {mtu} bytes, and other nodes were told {announced}")]
-    Smaller { device: String, mtu: u32, announced: u32 },
+pub enum DirectPathError {
+    #[error("no other node with the same MTU is on this host's LAN")]
+    NoPeers,
+    #[error("{device} has an MTU of {mtu}, but {announced} was announced to other nodes")]
+    MtuTooSmall { device: String, mtu: u32, announced: u32 },
     #[error("{0}")]
-    Objection(#[from] Objection),
-    #[error("cannot look after the device `{DIRECT}`")]
+    Nic(#[from] NicError),
+    #[error("cannot configure the device `{DIRECT_DEVICE}`")]
     Kernel(#[from] io::Error),
-    #[error("cannot connect the device `{DIRECT}` with the network card")]
-    Edge(#[from] Error),
+    #[error("cannot connect the device `{DIRECT_DEVICE}` with the network card")]
+    HostRules(#[from] RouterError),
 }
 
-/// The device as it is now, and the peers that may be behind it.
+/// The direct path's current device, and the peers that may be reachable through it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Device {
+pub struct DirectDevice {
     pub index: u32,
-    /// Made just now. Routes over the last one went with it, and so did the chains of packet filters on it.
+    /// Whether the device was just created. The previous device's routes and netdev chains were deleted along with it.
     pub is_new: bool,
-    pub segment: Segment,
+    pub segment: LanSegment,
 }
 
-impl Device {
-    /// Creates or repairs the device, with a fixed neighbour for each peer. Removes it where it cannot work.
-    pub(super) async fn keep(
-        inner: &Inner,
-        edge: &mut Loaded,
-        wanted: &Wanted,
-    ) -> Result<Self, Unavailable> {
-        let kept = keep(inner, edge, wanted).await;
-        if kept.is_err() {
-            Self::remove(inner, edge).await?;
+impl DirectDevice {
+    /// Creates or repairs the device, with a permanent neighbour entry for each peer. Removes the device on any error.
+    pub(super) async fn ensure(
+        inner: &RouterInner,
+        host_rules: &mut HostTableState,
+        desired: &DesiredRouterState,
+    ) -> Result<Self, DirectPathError> {
+        let result = try_ensure(inner, host_rules, desired).await;
+        if result.is_err() {
+            Self::remove(inner, host_rules).await?;
         }
-        kept
+        result
     }
 
-    /// For callers who want none; the peers are reached through the tunnel.
-    pub(super) async fn remove(inner: &Inner, edge: &mut Loaded) -> Result<(), Unavailable> {
-        let Some(old) = inner.place.netlink.link(DIRECT).await? else { return Ok(()) };
-        edge.unload(&edge::table(&inner.config.nft_table)).await?;
-        Ok(inner.place.netlink.delete_link(old.index).await?)
+    /// Removes the device and its host rules, so that all peers are reached through the tunnel.
+    pub(super) async fn remove(
+        inner: &RouterInner,
+        host_rules: &mut HostTableState,
+    ) -> Result<(), DirectPathError> {
+        let Some(old) = inner.router.netlink.link(DIRECT_DEVICE).await? else { return Ok(()) };
+        host_rules.unload(&host_rules::table(&inner.config.nft_table)).await?;
+        Ok(inner.router.netlink.delete_link(old.index).await?)
     }
 }
 
 impl Router {
-    /// Does so for this part alone, and returns why there is no such device.
-    pub async fn direct(&self, wanted: &Wanted) -> Result<Device, Unavailable> {
+    /// Reconciles only the direct device. The error explains why the direct path is unavailable.
+    pub async fn ensure_direct_device(
+        &self,
+        desired: &DesiredRouterState,
+    ) -> Result<DirectDevice, DirectPathError> {
         let mut state = self.0.state.lock().await;
-        Device::keep(&self.0, &mut state.edge, wanted).await
+        DirectDevice::ensure(&self.0, &mut state.direct_rules, desired).await
     }
 }
 
-async fn keep(inner: &Inner, edge: &mut Loaded, wanted: &Wanted) -> Result<Device, Unavailable> {
-    let Inner { place, machine, config, .. } = inner;
-    let Some(node) = wanted.own() else { return Err(Unavailable::Alone) };
-    let IpAddr::V4(own) = node.underlay else { return Err(Objection::Ipv6.into()) };
-    let holder = machine.holder(node.underlay).await?.ok_or(Objection::Translated(own))?;
-    let cards = machine.cards().await?;
-    let uplink = cards.iter().find(|card| card.index == holder);
-    let uplink = uplink.ok_or(Objection::Translated(own))?;
-    let addresses = machine.addresses(holder).await?;
+async fn try_ensure(
+    inner: &RouterInner,
+    host_rules: &mut HostTableState,
+    desired: &DesiredRouterState,
+) -> Result<DirectDevice, DirectPathError> {
+    let RouterInner { router: place, host: machine, config, .. } = inner;
+    let Some(node) = desired.local_node() else { return Err(DirectPathError::NoPeers) };
+    let IpAddr::V4(host_ip) = node.underlay else { return Err(NicError::Ipv6.into()) };
+    let nic_index =
+        machine.link_with_address(node.underlay).await?.ok_or(NicError::BehindNat(host_ip))?;
+    let nics = machine.interfaces().await?;
+    let nic = nics.iter().find(|candidate| candidate.index == nic_index);
+    let nic = nic.ok_or(NicError::BehindNat(host_ip))?;
+    let addresses = machine.addresses(nic_index).await?;
     let addresses: Vec<Ipv4Addr> = addresses.into_iter().map(|(address, _)| address).collect();
-    let mac = uplink::judge(uplink, &addresses)?;
-    if uplink.mtu < node.mtu {
-        let (device, mtu, announced) = (uplink.name.clone(), uplink.mtu, node.mtu);
-        return Err(Unavailable::Smaller { device, mtu, announced });
+    let mac = nic::check_nic(nic, &addresses)?;
+    if nic.mtu < node.mtu {
+        let (device, mtu, announced) = (nic.name.clone(), nic.mtu, node.mtu);
+        return Err(DirectPathError::MtuTooSmall { device, mtu, announced });
     }
-    let routes = uplink::Routes::new(machine.nearby().await?, uplink.index);
-    let segment = segment(wanted, own, mac, node.mtu, |peer| routes.is_near(peer));
+    let routes = nic::OnLinkRoutes::new(machine.on_link_routes().await?, nic.index);
+    let segment = find_segment(desired, host_ip, mac, node.mtu, |peer| routes.is_on_link(peer));
     if segment.peers.is_empty() || segment.blocks.is_empty() {
-        return Err(Unavailable::Alone);
+        return Err(DirectPathError::NoPeers);
     }
-    let table = edge::table(&config.nft_table);
-    let rules = edge::rules(&table, &config.direct_device, uplink, &segment);
-    // Making the device for nothing would be a change that leads here again.
-    edge.refuse_again(&rules)?;
-    let (index, is_new) = device(inner, &segment).await?;
-    neighbours(&place.netlink, index, &segment).await?;
-    let is_intact = !is_new && edge.is_intact(&table, &inner.generation).await;
-    edge.load(rules, &table, is_intact).await?;
-    Ok(Device { index, is_new, segment })
+    let table = host_rules::table(&config.nft_table);
+    let rules = host_rules::rules(&table, &config.direct_device, nic, &segment);
+    // Fail early if these rules were just rejected: creating the device in vain would trigger another reconciliation.
+    host_rules.check_not_rejected(&rules)?;
+    let (index, is_new) = ensure_veth(inner, &segment).await?;
+    sync_neighbours(&place.netlink, index, &segment).await?;
+    let is_intact = !is_new && host_rules.is_intact(&table, &inner.host_generation).await;
+    host_rules.load(rules, &table, is_intact).await?;
+    Ok(DirectDevice { index, is_new, segment })
 }
 
-/// The device, made anew if its other end is gone, or if the card has another hardware address: the kernel accepts only
-/// packets to a device's own.
-async fn device(inner: &Inner, segment: &Segment) -> io::Result<(u32, bool)> {
-    let Inner { place, machine, config, .. } = inner;
-    let own_end = |cards: Vec<Card>| cards.into_iter().find(|card| card.name == DIRECT);
-    let found = own_end(place.netlink.cards().await?);
-    let near = machine.link(&config.direct_device).await?;
-    if let (Some(found), Some(near)) = (&found, &near)
-        && found.mac == Some(segment.card)
+/// Returns the device's index, and whether it was just created. The pair is recreated if its host end is missing or the
+/// NIC's MAC address changed, because the kernel accepts only frames addressed to the device's own MAC address.
+async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u32, bool)> {
+    let RouterInner { router: place, host: machine, config, .. } = inner;
+    let find_router_end = |nics: Vec<NetworkInterface>| {
+        nics.into_iter().find(|candidate| candidate.name == DIRECT_DEVICE)
+    };
+    let existing = find_router_end(place.netlink.interfaces().await?);
+    let host_end = machine.link(&config.direct_device).await?;
+    if let (Some(existing), Some(host_end)) = (&existing, &host_end)
+        && existing.mac == Some(segment.nic_mac)
     {
-        for (netlink, index, mtu) in
-            [(&place.netlink, found.index, found.mtu), (machine, near.index, near.mtu)]
-        {
+        for (netlink, index, mtu) in [
+            (&place.netlink, existing.index, existing.mtu),
+            (machine, host_end.index, host_end.mtu),
+        ] {
             if mtu != segment.mtu {
                 netlink.set_mtu(index, segment.mtu).await?;
             }
             netlink.set_up(index).await?;
         }
-        return Ok((found.index, false));
+        return Ok((existing.index, false));
     }
     // A worker of an earlier release may have left a device of another kind.
-    for (netlink, index) in
-        [(&place.netlink, found.map(|found| found.index)), (machine, near.map(|near| near.index))]
-    {
+    for (netlink, index) in [
+        (&place.netlink, existing.map(|existing| existing.index)),
+        (machine, host_end.map(|host_end| host_end.index)),
+    ] {
         if let Some(index) = index {
             netlink.delete_link(index).await?;
         }
     }
-    let wire = Wire {
-        near: &config.direct_device,
-        near_mac: mac_of(segment.own),
+    let pair = RoutedVethPair {
+        name: &config.direct_device,
+        mac: virtual_mac(segment.host_ip),
         alias: "to other machines, for this node's tasks",
-        far: DIRECT,
-        far_mac: segment.card,
+        peer_name: DIRECT_DEVICE,
+        peer_mac: segment.nic_mac,
         netns: place.netns.as_fd(),
         mtu: segment.mtu,
     };
-    machine.add_wire(wire).await?;
-    let (near, far) =
-        tokio::try_join!(machine.link(&config.direct_device), place.netlink.link(DIRECT))?;
-    let (Some(near), Some(far)) = (near, far) else { return Err(io::ErrorKind::NotFound.into()) };
-    machine.set_up(near.index).await?;
-    place.netlink.set_up(far.index).await?;
-    machine.carries(near.index).await?;
-    Ok((far.index, true))
+    machine.add_routed_veth(pair).await?;
+    let (host_end, router_end) =
+        tokio::try_join!(machine.link(&config.direct_device), place.netlink.link(DIRECT_DEVICE))?;
+    let (Some(host_end), Some(router_end)) = (host_end, router_end) else {
+        return Err(io::ErrorKind::NotFound.into());
+    };
+    machine.set_up(host_end.index).await?;
+    place.netlink.set_up(router_end.index).await?;
+    machine.wait_for_carrier(host_end.index).await?;
+    Ok((router_end.index, true))
 }
 
-/// One for each peer: the key is its machine's address.
-async fn neighbours(netlink: &Netlink, index: u32, segment: &Segment) -> io::Result<()> {
-    let found = netlink.fixed_neighbours(index).await?;
+/// Keeps exactly one permanent neighbour entry for each peer, keyed by the address of the peer's host.
+async fn sync_neighbours(netlink: &Netlink, index: u32, segment: &LanSegment) -> io::Result<()> {
+    let existing = netlink.permanent_neighbours(index).await?;
     for peer in segment.peers.keys() {
-        if found.get(peer).is_none_or(|mac| *mac != mac_of(*peer)) {
-            netlink.fix_neighbour(index, *peer, mac_of(*peer)).await?;
+        if existing.get(peer).is_none_or(|mac| *mac != virtual_mac(*peer)) {
+            netlink.set_permanent_neighbour(index, *peer, virtual_mac(*peer)).await?;
         }
     }
-    let gone = found.into_keys().filter(|peer| !segment.peers.contains_key(peer));
-    netlink.remove_neighbours(index, &gone.collect::<BTreeSet<_>>()).await
+    let stale = existing.into_keys().filter(|peer| !segment.peers.contains_key(peer));
+    netlink.remove_neighbours(index, &stale.collect::<BTreeSet<_>>()).await
 }
 
-/// The peers that may be reached: members on the same network that accept packets of the same size, and share a clear
-/// network with this one.
-fn segment(
-    wanted: &Wanted,
-    own: Ipv4Addr,
-    card: Mac,
+/// Finds the candidate peers: nodes on the same LAN that have the same MTU and share an unencrypted network with this
+/// node.
+fn find_segment(
+    desired: &DesiredRouterState,
+    host_ip: Ipv4Addr,
+    nic_mac: MacAddress,
     mtu: u32,
-    is_near: impl Fn(Ipv4Addr) -> bool,
-) -> Segment {
+    is_on_link: impl Fn(Ipv4Addr) -> bool,
+) -> LanSegment {
     let mut peers: BTreeMap<Ipv4Addr, Vec<Subnet>> = BTreeMap::new();
-    for (node, block, carrier) in wanted.far_blocks() {
-        if let (Carrier::Clear, IpAddr::V4(peer)) = (carrier, node.underlay)
+    for (node, block, tunnel_kind) in desired.remote_blocks() {
+        if let (TunnelKind::Unencrypted, IpAddr::V4(peer)) = (tunnel_kind, node.underlay)
             && node.mtu == mtu
-            && peer != own
+            && peer != host_ip
         {
             peers.entry(peer).or_default().push(block);
         }
     }
-    peers.retain(|peer, _| is_near(*peer));
-    let clear = wanted.networks.values().filter(|network| !network.encrypted);
-    let clear: Vec<Subnet> = clear.flat_map(|network| &network.subnets).copied().collect();
-    let is_clear = |block: &&Subnet| clear.iter().any(|subnet| subnet.contains(block.network()));
-    let blocks = wanted.own().map(|own| own.blocks.iter().filter(is_clear).copied().collect());
-    Segment { own, card, mtu, blocks: blocks.unwrap_or_default(), peers }
+    peers.retain(|peer, _| is_on_link(*peer));
+    let unencrypted = desired.networks.values().filter(|network| !network.encrypted);
+    let unencrypted: Vec<Subnet> =
+        unencrypted.flat_map(|network| &network.subnets).copied().collect();
+    let is_unencrypted =
+        |block: &&Subnet| unencrypted.iter().any(|subnet| subnet.contains(block.network()));
+    let blocks = desired
+        .local_node()
+        .map(|node| node.blocks.iter().filter(is_unencrypted).copied().collect());
+    LanSegment { host_ip, nic_mac, mtu, blocks: blocks.unwrap_or_default(), peers }
 }
 
-/// The hardware address by which routers know a machine.
-pub fn mac_of(machine: Ipv4Addr) -> Mac {
-    let [a, b, c, d] = machine.octets();
+/// Returns the virtual MAC address that represents a host inside routers.
+pub fn virtual_mac(host: Ipv4Addr) -> MacAddress {
+    let [a, b, c, d] = host.octets();
     [0x02, 0x44, a, b, c, d]
 }
 
@@ -234,23 +254,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_near_members_with_clear_blocks_and_the_same_packet_size() {
-        let own = Ipv4Addr::new(192, 0, 2, 1);
+    fn peers_need_same_lan_mtu_and_unencrypted_blocks() {
+        let host_ip = Ipv4Addr::new(192, 0, 2, 1);
         let peer = Ipv4Addr::new(192, 0, 2, 2);
-        let found = |wanted: &Wanted| segment(wanted, own, [2; 6], 1500, |_| true);
-        let wanted = sample::wanted();
-        let clear = found(&wanted);
-        assert_eq!(clear.peers, [(peer, vec![sample::subnet("10.1.0.16/28")])].into());
-        assert_eq!(clear.blocks.len(), 2);
-        assert_eq!(segment(&wanted, own, [2; 6], 1500, |_| false).peers, BTreeMap::new());
+        let build =
+            |desired: &DesiredRouterState| find_segment(desired, host_ip, [2; 6], 1500, |_| true);
+        let desired = sample::desired_state();
+        let unencrypted = build(&desired);
+        assert_eq!(unencrypted.peers, [(peer, vec![sample::subnet("10.1.0.16/28")])].into());
+        assert_eq!(unencrypted.blocks.len(), 2);
+        assert_eq!(find_segment(&desired, host_ip, [2; 6], 1500, |_| false).peers, BTreeMap::new());
 
-        let mut smaller = wanted.clone();
+        let mut smaller = desired.clone();
         smaller.nodes.get_mut("n2").unwrap().mtu = 1400;
-        assert_eq!(found(&smaller).peers, BTreeMap::new());
+        assert_eq!(build(&smaller).peers, BTreeMap::new());
 
-        let mut encrypted = wanted;
+        let mut encrypted = desired;
         encrypted.networks.get_mut("1").unwrap().encrypted = true;
-        let encrypted = found(&encrypted);
+        let encrypted = build(&encrypted);
         assert_eq!(encrypted.peers, BTreeMap::new());
         assert_eq!(encrypted.blocks, [sample::subnet("10.2.0.0/28")]);
     }

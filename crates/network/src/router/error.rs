@@ -1,26 +1,26 @@
-//! What can go wrong with the router.
+//! Errors of the router.
 
 use std::io;
 
-use super::wanted::WantedError;
+use super::desired_state::RouterStateError;
 use crate::kernel::nft;
 
-/// Why packets of tasks do not pass as wanted.
+/// A failure to apply the router's desired state.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("the wanted networks make no sense")]
-    Wanted(#[from] WantedError),
+pub enum RouterError {
+    #[error("the desired network configuration is invalid")]
+    InvalidState(#[from] RouterStateError),
     #[error("cannot set up the router of this node: {step}")]
-    Router {
+    Setup {
         step: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("cannot load the packet filter of the {place}")]
-    Filter {
-        place: &'static str,
+    #[error("cannot load the firewall rules of the {namespace}")]
+    Firewall {
+        namespace: &'static str,
         #[source]
-        source: nft::Error,
+        source: nft::NftError,
     },
     #[error("cannot connect task {task}: {step}")]
     Task {
@@ -31,8 +31,8 @@ pub enum Error {
     },
 }
 
-impl Error {
-    /// In one line for people.
+impl RouterError {
+    /// Formats the error and its direct cause on one line.
     pub(super) fn with_cause(&self) -> String {
         match std::error::Error::source(self) {
             Some(cause) => format!("{self}: {cause}"),
@@ -41,11 +41,14 @@ impl Error {
     }
 }
 
-pub(super) fn at(step: &'static str) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Router { step, source }
+pub(super) fn at_step(step: &'static str) -> impl FnOnce(io::Error) -> RouterError {
+    move |source| RouterError::Setup { step, source }
 }
 
-pub(super) fn at_task(task: &str, step: &'static str) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn at_task_step(
+    task: &str,
+    step: &'static str,
+) -> impl FnOnce(io::Error) -> RouterError {
     let task = task.to_owned();
-    move |source| Error::Task { task, step, source }
+    move |source| RouterError::Task { task, step, source }
 }

@@ -1,41 +1,41 @@
-//! What fuzz targets call of the router. The module exists under the feature `fuzzing` alone.
+//! Entry points for the router's fuzz targets. The module is compiled only with the feature `fuzzing`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use super::batch::{Batch, Element};
-use super::direct::frame::Frame;
-use super::elements::Elements;
-use super::wanted::{Task, Wanted};
+use super::batch::{ElementBatch, SetElement};
+use super::desired_state::{DesiredRouterState, RouterTask};
+use super::direct::frame::ProbeFrame;
+use super::elements::RulesetElements;
 use crate::kernel::netfilter::conntrack;
 use crate::kernel::wireguard;
 
-/// Reads any bytes as the kernel's list of connections.
-pub fn connections(bytes: &[u8]) {
-    conntrack::read(bytes);
+/// Parses arbitrary bytes as a conntrack dump from the kernel.
+pub fn parse_conntrack_dump(bytes: &[u8]) {
+    conntrack::fuzz_dump(bytes);
 }
 
-/// Reads any bytes as what WireGuard tells of a tunnel.
-pub fn tunnel(bytes: &[u8]) {
-    wireguard::read(bytes);
+/// Parses arbitrary bytes as WireGuard's description of a tunnel.
+pub fn parse_wireguard_status(bytes: &[u8]) {
+    wireguard::fuzz_parsers(bytes);
 }
 
-/// Reads any bytes as a probe of the direct way. Its answer reads, and is no larger than it was.
-pub fn probe(bytes: &[u8]) {
-    if let Some(read) = Frame::read(bytes) {
-        let answer = read.answer(read.to.mac, read.from.mac);
-        let written = answer.bytes();
-        assert!(written.len() <= bytes.len());
-        assert_eq!(Frame::read(&written), Some(answer));
+/// Parses arbitrary bytes as a direct path probe. Checks that the reply decodes and is no larger than the input.
+pub fn parse_probe(bytes: &[u8]) {
+    if let Some(frame) = ProbeFrame::decode(bytes) {
+        let reply = frame.reply(frame.to.mac, frame.from.mac);
+        let encoded = reply.encode();
+        assert!(encoded.len() <= bytes.len());
+        assert_eq!(ProbeFrame::decode(&encoded), Some(reply));
     }
 }
 
-/// Changes services and tasks, three bytes a change, and checks what the sets then hold: no batch adds what
-/// is there or deletes what is not, and all of them together do what a single one would.
-pub fn elements(changes: &[u8]) {
-    let mut wanted = Wanted { node: "n".to_owned(), ..Wanted::default() };
-    let mut before = Elements::default();
-    let mut sets = Sets::new();
+/// Applies changes to services and tasks, encoded in three bytes each. Checks that no batch adds an existing element or
+/// deletes a missing element, and that the batches together have the same result as a single batch.
+pub fn check_element_batches(changes: &[u8]) {
+    let mut desired = DesiredRouterState { node: "n".to_owned(), ..DesiredRouterState::default() };
+    let mut before = RulesetElements::default();
+    let mut sets = KernelSets::new();
     for change in changes.chunks_exact(3).take(16) {
         let (service, first, count) = (change[0] % 8, change[1], change[2]);
         let tasks: BTreeSet<Ipv4Addr> =
@@ -44,34 +44,38 @@ pub fn elements(changes: &[u8]) {
         match tasks.first() {
             Some(address) => {
                 let addresses = vec![("1".to_owned(), *address)];
-                wanted.tasks.insert(id, Task { addresses, ..Task::default() });
+                desired.tasks.insert(id, RouterTask { addresses, ..RouterTask::default() });
             }
-            None => drop(wanted.tasks.remove(&id)),
+            None => drop(desired.tasks.remove(&id)),
         }
-        wanted.services.insert([10, 0, 0, service].into(), tasks);
-        let next = Elements::of(&wanted);
-        apply(&mut sets, &before.batch(&next));
+        desired.services.insert([10, 0, 0, service].into(), tasks);
+        let next = RulesetElements::from_desired(&desired);
+        apply(&mut sets, &before.diff(&next));
         before = next;
     }
-    let mut at_once = Sets::new();
-    apply(&mut at_once, &Elements::default().batch(&before));
+    let mut single_batch = KernelSets::new();
+    apply(&mut single_batch, &RulesetElements::default().diff(&before));
     sets.retain(|_, set| !set.is_empty());
-    assert_eq!(sets, at_once);
+    assert_eq!(sets, single_batch);
 }
 
-/// As the kernel has them: by name, what is found by each key.
-type Sets = BTreeMap<String, BTreeMap<String, Option<Ipv4Addr>>>;
+/// A model of the kernel's sets: maps each set name to its keys and their values.
+type KernelSets = BTreeMap<String, BTreeMap<String, Option<Ipv4Addr>>>;
 
-fn apply(sets: &mut Sets, batch: &Batch) {
-    assert!(batch.transaction().is_some(), "the kernel takes it");
+fn apply(sets: &mut KernelSets, batch: &ElementBatch) {
+    assert!(batch.to_transaction().is_some(), "the batch has no netlink encoding");
     for change in &batch.0 {
         let set = sets.entry(change.set.clone()).or_default();
         for element in &change.elements {
-            let key = Element { leads_to: None, ..element.clone() }.to_string();
-            if change.is_new {
-                assert_eq!(set.insert(key, element.leads_to), None, "twice: {element}");
+            let key = SetElement { value: None, ..element.clone() }.to_string();
+            if change.is_add {
+                assert_eq!(set.insert(key, element.value), None, "added twice: {element}");
             } else {
-                assert_eq!(set.remove(&key), Some(element.leads_to), "not there: {element}");
+                assert_eq!(
+                    set.remove(&key),
+                    Some(element.value),
+                    "deleted a missing element: {element}"
+                );
             }
         }
     }

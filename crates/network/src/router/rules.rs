@@ -1,69 +1,69 @@
-//! The packet filter of the router. Its rules never change; what changes are the elements of its sets.
+//! The router's nftables ruleset. The rules are static; only the elements of its sets change.
 //!
-//! It forbids by not allowing: only packets that it marks find a route. Without it nothing passes, and `nft list
-//! ruleset` shows all that is allowed. It also resets connections that it forbids: a program that connects would learn
-//! of a missing route only a second later, as its socket is busy at first.
+//! The policy is default deny: only packets that the rules mark are routed. Without the ruleset nothing passes, and
+//! `nft list ruleset` shows everything that is allowed. Forbidden TCP connections are also reset. Otherwise the client
+//! would notice the missing route only a second later, because its socket is busy when the first error arrives.
 //!
-//! IPv6 has the same filter with its own keywords, so what is true of the one is true of the other.
+//! IPv6 uses the same rules with different keywords, so both families behave identically.
 //!
-//! Published ports connect to tasks from sockets here, with their visitors' addresses. A task's replies go back to such
-//! a socket, whatever their destination address.
+//! Published ports connect to tasks through transparent sockets in the router, bound to the client's address. A task's
+//! replies are delivered to such a socket regardless of their destination address.
 
 use std::fmt::Write;
 
-use super::direct::DIRECT;
-use super::slots::SIZES;
+use super::direct::DIRECT_DEVICE;
+use super::load_balancer::MAP_SIZES;
 use super::{
-    DOCKER_RESOLVER, ENCRYPTED, GATEWAY, MARK, OUT, REFUSED_MARK, TRANSLATED_MARK, TUNNEL,
-    VISITORS_MARK,
+    ALLOWED_MARK, DNAT_MARK, DOCKER_RESOLVER, GATEWAY, REFUSED_MARK, TRANSPARENT_MARK,
+    TUNNEL_DEVICE, UPLINK_DEVICE, WIREGUARD_DEVICE,
 };
 use crate::Ipv6Prefix;
-use crate::kernel::family::Family;
+use crate::kernel::family::IpFamily;
 
-pub const TABLE: &str = "cluster";
+pub const NFT_TABLE: &str = "cluster";
 
-/// The sets and what they hold, with the keywords of IPv4.
+/// The name and type of each set, written for IPv4.
 pub const SETS: [(&str, &str); 9] = [
-    // Our end of a task's cable, and an address of the task.
+    // Pairs of the router's end of a task's veth and an address of that task.
     ("cl_from", "type ifname . ipv4_addr"),
-    // What other nodes may send from, in clear networks and in encrypted ones.
+    // Valid source addresses of other nodes, in unencrypted and in encrypted networks.
     ("cl_blocks", "type ipv4_addr; flags interval"),
     ("cl_encrypted", "type ipv4_addr; flags interval"),
-    // Addresses that may talk to each other.
+    // Pairs of subnets that may communicate.
     ("cl_same", "type ipv4_addr . ipv4_addr; flags interval"),
-    // What may go to the outside, and what is not there.
+    // Sources that may reach external networks, and the cluster's own addresses, which are not external.
     ("cl_outward", "type ipv4_addr; flags interval"),
     ("cl_inside", "type ipv4_addr; flags interval"),
-    // What this node may give to tasks, and what it has given.
+    // This node's address blocks, and the addresses assigned to its tasks.
     ("cl_here", "type ipv4_addr; flags interval"),
     ("cl_tasks", "type ipv4_addr"),
-    // A task that reaches itself through a service.
+    // Hairpin pairs, which match a task that reaches itself through a service.
     ("cl_self", "type ipv4_addr . ipv4_addr"),
 ];
 
-/// Connections by a service's address to another node that were let through. Their packets meet fewer rules: of what
-/// was checked then, only the owner of an address can change.
-const LED_MARK: u32 = 1;
+/// Conntrack mark for accepted connections through a virtual IP to another node. Their later packets skip most rules,
+/// because the owner of an address is the only checked property that can change.
+const SERVICE_CT_MARK: u32 = 1;
 
-/// The number of a service's first slot in a map. Slot numbers are briefly packet marks, so they lie above the marks
-/// that select a routing table.
-pub const FIRST_SLOT: u32 = 1000;
+/// Key of a service's first bucket in a load balancing map. Bucket numbers are briefly stored as packet marks, so they
+/// are greater than the marks that select a routing table.
+pub const FIRST_BUCKET: u32 = 1000;
 
-/// The map that has `size` numbers for each service.
-pub fn map(size: usize) -> String {
+/// Returns the name of the map that has `size` buckets for each service.
+pub fn map_name(size: usize) -> String {
     format!("cl_m{size}")
 }
 
-/// The whole filter without elements, in place of whatever was there.
-pub fn rules(ipv6: Option<Ipv6Prefix>) -> String {
-    let ipv6 = ipv6.map(|prefix| of(Family::Ipv6(prefix))).unwrap_or_default();
-    let ipv4 = of(Family::Ipv4);
+/// Returns the script that replaces the whole ruleset. All its sets are empty.
+pub fn base_ruleset(ipv6: Option<Ipv6Prefix>) -> String {
+    let ipv6 = ipv6.map(|prefix| family_table(IpFamily::Ipv6(prefix))).unwrap_or_default();
+    let ipv4 = family_table(IpFamily::Ipv4);
     format!(
-        "table netdev {TABLE}
-delete table netdev {TABLE}
-table netdev {TABLE} {{
+        "table netdev {NFT_TABLE}
+delete table netdev {NFT_TABLE}
+table netdev {NFT_TABLE} {{
 chain cl_tunnel {{
-type filter hook ingress device \"{TUNNEL}\" priority 0; policy accept;
+type filter hook ingress device \"{TUNNEL_DEVICE}\" priority 0; policy accept;
 meta pkttype set host
 }}
 }}
@@ -71,59 +71,59 @@ meta pkttype set host
     )
 }
 
-/// The rules that refuse what is forbidden, for once all elements are there. The kernel begins to use rules a moment before
-/// the elements of some sets, and services come last: until then connections would end or be refused that only have to
-/// wait, such as those to a service's address, which leads nowhere by itself.
-pub fn resets(ipv6: Option<Ipv6Prefix>) -> String {
-    let families = std::iter::once(Family::Ipv4).chain(ipv6.map(Family::Ipv6));
-    let of = |family: Family| {
-        let ip = family.word();
+/// Returns the rules that reject forbidden traffic, to be loaded after all elements. The kernel activates rules
+/// slightly before the elements of some sets, and services are loaded last. Rejecting earlier would break connections
+/// that only need to wait, such as connections to a virtual IP, which has no route of its own.
+pub fn reject_rules(ipv6: Option<Ipv6Prefix>) -> String {
+    let families = std::iter::once(IpFamily::Ipv4).chain(ipv6.map(IpFamily::Ipv6));
+    let family_rules = |family: IpFamily| {
+        let ip = family.nft_keyword();
         format!(
-            "add rule {ip} {TABLE} cl_own meta l4proto tcp counter reject with tcp reset
-add rule {ip} {TABLE} cl_own meta mark set {REFUSED_MARK}
-add rule {ip} {TABLE} cl_asked meta mark set {REFUSED_MARK}
-flush chain {ip} {TABLE} cl_allowed
-add rule {ip} {TABLE} cl_allowed meta l4proto tcp {ip} daddr @cl_here {ip} daddr != @cl_tasks counter reject with tcp reset
-add rule {ip} {TABLE} cl_allowed meta l4proto tcp {ip} daddr != @cl_here {ip} daddr != @cl_blocks {ip} daddr != @cl_encrypted counter reject with tcp reset
-add rule {ip} {TABLE} cl_allowed meta mark set {MARK}
+            "add rule {ip} {NFT_TABLE} cl_own meta l4proto tcp counter reject with tcp reset
+add rule {ip} {NFT_TABLE} cl_own meta mark set {REFUSED_MARK}
+add rule {ip} {NFT_TABLE} cl_asked meta mark set {REFUSED_MARK}
+flush chain {ip} {NFT_TABLE} cl_allowed
+add rule {ip} {NFT_TABLE} cl_allowed meta l4proto tcp {ip} daddr @cl_here {ip} daddr != @cl_tasks counter reject with tcp reset
+add rule {ip} {NFT_TABLE} cl_allowed meta l4proto tcp {ip} daddr != @cl_here {ip} daddr != @cl_blocks {ip} daddr != @cl_encrypted counter reject with tcp reset
+add rule {ip} {NFT_TABLE} cl_allowed meta mark set {ALLOWED_MARK}
 "
         )
     };
-    families.map(of).collect()
+    families.map(family_rules).collect()
 }
 
-fn of(family: Family) -> String {
-    let (ip, gateway) = (family.word(), family.ip(GATEWAY));
-    let (address, errors) = match family {
-        Family::Ipv4 => ("ipv4_addr", "icmp"),
-        Family::Ipv6(_) => ("ipv6_addr", "icmpv6"),
+fn family_table(family: IpFamily) -> String {
+    let (ip, gateway) = (family.nft_keyword(), family.ip(GATEWAY));
+    let (address_type, icmp) = match family {
+        IpFamily::Ipv4 => ("ipv4_addr", "icmp"),
+        IpFamily::Ipv6(_) => ("ipv6_addr", "icmpv6"),
     };
     let mut sets = String::new();
     for (name, kind) in SETS {
-        let kind = kind.replace("ipv4_addr", address);
+        let kind = kind.replace("ipv4_addr", address_type);
         let _ = writeln!(sets, "set {name} {{ {kind}; }}");
     }
     let mut balance = String::new();
-    for size in SIZES {
+    for size in MAP_SIZES {
         // nft 1.0.2 rejects `numgen` in a concatenation, so the number passes through the packet's mark. The next
         // chain clears the mark.
-        let name = map(size);
-        let draw = format!("meta mark set numgen random mod {size} offset {FIRST_SLOT}");
-        let _ = writeln!(sets, "map {name} {{ type {address} . mark : {address}; }}");
-        let _ = writeln!(balance, "{draw} dnat {ip} to {ip} daddr . meta mark map @{name}");
+        let name = map_name(size);
+        let pick_bucket = format!("meta mark set numgen random mod {size} offset {FIRST_BUCKET}");
+        let _ = writeln!(sets, "map {name} {{ type {address_type} . mark : {address_type}; }}");
+        let _ = writeln!(balance, "{pick_bucket} dnat {ip} to {ip} daddr . meta mark map @{name}");
     }
-    if family == Family::Ipv4 {
+    if family == IpFamily::Ipv4 {
         let _ = writeln!(balance, "ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}");
     }
-    // Probes of the direct way go no further.
+    // Direct path probes are dropped here.
     let probes = match family {
-        Family::Ipv4 => format!("iifname \"{DIRECT}\" ip ttl 1 drop\n"),
-        Family::Ipv6(_) => String::new(),
+        IpFamily::Ipv4 => format!("iifname \"{DIRECT_DEVICE}\" ip ttl 1 drop\n"),
+        IpFamily::Ipv6(_) => String::new(),
     };
     format!(
-        "table {ip} {TABLE}
-delete table {ip} {TABLE}
-table {ip} {TABLE} {{
+        "table {ip} {NFT_TABLE}
+delete table {ip} {NFT_TABLE}
+table {ip} {NFT_TABLE} {{
 {sets}
 chain cl_services {{
 type nat hook prerouting priority -100; policy accept;
@@ -132,46 +132,46 @@ chain cl_pass {{
 type filter hook prerouting priority -90; policy accept;
 iifname \"lo\" accept
 {probes}meta mark set 0
-ct mark {LED_MARK} iifname . {ip} saddr @cl_from {ip} daddr @cl_blocks meta mark set {MARK} accept
-ct mark {LED_MARK} iifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} {ip} saddr @cl_blocks {ip} daddr @cl_tasks meta mark set {MARK} accept
-iifname \"{OUT}\" ct state established,related meta mark set {MARK}
-iifname \"{OUT}\" accept
-iifname \"{TUNNEL}\" {ip} saddr @cl_blocks goto cl_known
-iifname \"{ENCRYPTED}\" {ip} saddr @cl_encrypted goto cl_known
-iifname \"{DIRECT}\" {ip} saddr @cl_blocks goto cl_known
-iifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} {ip} saddr {gateway} meta l4proto {errors} meta mark set {MARK} accept
-iifname . {ip} saddr @cl_from socket transparent 1 meta mark set {VISITORS_MARK} accept
+ct mark {SERVICE_CT_MARK} iifname . {ip} saddr @cl_from {ip} daddr @cl_blocks meta mark set {ALLOWED_MARK} accept
+ct mark {SERVICE_CT_MARK} iifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} {ip} saddr @cl_blocks {ip} daddr @cl_tasks meta mark set {ALLOWED_MARK} accept
+iifname \"{UPLINK_DEVICE}\" ct state established,related meta mark set {ALLOWED_MARK}
+iifname \"{UPLINK_DEVICE}\" accept
+iifname \"{TUNNEL_DEVICE}\" {ip} saddr @cl_blocks goto cl_known
+iifname \"{WIREGUARD_DEVICE}\" {ip} saddr @cl_encrypted goto cl_known
+iifname \"{DIRECT_DEVICE}\" {ip} saddr @cl_blocks goto cl_known
+iifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} {ip} saddr {gateway} meta l4proto {icmp} meta mark set {ALLOWED_MARK} accept
+iifname . {ip} saddr @cl_from socket transparent 1 meta mark set {TRANSPARENT_MARK} accept
 iifname . {ip} saddr @cl_from goto cl_own
 drop
 }}
 chain cl_own {{
 {ip} daddr {gateway} goto cl_asked
-{ip} saddr @cl_outward {ip} daddr != @cl_inside meta mark set {MARK} accept
+{ip} saddr @cl_outward {ip} daddr != @cl_inside meta mark set {ALLOWED_MARK} accept
 {ip} saddr . {ip} daddr @cl_same goto cl_allowed
 }}
 chain cl_asked {{
-ct state established,related meta mark set {MARK} accept
-meta l4proto {errors} meta mark set {MARK} accept
-meta l4proto {{ tcp, udp }} th dport 53 meta mark set {MARK} accept
+ct state established,related meta mark set {ALLOWED_MARK} accept
+meta l4proto {icmp} meta mark set {ALLOWED_MARK} accept
+meta l4proto {{ tcp, udp }} th dport 53 meta mark set {ALLOWED_MARK} accept
 meta l4proto tcp counter reject with tcp reset
 }}
 chain cl_known {{
 {ip} saddr . {ip} daddr @cl_same goto cl_allowed
 }}
 chain cl_allowed {{
-{ip} daddr @cl_tasks meta mark set {MARK}
-{ip} daddr @cl_blocks meta mark set {MARK}
-{ip} daddr @cl_encrypted meta mark set {MARK}
+{ip} daddr @cl_tasks meta mark set {ALLOWED_MARK}
+{ip} daddr @cl_blocks meta mark set {ALLOWED_MARK}
+{ip} daddr @cl_encrypted meta mark set {ALLOWED_MARK}
 }}
 chain cl_segments {{
 type filter hook forward priority 0; policy accept;
 meta mark set 0
 tcp flags syn tcp option maxseg size set rt mtu
-oifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} ct status dnat ct mark set {LED_MARK} meta mark set {TRANSLATED_MARK}
+oifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} ct status dnat ct mark set {SERVICE_CT_MARK} meta mark set {DNAT_MARK}
 }}
 chain cl_sources {{
 type nat hook postrouting priority 100; policy accept;
-oifname \"{OUT}\" masquerade fully-random
+oifname \"{UPLINK_DEVICE}\" masquerade fully-random
 {ip} saddr . {ip} daddr @cl_self snat to {gateway}
 }}
 }}

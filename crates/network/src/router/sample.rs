@@ -1,33 +1,36 @@
-//! A small cluster for tests of the pure parts: two nodes, two networks, three tasks on the first node.
+//! A sample cluster for unit tests: two nodes, two networks, and three tasks on the first node.
 
 use std::net::Ipv4Addr;
 
-use super::wanted::{Network, Node, Task, Wanted};
+use super::desired_state::{DesiredRouterState, RouterNetwork, RouterNode, RouterTask};
 use crate::Subnet;
 
-pub fn subnet(text: &str) -> Subnet {
-    text.parse().unwrap()
+pub fn subnet(cidr: &str) -> Subnet {
+    cidr.parse().unwrap()
 }
 
-pub fn wanted() -> Wanted {
-    let node = |last: u8, blocks: &[&str]| Node {
-        underlay: Ipv4Addr::new(192, 0, 2, last).into(),
+pub fn desired_state() -> DesiredRouterState {
+    let node = |last_octet: u8, blocks: &[&str]| RouterNode {
+        underlay: Ipv4Addr::new(192, 0, 2, last_octet).into(),
         mtu: 1500,
-        blocks: blocks.iter().map(|text| subnet(text)).collect(),
-        key: Some(format!("{last:064}").parse().unwrap()),
+        blocks: blocks.iter().map(|cidr| subnet(cidr)).collect(),
+        key: Some(format!("{last_octet:064}").parse().unwrap()),
     };
-    let network = |name: &str, text: &str, internal| Network {
+    let network = |name: &str, cidr: &str, internal| RouterNetwork {
         name: name.to_owned(),
-        subnets: vec![subnet(text)],
+        subnets: vec![subnet(cidr)],
         internal,
         encrypted: false,
         ipv6: None,
     };
     let task = |id: &str, addresses: &[(&str, [u8; 4])]| {
         let addresses = addresses.iter().map(|(net, ip)| ((*net).to_owned(), (*ip).into()));
-        (id.to_owned(), Task { netns: format!("/n/{id}").into(), addresses: addresses.collect() })
+        (
+            id.to_owned(),
+            RouterTask { netns: format!("/n/{id}").into(), addresses: addresses.collect() },
+        )
     };
-    Wanted {
+    DesiredRouterState {
         node: "n1".to_owned(),
         nodes: [
             ("n1".to_owned(), node(1, &["10.1.0.0/28", "10.2.0.0/28"])),

@@ -1,7 +1,7 @@
-//! Sockets in the router for callers outside of it, such as published ports.
+//! Opens sockets in the router's namespace for callers outside it, such as published ports.
 //!
-//! A socket belongs to the namespace of the thread that opened it, so one thread stays there and opens them. Some use a
-//! visitor's address: the router lets them bind any address, and delivers the replies to them (see `rules.rs`).
+//! A socket belongs to the namespace of the thread that opened it, so a dedicated thread stays in the router and opens
+//! them. Transparent sockets bind a client's address, and the router delivers the replies to them (see `rules.rs`).
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -18,123 +18,125 @@ use tokio::sync::oneshot;
 use super::GATEWAY;
 use crate::kernel::netns;
 
-type Request = (Type, Option<SocketAddrV4>, oneshot::Sender<io::Result<Socket>>);
+type SocketRequest = (Type, Option<SocketAddrV4>, oneshot::Sender<io::Result<Socket>>);
 
-/// Where sockets in the router come from. Clones share it; the thread ends with the last one.
+/// Factory for sockets in the router's namespace. Clones share one thread, which exits when the last clone is dropped.
 #[derive(Debug, Clone)]
-pub struct Door(Arc<DoorThread>);
+pub struct RouterSockets(Arc<SocketThread>);
 
 #[derive(Debug)]
-struct DoorThread {
+struct SocketThread {
     netns: OwnedFd,
-    requests: Sender<Request>,
+    requests: Sender<SocketRequest>,
 }
 
-impl Door {
-    /// To the router that a file pins; none: the file pins nothing.
+impl RouterSockets {
+    /// Opens the router's namespace that is pinned to `path`. Returns `None` if the file pins no namespace.
     pub fn open(path: &Path) -> io::Result<Option<Self>> {
-        netns::pinned(path)?.map(Self::of).transpose()
+        netns::open_pinned(path)?.map(Self::from_netns).transpose()
     }
 
-    pub(super) fn of(netns: OwnedFd) -> io::Result<Self> {
+    pub(super) fn from_netns(netns: OwnedFd) -> io::Result<Self> {
         let (sender, requests) = channel();
-        let inside = netns.try_clone()?;
+        let thread_netns = netns.try_clone()?;
         let thread = std::thread::Builder::new().name("router".to_owned());
-        thread.spawn(move || match setns(&inside, CloneFlags::CLONE_NEWNET) {
+        thread.spawn(move || match setns(&thread_netns, CloneFlags::CLONE_NEWNET) {
             Ok(()) => serve(&requests),
-            Err(error) => tracing::warn!(%error, "no sockets in the router"),
+            Err(error) => tracing::warn!(%error, "failed to enter the router's namespace"),
         })?;
-        Ok(Door(Arc::new(DoorThread { netns, requests: sender })))
+        Ok(RouterSockets(Arc::new(SocketThread { netns, requests: sender })))
     }
 
-    /// Runs `work` in the router's namespace, to open other sockets there. They stay there wherever they are
-    /// used.
-    pub async fn within<T: Send + 'static>(
+    /// Runs `work` in the router's namespace. Sockets that it opens stay in that namespace, regardless of which thread
+    /// uses them.
+    pub async fn run_in_netns<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        netns::within(self.0.netns.as_fd(), work).await
+        netns::run_in(self.0.netns.as_fd(), work).await
     }
 
-    /// Connects to a task of this node, which the machine itself has no route to. The task sees `visitor` at the
-    /// other end, else the router.
+    /// Connects to a local task, to which the host itself has no route. The task sees `client` as the source address if
+    /// possible, and otherwise the router's address.
     pub async fn connect(
         &self,
-        visitor: Option<SocketAddrV4>,
+        client: Option<SocketAddrV4>,
         to: SocketAddr,
     ) -> io::Result<TcpStream> {
-        if let Some(visitor) = visitor {
-            let connected = async {
-                let socket = self.socket(Type::STREAM, Some(visitor)).await?;
+        if let Some(client) = client {
+            let result = async {
+                let socket = self.socket(Type::STREAM, Some(client)).await?;
                 TcpSocket::from_std_stream(socket.into()).connect(to).await
             };
-            match connected.await {
-                // The same visitor had a connection there a moment ago, or has one by another port. Or it has an
-                // address that a task may have, which would then get the replies.
-                Err(error) if is_taken(&error) => {
-                    tracing::debug!(%visitor, %to, "a container sees its node, not the visitor");
+            match result.await {
+                // The client's address is unusable: a recent connection or a connection through another port occupies
+                // it, or it may belong to a task, which would then receive the replies.
+                Err(error) if is_address_unavailable(&error) => {
+                    tracing::debug!(%client, %to, "cannot preserve the client address; using the router's");
                 }
-                connected => return connected,
+                result => return result,
             }
         }
         self.tcp_socket().await?.connect(to).await
     }
 
-    /// An IPv4 socket in the router that is not connected yet.
+    /// Opens an unconnected IPv4 TCP socket in the router.
     pub(crate) async fn tcp_socket(&self) -> io::Result<TcpSocket> {
         Ok(TcpSocket::from_std_stream(self.socket(Type::STREAM, None).await?.into()))
     }
 
-    /// As [`Door::connect`], for datagrams.
-    pub async fn datagrams(
+    /// Opens a connected UDP socket, choosing the source address as [`RouterSockets::connect`] does.
+    pub async fn connect_udp(
         &self,
-        visitor: Option<SocketAddrV4>,
+        client: Option<SocketAddrV4>,
         to: SocketAddr,
     ) -> io::Result<UdpSocket> {
-        let socket = match self.socket(Type::DGRAM, visitor).await {
-            Err(error) if visitor.is_some() && is_taken(&error) => {
+        let socket = match self.socket(Type::DGRAM, client).await {
+            Err(error) if client.is_some() && is_address_unavailable(&error) => {
                 self.socket(Type::DGRAM, None).await?
             }
-            opened => opened?,
+            result => result?,
         };
         let socket = UdpSocket::from_std(socket.into())?;
         socket.connect(to).await?;
         Ok(socket)
     }
 
-    async fn socket(&self, kind: Type, visitor: Option<SocketAddrV4>) -> io::Result<Socket> {
-        let gone = || io::Error::other("the router's thread ended");
+    async fn socket(&self, kind: Type, client: Option<SocketAddrV4>) -> io::Result<Socket> {
+        let thread_gone = || io::Error::other("the router's socket thread exited");
         let (sender, socket) = oneshot::channel();
-        self.0.requests.send((kind, visitor, sender)).map_err(|_| gone())?;
-        let socket = socket.await.map_err(|_| gone())??;
-        if let Some(visitor) = visitor {
+        self.0.requests.send((kind, client, sender)).map_err(|_| thread_gone())?;
+        let socket = socket.await.map_err(|_| thread_gone())??;
+        if let Some(client) = client {
             socket.set_ip_transparent_v4(true)?;
             socket.set_reuse_address(true)?;
-            socket.bind(&visitor.into())?;
+            socket.bind(&client.into())?;
         }
         Ok(socket)
     }
 }
 
-fn is_taken(error: &io::Error) -> bool {
+fn is_address_unavailable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable)
 }
 
-fn serve(requests: &Receiver<Request>) {
-    for (kind, visitor, request) in requests {
-        let socket = match visitor {
-            Some(visitor) if is_inside(visitor) => Err(io::ErrorKind::AddrNotAvailable.into()),
+fn serve(requests: &Receiver<SocketRequest>) {
+    for (kind, client, reply) in requests {
+        let socket = match client {
+            Some(client) if is_cluster_address(client) => {
+                Err(io::ErrorKind::AddrNotAvailable.into())
+            }
             _ => Socket::new(Domain::IPV4, kind.nonblocking(), None),
         };
-        // A caller that no longer waits needs none.
-        let _ = request.send(socket);
+        // The caller may have stopped waiting, in which case the socket is dropped.
+        let _ = reply.send(socket);
     }
 }
 
-/// Whether the router has another way to it than the one that leads outside: then tasks may have this address.
-fn is_inside(visitor: SocketAddrV4) -> bool {
+/// Returns whether the address has a route other than the default route, which means that a task may have it.
+fn is_cluster_address(client: SocketAddrV4) -> bool {
     let source = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
-        .and_then(|socket| socket.connect(visitor).and_then(|()| socket.local_addr()));
+        .and_then(|socket| socket.connect(client).and_then(|()| socket.local_addr()));
     match source {
         Ok(source) => source.ip() == GATEWAY,
         Err(error) => error.kind() == io::ErrorKind::HostUnreachable,

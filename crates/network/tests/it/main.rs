@@ -1,11 +1,11 @@
-//! The network of a worker against a real kernel. The bridge tests need root;
-//! they make their own network and mount namespaces, which end with them.
+//! Tests of a worker's networking against a real kernel. The bridge tests need root. They create their own network and
+//! mount namespaces, which are destroyed when they finish.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod bridge;
 mod firewall;
-mod keepers;
+mod firewall_fixtures;
 mod mesh;
 mod netns;
 mod router;

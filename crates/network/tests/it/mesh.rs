@@ -1,11 +1,11 @@
-//! Several meshes in one process, each on its own loopback address.
+//! Tests that run several meshes in one process, each on its own loopback address.
 
-mod data;
-mod datagrams;
 mod failures;
-mod host;
+mod handover;
+mod harness;
+mod host_ports;
 mod ingress;
-mod pauses;
-mod succession;
+mod stalled_readers;
 mod traffic;
-mod world;
+mod udp;
+mod volume_data;

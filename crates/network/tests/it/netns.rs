@@ -1,5 +1,5 @@
-//! A machine of its own for a test: network and mount namespace of one thread,
-//! with a runtime inside. Both end with the thread, whatever the test did.
+//! An isolated host for a test: a thread with its own network and mount namespaces and its own runtime. The namespaces
+//! are destroyed when the thread exits, regardless of the test's actions.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -9,23 +9,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use cluster_network::{Attachment, Bridge};
+use cluster_network::{Bridge, BridgeAttachment};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// Only stops a test that hangs.
+/// A generous timeout whose only purpose is to stop a hung test.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs `test` on a fresh machine with loopback up; `dir` is a folder of its own.
-pub fn machine<F>(test: impl FnOnce(PathBuf) -> F + Send + 'static)
+/// Runs `test` on a fresh isolated host with loopback up, and passes it a temporary directory.
+pub fn on_test_host<F>(test: impl FnOnce(PathBuf) -> F + Send + 'static)
 where
     F: Future<Output = ()>,
 {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_owned();
-    let done = std::thread::spawn(move || {
+    let thread = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).unwrap();
         let (none, flags) = (None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE);
         mount(none, "/", none, flags, none).unwrap();
@@ -37,13 +37,13 @@ where
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(test(path));
     });
-    if let Err(panic) = done.join() {
+    if let Err(panic) = thread.join() {
         std::panic::resume_unwind(panic);
     }
 }
 
 /// Runs `work` in the network namespace pinned to `netns`.
-pub async fn inside<T: Send + 'static>(
+pub async fn run_in_netns<T: Send + 'static>(
     netns: &Path,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
@@ -59,15 +59,15 @@ pub async fn inside<T: Send + 'static>(
 /// Runs a command in the calling thread's namespaces and returns its output.
 pub fn sh(command: &str) -> String {
     let output = Command::new("sh").args(["-c", command]).output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command}: {errors}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command}: {stderr}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Listens in the container and answers each client with the client's address.
-pub async fn answer(attachment: &Attachment, port: u16) {
+/// Listens in the container, and sends each client its own source address.
+pub async fn serve_client_ip(attachment: &BridgeAttachment, port: u16) {
     let ip = attachment.ip;
-    let listener = inside(&attachment.netns, move || TcpListener::bind((ip, port))).await;
+    let listener = run_in_netns(&attachment.netns, move || TcpListener::bind((ip, port))).await;
     let listener = listener.unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming() {
@@ -78,30 +78,30 @@ pub async fn answer(attachment: &Attachment, port: u16) {
     });
 }
 
-pub fn ask(ip: Ipv4Addr, port: u16) -> std::io::Result<IpAddr> {
-    let patience = Duration::from_millis(1500);
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::from((ip, port)), patience)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer.parse().unwrap())
+pub fn fetch_client_ip(ip: Ipv4Addr, port: u16) -> std::io::Result<IpAddr> {
+    let timeout = Duration::from_millis(1500);
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::from((ip, port)), timeout)?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response.parse().unwrap())
 }
 
-/// Another machine at 192.0.`net`.2 on a cable, with a route to the containers. This one is .1 there.
-pub async fn outside(bridge: &Bridge, dir: &Path, net: u8) -> PathBuf {
+/// Adds an external host at 192.0.`net`.2, with a route to the containers. The test host is .1 on their veth pair.
+pub async fn add_external_host(bridge: &Bridge, dir: &Path, net: u8) -> PathBuf {
     let netns = dir.join(format!("outside{net}"));
     let path = netns.display().to_string();
-    let (wire, far) = (format!("wire{net}"), format!("far{net}"));
+    let (host_end, external_end) = (format!("wire{net}"), format!("far{net}"));
     sh(&format!("touch {path} && unshare --net={path} true"));
     sh(&format!(
-        "ip link add {wire} type veth peer name {far} && ip addr add 192.0.{net}.1/24 dev {wire} && \
-         ip link set {wire} up && nsenter --net={path} ip link set lo up"
+        "ip link add {host_end} type veth peer name {external_end} && ip addr add 192.0.{net}.1/24 dev {host_end} && \
+         ip link set {host_end} up && nsenter --net={path} ip link set lo up"
     ));
-    let there = File::open(&netns).unwrap();
-    let number = there.as_raw_fd();
-    sh(&format!("ip link set {far} netns /proc/{}/fd/{number}", std::process::id()));
+    let netns_file = File::open(&netns).unwrap();
+    let fd = netns_file.as_raw_fd();
+    sh(&format!("ip link set {external_end} netns /proc/{}/fd/{fd}", std::process::id()));
     let subnet = bridge.config().subnet;
     sh(&format!(
-        "nsenter --net={path} sh -c 'ip addr add 192.0.{net}.2/24 dev {far} && ip link set {far} up && \
+        "nsenter --net={path} sh -c 'ip addr add 192.0.{net}.2/24 dev {external_end} && ip link set {external_end} up && \
          ip route add {subnet} via 192.0.{net}.1 && ip route add default via 192.0.{net}.1'"
     ));
     netns

@@ -1,15 +1,15 @@
-//! The router of a node against a real kernel: machines joined by a switch, each a network namespace.
+//! Tests of the router against a real kernel. Each host is a network namespace, and a bridge joins them as a switch.
 
-mod astray;
-mod datagrams;
 mod direct;
+mod dns;
 mod encryption;
-mod filters;
+mod fast_path;
+mod harness;
+mod host_firewalls;
 mod ipv6;
-mod names;
-mod random;
+mod out_of_window;
+mod randomized;
 mod rulesets;
-mod shortcuts;
-mod size;
+mod scale;
 mod traffic;
-mod world;
+mod udp;

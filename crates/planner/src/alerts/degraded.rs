@@ -1,72 +1,78 @@
-//! Tasks that fail without ending: they stay not ready, or the kernel kills some of their processes.
+//! Detects tasks that are degraded but have not exited: they stay not ready, or the kernel kills some of their
+//! processes.
 
 use std::collections::BTreeMap;
 
-use cluster_model::{Desired, Service, Task, TaskId};
+use cluster_model::{DesiredState, Service, Task, TaskId};
 
-use super::services::{EXPECTED_MS, is_there, serves};
-use super::{Look, MINUTE_MS, SECOND_MS};
-use crate::slots::Slots;
+use super::services::{STARTUP_GRACE_MS, is_reachable, is_serving};
+use super::{AlertEvaluation, MINUTE_MS, SECOND_MS};
+use crate::slots::ServiceSlots;
 
-/// How long a task that was ready may be not ready.
-const NOT_READY_MS: u64 = MINUTE_MS;
-/// An older task was already in the state at the previous evaluation.
-const NEW_TASK_MS: u64 = 10 * SECOND_MS;
+/// Duration for which a task that was ready may be not ready before that counts as a failure.
+const NOT_READY_GRACE_MS: u64 = MINUTE_MS;
+/// A task that is older than this already existed at the previous evaluation.
+const MAX_NEW_TASK_AGE_MS: u64 = 10 * SECOND_MS;
 
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct DegradedTaskTracker {
     /// For each task that is not ready, the leader's uptime at which that becomes a failure.
     deadlines: BTreeMap<TaskId, u64>,
     /// The highest number of killed processes that each task has reported.
     oom_kills: BTreeMap<TaskId, u32>,
 }
 
-impl Memory {
+impl DegradedTaskTracker {
     /// Returns a task that has not been ready for too long while others are. If none is, the service is down instead.
-    pub fn not_ready<'a>(
+    pub fn find_unready_task<'a>(
         &mut self,
-        look: Look<'_>,
+        eval: AlertEvaluation<'_>,
         service: &Service,
-        slots: &'a Slots<'_>,
-        is_first_look: bool,
+        slots: &'a ServiceSlots<'_>,
+        is_first_eval: bool,
     ) -> Option<&'a Task> {
-        let known = std::mem::take(&mut self.deadlines);
-        let (mut late, mut is_serving) = (None, false);
-        for task in slots.iter().flat_map(|slot| slot.tasks()).filter(|it| it.fills_slot()) {
-            if serves(look.state, task) {
-                is_serving = true;
+        let previous = std::mem::take(&mut self.deadlines);
+        let (mut overdue, mut has_serving_task) = (None, false);
+        for task in slots.iter().flat_map(|slot| slot.tasks()).filter(|member| member.fills_slot())
+        {
+            if is_serving(eval.state, task) {
+                has_serving_task = true;
                 continue;
             }
-            // Other troubles cover tasks that have no node, and a rollout has its own deadline.
-            let rollout = service.rollout.as_ref().filter(|it| !it.state.is_over());
-            let is_exempt = task.desired != Desired::Running
+            // Other alerts cover tasks that have no node, and a rollout has its own deadline.
+            let rollout = service.rollout.as_ref().filter(|current| !current.state.is_over());
+            let is_exempt = task.desired != DesiredState::Running
                 || task.node.is_none()
-                || !is_there(look.state, task)
-                || rollout.is_some_and(|it| it.to == task.revision);
-            let age_ms = look.now.ms.saturating_sub(look.now.since(task.created_at_ms));
-            let deadline = match known.get(&task.id) {
-                _ if is_exempt => look.uptime_ms + EXPECTED_MS,
+                || !is_reachable(eval.state, task)
+                || rollout.is_some_and(|current| current.to == task.revision);
+            let age_ms = eval.now.ms.saturating_sub(eval.now.corrected_ms(task.created_at_ms));
+            let deadline = match previous.get(&task.id) {
+                _ if is_exempt => eval.uptime_ms + STARTUP_GRACE_MS,
                 Some(deadline) => *deadline,
-                // It has no deadline, so it was ready at the previous evaluation.
-                None if !is_first_look && age_ms > NEW_TASK_MS => look.uptime_ms + NOT_READY_MS,
-                None => look.uptime_ms + EXPECTED_MS.saturating_sub(age_ms).max(NOT_READY_MS),
+                // The task has no deadline, so it was ready at the previous evaluation.
+                None if !is_first_eval && age_ms > MAX_NEW_TASK_AGE_MS => {
+                    eval.uptime_ms + NOT_READY_GRACE_MS
+                }
+                None => {
+                    eval.uptime_ms + STARTUP_GRACE_MS.saturating_sub(age_ms).max(NOT_READY_GRACE_MS)
+                }
             };
             self.deadlines.insert(task.id, deadline);
-            late = late.or((deadline <= look.uptime_ms).then_some(task));
+            overdue = overdue.or((deadline <= eval.uptime_ms).then_some(task));
         }
-        late.filter(|_| is_serving)
+        overdue.filter(|_| has_serving_task)
     }
 
     /// Returns how many processes of this task were killed since the previous evaluation.
     pub fn new_oom_kills(&mut self, task: &Task) -> u32 {
         let Some(reported) = task.oom_kills() else { return 0 };
-        let known = self.oom_kills.entry(task.id).or_default();
-        let new = reported.saturating_sub(*known);
-        *known += new;
+        let previous = self.oom_kills.entry(task.id).or_default();
+        let new = reported.saturating_sub(*previous);
+        *previous += new;
         new
     }
 
-    pub fn forget_ended(&mut self, look: Look<'_>) {
-        self.oom_kills.retain(|id, _| look.state.task(*id).is_some_and(Task::is_up));
+    pub fn prune_ended_tasks(&mut self, eval: AlertEvaluation<'_>) {
+        self.oom_kills.retain(|id, _| eval.state.task(*id).is_some_and(Task::is_up));
     }
 }

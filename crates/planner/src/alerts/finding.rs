@@ -1,44 +1,45 @@
-//! Something that is wrong at this moment. It becomes a trouble if it lasts.
+//! A finding is an alert condition that holds now. It opens an alert if it lasts long enough.
 
-use cluster_model::alerts::{Kind, Only};
+use cluster_model::alerts::{AlertFilter, AlertKind};
 use cluster_model::{Service, TaskId};
 
-use super::words::line;
+use super::messages::single_line;
 
-pub(super) struct Finding {
-    pub kind: Kind,
+pub(super) struct AlertFinding {
+    pub kind: AlertKind,
     pub object: String,
     pub text: String,
-    /// The command that tells more.
-    pub more: String,
-    /// For so long it must be found with the same mark before it is a trouble.
-    pub hold_ms: u64,
-    pub mark: u64,
-    /// For a while this is what users asked for, as a service that starts has no ready task.
+    /// The CLI command that shows details.
+    pub details_command: String,
+    /// Duration for which the finding must be present with the same fingerprint before it opens an alert.
+    pub min_duration_ms: u64,
+    pub fingerprint: u64,
+    /// The condition is a normal, temporary result of a user's change. For example, a service that is starting has no
+    /// ready task.
     pub is_expected: bool,
-    /// It keeps a trouble open, but is no news for anybody.
-    pub is_fading: bool,
-    /// Keys of troubles that it may follow from, the likeliest first.
+    /// The finding keeps its alert open, but is not announced to targets that have not been notified yet.
+    pub is_muted: bool,
+    /// Keys of the alerts that may be the cause of this finding, the most likely first.
     pub causes: Vec<String>,
-    /// Names of the services that it is about.
+    /// Names of the affected services.
     pub services: Vec<String>,
     pub task: Option<TaskId>,
     pub revision: u32,
-    /// Since the look before.
+    /// Number of failures since the previous evaluation.
     pub new_failures: u32,
 }
 
-impl Finding {
-    pub fn new(kind: Kind, object: &str, text: &str, more: String) -> Self {
+impl AlertFinding {
+    pub fn new(kind: AlertKind, object: &str, text: &str, details_command: String) -> Self {
         Self {
             kind,
             object: object.to_owned(),
-            text: line(text),
-            more,
-            hold_ms: 0,
-            mark: 0,
+            text: single_line(text),
+            details_command,
+            min_duration_ms: 0,
+            fingerprint: 0,
             is_expected: false,
-            is_fading: false,
+            is_muted: false,
             causes: Vec::new(),
             services: Vec::new(),
             task: None,
@@ -47,24 +48,24 @@ impl Finding {
         }
     }
 
-    /// The text follows the service's name.
-    pub fn of_service(kind: Kind, service: &Service, text: &str) -> Self {
+    /// Creates a finding about a service. The service's name is prepended to `text`.
+    pub fn for_service(kind: AlertKind, service: &Service, text: &str) -> Self {
         Self::of_service_verbatim(kind, service, &format!("{} {text}", service.spec.name))
     }
 
-    /// Like [`Self::of_service`], for a text that already begins with the service's name.
-    pub fn of_service_verbatim(kind: Kind, service: &Service, text: &str) -> Self {
+    /// Like [`Self::for_service`], for a text that already begins with the service's name.
+    pub fn of_service_verbatim(kind: AlertKind, service: &Service, text: &str) -> Self {
         let name = &service.spec.name;
-        let more = format!("clusterctl explain {name}");
-        Self { services: vec![name.clone()], ..Self::new(kind, name, text, more) }
+        let details_command = format!("clusterctl explain {name}");
+        Self { services: vec![name.clone()], ..Self::new(kind, name, text, details_command) }
     }
 }
 
-/// Whether a target with these filters wants to hear of the service.
-pub(super) fn matches(only: &[Only], service: &Service) -> bool {
-    only.is_empty()
-        || only.iter().any(|filter| match filter {
-            Only::Stack(stack) => service.application() == Some(stack),
-            Only::Service(name) => service.spec.name == *name,
+/// Returns whether a target with these filters subscribes to the service's alerts.
+pub(super) fn matches_filters(filters: &[AlertFilter], service: &Service) -> bool {
+    filters.is_empty()
+        || filters.iter().any(|filter| match filter {
+            AlertFilter::Stack(stack) => service.stack_name() == Some(stack),
+            AlertFilter::Service(name) => service.spec.name == *name,
         })
 }

@@ -3,72 +3,84 @@
 use std::collections::BTreeMap;
 
 use cluster_model::NodeState;
-use cluster_model::alerts::{Kind, Warning, WarningKind};
+use cluster_model::alerts::{AlertKind, ClusterWarning, WarningKind};
 
-use super::finding::Finding;
-use super::{Look, MINUTE_MS, machines};
+use super::finding::AlertFinding;
+use super::{AlertEvaluation, MINUTE_MS, infrastructure};
 
-/// A warning becomes a trouble when it has lasted this long.
-const HOLD_MS: u64 = MINUTE_MS;
-/// Maximum number of troubles of one kind of warning, so that they leave room for the other kinds.
-const OF_KIND_MAX: usize = 100;
+/// A warning opens an alert when it has lasted this long.
+const WARNING_ALERT_DELAY_MS: u64 = MINUTE_MS;
+/// Maximum number of alerts for one kind of warning, so that capacity remains for the other kinds.
+const MAX_ALERTS_PER_KIND: usize = 100;
 
-type Grouped<'a> = BTreeMap<(&'a str, WarningKind), Vec<&'a Warning>>;
+type GroupedWarnings<'a> = BTreeMap<(&'a str, WarningKind), Vec<&'a ClusterWarning>>;
 
 #[derive(Debug, Default)]
-pub(super) struct Memory {
-    /// 0.3.0 recorded one trouble for all warnings about an object. This is the kind that continues it, by object.
+pub(super) struct WarningTracker {
+    /// Version 0.3.0 recorded one alert for all warnings about an object. This maps each such object to the kind of
+    /// warning that continues the alert.
     inherited: BTreeMap<String, WarningKind>,
 }
 
-impl Memory {
-    pub fn find(&mut self, look: Look<'_>, warnings: &[Warning], found: &mut Vec<Finding>) {
-        let mut grouped = Grouped::new();
+impl WarningTracker {
+    pub fn collect_findings(
+        &mut self,
+        eval: AlertEvaluation<'_>,
+        warnings: &[ClusterWarning],
+        findings: &mut Vec<AlertFinding>,
+    ) {
+        let mut grouped = GroupedWarnings::new();
         for warning in warnings {
             grouped.entry((&warning.object, warning.kind)).or_default().push(warning);
         }
-        self.inherit(look, &grouped);
+        self.adopt_legacy_alerts(eval, &grouped);
         let mut counts = BTreeMap::<WarningKind, usize>::new();
-        let troubles = look.state.monitoring().alerts.troubles.values();
-        for kind in troubles.filter_map(|it| WarningKind::split(&it.object).1) {
+        let open_alerts = eval.state.monitoring().alerts.troubles.values();
+        for kind in open_alerts.filter_map(|alert| WarningKind::split(&alert.object).1) {
             *counts.entry(kind).or_default() += 1;
         }
         for (&(object, kind), group) in &grouped {
             let stored = self.stored_object(kind, object);
-            if look.open(Kind::Warning, &stored).is_none() {
+            if eval.open_alert(AlertKind::Warning, &stored).is_none() {
                 let count = counts.entry(kind).or_default();
                 *count += 1;
-                if *count > OF_KIND_MAX {
+                if *count > MAX_ALERTS_PER_KIND {
                     continue;
                 }
             }
-            found.push(finding(look, kind, &stored, group));
-            // A certificate that has expired no longer "expires soon", but that must not be sent as good news.
-            for milder in
-                superseded(kind).iter().filter(|it| !grouped.contains_key(&(object, **it)))
+            findings.push(to_finding(eval, kind, &stored, group));
+            // A certificate that has expired no longer "expires soon", but that must not be reported as a resolution.
+            for milder in superseded_kinds(kind)
+                .iter()
+                .filter(|other| !grouped.contains_key(&(object, **other)))
             {
                 let stored = self.stored_object(*milder, object);
-                if look.open(Kind::Warning, &stored).is_some() {
-                    found.push(Finding { is_fading: true, ..finding(look, kind, &stored, group) });
+                if eval.open_alert(AlertKind::Warning, &stored).is_some() {
+                    findings.push(AlertFinding {
+                        is_muted: true,
+                        ..to_finding(eval, kind, &stored, group)
+                    });
                 }
             }
         }
     }
 
     fn stored_object(&self, kind: WarningKind, object: &str) -> String {
-        let is_plain =
+        let is_unqualified =
             kind == WarningKind::ManagerSilent || self.inherited.get(object) == Some(&kind);
-        if is_plain { object.to_owned() } else { kind.qualify(object) }
+        if is_unqualified { object.to_owned() } else { kind.qualify(object) }
     }
 
-    /// The text is all that 0.3.0 stored, so the warning that begins most like it continues the trouble.
-    fn inherit(&mut self, look: Look<'_>, grouped: &Grouped<'_>) {
-        self.inherited.retain(|object, _| look.open(Kind::Warning, object).is_some());
+    /// Assigns the alerts of 0.3.0 to warnings. That version stored only the text, so the warning with the longest
+    /// common prefix continues the alert.
+    fn adopt_legacy_alerts(&mut self, eval: AlertEvaluation<'_>, grouped: &GroupedWarnings<'_>) {
+        self.inherited.retain(|object, _| eval.open_alert(AlertKind::Warning, object).is_some());
         let candidates = grouped.iter().filter_map(|(&(object, kind), group)| {
-            let recorded = look.open(Kind::Warning, object)?.text.bytes();
+            let recorded = eval.open_alert(AlertKind::Warning, object)?.text.bytes();
             let common = recorded.zip(group.first()?.text.bytes()).take_while(|(a, b)| a == b);
-            let has_own_trouble = look.open(Kind::Warning, &kind.qualify(object)).is_some();
-            (!has_own_trouble).then_some((common.count(), object, kind))
+            let has_own_alert =
+                eval.open_alert(AlertKind::Warning, &kind.qualify(object)).is_some();
+            (!has_own_alert).then_some((common.count(), object, kind))
         });
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_unstable();
@@ -78,8 +90,8 @@ impl Memory {
     }
 }
 
-/// The kinds that are no longer reported once `kind` is, although they are not resolved.
-fn superseded(kind: WarningKind) -> &'static [WarningKind] {
+/// Returns the kinds that are no longer reported once `kind` is, although they are not resolved.
+fn superseded_kinds(kind: WarningKind) -> &'static [WarningKind] {
     use WarningKind as K;
     match kind {
         K::CertificateExpiring => &[K::CertificateUnavailable],
@@ -91,19 +103,27 @@ fn superseded(kind: WarningKind) -> &'static [WarningKind] {
     }
 }
 
-fn finding(look: Look<'_>, kind: WarningKind, object: &str, group: &[&Warning]) -> Finding {
-    let state = look.state;
-    let (kind, more) = match kind {
-        WarningKind::ManagerSilent => (Kind::ManagerSilent, "clusterctl manager ls"),
-        _ => (Kind::Warning, "clusterctl cluster info"),
+fn to_finding(
+    eval: AlertEvaluation<'_>,
+    kind: WarningKind,
+    object: &str,
+    group: &[&ClusterWarning],
+) -> AlertFinding {
+    let state = eval.state;
+    let (kind, details_command) = match kind {
+        WarningKind::ManagerSilent => (AlertKind::ManagerSilent, "clusterctl manager ls"),
+        _ => (AlertKind::Warning, "clusterctl cluster info"),
     };
-    let nodes = group.iter().flat_map(|it| &it.nodes);
+    let nodes = group.iter().flat_map(|warning| &warning.nodes);
     let nodes = nodes.filter_map(|name| state.node(state.node_named(name)?));
-    let texts: Vec<&str> = group.iter().map(|it| it.text.as_str()).collect();
-    Finding {
-        hold_ms: HOLD_MS,
-        causes: nodes.filter(|it| it.state == NodeState::Down).flat_map(machines::keys).collect(),
-        services: group.iter().flat_map(|it| it.services.iter().cloned()).collect(),
-        ..Finding::new(kind, object, &texts.join("; "), more.into())
+    let texts: Vec<&str> = group.iter().map(|warning| warning.text.as_str()).collect();
+    AlertFinding {
+        min_duration_ms: WARNING_ALERT_DELAY_MS,
+        causes: nodes
+            .filter(|node| node.state == NodeState::Down)
+            .flat_map(infrastructure::node_alert_keys)
+            .collect(),
+        services: group.iter().flat_map(|warning| warning.services.iter().cloned()).collect(),
+        ..AlertFinding::new(kind, object, &texts.join("; "), details_command.into())
     }
 }

@@ -1,49 +1,53 @@
-//! Which parts are backed up at one moment, as a *backup set*. A database with its tables in one volume and its log in
-//! another cannot start from backups of different moments.
+//! Determines which parts are backed up at the same point in time, as a *backup set*. A database with its tables in one
+//! volume and its log in another cannot start from backups of different times.
 
 use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
-use cluster_model::volume::backups::{Run, Work};
+use cluster_model::volume::backups::{BackupOperation, BackupRun};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
-use cluster_model::volume::restoring::Restore;
+use cluster_model::volume::restore::PartRestore;
 use cluster_model::volume::{Part, PartName, Volume};
 use cluster_model::{NodeId, State};
 
 use super::backups::stops_tasks;
-use super::find;
-use super::group::Group;
+use super::find_part;
+use super::group::PartGroup;
 
-/// The other parts of the group that could be in a set with this one. If a shared volume joins several replicas into
-/// one group, each slot keeps to itself, so that restoring one replica does not restore all of them.
-pub fn candidates<'a>(group: &'a Group, volume: &str, part: PartName) -> Vec<&'a PartAt> {
+/// Returns the other parts of the group that could be in a set with this part. If a shared volume joins several
+/// replicas into one group, each slot forms its own set, so that restoring one replica does not restore all of them.
+pub fn candidates<'a>(group: &'a PartGroup, volume: &str, part: PartName) -> Vec<&'a PartAt> {
     let mut volumes = BTreeSet::new();
-    let has_replicas = group.parts.iter().any(|at| !volumes.insert(at.volume.as_str()));
-    let others = group.parts.iter().filter(|at| at.volume != volume);
-    others.filter(|at| !has_replicas || at.part == part).collect()
+    let has_replicas = group.parts.iter().any(|part_ref| !volumes.insert(part_ref.volume.as_str()));
+    let others = group.parts.iter().filter(|part_ref| part_ref.volume != volume);
+    others.filter(|part_ref| !has_replicas || part_ref.part == part).collect()
 }
 
-/// The parts that are backed up together with this one: those with the same schedule, or, if it has none, those that
-/// were backed up before. An error is the rest of a sentence about the part, and says why it has to wait.
-pub fn partners(
+/// Returns the parts that are backed up together with this part: parts with the same schedule or, if it has no
+/// schedule, parts that were backed up before. An error gives the reason why the backup must wait, as a sentence
+/// without its subject (the part).
+pub fn set_members(
     state: &State,
-    group: &Group,
-    at: &PartAt,
-    work: Work,
+    group: &PartGroup,
+    part_ref: &PartAt,
+    work: BackupOperation,
 ) -> Result<Vec<PartAt>, String> {
-    let mut partners = Vec::new();
-    let Some((volume, part)) = find(state, at) else { return Ok(partners) };
-    if work != Work::Backup || !is_of_one_moment(volume, part) || !knows_sets(state, part.home) {
-        return Ok(partners);
+    let mut members = Vec::new();
+    let Some((volume, part)) = find_part(state, part_ref) else { return Ok(members) };
+    if work != BackupOperation::Backup
+        || !is_point_in_time(volume, part)
+        || !supports_backup_sets(state, part.home)
+    {
+        return Ok(members);
     }
     let every_ms = volume.spec.protection.backup_every_ms;
-    for candidate in candidates(group, &at.volume, at.part) {
-        let Some((other_volume, other)) = find(state, candidate) else { continue };
-        let is_wanted = other_volume.spec.protection.backup_every_ms == every_ms
+    for candidate in candidates(group, &part_ref.volume, part_ref.part) {
+        let Some((other_volume, other)) = find_part(state, candidate) else { continue };
+        let has_same_schedule = other_volume.spec.protection.backup_every_ms == every_ms
             && (every_ms > 0 || other.backups.last.is_some());
         // No task can be writing two parts that have different homes.
-        let is_here = other.written && other.home == part.home;
-        if !is_wanted || !is_here || !is_of_one_moment(other_volume, other) {
+        let has_same_home = other.written && other.home == part.home;
+        if !has_same_schedule || !has_same_home || !is_point_in_time(other_volume, other) {
             continue;
         }
         if !other.is_settled() || other.backups.run.is_some() {
@@ -52,45 +56,62 @@ pub fn partners(
                  later"
             ));
         }
-        partners.push(candidate.clone());
+        members.push(candidate.clone());
     }
-    Ok(partners)
+    Ok(members)
 }
 
-/// The change that begins `run`, and backups of the partners under the tickets that follow.
-pub fn begin(state: &State, at: &PartAt, run: Run, partners: &[PartAt]) -> DataChange {
-    let after = |at: &PartAt| Some(find(state, at)?.1.backups.backed_up.as_ref()?.ticket);
-    let opens_first = run.stops && knows_sets(state, run.node);
-    if partners.is_empty() && !opens_first {
-        let change = PartChange::BeginRun { run, after: after(at) };
-        return DataChange::Part { at: at.clone(), change };
+/// Returns the change that starts `run`, together with backups of the other set members under consecutive tickets.
+pub fn start_backup(
+    state: &State,
+    part_ref: &PartAt,
+    run: BackupRun,
+    members: &[PartAt],
+) -> DataChange {
+    let last_ticket =
+        |part_ref: &PartAt| Some(find_part(state, part_ref)?.1.backups.backed_up.as_ref()?.ticket);
+    let opens_repository_first = run.stops && supports_backup_sets(state, run.node);
+    if members.is_empty() && !opens_repository_first {
+        let change = PartChange::BeginRun { run, after: last_ticket(part_ref) };
+        return DataChange::Part { at: part_ref.clone(), change };
     }
-    let mut runs = vec![(at.clone(), run.clone(), after(at))];
-    for (place, partner) in (1..).zip(partners) {
-        let ticket = run.ticket.wrapping_add(place);
-        let stops = find(state, partner).is_some_and(|(volume, part)| stops_tasks(volume, part));
-        runs.push((partner.clone(), Run { ticket, stops, ..run.clone() }, after(partner)));
+    let mut runs = vec![(part_ref.clone(), run.clone(), last_ticket(part_ref))];
+    for (offset, member) in (1..).zip(members) {
+        let ticket = run.ticket.wrapping_add(offset);
+        let stops =
+            find_part(state, member).is_some_and(|(volume, part)| stops_tasks(volume, part));
+        runs.push((
+            member.clone(),
+            BackupRun { ticket, stops, ..run.clone() },
+            last_ticket(member),
+        ));
     }
     DataChange::BeginBackups { runs }
 }
 
-/// Why the restore must end: that of another member of its set has failed or was cancelled.
-pub(super) fn failed_member(state: &State, restore: &Restore) -> Option<String> {
+/// Returns an error message if the restore must be aborted because that of another set member failed or was cancelled.
+pub(super) fn member_failure(state: &State, restore: &PartRestore) -> Option<String> {
     // A member whose restore is being undone is not the one that failed.
-    let is_member = |it: &Restore| it.set.parts == restore.set.parts || it.set.undoes.is_some();
+    let is_member =
+        |other: &PartRestore| other.set.parts == restore.set.parts || other.set.undoes.is_some();
     let is_pending = |part: &Part| part.restore.as_ref().is_some_and(is_member);
-    let mut members = restore.set.parts.iter().map(|at| (at, find(state, at).map(|it| it.1)));
-    let (at, part) = members.find(|(_, part)| !part.is_some_and(is_pending))?;
-    let why = part.and_then(|part| part.restored.as_ref()?.error.as_deref());
-    Some(format!("{at} of the same set was not restored: {}", why.unwrap_or("it changed")))
+    let mut members = restore
+        .set
+        .parts
+        .iter()
+        .map(|part_ref| (part_ref, find_part(state, part_ref).map(|found| found.1)));
+    let (part_ref, part) = members.find(|(_, part)| !part.is_some_and(is_pending))?;
+    let error = part.and_then(|part| part.restored.as_ref()?.error.as_deref());
+    Some(format!("{part_ref} of the same set was not restored: {}", error.unwrap_or("it changed")))
 }
 
-/// A dump has a moment of its own, and files that are read while in use have none.
-fn is_of_one_moment(volume: &Volume, part: &Part) -> bool {
+/// Returns whether a backup of the part captures the set's point in time. A dump has its own point in time, and files
+/// that are read while in use have none.
+fn is_point_in_time(volume: &Volume, part: &Part) -> bool {
     let protection = &volume.spec.protection;
     protection.backup_command.is_empty() && (part.is_btrfs() || protection.backup_stop)
 }
 
-fn knows_sets(state: &State, node: NodeId) -> bool {
+fn supports_backup_sets(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.supports(ClusterVersion::V0_4))
 }

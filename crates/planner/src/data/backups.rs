@@ -1,87 +1,91 @@
-//! When backups and their checks are made, and where.
+//! Decides when backups and repository checks run, and on which node.
 
-use cluster_model::volume::backups::{Run, Work};
+use cluster_model::volume::backups::{BackupOperation, BackupRun};
 use cluster_model::volume::change::{PartAt, PartChange};
 use cluster_model::volume::copies::CopyState;
-use cluster_model::volume::{Outcome, Part, PartName, Volume};
+use cluster_model::volume::{OperationOutcome, Part, PartName, Volume};
 use cluster_model::{NodeId, State, Task};
 
-use super::group::Group;
-use super::{Plan, able_node, backup_sets, find, is_able};
+use super::group::PartGroup;
+use super::{DataPlan, backup_sets, capable_node, find_part, is_capable};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-const CHECK_EVERY_MS: u64 = 7 * DAY_MS;
-/// After a backup that failed, unless the next is due earlier.
-const AGAIN_MS: u64 = 5 * 60 * 1000;
+const CHECK_INTERVAL_MS: u64 = 7 * DAY_MS;
+/// Delay before a failed backup is retried, unless the next regular backup is due earlier.
+const RETRY_DELAY_MS: u64 = 5 * 60 * 1000;
 
-pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
+pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt) {
     let state = plan.state.clone();
-    let Some((volume, part)) = find(&state, at) else { return };
+    let Some((volume, part)) = find_part(&state, part_ref) else { return };
     if let Some(run) = &part.backups.run {
-        if let Some(error) = stranded(&state, run) {
+        if let Some(error) = orphaned_run_error(&state, run) {
             let (ticket, error) = (run.ticket, Some(error));
-            plan.change(at, PartChange::Finished { ticket, error, backup: None });
+            plan.change(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
         return;
     }
-    let Some(work) = due(plan, volume, part) else { return };
-    let Ok(mut run) = run_for(&state, at, work, 0, plan.now.ms) else { return };
-    let Ok(partners) = backup_sets::partners(&state, group, at, work) else { return };
-    // The second copy spares the home's disk. Who asks for a backup wants the last writes too, and gets the home. So
-    // does a set, because its members need not all have second copies of the same moment.
+    let Some(work) = due_work(plan, volume, part) else { return };
+    let Ok(mut run) = prepare_run(&state, part_ref, work, 0, plan.now.ms) else { return };
+    let Ok(members) = backup_sets::set_members(&state, group, part_ref, work) else { return };
+    // A scheduled backup reads from the second copy, to spare the home's disk. A manual backup runs on the home,
+    // because its user wants the latest writes too. So does a set, because the second copies of its members may be from
+    // different points in time.
     let second = part.second.as_ref().filter(|second| second.state == CopyState::Current);
-    if let Some(node) = second.and_then(|second| able_node(&state, second.node))
+    if let Some(node) = second.and_then(|second| capable_node(&state, second.node))
         && run.task.is_none()
-        && partners.is_empty()
+        && members.is_empty()
     {
         run.node = node.id;
     }
-    if plan.busy.insert(run.node) {
-        run.ticket = (plan.mint)();
-        plan.add(backup_sets::begin(&state, at, run, &partners));
+    if plan.busy_nodes.insert(run.node) {
+        run.ticket = (plan.new_ticket)();
+        plan.add(backup_sets::start_backup(&state, part_ref, run, &members));
     }
 }
 
-fn due(plan: &Plan<'_>, volume: &Volume, part: &Part) -> Option<Work> {
-    let (every_ms, backups) = (volume.spec.protection.backup_every_ms, &part.backups);
+fn due_work(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<BackupOperation> {
+    let (interval_ms, backups) = (volume.spec.protection.backup_every_ms, &part.backups);
     if plan.state.data_settings().backup_to.is_empty() {
         return None;
     }
     // Every backup to a damaged repository fails but is stored, so early retries would fill the target.
-    let is_retried = backups.checked.iter().all(|checked| checked.error.is_none());
-    // Moments are whole periods since 1970, so they do not drift, and a new leader finds the same.
-    let is_due = |last: &Outcome| {
-        plan.now.since(last.at_ms) / every_ms < plan.now.ms / every_ms
-            || is_retried && last.error.is_some() && plan.has_lasted(last.at_ms, AGAIN_MS)
+    let may_retry = backups.checked.iter().all(|checked| checked.error.is_none());
+    // Backups are aligned to whole intervals since the Unix epoch, so they do not drift and a new leader computes the
+    // same times.
+    let is_due = |last: &OperationOutcome| {
+        plan.now.corrected_ms(last.at_ms) / interval_ms < plan.now.ms / interval_ms
+            || may_retry && last.error.is_some() && plan.has_elapsed(last.at_ms, RETRY_DELAY_MS)
     };
-    let can_be_read = part.written && part.is_settled() && !plan.state.is_away(part);
-    if every_ms > 0 && can_be_read && backups.backed_up.iter().all(is_due) {
-        return Some(Work::Backup);
+    let is_readable = part.written && part.is_settled() && !plan.state.is_home_down(part);
+    if interval_ms > 0 && is_readable && backups.backed_up.iter().all(is_due) {
+        return Some(BackupOperation::Backup);
     }
     backups.last.as_ref()?;
     match &backups.checked {
-        // Other work might pass, and hide what this found.
-        Some(Outcome { error: Some(_), at_ms, .. }) => {
-            let work = if backups.verified { Work::Verify } else { Work::Check };
-            plan.has_lasted(*at_ms, DAY_MS).then_some(work)
+        // Repeat the kind of check that failed: the other kind might pass and hide the error.
+        Some(OperationOutcome { error: Some(_), at_ms, .. }) => {
+            let work =
+                if backups.verified { BackupOperation::Verify } else { BackupOperation::Check };
+            plan.has_elapsed(*at_ms, DAY_MS).then_some(work)
         }
         checked => {
             let since_ms = checked.as_ref().map_or(backups.since_ms, |last| last.at_ms);
-            plan.has_lasted(since_ms, CHECK_EVERY_MS).then_some(Work::Check)
+            plan.has_elapsed(since_ms, CHECK_INTERVAL_MS).then_some(BackupOperation::Check)
         }
     }
 }
 
-/// Work on a part as it can be done now, or why it cannot, as the rest of a sentence about the part.
-pub fn run_for(
+/// Builds the run that would perform `work` on a part now. An error gives the reason why that is impossible, as a
+/// sentence without its subject (the part).
+pub fn prepare_run(
     state: &State,
-    at: &PartAt,
-    work: Work,
+    part_ref: &PartAt,
+    work: BackupOperation,
     ticket: u64,
     now_ms: u64,
-) -> Result<Run, String> {
-    let (volume, part) = find(state, at).ok_or("has changed meanwhile; try again")?;
-    let run = |node| Run {
+) -> Result<BackupRun, String> {
+    let (volume, part) = find_part(state, part_ref).ok_or("has changed meanwhile; try again")?;
+    let run = |node| BackupRun {
         ticket,
         work,
         node,
@@ -91,25 +95,25 @@ pub fn run_for(
         set: Vec::new(),
         awaits_repository: false,
     };
-    if matches!(at.part, PartName::Node(_)) {
+    if matches!(part_ref.part, PartName::Node(_)) {
         return Err("belongs to its node, and is not backed up".to_owned());
     }
-    if work != Work::Backup {
-        let node = readers(state, Some(part)).next();
+    if work != BackupOperation::Backup {
+        let node = repository_readers(state, Some(part)).next();
         return node.map(run).ok_or_else(|| "has no worker that could read its backups".to_owned());
     }
     if !part.written || !part.is_settled() {
         return Err("has no data yet, or is being moved or restored".to_owned());
     }
-    if able_node(state, part.home).is_none() {
+    if capable_node(state, part.home).is_none() {
         return Err("is on a node that is down, or whose worker needs an upgrade".to_owned());
     }
     if volume.spec.protection.backup_command.is_empty() {
-        return Ok(Run { stops: stops_tasks(volume, part), ..run(part.home) });
+        return Ok(BackupRun { stops: stops_tasks(volume, part), ..run(part.home) });
     }
     let task = serving_task(state, volume, part);
     let task = task.ok_or("has no running task that could run its backup command")?;
-    Ok(Run { task: Some(task.id), ..run(part.home) })
+    Ok(BackupRun { task: Some(task.id), ..run(part.home) })
 }
 
 /// A snapshot makes `--backup-stop` unnecessary.
@@ -117,28 +121,36 @@ pub(super) fn stops_tasks(volume: &Volume, part: &Part) -> bool {
     volume.spec.protection.backup_stop && !part.is_btrfs()
 }
 
-/// Nodes that could read a part's repository. Its home comes first: a path may be there alone.
-pub fn readers<'a>(state: &'a State, part: Option<&Part>) -> impl Iterator<Item = NodeId> + 'a {
-    let home = part.and_then(|part| able_node(state, part.home));
-    home.into_iter().chain(state.nodes().filter(|node| is_able(node))).map(|node| node.id)
+/// Returns the nodes that could read a part's repository. The home comes first, because a local path may exist only
+/// there.
+pub fn repository_readers<'a>(
+    state: &'a State,
+    part: Option<&Part>,
+) -> impl Iterator<Item = NodeId> + 'a {
+    let home = part.and_then(|part| capable_node(state, part.home));
+    home.into_iter().chain(state.nodes().filter(|node| is_capable(node))).map(|node| node.id)
 }
 
-/// The task in which dumps are made and read: one of the volume's own service, if there is one.
+/// Returns the task in which dumps are created and restored. If the volume belongs to a service, the task must be of
+/// that service.
 pub fn serving_task<'a>(state: &'a State, volume: &Volume, part: &Part) -> Option<&'a Task> {
     let owner = state.service_named(&volume.owner);
     let tasks = part.tasks.iter().filter_map(|id| state.task(*id));
-    tasks.filter(|task| task.serves()).find(|task| owner.is_none_or(|owner| owner == task.service))
+    tasks
+        .filter(|task| task.is_serving())
+        .find(|task| owner.is_none_or(|owner| owner == task.service))
 }
 
-/// The newest good backup is older than two periods.
+/// Returns whether the newest successful backup is older than two intervals.
 pub fn is_overdue(volume: &Volume, part: &Part, now_ms: u64) -> bool {
-    let (every_ms, backups) = (volume.spec.protection.backup_every_ms, &part.backups);
+    let (interval_ms, backups) = (volume.spec.protection.backup_every_ms, &part.backups);
     let since_ms = backups.since_ms.max(volume.created_at_ms);
     let since_ms = backups.last.as_ref().map_or(since_ms, |last| last.at_ms);
-    every_ms > 0 && part.written && now_ms > since_ms.saturating_add(2 * every_ms)
+    interval_ms > 0 && part.written && now_ms > since_ms.saturating_add(2 * interval_ms)
 }
 
-/// A worker makes one at a time, and a task must not be stopped only to wait for its turn.
+/// Returns whether the node is running a backup operation. A worker runs one at a time, and a task must not be stopped
+/// only to wait in that queue.
 pub fn is_busy(state: &State, node: NodeId) -> bool {
     busy_nodes(state).any(|busy| busy == node)
 }
@@ -148,12 +160,12 @@ pub(super) fn busy_nodes(state: &State) -> impl Iterator<Item = NodeId> {
     parts.filter_map(|part| Some(part.backups.run.as_ref()?.node))
 }
 
-/// Why nobody will report the end of a run.
-fn stranded(state: &State, run: &Run) -> Option<String> {
+/// Returns an error message if the end of a run will never be reported.
+fn orphaned_run_error(state: &State, run: &BackupRun) -> Option<String> {
     let node = state.node(run.node)?;
     let has_ended = |id| state.task(id).is_none_or(|task| task.status.state.is_terminal());
     match run.task {
-        _ if !is_able(node) => Some(format!("node {} went down", node.name)),
+        _ if !is_capable(node) => Some(format!("node {} went down", node.name)),
         Some(task) if has_ended(task) => Some("its task ended".to_owned()),
         _ => None,
     }

@@ -5,66 +5,72 @@ use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::copies::{CopyState, REPLACE_AFTER_MS, SecondCopy};
 use cluster_model::volume::{Part, Volume};
-use cluster_model::{Availability, Node, NodeId, State};
+use cluster_model::{Node, NodeAvailability, NodeId, State};
 
-use super::group::{Group, Groups};
-use super::{Plan, find, supports_btrfs};
-use crate::storm::zone;
+use super::group::{PartGroup, PartGroups};
+use super::{DataPlan, find_part, supports_btrfs};
+use crate::storm::node_zone;
 
-pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
+pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
     let state = plan.state.clone();
-    let parts = group.parts.iter().filter_map(|at| Some((at, find(&state, at)?)));
+    let parts =
+        group.parts.iter().filter_map(|part_ref| Some((part_ref, find_part(&state, part_ref)?)));
     let parts: Vec<(&PartAt, (&Volume, &Part))> = parts.collect();
-    if parts.iter().any(|(_, (_, part))| !part.is_settled() || state.is_away(part)) {
+    if parts.iter().any(|(_, (_, part))| !part.is_settled() || state.is_home_down(part)) {
         return;
     }
-    let (wanted, others): (Vec<_>, Vec<_>) =
+    let (replicated, unreplicated): (Vec<_>, Vec<_>) =
         parts.into_iter().partition(|(_, (volume, _))| volume.spec.protection.second_copy);
-    for (at, _) in others.iter().filter(|(_, (_, part))| part.second.is_some()) {
-        plan.change(at, PartChange::DropSecond);
+    for (part_ref, _) in unreplicated.iter().filter(|(_, (_, part))| part.second.is_some()) {
+        plan.change(part_ref, PartChange::DropSecond);
     }
-    let wanted = wanted.into_iter().filter(|(_, (volume, part))| needs_copy(volume, part));
-    let wanted: Vec<_> = wanted.collect();
-    let Some((_, (_, first))) = wanted.first() else { return };
-    let seconds = wanted.iter().filter_map(|(_, (_, part))| part.second.as_ref());
-    let replacements = wanted.iter().filter_map(|(_, (_, part))| part.replacement.as_ref());
+    let replicated = replicated.into_iter().filter(|(_, (volume, part))| needs_copy(volume, part));
+    let replicated: Vec<_> = replicated.collect();
+    let Some((_, (_, first))) = replicated.first() else { return };
+    let seconds = replicated.iter().filter_map(|(_, (_, part))| part.second.as_ref());
+    let replacements = replicated.iter().filter_map(|(_, (_, part))| part.replacement.as_ref());
     let copies: Vec<&SecondCopy> = seconds.chain(replacements.clone()).collect();
-    // A replacement that became late is whole, but it would never be promoted.
-    let is_stuck = |it: &&SecondCopy| it.state != CopyState::Current && keeps_failing(plan, it);
-    let stuck: Vec<NodeId> = replacements.filter(is_stuck).map(|it| it.node).collect();
-    let is_bad = |node: NodeId| copies.iter().any(|it| it.node == node && must_go(plan, group, it));
+    // A replacement that fell behind has complete data, but would never be promoted.
+    let is_stuck =
+        |replica: &&SecondCopy| replica.state != CopyState::Current && keeps_failing(plan, replica);
+    let stuck: Vec<NodeId> = replacements.filter(is_stuck).map(|replica| replica.node).collect();
+    let is_unsuitable = |node: NodeId| {
+        copies.iter().any(|replica| replica.node == node && needs_replacement(plan, group, replica))
+    };
     let tried: Vec<NodeId> = copies.iter().map(|copy| copy.node).collect();
-    let node = tried.iter().copied().find(|node| !is_bad(*node) && !stuck.contains(node));
+    let node = tried.iter().copied().find(|node| !is_unsuitable(*node) && !stuck.contains(node));
     let node = node.or_else(|| {
-        plan.search(|| choose(&state, group, first.home, &tried)).or(tried.first().copied())
+        plan.search(|| choose_node(&state, group, first.home, &tried)).or(tried.first().copied())
     });
     let Some(node) = node else { return };
     let mut replaced: Vec<PartAt> = Vec::new();
-    for (at, (_, part)) in &wanted {
-        let before = part.second.as_ref();
-        // Between two tasks nobody says what the service wants.
-        let leased = match group.tasks.is_empty() {
-            true => before.is_none_or(|second| second.leased),
-            false => !group.waits_for_home(&state),
+    for (part_ref, (_, part)) in &replicated {
+        let current = part.second.as_ref();
+        // While the group has no task, the service's disconnect policy is unknown, so the previous value is kept.
+        let leased = if group.tasks.is_empty() {
+            current.is_none_or(|second| second.leased)
+        } else {
+            !group.waits_for_home(&state)
         };
         let (node, replacement) = match copy_to_replace(plan, part, node) {
             Some(old) => (old.node, Some(node)),
             None => (node, None),
         };
-        replaced.extend(replacement.map(|_| PartAt::clone(at)));
-        if before.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
-            let ticket = (plan.mint)();
-            plan.change(at, PartChange::PlaceSecond { node, leased, ticket });
+        replaced.extend(replacement.map(|_| PartAt::clone(part_ref)));
+        if current.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
+            let ticket = (plan.new_ticket)();
+            plan.change(part_ref, PartChange::PlaceSecond { node, leased, ticket });
         }
-        let placed = find(&plan.state, at).and_then(|(_, part)| part.replacement.as_ref());
+        let placed =
+            find_part(&plan.state, part_ref).and_then(|(_, part)| part.replacement.as_ref());
         if placed.map(|placed| placed.node) != replacement {
-            let ticket = (plan.mint)();
-            plan.change(at, PartChange::PlaceReplacement { node: replacement, ticket });
+            let ticket = (plan.new_ticket)();
+            plan.change(part_ref, PartChange::PlaceReplacement { node: replacement, ticket });
         }
     }
     // The copies of a group switch together, when the last replacement is current.
-    let is_ready = |at: &PartAt| {
-        find(&plan.state, at)
+    let is_ready = |part_ref: &PartAt| {
+        find_part(&plan.state, part_ref)
             .is_some_and(|(_, part)| plan.state.can_promote_replacement(part, node, plan.now.ms))
     };
     if !replaced.is_empty() && replaced.iter().all(is_ready) {
@@ -76,10 +82,14 @@ fn needs_copy(volume: &Volume, part: &Part) -> bool {
     volume.spec.protection.second_copy && part.is_btrfs() && part.written
 }
 
-/// The part's second copy, if only a promotion may replace it by one on `node`. That includes a copy that is still
-/// filling, because it may be complete by the time that the change is applied, and one whose node is down, because that
-/// node may return with the only data that is left.
-fn copy_to_replace<'a>(plan: &Plan<'_>, part: &'a Part, node: NodeId) -> Option<&'a SecondCopy> {
+/// Returns the part's second copy if it must be kept until a replacement on `node` is promoted. That includes a copy
+/// that is still filling, because it may be complete by the time the change is applied, and a copy whose node is down,
+/// because that node may return with the only remaining data.
+fn copy_to_replace<'a>(
+    plan: &DataPlan<'_>,
+    part: &'a Part,
+    node: NodeId,
+) -> Option<&'a SecondCopy> {
     let home = plan.state.node(part.home)?;
     if !home.supports(ClusterVersion::V0_4) || is(Mutant::CopyDroppedEarly) {
         return None;
@@ -87,47 +97,53 @@ fn copy_to_replace<'a>(plan: &Plan<'_>, part: &'a Part, node: NodeId) -> Option<
     part.second.as_ref().filter(|second| second.node != node)
 }
 
-fn is_silent(plan: &Plan<'_>, node: &Node) -> bool {
-    plan.state.is_down(node.id) && plan.has_lasted(node.state_since_ms, REPLACE_AFTER_MS)
+fn is_down_too_long(plan: &DataPlan<'_>, node: &Node) -> bool {
+    plan.state.is_down(node.id) && plan.has_elapsed(node.state_since_ms, REPLACE_AFTER_MS)
 }
 
-fn keeps_failing(plan: &Plan<'_>, copy: &SecondCopy) -> bool {
-    copy.trouble.is_some() && plan.has_lasted(copy.since_ms, REPLACE_AFTER_MS)
+fn keeps_failing(plan: &DataPlan<'_>, copy: &SecondCopy) -> bool {
+    copy.trouble.is_some() && plan.has_elapsed(copy.since_ms, REPLACE_AFTER_MS)
 }
 
-fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
+fn needs_replacement(plan: &DataPlan<'_>, group: &PartGroup, second: &SecondCopy) -> bool {
     let Some(node) = plan.state.node(second.node) else { return true };
-    let never_fills = !second.is_whole() && keeps_failing(plan, second);
-    is_silent(plan, node)
+    let never_fills = !second.is_consistent() && keeps_failing(plan, second);
+    is_down_too_long(plan, node)
         || never_fills
-        || !second.is_whole() && node.description.worker.lacks_btrfs
-        || node.spec.availability == Availability::Drain
-        || !group.admits(&plan.state, node)
+        || !second.is_consistent() && node.description.worker.lacks_btrfs
+        || node.spec.availability == NodeAvailability::Drain
+        || !group.allows_node(&plan.state, node)
 }
 
 /// Lists the replacements of second copies that the drain of a node waits for, after a summary that names `--force`.
 /// The drain does not wait for a copy that no other node can hold.
-pub(crate) fn drain_waits(state: &State, node: NodeId) -> Vec<String> {
+pub(crate) fn drain_blockers(state: &State, node: NodeId) -> Vec<String> {
     if !state.has_had_protection() {
         return Vec::new();
     }
     let mut lines = Vec::new();
-    for group in Groups::of(state).all() {
-        let parts = group.parts.iter().filter_map(|at| Some((at, find(state, at)?.1)));
+    for group in PartGroups::from_state(state).all() {
+        let parts = group
+            .parts
+            .iter()
+            .filter_map(|part_ref| Some((part_ref, find_part(state, part_ref)?.1)));
         let parts: Vec<(&PartAt, &Part)> = parts.collect();
-        if parts.iter().any(|(_, part)| !part.is_settled() || state.is_away(part)) {
+        if parts.iter().any(|(_, part)| !part.is_settled() || state.is_home_down(part)) {
             continue;
         }
-        for (at, part) in parts.iter().filter(|(_, it)| it.second.iter().any(|it| it.node == node))
+        for (part_ref, part) in
+            parts.iter().filter(|(_, entry)| entry.second.iter().any(|entry| entry.node == node))
         {
             let replacement = part.replacement.as_ref();
-            let to = replacement.map(|it| it.node);
-            let to = to.or_else(|| choose(state, group, part.home, &[node]));
+            let to = replacement.map(|entry| entry.node);
+            let to = to.or_else(|| choose_node(state, group, part.home, &[node]));
             let Some(to) = to.and_then(|to| state.node(to)) else { continue };
-            let trouble = replacement.and_then(|it| it.trouble.as_ref());
-            let trouble = trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
-            lines
-                .push(format!("a new second copy of {at} is being filled on {}{trouble}", to.name));
+            let error = replacement.and_then(|entry| entry.trouble.as_ref());
+            let error = error.map(|error| format!(": {error}")).unwrap_or_default();
+            lines.push(format!(
+                "a new second copy of {part_ref} is being filled on {}{error}",
+                to.name
+            ));
         }
     }
     if let Some(name) = state.node(node).map(|node| &node.name).filter(|_| !lines.is_empty()) {
@@ -140,29 +156,31 @@ pub(crate) fn drain_waits(state: &State, node: NodeId) -> Vec<String> {
     lines
 }
 
-/// A node that could run the tasks: in another zone if possible, and then the one with the least data.
-fn choose(state: &State, group: &Group, home: NodeId, tried: &[NodeId]) -> Option<NodeId> {
-    let parts = group.parts.iter().filter_map(|at| find(state, at));
+/// Chooses the node for a second copy. The node must be able to run the group's tasks. Another zone is preferred, and
+/// then the node with the least data.
+fn choose_node(state: &State, group: &PartGroup, home: NodeId, tried: &[NodeId]) -> Option<NodeId> {
+    let parts = group.parts.iter().filter_map(|part_ref| find_part(state, part_ref));
     let copied = parts.filter(|(volume, part)| needs_copy(volume, part));
     let bytes: u128 = copied.map(|(volume, _)| u128::from(volume.spec.size_bytes)).sum();
-    let own_zone = state.node(home).map(zone);
-    let has_room = |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
+    let home_zone = state.node(home).map(node_zone);
+    let has_free_space =
+        |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
     let others = state.nodes().filter(|node| node.id != home && !tried.contains(&node.id));
     let mut nodes: Vec<&Node> =
-        others.filter(|node| supports_btrfs(node) && has_room(node)).collect();
+        others.filter(|node| supports_btrfs(node) && has_free_space(node)).collect();
     nodes.sort_by_cached_key(|node| {
-        (Some(zone(node)) == own_zone, state.volume_bytes(node.id), node.id)
+        (Some(node_zone(node)) == home_zone, state.volume_bytes(node.id), node.id)
     });
-    let unbound = group.unbound(state);
+    let unbound = group.state_without_data(state);
     nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)
 }
 
-/// Why a part has no second copy although its volume asks for one.
-pub fn why_none(state: &State, volume: &Volume, part: &Part) -> Option<&'static str> {
+/// Returns the reason why a part has no second copy although its volume requires one.
+pub fn why_no_second_copy(state: &State, volume: &Volume, part: &Part) -> Option<&'static str> {
     let lacks_btrfs = |node: &Node| node.description.worker.lacks_btrfs;
     let others = || state.nodes().filter(|node| node.id != part.home);
     (volume.spec.protection.second_copy && part.second.is_none()).then(|| match part {
-        _ if state.is_away(part) => "its home is down",
+        _ if state.is_home_down(part) => "its home is down",
         _ if !part.is_btrfs() && state.node(part.home).is_some_and(lacks_btrfs) => {
             "its home cannot use btrfs"
         }

@@ -1,53 +1,55 @@
-//! Parts that belong together because one task uses them. They share a home, their second copies share a node, and they
-//! are taken over at once.
+//! Groups of parts that belong together because one task uses them. The parts of a group share a home, their second
+//! copies share a node, and they are taken over together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::fit::{self, Obstacle, Seeker, Supposed};
-use cluster_model::spec::Disconnect;
+use cluster_model::fit::{self, NodeProjection, PlacementObstacle, PlacementRequest};
+use cluster_model::spec::DisconnectPolicy;
 use cluster_model::volume::PartName;
 use cluster_model::volume::change::PartAt;
 use cluster_model::{Node, State, TaskId};
 
-use crate::volumes::parts_of;
+use crate::volumes::movable_parts;
 
 #[derive(Clone, Debug, Default)]
-pub struct Group {
+pub struct PartGroup {
     pub parts: Vec<PartAt>,
-    /// Those that fill their slots and have these parts, or wait for them.
+    /// The active tasks that use these parts or wait for them.
     pub tasks: Vec<TaskId>,
 }
 
-pub struct Groups(Vec<Group>);
+pub struct PartGroups(Vec<PartGroup>);
 
-impl Groups {
-    /// Of all parts but those that nodes have for themselves.
-    pub fn of(state: &State) -> Self {
-        let mut places: BTreeMap<(&str, PartName), usize> = BTreeMap::new();
-        let mut groups: Vec<Group> = Vec::new();
+impl PartGroups {
+    /// Groups all parts, except per-node parts.
+    pub fn from_state(state: &State) -> Self {
+        let mut group_index: BTreeMap<(&str, PartName), usize> = BTreeMap::new();
+        let mut groups: Vec<PartGroup> = Vec::new();
         for (name, volume) in state.volumes() {
             let parts = volume.parts.iter().filter(|(part, _)| !matches!(part, PartName::Node(_)));
-            for (part, kept) in parts {
-                places.insert((name, *part), groups.len());
-                let at = PartAt { volume: name.to_owned(), part: *part, epoch: kept.epoch };
-                groups.push(Group { parts: vec![at], tasks: Vec::new() });
+            for (part, stored) in parts {
+                group_index.insert((name, *part), groups.len());
+                let part_ref = PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch };
+                groups.push(PartGroup { parts: vec![part_ref], tasks: Vec::new() });
             }
         }
-        // Each group that was joined to another points there.
-        let mut joined: Vec<usize> = (0..groups.len()).collect();
-        let users = state.services().filter(|it| crate::scope::volumes(it).next().is_some());
+        // Union-find: each group that was merged into another points to that group.
+        let mut parents: Vec<usize> = (0..groups.len()).collect();
+        let users = state
+            .services()
+            .filter(|candidate| crate::scope::service_volumes(candidate).next().is_some());
         for service in users.filter(|service| !service.removed) {
             for task in state.tasks_of_service(service.id).filter(|task| task.fills_slot()) {
-                let used = parts_of(state, service, task);
-                let used = used.filter_map(|(volume, part, _)| places.get(&(volume, part)));
-                let used: BTreeSet<usize> = used.map(|place| root(&joined, *place)).collect();
+                let used = movable_parts(state, service, task);
+                let used = used.filter_map(|(volume, part, _)| group_index.get(&(volume, part)));
+                let used: BTreeSet<usize> = used.map(|index| find_root(&parents, *index)).collect();
                 let Some(&first) = used.first() else { continue };
                 groups[first].tasks.push(task.id);
                 for other in used.into_iter().skip(1) {
-                    let Group { parts, tasks } = std::mem::take(&mut groups[other]);
+                    let PartGroup { parts, tasks } = std::mem::take(&mut groups[other]);
                     groups[first].parts.extend(parts);
                     groups[first].tasks.extend(tasks);
-                    joined[other] = first;
+                    parents[other] = first;
                 }
             }
         }
@@ -55,58 +57,64 @@ impl Groups {
         Self(groups)
     }
 
-    pub fn all(&self) -> &[Group] {
+    pub fn all(&self) -> &[PartGroup] {
         &self.0
     }
 
-    pub fn with(&self, volume: &str, part: PartName) -> Option<&Group> {
-        self.0.iter().find(|it| it.parts.iter().any(|at| at.volume == volume && at.part == part))
+    pub fn group_of(&self, volume: &str, part: PartName) -> Option<&PartGroup> {
+        self.0.iter().find(|group| {
+            group.parts.iter().any(|part_ref| part_ref.volume == volume && part_ref.part == part)
+        })
     }
 }
 
-fn root(joined: &[usize], mut place: usize) -> usize {
-    while joined[place] != place {
-        place = joined[place];
+fn find_root(parents: &[usize], mut index: usize) -> usize {
+    while parents[index] != index {
+        index = parents[index];
     }
-    place
+    index
 }
 
-impl Group {
-    /// Some service wants its tasks on a silent node to go on, so nothing stops them there.
+impl PartGroup {
+    /// Returns whether some service lets its tasks keep running on an unreachable node, so that nothing stops them
+    /// there.
     pub fn waits_for_home(&self, state: &State) -> bool {
         let services = self.tasks.iter().filter_map(|id| state.service(state.task(*id)?.service));
-        services.into_iter().any(|service| service.spec.disconnect == Disconnect::Wait)
+        services.into_iter().any(|service| service.spec.disconnect == DisconnectPolicy::Wait)
     }
 
-    /// The state as if the group had no data yet, to ask where else its tasks could run.
-    pub(crate) fn unbound(&self, state: &State) -> State {
+    /// Returns the state without the group's data, which is used to find other nodes where its tasks could run.
+    pub(crate) fn state_without_data(&self, state: &State) -> State {
         let mut unbound = state.clone();
-        self.parts.iter().for_each(|at| unbound.forget_part(&at.volume, at.part));
+        self.parts.iter().for_each(|part_ref| unbound.forget_part(&part_ref.volume, part_ref.part));
         unbound
     }
 
-    /// Whether its tasks could run on the node now.
+    /// Returns whether the group's tasks could run on the node now.
     pub(crate) fn fits(&self, unbound: &State, node: &Node) -> bool {
-        // Whose network a task uses follows the data, too.
-        let is_none = |obstacle: Option<Obstacle>| {
-            obstacle.is_none_or(|obstacle| obstacle == Obstacle::NoNetworkOwner)
+        // A missing network owner is no obstacle, because that service follows the data too.
+        let is_acceptable = |obstacle: Option<PlacementObstacle>| {
+            obstacle.is_none_or(|obstacle| obstacle == PlacementObstacle::NoNetworkOwner)
         };
-        fit::unusable(node).is_none()
-            && self
-                .seekers(unbound)
-                .all(|it| is_none(fit::obstacle(unbound, node, it, Supposed::NOW)))
+        fit::node_state_obstacle(node).is_none()
+            && self.placement_requests(unbound).all(|request| {
+                is_acceptable(fit::find_obstacle(unbound, node, request, NodeProjection::CURRENT))
+            })
     }
 
-    /// Whether their rules allow the node, whatever room it has now.
-    pub(crate) fn admits(&self, state: &State, node: &Node) -> bool {
-        self.seekers(state).all(|seeker| seeker.spec.placement.admits(node))
+    /// Returns whether the placement constraints of the group's tasks allow the node, regardless of its free capacity.
+    pub(crate) fn allows_node(&self, state: &State, node: &Node) -> bool {
+        self.placement_requests(state).all(|request| request.spec.placement.allows_node(node))
     }
 
-    fn seekers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Seeker<'a>> {
+    fn placement_requests<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = PlacementRequest<'a>> {
         self.tasks.iter().filter_map(|id| {
             let task = state.task(*id)?;
-            let spec = state.service(task.service)?.rules_of(task.revision)?;
-            Some(Seeker { service: task.service, spec, task })
+            let spec = state.service(task.service)?.placement_spec(task.revision)?;
+            Some(PlacementRequest { service: task.service, spec, task })
         })
     }
 }

@@ -1,97 +1,109 @@
-//! Restores that wait for a node or for their next try, and the end of what was set aside.
+//! Advances restores that wait for a node or for their next attempt, and removes data that was set aside when it
+//! expires.
 
 use std::collections::BTreeMap;
 
 use cluster_model::volume::change::{PartAt, PartChange};
-use cluster_model::volume::protection::Form;
-use cluster_model::volume::restoring::{ASIDE_MS, Origin};
+use cluster_model::volume::protection::StorageKind;
+use cluster_model::volume::restore::{ASIDE_RETENTION_MS, RestoreOrigin};
 use cluster_model::{Node, NodeId, State};
 
-use super::group::Group;
-use super::{Plan, able_node, backup_sets, find, is_able, supports_btrfs};
+use super::group::PartGroup;
+use super::{DataPlan, backup_sets, capable_node, find_part, is_capable, supports_btrfs};
 
-/// After a try that failed. A database that has only just started refuses its dump, so this is short.
-const AGAIN_MS: u64 = 10_000;
+/// Delay before a failed restore is retried. It is short because a database that has just started refuses its dump.
+const RETRY_DELAY_MS: u64 = 10_000;
 
-pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
+pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt) {
     let state = plan.state.clone();
-    let Some((volume, part)) = find(&state, at) else { return };
+    let Some((volume, part)) = find_part(&state, part_ref) else { return };
     let Some(restore) = &part.restore else {
-        // While the home is away, this may be what users turn to.
-        let is_over = |at_ms| !state.is_away(part) && plan.has_lasted(at_ms, ASIDE_MS);
-        if let Some(aside) = part.asides.iter().find(|aside| is_over(aside.at_ms)) {
-            plan.change(at, PartChange::DropAside { number: aside.number });
+        // Data that was set aside does not expire while the home is down, because users may need to fall back on it.
+        let is_expired =
+            |at_ms| !state.is_home_down(part) && plan.has_elapsed(at_ms, ASIDE_RETENTION_MS);
+        if let Some(aside) = part.asides.iter().find(|aside| is_expired(aside.at_ms)) {
+            plan.change(part_ref, PartChange::DropAside { number: aside.number });
         }
         return;
     };
     let in_place = part.is_restored_in_place();
-    if let Some(why) = backup_sets::failed_member(&state, restore) {
+    if let Some(reason) = backup_sets::member_failure(&state, restore) {
         // Until the home has reported a restore in place, it is unknown whether there is anything to undo.
         if !in_place || restore.set.is_staged {
-            let (ticket, error) = (restore.ticket, Some(why));
-            plan.change(at, PartChange::Finished { ticket, error, backup: None });
+            let (ticket, error) = (restore.ticket, Some(reason));
+            plan.change(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
         return;
     }
     match restore.node {
-        // What changes the part itself may have been done, and only its home knows.
+        // A restore in place is not failed here: it may already have changed the part, and only the home knows that.
         Some(node) if state.is_down(node) && !in_place => {
             let name = state.node(node).map_or("", |node| node.name.as_str());
             let (ticket, error) = (restore.ticket, Some(format!("node {name} went down")));
-            plan.change(at, PartChange::Finished { ticket, error, backup: None });
+            plan.change(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
-        // It would hold up backups and moves, and replace the data whenever a task comes.
+        // A waiting dump restore would block backups and moves, and would replace the data whenever a task eventually
+        // starts.
         Some(_) if restore.is_dump() && !restore.is_needed && group.tasks.is_empty() => {
             let error = Some("no task could read the dump; start its service first".to_owned());
-            plan.change(at, PartChange::Finished { ticket: restore.ticket, error, backup: None });
+            plan.change(
+                part_ref,
+                PartChange::Finished { ticket: restore.ticket, error, backup: None },
+            );
         }
         Some(_) => {}
         None => {
             let last = part.restored.as_ref().filter(|last| last.ticket == restore.ticket);
-            if last.is_some_and(|last| !plan.has_lasted(last.at_ms, AGAIN_MS)) {
+            if last.is_some_and(|last| !plan.has_elapsed(last.at_ms, RETRY_DELAY_MS)) {
                 return;
             }
             let node = match restore.origin {
-                Origin::Backup { .. } if !in_place => {
-                    plan.search(|| node_for(&state, group, volume.spec.size_bytes))
+                RestoreOrigin::Backup { .. } if !in_place => {
+                    plan.search(|| node_for_restore(&state, group, volume.spec.size_bytes))
                 }
-                Origin::Aside { number, .. } => {
-                    // Of another volume it is on the node that this one was made on.
+                RestoreOrigin::Aside { number, .. } => {
+                    // Data set aside from another volume is on the node on which this part was created.
                     let aside = part.asides.iter().find(|aside| aside.number == number);
-                    able_node(&state, aside.map_or(part.home, |it| it.node)).map(|node| node.id)
+                    capable_node(&state, aside.map_or(part.home, |found| found.node))
+                        .map(|node| node.id)
                 }
-                _ => able_node(&state, part.home).map(|node| node.id),
+                _ => capable_node(&state, part.home).map(|node| node.id),
             };
             if let Some(node) = node {
-                let ticket = (plan.mint)();
-                plan.change(at, PartChange::TryRestore { node, ticket });
+                let ticket = (plan.new_ticket)();
+                plan.change(part_ref, PartChange::TryRestore { node, ticket });
             }
         }
     }
 }
 
-/// Where a backup goes: to the other parts of its tasks, or else to a node that fits and has the least to do.
-pub fn node_for(state: &State, group: &Group, bytes: u64) -> Option<NodeId> {
-    let parts = group.parts.iter().filter_map(|at| Some(find(state, at)?.1));
-    let mut places = parts.filter_map(|part| match &part.restore {
+/// Chooses the node to which a backup is restored: the node with the other parts of the group, or else the suitable
+/// node with the fewest parts.
+pub fn node_for_restore(state: &State, group: &PartGroup, bytes: u64) -> Option<NodeId> {
+    let parts = group.parts.iter().filter_map(|part_ref| Some(find_part(state, part_ref)?.1));
+    let mut locations = parts.filter_map(|part| match &part.restore {
         Some(restore) if restore.node.is_some() => restore.node,
-        _ => (!state.is_away(part)).then_some(part.home),
+        _ => (!state.is_home_down(part)).then_some(part.home),
     });
-    if let Some(node) = places.find_map(|node| able_node(state, node)) {
+    if let Some(node) = locations.find_map(|node| capable_node(state, node)) {
         return Some(node.id);
     }
-    let unbound = group.unbound(state);
-    let has_room =
+    let unbound = group.state_without_data(state);
+    let has_free_space =
         |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes.into());
-    let mut homes: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut part_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
     for part in state.volumes().flat_map(|(_, volume)| volume.parts.values()) {
-        let going = part.restore.as_ref().and_then(|restore| restore.node);
-        *homes.entry(going.unwrap_or(part.home)).or_default() += 1;
+        let destination = part.restore.as_ref().and_then(|restore| restore.node);
+        *part_counts.entry(destination.unwrap_or(part.home)).or_default() += 1;
     }
-    let mut parts = group.parts.iter().filter_map(|at| find(state, at));
-    let needs_btrfs = parts.any(|(volume, part)| volume.next_form(part) == Some(Form::Btrfs));
-    let suits = if needs_btrfs { supports_btrfs } else { is_able };
-    let mut nodes: Vec<&Node> = state.nodes().filter(|it| suits(it) && has_room(it)).collect();
-    nodes.sort_by_cached_key(|node| (homes.get(&node.id), node.id));
+    let mut parts = group.parts.iter().filter_map(|part_ref| find_part(state, part_ref));
+    let needs_btrfs =
+        parts.any(|(volume, part)| volume.next_storage(part) == Some(StorageKind::Btrfs));
+    let is_suitable = if needs_btrfs { supports_btrfs } else { is_capable };
+    let mut nodes: Vec<&Node> = state
+        .nodes()
+        .filter(|candidate| is_suitable(candidate) && has_free_space(candidate))
+        .collect();
+    nodes.sort_by_cached_key(|node| (part_counts.get(&node.id), node.id));
     nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)
 }

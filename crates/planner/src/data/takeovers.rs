@@ -1,99 +1,117 @@
-//! When second copies take over: the home is down, no storm is on, they are current, and its containers have surely
-//! ended.
+//! Failover to second copies. They take over when the home is down, there is no storm, they are current, and the
+//! containers on the home are certain to have stopped.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use cluster_model::State;
-use cluster_model::event::{Event, Happened, Kind};
+use cluster_model::event::{Event, EventDetail, EventKind};
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
-use cluster_model::volume::copies::{Cause, CopyState, LEASE_OVER_MS, Takeover};
+use cluster_model::volume::copies::{CopyState, LEASE_EXPIRY_MS, PendingTakeover, TakeoverCause};
 use cluster_model::volume::{Part, PartName};
 
-use super::group::{Group, Groups};
-use super::{Plan, find};
-use crate::storm::Storms;
+use super::group::{PartGroup, PartGroups};
+use super::{DataPlan, find_part};
+use crate::storm::StormGuard;
 
-pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, storms: &impl Deref<Target = Storms>) {
+pub(super) fn plan(
+    plan: &mut DataPlan<'_>,
+    group: &PartGroup,
+    storms: &impl Deref<Target = StormGuard>,
+) {
     let state = plan.state.clone();
-    let parts = || group.parts.iter().filter_map(|at| Some((at, find(&state, at)?.1)));
+    let parts = || {
+        group.parts.iter().filter_map(|part_ref| Some((part_ref, find_part(&state, part_ref)?.1)))
+    };
     if let Some(takeover) = parts().find_map(|(_, part)| part.takeover()) {
         let order = takeover.order;
-        let ordered = parts().filter(|(_, it)| it.takeover().is_some_and(|it| it.order == order));
-        return go_on(plan, group, &ordered.collect::<Vec<_>>(), takeover);
+        let ordered =
+            parts().filter(|(_, other)| other.takeover().is_some_and(|other| other.order == order));
+        return advance_takeover(plan, group, &ordered.collect::<Vec<_>>(), takeover);
     }
     let has_failed = |part: &Part| part.second.as_ref().is_some_and(|second| second.home_failed);
-    let failed =
-        parts().find(|(_, it)| it.second.is_some() && (state.is_away(it) || has_failed(it)));
+    let failed = parts().find(|(_, other)| {
+        other.second.is_some() && (state.is_home_down(other) || has_failed(other))
+    });
     let Some((_, failed)) = failed else { return };
-    let cause = if state.is_away(failed) { Cause::Down } else { Cause::Failed };
-    let is_held = state.node(failed.home).is_some_and(|home| storms.holds(home).is_some());
-    if cause == Cause::Down && (is_held || group.waits_for_home(&state) && !failed.lost) {
+    let cause =
+        if state.is_home_down(failed) { TakeoverCause::Down } else { TakeoverCause::Failed };
+    let is_in_storm = state.node(failed.home).is_some_and(|home| storms.hold_for(home).is_some());
+    if cause == TakeoverCause::Down && (is_in_storm || group.waits_for_home(&state) && !failed.lost)
+    {
         return;
     }
-    // Users learn of a group that cannot take over from `uncopied_companions` and the states of its copies.
+    // Users learn of a group that cannot take over from `unreplicated_companions` and the states of its copies.
     if let Ok(parts) = parts_to_take_over(&state, group, failed) {
         plan.add(DataChange::OrderTakeover { parts, cause, accepts_loss: false });
     }
 }
 
-/// The parts that have to go with this one, or why its tasks could not run at its second copy.
+/// Returns the parts that must be taken over together with `part`, or the reason why its tasks could not run on the
+/// node of its second copy.
 pub fn parts_to_take_over(
     state: &State,
-    group: &Group,
+    group: &PartGroup,
     part: &Part,
 ) -> Result<Vec<PartAt>, String> {
-    let node_of = |part: &Part| part.second.as_ref().map(|second| second.node);
-    let parts = group.parts.iter().filter_map(|at| Some((at, find(state, at)?.1)));
-    let with_it = parts.filter(|(_, other)| other.home == part.home);
-    let checked = with_it.map(|(at, other)| match node_of(other) == node_of(part) {
-        true => Ok(at.clone()),
-        false => Err(format!(
-            "its task also needs {at}, which has no copy on the same node; restore that part there, or \
+    let second_node = |part: &Part| part.second.as_ref().map(|second| second.node);
+    let parts =
+        group.parts.iter().filter_map(|part_ref| Some((part_ref, find_part(state, part_ref)?.1)));
+    let same_home = parts.filter(|(_, other)| other.home == part.home);
+    let checked = same_home.map(|(part_ref, other)| if second_node(other) == second_node(part) {
+Ok(part_ref.clone())
+} else {
+Err(format!(
+            "its task also needs {part_ref}, which has no copy on the same node; restore that part there, or \
              reset it, first"
-        )),
-    });
+        ))
+});
     checked.collect()
 }
 
-/// For each part with a second copy that can never take over: the parts of its tasks whose volumes ask for no copy.
-pub fn uncopied_companions(state: &State) -> BTreeMap<(String, PartName), Vec<String>> {
-    let mut found = BTreeMap::new();
+/// Finds the parts whose second copy can never take over, and lists for each the other parts of its tasks whose volumes
+/// have no second copy configured.
+pub fn unreplicated_companions(state: &State) -> BTreeMap<(String, PartName), Vec<String>> {
+    let mut companions = BTreeMap::new();
     if !state.has_had_protection() {
-        return found;
+        return companions;
     }
-    for group in Groups::of(state).all() {
-        let parts = group.parts.iter().filter_map(|at| Some((at, find(state, at)?)));
-        let (copied, others): (Vec<_>, Vec<_>) =
+    for group in PartGroups::from_state(state).all() {
+        let parts =
+            group.parts.iter().filter_map(|part_ref| Some((part_ref, find_part(state, part_ref)?)));
+        let (replicated, unreplicated): (Vec<_>, Vec<_>) =
             parts.partition(|(_, (volume, _))| volume.spec.protection.second_copy);
-        for (at, (_, part)) in copied.iter().filter(|(_, (_, part))| part.second.is_some()) {
-            let beside = others.iter().filter(|(_, (_, other))| other.home == part.home);
-            let names: Vec<String> = beside.map(|(other, _)| other.to_string()).collect();
+        for (part_ref, (_, part)) in
+            replicated.iter().filter(|(_, (_, part))| part.second.is_some())
+        {
+            let same_home = unreplicated.iter().filter(|(_, (_, other))| other.home == part.home);
+            let names: Vec<String> = same_home.map(|(other, _)| other.to_string()).collect();
             if !names.is_empty() {
-                found.insert((at.volume.clone(), at.part), names);
+                companions.insert((part_ref.volume.clone(), part_ref.part), names);
             }
         }
     }
-    found
+    companions
 }
 
-/// Events for the takeovers that were under way in `before` and have since ended without a change of the home.
+/// Returns events for the takeovers that were in progress in `before` and have since been cancelled, leaving the home
+/// unchanged.
 ///
 /// `apply` cannot record them, because managers of 0.3.0 do not, and all managers must have the same history.
-pub fn called_off(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
+pub fn called_off_takeovers(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
     let mut events = Vec::new();
     for (volume, earlier) in before.volumes() {
         for (name, earlier) in &earlier.parts {
             let Some(takeover) = earlier.takeover() else { continue };
-            let at = PartAt { volume: volume.to_owned(), part: *name, epoch: earlier.epoch };
+            let part_ref = PartAt { volume: volume.to_owned(), part: *name, epoch: earlier.epoch };
             // A takeover that succeeds gives the part a new epoch.
-            let Some((_, part)) = find(state, &at) else { continue };
+            let Some((_, part)) = find_part(state, &part_ref) else { continue };
             if part.takeover().is_some() {
                 continue;
             }
-            let why = match &part.second {
-                _ if takeover.cause != Cause::Failed && !state.is_away(part) => {
+            let reason = match &part.second {
+                _ if takeover.cause != TakeoverCause::Failed && !state.is_home_down(part) => {
                     ": its home is back"
                 }
                 Some(second) if state.is_down(second.node) => ": the second copy's node is down",
@@ -101,32 +119,40 @@ pub fn called_off(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
                 Some(second) if second.state != CopyState::Current => ": the second copy is late",
                 _ => "",
             };
-            let text = format!("the takeover of part {name} was called off{why}").into();
-            events.push(Event::new(at_ms, Kind::Volume, volume, Happened::Noted { text }));
+            let text = format!("the takeover of part {name} was called off{reason}").into();
+            events.push(Event::new(at_ms, EventKind::Volume, volume, EventDetail::Noted { text }));
         }
     }
     events
 }
 
-fn go_on(plan: &mut Plan<'_>, group: &Group, ordered: &[(&PartAt, &Part)], takeover: &Takeover) {
+fn advance_takeover(
+    plan: &mut DataPlan<'_>,
+    group: &PartGroup,
+    ordered: &[(&PartAt, &Part)],
+    takeover: &PendingTakeover,
+) {
     let Some((_, first)) = ordered.first() else { return };
     let (state, order) = (&plan.state, takeover.order);
-    let is_whole = parts_to_take_over(state, group, first)
-        .is_ok_and(|all| all.iter().all(|at| ordered.iter().any(|(ordered, _)| *ordered == at)));
-    let is_there = first.second.iter().all(|second| !state.is_down(second.node));
-    // One of them may have turned out to be late.
-    if !is_whole || !is_there || !state.stands(first, takeover) {
-        ordered.iter().for_each(|(at, _)| plan.change(at, PartChange::CallOffTakeover { order }));
+    let covers_group = parts_to_take_over(state, group, first).is_ok_and(|all| {
+        all.iter().all(|part_ref| ordered.iter().any(|(ordered, _)| *ordered == part_ref))
+    });
+    let is_second_up = first.second.iter().all(|second| !state.is_down(second.node));
+    // One of the second copies may have turned out to be behind.
+    if !covers_group || !is_second_up || !state.is_takeover_valid(first, takeover) {
+        ordered
+            .iter()
+            .for_each(|(part_ref, _)| plan.change(part_ref, PartChange::CallOffTakeover { order }));
         return;
     }
-    // The home counts from an answer that it got before it was down, and that may be written by the clock of a
-    // leader that is no more.
-    let since_ms = plan.now.since(takeover.begun_at_ms).max(plan.now.leads_since_ms);
-    let has_stopped =
-        takeover.cause != Cause::Down || plan.now.ms >= since_ms.saturating_add(LEASE_OVER_MS);
+    // The home's lease counts from a response that it received before it was declared down. A previous leader's clock
+    // may have recorded that time, so the wait starts no earlier than the start of this leader's term.
+    let since_ms = plan.now.corrected_ms(takeover.begun_at_ms).max(plan.now.leader_since_ms);
+    let has_stopped = takeover.cause != TakeoverCause::Down
+        || plan.now.ms >= since_ms.saturating_add(LEASE_EXPIRY_MS);
     if has_stopped || is(Mutant::TakeoverTooEarly) {
-        let parts = ordered.iter().map(|(at, _)| (*at).clone()).collect();
-        let ticket = (plan.mint)();
+        let parts = ordered.iter().map(|(part_ref, _)| (*part_ref).clone()).collect();
+        let ticket = (plan.new_ticket)();
         plan.add(DataChange::TakeOver { parts, order, ticket });
     }
 }

@@ -1,232 +1,247 @@
-//! What would give a pending task a node.
+//! Suggests remedies that would let a pending task be scheduled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::constraint::{Constraint, Key, Rule};
-use cluster_model::fit::Obstacle;
-use cluster_model::spec::{Strategy, TaskSpec};
+use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
+use cluster_model::fit::PlacementObstacle;
+use cluster_model::spec::{PlacementStrategy, TaskSpec};
 use cluster_model::{Node, NodeState, State, Task};
 
-use crate::schedule::{Inspection, RankedNode, Tally, bytes, cores};
+use crate::schedule::{ObstacleTally, PlacementInspection, RankedNode, bytes, cores};
 
-/// Remedies offered.
-const REMEDIES_MAX: usize = 8;
-/// Services named that hold the addresses of a network.
-const HOLDERS_NAMED: usize = 5;
+/// Maximum number of remedies that are offered.
+const MAX_REMEDIES: usize = 8;
+/// Maximum number of services that are named as users of a full network's addresses.
+const MAX_NAMED_SERVICES: usize = 5;
 
-pub(super) fn all(view: &State, task: &Task, tally: &Tally<'_>) -> Vec<String> {
+pub(super) fn for_pending_task(
+    view: &State,
+    task: &Task,
+    tally: &ObstacleTally<'_>,
+) -> Vec<String> {
     let service = view.service(task.service);
     let name = service.map_or("SERVICE", |service| service.spec.name.as_str());
-    let Some(spec) = service.and_then(|service| service.rules_of(task.revision)) else {
+    let Some(spec) = service.and_then(|service| service.placement_spec(task.revision)) else {
         return Vec::new();
     };
     let mut remedies: Vec<String> = tally
         .nodes
         .iter()
-        .filter_map(|(obstacle, nodes)| one(view, *obstacle, nodes, spec, name, tally))
+        .filter_map(|(obstacle, nodes)| for_obstacle(view, *obstacle, nodes, spec, name, tally))
         .collect();
-    let room = tally.nodes.keys().any(|obstacle| {
-        obstacle.is_room() || matches!(obstacle, Obstacle::MaxPerNode | Obstacle::Promised)
+    let lacks_capacity = tally.nodes.keys().any(|obstacle| {
+        obstacle.is_capacity()
+            || matches!(obstacle, PlacementObstacle::MaxPerNode | PlacementObstacle::Reserved)
     });
-    let gone = tally.homes().filter(|node| node.state == NodeState::Down);
-    for node in gone {
+    let down_homes = tally.homes().filter(|node| node.state == NodeState::Down);
+    for node in down_homes {
         let name = &node.name;
         remedies.push(format!("start the worker of {name}"));
-        let ways: Vec<String> = tally.ways_back(node).collect();
-        if ways.is_empty() {
+        let recovery_hints: Vec<String> = tally.recovery_hints(node).collect();
+        if recovery_hints.is_empty() {
             remedies.push(format!(
                 "or, if {name} never comes back, give up all data there: clusterctl node rm --force {name}"
             ));
         }
-        remedies.extend(ways);
+        remedies.extend(recovery_hints);
     }
-    let bound =
+    let is_pinned =
         task.extras.target.is_some() || tally.homes().next().is_some() || tally.has_lost_data();
-    if !bound && (room || tally.nodes.is_empty()) && tally.suitable.is_empty() {
+    if !is_pinned && (lacks_capacity || tally.nodes.is_empty()) && tally.suitable.is_empty() {
         remedies.push("add a node: `clusterctl cluster token --role worker` prints how".to_owned());
     }
-    let mut known = BTreeSet::new();
-    remedies.retain(|remedy| known.insert(remedy.clone()));
-    remedies.truncate(REMEDIES_MAX);
+    let mut seen = BTreeSet::new();
+    remedies.retain(|remedy| seen.insert(remedy.clone()));
+    remedies.truncate(MAX_REMEDIES);
     remedies
 }
 
-/// What would spread the tasks of the service better than they are, if anything does.
-pub(super) fn of_placed(
+/// Suggests how to spread the service's tasks more evenly, if that is possible.
+pub(super) fn for_placed_task(
     view: &State,
     task: &Task,
-    seen: &Inspection<'_>,
-    here: &RankedNode<'_>,
+    inspection: &PlacementInspection<'_>,
+    current: &RankedNode<'_>,
 ) -> Vec<String> {
     let service = view.service(task.service);
-    let rules = service.and_then(|service| service.rules_of(task.revision));
-    let (Some(service), Some(rules), Some(next)) = (service, rules, &seen.next) else {
+    let rules = service.and_then(|service| service.placement_spec(task.revision));
+    let (Some(service), Some(rules), Some(next)) = (service, rules, &inspection.best_other) else {
         return Vec::new();
     };
-    // The task itself is not counted, so with one more here the other node has the fewer after a move.
-    let uneven = seen.strategy == Strategy::Spread
-        && here.of_service > next.of_service
-        && next.compare(here).is_lt();
+    // The counts exclude the task itself, so a higher count on its current node means that a move improves the balance.
+    let uneven = inspection.strategy == PlacementStrategy::Spread
+        && current.service_tasks > next.service_tasks
+        && next.compare(current).is_lt();
     let max = rules.placement.max_per_node;
-    let crowded = max > 0 && here.of_service >= max;
+    let crowded = max > 0 && current.service_tasks >= max;
     let name = &service.spec.name;
-    let again = || format!("place its tasks anew: clusterctl service restart {name}");
-    (uneven || crowded).then(again).into_iter().collect()
+    let restart_hint = || format!("place its tasks anew: clusterctl service restart {name}");
+    (uneven || crowded).then(restart_hint).into_iter().collect()
 }
 
-fn one(
+fn for_obstacle(
     view: &State,
-    obstacle: Obstacle,
+    obstacle: PlacementObstacle,
     nodes: &[&Node],
     spec: &TaskSpec,
     service: &str,
-    tally: &Tally<'_>,
+    tally: &ObstacleTally<'_>,
 ) -> Option<String> {
     let node = nodes.first().map_or("NODE", |node| node.name.as_str());
     Some(match obstacle {
-        Obstacle::Constraint(place) => constraint(spec.placement.constraints.get(place)?, service),
-        Obstacle::Cpu => match tally.most.cpu_nanos / 1_000_000 {
-            0 => "free CPU: no node has any left".to_owned(),
-            _ => format!("lower --reserve-cpu to at most {}", cores(tally.most.cpu_nanos)),
-        },
-        Obstacle::Memory => match tally.most.memory_bytes {
-            0 => "free memory: no node has any left".to_owned(),
-            most => format!("lower --reserve-memory to at most {}", bytes(most)),
-        },
-        Obstacle::Generic(place) => {
-            let (kind, _) = spec.generic.iter().nth(place)?;
-            format!("reserve fewer {kind}: at most {} are free on one node", tally.most_generic)
+        PlacementObstacle::Constraint(index) => {
+            constraint(spec.placement.constraints.get(index)?, service)
         }
-        Obstacle::HostPort(port) => format!("use another host port than {port}"),
-        Obstacle::Published(port) => {
+        PlacementObstacle::Cpu => match tally.max_free.cpu_nanos / 1_000_000 {
+            0 => "free CPU: no node has any left".to_owned(),
+            _ => format!("lower --reserve-cpu to at most {}", cores(tally.max_free.cpu_nanos)),
+        },
+        PlacementObstacle::Memory => match tally.max_free.memory_bytes {
+            0 => "free memory: no node has any left".to_owned(),
+            max_free => format!("lower --reserve-memory to at most {}", bytes(max_free)),
+        },
+        PlacementObstacle::Generic(index) => {
+            let (kind, _) = spec.generic.iter().nth(index)?;
+            format!("reserve fewer {kind}: at most {} are free on one node", tally.max_free_generic)
+        }
+        PlacementObstacle::HostPort(port) => format!("use another host port than {port}"),
+        PlacementObstacle::PublishedPort(port) => {
             let owner = view.service(view.port_owner(port)?)?;
             format!(
                 "use another host port than {port}: every worker listens on it for service {}",
                 owner.spec.name
             )
         }
-        Obstacle::MaxPerNode => format!(
+        PlacementObstacle::MaxPerNode => format!(
             "raise the bound: clusterctl service update --replicas-max-per-node {} {service}",
             spec.placement.max_per_node.saturating_add(1)
         ),
-        Obstacle::Promised => return None,
-        Obstacle::Unhealthy => {
-            let trouble = nodes.first().and_then(|node| node.description.trouble());
-            format!("mend {node}: {}", trouble.unwrap_or("it is not healthy"))
+        PlacementObstacle::Reserved => return None,
+        PlacementObstacle::Unhealthy => {
+            let problem = nodes.first().and_then(|node| node.description.unhealthy_reason());
+            format!("mend {node}: {}", problem.unwrap_or("it is not healthy"))
         }
-        Obstacle::Down | Obstacle::Unknown => format!("start the worker of {node}"),
-        Obstacle::Drained | Obstacle::Paused => {
+        PlacementObstacle::Down | PlacementObstacle::Unknown => {
+            format!("start the worker of {node}")
+        }
+        PlacementObstacle::Drained | PlacementObstacle::Paused => {
             format!("activate {node}: clusterctl node update --availability active {node}")
         }
-        Obstacle::Older => format!("upgrade the worker of {node}"),
-        Obstacle::NoRouter => {
+        PlacementObstacle::OutdatedWorker => format!("upgrade the worker of {node}"),
+        PlacementObstacle::NoRouter => {
             format!("see `clusterctl node inspect {node}` for what keeps it out of networks")
         }
-        Obstacle::NoNetworkOwner => {
+        PlacementObstacle::NoNetworkOwner => {
             let owner = spec.container.options.network_owner()?;
             let id = view.service_named(owner);
-            let runs = id.is_some_and(|id| view.tasks_of_service(id).any(Task::serves));
-            match runs && tally.homes().next().is_some() {
-                true => format!(
+            let runs = id.is_some_and(|id| view.tasks_of_service(id).any(Task::is_serving));
+            if runs && tally.homes().next().is_some() {
+                format!(
                     "bring {owner} to the data: clusterctl service update --constraint-add \
                      node.hostname=={node} {owner}"
-                ),
-                false => format!("see why {owner} does not run: clusterctl explain {owner}"),
+                )
+            } else {
+                format!("see why {owner} does not run: clusterctl explain {owner}")
             }
         }
-        Obstacle::NetworkFull => full_networks(view, spec)?,
-        Obstacle::NoEncryption => format!(
+        PlacementObstacle::NetworkFull => for_full_networks(view, spec)?,
+        PlacementObstacle::NoEncryption => format!(
             "install WireGuard on {node} (a kernel with it, or the package wireguard-go) and restart its worker"
         ),
-        Obstacle::NoBtrfs => format!(
+        PlacementObstacle::NoBtrfs => format!(
             "run `clusterctl doctor` on {node} to see what btrfs needs there, and then restart its worker; or turn \
              off the volume's snapshots and second copy"
         ),
-        Obstacle::RollbackFailed => {
+        PlacementObstacle::RollbackFailed => {
             crate::data::failed_rollback_remedy(view.service(view.service_named(service)?)?)
         }
-        Obstacle::VolumeRoom => {
+        PlacementObstacle::VolumeSpace => {
             format!("free room on the disk of {node}, or make the volume smaller")
         }
-        Obstacle::Target | Obstacle::Volume | Obstacle::VolumeMoves => return None,
+        PlacementObstacle::PinnedElsewhere
+        | PlacementObstacle::VolumeElsewhere
+        | PlacementObstacle::VolumeMoving => return None,
     })
 }
 
-/// Others than those whose users chose the addresses get more by themselves.
-fn full_networks(view: &State, spec: &TaskSpec) -> Option<String> {
-    let named = spec.container.options.attachments();
-    let networks = named.filter_map(|(name, _)| view.network_named(name));
-    let mut chosen = networks.filter(|network| !network.spec.subnets.is_empty()).peekable();
-    chosen.peek()?;
-    let remedies = chosen.map(|network| {
-        let mut held: BTreeMap<&str, usize> = BTreeMap::new();
+/// Suggests more addresses for networks with user-defined subnets. Other networks grow automatically.
+fn for_full_networks(view: &State, spec: &TaskSpec) -> Option<String> {
+    let attachments = spec.container.options.attachments();
+    let networks = attachments.filter_map(|(name, _)| view.network_named(name));
+    let mut user_defined = networks.filter(|network| !network.spec.subnets.is_empty()).peekable();
+    user_defined.peek()?;
+    let remedies = user_defined.map(|network| {
+        let mut task_counts: BTreeMap<&str, usize> = BTreeMap::new();
         for task in view.tasks().filter(|task| network.task_address(task.id).is_some()) {
             let service = view.service(task.service);
-            *held.entry(service.map_or("", |service| &service.spec.name)).or_default() += 1;
+            *task_counts.entry(service.map_or("", |service| &service.spec.name)).or_default() += 1;
         }
-        let mut held: Vec<_> = held.into_iter().collect();
-        held.sort_by_key(|(_, tasks)| std::cmp::Reverse(*tasks));
-        let holders = held.iter().take(HOLDERS_NAMED);
-        let holders: Vec<_> = holders.map(|(name, tasks)| format!("{name} ({tasks})")).collect();
+        let mut task_counts: Vec<_> = task_counts.into_iter().collect();
+        task_counts.sort_by_key(|(_, tasks)| std::cmp::Reverse(*tasks));
+        let top_services = task_counts.iter().take(MAX_NAMED_SERVICES);
+        let top_services: Vec<_> = top_services.map(|(name, tasks)| format!("{name} ({tasks})")).collect();
         let name = &network.spec.name;
         format!(
             "give {name} more addresses: clusterctl network update --subnet-add SUBNET {name}; it has tasks of {}",
-            holders.join(", ")
+            top_services.join(", ")
         )
     });
     Some(remedies.collect::<Vec<_>>().join("; "))
 }
 
+/// Suggests how to satisfy or drop a constraint that the nodes do not meet.
 fn constraint(constraint: &Constraint, service: &str) -> String {
-    let drop = format!(
+    let drop_hint = format!(
         "drop the constraint: clusterctl service update --constraint-rm '{constraint}' {service}"
     );
     let label = match &constraint.key {
-        Key::NodeLabel(name) => name,
-        Key::NodeRole => {
-            return format!("managers run no tasks, all nodes that do are workers; {drop}");
+        ConstraintKey::NodeLabel(name) => name,
+        ConstraintKey::NodeRole => {
+            return format!("managers run no tasks, all nodes that do are workers; {drop_hint}");
         }
-        Key::MachineRole => {
+        ConstraintKey::MachineRole => {
             return format!(
                 "a node has the role `manager` where a manager and a worker share a machine, else `worker`; add such \
-                 a worker, or {drop}"
+                 a worker, or {drop_hint}"
             );
         }
-        Key::PlatformArch if constraint.in_words_of_nodes() != *constraint => {
-            let known = constraint.in_words_of_nodes();
+        ConstraintKey::PlatformArch if constraint.with_normalized_arch() != *constraint => {
+            let normalized = constraint.with_normalized_arch();
             return format!(
                 "say it as nodes do: clusterctl service update --constraint-rm '{constraint}' \
-                 --constraint-add '{known}' {service}"
+                 --constraint-add '{normalized}' {service}"
             );
         }
-        Key::NodeId
-        | Key::NodeHostname
-        | Key::NodeIp
-        | Key::PlatformOs
-        | Key::PlatformArch
-        | Key::EngineLabel(_) => {
-            return format!("add a node with {constraint}, or {drop}");
+        ConstraintKey::NodeId
+        | ConstraintKey::NodeHostname
+        | ConstraintKey::NodeIp
+        | ConstraintKey::PlatformOs
+        | ConstraintKey::PlatformArch
+        | ConstraintKey::EngineLabel(_) => {
+            return format!("add a node with {constraint}, or {drop_hint}");
         }
     };
     let add = |value: &str| {
-        let pair = quoted(&format!("{label}={value}"));
+        let pair = shell_quote(&format!("{label}={value}"));
         format!("label a node: clusterctl node update --label-add {pair} NODE")
     };
     match &constraint.rule {
-        Rule::Equal(value) | Rule::AtMost(value) | Rule::AtLeast(value) => add(value),
-        Rule::In(values) => add(values.first().map_or("", String::as_str)),
-        Rule::Exists => add("true"),
-        Rule::Less(_) | Rule::Greater(_) => {
+        ConstraintRule::Equal(value)
+        | ConstraintRule::AtMost(value)
+        | ConstraintRule::AtLeast(value) => add(value),
+        ConstraintRule::In(values) => add(values.first().map_or("", String::as_str)),
+        ConstraintRule::Exists => add("true"),
+        ConstraintRule::Less(_) | ConstraintRule::Greater(_) => {
             format!("give a node a label such that {constraint}")
         }
-        Rule::NotEqual(_) | Rule::NotIn(_) | Rule::NotExists => {
+        ConstraintRule::NotEqual(_) | ConstraintRule::NotIn(_) | ConstraintRule::NotExists => {
             format!("take the label from a node: clusterctl node update --label-rm {label} NODE")
         }
     }
 }
 
-/// As one word for a shell.
-fn quoted(text: &str) -> String {
+/// Quotes the text as a single shell word.
+fn shell_quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "=-_./:,@%+".contains(c);
     if text.chars().all(plain) {
         return text.to_owned();
@@ -239,18 +254,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remedies_can_be_pasted_into_a_shell() {
-        let said = |text: &str| constraint(&text.parse().unwrap(), "web");
-        assert!(said("node.labels.rack==a").ends_with("--label-add rack=a NODE"));
-        assert!(said("node.labels.rack==a && b").ends_with("--label-add 'rack=a && b' NODE"));
-        assert!(said("node.labels.rack==it's").ends_with("--label-add 'rack=it'\\''s' NODE"));
-        let manager = said("node.role==manager");
+    fn constraint_remedies_are_shell_quoted() {
+        let remedy = |text: &str| constraint(&text.parse().unwrap(), "web");
+        assert!(remedy("node.labels.rack==a").ends_with("--label-add rack=a NODE"));
+        assert!(remedy("node.labels.rack==a && b").ends_with("--label-add 'rack=a && b' NODE"));
+        assert!(remedy("node.labels.rack==it's").ends_with("--label-add 'rack=it'\\''s' NODE"));
+        let manager = remedy("node.role==manager");
         assert_eq!(
-            said("node.platform.arch==x86_64"),
+            remedy("node.platform.arch==x86_64"),
             "say it as nodes do: clusterctl service update --constraint-rm \
              'node.platform.arch==x86_64' --constraint-add 'node.platform.arch==amd64' web"
         );
-        assert!(said("node.platform.arch==riscv64").starts_with("add a node"));
+        assert!(remedy("node.platform.arch==riscv64").starts_with("add a node"));
         assert!(manager.starts_with("managers run no tasks") && !manager.contains("add a node"));
     }
 }

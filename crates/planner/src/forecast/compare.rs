@@ -1,43 +1,43 @@
-//! What differs between two states, slot by slot.
+//! Computes the differences between two states, slot by slot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cluster_model::task::Moved;
-use cluster_model::{NodeId, Observed, Reason, ServiceId, State, Task};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{NodeId, ObservedState, ServiceId, State, Task, TaskReason};
 
-use super::{Effect, Forecast};
+use super::{Forecast, SlotEffect};
 use crate::drain;
 
-type Slots<'a> = BTreeMap<(ServiceId, u32), &'a Task>;
+type TasksBySlot<'a> = BTreeMap<(ServiceId, u32), &'a Task>;
 
 pub(super) fn compare(before: &State, after: &State) -> Forecast {
     let mut forecast = Forecast::default();
-    let (old, new) = (holders(before), holders(after));
+    let (old, new) = (tasks_by_slot(before), tasks_by_slot(after));
     for (key, task) in &old {
         match new.get(key) {
-            Some(next) => changed(before, after, task, next, &mut forecast),
-            None => gone(before, after, task, &mut forecast),
+            Some(next) => record_changed(before, after, task, next, &mut forecast),
+            None => record_stopped(before, after, task, &mut forecast),
         }
     }
     for (key, task) in new.iter().filter(|(key, _)| !old.contains_key(key)) {
         let ran_before = before.tasks_of_slot(key.0, key.1).any(|old| old.id == task.id);
         if !ran_before {
-            begun(after, task, None, &mut forecast);
+            record_started(after, task, None, &mut forecast);
         }
     }
     forecast
 }
 
-/// The task of each slot: the newest that fills it, or that completed it.
-fn holders(state: &State) -> Slots<'_> {
-    let mut slots = Slots::new();
+/// Returns the task of each slot: the newest task that fills the slot or has completed it.
+fn tasks_by_slot(state: &State) -> TasksBySlot<'_> {
+    let mut slots = TasksBySlot::new();
     for task in state.tasks() {
-        let completion = || {
+        let is_completion = || {
             let job = state.service(task.service).is_some_and(|s| s.spec.mode.is_job());
-            job && task.status.state == Observed::Complete
+            job && task.status.state == ObservedState::Complete
         };
-        if !(task.fills_slot() || completion()) {
+        if !(task.fills_slot() || is_completion()) {
             continue;
         }
         let best = slots.entry((task.service, task.slot)).or_insert(task);
@@ -48,45 +48,54 @@ fn holders(state: &State) -> Slots<'_> {
     slots
 }
 
-fn gone(before: &State, after: &State, task: &Task, forecast: &mut Forecast) {
+fn record_stopped(before: &State, after: &State, task: &Task, forecast: &mut Forecast) {
     let Some(from) = task.node.filter(|_| task.fills_slot()) else { return };
     let reason = match after.task(task.id) {
         Some(ended) if !ended.fills_slot() => ended.reason.clone(),
         _ if after.service(task.service).is_none_or(|service| service.removed) => {
-            Reason::ServiceRemoved
+            TaskReason::ServiceRemoved
         }
-        _ => Reason::ScaleDown,
+        _ => TaskReason::ScaleDown,
     };
-    let lost = effect(before, task, Some(from), None, reason.to_string().into());
+    let lost = slot_effect(before, task, Some(from), None, reason.to_string().into());
     match reason {
-        Reason::Reschedule(Moved::Preempted) => forecast.preempted.push(lost),
+        TaskReason::Reschedule(RescheduleCause::Preempted) => forecast.preempted.push(lost),
         _ => forecast.stopped.push(lost),
     }
 }
 
-fn changed(before: &State, after: &State, task: &Task, next: &Task, forecast: &mut Forecast) {
+fn record_changed(
+    before: &State,
+    after: &State,
+    task: &Task,
+    next: &Task,
+    forecast: &mut Forecast,
+) {
     if task.id == next.id {
-        // It found its node, or ran to its end.
+        // The task is the same: it was placed, or it ran to completion.
         if task.node.is_none() {
-            begun(after, next, Some(task), forecast);
+            record_started(after, next, Some(task), forecast);
         }
         return;
     }
     let Some(from) = task.node.filter(|_| task.fills_slot()) else {
-        begun(after, next, Some(task), forecast);
+        record_started(after, next, Some(task), forecast);
         return;
     };
-    if next.reason == Reason::Reschedule(Moved::Preempted) {
-        let why = next.reason.to_string().into();
-        forecast.preempted.push(effect(before, task, Some(from), next.node, why));
+    if next.reason == TaskReason::Reschedule(RescheduleCause::Preempted) {
+        let reason = next.reason.to_string().into();
+        forecast.preempted.push(slot_effect(before, task, Some(from), next.node, reason));
     }
     match next.node {
-        None => begun(after, next, Some(task), forecast),
+        None => record_started(after, next, Some(task), forecast),
         Some(to) => {
-            let interrupts = ends_first(after, next, from);
-            let first = if interrupts { "; it stops before it starts there" } else { "" };
-            let why = format!("{}{first}", next.reason).into();
-            let moved = Effect { interrupts, ..effect(before, task, Some(from), Some(to), why) };
+            let interrupts = stops_first(after, next, from);
+            let suffix = if interrupts { "; it stops before it starts there" } else { "" };
+            let reason = format!("{}{suffix}", next.reason).into();
+            let moved = SlotEffect {
+                interrupts,
+                ..slot_effect(before, task, Some(from), Some(to), reason)
+            };
             if from == to {
                 forecast.replaced.push(moved);
             } else {
@@ -96,43 +105,51 @@ fn changed(before: &State, after: &State, task: &Task, next: &Task, forecast: &m
     }
 }
 
-/// The task leaves its node before another one runs.
-fn ends_first(after: &State, next: &Task, from: NodeId) -> bool {
+/// Returns whether the old task stops before its replacement runs.
+fn stops_first(after: &State, next: &Task, from: NodeId) -> bool {
     let is_forced = after.node(from).is_some_and(|node| node.spec.drain.force);
     let service = after.service(next.service);
-    let overlaps = !is_forced && service.is_some_and(|service| drain::overlaps(after, service));
-    matches!(next.reason, Reason::Reschedule(_)) && !overlaps
+    let overlaps = !is_forced && service.is_some_and(|service| drain::may_overlap(after, service));
+    matches!(next.reason, TaskReason::Reschedule(_)) && !overlaps
 }
 
-/// A slot has a task that it had not, or one that waits as none did before.
-fn begun(after: &State, task: &Task, before: Option<&Task>, forecast: &mut Forecast) {
+/// Records a slot that has a new task, or whose task has become pending.
+fn record_started(after: &State, task: &Task, before: Option<&Task>, forecast: &mut Forecast) {
     if task.node.is_some() {
-        let why = task.reason.to_string().into();
-        forecast.started.push(effect(after, task, None, task.node, why));
+        let reason = task.reason.to_string().into();
+        forecast.started.push(slot_effect(after, task, None, task.node, reason));
         return;
     }
     if before.is_none_or(|before| before.node.is_some()) {
-        let why = task.status.details.message.clone();
-        let mut why = why.unwrap_or_else(|| "waits for a node".into());
+        let reason = task.status.details.message.clone();
+        let mut reason = reason.unwrap_or_else(|| "waits for a node".into());
         let old = task.extras.beside.and_then(|old| after.task(old));
         if old.is_some_and(Task::fills_slot) {
-            why = format!("stays until another node can take it: {why}").into();
+            reason = format!("stays until another node can take it: {reason}").into();
         } else if before.is_some() {
-            why = format!("stops and waits: {why}").into();
+            reason = format!("stops and waits: {reason}").into();
         }
         let from = before.and_then(|before| before.node);
-        forecast.pending.push(effect(after, task, from, None, why));
+        forecast.pending.push(slot_effect(after, task, from, None, reason));
     }
 }
 
-fn effect(
+fn slot_effect(
     state: &State,
     task: &Task,
     from: Option<NodeId>,
     to: Option<NodeId>,
-    why: Arc<str>,
-) -> Effect {
+    reason: Arc<str>,
+) -> SlotEffect {
     let name = state.service(task.service).map(|service| service.spec.name.clone());
     let (service, slot) = (task.service, task.slot);
-    Effect { service, name: name.unwrap_or_default(), slot, from, to, why, interrupts: false }
+    SlotEffect {
+        service,
+        name: name.unwrap_or_default(),
+        slot,
+        from,
+        to,
+        reason,
+        interrupts: false,
+    }
 }

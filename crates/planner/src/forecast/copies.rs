@@ -1,10 +1,10 @@
 //! Forecasts which second copies would leave their nodes.
 
 use cluster_model::volume::change::PartAt;
-use cluster_model::{Availability, NodeId, State};
+use cluster_model::{NodeAvailability, NodeId, State};
 
-use crate::data::group::{Group, Groups};
-use crate::data::{find, with_copies_planned};
+use crate::data::group::{PartGroup, PartGroups};
+use crate::data::{find_part, with_copies_planned};
 
 /// A second copy that has to leave its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,22 +15,23 @@ pub struct CopyMove {
     pub to: Option<NodeId>,
 }
 
-pub(super) fn moves(state: &State, now_ms: u64) -> Vec<CopyMove> {
+pub(super) fn predict_moves(state: &State, now_ms: u64) -> Vec<CopyMove> {
     if !state.has_had_protection() {
         return Vec::new();
     }
-    let second_node = |at: &PartAt| Some(find(state, at)?.1.second.as_ref()?.node);
-    let groups = Groups::of(state);
-    let has_copy = |group: &&Group| group.parts.iter().any(|at| second_node(at).is_some());
-    let copied: Vec<&Group> = groups.all().iter().filter(has_copy).collect();
+    let second_node = |part_ref: &PartAt| Some(find_part(state, part_ref)?.1.second.as_ref()?.node);
+    let groups = PartGroups::from_state(state);
+    let has_copy =
+        |group: &&PartGroup| group.parts.iter().any(|part_ref| second_node(part_ref).is_some());
+    let copied: Vec<&PartGroup> = groups.all().iter().filter(has_copy).collect();
     let planned = with_copies_planned(state, &copied, now_ms.into());
-    let copy_move = |at: &PartAt| {
-        let from = second_node(at)?;
-        let (_, part) = find(&planned, at)?;
+    let copy_move = |part_ref: &PartAt| {
+        let from = second_node(part_ref)?;
+        let (_, part) = find_part(&planned, part_ref)?;
         let target = part.replacement.as_ref().or(part.second.as_ref())?.node;
         let to = (target != from).then_some(target);
-        let is_drained = state.node(from)?.spec.availability == Availability::Drain;
-        (to.is_some() || is_drained).then(|| CopyMove { part: at.clone(), from, to })
+        let is_drained = state.node(from)?.spec.availability == NodeAvailability::Drain;
+        (to.is_some() || is_drained).then(|| CopyMove { part: part_ref.clone(), from, to })
     };
     copied.iter().flat_map(|group| &group.parts).filter_map(copy_move).collect()
 }

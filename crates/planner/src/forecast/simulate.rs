@@ -1,41 +1,42 @@
-//! A cluster whose agents do at once what is assigned to them.
+//! Simulates a cluster whose workers carry out their assignments instantly.
 
 use std::collections::BTreeSet;
 
-use cluster_model::volume::moving::Copied;
+use cluster_model::volume::transfer::TransferReport;
 use cluster_model::{
-    Command, Desired, NodeId, NodeState, Observed, Refusal, ServiceId, State, StatusReport, Task,
+    ApplyError, Command, DesiredState, NodeId, NodeState, ObservedState, ServiceId, State,
+    StatusReport, Task,
 };
 
-use crate::{Ids, Note, Scope, earlier};
+use crate::{IdGenerator, PlanNote, PlanScope, earliest};
 
-/// Passes of one simulation.
-const ROUNDS_MAX: usize = 2_000;
-/// Time that may pass in one simulation.
-const TIME_MAX_MS: u64 = 24 * 3600 * 1000;
-/// Stamps simulated writes; never leaves the simulation.
+/// Maximum number of passes in one simulation.
+const MAX_ROUNDS: usize = 2_000;
+/// Maximum simulated time.
+const MAX_SIMULATED_MS: u64 = 24 * 3600 * 1000;
+/// The first log index of simulated writes. These indexes never leave the simulation.
 const FIRST_INDEX: u64 = 1 << 62;
 
-pub(super) struct Simulation {
+pub(super) struct ClusterSimulation {
     state: State,
-    seen: State,
+    last_planned: State,
     now_ms: u64,
     end_ms: u64,
     index: u64,
-    ids: Ids,
+    ids: IdGenerator,
     wake_at_ms: Option<u64>,
     truncated: bool,
 }
 
-impl Simulation {
+impl ClusterSimulation {
     pub fn new(view: &State, now_ms: u64, seed: u64) -> Self {
         Self {
             state: view.clone(),
-            seen: view.clone(),
+            last_planned: view.clone(),
             now_ms,
-            end_ms: now_ms.saturating_add(TIME_MAX_MS),
+            end_ms: now_ms.saturating_add(MAX_SIMULATED_MS),
             index: FIRST_INDEX,
-            ids: Ids::new(seed),
+            ids: IdGenerator::new(seed),
             wake_at_ms: None,
             truncated: false,
         }
@@ -49,18 +50,18 @@ impl Simulation {
         self.truncated
     }
 
-    pub fn command(&mut self, command: &Command) -> Result<(), Refusal> {
+    pub fn command(&mut self, command: &Command) -> Result<(), ApplyError> {
         self.index += 1;
         cluster_model::apply(&mut self.state, self.index, command).reply.map(|_| ())
     }
 
-    /// Plans and acts until nothing moves any more, or a bound is reached.
+    /// Alternates between planning and simulating the workers until the state converges or a limit is reached.
     pub fn run(&mut self) {
         let mut full = true;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..MAX_ROUNDS {
             let planned = self.plan(full);
             full = false;
-            if self.act() || planned {
+            if self.run_workers() || planned {
                 continue;
             }
             match self.wake_at_ms.take() {
@@ -73,27 +74,28 @@ impl Simulation {
         self.truncated = true;
     }
 
-    /// One pass, as a leader makes it. Launches by schedules are no consequence of the command.
+    /// Runs one pass as a leader would. Scheduled services are skipped, because their launches are no consequence of
+    /// the command.
     fn plan(&mut self, full: bool) -> bool {
-        let changes = self.state.changes(&self.seen);
+        let changes = self.state.changes(&self.last_planned);
         let full = full || changes.cluster || !changes.nodes.is_empty();
         let mut services: BTreeSet<ServiceId> = if full {
             self.state.services().map(|service| service.id).collect()
         } else {
-            crate::concerned(&self.seen, &self.state, &changes)
+            crate::affected_services(&self.last_planned, &self.state, &changes)
         };
         services.retain(|id| {
             self.state.service(*id).is_some_and(|service| service.spec.job.schedule.is_none())
         });
-        self.seen = self.state.clone();
-        let scope = Scope::Forecast(&services);
+        self.last_planned = self.state.clone();
+        let scope = PlanScope::Forecast(&services);
         let plan = crate::plan(&self.state, scope, self.now_ms, &mut self.ids);
-        let kept = self.wake_at_ms.filter(|_| !full);
-        // A bounded pass is continued by the next round.
-        let bounded = plan.notes.contains(&Note::Bounded);
-        self.wake_at_ms = earlier(kept, plan.wake_at_ms);
+        let previous_wake_ms = self.wake_at_ms.filter(|_| !full);
+        // The next round continues a truncated pass.
+        let is_truncated = plan.notes.contains(&PlanNote::Truncated);
+        self.wake_at_ms = earliest(previous_wake_ms, plan.wake_at_ms);
         if plan.changes.is_empty() {
-            return bounded;
+            return is_truncated;
         }
         let command = Command::Plan { at_ms: self.now_ms, changes: plan.changes };
         // Plans are not refused as a whole.
@@ -101,8 +103,8 @@ impl Simulation {
         true
     }
 
-    /// Every connected agent does what is assigned to it; false when there was nothing to do.
-    fn act(&mut self) -> bool {
+    /// Lets every connected worker carry out its assignments. Returns false if there was nothing to do.
+    fn run_workers(&mut self) -> bool {
         let ready: Vec<NodeId> = self
             .state
             .nodes()
@@ -112,26 +114,26 @@ impl Simulation {
         let mut reports = Vec::new();
         for node in &ready {
             for task in self.state.tasks_of_node(*node) {
-                if let Some(state) = self.next(task) {
+                if let Some(state) = self.next_status(task) {
                     reports.push((*node, StatusReport::new(task.id, state, self.now_ms)));
                 }
             }
         }
         // Reports are not refused as a whole.
-        let told = !reports.is_empty();
-        if told {
+        let has_reports = !reports.is_empty();
+        if has_reports {
             let _ = self.command(&Command::RecordStatus { reports });
         }
-        self.copy(&ready) || told
+        self.complete_transfers(&ready) || has_reports
     }
 
-    /// Data that moves arrives.
-    fn copy(&mut self, ready: &[NodeId]) -> bool {
+    /// Completes all pending data transfers. Returns false if there were none.
+    fn complete_transfers(&mut self, ready: &[NodeId]) -> bool {
         let mut arrived = false;
         for node in ready {
-            let sent = self.state.sendings(*node).map(|sending| Copied {
+            let sent = self.state.due_transfer_passes(*node).map(|sending| TransferReport {
                 ticket: sending.transfer.ticket,
-                last: sending.last,
+                last: sending.is_final,
                 error: None,
             });
             let (node, copied, at_ms) = (*node, sent.collect::<Vec<_>>(), self.now_ms);
@@ -149,18 +151,20 @@ impl Simulation {
         arrived
     }
 
-    fn next(&self, task: &Task) -> Option<Observed> {
+    fn next_status(&self, task: &Task) -> Option<ObservedState> {
         let state = task.status.state;
         if state.is_terminal() {
             return None;
         }
-        let job =
+        let is_job =
             || self.state.service(task.service).is_some_and(|service| service.spec.mode.is_job());
         match task.desired {
-            Desired::Ready => (state < Observed::Ready).then_some(Observed::Ready),
-            Desired::Running if state < Observed::Running => Some(Observed::Running),
-            Desired::Running => job().then_some(Observed::Complete),
-            Desired::Complete | Desired::Shutdown | Desired::Remove => Some(Observed::Shutdown),
+            DesiredState::Ready => (state < ObservedState::Ready).then_some(ObservedState::Ready),
+            DesiredState::Running if state < ObservedState::Running => Some(ObservedState::Running),
+            DesiredState::Running => is_job().then_some(ObservedState::Complete),
+            DesiredState::Complete | DesiredState::Shutdown | DesiredState::Remove => {
+                Some(ObservedState::Shutdown)
+            }
         }
     }
 }

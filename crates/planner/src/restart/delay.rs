@@ -1,23 +1,23 @@
 //! Determines whether a task still waits for its restart delay.
 
-use cluster_model::{Desired, Reason, State, Task};
+use cluster_model::{DesiredState, State, Task, TaskReason};
 
 use super::backoff;
-use crate::now::awaited;
+use crate::now::if_upcoming;
 
 /// Returns the earliest time at which the task may run, or `None` if it may run now. A wait that exceeds the longest delay of
 /// the restart policy is ignored.
 pub(crate) fn waits_until(state: &State, task: &Task, now_ms: u64) -> Option<u64> {
     let at_ms = Some(task.extras.not_before_ms).filter(|at_ms| *at_ms > now_ms)?;
     let spec = state.service(task.service)?.task_spec(task.revision)?;
-    awaited(now_ms, at_ms, backoff::longest_ms(&spec.restart))
+    if_upcoming(now_ms, at_ms, backoff::max_delay_ms(&spec.restart))
 }
 
 /// Whether the scheduler must not assign the task yet. Its predecessor failed before it started, and a worker prepares an
 /// assigned task at once, so it would fail again without any back-off.
 pub(crate) fn holds_back(state: &State, task: &Task, now_ms: u64) -> bool {
-    task.desired == Desired::Ready
-        && task.reason == Reason::Restart
+    task.desired == DesiredState::Ready
+        && task.reason == TaskReason::Restart
         && waits_until(state, task, now_ms).is_some()
         && state
             .tasks_of_slot(task.service, task.slot)

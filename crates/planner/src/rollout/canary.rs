@@ -1,85 +1,87 @@
-//! Canaries: slots that try the new revision beside the old one, before any old task is stopped.
+//! Canaries: slots that run the new revision alongside the old one, before any old task is stopped.
 
 use cluster_model::Task;
 use cluster_model::service::RolloutState;
 
-use super::lanes::beside;
-use super::state;
-use super::survey::{SlotStanding, Survey};
-use crate::now::due;
-use crate::slots::{StageView, Steps};
+use super::parallelism::create_replacement;
+use super::progress::{RolloutProgress, SlotProgress};
+use super::rollout_state;
+use crate::now::upcoming_deadline;
+use crate::slots::{StageSteps, StageView};
 
-/// How the canaries do.
-pub(super) enum Canaries {
-    /// All of them have run long enough.
-    Good(u32),
-    /// They will have then, if nothing happens.
-    Until(u64),
-    /// Some are missing or not well.
-    NotYet,
+/// The combined status of a rollout's canaries.
+pub(super) enum CanaryStatus {
+    /// All canaries have run for the monitor period. Contains their number.
+    Healthy(u32),
+    /// The monitor period of all canaries ends at this time, unless one fails.
+    MonitoredUntil(u64),
+    /// Some canaries are missing or not serving.
+    NotReady,
 }
 
-/// As many canaries as asked for, in slots whose old task runs if there are enough of them.
-pub(super) fn plan(view: &StageView<'_>, survey: &Survey<'_>, steps: &mut Steps) {
-    match state(view) {
+/// Starts the configured number of canaries, preferring slots whose old task is running.
+pub(super) fn plan(view: &StageView<'_>, progress: &RolloutProgress<'_>, steps: &mut StageSteps) {
+    match rollout_state(view) {
         Some(RolloutState::Running | RolloutState::AwaitingPromotion) => {}
         Some(RolloutState::PausedByUser | RolloutState::Paused | RolloutState::Completed)
         | None => return,
     }
-    let lacking = wanted(view, survey).saturating_sub(canaries(view, survey).count());
-    let mut candidates: Vec<(&Task, &SlotStanding<'_>)> = survey
+    let missing =
+        desired_count(view, progress).saturating_sub(canary_slots(view, progress).count());
+    let mut candidates: Vec<(&Task, &SlotProgress<'_>)> = progress
         .slots
         .iter()
-        .filter(|standing| standing.outdated && !is_canary(view, standing))
+        .filter(|status| status.outdated && !is_canary(view, status))
         // After a cancelled drain, the replacement may still be in the slot.
-        .filter(|standing| !standing.must_leave_node(view) && standing.slot.newcomer().is_none())
-        .filter_map(|standing| Some((standing.slot.holder()?, standing)))
+        .filter(|status| !status.must_leave_node(view) && status.slot.replacement().is_none())
+        .filter_map(|status| Some((status.slot.active_task()?, status)))
         .collect();
-    candidates.sort_unstable_by_key(|(holder, _)| (!view.is_live(holder), holder.slot));
-    for (holder, standing) in candidates.into_iter().take(lacking) {
-        if !steps.take_room() {
+    candidates.sort_unstable_by_key(|(active, _)| (!view.is_live(active), active.slot));
+    for (active, status) in candidates.into_iter().take(missing) {
+        if !steps.take_quota() {
             return;
         }
-        beside(view, &standing.slot, holder, steps);
+        create_replacement(view, &status.slot, active, steps);
     }
 }
 
-pub(super) fn look(view: &StageView<'_>, survey: &Survey<'_>) -> Canaries {
-    let mut good = 0;
+pub(super) fn assess(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> CanaryStatus {
+    let mut healthy = 0;
     let mut until_ms = 0;
-    for standing in canaries(view, survey) {
-        let Some(task) = standing.current.filter(|task| task.serves()) else {
-            return Canaries::NotYet;
+    for status in canary_slots(view, progress) {
+        let Some(task) = status.up_to_date.filter(|task| task.is_serving()) else {
+            return CanaryStatus::NotReady;
         };
         let monitor_ms = view.service.update_policy().monitor_ms;
-        until_ms =
-            until_ms.max(due(view.now_ms, survey.ready_since(task), monitor_ms).unwrap_or(0));
-        good += 1;
+        until_ms = until_ms.max(
+            upcoming_deadline(view.now_ms, progress.ready_since(task), monitor_ms).unwrap_or(0),
+        );
+        healthy += 1;
     }
-    if good < wanted(view, survey) {
-        return Canaries::NotYet;
+    if healthy < desired_count(view, progress) {
+        return CanaryStatus::NotReady;
     }
     match until_ms {
-        0 => Canaries::Good(u32::try_from(good).unwrap_or(u32::MAX)),
-        at_ms => Canaries::Until(at_ms),
+        0 => CanaryStatus::Healthy(u32::try_from(healthy).unwrap_or(u32::MAX)),
+        at_ms => CanaryStatus::MonitoredUntil(at_ms),
     }
 }
 
-/// Never more than there are slots to move.
-fn wanted(view: &StageView<'_>, survey: &Survey<'_>) -> usize {
-    let asked = usize::try_from(view.canaries()).unwrap_or(usize::MAX);
-    let movable = |s: &&SlotStanding<'_>| s.outdated || is_canary(view, s);
-    asked.min(survey.slots.iter().filter(movable).count())
+/// Returns the configured number of canaries, limited to the number of slots to update.
+fn desired_count(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> usize {
+    let configured = usize::try_from(view.canary_count()).unwrap_or(usize::MAX);
+    let movable = |entry: &&SlotProgress<'_>| entry.outdated || is_canary(view, entry);
+    configured.min(progress.slots.iter().filter(movable).count())
 }
 
-fn canaries<'s, 'a>(
+fn canary_slots<'s, 'a>(
     view: &'s StageView<'_>,
-    survey: &'s Survey<'a>,
-) -> impl Iterator<Item = &'s SlotStanding<'a>> {
-    survey.slots.iter().filter(|standing| is_canary(view, standing))
+    progress: &'s RolloutProgress<'a>,
+) -> impl Iterator<Item = &'s SlotProgress<'a>> {
+    progress.slots.iter().filter(|status| is_canary(view, status))
 }
 
-/// The slot has, or had to its last attempt, a task of the new revision.
-pub(super) fn is_canary(view: &StageView<'_>, standing: &SlotStanding<'_>) -> bool {
-    standing.new_task(view).is_some() || standing.is_spent(view)
+/// Returns whether the slot has a task of the new revision, or has exhausted its attempts with that revision.
+pub(super) fn is_canary(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
+    status.new_task(view).is_some() || status.is_exhausted(view)
 }

@@ -1,76 +1,81 @@
-//! Which tasks speak against a revision: those that ended by themselves soon after the rollout gave
-//! it to them. A lost node never does.
+//! Determines which tasks count as failures of a revision: tasks that exited by themselves soon after the rollout
+//! created them. The loss of a node never counts.
 
-use cluster_model::{Observed, Task};
+use cluster_model::{ObservedState, Task};
 
-use super::{moves, unfinished};
+use super::{active_rollout, may_advance};
 use crate::slots::{Slot, StageView};
 
-/// What went wrong in one slot since the rollout began.
+/// The failures in one slot since the rollout started.
 #[derive(Clone, Copy)]
-pub(crate) struct Failure<'a> {
+pub(crate) struct SlotFailure<'a> {
     pub first: &'a Task,
     pub last: &'a Task,
 }
 
-impl<'a> Failure<'a> {
-    pub fn of(view: &StageView<'_>, slot: &Slot<'a>) -> Option<Self> {
-        let failed = || slot.tasks().filter(|task| speaks_against(view, task));
+impl<'a> SlotFailure<'a> {
+    pub fn from_slot(view: &StageView<'_>, slot: &Slot<'a>) -> Option<Self> {
+        let failed = || slot.tasks().filter(|task| is_rollout_failure(view, task));
         let first = failed().min_by_key(|task| task.creation_order())?;
         let last = failed().max_by_key(|task| task.creation_order())?;
         Some(Self { first, last })
     }
 
-    /// Attempts that failed. The tasks between first and last may be forgotten; they counted.
+    /// Returns the number of failed attempts, including tasks between `first` and `last` that have been pruned from the
+    /// history.
     pub fn attempts(&self) -> u32 {
         self.last.restarts.saturating_sub(self.first.restarts).saturating_add(1)
     }
 
-    /// In words.
-    pub fn told(&self) -> String {
+    /// Describes the last failure for users.
+    pub fn describe(&self) -> String {
         let status = &self.last.status;
-        let why = match (&status.details.error, status.details.exit_code) {
+        let reason = match (&status.details.error, status.details.exit_code) {
             (Some(error), _) => error.to_string(),
             (None, Some(code)) => format!("exit code {code}"),
             (None, None) => status.state.to_string(),
         };
-        format!("task {} of slot {}: {why}", self.last.id, self.last.slot)
+        format!("task {} of slot {}: {reason}", self.last.id, self.last.slot)
     }
 }
 
-/// The first failure of a slot, which history has to keep for as long as it counts.
-pub(crate) fn first<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
-    Failure::of(view, slot).map(|failure| failure.first)
+/// Returns the first failed task of a slot, which the history must keep while it counts against the rollout.
+pub(crate) fn first_failure<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+    SlotFailure::from_slot(view, slot).map(|failure| failure.first)
 }
 
-/// Whether a slot whose task ended returns to the revision before: the new one failed in it, and no
-/// slot moves any more.
-pub(crate) fn goes_back(view: &StageView<'_>, last: &Task) -> bool {
-    !moves(view) && view.fresh_revision() != last.revision && speaks_against(view, last)
+/// Returns whether a slot whose task ended returns to the previous revision. That is the case if the new revision
+/// failed in the slot and the rollout has stopped advancing.
+pub(crate) fn reverts_slot(view: &StageView<'_>, last: &Task) -> bool {
+    !may_advance(view)
+        && view.new_slot_revision() != last.revision
+        && is_rollout_failure(view, last)
 }
 
-fn speaks_against(view: &StageView<'_>, task: &Task) -> bool {
-    let Some(rollout) = unfinished(view) else { return false };
+fn is_rollout_failure(view: &StageView<'_>, task: &Task) -> bool {
+    let Some(rollout) = active_rollout(view) else { return false };
     let status = &task.status;
     let ended = match status.state {
-        Observed::Complete | Observed::Failed | Observed::Rejected => true,
-        Observed::New
-        | Observed::Pending
-        | Observed::Assigned
-        | Observed::Accepted
-        | Observed::Preparing
-        | Observed::Ready
-        | Observed::Starting
-        | Observed::Running
-        | Observed::Shutdown
-        | Observed::Lost => false,
+        ObservedState::Complete | ObservedState::Failed | ObservedState::Rejected => true,
+        ObservedState::New
+        | ObservedState::Pending
+        | ObservedState::Assigned
+        | ObservedState::Accepted
+        | ObservedState::Preparing
+        | ObservedState::Ready
+        | ObservedState::Starting
+        | ObservedState::Running
+        | ObservedState::Shutdown
+        | ObservedState::Lost => false,
     };
-    // Both times are of the agent's clock.
+    // Both timestamps come from the worker's clock.
     let ran_ms = status.at_ms.saturating_sub(status.started_at_ms);
-    let soon = status.started_at_ms == 0 || ran_ms < view.service.update_policy().monitor_ms;
-    // Only the worker knows when a task that ran before it was ready began its monitor time.
+    let failed_early =
+        status.started_at_ms == 0 || ran_ms < view.service.update_policy().monitor_ms;
+    // If a task ran for a while before it became ready, only the worker knows when its monitor period began, so its
+    // gate result counts too.
     ended
-        && (soon || task.failed_gate())
+        && (failed_early || task.failed_gate())
         && task.revision == rollout.to
         && task.created_at_ms >= rollout.started_at_ms
 }

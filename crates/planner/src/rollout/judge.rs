@@ -1,10 +1,10 @@
-//! The verdict on a rollout: counts what came up and what failed, and says how it goes on.
+//! Evaluates a rollout: counts the slots that became ready or failed, and decides its next state.
 //!
-//! Failures are weighed first: the share of slots that failed against the policy's ratio, then the
-//! circuit breaker (nothing of the revision ever ran, after so many attempts). Then whether all is
-//! done, whether canaries wait for a word, and at last whether it has been stuck for too long.
+//! Failures are checked first: the share of failed slots against the policy's ratio, then the circuit breaker (no task
+//! of the revision ran within a number of attempts). The next checks are whether the rollout is complete, whether
+//! canaries await promotion, and finally whether the progress deadline has passed.
 
-mod failing;
+mod abort;
 
 use std::sync::Arc;
 
@@ -12,201 +12,214 @@ use cluster_model::Rollout;
 use cluster_model::service::{RolloutKind, RolloutState};
 use cluster_model::spec::FailureAction;
 
-use super::canary::{self, Canaries};
-use super::survey::Survey;
-use crate::now::due;
-use crate::slots::{StageView, Steps};
+use super::canary::{self, CanaryStatus};
+use super::progress::RolloutProgress;
+use crate::now::upcoming_deadline;
+use crate::slots::{StageSteps, StageView};
 
 enum RolloutVerdict {
-    Goes,
-    /// The policy's failure action, which may be to go on.
+    Continue,
+    /// Take the policy's failure action, which may be to continue.
     Failed(String),
-    /// The same, but going on would come to nothing.
-    Hopeless(String),
-    Enters(RolloutState, String),
+    /// Like `Failed`, but continuing would be pointless, so the rollout at least pauses.
+    Stalled(String),
+    Transition(RolloutState, String),
     Promoted(String),
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    let Some(read) = &view.service.rollout else { return };
-    match read.state {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    let Some(stored) = &view.service.rollout else { return };
+    match stored.state {
         RolloutState::Running | RolloutState::AwaitingPromotion => {}
         RolloutState::PausedByUser | RolloutState::Paused => {
-            return record_paused_progress(view, read, steps);
+            return record_paused_progress(view, stored, steps);
         }
         RolloutState::Completed => return,
     }
-    let mut rollout = read.clone();
-    if read.progress_at_ms == 0 {
-        // It was begun or steered through another manager, whose clock may differ.
+    let mut rollout = stored.clone();
+    if stored.progress_at_ms == 0 {
+        // The rollout was started or changed through another manager, whose clock may differ.
         rollout.started_at_ms = view.now_ms;
         rollout.since_ms = view.now_ms;
         rollout.progress_at_ms = view.now_ms;
-        return write(view, rollout, steps);
+        return propose_if_changed(view, rollout, steps);
     }
-    let survey = view.survey();
-    let failed = u32::try_from(survey.failed().count()).unwrap_or(u32::MAX);
+    let progress = view.rollout_progress();
+    let failed = u32::try_from(progress.failures().count()).unwrap_or(u32::MAX);
     rollout.failures = rollout.failures.max(failed);
-    if survey.done > rollout.done {
-        rollout.done = survey.done;
+    if progress.done > rollout.done {
+        rollout.done = progress.done;
         rollout.progress_at_ms = view.now_ms;
     }
     let policy = view.service.update_policy();
-    match verdict(view, survey, &rollout, steps) {
-        RolloutVerdict::Goes => {}
-        RolloutVerdict::Failed(why) => match policy.failure_action {
+    match verdict(view, progress, &rollout, steps) {
+        RolloutVerdict::Continue => {}
+        RolloutVerdict::Failed(reason) => match policy.failure_action {
             FailureAction::Continue => {}
-            FailureAction::Pause => pause(view, &mut rollout, why),
-            FailureAction::Rollback => return give_up(view, rollout, why, steps),
+            FailureAction::Pause => pause(view, &mut rollout, reason),
+            FailureAction::Rollback => return roll_back_or_pause(view, rollout, reason, steps),
         },
-        RolloutVerdict::Hopeless(why) => match policy.failure_action {
-            FailureAction::Continue | FailureAction::Pause => pause(view, &mut rollout, why),
-            FailureAction::Rollback => return give_up(view, rollout, why, steps),
+        RolloutVerdict::Stalled(reason) => match policy.failure_action {
+            FailureAction::Continue | FailureAction::Pause => pause(view, &mut rollout, reason),
+            FailureAction::Rollback => return roll_back_or_pause(view, rollout, reason, steps),
         },
-        RolloutVerdict::Enters(state, why) => enter(view, &mut rollout, state, why),
-        RolloutVerdict::Promoted(why) => {
+        RolloutVerdict::Transition(state, reason) => set_state(view, &mut rollout, state, reason),
+        RolloutVerdict::Promoted(reason) => {
             rollout.promoted = true;
             rollout.progress_at_ms = view.now_ms;
-            enter(view, &mut rollout, RolloutState::Running, why);
+            set_state(view, &mut rollout, RolloutState::Running, reason);
         }
     }
-    write(view, rollout, steps);
+    propose_if_changed(view, rollout, steps);
 }
 
 /// Slots that began to move before a pause still finish. Their settle time counts from the recorded progress: without
 /// the record, every pass would see the new task as ready just now, and the old task would never stop.
-fn record_paused_progress(view: &StageView<'_>, read: &Rollout, steps: &mut Steps) {
-    let done = view.survey().done.max(read.done);
+fn record_paused_progress(view: &StageView<'_>, stored: &Rollout, steps: &mut StageSteps) {
+    let done = view.rollout_progress().done.max(stored.done);
     // A pause by a user clears the time of the last progress.
-    if done > read.done || read.progress_at_ms == 0 {
-        write(view, Rollout { done, progress_at_ms: view.now_ms, ..read.clone() }, steps);
+    if done > stored.done || stored.progress_at_ms == 0 {
+        propose_if_changed(
+            view,
+            Rollout { done, progress_at_ms: view.now_ms, ..stored.clone() },
+            steps,
+        );
     }
 }
 
-fn write(view: &StageView<'_>, rollout: Rollout, steps: &mut Steps) {
+fn propose_if_changed(view: &StageView<'_>, rollout: Rollout, steps: &mut StageSteps) {
     if view.service.rollout.as_ref() != Some(&rollout) {
         steps.set_rollout(view, rollout);
     }
 }
 
-fn enter(view: &StageView<'_>, rollout: &mut Rollout, state: RolloutState, why: String) {
+fn set_state(view: &StageView<'_>, rollout: &mut Rollout, state: RolloutState, reason: String) {
     rollout.state = state;
     rollout.since_ms = view.now_ms;
-    rollout.message = why.into();
+    rollout.message = reason.into();
 }
 
-fn pause(view: &StageView<'_>, rollout: &mut Rollout, why: String) {
-    enter(view, rollout, RolloutState::Paused, why);
+fn pause(view: &StageView<'_>, rollout: &mut Rollout, reason: String) {
+    set_state(view, rollout, RolloutState::Paused, reason);
 }
 
-/// Back to where an update came from; what cannot go back pauses, so a rollback that fails never
-/// goes round in circles.
-fn give_up(view: &StageView<'_>, mut rollout: Rollout, why: String, steps: &mut Steps) {
-    let kept = view.service.revisions.contains_key(&rollout.from);
-    if rollout.kind == RolloutKind::Update && kept {
-        steps.roll_back(view, Arc::from(why));
+/// Rolls an update back to its previous revision. A rollout that cannot be rolled back is paused instead, so a failed
+/// rollback never causes a loop.
+fn roll_back_or_pause(
+    view: &StageView<'_>,
+    mut rollout: Rollout,
+    reason: String,
+    steps: &mut StageSteps,
+) {
+    let has_previous = view.service.revisions.contains_key(&rollout.from);
+    if rollout.kind == RolloutKind::Update && has_previous {
+        steps.roll_back(view, Arc::from(reason));
     } else {
-        pause(view, &mut rollout, why);
-        write(view, rollout, steps);
+        pause(view, &mut rollout, reason);
+        propose_if_changed(view, rollout, steps);
     }
 }
 
 fn verdict(
     view: &StageView<'_>,
-    survey: &Survey<'_>,
+    progress: &RolloutProgress<'_>,
     rollout: &Rollout,
-    steps: &mut Steps,
+    steps: &mut StageSteps,
 ) -> RolloutVerdict {
-    if let Some(why) = failing::too_many(view, survey, rollout) {
-        return RolloutVerdict::Failed(why);
+    if let Some(reason) = abort::check_failure_ratio(view, progress, rollout) {
+        return RolloutVerdict::Failed(reason);
     }
-    if let Some(why) = failing::never_ran(survey, rollout) {
-        return RolloutVerdict::Hopeless(why);
+    if let Some(reason) = abort::check_circuit_breaker(progress, rollout) {
+        return RolloutVerdict::Stalled(reason);
     }
-    match completion(view, survey) {
-        Completion::Done => {
-            return RolloutVerdict::Enters(RolloutState::Completed, completed(survey, rollout));
+    match check_completion(view, progress) {
+        CompletionStatus::Done => {
+            return RolloutVerdict::Transition(
+                RolloutState::Completed,
+                completion_message(progress, rollout),
+            );
         }
-        Completion::Until(at_ms) => {
+        CompletionStatus::MonitoredUntil(at_ms) => {
             steps.wake_at(at_ms);
-            return RolloutVerdict::Goes;
+            return RolloutVerdict::Continue;
         }
-        Completion::NotYet => {}
+        CompletionStatus::Incomplete => {}
     }
-    if view.canaries() > 0 {
-        match canary::look(view, survey) {
-            Canaries::Good(count) => return good_canaries(view, rollout, count),
-            Canaries::Until(at_ms) => {
+    if view.canary_count() > 0 {
+        match canary::assess(view, progress) {
+            CanaryStatus::Healthy(count) => return healthy_canaries_verdict(view, rollout, count),
+            CanaryStatus::MonitoredUntil(at_ms) => {
                 steps.wake_at(at_ms);
-                return RolloutVerdict::Goes;
+                return RolloutVerdict::Continue;
             }
-            Canaries::NotYet => {}
+            CanaryStatus::NotReady => {}
         }
         if rollout.state == RolloutState::AwaitingPromotion {
-            return RolloutVerdict::Goes;
+            return RolloutVerdict::Continue;
         }
     } else if rollout.state == RolloutState::AwaitingPromotion {
-        let why = "the policy asks for no canaries any more".to_owned();
-        return RolloutVerdict::Enters(RolloutState::Running, why);
+        let reason = "the policy asks for no canaries any more".to_owned();
+        return RolloutVerdict::Transition(RolloutState::Running, reason);
     }
-    failing::stuck(view, survey, rollout, steps)
-        .map_or(RolloutVerdict::Goes, RolloutVerdict::Hopeless)
+    abort::check_stalled(view, progress, rollout, steps)
+        .map_or(RolloutVerdict::Continue, RolloutVerdict::Stalled)
 }
 
-enum Completion {
+enum CompletionStatus {
     Done,
-    Until(u64),
-    NotYet,
+    MonitoredUntil(u64),
+    Incomplete,
 }
 
-/// Every slot has moved, and what came up has stayed up. Slots that failed were weighed before.
-fn completion(view: &StageView<'_>, survey: &Survey<'_>) -> Completion {
+/// Checks whether every slot has been updated and its task has stayed up for the monitor period. Failed slots were
+/// evaluated earlier.
+fn check_completion(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> CompletionStatus {
     let mut until_ms = 0;
-    for standing in &survey.slots {
-        // A task that runs the same beside the holder is there because that one has to leave its node.
-        let revision = standing.lead.map(|lead| lead.revision);
-        let newcomer = standing.slot.newcomer().filter(|new| Some(new.revision) != revision);
-        if standing.outdated || newcomer.is_some() {
-            return Completion::NotYet;
+    for status in &progress.slots {
+        // A replacement with the same revision as the old task belongs to a drain, not to the rollout.
+        let revision = status.existing.map(|existing| existing.revision);
+        let replacement = status.slot.replacement().filter(|new| Some(new.revision) != revision);
+        if status.outdated || replacement.is_some() {
+            return CompletionStatus::Incomplete;
         }
-        match standing.current {
-            Some(task) if task.serves() => {
+        match status.up_to_date {
+            Some(task) if task.is_serving() => {
                 let monitor_ms = view.service.update_policy().monitor_ms;
-                let due_ms = due(view.now_ms, survey.ready_since(task), monitor_ms);
+                let due_ms = upcoming_deadline(view.now_ms, progress.ready_since(task), monitor_ms);
                 until_ms = until_ms.max(due_ms.unwrap_or(0));
             }
-            Some(_) if standing.failure.is_none() && !standing.waits_for_room() => {
-                return Completion::NotYet;
+            Some(_) if status.failure.is_none() && !status.waits_for_capacity() => {
+                return CompletionStatus::Incomplete;
             }
             Some(_) | None => {}
         }
     }
-    if until_ms == 0 { Completion::Done } else { Completion::Until(until_ms) }
+    if until_ms == 0 { CompletionStatus::Done } else { CompletionStatus::MonitoredUntil(until_ms) }
 }
 
-fn completed(survey: &Survey<'_>, rollout: &Rollout) -> String {
-    let down = survey.slots.iter().filter(|standing| !standing.healthy).count();
+fn completion_message(progress: &RolloutProgress<'_>, rollout: &Rollout) -> String {
+    let down = progress.slots.iter().filter(|status| !status.healthy).count();
     match down {
         0 => format!("all slots run revision {}", rollout.to),
         _ => format!("all slots have revision {}, {down} of them do not run", rollout.to),
     }
 }
 
-fn good_canaries(view: &StageView<'_>, rollout: &Rollout, count: u32) -> RolloutVerdict {
-    let told = |word: &str| match count {
-        1 => format!("1 canary {word}"),
-        _ => format!("{count} canaries {word}"),
+fn healthy_canaries_verdict(view: &StageView<'_>, rollout: &Rollout, count: u32) -> RolloutVerdict {
+    let describe = |suffix: &str| match count {
+        1 => format!("1 canary {suffix}"),
+        _ => format!("{count} canaries {suffix}"),
     };
     if view.service.update_policy().auto_promote {
-        return RolloutVerdict::Promoted(told("promoted: healthy"));
+        return RolloutVerdict::Promoted(describe("promoted: healthy"));
     }
     match rollout.state {
-        RolloutState::AwaitingPromotion => RolloutVerdict::Goes,
+        RolloutState::AwaitingPromotion => RolloutVerdict::Continue,
         RolloutState::Running
         | RolloutState::PausedByUser
         | RolloutState::Paused
         | RolloutState::Completed => {
-            RolloutVerdict::Enters(RolloutState::AwaitingPromotion, told("healthy"))
+            RolloutVerdict::Transition(RolloutState::AwaitingPromotion, describe("healthy"))
         }
     }
 }

@@ -1,139 +1,151 @@
-//! Two tasks beside each other in a slot: when the old one makes way, and when the newcomer goes.
+//! Handles slots that have an old task and its replacement: decides when the old task stops, and when the replacement
+//! is withdrawn.
 //!
-//! Under stop-first the newcomer is only prepared beside the old one: its image is there and its
-//! container made when the old one stops, so that what cannot start costs nothing.
+//! With stop-first, the replacement is only prepared while the old task runs. Its image is pulled and its container
+//! created before the old task stops, so a revision that cannot be prepared causes no downtime.
 //!
-//! When the old one has to leave its node, the newcomer goes or takes over, and `drain` starts one that
-//! runs the same. Of such a pair only the end is decided here, when nobody wants it any more.
+//! If the old task must leave its node, the replacement is withdrawn or takes over, and `drain` starts a replacement
+//! with the old revision. For such a pair, this stage only decides its end, when the move is no longer needed.
 
-use cluster_model::task::Moved;
-use cluster_model::{Desired, Reason, Task};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{DesiredState, Task, TaskReason};
 
-use super::survey::worth_keeping;
-use super::{is_due, moves, room, runs_beside, takes_leaving, unfinished, wants_beside};
-use crate::now::due;
-use crate::slots::{Slot, StageView, Steps, is_unplaced};
+use super::progress::is_worth_keeping;
+use super::{
+    active_rollout, capacity, is_update_due, may_advance, needs_replacement, starts_before_stop,
+    updates_draining_task,
+};
+use crate::now::upcoming_deadline;
+use crate::slots::{Slot, StageSteps, StageView, is_unplaced};
 use crate::{drain, restart};
 
-enum Fate {
-    /// Both stay as they are.
+enum PairAction {
+    /// Both tasks stay unchanged.
     Wait,
-    /// The same, until the newcomer has run long enough to be trusted.
+    /// Both tasks stay unchanged until this time, for example until the replacement has run long enough to be trusted.
     WaitUntil(u64),
-    /// The old one goes, the newcomer does its work.
+    /// The old task stops, and the replacement takes over.
     HandOver,
-    /// The old one goes although the newcomer does not run: there is no room for both.
+    /// The old task stops although the replacement is not running, because there is no capacity for both.
     StopFirst,
-    /// The newcomer goes.
+    /// The replacement stops.
     Withdraw,
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
-    let mut cramped = Vec::new();
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+    let mut stop_first_slots = Vec::new();
     for slot in view.slots.iter() {
-        let (Some(old), Some(new)) = (slot.holder(), slot.newcomer()) else { continue };
-        let fate = match new.revision == old.revision {
-            true => fate_of_same(view, &slot, old, new),
-            false => fate(view, &slot, old, new),
+        let (Some(old), Some(new)) = (slot.active_task(), slot.replacement()) else { continue };
+        let action = if new.revision == old.revision {
+            move_action(view, &slot, old, new)
+        } else {
+            update_action(view, &slot, old, new)
         };
-        if !matches!(fate, Fate::Wait | Fate::WaitUntil(_)) && !steps.take_room() {
+        if !matches!(action, PairAction::Wait | PairAction::WaitUntil(_)) && !steps.take_quota() {
             break;
         }
-        match fate {
-            Fate::Wait => {}
-            Fate::WaitUntil(at_ms) => steps.wake_at(at_ms),
-            Fate::HandOver if new.revision == old.revision => {
-                steps.set(old, Desired::Shutdown, new.reason.clone());
+        match action {
+            PairAction::Wait => {}
+            PairAction::WaitUntil(at_ms) => steps.wake_at(at_ms),
+            PairAction::HandOver if new.revision == old.revision => {
+                steps.set_desired(old, DesiredState::Shutdown, new.reason.clone());
             }
-            Fate::HandOver => steps.set(old, Desired::Shutdown, Reason::Update),
-            Fate::StopFirst => {
-                steps.set(old, Desired::Shutdown, Reason::Update);
-                cramped.push(slot.number());
+            PairAction::HandOver => {
+                steps.set_desired(old, DesiredState::Shutdown, TaskReason::Update)
             }
-            Fate::Withdraw => steps.set(new, Desired::Shutdown, Reason::Withdrawn),
+            PairAction::StopFirst => {
+                steps.set_desired(old, DesiredState::Shutdown, TaskReason::Update);
+                stop_first_slots.push(slot.number());
+            }
+            PairAction::Withdraw => {
+                steps.set_desired(new, DesiredState::Shutdown, TaskReason::Withdrawn)
+            }
         }
     }
-    // Where stop-first was asked for there is nothing to report.
-    let told_of = unfinished(view).filter(|_| !cramped.is_empty() && runs_beside(view));
-    if let Some(rollout) = told_of {
+    // If the policy is stop-first anyway, there is nothing to report.
+    let to_annotate =
+        active_rollout(view).filter(|_| !stop_first_slots.is_empty() && starts_before_stop(view));
+    if let Some(rollout) = to_annotate {
         let mut rollout = rollout.clone();
-        rollout.message = told(&cramped).into();
+        rollout.message = stop_first_message(&stop_first_slots).into();
         steps.set_rollout(view, rollout);
     }
 }
 
-/// The newcomer is there because the old one has to leave its node, and when it takes over is the drain's
-/// to say; or because somebody needs it on that node.
-fn fate_of_same(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
-    if leaves(view, new) {
-        return Fate::Withdraw;
+/// Decides on a pair with the same revision. Either the old task must leave its node, and then the drain decides when
+/// the replacement takes over, or another service needs the task on the replacement's node.
+fn move_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
+    if must_leave(view, new) {
+        return PairAction::Withdraw;
     }
-    if !leaves(view, old) {
-        let is_called = new.reason == Reason::Reschedule(Moved::Volume);
-        if is_called && !is_due(view, slot, old) {
-            return if new.serves() { Fate::HandOver } else { Fate::Wait };
+    if !must_leave(view, old) {
+        let is_colocating = new.reason == TaskReason::Reschedule(RescheduleCause::Volume);
+        if is_colocating && !is_update_due(view, slot, old) {
+            return if new.is_serving() { PairAction::HandOver } else { PairAction::Wait };
         }
-        // Whichever of them is lost, one is left.
-        let is_heard = [old, new].iter().all(|task| view.silent_node(task).is_none());
-        return if is_heard { Fate::Withdraw } else { Fate::Wait };
+        // While a node is down, both tasks are kept, so that one remains if the other is lost.
+        let both_reachable = [old, new].iter().all(|task| view.down_node(task).is_none());
+        return if both_reachable { PairAction::Withdraw } else { PairAction::Wait };
     }
-    if new.serves() || !is_due(view, slot, old) {
-        return Fate::Wait;
+    if new.is_serving() || !is_update_due(view, slot, old) {
+        return PairAction::Wait;
     }
-    let hope = drain::hope(slot, new, view.now_ms).filter(|_| !is_unplaced(new));
-    hope.map_or(Fate::Withdraw, Fate::WaitUntil)
+    let deadline = drain::startup_deadline_ms(slot, new, view.now_ms).filter(|_| !is_unplaced(new));
+    deadline.map_or(PairAction::Withdraw, PairAction::WaitUntil)
 }
 
-fn leaves(view: &StageView<'_>, task: &Task) -> bool {
-    drain::must_move(view.state, view.service, task).is_some()
+fn must_leave(view: &StageView<'_>, task: &Task) -> bool {
+    drain::move_reason(view.state, view.service, task).is_some()
 }
 
-fn fate(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
-    let canary = view.canaries() > 0;
-    // There is nothing to keep.
-    let lone = !worth_keeping(view, old) && !view.is_outdated(new);
-    if lone && !canary && (new.serves() || moves(view)) {
-        return Fate::HandOver;
+fn update_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
+    let canary = view.canary_count() > 0;
+    // The old task is not worth keeping.
+    let only_new_is_viable = !is_worth_keeping(view, old) && !view.is_outdated(new);
+    if only_new_is_viable && !canary && (new.is_serving() || may_advance(view)) {
+        return PairAction::HandOver;
     }
-    if leaves(view, new) || view.is_outdated(new) || !view.is_outdated(old) {
-        return Fate::Withdraw;
+    if must_leave(view, new) || view.is_outdated(new) || !view.is_outdated(old) {
+        return PairAction::Withdraw;
     }
-    let is_ready = !runs_beside(view) && view.is_prepared(new);
-    if leaves(view, old) && !takes_leaving(view, slot, old) {
-        // A slot has room for two tasks only, so an unpromoted canary makes way for the drain's replacement, which
-        // has the old revision. This stage runs before `drain`, which would hand the slot to any serving newcomer.
-        // The canary stays if it alone serves the slot, or if the old task is bound to its node and cannot move.
-        let keeps_old_revision = canary && view.serves(old) && old.extras.target.is_none();
-        let takes_over = (new.serves() || is_ready) && !keeps_old_revision;
-        return if takes_over { Fate::HandOver } else { Fate::Withdraw };
+    let is_ready = !starts_before_stop(view) && view.is_prepared(new);
+    if must_leave(view, old) && !updates_draining_task(view, slot, old) {
+        // A slot can hold only two tasks, so an unpromoted canary makes way for the drain's replacement, which has the
+        // old revision. This stage runs before `drain`, which would hand the slot to any serving replacement. The
+        // canary stays if it alone serves the slot, or if the old task is pinned to its node and cannot move.
+        let keeps_old_revision = canary && view.is_serving(old) && old.extras.target.is_none();
+        let takes_over = (new.is_serving() || is_ready) && !keeps_old_revision;
+        return if takes_over { PairAction::HandOver } else { PairAction::Withdraw };
     }
-    if new.serves() && !canary {
-        let settle_ms = view.survey().settle_ms;
-        let settled = due(view.now_ms, view.survey().ready_since(new), settle_ms)
-            .filter(|_| view.is_live(old));
-        return settled.map_or(Fate::HandOver, Fate::WaitUntil);
+    if new.is_serving() && !canary {
+        let settle_ms = view.rollout_progress().settle_ms;
+        let settles_at =
+            upcoming_deadline(view.now_ms, view.rollout_progress().ready_since(new), settle_ms)
+                .filter(|_| view.is_live(old));
+        return settles_at.map_or(PairAction::HandOver, PairAction::WaitUntil);
     }
-    if !view.is_live(new) && !wants_beside(view, slot, old) {
-        return Fate::Withdraw;
+    if !view.is_live(new) && !needs_replacement(view, slot, old) {
+        return PairAction::Withdraw;
     }
     if let Some(at_ms) = restart::delay::waits_until(view.state, new, view.now_ms) {
-        return Fate::WaitUntil(at_ms);
+        return PairAction::WaitUntil(at_ms);
     }
-    if is_ready && moves(view) {
-        return Fate::HandOver;
+    if is_ready && may_advance(view) {
+        return PairAction::HandOver;
     }
-    // Its time has come, so what it says is not that it waits for it.
-    let stuck = is_unplaced(new) && (new.desired == Desired::Running || !runs_beside(view));
-    if stuck && !canary && moves(view) && room::is_all_that_lacks(view, old, new) {
-        return Fate::StopFirst;
+    // The restart delay has elapsed, so a pending message means that no node fits.
+    let stuck =
+        is_unplaced(new) && (new.desired == DesiredState::Running || !starts_before_stop(view));
+    if stuck && !canary && may_advance(view) && capacity::fits_without_old_task(view, old, new) {
+        return PairAction::StopFirst;
     }
-    Fate::Wait
+    PairAction::Wait
 }
 
-fn told(slots: &[u32]) -> String {
-    const NAMED: usize = 5;
-    let mut names: Vec<String> = slots.iter().take(NAMED).map(u32::to_string).collect();
-    if slots.len() > NAMED {
+fn stop_first_message(slots: &[u32]) -> String {
+    const MAX_NAMED_SLOTS: usize = 5;
+    let mut names: Vec<String> = slots.iter().take(MAX_NAMED_SLOTS).map(u32::to_string).collect();
+    if slots.len() > MAX_NAMED_SLOTS {
         names.push("…".to_owned());
     }
     match slots {

@@ -1,117 +1,127 @@
-//! A node with what it holds, this pass's placements included, and what speaks against it.
+//! A candidate node: its resource usage, including the placements of this pass, and the obstacles to placing a task on
+//! it.
 
-use cluster_model::fit::{self, Coming, Obstacle, Seeker, Supposed};
+use cluster_model::fit::{self, IncomingTask, NodeProjection, PlacementObstacle, PlacementRequest};
 use cluster_model::spec::Resources;
-use cluster_model::state::Usage;
+use cluster_model::state::ReservedUsage;
 use cluster_model::{Node, State, TaskSpec};
 
-pub(crate) struct Candidate<'a> {
+pub(crate) struct CandidateNode<'a> {
     pub node: &'a Node,
-    /// The node's own; it is looked at for all nodes again and again.
+    /// A copy of the node's capacity, because it is read very often for all nodes.
     pub capacity: Resources,
     pub used: Resources,
     pub tasks: u32,
-    /// The part of `used` and `tasks` that is being stopped.
-    pub leaving: Resources,
-    pub leaving_tasks: u32,
-    /// Tasks that wait for what is being stopped here; their room is not given to others.
-    pub claims: Vec<Coming<'a>>,
-    /// What keeps any task away.
-    pub unusable: Option<Obstacle>,
+    /// The share of `used` and `tasks` that belongs to tasks that are stopping.
+    pub stopping: Resources,
+    pub stopping_tasks: u32,
+    /// Tasks that wait for the capacity of the stopping tasks. That capacity is not given to other tasks.
+    pub claims: Vec<IncomingTask<'a>>,
+    /// The obstacle that keeps all tasks off the node, if there is one.
+    pub unusable: Option<PlacementObstacle>,
 }
 
-impl<'a> Candidate<'a> {
-    pub fn new(node: &'a Node, usage: Usage) -> Self {
-        Self { unusable: fit::unusable(node), ..Self::usable(node, usage) }
+impl<'a> CandidateNode<'a> {
+    pub fn new(node: &'a Node, usage: ReservedUsage) -> Self {
+        Self { unusable: fit::node_state_obstacle(node), ..Self::new_usable(node, usage) }
     }
 
-    /// Of a node that takes tasks.
-    pub fn usable(node: &'a Node, usage: Usage) -> Self {
+    /// Creates the candidate for a node that is known to accept tasks.
+    pub fn new_usable(node: &'a Node, usage: ReservedUsage) -> Self {
         Self {
             node,
             capacity: node.description.capacity,
             used: usage.reserved,
             tasks: usage.tasks,
-            leaving: usage.leaving,
-            leaving_tasks: usage.leaving_tasks,
+            stopping: usage.stopping,
+            stopping_tasks: usage.stopping_tasks,
             claims: Vec::new(),
             unusable: None,
         }
     }
 
-    /// CPU and memory, beside what was promised.
+    /// Checks whether CPU and memory suffice, taking claims into account.
     #[inline]
-    pub fn room(&self, spec: &TaskSpec) -> Option<Obstacle> {
-        fit::room(self.capacity, self.used, spec.reservations).or_else(|| {
-            let short = !self.claims.is_empty()
-                && fit::room(self.capacity, self.expected(), spec.reservations).is_some();
-            short.then_some(Obstacle::Promised)
+    pub fn resource_obstacle(&self, spec: &TaskSpec) -> Option<PlacementObstacle> {
+        fit::resource_obstacle(self.capacity, self.used, spec.reservations).or_else(|| {
+            let is_claimed = !self.claims.is_empty()
+                && fit::resource_obstacle(self.capacity, self.expected_usage(), spec.reservations)
+                    .is_some();
+            is_claimed.then_some(PlacementObstacle::Reserved)
         })
     }
 
-    /// What will be held when all that is being stopped has ended and those who wait came.
-    pub fn expected(&self) -> Resources {
-        let mut held = Resources {
-            cpu_nanos: self.used.cpu_nanos.saturating_sub(self.leaving.cpu_nanos),
-            memory_bytes: self.used.memory_bytes.saturating_sub(self.leaving.memory_bytes),
+    /// Returns the usage after all stopping tasks have ended and all claiming tasks have been placed.
+    pub fn expected_usage(&self) -> Resources {
+        let mut reserved = Resources {
+            cpu_nanos: self.used.cpu_nanos.saturating_sub(self.stopping.cpu_nanos),
+            memory_bytes: self.used.memory_bytes.saturating_sub(self.stopping.memory_bytes),
         };
         for claim in &self.claims {
-            add(&mut held, claim.spec.reservations);
+            add_resources(&mut reserved, claim.spec.reservations);
         }
-        held
+        reserved
     }
 
-    /// What beside CPU, memory and constraints speaks against the node.
-    pub fn extras(&self, state: &State, seeker: Seeker<'_>) -> Option<Obstacle> {
-        let full = fit::without_btrfs(state, self.node, seeker)
-            .or_else(|| fit::after_failed_rollback(state, seeker))
-            .or_else(|| fit::without_place(state, self.node.id, seeker));
-        if full.is_some() || !fit::has_extras(seeker.spec) {
-            return full;
+    /// Checks the requirements other than CPU, memory and constraints.
+    pub fn extra_obstacle(
+        &self,
+        state: &State,
+        request: PlacementRequest<'_>,
+    ) -> Option<PlacementObstacle> {
+        let blocked = fit::btrfs_obstacle(state, self.node, request)
+            .or_else(|| fit::rollback_obstacle(state, request))
+            .or_else(|| fit::allocation_obstacle(state, self.node.id, request));
+        if blocked.is_some() || !fit::has_extra_requirements(request.spec) {
+            return blocked;
         }
-        fit::extras(state, self.node, seeker, Supposed::NOW).or_else(|| {
-            let expected = Supposed { gone: &fit::leaving, come: &self.claims };
-            let short = !self.claims.is_empty()
-                && fit::extras(state, self.node, seeker, expected).is_some();
-            short.then_some(Obstacle::Promised)
+        fit::extra_obstacle(state, self.node, request, NodeProjection::CURRENT).or_else(|| {
+            let expected = NodeProjection { is_gone: &fit::is_stopping, incoming: &self.claims };
+            let is_claimed = !self.claims.is_empty()
+                && fit::extra_obstacle(state, self.node, request, expected).is_some();
+            is_claimed.then_some(PlacementObstacle::Reserved)
         })
     }
 
-    /// The whole verdict on one task; none when the node can take it.
-    pub fn obstacle(&self, state: &State, seeker: Seeker<'_>) -> Option<Obstacle> {
-        fit::belongs_elsewhere(state, self.node.id, seeker)
+    /// Runs all checks for one task. Returns `None` if the node can accept it.
+    pub fn obstacle(
+        &self,
+        state: &State,
+        request: PlacementRequest<'_>,
+    ) -> Option<PlacementObstacle> {
+        fit::pinning_obstacle(state, self.node.id, request)
             .or(self.unusable)
-            .or_else(|| fit::beyond(state, self.node, seeker.spec))
-            .or_else(|| fit::unmet(self.node, seeker.spec))
-            .or_else(|| self.room(seeker.spec))
-            .or_else(|| self.extras(state, seeker))
+            .or_else(|| fit::capability_obstacle(state, self.node, request.spec))
+            .or_else(|| fit::constraint_obstacle(self.node, request.spec))
+            .or_else(|| self.resource_obstacle(request.spec))
+            .or_else(|| self.extra_obstacle(state, request))
     }
 
-    pub fn take(&mut self, spec: &TaskSpec) {
-        add(&mut self.used, spec.reservations);
+    pub fn add_task(&mut self, spec: &TaskSpec) {
+        add_resources(&mut self.used, spec.reservations);
         self.tasks += 1;
     }
 
-    /// A task will come: its room is taken, and so is what it has beside that.
-    pub fn promise(&mut self, coming: Coming<'a>) {
-        self.take(coming.spec);
-        // Claims are counted on top of what stays.
-        add(&mut self.leaving, coming.spec.reservations);
-        self.claims.push(coming);
+    /// Reserves CPU, memory and all other resources for a task that will be placed here later.
+    pub fn reserve(&mut self, incoming: IncomingTask<'a>) {
+        self.add_task(incoming.spec);
+        // Claims are added to the usage that remains, so the task is counted as stopping to avoid counting it twice.
+        add_resources(&mut self.stopping, incoming.spec.reservations);
+        self.claims.push(incoming);
     }
 
-    /// A task that is here is looked at as if it were not.
-    pub fn give_back(&mut self, spec: &TaskSpec) {
-        let held = spec.reservations;
-        self.used.cpu_nanos = self.used.cpu_nanos.saturating_sub(held.cpu_nanos);
-        self.used.memory_bytes = self.used.memory_bytes.saturating_sub(held.memory_bytes);
+    /// Subtracts a task that runs on this node, so that it can be evaluated as if it were unplaced.
+    pub fn remove_task(&mut self, spec: &TaskSpec) {
+        let reserved = spec.reservations;
+        self.used.cpu_nanos = self.used.cpu_nanos.saturating_sub(reserved.cpu_nanos);
+        self.used.memory_bytes = self.used.memory_bytes.saturating_sub(reserved.memory_bytes);
         self.tasks = self.tasks.saturating_sub(1);
     }
 
-    /// After tasks here were asked to stop.
-    pub fn refresh(&mut self, usage: Usage) {
-        self.leaving = usage.leaving;
-        self.leaving_tasks = usage.leaving_tasks;
+    /// Updates the stopping usage after tasks on this node were set to stop.
+    pub fn refresh_stopping(&mut self, usage: ReservedUsage) {
+        self.stopping = usage.stopping;
+        self.stopping_tasks = usage.stopping_tasks;
     }
 
     pub fn free(&self) -> Resources {
@@ -123,7 +133,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-fn add(to: &mut Resources, more: Resources) {
+fn add_resources(to: &mut Resources, more: Resources) {
     to.cpu_nanos = to.cpu_nanos.saturating_add(more.cpu_nanos);
     to.memory_bytes = to.memory_bytes.saturating_add(more.memory_bytes);
 }

@@ -1,76 +1,95 @@
-//! Room that is about to be free: a task that waits for it gets it before those behind.
+//! Claims on capacity that is about to be released. A task that waits for such capacity gets it before tasks that are
+//! scheduled later.
 
-use cluster_model::fit::{self, Supposed};
-use cluster_model::task::Moved;
-use cluster_model::{Node, Reason, State, Task};
+use cluster_model::fit::{self, NodeProjection};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{Node, State, Task, TaskReason};
 
-use super::{Group, Placer};
+use super::{TaskGroup, TaskPlacer};
 
-/// Tasks named in a message.
-const NAMED_MAX: usize = 3;
+/// Maximum number of tasks that a message names.
+const MAX_NAMED_TASKS: usize = 3;
 
-impl<'a> Placer<'a> {
-    /// Keeps room for a task on a node that has it once what is being stopped there has ended.
-    /// Returns what the task says meanwhile. Nodes where tasks were preempted come first.
-    pub(super) fn claim(&mut self, group: &Group<'a>, task: &'a Task) -> Option<String> {
+impl<'a> TaskPlacer<'a> {
+    /// Reserves capacity for a task on a node where it will fit once the stopping tasks have ended. Nodes with
+    /// preempted tasks are preferred. Returns the task's pending message.
+    pub(super) fn claim_capacity(
+        &mut self,
+        group: &TaskGroup<'a>,
+        task: &'a Task,
+    ) -> Option<String> {
         let state = self.draft.state();
-        let seeker = group.seeker(task);
-        let others = |node: &Node| preempted(state, node, group.priority).next().is_none();
-        let place = (0..self.nodes.len())
-            .filter(|place| {
-                let candidate = &self.nodes[*place];
-                let expected = Supposed { gone: &fit::leaving, come: &candidate.claims };
-                candidate.leaving_tasks > 0
-                    && fit::fixed(state, candidate.node, seeker).is_none()
-                    && fit::room(candidate.capacity, candidate.expected(), group.spec.reservations)
-                        .is_none()
-                    && fit::extras(state, candidate.node, seeker, expected).is_none()
+        let request = group.request(task);
+        let has_no_victims =
+            |node: &Node| preempted_tasks(state, node, group.priority).next().is_none();
+        let index = (0..self.nodes.len())
+            .filter(|index| {
+                let candidate = &self.nodes[*index];
+                let expected =
+                    NodeProjection { is_gone: &fit::is_stopping, incoming: &candidate.claims };
+                candidate.stopping_tasks > 0
+                    && fit::static_obstacle(state, candidate.node, request).is_none()
+                    && fit::resource_obstacle(
+                        candidate.capacity,
+                        candidate.expected_usage(),
+                        group.spec.reservations,
+                    )
+                    .is_none()
+                    && fit::extra_obstacle(state, candidate.node, request, expected).is_none()
             })
-            .min_by_key(|place| (others(self.nodes[*place].node), *place))?;
-        let candidate = &mut self.nodes[place];
-        candidate.claims.push(group.coming());
-        Some(message(state, candidate.node, group.priority))
+            .min_by_key(|index| (has_no_victims(self.nodes[*index].node), *index))?;
+        let candidate = &mut self.nodes[index];
+        candidate.claims.push(group.incoming_task());
+        Some(waiting_message(state, candidate.node, group.priority))
     }
 }
 
-/// Tasks that make way on a node for a task of this priority.
-fn preempted<'s>(state: &'s State, node: &Node, priority: u8) -> impl Iterator<Item = &'s Task> {
+/// Returns the tasks on a node that are being preempted and that this priority outranks.
+fn preempted_tasks<'s>(
+    state: &'s State,
+    node: &Node,
+    priority: u8,
+) -> impl Iterator<Item = &'s Task> {
     state.tasks_of_node(node.id).filter(move |task| {
-        let lower = state
+        let is_outranked = state
             .service(task.service)
             .is_some_and(|service| super::preempt::outranks(priority, service.spec.priority));
         task.holds_resources()
-            && fit::leaving(task)
-            && task.reason == Reason::Reschedule(Moved::Preempted)
-            && lower
+            && fit::is_stopping(task)
+            && task.reason == TaskReason::Reschedule(RescheduleCause::Preempted)
+            && is_outranked
     })
 }
 
-/// What a task says while it waits for room on a node.
-pub(super) fn message(state: &State, node: &Node, priority: u8) -> String {
-    let victims: Vec<&Task> = preempted(state, node, priority).collect();
+/// Returns the pending message of a task that waits for capacity on a node.
+pub(super) fn waiting_message(state: &State, node: &Node, priority: u8) -> String {
+    let victims: Vec<&Task> = preempted_tasks(state, node, priority).collect();
     if !victims.is_empty() {
-        return format!("waits for room: preempts {} on {}", names(state, &victims), node.name);
+        return format!(
+            "waits for room: preempts {} on {}",
+            format_names(state, &victims),
+            node.name
+        );
     }
-    let leaving: Vec<&Task> = state
+    let stopping: Vec<&Task> = state
         .tasks_of_node(node.id)
-        .filter(|task| task.holds_resources() && fit::leaving(task))
+        .filter(|task| task.holds_resources() && fit::is_stopping(task))
         .collect();
-    let are = if leaving.len() == 1 { "is" } else { "are" };
-    format!("waits for room: {} on {} {are} stopping", names(state, &leaving), node.name)
+    let verb = if stopping.len() == 1 { "is" } else { "are" };
+    format!("waits for room: {} on {} {verb} stopping", format_names(state, &stopping), node.name)
 }
 
-fn names(state: &State, tasks: &[&Task]) -> String {
+fn format_names(state: &State, tasks: &[&Task]) -> String {
     let mut names: Vec<String> =
-        tasks.iter().take(NAMED_MAX).map(|task| name(state, task)).collect();
-    if tasks.len() > NAMED_MAX {
-        names.push(format!("{} more", tasks.len() - NAMED_MAX));
+        tasks.iter().take(MAX_NAMED_TASKS).map(|task| task_name(state, task)).collect();
+    if tasks.len() > MAX_NAMED_TASKS {
+        names.push(format!("{} more", tasks.len() - MAX_NAMED_TASKS));
     }
     names.join(", ")
 }
 
-/// A task as people name it: service and slot, or the node where each has a slot.
-pub(crate) fn name(state: &State, task: &Task) -> String {
+/// Returns a task's name for users: the service with the slot number or, for a global service, with the node's name.
+pub(crate) fn task_name(state: &State, task: &Task) -> String {
     let service = match state.service(task.service) {
         Some(service) => service.spec.name.clone(),
         None => task.service.to_string(),

@@ -1,131 +1,148 @@
-//! What nodes have in common: labels that constraints and spread levels name are read once for all
-//! nodes, not again for each group of tasks.
+//! Caches equivalence classes of nodes. The labels that constraints and spread levels refer to are read once for all
+//! nodes, and not again for each group of tasks.
 //!
-//! Nodes are known by their place among the candidates, which does not change within a pass.
+//! Nodes are identified by their index among the candidates, which does not change within a pass.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cluster_model::Node;
-use cluster_model::constraint::{Constraint, Key};
+use cluster_model::constraint::{Constraint, ConstraintKey};
 
-use super::candidate::Candidate;
+use super::candidate::CandidateNode;
 
-/// Keys, and lists of levels, that are remembered. Where each service has its own there is little to
-/// share.
-const KNOWN_MAX: usize = 32;
+/// Maximum number of cached keys, and of cached lists of spread levels. If every service uses different keys, caching
+/// gains little.
+const MAX_CACHE_ENTRIES: usize = 32;
 
 #[derive(Default)]
-pub(super) struct Classes<'a> {
-    by_key: Vec<(Key, Class<'a>)>,
-    forests: Vec<(Vec<Key>, Rc<Forest>)>,
+pub(super) struct NodeClassCache<'a> {
+    by_key: Vec<(ConstraintKey, NodePartition<'a>)>,
+    topologies: Vec<(Vec<ConstraintKey>, Rc<SpreadTopology>)>,
 }
 
-/// Nodes by what they have under one key.
-struct Class<'a> {
-    /// One node of each kind.
-    examples: Vec<&'a Node>,
-    kind_of: Vec<usize>,
+/// Partitions the nodes by their value for one key.
+struct NodePartition<'a> {
+    /// One node from each class.
+    representatives: Vec<&'a Node>,
+    class_of_node: Vec<usize>,
 }
 
-/// The branches that spread levels make of the nodes.
-pub(super) struct Forest {
-    /// Of each branch the one it belongs to, which comes before it. The root is branch 0.
+/// The tree of branches into which the spread levels divide the nodes.
+pub(super) struct SpreadTopology {
+    /// The parent of each branch, which always has a lower index. The root is branch 0.
     pub parents: Vec<usize>,
-    /// Of each node the innermost branch.
-    pub leaf_of: Vec<usize>,
+    /// The innermost branch of each node.
+    pub leaf_of_node: Vec<usize>,
 }
 
-impl<'a> Classes<'a> {
-    /// Which nodes meet all constraints.
-    pub fn meet(&mut self, constraints: &[Constraint], nodes: &[Candidate<'a>]) -> Vec<bool> {
-        let mut all = vec![true; nodes.len()];
+impl<'a> NodeClassCache<'a> {
+    /// Returns for each node whether it meets all constraints.
+    pub fn match_constraints(
+        &mut self,
+        constraints: &[Constraint],
+        nodes: &[CandidateNode<'a>],
+    ) -> Vec<bool> {
+        let mut matches = vec![true; nodes.len()];
         for constraint in constraints {
             if is_unique(&constraint.key) {
-                for (meets, candidate) in all.iter_mut().zip(nodes) {
-                    *meets = *meets && constraint.holds(candidate.node);
+                for (meets, candidate) in matches.iter_mut().zip(nodes) {
+                    *meets = *meets && constraint.matches_node(candidate.node);
                 }
                 continue;
             }
-            let class = self.class(&constraint.key, nodes);
-            let good: Vec<bool> =
-                class.examples.iter().map(|node| constraint.holds(node)).collect();
-            for (meets, kind) in all.iter_mut().zip(&class.kind_of) {
-                *meets &= good[*kind];
+            let partition = self.partition(&constraint.key, nodes);
+            let class_matches: Vec<bool> = partition
+                .representatives
+                .iter()
+                .map(|node| constraint.matches_node(node))
+                .collect();
+            for (meets, class_index) in matches.iter_mut().zip(&partition.class_of_node) {
+                *meets &= class_matches[*class_index];
             }
         }
-        all
+        matches
     }
 
-    fn class(&mut self, key: &Key, nodes: &[Candidate<'a>]) -> &Class<'a> {
-        let known = self.by_key.iter().position(|(known, _)| known == key);
-        let at = known.unwrap_or_else(|| {
-            if self.by_key.len() >= KNOWN_MAX {
+    fn partition(
+        &mut self,
+        key: &ConstraintKey,
+        nodes: &[CandidateNode<'a>],
+    ) -> &NodePartition<'a> {
+        let cached = self.by_key.iter().position(|(cached, _)| cached == key);
+        let index = cached.unwrap_or_else(|| {
+            if self.by_key.len() >= MAX_CACHE_ENTRIES {
                 self.by_key.clear();
             }
-            self.by_key.push((key.clone(), Class::of(key, nodes)));
+            self.by_key.push((key.clone(), NodePartition::new(key, nodes)));
             self.by_key.len() - 1
         });
-        &self.by_key[at].1
+        &self.by_key[index].1
     }
 
-    pub fn forest(&mut self, levels: &[Key], nodes: &[Candidate<'a>]) -> Rc<Forest> {
-        if let Some((_, forest)) = self.forests.iter().find(|(known, _)| known == levels) {
-            return forest.clone();
+    pub fn topology(
+        &mut self,
+        levels: &[ConstraintKey],
+        nodes: &[CandidateNode<'a>],
+    ) -> Rc<SpreadTopology> {
+        if let Some((_, topology)) = self.topologies.iter().find(|(cached, _)| cached == levels) {
+            return topology.clone();
         }
-        if self.forests.len() >= KNOWN_MAX {
-            self.forests.clear();
+        if self.topologies.len() >= MAX_CACHE_ENTRIES {
+            self.topologies.clear();
         }
-        let forest = Rc::new(Forest::of(levels, nodes));
-        self.forests.push((levels.to_vec(), forest.clone()));
-        forest
+        let topology = Rc::new(SpreadTopology::new(levels, nodes));
+        self.topologies.push((levels.to_vec(), topology.clone()));
+        topology
     }
 }
 
-/// Each node has its own, so there is nothing to share.
-fn is_unique(key: &Key) -> bool {
+/// Returns whether every node has a different value for the key, so that classes gain nothing.
+fn is_unique(key: &ConstraintKey) -> bool {
     match key {
-        Key::NodeId | Key::NodeHostname | Key::NodeIp => true,
-        Key::NodeRole
-        | Key::MachineRole
-        | Key::PlatformOs
-        | Key::PlatformArch
-        | Key::NodeLabel(_)
-        | Key::EngineLabel(_) => false,
+        ConstraintKey::NodeId | ConstraintKey::NodeHostname | ConstraintKey::NodeIp => true,
+        ConstraintKey::NodeRole
+        | ConstraintKey::MachineRole
+        | ConstraintKey::PlatformOs
+        | ConstraintKey::PlatformArch
+        | ConstraintKey::NodeLabel(_)
+        | ConstraintKey::EngineLabel(_) => false,
     }
 }
 
-impl<'a> Class<'a> {
-    fn of(key: &Key, nodes: &[Candidate<'a>]) -> Self {
-        let mut class = Self { examples: Vec::new(), kind_of: Vec::with_capacity(nodes.len()) };
-        // An empty label is not the same as none.
-        let mut kinds: BTreeMap<(bool, Cow<'a, str>), usize> = BTreeMap::new();
-        for Candidate { node, .. } in nodes {
-            let kind = kinds.entry((key.exists(node), key.value(node))).or_insert_with(|| {
-                class.examples.push(node);
-                class.examples.len() - 1
-            });
-            class.kind_of.push(*kind);
+impl<'a> NodePartition<'a> {
+    fn new(key: &ConstraintKey, nodes: &[CandidateNode<'a>]) -> Self {
+        let mut partition =
+            Self { representatives: Vec::new(), class_of_node: Vec::with_capacity(nodes.len()) };
+        // An empty label differs from a missing label.
+        let mut class_indexes: BTreeMap<(bool, Cow<'a, str>), usize> = BTreeMap::new();
+        for CandidateNode { node, .. } in nodes {
+            let class_index =
+                class_indexes.entry((key.exists(node), key.value(node))).or_insert_with(|| {
+                    partition.representatives.push(node);
+                    partition.representatives.len() - 1
+                });
+            partition.class_of_node.push(*class_index);
         }
-        class
+        partition
     }
 }
 
-impl Forest {
-    /// Nodes without a label are one more branch.
-    fn of(levels: &[Key], nodes: &[Candidate<'_>]) -> Self {
-        let mut forest = Self { parents: vec![0], leaf_of: Vec::with_capacity(nodes.len()) };
-        let mut named: BTreeMap<(usize, Cow<'_, str>), usize> = BTreeMap::new();
+impl SpreadTopology {
+    /// Builds the tree. Nodes without a level's label form one additional branch.
+    fn new(levels: &[ConstraintKey], nodes: &[CandidateNode<'_>]) -> Self {
+        let mut topology = Self { parents: vec![0], leaf_of_node: Vec::with_capacity(nodes.len()) };
+        let mut branches: BTreeMap<(usize, Cow<'_, str>), usize> = BTreeMap::new();
         for candidate in nodes {
-            let leaf = levels.iter().fold(0, |at, key| {
-                *named.entry((at, key.value(candidate.node))).or_insert_with(|| {
-                    forest.parents.push(at);
-                    forest.parents.len() - 1
+            let leaf = levels.iter().fold(0, |parent, key| {
+                *branches.entry((parent, key.value(candidate.node))).or_insert_with(|| {
+                    topology.parents.push(parent);
+                    topology.parents.len() - 1
                 })
             });
-            forest.leaf_of.push(leaf);
+            topology.leaf_of_node.push(leaf);
         }
-        forest
+        topology
     }
 }

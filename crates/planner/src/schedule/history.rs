@@ -1,63 +1,63 @@
-//! Nodes on which things went wrong lately, so that other nodes are tried first.
+//! Finds the nodes on which tasks failed recently, so that the scheduler tries other nodes first.
 
 use std::collections::BTreeMap;
 
-use cluster_model::{NodeId, Observed, State, Task};
+use cluster_model::{NodeId, ObservedState, State, Task};
 
-use crate::now::due;
+use crate::now::upcoming_deadline;
 
-/// How long a failure speaks against a node.
-const MEMORY_MS: u64 = 5 * 60 * 1000;
-/// Failures of one revision of a service after which a node goes last for it.
-pub(super) const FAILURES_MAX: u32 = 5;
+/// Duration for which a failure counts against a node.
+const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1000;
+/// Number of failures of one revision after which a node becomes the last resort for that revision.
+pub(super) const NODE_FAILURE_THRESHOLD: u32 = 5;
 
-/// Nodes that a task would rather not go to.
+/// The nodes that the scheduler avoids for one task.
 #[derive(Default)]
-pub(super) struct Shunned {
-    /// The slot's tasks could not even start here: any other node is better.
+pub(super) struct AvoidedNodes {
+    /// Nodes on which the slot's tasks could not even start. Any other node is preferred.
     pub rejected: Vec<NodeId>,
-    /// The slot's tasks failed here: another node that is as good is better.
+    /// Nodes on which the slot's tasks failed. Another node with an equal score is preferred.
     pub failed: Vec<NodeId>,
 }
 
-/// Looks at the slot's retained history under the same revision.
-pub(super) fn shunned(state: &State, task: &Task, now_ms: u64) -> Shunned {
-    let mut shunned = Shunned::default();
+/// Collects the nodes to avoid from the slot's retained history under the same revision.
+pub(super) fn avoided_nodes(state: &State, task: &Task, now_ms: u64) -> AvoidedNodes {
+    let mut avoided = AvoidedNodes::default();
     for other in state.tasks_of_slot(task.service, task.slot) {
-        let recent = due(now_ms, other.created_at_ms, MEMORY_MS).is_some();
+        let recent = upcoming_deadline(now_ms, other.created_at_ms, FAILURE_WINDOW_MS).is_some();
         let Some(node) = other.node.filter(|_| recent && other.revision == task.revision) else {
             continue;
         };
         match other.status.state {
-            Observed::Rejected => shunned.rejected.push(node),
-            Observed::Failed => shunned.failed.push(node),
+            ObservedState::Rejected => avoided.rejected.push(node),
+            ObservedState::Failed => avoided.failed.push(node),
             _ => {}
         }
     }
-    shunned
+    avoided
 }
 
 /// Counts one service's failures under one revision on each node.
 #[derive(Default)]
-pub(super) struct Failures(BTreeMap<NodeId, u32>);
+pub(super) struct NodeFailureCounts(BTreeMap<NodeId, u32>);
 
-impl Failures {
-    pub fn note(&mut self, task: &Task, revision: u32, now_ms: u64) {
-        let failed = matches!(task.status.state, Observed::Failed | Observed::Rejected);
-        // The end is reported by the agent's clock, which may be wrong, but no task ends before it was
-        // made nor in the future.
+impl NodeFailureCounts {
+    pub fn record(&mut self, task: &Task, revision: u32, now_ms: u64) {
+        let failed = matches!(task.status.state, ObservedState::Failed | ObservedState::Rejected);
+        // The end time comes from the worker's clock, which may be wrong, so it is clamped between the task's creation
+        // and now.
         let ended_at_ms = task.status.at_ms.min(now_ms).max(task.created_at_ms);
-        let recent = due(now_ms, ended_at_ms, MEMORY_MS).is_some();
+        let recent = upcoming_deadline(now_ms, ended_at_ms, FAILURE_WINDOW_MS).is_some();
         if let Some(node) = task.node.filter(|_| failed && recent && task.revision == revision) {
             *self.0.entry(node).or_default() += 1;
         }
     }
 
-    /// Nodes that go last.
-    pub fn failing(self) -> Vec<NodeId> {
+    /// Returns the nodes that have reached the failure threshold.
+    pub fn into_failing_nodes(self) -> Vec<NodeId> {
         self.0
             .into_iter()
-            .filter(|(_, count)| *count >= FAILURES_MAX)
+            .filter(|(_, count)| *count >= NODE_FAILURE_THRESHOLD)
             .map(|(node, _)| node)
             .collect()
     }

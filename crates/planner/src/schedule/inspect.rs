@@ -1,41 +1,41 @@
-//! Looks at one task as the scheduler would, for explanations.
+//! Evaluates one task as the scheduler would, without placing it. Explanations use this.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use cluster_model::fit::{Coming, Obstacle, Seeker};
-use cluster_model::spec::Strategy;
-use cluster_model::{Node, NodeId, Observed, State, Task};
+use cluster_model::fit::{IncomingTask, PlacementObstacle, PlacementRequest};
+use cluster_model::spec::PlacementStrategy;
+use cluster_model::{Node, NodeId, ObservedState, State, Task};
 
-use super::candidate::Candidate;
-use super::classes::Classes;
-use super::rank::{Ranking, Score, fullness};
-use super::spread::Share;
-use super::words::Tally;
-use super::{Group, place_of};
+use super::candidate::CandidateNode;
+use super::classes::NodeClassCache;
+use super::messages::ObstacleTally;
+use super::rank::{NodeRanking, NodeScore, utilization_with};
+use super::spread::BranchShare;
+use super::{TaskGroup, node_index};
 
-/// What speaks for and against nodes as things are, the task itself not counted.
-pub(crate) struct Inspection<'a> {
-    pub tally: Tally<'a>,
-    pub strategy: Strategy,
-    /// Nodes that go last because tasks of the revision keep failing there.
+/// The obstacles and scores of the nodes for one task in the current state, not counting the task itself.
+pub(crate) struct PlacementInspection<'a> {
+    pub tally: ObstacleTally<'a>,
+    pub strategy: PlacementStrategy,
+    /// Nodes that are a last resort because tasks of the revision keep failing there.
     pub failing: Vec<&'a Node>,
-    /// Where the task is.
-    pub here: Option<RankedNode<'a>>,
+    /// The task's current node.
+    pub current: Option<RankedNode<'a>>,
     /// The best of the other suitable nodes on which the service's tasks start.
-    pub next: Option<RankedNode<'a>>,
+    pub best_other: Option<RankedNode<'a>>,
 }
 
-/// How good a node is.
+/// A node with the values that determine its rank.
 pub(crate) struct RankedNode<'a> {
     pub node: &'a Node,
-    /// Of its branches, the outermost level first.
-    pub shares: Vec<Share>,
-    pub score: Score,
-    pub of_service: u32,
+    /// The shares of the node's spread branches, the outermost level first.
+    pub shares: Vec<BranchShare>,
+    pub score: NodeScore,
+    pub service_tasks: u32,
     pub tasks: u32,
-    /// In millionths, with the task.
-    pub fullness: u32,
+    /// The node's utilization with the task, in millionths.
+    pub utilization: u32,
 }
 
 impl RankedNode<'_> {
@@ -44,91 +44,106 @@ impl RankedNode<'_> {
     }
 }
 
-pub(crate) fn inspect<'a>(state: &'a State, task: &'a Task, now_ms: u64) -> Option<Inspection<'a>> {
+pub(crate) fn inspect<'a>(
+    state: &'a State,
+    task: &'a Task,
+    now_ms: u64,
+) -> Option<PlacementInspection<'a>> {
     inspect_with(state, task, &[], &[], now_ms)
 }
 
-/// The same, where others are expected on certain nodes, and some nodes come last.
+/// Like [`inspect`], with capacity reserved for the `incoming` tasks, and with the nodes in `last_resort` ranked last.
 pub(crate) fn inspect_with<'a>(
     state: &'a State,
     task: &'a Task,
-    coming: &[(NodeId, Coming<'a>)],
-    last: &[NodeId],
+    incoming: &[(NodeId, IncomingTask<'a>)],
+    last_resort: &[NodeId],
     now_ms: u64,
-) -> Option<Inspection<'a>> {
+) -> Option<PlacementInspection<'a>> {
     let owner = state.service(task.service)?;
-    let spec = owner.rules_of(task.revision)?;
-    let group = Group {
+    let spec = owner.placement_spec(task.revision)?;
+    let group = TaskGroup {
         service: task.service,
         revision: task.revision,
         priority: owner.spec.priority,
         spec,
         tasks: vec![task],
-        except: Some(task.id),
+        excluded_task: Some(task.id),
     };
-    let mut nodes: Vec<Candidate<'a>> =
-        state.nodes_in_use().map(|(node, usage)| Candidate::new(node, usage)).collect();
-    for (node, coming) in coming {
-        if let Some(place) = place_of(&nodes, *node) {
-            nodes[place].promise(*coming);
+    let mut nodes: Vec<CandidateNode<'a>> =
+        state.nodes_with_usage().map(|(node, usage)| CandidateNode::new(node, usage)).collect();
+    for (node, incoming) in incoming {
+        if let Some(index) = node_index(&nodes, *node) {
+            nodes[index].reserve(*incoming);
         }
     }
-    let here = task.node.and_then(|node| place_of(&nodes, node));
-    if let Some(candidate) = here.and_then(|place| nodes.get_mut(place)) {
-        candidate.give_back(spec);
+    let current = task.node.and_then(|node| node_index(&nodes, node));
+    if let Some(candidate) = current.and_then(|index| nodes.get_mut(index)) {
+        candidate.remove_task(spec);
     }
-    let ranking = Ranking::of(state, &group, &nodes, &mut Classes::default(), now_ms);
-    let tally = Tally::of(state, group.seeker(task), &nodes);
-    let standing = |place: usize| RankedNode {
-        node: nodes[place].node,
-        shares: ranking.shares(place),
-        score: ranking.score(place, &nodes[place]),
-        of_service: ranking.of_service(place),
-        tasks: nodes[place].tasks,
-        fullness: fullness(&nodes[place], spec),
+    let ranking = NodeRanking::new(state, &group, &nodes, &mut NodeClassCache::default(), now_ms);
+    let tally = ObstacleTally::new(state, group.request(task), &nodes);
+    let ranked_node = |index: usize| RankedNode {
+        node: nodes[index].node,
+        shares: ranking.shares(index),
+        score: ranking.score(index, &nodes[index]),
+        service_tasks: ranking.service_tasks(index),
+        tasks: nodes[index].tasks,
+        utilization: utilization_with(&nodes[index], spec),
     };
-    // A node without the image, for example: nobody should be sent there.
+    // Nodes that rejected the revision, for example for lack of the image, must not be suggested.
     let rejected = state.tasks_of_service(task.service).filter(|other| {
-        other.revision == task.revision && other.status.state == Observed::Rejected
+        other.revision == task.revision && other.status.state == ObservedState::Rejected
     });
     let rejected: BTreeSet<NodeId> = rejected.filter_map(|other| other.node).collect();
-    let refuses = |node: &Node| rejected.contains(&node.id) || ranking.failing.contains(&node.id);
-    let next = tally
+    let is_avoided =
+        |node: &Node| rejected.contains(&node.id) || ranking.failing.contains(&node.id);
+    let best_other = tally
         .suitable
         .iter()
-        .filter_map(|node| place_of(&nodes, node.id))
-        .filter(|place| Some(*place) != here && !refuses(nodes[*place].node))
-        .map(standing)
-        .min_by(|one, other| {
-            let is_last = |ranked: &RankedNode<'_>| last.contains(&ranked.node.id);
-            is_last(one).cmp(&is_last(other)).then_with(|| one.compare(other))
+        .filter_map(|node| node_index(&nodes, node.id))
+        .filter(|index| Some(*index) != current && !is_avoided(nodes[*index].node))
+        .map(ranked_node)
+        .min_by(|first, other| {
+            let is_last = |ranked: &RankedNode<'_>| last_resort.contains(&ranked.node.id);
+            is_last(first).cmp(&is_last(other)).then_with(|| first.compare(other))
         });
     let failing = ranking.failing.iter().filter_map(|node| state.node(*node)).collect();
     let strategy = ranking.strategy();
-    Some(Inspection { strategy, failing, here: here.map(standing), next, tally })
+    Some(PlacementInspection {
+        strategy,
+        failing,
+        current: current.map(ranked_node),
+        best_other,
+        tally,
+    })
 }
 
-/// What speaks against a node that a task is to go to, beside others that come, as a sentence; none when nothing does.
-/// What it needs there can come, too: its data, and whose network it uses.
-pub(crate) fn objection(
+/// Describes the obstacle that keeps a task off its destination node, given the other `incoming` tasks, or returns
+/// `None` if it fits. Missing data and a missing network owner are no obstacles, because they can move there too.
+pub(crate) fn describe_misfit(
     state: &State,
     node: &Node,
-    seeker: Seeker<'_>,
-    coming: &[Coming<'_>],
+    request: PlacementRequest<'_>,
+    incoming: &[IncomingTask<'_>],
 ) -> Option<String> {
-    let mut candidate = Candidate::new(node, state.usage(node.id));
-    coming.iter().for_each(|one| candidate.promise(*one));
-    let tally = Tally::of(state, seeker, std::slice::from_ref(&candidate));
-    let comes = |what: &Obstacle| matches!(what, Obstacle::VolumeMoves | Obstacle::NoNetworkOwner);
-    let obstacle = tally.nodes.keys().copied().find(|obstacle| !comes(obstacle))?;
-    Some(tally.of_one(obstacle))
+    let mut candidate = CandidateNode::new(node, state.usage(node.id));
+    incoming.iter().for_each(|task| candidate.reserve(*task));
+    let tally = ObstacleTally::new(state, request, std::slice::from_ref(&candidate));
+    let is_temporary = |kind: &PlacementObstacle| {
+        matches!(kind, PlacementObstacle::VolumeMoving | PlacementObstacle::NoNetworkOwner)
+    };
+    let obstacle = tally.nodes.keys().copied().find(|obstacle| !is_temporary(obstacle))?;
+    Some(tally.describe_single(obstacle))
 }
 
-/// Failures of the service's revision that are still remembered in the task's slot.
-pub(crate) fn failed_before(state: &State, task: &Task) -> usize {
+/// Counts the failed tasks of the same revision in the retained history of the task's slot.
+pub(crate) fn count_slot_failures(state: &State, task: &Task) -> usize {
     state
         .tasks_of_slot(task.service, task.slot)
         .filter(|other| other.revision == task.revision)
-        .filter(|other| matches!(other.status.state, Observed::Failed | Observed::Rejected))
+        .filter(|other| {
+            matches!(other.status.state, ObservedState::Failed | ObservedState::Rejected)
+        })
         .count()
 }

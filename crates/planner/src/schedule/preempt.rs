@@ -1,189 +1,195 @@
-//! Preemption: a task that finds no room takes it from tasks of much lower priority.
+//! Preemption: a task that does not fit takes capacity from tasks of much lower priority.
 //!
-//! Victims are all on one node, and no more than are needed there. Between nodes: those where no
-//! service loses more slots than it allows, then those whose victims have the lowest priority, are
-//! fewest and free the least beyond what is needed. Victims stop in their own time; each gets a
-//! successor, which looks for another node. Their room is kept by `claim`, which is also why
-//! nothing more is taken for the same task while they stop.
+//! All victims are on one node, and only as many are chosen as needed. Nodes are preferred if no service exceeds its
+//! disruption budget, then if their victims have the lowest priority, are fewest, and free the least excess capacity.
+//! Victims stop gracefully, and each gets a successor that is scheduled elsewhere. `claim` reserves their capacity,
+//! which also prevents further preemption for the same task while they stop.
 //!
-//! Tasks are looked at one after the other: what a later one frees may leave room for an earlier one,
-//! too, whose victim then stopped for nothing. It is not taken back; its successor finds a node.
+//! Tasks are handled one after the other. The capacity that a later task frees may also suffice for an earlier task,
+//! whose victim was then stopped needlessly. That is not undone; the victim's successor finds a node.
 //!
-//! Never for a task whose slot keeps failing to start: it would take room over and over. And for one of an
-//! outdated revision not before all else is decided: an update may replace it by one that finds room.
+//! A task whose slot keeps failing to start never preempts, because it would do so repeatedly. A task of an outdated
+//! revision preempts only after all other stages have converged, because an update may replace it with a task that
+//! fits.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use cluster_model::fit::{self, Seeker, Supposed};
+use cluster_model::fit::{self, NodeProjection, PlacementRequest};
 use cluster_model::spec::{Resources, TaskSpec};
-use cluster_model::task::Moved;
-use cluster_model::{Change, Desired, NewTask, Reason, ServiceId, State, Task, TaskId};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{DesiredState, NewTask, PlanStep, ServiceId, State, Task, TaskId, TaskReason};
 
-use super::candidate::Candidate;
-use super::{Group, Placer, claim};
+use super::candidate::CandidateNode;
+use super::{TaskGroup, TaskPlacer, claim};
 use crate::budget::is_healthy;
 
-/// Tasks preempted in one round of a pass, unless a single task needs more.
-pub(super) const VICTIMS_MAX: usize = 100;
-/// Victims have a priority lower by at least so much.
-const GAP: u8 = 10;
-/// A slot that was restarted so often in a row takes no room from others.
-const RESTARTS_MAX: u32 = 3;
-const WHOLE: u128 = 1_000_000;
+/// Maximum number of tasks that are preempted in one round of a pass, unless a single task needs more.
+pub(super) const MAX_VICTIMS: usize = 100;
+/// Minimum difference in priority between a preempting task and its victims.
+const MIN_PRIORITY_GAP: u8 = 10;
+/// A slot with this many consecutive restarts no longer preempts.
+const MAX_PREEMPTOR_RESTARTS: u32 = 3;
+const PPM: u128 = 1_000_000;
 
-/// Whether tasks of one priority may take the room of those of another.
+/// Returns whether tasks of `priority` may preempt tasks of priority `other`.
 pub(super) fn outranks(priority: u8, other: u8) -> bool {
-    other.checked_add(GAP).is_some_and(|least| priority >= least)
+    other.checked_add(MIN_PRIORITY_GAP).is_some_and(|threshold| priority >= threshold)
 }
 
-/// Whether a task may take room from others.
-pub(super) fn may(task: &Task) -> bool {
-    // What is only prepared beside the slot's old task will have its room, unless that is elsewhere.
-    let goes_elsewhere = matches!(task.reason, Reason::Reschedule(_));
-    let is_prepared_beside =
-        task.desired == Desired::Ready && task.extras.beside.is_some() && !goes_elsewhere;
-    task.restarts < RESTARTS_MAX && !is_prepared_beside
+/// Returns whether a task may preempt other tasks.
+pub(super) fn may_preempt(task: &Task) -> bool {
+    // A replacement that is only prepared will inherit the old task's capacity, unless it moves to another node.
+    let goes_elsewhere = matches!(task.reason, TaskReason::Reschedule(_));
+    let inherits_capacity =
+        task.desired == DesiredState::Ready && task.extras.beside.is_some() && !goes_elsewhere;
+    task.restarts < MAX_PREEMPTOR_RESTARTS && !inherits_capacity
 }
 
-/// The nodes where a group might take room, the least bad first. Looked at again when their turn
-/// comes, since what was taken meanwhile may have made them worse.
-pub(super) struct Preemption {
-    nodes: BinaryHeap<Reverse<(Cost, usize)>>,
-    begun: bool,
+/// The nodes on which a group could preempt, cheapest first. A node's cost is recomputed when it is popped, because
+/// earlier preemptions may have raised it.
+pub(super) struct PreemptionQueue {
+    nodes: BinaryHeap<Reverse<(PreemptionCost, usize)>>,
+    is_initialized: bool,
 }
 
-/// Smaller is better.
+/// The cost of preempting on one node. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Cost {
-    /// Slots lost beyond what their services allow.
-    breaches: u32,
+pub(super) struct PreemptionCost {
+    /// Number of slots lost beyond the disruption budgets of their services.
+    budget_violations: u32,
     /// The highest priority of a victim.
     priority: u8,
     victims: usize,
-    /// Shares of the node freed beyond what is needed, millionths.
+    /// The share of the node that the victims reserve, in millionths. A smaller share frees less excess capacity.
     excess: u64,
 }
 
-impl Preemption {
-    pub fn new(placer: &Placer<'_>, group: &Group<'_>) -> Self {
-        let any = placer.view.services().any(|service| {
+impl PreemptionQueue {
+    pub fn new(placer: &TaskPlacer<'_>, group: &TaskGroup<'_>) -> Self {
+        let has_lower_priority = placer.view.services().any(|service| {
             service.id != group.service && outranks(group.priority, service.spec.priority)
         });
-        // Nothing to find is found without looking.
-        Self { nodes: BinaryHeap::new(), begun: !any }
+        // If no service has a low enough priority, the queue stays empty and no node is scanned.
+        Self { nodes: BinaryHeap::new(), is_initialized: !has_lower_priority }
     }
 }
 
-impl<'a> Placer<'a> {
-    /// Makes room for one task. Returns what it says meanwhile.
+impl<'a> TaskPlacer<'a> {
+    /// Preempts tasks so that `task` will fit. Returns the task's pending message.
     pub(super) fn preempt(
         &mut self,
-        group: &Group<'a>,
+        group: &TaskGroup<'a>,
         task: &'a Task,
-        preemption: &mut Preemption,
+        preemption: &mut PreemptionQueue,
     ) -> Option<String> {
-        if !may(task) || !self.is_settled && self.is_outdated(group) {
+        if !may_preempt(task) || !self.is_converged && self.is_outdated(group) {
             return None;
         }
-        let seeker = group.seeker(task);
-        let only = fit::only_node(self.draft.state(), seeker);
-        let (place, victims) = if let Some(target) = only {
-            let place = super::place_of(&self.nodes, target)?;
-            (place, self.victims(group, seeker, place)?.1)
+        let request = group.request(task);
+        let pinned_node = fit::pinned_node(self.draft.state(), request);
+        let (index, victims) = if let Some(target) = pinned_node {
+            let index = super::node_index(&self.nodes, target)?;
+            (index, self.select_victims(group, request, index)?.1)
         } else {
-            self.cheapest(group, seeker, preemption)?
+            self.cheapest_node(group, request, preemption)?
         };
-        if victims.len() > self.victims_left && self.victims_left < VICTIMS_MAX {
-            self.placed.bounded = true;
+        if victims.len() > self.victims_left && self.victims_left < MAX_VICTIMS {
+            self.output.truncated = true;
             return None;
         }
         self.victims_left = self.victims_left.saturating_sub(victims.len());
         self.evict(&victims);
-        let node = self.nodes[place].node;
-        self.nodes[place].refresh(self.draft.state().usage(node.id));
-        self.nodes[place].claims.push(group.coming());
-        if only.is_none()
-            && let Some((cost, _)) = self.victims(group, seeker, place)
+        let node = self.nodes[index].node;
+        self.nodes[index].refresh_stopping(self.draft.state().usage(node.id));
+        self.nodes[index].claims.push(group.incoming_task());
+        if pinned_node.is_none()
+            && let Some((cost, _)) = self.select_victims(group, request, index)
         {
-            preemption.nodes.push(Reverse((cost, place)));
+            preemption.nodes.push(Reverse((cost, index)));
         }
-        Some(claim::message(self.draft.state(), node, group.priority))
+        Some(claim::waiting_message(self.draft.state(), node, group.priority))
     }
 
-    fn is_outdated(&self, group: &Group<'a>) -> bool {
+    fn is_outdated(&self, group: &TaskGroup<'a>) -> bool {
         let service = self.view.service(group.service);
         service.is_some_and(|service| service.is_outdated(group.revision, None))
     }
 
-    fn cheapest(
+    fn cheapest_node(
         &mut self,
-        group: &Group<'a>,
-        seeker: Seeker<'a>,
-        preemption: &mut Preemption,
+        group: &TaskGroup<'a>,
+        request: PlacementRequest<'a>,
+        preemption: &mut PreemptionQueue,
     ) -> Option<(usize, Vec<TaskId>)> {
-        if !preemption.begun {
-            preemption.begun = true;
-            for place in 0..self.nodes.len() {
-                if let Some((cost, _)) = self.victims(group, seeker, place) {
-                    preemption.nodes.push(Reverse((cost, place)));
+        if !preemption.is_initialized {
+            preemption.is_initialized = true;
+            for index in 0..self.nodes.len() {
+                if let Some((cost, _)) = self.select_victims(group, request, index) {
+                    preemption.nodes.push(Reverse((cost, index)));
                 }
             }
         }
-        while let Some(Reverse((_, place))) = preemption.nodes.pop() {
-            let Some((cost, victims)) = self.victims(group, seeker, place) else { continue };
-            let best = preemption.nodes.peek().is_none_or(|Reverse(next)| (cost, place) <= *next);
-            if best {
-                return Some((place, victims));
+        while let Some(Reverse((_, index))) = preemption.nodes.pop() {
+            let Some((cost, victims)) = self.select_victims(group, request, index) else {
+                continue;
+            };
+            let is_cheapest =
+                preemption.nodes.peek().is_none_or(|Reverse(next)| (cost, index) <= *next);
+            if is_cheapest {
+                return Some((index, victims));
             }
-            preemption.nodes.push(Reverse((cost, place)));
+            preemption.nodes.push(Reverse((cost, index)));
         }
         None
     }
 
-    /// Whom the task would displace on a node; none when that would not help.
-    fn victims(
+    /// Returns the cost and the victims of preempting on a node, or `None` if preemption would not make the task fit.
+    fn select_victims(
         &mut self,
-        group: &Group<'a>,
-        seeker: Seeker<'a>,
-        place: usize,
-    ) -> Option<(Cost, Vec<TaskId>)> {
-        let candidate = &self.nodes[place];
+        group: &TaskGroup<'a>,
+        request: PlacementRequest<'a>,
+        index: usize,
+    ) -> Option<(PreemptionCost, Vec<TaskId>)> {
+        let candidate = &self.nodes[index];
         let capacity = candidate.capacity;
-        let wanted = group.spec.reservations;
-        if fit::fixed(self.draft.state(), candidate.node, seeker).is_some()
-            || fit::room(capacity, Resources::default(), wanted).is_some()
+        let requested = group.spec.reservations;
+        if fit::static_obstacle(self.draft.state(), candidate.node, request).is_some()
+            || fit::resource_obstacle(capacity, Resources::default(), requested).is_some()
         {
             return None;
         }
         let state = self.draft.state();
-        let lower = lower_tasks(state, group, candidate);
-        if lower.is_empty() {
+        let preemptible = preemptible_tasks(state, group, candidate);
+        if preemptible.is_empty() {
             return None;
         }
         let budgets = &mut self.budgets;
-        let mut left: BTreeMap<ServiceId, u32> = BTreeMap::new();
-        for victim in &lower {
+        let mut budgets_left: BTreeMap<ServiceId, u32> = BTreeMap::new();
+        for victim in &preemptible {
             let service = victim.task.service;
-            left.entry(service).or_insert_with(|| budgets.left(state, service));
+            budgets_left.entry(service).or_insert_with(|| budgets.remaining(state, service));
         }
-        let trial = Trial { state, candidate, seeker, lower: &lower };
-        let chosen = trial.choose(Some(left.clone())).or_else(|| trial.choose(None))?;
-        Some((trial.cost(&chosen, left), chosen.iter().map(|at| lower[*at].task.id).collect()))
+        let search = VictimSearch { state, candidate, request, preemptible: &preemptible };
+        let chosen = search.choose(Some(budgets_left.clone())).or_else(|| search.choose(None))?;
+        Some((
+            search.cost(&chosen, budgets_left),
+            chosen.iter().map(|i| preemptible[*i].task.id).collect(),
+        ))
     }
 
-    /// Victims stop, their slots get successors.
+    /// Stops the victims and creates successors in their slots.
     fn evict(&mut self, victims: &[TaskId]) {
-        let reason = Reason::Reschedule(Moved::Preempted);
+        let reason = TaskReason::Reschedule(RescheduleCause::Preempted);
         let mut changes = Vec::new();
         let mut successors: BTreeMap<(ServiceId, u32), Vec<NewTask>> = BTreeMap::new();
         for task in victims.iter().filter_map(|id| self.draft.state().task(*id)) {
-            let desired = Desired::Shutdown;
-            changes.push(Change::SetDesired { task: task.id, desired, reason: reason.clone() });
-            self.budgets.forget(task.service);
+            let desired = DesiredState::Shutdown;
+            changes.push(PlanStep::SetDesired { task: task.id, desired, reason: reason.clone() });
+            self.budgets.invalidate(task.service);
             successors.entry((task.service, task.revision)).or_default().push(NewTask {
                 slot: task.slot,
-                desired: Desired::Ready,
+                desired: DesiredState::Ready,
                 reason: reason.clone(),
                 not_before_ms: task.extras.not_before_ms,
                 restarts: task.restarts,
@@ -193,159 +199,169 @@ impl<'a> Placer<'a> {
         }
         for ((service, revision), tasks) in successors {
             let base = self.ids.next_base(tasks.len() as u64);
-            changes.push(Change::CreateTasks { service, revision, base, tasks });
+            changes.push(PlanStep::CreateTasks { service, revision, base, tasks });
         }
-        changes.into_iter().for_each(|change| self.draft.decide(change));
-        self.draft.write();
+        changes.into_iter().for_each(|change| self.draft.push(change));
+        self.draft.apply_pending();
     }
 }
 
-/// A task that may be displaced.
-struct Lower<'s> {
+/// A task that may be preempted.
+struct PreemptibleTask<'s> {
     task: &'s Task,
     spec: &'s TaskSpec,
     priority: u8,
 }
 
-/// Tasks of a node that the group outranks, lowest priority first. Tasks that share their slot
-/// with another are in the middle of a rollout and are left to it.
-fn lower_tasks<'s>(
+/// Returns the tasks on a node that the group outranks, lowest priority first. Tasks that share their slot with another
+/// task are in the middle of a rollout and are skipped.
+fn preemptible_tasks<'s>(
     state: &'s State,
-    group: &Group<'_>,
-    candidate: &Candidate<'_>,
-) -> Vec<Lower<'s>> {
-    let alone = |task: &Task| {
+    group: &TaskGroup<'_>,
+    candidate: &CandidateNode<'_>,
+) -> Vec<PreemptibleTask<'s>> {
+    let is_alone_in_slot = |task: &Task| {
         state.tasks_of_slot(task.service, task.slot).filter(|other| other.fills_slot()).count() == 1
     };
-    let mut lower: Vec<Lower<'s>> = state
+    let mut preemptible: Vec<PreemptibleTask<'s>> = state
         .tasks_of_node(candidate.node.id)
         .filter(|task| task.holds_resources() && task.fills_slot() && task.service != group.service)
         .filter_map(|task| {
             let service = state.service(task.service).filter(|service| !service.removed)?;
             let spec = service.task_spec(task.revision)?;
             let priority = service.spec.priority;
-            outranks(group.priority, priority).then_some(Lower { task, spec, priority })
+            outranks(group.priority, priority).then_some(PreemptibleTask { task, spec, priority })
         })
-        .filter(|lower| alone(lower.task))
+        .filter(|preemptible| is_alone_in_slot(preemptible.task))
         .collect();
-    lower.sort_by_key(|lower| (lower.priority, lower.task.id));
-    lower
+    preemptible.sort_by_key(|preemptible| (preemptible.priority, preemptible.task.id));
+    preemptible
 }
 
-/// What would be if some of a node's lower tasks were gone.
-struct Trial<'t, 's> {
+/// Searches for a set of victims on one node.
+struct VictimSearch<'t, 's> {
     state: &'s State,
-    candidate: &'t Candidate<'t>,
-    seeker: Seeker<'t>,
-    lower: &'t [Lower<'s>],
+    candidate: &'t CandidateNode<'t>,
+    request: PlacementRequest<'t>,
+    preemptible: &'t [PreemptibleTask<'s>],
 }
 
-impl Trial<'_, '_> {
-    /// The places of the tasks that must go; none when it does not help, or not within budgets.
-    fn choose(&self, mut left: Option<BTreeMap<ServiceId, u32>>) -> Option<Vec<usize>> {
+impl VictimSearch<'_, '_> {
+    /// Returns the indexes of the victims, or `None` if no set makes the task fit. With `budgets_left`, only sets
+    /// within the disruption budgets are considered.
+    fn choose(&self, mut budgets_left: Option<BTreeMap<ServiceId, u32>>) -> Option<Vec<usize>> {
         let mut chosen: Vec<usize> = Vec::new();
         while !self.fits(&chosen) {
-            let allowed = |at: &usize| {
-                let task = self.lower[*at].task;
-                let within = left.as_ref().is_none_or(|left| {
+            let allowed = |i: &usize| {
+                let task = self.preemptible[*i].task;
+                let within_budget = budgets_left.as_ref().is_none_or(|budgets_left| {
                     !is_healthy(self.state, task)
-                        || left.get(&task.service).is_some_and(|left| *left > 0)
+                        || budgets_left
+                            .get(&task.service)
+                            .is_some_and(|budgets_left| *budgets_left > 0)
                 });
-                within && !chosen.contains(at) && self.gain(*at) > 0
+                within_budget && !chosen.contains(i) && self.gain(*i) > 0
             };
-            let open: Vec<usize> = (0..self.lower.len()).filter(allowed).collect();
-            let lowest = open.iter().map(|at| self.lower[*at].priority).min()?;
-            let tier = || open.iter().copied().filter(|at| self.lower[*at].priority == lowest);
-            let enough = |at: &usize| {
-                let mut with = chosen.clone();
-                with.push(*at);
-                self.fits(&with)
+            let remaining: Vec<usize> = (0..self.preemptible.len()).filter(allowed).collect();
+            let lowest = remaining.iter().map(|i| self.preemptible[*i].priority).min()?;
+            let tier =
+                || remaining.iter().copied().filter(|i| self.preemptible[*i].priority == lowest);
+            let enough = |i: &usize| {
+                let mut extended = chosen.clone();
+                extended.push(*i);
+                self.fits(&extended)
             };
             let next = tier()
                 .filter(enough)
-                .min_by_key(|at| self.size(*at))
-                .or_else(|| tier().max_by_key(|at| (self.gain(*at), Reverse(*at))))?;
+                .min_by_key(|i| self.size(*i))
+                .or_else(|| tier().max_by_key(|i| (self.gain(*i), Reverse(*i))))?;
             chosen.push(next);
-            let task = self.lower[next].task;
-            if let Some(left) = left.as_mut().and_then(|left| left.get_mut(&task.service))
+            let task = self.preemptible[next].task;
+            if let Some(budgets_left) =
+                budgets_left.as_mut().and_then(|budgets_left| budgets_left.get_mut(&task.service))
                 && is_healthy(self.state, task)
             {
-                *left = left.saturating_sub(1);
+                *budgets_left = budgets_left.saturating_sub(1);
             }
         }
-        // Spares tasks that are not needed after all, those of high priority and the large ones first.
-        chosen.sort_by_key(|at| Reverse((self.lower[*at].priority, self.size(*at), *at)));
-        let mut place = 0;
-        while place < chosen.len() {
-            let spared = chosen.remove(place);
+        // Spare the victims that turn out to be unnecessary, starting with high-priority and large tasks.
+        chosen.sort_by_key(|i| Reverse((self.preemptible[*i].priority, self.size(*i), *i)));
+        let mut position = 0;
+        while position < chosen.len() {
+            let spared = chosen.remove(position);
             if !self.fits(&chosen) {
-                chosen.insert(place, spared);
-                place += 1;
+                chosen.insert(position, spared);
+                position += 1;
             }
         }
         Some(chosen)
     }
 
     fn fits(&self, chosen: &[usize]) -> bool {
-        let mut used = self.candidate.expected();
-        for at in chosen {
-            let held = self.lower[*at].spec.reservations;
-            used.cpu_nanos = used.cpu_nanos.saturating_sub(held.cpu_nanos);
-            used.memory_bytes = used.memory_bytes.saturating_sub(held.memory_bytes);
+        let mut used = self.candidate.expected_usage();
+        for i in chosen {
+            let reserved = self.preemptible[*i].spec.reservations;
+            used.cpu_nanos = used.cpu_nanos.saturating_sub(reserved.cpu_nanos);
+            used.memory_bytes = used.memory_bytes.saturating_sub(reserved.memory_bytes);
         }
         let node = self.candidate.node;
         let gone = |task: &Task| {
-            fit::leaving(task) || chosen.iter().any(|at| self.lower[*at].task.id == task.id)
+            fit::is_stopping(task) || chosen.iter().any(|i| self.preemptible[*i].task.id == task.id)
         };
-        let supposed = Supposed { gone: &gone, come: &self.candidate.claims };
-        fit::room(self.candidate.capacity, used, self.seeker.spec.reservations).is_none()
-            && fit::extras(self.state, node, self.seeker, supposed).is_none()
+        let supposed = NodeProjection { is_gone: &gone, incoming: &self.candidate.claims };
+        fit::resource_obstacle(self.candidate.capacity, used, self.request.spec.reservations)
+            .is_none()
+            && fit::extra_obstacle(self.state, node, self.request, supposed).is_none()
     }
 
-    /// How much of what the task wants another one holds.
-    fn gain(&self, at: usize) -> u128 {
-        let (wanted, held) = (self.seeker.spec, self.lower[at].spec);
-        let part = |held: u64, wanted: u64| match wanted {
+    /// Returns how much of the requested resources a victim would free, as a sum of millionths.
+    fn gain(&self, i: usize) -> u128 {
+        let (requested, reserved) = (self.request.spec, self.preemptible[i].spec);
+        let fraction = |reserved: u64, requested: u64| match requested {
             0 => 0,
-            _ => u128::from(held.min(wanted)) * WHOLE / u128::from(wanted),
+            _ => u128::from(reserved.min(requested)) * PPM / u128::from(requested),
         };
-        let ports = wanted
+        let ports = requested
             .host_ports
             .iter()
-            .filter(|port| held.host_ports.iter().any(|held| held.port() == port.port()))
+            .filter(|port| {
+                reserved.host_ports.iter().any(|reserved| reserved.port() == port.port())
+            })
             .count();
-        let generic = wanted
-            .generic
-            .iter()
-            .map(|(kind, wanted)| part(held.generic.get(kind).copied().unwrap_or(0), *wanted));
-        part(held.reservations.cpu_nanos, wanted.reservations.cpu_nanos)
-            + part(held.reservations.memory_bytes, wanted.reservations.memory_bytes)
+        let generic = requested.generic.iter().map(|(kind, requested)| {
+            fraction(reserved.generic.get(kind).copied().unwrap_or(0), *requested)
+        });
+        fraction(reserved.reservations.cpu_nanos, requested.reservations.cpu_nanos)
+            + fraction(reserved.reservations.memory_bytes, requested.reservations.memory_bytes)
             + generic.sum::<u128>()
-            + ports as u128 * WHOLE
+            + ports as u128 * PPM
     }
 
-    /// Shares of the node that a task reserves, millionths.
-    fn size(&self, at: usize) -> u128 {
-        let (capacity, held) = (self.candidate.capacity, self.lower[at].spec.reservations);
+    /// Returns the share of the node that a victim reserves, in millionths.
+    fn size(&self, i: usize) -> u128 {
+        let (capacity, reserved) = (self.candidate.capacity, self.preemptible[i].spec.reservations);
         let share =
-            |held: u64, capacity: u64| u128::from(held) * WHOLE / u128::from(capacity.max(1));
-        share(held.cpu_nanos, capacity.cpu_nanos) + share(held.memory_bytes, capacity.memory_bytes)
+            |reserved: u64, capacity: u64| u128::from(reserved) * PPM / u128::from(capacity.max(1));
+        share(reserved.cpu_nanos, capacity.cpu_nanos)
+            + share(reserved.memory_bytes, capacity.memory_bytes)
     }
 
-    fn cost(&self, chosen: &[usize], mut left: BTreeMap<ServiceId, u32>) -> Cost {
-        let mut breaches = 0;
-        for task in
-            chosen.iter().map(|at| self.lower[*at].task).filter(|task| is_healthy(self.state, task))
+    fn cost(&self, chosen: &[usize], mut budgets_left: BTreeMap<ServiceId, u32>) -> PreemptionCost {
+        let mut budget_violations = 0;
+        for task in chosen
+            .iter()
+            .map(|i| self.preemptible[*i].task)
+            .filter(|task| is_healthy(self.state, task))
         {
-            match left.get_mut(&task.service) {
-                Some(left @ 1..) => *left -= 1,
-                _ => breaches += 1,
+            match budgets_left.get_mut(&task.service) {
+                Some(budgets_left @ 1..) => *budgets_left -= 1,
+                _ => budget_violations += 1,
             }
         }
-        let excess: u128 = chosen.iter().map(|at| self.size(*at)).sum();
-        Cost {
-            breaches,
-            priority: chosen.iter().map(|at| self.lower[*at].priority).max().unwrap_or(0),
+        let excess: u128 = chosen.iter().map(|i| self.size(*i)).sum();
+        PreemptionCost {
+            budget_violations,
+            priority: chosen.iter().map(|i| self.preemptible[*i].priority).max().unwrap_or(0),
             victims: chosen.len(),
             excess: u64::try_from(excess).unwrap_or(u64::MAX),
         }

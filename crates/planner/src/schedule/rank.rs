@@ -1,274 +1,277 @@
-//! Which of the nodes that can take a task is best.
+//! Ranks the nodes that can accept a task.
 //!
-//! First the spread levels, then soft wishes, then the strategy. Spread: fewest tasks of the
-//! service, then fewest tasks at all. Bin-pack: the fullest after the placement, by the larger of
-//! its CPU and memory shares, then most tasks. Last the lower id, which is the order of candidates.
+//! The criteria are, in order: spread levels, affinities, and the strategy. Spread prefers the fewest tasks of the
+//! service, then the fewest tasks overall. Bin-pack prefers the highest utilization after the placement (the larger of
+//! the CPU and memory shares), then the most tasks. Ties go to the lower node id, which is the order of the candidates.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
-use cluster_model::spec::{AffinityTarget, Placement, Resources, Strategy};
+use cluster_model::spec::{AffinityTarget, Placement, PlacementStrategy, Resources};
 use cluster_model::{NodeId, ServiceId, State, TaskId, TaskSpec, fit};
 
-use super::Group;
-use super::candidate::Candidate;
-use super::classes::Classes;
-use super::history::Failures;
-use super::spread::{NodeChoice, Share, Tree};
+use super::TaskGroup;
+use super::candidate::CandidateNode;
+use super::classes::NodeClassCache;
+use super::history::NodeFailureCounts;
+use super::spread::{BranchShare, NodeChoice, SpreadTree};
 
-/// One whole, as shares are counted.
-const WHOLE: u128 = 1_000_000;
+/// Shares are counted in parts per million.
+const PPM: u128 = 1_000_000;
 
-/// Smaller is better.
+/// The score of a node for one task. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Score {
-    /// The weights of met wishes, negated.
-    pub wishes: i32,
-    pub first: u32,
-    pub second: u32,
-    place: u32,
+pub(crate) struct NodeScore {
+    /// The negated sum of the weights of the affinities that the node satisfies.
+    pub affinity: i32,
+    pub primary: u32,
+    pub secondary: u32,
+    index: u32,
 }
 
-impl Score {
-    /// Of a node without wishes under the spread strategy, whose place is of no concern.
-    pub fn spread(of_service: u32, tasks: u32) -> Self {
-        Score { wishes: 0, first: of_service, second: tasks, place: 0 }
+impl NodeScore {
+    /// Returns the score under the spread strategy without affinities, for callers that do not need the node's index.
+    pub fn spread(service_tasks: u32, tasks: u32) -> Self {
+        NodeScore { affinity: 0, primary: service_tasks, secondary: tasks, index: 0 }
     }
 
-    pub fn place(self) -> usize {
-        self.place as usize
+    pub fn index(self) -> usize {
+        self.index as usize
     }
 
-    /// Nothing but the order of ids separates them.
-    pub fn ties(self, other: Score) -> bool {
-        (self.wishes, self.first, self.second) == (other.wishes, other.first, other.second)
+    /// Returns whether the scores differ only in the node's index.
+    pub fn ties_with(self, other: NodeScore) -> bool {
+        (self.affinity, self.primary, self.secondary)
+            == (other.affinity, other.primary, other.secondary)
     }
 }
 
 /// The nodes that can take a group's tasks, best first.
-pub(super) struct Ranking<'a> {
+pub(super) struct NodeRanking<'a> {
     spec: &'a TaskSpec,
-    strategy: Strategy,
-    of_service: Vec<u32>,
-    /// By candidate; empty when there are no wishes.
-    wishes: Vec<i32>,
-    /// What is added when a node gets its first task of the service.
-    own_wish: i32,
-    tree: Tree,
-    /// Taken out for the whole group.
+    strategy: PlacementStrategy,
+    service_tasks: Vec<u32>,
+    /// The affinity score of each candidate. Empty if the service has no affinities.
+    affinity_scores: Vec<i32>,
+    /// The weight of the service's affinity to itself, which applies once a node gets its first task of the service.
+    self_affinity: i32,
+    tree: SpreadTree,
+    /// Indexes of the nodes that were excluded for the whole group.
     dropped: Vec<usize>,
-    /// Nodes that go last.
+    /// Nodes that are a last resort because the revision keeps failing there.
     pub failing: Vec<NodeId>,
-    /// The service has tasks that ended, or are to end.
-    pub history: bool,
+    /// The service has tasks that have ended or are stopping.
+    pub has_history: bool,
 }
 
-impl<'a> Ranking<'a> {
-    pub fn of(
+impl<'a> NodeRanking<'a> {
+    pub fn new(
         state: &State,
-        group: &Group<'a>,
-        nodes: &[Candidate<'a>],
-        classes: &mut Classes<'a>,
+        group: &TaskGroup<'a>,
+        nodes: &[CandidateNode<'a>],
+        classes: &mut NodeClassCache<'a>,
         now_ms: u64,
     ) -> Self {
         let spec = group.spec;
-        let mut of_service = vec![0u32; nodes.len()];
-        let Past { failing, history } = siblings(state, group, now_ms, |node| {
-            if let Some(place) = place_of(nodes, node) {
-                of_service[place] += 1;
-            }
-        });
-        let (wishes, own_wish) = wishes(state, group.service, spec, nodes);
+        let mut service_tasks = vec![0u32; nodes.len()];
+        let ServiceHistory { failing, has_history: history } =
+            scan_siblings(state, group, now_ms, |node| {
+                if let Some(index) = node_index(nodes, node) {
+                    service_tasks[index] += 1;
+                }
+            });
+        let (affinity_scores, self_affinity) = score_affinities(state, group.service, spec, nodes);
         let mut ranking = Self {
             spec,
             strategy: strategy(state, spec),
-            of_service,
-            wishes,
-            own_wish,
-            tree: Tree::flat([].into()),
+            service_tasks,
+            affinity_scores,
+            self_affinity,
+            tree: SpreadTree::flat([].into()),
             dropped: Vec::new(),
             failing,
-            history,
+            has_history: history,
         };
         let Placement { constraints, spread_over: levels, .. } = &spec.placement;
-        let mut meets = classes.meet(constraints, nodes);
+        let mut meets = classes.match_constraints(constraints, nodes);
         if spec.min_worker_version() > ClusterVersion::V0_1
             || state.is_encrypted(spec)
             || state.uses_volume_objects(spec)
         {
             for (meets, candidate) in meets.iter_mut().zip(nodes) {
-                *meets = *meets && fit::beyond(state, candidate.node, spec).is_none();
+                *meets = *meets && fit::capability_obstacle(state, candidate.node, spec).is_none();
             }
         }
-        let good = nodes.iter().enumerate().zip(&meets).filter_map(|((place, node), meets)| {
-            let takes = *meets && node.unusable.is_none() && node.room(spec).is_none();
-            takes.then(|| ranking.score(place, node))
+        let feasible = nodes.iter().enumerate().zip(&meets).filter_map(|((index, node), meets)| {
+            let fits = *meets && node.unusable.is_none() && node.resource_obstacle(spec).is_none();
+            fits.then(|| ranking.score(index, node))
         });
         ranking.tree = if levels.is_empty() {
-            Tree::flat(good.map(Reverse).collect())
+            SpreadTree::flat(feasible.map(Reverse).collect())
         } else {
-            let forest = classes.forest(levels, nodes);
-            Tree::of(forest, nodes, good.collect(), &ranking.of_service, &meets)
+            let topology = classes.topology(levels, nodes);
+            SpreadTree::new(topology, nodes, feasible.collect(), &ranking.service_tasks, &meets)
         };
         ranking
     }
 
-    /// What speaks for a node beside its branches.
+    /// Returns a node's score, which does not include its spread branches.
     #[inline]
-    pub fn score(&self, place: usize, candidate: &Candidate<'_>) -> Score {
-        let (first, second) = match self.strategy {
-            Strategy::Spread => (self.of_service[place], candidate.tasks),
-            Strategy::BinPack => {
-                (u32::MAX - fullness(candidate, self.spec), u32::MAX - candidate.tasks)
+    pub fn score(&self, index: usize, candidate: &CandidateNode<'_>) -> NodeScore {
+        let (primary, secondary) = match self.strategy {
+            PlacementStrategy::Spread => (self.service_tasks[index], candidate.tasks),
+            PlacementStrategy::BinPack => {
+                (u32::MAX - utilization_with(candidate, self.spec), u32::MAX - candidate.tasks)
             }
         };
-        let wishes = self.wishes.get(place).copied().unwrap_or(0);
-        Score { wishes, first, second, place: u32::try_from(place).unwrap_or(u32::MAX) }
+        let affinity = self.affinity_scores.get(index).copied().unwrap_or(0);
+        NodeScore { affinity, primary, secondary, index: u32::try_from(index).unwrap_or(u32::MAX) }
     }
 
-    /// Takes out the best node that the task accepts.
-    pub fn find(&mut self, ask: &mut dyn FnMut(usize) -> NodeChoice) -> Option<Score> {
+    /// Removes and returns the best node that `decide` accepts.
+    pub fn pop_best(&mut self, decide: &mut dyn FnMut(usize) -> NodeChoice) -> Option<NodeScore> {
         let dropped = &mut self.dropped;
-        self.tree.find(&mut |place| {
-            let verdict = ask(place);
-            if matches!(verdict, NodeChoice::Drop) {
-                dropped.push(place);
+        self.tree.pop_best(&mut |index| {
+            let verdict = decide(index);
+            if matches!(verdict, NodeChoice::Exclude) {
+                dropped.push(index);
             }
             verdict
         })
     }
 
-    /// A node got a task of the group and was brought up to date.
-    pub fn placed(&mut self, place: usize, candidate: &Candidate<'_>) {
-        self.of_service[place] += 1;
-        if self.of_service[place] == 1
-            && let Some(wishes) = self.wishes.get_mut(place)
+    /// Updates the ranking after a task of the group was added to `candidate`.
+    pub fn record_placement(&mut self, index: usize, candidate: &CandidateNode<'_>) {
+        self.service_tasks[index] += 1;
+        if self.service_tasks[index] == 1
+            && let Some(affinity) = self.affinity_scores.get_mut(index)
         {
-            *wishes -= self.own_wish;
+            *affinity -= self.self_affinity;
         }
-        self.tree.count(place);
-        if candidate.room(self.spec).is_none() {
-            self.tree.push(self.score(place, candidate));
-        }
-    }
-
-    /// A dropped node may be right for one task all the same.
-    pub fn restore(&mut self, place: usize, candidate: &Candidate<'_>) {
-        if let Some(at) = self.dropped.iter().position(|dropped| *dropped == place) {
-            self.dropped.swap_remove(at);
-            self.tree.push(self.score(place, candidate));
+        self.tree.count_task(index);
+        if candidate.resource_obstacle(self.spec).is_none() {
+            self.tree.push(self.score(index, candidate));
         }
     }
 
-    pub fn strategy(&self) -> Strategy {
+    /// Puts an excluded node back, because it may fit one particular task.
+    pub fn restore(&mut self, index: usize, candidate: &CandidateNode<'_>) {
+        if let Some(position) = self.dropped.iter().position(|dropped| *dropped == index) {
+            self.dropped.swap_remove(position);
+            self.tree.push(self.score(index, candidate));
+        }
+    }
+
+    pub fn strategy(&self) -> PlacementStrategy {
         self.strategy
     }
 
-    /// What a node's branches have, the outermost first.
-    pub fn shares(&self, place: usize) -> Vec<Share> {
-        self.tree.shares(place)
+    /// Returns the shares of a node's branches, the outermost first.
+    pub fn shares(&self, index: usize) -> Vec<BranchShare> {
+        self.tree.shares(index)
     }
 
-    pub fn of_service(&self, place: usize) -> u32 {
-        self.of_service[place]
+    pub fn service_tasks(&self, index: usize) -> u32 {
+        self.service_tasks[index]
     }
 }
 
-pub(super) fn strategy(state: &State, spec: &TaskSpec) -> Strategy {
-    let cluster = || state.cluster().map_or(Strategy::default(), |cluster| cluster.strategy);
+pub(super) fn strategy(state: &State, spec: &TaskSpec) -> PlacementStrategy {
+    let cluster =
+        || state.cluster().map_or(PlacementStrategy::default(), |cluster| cluster.strategy);
     spec.placement.strategy.unwrap_or_else(cluster)
 }
 
-/// What follows from a service's ended tasks.
-pub(super) struct Past {
-    /// Nodes that go last.
+/// A summary of a service's ended tasks.
+pub(super) struct ServiceHistory {
+    /// Nodes that are a last resort because the revision keeps failing there.
     pub failing: Vec<NodeId>,
-    /// There are such tasks.
-    pub history: bool,
+    /// The service has tasks that have ended or are stopping.
+    pub has_history: bool,
 }
 
-/// Looks at the tasks of a group's service: `on` receives the node of each that fills its slot, but for those
-/// that make way for the group's.
-pub(super) fn siblings(
+/// Scans the tasks of a group's service. Calls `on_node` with the node of each active task, except the tasks that the
+/// group's tasks replace.
+pub(super) fn scan_siblings(
     state: &State,
-    group: &Group<'_>,
+    group: &TaskGroup<'_>,
     now_ms: u64,
-    mut on: impl FnMut(NodeId),
-) -> Past {
-    let mut failures = Failures::default();
-    let mut history = false;
-    let leaving: BTreeSet<TaskId> =
+    mut on_node: impl FnMut(NodeId),
+) -> ServiceHistory {
+    let mut failures = NodeFailureCounts::default();
+    let mut has_history = false;
+    let replaced: BTreeSet<TaskId> =
         group.tasks.iter().filter_map(|task| task.extras.beside).collect();
     for task in state.tasks_of_service(group.service) {
-        if Some(task.id) == group.except {
+        if Some(task.id) == group.excluded_task {
             continue;
         }
         if !task.fills_slot() {
-            history = true;
-            failures.note(task, group.revision, now_ms);
-        } else if let Some(node) = task.node.filter(|_| !leaving.contains(&task.id)) {
-            on(node);
+            has_history = true;
+            failures.record(task, group.revision, now_ms);
+        } else if let Some(node) = task.node.filter(|_| !replaced.contains(&task.id)) {
+            on_node(node);
         }
     }
-    Past { failing: failures.failing(), history }
+    ServiceHistory { failing: failures.into_failing_nodes(), has_history }
 }
 
-/// Where a node is among the candidates, which are in the order of ids.
-pub(super) fn place_of(nodes: &[Candidate<'_>], node: NodeId) -> Option<usize> {
+/// Returns the index of a node among the candidates, which are sorted by id.
+pub(super) fn node_index(nodes: &[CandidateNode<'_>], node: NodeId) -> Option<usize> {
     nodes.binary_search_by_key(&node, |candidate| candidate.node.id).ok()
 }
 
-/// The negated weights of the wishes that each node meets, and what the service wishes of itself.
-fn wishes(
+/// Returns the affinity score of each node, and the weight of the service's affinity to itself.
+fn score_affinities(
     state: &State,
     service: ServiceId,
     spec: &TaskSpec,
-    nodes: &[Candidate<'_>],
+    nodes: &[CandidateNode<'_>],
 ) -> (Vec<i32>, i32) {
     let affinities = &spec.placement.affinities;
     if affinities.is_empty() {
         return (Vec::new(), 0);
     }
-    let mut wishes = vec![0i32; nodes.len()];
-    let mut own = 0;
+    let mut scores = vec![0i32; nodes.len()];
+    let mut self_weight = 0;
     for affinity in affinities {
         let weight = i32::from(affinity.weight);
         match &affinity.target {
             AffinityTarget::Node(condition) => {
-                for (wish, candidate) in wishes.iter_mut().zip(nodes) {
-                    *wish -= if condition.holds(candidate.node) { weight } else { 0 };
+                for (score, candidate) in scores.iter_mut().zip(nodes) {
+                    *score -= if condition.matches_node(candidate.node) { weight } else { 0 };
                 }
             }
             AffinityTarget::Service(name) => {
                 let Some(other) = state.service_named(name) else { continue };
                 if other == service {
-                    own += weight;
+                    self_weight += weight;
                 }
                 let mut met = vec![false; nodes.len()];
                 for task in state.tasks_of_service(other).filter(|task| task.fills_slot()) {
-                    if let Some(place) = task.node.and_then(|node| place_of(nodes, node)) {
-                        met[place] = true;
+                    if let Some(index) = task.node.and_then(|node| node_index(nodes, node)) {
+                        met[index] = true;
                     }
                 }
-                for (wish, met) in wishes.iter_mut().zip(met) {
-                    *wish -= if met { weight } else { 0 };
+                for (score, met) in scores.iter_mut().zip(met) {
+                    *score -= if met { weight } else { 0 };
                 }
             }
         }
     }
-    (wishes, own)
+    (scores, self_weight)
 }
 
-/// The larger of a node's reserved shares of CPU and memory once it has the task, in millionths.
-pub(super) fn fullness(candidate: &Candidate<'_>, spec: &TaskSpec) -> u32 {
+/// Returns the larger of a node's reserved shares of CPU and memory once it has the task, in millionths.
+pub(super) fn utilization_with(candidate: &CandidateNode<'_>, spec: &TaskSpec) -> u32 {
     let Resources { cpu_nanos, memory_bytes } = candidate.capacity;
-    let share = |used: u64, wanted: u64, capacity: u64| {
-        let held = u128::from(used) + u128::from(wanted);
-        held * WHOLE / u128::from(capacity.max(1))
+    let share = |used: u64, requested: u64, capacity: u64| {
+        let reserved = u128::from(used) + u128::from(requested);
+        reserved * PPM / u128::from(capacity.max(1))
     };
-    let wanted = spec.reservations;
-    let cpu = share(candidate.used.cpu_nanos, wanted.cpu_nanos, cpu_nanos);
-    let memory = share(candidate.used.memory_bytes, wanted.memory_bytes, memory_bytes);
-    u32::try_from(cpu.max(memory).min(WHOLE)).unwrap_or(u32::MAX)
+    let requested = spec.reservations;
+    let cpu = share(candidate.used.cpu_nanos, requested.cpu_nanos, cpu_nanos);
+    let memory = share(candidate.used.memory_bytes, requested.memory_bytes, memory_bytes);
+    u32::try_from(cpu.max(memory).min(PPM)).unwrap_or(u32::MAX)
 }

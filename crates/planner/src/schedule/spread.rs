@@ -1,162 +1,173 @@
-//! Spread levels: a tree of branches, one level for each label, with the nodes' heaps as leaves.
+//! Topology spreading: a tree with one level for each spread label, whose leaves are heaps of nodes.
 //!
-//! The next task goes to the branch that is furthest below its share, which is in proportion to
-//! the CPU capacity of its usable nodes: of all branches with room the one with the smallest
-//! `(2 × has + 1) / weight` (Sainte-Laguë's divisors, which come out as rounded shares). Looked at
-//! one task at a time, so a share never shrinks because the service grew, an unbalanced service is
-//! levelled as far as its new tasks go, and a full branch is simply passed over. Nodes without the
-//! label are one more branch.
+//! The next task goes to the branch that is furthest below its share, which is proportional to the CPU capacity of the
+//! branch's usable nodes. Among the branches with capacity, that is the one with the smallest `(2 × tasks + 1) /
+//! weight` (the Sainte-Laguë method, which yields rounded shares). Tasks are placed one at a time, so a share never
+//! shrinks because the service grew, new tasks rebalance an uneven service as far as they can, and a full branch is
+//! skipped. Nodes without the label form one additional branch.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeSet, BinaryHeap};
 use std::rc::Rc;
 
-use cluster_model::fit::Obstacle;
+use cluster_model::fit::PlacementObstacle;
 
-use super::candidate::Candidate;
-use super::classes::Forest;
-use super::rank::Score;
+use super::candidate::CandidateNode;
+use super::classes::SpreadTopology;
+use super::rank::NodeScore;
 
-/// The root is branch 0.
-pub(super) struct Tree {
-    branches: Vec<Branch>,
-    /// None when the root is the only branch.
-    forest: Option<Rc<Forest>>,
+/// The tree of spread branches. The root is branch 0.
+pub(super) struct SpreadTree {
+    branches: Vec<SpreadBranch>,
+    /// `None` if the root is the only branch.
+    topology: Option<Rc<SpreadTopology>>,
 }
 
-struct Branch {
+struct SpreadBranch {
     parent: usize,
-    share: Share,
-    /// Nodes with room, best first.
-    heap: BinaryHeap<Reverse<Score>>,
-    /// Branches below that may have room, the one that is furthest below its share first.
-    below: BTreeSet<(Share, usize)>,
+    share: BranchShare,
+    /// The branch's nodes that have capacity, best first.
+    heap: BinaryHeap<Reverse<NodeScore>>,
+    /// The child branches that may have capacity, starting with the one that is furthest below its share.
+    children: BTreeSet<(BranchShare, usize)>,
 }
 
-/// How much of its share a branch has.
+/// A branch's number of tasks relative to its weight.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Share {
-    pub has: u32,
+pub(crate) struct BranchShare {
+    pub tasks: u32,
     pub weight: u64,
 }
 
-impl Share {
-    fn add(&mut self, more: Share) {
-        self.has += more.has;
+impl BranchShare {
+    fn add(&mut self, more: BranchShare) {
+        self.tasks += more.tasks;
         self.weight = self.weight.saturating_add(more.weight);
     }
 }
 
-impl Ord for Share {
+impl Ord for BranchShare {
     fn cmp(&self, other: &Self) -> Ordering {
-        let side =
-            |one: &Share, two: &Share| (2 * u128::from(one.has) + 1) * u128::from(two.weight);
-        side(self, other).cmp(&side(other, self))
+        let cross_product = |left: &BranchShare, right: &BranchShare| {
+            (2 * u128::from(left.tasks) + 1) * u128::from(right.weight)
+        };
+        cross_product(self, other).cmp(&cross_product(other, self))
     }
 }
 
-impl PartialOrd for Share {
+impl PartialOrd for BranchShare {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Share {
+impl PartialEq for BranchShare {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Share {}
+impl Eq for BranchShare {}
 
-/// What a task says to the best node.
+/// The decision about the best remaining node for one task.
 pub(super) enum NodeChoice {
-    Take,
-    /// Only if no other is as good.
-    Reluctantly,
-    /// Not this task.
-    Pass,
-    /// No task of the group.
-    Drop,
+    Accept,
+    /// Accept the node only if no other node has an equal score.
+    Fallback,
+    /// Skip the node for this task.
+    Skip,
+    /// Exclude the node for all tasks of the group.
+    Exclude,
 }
 
-impl Tree {
-    /// One leaf with all the nodes.
-    pub fn flat(heap: BinaryHeap<Reverse<Score>>) -> Self {
-        Self { branches: vec![Branch { heap, ..Branch::new(0) }], forest: None }
+impl SpreadTree {
+    /// Creates a tree with a single leaf that contains all nodes.
+    pub fn flat(heap: BinaryHeap<Reverse<NodeScore>>) -> Self {
+        Self { branches: vec![SpreadBranch { heap, ..SpreadBranch::new(0) }], topology: None }
     }
 
-    /// Nodes that do not meet the constraints, and those that are down or drained, count in no branch:
-    /// what they still run is going to be elsewhere.
-    pub fn of(
-        forest: Rc<Forest>,
-        nodes: &[Candidate<'_>],
-        scores: Vec<Score>,
-        of_service: &[u32],
+    /// Builds the tree. Nodes that do not meet the constraints, are down or are drained count in no branch, because
+    /// their tasks are going to move.
+    pub fn new(
+        topology: Rc<SpreadTopology>,
+        nodes: &[CandidateNode<'_>],
+        scores: Vec<NodeScore>,
+        service_tasks: &[u32],
         meets: &[bool],
     ) -> Self {
-        let mut branches: Vec<Branch> = forest.parents.iter().copied().map(Branch::new).collect();
+        let mut branches: Vec<SpreadBranch> =
+            topology.parents.iter().copied().map(SpreadBranch::new).collect();
         let by_capacity = nodes
             .iter()
             .zip(meets)
             .filter(|(candidate, meets)| candidate.unusable.is_none() && **meets)
             .all(|(candidate, _)| candidate.capacity.cpu_nanos > 0);
-        let known = nodes.iter().zip(of_service).zip(&forest.leaf_of).zip(meets);
-        for (((candidate, has), leaf), _) in known.filter(|(_, meets)| **meets) {
+        let entries = nodes.iter().zip(service_tasks).zip(&topology.leaf_of_node).zip(meets);
+        for (((candidate, tasks), leaf), _) in entries.filter(|(_, meets)| **meets) {
             let weight = match candidate.unusable {
                 None if by_capacity => candidate.capacity.cpu_nanos,
                 None => 1,
                 Some(_) => 0,
             };
-            let away = matches!(
+            let is_unavailable = matches!(
                 candidate.unusable,
-                Some(Obstacle::Down | Obstacle::Drained | Obstacle::Unknown)
+                Some(
+                    PlacementObstacle::Down
+                        | PlacementObstacle::Drained
+                        | PlacementObstacle::Unknown
+                )
             );
-            branches[*leaf].share.add(Share { has: if away { 0 } else { *has }, weight });
+            branches[*leaf]
+                .share
+                .add(BranchShare { tasks: if is_unavailable { 0 } else { *tasks }, weight });
         }
-        // What a branch has its parent has, too; parents come first.
-        for at in (1..branches.len()).rev() {
-            let Branch { parent, share, .. } = branches[at];
+        // Add each branch's share to its parent. Parents have lower indexes than their children.
+        for index in (1..branches.len()).rev() {
+            let SpreadBranch { parent, share, .. } = branches[index];
             branches[parent].share.add(share);
         }
-        let mut tree = Self { branches, forest: Some(forest) };
+        let mut tree = Self { branches, topology: Some(topology) };
         for score in scores {
             tree.push(score);
         }
         tree
     }
 
-    /// A node with room.
-    pub fn push(&mut self, score: Score) {
-        let mut at = self.leaf(score.place());
-        self.branches[at].heap.push(Reverse(score));
-        while at != 0 {
-            let Branch { parent, share, .. } = self.branches[at];
-            if !self.branches[parent].below.insert((share, at)) {
+    /// Adds a node that has capacity.
+    pub fn push(&mut self, score: NodeScore) {
+        let mut index = self.leaf(score.index());
+        self.branches[index].heap.push(Reverse(score));
+        while index != 0 {
+            let SpreadBranch { parent, share, .. } = self.branches[index];
+            if !self.branches[parent].children.insert((share, index)) {
                 return;
             }
-            at = parent;
+            index = parent;
         }
     }
 
-    fn leaf(&self, place: usize) -> usize {
-        self.forest.as_ref().map_or(0, |forest| forest.leaf_of[place])
+    fn leaf(&self, node_index: usize) -> usize {
+        self.topology.as_ref().map_or(0, |topology| topology.leaf_of_node[node_index])
     }
 
-    /// Takes out the best node that the task accepts.
-    pub fn find(&mut self, ask: &mut dyn FnMut(usize) -> NodeChoice) -> Option<Score> {
-        self.find_below(0, ask)
+    /// Removes and returns the best node that `decide` accepts.
+    pub fn pop_best(&mut self, decide: &mut dyn FnMut(usize) -> NodeChoice) -> Option<NodeScore> {
+        self.pop_best_below(0, decide)
     }
 
-    fn find_below(&mut self, at: usize, ask: &mut dyn FnMut(usize) -> NodeChoice) -> Option<Score> {
-        if self.branches[at].below.is_empty() {
-            return find_in(&mut self.branches[at].heap, ask);
+    fn pop_best_below(
+        &mut self,
+        index: usize,
+        decide: &mut dyn FnMut(usize) -> NodeChoice,
+    ) -> Option<NodeScore> {
+        if self.branches[index].children.is_empty() {
+            return pop_best_from_heap(&mut self.branches[index].heap, decide);
         }
-        let mut below = std::mem::take(&mut self.branches[at].below);
+        let mut children = std::mem::take(&mut self.branches[index].children);
         let mut found = None;
         let mut empty = Vec::new();
-        for entry in &below {
-            found = self.find_below(entry.1, ask);
+        for entry in &children {
+            found = self.pop_best_below(entry.1, decide);
             if found.is_some() {
                 break;
             }
@@ -165,85 +176,85 @@ impl Tree {
             }
         }
         for entry in empty {
-            below.remove(&entry);
+            children.remove(&entry);
         }
-        self.branches[at].below = below;
+        self.branches[index].children = children;
         found
     }
 
-    /// A node got a task: its branches have one more.
-    pub fn count(&mut self, place: usize) {
-        let mut at = self.leaf(place);
-        while at != 0 {
-            let Branch { parent, share, .. } = self.branches[at];
-            self.branches[parent].below.remove(&(share, at));
-            let branch = &mut self.branches[at];
-            branch.share.has += 1;
-            let entry = (branch.share, at);
+    /// Counts a new task in all branches that contain the node.
+    pub fn count_task(&mut self, node_index: usize) {
+        let mut index = self.leaf(node_index);
+        while index != 0 {
+            let SpreadBranch { parent, share, .. } = self.branches[index];
+            self.branches[parent].children.remove(&(share, index));
+            let branch = &mut self.branches[index];
+            branch.share.tasks += 1;
+            let entry = (branch.share, index);
             if !branch.is_empty() {
-                self.branches[parent].below.insert(entry);
+                self.branches[parent].children.insert(entry);
             }
-            at = parent;
+            index = parent;
         }
     }
 
-    /// What a node's branches have, outermost first.
-    pub fn shares(&self, place: usize) -> Vec<Share> {
-        let mut at = self.leaf(place);
+    /// Returns the shares of a node's branches, the outermost first.
+    pub fn shares(&self, node_index: usize) -> Vec<BranchShare> {
+        let mut index = self.leaf(node_index);
         let mut shares = Vec::new();
-        while at != 0 {
-            shares.push(self.branches[at].share);
-            at = self.branches[at].parent;
+        while index != 0 {
+            shares.push(self.branches[index].share);
+            index = self.branches[index].parent;
         }
         shares.reverse();
         shares
     }
 }
 
-impl Branch {
+impl SpreadBranch {
     fn new(parent: usize) -> Self {
-        let (share, below) = (Share::default(), BTreeSet::new());
-        Self { parent, share, heap: BinaryHeap::new(), below }
+        let (share, children) = (BranchShare::default(), BTreeSet::new());
+        Self { parent, share, heap: BinaryHeap::new(), children }
     }
 
     fn is_empty(&self) -> bool {
-        self.heap.is_empty() && self.below.is_empty()
+        self.heap.is_empty() && self.children.is_empty()
     }
 }
 
-fn find_in(
-    heap: &mut BinaryHeap<Reverse<Score>>,
-    ask: &mut dyn FnMut(usize) -> NodeChoice,
-) -> Option<Score> {
-    let mut passed = Vec::new();
-    let best_first = std::iter::from_fn(|| heap.pop().map(|Reverse(score)| (score, score.place())));
-    let found = choose(best_first, &mut passed, ask);
-    heap.extend(passed.into_iter().map(|(score, _)| Reverse(score)));
+fn pop_best_from_heap(
+    heap: &mut BinaryHeap<Reverse<NodeScore>>,
+    decide: &mut dyn FnMut(usize) -> NodeChoice,
+) -> Option<NodeScore> {
+    let mut skipped = Vec::new();
+    let best_first = std::iter::from_fn(|| heap.pop().map(|Reverse(score)| (score, score.index())));
+    let found = choose_first_accepted(best_first, &mut skipped, decide);
+    heap.extend(skipped.into_iter().map(|(score, _)| Reverse(score)));
     found.map(|(score, _)| score)
 }
 
-/// The first that is taken; one that is taken reluctantly only if none that is as good is taken. What
-/// was looked at and is still good for others is left in `passed`.
-pub(super) fn choose<T: Copy>(
-    best_first: impl Iterator<Item = (Score, T)>,
-    passed: &mut Vec<(Score, T)>,
-    mut ask: impl FnMut(T) -> NodeChoice,
-) -> Option<(Score, T)> {
-    let mut reluctant: Option<(Score, T)> = None;
-    for (score, what) in best_first {
-        if reluctant.is_some_and(|(first, _)| !score.ties(first)) {
-            passed.push((score, what));
+/// Returns the first accepted item. A fallback is returned only if no item with an equal score is accepted. Items that
+/// were visited and remain usable for other tasks are added to `skipped`.
+pub(super) fn choose_first_accepted<T: Copy>(
+    best_first: impl Iterator<Item = (NodeScore, T)>,
+    skipped: &mut Vec<(NodeScore, T)>,
+    mut decide: impl FnMut(T) -> NodeChoice,
+) -> Option<(NodeScore, T)> {
+    let mut fallback: Option<(NodeScore, T)> = None;
+    for (score, item) in best_first {
+        if fallback.is_some_and(|(first, _)| !score.ties_with(first)) {
+            skipped.push((score, item));
             break;
         }
-        match ask(what) {
-            NodeChoice::Take => {
-                passed.extend(reluctant);
-                return Some((score, what));
+        match decide(item) {
+            NodeChoice::Accept => {
+                skipped.extend(fallback);
+                return Some((score, item));
             }
-            NodeChoice::Reluctantly if reluctant.is_none() => reluctant = Some((score, what)),
-            NodeChoice::Reluctantly | NodeChoice::Pass => passed.push((score, what)),
-            NodeChoice::Drop => {}
+            NodeChoice::Fallback if fallback.is_none() => fallback = Some((score, item)),
+            NodeChoice::Fallback | NodeChoice::Skip => skipped.push((score, item)),
+            NodeChoice::Exclude => {}
         }
     }
-    reluctant
+    fallback
 }

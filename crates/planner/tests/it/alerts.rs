@@ -1,86 +1,89 @@
-//! Alerts: a leader that looks every second at the small world, and targets that take all that is sent.
+//! Test harness for alerts: a leader that evaluates the simulated cluster every second, and targets that accept every
+//! message.
 
-mod quiet;
+mod lifecycle;
+mod no_false_alerts;
 mod targets;
-mod troubles;
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 use cluster_model::alerts::{
-    AlertChange, Destination, Format, Kind, Message, Phase, TargetSpec, Warning,
+    AlertChange, AlertDestination, AlertKind, AlertMessage, AlertPhase, AlertTargetSpec,
+    ClusterWarning, WebhookFormat,
 };
 use cluster_model::cluster::Secret;
 use cluster_model::monitoring::MonitoringChange;
 use cluster_model::spec::ServiceSpec;
-use cluster_model::{Command, NodeId, Observed, ServiceId};
-use cluster_planner::Now;
-use cluster_planner::alerts::Lookout;
+use cluster_model::{Command, NodeId, ObservedState, ServiceId};
+use cluster_planner::PlanTime;
+use cluster_planner::alerts::AlertEvaluator;
 
-use crate::world::{MIB, World, spec};
+use crate::world::{MIB, TestWorld, spec};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const OPS: &str = "ops";
 
-/// Spans are seconds.
-struct Watched {
-    world: World,
-    lookout: Lookout,
+/// A simulated cluster with alert evaluation. Durations are in seconds.
+struct AlertWorld {
+    world: TestWorld,
+    evaluator: AlertEvaluator,
     uptime_ms: u64,
-    ids: u64,
-    warnings: Vec<Warning>,
-    /// By target: what it got since the test looked last.
-    got: BTreeMap<String, Vec<Message>>,
-    records: usize,
-    /// A target that takes nothing.
-    deaf: &'static str,
-    /// Workers are busy, as with a pull, and report nothing.
-    stalled: bool,
+    last_id: u64,
+    warnings: Vec<ClusterWarning>,
+    /// Messages that each target has received since the test last took them.
+    received: BTreeMap<String, Vec<AlertMessage>>,
+    record_count: usize,
+    /// Name of a target to which no message is delivered.
+    failing_target: &'static str,
+    /// Whether workers send no reports, as during a slow image pull.
+    workers_stalled: bool,
 }
 
-impl Deref for Watched {
-    type Target = World;
+impl Deref for AlertWorld {
+    type Target = TestWorld;
 
-    fn deref(&self) -> &World {
+    fn deref(&self) -> &TestWorld {
         &self.world
     }
 }
 
-impl DerefMut for Watched {
-    fn deref_mut(&mut self) -> &mut World {
+impl DerefMut for AlertWorld {
+    fn deref_mut(&mut self) -> &mut TestWorld {
         &mut self.world
     }
 }
 
-impl Watched {
-    /// With the target [`OPS`], which wants all.
+impl AlertWorld {
+    /// Creates a cluster with the target [`OPS`], which subscribes to all alerts.
     fn new(nodes: u64) -> Self {
-        let mut watched = Self {
-            world: World::with_nodes(nodes),
-            lookout: Lookout::default(),
+        let mut world = Self {
+            world: TestWorld::with_nodes(nodes),
+            evaluator: AlertEvaluator::default(),
             uptime_ms: 0,
-            ids: 0,
+            last_id: 0,
             warnings: Vec::new(),
-            got: BTreeMap::new(),
-            records: 0,
-            deaf: "",
-            stalled: false,
+            received: BTreeMap::new(),
+            record_count: 0,
+            failing_target: "",
+            workers_stalled: false,
         };
-        watched.target(OPS, &[], false);
-        watched
+        world.add_target(OPS, &[], false);
+        world
     }
 
     fn change(&mut self, change: AlertChange) {
         let (change, at_ms) = (MonitoringChange::Alerts(change), self.now_ms);
-        self.apply(Command::ChangeMonitoring { change, at_ms }).expect("taken");
+        self.apply(Command::ChangeMonitoring { change, at_ms }).expect("accepted");
     }
 
-    fn target(&mut self, name: &str, only: &[&str], only_when_down: bool) {
+    fn add_target(&mut self, name: &str, only: &[&str], only_when_down: bool) {
         let url = Secret::new("https://chat.test".into());
-        let destination = Destination::Webhook { url, format: Format::Json, ca_pem: String::new() };
+        let destination =
+            AlertDestination::Webhook { url, format: WebhookFormat::Json, ca_pem: String::new() };
         let only = only.iter().map(|filter| filter.parse().expect("a filter")).collect();
-        let spec = Box::new(TargetSpec {
+        let spec = Box::new(AlertTargetSpec {
             destination,
             only,
             only_when_down,
@@ -90,90 +93,97 @@ impl Watched {
         self.change(AlertChange::Create { name: name.into(), spec });
     }
 
-    fn start(&mut self, spec: ServiceSpec) -> ServiceId {
-        self.ids += 1;
-        self.world.create(self.ids, spec)
+    fn create_service(&mut self, spec: ServiceSpec) -> ServiceId {
+        self.last_id += 1;
+        self.world.create(self.last_id, spec)
     }
 
-    fn run(&mut self, name: &str, replicas: u32, image: &str) -> ServiceId {
+    fn deploy(&mut self, name: &str, replicas: u32, image: &str) -> ServiceId {
         let mut spec = spec(name, replicas);
         spec.task.container.image = image.into();
-        self.start(spec)
+        self.create_service(spec)
     }
 
-    fn crash(&mut self, service: ServiceId, slot: u32) {
-        let task = self.holder(service, slot).id;
-        self.ends(task, Observed::Failed);
+    fn crash_slot(&mut self, service: ServiceId, slot: u32) {
+        let task = self.slot_task(service, slot).id;
+        self.exit_task(task, ObservedState::Failed);
     }
 
-    fn bring_back(&mut self, node: u64) {
+    fn join_node(&mut self, node: u64) {
         self.join(NodeId(node), 1024 * MIB);
     }
 
-    fn new_leader(&mut self) {
-        (self.lookout, self.uptime_ms) = (Lookout::default(), 0);
+    fn elect_new_leader(&mut self) {
+        (self.evaluator, self.uptime_ms) = (AlertEvaluator::default(), 0);
     }
 
-    fn now(&self) -> Now {
-        Now { set: self.set, ..self.now_ms.into() }
+    fn now(&self) -> PlanTime {
+        PlanTime { adjustment: self.last_clock_jump, ..self.now_ms.into() }
     }
 
-    fn pass(&mut self, seconds: u64) {
-        self.pass_in_steps(seconds, 1);
+    fn run_seconds(&mut self, seconds: u64) {
+        self.run_in_steps(seconds, 1);
     }
 
-    /// Workers take two steps between looks, so that tasks are seen on their way.
-    fn pass_in_steps(&mut self, seconds: u64, step: u64) {
-        for _ in 0..seconds / step {
-            self.advance(step * 1000);
-            self.uptime_ms += step * 1000;
+    /// Workers take two steps between evaluations, so that the evaluator sees tasks in intermediate states.
+    fn run_in_steps(&mut self, seconds: u64, step_seconds: u64) {
+        for _ in 0..seconds / step_seconds {
+            self.advance(step_seconds * 1000);
+            self.uptime_ms += step_seconds * 1000;
             for _ in 0..2 {
-                self.plan();
-                if !self.stalled {
-                    self.agents();
+                self.run_planner();
+                if !self.workers_stalled {
+                    self.step_agents();
                 }
             }
-            self.plan();
-            self.look();
+            self.run_planner();
+            self.evaluate_and_deliver();
         }
     }
 
-    fn look(&mut self) {
+    fn evaluate_and_deliver(&mut self) {
         let now = self.now();
-        let mut mint = || {
-            self.ids += 1;
-            self.ids
+        let mut next_id = || {
+            self.last_id += 1;
+            self.last_id
         };
-        let record =
-            self.lookout.plan(&self.world.state, &self.warnings, now, self.uptime_ms, &mut mint);
+        let record = self.evaluator.plan(
+            &self.world.state,
+            &self.warnings,
+            now,
+            self.uptime_ms,
+            &mut next_id,
+        );
         if let Some(record) = record {
-            self.records += 1;
+            self.record_count += 1;
             self.change(AlertChange::Record(Box::new(record)));
         }
         for outgoing in self.state.monitoring().alerts.outbox.clone() {
-            let deaf = self.deaf;
-            for target in outgoing.targets.into_iter().filter(|target| target != deaf) {
-                self.got.entry(target.clone()).or_default().push((*outgoing.message).clone());
+            let failing_target = self.failing_target;
+            for target in outgoing.targets.into_iter().filter(|target| target != failing_target) {
+                self.received.entry(target.clone()).or_default().push((*outgoing.message).clone());
                 self.change(AlertChange::Delivered { target, message: Some(outgoing.message.id) });
             }
         }
     }
 
-    fn messages(&mut self, target: &str) -> Vec<Message> {
-        self.got.remove(target).unwrap_or_default()
+    fn take_messages(&mut self, target: &str) -> Vec<AlertMessage> {
+        self.received.remove(target).unwrap_or_default()
     }
 
     #[track_caller]
-    fn only(&mut self, target: &str, phase: Phase, kind: Kind) -> Message {
-        let mut messages = self.messages(target);
-        let all: Vec<_> =
-            messages.iter().map(|it| (it.phase, it.trouble.map(|(_, kind)| kind))).collect();
-        assert_eq!(all, [(phase, Some(kind))], "{messages:#?}");
+    fn expect_one(&mut self, target: &str, phase: AlertPhase, kind: AlertKind) -> AlertMessage {
+        let mut messages = self.take_messages(target);
+        let actual: Vec<_> = messages
+            .iter()
+            .map(|message| (message.phase, message.trouble.map(|(_, kind)| kind)))
+            .collect();
+        assert_eq!(actual, [(phase, Some(kind))], "{messages:#?}");
         messages.remove(0)
     }
 
     #[track_caller]
-    fn is_quiet(&self) {
-        assert_eq!(self.got, BTreeMap::new());
+    fn assert_no_messages(&self) {
+        assert_eq!(self.received, BTreeMap::new());
     }
 }

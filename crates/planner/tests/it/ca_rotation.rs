@@ -1,20 +1,22 @@
-//! A change of the CA, driven by the planner over changes of leaders: any order of confirmations,
-//! lost and repeated ones, comes to the same end, and then nothing is planned.
+//! Tests of CA rotation across leader changes. Confirmations in any order, including lost and repeated ones, lead to
+//! the same final state, after which nothing more is planned.
 
 use std::collections::BTreeMap;
 
 use cluster_model::cluster::Secret;
 use cluster_model::node::NodeDescription;
 use cluster_model::security::NewCa;
-use cluster_model::{CaPhase, Cluster, Command, Manager, NodeId, Secure, State, apply};
+use cluster_model::{
+    CaPhase, Cluster, Command, ManagerMember, NodeId, SecurityCommand, State, apply,
+};
 use proptest::prelude::*;
 
 const MANAGER: NodeId = NodeId(1);
 
-fn world(workers: u64) -> State {
+fn state_with_rotation(workers: u64) -> State {
     let mut state = State::default();
     let secret = || Secret::new("s".into());
-    let manager = Manager { name: "m".into(), address: "a:1".into(), joined_at_ms: 0 };
+    let manager = ManagerMember { name: "m".into(), address: "a:1".into(), joined_at_ms: 0 };
     let mut commands = vec![Command::Bootstrap(Box::new(Cluster {
         ca_certificate: "old".into(),
         ca_key: secret(),
@@ -28,7 +30,7 @@ fn world(workers: u64) -> State {
         let description = Box::new(NodeDescription::default());
         commands.push(Command::NodeReady { id, description, at_ms: 1 });
     }
-    commands.push(Command::Secure(Secure::RotateCa(Box::new(NewCa {
+    commands.push(Command::Secure(SecurityCommand::RotateCa(Box::new(NewCa {
         replaces: "old".into(),
         certificate: "new".into(),
         key: secret(),
@@ -45,31 +47,31 @@ fn world(workers: u64) -> State {
 
 proptest! {
     #[test]
-    fn every_order_of_confirmations_ends_with_one_ca(
+    fn rotation_completes_for_any_confirmation_order(
         workers in 0u64..5,
         order in proptest::collection::vec((any::<prop::sample::Index>(), any::<bool>()), 0..40),
     ) {
-        let mut state = world(workers);
+        let mut state = state_with_rotation(workers);
         let mut index = 1000;
-        let mut step = |state: &mut State, secure: Secure| {
+        let mut step = |state: &mut State, command: SecurityCommand| {
             index += 1;
-            apply(state, index, &Command::Secure(secure)).reply
+            apply(state, index, &Command::Secure(command)).reply
         };
         let nodes: Vec<NodeId> =
             std::iter::once(MANAGER).chain((100..100 + workers).map(NodeId)).collect();
-        let fair = nodes.iter().copied().cycle().take(nodes.len() * 3).map(|node| (node, true));
-        let drawn = order.iter().map(|(node, plan)| (*node.get(&nodes), *plan));
-        for (node, plan) in drawn.chain(fair) {
+        let round_robin = nodes.iter().copied().cycle().take(nodes.len() * 3).map(|node| (node, true));
+        let random = order.iter().map(|(node, plan)| (*node.get(&nodes), *plan));
+        for (node, plan) in random.chain(round_robin) {
             if let Some(rotation) = state.rotation() {
                 let (started_at_ms, phase) = (rotation.started_at_ms, rotation.phase);
-                step(&mut state, Secure::ConfirmCa { node, started_at_ms, phase }).unwrap();
+                step(&mut state, SecurityCommand::ConfirmCa { node, started_at_ms, phase }).unwrap();
             }
             if plan && let Some(advance) = cluster_planner::ca_rotation::plan(&state, 99) {
-                let both = state.trusted_cas();
+                let trusted_cas = state.trusted_cas();
                 step(&mut state, advance.clone()).unwrap();
-                // A second leader that planned from the same state comes too late.
+                // The same step from a second leader that planned from the same state is rejected as stale.
                 prop_assert!(step(&mut state, advance).is_err());
-                prop_assert!(both.starts_with("new"));
+                prop_assert!(trusted_cas.starts_with("new"));
             }
         }
         prop_assert!(state.rotation().is_none());
@@ -79,12 +81,12 @@ proptest! {
 }
 
 #[test]
-fn nothing_moves_while_a_node_is_missing() {
-    let mut state = world(2);
+fn rotation_waits_for_every_node_to_confirm() {
+    let mut state = state_with_rotation(2);
     assert_eq!(cluster_planner::ca_rotation::plan(&state, 99), None);
     for (index, node) in [(2000, MANAGER), (2001, NodeId(100))] {
         let phase = CaPhase::Reissue;
-        let confirm = Secure::ConfirmCa { node, started_at_ms: 50, phase };
+        let confirm = SecurityCommand::ConfirmCa { node, started_at_ms: 50, phase };
         apply(&mut state, index, &Command::Secure(confirm)).reply.unwrap();
         assert_eq!(cluster_planner::ca_rotation::plan(&state, 99), None);
     }

@@ -1,11 +1,13 @@
-//! Canaries.
+//! Tests of canary rollouts: promotion, withdrawal, failures and drains.
 
-use cluster_model::{Availability, NodeId, Reason, RolloutState, ServiceId, Steer, Task};
+use cluster_model::{
+    NodeAvailability, NodeId, RolloutAction, RolloutState, ServiceId, Task, TaskReason,
+};
 
-use crate::world::{CRASH, MIB, UNREADY, World, spec};
+use crate::world::{CRASH_IMAGE, MIB, TestWorld, UNREADY_IMAGE, spec};
 
-fn world(canary: u32) -> (World, ServiceId) {
-    let mut world = World::with_nodes(3);
+fn canary_world(canary: u32) -> (TestWorld, ServiceId) {
+    let mut world = TestWorld::with_nodes(3);
     let mut spec = spec("web", 3);
     spec.update.canary = canary;
     let web = world.create(1, spec);
@@ -14,152 +16,157 @@ fn world(canary: u32) -> (World, ServiceId) {
     (world, web)
 }
 
-fn counts(world: &World, web: ServiceId) -> (usize, usize) {
-    (world.serving(web, 1), world.serving(web, 2))
+/// Returns the numbers of serving tasks of revisions 1 and 2.
+fn serving_counts(world: &TestWorld, web: ServiceId) -> (usize, usize) {
+    (world.serving_count(web, 1), world.serving_count(web, 2))
 }
 
 #[test]
-fn canaries_run_beside_the_old_tasks_until_they_are_promoted() {
-    let (mut world, web) = world(1);
-    let old: Vec<Task> = world.running(web).into_iter().cloned().collect();
+fn canaries_run_beside_old_tasks_until_promoted() {
+    let (mut world, web) = canary_world(1);
+    let old: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
     world.set_image(web, "web:2");
-    world.settle_through_waits();
-    assert_eq!(counts(&world, web), (3, 1));
+    world.settle_with_timers();
+    assert_eq!(serving_counts(&world, web), (3, 1));
     let rollout = world.rollout(web);
     assert_eq!((rollout.state, rollout.promoted), (RolloutState::AwaitingPromotion, false));
     assert_eq!(&*rollout.message, "1 canary healthy");
     for task in &old {
         assert_eq!(world.state.task(task.id), Some(task), "no old task is touched");
     }
-    // For as long as it takes.
+    // The rollout waits for promotion indefinitely.
     world.advance(10_000_000);
-    assert!(world.plan().is_empty());
-    world.steer(web, Steer::Promote).expect("promoted");
-    world.settle_through_waits();
-    assert_eq!(counts(&world, web), (0, 3));
+    assert!(world.run_planner().is_empty());
+    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.settle_with_timers();
+    assert_eq!(serving_counts(&world, web), (0, 3));
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
-    assert_eq!(world.holders(web).len(), 3);
-    assert!(world.steer(web, Steer::Promote).is_err(), "there is nothing left to promote");
+    assert_eq!(world.slot_tasks(web).len(), 3);
+    assert!(
+        world.rollout_action(web, RolloutAction::Promote).is_err(),
+        "there is nothing left to promote"
+    );
 }
 
 #[test]
-fn new_slots_get_the_old_revision_while_the_new_one_is_tried() {
-    let (mut world, web) = world(1);
+fn new_slots_get_old_revision_before_promotion() {
+    let (mut world, web) = canary_world(1);
     world.set_image(web, "web:2");
-    world.settle_through_waits();
+    world.settle_with_timers();
     world.scale(web, 5);
     world.settle();
-    assert_eq!(counts(&world, web), (5, 1));
-    world.steer(web, Steer::Promote).expect("promoted");
-    world.settle_through_waits();
-    assert_eq!(counts(&world, web), (0, 5));
+    assert_eq!(serving_counts(&world, web), (5, 1));
+    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.settle_with_timers();
+    assert_eq!(serving_counts(&world, web), (0, 5));
 }
 
 #[test]
-fn only_healthy_canaries_promote_themselves() {
-    let (mut world, web) = world(2);
+fn auto_promotion_requires_healthy_canaries() {
+    let (mut world, web) = canary_world(2);
     world.update(web, |spec| {
-        spec.task.container.image = UNREADY.into();
+        spec.task.container.image = UNREADY_IMAGE.into();
         spec.update.auto_promote = true;
         spec.update.progress_deadline_ms = None;
     });
-    world.live(60_000);
-    assert_eq!(counts(&world, web), (3, 0));
-    assert_eq!(world.holders(web).len(), 5);
+    world.run_for(60_000);
+    assert_eq!(serving_counts(&world, web), (3, 0));
+    assert_eq!(world.slot_tasks(web).len(), 5);
     assert!(!world.rollout(web).promoted);
-    world.healed = true;
-    world.settle_through_waits();
+    world.images_fixed = true;
+    world.settle_with_timers();
     assert!(world.rollout(web).promoted);
-    assert_eq!(counts(&world, web), (0, 3));
+    assert_eq!(serving_counts(&world, web), (0, 3));
 }
 
 #[test]
-fn a_newer_update_withdraws_the_canaries_and_makes_new_ones() {
-    let (mut world, web) = world(2);
+fn newer_update_replaces_the_canaries() {
+    let (mut world, web) = canary_world(2);
     world.set_image(web, "web:2");
-    world.settle_through_waits();
+    world.settle_with_timers();
     world.set_image(web, "web:3");
-    assert_eq!(world.rollout(web).from, 1, "that is still where it came from");
-    world.settle_through_waits();
-    assert_eq!(counts(&world, web), (3, 0));
-    assert_eq!(world.serving(web, 3), 2);
-    let withdrawn = world.tasks(web).into_iter().filter(|task| task.reason == Reason::Withdrawn);
+    assert_eq!(world.rollout(web).from, 1, "the rollout still starts from revision 1");
+    world.settle_with_timers();
+    assert_eq!(serving_counts(&world, web), (3, 0));
+    assert_eq!(world.serving_count(web, 3), 2);
+    let withdrawn =
+        world.tasks(web).into_iter().filter(|task| task.reason == TaskReason::Withdrawn);
     assert!(withdrawn.map(|task| task.revision).eq([2, 2]));
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
 }
 
 #[test]
-fn a_rollback_withdraws_the_canaries_and_touches_nothing_else() {
-    let (mut world, web) = world(2);
-    let old: Vec<Task> = world.running(web).into_iter().cloned().collect();
+fn rollback_withdraws_only_the_canaries() {
+    let (mut world, web) = canary_world(2);
+    let old: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
     world.set_image(web, "web:2");
-    world.settle_through_waits();
+    world.settle_with_timers();
     world.roll_back(web).expect("rolled back");
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
-    world.settle_through_waits();
-    assert_eq!(world.holders(web).into_iter().cloned().collect::<Vec<_>>(), old);
+    world.settle_with_timers();
+    assert_eq!(world.slot_tasks(web).into_iter().cloned().collect::<Vec<_>>(), old);
 }
 
 #[test]
-fn a_failed_canary_counts_and_is_tried_again() {
-    let (mut world, web) = world(1);
+fn failed_canary_is_counted_and_retried() {
+    let (mut world, web) = canary_world(1);
     world.update(web, |spec| {
-        spec.task.container.image = CRASH.into();
+        spec.task.container.image = CRASH_IMAGE.into();
         spec.update.max_failure_ratio_ppm = 500_000;
     });
-    world.live(4_000);
+    world.run_for(4_000);
     let rollout = world.rollout(web);
     assert_eq!((rollout.state, rollout.failures), (RolloutState::Running, 1));
-    assert_eq!(world.serving(web, 1), 3);
-    world.healed = true;
-    world.settle_through_waits();
-    assert_eq!(counts(&world, web), (3, 1));
+    assert_eq!(world.serving_count(web, 1), 3);
+    world.images_fixed = true;
+    world.settle_with_timers();
+    assert_eq!(serving_counts(&world, web), (3, 1));
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
 }
 
 #[test]
-fn a_canary_above_the_ratio_pauses_or_rolls_back() {
-    for (rollback, kept) in [(false, 2), (true, 1)] {
-        let (mut world, web) = world(1);
+fn canary_failures_above_ratio_pause_or_roll_back() {
+    for (rollback, expected_revision) in [(false, 2), (true, 1)] {
+        let (mut world, web) = canary_world(1);
         world.update(web, |spec| {
-            spec.task.container.image = CRASH.into();
+            spec.task.container.image = CRASH_IMAGE.into();
             if rollback {
                 spec.update.failure_action = cluster_model::spec::FailureAction::Rollback;
             }
         });
-        world.live(10_000);
-        assert_eq!(world.serving(web, 1), 3);
-        assert_eq!(world.holders(web).len(), 3, "the canary is withdrawn");
-        let service = world.state.service(web).expect("known");
-        assert_eq!(service.revision, kept);
+        world.run_for(10_000);
+        assert_eq!(world.serving_count(web, 1), 3);
+        assert_eq!(world.slot_tasks(web).len(), 3, "the canary is withdrawn");
+        let service = world.state.service(web).expect("exists");
+        assert_eq!(service.revision, expected_revision);
     }
 }
 
 #[test]
-fn canaries_are_kept_when_a_user_pauses() {
-    let (mut world, web) = world(1);
+fn manual_pause_keeps_the_canaries() {
+    let (mut world, web) = canary_world(1);
     world.set_image(web, "web:2");
-    world.settle_through_waits();
-    world.steer(web, Steer::Pause).expect("paused");
-    world.live(10_000);
-    assert_eq!(counts(&world, web), (3, 1));
-    world.steer(web, Steer::Resume).expect("resumed");
-    world.settle_through_waits();
+    world.settle_with_timers();
+    world.rollout_action(web, RolloutAction::Pause).expect("paused");
+    world.run_for(10_000);
+    assert_eq!(serving_counts(&world, web), (3, 1));
+    world.rollout_action(web, RolloutAction::Resume).expect("resumed");
+    world.settle_with_timers();
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
 }
 
 #[test]
-fn no_canaries_are_waited_for_when_there_are_no_slots() {
-    let (mut world, web) = world(3);
+fn canary_rollout_without_slots_completes() {
+    let (mut world, web) = canary_world(3);
     world.set_image(web, "web:2");
     world.scale(web, 0);
-    world.settle_through_waits();
+    world.settle_with_timers();
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
 }
 
 /// One replica runs `image` on node 1, and its canary waits for promotion on node 2.
-fn single_replica_with_canary(image: &str) -> (World, ServiceId) {
-    let mut world = World::with_nodes(1);
+fn single_replica_with_canary(image: &str) -> (TestWorld, ServiceId) {
+    let mut world = TestWorld::with_nodes(1);
     let mut spec = spec("web", 1);
     spec.update.canary = 1;
     spec.task.container.image = image.into();
@@ -168,10 +175,10 @@ fn single_replica_with_canary(image: &str) -> (World, ServiceId) {
     world.advance(10);
     world.join(NodeId(2), 1024 * MIB);
     // The pause keeps the canary off the old task's node.
-    world.availability(NodeId(1), Availability::Pause);
+    world.availability(NodeId(1), NodeAvailability::Pause);
     world.set_image(web, "web:2");
-    world.settle_through_waits();
-    assert_eq!(world.spread(web), [1, 1]);
+    world.settle_with_timers();
+    assert_eq!(world.tasks_per_node(web), [1, 1]);
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
     (world, web)
 }
@@ -179,40 +186,40 @@ fn single_replica_with_canary(image: &str) -> (World, ServiceId) {
 #[test]
 fn drain_moves_the_old_revision_and_restarts_the_canary() {
     let (mut world, web) = single_replica_with_canary("web:1");
-    world.availability(NodeId(1), Availability::Drain);
+    world.availability(NodeId(1), NodeAvailability::Drain);
     for _ in 0..30 {
-        world.plan();
-        assert!(world.serving(web, 1) >= 1, "the old revision serves throughout");
-        world.agents();
+        world.run_planner();
+        assert!(world.serving_count(web, 1) >= 1, "the old revision serves throughout");
+        world.step_agents();
     }
-    world.settle_through_waits();
-    assert_eq!((counts(&world, web), world.spread(web)), ((1, 1), vec![0, 2]));
+    world.settle_with_timers();
+    assert_eq!((serving_counts(&world, web), world.tasks_per_node(web)), ((1, 1), vec![0, 2]));
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
-    world.steer(web, Steer::Promote).expect("promoted");
-    world.settle_through_waits();
-    assert_eq!(counts(&world, web), (0, 1));
+    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.settle_with_timers();
+    assert_eq!(serving_counts(&world, web), (0, 1));
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
 }
 
 #[test]
 fn promotion_completes_a_drain_if_the_old_revision_cannot_move() {
     let (mut world, web) = single_replica_with_canary("web:1");
-    world.availability(NodeId(2), Availability::Pause);
-    world.availability(NodeId(1), Availability::Drain);
-    world.settle_through_waits();
-    assert_eq!((counts(&world, web), world.spread(web)), ((1, 0), vec![1, 0]));
-    world.steer(web, Steer::Promote).expect("promoted");
+    world.availability(NodeId(2), NodeAvailability::Pause);
+    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.settle_with_timers();
+    assert_eq!((serving_counts(&world, web), world.tasks_per_node(web)), ((1, 0), vec![1, 0]));
+    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
     world.settle();
-    world.availability(NodeId(2), Availability::Active);
-    world.settle_through_waits();
-    assert_eq!((counts(&world, web), world.spread(web)), ((0, 1), vec![0, 1]));
+    world.availability(NodeId(2), NodeAvailability::Active);
+    world.settle_with_timers();
+    assert_eq!((serving_counts(&world, web), world.tasks_per_node(web)), ((0, 1), vec![0, 1]));
 }
 
 #[test]
-fn drain_keeps_a_canary_that_alone_serves_its_slot() {
-    let (mut world, web) = single_replica_with_canary(UNREADY);
-    let canary = world.running(web)[0].id;
-    world.availability(NodeId(1), Availability::Drain);
+fn drain_keeps_canary_if_only_it_serves() {
+    let (mut world, web) = single_replica_with_canary(UNREADY_IMAGE);
+    let canary = world.serving_tasks(web)[0].id;
+    world.availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
-    assert_eq!((world.holder(web, 1).id, counts(&world, web)), (canary, (0, 1)));
+    assert_eq!((world.slot_task(web, 1).id, serving_counts(&world, web)), (canary, (0, 1)));
 }

@@ -1,345 +1,370 @@
-//! Tasks that must leave their nodes.
+//! Tests of evicting tasks from nodes that are drained or no longer meet a constraint.
 
-use cluster_model::spec::{Amount, Disconnect, Mode, Mount, MountKind, Order, ServiceSpec};
-use cluster_model::task::Moved;
+use cluster_model::spec::{
+    CountOrPercent, DisconnectPolicy, Mount, MountKind, ServiceMode, ServiceSpec, UpdateOrder,
+};
+use cluster_model::task::RescheduleCause;
 use cluster_model::{
-    Availability, Command, Desired, DrainPolicy, NodeId, NodeSpec, Observed, Reason, RolloutState,
-    ServiceId, Task, TaskId,
+    Command, DesiredState, DrainPolicy, NodeAvailability, NodeId, NodeSpec, ObservedState,
+    RolloutState, ServiceId, Task, TaskId, TaskReason,
 };
 use cluster_planner::explain;
 
-use crate::world::{BAD, CRASH, LEASE_MS, LONG, UNREADY, World, spec};
+use crate::world::{
+    BAD_IMAGE, CRASH_IMAGE, LEASE_MS, LONG_JOB_IMAGE, TestWorld, UNREADY_IMAGE, spec,
+};
 
-fn on(world: &World, web: ServiceId, node: u64) -> usize {
-    world.holders(web).iter().filter(|task| task.node == Some(NodeId(node))).count()
+fn tasks_on_node(world: &TestWorld, web: ServiceId, node: u64) -> usize {
+    world.slot_tasks(web).iter().filter(|task| task.node == Some(NodeId(node))).count()
 }
 
 #[test]
-fn a_drained_node_gives_its_tasks_away_one_at_a_time() {
-    let mut world = World::with_nodes(2);
+fn drain_moves_tasks_one_at_a_time() {
+    let mut world = TestWorld::with_nodes(2);
     let web = world.create(1, spec("web", 6));
     world.settle();
-    world.availability(NodeId(1), Availability::Drain);
+    world.availability(NodeId(1), NodeAvailability::Drain);
     for _ in 0..60 {
-        world.plan();
-        assert!(world.running(web).len() >= 6, "nobody stops before another serves");
-        assert!(world.holders(web).len() <= 7);
-        world.agents();
+        world.run_planner();
+        assert!(world.serving_tasks(web).len() >= 6, "no task stops before its replacement serves");
+        assert!(world.slot_tasks(web).len() <= 7);
+        world.step_agents();
     }
-    assert_eq!(on(&world, web, 1), 0);
-    assert_eq!(world.running(web).len(), 6);
-    let moved = Reason::Reschedule(Moved::NodeDrained);
-    assert_eq!(world.running(web).iter().filter(|task| task.reason == moved).count(), 3);
-    // Active again moves nothing back by itself.
-    world.availability(NodeId(1), Availability::Active);
+    assert_eq!(tasks_on_node(&world, web, 1), 0);
+    assert_eq!(world.serving_tasks(web).len(), 6);
+    let moved = TaskReason::Reschedule(RescheduleCause::NodeDrained);
+    assert_eq!(world.serving_tasks(web).iter().filter(|task| task.reason == moved).count(), 3);
+    // Reactivating the node does not move tasks back.
+    world.availability(NodeId(1), NodeAvailability::Active);
     world.settle();
-    assert_eq!(on(&world, web, 1), 0);
+    assert_eq!(tasks_on_node(&world, web, 1), 0);
 }
 
 #[test]
-fn services_move_side_by_side() {
-    let mut world = World::with_nodes(1);
+fn drain_moves_different_services_in_parallel() {
+    let mut world = TestWorld::with_nodes(1);
     let services: Vec<ServiceId> =
         (1..=3).map(|id| world.create(id, spec(&format!("s{id}"), 2))).collect();
     world.settle();
     world.join(NodeId(2), 1 << 30);
-    world.availability(NodeId(1), Availability::Drain);
-    world.plan();
+    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.run_planner();
     for service in services {
-        assert_eq!(on(&world, service, 2), 1);
+        assert_eq!(tasks_on_node(&world, service, 2), 1);
     }
 }
 
-/// The ids of what serves.
-fn serving(world: &World, service: ServiceId) -> Vec<TaskId> {
-    world.running(service).iter().map(|task| task.id).collect()
+/// Returns the IDs of the service's serving tasks.
+fn serving_ids(world: &TestWorld, service: ServiceId) -> Vec<TaskId> {
+    world.serving_tasks(service).iter().map(|task| task.id).collect()
 }
 
 #[test]
-fn what_no_other_node_can_take_stays_and_the_drain_says_so() {
-    let mut world = World::with_nodes(1);
+fn unplaceable_tasks_stay_and_drain_explains_why() {
+    let mut world = TestWorld::with_nodes(1);
     let web = world.create(1, spec("web", 3));
     world.settle();
-    let before = serving(&world, web);
-    world.availability(NodeId(1), Availability::Drain);
+    let before = serving_ids(&world, web);
+    world.availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
-    assert_eq!(serving(&world, web), before);
-    let said = explain::drain(&world.state, NodeId(1), world.now_ms);
+    assert_eq!(serving_ids(&world, web), before);
+    let explanation = explain::drain(&world.state, NodeId(1), world.now_ms);
     let stays = "stays until another node can take it: no suitable node: 1 node drained; \
                  `clusterctl node drain --force` ends it all the same";
-    assert_eq!(said, [1, 2, 3].map(|slot| format!("web.{slot} {stays}")));
-    // Then nobody has to force it.
+    assert_eq!(explanation, [1, 2, 3].map(|slot| format!("web.{slot} {stays}")));
+    // With a deadline, the explanation no longer suggests `--force`.
     let deadline_at_ms = Some(world.now_ms + 5_000);
     drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force: false });
     world.settle();
-    let said = explain::drain(&world.state, NodeId(1), world.now_ms).join("\n");
-    assert!(said.contains("; the drain's deadline ends it in 5 s") && !said.contains("--force"));
-    // Taken back, nothing is left of it.
-    world.availability(NodeId(1), Availability::Active);
+    let explanation = explain::drain(&world.state, NodeId(1), world.now_ms).join("\n");
+    assert!(
+        explanation.contains("; the drain's deadline ends it in 5 s")
+            && !explanation.contains("--force")
+    );
+    // Cancelling the drain leaves no replacement tasks behind.
+    world.availability(NodeId(1), NodeAvailability::Active);
     world.settle();
-    assert_eq!((serving(&world, web), world.holders(web).len()), (before, 3));
-    // And a node that comes ends the wait.
-    world.availability(NodeId(1), Availability::Drain);
+    assert_eq!((serving_ids(&world, web), world.slot_tasks(web).len()), (before, 3));
+    // A node that joins unblocks the drain.
+    world.availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
     world.join(NodeId(2), 1 << 30);
     world.settle();
-    assert_eq!(world.spread(web), [0, 3]);
+    assert_eq!(world.tasks_per_node(web), [0, 3]);
 }
 
-/// As with one replica a node: the others are enough, one node after the other.
+/// With one replica per node, a replica stops without a replacement as long as enough others run. Nodes are drained one
+/// at a time.
 #[test]
-fn a_replica_without_another_place_leaves_while_enough_others_run() {
-    let mut world = World::with_nodes(3);
+fn unplaceable_replica_stops_within_the_disruption_budget() {
+    let mut world = TestWorld::with_nodes(3);
     let mut web = spec("web", 3);
     web.task.placement.max_per_node = 1;
     let web = world.create(1, web);
     world.settle();
-    world.availability(NodeId(1), Availability::Drain);
+    world.availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
-    assert_eq!(world.spread(web), [0, 1, 1]);
-    world.availability(NodeId(2), Availability::Drain);
+    assert_eq!(world.tasks_per_node(web), [0, 1, 1]);
+    world.availability(NodeId(2), NodeAvailability::Drain);
     world.settle();
-    assert_eq!(world.running(web).len(), 2, "the next one waits for the first");
-    world.availability(NodeId(1), Availability::Active);
+    assert_eq!(world.serving_tasks(web).len(), 2, "the second drain waits for the first");
+    world.availability(NodeId(1), NodeAvailability::Active);
     world.settle();
-    assert_eq!(world.spread(web), [1, 0, 1]);
+    assert_eq!(world.tasks_per_node(web), [1, 0, 1]);
 }
 
-/// Pulling fails, or the program never becomes healthy: as long as no other one serves, the old one does.
+/// If the image pull fails or the replacement never becomes healthy, the old task keeps serving.
 #[test]
-fn a_successor_that_does_not_start_costs_nothing() {
-    for image in [BAD, UNREADY] {
-        let mut world = World::with_nodes(2);
-        world.healed = true;
+fn failing_replacement_keeps_the_old_task_serving() {
+    for image in [BAD_IMAGE, UNREADY_IMAGE] {
+        let mut world = TestWorld::with_nodes(2);
+        world.images_fixed = true;
         let mut web = spec("web", 1);
         web.task.container.image = image.into();
         let web = world.create(1, web);
         world.settle();
-        let before = serving(&world, web);
-        let home = world.holder(web, 1).node.expect("placed");
-        world.healed = false;
-        world.availability(home, Availability::Drain);
+        let before = serving_ids(&world, web);
+        let old_node = world.slot_task(web, 1).node.expect("placed");
+        world.images_fixed = false;
+        world.availability(old_node, NodeAvailability::Drain);
         for _ in 0..100 {
-            world.plan();
-            // The old one's agent has nothing to say.
-            world.agent(NodeId(3 - home.0));
+            world.run_planner();
+            // Only the other node's agent runs: that of the old task has nothing to report.
+            world.step_agent(NodeId(3 - old_node.0));
             world.advance(2_000);
         }
-        assert_eq!(serving(&world, web), before, "{image}");
-        let said = explain::drain(&world.state, home, world.now_ms);
-        assert!(said.len() == 1 && said[0].starts_with("web.1 goes on until"), "{said:?}");
-        world.healed = true;
-        world.settle_through_waits();
-        assert_eq!((on(&world, web, home.0), world.running(web).len()), (0, 1), "{image}");
+        assert_eq!(serving_ids(&world, web), before, "{image}");
+        let explanation = explain::drain(&world.state, old_node, world.now_ms);
+        assert!(
+            explanation.len() == 1 && explanation[0].starts_with("web.1 goes on until"),
+            "{explanation:?}"
+        );
+        world.images_fixed = true;
+        world.settle_with_timers();
+        assert_eq!(
+            (tasks_on_node(&world, web, old_node.0), world.serving_tasks(web).len()),
+            (0, 1),
+            "{image}"
+        );
     }
 }
 
 #[test]
-fn where_two_must_not_run_at_once_the_next_is_prepared_first() {
-    // A database whose files are on a server that each machine has mounted.
-    let files = Mount {
+fn exclusive_task_stops_only_after_replacement_is_prepared() {
+    // A database whose files are on a file server that every node has mounted.
+    let nas_mount = Mount {
         kind: MountKind::Bind { source: "/mnt/nas/db".into() },
         target: "/data".into(),
         read_only: false,
     };
-    let asks: [&dyn Fn(&mut ServiceSpec); 2] = [&|web| web.disconnect = Disconnect::Wait, &|web| {
-        web.task.container.mounts = vec![files.clone()]
-    }];
-    for ask in asks {
-        let mut world = World::with_nodes(2);
+    let edits: [&dyn Fn(&mut ServiceSpec); 2] =
+        [&|web| web.disconnect = DisconnectPolicy::Wait, &|web| {
+            web.task.container.mounts = vec![nas_mount.clone()]
+        }];
+    for edit in edits {
+        let mut world = TestWorld::with_nodes(2);
         let mut web = spec("web", 1);
-        ask(&mut web);
+        edit(&mut web);
         let web = world.create(1, web);
         world.settle();
-        let old = world.holder(web, 1).clone();
-        world.availability(old.node.expect("placed"), Availability::Drain);
+        let old = world.slot_task(web, 1).clone();
+        world.availability(old.node.expect("placed"), NodeAvailability::Drain);
         let mut was_prepared = false;
         for _ in 0..20 {
-            world.plan();
-            let next = world.tasks(web).into_iter().find(|task| task.id != old.id).expect("made");
-            was_prepared |= next.status.state == Observed::Ready;
-            let old = world.state.task(old.id).expect("kept");
-            assert!(old.serves() || was_prepared, "stopped for one that is not prepared: {next:?}");
-            let alive = |task: &&&Task| task.status.state == Observed::Running;
-            assert!(world.tasks(web).iter().filter(alive).count() <= 1, "two at once");
-            world.agents();
+            world.run_planner();
+            let next =
+                world.tasks(web).into_iter().find(|task| task.id != old.id).expect("created");
+            was_prepared |= next.status.state == ObservedState::Ready;
+            let old = world.state.task(old.id).expect("exists");
+            assert!(
+                old.is_serving() || was_prepared,
+                "stopped before the replacement was prepared: {next:?}"
+            );
+            let alive = |task: &&&Task| task.status.state == ObservedState::Running;
+            assert!(world.tasks(web).iter().filter(alive).count() <= 1, "two tasks run at once");
+            world.step_agents();
         }
-        assert_eq!(world.running(web).len(), 1);
-        assert_ne!(world.holder(web, 1).id, old.id);
+        assert_eq!(world.serving_tasks(web).len(), 1);
+        assert_ne!(world.slot_task(web, 1).id, old.id);
     }
 }
 
-/// The old revision starts nowhere else any more; the update is what helps, and comes through.
+/// No other node can run the old revision. An update removes that constraint and must complete.
 #[test]
-fn an_update_helps_where_the_old_revision_cannot_move() {
-    for order in [Order::StopFirst, Order::StartFirst] {
-        let mut world = World::with_nodes(2);
-        world.label(NodeId(1), "rack", "a");
+fn update_unblocks_drain_of_unplaceable_revision() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let mut world = TestWorld::with_nodes(2);
+        world.set_label(NodeId(1), "rack", "a");
         let mut web = spec("web", 1);
         web.update.order = order;
         web.task.placement.constraints = vec!["node.labels.rack==a".parse().expect("parses")];
         let web = world.create(1, web);
         world.settle();
-        world.availability(NodeId(1), Availability::Drain);
+        world.availability(NodeId(1), NodeAvailability::Drain);
         world.settle();
-        assert_eq!(world.serving(web, 1), 1);
+        assert_eq!(world.serving_count(web, 1), 1);
         world.update(web, |spec| {
             spec.task.placement.constraints.clear();
             spec.task.container.image = "web:2".into();
         });
-        world.settle_through_waits();
-        assert_eq!((on(&world, web, 1), world.serving(web, 2)), (0, 1), "{order:?}");
+        world.settle_with_timers();
+        assert_eq!(
+            (tasks_on_node(&world, web, 1), world.serving_count(web, 2)),
+            (0, 1),
+            "{order:?}"
+        );
         assert_eq!(world.rollout(web).state, RolloutState::Completed);
     }
 }
 
 #[test]
-fn either_node_may_die_and_another_may_lead_while_a_task_moves() {
+fn task_move_survives_node_loss_and_leader_change() {
     for lose_old in [true, false] {
-        let mut world = World::with_nodes(3);
+        let mut world = TestWorld::with_nodes(3);
         let web = world.create(1, spec("web", 1));
         world.settle();
-        let old = world.holder(web, 1).clone();
-        world.availability(old.node.expect("placed"), Availability::Drain);
-        world.plan();
-        world.lead(99);
-        let next = world.holders(web).into_iter().find(|task| task.id != old.id).expect("begun");
+        let old = world.slot_task(web, 1).clone();
+        world.availability(old.node.expect("placed"), NodeAvailability::Drain);
+        world.run_planner();
+        world.change_leader(99);
+        let next =
+            world.slot_tasks(web).into_iter().find(|task| task.id != old.id).expect("started");
         let lost = if lose_old { old.node } else { next.node };
-        world.cut_off(lost.expect("placed"));
+        world.disconnect(lost.expect("placed"));
         world.advance(LEASE_MS + 1);
-        world.settle_through_waits();
-        assert_eq!((world.running(web).len(), world.holders(web).len()), (1, 1));
-        assert_eq!(on(&world, web, old.node.expect("placed").0), 0);
+        world.settle_with_timers();
+        assert_eq!((world.serving_tasks(web).len(), world.slot_tasks(web).len()), (1, 1));
+        assert_eq!(tasks_on_node(&world, web, old.node.expect("placed").0), 0);
     }
 }
 
 #[test]
-fn tasks_that_do_not_run_do_not_hold_a_drain() {
-    let mut world = World::with_nodes(2);
+fn failing_tasks_do_not_block_a_drain() {
+    let mut world = TestWorld::with_nodes(2);
     let mut bad = spec("bad", 2);
-    bad.task.container.image = CRASH.into();
+    bad.task.container.image = CRASH_IMAGE.into();
     let bad = world.create(1, bad);
     for _ in 0..30 {
-        world.plan();
-        world.agents();
+        world.run_planner();
+        world.step_agents();
     }
-    world.availability(NodeId(1), Availability::Drain);
+    world.availability(NodeId(1), NodeAvailability::Drain);
     for _ in 0..30 {
-        world.plan();
-        world.agents();
+        world.run_planner();
+        world.step_agents();
     }
-    assert_eq!(on(&world, bad, 1), 0);
+    assert_eq!(tasks_on_node(&world, bad, 1), 0);
     assert!(world.state.tasks_of_node(NodeId(1)).all(|task| !task.holds_resources()));
 }
 
 #[test]
-fn a_label_that_goes_evicts_and_one_that_comes_attracts() {
-    let mut world = World::with_nodes(2);
-    world.label(NodeId(1), "rack", "a");
+fn label_change_moves_constrained_tasks() {
+    let mut world = TestWorld::with_nodes(2);
+    world.set_label(NodeId(1), "rack", "a");
     let mut spec = spec("web", 2);
     spec.task.placement.constraints = vec!["node.labels.rack==a".parse().expect("parses")];
     let web = world.create(1, spec);
     world.settle();
-    assert_eq!(world.spread(web), [2, 0]);
-    world.label(NodeId(2), "rack", "a");
-    world.label(NodeId(1), "rack", "b");
+    assert_eq!(world.tasks_per_node(web), [2, 0]);
+    world.set_label(NodeId(2), "rack", "a");
+    world.set_label(NodeId(1), "rack", "b");
     world.settle();
-    assert_eq!(world.spread(web), [0, 2]);
-    assert_eq!(world.running(web).len(), 2);
-    let reason = &world.holder(web, 1).reason;
-    assert_eq!(*reason, Reason::Reschedule(Moved::ConstraintsNotMet));
+    assert_eq!(world.tasks_per_node(web), [0, 2]);
+    assert_eq!(world.serving_tasks(web).len(), 2);
+    let reason = &world.slot_task(web, 1).reason;
+    assert_eq!(*reason, TaskReason::Reschedule(RescheduleCause::ConstraintsNotMet));
 }
 
 #[test]
-fn a_paused_node_keeps_its_tasks_and_gets_no_new_ones() {
-    let mut world = World::with_nodes(2);
+fn paused_node_keeps_tasks_and_accepts_none() {
+    let mut world = TestWorld::with_nodes(2);
     let web = world.create(1, spec("web", 2));
     world.settle();
-    world.availability(NodeId(1), Availability::Pause);
+    world.availability(NodeId(1), NodeAvailability::Pause);
     world.scale(web, 4);
     world.settle();
-    assert_eq!(world.spread(web), [1, 3]);
+    assert_eq!(world.tasks_per_node(web), [1, 3]);
 }
 
-fn drain(world: &mut World, id: NodeId, drain: DrainPolicy) {
-    let node = world.state.node(id).expect("known");
-    let spec = NodeSpec { availability: Availability::Drain, drain, ..node.spec.clone() };
+fn drain(world: &mut TestWorld, id: NodeId, drain: DrainPolicy) {
+    let node = world.state.node(id).expect("exists");
+    let spec = NodeSpec { availability: NodeAvailability::Drain, drain, ..node.spec.clone() };
     let version = node.version;
     let at_ms = world.now_ms;
     world.apply(Command::UpdateNode { id, version, spec, at_ms }).expect("updated");
 }
 
 #[test]
-fn a_larger_budget_lets_more_go_at_once() {
-    let mut world = World::with_nodes(2);
+fn larger_budget_moves_more_tasks_at_once() {
+    let mut world = TestWorld::with_nodes(2);
     let mut spec = spec("web", 8);
-    spec.max_unavailable = Amount::Percent(25);
+    spec.max_unavailable = CountOrPercent::Percent(25);
     let web = world.create(1, spec);
     world.settle();
-    world.availability(NodeId(1), Availability::Drain);
-    world.plan();
-    assert_eq!((world.running(web).len(), world.holders(web).len()), (8, 10));
-    world.update(web, |spec| spec.max_unavailable = Amount::Count(3));
-    world.plan();
-    assert_eq!((world.running(web).len(), world.holders(web).len()), (8, 11));
+    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.run_planner();
+    assert_eq!((world.serving_tasks(web).len(), world.slot_tasks(web).len()), (8, 10));
+    world.update(web, |spec| spec.max_unavailable = CountOrPercent::Count(3));
+    world.run_planner();
+    assert_eq!((world.serving_tasks(web).len(), world.slot_tasks(web).len()), (8, 11));
 }
 
 #[test]
-fn a_replacement_that_is_not_well_holds_the_drain_for_a_while_only() {
-    let mut world = World::with_nodes(2);
+fn stuck_replacement_blocks_drain_only_temporarily() {
+    let mut world = TestWorld::with_nodes(2);
     let web = world.create(1, spec("web", 4));
     world.settle();
-    world.availability(NodeId(1), Availability::Drain);
-    world.plan();
-    // The replacement never gets as far as to run.
-    assert_eq!(world.holders(web).len(), 5);
+    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.run_planner();
+    // No agent runs, so the replacement never starts.
+    assert_eq!(world.slot_tasks(web).len(), 5);
     world.advance(599_000);
-    world.plan();
-    assert_eq!(world.holders(web).len(), 5);
+    world.run_planner();
+    assert_eq!(world.slot_tasks(web).len(), 5);
     world.advance(2_000);
-    world.plan();
-    assert_eq!((world.holders(web).len(), world.running(web).len()), (6, 4));
+    world.run_planner();
+    assert_eq!((world.slot_tasks(web).len(), world.serving_tasks(web).len()), (6, 4));
 }
 
 #[test]
-fn at_the_deadline_and_by_force_everything_goes() {
+fn deadline_or_force_evicts_all_tasks() {
     for force in [false, true] {
-        let mut world = World::with_nodes(2);
+        let mut world = TestWorld::with_nodes(2);
         let web = world.create(1, spec("web", 6));
         world.settle();
         let deadline_at_ms = (!force).then_some(world.now_ms + 60_000);
         drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force });
-        world.plan();
+        world.run_planner();
         if !force {
-            assert_eq!(on(&world, web, 1), 3);
+            assert_eq!(tasks_on_node(&world, web, 1), 3);
             assert_eq!(world.wake_at_ms, deadline_at_ms);
             world.advance(60_000);
-            world.plan();
+            world.run_planner();
         }
-        assert_eq!(on(&world, web, 1), 0);
+        assert_eq!(tasks_on_node(&world, web, 1), 0);
         world.settle();
-        assert_eq!(world.running(web).len(), 6);
+        assert_eq!(world.serving_tasks(web).len(), 6);
     }
 }
 
-/// A running task of a job, put there by hand: the planner of jobs is not part of this test.
+/// A drain lets running job tasks finish, and reschedules them only when its deadline passes.
 #[test]
-fn running_tasks_of_jobs_finish_unless_the_deadline_comes_first() {
-    let mut world = World::with_nodes(2);
+fn job_tasks_run_until_the_drain_deadline() {
+    let mut world = TestWorld::with_nodes(2);
     let mut spec = spec("job", 2);
-    spec.mode = Mode::ReplicatedJob { completions: 2, max_concurrent: 0 };
-    spec.task.container.image = LONG.into();
+    spec.mode = ServiceMode::ReplicatedJob { completions: 2, max_concurrent: 0 };
+    spec.task.container.image = LONG_JOB_IMAGE.into();
     let job = world.create(1, spec);
     world.settle();
-    assert_eq!(world.spread(job), [1, 1]);
+    assert_eq!(world.tasks_per_node(job), [1, 1]);
     let deadline_at_ms = Some(world.now_ms + 60_000);
     drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force: false });
     world.settle();
-    assert_eq!(world.spread(job), [1, 1], "left to finish");
+    assert_eq!(world.tasks_per_node(job), [1, 1], "left to finish");
     world.advance(60_000);
     world.settle();
-    assert_eq!(world.spread(job), [0, 2]);
-    assert!(world.running(job).iter().all(|task| task.desired == Desired::Running));
-    let task = world.holder(job, 1).id;
-    world.ends(task, Observed::Complete);
+    assert_eq!(world.tasks_per_node(job), [0, 2]);
+    assert!(world.serving_tasks(job).iter().all(|task| task.desired == DesiredState::Running));
+    let task = world.slot_task(job, 1).id;
+    world.exit_task(task, ObservedState::Complete);
 }

@@ -1,22 +1,22 @@
-//! Events that the leader finds in the state.
+//! Tests of the events that the leader derives from the state.
 
-use cluster_model::event::Cursor;
+use cluster_model::event::EventCursor;
 use cluster_model::monitoring::MonitoringChange;
-use cluster_model::spec::{Mode, Overlap, RestartCondition, Schedule};
-use cluster_model::{Availability, Command, NodeId};
+use cluster_model::spec::{JobSchedule, OverlapPolicy, RestartCondition, ServiceMode};
+use cluster_model::{Command, NodeAvailability, NodeId};
 use cluster_planner::events::unrecorded;
 
-use crate::world::{BAD, LEASE_MS, World, spec};
+use crate::world::{BAD_IMAGE, LEASE_MS, TestWorld, spec};
 
-fn world(nodes: u64) -> World {
-    let mut world = World::with_nodes(nodes);
+fn world_with_events(nodes: u64) -> TestWorld {
+    let mut world = TestWorld::with_nodes(nodes);
     let (change, at_ms) = (MonitoringChange::BeginEvents, world.now_ms);
     world.apply(Command::ChangeMonitoring { change, at_ms }).expect("accepted");
     world
 }
 
-/// Records what the leader finds; a second look, also by another leader, must find nothing.
-fn look(world: &mut World) -> Vec<String> {
+/// Records and returns the new events. Asserts that a second check, as another leader might run it, finds none.
+fn record_events(world: &mut TestWorld) -> Vec<String> {
     let events = unrecorded(&world.state, NodeId(0), 1, world.now_ms);
     let texts = events.iter().map(ToString::to_string).collect();
     world.apply(Command::RecordEvents { events, at_ms: world.now_ms }).expect("accepted");
@@ -25,81 +25,81 @@ fn look(world: &mut World) -> Vec<String> {
 }
 
 #[test]
-fn a_wait_is_told_after_five_seconds_and_once_and_so_is_its_end() {
-    let mut world = world(1);
-    world.availability(NodeId(1), Availability::Pause);
+fn pending_tasks_emit_one_delayed_start_and_end_event() {
+    let mut world = world_with_events(1);
+    world.availability(NodeId(1), NodeAvailability::Pause);
     world.create(1, spec("web", 3));
     world.settle();
     world.advance(4_000);
-    assert_eq!(look(&mut world), [""; 0]);
+    assert_eq!(record_events(&mut world), [""; 0]);
     world.advance(1_000);
-    let told = look(&mut world);
-    assert!(told.len() == 1 && told[0].starts_with("web: 3 tasks wait: "), "{told:?}");
-    assert!(told[0].contains("pause"), "{told:?}");
-    world.availability(NodeId(1), Availability::Active);
+    let texts = record_events(&mut world);
+    assert!(texts.len() == 1 && texts[0].starts_with("web: 3 tasks wait: "), "{texts:?}");
+    assert!(texts[0].contains("pause"), "{texts:?}");
+    world.availability(NodeId(1), NodeAvailability::Active);
     world.settle();
-    assert_eq!(look(&mut world), ["web waits no longer"]);
+    assert_eq!(record_events(&mut world), ["web waits no longer"]);
 }
 
 #[test]
-fn a_storm_has_a_beginning_and_an_end() {
-    let mut world = world(4);
-    (1..=3).for_each(|node| world.cut_off(NodeId(node)));
+fn storm_emits_start_and_end_events() {
+    let mut world = world_with_events(4);
+    (1..=3).for_each(|node| world.disconnect(NodeId(node)));
     world.advance(LEASE_MS + 1);
     world.settle();
-    assert!(look(&mut world)[0].starts_with("storm: 3 of 4 nodes"));
-    world.cut.clear();
+    assert!(record_events(&mut world)[0].starts_with("storm: 3 of 4 nodes"));
+    world.disconnected.clear();
     world.settle();
-    assert_eq!(look(&mut world), ["the storm is over"]);
+    assert_eq!(record_events(&mut world), ["the storm is over"]);
 }
 
 #[test]
-fn real_plans_tell_a_drain_and_an_update() {
-    let mut world = world(2);
+fn drain_and_update_emit_events() {
+    let mut world = world_with_events(2);
     let id = world.create(1, spec("web", 2));
     world.settle();
-    world.availability(NodeId(1), Availability::Drain);
-    world.settle_through_waits();
+    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.settle_with_timers();
     world.set_image(id, "web:2");
-    world.settle_through_waits();
+    world.settle_with_timers();
     let history = world.state.events().unwrap();
-    let told: Vec<_> =
-        history.after(Cursor::default()).map(|(_, event)| event.to_string()).collect();
+    let texts: Vec<_> =
+        history.after(EventCursor::default()).map(|(_, event)| event.to_string()).collect();
     let first = [
         "service web was created",
         "node node-1 was drained",
         "web: 1 task moved from node-1 to node-2 (node drained)",
         "service web was updated to revision 2",
     ];
-    assert_eq!(told[..4], first);
+    assert_eq!(texts[..4], first);
     assert!(
-        told.len() == 5 && told[4].starts_with("web: the update to revision 2 is done"),
-        "{told:?}"
+        texts.len() == 5 && texts[4].starts_with("web: the update to revision 2 is done"),
+        "{texts:?}"
     );
 }
 
 #[test]
-fn the_pauses_between_attempts_are_no_waits() {
-    let mut world = world(1);
+fn restart_backoff_emits_no_pending_event() {
+    let mut world = world_with_events(1);
     let mut web = spec("web", 1);
-    web.task.container.image = BAD.into();
+    web.task.container.image = BAD_IMAGE.into();
     world.create(1, web);
     for _ in 0..180 {
-        world.live(1_000);
-        assert_eq!(look(&mut world), [""; 0]);
+        world.run_for(1_000);
+        assert_eq!(record_events(&mut world), [""; 0]);
     }
 }
 
 #[test]
-fn launches_by_the_minute_are_counted() {
-    let mut world = world(1);
+fn frequent_launch_events_are_aggregated() {
+    let mut world = world_with_events(1);
     let mut job = spec("report", 1);
-    job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    job.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 0 };
     job.task.restart.condition = RestartCondition::OnFailure;
-    job.job.schedule = Some(Schedule {
+    job.job.schedule = Some(JobSchedule {
         cron: "* * * * *".into(),
         time_zone: String::new(),
-        overlap: Overlap::Forbid,
+        overlap: OverlapPolicy::Forbid,
         starting_deadline_ms: None,
         keep_succeeded: 1,
         keep_failed: 1,
@@ -109,8 +109,8 @@ fn launches_by_the_minute_are_counted() {
         world.advance(60_000);
         world.settle();
     }
-    let events = world.state.events().unwrap().after(Cursor::default());
-    let told: Vec<_> = events.map(|(_, event)| event.to_string()).collect();
-    assert_eq!(told.len(), 9, "{told:#?}");
-    assert!(told[8].ends_with("succeeded (30 times in 29 min for report)"), "{told:#?}");
+    let events = world.state.events().unwrap().after(EventCursor::default());
+    let texts: Vec<_> = events.map(|(_, event)| event.to_string()).collect();
+    assert_eq!(texts.len(), 9, "{texts:#?}");
+    assert!(texts[8].ends_with("succeeded (30 times in 29 min for report)"), "{texts:#?}");
 }

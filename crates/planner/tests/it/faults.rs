@@ -1,102 +1,104 @@
-//! What befalls the nodes and containers of a world, the same for every property.
+//! Random node and container faults, shared by the property tests.
 
-use cluster_model::{Availability, Command, NodeId, Observed, TaskId};
+use cluster_model::{Command, NodeAvailability, NodeId, ObservedState, TaskId};
 use proptest::prelude::*;
 
-use crate::world::{MIB, World};
+use crate::world::{MIB, TestWorld};
 
-pub const NODES: u64 = 4;
+pub const NODE_COUNT: u64 = 4;
 
-/// How often a fault or a turn of an agent comes, beside operators' deeds and planning.
-pub const WEIGHT: u32 = 42;
+/// Weight of faults and agent steps in `prop_oneof!`, relative to operator commands and planning passes.
+pub const FAULT_WEIGHT: u32 = 42;
 
 #[derive(Clone, Debug)]
-pub enum Fault {
+pub enum ClusterFault {
     Join {
         node: u64,
     },
-    Cut {
+    Disconnect {
         node: u64,
     },
     RemoveNode {
         node: u64,
     },
-    Set {
+    SetAvailability {
         node: u64,
-        availability: Availability,
+        availability: NodeAvailability,
     },
-    Label {
+    SetRack {
         node: u64,
-        rack: bool,
+        is_rack_a: bool,
     },
-    /// A running container of a node that is not down ends.
+    /// A running container on a connected node exits.
     Exit {
-        pick: usize,
-        state: Observed,
+        index: usize,
+        state: ObservedState,
     },
-    /// No fault: an agent does what it was told.
-    Agent {
+    /// Not a fault: the node's agent takes one step.
+    StepAgent {
         node: u64,
     },
-    Advance {
+    AdvanceTime {
         ms: u64,
     },
 }
 
-pub fn fault() -> impl Strategy<Value = Fault> {
-    let node = 1..=NODES;
+pub fn any_fault() -> impl Strategy<Value = ClusterFault> {
+    let node = 1..=NODE_COUNT;
     let availability = prop_oneof![
-        2 => Just(Availability::Active),
-        1 => Just(Availability::Pause),
-        1 => Just(Availability::Drain)
+        2 => Just(NodeAvailability::Active),
+        1 => Just(NodeAvailability::Pause),
+        1 => Just(NodeAvailability::Drain)
     ];
-    let state = prop_oneof![Just(Observed::Failed), Just(Observed::Complete)];
+    let state = prop_oneof![Just(ObservedState::Failed), Just(ObservedState::Complete)];
     prop_oneof![
-        2 => node.clone().prop_map(|node| Fault::Join { node }),
-        3 => node.clone().prop_map(|node| Fault::Cut { node }),
-        1 => node.clone().prop_map(|node| Fault::RemoveNode { node }),
+        2 => node.clone().prop_map(|node| ClusterFault::Join { node }),
+        3 => node.clone().prop_map(|node| ClusterFault::Disconnect { node }),
+        1 => node.clone().prop_map(|node| ClusterFault::RemoveNode { node }),
         3 => (node.clone(), availability)
-            .prop_map(|(node, availability)| Fault::Set { node, availability }),
-        3 => (node.clone(), any::<bool>()).prop_map(|(node, rack)| Fault::Label { node, rack }),
-        4 => (any::<usize>(), state).prop_map(|(pick, state)| Fault::Exit { pick, state }),
-        20 => node.prop_map(|node| Fault::Agent { node }),
+            .prop_map(|(node, availability)| ClusterFault::SetAvailability { node, availability }),
+        3 => (node.clone(), any::<bool>()).prop_map(|(node, is_rack_a)| ClusterFault::SetRack { node, is_rack_a }),
+        4 => (any::<usize>(), state).prop_map(|(index, state)| ClusterFault::Exit { index, state }),
+        20 => node.prop_map(|node| ClusterFault::StepAgent { node }),
         6 => prop_oneof![Just(10u64), Just(1_100), Just(4_000), Just(25_000), Just(70_000)]
-            .prop_map(|ms| Fault::Advance { ms }),
+            .prop_map(|ms| ClusterFault::AdvanceTime { ms }),
     ]
 }
 
-impl Fault {
-    pub fn strike(&self, world: &mut World) {
+impl ClusterFault {
+    pub fn inject(&self, world: &mut TestWorld) {
         match *self {
             Self::Join { node } => world.join(NodeId(node), 1024 * MIB),
-            Self::Cut { node } => world.cut_off(NodeId(node)),
+            Self::Disconnect { node } => world.disconnect(NodeId(node)),
             Self::RemoveNode { node } => {
                 let (id, at_ms) = (NodeId(node), world.now_ms);
-                // Refused when there is no such node.
+                // The command is rejected if the node does not exist.
                 let _ = world.apply(Command::RemoveNode { id, force: true, at_ms });
             }
-            Self::Set { node, availability } => world.availability(NodeId(node), availability),
-            Self::Label { node, rack } => {
-                world.label(NodeId(node), "rack", if rack { "a" } else { "b" });
+            Self::SetAvailability { node, availability } => {
+                world.availability(NodeId(node), availability)
             }
-            Self::Exit { pick, state } => exit(world, pick, state),
-            Self::Agent { node } => {
-                world.agent(NodeId(node));
+            Self::SetRack { node, is_rack_a: rack } => {
+                world.set_label(NodeId(node), "rack", if rack { "a" } else { "b" });
             }
-            Self::Advance { ms } => world.advance(ms),
+            Self::Exit { index: pick, state } => exit_container(world, pick, state),
+            Self::StepAgent { node } => {
+                world.step_agent(NodeId(node));
+            }
+            Self::AdvanceTime { ms } => world.advance(ms),
         }
     }
 }
 
-fn exit(world: &mut World, pick: usize, state: Observed) {
+fn exit_container(world: &mut TestWorld, index: usize, state: ObservedState) {
     let running: Vec<TaskId> = world
         .state
         .tasks()
-        .filter(|task| task.status.state == Observed::Running)
-        .filter(|task| task.node.is_some_and(|node| !world.cut.contains(&node)))
+        .filter(|task| task.status.state == ObservedState::Running)
+        .filter(|task| task.node.is_some_and(|node| !world.disconnected.contains(&node)))
         .map(|task| task.id)
         .collect();
     if !running.is_empty() {
-        world.ends(running[pick % running.len()], state);
+        world.exit_task(running[index % running.len()], state);
     }
 }

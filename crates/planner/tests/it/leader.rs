@@ -1,47 +1,48 @@
-//! Planning as the leader's driver does it: a scoped pass for what changed, a full one when a node
-//! changed or the time has come.
+//! Mimics the leader's planning loop: a pass scoped to the changed services, or a full pass when a node has changed or
+//! a wake-up is due.
 
 use std::collections::BTreeSet;
 
-use cluster_model::{Change, ServiceId, State};
-use cluster_planner::{Note, Scope};
+use cluster_model::{PlanStep, ServiceId, State};
+use cluster_planner::{PlanNote, PlanScope};
 
-use crate::world::World;
+use crate::world::TestWorld;
 
 #[derive(Default)]
-pub struct Leader {
-    /// What it last looked at, and when it is due to look again.
-    seen: Option<State>,
+pub struct PlanningLoop {
+    /// The state after the previous pass.
+    last_state: Option<State>,
     wake_at_ms: Option<u64>,
 }
 
-impl Leader {
-    /// One pass, taken at once. A full pass after it must find nothing.
-    pub fn round(&mut self, world: &mut World) -> Vec<Change> {
+impl PlanningLoop {
+    /// Runs one pass and applies its plan. Asserts that a full pass afterwards finds no more changes.
+    pub fn run_pass(&mut self, world: &mut TestWorld) -> Vec<PlanStep> {
         let due = self.wake_at_ms.is_some_and(|at_ms| at_ms <= world.now_ms);
         let scope: Option<BTreeSet<ServiceId>> =
-            self.seen.as_ref().filter(|_| !due).and_then(|seen| {
-                let changes = world.state.changes(seen);
-                let concerned = cluster_planner::concerned(seen, &world.state, &changes);
-                changes.nodes.is_empty().then_some(concerned)
+            self.last_state.as_ref().filter(|_| !due).and_then(|last_state| {
+                let changes = world.state.changes(last_state);
+                let affected =
+                    cluster_planner::affected_services(last_state, &world.state, &changes);
+                changes.nodes.is_empty().then_some(affected)
             });
         let plan = match &scope {
-            Some(services) => world.make_plan(Scope::Services(services)),
-            None => world.make_plan(Scope::All),
+            Some(services) => world.compute_plan(PlanScope::Services(services)),
+            None => world.compute_plan(PlanScope::All),
         };
-        let kept = self.wake_at_ms.filter(|at_ms| scope.is_some() && *at_ms > world.now_ms);
-        self.wake_at_ms = [kept, plan.wake_at_ms].into_iter().flatten().min();
-        let bounded = plan.notes.contains(&Note::Bounded);
+        let pending_wake = self.wake_at_ms.filter(|at_ms| scope.is_some() && *at_ms > world.now_ms);
+        self.wake_at_ms = [pending_wake, plan.wake_at_ms].into_iter().flatten().min();
+        let bounded = plan.notes.contains(&PlanNote::Truncated);
         assert!(!bounded, "small worlds need no second pass: {plan:?}");
         if !plan.changes.is_empty() {
             world.apply_plan(plan.changes.clone());
         }
-        let full = world.make_plan(Scope::All);
-        assert_eq!(full.changes, vec![], "a full pass found what {scope:?} had not");
+        let full = world.compute_plan(PlanScope::All);
+        assert_eq!(full.changes, vec![], "a full pass found changes that {scope:?} missed");
         if let Some(at_ms) = full.wake_at_ms {
-            assert!(self.wake_at_ms.is_some_and(|known| known <= at_ms), "a wake-up was forgotten");
+            assert!(self.wake_at_ms.is_some_and(|next_ms| next_ms <= at_ms), "a wake-up was lost");
         }
-        self.seen = Some(world.state.clone());
+        self.last_state = Some(world.state.clone());
         plan.changes
     }
 }

@@ -1,22 +1,22 @@
-//! Networks whose addresses run out.
+//! Tests of placement when a network runs out of addresses.
 
 use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
-use cluster_model::network::{DEFAULT, NetworkSpec};
-use cluster_model::spec::Attachment;
-use cluster_model::{Command, NetworkId, NodeId, Observed, ServiceId};
+use cluster_model::network::{DEFAULT_NETWORK, NetworkSpec};
+use cluster_model::spec::AttachmentSpec;
+use cluster_model::{Command, NetworkId, NodeId, ObservedState, ServiceId};
 use cluster_planner::explain;
 
-use crate::world::{World, spec};
+use crate::world::{TestWorld, spec};
 
 const SERVICE: ServiceId = ServiceId(1);
 
-/// Nodes with routers, and a network `back` of this subnet.
-fn world(nodes: u64, subnet: &str) -> World {
-    let mut world = World::with_nodes(nodes);
+/// Creates nodes with routers, and a network named `back` with the given subnet.
+fn world_with_network(nodes: u64, subnet: &str) -> TestWorld {
+    let mut world = TestWorld::with_nodes(nodes);
     for node in 1..=nodes {
-        let mut description = world.state.node(NodeId(node)).expect("known").description.clone();
+        let mut description = world.state.node(NodeId(node)).expect("exists").description.clone();
         description.worker.version = ClusterVersion::CURRENT;
         description.worker.mtu = Some(1500);
         let (id, at_ms) = (NodeId(node), world.now_ms);
@@ -25,48 +25,57 @@ fn world(nodes: u64, subnet: &str) -> World {
     }
     let subnets = vec![subnet.parse().expect("a range")];
     let networks = [
-        NetworkSpec { name: DEFAULT.into(), ..Default::default() },
+        NetworkSpec { name: DEFAULT_NETWORK.into(), ..Default::default() },
         NetworkSpec { name: "back".into(), subnets, ..Default::default() },
     ];
     for (spec, id) in networks.into_iter().zip(1..) {
         let pool = "10.192.0.0/10".parse().expect("a range");
         let at_ms = world.now_ms;
-        world.apply(Command::CreateNetwork { id: NetworkId(id), spec, pool, at_ms }).expect("made");
+        world
+            .apply(Command::CreateNetwork { id: NetworkId(id), spec, pool, at_ms })
+            .expect("created");
     }
     world
 }
 
-fn in_back(replicas: u32) -> cluster_model::spec::ServiceSpec {
+fn spec_on_back_network(replicas: u32) -> cluster_model::spec::ServiceSpec {
     let mut spec = spec("db", replicas);
-    let back = Attachment { network: "back".into(), aliases: Vec::new() };
+    let back = AttachmentSpec { network: "back".into(), aliases: Vec::new() };
     spec.task.container.options.networks = vec![back];
     spec
 }
 
 #[test]
-fn tasks_go_where_their_network_has_addresses() {
-    // Half of it is for services, the other half for the first node that needs it.
-    let mut world = world(3, "10.5.0.0/27");
-    world.create(1, in_back(4));
+fn tasks_are_placed_where_addresses_are_free() {
+    // Half of the subnet is reserved for services. The other half goes to the first node that needs addresses.
+    let mut world = world_with_network(3, "10.5.0.0/27");
+    world.create(1, spec_on_back_network(4));
     world.settle();
     let running: Vec<_> = world
         .state
         .tasks_of_service(SERVICE)
-        .filter(|task| task.status.state == Observed::Running)
+        .filter(|task| task.status.state == ObservedState::Running)
         .collect();
     assert_eq!(running.len(), 4, "{running:#?}");
     assert_eq!(running.iter().map(|task| task.node).collect::<BTreeSet<_>>().len(), 1);
 }
 
 #[test]
-fn a_full_network_says_so() {
-    let mut world = world(2, "10.5.0.0/27");
-    world.create(1, in_back(20));
+fn exhausted_network_is_explained() {
+    let mut world = world_with_network(2, "10.5.0.0/27");
+    world.create(1, spec_on_back_network(20));
     world.settle();
     let waiting = world.state.tasks_of_service(SERVICE).find(|task| task.node.is_none());
-    let said = explain::task(&world.state, waiting.expect("not all have room").id, world.now_ms);
-    assert!(said.verdict.contains("no free address in a network of the service"), "{said:?}");
+    let explanation =
+        explain::task(&world.state, waiting.expect("a task is pending").id, world.now_ms);
+    assert!(
+        explanation.verdict.contains("no free address in a network of the service"),
+        "{explanation:?}"
+    );
     let placed = world.state.tasks_of_service(SERVICE).filter(|task| task.node.is_some()).count();
-    let holders = format!("--subnet-add SUBNET back; it has tasks of db ({placed})");
-    assert!(said.remedies.iter().any(|remedy| remedy.contains(&holders)), "{said:?}");
+    let expected_remedy = format!("--subnet-add SUBNET back; it has tasks of db ({placed})");
+    assert!(
+        explanation.remedies.iter().any(|remedy| remedy.contains(&expected_remedy)),
+        "{explanation:?}"
+    );
 }

@@ -1,29 +1,30 @@
-//! Properties of placement: random nodes, wishes and priorities.
+//! Property tests of placement with random nodes, placement rules and priorities.
 //!
-//! `World::apply` asserts after every write that nothing is overbooked, `World::plan` that a second
-//! pass finds nothing and that `apply` takes whatever the scheduler proposes.
+//! `TestWorld::apply` asserts after every command that no node is overbooked. `TestWorld::run_planner` asserts that
+//! `apply` accepts every change that the scheduler proposes, and that a second pass finds no more changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::fit::{self, Seeker, Supposed};
-use cluster_model::node::Generic;
+use cluster_model::fit::{self, NodeProjection, PlacementRequest};
+use cluster_model::node::GenericCapacity;
 use cluster_model::spec::{
-    Affinity, AffinityTarget, Amount, PortSpec, ServiceSpec, Strategy as Packing,
+    Affinity, AffinityTarget, CountOrPercent, PlacementStrategy as Packing, PortSpec, ServiceSpec,
 };
-use cluster_model::task::Moved;
+use cluster_model::task::RescheduleCause;
 use cluster_model::{
-    Availability, Change, Desired, NodeId, Observed, Reason, ServiceId, State, Task, TaskId,
+    DesiredState, NodeAvailability, NodeId, ObservedState, PlanStep, ServiceId, State, Task,
+    TaskId, TaskReason,
 };
-use cluster_planner::{Scope, explain};
+use cluster_planner::{PlanScope, explain};
 use proptest::prelude::*;
 
-use crate::holdings::equip;
-use crate::world::{MIB, World, spec};
+use crate::node_resources::edit_node;
+use crate::world::{MIB, TestWorld, spec};
 
-const SERVICES: u64 = 4;
+const SERVICE_COUNT: u64 = 4;
 
 #[derive(Clone, Debug)]
-pub struct Machine {
+pub struct NodeParams {
     cores: u64,
     memory_mib: u64,
     rack: u8,
@@ -32,7 +33,7 @@ pub struct Machine {
 }
 
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct PlacementParams {
     pub replicas: u32,
     priority: u8,
     memory_mib: u64,
@@ -42,16 +43,16 @@ pub struct Wish {
     licences: u64,
     max_per_node: u32,
     spread: bool,
-    rack: Option<u8>,
+    excluded_rack: Option<u8>,
     packing: Option<Packing>,
     affinity: Option<(u64, i8)>,
-    unavailable: u32,
+    max_unavailable: u32,
 }
 
-impl Wish {
-    pub fn dress(&self, spec: &mut ServiceSpec) {
+impl PlacementParams {
+    pub fn apply_to(&self, spec: &mut ServiceSpec) {
         spec.priority = self.priority;
-        spec.max_unavailable = Amount::Count(self.unavailable);
+        spec.max_unavailable = CountOrPercent::Count(self.max_unavailable);
         let task = &mut spec.task;
         task.reservations.memory_bytes = self.memory_mib * MIB;
         task.reservations.cpu_nanos = self.cores * 1_000_000_000;
@@ -62,19 +63,23 @@ impl Wish {
                 task.generic.insert(kind.into(), count);
             }
         }
-        let place = &mut task.placement;
-        place.max_per_node = self.max_per_node;
-        place.strategy = self.packing;
-        place.spread_over = Vec::new();
+        let placement = &mut task.placement;
+        placement.max_per_node = self.max_per_node;
+        placement.strategy = self.packing;
+        placement.spread_over = Vec::new();
         if self.spread {
-            place.spread_over.push("node.labels.rack".parse().expect("parses"));
+            placement.spread_over.push("node.labels.rack".parse().expect("parses"));
         }
-        place.constraints =
-            self.rack.iter().map(|rack| format!("node.labels.rack!={rack}")).map(parse).collect();
-        place.affinities = Vec::new();
+        placement.constraints = self
+            .excluded_rack
+            .iter()
+            .map(|rack| format!("node.labels.rack!={rack}"))
+            .map(parse)
+            .collect();
+        placement.affinities = Vec::new();
         if let Some((other, weight)) = self.affinity {
             let target = AffinityTarget::Service(format!("s{other}"));
-            place.affinities.push(Affinity { target, weight });
+            placement.affinities.push(Affinity { target, weight });
         }
     }
 }
@@ -83,9 +88,9 @@ fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: String) -> T {
     text.parse().expect("parses")
 }
 
-pub fn machine() -> impl Strategy<Value = Machine> {
+pub fn any_node_params() -> impl Strategy<Value = NodeParams> {
     (1u64..5, 100u64..1000, 0u8..4, 0u8..4, 0u64..4).prop_map(
-        |(cores, memory_mib, rack, gpus, licences)| Machine {
+        |(cores, memory_mib, rack, gpus, licences)| NodeParams {
             cores,
             memory_mib,
             rack,
@@ -95,9 +100,9 @@ pub fn machine() -> impl Strategy<Value = Machine> {
     )
 }
 
-pub fn wish() -> impl Strategy<Value = Wish> {
+pub fn any_placement_params() -> impl Strategy<Value = PlacementParams> {
     let rare = |range: std::ops::Range<u64>| prop_oneof![3 => Just(0u64), 1 => range];
-    let room = (
+    let resources = (
         0u32..7,
         prop::sample::select(vec![0u8, 45, 50, 50, 55, 60, 100]),
         prop_oneof![1 => Just(0u64), 3 => 20u64..400],
@@ -106,21 +111,21 @@ pub fn wish() -> impl Strategy<Value = Wish> {
         rare(1..3),
         rare(1..3),
     );
-    let place = (
+    let placement = (
         prop_oneof![3 => Just(0u32), 1 => 1u32..3],
         any::<bool>(),
         prop_oneof![3 => Just(None), 1 => (0u8..4).prop_map(Some)],
         prop::sample::select(vec![None, Some(Packing::BinPack), Some(Packing::Spread)]),
         prop_oneof![
             2 => Just(None),
-            1 => (1..=SERVICES, prop::sample::select(vec![-50i8, 50])).prop_map(Some)
+            1 => (1..=SERVICE_COUNT, prop::sample::select(vec![-50i8, 50])).prop_map(Some)
         ],
         0u32..3,
     );
-    (room, place).prop_map(|(room, place)| {
-        let (replicas, priority, memory_mib, cores, port, gpus, licences) = room;
-        let (max_per_node, spread, rack, packing, affinity, unavailable) = place;
-        Wish {
+    (resources, placement).prop_map(|(resources, placement)| {
+        let (replicas, priority, memory_mib, cores, port, gpus, licences) = resources;
+        let (max_per_node, spread, excluded_rack, packing, affinity, max_unavailable) = placement;
+        PlacementParams {
             replicas,
             priority,
             memory_mib,
@@ -130,147 +135,156 @@ pub fn wish() -> impl Strategy<Value = Wish> {
             licences,
             max_per_node,
             spread,
-            rack,
+            excluded_rack,
             packing,
             affinity,
-            unavailable,
+            max_unavailable,
         }
     })
 }
 
 #[derive(Clone, Debug)]
-enum Op {
-    Ask {
+enum PlacementOp {
+    CreateOrUpdate {
         service: u64,
-        wish: Wish,
+        params: PlacementParams,
     },
     Scale {
         service: u64,
         replicas: u32,
     },
     Exit {
-        pick: usize,
+        index: usize,
     },
-    Agent {
+    StepAgent {
         node: u64,
     },
-    Set {
+    SetAvailability {
         node: u64,
-        availability: Availability,
+        availability: NodeAvailability,
     },
     Plan,
-    /// A plan is made now and taken later, when it is stale.
-    Draft,
-    Deliver {
-        pick: usize,
+    /// Computes a plan that is applied later, when it is stale.
+    DeferPlan,
+    ApplyDeferred {
+        index: usize,
     },
 }
 
-fn op() -> impl Strategy<Value = Op> {
-    let availability =
-        prop::sample::select(vec![Availability::Active, Availability::Pause, Availability::Drain]);
+fn any_op() -> impl Strategy<Value = PlacementOp> {
+    let availability = prop::sample::select(vec![
+        NodeAvailability::Active,
+        NodeAvailability::Pause,
+        NodeAvailability::Drain,
+    ]);
     prop_oneof![
-        3 => (1..=SERVICES, wish()).prop_map(|(service, wish)| Op::Ask { service, wish }),
-        2 => (1..=SERVICES, 0u32..8)
-            .prop_map(|(service, replicas)| Op::Scale { service, replicas }),
-        1 => any::<usize>().prop_map(|pick| Op::Exit { pick }),
-        8 => (1u64..6).prop_map(|node| Op::Agent { node }),
+        3 => (1..=SERVICE_COUNT, any_placement_params()).prop_map(|(service, params)| PlacementOp::CreateOrUpdate { service, params }),
+        2 => (1..=SERVICE_COUNT, 0u32..8)
+            .prop_map(|(service, replicas)| PlacementOp::Scale { service, replicas }),
+        1 => any::<usize>().prop_map(|index| PlacementOp::Exit { index }),
+        8 => (1u64..6).prop_map(|node| PlacementOp::StepAgent { node }),
         1 => (1u64..6, availability)
-            .prop_map(|(node, availability)| Op::Set { node, availability }),
-        8 => Just(Op::Plan),
-        1 => Just(Op::Draft),
-        1 => any::<usize>().prop_map(|pick| Op::Deliver { pick }),
+            .prop_map(|(node, availability)| PlacementOp::SetAvailability { node, availability }),
+        8 => Just(PlacementOp::Plan),
+        1 => Just(PlacementOp::DeferPlan),
+        1 => any::<usize>().prop_map(|index| PlacementOp::ApplyDeferred { index }),
     ]
 }
 
-pub fn world(machines: &[Machine]) -> World {
-    let mut world = World::new();
-    for (number, machine) in (1..).zip(machines) {
+pub fn build_world(nodes: &[NodeParams]) -> TestWorld {
+    let mut world = TestWorld::new();
+    for (number, params) in (1..).zip(nodes) {
         let id = NodeId(number);
-        world.join(id, machine.memory_mib * MIB);
-        if machine.rack > 0 {
-            world.label(id, "rack", &machine.rack.to_string());
+        world.join(id, params.memory_mib * MIB);
+        if params.rack > 0 {
+            world.set_label(id, "rack", &params.rack.to_string());
         }
-        equip(&mut world, id, |node| {
-            node.capacity.cpu_nanos = machine.cores * 1_000_000_000;
-            let names = (0..machine.gpus).map(|gpu| format!("gpu{gpu}")).collect();
-            node.generic.insert("gpu".into(), Generic::Named(names));
-            node.generic.insert("licence".into(), Generic::Count(machine.licences));
+        edit_node(&mut world, id, |node| {
+            node.capacity.cpu_nanos = params.cores * 1_000_000_000;
+            let names = (0..params.gpus).map(|gpu| format!("gpu{gpu}")).collect();
+            node.generic.insert("gpu".into(), GenericCapacity::Named(names));
+            node.generic.insert("licence".into(), GenericCapacity::Count(params.licences));
         });
     }
     world
 }
 
-fn step(world: &mut World, drafts: &mut Vec<Vec<Change>>, op: &Op) {
+fn step(world: &mut TestWorld, deferred_plans: &mut Vec<Vec<PlanStep>>, op: &PlacementOp) {
     match op {
-        Op::Ask { service, wish } => {
+        PlacementOp::CreateOrUpdate { service, params: wish } => {
             let id = ServiceId(*service);
             if world.state.service(id).is_some() {
-                world.update(id, |spec| wish.dress(spec));
+                world.update(id, |spec| wish.apply_to(spec));
             } else {
                 let mut spec = spec(&format!("s{service}"), wish.replicas);
-                wish.dress(&mut spec);
+                wish.apply_to(&mut spec);
                 world.create(*service, spec);
             }
         }
-        Op::Scale { service, replicas } => world.scale(ServiceId(*service), *replicas),
-        Op::Exit { pick } => {
+        PlacementOp::Scale { service, replicas } => world.scale(ServiceId(*service), *replicas),
+        PlacementOp::Exit { index: pick } => {
             let running: Vec<TaskId> = world
                 .state
                 .tasks()
-                .filter(|task| task.status.state == Observed::Running)
+                .filter(|task| task.status.state == ObservedState::Running)
                 .map(|task| task.id)
                 .collect();
             if !running.is_empty() {
-                world.ends(running[pick % running.len()], Observed::Failed);
+                world.exit_task(running[pick % running.len()], ObservedState::Failed);
             }
         }
-        Op::Agent { node } => {
-            world.agent(NodeId(*node));
+        PlacementOp::StepAgent { node } => {
+            world.step_agent(NodeId(*node));
         }
-        Op::Set { node, availability } => world.availability(NodeId(*node), *availability),
-        Op::Plan => plan(world),
-        Op::Draft => drafts.push(world.make_plan(Scope::All).changes),
-        Op::Deliver { pick } => {
-            if !drafts.is_empty() {
-                let changes = drafts[pick % drafts.len()].clone();
+        PlacementOp::SetAvailability { node, availability } => {
+            world.availability(NodeId(*node), *availability)
+        }
+        PlacementOp::Plan => plan_and_check(world),
+        PlacementOp::DeferPlan => deferred_plans.push(world.compute_plan(PlanScope::All).changes),
+        PlacementOp::ApplyDeferred { index: pick } => {
+            if !deferred_plans.is_empty() {
+                let changes = deferred_plans[pick % deferred_plans.len()].clone();
                 world.apply_plan(changes);
             }
         }
     }
 }
 
-fn plan(world: &mut World) {
+fn plan_and_check(world: &mut TestWorld) {
     let before = world.state.clone();
-    let changes = world.plan();
+    let changes = world.run_planner();
     check_preemption(&before, &world.state, &changes);
     for task in world.state.unassigned_tasks().filter(|task| task.fills_slot()) {
-        assert!(task.status.details.message.is_some(), "waits without a reason: {task:?}");
-        let said = explain::task(&world.state, task.id, world.now_ms);
-        assert!(said.verdict.starts_with("pending: "), "{said:?}");
+        assert!(
+            task.status.details.message.is_some(),
+            "pending without a status message: {task:?}"
+        );
+        let explanation = explain::task(&world.state, task.id, world.now_ms);
+        assert!(explanation.verdict.starts_with("pending: "), "{explanation:?}");
     }
     for task in world.state.tasks().filter(|task| task.fills_slot() && task.node.is_some()) {
-        let said = explain::task(&world.state, task.id, world.now_ms);
-        assert!(said.verdict.starts_with("on node-"), "{said:?}");
+        let explanation = explain::task(&world.state, task.id, world.now_ms);
+        assert!(explanation.verdict.starts_with("on node-"), "{explanation:?}");
     }
 }
 
 fn priority(state: &State, task: &Task) -> u8 {
-    state.service(task.service).expect("known").spec.priority
+    state.service(task.service).expect("exists").spec.priority
 }
 
-/// Whoever is preempted makes way for somebody of much higher priority on its node, and is needed.
-fn check_preemption(before: &State, after: &State, changes: &[Change]) {
+/// Checks that each victim is preempted for a task of much higher priority, and that the preemption is necessary.
+fn check_preemption(before: &State, after: &State, changes: &[PlanStep]) {
     let mut by_node: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
     for change in changes {
-        if let Change::SetDesired { task, desired: Desired::Shutdown, reason } = change
-            && *reason == Reason::Reschedule(Moved::Preempted)
+        if let PlanStep::SetDesired { task, desired: DesiredState::Shutdown, reason } = change
+            && *reason == TaskReason::Reschedule(RescheduleCause::Preempted)
         {
-            let victim = after.task(*task).expect("stops");
+            let victim = after.task(*task).expect("exists");
             by_node.entry(victim.node.expect("placed")).or_default().push(victim);
         }
     }
-    // Whom it makes way for may after all wait elsewhere: a later victim can leave room for several.
+    // The preempting task may end up waiting on another node, because a later victim can free capacity for several
+    // tasks.
     let waiting: Vec<&Task> = after
         .unassigned_tasks()
         .filter(|task| {
@@ -278,156 +292,164 @@ fn check_preemption(before: &State, after: &State, changes: &[Change]) {
             message.is_some_and(|message| message.starts_with("waits for room: preempts"))
         })
         .collect();
-    // Or somebody else of the same rank fits into what is left there, and is quicker.
-    let arrived = |id: NodeId| {
+    // Alternatively, another task of the same priority may have been placed in the remaining capacity first.
+    let newly_placed = |id: NodeId| {
         let is_new = |task: &&Task| before.task(task.id).is_none_or(|task| task.node.is_none());
         after.tasks_of_node(id).filter(is_new)
     };
     for (id, victims) in by_node {
-        let node = after.node(id).expect("known");
+        let node = after.node(id).expect("exists");
         let suffix = format!(" on {}", node.name);
-        let ends_here = |task: &&Task| {
+        let waits_on_node = |task: &&Task| {
             task.status.details.message.as_deref().is_some_and(|message| message.ends_with(&suffix))
         };
-        let takers: Vec<&Task> = waiting.iter().copied().filter(ends_here).collect();
+        let preemptors: Vec<&Task> = waiting.iter().copied().filter(waits_on_node).collect();
         for victim in &victims {
-            let outranks = |taker: &&Task| {
-                taker.service != victim.service
-                    && priority(after, taker) >= priority(after, victim) + 10
+            let outranks = |preemptor: &&Task| {
+                preemptor.service != victim.service
+                    && priority(after, preemptor) >= priority(after, victim) + 10
             };
-            let outranked = waiting.iter().any(outranks) || arrived(id).any(|one| outranks(&one));
-            assert!(outranked, "{victim:?} makes way for nobody: {takers:?}");
+            let outranked =
+                waiting.iter().any(outranks) || newly_placed(id).any(|placed| outranks(&placed));
+            assert!(outranked, "{victim:?} is preempted for no task: {preemptors:?}");
         }
-        let [taker] = takers[..] else { continue };
-        // Tasks placed or stopped by the same pass, or that waited here for room meanwhile, blur the sum.
+        let [preemptor] = preemptors[..] else { continue };
+        // Skip the capacity check if the same pass placed or stopped other tasks on this node, or if other tasks are
+        // waiting for its capacity.
         let stopped = after.tasks_of_node(id).filter(|task| {
-            let wanted = before.task(task.id).map(|task| task.desired);
-            wanted.is_some_and(|wanted| wanted < task.desired.min(Desired::Shutdown))
+            let old_desired = before.task(task.id).map(|task| task.desired);
+            old_desired
+                .is_some_and(|old_desired| old_desired < task.desired.min(DesiredState::Shutdown))
         });
-        let alone = changes.iter().all(|change| match change {
-            Change::Explain { task, message, .. } => {
-                *task == taker.id || !message.ends_with(&suffix)
+        let is_only_waiter = changes.iter().all(|change| match change {
+            PlanStep::Explain { task, message, .. } => {
+                *task == preemptor.id || !message.ends_with(&suffix)
             }
             _ => true,
         });
-        let calm = alone
+        let is_isolated = is_only_waiter
             && before.tasks_of_node(id).count() == after.tasks_of_node(id).count()
             && stopped.count() == victims.len()
             && after.unassigned_tasks().all(|task| {
-                task.id == taker.id
+                task.id == preemptor.id
                     || !task.status.details.message.as_deref().is_some_and(|m| m.contains(&suffix))
             });
-        if !calm {
+        if !is_isolated {
             continue;
         }
-        let service = after.service(taker.service).expect("known");
-        let spec = service.rules_of(taker.revision).expect("kept");
-        let seeker = Seeker { service: service.id, spec, task: taker };
+        let service = after.service(preemptor.service).expect("exists");
+        let spec = service.placement_spec(preemptor.revision).expect("exists");
+        let request = PlacementRequest { service: service.id, spec, task: preemptor };
         for spared in &victims {
-            let gone = |task: &Task| fit::leaving(task) && task.id != spared.id;
-            let fits = fit::obstacle(after, node, seeker, Supposed { gone: &gone, come: &[] });
-            assert!(fits.is_some(), "{spared:?} need not go for {taker:?}");
+            let gone = |task: &Task| fit::is_stopping(task) && task.id != spared.id;
+            let obstacle = fit::find_obstacle(
+                after,
+                node,
+                request,
+                NodeProjection { is_gone: &gone, incoming: &[] },
+            );
+            assert!(obstacle.is_some(), "{spared:?} is preempted needlessly for {preemptor:?}");
         }
-        let fits = fit::obstacle(after, node, seeker, Supposed::STOPPED);
-        assert_eq!(fits, None, "what goes is not enough for {taker:?}");
+        let obstacle = fit::find_obstacle(after, node, request, NodeProjection::AFTER_STOPS);
+        assert_eq!(obstacle, None, "the victims free too little for {preemptor:?}");
     }
 }
 
-/// At rest what waits fits nowhere.
-fn check_rest(world: &World) {
+/// Checks that in the steady state no pending task fits on any node.
+fn check_steady_state(world: &TestWorld) {
     for task in world.state.tasks().filter(|task| task.fills_slot()) {
         if task.node.is_some() {
-            assert!(task.serves(), "neither runs nor waits: {task:?}");
+            assert!(task.is_serving(), "neither serving nor pending: {task:?}");
             continue;
         }
-        let service = world.state.service(task.service).expect("known");
-        let spec = service.rules_of(task.revision).expect("kept");
-        let seeker = Seeker { service: service.id, spec, task };
+        let service = world.state.service(task.service).expect("exists");
+        let spec = service.placement_spec(task.revision).expect("exists");
+        let request = PlacementRequest { service: service.id, spec, task };
         for node in world.state.nodes() {
-            assert!(fit::fits(&world.state, node, seeker).is_err(), "{task:?} fits {node:?}");
+            assert!(fit::fits(&world.state, node, request).is_err(), "{task:?} fits {node:?}");
         }
     }
 }
 
 proptest! {
     #[test]
-    fn nothing_is_overbooked_and_what_waits_fits_nowhere(
-        machines in prop::collection::vec(machine(), 1..6),
-        ops in prop::collection::vec(op(), 1..60),
+    fn no_overbooking_and_pending_tasks_fit_nowhere(
+        nodes in prop::collection::vec(any_node_params(), 1..6),
+        ops in prop::collection::vec(any_op(), 1..60),
     ) {
-        let mut world = world(&machines);
-        let mut drafts = Vec::new();
+        let mut world = build_world(&nodes);
+        let mut deferred_plans = Vec::new();
         for op in &ops {
-            step(&mut world, &mut drafts, op);
+            step(&mut world, &mut deferred_plans, op);
         }
-        world.settle_through_waits();
-        check_rest(&world);
+        world.settle_with_timers();
+        check_steady_state(&world);
     }
 
-    /// Scheduler and `apply` agree about every node: a lone task is placed exactly when one fits.
+    /// The scheduler and `apply` agree about every node: a single new task is placed exactly if some node fits.
     #[test]
-    fn the_scheduler_says_what_apply_says(
-        machines in prop::collection::vec(machine(), 1..6),
-        ops in prop::collection::vec(op(), 1..30),
-        wish in wish(),
+    fn scheduler_and_apply_agree_on_fit(
+        nodes in prop::collection::vec(any_node_params(), 1..6),
+        ops in prop::collection::vec(any_op(), 1..30),
+        params in any_placement_params(),
     ) {
-        let mut world = world(&machines);
-        let mut drafts = Vec::new();
+        let mut world = build_world(&nodes);
+        let mut deferred_plans = Vec::new();
         for op in &ops {
-            step(&mut world, &mut drafts, op);
+            step(&mut world, &mut deferred_plans, op);
         }
-        world.settle_through_waits();
+        world.settle_with_timers();
         let mut lone = spec("lone", 1);
-        wish.dress(&mut lone);
-        // So low that it takes nothing from others.
+        params.apply_to(&mut lone);
+        // The lowest priority ensures that the task preempts no other.
         lone.priority = 0;
         let lone = world.create(99, lone);
-        let pass = world.make_plan(Scope::All);
-        let creation: Vec<Change> = pass
+        let pass = world.compute_plan(PlanScope::All);
+        let creation: Vec<PlanStep> = pass
             .changes
             .iter()
-            .filter(|change| matches!(change, Change::CreateTasks { .. }))
+            .filter(|change| matches!(change, PlanStep::CreateTasks { .. }))
             .cloned()
             .collect();
-        let mut bare = world.state.clone();
+        let mut unplaced = world.state.clone();
         let command = cluster_model::Command::Plan { at_ms: world.now_ms, changes: creation };
-        let _ = cluster_model::apply(&mut bare, 1 << 40, &command);
-        let task = bare.tasks_of_service(lone).next().expect("made").id;
-        let takes: Vec<NodeId> = bare
+        let _ = cluster_model::apply(&mut unplaced, 1 << 40, &command);
+        let task = unplaced.tasks_of_service(lone).next().expect("created").id;
+        let accepting_nodes: Vec<NodeId> = unplaced
             .nodes()
             .map(|node| node.id)
             .filter(|node| {
-                let mut tried = bare.clone();
-                let changes = vec![Change::Assign { task, node: *node }];
+                let mut trial = unplaced.clone();
+                let changes = vec![PlanStep::Assign { task, node: *node }];
                 let command = cluster_model::Command::Plan { at_ms: world.now_ms, changes };
-                let _ = cluster_model::apply(&mut tried, 1 << 41, &command);
-                tried.task(task).is_some_and(|task| task.node.is_some())
+                let _ = cluster_model::apply(&mut trial, 1 << 41, &command);
+                trial.task(task).is_some_and(|task| task.node.is_some())
             })
             .collect();
         let chosen = pass.changes.iter().find_map(|change| match change {
-            Change::Assign { task: placed, node } if *placed == task => Some(*node),
+            PlanStep::Assign { task: placed, node } if *placed == task => Some(*node),
             _ => None,
         });
         match chosen {
-            Some(node) => prop_assert!(takes.contains(&node)),
-            None => prop_assert_eq!(takes, vec![]),
+            Some(node) => prop_assert!(accepting_nodes.contains(&node)),
+            None => prop_assert_eq!(accepting_nodes, vec![]),
         }
     }
 
-    /// Branches get what their capacity is worth, however the service grew, and a new replica never
-    /// takes a share away.
+    /// Each spread branch gets a share proportional to its capacity, regardless of the scale-up steps. Adding replicas
+    /// never reduces a branch's share.
     #[test]
     fn shares_follow_capacity(
         cores in prop::collection::vec((1u64..9, 0u8..4), 1..8),
         steps in prop::collection::vec(1u32..12, 1..4),
     ) {
-        let mut world = World::new();
+        let mut world = TestWorld::new();
         for (number, (cores, rack)) in (1..).zip(&cores) {
             world.join(NodeId(number), 1024 * MIB);
             if *rack > 0 {
-                world.label(NodeId(number), "rack", &rack.to_string());
+                world.set_label(NodeId(number), "rack", &rack.to_string());
             }
-            equip(&mut world, NodeId(number), |node| node.capacity.cpu_nanos = cores * 1_000_000_000);
+            edit_node(&mut world, NodeId(number), |node| node.capacity.cpu_nanos = cores * 1_000_000_000);
         }
         let mut web = spec("web", 0);
         web.task.placement.spread_over = vec![parse("node.labels.rack".into())];
@@ -438,64 +460,65 @@ proptest! {
             replicas += step;
             world.scale(web, replicas);
             world.settle();
-            let mut has: BTreeMap<u8, u64> = BTreeMap::new();
+            let mut counts: BTreeMap<u8, u64> = BTreeMap::new();
             let mut weight: BTreeMap<u8, u64> = BTreeMap::new();
-            for ((cores, rack), tasks) in cores.iter().zip(world.spread(web)) {
-                *has.entry(*rack).or_default() += tasks as u64;
+            for ((cores, rack), tasks) in cores.iter().zip(world.tasks_per_node(web)) {
+                *counts.entry(*rack).or_default() += tasks as u64;
                 *weight.entry(*rack).or_default() += cores;
             }
-            for (one, has_one) in &has {
-                prop_assert!(*has_one >= before.get(one).copied().unwrap_or(0));
-                for (two, has_two) in &has {
+            for (one, count_one) in &counts {
+                prop_assert!(*count_one >= before.get(one).copied().unwrap_or(0));
+                for (two, count_two) in &counts {
                     let moved_is_better =
-                        (2 * has_one).saturating_sub(1) * weight[two] > (2 * has_two + 1) * weight[one];
-                    prop_assert!(!moved_is_better, "{has:?} for {weight:?}");
+                        (2 * count_one).saturating_sub(1) * weight[two] > (2 * count_two + 1) * weight[one];
+                    prop_assert!(!moved_is_better, "{counts:?} for {weight:?}");
                 }
             }
-            before = has;
+            before = counts;
         }
     }
 
-    /// A drain costs no healthy task at any step, keeps its pace, and ends.
+    /// A drain never reduces the number of healthy tasks, starts at most `max_unavailable` replacements at once, and
+    /// completes.
     #[test]
-    fn drains_keep_their_pace_and_end(
+    fn drains_respect_the_budget_and_complete(
         replicas in 2u32..9,
         allowed in 0u32..4,
         percent in any::<bool>(),
         drained in prop::collection::btree_set(1u64..5, 1..4),
         order in prop::collection::vec(1u64..5, 0..200),
     ) {
-        let mut world = World::with_nodes(4);
+        let mut world = TestWorld::with_nodes(4);
         let mut web = spec("web", replicas);
-        let amount = if percent { Amount::Percent((allowed * 25).max(1)) } else { Amount::Count(allowed) };
+        let amount = if percent { CountOrPercent::Percent((allowed * 25).max(1)) } else { CountOrPercent::Count(allowed) };
         web.max_unavailable = amount;
         let web = world.create(1, web);
         world.settle();
         for node in &drained {
-            world.availability(NodeId(*node), Availability::Drain);
+            world.availability(NodeId(*node), NodeAvailability::Drain);
         }
-        let at_once = amount.of(replicas).max(1);
-        let check = |world: &World| {
-            let healthy = world.running(web).len() as u32;
+        let max_starting = amount.resolve(replicas).max(1);
+        let check = |world: &TestWorld| {
+            let healthy = world.serving_tasks(web).len() as u32;
             assert!(healthy >= replicas, "{healthy} of {replicas} run");
-            let coming = world.holders(web).iter().filter(|task| !task.serves()).count() as u32;
-            assert!(coming <= at_once, "{coming} start, {at_once} may");
+            let starting = world.slot_tasks(web).iter().filter(|task| !task.is_serving()).count() as u32;
+            assert!(starting <= max_starting, "{starting} tasks are starting, the limit is {max_starting}");
         };
         for node in &order {
-            world.plan();
+            world.run_planner();
             check(&world);
-            world.agent(NodeId(*node));
+            world.step_agent(NodeId(*node));
             check(&world);
             for node in &drained {
-                let waits = explain::drain(&world.state, NodeId(*node), world.now_ms);
+                let explanation = explain::drain(&world.state, NodeId(*node), world.now_ms);
                 let live = world.state.tasks_of_node(NodeId(*node));
-                prop_assert_eq!(waits.len(), live.filter(|task| task.holds_resources()).count());
+                prop_assert_eq!(explanation.len(), live.filter(|task| task.holds_resources()).count());
             }
         }
         world.settle();
         check(&world);
-        let left: BTreeSet<NodeId> = world.running(web).iter().filter_map(|task| task.node).collect();
-        prop_assert!(drained.iter().all(|node| !left.contains(&NodeId(*node))));
-        prop_assert_eq!(world.running(web).len() as u32, replicas);
+        let used_nodes: BTreeSet<NodeId> = world.serving_tasks(web).iter().filter_map(|task| task.node).collect();
+        prop_assert!(drained.iter().all(|node| !used_nodes.contains(&NodeId(*node))));
+        prop_assert_eq!(world.serving_tasks(web).len() as u32, replicas);
     }
 }

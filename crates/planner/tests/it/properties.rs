@@ -1,40 +1,39 @@
-//! Random faults: safety always, liveness once the faults stop.
+//! Property tests with random faults: safety always holds, and liveness holds once the faults stop.
 //!
-//! Commands come late, twice and from stale views. `World::apply` asserts the safety invariants on
-//! every write; here are the liveness properties, determinism and the equality of scoped and full
-//! passes.
+//! Commands arrive late, twice and from stale views. `TestWorld::apply` asserts the safety invariants after every
+//! command. This module checks liveness, determinism and the equivalence of scoped and full passes.
 
 use std::collections::BTreeSet;
 
-use cluster_model::fit::{Seeker, fits};
+use cluster_model::fit::{PlacementRequest, fits};
 use cluster_model::spec::{
-    Amount, FailureAction, Mode, Mount, MountKind, Order, RestartCondition, RestartPolicy,
-    ServiceSpec, UpdatePolicy,
+    CountOrPercent, FailureAction, Mount, MountKind, RestartCondition, RestartPolicy, ServiceMode,
+    ServiceSpec, UpdateOrder, UpdatePolicy,
 };
 use cluster_model::{
-    Availability, Change, Command, Desired, Observed, Reason, RolloutState, Service, ServiceId,
-    Steer, Task,
+    Command, DesiredState, NodeAvailability, ObservedState, PlanStep, RolloutAction, RolloutState,
+    Service, ServiceId, Task, TaskReason,
 };
-use cluster_planner::Scope;
+use cluster_planner::PlanScope;
 use proptest::prelude::*;
 
-use crate::bounds;
-use crate::faults::{Fault, NODES, WEIGHT, fault};
-use crate::leader::Leader;
-use crate::world::{BAD, CRASH, MIB, UNREADY, World, spec};
+use crate::faults::{ClusterFault, FAULT_WEIGHT, NODE_COUNT, any_fault};
+use crate::leader::PlanningLoop;
+use crate::rollout_invariants;
+use crate::world::{BAD_IMAGE, CRASH_IMAGE, MIB, TestWorld, UNREADY_IMAGE, spec};
 
-const SERVICES: u64 = 3;
+const SERVICE_COUNT: u64 = 3;
 
 #[derive(Clone, Debug)]
-enum Op {
+enum ClusterOp {
     Create {
         service: u64,
         replicas: u32,
-        shape: Shape,
+        params: ServiceParams,
     },
     Update {
         service: u64,
-        shape: Shape,
+        params: ServiceParams,
     },
     Scale {
         service: u64,
@@ -43,46 +42,47 @@ enum Op {
     Remove {
         service: u64,
     },
-    Steer {
+    ControlRollout {
         service: u64,
-        steer: Steer,
+        action: RolloutAction,
     },
     RollBack {
         service: u64,
     },
-    Fault(Fault),
-    /// What the leader does: plans for what changed, and the plan is taken.
+    Fault(ClusterFault),
+    /// The leader plans for the changed services, and the plan is applied immediately.
     Plan,
-    /// A plan is made now and taken later, or never.
-    Draft,
-    Deliver {
-        pick: usize,
+    /// Computes a plan that is applied later or never.
+    DeferPlan,
+    ApplyDeferred {
+        index: usize,
     },
-    /// A command that was taken is taken again.
+    /// Applies an earlier command a second time.
     Replay {
-        pick: usize,
+        index: usize,
     },
 }
 
-/// Others are folders of nodes, as earlier releases made them.
+/// The only volume that is created explicitly. Other volume names refer to plain node directories, as in earlier
+/// releases.
 const VOLUME: &str = "data";
 
 #[derive(Clone, Debug)]
-struct Shape {
+struct ServiceParams {
     image: &'static str,
     memory_mib: u64,
-    rack: bool,
-    /// Its name.
+    requires_rack: bool,
+    /// Name of the volume to mount, if any.
     volume: Option<&'static str>,
-    policy: RestartPolicy,
+    restart_policy: RestartPolicy,
     update: UpdatePolicy,
 }
 
-impl Shape {
-    fn dress(&self, spec: &mut ServiceSpec) {
+impl ServiceParams {
+    fn apply_to(&self, spec: &mut ServiceSpec) {
         spec.task.container.image = self.image.into();
         spec.task.reservations.memory_bytes = self.memory_mib * MIB;
-        spec.task.restart = self.policy;
+        spec.task.restart = self.restart_policy;
         let canary = self.update.canary.min(spec.replicas());
         spec.update = UpdatePolicy { canary, ..self.update };
         let failure_action = match self.update.failure_action {
@@ -98,16 +98,16 @@ impl Shape {
             let mount = Mount { kind, target: "/data".into(), read_only: false };
             spec.task.container.mounts.push(mount);
         }
-        if self.rack {
+        if self.requires_rack {
             spec.task.placement.constraints.push("node.labels.rack==a".parse().expect("parses"));
         }
     }
 }
 
-fn update_policy() -> impl Strategy<Value = UpdatePolicy> {
+fn any_update_policy() -> impl Strategy<Value = UpdatePolicy> {
     let parallelism = prop_oneof![
-        4 => (0u32..4).prop_map(Amount::Count),
-        1 => Just(Amount::Percent(50)),
+        4 => (0u32..4).prop_map(CountOrPercent::Count),
+        1 => Just(CountOrPercent::Percent(50)),
     ];
     let action = prop_oneof![
         3 => Just(FailureAction::Pause),
@@ -118,7 +118,7 @@ fn update_policy() -> impl Strategy<Value = UpdatePolicy> {
         parallelism,
         prop_oneof![2 => Just(0u64), 1 => Just(2_000)],
         prop_oneof![1 => Just(0u64), 1 => Just(500), 2 => Just(5_000)],
-        prop_oneof![1 => Just(Order::StopFirst), 1 => Just(Order::StartFirst)],
+        prop_oneof![1 => Just(UpdateOrder::StopFirst), 1 => Just(UpdateOrder::StartFirst)],
         action,
         prop_oneof![2 => Just(0u32), 1 => Just(250_000), 1 => Just(1_000_000)],
         prop_oneof![1 => Just(None), 2 => Just(Some(20_000u64)), 2 => Just(Some(600_000))],
@@ -142,7 +142,7 @@ fn update_policy() -> impl Strategy<Value = UpdatePolicy> {
         )
 }
 
-fn shape() -> impl Strategy<Value = Shape> {
+fn any_service_params() -> impl Strategy<Value = ServiceParams> {
     let condition = prop_oneof![
         6 => Just(RestartCondition::Any),
         2 => Just(RestartCondition::OnFailure),
@@ -152,9 +152,9 @@ fn shape() -> impl Strategy<Value = Shape> {
         prop_oneof![
             4 => Just("web:1"),
             3 => Just("web:2"),
-            1 => Just(BAD),
-            1 => Just(CRASH),
-            1 => Just(UNREADY),
+            1 => Just(BAD_IMAGE),
+            1 => Just(CRASH_IMAGE),
+            1 => Just(UNREADY_IMAGE),
         ],
         prop_oneof![Just(0u64), Just(64), Just(400)],
         (
@@ -165,233 +165,246 @@ fn shape() -> impl Strategy<Value = Shape> {
         prop_oneof![3 => Just(None), 1 => Just(Some(0)), 1 => Just(Some(2_000))],
         prop_oneof![4 => Just(None), 1 => (0u32..3).prop_map(Some)],
         prop_oneof![3 => Just(None), 1 => Just(Some(2_000)), 1 => Just(Some(100_000))],
-        update_policy(),
+        any_update_policy(),
     )
         .prop_map(
             |(
                 image,
                 memory_mib,
-                (rack, volume),
+                (requires_rack, volume),
                 condition,
                 delay_ms,
                 max_attempts,
                 window_ms,
                 update,
             )| {
-                let policy = RestartPolicy {
+                let restart_policy = RestartPolicy {
                     condition,
                     delay_ms,
                     max_attempts,
                     window_ms,
                     ..RestartPolicy::default()
                 };
-                Shape { image, memory_mib, rack, volume, policy, update }
+                ServiceParams { image, memory_mib, requires_rack, volume, restart_policy, update }
             },
         )
 }
 
-fn op() -> impl Strategy<Value = Op> {
-    let service = 1..=SERVICES;
-    let steer = prop_oneof![Just(Steer::Pause), Just(Steer::Resume), Just(Steer::Promote)];
+fn any_op() -> impl Strategy<Value = ClusterOp> {
+    let service = 1..=SERVICE_COUNT;
+    let action = prop_oneof![
+        Just(RolloutAction::Pause),
+        Just(RolloutAction::Resume),
+        Just(RolloutAction::Promote)
+    ];
     prop_oneof![
-        4 => (service.clone(), 0u32..6, shape())
-            .prop_map(|(service, replicas, shape)| Op::Create { service, replicas, shape }),
-        3 => (service.clone(), shape()).prop_map(|(service, shape)| Op::Update { service, shape }),
+        4 => (service.clone(), 0u32..6, any_service_params())
+            .prop_map(|(service, replicas, params)| ClusterOp::Create { service, replicas, params }),
+        3 => (service.clone(), any_service_params()).prop_map(|(service, params)| ClusterOp::Update { service, params }),
         3 => (service.clone(), 0u32..8)
-            .prop_map(|(service, replicas)| Op::Scale { service, replicas }),
-        1 => service.clone().prop_map(|service| Op::Remove { service }),
-        3 => (service.clone(), steer).prop_map(|(service, steer)| Op::Steer { service, steer }),
-        2 => service.prop_map(|service| Op::RollBack { service }),
-        WEIGHT => fault().prop_map(Op::Fault),
-        20 => Just(Op::Plan),
-        3 => Just(Op::Draft),
-        3 => any::<usize>().prop_map(|pick| Op::Deliver { pick }),
-        2 => any::<usize>().prop_map(|pick| Op::Replay { pick }),
+            .prop_map(|(service, replicas)| ClusterOp::Scale { service, replicas }),
+        1 => service.clone().prop_map(|service| ClusterOp::Remove { service }),
+        3 => (service.clone(), action).prop_map(|(service, action)| ClusterOp::ControlRollout { service, action }),
+        2 => service.prop_map(|service| ClusterOp::RollBack { service }),
+        FAULT_WEIGHT => any_fault().prop_map(ClusterOp::Fault),
+        20 => Just(ClusterOp::Plan),
+        3 => Just(ClusterOp::DeferPlan),
+        3 => any::<usize>().prop_map(|index| ClusterOp::ApplyDeferred { index }),
+        2 => any::<usize>().prop_map(|index| ClusterOp::Replay { index }),
     ]
 }
 
-struct Run {
-    world: World,
-    drafts: Vec<Vec<Change>>,
-    leader: Leader,
+struct TestRun {
+    world: TestWorld,
+    deferred_plans: Vec<Vec<PlanStep>>,
+    leader: PlanningLoop,
 }
 
-impl Run {
+impl TestRun {
     fn new() -> Self {
-        let mut world = World::with_nodes(NODES - 1);
+        let mut world = TestWorld::with_nodes(NODE_COUNT - 1);
         world.create_volume(VOLUME);
-        Self { world, drafts: vec![], leader: Leader::default() }
+        Self { world, deferred_plans: vec![], leader: PlanningLoop::default() }
     }
 
-    fn step(&mut self, op: &Op) {
+    fn step(&mut self, op: &ClusterOp) {
         let world = &mut self.world;
         match op {
-            Op::Create { service, replicas, shape } => {
+            ClusterOp::Create { service, replicas, params: shape } => {
                 if world.state.service(ServiceId(*service)).is_none() {
                     let mut spec = spec(&format!("s{service}"), *replicas);
-                    shape.dress(&mut spec);
+                    shape.apply_to(&mut spec);
                     world.create(*service, spec);
                 }
             }
-            Op::Update { service, shape } => {
-                world.update(ServiceId(*service), |spec| shape.dress(spec));
+            ClusterOp::Update { service, params: shape } => {
+                world.update(ServiceId(*service), |spec| shape.apply_to(spec));
             }
-            Op::Scale { service, replicas } => world.update(ServiceId(*service), |spec| {
-                spec.mode = Mode::Replicated { replicas: *replicas };
+            ClusterOp::Scale { service, replicas } => world.update(ServiceId(*service), |spec| {
+                spec.mode = ServiceMode::Replicated { replicas: *replicas };
                 spec.update.canary = spec.update.canary.min(*replicas);
             }),
-            Op::Steer { service, steer } => {
-                let _ = world.steer(ServiceId(*service), *steer);
+            ClusterOp::ControlRollout { service, action: steer } => {
+                let _ = world.rollout_action(ServiceId(*service), *steer);
             }
-            Op::RollBack { service } => {
+            ClusterOp::RollBack { service } => {
                 let _ = world.roll_back(ServiceId(*service));
             }
-            Op::Remove { service } => {
+            ClusterOp::Remove { service } => {
                 let _ = world.apply(Command::RemoveService {
                     id: ServiceId(*service),
                     at_ms: world.now_ms,
                     version: None,
                 });
             }
-            Op::Fault(fault) => fault.strike(world),
-            Op::Plan => {
+            ClusterOp::Fault(fault) => fault.inject(world),
+            ClusterOp::Plan => {
                 let before = world.state.clone();
-                let changes = self.leader.round(world);
-                bounds::check(&before, &changes, &world.state);
+                let changes = self.leader.run_pass(world);
+                rollout_invariants::check(&before, &changes, &world.state);
             }
-            Op::Draft => {
-                let plan = world.make_plan(Scope::All);
-                self.drafts.push(plan.changes);
+            ClusterOp::DeferPlan => {
+                let plan = world.compute_plan(PlanScope::All);
+                self.deferred_plans.push(plan.changes);
             }
-            Op::Deliver { pick } => {
-                if !self.drafts.is_empty() {
-                    let changes = self.drafts[pick % self.drafts.len()].clone();
+            ClusterOp::ApplyDeferred { index: pick } => {
+                if !self.deferred_plans.is_empty() {
+                    let changes = self.deferred_plans[pick % self.deferred_plans.len()].clone();
                     world.apply_plan(changes);
                 }
             }
-            Op::Replay { pick } => {
-                let again: Vec<&Command> = world
+            ClusterOp::Replay { index: pick } => {
+                let replayable: Vec<&Command> = world
                     .log
                     .iter()
                     .filter(|c| matches!(c, Command::Plan { .. } | Command::RecordStatus { .. }))
                     .collect();
-                if !again.is_empty() {
-                    let command = again[pick % again.len()].clone();
+                if !replayable.is_empty() {
+                    let command = replayable[pick % replayable.len()].clone();
                     world.apply(command).expect("not refused as a whole");
                 }
             }
         }
     }
 
-    /// The faults stop: every node is connected, every image works.
-    fn heal(&mut self) {
+    /// Reconnects every node, makes every image work, and lets the cluster converge.
+    fn stop_faults(&mut self) {
         let world = &mut self.world;
-        world.cut.clear();
-        world.healed = true;
+        world.disconnected.clear();
+        world.images_fixed = true;
         world.advance(10);
-        world.settle_through_waits();
+        world.settle_with_timers();
     }
 }
 
-/// At rest every slot runs, is spent, or waits because indeed no node can take it; and rollouts are
-/// over or wait for a user.
-fn check_rest(world: &World) {
+/// Checks the steady state: every slot is running, has exhausted its attempts, or is pending because no node fits.
+/// Every rollout has finished or waits for a user.
+fn check_steady_state(world: &TestWorld) {
     for service in world.state.services() {
         assert!(!service.removed, "a removed service stays: {service:?}");
         let slots: BTreeSet<u32> = world.tasks(service.id).iter().map(|task| task.slot).collect();
         assert_eq!(slots.len(), service.spec.replicas() as usize, "slots of {service:?}");
         for slot in slots {
-            check_slot_rests(world, service, slot);
+            check_slot_steady_state(world, service, slot);
         }
-        // Start first keeps what runs when the new revision has no attempt left in the slot.
-        let spent = |task: &Task| {
+        // A start-first update keeps the old task if the new revision has exhausted its attempts in the slot.
+        let is_exhausted = |task: &Task| {
             let mut tasks = world.state.tasks_of_slot(service.id, task.slot);
-            tasks.any(|t| t.reason == Reason::Exhausted && t.revision == service.revision)
+            tasks.any(|t| t.reason == TaskReason::Exhausted && t.revision == service.revision)
         };
-        let outdated = |task: &Task| world.state.is_outdated(service, task) && !spent(task);
-        let behind = world.holders(service.id).into_iter().any(outdated);
-        let waits = world.holders(service.id).iter().any(|task| !task.serves());
+        let outdated = |task: &Task| world.state.is_outdated(service, task) && !is_exhausted(task);
+        let has_outdated = world.slot_tasks(service.id).into_iter().any(outdated);
+        let has_unready = world.slot_tasks(service.id).iter().any(|task| !task.is_serving());
         match &service.rollout {
             Some(rollout) if !rollout.state.is_over() => {
-                assert!(!rollout.message.is_empty(), "waits without a reason: {rollout:?}");
-                let endless = service.update_policy().progress_deadline_ms.is_none();
-                let runs = rollout.state == RolloutState::Running;
-                assert!(!runs || (endless && waits), "{rollout:?} never ends");
+                assert!(!rollout.message.is_empty(), "unfinished without a message: {rollout:?}");
+                let has_no_deadline = service.update_policy().progress_deadline_ms.is_none();
+                let is_running = rollout.state == RolloutState::Running;
+                assert!(!is_running || (has_no_deadline && has_unready), "{rollout:?} never ends");
             }
-            Some(_) | None => assert!(waits || !behind, "left behind: {service:#?}"),
+            Some(_) | None => assert!(has_unready || !has_outdated, "left behind: {service:#?}"),
         }
     }
     for task in world.state.tasks() {
         let history = world.state.tasks_of_slot(task.service, task.slot).count();
         assert!(history <= 5, "{history} tasks kept");
-        let waits = task.status.state == Observed::Ready && task.desired == Desired::Ready;
-        assert!(task.serves() || !task.holds_resources() || waits, "left behind: {task:?}");
+        let is_prepared =
+            task.status.state == ObservedState::Ready && task.desired == DesiredState::Ready;
+        assert!(
+            task.is_serving() || !task.holds_resources() || is_prepared,
+            "left behind: {task:?}"
+        );
     }
 }
 
-fn check_slot_rests(world: &World, service: &Service, slot: u32) {
-    let fill: Vec<&Task> =
-        world.holders(service.id).into_iter().filter(|task| task.slot == slot).collect();
-    if fill.is_empty() {
-        // One that its policy does not restart waits for its turn in a rollout that is stuck or paused.
-        let waits = service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
-        let spent = |t: &Task| t.reason == Reason::Exhausted || (waits && t.is_wanted());
+fn check_slot_steady_state(world: &TestWorld, service: &Service, slot: u32) {
+    let slot_tasks: Vec<&Task> =
+        world.slot_tasks(service.id).into_iter().filter(|task| task.slot == slot).collect();
+    if slot_tasks.is_empty() {
+        // A slot that its restart policy leaves empty waits to be updated by a stuck or paused rollout.
+        let in_rollout = service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
+        let is_exhausted =
+            |t: &Task| t.reason == TaskReason::Exhausted || (in_rollout && t.should_run());
         let tasks: Vec<&Task> = world.state.tasks_of_slot(service.id, slot).collect();
         assert!(
-            tasks.iter().any(|task| spent(task)),
+            tasks.iter().any(|task| is_exhausted(task)),
             "slot {slot} of {service:?} is empty: {tasks:#?}"
         );
         return;
     }
-    if fill.len() > 1 {
-        // No other node takes what has to move.
-        let stuck = fill.iter().any(|task| !task.serves());
-        let over = service.rollout.as_ref().is_none_or(|rollout| rollout.state.is_over());
-        assert!(!over || stuck, "a pair stays: {fill:#?}");
+    if slot_tasks.len() > 1 {
+        // A slot may keep two tasks if no other node can run the replacement.
+        let stuck = slot_tasks.iter().any(|task| !task.is_serving());
+        let rollout_done = service.rollout.as_ref().is_none_or(|rollout| rollout.state.is_over());
+        assert!(!rollout_done || stuck, "the slot keeps two tasks: {slot_tasks:#?}");
     }
-    for task in &fill {
-        if task.serves() {
-            let node = world.state.node(task.node.expect("placed")).expect("known");
+    for task in &slot_tasks {
+        if task.is_serving() {
+            let node = world.state.node(task.node.expect("placed")).expect("exists");
             assert!(service.may_stay(task.revision, node), "{task:?} stayed");
-            // What is drained waits for a place, the one beside it is looked at below; or for another slot without a
-            // healthy task, as the service cannot spare both.
-            let is_drained = node.spec.availability == Availability::Drain;
-            let is_short = || world.holders(service.id).iter().any(|other| !other.serves());
-            assert!(!is_drained || fill.len() > 1 || is_short(), "{task:?} stayed");
+            // A task may stay on a drained node while its replacement is pending (checked below), or while another slot
+            // has no healthy task, because the service cannot lose both.
+            let is_drained = node.spec.availability == NodeAvailability::Drain;
+            let is_degraded =
+                || world.slot_tasks(service.id).iter().any(|other| !other.is_serving());
+            assert!(!is_drained || slot_tasks.len() > 1 || is_degraded(), "{task:?} stayed");
             continue;
         }
-        assert!(task.node.is_none(), "neither runs nor waits: {task:#?}");
-        assert!(task.status.details.message.is_some(), "waits without a reason: {task:?}");
+        assert!(task.node.is_none(), "neither serving nor pending: {task:#?}");
+        assert!(
+            task.status.details.message.is_some(),
+            "pending without a status message: {task:?}"
+        );
         assert!(!placeable(world, task), "could be placed: {task:?}");
     }
 }
 
-fn placeable(world: &World, task: &Task) -> bool {
-    let service = world.state.service(task.service).expect("known");
-    let spec = service.rules_of(task.revision).expect("kept");
-    let seeker = Seeker { service: service.id, spec, task };
-    world.state.nodes().any(|node| fits(&world.state, node, seeker).is_ok())
+fn placeable(world: &TestWorld, task: &Task) -> bool {
+    let service = world.state.service(task.service).expect("exists");
+    let spec = service.placement_spec(task.revision).expect("exists");
+    let request = PlacementRequest { service: service.id, spec, task };
+    world.state.nodes().any(|node| fits(&world.state, node, request).is_ok())
 }
 
 proptest! {
     #[test]
-    fn faults_break_nothing_and_once_they_stop_the_world_comes_to_rest(
-        ops in prop::collection::vec(op(), 1..120)
+    fn cluster_stays_safe_and_converges_after_faults(
+        ops in prop::collection::vec(any_op(), 1..120)
     ) {
-        let mut run = Run::new();
+        let mut run = TestRun::new();
         for op in &ops {
             run.step(op);
         }
         run.world.check_replay();
-        run.heal();
-        check_rest(&run.world);
+        run.stop_faults();
+        check_steady_state(&run.world);
         run.world.check_replay();
     }
 
     #[test]
-    fn equal_views_and_seeds_give_equal_plans(ops in prop::collection::vec(op(), 1..60)) {
-        let mut one = Run::new();
-        let mut two = Run::new();
+    fn equal_views_and_seeds_give_equal_plans(ops in prop::collection::vec(any_op(), 1..60)) {
+        let mut one = TestRun::new();
+        let mut two = TestRun::new();
         for op in &ops {
             one.step(op);
             two.step(op);

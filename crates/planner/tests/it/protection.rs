@@ -1,36 +1,37 @@
-//! Second copies, takeovers, backups and restores, as the leader plans them and workers report them.
+//! Tests of data protection: second copies (replicas), takeovers, backups and restores, as the leader plans them and
+//! workers report them.
 
-mod asides;
 mod backups;
 mod btrfs;
-mod cancelling;
 mod copies;
+mod dump_readiness;
 mod grouped_backups;
-mod interrupted;
+mod interruptions;
 mod moves;
 mod random;
+mod restore_cancellation;
 mod restores;
 mod rollbacks;
-mod withholding;
+mod set_aside;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::copies::{CopyState, SecondCopy};
-use cluster_model::volume::protection::Protection;
+use cluster_model::volume::protection::ProtectionSpec;
 use cluster_model::volume::{Part, PartName, VolumeSpec};
-use cluster_model::{Command, NodeId, Refusal, Reply, ServiceId};
-use cluster_planner::Now;
+use cluster_model::{ApplyError, ApplyReply, Command, NodeId, ServiceId};
+use cluster_planner::PlanTime;
 
-use crate::world::{MIB, World, spec};
+use crate::world::{MIB, TestWorld, spec};
 
 const DB: ServiceId = ServiceId(1);
-const FIRST: PartName = PartName::Slot(1);
+const FIRST_PART: PartName = PartName::Slot(1);
 
-fn copied() -> Protection {
-    Protection { second_copy: true, ..Protection::default() }
+fn with_second_copy() -> ProtectionSpec {
+    ProtectionSpec { second_copy: true, ..ProtectionSpec::default() }
 }
 
-fn database(replicas: u32, volumes: &[&str]) -> ServiceSpec {
+fn database_spec(replicas: u32, volumes: &[&str]) -> ServiceSpec {
     let mut db = spec("db", replicas);
     let mount = |name: &&str| {
         let kind = MountKind::Volume { name: (*name).into() };
@@ -40,81 +41,92 @@ fn database(replicas: u32, volumes: &[&str]) -> ServiceSpec {
     db
 }
 
-impl World {
-    fn protected_volume(&mut self, name: &str, protection: Protection) {
+impl TestWorld {
+    fn create_protected_volume(&mut self, name: &str, protection: ProtectionSpec) {
         let spec = VolumeSpec { size_bytes: 200 * MIB, protection, ..VolumeSpec::default() };
         let (name, at_ms) = (name.to_owned(), self.now_ms);
         self.apply(Command::CreateVolume { name, spec, from: None, at_ms }).expect("created");
     }
 
-    fn change(&mut self, change: DataChange) -> Result<Reply, Refusal> {
+    fn change(&mut self, change: DataChange) -> Result<ApplyReply, ApplyError> {
         self.apply(Command::ChangeData { change, at_ms: self.now_ms })
     }
 
-    fn at(&self, volume: &str) -> PartAt {
-        PartAt { volume: volume.into(), part: FIRST, epoch: self.part(volume).epoch }
+    fn part_at(&self, volume: &str) -> PartAt {
+        PartAt { volume: volume.into(), part: FIRST_PART, epoch: self.part(volume).epoch }
     }
 
-    fn change_part(&mut self, volume: &str, change: PartChange) -> Result<Reply, Refusal> {
-        self.change(DataChange::Part { at: self.at(volume), change })
+    fn change_part(&mut self, volume: &str, change: PartChange) -> Result<ApplyReply, ApplyError> {
+        self.change(DataChange::Part { at: self.part_at(volume), change })
     }
 
     fn part(&self, volume: &str) -> &Part {
-        &self.state.volume(volume).expect("the volume is there").parts[&FIRST]
+        &self.state.volume(volume).expect("the volume exists").parts[&FIRST_PART]
     }
 
-    fn second(&self, volume: &str) -> &SecondCopy {
-        self.part(volume).second.as_ref().expect("it has a second copy")
+    fn second_copy(&self, volume: &str) -> &SecondCopy {
+        self.part(volume).second.as_ref().expect("the part has a second copy")
     }
 
-    /// So many seconds pass, in each of which the leader plans. Workers say nothing of protection by themselves.
-    fn protect(&mut self, seconds: u64) {
+    /// Advances time and runs the data planner once per second. The simulated workers send no reports about copies,
+    /// backups or restores; tests send these explicitly.
+    fn run_data_planner(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.advance(1000);
-            let (now, mut ticket) = (Now { set: self.set, ..self.now_ms.into() }, self.now_ms);
-            let mut mint = || {
+            let (now, mut ticket) =
+                (PlanTime { adjustment: self.last_clock_jump, ..self.now_ms.into() }, self.now_ms);
+            let mut next_ticket = || {
                 ticket += 1;
                 ticket
             };
-            for change in cluster_planner::data::plan(&self.state, now, &mut mint) {
-                self.change(change).expect("a planner's change is taken");
+            for change in cluster_planner::data::plan(&self.state, now, &mut next_ticket) {
+                self.change(change).expect("planned changes are accepted");
             }
             self.settle();
             self.check_discards();
         }
     }
 
-    /// Nothing is thrown away that a part still names.
+    /// Asserts that no copy that a part still references is scheduled for deletion.
     fn check_discards(&self) {
         for (node, copy) in self.state.discards() {
-            let part = self.state.volume(&copy.volume).and_then(|it| it.parts.get(&copy.part));
+            let part =
+                self.state.volume(&copy.volume).and_then(|volume| volume.parts.get(&copy.part));
             let Some(part) = part else { continue };
             let is_second = part
                 .second
                 .iter()
-                .any(|it| it.node == node && it.epochs().any(|e| e == copy.epoch));
-            let is_aside =
-                part.asides.iter().any(|it| it.node == node && it.epochs.contains(&copy.epoch));
+                .any(|second| second.node == node && second.epochs().any(|e| e == copy.epoch));
+            let is_aside = part
+                .asides
+                .iter()
+                .any(|aside| aside.node == node && aside.epochs.contains(&copy.epoch));
             assert!((part.home, part.epoch) != (node, copy.epoch) && !is_second && !is_aside);
         }
     }
 
-    fn ship(&mut self, volume: &str, state: CopyState) {
-        let ticket = self.second(volume).ticket;
+    fn report_copy_state(&mut self, volume: &str, state: CopyState) {
+        let ticket = self.second_copy(volume).ticket;
         let shipped = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
         self.change_part(volume, shipped).expect("reported");
     }
 
-    fn finish(&mut self, volume: &str, error: Option<&str>) {
+    /// Reports the result of the part's current restore or backup run.
+    fn report_finished(&mut self, volume: &str, error: Option<&str>) {
         let part = self.part(volume);
         let run = part.backups.run.as_ref().map(|run| run.ticket);
-        let ticket = part.restore.as_ref().map(|it| it.ticket).or(run).expect("work is under way");
-        let backup = (run.is_some() && error.is_none()).then(backups::made);
+        let ticket = part
+            .restore
+            .as_ref()
+            .map(|restore| restore.ticket)
+            .or(run)
+            .expect("a restore or backup is running");
+        let backup = (run.is_some() && error.is_none()).then(backups::sample_backup);
         let error = error.map(str::to_owned);
         self.change_part(volume, PartChange::Finished { ticket, error, backup }).expect("reported");
     }
 
-    fn runs_on(&self) -> Option<NodeId> {
-        self.running(DB).first().and_then(|task| task.node)
+    fn db_node(&self) -> Option<NodeId> {
+        self.serving_tasks(DB).first().and_then(|task| task.node)
     }
 }

@@ -1,26 +1,27 @@
-//! Changes that wait for other services.
+//! Tests of queued changes, which are applied once the services that they depend on meet a condition.
 
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
-use cluster_model::queue::{Condition, Dependency, QUEUED_MAX};
-use cluster_model::secrets::{Content, FileKind, FileUse};
-use cluster_model::spec::{FailureAction, Mode, PortSpec, RestartCondition};
+use cluster_model::queue::{DependencyCondition, QUEUED_MAX, ServiceDependency};
+use cluster_model::secrets::{FileContent, FileKind, FileReference};
+use cluster_model::spec::{FailureAction, PortSpec, RestartCondition, ServiceMode};
 use cluster_model::{
-    Command, NodeId, Observed, Refusal, Reply, RolloutState, ServiceId, ServiceSpec, StatusReport,
+    ApplyError, ApplyReply, Command, NodeId, ObservedState, RolloutState, ServiceId, ServiceSpec,
+    StatusReport,
 };
 use cluster_planner::forecast::forecast;
-use cluster_planner::{Scope, concerned, queue};
+use cluster_planner::{PlanScope, affected_services, queue};
 use proptest::prelude::*;
 
-use crate::jobs::job;
-use crate::world::{BAD, CRASH, LONG, UNREADY, World, spec};
+use crate::jobs::job_spec;
+use crate::world::{BAD_IMAGE, CRASH_IMAGE, LONG_JOB_IMAGE, TestWorld, UNREADY_IMAGE, spec};
 
 const APP: ServiceId = ServiceId(9);
 
-fn on(service: &str, condition: Condition) -> Dependency {
-    Dependency { service: service.into(), condition, is_required: true, since: 0 }
+fn depends_on(service: &str, condition: DependencyCondition) -> ServiceDependency {
+    ServiceDependency { service: service.into(), condition, is_required: true, since: 0 }
 }
 
 fn with_image(mut spec: ServiceSpec, image: &str) -> ServiceSpec {
@@ -28,16 +29,18 @@ fn with_image(mut spec: ServiceSpec, image: &str) -> ServiceSpec {
     spec
 }
 
-/// Queues `spec` as a new service, or as an update of the one that has its name.
+/// Queues `spec` as a new service, or as an update if the service `id` exists.
 fn try_queue(
-    world: &mut World,
+    world: &mut TestWorld,
     id: ServiceId,
     spec: ServiceSpec,
-    after: &[Dependency],
-) -> Result<Reply, Refusal> {
+    after: &[ServiceDependency],
+) -> Result<ApplyReply, ApplyError> {
     let spec = Arc::new(spec);
     let change = match world.state.service(id) {
-        Some(known) => ServiceChange::Update { id, version: known.version, spec, give_up: vec![] },
+        Some(existing) => {
+            ServiceChange::Update { id, version: existing.version, spec, give_up: vec![] }
+        }
         None => ServiceChange::Create { id, spec },
     };
     let (after, at_ms) = (after.to_vec(), world.now_ms);
@@ -47,136 +50,139 @@ fn try_queue(
     }))
 }
 
-fn queue_app(world: &mut World, image: &str, after: &[Dependency]) {
+fn queue_app(world: &mut TestWorld, image: &str, after: &[ServiceDependency]) {
     try_queue(world, APP, with_image(spec("app", 1), image), after).expect("queued");
 }
 
-fn image_of_app(world: &World) -> Option<&str> {
+fn app_image(world: &TestWorld) -> Option<&str> {
     Some(&world.state.service(APP)?.spec.task.container.image)
 }
 
-fn failure<'a>(world: &'a World, name: &str) -> &'a str {
+fn queue_failure<'a>(world: &'a TestWorld, name: &str) -> &'a str {
     world.state.queued(name).and_then(|queued| queued.failure.as_deref()).unwrap_or("none")
 }
 
-fn pending(world: &World) -> Vec<&str> {
+fn pending_dependencies(world: &TestWorld) -> Vec<&str> {
     let queued = world.state.queued("app").expect("queued");
-    queue::pending(&world.state, queued).map(|dependency| dependency.service.as_str()).collect()
+    queue::pending_dependencies(&world.state, queued)
+        .map(|dependency| dependency.service.as_str())
+        .collect()
 }
 
-fn end_job(world: &mut World, id: ServiceId, state: Observed) {
-    let task = world.holder(id, 1).id;
-    world.ends(task, state);
+fn end_job(world: &mut TestWorld, id: ServiceId, state: ObservedState) {
+    let task = world.slot_task(id, 1).id;
+    world.exit_task(task, state);
 }
 
-fn once(image: &str) -> ServiceSpec {
-    let mut spec = with_image(job(1, 1), image);
+fn one_shot_job(image: &str) -> ServiceSpec {
+    let mut spec = with_image(job_spec(1, 1), image);
     spec.task.restart.condition = RestartCondition::None;
     spec
 }
 
 #[test]
-fn a_service_is_created_only_when_its_job_has_completed() {
-    let mut world = World::with_nodes(2);
-    let migrate = world.create(1, once(LONG));
-    queue_app(&mut world, "web:1", &[on("job", Condition::Completed)]);
-    world.live(5_000);
-    assert_eq!((image_of_app(&world), pending(&world)), (None, vec!["job"]));
-    world.lead(7);
-    end_job(&mut world, migrate, Observed::Complete);
+fn service_is_created_only_after_job_completes() {
+    let mut world = TestWorld::with_nodes(2);
+    let migrate = world.create(1, one_shot_job(LONG_JOB_IMAGE));
+    queue_app(&mut world, "web:1", &[depends_on("job", DependencyCondition::Completed)]);
+    world.run_for(5_000);
+    assert_eq!((app_image(&world), pending_dependencies(&world)), (None, vec!["job"]));
+    world.change_leader(7);
+    end_job(&mut world, migrate, ObservedState::Complete);
     world.settle();
-    assert_eq!((world.running(APP).len(), world.state.queue().count()), (1, 0));
+    assert_eq!((world.serving_tasks(APP).len(), world.state.queue().count()), (1, 0));
 }
 
 #[test]
-fn a_failed_job_leaves_all_that_depend_on_it_as_they_were() {
-    let mut world = World::with_nodes(2);
+fn failed_job_leaves_dependents_unchanged() {
+    let mut world = TestWorld::with_nodes(2);
     world.create(APP.0, spec("app", 1));
-    let migrate = world.create(1, once(LONG));
-    queue_app(&mut world, "web:2", &[on("job", Condition::Completed)]);
-    let after = [on("app", Condition::Started)];
+    let migrate = world.create(1, one_shot_job(LONG_JOB_IMAGE));
+    queue_app(&mut world, "web:2", &[depends_on("job", DependencyCondition::Completed)]);
+    let after = [depends_on("app", DependencyCondition::Started)];
     try_queue(&mut world, ServiceId(10), spec("proxy", 1), &after).unwrap();
     world.settle();
-    end_job(&mut world, migrate, Observed::Failed);
+    end_job(&mut world, migrate, ObservedState::Failed);
     world.settle();
-    assert_eq!((image_of_app(&world), failure(&world, "app")), (Some("web:1"), "job failed"));
-    assert_eq!(failure(&world, "proxy"), "app was not changed: job failed");
-    // What failed earlier does not count against a later change.
+    assert_eq!((app_image(&world), queue_failure(&world, "app")), (Some("web:1"), "job failed"));
+    assert_eq!(queue_failure(&world, "proxy"), "app was not changed: job failed");
+    // The earlier failure does not affect a change that is queued later.
     try_queue(&mut world, ServiceId(10), spec("proxy", 1), &after).unwrap();
     world.settle();
-    assert_eq!(world.running(ServiceId(10)).len(), 1);
+    assert_eq!(world.serving_tasks(ServiceId(10)).len(), 1);
 }
 
 #[test]
-fn started_asks_less_than_healthy() {
+fn started_condition_is_weaker_than_healthy() {
     for (dependency, condition, is_met) in [
-        (with_image(spec("job", 2), UNREADY), Condition::Started, true),
-        (with_image(spec("job", 2), UNREADY), Condition::Healthy, false),
-        (ServiceSpec { mode: Mode::Global, ..spec("job", 0) }, Condition::Healthy, true),
-        (spec("job", 0), Condition::Healthy, true),
-        (once(LONG), Condition::Started, true),
-        (once(LONG), Condition::Healthy, false),
+        (with_image(spec("job", 2), UNREADY_IMAGE), DependencyCondition::Started, true),
+        (with_image(spec("job", 2), UNREADY_IMAGE), DependencyCondition::Healthy, false),
+        (
+            ServiceSpec { mode: ServiceMode::Global, ..spec("job", 0) },
+            DependencyCondition::Healthy,
+            true,
+        ),
+        (spec("job", 0), DependencyCondition::Healthy, true),
+        (one_shot_job(LONG_JOB_IMAGE), DependencyCondition::Started, true),
+        (one_shot_job(LONG_JOB_IMAGE), DependencyCondition::Healthy, false),
     ] {
-        let mut world = World::with_nodes(2);
+        let mut world = TestWorld::with_nodes(2);
         world.create(1, dependency.clone());
-        queue_app(&mut world, "web:1", &[on("job", condition)]);
-        world.plan();
-        assert_eq!(
-            image_of_app(&world).is_some(),
-            dependency == spec("job", 0),
-            "nothing runs yet"
-        );
+        queue_app(&mut world, "web:1", &[depends_on("job", condition)]);
+        world.run_planner();
+        assert_eq!(app_image(&world).is_some(), dependency == spec("job", 0), "nothing runs yet");
         world.settle();
-        assert_eq!(image_of_app(&world).is_some(), is_met, "{condition:?} {dependency:?}");
+        assert_eq!(app_image(&world).is_some(), is_met, "{condition:?} {dependency:?}");
     }
 }
 
 #[test]
-fn what_cannot_run_is_a_failure_unless_it_is_optional() {
+fn failing_dependency_fails_change_unless_optional() {
     for is_required in [true, false] {
-        let mut world = World::with_nodes(1);
-        world.create(1, with_image(spec("db", 1), BAD));
+        let mut world = TestWorld::with_nodes(1);
+        world.create(1, with_image(spec("db", 1), BAD_IMAGE));
         queue_app(
             &mut world,
             "web:1",
-            &[Dependency { is_required, ..on("db", Condition::Started) }],
+            &[ServiceDependency { is_required, ..depends_on("db", DependencyCondition::Started) }],
         );
-        world.live(20_000);
+        world.run_for(20_000);
         let expected = if is_required { "db ended 3 times in slot 1" } else { "none" };
         assert_eq!(
-            (failure(&world, "app"), image_of_app(&world).is_none()),
+            (queue_failure(&world, "app"), app_image(&world).is_none()),
             (expected, is_required)
         );
     }
 }
 
 #[test]
-fn only_what_is_required_is_waited_for_without_a_node() {
+fn pending_dependency_blocks_change_only_if_required() {
     for is_required in [true, false] {
-        let mut world = World::with_nodes(1);
+        let mut world = TestWorld::with_nodes(1);
         let mut db = spec("db", 1);
         db.task.placement.constraints.push("node.labels.disk==ssd".parse().unwrap());
         world.create(1, db);
         queue_app(
             &mut world,
             "web:1",
-            &[Dependency { is_required, ..on("db", Condition::Healthy) }],
+            &[ServiceDependency { is_required, ..depends_on("db", DependencyCondition::Healthy) }],
         );
         world.settle();
-        assert_eq!(image_of_app(&world).is_none(), is_required);
-        world.label(NodeId(1), "disk", "ssd");
+        assert_eq!(app_image(&world).is_none(), is_required);
+        world.set_label(NodeId(1), "disk", "ssd");
         world.settle();
-        assert_eq!(world.running(APP).len(), 1);
+        assert_eq!(world.serving_tasks(APP).len(), 1);
     }
 }
 
 #[test]
-fn a_task_that_goes_on_unhealthy_is_a_failure() {
-    let mut world = World::with_nodes(1);
-    let db = world.create(1, with_image(spec("db", 1), UNREADY));
-    queue_app(&mut world, "web:1", &[on("db", Condition::Healthy)]);
+fn unhealthy_dependency_fails_the_change() {
+    let mut world = TestWorld::with_nodes(1);
+    let db = world.create(1, with_image(spec("db", 1), UNREADY_IMAGE));
+    queue_app(&mut world, "web:1", &[depends_on("db", DependencyCondition::Healthy)]);
     world.settle();
-    let running = StatusReport::new(world.holder(db, 1).id, Observed::Running, world.now_ms);
+    let running =
+        StatusReport::new(world.slot_task(db, 1).id, ObservedState::Running, world.now_ms);
     let message = Some("unhealthy: exit code 1".into());
     let reports = vec![(
         NodeId(1),
@@ -184,92 +190,101 @@ fn a_task_that_goes_on_unhealthy_is_a_failure() {
     )];
     world.apply(Command::RecordStatus { reports }).unwrap();
     world.settle();
-    assert_eq!(failure(&world, "app"), "db is unhealthy in slot 1");
+    assert_eq!(queue_failure(&world, "app"), "db is unhealthy in slot 1");
 }
 
 #[test]
-fn old_tasks_do_not_stand_for_an_update_that_fails() {
-    for (action, why) in
+fn old_tasks_do_not_satisfy_failed_dependency_update() {
+    for (action, expected) in
         [(FailureAction::Pause, "db is paused"), (FailureAction::Rollback, "db was rolled back")]
     {
-        let mut world = World::with_nodes(2);
+        let mut world = TestWorld::with_nodes(2);
         let mut db = spec("db", 2);
         db.update.failure_action = action;
         let db = world.create(1, db);
         world.settle();
-        world.set_image(db, CRASH);
-        queue_app(&mut world, "web:1", &[on("db", Condition::Started)]);
-        world.live(30_000);
-        assert!(failure(&world, "app").starts_with(why), "{}", failure(&world, "app"));
-        assert_eq!(image_of_app(&world), None);
+        world.set_image(db, CRASH_IMAGE);
+        queue_app(&mut world, "web:1", &[depends_on("db", DependencyCondition::Started)]);
+        world.run_for(30_000);
+        assert!(
+            queue_failure(&world, "app").starts_with(expected),
+            "{}",
+            queue_failure(&world, "app")
+        );
+        assert_eq!(app_image(&world), None);
     }
 }
 
 #[test]
-fn the_same_spec_tries_a_paused_update_again() {
-    let mut world = World::with_nodes(1);
+fn queueing_same_spec_retries_paused_update() {
+    let mut world = TestWorld::with_nodes(1);
     world.create(1, spec("db", 1));
     world.create(APP.0, spec("app", 1));
     world.settle();
-    world.set_image(APP, CRASH);
-    world.live(10_000);
+    world.set_image(APP, CRASH_IMAGE);
+    world.run_for(10_000);
     assert_eq!(world.rollout(APP).state, RolloutState::Paused);
-    world.healed = true;
-    queue_app(&mut world, CRASH, &[on("db", Condition::Healthy)]);
-    world.live(60_000);
+    world.images_fixed = true;
+    queue_app(&mut world, CRASH_IMAGE, &[depends_on("db", DependencyCondition::Healthy)]);
+    world.run_for(60_000);
     assert_eq!(world.rollout(APP).state, RolloutState::Completed);
 }
 
 #[test]
-fn scaling_meanwhile_stays_and_any_other_write_wins() {
-    let waiting = || {
-        let mut world = World::with_nodes(2);
+fn queued_change_survives_scaling_but_not_other_writes() {
+    let setup = || {
+        let mut world = TestWorld::with_nodes(2);
         world.create(APP.0, spec("app", 1));
-        world.create(1, once("web:1"));
-        queue_app(&mut world, "web:2", &[on("job", Condition::Completed)]);
+        world.create(1, one_shot_job("web:1"));
+        queue_app(&mut world, "web:2", &[depends_on("job", DependencyCondition::Completed)]);
         world
     };
-    let mut world = waiting();
+    let mut world = setup();
     world.scale(APP, 3);
-    world.settle_through_waits();
-    assert_eq!(world.serving(APP, 2), 3);
+    world.settle_with_timers();
+    assert_eq!(world.serving_count(APP, 2), 3);
 
-    let mut world = waiting();
+    let mut world = setup();
     world.set_image(APP, "web:3");
-    world.settle_through_waits();
-    assert_eq!(image_of_app(&world), Some("web:3"));
-    assert_eq!(failure(&world, "app"), "the service was changed meanwhile");
+    world.settle_with_timers();
+    assert_eq!(app_image(&world), Some("web:3"));
+    assert_eq!(queue_failure(&world, "app"), "the service was changed meanwhile");
 
-    let mut world = waiting();
+    let mut world = setup();
     world.apply(Command::RemoveService { id: APP, at_ms: 1, version: None }).unwrap();
     world.settle();
-    assert_eq!(failure(&world, "app"), "the service was removed meanwhile");
+    assert_eq!(queue_failure(&world, "app"), "the service was removed meanwhile");
 }
 
 #[test]
-fn a_rollback_by_the_managers_does_not_cancel_the_change_that_mends_it() {
-    let mut world = World::with_nodes(2);
+fn automatic_rollback_does_not_cancel_queued_change() {
+    let mut world = TestWorld::with_nodes(2);
     let mut app = spec("app", 1);
     app.update.failure_action = FailureAction::Rollback;
     world.create(APP.0, app.clone());
-    let migrate = world.create(1, once(LONG));
+    let migrate = world.create(1, one_shot_job(LONG_JOB_IMAGE));
     world.settle();
-    world.set_image(APP, CRASH);
-    try_queue(&mut world, APP, with_image(app, "web:3"), &[on("job", Condition::Completed)])
-        .unwrap();
-    world.live(30_000);
-    assert_eq!(image_of_app(&world), Some("web:1"));
-    end_job(&mut world, migrate, Observed::Complete);
+    world.set_image(APP, CRASH_IMAGE);
+    try_queue(
+        &mut world,
+        APP,
+        with_image(app, "web:3"),
+        &[depends_on("job", DependencyCondition::Completed)],
+    )
+    .unwrap();
+    world.run_for(30_000);
+    assert_eq!(app_image(&world), Some("web:1"));
+    end_job(&mut world, migrate, ObservedState::Complete);
     world.settle();
-    assert_eq!(image_of_app(&world), Some("web:3"));
+    assert_eq!(app_image(&world), Some("web:3"));
 }
 
 #[test]
-fn a_queued_change_follows_a_secret_like_its_service() {
+fn queued_change_follows_secret_updates() {
     for exists in [true, false] {
-        let mut world = World::with_nodes(1);
+        let mut world = TestWorld::with_nodes(1);
         let (kind, name, at_ms) = (FileKind::Secret, "key".to_owned(), 1);
-        let (labels, content) = (Default::default(), Content::new(b"old".to_vec()));
+        let (labels, content) = (Default::default(), FileContent::new(b"old".to_vec()));
         let create = Command::CreateFile {
             kind,
             name: name.clone(),
@@ -280,7 +295,7 @@ fn a_queued_change_follows_a_secret_like_its_service() {
         };
         world.apply(create).unwrap();
         let mut app = spec("app", 1);
-        let using = FileUse {
+        let file_use = FileReference {
             kind,
             name: name.clone(),
             version: 0,
@@ -293,170 +308,200 @@ fn a_queued_change_follows_a_secret_like_its_service() {
             mode: 0o444,
             writable: false,
         };
-        app.task.container.options.files.push(using);
+        app.task.container.options.files.push(file_use);
         if exists {
             world.create(APP.0, app.clone());
         }
-        world.create(1, once("web:1"));
-        try_queue(&mut world, APP, with_image(app, "web:2"), &[on("job", Condition::Completed)])
-            .unwrap();
+        world.create(1, one_shot_job("web:1"));
+        try_queue(
+            &mut world,
+            APP,
+            with_image(app, "web:2"),
+            &[depends_on("job", DependencyCondition::Completed)],
+        )
+        .unwrap();
         let removed = world.apply(Command::RemoveFile { kind, name: name.clone() });
-        assert!(matches!(removed, Err(Refusal::FileInUse { by, .. }) if by == "app"));
-        let content = Content::new(b"new".to_vec());
+        assert!(matches!(removed, Err(ApplyError::FileInUse { by, .. }) if by == "app"));
+        let content = FileContent::new(b"new".to_vec());
         world.apply(Command::UpdateFile { kind, name, content, roll: true, at_ms }).unwrap();
-        world.settle_through_waits();
+        world.settle_with_timers();
         let container = &world.state.service(APP).unwrap().spec.task.container;
         assert_eq!((container.image.as_str(), container.options.files[0].version), ("web:2", 2));
     }
 }
 
 #[test]
-fn a_program_that_has_ended_is_not_healthy() {
-    let mut world = World::with_nodes(1);
-    let mut db = with_image(spec("db", 1), UNREADY);
+fn exited_dependency_is_not_healthy() {
+    let mut world = TestWorld::with_nodes(1);
+    let mut db = with_image(spec("db", 1), UNREADY_IMAGE);
     db.task.restart.condition = RestartCondition::OnFailure;
     let db = world.create(1, db);
-    queue_app(&mut world, "web:1", &[on("db", Condition::Healthy)]);
+    queue_app(&mut world, "web:1", &[depends_on("db", DependencyCondition::Healthy)]);
     world.settle();
-    end_job(&mut world, db, Observed::Complete);
+    end_job(&mut world, db, ObservedState::Complete);
     world.settle();
-    assert_eq!(failure(&world, "app"), "db has ended in slot 1");
+    assert_eq!(queue_failure(&world, "app"), "db has ended in slot 1");
 }
 
 #[test]
-fn an_earlier_deploy_does_not_replace_the_change_of_a_later_one() {
-    let mut world = World::with_nodes(1);
-    world.create(1, with_image(spec("db", 1), UNREADY));
-    for (since, is_taken) in [(20, true), (10, false), (20, true)] {
-        let after = [Dependency { since, ..on("db", Condition::Healthy) }];
-        assert_eq!(try_queue(&mut world, APP, spec("app", 1), &after).is_ok(), is_taken);
+fn older_deploy_does_not_replace_newer_change() {
+    let mut world = TestWorld::with_nodes(1);
+    world.create(1, with_image(spec("db", 1), UNREADY_IMAGE));
+    for (since, is_accepted) in [(20, true), (10, false), (20, true)] {
+        let after = [ServiceDependency { since, ..depends_on("db", DependencyCondition::Healthy) }];
+        assert_eq!(try_queue(&mut world, APP, spec("app", 1), &after).is_ok(), is_accepted);
     }
 }
 
 #[test]
-fn no_step_relies_on_a_change_that_may_still_be_withdrawn() {
-    let mut world = World::with_nodes(1);
+fn plan_does_not_depend_on_withdrawable_change() {
+    let mut world = TestWorld::with_nodes(1);
     world.create(1, spec("db", 1));
     world.create(APP.0, spec("app", 3));
     world.settle();
-    try_queue(&mut world, APP, spec("app", 0), &[on("db", Condition::Healthy)]).unwrap();
-    let plan = world.make_plan(Scope::All);
+    try_queue(&mut world, APP, spec("app", 0), &[depends_on("db", DependencyCondition::Healthy)])
+        .unwrap();
+    let plan = world.compute_plan(PlanScope::All);
     let changes = vec![("app".into(), world.state.queued("app").unwrap().version)];
     world.apply(Command::WithdrawChanges { changes }).unwrap();
-    assert_eq!(world.apply_plan(plan.changes), Reply::Counted { taken: 0, refused: 1 });
+    assert_eq!(world.apply_plan(plan.changes), ApplyReply::Counted { taken: 0, refused: 1 });
 }
 
 #[test]
-fn a_port_is_taken_over_in_order_or_the_refusal_is_kept() {
+fn port_handover_follows_order_or_records_refusal() {
     let publishing = |name| ServiceSpec { ports: vec![PortSpec::new(80, 80)], ..spec(name, 1) };
-    for gives_it_up in [true, false] {
-        let mut world = World::with_nodes(1);
-        world.create(1, once("web:1"));
+    for releases_port in [true, false] {
+        let mut world = TestWorld::with_nodes(1);
+        world.create(1, one_shot_job("web:1"));
         let old = world.create(2, publishing("old"));
-        let next = if gives_it_up { spec("old", 1) } else { publishing("old") };
-        try_queue(&mut world, old, next, &[on("job", Condition::Completed)]).unwrap();
-        try_queue(&mut world, APP, publishing("app"), &[on("old", Condition::Written)]).unwrap();
+        let next = if releases_port { spec("old", 1) } else { publishing("old") };
+        try_queue(&mut world, old, next, &[depends_on("job", DependencyCondition::Completed)])
+            .unwrap();
+        try_queue(
+            &mut world,
+            APP,
+            publishing("app"),
+            &[depends_on("old", DependencyCondition::Written)],
+        )
+        .unwrap();
         world.settle();
-        let taken = "port 80 is already published by service `old`";
-        assert_eq!(failure(&world, "app"), if gives_it_up { "none" } else { taken });
-        assert_eq!(world.state.port_owner(80), Some(if gives_it_up { APP } else { old }));
+        let port_conflict = "port 80 is already published by service `old`";
+        assert_eq!(
+            queue_failure(&world, "app"),
+            if releases_port { "none" } else { port_conflict }
+        );
+        assert_eq!(world.state.port_owner(80), Some(if releases_port { APP } else { old }));
     }
 }
 
 #[test]
-fn a_withdrawn_change_takes_those_along_that_required_it() {
-    let mut world = World::with_nodes(1);
-    world.create(1, with_image(spec("db", 1), UNREADY));
-    let migrate = world.create(2, once("web:1"));
+fn withdrawing_a_change_fails_its_dependents() {
+    let mut world = TestWorld::with_nodes(1);
+    world.create(1, with_image(spec("db", 1), UNREADY_IMAGE));
+    let migrate = world.create(2, one_shot_job("web:1"));
     world.settle();
-    try_queue(&mut world, migrate, once("web:2"), &[on("db", Condition::Healthy)]).unwrap();
-    queue_app(&mut world, "web:2", &[on("job", Condition::Completed)]);
+    try_queue(
+        &mut world,
+        migrate,
+        one_shot_job("web:2"),
+        &[depends_on("db", DependencyCondition::Healthy)],
+    )
+    .unwrap();
+    queue_app(&mut world, "web:2", &[depends_on("job", DependencyCondition::Completed)]);
     let version = world.state.queued("job").unwrap().version;
     for (version, taken) in [(version + 1, 0), (version, 1), (version, 0)] {
         let reply =
             world.apply(Command::WithdrawChanges { changes: vec![("job".into(), version)] });
-        assert_eq!(reply, Ok(Reply::Counted { taken, refused: 1 - taken }));
+        assert_eq!(reply, Ok(ApplyReply::Counted { taken, refused: 1 - taken }));
     }
     world.settle();
-    assert_eq!(image_of_app(&world), None, "the last run of the job is not the one that was meant");
-    assert_eq!(failure(&world, "app"), "the change of job was withdrawn");
+    assert_eq!(app_image(&world), None, "the job's earlier run does not count");
+    assert_eq!(queue_failure(&world, "app"), "the change of job was withdrawn");
 }
 
 #[test]
-fn what_could_never_be_made_is_refused_at_once() {
-    let mut world = World::with_nodes(1);
-    let db = world.create(1, with_image(spec("db", 1), UNREADY));
-    queue_app(&mut world, "web:1", &[on("db", Condition::Healthy)]);
-    for (id, name, other, says) in [
+fn impossible_changes_are_rejected_immediately() {
+    let mut world = TestWorld::with_nodes(1);
+    let db = world.create(1, with_image(spec("db", 1), UNREADY_IMAGE));
+    queue_app(&mut world, "web:1", &[depends_on("db", DependencyCondition::Healthy)]);
+    for (id, name, other, expected) in [
         (db, "db", "app", "`app` and `db` would wait for each other"),
         (db, "db", "db", "would wait for each other"),
         (db, "renamed", "app", "`name` cannot be changed"),
         (ServiceId(2), "db", "app", "already taken"),
         (ServiceId(2), "new", "nobody", "no such service: `nobody`"),
     ] {
-        let refusal = try_queue(&mut world, id, spec(name, 1), &[on(other, Condition::Started)]);
-        assert!(refusal.as_ref().is_err_and(|it| it.to_string().contains(says)), "{refusal:?}");
+        let refusal = try_queue(
+            &mut world,
+            id,
+            spec(name, 1),
+            &[depends_on(other, DependencyCondition::Started)],
+        );
+        assert!(
+            refusal.as_ref().is_err_and(|error| error.to_string().contains(expected)),
+            "{refusal:?}"
+        );
     }
-    let after = [on("db", Condition::Healthy)];
-    let more = |number: u64| {
+    let after = [depends_on("db", DependencyCondition::Healthy)];
+    let queue_another = |number: u64| {
         try_queue(&mut world, ServiceId(100 + number), spec(&format!("s{number}"), 1), &after)
     };
-    assert_eq!((0..2_000).map(more).take_while(Result::is_ok).count() + 1, QUEUED_MAX);
+    assert_eq!((0..2_000).map(queue_another).take_while(Result::is_ok).count() + 1, QUEUED_MAX);
 }
 
 #[test]
-fn a_forecast_leaves_queued_changes_out() {
-    let mut world = World::with_nodes(2);
-    world.create(1, once(LONG));
+fn forecast_excludes_queued_changes() {
+    let mut world = TestWorld::with_nodes(2);
+    world.create(1, one_shot_job(LONG_JOB_IMAGE));
     world.settle();
-    queue_app(&mut world, "web:1", &[on("job", Condition::Completed)]);
+    queue_app(&mut world, "web:1", &[depends_on("job", DependencyCondition::Completed)]);
     let spec = Arc::new(spec("other", 1));
     let create = Command::create_service(ServiceId(2), spec, world.now_ms);
     let forecast = forecast(&world.state, &[create], world.now_ms, 1).unwrap();
     assert_eq!(forecast.started.len(), 1, "{forecast:?}");
 }
 
-/// The leader plans only for what changed.
+/// The leader plans only for changed services, so queueing a change must count as one.
 #[test]
 fn queueing_alone_wakes_the_planner() {
-    let mut world = World::with_nodes(1);
+    let mut world = TestWorld::with_nodes(1);
     world.create(1, spec("db", 1));
     world.settle();
     let before = world.state.clone();
-    queue_app(&mut world, "web:1", &[on("db", Condition::Healthy)]);
-    let services = concerned(&before, &world.state, &world.state.changes(&before));
+    queue_app(&mut world, "web:1", &[depends_on("db", DependencyCondition::Healthy)]);
+    let services = affected_services(&before, &world.state, &world.state.changes(&before));
     assert!(!services.is_empty());
-    let plan = world.make_plan(Scope::Services(&services));
+    let plan = world.compute_plan(PlanScope::Services(&services));
     world.apply_plan(plan.changes);
-    assert_eq!(image_of_app(&world), Some("web:1"));
+    assert_eq!(app_image(&world), Some("web:1"));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Each job is a number, whose bit `j` says that it depends on job `j`, and whether it fails.
+    /// Each job is a pair: a bit mask in which bit `j` marks a dependency on job `j`, and whether the job fails.
     #[test]
-    fn jobs_of_any_graph_run_exactly_if_all_before_them_succeeded(
+    fn job_runs_exactly_if_all_dependencies_succeeded(
         graph in prop::collection::vec((any::<u8>(), prop::bool::weighted(0.2)), 1..8),
     ) {
-        let mut world = World::with_nodes(2);
-        let before = |job: usize| (0..job).filter(|other| graph[job].0 >> other & 1 == 1).collect::<Vec<_>>();
+        let mut world = TestWorld::with_nodes(2);
+        let dependencies = |job: usize| (0..job).filter(|other| graph[job].0 >> other & 1 == 1).collect::<Vec<_>>();
         let id = |job: usize| ServiceId(job as u64 + 1);
         for (job, (_, fails)) in graph.iter().enumerate() {
-            let spec = ServiceSpec { name: format!("j{job}"), ..once(if *fails { CRASH } else { "web:1" }) };
-            let after: Vec<_> = before(job).iter().map(|other| on(&format!("j{other}"), Condition::Completed)).collect();
+            let spec = ServiceSpec { name: format!("j{job}"), ..one_shot_job(if *fails { CRASH_IMAGE } else { "web:1" }) };
+            let after: Vec<_> = dependencies(job).iter().map(|other| depends_on(&format!("j{other}"), DependencyCondition::Completed)).collect();
             try_queue(&mut world, id(job), spec, &after).unwrap();
-            // Some fail before the next one is queued.
-            world.plan();
+            // Planning here lets some jobs fail before the next one is queued.
+            world.run_planner();
         }
-        world.live(3_000);
+        world.run_for(3_000);
         let mut succeeded = Vec::new();
         for (job, (_, fails)) in graph.iter().enumerate() {
-            let may_run = before(job).iter().all(|other| succeeded[*other]);
+            let may_run = dependencies(job).iter().all(|other| succeeded[*other]);
             succeeded.push(may_run && !fails);
             let service = world.state.service(id(job));
             prop_assert_eq!(service.is_some(), may_run);
-            for other in service.map(|_| before(job)).unwrap_or_default() {
+            for other in service.map(|_| dependencies(job)).unwrap_or_default() {
                 let finished_at_ms = world.state.service(id(other)).unwrap().run.finished_at_ms;
                 prop_assert!(finished_at_ms <= service.unwrap().created_at_ms);
             }

@@ -1,52 +1,64 @@
-//! Constraints on the role of a machine.
+//! Tests of placement constraints on the role of a host (manager or worker).
 
-use cluster_model::constraint::{Constraint, Key, Rule};
-use cluster_model::spec::Mode;
+use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
+use cluster_model::spec::ServiceMode;
 use cluster_model::testing::round_trip;
-use cluster_model::{Command, Manager, NodeId, ServiceId, testing};
+use cluster_model::{Command, ManagerMember, NodeId, ServiceId, testing};
 
-use crate::world::{World, spec};
+use crate::world::{TestWorld, spec};
 
-fn put_manager(world: &mut World, address: &str) {
-    let manager = Manager { name: "m".into(), address: address.into(), joined_at_ms: 1 };
+fn put_manager(world: &mut TestWorld, address: &str) {
+    let manager = ManagerMember { name: "m".into(), address: address.into(), joined_at_ms: 1 };
     world.apply(Command::PutManager { id: NodeId(100), manager }).expect("written");
 }
 
-fn create(world: &mut World, id: u64, key: Key, role: &str) -> ServiceId {
+fn create_with_role(world: &mut TestWorld, id: u64, key: ConstraintKey, role: &str) -> ServiceId {
     let mut spec = spec(&format!("s{id}"), 2);
-    spec.task.placement.constraints.push(Constraint { key, rule: Rule::Equal(role.into()) });
+    spec.task
+        .placement
+        .constraints
+        .push(Constraint { key, rule: ConstraintRule::Equal(role.into()) });
     world.create(id, spec)
 }
 
 #[test]
-fn new_tasks_follow_a_manager_to_its_next_machine_and_running_ones_stay() {
-    let mut world = World::with_nodes(2);
+fn role_constraints_follow_moved_manager_for_new_tasks_only() {
+    let mut world = TestWorld::with_nodes(2);
     world.apply(Command::Bootstrap(Box::new(testing::cluster(1)))).unwrap();
     put_manager(&mut world, "10.0.0.1:7100");
-    let beside = create(&mut world, 1, Key::MachineRole, "manager");
-    let apart = create(&mut world, 2, Key::MachineRole, "worker");
-    let of_earlier_release = create(&mut world, 3, Key::NodeRole, "worker");
-    world.settle_through_waits();
-    assert_eq!((world.spread(beside), world.spread(apart)), (vec![2, 0], vec![0, 2]));
-    let mut everywhere = (*world.state.service(beside).unwrap().spec).clone();
-    (everywhere.name, everywhere.mode) = ("global".into(), Mode::Global);
-    let everywhere = world.create(4, everywhere);
-    world.settle_through_waits();
+    let on_manager = create_with_role(&mut world, 1, ConstraintKey::MachineRole, "manager");
+    let on_worker = create_with_role(&mut world, 2, ConstraintKey::MachineRole, "worker");
+    let legacy = create_with_role(&mut world, 3, ConstraintKey::NodeRole, "worker");
+    world.settle_with_timers();
+    assert_eq!(
+        (world.tasks_per_node(on_manager), world.tasks_per_node(on_worker)),
+        (vec![2, 0], vec![0, 2])
+    );
+    let mut global = (*world.state.service(on_manager).unwrap().spec).clone();
+    (global.name, global.mode) = ("global".into(), ServiceMode::Global);
+    let global = world.create(4, global);
+    world.settle_with_timers();
     put_manager(&mut world, "10.0.0.2:7100");
-    world.settle_through_waits();
-    assert_eq!((world.spread(beside), world.spread(apart)), (vec![2, 0], vec![0, 2]));
-    assert_eq!(world.spread(everywhere), [1, 1]);
-    world.set_image(beside, "web:2");
-    world.set_image(apart, "web:2");
-    world.settle_through_waits();
-    assert_eq!((world.spread(beside), world.spread(apart)), (vec![0, 2], vec![2, 0]));
-    world.update(everywhere, |spec| {
-        spec.task.placement.constraints[0].rule = Rule::Equal("worker".into())
+    world.settle_with_timers();
+    assert_eq!(
+        (world.tasks_per_node(on_manager), world.tasks_per_node(on_worker)),
+        (vec![2, 0], vec![0, 2])
+    );
+    assert_eq!(world.tasks_per_node(global), [1, 1]);
+    world.set_image(on_manager, "web:2");
+    world.set_image(on_worker, "web:2");
+    world.settle_with_timers();
+    assert_eq!(
+        (world.tasks_per_node(on_manager), world.tasks_per_node(on_worker)),
+        (vec![0, 2], vec![2, 0])
+    );
+    world.update(global, |spec| {
+        spec.task.placement.constraints[0].rule = ConstraintRule::Equal("worker".into())
     });
-    world.settle_through_waits();
-    assert_eq!(world.spread(everywhere), [1, 0]);
-    assert_eq!(world.spread(of_earlier_release), [1, 1]);
+    world.settle_with_timers();
+    assert_eq!(world.tasks_per_node(global), [1, 0]);
+    assert_eq!(world.tasks_per_node(legacy), [1, 1]);
 
-    let read = round_trip(&world.state);
-    assert!(read.nodes().eq(world.state.nodes()), "roles are derived again from a snapshot");
+    let restored = round_trip(&world.state);
+    assert!(restored.nodes().eq(world.state.nodes()), "roles are derived again from a snapshot");
 }

@@ -1,43 +1,44 @@
-//! Replicas by requests under way.
+//! Tests of autoscaling by the number of in-flight requests.
 
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
-use cluster_model::ingress::{Route, Routing, Scaling};
+use cluster_model::ingress::{AutoscalePolicy, Route, RoutingSpec};
 use cluster_model::{Command, ServiceId};
-use cluster_planner::scale::{QUIET_MS, STEP_DOWN_MS, Scaler};
+use cluster_planner::scale::{RequestAutoscaler, SCALE_DOWN_INTERVAL_MS, STABILIZATION_WINDOW_MS};
 use proptest::prelude::*;
 
-use crate::world::{BAD, World, spec};
+use crate::world::{BAD_IMAGE, TestWorld, spec};
 
 const WEB: ServiceId = ServiceId(1);
 
-/// A service of 2 to 10 replicas, one for each 50 requests, and its leader.
-struct Site {
-    world: World,
-    scaler: Scaler,
+/// A cluster with its autoscaler and one service of 2 to 10 replicas, at 50 requests per replica.
+struct AutoscaledSite {
+    world: TestWorld,
+    scaler: RequestAutoscaler,
     uptime_ms: u64,
 }
 
-impl Site {
-    fn of(image: &str) -> Self {
+impl AutoscaledSite {
+    fn new(image: &str) -> Self {
         let mut spec = spec("web", 2);
         spec.task.container.image = image.into();
-        let scaling = Some(Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
-        let mut world = World::with_nodes(3);
+        let scaling =
+            Some(AutoscalePolicy { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
+        let mut world = TestWorld::with_nodes(3);
         let create = Command::from(ServiceWrite {
-            routing: Some(Routing { routes: vec![Route::new("example.com")], scaling }),
+            routing: Some(RoutingSpec { routes: vec![Route::new("example.com")], scaling }),
             ..ServiceWrite::new(ServiceChange::Create { id: WEB, spec: Arc::new(spec) }, 0)
         });
         world.apply(create).expect("created");
         world.settle();
-        Self { world, scaler: Scaler::default(), uptime_ms: 0 }
+        Self { world, scaler: RequestAutoscaler::default(), uptime_ms: 0 }
     }
 
-    /// Looks once a second at so many requests, and returns the replicas afterwards.
-    fn serve(&mut self, requests: u32, for_ms: u64) -> u32 {
-        for _ in 0..for_ms / 1000 {
+    /// Runs the autoscaler once per second with this many in-flight requests, and returns the final replica count.
+    fn serve(&mut self, requests: u32, duration_ms: u64) -> u32 {
+        for _ in 0..duration_ms / 1000 {
             self.uptime_ms += 1000;
             let requests = [(WEB, requests)].into();
             for change in self.scaler.plan(&self.world.state, &requests, self.uptime_ms, 0) {
@@ -50,49 +51,49 @@ impl Site {
 }
 
 #[test]
-fn up_at_once_and_down_one_by_one_after_five_quiet_minutes() {
-    let mut site = Site::of("web:1");
+fn scales_up_immediately_and_down_gradually() {
+    let mut site = AutoscaledSite::new("web:1");
     assert_eq!(site.serve(100, 1000), 2);
     assert_eq!(site.serve(351, 2000), 8);
-    assert_eq!(site.world.running(WEB).len(), 8);
-    assert_eq!(site.serve(160, QUIET_MS - 1000), 8);
+    assert_eq!(site.world.serving_tasks(WEB).len(), 8);
+    assert_eq!(site.serve(160, STABILIZATION_WINDOW_MS - 1000), 8);
     assert_eq!(site.serve(0, 1000), 7);
-    assert_eq!(site.serve(0, STEP_DOWN_MS + 1000), 6);
-    assert_eq!(site.serve(0, 60_000), 4, "160 requests were not long ago");
-    assert_eq!(site.serve(0, QUIET_MS), 2);
-    assert_eq!(site.world.running(WEB).len(), 2);
+    assert_eq!(site.serve(0, SCALE_DOWN_INTERVAL_MS + 1000), 6);
+    assert_eq!(site.serve(0, 60_000), 4, "the peak of 160 requests is still recent");
+    assert_eq!(site.serve(0, STABILIZATION_WINDOW_MS), 2);
+    assert_eq!(site.world.serving_tasks(WEB).len(), 2);
     assert_eq!(site.serve(u32::MAX, 1000), 10);
 }
 
 #[test]
-fn a_new_leader_takes_nothing_away_in_its_first_five_minutes() {
-    let mut site = Site::of("web:1");
+fn new_leader_waits_five_minutes_before_scaling_down() {
+    let mut site = AutoscaledSite::new("web:1");
     site.serve(300, 1000);
-    site.serve(0, QUIET_MS - 10_000);
-    (site.scaler, site.uptime_ms) = (Scaler::default(), 0);
-    assert_eq!(site.serve(0, QUIET_MS), 6);
+    site.serve(0, STABILIZATION_WINDOW_MS - 10_000);
+    (site.scaler, site.uptime_ms) = (RequestAutoscaler::default(), 0);
+    assert_eq!(site.serve(0, STABILIZATION_WINDOW_MS), 6);
     assert_eq!(site.serve(0, 1000), 5);
 }
 
 #[test]
-fn a_service_without_a_working_task_does_not_grow() {
-    assert_eq!(Site::of(BAD).serve(500, 5000), 2);
+fn service_without_working_tasks_does_not_scale_up() {
+    assert_eq!(AutoscaledSite::new(BAD_IMAGE).serve(500, 5000), 2);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn replicas_are_enough_for_the_last_five_minutes(
+    fn replicas_cover_the_five_minute_peak(
         phases in proptest::collection::vec((0..700u32, 1..200u64), 1..8),
     ) {
-        let mut site = Site::of("web:1");
-        let mut needs = Vec::new();
+        let mut site = AutoscaledSite::new("web:1");
+        let mut demand = Vec::new();
         for (requests, seconds) in phases {
             let replicas = site.serve(requests, seconds * 1000);
-            needs.push((site.uptime_ms, requests.div_ceil(50).clamp(2, 10)));
-            needs.retain(|(at_ms, _)| site.uptime_ms - at_ms < QUIET_MS);
-            prop_assert!(replicas <= 10 && needs.iter().all(|(_, needed)| *needed <= replicas));
+            demand.push((site.uptime_ms, requests.div_ceil(50).clamp(2, 10)));
+            demand.retain(|(at_ms, _)| site.uptime_ms - at_ms < STABILIZATION_WINDOW_MS);
+            prop_assert!(replicas <= 10 && demand.iter().all(|(_, needed)| *needed <= replicas));
         }
     }
 }

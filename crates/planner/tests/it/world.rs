@@ -1,5 +1,5 @@
-//! A cluster in miniature: one state, agents that do what is assigned to them, and a clock that moves
-//! when asked. Every write goes through `World::apply`, which checks the invariants.
+//! A simulated cluster: one state, agents that run their assigned tasks, and a clock that tests advance. Every command
+//! goes through `TestWorld::apply`, which checks the invariants.
 
 mod agents;
 mod checks;
@@ -7,63 +7,66 @@ mod checks;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::data::Disks;
+use crate::disks::SimulatedDisks;
 use cluster_model::ClusterVersion;
 use cluster_model::node::NodeDescription;
-use cluster_model::spec::{Disconnect, Mode, Resources, ServiceSpec};
+use cluster_model::spec::{DisconnectPolicy, Resources, ServiceMode, ServiceSpec};
 pub use cluster_model::testing::service as spec;
 use cluster_model::volume::VolumeSpec;
 use cluster_model::{
-    Availability, Change, Command, NodeId, NodeSpec, Refusal, Reply, Rollout, ServiceId, State,
-    Steer, Task, TaskId,
+    ApplyError, ApplyReply, Command, NodeAvailability, NodeId, NodeSpec, PlanStep, Rollout,
+    RolloutAction, ServiceId, State, Task, TaskId,
 };
-use cluster_planner::{ClockSet, Ids, Looks, Note, Now, Plan, Scope, keep_deadlines, plan_looking};
+use cluster_planner::{
+    ClockAdjustment, IdGenerator, PlanNote, PlanScope, PlanTime, ReconcilePlan, ScanLimits,
+    plan_with_limits, shift_drain_deadlines,
+};
 
 pub const MIB: u64 = 1 << 20;
 pub const LEASE_MS: u64 = 3_000;
 /// Tasks with this image never start.
-pub const BAD: &str = "bad";
+pub const BAD_IMAGE: &str = "bad";
 /// Tasks with this image fail as soon as they run.
-pub const CRASH: &str = "crash";
-/// Tasks with this image run, but let no connections come.
-pub const UNREADY: &str = "unready";
-/// Jobs with this image do not end by themselves.
-pub const LONG: &str = "long";
+pub const CRASH_IMAGE: &str = "crash";
+/// Tasks with this image run, but never become ready.
+pub const UNREADY_IMAGE: &str = "unready";
+/// Job tasks with this image do not exit by themselves.
+pub const LONG_JOB_IMAGE: &str = "long";
 
-pub struct World {
+pub struct TestWorld {
     pub state: State,
     pub now_ms: u64,
-    /// How the leader's clock was set last.
-    pub set: Option<ClockSet>,
-    index: u64,
-    ids: Ids,
-    /// When each node was last heard; a node that is cut off is heard no more.
-    heard: BTreeMap<NodeId, u64>,
-    pub cut: Vec<NodeId>,
+    /// The most recent jump of the leader's clock.
+    pub last_clock_jump: Option<ClockAdjustment>,
+    log_index: u64,
+    ids: IdGenerator,
+    /// Time of each node's last heartbeat. Disconnected nodes send no heartbeats.
+    heartbeats: BTreeMap<NodeId, u64>,
+    pub disconnected: Vec<NodeId>,
     pub log: Vec<Command>,
     pub wake_at_ms: Option<u64>,
-    /// Images that make tasks fail do so no more.
-    pub healed: bool,
-    /// Containers that really run, on nodes that are cut off too.
-    pub live: BTreeMap<TaskId, NodeId>,
-    pub disks: Disks,
+    /// If true, the special images above behave like a working image.
+    pub images_fixed: bool,
+    /// Containers that are actually running, including on disconnected nodes.
+    pub containers: BTreeMap<TaskId, NodeId>,
+    pub disks: SimulatedDisks,
 }
 
-impl World {
+impl TestWorld {
     pub fn new() -> Self {
         Self {
             state: State::default(),
             now_ms: 1_000_000,
-            set: None,
-            index: 0,
-            ids: Ids::new(42),
-            heard: BTreeMap::new(),
-            cut: Vec::new(),
+            last_clock_jump: None,
+            log_index: 0,
+            ids: IdGenerator::new(42),
+            heartbeats: BTreeMap::new(),
+            disconnected: Vec::new(),
             log: Vec::new(),
             wake_at_ms: None,
-            healed: false,
-            live: BTreeMap::new(),
-            disks: Disks::default(),
+            images_fixed: false,
+            containers: BTreeMap::new(),
+            disks: SimulatedDisks::default(),
         }
     }
 
@@ -75,30 +78,32 @@ impl World {
         world
     }
 
-    pub fn apply(&mut self, command: Command) -> Result<Reply, Refusal> {
+    pub fn apply(&mut self, command: Command) -> Result<ApplyReply, ApplyError> {
         let before = self.state.clone();
-        self.index += 1;
-        let reply = cluster_model::apply(&mut self.state, self.index, &command).reply;
+        self.log_index += 1;
+        let reply = cluster_model::apply(&mut self.state, self.log_index, &command).reply;
         checks::check_step(&before, &self.state);
-        self.observe(&command);
-        self.disks.follow(&self.state);
-        self.check_live();
+        self.track_containers(&command);
+        self.disks.prune_removed_parts(&self.state);
+        self.check_one_container_per_slot();
         self.log.push(command);
         reply
     }
 
-    /// Workers that are cut off stop by themselves what they were told to.
+    /// Simulates self-fencing: disconnected workers stop tasks whose `StopAfter` timeout and grace period have passed.
     fn fence(&mut self) {
-        let (state, heard, now_ms) = (&self.state, &self.heard, self.now_ms);
-        self.live.retain(|id, node| {
-            let Some(task) = state.task(*id).filter(|_| self.cut.contains(node)) else {
+        let (state, heartbeats, now_ms) = (&self.state, &self.heartbeats, self.now_ms);
+        self.containers.retain(|id, node| {
+            let Some(task) = state.task(*id).filter(|_| self.disconnected.contains(node)) else {
                 return true;
             };
             let Some(service) = state.service(task.service) else { return true };
-            let Disconnect::StopAfter { after_ms } = service.spec.disconnect else { return true };
-            let spec = service.task_spec(task.revision).expect("kept");
+            let DisconnectPolicy::StopAfter { after_ms } = service.spec.disconnect else {
+                return true;
+            };
+            let spec = service.task_spec(task.revision).expect("exists");
             let grace_ms = spec.container.stop_grace_period_ms + spec.drain_timeout_ms;
-            now_ms < heard.get(node).copied().unwrap_or_default() + after_ms + grace_ms
+            now_ms < heartbeats.get(node).copied().unwrap_or_default() + after_ms + grace_ms
         });
     }
 
@@ -108,11 +113,11 @@ impl World {
             let command = Command::RegisterNode { id, name, at_ms: self.now_ms };
             self.apply(command).expect("registered");
         }
-        self.cut.retain(|cut| *cut != id);
-        self.hello(id, memory_bytes);
+        self.disconnected.retain(|node| *node != id);
+        self.report_ready(id, memory_bytes);
     }
 
-    fn hello(&mut self, id: NodeId, memory_bytes: u64) {
+    fn report_ready(&mut self, id: NodeId, memory_bytes: u64) {
         let mut description = NodeDescription {
             address: format!("10.0.0.{}", id.0),
             os: "linux".into(),
@@ -125,62 +130,62 @@ impl World {
         let command =
             Command::NodeReady { id, description: Box::new(description), at_ms: self.now_ms };
         self.apply(command).expect("ready");
-        self.heard.insert(id, self.now_ms);
+        self.heartbeats.insert(id, self.now_ms);
     }
 
-    /// Time passes; connected nodes are heard, the leases of others end.
+    /// Advances the clock. Connected nodes send heartbeats, and the leases of disconnected nodes expire.
     pub fn advance(&mut self, ms: u64) {
         self.now_ms += ms;
-        for (id, heard) in &mut self.heard {
-            if !self.cut.contains(id) {
-                *heard = self.now_ms;
+        for (id, heartbeat_ms) in &mut self.heartbeats {
+            if !self.disconnected.contains(id) {
+                *heartbeat_ms = self.now_ms;
             }
         }
         self.fence();
-        let heard = &self.heard;
-        let leases = |id: NodeId| heard.get(&id).copied();
+        let heartbeats = &self.heartbeats;
+        let leases = |id: NodeId| heartbeats.get(&id).copied();
         let plan = cluster_planner::liveness::plan(&self.state, &leases, LEASE_MS, self.now_ms);
         if !plan.changes.is_empty() {
-            let taken = self.apply_plan(plan.changes);
+            let reply = self.apply_plan(plan.changes);
             assert!(
-                matches!(taken, Reply::Counted { refused: 0, .. }),
-                "not taken whole: {taken:?}"
+                matches!(reply, ApplyReply::Counted { refused: 0, .. }),
+                "some changes were rejected: {reply:?}"
             );
         }
-        for command in cluster_planner::transfers::stranded(&self.state, self.now_ms) {
+        for command in cluster_planner::transfers::fail_stranded_moves(&self.state, self.now_ms) {
             self.apply(command).expect("recorded");
         }
-        let left = cluster_planner::transfers::stranded(&self.state, self.now_ms);
-        assert_eq!(left, [], "moves still wait for a node that is down");
+        let remaining = cluster_planner::transfers::fail_stranded_moves(&self.state, self.now_ms);
+        assert_eq!(remaining, [], "moves still wait for a node that is down");
     }
 
-    /// The date was wrong, and no time passes.
+    /// Simulates a clock jump, in which no real time passes.
     pub fn set_clock(&mut self, to_ms: u64) {
-        let set = ClockSet { from_ms: self.now_ms, to_ms };
-        // What a leader counts in moments of its own goes on.
-        for heard in self.heard.values_mut() {
-            *heard = *heard + to_ms - set.from_ms;
+        let jump = ClockAdjustment { from_ms: self.now_ms, to_ms };
+        // The leader measures heartbeat ages on a monotonic clock, so the jump does not change them.
+        for heartbeat_ms in self.heartbeats.values_mut() {
+            *heartbeat_ms = *heartbeat_ms + to_ms - jump.from_ms;
         }
-        (self.now_ms, self.set) = (to_ms, Some(set));
-        for command in keep_deadlines(&self.state, set) {
-            self.apply(command).expect("kept");
-        }
-    }
-
-    pub fn cut_off(&mut self, id: NodeId) {
-        if !self.cut.contains(&id) {
-            self.cut.push(id);
+        (self.now_ms, self.last_clock_jump) = (to_ms, Some(jump));
+        for command in shift_drain_deadlines(&self.state, jump) {
+            self.apply(command).expect("accepted");
         }
     }
 
-    pub fn availability(&mut self, id: NodeId, availability: Availability) {
+    pub fn disconnect(&mut self, id: NodeId) {
+        if !self.disconnected.contains(&id) {
+            self.disconnected.push(id);
+        }
+    }
+
+    pub fn availability(&mut self, id: NodeId, availability: NodeAvailability) {
         let Some(node) = self.state.node(id) else { return };
         let spec = NodeSpec { availability, ..node.spec.clone() };
         let version = node.version;
         self.apply(Command::UpdateNode { id, version, spec, at_ms: self.now_ms }).expect("updated");
     }
 
-    pub fn label(&mut self, id: NodeId, key: &str, value: &str) {
+    pub fn set_label(&mut self, id: NodeId, key: &str, value: &str) {
         let Some(node) = self.state.node(id) else { return };
         let mut spec = node.spec.clone();
         spec.labels.insert(key.into(), value.into());
@@ -195,12 +200,12 @@ impl World {
         id
     }
 
-    /// A volume for services that are created later.
+    /// Creates a volume for services that are created later.
     pub fn create_volume(&mut self, name: &str) {
-        self.create_volume_of(name, 0);
+        self.create_sized_volume(name, 0);
     }
 
-    pub fn create_volume_of(&mut self, name: &str, size_bytes: u64) {
+    pub fn create_sized_volume(&mut self, name: &str, size_bytes: u64) {
         let spec = VolumeSpec { size_bytes, ..VolumeSpec::default() };
         let (name, at_ms) = (name.to_owned(), self.now_ms);
         self.apply(Command::CreateVolume { name, spec, from: None, at_ms }).expect("created");
@@ -219,13 +224,13 @@ impl World {
     pub fn scale(&mut self, id: ServiceId, replicas: u32) {
         self.update(id, |spec| {
             spec.mode = match spec.mode {
-                Mode::Replicated { .. } => Mode::Replicated { replicas },
-                Mode::ReplicatedJob { max_concurrent, .. } => {
-                    // What is valid: one at least, and as many as may run at once.
+                ServiceMode::Replicated { .. } => ServiceMode::Replicated { replicas },
+                ServiceMode::ReplicatedJob { max_concurrent, .. } => {
+                    // A valid job has at least one completion, and at least `max_concurrent`.
                     let completions = replicas.max(max_concurrent).max(1);
-                    Mode::ReplicatedJob { completions, max_concurrent }
+                    ServiceMode::ReplicatedJob { completions, max_concurrent }
                 }
-                mode @ (Mode::Global | Mode::GlobalJob) => mode,
+                mode @ (ServiceMode::Global | ServiceMode::GlobalJob) => mode,
             }
         });
     }
@@ -234,11 +239,15 @@ impl World {
         self.update(id, |spec| spec.task.container.image = image.into());
     }
 
-    pub fn steer(&mut self, id: ServiceId, steer: Steer) -> Result<Reply, Refusal> {
-        self.apply(Command::SteerRollout { id, steer, at_ms: self.now_ms })
+    pub fn rollout_action(
+        &mut self,
+        id: ServiceId,
+        rollout_action: RolloutAction,
+    ) -> Result<ApplyReply, ApplyError> {
+        self.apply(Command::SteerRollout { id, steer: rollout_action, at_ms: self.now_ms })
     }
 
-    pub fn roll_back(&mut self, id: ServiceId) -> Result<Reply, Refusal> {
+    pub fn roll_back(&mut self, id: ServiceId) -> Result<ApplyReply, ApplyError> {
         let version = self.state.service(id).map_or(0, |service| service.version);
         self.apply(Command::RollBackService { id, version, to: None, at_ms: self.now_ms })
     }
@@ -247,63 +256,63 @@ impl World {
         self.state.service(id).and_then(|service| service.rollout.as_ref()).expect("a rollout")
     }
 
-    /// From now on another leader plans: its ids are not those of the one before.
-    pub fn lead(&mut self, seed: u64) {
-        self.ids = Ids::new(seed);
+    /// Simulates a leader change: the new leader generates different IDs.
+    pub fn change_leader(&mut self, seed: u64) {
+        self.ids = IdGenerator::new(seed);
     }
 
-    pub fn make_plan(&mut self, scope: Scope<'_>) -> Plan {
+    pub fn compute_plan(&mut self, scope: PlanScope<'_>) -> ReconcilePlan {
         let mut ids = self.ids.clone();
-        let now = Now { set: self.set, ..self.now_ms.into() };
+        let now = PlanTime { adjustment: self.last_clock_jump, ..self.now_ms.into() };
         let plan = cluster_planner::plan(&self.state, scope, now, &mut self.ids);
-        // So few that small clusters come to the end of them.
-        let few = Looks { of_task: 3, of_group: 24 };
-        let same = plan_looking(&self.state, scope, now, &mut ids, few);
-        assert_eq!(plan, same, "a plan depends on how many nodes were looked at");
-        let refused = plan.notes.iter().find(|note| matches!(note, Note::Refused { .. }));
+        // These fast-path limits are low enough for small clusters to reach them.
+        let low_limits = ScanLimits { per_task: 3, per_group: 24 };
+        let limited_plan = plan_with_limits(&self.state, scope, now, &mut ids, low_limits);
+        assert_eq!(plan, limited_plan, "a plan depends on the fast-path limits");
+        let refused = plan.notes.iter().find(|note| matches!(note, PlanNote::Refused { .. }));
         assert_eq!(refused, None, "a planner contradicts its own view: {plan:?}");
         plan
     }
 
-    /// One full pass, taken at once; a second must find nothing.
-    pub fn plan(&mut self) -> Vec<Change> {
-        let plan = self.make_plan(Scope::All);
+    /// Runs one full pass and applies its plan. Asserts that a second pass finds no more changes.
+    pub fn run_planner(&mut self) -> Vec<PlanStep> {
+        let plan = self.compute_plan(PlanScope::All);
         let changes = plan.changes.clone();
         self.wake_at_ms = plan.wake_at_ms;
         if !plan.changes.is_empty() {
-            let taken = self.apply_plan(plan.changes);
+            let reply = self.apply_plan(plan.changes);
             assert!(
-                matches!(taken, Reply::Counted { refused: 0, .. }),
-                "not taken whole: {taken:?}"
+                matches!(reply, ApplyReply::Counted { refused: 0, .. }),
+                "some changes were rejected: {reply:?}"
             );
         }
-        if !plan.notes.contains(&Note::Bounded) {
-            let again = self.make_plan(Scope::All);
-            let is_of_queue = |change: &Change| {
-                matches!(change, Change::MakeQueued { .. } | Change::GiveUpQueued { .. })
+        if !plan.notes.contains(&PlanNote::Truncated) {
+            let second_plan = self.compute_plan(PlanScope::All);
+            let is_queue_change = |change: &PlanStep| {
+                matches!(change, PlanStep::MakeQueued { .. } | PlanStep::GiveUpQueued { .. })
             };
-            if !again.changes.is_empty() && again.changes.iter().all(is_of_queue) {
+            if !second_plan.changes.is_empty() && second_plan.changes.iter().all(is_queue_change) {
                 return changes;
             }
-            assert_eq!(again.changes, vec![], "a second pass found more");
-            // What a pass overtakes may leave a wake-up too many behind, never one too few.
+            assert_eq!(second_plan.changes, vec![], "a second pass found more changes");
+            // The first pass may request a wake-up that its own changes make unnecessary, but must never miss one.
             let early_enough = |at_ms| self.wake_at_ms.is_some_and(|first| first <= at_ms);
-            assert!(again.wake_at_ms.is_none_or(early_enough), "a wake-up was forgotten");
-            self.wake_at_ms = again.wake_at_ms;
+            assert!(second_plan.wake_at_ms.is_none_or(early_enough), "a wake-up was lost");
+            self.wake_at_ms = second_plan.wake_at_ms;
         }
         changes
     }
 
-    pub fn apply_plan(&mut self, changes: Vec<Change>) -> Reply {
+    pub fn apply_plan(&mut self, changes: Vec<PlanStep>) -> ApplyReply {
         let at_ms = self.now_ms;
         self.apply(Command::Plan { at_ms, changes }).expect("plans are not refused")
     }
 
-    /// Plans and acts, without letting time pass, until nothing moves.
+    /// Runs the planner and the agents, without advancing time, until nothing changes.
     pub fn settle(&mut self) {
         for _ in 0..1_000 {
-            let planned = !self.plan().is_empty();
-            let acted = self.agents();
+            let planned = !self.run_planner().is_empty();
+            let acted = self.step_agents();
             if !planned && !acted {
                 return;
             }
@@ -311,8 +320,8 @@ impl World {
         panic!("the world does not settle: {:#?}", self.state.tasks().collect::<Vec<_>>());
     }
 
-    /// Settles, letting the time pass that waiting successors need.
-    pub fn settle_through_waits(&mut self) {
+    /// Settles repeatedly, advancing the clock to each requested wake-up until none is left.
+    pub fn settle_with_timers(&mut self) {
         for _ in 0..200 {
             self.settle();
             match self.wake_at_ms {
@@ -320,48 +329,50 @@ impl World {
                 None => return,
             }
         }
-        panic!("the world never comes to rest");
+        panic!("the cluster never reaches a steady state");
     }
 
-    /// Time passes in small steps, in which the leader plans and the agents act.
-    pub fn live(&mut self, ms: u64) {
+    /// Advances time in steps of 50 ms, running the planner and the agents in each step.
+    pub fn run_for(&mut self, ms: u64) {
         let end_ms = self.now_ms + ms;
         while self.now_ms < end_ms {
-            self.plan();
-            self.agents();
+            self.run_planner();
+            self.step_agents();
             self.advance(50);
         }
-        self.plan();
+        self.run_planner();
     }
 
-    /// Tasks of a revision that serve.
-    pub fn serving(&self, service: ServiceId, revision: u32) -> usize {
-        self.running(service).iter().filter(|task| task.revision == revision).count()
+    /// Returns the number of serving tasks of a revision.
+    pub fn serving_count(&self, service: ServiceId, revision: u32) -> usize {
+        self.serving_tasks(service).iter().filter(|task| task.revision == revision).count()
     }
 
     pub fn tasks(&self, service: ServiceId) -> Vec<&Task> {
         self.state.tasks_of_service(service).collect()
     }
 
-    pub fn holders(&self, service: ServiceId) -> Vec<&Task> {
+    /// Returns the tasks that occupy a slot: desired and not terminated.
+    pub fn slot_tasks(&self, service: ServiceId) -> Vec<&Task> {
         self.state.tasks_of_service(service).filter(|task| task.fills_slot()).collect()
     }
 
-    pub fn running(&self, service: ServiceId) -> Vec<&Task> {
-        self.state.tasks_of_service(service).filter(|task| task.serves()).collect()
+    pub fn serving_tasks(&self, service: ServiceId) -> Vec<&Task> {
+        self.state.tasks_of_service(service).filter(|task| task.is_serving()).collect()
     }
 
-    /// The task that fills a slot; of two beside each other, the older one.
-    pub fn holder(&self, service: ServiceId, slot: u32) -> &Task {
-        let fillers: Vec<&Task> =
+    /// Returns the task that occupies `slot`. If a new task runs beside an old one, returns the old task.
+    pub fn slot_task(&self, service: ServiceId, slot: u32) -> &Task {
+        let tasks: Vec<&Task> =
             self.state.tasks_of_slot(service, slot).filter(|task| task.fills_slot()).collect();
-        let beside = |task: &Task| fillers.iter().any(|other| task.extras.beside == Some(other.id));
-        fillers.iter().find(|task| !beside(task)).expect("slot is filled")
+        let is_surge = |task: &Task| tasks.iter().any(|other| task.extras.beside == Some(other.id));
+        tasks.iter().find(|task| !is_surge(task)).expect("slot is filled")
     }
 
-    /// Tasks of a service per node, in node order.
-    pub fn spread(&self, service: ServiceId) -> Vec<usize> {
-        let on = |id: NodeId| self.holders(service).iter().filter(|t| t.node == Some(id)).count();
-        self.state.nodes().map(|node| on(node.id)).collect()
+    /// Returns the number of the service's slot tasks on each node, in node order.
+    pub fn tasks_per_node(&self, service: ServiceId) -> Vec<usize> {
+        let count_on =
+            |id: NodeId| self.slot_tasks(service).iter().filter(|t| t.node == Some(id)).count();
+        self.state.nodes().map(|node| count_on(node.id)).collect()
     }
 }

@@ -1,5 +1,4 @@
-//! A disk in memory that loses what was not synced, tears what was being written, runs full, is
-//! slow and fails on demand.
+//! An in-memory disk with fault injection: loss of unsynced data, torn writes, lack of space, latency and sync errors.
 
 #![expect(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a fixture of tests")]
 
@@ -11,30 +10,30 @@ use std::time::Duration;
 
 use super::{Disk, DiskFile};
 
-/// Sectors reach the disk whole or not at all.
-pub const SECTOR: usize = 512;
+/// Size of a sector, which is written atomically.
+pub const SECTOR_SIZE: usize = 512;
 
 #[derive(Debug, Default)]
-struct Content {
-    now: Vec<u8>,
+struct FileContent {
+    current: Vec<u8>,
     durable: Vec<u8>,
     /// Writes since the last sync, in order.
     pending: Vec<(usize, Vec<u8>)>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
-    names: BTreeMap<PathBuf, Arc<Mutex<Content>>>,
-    durable_names: BTreeMap<PathBuf, Arc<Mutex<Content>>>,
+struct SimDiskInner {
+    files: BTreeMap<PathBuf, Arc<Mutex<FileContent>>>,
+    durable_files: BTreeMap<PathBuf, Arc<Mutex<FileContent>>>,
     syncs_left: Option<u64>,
     space_left: Option<u64>,
-    syncs: u64,
+    sync_count: u64,
     latency: Duration,
-    forgets: bool,
+    drops_failed_writes: bool,
 }
 
-impl Inner {
-    fn take_space(&mut self, bytes: u64) -> io::Result<()> {
+impl SimDiskInner {
+    fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if let Some(left) = &mut self.space_left {
             let full = || io::Error::from_raw_os_error(libc::ENOSPC);
             *left = left.checked_sub(bytes).ok_or_else(full)?;
@@ -43,142 +42,143 @@ impl Inner {
     }
 }
 
-/// What of the unsynced writes reaches the disk when the power goes.
+/// Selects the unsynced writes that a power loss discards.
 #[derive(Debug, Clone, Copy)]
-pub enum Loss {
-    /// Nothing.
+pub enum WriteLoss {
+    /// All unsynced writes are lost.
     All,
-    /// All but the first so many bytes, in the order they were written.
+    /// Only this many bytes survive, in the order in which they were written.
     After(usize),
-    /// Each sector as it was after some of the writes to it, by the toss of a seeded coin.
+    /// Each sector keeps a random prefix of the writes to it. The value is the seed.
     Sectors(u64),
 }
 
-/// The disk; clones share it.
+/// A simulated disk. Clones share its files.
 #[derive(Debug, Default, Clone)]
-pub struct SimDisk(Arc<Mutex<Inner>>);
+pub struct SimDisk(Arc<Mutex<SimDiskInner>>);
 
 impl SimDisk {
-    /// Lets so many syncs succeed, then fails every one.
+    /// Lets `count` more syncs succeed and fails all later syncs.
     pub fn fail_syncs_after(&self, count: u64) {
         self.0.lock().unwrap().syncs_left = Some(count);
     }
 
-    /// Makes every batch wait so long before it is written.
+    /// Delays every batch by `latency` before it is written.
     pub fn slow_down(&self, latency: Duration) {
         self.0.lock().unwrap().latency = latency;
     }
 
-    /// From now on a failed sync does what kernels do: the bytes that could not be written count as
-    /// written, and read well until the power goes.
-    pub fn forget_after_failed_syncs(&self) {
-        self.0.lock().unwrap().forgets = true;
+    /// Makes failed syncs behave as in real kernels: the unwritten bytes are marked clean, and stay readable until a
+    /// power loss.
+    pub fn drop_writes_on_failed_sync(&self) {
+        self.0.lock().unwrap().drops_failed_writes = true;
     }
 
-    /// Leaves room for so many more bytes, in new files and at the ends of others.
+    /// Limits the free space for new files and appends to `bytes`.
     pub fn limit_space(&self, bytes: u64) {
         self.0.lock().unwrap().space_left = Some(bytes);
     }
 
-    /// Syncs, space and speed are as they should be again.
-    pub fn recover(&self) {
+    /// Removes the injected sync errors, space limit and latency.
+    pub fn clear_faults(&self) {
         let mut inner = self.0.lock().unwrap();
         inner.syncs_left = None;
         inner.space_left = None;
         inner.latency = Duration::ZERO;
     }
 
-    /// It cannot sync, or has no room.
+    /// Returns whether sync errors or a space limit are injected.
     pub fn is_failing(&self) -> bool {
         let inner = self.0.lock().unwrap();
         inner.syncs_left.is_some() || inner.space_left.is_some()
     }
 
-    /// How often something was made durable.
-    pub fn syncs(&self) -> u64 {
-        self.0.lock().unwrap().syncs
+    /// Returns the number of file syncs so far.
+    pub fn sync_count(&self) -> u64 {
+        self.0.lock().unwrap().sync_count
     }
 
-    /// Bytes that a loss of power would take.
+    /// Returns the number of bytes that were written but not synced.
     pub fn unsynced_bytes(&self) -> usize {
         let inner = self.0.lock().unwrap();
         inner
-            .names
+            .files
             .values()
             .map(|file| file.lock().unwrap().pending.iter().map(|(_, b)| b.len()).sum::<usize>())
             .sum()
     }
 
-    /// The disk as it is found after a loss of power; `self` is left as it was.
-    pub fn after_power_loss(&self, loss: Loss) -> Self {
+    /// Returns a copy of the disk as it would be after a power loss. `self` is unchanged.
+    pub fn after_power_loss(&self, loss: WriteLoss) -> Self {
         let inner = self.0.lock().unwrap();
-        let mut names = BTreeMap::new();
+        let mut files = BTreeMap::new();
         let mut budget = match loss {
-            Loss::After(bytes) => bytes,
-            Loss::All | Loss::Sectors(_) => 0,
+            WriteLoss::After(bytes) => bytes,
+            WriteLoss::All | WriteLoss::Sectors(_) => 0,
         };
-        let mut coin = match loss {
-            Loss::Sectors(seed) => seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
-            Loss::All | Loss::After(_) => 0,
+        let mut rng = match loss {
+            WriteLoss::Sectors(seed) => seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            WriteLoss::All | WriteLoss::After(_) => 0,
         };
-        for (path, file) in &inner.durable_names {
+        for (path, file) in &inner.durable_files {
             let file = file.lock().unwrap();
             let mut bytes = file.durable.clone();
-            if let Loss::Sectors(_) = loss {
-                scatter(&mut bytes, &file.pending, &mut coin);
+            if let WriteLoss::Sectors(_) = loss {
+                apply_random_sectors(&mut bytes, &file.pending, &mut rng);
             }
             for (offset, data) in &file.pending {
                 let keep = budget.min(data.len());
-                put(&mut bytes, *offset, &data[..keep]);
+                write_into(&mut bytes, *offset, &data[..keep]);
                 budget -= keep;
             }
-            let content = Content { now: bytes.clone(), durable: bytes, pending: Vec::new() };
-            names.insert(path.clone(), Arc::new(Mutex::new(content)));
+            let content =
+                FileContent { current: bytes.clone(), durable: bytes, pending: Vec::new() };
+            files.insert(path.clone(), Arc::new(Mutex::new(content)));
         }
-        Self(Arc::new(Mutex::new(Inner {
-            durable_names: names.clone(),
-            names,
-            forgets: inner.forgets,
-            ..Inner::default()
+        Self(Arc::new(Mutex::new(SimDiskInner {
+            durable_files: files.clone(),
+            files,
+            drops_failed_writes: inner.drops_failed_writes,
+            ..SimDiskInner::default()
         })))
     }
 
-    /// Changes a file behind everyone's back.
+    /// Modifies a file's durable contents directly, to simulate corruption.
     pub fn tamper(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let inner = self.0.lock().unwrap();
-        let mut file = inner.names[path].lock().unwrap();
-        change(&mut file.now);
-        file.durable = file.now.clone();
+        let mut file = inner.files[path].lock().unwrap();
+        change(&mut file.current);
+        file.durable = file.current.clone();
         file.pending.clear();
     }
 
-    /// What a file holds.
+    /// Returns the current contents of a file.
     pub fn bytes(&self, path: &Path) -> Vec<u8> {
-        self.0.lock().unwrap().names[path].lock().unwrap().now.clone()
+        self.0.lock().unwrap().files[path].lock().unwrap().current.clone()
     }
 
-    /// All files.
+    /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
-        self.0.lock().unwrap().names.keys().cloned().collect()
+        self.0.lock().unwrap().files.keys().cloned().collect()
     }
 }
 
-fn put(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
+fn write_into(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
     if bytes.len() < offset + data.len() {
         bytes.resize(offset + data.len(), 0);
     }
     bytes[offset..offset + data.len()].copy_from_slice(data);
 }
 
-/// Each sector reaches the disk as it was after some of the writes that touched it, in their order:
-/// a system writes sectors whole, from memory that has all earlier writes in it.
-fn scatter(bytes: &mut Vec<u8>, pending: &[(usize, Vec<u8>)], coin: &mut u64) {
+/// Applies a random prefix of the pending writes to each sector. The kernel writes whole sectors from the page cache,
+/// so a sector that contains one write also contains all earlier writes to it.
+fn apply_random_sectors(bytes: &mut Vec<u8>, pending: &[(usize, Vec<u8>)], rng: &mut u64) {
     let touched = pending.iter().flat_map(|(offset, data)| {
-        offset / SECTOR..=(offset + data.len().saturating_sub(1)) / SECTOR
+        offset / SECTOR_SIZE..=(offset + data.len().saturating_sub(1)) / SECTOR_SIZE
     });
     let sectors: BTreeSet<usize> = touched.collect();
     for sector in sectors {
-        let (begin, end) = (sector * SECTOR, (sector + 1) * SECTOR);
+        let (begin, end) = (sector * SECTOR_SIZE, (sector + 1) * SECTOR_SIZE);
         let parts: Vec<(usize, &[u8])> = pending
             .iter()
             .filter_map(|(offset, data)| {
@@ -186,19 +186,19 @@ fn scatter(bytes: &mut Vec<u8>, pending: &[(usize, Vec<u8>)], coin: &mut u64) {
                 (from < to).then(|| (from, &data[from - offset..to - offset]))
             })
             .collect();
-        *coin ^= *coin << 13;
-        *coin ^= *coin >> 7;
-        *coin ^= *coin << 17;
-        let reached = usize::try_from(*coin >> 8).unwrap_or(0) % (parts.len() + 1);
-        for (from, data) in &parts[..reached] {
-            put(bytes, *from, data);
+        *rng ^= *rng << 13;
+        *rng ^= *rng >> 7;
+        *rng ^= *rng << 17;
+        let persisted = usize::try_from(*rng >> 8).unwrap_or(0) % (parts.len() + 1);
+        for (from, data) in &parts[..persisted] {
+            write_into(bytes, *from, data);
         }
     }
 }
 
 struct SimFile {
     disk: SimDisk,
-    content: Arc<Mutex<Content>>,
+    content: Arc<Mutex<FileContent>>,
 }
 
 impl DiskFile for SimFile {
@@ -206,7 +206,7 @@ impl DiskFile for SimFile {
         let content = self.content.lock().unwrap();
         let start = usize::try_from(offset).unwrap();
         let found =
-            content.now.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+            content.current.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(found);
         Ok(())
     }
@@ -215,8 +215,8 @@ impl DiskFile for SimFile {
         let mut inner = self.disk.0.lock().unwrap();
         let mut content = self.content.lock().unwrap();
         let start = usize::try_from(offset).unwrap();
-        inner.take_space((start + bytes.len()).saturating_sub(content.now.len()) as u64)?;
-        put(&mut content.now, start, bytes);
+        inner.allocate((start + bytes.len()).saturating_sub(content.current.len()) as u64)?;
+        write_into(&mut content.current, start, bytes);
         content.pending.push((start, bytes.to_vec()));
         Ok(())
     }
@@ -224,10 +224,10 @@ impl DiskFile for SimFile {
     fn sync(&self) -> io::Result<()> {
         {
             let mut inner = self.disk.0.lock().unwrap();
-            inner.syncs += 1;
+            inner.sync_count += 1;
             if let Some(left) = &mut inner.syncs_left {
                 if *left == 0 {
-                    if inner.forgets {
+                    if inner.drops_failed_writes {
                         self.content.lock().unwrap().pending.clear();
                     }
                     return Err(io::Error::from_raw_os_error(libc::EIO));
@@ -236,16 +236,16 @@ impl DiskFile for SimFile {
             }
         }
         let mut content = self.content.lock().unwrap();
-        let Content { now, durable, pending } = &mut *content;
+        let FileContent { current: now, durable, pending } = &mut *content;
         durable.resize(now.len(), 0);
         for (offset, data) in pending.drain(..) {
-            put(durable, offset, &data);
+            write_into(durable, offset, &data);
         }
         Ok(())
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.content.lock().unwrap().now.len() as u64)
+        Ok(self.content.lock().unwrap().current.len() as u64)
     }
 }
 
@@ -257,7 +257,7 @@ impl Disk for SimDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let inner = self.0.lock().unwrap();
         Ok(inner
-            .names
+            .files
             .keys()
             .filter(|path| path.parent() == Some(dir))
             .map(|path| path.file_name().unwrap().to_str().unwrap().to_owned())
@@ -266,31 +266,31 @@ impl Disk for SimDisk {
 
     fn create(&self, path: &Path, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let mut inner = self.0.lock().unwrap();
-        inner.take_space(len)?;
-        let content = Arc::new(Mutex::new(Content {
-            now: vec![0; usize::try_from(len).unwrap()],
-            ..Content::default()
+        inner.allocate(len)?;
+        let content = Arc::new(Mutex::new(FileContent {
+            current: vec![0; usize::try_from(len).unwrap()],
+            ..FileContent::default()
         }));
-        inner.names.insert(path.to_path_buf(), content.clone());
+        inner.files.insert(path.to_path_buf(), content.clone());
         Ok(Arc::new(SimFile { disk: self.clone(), content }))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let inner = self.0.lock().unwrap();
-        let content = inner.names.get(path).ok_or(io::ErrorKind::NotFound)?.clone();
+        let content = inner.files.get(path).ok_or(io::ErrorKind::NotFound)?.clone();
         Ok(Arc::new(SimFile { disk: self.clone(), content }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut inner = self.0.lock().unwrap();
-        let content = inner.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        inner.names.insert(to.to_path_buf(), content);
+        let content = inner.files.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        inner.files.insert(to.to_path_buf(), content);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut inner = self.0.lock().unwrap();
-        inner.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
+        inner.files.remove(path).ok_or(io::ErrorKind::NotFound)?;
         Ok(())
     }
 
@@ -300,10 +300,10 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut inner = self.0.lock().unwrap();
-        let Inner { names, durable_names, .. } = &mut *inner;
+        let SimDiskInner { files: names, durable_files: durable_names, .. } = &mut *inner;
         durable_names.retain(|path, _| path.parent() != Some(dir));
-        let there = names.iter().filter(|(path, _)| path.parent() == Some(dir));
-        durable_names.extend(there.map(|(path, content)| (path.clone(), content.clone())));
+        let in_dir = names.iter().filter(|(path, _)| path.parent() == Some(dir));
+        durable_names.extend(in_dir.map(|(path, content)| (path.clone(), content.clone())));
         Ok(())
     }
 }

@@ -1,15 +1,15 @@
-//! What managers say to each other, as bytes: openraft's own messages and the answers of `apply`.
+//! Golden bytes of the messages between managers: openraft's own messages and the responses of `apply`.
 //!
-//! They travel without names of fields, so a field more, or one in another place, cannot be read by a manager
-//! of the release before. In a rolling upgrade its votes would count no more, and no error would name the
-//! cause. When a new version of openraft fails here, the message needs a shape of ours (in `raft.proto`, or a
-//! struct that this file freezes) with which both releases work.
+//! Messages are encoded without field names, so a manager of the previous release cannot decode a message with an added
+//! or reordered field. During a rolling upgrade its votes would no longer count, and no error would name the cause. If
+//! a new version of openraft fails this test, the message needs our own wire format that both releases support: a
+//! message in `raft.proto`, or a struct that this file pins.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use cluster_model::validate::Invalid;
-use cluster_model::{NodeId, Refusal, Reply, ServiceId};
+use cluster_model::validate::ValidationError;
+use cluster_model::{ApplyError, ApplyReply, NodeId, ServiceId};
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, TransferLeaderError,
@@ -18,47 +18,47 @@ use openraft::raft::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{frozen, hex};
-use crate::candidacy::Candidacy;
+use super::{hex, load_golden};
 use crate::codec;
-use crate::log::{Ballot, Position};
-use crate::tests::fixture::{meta_at, write};
-use crate::types::{self, Entry, Membership, Node, Payload, Proposal, Response};
+use crate::log::{LogPosition, StoredVote};
+use crate::tests::fixture::{meta_at, write_command};
+use crate::types::{self, ApplyResponse, Entry, Membership, Node, Payload, Proposal};
 use crate::types::{StreamAppendResult, Types};
+use crate::vote_request::WireVoteRequest;
 
-/// Reads a message; its bytes as written again, and what it says.
-type Again = fn(&[u8]) -> Result<(Vec<u8>, String), String>;
+/// Decodes a message, and returns its re-encoded bytes and its `Debug` output.
+type RoundTrip = fn(&[u8]) -> Result<(Vec<u8>, String), String>;
 
-/// A message by name: its bytes, and how they are read and written again.
-struct Message {
+/// A named sample message, with its encoding and its round-trip function.
+struct GoldenMessage {
     name: String,
     bytes: Vec<u8>,
     debug: String,
-    again: Again,
+    round_trip: RoundTrip,
 }
 
-fn message<T: Serialize + DeserializeOwned + Debug>(name: &str, value: &T) -> Message {
-    let again = |bytes: &[u8]| {
+fn message<T: Serialize + DeserializeOwned + Debug>(name: &str, value: &T) -> GoldenMessage {
+    let round_trip = |bytes: &[u8]| {
         let read: T = codec::decode(bytes).map_err(|error| format!("{error:?}"))?;
         Ok((codec::encode(&read).unwrap().to_vec(), format!("{read:?}")))
     };
     let bytes = codec::encode(value).unwrap().to_vec();
-    Message { name: name.to_owned(), bytes, debug: format!("{value:?}"), again }
+    GoldenMessage { name: name.to_owned(), bytes, debug: format!("{value:?}"), round_trip }
 }
 
-fn consensus() -> Vec<Message> {
-    let log_id = |term, index| types::log_id(Position { term, index });
-    let vote = types::vote(Ballot { term: 5, node: 2, committed: false });
-    let leads = types::vote(Ballot { term: 5, node: 2, committed: true });
-    let asked = Candidacy::from(VoteRequest::new(vote, Some(log_id(4, 41))));
-    let handed = Candidacy { handed_over: true, ..asked.clone() };
+fn raft_messages() -> Vec<GoldenMessage> {
+    let log_id = |term, index| types::log_id(LogPosition { term, index });
+    let vote = types::vote(StoredVote { term: 5, node: 2, committed: false });
+    let leader_vote = types::vote(StoredVote { term: 5, node: 2, committed: true });
+    let request = WireVoteRequest::from(VoteRequest::new(vote, Some(log_id(4, 41))));
+    let transfer_request = WireVoteRequest { handed_over: true, ..request.clone() };
     let nodes = (1..=4).map(|id| (id, Node::new(format!("a:{id}")))).collect::<BTreeMap<_, _>>();
-    // In the middle of a change of voters, with a manager that only listens.
-    let changing = Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes).unwrap();
-    let command = Proposal(super::in_first_set(write(7)));
-    let entries = [Payload::Blank, Payload::Normal(command), Payload::Membership(changing)];
+    // A joint configuration, with one learner.
+    let joint = Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes).unwrap();
+    let command = Proposal(super::encode_as_0_1_0(write_command(7)));
+    let entries = [Payload::Blank, Payload::Normal(command), Payload::Membership(joint)];
     let append = AppendEntriesRequest::<Types> {
-        vote: leads,
+        vote: leader_vote,
         prev_log_id: Some(log_id(4, 41)),
         entries: (42..)
             .zip(entries)
@@ -68,15 +68,15 @@ fn consensus() -> Vec<Message> {
     };
     let heartbeat = AppendEntriesRequest::<Types> { entries: Vec::new(), ..append.clone() };
     let refused: [TransferLeaderResponse<Types>; 2] = [
-        Err(TransferLeaderError::VoteChanged { expected: leads, actual: vote }),
+        Err(TransferLeaderError::VoteChanged { expected: leader_vote, actual: vote }),
         Err(TransferLeaderError::LogNotFlushed {
             expected: Some(log_id(5, 44)),
             actual: Some(log_id(5, 43)),
         }),
     ];
     vec![
-        message("vote-request", &asked),
-        message("vote-request-of-an-heir", &handed),
+        message("vote-request", &request),
+        message("vote-request-of-an-heir", &transfer_request),
         message("vote-response", &VoteResponse::<Types>::new(vote, Some(log_id(4, 41)), true)),
         message("append", &append),
         message("append-nothing", &heartbeat),
@@ -91,99 +91,104 @@ fn consensus() -> Vec<Message> {
         ),
         message(
             "transfer-leader",
-            &TransferLeaderRequest::<Types>::new(leads, 3, Some(log_id(5, 44))),
+            &TransferLeaderRequest::<Types>::new(leader_vote, 3, Some(log_id(5, 44))),
         ),
         message::<TransferLeaderResponse<Types>>("transfer-taken", &Ok(())),
         message("transfer-refused-vote", &refused[0]),
         message("transfer-refused-log", &refused[1]),
-        message("snapshot-header", &(leads, meta_at(5, 44))),
-        message("snapshot-response", &SnapshotResponse::<Types>::new(leads)),
+        message("snapshot-header", &(leader_vote, meta_at(5, 44))),
+        message("snapshot-response", &SnapshotResponse::<Types>::new(leader_vote)),
     ]
 }
 
-/// A new variant belongs at the end of its enum, and here.
-fn reply_name(reply: &Reply) -> &'static str {
+/// Returns the sample name of a reply. Add a new variant at the end of its enum, and here.
+fn reply_name(reply: &ApplyReply) -> &'static str {
     match reply {
-        Reply::Done => "done",
-        Reply::Service { .. } => "service",
-        Reply::Node { .. } => "node",
-        Reply::Counted { .. } => "counted",
+        ApplyReply::Done => "done",
+        ApplyReply::Service { .. } => "service",
+        ApplyReply::Node { .. } => "node",
+        ApplyReply::Counted { .. } => "counted",
     }
 }
 
-fn refusal_name(refusal: &Refusal) -> &'static str {
+fn refusal_name(refusal: &ApplyError) -> &'static str {
     match refusal {
-        Refusal::NotFound { .. } => "not-found",
-        Refusal::NameTaken { .. } => "name-taken",
-        Refusal::IdTaken(_) => "id-taken",
-        Refusal::PortTaken { .. } => "port-taken",
-        Refusal::NoFreePort => "no-free-port",
-        Refusal::VersionMoved { .. } => "version-moved",
-        Refusal::Immutable { .. } => "immutable",
-        Refusal::Invalid(_) => "invalid",
-        Refusal::NodeReady { .. } => "node-ready",
-        Refusal::NotNow(_) => "not-now",
-        Refusal::AlreadyBootstrapped => "already-bootstrapped",
-        Refusal::NotBootstrapped => "not-bootstrapped",
-        Refusal::CaNotNow(_) => "ca-not-now",
-        Refusal::NetworkInUse { .. } => "network-in-use",
-        Refusal::FileInUse { .. } => "file-in-use",
-        Refusal::VolumeInUse { .. } => "volume-in-use",
-        Refusal::HasData { .. } => "has-data",
-        Refusal::RouteTaken { .. } => "route-taken",
-        Refusal::RoutesNeedPort { .. } => "routes-need-port",
-        Refusal::PortServesRoutes { .. } => "port-serves-routes",
+        ApplyError::NotFound { .. } => "not-found",
+        ApplyError::NameTaken { .. } => "name-taken",
+        ApplyError::IdTaken(_) => "id-taken",
+        ApplyError::PortTaken { .. } => "port-taken",
+        ApplyError::NoFreePort => "no-free-port",
+        ApplyError::VersionMoved { .. } => "version-moved",
+        ApplyError::Immutable { .. } => "immutable",
+        ApplyError::Invalid(_) => "invalid",
+        ApplyError::NodeReady { .. } => "node-ready",
+        ApplyError::NotNow(_) => "not-now",
+        ApplyError::AlreadyBootstrapped => "already-bootstrapped",
+        ApplyError::NotBootstrapped => "not-bootstrapped",
+        ApplyError::CaNotNow(_) => "ca-not-now",
+        ApplyError::NetworkInUse { .. } => "network-in-use",
+        ApplyError::FileInUse { .. } => "file-in-use",
+        ApplyError::VolumeInUse { .. } => "volume-in-use",
+        ApplyError::HasData { .. } => "has-data",
+        ApplyError::RouteTaken { .. } => "route-taken",
+        ApplyError::RoutesNeedPort { .. } => "routes-need-port",
+        ApplyError::PortServesRoutes { .. } => "port-serves-routes",
     }
 }
 
-/// What a manager that proposed for another one answers.
-fn answers() -> Vec<Message> {
+/// Returns samples of the leader's response to a forwarded proposal.
+fn apply_responses() -> Vec<GoldenMessage> {
     let replies = [
-        Reply::Done,
-        Reply::Service { id: ServiceId(100), version: 41 },
-        Reply::Node { id: NodeId(11), version: 41 },
-        Reply::Counted { taken: 3, refused: 2 },
+        ApplyReply::Done,
+        ApplyReply::Service { id: ServiceId(100), version: 41 },
+        ApplyReply::Node { id: NodeId(11), version: 41 },
+        ApplyReply::Counted { taken: 3, refused: 2 },
     ];
     let text = |text: &str| text.to_owned();
     let refusals = [
-        Refusal::NotFound { kind: text("service"), id: text("web") },
-        Refusal::NameTaken { kind: text("service"), name: text("web") },
-        Refusal::IdTaken(text("7")),
-        Refusal::PortTaken { port: 80, service: text("web") },
-        Refusal::NoFreePort,
-        Refusal::VersionMoved { kind: text("service"), read: 40, current: 41 },
-        Refusal::Immutable { field: text("mode") },
-        Refusal::Invalid(Invalid { field: text("name"), problem: text("is empty") }),
-        Refusal::NodeReady { name: text("worker-1") },
-        Refusal::NotNow(text("no rollout")),
-        Refusal::AlreadyBootstrapped,
-        Refusal::NotBootstrapped,
-        Refusal::CaNotNow(text("no change of the CA")),
-        Refusal::NetworkInUse { name: text("back"), by: text("web") },
-        Refusal::FileInUse { kind: text("secret"), name: text("password"), by: text("web") },
-        Refusal::VolumeInUse { name: text("data"), by: text("web") },
-        Refusal::HasData { name: text("worker-1"), parts: text("data/1") },
-        Refusal::RouteTaken { route: text("example.com/api"), service: text("web") },
-        Refusal::RoutesNeedPort { port: 80, service: text("web") },
-        Refusal::PortServesRoutes { port: 443, route: text("example.com"), service: text("web") },
+        ApplyError::NotFound { kind: text("service"), id: text("web") },
+        ApplyError::NameTaken { kind: text("service"), name: text("web") },
+        ApplyError::IdTaken(text("7")),
+        ApplyError::PortTaken { port: 80, service: text("web") },
+        ApplyError::NoFreePort,
+        ApplyError::VersionMoved { kind: text("service"), read: 40, current: 41 },
+        ApplyError::Immutable { field: text("mode") },
+        ApplyError::Invalid(ValidationError { field: text("name"), problem: text("is empty") }),
+        ApplyError::NodeReady { name: text("worker-1") },
+        ApplyError::NotNow(text("no rollout")),
+        ApplyError::AlreadyBootstrapped,
+        ApplyError::NotBootstrapped,
+        ApplyError::CaNotNow(text("no change of the CA")),
+        ApplyError::NetworkInUse { name: text("back"), by: text("web") },
+        ApplyError::FileInUse { kind: text("secret"), name: text("password"), by: text("web") },
+        ApplyError::VolumeInUse { name: text("data"), by: text("web") },
+        ApplyError::HasData { name: text("worker-1"), parts: text("data/1") },
+        ApplyError::RouteTaken { route: text("example.com/api"), service: text("web") },
+        ApplyError::RoutesNeedPort { port: 80, service: text("web") },
+        ApplyError::PortServesRoutes {
+            port: 443,
+            route: text("example.com"),
+            service: text("web"),
+        },
     ];
-    let replied =
-        replies.map(|reply| (format!("reply-{}", reply_name(&reply)), Response(Some(Ok(reply)))));
+    let replied = replies
+        .map(|reply| (format!("reply-{}", reply_name(&reply)), ApplyResponse(Some(Ok(reply)))));
     let refused = refusals.map(|refusal| {
-        (format!("refusal-{}", refusal_name(&refusal)), Response(Some(Err(refusal))))
+        (format!("refusal-{}", refusal_name(&refusal)), ApplyResponse(Some(Err(refusal))))
     });
-    let nothing = [("no-reply".to_owned(), Response(None))];
+    let nothing = [("no-reply".to_owned(), ApplyResponse(None))];
     let all = nothing.into_iter().chain(replied).chain(refused);
     all.map(|(name, response)| message(&name, &response)).collect()
 }
 
 #[test]
-fn managers_say_the_same_as_ever() {
-    let messages: Vec<Message> = consensus().into_iter().chain(answers()).collect();
-    let now: Vec<_> = messages.iter().map(|m| (m.name.clone(), m.bytes.clone())).collect();
-    let frozen = frozen("messages.hex", &now);
-    for Message { name, bytes, debug, again } in &messages {
-        let old = &frozen[name];
+fn manager_messages_match_golden_bytes() {
+    let messages: Vec<GoldenMessage> =
+        raft_messages().into_iter().chain(apply_responses()).collect();
+    let current: Vec<_> = messages.iter().map(|m| (m.name.clone(), m.bytes.clone())).collect();
+    let golden = load_golden("messages.hex", &current);
+    for GoldenMessage { name, bytes, debug, round_trip: again } in &messages {
+        let old = &golden[name];
         let rule = "managers of two releases work side by side in an upgrade";
         let (written, read) = again(old).unwrap_or_else(|error| {
             panic!("{rule}: `{name}` of the release before cannot be read: {error}")

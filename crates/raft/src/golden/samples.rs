@@ -1,4 +1,4 @@
-//! One value of each kind that is frozen, with every variant of what it is made of.
+//! Golden samples: one value of each pinned type, covering every variant of its components.
 
 pub(super) mod certificates;
 pub(super) mod data;
@@ -15,22 +15,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster_model::ClusterVersion;
-use cluster_model::cluster::{Cluster, Manager, Secret, Upkeep};
+use cluster_model::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
-use cluster_model::command::{Change, Command, StatusReport, Steer};
-use cluster_model::network::{DEFAULT, NetworkSpec};
-use cluster_model::node::{Availability, DrainPolicy, Generic, NodeDescription, NodeSpec};
-use cluster_model::registry::Credentials;
-use cluster_model::secrets::{Content, FileKind};
-use cluster_model::security::{CaPhase, NewCa, Secure};
-use cluster_model::spec::{Resources, Strategy};
-use cluster_model::task::{Observed, PendingReason, Reason};
+use cluster_model::command::{Command, PlanStep, RolloutAction, StatusReport};
+use cluster_model::network::{DEFAULT_NETWORK, NetworkSpec};
+use cluster_model::node::{
+    DrainPolicy, GenericCapacity, NodeAvailability, NodeDescription, NodeSpec,
+};
+use cluster_model::registry::LoginCredentials;
+use cluster_model::secrets::{FileContent, FileKind};
+use cluster_model::security::{CaPhase, NewCa, SecurityCommand};
+use cluster_model::spec::{PlacementStrategy, Resources};
+use cluster_model::task::{ObservedState, PendingReason, TaskReason};
 use cluster_model::{ClusterId, Envelope, NetworkId, NodeId, ServiceId, State, TaskId};
 
 use plans::{change_name, changes, create_tasks, new_task, report, reports};
 use services::{
-    create_bare, create_in_network, create_job, create_with_file, create_with_options, full,
+    create_bare, create_in_network, create_job, create_with_file, create_with_options, full_spec,
 };
 
 const SERVICE: ServiceId = ServiceId(100);
@@ -41,7 +43,7 @@ const AT_MS: u64 = 1_700_000_000_000;
 pub(super) fn commands() -> Vec<(String, Command)> {
     let mut all: Vec<(String, Command)> = [
         ("bootstrap", Command::Bootstrap(Box::new(cluster()))),
-        ("create-service", Command::create_service(SERVICE, Arc::new(full()), AT_MS)),
+        ("create-service", Command::create_service(SERVICE, Arc::new(full_spec()), AT_MS)),
         ("raise-version", Command::RaiseVersion),
         ("create-service-bare", create_bare()),
         (
@@ -50,7 +52,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
                 ServiceChange::Update {
                     id: SERVICE,
                     version: 2,
-                    spec: Arc::new(full()),
+                    spec: Arc::new(full_spec()),
                     give_up: vec![TASK],
                 },
                 AT_MS,
@@ -76,9 +78,12 @@ pub(super) fn commands() -> Vec<(String, Command)> {
             "roll-back-service",
             Command::RollBackService { id: SERVICE, version: 3, to: Some(1), at_ms: AT_MS },
         ),
-        ("update-cluster", Command::UpdateCluster { version: 1, strategy: Strategy::BinPack }),
-        ("register-node", register()),
-        ("node-ready", ready()),
+        (
+            "update-cluster",
+            Command::UpdateCluster { version: 1, strategy: PlacementStrategy::BinPack },
+        ),
+        ("register-node", register_node()),
+        ("node-ready", node_ready()),
         ("remove-node", Command::RemoveNode { id: NODE, force: true, at_ms: AT_MS }),
         ("put-manager", Command::PutManager { id: NodeId(2), manager: manager("m2") }),
         ("remove-manager", Command::RemoveManager { id: NodeId(2) }),
@@ -91,18 +96,19 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     ]
     .map(|(name, command)| (name.to_owned(), command))
     .into();
-    for availability in [Availability::Active, Availability::Pause, Availability::Drain] {
-        let labels = map(&[("rack", "a")]);
+    for availability in [NodeAvailability::Active, NodeAvailability::Pause, NodeAvailability::Drain]
+    {
+        let labels = string_map(&[("rack", "a")]);
         let drain = DrainPolicy { deadline_at_ms: Some(AT_MS), force: true };
         let spec = NodeSpec { availability, labels, drain };
         let command = Command::UpdateNode { id: NODE, version: 9, spec, at_ms: AT_MS };
         all.push((format!("update-node-{availability:?}").to_lowercase(), command));
     }
-    for steer in [Steer::Pause, Steer::Resume, Steer::Promote] {
+    for steer in [RolloutAction::Pause, RolloutAction::Resume, RolloutAction::Promote] {
         let command = Command::SteerRollout { id: SERVICE, steer, at_ms: AT_MS };
         all.push((format!("steer-{steer:?}").to_lowercase(), command));
     }
-    for (name, secure) in secures() {
+    for (name, secure) in security_commands() {
         all.push((format!("secure-{name}"), Command::Secure(secure)));
     }
     let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
@@ -110,7 +116,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     let newer = newer.chain(certificates::rotation_commands());
     let newer =
         newer.chain(data::commands()).chain(monitoring::commands()).chain(docker::commands());
-    all.extend(newer.map(|(name, one)| (name.to_owned(), one)));
+    all.extend(newer.map(|(name, command)| (name.to_owned(), command)));
     for change in changes() {
         let name = format!("plan-{}", change_name(&change));
         all.push((name, Command::Plan { at_ms: AT_MS, changes: vec![change] }));
@@ -128,17 +134,17 @@ pub(super) fn envelope(name: &str, command: Command) -> Envelope {
     }
 }
 
-/// One of each kind.
-fn secures() -> [(&'static str, Secure); 7] {
+/// Returns one security command of each kind.
+fn security_commands() -> [(&'static str, SecurityCommand); 7] {
     let secret = |text: &str| Secret::new(text.into());
     let phase = CaPhase::Reissue;
     [
-        ("set-cert-validity", Secure::SetCertValidity { seconds: 86_400 }),
-        ("set-unlock-key", Secure::SetUnlockKey { key: Some(secret("unlock")) }),
-        ("rotate-data-keys", Secure::RotateDataKeys),
+        ("set-cert-validity", SecurityCommand::SetCertValidity { seconds: 86_400 }),
+        ("set-unlock-key", SecurityCommand::SetUnlockKey { key: Some(secret("unlock")) }),
+        ("rotate-data-keys", SecurityCommand::RotateDataKeys),
         (
             "rotate-ca",
-            Secure::RotateCa(Box::new(NewCa {
+            SecurityCommand::RotateCa(Box::new(NewCa {
                 replaces: "certificate".into(),
                 certificate: "new certificate".into(),
                 key: secret("new key"),
@@ -148,21 +154,25 @@ fn secures() -> [(&'static str, Secure); 7] {
                 at_ms: AT_MS,
             })),
         ),
-        ("force-ca", Secure::ForceCa),
-        ("confirm-ca", Secure::ConfirmCa { node: NODE, started_at_ms: AT_MS, phase }),
+        ("force-ca", SecurityCommand::ForceCa),
+        ("confirm-ca", SecurityCommand::ConfirmCa { node: NODE, started_at_ms: AT_MS, phase }),
         (
             "advance-ca",
-            Secure::AdvanceCa { started_at_ms: AT_MS, phase: CaPhase::Retire, at_ms: AT_MS },
+            SecurityCommand::AdvanceCa {
+                started_at_ms: AT_MS,
+                phase: CaPhase::Retire,
+                at_ms: AT_MS,
+            },
         ),
     ]
 }
 
-fn secure(name: &str) -> Command {
-    let found = secures().into_iter().find(|(known, _)| *known == name);
+fn security_command(name: &str) -> Command {
+    let found = security_commands().into_iter().find(|(known, _)| *known == name);
     Command::Secure(found.unwrap().1)
 }
 
-/// What the commands above make of an empty state, in an order in which each is accepted.
+/// Builds a state by applying sample commands to an empty state, in an order in which each is accepted.
 pub(super) fn state() -> State {
     let plan = |changes| Command::Plan { at_ms: AT_MS, changes };
     let report = |task, state, code| Command::RecordStatus {
@@ -171,35 +181,38 @@ pub(super) fn state() -> State {
     let script = [
         Command::Bootstrap(Box::new(cluster())),
         Command::PutManager { id: NodeId(2), manager: manager("m2") },
-        register(),
-        ready(),
+        register_node(),
+        node_ready(),
         Command::RegisterNode { id: NodeId(12), name: "worker-2".into(), at_ms: AT_MS },
         create_bare(),
-        plan(vec![create_tasks(vec![new_task(1, Reason::ScaleUp), new_task(2, Reason::ScaleUp)])]),
+        plan(vec![create_tasks(vec![
+            new_task(1, TaskReason::ScaleUp),
+            new_task(2, TaskReason::ScaleUp),
+        ])]),
         plan(vec![
-            Change::Assign { task: TASK, node: NODE },
-            Change::Explain {
+            PlanStep::Assign { task: TASK, node: NODE },
+            PlanStep::Explain {
                 task: TaskId(1001),
                 reason: PendingReason::Resources,
                 message: "no node has room".into(),
             },
         ]),
-        report(TASK, Observed::Accepted, None),
-        report(TASK, Observed::Running, None),
-        report(TASK, Observed::Failed, Some(137)),
-        secure("set-cert-validity"),
-        secure("set-unlock-key"),
-        secure("rotate-data-keys"),
-        secure("rotate-ca"),
-        secure("force-ca"),
-        secure("confirm-ca"),
+        report(TASK, ObservedState::Accepted, None),
+        report(TASK, ObservedState::Running, None),
+        report(TASK, ObservedState::Failed, Some(137)),
+        security_command("set-cert-validity"),
+        security_command("set-unlock-key"),
+        security_command("rotate-data-keys"),
+        security_command("rotate-ca"),
+        security_command("force-ca"),
+        security_command("confirm-ca"),
         Command::RemoveNode { id: NodeId(12), force: true, at_ms: AT_MS },
     ];
     let mut state = State::default();
     for (index, command) in (1..).zip(&script) {
         let outcome = cluster_model::apply(&mut state, index, command);
         match outcome.reply {
-            Ok(cluster_model::Reply::Counted { refused, .. }) => {
+            Ok(cluster_model::ApplyReply::Counted { refused, .. }) => {
                 assert_eq!(refused, 0, "{command:?}");
             }
             Ok(_) => {}
@@ -209,16 +222,20 @@ pub(super) fn state() -> State {
     state
 }
 
-fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn manager(name: &str) -> Manager {
-    Manager { name: name.into(), address: "10.0.0.1:7100".into(), joined_at_ms: AT_MS }
+fn manager(name: &str) -> ManagerMember {
+    ManagerMember { name: name.into(), address: "10.0.0.1:7100".into(), joined_at_ms: AT_MS }
 }
 
-fn upkeep() -> Upkeep {
-    Upkeep { replace_dead_after_ms: 300_000, snapshot_every_ms: 21_600_000, snapshot_keep: 10 }
+fn upkeep() -> MaintenanceSettings {
+    MaintenanceSettings {
+        replace_dead_after_ms: 300_000,
+        snapshot_every_ms: 21_600_000,
+        snapshot_keep: 10,
+    }
 }
 
 fn cluster() -> Cluster {
@@ -239,11 +256,11 @@ fn cluster() -> Cluster {
     }
 }
 
-fn register() -> Command {
+fn register_node() -> Command {
     Command::RegisterNode { id: NODE, name: "worker-1".into(), at_ms: AT_MS }
 }
 
-fn ready() -> Command {
+fn node_ready() -> Command {
     let description = NodeDescription {
         worker: Default::default(),
         address: "10.0.0.11".into(),
@@ -252,14 +269,14 @@ fn ready() -> Command {
         arch: "amd64".into(),
         boot: 3,
         capacity: Resources { cpu_nanos: 4_000_000_000, memory_bytes: 8 << 30 },
-        labels: map(&[("disk", "ssd")]),
+        labels: string_map(&[("disk", "ssd")]),
         agent_version: "0.1.0".into(),
         runtime: "embedded".into(),
         notices: vec!["no seccomp".into()],
         healthy: true,
         generic: [
-            ("gpu".into(), Generic::Named(vec!["gpu-0".into(), "gpu-1".into()])),
-            ("licence".into(), Generic::Count(3)),
+            ("gpu".into(), GenericCapacity::Named(vec!["gpu-0".into(), "gpu-1".into()])),
+            ("licence".into(), GenericCapacity::Count(3)),
         ]
         .into(),
     };
@@ -267,15 +284,17 @@ fn ready() -> Command {
 }
 
 fn set_login() -> Command {
-    let credentials =
-        Credentials::Password { username: "me".into(), password: Secret::new("hunter2".into()) };
+    let credentials = LoginCredentials::Password {
+        username: "me".into(),
+        password: Secret::new("hunter2".into()),
+    };
     Command::SetLogin { scope: "ghcr.io".into(), credentials: Some(credentials), at_ms: AT_MS }
 }
 
 fn create_network() -> Command {
     let labels = BTreeMap::from([("team".to_owned(), "shop".to_owned())]);
     let spec = NetworkSpec {
-        name: DEFAULT.into(),
+        name: DEFAULT_NETWORK.into(),
         labels,
         encrypted: Some(false),
         ..NetworkSpec::default()
@@ -295,7 +314,7 @@ fn create_file() -> Command {
         name: "password".into(),
         labels: BTreeMap::from([("team".to_owned(), "shop".to_owned())]),
         template: false,
-        content: Content::new(b"correct\0horse".to_vec()),
+        content: FileContent::new(b"correct\0horse".to_vec()),
         at_ms: AT_MS,
     }
 }
@@ -304,29 +323,30 @@ fn update_file() -> Command {
     Command::UpdateFile {
         kind: FileKind::Secret,
         name: "password".into(),
-        content: Content::new(b"battery staple".to_vec()),
+        content: FileContent::new(b"battery staple".to_vec()),
         roll: true,
         at_ms: AT_MS,
     }
 }
 
-/// The state above, a network, and a task with an address in it.
+/// Extends [`newer_state`] with a network and a task that has an address in it.
 pub(super) fn networked_state() -> State {
     let mut state = newer_state();
     let mut description = state.node(NODE).unwrap().description.clone();
     description.worker.mtu = Some(1500);
     description.worker.version = ClusterVersion(1);
-    let ready = Command::NodeReady { id: NODE, description: Box::new(description), at_ms: AT_MS };
+    let node_ready =
+        Command::NodeReady { id: NODE, description: Box::new(description), at_ms: AT_MS };
     let task = TaskId(5000);
-    let tasks = vec![new_task(900, Reason::ScaleUp)];
+    let tasks = vec![new_task(900, TaskReason::ScaleUp)];
     let service = ServiceId(104);
-    let create = Change::CreateTasks { service, revision: 1, base: task, tasks };
-    let plan = vec![create, Change::Assign { task, node: NODE }];
+    let create = PlanStep::CreateTasks { service, revision: 1, base: task, tasks };
+    let plan = vec![create, PlanStep::Assign { task, node: NODE }];
     let plan = Command::Plan { at_ms: AT_MS, changes: plan };
     for (index, command) in (200..).zip([
         create_network(),
         create_in_network(),
-        ready,
+        node_ready,
         plan,
         create_file(),
         create_with_file(),
@@ -340,7 +360,7 @@ pub(super) fn networked_state() -> State {
     state
 }
 
-/// The state above, and what states of 0.1.0 do not have.
+/// Extends [`state`] with data that 0.1.0 cannot store.
 pub(super) fn newer_state() -> State {
     let mut state = state();
     for (index, command) in (100..).zip([create_with_options(), set_login()]) {

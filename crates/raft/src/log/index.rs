@@ -1,156 +1,160 @@
-//! What the log holds: where each entry is, and the recent ones themselves.
+//! The in-memory index of the log: the location of every entry, and a cache of recent entries.
 //!
-//! The index is changed by callers when they append and by the writer when it has written; it
-//! never touches a file.
+//! Callers update the index when they append, and the writer updates it after it has written. The index does no file
+//! I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::record::{LogEntry, Position, Record, entry_size};
-use super::segment::{Checkpoint, Segment};
+use super::record::{LogEntry, LogPosition, LogRecord, entry_size};
+use super::segment::{Segment, SegmentCheckpoint};
 
-/// Where an entry is.
+/// The location of an entry.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum EntryPlace {
-    /// With the writer.
+pub(super) enum EntryLocation {
+    /// The entry is queued for the writer.
     Queued,
-    /// In a segment, at an offset.
+    /// The entry was written to a segment at this offset.
     Written { segment: u64, offset: u64 },
 }
 
-pub(super) struct Slot {
+pub(super) struct EntrySlot {
     pub(super) term: u64,
-    /// Tells this entry from one that replaced it at the same index.
+    /// A unique number that distinguishes this entry from a later entry at the same index.
     pub(super) serial: u64,
     pub(super) size: usize,
-    pub(super) place: EntryPlace,
+    pub(super) location: EntryLocation,
     pub(super) cached: Option<LogEntry>,
 }
 
-/// What the log holds, as far as readers are concerned.
-pub(super) struct Index {
-    pub(super) first: u64,
-    pub(super) slots: VecDeque<Slot>,
+/// The contents of the log as readers see them.
+pub(super) struct EntryIndex {
+    pub(super) first_index: u64,
+    pub(super) slots: VecDeque<EntrySlot>,
     pub(super) next_serial: u64,
-    /// Cached bytes, and the index below which nothing is cached.
-    pub(super) cached: usize,
+    /// Total size of the cached entries.
+    pub(super) cached_bytes: usize,
+    /// The log index below which no entry is cached.
     pub(super) cached_from: u64,
-    pub(super) checkpoint: Checkpoint,
+    pub(super) checkpoint: SegmentCheckpoint,
     pub(super) segments: BTreeMap<u64, Segment>,
 }
 
-impl Index {
+impl EntryIndex {
     pub(super) fn new() -> Self {
         Self {
-            first: 0,
+            first_index: 0,
             slots: VecDeque::new(),
             next_serial: 0,
-            cached: 0,
+            cached_bytes: 0,
             cached_from: 0,
-            checkpoint: Checkpoint::default(),
+            checkpoint: SegmentCheckpoint::default(),
             segments: BTreeMap::new(),
         }
     }
 
-    pub(super) fn next(&self) -> u64 {
-        self.first + self.slots.len() as u64
+    pub(super) fn next_index(&self) -> u64 {
+        self.first_index + self.slots.len() as u64
     }
 
-    pub(super) fn push(&mut self, entry: LogEntry, place: EntryPlace) -> u64 {
+    pub(super) fn push(&mut self, entry: LogEntry, location: EntryLocation) -> u64 {
         if self.slots.is_empty() {
-            self.first = entry.at.index;
-            self.cached_from = self.first;
+            self.first_index = entry.position.index;
+            self.cached_from = self.first_index;
         }
         let serial = self.next_serial;
         self.next_serial += 1;
         let size = entry_size(entry.payload.len());
-        self.cached += size;
-        self.slots.push_back(Slot {
-            term: entry.at.term,
+        self.cached_bytes += size;
+        self.slots.push_back(EntrySlot {
+            term: entry.position.term,
             serial,
             size,
-            place,
+            location,
             cached: Some(entry),
         });
         serial
     }
 
-    pub(super) fn slot(&mut self, index: u64) -> Option<&mut Slot> {
-        let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        self.slots.get_mut(at)
+    pub(super) fn slot(&mut self, index: u64) -> Option<&mut EntrySlot> {
+        let offset = usize::try_from(index.checked_sub(self.first_index)?).ok()?;
+        self.slots.get_mut(offset)
     }
 
     pub(super) fn truncate(&mut self, from: u64) {
-        while self.next() > from && !self.slots.is_empty() {
-            if let Some(Slot { cached: Some(_), size, .. }) = self.slots.pop_back() {
-                self.cached -= size;
+        while self.next_index() > from && !self.slots.is_empty() {
+            if let Some(EntrySlot { cached: Some(_), size, .. }) = self.slots.pop_back() {
+                self.cached_bytes -= size;
             }
         }
-        self.cached_from = self.cached_from.min(self.next());
+        self.cached_from = self.cached_from.min(self.next_index());
     }
 
-    pub(super) fn purge(&mut self, upto: Position) {
-        while self.first <= upto.index && !self.slots.is_empty() {
-            if let Some(Slot { cached: Some(_), size, .. }) = self.slots.pop_front() {
-                self.cached -= size;
+    pub(super) fn purge(&mut self, upto: LogPosition) {
+        while self.first_index <= upto.index && !self.slots.is_empty() {
+            if let Some(EntrySlot { cached: Some(_), size, .. }) = self.slots.pop_front() {
+                self.cached_bytes -= size;
             }
-            self.first += 1;
+            self.first_index += 1;
         }
         if self.slots.is_empty() {
-            self.first = upto.index + 1;
+            self.first_index = upto.index + 1;
         }
-        self.cached_from = self.cached_from.max(self.first);
+        self.cached_from = self.cached_from.max(self.first_index);
         if self.checkpoint.purged < Some(upto) {
             self.checkpoint.purged = Some(upto);
         }
     }
 
-    /// Notes where an entry went, unless it was truncated or purged meanwhile.
-    pub(super) fn settle(&mut self, index: u64, serial: u64, segment: u64, offset: u64) {
+    /// Records where an entry was written, unless it was truncated or purged in the meantime.
+    pub(super) fn mark_written(&mut self, index: u64, serial: u64, segment: u64, offset: u64) {
         if let Some(slot) = self.slot(index)
             && slot.serial == serial
         {
-            slot.place = EntryPlace::Written { segment, offset };
+            slot.location = EntryLocation::Written { segment, offset };
         }
     }
 
-    /// Drops the oldest written entries from memory until the rest fits.
-    pub(super) fn shrink(&mut self, limit: usize) {
-        while self.cached > limit {
-            let at = self.cached_from;
-            let Some(slot) = self.slot(at) else { return };
-            if let EntryPlace::Queued = slot.place {
+    /// Evicts the oldest written entries until the cache fits in `limit` bytes.
+    pub(super) fn shrink_cache(&mut self, limit: usize) {
+        while self.cached_bytes > limit {
+            let index = self.cached_from;
+            let Some(slot) = self.slot(index) else { return };
+            if let EntryLocation::Queued = slot.location {
                 return;
             }
             let size = slot.size;
             if slot.cached.take().is_some() {
-                self.cached -= size;
+                self.cached_bytes -= size;
             }
             self.cached_from += 1;
         }
     }
 
-    /// Number of the oldest segment that still holds a live entry.
-    pub(super) fn oldest_needed(&self) -> Option<u64> {
-        match self.slots.front()?.place {
-            EntryPlace::Written { segment, .. } => Some(segment),
-            EntryPlace::Queued => None,
+    /// Returns the number of the oldest segment that still contains a live entry.
+    pub(super) fn oldest_needed_segment(&self) -> Option<u64> {
+        match self.slots.front()?.location {
+            EntryLocation::Written { segment, .. } => Some(segment),
+            EntryLocation::Queued => None,
         }
     }
 
-    pub(super) fn replay(&mut self, segment: u64, offset: u64, record: Record) {
+    pub(super) fn replay(&mut self, segment: u64, offset: u64, record: LogRecord) {
         match record {
-            Record::Entry(entry) => {
-                let purged = self.checkpoint.purged.is_some_and(|at| entry.at.index <= at.index);
+            LogRecord::Entry(entry) => {
+                let purged = self
+                    .checkpoint
+                    .purged
+                    .is_some_and(|position| entry.position.index <= position.index);
                 if !purged {
-                    self.truncate(entry.at.index);
-                    self.push(entry, EntryPlace::Written { segment, offset });
+                    self.truncate(entry.position.index);
+                    self.push(entry, EntryLocation::Written { segment, offset });
                 }
             }
-            Record::Vote(vote) => self.checkpoint.vote = Some(vote),
-            Record::Truncate(from) => self.truncate(from),
-            Record::Committed(at) => self.checkpoint.committed = Some(at),
-            Record::Purge(upto) => self.purge(upto),
-            Record::Seal => {}
+            LogRecord::Vote(vote) => self.checkpoint.vote = Some(vote),
+            LogRecord::Truncate(from) => self.truncate(from),
+            LogRecord::Committed(position) => self.checkpoint.committed = Some(position),
+            LogRecord::Purge(upto) => self.purge(upto),
+            LogRecord::Seal => {}
         }
     }
 }

@@ -1,129 +1,127 @@
-//! Framing of the log: how one record looks in a segment, and how a segment is read back after
-//! a crash.
+//! Record framing: the layout of a record in a segment, and the scan of a segment after a crash.
 //!
-//! A record is `length | durable | body checksum | header checksum | body | 0xA5`. `durable` is
-//! how much of the segment was known to be on disk when the record was written. It is what lets
-//! recovery tell a torn tail from damage: bytes below the `durable` of any later record were
-//! once synced, so if they do not check now, the disk changed them.
+//! A record is `length | durable | body checksum | header checksum | body | 0xA5`. `durable` is the number of bytes of
+//! the segment that were known to be synced when the record was written. Recovery uses it to distinguish a torn tail
+//! from corruption: bytes below the `durable` of any later record were synced, so if their checksum fails now, the disk
+//! has changed them.
 //!
-//! A segment is zero-filled before it is used, so what a power loss leaves of an unfinished write
-//! is a mix of new sectors and zeros. Bad bytes that cannot have come about that way are damage.
+//! A segment is zero-filled before use, so a power loss during a write leaves a mix of new sectors and zeros. Invalid
+//! bytes that do not match this pattern are corruption.
 //!
-//! In an encrypted segment the body is sealed, bound to segment, offset and `durable`. Checksums are
-//! those of the sealed bytes: framing, and telling torn from damaged, need no key.
+//! In an encrypted segment the body is encrypted and bound to the segment, the offset and `durable`. Checksums cover
+//! the ciphertext, so framing and the detection of torn writes need no key.
 
 use bytes::{BufMut, Bytes};
 
-use crate::cipher::{FileCipher, OVERHEAD};
+use crate::cipher::{ENCRYPTION_OVERHEAD, FileCipher};
 
-/// Bytes of a record before its body.
-pub(crate) const HEADER: usize = 16;
-/// Ends every record; never zero, so that the loss of the last byte shows.
+/// Length of a record's header in bytes.
+pub(crate) const HEADER_LEN: usize = 16;
+/// The last byte of every record. It is not zero, so that the loss of the last byte is detected.
 const TRAILER: u8 = 0xA5;
-/// Smallest unit a disk writes.
-const SECTOR: usize = 512;
+/// The smallest unit that a disk writes.
+const SECTOR_SIZE: usize = 512;
 
-/// A log position: the term of the leader that made the entry, and its index.
+/// A log position: the term of the leader that created the entry, and the entry's index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
+pub(crate) struct LogPosition {
     pub(crate) term: u64,
     pub(crate) index: u64,
 }
 
-/// Whom this manager voted for last.
+/// This manager's latest vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ballot {
+pub(crate) struct StoredVote {
     pub(crate) term: u64,
     pub(crate) node: u64,
-    /// A quorum granted it.
+    /// Whether a quorum has granted the vote.
     pub(crate) committed: bool,
 }
 
-/// What an entry of the replicated log carries.
+/// The type of a log entry's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EntryKind {
-    /// Nothing: a new leader's first entry.
+    /// No payload. A new leader's first entry is blank.
     Blank,
     /// An encoded command.
     Command,
     /// An encoded membership.
-    Members,
+    Membership,
 }
 
 /// An entry of the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LogEntry {
-    pub(crate) at: Position,
+    pub(crate) position: LogPosition,
     pub(crate) kind: EntryKind,
     pub(crate) payload: Bytes,
 }
 
 /// One record of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Record {
+pub(crate) enum LogRecord {
     Entry(LogEntry),
-    Vote(Ballot),
-    /// Entries from this index on are void.
+    Vote(StoredVote),
+    /// Entries from this index on are discarded.
     Truncate(u64),
-    Committed(Position),
-    /// Entries up to here are covered by a snapshot and may go.
-    Purge(Position),
-    /// The segment is complete; the log goes on in the next one.
+    Committed(LogPosition),
+    /// Entries up to this position are covered by a snapshot and may be deleted.
+    Purge(LogPosition),
+    /// The segment is complete, and the log continues in the next segment.
     Seal,
 }
 
-/// Space that an entry of `payload` bytes takes at most, encrypted or not.
+/// Returns the maximum record size, encrypted or not, of an entry with `payload` bytes.
 pub(crate) fn entry_size(payload: usize) -> usize {
-    HEADER + 18 + payload + OVERHEAD + 1
+    HEADER_LEN + 18 + payload + ENCRYPTION_OVERHEAD + 1
 }
 
-/// Space that a seal takes at most; kept free in every segment.
-pub(crate) const SEAL_SIZE: usize = HEADER + 2 + OVERHEAD;
+/// Maximum size of a `Seal` record. Every segment reserves this much space.
+pub(crate) const SEAL_SIZE: usize = HEADER_LEN + 2 + ENCRYPTION_OVERHEAD;
 
-/// Where a record stands: sealed bytes are bound to it.
+/// The location of a record. An encrypted body is bound to it as associated data.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Spot {
-    /// The segment's number, which also salts the header's checksum, so that bytes of one segment
-    /// never pass for those of another.
+pub(crate) struct RecordLocation {
+    /// The segment's number. It also salts the header checksum, so that a record is never valid in another segment.
     pub(crate) segment: u64,
     /// Offset in the segment.
     pub(crate) offset: u64,
 }
 
-impl Spot {
-    fn bound(self, durable: u32) -> [u8; 20] {
-        let mut bound = [0; 20];
-        bound[..8].copy_from_slice(&self.segment.to_le_bytes());
-        bound[8..16].copy_from_slice(&self.offset.to_le_bytes());
-        bound[16..].copy_from_slice(&durable.to_le_bytes());
-        bound
+impl RecordLocation {
+    fn aad(self, durable: u32) -> [u8; 20] {
+        let mut aad = [0; 20];
+        aad[..8].copy_from_slice(&self.segment.to_le_bytes());
+        aad[8..16].copy_from_slice(&self.offset.to_le_bytes());
+        aad[16..].copy_from_slice(&durable.to_le_bytes());
+        aad
     }
 }
 
-impl Record {
-    /// Appends the framed record, sealed if there is a key.
+impl LogRecord {
+    /// Appends the framed record to `out`, with an encrypted body if `cipher` is given.
     pub(crate) fn encode(
         &self,
         durable: u32,
-        spot: Spot,
+        location: RecordLocation,
         cipher: Option<&FileCipher>,
         out: &mut Vec<u8>,
     ) {
         let start = out.len();
-        out.extend_from_slice(&[0; HEADER]);
+        out.extend_from_slice(&[0; HEADER_LEN]);
         match cipher {
-            Some(cipher) => cipher.seal(&spot.bound(durable), out, |out| self.put_body(out)),
+            Some(cipher) => cipher.seal(&location.aad(durable), out, |out| self.put_body(out)),
             None => self.put_body(out),
         }
-        let body = &out[start + HEADER..];
+        let body = &out[start + HEADER_LEN..];
         // A body is bounded by the proposal limit, far below 4 GiB.
         let len = u32::try_from(body.len()).unwrap_or(u32::MAX);
-        let body_sum = crc32fast::hash(body);
-        let header = &mut out[start..start + HEADER];
+        let body_checksum = crc32fast::hash(body);
+        let header = &mut out[start..start + HEADER_LEN];
         header[0..4].copy_from_slice(&len.to_le_bytes());
         header[4..8].copy_from_slice(&durable.to_le_bytes());
-        header[8..12].copy_from_slice(&body_sum.to_le_bytes());
-        let sum = header_sum(&header[..12], spot.segment);
+        header[8..12].copy_from_slice(&body_checksum.to_le_bytes());
+        let sum = header_checksum(&header[..12], location.segment);
         header[12..16].copy_from_slice(&sum.to_le_bytes());
         out.put_u8(TRAILER);
     }
@@ -132,11 +130,11 @@ impl Record {
         match self {
             Self::Entry(entry) => {
                 out.put_u8(1);
-                put_position(out, entry.at);
+                put_position(out, entry.position);
                 out.put_u8(match entry.kind {
                     EntryKind::Blank => 0,
                     EntryKind::Command => 1,
-                    EntryKind::Members => 2,
+                    EntryKind::Membership => 2,
                 });
                 out.extend_from_slice(&entry.payload);
             }
@@ -150,13 +148,13 @@ impl Record {
                 out.put_u8(3);
                 out.put_u64_le(*index);
             }
-            Self::Committed(at) => {
+            Self::Committed(position) => {
                 out.put_u8(4);
-                put_position(out, *at);
+                put_position(out, *position);
             }
-            Self::Purge(at) => {
+            Self::Purge(position) => {
                 out.put_u8(5);
-                put_position(out, *at);
+                put_position(out, *position);
             }
             Self::Seal => out.put_u8(6),
         }
@@ -166,126 +164,133 @@ impl Record {
         let (&kind, rest) = body.split_first()?;
         Some(match kind {
             1 => {
-                let at = position(rest)?;
+                let position = read_position(rest)?;
                 let kind = match rest.get(16)? {
                     0 => EntryKind::Blank,
                     1 => EntryKind::Command,
-                    2 => EntryKind::Members,
+                    2 => EntryKind::Membership,
                     _ => return None,
                 };
                 let payload = Bytes::copy_from_slice(rest.get(17..)?);
-                Self::Entry(LogEntry { at, kind, payload })
+                Self::Entry(LogEntry { position, kind, payload })
             }
-            2 => Self::Vote(Ballot {
+            2 => Self::Vote(StoredVote {
                 term: u64_at(rest, 0)?,
                 node: u64_at(rest, 8)?,
                 committed: *rest.get(16)? != 0,
             }),
             3 => Self::Truncate(u64_at(rest, 0)?),
-            4 => Self::Committed(position(rest)?),
-            5 => Self::Purge(position(rest)?),
+            4 => Self::Committed(read_position(rest)?),
+            5 => Self::Purge(read_position(rest)?),
             6 => Self::Seal,
             _ => return None,
         })
     }
 }
 
-fn put_position(out: &mut Vec<u8>, at: Position) {
-    out.put_u64_le(at.term);
-    out.put_u64_le(at.index);
+fn put_position(out: &mut Vec<u8>, position: LogPosition) {
+    out.put_u64_le(position.term);
+    out.put_u64_le(position.index);
 }
 
-fn position(bytes: &[u8]) -> Option<Position> {
-    Some(Position { term: u64_at(bytes, 0)?, index: u64_at(bytes, 8)? })
+fn read_position(bytes: &[u8]) -> Option<LogPosition> {
+    Some(LogPosition { term: u64_at(bytes, 0)?, index: u64_at(bytes, 8)? })
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?))
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?))
 }
 
-fn header_sum(header: &[u8], salt: u64) -> u32 {
+fn header_checksum(header: &[u8], salt: u64) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     sum.update(header);
     sum.update(&salt.to_le_bytes());
     sum.finalize()
 }
 
-/// A checked header.
-struct Header {
+/// A record header whose checksum was verified.
+struct RecordHeader {
     len: usize,
     durable: usize,
-    body_sum: u32,
+    body_checksum: u32,
 }
 
-fn header(bytes: &[u8], at: usize, salt: u64) -> Option<Header> {
-    let raw = bytes.get(at..at + HEADER)?;
+fn parse_header(bytes: &[u8], offset: usize, salt: u64) -> Option<RecordHeader> {
+    let raw = bytes.get(offset..offset + HEADER_LEN)?;
     let len = u32_at(raw, 0)?;
-    // An empty body does not exist, which also rules out a header of zeros.
-    if len == 0 || header_sum(&raw[..12], salt) != u32_at(raw, 12)? {
+    // A body is never empty, which also rules out a header of zeros.
+    if len == 0 || header_checksum(&raw[..12], salt) != u32_at(raw, 12)? {
         return None;
     }
-    Some(Header {
+    Some(RecordHeader {
         len: usize::try_from(len).ok()?,
         durable: usize::try_from(u32_at(raw, 4)?).ok()?,
-        body_sum: u32_at(raw, 8)?,
+        body_checksum: u32_at(raw, 8)?,
     })
 }
 
-/// A record whose checksums are right: its body, its `durable`, and where the next one starts.
-fn frame(bytes: &[u8], at: usize, salt: u64) -> Result<(&[u8], u32, usize), &'static str> {
-    let head = header(bytes, at, salt).ok_or("the record's header does not check")?;
-    let start = at + HEADER;
-    let body =
-        bytes.get(start..start + head.len).ok_or("the record reaches past the end of its file")?;
-    if bytes.get(start + head.len) != Some(&TRAILER) || crc32fast::hash(body) != head.body_sum {
+/// Verifies a record's checksums, and returns its body, its `durable` field and the offset of the next record.
+fn parse_frame(
+    bytes: &[u8],
+    offset: usize,
+    salt: u64,
+) -> Result<(&[u8], u32, usize), &'static str> {
+    let header = parse_header(bytes, offset, salt).ok_or("the record's header is invalid")?;
+    let start = offset + HEADER_LEN;
+    let body = bytes
+        .get(start..start + header.len)
+        .ok_or("the record reaches past the end of its file")?;
+    if bytes.get(start + header.len) != Some(&TRAILER)
+        || crc32fast::hash(body) != header.body_checksum
+    {
         return Err("the record's checksum does not match");
     }
-    let durable = u32::try_from(head.durable).unwrap_or(u32::MAX);
-    Ok((body, durable, start + head.len + 1))
+    let durable = u32::try_from(header.durable).unwrap_or(u32::MAX);
+    Ok((body, durable, start + header.len + 1))
 }
 
-/// The record in a body.
-fn open(
+/// Decrypts a record's body, if there is a cipher, and decodes it.
+fn decode_body(
     body: &[u8],
     durable: u32,
-    spot: Spot,
+    location: RecordLocation,
     cipher: Option<&FileCipher>,
-) -> Result<Record, &'static str> {
+) -> Result<LogRecord, &'static str> {
     let decoded = match cipher {
         Some(cipher) => {
-            let opened = cipher.unseal(&spot.bound(durable), body);
-            Record::decode(&opened.ok_or("the record is not what was encrypted here")?)
+            let plaintext = cipher.unseal(&location.aad(durable), body);
+            LogRecord::decode(&plaintext.ok_or("the record fails authentication")?)
         }
-        None => Record::decode(body),
+        None => LogRecord::decode(body),
     };
     decoded.ok_or("the record's kind is unknown to this version")
 }
 
-/// Reads the record that `bytes` start with and that stands at `spot`.
+/// Reads the record at the start of `bytes`, which were read from `location`. Returns the record and its length.
 pub(crate) fn read(
     bytes: &[u8],
-    spot: Spot,
+    location: RecordLocation,
     cipher: Option<&FileCipher>,
-) -> Result<(Record, usize), &'static str> {
-    let (body, durable, next) = frame(bytes, 0, spot.segment)?;
-    Ok((open(body, durable, spot, cipher)?, next))
+) -> Result<(LogRecord, usize), &'static str> {
+    let (body, durable, next) = parse_frame(bytes, 0, location.segment)?;
+    Ok((decode_body(body, durable, location, cipher)?, next))
 }
 
-/// How the readable part of a segment ends.
+/// The condition that ended the scan of a segment.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
-    /// At `Seal`.
+pub(crate) enum ScanEnd {
+    /// The scan reached a `Seal` record.
     Sealed,
-    /// Nothing but zeros follow.
+    /// Only zeros follow `end`.
     Clean { end: usize },
-    /// An unfinished write follows, up to `dirty`; it was never acknowledged.
-    Torn { end: usize, dirty: usize },
-    /// What follows was once durable, or cannot have come from an unfinished write.
-    Damaged { at: usize, what: &'static str },
+    /// A torn write, which was never acknowledged, spans `end..dirty_end`.
+    Torn { end: usize, dirty_end: usize },
+    /// The bytes at `offset` are invalid, and they were once durable or cannot result from a torn write.
+    Corrupted { offset: usize, detail: &'static str },
 }
 
 /// Reads all records of a segment from offset `from` on.
@@ -294,60 +299,60 @@ pub(crate) fn scan(
     from: usize,
     salt: u64,
     cipher: Option<&FileCipher>,
-    mut each: impl FnMut(usize, Record),
-) -> Stop {
-    let mut at = from;
+    mut on_record: impl FnMut(usize, LogRecord),
+) -> ScanEnd {
+    let mut offset = from;
     loop {
-        let (body, durable, next) = match frame(bytes, at, salt) {
+        let (body, durable, next) = match parse_frame(bytes, offset, salt) {
             Ok(framed) => framed,
-            Err(what) => return judge(bytes, at, salt, what),
+            Err(detail) => return classify_tail(bytes, offset, salt, detail),
         };
-        let spot = Spot { segment: salt, offset: at as u64 };
-        match open(body, durable, spot, cipher) {
-            Ok(Record::Seal) => return Stop::Sealed,
+        let location = RecordLocation { segment: salt, offset: offset as u64 };
+        match decode_body(body, durable, location, cipher) {
+            Ok(LogRecord::Seal) => return ScanEnd::Sealed,
             Ok(record) => {
-                each(at, record);
-                at = next;
+                on_record(offset, record);
+                offset = next;
             }
-            // The checksums are right, so this was written to its end.
-            Err(what) => return Stop::Damaged { at, what },
+            // The checksums are valid, so this is not a torn write.
+            Err(detail) => return ScanEnd::Corrupted { offset, detail },
         }
     }
 }
 
-/// Tells an unfinished write from damage, for a record at `at` that does not read.
-fn judge(bytes: &[u8], at: usize, salt: u64, what: &'static str) -> Stop {
-    let damaged = Stop::Damaged { at, what };
-    let tail = &bytes[at..];
+/// Decides whether the unreadable record at `offset` is the clean end of the segment, a torn write or corruption.
+fn classify_tail(bytes: &[u8], offset: usize, salt: u64, detail: &'static str) -> ScanEnd {
+    let corrupted = ScanEnd::Corrupted { offset, detail };
+    let tail = &bytes[offset..];
     let Some(last) = tail.iter().rposition(|byte| *byte != 0) else {
-        return Stop::Clean { end: at };
+        return ScanEnd::Clean { end: offset };
     };
-    let dirty = at + last + 1;
-    if durable_after(bytes, at, dirty, salt) {
-        return damaged;
+    let dirty_end = offset + last + 1;
+    if was_durable(bytes, offset, dirty_end, salt) {
+        return corrupted;
     }
-    let torn = Stop::Torn { end: at, dirty };
-    let span = match header(bytes, at, salt) {
-        Some(head) => match at.checked_add(HEADER + head.len + 1) {
-            Some(end) if end <= bytes.len() => at..end,
-            _ => return damaged,
+    let torn = ScanEnd::Torn { end: offset, dirty_end };
+    let span = match parse_header(bytes, offset, salt) {
+        Some(header) => match offset.checked_add(HEADER_LEN + header.len + 1) {
+            Some(end) if end <= bytes.len() => offset..end,
+            _ => return corrupted,
         },
-        // Cut within the header itself: nothing follows it.
-        None if dirty <= at + HEADER => return torn,
-        None => at..at + HEADER.min(bytes.len() - at),
+        // The write was torn within the header, and only zeros follow.
+        None if dirty_end <= offset + HEADER_LEN => return torn,
+        None => offset..offset + HEADER_LEN.min(bytes.len() - offset),
     };
-    // The trailer is never zero: a record that ends in one was not written to its end.
-    let unfinished = span.len() > HEADER && bytes[span.end - 1] == 0;
-    if unfinished || lost_sector(bytes, span) { torn } else { damaged }
+    // The trailer is never zero, so a record that ends with a zero was not written completely.
+    let unfinished = span.len() > HEADER_LEN && bytes[span.end - 1] == 0;
+    if unfinished || has_lost_sector(bytes, span) { torn } else { corrupted }
 }
 
-/// Whether a sector that `span` touches is all zeros from `span` on, as a sector that never
-/// reached the disk leaves it: nothing after the start of `span` was durable, so all that the
-/// sector would hold is lost with it.
-fn lost_sector(bytes: &[u8], span: std::ops::Range<usize>) -> bool {
+/// Returns whether a sector that overlaps `span` contains only zeros from the start of `span` on, as a sector that
+/// never reached the disk does. Nothing after the start of `span` was durable, so the rest of such a sector is lost
+/// too.
+fn has_lost_sector(bytes: &[u8], span: std::ops::Range<usize>) -> bool {
     let mut start = span.start;
     while start < span.end {
-        let end = ((start / SECTOR + 1) * SECTOR).min(bytes.len());
+        let end = ((start / SECTOR_SIZE + 1) * SECTOR_SIZE).min(bytes.len());
         if bytes[start..end].iter().all(|byte| *byte == 0) {
             return true;
         }
@@ -356,10 +361,10 @@ fn lost_sector(bytes: &[u8], span: std::ops::Range<usize>) -> bool {
     false
 }
 
-/// Whether a later record says that the bytes at `at` were on disk before it was written.
-fn durable_after(bytes: &[u8], at: usize, dirty: usize, salt: u64) -> bool {
-    (at + 1..dirty).any(|start| {
-        header(bytes, start, salt).is_some_and(|head| head.durable > at)
-            && frame(bytes, start, salt).is_ok()
+/// Returns whether a later record proves that the bytes at `offset` had been synced.
+fn was_durable(bytes: &[u8], offset: usize, dirty_end: usize, salt: u64) -> bool {
+    (offset + 1..dirty_end).any(|start| {
+        parse_header(bytes, start, salt).is_some_and(|header| header.durable > offset)
+            && parse_frame(bytes, start, salt).is_ok()
     })
 }

@@ -1,4 +1,4 @@
-mod sealed;
+mod encrypted;
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -6,12 +6,12 @@ use std::sync::mpsc;
 use bytes::Bytes;
 
 use super::*;
-use crate::config::Threads;
-use crate::disk::sim::{Loss, SimDisk};
+use crate::config::ThreadingMode;
+use crate::disk::sim::{SimDisk, WriteLoss};
 
-const OWNER: Owner = Owner { cluster_id: 7, node_id: 1 };
+const OWNER: LogOwner = LogOwner { cluster_id: 7, node_id: 1 };
 
-fn small() -> LogSettings {
+fn small_settings() -> LogSettings {
     LogSettings { segment_bytes: 4096, cache_bytes: 1024 }
 }
 
@@ -19,65 +19,67 @@ fn dir() -> &'static Path {
     Path::new("/raft/log")
 }
 
-fn open(disk: &SimDisk) -> Result<(Log, LogThread), StorageError> {
-    Log::open(Arc::new(disk.clone()), dir(), OWNER, small(), Threads::Own)
+fn open(disk: &SimDisk) -> Result<(RaftLog, LogThread), StorageError> {
+    RaftLog::open(Arc::new(disk.clone()), dir(), OWNER, small_settings(), ThreadingMode::Dedicated)
 }
 
 fn entry(index: u64, size: usize) -> LogEntry {
     let fill = u8::try_from(index % 250).unwrap() + 1;
     LogEntry {
-        at: Position { term: 1, index },
+        position: LogPosition { term: 1, index },
         kind: EntryKind::Command,
         payload: Bytes::from(vec![fill; size]),
     }
 }
 
-/// Runs one operation and waits for its fate.
-fn wait(start: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
-    let (told, tell) = mpsc::channel();
-    start(Box::new(move |result| told.send(result).unwrap()))?;
-    tell.recv().unwrap()
+/// Starts one log operation and waits for its result.
+fn run_and_wait(
+    start: impl FnOnce(DoneCallback) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let (sender, receiver) = mpsc::channel();
+    start(Box::new(move |result| sender.send(result).unwrap()))?;
+    receiver.recv().unwrap()
 }
 
-fn append(log: &Log, entries: Vec<LogEntry>) {
-    wait(|done| log.append(entries, done)).unwrap();
+fn append(log: &RaftLog, entries: Vec<LogEntry>) {
+    run_and_wait(|done| log.append(entries, done)).unwrap();
 }
 
-fn close(log: Log, thread: LogThread) {
+fn close(log: RaftLog, thread: LogThread) {
     log.close();
     drop(log);
     thread.join();
 }
 
-fn all(log: &Log) -> Vec<LogEntry> {
+fn read_all(log: &RaftLog) -> Vec<LogEntry> {
     log.read(0..u64::MAX, usize::MAX).unwrap()
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_power_loss() {
+fn acknowledged_writes_survive_power_loss() {
     let disk = SimDisk::default();
     let (log, _thread) = open(&disk).unwrap();
-    let vote = Ballot { term: 3, node: 1, committed: true };
-    wait(|done| log.save_vote(vote, done)).unwrap();
+    let vote = StoredVote { term: 3, node: 1, committed: true };
+    run_and_wait(|done| log.save_vote(vote, done)).unwrap();
     append(&log, (0..100).map(|i| entry(i, 100)).collect());
-    let (log, thread) = open(&disk.after_power_loss(Loss::All)).unwrap();
+    let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
     assert_eq!(log.vote(), Some(vote));
-    assert_eq!(all(&log), (0..100).map(|i| entry(i, 100)).collect::<Vec<_>>());
+    assert_eq!(read_all(&log), (0..100).map(|i| entry(i, 100)).collect::<Vec<_>>());
     close(log, thread);
 }
 
 #[test]
-fn truncation_and_new_entries_survive() {
+fn truncation_and_later_appends_survive_restart() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..50).map(|i| entry(i, 200)).collect());
-    wait(|done| log.truncate(30, done)).unwrap();
-    let other = LogEntry { at: Position { term: 2, index: 30 }, ..entry(30, 10) };
+    run_and_wait(|done| log.truncate(30, done)).unwrap();
+    let other = LogEntry { position: LogPosition { term: 2, index: 30 }, ..entry(30, 10) };
     append(&log, vec![other.clone()]);
     close(log, thread);
     let (log, thread) = open(&disk).unwrap();
-    assert_eq!(log.bounds().1, Some(Position { term: 2, index: 30 }));
-    assert_eq!(all(&log).pop(), Some(other));
+    assert_eq!(log.bounds().1, Some(LogPosition { term: 2, index: 30 }));
+    assert_eq!(read_all(&log).pop(), Some(other));
     close(log, thread);
 }
 
@@ -85,75 +87,75 @@ fn truncation_and_new_entries_survive() {
 fn purge_removes_whole_segments_and_keeps_the_rest() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
-    let vote = Ballot { term: 9, node: 1, committed: false };
-    wait(|done| log.save_vote(vote, done)).unwrap();
+    let vote = StoredVote { term: 9, node: 1, committed: false };
+    run_and_wait(|done| log.save_vote(vote, done)).unwrap();
     append(&log, (0..200).map(|i| entry(i, 200)).collect());
     let before = disk.paths().len();
-    let upto = Position { term: 1, index: 150 };
-    wait(|done| log.purge(upto, done)).unwrap();
+    let upto = LogPosition { term: 1, index: 150 };
+    run_and_wait(|done| log.purge(upto, done)).unwrap();
     close(log, thread);
     assert!(
         disk.paths().len() < before / 2,
         "{} of {before} segments are left",
         disk.paths().len()
     );
-    let (log, thread) = open(&disk.after_power_loss(Loss::All)).unwrap();
-    assert_eq!(log.bounds(), (Some(upto), Some(Position { term: 1, index: 199 })));
-    assert_eq!(all(&log), (151..200).map(|i| entry(i, 200)).collect::<Vec<_>>());
-    assert_eq!(log.vote(), Some(vote), "the vote's own segment is gone");
-    // A snapshot from elsewhere may cover more than the log holds.
-    let ahead = Position { term: 4, index: 1000 };
-    wait(|done| log.purge(ahead, done)).unwrap();
-    append(&log, vec![LogEntry { at: Position { term: 4, index: 1001 }, ..entry(0, 5) }]);
+    let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
+    assert_eq!(log.bounds(), (Some(upto), Some(LogPosition { term: 1, index: 199 })));
+    assert_eq!(read_all(&log), (151..200).map(|i| entry(i, 200)).collect::<Vec<_>>());
+    assert_eq!(log.vote(), Some(vote), "the vote must outlive the segment that recorded it");
+    // A snapshot from the leader may cover more entries than the log contains.
+    let ahead = LogPosition { term: 4, index: 1000 };
+    run_and_wait(|done| log.purge(ahead, done)).unwrap();
+    append(&log, vec![LogEntry { position: LogPosition { term: 4, index: 1001 }, ..entry(0, 5) }]);
     close(log, thread);
-    let (log, thread) = open(&disk.after_power_loss(Loss::All)).unwrap();
+    let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
     assert_eq!(log.vote(), Some(vote));
     close(log, thread);
 }
 
 #[test]
-fn an_entry_larger_than_a_segment_fits() {
+fn entry_larger_than_a_segment_is_stored() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, vec![entry(0, 10), entry(1, 20_000), entry(2, 10)]);
     close(log, thread);
     let (log, thread) = open(&disk).unwrap();
-    assert_eq!(all(&log), vec![entry(0, 10), entry(1, 20_000), entry(2, 10)]);
+    assert_eq!(read_all(&log), vec![entry(0, 10), entry(1, 20_000), entry(2, 10)]);
     close(log, thread);
 }
 
 #[test]
-fn without_a_cache_entries_are_read_from_the_disk() {
+fn evicted_entries_are_read_from_disk() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, vec![entry(0, 10), entry(1, 300)]);
-    log.empty_cache();
-    assert_eq!(log.shared.index().cached, 0);
-    assert_eq!(all(&log), vec![entry(0, 10), entry(1, 300)]);
+    log.clear_cache();
+    assert_eq!(log.shared.index().cached_bytes, 0);
+    assert_eq!(read_all(&log), vec![entry(0, 10), entry(1, 300)]);
     append(&log, vec![entry(2, 10)]);
-    assert_eq!(all(&log), vec![entry(0, 10), entry(1, 300), entry(2, 10)]);
-    assert!(log.shared.index().cached > 0);
+    assert_eq!(read_all(&log), vec![entry(0, 10), entry(1, 300), entry(2, 10)]);
+    assert!(log.shared.index().cached_bytes > 0);
     close(log, thread);
 }
 
-/// The bytes of three synced entries and of a batch of two more that was not.
-fn with_unsynced_batch() -> SimDisk {
+/// Returns a disk with three synced entries and an unsynced batch of two more.
+fn disk_with_unsynced_batch() -> SimDisk {
     let disk = SimDisk::default();
     let (log, _thread) = open(&disk).unwrap();
     append(&log, (0..3).map(|i| entry(i, 300)).collect());
     disk.fail_syncs_after(0);
-    wait(|done| log.append(vec![entry(3, 700), entry(4, 300)], done)).unwrap_err();
+    run_and_wait(|done| log.append(vec![entry(3, 700), entry(4, 300)], done)).unwrap_err();
     assert!(disk.unsynced_bytes() > 1000);
     disk
 }
 
 #[test]
-fn a_write_torn_at_any_byte_is_cut_and_nothing_before_it() {
-    let disk = with_unsynced_batch();
+fn torn_write_is_truncated_without_losing_synced_entries() {
+    let disk = disk_with_unsynced_batch();
     for bytes in 0..=disk.unsynced_bytes() {
-        let after = disk.after_power_loss(Loss::After(bytes));
+        let after = disk.after_power_loss(WriteLoss::After(bytes));
         let (log, thread) = open(&after).unwrap_or_else(|error| panic!("{bytes} bytes: {error}"));
-        let found = all(&log);
+        let found = read_all(&log);
         assert!(found.len() >= 3, "{bytes} bytes: only {} entries are left", found.len());
         assert_eq!(
             found,
@@ -161,170 +163,173 @@ fn a_write_torn_at_any_byte_is_cut_and_nothing_before_it() {
                 .map(|i| entry(i, if i == 3 { 700 } else { 300 }))
                 .collect::<Vec<_>>()
         );
-        // The log goes on where it was cut, and nothing of the torn write comes back.
+        // Appends continue at the truncation point, and no part of the torn write reappears.
         let next = found.len() as u64;
         append(&log, vec![entry(next, 40)]);
         close(log, thread);
         let (log, thread) = open(&after).unwrap();
-        assert_eq!(all(&log).len() as u64, next + 1);
+        assert_eq!(read_all(&log).len() as u64, next + 1);
         close(log, thread);
     }
 }
 
-/// Killed between a write and its sync, started again, and then the power goes: what the second
-/// start found, others may rely on.
+/// The writer is killed between a write and its sync, the log is reopened, and then power is lost. Other managers may
+/// already rely on the entries that were recovered at the reopening.
 #[test]
-fn what_a_killed_writer_left_is_durable_once_the_log_is_open() {
-    for forgets in [false, true] {
+fn recovery_makes_unsynced_entries_durable() {
+    for drops_failed_writes in [false, true] {
         let disk = SimDisk::default();
         let (log, thread) = open(&disk).unwrap();
         append(&log, (0..3).map(|i| entry(i, 300)).collect());
-        if forgets {
-            disk.forget_after_failed_syncs();
+        if drops_failed_writes {
+            disk.drop_writes_on_failed_sync();
         }
         disk.fail_syncs_after(0);
-        wait(|done| log.append(vec![entry(3, 700)], done)).unwrap_err();
+        run_and_wait(|done| log.append(vec![entry(3, 700)], done)).unwrap_err();
         close(log, thread);
-        disk.recover();
+        disk.clear_faults();
         let (log, thread) = open(&disk).unwrap();
-        let found = all(&log);
-        assert_eq!(found.len(), 4, "the bytes read well");
-        let after = disk.after_power_loss(Loss::All);
+        let found = read_all(&log);
+        assert_eq!(found.len(), 4, "the unsynced entry is readable");
+        let after = disk.after_power_loss(WriteLoss::All);
         close(log, thread);
         let (log, thread) = open(&after).unwrap();
-        assert_eq!(all(&log), found);
+        assert_eq!(read_all(&log), found);
         close(log, thread);
     }
 }
 
-/// The same when the process dies between the seal of a full segment and its sync.
+/// The process dies between writing the `Seal` record of a full segment and syncing it.
 #[test]
-fn a_seal_that_was_not_synced_is_durable_once_the_log_is_open() {
+fn recovery_makes_unsynced_seal_durable() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..3).map(|i| entry(i, 300)).collect());
     disk.fail_syncs_after(0);
-    // Too much for what is left of the segment.
-    wait(|done| log.append(vec![entry(3, 300), entry(4, 4000)], done)).unwrap_err();
+    // The second entry does not fit in the rest of the segment.
+    run_and_wait(|done| log.append(vec![entry(3, 300), entry(4, 4000)], done)).unwrap_err();
     close(log, thread);
-    disk.recover();
+    disk.clear_faults();
     let (log, thread) = open(&disk).unwrap();
-    let found = all(&log);
-    let after = disk.after_power_loss(Loss::All);
+    let found = read_all(&log);
+    let after = disk.after_power_loss(WriteLoss::All);
     close(log, thread);
     let (log, thread) = open(&after).unwrap();
-    assert_eq!(all(&log), found);
+    assert_eq!(read_all(&log), found);
     close(log, thread);
 }
 
 #[test]
-fn sectors_lost_from_an_unfinished_write_are_cut() {
-    let disk = with_unsynced_batch();
+fn write_with_lost_sectors_is_truncated() {
+    let disk = disk_with_unsynced_batch();
     for seed in 1..300 {
-        let (log, thread) = open(&disk.after_power_loss(Loss::Sectors(seed)))
+        let (log, thread) = open(&disk.after_power_loss(WriteLoss::Sectors(seed)))
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        assert!(all(&log).len() >= 3, "seed {seed}");
+        assert!(read_all(&log).len() >= 3, "seed {seed}");
         close(log, thread);
     }
 }
 
 #[test]
-fn a_flipped_bit_is_an_error_that_names_file_and_place() {
+fn bit_flip_is_reported_with_file_and_offset() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     for i in 0..6 {
         append(&log, vec![entry(i, 100)]);
     }
     close(log, thread);
-    let path = segment::path_of(dir(), 1);
+    let path = segment::file_path(dir(), 1);
     let end = disk.bytes(&path).iter().rposition(|byte| *byte != 0).unwrap();
-    for at in (0..=end).filter(|at| !(128..512).contains(at)) {
-        let copy = disk.after_power_loss(Loss::All);
-        copy.tamper(&path, |bytes| bytes[at] ^= 1 << (at % 8));
+    for flipped in (0..=end).filter(|flipped| !(128..512).contains(flipped)) {
+        let copy = disk.after_power_loss(WriteLoss::All);
+        copy.tamper(&path, |bytes| bytes[flipped] ^= 1 << (flipped % 8));
         match open(&copy).map(|_| ()) {
-            Err(StorageError::Damaged { path: named, offset, .. }) => {
-                assert_eq!(named, path);
-                let record = (HEADER_AND_BODY) as u64;
+            Err(StorageError::Corrupted { path: reported_path, offset, .. }) => {
+                assert_eq!(reported_path, path);
+                let record = (RECORD_SIZE) as u64;
                 assert!(
-                    offset <= at as u64 && at as u64 <= offset + record.max(512),
-                    "bit in {at}, named {offset}"
+                    offset <= flipped as u64 && flipped as u64 <= offset + record.max(512),
+                    "flipped a bit at {flipped}, but the error reports {offset}"
                 );
             }
-            other => panic!("a flipped bit at {at} gave {other:?}"),
+            other => panic!("a flipped bit at {flipped} gave {other:?}"),
         }
     }
 }
 
-const HEADER_AND_BODY: usize = 16 + 18 + 100 + 1;
+const RECORD_SIZE: usize = 16 + 18 + 100 + 1;
 
 #[test]
-fn damage_that_looks_like_a_lost_sector_is_known_by_what_came_after() {
+fn later_record_distinguishes_corruption_from_lost_sector() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     let zeros = LogEntry { payload: Bytes::from(vec![0; 1500]), ..entry(0, 0) };
     append(&log, vec![zeros]);
     append(&log, vec![entry(1, 10)]);
     close(log, thread);
-    disk.tamper(&segment::path_of(dir(), 1), |bytes| bytes[545] ^= 1);
+    disk.tamper(&segment::file_path(dir(), 1), |bytes| bytes[545] ^= 1);
     let error = open(&disk).map(|_| ()).unwrap_err();
-    assert!(matches!(error, StorageError::Damaged { offset: 512, .. }), "{error}");
+    assert!(matches!(error, StorageError::Corrupted { offset: 512, .. }), "{error}");
 }
 
 #[test]
-fn a_flipped_bit_in_a_sealed_segment_is_an_error() {
+fn bit_flip_in_sealed_segment_is_detected() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..100).map(|i| entry(i, 100)).collect());
     close(log, thread);
-    let path = segment::path_of(dir(), 2);
-    for at in (512..3900).step_by(37) {
-        let copy = disk.after_power_loss(Loss::All);
-        copy.tamper(&path, |bytes| bytes[at] ^= 0x10);
-        assert!(matches!(open(&copy).map(|_| ()), Err(StorageError::Damaged { .. })), "at {at}");
+    let path = segment::file_path(dir(), 2);
+    for offset in (512..3900).step_by(37) {
+        let copy = disk.after_power_loss(WriteLoss::All);
+        copy.tamper(&path, |bytes| bytes[offset] ^= 0x10);
+        assert!(
+            matches!(open(&copy).map(|_| ()), Err(StorageError::Corrupted { .. })),
+            "at {offset}"
+        );
     }
 }
 
 #[test]
-fn a_bit_that_flips_while_running_is_never_served() {
+fn bit_flip_after_open_fails_the_read() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..40).map(|i| entry(i, 100)).collect());
     // The first entries are no longer in memory.
-    disk.tamper(&segment::path_of(dir(), 1), |bytes| bytes[600] ^= 1);
+    disk.tamper(&segment::file_path(dir(), 1), |bytes| bytes[600] ^= 1);
     let error = log.read(0..1, usize::MAX).unwrap_err();
-    assert!(matches!(error, StorageError::Damaged { offset: 512, .. }), "{error}");
+    assert!(matches!(error, StorageError::Corrupted { offset: 512, .. }), "{error}");
     close(log, thread);
 }
 
 #[test]
-fn a_failed_sync_acknowledges_nothing_and_ends_the_log() {
+fn failed_sync_stops_log_without_acknowledging() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, vec![entry(0, 10)]);
     let failure = log.failure();
     disk.fail_syncs_after(0);
-    let error = wait(|done| log.append(vec![entry(1, 10)], done)).unwrap_err();
+    let error = run_and_wait(|done| log.append(vec![entry(1, 10)], done)).unwrap_err();
     assert!(matches!(error, StorageError::Stopped { .. }));
-    // Even if the disk works again: nobody knows what it dropped.
+    // The log stays stopped even if the disk recovers, because it is unknown which writes were lost.
     disk.fail_syncs_after(1000);
-    assert!(wait(|done| log.append(vec![entry(2, 10)], done)).is_err());
+    assert!(run_and_wait(|done| log.append(vec![entry(2, 10)], done)).is_err());
     let reason = failure.borrow().clone().unwrap();
     assert!(reason.contains("00000000000000000001.log"), "{reason}");
     drop(log);
     thread.join();
-    let (log, thread) = open(&disk.after_power_loss(Loss::All)).unwrap();
-    assert_eq!(all(&log), vec![entry(0, 10)]);
+    let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
+    assert_eq!(read_all(&log), vec![entry(0, 10)]);
     close(log, thread);
 }
 
 #[test]
-fn a_full_disk_acknowledges_nothing_and_ends_the_log() {
+fn full_disk_stops_log_without_acknowledging() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     disk.limit_space(5000);
     let mut acknowledged = 0;
     let reason = loop {
-        match wait(|done| log.append(vec![entry(acknowledged, 500)], done)) {
+        match run_and_wait(|done| log.append(vec![entry(acknowledged, 500)], done)) {
             Ok(()) => acknowledged += 1,
             Err(error) => break error.chain(),
         }
@@ -333,32 +338,40 @@ fn a_full_disk_acknowledges_nothing_and_ends_the_log() {
     assert!(reason.contains("No space left"), "{reason}");
     drop(log);
     thread.join();
-    let (log, thread) = open(&disk.after_power_loss(Loss::All)).unwrap();
-    assert_eq!(all(&log).len() as u64, acknowledged);
+    let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
+    assert_eq!(read_all(&log).len() as u64, acknowledged);
     close(log, thread);
 }
 
 #[test]
-fn other_folders_are_refused_by_name() {
+fn foreign_newer_and_truncated_segments_are_rejected() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, vec![entry(0, 10)]);
     close(log, thread);
-    let try_open =
-        |owner| Log::open(Arc::new(disk.clone()), dir(), owner, small(), Threads::Own).map(|_| ());
-    let foreign = try_open(Owner { cluster_id: 8, ..OWNER });
+    let try_open = |owner| {
+        RaftLog::open(
+            Arc::new(disk.clone()),
+            dir(),
+            owner,
+            small_settings(),
+            ThreadingMode::Dedicated,
+        )
+        .map(|_| ())
+    };
+    let foreign = try_open(LogOwner { cluster_id: 8, ..OWNER });
     assert!(
         matches!(foreign, Err(StorageError::OtherCluster { found: 7, expected: 8, .. })),
         "{foreign:?}"
     );
-    let other = try_open(Owner { node_id: 2, ..OWNER });
+    let other = try_open(LogOwner { node_id: 2, ..OWNER });
     assert!(
         matches!(other, Err(StorageError::OtherNode { found: 1, expected: 2, .. })),
         "{other:?}"
     );
 
-    let path = segment::path_of(dir(), 1);
-    let newer = disk.after_power_loss(Loss::All);
+    let path = segment::file_path(dir(), 1);
+    let newer = disk.after_power_loss(WriteLoss::All);
     newer.tamper(&path, |bytes| {
         bytes[12] = 3;
         let sum = crc32fast::hash(&bytes[12..512]);
@@ -366,54 +379,55 @@ fn other_folders_are_refused_by_name() {
     });
     assert!(matches!(open(&newer).map(|_| ()), Err(StorageError::NewerVersion { found: 3, .. })));
 
-    let cut = disk.after_power_loss(Loss::All);
+    let cut = disk.after_power_loss(WriteLoss::All);
     cut.tamper(&path, |bytes| bytes.truncate(2000));
-    assert!(matches!(open(&cut).map(|_| ()), Err(StorageError::CutShort { len: 2000, .. })));
+    assert!(matches!(open(&cut).map(|_| ()), Err(StorageError::Truncated { len: 2000, .. })));
 }
 
 #[test]
-fn a_missing_segment_is_an_error() {
+fn missing_segment_is_an_error() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..100).map(|i| entry(i, 100)).collect());
     close(log, thread);
     for number in 1..=2 {
-        let copy = disk.after_power_loss(Loss::All);
-        copy.remove(&segment::path_of(dir(), number)).unwrap();
+        let copy = disk.after_power_loss(WriteLoss::All);
+        copy.remove(&segment::file_path(dir(), number)).unwrap();
         let error = open(&copy).map(|_| ()).unwrap_err();
         assert!(matches!(error, StorageError::Missing { .. }), "without {number}: {error}");
     }
 }
 
 #[test]
-fn waiting_appends_share_a_sync() {
+fn queued_appends_share_a_sync() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
-    let before = disk.syncs();
-    let (told, tell) = mpsc::channel();
+    let before = disk.sync_count();
+    let (sender, receiver) = mpsc::channel();
     for i in 0..2000 {
-        let told = told.clone();
-        log.append(vec![entry(i, 1)], Box::new(move |result| told.send(result).unwrap())).unwrap();
+        let sender = sender.clone();
+        log.append(vec![entry(i, 1)], Box::new(move |result| sender.send(result).unwrap()))
+            .unwrap();
     }
     for _ in 0..2000 {
-        tell.recv().unwrap().unwrap();
+        receiver.recv().unwrap().unwrap();
     }
-    let syncs = disk.syncs() - before;
+    let syncs = disk.sync_count() - before;
     assert!(syncs < 1000, "2000 appends took {syncs} syncs");
     close(log, thread);
 }
 
 #[test]
-fn marks_are_kept_without_a_sync_of_their_own() {
+fn commit_marker_needs_no_extra_sync() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..10).map(|i| entry(i, 10)).collect());
-    let before = disk.syncs();
-    log.save_committed(Position { term: 1, index: 8 }).unwrap();
+    let before = disk.sync_count();
+    log.save_committed(LogPosition { term: 1, index: 8 }).unwrap();
     append(&log, vec![entry(10, 10)]);
-    assert_eq!(disk.syncs() - before, 1);
+    assert_eq!(disk.sync_count() - before, 1);
     close(log, thread);
     let (log, thread) = open(&disk).unwrap();
-    assert_eq!(log.committed(), Some(Position { term: 1, index: 8 }));
+    assert_eq!(log.committed(), Some(LogPosition { term: 1, index: 8 }));
     close(log, thread);
 }

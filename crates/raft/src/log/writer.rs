@@ -1,5 +1,5 @@
-//! The thread that owns the log's files for writing: batches what waits, syncs, acknowledges,
-//! starts new segments and deletes old ones.
+//! The log's only writer. It batches queued operations, syncs and acknowledges them, creates new segments and deletes
+//! old segments.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,177 +9,182 @@ use tokio::sync::Notify;
 
 use cluster_model::mutants::{Mutant, is};
 
-use super::record::{LogEntry, Position, Record, SEAL_SIZE, Spot, entry_size};
+use super::record::{LogEntry, LogPosition, LogRecord, RecordLocation, SEAL_SIZE, entry_size};
 use super::segment::{self, Segment};
-use super::{Done, Folder, Shared};
+use super::{DoneCallback, LogFiles, SharedLogState};
 use crate::error::StorageError;
 
-/// Largest batch that is written with one sync.
-const BATCH_BYTES: usize = 4 << 20;
-const BATCH_OPS: usize = 4096;
-/// Upper bound of a framed record that is not an entry.
-const SMALL_RECORD: usize = 64 + super::record::SEAL_SIZE;
+/// Size at which a batch, which is written with one sync, stops growing.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+const MAX_BATCH_OPS: usize = 4096;
+/// Upper bound on the size of a framed record that is not an entry.
+const MAX_CONTROL_RECORD_SIZE: usize = 64 + super::record::SEAL_SIZE;
 
 /// A request to the writer.
-pub(super) enum Op {
-    /// Entries with their serials.
-    Append { entries: Vec<(u64, LogEntry)>, done: Done },
-    /// A record that must be durable before `done`.
-    Record { record: Record, done: Done },
-    /// A mark that rides along with the next sync.
-    Committed(Position),
-    /// Finish and end.
+pub(super) enum WriteOp {
+    /// Appends entries, each paired with its serial number in the index.
+    Append { entries: Vec<(u64, LogEntry)>, done: DoneCallback },
+    /// Writes a record, which must be durable before `done` is called.
+    Record { record: LogRecord, done: DoneCallback },
+    /// Writes a commit marker, which becomes durable with the next sync.
+    Committed(LogPosition),
+    /// Stops the writer after a final sync.
     Close,
 }
 
-impl Op {
+impl WriteOp {
     fn size(&self) -> usize {
         match self {
             Self::Append { entries, .. } => {
                 entries.iter().map(|(_, e)| entry_size(e.payload.len())).sum()
             }
-            Self::Record { .. } | Self::Committed(_) | Self::Close => SMALL_RECORD,
+            Self::Record { .. } | Self::Committed(_) | Self::Close => MAX_CONTROL_RECORD_SIZE,
         }
     }
 }
 
-/// The segment being written.
-pub(super) struct Active {
+/// The segment that is currently being written.
+pub(super) struct ActiveSegment {
     pub(super) segment: Segment,
-    /// Where the next record goes.
+    /// Offset of the next write.
     end: u64,
-    /// Everything below is on disk.
+    /// Offset below which all bytes are synced.
     durable: u64,
 }
 
-impl Active {
-    pub(super) fn at(segment: Segment, end: u64) -> Self {
+impl ActiveSegment {
+    pub(super) fn new(segment: Segment, end: u64) -> Self {
         Self { segment, end, durable: end }
     }
 }
 
-pub(super) struct Writer {
-    folder: Folder,
-    shared: Arc<Shared>,
-    active: Active,
-    /// Records not yet written, for `active.end` on.
+pub(super) struct LogWriter {
+    files: LogFiles,
+    shared: Arc<SharedLogState>,
+    active: ActiveSegment,
+    /// Encoded records that are still to be written at `active.end`.
     buffer: Vec<u8>,
-    /// Entries in `buffer`: index, serial, segment, offset.
-    placed: Vec<(u64, u64, u64, u64)>,
-    /// Something in `buffer` must be synced.
+    /// The entries of the current batch, as (index, serial, segment, offset).
+    batch_entries: Vec<(u64, u64, u64, u64)>,
+    /// Whether the current batch contains a record that needs a sync.
     must_sync: bool,
-    /// A purge is in the batch, so old segments may go after it.
+    /// Whether the current batch contains a purge, after which old segments can be deleted.
     purged: bool,
 }
 
-impl Writer {
-    pub(super) fn new(folder: Folder, shared: Arc<Shared>, active: Active) -> Self {
+impl LogWriter {
+    pub(super) fn new(files: LogFiles, shared: Arc<SharedLogState>, active: ActiveSegment) -> Self {
         Self {
-            folder,
+            files,
             shared,
             active,
             buffer: Vec::new(),
-            placed: Vec::new(),
+            batch_entries: Vec::new(),
             must_sync: false,
             purged: false,
         }
     }
 
-    pub(super) fn run(mut self, queue: &Receiver<Op>) {
+    pub(super) fn run(mut self, queue: &Receiver<WriteOp>) {
         let mut closing = false;
         while !closing {
             let Ok(first) = queue.recv() else { break };
-            match self.write(first, queue) {
-                Some(last) => closing = last,
+            match self.process_batch(first, queue) {
+                Some(is_last) => closing = is_last,
                 None => return,
             }
         }
-        self.end();
+        self.finish();
     }
 
-    /// As `run`, for a task among others: `wake` says that something is queued.
-    pub(super) async fn run_here(mut self, queue: Receiver<Op>, wake: Arc<Notify>) {
+    /// Like `run`, but as an async task. `wake` is notified when an operation is queued.
+    pub(super) async fn run_as_task(mut self, queue: Receiver<WriteOp>, wake: Arc<Notify>) {
         let mut closing = false;
         while !closing {
             wake.notified().await;
-            tokio::time::sleep(self.folder.disk.latency()).await;
+            tokio::time::sleep(self.files.disk.latency()).await;
             while let Ok(first) = queue.try_recv() {
-                match self.write(first, &queue) {
-                    Some(last) => closing = last,
+                match self.process_batch(first, &queue) {
+                    Some(is_last) => closing = is_last,
                     None => return,
                 }
             }
         }
-        self.end();
+        self.finish();
     }
 
-    /// Writes one operation and what waits behind it. `Some(true)` after the last one, `None` when
-    /// the log has failed.
-    fn write(&mut self, first: Op, queue: &Receiver<Op>) -> Option<bool> {
+    /// Writes `first` and the operations queued behind it as one batch. Returns whether the batch closed the log, or
+    /// `None` if the log has failed.
+    fn process_batch(&mut self, first: WriteOp, queue: &Receiver<WriteOp>) -> Option<bool> {
         let mut size = first.size();
         let mut batch = vec![first];
-        while size < BATCH_BYTES && batch.len() < BATCH_OPS {
+        while size < MAX_BATCH_BYTES && batch.len() < MAX_BATCH_OPS {
             let Ok(op) = queue.try_recv() else { break };
             size += op.size();
             batch.push(op);
         }
-        // Closing is not counted.
-        let closing = batch.iter().filter(|op| matches!(op, Op::Close)).count();
+        // `Close` operations are not counted in `queued`.
+        let closing = batch.iter().filter(|op| matches!(op, WriteOp::Close)).count();
         self.shared.queued.fetch_sub(batch.len() - closing, Ordering::Relaxed);
-        let mut waiting = Vec::new();
-        let result = self.write_batch(batch, &mut waiting);
+        let mut callbacks = Vec::new();
+        let result = self.write_batch(batch, &mut callbacks);
         if let Err(error) = result {
-            self.fail(&error, waiting, queue);
+            self.fail(&error, callbacks, queue);
             return None;
         }
-        for done in waiting {
+        for done in callbacks {
             done(Ok(()));
         }
         Some(closing > 0)
     }
 
-    fn end(mut self) {
+    fn finish(mut self) {
         if let Err(error) = self.sync() {
-            tracing::warn!(error = %error.chain(), "cannot sync the log while closing it");
+            tracing::warn!(error = %error.chain(), "failed to sync the log while closing it");
         }
     }
 
-    /// Tells everyone, now and later, that nothing more becomes durable.
-    fn fail(&self, error: &StorageError, waiting: Vec<Done>, queue: &Receiver<Op>) {
+    /// Marks the log as failed, which fails all pending and future operations.
+    fn fail(&self, error: &StorageError, callbacks: Vec<DoneCallback>, queue: &Receiver<WriteOp>) {
         let reason = error.chain();
         tracing::error!(error = %reason, "the log cannot be written; this manager stops");
         self.shared.failure.send_replace(Some(reason.clone()));
-        let refuse = |done: Done| done(Err(StorageError::Stopped { reason: reason.clone() }));
-        waiting.into_iter().for_each(refuse);
+        let reject =
+            |done: DoneCallback| done(Err(StorageError::Stopped { reason: reason.clone() }));
+        callbacks.into_iter().for_each(reject);
         while let Ok(op) = queue.try_recv() {
-            if let Op::Append { done, .. } | Op::Record { done, .. } = op {
-                refuse(done);
+            if let WriteOp::Append { done, .. } | WriteOp::Record { done, .. } = op {
+                reject(done);
             }
         }
     }
 
-    fn write_batch(&mut self, batch: Vec<Op>, waiting: &mut Vec<Done>) -> Result<(), StorageError> {
+    fn write_batch(
+        &mut self,
+        batch: Vec<WriteOp>,
+        callbacks: &mut Vec<DoneCallback>,
+    ) -> Result<(), StorageError> {
         let mut failed = None;
         for op in batch {
-            // After a failure the rest is only collected, to be told.
+            // After an error, only collect the remaining callbacks so that they can be failed.
             let result = match op {
-                Op::Append { entries, done } => {
-                    waiting.push(done);
-                    self.put_all(entries, failed.is_some())
+                WriteOp::Append { entries, done } => {
+                    callbacks.push(done);
+                    self.put_entries(entries, failed.is_some())
                 }
-                Op::Record { record, done } => {
-                    waiting.push(done);
-                    self.purged |= matches!(record, Record::Purge(_));
+                WriteOp::Record { record, done } => {
+                    callbacks.push(done);
+                    self.purged |= matches!(record, LogRecord::Purge(_));
                     if failed.is_some() {
                         Ok(())
                     } else {
-                        self.put_synced(&record, SMALL_RECORD).map(drop)
+                        self.put_synced(&record, MAX_CONTROL_RECORD_SIZE).map(drop)
                     }
                 }
-                Op::Committed(at) if failed.is_none() => {
-                    self.put(&Record::Committed(at), SMALL_RECORD).map(drop)
+                WriteOp::Committed(position) if failed.is_none() => {
+                    self.put(&LogRecord::Committed(position), MAX_CONTROL_RECORD_SIZE).map(drop)
                 }
-                Op::Committed(_) | Op::Close => Ok(()),
+                WriteOp::Committed(_) | WriteOp::Close => Ok(()),
             };
             if let Err(error) = result {
                 failed.get_or_insert(error);
@@ -192,62 +197,67 @@ impl Writer {
         if self.must_sync {
             self.sync()?;
         }
-        self.settle();
+        self.update_index();
         if self.purged {
             self.purged = false;
-            self.remove_unneeded()?;
+            self.remove_purged_segments()?;
         }
         Ok(())
     }
 
-    fn put_all(&mut self, entries: Vec<(u64, LogEntry)>, failed: bool) -> Result<(), StorageError> {
+    fn put_entries(
+        &mut self,
+        entries: Vec<(u64, LogEntry)>,
+        failed: bool,
+    ) -> Result<(), StorageError> {
         if failed {
             return Ok(());
         }
         for (serial, entry) in entries {
-            let (index, size) = (entry.at.index, entry_size(entry.payload.len()));
-            let offset = self.put_synced(&Record::Entry(entry), size)?;
-            self.placed.push((index, serial, self.active.segment.number, offset));
+            let (index, size) = (entry.position.index, entry_size(entry.payload.len()));
+            let offset = self.put_synced(&LogRecord::Entry(entry), size)?;
+            self.batch_entries.push((index, serial, self.active.segment.number, offset));
         }
         Ok(())
     }
 
-    /// Adds a record to the buffer, in a new segment if this one is full; returns its offset.
-    fn put(&mut self, record: &Record, size: usize) -> Result<u64, StorageError> {
+    /// Adds a record to the buffer and returns its offset. Starts a new segment first if the active segment is full or
+    /// has an old key.
+    fn put(&mut self, record: &LogRecord, size: usize) -> Result<u64, StorageError> {
         let needed = (size + SEAL_SIZE) as u64;
-        let full = self.active.end + self.buffer.len() as u64 + needed;
-        if full > self.active.segment.capacity || self.has_old_key() {
+        let needed_end = self.active.end + self.buffer.len() as u64 + needed;
+        if needed_end > self.active.segment.capacity || self.has_old_key() {
             self.rotate(needed)?;
         }
         Ok(self.encode(record))
     }
 
-    /// Whether the segment is in the clear or of an older data key, and new ones are not.
+    /// Returns whether the log has data keys, but the active segment is not encrypted with the current key.
     fn has_old_key(&self) -> bool {
         let used = self.active.segment.cipher.as_ref().map(|cipher| cipher.key_id());
-        self.folder.keys.as_ref().is_some_and(|keys| used != Some(keys.current().id()))
+        self.files.keys.as_ref().is_some_and(|keys| used != Some(keys.current().id()))
     }
 
-    /// Adds a record to the buffer; returns its offset.
-    fn encode(&mut self, record: &Record) -> u64 {
-        let Active { segment, end, durable } = &self.active;
+    /// Encodes a record into the buffer and returns its offset.
+    fn encode(&mut self, record: &LogRecord) -> u64 {
+        let ActiveSegment { segment, end, durable } = &self.active;
         let offset = *end + self.buffer.len() as u64;
         let durable = u32::try_from(*durable).unwrap_or(u32::MAX);
-        let spot = Spot { segment: segment.number, offset };
-        record.encode(durable, spot, segment.cipher.as_deref(), &mut self.buffer);
+        let location = RecordLocation { segment: segment.number, offset };
+        record.encode(durable, location, segment.cipher.as_deref(), &mut self.buffer);
         offset
     }
 
-    /// As `put`, and the batch is not done before a sync. Noted afterwards: a new segment syncs
-    /// the old one, not this record.
-    fn put_synced(&mut self, record: &Record, size: usize) -> Result<u64, StorageError> {
+    /// Like `put`, but also marks the batch as needing a sync. The flag is set last, because a segment rotation in
+    /// `put` syncs only the old segment and clears the flag.
+    fn put_synced(&mut self, record: &LogRecord, size: usize) -> Result<u64, StorageError> {
         let offset = self.put(record, size)?;
         self.must_sync = true;
         Ok(offset)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
-        let Active { segment, end, .. } = &mut self.active;
+        let ActiveSegment { segment, end, .. } = &mut self.active;
         if !self.buffer.is_empty() {
             segment
                 .file
@@ -262,7 +272,7 @@ impl Writer {
 
     fn sync(&mut self) -> Result<(), StorageError> {
         self.flush()?;
-        let Active { segment, end, durable } = &mut self.active;
+        let ActiveSegment { segment, end, durable } = &mut self.active;
         if !is(Mutant::AckBeforeSync) {
             segment.file.sync().map_err(StorageError::io("sync", &segment.path))?;
         }
@@ -271,46 +281,46 @@ impl Writer {
         Ok(())
     }
 
-    /// Lets readers find the batch in its files and trims the cache.
-    fn settle(&mut self) {
+    /// Records the locations of the batch's entries in the index, and trims the cache.
+    fn update_index(&mut self) {
         let mut index = self.shared.index();
-        for (at, serial, segment, offset) in self.placed.drain(..) {
-            index.settle(at, serial, segment, offset);
+        for (log_index, serial, segment, offset) in self.batch_entries.drain(..) {
+            index.mark_written(log_index, serial, segment, offset);
         }
-        index.shrink(self.folder.settings.cache_bytes);
+        index.shrink_cache(self.files.settings.cache_bytes);
     }
 
-    /// Seals the segment and starts the next.
+    /// Seals the active segment and creates the next.
     fn rotate(&mut self, needed: u64) -> Result<(), StorageError> {
-        self.encode(&Record::Seal);
+        self.encode(&LogRecord::Seal);
         self.sync()?;
         let number = self.active.segment.number + 1;
         let checkpoint = self.shared.index().checkpoint;
-        let made = self.folder.make(number, needed, &checkpoint)?;
-        self.shared.index().segments.insert(number, made.clone());
-        self.active = Active::at(made, segment::FIRST);
+        let segment = self.files.create_segment(number, needed, &checkpoint)?;
+        self.shared.index().segments.insert(number, segment.clone());
+        self.active = ActiveSegment::new(segment, segment::FIRST_RECORD_OFFSET);
         Ok(())
     }
 
-    /// Deletes the segments, oldest first, that hold no entry anyone may ask for.
-    fn remove_unneeded(&mut self) -> Result<(), StorageError> {
+    /// Deletes the segments that contain no live entry, oldest first.
+    fn remove_purged_segments(&mut self) -> Result<(), StorageError> {
         let unneeded: Vec<Segment> = {
             let mut index = self.shared.index();
-            let keep = index.oldest_needed().unwrap_or(self.active.segment.number);
+            let keep = index.oldest_needed_segment().unwrap_or(self.active.segment.number);
             let rest = index.segments.split_off(&keep);
             std::mem::replace(&mut index.segments, rest).into_values().collect()
         };
         for segment in &unneeded {
-            self.folder
+            self.files
                 .disk
                 .remove(&segment.path)
                 .map_err(StorageError::io("remove", &segment.path))?;
         }
         if !unneeded.is_empty() {
-            self.folder
+            self.files
                 .disk
-                .sync_dir(&self.folder.dir)
-                .map_err(StorageError::io("sync", &self.folder.dir))?;
+                .sync_dir(&self.files.dir)
+                .map_err(StorageError::io("sync", &self.files.dir))?;
         }
         Ok(())
     }

@@ -6,12 +6,13 @@ use super::RaftNode;
 use crate::peer_versions::VersionConflict;
 
 impl RaftNode {
-    /// Checks that every manager can apply an encoded command. A follower accepts any, because only the leader appends it.
+    /// Checks that every manager can apply an encoded command. On a follower the check always passes, because only the
+    /// leader appends.
     pub(crate) fn check_versions(&self, command: &[u8]) -> Result<(), VersionConflict> {
         let needed = format::version_of(command);
         let is_leader = || self.leader().is_some_and(|(id, _)| id == self.id());
         // A manager below the cluster's version stops by itself, and must not block the others.
-        if needed <= self.look(|view| view.state.version()) || !is_leader() {
+        if needed <= self.with_view(|view| view.state.version()) || !is_leader() {
             return Ok(());
         }
         let mut members = self.members();
@@ -21,30 +22,33 @@ impl RaftNode {
             .try_for_each(|member| self.peer_versions().check(member.id, member.address, needed))
     }
 
-    /// Returns the newest version that all managers are assumed to support, or `None` while one may still report.
+    /// Returns the newest version that all managers are assumed to support, or `None` while a manager's report is still
+    /// awaited.
     pub fn common_version(&self) -> Option<ClusterVersion> {
         let versions = self.peer_versions();
-        self.members().iter().try_fold(versions.own(), |common, member| {
-            Some(common.min(versions.assumed(member.id)?))
+        self.members().iter().try_fold(versions.own_version(), |common, member| {
+            Some(common.min(versions.assumed_version(member.id)?))
         })
     }
 
-    /// Whether every manager, reachable or not, has reported at least this version.
-    pub fn all_report(&self, version: ClusterVersion) -> bool {
+    /// Returns whether every manager, reachable or not, has reported at least this version.
+    pub fn all_report_version(&self, version: ClusterVersion) -> bool {
         self.members()
             .iter()
-            .all(|member| self.peer_versions().reported(member.id) >= Some(version))
+            .all(|member| self.peer_versions().reported_version(member.id) >= Some(version))
     }
 
-    /// Checks that a new voter is not older than all present voters, so that the group never loses features.
+    /// Checks that a new voter is not older than the oldest current voter or the cluster's version, so that the group
+    /// never loses features.
     pub(crate) fn check_new_voter(&self, id: NodeId) -> Result<(), String> {
         let versions = self.peer_versions();
         let voters = self.members().into_iter().filter(|member| member.voter && member.id != id);
-        let common = voters.map(|voter| versions.reported(voter.id).unwrap_or_default()).min();
-        let common = common.unwrap_or_default().max(self.look(|view| view.state.version()));
-        match versions.reported(id) {
-            Some(known) if known < common => Err(format!(
-                "manager {id} runs an older program than the others: it has version {known}, they have {common}; start \
+        let common =
+            voters.map(|voter| versions.reported_version(voter.id).unwrap_or_default()).min();
+        let common = common.unwrap_or_default().max(self.with_view(|view| view.state.version()));
+        match versions.reported_version(id) {
+            Some(reported) if reported < common => Err(format!(
+                "manager {id} runs an older program than the others: it has version {reported}, they have {common}; start \
                  the newer program there and join again"
             )),
             _ => Ok(()),

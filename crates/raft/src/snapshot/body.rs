@@ -1,52 +1,59 @@
-//! The blocks of `cluster_archive` on a file of our disk, under our cipher and with our errors.
+//! Adapts the block format of `cluster_archive` to this crate's files, cipher and errors.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use cluster_archive::blocks::{self, BlockReader, BlockWriter, Cipher, HEAD};
+use cluster_archive::blocks::{self, BLOCK_HEADER_BYTES, BlockCipher, BlockReader, BlockWriter};
 
 use super::SnapshotFile;
-use crate::cipher::{FileCipher, TAG};
+use crate::cipher::{FileCipher, TAG_LEN};
 use crate::disk::DiskFile;
 use crate::error::StorageError;
 
-/// Writes a body that begins at `at`.
+/// Returns a block writer for a body that starts at `offset`.
 pub(super) fn writer(
     file: Arc<dyn DiskFile>,
-    at: u64,
+    offset: u64,
     cipher: Option<FileCipher>,
-) -> BlockWriter<Output> {
-    BlockWriter::new(Output { file, len: at }, boxed(cipher))
+) -> BlockWriter<FileWriter> {
+    BlockWriter::new(FileWriter { file, len: offset }, boxed_cipher(cipher))
 }
 
-/// Reads a body that begins at `at`.
+/// Returns a block reader for a body that starts at `offset`.
 pub(super) fn reader(
     snapshot: &SnapshotFile,
-    at: u64,
+    offset: u64,
     cipher: Option<FileCipher>,
-) -> BlockReader<Input<'_>> {
-    BlockReader::new(Input { snapshot, at }, at, boxed(cipher))
+) -> BlockReader<FileReader<'_>> {
+    BlockReader::new(FileReader { snapshot, offset }, offset, boxed_cipher(cipher))
 }
 
-pub(super) fn error(snapshot: &SnapshotFile, error: blocks::Error) -> StorageError {
+pub(super) fn to_storage_error(
+    snapshot: &SnapshotFile,
+    to_storage_error: blocks::BlockError,
+) -> StorageError {
     let SnapshotFile { path, len, .. } = snapshot;
-    match error {
-        blocks::Error::Io(source) => StorageError::io("read", path)(source),
-        blocks::Error::CutShort { offset } => {
-            StorageError::CutShort { path: path.clone(), len: *len, expected: offset + HEAD as u64 }
+    match to_storage_error {
+        blocks::BlockError::Io(source) => StorageError::io("read", path)(source),
+        blocks::BlockError::Truncated { offset } => StorageError::Truncated {
+            path: path.clone(),
+            len: *len,
+            expected: offset + BLOCK_HEADER_BYTES as u64,
+        },
+        blocks::BlockError::Corrupt { offset, reason: what } => {
+            StorageError::corrupted(path, offset, what)
         }
-        blocks::Error::Damaged { offset, what } => StorageError::damaged(path, offset, what),
     }
 }
 
-/// Appends to a file.
-pub(super) struct Output {
+/// A `Write` adapter that appends to a file.
+pub(super) struct FileWriter {
     file: Arc<dyn DiskFile>,
-    /// Of the file so far.
+    /// The current length of the file.
     pub len: u64,
 }
 
-impl Write for Output {
+impl Write for FileWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_at(bytes, self.len)?;
         self.len += bytes.len() as u64;
@@ -58,30 +65,30 @@ impl Write for Output {
     }
 }
 
-pub(super) struct Input<'a> {
+pub(super) struct FileReader<'a> {
     snapshot: &'a SnapshotFile,
-    at: u64,
+    offset: u64,
 }
 
-impl Read for Input<'_> {
+impl Read for FileReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let left = self.snapshot.len.saturating_sub(self.at);
+        let left = self.snapshot.len.saturating_sub(self.offset);
         let count = out.len().min(usize::try_from(left).unwrap_or(usize::MAX));
         if count > 0 {
-            self.snapshot.file.read_at(&mut out[..count], self.at)?;
-            self.at += count as u64;
+            self.snapshot.file.read_at(&mut out[..count], self.offset)?;
+            self.offset += count as u64;
         }
         Ok(count)
     }
 }
 
-fn boxed(cipher: Option<FileCipher>) -> Option<Box<dyn Cipher>> {
+fn boxed_cipher(cipher: Option<FileCipher>) -> Option<Box<dyn BlockCipher>> {
     Some(Box::new(cipher?))
 }
 
-impl Cipher for FileCipher {
+impl BlockCipher for FileCipher {
     fn overhead(&self) -> usize {
-        TAG
+        TAG_LEN
     }
 
     fn seal(&self, number: u64, block: &mut Vec<u8>, start: usize) {

@@ -1,4 +1,4 @@
-//! An open snapshot file, and what becomes of one that is of no use.
+//! An open snapshot file, and the cleanup of temporary files.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,26 +12,26 @@ pub struct SnapshotFile {
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) len: u64,
-    /// There until the file is the snapshot that counts.
-    _unfinished: Option<Arc<Unfinished>>,
+    /// Deletes the temporary file on drop. `None` once the file has been adopted as the current snapshot.
+    _cleanup: Option<Arc<TmpFileGuard>>,
 }
 
 impl SnapshotFile {
     pub(super) fn finished(path: PathBuf, file: Arc<dyn DiskFile>, len: u64) -> Self {
-        Self { path, file, len, _unfinished: None }
+        Self { path, file, len, _cleanup: None }
     }
 
-    /// A file that is still to be written; it goes with the last of its users unless it is adopted.
-    pub(super) fn begin(disk: &Arc<dyn Disk>, path: PathBuf) -> io::Result<Self> {
-        // First, for a full disk may refuse the file when its name is there already.
-        let unfinished = Unfinished { disk: disk.clone(), path: path.clone() };
+    /// Creates an empty temporary file. It is deleted when the last clone is dropped, unless the store adopts it.
+    pub(super) fn create_tmp(disk: &Arc<dyn Disk>, path: PathBuf) -> io::Result<Self> {
+        // Create the guard first: on a full disk, `create` can fail after it has added the directory entry.
+        let guard = TmpFileGuard { disk: disk.clone(), path: path.clone() };
         let file = disk.create(&path, 0)?;
-        Ok(Self { path, file, len: 0, _unfinished: Some(Arc::new(unfinished)) })
+        Ok(Self { path, file, len: 0, _cleanup: Some(Arc::new(guard)) })
     }
 
-    /// Stands for a file where there is none.
-    pub(crate) fn none() -> Self {
-        Self::finished(PathBuf::new(), Arc::new(NoFile), 0)
+    /// Returns a placeholder for the case that no snapshot exists.
+    pub(crate) fn placeholder() -> Self {
+        Self::finished(PathBuf::new(), Arc::new(PlaceholderFile), 0)
     }
 }
 
@@ -41,25 +41,25 @@ impl std::fmt::Debug for SnapshotFile {
     }
 }
 
-/// Removes a file that nobody adopted: it could not be written whole, did not check, or was not needed.
-pub(super) struct Unfinished {
+/// Deletes a temporary file that was not adopted because it was incomplete, corrupted or not needed.
+pub(super) struct TmpFileGuard {
     disk: Arc<dyn Disk>,
     path: PathBuf,
 }
 
-impl Drop for Unfinished {
+impl Drop for TmpFileGuard {
     fn drop(&mut self) {
         let Err(error) = self.disk.remove(&self.path) else { return };
-        // It may have been adopted, under another name.
+        // An adopted file has been renamed, so `NotFound` is expected.
         if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove an unfinished snapshot");
+            tracing::warn!(path = %self.path.display(), %error, "failed to remove a temporary snapshot file");
         }
     }
 }
 
-struct NoFile;
+struct PlaceholderFile;
 
-impl DiskFile for NoFile {
+impl DiskFile for PlaceholderFile {
     fn read_at(&self, _buffer: &mut [u8], _offset: u64) -> io::Result<()> {
         Err(io::ErrorKind::NotFound.into())
     }

@@ -1,4 +1,4 @@
-//! Managers on loopback, each with a server and a folder, that can be killed and started again.
+//! Test managers on loopback, each with its own server and directory, that can be killed and restarted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ use crate::types::{CommittedLeaderId, LogId, Node, SnapshotMeta, StoredMembershi
 use crate::{Connector, RaftConfig, RaftNode};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(77);
-/// Only stops a test that hangs.
+/// Returns a generous timeout whose only purpose is to stop a hung test.
 pub(crate) fn hang_timeout() -> Duration {
     Duration::from_secs(60) * cluster_daemon::test_slowdown()
 }
 
-/// A loopback address for a server that starts later, or restarts. A socket that is bound but does not listen keeps the
-/// kernel from giving the port to others until this process ends, and `SO_REUSEADDR` lets the server use it.
+/// Reserves a loopback address for a server that starts later, or restarts. A socket that is bound but does not listen
+/// keeps the kernel from reassigning the port until this process exits, and `SO_REUSEADDR` lets the server use it.
 fn reserve_address() -> std::net::SocketAddr {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -34,19 +34,19 @@ fn reserve_address() -> std::net::SocketAddr {
     address
 }
 
-/// A write that can be found again.
-pub(crate) fn write(number: u64) -> Command {
+/// Returns a command that registers the node `number`, so that a test can look the write up in the state.
+pub(crate) fn write_command(number: u64) -> Command {
     Command::RegisterNode { id: NodeId(number), name: format!("n{number}"), at_ms: number }
 }
 
-pub(crate) fn bootstrap() -> Command {
+pub(crate) fn bootstrap_command() -> Command {
     Command::Bootstrap(Box::new(cluster_model::testing::cluster(CLUSTER.0)))
 }
 
 pub(crate) fn big_state(nodes: u64) -> State {
     let mut state = State::default();
     for number in 1..=nodes {
-        cluster_model::apply(&mut state, number, &write(number)).reply.unwrap();
+        cluster_model::apply(&mut state, number, &write_command(number)).reply.unwrap();
     }
     state
 }
@@ -61,31 +61,31 @@ pub(crate) fn meta_at(term: u64, index: u64) -> SnapshotMeta {
     }
 }
 
-/// The state as bytes, for comparison.
+/// Returns a hash of the state, for comparisons.
 pub(crate) fn fingerprint(state: &State) -> u32 {
     crc32fast::hash(cluster_archive::state_hash(state).unwrap().as_bytes())
 }
 
 pub(crate) fn connector() -> Connector {
-    Arc::new(|address, patience| {
+    Arc::new(|address, timeout| {
         Ok(Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(patience / 2)
+            .connect_timeout(timeout / 2)
             .tcp_nodelay(true)
             .connect_lazy())
     })
 }
 
-/// A manager, running or not.
-pub(crate) struct Manager {
+/// A test manager, which is either running or stopped.
+pub(crate) struct TestManager {
     pub(crate) id: NodeId,
     pub(crate) address: SocketAddr,
     pub(crate) config: RaftConfig,
-    /// How it reaches the others.
+    /// The connector through which this manager reaches its peers.
     connector: Connector,
     running: Option<(RaftNode, Runtime)>,
 }
 
-impl Manager {
+impl TestManager {
     pub(crate) fn node(&self) -> &RaftNode {
         &self.running.as_ref().unwrap().0
     }
@@ -114,16 +114,16 @@ impl Manager {
         self.running = Some((starting.await.unwrap(), runtime));
     }
 
-    /// Ends everything at once, without a word to anyone.
+    /// Stops the manager abruptly, without notifying its peers.
     pub(crate) async fn kill(&mut self) {
         let (node, runtime) = self.running.take().unwrap();
-        let ending = move || runtime.shutdown_timeout(Duration::from_secs(5));
-        tokio::task::spawn_blocking(ending).await.unwrap();
+        let shutdown = move || runtime.shutdown_timeout(Duration::from_secs(5));
+        tokio::task::spawn_blocking(shutdown).await.unwrap();
         node.stop().await;
     }
 }
 
-impl Drop for Manager {
+impl Drop for TestManager {
     fn drop(&mut self) {
         if let Some((_, runtime)) = self.running.take() {
             runtime.shutdown_background();
@@ -131,63 +131,63 @@ impl Drop for Manager {
     }
 }
 
-/// Some managers and their folder.
-pub(crate) struct Group {
-    pub(crate) managers: Vec<Manager>,
+/// A set of test managers and their temporary directory.
+pub(crate) struct TestGroup {
+    pub(crate) managers: Vec<TestManager>,
     pub(crate) dir: TempDir,
 }
 
-impl Group {
-    /// Managers that run and know nothing of each other.
-    pub(crate) async fn strangers(count: u64, change: impl Fn(&mut RaftConfig)) -> Self {
-        Self::strangers_over(count, change, |_| connector()).await
+impl TestGroup {
+    /// Starts managers that have not joined a Raft group.
+    pub(crate) async fn start_unjoined(count: u64, configure: impl Fn(&mut RaftConfig)) -> Self {
+        Self::start_unjoined_with_connector(count, configure, |_| connector()).await
     }
 
-    /// Managers each of which has its own way to the others.
-    pub(crate) async fn strangers_over(
+    /// Like `start_unjoined`, but with a separate connector for each manager.
+    pub(crate) async fn start_unjoined_with_connector(
         count: u64,
-        change: impl Fn(&mut RaftConfig),
+        configure: impl Fn(&mut RaftConfig),
         connector: impl Fn(NodeId) -> Connector,
     ) -> Self {
         let dir = TempDir::new().unwrap();
         let mut managers = Vec::new();
         for id in 1..=count {
             let address = reserve_address();
-            let home: PathBuf = dir.path().join(id.to_string());
-            let mut config = RaftConfig::new(home, CLUSTER, NodeId(id), address.to_string());
+            let raft_dir: PathBuf = dir.path().join(id.to_string());
+            let mut config = RaftConfig::new(raft_dir, CLUSTER, NodeId(id), address.to_string());
             config.timing = config.timing.slowed_down(cluster_daemon::test_slowdown());
-            change(&mut config);
+            configure(&mut config);
             let (id, connector) = (NodeId(id), connector(NodeId(id)));
-            let mut manager = Manager { id, address, config, connector, running: None };
+            let mut manager = TestManager { id, address, config, connector, running: None };
             manager.start().await;
             managers.push(manager);
         }
         Self { managers, dir }
     }
 
-    /// A group of voters.
-    pub(crate) async fn start(count: u64, change: impl Fn(&mut RaftConfig)) -> Self {
-        let group = Self::strangers(count, change).await;
-        group.unite().await;
+    /// Starts managers and forms a Raft group in which all are voters.
+    pub(crate) async fn start(count: u64, configure: impl Fn(&mut RaftConfig)) -> Self {
+        let group = Self::start_unjoined(count, configure).await;
+        group.form_group().await;
         group
     }
 
-    /// Makes strangers a group of voters.
-    pub(crate) async fn unite(&self) {
+    /// Bootstraps the first manager and adds all other managers as voters.
+    pub(crate) async fn form_group(&self) {
         let first = self.managers[0].node();
-        first.bootstrap(bootstrap()).await.unwrap();
+        first.bootstrap(bootstrap_command()).await.unwrap();
         for manager in &self.managers[1..] {
             first.add_manager(manager.id, &manager.address.to_string(), false).await.unwrap();
         }
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Manager> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = &TestManager> {
         self.managers.iter().filter(|manager| manager.is_running())
     }
 
-    /// Index of the manager that leads and may plan.
+    /// Waits for a caught-up leader, and returns its index in `managers`.
     pub(crate) async fn leader(&self) -> usize {
-        let found = within(hang_timeout(), || {
+        let found = poll_until(hang_timeout(), || {
             self.managers.iter().position(|manager| {
                 manager.is_running()
                     && manager.node().leadership().borrow().this_node_leads_and_caught_up
@@ -196,28 +196,33 @@ impl Group {
         found.await.expect("no leader")
     }
 
-    /// Waits until all running managers stand at `index`, and checks that they agree.
-    pub(crate) async fn agree_at(&self, index: u64) {
-        let agreed = within(hang_timeout(), || {
+    /// Waits until all running managers have applied the same index, at least `index`, and asserts that their states
+    /// are equal.
+    pub(crate) async fn assert_converged(&self, index: u64) {
+        let converged = poll_until(hang_timeout(), || {
             let views: Vec<_> = self.running().map(|manager| manager.node().view()).collect();
-            let level = views.iter().all(|view| view.applied_index >= index)
+            let same_index = views.iter().all(|view| view.applied_index >= index)
                 && views.iter().all(|view| view.applied_index == views[0].applied_index);
-            level.then(|| views.iter().map(|view| fingerprint(&view.state)).collect::<Vec<_>>())
+            same_index
+                .then(|| views.iter().map(|view| fingerprint(&view.state)).collect::<Vec<_>>())
         });
-        let prints = agreed.await.expect("the managers did not come level");
+        let fingerprints = converged.await.expect("the managers did not reach the same index");
         assert!(
-            prints.iter().all(|print| *print == prints[0]),
-            "equal index, different states: {prints:?}"
+            fingerprints.iter().all(|hash| *hash == fingerprints[0]),
+            "equal index, different states: {fingerprints:?}"
         );
     }
 }
 
-/// Asks again and again until there is an answer or time is up.
-pub(crate) async fn within<T>(patience: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + patience;
+/// Calls `poll` repeatedly until it returns a value or `timeout` expires.
+pub(crate) async fn poll_until<T>(
+    timeout: Duration,
+    mut poll: impl FnMut() -> Option<T>,
+) -> Option<T> {
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(answer) = ask() {
-            return Some(answer);
+        if let Some(value) = poll() {
+            return Some(value);
         }
         if Instant::now() >= deadline {
             return None;

@@ -1,4 +1,4 @@
-//! Managers that cannot all reach each other.
+//! Tests of network partitions between managers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,33 +12,37 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::fixture::{Group, connector, hang_timeout, write};
+use super::fixture::{TestGroup, connector, hang_timeout, write_command};
 use crate::Connector;
 
-/// A relay from each manager to each address, so that one direction of one link can be cut.
+/// A TCP relay from each manager to each address, so that a test can cut one direction of one link.
 #[derive(Clone, Default)]
-struct Links(Arc<Mutex<BTreeMap<(NodeId, String), Relay>>>);
+struct RelayNetwork(Arc<Mutex<BTreeMap<(NodeId, String), Relay>>>);
 
-/// Where it listens, and the task that passes on what comes.
+/// A relay's listen address and its forwarding task.
 type Relay = (SocketAddr, AbortHandle);
 
-impl Links {
+impl RelayNetwork {
     fn connector(&self, from: NodeId) -> Connector {
-        let (links, runtime, direct) = (self.clone(), Handle::current(), connector());
-        Arc::new(move |address, patience| {
-            let mut relays = links.0.lock().unwrap();
-            let (at, _) = relays.entry((from, address.to_owned())).or_insert_with(|| {
-                let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-                listener.set_nonblocking(true).unwrap();
-                let at = listener.local_addr().unwrap();
-                (at, runtime.spawn(relay(listener, address.to_owned())).abort_handle())
-            });
-            direct(&at.to_string(), patience)
+        let (network, runtime, direct) = (self.clone(), Handle::current(), connector());
+        Arc::new(move |address, timeout| {
+            let mut relays = network.0.lock().unwrap();
+            let (relay_address, _) =
+                relays.entry((from, address.to_owned())).or_insert_with(|| {
+                    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+                    listener.set_nonblocking(true).unwrap();
+                    let relay_address = listener.local_addr().unwrap();
+                    (
+                        relay_address,
+                        runtime.spawn(relay(listener, address.to_owned())).abort_handle(),
+                    )
+                });
+            direct(&relay_address.to_string(), timeout)
         })
     }
 
     fn cut(&self, from: NodeId, to: SocketAddr) {
-        // Makes the relay if nothing went that way yet.
+        // Create the relay if this link has not been used yet.
         self.connector(from)(&to.to_string(), Duration::from_secs(1)).unwrap();
         self.0.lock().unwrap()[&(from, to.to_string())].1.abort();
     }
@@ -46,36 +50,40 @@ impl Links {
 
 async fn relay(listener: std::net::TcpListener, to: String) {
     let listener = TcpListener::from_std(listener).unwrap();
-    // They end with this task.
+    // Aborting this task drops the set, which closes all connections.
     let mut connections = JoinSet::new();
-    while let Ok((mut near, _)) = listener.accept().await {
+    while let Ok((mut inbound, _)) = listener.accept().await {
         let to = to.clone();
         connections.spawn(async move {
-            let Ok(mut far) = TcpStream::connect(to).await else { return };
-            // Either end may go away.
-            let _ = copy_bidirectional(&mut near, &mut far).await;
+            let Ok(mut outbound) = TcpStream::connect(to).await else { return };
+            // Either side may close the connection.
+            let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
         });
     }
 }
 
-/// One is dead and the leader reaches one of the others only; three reach each other.
+/// Of five managers, one is dead and the leader reaches only one follower. The three live followers reach each other.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_its_majority_does_not_keep_others_from_leading() {
-    let links = Links::default();
-    let mut group = Group::strangers_over(5, |_| {}, |id| links.connector(id)).await;
-    group.unite().await;
+async fn leader_without_quorum_does_not_block_election() {
+    let network = RelayNetwork::default();
+    let mut group =
+        TestGroup::start_unjoined_with_connector(5, |_| {}, |id| network.connector(id)).await;
+    group.form_group().await;
     let leader = group.leader().await;
     let [dead, one, two] = [1, 3, 4].map(|step| (leader + step) % 5);
     group.managers[dead].kill().await;
     for other in [one, two] {
-        let [near, far] = [leader, other].map(|at| &group.managers[at]);
-        links.cut(near.id, far.address);
-        links.cut(far.id, near.address);
+        let [leader_side, other_side] = [leader, other].map(|index| &group.managers[index]);
+        network.cut(leader_side.id, other_side.address);
+        network.cut(other_side.id, leader_side.address);
     }
-    let cut = Instant::now();
+    let cut_at = Instant::now();
     let mut number = 1000;
-    while group.managers[one].node().propose(write(number)).await.is_err() {
-        assert!(cut.elapsed() < hang_timeout(), "three of five reach each other");
+    while group.managers[one].node().propose(write_command(number)).await.is_err() {
+        assert!(
+            cut_at.elapsed() < hang_timeout(),
+            "the three connected managers elected no leader"
+        );
         number += 1;
     }
 }

@@ -1,5 +1,4 @@
-//! Managers of two releases in one group: some understand a set of commands that others do not
-//! know.
+//! Tests of groups with managers of two releases, in which only some managers support the newer commands.
 
 use std::time::Duration;
 
@@ -9,40 +8,40 @@ use cluster_pb::raft::v1 as pb;
 use cluster_pb::raft::v1::raft_client::RaftClient;
 use tokio::time::Instant;
 
-use super::fixture::{Group, bootstrap, connector, hang_timeout, write};
-use crate::propose::Failure;
+use super::fixture::{TestGroup, bootstrap_command, connector, hang_timeout, write_command};
+use crate::propose::AttemptError;
 use crate::{RaftConfig, RaftNode};
 
 /// The version that managers of 0.3.0 report.
 const OLD: ClusterVersion = ClusterVersion(11);
 const NEW: ClusterVersion = ClusterVersion::V0_4;
 
-fn newer(command: &Command) -> Bytes {
+fn encode_as_new(command: &Command) -> Bytes {
     format::encode_command(&Envelope { version: NEW, ..command.clone().into() }).unwrap().into()
 }
 
-fn understands(version: ClusterVersion) -> impl Fn(&mut RaftConfig) {
+fn with_version(version: ClusterVersion) -> impl Fn(&mut RaftConfig) {
     move |config| config.version = version
 }
 
-/// Starts a group that was founded by the old release and then upgraded, without raising the cluster's version.
-async fn upgraded_group() -> Group {
-    let mut group = Group::start(3, understands(OLD)).await;
-    for at in 0..3 {
-        restart(&mut group, at, NEW).await;
+/// Starts a group that was bootstrapped by the old release and then upgraded, without raising the cluster's version.
+async fn upgraded_group() -> TestGroup {
+    let mut group = TestGroup::start(3, with_version(OLD)).await;
+    for index in 0..3 {
+        restart(&mut group, index, NEW).await;
     }
     let leader = group.leader().await;
     let deadline = Instant::now() + hang_timeout();
-    while !group.managers[leader].node().all_report(NEW) {
+    while !group.managers[leader].node().all_report_version(NEW) {
         assert!(Instant::now() < deadline, "a manager did not report its version");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     group
 }
 
-/// Restarts a manager as a program of this version.
-async fn restart(group: &mut Group, at: usize, version: ClusterVersion) {
-    let manager = &mut group.managers[at];
+/// Restarts a manager so that it reports `version`.
+async fn restart(group: &mut TestGroup, index: usize, version: ClusterVersion) {
+    let manager = &mut group.managers[index];
     if manager.is_running() {
         manager.kill().await;
     }
@@ -50,15 +49,18 @@ async fn restart(group: &mut Group, at: usize, version: ClusterVersion) {
     manager.start().await;
 }
 
-/// Proposes a newer command at whoever leads, until that is done or refused for good: who leads may
-/// change, and a new leader has not heard everybody yet.
-async fn propose_newer(group: &Group, number: u64) -> Result<u64, String> {
+/// Proposes a newer command on the current leader until it succeeds or is rejected as unsupported. Retries are needed
+/// because the leader may change, and a new leader may not know all versions yet.
+async fn propose_newer(group: &TestGroup, number: u64) -> Result<u64, String> {
     let deadline = Instant::now() + hang_timeout();
     loop {
         let leader = group.managers[group.leader().await].node();
-        let failure = match leader.propose_here(newer(&write(number)), hang_timeout()).await {
+        let failure = match leader
+            .propose_as_leader(encode_as_new(&write_command(number)), hang_timeout())
+            .await
+        {
             Ok((index, _)) => return Ok(index),
-            Err(Failure::NotUnderstood(reason)) if reason.contains("older program") => {
+            Err(AttemptError::Unsupported(reason)) if reason.contains("older program") => {
                 return Err(reason);
             }
             Err(failure) => failure,
@@ -68,9 +70,9 @@ async fn propose_newer(group: &Group, number: u64) -> Result<u64, String> {
     }
 }
 
-/// As `propose_newer`, until nobody is taken for an older program any more: the leader believes
-/// what it heard last until the upgraded manager speaks.
-async fn propose_newer_at_last(group: &Group, number: u64) -> u64 {
+/// Like `propose_newer`, but also retries while a manager is considered too old. The leader uses the last reported
+/// version until the upgraded manager responds.
+async fn propose_newer_until_accepted(group: &TestGroup, number: u64) -> u64 {
     let deadline = Instant::now() + hang_timeout();
     loop {
         match propose_newer(group, number).await {
@@ -82,12 +84,12 @@ async fn propose_newer_at_last(group: &Group, number: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_command_waits_until_every_manager_understands_it() {
-    let mut group = Group::start(3, understands(OLD)).await;
-    for at in [0, 1] {
-        restart(&mut group, at, NEW).await;
+async fn newer_command_needs_support_from_every_manager() {
+    let mut group = TestGroup::start(3, with_version(OLD)).await;
+    for index in [0, 1] {
+        restart(&mut group, index, NEW).await;
     }
-    let before = group.managers[0].node().propose(write(100)).await.unwrap();
+    let before = group.managers[0].node().propose(write_command(100)).await.unwrap();
     // The leader may still name a restarted manager, until that manager has answered it.
     let (address, deadline) =
         (group.managers[2].address.to_string(), Instant::now() + hang_timeout());
@@ -99,78 +101,80 @@ async fn a_newer_command_waits_until_every_manager_understands_it() {
         assert!(Instant::now() < deadline, "{reason}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // What all understand goes on, and the group agrees.
-    let after = group.managers[2].node().propose(write(101)).await.unwrap();
+    // Commands that all managers support still succeed, and the group converges.
+    let after = group.managers[2].node().propose(write_command(101)).await.unwrap();
     assert!(after.index > before.index);
-    group.agree_at(after.index).await;
+    group.assert_converged(after.index).await;
     assert!(group.managers[0].node().view().state.node(NodeId(200)).is_none());
 
-    // The last one is upgraded: it says so by itself, with its first answer.
+    // After its upgrade, the last manager reports the new version in its first response.
     restart(&mut group, 2, NEW).await;
-    let index = propose_newer_at_last(&group, 200).await;
-    group.agree_at(index).await;
+    let log_index = propose_newer_until_accepted(&group, 200).await;
+    group.assert_converged(log_index).await;
     assert!(group.managers[2].node().view().state.node(NodeId(200)).is_some());
 }
 
-fn says_so(reason: &str) {
+fn assert_newer_command_error(reason: &str) {
     for text in ["log index", "version 13", "start the newer program"] {
-        assert!(reason.contains(text), "does not say `{text}`: {reason}");
+        assert!(reason.contains(text), "the error does not contain `{text}`: {reason}");
     }
 }
 
-/// As after a downgrade.
+/// This happens after a downgrade.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_meets_a_newer_command_stops_and_says_why() {
+async fn manager_stops_with_reason_at_unsupported_command() {
     let mut group = upgraded_group().await;
-    let away = (group.leader().await + 1) % 3;
-    group.managers[away].kill().await;
-    // The leader heard it while it joined, and takes its word.
+    let offline = (group.leader().await + 1) % 3;
+    group.managers[offline].kill().await;
+    // The leader relies on the version that the offline manager reported last.
     let index = propose_newer(&group, 200).await.unwrap();
-    restart(&mut group, away, OLD).await;
-    let node = group.managers[away].node().clone();
-    says_so(&tokio::time::timeout(hang_timeout(), node.failed()).await.unwrap());
-    assert!(node.view().applied_index < index, "it went past what it does not know");
+    restart(&mut group, offline, OLD).await;
+    let node = group.managers[offline].node().clone();
+    assert_newer_command_error(
+        &tokio::time::timeout(hang_timeout(), node.wait_for_failure()).await.unwrap(),
+    );
+    assert!(node.view().applied_index < index, "the manager skipped the unsupported command");
     assert!(node.view().state.node(NodeId(200)).is_none());
     drop(node);
-    // The others go on without it, and it comes back once it is upgraded again.
+    // The other managers continue, and the stopped manager catches up once it is upgraded again.
     let other = group.leader().await;
-    let later = group.managers[other].node().propose(write(201)).await.unwrap();
-    restart(&mut group, away, NEW).await;
-    group.agree_at(later.index).await;
-    assert!(group.managers[away].node().view().state.node(NodeId(200)).is_some());
+    let later = group.managers[other].node().propose(write_command(201)).await.unwrap();
+    restart(&mut group, offline, NEW).await;
+    group.assert_converged(later.index).await;
+    assert!(group.managers[offline].node().view().state.node(NodeId(200)).is_some());
 
-    // Now the command is in its own log: as an older program it does not even start.
-    group.managers[away].kill().await;
-    let mut config = group.managers[away].config.clone();
+    // The command is now in the manager's own log, so the older release does not even start.
+    group.managers[offline].kill().await;
+    let mut config = group.managers[offline].config.clone();
     config.version = OLD;
-    let error = RaftNode::start(config, connector()).await.err().expect("it must not start");
-    says_so(&error.to_string());
+    let error = RaftNode::start(config, connector()).await.err().expect("the start must fail");
+    assert_newer_command_error(&error.to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_program_cannot_join_a_group_that_is_past_it() {
+async fn older_manager_cannot_join_newer_group() {
     let last_is_older = |config: &mut RaftConfig| {
         config.version = if config.node_id == NodeId(3) { OLD } else { NEW };
     };
-    let group = Group::strangers(3, last_is_older).await;
+    let group = TestGroup::start_unjoined(3, last_is_older).await;
     let first = group.managers[0].node();
-    first.bootstrap(bootstrap()).await.unwrap();
+    first.bootstrap(bootstrap_command()).await.unwrap();
     let (second, third) = (&group.managers[1], &group.managers[2]);
     first.add_manager(second.id, &second.address.to_string(), false).await.unwrap();
     let error = first.add_manager(third.id, &third.address.to_string(), false).await.unwrap_err();
     assert!(error.to_string().contains("older program"), "{error}");
-    assert_eq!(first.members().len(), 2, "it stays a member");
+    assert_eq!(first.members().len(), 2, "the rejected manager is still a member");
 }
 
-/// So that the loss of a leader holds no newer command up.
+/// Followers need the versions so that a failover does not delay newer commands.
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_know_what_the_others_understand() {
-    let mut group = Group::start(3, understands(NEW)).await;
+async fn followers_learn_all_peer_versions() {
+    let mut group = TestGroup::start(3, with_version(NEW)).await;
     let all: Vec<u64> = group.managers.iter().map(|manager| manager.id.0).collect();
     let deadline = Instant::now() + hang_timeout();
     for manager in &group.managers {
         while manager.node().peer_versions().all().into_keys().collect::<Vec<_>>() != all {
-            assert!(Instant::now() < deadline, "it was not told");
+            assert!(Instant::now() < deadline, "a manager did not learn all versions");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -181,39 +185,40 @@ async fn followers_know_what_the_others_understand() {
 
 /// A command of the cluster's version does not wait for the version of an unreachable manager.
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_that_all_know_need_nobodys_word() {
-    let mut group = Group::start(3, |_| ()).await;
-    let away = (group.leader().await + 1) % 3;
-    group.managers[away].kill().await;
+async fn supported_command_ignores_unreachable_manager() {
+    let mut group = TestGroup::start(3, |_| ()).await;
+    let offline = (group.leader().await + 1) % 3;
+    group.managers[offline].kill().await;
     let leader = group.leader().await;
-    group.managers[leader].node().propose(write(100)).await.unwrap();
+    group.managers[leader].node().propose(write_command(100)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_append_of_a_newer_release_is_refused_with_the_way_out() {
-    let group = Group::start(1, |_| ()).await;
+async fn newer_append_is_rejected_with_upgrade_hint() {
+    let group = TestGroup::start(1, |_| ()).await;
     let manager = &group.managers[0];
     let address = format!("http://{}", manager.address);
     let mut client = RaftClient::connect(address).await.unwrap();
     let newer = pb::AppendRequest { to: manager.id.0, body: vec![9].into(), ..Default::default() };
-    let answers = client.append(futures::stream::iter([newer])).await.unwrap();
-    let refused = answers.into_inner().message().await.unwrap_err();
+    let responses = client.append(futures::stream::iter([newer])).await.unwrap();
+    let refused = responses.into_inner().message().await.unwrap_err();
     for text in ["newer version (format 9)", "upgrade it"] {
         assert!(refused.message().contains(text), "{refused}");
     }
 }
 
-/// The leader may run a newer program, whose answer nobody here can read.
+/// The leader may run a newer release, whose response a follower cannot decode.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_has_its_own_answer_to_a_command() {
-    let group = Group::start(3, |_| ()).await;
+async fn follower_computes_same_response_as_leader() {
+    let group = TestGroup::start(3, |_| ()).await;
     let leader = group.leader().await;
     let follower = group.managers[(leader + 1) % 3].node();
-    let body = newer(&write(100));
+    let body = encode_as_new(&write_command(100));
     let leader = group.managers[leader].node();
     for _ in 0..2 {
-        // The second time it is refused.
-        let (index, response) = leader.propose_here(body.clone(), hang_timeout()).await.unwrap();
-        assert_eq!(follower.own_answer(index, &body).await, Some(response));
+        // `apply` refuses the command the second time.
+        let (index, response) =
+            leader.propose_as_leader(body.clone(), hang_timeout()).await.unwrap();
+        assert_eq!(follower.local_response(index, &body).await, Some(response));
     }
 }

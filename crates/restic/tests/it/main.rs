@@ -1,4 +1,4 @@
-//! Against the `restic` in `PATH`, as root. Servers run on loopback.
+//! Integration tests against the `restic` in `PATH`. They run as root, and servers listen on loopback.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
@@ -8,24 +8,25 @@ mod snapshots;
 
 use std::path::Path;
 
-use cluster_restic::{Label, Repository, Target};
+use cluster_restic::{RepositoryTarget, ResticRepository, SnapshotLabel};
 
 const PASSWORD: &str = "the password of these tests";
-const LABEL: Label<'static> = Label { host: "db-1", method: "dump", is_set_aside: false };
+const LABEL: SnapshotLabel<'static> =
+    SnapshotLabel { host: "db-1", method: "dump", is_set_aside: false };
 
-fn at(address: &str, credentials: &str) -> Repository {
-    Repository::new(Target::new(address, credentials.as_bytes()).unwrap(), PASSWORD)
+fn repository_at(address: &str, credentials: &str) -> ResticRepository {
+    ResticRepository::new(RepositoryTarget::new(address, credentials.as_bytes()).unwrap(), PASSWORD)
 }
 
-/// A new one in this folder.
-async fn made(folder: &Path) -> Repository {
-    let repository = at(folder.join("repository").to_str().unwrap(), "");
-    let repository = repository.working_in(folder.join("work"));
+/// Initializes a new repository in `dir`.
+async fn init_repository(dir: &Path) -> ResticRepository {
+    let repository = repository_at(dir.join("repository").to_str().unwrap(), "");
+    let repository = repository.with_work_dir(dir.join("work"));
     assert_eq!(repository.open().await.unwrap(), []);
     repository
 }
 
-async fn dumped(repository: &Repository, id: &str) -> Vec<u8> {
+async fn read_dump(repository: &ResticRepository, id: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     repository.dump(id, "dump", &mut bytes).await.unwrap();
     bytes

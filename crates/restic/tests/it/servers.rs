@@ -1,4 +1,4 @@
-//! S3 by moto and SFTP by OpenSSH, which the suite `data` sets up.
+//! Tests against real servers: moto for S3 and OpenSSH for SFTP. The `data` test suite sets them up.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,22 +6,23 @@ use std::process::Stdio;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster_restic::{Error, Repository};
+use cluster_restic::{ResticError, ResticRepository};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use crate::{LABEL, at, dumped};
+use crate::{LABEL, read_dump, repository_at};
 
-pub const KEYS: &str = "AWS_ACCESS_KEY_ID=testing-id\nAWS_SECRET_ACCESS_KEY=testing-secret\n";
+pub const S3_CREDENTIALS: &str =
+    "AWS_ACCESS_KEY_ID=testing-id\nAWS_SECRET_ACCESS_KEY=testing-secret\n";
 
-async fn round_trip(repository: &Repository) {
+async fn round_trip(repository: &ResticRepository) {
     assert_eq!(repository.open().await.unwrap(), []);
     let id = repository.store_bytes(LABEL, "dump", b"rows").await.unwrap();
-    assert_eq!(dumped(repository, &id).await, b"rows");
+    assert_eq!(read_dump(repository, &id).await, b"rows");
 }
 
-fn is_there(program: &Path) -> bool {
+fn is_installed(program: &Path) -> bool {
     if !program.exists() {
         eprintln!("SKIPPED: {} is not installed", program.display());
     }
@@ -29,9 +30,9 @@ fn is_there(program: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn a_bucket_is_made_and_used_and_missed_when_it_is_away() {
+async fn s3_round_trips_and_reports_unreachable_server() {
     let python = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/moto/bin/python");
-    if !is_there(&python) {
+    if !is_installed(&python) {
         return;
     }
     let mut moto = Command::new(python);
@@ -44,17 +45,18 @@ async fn a_bucket_is_made_and_used_and_missed_when_it_is_away() {
         }
     };
     tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
-    let repository = at(&format!("s3:{url}/backups/volumes/db/1"), KEYS);
+    let repository = repository_at(&format!("s3:{url}/backups/volumes/db/1"), S3_CREDENTIALS);
     round_trip(&repository).await;
-    let beside = at(&format!("s3:{url}/backups/state"), KEYS).snapshots().await;
-    assert!(matches!(beside, Err(Error::Missing { .. })), "{beside:?}");
+    let sibling =
+        repository_at(&format!("s3:{url}/backups/state"), S3_CREDENTIALS).snapshots().await;
+    assert!(matches!(sibling, Err(ResticError::Missing { .. })), "{sibling:?}");
     moto.kill().await.unwrap();
-    let away = repository.open().await;
-    assert!(matches!(away, Err(Error::Unreachable { .. })), "{away:?}");
+    let unreachable = repository.open().await;
+    assert!(matches!(unreachable, Err(ResticError::Unreachable { .. })), "{unreachable:?}");
 }
 
-fn key(folder: &Path, name: &str) -> PathBuf {
-    let path = folder.join(name);
+fn generate_ssh_key(dir: &Path, name: &str) -> PathBuf {
+    let path = dir.join(name);
     let mut keygen = std::process::Command::new("ssh-keygen");
     assert!(
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&path).status().unwrap().success()
@@ -63,44 +65,47 @@ fn key(folder: &Path, name: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn sftp_takes_its_keys_from_the_credentials_and_refuses_another_host() {
+async fn sftp_uses_credentials_and_rejects_wrong_keys() {
     if cluster_test_programs::find_or_skip("sshd").is_none() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let (host, user) = (key(folder.path(), "host"), key(folder.path(), "user"));
-    let settings = folder.path().join("sshd_config");
+    let dir = tempfile::tempdir().unwrap();
+    let (host, user) = (generate_ssh_key(dir.path(), "host"), generate_ssh_key(dir.path(), "user"));
+    let config = dir.path().join("sshd_config");
     let (host_key, user_key) = (host.display(), user.display());
     let text = format!(
         "HostKey {host_key}\nAuthorizedKeysFile {user_key}.pub\nStrictModes no\nPasswordAuthentication no\n\
          KbdInteractiveAuthentication no\nSubsystem sftp internal-sftp\n"
     );
-    fs::write(&settings, text).unwrap();
+    fs::write(&config, text).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = listener.local_addr().unwrap();
-    let serving = tokio::spawn(async move {
+    let server_task = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let stream = std::os::fd::OwnedFd::from(stream.into_std().unwrap());
             let mut sshd = Command::new("unshare");
             sshd.args(["--mount", "sh", "-c", &cluster_test_programs::sshd_script(), "sshd"]);
-            sshd.arg("-i").arg("-f").arg(&settings).stdin(stream.try_clone().unwrap());
+            sshd.arg("-i").arg("-f").arg(&config).stdin(stream.try_clone().unwrap());
             sshd.stdout(stream).spawn().unwrap();
         }
     });
-    let address = format!("sftp://root@{server}/{}/volumes/db/1", folder.path().display());
-    let with = |private: &Path, known: &Path| {
-        let private = STANDARD.encode(fs::read(private).unwrap());
-        let known = fs::read_to_string(known.with_extension("pub")).unwrap();
-        at(&address, &format!("SSH_PRIVATE_KEY={private}\nSSH_HOST_KEY={known}"))
+    let address = format!("sftp://root@{server}/{}/volumes/db/1", dir.path().display());
+    let with_keys = |private_key: &Path, known_host: &Path| {
+        let private_key = STANDARD.encode(fs::read(private_key).unwrap());
+        let known_host = fs::read_to_string(known_host.with_extension("pub")).unwrap();
+        repository_at(
+            &address,
+            &format!("SSH_PRIVATE_KEY={private_key}\nSSH_HOST_KEY={known_host}"),
+        )
     };
-    round_trip(&with(&user, &host)).await;
-    assert!(folder.path().join("volumes/db/1/config").exists());
-    for wrong in [with(&user, &user), with(&host, &host)] {
+    round_trip(&with_keys(&user, &host)).await;
+    assert!(dir.path().join("volumes/db/1/config").exists());
+    for wrong in [with_keys(&user, &user), with_keys(&host, &host)] {
         let opened = wrong.open().await;
-        assert!(matches!(opened, Err(Error::Denied { .. })), "{opened:?}");
+        assert!(matches!(opened, Err(ResticError::Denied { .. })), "{opened:?}");
     }
-    serving.abort();
-    serving.await.unwrap_err();
-    let away = with(&user, &host).open().await;
-    assert!(matches!(away, Err(Error::Unreachable { .. })), "{away:?}");
+    server_task.abort();
+    server_task.await.unwrap_err();
+    let unreachable = with_keys(&user, &host).open().await;
+    assert!(matches!(unreachable, Err(ResticError::Unreachable { .. })), "{unreachable:?}");
 }

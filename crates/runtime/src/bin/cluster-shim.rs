@@ -1,4 +1,4 @@
-//! The process beside each container; see `cluster_runtime::shim`.
+//! The shim binary, which supervises one container. See `cluster_runtime::shim`.
 
 use std::process::ExitCode;
 

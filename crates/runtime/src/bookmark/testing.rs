@@ -1,23 +1,24 @@
-//! A log that a test writes through the shim's own code, without a container.
+//! Test helper that writes a log through the shim's own code, without a container.
 
 use std::io::Write as _;
 use std::path::Path;
 
-use crate::shim::files::Folder;
-use crate::shim::output::Output;
+use crate::shim::files::ContainerDir;
+use crate::shim::output::OutputCollector;
 use crate::spec::LogRotation;
 
 pub struct TestLog {
-    output: Output,
+    output: OutputCollector,
     pipes: [std::fs::File; 2],
 }
 
 impl TestLog {
-    /// Goes on with what is in the folder.
-    pub fn open(folder: &Path, rotation: LogRotation) -> Self {
-        std::fs::create_dir_all(folder).expect("the log's folder");
-        let output = Output::open(&Folder::new(folder), rotation).expect("the log");
-        Self { pipes: output.writers().expect("its pipes"), output }
+    /// Opens the log in `dir`, and appends to it if it exists.
+    pub fn open(dir: &Path, rotation: LogRotation) -> Self {
+        std::fs::create_dir_all(dir).expect("create the log directory");
+        let output =
+            OutputCollector::open(&ContainerDir::new(dir), rotation).expect("open the log");
+        Self { pipes: output.writers().expect("open the pipes"), output }
     }
 
     pub fn stdout(&mut self, bytes: impl AsRef<[u8]>) {
@@ -29,9 +30,9 @@ impl TestLog {
     }
 
     fn write(&mut self, pipe: usize, bytes: &[u8]) {
-        // The least that a pipe holds.
-        for part in bytes.chunks(4096) {
-            self.pipes[pipe].write_all(part).expect("writing to the pipe");
+        // 4096 bytes is the minimum capacity of a pipe, so the write cannot block.
+        for chunk in bytes.chunks(4096) {
+            self.pipes[pipe].write_all(chunk).expect("writing to the pipe");
             self.output.pump(pipe).expect("reading from the pipe");
         }
     }

@@ -1,6 +1,6 @@
-//! Making all processes of a cgroup stand still, and go on. They cannot tell.
+//! Freezes and thaws all processes of a cgroup. The processes cannot detect this.
 //!
-//! In version 1 a frozen process does not even die of SIGKILL before it is thawed.
+//! With cgroup v1, even SIGKILL does not terminate a frozen process until it is thawed.
 
 use std::fs;
 use std::io;
@@ -8,71 +8,72 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Cgroup, keyed, missing, subfolders, write};
+use super::{Cgroup, missing_controller, read_keyed_value, subdirs, write_file};
 
-const LOOK_PERIOD: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
-/// A cgroup's folder in the hierarchy that freezes.
-enum Freezer {
+/// A cgroup's directory in the hierarchy that provides the freezer.
+enum FreezerDir {
     V1(PathBuf),
     V2(PathBuf),
 }
 
-impl Freezer {
-    fn set(&self, frozen: bool) -> io::Result<()> {
+impl FreezerDir {
+    fn set_frozen(&self, frozen: bool) -> io::Result<()> {
         match self {
             Self::V1(dir) => {
-                write(&dir.join("freezer.state"), if frozen { "FROZEN" } else { "THAWED" })
+                write_file(&dir.join("freezer.state"), if frozen { "FROZEN" } else { "THAWED" })
             }
-            Self::V2(dir) => write(&dir.join("cgroup.freeze"), if frozen { "1" } else { "0" }),
+            Self::V2(dir) => write_file(&dir.join("cgroup.freeze"), if frozen { "1" } else { "0" }),
         }
     }
 
-    fn stands_still(&self) -> bool {
+    fn is_frozen(&self) -> bool {
         match self {
             Self::V1(dir) => fs::read_to_string(dir.join("freezer.state"))
                 .is_ok_and(|state| state.trim_end() == "FROZEN"),
-            Self::V2(dir) => keyed(&dir.join("cgroup.events"), "frozen") == Some(1),
+            Self::V2(dir) => read_keyed_value(&dir.join("cgroup.events"), "frozen") == Some(1),
         }
     }
 }
 
 impl Cgroup {
-    fn freezer(&self) -> io::Result<Freezer> {
-        let v1 = self.v1("freezer").map(Freezer::V1);
-        v1.or_else(|| self.v2().map(Freezer::V2)).ok_or_else(|| missing("freezer"))
+    fn freezer(&self) -> io::Result<FreezerDir> {
+        let v1 = self.v1("freezer").map(FreezerDir::V1);
+        v1.or_else(|| self.v2().map(FreezerDir::V2)).ok_or_else(|| missing_controller("freezer"))
     }
 
-    /// Returns once all processes stand still, also those in cgroups below. One that waits for a disk does so only
-    /// afterwards. After an error some may stand still: thaw them.
+    /// Freezes all processes, including the processes of nested cgroups, and returns once they are frozen. A process
+    /// that waits for disk I/O freezes only after the I/O completes. After an error some processes may be frozen, so
+    /// the caller must thaw the cgroup.
     pub fn freeze(&self, deadline: Instant) -> io::Result<()> {
         let freezer = self.freezer()?;
         loop {
-            // Again each time: version 1 may miss a process that was just forked.
-            freezer.set(true)?;
-            if freezer.stands_still() {
+            // Repeat the write in each iteration, because cgroup v1 may miss a process that was just forked.
+            freezer.set_frozen(true)?;
+            if freezer.is_frozen() {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let reason = "its processes did not stand still in time";
+                let reason = "its processes did not freeze in time";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
-            thread::sleep(LOOK_PERIOD);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Undoes [`Self::freeze`]. What the container has frozen itself stays so.
+    /// Undoes [`Self::freeze`]. Nested cgroups that the container froze itself stay frozen.
     pub fn thaw(&self) -> io::Result<()> {
-        self.freezer()?.set(false)
+        self.freezer()?.set_frozen(false)
     }
 
-    /// Lets killed processes die, whoever has frozen them.
-    pub fn thaw_killed(&self) {
-        let mut folders: Vec<PathBuf> = self.v1("freezer").into_iter().collect();
-        while let Some(folder) = folders.pop() {
-            folders.extend(subfolders(&folder));
-            // It may have gone meanwhile.
-            let _ = Freezer::V1(folder).set(false);
+    /// Thaws this v1 cgroup and all nested ones, regardless of who froze them, so that killed processes can exit.
+    pub fn thaw_after_kill(&self) {
+        let mut dirs: Vec<PathBuf> = self.v1("freezer").into_iter().collect();
+        while let Some(dir) = dirs.pop() {
+            dirs.extend(subdirs(&dir));
+            // The cgroup may have been removed in the meantime.
+            let _ = FreezerDir::V1(dir).set_frozen(false);
         }
     }
 }
@@ -85,36 +86,38 @@ mod tests {
 
     use nix::poll::{PollFd, PollFlags, poll};
 
-    use super::super::Hierarchies;
+    use super::super::CgroupHierarchies;
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-    /// Containers use one version on a machine; where both are mounted, this tries both. Needs root.
+    /// Containers use only one cgroup version on a host, but this test covers both if both are mounted. Needs root.
     #[test]
-    fn a_frozen_process_answers_only_when_it_is_thawed() {
-        let Hierarchies { mut v1, v2 } = Hierarchies::detect().unwrap();
+    fn frozen_process_responds_only_after_thaw() {
+        let CgroupHierarchies { mut v1, v2 } = CgroupHierarchies::detect().unwrap();
         v1.retain(|controller, _| controller == "freezer");
-        let versions = [Hierarchies { v1, v2: None }, Hierarchies { v2, ..Default::default() }];
+        let versions =
+            [CgroupHierarchies { v1, v2: None }, CgroupHierarchies { v2, ..Default::default() }];
         for hierarchies in versions {
-            let cgroup = hierarchies.at(format!("/cluster-freezer-test-{}", std::process::id()));
-            let Some(folder) = cgroup.folders().pop() else { continue };
-            let inner = folder.join("inner");
-            fs::create_dir_all(&inner).unwrap();
+            let cgroup =
+                hierarchies.cgroup(format!("/cluster-freezer-test-{}", std::process::id()));
+            let Some(dir) = cgroup.dirs().pop() else { continue };
+            let nested = dir.join("inner");
+            fs::create_dir_all(&nested).unwrap();
             let mut cat =
                 Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
             let (mut input, mut output) = (cat.stdin.take().unwrap(), cat.stdout.take().unwrap());
-            write(&inner.join("cgroup.procs"), &cat.id().to_string()).unwrap();
-            let frozen = cgroup.freeze(Instant::now() + PATIENCE);
+            write_file(&nested.join("cgroup.procs"), &cat.id().to_string()).unwrap();
+            let frozen = cgroup.freeze(Instant::now() + TEST_TIMEOUT);
             input.write_all(b"x").unwrap();
-            let answers = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], 50u8);
+            let ready_count = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], 50u8);
             cgroup.thaw().unwrap();
             output.read_exact(&mut [0]).unwrap();
             drop(input);
             cat.wait().unwrap();
-            cgroup.remove(PATIENCE).unwrap();
+            cgroup.remove(TEST_TIMEOUT).unwrap();
             frozen.unwrap();
-            assert_eq!(answers, Ok(0), "{}", folder.display());
+            assert_eq!(ready_count, Ok(0), "{}", dir.display());
         }
     }
 }

@@ -1,68 +1,70 @@
-//! Changing the limits of a cgroup.
+//! Sets the resource limits of a cgroup.
 
 use std::io;
 use std::path::Path;
 
-use super::{Cgroup, missing, number, write};
-use crate::spec::Limits;
+use super::{Cgroup, missing_controller, read_number, write_file};
+use crate::spec::ContainerLimits;
 
 /// CFS period in microseconds, the kernel's default.
 pub const CPU_PERIOD_US: u64 = 100_000;
 
 impl Cgroup {
-    /// Sets the limits that are given.
-    pub fn set(&self, limits: &Limits) -> io::Result<()> {
+    /// Sets each limit that is `Some`, and leaves the others unchanged.
+    pub fn set_limits(&self, limits: &ContainerLimits) -> io::Result<()> {
         if let Some(nanos) = limits.cpu_nanos {
             let quota = cpu_quota_us(nanos);
             match (self.v1("cpu"), self.v2()) {
-                (Some(dir), _) => write(&dir.join("cpu.cfs_quota_us"), &quota.to_string())?,
+                (Some(dir), _) => write_file(&dir.join("cpu.cfs_quota_us"), &quota.to_string())?,
                 (None, Some(dir)) => {
-                    write(&dir.join("cpu.max"), &format!("{quota} {CPU_PERIOD_US}"))?
+                    write_file(&dir.join("cpu.max"), &format!("{quota} {CPU_PERIOD_US}"))?
                 }
-                (None, None) => return Err(missing("cpu")),
+                (None, None) => return Err(missing_controller("cpu")),
             }
         }
         if let Some(bytes) = limits.memory_bytes {
             match (self.v1("memory"), self.v2()) {
                 (Some(dir), _) => self.set_memory_v1(&dir, bytes)?,
-                (None, Some(dir)) => write(&dir.join("memory.max"), &bytes.to_string())?,
-                (None, None) => return Err(missing("memory")),
+                (None, Some(dir)) => write_file(&dir.join("memory.max"), &bytes.to_string())?,
+                (None, None) => return Err(missing_controller("memory")),
             }
         }
         if let Some(pids) = limits.pids {
-            let dir = self.v1("pids").or_else(|| self.v2()).ok_or_else(|| missing("pids"))?;
-            write(&dir.join("pids.max"), &pids.to_string())?;
+            let dir =
+                self.v1("pids").or_else(|| self.v2()).ok_or_else(|| missing_controller("pids"))?;
+            write_file(&dir.join("pids.max"), &pids.to_string())?;
         }
         Ok(())
     }
 
-    /// Memory plus swap may never be below memory, so the order depends on the direction.
+    /// Sets both the memory limit and the memory+swap limit. The latter must never be below the former, so the order of
+    /// the writes depends on whether the limit grows or shrinks.
     fn set_memory_v1(&self, dir: &Path, bytes: u64) -> io::Result<()> {
         let text = bytes.to_string();
         let (limit, with_swap) =
             (dir.join("memory.limit_in_bytes"), dir.join("memory.memsw.limit_in_bytes"));
         if !with_swap.exists() {
-            return write(&limit, &text);
+            return write_file(&limit, &text);
         }
-        let grows = number(&with_swap).is_some_and(|now| bytes > now);
+        let grows = read_number(&with_swap).is_some_and(|current| bytes > current);
         let (first, second) = if grows { (&with_swap, &limit) } else { (&limit, &with_swap) };
-        write(first, &text)?;
-        write(second, &text)
+        write_file(first, &text)?;
+        write_file(second, &text)
     }
 
-    /// Version 2 has a swap limit of its own, which neither backend sets when it should be none.
-    pub fn forbid_swap_v2(&self) -> io::Result<()> {
+    /// Sets the separate swap limit of cgroup v2 to 0. Neither backend sets this limit when swap should be disabled.
+    pub fn disable_swap_v2(&self) -> io::Result<()> {
         if !self.hierarchies.is_unified() {
             return Ok(());
         }
         match self.v2().map(|dir| dir.join("memory.swap.max")) {
-            Some(file) if file.exists() => write(&file, "0"),
+            Some(file) if file.exists() => write_file(&file, "0"),
             _ => Ok(()),
         }
     }
 }
 
-/// Microseconds per period for a limit in billionths of a CPU; the kernel's minimum is 1 ms.
+/// Converts a limit in billionths of a CPU to a quota in microseconds per period. The kernel's minimum is 1 ms.
 pub fn cpu_quota_us(cpu_nanos: u64) -> u64 {
     (cpu_nanos.saturating_mul(CPU_PERIOD_US) / 1_000_000_000).max(1000)
 }

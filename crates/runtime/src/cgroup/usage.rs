@@ -1,62 +1,66 @@
-//! What the processes of a cgroup use.
+//! Reads the resource usage of a cgroup's processes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{Cgroup, keyed, number, subfolders};
+use super::{Cgroup, read_keyed_value, read_number, subdirs};
 
-/// Usage of a cgroup now.
+/// Current resource usage of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// CPU time so far.
+pub struct CgroupUsage {
+    /// Cumulative CPU time.
     pub cpu_nanos: u64,
-    /// Bytes charged.
+    /// Memory charged to the cgroup.
     pub memory_bytes: u64,
-    /// Limit, if set.
+    /// Memory limit, if one is set.
     pub memory_limit_bytes: Option<u64>,
-    /// Tasks.
+    /// Number of processes and threads.
     pub pids: u64,
-    /// Processes among them that ended and that nobody collected.
+    /// Number of exited processes that have not been reaped. They are included in `pids`.
     pub zombies: u64,
 }
 
 impl Cgroup {
-    /// How often the kernel killed something in it for lack of memory.
+    /// Returns the number of processes in the cgroup that the OOM killer has killed.
     pub fn oom_kills(&self) -> u64 {
-        let v1 =
-            self.v1("memory").and_then(|dir| keyed(&dir.join("memory.oom_control"), "oom_kill"));
-        let v2 = || self.v2().and_then(|dir| keyed(&dir.join("memory.events"), "oom_kill"));
+        let v1 = self
+            .v1("memory")
+            .and_then(|dir| read_keyed_value(&dir.join("memory.oom_control"), "oom_kill"));
+        let v2 =
+            || self.v2().and_then(|dir| read_keyed_value(&dir.join("memory.events"), "oom_kill"));
         v1.or_else(v2).unwrap_or(0)
     }
 
-    /// Usage now; fields whose controller is absent are 0.
-    pub fn usage(&self) -> Usage {
+    /// Returns the current usage. Fields whose controller is missing are 0.
+    pub fn usage(&self) -> CgroupUsage {
         let v2 = self.v2();
         let v2_file = |name: &str| v2.as_ref().map(|dir| dir.join(name));
         let read = |v1: Option<PathBuf>, v2: Option<PathBuf>| {
-            v1.and_then(|path| number(&path)).or_else(|| v2.and_then(|path| number(&path)))
+            v1.and_then(|path| read_number(&path))
+                .or_else(|| v2.and_then(|path| read_number(&path)))
         };
         let v1_file = |controller: &str, name: &str| self.v1(controller).map(|dir| dir.join(name));
         let cpu_v2 = || {
             v2_file("cpu.stat")
-                .and_then(|path| keyed(&path, "usage_usec"))
+                .and_then(|path| read_keyed_value(&path, "usage_usec"))
                 .map(|us| us.saturating_mul(1000))
         };
         let cpu =
-            v1_file("cpuacct", "cpuacct.usage").and_then(|path| number(&path)).or_else(cpu_v2);
+            v1_file("cpuacct", "cpuacct.usage").and_then(|path| read_number(&path)).or_else(cpu_v2);
         let limit = read(v1_file("memory", "memory.limit_in_bytes"), v2_file("memory.max"));
         let pids = read(v1_file("pids", "pids.current"), v2_file("pids.current")).unwrap_or(0);
-        let threads = self.v1("pids").and_then(|dir| threads(&dir, "tasks"));
-        let threads =
-            threads.or_else(|| v2.as_ref().and_then(|dir| self::threads(dir, "cgroup.threads")));
-        Usage {
+        let threads = self.v1("pids").and_then(|dir| count_live_threads(&dir, "tasks"));
+        let threads = threads.or_else(|| {
+            v2.as_ref().and_then(|dir| self::count_live_threads(dir, "cgroup.threads"))
+        });
+        CgroupUsage {
             cpu_nanos: cpu.unwrap_or(0),
             memory_bytes: read(
                 v1_file("memory", "memory.usage_in_bytes"),
                 v2_file("memory.current"),
             )
             .unwrap_or(0),
-            // Version 1 says "no limit" with a huge number.
+            // cgroup v1 represents "no limit" as a huge number.
             memory_limit_bytes: limit.filter(|bytes| *bytes < 1 << 60),
             pids,
             zombies: threads.map_or(0, |threads| pids.saturating_sub(threads)),
@@ -64,12 +68,12 @@ impl Cgroup {
     }
 }
 
-/// Threads that live. Zombies are counted with them, but not listed. Unknown where a container has
-/// cgroups of its own, which are counted, too.
-fn threads(dir: &Path, list: &str) -> Option<u64> {
-    if !subfolders(dir).is_empty() {
+/// Counts the threads that are listed in `file_name`. Unlike `pids.current`, the list excludes zombies. Returns `None`
+/// if the container has nested cgroups, because `pids.current` includes their threads too.
+fn count_live_threads(dir: &Path, file_name: &str) -> Option<u64> {
+    if !subdirs(dir).is_empty() {
         return None;
     }
-    let text = fs::read_to_string(dir.join(list)).ok()?;
+    let text = fs::read_to_string(dir.join(file_name)).ok()?;
     u64::try_from(text.lines().count()).ok()
 }

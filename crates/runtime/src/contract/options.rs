@@ -1,63 +1,74 @@
-//! What a container gets when it asks for it.
+//! Contract cases for container options, such as capabilities, ulimits, sysctls and devices.
 
 use std::fs;
 use std::sync::Arc;
 
-use crate::contract::bench::{shell, words};
-use crate::contract::exec::output;
-use crate::contract::isolation::CONFINEMENT;
-use crate::contract::process::run;
-use crate::contract::{Bench, case_list, within};
-use crate::error::Error;
+use crate::contract::bench::{command, shell_spec};
+use crate::contract::exec::run_exec;
+use crate::contract::isolation::PRINT_CONFINEMENT;
+use crate::contract::process::run_container;
+use crate::contract::{TestBench, case_list, within};
+use crate::error::RuntimeError;
 use crate::exec::ExecSpec;
-use crate::spec::{ContainerSpec, Mount, Options, Signal, Ulimit};
+use crate::spec::{ContainerSpec, Mount, RuntimeOptions, Signal, Ulimit};
 
 case_list! {
-    |caps| caps.real => [
-        capabilities_are_added_and_dropped, limits_of_processes_hold, kernel_settings_are_its_own,
-        groups_memory_and_score, nothing_is_gained_if_so_asked, filters_can_be_left_out,
-        a_device_by_path, a_device_by_name, a_terminal_that_is_logged, privileged_is_the_machine_s_root,
-        a_small_first_process, temporary_folders_take_options, an_open_input_has_no_end,
+    |caps| caps.real_processes => [
+        capabilities_are_added_and_dropped, ulimits_apply_to_command_and_execs, sysctls_apply_only_to_container,
+        groups_shm_size_and_oom_score_apply, no_new_privileges_is_set_on_request,
+        seccomp_and_path_masking_can_be_disabled, device_is_added_by_path, cdi_device_is_added_by_name,
+        terminal_output_is_logged, privileged_container_has_host_root_access, init_reaps_zombies_and_forwards_signals,
+        tmpfs_mount_options_apply, open_stdin_never_reaches_eof,
     ],
 }
 
-fn texts(texts: &[&str]) -> Vec<String> {
-    texts.iter().map(|text| (*text).to_owned()).collect()
+fn strings(strings: &[&str]) -> Vec<String> {
+    strings.iter().map(|text| (*text).to_owned()).collect()
 }
 
-fn with(bench: &dyn Bench, id: &str, script: &str, options: Options) -> ContainerSpec {
-    ContainerSpec { options, ..shell(bench, id, script) }
+fn spec_with(
+    bench: &dyn TestBench,
+    id: &str,
+    script: &str,
+    options: RuntimeOptions,
+) -> ContainerSpec {
+    ContainerSpec { options, ..shell_spec(bench, id, script) }
 }
 
-async fn refusal(bench: &dyn Bench, spec: &ContainerSpec) -> String {
+async fn create_error(bench: &dyn TestBench, spec: &ContainerSpec) -> String {
     match bench.runtime().create(spec).await.expect_err("refused") {
-        Error::Refused { reason, .. } => reason,
-        Error::Invalid { source, .. } => source.to_string(),
+        RuntimeError::Refused { reason, .. } => reason,
+        RuntimeError::Invalid { source, .. } => source.to_string(),
         other => panic!("{other}"),
     }
 }
 
-async fn capabilities_are_added_and_dropped(bench: Arc<dyn Bench>) {
-    let more = Options {
-        cap_add: texts(&["SYS_NICE"]),
-        cap_drop: texts(&["CHOWN"]),
-        ..Options::default()
+async fn capabilities_are_added_and_dropped(bench: Arc<dyn TestBench>) {
+    let adjusted = RuntimeOptions {
+        cap_add: strings(&["SYS_NICE"]),
+        cap_drop: strings(&["CHOWN"]),
+        ..RuntimeOptions::default()
     };
-    let (_, output) = run(&*bench, &with(&*bench, "more", CONFINEMENT, more)).await;
+    let (_, output) =
+        run_container(&*bench, &spec_with(&*bench, "more", PRINT_CONFINEMENT, adjusted)).await;
     let expected = ["00000000a88425fa", "00000000a08425fa"];
     assert!(
         expected.iter().any(|set| output.contains(&format!("CapEff:{set}\nCapBnd:{set}\n"))),
         "{output}"
     );
-    let one =
-        Options { cap_add: texts(&["NET_RAW"]), cap_drop: texts(&["ALL"]), ..Options::default() };
-    let (_, output) = run(&*bench, &with(&*bench, "one", CONFINEMENT, one)).await;
+    let only_net_raw = RuntimeOptions {
+        cap_add: strings(&["NET_RAW"]),
+        cap_drop: strings(&["ALL"]),
+        ..RuntimeOptions::default()
+    };
+    let (_, output) =
+        run_container(&*bench, &spec_with(&*bench, "one", PRINT_CONFINEMENT, only_net_raw)).await;
     assert!(output.contains("CapEff:0000000000002000\nCapBnd:0000000000002000\n"), "{output}");
-    // What the filter allows follows the capabilities.
-    let admin = Options { cap_add: texts(&["SYS_ADMIN"]), ..Options::default() };
-    let (_, output) = run(
+    // The seccomp filter allows more system calls when capabilities are added.
+    let admin = RuntimeOptions { cap_add: strings(&["SYS_ADMIN"]), ..RuntimeOptions::default() };
+    let (_, output) = run_container(
         &*bench,
-        &with(
+        &spec_with(
             &*bench,
             "admin",
             "mount -t tmpfs none /tmp && unshare -n true && echo mounted",
@@ -66,188 +77,227 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn Bench>) {
     )
     .await;
     assert_eq!(output, "mounted\n");
-    let wrong = Options { cap_add: texts(&["FLY"]), ..Options::default() };
-    assert!(refusal(&*bench, &with(&*bench, "wrong", "true", wrong)).await.contains("`FLY`"));
+    let unknown = RuntimeOptions { cap_add: strings(&["FLY"]), ..RuntimeOptions::default() };
+    assert!(
+        create_error(&*bench, &spec_with(&*bench, "wrong", "true", unknown))
+            .await
+            .contains("`FLY`")
+    );
 }
 
-async fn limits_of_processes_hold(bench: Arc<dyn Bench>) {
+async fn ulimits_apply_to_command_and_execs(bench: Arc<dyn TestBench>) {
     let limit = |name: &str, soft, hard| Ulimit { name: name.into(), soft, hard };
     let ulimits = vec![limit("nofile", Some(100), Some(200)), limit("core", Some(0), Some(0))];
     let script = "ulimit -n; ulimit -Hn; ulimit -c; sleep 600";
-    let spec = with(&*bench, "ulimits", script, Options { ulimits, ..Options::default() });
+    let spec = spec_with(
+        &*bench,
+        "ulimits",
+        script,
+        RuntimeOptions { ulimits, ..RuntimeOptions::default() },
+    );
     bench.runtime().create(&spec).await.expect("create");
     bench.runtime().start(&spec.id).await.expect("start");
-    // runc is a Go program, which raises the first limit for itself while it starts, now and then after it was set.
+    // Retry, because runc is a Go program that raises its own soft `nofile` limit at startup, occasionally after the
+    // container's limit was applied.
     let mut out = String::new();
     for _ in 0..5 {
         let exec = ExecSpec::new(["sh", "-c", "ulimit -n; ulimit -Hn; ulimit -c"]);
-        out = output(&*bench, &spec.id, exec).await.1;
+        out = run_exec(&*bench, &spec.id, exec).await.1;
         if out.starts_with("100") {
             break;
         }
     }
     assert_eq!(out, "100\n200\n0\n");
-    within("the same", async {
-        while crate::contract::logs::text(&*bench, &spec.id).await != out {}
+    within("the command logs the same limits", async {
+        while crate::contract::logs::read_log_text(&*bench, &spec.id).await != out {}
     })
     .await;
 }
 
-async fn kernel_settings_are_its_own(bench: Arc<dyn Bench>) {
-    let set = |name: &str, value: &str| [(name.to_owned(), value.to_owned())].into();
+async fn sysctls_apply_only_to_container(bench: Arc<dyn TestBench>) {
+    let sysctl = |name: &str, value: &str| [(name.to_owned(), value.to_owned())].into();
     let script = "cat /proc/sys/kernel/msgmax";
-    let options = Options { sysctls: set("kernel.msgmax", "4321"), ..Options::default() };
-    assert_eq!(run(&*bench, &with(&*bench, "sysctl", script, options)).await.1, "4321\n");
-    assert_ne!(fs::read_to_string("/proc/sys/kernel/msgmax").expect("ours"), "4321\n");
-    let options = Options { sysctls: set("net.ipv4.no_such_thing", "1"), ..Options::default() };
-    let reason = refusal(&*bench, &with(&*bench, "unknown", "true", options)).await;
+    let options =
+        RuntimeOptions { sysctls: sysctl("kernel.msgmax", "4321"), ..RuntimeOptions::default() };
+    assert_eq!(
+        run_container(&*bench, &spec_with(&*bench, "sysctl", script, options)).await.1,
+        "4321\n"
+    );
+    assert_ne!(fs::read_to_string("/proc/sys/kernel/msgmax").expect("host value"), "4321\n");
+    let options = RuntimeOptions {
+        sysctls: sysctl("net.ipv4.no_such_thing", "1"),
+        ..RuntimeOptions::default()
+    };
+    let reason = create_error(&*bench, &spec_with(&*bench, "unknown", "true", options)).await;
     assert!(reason.contains("net.ipv4.no_such_thing"), "{reason}");
 }
 
-async fn groups_memory_and_score(bench: Arc<dyn Bench>) {
-    let options = Options {
-        groups: texts(&["logs", "77"]),
+async fn groups_shm_size_and_oom_score_apply(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions {
+        groups: strings(&["logs", "77"]),
         shm_size_bytes: Some(128 << 20),
         oom_score_adj: 321,
-        ..Options::default()
+        ..RuntimeOptions::default()
     };
     let script =
         "id -G; df -k /dev/shm | tail -n 1 | awk '{print $2}'; cat /proc/self/oom_score_adj";
-    let (_, output) = run(&*bench, &with(&*bench, "groups", script, options)).await;
+    let (_, output) = run_container(&*bench, &spec_with(&*bench, "groups", script, options)).await;
     assert_eq!(output, "0 44 77\n131072\n321\n");
-    let options = Options { groups: texts(&["strangers"]), ..Options::default() };
-    let reason = refusal(&*bench, &with(&*bench, "strangers", "true", options)).await;
+    let options = RuntimeOptions { groups: strings(&["strangers"]), ..RuntimeOptions::default() };
+    let reason = create_error(&*bench, &spec_with(&*bench, "strangers", "true", options)).await;
     assert!(reason.contains("`strangers`"), "{reason}");
 }
 
-async fn nothing_is_gained_if_so_asked(bench: Arc<dyn Bench>) {
-    let options = Options { no_new_privileges: true, ..Options::default() };
-    let (_, output) = run(&*bench, &with(&*bench, "nnp", CONFINEMENT, options)).await;
+async fn no_new_privileges_is_set_on_request(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions { no_new_privileges: true, ..RuntimeOptions::default() };
+    let (_, output) =
+        run_container(&*bench, &spec_with(&*bench, "nnp", PRINT_CONFINEMENT, options)).await;
     assert!(output.contains("NoNewPrivs:1\n") && output.contains("Seccomp:2\n"), "{output}");
 }
 
-async fn filters_can_be_left_out(bench: Arc<dyn Bench>) {
-    let options = Options { seccomp_unconfined: true, ..Options::default() };
-    let script = format!("{CONFINEMENT}; unshare -U true && echo unshared");
-    let (_, output) = run(&*bench, &with(&*bench, "unfiltered", &script, options)).await;
+async fn seccomp_and_path_masking_can_be_disabled(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions { seccomp_unconfined: true, ..RuntimeOptions::default() };
+    let script = format!("{PRINT_CONFINEMENT}; unshare -U true && echo unshared");
+    let (_, output) =
+        run_container(&*bench, &spec_with(&*bench, "unfiltered", &script, options)).await;
     assert!(output.contains("Seccomp:0\n") && output.contains("unshared\n"), "{output}");
-    let options = Options { system_paths_unconfined: true, ..Options::default() };
+    let options = RuntimeOptions { system_paths_unconfined: true, ..RuntimeOptions::default() };
     let script = "grep -c ' /proc/' /proc/self/mounts";
-    let (_, output) = run(&*bench, &with(&*bench, "paths", script, options)).await;
-    assert_eq!(output, "0\n", "nothing is mounted over");
+    let (_, output) = run_container(&*bench, &spec_with(&*bench, "paths", script, options)).await;
+    assert_eq!(output, "0\n", "no path in /proc is masked");
 }
 
-async fn a_device_by_path(bench: Arc<dyn Bench>) {
-    let options = Options { devices: texts(&["/dev/zero:/dev/mine/zero"]), ..Options::default() };
+async fn device_is_added_by_path(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions {
+        devices: strings(&["/dev/zero:/dev/mine/zero"]),
+        ..RuntimeOptions::default()
+    };
     let script = "head -c 5 /dev/mine/zero | wc -c; stat -c '%t %T' /dev/mine/zero";
-    let (_, output) = run(&*bench, &with(&*bench, "device", script, options)).await;
+    let (_, output) = run_container(&*bench, &spec_with(&*bench, "device", script, options)).await;
     assert_eq!(output, "5\n1 5\n");
-    // One that nobody gave it can be made, as archives want it, but not used, and others for what they were given.
-    let options = Options { devices: texts(&["/dev/kmsg:/dev/log:w"]), ..Options::default() };
+    // A container can create a node for any device, as unpacking archives requires, but can use only the devices that
+    // it was granted, with the granted permissions.
+    let options =
+        RuntimeOptions { devices: strings(&["/dev/kmsg:/dev/log:w"]), ..RuntimeOptions::default() };
     let script = "mknod /null c 1 3 && echo x > /null && echo made; mknod /disk b 7 0 && cat /disk; \
                   cat /dev/null > /dev/log && echo written; cat < /dev/log";
-    let (_, output) = run(&*bench, &with(&*bench, "rules", script, options)).await;
+    let (_, output) = run_container(&*bench, &spec_with(&*bench, "rules", script, options)).await;
     assert!(output.contains("made\n") && output.contains("written\n"), "{output}");
     assert_eq!(output.matches("not permitted").count(), 2, "{output}");
-    let options = Options { devices: texts(&["/dev/no-such-device"]), ..Options::default() };
-    let reason = refusal(&*bench, &with(&*bench, "absent", "true", options)).await;
+    let options =
+        RuntimeOptions { devices: strings(&["/dev/no-such-device"]), ..RuntimeOptions::default() };
+    let reason = create_error(&*bench, &spec_with(&*bench, "absent", "true", options)).await;
     assert!(reason.contains("/dev/no-such-device does not exist on this node"), "{reason}");
 }
 
-/// As vendors of accelerators describe theirs.
-async fn a_device_by_name(bench: Arc<dyn Bench>) {
-    let folder = bench.scratch().join("cdi");
-    fs::create_dir(&folder).expect("mkdir");
-    fs::write(bench.scratch().join("library"), "driver\n").expect("write");
-    let description = format!(
+/// Vendors of accelerators describe their devices in CDI files.
+async fn cdi_device_is_added_by_name(bench: Arc<dyn TestBench>) {
+    let dir = bench.scratch_dir().join("cdi");
+    fs::create_dir(&dir).expect("mkdir");
+    fs::write(bench.scratch_dir().join("library"), "driver\n").expect("write");
+    let cdi_spec = format!(
         "cdiVersion: 0.6.0\nkind: vendor.com/gpu\ncontainerEdits:\n  env: [DRIVER=yes]\n  mounts:\n  \
          - hostPath: {}\n    containerPath: /lib/driver\n    options: [ro, nosuid]\ndevices:\n- name: \"0\"\n  \
          containerEdits:\n    deviceNodes:\n    - path: /dev/gpu0\n      hostPath: /dev/zero\n",
-        bench.scratch().join("library").display()
+        bench.scratch_dir().join("library").display()
     );
-    fs::write(folder.join("vendor.yaml"), description).expect("write");
-    let device = |name: &str| Options { devices: texts(&[name]), ..Options::default() };
+    fs::write(dir.join("vendor.yaml"), cdi_spec).expect("write");
+    let device =
+        |name: &str| RuntimeOptions { devices: strings(&[name]), ..RuntimeOptions::default() };
     let script = "echo $DRIVER; cat /lib/driver; head -c 3 /dev/gpu0 | wc -c";
-    let (_, output) = run(&*bench, &with(&*bench, "gpu", script, device("vendor.com/gpu=0"))).await;
+    let (_, output) =
+        run_container(&*bench, &spec_with(&*bench, "gpu", script, device("vendor.com/gpu=0")))
+            .await;
     assert_eq!(output, "yes\ndriver\n3\n");
     let reason =
-        refusal(&*bench, &with(&*bench, "gpu-7", "true", device("vendor.com/gpu=7"))).await;
+        create_error(&*bench, &spec_with(&*bench, "gpu-7", "true", device("vendor.com/gpu=7")))
+            .await;
     assert!(
         reason.contains("vendor.com/gpu=7") && reason.contains("there are: vendor.com/gpu=0"),
         "{reason}"
     );
 }
 
-async fn a_terminal_that_is_logged(bench: Arc<dyn Bench>) {
-    let options = Options { tty: true, ..Options::default() };
+async fn terminal_output_is_logged(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions { tty: true, ..RuntimeOptions::default() };
     let script =
         "test -t 0 && test -t 1 && tty; echo to the console > /dev/console; echo $TERM; exit 3";
-    let (exit, output) = run(&*bench, &with(&*bench, "tty", script, options)).await;
+    let (exit, output) = run_container(&*bench, &spec_with(&*bench, "tty", script, options)).await;
     assert_eq!((exit.code, output.as_str()), (Some(3), "/dev/pts/0\nto the console\nxterm\n"));
 }
 
-/// Docker's `stdin_open` without a terminal.
-async fn an_open_input_has_no_end(bench: Arc<dyn Bench>) {
-    // `timeout` answers 143 if it had to end the program.
+/// Covers Docker's `stdin_open` without a terminal.
+async fn open_stdin_never_reaches_eof(bench: Arc<dyn TestBench>) {
+    // `timeout` exits with 143 if it had to terminate the program.
     let script = "exec 2> /dev/null; test -t 0 || test -t 1 || echo plain; timeout 0.1 cat /dev/stdin; echo $?";
     for (id, open_stdin, expected) in
         [("open", true, "plain\n143\n"), ("closed", false, "plain\n0\n")]
     {
-        let options = Options { open_stdin, ..Options::default() };
-        let spec = ContainerSpec { user: Some("web".into()), ..with(&*bench, id, script, options) };
-        assert_eq!(run(&*bench, &spec).await.1, expected);
+        let options = RuntimeOptions { open_stdin, ..RuntimeOptions::default() };
+        let spec =
+            ContainerSpec { user: Some("web".into()), ..spec_with(&*bench, id, script, options) };
+        assert_eq!(run_container(&*bench, &spec).await.1, expected);
     }
 }
 
-async fn privileged_is_the_machine_s_root(bench: Arc<dyn Bench>) {
-    let options = Options { privileged: true, ..Options::default() };
-    let script =
-        format!("{CONFINEMENT}; stat -c '%t %T' /dev/kmsg; grep -c 'sysfs ro' /proc/self/mounts");
-    let (_, output) = run(&*bench, &with(&*bench, "privileged", &script, options)).await;
-    let ours = fs::read_to_string("/proc/self/status").expect("status");
-    let bounding = ours.lines().find_map(|line| line.strip_prefix("CapBnd:")).expect("ours").trim();
+async fn privileged_container_has_host_root_access(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions { privileged: true, ..RuntimeOptions::default() };
+    let script = format!(
+        "{PRINT_CONFINEMENT}; stat -c '%t %T' /dev/kmsg; grep -c 'sysfs ro' /proc/self/mounts"
+    );
+    let (_, output) =
+        run_container(&*bench, &spec_with(&*bench, "privileged", &script, options)).await;
+    let own_status = fs::read_to_string("/proc/self/status").expect("status");
+    let bounding =
+        own_status.lines().find_map(|line| line.strip_prefix("CapBnd:")).expect("CapBnd").trim();
     assert!(output.contains(&format!("CapEff:{bounding}\n")), "{output}");
     assert!(output.contains("Seccomp:0\n") && output.ends_with("1 b\n0\n"), "{output}");
 }
 
-async fn a_small_first_process(bench: Arc<dyn Bench>) {
-    let options = Options { init: true, ..Options::default() };
+async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
+    let options = RuntimeOptions { init: true, ..RuntimeOptions::default() };
     let script =
         "trap 'echo asked; exit 7' TERM; (sleep 0.01 &); echo $$; while :; do sleep 0.02; done";
-    let spec = with(&*bench, "init", script, options);
+    let spec = spec_with(&*bench, "init", script, options);
     if let Err(error) = bench.runtime().create(&spec).await {
-        assert!(error.to_string().contains("libcontainer"), "only runc has none: {error}");
+        assert!(
+            error.to_string().contains("libcontainer"),
+            "only runc lacks an init process: {error}"
+        );
         return;
     }
     bench.runtime().start(&spec.id).await.expect("start");
-    let text = async || crate::contract::logs::text(&*bench, &spec.id).await;
-    within("its number", async { while text().await.is_empty() {} }).await;
-    assert_ne!(text().await, "1\n");
+    let logs = async || crate::contract::logs::read_log_text(&*bench, &spec.id).await;
+    within("the command logs its pid", async { while logs().await.is_empty() {} }).await;
+    assert_ne!(logs().await, "1\n");
     let listing = "ls /proc/1/fd | wc -l; grep -l '^State:.Z' /proc/[0-9]*/status | wc -l";
-    within("no zombie, no descriptor of the machine", async {
-        while output(&*bench, &spec.id, ExecSpec::new(["sh", "-c", listing])).await.1 != "3\n0\n" {}
+    within("no zombies and no host descriptors", async {
+        while run_exec(&*bench, &spec.id, ExecSpec::new(["sh", "-c", listing])).await.1 != "3\n0\n"
+        {
+        }
     })
     .await;
     bench.runtime().signal(&spec.id, Signal::TERM).await.expect("signal");
     let exit = within("exit", bench.runtime().wait(&spec.id)).await.expect("wait");
     assert_eq!(exit.code, Some(7));
-    assert!(text().await.ends_with("asked\n"));
-    // A signal that ends the command reads as in a shell.
-    let killed = Options { init: true, ..Options::default() };
-    let (exit, _) = run(&*bench, &with(&*bench, "init-9", "kill -9 $$", killed)).await;
+    assert!(logs().await.ends_with("asked\n"));
+    // If a signal kills the command, the exit code is 128 plus the signal number, as in a shell.
+    let killed = RuntimeOptions { init: true, ..RuntimeOptions::default() };
+    let (exit, _) =
+        run_container(&*bench, &spec_with(&*bench, "init-9", "kill -9 $$", killed)).await;
     assert_eq!(exit.code, Some(137));
 }
 
-async fn temporary_folders_take_options(bench: Arc<dyn Bench>) {
+async fn tmpfs_mount_options_apply(bench: Arc<dyn TestBench>) {
     let tmpfs = |target: &str, options: &[&str]| Mount::Tmpfs {
         target: target.into(),
         size: None,
         mode: None,
-        options: texts(options),
+        options: strings(options),
     };
     let script = "for t in /a /b; do cp /bin/busybox $t/true; $t/true 2>/dev/null && echo $t runs; done; stat -c %a /b";
-    let mut spec = words(&*bench, "tmpfs", &["sh", "-c", script]);
+    let mut spec = command(&*bench, "tmpfs", &["sh", "-c", script]);
     spec.mounts =
         vec![tmpfs("/a", &["noexec"]), tmpfs("/b", &["noexec", "exec", "mode=700", "size=8m"])];
-    assert_eq!(run(&*bench, &spec).await.1, "/b runs\n700\n");
+    assert_eq!(run_container(&*bench, &spec).await.1, "/b runs\n700\n");
 }

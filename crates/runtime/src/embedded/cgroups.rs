@@ -1,33 +1,36 @@
-//! What is done with the cgroups of containers that live: reading usage and processes, changing limits, freezing.
+//! Operations on the cgroups of live containers: reading usage and processes, updating limits, and freezing.
 
 use std::time::Duration;
 
-use crate::cgroup::counters::Reader;
-use crate::counters::Counters;
-use crate::embedded::entry::{Entry, Phase};
-use crate::embedded::{EmbeddedRuntime, blocking, control, unexpected, wrong_state};
-use crate::error::{Error, Result};
-use crate::observe::{Observed, State, Stats};
-use crate::process::{self, Process};
-use crate::shim::protocol::{Reply, Request};
-use crate::spec::{ContainerId, Limits};
+use crate::cgroup::counters::CounterReader;
+use crate::counters::ContainerCounters;
+use crate::embedded::entry::{ContainerEntry, EntryPhase};
+use crate::embedded::{EmbeddedRuntime, control, reply_error, run_blocking, wrong_state};
+use crate::error::{Result, RuntimeError};
+use crate::process::{self, ProcessInfo};
+use crate::shim::protocol::{ShimReply, ShimRequest};
+use crate::spec::{ContainerId, ContainerLimits};
+use crate::status::{ContainerState, ContainerStats, ObservedContainer};
 
 impl EmbeddedRuntime {
-    pub(super) async fn read_usage(&self, id: Option<&ContainerId>) -> Result<Vec<Stats>> {
+    pub(super) async fn read_usage(&self, id: Option<&ContainerId>) -> Result<Vec<ContainerStats>> {
         let entries = match id {
             Some(id) => vec![self.entry(id)?],
-            None => self.inner.table().values().cloned().collect(),
+            None => self.inner.lock_entries().values().cloned().collect(),
         };
         let inner = self.inner.clone();
-        blocking("read usage", move || {
+        run_blocking("read usage", move || {
             let live = entries.iter().filter(|entry| {
-                matches!(entry.phase(), Phase::Known(State::Created | State::Running))
+                matches!(
+                    entry.phase(),
+                    EntryPhase::Visible(ContainerState::Created | ContainerState::Running)
+                )
             });
             Ok(live
                 .map(|entry| {
-                    let cgroup = inner.hierarchies.at(inner.cgroup_path(&entry.spec.id));
+                    let cgroup = inner.hierarchies.cgroup(inner.cgroup_path(&entry.spec.id));
                     let usage = cgroup.usage();
-                    Stats {
+                    ContainerStats {
                         id: entry.spec.id.clone(),
                         cpu_usage_nanos: usage.cpu_nanos,
                         memory_bytes: usage.memory_bytes,
@@ -42,64 +45,76 @@ impl EmbeddedRuntime {
         .await
     }
 
-    pub(super) async fn read_counters(&self) -> Result<Vec<Counters>> {
-        let entries: Vec<_> = self.inner.table().values().cloned().collect();
+    pub(super) async fn read_counters(&self) -> Result<Vec<ContainerCounters>> {
+        let entries: Vec<_> = self.inner.lock_entries().values().cloned().collect();
         let inner = self.inner.clone();
-        blocking("read counters", move || {
-            let mut reader = Reader::default();
-            let observed = entries.iter().filter_map(|entry| entry.observed());
-            let running = observed.filter(|container| container.state == State::Running);
+        run_blocking("read counters", move || {
+            let mut reader = CounterReader::default();
+            let observed = entries.iter().filter_map(|entry| entry.to_observed());
+            let running = observed.filter(|container| container.state == ContainerState::Running);
             Ok(running
-                .filter_map(|Observed { id, pid, started_unix_ms, .. }| {
-                    let cgroup = inner.hierarchies.at(inner.cgroup_path(&id));
-                    reader.read(&cgroup, pid, Counters::zero(id, started_unix_ms))
+                .filter_map(|ObservedContainer { id, pid, started_unix_ms, .. }| {
+                    let cgroup = inner.hierarchies.cgroup(inner.cgroup_path(&id));
+                    reader.read(&cgroup, pid, ContainerCounters::zero(id, started_unix_ms))
                 })
                 .collect())
         })
         .await
     }
 
-    pub(super) async fn read_processes(&self, id: &ContainerId) -> Result<Vec<Process>> {
-        if !matches!(self.entry(id)?.phase(), Phase::Known(State::Running)) {
+    pub(super) async fn read_processes(&self, id: &ContainerId) -> Result<Vec<ProcessInfo>> {
+        if !matches!(self.entry(id)?.phase(), EntryPhase::Visible(ContainerState::Running)) {
             return Err(wrong_state(id, "not running", "list its processes"));
         }
-        let cgroup = self.inner.hierarchies.at(self.inner.cgroup_path(id));
-        blocking("read processes", move || Ok(process::describe(&cgroup.processes()))).await
+        let cgroup = self.inner.hierarchies.cgroup(self.inner.cgroup_path(id));
+        run_blocking("read processes", move || Ok(process::describe_processes(&cgroup.processes())))
+            .await
     }
 
-    pub(super) async fn set_limits(&self, id: &ContainerId, limits: &Limits) -> Result<()> {
+    pub(super) async fn set_limits(
+        &self,
+        id: &ContainerId,
+        limits: &ContainerLimits,
+    ) -> Result<()> {
         let entry = self.entry(id)?;
-        if !matches!(entry.phase(), Phase::Known(State::Created | State::Running)) {
+        if !matches!(
+            entry.phase(),
+            EntryPhase::Visible(ContainerState::Created | ContainerState::Running)
+        ) {
             return Err(wrong_state(id, "not alive", "be updated"));
         }
-        let mut checked = entry.spec.clone();
-        checked.limits = *limits;
-        checked.validate().map_err(|source| Error::Invalid { id: id.clone(), source })?;
-        let cgroup = self.inner.hierarchies.at(self.inner.cgroup_path(id));
+        let mut updated_spec = entry.spec.clone();
+        updated_spec.limits = *limits;
+        updated_spec
+            .validate()
+            .map_err(|source| RuntimeError::Invalid { id: id.clone(), source })?;
+        let cgroup = self.inner.hierarchies.cgroup(self.inner.cgroup_path(id));
         let (id, limits) = (id.clone(), *limits);
-        blocking("update", move || {
-            let refused = |error: std::io::Error| Error::Refused {
+        run_blocking("update", move || {
+            let refused = |error: std::io::Error| RuntimeError::Refused {
                 id,
                 action: "update",
                 reason: error.to_string(),
             };
-            cgroup.set(&limits).map_err(refused)
+            cgroup.set_limits(&limits).map_err(refused)
         })
         .await
     }
 }
 
-/// The shim does both, since it outlives this process.
-impl Entry {
-    pub(super) async fn freeze(&self, at_most: Duration) -> Result<()> {
+/// The shim performs the freeze and the thaw, because it outlives this process.
+impl ContainerEntry {
+    pub(super) async fn freeze(&self, max_duration: Duration) -> Result<()> {
         let (id, action) = (&self.spec.id, "freeze");
         if self.exit().is_some() {
             return Err(wrong_state(id, "exited", action));
         }
-        let at_most_ms = u32::try_from(at_most.as_millis()).unwrap_or(u32::MAX);
-        match control::ask(&self.socket, &Request::Freeze { at_most_ms }, action, id).await? {
-            Reply::Done => Ok(()),
-            reply => Err(unexpected(id, action, reply)),
+        let at_most_ms = u32::try_from(max_duration.as_millis()).unwrap_or(u32::MAX);
+        match control::send_request(&self.socket, &ShimRequest::Freeze { at_most_ms }, action, id)
+            .await?
+        {
+            ShimReply::Done => Ok(()),
+            reply => Err(reply_error(id, action, reply)),
         }
     }
 
@@ -108,9 +123,9 @@ impl Entry {
         if self.exit().is_some() {
             return Ok(false);
         }
-        match control::ask(&self.socket, &Request::Thaw, action, id).await? {
-            Reply::Thawed { was_frozen } => Ok(was_frozen),
-            reply => Err(unexpected(id, action, reply)),
+        match control::send_request(&self.socket, &ShimRequest::Thaw, action, id).await? {
+            ShimReply::Thawed { was_frozen } => Ok(was_frozen),
+            reply => Err(reply_error(id, action, reply)),
         }
     }
 }

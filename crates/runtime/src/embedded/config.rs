@@ -1,50 +1,50 @@
-//! Everything about the embedded runtime that differs between nodes.
+//! Per-node configuration of the embedded runtime.
 
 use std::path::{Path, PathBuf};
 
-use crate::shim::Backend;
+use crate::shim::OciBackend;
 
-/// Where the runtime keeps its things, all of it configuration.
+/// Paths and settings of the embedded runtime.
 #[derive(Clone, Debug)]
 pub struct EmbeddedConfig {
-    /// One folder per container below it; on a disk that overlay accepts as upper layer.
+    /// Directory with one subdirectory per container. Its file system must be usable as an overlayfs upper layer.
     pub state_dir: PathBuf,
-    /// Control sockets; a short path, at most 88 bytes.
+    /// Directory of the shims' control sockets. The path must be at most 88 bytes long.
     pub run_dir: PathBuf,
-    /// Absolute cgroup path below which each container gets its own, such as `/cluster/node-1`.
+    /// Absolute path of the cgroup below which each container gets its own cgroup, such as `/cluster/node-1`.
     pub cgroup_parent: PathBuf,
-    /// The shim program; beside the current executable when `None`.
+    /// Path of the shim binary. If `None`, the binary next to the current executable is used.
     pub shim: Option<PathBuf>,
-    /// What runs containers inside the shim.
-    pub backend: Backend,
-    /// Containers set up at the same time.
+    /// OCI runtime that the shim uses to run containers.
+    pub backend: OciBackend,
+    /// Maximum number of containers that are created concurrently.
     pub concurrent_starts: usize,
-    /// Privileged containers may run: they can do whatever root of this machine can.
+    /// Whether privileged containers are allowed. They have full root access to the host.
     pub allow_privileged: bool,
-    /// Setuid programs and file capabilities give nothing in any container.
+    /// Whether to set `no_new_privs` for all containers, which disables setuid binaries and file capabilities.
     pub no_new_privileges: bool,
-    /// Folders with the machine's CDI files; later ones win.
-    pub cdi: Vec<PathBuf>,
+    /// Directories with the host's Container Device Interface (CDI) files. Later directories take precedence.
+    pub cdi_dirs: Vec<PathBuf>,
 }
 
-/// Where vendors put their CDI files.
-pub fn cdi_folders() -> Vec<PathBuf> {
+/// Returns the standard directories in which vendors install CDI files.
+pub fn default_cdi_dirs() -> Vec<PathBuf> {
     vec!["/etc/cdi".into(), "/var/run/cdi".into()]
 }
 
 impl EmbeddedConfig {
-    /// Defaults below one folder: state in `containers`, sockets in `run`.
-    pub fn below(folder: &Path, cgroup_parent: impl Into<PathBuf>) -> Self {
+    /// Returns the default configuration, with state in `base_dir/containers` and sockets in `base_dir/run`.
+    pub fn with_base_dir(base_dir: &Path, cgroup_parent: impl Into<PathBuf>) -> Self {
         Self {
-            state_dir: folder.join("containers"),
-            run_dir: folder.join("run"),
+            state_dir: base_dir.join("containers"),
+            run_dir: base_dir.join("run"),
             cgroup_parent: cgroup_parent.into(),
             shim: None,
-            backend: Backend::default(),
+            backend: OciBackend::default(),
             concurrent_starts: 8,
             allow_privileged: false,
             no_new_privileges: false,
-            cdi: cdi_folders(),
+            cdi_dirs: default_cdi_dirs(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Talking to a shim.
+//! Client for a shim's control socket.
 
 use std::io;
 use std::path::Path;
@@ -7,38 +7,38 @@ use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
-use crate::error::{Error, Result};
-use crate::observe::Exit;
-use crate::shim::protocol::{Reply, Request};
+use crate::error::{Result, RuntimeError};
+use crate::shim::protocol::{ShimReply, ShimRequest};
 use crate::spec::ContainerId;
+use crate::status::ContainerExit;
 
-/// A shim answers within milliseconds; its own helpers give up after 30 s.
-const PATIENCE: Duration = Duration::from_secs(40);
-/// Longest reply.
-const MAX_REPLY: u64 = 1 << 20;
+/// Timeout of a request. A shim normally replies within milliseconds, and its own helpers time out after 30 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+/// Maximum size of a reply.
+const MAX_REPLY_BYTES: u64 = 1 << 20;
 
-/// One request, one reply.
-pub async fn ask(
+/// Sends one request to the shim and returns its reply.
+pub async fn send_request(
     socket: &Path,
-    request: &Request,
+    request: &ShimRequest,
     action: &'static str,
     id: &ContainerId,
-) -> Result<Reply> {
-    let asked = async {
+) -> Result<ShimReply> {
+    let exchange = async {
         let mut stream = connect(socket, request).await?;
         read_reply(&mut stream).await
     };
-    let answered = tokio::time::timeout(PATIENCE, asked)
+    let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    answered.map_err(|source| Error::Shim { id: id.clone(), action, source })
+    reply.map_err(|source| RuntimeError::Shim { id: id.clone(), action, source })
 }
 
-/// Resolves when the container ended; fails when the shim is gone.
-pub async fn wait_exit(socket: &Path) -> io::Result<Exit> {
-    let mut stream = connect(socket, &Request::Wait).await?;
+/// Waits for the container to exit. Fails if the shim is gone.
+pub async fn wait_exit(socket: &Path) -> io::Result<ContainerExit> {
+    let mut stream = connect(socket, &ShimRequest::Wait).await?;
     match read_reply(&mut stream).await? {
-        Reply::Exited(exit) => Ok(exit),
+        ShimReply::Exited(exit) => Ok(exit),
         other => {
             Err(io::Error::new(io::ErrorKind::InvalidData, format!("the shim answered {other:?}")))
         }
@@ -46,24 +46,24 @@ pub async fn wait_exit(socket: &Path) -> io::Result<Exit> {
 }
 
 /// Reads one reply.
-pub async fn read_reply(stream: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Reply> {
+pub async fn read_reply(stream: &mut (impl AsyncBufRead + Unpin)) -> io::Result<ShimReply> {
     let mut line = Vec::new();
-    stream.take(MAX_REPLY).read_until(b'\n', &mut line).await?;
+    stream.take(MAX_REPLY_BYTES).read_until(b'\n', &mut line).await?;
     if line.pop() != Some(b'\n') {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the shim hung up"));
     }
     serde_json::from_slice(&line).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// A request as it goes over the wire.
-pub fn encode(request: &Request) -> io::Result<Vec<u8>> {
+/// Encodes a request as one line of JSON.
+pub fn encode_request(request: &ShimRequest) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(request).map_err(io::Error::other)?;
     line.push(b'\n');
     Ok(line)
 }
 
-async fn connect(socket: &Path, request: &Request) -> io::Result<BufReader<UnixStream>> {
+async fn connect(socket: &Path, request: &ShimRequest) -> io::Result<BufReader<UnixStream>> {
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(&encode(request)?).await?;
+    stream.write_all(&encode_request(request)?).await?;
     Ok(BufReader::with_capacity(512, stream))
 }

@@ -1,4 +1,4 @@
-//! One container as the runtime object knows it.
+//! The embedded runtime's in-memory state of one container.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
@@ -8,175 +8,183 @@ use cluster_daemon::lock;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use crate::error::{Error, Result};
-use crate::observe::{Created, Exit, Observed, Started, State};
+use crate::error::{Result, RuntimeError};
 use crate::process::ProcessId;
-use crate::shim::files::Folder;
+use crate::shim::files::ContainerDir;
 use crate::spec::{ContainerSpec, Signal};
+use crate::status::{
+    ContainerExit, ContainerState, CreatedContainer, ObservedContainer, StartedContainer,
+};
 use crate::sys;
 
-/// A container, its place on disk and its state.
-pub struct Entry {
-    /// As the caller gave it.
+/// A container's spec, paths and cached status.
+pub struct ContainerEntry {
+    /// The spec that the caller passed to `create`.
     pub spec: ContainerSpec,
-    /// Its folder.
-    pub folder: Folder,
-    /// Its shim's socket.
+    /// The container's state directory.
+    pub dir: ContainerDir,
+    /// Path of the shim's control socket.
     pub socket: PathBuf,
-    /// Create, start and remove pass one at a time.
-    pub gate: Arc<tokio::sync::Mutex<()>>,
-    status: watch::Sender<Status>,
+    /// Serializes create, start and remove.
+    pub lifecycle_lock: Arc<tokio::sync::Mutex<()>>,
+    status: watch::Sender<EntryStatus>,
     watcher: Mutex<Option<AbortHandle>>,
 }
 
-/// What is known now.
+/// The last known status of a container.
 #[derive(Clone, Debug)]
-pub struct Status {
-    /// Where it is in its life.
-    pub phase: Phase,
-    /// Its first process, once there is one.
-    pub process: Option<Arc<Process>>,
-    /// When it was created.
+pub struct EntryStatus {
+    /// Current lifecycle phase.
+    pub phase: EntryPhase,
+    /// The container's init process, once it exists.
+    pub process: Option<Arc<InitHandle>>,
+    /// Creation time, in milliseconds since the epoch.
     pub created_unix_ms: u64,
-    /// When it was started.
+    /// Start time, in milliseconds since the epoch.
     pub started_unix_ms: Option<u64>,
 }
 
-/// A life as seen from here: before and after what callers can observe there is more.
+/// Lifecycle phase of an entry: the states that callers can observe, plus an internal phase before and after them.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Phase {
-    /// Being set up; nobody may see it.
+pub enum EntryPhase {
+    /// The container is being created, and is hidden from callers.
     Creating,
-    /// As reported.
-    Known(State),
-    /// Gone; whoever still holds the entry looks for it no more.
+    /// The container is visible to callers, in this state.
+    Visible(ContainerState),
+    /// The container was removed. Remaining holders of the entry must stop using it.
     Removed,
 }
 
-/// The first process, with a descriptor that outlives a lost shim.
+/// A container's init process, with a pidfd that remains usable if the shim dies.
 #[derive(Debug)]
-pub struct Process {
-    /// Who it is.
+pub struct InitHandle {
+    /// Identity of the process.
     pub id: ProcessId,
-    /// Opened while it was known to live.
+    /// A pidfd that was opened while the process was known to be alive.
     pub pidfd: Option<OwnedFd>,
 }
 
-impl Process {
-    /// Takes a descriptor for it if it lives.
+impl InitHandle {
+    /// Creates the handle, and opens a pidfd if the process is alive.
     pub fn new(id: ProcessId) -> Arc<Self> {
-        let pidfd = id.open();
+        let pidfd = id.open_pidfd();
         Arc::new(Self { id, pidfd })
     }
 }
 
-impl Entry {
-    /// An entry of a container that is about to be created.
-    pub fn new(spec: ContainerSpec, folder: Folder, socket: PathBuf) -> Self {
-        let status = Status {
-            phase: Phase::Creating,
+impl ContainerEntry {
+    /// Creates the entry of a container that is about to be created.
+    pub fn new(spec: ContainerSpec, dir: ContainerDir, socket: PathBuf) -> Self {
+        let status = EntryStatus {
+            phase: EntryPhase::Creating,
             process: None,
             created_unix_ms: 0,
             started_unix_ms: None,
         };
         Self {
             spec,
-            folder,
+            dir,
             socket,
-            gate: Arc::default(),
+            lifecycle_lock: Arc::default(),
             status: watch::Sender::new(status),
             watcher: Mutex::default(),
         }
     }
 
-    /// Where it is in its life.
-    pub fn phase(&self) -> Phase {
+    /// Returns the current lifecycle phase.
+    pub fn phase(&self) -> EntryPhase {
         self.status.borrow().phase
     }
 
-    /// How it ended, if it did.
-    pub fn exit(&self) -> Option<Exit> {
+    /// Returns the exit status if the container has exited.
+    pub fn exit(&self) -> Option<ContainerExit> {
         match self.phase() {
-            Phase::Known(state) => state.exit(),
-            Phase::Creating | Phase::Removed => None,
+            EntryPhase::Visible(state) => state.exit(),
+            EntryPhase::Creating | EntryPhase::Removed => None,
         }
     }
 
-    /// Everything known now.
-    pub fn status(&self) -> Status {
+    /// Returns a copy of the current status.
+    pub fn status(&self) -> EntryStatus {
         self.status.borrow().clone()
     }
 
-    /// Changes of the status from now on.
-    pub fn subscribe(&self) -> watch::Receiver<Status> {
+    /// Subscribes to future status changes.
+    pub fn subscribe(&self) -> watch::Receiver<EntryStatus> {
         self.status.subscribe()
     }
 
-    /// Replaces what is known.
-    pub fn set(&self, status: Status) {
+    /// Replaces the status.
+    pub fn set_status(&self, status: EntryStatus) {
         self.status.send_replace(status);
     }
 
-    /// Created becomes running; later states stay.
+    /// Records the start time and moves a created container to `Running`. Later states are not changed.
     pub fn set_started(&self, at_unix_ms: u64) {
         self.status.send_if_modified(|status| {
-            let first = status.started_unix_ms.is_none();
+            let is_first_start = status.started_unix_ms.is_none();
             status.started_unix_ms.get_or_insert(at_unix_ms);
-            if status.phase == Phase::Known(State::Created) {
-                status.phase = Phase::Known(State::Running);
+            if status.phase == EntryPhase::Visible(ContainerState::Created) {
+                status.phase = EntryPhase::Visible(ContainerState::Running);
             }
-            first
+            is_first_start
         });
     }
 
-    /// It ended; `tell` is called, before anybody who waits wakes up, if that is news.
-    pub fn set_exited(&self, exit: Exit, tell: impl FnOnce()) {
+    /// Records the exit of a live container, and calls `on_exit` before any waiter wakes. Otherwise does nothing.
+    pub fn set_exited(&self, exit: ContainerExit, on_exit: impl FnOnce()) {
         self.status.send_if_modified(|status| {
-            let alive = matches!(status.phase, Phase::Known(State::Created | State::Running));
+            let alive = matches!(
+                status.phase,
+                EntryPhase::Visible(ContainerState::Created | ContainerState::Running)
+            );
             if alive {
-                status.phase = Phase::Known(State::Exited(exit));
-                tell();
+                status.phase = EntryPhase::Visible(ContainerState::Exited(exit));
+                on_exit();
             }
             alive
         });
     }
 
-    /// It is gone for good.
+    /// Marks the entry as removed and aborts its watcher.
     pub fn set_removed(&self) {
-        self.status.send_modify(|status| status.phase = Phase::Removed);
+        self.status.send_modify(|status| status.phase = EntryPhase::Removed);
         if let Some(watcher) = lock(&self.watcher).take() {
             watcher.abort();
         }
     }
 
-    /// Makes this task end with the entry.
-    pub fn own(&self, watcher: AbortHandle) {
+    /// Stores the watcher task, which is aborted when the entry is removed or dropped.
+    pub fn set_watcher(&self, watcher: AbortHandle) {
         *lock(&self.watcher) = Some(watcher);
     }
 
-    /// Resolves when it ended.
-    pub async fn wait(&self) -> Result<Exit> {
+    /// Waits for the container to exit.
+    pub async fn wait(&self) -> Result<ContainerExit> {
         let mut status = self.subscribe();
-        let ended = |status: &Status| {
-            matches!(status.phase, Phase::Known(State::Exited(_)) | Phase::Removed)
+        let is_final = |status: &EntryStatus| {
+            matches!(
+                status.phase,
+                EntryPhase::Visible(ContainerState::Exited(_)) | EntryPhase::Removed
+            )
         };
-        let phase = status.wait_for(ended).await.map(|status| status.phase);
+        let phase = status.wait_for(is_final).await.map(|status| status.phase);
         match phase {
-            Ok(Phase::Known(State::Exited(exit))) => Ok(exit),
-            _ => Err(Error::NotFound { id: self.spec.id.clone() }),
+            Ok(EntryPhase::Visible(ContainerState::Exited(exit))) => Ok(exit),
+            _ => Err(RuntimeError::NotFound { id: self.spec.id.clone() }),
         }
     }
 
-    /// As callers see it; `None` while they may not.
-    pub fn observed(&self) -> Option<Observed> {
+    /// Returns the callers' view of the container, or `None` while it is being created and after it was removed.
+    pub fn to_observed(&self) -> Option<ObservedContainer> {
         let status = self.status.borrow();
-        let Phase::Known(state) = status.phase else { return None };
+        let EntryPhase::Visible(state) = status.phase else { return None };
         let pid = status
             .process
             .as_ref()
             .map(|process| process.id.pid)
             .filter(|_| state.exit().is_none());
-        Some(Observed {
+        Some(ObservedContainer {
             id: self.spec.id.clone(),
             state,
             pid,
@@ -186,35 +194,35 @@ impl Entry {
         })
     }
 
-    /// Answer of a create that found it already there.
-    pub fn created(&self) -> Result<Created> {
+    /// Builds the result of `create` for this container.
+    pub fn to_created(&self) -> Result<CreatedContainer> {
         let status = self.status.borrow();
         let pid = status.process.as_ref().map(|process| process.id.pid).unwrap_or_default();
-        let own = || PathBuf::from(format!("/proc/{pid}/ns/net"));
-        Ok(Created { pid, netns: self.spec.netns.clone().unwrap_or_else(own) })
+        let own_netns = || PathBuf::from(format!("/proc/{pid}/ns/net"));
+        Ok(CreatedContainer { pid, netns: self.spec.netns.clone().unwrap_or_else(own_netns) })
     }
 
-    /// Answer of a start that found it running.
-    pub fn started(&self) -> Result<Started> {
+    /// Builds the result of `start` for a container that is already running.
+    pub fn to_started(&self) -> Result<StartedContainer> {
         let status = self.status.borrow();
         let pid = status.process.as_ref().map(|process| process.id.pid).unwrap_or_default();
-        Ok(Started { pid, at_unix_ms: status.started_unix_ms.unwrap_or_default() })
+        Ok(StartedContainer { pid, at_unix_ms: status.started_unix_ms.unwrap_or_default() })
     }
 
-    /// Signals its first process without the shim; `false` if it could not be.
-    pub fn kill_directly(&self, signal: Signal) -> bool {
+    /// Signals the init process through its pidfd, bypassing the shim. Returns whether the signal was sent.
+    pub fn signal_directly(&self, signal: Signal) -> bool {
         let status = self.status.borrow();
         let pidfd = status.process.as_ref().and_then(|process| process.pidfd.as_ref());
         pidfd.is_some_and(|pidfd| sys::pidfd_send_signal(pidfd.as_fd(), signal.number()).is_ok())
     }
 
-    /// Its first process is known and does not run any more.
+    /// Returns whether the init process is known and no longer running.
     pub fn is_dead(&self) -> bool {
         self.status.borrow().process.as_ref().is_some_and(|process| !process.id.is_alive())
     }
 }
 
-impl Drop for Entry {
+impl Drop for ContainerEntry {
     fn drop(&mut self) {
         self.set_removed();
     }

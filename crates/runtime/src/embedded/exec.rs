@@ -1,5 +1,5 @@
-//! The runtime's side of an exec: three pipes, whose far ends go to the shim with the request; or a
-//! terminal, whose other end comes back on a socket.
+//! The runtime's side of an exec. The runtime creates three pipes and sends the process's ends to the shim with the
+//! request. For an exec with a terminal, it receives the PTY master over a socket instead.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -17,115 +17,123 @@ use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
-use crate::embedded::entry::Entry;
-use crate::embedded::{blocking, control, unexpected};
-use crate::error::{Error, Result};
-use crate::exec::{ExecExit, ExecSession, ExecSpec, Terminal};
-use crate::shim::protocol::{ExecRequest, MAX_LINE, Reply, Request, TerminalRequest};
-use crate::shim::terminal::Console;
+use crate::embedded::entry::ContainerEntry;
+use crate::embedded::{control, reply_error, run_blocking};
+use crate::error::{Result, RuntimeError};
+use crate::exec::{ExecExit, ExecSession, ExecSpec, ExecTerminal};
+use crate::shim::protocol::{ExecRequest, MAX_LINE_BYTES, ShimReply, ShimRequest, TerminalRequest};
+use crate::shim::terminal::ConsoleSocket;
 use crate::spec::Signal;
 
-/// Sending to a shim that does not read fails after this.
-const SEND_PATIENCE: Duration = Duration::from_secs(10);
-const OLDER_SHIM: &str = "the container was started by an older release, or its shim is gone: this \
+/// Write timeout, in case the shim does not read its socket.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+const OLD_SHIM_MESSAGE: &str = "the container was started by an older release, or its shim is gone: this \
                           works once it has been started again";
-/// Signals that may wait.
-const SIGNALS_MAX: usize = 16;
+/// Maximum number of signals that are queued for an exec.
+const MAX_PENDING_SIGNALS: usize = 16;
 
-/// Starts the process and gives its ends.
-pub async fn run(entry: &Entry, exec: ExecSpec) -> Result<ExecSession> {
+/// Starts the exec process, and returns a session with its streams.
+pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSession> {
     let id = entry.spec.id.clone();
-    let refused = |reason: String| Error::Refused { id: id.clone(), action: "exec", reason };
-    let is_own = exec.args.is_empty() && entry.spec.options.attended;
-    let is_named = exec.args.first().is_some_and(|program| !program.is_empty());
-    if exec.copy.is_none() && !is_own && !is_named {
+    let refused = |reason: String| RuntimeError::Refused { id: id.clone(), action: "exec", reason };
+    let is_attach = exec.args.is_empty() && entry.spec.options.attended;
+    let has_command = exec.args.first().is_some_and(|program| !program.is_empty());
+    if exec.copy.is_none() && !is_attach && !has_command {
         return Err(refused("there is no command".to_owned()));
     }
-    let broken = |source| Error::Shim { id: id.clone(), action: "exec", source };
+    let shim_error = |source| RuntimeError::Shim { id: id.clone(), action: "exec", source };
     let wants_stdin = exec.stdin;
-    let console = exec.terminal.map(|_| open_console(&entry.socket)).transpose().map_err(broken)?;
-    let is_new = console.is_some() || exec.copy.is_some();
-    let request = request(exec, console.as_ref());
-    let line = control::encode(&request).map_err(broken)?;
-    if line.len() > MAX_LINE {
-        return Err(refused(format!("arguments and environment exceed {MAX_LINE} bytes")));
+    let console =
+        exec.terminal.map(|_| open_console(&entry.socket)).transpose().map_err(shim_error)?;
+    let needs_new_shim = console.is_some() || exec.copy.is_some();
+    let request = build_request(exec, console.as_ref());
+    let line = control::encode_request(&request).map_err(shim_error)?;
+    if line.len() > MAX_LINE_BYTES {
+        return Err(refused(format!("arguments and environment exceed {MAX_LINE_BYTES} bytes")));
     }
-    let pipes = Pipes::open(wants_stdin && console.is_none()).map_err(broken)?;
-    let (far, near) = pipes.split().map_err(broken)?;
+    let pipes = StdioPipes::open(wants_stdin && console.is_none()).map_err(shim_error)?;
+    let (child_ends, local_ends) = pipes.split().map_err(shim_error)?;
     let socket = entry.socket.clone();
     let send_id = id.clone();
-    let stream = blocking("exec", move || {
-        send(&socket, &line, &far).map_err(|source| Error::Shim {
+    let stream = run_blocking("exec", move || {
+        send_with_fds(&socket, &line, &child_ends).map_err(|source| RuntimeError::Shim {
             id: send_id,
             action: "exec",
             source,
         })
     })
     .await?;
-    let stream = UnixStream::from_std(stream).map_err(broken)?;
+    let stream = UnixStream::from_std(stream).map_err(shim_error)?;
     let mut stream = BufReader::with_capacity(512, stream);
     match control::read_reply(&mut stream).await {
-        Ok(Reply::Pid { .. }) => {}
-        Ok(reply) => return Err(unexpected(&id, "exec", reply)),
-        Err(error) if is_new && error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(refused(OLDER_SHIM.to_owned()));
+        Ok(ShimReply::Pid { .. }) => {}
+        Ok(reply) => return Err(reply_error(&id, "exec", reply)),
+        Err(error) if needs_new_shim && error.kind() == io::ErrorKind::UnexpectedEof => {
+            return Err(refused(OLD_SHIM_MESSAGE.to_owned()));
         }
-        Err(error) => return Err(broken(error)),
+        Err(error) => return Err(shim_error(error)),
     }
-    let terminal = console.map(|console| Terminal::new(console.receive()?)).transpose();
-    let terminal = terminal.map_err(broken)?;
-    let (signals, wanted) = mpsc::channel(SIGNALS_MAX);
+    let terminal = console.map(|console| ExecTerminal::new(console.receive()?)).transpose();
+    let terminal = terminal.map_err(shim_error)?;
+    let (signals, signal_rx) = mpsc::channel(MAX_PENDING_SIGNALS);
     let exit = async move {
-        match ended(stream, wanted).await {
-            Ok(Reply::ExecExited { code, signal }) => Ok(ExecExit { code, signal }),
-            Ok(reply) => Err(unexpected(&id, "exec", reply)),
-            // The shim left with the container, or was lost: nobody knows the code.
+        match wait_for_exit(stream, signal_rx).await {
+            Ok(ShimReply::ExecExited { code, signal }) => Ok(ExecExit { code, signal }),
+            Ok(reply) => Err(reply_error(&id, "exec", reply)),
+            // The shim exited with the container or was killed, so the exit code is unknown.
             Err(_) => Ok(ExecExit { code: None, signal: None }),
         }
     };
     let (stdin, stdout) = match &terminal {
         Some(terminal) => {
-            let typed: Box<dyn AsyncWrite + Send + Unpin> = Box::new(terminal.clone());
-            let shown: Box<dyn AsyncRead + Send + Unpin> = Box::new(terminal.clone());
-            (wants_stdin.then_some(typed), shown)
+            let writer: Box<dyn AsyncWrite + Send + Unpin> = Box::new(terminal.clone());
+            let reader: Box<dyn AsyncRead + Send + Unpin> = Box::new(terminal.clone());
+            (wants_stdin.then_some(writer), reader)
         }
-        None => (near.stdin, near.stdout),
+        None => (local_ends.stdin, local_ends.stdout),
     };
-    Ok(ExecSession { stdin, stdout, stderr: near.stderr, exit: exit.boxed(), signals, terminal })
+    Ok(ExecSession {
+        stdin,
+        stdout,
+        stderr: local_ends.stderr,
+        exit: exit.boxed(),
+        signals,
+        terminal,
+    })
 }
 
-/// A socket of its own beside the shim's.
-fn open_console(shim: &Path) -> io::Result<Console> {
+/// Opens a console socket for one exec, next to the shim's control socket.
+fn open_console(shim_socket: &Path) -> io::Result<ConsoleSocket> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Long done with when a number comes again.
+    // By the time that a number is reused, its previous socket has long been closed.
     let number = NEXT.fetch_add(1, Ordering::Relaxed) % 10_000;
-    Console::open(&shim.with_extension(format!("t{number}")))
+    ConsoleSocket::open(&shim_socket.with_extension(format!("t{number}")))
 }
 
-fn request(exec: ExecSpec, console: Option<&Console>) -> Request {
+fn build_request(exec: ExecSpec, console: Option<&ConsoleSocket>) -> ShimRequest {
     let request = ExecRequest {
         args: exec.args,
         env: exec.env,
         workdir: exec.workdir,
         user: exec.user,
-        whole: exec.whole,
-        kept: exec.whole && exec.kept,
+        whole: exec.kill_descendants,
+        kept: exec.kill_descendants && exec.reap_descendants,
     };
     match (exec.copy, exec.terminal, console) {
-        (Some(copy), ..) => Request::Copy(copy),
+        (Some(copy), ..) => ShimRequest::Copy(copy),
         (None, Some(size), Some(console)) => {
             let console = console.path().to_owned();
-            Request::ExecInTerminal(request, TerminalRequest { console, size })
+            ShimRequest::ExecInTerminal(request, TerminalRequest { console, size })
         }
-        _ => Request::Exec(request),
+        _ => ShimRequest::Exec(request),
     }
 }
 
-/// The shim's last reply; until it comes signals are passed on.
-async fn ended(
+/// Forwards signals to the shim until it sends its final reply, and returns that reply.
+async fn wait_for_exit(
     stream: BufReader<UnixStream>,
-    mut wanted: mpsc::Receiver<Signal>,
-) -> io::Result<Reply> {
+    mut signal_rx: mpsc::Receiver<Signal>,
+) -> io::Result<ShimReply> {
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = BufReader::with_capacity(512, reader);
     let reply = control::read_reply(&mut reader);
@@ -133,34 +141,38 @@ async fn ended(
     loop {
         let signal = tokio::select! {
             reply = &mut reply => return reply,
-            Some(signal) = wanted.recv() => signal,
+            Some(signal) = signal_rx.recv() => signal,
         };
-        // It may have ended just now: the reply says so.
-        let _ = writer.write_all(&control::encode(&Request::SignalExec(signal))?).await;
+        // The write fails if the process has just exited. The reply then reports the exit.
+        let _ = writer.write_all(&control::encode_request(&ShimRequest::SignalExec(signal))?).await;
     }
 }
 
-struct Pipes {
+struct StdioPipes {
     stdin: Option<(OwnedFd, OwnedFd)>,
     stdout: (OwnedFd, OwnedFd),
     stderr: (OwnedFd, OwnedFd),
 }
 
-struct Near {
+struct LocalEnds {
     stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     stdout: Box<dyn AsyncRead + Send + Unpin>,
     stderr: Box<dyn AsyncRead + Send + Unpin>,
 }
 
-impl Pipes {
+impl StdioPipes {
     fn open(stdin: bool) -> io::Result<Self> {
-        let make = || pipe2(OFlag::O_CLOEXEC).map_err(io::Error::from);
-        Ok(Self { stdin: stdin.then(make).transpose()?, stdout: make()?, stderr: make()? })
+        let new_pipe = || pipe2(OFlag::O_CLOEXEC).map_err(io::Error::from);
+        Ok(Self {
+            stdin: stdin.then(new_pipe).transpose()?,
+            stdout: new_pipe()?,
+            stderr: new_pipe()?,
+        })
     }
 
-    /// The ends for the process, and ours.
-    fn split(self) -> io::Result<([OwnedFd; 3], Near)> {
-        let (far_stdin, stdin) = match self.stdin {
+    /// Splits the pipes into the exec process's ends and the runtime's ends.
+    fn split(self) -> io::Result<([OwnedFd; 3], LocalEnds)> {
+        let (child_stdin, stdin) = match self.stdin {
             Some((reader, writer)) => {
                 let writer: Box<dyn AsyncWrite + Send + Unpin> =
                     Box::new(pipe::Sender::from_owned_fd(writer)?);
@@ -170,14 +182,14 @@ impl Pipes {
         };
         let stdout = Box::new(pipe::Receiver::from_owned_fd(self.stdout.0)?);
         let stderr = Box::new(pipe::Receiver::from_owned_fd(self.stderr.0)?);
-        Ok(([far_stdin, self.stdout.1, self.stderr.1], Near { stdin, stdout, stderr }))
+        Ok(([child_stdin, self.stdout.1, self.stderr.1], LocalEnds { stdin, stdout, stderr }))
     }
 }
 
-fn send(socket: &Path, line: &[u8], fds: &[OwnedFd; 3]) -> io::Result<BlockingStream> {
+fn send_with_fds(socket: &Path, line: &[u8], fds: &[OwnedFd; 3]) -> io::Result<BlockingStream> {
     use std::io::Write;
     let mut stream = BlockingStream::connect(socket)?;
-    stream.set_write_timeout(Some(SEND_PATIENCE))?;
+    stream.set_write_timeout(Some(SEND_TIMEOUT))?;
     let raw = fds.each_ref().map(AsRawFd::as_raw_fd);
     let sent = sendmsg::<()>(
         stream.as_raw_fd(),

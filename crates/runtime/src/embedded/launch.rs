@@ -1,4 +1,4 @@
-//! Starting shims, and clearing away what a container leaves.
+//! Starts shims, and cleans up after removed containers.
 
 use std::ffi::OsString;
 use std::fs;
@@ -13,187 +13,209 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 
-use crate::embedded::entry::{Entry, Phase, Process, Status};
-use crate::embedded::lock::{Lock, lock_holder, take_lock};
-use crate::embedded::{Inner, SHIM_PATIENCE, blocking, io_error};
-use crate::error::{Error, Result};
-use crate::observe::State;
+use crate::embedded::entry::{ContainerEntry, EntryPhase, EntryStatus, InitHandle};
+use crate::embedded::lock::{LockOutcome, lock_holder, try_lock};
+use crate::embedded::{EmbeddedInner, SHIM_EXIT_TIMEOUT, io_error, run_blocking};
+use crate::error::{Result, RuntimeError};
 use crate::process::unix_nanos;
-use crate::shim::files::{Folder, Record, read_json, write_json};
-use crate::shim::protocol::Reply;
-use crate::shim::{Options, VOLUMES_PATIENCE};
+use crate::shim::files::{ContainerDir, StateRecord, read_json, write_json};
+use crate::shim::protocol::ShimReply;
+use crate::shim::{ShimArgs, VOLUME_CREATION_TIMEOUT};
 use crate::spec::ContainerId;
+use crate::status::ContainerState;
 use crate::sys;
 
-/// Longest time a shim may take to set a container up; its helpers give up after 30 s each.
-const LAUNCH_PATIENCE: Duration = Duration::from_secs(60);
-/// Longest first line of a shim.
-const MAX_LINE: u64 = 1 << 20;
-/// How long killed processes may take to leave a cgroup.
-const CGROUP_PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum time for a shim to set up a container. Each of the shim's helpers times out after 30 s.
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of the reply that a new shim prints on stdout.
+const MAX_REPLY_BYTES: u64 = 1 << 20;
+/// Maximum time for killed processes to leave a cgroup.
+const CGROUP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shim program, through a view that containers cannot write to: between the fork and their
-/// command they are this program, so `/proc/self/exe` leads to it.
-pub struct ShimProgram {
+/// The shim binary, accessed through a read-only mount so that containers cannot overwrite it. Between fork and exec, a
+/// container's process is still this binary, so `/proc/self/exe` points to it.
+pub struct ShimBinary {
     path: PathBuf,
-    /// Keeps the view open.
-    _view: OwnedFd,
+    /// Keeps the read-only mount alive.
+    _mount: OwnedFd,
 }
 
-impl ShimProgram {
-    /// Finds it, by default beside the current executable.
-    pub fn find(given: Option<&Path>) -> Result<Self> {
-        let path = match given {
+impl ShimBinary {
+    /// Locates the binary, by default next to the current executable.
+    pub fn find(configured: Option<&Path>) -> Result<Self> {
+        let path = match configured {
             Some(path) => path.to_owned(),
             None => {
-                let own = std::env::current_exe().map_err(io_error(
+                let current_exe = std::env::current_exe().map_err(io_error(
                     "find the current executable",
                     Path::new("/proc/self/exe"),
                 ))?;
-                own.with_file_name("cluster-shim")
+                current_exe.with_file_name("cluster-shim")
             }
         };
         fs::metadata(&path).map_err(io_error("find the shim program", &path))?;
-        let view = sys::read_only_clone(&path)
-            .map_err(io_error("make a view that nobody can write of the shim program", &path))?;
-        Ok(Self { path: PathBuf::from(format!("/proc/self/fd/{}", view.as_raw_fd())), _view: view })
+        let mount = sys::read_only_clone(&path)
+            .map_err(io_error("create a read-only mount of the shim binary", &path))?;
+        Ok(Self {
+            path: PathBuf::from(format!("/proc/self/fd/{}", mount.as_raw_fd())),
+            _mount: mount,
+        })
     }
 }
 
-/// Sets a container up. On failure nothing of it is left.
-pub async fn create(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<Status> {
-    let _permit = inner.starts.acquire().await.map_err(|_| Error::ShutDown { action: "create" })?;
-    let hastened = hasten(inner);
-    let (prepared, parent) = (entry.clone(), inner.hierarchies.at(&inner.config.cgroup_parent));
-    let made = blocking("create", move || {
-        parent.make().map_err(io_error("make the cgroup", parent.path()))?;
-        prepare(&prepared)
+/// Creates a container by starting its shim. On failure, everything that was created is removed.
+pub async fn create(
+    inner: &Arc<EmbeddedInner>,
+    entry: &Arc<ContainerEntry>,
+) -> Result<EntryStatus> {
+    let _permit = inner
+        .create_permits
+        .acquire()
+        .await
+        .map_err(|_| RuntimeError::ShutDown { action: "create" })?;
+    let warm_up = spawn_migration_warm_up(inner);
+    let (task_entry, parent) =
+        (entry.clone(), inner.hierarchies.cgroup(&inner.config.cgroup_parent));
+    let prepare_result = run_blocking("create", move || {
+        parent.create_dirs().map_err(io_error("make the cgroup", parent.path()))?;
+        prepare_dir(&task_entry)
     })
     .await;
-    let launched = match made {
-        Ok(patience) => shim(inner, &entry.spec.id, &entry.folder, "create", false, patience).await,
+    let launched = match prepare_result {
+        Ok(timeout) => {
+            start_shim(inner, &entry.spec.id, &entry.dir, "create", false, timeout).await
+        }
         Err(error) => Err(error),
     };
-    // Long over. Waited for all the same, so that `starts` bounds these, too; a panic in it is logged.
-    let _ = hastened.await;
+    // The warm-up has normally finished by now. Await it anyway, so that `create_permits` also bounds the number of
+    // warm-ups. The panic hook logs a panic in it.
+    let _ = warm_up.await;
     let status = match launched {
         Ok(()) => {
-            let folder = entry.folder.clone();
-            blocking("create", move || read_status(&folder)).await
+            let dir = entry.dir.clone();
+            run_blocking("create", move || read_status(&dir)).await
         }
         Err(error) => Err(error),
     };
     if status.is_err()
-        && let Err(error) = wipe(inner, entry).await
+        && let Err(error) = clean_up(inner, entry).await
     {
-        tracing::warn!(id = %entry.spec.id, %error, "leftovers of a failed create stay until the next recovery");
+        tracing::warn!(id = %entry.spec.id, %error, "failed to clean up after a failed create; the next recovery will retry");
     }
     status
 }
 
-/// The shim moves the container's process into its cgroup some 10 ms from now; what that has to wait for
-/// passes meanwhile.
-fn hasten(inner: &Inner) -> JoinHandle<()> {
+/// Starts the RCU grace period of a cgroup migration in the background. The shim moves the container's process into its
+/// cgroup about 10 ms from now, and then does not have to wait for the whole period.
+fn spawn_migration_warm_up(inner: &EmbeddedInner) -> JoinHandle<()> {
     let hierarchies = inner.hierarchies.clone();
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = hierarchies.hasten_moves() {
-            tracing::debug!(%error, "moves between cgroups are not hastened");
+        if let Err(error) = hierarchies.warm_up_migration() {
+            tracing::debug!(%error, "failed to warm up cgroup migration");
         }
     })
 }
 
-/// Takes over a container whose shim is gone.
-pub async fn adopt(inner: &Arc<Inner>, id: &ContainerId, folder: &Folder) -> Result<()> {
-    shim(inner, id, folder, "adopt", true, LAUNCH_PATIENCE).await
+/// Starts a new shim that adopts a container whose shim is gone.
+pub async fn adopt(inner: &Arc<EmbeddedInner>, id: &ContainerId, dir: &ContainerDir) -> Result<()> {
+    start_shim(inner, id, dir, "adopt", true, LAUNCH_TIMEOUT).await
 }
 
-/// Also gives how long the shim may take.
-fn prepare(entry: &Entry) -> Result<Duration> {
-    let folder = entry.folder.path();
-    fs::create_dir(folder).map_err(io_error("make the container's folder", folder))?;
-    write_json(&entry.folder.spec(), &entry.spec, false)
-        .map_err(io_error("write", &entry.folder.spec()))?;
-    let volumes = entry.spec.makes_volumes();
-    Ok(if volumes { LAUNCH_PATIENCE + VOLUMES_PATIENCE } else { LAUNCH_PATIENCE })
+/// Creates the container's directory and writes its spec. Returns the timeout for starting the shim.
+fn prepare_dir(entry: &ContainerEntry) -> Result<Duration> {
+    let dir = entry.dir.path();
+    fs::create_dir(dir).map_err(io_error("make the container's folder", dir))?;
+    write_json(&entry.dir.spec(), &entry.spec, false)
+        .map_err(io_error("write", &entry.dir.spec()))?;
+    let creates_volumes = entry.spec.creates_volumes();
+    Ok(if creates_volumes { LAUNCH_TIMEOUT + VOLUME_CREATION_TIMEOUT } else { LAUNCH_TIMEOUT })
 }
 
-fn read_status(folder: &Folder) -> Result<Status> {
-    let record: Option<Record> =
-        read_json(&folder.state()).map_err(io_error("read", &folder.state()))?;
+fn read_status(dir: &ContainerDir) -> Result<EntryStatus> {
+    let record: Option<StateRecord> =
+        read_json(&dir.state()).map_err(io_error("read", &dir.state()))?;
     let record =
-        record.ok_or_else(|| io_error("read", &folder.state())(io::ErrorKind::NotFound.into()))?;
-    Ok(Status {
-        phase: Phase::Known(State::Created),
-        process: Some(Process::new(record.init)),
+        record.ok_or_else(|| io_error("read", &dir.state())(io::ErrorKind::NotFound.into()))?;
+    Ok(EntryStatus {
+        phase: EntryPhase::Visible(ContainerState::Created),
+        process: Some(InitHandle::new(record.init)),
         created_unix_ms: record.created_unix_ms,
         started_unix_ms: record.started_unix_ms,
     })
 }
 
-/// Starts a shim and waits for its word.
-async fn shim(
-    inner: &Arc<Inner>,
+/// Starts a shim and waits for it to report success or failure on stdout.
+async fn start_shim(
+    inner: &Arc<EmbeddedInner>,
     id: &ContainerId,
-    folder: &Folder,
+    dir: &ContainerDir,
     action: &'static str,
     adopt: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<()> {
-    let failed = |source| Error::Shim { id: id.clone(), action, source };
+    let shim_error = |source| RuntimeError::Shim { id: id.clone(), action, source };
     let attempt = format!("{:x}.{:x}", std::process::id(), unix_nanos());
-    let (marked, mark) = (folder.attempt(), attempt.clone());
-    blocking(action, move || replace(&marked, &mark).map_err(io_error("write", &marked))).await?;
-    let options = Options {
-        folder: folder.path().to_owned(),
-        socket: inner.socket(id),
+    let (attempt_file, attempt_id) = (dir.attempt(), attempt.clone());
+    run_blocking(action, move || {
+        write_atomically(&attempt_file, &attempt_id).map_err(io_error("write", &attempt_file))
+    })
+    .await?;
+    let options = ShimArgs {
+        container_dir: dir.path().to_owned(),
+        socket: inner.socket_path(id),
         cgroup: inner.cgroup_path(id),
         backend: inner.config.backend,
         attempt,
         adopt,
-        cdi: inner.config.cdi.clone(),
+        cdi_dirs: inner.config.cdi_dirs.clone(),
     };
-    let (program, args) = (inner.program.path.clone(), options.to_args());
-    let last_words = folder.join("shim.log");
-    let log = last_words.clone();
+    let (program, args) = (inner.shim_binary.path.clone(), options.to_args());
+    let log_path = dir.join("shim.log");
+    let log = log_path.clone();
     let runtime = tokio::runtime::Handle::current();
     let mut child = tokio::task::spawn_blocking(move || {
         let _context = runtime.enter();
-        spawn(&program, args, &log)
+        spawn_shim(&program, args, &log)
     })
     .await
-    .map_err(|_| Error::ShutDown { action })?
-    .map_err(failed)?;
+    .map_err(|_| RuntimeError::ShutDown { action })?
+    .map_err(shim_error)?;
     let line = match child.stdout.take() {
-        Some(stdout) => tokio::time::timeout(patience, first_line(stdout)).await,
+        Some(stdout) => tokio::time::timeout(timeout, read_first_line(stdout)).await,
         None => Ok(Ok(Vec::new())),
     };
     let line = match line {
-        Ok(line) => line.map_err(failed)?,
+        Ok(line) => line.map_err(shim_error)?,
         Err(_) => {
-            child.start_kill().map_err(failed)?;
-            return Err(failed(io::ErrorKind::TimedOut.into()));
+            child.start_kill().map_err(shim_error)?;
+            return Err(shim_error(io::ErrorKind::TimedOut.into()));
         }
     };
-    // Dropped, not waited for: it is collected by the async runtime whenever it ends.
+    // Do not wait for the shim: Tokio reaps a dropped child when it exits.
     drop(child);
     match serde_json::from_slice(&line) {
-        Ok(Reply::Pid { .. }) => Ok(()),
-        Ok(reply) => Err(crate::embedded::unexpected(id, action, reply)),
+        Ok(ShimReply::Pid { .. }) => Ok(()),
+        Ok(reply) => Err(crate::embedded::reply_error(id, action, reply)),
         Err(_) => {
-            let words = tokio::fs::read_to_string(&last_words).await.unwrap_or_default();
-            let reason = format!("the shim ended without a word; its log says `{}`", words.trim());
-            Err(Error::Refused { id: id.clone(), action, reason })
+            let log_text = tokio::fs::read_to_string(&log_path).await.unwrap_or_default();
+            let reason =
+                format!("the shim ended without a word; its log says `{}`", log_text.trim());
+            Err(RuntimeError::Refused { id: id.clone(), action, reason })
         }
     }
 }
 
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     fs::write(&temporary, text)?;
     fs::rename(&temporary, path)
 }
 
-fn spawn(program: &Path, args: Vec<OsString>, log: &Path) -> io::Result<tokio::process::Child> {
+fn spawn_shim(
+    program: &Path,
+    args: Vec<OsString>,
+    log: &Path,
+) -> io::Result<tokio::process::Child> {
     let log = fs::OpenOptions::new().append(true).create(true).open(log)?;
     let mut command = Command::new(program);
     command
@@ -209,80 +231,83 @@ fn spawn(program: &Path, args: Vec<OsString>, log: &Path) -> io::Result<tokio::p
     command.spawn()
 }
 
-async fn first_line(stdout: tokio::process::ChildStdout) -> io::Result<Vec<u8>> {
+async fn read_first_line(stdout: tokio::process::ChildStdout) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    BufReader::new(stdout).take(MAX_LINE).read_until(b'\n', &mut line).await?;
+    BufReader::new(stdout).take(MAX_REPLY_BYTES).read_until(b'\n', &mut line).await?;
     Ok(line)
 }
 
-/// Removes all traces of a container that is dead.
-pub async fn wipe(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<()> {
+/// Removes the shim, cgroup, socket and directory of a dead container.
+pub async fn clean_up(inner: &Arc<EmbeddedInner>, entry: &Arc<ContainerEntry>) -> Result<()> {
     let (inner, entry) = (inner.clone(), entry.clone());
-    blocking("remove", move || wipe_now(&inner, &entry.spec.id, &entry.folder)).await
+    run_blocking("remove", move || clean_up_blocking(&inner, &entry.spec.id, &entry.dir)).await
 }
 
-/// Same, on a thread that may block. Repeatable after a crash at any point.
-pub fn wipe_now(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<()> {
-    // Held to the end: a late shim of a dead agent must not begin in what is being removed.
-    let _lock = end_shim(folder).map_err(io_error("end the shim of", folder.path()))?;
-    clear_cgroup(inner, id)?;
-    let socket = inner.socket(id);
-    remove_if_there(fs::remove_file(&socket)).map_err(io_error("remove", &socket))?;
-    // Renamed first: half a folder must never look like a container.
+/// Blocking version of [`clean_up`]. It is safe to repeat after a crash at any point.
+pub fn clean_up_blocking(
+    inner: &EmbeddedInner,
+    id: &ContainerId,
+    dir: &ContainerDir,
+) -> Result<()> {
+    // Hold the lock throughout, so that a late shim of a crashed worker cannot start in the directory being removed.
+    let _lock = stop_shim_and_lock(dir).map_err(io_error("stop the shim of", dir.path()))?;
+    kill_and_remove_cgroup(inner, id)?;
+    let socket = inner.socket_path(id);
+    ignore_not_found(fs::remove_file(&socket)).map_err(io_error("remove", &socket))?;
+    // Rename first, so that a partly deleted directory is never mistaken for a container.
     let trash = inner.config.state_dir.join(format!(".trash-{id}"));
-    remove_if_there(fs::remove_dir_all(&trash)).map_err(io_error("remove", &trash))?;
-    remove_if_there(fs::rename(folder.path(), &trash))
-        .map_err(io_error("remove", folder.path()))?;
-    remove_if_there(fs::remove_dir_all(&trash)).map_err(io_error("remove", &trash))
+    ignore_not_found(fs::remove_dir_all(&trash)).map_err(io_error("remove", &trash))?;
+    ignore_not_found(fs::rename(dir.path(), &trash)).map_err(io_error("remove", dir.path()))?;
+    ignore_not_found(fs::remove_dir_all(&trash)).map_err(io_error("remove", &trash))
 }
 
-/// Kills whatever is in a container's cgroup and removes it.
-pub fn clear_cgroup(inner: &Inner, id: &ContainerId) -> Result<()> {
+/// Kills all processes in a container's cgroup and removes the cgroup.
+pub fn kill_and_remove_cgroup(inner: &EmbeddedInner, id: &ContainerId) -> Result<()> {
     let path = inner.cgroup_path(id);
-    let cgroup = inner.hierarchies.at(&path);
-    let deadline = Instant::now() + CGROUP_PATIENCE;
+    let cgroup = inner.hierarchies.cgroup(&path);
+    let deadline = Instant::now() + CGROUP_DRAIN_TIMEOUT;
     loop {
         let pids = cgroup.processes();
         if pids.is_empty() || Instant::now() > deadline {
             break;
         }
         for pidfd in pids.into_iter().filter_map(|pid| sys::pidfd_open(pid).ok()) {
-            // Already gone is as good.
+            // The process may have exited already.
             let _ = sys::pidfd_send_signal(pidfd.as_fd(), 9);
         }
         std::thread::sleep(Duration::from_millis(2));
     }
-    cgroup.remove(CGROUP_PATIENCE).map_err(io_error("remove the cgroup", &path))
+    cgroup.remove(CGROUP_DRAIN_TIMEOUT).map_err(io_error("remove the cgroup", &path))
 }
 
-/// Waits until the shim left, makes it leave if it does not, and takes its lock.
-fn end_shim(folder: &Folder) -> io::Result<Option<fs::File>> {
-    let deadline = Instant::now() + SHIM_PATIENCE;
+/// Waits for the shim to exit, kills it after a timeout, and takes its lock.
+fn stop_shim_and_lock(dir: &ContainerDir) -> io::Result<Option<fs::File>> {
+    let deadline = Instant::now() + SHIM_EXIT_TIMEOUT;
     loop {
-        match take_lock(folder)? {
-            Lock::Taken(file) => return Ok(Some(file)),
-            Lock::Absent => return Ok(None),
-            Lock::Held(pid) if Instant::now() > deadline => kill_shim(folder, pid)?,
-            Lock::Held(_) => std::thread::sleep(Duration::from_millis(1)),
+        match try_lock(dir)? {
+            LockOutcome::Acquired(file) => return Ok(Some(file)),
+            LockOutcome::NoDirectory => return Ok(None),
+            LockOutcome::HeldBy(pid) if Instant::now() > deadline => kill_shim(dir, pid)?,
+            LockOutcome::HeldBy(_) => std::thread::sleep(Duration::from_millis(1)),
         }
     }
 }
 
-/// Kills the shim that holds the lock; the container stays.
-pub fn kill_shim(folder: &Folder, pid: u32) -> io::Result<()> {
+/// Kills the shim that holds the lock. The container keeps running.
+pub fn kill_shim(dir: &ContainerDir, pid: u32) -> io::Result<()> {
     let pidfd = sys::pidfd_open(pid)?;
-    // The number came from the lock; only if it still holds it, it is the one.
-    if lock_holder(folder)? == Some(pid) {
+    // The PID may have been reused before the pidfd was opened, so check that it still holds the lock.
+    if lock_holder(dir)? == Some(pid) {
         sys::pidfd_send_signal(pidfd.as_fd(), 9)?;
     }
     let deadline = Instant::now() + Duration::from_secs(2);
-    while lock_holder(folder)?.is_some() && Instant::now() < deadline {
+    while lock_holder(dir)?.is_some() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(())
 }
 
-fn remove_if_there(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

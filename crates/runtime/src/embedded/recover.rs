@@ -1,6 +1,7 @@
-//! After a start: what runs, what ended meanwhile, what is nobody's.
+//! Recovery at startup: finds running containers, records the exits that were missed, and removes leftovers.
 //!
-//! Never kills a container. What it does kill has no readable spec, so no caller can ever name it.
+//! Recovery never kills a container. It kills only leftovers that no caller can refer to, because they have no readable
+//! spec.
 
 use std::fs;
 use std::io;
@@ -9,72 +10,75 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::embedded::control::encode;
-use crate::embedded::entry::{Entry, Phase, Process, Status};
+use crate::embedded::control::encode_request;
+use crate::embedded::entry::{ContainerEntry, EntryPhase, EntryStatus, InitHandle};
 use crate::embedded::lock::lock_holder;
-use crate::embedded::watch::{ContainerFate, judge};
-use crate::embedded::{Inner, blocking, io_error, launch, watch};
+use crate::embedded::watch::{ContainerCondition, determine_condition};
+use crate::embedded::{EmbeddedInner, io_error, launch, run_blocking, watch};
 use crate::error::Result;
-use crate::observe::{Event, ExitSource, State};
 use crate::process::ProcessId;
-use crate::shim::files::{Folder, Record, read_json};
-use crate::shim::protocol::{Reply, Request};
+use crate::shim::files::{ContainerDir, StateRecord, read_json};
+use crate::shim::protocol::{ShimReply, ShimRequest};
 use crate::spec::{ContainerId, ContainerSpec};
+use crate::status::{ContainerState, ExitSource, RuntimeEvent};
 
-/// A living shim answers within this, or it is stuck and gets replaced.
-const SHIM_PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time for a live shim to reply. After that, the shim is considered stuck and is replaced.
+const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Attempts to give a container a new shim before it is reported as an error.
-const MAX_ADOPTIONS: u32 = 3;
+/// Maximum number of attempts to start a new shim for a container before an error is returned.
+const MAX_ADOPTION_ATTEMPTS: u32 = 3;
 
-/// Looks at every container folder, then sweeps what belongs to none.
-pub async fn all(inner: &Arc<Inner>) -> Result<()> {
+/// Recovers every container directory, then removes leftovers that belong to no container.
+pub async fn recover_all(inner: &Arc<EmbeddedInner>) -> Result<()> {
     let state_dir = inner.config.state_dir.clone();
-    let names = blocking("recover", move || folder_names(&state_dir)).await?;
+    let names = run_blocking("recover", move || list_names(&state_dir)).await?;
     for name in names {
         match ContainerId::new(name.as_str()) {
             Ok(id) => {
-                if let Err(error) = one(inner, &id).await {
-                    // One bad folder must not keep the others from being found.
-                    tracing::error!(%id, %error, "cannot recover a container");
+                if let Err(error) = recover_container(inner, &id).await {
+                    // One damaged directory must not prevent the recovery of other containers.
+                    tracing::error!(%id, %error, "failed to recover a container");
                 }
             }
             Err(_) => {
                 let path = inner.config.state_dir.join(&name);
-                blocking("recover", move || {
-                    tracing::info!(path = %path.display(), "removing what belongs to no container");
+                run_blocking("recover", move || {
+                    tracing::info!(path = %path.display(), "removing a directory that belongs to no container");
                     fs::remove_dir_all(&path).map_err(io_error("remove", &path))
                 })
                 .await?;
             }
         }
     }
-    let sweeper = inner.clone();
-    blocking("recover", move || sweep(&sweeper)).await
+    let task_inner = inner.clone();
+    run_blocking("recover", move || remove_leftovers(&task_inner)).await
 }
 
-/// Finds out about one folder and enters it into the table; known ones are left alone.
-pub async fn one(inner: &Arc<Inner>, id: &ContainerId) -> Result<()> {
+/// Recovers one container from its directory and adds its entry. Does nothing if the entry exists already.
+pub async fn recover_container(inner: &Arc<EmbeddedInner>, id: &ContainerId) -> Result<()> {
     if inner.get(id).is_some() {
         return Ok(());
     }
-    let folder = inner.folder(id);
-    let (reader, read_id) = (inner.clone(), id.clone());
-    let Some(spec) = blocking("recover", move || read_spec(&reader, &read_id)).await? else {
+    let dir = inner.container_dir(id);
+    let (read_inner, read_id) = (inner.clone(), id.clone());
+    let Some(spec) = run_blocking("recover", move || read_spec(&read_inner, &read_id)).await?
+    else {
         return Ok(());
     };
     let mut attempts = 0;
     let status = loop {
-        let (looker, look_id, look_folder) = (inner.clone(), id.clone(), folder.clone());
-        match blocking("recover", move || look(&looker, &look_id, &look_folder)).await? {
-            Recovered::Status(status) => break status,
-            Recovered::Nothing => return Ok(()),
-            Recovered::Orphan => {
+        let (probe_inner, probe_id, probe_dir) = (inner.clone(), id.clone(), dir.clone());
+        match run_blocking("recover", move || probe_container(&probe_inner, &probe_id, &probe_dir))
+            .await?
+        {
+            ProbeOutcome::Found(status) => break status,
+            ProbeOutcome::Removed => return Ok(()),
+            ProbeOutcome::Orphaned => {
                 tracing::info!(%id, "adopting a container without a shim");
                 attempts += 1;
-                match launch::adopt(inner, id, &folder).await {
-                    // It may just have ended; the next look tells.
-                    Err(error) if attempts < MAX_ADOPTIONS => {
+                match launch::adopt(inner, id, &dir).await {
+                    // The container may have just exited, which the next probe detects.
+                    Err(error) if attempts < MAX_ADOPTION_ATTEMPTS => {
                         tracing::debug!(%id, %error, "adoption failed")
                     }
                     other => other?,
@@ -82,59 +86,63 @@ pub async fn one(inner: &Arc<Inner>, id: &ContainerId) -> Result<()> {
             }
         }
     };
-    let entry = Arc::new(Entry::new(spec, folder, inner.socket(id)));
-    entry.set(status.clone());
-    inner.table().insert(id.clone(), entry.clone());
+    let entry = Arc::new(ContainerEntry::new(spec, dir, inner.socket_path(id)));
+    entry.set_status(status.clone());
+    inner.lock_entries().insert(id.clone(), entry.clone());
     match status.phase {
-        Phase::Known(State::Exited(exit)) => inner.tell(Event::Exited(id.clone(), exit)),
+        EntryPhase::Visible(ContainerState::Exited(exit)) => {
+            inner.publish(RuntimeEvent::Exited(id.clone(), exit))
+        }
         _ => watch::spawn(inner, &entry),
     }
     tracing::info!(%id, phase = ?status.phase, "recovered a container");
     Ok(())
 }
 
-enum Recovered {
-    Status(Status),
-    Orphan,
-    Nothing,
+enum ProbeOutcome {
+    Found(EntryStatus),
+    Orphaned,
+    Removed,
 }
 
-/// The spec; a folder without a readable one is removed with all that runs from it.
-fn read_spec(inner: &Inner, id: &ContainerId) -> Result<Option<ContainerSpec>> {
-    let folder = inner.folder(id);
-    match read_json::<ContainerSpec>(&folder.spec()) {
+/// Reads a container's spec. If there is no readable spec, kills the container's processes and removes its directory.
+fn read_spec(inner: &EmbeddedInner, id: &ContainerId) -> Result<Option<ContainerSpec>> {
+    let dir = inner.container_dir(id);
+    match read_json::<ContainerSpec>(&dir.spec()) {
         Ok(Some(spec)) if spec.id == *id => return Ok(Some(spec)),
-        Ok(_) => tracing::warn!(%id, "removing a container folder without a spec"),
+        Ok(_) => tracing::warn!(%id, "removing a container directory without a spec"),
         Err(error) => {
-            tracing::warn!(%id, %error, "removing a container folder with a damaged spec")
+            tracing::warn!(%id, %error, "removing a container directory with a damaged spec")
         }
     }
-    discard(inner, id, &folder)?;
+    discard_container(inner, id, &dir)?;
     Ok(None)
 }
 
-fn discard(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<()> {
-    // Its processes first, so that a living shim sees them end and leaves.
-    if let Some(pid) =
-        lock_holder(folder).map_err(io_error("look at the lock of", folder.path()))?
-    {
-        launch::kill_shim(folder, pid).map_err(io_error("end the shim of", folder.path()))?;
+fn discard_container(inner: &EmbeddedInner, id: &ContainerId, dir: &ContainerDir) -> Result<()> {
+    // Kill the shim first. Otherwise the cleanup would wait for it to exit.
+    if let Some(pid) = lock_holder(dir).map_err(io_error("check the lock of", dir.path()))? {
+        launch::kill_shim(dir, pid).map_err(io_error("kill the shim of", dir.path()))?;
     }
-    launch::wipe_now(inner, id, folder)
+    launch::clean_up_blocking(inner, id, dir)
 }
 
-fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Recovered> {
-    let deadline = Instant::now() + SHIM_PATIENCE;
+fn probe_container(
+    inner: &EmbeddedInner,
+    id: &ContainerId,
+    dir: &ContainerDir,
+) -> Result<ProbeOutcome> {
+    let deadline = Instant::now() + SHIM_REPLY_TIMEOUT;
     loop {
-        let record: Option<Record> = read_json(&folder.state()).unwrap_or(None);
-        let process = record.as_ref().map(|record| Process::new(record.init.clone()));
-        let shim = lock_holder(folder).map_err(io_error("look at the lock of", folder.path()))?;
-        if shim.is_none() && !folder.state().exists() && !folder.exit().exists() {
+        let record: Option<StateRecord> = read_json(&dir.state()).unwrap_or(None);
+        let process = record.as_ref().map(|record| InitHandle::new(record.init.clone()));
+        let shim_pid = lock_holder(dir).map_err(io_error("check the lock of", dir.path()))?;
+        if shim_pid.is_none() && !dir.state().exists() && !dir.exit().exists() {
             tracing::info!(%id, "removing a container whose creation never finished");
-            launch::wipe_now(inner, id, folder)?;
-            return Ok(Recovered::Nothing);
+            launch::clean_up_blocking(inner, id, dir)?;
+            return Ok(ProbeOutcome::Removed);
         }
-        let status = |phase| Status {
+        let status = |phase| EntryStatus {
             phase,
             process: process.clone(),
             created_unix_ms: record
@@ -143,29 +151,32 @@ fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Recovered> {
                 .unwrap_or_default(),
             started_unix_ms: record.as_ref().and_then(|record| record.started_unix_ms),
         };
-        match judge(inner, id, folder, process.as_deref())? {
-            ContainerFate::Ended(mut exit) => {
+        match determine_condition(inner, id, dir, process.as_deref())? {
+            ContainerCondition::Exited(mut exit) => {
                 if exit.source == ExitSource::Observed {
                     exit.source = ExitSource::Replayed;
                 }
-                return Ok(Recovered::Status(status(Phase::Known(State::Exited(exit)))));
+                return Ok(ProbeOutcome::Found(status(EntryPhase::Visible(
+                    ContainerState::Exited(exit),
+                ))));
             }
-            ContainerFate::Orphaned => return Ok(Recovered::Orphan),
-            ContainerFate::Kept => {}
+            ContainerCondition::Orphaned => return Ok(ProbeOutcome::Orphaned),
+            ContainerCondition::Supervised => {}
         }
-        // A shim has it. While it still creates, its answer comes after that.
-        match ask_state(&inner.socket(id), deadline) {
-            Ok(Reply::State { state, pid, created_unix_ms, started_unix_ms }) => {
-                // A damaged record is no loss while its author lives: the process is its child.
+        // A shim holds the lock. If it is still creating the container, it replies once it has finished.
+        match query_state(&inner.socket_path(id), deadline) {
+            Ok(ShimReply::State { state, pid, created_unix_ms, started_unix_ms }) => {
+                // A damaged state file is harmless while the shim is alive: the init process is the shim's child, so
+                // the reported PID is valid.
                 let process = match process.filter(|process| process.id.pid == pid) {
                     Some(process) => process,
-                    None => match ProcessId::of(pid) {
-                        Ok(id) => Process::new(id),
+                    None => match ProcessId::from_pid(pid) {
+                        Ok(id) => InitHandle::new(id),
                         Err(_) => continue,
                     },
                 };
-                let phase = Phase::Known(state);
-                return Ok(Recovered::Status(Status {
+                let phase = EntryPhase::Visible(state);
+                return Ok(ProbeOutcome::Found(EntryStatus {
                     phase,
                     process: Some(process),
                     created_unix_ms,
@@ -174,47 +185,47 @@ fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Recovered> {
             }
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
             _ => {
-                if let Some(pid) = shim {
-                    tracing::warn!(%id, pid, "a shim does not answer, replacing it");
-                    launch::kill_shim(folder, pid)
-                        .map_err(io_error("end the shim of", folder.path()))?;
+                if let Some(pid) = shim_pid {
+                    tracing::warn!(%id, pid, "replacing an unresponsive shim");
+                    launch::kill_shim(dir, pid)
+                        .map_err(io_error("kill the shim of", dir.path()))?;
                 }
             }
         }
     }
 }
 
-fn ask_state(socket: &Path, deadline: Instant) -> io::Result<Reply> {
+fn query_state(socket: &Path, deadline: Instant) -> io::Result<ShimReply> {
     use std::io::{BufRead, BufReader, Write};
     let mut stream = UnixStream::connect(socket)?;
-    let patience = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
-    stream.write_all(&encode(&Request::State)?)?;
+    let timeout = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    stream.write_all(&encode_request(&ShimRequest::State)?)?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     serde_json::from_str(&line).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Cgroups below our parent and sockets in our run folder that no container has.
-fn sweep(inner: &Inner) -> Result<()> {
-    let known: Vec<ContainerId> = inner.table().keys().cloned().collect();
-    for name in inner.hierarchies.at(&inner.config.cgroup_parent).children() {
+/// Removes the cgroups below the parent cgroup, and the sockets in the run directory, that belong to no container.
+fn remove_leftovers(inner: &EmbeddedInner) -> Result<()> {
+    let known: Vec<ContainerId> = inner.lock_entries().keys().cloned().collect();
+    for name in inner.hierarchies.cgroup(&inner.config.cgroup_parent).children() {
         match ContainerId::new(name.as_str()) {
-            Ok(_) if name == crate::cgroup::beside::NAME => {}
+            Ok(_) if name == crate::cgroup::ingress::CGROUP_NAME => {}
             Ok(id) if !known.contains(&id) && inner.get(&id).is_none() => {
-                tracing::info!(%id, "removing a cgroup that no container has");
-                launch::clear_cgroup(inner, &id)?;
+                tracing::info!(%id, "removing a cgroup that belongs to no container");
+                launch::kill_and_remove_cgroup(inner, &id)?;
             }
             _ => {}
         }
     }
-    let sockets: Vec<_> = known.iter().map(|id| inner.socket(id)).collect();
+    let sockets: Vec<_> = known.iter().map(|id| inner.socket_path(id)).collect();
     let run_dir = &inner.config.run_dir;
     for file in fs::read_dir(run_dir).map_err(io_error("read", run_dir))?.flatten() {
         let path = file.path();
-        // A container created meanwhile has its socket answered.
-        if path.extension().is_some_and(|end| end == "s")
+        // Keep sockets that accept connections: they belong to containers that were created in the meantime.
+        if path.extension().is_some_and(|extension| extension == "s")
             && !sockets.contains(&path)
             && UnixStream::connect(&path).is_err()
         {
@@ -224,7 +235,7 @@ fn sweep(inner: &Inner) -> Result<()> {
     Ok(())
 }
 
-fn folder_names(state_dir: &Path) -> Result<Vec<String>> {
+fn list_names(state_dir: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(state_dir).map_err(io_error("read", state_dir))?;
     Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }

@@ -1,168 +1,177 @@
-//! One watcher per living container: learns its exit from the shim, and what to do when there is no
-//! shim any more.
+//! Runs one watcher task per live container. The watcher receives the exit status from the shim, and handles the loss
+//! of the shim.
 
 use std::os::fd::AsFd;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use cluster_daemon::date_ms;
+use cluster_daemon::unix_time_ms;
 use futures::FutureExt as _;
 use nix::sys::wait::WaitStatus;
 use nix::unistd::Pid;
 
-use crate::embedded::entry::{Entry, Process};
-use crate::embedded::{Inner, blocking, control, io_error, launch};
+use crate::embedded::entry::{ContainerEntry, InitHandle};
+use crate::embedded::{EmbeddedInner, control, io_error, launch, run_blocking};
 use crate::error::Result;
-use crate::observe::{Event, Exit, ExitSource};
 use crate::process::boot_id;
-use crate::shim::files::{Folder, Record, read_json, write_json};
+use crate::shim::files::{ContainerDir, StateRecord, read_json, write_json};
 use crate::spec::ContainerId;
+use crate::status::{ContainerExit, ExitSource, RuntimeEvent};
 use crate::sys;
 
-/// Pause before a container is looked at again after something failed; doubles up to the cap.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// How long the kernel may take to tell the status of a process that somebody else collects.
-const STATUS_PATIENCE: Duration = Duration::from_millis(300);
+/// Delay before a container is checked again after a failure. It doubles up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum time to wait for the kernel to report the exit status of a process that another parent reaps.
+const EXIT_STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What became of a container whose shim does not answer.
-pub enum ContainerFate {
-    /// It ended.
-    Ended(Exit),
-    /// A shim has it: ask again.
-    Kept,
-    /// It lives, and nobody keeps it.
+/// The condition of a container whose shim does not respond.
+pub enum ContainerCondition {
+    /// The container has exited.
+    Exited(ContainerExit),
+    /// A shim holds the container's lock, so the request should be retried.
+    Supervised,
+    /// The container is alive but has no shim.
     Orphaned,
 }
 
-/// Starts the watcher of a container that lives. It is restarted after a panic, or the container's exit would never
-/// be reported.
-pub fn spawn(inner: &Arc<Inner>, entry: &Arc<Entry>) {
-    let (inner, watched) = (Arc::downgrade(inner), Arc::downgrade(entry));
+/// Starts the watcher of a live container. The watcher is restarted after a panic, because the container's exit would
+/// otherwise never be reported.
+pub fn spawn(inner: &Arc<EmbeddedInner>, entry: &Arc<ContainerEntry>) {
+    let (inner, weak_entry) = (Arc::downgrade(inner), Arc::downgrade(entry));
     let task = tokio::spawn(async move {
         // The panic hook has logged the panic.
-        while AssertUnwindSafe(watch(inner.clone(), watched.clone())).catch_unwind().await.is_err()
+        while AssertUnwindSafe(watch(inner.clone(), weak_entry.clone()))
+            .catch_unwind()
+            .await
+            .is_err()
         {
-            tokio::time::sleep(LONGEST_PAUSE).await;
+            tokio::time::sleep(MAX_BACKOFF).await;
         }
     });
-    entry.own(task.abort_handle());
+    entry.set_watcher(task.abort_handle());
 }
 
-/// Holds the runtime and the entry only while it acts, so that dropping them ends it.
-async fn watch(inner: Weak<Inner>, entry: Weak<Entry>) {
-    let mut pause = FIRST_PAUSE;
+/// Waits for the container's exit and records it. Holds only weak references while it waits for the shim, so that
+/// dropping the runtime or the entry stops the watcher.
+async fn watch(inner: Weak<EmbeddedInner>, entry: Weak<ContainerEntry>) {
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let Some(socket) = entry.upgrade().map(|entry| entry.socket.clone()) else { return };
-        let told = control::wait_exit(&socket).await;
+        let result = control::wait_exit(&socket).await;
         let (Some(inner), Some(entry)) = (inner.upgrade(), entry.upgrade()) else { return };
-        let exit = match told {
+        let exit = match result {
             Ok(exit) => exit,
             Err(error) => {
                 tracing::debug!(id = %entry.spec.id, %error, "the shim is gone");
-                match settle(&inner, &entry).await {
+                match handle_shim_disconnect(&inner, &entry).await {
                     Ok(Some(exit)) => exit,
                     Ok(None) => {
                         drop((inner, entry));
-                        tokio::time::sleep(FIRST_PAUSE).await;
+                        tokio::time::sleep(INITIAL_BACKOFF).await;
                         continue;
                     }
                     Err(error) => {
-                        tracing::warn!(id = %entry.spec.id, %error, "a container has lost its shim, trying again");
+                        tracing::warn!(id = %entry.spec.id, %error, "failed to recover from the loss of a shim; retrying");
                         drop((inner, entry));
-                        tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(LONGEST_PAUSE);
+                        tokio::time::sleep(backoff).await;
+                        backoff = (backoff * 2).min(MAX_BACKOFF);
                         continue;
                     }
                 }
             }
         };
-        entry.set_exited(exit, || inner.tell(Event::Exited(entry.spec.id.clone(), exit)));
+        entry.set_exited(exit, || inner.publish(RuntimeEvent::Exited(entry.spec.id.clone(), exit)));
         return;
     }
 }
 
-/// The shim hung up: it left after the exit, or it was killed and another must take over.
-async fn settle(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<Option<Exit>> {
-    let (judged_inner, judged) = (inner.clone(), entry.clone());
-    let verdict = blocking("watch", move || {
-        let process = judged.status().process;
-        judge(&judged_inner, &judged.spec.id, &judged.folder, process.as_deref())
+/// Handles a closed shim connection. Either the shim exited after its container, or it was killed and a new shim must
+/// adopt the container.
+async fn handle_shim_disconnect(
+    inner: &Arc<EmbeddedInner>,
+    entry: &Arc<ContainerEntry>,
+) -> Result<Option<ContainerExit>> {
+    let (task_inner, task_entry) = (inner.clone(), entry.clone());
+    let condition = run_blocking("watch", move || {
+        let process = task_entry.status().process;
+        determine_condition(&task_inner, &task_entry.spec.id, &task_entry.dir, process.as_deref())
     })
     .await?;
-    match verdict {
-        ContainerFate::Ended(exit) => Ok(Some(exit)),
-        ContainerFate::Kept => Ok(None),
-        ContainerFate::Orphaned => {
+    match condition {
+        ContainerCondition::Exited(exit) => Ok(Some(exit)),
+        ContainerCondition::Supervised => Ok(None),
+        ContainerCondition::Orphaned => {
             tracing::warn!(id = %entry.spec.id, "the shim was killed, starting another for its container");
-            launch::adopt(inner, &entry.spec.id, &entry.folder).await?;
+            launch::adopt(inner, &entry.spec.id, &entry.dir).await?;
             Ok(None)
         }
     }
 }
 
-/// Decides from the folder and the process what became of a container. If it ended unseen, that is
-/// written down here, so that every later look gives the same answer.
-pub fn judge(
-    inner: &Inner,
+/// Determines a container's condition from its directory and its init process. An exit that no shim observed is
+/// persisted here, so that later calls return the same result.
+pub fn determine_condition(
+    inner: &EmbeddedInner,
     id: &ContainerId,
-    folder: &Folder,
-    process: Option<&Process>,
-) -> Result<ContainerFate> {
-    // The lock before the record: a shim writes the record before it lets go of the lock.
-    let kept = launch_lock(folder)?;
-    let had_ended = match read_json::<Exit>(&folder.exit()) {
-        Ok(Some(exit)) => return Ok(ContainerFate::Ended(exit)),
+    dir: &ContainerDir,
+    process: Option<&InitHandle>,
+) -> Result<ContainerCondition> {
+    // Check the lock before the exit file, because a shim writes the file before it releases the lock.
+    let has_shim = is_locked(dir)?;
+    let has_exit_file = match read_json::<ContainerExit>(&dir.exit()) {
+        Ok(Some(exit)) => return Ok(ContainerCondition::Exited(exit)),
         Ok(None) => false,
         Err(error) => {
             tracing::warn!(%id, %error, "the exit record is damaged");
             true
         }
     };
-    if kept {
-        return Ok(ContainerFate::Kept);
+    if has_shim {
+        return Ok(ContainerCondition::Supervised);
     }
-    let record: Option<Record> = read_json(&folder.state()).unwrap_or_else(|error| {
+    let record: Option<StateRecord> = read_json(&dir.state()).unwrap_or_else(|error| {
         tracing::warn!(%id, %error, "the state record is damaged");
         None
     });
-    let known = process.map(|process| &process.id).or(record.as_ref().map(|record| &record.init));
-    if record.is_some() && known.is_some_and(|init| init.is_alive()) {
-        return Ok(ContainerFate::Orphaned);
+    let init_id = process.map(|process| &process.id).or(record.as_ref().map(|record| &record.init));
+    if record.is_some() && init_id.is_some_and(|init| init.is_alive()) {
+        return Ok(ContainerCondition::Orphaned);
     }
-    // Dead, or nothing is known that would allow to keep it.
-    let boot = boot_id()
+    // The container is dead, or there is not enough information to adopt it.
+    let current_boot = boot_id()
         .map_err(io_error("read", std::path::Path::new("/proc/sys/kernel/random/boot_id")))?;
-    let rebooted = match known {
-        Some(init) => init.boot_id != boot,
-        // A power cut may have taken the record. Sockets are in memory: one that did not go with a shim's last
-        // words went with the machine.
-        None => !had_ended && !inner.socket(id).exists(),
+    let rebooted = match init_id {
+        Some(init) => init.boot_id != current_boot,
+        // A power failure may have lost the state file. Sockets are in memory, so a socket that is missing although the
+        // shim never wrote an exit file indicates a reboot.
+        None => !has_exit_file && !inner.socket_path(id).exists(),
     };
-    let (code, signal) = process.filter(|_| !rebooted).and_then(late_status).unwrap_or_default();
-    let exit = Exit {
+    let (code, signal) =
+        process.filter(|_| !rebooted).and_then(exit_status_from_pidfd).unwrap_or_default();
+    let exit = ContainerExit {
         code,
         signal,
-        oom: inner.hierarchies.at(inner.cgroup_path(id)).oom_kills() > 0,
-        at_unix_ms: date_ms(),
+        oom: inner.hierarchies.cgroup(inner.cgroup_path(id)).oom_kills() > 0,
+        at_unix_ms: unix_time_ms(),
         source: if rebooted { ExitSource::Reboot } else { ExitSource::ShimLost },
     };
-    launch::clear_cgroup(inner, id)?;
-    write_json(&folder.exit(), &exit, true).map_err(io_error("write", &folder.exit()))?;
-    Ok(ContainerFate::Ended(exit))
+    launch::kill_and_remove_cgroup(inner, id)?;
+    write_json(&dir.exit(), &exit, true).map_err(io_error("write", &dir.exit()))?;
+    Ok(ContainerCondition::Exited(exit))
 }
 
-fn launch_lock(folder: &Folder) -> Result<bool> {
-    let holder = crate::embedded::lock::lock_holder(folder)
-        .map_err(io_error("look at the lock of", folder.path()))?;
+fn is_locked(dir: &ContainerDir) -> Result<bool> {
+    let holder = crate::embedded::lock::lock_holder(dir)
+        .map_err(io_error("check the lock of", dir.path()))?;
     Ok(holder.is_some())
 }
 
-/// Code and signal of a process that was nobody's, if the kernel still tells.
-fn late_status(process: &Process) -> Option<(Option<u8>, Option<u8>)> {
+/// Returns the exit code and signal of a process that had no shim, if the kernel still reports them through the pidfd.
+fn exit_status_from_pidfd(process: &InitHandle) -> Option<(Option<u8>, Option<u8>)> {
     let pidfd = process.pidfd.as_ref()?;
-    let deadline = Instant::now() + STATUS_PATIENCE;
+    let deadline = Instant::now() + EXIT_STATUS_TIMEOUT;
     let raw = loop {
         if let Some(raw) = sys::pidfd_exit_status(pidfd.as_fd()) {
             break raw;

@@ -1,4 +1,4 @@
-//! The runtime's end of a terminal in a container.
+//! The master side of an exec's pseudo-terminal (PTY).
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,26 +14,26 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::exec::TerminalSize;
 use crate::sys;
 
-/// Reads what programs write there and writes what a user types. Cheap to clone; the programs lose their
-/// terminal with the last clone.
+/// A PTY master, which reads the container's terminal output and writes the user's input. Cloning is cheap. Dropping
+/// the last clone hangs up the terminal.
 #[derive(Clone, Debug)]
-pub struct Terminal(Arc<AsyncFd<std::fs::File>>);
+pub struct ExecTerminal(Arc<AsyncFd<std::fs::File>>);
 
-impl Terminal {
-    /// Takes over the end that the container does not have.
-    pub fn new(end: OwnedFd) -> io::Result<Self> {
-        let flags = OFlag::from_bits_retain(fcntl(&end, FcntlArg::F_GETFL)?);
-        fcntl(&end, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
-        Ok(Self(Arc::new(sys::polled(end.into())?)))
+impl ExecTerminal {
+    /// Takes ownership of a PTY master and makes it non-blocking.
+    pub fn new(master: OwnedFd) -> io::Result<Self> {
+        let flags = OFlag::from_bits_retain(fcntl(&master, FcntlArg::F_GETFL)?);
+        fcntl(&master, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
+        Ok(Self(Arc::new(sys::register_async_fd(master.into())?)))
     }
 
-    /// Changes its size; the program in the foreground is told.
+    /// Resizes the terminal. The kernel notifies the foreground process with SIGWINCH.
     pub fn resize(&self, size: TerminalSize) -> io::Result<()> {
-        size.give_to(self.0.get_ref().as_fd())
+        size.apply_to(self.0.get_ref().as_fd())
     }
 }
 
-impl AsyncRead for Terminal {
+impl AsyncRead for ExecTerminal {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -42,12 +42,12 @@ impl AsyncRead for Terminal {
         loop {
             let mut guard = ready!(self.0.poll_read_ready(context))?;
             let unfilled = buffer.initialize_unfilled();
-            match guard.try_io(|end| end.get_ref().read(unfilled)) {
+            match guard.try_io(|master| master.get_ref().read(unfilled)) {
                 Ok(Ok(length)) => {
                     buffer.advance(length);
                     return Poll::Ready(Ok(()));
                 }
-                // Nobody has it open any more: its way to say that this is the end.
+                // A PTY master returns EIO instead of EOF once no process has the terminal open.
                 Ok(Err(error)) if error.raw_os_error() == Some(Errno::EIO as i32) => {
                     return Poll::Ready(Ok(()));
                 }
@@ -58,7 +58,7 @@ impl AsyncRead for Terminal {
     }
 }
 
-impl AsyncWrite for Terminal {
+impl AsyncWrite for ExecTerminal {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -66,7 +66,7 @@ impl AsyncWrite for Terminal {
     ) -> Poll<io::Result<usize>> {
         loop {
             let mut guard = ready!(self.0.poll_write_ready(context))?;
-            if let Ok(written) = guard.try_io(|end| end.get_ref().write(bytes)) {
+            if let Ok(written) = guard.try_io(|master| master.get_ref().write(bytes)) {
                 return Poll::Ready(written);
             }
         }
@@ -76,7 +76,7 @@ impl AsyncWrite for Terminal {
         Poll::Ready(Ok(()))
     }
 
-    /// A terminal has no half that can be closed.
+    /// Does nothing, because a terminal cannot be half-closed.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

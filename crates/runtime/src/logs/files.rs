@@ -1,7 +1,7 @@
-//! Reading the log files beside a container while a shim appends to and rotates them. Everything here blocks.
+//! Reads a container's log files while its shim appends to them and rotates them. All I/O in this module is blocking.
 //!
-//! An open file stays readable when it is renamed or deleted, so a reader holds its files and finds their successors
-//! by inode.
+//! An open file stays readable after it is renamed or deleted, so a reader keeps its files open and finds newer files
+//! by comparing inodes.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -9,52 +9,52 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use super::{MAX_RECORD, records};
-use crate::shim::files::Folder;
+use super::{MAX_RECORD_BYTES, parse_records};
+use crate::shim::files::ContainerDir;
 
-/// Bytes read at once.
-const CHUNK: usize = 64 << 10;
-/// From any place in a file, so many bytes hold a whole record.
-const WINDOW: usize = 2 * MAX_RECORD;
-/// How often the files are listed again because they rotated meanwhile.
-const LISTINGS_MAX: usize = 16;
+/// Maximum number of bytes in one read.
+const CHUNK_BYTES: usize = 64 << 10;
+/// A window of this size contains a complete record, wherever in a file it starts.
+const WINDOW_BYTES: usize = 2 * MAX_RECORD_BYTES;
+/// Maximum number of attempts to list the files without a rotation happening in between.
+const MAX_LISTING_ATTEMPTS: usize = 16;
 
-/// The log of one container.
+/// The log files of one container.
 #[derive(Clone, Debug)]
-pub struct LogFiles(Folder);
+pub struct LogFiles(ContainerDir);
 
-/// Changes whenever something is written.
+/// Metadata of the current log file, used to detect changes. It changes with every write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct LogFileStamp {
     inode: u64,
     length: u64,
     modified: (i64, i64),
 }
 
-impl Stamp {
-    /// Nothing has been written to the current file.
-    pub fn is_of_empty_file(&self) -> bool {
+impl LogFileStamp {
+    /// Returns whether nothing has been written to the current file.
+    pub fn is_file_empty(&self) -> bool {
         self.length == 0
     }
 }
 
-/// A place between two records, which stays valid when its file is renamed.
+/// A position between two records. It stays valid when its file is renamed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Position {
-    /// Of the file.
+pub struct LogFilePosition {
+    /// Inode of the file.
     inode: u64,
-    /// Time of the file's first record, because later files get the inodes of deleted ones. 0 at its beginning.
-    begun_unix_nanos: u64,
-    /// Bytes of the file before this place.
+    /// Timestamp of the file's first record, which detects a reused inode. It is 0 if `offset` is 0.
+    first_record_nanos: u64,
+    /// Byte offset in the file.
     offset: u64,
 }
 
-/// Reads a log as it was when it was opened, or at the last [`Reader::catch_up`].
-pub struct Reader {
-    folder: Folder,
-    /// Oldest first, from the one that is being read.
+/// Reads a log up to its length at the time of opening, or of the last [`LogFileReader::catch_up`].
+pub struct LogFileReader {
+    dir: ContainerDir,
+    /// The file that is being read, followed by all newer files.
     files: VecDeque<OpenFile>,
-    /// In the first of them.
+    /// Read offset in the first of `files`.
     offset: u64,
 }
 
@@ -65,51 +65,51 @@ struct OpenFile {
 }
 
 impl LogFiles {
-    /// `folder` is the container's.
-    pub fn new(folder: &Path) -> Self {
-        Self(Folder::new(folder))
+    /// Creates a handle for the logs in the container directory `dir`.
+    pub fn new(dir: &Path) -> Self {
+        Self(ContainerDir::new(dir))
     }
 
-    /// `None` while there is no current file.
-    pub fn stamp(&self) -> Option<Stamp> {
+    /// Returns the stamp of the current log file, or `None` if that file does not exist.
+    pub fn stamp(&self) -> Option<LogFileStamp> {
         let file = fs::metadata(self.0.log(0)).ok()?;
         let modified = (file.mtime(), file.mtime_nsec());
-        Some(Stamp { inode: file.ino(), length: file.len(), modified })
+        Some(LogFileStamp { inode: file.ino(), length: file.len(), modified })
     }
 
-    /// A reader at the oldest record.
-    pub fn open(&self) -> io::Result<Reader> {
-        let mut reader = Reader { folder: self.0.clone(), files: VecDeque::new(), offset: 0 };
+    /// Opens a reader that starts at the oldest record.
+    pub fn open(&self) -> io::Result<LogFileReader> {
+        let mut reader = LogFileReader { dir: self.0.clone(), files: VecDeque::new(), offset: 0 };
         reader.catch_up()?;
         Ok(reader)
     }
 }
 
-impl Reader {
-    /// Takes in what was written since; returns whether there is any.
+impl LogFileReader {
+    /// Extends the reader to the data written since the last call. Returns whether there is new data.
     pub fn catch_up(&mut self) -> io::Result<bool> {
-        let before = self.left();
-        let newer = newer_files(&self.folder, self.files.back().map(|last| last.inode))?;
-        // Measured after its successors were found: it has its last length then.
+        let before = self.remaining_bytes();
+        let newer = newer_files(&self.dir, self.files.back().map(|last| last.inode))?;
+        // Read the length after listing the newer files: if there are any, this file has reached its final length.
         if let Some(last) = self.files.back_mut() {
             last.length = last.file.metadata()?.len();
         }
         self.files.extend(newer);
-        Ok(self.left() > before)
+        Ok(self.remaining_bytes() > before)
     }
 
-    /// The next whole records, all of one file; `None` at the end.
+    /// Reads the next chunk of complete records, all from one file. Returns `None` at the end of the log.
     pub fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
         while let Some(file) = self.files.front() {
-            let mut chunk = file.bytes(self.offset, CHUNK)?;
+            let mut chunk = file.read_bytes(self.offset, CHUNK_BYTES)?;
             match memchr::memrchr(b'\n', &chunk) {
                 Some(end) => {
                     chunk.truncate(end + 1);
                     self.offset += chunk.len() as u64;
                     return Ok(Some(chunk));
                 }
-                // No record is so long: a power cut has left zeros.
-                None if chunk.len() == CHUNK => self.offset += CHUNK as u64,
+                // No record is this long, so the chunk consists of zeros that a power failure left.
+                None if chunk.len() == CHUNK_BYTES => self.offset += CHUNK_BYTES as u64,
                 None if self.files.len() > 1 => self.drop_files(1),
                 None => break,
             }
@@ -117,42 +117,42 @@ impl Reader {
         Ok(None)
     }
 
-    /// Bytes that are still to be read.
-    pub fn left(&self) -> u64 {
+    /// Returns the number of unread bytes.
+    pub fn remaining_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.length).sum::<u64>().saturating_sub(self.offset)
     }
 
-    /// Where the next [`Reader::read`] begins.
-    pub fn position(&self) -> io::Result<Position> {
-        self.files.front().map_or(Ok(Position::default()), |file| file.position(self.offset))
+    /// Returns the position at which the next [`LogFileReader::read`] starts.
+    pub fn position(&self) -> io::Result<LogFilePosition> {
+        self.files.front().map_or(Ok(LogFilePosition::default()), |file| file.position(self.offset))
     }
 
-    /// Goes on to a position. Returns false, and stays, if its file is no longer kept.
-    pub fn seek(&mut self, to: Position) -> io::Result<bool> {
-        let Some(place) = self.files.iter().position(|file| file.inode == to.inode) else {
+    /// Seeks forward to a position. Returns false, without moving, if the position's file no longer exists.
+    pub fn seek(&mut self, target: LogFilePosition) -> io::Result<bool> {
+        let Some(index) = self.files.iter().position(|file| file.inode == target.inode) else {
             return Ok(false);
         };
-        let file = &self.files[place];
-        if file.length < to.offset || file.position(to.offset)? != to {
+        let file = &self.files[index];
+        if file.length < target.offset || file.position(target.offset)? != target {
             return Ok(false);
         }
-        self.drop_files(place);
-        self.offset = to.offset;
+        self.drop_files(index);
+        self.offset = target.offset;
         Ok(true)
     }
 
-    /// Goes on to shortly before the first record of this time, by halving. It takes times to ascend, so it may pass
-    /// what was written before a clock was set back.
+    /// Seeks forward, by binary search, to shortly before the first record at or after the given time. The search
+    /// assumes ascending timestamps, so it may skip records that were written before the clock was set back.
     pub fn seek_time(&mut self, unix_nanos: u64) -> io::Result<()> {
         let is_earlier = |file: &OpenFile, offset| -> io::Result<bool> {
-            Ok(file.time_after(offset)?.is_some_and(|time| time < unix_nanos))
+            Ok(file.timestamp_after(offset)?.is_some_and(|time| time < unix_nanos))
         };
         while self.files.len() > 1 && is_earlier(&self.files[1], 0)? {
             self.drop_files(1);
         }
         let Some(file) = self.files.front() else { return Ok(()) };
         let (mut low, mut high) = (self.offset, file.length);
-        while high.saturating_sub(low) > WINDOW as u64 {
+        while high.saturating_sub(low) > WINDOW_BYTES as u64 {
             let middle = low.midpoint(high);
             if is_earlier(file, middle)? {
                 low = middle;
@@ -164,9 +164,9 @@ impl Reader {
         Ok(())
     }
 
-    /// Goes on to the first record within the last `bytes`; returns how many bytes it passed.
-    pub fn keep_last(&mut self, bytes: u64) -> io::Result<u64> {
-        let before = self.left();
+    /// Seeks forward to the first record within the last `bytes` of the log. Returns the number of bytes skipped.
+    pub fn seek_to_last_bytes(&mut self, bytes: u64) -> io::Result<u64> {
+        let before = self.remaining_bytes();
         if before <= bytes {
             return Ok(0);
         }
@@ -177,23 +177,24 @@ impl Reader {
             self.offset = offset;
         }
         self.offset = self.files[0].record_start(self.offset)?;
-        Ok(before - self.left())
+        Ok(before - self.remaining_bytes())
     }
 
-    /// How many lines are still to be read, each counted once whatever its pieces.
+    /// Returns the number of unread lines. A line that is split into several records counts once.
     pub(crate) fn count_lines(&self) -> io::Result<usize> {
-        let copy = |it: &OpenFile| Ok(OpenFile { file: it.file.try_clone()?, ..*it });
-        let files = self.files.iter().map(copy).collect::<io::Result<_>>()?;
-        let mut reader = Self { folder: self.folder.clone(), files, offset: self.offset };
-        // A line that is under way at the end counts, too.
-        let (mut lines, mut begun) = (0, false);
+        let clone_file =
+            |open_file: &OpenFile| Ok(OpenFile { file: open_file.file.try_clone()?, ..*open_file });
+        let files = self.files.iter().map(clone_file).collect::<io::Result<_>>()?;
+        let mut reader = Self { dir: self.dir.clone(), files, offset: self.offset };
+        // An unterminated last line also counts.
+        let (mut lines, mut in_partial_line) = (0, false);
         while let Some(chunk) = reader.read()? {
-            for record in records(&chunk) {
-                begun = record.partial;
-                lines += usize::from(!begun);
+            for record in parse_records(&chunk) {
+                in_partial_line = record.partial;
+                lines += usize::from(!in_partial_line);
             }
         }
-        Ok(lines + usize::from(begun))
+        Ok(lines + usize::from(in_partial_line))
     }
 
     fn drop_files(&mut self, count: usize) {
@@ -212,67 +213,72 @@ impl OpenFile {
         Ok(Some(Self { file, inode: metadata.ino(), length: metadata.len() }))
     }
 
-    fn bytes(&self, offset: u64, most: usize) -> io::Result<Vec<u8>> {
-        let left = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let mut bytes = vec![0; left.min(most)];
-        // Less comes if somebody has emptied the file.
+    fn read_bytes(&self, offset: u64, max_bytes: usize) -> io::Result<Vec<u8>> {
+        let remaining = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let mut bytes = vec![0; remaining.min(max_bytes)];
+        // The read is short if the file was truncated in the meantime.
         let length = if bytes.is_empty() { 0 } else { self.file.read_at(&mut bytes, offset)? };
         bytes.truncate(length);
         Ok(bytes)
     }
 
-    /// The first place at or after `offset` where a record begins.
+    /// Returns the offset of the first record that starts at or after `offset`.
     fn record_start(&self, offset: u64) -> io::Result<u64> {
         let Some(before) = offset.checked_sub(1) else { return Ok(0) };
-        let end = memchr::memchr(b'\n', &self.bytes(before, WINDOW)?);
+        let end = memchr::memchr(b'\n', &self.read_bytes(before, WINDOW_BYTES)?);
         Ok(offset + end.unwrap_or(0) as u64)
     }
 
-    /// The time of the first record that begins at or after `offset`.
-    fn time_after(&self, offset: u64) -> io::Result<Option<u64>> {
-        let bytes = self.bytes(self.record_start(offset)?, WINDOW)?;
-        Ok(records(&bytes).next().map(|record| record.unix_nanos))
+    /// Returns the timestamp of the first record that starts at or after `offset`.
+    fn timestamp_after(&self, offset: u64) -> io::Result<Option<u64>> {
+        let bytes = self.read_bytes(self.record_start(offset)?, WINDOW_BYTES)?;
+        Ok(parse_records(&bytes).next().map(|record| record.unix_nanos))
     }
 
-    fn position(&self, offset: u64) -> io::Result<Position> {
-        let begun = if offset == 0 { None } else { self.time_after(0)? };
-        Ok(Position { inode: self.inode, begun_unix_nanos: begun.unwrap_or(0), offset })
+    fn position(&self, offset: u64) -> io::Result<LogFilePosition> {
+        let first_time = if offset == 0 { None } else { self.timestamp_after(0)? };
+        Ok(LogFilePosition {
+            inode: self.inode,
+            first_record_nanos: first_time.unwrap_or(0),
+            offset,
+        })
     }
 }
 
-/// The files that are newer than the one with this inode, oldest first.
-fn newer_files(folder: &Folder, known: Option<u64>) -> io::Result<Vec<OpenFile>> {
-    let mut found = Vec::new();
-    for _ in 0..LISTINGS_MAX {
-        found = newest_first(folder, known)?;
-        let Some(newest) = found.first() else { break };
-        // After a whole rotation the order is in doubt. Without a current file the newest one is the next.
-        let now = fs::metadata(folder.log(0)).or_else(|_| fs::metadata(folder.log(1)));
-        if now.is_ok_and(|now| now.ino() == newest.inode) {
+/// Opens the files that are newer than the file with `known_inode`, and returns them oldest first.
+fn newer_files(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<OpenFile>> {
+    let mut files = Vec::new();
+    for _ in 0..MAX_LISTING_ATTEMPTS {
+        files = open_newest_first(dir, known_inode)?;
+        let Some(newest) = files.first() else { break };
+        // If a complete rotation happened during the listing, the order is unreliable, so retry. While `log` is
+        // missing, `log.1` is the newest file.
+        let current = fs::metadata(dir.log(0)).or_else(|_| fs::metadata(dir.log(1)));
+        if current.is_ok_and(|current| current.ino() == newest.inode) {
             break;
         }
     }
-    found.reverse();
-    Ok(found)
+    files.reverse();
+    Ok(files)
 }
 
-/// A rotation renames the oldest file first. Looking the other way may show a file twice, and one name without a file,
-/// but hides none.
-fn newest_first(folder: &Folder, known: Option<u64>) -> io::Result<Vec<OpenFile>> {
-    let mut found: Vec<OpenFile> = Vec::new();
+/// Opens the files from newest to oldest. A rotation renames them in the opposite order, so this scan may see one file
+/// twice and find one name missing, but it never misses a file.
+fn open_newest_first(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<OpenFile>> {
+    let mut files: Vec<OpenFile> = Vec::new();
     let mut was_missing = false;
     for age in 0.. {
-        let file = OpenFile::open(&folder.log(age))?;
+        let file = OpenFile::open(&dir.log(age))?;
         let is_missing = file.is_none();
         match file {
             None if was_missing => break,
-            Some(file) if Some(file.inode) == known => break,
-            Some(file) if found.iter().all(|other| other.inode != file.inode) => found.push(file),
+            Some(file) if Some(file.inode) == known_inode => break,
+            Some(file) if files.iter().all(|other| other.inode != file.inode) => files.push(file),
             _ => {}
         }
         was_missing = is_missing;
     }
-    Ok(found)
+    Ok(files)
 }
 
 #[cfg(test)]

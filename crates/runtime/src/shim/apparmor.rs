@@ -1,44 +1,45 @@
-//! AppArmor profiles of containers.
+//! Selects and applies the AppArmor profile of a container.
 
 use std::fs;
 
-use crate::spec::{Options, capabilities};
+use crate::spec::{RuntimeOptions, capabilities};
 
-/// Comes with the worker's packages.
-const PROFILE: &str = "cluster-container";
-const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
+/// The default profile of containers, which the worker's packages install.
+const DEFAULT_PROFILE: &str = "cluster-container";
+const LOADED_PROFILES_PATH: &str = "/sys/kernel/security/apparmor/profiles";
 
-/// The one asked for, else the one for containers where it is loaded. It keeps profiles for the
-/// machine's programs away from those in the container, which have the same paths.
-pub fn of(options: &Options) -> Option<String> {
+/// Returns the requested profile, or otherwise the default profile if it is loaded. The default profile prevents the
+/// profiles of host binaries from attaching to container binaries that have the same paths.
+pub fn select_profile(options: &RuntimeOptions) -> Option<String> {
     if let Some(pid) = options.beside {
-        // Only who has the same one may look at the other's processes.
+        // A toolbox needs the profile of its target container in order to inspect that container's processes.
         let path = format!("/proc/{pid}/attr/apparmor/current");
-        return named(&fs::read_to_string(path).unwrap_or_default());
+        return parse_profile_name(&fs::read_to_string(path).unwrap_or_default());
     }
     match options.apparmor.as_deref() {
         Some("unconfined") => None,
         None if options.privileged => None,
         Some(profile) => Some(profile.to_owned()),
         None => {
-            let loaded = fs::read_to_string(LOADED).unwrap_or_default();
-            let is_ours = |line: &str| line.split(' ').next() == Some(PROFILE);
-            loaded.lines().any(is_ours).then(|| PROFILE.to_owned())
+            let loaded = fs::read_to_string(LOADED_PROFILES_PATH).unwrap_or_default();
+            let is_default = |line: &str| line.split(' ').next() == Some(DEFAULT_PROFILE);
+            loaded.lines().any(is_default).then(|| DEFAULT_PROFILE.to_owned())
         }
     }
 }
 
-/// Whether a container with these options and this profile could reach the node's files by tracing a toolbox, which
-/// joins its PID namespace before it has left the node's root directory. A privileged container has that access anyway.
-pub fn can_trace_toolbox(options: &Options, profile: Option<&str>) -> bool {
+/// Returns whether a container with these options and this profile could reach the node's files by tracing a toolbox. A
+/// toolbox joins the container's PID namespace before it has left the node's root directory. A privileged container has
+/// that access anyway.
+pub fn can_trace_toolbox(options: &RuntimeOptions, profile: Option<&str>) -> bool {
     profile.is_none()
         && !options.privileged
-        && capabilities::of(options, u64::MAX).contains(&"CAP_SYS_PTRACE")
+        && capabilities::for_container(options, u64::MAX).contains(&"CAP_SYS_PTRACE")
 }
 
-/// Has this process go on under the profile, which programs take on when they are executed: what stands by a program
-/// is never executed, and others in the container may look at it. Where that fails, they may not.
-pub fn take_on(profile: Option<&str>) {
+/// Switches this process to `profile` immediately. A profile normally takes effect at exec, but the init and reaper
+/// helpers never exec. Errors are ignored: the container's other processes are then unable to inspect this one.
+pub fn change_profile(profile: Option<&str>) {
     if let Some(profile) = profile {
         let _ = fs::write(
             "/proc/thread-self/attr/apparmor/current",
@@ -47,8 +48,9 @@ pub fn take_on(profile: Option<&str>) {
     }
 }
 
-/// From what the kernel says of a process: `cluster-container (enforce)`, `unconfined`.
-fn named(current: &str) -> Option<String> {
+/// Extracts the profile name from a process's `attr/apparmor/current`, such as `cluster-container (enforce)`. Returns
+/// `None` for `unconfined`.
+fn parse_profile_name(current: &str) -> Option<String> {
     let current = current.trim_end_matches(['\0', '\n']);
     let (profile, _mode) = current.rsplit_once(" (")?;
     (profile != "unconfined").then(|| profile.to_owned())
@@ -58,22 +60,29 @@ fn named(current: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Texts of the kernel's `aa_getprocattr`.
+    /// The inputs have the format of the kernel's `aa_getprocattr`.
     #[test]
-    fn a_toolbox_has_the_profile_of_whom_it_is_beside() {
-        assert_eq!(named("cluster-container (enforce)\n").as_deref(), Some("cluster-container"));
-        assert_eq!(named("a b (complain)\n").as_deref(), Some("a b"));
-        assert_eq!((named("unconfined\n"), named("")), (None, None));
+    fn profile_name_is_parsed_from_proc_attr() {
+        assert_eq!(
+            parse_profile_name("cluster-container (enforce)\n").as_deref(),
+            Some("cluster-container")
+        );
+        assert_eq!(parse_profile_name("a b (complain)\n").as_deref(), Some("a b"));
+        assert_eq!((parse_profile_name("unconfined\n"), parse_profile_name("")), (None, None));
     }
 
     #[test]
-    fn only_a_profile_keeps_sys_ptrace_away_from_a_toolbox() {
+    fn sys_ptrace_without_profile_can_trace_toolbox() {
         for name in ["SYS_PTRACE", "cap_sys_ptrace", "ALL"] {
-            let options = Options { cap_add: vec![name.to_owned()], ..Options::default() };
+            let options =
+                RuntimeOptions { cap_add: vec![name.to_owned()], ..RuntimeOptions::default() };
             assert!(can_trace_toolbox(&options, None), "{name}");
-            assert!(!can_trace_toolbox(&options, Some(PROFILE)), "{name}");
+            assert!(!can_trace_toolbox(&options, Some(DEFAULT_PROFILE)), "{name}");
         }
-        assert!(!can_trace_toolbox(&Options::default(), None));
-        assert!(!can_trace_toolbox(&Options { privileged: true, ..Options::default() }, None));
+        assert!(!can_trace_toolbox(&RuntimeOptions::default(), None));
+        assert!(!can_trace_toolbox(
+            &RuntimeOptions { privileged: true, ..RuntimeOptions::default() },
+            None
+        ));
     }
 }

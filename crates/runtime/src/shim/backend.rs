@@ -1,4 +1,4 @@
-//! One container through either backend.
+//! Creates, starts and execs into one container, using either libcontainer or runc.
 
 use std::fs;
 use std::io;
@@ -12,149 +12,150 @@ use nix::unistd::{Uid, fchown};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Context as _, ShimError};
-use crate::cgroup::Hierarchies;
+use super::error::{ErrorContext as _, ShimError};
+use crate::cgroup::CgroupHierarchies;
 use crate::exec::TerminalSize;
 use crate::process::ProcessId;
-use crate::shim::device::{Given, filter};
-use crate::shim::entering::Entry;
-use crate::shim::executor::{Confinement, GuardedExecutor, Role};
-use crate::shim::files::{Folder, write_json};
-use crate::shim::group::Group;
-use crate::shim::oci::{self, Template};
-use crate::shim::places::{self, Places};
+use crate::shim::device::{ContainerDevices, filter};
+use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::executor::{ConfiningExecutor, ProcessConfinement, ProcessRole};
+use crate::shim::files::{ContainerDir, write_json};
+use crate::shim::mount_targets::{self, MountResolver};
+use crate::shim::nsenter::ExecLauncher;
+use crate::shim::oci::{self, OciTemplate};
 use crate::shim::protocol::{ExecRequest, TerminalRequest};
-use crate::shim::terminal::Console;
-use crate::shim::user::{Identity, Root};
-use crate::shim::youki::{Stdio, Streams};
+use crate::shim::terminal::ConsoleSocket;
+use crate::shim::user::{RootFs, UserIdentity};
+use crate::shim::youki::{ExecStreams, StdioFds};
 use crate::shim::{
-    Backend, checked, helper, refusal, rootfs, runc,
-    volume::{self, Fill},
+    OciBackend, checked_binds, helper, preflight, rootfs, runc,
+    volume::{self, PopulateOptions},
     youki,
 };
 use crate::spec::{ContainerSpec, Mount};
-use crate::{sys, within};
+use crate::{safe_path, sys};
 
-/// New volumes may get gigabytes of an image.
-pub const VOLUMES_PATIENCE: Duration = Duration::from_secs(600);
+/// Timeout for creating volumes. It is long because a new volume may receive gigabytes of files from the image.
+pub const VOLUME_CREATION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What an exec brings.
-static NO_DEVICES: Given = Given::none();
+/// The empty device set. An exec adds no devices to the container.
+static NO_DEVICES: ContainerDevices = ContainerDevices::empty();
 
-/// A container and what is needed to act on it.
-pub struct Handle {
-    /// Its folder, which is also the OCI bundle.
-    pub folder: Folder,
-    /// What the caller asked for.
+/// Holds the spec, paths and backend that the shim needs to operate on its container.
+pub struct ContainerHandle {
+    /// The container's state directory, which is also the OCI bundle.
+    pub dir: ContainerDir,
+    /// The spec that the caller requested.
     pub spec: ContainerSpec,
-    /// Which backend.
-    pub backend: Backend,
-    /// Its name for the backend.
+    /// The backend that runs the container.
+    pub backend: OciBackend,
+    /// The ID under which the backend knows the container.
     pub runtime_id: String,
     /// Absolute cgroup path.
     pub cgroup: PathBuf,
-    /// What this machine's cgroups can do.
-    pub hierarchies: Hierarchies,
-    /// Where a terminal is handed over, if it has one.
-    pub console: PathBuf,
-    /// Folders with the machine's descriptions of devices.
-    pub cdi: Vec<PathBuf>,
+    /// The host's cgroup hierarchies and their features.
+    pub hierarchies: CgroupHierarchies,
+    /// Socket on which the backend sends the terminal, if the container has one.
+    pub console_socket: PathBuf,
+    /// Directories with the host's CDI (Container Device Interface) files.
+    pub cdi_dirs: Vec<PathBuf>,
 }
 
-impl Handle {
-    /// Mounts the root and creates the container up to its command; gives the first process.
-    pub fn create(&self, stdio: Stdio) -> Result<u32, ShimError> {
-        let root = rootfs::mount_overlay(&self.folder, &self.spec.image.layers)
+impl ContainerHandle {
+    /// Mounts the root filesystem and creates the container without starting its command. Returns the PID of the init
+    /// process.
+    pub fn create(&self, stdio: StdioFds) -> Result<u32, ShimError> {
+        let root = rootfs::mount_overlay(&self.dir, &self.spec.image.layers)
             .context("mount the image's layers")?;
-        fs::create_dir(self.folder.join("rt")).context("make the backend's folder")?;
-        if self.spec.makes_volumes() {
-            helper::run_for(VOLUMES_PATIENCE, &[], || self.make_volumes(&root))?;
+        fs::create_dir(self.dir.join("rt")).context("create the backend's directory")?;
+        if self.spec.creates_volumes() {
+            helper::run_with_timeout(VOLUME_CREATION_TIMEOUT, &[], || self.create_volumes(&root))?;
         }
-        let console = self.spec.options.tty.then(|| Console::open(&self.console));
-        let console = console.transpose().context("make a terminal")?;
+        let console = self.spec.options.tty.then(|| ConsoleSocket::open(&self.console_socket));
+        let console = console.transpose().context("create a terminal")?;
         let output = stdio.stdout.try_clone().context("open the output")?;
-        let created = self.create_in(&root, stdio, console.as_ref());
-        checked::let_go(&self.held_binds());
+        let created = self.create_with_root(&root, stdio, console.as_ref());
+        checked_binds::unpin_sources(&self.pinned_binds_dir());
         let pid = created?;
         if let Some(console) = console {
-            console.copy_to(&self.folder, output).context("take over the terminal")?;
+            console.spawn_copier(&self.dir, output).context("receive the terminal")?;
         }
         Ok(pid)
     }
 
-    fn create_in(
+    fn create_with_root(
         &self,
         root: &Path,
-        stdio: Stdio,
-        console: Option<&Console>,
+        stdio: StdioFds,
+        console: Option<&ConsoleSocket>,
     ) -> Result<u32, ShimError> {
-        let keep = [stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
+        let keep_fds =
+            [stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
         match self.backend {
-            Backend::Libcontainer => helper::run(&keep, || {
+            OciBackend::Libcontainer => helper::run(&keep_fds, || {
                 let (confinement, devices) = self.prepare(root, &stdio)?;
-                let pid =
-                    youki::create(&self.folder, &self.runtime_id, stdio, confinement, console)?;
-                self.limit_devices(&devices).context("limit the container's devices")?;
+                let pid = youki::create(&self.dir, &self.runtime_id, stdio, confinement, console)?;
+                self.attach_device_filter(&devices).context("limit the container's devices")?;
                 if self.spec.netns.is_none() && self.spec.options.beside.is_none() {
-                    sys::raise_loopback(pid).context("bring up the container's loopback")?;
+                    sys::bring_up_loopback(pid).context("bring up the container's loopback")?;
                 }
                 Ok(pid)
             }),
-            Backend::Runc => {
-                helper::run(&keep, || self.prepare(root, &stdio).map(drop))?;
-                runc::create(&self.folder, &self.runtime_id, stdio, console)
+            OciBackend::Runc => {
+                helper::run(&keep_fds, || self.prepare(root, &stdio).map(drop))?;
+                runc::create(&self.dir, &self.runtime_id, stdio, console)
             }
         }
     }
 
-    /// Executes the command.
+    /// Starts the command of the created container.
     pub fn start(&self) -> Result<(), ShimError> {
         match self.backend {
-            Backend::Libcontainer => {
-                helper::run(&[], || youki::start(&self.folder, &self.runtime_id))
+            OciBackend::Libcontainer => {
+                helper::run(&[], || youki::start(&self.dir, &self.runtime_id))
             }
-            Backend::Runc => runc::start(&self.folder, &self.runtime_id),
+            OciBackend::Runc => runc::start(&self.dir, &self.runtime_id),
         }
     }
 
-    /// Runs one more process in the container of `init`, in a cgroup of its own if one is given;
-    /// gives its pid.
+    /// Starts an additional process in the container of `init`, inside `exec_cgroup` if one is given. Returns its PID.
     pub fn exec(
         &self,
         init: &ProcessId,
         request: &ExecRequest,
         terminal: Option<&TerminalRequest>,
-        stdio: Stdio,
-        group: Option<&Group>,
+        stdio: StdioFds,
+        exec_cgroup: Option<&ExecCgroup>,
     ) -> Result<u32, ShimError> {
         let console = terminal.map(|terminal| terminal.console.as_path());
         let size = terminal.map(|terminal| terminal.size);
-        let door = group.map(Group::door).transpose();
-        let door = door.context("open the cgroup of the exec")?;
-        let mut keep =
+        let procs_file = exec_cgroup.map(ExecCgroup::open_procs_file).transpose();
+        let procs_file = procs_file.context("open the cgroup of the exec")?;
+        let mut keep_fds =
             vec![stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
-        keep.extend(door.as_ref().map(AsRawFd::as_raw_fd));
+        keep_fds.extend(procs_file.as_ref().map(AsRawFd::as_raw_fd));
         match self.backend {
-            Backend::Libcontainer => helper::run(&keep, || {
-                let (process, confinement) = self.process(init.pid, request, size, &stdio)?;
+            OciBackend::Libcontainer => helper::run(&keep_fds, || {
+                let (process, confinement) = self.describe_exec(init.pid, request, size, &stdio)?;
                 let spec = json!({"ociVersion": "1.0.2", "process": process});
                 let spec = serde_json::from_value(spec).context("describe the process")?;
-                let role = if request.kept { Role::KeptExec } else { Role::Exec };
-                let cgroup = self.hierarchies.at(&self.cgroup);
+                let role =
+                    if request.kept { ProcessRole::ExecWithReaper } else { ProcessRole::Exec };
+                let cgroup = self.hierarchies.cgroup(&self.cgroup);
                 let ulimits = &self.spec.options.ulimits;
-                let entry = Entry { init, cgroup: &cgroup, door, ulimits };
-                let executor = GuardedExecutor::new(confinement, role);
-                entry.start(&spec, Streams { stdio, console }, &executor)
+                let entry = ExecLauncher { init, cgroup: &cgroup, procs_file, ulimits };
+                let executor = ConfiningExecutor::new(confinement, role);
+                entry.start(&spec, ExecStreams { stdio, console }, &executor)
             }),
-            Backend::Runc => {
-                let path = self.folder.join("exec.json");
-                let written = helper::run(&keep, || {
-                    let (process, _) = self.process(init.pid, request, size, &stdio)?;
+            OciBackend::Runc => {
+                let path = self.dir.join("exec.json");
+                let written = helper::run(&keep_fds, || {
+                    let (process, _) = self.describe_exec(init.pid, request, size, &stdio)?;
                     write_json(&path, &process, false).context("write the process file")
                 });
                 let started = written.and_then(|()| {
-                    let streams = Streams { stdio, console };
-                    runc::exec(&self.folder, &self.runtime_id, &path, streams, group)
+                    let streams = ExecStreams { stdio, console };
+                    runc::exec(&self.dir, &self.runtime_id, &path, streams, exec_cgroup)
                 });
                 let _ = fs::remove_file(&path);
                 started
@@ -162,149 +163,165 @@ impl Handle {
         }
     }
 
-    fn make_volumes(&self, root_path: &Path) -> Result<(), ShimError> {
+    fn create_volumes(&self, root_path: &Path) -> Result<(), ShimError> {
         let root = open_root(root_path)?;
-        let Ok(identity) = root.identify(self.user(None), &[]) else {
-            // Refused soon, and no volume shall be somebody else's for it.
+        let Ok(identity) = root.resolve_user(self.effective_user(None), &[]) else {
+            // `prepare` is about to reject this user. Do not create volumes with the wrong owner in the meantime.
             return Ok(());
         };
         for mount in self.mounts() {
             let Mount::Volume { host_path, target, no_copy, .. } = mount else { continue };
-            let fill = Fill {
-                files: !no_copy,
-                // The image's own volumes go with the container.
-                durable: !host_path.starts_with(self.folder.path()),
+            let fill = PopulateOptions {
+                copy_files: !no_copy,
+                // Volumes declared by the image are removed with the container, so they need no sync.
+                durable: !host_path.starts_with(self.dir.path()),
                 owner: (identity.uid, identity.gid),
-                is_own: no_copy && self.spec.user.is_some(),
+                force_owner: no_copy && self.spec.user.is_some(),
             };
-            volume::make(&host_path, &target, &root, fill)
-                .context(format_args!("make the volume for {}", target.display()))?;
+            volume::create(&host_path, &target, &root, fill)
+                .context(format_args!("create the volume for {}", target.display()))?;
         }
-        self.make_places()
+        self.create_nested_mount_points()
     }
 
-    /// Folders in volumes that are mounted read-only, for what is mounted there: later they cannot be made.
-    fn make_places(&self) -> Result<(), ShimError> {
+    /// Creates the mount points of mounts that are nested in a read-only volume. They cannot be created once the volume
+    /// is mounted.
+    fn create_nested_mount_points(&self) -> Result<(), ShimError> {
         let mounts = self.mounts();
         for inner in &mounts {
-            let around = mounts.iter().filter(|outer| inner.target() != outer.target()).filter_map(
-                |outer| Some((outer, inner.target().strip_prefix(outer.target()).ok()?)),
-            );
-            let nearest = around.min_by_key(|(_, below)| below.components().count());
-            let Some((Mount::Volume { host_path, ro: true, .. }, below)) = nearest else {
+            let parents =
+                mounts.iter().filter(|outer| inner.target() != outer.target()).filter_map(
+                    |outer| Some((outer, inner.target().strip_prefix(outer.target()).ok()?)),
+                );
+            let nearest = parents.min_by_key(|(_, relative)| relative.components().count());
+            let Some((Mount::Volume { host_path, ro: true, .. }, relative)) = nearest else {
                 continue;
             };
             let is_file = matches!(inner, Mount::Bind { source, .. } if source.is_file());
-            if let Some(below) = below.to_str().filter(|_| !is_file) {
-                within::open(host_path, below)
-                    .context(format_args!("make a place for {}", inner.target().display()))?;
+            if let Some(relative) = relative.to_str().filter(|_| !is_file) {
+                safe_path::open_or_create_dir(host_path, relative).context(format_args!(
+                    "create the mount point for {}",
+                    inner.target().display()
+                ))?;
             }
         }
         Ok(())
     }
 
-    /// Everything that needs the mounted root: the user, the working folder, the OCI spec.
-    /// Also gives its rules about devices.
-    fn prepare(&self, root_path: &Path, stdio: &Stdio) -> Result<(Confinement, Value), ShimError> {
+    /// Performs the steps that need the mounted root: resolves the user, creates the working directory and writes the
+    /// OCI spec. Returns the confinement and the spec's device cgroup rules.
+    fn prepare(
+        &self,
+        root_path: &Path,
+        stdio: &StdioFds,
+    ) -> Result<(ProcessConfinement, Value), ShimError> {
         let root = open_root(root_path)?;
         let options = &self.spec.options;
-        if (options.init || options.attended) && self.backend == Backend::Runc {
+        if (options.init || options.attended) && self.backend == OciBackend::Runc {
+            return Err(ShimError::refused("runc has no built-in init process; use libcontainer"));
+        }
+        if !options.secret_env.is_empty() && self.backend == OciBackend::Runc {
             return Err(ShimError::refused(
-                "runc has no first process of its own; use libcontainer",
+                "runc reads environment variables only from a file on disk; use libcontainer",
             ));
         }
-        if !options.secret_env.is_empty() && self.backend == Backend::Runc {
-            return Err(ShimError::refused(
-                "runc has variables only from a file on the disk; use libcontainer",
-            ));
-        }
-        refusal::find(&self.spec)?;
-        let mut identity = root.identify(self.user(None), &options.groups)?;
-        let devices = match options.privileged {
-            true => Given::everything()?,
-            false => Given::find(&options.devices, &self.cdi, (identity.uid, identity.gid))?,
+        preflight::check_spec(&self.spec)?;
+        let mut identity = root.resolve_user(self.effective_user(None), &options.groups)?;
+        let devices = if options.privileged {
+            ContainerDevices::all_host_devices()?
+        } else {
+            ContainerDevices::resolve(
+                &options.devices,
+                &self.cdi_dirs,
+                (identity.uid, identity.gid),
+            )?
         };
         identity.extra_gids.extend(&devices.groups);
-        let (mut places, mut mounts) = (Places::of(root_path), self.mounts());
-        checked::hold(&mut mounts, &options.checked_binds, &self.held_binds())?;
-        let cwd = oci::working_folder(&self.spec);
-        let action = format!("make the working folder {}", cwd.display());
-        let folder = places.follow(&cwd).context(&action)?;
-        root.make_folders(&folder).context(&action)?;
-        root.make_mtab().context("make /etc/mtab")?;
+        let (mut resolver, mut mounts) = (MountResolver::new(root_path), self.mounts());
+        checked_binds::pin_sources(&mut mounts, &options.checked_binds, &self.pinned_binds_dir())?;
+        let cwd = oci::working_dir(&self.spec);
+        let action = format!("create the working directory {}", cwd.display());
+        let resolved_cwd = resolver.resolve_path(&cwd).context(&action)?;
+        root.create_dir_all(&resolved_cwd).context(&action)?;
+        root.create_mtab().context("create /etc/mtab")?;
         for mount in &mut mounts {
-            places.settle(mount)?;
+            resolver.resolve_mount(mount)?;
         }
-        let by_libcontainer = self.backend == Backend::Libcontainer;
-        let brings_dev = by_libcontainer && places::set_dev_aside(&mut mounts);
-        give_streams(stdio, identity.uid)?;
+        let is_libcontainer = self.backend == OciBackend::Libcontainer;
+        let has_custom_dev = is_libcontainer && mount_targets::stage_custom_dev(&mut mounts);
+        chown_stdio(stdio, identity.uid)?;
         let template =
-            Template { devices: &devices, ..self.template(&identity, root_path, &mounts) };
+            OciTemplate { devices: &devices, ..self.template(&identity, root_path, &mounts) };
         let mut config = template.config();
-        write_json(&self.folder.join("config.json"), &config, false)
-            .context("write the OCI spec")?;
+        write_json(&self.dir.join("config.json"), &config, false).context("write the OCI spec")?;
         let rules = config["linux"]["resources"]["devices"].take();
-        Ok((Confinement { brings_dev, ..template.confinement()? }, rules))
+        Ok((ProcessConfinement { has_custom_dev, ..template.confinement()? }, rules))
     }
 
-    /// Where libcontainer does not: it has that for version 1 alone.
-    fn limit_devices(&self, rules: &Value) -> io::Result<()> {
-        if !self.hierarchies.is_unified() || self.spec.options.privileged || !filter::works() {
+    /// Enforces the device rules on cgroup v2. libcontainer enforces them only on cgroup v1.
+    fn attach_device_filter(&self, rules: &Value) -> io::Result<()> {
+        if !self.hierarchies.is_unified() || self.spec.options.privileged || !filter::is_supported()
+        {
             return Ok(());
         }
         let rules: Vec<LinuxDeviceCgroup> = Vec::deserialize(rules)?;
-        match self.hierarchies.at(&self.cgroup).members() {
-            Some((_, folder)) => filter::limit(&folder, &rules),
-            None => Err(io::Error::new(io::ErrorKind::NotFound, "its cgroup is not there")),
+        match self.hierarchies.cgroup(&self.cgroup).membership_dir() {
+            Some((_, dir)) => filter::attach(&dir, &rules),
+            None => Err(io::Error::new(io::ErrorKind::NotFound, "its cgroup does not exist")),
         }
     }
 
-    /// The process of an exec as the OCI describes it, and what it may do.
-    fn process(
+    /// Returns the OCI process description and the confinement of an exec.
+    fn describe_exec(
         &self,
-        init: u32,
+        init_pid: u32,
         request: &ExecRequest,
         terminal: Option<TerminalSize>,
-        stdio: &Stdio,
-    ) -> Result<(Value, Confinement), ShimError> {
-        // The container's own view of its root, which also exists for a shim that adopted it.
-        let root_path = PathBuf::from(format!("/proc/{init}/root"));
-        let root = Root::open(&root_path).context("open the container's root")?;
-        let identity =
-            root.identify(self.user(request.user.as_deref()), &self.spec.options.groups)?;
-        give_streams(stdio, identity.uid)?;
-        if let Some(folder) = &request.workdir
-            && !root.folder(folder).is_ok_and(|found| found.is_some())
+        stdio: &StdioFds,
+    ) -> Result<(Value, ProcessConfinement), ShimError> {
+        // Use the root as the container sees it, because this path also works in a shim that adopted the container.
+        let root_path = PathBuf::from(format!("/proc/{init_pid}/root"));
+        let root = RootFs::open(&root_path).context("open the container's root")?;
+        let identity = root.resolve_user(
+            self.effective_user(request.user.as_deref()),
+            &self.spec.options.groups,
+        )?;
+        chown_stdio(stdio, identity.uid)?;
+        if let Some(dir) = &request.workdir
+            && !root.open_dir(dir).is_ok_and(|fd| fd.is_some())
         {
             return Err(ShimError::Refused(format!(
-                "the container has no folder {}",
-                folder.display()
+                "the container has no directory {}",
+                dir.display()
             )));
         }
         let template = self.template(&identity, &root_path, &[]);
         Ok((template.exec_process(request, terminal), template.confinement()?))
     }
 
-    fn user<'a>(&'a self, given: Option<&'a str>) -> &'a str {
-        given.or(self.spec.user.as_deref()).or(self.spec.image.user.as_deref()).unwrap_or_default()
+    fn effective_user<'a>(&'a self, requested: Option<&'a str>) -> &'a str {
+        requested
+            .or(self.spec.user.as_deref())
+            .or(self.spec.image.user.as_deref())
+            .unwrap_or_default()
     }
 
-    fn held_binds(&self) -> PathBuf {
-        self.folder.join("held")
+    fn pinned_binds_dir(&self) -> PathBuf {
+        self.dir.join("held")
     }
 
-    /// The image's volumes are in the container's own folder, and go with it.
+    /// Returns all mounts. Volumes declared by the image are stored in the container's directory and removed with it.
     fn mounts(&self) -> Vec<Mount> {
-        self.spec.all_mounts(&self.folder.join("vol"))
+        self.spec.all_mounts(&self.dir.join("vol"))
     }
 
     fn template<'a>(
         &'a self,
-        identity: &'a Identity,
+        identity: &'a UserIdentity,
         root: &'a Path,
         mounts: &'a [Mount],
-    ) -> Template<'a> {
-        Template {
+    ) -> OciTemplate<'a> {
+        OciTemplate {
             spec: &self.spec,
             mounts,
             devices: &NO_DEVICES,
@@ -313,24 +330,27 @@ impl Handle {
             cgroup: &self.cgroup,
             backend: self.backend,
             hierarchies: &self.hierarchies,
-            limits_devices: !self.hierarchies.is_unified() || filter::works(),
+            enforces_device_rules: !self.hierarchies.is_unified() || filter::is_supported(),
         }
     }
 }
 
-/// `/dev/stdout` of the container is opened through `/proc`, so its user must own the streams. Devices such as
-/// `/dev/null` are the machine's.
-fn give_streams(stdio: &Stdio, uid: u32) -> Result<(), ShimError> {
+/// Makes the container's user the owner of the standard streams, because the container opens `/dev/stdout` through
+/// `/proc`. Devices such as `/dev/null` belong to the host and are skipped.
+fn chown_stdio(stdio: &StdioFds, uid: u32) -> Result<(), ShimError> {
     for stream in [&stdio.stdin, &stdio.stdout, &stdio.stderr] {
-        let given = fstat(stream).and_then(|stat| match stat.st_uid == uid || stat.st_rdev != 0 {
-            true => Ok(()),
-            false => fchown(stream, Some(Uid::from_raw(uid)), None),
+        let result = fstat(stream).and_then(|stat| {
+            if stat.st_uid == uid || stat.st_rdev != 0 {
+                Ok(())
+            } else {
+                fchown(stream, Some(Uid::from_raw(uid)), None)
+            }
         });
-        given.context(format_args!("give the streams to user {uid}"))?;
+        result.context(format_args!("chown the standard streams to user {uid}"))?;
     }
     Ok(())
 }
 
-fn open_root(path: &Path) -> Result<Root, ShimError> {
-    Root::open(path).context("open the root filesystem")
+fn open_root(path: &Path) -> Result<RootFs, ShimError> {
+    RootFs::open(path).context("open the root filesystem")
 }

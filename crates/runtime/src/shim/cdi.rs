@@ -1,5 +1,5 @@
-//! Devices by name, as vendors describe them in the machine's CDI files (Container Device Interface):
-//! `nvidia.com/gpu=0` stands for nodes, libraries, variables and hooks.
+//! Resolves device names using the vendor-supplied CDI (Container Device Interface) files on the host. A name such as
+//! `nvidia.com/gpu=0` expands to device nodes, libraries, environment variables and hooks.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,44 +9,44 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::error::{Context as _, ShimError};
-use crate::shim::device::{Given, Node};
+use super::error::{ErrorContext as _, ShimError};
+use crate::shim::device::{ContainerDevices, DeviceNode};
 
-/// Larger files are not ours to read.
-const MAX_FILE: u64 = 16 << 20;
+/// Maximum size of a CDI file. Larger files are not read.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Description {
-    /// `vendor.com/class`.
+struct CdiSpec {
+    /// The device kind, in the form `vendor.com/class`.
     kind: String,
     #[serde(default)]
-    devices: Vec<Device>,
+    devices: Vec<CdiDevice>,
     #[serde(default)]
-    container_edits: Edits,
+    container_edits: CdiContainerEdits,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Device {
+struct CdiDevice {
     name: String,
     #[serde(default)]
-    container_edits: Edits,
+    container_edits: CdiContainerEdits,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Edits {
+struct CdiContainerEdits {
     env: Vec<String>,
-    device_nodes: Vec<DeviceNode>,
-    mounts: Vec<Mount>,
-    hooks: Vec<Hook>,
+    device_nodes: Vec<CdiDeviceNode>,
+    mounts: Vec<CdiMount>,
+    hooks: Vec<CdiHook>,
     additional_gids: Vec<u32>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct DeviceNode {
+struct CdiDeviceNode {
     path: PathBuf,
     host_path: Option<PathBuf>,
     file_mode: Option<u32>,
@@ -57,7 +57,7 @@ struct DeviceNode {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Mount {
+struct CdiMount {
     host_path: PathBuf,
     container_path: PathBuf,
     #[serde(default)]
@@ -66,7 +66,7 @@ struct Mount {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Hook {
+struct CdiHook {
     hook_name: String,
     path: PathBuf,
     #[serde(default)]
@@ -76,64 +76,66 @@ struct Hook {
     timeout: Option<i64>,
 }
 
-/// Adds what the named devices bring to a container of `user`. Later folders win over earlier ones. A file that
-/// cannot be read takes only its own devices along.
-pub fn add(
-    given: &mut Given,
+/// Adds the container edits of the named devices to `devices`, for a container that runs as `user`. Later directories
+/// override earlier ones. An unreadable file makes only its own devices unavailable.
+pub fn add_devices(
+    devices: &mut ContainerDevices,
     names: &[&str],
-    folders: &[PathBuf],
+    dirs: &[PathBuf],
     user: (u32, u32),
 ) -> Result<(), ShimError> {
-    let (mut descriptions, mut unread) = (Vec::new(), String::new());
-    for path in files(folders) {
-        match read(&path) {
-            Ok(description) => descriptions.push(description),
+    let (mut specs, mut read_errors) = (Vec::new(), String::new());
+    for path in spec_files(dirs) {
+        match read_spec(&path) {
+            Ok(spec) => specs.push(spec),
             Err(error) => {
-                unread.push_str(&format!("; {} cannot be read: {error}", path.display()));
+                read_errors.push_str(&format!("; {} cannot be read: {error}", path.display()));
             }
         }
     }
-    let mut known = BTreeMap::new();
-    for (file, description) in descriptions.iter().enumerate() {
-        for device in &description.devices {
-            let name = format!("{}={}", description.kind, device.name);
-            known.insert(name, (file, &description.container_edits, &device.container_edits));
+    let mut edits_by_name = BTreeMap::new();
+    for (file_index, spec) in specs.iter().enumerate() {
+        for device in &spec.devices {
+            let name = format!("{}={}", spec.kind, device.name);
+            edits_by_name
+                .insert(name, (file_index, &spec.container_edits, &device.container_edits));
         }
     }
-    let mut used: Vec<usize> = Vec::new();
+    let mut applied_files: Vec<usize> = Vec::new();
     for name in names {
-        let Some((file, common, own)) = known.get(*name) else {
-            let folders: Vec<_> = folders.iter().map(|path| path.display().to_string()).collect();
-            let all: Vec<_> = known.keys().map(String::as_str).collect();
-            let there = if all.is_empty() { "none".to_owned() } else { all.join(", ") };
+        let Some((file_index, common_edits, device_edits)) = edits_by_name.get(*name) else {
+            let dirs: Vec<_> = dirs.iter().map(|path| path.display().to_string()).collect();
+            let known_names: Vec<_> = edits_by_name.keys().map(String::as_str).collect();
+            let available =
+                if known_names.is_empty() { "none".to_owned() } else { known_names.join(", ") };
             return Err(ShimError::Refused(format!(
-                "device {name} is in no CDI file of this node ({}); there are: {there}{unread}",
-                folders.join(", ")
+                "device {name} is in no CDI file of this node ({}); there are: {available}{read_errors}",
+                dirs.join(", ")
             )));
         };
-        // What all devices of a file need comes once.
-        if !used.contains(file) {
-            used.push(*file);
-            common.add_to(given, user)?;
+        // Edits that all devices of a file share are applied only once.
+        if !applied_files.contains(file_index) {
+            applied_files.push(*file_index);
+            common_edits.apply_to(devices, user)?;
         }
-        own.add_to(given, user)?;
+        device_edits.apply_to(devices, user)?;
     }
     Ok(())
 }
 
-/// Kinds of devices that the machine's files describe, such as `nvidia.com/gpu`, with the devices' names.
-pub fn kinds(folders: &[PathBuf]) -> BTreeMap<String, Vec<String>> {
+/// Returns the device kinds in the host's CDI files, such as `nvidia.com/gpu`, each with its device names.
+pub fn kinds(dirs: &[PathBuf]) -> BTreeMap<String, Vec<String>> {
     let mut kinds: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for path in files(folders) {
-        let description = match read(&path) {
-            Ok(description) => description,
+    for path in spec_files(dirs) {
+        let spec = match read_spec(&path) {
+            Ok(spec) => spec,
             Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "a CDI file cannot be read");
+                tracing::debug!(path = %path.display(), %error, "failed to read a CDI file");
                 continue;
             }
         };
-        let names = kinds.entry(description.kind).or_default();
-        for device in description.devices {
+        let names = kinds.entry(spec.kind).or_default();
+        for device in spec.devices {
             if !names.contains(&device.name) {
                 names.push(device.name);
             }
@@ -142,13 +144,14 @@ pub fn kinds(folders: &[PathBuf]) -> BTreeMap<String, Vec<String>> {
     kinds
 }
 
-fn files(folders: &[PathBuf]) -> Vec<PathBuf> {
+fn spec_files(dirs: &[PathBuf]) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for folder in folders {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    for dir in dirs {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
         paths.retain(|path| {
-            path.extension().is_some_and(|end| ["json", "yaml", "yml"].iter().any(|e| end == *e))
+            path.extension()
+                .is_some_and(|extension| ["json", "yaml", "yml"].iter().any(|e| extension == *e))
         });
         paths.sort();
         files.extend(paths);
@@ -156,18 +159,18 @@ fn files(folders: &[PathBuf]) -> Vec<PathBuf> {
     files
 }
 
-fn read(path: &Path) -> io::Result<Description> {
-    if fs::metadata(path)?.len() > MAX_FILE {
-        return Err(io::Error::other("it is too large"));
+fn read_spec(path: &Path) -> io::Result<CdiSpec> {
+    if fs::metadata(path)?.len() > MAX_FILE_BYTES {
+        return Err(io::Error::other("the file is too large"));
     }
-    // JSON is YAML, too.
+    // The YAML parser also accepts JSON.
     serde_yaml_ng::from_slice(&fs::read(path)?).map_err(io::Error::other)
 }
 
-impl Edits {
-    /// What the files leave open is as the specification's own library fills it in: a device belongs to the
-    /// container's user, who reads and writes it.
-    fn add_to(&self, given: &mut Given, user: (u32, u32)) -> Result<(), ShimError> {
+impl CdiContainerEdits {
+    /// Applies the edits to `devices`. Omitted fields get the defaults of the CDI reference library: the container's
+    /// user owns the device and may read and write it.
+    fn apply_to(&self, devices: &mut ContainerDevices, user: (u32, u32)) -> Result<(), ShimError> {
         for device in &self.device_nodes {
             let source = device.host_path.as_ref().unwrap_or(&device.path);
             let access = match device.permissions.as_deref().unwrap_or_default() {
@@ -175,23 +178,23 @@ impl Edits {
                 "none" => "",
                 access => access,
             };
-            let node = Node::of(source, &device.path, access)
+            let node = DeviceNode::from_host_path(source, &device.path, access)
                 .context(format_args!("device {}", source.display()))?;
             let mut node = node.ok_or_else(|| {
                 ShimError::Refused(format!("{} is not a device", source.display()))
             })?;
             node.mode = device.file_mode.unwrap_or(0o666) & 0o7777;
             node.owner = (device.uid.unwrap_or(user.0), device.gid.unwrap_or(user.1));
-            given.nodes.push(node);
+            devices.nodes.push(node);
         }
-        given.env.extend(self.env.iter().cloned());
-        given.groups.extend(self.additional_gids.iter().filter(|group| **group != 0));
+        devices.env.extend(self.env.iter().cloned());
+        devices.groups.extend(self.additional_gids.iter().filter(|group| **group != 0));
         for mount in &self.mounts {
             let mut options = mount.options.clone();
             if !options.iter().any(|option| option == "bind" || option == "rbind") {
                 options.push("rbind".to_owned());
             }
-            given.mounts.push(json!({
+            devices.mounts.push(json!({
                 "source": mount.host_path, "destination": mount.container_path, "type": "bind",
                 "options": options,
             }));
@@ -201,7 +204,7 @@ impl Edits {
             if let Some(seconds) = hook.timeout {
                 entry["timeout"] = json!(seconds);
             }
-            given.hooks.entry(hook.hook_name.clone()).or_default().push(entry);
+            devices.hooks.entry(hook.hook_name.clone()).or_default().push(entry);
         }
         Ok(())
     }
@@ -212,9 +215,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_belong_to_the_user_and_a_damaged_file_stops_no_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+    fn devices_default_to_container_user_and_corrupt_files_are_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         write("a.json", "{ half");
         write(
             "b.yaml",
@@ -222,15 +225,19 @@ mod tests {
              deviceNodes:\n    - {path: /dev/null}\n    - {path: /dev/zero, uid: 0, gid: 5, fileMode: 0o600, \
              permissions: none}\n- name: '1'\n",
         );
-        let folders = [folder.path().to_owned()];
-        let mut given = Given::none();
-        add(&mut given, &["v.com/gpu=0", "v.com/gpu=1"], &folders, (33, 34)).unwrap();
-        assert_eq!(given.env, ["ALL=1"], "once");
-        let nodes: Vec<_> =
-            given.nodes.iter().map(|node| (node.owner, node.mode, node.access.as_str())).collect();
+        let dirs = [dir.path().to_owned()];
+        let mut devices = ContainerDevices::empty();
+        add_devices(&mut devices, &["v.com/gpu=0", "v.com/gpu=1"], &dirs, (33, 34)).unwrap();
+        assert_eq!(devices.env, ["ALL=1"], "once");
+        let nodes: Vec<_> = devices
+            .nodes
+            .iter()
+            .map(|node| (node.owner, node.mode, node.access.as_str()))
+            .collect();
         assert_eq!(nodes, [((33, 34), 0o666, "rwm"), ((0, 5), 0o600, "")]);
-        let refused = add(&mut given, &["v.com/gpu=2"], &folders, (0, 0)).unwrap_err().to_string();
-        assert!(refused.contains("there are: v.com/gpu=0, v.com/gpu=1; "), "{refused}");
-        assert!(refused.contains("a.json cannot be read"), "{refused}");
+        let error =
+            add_devices(&mut devices, &["v.com/gpu=2"], &dirs, (0, 0)).unwrap_err().to_string();
+        assert!(error.contains("there are: v.com/gpu=0, v.com/gpu=1; "), "{error}");
+        assert!(error.contains("a.json cannot be read"), "{error}");
     }
 }

@@ -1,6 +1,7 @@
-//! Copies files between the container and the streams of an exec: a fork of the shim that has gone into the
-//! container's mounts and root, so that no path and no link leads out of them, and that has kept no right but
-//! those over files.
+//! Copies files between the container and the streams of an exec.
+//!
+//! The copier is a fork of the shim. It enters the container's mount namespace and root, so no path or symlink can
+//! escape them, and it keeps only file-related capabilities.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use cluster_copy::{Kind, end_of_links, left_out, pack, unpack};
+use cluster_copy::{PathKind, pack, resolve_symlinks, skipped_files_notice, unpack};
 use libcontainer::capabilities::drop_privileges;
 use libcontainer::oci_spec::runtime::LinuxCapabilities;
 use libcontainer::syscall::syscall::create_syscall;
@@ -18,34 +19,35 @@ use nix::sys::stat::Mode;
 use nix::unistd::{chroot, dup2_stderr, dup2_stdin, dup2_stdout, fchdir};
 use serde_json::json;
 
-use super::error::{Context as _, ShimError};
+use super::error::{ErrorContext as _, ShimError};
 use crate::exec::CopyFiles;
 use crate::process::ProcessId;
-use crate::shim::group::Group;
-use crate::shim::youki::Stdio;
+use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::youki::StdioFds;
 use crate::sys;
 
-/// Whatever the container itself may do: its root owns its files.
-const KEPT: [&str; 4] = ["CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID"];
+/// Capabilities that the copier keeps, regardless of the container's own, so that it can access all files as root.
+const COPIER_CAPABILITIES: [&str; 4] =
+    ["CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID"];
 
-const BUFFER: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// The mounts, root folder and cgroup of the container that the copier enters.
+/// The mount namespace, root directory and cgroup that the copier enters.
 struct ContainerRoot {
-    mounts: File,
+    mount_namespace: File,
     root: OwnedFd,
-    cgroup: File,
+    cgroup_procs: File,
 }
 
-/// Starts copying in the container of `init`; returns the pid of a child of ours, which ends with code 0, or
-/// writes the reason to its stderr.
+/// Forks a copier into the container of `init` and returns its PID. The child exits with code 0 on success, and
+/// otherwise writes the error to its stderr.
 pub fn start(
     init: &ProcessId,
     copy: &CopyFiles,
-    stdio: &Stdio,
-    group: &Group,
+    stdio: &StdioFds,
+    exec_cgroup: &ExecCgroup,
 ) -> Result<u32, ShimError> {
-    let container = ContainerRoot::open(init, group).context("find the container's files")?;
+    let container = ContainerRoot::open(init, exec_cgroup).context("find the container's files")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         let streams = dup2_stdin(&stdio.stdin)
@@ -55,11 +57,11 @@ pub fn start(
             return 1;
         }
         sys::close_all_except(&[
-            container.mounts.as_raw_fd(),
+            container.mount_namespace.as_raw_fd(),
             container.root.as_raw_fd(),
-            container.cgroup.as_raw_fd(),
+            container.cgroup_procs.as_raw_fd(),
         ]);
-        match container.enter().and_then(|()| act(copy)) {
+        match container.enter().and_then(|()| run_copy(copy)) {
             Ok(()) => 0,
             Err(reason) => {
                 let _ = writeln!(io::stderr(), "{reason}");
@@ -71,70 +73,71 @@ pub fn start(
 }
 
 impl ContainerRoot {
-    fn open(init: &ProcessId, group: &Group) -> io::Result<Self> {
+    fn open(init: &ProcessId, exec_cgroup: &ExecCgroup) -> io::Result<Self> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let pid = init.pid;
         let container = Self {
-            mounts: File::open(format!("/proc/{pid}/ns/mnt"))?,
+            mount_namespace: File::open(format!("/proc/{pid}/ns/mnt"))?,
             root: open(Path::new(&format!("/proc/{pid}/root")), flags, Mode::empty())?,
-            cgroup: group.door()?,
+            cgroup_procs: exec_cgroup.open_procs_file()?,
         };
-        // After that: its pid may be another process's by now.
-        match init.is_alive() {
-            true => Ok(container),
-            false => Err(io::Error::new(io::ErrorKind::NotFound, "the container has ended")),
+        // Check liveness after opening the files, because the PID may have been reused by another process.
+        if init.is_alive() {
+            Ok(container)
+        } else {
+            Err(io::Error::new(io::ErrorKind::NotFound, "the container has ended"))
         }
     }
 
     fn enter(&self) -> Result<(), ShimError> {
-        (&self.cgroup).write_all(b"0").context("enter the cgroup")?;
-        setns(&self.mounts, CloneFlags::CLONE_NEWNS)
+        (&self.cgroup_procs).write_all(b"0").context("enter the cgroup")?;
+        setns(&self.mount_namespace, CloneFlags::CLONE_NEWNS)
             .and_then(|()| fchdir(&self.root))
             .and_then(|()| chroot("."))
             .context("enter the container")?;
         let capabilities: LinuxCapabilities = serde_json::from_value(json!({
-            "bounding": KEPT, "effective": KEPT, "permitted": KEPT, "inheritable": [], "ambient": [],
+            "bounding": COPIER_CAPABILITIES, "effective": COPIER_CAPABILITIES, "permitted": COPIER_CAPABILITIES, "inheritable": [], "ambient": [],
         }))
-        .context("name the capabilities")?;
-        drop_privileges(&capabilities, create_syscall().as_ref()).context("give up capabilities")
+        .context("build the capability sets")?;
+        drop_privileges(&capabilities, create_syscall().as_ref()).context("drop capabilities")
     }
 }
 
-fn act(copy: &CopyFiles) -> Result<(), ShimError> {
-    // Not those of the standard library: they hold back what this process never gets to write.
-    let file = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(File::from);
-    let (input, mut output) = file(io::stdin().as_fd())
-        .and_then(|input| Ok((input, file(io::stdout().as_fd())?)))
+fn run_copy(copy: &CopyFiles) -> Result<(), ShimError> {
+    // Bypass the standard library's stream handles: they buffer output, and this process exits without flushing them.
+    let to_file = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(File::from);
+    let (input, mut output) = to_file(io::stdin().as_fd())
+        .and_then(|input| Ok((input, to_file(io::stdout().as_fd())?)))
         .context("open the streams")?;
     let result = match copy {
-        CopyFiles::Look { path } => end_of_links(path).map(|end| {
-            let kind = match Kind::of(path) {
-                Kind::Folder => "folder",
-                Kind::File => "file",
-                Kind::Nothing => "nothing",
+        CopyFiles::Look { path } => resolve_symlinks(path).map(|link_target| {
+            let kind = match PathKind::from_path(path) {
+                PathKind::Directory => "folder",
+                PathKind::File => "file",
+                PathKind::Missing => "nothing",
             };
-            // On stderr: releases that know only the kind do not read it.
-            if kind != "folder" && end != *path {
-                let _ = io::stderr().write_all(end.as_os_str().as_bytes());
+            // The symlink target goes to stderr, which older releases that expect only the kind do not read.
+            if kind != "folder" && link_target != *path {
+                let _ = io::stderr().write_all(link_target.as_os_str().as_bytes());
             }
-            // A caller that has left needs no reply.
+            // Ignore write errors: a caller that has disconnected needs no reply.
             let _ = output.write_all(kind.as_bytes());
             0
         }),
         CopyFiles::Pack { path, name, follow } => {
-            let out = io::BufWriter::with_capacity(BUFFER, output);
+            let out = io::BufWriter::with_capacity(BUFFER_BYTES, output);
             pack(path, name, *follow, out)
         }
         CopyFiles::Unpack { folder, owners } => {
-            unpack(io::BufReader::with_capacity(BUFFER, input), folder, *owners)
+            unpack(io::BufReader::with_capacity(BUFFER_BYTES, input), folder, *owners)
         }
     };
-    let count = result.map_err(|error| match std::error::Error::source(&error) {
+    let skipped = result.map_err(|error| match std::error::Error::source(&error) {
         Some(cause) => ShimError::Reported(format!("{error}: {cause}")),
         None => ShimError::reported(&error),
     })?;
-    if count > 0 {
-        let _ = writeln!(io::stderr(), "{}", left_out(count));
+    if skipped > 0 {
+        let _ = writeln!(io::stderr(), "{}", skipped_files_notice(skipped));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Devices of the machine that a container gets, by path or through the machine's CDI files.
+//! Host devices that are passed into a container, by path or through the host's CDI files.
 
 pub mod filter;
 
@@ -10,49 +10,49 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::error::{Context as _, ShimError};
+use super::error::{ErrorContext as _, ShimError};
 use crate::shim::cdi;
 
-/// What of `/dev` each container has its own of.
-const OWN: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
-/// More devices than this are a mistake.
-const MAX_NODES: usize = 4096;
+/// Entries of `/dev` that each container has its own instance of. They are never taken from the host.
+const PER_CONTAINER_ENTRIES: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
+/// Maximum number of device nodes. A larger number indicates a mistake.
+const MAX_DEVICE_NODES: usize = 4096;
 
 /// A device node in the container.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Node {
-    /// Where it appears.
+pub struct DeviceNode {
+    /// Path of the node in the container.
     pub path: PathBuf,
-    /// It is a block device, not a character device.
-    pub block: bool,
-    /// What it leads to.
-    pub numbers: (u64, u64),
-    /// Its mode's permissions.
+    /// Whether this is a block device rather than a character device.
+    pub is_block: bool,
+    /// Major and minor device numbers.
+    pub major_minor: (u64, u64),
+    /// Permission bits of the node.
     pub mode: u32,
-    /// Its owner.
+    /// UID and GID of the node's owner.
     pub owner: (u32, u32),
-    /// Of `r`, `w` and `m`, what is allowed.
+    /// Access that the device cgroup allows: a subset of `r` (read), `w` (write) and `m` (mknod).
     pub access: String,
 }
 
-/// All that devices bring into a container.
+/// Everything that the requested devices add to a container's OCI spec.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Given {
-    /// Their nodes.
-    pub nodes: Vec<Node>,
-    /// Variables, `NAME=value`.
+pub struct ContainerDevices {
+    /// Device nodes to create.
+    pub nodes: Vec<DeviceNode>,
+    /// Environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Mounts in the runtime spec's form.
+    /// Mounts in OCI runtime spec format.
     pub mounts: Vec<Value>,
-    /// Hooks by the runtime spec's names.
+    /// Hooks, keyed by their OCI hook name.
     pub hooks: BTreeMap<String, Vec<Value>>,
-    /// Groups of its first process.
+    /// Supplementary groups of the container's init process.
     pub groups: Vec<u32>,
 }
 
-impl Given {
-    /// Nothing.
-    pub const fn none() -> Self {
+impl ContainerDevices {
+    /// Returns the empty set.
+    pub const fn empty() -> Self {
         Self {
             nodes: Vec::new(),
             env: Vec::new(),
@@ -62,49 +62,51 @@ impl Given {
         }
     }
 
-    /// Finds devices written as `PATH[:PATH_INSIDE[:rwm]]` or as qualified names of CDI devices, for a container of
-    /// this user and group.
-    pub fn find(
+    /// Resolves devices given as `PATH[:PATH_INSIDE[:rwm]]` or as qualified CDI names. `user` is the container's UID
+    /// and GID.
+    pub fn resolve(
         devices: &[String],
-        cdi_folders: &[PathBuf],
+        cdi_dirs: &[PathBuf],
         user: (u32, u32),
     ) -> Result<Self, ShimError> {
-        let mut given = Self::default();
-        let mut names = Vec::new();
+        let mut resolved = Self::default();
+        let mut cdi_names = Vec::new();
         for device in devices {
-            match device.starts_with('/') {
-                true => given.nodes.extend(by_path(device)?),
-                false => names.push(device.as_str()),
+            if device.starts_with('/') {
+                resolved.nodes.extend(resolve_path_spec(device)?)
+            } else {
+                cdi_names.push(device.as_str())
             }
         }
-        if !names.is_empty() {
-            cdi::add(&mut given, &names, cdi_folders, user)?;
+        if !cdi_names.is_empty() {
+            cdi::add_devices(&mut resolved, &cdi_names, cdi_dirs, user)?;
         }
-        Ok(given)
+        Ok(resolved)
     }
 
-    /// Every device of the machine.
-    pub fn everything() -> Result<Self, ShimError> {
+    /// Returns all devices of the host.
+    pub fn all_host_devices() -> Result<Self, ShimError> {
         let mut nodes = Vec::new();
-        collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut nodes)
-            .context("list the machine's devices")?;
+        collect_nodes(Path::new("/dev"), Path::new("/dev"), "rwm", &mut nodes)
+            .context("list the host's devices")?;
         Ok(Self { nodes, ..Self::default() })
     }
 }
 
-impl Node {
-    /// A device of the machine as it appears at `path`.
-    pub fn of(source: &Path, path: &Path, access: &str) -> io::Result<Option<Self>> {
+impl DeviceNode {
+    /// Describes the host device `source` as a node at `path` in the container. Returns `None` if `source` is not a
+    /// device.
+    pub fn from_host_path(source: &Path, path: &Path, access: &str) -> io::Result<Option<Self>> {
         let metadata = fs::metadata(source)?;
         let kind = metadata.file_type();
         if !kind.is_block_device() && !kind.is_char_device() {
             return Ok(None);
         }
-        let number = metadata.rdev();
+        let rdev = metadata.rdev();
         Ok(Some(Self {
             path: path.to_owned(),
-            block: kind.is_block_device(),
-            numbers: (nix::sys::stat::major(number), nix::sys::stat::minor(number)),
+            is_block: kind.is_block_device(),
+            major_minor: (nix::sys::stat::major(rdev), nix::sys::stat::minor(rdev)),
             mode: metadata.mode() & 0o777,
             owner: (metadata.uid(), metadata.gid()),
             access: access.to_owned(),
@@ -112,50 +114,50 @@ impl Node {
     }
 
     fn kind(&self) -> &'static str {
-        if self.block { "b" } else { "c" }
+        if self.is_block { "b" } else { "c" }
     }
 
-    /// As the runtime spec lists it.
-    pub fn entry(&self) -> Value {
+    /// Returns the node's entry for `linux.devices` in the OCI spec.
+    pub fn to_oci_device(&self) -> Value {
         json!({
-            "path": self.path, "type": self.kind(), "major": self.numbers.0, "minor": self.numbers.1,
+            "path": self.path, "type": self.kind(), "major": self.major_minor.0, "minor": self.major_minor.1,
             "fileMode": self.mode, "uid": self.owner.0, "gid": self.owner.1,
         })
     }
 
-    /// The rule that lets the container use it.
-    pub fn rule(&self) -> Value {
+    /// Returns the device cgroup rule that allows the container to use the node.
+    pub fn to_cgroup_rule(&self) -> Value {
         json!({
-            "allow": true, "type": self.kind(), "major": self.numbers.0, "minor": self.numbers.1,
+            "allow": true, "type": self.kind(), "major": self.major_minor.0, "minor": self.major_minor.1,
             "access": self.access,
         })
     }
 }
 
-fn by_path(text: &str) -> Result<Vec<Node>, ShimError> {
+fn resolve_path_spec(text: &str) -> Result<Vec<DeviceNode>, ShimError> {
     let mut parts = text.split(':');
     let source = Path::new(parts.next().unwrap_or_default());
-    let (inside, access) = match (parts.next(), parts.next()) {
+    let (target, access) = match (parts.next(), parts.next()) {
         // `PATH:r` is the short form of `PATH:PATH:r`.
         (Some(access), None) if is_access(access) => (None, access),
-        (inside, access) => (inside.filter(|path| !path.is_empty()), access.unwrap_or("rwm")),
+        (target, access) => (target.filter(|path| !path.is_empty()), access.unwrap_or("rwm")),
     };
-    let inside = Path::new(inside.unwrap_or_else(|| source.to_str().unwrap_or_default()));
+    let target = Path::new(target.unwrap_or_else(|| source.to_str().unwrap_or_default()));
     if parts.next().is_some() || !is_access(access) {
         return Err(ShimError::Refused(format!("device `{text}`: write PATH[:PATH_INSIDE[:rwm]]")));
     }
-    if !inside.starts_with("/dev") {
+    if !target.starts_with("/dev") {
         return Err(ShimError::Refused(format!(
             "device `{text}`: in the container it must lie below /dev"
         )));
     }
     let mut nodes = Vec::new();
-    let found = if source.is_dir() {
-        collect(source, inside, access, &mut nodes)
+    let result = if source.is_dir() {
+        collect_nodes(source, target, access, &mut nodes)
     } else {
-        Node::of(source, inside, access).map(|node| nodes.extend(node))
+        DeviceNode::from_host_path(source, target, access).map(|node| nodes.extend(node))
     };
-    match found {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ShimError::Refused(format!(
             "device {} does not exist on this node",
             source.display()
@@ -172,23 +174,29 @@ fn is_access(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| matches!(c, 'r' | 'w' | 'm'))
 }
 
-/// Every device below a folder, links to devices left out.
-fn collect(source: &Path, inside: &Path, access: &str, nodes: &mut Vec<Node>) -> io::Result<()> {
+/// Recursively collects the devices below the directory `source`, skipping symlinks.
+fn collect_nodes(
+    source: &Path,
+    target: &Path,
+    access: &str,
+    nodes: &mut Vec<DeviceNode>,
+) -> io::Result<()> {
     for entry in fs::read_dir(source)? {
         let entry = entry?;
         let name = entry.file_name();
-        let own = source == Path::new("/dev") && OWN.iter().any(|own| name == *own);
-        if own || entry.file_type()?.is_symlink() {
+        let per_container = source == Path::new("/dev")
+            && PER_CONTAINER_ENTRIES.iter().any(|per_container| name == *per_container);
+        if per_container || entry.file_type()?.is_symlink() {
             continue;
         }
-        let (path, place) = (entry.path(), inside.join(&name));
+        let (path, node_path) = (entry.path(), target.join(&name));
         if entry.file_type()?.is_dir() {
-            collect(&path, &place, access, nodes)?;
+            collect_nodes(&path, &node_path, access, nodes)?;
         } else {
-            nodes.extend(Node::of(&path, &place, access)?);
+            nodes.extend(DeviceNode::from_host_path(&path, &node_path, access)?);
         }
-        if nodes.len() > MAX_NODES {
-            return Err(io::Error::other(format!("more than {MAX_NODES} devices")));
+        if nodes.len() > MAX_DEVICE_NODES {
+            return Err(io::Error::other(format!("more than {MAX_DEVICE_NODES} devices")));
         }
     }
     Ok(())
@@ -199,21 +207,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_in_all_forms() {
-        let one = |text: &str| by_path(text).map(|nodes| nodes.into_iter().next().expect("a node"));
-        let null = one("/dev/null").expect("there");
-        assert_eq!((null.numbers, null.block, null.access.as_str()), ((1, 3), false, "rwm"));
-        let moved = one("/dev/null:/dev/nothing:r").expect("there");
-        assert_eq!((moved.path.to_str(), moved.access.as_str()), (Some("/dev/nothing"), "r"));
-        assert_eq!(one("/dev/null:rw").expect("there").access, "rw");
-        for (wrong, named) in [
+    fn device_paths_are_parsed_and_validated() {
+        let first_node = |text: &str| {
+            resolve_path_spec(text).map(|nodes| nodes.into_iter().next().expect("a node"))
+        };
+        let null = first_node("/dev/null").expect("the device exists");
+        assert_eq!((null.major_minor, null.is_block, null.access.as_str()), ((1, 3), false, "rwm"));
+        let renamed = first_node("/dev/null:/dev/nothing:r").expect("the device exists");
+        assert_eq!((renamed.path.to_str(), renamed.access.as_str()), (Some("/dev/nothing"), "r"));
+        assert_eq!(first_node("/dev/null:rw").expect("the device exists").access, "rw");
+        for (invalid, expected) in [
             ("/dev/no-such-device", "does not exist on this node"),
             ("/dev/null:/etc/x", "below /dev"),
             ("/dev/null:/dev/x:rq", "PATH[:PATH_INSIDE[:rwm]]"),
             ("/etc/passwd:/dev/x", "is not a device"),
         ] {
-            let error = by_path(wrong).expect_err(wrong).to_string();
-            assert!(error.contains(named), "{error}");
+            let error = resolve_path_spec(invalid).expect_err(invalid).to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -11,7 +11,7 @@ pub enum ShimError {
     /// The request cannot be carried out with this image, on this node or in this state.
     #[error("{0}")]
     Refused(String),
-    /// The message of a forked process, of runc or of a library.
+    /// An error message passed on from a forked process, runc or a library.
     #[error("{0}")]
     Reported(String),
 }
@@ -26,12 +26,12 @@ impl ShimError {
     }
 }
 
-pub trait Context<T> {
-    /// Names the operation that failed.
+pub trait ErrorContext<T> {
+    /// Wraps the error with the name of the operation that failed.
     fn context(self, action: impl Display) -> Result<T, ShimError>;
 }
 
-impl<T, E: Into<Box<dyn Error + Send + Sync>>> Context<T> for Result<T, E> {
+impl<T, E: Into<Box<dyn Error + Send + Sync>>> ErrorContext<T> for Result<T, E> {
     fn context(self, action: impl Display) -> Result<T, ShimError> {
         self.map_err(|error| ShimError::Failed { action: action.to_string(), source: error.into() })
     }

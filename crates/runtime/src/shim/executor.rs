@@ -1,8 +1,8 @@
-//! The last steps inside the container, under libcontainer: confine, then execute.
+//! The final steps inside the container with the libcontainer backend: confine the process, then execute its command.
 //!
-//! A filter is installed by who may administer the system or can gain no privileges any more. So that
-//! setuid programs work, libcontainer is told nothing of capabilities: the process comes here with
-//! all of them, already as the container's user, installs the filter, and then gives them up.
+//! Installing a seccomp filter requires either `CAP_SYS_ADMIN` or `no_new_privs`, and the latter breaks setuid
+//! programs. The spec for libcontainer therefore omits capabilities. The process arrives here as the container's user
+//! with all capabilities, installs the filter, and then drops them.
 
 use std::ffi::{CString, OsString};
 use std::fs;
@@ -20,100 +20,103 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
 use nix::unistd::{AccessFlags, execve, faccessat};
 
-use super::error::{Context as _, ShimError};
+use super::error::{ErrorContext as _, ShimError};
 use crate::exec::TerminalSize;
 use crate::legacy::{NOT_EXECUTABLE, NOT_IN_IMAGE};
-use crate::shim::places::GIVEN_DEV;
-use crate::shim::seccomp::Filter;
-use crate::shim::{first, keeper, program};
+use crate::shim::mount_targets::DEV_STAGING_PATH;
+use crate::shim::seccomp::SeccompFilter;
+use crate::shim::{executable, init, reaper};
 use crate::sys;
 
-/// What a shell answers when a command is there but cannot be executed.
-const CANNOT_EXECUTE: i32 = 126;
-/// And when there is none.
-const NOT_FOUND: i32 = 127;
+/// The shell's exit code for a command that exists but cannot be executed.
+const EXIT_CANNOT_EXECUTE: i32 = 126;
+/// The shell's exit code for a command that does not exist.
+const EXIT_NOT_FOUND: i32 = 127;
 
-/// Whose command is executed.
+/// The kind of process that the executor starts, which determines where a failed `execve` is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// The container's first process: nobody listens any more when its command fails to execute,
-    /// so the reason goes to the log.
+pub enum ProcessRole {
+    /// The container's init process. No caller is waiting when its command fails to execute, so the error goes to the
+    /// container's log.
     Init,
-    /// An exec: its starter is told.
+    /// An exec. The error is returned to the process that started the exec.
     Exec,
-    /// An exec with a keeper, who is told instead.
-    KeptExec,
+    /// An exec that runs below a reaper process. The reaper receives the failure as its child's exit code.
+    ExecWithReaper,
 }
 
-/// What a process may do once its command runs.
+/// The restrictions and settings that the executor applies to a process before it runs the command.
 #[derive(Clone)]
-pub struct Confinement {
-    /// System calls; none filters nothing.
-    pub filter: Option<Filter>,
-    /// Capabilities.
+pub struct ProcessConfinement {
+    /// The seccomp filter, or `None` to allow all system calls.
+    pub filter: Option<SeccompFilter>,
+    /// The capability sets that the process keeps.
     pub capabilities: LinuxCapabilities,
-    /// Names of those that its programs may get, none if they may get nothing new.
+    /// Capabilities that executables may gain from file capabilities, or `None` if `no_new_privs` is set.
     pub bounding: Option<Vec<&'static str>>,
-    /// A first process stands by the command.
+    /// Whether the built-in init runs as PID 1 and supervises the command.
     pub init: bool,
-    /// The command is an exec's.
-    pub attended: bool,
-    /// The command may not be there before the start.
-    pub filled_later: bool,
-    /// A `/dev` of the caller's waits beside the container's own.
-    pub brings_dev: bool,
-    /// Working folder of the container's command.
-    pub folder: PathBuf,
-    /// `NAME=value` of variables that no file of the container has.
+    /// Whether the container waits for an exec to run its command.
+    pub attached: bool,
+    /// Whether the executable may still be missing at creation, because files are added before the start.
+    pub command_added_later: bool,
+    /// Whether the caller mounts its own `/dev`, which must be moved from its staging path into place.
+    pub has_custom_dev: bool,
+    /// Working directory of the container's command.
+    pub working_dir: PathBuf,
+    /// Secret environment variables as `NAME=value`. They are never written to the container's state files.
     pub secret_env: Vec<CString>,
 }
 
 /// Confines the process, then executes its command as libcontainer would.
 #[derive(Clone)]
-pub struct GuardedExecutor {
-    confinement: Confinement,
-    role: Role,
+pub struct ConfiningExecutor {
+    confinement: ProcessConfinement,
+    role: ProcessRole,
 }
 
-impl GuardedExecutor {
-    /// An executor that confines so.
-    pub fn new(confinement: Confinement, role: Role) -> Self {
+impl ConfiningExecutor {
+    /// Creates an executor that applies `confinement`.
+    pub fn new(confinement: ProcessConfinement, role: ProcessRole) -> Self {
         Self { confinement, role }
     }
 
-    /// Signals to a first process of ours wait until it looks at them. The kernel would drop those that
-    /// come between the start and that moment, and who asked a container to end would wait in vain.
-    fn hold_signals(&self) -> Result<(), ShimError> {
-        let is_ours = self.confinement.init || self.confinement.attended;
-        if self.role != Role::Init || !is_ours {
+    /// Blocks all signals in the built-in init, so that they stay pending until it waits for them. Otherwise the kernel
+    /// would discard signals that PID 1 receives before then, and a stop request would be lost.
+    fn block_signals(&self) -> Result<(), ShimError> {
+        let uses_builtin_init = self.confinement.init || self.confinement.attached;
+        if self.role != ProcessRole::Init || !uses_builtin_init {
             return Ok(());
         }
-        SigSet::all().thread_block().context("hold signals back")
+        SigSet::all().thread_block().context("block signals")
     }
 
-    /// What the machine mounts later is not for the container: a disk below a bound folder would appear in it, and
-    /// writable. libcontainer does not heed what single mounts say of that. If it made all private before it mounts
-    /// anything, it would hold on to what the machine unmounts meanwhile.
-    fn part_from_machine(&self) -> Result<(), ShimError> {
-        if self.role != Role::Init {
+    /// Stops later host mounts from propagating into the container: a disk mounted below a bind source would otherwise
+    /// appear there, writable. Also moves the caller's `/dev` into place.
+    ///
+    /// libcontainer ignores the propagation options of individual mounts. If it made everything private before
+    /// mounting, it would keep alive mounts that the host unmounts in the meantime.
+    fn make_mounts_private(&self) -> Result<(), ShimError> {
+        if self.role != ProcessRole::Init {
             return Ok(());
         }
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
-            .context("part from the machine's mounts")?;
-        if self.confinement.brings_dev {
-            mount(Some(GIVEN_DEV), "/dev", none, MsFlags::MS_MOVE, none).context("mount /dev")?;
+            .context("make the mounts private")?;
+        if self.confinement.has_custom_dev {
+            mount(Some(DEV_STAGING_PATH), "/dev", none, MsFlags::MS_MOVE, none)
+                .context("mount /dev")?;
         }
         Ok(())
     }
 
-    /// Makes the working folder if need be, as runc does: a volume may not have it yet.
-    fn enter_folder(&self) -> Result<(), ShimError> {
-        if self.role != Role::Init {
+    /// Enters the working directory and creates it if needed, as runc does: it may be missing in a volume.
+    fn enter_working_dir(&self) -> Result<(), ShimError> {
+        if self.role != ProcessRole::Init {
             return Ok(());
         }
-        let folder = &self.confinement.folder;
-        enter(folder).context(format_args!("enter the working folder {}", folder.display()))
+        let dir = &self.confinement.working_dir;
+        enter_dir(dir).context(format_args!("enter the working directory {}", dir.display()))
     }
 
     fn confine(&self) -> Result<(), ShimError> {
@@ -121,103 +124,113 @@ impl GuardedExecutor {
             filter.install().context("install the system call filter")?;
         }
         drop_privileges(&self.confinement.capabilities, create_syscall().as_ref())
-            .context("give up capabilities")
+            .context("drop capabilities")
     }
 }
 
-impl Executor for GuardedExecutor {
+impl Executor for ConfiningExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let (program, args) = match command(spec) {
-            Ok(found) => found,
-            Err(reason) if self.role == Role::Init => {
+        let (program, args) = match resolve_command(spec) {
+            Ok(resolved) => resolved,
+            Err(reason) if self.role == ProcessRole::Init => {
                 let _ = writeln!(io::stderr(), "{reason}");
-                std::process::exit(NOT_FOUND);
+                std::process::exit(EXIT_NOT_FOUND);
             }
             Err(reason) => return Err(ExecutorError::Other(reason.to_string())),
         };
-        // Not confined is not executed.
-        if self.confinement.filter.is_some() && !sys::is_filtered() {
+        // Never execute the command if the seccomp filter is not installed.
+        if self.confinement.filter.is_some() && !sys::has_seccomp_filter() {
             return Err(ExecutorError::Other("the system call filter is missing".to_owned()));
         }
         let environment = with_secrets(std::env::vars_os(), &self.confinement.secret_env);
         let execute = || {
-            // Not execvpe: that one runs what is no program through a shell.
+            // Avoid `execvpe`, which passes files of unknown format to a shell.
             let Err(errno) = execve(&program, &args, &environment);
             format!("execute {}: {}", program.to_string_lossy(), errno.desc())
         };
-        if self.role == Role::Exec {
+        if self.role == ProcessRole::Exec {
             return Err(ExecutorError::Other(execute()));
         }
         let process = spec.process().as_ref();
         let profile = process.and_then(|process| process.apparmor_profile().as_deref());
-        let execute_or_say = || {
+        let execute_or_log = || {
             let _ = writeln!(io::stderr(), "cannot {}", execute());
-            CANNOT_EXECUTE
+            EXIT_CANNOT_EXECUTE
         };
-        if self.role == Role::KeptExec {
-            let Err(reason) = keeper::keep(profile, execute_or_say);
-            return Err(ExecutorError::Other(format!("stand by the command: {reason}")));
+        if self.role == ProcessRole::ExecWithReaper {
+            let Err(reason) = reaper::supervise(profile, execute_or_log);
+            return Err(ExecutorError::Other(format!("supervise the command: {reason}")));
         }
-        if self.confinement.attended {
-            let Err(reason) = first::await_company(profile);
-            let _ = writeln!(io::stderr(), "cannot wait for who runs the command: {reason}");
-            std::process::exit(CANNOT_EXECUTE);
+        if self.confinement.attached {
+            let Err(reason) = init::wait_for_exec(profile);
+            let _ = writeln!(io::stderr(), "cannot wait for a client to attach: {reason}");
+            std::process::exit(EXIT_CANNOT_EXECUTE);
         }
         if self.confinement.init {
-            let Err(reason) = first::stand_by(profile, execute_or_say);
-            let _ = writeln!(io::stderr(), "cannot stand by the command: {reason}");
-            std::process::exit(CANNOT_EXECUTE);
+            let Err(reason) = init::supervise(profile, execute_or_log);
+            let _ = writeln!(io::stderr(), "cannot supervise the command: {reason}");
+            std::process::exit(EXIT_CANNOT_EXECUTE);
         }
-        std::process::exit(execute_or_say())
+        std::process::exit(execute_or_log())
     }
 
-    /// Runs once, as the container's user in its root, before anybody hears that the container is
-    /// there. libcontainer's own check looks only at the mode bits of others, and so refuses programs
-    /// that root alone may execute.
+    /// Confines the process and checks its command. Runs once, as the container's user and inside its root, before the
+    /// container is reported as created.
+    ///
+    /// This replaces libcontainer's own check, which tests only the permission bits for "other" and therefore rejects
+    /// programs that only root may execute.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        let settled = settle_terminal(spec).context("set up the terminal");
-        let parted = settled.and_then(|()| self.part_from_machine());
-        let entered = parted.and_then(|()| self.enter_folder());
-        let held = entered.and_then(|()| self.hold_signals());
-        let checked = held.and_then(|()| self.confine()).and_then(|()| match command(spec) {
-            Err(_) if self.role == Role::Init && self.confinement.filled_later => Ok(()),
-            Err(reason) => Err(reason),
-            Ok((program, _)) => {
-                let path = Path::new(std::ffi::OsStr::from_bytes(program.as_bytes()));
-                program::check(path, self.confinement.bounding.as_deref())
-            }
-        });
-        checked.map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
+        let terminal_ready = configure_terminal(spec).context("set up the terminal");
+        let mounts_ready = terminal_ready.and_then(|()| self.make_mounts_private());
+        let dir_ready = mounts_ready.and_then(|()| self.enter_working_dir());
+        let signals_ready = dir_ready.and_then(|()| self.block_signals());
+        let result =
+            signals_ready.and_then(|()| self.confine()).and_then(|()| {
+                match resolve_command(spec) {
+                    Err(_)
+                        if self.role == ProcessRole::Init
+                            && self.confinement.command_added_later =>
+                    {
+                        Ok(())
+                    }
+                    Err(reason) => Err(reason),
+                    Ok((program, _)) => {
+                        let path = Path::new(std::ffi::OsStr::from_bytes(program.as_bytes()));
+                        executable::check(path, self.confinement.bounding.as_deref())
+                    }
+                }
+            });
+        result.map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
     }
 }
 
-/// Refuses a folder outside the root, as libcontainer and runc do: an image's `/proc/self/fd/7` may be one of the
-/// machine's that this process still has open.
-fn enter(folder: &Path) -> io::Result<()> {
-    std::env::set_current_dir(folder)
-        .or_else(|_| fs::create_dir_all(folder).and_then(|()| std::env::set_current_dir(folder)))?;
+/// Enters `dir`, creating it if needed. Rejects a directory outside the root, as libcontainer and runc do: an image
+/// could name `/proc/self/fd/7`, which may be a host directory that this process still has open.
+fn enter_dir(dir: &Path) -> io::Result<()> {
+    std::env::set_current_dir(dir)
+        .or_else(|_| fs::create_dir_all(dir).and_then(|()| std::env::set_current_dir(dir)))?;
     std::env::current_dir().map(drop)
 }
 
-/// What the program finds as its environment. Of two with one name, the secret counts.
+/// Returns the command's environment. A secret overrides an inherited variable of the same name.
 fn with_secrets(
-    known: impl Iterator<Item = (OsString, OsString)>,
+    inherited: impl Iterator<Item = (OsString, OsString)>,
     secrets: &[CString],
 ) -> Vec<CString> {
     let name = |entry: &CString| entry.as_bytes().split(|byte| *byte == b'=').next().map(Vec::from);
-    let is_replaced = |known: &OsString| {
-        secrets.iter().any(|secret| name(secret).as_deref() == Some(known.as_bytes()))
+    let is_replaced = |inherited: &OsString| {
+        secrets.iter().any(|secret| name(secret).as_deref() == Some(inherited.as_bytes()))
     };
-    let known = known.filter(|(name, _)| !is_replaced(name));
-    // The kernel gave them to us, so there is no NUL byte in them.
-    let known = known.filter_map(|(name, value)| {
+    let inherited = inherited.filter(|(name, _)| !is_replaced(name));
+    // These variables came from the kernel, so they contain no NUL bytes.
+    let inherited = inherited.filter_map(|(name, value)| {
         CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()).ok()
     });
-    known.chain(secrets.iter().cloned()).collect()
+    inherited.chain(secrets.iter().cloned()).collect()
 }
 
-/// A terminal belongs to the user in it and has its size before the program looks.
-fn settle_terminal(spec: &Spec) -> io::Result<()> {
+/// Sets the terminal's owner to the container's user, and sets its size before the program can query it.
+fn configure_terminal(spec: &Spec) -> io::Result<()> {
     let Some(process) = spec.process().as_ref().filter(|process| process.terminal() == Some(true))
     else {
         return Ok(());
@@ -225,15 +238,15 @@ fn settle_terminal(spec: &Spec) -> io::Result<()> {
     let terminal = io::stdin();
     nix::unistd::fchown(&terminal, Some(nix::unistd::geteuid()), None)?;
     if let Some(size) = process.console_size() {
-        let cells = |count: u64| u16::try_from(count).unwrap_or(u16::MAX);
-        let size = TerminalSize { rows: cells(size.height()), columns: cells(size.width()) };
-        size.give_to(terminal.as_fd())?;
+        let to_u16 = |count: u64| u16::try_from(count).unwrap_or(u16::MAX);
+        let size = TerminalSize { rows: to_u16(size.height()), columns: to_u16(size.width()) };
+        size.apply_to(terminal.as_fd())?;
     }
     Ok(())
 }
 
-/// The program's path and its arguments, as this user finds them in this root.
-fn command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
+/// Returns the path of the executable and its arguments. The lookup uses the current user and root.
+fn resolve_command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
     let process =
         spec.process().as_ref().ok_or_else(|| ShimError::refused("there is no process"))?;
     let args = process.args().as_deref().unwrap_or_default();
@@ -241,27 +254,27 @@ fn command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
     let variables = process.env().iter().flatten();
     let path =
         variables.filter_map(|entry| entry.strip_prefix("PATH=")).next_back().unwrap_or_default();
-    let found: Vec<PathBuf> = candidates(program, path).filter(|path| is_file(path)).collect();
-    if found.is_empty() {
+    let existing: Vec<PathBuf> = candidates(program, path).filter(|path| is_file(path)).collect();
+    if existing.is_empty() {
         return Err(ShimError::Refused(format!("`{program}` {NOT_IN_IMAGE}")));
     }
-    let may =
+    let is_executable =
         |path: &PathBuf| faccessat(AT_FDCWD, path, AccessFlags::X_OK, AtFlags::AT_EACCESS).is_ok();
-    let Some(path) = found.into_iter().find(may) else {
+    let Some(path) = existing.into_iter().find(is_executable) else {
         return Err(ShimError::Refused(format!("`{program}` {NOT_EXECUTABLE}")));
     };
-    let text = |bytes: &[u8]| {
+    let to_cstring = |bytes: &[u8]| {
         CString::new(bytes)
             .map_err(|_| ShimError::Refused(format!("`{program}` has an argument with a NUL byte")))
     };
-    let args = args.iter().map(|arg| text(arg.as_bytes())).collect::<Result<_, _>>()?;
-    Ok((text(path.as_os_str().as_bytes())?, args))
+    let args = args.iter().map(|arg| to_cstring(arg.as_bytes())).collect::<Result<_, _>>()?;
+    Ok((to_cstring(path.as_os_str().as_bytes())?, args))
 }
 
 fn candidates(program: &str, path: &str) -> impl Iterator<Item = PathBuf> {
-    // With a slash it is a path, relative to the working folder or absolute.
-    let folders = if program.contains('/') { "" } else { path };
-    folders.split(':').map(move |folder| Path::new(folder).join(program))
+    // A name with a slash is an absolute path or is relative to the working directory, so `PATH` is not searched.
+    let dirs = if program.contains('/') { "" } else { path };
+    dirs.split(':').map(move |dir| Path::new(dir).join(program))
 }
 
 fn is_file(path: &Path) -> bool {
@@ -273,29 +286,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_take_the_place_of_variables() {
-        let known = [("A", "1"), ("PASSWORD", "old"), ("PASSWORD_2", "x")];
-        let known = known.map(|(name, value)| (name.into(), value.into()));
+    fn secrets_override_inherited_variables() {
+        let inherited = [("A", "1"), ("PASSWORD", "old"), ("PASSWORD_2", "x")];
+        let inherited = inherited.map(|(name, value)| (name.into(), value.into()));
         let secret = CString::new("PASSWORD=a=b").expect("no NUL byte");
-        let environment = with_secrets(known.into_iter(), &[secret]);
-        let shown: Vec<_> = environment.iter().map(|entry| entry.to_str().expect("text")).collect();
-        assert_eq!(shown, ["A=1", "PASSWORD_2=x", "PASSWORD=a=b"]);
+        let environment = with_secrets(inherited.into_iter(), &[secret]);
+        let entries: Vec<_> =
+            environment.iter().map(|entry| entry.to_str().expect("text")).collect();
+        assert_eq!(entries, ["A=1", "PASSWORD_2=x", "PASSWORD=a=b"]);
     }
 
     #[test]
-    fn a_working_folder_is_inside_the_root() {
+    fn working_directory_outside_the_root_is_rejected() {
         use nix::sched::{CloneFlags, unshare};
         use nix::unistd::{chroot, fchdir};
 
-        unshare(CloneFlags::CLONE_FS).expect("a root of this thread's own");
+        unshare(CloneFlags::CLONE_FS).expect("unshare the thread's root");
         let (root, outside) =
             (tempfile::tempdir().expect("dir"), tempfile::tempdir().expect("dir"));
-        let machine = fs::File::open("/").expect("open");
+        let host_root = fs::File::open("/").expect("open");
         std::env::set_current_dir(outside.path()).expect("entered");
         chroot(root.path()).expect("root");
-        let found = [enter(Path::new(".")), enter(Path::new("/made/anew"))];
-        fchdir(&machine).and_then(|()| chroot(".")).expect("back");
-        assert!(found[0].is_err() && found[1].is_ok(), "{found:?}");
+        let results = [enter_dir(Path::new(".")), enter_dir(Path::new("/made/anew"))];
+        fchdir(&host_root).and_then(|()| chroot(".")).expect("restore the root");
+        assert!(results[0].is_err() && results[1].is_ok(), "{results:?}");
     }
 
     fn spec(program: &str) -> Spec {
@@ -307,16 +321,16 @@ mod tests {
     }
 
     #[test]
-    fn the_program_is_found_as_a_shell_would() {
-        assert!(command(&spec("/bin/sh")).is_ok());
+    fn program_lookup_follows_shell_rules() {
+        assert!(resolve_command(&spec("/bin/sh")).is_ok());
         assert!(
-            command(&spec("no-such-program"))
+            resolve_command(&spec("no-such-program"))
                 .expect_err("absent")
                 .to_string()
                 .contains("no-such-program")
         );
         assert!(
-            command(&spec("/etc/passwd"))
+            resolve_command(&spec("/etc/passwd"))
                 .expect_err("no program")
                 .to_string()
                 .contains("may not be executed")

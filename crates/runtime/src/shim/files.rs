@@ -1,24 +1,23 @@
-//! The folder of one container: names of its files, and how they are written so that a reader never
-//! sees half of one.
+//! The state directory of one container: its file names, and atomic writes so that readers never see a partial file.
 //!
-//! | name | what |
+//! | name | contents |
 //! |---|---|
-//! | `spec.json` | the spec as the caller gave it; without it the folder belongs to no one |
-//! | `config.json` | OCI runtime spec made from it, the bundle is the folder itself |
-//! | `state.json` | [`Record`]: first process, shim, times |
-//! | `exit.json` | [`Exit`](crate::Exit), durable before anybody is told |
-//! | `log`, `log.1` … | output |
-//! | `line-numbers` | once the log has rotated: how many records came before each of its files |
-//! | `out`, `err` | FIFOs; opened for reading and writing on both sides, so a writer survives the reader |
-//! | `in` | a FIFO into which nobody writes, the input of a command that shall not see its end |
-//! | `m`, `up`, `wk`, `l` | merged root, overlay's upper and work folders, short names of the layers |
-//! | `e` | empty, mounted over what is hidden |
-//! | `vol` | the image's volumes that nothing else is mounted at |
-//! | `terminal` | locked while the output of its terminal is copied |
+//! | `spec.json` | the caller's spec; a directory without it belongs to no container |
+//! | `config.json` | the OCI runtime spec generated from it; the directory itself is the bundle |
+//! | `state.json` | [`StateRecord`]: init process, shim PID, timestamps |
+//! | `exit.json` | [`Exit`](crate::Exit), synced to disk before the exit is reported |
+//! | `log`, `log.1` … | the container's output |
+//! | `line-numbers` | after the first rotation: the number of records that precede each log file |
+//! | `out`, `err` | FIFOs; both sides open them read-write, so a writer survives the loss of the reader |
+//! | `in` | a FIFO that is never written to, used as stdin by a command that must not see EOF |
+//! | `m`, `up`, `wk`, `l` | merged root, overlay upper and work directories, short symlinks to the layers |
+//! | `e` | an empty directory that is mounted over hidden paths |
+//! | `vol` | volumes declared by the image that no other mount covers |
+//! | `terminal` | locked while the terminal's output is being copied |
 //! | `rt` | libcontainer's or runc's own state |
-//! | `lock` | held by the living shim |
-//! | `attempt` | which start of a shim is the valid one; a late one of a dead agent finds another |
-//! | `shim.log` | the shim's last words |
+//! | `lock` | locked by the running shim |
+//! | `attempt` | ID of the current shim start; a late shim from a dead worker finds a different ID and exits |
+//! | `shim.log` | the shim's own error output |
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,90 +28,93 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::process::ProcessId;
-use crate::shim::Backend;
+use crate::shim::OciBackend;
 
-/// Largest state file read back; more is not ours.
-const MAX_FILE: u64 = 64 << 20;
+/// Maximum size of a state file. The runtime never writes a larger one.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// What the shim writes down once the container is set up, and again once it is started.
+/// Contents of `state.json`. The shim writes it after creating the container and again after starting it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Record {
-    /// First process of the container.
+pub struct StateRecord {
+    /// The container's init process.
     pub init: ProcessId,
-    /// The shim that wrote this.
+    /// PID of the shim that wrote this record.
     pub shim_pid: u32,
-    /// What it was created with; an adopting shim goes on with it.
-    pub backend: Backend,
-    /// Name under which the backend knows it; new for every attempt.
+    /// The backend that created the container. An adopting shim continues to use it.
+    pub backend: OciBackend,
+    /// The ID under which the backend knows the container. Every attempt gets a new ID.
     pub runtime_id: String,
     /// Cgroup path in every hierarchy.
     pub cgroup: PathBuf,
-    /// When it was created.
+    /// Time at which the container was created.
     pub created_unix_ms: u64,
-    /// When its command was executed.
+    /// Time at which the container's command was started.
     pub started_unix_ms: Option<u64>,
 }
 
-/// Paths in a container's folder.
+/// A container's state directory, with accessors for the paths in it.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf);
+pub struct ContainerDir(PathBuf);
 
-impl Folder {
-    /// Names the folder; nothing is created.
+impl ContainerDir {
+    /// Wraps the path without creating the directory.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
     }
 
-    /// The folder itself.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// A file or folder in it.
+    /// Returns the path of the entry `name` in the directory.
     pub fn join(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// See the module's table.
+    /// Returns the path of the caller's spec.
     pub fn spec(&self) -> PathBuf {
         self.join("spec.json")
     }
 
-    /// See the module's table.
+    /// Returns the path of the [`StateRecord`].
     pub fn state(&self) -> PathBuf {
         self.join("state.json")
     }
 
-    /// See the module's table.
+    /// Returns the path of the exit record.
     pub fn exit(&self) -> PathBuf {
         self.join("exit.json")
     }
 
-    /// See the module's table.
+    /// Returns the path of the file that the running shim locks.
     pub fn lock(&self) -> PathBuf {
         self.join("lock")
     }
 
-    /// See the module's table.
+    /// Returns the path of the file that identifies the current shim start.
     pub fn attempt(&self) -> PathBuf {
         self.join("attempt")
     }
 
-    /// The current log file, or the n-th older one.
+    /// Returns the path of the current log file if `age` is 0, and otherwise of the rotated file with that number.
     pub fn log(&self, age: u32) -> PathBuf {
         if age == 0 { self.join("log") } else { self.join(&format!("log.{age}")) }
     }
 }
 
-/// Reads a JSON file; absent is `None`, unreadable is an error.
+/// Reads a JSON file. Returns `None` if the file does not exist, and an error if it is unreadable.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    if file.metadata()?.len() > MAX_FILE {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is too large to be ours"));
+    if file.metadata()?.len() > MAX_FILE_BYTES {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file is too large for a state file",
+        ));
     }
     let text = fs::read(path)?;
     serde_json::from_slice(&text)
@@ -120,7 +122,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Replaces a JSON file as a whole; `durable` also survives a power loss.
+/// Replaces a JSON file atomically. With `durable`, the write also survives a power loss.
 pub fn write_json<T: Serialize>(path: &Path, value: &T, durable: bool) -> io::Result<()> {
     let text = serde_json::to_vec(value).map_err(io::Error::other)?;
     let temporary = path.with_extension("tmp");

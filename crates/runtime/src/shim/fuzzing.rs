@@ -1,10 +1,10 @@
-//! What fuzz targets call of the shim: the tables of users in an image. The module exists under
-//! the feature `fuzzing` alone.
+//! Entry points for fuzzing the shim's parsers of an image's user and group files. This module is compiled only with
+//! the `fuzzing` feature.
 
 pub use super::error::ShimError;
 use super::user;
 
-/// Looks a user up in an image's `/etc/passwd` and `/etc/group`.
-pub fn identify(user: &str, passwd: &str, group: &str) -> Result<(u32, u32), ShimError> {
-    user::identify(user, passwd, group).map(|identity| (identity.uid, identity.gid))
+/// Looks up a user in an image's `/etc/passwd` and `/etc/group`, and returns the UID and GID.
+pub fn resolve_user(user: &str, passwd: &str, group: &str) -> Result<(u32, u32), ShimError> {
+    user::resolve_user(user, passwd, group).map(|identity| (identity.uid, identity.gid))
 }

@@ -1,26 +1,28 @@
-//! Frozen lines: what runtime and shim say to each other and leave on disk. A shim runs on from the
-//! release that started it, so each side meets the other's older and newer lines.
+//! Golden tests for the messages between runtime and shim, and for the files that they store. A shim keeps running
+//! across upgrades, so each side must read the formats of older and newer releases.
 //!
-//! `UPDATE_GOLDEN=1 cargo test -p cluster-runtime golden` writes the file anew; lines of a release
-//! stay.
+//! `UPDATE_GOLDEN=1 cargo test -p cluster-runtime golden` regenerates the golden file. Lines that shipped in a release
+//! must not change.
 
 use std::path::PathBuf;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Backend;
-use super::files::Record;
-use super::protocol::{ExecRequest, Reply, Request, TerminalRequest};
+use super::OciBackend;
+use super::files::StateRecord;
+use super::protocol::{ExecRequest, ShimReply, ShimRequest, TerminalRequest};
 use crate::exec::{CopyFiles, TerminalSize};
 use crate::lease::Lease;
-use crate::observe::{Exit, ExitSource, State};
 use crate::process::ProcessId;
-use crate::spec::{ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Signal, Ulimit};
+use crate::spec::{
+    ContainerLimits, ContainerSpec, ImageRoot, LogRotation, Mount, RuntimeOptions, Signal, Ulimit,
+};
+use crate::status::{ContainerExit, ContainerState, ExitSource};
 
-fn exit() -> Exit {
+fn exit() -> ContainerExit {
     let source = ExitSource::Replayed;
-    Exit { code: Some(3), signal: None, oom: true, at_unix_ms: 1_800_000_000_000, source }
+    ContainerExit { code: Some(3), signal: None, oom: true, at_unix_ms: 1_800_000_000_000, source }
 }
 
 fn spec() -> ContainerSpec {
@@ -55,8 +57,11 @@ fn spec() -> ContainerSpec {
             options: Vec::new(),
         },
     ];
-    spec.limits =
-        Limits { cpu_nanos: Some(500_000_000), memory_bytes: Some(64 << 20), pids: Some(100) };
+    spec.limits = ContainerLimits {
+        cpu_nanos: Some(500_000_000),
+        memory_bytes: Some(64 << 20),
+        pids: Some(100),
+    };
     spec.read_only_root = true;
     spec.labels = [("service".to_owned(), "web".to_owned())].into();
     spec.netns = Some("/run/netns/x".into());
@@ -75,7 +80,7 @@ fn with_options() -> ContainerSpec {
         options: vec!["noexec".into()],
     }];
     let text = |text: &str| vec![text.to_owned()];
-    spec.options = Options {
+    spec.options = RuntimeOptions {
         cap_add: text("NET_ADMIN"),
         cap_drop: text("ALL"),
         ulimits: vec![Ulimit { name: "nofile".into(), soft: Some(1024), hard: None }],
@@ -102,11 +107,11 @@ fn with_options() -> ContainerSpec {
     spec
 }
 
-fn record() -> Record {
-    Record {
+fn record() -> StateRecord {
+    StateRecord {
         init: ProcessId { pid: 41, starttime: 1234, boot_id: "boot".into() },
         shim_pid: 40,
-        backend: Backend::Libcontainer,
+        backend: OciBackend::Libcontainer,
         runtime_id: "task-1-1".into(),
         cgroup: "/cluster/task-1".into(),
         created_unix_ms: 1_800_000_000_000,
@@ -125,33 +130,33 @@ fn exec() -> ExecRequest {
     }
 }
 
-/// What is written now, and whether a frozen line still reads as something that is written so.
-type Line = (&'static str, String, fn(&str) -> String);
+/// A case's name, its current encoding, and a function that decodes a golden line and encodes it again.
+type GoldenCase = (&'static str, String, fn(&str) -> String);
 
-fn line<T: Serialize + DeserializeOwned>(name: &'static str, value: &T) -> Line {
-    let text = serde_json::to_string(value).expect("it encodes");
-    (name, text, |frozen| {
-        let read: T = serde_json::from_str(frozen).unwrap_or_else(|e| panic!("{frozen}: {e}"));
-        serde_json::to_string(&read).expect("it encodes")
+fn case<T: Serialize + DeserializeOwned>(name: &'static str, value: &T) -> GoldenCase {
+    let text = serde_json::to_string(value).expect("the value is serializable");
+    (name, text, |golden| {
+        let decoded: T = serde_json::from_str(golden).unwrap_or_else(|e| panic!("{golden}: {e}"));
+        serde_json::to_string(&decoded).expect("the value is serializable")
     })
 }
 
-fn lines() -> Vec<Line> {
+fn cases() -> Vec<GoldenCase> {
     let lease = Lease { files: vec!["/run/leases/a".into()], kill_after_ms: 25_000 };
     vec![
-        line("spec.json", &spec()),
-        line("spec-options.json", &with_options()),
-        line("state.json", &record()),
-        line("exit.json", &exit()),
-        line("request-start", &Request::Start),
-        line("request-kill", &Request::Kill(Signal::TERM)),
-        line("request-state", &Request::State),
-        line("request-wait", &Request::Wait),
-        line("request-exec", &Request::Exec(exec())),
-        line("request-exec-kept", &Request::Exec(ExecRequest { kept: true, ..exec() })),
-        line(
+        case("spec.json", &spec()),
+        case("spec-options.json", &with_options()),
+        case("state.json", &record()),
+        case("exit.json", &exit()),
+        case("request-start", &ShimRequest::Start),
+        case("request-kill", &ShimRequest::Kill(Signal::TERM)),
+        case("request-state", &ShimRequest::State),
+        case("request-wait", &ShimRequest::Wait),
+        case("request-exec", &ShimRequest::Exec(exec())),
+        case("request-exec-kept", &ShimRequest::Exec(ExecRequest { kept: true, ..exec() })),
+        case(
             "request-exec-in-terminal",
-            &Request::ExecInTerminal(
+            &ShimRequest::ExecInTerminal(
                 exec(),
                 TerminalRequest {
                     console: "/run/c.t1".into(),
@@ -159,63 +164,67 @@ fn lines() -> Vec<Line> {
                 },
             ),
         ),
-        line("request-copy-look", &Request::Copy(CopyFiles::Look { path: "/srv".into() })),
-        line(
+        case("request-copy-look", &ShimRequest::Copy(CopyFiles::Look { path: "/srv".into() })),
+        case(
             "request-copy-pack",
-            &Request::Copy(CopyFiles::Pack { path: "/srv".into(), name: ".".into(), follow: true }),
+            &ShimRequest::Copy(CopyFiles::Pack {
+                path: "/srv".into(),
+                name: ".".into(),
+                follow: true,
+            }),
         ),
-        line(
+        case(
             "request-copy-unpack",
-            &Request::Copy(CopyFiles::Unpack { folder: "/srv".into(), owners: false }),
+            &ShimRequest::Copy(CopyFiles::Unpack { folder: "/srv".into(), owners: false }),
         ),
-        line("request-signal-exec", &Request::SignalExec(Signal::INT)),
-        line("reply-done", &Reply::Done),
-        line("reply-pid", &Reply::Pid { pid: 41, at_unix_ms: 5 }),
-        line(
+        case("request-signal-exec", &ShimRequest::SignalExec(Signal::INT)),
+        case("reply-done", &ShimReply::Done),
+        case("reply-pid", &ShimReply::Pid { pid: 41, at_unix_ms: 5 }),
+        case(
             "reply-state",
-            &Reply::State {
-                state: State::Exited(exit()),
+            &ShimReply::State {
+                state: ContainerState::Exited(exit()),
                 pid: 41,
                 created_unix_ms: 5,
                 started_unix_ms: None,
             },
         ),
-        line("reply-exited", &Reply::Exited(exit())),
-        line("reply-exec-exited", &Reply::ExecExited { code: None, signal: Some(9) }),
-        line("reply-wrong-state", &Reply::WrongState(State::Running)),
-        line("reply-failed", &Reply::Failed("no such program".into())),
-        line("options-lease", &Options { lease: Some(lease), ..Options::default() }),
-        line("request-freeze", &Request::Freeze { at_most_ms: 100 }),
-        line("request-thaw", &Request::Thaw),
-        line("reply-thawed", &Reply::Thawed { was_frozen: true }),
+        case("reply-exited", &ShimReply::Exited(exit())),
+        case("reply-exec-exited", &ShimReply::ExecExited { code: None, signal: Some(9) }),
+        case("reply-wrong-state", &ShimReply::WrongState(ContainerState::Running)),
+        case("reply-failed", &ShimReply::Failed("no such program".into())),
+        case("options-lease", &RuntimeOptions { lease: Some(lease), ..RuntimeOptions::default() }),
+        case("request-freeze", &ShimRequest::Freeze { at_most_ms: 100 }),
+        case("request-thaw", &ShimRequest::Thaw),
+        case("reply-thawed", &ShimReply::Thawed { was_frozen: true }),
     ]
 }
 
 #[test]
-fn lines_of_the_shim_read_and_write_as_ever() {
+fn shim_formats_match_the_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/shim.lines");
-    let lines = lines();
+    let lines = cases();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         let text: String = lines.iter().map(|(name, text, _)| format!("{name} {text}\n")).collect();
         std::fs::write(&path, text).expect("the golden file");
     }
     let text = std::fs::read_to_string(&path).expect("the golden file");
-    let frozen: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
+    let golden: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
     let names = |lines: &[(&str, &str)]| lines.iter().map(|l| l.0.to_owned()).collect::<Vec<_>>();
-    let now: Vec<(&str, &str)> = lines.iter().map(|(name, text, _)| (*name, &**text)).collect();
-    assert_eq!(names(&frozen), names(&now), "run again with UPDATE_GOLDEN=1 for new lines");
-    for ((name, then), (_, now, reread)) in frozen.iter().zip(&lines) {
-        assert_eq!(now, then, "{name} is written otherwise");
-        assert_eq!(reread(then), *then, "{name} reads as something else");
+    let current: Vec<(&str, &str)> = lines.iter().map(|(name, text, _)| (*name, &**text)).collect();
+    assert_eq!(names(&golden), names(&current), "run again with UPDATE_GOLDEN=1 for new lines");
+    for ((name, expected), (_, current, round_trip)) in golden.iter().zip(&lines) {
+        assert_eq!(current, expected, "{name} is encoded differently");
+        assert_eq!(round_trip(expected), *expected, "{name} does not survive a round trip");
     }
 }
 
-/// An older worker does not say all of it; a newer one says more.
+/// An older worker omits some fields, and a newer worker sends additional ones.
 #[test]
-fn what_the_other_side_does_not_say_or_we_do_not_know_is_passed_over() {
+fn missing_and_unknown_request_fields_are_tolerated() {
     let older = r#"{"exec":{"args":["ls"],"env":[],"workdir":null,"user":null}}"#;
-    let Ok(Request::Exec(request)) = serde_json::from_str(older) else { panic!("{older}") };
+    let Ok(ShimRequest::Exec(request)) = serde_json::from_str(older) else { panic!("{older}") };
     assert!(!request.whole);
     let newer = r#"{"exec":{"args":["ls"],"env":[],"workdir":null,"user":null,"tty":true}}"#;
-    assert!(matches!(serde_json::from_str(newer), Ok(Request::Exec(_))));
+    assert!(matches!(serde_json::from_str(newer), Ok(ShimRequest::Exec(_))));
 }

@@ -1,7 +1,8 @@
-//! Forks of the shim that act at a deadline: one kills a container whose lease has ended, one thaws a frozen one.
+//! Guards are watchdog processes, forked from the shim, that act at a deadline. The lease guard kills a container whose
+//! lease has expired, and the freeze guard thaws a frozen container.
 //!
-//! They are processes of their own because the shim's loop may wait for a disk or for a helper, and the shim may be
-//! killed. They read no disk, sleep in between, and end with the container.
+//! They are separate processes because the shim's event loop may block on a disk or a helper, and the shim may be
+//! killed. They do no disk I/O, sleep between checks, and exit with the container.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -19,92 +20,101 @@ use crate::cgroup::Cgroup;
 use crate::lease::Lease;
 use crate::sys;
 
-/// How often a killed container is thawed until it has ended: a freeze may have been on its way.
-const THAW_PERIOD: Duration = Duration::from_millis(100);
+/// Interval at which a killed container is thawed until it exits. A freeze may still have been in progress.
+const THAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A child of the shim that was not collected yet.
-pub struct Guard {
+/// A guard process: a child of the shim that has not been reaped yet.
+pub struct GuardProcess {
     pid: Pid,
 }
 
-impl Guard {
-    /// Kills the first process when the lease ends. The kernel then kills all others of its PID namespace, which
-    /// execs and containers beside it are in.
-    pub fn of_lease(lease: &Lease, init: BorrowedFd<'_>, cgroup: &Cgroup) -> io::Result<Self> {
-        Self::fork(init, |alarm| {
-            while let Some(pause) = lease.next_look() {
-                match alarm.sleep(pause) {
-                    Ok(Woken::ByTime) => {}
-                    Ok(Woken::ByEnd) => return,
-                    // A lease that cannot be watched has ended.
+impl GuardProcess {
+    /// Spawns a guard that kills the init process when the lease expires. The kernel then kills the rest of the PID
+    /// namespace, including execs and containers that joined it.
+    pub fn spawn_for_lease(
+        lease: &Lease,
+        init: BorrowedFd<'_>,
+        cgroup: &Cgroup,
+    ) -> io::Result<Self> {
+        Self::fork(init, |sleeper| {
+            while let Some(delay) = lease.next_check_delay() {
+                match sleeper.sleep(delay) {
+                    Ok(WakeReason::Timeout) => {}
+                    Ok(WakeReason::ContainerExit) => return,
+                    // Treat a lease that cannot be monitored as expired.
                     Err(_) => break,
                 }
             }
             let _ = sys::pidfd_send_signal(init, 9);
-            cgroup.thaw_killed();
-            while alarm.sleep(THAW_PERIOD) == Ok(Woken::ByTime) {
-                cgroup.thaw_killed();
+            cgroup.thaw_after_kill();
+            while sleeper.sleep(THAW_INTERVAL) == Ok(WakeReason::Timeout) {
+                cgroup.thaw_after_kill();
             }
         })
     }
 
-    /// Thaws the container at the deadline.
-    pub fn of_freeze(deadline: Instant, init: BorrowedFd<'_>, cgroup: &Cgroup) -> io::Result<Self> {
-        Self::fork(init, |alarm| {
-            let _ = alarm.sleep(deadline.saturating_duration_since(Instant::now()));
+    /// Spawns a guard that thaws the container at `deadline`.
+    pub fn spawn_for_freeze(
+        deadline: Instant,
+        init: BorrowedFd<'_>,
+        cgroup: &Cgroup,
+    ) -> io::Result<Self> {
+        Self::fork(init, |sleeper| {
+            let _ = sleeper.sleep(deadline.saturating_duration_since(Instant::now()));
             let _ = cgroup.thaw();
         })
     }
 
-    fn fork(init: BorrowedFd<'_>, work: impl FnOnce(&Alarm<'_>)) -> io::Result<Self> {
+    fn fork(init: BorrowedFd<'_>, work: impl FnOnce(&GuardSleeper<'_>)) -> io::Result<Self> {
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC)?;
-        let alarm = Alarm { timer, init };
+        let sleeper = GuardSleeper { timer, init };
         let pid = sys::fork_and_run(|| {
-            sys::close_all_except(&[init.as_raw_fd(), alarm.timer.as_fd().as_raw_fd()]);
-            // Who ends all shims, which are replaced then, does not mean this one.
+            sys::close_all_except(&[init.as_raw_fd(), sleeper.timer.as_fd().as_raw_fd()]);
+            // Use a distinct process name, so that killing all shims by name in order to replace them spares the
+            // guards.
             let _ = nix::sys::prctl::set_name(c"cluster-guard");
-            work(&alarm);
+            work(&sleeper);
             0
         })?;
         Ok(Self { pid: Pid::from_raw(pid) })
     }
 
-    /// It is this process.
-    pub fn is(&self, pid: u32) -> bool {
+    /// Returns whether `pid` is this guard's PID.
+    pub fn has_pid(&self, pid: u32) -> bool {
         u32::try_from(self.pid.as_raw()) == Ok(pid)
     }
 
-    /// Ends and collects it.
-    pub fn dismiss(self) {
+    /// Kills and reaps the guard.
+    pub fn stop(self) {
         let _ = kill(self.pid, Signal::SIGKILL);
         let _ = waitpid(self.pid, None);
     }
 }
 
-/// Its clock goes on while the machine sleeps.
-struct Alarm<'a> {
+/// Sleeps until a timeout or until the container exits. The timer keeps running while the host is suspended.
+struct GuardSleeper<'a> {
     timer: TimerFd,
     init: BorrowedFd<'a>,
 }
 
 #[derive(PartialEq, Eq)]
-enum Woken {
-    ByTime,
-    /// Of the container.
-    ByEnd,
+enum WakeReason {
+    Timeout,
+    /// The container's init process has exited.
+    ContainerExit,
 }
 
-impl Alarm<'_> {
-    fn sleep(&self, pause: Duration) -> nix::Result<Woken> {
-        // No time at all would turn the timer off.
-        let pause = TimeSpec::from_duration(pause.max(Duration::from_nanos(1)));
-        self.timer.set(Expiration::OneShot(pause), TimerSetTimeFlags::empty())?;
-        let mut polled =
+impl GuardSleeper<'_> {
+    fn sleep(&self, delay: Duration) -> nix::Result<WakeReason> {
+        // A zero duration would disarm the timer.
+        let delay = TimeSpec::from_duration(delay.max(Duration::from_nanos(1)));
+        self.timer.set(Expiration::OneShot(delay), TimerSetTimeFlags::empty())?;
+        let mut poll_fds =
             [self.init, self.timer.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         loop {
-            match poll(&mut polled, PollTimeout::NONE) {
-                Ok(_) if polled[0].any() == Some(true) => return Ok(Woken::ByEnd),
-                Ok(_) => return Ok(Woken::ByTime),
+            match poll(&mut poll_fds, PollTimeout::NONE) {
+                Ok(_) if poll_fds[0].any() == Some(true) => return Ok(WakeReason::ContainerExit),
+                Ok(_) => return Ok(WakeReason::Timeout),
                 Err(Errno::EINTR) => {}
                 Err(errno) => return Err(errno),
             }

@@ -1,8 +1,8 @@
-//! The OCI runtime spec of a container: our template, never the image's word.
+//! Generates a container's OCI runtime spec from a fixed template. The image never supplies the spec.
 //!
-//! Docker's default capabilities, masked and read-only paths, its system call filter, private
-//! namespaces. Written as JSON because both backends read the same file; capabilities and filter are
-//! in it for runc alone, libcontainer gets them as a [`Confinement`].
+//! The template has Docker's default capabilities, masked and read-only paths and seccomp filter, and private
+//! namespaces. It is written as JSON because both backends read the same file. Capabilities and filter are included
+//! only for runc; libcontainer receives them as a [`ProcessConfinement`].
 
 mod mounts;
 
@@ -12,21 +12,21 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::error::{Context as _, ShimError};
-use crate::cgroup::{CPU_PERIOD_US, Hierarchies, cpu_quota_us};
+use super::error::{ErrorContext as _, ShimError};
+use crate::cgroup::{CPU_PERIOD_US, CgroupHierarchies, cpu_quota_us};
 use crate::exec::TerminalSize;
-use crate::shim::device::{Given, Node};
-use crate::shim::executor::Confinement;
+use crate::shim::device::{ContainerDevices, DeviceNode};
+use crate::shim::executor::ProcessConfinement;
 use crate::shim::protocol::ExecRequest;
-use crate::shim::user::Identity;
-use crate::shim::{Backend, apparmor, seccomp};
+use crate::shim::user::UserIdentity;
+use crate::shim::{OciBackend, apparmor, seccomp};
 use crate::spec::capabilities;
-use crate::spec::{ContainerSpec, Limits, Mount, Ulimit};
+use crate::spec::{ContainerLimits, ContainerSpec, Mount, Ulimit};
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What could tell of other containers or change the machine; see also [`mounts`].
-const MASKED: [&str; 12] = [
+/// Paths that could leak information about other containers or modify the host. [`mounts`] hides further paths.
+const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -41,63 +41,64 @@ const MASKED: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-const READ_ONLY: [&str; 5] =
+const READ_ONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// All that goes into the file.
-pub struct Template<'a> {
-    /// What the caller asked for.
+/// The inputs from which `config.json` is generated.
+pub struct OciTemplate<'a> {
+    /// The spec that the caller requested.
     pub spec: &'a ContainerSpec,
-    /// Who its first process is.
-    pub identity: &'a Identity,
+    /// The user and groups of the process.
+    pub identity: &'a UserIdentity,
     /// Merged root filesystem.
     pub root: &'a Path,
     /// Absolute cgroup path.
     pub cgroup: &'a Path,
-    /// Which backend reads it.
-    pub backend: Backend,
-    /// What this machine's cgroups can do.
-    pub hierarchies: &'a Hierarchies,
-    /// Rules about devices are enforced. Else none may be made.
-    pub limits_devices: bool,
-    /// The caller's mounts and those of the image's volumes.
+    /// The backend that reads the generated spec.
+    pub backend: OciBackend,
+    /// The host's cgroup hierarchies and their features.
+    pub hierarchies: &'a CgroupHierarchies,
+    /// Whether device cgroup rules are enforced. If not, the container may not create device nodes.
+    pub enforces_device_rules: bool,
+    /// The caller's mounts and the volumes declared by the image.
     pub mounts: &'a [Mount],
-    /// Its devices.
-    pub devices: &'a Given,
+    /// The devices that are passed into the container.
+    pub devices: &'a ContainerDevices,
 }
 
-impl Template<'_> {
-    /// The content of `config.json`.
+impl OciTemplate<'_> {
+    /// Returns the contents of `config.json`.
     pub fn config(&self) -> Value {
         let (spec, options) = (self.spec, &self.spec.options);
-        let mut sysctls = match self.spec.uses_host_network() {
-            // Its settings are the machine's.
-            true => json!({}),
-            // As in Docker: whoever has no capability may bind low ports of an own namespace, and ping.
-            false => json!({
+        let mut sysctls = if self.spec.uses_host_network() {
+            // The network sysctls belong to the host.
+            json!({})
+        } else {
+            // As in Docker, unprivileged processes may bind low ports and use ping in the container's own namespace.
+            json!({
                 "net.ipv4.ip_unprivileged_port_start": "0",
                 "net.ipv4.ping_group_range": "0 2147483647",
-            }),
+            })
         };
         for (name, value) in &options.sysctls {
             sysctls[name] = json!(value);
         }
         if options.beside.is_some() {
-            // Those of namespaces that belong to another container.
+            // The namespaces belong to another container, so their sysctls must not be changed.
             sysctls = json!({});
         }
         let mut linux = json!({
             "cgroupsPath": self.cgroup,
             "namespaces": self.namespaces(),
             "resources": self.resources(),
-            "devices": self.devices.nodes.iter().map(Node::entry).collect::<Vec<_>>(),
+            "devices": self.devices.nodes.iter().map(DeviceNode::to_oci_device).collect::<Vec<_>>(),
             "sysctl": sysctls,
         });
         if !options.privileged && !options.system_paths_unconfined {
-            linux["maskedPaths"] = json!(MASKED);
-            linux["readonlyPaths"] = json!(READ_ONLY);
+            linux["maskedPaths"] = json!(MASKED_PATHS);
+            linux["readonlyPaths"] = json!(READ_ONLY_PATHS);
         }
-        if self.backend == Backend::Runc && self.is_filtered() {
+        if self.backend == OciBackend::Runc && self.uses_seccomp() {
             linux["seccomp"] = seccomp::oci_profile(&self.capabilities());
         }
         let mut env = environment(spec);
@@ -107,12 +108,12 @@ impl Template<'_> {
             }
         }
         if options.tty {
-            default_variable(&mut env, "TERM", "xterm");
+            set_default_variable(&mut env, "TERM", "xterm");
         }
-        let mut process = self.process(spec.command(), env, working_folder(spec));
+        let mut process = self.process(spec.command(), env, working_dir(spec));
         process["terminal"] = json!(options.tty);
-        if self.backend == Backend::Libcontainer {
-            // The executor goes where the command belongs, since libcontainer makes no folder that is not there.
+        if self.backend == OciBackend::Libcontainer {
+            // The executor enters the working directory itself, because libcontainer does not create a missing one.
             process["cwd"] = json!("/");
         }
         let mut config = json!({
@@ -120,7 +121,7 @@ impl Template<'_> {
             "process": process,
             "root": {"path": self.root, "readonly": spec.read_only_root},
             "hostname": spec.hostname.as_deref().unwrap_or(spec.id.as_str()),
-            "mounts": mounts::all(self),
+            "mounts": mounts::build(self),
             "linux": linux,
         });
         if !self.devices.hooks.is_empty() {
@@ -129,44 +130,44 @@ impl Template<'_> {
         config
     }
 
-    fn is_filtered(&self) -> bool {
+    fn uses_seccomp(&self) -> bool {
         !self.spec.options.privileged && !self.spec.options.seccomp_unconfined
     }
 
-    /// What the container's processes may do, for libcontainer.
-    pub fn confinement(&self) -> Result<Confinement, ShimError> {
+    /// Returns the restrictions that the executor applies with the libcontainer backend.
+    pub fn confinement(&self) -> Result<ProcessConfinement, ShimError> {
         let options = &self.spec.options;
-        let filter = self.is_filtered().then(|| seccomp::filter(&self.capabilities()));
+        let filter = self.uses_seccomp().then(|| seccomp::build_filter(&self.capabilities()));
         let filter = filter.transpose().map_err(ShimError::reported)?;
         let capabilities =
-            serde_json::from_value(self.capability_sets()).context("name the capabilities")?;
+            serde_json::from_value(self.capability_sets()).context("build the capability sets")?;
         let secret_env =
-            options.secret_env.iter().map(secret_variable).collect::<Result<_, _>>()?;
-        Ok(Confinement {
+            options.secret_env.iter().map(read_secret_variable).collect::<Result<_, _>>()?;
+        Ok(ProcessConfinement {
             secret_env,
             filter,
             capabilities,
             bounding: (!options.no_new_privileges).then(|| self.capabilities()),
             init: options.init,
-            attended: options.attended,
-            filled_later: options.filled_later,
-            brings_dev: false,
-            folder: working_folder(self.spec),
+            attached: options.attended,
+            command_added_later: options.filled_later,
+            has_custom_dev: false,
+            working_dir: working_dir(self.spec),
         })
     }
 
-    /// The content of a process file for an exec.
+    /// Returns the OCI process description of an exec.
     pub fn exec_process(&self, exec: &ExecRequest, terminal: Option<TerminalSize>) -> Value {
         let mut env = environment(self.spec);
         for (name, value) in &exec.env {
             set_variable(&mut env, name, value);
         }
-        let cwd = exec.workdir.clone().unwrap_or_else(|| working_folder(self.spec));
+        let cwd = exec.workdir.clone().unwrap_or_else(|| working_dir(self.spec));
         let args = if exec.args.is_empty() { self.spec.command() } else { exec.args.clone() };
         let Some(TerminalSize { rows, columns }) = terminal else {
             return self.process(args, env, cwd);
         };
-        default_variable(&mut env, "TERM", "xterm");
+        set_default_variable(&mut env, "TERM", "xterm");
         let mut process = self.process(args, env, cwd);
         process["terminal"] = json!(true);
         process["consoleSize"] = json!({"height": rows, "width": columns});
@@ -174,13 +175,13 @@ impl Template<'_> {
     }
 
     fn process(&self, args: Vec<String>, mut env: Vec<String>, cwd: PathBuf) -> Value {
-        default_variable(&mut env, "PATH", DEFAULT_PATH);
-        default_variable(
+        set_default_variable(&mut env, "PATH", DEFAULT_PATH);
+        set_default_variable(
             &mut env,
             "HOSTNAME",
             self.spec.hostname.as_deref().unwrap_or(self.spec.id.as_str()),
         );
-        default_variable(&mut env, "HOME", self.identity.home.as_deref().unwrap_or("/"));
+        set_default_variable(&mut env, "HOME", self.identity.home.as_deref().unwrap_or("/"));
         let options = &self.spec.options;
         let mut process = json!({
             "terminal": false,
@@ -195,12 +196,12 @@ impl Template<'_> {
             "cwd": cwd,
             "noNewPrivileges": options.no_new_privileges,
             "oomScoreAdj": options.oom_score_adj,
-            "rlimits": options.ulimits.iter().map(rlimit).collect::<Vec<_>>(),
+            "rlimits": options.ulimits.iter().map(to_oci_rlimit).collect::<Vec<_>>(),
         });
-        if let Some(profile) = apparmor::of(options) {
+        if let Some(profile) = apparmor::select_profile(options) {
             process["apparmorProfile"] = json!(profile);
         }
-        if self.backend == Backend::Runc {
+        if self.backend == OciBackend::Runc {
             process["capabilities"] = self.capability_sets();
         }
         process
@@ -208,18 +209,18 @@ impl Template<'_> {
 
     fn capability_sets(&self) -> Value {
         let bounding = self.capabilities();
-        // Only root keeps them past the exec, as the kernel itself would have it.
-        let held: &[&str] = if self.identity.uid == 0 { &bounding } else { &[] };
+        // Only root keeps its capabilities across `execve`, which matches the kernel's own behaviour.
+        let effective: &[&str] = if self.identity.uid == 0 { &bounding } else { &[] };
         json!({
-            "bounding": bounding, "effective": held, "permitted": held,
+            "bounding": bounding, "effective": effective, "permitted": effective,
             "inheritable": [], "ambient": [],
         })
     }
 
     fn capabilities(&self) -> Vec<&'static str> {
         let options = &self.spec.options;
-        let mut names = capabilities::of(options, available_capabilities());
-        if !self.limits_devices && !options.privileged {
+        let mut names = capabilities::for_container(options, available_capabilities());
+        if !self.enforces_device_rules && !options.privileged {
             names.retain(|name| *name != "CAP_MKNOD");
         }
         names
@@ -227,9 +228,9 @@ impl Template<'_> {
 
     fn namespaces(&self) -> Value {
         if let Some(pid) = self.spec.options.beside {
-            let of = |kind: &str, name: &str| json!({"type": kind, "path": format!("/proc/{pid}/ns/{name}")});
+            let join_namespace = |kind: &str, name: &str| json!({"type": kind, "path": format!("/proc/{pid}/ns/{name}")});
             return json!([
-                of("pid", "pid"), of("network", "net"), of("ipc", "ipc"),
+                join_namespace("pid", "pid"), join_namespace("network", "net"), join_namespace("ipc", "ipc"),
                 {"type": "mount"}, {"type": "uts"}, {"type": "cgroup"},
             ]);
         }
@@ -244,10 +245,10 @@ impl Template<'_> {
     }
 
     fn resources(&self) -> Value {
-        let Limits { cpu_nanos, memory_bytes, pids } = self.spec.limits;
-        let mut devices = device_rules();
-        let used = self.devices.nodes.iter().filter(|node| !node.access.is_empty());
-        devices.extend(used.map(Node::rule));
+        let ContainerLimits { cpu_nanos, memory_bytes, pids } = self.spec.limits;
+        let mut devices = default_device_rules();
+        let accessible = self.devices.nodes.iter().filter(|node| !node.access.is_empty());
+        devices.extend(accessible.map(DeviceNode::to_cgroup_rule));
         if self.spec.options.privileged {
             devices = vec![json!({"allow": true, "access": "rwm"})];
         }
@@ -268,26 +269,28 @@ impl Template<'_> {
     }
 }
 
-fn rlimit(limit: &Ulimit) -> Value {
-    // No limit is the largest number.
-    let number = |limit: Option<u64>| limit.unwrap_or(u64::MAX);
+fn to_oci_rlimit(limit: &Ulimit) -> Value {
+    // An unlimited value is encoded as the largest number.
+    let or_unlimited = |limit: Option<u64>| limit.unwrap_or(u64::MAX);
     let name = format!("RLIMIT_{}", limit.name.to_ascii_uppercase());
-    json!({"type": name, "soft": number(limit.soft), "hard": number(limit.hard)})
+    json!({"type": name, "soft": or_unlimited(limit.soft), "hard": or_unlimited(limit.hard)})
 }
 
-/// Capabilities of this process, which are those that kernel and machine leave to root.
+/// Returns this process's effective capabilities as a bit mask. These are all that root can have on this host.
 fn available_capabilities() -> u64 {
     let text = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let held = text.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    held.and_then(|held| u64::from_str_radix(held.trim(), 16).ok()).unwrap_or(u64::MAX)
+    let effective = text.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    effective
+        .and_then(|effective| u64::from_str_radix(effective.trim(), 16).ok())
+        .unwrap_or(u64::MAX)
 }
 
-/// Nothing but the usual harmless devices; the backends create their nodes. Others may be made, not used: archives
-/// have some. libcontainer has the same rules for version 1 of cgroups.
-fn device_rules() -> Vec<Value> {
+/// Returns rules that allow only the standard harmless devices, whose nodes the backends create. Other nodes may be
+/// created, because archives contain some, but not opened. libcontainer has the same rules for cgroup v1.
+fn default_device_rules() -> Vec<Value> {
     let mut rules = vec![json!({"allow": false, "access": "rwm"})];
     rules.extend(["c", "b"].map(|kind| json!({"allow": true, "type": kind, "access": "m"})));
-    // null, zero, full, tty, random, urandom, console, ptmx; tunnels; any pseudo terminal.
+    // In order: null, zero, full, tty, random, urandom, console, ptmx, net/tun and all pseudo-terminals.
     let numbers = [
         (1, Some(3)),
         (1, Some(5)),
@@ -308,18 +311,18 @@ fn device_rules() -> Vec<Value> {
     rules
 }
 
-/// Working folder of the container's processes.
-pub fn working_folder(spec: &ContainerSpec) -> PathBuf {
-    let folder = spec
+/// Returns the working directory of the container's processes.
+pub fn working_dir(spec: &ContainerSpec) -> PathBuf {
+    let workdir = spec
         .workdir
         .clone()
         .or_else(|| spec.image.workdir.clone())
         .filter(|dir| !dir.as_os_str().is_empty());
-    // An image may say `app` and mean `/app`.
-    Path::new("/").join(folder.unwrap_or_default())
+    // An image may specify a relative path such as `app`, which means `/app`.
+    Path::new("/").join(workdir.unwrap_or_default())
 }
 
-fn secret_variable((name, path): &(String, PathBuf)) -> Result<CString, ShimError> {
+fn read_secret_variable((name, path): &(String, PathBuf)) -> Result<CString, ShimError> {
     let value = fs::read(path).context(format_args!("read the value of {name}"))?;
     CString::new([name.as_bytes(), b"=", &value].concat()).map_err(|_| {
         ShimError::Refused(format!(
@@ -342,17 +345,17 @@ fn environment(spec: &ContainerSpec) -> Vec<String> {
 }
 
 fn set_variable(env: &mut Vec<String>, name: &str, value: &str) {
-    env.retain(|entry| !is_variable(entry, name));
+    env.retain(|entry| !has_name(entry, name));
     env.push(format!("{name}={value}"));
 }
 
-fn default_variable(env: &mut Vec<String>, name: &str, value: &str) {
-    if !env.iter().any(|entry| is_variable(entry, name)) {
+fn set_default_variable(env: &mut Vec<String>, name: &str, value: &str) {
+    if !env.iter().any(|entry| has_name(entry, name)) {
         env.push(format!("{name}={value}"));
     }
 }
 
-fn is_variable(entry: &str, name: &str) -> bool {
+fn has_name(entry: &str, name: &str) -> bool {
     entry.strip_prefix(name).is_some_and(|rest| rest.starts_with('='))
 }
 

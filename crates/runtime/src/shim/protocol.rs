@@ -1,73 +1,73 @@
-//! What the runtime and a shim say to each other: one JSON object per line over a unix socket.
+//! The protocol between the runtime and a shim: one JSON object per line over a Unix socket.
 //!
-//! Every request gets one [`Reply`]. `Wait` gets it when the container ended; `Exec` carries three
-//! descriptors (stdin, stdout, stderr) and gets two replies: started, then ended. Closing the
+//! Every request gets one [`ShimReply`]. `Wait` is answered when the container exits. `Exec` carries three descriptors
+//! (stdin, stdout, stderr) and gets two replies: one when the process starts and one when it exits. Closing the
 //! connection of an exec kills its process; nothing else depends on a connection staying open.
 
 use serde::{Deserialize, Serialize};
 
 use crate::exec::{CopyFiles, TerminalSize};
-use crate::observe::{Exit, State};
 use crate::spec::Signal;
+use crate::status::{ContainerExit, ContainerState};
 
-/// Longest accepted line; an exec's environment is the only thing that can grow.
-pub const MAX_LINE: usize = 4 << 20;
+/// Maximum length of a message. Only the environment of an exec can make a message large.
+pub const MAX_LINE_BYTES: usize = 4 << 20;
 
-/// What the runtime asks.
+/// A request from the runtime to the shim.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// Execute the command of a created container.
+pub enum ShimRequest {
+    /// Starts the command of a created container.
     Start,
-    /// Signal its first process.
+    /// Sends a signal to the container's init process.
     Kill(Signal),
-    /// Where it is in its life.
+    /// Queries the container's lifecycle state.
     State,
-    /// Answer once it ended.
+    /// Waits for the container to exit.
     Wait,
-    /// Run one more process; see [`ExecRequest`].
+    /// Runs an additional process in the container; see [`ExecRequest`].
     Exec(ExecRequest),
-    /// The same in a terminal of its own, which is handed over on a socket. A shim of an older release
-    /// hangs up instead.
+    /// Runs an additional process in a new terminal, which is sent to the runtime over a socket. An older shim closes
+    /// the connection instead.
     ExecInTerminal(ExecRequest, TerminalRequest),
-    /// Copy files: an exec without a program. A shim of an older release hangs up instead.
+    /// Copies files, like an exec without a program. An older shim closes the connection instead.
     Copy(CopyFiles),
-    /// Signal the process that this connection's `Exec` started; not answered. A shim of an older
-    /// release hangs up instead, which kills the process.
+    /// Signals the process that this connection's `Exec` started. There is no reply. An older shim closes the
+    /// connection instead, which kills the process.
     SignalExec(Signal),
-    /// Make its processes stand still. A shim of an older release hangs up instead.
+    /// Freezes the container's processes. An older shim closes the connection instead.
     Freeze {
-        /// Then they go on by themselves.
+        /// Time after which the container is thawed automatically.
         at_most_ms: u32,
     },
-    /// Let them go on. A shim of an older release hangs up instead.
+    /// Thaws the container's processes. An older shim closes the connection instead.
     Thaw,
 }
 
-/// The terminal for an exec.
+/// The terminal settings of an exec.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TerminalRequest {
-    /// Socket on which the runtime waits for it.
+    /// Socket on which the runtime receives the terminal.
     pub console: std::path::PathBuf,
-    /// How large it is at first.
+    /// Initial size of the terminal.
     pub size: TerminalSize,
 }
 
-/// What to run. `Debug` shows no values of the environment.
+/// The process that an exec runs. The `Debug` output omits the environment.
 #[derive(Serialize, Deserialize)]
 pub struct ExecRequest {
     /// Program and arguments.
     pub args: Vec<String>,
-    /// Added to the container's environment.
+    /// Variables that are added to the container's environment.
     pub env: Vec<(String, String)>,
-    /// Replaces the working folder.
+    /// Overrides the working directory.
     pub workdir: Option<std::path::PathBuf>,
-    /// Replaces the user.
+    /// Overrides the user.
     pub user: Option<String>,
-    /// Its descendants end with it. An older worker does not say it.
+    /// Whether the process's descendants are killed when it exits. Older workers omit this field.
     #[serde(default)]
     pub whole: bool,
-    /// A keeper stands by the process.
+    /// Whether the process runs below a reaper process, which reaps its orphans.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub kept: bool,
 }
@@ -78,46 +78,46 @@ impl std::fmt::Debug for ExecRequest {
     }
 }
 
-/// What the shim answers.
+/// A reply from the shim to the runtime.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reply {
-    /// Done.
+pub enum ShimReply {
+    /// The request succeeded.
     Done,
-    /// Answer to `Start`, and the shim's first line on stdout once the container is created.
+    /// Reply to `Start`. Also the shim's first line on stdout once the container is created.
     Pid {
-        /// First process.
+        /// PID of the init process.
         pid: u32,
-        /// When it happened.
+        /// Time at which the container was created or started.
         at_unix_ms: u64,
     },
-    /// Answer to `State`.
+    /// Reply to a state query.
     State {
-        /// Where it is.
-        state: State,
-        /// First process.
+        /// The container's lifecycle state.
+        state: ContainerState,
+        /// PID of the init process.
         pid: u32,
-        /// When it was created.
+        /// Time at which the container was created.
         created_unix_ms: u64,
-        /// When it was started.
+        /// Time at which the container was started.
         started_unix_ms: Option<u64>,
     },
-    /// Answer to `Wait`.
-    Exited(Exit),
-    /// Last answer to `Exec`.
+    /// Reply to `Wait`.
+    Exited(ContainerExit),
+    /// Final reply to `Exec`.
     ExecExited {
         /// Exit code.
         code: Option<u8>,
-        /// Signal that ended it.
+        /// The signal that terminated the process.
         signal: Option<u8>,
     },
-    /// Answer to `Thaw`.
+    /// Reply to `Thaw`.
     Thawed {
-        /// It stood still from `Freeze` until now.
+        /// Whether the container stayed frozen from `Freeze` until now.
         was_frozen: bool,
     },
-    /// It makes no sense in this state.
-    WrongState(State),
-    /// It failed.
+    /// The request is not valid in the container's current state.
+    WrongState(ContainerState),
+    /// The request failed with this error message.
     Failed(String),
 }

@@ -1,7 +1,7 @@
-//! The container's root: overlay of the image's layers, mounted in the shim's own mount namespace.
+//! The container's root filesystem: an overlay of the image's layers, mounted in the shim's own mount namespace.
 //!
-//! Because no other process sees that mount, it is gone when the shim and the container are, however
-//! they ended: there is no such thing as a stale one.
+//! No other process sees the mount, so it disappears with the shim and the container, however they exit. A stale mount
+//! is therefore impossible.
 
 use std::fs;
 use std::io;
@@ -11,66 +11,66 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
-use crate::shim::files::Folder;
+use crate::shim::files::ContainerDir;
 
-/// Layers beyond this do not fit the kernel's one page of options even with short names.
+/// Maximum number of layers. More do not fit into the kernel's one page of mount options, even with short names.
 const MAX_LAYERS: usize = 500;
 
-/// A folder beside the root that stays empty.
-pub const EMPTY: &str = "e";
+/// Name of a directory next to the merged root that always stays empty.
+pub const EMPTY_DIR: &str = "e";
 
-/// Gives this process a mount namespace of its own that still follows changes of the host's.
+/// Moves this process into its own mount namespace, which still receives mount events from the host.
 pub fn enter_own_mount_namespace() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
     Ok(())
 }
 
-/// Mounts the root and gives its path.
+/// Mounts the root filesystem and returns its path.
 ///
-/// The process changes its working folder to the container's for it: relative names are short,
-/// and the kernel takes at most one page of options.
-pub fn mount_overlay(folder: &Folder, layers: &[PathBuf]) -> io::Result<PathBuf> {
-    let layers = distinct(layers);
+/// The process temporarily changes into the container's directory, because the kernel accepts at most one page of
+/// options and relative paths are short.
+pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathBuf> {
+    let layers = dedup_layers(layers);
     if layers.len() > MAX_LAYERS {
         return Err(io::Error::other(format!(
             "an image of {} layers; at most {MAX_LAYERS} fit",
             layers.len()
         )));
     }
-    for name in ["m", "up", "wk", "l", EMPTY] {
-        fs::create_dir(folder.join(name))?;
+    for name in ["m", "up", "wk", "l", EMPTY_DIR] {
+        fs::create_dir(dir.join(name))?;
     }
-    // The upper folder's mode becomes the mode of `/` in the container.
-    fs::set_permissions(folder.join("up"), fs::Permissions::from_mode(0o755))?;
+    // The mode of the upper directory becomes the mode of `/` in the container.
+    fs::set_permissions(dir.join("up"), fs::Permissions::from_mode(0o755))?;
     let mut lower = Vec::with_capacity(layers.len());
     for (index, layer) in layers.into_iter().enumerate() {
         if !layer.is_dir() {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("image layer {} is not a folder", layer.display()),
+                format!("image layer {} is not a directory", layer.display()),
             ));
         }
-        symlink(layer, folder.join(&format!("l/{index}")))?;
+        symlink(layer, dir.join(&format!("l/{index}")))?;
         lower.push(format!("l/{index}"));
     }
-    // Overlay wants the highest first.
+    // overlayfs expects the topmost layer first.
     lower.reverse();
-    nix::unistd::chdir(folder.path())?;
+    nix::unistd::chdir(dir.path())?;
     let options = format!("lowerdir={},upperdir=up,workdir=wk,xino=off", lower.join(":"));
     let mounted =
         mount(Some("overlay"), "m", Some("overlay"), MsFlags::empty(), Some(options.as_str()));
     nix::unistd::chdir(Path::new("/"))?;
     mounted?;
-    Ok(folder.join("m"))
+    Ok(dir.join("m"))
 }
 
-/// Of equal layers the topmost, which hides the others anyway: the kernel takes no folder twice. Each
-/// step of a Dockerfile that changes nothing makes the same empty layer.
-fn distinct(layers: &[PathBuf]) -> Vec<&PathBuf> {
+/// Keeps only the topmost of identical layers, which hides the others anyway. The kernel rejects a repeated directory,
+/// and every Dockerfile step that changes nothing produces the same empty layer.
+fn dedup_layers(layers: &[PathBuf]) -> Vec<&PathBuf> {
     let above = |index: usize| layers.get(index + 1..).unwrap_or_default();
-    let kept = layers.iter().enumerate().filter(|(index, layer)| !above(*index).contains(layer));
-    kept.map(|(_, layer)| layer).collect()
+    let unique = layers.iter().enumerate().filter(|(index, layer)| !above(*index).contains(layer));
+    unique.map(|(_, layer)| layer).collect()
 }
 
 #[cfg(test)]
@@ -78,9 +78,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_equal_layers_the_topmost_stays() {
+    fn duplicate_layers_keep_only_the_topmost() {
         let layers = ["a", "empty", "b", "a", "empty"].map(PathBuf::from);
-        let kept: Vec<_> = distinct(&layers).into_iter().map(|layer| layer.display()).collect();
-        assert_eq!(kept.iter().map(ToString::to_string).collect::<Vec<_>>(), ["b", "a", "empty"]);
+        let unique: Vec<_> =
+            dedup_layers(&layers).into_iter().map(|layer| layer.display()).collect();
+        assert_eq!(unique.iter().map(ToString::to_string).collect::<Vec<_>>(), ["b", "a", "empty"]);
     }
 }

@@ -1,6 +1,6 @@
-//! The runc backend: the same steps through the `runc` program.
+//! The runc backend: creates, starts and execs into containers by running the `runc` binary.
 //!
-//! `create` and `exec` leave their process to the nearest subreaper, which is the shim.
+//! The processes that `runc create` and `runc exec` start are reparented to the nearest subreaper, which is the shim.
 
 use std::fs;
 use std::path::Path;
@@ -8,83 +8,85 @@ use std::process::{Command, Stdio as ProcessStdio};
 
 use serde::Deserialize;
 
-use super::error::{Context as _, ShimError};
-use crate::shim::files::Folder;
-use crate::shim::group::Group;
-use crate::shim::terminal::Console;
-use crate::shim::youki::{Stdio, Streams};
+use super::error::{ErrorContext as _, ShimError};
+use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::files::ContainerDir;
+use crate::shim::terminal::ConsoleSocket;
+use crate::shim::youki::{ExecStreams, StdioFds};
 
-/// Creates the container up to its command; gives its first process.
+/// Creates the container without starting its command. Returns the PID of the init process.
 pub fn create(
-    folder: &Folder,
+    dir: &ContainerDir,
     runtime_id: &str,
-    stdio: Stdio,
-    console: Option<&Console>,
+    stdio: StdioFds,
+    console: Option<&ConsoleSocket>,
 ) -> Result<u32, ShimError> {
-    let pid_file = folder.join("init.pid");
-    let mut command = runc(folder);
-    command.arg("create").arg("--bundle").arg(folder.path()).arg("--pid-file").arg(&pid_file);
+    let pid_file = dir.join("init.pid");
+    let mut command = runc_command(dir);
+    command.arg("create").arg("--bundle").arg(dir.path()).arg("--pid-file").arg(&pid_file);
     if let Some(console) = console {
         command.arg("--console-socket").arg(console.path());
     }
     command.arg(runtime_id);
-    run(folder, command, Some(stdio))?;
+    run(dir, command, Some(stdio))?;
     read_pid(&pid_file)
 }
 
-/// Executes the command.
-pub fn start(folder: &Folder, runtime_id: &str) -> Result<(), ShimError> {
-    let mut command = runc(folder);
+/// Starts the command of the created container.
+pub fn start(dir: &ContainerDir, runtime_id: &str) -> Result<(), ShimError> {
+    let mut command = runc_command(dir);
     command.arg("start").arg(runtime_id);
-    run(folder, command, None)
+    run(dir, command, None)
 }
 
-/// Runs the process described in a file; gives its pid.
+/// Starts the process that `process_file` describes and returns its PID.
 pub fn exec(
-    folder: &Folder,
+    dir: &ContainerDir,
     runtime_id: &str,
-    process: &Path,
-    streams: Streams<'_>,
-    group: Option<&Group>,
+    process_file: &Path,
+    streams: ExecStreams<'_>,
+    exec_cgroup: Option<&ExecCgroup>,
 ) -> Result<u32, ShimError> {
-    let pid_file = process.with_extension("pid");
-    let mut command = runc(folder);
+    let pid_file = process_file.with_extension("pid");
+    let mut command = runc_command(dir);
     command
         .arg("exec")
         .arg("--detach")
         .arg("--pid-file")
         .arg(&pid_file)
         .arg("--process")
-        .arg(process);
-    if let Some(group) = group {
-        command.arg("--cgroup").arg(group.name());
+        .arg(process_file);
+    if let Some(exec_cgroup) = exec_cgroup {
+        command.arg("--cgroup").arg(exec_cgroup.runc_name());
     }
     if let Some(console) = streams.console {
         command.arg("--console-socket").arg(console);
     }
     command.arg(runtime_id);
-    let ran = run(folder, command, Some(streams.stdio)).and_then(|()| read_pid(&pid_file));
+    let result = run(dir, command, Some(streams.stdio)).and_then(|()| read_pid(&pid_file));
     let _ = fs::remove_file(&pid_file);
-    ran
+    result
 }
 
-fn runc(folder: &Folder) -> Command {
+fn runc_command(dir: &ContainerDir) -> Command {
     let mut command = Command::new("runc");
     command
         .arg("--root")
-        .arg(folder.join("rt"))
+        .arg(dir.join("rt"))
         .arg("--log")
-        .arg(folder.join("runc.log"))
+        .arg(dir.join("runc.log"))
         .arg("--log-format")
         .arg("json");
     command
 }
 
-fn run(folder: &Folder, mut command: Command, stdio: Option<Stdio>) -> Result<(), ShimError> {
-    let log = folder.join("runc.log");
+fn run(dir: &ContainerDir, mut command: Command, stdio: Option<StdioFds>) -> Result<(), ShimError> {
+    let log = dir.join("runc.log");
     let _ = fs::remove_file(&log);
     match stdio {
-        Some(Stdio { stdin, stdout, stderr }) => command.stdin(stdin).stdout(stdout).stderr(stderr),
+        Some(StdioFds { stdin, stdout, stderr }) => {
+            command.stdin(stdin).stdout(stdout).stderr(stderr)
+        }
         None => command
             .stdin(ProcessStdio::null())
             .stdout(ProcessStdio::null())
@@ -95,7 +97,7 @@ fn run(folder: &Folder, mut command: Command, stdio: Option<Stdio>) -> Result<()
         return Ok(());
     }
     Err(ShimError::Reported(
-        last_error(&log).unwrap_or_else(|| format!("runc ended with {status}")),
+        last_error(&log).unwrap_or_else(|| format!("runc exited with {status}")),
     ))
 }
 

@@ -1,11 +1,11 @@
-//! The shim's loop: children, output, requests.
+//! The shim's event loop, which reaps children, copies output and handles requests.
 //!
-//! One thread, one `poll`. Nothing in it waits except for helpers, which are bounded. It ends when
-//! the container did and that is written down.
+//! The loop is single-threaded and uses one `poll`. It otherwise blocks only on helpers, which have timeouts. It ends
+//! once the container has exited and the exit is recorded.
 
 mod client;
 mod exec;
-mod guarding;
+mod guards;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -13,80 +13,80 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
-use cluster_daemon::date_ms;
+use cluster_daemon::unix_time_ms;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 
-use crate::observe::{Exit, ExitSource, State};
-use crate::shim::backend::Handle;
-use crate::shim::files::{Record, write_json};
-use crate::shim::output::Output;
-use crate::shim::protocol::{Reply, Request};
-use crate::shim::server::client::{Client, Read};
-use crate::shim::server::exec::Work;
-use crate::shim::server::guarding::Guards;
+use crate::shim::backend::ContainerHandle;
+use crate::shim::files::{StateRecord, write_json};
+use crate::shim::output::OutputCollector;
+use crate::shim::protocol::{ShimReply, ShimRequest};
+use crate::shim::server::client::{ClientConnection, ReadOutcome};
+use crate::shim::server::exec::ExecKind;
+use crate::shim::server::guards::ActiveGuards;
 use crate::shim::terminal;
 use crate::spec::Signal;
+use crate::status::{ContainerExit, ContainerState, ExitSource};
 use crate::sys;
 
-/// Connections at once; beyond it new ones are closed at once.
+/// Maximum number of concurrent connections. Further connections are closed immediately.
 const MAX_CLIENTS: usize = 256;
-/// How long an adopted container's status may take to appear after its end (its new parent has to
-/// collect it first).
-const STATUS_PATIENCE: Duration = Duration::from_millis(500);
-/// How long its last processes may take to leave the cgroup.
-const CGROUP_PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum time to wait for the exit status of an adopted container. The status is available only after the init
+/// process's new parent has reaped it.
+const EXIT_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time to wait for the container's last processes to leave its cgroup.
+const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The container's first process, as this shim sees it.
-pub struct Init {
-    /// Stands for exactly that process.
+/// The shim's view of the container's init process.
+pub struct InitProcess {
+    /// A pidfd of the process, which is unaffected by PID reuse.
     pub pidfd: OwnedFd,
-    /// It is our child, so its status comes from `waitpid`.
-    pub ours: bool,
-    /// Where it is in its life.
-    pub state: State,
+    /// Whether the process is this shim's child, so that `waitpid` returns its status. False after adoption.
+    pub is_child: bool,
+    /// The container's lifecycle state.
+    pub state: ContainerState,
 }
 
-/// Everything the loop works on.
-pub struct Server {
-    handle: Handle,
-    record: Record,
-    init: Init,
-    output: Output,
+/// The state of the shim's event loop.
+pub struct ShimServer {
+    handle: ContainerHandle,
+    record: StateRecord,
+    init: InitProcess,
+    output: OutputCollector,
     listener: UnixListener,
     signals: SignalFd,
-    clients: BTreeMap<u64, Client>,
-    next_client: u64,
-    next_group: u64,
-    /// Of an attended container.
-    command: Command,
-    guards: Guards,
+    clients: BTreeMap<u64, ClientConnection>,
+    next_client_id: u64,
+    next_exec_cgroup_id: u64,
+    /// Progress of the command. Used only for attached containers.
+    command: AttachedCommand,
+    guards: ActiveGuards,
 }
 
-/// The command of an attended container, which an exec runs.
-enum Command {
-    Awaited,
-    Runs(u32),
-    Ended(Status),
+/// The state of an attached container's command, which is started by an exec instead of by the init process.
+enum AttachedCommand {
+    NotStarted,
+    Running(u32),
+    Exited(TerminationStatus),
 }
 
-/// Where the descriptors of one `poll` are.
-struct Ready {
+/// The descriptors that one `poll` call reported as ready.
+struct PollEvents {
     children: bool,
     connections: bool,
     output: [bool; 2],
-    init_gone: bool,
+    init_exited: bool,
     clients: Vec<u64>,
 }
 
-impl Server {
-    /// Puts the parts together.
+impl ShimServer {
+    /// Creates a server for a container that was just created or adopted.
     pub fn new(
-        handle: Handle,
-        record: Record,
-        init: Init,
-        output: Output,
+        handle: ContainerHandle,
+        record: StateRecord,
+        init: InitProcess,
+        output: OutputCollector,
         listener: UnixListener,
         signals: SignalFd,
     ) -> Self {
@@ -98,22 +98,22 @@ impl Server {
             listener,
             signals,
             clients: BTreeMap::new(),
-            next_client: 0,
-            next_group: 0,
-            command: Command::Awaited,
-            guards: Guards::default(),
+            next_client_id: 0,
+            next_exec_cgroup_id: 0,
+            command: AttachedCommand::NotStarted,
+            guards: ActiveGuards::default(),
         }
     }
 
-    /// Serves until the container ended.
+    /// Runs the event loop until the container exits.
     pub fn serve(mut self) -> io::Result<()> {
-        self.begin_guarding();
-        // A child may have ended before its signal was blocked.
-        let mut ready = Ready {
+        self.start_guards();
+        // Begin by reaping, because a child may have exited before SIGCHLD was blocked.
+        let mut ready = PollEvents {
             children: true,
             connections: false,
             output: [false; 2],
-            init_gone: false,
+            init_exited: false,
             clients: Vec::new(),
         };
         loop {
@@ -122,222 +122,238 @@ impl Server {
                     self.output.pump(index)?;
                 }
             }
-            let mut ended = None;
+            let mut init_status = None;
             if ready.children {
-                ended = self.reap();
+                init_status = self.reap();
             }
-            if ready.init_gone && !self.init.ours {
-                ended = Some(self.status_of_adopted());
+            if ready.init_exited && !self.init.is_child {
+                init_status = Some(self.adopted_exit_status());
             }
-            if let Some(status) = ended {
+            if let Some(status) = init_status {
                 return self.finish(status);
             }
             if ready.connections {
                 self.accept();
             }
-            for key in std::mem::take(&mut ready.clients) {
-                self.read_client(key);
+            for client_id in std::mem::take(&mut ready.clients) {
+                self.read_client(client_id);
             }
             ready = self.poll()?;
         }
     }
 
-    fn poll(&self) -> io::Result<Ready> {
+    fn poll(&self) -> io::Result<PollEvents> {
         let input = PollFlags::POLLIN;
         let [out, err] = self.output.readers();
-        let mut polled = vec![
+        let mut poll_fds = vec![
             PollFd::new(self.signals.as_fd(), input),
             PollFd::new(self.listener.as_fd(), input),
             PollFd::new(out, input),
             PollFd::new(err, input),
             PollFd::new(
                 self.init.pidfd.as_fd(),
-                if self.init.ours { PollFlags::empty() } else { input },
+                if self.init.is_child { PollFlags::empty() } else { input },
             ),
         ];
-        let fixed = polled.len();
-        polled.extend(self.clients.values().map(|client| PollFd::new(client.as_fd(), input)));
+        let first_client_index = poll_fds.len();
+        poll_fds.extend(self.clients.values().map(|client| PollFd::new(client.as_fd(), input)));
         loop {
-            match poll(&mut polled, PollTimeout::NONE) {
+            match poll(&mut poll_fds, PollTimeout::NONE) {
                 Ok(_) => break,
                 Err(Errno::EINTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
         }
-        let fired = |index: usize| polled[index].revents().is_some_and(|events| !events.is_empty());
-        if fired(0) {
+        let is_ready =
+            |index: usize| poll_fds[index].revents().is_some_and(|events| !events.is_empty());
+        if is_ready(0) {
             while matches!(self.signals.read_signal(), Ok(Some(_))) {}
         }
-        Ok(Ready {
-            children: fired(0),
-            connections: fired(1),
-            output: [fired(2), fired(3)],
-            init_gone: fired(4),
+        Ok(PollEvents {
+            children: is_ready(0),
+            connections: is_ready(1),
+            output: [is_ready(2), is_ready(3)],
+            init_exited: is_ready(4),
             clients: self
                 .clients
                 .keys()
                 .copied()
                 .enumerate()
-                .filter(|(index, _)| fired(fixed + index))
-                .map(|(_, key)| key)
+                .filter(|(index, _)| is_ready(first_client_index + index))
+                .map(|(_, client_id)| client_id)
                 .collect(),
         })
     }
 
-    /// Collects every ended child; gives the status of the container's first process if it is one.
-    fn reap(&mut self) -> Option<Status> {
-        let mut ended = None;
-        while let Some((pid, status)) = sys::collect_child() {
-            let status = Status::of(status);
-            self.collected(pid, status.signal.is_some());
-            if pid == self.record.init.pid && self.init.ours {
-                ended = Some(status);
+    /// Reaps all exited children. Returns the status of the container's init process if it is among them.
+    fn reap(&mut self) -> Option<TerminationStatus> {
+        let mut init_status = None;
+        while let Some((pid, status)) = sys::reap_child() {
+            let status = TerminationStatus::from_child_exit(status);
+            self.on_child_reaped(pid, status.signal.is_some());
+            if pid == self.record.init.pid && self.init.is_child {
+                init_status = Some(status);
             }
-            if matches!(self.command, Command::Runs(command) if command == pid) {
-                self.command = Command::Ended(status);
-                // Nothing is left to wait for. One that just ended needs no signal.
+            if matches!(self.command, AttachedCommand::Running(command) if command == pid) {
+                self.command = AttachedCommand::Exited(status);
+                // The command has exited, so kill the init process. The signal fails harmlessly if that has just exited
+                // too.
                 let _ = sys::pidfd_send_signal(self.init.pidfd.as_fd(), 9);
             }
-            let waiting = self
+            let exec_client = self
                 .clients
                 .iter()
                 .find(|(_, client)| client.exec_pid() == Some(pid))
-                .map(|(key, _)| *key);
-            if let Some(key) = waiting {
-                // Before anybody hears of the end: then nothing of it is left.
-                if let Some(client) = self.clients.get_mut(&key) {
-                    client.ended();
+                .map(|(client_id, _)| *client_id);
+            if let Some(client_id) = exec_client {
+                // Kill the exec's descendants first, so that none are left when the client learns of the exit.
+                if let Some(client) = self.clients.get_mut(&client_id) {
+                    client.on_exec_exit();
                 }
-                self.answer(key, &Reply::ExecExited { code: status.code, signal: status.signal });
-                self.clients.remove(&key);
+                self.send_reply(
+                    client_id,
+                    &ShimReply::ExecExited { code: status.code, signal: status.signal },
+                );
+                self.clients.remove(&client_id);
             }
         }
-        ended
+        init_status
     }
 
-    /// The kernel may still tell a status that another process collected.
-    fn status_of_adopted(&self) -> Status {
-        let deadline = Instant::now() + STATUS_PATIENCE;
+    /// Returns the exit status of an adopted init process. Another process reaps it, but the kernel may still report
+    /// the status through the pidfd.
+    fn adopted_exit_status(&self) -> TerminationStatus {
+        let deadline = Instant::now() + EXIT_STATUS_TIMEOUT;
         loop {
             let status = sys::pidfd_exit_status(self.init.pidfd.as_fd());
-            if let Some(ended) = status.and_then(sys::Ended::of) {
-                return Status::of(ended);
+            if let Some(exit) = status.and_then(sys::ChildExit::from_wait_status) {
+                return TerminationStatus::from_child_exit(exit);
             }
             if Instant::now() > deadline {
-                return Status { code: None, signal: None };
+                return TerminationStatus { code: None, signal: None };
             }
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// The container ended: log, exit record, answers, cgroup, in this order.
-    fn finish(mut self, status: Status) -> io::Result<()> {
-        let status = if let Command::Ended(status) = self.command { status } else { status };
-        let at_unix_ms = date_ms();
-        self.end_guarding();
+    /// Handles the container's exit in this order: flushes the log, writes the exit record, replies to waiting clients
+    /// and removes the cgroup.
+    fn finish(mut self, status: TerminationStatus) -> io::Result<()> {
+        let status =
+            if let AttachedCommand::Exited(status) = self.command { status } else { status };
+        let at_unix_ms = unix_time_ms();
+        self.stop_guards();
         if self.handle.spec.options.tty {
-            self.output.drain_until(|| terminal::is_finished(&self.handle.folder))?;
+            self.output.drain_until(|| terminal::is_finished(&self.handle.dir))?;
         }
         self.output.finish()?;
-        let cgroup = self.handle.hierarchies.at(&self.handle.cgroup);
-        let source = if self.init.ours { ExitSource::Observed } else { ExitSource::ShimLost };
-        let exit = Exit {
+        let cgroup = self.handle.hierarchies.cgroup(&self.handle.cgroup);
+        let source = if self.init.is_child { ExitSource::Observed } else { ExitSource::ShimLost };
+        let exit = ContainerExit {
             code: status.code,
             signal: status.signal,
             oom: cgroup.oom_kills() > 0,
             at_unix_ms,
             source,
         };
-        if let Err(error) = write_json(&self.handle.folder.exit(), &exit, true) {
-            // Whoever listens now shall know all the same; a later reader finds it unknown.
-            let _ = writeln!(io::stderr(), "the exit record cannot be written: {error}");
+        if let Err(error) = write_json(&self.handle.dir.exit(), &exit, true) {
+            // Waiting clients still receive the exit status. Later readers find it unknown.
+            let _ = writeln!(io::stderr(), "failed to write the exit record: {error}");
         }
-        self.init.state = State::Exited(exit);
-        let keys: Vec<u64> = self
+        self.init.state = ContainerState::Exited(exit);
+        let client_ids: Vec<u64> = self
             .clients
             .iter()
             .filter(|(_, client)| client.is_waiting())
-            .map(|(key, _)| *key)
+            .map(|(client_id, _)| *client_id)
             .collect();
-        for key in keys {
-            self.answer(key, &Reply::Exited(exit));
+        for client_id in client_ids {
+            self.send_reply(client_id, &ShimReply::Exited(exit));
         }
-        // Whoever did not wait reads the exit from the file once we are gone.
+        // Clients that were not waiting read the exit record after the shim has exited.
         self.clients.clear();
-        cgroup.remove(CGROUP_PATIENCE)
+        cgroup.remove(CGROUP_REMOVAL_TIMEOUT)
     }
 
     fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.clients.len() < MAX_CLIENTS && stream.set_nonblocking(true).is_ok() {
-                self.clients.insert(self.next_client, Client::new(stream));
-                self.next_client += 1;
+                self.clients.insert(self.next_client_id, ClientConnection::new(stream));
+                self.next_client_id += 1;
             }
         }
     }
 
-    fn read_client(&mut self, key: u64) {
-        let Some(client) = self.clients.get_mut(&key) else { return };
+    fn read_client(&mut self, client_id: u64) {
+        let Some(client) = self.clients.get_mut(&client_id) else { return };
         match client.read() {
-            Read::Nothing => {}
-            Read::Closed => {
-                self.clients.remove(&key);
+            ReadOutcome::Incomplete => {}
+            ReadOutcome::Closed => {
+                self.clients.remove(&client_id);
             }
-            Read::Request(request, fds) => self.handle_request(key, request, fds),
+            ReadOutcome::Request(request, fds) => self.handle_request(client_id, request, fds),
         }
     }
 
-    fn handle_request(&mut self, key: u64, request: Request, fds: Vec<OwnedFd>) {
-        // Signals and new processes do not wait for a freeze: who asked for that learns that it ended early.
-        let needs_thawing = !matches!(request, Request::State | Request::Wait);
+    fn handle_request(&mut self, client_id: u64, request: ShimRequest, fds: Vec<OwnedFd>) {
+        // Signals and new processes do not wait for a freeze to end. They thaw the container, and the client that froze
+        // it learns that the freeze ended early.
+        let needs_thawing = !matches!(request, ShimRequest::State | ShimRequest::Wait);
         let was_frozen = needs_thawing && self.thaw();
         let reply = match request {
-            Request::Freeze { at_most_ms } => self.freeze(Duration::from_millis(at_most_ms.into())),
-            Request::Thaw => Reply::Thawed { was_frozen },
-            Request::Start => self.start(),
-            Request::Kill(signal) => {
+            ShimRequest::Freeze { at_most_ms } => {
+                self.freeze(Duration::from_millis(at_most_ms.into()))
+            }
+            ShimRequest::Thaw => ShimReply::Thawed { was_frozen },
+            ShimRequest::Start => self.start(),
+            ShimRequest::Kill(signal) => {
                 if self.signal_command(signal) {
-                    return self.answer(key, &Reply::Done);
+                    return self.send_reply(client_id, &ShimReply::Done);
                 }
                 match sys::pidfd_send_signal(self.init.pidfd.as_fd(), signal.number()) {
-                    Ok(()) => Reply::Done,
-                    // It just ended; its exit is about to be told.
-                    Err(error) if error.raw_os_error() == Some(Errno::ESRCH as i32) => Reply::Done,
-                    Err(error) => Reply::Failed(format!("send {signal}: {error}")),
+                    Ok(()) => ShimReply::Done,
+                    // The process has just exited, and its exit is about to be reported.
+                    Err(error) if error.raw_os_error() == Some(Errno::ESRCH as i32) => {
+                        ShimReply::Done
+                    }
+                    Err(error) => ShimReply::Failed(format!("send {signal}: {error}")),
                 }
             }
-            Request::State => Reply::State {
+            ShimRequest::State => ShimReply::State {
                 state: self.init.state,
                 pid: self.record.init.pid,
                 created_unix_ms: self.record.created_unix_ms,
                 started_unix_ms: self.record.started_unix_ms,
             },
-            Request::Wait => {
-                if let Some(client) = self.clients.get_mut(&key) {
-                    client.wait();
+            ShimRequest::Wait => {
+                if let Some(client) = self.clients.get_mut(&client_id) {
+                    client.start_waiting();
                 }
                 return;
             }
-            Request::Exec(request) => self.exec(key, &Work::Program(request, None), fds),
-            Request::ExecInTerminal(request, terminal) => {
-                self.exec(key, &Work::Program(request, Some(terminal)), fds)
+            ShimRequest::Exec(request) => {
+                self.exec(client_id, &ExecKind::Program(request, None), fds)
             }
-            Request::Copy(copy) => self.exec(key, &Work::Copy(copy), fds),
-            Request::SignalExec(signal) => {
-                if let Some(client) = self.clients.get(&key) {
+            ShimRequest::ExecInTerminal(request, terminal) => {
+                self.exec(client_id, &ExecKind::Program(request, Some(terminal)), fds)
+            }
+            ShimRequest::Copy(copy) => self.exec(client_id, &ExecKind::Copy(copy), fds),
+            ShimRequest::SignalExec(signal) => {
+                if let Some(client) = self.clients.get(&client_id) {
                     client.signal(signal);
                 }
                 return;
             }
         };
-        self.answer(key, &reply);
+        self.send_reply(client_id, &reply);
     }
 
-    /// Who asks an attended container to end means its command, which may do with that what it likes.
+    /// Forwards a signal other than SIGKILL to the running command of an attached container, so that the command can
+    /// handle it. Returns whether the signal was forwarded.
     fn signal_command(&self, signal: Signal) -> bool {
-        let Command::Runs(pid) = self.command else { return false };
-        let runs = self.clients.values().find(|client| client.exec_pid() == Some(pid));
-        match runs {
+        let AttachedCommand::Running(pid) = self.command else { return false };
+        let exec_client = self.clients.values().find(|client| client.exec_pid() == Some(pid));
+        match exec_client {
             Some(client) if signal != Signal::KILL => {
                 client.signal(signal);
                 true
@@ -346,44 +362,44 @@ impl Server {
         }
     }
 
-    fn start(&mut self) -> Reply {
-        if self.init.state == State::Created {
+    fn start(&mut self) -> ShimReply {
+        if self.init.state == ContainerState::Created {
             if let Err(reason) = self.handle.start() {
-                return Reply::Failed(reason.to_string());
+                return ShimReply::Failed(reason.to_string());
             }
-            self.init.state = State::Running;
-            self.record.started_unix_ms = Some(date_ms());
-            if let Err(error) = write_json(&self.handle.folder.state(), &self.record, false) {
-                return Reply::Failed(format!("write the state: {error}"));
+            self.init.state = ContainerState::Running;
+            self.record.started_unix_ms = Some(unix_time_ms());
+            if let Err(error) = write_json(&self.handle.dir.state(), &self.record, false) {
+                return ShimReply::Failed(format!("write the state: {error}"));
             }
         }
-        Reply::Pid {
+        ShimReply::Pid {
             pid: self.record.init.pid,
             at_unix_ms: self.record.started_unix_ms.unwrap_or_default(),
         }
     }
 
-    fn answer(&mut self, key: u64, reply: &Reply) {
-        if let Some(client) = self.clients.get_mut(&key)
+    fn send_reply(&mut self, client_id: u64, reply: &ShimReply) {
+        if let Some(client) = self.clients.get_mut(&client_id)
             && client.write(reply).is_err()
         {
-            self.clients.remove(&key);
+            self.clients.remove(&client_id);
         }
     }
 }
 
-/// How a process ended, as far as is known.
+/// The exit code or terminating signal of a process. Both are `None` if the status is unknown.
 #[derive(Clone, Copy)]
-struct Status {
+struct TerminationStatus {
     code: Option<u8>,
     signal: Option<u8>,
 }
 
-impl Status {
-    fn of(ended: sys::Ended) -> Self {
-        match ended {
-            sys::Ended::Code(code) => Self { code: Some(code), signal: None },
-            sys::Ended::Signal(signal) => Self { code: None, signal: Some(signal) },
+impl TerminationStatus {
+    fn from_child_exit(exit: sys::ChildExit) -> Self {
+        match exit {
+            sys::ChildExit::Code(code) => Self { code: Some(code), signal: None },
+            sys::ChildExit::Signal(signal) => Self { code: None, signal: Some(signal) },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! From the command line to a running shim: detach, lock, create or adopt, then serve.
+//! Shim start-up: detaches from the worker, takes the lock, creates or adopts the container, and runs the event loop.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -6,116 +6,121 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster_daemon::date_ms;
+use cluster_daemon::unix_time_ms;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::setsid;
 
-use super::error::{Context as _, ShimError};
-use crate::cgroup::Hierarchies;
-use crate::observe::State;
+use super::error::{ErrorContext as _, ShimError};
+use crate::cgroup::CgroupHierarchies;
 use crate::process::ProcessId;
-use crate::shim::backend::Handle;
-use crate::shim::files::{Folder, Record, read_json, write_json};
-use crate::shim::group::Group;
-use crate::shim::output::Output;
-use crate::shim::protocol::Reply;
-use crate::shim::server::{Init, Server};
-use crate::shim::youki::Stdio;
-use crate::shim::{Options, output, rootfs, say};
+use crate::shim::backend::ContainerHandle;
+use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::files::{ContainerDir, StateRecord, read_json, write_json};
+use crate::shim::output::OutputCollector;
+use crate::shim::protocol::ShimReply;
+use crate::shim::server::{InitProcess, ShimServer};
+use crate::shim::youki::StdioFds;
+use crate::shim::{ShimArgs, output, print_reply, rootfs};
 use crate::spec::ContainerSpec;
+use crate::status::ContainerState;
 use crate::sys;
 
-/// How long a failed create waits for its processes to leave the cgroup.
-const CLEANUP_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum time that a failed create waits for its processes to leave the cgroup.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a shim that came too late may hold the lock.
-const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the lock, which a superseded shim may hold briefly.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs the shim to its end.
-pub fn run(options: &Options) -> Result<(), ShimError> {
-    let folder = Folder::new(&options.folder);
+/// Runs the shim until the container exits.
+pub fn run(options: &ShimArgs) -> Result<(), ShimError> {
+    let dir = ContainerDir::new(&options.container_dir);
     detach().context("detach from the worker")?;
-    let lock = lock(&folder).context(format_args!("lock {}", folder.path().display()))?;
-    // Nothing was touched so far: an agent may have started us, died, and been followed by another
-    // one that cleared the folder away and made a new one of the same name.
-    let valid = fs::read_to_string(folder.attempt()).unwrap_or_default();
-    if valid != options.attempt {
+    let lock = acquire_lock(&dir).context(format_args!("lock {}", dir.path().display()))?;
+    // Check the attempt ID before modifying anything. The worker that started this shim may have died, and its
+    // successor may have removed the directory and created a new one with the same name.
+    let current_attempt = fs::read_to_string(dir.attempt()).unwrap_or_default();
+    if current_attempt != options.attempt {
         return Err(ShimError::Refused(format!(
-            "start {} was overtaken by `{valid}`",
+            "start {} was superseded by `{current_attempt}`",
             options.attempt
         )));
     }
     let listener =
         listen(&options.socket).context(format_args!("listen on {}", options.socket.display()))?;
-    let spec: ContainerSpec = read_json(&folder.spec())
+    let spec: ContainerSpec = read_json(&dir.spec())
         .context("read the spec")?
         .ok_or_else(|| ShimError::refused("there is no spec.json"))?;
-    let output = Output::open(&folder, spec.log).context("open the log")?;
-    let hierarchies = Hierarchies::detect().context("find the cgroup mounts")?;
+    let output = OutputCollector::open(&dir, spec.log).context("open the log")?;
+    let hierarchies = CgroupHierarchies::detect().context("find the cgroup mounts")?;
     let signals = block_child_signal().context("block SIGCHLD")?;
-    let record: Option<Record> =
-        if options.adopt { read_json(&folder.state()).context("read the state")? } else { None };
+    let record: Option<StateRecord> =
+        if options.adopt { read_json(&dir.state()).context("read the state")? } else { None };
     let runtime_id = match &record {
         Some(record) => record.runtime_id.clone(),
-        None => format!("{}.{:x}", spec.id, date_ms()),
+        None => format!("{}.{:x}", spec.id, unix_time_ms()),
     };
     let cgroup = options.cgroup.clone();
     let backend = record.as_ref().map_or(options.backend, |record| record.backend);
-    let console = options.socket.with_extension("t");
-    let cdi = options.cdi.clone();
-    let handle = Handle { folder, spec, backend, runtime_id, cgroup, hierarchies, console, cdi };
+    let console_socket = options.socket.with_extension("t");
+    let cdi_dirs = options.cdi_dirs.clone();
+    let handle = ContainerHandle {
+        dir,
+        spec,
+        backend,
+        runtime_id,
+        cgroup,
+        hierarchies,
+        console_socket,
+        cdi_dirs,
+    };
     let (record, init) = match record {
         Some(record) => {
-            // Whoever asked for them went with the shim before us.
-            drop(Group::left_in(&handle.hierarchies.at(&handle.cgroup)));
+            // Kill leftover execs: their clients' connections closed with the previous shim.
+            drop(ExecCgroup::find_stale(&handle.hierarchies.cgroup(&handle.cgroup)));
             adopt(record)?
         }
         None if options.adopt => return Err(ShimError::refused("there is nothing to adopt")),
         None => create(&handle, &output)?,
     };
-    say(&Reply::Pid { pid: record.init.pid, at_unix_ms: record.created_unix_ms });
-    silence_stdout().context("leave the worker's pipe")?;
-    let server = Server::new(handle, record, init, output, listener, signals);
-    let served = server.serve();
+    print_reply(&ShimReply::Pid { pid: record.init.pid, at_unix_ms: record.created_unix_ms });
+    redirect_stdout_to_null().context("close the pipe to the worker")?;
+    let server = ShimServer::new(handle, record, init, output, listener, signals);
+    let result = server.serve();
     let _ = fs::remove_file(&options.socket);
     drop(lock);
-    served.context("serve")
+    result.context("serve")
 }
 
-/// A session of our own, so that nothing meant for the worker reaches us; and the role of parent
-/// for whatever our helpers leave behind.
+/// Starts a new session, so that signals for the worker do not reach the shim, and becomes the subreaper for processes
+/// that helpers leave behind.
 fn detach() -> io::Result<()> {
-    // Fails only for a group leader, which a shim started by hand may be.
+    // This fails only for a process group leader, which a manually started shim may be.
     let _ = setsid();
     let _ = nix::sys::prctl::set_name(c"cluster-shim");
     nix::sys::prctl::set_child_subreaper(true)?;
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     nix::unistd::setgroups(&[])?;
-    // The kernel must not pick the shim when memory is short; containers set their own value.
+    // The OOM killer must not choose the shim. Containers set their own score.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
     std::env::set_current_dir("/")
 }
 
-/// A record lock, because forks do not inherit it: it tells exactly whether this process lives.
-fn lock(folder: &Folder) -> io::Result<File> {
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(folder.lock())?;
-    let whole = nix::libc::flock {
+/// Takes a POSIX record lock. Forks do not inherit such a lock, so it shows exactly whether this process is alive.
+fn acquire_lock(dir: &ContainerDir) -> io::Result<File> {
+    let file =
+        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.lock())?;
+    let whole_file = nix::libc::flock {
         l_type: nix::libc::F_WRLCK as i16,
         l_whence: nix::libc::SEEK_SET as i16,
         l_start: 0,
         l_len: 0,
         l_pid: 0,
     };
-    let deadline = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        match fcntl(&file, FcntlArg::F_SETLK(&whole)) {
+        match fcntl(&file, FcntlArg::F_SETLK(&whole_file)) {
             Ok(_) => return Ok(file),
-            // It may be one that is about to find out that it came too late.
+            // The holder may be a superseded shim that is about to exit.
             Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(1)),
             Err(_) => {
                 let reason = "another shim has this container";
@@ -144,11 +149,14 @@ fn block_child_signal() -> io::Result<nix::sys::signalfd::SignalFd> {
     Ok(SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
 }
 
-fn create(handle: &Handle, output: &Output) -> Result<(Record, Init), ShimError> {
-    let made = try_create(handle, output);
-    if made.is_err() {
-        // Whatever was started is in the cgroup; nothing of it may stay.
-        let cgroup = handle.hierarchies.at(&handle.cgroup);
+fn create(
+    handle: &ContainerHandle,
+    output: &OutputCollector,
+) -> Result<(StateRecord, InitProcess), ShimError> {
+    let result = try_create(handle, output);
+    if result.is_err() {
+        // Every process that was started is in the cgroup. Kill them all.
+        let cgroup = handle.hierarchies.cgroup(&handle.cgroup);
         for pid in cgroup.processes() {
             if let Ok(pidfd) = sys::pidfd_open(pid) {
                 let _ = sys::pidfd_send_signal(std::os::fd::AsFd::as_fd(&pidfd), 9);
@@ -161,47 +169,60 @@ fn create(handle: &Handle, output: &Output) -> Result<(Record, Init), ShimError>
                 break;
             }
         }
-        let _ = cgroup.remove(CLEANUP_PATIENCE);
+        let _ = cgroup.remove(CLEANUP_TIMEOUT);
     }
-    made
+    result
 }
 
-fn try_create(handle: &Handle, output: &Output) -> Result<(Record, Init), ShimError> {
-    rootfs::enter_own_mount_namespace().context("make a mount namespace")?;
+fn try_create(
+    handle: &ContainerHandle,
+    output: &OutputCollector,
+) -> Result<(StateRecord, InitProcess), ShimError> {
+    rootfs::enter_own_mount_namespace().context("create a mount namespace")?;
     let [stdout, stderr] = output.writers().context("open the output")?;
-    let stdin = match handle.spec.options.open_stdin {
-        true => output::open_input(&handle.folder),
-        false => File::open("/dev/null"),
+    let stdin = if handle.spec.options.open_stdin {
+        output::open_stdin_fifo(&handle.dir)
+    } else {
+        File::open("/dev/null")
     };
     let stdin = stdin.context("open the input")?.into();
-    let pid = handle.create(Stdio { stdin, stdout: stdout.into(), stderr: stderr.into() })?;
-    let gone = "the container's first process is gone";
-    let init = ProcessId::of(pid).context(gone)?;
-    let pidfd = sys::pidfd_open(pid).context(gone)?;
+    let pid = handle.create(StdioFds { stdin, stdout: stdout.into(), stderr: stderr.into() })?;
+    let error_context = "the container's init process has exited";
+    let init = ProcessId::from_pid(pid).context(error_context)?;
+    let pidfd = sys::pidfd_open(pid).context(error_context)?;
     if handle.spec.limits.memory_bytes.is_some() {
-        handle.hierarchies.at(&handle.cgroup).forbid_swap_v2().context("set the swap limit")?;
+        handle
+            .hierarchies
+            .cgroup(&handle.cgroup)
+            .disable_swap_v2()
+            .context("set the swap limit")?;
     }
-    let record = Record {
+    let record = StateRecord {
         init,
         shim_pid: std::process::id(),
         backend: handle.backend,
         runtime_id: handle.runtime_id.clone(),
         cgroup: handle.cgroup.clone(),
-        created_unix_ms: date_ms(),
+        created_unix_ms: unix_time_ms(),
         started_unix_ms: None,
     };
-    write_json(&handle.folder.state(), &record, false).context("write the state")?;
-    Ok((record, Init { pidfd, ours: true, state: State::Created }))
+    write_json(&handle.dir.state(), &record, false).context("write the state")?;
+    Ok((record, InitProcess { pidfd, is_child: true, state: ContainerState::Created }))
 }
 
-fn adopt(record: Record) -> Result<(Record, Init), ShimError> {
-    let pidfd = record.init.open().ok_or_else(|| ShimError::refused("the container is gone"))?;
-    let state = if record.started_unix_ms.is_some() { State::Running } else { State::Created };
-    let record = Record { shim_pid: std::process::id(), ..record };
-    Ok((record, Init { pidfd, ours: false, state }))
+fn adopt(record: StateRecord) -> Result<(StateRecord, InitProcess), ShimError> {
+    let pidfd =
+        record.init.open_pidfd().ok_or_else(|| ShimError::refused("the container is gone"))?;
+    let state = if record.started_unix_ms.is_some() {
+        ContainerState::Running
+    } else {
+        ContainerState::Created
+    };
+    let record = StateRecord { shim_pid: std::process::id(), ..record };
+    Ok((record, InitProcess { pidfd, is_child: false, state }))
 }
 
-fn silence_stdout() -> io::Result<()> {
+fn redirect_stdout_to_null() -> io::Result<()> {
     io::stdout().flush()?;
     let null = OpenOptions::new().write(true).open("/dev/null")?;
     sys::replace_stdio(&null, 1)

@@ -1,8 +1,8 @@
-//! Terminals, which the backends make in the container and hand over on a socket.
+//! Receives the pseudo-terminals that the backends create in the container and send over a socket.
 //!
-//! What is written to the terminal of a container that asked for one goes to its log: its other end is
-//! held by a process of its own that copies into the FIFO of the output, so that the terminal outlives a
-//! lost shim. That of an exec goes to the runtime.
+//! The output of a container's terminal goes to its log. A separate process holds the master side and copies it into
+//! the stdout FIFO, so that the terminal survives the loss of the shim. The terminal of an exec is sent to the runtime
+//! instead.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut, Read, Write};
@@ -14,20 +14,20 @@ use nix::cmsg_space;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use nix::sys::termios::{OutputFlags, SetArg, tcgetattr, tcsetattr};
 
-use crate::shim::files::Folder;
+use crate::shim::files::ContainerDir;
 use crate::sys;
 
-/// Held locked by the copying process.
-const LOCK: &str = "terminal";
+/// Name of the file that the copying process locks while it runs.
+const LOCK_FILE: &str = "terminal";
 
-/// Where a backend hands over the terminal it makes.
-pub struct Console {
+/// The socket on which a backend sends the master side of the terminal that it created.
+pub struct ConsoleSocket {
     listener: UnixListener,
     path: PathBuf,
 }
 
-impl Console {
-    /// Opens a socket at `path`.
+impl ConsoleSocket {
+    /// Listens on a Unix socket at `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
         let path = path.to_owned();
         let _ = std::fs::remove_file(&path);
@@ -35,22 +35,22 @@ impl Console {
         Ok(Self { listener, path })
     }
 
-    /// Its path, for the backend.
+    /// Returns the socket's path, to be passed to the backend.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Takes the terminal. The sender has sent it by now.
+    /// Receives the terminal. The backend must have sent it already.
     pub fn receive(&self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _) = self.listener.accept()?;
         let mut name = [0; 64];
-        let mut parts = [IoSliceMut::new(&mut name)];
-        let mut space = cmsg_space!([RawFd; 1]);
+        let mut iov = [IoSliceMut::new(&mut name)];
+        let mut cmsg_buffer = cmsg_space!([RawFd; 1]);
         let message = recvmsg::<()>(
             stream.as_raw_fd(),
-            &mut parts,
-            Some(&mut space),
+            &mut iov,
+            Some(&mut cmsg_buffer),
             MsgFlags::MSG_CMSG_CLOEXEC,
         )?;
         let mut terminal = None;
@@ -59,36 +59,36 @@ impl Console {
                 terminal = fds.first().copied().map(sys::adopt_received_fd);
             }
         }
-        terminal.ok_or_else(|| io::Error::other("no terminal was handed over"))
+        terminal.ok_or_else(|| io::Error::other("no terminal was received"))
     }
 
-    /// Takes the terminal and starts copying.
-    pub fn copy_to(&self, folder: &Folder, output: OwnedFd) -> io::Result<()> {
+    /// Receives the terminal and forks a process that copies its output to `output`.
+    pub fn spawn_copier(&self, dir: &ContainerDir, output: OwnedFd) -> io::Result<()> {
         let terminal = self.receive()?;
-        // Lines of the log end without carriage returns.
+        // Disable newline translation, so that log lines do not end in carriage returns.
         let mut settings = tcgetattr(&terminal)?;
         settings.output_flags.remove(OutputFlags::ONLCR);
         tcsetattr(&terminal, SetArg::TCSANOW, &settings)?;
-        let lock = File::create(folder.join(LOCK))?;
-        sys::lock(&lock, libc::LOCK_EX)?;
+        let lock = File::create(dir.join(LOCK_FILE))?;
+        sys::flock(&lock, libc::LOCK_EX)?;
         sys::fork_and_run(|| {
-            let keep = [terminal.as_raw_fd(), output.as_raw_fd(), lock.as_raw_fd()];
-            sys::close_all_except(&keep);
-            copy(File::from(terminal), File::from(output));
+            let keep_fds = [terminal.as_raw_fd(), output.as_raw_fd(), lock.as_raw_fd()];
+            sys::close_all_except(&keep_fds);
+            copy_output(File::from(terminal), File::from(output));
             0
         })?;
         Ok(())
     }
 }
 
-impl Drop for Console {
+impl Drop for ConsoleSocket {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Until nobody has the terminal open any more, which reads as an error.
-fn copy(mut terminal: File, mut output: File) {
+/// Copies until the last process closes the terminal, which makes `read` fail.
+fn copy_output(mut terminal: File, mut output: File) {
     let mut chunk = [0; 4096];
     while let Ok(length @ 1..) = terminal.read(&mut chunk) {
         if output.write_all(&chunk[..length]).is_err() {
@@ -97,8 +97,8 @@ fn copy(mut terminal: File, mut output: File) {
     }
 }
 
-/// All that was written to the terminal is in the output.
-pub fn is_finished(folder: &Folder) -> bool {
-    File::open(folder.join(LOCK))
-        .is_ok_and(|lock| sys::lock(&lock, libc::LOCK_SH | libc::LOCK_NB).is_ok())
+/// Returns whether the copying process has exited, so that all terminal output is in the FIFO.
+pub fn is_finished(dir: &ContainerDir) -> bool {
+    File::open(dir.join(LOCK_FILE))
+        .is_ok_and(|lock| sys::flock(&lock, libc::LOCK_SH | libc::LOCK_NB).is_ok())
 }

@@ -1,5 +1,5 @@
-//! Users and paths inside a root filesystem that is not trusted: every lookup stays below the root
-//! whatever symbolic links it holds.
+//! Resolves users and paths inside an untrusted root filesystem. Every lookup stays below the root, regardless of the
+//! symlinks in it.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,28 +11,28 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::symlinkat;
 
-use super::error::{Context as _, ShimError};
+use super::error::{ErrorContext as _, ShimError};
 
-/// Larger passwd and group files are cut.
-const MAX_TABLE: u64 = 1 << 20;
+/// Maximum number of bytes read from a passwd or group file. The rest is ignored.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Who a process in the container is.
+/// The user and groups that a process in the container runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
-    /// User.
+pub struct UserIdentity {
+    /// User ID.
     pub uid: u32,
-    /// Primary group.
+    /// Primary group ID.
     pub gid: u32,
-    /// The primary group and, when no group was asked for, those that the group file has the user in.
+    /// Supplementary groups: the primary group and, unless a group was requested, the user's groups from `/etc/group`.
     pub extra_gids: Vec<u32>,
-    /// Home of the user.
+    /// The user's home directory.
     pub home: Option<String>,
 }
 
-/// An opened root filesystem.
-pub struct Root(OwnedFd);
+/// A handle to a container's root filesystem.
+pub struct RootFs(OwnedFd);
 
-impl Root {
+impl RootFs {
     /// Opens the merged root.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self(nix::fcntl::open(
@@ -59,24 +59,24 @@ impl Root {
             return Ok(String::new());
         }
         let mut bytes = Vec::new();
-        file.take(MAX_TABLE).read_to_end(&mut bytes)?;
+        file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Makes a folder and its parents, like `mkdir -p` inside the container.
-    pub fn make_folders(&self, path: &Path) -> io::Result<()> {
-        let mut done = PathBuf::from(".");
-        for part in path.components() {
-            let Component::Normal(name) = part else { continue };
-            let parent = self.resolve(&done, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
-            done.push(name);
-            match self.resolve(&done, OFlag::O_PATH | OFlag::O_DIRECTORY) {
+    /// Creates a directory and its parents, like `mkdir -p` inside the container.
+    pub fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        let mut current = PathBuf::from(".");
+        for component in path.components() {
+            let Component::Normal(name) = component else { continue };
+            let parent = self.resolve(&current, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
+            current.push(name);
+            match self.resolve(&current, OFlag::O_PATH | OFlag::O_DIRECTORY) {
                 Ok(_) => {}
                 Err(Errno::ENOENT) => mkdirat(&parent, name, Mode::from_bits_truncate(0o755))?,
                 Err(errno) => {
                     return Err(io::Error::new(
                         io::Error::from(errno).kind(),
-                        format!("{}: {errno}", done.display()),
+                        format!("{}: {errno}", current.display()),
                     ));
                 }
             }
@@ -84,22 +84,22 @@ impl Root {
         Ok(())
     }
 
-    /// Makes `/etc/mtab` lead to the list of mounts unless the image has one, as Docker does: programs such as older
-    /// JVMs find no file system without it.
-    pub fn make_mtab(&self) -> io::Result<()> {
-        let folder = match self.resolve(Path::new("etc"), OFlag::O_PATH | OFlag::O_DIRECTORY) {
-            Ok(folder) => folder,
+    /// Links `/etc/mtab` to `/proc/mounts` unless the image has that file, as Docker does. Some programs, such as older
+    /// JVMs, find no file systems without it.
+    pub fn create_mtab(&self) -> io::Result<()> {
+        let etc_dir = match self.resolve(Path::new("etc"), OFlag::O_PATH | OFlag::O_DIRECTORY) {
+            Ok(etc_dir) => etc_dir,
             Err(Errno::ENOENT) => return Ok(()),
             Err(errno) => return Err(errno.into()),
         };
-        match symlinkat("/proc/mounts", folder, "mtab") {
+        match symlinkat("/proc/mounts", etc_dir, "mtab") {
             Ok(()) | Err(Errno::EEXIST) => Ok(()),
             Err(errno) => Err(errno.into()),
         }
     }
 
-    /// Opens a folder of the container; none if there is nothing.
-    pub fn folder(&self, path: &Path) -> io::Result<Option<OwnedFd>> {
+    /// Opens a directory in the container. Returns `None` if it does not exist.
+    pub fn open_dir(&self, path: &Path) -> io::Result<Option<OwnedFd>> {
         match self.resolve(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
             Ok(fd) => Ok(Some(fd)),
             Err(Errno::ENOENT) => Ok(None),
@@ -107,40 +107,44 @@ impl Root {
         }
     }
 
-    /// Looks up `uid|name[:gid|group]` in the image's own tables.
-    /// `groups` are added, by number or name.
-    pub fn identify(&self, user: &str, groups: &[String]) -> Result<Identity, ShimError> {
+    /// Looks up `uid|name[:gid|group]` in the image's passwd and group files. `groups` lists supplementary groups by
+    /// GID or name.
+    pub fn resolve_user(&self, user: &str, groups: &[String]) -> Result<UserIdentity, ShimError> {
         let passwd = self.read("etc/passwd").context("read the image's /etc/passwd")?;
         let group = self.read("etc/group").context("read the image's /etc/group")?;
-        let mut identity = identify(user, &passwd, &group)?;
+        let mut identity = resolve_user(user, &passwd, &group)?;
         for name in groups {
-            identity.extra_gids.push(group_number(name, &group)?);
+            identity.extra_gids.push(resolve_gid(name, &group)?);
         }
         Ok(identity)
     }
 }
 
-pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity, ShimError> {
-    let (user, wanted_group) = match text.split_once(':') {
+pub(super) fn resolve_user(
+    text: &str,
+    passwd: &str,
+    group: &str,
+) -> Result<UserIdentity, ShimError> {
+    let (user, requested_group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
         None => (text, None),
     };
     let user = if user.is_empty() { "0" } else { user };
-    // name:password:uid:gid:comment:home:shell, of which hand-made ones leave out the end.
-    let known = entries(passwd).find(|fields| field(fields, 0) == user).or_else(|| {
+    // The format is name:password:uid:gid:comment:home:shell. Hand-written entries may omit trailing fields.
+    let entry = entries(passwd).find(|fields| field(fields, 0) == user).or_else(|| {
         let number: u32 = user.parse().ok()?;
         entries(passwd).find(|fields| field(fields, 2).parse() == Ok(number))
     });
-    let mut identity = Identity::default();
-    match (&known, user.parse()) {
+    let mut identity = UserIdentity::default();
+    match (&entry, user.parse()) {
         (Some(fields), _) => {
-            let bad = |_| {
+            let malformed = |_| {
                 ShimError::Refused(format!(
                     "user `{user}` has a malformed entry in the image's /etc/passwd"
                 ))
             };
-            identity.uid = field(fields, 2).parse().map_err(bad)?;
-            identity.gid = field(fields, 3).parse().map_err(bad)?;
+            identity.uid = field(fields, 2).parse().map_err(malformed)?;
+            identity.gid = field(fields, 3).parse().map_err(malformed)?;
             identity.home = Some(field(fields, 5).to_owned()).filter(|home| !home.is_empty());
         }
         (None, Ok(uid)) => identity.uid = uid,
@@ -150,10 +154,10 @@ pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity
             )));
         }
     }
-    match wanted_group {
-        Some(name) => identity.gid = group_number(name, group)?,
+    match requested_group {
+        Some(name) => identity.gid = resolve_gid(name, group)?,
         None => {
-            let name = known.as_ref().map_or(user, |fields| field(fields, 0));
+            let name = entry.as_ref().map_or(user, |fields| field(fields, 0));
             identity.extra_gids = entries(group)
                 .filter(|fields| field(fields, 3).split(',').any(|member| member == name))
                 .filter_map(|fields| field(&fields, 2).parse().ok())
@@ -161,14 +165,14 @@ pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity
                 .collect();
         }
     }
-    // Among the others, too: a process that gives up its primary group for another one must not get
-    // past what files deny to that group.
+    // Add the primary group to the supplementary groups, so that a process cannot bypass permissions that deny access
+    // to this group by switching its primary group.
     identity.extra_gids.insert(0, identity.gid);
     Ok(identity)
 }
 
-/// A group by name or number.
-fn group_number(name: &str, group: &str) -> Result<u32, ShimError> {
+/// Resolves a group name or number to a GID.
+fn resolve_gid(name: &str, group: &str) -> Result<u32, ShimError> {
     // name:password:gid:members
     let found = entries(group)
         .find(|fields| field(fields, 0) == name)
@@ -195,30 +199,36 @@ mod tests {
     const GROUP: &str = "root:x:0:\nweb:x:34:\nlogs:x:4:web,other\nshort\n";
 
     #[test]
-    fn names_and_numbers_are_found() {
-        let web = identify("web", PASSWD, GROUP).expect("known");
+    fn users_and_groups_resolve_by_name_or_number() {
+        let web = resolve_user("web", PASSWD, GROUP).expect("known");
         assert_eq!((web.uid, web.gid, web.extra_gids.as_slice()), (33, 34, &[34, 4][..]));
         assert_eq!(web.home.as_deref(), Some("/var/www"));
-        assert_eq!(identify("33", PASSWD, GROUP).expect("number"), web);
-        let pair = identify("web:logs", PASSWD, GROUP).expect("pair");
+        assert_eq!(resolve_user("33", PASSWD, GROUP).expect("number"), web);
+        let pair = resolve_user("web:logs", PASSWD, GROUP).expect("pair");
         assert_eq!((pair.gid, pair.extra_gids.as_slice()), (4, &[4][..]));
-        let numbers = identify("1000:1001", PASSWD, GROUP).expect("numbers");
+        let numbers = resolve_user("1000:1001", PASSWD, GROUP).expect("numbers");
         assert_eq!((numbers.uid, numbers.gid), (1000, 1001));
-        assert_eq!(identify("", PASSWD, GROUP).expect("default").uid, 0);
-        let no_group = identify("web:", PASSWD, GROUP).expect("an empty group");
+        assert_eq!(resolve_user("", PASSWD, GROUP).expect("default").uid, 0);
+        let no_group = resolve_user("web:", PASSWD, GROUP).expect("an empty group");
         assert_eq!(no_group.gid, 34);
-        let short = identify("app", "app:x:1000:1001", GROUP).expect("a short entry");
+        let short = resolve_user("app", "app:x:1000:1001", GROUP).expect("a short entry");
         assert_eq!((short.uid, short.gid, short.home), (1000, 1001, None));
     }
 
     #[test]
-    fn what_is_not_there_is_named() {
+    fn unknown_user_or_group_is_named_in_the_error() {
         assert!(
-            identify("nobody", PASSWD, GROUP).expect_err("user").to_string().contains("`nobody`")
+            resolve_user("nobody", PASSWD, GROUP)
+                .expect_err("user")
+                .to_string()
+                .contains("`nobody`")
         );
         assert!(
-            identify("web:none", PASSWD, GROUP).expect_err("group").to_string().contains("`none`")
+            resolve_user("web:none", PASSWD, GROUP)
+                .expect_err("group")
+                .to_string()
+                .contains("`none`")
         );
-        assert!(identify("broken", PASSWD, GROUP).is_err());
+        assert!(resolve_user("broken", PASSWD, GROUP).is_err());
     }
 }

@@ -1,7 +1,8 @@
-//! New volumes: what the image has at their place, with owner and mode, as Docker fills them.
+//! Creates new volumes and populates them from the image's directory at the mount target, including owner and mode, as
+//! Docker does.
 //!
-//! *Guarantees*: a volume appears whole or not at all, also when the machine dies meanwhile; one that
-//! is there is never touched. Containers that want the same new one wait for each other.
+//! *Guarantees*: a volume appears atomically, even if the host crashes meanwhile, and an existing volume is never
+//! modified. Containers that need the same new volume wait for each other.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
@@ -14,27 +15,32 @@ use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
 
-use crate::shim::user::Root;
-use crate::within;
+use crate::safe_path;
+use crate::shim::user::RootFs;
 
-/// Attributes of the file system that a copy has its own of.
-const NOT_COPIED: [&str; 2] = ["trusted.overlay.", "security.selinux"];
+/// Extended attributes that are not copied, because the target file system sets its own.
+const SKIPPED_XATTR_PREFIXES: [&str; 2] = ["trusted.overlay.", "security.selinux"];
 
-/// How a new volume begins.
+/// Options for populating a new volume.
 #[derive(Clone, Copy, Debug)]
-pub struct Fill {
-    /// With the image's files, not only with the owner and mode of their folder.
-    pub files: bool,
-    /// It has to outlive the machine; others wait for no disk.
+pub struct PopulateOptions {
+    /// Whether to copy the image's files. The directory's owner and mode are always copied.
+    pub copy_files: bool,
+    /// Whether the volume must survive a host crash. If not, it is not synced to disk.
     pub durable: bool,
-    /// User and group whose it is where the image has nothing: another's they could not write.
+    /// UID and GID that own the volume if the image lacks the directory, so that the container can write to it.
     pub owner: (u32, u32),
-    /// It is theirs whatever the image has.
-    pub is_own: bool,
+    /// Whether to use this owner even if the image has the directory.
+    pub force_owner: bool,
 }
 
-/// Makes the volume unless it is there, from what the image's root has at `target`.
-pub fn make(volume: &Path, target: &Path, root: &Root, fill: Fill) -> io::Result<()> {
+/// Creates the volume from the image's directory at `target`, unless the volume already exists.
+pub fn create(
+    volume: &Path,
+    target: &Path,
+    root: &RootFs,
+    options: PopulateOptions,
+) -> io::Result<()> {
     if volume.exists() {
         return Ok(());
     }
@@ -43,50 +49,54 @@ pub fn make(volume: &Path, target: &Path, root: &Root, fill: Fill) -> io::Result
     };
     fs::create_dir_all(parent)?;
     let parent_file = File::open(parent)?;
-    // Until the file is closed, at the latest by our end.
-    crate::sys::lock(&parent_file, libc::LOCK_EX)?;
+    // The lock is released when the file is closed, at the latest when this process exits.
+    crate::sys::flock(&parent_file, libc::LOCK_EX)?;
     if volume.exists() {
         return Ok(());
     }
-    let unfinished = within::begin(volume)?;
-    let (uid, gid) = fill.owner;
-    lchown(&unfinished, Some(uid), Some(gid))?;
-    if let Some(folder) = root.folder(target)? {
-        // Nothing runs in there yet, and the copy follows no link.
-        let source = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
-        if fill.files {
-            copy_folder(&source, &unfinished, &mut HashMap::new())?;
+    let staging_dir = safe_path::prepare_staging_dir(volume)?;
+    let (uid, gid) = options.owner;
+    lchown(&staging_dir, Some(uid), Some(gid))?;
+    if let Some(image_dir) = root.open_dir(target)? {
+        // This is race-free: no process runs in the container yet, and the copy follows no symlinks.
+        let source = PathBuf::from(format!("/proc/self/fd/{}", image_dir.as_raw_fd()));
+        if options.copy_files {
+            copy_dir(&source, &staging_dir, &mut HashMap::new())?;
         }
-        take_over(&source, &unfinished, &fs::metadata(&source)?)?;
-        if fill.is_own {
-            lchown(&unfinished, Some(uid), Some(gid))?;
+        copy_metadata(&source, &staging_dir, &fs::metadata(&source)?)?;
+        if options.force_owner {
+            lchown(&staging_dir, Some(uid), Some(gid))?;
         }
     }
-    if fill.durable {
-        nix::unistd::syncfs(File::open(&unfinished)?)?;
+    if options.durable {
+        nix::unistd::syncfs(File::open(&staging_dir)?)?;
     }
-    fs::rename(&unfinished, volume)?;
-    if fill.durable { parent_file.sync_all() } else { Ok(()) }
+    fs::rename(&staging_dir, volume)?;
+    if options.durable { parent_file.sync_all() } else { Ok(()) }
 }
 
-/// Copies what is in a folder. `links` has the copies of files with several names.
-fn copy_folder(from: &Path, to: &Path, links: &mut HashMap<(u64, u64), PathBuf>) -> io::Result<()> {
+/// Copies a directory's contents recursively. `hard_links` maps each multiply linked inode to its first copy.
+fn copy_dir(
+    from: &Path,
+    to: &Path,
+    hard_links: &mut HashMap<(u64, u64), PathBuf>,
+) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
         let metadata = entry.metadata()?;
         let kind = metadata.file_type();
         if !kind.is_dir() && metadata.nlink() > 1 {
-            let file = (metadata.dev(), metadata.ino());
-            if let Some(first) = links.get(&file) {
+            let inode = (metadata.dev(), metadata.ino());
+            if let Some(first) = hard_links.get(&inode) {
                 fs::hard_link(first, &target)?;
                 continue;
             }
-            links.insert(file, target.clone());
+            hard_links.insert(inode, target.clone());
         }
         if kind.is_dir() {
             fs::create_dir(&target)?;
-            copy_folder(&source, &target, links)?;
+            copy_dir(&source, &target, hard_links)?;
         } else if kind.is_symlink() {
             symlink(fs::read_link(&source)?, &target)?;
         } else if kind.is_file() {
@@ -94,24 +104,24 @@ fn copy_folder(from: &Path, to: &Path, links: &mut HashMap<(u64, u64), PathBuf>)
         } else if kind.is_fifo() {
             mknod(&target, SFlag::S_IFIFO, Mode::empty(), 0)?;
         } else {
-            // Sockets mean nothing without their process, and images have no devices.
+            // Sockets are useless without their process, and images contain no device nodes.
             continue;
         }
-        take_over(&source, &target, &metadata)?;
+        copy_metadata(&source, &target, &metadata)?;
     }
     Ok(())
 }
 
-/// Gives a copy the owner, mode, attributes and time of its original.
-fn take_over(source: &Path, copy: &Path, metadata: &Metadata) -> io::Result<()> {
-    // First: it takes away setuid bits and file capabilities.
+/// Copies the owner, mode, extended attributes and modification time from `source` to `copy`.
+fn copy_metadata(source: &Path, copy: &Path, metadata: &Metadata) -> io::Result<()> {
+    // Change the owner first, because that clears setuid bits and file capabilities.
     lchown(copy, Some(metadata.uid()), Some(metadata.gid()))?;
     let is_link = fs::symlink_metadata(copy)?.is_symlink();
     if !is_link {
         fs::set_permissions(copy, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
         for name in xattr::list_deref(source)? {
             let text = name.to_string_lossy();
-            if NOT_COPIED.iter().any(|prefix| text.starts_with(prefix)) {
+            if SKIPPED_XATTR_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
                 continue;
             }
             if let Some(value) = xattr::get_deref(source, &name)? {

@@ -9,86 +9,89 @@ use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
 
 use super::error::ShimError;
-use crate::shim::executor::{Confinement, GuardedExecutor, Role};
-use crate::shim::files::Folder;
-use crate::shim::terminal::Console;
+use crate::shim::executor::{ConfiningExecutor, ProcessConfinement, ProcessRole};
+use crate::shim::files::ContainerDir;
+use crate::shim::terminal::ConsoleSocket;
 
 /// Standard streams of a process in the container.
-pub struct Stdio {
-    /// Input.
+pub struct StdioFds {
+    /// Standard input.
     pub stdin: OwnedFd,
-    /// Output.
+    /// Standard output.
     pub stdout: OwnedFd,
-    /// Errors.
+    /// Standard error.
     pub stderr: OwnedFd,
 }
 
-/// Those of an exec: a terminal that is handed over at `console` takes the place of the others.
-pub struct Streams<'a> {
-    /// Closed where there is a terminal.
-    pub stdio: Stdio,
-    /// Where the terminal is handed over.
+/// The streams of an exec. If `console` is set, a terminal replaces the standard streams.
+pub struct ExecStreams<'a> {
+    /// The standard streams. They are closed if there is a terminal.
+    pub stdio: StdioFds,
+    /// Socket to which the terminal is sent.
     pub console: Option<&'a Path>,
 }
 
-/// Creates the container up to its command; gives the first process, a child of our parent.
+/// Creates the container without starting its command. Returns the PID of the init process, which is a child of the
+/// shim rather than of this helper.
 pub fn create(
-    folder: &Folder,
+    dir: &ContainerDir,
     runtime_id: &str,
-    stdio: Stdio,
-    confinement: Confinement,
-    console: Option<&Console>,
+    stdio: StdioFds,
+    confinement: ProcessConfinement,
+    console: Option<&ConsoleSocket>,
 ) -> Result<u32, ShimError> {
-    let executor = GuardedExecutor::new(confinement, Role::Init);
-    let container = builder(folder, runtime_id, executor, stdio)?
-        .with_console_socket(console.map(Console::path))
-        .as_init(folder.path())
-        // The default is systemd over D-Bus.
+    let executor = ConfiningExecutor::new(confinement, ProcessRole::Init);
+    let container = builder(dir, runtime_id, executor, stdio)?
+        .with_console_socket(console.map(ConsoleSocket::path))
+        .as_init(dir.path())
+        // By default libcontainer manages cgroups through systemd over D-Bus.
         .with_systemd(false)
         .as_sibling(true)
         .with_detach(true)
         .build()
-        .map_err(|error| ShimError::Reported(own_words(explain(&error))))?;
+        .map_err(|error| {
+            ShimError::Reported(strip_libcontainer_prefix(format_error_chain(&error)))
+        })?;
     let pid = container
         .pid()
         .ok_or_else(|| ShimError::refused("libcontainer created a container without a process"))?;
-    u32::try_from(pid.as_raw()).map_err(|error| ShimError::Reported(explain(&error)))
+    u32::try_from(pid.as_raw()).map_err(|error| ShimError::Reported(format_error_chain(&error)))
 }
 
-/// Executes the command.
-pub fn start(folder: &Folder, runtime_id: &str) -> Result<(), ShimError> {
-    let mut container = Container::load(folder.join("rt").join(runtime_id))
-        .map_err(|error| ShimError::Reported(explain(&error)))?;
-    container.start().map_err(|error| ShimError::Reported(explain(&error)))
+/// Starts the command of the created container.
+pub fn start(dir: &ContainerDir, runtime_id: &str) -> Result<(), ShimError> {
+    let mut container = Container::load(dir.join("rt").join(runtime_id))
+        .map_err(|error| ShimError::Reported(format_error_chain(&error)))?;
+    container.start().map_err(|error| ShimError::Reported(format_error_chain(&error)))
 }
 
-/// What our executor said, without what libcontainer puts before it.
-fn own_words(text: String) -> String {
+/// Returns the executor's error message without the prefix that libcontainer adds.
+fn strip_libcontainer_prefix(text: String) -> String {
     match text.rsplit_once("error in executing process : ") {
-        Some((_, ours)) => ours.to_owned(),
+        Some((_, message)) => message.to_owned(),
         None => text,
     }
 }
 
 fn builder(
-    folder: &Folder,
+    dir: &ContainerDir,
     runtime_id: &str,
-    executor: GuardedExecutor,
-    stdio: Stdio,
+    executor: ConfiningExecutor,
+    stdio: StdioFds,
 ) -> Result<ContainerBuilder, ShimError> {
     ContainerBuilder::new(runtime_id.to_owned(), SyscallType::default())
         .with_executor(executor)
         .with_stdin(stdio.stdin)
         .with_stdout(stdio.stdout)
         .with_stderr(stdio.stderr)
-        .with_root_path(folder.join("rt"))
+        .with_root_path(dir.join("rt"))
         .and_then(ContainerBuilder::validate_id)
-        .map_err(|error| ShimError::Reported(explain(&error)))
+        .map_err(|error| ShimError::Reported(format_error_chain(&error)))
 }
 
-/// The chain of causes in one line, without repeating what a cause already said. libcontainer
-/// pads some of its texts with NUL bytes.
-fn explain(error: &dyn Error) -> String {
+/// Formats an error and its causes on one line, skipping causes that the text already contains. Also removes the NUL
+/// bytes with which libcontainer pads some messages.
+fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {

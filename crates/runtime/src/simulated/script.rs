@@ -1,25 +1,25 @@
-//! What simulated containers do.
+//! Scripted behaviour of simulated containers.
 
 use std::time::Duration;
 
 use crate::spec::ContainerSpec;
 
-/// How simulated containers behave.
+/// Timing and failure settings that apply to all simulated containers.
 #[derive(Clone, Debug)]
-pub struct Script {
-    /// How long `create` takes.
+pub struct SimulationScript {
+    /// Duration of each `create` call.
     pub create_time: Duration,
-    /// How long `start` takes.
+    /// Duration of each `start` call.
     pub start_time: Duration,
-    /// End after this long by themselves, with this code; otherwise run until stopped.
+    /// Run time and exit code of each container. With `None`, containers run until they are stopped.
     pub exit_after: Option<(Duration, u8)>,
-    /// SIGTERM and the like are ignored; only SIGKILL ends a container.
+    /// Whether containers ignore all signals except SIGKILL.
     pub ignore_stop: bool,
-    /// Of 1000 creates, so many fail, evenly spread and always the same ones.
+    /// Number of failures in every 1000 creates. The failures are deterministic and evenly spread.
     pub failures_per_thousand: u32,
 }
 
-impl Default for Script {
+impl Default for SimulationScript {
     fn default() -> Self {
         Self {
             create_time: Duration::ZERO,
@@ -31,18 +31,18 @@ impl Default for Script {
     }
 }
 
-/// What one container does, from the script and from its command line.
-pub struct Plan {
-    /// End after this long with this code.
+/// The behaviour of one container, derived from the script and the container's command.
+pub struct ContainerBehaviour {
+    /// Run time and exit code, if the container exits by itself.
     pub exit_after: Option<(Duration, u8)>,
-    /// Only SIGKILL ends it.
+    /// Whether the container ignores all signals except SIGKILL.
     pub ignore_stop: bool,
 }
 
-impl Plan {
-    /// `["exit", CODE]` ends at once with that code, `["run"]` runs until it is stopped,
-    /// `["ignore-stop"]` until it is killed; anything else follows the script.
-    pub fn of(spec: &ContainerSpec, script: &Script) -> Self {
+impl ContainerBehaviour {
+    /// Derives the behaviour from the command. `["exit", CODE]` exits immediately with that code, `["run"]` runs until
+    /// it is stopped, and `["ignore-stop"]` runs until it is killed. Any other command follows the script.
+    pub fn from_spec(spec: &ContainerSpec, script: &SimulationScript) -> Self {
         let command = spec.command();
         let words: Vec<&str> = command.iter().map(String::as_str).collect();
         match words.as_slice() {

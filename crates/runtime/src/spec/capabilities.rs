@@ -1,8 +1,8 @@
-//! Which capabilities a container has: Docker's defaults, changed by its options as there.
+//! Computes a container's capabilities: Docker's defaults, modified by the container's options under Docker's rules.
 
-use crate::spec::Options;
+use crate::spec::RuntimeOptions;
 
-/// Docker's defaults.
+/// Docker's default capabilities.
 pub const DEFAULT: [&str; 14] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
@@ -20,7 +20,7 @@ pub const DEFAULT: [&str; 14] = [
     "CAP_SYS_CHROOT",
 ];
 
-/// All that Linux has, by number.
+/// All Linux capabilities, indexed by capability number.
 pub const ALL: [&str; 41] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -65,34 +65,35 @@ pub const ALL: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// The kernel's name of a capability that people write with or without `CAP_`.
-pub fn named(text: &str) -> Option<&'static str> {
+/// Returns the kernel's name for a capability given in any case, with or without the `CAP_` prefix.
+pub fn canonical_name(text: &str) -> Option<&'static str> {
     let text = text.to_ascii_uppercase();
     let short = text.strip_prefix("CAP_").unwrap_or(&text);
     ALL.into_iter().find(|name| name.strip_prefix("CAP_") == Some(short))
 }
 
-/// Those of a container; `available` has a bit for each that this runtime can give.
-pub fn of(options: &Options, available: u64) -> Vec<&'static str> {
-    let given = |names: &[String]| names.iter().filter_map(|name| named(name)).collect::<Vec<_>>();
-    let all = |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
-    let (added, dropped) = (given(&options.cap_add), given(&options.cap_drop));
-    let kept = |names: &[&'static str]| -> Vec<&'static str> {
+/// Returns a container's capabilities. `available` is the bit mask of capabilities that this runtime can grant.
+pub fn for_container(options: &RuntimeOptions, available: u64) -> Vec<&'static str> {
+    let canonical =
+        |names: &[String]| names.iter().filter_map(|name| canonical_name(name)).collect::<Vec<_>>();
+    let contains_all = |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
+    let (added, dropped) = (canonical(&options.cap_add), canonical(&options.cap_drop));
+    let without_dropped = |names: &[&'static str]| -> Vec<&'static str> {
         names.iter().filter(|name| !dropped.contains(name)).copied().collect()
     };
     let mut names = if options.privileged {
         ALL.to_vec()
-    } else if all(&options.cap_add) {
-        kept(&ALL)
-    } else if all(&options.cap_drop) {
+    } else if contains_all(&options.cap_add) {
+        without_dropped(&ALL)
+    } else if contains_all(&options.cap_drop) {
         added
     } else {
-        let mut names = kept(&DEFAULT);
+        let mut names = without_dropped(&DEFAULT);
         names.extend(added);
         names
     };
     names.retain(|name| {
-        ALL.iter().position(|each| each == name).is_some_and(|bit| available >> bit & 1 == 1)
+        ALL.iter().position(|known| known == name).is_some_and(|bit| available >> bit & 1 == 1)
     });
     names.sort_unstable();
     names.dedup();
@@ -103,21 +104,29 @@ pub fn of(options: &Options, available: u64) -> Vec<&'static str> {
 mod tests {
     use super::*;
 
-    fn with(add: &[&str], drop: &[&str]) -> Vec<&'static str> {
+    fn resolve(add: &[&str], drop: &[&str]) -> Vec<&'static str> {
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let options = Options { cap_add: owned(add), cap_drop: owned(drop), ..Options::default() };
-        of(&options, u64::MAX)
+        let options = RuntimeOptions {
+            cap_add: owned(add),
+            cap_drop: owned(drop),
+            ..RuntimeOptions::default()
+        };
+        for_container(&options, u64::MAX)
     }
 
     /// The rules of Docker's `--cap-add` and `--cap-drop`.
     #[test]
-    fn additions_and_removals_combine_as_in_docker() {
-        assert_eq!(with(&[], &[]), DEFAULT);
-        assert_eq!(with(&["NET_ADMIN"], &["ALL"]), ["CAP_NET_ADMIN"]);
-        assert_eq!(with(&["cap_net_admin", "CHOWN"], &["MKNOD"]).len(), 14);
-        assert_eq!(with(&["ALL"], &["SYS_ADMIN"]).len(), 40);
-        assert_eq!(with(&["ALL"], &["ALL"]).len(), 41);
-        assert_eq!(with(&["CHOWN"], &["CHOWN"]).len(), 14, "an addition wins");
-        assert_eq!(of(&Options { privileged: true, ..Options::default() }, 0xff).len(), 8);
+    fn cap_add_and_cap_drop_combine_as_in_docker() {
+        assert_eq!(resolve(&[], &[]), DEFAULT);
+        assert_eq!(resolve(&["NET_ADMIN"], &["ALL"]), ["CAP_NET_ADMIN"]);
+        assert_eq!(resolve(&["cap_net_admin", "CHOWN"], &["MKNOD"]).len(), 14);
+        assert_eq!(resolve(&["ALL"], &["SYS_ADMIN"]).len(), 40);
+        assert_eq!(resolve(&["ALL"], &["ALL"]).len(), 41);
+        assert_eq!(resolve(&["CHOWN"], &["CHOWN"]).len(), 14, "an addition wins");
+        assert_eq!(
+            for_container(&RuntimeOptions { privileged: true, ..RuntimeOptions::default() }, 0xff)
+                .len(),
+            8
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What a container may be given beyond image, command, environment and mounts, under Docker's names.
+//! Container options other than image, command, environment and mounts. The names follow Docker's.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,95 +8,100 @@ use serde::{Deserialize, Serialize};
 use crate::lease::Lease;
 use crate::spec::InvalidSpec;
 
-/// Most containers use none of it. A release may add fields: what an older one wrote reads as before.
+/// Optional container settings, which most containers leave unset. New releases may add fields, but data from older
+/// releases must keep its meaning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Options {
-    /// Capabilities beyond the defaults, such as `NET_ADMIN`; `ALL`.
+pub struct RuntimeOptions {
+    /// Capabilities to add to the defaults, such as `NET_ADMIN` or `ALL`.
     #[serde(skip_serializing_if = "unset")]
     pub cap_add: Vec<String>,
-    /// Capabilities that are taken away.
+    /// Capabilities to drop.
     #[serde(skip_serializing_if = "unset")]
     pub cap_drop: Vec<String>,
-    /// Limits of each process.
+    /// Resource limits of each process.
     #[serde(skip_serializing_if = "unset")]
     pub ulimits: Vec<Ulimit>,
-    /// Kernel settings of its own namespaces, such as `net.core.somaxconn`.
+    /// Kernel parameters for the container's own namespaces, such as `net.core.somaxconn`.
     #[serde(skip_serializing_if = "unset")]
     pub sysctls: BTreeMap<String, String>,
-    /// Its first process reaps zombies and passes signals on to the command.
+    /// Runs a built-in init as PID 1, which reaps zombies and forwards signals to the command.
     #[serde(skip_serializing_if = "unset")]
     pub init: bool,
-    /// `PATH[:PATH_INSIDE[:rwm]]`, or the qualified name of a device in the machine's CDI files.
+    /// Host devices, each as `PATH[:PATH_INSIDE[:rwm]]` or as a qualified name from the host's CDI files.
     #[serde(skip_serializing_if = "unset")]
     pub devices: Vec<String>,
-    /// Further groups of its user, by number or the image's names.
+    /// Supplementary groups of the container's user, as GIDs or as names from the image's `/etc/group`.
     #[serde(skip_serializing_if = "unset")]
     pub groups: Vec<String>,
-    /// Its command has a terminal. Its log is what is written there.
+    /// Runs the command in a terminal, whose output becomes the container's log.
     #[serde(skip_serializing_if = "unset")]
     pub tty: bool,
-    /// Its command's input stays open, and nothing comes: a program that ends with its input goes on.
+    /// Keeps stdin open without sending data, so that a program that exits on EOF keeps running.
     #[serde(skip_serializing_if = "unset")]
     pub open_stdin: bool,
-    /// -1000 to 1000; the higher, the sooner the kernel kills it when memory is short.
+    /// OOM score adjustment from -1000 to 1000. The OOM killer prefers processes with higher values.
     #[serde(skip_serializing_if = "unset")]
     pub oom_score_adj: i32,
     /// Size of `/dev/shm`; 64 MiB when `None`.
     #[serde(skip_serializing_if = "unset")]
     pub shm_size_bytes: Option<u64>,
-    /// Setuid programs and file capabilities give nothing.
+    /// Prevents setuid programs and file capabilities from granting privileges.
     #[serde(skip_serializing_if = "unset")]
     pub no_new_privileges: bool,
-    /// No system call is filtered.
+    /// Disables the seccomp filter.
     #[serde(skip_serializing_if = "unset")]
     pub seccomp_unconfined: bool,
-    /// Nothing of `/proc` and `/sys` is masked or read-only.
+    /// Disables the masked and read-only paths in `/proc` and `/sys`.
     #[serde(skip_serializing_if = "unset")]
     pub system_paths_unconfined: bool,
-    /// AppArmor profile, which must be loaded on this machine, or `unconfined`.
+    /// The name of an AppArmor profile that is loaded on this host, or `unconfined`.
     #[serde(skip_serializing_if = "unset")]
     pub apparmor: Option<String>,
-    /// All capabilities, all devices, no filter. Only runtimes that allow it serve this.
+    /// Grants all capabilities and devices, and disables the seccomp filter. The runtime must be configured to allow
+    /// this.
     #[serde(skip_serializing_if = "unset")]
     pub privileged: bool,
-    /// Its command waits for an exec without arguments, and runs with the streams of that. The container
-    /// ends as the command does; it ends by itself when nobody comes.
+    /// Makes this an attached container: its command is started by an exec without arguments and uses that exec's
+    /// streams. The container exits with the command's status, or after a timeout if no client attaches.
     #[serde(skip_serializing_if = "unset")]
     pub attended: bool,
-    /// Files come into its volumes between its creation and its start, and its program may be one of them.
+    /// Indicates that files are added to the volumes between creation and start, so the executable may not exist at
+    /// creation.
     #[serde(skip_serializing_if = "unset")]
     pub filled_later: bool,
-    /// Variables whose values are in files of this machine: read at the start, and never written down.
+    /// Environment variables whose values are read from host files at the start and are never persisted.
     #[serde(skip_serializing_if = "unset")]
     pub secret_env: Vec<(String, PathBuf)>,
-    /// Sources of binds that were checked: by now no part of their paths may be a link.
+    /// Bind sources that were already validated. The mount fails if a component of such a path has become a symlink.
     #[serde(skip_serializing_if = "unset")]
     pub checked_binds: Vec<PathBuf>,
-    /// It has the processes, the network and the IPC of this process of the machine, in place of its own.
+    /// Host PID of a process whose PID, network and IPC namespaces the container joins instead of creating its own.
     #[serde(skip_serializing_if = "unset")]
     pub beside: Option<u32>,
-    /// It is killed when this has ended, with all that runs in it and beside it.
+    /// When this lease expires, the container is killed, together with its execs and all containers that joined its
+    /// namespaces.
     #[serde(skip_serializing_if = "unset")]
     pub lease: Option<Lease>,
 }
 
-/// A limit as `setrlimit` knows it; `None` is no limit.
+/// A resource limit for `setrlimit`. `None` means unlimited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
-    /// Such as `nofile`.
+    /// The resource name, such as `nofile`.
     pub name: String,
-    /// What a process begins with.
+    /// The limit that a process starts with.
     pub soft: Option<u64>,
-    /// How far it may raise that.
+    /// The ceiling to which a process may raise its soft limit.
     pub hard: Option<u64>,
 }
 
+/// Returns whether `value` is its type's default, in which case the field is not serialised.
 pub(super) fn unset<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-impl Options {
+impl RuntimeOptions {
     pub(super) fn validate(&self) -> Result<(), InvalidSpec> {
         if !(-1000..=1000).contains(&self.oom_score_adj) {
             return Err(InvalidSpec::new("options.oom_score_adj", "must be -1000 to 1000"));
@@ -105,7 +110,7 @@ impl Options {
             return Err(InvalidSpec::new("options.lease.files", "must be absolute paths"));
         }
         for name in self.cap_add.iter().chain(&self.cap_drop) {
-            if name != "ALL" && super::capabilities::named(name).is_none() {
+            if name != "ALL" && super::capabilities::canonical_name(name).is_none() {
                 return Err(InvalidSpec::new(
                     "options.cap_add",
                     format!("`{name}` is not a capability; write for example NET_ADMIN"),

@@ -47,7 +47,7 @@ const NAMES: [(&str, u8); 31] = [
     ("SYS", 31),
 ];
 
-/// Other names of the same, as Docker takes them.
+/// Alternative signal names that Docker accepts.
 const ALIASES: [(&str, u8); 5] =
     [("CLD", 17), ("IOT", 6), ("POLL", 29), ("RTMIN", 34), ("RTMAX", 64)];
 
@@ -56,7 +56,7 @@ impl Signal {
     pub const HUP: Self = Self(1);
     /// Interrupt.
     pub const INT: Self = Self(2);
-    /// Cannot be caught; ends the container.
+    /// Kills the container and cannot be caught.
     pub const KILL: Self = Self(9);
     /// The usual request to stop.
     pub const TERM: Self = Self(15);
@@ -68,7 +68,7 @@ impl Signal {
         (1..=64).contains(&number).then_some(Self(number))
     }
 
-    /// The number.
+    /// Returns the signal number.
     pub fn number(self) -> u8 {
         self.0
     }
@@ -127,9 +127,9 @@ impl fmt::Display for Signal {
 mod tests {
     use super::*;
 
-    /// Names and numbers of moby/sys (`signal_linux.go`).
+    /// The expected names and numbers come from moby/sys (`signal_linux.go`).
     #[test]
-    fn names_are_docker_s() {
+    fn signal_names_match_docker() {
         let number = |text: &str| text.parse::<Signal>().map(Signal::number).ok();
         for (text, expected) in [
             ("SIGTERM", 15),

@@ -1,23 +1,23 @@
-//! What is wrong with a spec, as far as that shows without touching the system.
+//! Validation of a container spec that needs no access to the host.
 
 use std::path::{Component, Path};
 
 use crate::spec::{ContainerSpec, InvalidSpec, MIN_MEMORY_BYTES, Mount};
 
-/// Longest argument or variable; the kernel's own limit is 128 KiB.
-const MAX_STRING: usize = (128 << 10) - 1;
+/// Maximum length of one argument or environment variable. The kernel's own limit is 128 KiB.
+const MAX_ARG_BYTES: usize = (128 << 10) - 1;
 
-/// Arguments and variables together; the kernel takes a quarter of the stack limit, usually 2 MiB.
-const MAX_COMMAND: usize = 1 << 20;
+/// Maximum total size of arguments and environment. The kernel allows a quarter of the stack limit, usually 2 MiB.
+const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 impl ContainerSpec {
-    /// Everything that can be refused without touching the system.
+    /// Checks the spec for all errors that can be detected without access to the host.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         if self.image.layers.is_empty() {
             return Err(InvalidSpec::new("image.layers", "an image has at least one layer"));
         }
         for (index, layer) in self.image.layers.iter().enumerate() {
-            // Overlay options are a list separated by these; a layer path cannot hold them.
+            // These characters have a special meaning in overlay mount options, so a layer path cannot contain them.
             let text = layer.to_string_lossy();
             if !layer.is_absolute() || text.contains([':', ',', '\\']) {
                 return Err(InvalidSpec::new(
@@ -57,7 +57,7 @@ impl ContainerSpec {
         if self.limits.pids == Some(0) {
             return Err(InvalidSpec::new("limits.pids", "must be at least 1"));
         }
-        if self.hostname.as_ref().is_some_and(|name| !valid_hostname(name)) {
+        if self.hostname.as_ref().is_some_and(|name| !is_valid_hostname(name)) {
             return Err(InvalidSpec::new("hostname", "1-64 letters, digits, `-` and `.`"));
         }
         if self.log.max_files == 0 || self.log.max_bytes < 4096 {
@@ -67,24 +67,24 @@ impl ContainerSpec {
         self.validate_paths()
     }
 
-    /// What the kernel would refuse at exec, after everything was set up.
+    /// Rejects sizes that would otherwise make `execve` fail only after the whole setup.
     fn validate_size(&self, command: &[String]) -> Result<(), InvalidSpec> {
         let env = self.env.iter().map(|(name, value)| name.len() + value.len() + 2);
         let longest = command.iter().map(String::len).chain(env.clone()).max().unwrap_or(0);
         let total: usize = command.iter().map(|arg| arg.len() + 1).chain(env).sum();
-        if longest > MAX_STRING {
+        if longest > MAX_ARG_BYTES {
             return Err(InvalidSpec::new(
                 "env",
                 format!(
-                    "an argument or variable of {longest} bytes; at most {MAX_STRING}, put it in a file"
+                    "an argument or variable of {longest} bytes; at most {MAX_ARG_BYTES}, put it in a file"
                 ),
             ));
         }
-        if total > MAX_COMMAND {
+        if total > MAX_COMMAND_BYTES {
             return Err(InvalidSpec::new(
                 "env",
                 format!(
-                    "arguments and variables of {total} bytes; at most {MAX_COMMAND}, put them in a file"
+                    "arguments and variables of {total} bytes; at most {MAX_COMMAND_BYTES}, put them in a file"
                 ),
             ));
         }
@@ -93,13 +93,13 @@ impl ContainerSpec {
 
     fn validate_paths(&self) -> Result<(), InvalidSpec> {
         if let Some(dir) = &self.workdir
-            && !clean_absolute(dir)
+            && !is_clean_absolute_path(dir)
         {
             return Err(InvalidSpec::new("workdir", "must be an absolute path without `..`"));
         }
         for (index, mount) in self.mounts.iter().enumerate() {
             let field = |name: &str| format!("mounts[{index}].{name}");
-            if !clean_absolute(mount.target()) || mount.target() == Path::new("/") {
+            if !is_clean_absolute_path(mount.target()) || mount.target() == Path::new("/") {
                 return Err(InvalidSpec::new(
                     field("target"),
                     "must be an absolute path below `/`, without `..`",
@@ -111,7 +111,7 @@ impl ContainerSpec {
                 Mount::Tmpfs { .. } => None,
             };
             if let Some((name, path)) = host
-                && !clean_absolute(path)
+                && !is_clean_absolute_path(path)
             {
                 return Err(InvalidSpec::new(field(name), "must be an absolute path without `..`"));
             }
@@ -120,13 +120,13 @@ impl ContainerSpec {
     }
 }
 
-fn clean_absolute(path: &Path) -> bool {
+fn is_clean_absolute_path(path: &Path) -> bool {
     path.is_absolute()
         && !path.as_os_str().as_encoded_bytes().contains(&0)
         && !path.components().any(|part| matches!(part, Component::ParentDir))
 }
 
-fn valid_hostname(name: &str) -> bool {
+fn is_valid_hostname(name: &str) -> bool {
     (1..=64).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'))
 }

@@ -1,4 +1,5 @@
-//! `kill -9` of the process that holds the runtime, at many moments of what it does.
+//! Kills the process that owns the runtime with SIGKILL at many points of its work, and checks that a new runtime
+//! recovers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,22 +8,22 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cluster_runtime::contract::{Bench, EmbeddedBench};
+use cluster_runtime::contract::{EmbeddedBench, TestBench};
 use cluster_runtime::{
-    Backend, ContainerId, ContainerSpec, EmbeddedConfig, EmbeddedRuntime, ImageRoot, Runtime,
+    ContainerId, ContainerSpec, EmbeddedConfig, EmbeddedRuntime, ImageRoot, OciBackend, Runtime,
     Signal,
 };
 
 use crate::SHIM;
 
-const STATE: &str = "CLUSTER_RUNTIME_TEST_STATE";
-const LAYER: &str = "CLUSTER_RUNTIME_TEST_LAYER";
-const CGROUP: &str = "CLUSTER_RUNTIME_TEST_CGROUP";
-const BACKEND: &str = "CLUSTER_RUNTIME_TEST_BACKEND";
+const STATE_ENV: &str = "CLUSTER_RUNTIME_TEST_STATE";
+const LAYER_ENV: &str = "CLUSTER_RUNTIME_TEST_LAYER";
+const CGROUP_ENV: &str = "CLUSTER_RUNTIME_TEST_CGROUP";
+const BACKEND_ENV: &str = "CLUSTER_RUNTIME_TEST_BACKEND";
 
-/// Moments between the agent's first action and its death; one round of the agent takes about as
-/// long as the last one.
-const MOMENTS: [u64; 12] = [0, 3, 8, 14, 20, 26, 33, 40, 50, 60, 75, 95];
+/// Delays between the agent's first action and the kill. One iteration of the agent's loop takes about as long as the
+/// last delay.
+const KILL_DELAYS_MS: [u64; 12] = [0, 3, 8, 14, 20, 26, 33, 40, 50, 60, 75, 95];
 
 fn spec(id: &str, layer: PathBuf) -> ContainerSpec {
     let image = ImageRoot { name: "busybox".into(), layers: vec![layer], ..ImageRoot::default() };
@@ -31,20 +32,20 @@ fn spec(id: &str, layer: PathBuf) -> ContainerSpec {
     spec
 }
 
-/// Not a test: the agent that the tests below start and kill.
+/// This is not a test, but the agent process that the tests below start and kill.
 #[tokio::test]
 #[ignore = "started by the tests that kill it"]
 async fn agent_process() {
-    let Ok(state) = std::env::var(STATE) else { return };
+    let Ok(state) = std::env::var(STATE_ENV) else { return };
     let var = |name| std::env::var(name).expect("set by the test");
-    let mut config = EmbeddedConfig::below(state.as_ref(), var(CGROUP));
+    let mut config = EmbeddedConfig::with_base_dir(state.as_ref(), var(CGROUP_ENV));
     config.shim = Some(SHIM.into());
-    config.backend = var(BACKEND).parse().expect("backend");
+    config.backend = var(BACKEND_ENV).parse().expect("backend");
     let runtime = EmbeddedRuntime::open(config).expect("open");
     runtime.recover().await.expect("recover");
     eprintln!("agent ready");
-    let old = spec("old", var(LAYER).into());
-    let new = spec("new", var(LAYER).into());
+    let old = spec("old", var(LAYER_ENV).into());
+    let new = spec("new", var(LAYER_ENV).into());
     loop {
         let replace = async {
             runtime.create(&new).await?;
@@ -61,41 +62,47 @@ async fn agent_process() {
     }
 }
 
-async fn survives_kills(backend: Backend) {
+async fn assert_recovers_after_kills(backend: OciBackend) {
     let bench = EmbeddedBench::prepare(SHIM, backend);
     let layer = bench.image().layers[0].clone();
     let state = bench.config().state_dir.parent().expect("parent").to_owned();
-    for moment in MOMENTS {
+    for delay_ms in KILL_DELAYS_MS {
         let mut agent = Command::new(std::env::current_exe().expect("own path"))
             .args(["killed::agent_process", "--exact", "--ignored", "--nocapture"])
-            .env(STATE, &state)
-            .env(LAYER, &layer)
-            .env(CGROUP, &bench.config().cgroup_parent)
-            .env(BACKEND, backend.name())
+            .env(STATE_ENV, &state)
+            .env(LAYER_ENV, &layer)
+            .env(CGROUP_ENV, &bench.config().cgroup_parent)
+            .env(BACKEND_ENV, backend.name())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
             .expect("start the agent");
-        let mut talk = BufReader::new(agent.stderr.take().expect("stderr")).lines();
-        assert!(talk.any(|line| line.is_ok_and(|line| line == "agent ready")), "the agent started");
-        // The length is the point here: what must hold does so whenever it is.
-        tokio::time::sleep(Duration::from_millis(moment)).await;
+        let mut stderr_lines = BufReader::new(agent.stderr.take().expect("stderr")).lines();
+        assert!(
+            stderr_lines.any(|line| line.is_ok_and(|line| line == "agent ready")),
+            "the agent started"
+        );
+        // This sleep only varies the time of the kill. The assertions must hold for any delay.
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         agent.kill().expect("kill the agent");
-        agent.wait().expect("collect the agent");
+        agent.wait().expect("reap the agent");
 
         let runtime = bench.reopen();
-        let began = std::time::Instant::now();
-        let found = runtime.recover().await.expect("recover");
-        // The runtime's patience with a stuck shim is longer: none may be stuck here.
-        assert!(began.elapsed() < Duration::from_secs(9), "recovery took {:?}", began.elapsed());
+        let start = std::time::Instant::now();
+        let recovered = runtime.recover().await.expect("recover");
+        // The runtime's timeout for a stuck shim is longer than this bound, so this checks that no shim is stuck.
+        assert!(start.elapsed() < Duration::from_secs(9), "recovery took {:?}", start.elapsed());
         assert!(
-            found.iter().all(|seen| seen.state.exit().is_none() || seen.id.as_str() == "new"),
-            "{found:?}"
+            recovered.iter().all(|container| container.state.exit().is_none() || container.id.as_str() == "new"),
+            "{recovered:?}"
         );
         for name in ["old", "new"] {
-            // As the worker does: what should run is created (or found) and started.
+            // Like the worker, create (or find) and start every container that should be running.
             let spec = spec(name, layer.clone());
-            if found.iter().any(|seen| seen.id == spec.id && seen.state.exit().is_some()) {
+            if recovered
+                .iter()
+                .any(|container| container.id == spec.id && container.state.exit().is_some())
+            {
                 runtime.remove(&spec.id, false).await.expect("remove");
             }
             runtime.create(&spec).await.expect("create");
@@ -107,23 +114,23 @@ async fn survives_kills(backend: Backend) {
             .await
             .expect("stop");
         runtime.remove(&spec("new", layer.clone()).id, false).await.expect("remove");
-        let left: Vec<_> = fs::read_dir(&bench.config().state_dir)
+        let remaining: Vec<_> = fs::read_dir(&bench.config().state_dir)
             .expect("read")
             .flatten()
             .map(|e| e.file_name())
             .collect();
-        assert_eq!(left, ["old"], "after {moment} ms");
+        assert_eq!(remaining, ["old"], "after {delay_ms} ms");
         bench.abandon();
     }
-    bench.clear().await;
+    bench.clean_up().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_killed_at_any_moment_libcontainer() {
-    survives_kills(Backend::Libcontainer).await;
+async fn libcontainer_recovers_after_agent_is_killed() {
+    assert_recovers_after_kills(OciBackend::Libcontainer).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_killed_at_any_moment_runc() {
-    survives_kills(Backend::Runc).await;
+async fn runc_recovers_after_agent_is_killed() {
+    assert_recovers_after_kills(OciBackend::Runc).await;
 }

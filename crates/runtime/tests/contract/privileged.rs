@@ -1,13 +1,15 @@
-//! What a node decides for all of its containers.
+//! Tests of node-wide privilege settings, which apply to all containers on the node.
 
-use cluster_runtime::contract::{Bench, EmbeddedBench};
-use cluster_runtime::{Backend, ContainerId, ContainerSpec, EmbeddedRuntime, Error, Runtime};
+use cluster_runtime::contract::{EmbeddedBench, TestBench};
+use cluster_runtime::{
+    ContainerId, ContainerSpec, EmbeddedRuntime, OciBackend, Runtime, RuntimeError,
+};
 
 use crate::SHIM;
 
 #[tokio::test]
-async fn a_privileged_one_needs_the_node_s_consent() {
-    let bench = EmbeddedBench::prepare(SHIM, Backend::Libcontainer);
+async fn privileged_container_requires_allow_privileged() {
+    let bench = EmbeddedBench::prepare(SHIM, OciBackend::Libcontainer);
     let mut config = bench.config().clone();
     config.allow_privileged = false;
     let runtime = EmbeddedRuntime::open(config).expect("open");
@@ -15,27 +17,27 @@ async fn a_privileged_one_needs_the_node_s_consent() {
     spec.args = Some(vec!["true".into()]);
     spec.options.privileged = true;
     let error = runtime.create(&spec).await.expect_err("refused");
-    let Error::Invalid { source, .. } = &error else { panic!("{error}") };
+    let RuntimeError::Invalid { source, .. } = &error else { panic!("{error}") };
     assert!(source.to_string().contains("--allow-privileged"), "{source}");
     assert!(error.is_permanent());
     spec.options.privileged = false;
-    runtime.create(&spec).await.expect("an ordinary one");
+    runtime.create(&spec).await.expect("an unprivileged container is created");
     drop(runtime);
-    bench.clear().await;
+    bench.clean_up().await;
 }
 
 #[tokio::test]
-async fn a_node_may_refuse_new_privileges_to_all() {
-    let bench = EmbeddedBench::prepare(SHIM, Backend::Libcontainer);
+async fn node_can_enforce_no_new_privileges() {
+    let bench = EmbeddedBench::prepare(SHIM, OciBackend::Libcontainer);
     let mut config = bench.config().clone();
     config.no_new_privileges = true;
     let runtime = EmbeddedRuntime::open(config).expect("open");
     let mut spec = ContainerSpec::new(ContainerId::new("plain").expect("id"), bench.image());
-    let looks = ["grep", "-q", "NoNewPrivs:.1", "/proc/self/status"];
-    spec.args = Some(looks.map(str::to_owned).into());
+    let command = ["grep", "-q", "NoNewPrivs:.1", "/proc/self/status"];
+    spec.args = Some(command.map(str::to_owned).into());
     runtime.create(&spec).await.expect("create");
     runtime.start(&spec.id).await.expect("start");
     assert_eq!(runtime.wait(&spec.id).await.expect("exit").code, Some(0));
     drop(runtime);
-    bench.clear().await;
+    bench.clean_up().await;
 }

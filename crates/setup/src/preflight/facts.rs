@@ -1,4 +1,4 @@
-//! What was seen of a machine, as values. No opinions.
+//! Raw observations about a host. This module only holds data and does not evaluate it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,110 +6,112 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cluster_network::Subnet;
-use cluster_network::survey::{LocalRoute, Obstacle, Trial};
+use cluster_network::host_checks::{FirewallBlocker, LocalRoute, NetworkDryRun};
 
-use crate::preflight::Role;
+use crate::preflight::DaemonRole;
 
-/// All of it. Errors are texts: nobody does anything with them but read them.
+/// All observations about a host. Errors are stored as strings, because they are only displayed.
 #[derive(Clone, Debug)]
-pub struct Facts {
-    pub role: Role,
-    /// As the kernel states it, such as `6.1.0-18-cloud-amd64`.
+pub struct HostFacts {
+    pub role: DaemonRole,
+    /// Kernel release, such as `6.1.0-18-cloud-amd64`.
     pub kernel: String,
-    /// Effective capabilities as bits.
+    /// Bit mask of the effective capabilities.
     pub capabilities: u64,
     pub name: String,
-    pub state: StateFolder,
-    pub port: Port,
-    /// The default one of the role.
-    pub metrics_port: Port,
-    /// Packet filters that end what should pass.
-    pub obstacles: Result<Vec<Obstacle>, String>,
-    /// `None` where the kernel has none.
-    pub selinux: Option<Selinux>,
-    pub files: Files,
-    pub managers: Vec<Reached>,
-    pub clocks: Vec<Clock>,
-    /// Whether something keeps this machine's clock; `None` when nobody knows.
-    pub clock_is_kept: Option<bool>,
-    /// The program that makes backups.
-    pub restic: Restic,
-    /// What only a worker needs.
+    pub data_dir: DataDirFacts,
+    pub port: PortProbe,
+    /// State of the role's default metrics port.
+    pub metrics_port: PortProbe,
+    /// Firewall rules that drop required traffic.
+    pub firewall_blocks: Result<Vec<FirewallBlocker>, String>,
+    /// `None` if the kernel has no SELinux.
+    pub selinux: Option<SelinuxStatus>,
+    pub file_limits: FileLimits,
+    pub managers: Vec<ManagerProbe>,
+    pub clocks: Vec<ManagerClock>,
+    /// Whether the clock is synchronized by NTP, or `None` if unknown.
+    pub clock_synced: Option<bool>,
+    /// State of restic, the backup tool.
+    pub restic: ResticStatus,
+    /// Additional facts that are gathered only for a worker.
     pub worker: Option<WorkerFacts>,
 }
 
 #[derive(Clone, Debug)]
 pub struct WorkerFacts {
-    /// The scratch network; an error when there could be none.
-    pub trial: Result<Trial, String>,
-    /// The trial of the router, as the worker runs it at its start. `None` for a worker that has no router.
+    /// Result of building a test bridge in a scratch network namespace. An error means that the namespace could not be
+    /// created.
+    pub bridge_probe: Result<NetworkDryRun, String>,
+    /// Result of the router probe that the worker also runs at start-up. `None` for a worker without a router.
     pub router: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
     pub bridge: String,
-    /// Tables of the old iptables that are loaded beside nft's.
+    /// The iptables-legacy tables that are loaded in addition to nftables.
     pub legacy_tables: Vec<String>,
-    /// Bridged packets pass the packet filter of routed ones.
+    /// Whether bridged packets also traverse the IP firewall (`bridge-nf-call-iptables`).
     pub bridge_is_filtered: bool,
-    pub forwarding: Setting,
-    pub reverse_path: ReversePath,
+    pub forwarding: SysctlState,
+    pub reverse_path: ReversePathFilter,
     pub subnet: Subnet,
     pub routes: Result<Vec<LocalRoute>, String>,
-    pub cgroup: Cgroup,
+    pub cgroup: CgroupLayout,
     pub overlay: Result<(), String>,
     pub xattr: Result<(), String>,
-    /// First and last port of outgoing connections.
+    /// First and last ephemeral port (`ip_local_port_range`).
     pub local_ports: Option<(u16, u16)>,
     pub reserved_ports: String,
     pub pids_max: Option<u64>,
     pub inotify_instances: Option<u64>,
-    /// Memory areas that a process may have.
+    /// Maximum number of memory mappings for each process (`vm.max_map_count`).
     pub map_count: Option<u64>,
     /// Whether the kernel reclaims memory with the multi-generational LRU.
     pub multi_gen_lru: bool,
-    /// Ports 80 and 443, and the packet filters that close them to visitors.
-    pub route_ports: Vec<Port>,
-    pub route_obstacles: Vec<Obstacle>,
-    /// Volumes can be moved to other nodes.
+    /// State of ports 80 and 443, which ingress uses for routes.
+    pub route_ports: Vec<PortProbe>,
+    /// Firewall rules that block external clients from ports 80 and 443.
+    pub route_firewall_blocks: Vec<FirewallBlocker>,
+    /// Whether rsync is installed. It is needed to move volumes to other nodes.
     pub rsync: bool,
-    /// Images on loop devices.
-    pub ext4: ImageTrial,
-    pub btrfs: ImageTrial,
-    /// What containers are told to ask for names.
+    /// Result of mounting an ext4 test image on a loop device. The next field is the same for btrfs.
+    pub ext4: ImageProbe,
+    pub btrfs: ImageProbe,
+    /// The DNS servers that containers will use.
     pub name_servers: Vec<IpAddr>,
 }
 
-/// Of making and mounting a file system.
+/// Result of creating and mounting a file system image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ImageTrial {
+pub enum ImageProbe {
     Works,
-    /// The program that makes it.
+    /// The `mkfs` tool of the file system is not installed.
     NotInstalled,
     TimedOut,
     Fails(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Selinux {
+pub struct SelinuxStatus {
     pub enforcing: bool,
-    /// The type in the label of the role's program, where it is installed.
-    pub program_type: Option<String>,
+    /// SELinux type of the role's daemon binary, if the binary is installed.
+    pub binary_type: Option<String>,
 }
 
-/// The folder where the daemon keeps everything.
+/// Facts about the daemon's data directory.
 #[derive(Clone, Debug)]
-pub struct StateFolder {
+pub struct DataDirFacts {
     pub path: PathBuf,
-    /// The nearest folder that exists: the file system that counts.
-    pub existing: PathBuf,
+    /// The directory itself or its nearest existing ancestor. The other fields describe this directory's file system.
+    pub nearest_existing: PathBuf,
     pub read_only: bool,
     pub no_exec: bool,
     pub free_bytes: u64,
-    /// A scratch folder was made and removed.
+    /// Result of creating and removing a scratch directory.
     pub writable: Result<(), String>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Port {
+pub struct PortProbe {
     pub number: u16,
     pub state: PortState,
 }
@@ -117,104 +119,104 @@ pub struct Port {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortState {
     Free,
-    /// Somebody listens; the process, if it could be found.
-    Taken(Option<Process>),
-    /// It cannot be listened at for another reason.
-    Refused(String),
+    /// The port is in use. Holds the listening process, if it could be identified.
+    InUse(Option<PortOwner>),
+    /// Binding the port failed for another reason.
+    BindFailed(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Process {
+pub struct PortOwner {
     pub pid: u32,
     pub command: String,
 }
 
-impl Process {
-    /// Whether this is the role's daemon, or the traffic process that holds a worker's ports.
-    pub fn belongs_to(&self, role: Role) -> bool {
-        self.command == role.program()
-            || (role == Role::Worker && self.command == "cluster-traffic")
+impl PortOwner {
+    /// Returns whether the process is the role's daemon, or the traffic process that holds a worker's ports.
+    pub fn belongs_to(&self, role: DaemonRole) -> bool {
+        self.command == role.binary_name()
+            || (role == DaemonRole::Worker && self.command == "cluster-traffic")
     }
 }
 
-/// How many files can be open.
+/// Limits on the number of open files.
 #[derive(Clone, Debug)]
-pub struct Files {
-    /// The most a process may be given.
+pub struct FileLimits {
+    /// Highest limit that a process can be given (`fs.nr_open`).
     pub nr_open: Option<u64>,
-    /// The most all of them may have.
+    /// System-wide limit (`fs.file-max`).
     pub file_max: Option<u64>,
-    /// The most this process may have, unless it may raise that.
-    pub own: Option<u64>,
+    /// Hard `RLIMIT_NOFILE` of this process. Raising it requires CAP_SYS_RESOURCE.
+    pub hard_limit: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Reached {
+pub struct ManagerProbe {
     pub address: String,
-    /// The way there and back.
-    pub outcome: Result<Duration, String>,
+    /// Round-trip time, or the reason why the manager cannot be used.
+    pub rtt: Result<Duration, String>,
 }
 
-/// What was learned of a manager's clock.
+/// A manager's clock, compared with this host's clock.
 #[derive(Clone, Debug)]
-pub struct Clock {
+pub struct ManagerClock {
     pub address: String,
-    pub read: ClockRead,
+    pub reading: ClockReading,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClockRead {
-    /// Theirs minus ours, right to within the second number.
-    Skew { ms: i64, within_ms: u64 },
-    /// Dates of certificates exclude each other: one of the two clocks is far off.
-    Dates(String),
-    /// Not learned.
+pub enum ClockReading {
+    /// The manager's time minus the local time, accurate to within `margin_ms`.
+    Skew { ms: i64, margin_ms: u64 },
+    /// The manager's certificate is expired or not yet valid, so one of the two clocks is far off.
+    InvalidCertificateDates(String),
+    /// The manager's time could not be read.
     Unknown(String),
 }
 
-/// A kernel setting.
+/// The value of a sysctl, and whether this process may change it.
 #[derive(Clone, Debug)]
-pub struct Setting {
+pub struct SysctlState {
     pub value: Option<String>,
     pub writable: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct ReversePath {
-    /// Devices that check strictly whence packets come, `all` included.
+pub struct ReversePathFilter {
+    /// Uplink devices with strict reverse path filtering, whether set on the device or through `all`.
     pub strict: Vec<String>,
-    /// Devices with a default route.
+    /// Number of devices that have a default route.
     pub uplinks: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cgroup {
+pub enum CgroupLayout {
     None,
-    /// Each needed controller: why a group cannot be made below it, if so.
+    /// Each required v1 controller, with the result of creating a cgroup in its hierarchy.
     V1(Vec<(&'static str, Result<(), String>)>),
-    V2(Unified),
+    V2(UnifiedCgroup),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unified {
-    /// The folder that was looked at: the worker's parent or the nearest above it.
-    pub folder: PathBuf,
+pub struct UnifiedCgroup {
+    /// The inspected cgroup directory: the worker's parent cgroup or its nearest existing ancestor.
+    pub dir: PathBuf,
     pub available: BTreeSet<String>,
-    /// Handed down already.
+    /// Controllers that are already enabled for child cgroups (`cgroup.subtree_control`).
     pub enabled: BTreeSet<String>,
-    /// A scratch group was made and removed.
+    /// Result of creating and removing a scratch cgroup.
     pub creatable: Result<(), String>,
-    /// Controllers that are not handed down yet may be: the file can be written, and no process sits
-    /// here (the machine's root excepted).
+    /// Whether more controllers can be enabled: `cgroup.subtree_control` is writable, and the cgroup either is the
+    /// host's root cgroup or contains no processes.
     pub can_enable: bool,
-    /// Where hierarchies of version 1 are mounted beside it.
-    pub beside: Vec<PathBuf>,
+    /// Mount points of the cgroup v1 hierarchies that are also mounted.
+    pub v1_mounts: Vec<PathBuf>,
 }
 
 /// The result of running `restic version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Restic {
-    /// With its version, if that could be parsed.
+pub enum ResticStatus {
+    /// restic works. Holds its version, if that could be parsed.
     Usable(Option<String>),
     NotInstalled,
     TooOld(String),

@@ -1,21 +1,21 @@
-//! The checks as a gate in front of what changes the machine.
+//! Blocks a command that modifies the host unless the preflight checks pass.
 
-use crate::preflight::{Finding, Level, names, text};
+use crate::preflight::{PreflightFinding, Severity, check_names, format_findings};
 
-/// Why the gate stays shut; for people.
+/// The reason why the preflight checks block a command.
 #[derive(Debug)]
-pub enum Refused {
-    /// `--ignore-preflight` names no check.
-    Unknown(String),
-    /// Checks that failed.
-    Failed(Vec<&'static str>),
+pub enum PreflightError {
+    /// `--ignore-preflight` names a check that does not exist.
+    UnknownCheck(String),
+    /// The names of the checks that failed.
+    ChecksFailed(Vec<&'static str>),
 }
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for PreflightError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Refused::Unknown(name) => {
-                let all: Vec<&str> = names().collect();
+            PreflightError::UnknownCheck(name) => {
+                let all: Vec<&str> = check_names().collect();
                 write!(
                     f,
                     "--ignore-preflight: there is no check `{}`; there are: {}",
@@ -23,63 +23,65 @@ impl std::fmt::Display for Refused {
                     all.join(", ")
                 )
             }
-            Refused::Failed(failed) => write!(
+            PreflightError::ChecksFailed(failed) => write!(
                 f,
-                "this machine is not ready, and nothing was changed: {} (above, with the fix). Set that \
-                 right and give the command again; --ignore-preflight NAME lets one through",
+                "this machine is not ready, and nothing was changed: {} (above, with the fix). Fix that \
+                 and run the command again; --ignore-preflight NAME ignores a check",
                 failed.join(", ")
             ),
         }
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for PreflightError {}
 
-/// Examines the machine and tells what is not well. A FAIL refuses, unless it is to be ignored.
-pub async fn gate(
-    examination: impl Future<Output = Vec<Finding>>,
+/// Runs the checks and reports every finding that is not OK. Returns an error if a check fails and is not in `ignored`.
+pub async fn enforce_checks(
+    checks: impl Future<Output = Vec<PreflightFinding>>,
     ignored: &[String],
-    say: &mut dyn FnMut(&str),
-) -> Result<(), Refused> {
-    if let Some(unknown) = ignored.iter().find(|name| !names().any(|known| known == **name)) {
-        return Err(Refused::Unknown(unknown.clone()));
+    report: &mut dyn FnMut(&str),
+) -> Result<(), PreflightError> {
+    if let Some(unknown) = ignored.iter().find(|name| !check_names().any(|known| known == **name)) {
+        return Err(PreflightError::UnknownCheck(unknown.clone()));
     }
-    let findings = examination.await;
-    let told: Vec<Finding> = findings.into_iter().filter(|f| f.level != Level::Ok).collect();
-    if !told.is_empty() {
-        say(text(&told).trim_end());
+    let findings = checks.await;
+    let problems: Vec<PreflightFinding> =
+        findings.into_iter().filter(|f| f.level != Severity::Ok).collect();
+    if !problems.is_empty() {
+        report(format_findings(&problems).trim_end());
     }
-    let failed = told.iter().filter(|finding| finding.level == Level::Fail);
+    let failed = problems.iter().filter(|finding| finding.level == Severity::Fail);
     let failed: Vec<&str> =
         failed.map(|f| f.name).filter(|name| !ignored.iter().any(|i| i == name)).collect();
-    match failed.is_empty() {
-        true => Ok(()),
-        false => Err(Refused::Failed(failed)),
-    }
+    if failed.is_empty() { Ok(()) } else { Err(PreflightError::ChecksFailed(failed)) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::preflight::{Options, Role, examine};
+    use crate::preflight::{DaemonRole, PreflightOptions, run_checks};
 
     #[tokio::test]
-    async fn a_failure_shuts_the_gate_unless_it_is_ignored() {
+    async fn failed_check_blocks_unless_ignored() {
         let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let options = Options {
+        let dir = tempfile::tempdir().unwrap();
+        let options = PreflightOptions {
             name: Some("m1".into()),
             port: listener.local_addr().unwrap().port(),
-            data_dir: folder.path().to_owned(),
-            ..Options::new(Role::Manager)
+            data_dir: dir.path().to_owned(),
+            ..PreflightOptions::new(DaemonRole::Manager)
         };
-        let mut said = String::new();
-        let refused =
-            gate(examine(&options), &[], &mut |line| said.push_str(line)).await.unwrap_err();
-        assert!(refused.to_string().contains("port"), "{refused}");
-        assert!(said.contains("fix: "), "{said}");
-        gate(examine(&options), &["port".into()], &mut |_| {}).await.expect("let through");
-        let unknown = gate(examine(&options), &["sport".into()], &mut |_| {}).await.unwrap_err();
+        let mut output = String::new();
+        let error = enforce_checks(run_checks(&options), &[], &mut |line| output.push_str(line))
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains("port"), "{error}");
+        assert!(output.contains("fix: "), "{output}");
+        enforce_checks(run_checks(&options), &["port".into()], &mut |_| {})
+            .await
+            .expect("the failed check is ignored");
+        let unknown =
+            enforce_checks(run_checks(&options), &["sport".into()], &mut |_| {}).await.unwrap_err();
         assert!(unknown.to_string().contains("there are: kernel"), "{unknown}");
     }
 }

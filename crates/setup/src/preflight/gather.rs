@@ -1,5 +1,5 @@
-//! Looking at the machine, and trying things where nobody sees it. What is changed here is gone when
-//! this returns, also when it fails.
+//! Gathers facts by inspecting the host and running isolated probes. Every change is undone before returning, even on
+//! failure.
 
 mod cgroup;
 mod images;
@@ -16,61 +16,61 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
 
-use crate::preflight::facts::{Facts, Files, Restic, WorkerFacts};
-use crate::preflight::{Options, Role};
+use crate::preflight::facts::{FileLimits, HostFacts, ResticStatus, WorkerFacts};
+use crate::preflight::{DaemonRole, PreflightOptions};
 
-/// Bound on programs that are asked.
-const PROGRAM_MAX: Duration = Duration::from_secs(5);
+/// Timeout for each external command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const ROUTE_PORTS: [u16; 2] = [80, 443];
 
-/// All facts about this machine for the role.
-pub async fn gather(options: &Options) -> Facts {
+/// Gathers all facts that the role's checks need.
+pub async fn gather(options: &PreflightOptions) -> HostFacts {
     let mut facts = gather_common(options).await;
-    if options.role == Role::Worker {
-        facts.worker = Some(worker(options, &facts.state.existing).await);
+    if options.role == DaemonRole::Worker {
+        facts.worker = Some(gather_worker(options, &facts.data_dir.nearest_existing).await);
     }
     facts
 }
 
-/// The facts that both roles need.
-pub async fn gather_common(options: &Options) -> Facts {
+/// Gathers the facts that both roles need.
+pub async fn gather_common(options: &PreflightOptions) -> HostFacts {
     let metrics_port = match options.role {
-        Role::Manager => cluster_model::scraping::MANAGER_PORT,
-        Role::Worker => cluster_model::scraping::WORKER_PORT,
+        DaemonRole::Manager => cluster_model::scrape::MANAGER_PORT,
+        DaemonRole::Worker => cluster_model::scrape::WORKER_PORT,
     };
-    let (managers, clocks) = managers::ask(options).await;
-    let state = storage::state_folder(&options.data_dir);
-    let obstacles = network::obstacles(options).await;
-    let name = options.name.clone().or_else(|| text("/proc/sys/kernel/hostname"));
-    Facts {
+    let (managers, clocks) = managers::probe_all(options).await;
+    let data_dir = storage::probe_data_dir(&options.data_dir);
+    let firewall_blocks = network::firewall_blocks(options).await;
+    let name = options.name.clone().or_else(|| read_trimmed("/proc/sys/kernel/hostname"));
+    HostFacts {
         role: options.role,
-        kernel: text("/proc/sys/kernel/osrelease").unwrap_or_default(),
-        capabilities: capabilities().unwrap_or(0),
+        kernel: read_trimmed("/proc/sys/kernel/osrelease").unwrap_or_default(),
+        capabilities: effective_capabilities().unwrap_or(0),
         name: name.unwrap_or_default(),
-        state,
-        port: port::look(options.listen, options.port),
-        metrics_port: port::look(options.listen, metrics_port),
-        obstacles,
-        selinux: selinux::look(options.role),
-        files: Files {
-            nr_open: number("/proc/sys/fs/nr_open"),
-            file_max: number("/proc/sys/fs/file-max"),
-            own: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(_, most)| most),
+        data_dir,
+        port: port::probe(options.listen, options.port),
+        metrics_port: port::probe(options.listen, metrics_port),
+        firewall_blocks,
+        selinux: selinux::probe(options.role),
+        file_limits: FileLimits {
+            nr_open: read_number("/proc/sys/fs/nr_open"),
+            file_max: read_number("/proc/sys/fs/file-max"),
+            hard_limit: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(_, hard)| hard),
         },
         managers,
         clocks,
-        clock_is_kept: clock_is_kept().await,
-        restic: restic().await,
+        clock_synced: is_clock_synced().await,
+        restic: probe_restic().await,
         worker: None,
     }
 }
 
-async fn worker(options: &Options, existing: &Path) -> WorkerFacts {
-    let network = network::look(options).await;
-    let (overlay, xattr) = storage::try_layers(existing);
+async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
+    let network = network::probe(options).await;
+    let (overlay, xattr) = storage::probe_layer_support(dir);
     let smaller = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
     WorkerFacts {
-        trial: network.trial,
+        bridge_probe: network.bridge_probe,
         router: network.router,
         nft_version: network.nft_version,
         bridge: options.bridge.clone(),
@@ -80,80 +80,82 @@ async fn worker(options: &Options, existing: &Path) -> WorkerFacts {
         reverse_path: network.reverse_path,
         subnet: options.subnet,
         routes: network.routes,
-        cgroup: cgroup::look(&options.cgroup_parent),
+        cgroup: cgroup::probe(&options.cgroup_parent),
         overlay,
         xattr,
         local_ports: network.local_ports,
-        reserved_ports: text("/proc/sys/net/ipv4/ip_local_reserved_ports").unwrap_or_default(),
+        reserved_ports: read_trimmed("/proc/sys/net/ipv4/ip_local_reserved_ports")
+            .unwrap_or_default(),
         pids_max: smaller(
-            number("/proc/sys/kernel/pid_max"),
-            number("/proc/sys/kernel/threads-max"),
+            read_number("/proc/sys/kernel/pid_max"),
+            read_number("/proc/sys/kernel/threads-max"),
         ),
-        inotify_instances: number("/proc/sys/fs/inotify/max_user_instances"),
-        map_count: number("/proc/sys/vm/max_map_count"),
+        inotify_instances: read_number("/proc/sys/fs/inotify/max_user_instances"),
+        map_count: read_number("/proc/sys/vm/max_map_count"),
         multi_gen_lru: multi_gen_lru().unwrap_or(false),
-        route_ports: ROUTE_PORTS.map(|number| port::look(options.listen, number)).into(),
-        route_obstacles: network::closed_to_visitors(options, &ROUTE_PORTS).await,
-        rsync: runs("rsync", "--version").await,
-        ext4: images::try_image(existing, "ext4").await,
-        btrfs: images::try_image(existing, "btrfs").await,
+        route_ports: ROUTE_PORTS.map(|number| port::probe(options.listen, number)).into(),
+        route_firewall_blocks: network::public_port_blocks(options, &ROUTE_PORTS).await,
+        rsync: command_succeeds("rsync", "--version").await,
+        ext4: images::probe_image(dir, "ext4").await,
+        btrfs: images::probe_image(dir, "btrfs").await,
         name_servers: network::name_servers(
-            &text("/etc/resolv.conf").unwrap_or_default(),
-            &text("/run/systemd/resolve/resolv.conf").unwrap_or_default(),
+            &read_trimmed("/etc/resolv.conf").unwrap_or_default(),
+            &read_trimmed("/run/systemd/resolve/resolv.conf").unwrap_or_default(),
         ),
     }
 }
 
-/// What a small file of the kernel says, without the line's end.
-fn text(path: impl AsRef<Path>) -> Option<String> {
+/// Reads a small file, such as a sysctl, and trims surrounding whitespace.
+fn read_trimmed(path: impl AsRef<Path>) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
-fn number(path: &str) -> Option<u64> {
-    text(path)?.parse().ok()
+fn read_number(path: &str) -> Option<u64> {
+    read_trimmed(path)?.parse().ok()
 }
 
-/// The file holds a hexadecimal mask, whose lowest bit is the main switch.
+/// Returns whether the multi-generational LRU is enabled. The file holds a hexadecimal mask, whose lowest bit is the
+/// main switch.
 fn multi_gen_lru() -> Option<bool> {
-    let mask = text("/sys/kernel/mm/lru_gen/enabled")?;
+    let mask = read_trimmed("/sys/kernel/mm/lru_gen/enabled")?;
     Some(u32::from_str_radix(mask.strip_prefix("0x")?, 16).ok()? & 1 == 1)
 }
 
-fn capabilities() -> Option<u64> {
+fn effective_capabilities() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
     u64::from_str_radix(line.trim(), 16).ok()
 }
 
-async fn restic() -> Restic {
+async fn probe_restic() -> ResticStatus {
     match cluster_restic::check_version(Path::new("restic")).await {
-        Ok(version) => Restic::Usable(version),
-        Err(cluster_restic::Error::NotInstalled { .. }) => Restic::NotInstalled,
-        Err(cluster_restic::Error::TooOld { version }) => Restic::TooOld(version),
-        Err(error) => Restic::Fails(cluster_daemon::chain(&error)),
+        Ok(version) => ResticStatus::Usable(version),
+        Err(cluster_restic::ResticError::NotInstalled { .. }) => ResticStatus::NotInstalled,
+        Err(cluster_restic::ResticError::TooOld { version }) => ResticStatus::TooOld(version),
+        Err(error) => ResticStatus::Fails(cluster_daemon::error_chain(&error)),
     }
 }
 
-async fn runs(program: &str, question: &str) -> bool {
-    let asked = tokio::process::Command::new(program)
-        .arg(question)
+async fn command_succeeds(program: &str, arg: &str) -> bool {
+    let command = tokio::process::Command::new(program)
+        .arg(arg)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .status();
-    matches!(tokio::time::timeout(PROGRAM_MAX, asked).await, Ok(Ok(status)) if status.success())
+    matches!(tokio::time::timeout(COMMAND_TIMEOUT, command).await, Ok(Ok(status)) if status.success())
 }
 
-/// What systemd knows of it; other machines are not judged.
-async fn clock_is_kept() -> Option<bool> {
-    let asked = tokio::process::Command::new("timedatectl")
+/// Queries systemd whether the clock is synchronized by NTP. Returns `None` on hosts without systemd.
+async fn is_clock_synced() -> Option<bool> {
+    let command = tokio::process::Command::new("timedatectl")
         .args(["show", "--property=NTPSynchronized", "--value"])
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(PROGRAM_MAX, asked).await.ok()?.ok()?;
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, command).await.ok()?.ok()?;
     match String::from_utf8_lossy(&output.stdout).trim() {
         "yes" => Some(true),
         "no" => Some(false),
@@ -166,19 +168,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn this_machine_is_looked_at_and_left_as_it_was() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = Options {
-            data_dir: folder.path().join("not/there"),
+    async fn gathering_facts_leaves_no_scratch_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = PreflightOptions {
+            data_dir: dir.path().join("not/there"),
             managers: vec!["127.0.0.1:1".into(), "no address".into()],
-            ..Options::new(Role::Worker)
+            ..PreflightOptions::new(DaemonRole::Worker)
         };
         let facts = gather(&options).await;
         assert!(facts.kernel.contains('.'), "{facts:?}");
-        assert_eq!(facts.state.existing, folder.path());
-        assert_eq!(facts.state.writable, Ok(()));
-        assert!(facts.managers.iter().all(|manager| manager.outcome.is_err()), "{facts:?}");
+        assert_eq!(facts.data_dir.nearest_existing, dir.path());
+        assert_eq!(facts.data_dir.writable, Ok(()));
+        assert!(facts.managers.iter().all(|manager| manager.rtt.is_err()), "{facts:?}");
         assert!(facts.worker.is_some());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0, "a scratch folder is left");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a scratch directory was left");
     }
 }

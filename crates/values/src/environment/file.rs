@@ -1,87 +1,91 @@
-//! Files for `--env-file`, as Docker reads them: `KEY=VALUE` or `KEY` on each line, with the value unchanged to the end
-//! of the line. Lines that Docker Compose would read differently get a warning.
+//! Parses files for `--env-file` as Docker does. Each line is `KEY=VALUE` or `KEY`, and the value extends unchanged to
+//! the end of the line. Lines that Docker Compose would parse differently get a warning.
 
 use std::fmt;
 
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 
 use super::{check_key, key_of};
 
-/// A variable and the number of its line.
+/// A variable and its line number.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct EnvLine {
     pub number: usize,
-    /// `KEY=VALUE`, or `KEY` alone.
+    /// The variable, as `KEY=VALUE` or only `KEY`.
     pub pair: String,
-    pub doubt: Option<Doubt>,
+    pub warning: Option<EnvWarning>,
 }
 
-/// A probable mistake.
+/// A probable mistake in a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Doubt {
+pub enum EnvWarning {
     Quotes,
     Comment,
-    Blank,
+    TrailingSpace,
     Variable,
 }
 
-impl fmt::Display for Doubt {
+impl fmt::Display for EnvWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Quotes => "the quotes are part of the value, as with `docker run`; leave them out",
             Self::Comment => "what begins with # is part of the value, as with `docker run`; give it a line of its own",
-            Self::Blank => "the value ends with a blank; remove it",
+            Self::TrailingSpace => "the value ends with a blank; remove it",
             Self::Variable => "${…} is not expanded; write the value itself",
         })
     }
 }
 
-/// Returns all variables, or the number of a bad line and its problem.
-pub fn lines(text: &str) -> Result<Vec<Line>, (usize, String)> {
+/// Returns all variables, or the number of the first invalid line with an error message.
+pub fn parse_lines(text: &str) -> Result<Vec<EnvLine>, (usize, String)> {
     let numbered = (1..).zip(text.lines().map(str::trim_start));
-    let kept = numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    kept.map(|(number, line)| read(number, line).map_err(|problem| (number, problem))).collect()
+    let non_empty = numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    non_empty
+        .map(|(number, line)| parse_line(number, line).map_err(|problem| (number, problem)))
+        .collect()
 }
 
-fn read(number: usize, line: &str) -> Result<Line, String> {
-    // As shells and Docker Compose have it.
+fn parse_line(number: usize, line: &str) -> Result<EnvLine, String> {
+    // Accept an `export` prefix, as shells and Docker Compose do.
     let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
     let line = exported.unwrap_or(line).trim_start();
     let Some((key, value)) = line.split_once('=') else {
         let key = line.trim_end();
-        return match key.contains(char::is_whitespace) {
-            true => Err(format!("`{}` is not KEY=VALUE; write for example A=1", shown(key))),
-            false => Ok(Line { number, pair: key.to_owned(), doubt: None }),
+        return if key.contains(char::is_whitespace) {
+            Err(format!("`{}` is not KEY=VALUE; write for example A=1", excerpt(key)))
+        } else {
+            Ok(EnvLine { number, pair: key.to_owned(), warning: None })
         };
     };
     check_key(key, value)?;
-    Ok(Line { number, pair: line.to_owned(), doubt: doubt(value) })
+    Ok(EnvLine { number, pair: line.to_owned(), warning: detect_warning(value) })
 }
 
-fn doubt(value: &str) -> Option<Doubt> {
+fn detect_warning(value: &str) -> Option<EnvWarning> {
     if value.starts_with(['"', '\'']) {
-        Some(Doubt::Quotes)
+        Some(EnvWarning::Quotes)
     } else if value.contains(" #") || value.contains("\t#") {
-        Some(Doubt::Comment)
+        Some(EnvWarning::Comment)
     } else if value.ends_with(char::is_whitespace) {
-        Some(Doubt::Blank)
+        Some(EnvWarning::TrailingSpace)
     } else if value.split("${").skip(1).any(|rest| rest.contains('}')) {
-        Some(Doubt::Variable)
+        Some(EnvWarning::Variable)
     } else {
         None
     }
 }
 
-/// One text for each kind of doubt, with the lines and keys it is about.
-pub fn doubts(lines: &[Line]) -> Vec<String> {
-    let mut kinds: Vec<Doubt> = lines.iter().filter_map(|line| line.doubt).collect();
+/// Returns one message for each kind of warning, with the first affected line and the number of other affected lines.
+pub fn summarize_warnings(lines: &[EnvLine]) -> Vec<String> {
+    let mut kinds: Vec<EnvWarning> = lines.iter().filter_map(|line| line.warning).collect();
     kinds.sort_unstable();
     kinds.dedup();
     let warnings = kinds.into_iter().map(|kind| {
-        let mut of = lines.iter().filter(|line| line.doubt == Some(kind));
-        let first =
-            of.next().map(|line| format!("line {} ({})", line.number, shown(key_of(&line.pair))));
-        let more = match of.count() {
+        let mut affected = lines.iter().filter(|line| line.warning == Some(kind));
+        let first = affected
+            .next()
+            .map(|line| format!("line {} ({})", line.number, excerpt(key_of(&line.pair))));
+        let more = match affected.count() {
             0 => String::new(),
             1 => " and another".to_owned(),
             more => format!(" and {more} others"),
@@ -96,8 +100,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_read_as_docker_reads_them() {
-        for (line, pair, doubt) in [
+    fn lines_are_parsed_like_docker() {
+        for (line, pair, warning) in [
             ("A=1", "A=1", None),
             ("  A=b=c", "A=b=c", None),
             ("A=", "A=", None),
@@ -108,35 +112,36 @@ mod tests {
             ("A=x y", "A=x y", None),
             ("A=a#b", "A=a#b", None),
             ("A= 1", "A= 1", None),
-            ("A=\"x y\"", "A=\"x y\"", Some(Doubt::Quotes)),
-            ("A='x'", "A='x'", Some(Doubt::Quotes)),
-            ("A=one # note", "A=one # note", Some(Doubt::Comment)),
-            ("A=1 ", "A=1 ", Some(Doubt::Blank)),
-            ("A=${HOME}/x", "A=${HOME}/x", Some(Doubt::Variable)),
+            ("A=\"x y\"", "A=\"x y\"", Some(EnvWarning::Quotes)),
+            ("A='x'", "A='x'", Some(EnvWarning::Quotes)),
+            ("A=one # note", "A=one # note", Some(EnvWarning::Comment)),
+            ("A=1 ", "A=1 ", Some(EnvWarning::TrailingSpace)),
+            ("A=${HOME}/x", "A=${HOME}/x", Some(EnvWarning::Variable)),
         ] {
-            let read = lines(line).unwrap();
-            assert_eq!(read, [Line { number: 1, pair: pair.into(), doubt }], "{line}");
+            let parsed = parse_lines(line).unwrap();
+            assert_eq!(parsed, [EnvLine { number: 1, pair: pair.into(), warning }], "{line}");
         }
-        assert_eq!(lines("# a\n\n  # b\n").unwrap(), []);
+        assert_eq!(parse_lines("# a\n\n  # b\n").unwrap(), []);
     }
 
     #[test]
-    fn what_is_no_variable_is_refused_with_its_line() {
-        for (line, wanted) in [
+    fn invalid_line_is_rejected_with_its_number() {
+        for (line, expected) in [
             ("A = 1", "write A=1"),
             ("- A=1", "write A=1"),
             ("A: 1", "not KEY=VALUE"),
             ("=1", "no key"),
             ("set X Y=1", "write KEY=VALUE"),
         ] {
-            let (number, said) = lines(&format!("# first\n{line}\n")).unwrap_err();
-            assert!(number == 2 && said.contains(wanted), "{line}: {number}: {said}");
+            let (number, error) = parse_lines(&format!("# first\n{line}\n")).unwrap_err();
+            assert!(number == 2 && error.contains(expected), "{line}: {number}: {error}");
         }
     }
 
     #[test]
-    fn doubts_of_a_kind_are_told_once() {
-        let warnings = doubts(&lines("A=\"1\"\nB=1\nC='2'\nD='3'\nE=1 # x\n").unwrap());
+    fn each_kind_of_warning_is_reported_once() {
+        let warnings =
+            summarize_warnings(&parse_lines("A=\"1\"\nB=1\nC='2'\nD='3'\nE=1 # x\n").unwrap());
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(warnings[0].starts_with("line 1 (A) and 2 others: the quotes"), "{warnings:?}");
         assert!(warnings[1].starts_with("line 5 (E): what begins with #"), "{warnings:?}");

@@ -1,28 +1,28 @@
-//! Texts of routes, as people type them.
+//! Tests for parsing and formatting routes.
 
 use super::*;
 
 const LOGIN: &str = "ada:$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/";
 
 #[test]
-fn every_key_is_read_and_written_again() {
+fn every_option_round_trips() {
     let text = format!(
         "app.example.com/api,port=8080,strip,redirect=example.com,tls=internal,protocol=h2c,\
          timeout=90s,max-body=10M,sticky,compress,auth={LOGIN},allow=10.0.0.0/8,allow=::1/128,\
          request-header=x-a:,\"response-header=alt-svc:h3=\"\":443\"\", clear\""
     );
-    let read = route(&text).unwrap();
-    assert_eq!((read.path.as_str(), read.port, read.strip), ("/api", 8080, true));
-    assert_eq!((read.timeout_ms, read.max_body_bytes), (Some(90_000), Some(10 << 20)));
-    assert_eq!(read.auth, [LOGIN]);
-    assert_eq!(read.request_headers["x-a"], "");
-    assert_eq!(read.response_headers["alt-svc"], "h3=\":443\", clear");
-    assert_eq!(written(&read), text);
+    let parsed = route(&text).unwrap();
+    assert_eq!((parsed.path.as_str(), parsed.port, parsed.strip), ("/api", 8080, true));
+    assert_eq!((parsed.timeout_ms, parsed.max_body_bytes), (Some(90_000), Some(10 << 20)));
+    assert_eq!(parsed.auth, [LOGIN]);
+    assert_eq!(parsed.request_headers["x-a"], "");
+    assert_eq!(parsed.response_headers["alt-svc"], "h3=\":443\", clear");
+    assert_eq!(format_route(&parsed), text);
 }
 
 #[test]
-fn habits_are_forgiven() {
-    for (typed, meant) in [
+fn common_variants_are_normalized() {
+    for (input, expected) in [
         (" App.Example.COM. ", "app.example.com"),
         ("a.example.com/", "a.example.com"),
         ("a.example.com/Api/, PORT = 81 ,strip=false,", "a.example.com/Api,port=81"),
@@ -33,14 +33,18 @@ fn habits_are_forgiven() {
         ("a.test,response-header=\"Vary: A, B\"", "a.test,\"response-header=vary:A, B\""),
         ("a.test,max-body=0,timeout=1500ms", "a.test,timeout=1500ms,max-body=0"),
     ] {
-        assert_eq!(route(typed).map(|read| written(&read)).as_deref(), Ok(meant), "{typed}");
+        assert_eq!(
+            route(input).map(|parsed| format_route(&parsed)).as_deref(),
+            Ok(expected),
+            "{input}"
+        );
     }
-    assert_eq!(place("A.test/x/,port=1"), route("a.test/x"));
+    assert_eq!(route_identity("A.test/x/,port=1"), route("a.test/x"));
 }
 
 #[test]
-fn refusals_say_what_to_write() {
-    for (typed, advice) in [
+fn errors_suggest_valid_syntax() {
+    for (input, advice) in [
         ("https://a.test/api/", "write `a.test/api`"),
         ("http://a.test", "`a.test,tls=off`"),
         ("a.test:8080/api", "`a.test/api,port=8080`"),
@@ -70,15 +74,15 @@ fn refusals_say_what_to_write() {
         ("bücher.example", "punycode"),
         ("a.test/a/../b", "whole segments"),
     ] {
-        let said = route(typed).unwrap_err();
-        assert!(said.contains(advice), "{typed}: {said}");
+        let error = route(input).unwrap_err();
+        assert!(error.contains(advice), "{input}: {error}");
     }
 }
 
 #[test]
-fn a_password_is_not_repeated() {
-    for typed in ["a.test,auth=ada:hunter2".to_owned(), format!("a.test,auth={LOGIN},bo:hunter2")] {
-        let said = route(&typed).unwrap_err();
-        assert!(said.contains("auth") && !said.contains("hunter2"), "{said}");
+fn errors_do_not_reveal_passwords() {
+    for input in ["a.test,auth=ada:hunter2".to_owned(), format!("a.test,auth={LOGIN},bo:hunter2")] {
+        let error = route(&input).unwrap_err();
+        assert!(error.contains("auth") && !error.contains("hunter2"), "{error}");
     }
 }

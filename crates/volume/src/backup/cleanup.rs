@@ -1,4 +1,4 @@
-//! Removes what backups leave behind when the worker dies. Blocking.
+//! Removes the temporary files and snapshots that backup jobs leave behind when the worker dies. All calls block.
 
 use std::fs;
 use std::io;
@@ -6,60 +6,63 @@ use std::path::{Path, PathBuf};
 
 use super::journal;
 use crate::dirs::VolumeDirs;
-use crate::storage::file_systems::Kind;
-use crate::storage::image_files::read_folder;
-use crate::storage::subvolumes::Shelf;
-use crate::volumes::Volumes;
+use crate::storage::file_systems::FileSystemKind;
+use crate::storage::image_files::list_dir;
+use crate::storage::subvolumes::SubvolumeKind;
+use crate::volumes::LocalVolumes;
 
-/// A restic that was just killed may still finish the files that it had begun.
-const TRIES: usize = 3;
+/// Removal is retried, because a restic process that was just killed may still finish writing its open files.
+const MAX_REMOVE_ATTEMPTS: usize = 3;
 
-/// For a trial restore.
-pub fn scratch(data: &VolumeDirs, ticket: u64) -> PathBuf {
-    scratches(data).join(ticket.to_string())
+/// Returns the scratch directory of a trial restore.
+pub fn scratch_dir(dirs: &VolumeDirs, ticket: u64) -> PathBuf {
+    scratch_root(dirs).join(ticket.to_string())
 }
 
-fn scratches(data: &VolumeDirs) -> PathBuf {
-    data.backups().join("scratch")
+fn scratch_root(dirs: &VolumeDirs) -> PathBuf {
+    dirs.backups().join("scratch")
 }
 
-/// Leaves what belongs to these tickets.
-pub fn tidy(volumes: &Volumes, busy: &[u64]) -> io::Result<()> {
-    let data = &volumes.node.data;
-    for folder in read_folder(&scratches(data))? {
-        if !busy.iter().any(|ticket| scratch(data, *ticket) == folder) {
-            remove(&folder)?;
+/// Removes expired journal entries, and the scratch directories and backup snapshots of all but the active tickets.
+pub fn remove_leftovers(volumes: &LocalVolumes, active_tickets: &[u64]) -> io::Result<()> {
+    let dirs = &volumes.node.dirs;
+    for dir in list_dir(&scratch_root(dirs))? {
+        if !active_tickets.iter().any(|ticket| scratch_dir(dirs, *ticket) == dir) {
+            remove_dir_if_exists(&dir)?;
         }
     }
-    journal::forget_old(data)?;
-    let in_volume = |volume: &PathBuf| read_folder(volume).unwrap_or_default();
-    for copy in read_folder(&data.parts())?.iter().flat_map(in_volume) {
-        // In any other copy a folder of that name is the user's.
-        if !copy.is_dir()
-            || volumes.node.file_systems.kind(&copy).ok().flatten() != Some(Kind::Btrfs)
+    journal::remove_expired(dirs)?;
+    let copies_of = |volume: &PathBuf| list_dir(volume).unwrap_or_default();
+    for copy_dir in list_dir(&dirs.parts())?.iter().flat_map(copies_of) {
+        // In a copy that is not on btrfs, a directory named `backup` is user data.
+        if !copy_dir.is_dir()
+            || volumes.node.file_systems.kind(&copy_dir).ok().flatten()
+                != Some(FileSystemKind::Btrfs)
         {
             continue;
         }
-        let subvolumes = volumes.subvolumes(&copy);
-        for ticket in
-            subvolumes.list(Shelf::Backup)?.into_iter().filter(|ticket| !busy.contains(ticket))
+        let subvolumes = volumes.subvolumes(&copy_dir);
+        for ticket in subvolumes
+            .list(SubvolumeKind::Backup)?
+            .into_iter()
+            .filter(|ticket| !active_tickets.contains(ticket))
         {
-            let _claim = volumes.claims.claim(copy.clone(), ticket);
-            subvolumes.delete(Shelf::Backup, ticket)?;
+            let _mount_ref = volumes.mount_refs.acquire(copy_dir.clone(), ticket);
+            subvolumes.delete(SubvolumeKind::Backup, ticket)?;
         }
     }
     Ok(())
 }
 
-/// One that is not there is fine.
-pub fn remove(folder: &Path) -> io::Result<()> {
-    let mut tries = 1..;
+/// Removes a directory tree. A missing directory is not an error.
+pub fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
+    let mut attempts = 1..;
     loop {
-        match fs::remove_dir_all(folder) {
+        match fs::remove_dir_all(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error)
                 if error.kind() == io::ErrorKind::DirectoryNotEmpty
-                    && tries.next() < Some(TRIES) => {}
+                    && attempts.next() < Some(MAX_REMOVE_ATTEMPTS) => {}
             removed => return removed,
         }
     }

@@ -1,145 +1,160 @@
-//! A user's command in a task, which writes a dump or reads one. It runs as those of `exec` do, through a shell.
+//! Runs a user's backup or restore command in a task, to write or read a dump. The command runs in a shell, through the
+//! same mechanism as `exec`.
 
 use std::time::Duration;
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_model::TaskId;
-use cluster_restic::{Error, Label, Repository};
+use cluster_restic::{ResticError, ResticRepository, SnapshotLabel};
 use cluster_runtime::{ExecExit, ExecSession, ExecSpec, Signal};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::DUMP;
+use super::DUMP_FILE_NAME;
 use super::error::BackupError;
 use crate::node::{LocalNode, container_id};
 
-/// Runs `$1`. In `pg_dump | gzip` a failure of the first must count, and Debian's `sh` cannot do that.
-const SHELL: &str = r#"if (set -o pipefail) 2>/dev/null; then set -o pipefail
+/// Runs `$1` with `pipefail`, so that `pg_dump | gzip` fails if `pg_dump` does. Falls back to bash, because Debian's
+/// `sh` lacks that option.
+const SHELL_SCRIPT: &str = r#"if (set -o pipefail) 2>/dev/null; then set -o pipefail
 elif command -v bash >/dev/null; then exec bash -o pipefail -c "$1"; fi; eval "shift; $1""#;
-const START_MAX: Duration = Duration::from_secs(60);
-/// Without output: some programs write their dump to a file first.
-const WRITING_SILENCE: Duration = Duration::from_secs(60 * 60);
-/// Without taking input, and after its end: databases build indexes.
-const READING_SILENCE: Duration = Duration::from_secs(12 * 60 * 60);
-const KILL_MAX: Duration = Duration::from_secs(10);
-const CHUNK: usize = 64 << 10;
-/// The end of its error output is reported.
-const SAID_MAX: usize = 600;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time that a backup command may produce no output. Some tools write their dump to a file first.
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// Maximum time that a restore command may read no input, or run after the end of its input. Databases build indexes in
+/// that time.
+const RESTORE_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 60 * 60);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const CHUNK_BYTES: usize = 64 << 10;
+/// Length of the tail of a command's stderr that is reported.
+const MAX_STDERR_BYTES: usize = 600;
 
-/// Killed when dropped.
-pub struct Command {
+/// A running backup or restore command. Dropping it kills the process.
+pub struct DumpCommand {
     session: ExecSession,
-    has_ended: bool,
+    has_exited: bool,
 }
 
-/// Stores the command's output, if it ends well. Returns the backup's id and size.
-pub async fn store(
+/// Runs a backup command, and stores its output if it succeeds. Returns the backup's id and size.
+pub async fn store_dump(
     node: &LocalNode,
     task: &str,
-    line: &str,
-    repository: &Repository,
-    label: Label<'_>,
+    command_line: &str,
+    repository: &ResticRepository,
+    label: SnapshotLabel<'_>,
 ) -> Result<(String, u64), BackupError> {
     let ExecSession { stdout, stderr, exit, .. } =
-        Command::start(node, task, line, false).await?.session;
-    let (mut dump, stream) = tokio::io::duplex(CHUNK);
-    let (ended, is_whole) = oneshot::channel();
+        DumpCommand::start(node, task, command_line, false).await?.session;
+    let (mut dump, stream) = tokio::io::duplex(CHUNK_BYTES);
+    let (outcome_tx, command_outcome) = oneshot::channel();
     let writing = async {
-        let passing = async {
-            pass(stdout, &mut dump, WRITING_SILENCE).await?;
-            timeout(WRITING_SILENCE, exit)
+        let forwarding = async {
+            forward(stdout, &mut dump, BACKUP_IDLE_TIMEOUT).await?;
+            timeout(BACKUP_IDLE_TIMEOUT, exit)
                 .await
-                .map_err(|_| BackupError::IdleTimeout(WRITING_SILENCE))
+                .map_err(|_| BackupError::IdleTimeout(BACKUP_IDLE_TIMEOUT))
         };
-        let outcome = tokio::try_join!(passing, async { Ok(last_words(stderr).await) });
-        let outcome = outcome.and_then(|(exit, said)| judge("backup", exit, said));
-        let _ = ended.send(outcome.map_err(|error| error.to_string()));
+        let outcome = tokio::try_join!(forwarding, async { Ok(read_stderr_tail(stderr).await) });
+        let outcome =
+            outcome.and_then(|(exit, stderr_text)| check_exit("backup", exit, stderr_text));
+        let _ = outcome_tx.send(outcome.map_err(|error| error.to_string()));
         drop(dump);
         std::future::pending().await
     };
-    let is_whole = async { is_whole.await.unwrap_or_else(|_| Err("it was cut off".to_owned())) };
+    let command_outcome =
+        async { command_outcome.await.unwrap_or_else(|_| Err("it was cut off".to_owned())) };
     tokio::select! {
-        stored = repository.store_stream(label, DUMP, stream, is_whole) => Ok(stored?),
+        stored = repository.store_stream(label, DUMP_FILE_NAME, stream, command_outcome) => Ok(stored?),
         never = writing => never,
     }
 }
 
-impl Command {
+impl DumpCommand {
     pub async fn start(
         node: &LocalNode,
         task: &str,
-        line: &str,
-        reads: bool,
+        command_line: &str,
+        needs_stdin: bool,
     ) -> Result<Self, BackupError> {
         let task: TaskId = task.parse().map_err(|_| BackupError::NoTask)?;
-        let spec = ExecSpec::new(["/bin/sh", "-c", SHELL, "sh", line]);
-        let spec = ExecSpec { stdin: reads, whole: true, kept: true, ..spec };
+        let spec = ExecSpec::new(["/bin/sh", "-c", SHELL_SCRIPT, "sh", command_line]);
+        let spec =
+            ExecSpec { stdin: needs_stdin, kill_descendants: true, reap_descendants: true, ..spec };
         let container = container_id(task);
-        match timeout(START_MAX, node.runtime.exec(&container, spec)).await {
-            Ok(Ok(session)) => Ok(Self { session, has_ended: false }),
+        match timeout(START_TIMEOUT, node.runtime.exec(&container, spec)).await {
+            Ok(Ok(session)) => Ok(Self { session, has_exited: false }),
             Ok(Err(error)) => Err(BackupError::Exec(error)),
-            Err(_) => Err(BackupError::StartTimeout(START_MAX)),
+            Err(_) => Err(BackupError::StartTimeout(START_TIMEOUT)),
         }
     }
 
-    /// Gives it a dump and waits for its end. It sees the end of its input only after all of the dump.
-    pub async fn read(&mut self, repository: &Repository, id: &str) -> Result<(), BackupError> {
+    /// Feeds a dump to the command and waits for it to exit. Its stdin is closed only after the complete dump.
+    pub async fn feed_dump(
+        &mut self,
+        repository: &ResticRepository,
+        id: &str,
+    ) -> Result<(), BackupError> {
         let ExecSession { stdin, stdout, stderr, exit, .. } = &mut self.session;
-        let (mut sink, dump) = tokio::io::duplex(CHUNK);
-        let fetching = async move { repository.dump(id, DUMP, &mut sink).await };
+        let (mut sink, dump) = tokio::io::duplex(CHUNK_BYTES);
+        let fetching = async move { repository.dump(id, DUMP_FILE_NAME, &mut sink).await };
         let feeding = async {
             let input = stdin.as_mut().ok_or(BackupError::NoInput)?;
-            let took_all = match tokio::join!(fetching, pass(dump, input, READING_SILENCE)) {
-                (Ok(_) | Err(Error::Stream(_)), passed) => passed?,
-                (Err(error), _) => return Err(BackupError::from(error)),
-            };
+            let consumed_all =
+                match tokio::join!(fetching, forward(dump, input, RESTORE_IDLE_TIMEOUT)) {
+                    (Ok(_) | Err(ResticError::Stream(_)), forwarded) => forwarded?,
+                    (Err(error), _) => return Err(BackupError::from(error)),
+                };
             *stdin = None;
-            Ok(took_all)
+            Ok(consumed_all)
         };
-        let ending = async {
+        let exiting = async {
             let exit = exit.await;
-            self.has_ended = true;
+            self.has_exited = true;
             exit
         };
-        let mut nowhere = tokio::io::sink();
-        let ending = async {
-            tokio::join!(ending, last_words(stderr), tokio::io::copy(stdout, &mut nowhere))
+        let mut discard = tokio::io::sink();
+        let exiting = async {
+            tokio::join!(exiting, read_stderr_tail(stderr), tokio::io::copy(stdout, &mut discard))
         };
-        tokio::pin!(feeding, ending);
-        let (took_all, (exit, said, _)) = tokio::select! {
+        tokio::pin!(feeding, exiting);
+        let (consumed_all, (exit, stderr_text, _)) = tokio::select! {
             fed = &mut feeding => {
-                (fed?, timeout(READING_SILENCE, ending).await.map_err(|_| BackupError::IdleTimeout(READING_SILENCE))?)
+                (fed?, timeout(RESTORE_IDLE_TIMEOUT, exiting).await.map_err(|_| BackupError::IdleTimeout(RESTORE_IDLE_TIMEOUT))?)
             }
-            ended = &mut ending => (feeding.await?, ended),
+            exited = &mut exiting => (feeding.await?, exited),
         };
-        judge("restore", exit, said)?;
-        took_all.then_some(()).ok_or(BackupError::DumpNotConsumed)
+        check_exit("restore", exit, stderr_text)?;
+        consumed_all.then_some(()).ok_or(BackupError::DumpNotConsumed)
     }
 
-    /// Kills it before its input ends: it would take half a dump for a whole one, and commit that.
-    pub async fn end(mut self) {
-        if let Some(kill) = Signal::new(9).filter(|_| !self.has_ended) {
+    /// Kills the command before its stdin closes. Otherwise it would treat a truncated dump as complete, and commit it.
+    pub async fn terminate(mut self) {
+        if let Some(kill) = Signal::new(9).filter(|_| !self.has_exited) {
             let _ = self.session.signals.try_send(kill);
-            let _ = timeout(KILL_MAX, &mut self.session.exit).await;
+            let _ = timeout(KILL_TIMEOUT, &mut self.session.exit).await;
         }
     }
 }
 
-/// Until `from` ends; false if `to` took no more before that.
-async fn pass(
+/// Copies `from` to `to` until end of file. Returns false if `to` stopped accepting data before that.
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     to: &mut (impl AsyncWrite + Unpin),
-    silence: Duration,
+    idle_timeout: Duration,
 ) -> Result<bool, BackupError> {
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let step = async {
             let length = from.read(&mut chunk).await?;
-            let is_taken = to.write_all(&chunk[..length]).await.is_ok() && to.flush().await.is_ok();
-            Ok::<_, BackupError>((length, is_taken))
+            let is_written =
+                to.write_all(&chunk[..length]).await.is_ok() && to.flush().await.is_ok();
+            Ok::<_, BackupError>((length, is_written))
         };
-        match timeout(silence, step).await.map_err(|_| BackupError::IdleTimeout(silence))?? {
+        match timeout(idle_timeout, step)
+            .await
+            .map_err(|_| BackupError::IdleTimeout(idle_timeout))??
+        {
             (0, _) => return Ok(true),
             (_, false) => return Ok(false),
             _ => {}
@@ -147,19 +162,19 @@ async fn pass(
     }
 }
 
-async fn last_words(mut output: impl AsyncRead + Unpin) -> String {
-    let (mut said, mut chunk) = (Vec::new(), vec![0; 4096]);
+async fn read_stderr_tail(mut output: impl AsyncRead + Unpin) -> String {
+    let (mut tail, mut chunk) = (Vec::new(), vec![0; 4096]);
     while let Ok(length @ 1..) = output.read(&mut chunk).await {
-        said.extend_from_slice(&chunk[..length]);
-        said.drain(..said.len().saturating_sub(SAID_MAX));
+        tail.extend_from_slice(&chunk[..length]);
+        tail.drain(..tail.len().saturating_sub(MAX_STDERR_BYTES));
     }
-    let said = String::from_utf8_lossy(&said).replace(char::is_control, " ");
-    said.split_whitespace().collect::<Vec<_>>().join(" ")
+    let tail = String::from_utf8_lossy(&tail).replace(char::is_control, " ");
+    tail.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn judge(
+fn check_exit(
     kind: &'static str,
-    exit: Result<ExecExit, cluster_runtime::Error>,
+    exit: Result<ExecExit, cluster_runtime::RuntimeError>,
     stderr: String,
 ) -> Result<(), BackupError> {
     let how = match exit {
@@ -167,7 +182,7 @@ fn judge(
         Ok(ExecExit { code: Some(code), .. }) => format!("ended with code {code}"),
         Ok(ExecExit { signal: Some(signal), .. }) => format!("was ended by signal {signal}"),
         Ok(_) => "ended with its task".to_owned(),
-        Err(error) => format!("was cut off ({})", chain(&error)),
+        Err(error) => format!("was cut off ({})", error_chain(&error)),
     };
-    Err(BackupError::CommandFailed { kind, how, stderr })
+    Err(BackupError::CommandFailed { kind, exit_reason: how, stderr })
 }

@@ -1,4 +1,4 @@
-//! Remembers that a repository is damaged.
+//! Marks a backup repository as damaged.
 //!
 //! restic stores equal data only once, so a new backup may refer to damaged data although the volume is intact. A check
 //! that finds damage therefore stores a marker snapshot. While the marker exists, nothing is removed from the
@@ -7,30 +7,31 @@
 //! The marker is in the repository, so every worker sees it, and it is gone when the user replaces the repository. If
 //! the user repairs the repository instead, a check of all its data removes the marker.
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_restic::{Error, Label, Repository, Snapshot};
+use cluster_restic::{ResticError, ResticRepository, ResticSnapshot, SnapshotLabel};
 
 use super::error::BackupError;
 
-/// The marker's method, host and file name. Lists and the retention ignore it, because no backup has this method or host.
+/// The marker's method, host and file name. Listings and the retention policy ignore the marker, because no backup has
+/// this method or host.
 const MARKER: &str = "damaged";
 
-pub fn is_marked(snapshots: &[Snapshot]) -> bool {
+pub fn is_marked(snapshots: &[ResticSnapshot]) -> bool {
     snapshots.iter().any(|snapshot| snapshot.method == MARKER)
 }
 
 /// Awaits a read of the repository, and marks the repository if the read finds damage.
 pub async fn mark_on_damage<T>(
-    repository: &Repository,
+    repository: &ResticRepository,
     item: &pb::BackUpPart,
-    read: impl Future<Output = Result<T, Error>>,
+    read: impl Future<Output = Result<T, ResticError>>,
 ) -> Result<T, BackupError> {
     match read.await {
-        Err(Error::Damaged { said }) => {
+        Err(ResticError::Damaged { message: said }) => {
             if let Err(error) = Box::pin(mark(repository, &said)).await {
                 tracing::warn!(
-                    error = chain(&error),
+                    error = error_chain(&error),
                     "failed to mark a backup repository as damaged"
                 );
             }
@@ -41,7 +42,10 @@ pub async fn mark_on_damage<T>(
 }
 
 /// If the repository is marked, reads all its data, and removes the marker if the data is intact.
-pub async fn recheck(repository: &Repository, item: &pb::BackUpPart) -> Result<(), BackupError> {
+pub async fn recheck(
+    repository: &ResticRepository,
+    item: &pb::BackUpPart,
+) -> Result<(), BackupError> {
     let snapshots = repository.snapshots().await?;
     let markers = snapshots.into_iter().filter(|snapshot| snapshot.method == MARKER);
     let markers: Vec<String> = markers.map(|marker| marker.id).collect();
@@ -52,15 +56,16 @@ pub async fn recheck(repository: &Repository, item: &pb::BackUpPart) -> Result<(
     Ok(repository.remove(&markers).await?)
 }
 
-async fn mark(repository: &Repository, report: &str) -> Result<(), Error> {
+async fn mark(repository: &ResticRepository, report: &str) -> Result<(), ResticError> {
     if !is_marked(&repository.snapshots().await?) {
-        let label = Label { host: MARKER, method: MARKER, is_set_aside: false };
+        let label = SnapshotLabel { host: MARKER, method: MARKER, is_set_aside: false };
         repository.store_bytes(label, MARKER, report.as_bytes()).await?;
     }
     Ok(())
 }
 
-pub fn remedy(repository: &Repository, item: &pb::BackUpPart) -> String {
+/// Returns the instructions for replacing a damaged repository.
+pub fn remedy(repository: &ResticRepository, item: &pb::BackUpPart) -> String {
     let pb::PartCopy { volume, part, .. } =
         item.from.clone().and_then(|from| from.copy).unwrap_or_default();
     format!(

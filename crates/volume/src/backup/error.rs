@@ -4,31 +4,32 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 
 use super::isolation::IsolationError;
 use crate::error::TransferError;
 use crate::orders::InvalidCopy;
-use crate::unwind::Panic;
+use crate::unwind::PanicError;
 
-const PARTLY_READ: &str =
+const PARTIAL_READ_HINT: &str =
     "the task may have read a part of the dump: look at its data, or restore again";
 
-/// The message includes all causes, because it is sent to the managers as one string.
+/// Failure of a backup, check or restore. The message includes all causes, because it is sent to the managers as one
+/// string.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Io(#[from] io::Error),
-    #[error("{}", chain(.0))]
-    Restic(#[from] cluster_restic::Error),
-    #[error("{}", chain(.0))]
-    InvalidTarget(#[from] cluster_restic::Invalid),
+    #[error("{}", error_chain(.0))]
+    Restic(#[from] cluster_restic::ResticError),
+    #[error("{}", error_chain(.0))]
+    InvalidTarget(#[from] cluster_restic::InvalidTarget),
     #[error(transparent)]
     InvalidCopy(#[from] InvalidCopy),
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]
-    Panic(#[from] Panic),
+    Panic(#[from] PanicError),
     #[error("it was called off")]
     Cancelled,
     #[error("this worker is too old for it")]
@@ -46,7 +47,7 @@ pub enum BackupError {
     #[error(
         "backup {id} was stored but may refer to damaged data, and no older one is removed; {remedy}"
     )]
-    Untrusted { id: String, remedy: String },
+    StoredInDamagedRepository { id: String, remedy: String },
     #[error("{0}; enlarge the target, or lower --backup-keep")]
     StillFull(#[source] Box<Self>),
     #[error("{upload}; freeing space failed too: {source}")]
@@ -62,16 +63,16 @@ pub enum BackupError {
 
     #[error("no task runs that could run the command")]
     NoTask,
-    #[error("the command needs a running task with /bin/sh: {}", chain(.0))]
-    Exec(#[source] cluster_runtime::Error),
+    #[error("the command needs a running task with /bin/sh: {}", error_chain(.0))]
+    Exec(#[source] cluster_runtime::RuntimeError),
     #[error("the command did not start within {0:?}")]
     StartTimeout(Duration),
     #[error("the command made no progress for {} h", .0.as_secs() / 3600)]
     IdleTimeout(Duration),
     #[error("the command has no input")]
     NoInput,
-    #[error("the {kind} command {how}{}{stderr}", if stderr.is_empty() { "" } else { ": " })]
-    CommandFailed { kind: &'static str, how: String, stderr: String },
+    #[error("the {kind} command {exit_reason}{}{stderr}", if stderr.is_empty() { "" } else { ": " })]
+    CommandFailed { kind: &'static str, exit_reason: String, stderr: String },
 
     #[error("backup {0} is a dump: it needs --restore-command")]
     NeedsCommand(String),
@@ -82,14 +83,14 @@ pub enum BackupError {
     #[error("the managers named data of another copy for a restore in place")]
     WrongSource,
     #[error("{source}; {advice}")]
-    VolumeFull { source: cluster_restic::Error, advice: String },
+    VolumeFull { source: cluster_restic::ResticError, advice: String },
     #[error("nothing was restored: {0}")]
     Isolation(#[from] IsolationError),
-    #[error("it was cut off on {node}; {PARTLY_READ}")]
+    #[error("it was cut off on {node}; {PARTIAL_READ_HINT}")]
     Interrupted { node: String },
     #[error("the restore command did not read all of the dump")]
     DumpNotConsumed,
-    #[error("{0}; {PARTLY_READ}")]
+    #[error("{0}; {PARTIAL_READ_HINT}")]
     DumpPartlyRead(#[source] Box<Self>),
 
     /// Names the step or the object that failed.
@@ -104,7 +105,7 @@ impl BackupError {
 
     /// Returns whether the repository's target has no free space.
     pub(super) fn is_target_full(&self) -> bool {
-        matches!(self, Self::Restic(cluster_restic::Error::Full { .. }) | Self::StillFull(_))
+        matches!(self, Self::Restic(cluster_restic::ResticError::Full { .. }) | Self::StillFull(_))
     }
 }
 

@@ -1,66 +1,66 @@
-//! How far restores came, so that none is done twice after a restart: a dump that is read twice doubles rows, and files
-//! that are restored twice replace what a task has written since.
+//! Records the progress of restores, so that none is repeated after a restart. Reading a dump twice duplicates rows,
+//! and restoring files twice overwrites a task's newer writes.
 //!
-//! Each step is an empty file named `TICKET.STEP`, so none can be half written. Blocking.
+//! Each step is an empty file named `TICKET.STEP`, so a record cannot be partially written. All calls block.
 
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster_daemon::fsx;
+use cluster_daemon::fs_util;
 
 use crate::dirs::VolumeDirs;
-use crate::storage::image_files::read_folder;
+use crate::storage::image_files::list_dir;
 
-/// Far longer than the managers take to hear of a restore.
-const KEPT: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+/// Lifetime of journal entries. It is far longer than the managers need to receive the result of a restore.
+const RETENTION: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// A task may have read some of a dump.
-    Begun,
+pub enum RestoreStep {
+    /// The task may have read part of a dump.
+    Started,
     Done,
 }
 
-/// The last step of this restore.
-pub fn read(data: &VolumeDirs, ticket: u64) -> io::Result<Option<Step>> {
-    for step in [Step::Done, Step::Begun] {
-        if path(data, ticket, step).try_exists()? {
+/// Returns the last recorded step of this restore.
+pub fn last_step(dirs: &VolumeDirs, ticket: u64) -> io::Result<Option<RestoreStep>> {
+    for step in [RestoreStep::Done, RestoreStep::Started] {
+        if step_path(dirs, ticket, step).try_exists()? {
             return Ok(Some(step));
         }
     }
     Ok(None)
 }
 
-/// Durable when this returns.
-pub fn note(data: &VolumeDirs, ticket: u64, step: Step) -> io::Result<()> {
-    fs::create_dir_all(folder(data))?;
-    fsx::write_atomic(&path(data, ticket, step), b"", 0o600).map_err(io::Error::other)?;
-    for above in [data.backups().as_path(), data.root()] {
-        fsx::sync_dir(above).map_err(io::Error::other)?;
+/// Records a step durably.
+pub fn record(dirs: &VolumeDirs, ticket: u64, step: RestoreStep) -> io::Result<()> {
+    fs::create_dir_all(journal_dir(dirs))?;
+    fs_util::write_atomic(&step_path(dirs, ticket, step), b"", 0o600).map_err(io::Error::other)?;
+    for ancestor in [dirs.backups().as_path(), dirs.root()] {
+        fs_util::sync_dir(ancestor).map_err(io::Error::other)?;
     }
     Ok(())
 }
 
-pub fn forget_old(data: &VolumeDirs) -> io::Result<()> {
-    for file in read_folder(&folder(data))? {
+pub fn remove_expired(dirs: &VolumeDirs) -> io::Result<()> {
+    for file in list_dir(&journal_dir(dirs))? {
         let age = file.metadata().ok().and_then(|file| file.modified().ok()?.elapsed().ok());
-        if age.is_some_and(|age| age > KEPT) {
+        if age.is_some_and(|age| age > RETENTION) {
             fs::remove_file(file)?;
         }
     }
     Ok(())
 }
 
-fn folder(data: &VolumeDirs) -> PathBuf {
-    data.backups().join("restores")
+fn journal_dir(dirs: &VolumeDirs) -> PathBuf {
+    dirs.backups().join("restores")
 }
 
-fn path(data: &VolumeDirs, ticket: u64, step: Step) -> PathBuf {
+fn step_path(dirs: &VolumeDirs, ticket: u64, step: RestoreStep) -> PathBuf {
     let step = match step {
-        Step::Begun => "begun",
-        Step::Done => "done",
+        RestoreStep::Started => "begun",
+        RestoreStep::Done => "done",
     };
-    folder(data).join(format!("{ticket}.{step}"))
+    journal_dir(dirs).join(format!("{ticket}.{step}"))
 }

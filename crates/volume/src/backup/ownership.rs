@@ -1,4 +1,4 @@
-//! Lets the managers add passwords to a repository on a shared path. restic creates its files for root alone, but
+//! Lets the managers add passwords to a repository on a shared path. restic's files are accessible only to root, but
 //! managers run as the user who owns the backup target.
 
 use std::fs::{self, File};
@@ -7,51 +7,52 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
-use cluster_daemon::chain;
-use cluster_restic::Repository;
+use cluster_daemon::error_chain;
+use cluster_restic::ResticRepository;
 
 use crate::unwind::blocking;
 
-/// A failure is only logged, because the leader warns if it cannot add a password.
-pub async fn share_keys(repository: &Repository) {
+/// Makes the repository's keys accessible to the managers. A failure is only logged, because the leader warns if it
+/// cannot add a password.
+pub async fn share_keys(repository: &ResticRepository) {
     let Some(path) = repository.target().path().map(Path::to_owned) else { return };
-    if let Err(error) = blocking(move || give_to_owner_of_target(&path)).await {
+    if let Err(error) = blocking(move || chown_keys_to_target_owner(&path)).await {
         tracing::debug!(
-            error = chain(&error),
+            error = error_chain(&error),
             "failed to give the keys of a backup repository to the managers"
         );
     }
 }
 
-/// Changes the owner of the files that `restic key add` needs in TARGET/volumes/VOLUME/PART. It follows no symbolic link
-/// below the target, where other users can write. Blocking.
-fn give_to_owner_of_target(repository: &Path) -> io::Result<()> {
+/// Changes the owner of the files that `restic key add` needs in TARGET/volumes/VOLUME/PART. Symlinks below the target
+/// are not followed, because other users can write there. Blocking.
+fn chown_keys_to_target_owner(repository: &Path) -> io::Result<()> {
     let volumes = repository.ancestors().nth(2).filter(|path| path.ends_with("volumes"));
     let Some(target) = volumes.and_then(Path::parent) else { return Ok(()) };
     let mut directory = File::open(target)?;
     let owner = directory.metadata()?.uid();
     for name in repository.strip_prefix(target).map_err(io::Error::other)? {
-        directory = give(&directory, name, owner)?;
+        directory = open_and_chown(&directory, name, owner)?;
     }
-    give(&directory, "config", owner)?;
-    let keys = give(&directory, "keys", owner)?;
-    for key in fs::read_dir(path_of(&keys))? {
-        give(&keys, key?.file_name(), owner)?;
+    open_and_chown(&directory, "config", owner)?;
+    let keys = open_and_chown(&directory, "keys", owner)?;
+    for key in fs::read_dir(proc_fd_path(&keys))? {
+        open_and_chown(&keys, key?.file_name(), owner)?;
     }
-    give(&directory, "locks", owner).map(drop)
+    open_and_chown(&directory, "locks", owner).map(drop)
 }
 
-fn give(directory: &File, name: impl AsRef<Path>, owner: u32) -> io::Result<File> {
+fn open_and_chown(directory: &File, name: impl AsRef<Path>, owner: u32) -> io::Result<File> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file =
-        File::options().read(true).custom_flags(flags).open(path_of(directory).join(name))?;
+        File::options().read(true).custom_flags(flags).open(proc_fd_path(directory).join(name))?;
     if file.metadata()?.uid() != owner {
         fchown(&file, Some(owner), None)?;
     }
     Ok(file)
 }
 
-fn path_of(directory: &File) -> PathBuf {
+fn proc_fd_path(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
 
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_get_the_owner_of_the_target_and_links_are_not_followed() {
+    fn keys_get_target_owner_without_following_symlinks() {
         let target = tempfile::tempdir().unwrap();
         let repository = target.path().join("volumes/db/1");
         for directory in ["keys", "locks", "data"] {
@@ -73,11 +74,11 @@ mod tests {
         }
         chown(target.path(), Some(70), None).unwrap();
         let owner = |name: &str| repository.join(name).metadata().unwrap().uid();
-        give_to_owner_of_target(&repository).unwrap();
+        chown_keys_to_target_owner(&repository).unwrap();
         assert_eq!(["../..", "..", ".", "config", "keys", "keys/one", "locks"].map(owner), [70; 7]);
 
         symlink("../data", repository.join("keys/link")).unwrap();
-        give_to_owner_of_target(&repository).unwrap_err();
+        chown_keys_to_target_owner(&repository).unwrap_err();
         assert_eq!(owner("data"), 0);
     }
 }

@@ -1,152 +1,166 @@
-//! Restores from a backup: files into a copy that is nobody's data yet, a dump into the task.
+//! Restores a backup: files go into a new, unused copy, and a dump goes to a restore command in the task.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cluster_model::volume::backups::Method;
+use cluster_model::volume::backups::BackupMethod;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_restic::{Error, FOLDER, Label, Repository, Snapshot};
-use cluster_runtime::within::unfinished;
+use cluster_restic::{
+    ResticError, ResticRepository, ResticSnapshot, SNAPSHOT_DIR_NAME, SnapshotLabel,
+};
+use cluster_runtime::safe_path::volume_staging_path;
 use futures::FutureExt as _;
 
-use super::check::{larger_size_advice, need_room};
-use super::command::{self, Command};
+use super::check::{ensure_free_space, larger_size_advice};
+use super::command::{self, DumpCommand};
 use super::error::BackupError;
-use super::journal::{self, Step};
-use super::{Job, cleanup, find, isolation, repository};
-use crate::storage::file_systems::{Form, Kind};
+use super::journal::{self, RestoreStep};
+use super::{BackupJob, cleanup, find_backup, isolation, repository_from_pb};
+use crate::storage::file_systems::{FileSystemKind, StorageFormat};
 use crate::storage::image_files;
-use crate::storage::mount_refs::Claim;
-use crate::storage::subvolumes::{History, Shelf};
+use crate::storage::mount_refs::MountRef;
+use crate::storage::subvolumes::{DataHistory, SubvolumeKind};
 use crate::unwind::blocking;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-impl Job {
+impl BackupJob {
     pub(super) async fn restore(
         &self,
         item: &pb::RestorePart,
         from: &pb::FromBackup,
     ) -> Result<(), BackupError> {
         let node = &self.volumes.node;
-        let (data, ticket) = (node.data.clone(), self.ticket);
-        match blocking(move || journal::read(&data, ticket)).await? {
-            Some(Step::Done) => return Ok(()),
-            Some(Step::Begun) => {
+        let (dirs, ticket) = (node.dirs.clone(), self.ticket);
+        match blocking(move || journal::last_step(&dirs, ticket)).await? {
+            Some(RestoreStep::Done) => return Ok(()),
+            Some(RestoreStep::Started) => {
                 return Err(BackupError::Interrupted { node: node.name.clone() });
             }
             None => {}
         }
-        let (repository, host) = repository(node, from.repository.as_ref())?;
+        let (repository, host) = repository_from_pb(node, from.repository.as_ref())?;
         let chosen = Box::pin(self.choose_backup(from, &repository, host)).await?;
-        let (backup, method) = self.while_wanted(find(&repository, host, &chosen)).await?;
+        let (backup, method) =
+            self.until_cancelled(find_backup(&repository, host, &chosen)).await?;
         let id = &backup.id;
-        match (method == Method::Dump, from.command.is_empty()) {
+        match (method == BackupMethod::Dump, from.command.is_empty()) {
             (true, true) => Err(BackupError::NeedsCommand(id.clone())),
             (false, false) => Err(BackupError::UnexpectedCommand(id.clone())),
             (true, false) => self.restore_dump(item, from, (&repository, host), id).await,
             (false, true) => self.restore_files(item, &repository, &backup).await,
         }?;
-        self.note(Step::Done).await
+        self.record_step(RestoreStep::Done).await
     }
 
-    async fn note(&self, step: Step) -> Result<(), BackupError> {
-        let (data, ticket) = (self.volumes.node.data.clone(), self.ticket);
-        Ok(blocking(move || journal::note(&data, ticket, step)).await?)
+    async fn record_step(&self, step: RestoreStep) -> Result<(), BackupError> {
+        let (dirs, ticket) = (self.volumes.node.dirs.clone(), self.ticket);
+        Ok(blocking(move || journal::record(&dirs, ticket, step)).await?)
     }
 
     async fn restore_files(
         &self,
         item: &pb::RestorePart,
-        repository: &Repository,
-        backup: &Snapshot,
+        repository: &ResticRepository,
+        backup: &ResticSnapshot,
     ) -> Result<(), BackupError> {
-        let (claim, form) = self.claim(item.to.as_ref())?;
-        if item.set_aside != 0 || self.volumes.holds.idle(claim.copy()).now_or_never().is_none() {
+        let (mount_ref, format) = self.acquire_copy(item.to.as_ref())?;
+        if item.set_aside != 0
+            || self.volumes.attachments.wait_detached(mount_ref.copy_dir()).now_or_never().is_none()
+        {
             return Err(BackupError::CopyInUse);
         }
-        let (volumes, claimed, bytes) = (self.volumes.clone(), claim.clone(), backup.bytes);
-        let target = blocking(move || begin(&volumes, &claimed, form, bytes)).await?;
-        // The managers have what is left of a failure discarded.
+        let (volumes, ref_clone, bytes) = (self.volumes.clone(), mount_ref.clone(), backup.bytes);
+        let target = blocking(move || prepare_copy(&volumes, &ref_clone, format, bytes)).await?;
+        // After a failure, the managers order the incomplete copy to be discarded.
         let restoring =
             Box::pin(repository.restore(&backup.id, &target)).map(|restored| match restored {
-                Err(source @ Error::Full { .. }) if form.size_bytes > 0 => {
+                Err(source @ ResticError::Full { .. }) if format.size_bytes > 0 => {
                     let advice = larger_size_advice(item.to.as_ref(), bytes);
                     Err(BackupError::VolumeFull { source, advice })
                 }
                 other => Ok(other?),
             });
-        self.while_wanted(restoring).await?;
+        self.until_cancelled(restoring).await?;
         let volumes = self.volumes.clone();
-        Ok(blocking(move || finish(&volumes, claim.copy(), form)).await?)
+        Ok(blocking(move || finalize_copy(&volumes, mount_ref.copy_dir(), format)).await?)
     }
 
     async fn restore_dump(
         &self,
         item: &pb::RestorePart,
         from: &pb::FromBackup,
-        (repository, host): (&Repository, &str),
+        (repository, host): (&ResticRepository, &str),
         id: &str,
     ) -> Result<(), BackupError> {
         let node = &self.volumes.node;
-        // This comes first, so that every acknowledged write is in the data that is set aside.
+        // The task is isolated first, so that the set-aside data contains every acknowledged write.
         let _guard = isolation::ensure(&self.volumes, &from.task_id).await?;
-        let unkept = |error: BackupError| {
+        let set_aside_error = |error: BackupError| {
             error.context("nothing was restored, as the present data cannot be kept")
         };
         if item.set_aside != 0 {
-            let (claim, _) = self.claim(item.to.as_ref())?;
-            let (subvolumes, number) = (self.volumes.subvolumes(claim.copy()), item.set_aside);
-            let keep = move || {
-                // That of a try that broke off lacks what was written since.
-                subvolumes.delete(Shelf::Aside, number)?;
-                subvolumes.snapshot(Shelf::Aside, number)
+            let (mount_ref, _) = self.acquire_copy(item.to.as_ref())?;
+            let (subvolumes, number) =
+                (self.volumes.subvolumes(mount_ref.copy_dir()), item.set_aside);
+            let set_aside_data = move || {
+                // The snapshot of an interrupted attempt lacks later writes, so it is replaced.
+                subvolumes.delete(SubvolumeKind::SetAside, number)?;
+                subvolumes.snapshot(SubvolumeKind::SetAside, number)
             };
-            blocking(keep).await.map_err(|error| unkept(error.into()))?;
+            blocking(set_aside_data).await.map_err(|error| set_aside_error(error.into()))?;
         } else if !from.backup_command.is_empty() {
-            let label = Label { host, method: Method::Dump.name(), is_set_aside: true };
-            let dump = command::store(node, &from.task_id, &from.backup_command, repository, label);
-            self.while_wanted(dump).await.map_err(unkept)?;
+            let label =
+                SnapshotLabel { host, method: BackupMethod::Dump.name(), is_set_aside: true };
+            let dump =
+                command::store_dump(node, &from.task_id, &from.backup_command, repository, label);
+            self.until_cancelled(dump).await.map_err(set_aside_error)?;
         }
-        self.note(Step::Begun).await?;
-        let mut command = Command::start(node, &from.task_id, &from.command, true).await?;
-        let read = self.while_wanted(command.read(repository, id)).await;
-        command.end().await;
+        self.record_step(RestoreStep::Started).await?;
+        let mut command = DumpCommand::start(node, &from.task_id, &from.command, true).await?;
+        let read = self.until_cancelled(command.feed_dump(repository, id)).await;
+        command.terminate().await;
         read.map_err(|error| BackupError::DumpPartlyRead(Box::new(error)))
     }
 }
 
-/// Removes what an earlier try left, and returns the folder into which restic puts the data as [`FOLDER`]. Blocking.
-fn begin(volumes: &Volumes, claim: &Claim, form: Form, bytes: u64) -> io::Result<PathBuf> {
-    let (node, copy) = (&volumes.node, claim.copy());
+/// Removes the leftovers of an earlier attempt, and returns the directory in which restic creates [`FOLDER`]. Blocking.
+fn prepare_copy(
+    volumes: &LocalVolumes,
+    mount_ref: &MountRef,
+    format: StorageFormat,
+    bytes: u64,
+) -> io::Result<PathBuf> {
+    let (node, copy_dir) = (&volumes.node, mount_ref.copy_dir());
     let file_systems = &node.file_systems;
-    file_systems.close(copy)?;
-    cleanup::remove(copy)?;
-    cleanup::remove(&unfinished(copy))?;
-    if form.size_bytes == 0 {
-        need_room(node.data.root(), &node.name, bytes)?;
-        return fs::create_dir_all(unfinished(copy)).map(|()| unfinished(copy));
+    file_systems.destroy(copy_dir)?;
+    cleanup::remove_dir_if_exists(copy_dir)?;
+    cleanup::remove_dir_if_exists(&volume_staging_path(copy_dir))?;
+    if format.size_bytes == 0 {
+        ensure_free_space(node.dirs.root(), &node.name, bytes)?;
+        return fs::create_dir_all(volume_staging_path(copy_dir))
+            .map(|()| volume_staging_path(copy_dir));
     }
-    image_files::make_empty(&image_files::open(file_systems, claim, form)?)?;
-    Ok(copy.to_owned())
+    image_files::ensure_data_dir(&image_files::open(file_systems, mount_ref, format)?)?;
+    Ok(copy_dir.to_owned())
 }
 
-/// Durable when this returns. Blocking.
-fn finish(volumes: &Volumes, copy: &Path, form: Form) -> io::Result<()> {
+/// Moves the restored files into place, and syncs them to disk. Blocking.
+fn finalize_copy(volumes: &LocalVolumes, copy_dir: &Path, format: StorageFormat) -> io::Result<()> {
     let file_systems = &volumes.node.file_systems;
-    if form.size_bytes == 0 {
-        fs::rename(unfinished(copy).join(FOLDER), copy)?;
-        fs::remove_dir(unfinished(copy))?;
-        return Ok(nix::unistd::syncfs(File::open(copy)?)?);
+    if format.size_bytes == 0 {
+        fs::rename(volume_staging_path(copy_dir).join(SNAPSHOT_DIR_NAME), copy_dir)?;
+        fs::remove_dir(volume_staging_path(copy_dir))?;
+        return Ok(nix::unistd::syncfs(File::open(copy_dir)?)?);
     }
-    if file_systems.kind(copy)? == Some(Kind::Btrfs) {
-        // The note came back with the files. Its number was one of the copy that they were read from.
-        let subvolumes = volumes.subvolumes(copy);
+    if file_systems.kind(copy_dir)? == Some(FileSystemKind::Btrfs) {
+        // The history was restored with the files, so its `replaced` marker refers to the copy that was backed up.
+        let subvolumes = volumes.subvolumes(copy_dir);
         let history =
-            History { replaced: String::new(), ..subvolumes.history(&subvolumes.data())? };
+            DataHistory { replaced: String::new(), ..subvolumes.history(&subvolumes.data())? };
         subvolumes.set_history(&subvolumes.data(), &history)?;
     }
-    file_systems.sync(copy)?;
-    // The name of the image.
-    Ok(nix::unistd::syncfs(File::open(copy.parent().unwrap_or(copy))?)?)
+    file_systems.sync(copy_dir)?;
+    // This makes the image file's directory entry durable.
+    Ok(nix::unistd::syncfs(File::open(copy_dir.parent().unwrap_or(copy_dir))?)?)
 }

@@ -1,7 +1,7 @@
-//! Restores from what this node has: a snapshot, or data that was set aside.
+//! Restores a part from data on this node: a snapshot, or data that was set aside.
 //!
-//! *Guarantee.* The source stays as it is, and what the part holds is set aside before it is replaced. *On failure* of
-//! this worker the restore is done again, which changes nothing that was done.
+//! *Guarantee.* The source is not modified, and the part's current data is set aside before it is replaced. *On
+//! failure* of this worker the restore runs again, which is safe because it is idempotent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,72 +13,75 @@ use cluster_pb::dispatcher::v1 as pb;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::error::{BackupError, error_message};
-use crate::orders::{InvalidCopy, named};
-use crate::storage::file_systems::{FileSystems, Form, Kind};
-use crate::storage::mount_refs::Claim;
-use crate::storage::subvolumes::{Shelf, Subvolumes};
+use crate::orders::{InvalidCopy, required_copy};
+use crate::storage::file_systems::{FileSystemKind, FileSystems, StorageFormat};
+use crate::storage::mount_refs::MountRef;
+use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 use crate::unwind::{blocking, catch_panic};
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// Does not end.
-pub(crate) async fn run(volumes: &Arc<Volumes>) {
-    let mut wanted = volumes.wanted.subscribe();
+/// Runs the local restores that the managers request. Never returns.
+pub(crate) async fn run(volumes: &Arc<LocalVolumes>) {
+    let mut desired = volumes.desired.subscribe();
     let mut running = JoinSet::new();
-    let mut begun: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+    let mut started: BTreeMap<u64, AbortHandle> = BTreeMap::new();
     loop {
-        let asked = wanted.borrow_and_update().restore.clone();
-        begun.retain(|ticket, handle| {
-            let is_wanted = asked.iter().any(|item| item.ticket == *ticket);
-            if !is_wanted {
+        let requested = desired.borrow_and_update().restore.clone();
+        started.retain(|ticket, handle| {
+            let is_requested = requested.iter().any(|item| item.ticket == *ticket);
+            if !is_requested {
                 handle.abort();
             }
-            is_wanted
+            is_requested
         });
         while running.try_join_next().is_some() {}
-        for item in asked {
+        for item in requested {
             let Some(pb::restore_part::Source::Copy(from)) = item.source.clone() else { continue };
             let (volumes, ticket) = (volumes.clone(), item.ticket);
-            let is_under_way = begun.get(&ticket).is_some_and(|handle| !handle.is_finished());
-            if is_under_way || volumes.is_finished(ticket) {
+            let is_running = started.get(&ticket).is_some_and(|handle| !handle.is_finished());
+            if is_running || volumes.is_finished(ticket) {
                 continue;
             }
             let restore = async move {
                 let outcome = catch_panic(restore(&volumes, &item, &from)).await;
                 let error = error_message(outcome.unwrap_or_else(|panic| Err(panic.into())));
                 match error.as_str() {
-                    "" => tracing::info!("earlier data of a volume was restored"),
-                    error => tracing::warn!(error, "earlier data of a volume was not restored"),
+                    "" => tracing::info!("restored earlier data of a volume"),
+                    error => tracing::warn!(error, "failed to restore earlier data of a volume"),
                 }
-                volumes.finish(pb::FinishedWork { ticket, error, backup: None });
+                volumes.record_finished(pb::FinishedWork { ticket, error, backup: None });
             };
-            begun.insert(ticket, running.spawn(restore));
+            started.insert(ticket, running.spawn(restore));
         }
-        // The sender is ours.
-        let _ = wanted.changed().await;
+        // The sender is part of `volumes`, so the channel is never closed.
+        let _ = desired.changed().await;
     }
 }
 
 async fn restore(
-    volumes: &Volumes,
+    volumes: &LocalVolumes,
     item: &pb::RestorePart,
     from: &pb::FromCopy,
 ) -> Result<(), BackupError> {
     let stored = item.to.clone().ok_or(InvalidCopy::Absent)?;
-    let form = Form { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
-    let to = volumes.node.data.part(&named(&stored.copy)?);
-    volumes.holds.idle(&to).await;
-    let mut names = Vec::new();
+    let format = StorageFormat { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
+    let to = volumes.node.dirs.copy_dir(&required_copy(&stored.copy)?);
+    volumes.attachments.wait_detached(&to).await;
+    let mut candidates = Vec::new();
     for copy in &from.copies {
-        let folder = volumes.node.data.part(&named(&Some(copy.clone()))?);
-        let is_in_use = folder == to || is_in_use(&volumes.wanted.borrow(), copy);
-        names.push(Name { claim: volumes.claims.claim(folder, item.ticket), is_in_use });
+        let dir = volumes.node.dirs.copy_dir(&required_copy(&Some(copy.clone()))?);
+        let is_in_use = dir == to || is_in_use(&volumes.desired.borrow(), copy);
+        candidates.push(CandidateCopy {
+            mount_ref: volumes.mount_refs.acquire(dir, item.ticket),
+            is_in_use,
+        });
     }
     let (file_systems, from) = (volumes.node.file_systems.clone(), from.clone());
-    let source = blocking(move || find(&file_systems, names, &from)).await?;
-    if source.claim.copy() == to {
+    let source = blocking(move || find_source(&file_systems, candidates, &from)).await?;
+    if source.mount_ref.copy_dir() == to {
         let (subvolumes, number) = (volumes.subvolumes(&to), item.set_aside);
         let replace = move || {
-            let Source { path, claim: _claim, .. } = source;
+            let RestoreSource { path, mount_ref: _mount_ref, .. } = source;
             subvolumes.replace(&path, number)
         };
         return Ok(blocking(replace).await?);
@@ -86,69 +89,80 @@ async fn restore(
     if item.set_aside != 0 {
         return Err(BackupError::WrongSource);
     }
-    if source.was_the_part {
-        // A container that was given up may still end.
-        volumes.holds.idle(source.claim.copy()).await;
+    if source.was_live_data {
+        // A container that the managers have abandoned may still be stopping.
+        volumes.attachments.wait_detached(source.mount_ref.copy_dir()).await;
     }
-    let to = Arc::new(volumes.claims.claim(to, item.ticket));
-    let data = volumes.open(&to, form).await?;
+    let to = Arc::new(volumes.mount_refs.acquire(to, item.ticket));
+    let data = volumes.open(&to, format).await?;
     Ok(volumes.node.file_systems.copy_files(&source.path, &data).await?)
 }
 
-/// It is the part or its second copy, so its own data is not what was set aside.
+/// Returns whether the copy is the live part or its second copy. The current data of such a copy is not set-aside data.
 fn is_in_use(work: &pb::VolumeWork, copy: &pb::PartCopy) -> bool {
-    let homes = work.sizes.iter().map(|part| &part.copy);
-    homes.chain(work.hold.iter().map(|part| &part.copy)).any(|used| used.as_ref() == Some(copy))
+    let primaries = work.sizes.iter().map(|part| &part.copy);
+    primaries.chain(work.hold.iter().map(|part| &part.copy)).any(|used| used.as_ref() == Some(copy))
 }
 
-/// One that the copy may have.
-struct Name {
-    claim: Claim,
+/// A directory in which the source may be. A copy is renamed when its epoch changes, so there can be several.
+struct CandidateCopy {
+    mount_ref: MountRef,
     is_in_use: bool,
 }
 
-struct Source {
+struct RestoreSource {
     path: PathBuf,
-    claim: Claim,
-    was_the_part: bool,
+    mount_ref: MountRef,
+    was_live_data: bool,
 }
 
+/// Finds the snapshot or set-aside data. An entire copy that is no longer in use can itself be the set-aside data.
 /// Blocking.
-fn find(
+fn find_source(
     file_systems: &Arc<dyn FileSystems>,
-    names: Vec<Name>,
+    candidates: Vec<CandidateCopy>,
     from: &pb::FromCopy,
-) -> io::Result<Source> {
-    let (shelf, number, what) = match from.snapshot {
-        0 => (Shelf::Aside, from.set_aside, "what was set aside as number"),
-        number => (Shelf::Snapshots, number, "snapshot"),
+) -> io::Result<RestoreSource> {
+    let (subvolume_kind, number, description) = match from.snapshot {
+        0 => (SubvolumeKind::SetAside, from.set_aside, "what was set aside as number"),
+        number => (SubvolumeKind::PreUpdate, number, "snapshot"),
     };
-    let missing = || io::Error::other(format!("{what} {number} is no longer on its node"));
-    for Name { claim, is_in_use } in names {
-        let may_be_whole = shelf == Shelf::Aside && !is_in_use;
-        let Some(kind) = file_systems.kind(claim.copy())? else {
-            // An empty one may be where an image was mounted.
-            let has_files = fs::read_dir(claim.copy()).is_ok_and(|mut all| all.next().is_some());
-            if has_files && may_be_whole {
-                return Ok(Source { path: claim.copy().to_owned(), claim, was_the_part: true });
+    let missing = || io::Error::other(format!("{description} {number} is no longer on its node"));
+    for CandidateCopy { mount_ref: claim, is_in_use } in candidates {
+        let may_be_set_aside = subvolume_kind == SubvolumeKind::SetAside && !is_in_use;
+        let Some(kind) = file_systems.kind(claim.copy_dir())? else {
+            // An empty directory may be the former mount point of an image.
+            let has_files =
+                fs::read_dir(claim.copy_dir()).is_ok_and(|mut entries| entries.next().is_some());
+            if has_files && may_be_set_aside {
+                return Ok(RestoreSource {
+                    path: claim.copy_dir().to_owned(),
+                    mount_ref: claim,
+                    was_live_data: true,
+                });
             }
             continue;
         };
-        file_systems.mount(&claim, Form { size_bytes: 0, btrfs: kind == Kind::Btrfs })?;
-        let subvolumes = Subvolumes::new(file_systems, claim.copy());
-        let path = subvolumes.path(shelf, number);
-        if kind == Kind::Btrfs && path.try_exists()? {
-            return Ok(Source { path, claim, was_the_part: false });
+        file_systems
+            .mount(&claim, StorageFormat { size_bytes: 0, btrfs: kind == FileSystemKind::Btrfs })?;
+        let subvolumes = CopySubvolumes::new(file_systems, claim.copy_dir());
+        let path = subvolumes.path(subvolume_kind, number);
+        if kind == FileSystemKind::Btrfs && path.try_exists()? {
+            return Ok(RestoreSource { path, mount_ref: claim, was_live_data: false });
         }
-        if !may_be_whole {
+        if !may_be_set_aside {
             break;
         }
         if subvolumes.data().try_exists()? {
-            return Ok(Source { path: subvolumes.data(), claim, was_the_part: true });
+            return Ok(RestoreSource {
+                path: subvolumes.data(),
+                mount_ref: claim,
+                was_live_data: true,
+            });
         }
-        let round = subvolumes.newest_whole_round()?.ok_or_else(missing)?;
-        let path = subvolumes.path(Shelf::Shipped, round);
-        return Ok(Source { path, claim, was_the_part: false });
+        let round = subvolumes.newest_complete_round()?.ok_or_else(missing)?;
+        let path = subvolumes.path(SubvolumeKind::Round, round);
+        return Ok(RestoreSource { path, mount_ref: claim, was_live_data: false });
     }
     Err(missing())
 }

@@ -1,51 +1,53 @@
 //! Backs up the volumes of one task as a set, and chooses a complete set for a restore.
 //!
-//! *Flow.* All repositories are opened, all snapshots are taken while the tasks are frozen, and the members are uploaded
-//! in turn. Members without btrfs are read directly, because the managers keep their tasks stopped until the report.
+//! *Flow.* All repositories are opened, all snapshots are taken while the tasks are frozen, and the members are
+//! uploaded one after another. Members without btrfs are read directly, because the managers keep their tasks stopped
+//! until the report.
 //!
-//! *On failure* of one upload, the earlier ones are removed and all members report the error. The retention is applied
-//! to complete sets only, so repeated failures cannot push out the last one. If this worker dies instead, an incomplete
-//! set stays. The next attempt has another time, so its members are never mixed with those, and restores skip them.
+//! *On failure* of one upload, the earlier uploads are removed and all members report the error. The retention policy
+//! is applied to complete sets only, so repeated failures cannot evict the last complete set. If this worker dies
+//! instead, an incomplete set remains, which restores skip. The next attempt has a different timestamp, so the members
+//! of the two sets are never mixed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster_daemon::{chain, date_ms};
+use cluster_daemon::{error_chain, unix_time_ms};
 use cluster_model::volume::backup_hosts::is_same_or_ancestor;
-use cluster_model::volume::backups::Method;
+use cluster_model::volume::backups::BackupMethod;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
-use cluster_restic::{Error, Label, Repository, Set, Snapshot};
+use cluster_restic::{ResticError, ResticRepository, ResticSnapshot, SnapshotLabel, SnapshotSet};
 use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 
-use super::create::{Opened, Stored, free_space};
+use super::create::{OpenRepository, StoredBackup, free_space};
 use super::error::{BackupError, error_message};
-use super::source::{self, Source};
-use super::{Job, end_all, repository};
-use crate::storage::file_systems::Kind;
+use super::source::{self, BackupSource};
+use super::{BackupJob, repository_from_pb, uniform_results};
+use crate::storage::file_systems::FileSystemKind;
 use crate::storage::freeze;
-use crate::storage::mount_refs::Claim;
-use crate::storage::subvolumes::{Shelf, Subvolumes};
+use crate::storage::mount_refs::MountRef;
+use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 use crate::unwind::blocking;
 
-/// The upload may have failed because the target is away, and stopped tasks wait for the report.
+/// Timeout for removing a member of a failed set. The target may be unreachable, and stopped tasks wait for the report.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The files of one member, as they were at the moment of the set.
-pub(super) struct Member {
-    source: Source,
-    set: Set,
+/// The files of one member of a backup set, captured at the same moment as the other members.
+pub(super) struct BackupSetMember {
+    source: BackupSource,
+    set: SnapshotSet,
 }
 
-struct Mounted {
-    claim: Arc<Claim>,
-    kind: Option<Kind>,
+struct MountedCopy {
+    mount_ref: Arc<MountRef>,
+    kind: Option<FileSystemKind>,
 }
 
-/// The items of each set that the managers ask for.
-pub(super) fn orders(work: &pb::VolumeWork) -> Vec<Vec<pb::BackUpPart>> {
+/// Returns the requested backups that belong to a set, grouped by set.
+pub(super) fn set_orders(work: &pb::VolumeWork) -> Vec<Vec<pb::BackUpPart>> {
     let mut sets: BTreeMap<&[String], Vec<pb::BackUpPart>> = BTreeMap::new();
     for item in work.back_up.iter().filter(|item| !item.set.is_empty()) {
         sets.entry(item.set.as_slice()).or_default().push(item.clone());
@@ -53,22 +55,22 @@ pub(super) fn orders(work: &pb::VolumeWork) -> Vec<Vec<pb::BackUpPart>> {
     sets.into_values().collect()
 }
 
-impl Job {
-    pub(super) async fn carry_out_set(
+impl BackupJob {
+    pub(super) async fn execute_set(
         &self,
         items: &[pb::BackUpPart],
-        turns: &Semaphore,
+        permits: &Semaphore,
     ) -> Vec<pb::FinishedWork> {
-        let outcome = Box::pin(self.back_up_set(items, turns)).await;
+        let outcome = Box::pin(self.back_up_set(items, permits)).await;
         let members = items.first().map(|item| item.set.join(", ")).unwrap_or_default();
         match outcome {
             Ok(finished) => {
-                tracing::info!(members, "work on a backup set is done");
+                tracing::info!(members, "backup set job finished");
                 finished
             }
             Err(error) => {
-                tracing::warn!(members, %error, "work on a backup set failed");
-                end_all(&tickets(items), &error.to_string())
+                tracing::warn!(members, %error, "backup set job failed");
+                uniform_results(&tickets(items), &error.to_string())
             }
         }
     }
@@ -76,25 +78,27 @@ impl Job {
     async fn back_up_set(
         &self,
         items: &[pb::BackUpPart],
-        turns: &Semaphore,
+        permits: &Semaphore,
     ) -> Result<Vec<pb::FinishedWork>, BackupError> {
         if items.iter().any(|item| item.set.len() != items.len()) {
             return Err(BackupError::SetCancelled);
         }
-        let _turn =
-            self.while_wanted(async { Ok::<_, BackupError>(turns.acquire().await) }).await?;
+        let _permit =
+            self.until_cancelled(async { Ok::<_, BackupError>(permits.acquire().await) }).await?;
         let mut repositories = Vec::new();
         for item in items {
-            repositories.push(Box::pin(self.open(item)).await.map_err(|why| blame(item, why))?);
+            repositories
+                .push(Box::pin(self.open(item)).await.map_err(|cause| member_error(item, cause))?);
         }
         if items.iter().any(|item| item.work == i32::from(Work::Open)) {
-            return Ok(end_all(&tickets(items), ""));
+            return Ok(uniform_results(&tickets(items), ""));
         }
         let (mut copies, mut on_btrfs) = (Vec::new(), Vec::new());
         for item in items {
-            let copy = Box::pin(self.mount(item)).await.map_err(|why| blame(item, why))?;
-            if copy.kind == Some(Kind::Btrfs) {
-                on_btrfs.push(self.volumes.subvolumes(copy.claim.copy()));
+            let copy =
+                Box::pin(self.mount(item)).await.map_err(|cause| member_error(item, cause))?;
+            if copy.kind == Some(FileSystemKind::Btrfs) {
+                on_btrfs.push(self.volumes.subvolumes(copy.mount_ref.copy_dir()));
             }
             copies.push(copy);
         }
@@ -104,10 +108,12 @@ impl Job {
         };
         let ticket = self.ticket;
         for subvolumes in on_btrfs {
-            if let Err(error) = blocking(move || subvolumes.delete(Shelf::Backup, ticket)).await {
+            if let Err(error) =
+                blocking(move || subvolumes.delete(SubvolumeKind::Backup, ticket)).await
+            {
                 tracing::warn!(
-                    error = chain(&error),
-                    "the snapshot that a backup read stays for now"
+                    error = error_chain(&error),
+                    "failed to delete the snapshot that a backup read"
                 );
             }
         }
@@ -115,43 +121,51 @@ impl Job {
         let (stored, mut finished) = (stored?, Vec::new());
         for ((item, opened), stored) in items.iter().zip(repositories).zip(stored) {
             let mut backup = None;
-            let outcome = Box::pin(self.conclude(item, opened, stored, &mut backup)).await;
+            let outcome = Box::pin(self.finalize(item, opened, stored, &mut backup)).await;
             let error = error_message(outcome);
             finished.push(pb::FinishedWork { ticket: item.ticket, error, backup });
         }
         Ok(finished)
     }
 
-    async fn mount(&self, item: &pb::BackUpPart) -> Result<Mounted, BackupError> {
-        let (claim, form) = self.claim(item.from.as_ref())?;
+    async fn mount(&self, item: &pb::BackUpPart) -> Result<MountedCopy, BackupError> {
+        let (mount_ref, format) = self.acquire_copy(item.from.as_ref())?;
         // Tasks that use only members on btrfs keep running.
-        if item.stopped && !form.btrfs {
-            let idle = self.volumes.holds.idle(claim.copy());
-            self.while_wanted(idle.map(Ok::<_, BackupError>)).await?;
+        if item.stopped && !format.btrfs {
+            let detached = self.volumes.attachments.wait_detached(mount_ref.copy_dir());
+            self.until_cancelled(detached.map(Ok::<_, BackupError>)).await?;
         }
-        let (volumes, claimed, ticket) = (self.volumes.clone(), claim.clone(), self.ticket);
-        let kind = blocking(move || source::mount(&volumes, &claimed, form, ticket)).await?;
-        Ok(Mounted { claim, kind })
+        let (volumes, ref_clone, ticket) = (self.volumes.clone(), mount_ref.clone(), self.ticket);
+        let kind = blocking(move || source::mount(&volumes, &ref_clone, format, ticket)).await?;
+        Ok(MountedCopy { mount_ref, kind })
     }
 
-    /// Takes the snapshots, which the caller deletes also after a failure.
+    /// Takes the snapshots of all members. The caller must delete them, even after a failure.
     async fn capture(
         &self,
         items: &[pb::BackUpPart],
-        copies: &[Mounted],
-        on_btrfs: &[Subvolumes],
-    ) -> Result<Vec<Member>, BackupError> {
+        copies: &[MountedCopy],
+        on_btrfs: &[CopySubvolumes],
+    ) -> Result<Vec<BackupSetMember>, BackupError> {
         let (volumes, ticket) = (self.volumes.clone(), self.ticket);
-        let (begun, at_ms) = (SystemTime::now(), date_ms());
-        let make = move |copy: &Subvolumes| source::snapshot(&volumes, copy, ticket);
-        let taken = freeze::snapshot(&self.volumes, on_btrfs, Shelf::Backup, ticket, make).await;
+        let (started, at_ms) = (SystemTime::now(), unix_time_ms());
+        let take_snapshot = move |copy: &CopySubvolumes| source::snapshot(&volumes, copy, ticket);
+        let taken =
+            freeze::snapshot(&self.volumes, on_btrfs, SubvolumeKind::Backup, ticket, take_snapshot)
+                .await;
         taken.map_err(|error| BackupError::Io(error).context("taking the snapshots of its set"))?;
         let mut members = Vec::new();
         for (item, copy) in items.iter().zip(copies) {
-            let (volumes, claim, kind) = (self.volumes.clone(), copy.claim.clone(), copy.kind);
-            let locate = move || source::locate(&volumes, claim.copy(), kind, ticket, begun);
-            let source = blocking(locate).await.map_err(|why| blame(item, why.into()))?;
-            members.push(Member { source, set: Set { at_ms, members: item.set.clone() } });
+            let (volumes, mount_ref, kind) =
+                (self.volumes.clone(), copy.mount_ref.clone(), copy.kind);
+            let locate =
+                move || source::locate(&volumes, mount_ref.copy_dir(), kind, ticket, started);
+            let source =
+                blocking(locate).await.map_err(|cause| member_error(item, cause.into()))?;
+            members.push(BackupSetMember {
+                source,
+                set: SnapshotSet { at_ms, members: item.set.clone() },
+            });
         }
         Ok(members)
     }
@@ -159,88 +173,94 @@ impl Job {
     async fn upload_all(
         &self,
         items: &[pb::BackUpPart],
-        repositories: &mut [Opened],
-        members: &[Member],
-    ) -> Result<Vec<Stored>, BackupError> {
-        let mut all = Vec::new();
-        for (place, (item, member)) in items.iter().zip(members).enumerate() {
+        repositories: &mut [OpenRepository],
+        members: &[BackupSetMember],
+    ) -> Result<Vec<StoredBackup>, BackupError> {
+        let mut backups = Vec::new();
+        for (index, (item, member)) in items.iter().zip(members).enumerate() {
             let uploaded =
-                Box::pin(self.upload(item, &mut repositories[place], Some(member))).await;
+                Box::pin(self.upload(item, &mut repositories[index], Some(member))).await;
             match uploaded {
-                Ok(stored) => all.push(stored),
+                Ok(stored) => backups.push(stored),
                 Err(failure) => {
-                    Box::pin(remove(repositories, &all)).await;
+                    Box::pin(remove_members(repositories, &backups)).await;
                     if failure.is_target_full() {
                         Box::pin(self.free_space_of_others(items, repositories, item)).await;
                     }
-                    return Err(blame(item, failure));
+                    return Err(member_error(item, failure));
                 }
             }
         }
-        Ok(all)
+        Ok(backups)
     }
 
     pub(super) async fn store_member(
         &self,
-        member: &Member,
-        repository: &Repository,
+        member: &BackupSetMember,
+        repository: &ResticRepository,
         host: &str,
-    ) -> Result<Stored, BackupError> {
-        let Member { source, set } = member;
-        let method = if source.is_snapshot { Method::Snapshot } else { Method::Stopped };
-        let label = Label { host, method: method.name(), is_set_aside: false };
+    ) -> Result<StoredBackup, BackupError> {
+        let BackupSetMember { source, set } = member;
+        let method =
+            if source.is_snapshot { BackupMethod::Snapshot } else { BackupMethod::Stopped };
+        let label = SnapshotLabel { host, method: method.name(), is_set_aside: false };
         let storing =
-            Box::pin(repository.store_member(label, set, &source.folder, source.size.bytes));
-        let id = self.while_wanted(storing).await?;
-        Ok(Stored { id, size: source.size, method })
+            Box::pin(repository.store_set_member(label, set, &source.dir, source.size.bytes));
+        let id = self.until_cancelled(storing).await?;
+        Ok(StoredBackup { id, size: source.size, method })
     }
 
-    /// The members share the target, so lowering the retention of any of them must help the next attempt.
+    /// Frees space in the other members' repositories. The members share the target, so a lower retention for any of
+    /// them must help the next attempt.
     async fn free_space_of_others(
         &self,
         items: &[pb::BackUpPart],
-        repositories: &[Opened],
+        repositories: &[OpenRepository],
         failed: &pb::BackUpPart,
     ) {
-        for (item, Opened { repository, host, earlier }) in items.iter().zip(repositories) {
+        for (item, OpenRepository { repository, host, existing: earlier }) in
+            items.iter().zip(repositories)
+        {
             if item.ticket == failed.ticket {
                 continue;
             }
             let freeing = Box::pin(free_space(repository, host, item, earlier));
-            if let Err(error) = self.while_wanted(freeing).await {
+            if let Err(error) = self.until_cancelled(freeing).await {
                 tracing::warn!(%error, "failed to free space for a backup set");
             }
         }
     }
 
-    /// The id of the backup to restore, or an empty one for the newest. Each member of a set makes this choice by
-    /// itself, and all arrive at the newest set that is complete.
+    /// Returns the id of the backup to restore, or an empty id for the newest. Each member of a set chooses
+    /// independently, and all select the newest complete set.
     pub(super) async fn choose_backup(
         &self,
         from: &pb::FromBackup,
-        own: &Repository,
+        own_repository: &ResticRepository,
         host: &str,
     ) -> Result<String, BackupError> {
         if !from.id.is_empty() || from.partners.is_empty() {
             return Ok(from.id.clone());
         }
-        let mut backups = self.while_wanted(own.snapshots()).await?;
-        backups.retain(|it| {
-            is_same_or_ancestor(&it.host, host)
-                && !it.is_set_aside
-                && it.method.parse::<Method>().is_ok()
+        let mut backups = self.until_cancelled(own_repository.snapshots()).await?;
+        backups.retain(|snapshot| {
+            is_same_or_ancestor(&snapshot.host, host)
+                && !snapshot.is_set_aside
+                && snapshot.method.parse::<BackupMethod>().is_ok()
         });
-        for (name, given) in &from.partners {
-            if !backups.iter().any(|backup| backup.set.contains(name)) {
+        for (name, config) in &from.partners {
+            if !backups.iter().any(|backup| backup.set_members.contains(name)) {
                 continue;
             }
-            let partner = repository(&self.volumes.node, Some(given))?.0;
-            let listed = self.while_wanted(Box::pin(list_if_present(&partner))).await;
-            let theirs =
-                listed.map_err(|why| why.context(format!("reading the backups of {name}")))?;
+            let partner = repository_from_pb(&self.volumes.node, Some(config))?.0;
+            let listed = self.until_cancelled(Box::pin(list_if_present(&partner))).await;
+            let partner_backups =
+                listed.map_err(|cause| cause.context(format!("reading the backups of {name}")))?;
             backups.retain(|backup| {
-                let is_same_set = |it: &Snapshot| it.at_ms == backup.at_ms && it.set == backup.set;
-                !backup.set.contains(name) || theirs.iter().any(is_same_set)
+                let is_same_set = |snapshot: &ResticSnapshot| {
+                    snapshot.at_ms == backup.at_ms && snapshot.set_members == backup.set_members
+                };
+                !backup.set_members.contains(name) || partner_backups.iter().any(is_same_set)
             });
         }
         // Without any complete set, the newest backup is better than no data.
@@ -248,15 +268,17 @@ impl Job {
     }
 }
 
-async fn list_if_present(repository: &Repository) -> Result<Vec<Snapshot>, Error> {
+async fn list_if_present(
+    repository: &ResticRepository,
+) -> Result<Vec<ResticSnapshot>, ResticError> {
     match repository.snapshots().await {
-        Err(Error::Missing { .. }) => Ok(Vec::new()),
+        Err(ResticError::Missing { .. }) => Ok(Vec::new()),
         listed => listed,
     }
 }
 
 /// Removes the members of a set that has failed. This is best effort, because restores skip incomplete sets.
-async fn remove(repositories: &[Opened], stored: &[Stored]) {
+async fn remove_members(repositories: &[OpenRepository], stored: &[StoredBackup]) {
     for (opened, stored) in repositories.iter().zip(stored) {
         let removing = Box::pin(opened.repository.remove(std::slice::from_ref(&stored.id)));
         if !matches!(tokio::time::timeout(REMOVE_TIMEOUT, removing).await, Ok(Ok(()))) {
@@ -269,8 +291,8 @@ fn tickets(items: &[pb::BackUpPart]) -> Vec<u64> {
     items.iter().map(|item| item.ticket).collect()
 }
 
-/// All members report the error, so it names the one that caused it.
-fn blame(item: &pb::BackUpPart, error: BackupError) -> BackupError {
+/// Adds the name of the failed member to the error, because all members of the set report it.
+fn member_error(item: &pb::BackUpPart, error: BackupError) -> BackupError {
     let copy = item.from.as_ref().and_then(|from| from.copy.clone()).unwrap_or_default();
     error.context(format!("member {}/{} of the backup set failed", copy.volume, copy.part))
 }

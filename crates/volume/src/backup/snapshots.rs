@@ -1,8 +1,10 @@
-//! Snapshots before updates: made between two revisions of a service, while the data is at rest, and kept in the image.
+//! Pre-update snapshots. They are taken between two revisions of a service, while the data is at rest, and are stored
+//! in the volume's image.
 //!
-//! *Flow*: [`before_start`] runs when the last container has let go of a part, and notes in the image who has it next.
-//! [`run`] removes what is too much and finds what to report. *Guarantee*: snapshots give way to the writer, except
-//! for the one from before the last update while it holds less than a tenth of the image.
+//! *Flow*: [`before_start`] runs after the previous container has released a part, and records the next writer in the
+//! image. [`run`] prunes surplus snapshots and collects the state to report. *Guarantee*: snapshots are deleted when
+//! the task needs their space. The exception is the snapshot from before the last update, while it occupies less than a
+//! tenth of the image.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,239 +12,272 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use cluster_daemon::{blocking, date_ms, lock};
+use cluster_daemon::{lock, run_blocking, unix_time_ms};
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::Notify;
 
-use crate::orders::{GivenVolume, copy_from_pb};
-use crate::storage::file_systems::{Form, Kind};
-use crate::storage::subvolumes::{Shelf, SnapshotNote, Subvolumes, Writer};
-use crate::volumes::Volumes;
+use crate::orders::{AssignedVolume, copy_from_pb};
+use crate::storage::file_systems::{FileSystemKind, StorageFormat};
+use crate::storage::subvolumes::{CopySubvolumes, ServiceRevision, SnapshotInfo, SubvolumeKind};
+use crate::volumes::LocalVolumes;
 
-/// How often images with snapshots are asked whether they are nearly full.
-const WATCHING: Duration = Duration::from_secs(1);
-/// How often all are looked after, if nothing happens.
-const KEEPING: Duration = Duration::from_secs(600);
-/// A nearly full image that keeps its last snapshot is measured again after this multiple of the time that it took.
+/// Interval between checks whether an image with snapshots is nearly full.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between pruning passes when no event triggers one.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
+/// If a nearly full image keeps its last snapshot, the next measurement is delayed by this multiple of the last
+/// measurement's duration.
 const RECHECK_FACTOR: u32 = 20;
-/// Services of one part whose revisions are remembered.
-const WRITERS_MAX: usize = 16;
+/// Maximum number of services whose last revision is recorded for one part.
+const MAX_WRITERS: usize = 16;
 
-/// What the parts on btrfs whose home this is have, by their folders.
+/// Tracks the snapshots of the btrfs parts whose home is this node, keyed by copy directory.
 #[derive(Default)]
-pub struct Snapshots {
-    kept: Mutex<BTreeMap<PathBuf, Kept>>,
-    made: Notify,
+pub struct SnapshotTracker {
+    by_copy: Mutex<BTreeMap<PathBuf, PartSnapshots>>,
+    created: Notify,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Kept {
-    /// The oldest first.
-    notes: Vec<SnapshotNote>,
-    for_room: bool,
-    /// The image is nearly full and keeps its last snapshot, so it is not watched before this time.
+struct PartSnapshots {
+    /// The existing snapshots, oldest first.
+    snapshots: Vec<SnapshotInfo>,
+    pruned_for_space: bool,
+    /// Set if the image is nearly full but keeps its last snapshot. Its free space is not polled before this time.
     recheck_at: Option<Instant>,
 }
 
-impl Kept {
-    fn is_known(&self, part: &pb::SizedPart) -> bool {
-        self.notes.iter().map(|note| &note.number).eq(&part.known_snapshots)
+impl PartSnapshots {
+    fn is_known_to_managers(&self, part: &pb::SizedPart) -> bool {
+        self.snapshots.iter().map(|info| &info.number).eq(&part.known_snapshots)
     }
 }
 
-/// Before a task's container starts, with its copies held and claimed. Blocking.
+/// Snapshots the written volumes if the task's revision differs from the previous writer's. Call this before the
+/// container starts, with its copies attached and their mount references held. Blocking.
 pub fn before_start<'a>(
-    volumes: &Volumes,
-    writer: &Writer,
-    written: impl Iterator<Item = &'a GivenVolume>,
+    volumes: &LocalVolumes,
+    writer: &ServiceRevision,
+    written: impl Iterator<Item = &'a AssignedVolume>,
 ) {
-    let at_ms = date_ms();
-    for given in written.filter(|given| given.btrfs) {
-        let Some(copy) = &given.copy else { continue };
-        let subvolumes = volumes.subvolumes(&volumes.node.data.part(copy));
-        // Managers may not have said yet how many are kept.
+    let at_ms = unix_time_ms();
+    for assigned in written.filter(|assigned| assigned.btrfs) {
+        let Some(copy) = &assigned.copy else { continue };
+        let subvolumes = volumes.subvolumes(&volumes.node.dirs.copy_dir(copy));
+        // The managers may not have sent the snapshot limit yet, so only an explicit zero disables the snapshot.
         let keeps_none = |part: &pb::SizedPart| {
-            part.snapshots == 0 && folder(volumes, part).as_deref() == Some(subvolumes.copy())
+            part.snapshots == 0
+                && sized_part_dir(volumes, part).as_deref() == Some(subvolumes.copy_dir())
         };
-        let is_wanted = !volumes.wanted.borrow().sizes.iter().any(keeps_none);
-        let turn = Turn { writer, at_ms, is_wanted, alone: given.alone };
-        if let Err(error) = hand_over(&subvolumes, &turn) {
-            tracing::warn!(%error, volume = given.name, "a volume has no snapshot from before this revision");
+        let snapshots_enabled = !volumes.desired.borrow().sizes.iter().any(keeps_none);
+        let next = NextWriter { writer, at_ms, snapshots_enabled, exclusive: assigned.alone };
+        if let Err(error) = record_writer(&subvolumes, &next) {
+            tracing::warn!(%error, volume = assigned.name, "failed to snapshot a volume before a new revision");
         }
-        volumes.snapshots.made.notify_one();
+        volumes.snapshots.created.notify_one();
     }
 }
 
 /// A container that is about to write a part.
-struct Turn<'a> {
-    writer: &'a Writer,
+struct NextWriter<'a> {
+    writer: &'a ServiceRevision,
     at_ms: u64,
-    is_wanted: bool,
-    /// No others of its service write meanwhile.
-    alone: bool,
+    snapshots_enabled: bool,
+    /// No other container of the same service writes the part at the same time.
+    exclusive: bool,
 }
 
-fn hand_over(subvolumes: &Subvolumes, turn: &Turn<'_>) -> io::Result<()> {
-    let _alone = subvolumes.alone()?;
+/// Records the next writer in the part's history, and takes a snapshot first if the service's revision changes.
+fn record_writer(subvolumes: &CopySubvolumes, next: &NextWriter<'_>) -> io::Result<()> {
+    let _lock = subvolumes.lock_exclusive()?;
     let data = subvolumes.data();
     let mut history = subvolumes.history(&data)?;
-    let is_own = |writer: &Writer| writer.service == turn.writer.service;
+    let is_own = |writer: &ServiceRevision| writer.service == next.writer.service;
     let last = history.writers.iter().find(|writer| is_own(writer)).cloned();
-    if last.as_ref() == Some(turn.writer) {
+    if last.as_ref() == Some(next.writer) {
         return Ok(());
     }
-    let mut made = Ok(());
-    if let Some(of) = last.filter(|_| turn.is_wanted) {
-        let (notes, before_revision) = (notes(subvolumes)?, turn.writer.revision);
-        // Replicas of both revisions take turns during an update. Only the first snapshot has nothing of the new one.
+    let mut result = Ok(());
+    if let Some(previous) = last.filter(|_| next.snapshots_enabled) {
+        let (snapshots, before_revision) = (list_snapshots(subvolumes)?, next.writer.revision);
+        // Replicas of both revisions start alternately during an update. Only the first snapshot has no writes of the
+        // new revision.
         let is_same =
-            |note: &SnapshotNote| note.of == of && note.before_revision == before_revision;
-        if turn.alone || !notes.iter().any(is_same) {
-            let newest = notes.last().map_or(0, |note| note.number).max(history.snapshot.number);
+            |info: &SnapshotInfo| info.of == previous && info.before_revision == before_revision;
+        if next.exclusive || !snapshots.iter().any(is_same) {
+            let newest =
+                snapshots.last().map_or(0, |info| info.number).max(history.snapshot.number);
             let number = newest.saturating_add(1);
-            history.snapshot = SnapshotNote { number, at_ms: turn.at_ms, of, before_revision };
+            history.snapshot =
+                SnapshotInfo { number, at_ms: next.at_ms, of: previous, before_revision };
             subvolumes.set_history(&data, &history)?;
-            made = subvolumes.snapshot(Shelf::Snapshots, number).map(drop);
+            result = subvolumes.snapshot(SubvolumeKind::PreUpdate, number).map(drop);
         }
     }
-    // Also without a snapshot: a later one would be taken for the last revision's data.
+    // The writer is recorded even without a snapshot. Otherwise a later snapshot would be mistaken for the previous
+    // revision's data.
     history.writers.retain(|writer| !is_own(writer));
-    history.writers.push(turn.writer.clone());
-    history.writers.drain(..history.writers.len().saturating_sub(WRITERS_MAX));
-    subvolumes.set_history(&data, &history).and(made)
+    history.writers.push(next.writer.clone());
+    history.writers.drain(..history.writers.len().saturating_sub(MAX_WRITERS));
+    subvolumes.set_history(&data, &history).and(result)
 }
 
-fn notes(subvolumes: &Subvolumes) -> io::Result<Vec<SnapshotNote>> {
-    let note = |number| {
-        let history = subvolumes.history(&subvolumes.path(Shelf::Snapshots, number))?;
-        Ok(SnapshotNote { number, ..history.snapshot })
+fn list_snapshots(subvolumes: &CopySubvolumes) -> io::Result<Vec<SnapshotInfo>> {
+    let info = |number| {
+        let history = subvolumes.history(&subvolumes.path(SubvolumeKind::PreUpdate, number))?;
+        Ok(SnapshotInfo { number, ..history.snapshot })
     };
-    subvolumes.list(Shelf::Snapshots)?.into_iter().map(note).collect()
+    subvolumes.list(SubvolumeKind::PreUpdate)?.into_iter().map(info).collect()
 }
 
-/// Of each part that has other snapshots than the managers know.
-pub(crate) fn report(volumes: &Volumes) -> Vec<pb::KeptSnapshots> {
-    let (work, now_ms) = (volumes.wanted.borrow(), date_ms());
-    let all = lock(&volumes.snapshots.kept);
-    let told = |note: &SnapshotNote| pb::KeptSnapshot {
-        number: note.number,
-        age_ms: now_ms.saturating_sub(note.at_ms),
-        service_id: note.of.service.clone(),
-        of_revision: note.of.revision,
-        before_revision: note.before_revision,
+/// Reports the snapshots of each part for which the managers have an outdated list.
+pub(crate) fn report(volumes: &LocalVolumes) -> Vec<pb::KeptSnapshots> {
+    let (work, now_ms) = (volumes.desired.borrow(), unix_time_ms());
+    let all = lock(&volumes.snapshots.by_copy);
+    let to_pb = |info: &SnapshotInfo| pb::KeptSnapshot {
+        number: info.number,
+        age_ms: now_ms.saturating_sub(info.at_ms),
+        service_id: info.of.service.clone(),
+        of_revision: info.of.revision,
+        before_revision: info.before_revision,
     };
-    let news = work.sizes.iter().filter_map(|part| {
-        let kept = all.get(&folder(volumes, part)?).filter(|kept| !kept.is_known(part))?;
-        let snapshots = kept.notes.iter().map(told).collect();
-        Some(pb::KeptSnapshots { copy: part.copy.clone(), snapshots, for_room: kept.for_room })
+    let changed = work.sizes.iter().filter_map(|part| {
+        let state = all
+            .get(&sized_part_dir(volumes, part)?)
+            .filter(|state| !state.is_known_to_managers(part))?;
+        let snapshots = state.snapshots.iter().map(to_pb).collect();
+        Some(pb::KeptSnapshots {
+            copy: part.copy.clone(),
+            snapshots,
+            for_room: state.pruned_for_space,
+        })
     });
-    news.collect()
+    changed.collect()
 }
 
-/// Does not end.
-pub(crate) async fn run(volumes: &Volumes) {
-    let mut wanted = volumes.wanted.subscribe();
+/// Prunes snapshots when the work orders change, a snapshot is created or an image is nearly full. Never returns.
+pub(crate) async fn run(volumes: &LocalVolumes) {
+    let mut desired = volumes.desired.subscribe();
     loop {
-        let work = wanted.borrow_and_update().clone();
-        let parts: BTreeMap<PathBuf, &pb::SizedPart> =
-            work.sizes.iter().filter_map(|part| Some((folder(volumes, part)?, part))).collect();
-        lock(&volumes.snapshots.kept).retain(|copy, _| parts.contains_key(copy));
-        for (copy, part) in parts {
-            look_after(volumes, copy, part, needed(&work, part)).await;
+        let work = desired.borrow_and_update().clone();
+        let parts: BTreeMap<PathBuf, &pb::SizedPart> = work
+            .sizes
+            .iter()
+            .filter_map(|part| Some((sized_part_dir(volumes, part)?, part)))
+            .collect();
+        lock(&volumes.snapshots.by_copy).retain(|copy_dir, _| parts.contains_key(copy_dir));
+        for (copy_dir, part) in parts {
+            reconcile_part(volumes, copy_dir, part, restore_sources(&work, part)).await;
         }
         tokio::select! {
             biased;
-            _ = wanted.changed() => {}
-            () = volumes.snapshots.made.notified() => {}
-            _ = tokio::time::timeout(KEEPING, one_is_tight(volumes)) => {}
+            _ = desired.changed() => {}
+            () = volumes.snapshots.created.notified() => {}
+            _ = tokio::time::timeout(PRUNE_INTERVAL, wait_until_nearly_full(volumes)) => {}
         }
     }
 }
 
-async fn look_after(volumes: &Volumes, copy: PathBuf, part: &pb::SizedPart, needed: Vec<u64>) {
+async fn reconcile_part(
+    volumes: &LocalVolumes,
+    copy_dir: PathBuf,
+    part: &pb::SizedPart,
+    needed: Vec<u64>,
+) {
     let file_systems = volumes.node.file_systems.clone();
-    let (claim, subvolumes) = (volumes.claims.claim(copy.clone(), 0), volumes.subvolumes(&copy));
-    let wanted = part.clone();
-    let pruned = blocking(move || {
-        if file_systems.kind(claim.copy())? != Some(Kind::Btrfs) {
+    let (mount_ref, subvolumes) =
+        (volumes.mount_refs.acquire(copy_dir.clone(), 0), volumes.subvolumes(&copy_dir));
+    let desired = part.clone();
+    let pruned = run_blocking(move || {
+        if file_systems.kind(mount_ref.copy_dir())? != Some(FileSystemKind::Btrfs) {
             return Ok(None);
         }
-        file_systems.mount(&claim, Form { size_bytes: wanted.size_bytes, btrfs: true })?;
-        prune(&subvolumes, &wanted, &needed).map(Some)
+        file_systems
+            .mount(&mount_ref, StorageFormat { size_bytes: desired.size_bytes, btrfs: true })?;
+        prune(&subvolumes, &desired, &needed).map(Some)
     });
     match pruned.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
-        Ok(Some(now)) => {
-            let mut all = lock(&volumes.snapshots.kept);
-            let kept = all.entry(copy).or_default();
-            // The reason stays until the managers have heard of it.
-            let for_room = now.for_room || kept.for_room && !kept.is_known(part);
-            *kept = Kept { for_room, ..now };
-            if !kept.is_known(part) {
-                volumes.news.notify_one();
+        Ok(Some(current)) => {
+            let mut all = lock(&volumes.snapshots.by_copy);
+            let state = all.entry(copy_dir).or_default();
+            // The flag stays set until the managers have received the new list.
+            let pruned_for_space = current.pruned_for_space
+                || state.pruned_for_space && !state.is_known_to_managers(part);
+            *state = PartSnapshots { pruned_for_space, ..current };
+            if !state.is_known_to_managers(part) {
+                volumes.report_pending.notify_one();
             }
         }
         Ok(None) => {}
         Err(error) => {
-            tracing::warn!(%error, copy = %copy.display(), "the snapshots of a volume were not looked after");
-            lock(&volumes.snapshots.kept).remove(&copy);
+            tracing::warn!(%error, copy = %copy_dir.display(), "failed to prune the snapshots of a volume");
+            lock(&volumes.snapshots.by_copy).remove(&copy_dir);
         }
     }
 }
 
-/// Removes what has had its time, what is too much, and the oldest snapshots while the image is nearly full.
+/// Deletes expired set-aside data, surplus snapshots, and the oldest snapshots while the image is nearly full.
 ///
-/// The last in [`deletion_order`] is the way back from an update that fills the image, so it goes only if that frees
-/// enough space. The others are not measured: blocks that they share count as exclusive to none of them.
-fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::Result<Kept> {
+/// The last snapshot in [`deletion_order`] is needed to roll back an update that fills the image, so it is deleted only
+/// if that frees enough space. The other snapshots are not measured, because blocks that they share count as exclusive
+/// to none of them.
+fn prune(
+    subvolumes: &CopySubvolumes,
+    part: &pb::SizedPart,
+    needed: &[u64],
+) -> io::Result<PartSnapshots> {
     if subvolumes.prune_asides(&part.asides, &part.removed_asides)? {
         subvolumes.reclaim()?;
     }
-    let numbers = subvolumes.list(Shelf::Snapshots)?;
+    let numbers = subvolumes.list(SubvolumeKind::PreUpdate)?;
     let surplus = numbers.len().saturating_sub(part.snapshots as usize);
     let numbers = deletion_order(subvolumes, numbers)?;
-    let way_back = numbers.last().copied();
-    let (mut for_room, mut recheck_at) = (false, None);
-    for (place, number) in numbers.into_iter().enumerate() {
+    let rollback_snapshot = numbers.last().copied();
+    let (mut pruned_for_space, mut recheck_at) = (false, None);
+    for (index, number) in numbers.into_iter().enumerate() {
         if needed.contains(&number) {
             continue;
         }
-        let begun = Instant::now();
-        if place >= surplus && !stays_tight(subvolumes)? {
+        let started = Instant::now();
+        if index >= surplus && !is_still_nearly_full(subvolumes)? {
             break;
         }
-        if place >= surplus && Some(number) == way_back && !frees_enough(subvolumes, number)? {
-            recheck_at = Some(Instant::now() + begun.elapsed() * RECHECK_FACTOR);
+        if index >= surplus
+            && Some(number) == rollback_snapshot
+            && !frees_enough(subvolumes, number)?
+        {
+            recheck_at = Some(Instant::now() + started.elapsed() * RECHECK_FACTOR);
             break;
         }
-        match subvolumes.delete(Shelf::Snapshots, number) {
-            Ok(()) => for_room |= place >= surplus,
-            // The kernel refuses while a move sends it.
+        match subvolumes.delete(SubvolumeKind::PreUpdate, number) {
+            Ok(()) => pruned_for_space |= index >= surplus,
+            // The kernel refuses to delete a snapshot that a move is sending.
             Err(error) => {
-                tracing::debug!(%error, number, "a snapshot stays for now");
+                tracing::debug!(%error, number, "failed to delete a snapshot");
                 break;
             }
         }
     }
-    if for_room {
+    if pruned_for_space {
         subvolumes.reclaim()?;
     }
-    Ok(Kept { notes: notes(subvolumes)?, for_room, recheck_at })
+    Ok(PartSnapshots { snapshots: list_snapshots(subvolumes)?, pruned_for_space, recheck_at })
 }
 
-/// Orders the snapshots from old to new, except that the one from the start of the last update comes last. If that
+/// Orders the snapshots from old to new, except that the snapshot from the start of the last update comes last. If that
 /// update was reverted or resumed, the later snapshots contain the changes of its failed revision.
-fn deletion_order(subvolumes: &Subvolumes, mut numbers: Vec<u64>) -> io::Result<Vec<u64>> {
+fn deletion_order(subvolumes: &CopySubvolumes, mut numbers: Vec<u64>) -> io::Result<Vec<u64>> {
     let (mut last_update, mut start) = (None, None);
-    for (place, number) in numbers.iter().enumerate().rev() {
-        let history = subvolumes.history(&subvolumes.path(Shelf::Snapshots, *number))?;
+    for (index, number) in numbers.iter().enumerate().rev() {
+        let history = subvolumes.history(&subvolumes.path(SubvolumeKind::PreUpdate, *number))?;
         let (from, to) = (history.snapshot.of.revision, history.snapshot.before_revision);
-        // A restore changes `replaced`, and removes the changes of the attempts before it.
+        // A restore changes `replaced` and discards the changes of earlier attempts, so it starts a new update.
         let update = (history.snapshot.of.service, from.min(to), from.max(to), history.replaced);
         if *last_update.get_or_insert_with(|| update.clone()) != update {
             break;
         }
         if from < to {
-            start = Some(place);
+            start = Some(index);
         }
     }
     if let Some(start) = start {
@@ -251,9 +286,10 @@ fn deletion_order(subvolumes: &Subvolumes, mut numbers: Vec<u64>) -> io::Result<
     Ok(numbers)
 }
 
-/// Whether deleting the snapshot would leave even a full image with its reserve. If that is unknown, the writer wins.
-fn frees_enough(subvolumes: &Subvolumes, number: u64) -> io::Result<bool> {
-    match subvolumes.exclusive_bytes(Shelf::Snapshots, number) {
+/// Returns whether deleting the snapshot would restore the reserve of even a full image. Returns true if the
+/// measurement fails, because the task's writes have priority.
+fn frees_enough(subvolumes: &CopySubvolumes, number: u64) -> io::Result<bool> {
+    match subvolumes.exclusive_bytes(SubvolumeKind::PreUpdate, number) {
         Ok(bytes) => Ok(bytes >= subvolumes.space()?.reserve_bytes()),
         Err(error) => {
             tracing::warn!(%error, number, "failed to measure a snapshot");
@@ -262,50 +298,53 @@ fn frees_enough(subvolumes: &Subvolumes, number: u64) -> io::Result<bool> {
     }
 }
 
-/// Also with the room of all that was deleted.
-fn stays_tight(subvolumes: &Subvolumes) -> io::Result<bool> {
-    if !subvolumes.space()?.is_tight() {
+/// Returns whether the image is nearly full even after the space of deleted subvolumes was reclaimed.
+fn is_still_nearly_full(subvolumes: &CopySubvolumes) -> io::Result<bool> {
+    if !subvolumes.space()?.is_nearly_full() {
         return Ok(false);
     }
     subvolumes.reclaim()?;
-    Ok(subvolumes.space()?.is_tight())
+    Ok(subvolumes.space()?.is_nearly_full())
 }
 
 /// Returns when an image that has snapshots is nearly full.
-async fn one_is_tight(volumes: &Volumes) {
-    let watched: Vec<(Subvolumes, Option<Instant>)> = {
-        let all = lock(&volumes.snapshots.kept);
-        let with_snapshots = all.iter().filter(|(_, kept)| !kept.notes.is_empty());
-        with_snapshots.map(|(copy, kept)| (volumes.subvolumes(copy), kept.recheck_at)).collect()
+async fn wait_until_nearly_full(volumes: &LocalVolumes) {
+    let watched: Vec<(CopySubvolumes, Option<Instant>)> = {
+        let all = lock(&volumes.snapshots.by_copy);
+        let with_snapshots = all.iter().filter(|(_, state)| !state.snapshots.is_empty());
+        with_snapshots
+            .map(|(copy_dir, state)| (volumes.subvolumes(copy_dir), state.recheck_at))
+            .collect()
     };
     if watched.is_empty() {
         return std::future::pending().await;
     }
     loop {
-        tokio::time::sleep(WATCHING).await;
+        tokio::time::sleep(SPACE_POLL_INTERVAL).await;
         let watched = watched.clone();
-        let is_tight = |(copy, recheck_at): &(Subvolumes, Option<Instant>)| {
+        let is_nearly_full = |(subvolumes, recheck_at): &(CopySubvolumes, Option<Instant>)| {
             recheck_at.is_none_or(|at| at <= Instant::now())
-                && copy.space().is_ok_and(|space| space.is_tight())
+                && subvolumes.space().is_ok_and(|space| space.is_nearly_full())
         };
-        if blocking(move || watched.iter().any(is_tight)).await.unwrap_or(false) {
+        if run_blocking(move || watched.iter().any(is_nearly_full)).await.unwrap_or(false) {
             return;
         }
     }
 }
 
-/// The snapshots of a part that restores read.
-fn needed(work: &pb::VolumeWork, part: &pb::SizedPart) -> Vec<u64> {
+/// Returns the snapshots of a part that pending restores read.
+fn restore_sources(work: &pb::VolumeWork, part: &pb::SizedPart) -> Vec<u64> {
     let sources = work.restore.iter().filter_map(|item| match &item.source {
         Some(pb::restore_part::Source::Copy(from)) => Some(from),
         _ => None,
     });
-    let own = |from: &&pb::FromCopy| part.copy.iter().any(|copy| from.copies.contains(copy));
-    sources.filter(own).map(|from| from.snapshot).collect()
+    let is_from_part =
+        |from: &&pb::FromCopy| part.copy.iter().any(|copy| from.copies.contains(copy));
+    sources.filter(is_from_part).map(|from| from.snapshot).collect()
 }
 
-fn folder(volumes: &Volumes, part: &pb::SizedPart) -> Option<PathBuf> {
-    Some(volumes.node.data.part(&copy_from_pb(part.copy.clone()?).ok()?))
+fn sized_part_dir(volumes: &LocalVolumes, part: &pb::SizedPart) -> Option<PathBuf> {
+    Some(volumes.node.dirs.copy_dir(&copy_from_pb(part.copy.clone()?).ok()?))
 }
 
 #[cfg(test)]

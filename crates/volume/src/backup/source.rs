@@ -1,4 +1,4 @@
-//! The folder that a backup of files reads. Blocking.
+//! Prepares the directory that a file backup reads. All calls block.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,139 +13,160 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 
 use crate::dirs::VolumeDirs;
-use crate::storage::file_systems::{Form, Kind};
+use crate::storage::file_systems::{FileSystemKind, StorageFormat};
 use crate::storage::image_files;
-use crate::storage::mount_refs::Claim;
-use crate::storage::subvolumes::{Shelf, Subvolumes};
+use crate::storage::mount_refs::MountRef;
+use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 use crate::transfer::mtime;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// Files of several names are counted once, as long as there are no more of them.
-const LINKED_MAX: usize = 1_000_000;
-/// The inode of the empty folder that a snapshot has in place of a subvolume.
-const LEFT_OUT: u64 = 2;
+/// Maximum number of hard-linked files that are tracked so that each is counted only once.
+const MAX_TRACKED_HARD_LINKS: usize = 1_000_000;
+/// Inode number of the empty directory that replaces a nested subvolume in a snapshot.
+const SUBVOLUME_STUB_INODE: u64 = 2;
 
-/// The total size of some files. Clones of a file count in full, because restic restores them as copies.
+/// The total size of a directory tree. Reflinked files count in full, because restic restores them as copies.
 #[derive(Clone, Copy, Default)]
-pub struct Size {
+pub struct TreeSize {
     pub bytes: u64,
     pub without_holes: u64,
 }
 
-pub struct Source {
-    pub folder: PathBuf,
-    pub size: Size,
-    /// It is on [`Shelf::Backup`] under the ticket, until the caller deletes it.
+pub struct BackupSource {
+    pub dir: PathBuf,
+    pub size: TreeSize,
+    /// The directory is a [`SubvolumeKind::Backup`] snapshot, numbered by the ticket. The caller must delete it.
     pub is_snapshot: bool,
 }
 
-/// Makes nothing that is missing: empty backups would push the good ones out.
-pub fn open(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Result<Source> {
-    let kind = mount(volumes, claim, form, ticket)?;
-    let begun = SystemTime::now();
-    if kind == Some(Kind::Btrfs) {
-        snapshot(volumes, &volumes.subvolumes(claim.copy()), ticket)?;
+/// Opens a copy for a backup. Missing data is never created, because empty backups would evict the good ones.
+pub fn open(
+    volumes: &LocalVolumes,
+    mount_ref: &MountRef,
+    format: StorageFormat,
+    ticket: u64,
+) -> io::Result<BackupSource> {
+    let kind = mount(volumes, mount_ref, format, ticket)?;
+    let started = SystemTime::now();
+    if kind == Some(FileSystemKind::Btrfs) {
+        snapshot(volumes, &volumes.subvolumes(mount_ref.copy_dir()), ticket)?;
     }
-    locate(volumes, claim.copy(), kind, ticket, begun)
+    locate(volumes, mount_ref.copy_dir(), kind, ticket, started)
 }
 
-/// The first step of [`open`]. Returns the copy's file system, or `None` for a folder.
+/// Mounts the copy, as the first step of [`open`]. Returns its file system, or `None` for a plain directory.
 pub fn mount(
-    volumes: &Volumes,
-    claim: &Claim,
-    form: Form,
+    volumes: &LocalVolumes,
+    mount_ref: &MountRef,
+    format: StorageFormat,
     ticket: u64,
-) -> io::Result<Option<Kind>> {
-    let (file_systems, copy) = (&volumes.node.file_systems, claim.copy());
-    if form.size_bytes == 0 {
+) -> io::Result<Option<FileSystemKind>> {
+    let (file_systems, copy_dir) = (&volumes.node.file_systems, mount_ref.copy_dir());
+    if format.size_bytes == 0 {
         return Ok(None);
     }
-    if file_systems.kind(copy)?.is_none() {
-        return Err(missing(volumes, &image_files::kept(copy, form.size_bytes)));
+    if file_systems.kind(copy_dir)?.is_none() {
+        return Err(missing_data_error(
+            volumes,
+            &image_files::backing_path(copy_dir, format.size_bytes),
+        ));
     }
-    let explain = |error| explain_full(error, copy, &volumes.node.name);
-    let kind = file_systems.mount(claim, form).map_err(explain)?;
-    if kind == Kind::Btrfs {
+    let explain = |error| explain_full(error, copy_dir, &volumes.node.name);
+    let kind = file_systems.mount(mount_ref, format).map_err(explain)?;
+    if kind == FileSystemKind::Btrfs {
         // An interrupted attempt may have left its snapshot.
-        volumes.subvolumes(copy).delete(Shelf::Backup, ticket).map_err(explain)?;
+        volumes.subvolumes(copy_dir).delete(SubvolumeKind::Backup, ticket).map_err(explain)?;
     }
     Ok(Some(kind))
 }
 
-/// The second step, for btrfs: takes a snapshot of `data`, or of the newest round of a second copy. Tasks may be frozen
-/// meanwhile, so slow work belongs in [`locate`].
-pub fn snapshot(volumes: &Volumes, of: &Subvolumes, ticket: u64) -> io::Result<()> {
-    let (file_systems, to) = (&volumes.node.file_systems, of.path(Shelf::Backup, ticket));
-    let explain = |error| explain_full(error, of.copy(), &volumes.node.name);
-    of.folder(Shelf::Backup).map_err(explain)?;
-    if of.data().try_exists()? {
-        return file_systems.snapshot(&of.data(), &to, true).map_err(explain);
+/// Snapshots `data`, or the newest round of a second copy. This is the second step of [`open`], for btrfs only. Tasks
+/// may be frozen meanwhile, so slow work belongs in [`locate`].
+pub fn snapshot(
+    volumes: &LocalVolumes,
+    subvolumes: &CopySubvolumes,
+    ticket: u64,
+) -> io::Result<()> {
+    let (file_systems, to) =
+        (&volumes.node.file_systems, subvolumes.path(SubvolumeKind::Backup, ticket));
+    let explain = |error| explain_full(error, subvolumes.copy_dir(), &volumes.node.name);
+    subvolumes.ensure_dir(SubvolumeKind::Backup).map_err(explain)?;
+    if subvolumes.data().try_exists()? {
+        return file_systems.snapshot(&subvolumes.data(), &to, true).map_err(explain);
     }
-    let _alone = of.alone()?;
-    let round = of.newest_whole_round()?.ok_or_else(|| missing(volumes, &of.data()))?;
-    file_systems.snapshot(&of.path(Shelf::Shipped, round), &to, false).map_err(explain)
+    let _lock = subvolumes.lock_exclusive()?;
+    let round = subvolumes
+        .newest_complete_round()?
+        .ok_or_else(|| missing_data_error(volumes, &subvolumes.data()))?;
+    file_systems
+        .snapshot(&subvolumes.path(SubvolumeKind::Round, round), &to, false)
+        .map_err(explain)
 }
 
-/// The last step: checks and measures the folder. `begun` is a time just before the snapshot.
+/// Checks and measures the directory to back up, as the last step of [`open`]. `started` is a time just before the
+/// snapshot.
 pub fn locate(
-    volumes: &Volumes,
-    copy: &Path,
-    kind: Option<Kind>,
+    volumes: &LocalVolumes,
+    copy_dir: &Path,
+    kind: Option<FileSystemKind>,
     ticket: u64,
-    begun: SystemTime,
-) -> io::Result<Source> {
-    let (subvolumes, is_snapshot) = (volumes.subvolumes(copy), kind == Some(Kind::Btrfs));
-    let folder = match kind {
-        None => copy.to_owned(),
-        Some(Kind::Ext4) => subvolumes.data(),
-        Some(Kind::Btrfs) => subvolumes.path(Shelf::Backup, ticket),
+    started: SystemTime,
+) -> io::Result<BackupSource> {
+    let (subvolumes, is_snapshot) =
+        (volumes.subvolumes(copy_dir), kind == Some(FileSystemKind::Btrfs));
+    let dir = match kind {
+        None => copy_dir.to_owned(),
+        Some(FileSystemKind::Ext4) => subvolumes.data(),
+        Some(FileSystemKind::Btrfs) => subvolumes.path(SubvolumeKind::Backup, ticket),
     };
-    if !folder.try_exists()? {
-        return Err(missing(volumes, &folder));
+    if !dir.try_exists()? {
+        return Err(missing_data_error(volumes, &dir));
     }
     // Only a snapshot of `data`, which tasks may have been writing, is writable.
     if is_snapshot
-        && !volumes.node.file_systems.is_read_only(&folder)?
-        && let Err(error) = prepare(&folder, &subvolumes.data(), mtime::doubtful_since(begun))
+        && !volumes.node.file_systems.is_read_only(&dir)?
+        && let Err(error) =
+            prepare_snapshot(&dir, &subvolumes.data(), mtime::doubtful_since(started))
     {
         // If this fails, the periodic cleanup deletes the snapshot.
-        let _ = subvolumes.delete(Shelf::Backup, ticket);
-        return Err(explain_full(error, copy, &volumes.node.name));
+        let _ = subvolumes.delete(SubvolumeKind::Backup, ticket);
+        return Err(explain_full(error, copy_dir, &volumes.node.name));
     }
-    Ok(Source { size: size(&folder), folder, is_snapshot })
+    Ok(BackupSource { size: tree_size(&dir), dir, is_snapshot })
 }
 
-fn missing(volumes: &Volumes, path: &Path) -> io::Error {
+fn missing_data_error(volumes: &LocalVolumes, path: &Path) -> io::Error {
     let (name, path) = (&volumes.node.name, path.display());
     io::Error::other(format!("its data is missing on {name}: {path} is not there"))
 }
 
-/// Without this, users would take a full volume for a full target.
-fn explain_full(error: io::Error, copy: &Path, node: &str) -> io::Error {
+/// Rewords an out-of-space error, so that users do not mistake a full volume for a full backup target.
+fn explain_full(error: io::Error, copy_dir: &Path, node: &str) -> io::Error {
     if error.kind() != io::ErrorKind::StorageFull {
         return error;
     }
-    let volume = VolumeDirs::volume_name(copy).unwrap_or("VOLUME");
+    let volume = VolumeDirs::volume_name(copy_dir).unwrap_or("VOLUME");
     io::Error::other(format!(
         "the volume on {node} is too full for the snapshot that a backup reads; delete files in it, or enlarge it \
          with `clusterctl volume update --size SIZE {volume}`: {error}"
     ))
 }
 
-/// Refuses a snapshot that lacks a subvolume of `data`, and gives its young files a ctime that they never have there.
+/// Rejects a snapshot that omits a nested subvolume of `data`. Also gives the snapshot's recently changed files a ctime
+/// that they never have in `data`.
 ///
-/// A snapshot may have the times of a write and not yet its bytes. restic passes over files whose times it knows, so
-/// each later backup would have the old bytes too, until the file is written again.
-fn prepare(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(snapshot.join(&folder))? {
+/// A snapshot may contain the timestamps of a write but not yet its bytes. restic skips files whose timestamps are
+/// unchanged, so every later backup would keep the old bytes until the file is written again.
+fn prepare_snapshot(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
+    let mut pending_dirs = vec![PathBuf::new()];
+    while let Some(dir) = pending_dirs.pop() {
+        for entry in fs::read_dir(snapshot.join(&dir))? {
             let entry = entry?;
-            let (file, name) = (entry.metadata()?, folder.join(entry.file_name()));
-            if file.is_dir() {
-                // After a rollback, `data` itself has only such a folder.
-                let is_subvolume = |own: fs::Metadata| own.ino() != LEFT_OUT;
-                if file.ino() == LEFT_OUT
+            let (metadata, name) = (entry.metadata()?, dir.join(entry.file_name()));
+            if metadata.is_dir() {
+                // After a rollback, `data` itself has only the stub directory, so the backup loses nothing.
+                let is_subvolume = |live: fs::Metadata| live.ino() != SUBVOLUME_STUB_INODE;
+                if metadata.ino() == SUBVOLUME_STUB_INODE
                     && data.join(&name).symlink_metadata().is_ok_and(is_subvolume)
                 {
                     return Err(io::Error::other(format!(
@@ -153,14 +174,14 @@ fn prepare(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
                         name.display()
                     )));
                 }
-                folders.push(name);
-            } else if file.is_file() && file.ctime() >= since {
-                let (same, flags) = (
-                    TimeSpec::new(file.mtime(), file.mtime_nsec()),
+                pending_dirs.push(name);
+            } else if metadata.is_file() && metadata.ctime() >= since {
+                let (unchanged, flags) = (
+                    TimeSpec::new(metadata.mtime(), metadata.mtime_nsec()),
                     UtimensatFlags::NoFollowSymlink,
                 );
-                match utimensat(AT_FDCWD, &entry.path(), &TimeSpec::UTIME_OMIT, &same, flags) {
-                    // It is immutable or can only grow, which its size shows.
+                match utimensat(AT_FDCWD, &entry.path(), &TimeSpec::UTIME_OMIT, &unchanged, flags) {
+                    // EPERM means that the file is immutable or append-only, so its size reveals any change.
                     Ok(()) | Err(Errno::EPERM) => {}
                     Err(errno) => return Err(errno.into()),
                 }
@@ -170,46 +191,50 @@ fn prepare(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
     Ok(())
 }
 
-/// After a backup of files in use, changes the ctime of those that changed since `since`, so that the next backup reads
-/// them again. A write to a mapped page that is already dirty changes no timestamp, and restic would skip the file.
+/// After a backup of files in use, updates the ctime of the files that changed since `since`, so that the next backup
+/// reads them again. A write to a mapped page that is already dirty changes no timestamp, and restic would skip the
+/// file.
 ///
-/// It sets the access time, as a read may. Files that vanish meanwhile or are immutable are skipped.
+/// The ctime is updated by setting the access time, which a read may change too. Files that vanish meanwhile or are
+/// immutable are skipped.
 pub fn mark_recent_files(root: &Path, since: i64) -> io::Result<()> {
     let root_directory = fs::File::open(root)?;
-    let mut folders = vec![PathBuf::from(".")];
-    while let Some(folder) = folders.pop() {
-        // The task may replace a directory by a link to the machine's files at any time.
-        let how = OpenHow::new()
+    let mut pending_dirs = vec![PathBuf::from(".")];
+    while let Some(dir) = pending_dirs.pop() {
+        // The task may replace a directory with a symlink to the host's files at any time.
+        let options = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-        let Ok(directory) = openat2(&root_directory, folder.as_path(), how) else { continue };
-        for entry in fs::read_dir(root.join(&folder)).into_iter().flatten().flatten() {
-            let (Ok(file), name) = (entry.metadata(), entry.file_name()) else { continue };
-            if file.is_dir() {
-                folders.push(folder.join(name));
-            } else if file.is_file() && file.ctime() >= since {
-                let (now, same) = (TimeSpec::UTIME_NOW, TimeSpec::UTIME_OMIT);
+        let Ok(directory) = openat2(&root_directory, dir.as_path(), options) else { continue };
+        for entry in fs::read_dir(root.join(&dir)).into_iter().flatten().flatten() {
+            let (Ok(metadata), name) = (entry.metadata(), entry.file_name()) else { continue };
+            if metadata.is_dir() {
+                pending_dirs.push(dir.join(name));
+            } else if metadata.is_file() && metadata.ctime() >= since {
+                let (now, unchanged) = (TimeSpec::UTIME_NOW, TimeSpec::UTIME_OMIT);
                 let flags = UtimensatFlags::NoFollowSymlink;
-                let _ = utimensat(&directory, name.as_os_str(), &now, &same, flags);
+                let _ = utimensat(&directory, name.as_os_str(), &now, &unchanged, flags);
             }
         }
     }
     Ok(())
 }
 
-/// Measures the files in a folder. Files that vanish meanwhile do not count, and restic reports unreadable ones.
-pub fn size(folder: &Path) -> Size {
-    let (mut folders, mut linked) = (vec![folder.to_owned()], BTreeSet::new());
-    let mut total = Size::default();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-            let Ok(file) = entry.metadata() else { continue };
-            let may_repeat = file.nlink() > 1 && linked.len() < LINKED_MAX;
-            if file.is_dir() {
-                folders.push(entry.path());
-            } else if file.is_file() && (!may_repeat || linked.insert(file.ino())) {
-                let allocated = file.len().min(file.blocks().saturating_mul(512));
-                total.bytes = total.bytes.saturating_add(file.len());
+/// Measures the files in a directory tree. Files that vanish meanwhile do not count, and restic reports unreadable
+/// files.
+pub fn tree_size(dir: &Path) -> TreeSize {
+    let (mut pending_dirs, mut seen_inodes) = (vec![dir.to_owned()], BTreeSet::new());
+    let mut total = TreeSize::default();
+    while let Some(dir) = pending_dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let Ok(metadata) = entry.metadata() else { continue };
+            let is_hard_linked = metadata.nlink() > 1 && seen_inodes.len() < MAX_TRACKED_HARD_LINKS;
+            if metadata.is_dir() {
+                pending_dirs.push(entry.path());
+            } else if metadata.is_file() && (!is_hard_linked || seen_inodes.insert(metadata.ino()))
+            {
+                let allocated = metadata.len().min(metadata.blocks().saturating_mul(512));
+                total.bytes = total.bytes.saturating_add(metadata.len());
                 total.without_holes = total.without_holes.saturating_add(allocated);
             }
         }
@@ -220,40 +245,45 @@ pub fn size(folder: &Path) -> Size {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::image_files::fixture::{BTRFS, Bench};
+    use crate::storage::image_files::fixture::{BTRFS, VolumeFixture};
 
     #[test]
-    fn a_file_that_was_just_written_is_read_again_by_the_next_backup() {
-        let bench = Bench::new();
-        let (copy, volumes) = (bench.btrfs(1), bench.volumes(bench.file_systems.clone()));
-        fs::create_dir(copy.data().join("base")).expect("made");
-        fs::write(copy.data().join("base/table"), "rows").expect("written");
-        let source = open(&volumes, &bench.claim(1), BTRFS, 7).expect("opened");
-        let [own, read] =
-            [copy.data(), source.folder].map(|it| it.join("base/table").metadata().expect("there"));
-        assert_ne!((own.ctime(), own.ctime_nsec()), (read.ctime(), read.ctime_nsec()));
-        assert_eq!(own.modified().expect("a time"), read.modified().expect("a time"));
+    fn recently_written_file_is_reread_by_next_backup() {
+        let fixture = VolumeFixture::new();
+        let (subvolumes, volumes) =
+            (fixture.btrfs_copy(1), fixture.volumes(fixture.file_systems.clone()));
+        fs::create_dir(subvolumes.data().join("base")).expect("created");
+        fs::write(subvolumes.data().join("base/table"), "rows").expect("written");
+        let source = open(&volumes, &fixture.mount_ref(1), BTRFS, 7).expect("opened");
+        let [live, in_snapshot] = [subvolumes.data(), source.dir]
+            .map(|root| root.join("base/table").metadata().expect("exists"));
+        assert_ne!(
+            (live.ctime(), live.ctime_nsec()),
+            (in_snapshot.ctime(), in_snapshot.ctime_nsec())
+        );
+        assert_eq!(live.modified().expect("a time"), in_snapshot.modified().expect("a time"));
     }
 
     #[test]
-    fn data_with_a_subvolume_is_not_backed_up_without_it() {
-        let bench = Bench::new();
-        let (copy, volumes) = (bench.btrfs(1), bench.volumes(bench.file_systems.clone()));
-        bench.file_systems.create(&copy.data().join("inner")).expect("made");
-        let refused = open(&volumes, &bench.claim(1), BTRFS, 7).err().expect("refused");
+    fn backup_of_data_with_nested_subvolume_is_rejected() {
+        let fixture = VolumeFixture::new();
+        let (subvolumes, volumes) =
+            (fixture.btrfs_copy(1), fixture.volumes(fixture.file_systems.clone()));
+        fixture.file_systems.create(&subvolumes.data().join("inner")).expect("created");
+        let refused = open(&volumes, &fixture.mount_ref(1), BTRFS, 7).err().expect("refused");
         assert!(refused.to_string().starts_with("`inner` in it is a btrfs subvolume"), "{refused}");
-        assert_eq!(copy.list(Shelf::Backup).expect("listed"), [0u64; 0]);
+        assert_eq!(subvolumes.list(SubvolumeKind::Backup).expect("listed"), [0u64; 0]);
 
-        let earlier = copy.snapshot(Shelf::Snapshots, 1).expect("made");
-        bench.file_systems.delete(&copy.data().join("inner")).expect("deleted");
-        copy.replace(&earlier, 2).expect("rolled back");
-        open(&volumes, &bench.claim(1), BTRFS, 7).expect("an empty folder is no loss");
+        let earlier = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
+        fixture.file_systems.delete(&subvolumes.data().join("inner")).expect("deleted");
+        subvolumes.replace(&earlier, 2).expect("rolled back");
+        open(&volumes, &fixture.mount_ref(1), BTRFS, 7).expect("a stub directory holds no data");
     }
 
     #[test]
-    fn lack_of_space_names_the_volume_and_the_remedy() {
-        let copy = Path::new("/data/parts/my-db-7/1-2");
-        let explained = |errno: Errno| explain_full(errno.into(), copy, "worker-1").to_string();
+    fn out_of_space_error_names_volume_and_remedy() {
+        let copy_dir = Path::new("/data/parts/my-db-7/1-2");
+        let explained = |errno: Errno| explain_full(errno.into(), copy_dir, "worker-1").to_string();
         let full = explained(Errno::ENOSPC);
         assert!(full.contains("the volume on worker-1"), "{full}");
         assert!(full.contains("`clusterctl volume update --size SIZE my-db`"), "{full}");

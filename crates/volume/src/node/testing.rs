@@ -1,17 +1,17 @@
-//! A node with a simulated runtime, and without images or networks.
+//! Test helpers that build a node with a simulated runtime, and without images or networks.
 
 use std::path::Path;
 
-use cluster_runtime::simulated::{Script, SimulatedRuntime};
+use cluster_runtime::simulated::{SimulatedRuntime, SimulationScript};
 
 use super::*;
 use crate::storage::image_files::ImageFiles;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-struct NoServices;
+struct StubServices;
 
 #[async_trait]
-impl NodeServices for NoServices {
+impl NodeServices for StubServices {
     async fn pull_image(&self, _: &str) -> io::Result<()> {
         Ok(())
     }
@@ -29,24 +29,24 @@ pub fn dirs(root: &Path) -> VolumeDirs {
     VolumeDirs::new(root, &root.join("memory"))
 }
 
-pub fn image_files(data: VolumeDirs) -> Arc<dyn FileSystems> {
-    Arc::new(ImageFiles::new(data, || Ok(())))
+pub fn image_files(dirs: VolumeDirs) -> Arc<dyn FileSystems> {
+    Arc::new(ImageFiles::new(dirs, || Ok(())))
 }
 
 pub fn volumes(
     id: &str,
     name: &str,
-    data: VolumeDirs,
+    dirs: VolumeDirs,
     file_systems: Arc<dyn FileSystems>,
-) -> Arc<Volumes> {
-    Arc::new(Volumes::new(LocalNode {
+) -> Arc<LocalVolumes> {
+    Arc::new(LocalVolumes::new(LocalNode {
         id: id.to_owned(),
         name: name.to_owned(),
-        data,
+        dirs,
         allowed_binds: Vec::new(),
         backup_bandwidth_kib: None,
-        runtime: Arc::new(SimulatedRuntime::new(Script::default())),
+        runtime: Arc::new(SimulatedRuntime::new(SimulationScript::default())),
         file_systems,
-        services: Arc::new(NoServices),
+        services: Arc::new(StubServices),
     }))
 }

@@ -1,11 +1,11 @@
-//! This node as the home of parts with a second copy: it keeps that copy current.
+//! The primary side of replication: keeps the second copies of this node's parts current.
 //!
-//! *Flow*: every third of `max-loss` a [`round`] brings over what has changed, for the volumes of one container
-//! [together](consistency_group). Beside that, on a connection of its own, the home is [asking](heartbeat) the other worker, which renews its
-//! lease. The copy's [`status`] follows from both, and goes to the managers when it changes. None of it needs a
-//! manager: the last list of work counts until another comes.
+//! *Flow*: every third of `max-loss`, a [`round`] sends the changes, for all volumes of one container
+//! [together](consistency_group). On a separate connection the primary sends a [`heartbeat`] to the secondary, whose
+//! response renews the lease. The copy's [`status`] is derived from both, and is reported to the managers when it
+//! changes. None of this needs a manager: the last work orders stay valid until new ones arrive.
 //!
-//! *On failure* of this worker nothing is lost but time: the two ends find their common snapshot by listing theirs.
+//! *On failure* of this worker only time is lost: both sides list their snapshots to find a common one.
 
 mod bases;
 mod consistency_group;
@@ -21,273 +21,287 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster_daemon::{chain, lock};
+use cluster_daemon::{error_chain, lock};
 use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_runtime::lease::Moment;
+use cluster_runtime::lease::BootInstant;
 use futures::future::select_all;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::bases::Bases;
-use self::round::{Delivered, Parcel, Purpose};
-use self::status::Standing;
-use super::findings::is_news;
-use super::protocol::{Dialer, Differences, Peer};
-use crate::orders::named;
+use self::bases::BaseRegistry;
+use self::round::{OutgoingPart, RoundOptions, RoundResult};
+use self::status::ReplicationStatus;
+use super::protocol::{PeerDialer, PeerWorker, SnapshotTransport};
+use super::reports::has_changed;
+use crate::orders::required_copy;
 use crate::unwind::{catch_panic, restart_on_panic};
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// Rounds under way at once. Whole copies leave one of the places to differences, which keep other copies current.
-const ROUNDS_MAX: usize = 4;
-/// How often it is looked what is due, and how copies stand.
-const TICK: Duration = Duration::from_millis(250);
-/// Between rounds, whatever loss is accepted.
-const PERIOD_MAX: Duration = Duration::from_secs(600);
-/// After a failure. It doubles with each further one.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent rounds. Full sends leave one permit for incremental rounds, which keep other copies
+/// current.
+const MAX_CONCURRENT_ROUNDS: usize = 4;
+/// Interval between checks for due rounds and for status changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum interval between rounds, regardless of `max-loss`.
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(600);
+/// Delay after a failure. For rounds, it doubles with each consecutive failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-pub(crate) struct Shipper {
-    volumes: Arc<Volumes>,
-    differences: Arc<dyn Differences>,
-    dialer: Arc<dyn Dialer>,
-    /// By ticket.
-    shipments: Mutex<BTreeMap<u64, Arc<Shipment>>>,
-    /// The copies that received a [`final_round`]. None until those rounds are over.
+/// Replicates all parts whose home is this node.
+pub(crate) struct Primaries {
+    volumes: Arc<LocalVolumes>,
+    transport: Arc<dyn SnapshotTransport>,
+    dialer: Arc<dyn PeerDialer>,
+    /// The active links, keyed by ticket.
+    links: Mutex<BTreeMap<u64, Arc<ReplicationLink>>>,
+    /// Tickets of the copies that received a [`final_round`], or `None` until the final rounds are over.
     final_tickets: Mutex<Option<BTreeSet<u64>>>,
-    bases: Bases,
-    places: Semaphore,
-    places_for_whole: Semaphore,
+    bases: BaseRegistry,
+    round_permits: Semaphore,
+    full_send_permits: Semaphore,
 }
 
-/// One second copy under one ticket.
-struct Shipment {
+/// The replication of one part to one second copy, under one ticket.
+struct ReplicationLink {
     ticket: u64,
     from: PartCopy,
     to: PartCopy,
-    folder: PathBuf,
-    /// As the managers said it last.
+    copy_dir: PathBuf,
+    /// The latest work order from the managers.
     item: Mutex<pb::ShipPart>,
-    standing: Mutex<Standing>,
-    schedule: Mutex<Schedule>,
-    /// When the newest question that the other worker answered was sent.
-    answered: Mutex<Option<Moment>>,
-    /// The other worker should hear how the copy stands now.
-    changed: Notify,
-    ended: CancellationToken,
+    status: Mutex<ReplicationStatus>,
+    schedule: Mutex<RoundSchedule>,
+    /// When the newest heartbeat that the secondary acknowledged was sent.
+    last_heartbeat: Mutex<Option<BootInstant>>,
+    /// Triggers an immediate heartbeat, which carries the new status to the secondary.
+    status_changed: Notify,
+    cancellation: CancellationToken,
 }
 
-struct Schedule {
-    /// None: a round is under way.
+struct RoundSchedule {
+    /// When the next round is due, or `None` while a round is running.
     due: Option<Instant>,
     failures: u32,
-    /// The copies that its last container had.
+    /// Directories of all copies that the part's most recent container used.
     partners: BTreeSet<PathBuf>,
 }
 
-impl Shipment {
-    fn peer(&self) -> Peer {
+impl ReplicationLink {
+    fn peer(&self) -> PeerWorker {
         let pb::ShipPart { node_id, address, mesh_port, .. } = lock(&self.item).clone();
-        Peer { node_id, address, mesh_port }
+        PeerWorker { node_id, address, mesh_port }
     }
 
-    fn period(&self) -> Duration {
-        Duration::from_millis(lock(&self.standing).max_loss_ms / 3).min(PERIOD_MAX)
+    fn round_interval(&self) -> Duration {
+        Duration::from_millis(lock(&self.status).max_loss_ms / 3).min(MAX_ROUND_INTERVAL)
     }
 }
 
-impl Shipper {
+impl Primaries {
     pub fn new(
-        volumes: Arc<Volumes>,
-        differences: Arc<dyn Differences>,
-        dialer: Arc<dyn Dialer>,
+        volumes: Arc<LocalVolumes>,
+        transport: Arc<dyn SnapshotTransport>,
+        dialer: Arc<dyn PeerDialer>,
     ) -> Self {
         Self {
             volumes,
-            differences,
+            transport,
             dialer,
-            shipments: Mutex::default(),
+            links: Mutex::default(),
             final_tickets: Mutex::default(),
-            bases: Bases::default(),
-            places: Semaphore::new(ROUNDS_MAX),
-            places_for_whole: Semaphore::new(ROUNDS_MAX - 1),
+            bases: BaseRegistry::default(),
+            round_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS),
+            full_send_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS - 1),
         }
     }
 
-    /// Does not end.
+    /// Runs replication rounds and maintains their base snapshots. Never returns.
     pub async fn run(self: &Arc<Self>) {
-        tokio::join!(self.keep_current(), self.look_after_bases());
+        tokio::join!(self.run_rounds(), self.maintain_bases());
     }
 
-    async fn keep_current(self: &Arc<Self>) {
-        let mut wanted = self.volumes.wanted.subscribe();
+    async fn run_rounds(self: &Arc<Self>) {
+        let mut desired = self.volumes.desired.subscribe();
         let mut running = JoinSet::new();
         loop {
-            let items = wanted.borrow_and_update().ship.clone();
-            self.follow(&items, &mut running);
-            for shipment in self.all() {
-                self.publish(&shipment);
-                self.begin_if_due(&shipment, &mut running);
+            let items = desired.borrow_and_update().ship.clone();
+            self.reconcile_links(&items, &mut running);
+            for link in self.all_links() {
+                self.publish_status(&link);
+                self.start_round_if_due(&link, &mut running);
             }
             tokio::select! {
                 biased;
-                _ = wanted.changed() => {}
+                _ = desired.changed() => {}
                 Some(_) = running.join_next() => {}
-                () = tokio::time::sleep(TICK), if !items.is_empty() => {}
+                () = tokio::time::sleep(POLL_INTERVAL), if !items.is_empty() => {}
             }
         }
     }
 
-    fn all(&self) -> Vec<Arc<Shipment>> {
-        lock(&self.shipments).values().cloned().collect()
+    fn all_links(&self) -> Vec<Arc<ReplicationLink>> {
+        lock(&self.links).values().cloned().collect()
     }
 
-    fn follow(self: &Arc<Self>, items: &[pb::ShipPart], running: &mut JoinSet<()>) {
-        let mut shipments = lock(&self.shipments);
-        let mut earlier = std::mem::take(&mut *shipments);
+    fn reconcile_links(self: &Arc<Self>, items: &[pb::ShipPart], running: &mut JoinSet<()>) {
+        let mut links = lock(&self.links);
+        let mut previous = std::mem::take(&mut *links);
         for item in items {
-            let (Ok(from), Ok(to)) = (named(&item.from), named(&item.to)) else { continue };
+            let (Ok(from), Ok(to)) = (required_copy(&item.from), required_copy(&item.to)) else {
+                continue;
+            };
             let is_same =
-                earlier.get(&item.ticket).is_some_and(|it| it.from == from && it.to == to);
-            let shipment = is_same.then(|| earlier.remove(&item.ticket)).flatten();
-            let shipment = shipment.unwrap_or_else(|| self.begin(item, from, to, running));
-            lock(&shipment.item).clone_from(item);
-            lock(&shipment.standing).follow(item);
-            shipments.insert(item.ticket, shipment);
+                previous.get(&item.ticket).is_some_and(|old| old.from == from && old.to == to);
+            let link = is_same.then(|| previous.remove(&item.ticket)).flatten();
+            let link = link.unwrap_or_else(|| self.start_link(item, from, to, running));
+            lock(&link.item).clone_from(item);
+            lock(&link.status).update_from_order(item);
+            links.insert(item.ticket, link);
         }
-        for (ticket, shipment) in earlier {
-            shipment.ended.cancel();
-            lock(&self.volumes.findings.shipped).remove(&ticket);
+        for (ticket, link) in previous {
+            link.cancellation.cancel();
+            lock(&self.volumes.replication.statuses).remove(&ticket);
         }
     }
 
-    fn begin(
+    fn start_link(
         self: &Arc<Self>,
         item: &pb::ShipPart,
         from: PartCopy,
         to: PartCopy,
         running: &mut JoinSet<()>,
-    ) -> Arc<Shipment> {
+    ) -> Arc<ReplicationLink> {
         let due = Some(Instant::now());
-        let shipment = Arc::new(Shipment {
+        let link = Arc::new(ReplicationLink {
             ticket: item.ticket,
-            folder: self.volumes.node.data.part(&from),
+            copy_dir: self.volumes.node.dirs.copy_dir(&from),
             from,
             to,
             item: Mutex::new(item.clone()),
-            standing: Mutex::new(Standing::new(item)),
-            schedule: Mutex::new(Schedule { due, failures: 0, partners: BTreeSet::new() }),
-            answered: Mutex::default(),
-            changed: Notify::new(),
-            ended: CancellationToken::new(),
+            status: Mutex::new(ReplicationStatus::new(item)),
+            schedule: Mutex::new(RoundSchedule { due, failures: 0, partners: BTreeSet::new() }),
+            last_heartbeat: Mutex::default(),
+            status_changed: Notify::new(),
+            cancellation: CancellationToken::new(),
         });
-        let (shipper, own) = (self.clone(), shipment.clone());
+        let (primaries, link_ref) = (self.clone(), link.clone());
         running.spawn(async move {
-            // They restart separately, so that a fault in the disk check does not let the lease expire.
-            let report = |error| lock(&own.standing).crash(error);
-            let asking = restart_on_panic(|| shipper.keep_asking(&own), report);
-            let watching = restart_on_panic(|| shipper.watch_disk(&own), report);
-            let both = async { tokio::join!(asking, watching) };
-            own.ended.run_until_cancelled(both).await;
+            // The two loops restart separately, so that a panic in the disk check does not let the lease expire.
+            let report = |error| lock(&link_ref.status).record_panic(error);
+            let heartbeats = restart_on_panic(|| primaries.run_heartbeats(&link_ref), report);
+            let disk_check = restart_on_panic(|| primaries.watch_disk(&link_ref), report);
+            let both = async { tokio::join!(heartbeats, disk_check) };
+            link_ref.cancellation.run_until_cancelled(both).await;
         });
-        shipment
+        link
     }
 
-    /// Does not end.
-    async fn watch_disk(&self, shipment: &Shipment) {
+    /// Polls whether the part's file system has failed. Never returns.
+    async fn watch_disk(&self, link: &ReplicationLink) {
         loop {
-            let has_failed = self.differences.has_failed(&shipment.folder).await;
-            lock(&shipment.standing).note_disk(has_failed);
-            tokio::time::sleep(RETRY).await;
+            let has_failed = self.transport.has_failed(&link.copy_dir).await;
+            lock(&link.status).record_disk_state(has_failed);
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    fn publish(&self, shipment: &Shipment) {
-        if self.missed_final_round(shipment) {
-            lock(&shipment.standing).mark_outdated();
+    fn publish_status(&self, link: &ReplicationLink) {
+        if self.missed_final_round(link) {
+            lock(&link.status).mark_outdated();
         }
-        let is_enforced =
-            !lock(&shipment.item).leased || self.volumes.leases.is_armed(&shipment.from);
-        let found = lock(&shipment.standing).report(shipment.ticket, is_enforced);
-        let mut shipped = lock(&self.volumes.findings.shipped);
-        let Some(found) = found else { return drop(shipped.remove(&shipment.ticket)) };
-        let before = shipped.insert(shipment.ticket, found.clone());
-        if before.is_none_or(|before| is_news(&found, &before)) {
-            let (volume, part) = (&shipment.from.volume, shipment.from.part);
-            let (state, trouble) = (found.state(), found.trouble);
-            tracing::info!(volume, %part, ?state, trouble, "a second copy stands differently");
-            shipment.changed.notify_one();
-            self.volumes.news.notify_one();
+        let is_enforced = !lock(&link.item).leased || self.volumes.leases.is_armed(&link.from);
+        let report = lock(&link.status).report(link.ticket, is_enforced);
+        let mut statuses = lock(&self.volumes.replication.statuses);
+        let Some(report) = report else { return drop(statuses.remove(&link.ticket)) };
+        let previous = statuses.insert(link.ticket, report.clone());
+        if previous.is_none_or(|previous| has_changed(&report, &previous)) {
+            let (volume, part) = (&link.from.volume, link.from.part);
+            let (state, trouble) = (report.state(), report.trouble);
+            tracing::info!(volume, %part, ?state, trouble, "status of a second copy changed");
+            link.status_changed.notify_one();
+            self.volumes.report_pending.notify_one();
         }
     }
 
-    fn begin_if_due(self: &Arc<Self>, shipment: &Arc<Shipment>, running: &mut JoinSet<()>) {
-        let begun = Instant::now();
-        if lock(&shipment.schedule).due.is_none_or(|due| due > begun) {
+    fn start_round_if_due(
+        self: &Arc<Self>,
+        link: &Arc<ReplicationLink>,
+        running: &mut JoinSet<()>,
+    ) {
+        let started = Instant::now();
+        if lock(&link.schedule).due.is_none_or(|due| due > started) {
             return;
         }
-        let (group, is_complete) = self.group_of(shipment);
+        let (group, is_complete) = self.consistency_group(link);
         if group.iter().any(|member| lock(&member.schedule).due.is_none()) {
             return;
         }
         group.iter().for_each(|member| lock(&member.schedule).due = None);
-        let shipper = self.clone();
+        let primaries = self.clone();
         running.spawn(async move {
-            let outcome = catch_panic(shipper.ship(&group, is_complete, false)).await;
+            let outcome = catch_panic(primaries.replicate(&group, is_complete, false)).await;
             let outcome = outcome.unwrap_or_else(|error| {
-                group
-                    .iter()
-                    .for_each(|member| lock(&member.standing).fail(error.to_string(), false));
+                group.iter().for_each(|member| {
+                    lock(&member.status).record_round_failure(error.to_string(), false)
+                });
                 Err(io::Error::other(error))
             });
-            let period = group.iter().map(|member| member.period()).min().unwrap_or_default();
+            let round_interval =
+                group.iter().map(|member| member.round_interval()).min().unwrap_or_default();
             for member in &group {
                 let mut schedule = lock(&member.schedule);
                 schedule.failures = if outcome.is_ok() { 0 } else { schedule.failures + 1 };
                 schedule.due = Some(match schedule.failures {
-                    0 if is_complete => begun + period,
-                    0 => begun,
+                    0 if is_complete => started + round_interval,
+                    0 => started,
                     failures => {
-                        Instant::now() + RETRY_MAX.min(RETRY * (1 << (failures - 1).min(5)))
+                        Instant::now()
+                            + MAX_RETRY_DELAY.min(RETRY_DELAY * (1 << (failures - 1).min(5)))
                     }
                 });
             }
         });
     }
 
-    /// One round, and what follows from it for the copies. Without `is_complete` it fills one that has yet to join its
-    /// partners. `is_last`: the tasks have ended, for a move or a planned stop.
-    async fn ship(
+    /// Runs one round for a group, and updates the status of its members. If `is_complete` is false, the round is the
+    /// initial sync of a copy that has not yet joined its consistency group. `is_last` means that the tasks have
+    /// stopped, for a move or a planned stop.
+    async fn replicate(
         &self,
-        group: &[Arc<Shipment>],
+        group: &[Arc<ReplicationLink>],
         is_complete: bool,
         is_last: bool,
-    ) -> io::Result<Delivered> {
-        let parcels = group.iter().map(|member| Parcel {
+    ) -> io::Result<RoundResult> {
+        let parts = group.iter().map(|member| OutgoingPart {
             ticket: member.ticket,
-            folder: member.folder.clone(),
+            copy_dir: member.copy_dir.clone(),
             to: member.to.clone(),
             size_bytes: lock(&member.item).size_bytes,
-            second: (!is_last).then(|| member.clone()),
+            link: (!is_last).then(|| member.clone()),
         });
-        let parcels: Vec<Parcel> = parcels.collect();
+        let parts: Vec<OutgoingPart> = parts.collect();
         let peer = group.first().ok_or(io::ErrorKind::InvalidInput)?.peer();
-        let purpose = Purpose { moves: false, urgent: is_last, round: None };
-        let ended = select_all(group.iter().map(|member| Box::pin(member.ended.cancelled())));
+        let options = RoundOptions { is_move: false, urgent: is_last, round: None };
+        let cancellation =
+            select_all(group.iter().map(|member| Box::pin(member.cancellation.cancelled())));
         let outcome = tokio::select! {
             biased;
-            _ = ended => return Err(io::Error::other("the second copy is no longer wanted")),
-            outcome = self.round(&peer, &parcels, purpose) => outcome,
+            _ = cancellation => return Err(io::Error::other("the second copy is no longer wanted")),
+            outcome = self.run_round(&peer, &parts, options) => outcome,
         };
-        for (place, member) in group.iter().enumerate() {
-            let mut standing = lock(&member.standing);
+        for (index, member) in group.iter().enumerate() {
+            let mut status = lock(&member.status);
             match &outcome {
-                Ok(delivered) => standing
-                    .confirm(delivered.confirmed(place), is_complete.then_some(delivered.as_of)),
-                Err(error) => standing.fail(chain(error), round::is_lost(error, &member.folder)),
+                Ok(result) => status
+                    .record_round(result.confirmed(index), is_complete.then_some(result.as_of)),
+                Err(error) => status.record_round_failure(
+                    error_chain(error),
+                    round::is_data_lost(error, &member.copy_dir),
+                ),
             }
         }
         outcome

@@ -1,12 +1,13 @@
-//! Rounds: read-only snapshots of a part, which reach another node as the difference to one that it has.
+//! The replication protocol. A *round* is a read-only snapshot of a part, which is sent to another node as an increment
+//! to a snapshot that both nodes have.
 //!
-//! Here is what both ends share: the names, the [`messages`], and the two traits through which they reach the disk and
-//! each other. [`super::primary`] sends, [`super::secondary`] receives.
+//! This module has the definitions that both sides share: snapshot ids, the [`messages`], and the two traits for disk
+//! and network access. [`super::primary`] sends, and [`super::secondary`] receives.
 
 pub mod btrfs;
 mod legacy;
 pub mod messages;
-pub mod plain;
+pub mod simulated;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
 use tokio::time::Instant;
 
-use crate::storage::subvolumes::{Shelf, Subvolumes};
+use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 
-pub type Reader<'a> = dyn AsyncRead + Send + Unpin + 'a;
-pub type Writer<'a> = dyn AsyncWrite + Send + Unpin + 'a;
+pub type DynReader<'a> = dyn AsyncRead + Send + Unpin + 'a;
+pub type DynWriter<'a> = dyn AsyncWrite + Send + Unpin + 'a;
 
-/// The `btrfs` program reported an error, on this node or on the other one.
+/// The `btrfs` tool reported an error, on this node or on the peer.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct BtrfsError(pub String);
@@ -35,62 +36,62 @@ pub fn is_btrfs_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<BtrfsError>())
 }
 
-/// Turns snapshots into bytes and back. A copy is named by the folder where it is mounted.
+/// Converts snapshots to byte streams and back. A copy is identified by its mount point.
 #[async_trait]
-pub trait Differences: Send + Sync {
-    /// As of the last sync of the copy.
-    async fn list(&self, copy: &Path) -> io::Result<Listing>;
-    /// Writes what `snapshot` has and `parent` lacks. Safe to stop waiting for.
+pub trait SnapshotTransport: Send + Sync {
+    /// Lists the snapshots of a copy, as of its last sync.
+    async fn list(&self, copy_dir: &Path) -> io::Result<SnapshotListing>;
+    /// Writes the changes from `parent` to `snapshot`, or the full snapshot if there is no parent. Cancel-safe.
     async fn send(
         &self,
         snapshot: &Path,
         parent: Option<&Path>,
-        to: &mut Writer<'_>,
+        to: &mut DynWriter<'_>,
     ) -> io::Result<()>;
-    /// Makes the snapshot in `folder`, which is directly in the copy, under the name that it had. It is not durable
-    /// yet. What is read is not trusted: it changes nothing outside of the folder. Safe to stop waiting for.
-    async fn receive(&self, folder: &Path, from: &mut Reader<'_>) -> io::Result<()>;
-    /// The file system has given up after I/O errors, and takes no more writes.
-    async fn has_failed(&self, copy: &Path) -> bool;
-    /// Gives back what the image has beyond this size. Safe to stop waiting for.
-    async fn shrink(&self, _copy: &Path, _size_bytes: u64) -> io::Result<()> {
+    /// Creates the snapshot under its original name in `dir`, a direct child of the copy's directory. The snapshot is
+    /// not durable yet. The stream is untrusted, and cannot change anything outside `dir`. Cancel-safe.
+    async fn receive(&self, dir: &Path, from: &mut DynReader<'_>) -> io::Result<()>;
+    /// Returns whether the file system has become read-only after I/O errors.
+    async fn has_failed(&self, copy_dir: &Path) -> bool;
+    /// Shrinks the image to this size if it is larger. Cancel-safe.
+    async fn shrink(&self, _copy_dir: &Path, _size_bytes: u64) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// The snapshots of a copy by their numbers, each with an identity that stays the same from node to node.
+/// The snapshots of a copy, keyed by number. Each value is an identity that is the same on all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listing {
+pub struct SnapshotListing {
     pub rounds: BTreeMap<u64, String>,
-    /// From before updates.
+    /// The pre-update snapshots.
     pub snapshots: BTreeMap<u64, String>,
-    /// Rounds that have all that `data` has.
+    /// The rounds since which `data` has not changed.
     #[serde(skip)]
     pub unchanged_since: Vec<u64>,
-    /// A subvolume that a task made within `data`. Snapshots would leave it out.
+    /// A subvolume that a task created inside `data`. Snapshots would omit it.
     #[serde(skip)]
     pub nested: Option<String>,
 }
 
-/// One snapshot of a [`Listing`].
+/// Identifies one snapshot of a [`SnapshotListing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Name {
+pub enum SnapshotId {
     Round(u64),
     Snapshot(u64),
 }
 
-impl Name {
-    pub fn path(self, subvolumes: &Subvolumes) -> PathBuf {
+impl SnapshotId {
+    pub fn path(self, subvolumes: &CopySubvolumes) -> PathBuf {
         match self {
-            Name::Round(number) => subvolumes.path(Shelf::Shipped, number),
-            Name::Snapshot(number) => subvolumes.path(Shelf::Snapshots, number),
+            SnapshotId::Round(number) => subvolumes.path(SubvolumeKind::Round, number),
+            SnapshotId::Snapshot(number) => subvolumes.path(SubvolumeKind::PreUpdate, number),
         }
     }
 }
 
-/// The number of the round after `newest`. Its upper half counts. Its lower half is random, so that only rounds that
-/// were made together have the same number, whatever two nodes did without knowing of each other.
+/// Returns the number of the round after `newest`. The upper 32 bits are a counter. The lower 32 bits are random, so
+/// that only rounds that were created together have the same number, even if two nodes acted independently.
 pub fn next_round(newest: u64) -> io::Result<u64> {
     let count = u32::try_from((newest >> 32) + 1);
     let count = count.map_err(|_| io::Error::other(format!("no round follows {newest}")))?;
@@ -99,23 +100,23 @@ pub fn next_round(newest: u64) -> io::Result<u64> {
 
 /// The worker of another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerWorker {
     pub node_id: String,
     pub address: String,
     pub mesh_port: u32,
 }
 
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait PeerConnection: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerConnection for T {}
 
-/// Opens connections whose other end is [`super::Copies::serve`].
+/// Opens connections to other workers, which handle them in [`super::ReplicationService::serve`].
 #[async_trait]
-pub trait Dialer: Send + Sync {
-    async fn connect(&self, peer: &Peer) -> io::Result<Box<dyn Connection>>;
+pub trait PeerDialer: Send + Sync {
+    async fn connect(&self, peer: &PeerWorker) -> io::Result<Box<dyn PeerConnection>>;
 }
 
-/// Over the mesh.
+/// Connects to other workers over the mesh.
 pub struct MeshDialer(IdentityTls);
 
 impl MeshDialer {
@@ -125,8 +126,8 @@ impl MeshDialer {
 }
 
 #[async_trait]
-impl Dialer for MeshDialer {
-    async fn connect(&self, peer: &Peer) -> io::Result<Box<dyn Connection>> {
+impl PeerDialer for MeshDialer {
+    async fn connect(&self, peer: &PeerWorker) -> io::Result<Box<dyn PeerConnection>> {
         let address: Option<IpAddr> = peer.address.parse().ok();
         let address = address.zip(u16::try_from(peer.mesh_port).ok()).map(SocketAddr::from);
         let address = address.ok_or_else(|| io::Error::other("the other node has no address"))?;
@@ -134,24 +135,24 @@ impl Dialer for MeshDialer {
     }
 }
 
-/// A moment in the past, which may be before this machine started.
+/// A point in the past, which may be before this host booted.
 #[derive(Clone, Copy, Debug)]
-pub struct AsOf {
-    known_at: Instant,
-    age_then: Duration,
+pub struct PastInstant {
+    recorded_at: Instant,
+    initial_age: Duration,
 }
 
-impl AsOf {
+impl PastInstant {
     pub fn now() -> Self {
         Self::ago(0)
     }
 
     pub fn ago(age_ms: u64) -> Self {
-        Self { known_at: Instant::now(), age_then: Duration::from_millis(age_ms) }
+        Self { recorded_at: Instant::now(), initial_age: Duration::from_millis(age_ms) }
     }
 
     pub fn age_ms_at(self, at: Instant) -> u64 {
-        let age = self.age_then.saturating_add(at.saturating_duration_since(self.known_at));
+        let age = self.initial_age.saturating_add(at.saturating_duration_since(self.recorded_at));
         u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
     }
 
@@ -160,26 +161,26 @@ impl AsOf {
     }
 }
 
-const OPENING_MAX: u64 = 64 << 10;
+const MAX_REQUEST_LINE_BYTES: u64 = 64 << 10;
 
-/// A connection of another worker, after the line that says what it wants.
-pub struct Opened<C> {
+/// A connection from another worker, whose request line has been read.
+pub struct IncomingConnection<C> {
     pub sender: Option<String>,
-    pub line: String,
+    pub request_line: String,
     pub stream: BufReader<C>,
 }
 
-impl<C: Connection> Opened<C> {
+impl<C: PeerConnection> IncomingConnection<C> {
     pub async fn read(stream: C) -> io::Result<Self> {
         let (mut stream, mut line) = (BufReader::new(stream), String::new());
-        (&mut stream).take(OPENING_MAX).read_line(&mut line).await?;
-        // Before it the mesh names who comes, unless that process is of an earlier release.
+        (&mut stream).take(MAX_REQUEST_LINE_BYTES).read_line(&mut line).await?;
+        // The mesh sends the peer's node id before the request, unless the traffic process is from an earlier release.
         let mut sender = None;
         if !line.starts_with('{') {
             sender = Some(line.trim_end().to_owned());
             line.clear();
-            (&mut stream).take(OPENING_MAX).read_line(&mut line).await?;
+            (&mut stream).take(MAX_REQUEST_LINE_BYTES).read_line(&mut line).await?;
         }
-        Ok(Self { sender, line, stream })
+        Ok(Self { sender, request_line: line, stream })
     }
 }

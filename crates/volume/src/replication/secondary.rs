@@ -1,11 +1,12 @@
-//! This node as the one that holds second copies, and that parts on btrfs move to.
+//! The secondary side of replication: holds second copies, and receives btrfs parts that move to this node.
 //!
-//! *Flow*: [`receive`] takes rounds in, into the [`store`] of each copy. The home's questions are answered here, and
-//! each copy is looked after by [`reconcile`], which also takes over.
+//! *Flow*: [`receive`] writes incoming rounds to the [`store`] of each copy. This module responds to the primary's
+//! heartbeats. [`reconcile`] maintains each copy and performs takeovers.
 //!
-//! *Guarantee.* An answer is a promise. It is given only while the newest list of work of this process names the copy,
-//! the ticket and the sender, and no takeover; and a takeover waits for a whole lease after the last one. A process
-//! that does not know what an earlier one promised counts from when it first heard of the copy.
+//! *Guarantee.* A heartbeat response is a promise not to take over during the lease. It is sent only while this
+//! process's newest work orders list the copy, the ticket and the sender, and order no takeover. A takeover waits for a
+//! full lease after the last response. A restarted process does not know its predecessor's promises, so it counts from
+//! the time when it first learned of the copy.
 
 mod receive;
 mod reconcile;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster_daemon::{chain, lock};
+use cluster_daemon::{error_chain, lock};
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
@@ -25,192 +26,218 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use super::protocol::messages::{self, Answer, Call, Lines, Question, Reply};
-use super::protocol::{AsOf, Differences, Writer};
-use crate::orders::named;
-use crate::volumes::Volumes;
+use super::protocol::messages::{
+    self, DynBufReader, HeartbeatRequest, HeartbeatResponse, PeerReply, ReplicationRequest,
+};
+use super::protocol::{DynWriter, PastInstant, SnapshotTransport};
+use crate::orders::required_copy;
+use crate::volumes::LocalVolumes;
 
-/// Snapshots that are taken in at once. Whole ones leave one of the places to differences.
-const TAKEN_MAX: usize = 4;
-/// A home that asks nothing for so long has gone.
-const QUIET: Duration = Duration::from_secs(60);
+/// Maximum number of snapshots that are received concurrently. Full sends leave one permit for incremental ones.
+const MAX_CONCURRENT_RECEIVES: usize = 4;
+/// A heartbeat connection that is idle for this long is closed, because the primary is gone.
+const HEARTBEAT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Holder {
-    pub volumes: Arc<Volumes>,
-    differences: Arc<dyn Differences>,
-    held: Mutex<BTreeMap<PathBuf, Arc<Held>>>,
-    places: Semaphore,
-    places_for_whole: Semaphore,
+/// All copies on this node that receive rounds.
+pub(crate) struct Secondaries {
+    pub volumes: Arc<LocalVolumes>,
+    transport: Arc<dyn SnapshotTransport>,
+    by_dir: Mutex<BTreeMap<PathBuf, Arc<Secondary>>>,
+    receive_permits: Semaphore,
+    full_send_permits: Semaphore,
 }
 
-/// A copy that rounds come to.
-struct Held {
-    folder: PathBuf,
-    /// Whoever changes its rounds has this.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// Counts the rounds that were offered. Each ends the one before, whose sender may be gone for long.
+/// A copy that receives rounds: a second copy, or the destination of a move.
+struct Secondary {
+    copy_dir: PathBuf,
+    /// Held while the copy's rounds are modified.
+    store_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Counts the offered rounds. A new offer aborts the previous round, whose sender may have disappeared long ago.
     offers: watch::Sender<u64>,
-    known: Mutex<Known>,
-    /// Something of `known` should be written down.
-    changed: Notify,
+    state: Mutex<SecondaryState>,
+    /// Notified when `state` has changed and must be persisted.
+    state_changed: Notify,
 }
 
-struct Known {
-    /// No later promise was made.
-    answered_at: Instant,
-    /// The home's last word. None: this process has neither heard nor read one.
+struct SecondaryState {
+    /// Time of the last heartbeat response. No promise was made after it.
+    last_response_at: Instant,
+    /// Whether the primary last reported the copy as late. `None` means that this process has neither received nor
+    /// loaded that flag.
     is_late: Option<bool>,
-    as_of: Option<AsOf>,
-    /// As in [`Answer`].
+    as_of: Option<PastInstant>,
+    /// The newest complete round, as in [`HeartbeatResponse`].
     round: Option<u64>,
-    trouble: String,
+    error: String,
 }
 
-impl Holder {
-    pub fn new(volumes: Arc<Volumes>, differences: Arc<dyn Differences>) -> Self {
+impl Secondaries {
+    pub fn new(volumes: Arc<LocalVolumes>, transport: Arc<dyn SnapshotTransport>) -> Self {
         Self {
             volumes,
-            differences,
-            held: Mutex::default(),
-            places: Semaphore::new(TAKEN_MAX),
-            places_for_whole: Semaphore::new(TAKEN_MAX - 1),
+            transport,
+            by_dir: Mutex::default(),
+            receive_permits: Semaphore::new(MAX_CONCURRENT_RECEIVES),
+            full_send_permits: Semaphore::new(MAX_CONCURRENT_RECEIVES - 1),
         }
     }
 
-    /// Does not end.
+    /// Runs one reconciler for each second copy in the work orders. Never returns.
     pub async fn run(self: &Arc<Self>) {
-        let mut wanted = self.volumes.wanted.subscribe();
+        let mut desired = self.volumes.desired.subscribe();
         let mut running = JoinSet::new();
-        let mut keepers: Vec<(pb::HoldPart, Arc<Held>, AbortHandle)> = Vec::new();
+        let mut reconcilers: Vec<(pb::HoldPart, Arc<Secondary>, AbortHandle)> = Vec::new();
         loop {
-            let items = wanted.borrow_and_update().hold.clone();
-            let earlier = std::mem::take(&mut keepers);
+            let items = desired.borrow_and_update().hold.clone();
+            let previous = std::mem::take(&mut reconcilers);
             for item in items {
-                let Ok(copy) = named(&item.copy) else { continue };
-                let held = self.held(&self.volumes.node.data.part(&copy));
-                let keeper = match earlier.iter().find(|(before, ..)| *before == item) {
-                    Some((.., keeper)) => keeper.clone(),
-                    None => running.spawn(self.clone().keep(item.clone(), held.clone())),
+                let Ok(copy) = required_copy(&item.copy) else { continue };
+                let secondary = self.get_or_create(&self.volumes.node.dirs.copy_dir(&copy));
+                let handle = match previous.iter().find(|(old, ..)| *old == item) {
+                    Some((.., handle)) => handle.clone(),
+                    None => running.spawn(self.clone().reconcile(item.clone(), secondary.clone())),
                 };
-                keepers.push((item, held, keeper));
+                reconcilers.push((item, secondary, handle));
             }
-            for (item, _, keeper) in earlier {
-                if !keepers.iter().any(|(now, ..)| *now == item) {
-                    keeper.abort();
+            for (item, _, handle) in previous {
+                if !reconcilers.iter().any(|(current, ..)| *current == item) {
+                    handle.abort();
                 }
             }
-            let findings = &self.volumes.findings;
-            lock(&findings.ready).retain(|ticket, ready| {
-                keepers.iter().any(|(it, ..)| (it.ticket, it.takeover) == (*ticket, ready.takeover))
+            let reports = &self.volumes.replication;
+            lock(&reports.ready).retain(|ticket, ready| {
+                reconcilers
+                    .iter()
+                    .any(|(entry, ..)| (entry.ticket, entry.takeover) == (*ticket, ready.takeover))
             });
-            lock(&findings.as_of).retain(|copy, _| keepers.iter().any(|it| it.1.folder == *copy));
-            lock(&self.held)
-                .retain(|_, held| Arc::strong_count(held) > 1 || Arc::strong_count(&held.turn) > 1);
+            lock(&reports.as_of)
+                .retain(|dir, _| reconcilers.iter().any(|entry| entry.1.copy_dir == *dir));
+            lock(&self.by_dir).retain(|_, secondary| {
+                Arc::strong_count(secondary) > 1 || Arc::strong_count(&secondary.store_lock) > 1
+            });
             tokio::select! {
                 biased;
-                _ = wanted.changed() => {}
+                _ = desired.changed() => {}
                 Some(_) = running.join_next() => {}
             }
         }
     }
 
-    fn held(&self, folder: &Path) -> Arc<Held> {
+    fn get_or_create(&self, copy_dir: &Path) -> Arc<Secondary> {
         let new = || {
-            let (answered_at, trouble) = (Instant::now(), String::new());
-            let known = Known { answered_at, is_late: None, as_of: None, round: None, trouble };
-            Arc::new(Held {
-                folder: folder.to_owned(),
-                turn: Arc::default(),
+            let (last_response_at, error) = (Instant::now(), String::new());
+            let state =
+                SecondaryState { last_response_at, is_late: None, as_of: None, round: None, error };
+            Arc::new(Secondary {
+                copy_dir: copy_dir.to_owned(),
+                store_lock: Arc::default(),
                 offers: watch::Sender::new(0),
-                known: Mutex::new(known),
-                changed: Notify::new(),
+                state: Mutex::new(state),
+                state_changed: Notify::new(),
             })
         };
-        lock(&self.held).entry(folder.to_owned()).or_insert_with(new).clone()
+        lock(&self.by_dir).entry(copy_dir.to_owned()).or_insert_with(new).clone()
     }
 
-    /// `sender`: as the mesh names it, unless its process is of an earlier release.
+    /// Serves one request. `sender` is the peer's node id from the mesh, which a traffic process of an earlier release
+    /// does not provide.
     pub async fn serve(
         &self,
         sender: Option<&str>,
-        call: Call,
-        heard: &mut Lines<'_>,
-        said: &mut Writer<'_>,
+        request: ReplicationRequest,
+        reader: &mut DynBufReader<'_>,
+        writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
-        let served = match call {
-            Call::Questions {} => self.answer_all(sender, heard, said).await,
-            Call::Images { ticket, to } => self.fetch_images(sender, ticket, &to, said).await,
-            Call::Round(offer) => self.take_round(sender, &offer, heard, said).await,
+        let served = match request {
+            ReplicationRequest::Questions {} => self.serve_heartbeats(sender, reader, writer).await,
+            ReplicationRequest::Images { ticket, to } => {
+                self.fetch_images(sender, ticket, &to, writer).await
+            }
+            ReplicationRequest::Round(offer) => {
+                self.serve_round(sender, &offer, reader, writer).await
+            }
         };
-        // The sender tells the managers.
+        // The sender reports the error to the managers, so it is logged here only at debug level.
         if let Err(error) = served {
-            tracing::debug!(%error, "a call about a copy failed");
-            let refusal: Reply<()> = Err(self.here(&error));
-            let _ = timeout(messages::PULSE, async {
-                messages::write(said, &refusal).await?;
-                // A connection that is closed with unread bytes is reset, and the reason lost.
-                tokio::io::copy_buf(heard, &mut tokio::io::sink()).await
+            tracing::debug!(%error, "replication request failed");
+            let error_reply: PeerReply<()> = Err(self.error_with_node(&error));
+            let _ = timeout(messages::KEEPALIVE_INTERVAL, async {
+                messages::write(writer, &error_reply).await?;
+                // Closing a connection with unread bytes resets it, which would lose the error reply.
+                tokio::io::copy_buf(reader, &mut tokio::io::sink()).await
             })
             .await;
         }
         Ok(())
     }
 
-    async fn answer_all(
+    async fn serve_heartbeats(
         &self,
         sender: Option<&str>,
-        heard: &mut Lines<'_>,
-        said: &mut Writer<'_>,
+        reader: &mut DynBufReader<'_>,
+        writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
-        while let Some(question) = timeout(QUIET, messages::read(heard)).await?? {
-            let answer: Reply<Answer> = Ok(self.answer(sender, &question)?);
-            timeout(QUIET, messages::write(said, &answer)).await??;
+        while let Some(request) = timeout(HEARTBEAT_IDLE_TIMEOUT, messages::read(reader)).await?? {
+            let response: PeerReply<HeartbeatResponse> =
+                Ok(self.handle_heartbeat(sender, &request)?);
+            timeout(HEARTBEAT_IDLE_TIMEOUT, messages::write(writer, &response)).await??;
         }
         Ok(())
     }
 
-    fn answer(&self, sender: Option<&str>, question: &Question) -> io::Result<Answer> {
-        // Until the promise is noted, no order to take over can come.
-        let work = self.volumes.wanted.borrow();
-        told_to_hold(&work, sender, question.ticket, &question.to)?;
-        let held = self.held(&self.volumes.node.data.part(&question.to));
-        let mut known = lock(&held.known);
-        known.answered_at = Instant::now();
-        if question.late.is_some() && question.late != known.is_late {
-            known.is_late = question.late;
-            held.changed.notify_one();
+    fn handle_heartbeat(
+        &self,
+        sender: Option<&str>,
+        request: &HeartbeatRequest,
+    ) -> io::Result<HeartbeatResponse> {
+        // This borrow blocks new work orders, so no takeover can be ordered before the response time is recorded.
+        let work = self.volumes.desired.borrow();
+        find_hold_order(&work, sender, request.ticket, &request.to)?;
+        let secondary = self.get_or_create(&self.volumes.node.dirs.copy_dir(&request.to));
+        let mut state = lock(&secondary.state);
+        state.last_response_at = Instant::now();
+        if request.late.is_some() && request.late != state.is_late {
+            state.is_late = request.late;
+            secondary.state_changed.notify_one();
         }
-        if let Some(age_ms) = question.age_ms
-            && question.round.is_some()
-            && question.round == known.round
+        if let Some(age_ms) = request.age_ms
+            && request.round.is_some()
+            && request.round == state.round
         {
-            self.note_age(&held, &mut known, Some(AsOf::ago(age_ms)));
+            self.record_as_of(&secondary, &mut state, Some(PastInstant::ago(age_ms)));
         }
-        let age_ms = known.as_of.map(AsOf::age_ms);
-        Ok(Answer { round: known.round, age_ms, trouble: known.trouble.clone() })
+        let age_ms = state.as_of.map(PastInstant::age_ms);
+        Ok(HeartbeatResponse { round: state.round, age_ms, trouble: state.error.clone() })
     }
 
-    fn note_age(&self, held: &Held, known: &mut Known, as_of: Option<AsOf>) {
-        known.as_of = as_of;
-        let mut all = lock(&self.volumes.findings.as_of);
+    fn record_as_of(
+        &self,
+        secondary: &Secondary,
+        state: &mut SecondaryState,
+        as_of: Option<PastInstant>,
+    ) {
+        state.as_of = as_of;
+        let mut all = lock(&self.volumes.replication.as_of);
         match as_of {
-            Some(as_of) => all.insert(held.folder.clone(), as_of),
-            None => all.remove(&held.folder),
+            Some(as_of) => all.insert(secondary.copy_dir.clone(), as_of),
+            None => all.remove(&secondary.copy_dir),
         };
     }
 
-    fn here(&self, error: &io::Error) -> String {
-        format!("on {}: {}", self.volumes.node.name, chain(error))
+    fn error_with_node(&self, error: &io::Error) -> String {
+        format!("on {}: {}", self.volumes.node.name, error_chain(error))
     }
 }
 
-fn told_to_hold<'a>(
+/// Returns the work order that allows this sender to replicate to the copy. Fails if there is none, or if it orders a
+/// takeover.
+fn find_hold_order<'a>(
     work: &'a pb::VolumeWork,
     sender: Option<&str>,
     ticket: u64,
     to: &PartCopy,
 ) -> io::Result<&'a pb::HoldPart> {
-    let item = work.hold.iter().find(|item| item.ticket == ticket && is_named(&item.copy, to));
+    let item = work.hold.iter().find(|item| item.ticket == ticket && is_same_copy(&item.copy, to));
     let item = item.filter(|item| sender.is_none_or(|sender| sender == item.from_node_id));
     match item {
         None => Err(io::Error::other("the managers have not told it to hold this copy")),
@@ -221,6 +248,6 @@ fn told_to_hold<'a>(
     }
 }
 
-fn is_named(name: &Option<pb::PartCopy>, copy: &PartCopy) -> bool {
-    named(name).is_ok_and(|named| named == *copy)
+fn is_same_copy(pb_copy: &Option<pb::PartCopy>, copy: &PartCopy) -> bool {
+    required_copy(pb_copy).is_ok_and(|decoded| decoded == *copy)
 }

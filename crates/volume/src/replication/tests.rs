@@ -1,8 +1,8 @@
-//! Workers of several nodes in one thread, with the test in the place of the managers.
+//! Test harness that runs the workers of several nodes on one thread. The test acts as the managers.
 
 mod panics;
-mod plain;
 mod real;
+mod simulated;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,100 +22,104 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::Copies;
-use super::protocol::btrfs::SendStreams;
-use super::protocol::plain::WholeFolders;
-use super::protocol::{Connection, Dialer, Differences, Peer};
+use super::ReplicationService;
+use super::protocol::btrfs::BtrfsTransport;
+use super::protocol::simulated::SimulatedTransport;
+use super::protocol::{PeerConnection, PeerDialer, PeerWorker, SnapshotTransport};
 use crate::dirs::VolumeDirs;
 use crate::node::testing;
-use crate::orders::named;
-use crate::storage::file_systems::plain::PlainFolders;
-use crate::storage::file_systems::{FileSystems, Form};
-use crate::storage::subvolumes::Subvolumes;
+use crate::orders::required_copy;
+use crate::storage::file_systems::simulated::SimulatedFileSystems;
+use crate::storage::file_systems::{FileSystems, StorageFormat};
+use crate::storage::subvolumes::CopySubvolumes;
 use crate::storage::{btrfs, image_files};
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-const FORM: Form = Form { size_bytes: btrfs::SIZE_MIN, btrfs: true };
+const FORMAT: StorageFormat = StorageFormat { size_bytes: btrfs::MIN_IMAGE_BYTES, btrfs: true };
 
 #[derive(Default)]
-struct Net {
-    workers: Mutex<BTreeMap<String, (Arc<Copies>, CancellationToken)>>,
-    /// From those who called.
+struct TestNetwork {
+    workers: Mutex<BTreeMap<String, (Arc<ReplicationService>, CancellationToken)>>,
+    /// Number of bytes that the dialing workers have sent.
     bytes: AtomicU64,
-    /// While true, connections that bring rounds stand still.
-    jammed: watch::Sender<bool>,
+    /// While true, connections that carry rounds are stalled.
+    stalled: watch::Sender<bool>,
     /// While true, every attempt to connect panics.
     panics: AtomicBool,
 }
 
-struct Caller(String, Arc<Net>);
+struct TestDialer(String, Arc<TestNetwork>);
 
 #[async_trait]
-impl Dialer for Caller {
-    async fn connect(&self, peer: &Peer) -> io::Result<Box<dyn Connection>> {
+impl PeerDialer for TestDialer {
+    async fn connect(&self, peer: &PeerWorker) -> io::Result<Box<dyn PeerConnection>> {
         assert!(!self.1.panics.load(Ordering::Relaxed), "injected fault");
         let worker = lock(&self.1.workers).get(&peer.node_id).cloned();
-        let (copies, stopped) = worker.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let ((caller, near), (far, served)) =
+        let (replication, stopped) = worker.ok_or(io::ErrorKind::ConnectionRefused)?;
+        let ((client, client_relay), (server_relay, server)) =
             (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
-        let ((mut heard, mut back), (mut answers, mut on)) =
-            (tokio::io::split(near), tokio::io::split(far));
-        on.write_all(format!("{}\n", self.0).as_bytes()).await?;
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+            (tokio::io::split(client_relay), tokio::io::split(server_relay));
+        to_server.write_all(format!("{}\n", self.0).as_bytes()).await?;
         let net = self.1.clone();
-        let there = async move {
+        let upstream = async move {
             let (mut buffer, mut is_round) = (vec![0; 1 << 16], None);
-            while let read @ 1.. = heard.read(&mut buffer).await? {
+            while let read @ 1.. = from_client.read(&mut buffer).await? {
                 if *is_round.get_or_insert(buffer.starts_with(b"{\"round\"")) {
-                    drop(net.jammed.subscribe().wait_for(|jammed| !jammed).await);
+                    drop(net.stalled.subscribe().wait_for(|stalled| !stalled).await);
                 }
                 net.bytes.fetch_add(read as u64, Ordering::Relaxed);
-                on.write_all(&buffer[..read]).await?;
+                to_server.write_all(&buffer[..read]).await?;
             }
-            on.shutdown().await
+            to_server.shutdown().await
         };
         tokio::spawn(stopped.run_until_cancelled_owned(async move {
-            let back =
-                async { tokio::io::copy(&mut answers, &mut back).await.and(back.shutdown().await) };
-            drop(tokio::join!(there, back, copies.serve(served)));
+            let downstream = async {
+                tokio::io::copy(&mut from_server, &mut to_client)
+                    .await
+                    .and(to_client.shutdown().await)
+            };
+            drop(tokio::join!(upstream, downstream, replication.serve(server)));
         }));
-        Ok(Box::new(caller))
+        Ok(Box::new(client))
     }
 }
 
-struct Worker {
-    volumes: Arc<Volumes>,
-    copies: Arc<Copies>,
-    net: Arc<Net>,
+struct TestWorker {
+    volumes: Arc<LocalVolumes>,
+    replication: Arc<ReplicationService>,
+    net: Arc<TestNetwork>,
     stopped: CancellationToken,
     is_real: bool,
 }
 
-impl Worker {
-    fn start(id: &str, root: &Path, net: &Arc<Net>, is_real: bool) -> Self {
-        let data = testing::dirs(&root.join(id));
-        let (file_systems, differences): (Arc<dyn FileSystems>, Arc<dyn Differences>) =
-            match is_real {
-                true => (testing::image_files(data.clone()), Arc::new(SendStreams)),
-                false => (Arc::new(PlainFolders), Arc::new(WholeFolders)),
+impl TestWorker {
+    fn start(id: &str, root: &Path, net: &Arc<TestNetwork>, is_real: bool) -> Self {
+        let dirs = testing::dirs(&root.join(id));
+        let (file_systems, transport): (Arc<dyn FileSystems>, Arc<dyn SnapshotTransport>) =
+            if is_real {
+                (testing::image_files(dirs.clone()), Arc::new(BtrfsTransport))
+            } else {
+                (Arc::new(SimulatedFileSystems), Arc::new(SimulatedTransport))
             };
-        Self::start_with(id, data, net, (file_systems, differences), is_real)
+        Self::start_with(id, dirs, net, (file_systems, transport), is_real)
     }
 
     fn start_with(
         id: &str,
-        data: VolumeDirs,
-        net: &Arc<Net>,
-        (file_systems, differences): (Arc<dyn FileSystems>, Arc<dyn Differences>),
+        dirs: VolumeDirs,
+        net: &Arc<TestNetwork>,
+        (file_systems, transport): (Arc<dyn FileSystems>, Arc<dyn SnapshotTransport>),
         is_real: bool,
     ) -> Self {
-        fs::create_dir_all(data.parts()).expect("made");
-        let volumes = testing::volumes(id, id, data, file_systems);
-        let dialer = Arc::new(Caller(id.to_owned(), net.clone()));
-        let (copies, stopped) =
-            (Copies::new(volumes.clone(), differences, dialer), CancellationToken::new());
-        tokio::spawn(stopped.clone().run_until_cancelled_owned(copies.clone().run()));
-        lock(&net.workers).insert(id.to_owned(), (copies.clone(), stopped.clone()));
-        Self { volumes, copies, net: net.clone(), stopped, is_real }
+        fs::create_dir_all(dirs.parts()).expect("created");
+        let volumes = testing::volumes(id, id, dirs, file_systems);
+        let dialer = Arc::new(TestDialer(id.to_owned(), net.clone()));
+        let (replication, stopped) =
+            (ReplicationService::new(volumes.clone(), transport, dialer), CancellationToken::new());
+        tokio::spawn(stopped.clone().run_until_cancelled_owned(replication.clone().run()));
+        lock(&net.workers).insert(id.to_owned(), (replication.clone(), stopped.clone()));
+        Self { volumes, replication, net: net.clone(), stopped, is_real }
     }
 
     fn stop(&self) {
@@ -123,35 +127,37 @@ impl Worker {
         lock(&self.net.workers).remove(&self.volumes.node.id);
     }
 
-    /// Without any list of work.
+    /// Restarts the worker, which then has no work orders.
     fn restart(&self) -> Self {
         self.stop();
         let node = &self.volumes.node;
-        Self::start(&node.id, node.data.root().parent().expect("a root"), &self.net, self.is_real)
+        Self::start(&node.id, node.dirs.root().parent().expect("a root"), &self.net, self.is_real)
     }
 
+    /// Sends the worker the orders to replicate these parts as their primary.
     fn ship(&self, ship: &[pb::ShipPart]) {
-        self.volumes.follow(pb::VolumeWork { ship: ship.to_vec(), ..Default::default() });
+        self.volumes.set_desired(pb::VolumeWork { ship: ship.to_vec(), ..Default::default() });
     }
 
+    /// Sends the worker the orders to hold these second copies.
     fn hold(&self, hold: &[pb::HoldPart]) {
-        self.volumes.follow(pb::VolumeWork { hold: hold.to_vec(), ..Default::default() });
+        self.volumes.set_desired(pb::VolumeWork { hold: hold.to_vec(), ..Default::default() });
     }
 
-    fn folder(&self, volume: u64, epoch: u64) -> PathBuf {
-        self.volumes.node.data.part(&named(&copy(volume, epoch)).expect("a copy"))
+    fn copy_dir(&self, volume: u64, epoch: u64) -> PathBuf {
+        self.volumes.node.dirs.copy_dir(&required_copy(&pb_copy(volume, epoch)).expect("a copy"))
     }
 
-    fn subvolumes(&self, volume: u64, epoch: u64) -> Subvolumes {
-        self.volumes.subvolumes(&self.folder(volume, epoch))
+    fn subvolumes(&self, volume: u64, epoch: u64) -> CopySubvolumes {
+        self.volumes.subvolumes(&self.copy_dir(volume, epoch))
     }
 
-    /// As a task gets it.
+    /// Opens a copy as a task would, and returns its data directory.
     fn open(&self, volume: u64, epoch: u64) -> PathBuf {
-        let claim = self.volumes.claims.claim(self.folder(volume, epoch), 1);
+        let mount_ref = self.volumes.mount_refs.acquire(self.copy_dir(volume, epoch), 1);
         let data =
-            image_files::open(&self.volumes.node.file_systems, &claim, FORM).expect("opened");
-        image_files::make_empty(&data).expect("made");
+            image_files::open(&self.volumes.node.file_systems, &mount_ref, FORMAT).expect("opened");
+        image_files::ensure_data_dir(&data).expect("created");
         data
     }
 
@@ -163,65 +169,75 @@ impl Worker {
         fs::read_to_string(self.open(volume, epoch).join("file")).expect("read")
     }
 
-    /// What a second copy would begin with.
-    fn held(&self, volume: u64, epoch: u64) -> Option<String> {
-        let copy = self.subvolumes(volume, epoch);
-        let round = copy.newest_whole_round().ok()??;
-        fs::read_to_string(copy.copy().join(format!("shipped/{round}/file"))).ok()
+    /// Reads the test file from a second copy's newest round, which a takeover would start from.
+    fn read_replica(&self, volume: u64, epoch: u64) -> Option<String> {
+        let subvolumes = self.subvolumes(volume, epoch);
+        let round = subvolumes.newest_complete_round().ok()??;
+        fs::read_to_string(subvolumes.copy_dir().join(format!("shipped/{round}/file"))).ok()
     }
 
-    /// A container has these volumes.
-    fn give(&self, task: u64, volumes: &[u64], epoch: u64) {
-        let copies: Vec<PathBuf> = volumes.iter().map(|it| self.folder(*it, epoch)).collect();
+    /// Attaches these volumes to a task's container.
+    fn attach(&self, task: u64, volumes: &[u64], epoch: u64) {
+        let copies: Vec<PathBuf> =
+            volumes.iter().map(|volume| self.copy_dir(*volume, epoch)).collect();
         let label = serde_json::json!({"slot": "db.1", "copies": copies, "alone": true});
-        self.volumes.holds.adopt(TaskId(task), Some(&label.to_string()));
+        self.volumes.attachments.adopt(TaskId(task), Some(&label.to_string()));
     }
 
-    fn shipped(&self, ticket: u64) -> Option<pb::ShippedPart> {
-        lock(&self.volumes.findings.shipped).get(&ticket).cloned()
+    fn status(&self, ticket: u64) -> Option<pb::ShippedPart> {
+        lock(&self.volumes.replication.statuses).get(&ticket).cloned()
     }
 
-    async fn stands(&self, ticket: u64, state: State) {
-        let is_so = || self.shipped(ticket).is_some_and(|found| found.state() == state);
-        until(|| is_so().then_some(()).ok_or(self.shipped(ticket))).await;
+    async fn wait_for_state(&self, ticket: u64, state: State) {
+        let is_reached = || self.status(ticket).is_some_and(|status| status.state() == state);
+        wait_until(|| is_reached().then_some(()).ok_or(self.status(ticket))).await;
     }
 
-    async fn trouble(&self, ticket: u64, words: &str) {
-        let is_so = || self.shipped(ticket).is_some_and(|found| found.trouble.contains(words));
-        until(|| is_so().then_some(()).ok_or(self.shipped(ticket))).await;
+    async fn wait_for_error(&self, ticket: u64, text: &str) {
+        let is_reached = || self.status(ticket).is_some_and(|status| status.trouble.contains(text));
+        wait_until(|| is_reached().then_some(()).ok_or(self.status(ticket))).await;
     }
 
-    async fn has(&self, volume: u64, epoch: u64, text: &str) {
-        until(|| self.held(volume, epoch).filter(|it| it == text).ok_or(text)).await;
+    async fn wait_for_replica(&self, volume: u64, epoch: u64, text: &str) {
+        wait_until(|| self.read_replica(volume, epoch).filter(|actual| actual == text).ok_or(text))
+            .await;
     }
 
-    async fn ready(&self) -> pb::ReadyPart {
-        until(|| self.volumes.report().and_then(|mut it| it.ready.pop()).ok_or("ready")).await
+    async fn wait_for_takeover(&self) -> pb::ReadyPart {
+        wait_until(|| {
+            self.volumes.report().and_then(|mut report| report.ready.pop()).ok_or("ready")
+        })
+        .await
     }
 }
 
-async fn until<T, E: std::fmt::Debug>(look: impl Fn() -> Result<T, E>) -> T {
+async fn wait_until<T, E: std::fmt::Debug>(poll: impl Fn() -> Result<T, E>) -> T {
     let deadline = Instant::now() + Duration::from_secs(90) * cluster_daemon::test_slowdown();
     loop {
-        match look() {
-            Ok(found) => return found,
+        match poll() {
+            Ok(value) => return value,
             Err(seen) => assert!(Instant::now() < deadline, "still {seen:?}"),
         }
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-fn copy(volume_id: u64, epoch: u64) -> Option<pb::PartCopy> {
+fn pb_copy(volume_id: u64, epoch: u64) -> Option<pb::PartCopy> {
     Some(pb::PartCopy { volume: "db".into(), volume_id, part: "1".into(), epoch })
 }
 
-/// From one node and epoch to another. The ticket is ten times the volume, plus the second copy's epoch.
-fn pair(volume: u64, from: (&str, u64), to: (&str, u64)) -> (pb::ShipPart, pb::HoldPart) {
-    let (ticket, size_bytes) = (volume * 10 + to.1, FORM.size_bytes);
+/// Builds the orders that replicate a volume from one node and epoch to another. The ticket is ten times the volume,
+/// plus the second copy's epoch.
+fn replication_orders(
+    volume: u64,
+    from: (&str, u64),
+    to: (&str, u64),
+) -> (pb::ShipPart, pb::HoldPart) {
+    let (ticket, size_bytes) = (volume * 10 + to.1, FORMAT.size_bytes);
     let ship = pb::ShipPart {
         ticket,
-        from: copy(volume, from.1),
-        to: copy(volume, to.1),
+        from: pb_copy(volume, from.1),
+        to: pb_copy(volume, to.1),
         size_bytes,
         node_id: to.0.into(),
         max_loss_ms: 30_000,
@@ -232,14 +248,14 @@ fn pair(volume: u64, from: (&str, u64), to: (&str, u64)) -> (pb::ShipPart, pb::H
     (ship, pb::HoldPart { ticket, copy, size_bytes, from_node_id, ..Default::default() })
 }
 
-/// Of the first volume.
-fn transfer(from: (&str, u64), to: (&str, u64)) -> (pb::SendPart, pb::ReceivePart) {
+/// Builds the orders that move volume 1.
+fn move_orders(from: (&str, u64), to: (&str, u64)) -> (pb::SendPart, pb::ReceivePart) {
     let send = pb::SendPart {
         ticket: 99,
-        from: copy(1, from.1),
-        to: copy(1, to.1),
+        from: pb_copy(1, from.1),
+        to: pb_copy(1, to.1),
         node_id: to.0.into(),
-        size_bytes: FORM.size_bytes,
+        size_bytes: FORMAT.size_bytes,
         written: true,
         btrfs: true,
         ..Default::default()

@@ -1,5 +1,6 @@
-//! Which containers here have which copies. The managers see to it that two tasks of a slot never run at once; but a
-//! task that was given up while this node was silent may still end while its successor is about to start.
+//! Tracks which containers on this node use which copies. The managers ensure that two tasks of a slot never run at
+//! once. However, a task that they abandoned while this node was unreachable may still be stopping when its successor
+//! is about to start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,100 +11,107 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::external;
-use super::mount_refs::{Claim, Claims};
+use super::mount_refs::{MountRef, MountRefs};
 use crate::dirs::VolumeDirs;
-use crate::orders::GivenVolume;
+use crate::orders::AssignedVolume;
 
-/// Of containers that have copies: what they hold, for the next start of the worker.
+/// Container label that stores the container's attachment, so that a restarted worker can restore it.
 pub const LABEL: &str = "cluster.volumes";
 
-/// What a container has.
+/// The copies that one container uses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldData {
-    /// Service and slot.
+pub struct VolumeAttachment {
+    /// The service name and the slot number.
     slot: String,
     copies: Vec<PathBuf>,
-    /// It has them before no other container of its slot does.
+    /// The container must wait until no other container of its slot uses these copies.
     alone: bool,
 }
 
-impl HeldData {
-    /// None for tasks without copies.
-    pub fn of(data: &VolumeDirs, slot: String, volumes: &[GivenVolume]) -> Option<Self> {
+impl VolumeAttachment {
+    /// Returns the attachment for a task's volumes, or `None` if the task uses no copies.
+    pub fn for_task(dirs: &VolumeDirs, slot: String, volumes: &[AssignedVolume]) -> Option<Self> {
         let copies = volumes.iter().filter_map(|volume| match &volume.copy {
-            Some(copy) => Some(data.part(copy)),
-            None => external::shared(data, volume),
+            Some(copy) => Some(dirs.copy_dir(copy)),
+            None => external::shared_mount_point(dirs, volume),
         });
         let copies: Vec<PathBuf> = copies.collect();
         let alone = volumes.iter().any(|volume| volume.alone);
         (!copies.is_empty()).then_some(Self { slot, copies, alone })
     }
 
-    /// What a container was made with.
+    /// Parses the attachment from the label that a container was created with.
     pub fn from_label(label: Option<&String>) -> Option<Self> {
         label.and_then(|label| serde_json::from_str(label).ok())
     }
 
-    pub fn claim(&self, claims: &Claims, task: TaskId) -> Vec<Claim> {
-        self.copies.iter().map(|copy| claims.claim(copy.clone(), task.0)).collect()
+    pub fn acquire_mount_refs(&self, mount_refs: &MountRefs, task: TaskId) -> Vec<MountRef> {
+        self.copies.iter().map(|copy| mount_refs.acquire(copy.clone(), task.0)).collect()
     }
 
-    fn meets(&self, other: &Self) -> bool {
+    fn conflicts_with(&self, other: &Self) -> bool {
         self.slot == other.slot && self.copies.iter().any(|copy| other.copies.contains(copy))
     }
 }
 
-pub struct Holds(watch::Sender<BTreeMap<TaskId, HeldData>>);
+pub struct AttachmentTable(watch::Sender<BTreeMap<TaskId, VolumeAttachment>>);
 
-impl Default for Holds {
+impl Default for AttachmentTable {
     fn default() -> Self {
         Self(watch::Sender::new(BTreeMap::new()))
     }
 }
 
-impl Holds {
-    /// Returns once no other container of the slot has the copies, and takes them. Safe to stop waiting for.
-    pub async fn take(&self, task: TaskId, held: &HeldData) {
+impl AttachmentTable {
+    /// Attaches the copies to the task. An exclusive attachment first waits until no other container of the slot uses
+    /// them. Cancel-safe.
+    pub async fn attach(&self, task: TaskId, attachment: &VolumeAttachment) {
         loop {
             let mut changes = self.0.subscribe();
-            let taken = self.0.send_if_modified(|all| {
-                let is_free = !held.alone
+            let attached = self.0.send_if_modified(|table| {
+                let is_free = !attachment.alone
                     || is(Mutant::ForgottenHold)
-                    || all.iter().all(|(other, has)| *other == task || !has.meets(held));
+                    || table.iter().all(|(other, existing)| {
+                        *other == task || !existing.conflicts_with(attachment)
+                    });
                 if is_free {
-                    all.insert(task, held.clone());
+                    table.insert(task, attachment.clone());
                 }
                 is_free
             });
-            // An error means that the worker is ending.
-            if taken || changes.changed().await.is_err() {
+            // An error means that the worker is shutting down.
+            if attached || changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// A container that runs already has them.
+    /// Registers the attachment of a container that is already running.
     pub fn adopt(&self, task: TaskId, label: Option<&String>) {
-        if let Some(held) = HeldData::from_label(label) {
-            self.0.send_modify(|all| drop(all.insert(task, held)));
+        if let Some(attachment) = VolumeAttachment::from_label(label) {
+            self.0.send_modify(|table| drop(table.insert(task, attachment)));
         }
     }
 
-    pub fn give_back(&self, task: TaskId) {
-        self.0.send_if_modified(|all| all.remove(&task).is_some());
+    pub fn detach(&self, task: TaskId) {
+        self.0.send_if_modified(|table| table.remove(&task).is_some());
     }
 
-    /// Each with the copies that it has.
+    /// Returns each attached task with the directories of its copies.
     pub fn containers(&self) -> Vec<(TaskId, Vec<PathBuf>)> {
-        self.0.borrow().iter().map(|(task, held)| (*task, held.copies.clone())).collect()
+        self.0
+            .borrow()
+            .iter()
+            .map(|(task, attachment)| (*task, attachment.copies.clone()))
+            .collect()
     }
 
-    /// Returns once no container has the copy.
-    pub async fn idle(&self, copy: &Path) {
-        let has = |held: &HeldData| {
-            !is(Mutant::CopiedTooEarly) && held.copies.iter().any(|held| held == copy)
+    /// Waits until no container uses the copy.
+    pub async fn wait_detached(&self, copy_dir: &Path) {
+        let uses_copy = |attachment: &VolumeAttachment| {
+            !is(Mutant::CopiedTooEarly) && attachment.copies.iter().any(|dir| dir == copy_dir)
         };
-        let _ = self.0.subscribe().wait_for(|all| !all.values().any(has)).await;
+        let _ = self.0.subscribe().wait_for(|table| !table.values().any(uses_copy)).await;
     }
 }
 
@@ -114,25 +122,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slots_next_container_waits_for_the_last_one() {
-        let held = |slot: &str, alone| HeldData {
+    fn next_container_of_slot_waits_for_previous_one() {
+        let attachment = |slot: &str, alone| VolumeAttachment {
             slot: slot.to_owned(),
             copies: vec![PathBuf::from("/parts/db-1/1-1")],
             alone,
         };
-        let holds = Holds::default();
-        let takes = |task, held: &HeldData| holds.take(TaskId(task), held).now_or_never().is_some();
-        let label = serde_json::to_string(&held("db.1", true)).expect("encoded");
-        holds.adopt(TaskId(1), Some(&label));
-        assert!(!takes(2, &held("db.1", true)));
-        assert!(takes(3, &held("backup.1", true)), "another service shares it");
-        assert!(takes(1, &held("db.1", true)), "it has them already");
-        let copy = &held("db.1", true).copies[0];
-        holds.give_back(TaskId(1));
-        assert!(takes(2, &held("db.1", true)));
-        assert!(holds.idle(copy).now_or_never().is_none());
-        holds.give_back(TaskId(2));
-        holds.give_back(TaskId(3));
-        assert!(holds.idle(copy).now_or_never().is_some());
+        let attachments = AttachmentTable::default();
+        let can_attach = |task, attachment: &VolumeAttachment| {
+            attachments.attach(TaskId(task), attachment).now_or_never().is_some()
+        };
+        let label = serde_json::to_string(&attachment("db.1", true)).expect("encoded");
+        attachments.adopt(TaskId(1), Some(&label));
+        assert!(!can_attach(2, &attachment("db.1", true)));
+        assert!(can_attach(3, &attachment("backup.1", true)), "another service shares it");
+        assert!(can_attach(1, &attachment("db.1", true)), "the task is already attached");
+        let copy = &attachment("db.1", true).copies[0];
+        attachments.detach(TaskId(1));
+        assert!(can_attach(2, &attachment("db.1", true)));
+        assert!(attachments.wait_detached(copy).now_or_never().is_none());
+        attachments.detach(TaskId(2));
+        attachments.detach(TaskId(3));
+        assert!(attachments.wait_detached(copy).now_or_never().is_some());
     }
 }

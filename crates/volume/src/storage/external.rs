@@ -1,5 +1,5 @@
-//! Volumes that are no folders of the cluster's: data of a server, another file system, memory. The options are those of
-//! Docker's `local` driver.
+//! External volumes, whose data the cluster does not manage: network shares, other file systems and tmpfs. They take
+//! the options of Docker's `local` driver.
 
 use std::fs;
 use std::io;
@@ -11,137 +11,147 @@ use std::sync::Mutex;
 use cluster_daemon::lock;
 use cluster_model::TaskId;
 
-use super::mount_refs::Claim;
-use super::propagation::share;
+use super::mount_refs::MountRef;
+use super::propagation::make_shared;
 use super::{is_mounted, unmount_at};
 use crate::dirs::VolumeDirs;
 use crate::error::MountError;
 use crate::node::LocalNode;
-use crate::orders::GivenVolume;
+use crate::orders::AssignedVolume;
 
-/// Without it a server that does not respond would keep a task from ever being reported.
-const MOUNT_SECONDS: &str = "30";
+/// Without a timeout, an unresponsive server would prevent the task's status from ever being reported.
+const MOUNT_TIMEOUT_SECONDS: &str = "30";
 
-/// One task mounts what is shared, another unmounts it.
-static SHARING: Mutex<()> = Mutex::new(());
+/// Serializes changes to shared mounts, because one task may mount a volume while another unmounts it.
+static SHARED_MOUNT_LOCK: Mutex<()> = Mutex::new(());
 
-/// Where it is mounted for a task. What is in memory is the same for all tasks of a node, as in Docker: programs have
-/// their sockets there.
-pub fn folder(data: &VolumeDirs, task: TaskId, given: &GivenVolume) -> PathBuf {
-    shared(data, given).unwrap_or_else(|| data.mounts(task).join(&given.name))
+/// Returns the volume's mount point for a task. As in Docker, all tasks of a node share a tmpfs volume, because
+/// applications put their sockets there.
+pub fn mount_point(dirs: &VolumeDirs, task: TaskId, volume: &AssignedVolume) -> PathBuf {
+    shared_mount_point(dirs, volume).unwrap_or_else(|| dirs.task_mounts(task).join(&volume.name))
 }
 
-/// None: each task mounts it by itself.
-pub fn shared(data: &VolumeDirs, given: &GivenVolume) -> Option<PathBuf> {
+/// Returns the mount point of a shared volume, or `None` if each task mounts the volume separately.
+pub fn shared_mount_point(dirs: &VolumeDirs, volume: &AssignedVolume) -> Option<PathBuf> {
     let is_shared =
-        given.copy.is_none() && given.options.get("type").is_some_and(|kind| kind == "tmpfs");
-    is_shared.then(|| data.shared_mount(&given.name))
+        volume.copy.is_none() && volume.options.get("type").is_some_and(|kind| kind == "tmpfs");
+    is_shared.then(|| dirs.shared_mount(&volume.name))
 }
 
-/// The task that claimed it has ended.
-pub fn release(data: &VolumeDirs, claim: &Claim) {
-    let _turn = lock(&SHARING);
-    let folder = claim.copy();
-    if folder.starts_with(data.shared_mount("")) && claim.is_only() {
-        unmount_at(folder);
-        // The last one goes with the folder of all.
-        let _ = folder.parent().map(fs::remove_dir);
+/// Unmounts a shared volume if the task that held this reference was its last user.
+pub fn release(dirs: &VolumeDirs, mount_ref: &MountRef) {
+    let _guard = lock(&SHARED_MOUNT_LOCK);
+    let dir = mount_ref.copy_dir();
+    if dir.starts_with(dirs.shared_mount("")) && mount_ref.is_exclusive() {
+        unmount_at(dir);
+        // This removes the parent directory only after the last shared mount.
+        let _ = dir.parent().map(fs::remove_dir);
     }
 }
 
-/// Callers claim a shared mount before.
-pub fn mount(node: &LocalNode, task: TaskId, given: &GivenVolume) -> Result<PathBuf, MountError> {
-    let name = &given.name;
-    let folder = folder(&node.data, task, given);
-    let failed = |source| MountError::Folder { name: name.clone(), source };
-    let _turn = shared(&node.data, given).map(|_| lock(&SHARING));
-    fs::create_dir_all(&folder).map_err(failed)?;
-    if is_mounted(&folder).map_err(failed)? {
-        return Ok(folder);
+/// Mounts an external volume. For a shared volume, the caller must already hold a mount reference.
+pub fn mount(
+    node: &LocalNode,
+    task: TaskId,
+    volume: &AssignedVolume,
+) -> Result<PathBuf, MountError> {
+    let name = &volume.name;
+    let dir = mount_point(&node.dirs, task, volume);
+    let failed = |source| MountError::Directory { name: name.clone(), source };
+    let _guard = shared_mount_point(&node.dirs, volume).map(|_| lock(&SHARED_MOUNT_LOCK));
+    fs::create_dir_all(&dir).map_err(failed)?;
+    if is_mounted(&dir).map_err(failed)? {
+        return Ok(dir);
     }
-    if let Err(error) = folder.ancestors().nth(2).map_or(Ok(()), share) {
-        tracing::debug!(%error, "what is unmounted may stay in use");
+    if let Err(error) = dir.ancestors().nth(2).map_or(Ok(()), make_shared) {
+        tracing::debug!(%error, "failed to make mounts shared; unmounted volumes may stay in use");
     }
-    let option = |key: &str| given.options.get(key).map(String::as_str).unwrap_or_default();
-    let options = with_addresses(option("type"), option("o"), option("device"), address);
+    let option = |key: &str| volume.options.get(key).map(String::as_str).unwrap_or_default();
+    let options = resolve_addresses(option("type"), option("o"), option("device"), resolve_host);
     let options = options.map_err(|(host, source)| {
         let name = name.clone();
         MountError::Address { name, host, source }
     })?;
-    let device = device(&node.allowed_binds, option("type"), &options, option("device"))
-        .map_err(|problem| MountError::Mount { name: name.clone(), problem })?;
-    // Without helpers, as Docker does it: what the options say is what the kernel gets.
+    let device = mount_source(&node.allowed_binds, option("type"), &options, option("device"))
+        .map_err(|reason| MountError::Mount { name: name.clone(), reason })?;
+    // As in Docker, mount helpers are bypassed, so the kernel receives the options unchanged.
     let mut command = Command::new("timeout");
-    command.args(["--kill-after=5", MOUNT_SECONDS, "mount", "-i", "-t", option("type")]);
+    command.args(["--kill-after=5", MOUNT_TIMEOUT_SECONDS, "mount", "-i", "-t", option("type")]);
     if !options.is_empty() {
         command.args(["-o", &options]);
     }
-    let output = command.arg("--").arg(device).arg(&folder).output().map_err(failed)?;
+    let output = command.arg("--").arg(device).arg(&dir).output().map_err(failed)?;
     if output.status.success() {
-        return Ok(folder);
+        return Ok(dir);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let problem = match said.trim() {
-        "" => format!("no answer within {MOUNT_SECONDS} s"),
-        said => said.lines().next().unwrap_or_default().to_owned(),
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let reason = match stderr.trim() {
+        "" => format!("no answer within {MOUNT_TIMEOUT_SECONDS} s"),
+        message => message.lines().next().unwrap_or_default().to_owned(),
     };
-    Err(MountError::Mount { name: name.clone(), problem })
+    Err(MountError::Mount { name: name.clone(), reason })
 }
 
-/// What to mount. A task that may bind only some folders of the node gets no other part of it as a volume either.
-fn device(allowed: &[PathBuf], kind: &str, options: &str, device: &str) -> Result<PathBuf, String> {
-    /// Nothing of the node is in them.
-    const FROM_ELSEWHERE: [&str; 6] = ["ceph", "cifs", "nfs", "nfs4", "smb3", "tmpfs"];
-    /// With them the type says nothing.
-    const OF_FOLDERS: [&str; 4] = ["bind", "rbind", "move", "remount"];
-    let of_folder = options.split(',').any(|option| OF_FOLDERS.contains(&option.trim()));
-    if allowed.is_empty() || FROM_ELSEWHERE.contains(&kind) && !of_folder {
-        return Ok(device.into());
+/// Returns the source to mount. If bind mounts are restricted to some directories, a volume must not expose any other
+/// part of the node either.
+fn mount_source(
+    allowed: &[PathBuf],
+    kind: &str,
+    options: &str,
+    mount_source: &str,
+) -> Result<PathBuf, String> {
+    /// File system types that expose none of the node's files.
+    const NON_LOCAL_TYPES: [&str; 6] = ["ceph", "cifs", "nfs", "nfs4", "smb3", "tmpfs"];
+    /// With any of these options, the kernel ignores the file system type.
+    const BIND_OPTIONS: [&str; 4] = ["bind", "rbind", "move", "remount"];
+    let is_bind = options.split(',').any(|option| BIND_OPTIONS.contains(&option.trim()));
+    if allowed.is_empty() || NON_LOCAL_TYPES.contains(&kind) && !is_bind {
+        return Ok(mount_source.into());
     }
-    let resolved = Path::new(device).canonicalize();
-    let resolved = resolved.map_err(|error| format!("{device}: {error}"))?;
-    match of_folder && allowed.iter().any(|folder| resolved.starts_with(folder)) {
-        true => Ok(resolved),
-        false => {
-            Err(format!("{device}: the worker was started with --allow-bind for other folders"))
-        }
+    let resolved = Path::new(mount_source).canonicalize();
+    let resolved = resolved.map_err(|error| format!("{mount_source}: {error}"))?;
+    if is_bind && allowed.iter().any(|dir| resolved.starts_with(dir)) {
+        Ok(resolved)
+    } else {
+        Err(format!("{mount_source}: the worker was started with --allow-bind for other folders"))
     }
 }
 
-/// The kernel knows no names of hosts, but for what it tells a server of CIFS that it was called.
-fn with_addresses(
+/// Resolves the host names in mount options to addresses. The kernel does not resolve names; it only passes a CIFS
+/// server's name on to that server.
+fn resolve_addresses(
     kind: &str,
     options: &str,
     device: &str,
-    address: impl Fn(&str) -> io::Result<IpAddr>,
+    resolve: impl Fn(&str) -> io::Result<IpAddr>,
 ) -> Result<String, (String, io::Error)> {
-    let find = |host: &str| match address(host) {
+    let addr_option = |host: &str| match resolve(host) {
         Ok(address) => Ok(format!("addr={address}")),
         Err(error) => Err((host.to_owned(), error)),
     };
-    let mut found = Vec::new();
+    let mut resolved = Vec::new();
     for option in options.split(',').filter(|option| !option.is_empty()) {
-        found.push(match option.strip_prefix("addr=") {
-            Some(host) => find(host)?,
+        resolved.push(match option.strip_prefix("addr=") {
+            Some(host) => addr_option(host)?,
             None => option.to_owned(),
         });
     }
     let has_address = |option: &String| option.starts_with("addr=") || option.starts_with("ip=");
-    if ["cifs", "smb3"].contains(&kind) && !found.iter().any(has_address) {
+    if ["cifs", "smb3"].contains(&kind) && !resolved.iter().any(has_address) {
         let host = device.trim_start_matches(['/', '\\']).split(['/', '\\']).next();
-        found.extend(host.map(find).transpose()?);
+        resolved.extend(host.map(addr_option).transpose()?);
     }
-    Ok(found.join(","))
+    Ok(resolved.join(","))
 }
 
-fn address(host: &str) -> io::Result<IpAddr> {
+fn resolve_host(host: &str) -> io::Result<IpAddr> {
     let found: Vec<IpAddr> = (host, 0).to_socket_addrs()?.map(|found| found.ip()).collect();
-    preferred(&found).ok_or_else(|| io::ErrorKind::NotFound.into())
+    preferred_address(&found).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// As Docker does: many servers let in by addresses of IPv4 alone.
-fn preferred(found: &[IpAddr]) -> Option<IpAddr> {
-    found.iter().find(|address| address.is_ipv4()).or(found.first()).copied()
+/// Prefers IPv4, as Docker does, because many servers allow clients by IPv4 address only.
+fn preferred_address(addresses: &[IpAddr]) -> Option<IpAddr> {
+    addresses.iter().find(|address| address.is_ipv4()).or(addresses.first()).copied()
 }
 
 #[cfg(test)]
@@ -149,24 +159,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_open_no_folder_that_may_not_be_bound() {
+    fn volume_cannot_expose_directories_outside_allowed_binds() {
         let (allowed, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (inside, outside) = (allowed.path().join("data"), other.path().display().to_string());
         std::fs::create_dir(&inside).unwrap();
-        let (inside, folders) =
+        let (inside, allowed_dirs) =
             (inside.display().to_string(), [allowed.path().canonicalize().unwrap()]);
-        let may = |kind, options, source: &str| device(&folders, kind, options, source).is_ok();
-        assert!(may("none", "bind", &inside) && may("nfs", "addr=10.0.0.9,rw", ":/export"));
+        let is_allowed = |kind, options, source: &str| {
+            mount_source(&allowed_dirs, kind, options, source).is_ok()
+        };
+        assert!(
+            is_allowed("none", "bind", &inside)
+                && is_allowed("nfs", "addr=10.0.0.9,rw", ":/export")
+        );
         for options in ["bind", "rw,rbind", "move"] {
-            assert!(!may("none", options, &outside) && !may("nfs", options, &outside), "{options}");
+            assert!(
+                !is_allowed("none", options, &outside) && !is_allowed("nfs", options, &outside),
+                "{options}"
+            );
         }
-        assert!(!may("overlay", "lowerdir=/", "overlay") && !may("ext4", "", "/dev/null"));
-        assert!(device(&[], "none", "bind", &outside).is_ok());
+        assert!(
+            !is_allowed("overlay", "lowerdir=/", "overlay") && !is_allowed("ext4", "", "/dev/null")
+        );
+        assert!(mount_source(&[], "none", "bind", &outside).is_ok());
     }
 
     #[test]
-    fn the_kernel_is_given_addresses_for_names() {
-        let address = |host: &str| match host {
+    fn host_names_in_mount_options_are_resolved() {
+        let resolve = |host: &str| match host {
             "nas.local" => Ok(IpAddr::from([10, 0, 0, 9])),
             host => host.parse().map_err(io::Error::other),
         };
@@ -178,14 +198,14 @@ mod tests {
             ("cifs", "addr=nas.local", "//cloud.example/films", "addr=10.0.0.9"),
             ("tmpfs", "size=1m", "tmpfs", "size=1m"),
         ] {
-            let given = with_addresses(kind, options, device, address);
-            assert_eq!(given.expect("known"), expected, "{kind} {options} {device}");
+            let resolved = resolve_addresses(kind, options, device, resolve);
+            assert_eq!(resolved.expect("succeeds"), expected, "{kind} {options} {device}");
         }
-        let unknown = with_addresses("cifs", "", "//gone/films", address).expect_err("unknown");
+        let unknown = resolve_addresses("cifs", "", "//gone/films", resolve).expect_err("unknown");
         assert_eq!(unknown.0, "gone");
-        let (four, six) =
+        let (ipv4, ipv6) =
             (IpAddr::from([10, 0, 0, 9]), IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 9]));
-        assert_eq!(preferred(&[six, four]), Some(four));
-        assert_eq!(preferred(&[six]), Some(six));
+        assert_eq!(preferred_address(&[ipv6, ipv4]), Some(ipv4));
+        assert_eq!(preferred_address(&[ipv6]), Some(ipv6));
     }
 }

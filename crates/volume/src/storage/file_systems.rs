@@ -1,99 +1,104 @@
-//! What the worker needs of the file systems that copies with a size are in. The real ones are images
-//! ([`super::image_files::ImageFiles`]); simulations have [`plain`] folders.
+//! The interface to the file systems that hold copies with a size limit. Production uses image files
+//! ([`super::image_files::ImageFiles`]), and simulations use [`simulated`] file systems.
 //!
-//! A copy is named by its folder, where its file system is mounted. Calls that are not `async` block.
+//! A copy is identified by its directory, which is the mount point of its file system. Methods that are not `async`
+//! block.
 
-pub mod plain;
+pub mod simulated;
 
 use std::io;
 use std::path::Path;
 
 use async_trait::async_trait;
 
-use super::mount_refs::Claim;
+use super::mount_refs::MountRef;
 use crate::error::TransferError;
 
-/// Below this part of free space, snapshots make room for the writer.
-const TIGHT_PERCENT: u64 = 10;
+/// Percentage of free space below which snapshots are deleted to free space for the task.
+const RESERVE_PERCENT: u64 = 10;
 
-/// How a copy is stored.
+/// The storage format of a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Form {
-    /// 0: it is a folder.
+pub struct StorageFormat {
+    /// Size of the image, or 0 for a plain directory.
     pub size_bytes: u64,
-    /// If it has to be made. One that is there stays what it is.
+    /// Whether a new image is formatted as btrfs. An existing image keeps its file system.
     pub btrfs: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FileSystemKind {
     Ext4,
     Btrfs,
 }
 
-/// Of a file system, as its programs see it.
+/// The size and free space of a file system, as applications see them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub struct FileSystemSpace {
     pub size_bytes: u64,
     pub free_bytes: u64,
 }
 
-impl Space {
-    pub fn is_tight(self) -> bool {
+impl FileSystemSpace {
+    pub fn is_nearly_full(self) -> bool {
         self.free_bytes < self.reserve_bytes()
     }
 
     /// The free space below which the file system counts as nearly full.
     pub fn reserve_bytes(self) -> u64 {
-        self.size_bytes / 100 * TIGHT_PERCENT
+        self.size_bytes / 100 * RESERVE_PERCENT
     }
 }
 
 #[async_trait]
 pub trait FileSystems: Send + Sync {
-    /// None: the copy has no image.
-    fn kind(&self, copy: &Path) -> io::Result<Option<Kind>>;
-    /// Makes the file system unless it is there, as large as it can be, and mounts it.
-    fn mount(&self, claim: &Claim, form: Form) -> io::Result<Kind>;
-    /// Fails while it is in use. One that is not mounted is fine.
-    fn unmount(&self, copy: &Path) -> io::Result<()>;
-    /// Lets go of it and removes its image, so that its folder can be removed.
-    fn close(&self, copy: &Path) -> io::Result<()>;
-    /// A container that has it mounted keeps it from its new size.
-    fn waits_for_room(&self, copy: &Path) -> bool;
-    fn space(&self, copy: &Path) -> io::Result<Space>;
-    /// All that was written to it is on the disk when this returns.
-    fn sync(&self, copy: &Path) -> io::Result<()>;
-    /// `to` gets the files of `from` and no others, durably. Any folders of this node will do.
+    /// Returns the copy's file system, or `None` if the copy has no image.
+    fn kind(&self, copy_dir: &Path) -> io::Result<Option<FileSystemKind>>;
+    /// Creates the file system if it is missing, grows it as far as possible, and mounts it.
+    fn mount(&self, mount_ref: &MountRef, format: StorageFormat) -> io::Result<FileSystemKind>;
+    /// Unmounts the copy, and fails while it is in use. A copy that is not mounted is not an error.
+    fn unmount(&self, copy_dir: &Path) -> io::Result<()>;
+    /// Unmounts the copy and deletes its image, so that its directory can be removed.
+    fn destroy(&self, copy_dir: &Path) -> io::Result<()>;
+    /// Returns whether the copy cannot grow to its new size yet, because a container has it mounted.
+    fn is_resize_pending(&self, copy_dir: &Path) -> bool;
+    fn space(&self, copy_dir: &Path) -> io::Result<FileSystemSpace>;
+    /// Flushes all writes to the copy to disk.
+    fn sync(&self, copy_dir: &Path) -> io::Result<()>;
+    /// Durably makes `to` an exact copy of `from`. Both may be any directory on this node.
     async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), TransferError>;
 
-    /// Whether this machine can create and mount btrfs.
+    /// Returns whether this host can create and mount btrfs.
     fn supports_btrfs(&self) -> bool {
         true
     }
 
-    /// An empty subvolume. This and all below are for btrfs.
+    /// Creates an empty subvolume. This and all following methods apply to btrfs only.
     fn create(&self, subvolume: &Path) -> io::Result<()>;
-    /// Whole or not at all, and durable. Fails if `to` is there.
+    /// Creates a snapshot atomically and durably. Fails if `to` exists.
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()>;
-    /// One that is not there is fine.
+    /// Deletes a subvolume. A missing subvolume is not an error.
     fn delete(&self, subvolume: &Path) -> io::Result<()>;
-    /// Also deletes the subvolumes that a task has created inside it. Simulated file systems have none.
+    /// Deletes a subvolume and the subvolumes that a task created inside it. Simulated file systems have no nested
+    /// subvolumes.
     fn delete_recursively(&self, subvolume: &Path) -> io::Result<()> {
         self.delete(subvolume)
     }
-    /// Waits until the room of deleted subvolumes is free.
-    fn reclaim(&self, copy: &Path) -> io::Result<()>;
-    /// The size of the data that no other subvolume shares. Simulated file systems never fill, and do not measure it.
+    /// Waits until the space of deleted subvolumes is free.
+    fn reclaim(&self, copy_dir: &Path) -> io::Result<()>;
+    /// Returns the size of the data that no other subvolume shares. Simulated file systems never fill up, and do not
+    /// measure it.
     fn exclusive_bytes(&self, _subvolume: &Path) -> io::Result<u64> {
         Ok(0)
     }
-    /// The path, from the root of the copy, of a subvolume inside this one. Simulated file systems have none.
-    fn nested(&self, _subvolume: &Path) -> io::Result<Option<String>> {
+    /// Returns the path of a subvolume inside this one, relative to the copy's root. Simulated file systems have no
+    /// nested subvolumes.
+    fn find_nested(&self, _subvolume: &Path) -> io::Result<Option<String>> {
         Ok(None)
     }
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool>;
-    /// A few bytes that tasks do not see, and that go with the subvolume into snapshots and to other nodes.
-    fn note(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>>;
-    fn set_note(&self, subvolume: &Path, note: &[u8]) -> io::Result<()>;
+    /// Reads a subvolume's metadata: a few bytes that tasks cannot see, and that are included in snapshots and
+    /// replication.
+    fn read_metadata(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>>;
+    fn write_metadata(&self, subvolume: &Path, metadata: &[u8]) -> io::Result<()>;
 }

@@ -10,7 +10,7 @@ struct ReadError {
     source: io::Error,
 }
 
-/// Returns `None` if the file does not exist.
+/// Reads a file, or returns `None` if it does not exist.
 pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -19,7 +19,7 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The new content is durable when this returns.
+/// Replaces a file atomically and durably.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    cluster_daemon::fsx::write_atomic(path, bytes, 0o600).map_err(io::Error::other)
+    cluster_daemon::fs_util::write_atomic(path, bytes, 0o600).map_err(io::Error::other)
 }

@@ -1,88 +1,96 @@
 //! Takes snapshots of several volumes at one moment, for second copies and backups. The containers that use the volumes
-//! are frozen meanwhile, so that the snapshots fit together as they would after a power cut.
+//! are frozen meanwhile, so that the snapshots are crash-consistent with each other.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
 use cluster_model::TaskId;
-use cluster_runtime::{Error, State};
+use cluster_runtime::{ContainerState, RuntimeError};
 use futures::future::join_all;
 
-use super::subvolumes::{Shelf, Subvolumes};
+use super::subvolumes::{CopySubvolumes, SubvolumeKind};
 use crate::node::container_id;
 use crate::unwind::blocking;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// How long containers stand still at most, try by try. On a disk that never makes its snapshots in the short time, a
-/// longer pause is better than a copy that is never current.
-const FREEZES: [Duration; 4] = [SHORT, SHORT, SHORT, Duration::from_secs(1)];
-const SHORT: Duration = Duration::from_millis(100);
+/// Maximum freeze duration for each attempt. If a disk never completes its snapshots within the short limit, a longer
+/// freeze is better than a copy that is never current.
+const FREEZE_LIMITS: [Duration; 4] =
+    [SHORT_FREEZE, SHORT_FREEZE, SHORT_FREEZE, Duration::from_secs(1)];
+const SHORT_FREEZE: Duration = Duration::from_millis(100);
 
-/// `make` creates the snapshot `number` on `shelf` of one copy. It may block.
+/// Takes consistent snapshots of all `copies`. `take_snapshot` creates the snapshot with this `kind` and `number` for
+/// one copy, and may block.
 pub(crate) async fn snapshot(
-    volumes: &Volumes,
-    copies: &[Subvolumes],
-    shelf: Shelf,
+    volumes: &LocalVolumes,
+    copies: &[CopySubvolumes],
+    kind: SubvolumeKind,
     number: u64,
-    make: impl Fn(&Subvolumes) -> io::Result<()> + Clone + Send + Sync + 'static,
+    take_snapshot: impl Fn(&CopySubvolumes) -> io::Result<()> + Clone + Send + Sync + 'static,
 ) -> io::Result<()> {
     if copies.len() <= 1 {
-        return each(copies, make).await;
+        return for_each_copy(copies, take_snapshot).await;
     }
     let runtime = &volumes.node.runtime;
-    for at_most in FREEZES {
-        // What is on the disk already, a snapshot need not write while tasks wait.
+    for limit in FREEZE_LIMITS {
+        // Syncing first leaves less data for the snapshots to write while the tasks are frozen.
         let file_systems = volumes.node.file_systems.clone();
-        each(copies, move |copy| file_systems.sync(copy.copy())).await?;
-        let _freezing = volumes.freezing.lock().await;
-        let tasks = tasks_with(volumes, copies);
-        let freeze = async |task: &TaskId| runtime.freeze(&container_id(*task), at_most).await;
+        for_each_copy(copies, move |copy| file_systems.sync(copy.copy_dir())).await?;
+        let _guard = volumes.freeze_lock.lock().await;
+        let tasks = tasks_using(volumes, copies);
+        let freeze = async |task: &TaskId| runtime.freeze(&container_id(*task), limit).await;
         let frozen = join_all(tasks.iter().map(freeze)).await;
-        let made = each(copies, make.clone()).await;
-        let mut still = BTreeSet::new();
-        let mut fits = true;
+        let created = for_each_copy(copies, take_snapshot.clone()).await;
+        let mut frozen_tasks = BTreeSet::new();
+        let mut is_consistent = true;
         for (task, frozen) in tasks.into_iter().zip(frozen) {
             match frozen {
                 Ok(()) => {
-                    fits &= runtime.thaw(&container_id(task)).await.unwrap_or(false);
-                    still.insert(task);
+                    is_consistent &= runtime.thaw(&container_id(task)).await.unwrap_or(false);
+                    frozen_tasks.insert(task);
                 }
-                Err(Error::WrongState { .. } | Error::NotFound { .. }) => {}
+                Err(RuntimeError::WrongState { .. } | RuntimeError::NotFound { .. }) => {}
                 Err(error) => {
-                    tracing::debug!(%error, task_id = %task, "a container was not frozen");
-                    fits = false;
+                    tracing::debug!(%error, task_id = %task, "failed to freeze a container");
+                    is_consistent = false;
                 }
             }
         }
-        made?;
-        // One may have started meanwhile.
-        for task in tasks_with(volumes, copies).into_iter().filter(|task| !still.contains(task)) {
-            let seen = runtime.inspect(&container_id(task)).await;
-            fits &= seen.is_ok_and(|seen| seen.is_none_or(|it| it.state != State::Running));
+        created?;
+        // Another container may have started meanwhile.
+        for task in
+            tasks_using(volumes, copies).into_iter().filter(|task| !frozen_tasks.contains(task))
+        {
+            let observed = runtime.inspect(&container_id(task)).await;
+            is_consistent &= observed.is_ok_and(|observed| {
+                observed.is_none_or(|container| container.state != ContainerState::Running)
+            });
         }
-        if fits {
+        if is_consistent {
             return Ok(());
         }
-        each(copies, move |copy| copy.delete(shelf, number)).await?;
+        for_each_copy(copies, move |copy| copy.delete(kind, number)).await?;
     }
     Err(io::Error::other("its task did not stand still for the snapshots of all its volumes"))
 }
 
-fn tasks_with(volumes: &Volumes, copies: &[Subvolumes]) -> Vec<TaskId> {
-    let mut containers = volumes.holds.containers();
-    containers.retain(|(_, has)| copies.iter().any(|copy| has.iter().any(|it| it == copy.copy())));
+fn tasks_using(volumes: &LocalVolumes, copies: &[CopySubvolumes]) -> Vec<TaskId> {
+    let mut containers = volumes.attachments.containers();
+    containers.retain(|(_, dirs)| {
+        copies.iter().any(|copy| dirs.iter().any(|dir| dir == copy.copy_dir()))
+    });
     containers.into_iter().map(|(task, _)| task).collect()
 }
 
-/// All at once, and each to its end.
-async fn each(
-    copies: &[Subvolumes],
-    work: impl Fn(&Subvolumes) -> io::Result<()> + Clone + Send + 'static,
+/// Runs `work` on all copies concurrently, and waits for all of them, even if one fails.
+async fn for_each_copy(
+    copies: &[CopySubvolumes],
+    work: impl Fn(&CopySubvolumes) -> io::Result<()> + Clone + Send + 'static,
 ) -> io::Result<()> {
-    let all = copies.iter().cloned().map(|copy| {
+    let jobs = copies.iter().cloned().map(|copy| {
         let work = work.clone();
         blocking(move || work(&copy))
     });
-    join_all(all).await.into_iter().collect()
+    join_all(jobs).await.into_iter().collect()
 }

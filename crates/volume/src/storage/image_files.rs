@@ -1,12 +1,14 @@
-//! Copies with a size: a file system in a file that has all its room from the start. A task that fills it gets "no
-//! space left", and no other task does.
+//! Copies with a size limit. Each is a file system in a fully preallocated image file. A task that fills it gets "no
+//! space left", and other tasks are not affected.
 //!
-//! The data is in a folder of that file system: its root has a folder of its own, which databases would not accept.
+//! The data is in a subdirectory, because the root of the file system contains `lost+found`, which databases would not
+//! accept.
 //!
-//! It is ext4, or btrfs where a volume asks for snapshots or a second copy. The image itself shows which.
+//! The file system is ext4, or btrfs if the volume needs snapshots or a second copy. The type is detected from the
+//! image.
 //!
-//! *Guarantee.* A file system grows through the kernel while it is mounted, or while it is mounted nowhere; see
-//! [`device`]. Where neither is possible it keeps its size for now.
+//! *Guarantee.* A file system grows either online through the kernel, or offline while it is mounted nowhere; see
+//! [`device`]. If neither is possible, the resize is postponed.
 
 mod device;
 mod file;
@@ -18,116 +20,127 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cluster_runtime::within;
+use cluster_runtime::safe_path;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::{Statvfs, statvfs};
 
-use super::file_systems::{FileSystems, Form, Kind};
+use super::file_systems::{FileSystemKind, FileSystems, StorageFormat};
 use super::is_mounted;
-use super::mount_refs::Claim;
-use super::subvolumes::Subvolumes;
+use super::mount_refs::MountRef;
+use super::subvolumes::CopySubvolumes;
 use crate::dirs::VolumeDirs;
 pub(crate) use device::run;
 pub use mount::ImageFiles;
 
-/// A disk's room is reported in steps of this part of it.
-const ROOM_STEPS: u64 = 64;
-/// ext4 grows by whole groups of blocks, the smallest of which have so many bytes.
-const GROUP: u64 = 8 << 20;
-/// What `st_blocks` counts.
-const BLOCK: u64 = 512;
+/// A disk's capacity is reported in steps of its size divided by this number.
+const CAPACITY_STEPS: u64 = 64;
+/// Size of the smallest ext4 block group. ext4 grows by whole groups.
+const BLOCK_GROUP_BYTES: u64 = 8 << 20;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
-/// What a copy with a size has of it.
+/// The size and the used space of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Measure {
+pub struct ImageUsage {
     pub size_bytes: u64,
     pub used_bytes: u64,
-    /// Why it has less than it should.
-    pub lacks: Option<&'static str>,
+    /// The reason why the file system is smaller than requested, if it is.
+    pub resize_blocker: Option<&'static str>,
 }
 
-/// What has to be there of a copy that was written.
-pub fn kept(copy: &Path, size_bytes: u64) -> PathBuf {
-    if size_bytes == 0 { copy.to_owned() } else { image(copy) }
+/// Returns the path that must exist for a copy that has been written: its image file, or its directory if it has no
+/// size limit.
+pub fn backing_path(copy_dir: &Path, size_bytes: u64) -> PathBuf {
+    if size_bytes == 0 { copy_dir.to_owned() } else { image_path(copy_dir) }
 }
 
-/// Where the data of a copy is, with its file system made, as large as it can be, and mounted. A second copy thereby
-/// becomes the part. Blocking.
-pub fn open(file_systems: &Arc<dyn FileSystems>, claim: &Claim, form: Form) -> io::Result<PathBuf> {
-    if form.size_bytes == 0 {
-        return Ok(claim.copy().to_owned());
+/// Creates, grows and mounts a copy's file system as needed, and returns its data directory. Opening a second copy
+/// promotes it to the live part. Blocking.
+pub fn open(
+    file_systems: &Arc<dyn FileSystems>,
+    mount_ref: &MountRef,
+    format: StorageFormat,
+) -> io::Result<PathBuf> {
+    if format.size_bytes == 0 {
+        return Ok(mount_ref.copy_dir().to_owned());
     }
-    let subvolumes = Subvolumes::new(file_systems, claim.copy());
-    if file_systems.mount(claim, form)? == Kind::Btrfs {
-        subvolumes.make_data()?;
+    let subvolumes = CopySubvolumes::new(file_systems, mount_ref.copy_dir());
+    if file_systems.mount(mount_ref, format)? == FileSystemKind::Btrfs {
+        subvolumes.ensure_data()?;
     }
     Ok(subvolumes.data())
 }
 
-/// Makes the folder that [`open`] named, unless it is there. Blocking.
-pub fn make_empty(data: &Path) -> io::Result<()> {
+/// Creates the data directory that [`open`] returned, unless it exists. Blocking.
+pub fn ensure_data_dir(data: &Path) -> io::Result<()> {
     let Some(parent) = data.parent().filter(|_| !data.exists()) else { return Ok(()) };
     fs::create_dir_all(parent)?;
-    // As shims do that fill it.
-    let _alone = alone(data)?;
+    // Shims take the same lock when they populate the directory.
+    let _lock = lock_parent(data)?;
     if data.exists() {
         return Ok(());
     }
-    fs::rename(within::begin(data)?, data)
+    fs::rename(safe_path::prepare_staging_dir(data)?, data)
 }
 
-/// Gives a copy that is there the room it should have, as far as that is possible now. Blocking.
-pub fn keep(file_systems: &dyn FileSystems, claim: &Claim, size_bytes: u64) -> io::Result<()> {
-    match file_systems.kind(claim.copy())? {
-        Some(kind) => {
-            file_systems.mount(claim, Form { size_bytes, btrfs: kind == Kind::Btrfs }).map(drop)
-        }
+/// Mounts an existing copy, and grows it to its requested size as far as that is possible now. Blocking.
+pub fn ensure_size(
+    file_systems: &dyn FileSystems,
+    mount_ref: &MountRef,
+    size_bytes: u64,
+) -> io::Result<()> {
+    match file_systems.kind(mount_ref.copy_dir())? {
+        Some(kind) => file_systems
+            .mount(mount_ref, StorageFormat { size_bytes, btrfs: kind == FileSystemKind::Btrfs })
+            .map(drop),
         None => Ok(()),
     }
 }
 
-/// None: it is not mounted. Blocking, but short.
-pub fn measure(copy: &Path, size_bytes: u64) -> io::Result<Option<Measure>> {
-    let image = image(copy);
-    if !is_mounted(copy)? {
+/// Returns the usage of an image, or `None` if it is not mounted. Blocks briefly.
+pub fn measure(copy_dir: &Path, size_bytes: u64) -> io::Result<Option<ImageUsage>> {
+    let image = image_path(copy_dir);
+    if !is_mounted(copy_dir)? {
         return Ok(None);
     }
-    let (own, file) = (file::read(&image)?.size_bytes, image.metadata()?.len());
-    let lacks = if file < size_bytes {
+    let (fs_bytes, file_bytes) =
+        (file::read_superblock(&image)?.size_bytes, image.metadata()?.len());
+    let resize_blocker = if file_bytes < size_bytes {
         Some("the disk of its node has no room for its new size")
-    } else if file > own + GROUP {
+    } else if file_bytes > fs_bytes + BLOCK_GROUP_BYTES {
         Some("it gets its new size when no container has it mounted")
     } else {
         None
     };
-    // As full as it is for its programs, and what the file system needs for itself.
-    let used_bytes = own.saturating_sub(available(&statvfs(copy)?));
-    Ok(Some(Measure { size_bytes: own, used_bytes, lacks }))
+    // The used space includes the file system's own overhead, so it shows how full the volume is for applications.
+    let used_bytes = fs_bytes.saturating_sub(available_bytes(&statvfs(copy_dir)?));
+    Ok(Some(ImageUsage { size_bytes: fs_bytes, used_bytes, resize_blocker }))
 }
 
-/// What copies with a size may take of this machine's disk, those that are there included. Blocking, but short.
-pub fn room(data: &VolumeDirs) -> io::Result<u64> {
-    let space = statvfs(data.root())?;
-    let mut taken = 0;
-    for volume in read_folder(&data.parts())? {
+/// Returns the disk space that images may use on this host, including the existing images. Blocks briefly.
+pub fn capacity(dirs: &VolumeDirs) -> io::Result<u64> {
+    let space = statvfs(dirs.root())?;
+    let mut allocated = 0;
+    for volume in list_dir(&dirs.parts())? {
         for file in
-            read_folder(&volume)?.iter().filter(|path| path.extension() == Some("img".as_ref()))
+            list_dir(&volume)?.iter().filter(|path| path.extension() == Some("img".as_ref()))
         {
-            // What is a hole in it counts as free already.
-            taken += file.metadata()?.blocks() * BLOCK;
+            // Holes in an image are already counted as available.
+            allocated += file.metadata()?.blocks() * STAT_BLOCK_BYTES;
         }
     }
-    // Rounded, so that managers need not note each little change.
-    let step = (space.blocks().saturating_mul(space.fragment_size()) / ROOM_STEPS).max(1);
-    Ok((available(&space) + taken) / step * step)
+    // The result is rounded down, so that managers need not record every small change.
+    let step = (space.blocks().saturating_mul(space.fragment_size()) / CAPACITY_STEPS).max(1);
+    Ok((available_bytes(&space) + allocated) / step * step)
 }
 
-fn available(space: &Statvfs) -> u64 {
+fn available_bytes(space: &Statvfs) -> u64 {
     space.blocks_available().saturating_mul(space.fragment_size())
 }
 
-pub(crate) fn read_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
+/// Returns the paths of a directory's entries. A missing directory counts as empty.
+pub(crate) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
         Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
         Err(error)
             if [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory].contains(&error.kind()) =>
@@ -138,14 +151,14 @@ pub(crate) fn read_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Until it is dropped nobody else makes, grows or mounts copies of the volume.
-fn alone(copy: &Path) -> io::Result<Flock<File>> {
-    let volume = File::open(copy.parent().unwrap_or(copy))?;
+/// Locks the parent directory. For a copy, this excludes creating, growing and mounting any copy of the same volume.
+fn lock_parent(copy_dir: &Path) -> io::Result<Flock<File>> {
+    let volume = File::open(copy_dir.parent().unwrap_or(copy_dir))?;
     Flock::lock(volume, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
 }
 
-pub fn image(copy: &Path) -> PathBuf {
-    copy.with_extension("img")
+pub fn image_path(copy_dir: &Path) -> PathBuf {
+    copy_dir.with_extension("img")
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Who uses a copy, or is about to by its path. What is mounted there has to stay meanwhile: in the folder below, data
-//! would be written past the volume.
+//! Tracks the users of each copy's directory, including users that only hold its path so far. The file system must stay
+//! mounted while it has users. Otherwise writes would go to the underlying directory instead of the volume.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -7,40 +7,44 @@ use std::sync::{Arc, Mutex};
 use cluster_daemon::lock;
 
 #[derive(Clone, Default)]
-pub struct Claims(Arc<Mutex<Vec<(PathBuf, u64)>>>);
+pub struct MountRefs(Arc<Mutex<Vec<(PathBuf, u64)>>>);
 
-/// Ends when dropped.
-pub struct Claim {
-    all: Claims,
-    copy: PathBuf,
-    user: u64,
+/// A reference that keeps a copy mounted. Dropping it releases the reference.
+pub struct MountRef {
+    refs: MountRefs,
+    copy_dir: PathBuf,
+    owner: u64,
 }
 
-impl Claims {
-    /// `user`: a task's id, a transfer's ticket, or 0. One may claim a copy several times.
-    pub fn claim(&self, copy: PathBuf, user: u64) -> Claim {
-        lock(&self.0).push((copy.clone(), user));
-        Claim { all: self.clone(), copy, user }
+impl MountRefs {
+    /// Acquires a reference. `owner` is a task's id, a transfer's ticket, or 0. One owner may hold several references
+    /// to a copy.
+    pub fn acquire(&self, copy_dir: PathBuf, owner: u64) -> MountRef {
+        lock(&self.0).push((copy_dir.clone(), owner));
+        MountRef { refs: self.clone(), copy_dir, owner }
     }
 }
 
-impl Claim {
-    pub fn copy(&self) -> &Path {
-        &self.copy
+impl MountRef {
+    pub fn copy_dir(&self) -> &Path {
+        &self.copy_dir
     }
 
-    /// Nobody else claims the copy.
-    pub fn is_only(&self) -> bool {
-        lock(&self.all.0).iter().all(|(copy, user)| *copy != self.copy || *user == self.user)
+    /// Returns whether no other owner has a reference to the copy.
+    pub fn is_exclusive(&self) -> bool {
+        lock(&self.refs.0)
+            .iter()
+            .all(|(copy_dir, owner)| *copy_dir != self.copy_dir || *owner == self.owner)
     }
 }
 
-impl Drop for Claim {
+impl Drop for MountRef {
     fn drop(&mut self) {
-        let mut all = lock(&self.all.0);
-        let own = |(copy, user): &(PathBuf, u64)| *copy == self.copy && *user == self.user;
-        if let Some(place) = all.iter().position(own) {
-            all.swap_remove(place);
+        let mut refs = lock(&self.refs.0);
+        let is_own =
+            |(copy_dir, owner): &(PathBuf, u64)| *copy_dir == self.copy_dir && *owner == self.owner;
+        if let Some(index) = refs.iter().position(is_own) {
+            refs.swap_remove(index);
         }
     }
 }

@@ -1,15 +1,15 @@
-//! What lies where in a copy on btrfs.
+//! The subvolume layout of a copy on btrfs.
 //!
-//! | subvolume | what |
+//! | subvolume | content |
 //! | --- | --- |
-//! | `data` | what tasks get; a second copy has none |
+//! | `data` | the live data that tasks mount; a second copy has none |
 //! | `snapshots/NUMBER` | the part as it was before an update |
-//! | `aside/NUMBER` | data that was replaced |
-//! | `shipped/ROUND` | what a second copy was sent |
-//! | `backup/TICKET` | what a backup reads |
+//! | `aside/NUMBER` | data that was replaced and set aside |
+//! | `shipped/ROUND` | a replication round |
+//! | `backup/TICKET` | the snapshot that a backup reads |
 //!
-//! *Guarantee.* Each step may be cut off and repeated, and `data` is never replaced before it is kept under another
-//! name. The copy must be mounted and claimed. Every call blocks.
+//! *Guarantee.* Each operation may be interrupted and repeated, and `data` is never replaced before it is preserved
+//! under another name. The copy must be mounted, and the caller must hold a mount reference. All calls block.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,228 +18,232 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster_model::volume::restoring::ASIDE_MS;
-use cluster_runtime::within::unfinished;
+use cluster_model::volume::restore::ASIDE_RETENTION_MS;
+use cluster_runtime::safe_path::volume_staging_path;
 use nix::fcntl::{Flock, FlockArg};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
-use super::file_systems::{FileSystems, Space};
+use super::file_systems::{FileSystemSpace, FileSystems};
 
-/// What is about to be `data`, and then what was.
-const NEXT: &str = ".data.next";
+/// Name of the subvolume that is about to replace `data`. After the exchange, it holds the old data.
+const STAGING_NAME: &str = ".data.next";
 
-/// A folder of numbered subvolumes.
+/// The purpose of a numbered subvolume. Each kind has its own directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shelf {
-    Snapshots,
-    Aside,
-    Shipped,
+pub enum SubvolumeKind {
+    PreUpdate,
+    SetAside,
+    Round,
     Backup,
 }
 
-/// The note of `data`, and so of each snapshot of it. Later releases may add fields.
+/// The metadata of `data`, which its snapshots inherit. Later releases may add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct History {
-    /// The revision of each service whose container had it last, the most recent service last.
-    pub writers: Vec<Writer>,
-    /// The newest snapshot before an update. In such a snapshot: itself.
-    pub snapshot: SnapshotNote,
-    /// What was set aside for this. With the copy's name: restores bring notes into other volumes.
+pub struct DataHistory {
+    /// The revision of each service that last wrote the data, with the most recent service last.
+    pub writers: Vec<ServiceRevision>,
+    /// The newest pre-update snapshot. Inside such a snapshot, this describes the snapshot itself.
+    pub snapshot: SnapshotInfo,
+    /// Identifies the set-aside data that this data replaced. It includes the copy's name, because restores carry
+    /// metadata into other volumes.
     pub replaced: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Writer {
+pub struct ServiceRevision {
     pub service: String,
     pub revision: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SnapshotNote {
+pub struct SnapshotInfo {
     pub number: u64,
     pub at_ms: u64,
-    pub of: Writer,
+    /// The revision that wrote the snapshot's data.
+    pub of: ServiceRevision,
     pub before_revision: u32,
 }
 
 #[derive(Clone)]
-pub struct Subvolumes {
+pub struct CopySubvolumes {
     file_systems: Arc<dyn FileSystems>,
-    copy: PathBuf,
+    copy_dir: PathBuf,
 }
 
-impl Subvolumes {
-    pub fn new(file_systems: &Arc<dyn FileSystems>, copy: &Path) -> Self {
-        Self { file_systems: file_systems.clone(), copy: copy.to_owned() }
+impl CopySubvolumes {
+    pub fn new(file_systems: &Arc<dyn FileSystems>, copy_dir: &Path) -> Self {
+        Self { file_systems: file_systems.clone(), copy_dir: copy_dir.to_owned() }
     }
 
-    pub fn copy(&self) -> &Path {
-        &self.copy
+    pub fn copy_dir(&self) -> &Path {
+        &self.copy_dir
     }
 
     pub fn data(&self) -> PathBuf {
-        self.copy.join("data")
+        self.copy_dir.join("data")
     }
 
-    pub fn path(&self, shelf: Shelf, number: u64) -> PathBuf {
-        self.shelf(shelf).join(number.to_string())
+    pub fn path(&self, kind: SubvolumeKind, number: u64) -> PathBuf {
+        self.directory(kind).join(number.to_string())
     }
 
-    /// Made if it is not there.
-    pub fn folder(&self, shelf: Shelf) -> io::Result<PathBuf> {
-        let folder = self.shelf(shelf);
-        fs::create_dir_all(&folder).map(|()| folder)
+    /// Returns the directory for this kind of subvolume, and creates it if it is missing.
+    pub fn ensure_dir(&self, kind: SubvolumeKind) -> io::Result<PathBuf> {
+        let dir = self.directory(kind);
+        fs::create_dir_all(&dir).map(|()| dir)
     }
 
-    /// The smallest first.
-    pub fn list(&self, shelf: Shelf) -> io::Result<Vec<u64>> {
-        let paths = super::image_files::read_folder(&self.shelf(shelf))?;
+    /// Returns the numbers of the subvolumes of this kind, in ascending order.
+    pub fn list(&self, kind: SubvolumeKind) -> io::Result<Vec<u64>> {
+        let paths = super::image_files::list_dir(&self.directory(kind))?;
         let number = |path: &PathBuf| path.file_name()?.to_str()?.parse().ok();
         let mut numbers: Vec<u64> = paths.iter().filter_map(number).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
 
-    /// Of `data`, read-only.
-    pub fn snapshot(&self, shelf: Shelf, number: u64) -> io::Result<PathBuf> {
-        self.folder(shelf)?;
-        let path = self.path(shelf, number);
+    /// Takes a read-only snapshot of `data`.
+    pub fn snapshot(&self, kind: SubvolumeKind, number: u64) -> io::Result<PathBuf> {
+        self.ensure_dir(kind)?;
+        let path = self.path(kind, number);
         self.file_systems.snapshot(&self.data(), &path, false).map(|()| path)
     }
 
-    /// One that is not there is fine.
-    pub fn delete(&self, shelf: Shelf, number: u64) -> io::Result<()> {
-        self.file_systems.delete(&self.path(shelf, number))
+    /// Deletes a subvolume. A missing subvolume is not an error.
+    pub fn delete(&self, kind: SubvolumeKind, number: u64) -> io::Result<()> {
+        self.file_systems.delete(&self.path(kind, number))
     }
 
-    pub fn space(&self) -> io::Result<Space> {
-        self.file_systems.space(&self.copy)
+    pub fn space(&self) -> io::Result<FileSystemSpace> {
+        self.file_systems.space(&self.copy_dir)
     }
 
-    /// An estimate of the space that deleting this subvolume would free.
-    pub fn exclusive_bytes(&self, shelf: Shelf, number: u64) -> io::Result<u64> {
-        self.file_systems.exclusive_bytes(&self.path(shelf, number))
+    /// Estimates the space that deleting this subvolume would free.
+    pub fn exclusive_bytes(&self, kind: SubvolumeKind, number: u64) -> io::Result<u64> {
+        self.file_systems.exclusive_bytes(&self.path(kind, number))
     }
 
-    /// Waits until the room of what was deleted is free.
+    /// Waits until the space of deleted subvolumes is free.
     pub fn reclaim(&self) -> io::Result<()> {
-        self.file_systems.reclaim(&self.copy)
+        self.file_systems.reclaim(&self.copy_dir)
     }
 
-    /// A round that broke off on its way here is still writable.
-    pub fn newest_whole_round(&self) -> io::Result<Option<u64>> {
-        for round in self.list(Shelf::Shipped)?.into_iter().rev() {
-            if self.file_systems.is_read_only(&self.path(Shelf::Shipped, round))? {
+    /// Returns the newest round that was received completely. An interrupted round is still writable, and is skipped.
+    pub fn newest_complete_round(&self) -> io::Result<Option<u64>> {
+        for round in self.list(SubvolumeKind::Round)?.into_iter().rev() {
+            if self.file_systems.is_read_only(&self.path(SubvolumeKind::Round, round))? {
                 return Ok(Some(round));
             }
         }
         Ok(None)
     }
 
-    /// A second copy becomes the part. A new copy gets the empty subvolume that its first task fills and renames.
-    pub fn make_data(&self) -> io::Result<()> {
+    /// Creates `data` if it is missing. A second copy is promoted from its newest round. A new copy gets an empty
+    /// subvolume, which its first task populates and renames.
+    pub fn ensure_data(&self) -> io::Result<()> {
         let data = self.data();
         if data.try_exists()? {
             return Ok(());
         }
-        let _alone = self.alone()?;
+        let _lock = self.lock_exclusive()?;
         if data.try_exists()? {
             return Ok(());
         }
-        match self.newest_whole_round()? {
+        match self.newest_complete_round()? {
             Some(round) => {
-                self.file_systems.snapshot(&self.path(Shelf::Shipped, round), &data, true)
+                self.file_systems.snapshot(&self.path(SubvolumeKind::Round, round), &data, true)
             }
-            None if unfinished(&data).try_exists()? => Ok(()),
-            None => self.file_systems.create(&unfinished(&data)),
+            None if volume_staging_path(&data).try_exists()? => Ok(()),
+            None => self.file_systems.create(&volume_staging_path(&data)),
         }
     }
 
-    /// `data` becomes `aside/NUMBER`, if there is any.
+    /// Renames `data` to `aside/NUMBER`, if it exists.
     pub fn set_aside(&self, number: u64) -> io::Result<()> {
-        let _alone = self.alone()?;
+        let _lock = self.lock_exclusive()?;
         if !self.data().try_exists()? {
             return Ok(());
         }
-        self.folder(Shelf::Aside)?;
+        self.ensure_dir(SubvolumeKind::SetAside)?;
         self.touch_data()?;
-        let aside = self.path(Shelf::Aside, number);
+        let aside = self.path(SubvolumeKind::SetAside, number);
         renameat_with(CWD, self.data(), CWD, aside, RenameFlags::NOREPLACE)?;
-        self.file_systems.sync(&self.copy)
+        self.file_systems.sync(&self.copy_dir)
     }
 
     /// Deletes `data` with any nested subvolumes. The managers order this only if the home has all of its files.
-    pub fn drop_data(&self) -> io::Result<()> {
-        let _alone = self.alone()?;
+    pub fn delete_data(&self) -> io::Result<()> {
+        let _lock = self.lock_exclusive()?;
         self.file_systems.delete_recursively(&self.data())?;
-        self.file_systems.sync(&self.copy)
+        self.file_systems.sync(&self.copy_dir)
     }
 
-    /// Keeps `data` as `aside/NUMBER`, and puts a snapshot of `source` in its place. Once that is done, a repeat
-    /// changes nothing, whatever was written since.
+    /// Preserves `data` as `aside/NUMBER`, and replaces it with a snapshot of `source`. Repeating a completed call
+    /// changes nothing, even after later writes.
     pub fn replace(&self, source: &Path, number: u64) -> io::Result<()> {
-        let _alone = self.alone()?;
-        let (data, next) = (self.data(), self.copy.join(NEXT));
-        // Earlier releases replaced data that had a subvolume, whose only copy is then here.
-        if let Some(nested) = self.file_systems.nested(&next)? {
+        let _lock = self.lock_exclusive()?;
+        let (data, staging) = (self.data(), self.copy_dir.join(STAGING_NAME));
+        // Earlier releases replaced data that had a nested subvolume. The only copy of that subvolume is then in the
+        // staging subvolume.
+        if let Some(nested) = self.file_systems.find_nested(&staging)? {
             return Err(io::Error::other(format!(
                 "an earlier rollback left the btrfs subvolume {} on the volume's node: save its files, and remove it \
                  with `btrfs subvolume delete`",
-                self.copy.join(nested).display()
+                self.copy_dir.join(nested).display()
             )));
         }
-        self.file_systems.delete(&next)?;
+        self.file_systems.delete(&staging)?;
         if self.has_replaced(number)? {
-            return self.file_systems.sync(&self.copy);
+            return self.file_systems.sync(&self.copy_dir);
         }
-        if let Some(nested) = self.file_systems.nested(&data)? {
+        if let Some(nested) = self.file_systems.find_nested(&data)? {
             return Err(io::Error::other(format!(
                 "`{}` in it is a btrfs subvolume, which cannot be set aside: replace it by a folder",
                 nested.strip_prefix("data/").unwrap_or(&nested)
             )));
         }
-        self.file_systems.snapshot(source, &next, true)?;
-        // Numbers of snapshots go on from where they were.
+        self.file_systems.snapshot(source, &staging, true)?;
+        // Snapshot numbers continue from the current data, not from the source.
         let snapshot = self.history(&data)?.snapshot;
         let replaced = self.aside_name(number);
-        self.set_history(&next, &History { snapshot, replaced, ..self.history(&next)? })?;
+        self.set_history(&staging, &DataHistory { snapshot, replaced, ..self.history(&staging)? })?;
         if data.try_exists()? {
-            // A try that broke off may have left one, which has nothing that `data` lacks.
-            self.delete(Shelf::Aside, number)?;
+            // An interrupted attempt may have left this snapshot. It contains nothing that `data` lacks.
+            self.delete(SubvolumeKind::SetAside, number)?;
             self.touch_data()?;
-            self.snapshot(Shelf::Aside, number)?;
-            // In one step: a copy without `data` would be taken for a second copy.
-            renameat_with(CWD, &next, CWD, &data, RenameFlags::EXCHANGE)?;
+            self.snapshot(SubvolumeKind::SetAside, number)?;
+            // The exchange is atomic, because a copy without `data` would be mistaken for a second copy.
+            renameat_with(CWD, &staging, CWD, &data, RenameFlags::EXCHANGE)?;
             // An error would make the managers assume that the data is unchanged. The next replacement retries this.
-            if let Err(error) = self.file_systems.delete(&next) {
-                tracing::warn!(%error, path = %next.display(), "failed to delete replaced data");
+            if let Err(error) = self.file_systems.delete(&staging) {
+                tracing::warn!(%error, path = %staging.display(), "failed to delete replaced data");
             }
         } else {
-            fs::rename(&next, &data)?;
+            fs::rename(&staging, &data)?;
         }
-        self.file_systems.sync(&self.copy)
+        self.file_systems.sync(&self.copy_dir)
     }
 
-    /// [`Self::replace`] was done with this number.
+    /// Returns whether [`Self::replace`] has completed with this number.
     pub fn has_replaced(&self, number: u64) -> io::Result<bool> {
         Ok(self.history(&self.data())?.replaced == self.aside_name(number))
     }
 
     /// Deletes the set-aside data that users `removed`, or that has expired and is not `kept`. Returns whether any was
-    /// deleted. A failed deletion is only logged, so that it does not hold up snapshots and second copies.
+    /// deleted. A failed deletion is only logged, so that it does not block snapshots and replication.
     pub fn prune_asides(&self, kept: &[u64], removed: &[u64]) -> io::Result<bool> {
         let mut has_deleted = false;
-        for number in self.list(Shelf::Aside)? {
+        for number in self.list(SubvolumeKind::SetAside)? {
             let has_expired = !kept.contains(&number)
-                && self.aside_age(number)? >= Duration::from_millis(ASIDE_MS);
+                && self.aside_age(number)? >= Duration::from_millis(ASIDE_RETENTION_MS);
             if !has_expired && !removed.contains(&number) {
                 continue;
             }
-            let path = self.path(Shelf::Aside, number);
+            let path = self.path(SubvolumeKind::SetAside, number);
             match self.file_systems.delete_recursively(&path) {
                 Ok(()) => has_deleted = true,
                 Err(error) => {
@@ -250,49 +254,53 @@ impl Subvolumes {
         Ok(has_deleted)
     }
 
-    /// How long ago it was set aside.
+    /// Returns the time since this data was set aside.
     pub fn aside_age(&self, number: u64) -> io::Result<Duration> {
-        let changed = self.path(Shelf::Aside, number).metadata()?.ctime();
+        let changed = self.path(SubvolumeKind::SetAside, number).metadata()?.ctime();
         let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(changed.max(0).unsigned_abs());
         Ok(changed.elapsed().unwrap_or_default())
     }
 
-    /// One that is missing or not understood is empty: data is not kept from its task for that.
-    pub fn history(&self, subvolume: &Path) -> io::Result<History> {
+    /// Reads a subvolume's history. A missing or unreadable history counts as empty, so that it never keeps a task from
+    /// its data.
+    pub fn history(&self, subvolume: &Path) -> io::Result<DataHistory> {
         if !subvolume.try_exists()? {
-            return Ok(History::default());
+            return Ok(DataHistory::default());
         }
-        let note = self.file_systems.note(subvolume)?;
-        Ok(note.and_then(|note| serde_json::from_slice(&note).ok()).unwrap_or_default())
+        let metadata = self.file_systems.read_metadata(subvolume)?;
+        Ok(metadata.and_then(|metadata| serde_json::from_slice(&metadata).ok()).unwrap_or_default())
     }
 
-    /// Durable when this returns.
-    pub fn set_history(&self, subvolume: &Path, history: &History) -> io::Result<()> {
-        self.file_systems.set_note(subvolume, &serde_json::to_vec(history)?)
+    /// Writes a subvolume's history durably.
+    pub fn set_history(&self, subvolume: &Path, history: &DataHistory) -> io::Result<()> {
+        self.file_systems.write_metadata(subvolume, &serde_json::to_vec(history)?)
     }
 
-    /// Until it is dropped nobody else makes or replaces `data`. Shims take the same lock to fill it.
-    pub(crate) fn alone(&self) -> io::Result<Flock<File>> {
-        let root = File::open(&self.copy)?;
+    /// Takes the lock for creating or replacing `data`. Shims take the same lock when they populate it.
+    pub(crate) fn lock_exclusive(&self) -> io::Result<Flock<File>> {
+        let root = File::open(&self.copy_dir)?;
         Flock::lock(root, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
     }
 
     fn aside_name(&self, number: u64) -> String {
-        let parts = self.copy.ancestors().nth(2).unwrap_or(&self.copy);
-        format!("{}~{number}", self.copy.strip_prefix(parts).unwrap_or(&self.copy).display())
+        let parts = self.copy_dir.ancestors().nth(2).unwrap_or(&self.copy_dir);
+        format!(
+            "{}~{number}",
+            self.copy_dir.strip_prefix(parts).unwrap_or(&self.copy_dir).display()
+        )
     }
 
-    /// The time of its last change is what [`Self::aside_age`] counts from.
+    /// Updates the ctime of `data`, from which [`Self::aside_age`] counts.
     fn touch_data(&self) -> io::Result<()> {
         fs::set_permissions(self.data(), self.data().metadata()?.permissions())
     }
 
-    fn shelf(&self, shelf: Shelf) -> PathBuf {
-        self.copy.join(match shelf {
-            Shelf::Snapshots => "snapshots",
-            Shelf::Aside => "aside",
-            Shelf::Shipped => "shipped",
-            Shelf::Backup => "backup",
+    fn directory(&self, directory: SubvolumeKind) -> PathBuf {
+        self.copy_dir.join(match directory {
+            SubvolumeKind::PreUpdate => "snapshots",
+            SubvolumeKind::SetAside => "aside",
+            SubvolumeKind::Round => "shipped",
+            SubvolumeKind::Backup => "backup",
         })
     }
 }

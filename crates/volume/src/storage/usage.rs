@@ -1,4 +1,4 @@
-//! How much the data of volumes takes, for people who ask.
+//! Measures the disk usage of volumes on request.
 
 use std::fs;
 use std::io;
@@ -10,55 +10,55 @@ use cluster_pb::dispatcher::v1 as pb;
 
 use super::image_files;
 use crate::orders::copy_from_pb;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// Counting the files of all copies together.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// What `st_blocks` counts.
-const BLOCK: u64 = 512;
+/// Total time limit for scanning the files of all copies.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Of these copies, those that are here. Blocking.
-pub fn measure(volumes: &Volumes, wanted: Vec<pb::SizedPart>) -> Vec<pb::MeasuredPart> {
-    let until = Instant::now() + PATIENCE;
-    let measured = wanted.into_iter().filter_map(|part| {
-        let folder = volumes.node.data.part(&copy_from_pb(part.copy.clone()?).ok()?);
-        if !folder.exists() {
+/// Measures the requested copies that exist on this node. Blocking.
+pub fn measure(volumes: &LocalVolumes, parts: Vec<pb::SizedPart>) -> Vec<pb::MeasuredPart> {
+    let deadline = Instant::now() + SCAN_TIMEOUT;
+    let measured = parts.into_iter().filter_map(|part| {
+        let dir = volumes.node.dirs.copy_dir(&copy_from_pb(part.copy.clone()?).ok()?);
+        if !dir.exists() {
             return None;
         }
-        let known = pb::MeasuredPart { copy: part.copy, ..pb::MeasuredPart::default() };
+        let base = pb::MeasuredPart { copy: part.copy, ..pb::MeasuredPart::default() };
         if part.size_bytes == 0 {
-            return Some(pb::MeasuredPart { used_bytes: used(&folder, until).ok(), ..known });
+            return Some(pb::MeasuredPart { used_bytes: disk_usage(&dir, deadline).ok(), ..base });
         }
-        let measure = image_files::measure(&folder, part.size_bytes).ok().flatten()?;
+        let usage = image_files::measure(&dir, part.size_bytes).ok().flatten()?;
         Some(pb::MeasuredPart {
-            used_bytes: Some(measure.used_bytes),
-            size_bytes: measure.size_bytes,
-            lacks_room: measure.lacks.unwrap_or_default().to_owned(),
-            age_ms: volumes.findings.age_ms(&folder),
-            ..known
+            used_bytes: Some(usage.used_bytes),
+            size_bytes: usage.size_bytes,
+            lacks_room: usage.resize_blocker.unwrap_or_default().to_owned(),
+            age_ms: volumes.replication.age_ms(&dir),
+            ..base
         })
     });
     measured.collect()
 }
 
-/// What the folder takes of the disk.
-fn used(folder: &Path, until: Instant) -> io::Result<u64> {
+/// Returns the disk space that a directory tree occupies.
+fn disk_usage(dir: &Path, deadline: Instant) -> io::Result<u64> {
     let mut bytes = 0;
-    for entry in fs::read_dir(folder)? {
-        if Instant::now() > until {
+    for entry in fs::read_dir(dir)? {
+        if Instant::now() > deadline {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let entry = entry?;
         let metadata = match entry.metadata() {
-            // Programs go on meanwhile.
+            // Running tasks may delete files during the scan.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             metadata => metadata?,
         };
-        // A file of several names counts in parts.
-        bytes +=
-            metadata.blocks() * BLOCK / if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
+        // Each hard link of a file counts for an equal share of its size.
+        bytes += metadata.blocks() * STAT_BLOCK_BYTES
+            / if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
         if metadata.is_dir() {
-            bytes += used(&entry.path(), until)?;
+            bytes += disk_usage(&entry.path(), deadline)?;
         }
     }
     Ok(bytes)

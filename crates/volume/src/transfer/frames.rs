@@ -1,18 +1,18 @@
-//! What comes back from the receiving worker: the bytes of its rsync in frames, then its own result, which confirms
-//! that the data is on its disk. A connection that ends without that result proves nothing.
+//! Framing of the receiving worker's response: the output of its rsync in length-prefixed frames, then its result,
+//! which confirms that the data is on its disk. A connection that closes without the result confirms nothing.
 
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-const FRAME_MAX: usize = 64 << 10;
+const MAX_FRAME_BYTES: usize = 64 << 10;
 
-/// Passes on what is read, until it ends.
-pub async fn wrap(
+/// Copies `from` to `to` as frames, until end of file.
+pub async fn encode(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let mut buffer = vec![0; FRAME_MAX];
+    let mut buffer = vec![0; MAX_FRAME_BYTES];
     loop {
         let read = from.read(&mut buffer).await?;
         if read == 0 {
@@ -24,21 +24,21 @@ pub async fn wrap(
     }
 }
 
-/// The result: what went wrong, or nothing.
-pub async fn conclude(to: &mut (impl AsyncWrite + Unpin), error: &str) -> io::Result<()> {
-    let word: String = error.chars().take(1000).collect();
+/// Writes the result, which is an error message or empty for success, and closes the stream.
+pub async fn write_result(to: &mut (impl AsyncWrite + Unpin), error: &str) -> io::Result<()> {
+    let result: String = error.chars().take(1000).collect();
     to.write_u32(0).await?;
-    to.write_u32(u32::try_from(word.len()).map_err(io::Error::other)?).await?;
-    to.write_all(word.as_bytes()).await?;
+    to.write_u32(u32::try_from(result.len()).map_err(io::Error::other)?).await?;
+    to.write_all(result.as_bytes()).await?;
     to.shutdown().await
 }
 
-/// Passes on what the frames hold, and returns the result.
-pub async fn unwrap(
+/// Copies the payload of frames to `to`, and returns the result that follows them.
+pub async fn decode(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<String> {
-    let mut buffer = vec![0; FRAME_MAX];
+    let mut buffer = vec![0; MAX_FRAME_BYTES];
     loop {
         let length = from.read_u32().await? as usize;
         let is_last = length == 0;
@@ -48,7 +48,7 @@ pub async fn unwrap(
         if is_last {
             return Ok(String::from_utf8_lossy(frame).into_owned());
         }
-        // The reader may leave early; the result still counts.
+        // Write errors are ignored: the reader may exit early, and the result is still needed.
         let _ = to.write_all(frame).await;
         let _ = to.flush().await;
     }
@@ -59,15 +59,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_last_word_comes_through_or_nothing_does() {
+    async fn result_is_delivered_and_truncated_stream_fails() {
         let mut frames = Vec::new();
-        let bytes = vec![7; FRAME_MAX + 1];
-        wrap(&mut bytes.as_slice(), &mut frames).await.expect("wrapped");
-        let cut = frames.clone();
-        conclude(&mut frames, "the disk is full").await.expect("said");
-        let mut heard = Vec::new();
-        let word = unwrap(&mut frames.as_slice(), &mut heard).await.expect("heard");
-        assert_eq!((word.as_str(), heard == bytes), ("the disk is full", true));
-        unwrap(&mut cut.as_slice(), &mut Vec::new()).await.expect_err("it broke off");
+        let bytes = vec![7; MAX_FRAME_BYTES + 1];
+        encode(&mut bytes.as_slice(), &mut frames).await.expect("encoded");
+        let truncated = frames.clone();
+        write_result(&mut frames, "the disk is full").await.expect("written");
+        let mut payload = Vec::new();
+        let result = decode(&mut frames.as_slice(), &mut payload).await.expect("decoded");
+        assert_eq!((result.as_str(), payload == bytes), ("the disk is full", true));
+        decode(&mut truncated.as_slice(), &mut Vec::new())
+            .await
+            .expect_err("the stream is truncated");
     }
 }

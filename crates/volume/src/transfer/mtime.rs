@@ -1,11 +1,12 @@
-//! What one round of rsync leaves for the next, so that the last one ends with the same bytes on both sides.
+//! Prepares the destination after each rsync round, so that the last round leaves identical bytes on both sides.
 //!
-//! rsync passes over files of the same size and time. While a container writes, a file may change once more within
-//! the same tick of the clock, or through memory that the kernel has not written back yet, and keep its time. So what
-//! was young when a copy began loses its time in the copy, and is compared by content the next time.
+//! rsync skips files with the same size and mtime. While a container writes, a file may change without a new mtime:
+//! within the same clock tick, or through mapped memory that the kernel has not written back yet. Files that were
+//! recently modified when a round started therefore get their mtime reset at the destination, so that the next round
+//! compares them by content.
 //!
-//! Later rounds write in place, and so into all names of a file, even if those are files of their own by then. So each
-//! file keeps one name, and rsync links the others again.
+//! Later rounds write in place, which affects all hard links of a file, even if they have become separate files at the
+//! source. Each file therefore keeps only one link, and rsync recreates the other links.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,76 +21,82 @@ use nix::sys::time::TimeSpec;
 
 use crate::storage::files;
 
-/// The kernel writes back what is in memory within 35 seconds.
-const HIDDEN: Duration = Duration::from_secs(60);
+/// Time during which a write may not show in the mtime. The kernel writes dirty pages back within 35 seconds.
+const WRITEBACK_MARGIN: Duration = Duration::from_secs(60);
 
-/// What is younger may have changed while it was copied, in seconds since 1970.
-pub fn doubtful_since(begun: SystemTime) -> i64 {
-    let since = begun.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(HIDDEN);
+/// Returns the Unix time in seconds from which mtimes are unreliable: newer files may have changed while they were
+/// copied.
+pub fn doubtful_since(started: SystemTime) -> i64 {
+    let since =
+        started.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(WRITEBACK_MARGIN);
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// There while a round into the copy has begun and not ended, with the time from which files are doubtful.
-pub fn mark(copy: &Path) -> PathBuf {
-    copy.with_extension("round")
+/// Returns the path of the marker file that exists during a round into the copy. The file contains the round's
+/// `doubtful_since`.
+pub fn marker_path(copy_dir: &Path) -> PathBuf {
+    copy_dir.with_extension("round")
 }
 
-/// A round at the receiving end. Its calls block.
+/// An rsync round at the destination. Its methods block.
 #[derive(Clone)]
-pub struct Round {
-    pub copy: PathBuf,
-    /// The copy's data.
-    pub folder: PathBuf,
-    /// None: it is the last, and nobody writes.
+pub struct RsyncRound {
+    pub copy_dir: PathBuf,
+    /// The directory that rsync writes to.
+    pub data_dir: PathBuf,
+    /// Start of the unreliable mtimes, or `None` for the last round, during which no task writes.
     pub doubtful_since: Option<i64>,
 }
 
-impl Round {
-    /// Makes up for a round that broke off.
+impl RsyncRound {
+    /// Finishes an interrupted round, if there is one, and writes the marker for this round.
     pub fn begin(&self) -> io::Result<()> {
-        let mark = mark(&self.copy);
-        if let Some(left) = files::read(&mark)? {
-            let since = String::from_utf8_lossy(&left).parse().unwrap_or(i64::MIN);
+        let marker = marker_path(&self.copy_dir);
+        if let Some(content) = files::read(&marker)? {
+            let since = String::from_utf8_lossy(&content).parse().unwrap_or(i64::MIN);
             Self { doubtful_since: Some(since), ..self.clone() }.end()?;
         }
         let Some(since) = self.doubtful_since else { return Ok(()) };
-        files::replace(&mark, since.to_string().as_bytes())
+        files::replace(&marker, since.to_string().as_bytes())
     }
 
-    /// Everything in the folder is on the disk when this returns.
+    /// Resets unreliable mtimes, and syncs all data to disk.
     pub fn end(&self) -> io::Result<()> {
         if let Some(since) = self.doubtful_since {
-            distrust(&self.folder, since, &mut BTreeSet::new())?;
+            reset_for_next_round(&self.data_dir, since, &mut BTreeSet::new())?;
         }
-        nix::unistd::syncfs(fs::File::open(&self.folder)?)?;
+        nix::unistd::syncfs(fs::File::open(&self.data_dir)?)?;
         if self.doubtful_since.is_some() {
-            fs::remove_file(mark(&self.copy))?;
+            fs::remove_file(marker_path(&self.copy_dir))?;
         }
-        fs::File::open(self.copy.parent().unwrap_or(&self.copy))?.sync_all()
+        fs::File::open(self.copy_dir.parent().unwrap_or(&self.copy_dir))?.sync_all()
     }
 }
 
-/// Takes the time from young files, and all names but the first from each. `linked`: files that have their name.
-fn distrust(folder: &Path, since: i64, linked: &mut BTreeSet<u64>) -> io::Result<()> {
-    let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
-    // As rsync goes through them, which sends the first name whole if that is missing.
-    entries.sort_by_cached_key(|it| (it.file_type().is_ok_and(|it| it.is_dir()), it.file_name()));
+/// Resets the mtime of recent files, and removes all hard links of a file except the first. `seen_inodes` holds the
+/// files whose first link was visited.
+fn reset_for_next_round(dir: &Path, since: i64, seen_inodes: &mut BTreeSet<u64>) -> io::Result<()> {
+    let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
+    // This is rsync's traversal order. rsync sends a file in full if its first link is missing.
+    entries.sort_by_cached_key(|entry| {
+        (entry.file_type().is_ok_and(|entry| entry.is_dir()), entry.file_name())
+    });
     for entry in entries {
         let metadata = match entry.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             metadata => metadata?,
         };
         if metadata.is_dir() {
-            distrust(&entry.path(), since, linked)?;
-        } else if linked.contains(&metadata.ino()) {
+            reset_for_next_round(&entry.path(), since, seen_inodes)?;
+        } else if seen_inodes.contains(&metadata.ino()) {
             fs::remove_file(entry.path())?;
         } else if metadata.is_file() {
             if metadata.nlink() > 1 {
-                linked.insert(metadata.ino());
+                seen_inodes.insert(metadata.ino());
             }
             if metadata.mtime() >= since {
-                let (never, flags) = (TimeSpec::new(0, 0), UtimensatFlags::NoFollowSymlink);
-                utimensat(AT_FDCWD, &entry.path(), &never, &never, flags)?;
+                let (epoch, flags) = (TimeSpec::new(0, 0), UtimensatFlags::NoFollowSymlink);
+                utimensat(AT_FDCWD, &entry.path(), &epoch, &epoch, flags)?;
             }
         }
     }

@@ -4,79 +4,86 @@ use std::io;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
-use super::mtime::Round;
-use super::sandbox::{FROM, Given, TO, rsync};
+use super::mtime::RsyncRound;
+use super::sandbox::{DESTINATION_DIR, SOURCE_DIR, SandboxMounts, rsync_command};
 use crate::dirs::VolumeDirs;
 use crate::error::TransferError;
 use crate::storage::image_files;
 use crate::unwind::blocking;
 
-/// Everything of a file.
-pub const ARGS: [&str; 6] =
+/// Options that preserve all attributes of files, and delete extraneous files.
+pub const ARCHIVE_ARGS: [&str; 6] =
     ["--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--delete"];
-/// Of the first copy: files take no more room than they did.
-pub const FIRST: &str = "--sparse";
-/// After that each file stays where it is: databases change a few pages of large ones. Never together with the other:
-/// rsync then leaves old bytes where zeros were written.
-pub const LAST: &str = "--inplace";
-/// Files went away while they were copied.
-const VANISHED: i32 = 24;
-/// Some files were not copied, and the sending rsync says why.
-pub const PARTIAL: i32 = 23;
+/// The first round keeps files sparse, so that they use no more space than at the source.
+pub const FIRST_ROUND_ARG: &str = "--sparse";
+/// Later rounds update files in place, because databases change a few pages of large files. Never combine this with
+/// `--sparse`: rsync then leaves old bytes where zeros were written.
+pub const LATER_ROUND_ARG: &str = "--inplace";
+/// Exit code for files that vanished during the transfer.
+const EXIT_VANISHED: i32 = 24;
+/// Exit code for files that were not transferred. The sending rsync prints the reasons.
+pub const EXIT_PARTIAL: i32 = 23;
 
-/// Into another folder of this node.
-pub async fn keep_here(
-    data: &VolumeDirs,
+/// Runs one round into another directory on this node.
+pub async fn copy_locally(
+    dirs: &VolumeDirs,
     from: &Path,
-    round: Round,
-    how: &[&str],
+    round: RsyncRound,
+    extra_args: &[&str],
 ) -> Result<(), TransferError> {
-    begin(&round).await?;
-    let given = Given { from: Some(from), to: Some(&round.folder), socket: None };
-    let mut rsync = rsync(data, &given).map_err(TransferError::from_spawn)?;
-    // Within a machine it would write whole files, which fills their holes.
-    rsync.args(ARGS).args(how).args(["--no-whole-file", FROM, TO]);
+    begin_round(&round).await?;
+    let mounts = SandboxMounts { from: Some(from), to: Some(&round.data_dir), socket: None };
+    let mut rsync = rsync_command(dirs, &mounts).map_err(TransferError::from_spawn)?;
+    // For local copies rsync writes whole files by default, which fills their holes.
+    rsync.args(ARCHIVE_ARGS).args(extra_args).args([
+        "--no-whole-file",
+        SOURCE_DIR,
+        DESTINATION_DIR,
+    ]);
     let output = rsync.stdin(Stdio::null()).output().await;
-    judge(&output.map_err(TransferError::from_spawn)?, round.doubtful_since.is_none())?;
-    Ok(end(&round).await?)
+    check_exit(&output.map_err(TransferError::from_spawn)?, round.doubtful_since.is_none())?;
+    Ok(end_round(&round).await?)
 }
 
-/// All of a folder that nobody writes.
-pub async fn copy_files(data: &VolumeDirs, from: &Path, to: &Path) -> Result<(), TransferError> {
-    let round = Round { copy: to.to_owned(), folder: to.to_owned(), doubtful_since: None };
-    keep_here(data, from, round, &[FIRST]).await
+/// Copies a complete directory that no task is writing.
+pub async fn copy_files(dirs: &VolumeDirs, from: &Path, to: &Path) -> Result<(), TransferError> {
+    let round =
+        RsyncRound { copy_dir: to.to_owned(), data_dir: to.to_owned(), doubtful_since: None };
+    copy_locally(dirs, from, round, &[FIRST_ROUND_ARG]).await
 }
 
-/// The folder is there afterwards.
-pub async fn begin(round: &Round) -> io::Result<()> {
+/// Creates the destination directory if it is missing, and starts the round.
+pub async fn begin_round(round: &RsyncRound) -> io::Result<()> {
     let round = round.clone();
-    blocking(move || image_files::make_empty(&round.folder).and_then(|()| round.begin())).await
+    blocking(move || image_files::ensure_data_dir(&round.data_dir).and_then(|()| round.begin()))
+        .await
 }
 
-pub async fn end(round: &Round) -> io::Result<()> {
+pub async fn end_round(round: &RsyncRound) -> io::Result<()> {
     let round = round.clone();
     blocking(move || round.end()).await
 }
 
-pub fn judge(output: &Output, last: bool) -> Result<(), TransferError> {
-    let said = String::from_utf8_lossy(&output.stderr);
-    let mut troubles = said.lines().filter(|line| line.starts_with("rsync: "));
-    let is_by_writers = match output.status.code() {
-        Some(VANISHED) => true,
-        Some(PARTIAL) => troubles.all(is_caused_by_writer),
+/// Checks rsync's exit status. Errors that a writing task caused are tolerated, except in the `last` round.
+pub fn check_exit(output: &Output, last: bool) -> Result<(), TransferError> {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let mut errors = stderr.lines().filter(|line| line.starts_with("rsync: "));
+    let is_tolerable = match output.status.code() {
+        Some(EXIT_VANISHED) => true,
+        Some(EXIT_PARTIAL) => errors.all(is_caused_by_writer),
         _ => false,
     };
-    if output.status.success() || is_by_writers && !last {
+    if output.status.success() || is_tolerable && !last {
         return Ok(());
     }
-    let first = said.lines().find(|line| !line.trim().is_empty());
+    let first = stderr.lines().find(|line| !line.trim().is_empty());
     let message =
         first.map_or_else(|| format!("rsync ended with {}", output.status), str::to_owned);
     Err(TransferError::RsyncFailed(message))
 }
 
-/// Whether an error line is about a file that shrank, or that vanished before its ACL or extended attributes were read.
-/// rsync has the same exit code for these as for a failing disk.
+/// Returns whether an error line is about a file that shrank, or that vanished before its ACL or extended attributes
+/// were read. rsync has the same exit code for these as for a failing disk.
 fn is_caused_by_writer(line: &str) -> bool {
     let call = line.trim_start_matches("rsync: ").trim_start_matches("[sender] ");
     let reads_attributes = call.starts_with("get_acl: ") || call.starts_with("get_xattr_");

@@ -1,10 +1,10 @@
-//! rsync in a root of its own: the system's programs, the data, and the way to another worker.
+//! Runs rsync in a sandbox, whose root contains only the system binaries, the data, and the socket to the worker.
 //!
-//! A program may go on writing while its data is copied, and put a link where rsync just saw a folder; and the worker
-//! at the other end may be somebody else's by now. Wherever rsync is led, nothing else of this machine is there.
+//! A task may keep writing while its data is copied, and replace a directory with a symlink after rsync has inspected
+//! it. The peer worker may also be compromised. In the sandbox, no such path leads to other files of this host.
 //!
-//! rsync and the C library change some files through `/proc/self/fd`. So there is a `/proc`, but of rsync's own
-//! processes alone, as through those of others the way would lead back to the machine.
+//! rsync and the C library modify some files through `/proc/self/fd`, so the sandbox has a `/proc`. It shows only
+//! rsync's own PID namespace, because the entries of other processes would lead back to the host's files.
 
 use std::env;
 use std::fs::{self, File};
@@ -25,16 +25,17 @@ use nix::unistd::{chdir, pivot_root};
 use tokio::process::Command;
 
 use crate::dirs::VolumeDirs;
-use crate::error::NO_RSYNC;
+use crate::error::RSYNC_NOT_INSTALLED;
 
-/// Where rsync finds what it is to read and to write.
-pub const FROM: &str = "/from/";
-pub const TO: &str = "/to/";
-/// For `--rsh`.
-pub const PIPE: &str = "/cluster-worker volume-pipe /socket";
+/// Paths of the source and the destination inside the sandbox.
+pub const SOURCE_DIR: &str = "/from/";
+pub const DESTINATION_DIR: &str = "/to/";
+/// The value of rsync's `--rsh` option.
+pub const RSH_COMMAND: &str = "/cluster-worker volume-pipe /socket";
 
-/// What programs need of a machine, as far as it is there. Some have theirs in folders that are named after packages.
-const SYSTEM: [&str; 12] = [
+/// Host paths that binaries need, which are mounted if they exist. Nix and Guix keep binaries in per-package
+/// directories.
+const SYSTEM_PATHS: [&str; 12] = [
     "usr",
     "bin",
     "sbin",
@@ -49,40 +50,42 @@ const SYSTEM: [&str; 12] = [
     "etc/ld.so.conf",
 ];
 
-/// Start rsync in a root of its own.
+/// Run rsync in a sandbox.
 #[derive(Debug, Args)]
 pub struct RsyncArgs {
-    /// A folder over which that root is mounted, seen by this process alone.
+    /// A directory to mount the sandbox root on, visible only to this process.
     root: PathBuf,
     #[arg(long)]
     from: Option<PathBuf>,
     #[arg(long)]
     to: Option<PathBuf>,
-    /// Where the worker waits that started this.
+    /// The socket of the worker that started this process.
     #[arg(long)]
     socket: Option<PathBuf>,
-    /// The process that waits for this one, which is then the first of its own.
+    /// The parent process that waits for this one, which is then PID 1 of its namespace.
     #[arg(long)]
     starter: Option<u32>,
     #[arg(last = true)]
     args: Vec<String>,
 }
 
-/// What rsync gets of this machine's own.
+/// The host paths that are mounted into the sandbox.
 #[derive(Default)]
-pub struct Given<'a> {
+pub struct SandboxMounts<'a> {
     pub from: Option<&'a Path>,
     pub to: Option<&'a Path>,
     pub socket: Option<&'a Path>,
 }
 
-/// Its arguments follow. `NotFound`: there is no rsync here.
-pub fn rsync(data: &VolumeDirs, given: &Given<'_>) -> io::Result<Command> {
-    program()?;
-    // Also when the program was replaced by a newer one since.
+/// Builds the command for a sandboxed rsync, to which the caller appends the arguments. Fails with `NotFound` if rsync
+/// is not installed.
+pub fn rsync_command(dirs: &VolumeDirs, mounts: &SandboxMounts<'_>) -> io::Result<Command> {
+    find_rsync()?;
+    // `/proc/self/exe` works even if an upgrade has replaced the binary.
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("cluster-worker").arg("volume-rsync").arg(data.root());
-    for (name, path) in [("--from", given.from), ("--to", given.to), ("--socket", given.socket)] {
+    command.arg0("cluster-worker").arg("volume-rsync").arg(dirs.root());
+    for (name, path) in [("--from", mounts.from), ("--to", mounts.to), ("--socket", mounts.socket)]
+    {
         if let Some(path) = path {
             command.arg(name).arg(path);
         }
@@ -91,128 +94,143 @@ pub fn rsync(data: &VolumeDirs, given: &Given<'_>) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Where rsync is, without links: those of some systems lead through folders that it does not see.
-fn program() -> io::Result<PathBuf> {
-    let folders = env::var_os("PATH").unwrap_or_default();
-    let mut places = env::split_paths(&folders).map(|folder| folder.join("rsync"));
-    places.find(|path| path.is_file()).ok_or(io::ErrorKind::NotFound)?.canonicalize()
+/// Returns the canonical path of rsync. On some systems its symlinks pass through directories that the sandbox lacks.
+fn find_rsync() -> io::Result<PathBuf> {
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    let mut candidates = env::split_paths(&search_path).map(|dir| dir.join("rsync"));
+    candidates.find(|path| path.is_file()).ok_or(io::ErrorKind::NotFound)?.canonicalize()
 }
 
 pub fn run(args: &RsyncArgs) -> anyhow::Result<()> {
-    let Some(starter) = args.starter else { return start_apart() };
-    end_with(starter).context("following the process that waits for rsync")?;
-    let program = program().context(NO_RSYNC)?;
-    enclose(args).context("giving rsync a root of its own")?;
+    let Some(starter) = args.starter else { return reexec_in_pid_namespace() };
+    exit_with_parent(starter).context("tying rsync to its parent process")?;
+    let program = find_rsync().context(RSYNC_NOT_INSTALLED)?;
+    enter_sandbox(args).context("creating the sandbox for rsync")?;
     let error = std::process::Command::new(program).args(&args.args).exec();
     match error.kind() {
-        io::ErrorKind::NotFound => anyhow::bail!(NO_RSYNC),
+        io::ErrorKind::NotFound => anyhow::bail!(RSYNC_NOT_INSTALLED),
         _ => Err(error).context("starting rsync"),
     }
 }
 
-/// Starts this program once more, as the first of processes that see no others, and ends as it does.
-fn start_apart() -> anyhow::Result<()> {
-    unshare(CloneFlags::CLONE_NEWPID).context("giving rsync processes of its own")?;
-    let mut again = std::process::Command::new("/proc/self/exe");
-    again.arg0("cluster-worker").arg("volume-rsync");
-    again.arg("--starter").arg(std::process::id().to_string()).args(env::args_os().skip(2));
-    let ended = again.status().context("starting rsync")?;
-    match ended.code() {
+/// Runs this binary again as PID 1 of a new PID namespace, and exits with its exit code.
+fn reexec_in_pid_namespace() -> anyhow::Result<()> {
+    unshare(CloneFlags::CLONE_NEWPID).context("creating a PID namespace for rsync")?;
+    let mut command = std::process::Command::new("/proc/self/exe");
+    command.arg0("cluster-worker").arg("volume-rsync");
+    command.arg("--starter").arg(std::process::id().to_string()).args(env::args_os().skip(2));
+    let status = command.status().context("starting rsync")?;
+    match status.code() {
         Some(code) => std::process::exit(code),
-        None => anyhow::bail!("rsync ended with {ended}"),
+        None => anyhow::bail!("rsync ended with {status}"),
     }
 }
 
-/// A caller that gives up on rsync ends the starter.
-fn end_with(starter: u32) -> io::Result<()> {
+/// Makes this process die with its parent, because a caller that cancels rsync kills only the parent.
+fn exit_with_parent(starter: u32) -> io::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
-    // It may have ended before that. The system call does not tell, as the starter is not among our processes.
+    // The parent may have exited already. `getppid` cannot detect that, because the parent is outside this PID
+    // namespace.
     let status = fs::read_to_string("/proc/self/status")?;
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
-    match parent.and_then(|parent| parent.trim().parse().ok()) == Some(starter) {
-        true => Ok(()),
-        false => Err(io::Error::other("it has ended")),
+    if parent.and_then(|parent| parent.trim().parse().ok()) == Some(starter) {
+        Ok(())
+    } else {
+        Err(io::Error::other("the parent process has exited"))
     }
 }
 
-fn enclose(args: &RsyncArgs) -> io::Result<()> {
+fn enter_sandbox(args: &RsyncArgs) -> io::Result<()> {
     const NONE: Option<&str> = None;
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-    // Before the new root may hide them.
-    let mut shown = Vec::new();
+    // The paths are opened first, because the new root may hide them.
+    let mut binds = Vec::new();
     let mut links = Vec::new();
-    for path in SYSTEM {
-        let there = Path::new("/").join(path);
-        match fs::read_link(&there) {
+    for path in SYSTEM_PATHS {
+        let system_path = Path::new("/").join(path);
+        match fs::read_link(&system_path) {
             Ok(target) => links.push((path, target)),
-            Err(_) if there.exists() => shown.push((open(&there)?, path, false)),
+            Err(_) if system_path.exists() => binds.push((open_path(&system_path)?, path, false)),
             Err(_) => {}
         }
     }
     if args.socket.is_some() {
-        shown.push((open(&this_program()?)?, "cluster-worker", false));
+        binds.push((open_path(&current_binary()?)?, "cluster-worker", false));
     }
-    for (given, name, is_written) in
+    for (host_path, name, is_writable) in
         [(&args.from, "from", false), (&args.to, "to", true), (&args.socket, "socket", true)]
     {
-        if let Some(path) = given {
-            shown.push((open(path)?, name, is_written));
+        if let Some(path) = host_path {
+            binds.push((open_path(path)?, name, is_writable));
         }
     }
     let root = &args.root;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("root"), root, Some("tmpfs"), flags, Some("mode=0755,size=1m"))?;
     for (path, target) in links {
-        symlink(target, place(root, path)?)?;
+        symlink(target, prepare_path(root, path)?)?;
     }
-    for (file, path, is_written) in shown {
-        let place = place(root, path)?;
-        match file.metadata()?.is_dir() {
-            true => fs::create_dir(&place)?,
-            false => drop(File::create(&place)?),
+    for (file, path, is_writable) in binds {
+        let mount_point = prepare_path(root, path)?;
+        if file.metadata()?.is_dir() {
+            fs::create_dir(&mount_point)?
+        } else {
+            drop(File::create(&mount_point)?)
         }
         let source = format!("/proc/self/fd/{}", file.as_raw_fd());
-        mount(Some(source.as_str()), &place, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
-        let access = if is_written { MsFlags::empty() } else { MsFlags::MS_RDONLY };
-        let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | flags | access | limits(&place)?;
-        mount(NONE, &place, NONE, again, NONE)?;
+        mount(Some(source.as_str()), &mount_point, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+        let access = if is_writable { MsFlags::empty() } else { MsFlags::MS_RDONLY };
+        let remount = MsFlags::MS_BIND
+            | MsFlags::MS_REMOUNT
+            | flags
+            | access
+            | inherited_flags(&mount_point)?;
+        mount(NONE, &mount_point, NONE, remount, NONE)?;
     }
     let flags = flags | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
-    let processes = place(root, "proc")?;
-    fs::create_dir(&processes)?;
-    mount(Some("proc"), &processes, Some("proc"), flags, Some("subset=pid"))?;
+    let proc_dir = prepare_path(root, "proc")?;
+    fs::create_dir(&proc_dir)?;
+    mount(Some("proc"), &proc_dir, Some("proc"), flags, Some("subset=pid"))?;
     chdir(root)?;
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(chdir("/")?)
 }
 
-/// What the mount has of limits: a new set of flags would lift them, which the kernel refuses inside of a container.
-fn limits(place: &Path) -> io::Result<MsFlags> {
-    let has = statvfs(place)?.flags();
-    let same = [(FsFlags::ST_RDONLY, MsFlags::MS_RDONLY), (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC)];
-    Ok(same.into_iter().filter(|(flag, _)| has.contains(*flag)).map(|(_, limit)| limit).collect())
+/// Returns the restrictions that a mount already has. A remount without them would lift them, which the kernel refuses
+/// inside a container.
+fn inherited_flags(mount_point: &Path) -> io::Result<MsFlags> {
+    let current = statvfs(mount_point)?.flags();
+    let mapping =
+        [(FsFlags::ST_RDONLY, MsFlags::MS_RDONLY), (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC)];
+    Ok(mapping
+        .into_iter()
+        .filter(|(flag, _)| current.contains(*flag))
+        .map(|(_, mount_flag)| mount_flag)
+        .collect())
 }
 
-/// This program, or the newer one that took its place: the way to it has to lead through the mounts of this process.
-fn this_program() -> io::Result<PathBuf> {
+/// Returns the path of this binary, or of the upgrade that replaced it. A bind mount needs a path in this process's
+/// mount namespace.
+fn current_binary() -> io::Result<PathBuf> {
     let path = env::current_exe()?.into_os_string().into_string();
-    let path = path.map_err(|_| io::Error::other("the path of cluster-worker is no text"))?;
+    let path =
+        path.map_err(|_| io::Error::other("the path of cluster-worker is not valid UTF-8"))?;
     Ok(path.trim_end_matches(" (deleted)").into())
 }
 
-/// Where it will be, with the folders above.
-fn place(root: &Path, path: &str) -> io::Result<PathBuf> {
-    let place = root.join(path);
-    fs::create_dir_all(place.parent().unwrap_or(root))?;
-    Ok(place)
+/// Returns a path below the sandbox root, and creates its parent directories.
+fn prepare_path(root: &Path, path: &str) -> io::Result<PathBuf> {
+    let mount_point = root.join(path);
+    fs::create_dir_all(mount_point.parent().unwrap_or(root))?;
+    Ok(mount_point)
 }
 
-fn open(path: &Path) -> io::Result<File> {
-    let mut place = File::options();
-    place.read(true).custom_flags(libc::O_PATH);
-    place
+fn open_path(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).custom_flags(libc::O_PATH);
+    options
         .open(path)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }

@@ -1,6 +1,7 @@
-//! Copies data of a volume to another node, with rsync over the workers' own connection, or to another copy here.
+//! Sends the data of a volume with rsync: to another node over the mesh, or to another copy on this node.
 //!
-//! While tasks write, it copies in rounds, each of which brings what changed during the one before.
+//! While tasks are writing, the data is copied in rounds. Each round transfers the changes made during the previous
+//! one.
 
 use std::fs;
 use std::io;
@@ -19,214 +20,225 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixListener;
 use tokio::time::Instant;
 
-use super::mtime::{self, Round};
-use super::rsync::{ARGS, FIRST, LAST, judge, keep_here};
-use super::sandbox::{FROM, Given, PIPE, rsync};
-use super::{Carrier, frames};
+use super::mtime::{self, RsyncRound};
+use super::rsync::{ARCHIVE_ARGS, FIRST_ROUND_ARG, LATER_ROUND_ARG, check_exit, copy_locally};
+use super::sandbox::{RSH_COMMAND, SOURCE_DIR, SandboxMounts, rsync_command};
+use super::{PartSender, frames};
 use crate::error::TransferError;
-use crate::orders::named;
-use crate::storage::file_systems::Form;
+use crate::orders::required_copy;
+use crate::storage::file_systems::StorageFormat;
 use crate::storage::image_files;
-use crate::volumes::Volumes;
+use crate::volumes::LocalVolumes;
 
-/// Tasks may stop for as long as such a round took.
-const SHORT: Duration = Duration::from_secs(5);
-const ROUNDS_MAX: usize = 5;
-/// The other worker's result comes once all is on its disk; after a failure it comes at once.
-const SYNCED: Duration = Duration::from_secs(60);
-const TOLD: Duration = Duration::from_secs(5);
+/// A round that takes less than this is an acceptable downtime, so the tasks may be stopped for the last round.
+const SHORT_ROUND_DURATION: Duration = Duration::from_secs(5);
+const MAX_PRECOPY_ROUNDS: usize = 5;
+/// Maximum wait for the receiver's result after rsync succeeded. The receiver first syncs all data to disk.
+const SYNC_RESULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum wait for the receiver's result after rsync failed. The receiver then responds at once.
+const ERROR_RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// First on a connection to the receiving worker.
+/// The first message on a connection to the receiving worker.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Opening {
+pub struct TransferRequest {
     pub ticket: u64,
-    /// What its rsync is to be started with.
+    /// The arguments for the receiver's rsync.
     pub args: Vec<String>,
-    /// Younger files are compared by content the next time; none after the last time.
+    /// Files with a newer mtime are compared by content in the next round. This is `None` in the last round.
     pub doubtful_since: Option<i64>,
 }
 
-/// With rsync.
-pub struct Rsync(IdentityTls);
+/// Sends parts with rsync.
+pub struct RsyncSender(IdentityTls);
 
-impl Rsync {
+impl RsyncSender {
     pub fn new(identity: &TlsIdentity) -> Self {
         Self(IdentityTls::new(identity))
     }
 }
 
 #[async_trait]
-impl Carrier for Rsync {
-    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), TransferError> {
-        let claim = |copy| Arc::new(volumes.claims.claim(copy, item.ticket));
-        let form = Form { size_bytes: item.size_bytes, btrfs: item.btrfs };
-        // Until all is copied.
-        let mut claimed = None;
+impl PartSender for RsyncSender {
+    async fn send_part(
+        &self,
+        volumes: &LocalVolumes,
+        item: &pb::SendPart,
+    ) -> Result<(), TransferError> {
+        let acquire = |copy| Arc::new(volumes.mount_refs.acquire(copy, item.ticket));
+        let format = StorageFormat { size_bytes: item.size_bytes, btrfs: item.btrfs };
+        // This reference keeps the source mounted until the transfer is complete.
+        let mut source_ref = None;
         let from = match item.path.as_str() {
             "" => {
-                let copy = volumes.node.data.part(&named(&item.from)?);
+                let copy = volumes.node.dirs.copy_dir(&required_copy(&item.from)?);
                 if item.written {
-                    check(&copy, item.size_bytes)?;
+                    check_data_exists(&copy, item.size_bytes)?;
                 }
                 if item.last {
-                    volumes.holds.idle(&copy).await;
+                    volumes.attachments.wait_detached(&copy).await;
                 }
-                let from = volumes.open(claimed.insert(claim(copy)), form).await?;
+                let from = volumes.open(source_ref.insert(acquire(copy)), format).await?;
                 if !item.written {
-                    // No task has used it yet, so it goes over empty.
-                    image_files::make_empty(&from)?;
+                    // No task has used the part yet, so an empty directory is transferred.
+                    image_files::ensure_data_dir(&from)?;
                 }
                 from
             }
-            path => source(volumes, path)?,
+            path => resolve_import_path(volumes, path)?,
         };
-        let mut here = None;
+        let mut local_target = None;
         if item.node_id == volumes.node.id {
-            let stored = |it: &pb::StoredCopy| Form { size_bytes: it.size_bytes, btrfs: it.btrfs };
-            let to = claim(volumes.node.data.part(&named(&item.to)?));
-            let folder = volumes.open(&to, item.stored.as_ref().map_or(form, stored)).await?;
-            here = Some((to, folder));
+            let format_of = |target: &pb::StoredCopy| StorageFormat {
+                size_bytes: target.size_bytes,
+                btrfs: target.btrfs,
+            };
+            let to = acquire(volumes.node.dirs.copy_dir(&required_copy(&item.to)?));
+            let dir = volumes.open(&to, item.stored.as_ref().map_or(format, format_of)).await?;
+            local_target = Some((to, dir));
         }
-        let mut way = if volumes.has_begun(item) { LAST } else { FIRST };
-        let mut took = Vec::new();
+        let mut mode_arg =
+            if volumes.is_precopied(item) { LATER_ROUND_ARG } else { FIRST_ROUND_ARG };
+        let mut durations = Vec::new();
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let doubtful_since = (!item.last).then(|| mtime::doubtful_since(SystemTime::now()));
-            match &here {
-                Some((to, folder)) => {
-                    let (copy, folder) = (to.copy().to_owned(), folder.clone());
-                    // Data that was not the cluster's brings no device files into it.
+            match &local_target {
+                Some((to, dir)) => {
+                    let (copy_dir, data_dir) = (to.copy_dir().to_owned(), dir.clone());
+                    // Device files are not imported from directories outside the cluster's volumes.
                     let devices = if item.path.is_empty() { "--devices" } else { "--no-devices" };
-                    let round = Round { copy, folder, doubtful_since };
-                    keep_here(&volumes.node.data, &from, round, &[way, devices]).await?;
+                    let round = RsyncRound { copy_dir, data_dir, doubtful_since };
+                    copy_locally(&volumes.node.dirs, &from, round, &[mode_arg, devices]).await?;
                 }
-                None => send_away(volumes, &self.0, item, &from, way, doubtful_since).await?,
+                None => {
+                    send_to_peer(volumes, &self.0, item, &from, mode_arg, doubtful_since).await?
+                }
             }
-            took.push(begun.elapsed());
-            if item.last || is_enough(&took) {
+            durations.push(started.elapsed());
+            if item.last || has_converged(&durations) {
                 return Ok(());
             }
-            way = LAST;
+            mode_arg = LATER_ROUND_ARG;
         }
     }
 }
 
-/// Whether one more round while tasks write would not make their stop shorter.
-fn is_enough(took: &[Duration]) -> bool {
-    match took {
-        [.., last] if *last < SHORT => true,
-        [.., before, last] if last >= before => true,
-        _ => took.len() >= ROUNDS_MAX,
+/// Returns whether another round with running tasks would not shorten their downtime.
+fn has_converged(durations: &[Duration]) -> bool {
+    match durations {
+        [.., last] if *last < SHORT_ROUND_DURATION => true,
+        [.., previous, last] if last >= previous => true,
+        _ => durations.len() >= MAX_PRECOPY_ROUNDS,
     }
 }
 
-/// Refuses a copy that was written and is not there: opened, one with a size is made anew, and the other node would
-/// take an empty folder for the data.
-fn check(copy: &Path, size_bytes: u64) -> Result<(), TransferError> {
-    let kept = image_files::kept(copy, size_bytes);
-    match kept.try_exists() {
+/// Fails if a copy that has been written is missing. Opening it would create an empty image, and the receiver would
+/// accept the empty directory as the data.
+fn check_data_exists(copy_dir: &Path, size_bytes: u64) -> Result<(), TransferError> {
+    let backing_path = image_files::backing_path(copy_dir, size_bytes);
+    match backing_path.try_exists() {
         Ok(true) => Ok(()),
-        Ok(false) => Err(TransferError::DataMissing(kept)),
-        Err(source) => Err(TransferError::Unreadable { path: kept.display().to_string(), source }),
+        Ok(false) => Err(TransferError::DataMissing(backing_path)),
+        Err(source) => {
+            Err(TransferError::Unreadable { path: backing_path.display().to_string(), source })
+        }
     }
 }
 
-/// Users may bring in what they may mount.
-fn source(volumes: &Volumes, path: &str) -> Result<PathBuf, TransferError> {
+/// Resolves a host directory to import. Users may import only directories that they may bind-mount.
+fn resolve_import_path(volumes: &LocalVolumes, path: &str) -> Result<PathBuf, TransferError> {
     let (path, node) = (path.to_owned(), volumes.node.name.clone());
     let unreadable =
         |source| TransferError::Unreadable { path: format!("{path} on {node}"), source };
     let resolved = Path::new(&path).canonicalize().map_err(unreadable)?;
     let allowed = &volumes.node.allowed_binds;
-    if !allowed.is_empty() && !allowed.iter().any(|folder| resolved.starts_with(folder)) {
+    if !allowed.is_empty() && !allowed.iter().any(|dir| resolved.starts_with(dir)) {
         return Err(TransferError::PathNotAllowed { path, node });
     }
-    match resolved.is_dir() {
-        true => Ok(resolved),
-        false => Err(TransferError::NotADirectory { path, node }),
-    }
+    if resolved.is_dir() { Ok(resolved) } else { Err(TransferError::NotADirectory { path, node }) }
 }
 
-async fn send_away(
-    volumes: &Volumes,
+async fn send_to_peer(
+    volumes: &LocalVolumes,
     tls: &dyn MeshTls,
     item: &pb::SendPart,
     from: &Path,
-    way: &str,
+    mode_arg: &str,
     doubtful_since: Option<i64>,
 ) -> Result<(), TransferError> {
     let address: IpAddr =
         item.address.parse().map_err(|_| TransferError::PeerAddress("address"))?;
     let port = u16::try_from(item.mesh_port).map_err(|_| TransferError::PeerAddress("port"))?;
-    let socket = Socket::bind(volumes.node.data.pipe(item.ticket))?;
-    let given = Given { from: Some(from), socket: Some(&socket.path), to: None };
-    let mut rsync = rsync(&volumes.node.data, &given).map_err(TransferError::from_spawn)?;
-    rsync.args(ARGS).arg(way);
-    rsync.args(["--rsh", PIPE, FROM, "node:/"]);
+    let socket = PipeSocket::bind(volumes.node.dirs.rsync_socket(item.ticket))?;
+    let mounts = SandboxMounts { from: Some(from), socket: Some(&socket.path), to: None };
+    let mut rsync =
+        rsync_command(&volumes.node.dirs, &mounts).map_err(TransferError::from_spawn)?;
+    rsync.args(ARCHIVE_ARGS).arg(mode_arg);
+    rsync.args(["--rsh", RSH_COMMAND, SOURCE_DIR, "node:/"]);
     let rsync = rsync.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let rsync = rsync.spawn().map_err(TransferError::from_spawn)?;
-    let carry = async {
+    let relay = async {
         let (pipe, _) = socket.listener.accept().await?;
-        let (pipe, mut answers) = pipe.into_split();
+        let (pipe, mut to_rsync) = pipe.into_split();
         let mut pipe = BufReader::new(pipe);
         let mut command = String::new();
         pipe.read_line(&mut command).await?;
         let command: Vec<String> = serde_json::from_str(&command)?;
-        // The host and the name of the program are ours to know.
+        // Skip the host and the program name, because the receiver chooses both itself.
         let args = command.into_iter().skip(2).collect();
-        let mut opening =
-            serde_json::to_vec(&Opening { ticket: item.ticket, args, doubtful_since })?;
-        opening.push(b'\n');
+        let mut request =
+            serde_json::to_vec(&TransferRequest { ticket: item.ticket, args, doubtful_since })?;
+        request.push(b'\n');
         let address = SocketAddr::new(address, port);
         let peer = connect_worker(tls, &item.node_id, address).await?;
-        let (mut heard, mut said) = tokio::io::split(peer);
-        said.write_all(&opening).await?;
-        said.flush().await?;
-        let say = async {
-            tokio::io::copy_buf(&mut pipe, &mut said).await?;
-            said.shutdown().await
+        let (mut reader, mut writer) = tokio::io::split(peer);
+        writer.write_all(&request).await?;
+        writer.flush().await?;
+        let upload = async {
+            tokio::io::copy_buf(&mut pipe, &mut writer).await?;
+            writer.shutdown().await
         };
-        let hear = async {
-            let word = frames::unwrap(&mut heard, &mut answers).await;
-            drop(answers);
-            word
+        let download = async {
+            let result = frames::decode(&mut reader, &mut to_rsync).await;
+            drop(to_rsync);
+            result
         };
-        // If one side breaks off, the other side reports it.
-        let (_, word) = tokio::join!(say, hear);
-        word
+        // An upload error is ignored, because the download reports a broken connection too.
+        let (_, result) = tokio::join!(upload, download);
+        result
     };
-    let ended = rsync.wait_with_output();
-    tokio::pin!(carry, ended);
-    let (word, output) = tokio::select! {
-        word = &mut carry => (Some(word), ended.await),
-        // It may have ended before anybody was asked.
-        output = &mut ended => {
-            let is_sent = output.as_ref().is_ok_and(|output| judge(output, item.last).is_ok());
-            let word = tokio::time::timeout(if is_sent { SYNCED } else { TOLD }, carry).await;
-            (word.ok(), output)
+    let exited = rsync.wait_with_output();
+    tokio::pin!(relay, exited);
+    let (result, output) = tokio::select! {
+        result = &mut relay => (Some(result), exited.await),
+        // rsync may have exited before it connected to the socket.
+        output = &mut exited => {
+            let is_sent = output.as_ref().is_ok_and(|output| check_exit(output, item.last).is_ok());
+            let result = tokio::time::timeout(if is_sent { SYNC_RESULT_TIMEOUT } else { ERROR_RESULT_TIMEOUT }, relay).await;
+            (result.ok(), output)
         }
     };
-    match word {
-        Some(Ok(word)) if word.is_empty() => judge(&output?, item.last),
-        Some(Ok(word)) => Err(TransferError::Remote(word)),
+    match result {
+        Some(Ok(result)) if result.is_empty() => check_exit(&output?, item.last),
+        Some(Ok(result)) => Err(TransferError::Remote(result)),
         Some(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(TransferError::PeerClosed)
         }
         Some(Err(error)) => Err(TransferError::Connection(error)),
         None => {
-            judge(&output?, item.last)?;
+            check_exit(&output?, item.last)?;
             Err(TransferError::Unconfirmed)
         }
     }
 }
 
-/// Gone when dropped.
-struct Socket {
+/// A Unix listener whose socket file is removed on drop.
+struct PipeSocket {
     path: PathBuf,
     listener: UnixListener,
 }
 
-impl Socket {
+impl PipeSocket {
     fn bind(path: PathBuf) -> io::Result<Self> {
         let _ = fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
@@ -234,7 +246,7 @@ impl Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for PipeSocket {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }

@@ -1,27 +1,27 @@
-//! Options of containers.
+//! Converts container options to and from protobuf.
 
 use std::collections::BTreeMap;
 
-use cluster_model::secrets::{FileKind, FileUse};
+use cluster_model::secrets::{FileKind, FileReference};
 use cluster_model::spec::{
-    Attachment, CheckTimes, ContainerOptions, DockerSocket, EndpointMode, Host, LogOptions, Tmpfs,
-    Ulimit,
+    AttachmentSpec, ContainerOptions, DockerSocket, EndpointMode, ExtraHost, HealthCheckOverrides,
+    LogOptions, TmpfsSpec, Ulimit,
 };
 use cluster_pb::types::v1 as pb;
 
-use super::{DecodeError, refuse};
+use super::{DecodeError, field_error};
 
-/// Everybody reads it, nobody writes it.
-const FILE_MODE: u32 = 0o444;
+/// Default mode of a mounted secret or config: read-only for all users.
+const DEFAULT_FILE_MODE: u32 = 0o444;
 
 pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, DecodeError> {
     if options.image_digest.as_deref().is_some_and(str::is_empty) {
-        return Err(refuse("options.image_digest", "is empty; leave it out"));
+        return Err(field_error("options.image_digest", "is empty; leave it out"));
     }
     let endpoint_mode = match pb::EndpointMode::try_from(options.endpoint_mode) {
         Ok(pb::EndpointMode::Unspecified | pb::EndpointMode::Vip) => EndpointMode::Vip,
         Ok(pb::EndpointMode::Dnsrr) => EndpointMode::Dnsrr,
-        Err(_) => return Err(refuse("options.endpoint_mode", "is unknown; use vip or dnsrr")),
+        Err(_) => return Err(field_error("options.endpoint_mode", "is unknown; use vip or dnsrr")),
     };
     let ulimits = options.ulimits.into_iter();
     let hosts = options.hosts.into_iter();
@@ -32,7 +32,7 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
     let check = options.image_check.unwrap_or_default();
     Ok(ContainerOptions {
         image_digest: options.image_digest,
-        // They come with the mounts.
+        // The caller fills these in from the container's mounts.
         volume_mounts: BTreeMap::new(),
         cap_add: options.cap_add,
         cap_drop: options.cap_drop,
@@ -46,17 +46,22 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
         dns_search: options.dns_search,
         dns_options: options.dns_options,
         networks: networks
-            .map(|one| Attachment { network: one.network, aliases: one.aliases })
+            .map(|attachment| AttachmentSpec {
+                network: attachment.network,
+                aliases: attachment.aliases,
+            })
             .collect(),
         endpoint_mode,
         files,
-        hosts: hosts.map(|host| Host { name: host.name, address: host.address }).collect(),
+        hosts: hosts.map(|host| ExtraHost { name: host.name, address: host.address }).collect(),
         groups: options.groups,
         tty: options.tty,
         pids_limit: options.pids_limit,
         oom_score_adj: options.oom_score_adj,
         shm_size_bytes: options.shm_size_bytes,
-        tmpfs: tmpfs.map(|mount| Tmpfs { target: mount.target, options: mount.options }).collect(),
+        tmpfs: tmpfs
+            .map(|mount| TmpfsSpec { target: mount.target, options: mount.options })
+            .collect(),
         security_opts: options.security_opts,
         privileged: options.privileged,
         log: LogOptions {
@@ -64,7 +69,7 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
             max_files: log.max_files,
             keep_off: log.keep_off,
         },
-        image_check: CheckTimes {
+        image_check: HealthCheckOverrides {
             interval_ms: check.interval_ms,
             timeout_ms: check.timeout_ms,
             retries: check.retries,
@@ -78,36 +83,36 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
     })
 }
 
-fn file_from_pb(using: pb::FileUse) -> Result<FileUse, DecodeError> {
-    Ok(FileUse {
-        kind: file_kind_from_pb(using.kind)
-            .ok_or_else(|| refuse("options.files.kind", "is unknown; use secret or config"))?,
-        name: using.name,
-        version: using.version,
-        file: using.file,
-        pinned: using.pinned,
-        target: using.target,
-        variable: using.variable,
-        uid: using.uid,
-        gid: using.gid,
-        mode: using.mode.unwrap_or(FILE_MODE),
-        writable: using.writable,
+fn file_from_pb(file_use: pb::FileUse) -> Result<FileReference, DecodeError> {
+    Ok(FileReference {
+        kind: file_kind_from_pb(file_use.kind)
+            .ok_or_else(|| field_error("options.files.kind", "is unknown; use secret or config"))?,
+        name: file_use.name,
+        version: file_use.version,
+        file: file_use.file,
+        pinned: file_use.pinned,
+        target: file_use.target,
+        variable: file_use.variable,
+        uid: file_use.uid,
+        gid: file_use.gid,
+        mode: file_use.mode.unwrap_or(DEFAULT_FILE_MODE),
+        writable: file_use.writable,
     })
 }
 
-fn file_to_pb(using: &FileUse) -> pb::FileUse {
+fn file_to_pb(file_use: &FileReference) -> pb::FileUse {
     pb::FileUse {
-        kind: file_kind_to_pb(using.kind).into(),
-        name: using.name.clone(),
-        version: using.version,
-        pinned: using.pinned,
-        target: using.target.clone(),
-        uid: using.uid,
-        gid: using.gid,
-        mode: Some(using.mode),
-        variable: using.variable.clone(),
-        file: using.file,
-        writable: using.writable,
+        kind: file_kind_to_pb(file_use.kind).into(),
+        name: file_use.name.clone(),
+        version: file_use.version,
+        pinned: file_use.pinned,
+        target: file_use.target.clone(),
+        uid: file_use.uid,
+        gid: file_use.gid,
+        mode: Some(file_use.mode),
+        variable: file_use.variable.clone(),
+        file: file_use.file,
+        writable: file_use.writable,
     }
 }
 
@@ -133,14 +138,14 @@ pub(super) fn to_pb(options: &ContainerOptions) -> pb::ContainerOptions {
         hard: limit.hard,
     };
     let host =
-        |host: &Host| pb::HostEntry { name: host.name.clone(), address: host.address.clone() };
-    let tmpfs = |mount: &Tmpfs| pb::TmpfsMount {
+        |host: &ExtraHost| pb::HostEntry { name: host.name.clone(), address: host.address.clone() };
+    let tmpfs = |mount: &TmpfsSpec| pb::TmpfsMount {
         target: mount.target.clone(),
         options: mount.options.clone(),
     };
-    let network = |one: &Attachment| pb::NetworkAttachment {
-        network: one.network.clone(),
-        aliases: one.aliases.clone(),
+    let network = |attachment: &AttachmentSpec| pb::NetworkAttachment {
+        network: attachment.network.clone(),
+        aliases: attachment.aliases.clone(),
     };
     let LogOptions { max_size_bytes, max_files, keep_off } = options.log;
     let check = options.image_check;
@@ -176,7 +181,7 @@ pub(super) fn to_pb(options: &ContainerOptions) -> pb::ContainerOptions {
             max_files,
             keep_off,
         }),
-        image_check: (check != CheckTimes::default()).then_some(pb::CheckTimes {
+        image_check: (check != HealthCheckOverrides::default()).then_some(pb::CheckTimes {
             interval_ms: check.interval_ms,
             timeout_ms: check.timeout_ms,
             retries: check.retries,

@@ -1,70 +1,75 @@
-//! The policies of a spec: mode, rollout, disconnect, jobs, placement, health.
+//! Converts the policies of a spec to and from protobuf: mode, rollout, disconnect, jobs, placement and health.
 
-use cluster_model::constraint::{Constraint, Key};
+use cluster_model::constraint::{Constraint, ConstraintKey};
 use cluster_model::spec::{
-    Affinity, AffinityTarget, Amount, Check, Disconnect, FailureAction, Health, JobPolicy, Mode,
-    Order, Overlap, PRIORITY_DEFAULT, Placement, Probe, Schedule, Strategy, UpdatePolicy,
+    Affinity, AffinityTarget, CountOrPercent, DisconnectPolicy, FailureAction, HealthSpec,
+    JobPolicy, JobSchedule, OverlapPolicy, PRIORITY_DEFAULT, Placement, PlacementStrategy, Probe,
+    ProbeAction, ServiceMode, UpdateOrder, UpdatePolicy,
 };
 use cluster_pb::types::v1 as pb;
 
-use super::{DecodeError, ports, refuse};
+use super::{DecodeError, field_error, ports};
 
-/// Launches of a schedule that are kept unless the spec says otherwise.
-const KEEP_SUCCEEDED: u32 = 3;
-const KEEP_FAILED: u32 = 1;
+/// Default numbers of succeeded and failed launches that are retained for a scheduled job.
+const DEFAULT_KEEP_SUCCEEDED: u32 = 3;
+const DEFAULT_KEEP_FAILED: u32 = 1;
 
-pub(super) fn mode_from_pb(spec: &pb::ServiceSpec) -> Result<Mode, DecodeError> {
+pub(super) fn mode_from_pb(spec: &pb::ServiceSpec) -> Result<ServiceMode, DecodeError> {
     use pb::service_spec::Mode as Pb;
     let mode = Pb::try_from(spec.mode).map_err(|_| {
-        refuse("mode", "is unknown; use replicated, global, replicated-job or global-job")
+        field_error("mode", "is unknown; use replicated, global, replicated-job or global-job")
     })?;
     if spec.max_concurrent != 0 && mode != Pb::ReplicatedJob {
         let problem = format!(
             "is {}, but is only for the mode replicated-job; leave it 0",
             spec.max_concurrent
         );
-        return Err(refuse("max_concurrent", problem));
+        return Err(field_error("max_concurrent", problem));
     }
-    let counted = matches!(mode, Pb::Unspecified | Pb::Replicated | Pb::ReplicatedJob);
-    if !counted && spec.replicas != 0 {
+    let has_replicas = matches!(mode, Pb::Unspecified | Pb::Replicated | Pb::ReplicatedJob);
+    if !has_replicas && spec.replicas != 0 {
         let problem = format!(
             "is {}, but a global service runs one task on each node; leave it out",
             spec.replicas
         );
-        return Err(refuse("replicas", problem));
+        return Err(field_error("replicas", problem));
     }
     Ok(match mode {
-        Pb::Unspecified | Pb::Replicated => Mode::Replicated { replicas: spec.replicas },
-        Pb::Global => Mode::Global,
-        Pb::ReplicatedJob => {
-            Mode::ReplicatedJob { completions: spec.replicas, max_concurrent: spec.max_concurrent }
-        }
-        Pb::GlobalJob => Mode::GlobalJob,
+        Pb::Unspecified | Pb::Replicated => ServiceMode::Replicated { replicas: spec.replicas },
+        Pb::Global => ServiceMode::Global,
+        Pb::ReplicatedJob => ServiceMode::ReplicatedJob {
+            completions: spec.replicas,
+            max_concurrent: spec.max_concurrent,
+        },
+        Pb::GlobalJob => ServiceMode::GlobalJob,
     })
 }
 
-pub(super) fn mode_to_pb(mode: Mode) -> (pb::service_spec::Mode, u32) {
+pub(super) fn mode_to_pb(mode: ServiceMode) -> (pb::service_spec::Mode, u32) {
     use pb::service_spec::Mode as Pb;
     match mode {
-        Mode::Replicated { .. } => (Pb::Replicated, 0),
-        Mode::Global => (Pb::Global, 0),
-        Mode::ReplicatedJob { max_concurrent, .. } => (Pb::ReplicatedJob, max_concurrent),
-        Mode::GlobalJob => (Pb::GlobalJob, 0),
+        ServiceMode::Replicated { .. } => (Pb::Replicated, 0),
+        ServiceMode::Global => (Pb::Global, 0),
+        ServiceMode::ReplicatedJob { max_concurrent, .. } => (Pb::ReplicatedJob, max_concurrent),
+        ServiceMode::GlobalJob => (Pb::GlobalJob, 0),
     }
 }
 
-/// `2`, `25%`, or nothing for 1.
-pub(super) fn amount(field: &str, text: &str) -> Result<Amount, DecodeError> {
-    let wrong = || {
-        let shown: String = text.chars().take(40).flat_map(char::escape_debug).collect();
-        refuse(field, format!("`{shown}` is neither a number nor a percentage; write 2 or 25%"))
+/// Parses a count such as `2` or a percentage such as `25%`. An empty string means 1.
+pub(super) fn parse_amount(field: &str, text: &str) -> Result<CountOrPercent, DecodeError> {
+    let invalid = || {
+        let escaped: String = text.chars().take(40).flat_map(char::escape_debug).collect();
+        field_error(
+            field,
+            format!("`{escaped}` is neither a number nor a percentage; write 2 or 25%"),
+        )
     };
     if text.is_empty() {
-        return Ok(Amount::Count(1));
+        return Ok(CountOrPercent::Count(1));
     }
     match text.strip_suffix('%') {
-        Some(percent) => percent.parse().map(Amount::Percent).map_err(|_| wrong()),
-        None => text.parse().map(Amount::Count).map_err(|_| wrong()),
+        Some(percent) => percent.parse().map(CountOrPercent::Percent).map_err(|_| invalid()),
+        None => text.parse().map(CountOrPercent::Count).map_err(|_| invalid()),
     }
 }
 
@@ -76,18 +81,21 @@ pub(super) fn update_from_pb(
     let Some(policy) = policy else { return Ok(UpdatePolicy::default()) };
     let defaults = UpdatePolicy::default();
     let order = PbOrder::try_from(policy.order).map_err(|_| {
-        refuse(format!("{field}.order"), "is unknown; use stop-first or start-first")
+        field_error(format!("{field}.order"), "is unknown; use stop-first or start-first")
     })?;
     let action = PbAction::try_from(policy.failure_action).map_err(|_| {
-        refuse(format!("{field}.failure_action"), "is unknown; use pause, continue or rollback")
+        field_error(
+            format!("{field}.failure_action"),
+            "is unknown; use pause, continue or rollback",
+        )
     })?;
     Ok(UpdatePolicy {
-        parallelism: amount(&format!("{field}.parallelism"), &policy.parallelism)?,
+        parallelism: parse_amount(&format!("{field}.parallelism"), &policy.parallelism)?,
         delay_ms: policy.delay_ms,
         monitor_ms: policy.monitor_ms.unwrap_or(defaults.monitor_ms),
         order: match order {
-            PbOrder::Unspecified | PbOrder::StopFirst => Order::StopFirst,
-            PbOrder::StartFirst => Order::StartFirst,
+            PbOrder::Unspecified | PbOrder::StopFirst => UpdateOrder::StopFirst,
+            PbOrder::StartFirst => UpdateOrder::StartFirst,
         },
         failure_action: match action {
             PbAction::Unspecified | PbAction::Pause => FailureAction::Pause,
@@ -108,8 +116,8 @@ pub(super) fn update_from_pb(
 pub(super) fn update_to_pb(policy: &UpdatePolicy) -> pb::UpdatePolicy {
     use pb::update_policy::{FailureAction as PbAction, Order as PbOrder};
     let order = match policy.order {
-        Order::StopFirst => PbOrder::StopFirst,
-        Order::StartFirst => PbOrder::StartFirst,
+        UpdateOrder::StopFirst => PbOrder::StopFirst,
+        UpdateOrder::StartFirst => PbOrder::StartFirst,
     };
     let failure_action = match policy.failure_action {
         FailureAction::Pause => PbAction::Pause,
@@ -131,26 +139,27 @@ pub(super) fn update_to_pb(policy: &UpdatePolicy) -> pb::UpdatePolicy {
 
 pub(super) fn disconnect_from_pb(
     policy: Option<pb::Disconnect>,
-) -> Result<Disconnect, DecodeError> {
+) -> Result<DisconnectPolicy, DecodeError> {
     use pb::disconnect::Policy;
     let Some(pb::Disconnect { policy, after_ms }) = policy else {
-        return Ok(Disconnect::default());
+        return Ok(DisconnectPolicy::default());
     };
-    let policy = Policy::try_from(policy)
-        .map_err(|_| refuse("disconnect", "is unknown; use replace, wait or stop-after=30s"))?;
+    let policy = Policy::try_from(policy).map_err(|_| {
+        field_error("disconnect", "is unknown; use replace, wait or stop-after=30s")
+    })?;
     Ok(match policy {
-        Policy::Unspecified | Policy::Replace => Disconnect::Replace,
-        Policy::Wait => Disconnect::Wait,
-        Policy::StopAfter => Disconnect::StopAfter { after_ms },
+        Policy::Unspecified | Policy::Replace => DisconnectPolicy::Replace,
+        Policy::Wait => DisconnectPolicy::Wait,
+        Policy::StopAfter => DisconnectPolicy::StopAfter { after_ms },
     })
 }
 
-pub(super) fn disconnect_to_pb(policy: Disconnect) -> pb::Disconnect {
+pub(super) fn disconnect_to_pb(policy: DisconnectPolicy) -> pb::Disconnect {
     use pb::disconnect::Policy;
     let (policy, after_ms) = match policy {
-        Disconnect::Replace => (Policy::Replace, 0),
-        Disconnect::Wait => (Policy::Wait, 0),
-        Disconnect::StopAfter { after_ms } => (Policy::StopAfter, after_ms),
+        DisconnectPolicy::Replace => (Policy::Replace, 0),
+        DisconnectPolicy::Wait => (Policy::Wait, 0),
+        DisconnectPolicy::StopAfter { after_ms } => (Policy::StopAfter, after_ms),
     };
     pb::Disconnect { policy: policy.into(), after_ms }
 }
@@ -159,7 +168,7 @@ pub(super) fn priority_from_pb(priority: Option<u32>) -> Result<u8, DecodeError>
     let Some(priority) = priority else { return Ok(PRIORITY_DEFAULT) };
     match u8::try_from(priority) {
         Ok(priority @ 0..=100) => Ok(priority),
-        _ => Err(refuse("priority", format!("{priority} is not 0 to 100; the default is 50"))),
+        _ => Err(field_error("priority", format!("{priority} is not 0 to 100; the default is 50"))),
     }
 }
 
@@ -170,19 +179,19 @@ pub(super) fn job_from_pb(policy: Option<pb::JobPolicy>) -> Result<JobPolicy, De
         None => None,
         Some(schedule) => {
             let overlap = Pb::try_from(schedule.overlap).map_err(|_| {
-                refuse("job.schedule.overlap", "is unknown; use allow, forbid or replace")
+                field_error("job.schedule.overlap", "is unknown; use allow, forbid or replace")
             })?;
-            Some(Schedule {
+            Some(JobSchedule {
                 cron: schedule.cron,
                 time_zone: schedule.time_zone,
                 overlap: match overlap {
-                    Pb::Unspecified | Pb::Forbid => Overlap::Forbid,
-                    Pb::Allow => Overlap::Allow,
-                    Pb::Replace => Overlap::Replace,
+                    Pb::Unspecified | Pb::Forbid => OverlapPolicy::Forbid,
+                    Pb::Allow => OverlapPolicy::Allow,
+                    Pb::Replace => OverlapPolicy::Replace,
                 },
                 starting_deadline_ms: schedule.starting_deadline_ms,
-                keep_succeeded: schedule.keep_succeeded.unwrap_or(KEEP_SUCCEEDED),
-                keep_failed: schedule.keep_failed.unwrap_or(KEEP_FAILED),
+                keep_succeeded: schedule.keep_succeeded.unwrap_or(DEFAULT_KEEP_SUCCEEDED),
+                keep_failed: schedule.keep_failed.unwrap_or(DEFAULT_KEEP_FAILED),
             })
         }
     };
@@ -197,9 +206,9 @@ pub(super) fn job_to_pb(policy: &JobPolicy) -> pb::JobPolicy {
     use pb::schedule::Overlap as Pb;
     let schedule = policy.schedule.as_ref().map(|schedule| {
         let overlap = match schedule.overlap {
-            Overlap::Allow => Pb::Allow,
-            Overlap::Forbid => Pb::Forbid,
-            Overlap::Replace => Pb::Replace,
+            OverlapPolicy::Allow => Pb::Allow,
+            OverlapPolicy::Forbid => Pb::Forbid,
+            OverlapPolicy::Replace => Pb::Replace,
         };
         pb::Schedule {
             cron: schedule.cron.clone(),
@@ -217,36 +226,38 @@ pub(super) fn job_to_pb(policy: &JobPolicy) -> pb::JobPolicy {
     }
 }
 
-pub fn strategy_from_str(text: &str) -> Result<Strategy, DecodeError> {
+pub fn strategy_from_str(text: &str) -> Result<PlacementStrategy, DecodeError> {
     match text {
-        "spread" => Ok(Strategy::Spread),
-        "bin-pack" => Ok(Strategy::BinPack),
+        "spread" => Ok(PlacementStrategy::Spread),
+        "bin-pack" => Ok(PlacementStrategy::BinPack),
         _ => {
-            let shown: String = text.chars().take(40).flat_map(char::escape_debug).collect();
-            Err(refuse("strategy", format!("`{shown}` is unknown; use spread or bin-pack")))
+            let escaped: String = text.chars().take(40).flat_map(char::escape_debug).collect();
+            Err(field_error("strategy", format!("`{escaped}` is unknown; use spread or bin-pack")))
         }
     }
 }
 
-pub fn strategy_to_str(strategy: Strategy) -> &'static str {
+pub fn strategy_to_str(strategy: PlacementStrategy) -> &'static str {
     match strategy {
-        Strategy::Spread => "spread",
-        Strategy::BinPack => "bin-pack",
+        PlacementStrategy::Spread => "spread",
+        PlacementStrategy::BinPack => "bin-pack",
     }
 }
 
 pub(super) fn placement_from_pb(spec: &pb::TaskSpec) -> Result<Placement, DecodeError> {
-    let constraints = spec.constraints.iter().enumerate().map(|(place, text)| {
-        text.parse::<Constraint>().map_err(|error| refuse(format!("constraints[{place}]"), error))
+    let constraints = spec.constraints.iter().enumerate().map(|(index, text)| {
+        text.parse::<Constraint>()
+            .map_err(|error| field_error(format!("constraints[{index}]"), error))
     });
-    let spread_over = spec.spread_over.iter().enumerate().map(|(place, text)| {
-        text.parse::<Key>().map_err(|error| refuse(format!("spread_over[{place}]"), error))
+    let spread_over = spec.spread_over.iter().enumerate().map(|(index, text)| {
+        text.parse::<ConstraintKey>()
+            .map_err(|error| field_error(format!("spread_over[{index}]"), error))
     });
     let affinities = spec
         .affinities
         .iter()
         .enumerate()
-        .map(|(place, affinity)| affinity_from_pb(&format!("affinities[{place}]"), affinity));
+        .map(|(index, affinity)| affinity_from_pb(&format!("affinities[{index}]"), affinity));
     Ok(Placement {
         constraints: constraints.collect::<Result<_, _>>()?,
         spread_over: spread_over.collect::<Result<_, _>>()?,
@@ -263,10 +274,10 @@ fn affinity_from_pb(field: &str, affinity: &pb::Affinity) -> Result<Affinity, De
     let target = match (affinity.service.as_str(), affinity.node.as_str()) {
         (service, "") if !service.is_empty() => AffinityTarget::Service(service.to_owned()),
         ("", node) if !node.is_empty() => AffinityTarget::Node(
-            node.parse().map_err(|error| refuse(format!("{field}.node"), error))?,
+            node.parse().map_err(|error| field_error(format!("{field}.node"), error))?,
         ),
         _ => {
-            return Err(refuse(
+            return Err(field_error(
                 field,
                 "names a service or a node condition, one of the two; write for example db, or \
              node.labels.ssd==true",
@@ -275,7 +286,7 @@ fn affinity_from_pb(field: &str, affinity: &pb::Affinity) -> Result<Affinity, De
     };
     match i8::try_from(affinity.weight) {
         Ok(weight @ (-100..=-1 | 1..=100)) => Ok(Affinity { target, weight }),
-        _ => Err(refuse(
+        _ => Err(field_error(
             format!("{field}.weight"),
             format!("{} is not -100 to -1 or 1 to 100; write for example 50", affinity.weight),
         )),
@@ -290,12 +301,12 @@ pub(super) fn affinity_to_pb(affinity: &Affinity) -> pb::Affinity {
     pb::Affinity { service, node, weight: affinity.weight.into() }
 }
 
-pub(super) fn health_from_pb(health: Option<pb::Health>) -> Result<Health, DecodeError> {
-    let Some(health) = health else { return Ok(Health::default()) };
+pub(super) fn health_from_pb(health: Option<pb::Health>) -> Result<HealthSpec, DecodeError> {
+    let Some(health) = health else { return Ok(HealthSpec::default()) };
     let probe = |field: &str, probe: Option<pb::Probe>| {
         probe.map(|probe| probe_from_pb(&format!("health.{field}"), probe)).transpose()
     };
-    Ok(Health {
+    Ok(HealthSpec {
         ignore_image: health.ignore_image,
         startup: probe("startup", health.startup)?,
         liveness: probe("liveness", health.liveness)?,
@@ -305,13 +316,13 @@ pub(super) fn health_from_pb(health: Option<pb::Health>) -> Result<Health, Decod
 
 fn probe_from_pb(field: &str, probe: pb::Probe) -> Result<Probe, DecodeError> {
     use pb::probe::Check as Pb;
-    let port = |port: u32| ports::number(&format!("{field}.port"), port);
+    let port = |port: u32| ports::port_number(&format!("{field}.port"), port);
     let check = match probe.check {
-        Some(Pb::Exec(exec)) => Check::Exec(exec.command),
-        Some(Pb::Http(http)) => Check::Http { port: port(http.port)?, path: http.path },
-        Some(Pb::Tcp(tcp)) => Check::Tcp { port: port(tcp.port)? },
+        Some(Pb::Exec(exec)) => ProbeAction::Exec(exec.command),
+        Some(Pb::Http(http)) => ProbeAction::Http { port: port(http.port)?, path: http.path },
+        Some(Pb::Tcp(tcp)) => ProbeAction::Tcp { port: port(tcp.port)? },
         None => {
-            return Err(refuse(
+            return Err(field_error(
                 field,
                 "has nothing to check; give a command, http or tcp, such as http 8080/healthz",
             ));
@@ -328,7 +339,7 @@ fn probe_from_pb(field: &str, probe: pb::Probe) -> Result<Probe, DecodeError> {
     })
 }
 
-pub(super) fn health_to_pb(health: &Health) -> pb::Health {
+pub(super) fn health_to_pb(health: &HealthSpec) -> pb::Health {
     pb::Health {
         ignore_image: health.ignore_image,
         startup: health.startup.as_ref().map(probe_to_pb),
@@ -340,9 +351,11 @@ pub(super) fn health_to_pb(health: &Health) -> pb::Health {
 fn probe_to_pb(probe: &Probe) -> pb::Probe {
     use pb::probe::{Check as Pb, Exec, Http, Tcp};
     let check = match &probe.check {
-        Check::Exec(command) => Pb::Exec(Exec { command: command.clone() }),
-        Check::Http { port, path } => Pb::Http(Http { port: (*port).into(), path: path.clone() }),
-        Check::Tcp { port } => Pb::Tcp(Tcp { port: (*port).into() }),
+        ProbeAction::Exec(command) => Pb::Exec(Exec { command: command.clone() }),
+        ProbeAction::Http { port, path } => {
+            Pb::Http(Http { port: (*port).into(), path: path.clone() })
+        }
+        ProbeAction::Tcp { port } => Pb::Tcp(Tcp { port: (*port).into() }),
     };
     pb::Probe {
         check: Some(check),

@@ -1,9 +1,8 @@
-//! What does not decode is refused with its path and what to write; what decodes survives the way
-//! there and back.
+//! Tests that invalid specs are rejected with the field's path and a suggested fix, and that valid specs round-trip.
 
 use cluster_model::spec::{
-    Affinity, AffinityTarget, Amount, Check, Disconnect, PortSpec, Probe, Protocol, Schedule,
-    Source,
+    Affinity, AffinityTarget, CountOrPercent, DisconnectPolicy, JobSchedule, PortSpec, Probe,
+    ProbeAction, SourceMode, TransportProtocol,
 };
 
 use super::*;
@@ -25,9 +24,9 @@ fn task(spec: &mut pb::ServiceSpec) -> &mut pb::TaskSpec {
 }
 
 #[test]
-fn refusals_name_the_field_and_the_mend() {
+fn decode_errors_name_field_and_fix() {
     use pb::service_spec::Mode;
-    let bad: &[(&str, &str, Edit)] = &[
+    let cases: &[(&str, &str, Edit)] = &[
         ("task", "missing", |s| s.task = None),
         ("mode", "replicated-job", |s| s.mode = 99),
         ("replicas", "is 2", |s| s.mode = Mode::Global.into()),
@@ -73,29 +72,29 @@ fn refusals_name_the_field_and_the_mend() {
             s.job = Some(pb::JobPolicy { schedule: Some(schedule), ..Default::default() });
         }),
     ];
-    for (field, mend, edit) in bad {
+    for (field, fix, edit) in cases {
         let mut spec = spec();
         edit(&mut spec);
         let error = service_spec_from_pb(spec).expect_err(field);
         assert_eq!(error.field, *field);
-        assert!(error.problem.contains(mend), "{error}");
+        assert!(error.problem.contains(fix), "{error}");
     }
 }
 
 #[test]
-fn specs_survive_the_way_there_and_back() {
+fn specs_round_trip() {
     let mut model = service_spec_from_pb(spec()).unwrap();
-    let same = |model: &ServiceSpec| {
+    let assert_round_trip = |model: &ServiceSpec| {
         assert_eq!(service_spec_from_pb(service_spec_to_pb(model)).as_ref(), Ok(model));
     };
-    same(&model);
-    model.update.parallelism = Amount::Percent(25);
+    assert_round_trip(&model);
+    model.update.parallelism = CountOrPercent::Percent(25);
     model.update.progress_deadline_ms = None;
     model.rollback.canary = 3;
-    model.disconnect = Disconnect::StopAfter { after_ms: 30_000 };
-    model.max_unavailable = Amount::Count(0);
+    model.disconnect = DisconnectPolicy::StopAfter { after_ms: 30_000 };
+    model.max_unavailable = CountOrPercent::Count(0);
     model.job.ttl_after_finished_ms = Some(0);
-    model.job.schedule = Some(Schedule {
+    model.job.schedule = Some(JobSchedule {
         cron: "* * * * *".into(),
         time_zone: "Europe/Berlin".into(),
         overlap: Default::default(),
@@ -103,14 +102,15 @@ fn specs_survive_the_way_there_and_back() {
         keep_succeeded: 0,
         keep_failed: 0,
     });
-    model.task.health.startup = Some(Probe::new(Check::Exec(vec!["x".into()])));
+    model.task.health.startup = Some(Probe::new(ProbeAction::Exec(vec!["x".into()])));
     model.task.host_ports = vec![PortSpec::new(80, 8080)];
-    for source in [Source::Visitor, Source::Node, Source::ProxyV1, Source::ProxyV2] {
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
+    for source in [SourceMode::Visitor, SourceMode::Node, SourceMode::ProxyV1, SourceMode::ProxyV2]
+    {
+        for protocol in [TransportProtocol::Tcp, TransportProtocol::Udp] {
             model.ports.push(PortSpec { protocol, source, ..PortSpec::new(53, 5353) });
         }
     }
     let node = AffinityTarget::Node("node.labels.a==b".parse().unwrap());
     model.task.placement.affinities = vec![Affinity { target: node, weight: -100 }];
-    same(&model);
+    assert_round_trip(&model);
 }

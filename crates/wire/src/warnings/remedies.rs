@@ -1,40 +1,41 @@
-//! Warnings about a part whose remedy depends on what else is known of it.
+//! Remedies for warnings about a part. The right remedy depends on the rest of the part's status.
 
 use cluster_pb::control::v1::{Volume, VolumePart};
 
-use super::given;
+use super::non_empty;
 
-/// How a lost part can come back if it has no whole second copy and no known backup. A reset comes last, because it
-/// cannot be undone.
-pub(super) fn without_known_backup(volume: &Volume, shown: &str, part: &VolumePart) -> String {
-    let mut ways = Vec::new();
+/// Lists the options for recovering a lost part that has neither a complete second copy nor a known backup. A reset is
+/// listed last, because it cannot be undone.
+pub(super) fn lost_part_remedies(volume: &Volume, part_name: &str, part: &VolumePart) -> String {
+    let mut remedies = Vec::new();
     if let Some(aside) = part.set_aside.last() {
-        ways.push(format!(
-            "`clusterctl volume restore {shown}~{}` brings back what was set aside on {}",
+        remedies.push(format!(
+            "`clusterctl volume restore {part_name}~{}` brings back what was set aside on {}",
             aside.number, aside.node
         ));
     }
     let protection = volume.spec.as_ref().and_then(|spec| spec.protection.as_ref());
     if protection.is_some_and(|protection| protection.backup_every_ms > 0) {
-        ways.push(format!("`clusterctl volume backups {shown}` lists any backups to restore"));
+        remedies
+            .push(format!("`clusterctl volume backups {part_name}` lists any backups to restore"));
     }
-    if let Some(target) = given(&part.former_backup_target) {
-        ways.push(format!(
+    if let Some(target) = non_empty(&part.former_backup_target) {
+        remedies.push(format!(
             "it has backups at a former target, so run `clusterctl cluster update --backup-to {target}` and \
-             `clusterctl volume restore {shown}`"
+             `clusterctl volume restore {part_name}`"
         ));
     }
-    let otherwise = if ways.is_empty() { "" } else { "otherwise " };
-    ways.push(format!("{otherwise}`clusterctl volume reset {shown}` lets it begin empty"));
-    ways.join("; ")
+    let otherwise = if remedies.is_empty() { "" } else { "otherwise " };
+    remedies.push(format!("{otherwise}`clusterctl volume reset {part_name}` lets it begin empty"));
+    remedies.join("; ")
 }
 
-/// What the user can do about a part that has no second copy although its volume asks for one.
-pub fn for_missing_copy(volume: &str, part: &VolumePart) -> String {
-    let shown = format!("{volume}/{}", part.name);
+/// Returns the remedy for a part that has no second copy although its volume requires one.
+pub fn missing_copy_remedy(volume: &str, part: &VolumePart) -> String {
+    let part_name = format!("{volume}/{}", part.name);
     if part.node_down {
         format!(
-            "wait for the home, or switch it off and restore a backup with `clusterctl volume restore {shown} \
+            "wait for the home, or switch it off and restore a backup with `clusterctl volume restore {part_name} \
              --home-is-off`"
         )
     } else if !part.moves_to.is_empty() {
@@ -43,7 +44,7 @@ pub fn for_missing_copy(volume: &str, part: &VolumePart) -> String {
         )
     } else if part.converting {
         format!(
-            "if this lasts, take it to a node with btrfs with `clusterctl volume move {shown} NODE`"
+            "if this lasts, take it to a node with btrfs with `clusterctl volume move {part_name} NODE`"
         )
     } else {
         format!(
@@ -53,30 +54,30 @@ pub fn for_missing_copy(volume: &str, part: &VolumePart) -> String {
     }
 }
 
-/// What the user can do about a second copy on `node` that receives no data.
-pub fn for_stalled_copy(node: &str) -> String {
+/// Returns the remedy for a second copy on `node` that receives no data.
+pub fn stalled_copy_remedy(node: &str) -> String {
     format!(
         "see `clusterctl node inspect {node}`, or move the copy with `clusterctl node drain {node}`"
     )
 }
 
 pub(super) fn failed_rollback(part: &VolumePart) -> Option<String> {
-    let (remedy, why) = (given(&part.rollback_remedy)?, &part.restored.as_ref()?.error);
-    Some(format!("its rollback failed, and its tasks wait: {why}; {remedy}"))
+    let (remedy, cause) = (non_empty(&part.rollback_remedy)?, &part.restored.as_ref()?.error);
+    Some(format!("its rollback failed, and its tasks wait: {cause}; {remedy}"))
 }
 
-/// The remedy names one companion. The warning stays until the others are dealt with too.
+/// Warns if a takeover is impossible because the task also uses parts without a second copy. The remedy names only the
+/// first such part, and the warning remains until all of them are resolved.
 pub(super) fn blocked_takeover(part: &VolumePart) -> Option<String> {
     let (other, node) = (part.uncopied_companions.first()?, &part.second.as_ref()?.node);
-    let remedy = match part.node_down {
-        true => format!(
+    let remedy = if part.node_down {
+        format!(
             "wait for the home, or switch it off and run `clusterctl volume restore {other} --home-is-off --node \
              {node}`; `clusterctl volume reset {other}` gives that data up instead"
-        ),
-        false => {
-            let volume = other.split('/').next().unwrap_or_default();
-            format!("run `clusterctl volume update {volume} --copies 2`")
-        }
+        )
+    } else {
+        let volume = other.split('/').next().unwrap_or_default();
+        format!("run `clusterctl volume update {volume} --copies 2`")
     };
     Some(format!(
         "its second copy cannot take over, because its task also needs {other}, which has none; {remedy}"

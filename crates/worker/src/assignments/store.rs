@@ -1,7 +1,7 @@
-//! The table on disk: a checksum line, then JSON in which each spec stands once.
+//! The on-disk format of the assignment table: a checksum line, then JSON that contains each spec once.
 //!
-//! Written before anybody acts on it and read at the next start, so that containers are looked
-//! after before any manager can be reached. Blocking.
+//! The table is written before the worker acts on it and read at the next start, so that containers are supervised
+//! before any manager is reachable. All functions block.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
@@ -9,19 +9,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cluster_model::rollout_gate::RolloutGate;
-use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
-use cluster_volume::orders::GivenVolume;
+use cluster_model::{DesiredState, ServiceId, TaskId, TaskSpec};
+use cluster_volume::orders::AssignedVolume;
 use serde::{Deserialize, Serialize};
 
-use crate::assignments::{Assignment, Stamp, Table};
-use crate::node::durable;
+use crate::assignments::{Assignment, AssignmentStamp, AssignmentTable};
+use crate::node::atomic_file;
 
 const VERSION: u32 = 1;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum AssignmentStoreError {
     #[error(transparent)]
-    File(#[from] durable::Error),
+    File(#[from] atomic_file::FileError),
     #[error("encoding the assignments")]
     Encode(#[source] serde_json::Error),
     #[error("the assignments file {} is damaged: {problem}", path.display())]
@@ -35,9 +35,9 @@ pub enum Error {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredTable {
     version: u32,
-    stamp: Stamp,
+    stamp: AssignmentStamp,
     #[serde(with = "cluster_model::legacy::worker_specs")]
     specs: Vec<Arc<TaskSpec>>,
     tasks: Vec<StoredTask>,
@@ -52,7 +52,7 @@ struct StoredTask {
     stack: String,
     slot: u32,
     revision: u32,
-    desired: Desired,
+    desired: DesiredState,
     withdrawn: u64,
     target_ports: Vec<u16>,
     #[serde(default)]
@@ -62,20 +62,20 @@ struct StoredTask {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     addresses: Vec<(String, Ipv4Addr)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    volumes: Vec<GivenVolume>,
+    volumes: Vec<AssignedVolume>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     gate: Option<RolloutGate>,
     /// Index into `specs`.
     spec: usize,
 }
 
-/// Writes the table down; durable when this returns.
-pub fn save(path: &Path, table: &Table) -> Result<(), Error> {
+/// Writes the table to `path`. The file is durable when this function returns.
+pub fn save(path: &Path, table: &AssignmentTable) -> Result<(), AssignmentStoreError> {
     let mut specs: Vec<Arc<TaskSpec>> = Vec::new();
-    let mut places: HashMap<*const TaskSpec, usize> = HashMap::new();
+    let mut spec_indexes: HashMap<*const TaskSpec, usize> = HashMap::new();
     let mut tasks = Vec::with_capacity(table.tasks.len());
     for assignment in table.tasks.values() {
-        let spec = *places.entry(Arc::as_ptr(&assignment.spec)).or_insert_with(|| {
+        let spec = *spec_indexes.entry(Arc::as_ptr(&assignment.spec)).or_insert_with(|| {
             specs.push(assignment.spec.clone());
             specs.len() - 1
         });
@@ -87,7 +87,7 @@ pub fn save(path: &Path, table: &Table) -> Result<(), Error> {
             slot: assignment.slot,
             revision: assignment.revision,
             desired: assignment.desired,
-            withdrawn: assignment.withdrawn,
+            withdrawn: assignment.withdrawn_version,
             target_ports: assignment.target_ports.clone(),
             generic: assignment.generic.clone(),
             stop_after_ms: assignment.stop_after_ms,
@@ -97,28 +97,31 @@ pub fn save(path: &Path, table: &Table) -> Result<(), Error> {
             spec,
         });
     }
-    let stored = Stored { version: VERSION, stamp: table.stamp, specs, tasks };
-    let body = serde_json::to_vec(&stored).map_err(Error::Encode)?;
+    let stored = StoredTable { version: VERSION, stamp: table.stamp, specs, tasks };
+    let body = serde_json::to_vec(&stored).map_err(AssignmentStoreError::Encode)?;
     let mut bytes = format!("{:08x}\n", crc32fast::hash(&body)).into_bytes();
     bytes.extend_from_slice(&body);
-    Ok(durable::replace(path, &bytes)?)
+    Ok(atomic_file::replace(path, &bytes)?)
 }
 
-/// Reads what [`save`] wrote; an empty table if there is none.
-pub fn load(path: &Path) -> Result<Table, Error> {
-    let Some(bytes) = durable::read(path)? else { return Ok(Table::default()) };
-    let damaged = |problem: &str| Error::Damaged { path: path.into(), problem: problem.into() };
+/// Reads the table that [`save`] wrote. Returns an empty table if the file does not exist.
+pub fn load(path: &Path) -> Result<AssignmentTable, AssignmentStoreError> {
+    let Some(bytes) = atomic_file::read(path)? else { return Ok(AssignmentTable::default()) };
+    let damaged = |problem: &str| AssignmentStoreError::Damaged {
+        path: path.into(),
+        problem: problem.into(),
+    };
     let (Some(checksum), Some(body)) = (bytes.get(..8), bytes.get(9..)) else {
         return Err(damaged("it is truncated"));
     };
     if format!("{:08x}", crc32fast::hash(body)).as_bytes() != checksum {
-        return Err(damaged("its checksum does not fit"));
+        return Err(damaged("its checksum does not match"));
     }
-    let found = durable::version(body).map_err(|error| damaged(&error.to_string()))?;
+    let found = atomic_file::version(body).map_err(|error| damaged(&error.to_string()))?;
     if found != VERSION {
-        return Err(Error::UnknownVersion { path: path.into(), found });
+        return Err(AssignmentStoreError::UnknownVersion { path: path.into(), found });
     }
-    let stored: Stored =
+    let stored: StoredTable =
         serde_json::from_slice(body).map_err(|error| damaged(&error.to_string()))?;
     let mut tasks = BTreeMap::new();
     for task in stored.tasks {
@@ -131,7 +134,7 @@ pub fn load(path: &Path) -> Result<Table, Error> {
             slot: task.slot,
             revision: task.revision,
             desired: task.desired,
-            withdrawn: task.withdrawn,
+            withdrawn_version: task.withdrawn,
             target_ports: task.target_ports,
             generic: task.generic,
             stop_after_ms: task.stop_after_ms,
@@ -142,5 +145,5 @@ pub fn load(path: &Path) -> Result<Table, Error> {
         };
         tasks.insert(task.task, Arc::new(assignment));
     }
-    Ok(Table { stamp: stored.stamp, tasks })
+    Ok(AssignmentTable { stamp: stored.stamp, tasks })
 }

@@ -1,78 +1,79 @@
-//! The address of this machine that other workers use, where nobody named one.
+//! Detects the address that this node advertises to other workers, if `--advertise` is not set.
 //!
-//! It is the one on the way to the managers, and may change while the worker runs: with a new lease of DHCP,
-//! or because the network of the managers came up after another one.
+//! The address is the source address of the route to the managers. It may change while the worker runs: with a new DHCP
+//! lease, or because the managers' network came up after another one.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{Backoff, blocking, systemd};
-use cluster_setup::address::towards;
+use cluster_daemon::{Backoff, run_blocking, systemd};
+use cluster_setup::address::route_source;
 use tokio::sync::watch;
 
 use crate::contact::SessionState;
-use crate::managers::member::Member;
+use crate::managers::member::MemberRecord;
 use crate::node::Node;
 
-/// How soon a machine without a network is looked at again.
-const NETWORK_FIRST: Duration = Duration::from_millis(100);
-const NETWORK_MAX: Duration = Duration::from_secs(2);
-/// A worker whose connection lasts may have another address all the same.
-const LOOK_PERIOD: Duration = Duration::from_secs(30);
+/// Initial delay between checks while the host has no network.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Interval between address checks. The address may change even though the session stays connected.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// After a boot there may be no network yet.
-pub(super) async fn first(managers: &[String]) -> IpAddr {
-    let mut backoff = Backoff::new(NETWORK_FIRST, NETWORK_MAX);
+/// Waits for a route to a manager and returns its source address. After a boot there may be no network yet.
+pub(super) async fn wait_for_route(managers: &[String]) -> IpAddr {
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
-        if let Some(address) = towards(managers) {
+        if let Some(address) = route_source(managers) {
             return address;
         }
         if backoff.attempts().is_power_of_two() {
-            let words = "waiting for a network: no route to any manager tells this node's address; --advertise \
-                         names the one at which other workers reach it";
-            systemd::status(words);
-            tracing::warn!("{words}");
+            let message = "waiting for a network: no route to any manager, so this node's address is unknown; --advertise \
+                         sets the address at which other workers reach it";
+            systemd::status(message);
+            tracing::warn!("{message}");
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
-/// Checks again whenever a session begins or ends, and now and then. Another address is passed to this node's network
-/// at once, and to the managers with the next hello.
-pub(super) async fn follow(
+/// Checks the address periodically and whenever a session starts or ends. A new address is applied to this node's
+/// network immediately, and sent to the managers with the next hello.
+pub(super) async fn watch_changes(
     node: Arc<Node>,
     mut session: watch::Receiver<SessionState>,
-    mut known: IpAddr,
+    mut current: IpAddr,
 ) {
     loop {
         let was_connected = session.borrow_and_update().connected;
         tokio::select! {
-            changed = session.wait_for(|now| now.connected != was_connected) => {
+            changed = session.wait_for(|state| state.connected != was_connected) => {
                 if changed.is_err() {
-                    // The worker is ending.
+                    // The worker is shutting down.
                     return;
                 }
             }
-            () = tokio::time::sleep(LOOK_PERIOD) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let data = node.data.clone();
-        // Managers send their addresses as numbers, so no name server can delay this.
-        let look = move || towards(&Member::load(&data).ok()??.managers);
-        let Some(now) = blocking(look).await.ok().flatten() else { continue };
-        if is_news(known, now) {
-            tracing::warn!(from = %known, to = %now, "this machine has another address");
-            known = now;
-            // First: the session ended because of it, and the next hello is about to be sent.
-            node.announced.address.send_replace(now.to_string());
-            node.parts.network.moved(now).await;
+        // Managers send IP addresses, not host names, so no DNS lookup can delay this.
+        let detect = move || route_source(&MemberRecord::load(&data).ok()??.managers);
+        let Some(detected) = run_blocking(detect).await.ok().flatten() else { continue };
+        if should_switch(current, detected) {
+            tracing::warn!(from = %current, to = %detected, "the host's address has changed");
+            current = detected;
+            // Announce the address first: the change ended the session, and the next hello is about to be sent.
+            node.advertised.address.send_replace(detected.to_string());
+            node.drivers.network.set_node_address(detected).await;
         }
     }
 }
 
-/// A worker beside a manager listens on loopback alone, or on all addresses, for as long as it runs.
-fn is_news(known: IpAddr, now: IpAddr) -> bool {
-    now != known && now.is_loopback() == known.is_loopback()
+/// Returns whether the worker should switch to `detected`. It cannot switch to or from loopback, because a worker on a
+/// manager's host listens either on loopback only or on all addresses for its whole lifetime.
+fn should_switch(current: IpAddr, detected: IpAddr) -> bool {
+    detected != current && detected.is_loopback() == current.is_loopback()
 }
 
 #[cfg(test)]
@@ -80,9 +81,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_address_is_news_unless_nobody_listens_there() {
+    fn address_switches_except_to_or_from_loopback() {
         let [one, two, local] = [[10, 0, 0, 1], [10, 0, 0, 2], [127, 0, 0, 1]].map(IpAddr::from);
-        assert!(is_news(one, two));
-        assert!(!is_news(one, one) && !is_news(one, local) && !is_news(local, one));
+        assert!(should_switch(one, two));
+        assert!(
+            !should_switch(one, one) && !should_switch(one, local) && !should_switch(local, one)
+        );
     }
 }

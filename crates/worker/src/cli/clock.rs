@@ -1,50 +1,51 @@
-//! A clock that is set back while the worker runs, as when a machine booted with a wrong date and then gets the right
-//! one. Others would refuse this node's key for as long as the step: see [`key`].
+//! Detects when the system clock steps back while the worker runs, for example after a boot with a wrong date. Peers
+//! would reject this node's WireGuard key until the clock has caught up: see [`key`].
 
 use std::time::{Duration, SystemTime};
 
-use cluster_daemon::{blocking, chain};
+use cluster_daemon::{error_chain, run_blocking};
 use tokio::sync::watch;
 
 use crate::contact::SessionState;
-use crate::node::{Node, key};
+use crate::node::{Node, wireguard_key};
 
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
-/// How exactly the next start knows when the key was in use.
-const NOTE_EVERY: u32 = 12;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of polls between two updates of the key's last-use time, which the next start compares with the clock.
+const POLLS_PER_USE_RECORD: u32 = 12;
 
-/// Makes a new key after each step back, once managers can pass it on. Ends only where nothing is encrypted.
-pub(super) async fn follow(node: &Node, session: watch::Receiver<SessionState>) {
+/// Rotates the key after each backward step, as soon as managers can distribute the new one. Returns only if this node
+/// has no encryption.
+pub(super) async fn rekey_on_step_back(node: &Node, session: watch::Receiver<SessionState>) {
     let mut before = SystemTime::now();
-    let mut looks = 0;
-    while node.parts.network.encryption().is_some() {
-        tokio::time::sleep(LOOK_PERIOD).await;
+    let mut polls = 0;
+    while node.drivers.network.encryption().is_some() {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let (now, data) = (SystemTime::now(), node.data.clone());
-        if key::is_set_back(before, now) {
+        if wireguard_key::is_clock_set_back(before, now) {
             if !session.borrow().connected {
-                // Sessions with the old key go on; nobody would know the new one.
+                // WireGuard sessions with the old key still work, and no peer could learn the new key.
                 continue;
             }
             tracing::warn!(
                 "the clock was set back: this node gets a new key for encrypted networks"
             );
-            match blocking(move || key::renew(&data)).await {
+            match run_blocking(move || wireguard_key::rotate(&data)).await {
                 Ok(Ok(key)) => {
-                    node.parts.network.rekey(key).await;
-                    node.announced.rekeyed.notify_one();
+                    node.drivers.network.rekey(key).await;
+                    node.advertised.rekeyed.notify_one();
                 }
                 Ok(Err(error)) => {
-                    tracing::warn!(error = %chain(&error), "others may not hear this node in encrypted networks");
+                    tracing::warn!(error = %error_chain(&error), "failed to rotate the key; peers in encrypted networks may reject this node");
                     continue;
                 }
                 Err(_) => continue,
             }
-        } else if looks % NOTE_EVERY == 0
-            && let Ok(Err(error)) = blocking(move || key::note_use(&data)).await
+        } else if polls % POLLS_PER_USE_RECORD == 0
+            && let Ok(Err(error)) = run_blocking(move || wireguard_key::record_use(&data)).await
         {
-            tracing::debug!(%error, "the next start will not know when the key was in use");
+            tracing::debug!(%error, "failed to record the key's last use");
         }
         before = now;
-        looks += 1;
+        polls += 1;
     }
 }

@@ -1,4 +1,4 @@
-//! `cluster-worker image …`: images of this node, with and without a running worker.
+//! `cluster-worker image …`: manages this node's images, with or without a running worker.
 
 use std::path::PathBuf;
 
@@ -7,97 +7,102 @@ use cluster_daemon::telemetry::{self, LogFormat};
 use cluster_daemon::{DataDirLock, LockError};
 use cluster_image::ImageStore;
 
-use super::{print, setup};
+use super::{print_lines, setup};
 use crate::images::socket;
 use crate::node::data_dir::DataDir;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ImageCommand {
-    /// Import an archive of `docker save`, Podman, BuildKit, Bazel or skopeo, packed or not, or the
-    /// folder of an OCI layout; prints the names it has then.
+    /// Import an archive from `docker save`, Podman, BuildKit, Bazel or skopeo, compressed or not, or an OCI layout
+    /// directory; prints the imported names.
     Load {
         #[command(flatten)]
-        folder: Folder,
-        /// File or folder; `-` reads an archive from standard input.
+        folder: DataDirArgs,
+        /// File or directory; `-` reads an archive from standard input.
         archive: PathBuf,
     },
     /// List names, digests and sizes.
     Ls {
         #[command(flatten)]
-        folder: Folder,
+        folder: DataDirArgs,
     },
-    /// Give an image one more name.
+    /// Add a name to an image.
     Tag {
         #[command(flatten)]
-        folder: Folder,
+        folder: DataDirArgs,
         image: String,
         name: String,
     },
-    /// Remove images by name, and what only they needed.
+    /// Remove images by name, with the layers that only they use.
     Rm {
         #[command(flatten)]
-        folder: Folder,
+        folder: DataDirArgs,
         #[arg(required = true)]
         images: Vec<String>,
-        /// Also when a container here uses it; the container keeps what it needs.
+        /// Remove an image even if a container on this node uses it; the container keeps its layers.
         #[arg(long, short)]
         force: bool,
     },
-    /// Remove what no image needs any more.
+    /// Remove layers and other data that no image uses.
     Prune {
         #[command(flatten)]
-        folder: Folder,
-        /// Remove all images that no container here uses, too.
+        folder: DataDirArgs,
+        /// Also remove all images that no container on this node uses.
         #[arg(long, short)]
         all: bool,
     },
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Folder {
-    /// Where the worker keeps everything.
+pub(super) struct DataDirArgs {
+    /// Data directory of the worker.
     #[arg(long, value_name = "DIR", env = "CLUSTER_WORKER_DATA_DIR", default_value = setup::DATA_DIR)]
     data_dir: PathBuf,
 }
 
-impl Folder {
-    fn open(&self) -> anyhow::Result<DataDir> {
+impl DataDirArgs {
+    fn resolve(&self) -> anyhow::Result<DataDir> {
         Ok(DataDir::new(std::path::absolute(&self.data_dir)?))
     }
 
-    /// As [`Self::open`], if a worker has ever had images there. Nothing is made in the wrong place.
-    fn existing(&self) -> anyhow::Result<DataDir> {
-        let data = self.open()?;
+    /// Like [`Self::resolve`], but fails if the directory has no image store, so that none is created at a wrong path.
+    fn resolve_existing(&self) -> anyhow::Result<DataDir> {
+        let data = self.resolve()?;
         if !data.images().is_dir() {
-            let shown = data.root().display();
-            anyhow::bail!("{shown} is no folder of a worker: name the right one with --data-dir");
+            let path = data.root().display();
+            anyhow::bail!(
+                "{path} is not a worker's data directory: set the right one with --data-dir"
+            );
         }
         Ok(data)
     }
 }
 
-/// Does it here if no worker runs on the folder, else asks that one.
+/// Runs the command in this process, or sends it to the worker if one has locked the data directory.
 pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
     telemetry::init(LogFormat::Text, "warn")?;
     let (data, request) = match command {
         ImageCommand::Load { folder, archive } => {
-            let archive = match archive.as_os_str() == "-" {
-                true => standard_input()?,
-                false => archive
+            let archive = if archive.as_os_str() == "-" {
+                stdin_path()?
+            } else {
+                archive
                     .canonicalize()
-                    .map_err(|error| anyhow::anyhow!("opening {}: {error}", archive.display()))?,
+                    .map_err(|error| anyhow::anyhow!("opening {}: {error}", archive.display()))?
             };
-            // Machines may be given images before they join.
-            (folder.open()?, socket::Request::Load(archive))
+            // Images may be loaded on a host before it joins.
+            (folder.resolve()?, socket::ImageRequest::Load(archive))
         }
-        ImageCommand::Ls { folder } => (folder.existing()?, socket::Request::List),
+        ImageCommand::Ls { folder } => (folder.resolve_existing()?, socket::ImageRequest::List),
         ImageCommand::Tag { folder, image, name } => {
-            (folder.existing()?, socket::Request::Tag(image, name))
+            (folder.resolve_existing()?, socket::ImageRequest::Tag(image, name))
         }
         ImageCommand::Rm { folder, images, force } => {
-            (folder.existing()?, socket::Request::Remove { images, force })
+            (folder.resolve_existing()?, socket::ImageRequest::Remove { images, force })
         }
-        ImageCommand::Prune { folder, all } => (folder.existing()?, socket::Request::Prune { all }),
+        ImageCommand::Prune { folder, all } => {
+            (folder.resolve_existing()?, socket::ImageRequest::Prune { all })
+        }
     };
     let lines = match DataDirLock::acquire(data.root()) {
         Ok(_lock) => {
@@ -105,50 +110,53 @@ pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
             let store = ImageStore::open(&data.images())?;
             runtime.block_on(socket::execute(&store, &data, request))?
         }
-        Err(LockError::InUse { .. }) => ask(&data, &request)?,
+        Err(LockError::InUse { .. }) => send_with_retry(&data, &request)?,
         Err(error) => return Err(error.into()),
     };
-    print(&lines)
+    print_lines(&lines)
 }
 
-/// A path at which the worker, too, can read what comes in here. Files and pipes have one; for all
-/// else, such as the socket that some SSH servers use, a thread carries the bytes into a pipe.
-fn standard_input() -> anyhow::Result<PathBuf> {
+/// Returns a path at which the worker can read this process's standard input. Files and pipes can be opened through
+/// `/proc`. For other types, such as the socket that some SSH servers use, a thread copies the input into a pipe.
+fn stdin_path() -> anyhow::Result<PathBuf> {
     use std::os::fd::AsRawFd as _;
     use std::os::unix::fs::FileTypeExt as _;
     let input = std::io::stdin();
     if std::io::IsTerminal::is_terminal(&input) {
         anyhow::bail!("standard input is a terminal: use `docker save IMAGE | … image load -`");
     }
-    let path = |fd: i32| PathBuf::from(format!("/proc/{}/fd/{fd}", std::process::id()));
-    let here = path(input.as_raw_fd());
-    let kind = std::fs::metadata(&here)?.file_type();
+    let fd_path = |fd: i32| PathBuf::from(format!("/proc/{}/fd/{fd}", std::process::id()));
+    let input_path = fd_path(input.as_raw_fd());
+    let kind = std::fs::metadata(&input_path)?.file_type();
     if kind.is_file() || kind.is_fifo() {
-        return Ok(here);
+        return Ok(input_path);
     }
     let (reader, mut writer) = std::io::pipe()?;
-    let there = path(reader.as_raw_fd());
-    // It must stay open until the worker has opened it, and this program ends with the answer.
+    let pipe_path = fd_path(reader.as_raw_fd());
+    // The pipe must stay open until the worker has opened it. This process exits when the worker responds.
     std::mem::forget(reader);
     std::thread::spawn(move || std::io::copy(&mut input.lock(), &mut writer));
-    Ok(there)
+    Ok(pipe_path)
 }
 
-/// A worker that is just starting has the lock but does not listen yet.
-fn ask(data: &DataDir, request: &socket::Request) -> Result<Vec<String>, socket::Error> {
+/// Sends the request to the running worker, with retries: a starting worker holds the lock before it listens.
+fn send_with_retry(
+    data: &DataDir,
+    request: &socket::ImageRequest,
+) -> Result<Vec<String>, socket::ImageSocketError> {
     const ATTEMPTS: u32 = 50;
     for _ in 1..ATTEMPTS {
-        match socket::ask(data, request) {
-            Err(socket::Error::Ask { source, .. })
+        match socket::send_request(data, request) {
+            Err(socket::ImageSocketError::SendRequest { source, .. })
                 if matches!(
                     source.kind(),
                     std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused
                 ) => {}
-            answered => return answered,
+            result => return result,
         }
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
-    socket::ask(data, request)
+    socket::send_request(data, request)
 }
 
 #[cfg(test)]
@@ -156,11 +164,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_folder_is_refused_and_not_made() {
+    fn wrong_data_dir_is_rejected_and_not_created() {
         let parent = tempfile::tempdir().unwrap();
-        let folder = Folder { data_dir: parent.path().join("wrong") };
-        let refused = folder.existing().unwrap_err().to_string();
-        assert!(refused.contains("wrong") && refused.contains("--data-dir"), "{refused}");
+        let dir = DataDirArgs { data_dir: parent.path().join("wrong") };
+        let error = dir.resolve_existing().unwrap_err().to_string();
+        assert!(error.contains("wrong") && error.contains("--data-dir"), "{error}");
         assert!(!parent.path().join("wrong").exists());
     }
 }

@@ -1,41 +1,41 @@
-//! The networks of `cluster-worker`: the bridge for containers of its own, the router for those that share
-//! the cluster's networks, the process that carries published ports and names.
+//! Sets up the worker's networking: the bridge for node-local containers, the router for tasks in the cluster's
+//! networks, and the traffic process, which serves published ports and DNS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use cluster_daemon::chain;
-use cluster_model::node::Encryption;
+use cluster_daemon::error_chain;
+use cluster_model::node::NodeEncryption;
 use cluster_network::mesh::IngressSocket;
-use cluster_network::router::Encrypter;
-use cluster_network::{Bridge, BridgeConfig, Notice, Router, RouterConfig, router};
+use cluster_network::router::WireguardBackend;
+use cluster_network::{Bridge, BridgeConfig, NetworkNotice, Router, RouterConfig, router};
 use tokio::sync::watch;
 
 use super::{RunArgs, clock};
 use crate::contact::SessionState;
 use crate::ingress;
+use crate::node::adapters::BridgeNetwork;
 use crate::node::data_dir::DataDir;
-use crate::node::host::Bridged;
-use crate::node::routed::{Own, Routed};
-use crate::node::{Network, Node, RESOLV_CONF};
-use crate::node::{key, panic_notice};
-use crate::traffic::{Settings, Traffic};
+use crate::node::routed_network::{LocalNodeConfig, RoutedNetwork};
+use crate::node::{NetworkDriver, Node, RESOLV_CONF};
+use crate::node::{panic_notice, wireguard_key};
+use crate::traffic::{TrafficHandle, TrafficSettings};
 
-/// What was made ready before anything runs.
-pub(super) struct Prepared {
+/// The node's networking, which is set up before any task starts.
+pub(super) struct NetworkSetup {
     bridge: Bridge,
-    /// None where the machine cannot have one.
-    shared: Option<Routing>,
-    /// Why there is no router.
-    lack: Option<String>,
-    pub traffic: Traffic,
+    /// The router, or `None` if this host cannot have one.
+    routing: Option<RouterHandles>,
+    /// A notice for users that explains why there is no router.
+    router_error: Option<String>,
+    pub traffic: TrafficHandle,
 }
 
 #[derive(Clone)]
-struct Routing {
-    routed: Routed,
+struct RouterHandles {
+    routed: RoutedNetwork,
     router: Router,
 }
 
@@ -44,180 +44,205 @@ pub(super) async fn prepare(
     advertise: IpAddr,
     data: &DataDir,
     node_id: &str,
-    ingress_user: ingress::User,
-) -> anyhow::Result<Prepared> {
-    let usual = args.bridge == BridgeConfig::new(PathBuf::new()).bridge_name;
-    let bridge = bridge(args, usual).await?;
-    // Of two workers on one machine only one can have the cluster's addresses.
-    let (router, lack) = match usual {
-        false => (None, None),
-        true => match router(args, data).await {
+    ingress_user: ingress::IngressUser,
+) -> anyhow::Result<NetworkSetup> {
+    let is_default_bridge = args.bridge == BridgeConfig::new(PathBuf::new()).bridge_name;
+    let bridge = ensure_bridge(args, is_default_bridge).await?;
+    // If two workers share a host, only one of them can use the cluster's address range.
+    let (router, router_error) = if is_default_bridge {
+        match ensure_router(args, data).await {
             Ok(router) => (Some(router), None),
-            // Without the router nobody would reach them; the next start may do better.
+            // Running tasks would be unreachable without the router, so fail; the next start may succeed.
             Err(error) if has_tasks(&args.run_dir) => {
-                return Err(error.context("taking over the router, behind which tasks run"));
+                return Err(error.context("taking over the router of running tasks"));
             }
-            // The machine is busy, for example after a boot. The service manager starts the worker again.
+            // The host is busy, for example after a boot. The service manager restarts the worker.
             Err(error) if is_first_timeout(&error, &args.run_dir) => {
                 return Err(error.context("setting up the router"));
             }
             Err(error) => {
-                let reason = chain(error.as_ref());
-                tracing::warn!(reason, "tasks of this node find no others by name");
+                let reason = error_chain(error.as_ref());
+                tracing::warn!(
+                    reason,
+                    "no router; tasks on this node cannot resolve service names"
+                );
                 (None, Some(format!("tasks here find no others by name: {reason}")))
             }
-        },
+        }
+    } else {
+        (None, None)
     };
     let listen = args.listen_address(advertise);
-    let settings = Settings {
+    let settings = TrafficSettings {
         node: node_id.to_owned(),
         identity: data.root().to_owned(),
         publish: listen,
         mesh: SocketAddr::new(listen, args.mesh_port),
         bridge: bridge.config().subnet,
-        router: router.is_some().then(|| pinned(&args.run_dir)).transpose()?,
+        router: router.is_some().then(|| router_netns_path(&args.run_dir)).transpose()?,
         resolv_conf: RESOLV_CONF.into(),
         worker: Some(data.volumes().worker_socket()),
         names_senders: true,
         ingress: Some(IngressSocket { path: ingress::tasks_socket(data), uid: ingress_user.uid }),
     };
-    let traffic = Traffic::begin(&std::path::absolute(&args.run_dir)?, settings).await?;
-    let mut shared = None;
+    let traffic = TrafficHandle::start(&std::path::absolute(&args.run_dir)?, settings).await?;
+    let mut routing = None;
     if let Some((router, encryption)) = router {
-        let mtu = router.mtu(advertise).await.context("finding the size of packets")?;
-        let own = Own { node: node_id.to_owned(), underlay: advertise, mtu, encryption };
-        let (bridged, names) = (Bridged(bridge.clone()), Arc::new(traffic.clone()));
-        let routed = Routed::new(own, bridged, router.clone(), names, tasks(&args.run_dir));
-        shared = Some(Routing { routed, router });
+        let mtu = router.mtu(advertise).await.context("detecting the MTU")?;
+        let local_node =
+            LocalNodeConfig { node: node_id.to_owned(), underlay: advertise, mtu, encryption };
+        let (bridged, names) = (BridgeNetwork(bridge.clone()), Arc::new(traffic.clone()));
+        let routed = RoutedNetwork::new(
+            local_node,
+            bridged,
+            router.clone(),
+            names,
+            task_netns_dir(&args.run_dir),
+        );
+        routing = Some(RouterHandles { routed, router });
     }
-    Ok(Prepared { bridge, shared, lack, traffic })
+    Ok(NetworkSetup { bridge, routing, router_error, traffic })
 }
 
-/// Whether this is the first timeout since the boot, which emptied `run_dir`. After a second one the worker runs without
-/// a router, because it might otherwise never start.
+/// Returns whether `error` is the first timeout since the boot, which emptied `run_dir`. After a second timeout the
+/// worker runs without a router, because it might otherwise never start.
 fn is_first_timeout(error: &anyhow::Error, run_dir: &Path) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
     causes.any(|cause| cause.kind() == std::io::ErrorKind::TimedOut)
         && std::fs::File::create_new(run_dir.join("router-timed-out")).is_ok()
 }
 
-/// The file that pins the router's namespace.
-fn pinned(run_dir: &Path) -> std::io::Result<PathBuf> {
+/// Returns the path of the file that pins the router's network namespace.
+fn router_netns_path(run_dir: &Path) -> std::io::Result<PathBuf> {
     Ok(std::path::absolute(run_dir)?.join("router"))
 }
 
-/// Where namespaces of tasks behind the router are pinned. A reboot empties it.
-fn tasks(run_dir: &Path) -> PathBuf {
+/// Returns the directory that pins the network namespaces of tasks behind the router. A reboot empties it.
+fn task_netns_dir(run_dir: &Path) -> PathBuf {
     run_dir.join("tasks")
 }
 
 fn has_tasks(run_dir: &Path) -> bool {
-    std::fs::read_dir(tasks(run_dir)).is_ok_and(|mut entries| entries.next().is_some())
+    std::fs::read_dir(task_netns_dir(run_dir)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-async fn bridge(args: &RunArgs, usual: bool) -> anyhow::Result<Bridge> {
+async fn ensure_bridge(args: &RunArgs, is_default: bool) -> anyhow::Result<Bridge> {
     let mut config = BridgeConfig::new(args.run_dir.join("netns"));
     config.subnet = args.subnet;
     config.bridge_name.clone_from(&args.bridge);
-    if !usual {
-        // Two workers on one machine have two bridges, and rules of their own.
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
+    if !is_default {
+        // Two workers on one host each need their own bridge and nftables table.
+        let sanitize = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
         config.nft_table =
-            format!("cluster_{}", args.bridge.chars().map(plain).collect::<String>());
+            format!("cluster_{}", args.bridge.chars().map(sanitize).collect::<String>());
     }
     Ok(Bridge::ensure(config).await?)
 }
 
-/// The router, and its encryption as it is reported to managers.
-async fn router(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Router, Option<Encryption>)> {
-    // What cannot work here is known before a task needs it.
-    cluster_daemon::blocking(router::attempt).await?.context("trying a router")??;
-    let encryption = encryption(data).await?;
-    let told = encryption.as_ref().map(|encryption| Encryption {
+/// Sets up the router, and returns it with the encryption settings to report to managers.
+async fn ensure_router(
+    args: &RunArgs,
+    data: &DataDir,
+) -> anyhow::Result<(Router, Option<NodeEncryption>)> {
+    // Probe the kernel first, so that missing support is detected before a task needs it.
+    cluster_daemon::run_blocking(router::preflight_check)
+        .await?
+        .context("probing for router support")??;
+    let encryption = detect_encryption(data).await?;
+    let reported = encryption.as_ref().map(|encryption| NodeEncryption {
         public_key: encryption.key.public().to_string(),
-        by_kernel: encryption.by == Encrypter::Kernel,
+        by_kernel: encryption.encrypter == WireguardBackend::Kernel,
     });
     let config = RouterConfig {
-        netns: pinned(&args.run_dir)?,
+        netns: router_netns_path(&args.run_dir)?,
         mesh_port: args.mesh_port,
         encryption,
         mtu: args.mtu,
         direct: args.direct,
         ..RouterConfig::default()
     };
-    Ok((Router::ensure(config).await?, told))
+    Ok((Router::ensure(config).await?, reported))
 }
 
-/// How this machine takes part in encrypted networks, if it can.
-async fn encryption(data: &DataDir) -> anyhow::Result<Option<router::Encryption>> {
-    let by = cluster_daemon::blocking(router::encrypter).await?.context("trying encryption")?;
-    let Some(by) = by else {
+/// Returns the WireGuard implementation and key for encrypted networks, or `None` if this host has no implementation.
+async fn detect_encryption(data: &DataDir) -> anyhow::Result<Option<router::EncryptionConfig>> {
+    let encrypter = cluster_daemon::run_blocking(router::detect_encrypter)
+        .await?
+        .context("probing for encryption support")?;
+    let Some(encrypter) = encrypter else {
         tracing::info!(
-            "neither the kernel nor wireguard-go encrypts here: no tasks of encrypted networks"
+            "neither kernel WireGuard nor wireguard-go is available; tasks of encrypted networks cannot run here"
         );
         return Ok(None);
     };
     let data = data.clone();
-    let key = cluster_daemon::blocking(move || key::load_or_make(&data)).await??;
-    Ok(Some(router::Encryption { by, key }))
+    let key =
+        cluster_daemon::run_blocking(move || wireguard_key::load_or_generate(&data)).await??;
+    Ok(Some(router::EncryptionConfig { encrypter, key }))
 }
 
-impl Prepared {
-    pub fn handle(&self) -> Arc<dyn Network> {
-        match &self.shared {
-            Some(shared) => Arc::new(shared.routed.clone()),
-            None => Arc::new(Bridged(self.bridge.clone())),
+impl NetworkSetup {
+    pub fn handle(&self) -> Arc<dyn NetworkDriver> {
+        match &self.routing {
+            Some(routing) => Arc::new(routing.routed.clone()),
+            None => Arc::new(BridgeNetwork(self.bridge.clone())),
         }
     }
 
-    /// What works less well than it should, for people.
+    /// Returns warnings for users about degraded networking.
     pub fn notices(&self) -> Vec<String> {
-        let words = |notices: &[Notice]| notices.iter().map(ToString::to_string).collect();
-        let mut all: Vec<String> = words(&self.bridge.notices().borrow());
-        if let Some(shared) = &self.shared {
-            let of_router: Vec<String> = words(&shared.router.notices().borrow());
+        let to_strings =
+            |notices: &[NetworkNotice]| notices.iter().map(ToString::to_string).collect();
+        let mut all: Vec<String> = to_strings(&self.bridge.notices().borrow());
+        if let Some(routing) = &self.routing {
+            let router_notices: Vec<String> = to_strings(&routing.router.notices().borrow());
             all.extend(
-                of_router.into_iter().filter(|notice| !all.contains(notice)).collect::<Vec<_>>(),
+                router_notices
+                    .into_iter()
+                    .filter(|notice| !all.contains(notice))
+                    .collect::<Vec<_>>(),
             );
         }
-        all.extend(self.lack.clone());
+        all.extend(self.router_error.clone());
         all
     }
 
-    /// Keeps networks as they must be, and the managers informed of what is wrong with them.
-    pub async fn look_after(self, node: Arc<Node>, session: watch::Receiver<SessionState>) {
-        let mut of_bridge = self.bridge.notices();
-        let of_router = self.shared.as_ref().map(|shared| shared.router.notices());
-        let tell = async {
-            let mut of_router = of_router;
+    /// Keeps reconciling the bridge, the router and the traffic process, and reports their warnings to the managers.
+    pub async fn maintain(self, node: Arc<Node>, session: watch::Receiver<SessionState>) {
+        let mut bridge_notices = self.bridge.notices();
+        let router_notices = self.routing.as_ref().map(|routing| routing.router.notices());
+        let report_notices = async {
+            let mut router_notices = router_notices;
             loop {
-                let router = async {
-                    match &mut of_router {
+                let router_changed = async {
+                    match &mut router_notices {
                         Some(notices) => notices.changed().await.is_ok(),
                         None => std::future::pending().await,
                     }
                 };
-                let goes_on = tokio::select! {
-                    changed = of_bridge.changed() => changed.is_ok(),
-                    changed = router => changed,
+                let is_open = tokio::select! {
+                    changed = bridge_notices.changed() => changed.is_ok(),
+                    changed = router_changed => changed,
                 };
-                if !goes_on {
+                if !is_open {
                     return;
                 }
-                node.announced.notices.send_replace(panic_notice::refreshed(self.notices()));
+                node.advertised
+                    .notices
+                    .send_replace(panic_notice::refresh_panic_notice(self.notices()));
             }
         };
-        let route = async {
-            if let Some(Routing { router, .. }) = &self.shared {
-                router.keep().await;
+        let maintain_router = async {
+            if let Some(RouterHandles { router, .. }) = &self.routing {
+                router.maintain().await;
             }
         };
         tokio::join!(
-            self.bridge.keep(),
-            route,
-            self.traffic.keep(),
-            tell,
-            clock::follow(&node, session)
+            self.bridge.run_maintenance(),
+            maintain_router,
+            self.traffic.supervise(),
+            report_notices,
+            clock::rekey_on_step_back(&node, session)
         );
     }
 }
@@ -229,11 +254,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_timeout_of_the_router_causes_a_restart() {
+    fn only_the_first_router_timeout_causes_a_restart() {
         let run_dir = tempfile::tempdir().unwrap();
         let failure = |kind: ErrorKind| {
-            let error = router::Error::Router { step: "adding a device", source: kind.into() };
-            anyhow::Error::from(error).context("trying a router")
+            let error = router::RouterError::Setup { step: "adding a device", source: kind.into() };
+            anyhow::Error::from(error).context("probing for router support")
         };
         assert!(!is_first_timeout(&failure(ErrorKind::Unsupported), run_dir.path()));
         assert!(is_first_timeout(&failure(ErrorKind::TimedOut), run_dir.path()));

@@ -1,4 +1,4 @@
-//! `cluster-worker` itself: checks, first join, the machine's parts, signals.
+//! Runs the worker daemon: start-up checks, the first join, construction of the node's components, and signal handling.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,55 +9,55 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cluster_daemon::{
-    DataDirLock, Failure, OnError, Scope, build_info, memory, panics, systemd, telemetry,
+    DataDirLock, OnError, Scope, ScopeFailure, build_info, memory, panics, systemd, telemetry,
 };
-use cluster_identity::net::Net;
+use cluster_identity::net::NetTransport;
 use cluster_identity::{Identity, KeyAndCsr, TlsIdentity};
 use cluster_image::{ImageStore, RegistryOptions};
 use cluster_model::validate;
-use cluster_runtime::embedded::cdi_folders;
+use cluster_runtime::embedded::default_cdi_dirs;
 use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
-use cluster_volume::replication::Copies;
+use cluster_volume::replication::ReplicationService;
 use cluster_volume::replication::protocol::MeshDialer;
-use cluster_volume::replication::protocol::btrfs::SendStreams;
-use cluster_volume::transfer::sender::Rsync;
+use cluster_volume::replication::protocol::btrfs::BtrfsTransport;
+use cluster_volume::transfer::sender::RsyncSender;
 use tokio::sync::watch;
 
 use super::shutdown::extend_stop_timeout;
-use super::stop_request::{StopRequest, StopRequests};
+use super::stop_request::{StopRequest, StopSignals};
 use super::{RunArgs, address, network, resources};
 use crate::contact::SessionState;
-use crate::images::socket::Listening;
-use crate::images::{Logins, StoredImages, keep_room};
+use crate::images::socket::ImageServer;
+use crate::images::{RegistryLogins, StoredImages, run_image_gc};
 use crate::managers::join;
-use crate::managers::member::Member;
-use crate::managers::pulse::Pulse;
-use crate::managers::session::Removed;
-use crate::node::Parts;
+use crate::managers::member::MemberRecord;
+use crate::managers::session::NodeRemovedError;
+use crate::managers::watchdog_timer::WatchdogTimer;
+use crate::node::NodeDrivers;
 use crate::node::data_dir::DataDir;
-use crate::node::describe;
+use crate::node::description;
 use crate::node::{disk, panic_notice};
-use crate::worker::{self, Setup, Worker};
+use crate::worker::{self, WorkerConfig, WorkerHandle};
 use crate::{ingress, traffic, volumes};
 
-/// Little is computed here; more threads would only cost memory.
-const THREADS: usize = 2;
+/// Number of async runtime threads. The worker does little computation, so more threads would only cost memory.
+const RUNTIME_THREADS: usize = 2;
 const BLOCKING_THREADS: usize = 16;
 const STACK_BYTES: usize = 1 << 20;
-/// How long open log streams and the like may take to end.
-const DRAIN_MAX: Duration = Duration::from_secs(3);
-/// A loop of sessions that did not go round for so long is stuck: each of its steps is bounded by less.
-const STUCK_AFTER: Duration = Duration::from_secs(20);
+/// Maximum time that open log streams and other background tasks get to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The session loop counts as stuck if it makes no iteration for this long. Each of its steps has a shorter timeout.
+const SESSION_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) fn worker(args: RunArgs) -> anyhow::Result<()> {
+pub(super) fn run_worker(args: RunArgs) -> anyhow::Result<()> {
     telemetry::init(args.log_format, "info")?;
-    panics::record_in(&args.data_dir, "worker");
-    memory::keep_private().context("keeping this worker's memory out of core dumps")?;
+    panics::record_in_data_dir(&args.data_dir, "worker");
+    memory::disable_dumps().context("keeping this worker's memory out of core dumps")?;
     if !nix::unistd::geteuid().is_root() {
         bail!("cluster-worker runs containers and must be started as root");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(THREADS)
+        .worker_threads(RUNTIME_THREADS)
         .max_blocking_threads(BLOCKING_THREADS)
         .thread_stack_size(STACK_BYTES)
         .thread_keep_alive(Duration::from_secs(2))
@@ -65,68 +65,73 @@ pub(super) fn worker(args: RunArgs) -> anyhow::Result<()> {
         .build()
         .context("starting the async runtime")?;
     let outcome = runtime.block_on(serve(args));
-    // Blocking work that hangs must not keep the process.
+    // A hung blocking task must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     outcome
 }
 
 async fn serve(args: RunArgs) -> anyhow::Result<()> {
-    let mut signals = StopRequests::listen()?;
+    let mut signals = StopSignals::listen()?;
     let data = DataDir::new(std::path::absolute(&args.data_dir)?)
-        .with_memory(std::path::absolute(&args.run_dir)?);
+        .with_run_dir(std::path::absolute(&args.run_dir)?);
     let _lock = DataDirLock::acquire(data.root())?;
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     let scope = Scope::root("worker");
     systemd::status("starting");
-    let (mut starting, mut is_stopping) = (Box::pin(begin(&args, data.clone(), &scope)), false);
-    let (worker, copies, newcomer) = tokio::select! {
-        begun = &mut starting => begun?,
+    let (mut starting, mut is_stopping) =
+        (Box::pin(start_worker(&args, data.clone(), &scope)), false);
+    let (worker, copies, is_first_start) = tokio::select! {
+        started = &mut starting => started?,
         request = signals.recv() => {
-            if !request.needs_final_rounds(&data).await {
-                tracing::info!("stopping before the start was complete");
+            if !request.needs_final_sync(&data).await {
+                tracing::info!("stopping before start-up completed");
                 systemd::stopping("stopping");
                 return Ok(());
             }
-            // Only a started worker can ship the final rounds.
+            // The worker must finish starting before it can send the last changes to second copies.
             is_stopping = true;
             starting.as_mut().await?
         }
     };
     drop(starting);
-    scope.spawn("status", OnError::Log, report_status(worker.session.clone(), newcomer));
-    scope.spawn("watchdog", OnError::Log, watchdog(worker.pulse.clone()));
+    scope.spawn("status", OnError::Log, report_status(worker.session.clone(), is_first_start));
+    scope.spawn("watchdog", OnError::Log, watchdog(worker.watchdog.clone()));
     let stop_signal = async { if is_stopping { StopRequest::Node } else { signals.recv().await } };
     let outcome = tokio::select! {
         request = stop_signal => {
-            if request.needs_final_rounds(&data).await {
+            if request.needs_final_sync(&data).await {
                 prepare_planned_stop(&copies, &mut signals, &scope).await;
             }
-            tracing::info!("worker stopping; containers run on");
-            systemd::stopping("stopping; containers run on");
+            tracing::info!("worker stopping; containers keep running");
+            systemd::stopping("stopping; containers keep running");
             Ok(())
         }
         failure = scope.failed() => {
-            let why = why(failure);
-            if why.is::<Removed>() {
-                // Nothing runs here any more that a port or a name could lead to.
+            let cause = to_exit_error(failure);
+            if cause.is::<NodeRemovedError>() {
+                // No task runs here any more, so there are no ports or DNS names to serve.
                 traffic::stop(&args.run_dir).await;
             }
-            Err(why)
+            Err(cause)
         }
     };
-    if let Err(stuck) = scope.drain(DRAIN_MAX).await {
-        tracing::warn!(error = %stuck, "not everything ended in time");
+    if let Err(stuck) = scope.drain(DRAIN_TIMEOUT).await {
+        tracing::warn!(error = %stuck, "some background tasks did not stop in time");
     }
-    // Only now: its keeper would have started it again.
-    if outcome.as_ref().is_err_and(|why| why.is::<Removed>()) {
-        ingress::clear(&args.run_dir, &args.cgroup_parent).await;
-        ingress::forget(&data);
+    // Stop ingress only after the drain: its supervisor would have restarted it.
+    if outcome.as_ref().is_err_and(|cause| cause.is::<NodeRemovedError>()) {
+        ingress::stop_and_clean_up(&args.run_dir, &args.cgroup_parent).await;
+        ingress::remove_files(&data);
     }
     outcome
 }
 
 /// Stops the tasks of leased volumes and sends their last changes. A second signal ends the wait.
-async fn prepare_planned_stop(copies: &Copies, signals: &mut StopRequests, scope: &Scope) {
+async fn prepare_planned_stop(
+    copies: &ReplicationService,
+    signals: &mut StopSignals,
+    scope: &Scope,
+) {
     systemd::stopping("sending the last changes to second copies");
     let abort = async {
         tokio::select! {
@@ -135,112 +140,114 @@ async fn prepare_planned_stop(copies: &Copies, signals: &mut StopRequests, scope
         }
     };
     tokio::select! {
-        () = copies.ship_final_rounds(abort) => {}
+        () = copies.send_final_rounds(abort) => {}
         never = extend_stop_timeout() => match never {},
     }
 }
 
-fn why(failure: Failure) -> anyhow::Error {
+fn to_exit_error(failure: ScopeFailure) -> anyhow::Error {
     match failure.kind {
-        worker::SESSION => anyhow::Error::new(Removed),
+        worker::SESSION_TASK => anyhow::Error::new(NodeRemovedError),
         _ => anyhow::Error::new(failure),
     }
 }
 
-/// Reports to systemd that the worker is ready, and its status from then on. A newcomer is ready once a manager has
-/// sent its assignments; one that was here before cares for its containers with or without managers.
-async fn report_status(mut session: watch::Receiver<SessionState>, newcomer: bool) {
+/// Reports readiness to systemd, and then each change of status. On its first start the worker is ready once a manager
+/// has sent its assignments. On later starts it is ready immediately, because it supervises its containers with or
+/// without managers.
+async fn report_status(mut session: watch::Receiver<SessionState>, is_first_start: bool) {
     let (mut is_ready, mut reported) = (false, None);
     loop {
-        let present = session.borrow_and_update().present;
-        let words = match present {
-            true => "in session with a manager",
-            false => "no manager answers, trying again; containers run on",
+        let in_session = session.borrow_and_update().assignments_applied;
+        let status = if in_session {
+            "in session with a manager"
+        } else {
+            "no manager responds, retrying; containers keep running"
         };
-        if !is_ready && (present || !newcomer) {
-            systemd::ready(words);
+        if !is_ready && (in_session || !is_first_start) {
+            systemd::ready(status);
             is_ready = true;
-        } else if reported != Some(present) {
-            systemd::status(words);
+        } else if reported != Some(in_session) {
+            systemd::status(status);
         }
-        reported = Some(present);
+        reported = Some(in_session);
         if session.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Alive is a worker whose loop of sessions goes round.
-async fn watchdog(pulse: Arc<Pulse>) {
-    systemd::watchdog(|| {
-        let alive = pulse.age() < STUCK_AFTER;
+/// Feeds the systemd watchdog as long as the session loop makes progress.
+async fn watchdog(pulse: Arc<WatchdogTimer>) {
+    systemd::run_watchdog(|| {
+        let alive = pulse.elapsed() < SESSION_STALL_TIMEOUT;
         async move { alive }
     })
     .await;
 }
 
-/// Also returns whether it is the first start of this node.
-async fn begin(
+/// Starts the worker and its background tasks. The returned flag is true on this node's first start.
+async fn start_worker(
     args: &RunArgs,
     data: DataDir,
     scope: &Scope,
-) -> anyhow::Result<(Worker, Arc<Copies>, bool)> {
-    // Before anything is joined.
+) -> anyhow::Result<(WorkerHandle, Arc<ReplicationService>, bool)> {
+    // Validate the resource flags before joining a cluster.
     let reserve = args.system_reserve.unwrap_or_default();
-    let refused = |problem: String| anyhow::anyhow!(problem);
-    let capacity = resources::remaining(describe::capacity(), reserve).map_err(refused)?;
-    let generic = resources::all_generic(&args.generic_resource).map_err(refused)?;
-    systemd::status("joining the cluster, if it is no member yet");
-    let (identity, member) = membership(args, &data).await?;
+    let to_error = |problem: String| anyhow::anyhow!(problem);
+    let capacity = resources::allocatable(description::capacity(), reserve).map_err(to_error)?;
+    let generic = resources::collect_generic(&args.generic_resource).map_err(to_error)?;
+    systemd::status("joining the cluster, unless already a member");
+    let (identity, member) = load_or_join(args, &data).await?;
     systemd::status("taking over containers");
-    let newcomer = member.boot == 1;
+    let first_start = member.boot == 1;
     let managers = [member.managers.as_slice(), &args.join].concat();
     let advertise = match args.advertise {
         Some(address) => address,
-        None => address::first(&managers).await,
+        None => address::wait_for_route(&managers).await,
     };
     let tls = TlsIdentity::new(identity)?;
     let node_id = tls.identity().node_id.clone();
     let store = open_images(&data).await?;
-    scope.spawn("image socket", OnError::Log, Listening::open(&data, store.clone())?.run());
-    let ingress = ingress::Site {
+    scope.spawn("image socket", OnError::Log, ImageServer::bind(&data, store.clone())?.run());
+    let ingress = ingress::IngressOptions {
         run_dir: absolute(&args.run_dir)?,
         cgroup_parent: args.cgroup_parent.clone(),
         listen: args.listen_address(advertise),
-        user: cluster_daemon::blocking(ingress::User::find).await??,
+        user: cluster_daemon::run_blocking(ingress::IngressUser::find).await??,
     };
-    // The traffic process has a socket there.
-    fs::create_dir_all(data.ingress()).context("making the folder of ingress")?;
+    // The traffic process creates a socket in this directory.
+    fs::create_dir_all(data.ingress()).context("creating the ingress directory")?;
     let network = network::prepare(args, advertise, &data, &node_id, ingress.user).await?;
-    let privileged = args.allow_privileged.then(describe::privileged_label);
-    let own: BTreeMap<_, _> = privileged.into_iter().chain(args.labels()).collect();
-    let mut description = describe::description(
+    let privileged = args.allow_privileged.then(description::privileged_label);
+    let labels: BTreeMap<_, _> = privileged.into_iter().chain(args.labels()).collect();
+    let mut description = description::describe_node(
         advertise,
         args.mesh_port,
         member.boot,
-        // What a user says of the machine comes first.
-        describe::device_labels(&cdi_folders()).into_iter().chain(own.clone()).collect(),
+        // Labels that the user set override detected device labels.
+        description::device_labels(&default_cdi_dirs()).into_iter().chain(labels.clone()).collect(),
         "embedded",
-        panic_notice::refreshed(network.notices()),
+        panic_notice::refresh_panic_notice(network.notices()),
     );
     description.capacity = capacity;
     description.generic = generic;
     description.worker.metrics_port = Some(args.metrics_port);
-    let parts = Parts {
-        runtime: Arc::new(embedded(args, &data)?),
+    let parts = NodeDrivers {
+        runtime: Arc::new(open_runtime(args, &data)?),
         images: Arc::new(StoredImages {
             store,
-            registries: registries(args),
-            logins: Logins::default(),
+            registries: registry_options(args),
+            logins: RegistryLogins::default(),
         }),
         network: network.handle(),
         file_systems: Arc::new(volumes::image_files(data.clone())),
         balancers: Arc::new(network.traffic.clone()),
     };
-    let allowed_binds = args.allow_bind.iter().map(|folder| {
-        folder.canonicalize().with_context(|| format!("field `--allow-bind`: {}", folder.display()))
+    let allowed_binds = args.allow_bind.iter().map(|dir| {
+        dir.canonicalize().with_context(|| format!("field `--allow-bind`: {}", dir.display()))
     });
-    let setup = Setup {
+    let setup = WorkerConfig {
         allowed_binds: allowed_binds.collect::<Result<_, _>>()?,
         legacy_defaults: args.legacy_defaults,
         backup_bandwidth_kib: args.backup_bandwidth,
@@ -249,17 +256,17 @@ async fn begin(
         tls,
         member,
         description,
-        parts,
+        drivers: parts,
         ingress: Some(ingress),
         node_metrics: !args.no_node_metrics,
     };
-    let (name, carrier) = (setup.member.name.clone(), Arc::new(Rsync::new(&setup.tls)));
+    let (name, carrier) = (setup.member.name.clone(), Arc::new(RsyncSender::new(&setup.tls)));
     let (dialer, tls) = (Arc::new(MeshDialer::new(&setup.tls)), setup.tls.clone());
     let worker = worker::start(setup, scope).await?;
-    let Worker { node, volumes, session, kept_images, .. } = &worker;
+    let WorkerHandle { node, volumes, session, revision_images: kept_images, .. } = &worker;
     scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
-    let copies = Copies::new(volumes.clone(), Arc::new(SendStreams), dialer);
-    let carrier = Arc::new(copies.carrier(carrier));
+    let copies = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
+    let carrier = Arc::new(copies.part_sender(carrier));
     // Data and traffic depend on the loops with `OnError::Shutdown`. If one panics, the worker exits to be restarted.
     scope.spawn("copies", OnError::Shutdown, copies.clone().run());
     scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), carrier));
@@ -269,31 +276,32 @@ async fn begin(
     });
     let receiving = volumes::serve_peers(volumes.clone(), copies.clone(), worker.logs.clone());
     scope.spawn("data", OnError::Shutdown, receiving);
-    let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
-    scope.spawn("images", OnError::Log, room);
-    scope.spawn("measure", OnError::Log, worker.meter.clone().run());
+    let image_gc = run_image_gc(node.clone(), kept_images.clone(), args.image_disk_limit);
+    scope.spawn("images", OnError::Log, image_gc);
+    scope.spawn("measure", OnError::Log, worker.stats.clone().run());
     scope.spawn("disk", OnError::Log, {
         let node = node.clone();
         async move { disk::watch(node.data.root(), &node.health).await }
     });
-    scope.spawn("network", OnError::Shutdown, network.look_after(node.clone(), session.clone()));
+    scope.spawn("network", OnError::Shutdown, network.maintain(node.clone(), session.clone()));
     if args.advertise.is_none() {
-        let follow = address::follow(node.clone(), session.clone(), advertise);
-        scope.spawn("address", OnError::Log, follow);
+        let watcher = address::watch_changes(node.clone(), session.clone(), advertise);
+        scope.spawn("address", OnError::Log, watcher);
     }
-    scope.spawn("panics", OnError::Log, panic_notice::watch(node.announced.notices.clone()));
+    scope.spawn("panics", OnError::Log, panic_notice::watch(node.advertised.notices.clone()));
     serve_metrics(args, advertise, tls, &worker, scope);
-    let devices = describe::follow_devices(node.announced.labels.clone(), cdi_folders(), own);
+    let devices =
+        description::watch_devices(node.advertised.labels.clone(), default_cdi_dirs(), labels);
     scope.spawn("devices", OnError::Log, devices);
     tracing::info!(node_id, name, address = %advertise, "ready");
-    Ok((worker, copies, newcomer))
+    Ok((worker, copies, first_start))
 }
 
 fn serve_metrics(
     args: &RunArgs,
     advertise: IpAddr,
     tls: TlsIdentity,
-    worker: &Worker,
+    worker: &WorkerHandle,
     scope: &Scope,
 ) {
     if args.metrics_port == 0 {
@@ -305,36 +313,37 @@ fn serve_metrics(
         ip => ip,
     };
     let (address, path) = ((ip, args.metrics_port).into(), worker.node.data.scraping());
-    let serving = worker.scraping.clone().run(address, path, tls, worker.meter.clone());
+    let serving = worker.metrics_endpoint.clone().run(address, path, tls, worker.stats.clone());
     scope.spawn("scraping", OnError::Log, serving);
 }
 
-/// The kept identity, or a new one from a first join; counts this start.
-async fn membership(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identity, Member)> {
-    let token = args.token.as_deref().map(join::token).transpose()?;
+/// Loads the stored identity, or joins the cluster to get one, and increments the boot counter.
+async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identity, MemberRecord)> {
+    let token = args.token.as_deref().map(join::parse_token).transpose()?;
     validate::labels("--label", args.labels().iter())
         .map_err(|invalid| anyhow::anyhow!("{invalid}"))?;
-    let mut member = Member::load(data)?;
-    let identity = match join::kept(data.root(), token.as_ref())? {
+    let mut member = MemberRecord::load(data)?;
+    let identity = match join::load_identity(data.root(), token.as_ref())? {
         Some(identity) => identity,
         None => {
             let (Some(token), false) = (token, args.join.is_empty()) else {
                 return Err(
-                    join::Error::NotAMember { dir: data.root().display().to_string() }.into()
+                    join::JoinError::NotAMember { dir: data.root().display().to_string() }.into()
                 );
             };
-            let name = name(args)?;
-            let patience = Duration::from_secs(args.join_timeout);
-            let key = KeyAndCsr::kept(&data.joining())?;
+            let name = node_name(args)?;
+            let timeout = Duration::from_secs(args.join_timeout);
+            let key = KeyAndCsr::load_or_generate(&data.join_key())?;
             let (identity, managers) =
-                join::join(&args.join, &token, &name, &key, patience, &Net::default()).await?;
-            let mut joined = Member { name, boot: 0, managers: Vec::new() };
-            joined.learn(managers);
-            // The name first: an identity without one would be a member nobody can name.
+                join::join(&args.join, &token, &name, &key, timeout, &NetTransport::default())
+                    .await?;
+            let mut joined = MemberRecord { name, boot: 0, managers: Vec::new() };
+            joined.update_managers(managers);
+            // Store the name first, so that a crash cannot leave an identity without a node name.
             joined.store(data)?;
             identity.store(data.root())?;
-            // Best effort: it is never read again.
-            let _ = fs::remove_file(data.joining());
+            // Removal is best effort: the file is never read again.
+            let _ = fs::remove_file(data.join_key());
             tracing::info!(
                 node_id = identity.node_id,
                 cluster_id = identity.cluster_id,
@@ -346,7 +355,7 @@ async fn membership(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identity,
     };
     let mut member = match member {
         Some(member) => member,
-        None => Member { name: name(args)?, boot: 0, managers: Vec::new() },
+        None => MemberRecord { name: node_name(args)?, boot: 0, managers: Vec::new() },
     };
     if args.name.as_ref().is_some_and(|name| *name != member.name) {
         tracing::warn!(
@@ -359,7 +368,7 @@ async fn membership(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identity,
     Ok((identity, member))
 }
 
-fn name(args: &RunArgs) -> anyhow::Result<String> {
+fn node_name(args: &RunArgs) -> anyhow::Result<String> {
     let name = match &args.name {
         Some(name) => name.clone(),
         None => {
@@ -377,23 +386,23 @@ async fn open_images(data: &DataDir) -> anyhow::Result<ImageStore> {
     Ok(opened.await.context("opening the image store")??)
 }
 
-fn registries(args: &RunArgs) -> RegistryOptions {
+fn registry_options(args: &RunArgs) -> RegistryOptions {
     RegistryOptions {
         insecure: args.insecure_registry.clone(),
         mirrors: args.registry_mirror.clone(),
         helpers: args.registry_helper.clone(),
-        certificates: vec![args.registry_certs.clone(), "/etc/docker/certs.d".into()],
+        cert_dirs: vec![args.registry_certs.clone(), "/etc/docker/certs.d".into()],
         ..RegistryOptions::default()
     }
 }
 
-fn embedded(args: &RunArgs, data: &DataDir) -> anyhow::Result<EmbeddedRuntime> {
+fn open_runtime(args: &RunArgs, data: &DataDir) -> anyhow::Result<EmbeddedRuntime> {
     let config = EmbeddedConfig {
         state_dir: data.containers(),
         run_dir: absolute(&args.run_dir)?.join("shim"),
         allow_privileged: args.allow_privileged,
         no_new_privileges: args.no_new_privileges,
-        ..EmbeddedConfig::below(data.root(), args.cgroup_parent.clone())
+        ..EmbeddedConfig::with_base_dir(data.root(), args.cgroup_parent.clone())
     };
     Ok(EmbeddedRuntime::open(config)?)
 }

@@ -1,10 +1,11 @@
-//! `cluster-worker stop-containers`: every container of this node ends, each as it wants to.
+//! `cluster-worker stop-containers`: gracefully stops every container on this node.
 //!
-//! *Flow.* cluster-containers.service runs it when it is stopped: at shutdown and reboot, and when the
-//! package is removed. The worker is gone by then. All containers get their stop signals at once, and each
-//! has its own grace period before it is killed. systemd ends what is left afterwards. A file with each
-//! task says that the machine stopped it, so that no job counts as done or failed for that.
-//! *On failure* of one container the others are stopped all the same.
+//! *Flow.* cluster-containers.service runs the command when the unit stops: at shutdown and reboot, and when the
+//! package is removed. The worker has exited by then. All containers get their stop signals at the same time, and each
+//! has its own grace period before it is killed. systemd kills any remaining processes. A stop marker file for each
+//! task records that the host stopped it, so that no job counts as completed or failed because of the stop.
+//!
+//! *On failure*: if one container cannot be stopped, the other containers are still stopped.
 
 use std::convert::Infallible;
 use std::fs;
@@ -15,7 +16,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use cluster_daemon::telemetry::{self, LogFormat};
 use cluster_daemon::{DataDirLock, LockError, systemd};
-use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime, Exit, Observed, Runtime, Signal, State};
+use cluster_runtime::{
+    ContainerExit, ContainerState, EmbeddedConfig, EmbeddedRuntime, ObservedContainer, Runtime,
+    Signal,
+};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
@@ -23,38 +27,38 @@ use crate::node::data_dir::DataDir;
 use crate::task::container::{GRACE_LABEL, STOP_SIGNAL_LABEL};
 use crate::{ingress, traffic};
 
-/// Of a container that says nothing else.
-const GRACE: Duration = Duration::from_secs(10);
-/// How often the service manager is asked for more time, and for how much.
-const EXTENSION_PERIOD: Duration = Duration::from_secs(5);
-const EXTENSION: Duration = Duration::from_secs(30);
+/// Grace period of a container that does not specify one.
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Interval between requests to systemd to extend the stop timeout. Each request asks for `TIMEOUT_EXTENSION`.
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
 /// Stop all containers of this node, each with its own stop signal and grace period.
 ///
 /// cluster-containers.service runs this when the machine shuts down and when the package is removed. The
 /// worker must be stopped first: it would start them again.
 #[derive(Debug, Args)]
-pub(super) struct StopArgs {
-    /// Where this node keeps everything.
+pub(super) struct StopContainersArgs {
+    /// Directory for this node's state.
     #[arg(long, value_name = "DIR", env = "CLUSTER_WORKER_DATA_DIR")]
     data_dir: PathBuf,
-    /// Sockets of the containers' shims, as given to the worker.
+    /// Directory with the sockets of the containers' shims, as given to the worker.
     #[arg(long, default_value = "/run/cluster-worker", env = "CLUSTER_WORKER_RUN_DIR")]
     run_dir: PathBuf,
-    /// Cgroup below which containers have theirs, as given to the worker.
+    /// Parent cgroup of the containers, as given to the worker.
     #[arg(long, default_value = "/cluster", env = "CLUSTER_WORKER_CGROUP_PARENT")]
     cgroup_parent: PathBuf,
-    /// Form of the log: text, json or journal.
+    /// Log format: text, json or journal.
     #[arg(long, default_value = "text", env = "CLUSTER_WORKER_LOG_FORMAT")]
     log_format: LogFormat,
 }
 
-pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
+pub(super) fn run(args: StopContainersArgs) -> anyhow::Result<()> {
     telemetry::init(args.log_format, "info")?;
-    cluster_daemon::panics::record_in(&args.data_dir, "worker");
+    cluster_daemon::panics::record_in_data_dir(&args.data_dir, "worker");
     let data = DataDir::new(std::path::absolute(&args.data_dir)?);
     if !data.containers().exists() {
-        // Never a worker.
+        // No worker has ever run in this directory.
         return Ok(());
     }
     let _lock = match DataDirLock::acquire(data.root()) {
@@ -69,7 +73,7 @@ pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
     let config = EmbeddedConfig {
         state_dir: data.containers(),
         run_dir: std::path::absolute(&args.run_dir)?.join("shim"),
-        ..EmbeddedConfig::below(data.root(), args.cgroup_parent.clone())
+        ..EmbeddedConfig::with_base_dir(data.root(), args.cgroup_parent.clone())
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("starting the async runtime")?.block_on(async {
@@ -79,37 +83,38 @@ pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
             never = extend_stop_timeout() => match never {},
             stopped = stop_all(&containers, &data) => stopped?,
         }
-        ingress::clear(&args.run_dir, &args.cgroup_parent).await;
+        ingress::stop_and_clean_up(&args.run_dir, &args.cgroup_parent).await;
         traffic::stop(&args.run_dir).await;
         Ok(())
     })
 }
 
-/// Keeps systemd from killing this process for a slow stop.
+/// Keeps extending systemd's stop timeout, so that a slow stop does not get this process killed.
 pub(super) async fn extend_stop_timeout() -> Infallible {
     loop {
-        systemd::extend(EXTENSION);
-        tokio::time::sleep(EXTENSION_PERIOD).await;
+        systemd::extend_timeout(TIMEOUT_EXTENSION);
+        tokio::time::sleep(EXTENSION_INTERVAL).await;
     }
 }
 
 async fn stop_all(runtime: &dyn Runtime, data: &DataDir) -> anyhow::Result<()> {
-    let found = runtime.recover().await.context("finding containers")?;
-    let living = found.iter().filter(|container| !matches!(container.state, State::Exited(_)));
-    let mut ending: FuturesUnordered<_> = living
+    let containers = runtime.recover().await.context("finding containers")?;
+    let running =
+        containers.iter().filter(|container| !matches!(container.state, ContainerState::Exited(_)));
+    let mut stops: FuturesUnordered<_> = running
         .map(|container| async move {
-            mark(&data.halted(container.id.as_str()));
-            (container, stop(runtime, container).await)
+            write_stop_marker(&data.halted_marker(container.id.as_str()));
+            (container, stop_container(runtime, container).await)
         })
         .collect();
-    tracing::info!(containers = ending.len(), "stopping all containers");
+    tracing::info!(containers = stops.len(), "stopping all containers");
     let mut failed = 0;
-    while let Some((container, ended)) = ending.next().await {
-        match ended {
+    while let Some((container, result)) = stops.next().await {
+        match result {
             Ok(exit) => tracing::info!(id = %container.id, code = exit.code, "container stopped"),
             Err(error) => {
                 failed += 1;
-                tracing::error!(id = %container.id, %error, "a container cannot be stopped");
+                tracing::error!(id = %container.id, %error, "failed to stop a container");
             }
         }
     }
@@ -119,17 +124,23 @@ async fn stop_all(runtime: &dyn Runtime, data: &DataDir) -> anyhow::Result<()> {
     }
 }
 
-/// Without the mark the task seems to have ended by itself.
-fn mark(path: &Path) {
-    let made = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, ""));
-    if let Err(error) = made {
-        tracing::warn!(path = %path.display(), %error, "it cannot be written down that a task is stopped");
+/// Writes a task's stop marker. Without the marker, the task would appear to have exited by itself.
+fn write_stop_marker(path: &Path) {
+    let result =
+        path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, ""));
+    if let Err(error) = result {
+        tracing::warn!(path = %path.display(), %error, "failed to write the task's stop marker");
     }
 }
 
-async fn stop(runtime: &dyn Runtime, container: &Observed) -> cluster_runtime::Result<Exit> {
+async fn stop_container(
+    runtime: &dyn Runtime,
+    container: &ObservedContainer,
+) -> cluster_runtime::Result<ContainerExit> {
     let label = |name: &str| container.labels.get(name).map(String::as_str);
     let signal = label(STOP_SIGNAL_LABEL).and_then(|text| text.parse().ok());
     let grace = label(GRACE_LABEL).and_then(|text| text.parse().ok()).map(Duration::from_millis);
-    runtime.stop(&container.id, signal.unwrap_or(Signal::TERM), grace.unwrap_or(GRACE)).await
+    runtime
+        .stop(&container.id, signal.unwrap_or(Signal::TERM), grace.unwrap_or(DEFAULT_GRACE_PERIOD))
+        .await
 }

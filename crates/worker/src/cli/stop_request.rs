@@ -1,10 +1,10 @@
-//! Why the worker is asked to exit: for a restart, or because its containers stop too.
+//! Determines why the worker is asked to exit: for a restart, or because its containers stop too.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use cluster_daemon::shutdown::Signals;
+use cluster_daemon::shutdown::SignalListener;
 use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
@@ -22,17 +22,17 @@ pub(super) enum StopRequest {
     Node,
 }
 
-/// Listens from its creation, so that a signal during start-up is not lost.
-pub(super) struct StopRequests {
-    signals: Signals,
+/// Receives stop signals. The handlers are installed at construction, so that a signal during start-up is not lost.
+pub(super) struct StopSignals {
+    signals: SignalListener,
     node_signal: unix::Signal,
 }
 
-impl StopRequests {
+impl StopSignals {
     pub fn listen() -> anyhow::Result<Self> {
         let node_signal = unix::signal(SignalKind::user_defined1());
         let node_signal = node_signal.context("listening for SIGUSR1")?;
-        Ok(Self { signals: Signals::listen()?, node_signal })
+        Ok(Self { signals: SignalListener::listen()?, node_signal })
     }
 
     /// Waits for the next signal. SIGUSR1 announces a stop of the node, for init systems other than systemd.
@@ -45,9 +45,9 @@ impl StopRequests {
 }
 
 impl StopRequest {
-    /// Whether the tasks of leased volumes must stop and send their last changes. systemd sends the same signal for a
-    /// restart and for a reboot, so its queue of jobs decides.
-    pub async fn needs_final_rounds(self, data: &DataDir) -> bool {
+    /// Returns whether the tasks of leased volumes must stop and replicate their last changes. systemd sends the same
+    /// signal for a restart and for a reboot, so its job queue is used to distinguish them.
+    pub async fn needs_final_sync(self, data: &DataDir) -> bool {
         let leases = std::fs::read_dir(data.volumes().leases());
         if !leases.is_ok_and(|mut files| files.next().is_some()) {
             return false;
@@ -70,7 +70,7 @@ impl StopRequest {
 async fn list_jobs() -> anyhow::Result<String> {
     let mut command = Command::new("systemctl");
     command.args(["list-jobs", "--no-legend", "--full"]).stdin(Stdio::null()).kill_on_drop(true);
-    for name in cluster_daemon::systemd::VARIABLES {
+    for name in cluster_daemon::systemd::NOTIFY_ENV_VARS {
         command.env_remove(name);
     }
     let output = timeout(SYSTEMCTL_TIMEOUT, command.output()).await??;
@@ -79,7 +79,8 @@ async fn list_jobs() -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Each line has the id, unit, type and state of a job. The containers' job waits until the worker has exited.
+/// Returns whether the output of `systemctl list-jobs` has a job that stops the containers. Each line has the ID, unit,
+/// type and state of a job. The containers' job stays queued until the worker has exited.
 fn stops_containers(jobs: &str) -> bool {
     jobs.lines().any(|job| {
         matches!(
@@ -95,14 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_queued_stop_of_the_containers_or_the_machine_counts() {
+    fn queued_container_stop_or_shutdown_is_detected() {
         let worker = "41 cluster-worker.service stop running\n";
-        let with = |job: &str| stops_containers(&format!("{worker}{job}\n"));
-        assert!(with("40 cluster-containers.service stop    waiting"));
-        assert!(with("40 cluster-containers.service restart waiting"));
-        assert!(with("12 shutdown.target start waiting"));
-        assert!(!with("40 cluster-containers.service start waiting"));
-        assert!(!with("42 nftables.service stop running"));
+        let stops_with = |job: &str| stops_containers(&format!("{worker}{job}\n"));
+        assert!(stops_with("40 cluster-containers.service stop    waiting"));
+        assert!(stops_with("40 cluster-containers.service restart waiting"));
+        assert!(stops_with("12 shutdown.target start waiting"));
+        assert!(!stops_with("40 cluster-containers.service start waiting"));
+        assert!(!stops_with("42 nftables.service stop running"));
         assert!(!stops_containers(""));
     }
 }

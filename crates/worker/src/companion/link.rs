@@ -1,8 +1,8 @@
-//! The connection between a worker and a companion. Each message is JSON behind its length. A request has a
-//! number, and its reply the same one; replies come in any order.
+//! The connection between a worker and a companion. Each message is length-prefixed JSON. A reply has the same number
+//! as its request, and replies may arrive in any order.
 //!
-//! The two sides may be of different releases, in either order: a message that one does not understand fails
-//! alone, and the connection goes on.
+//! Either side may run a newer release than the other. An unsupported message fails only that request, and the
+//! connection stays open.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,104 +22,105 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::messages::{Control, ControlReplyOf, Kind, ProgramId};
+use super::messages::{CompanionKind, ControlReplyOf, ControlRequest, ExecutableId};
 
-/// Far more than all endpoints and names of the largest clusters.
-const MESSAGE_MAX: usize = 256 << 20;
-const WAITING_MAX: usize = 64;
-/// Of a process that is not trusted.
-const UNTRUSTED_MESSAGE_MAX: usize = 1 << 20;
-const UNTRUSTED_PATIENCE_SECONDS: u32 = 10;
+/// Maximum message size, far more than all endpoints and DNS names of the largest clusters need.
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
+const SEND_QUEUE_CAPACITY: usize = 64;
+/// Maximum size of a message from an untrusted process.
+const MAX_UNTRUSTED_MESSAGE_BYTES: usize = 1 << 20;
+const UNTRUSTED_REPLY_TIMEOUT_SECS: u32 = 10;
 
 #[derive(Serialize, Deserialize)]
-struct Numbered<T> {
+struct MessageEnvelope<T> {
     number: u64,
     content: T,
 }
 
-/// A message as it was received.
+/// A received message that has not been decoded yet.
 pub(super) struct Frame(Vec<u8>);
 
 impl Frame {
-    pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
-        Self::read_up_to(from, MESSAGE_MAX).await
+    pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        Self::read_up_to(reader, MAX_MESSAGE_BYTES).await
     }
 
-    async fn read_up_to(from: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Self> {
-        let length = from.read_u32().await? as usize;
+    async fn read_up_to(reader: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Self> {
+        let length = reader.read_u32().await? as usize;
         if length > max {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let mut message = vec![0; length];
-        from.read_exact(&mut message).await?;
+        reader.read_exact(&mut message).await?;
         Ok(Self(message))
     }
 
-    /// Number and content; `None` if the content is no `T`, which shows at its first word.
+    /// Returns the message's number and content, or `None` if the content is not a `T`. A mismatch is detected early,
+    /// at the name of the variant.
     pub fn decode<T: DeserializeOwned>(&self) -> Option<(u64, T)> {
-        let Numbered { number, content } = serde_json::from_slice(&self.0).ok()?;
+        let MessageEnvelope { number, content } = serde_json::from_slice(&self.0).ok()?;
         Some((number, content))
     }
 
-    /// `None` if this is no message of any release.
+    /// Returns the message's number, or `None` if the frame is not a valid message of any release.
     pub fn number(&self) -> Option<u64> {
         self.decode().map(|(number, IgnoredAny)| number)
     }
 }
 
-/// A message with its length in front.
+/// Encodes a message with its length prefix.
 pub(super) fn encode<T: Serialize>(number: u64, content: &T) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; 4];
-    serde_json::to_writer(&mut bytes, &Numbered { number, content })?;
+    serde_json::to_writer(&mut bytes, &MessageEnvelope { number, content })?;
     let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
     bytes[..4].copy_from_slice(&length.to_be_bytes());
     Ok(bytes)
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum LinkError {
     #[error("the process ended before it replied")]
-    Gone,
+    Disconnected,
     #[error("the process refused the request: it is still starting, or of another release")]
     Refused,
 }
 
-type Waiting = Mutex<HashMap<u64, oneshot::Sender<Frame>>>;
+type PendingReplies = Mutex<HashMap<u64, oneshot::Sender<Frame>>>;
 
-/// The worker's end.
-pub(super) struct Link<K> {
-    out: mpsc::Sender<Vec<u8>>,
-    waiting: Arc<Waiting>,
-    next: AtomicU64,
+/// The worker's end of the connection to a companion.
+pub(super) struct CompanionLink<K> {
+    outgoing: mpsc::Sender<Vec<u8>>,
+    pending: Arc<PendingReplies>,
+    next_number: AtomicU64,
     closed: CancellationToken,
-    /// None if it is in another PID namespace.
+    /// The companion's PID, or `None` if it is in another PID namespace.
     pid: Option<Pid>,
     kind: PhantomData<fn() -> K>,
 }
 
-impl<K: Kind> Link<K> {
+impl<K: CompanionKind> CompanionLink<K> {
     pub async fn connect(socket: &Path) -> io::Result<Arc<Self>> {
         let stream = UnixStream::connect(socket).await?;
         let pid = stream.peer_cred()?.pid().filter(|pid| *pid > 0).map(Pid::from_raw);
-        let max = if K::IS_TRUSTED { MESSAGE_MAX } else { UNTRUSTED_MESSAGE_MAX };
-        let (mut reading, mut writing) = stream.into_split();
-        let (out, mut messages) = mpsc::channel::<Vec<u8>>(WAITING_MAX);
-        let (waiting, closed) = (Arc::<Waiting>::default(), CancellationToken::new());
-        let (callers, ended) = (waiting.clone(), closed.clone());
+        let max = if K::IS_TRUSTED { MAX_MESSAGE_BYTES } else { MAX_UNTRUSTED_MESSAGE_BYTES };
+        let (mut reader, mut writer) = stream.into_split();
+        let (outgoing, mut messages) = mpsc::channel::<Vec<u8>>(SEND_QUEUE_CAPACITY);
+        let (pending, closed) = (Arc::<PendingReplies>::default(), CancellationToken::new());
+        let (callers, cancel) = (pending.clone(), closed.clone());
         tokio::spawn(async move {
             let read = async {
-                while let Ok(frame) = Frame::read_up_to(&mut reading, max).await
+                while let Ok(frame) = Frame::read_up_to(&mut reader, max).await
                     && let Some(number) = frame.number()
                 {
                     if let Some(caller) = lock(&callers).remove(&number) {
-                        // The caller may have given up.
+                        // The caller may have been cancelled.
                         let _ = caller.send(frame);
                     }
                 }
             };
             let write = async {
                 while let Some(message) = messages.recv().await {
-                    if writing.write_all(&message).await.is_err() {
+                    if writer.write_all(&message).await.is_err() {
                         return;
                     }
                 }
@@ -127,83 +128,95 @@ impl<K: Kind> Link<K> {
             tokio::select! {
                 () = read => {}
                 () = write => {}
-                () = ended.cancelled() => {}
+                () = cancel.cancelled() => {}
             }
-            ended.cancel();
-            // Wakes the callers that still wait.
+            cancel.cancel();
+            // Dropping the senders wakes the callers that are still waiting.
             lock(&callers).clear();
         });
-        Ok(Arc::new(Link { out, waiting, next: AtomicU64::new(1), closed, pid, kind: PhantomData }))
+        Ok(Arc::new(CompanionLink {
+            outgoing,
+            pending,
+            next_number: AtomicU64::new(1),
+            closed,
+            pid,
+            kind: PhantomData,
+        }))
     }
 
-    pub async fn request(&self, request: &K::Request) -> Result<K::Reply, CallError> {
-        let frame = self.call(request).await.ok_or(CallError::Gone)?;
-        frame.decode().map(|(_, reply)| reply).ok_or(CallError::Refused)
+    pub async fn request(&self, request: &K::Request) -> Result<K::Reply, LinkError> {
+        let frame = self.call(request).await.ok_or(LinkError::Disconnected)?;
+        frame.decode().map(|(_, reply)| reply).ok_or(LinkError::Refused)
     }
 
-    /// `None` if the process is gone, or its reply is unknown to this release.
-    pub async fn control(&self, request: Control<&K::Settings>) -> Option<ControlReplyOf<K>> {
+    /// Sends a control request. Returns `None` if the process has exited, or if this release cannot decode the reply.
+    pub async fn control(
+        &self,
+        request: ControlRequest<&K::Settings>,
+    ) -> Option<ControlReplyOf<K>> {
         self.call(&request).await?.decode().map(|(_, reply)| reply)
     }
 
-    /// Brings the process to this state. One that dies meanwhile is noticed by its closed link.
-    pub async fn replay(&self, wanted: K::Wanted) {
-        for request in K::replay(wanted) {
+    /// Sends the requests that bring the process to the `desired` state. If the process dies meanwhile, the closed link
+    /// reveals that.
+    pub async fn replay(&self, desired: K::DesiredState) {
+        for request in K::replay(desired) {
             self.call(&request).await;
         }
     }
 
     async fn call(&self, request: &impl Serialize) -> Option<Frame> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let message = encode(number, request).ok()?;
         let (caller, reply) = oneshot::channel();
-        lock(&self.waiting).insert(number, caller);
+        lock(&self.pending).insert(number, caller);
         let reply = async {
-            self.out.send(message).await.ok()?;
+            self.outgoing.send(message).await.ok()?;
             reply.await.ok()
         };
         tokio::select! {
-            // The reply may have come just before the end.
+            // Check for the reply first: it may have arrived just before the link closed.
             biased;
             reply = reply => reply,
             () = self.closed.cancelled() => None,
-            () = self.kill_when_overdue() => None,
+            () = self.kill_after_timeout() => None,
         }
     }
 
-    /// Never resolves for a trusted process.
-    pub async fn kill_when_overdue(&self) {
+    /// Kills an untrusted process after the reply timeout. Never resolves for a trusted process.
+    pub async fn kill_after_timeout(&self) {
         if K::IS_TRUSTED {
             return std::future::pending().await;
         }
-        // One by one: while the whole machine is paused, no time passes for the process either.
-        for _ in 0..UNTRUSTED_PATIENCE_SECONDS {
+        // Sleep in steps of one second, so that a pause of the whole host does not count against the process.
+        for _ in 0..UNTRUSTED_REPLY_TIMEOUT_SECS {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        tracing::warn!("the process of {} does not reply, and is killed", K::SERVES);
+        tracing::warn!("the process that serves {} does not reply; killing it", K::DESCRIPTION);
         self.kill();
     }
 
-    /// Once the link is closed, the number may be another process's.
+    /// Kills the process and closes the link. No signal is sent if the link is already closed, because the PID may have
+    /// been reused.
     pub fn kill(&self) {
         if let Some(pid) = self.pid.filter(|_| !self.is_closed()) {
-            // It may have just ended.
+            // The process may have just exited.
             let _ = kill(pid, Signal::SIGKILL);
         }
         self.closed.cancel();
     }
 
-    /// The program that the process runs: `said`, if its word counts.
-    pub fn program(&self, said: ProgramId) -> Option<ProgramId> {
-        if K::IS_TRUSTED { Some(said) } else { ProgramId::of(self.pid?).ok() }
+    /// Returns the ID of the process's executable: `reported` for a trusted process, otherwise the ID from `/proc`.
+    pub fn executable_id(&self, reported: ExecutableId) -> Option<ExecutableId> {
+        if K::IS_TRUSTED { Some(reported) } else { ExecutableId::from_pid(self.pid?).ok() }
     }
 
-    /// Returns once the process has closed the link.
+    /// Asks the process to stop, and waits until it has closed the link.
     pub async fn stop(&self) {
-        self.control(Control::Stop).await;
+        self.control(ControlRequest::Stop).await;
         tokio::select! {
             () = self.closed() => {}
-            () = self.kill_when_overdue() => {}
+            () = self.kill_after_timeout() => {}
         }
     }
 
@@ -221,18 +234,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_come_back_as_they_went_and_nonsense_is_refused() {
-        let bytes = encode(7, &Control::<()>::Share { shares: true }).unwrap();
+    async fn frames_round_trip_and_malformed_ones_are_rejected() {
+        let bytes = encode(7, &ControlRequest::<()>::Share { shares: true }).unwrap();
         assert_eq!(bytes, b"\0\0\0\x30{\"number\":7,\"content\":{\"share\":{\"shares\":true}}}");
-        let back = Frame::read(&mut bytes.as_slice()).await.unwrap();
-        assert!(matches!(back.decode(), Some((7, Control::<()>::Share { shares: true }))));
-        for wrong in [&bytes[..bytes.len() - 1], &[0xff; 9], b"\0\0\0\x02{}"] {
-            let frame = Frame::read(&mut &wrong[..]).await;
+        let received = Frame::read(&mut bytes.as_slice()).await.unwrap();
+        assert!(matches!(
+            received.decode(),
+            Some((7, ControlRequest::<()>::Share { shares: true }))
+        ));
+        for malformed in [&bytes[..bytes.len() - 1], &[0xff; 9], b"\0\0\0\x02{}"] {
+            let frame = Frame::read(&mut &malformed[..]).await;
             assert_eq!(frame.ok().and_then(|frame| frame.number()), None);
         }
-        // A later release may send more.
+        // A later release may send unknown messages.
         let newer = encode(8, &"dance").unwrap();
-        let back = Frame::read(&mut newer.as_slice()).await.unwrap();
-        assert!(back.number() == Some(8) && back.decode::<Control<()>>().is_none());
+        let received = Frame::read(&mut newer.as_slice()).await.unwrap();
+        assert!(received.number() == Some(8) && received.decode::<ControlRequest<()>>().is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! The messages between a worker and a companion: those of its kind, and those that start and replace any.
+//! The messages between a worker and a companion: requests that are specific to a kind, and control requests that start
+//! and replace a companion of any kind.
 
 use std::fs;
 use std::io;
@@ -9,102 +10,105 @@ use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The program file of this process, even after another one has taken its path.
-pub(super) const OWN_PROGRAM: &str = "/proc/self/exe";
+/// Path to this process's executable, which stays valid after an upgrade has replaced the file.
+pub(super) const SELF_EXE: &str = "/proc/self/exe";
 
-/// What can be sent between a worker and a companion.
-pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {}
-impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Message for T {}
+/// A value that can be sent between a worker and a companion.
+pub trait CompanionMessage: Serialize + DeserializeOwned + Send + Sync + 'static {}
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> CompanionMessage for T {}
 
-/// One kind of companion: its name and its messages.
+/// Defines one kind of companion: its name and its message types.
 ///
-/// The two sides may be of different releases, so new fields need defaults, and no name ever changes. Requests
-/// must not have the names of the messages in [`Control`].
-pub trait Kind: 'static {
-    /// The subcommand of `cluster-worker` that runs it, and the name of its socket.
+/// The two sides may run different releases, so new fields need defaults, and serialized names must never change.
+/// Requests must not use the names of the variants of [`ControlRequest`].
+pub trait CompanionKind: 'static {
+    /// Name of the `cluster-worker` subcommand that runs the process, and of its socket.
     const NAME: &str;
-    /// What it serves, for logs and errors.
-    const SERVES: &str;
-    /// If not, the process is killed when it does not reply in time, or too much.
+    /// Describes the traffic that the process serves, for logs and errors.
+    const DESCRIPTION: &str;
+    /// Whether the process is trusted. An untrusted process has a reply timeout, after which it is killed, and a lower
+    /// limit on the size of its replies.
     const IS_TRUSTED: bool = true;
 
-    /// Fixed for the life of a process: other settings need another process.
-    type Settings: Message + Clone + PartialEq;
-    /// Safe to send twice.
-    type Request: Message;
-    type Reply: Message;
-    /// The lasting effect of all requests so far.
-    type Wanted: Message + Clone + Default;
+    /// Settings that are fixed for the lifetime of a process. Changing them requires a new process.
+    type Settings: CompanionMessage + Clone + PartialEq;
+    /// A request to the process. Requests must be idempotent.
+    type Request: CompanionMessage;
+    type Reply: CompanionMessage;
+    /// The desired state: the accumulated effect of all requests so far.
+    type DesiredState: CompanionMessage + Clone + Default;
 
-    /// The node that a process with these settings serves: a machine may join again as another one.
-    fn node(settings: &Self::Settings) -> &str;
-    fn note(wanted: &mut Self::Wanted, request: &Self::Request);
-    /// The requests that bring a new process to this state.
-    fn replay(wanted: Self::Wanted) -> Vec<Self::Request>;
+    /// Returns the ID of the node that a process with these settings serves. A host may rejoin as a different node.
+    fn node_id(settings: &Self::Settings) -> &str;
+    /// Applies a request to the desired state.
+    fn record(desired: &mut Self::DesiredState, request: &Self::Request);
+    /// Returns the requests that bring a new process to the `desired` state.
+    fn replay(desired: Self::DesiredState) -> Vec<Self::Request>;
 }
 
-/// The requests that every companion knows.
+/// The requests that every kind of companion supports.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Control<Settings> {
-    /// The first request. A process that has begun already keeps its settings and returns them.
+pub(super) enum ControlRequest<Settings> {
+    /// Initializes the process; always the first request. An initialized process keeps its settings and returns them.
     Begin {
         settings: Settings,
         shares: bool,
     },
-    /// Whether another process may open the same ports.
+    /// Sets whether another process may listen on the same ports.
     Share {
         shares: bool,
     },
-    /// Requests the listening sockets, ordered by address, from behind `after`. Some come with each reply; a reply
-    /// without any is the last.
+    /// Requests the next page of listening sockets, ordered by address and starting after `after`. A reply without
+    /// sockets is the last.
     Lend {
         after: Option<SocketAddr>,
     },
-    /// Requests what is wanted of this process, for its successor.
+    /// Requests the process's settings and desired state, for its successor.
     Recall,
-    /// The process stops accepting, and ends with its last connection.
+    /// Makes the process stop accepting, and exit when its last connection closes.
     Retire,
     Stop,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum ControlReply<Settings, Wanted> {
+pub(super) enum ControlReply<Settings, DesiredState> {
     Done,
     Begun {
         settings: Settings,
-        program: ProgramId,
+        program: ExecutableId,
     },
     Recalled {
         settings: Settings,
-        wanted: Wanted,
+        wanted: DesiredState,
     },
-    /// Also the reply to any request that the process does not know.
+    /// The request failed, or the process does not support it.
     Refused(String),
 }
 
-pub(super) type ControlReplyOf<K> = ControlReply<<K as Kind>::Settings, <K as Kind>::Wanted>;
+pub(super) type ControlReplyOf<K> =
+    ControlReply<<K as CompanionKind>::Settings, <K as CompanionKind>::DesiredState>;
 
-/// Identifies a program file: a new release is another file.
+/// Identifies an executable file. A new release is a different file, and so has a different ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ProgramId {
+pub(super) struct ExecutableId {
     device: u64,
     inode: u64,
     modified: i64,
 }
 
-impl ProgramId {
-    pub fn own() -> io::Result<Self> {
-        Self::at(OWN_PROGRAM)
+impl ExecutableId {
+    pub fn current() -> io::Result<Self> {
+        Self::from_path(SELF_EXE)
     }
 
-    /// What another process runs, whatever it says.
-    pub fn of(pid: Pid) -> io::Result<Self> {
-        Self::at(&format!("/proc/{pid}/exe"))
+    /// Returns the ID of another process's executable from `/proc`, without trusting that process.
+    pub fn from_pid(pid: Pid) -> io::Result<Self> {
+        Self::from_path(&format!("/proc/{pid}/exe"))
     }
 
-    fn at(path: &str) -> io::Result<Self> {
+    fn from_path(path: &str) -> io::Result<Self> {
         let file = fs::metadata(path)?;
         Ok(Self { device: file.dev(), inode: file.ino(), modified: file.mtime() })
     }
@@ -116,20 +120,20 @@ mod tests {
 
     use super::*;
 
-    /// An upgrade needs both releases to understand these: the older process, and the newer worker.
+    /// The old process and the new worker exchange these messages during an upgrade, so their encoding must not change.
     #[test]
-    fn the_messages_of_an_upgrade_keep_their_bytes() {
+    fn control_message_encoding_is_stable() {
         let requests = concat!(
             r#"[{"begin":{"settings":{},"shares":true}},{"share":{"shares":true}},"#,
             r#"{"lend":{"after":null}},{"lend":{"after":"0.0.0.0:80"}},"recall","retire","stop"]"#,
         );
-        let known: Vec<Control<Value>> = serde_json::from_str(requests).unwrap();
-        assert_eq!(serde_json::to_string(&known).unwrap(), requests);
+        let decoded: Vec<ControlRequest<Value>> = serde_json::from_str(requests).unwrap();
+        assert_eq!(serde_json::to_string(&decoded).unwrap(), requests);
         let replies = concat!(
             r#"["done",{"begun":{"settings":{},"program":{"device":1,"inode":2,"modified":3}}},"#,
             r#"{"recalled":{"settings":{},"wanted":{}}},{"refused":"why"}]"#,
         );
-        let known: Vec<ControlReply<Value, Value>> = serde_json::from_str(replies).unwrap();
-        assert_eq!(serde_json::to_string(&known).unwrap(), replies);
+        let decoded: Vec<ControlReply<Value, Value>> = serde_json::from_str(replies).unwrap();
+        assert_eq!(serde_json::to_string(&decoded).unwrap(), replies);
     }
 }

@@ -1,5 +1,5 @@
-//! The side of the companion process: it serves its worker's requests, goes on when the worker is gone, and hands
-//! over to a successor.
+//! The server in the companion process. It handles the worker's requests, keeps running when the worker exits, and
+//! hands over to a successor.
 
 use std::fs;
 use std::io;
@@ -17,105 +17,109 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::lend;
 use super::link::{Frame, encode};
-use super::messages::{Control, ControlReply, ControlReplyOf, Kind, ProgramId};
-use super::start::Sockets;
+use super::messages::{CompanionKind, ControlReply, ControlReplyOf, ControlRequest, ExecutableId};
+use super::socket_handover;
+use super::start::SocketPaths;
 
-const REPLIES_MAX: usize = 64;
+const REPLY_QUEUE_CAPACITY: usize = 64;
 
-/// What a companion of kind `K` does.
+/// The behaviour of a companion of kind `K`.
 #[async_trait]
-pub trait Service<K: Kind>: Sized + Send + Sync + 'static {
-    /// What the process has prepared before it knows its settings.
+pub trait CompanionService<K: CompanionKind>: Sized + Send + Sync + 'static {
+    /// Resources that the process sets up before it receives its settings.
     type Context: Send + Sync;
 
-    /// Starts serving. With `lent`, a predecessor still has the ports, and these are its listening sockets.
-    async fn begin(
+    /// Starts serving. `inherited` is `Some` if a predecessor still has the ports, and holds its listening sockets.
+    async fn start(
         context: &Self::Context,
         settings: &K::Settings,
-        lent: Option<Vec<TcpListener>>,
+        inherited: Option<Vec<TcpListener>>,
     ) -> anyhow::Result<Self>;
 
-    /// The request is noted in `wanted` already; one that fails must be taken out again.
-    async fn handle(&self, request: K::Request, wanted: &Mutex<K::Wanted>) -> K::Reply;
+    /// Handles a request, which is already recorded in `desired`. If the request fails, this method must remove it from
+    /// there.
+    async fn handle(&self, request: K::Request, desired: &Mutex<K::DesiredState>) -> K::Reply;
 
-    /// Whether another process may open the same ports.
-    fn share(&self, shares: bool) -> io::Result<()>;
+    /// Sets whether another process may listen on the same ports.
+    fn set_port_sharing(&self, enabled: bool) -> io::Result<()>;
 
-    /// At most `max` of its listening sockets, ordered by address, from behind `after`.
-    fn listening(&self, after: Option<SocketAddr>, max: usize) -> io::Result<Vec<TcpListener>>;
+    /// Returns at most `max` listening sockets, ordered by address and starting after `after`.
+    fn listeners(&self, after: Option<SocketAddr>, max: usize) -> io::Result<Vec<TcpListener>>;
 
-    /// Stops accepting. The future resolves when the last connection has ended.
+    /// Stops accepting. The future resolves when the last connection has closed.
     fn retire(&self) -> BoxFuture<'static, ()>;
 }
 
-/// Serves the workers that connect to `socket`, until one stops this process or it has retired.
-pub async fn run<K: Kind, S: Service<K>>(socket: &Path, context: S::Context) -> anyhow::Result<()> {
-    run_on::<K, S>(Bound::at(socket)?, context).await
+/// Serves the workers that connect to `socket`, until a worker stops this process or it has retired.
+pub async fn run<K: CompanionKind, S: CompanionService<K>>(
+    socket: &Path,
+    context: S::Context,
+) -> anyhow::Result<()> {
+    run_on::<K, S>(ControlSocket::bind(socket)?, context).await
 }
 
-/// What a process needs of the machine's files in order to [run](run_on).
-pub struct Bound {
+/// The bound control socket, and all other data from the host's file system that [`run_on`] needs.
+pub struct ControlSocket {
     listener: net::UnixListener,
     run_dir: PathBuf,
-    program: ProgramId,
+    executable: ExecutableId,
 }
 
-impl Bound {
-    pub fn at(socket: &Path) -> anyhow::Result<Self> {
+impl ControlSocket {
+    pub fn bind(socket: &Path) -> anyhow::Result<Self> {
         let listener = net::UnixListener::bind(socket)
             .with_context(|| format!("listening on {}", socket.display()))?;
         listener.set_nonblocking(true)?;
         fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
         let run_dir = socket.parent().unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { listener, run_dir, program: ProgramId::own()? })
+        Ok(Self { listener, run_dir, executable: ExecutableId::current()? })
     }
 }
 
-/// As [`run`], for a process that has given up its rights since it opened its socket.
-pub async fn run_on<K: Kind, S: Service<K>>(
-    bound: Bound,
+/// Like [`run`], for a process that has dropped its privileges after binding its socket.
+pub async fn run_on<K: CompanionKind, S: CompanionService<K>>(
+    socket: ControlSocket,
     context: S::Context,
 ) -> anyhow::Result<()> {
-    let listener = UnixListener::from_std(bound.listener)?;
-    let process = Arc::new(Process::<K, S> {
-        sockets: Sockets::of::<K>(&bound.run_dir),
-        program: bound.program,
+    let listener = UnixListener::from_std(socket.listener)?;
+    let server = Arc::new(CompanionServer::<K, S> {
+        sockets: SocketPaths::new::<K>(&socket.run_dir),
+        executable: socket.executable,
         context,
-        begun: OnceCell::new(),
-        wanted: Mutex::default(),
-        over: CancellationToken::new(),
+        service: OnceCell::new(),
+        desired: Mutex::default(),
+        shutdown: CancellationToken::new(),
     });
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 let (stream, _) = accepted.context("waiting for the worker")?;
-                tokio::spawn(process.clone().serve(stream));
+                tokio::spawn(server.clone().serve(stream));
             }
-            () = process.over.cancelled() => return Ok(()),
+            () = server.shutdown.cancelled() => return Ok(()),
         }
     }
 }
 
-struct Process<K: Kind, S: Service<K>> {
-    sockets: Sockets,
-    program: ProgramId,
+struct CompanionServer<K: CompanionKind, S: CompanionService<K>> {
+    sockets: SocketPaths,
+    executable: ExecutableId,
     context: S::Context,
-    begun: OnceCell<(K::Settings, S)>,
-    /// For a successor.
-    wanted: Mutex<K::Wanted>,
-    over: CancellationToken,
+    service: OnceCell<(K::Settings, S)>,
+    /// The desired state, which is recorded for a successor.
+    desired: Mutex<K::DesiredState>,
+    shutdown: CancellationToken,
 }
 
-enum Incoming<K: Kind> {
-    Control(Control<K::Settings>),
+enum IncomingRequest<K: CompanionKind> {
+    Control(ControlRequest<K::Settings>),
     Request(K::Request),
-    /// Of a later release.
+    /// A request from a later release, which this one cannot decode.
     Unknown,
 }
 
-impl<K: Kind> Incoming<K> {
+impl<K: CompanionKind> IncomingRequest<K> {
     fn decode(frame: Frame) -> Option<(u64, Self)> {
         if let Some((number, control)) = frame.decode() {
             return Some((number, Self::Control(control)));
@@ -127,29 +131,30 @@ impl<K: Kind> Incoming<K> {
     }
 }
 
-/// An encoded reply, and the sockets that go with it.
-type Outgoing = (Vec<u8>, Vec<TcpListener>);
+/// An encoded reply, and the sockets to attach to it.
+type OutgoingReply = (Vec<u8>, Vec<TcpListener>);
 
-impl<K: Kind, S: Service<K>> Process<K, S> {
-    /// Replies are sent in the order in which they are ready.
+impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
+    /// Serves one worker connection. Requests run concurrently, and each reply is sent as soon as it is ready.
     async fn serve(self: Arc<Self>, stream: UnixStream) {
-        let (mut reading, mut writing) = stream.into_split();
-        let (replies, mut ready) = mpsc::channel::<Outgoing>(REPLIES_MAX);
+        let (mut reader, mut writer) = stream.into_split();
+        let (replies, mut ready) = mpsc::channel::<OutgoingReply>(REPLY_QUEUE_CAPACITY);
         let write = async {
             while let Some((reply, sockets)) = ready.recv().await {
-                if lend::write(&mut writing, &reply, &sockets).await.is_err() {
+                if socket_handover::write_with_sockets(&mut writer, &reply, &sockets).await.is_err()
+                {
                     return;
                 }
             }
         };
         let read = async {
-            while let Ok(frame) = Frame::read(&mut reading).await
-                && let Some((number, incoming)) = Incoming::decode(frame)
+            while let Ok(frame) = Frame::read(&mut reader).await
+                && let Some((number, incoming)) = IncomingRequest::decode(frame)
             {
-                let (process, replies) = (self.clone(), replies.clone());
+                let (server, replies) = (self.clone(), replies.clone());
                 tokio::spawn(async move {
-                    if let Ok(reply) = process.reply(number, incoming).await {
-                        // A worker that is gone needs none.
+                    if let Ok(reply) = server.dispatch(number, incoming).await {
+                        // The worker may have disconnected.
                         let _ = replies.send(reply).await;
                     }
                 });
@@ -161,49 +166,54 @@ impl<K: Kind, S: Service<K>> Process<K, S> {
         }
     }
 
-    async fn reply(&self, number: u64, incoming: Incoming<K>) -> io::Result<Outgoing> {
+    async fn dispatch(
+        &self,
+        number: u64,
+        incoming: IncomingRequest<K>,
+    ) -> io::Result<OutgoingReply> {
         let mut sockets = Vec::new();
-        let reply: ControlReplyOf<K> = match (incoming, self.begun.get()) {
-            (Incoming::Unknown, _) => {
+        let reply: ControlReplyOf<K> = match (incoming, self.service.get()) {
+            (IncomingRequest::Unknown, _) => {
                 ControlReply::Refused("this release does not know that".into())
             }
-            (Incoming::Control(Control::Begin { settings, shares }), _) => {
-                self.begin(settings, shares).await.unwrap_or_else(|error| {
-                    self.over.cancel();
+            (IncomingRequest::Control(ControlRequest::Begin { settings, shares }), _) => {
+                self.initialize(settings, shares).await.unwrap_or_else(|error| {
+                    self.shutdown.cancel();
                     ControlReply::Refused(format!("{error:#}"))
                 })
             }
-            (Incoming::Control(Control::Stop), _) => {
-                self.over.cancel();
+            (IncomingRequest::Control(ControlRequest::Stop), _) => {
+                self.shutdown.cancel();
                 ControlReply::Done
             }
             (_, None) => ControlReply::Refused("it has not begun".into()),
-            (Incoming::Request(request), Some((_, service))) => {
-                K::note(&mut lock(&self.wanted), &request);
-                let reply = service.handle(request, &self.wanted).await;
+            (IncomingRequest::Request(request), Some((_, service))) => {
+                K::record(&mut lock(&self.desired), &request);
+                let reply = service.handle(request, &self.desired).await;
                 return Ok((encode(number, &reply)?, sockets));
             }
-            (Incoming::Control(Control::Share { shares }), Some((_, service))) => {
-                match service.share(shares) {
+            (IncomingRequest::Control(ControlRequest::Share { shares }), Some((_, service))) => {
+                match service.set_port_sharing(shares) {
                     Ok(()) => ControlReply::Done,
                     Err(error) => ControlReply::Refused(error.to_string()),
                 }
             }
-            (Incoming::Control(Control::Lend { after }), Some((_, service))) => {
-                sockets = service.listening(after, lend::SOCKETS_MAX).unwrap_or_default();
+            (IncomingRequest::Control(ControlRequest::Lend { after }), Some((_, service))) => {
+                sockets =
+                    service.listeners(after, socket_handover::SOCKETS_MAX).unwrap_or_default();
                 ControlReply::Done
             }
-            (Incoming::Control(Control::Recall), Some((settings, _))) => {
-                let wanted = lock(&self.wanted).clone();
-                ControlReply::Recalled { settings: settings.clone(), wanted }
+            (IncomingRequest::Control(ControlRequest::Recall), Some((settings, _))) => {
+                let desired = lock(&self.desired).clone();
+                ControlReply::Recalled { settings: settings.clone(), wanted: desired }
             }
-            (Incoming::Control(Control::Retire), Some((_, service))) => {
-                // It receives no more changes, so no successor may start from this.
-                *lock(&self.wanted) = K::Wanted::default();
-                let (retired, over) = (service.retire(), self.over.clone());
+            (IncomingRequest::Control(ControlRequest::Retire), Some((_, service))) => {
+                // A retired process receives no more changes, so a successor must not start from its state.
+                *lock(&self.desired) = K::DesiredState::default();
+                let (retired, shutdown) = (service.retire(), self.shutdown.clone());
                 tokio::spawn(async move {
                     retired.await;
-                    over.cancel();
+                    shutdown.cancel();
                 });
                 ControlReply::Done
             }
@@ -211,28 +221,30 @@ impl<K: Kind, S: Service<K>> Process<K, S> {
         Ok((encode(number, &reply)?, sockets))
     }
 
-    async fn begin(
+    async fn initialize(
         &self,
         settings: K::Settings,
-        shares: bool,
+        share_ports: bool,
     ) -> anyhow::Result<ControlReplyOf<K>> {
-        let begin = move || async move {
-            let lent = if shares { Some(borrow_sockets(&self.sockets).await) } else { None };
-            let service = S::begin(&self.context, &settings, lent).await?;
+        let start_service = move || async move {
+            let inherited =
+                if share_ports { Some(inherit_listeners(&self.sockets).await) } else { None };
+            let service = S::start(&self.context, &settings, inherited).await?;
             anyhow::Ok((settings, service))
         };
-        let (settings, _) = self.begun.get_or_try_init(begin).await?;
-        Ok(ControlReply::Begun { settings: settings.clone(), program: self.program })
+        let (settings, _) = self.service.get_or_try_init(start_service).await?;
+        Ok(ControlReply::Begun { settings: settings.clone(), program: self.executable })
     }
 }
 
-/// The sockets that the predecessors listen on.
-async fn borrow_sockets(sockets: &Sockets) -> Vec<TcpListener> {
-    let older = sockets.older();
-    let borrow = move || {
-        let each = older.iter().map(|socket| lend::borrow(socket, usize::MAX));
-        // One that is gone, or cannot lend, only shares its ports.
-        each.flat_map(|lent| lent.unwrap_or_default()).collect()
+/// Fetches the listening sockets of all predecessors.
+async fn inherit_listeners(sockets: &SocketPaths) -> Vec<TcpListener> {
+    let paths = sockets.replaced();
+    let fetch = move || {
+        let results =
+            paths.iter().map(|socket| socket_handover::fetch_listeners(socket, usize::MAX));
+        // Ignore errors: if a predecessor has exited or cannot hand over its sockets, only its ports are shared.
+        results.flat_map(|result| result.unwrap_or_default()).collect()
     };
-    tokio::task::spawn_blocking(borrow).await.unwrap_or_default()
+    tokio::task::spawn_blocking(fetch).await.unwrap_or_default()
 }

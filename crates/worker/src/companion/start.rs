@@ -1,4 +1,4 @@
-//! Finding the companion of this node, or starting one.
+//! Connects to this node's companion process, or starts one.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,27 +7,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use cluster_daemon::{date_ms, panics};
+use cluster_daemon::{panics, unix_time_ms};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use super::link::Link;
-use super::messages::{Control, ControlReply, Kind, OWN_PROGRAM, ProgramId};
+use super::link::CompanionLink;
+use super::messages::{CompanionKind, ControlReply, ControlRequest, ExecutableId, SELF_EXE};
 
-/// A process that is starting listens soon; on a busy machine it may take longer.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(10);
-/// The variables that a companion inherits.
-const KEPT: [&str; 4] = ["PATH", "RUST_LOG", "RUST_BACKTRACE", "CLUSTER_WORKER_LOG_FORMAT"];
+/// Maximum time for a new process to start listening. It normally takes much less, but the host may be busy.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// The environment variables that a companion inherits.
+const INHERITED_ENV: [&str; 4] =
+    ["PATH", "RUST_LOG", "RUST_BACKTRACE", "CLUSTER_WORKER_LOG_FORMAT"];
 
-/// The sockets of one kind of companion: `NAME.sock`, and `NAME-TIME.sock` for each process that was replaced.
-pub(super) struct Sockets {
+/// The socket paths of one kind of companion: `NAME.sock`, and `NAME-TIME.sock` for each replaced process.
+pub(super) struct SocketPaths {
     run_dir: PathBuf,
     name: &'static str,
 }
 
-impl Sockets {
-    pub fn of<K: Kind>(run_dir: &Path) -> Self {
+impl SocketPaths {
+    pub fn new<K: CompanionKind>(run_dir: &Path) -> Self {
         Self { run_dir: run_dir.to_owned(), name: K::NAME }
     }
 
@@ -35,88 +36,93 @@ impl Sockets {
         self.run_dir.join(format!("{}.sock", self.name))
     }
 
-    /// Those of replaced processes, the oldest first.
-    pub fn older(&self) -> Vec<PathBuf> {
+    /// Returns the socket paths of replaced processes, oldest first.
+    pub fn replaced(&self) -> Vec<PathBuf> {
         let prefix = format!("{}-", self.name);
-        let is_older = |path: &PathBuf| {
+        let is_replaced = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             name.starts_with(&prefix) && name.ends_with(".sock")
         };
         let entries = fs::read_dir(&self.run_dir).into_iter().flatten().flatten();
         let mut sockets: Vec<PathBuf> =
-            entries.map(|entry| entry.path()).filter(is_older).collect();
+            entries.map(|entry| entry.path()).filter(is_replaced).collect();
         sockets.sort();
         sockets
     }
 
-    /// Links to the replaced processes that still run, the oldest first.
-    pub async fn connect_older<K: Kind>(&self) -> Vec<Arc<Link<K>>> {
-        let mut found = Vec::new();
-        for socket in self.older() {
-            match Link::connect(&socket).await {
-                Ok(link) => found.push(link),
-                // It has ended with its last connection.
+    /// Connects to the replaced processes that are still running, oldest first.
+    pub async fn connect_replaced<K: CompanionKind>(&self) -> Vec<Arc<CompanionLink<K>>> {
+        let mut links = Vec::new();
+        for socket in self.replaced() {
+            match CompanionLink::connect(&socket).await {
+                Ok(link) => links.push(link),
+                // The process exited after its last connection closed.
                 Err(_) => drop(fs::remove_file(&socket)),
             }
         }
-        found
+        links
     }
 
-    /// Frees the current name for the next process; workers still find this one among the older.
-    pub fn put_aside(&self) -> std::io::Result<()> {
-        let aside = self.run_dir.join(format!("{}-{:014}.sock", self.name, date_ms()));
-        fs::rename(self.current(), aside)
+    /// Renames the current socket to free its name for the next process. Workers then find the process among the
+    /// replaced ones.
+    pub fn mark_replaced(&self) -> std::io::Result<()> {
+        let renamed = self.run_dir.join(format!("{}-{:014}.sock", self.name, unix_time_ms()));
+        fs::rename(self.current(), renamed)
     }
 }
 
-/// Returns a process that has begun with these settings, and those that it takes over from.
-pub(super) async fn reach<K: Kind>(
-    sockets: &Sockets,
+/// Returns a link to a process that runs with these settings, and links to the processes that it replaces.
+pub(super) async fn connect_or_spawn<K: CompanionKind>(
+    sockets: &SocketPaths,
     settings: &K::Settings,
-    launch: impl FnOnce(&mut Command),
-) -> anyhow::Result<(Arc<Link<K>>, Vec<Arc<Link<K>>>)> {
+    configure: impl FnOnce(&mut Command),
+) -> anyhow::Result<(Arc<CompanionLink<K>>, Vec<Arc<CompanionLink<K>>>)> {
     let socket = sockets.current();
-    let mut older = sockets.connect_older::<K>().await;
-    if let Ok(link) = Link::<K>::connect(&socket).await {
-        match link.control(Control::Begin { settings, shares: false }).await {
-            Some(ControlReply::Begun { settings: has, program })
-                if link.program(program) == Some(ProgramId::own()?) && has == *settings =>
+    let mut predecessors = sockets.connect_replaced::<K>().await;
+    if let Ok(link) = CompanionLink::<K>::connect(&socket).await {
+        match link.control(ControlRequest::Begin { settings, shares: false }).await {
+            Some(ControlReply::Begun { settings: running, program })
+                if link.executable_id(program) == Some(ExecutableId::current()?)
+                    && running == *settings =>
             {
-                return Ok((link, older));
+                return Ok((link, predecessors));
             }
-            // This machine was another node.
-            Some(ControlReply::Begun { settings: has, .. })
-                if K::node(&has) != K::node(settings) =>
+            // The process was started when this host was a different node.
+            Some(ControlReply::Begun { settings: running, .. })
+                if K::node_id(&running) != K::node_id(settings) =>
             {
                 link.stop().await;
             }
-            // Whatever it replies, it has the ports.
+            // With any other reply or none, the process still holds the ports.
             _ => {
-                sockets.put_aside().context("putting the socket of an older process aside")?;
-                older.push(link);
-                tracing::info!("{} move to a new process; open connections stay", K::SERVES);
+                sockets.mark_replaced().context("renaming the socket of the replaced process")?;
+                predecessors.push(link);
+                tracing::info!("{} move to a new process; open connections stay", K::DESCRIPTION);
             }
         }
     }
-    for link in &older {
-        link.control(Control::Share { shares: true }).await;
+    for link in &predecessors {
+        link.control(ControlRequest::Share { shares: true }).await;
     }
-    let mut child = start::<K>(&socket, launch)?;
-    let begun = async {
+    let mut child = spawn_process::<K>(&socket, configure)?;
+    let initialize = async {
         let link = tokio::select! {
-            link = listening::<K>(&socket) => link?,
-            _ = child.wait() => bail!("the process of {} ended at once", K::SERVES),
+            link = connect_with_retry::<K>(&socket) => link?,
+            _ = child.wait() => bail!("the process that serves {} exited during start-up", K::DESCRIPTION),
         };
-        match link.control(Control::Begin { settings, shares: !older.is_empty() }).await {
+        match link
+            .control(ControlRequest::Begin { settings, shares: !predecessors.is_empty() })
+            .await
+        {
             Some(ControlReply::Begun { .. }) => Ok(link),
             Some(ControlReply::Refused(error)) => bail!(error),
-            _ => bail!("the process of {} ended at once", K::SERVES),
+            _ => bail!("the process that serves {} exited during start-up", K::DESCRIPTION),
         }
     };
-    match begun.await {
+    match initialize.await {
         Ok(link) => {
             tokio::spawn(async move { child.wait().await });
-            Ok((link, older))
+            Ok((link, predecessors))
         }
         Err(error) => {
             let _ = child.kill().await;
@@ -125,40 +131,46 @@ pub(super) async fn reach<K: Kind>(
     }
 }
 
-async fn listening<K: Kind>(socket: &Path) -> anyhow::Result<Arc<Link<K>>> {
-    let until = Instant::now() + PATIENCE;
+async fn connect_with_retry<K: CompanionKind>(
+    socket: &Path,
+) -> anyhow::Result<Arc<CompanionLink<K>>> {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        match Link::connect(socket).await {
+        match CompanionLink::connect(socket).await {
             Ok(link) => return Ok(link),
-            Err(error) if Instant::now() > until => {
-                return Err(error).context(format!("reaching the process of {}", K::SERVES));
+            Err(error) if Instant::now() > deadline => {
+                return Err(error)
+                    .context(format!("connecting to the process that serves {}", K::DESCRIPTION));
             }
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(CONNECT_RETRY_DELAY).await,
         }
     }
 }
 
-/// In a process group of its own, so that it does not end with the worker. One that is not trusted begins a session
-/// by itself, which the leader of a group cannot.
-fn start<K: Kind>(socket: &Path, launch: impl FnOnce(&mut Command)) -> anyhow::Result<Child> {
-    // Left by a process that died.
+/// Spawns the process. A trusted process gets its own process group, so that it does not terminate with the worker. An
+/// untrusted process calls `setsid` itself, which would fail for a process group leader.
+fn spawn_process<K: CompanionKind>(
+    socket: &Path,
+    configure: impl FnOnce(&mut Command),
+) -> anyhow::Result<Child> {
+    // Remove the stale socket of a process that died.
     let _ = fs::remove_file(socket);
-    let log = |file: &str| File::options().append(true).open(file).map(Stdio::from);
-    let mut command = Command::new(OWN_PROGRAM);
+    let open_log = |file: &str| File::options().append(true).open(file).map(Stdio::from);
+    let mut command = Command::new(SELF_EXE);
     command
         .arg0("cluster-worker")
         .arg(K::NAME)
         .arg(socket)
-        // It must see neither the join token nor the service manager's socket.
+        // The process must see neither the join token nor the service manager's socket.
         .env_clear()
-        .envs(std::env::vars().filter(|(name, _)| KEPT.contains(&name.as_str())))
+        .envs(std::env::vars().filter(|(name, _)| INHERITED_ENV.contains(&name.as_str())))
         .envs(panics::child_environment())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(log("/proc/self/fd/2").unwrap_or_else(|_| Stdio::inherit()));
+        .stderr(open_log("/proc/self/fd/2").unwrap_or_else(|_| Stdio::inherit()));
     if K::IS_TRUSTED {
         command.process_group(0);
     }
-    launch(&mut command);
-    command.spawn().with_context(|| format!("starting the process of {}", K::SERVES))
+    configure(&mut command);
+    command.spawn().with_context(|| format!("starting the process that serves {}", K::DESCRIPTION))
 }

@@ -1,4 +1,4 @@
-//! Both sides of a companion in one process, with a kind that only keeps a set of words.
+//! Runs the worker's side and the companion's side in one process, with a test kind that only stores a set of words.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
@@ -12,62 +12,62 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::link::{Frame, encode};
-use super::messages::{ControlReplyOf, ProgramId};
-use super::serve::Service;
+use super::messages::{ControlReplyOf, ExecutableId};
+use super::serve::CompanionService;
 use super::*;
 
-/// Only stops a test that hangs.
+/// Timeout that only serves to fail a hung test.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Words;
+struct WordSet;
 
 #[derive(Serialize, Deserialize)]
-enum Request {
+enum WordRequest {
     Add(String),
     List,
 }
 
-impl Kind for Words {
+impl CompanionKind for WordSet {
     const NAME: &str = "words";
-    const SERVES: &str = "words";
+    const DESCRIPTION: &str = "words";
 
     type Settings = String;
-    type Request = Request;
+    type Request = WordRequest;
     type Reply = BTreeSet<String>;
-    type Wanted = BTreeSet<String>;
+    type DesiredState = BTreeSet<String>;
 
-    fn node(settings: &String) -> &str {
+    fn node_id(settings: &String) -> &str {
         settings
     }
 
-    fn note(wanted: &mut Self::Wanted, request: &Request) {
-        if let Request::Add(word) = request {
-            wanted.insert(word.clone());
+    fn record(desired: &mut Self::DesiredState, request: &WordRequest) {
+        if let WordRequest::Add(word) = request {
+            desired.insert(word.clone());
         }
     }
 
-    fn replay(wanted: Self::Wanted) -> Vec<Request> {
-        wanted.into_iter().map(Request::Add).collect()
+    fn replay(desired: Self::DesiredState) -> Vec<WordRequest> {
+        desired.into_iter().map(WordRequest::Add).collect()
     }
 }
 
 #[async_trait]
-impl Service<Words> for Words {
+impl CompanionService<WordSet> for WordSet {
     type Context = ();
 
-    async fn begin(_: &(), _: &String, _: Option<Vec<TcpListener>>) -> anyhow::Result<Self> {
-        Ok(Words)
+    async fn start(_: &(), _: &String, _: Option<Vec<TcpListener>>) -> anyhow::Result<Self> {
+        Ok(WordSet)
     }
 
-    async fn handle(&self, _: Request, wanted: &Mutex<BTreeSet<String>>) -> BTreeSet<String> {
-        lock(wanted).clone()
+    async fn handle(&self, _: WordRequest, desired: &Mutex<BTreeSet<String>>) -> BTreeSet<String> {
+        lock(desired).clone()
     }
 
-    fn share(&self, _: bool) -> io::Result<()> {
+    fn set_port_sharing(&self, _: bool) -> io::Result<()> {
         Ok(())
     }
 
-    fn listening(&self, _: Option<SocketAddr>, _: usize) -> io::Result<Vec<TcpListener>> {
+    fn listeners(&self, _: Option<SocketAddr>, _: usize) -> io::Result<Vec<TcpListener>> {
         Ok(Vec::new())
     }
 
@@ -76,10 +76,10 @@ impl Service<Words> for Words {
     }
 }
 
-/// Starts a process on this socket, and returns when it listens.
-async fn process(socket: PathBuf) -> JoinHandle<anyhow::Result<()>> {
-    let bound = socket.clone();
-    let running = tokio::spawn(async move { serve::run::<Words, Words>(&bound, ()).await });
+/// Starts a companion server on `socket`, and returns once it is listening.
+async fn spawn_server(socket: PathBuf) -> JoinHandle<anyhow::Result<()>> {
+    let path = socket.clone();
+    let running = tokio::spawn(async move { serve::run::<WordSet, WordSet>(&path, ()).await });
     while !socket.exists() && !running.is_finished() {
         tokio::task::yield_now().await;
     }
@@ -87,40 +87,45 @@ async fn process(socket: PathBuf) -> JoinHandle<anyhow::Result<()>> {
 }
 
 #[tokio::test]
-async fn a_successor_receives_what_its_predecessor_knew_if_that_served_the_same_node() {
+async fn successor_inherits_state_only_from_the_same_node() {
     for (node, expected) in [("n1", vec!["old"]), ("n2", vec![])] {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("words.sock");
-        let old = process(socket.clone()).await;
-        let first = Companion::<Words>::begin(folder.path(), "n1".into()).await.unwrap();
-        first.want(Request::Add("old".into())).await.unwrap();
-        // A worker began an upgrade, and died.
-        std::fs::rename(&socket, folder.path().join("words-1.sock")).unwrap();
-        let _new = process(socket).await;
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("words.sock");
+        let old = spawn_server(socket.clone()).await;
+        let first = Companion::<WordSet>::start(dir.path(), "n1".into()).await.unwrap();
+        first.apply(WordRequest::Add("old".into())).await.unwrap();
+        // Simulate a worker that started an upgrade and then died.
+        std::fs::rename(&socket, dir.path().join("words-1.sock")).unwrap();
+        let _new = spawn_server(socket).await;
 
-        let second = Companion::<Words>::begin(folder.path(), node.into()).await.unwrap();
-        assert_eq!(Vec::from_iter(second.insist(&Request::List).await.unwrap()), expected);
-        timeout(HANG_TIMEOUT, old).await.expect("the older process ends").unwrap().unwrap();
+        let second = Companion::<WordSet>::start(dir.path(), node.into()).await.unwrap();
+        assert_eq!(
+            Vec::from_iter(second.request_with_retry(&WordRequest::List).await.unwrap()),
+            expected
+        );
+        timeout(HANG_TIMEOUT, old).await.expect("the replaced process must exit").unwrap().unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_request_is_refused_before_the_beginning_and_the_link_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("words.sock");
-    let _running = process(socket.clone()).await;
-    let link = Link::<Words>::connect(&socket).await.unwrap();
-    assert!(matches!(link.request(&Request::List).await, Err(CallError::Refused)));
-    link.control(Control::Begin { settings: &"n1".to_owned(), shares: false }).await.unwrap();
-    assert!(link.request(&Request::List).await.is_ok());
+async fn request_before_initialization_fails_but_link_stays_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("words.sock");
+    let _running = spawn_server(socket.clone()).await;
+    let link = CompanionLink::<WordSet>::connect(&socket).await.unwrap();
+    assert!(matches!(link.request(&WordRequest::List).await, Err(LinkError::Refused)));
+    link.control(ControlRequest::Begin { settings: &"n1".to_owned(), shares: false })
+        .await
+        .unwrap();
+    assert!(link.request(&WordRequest::List).await.is_ok());
 }
 
-/// Plays a process that agrees to everything.
-async fn agree(mut stream: UnixStream) {
+/// Simulates a companion process that accepts every request.
+async fn accept_all_requests(mut stream: UnixStream) {
     while let Ok(frame) = Frame::read(&mut stream).await {
-        let reply: ControlReplyOf<Words> = match frame.decode() {
-            Some((_, Control::Begin { settings, .. })) => {
-                ControlReply::Begun { settings, program: ProgramId::own().unwrap() }
+        let reply: ControlReplyOf<WordSet> = match frame.decode() {
+            Some((_, ControlRequest::Begin { settings, .. })) => {
+                ControlReply::Begun { settings, program: ExecutableId::current().unwrap() }
             }
             _ => ControlReply::Done,
         };
@@ -129,19 +134,19 @@ async fn agree(mut stream: UnixStream) {
 }
 
 #[tokio::test]
-async fn a_process_that_ends_while_the_worker_starts_is_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let listener = UnixListener::bind(folder.path().join("words.sock")).unwrap();
-    let accept = async || tokio::spawn(agree(listener.accept().await.unwrap().0));
-    let begin = Companion::<Words>::begin(folder.path(), "n1".into());
-    let (begun, first) = tokio::join!(begin, accept());
-    let companion = begun.unwrap();
+async fn process_exiting_before_supervision_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let listener = UnixListener::bind(dir.path().join("words.sock")).unwrap();
+    let accept = async || tokio::spawn(accept_all_requests(listener.accept().await.unwrap().0));
+    let start = Companion::<WordSet>::start(dir.path(), "n1".into());
+    let (started, first) = tokio::join!(start, accept());
+    let companion = started.unwrap();
     first.abort();
     let link = companion.link.borrow().clone().unwrap();
     link.closed().await;
 
-    let keeping = tokio::spawn(async move { companion.keep().await });
+    let supervisor = tokio::spawn(async move { companion.supervise().await });
     let next = timeout(HANG_TIMEOUT, accept()).await;
-    assert!(next.is_ok(), "nobody looks for the next one");
-    keeping.abort();
+    assert!(next.is_ok(), "the worker did not reconnect");
+    supervisor.abort();
 }

@@ -17,10 +17,10 @@ fn service(id: &str, backends: usize) -> pb::ServiceEndpoints {
 }
 
 #[test]
-fn parts_and_changes_make_whole_pictures() {
-    let mut told = EndpointsIntake::default();
+fn chunks_and_deltas_produce_complete_tables() {
+    let mut receiver = EndpointsReceiver::default();
     let early = pb::Endpoints { version: 1, ..Default::default() };
-    assert!(matches!(told.accept(early), Err(Refused::NotFull)));
+    assert!(matches!(receiver.accept(early), Err(EndpointsError::DeltaBeforeFullTable)));
     let first = pb::Endpoints {
         version: 2,
         full: true,
@@ -28,73 +28,73 @@ fn parts_and_changes_make_whole_pictures() {
         services: vec![service("a", 1)],
         ..Default::default()
     };
-    assert_eq!(told.accept(first).unwrap(), None);
+    assert_eq!(receiver.accept(first).unwrap(), None);
     let last = pb::Endpoints {
         version: 2,
         full: true,
         services: vec![service("b", 2)],
         ..Default::default()
     };
-    let whole = told.accept(last).unwrap().unwrap();
-    let whole = whole.endpoints;
-    assert_eq!((whole.version, whole.ports.len()), (2, 2));
+    let table = receiver.accept(last).unwrap().unwrap();
+    let table = table.endpoints;
+    assert_eq!((table.version, table.ports.len()), (2, 2));
     let change = pb::Endpoints { version: 3, gone: vec!["a".into()], ..Default::default() };
-    let whole = told.accept(change).unwrap().unwrap().endpoints;
-    assert_eq!(whole.ports.len(), 1);
-    assert_eq!(whole.ports[0].backends[1].node_mesh_addr.to_string(), "10.0.0.1:7101");
-    assert_eq!(whole.ports[0].backends[0].target_port, 8080);
+    let table = receiver.accept(change).unwrap().unwrap().endpoints;
+    assert_eq!(table.ports.len(), 1);
+    assert_eq!(table.ports[0].backends[1].node_mesh_addr.to_string(), "10.0.0.1:7101");
+    assert_eq!(table.ports[0].backends[0].target_port, 8080);
 }
 
 #[test]
-fn a_change_of_a_service_leaves_its_other_backends() {
-    let mut told = EndpointsIntake::default();
+fn service_delta_keeps_other_backends() {
+    let mut receiver = EndpointsReceiver::default();
     let message = |version, service| pb::Endpoints {
         version,
         full: version == 1,
         services: vec![service],
         ..Default::default()
     };
-    let tasks = |told: &mut EndpointsIntake, message| -> Vec<String> {
-        let whole = told.accept(message).unwrap().unwrap().endpoints;
-        whole.ports[0].backends.iter().map(|backend| backend.task_id.clone()).collect()
+    let tasks = |receiver: &mut EndpointsReceiver, message| -> Vec<String> {
+        let table = receiver.accept(message).unwrap().unwrap().endpoints;
+        table.ports[0].backends.iter().map(|backend| backend.task_id.clone()).collect()
     };
-    assert_eq!(tasks(&mut told, message(1, service("a", 2))), ["t0", "t1"]);
+    assert_eq!(tasks(&mut receiver, message(1, service("a", 2))), ["t0", "t1"]);
     let mut change = service("a", 0);
     change.delta = true;
     change.gone = vec!["t0".into()];
     change.backends =
         vec![pb::Backend { task_id: "t7".into(), ..service("a", 1).backends[0].clone() }];
-    assert_eq!(tasks(&mut told, message(2, change.clone())), ["t1", "t7"]);
-    // Again is as good as once.
-    assert_eq!(tasks(&mut told, message(3, change)), ["t1", "t7"]);
-    assert_eq!(tasks(&mut told, message(4, service("a", 1))), ["t0"]);
+    assert_eq!(tasks(&mut receiver, message(2, change.clone())), ["t1", "t7"]);
+    // Applying the same delta again changes nothing.
+    assert_eq!(tasks(&mut receiver, message(3, change)), ["t1", "t7"]);
+    assert_eq!(tasks(&mut receiver, message(4, service("a", 1))), ["t0"]);
 }
 
 #[test]
-fn an_older_picture_is_not_followed() {
-    let picture = |version| Picture {
+fn older_table_is_ignored() {
+    let table = |version| EndpointTable {
         endpoints: Arc::new(Endpoints { version, ..Endpoints::default() }),
-        ..Picture::default()
+        ..EndpointTable::default()
     };
-    let following = Following::default();
-    let mut wanted = following.wanted.subscribe();
-    following.want(picture(5));
-    wanted.borrow_and_update();
-    following.want(picture(4));
-    assert!(!wanted.has_changed().unwrap());
-    following.want(picture(5));
-    assert_eq!(wanted.borrow_and_update().endpoints.version, 5);
+    let reconciler = EndpointReconciler::default();
+    let mut desired = reconciler.desired.subscribe();
+    reconciler.set_desired(table(5));
+    desired.borrow_and_update();
+    reconciler.set_desired(table(4));
+    assert!(!desired.has_changed().unwrap());
+    reconciler.set_desired(table(5));
+    assert_eq!(desired.borrow_and_update().endpoints.version, 5);
 }
 
 #[test]
 fn names_of_removed_services_survive_a_restart() {
-    let picture = |version: u64, services: Vec<pb::NetworkService>| {
+    let table = |version: u64, services: Vec<pb::NetworkService>| {
         let network =
             pb::Network { network_id: "n".into(), name: "shared".into(), ..Default::default() };
         let (pool, networks) = ("10.192.0.0/10".to_owned(), vec![network]);
         let networks = Some(pb::Networks { pool, networks, services, ..Default::default() });
         let message = pb::Endpoints { version, full: true, networks, ..Default::default() };
-        EndpointsIntake::default().accept(message).unwrap().unwrap()
+        EndpointsReceiver::default().accept(message).unwrap().unwrap()
     };
     let db = pb::NetworkService {
         service_id: "s".into(),
@@ -103,20 +103,20 @@ fn names_of_removed_services_survive_a_restart() {
         networks: vec![pb::NetworkMembership { network_id: "n".into(), ..Default::default() }],
         ..Default::default()
     };
-    let following = Following::default();
-    following.want(picture(1, vec![db]));
-    following.want(picture(2, Vec::new()));
-    let stored = encode(&following.wanted.borrow()).unwrap();
-    let kept: Picture = serde_json::from_slice(&stored).unwrap();
-    // A manager may be faster than the disk.
-    let fresh = picture(3, Vec::new());
-    for pictures in [[kept.clone(), fresh.clone()], [fresh, kept]] {
-        let restarted = Following::default();
-        for picture in pictures {
-            restarted.want(picture);
+    let reconciler = EndpointReconciler::default();
+    reconciler.set_desired(table(1, vec![db]));
+    reconciler.set_desired(table(2, Vec::new()));
+    let bytes = encode(&reconciler.desired.borrow()).unwrap();
+    let loaded: EndpointTable = serde_json::from_slice(&bytes).unwrap();
+    // A manager's table may arrive before the stored one is loaded, so test both orders.
+    let fresh = table(3, Vec::new());
+    for tables in [[loaded.clone(), fresh.clone()], [fresh, loaded]] {
+        let restarted = EndpointReconciler::default();
+        for table in tables {
+            restarted.set_desired(table);
         }
-        let wanted = restarted.wanted.borrow().clone();
-        assert_eq!(wanted.endpoints.version, 3);
-        assert_eq!(wanted.networks.removed[0].names, ["shop_db", "db"]);
+        let desired = restarted.desired.borrow().clone();
+        assert_eq!(desired.endpoints.version, 3);
+        assert_eq!(desired.networks.removed[0].names, ["shop_db", "db"]);
     }
 }

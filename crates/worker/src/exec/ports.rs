@@ -3,37 +3,37 @@
 use std::collections::HashMap;
 
 use cluster_model::TaskId;
-use cluster_network::Unheard;
+use cluster_network::UnreachablePort;
 use cluster_pb::control::v1::closed_ports::Port;
 use cluster_pb::control::v1::exec_response::Item;
 use cluster_pb::control::v1::{ClosedPorts, ExecEnded};
 
-use super::program::refused;
-use super::{ExecError, User};
+use super::command::runtime_error_to_pb;
+use super::{ExecError, UserSender};
 use crate::node::{Node, container_id};
 use crate::task::ports::default_port;
 
-/// Fails if the client has disconnected.
+/// Sends the user the requested ports on which the task does not listen. Fails if the user has disconnected.
 pub(super) async fn run(
     node: &Node,
     task: TaskId,
     requested: &[u32],
-    user: &User,
+    user: &UserSender,
 ) -> Result<ExecEnded, ExecError> {
     let failed = |reason: &str| Ok(ExecEnded { exit_code: None, reason: reason.to_owned() });
     let id = container_id(task);
-    let default_port = match node.parts.runtime.inspect(&id).await {
+    let default_port = match node.drivers.runtime.inspect(&id).await {
         Ok(Some(container)) => default_port(&container.labels),
         Ok(None) => return failed("the container no longer exists"),
-        Err(error) => return Ok(refused(&error)),
+        Err(error) => return Ok(runtime_error_to_pb(&error)),
     };
     let resolve = |&port: &u32| if port == 0 { Ok(default_port) } else { u16::try_from(port) };
     let Ok(resolved) = requested.iter().map(resolve).collect::<Result<Vec<_>, _>>() else {
         return failed("field `check_ports`: a port must be at most 65535");
     };
-    let closed: HashMap<u16, Unheard> =
-        match node.parts.network.closed_ports(id.as_str(), &resolved).await {
-            Ok(closed) => closed.into_iter().map(|it| (it.port(), it)).collect(),
+    let closed: HashMap<u16, UnreachablePort> =
+        match node.drivers.network.closed_ports(id.as_str(), &resolved).await {
+            Ok(closed) => closed.into_iter().map(|cause| (cause.port(), cause)).collect(),
             Err(error) => return failed(&format!("failed to list the sockets: {error}")),
         };
     let ports = requested.iter().zip(resolved).filter_map(|(&port, resolved)| {

@@ -1,63 +1,69 @@
-//! A program of another image beside a task's container, for images that have no shell of their own.
+//! A toolbox is a debug container that runs a command from another image next to a task's container, for images that
+//! have no shell.
 //!
-//! *Flow*: the image is pulled if it is not here, and a container made of it with the processes, the
-//! network and the IPC of the task. Its command is the user's program, which the user's exec starts.
-//! *On failure* of this worker the container ends with the program; what is left of it is cleared away at
-//! the next start.
+//! *Flow*: the image is pulled if it is missing. The container shares the task's PID, network and IPC namespaces. Its
+//! main process is the user's command, which the user's exec starts.
+//!
+//! *On failure*: if the worker dies, the container exits with the command, and the next worker removes it at start-up.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use cluster_daemon::chain;
-use cluster_image::{Image, Phase, Progress, Reference};
+use cluster_daemon::error_chain;
+use cluster_image::{Image, ImageReference, PullPhase, PullProgress};
 use cluster_model::TaskId;
 use cluster_pb::control::v1::exec_response::Item as ToUser;
 use cluster_pb::control::v1::{ExecEnded, ExecStart};
-use cluster_runtime::{ContainerId, ContainerSpec, ImageRoot, Mount, Options, State};
+use cluster_runtime::{
+    ContainerId, ContainerSpec, ContainerState, ImageRoot, Mount, RuntimeOptions,
+};
 use tokio::sync::watch;
 
-use super::User;
-use super::program::{refused, variable};
+use super::UserSender;
+use super::command::{parse_env_entry, runtime_error_to_pb};
 use crate::node::{Node, container_id};
 
-/// Names of these containers begin so; no task's does.
-const PREFIX: &str = "toolbox-";
-/// Needed for looking at another's files below `/proc`.
+/// Prefix of the IDs of toolbox containers. No task's container has it.
+const ID_PREFIX: &str = "toolbox-";
+/// The capability that is needed to access another process's files under `/proc`.
 const CAPABILITY: &str = "SYS_PTRACE";
-/// Of a task's own files, those that say how to reach others.
-const FILES: [&str; 2] = ["hosts", "resolv.conf"];
+/// The task's name resolution files, which are also mounted into the toolbox.
+const RESOLVER_FILES: [&str; 2] = ["hosts", "resolv.conf"];
 
 pub struct Toolbox {
     id: ContainerId,
-    /// Keeps its layers.
+    /// Holding the image prevents the removal of its layers.
     _image: Image,
 }
 
 impl Toolbox {
-    /// Makes the container and starts it; its command waits for the user. Not to be dropped half-way.
-    pub async fn make(
+    /// Creates and starts the container, whose command waits for the user to attach. Not cancel-safe.
+    pub async fn create(
         node: &Node,
         task: TaskId,
         image: Image,
         args: Vec<String>,
         start: &ExecStart,
     ) -> Result<Self, ExecEnded> {
-        let runtime = &node.parts.runtime;
-        let seen = runtime.inspect(&container_id(task)).await.map_err(|error| refused(&error))?;
-        let running = seen.filter(|container| container.state == State::Running);
-        let Some(beside) = running.and_then(|container| container.pid) else {
-            return Err(unknown("the task's container has ended"));
+        let runtime = &node.drivers.runtime;
+        let inspected = runtime
+            .inspect(&container_id(task))
+            .await
+            .map_err(|error| runtime_error_to_pb(&error))?;
+        let running = inspected.filter(|container| container.state == ContainerState::Running);
+        let Some(task_pid) = running.and_then(|container| container.pid) else {
+            return Err(failed("the task's container has ended"));
         };
-        let spec = spec(node, task, &image, args, start, beside)?;
+        let spec = container_spec(node, task, &image, args, start, task_pid)?;
         let toolbox = Self { id: spec.id.clone(), _image: image };
-        let made = async {
+        let started = async {
             runtime.create(&spec).await?;
             runtime.start(&toolbox.id).await
         };
-        match node.health.watch(format!("start of {}", toolbox.id), made).await {
+        match node.health.track_call(format!("start of {}", toolbox.id), started).await {
             Ok(_) => Ok(toolbox),
             Err(error) => {
                 toolbox.close(node).await;
-                Err(refused(&error))
+                Err(runtime_error_to_pb(&error))
             }
         }
     }
@@ -71,68 +77,72 @@ impl Toolbox {
     }
 }
 
-/// Removes the container if it is a toolbox that an earlier run of this worker left.
-pub async fn clear(node: &Node, id: &ContainerId) -> bool {
-    let is_ours = id.as_str().starts_with(PREFIX);
-    if is_ours {
+/// Removes the container if it is a toolbox that an earlier worker process left behind. Returns whether it is one.
+pub async fn remove_if_leftover(node: &Node, id: &ContainerId) -> bool {
+    let is_toolbox = id.as_str().starts_with(ID_PREFIX);
+    if is_toolbox {
         remove(node, id).await;
     }
-    is_ours
+    is_toolbox
 }
 
 async fn remove(node: &Node, id: &ContainerId) {
-    if let Err(error) = node.parts.runtime.remove(id, true).await {
+    if let Err(error) = node.drivers.runtime.remove(id, true).await {
         let error = &error as &dyn std::error::Error;
-        tracing::warn!(container = %id, error, "a toolbox stays until the worker starts again");
+        tracing::warn!(container = %id, error, "failed to remove a toolbox; retrying at the next start");
     }
 }
 
-/// The image; the user is notified when that takes a pull. Safe to stop waiting for.
-pub(super) async fn fetch(node: &Node, image: &str, user: &User) -> Result<Image, ExecEnded> {
-    let reference: &Reference = &image.parse().map_err(|error| unknown(chain(&error)))?;
-    let (sender, mut progress) = watch::channel(Progress::default());
-    let ensure = node.parts.images.ensure(reference, sender);
-    let send = async {
-        let pulls = |progress: &Progress| progress.phase == Phase::Pulling;
-        if progress.wait_for(pulls).await.is_ok() {
+/// Returns the image, and notifies the user if it has to be pulled. Cancel-safe.
+pub(super) async fn ensure_image(
+    node: &Node,
+    image: &str,
+    user: &UserSender,
+) -> Result<Image, ExecEnded> {
+    let reference: &ImageReference = &image.parse().map_err(|error| failed(error_chain(&error)))?;
+    let (sender, mut progress) = watch::channel(PullProgress::default());
+    let ensure = node.drivers.images.ensure(reference, sender);
+    let notify = async {
+        let is_pulling = |progress: &PullProgress| progress.phase == PullPhase::Pulling;
+        if progress.wait_for(is_pulling).await.is_ok() {
             let text = format!("{} pulls {reference}\n", node.name);
-            // One who has left is noticed elsewhere.
+            // Ignore errors: the caller detects a disconnected user.
             let _ = user.send(ToUser::Stderr(text.into_bytes())).await;
         }
         std::future::pending().await
     };
     let fetched = tokio::select! {
         fetched = ensure => fetched,
-        never = send => never,
+        never = notify => never,
     };
-    fetched.map_err(|error| unknown(chain(&error)))
+    fetched.map_err(|error| failed(error_chain(&error)))
 }
 
-fn unknown(reason: impl Into<String>) -> ExecEnded {
+fn failed(reason: impl Into<String>) -> ExecEnded {
     ExecEnded { exit_code: None, reason: reason.into() }
 }
 
-fn spec(
+fn container_spec(
     node: &Node,
     task: TaskId,
     image: &Image,
     args: Vec<String>,
     start: &ExecStart,
-    beside: u32,
+    task_pid: u32,
 ) -> Result<ContainerSpec, ExecEnded> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let id = format!("{PREFIX}{task}-{}", NEXT.fetch_add(1, Ordering::Relaxed));
-    let id = ContainerId::new(id).map_err(|error| unknown(error.to_string()))?;
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+    let id = format!("{ID_PREFIX}{task}-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
+    let id = ContainerId::new(id).map_err(|error| failed(error.to_string()))?;
     let root = ImageRoot { volumes: Vec::new(), ..ImageRoot::from(image) };
-    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    let files = FILES.map(|name| (node.data.task(task).join(name), name));
+    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let files = RESOLVER_FILES.map(|name| (node.data.task(task).join(name), name));
     let files = files.into_iter().filter(|(source, _)| source.exists());
     Ok(ContainerSpec {
         entrypoint: Some(args),
-        env: start.env.iter().map(|entry| variable(entry)).collect(),
-        // What root may look at, a plain user of some image may not.
-        user: Some(given(&start.user).unwrap_or_else(|| "0".to_owned())),
-        workdir: given(&start.workdir).map(Into::into),
+        env: start.env.iter().map(|entry| parse_env_entry(entry)).collect(),
+        // Default to root: the image's own user may lack permission to inspect the task.
+        user: Some(non_empty(&start.user).unwrap_or_else(|| "0".to_owned())),
+        workdir: non_empty(&start.workdir).map(Into::into),
         hostname: Some("toolbox".to_owned()),
         mounts: files
             .map(|(source, name)| Mount::Bind {
@@ -141,11 +151,11 @@ fn spec(
                 ro: true,
             })
             .collect(),
-        options: Options {
+        options: RuntimeOptions {
             attended: true,
-            beside: Some(beside),
+            beside: Some(task_pid),
             cap_add: vec![CAPABILITY.to_owned()],
-            ..Options::default()
+            ..RuntimeOptions::default()
         },
         ..ContainerSpec::new(id, root)
     })

@@ -4,37 +4,37 @@ use std::sync::Arc;
 
 use cluster_daemon::since_epoch;
 
-use super::ledger::{Gap, Place};
-use super::source::Source;
+use super::checkpoint::{CursorPosition, LogGap};
+use super::source::SourceLabels;
 
-pub struct Entry {
-    pub source: Arc<Source>,
-    pub stream: Stream,
+pub struct BatchEntry {
+    pub source: Arc<SourceLabels>,
+    pub stream: EntryStream,
     pub unix_nanos: u64,
     pub text: Vec<u8>,
-    /// None for a notice.
-    pub behind: Option<Place>,
+    /// The log position after this line, or `None` for a loss notice.
+    pub end_position: Option<CursorPosition>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stream {
+pub enum EntryStream {
     Stdout,
     Stderr,
-    /// Notices of losses. They have the present time, and Loki refuses lines that are an hour older than the newest of
-    /// their stream, so they must not share one with lines that wait.
+    /// Loss notices. They carry the current time, and Loki rejects lines that are an hour older than the newest line of
+    /// their stream, so notices must not share a stream with delayed lines.
     Cluster,
 }
 
-/// The notices of all gaps in the ledger, then lines, task by task.
+/// A loss notice for each gap in the checkpoint, followed by log lines grouped by task.
 #[derive(Default)]
-pub struct Batch {
-    pub entries: Vec<Entry>,
+pub struct LogBatch {
+    pub entries: Vec<BatchEntry>,
     pub bytes: usize,
-    /// Why some log could not be read.
-    pub unreadable: Option<String>,
+    /// The error message, if a log could not be read.
+    pub read_error: Option<String>,
 }
 
-impl Stream {
+impl EntryStream {
     pub const ALL: [Self; 3] = [Self::Stdout, Self::Stderr, Self::Cluster];
 
     pub fn name(self) -> &'static str {
@@ -46,23 +46,32 @@ impl Stream {
     }
 }
 
-impl Entry {
-    pub fn notice(gap: &Gap) -> Self {
+impl BatchEntry {
+    pub fn loss_notice(gap: &LogGap) -> Self {
         let (source, text) = (gap.source.clone(), gap.notice().into_bytes());
-        Self { source, stream: Stream::Cluster, unix_nanos: now(), text, behind: None }
+        Self {
+            source,
+            stream: EntryStream::Cluster,
+            unix_nanos: now_unix_nanos(),
+            text,
+            end_position: None,
+        }
     }
 }
 
-/// The entries of each task and stream, in their order.
-pub fn streams(entries: &[Entry]) -> impl Iterator<Item = (&Source, Stream, Vec<&Entry>)> {
-    let tasks = entries.chunk_by(|one, next| Arc::ptr_eq(&one.source, &next.source));
-    let all = tasks.flat_map(|task| {
-        let of = |stream| task.iter().filter(|entry| entry.stream == stream).collect::<Vec<_>>();
-        Stream::ALL.map(|stream| (&*task[0].source, stream, of(stream)))
+/// Groups the entries by task and stream, and preserves their order.
+pub fn group_by_stream(
+    entries: &[BatchEntry],
+) -> impl Iterator<Item = (&SourceLabels, EntryStream, Vec<&BatchEntry>)> {
+    let tasks = entries.chunk_by(|prev, next| Arc::ptr_eq(&prev.source, &next.source));
+    let groups = tasks.flat_map(|task| {
+        let entries_of =
+            |stream| task.iter().filter(|entry| entry.stream == stream).collect::<Vec<_>>();
+        EntryStream::ALL.map(|stream| (&*task[0].source, stream, entries_of(stream)))
     });
-    all.filter(|(_, _, entries)| !entries.is_empty())
+    groups.filter(|(_, _, entries)| !entries.is_empty())
 }
 
-pub fn now() -> u64 {
+pub fn now_unix_nanos() -> u64 {
     u64::try_from(since_epoch().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,9 +1,10 @@
-//! Handing a batch to a target. One that is refused is halved until the bad lines are found.
+//! Delivers a batch to a target. A rejected batch is bisected until the offending lines are found.
 //!
-//! A line is given up only if the target takes the notice of its loss. A target that refuses everything, as one behind
-//! a wrong address does, therefore counts as failing and costs no line.
+//! A line is dropped only if the target accepts the notice of its loss. A target that rejects everything, for example
+//! because its address is wrong, therefore counts as failing and loses no lines.
 //!
-//! Loki keeps the good lines of a batch that it refuses. It gets them again with the halves, and drops what it has.
+//! Loki stores the valid lines of a batch that it rejects. It receives them again with the halves, and deduplicates
+//! them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,104 +12,119 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::batch::{Batch, Entry};
-use super::ledger::{Cause, Gap};
-use super::link::Link;
-use super::outcome::{Answer, Failure};
-use super::source::Source;
+use super::batch::{BatchEntry, LogBatch};
+use super::checkpoint::{GapCause, LogGap};
+use super::client::TargetClient;
+use super::outcome::{SendError, SendOutcome};
+use super::source::SourceLabels;
 
-/// Then what is settled is written down, and the rest read again.
-const DELIVERY_MAX: Duration = Duration::from_secs(10);
+/// Time limit for one delivery. After it, the progress is saved and the remaining entries are read again.
+const DELIVERY_TIME_LIMIT: Duration = Duration::from_secs(10);
 
+/// The progress and the result of delivering one batch.
 #[derive(Default)]
-pub struct Delivery {
-    /// So many entries from the first on are taken or given up.
-    pub settled: usize,
-    /// Lines that were given up, and of which the target is yet to be told.
-    pub refused: Vec<(Arc<Source>, u64)>,
-    /// One more was, and the target has its notice.
-    pub has_told_of_one: bool,
-    /// What the target said about the last of them.
-    pub refusal: Option<String>,
-    /// The size of the smallest part that was too much for the target, in entries.
-    pub too_many: Option<usize>,
-    pub failure: Option<Failure>,
+pub struct BatchDelivery {
+    /// Number of entries, from the start of the batch, that were accepted or dropped.
+    pub completed: usize,
+    /// Counts of dropped lines, by source, for which the target has not received a loss notice yet.
+    pub dropped_lines: Vec<(Arc<SourceLabels>, u64)>,
+    /// Whether one further line was dropped, whose loss notice the target has already accepted.
+    pub sent_loss_notice: bool,
+    /// The target's error message for the last dropped line.
+    pub last_rejection: Option<String>,
+    /// Number of entries in the smallest request that was too large for the target.
+    pub oversized_len: Option<usize>,
+    pub failure: Option<SendError>,
 }
 
-impl Delivery {
-    /// May be cancelled: `self` always says what is settled.
-    pub async fn run(&mut self, link: &Link, batch: &Arc<Batch>) {
-        let began = Instant::now();
-        let mut parts = Vec::from_iter(Some(0..batch.entries.len()).filter(|all| !all.is_empty()));
-        while let Some(part) = parts.pop() {
-            let end = part.end;
-            let settled = match link.send(batch, part.clone()).await {
-                Ok(Answer::Taken) => Ok(()),
-                Ok(Answer::Partly { dropped, why }) => {
-                    self.note_dropped(&batch.entries[part], dropped, why);
+impl BatchDelivery {
+    /// Sends the batch. Cancel-safe: `self` always reflects the progress so far.
+    pub async fn run(&mut self, client: &TargetClient, batch: &Arc<LogBatch>) {
+        let started = Instant::now();
+        let mut ranges = Vec::from_iter(Some(0..batch.entries.len()).filter(|all| !all.is_empty()));
+        while let Some(range) = ranges.pop() {
+            let end = range.end;
+            let result = match client.send(batch, range.clone()).await {
+                Ok(SendOutcome::Accepted) => Ok(()),
+                Ok(SendOutcome::PartlyAccepted { dropped, reason: why }) => {
+                    self.record_dropped(&batch.entries[range], dropped, why);
                     Ok(())
                 }
-                Ok(Answer::Refused { is_too_large, .. }) if part.len() > 1 => {
-                    self.too_many = is_too_large.then_some(part.len()).or(self.too_many);
-                    parts.extend(halves(part));
+                Ok(SendOutcome::Rejected { is_too_large, .. }) if range.len() > 1 => {
+                    self.oversized_len = is_too_large.then_some(range.len()).or(self.oversized_len);
+                    ranges.extend(bisect(range));
                     continue;
                 }
-                Ok(Answer::Refused { why, .. }) => {
-                    self.give_up(link, &batch.entries[part.start], why).await
+                Ok(SendOutcome::Rejected { reason: why, .. }) => {
+                    self.drop_entry(client, &batch.entries[range.start], why).await
                 }
                 Err(failure) => {
-                    self.too_many = failure.may_be_size.then_some(part.len()).or(self.too_many);
+                    self.oversized_len =
+                        failure.may_be_too_large.then_some(range.len()).or(self.oversized_len);
                     Err(failure)
                 }
             };
-            if let Err(failure) = settled {
+            if let Err(failure) = result {
                 self.failure = Some(failure);
                 return;
             }
-            self.settled = end;
-            if began.elapsed() > DELIVERY_MAX {
+            self.completed = end;
+            if started.elapsed() > DELIVERY_TIME_LIMIT {
                 return;
             }
         }
     }
 
-    async fn give_up(&mut self, link: &Link, entry: &Entry, why: String) -> Result<(), Failure> {
-        if entry.behind.is_none() {
-            return Err(Failure::new(why));
+    async fn drop_entry(
+        &mut self,
+        client: &TargetClient,
+        entry: &BatchEntry,
+        reason: String,
+    ) -> Result<(), SendError> {
+        if entry.end_position.is_none() {
+            return Err(SendError::new(reason));
         }
         let source = entry.source.clone();
-        if self.has_told_of_one {
-            self.refused.push((source, 1));
+        if self.sent_loss_notice {
+            self.dropped_lines.push((source, 1));
         } else {
-            let notice = Entry::notice(&Gap { source, cause: Cause::Refused, lines: Some(1) });
-            let notice = Arc::new(Batch { entries: vec![notice], ..Batch::default() });
-            match link.send(&notice, 0..1).await? {
-                Answer::Taken => self.has_told_of_one = true,
-                Answer::Partly { why, .. } | Answer::Refused { why, .. } => {
-                    return Err(Failure::new(why));
+            let notice = BatchEntry::loss_notice(&LogGap {
+                source,
+                cause: GapCause::Refused,
+                lines: Some(1),
+            });
+            let notice = Arc::new(LogBatch { entries: vec![notice], ..LogBatch::default() });
+            match client.send(&notice, 0..1).await? {
+                SendOutcome::Accepted => self.sent_loss_notice = true,
+                SendOutcome::PartlyAccepted { reason: why, .. }
+                | SendOutcome::Rejected { reason: why, .. } => {
+                    return Err(SendError::new(why));
                 }
             }
         }
-        self.refusal = Some(why);
+        self.last_rejection = Some(reason);
         Ok(())
     }
 
-    /// The target does not say which lines it dropped.
-    fn note_dropped(&mut self, part: &[Entry], dropped: u64, why: String) {
-        // Notices are not counted, or each would cause the next.
-        let lines = &part[part.iter().take_while(|entry| entry.behind.is_none()).count()..];
+    /// Records the lines that a target dropped from a partly accepted request. The target does not report which lines
+    /// they were.
+    fn record_dropped(&mut self, entries: &[BatchEntry], dropped: u64, reason: String) {
+        // Do not count dropped notices, or each one would cause another notice.
+        let lines =
+            &entries[entries.iter().take_while(|entry| entry.end_position.is_none()).count()..];
         let (Some(first), Some(last)) = (lines.first(), lines.last()) else { return };
-        let source = match first.source == last.source {
-            true => first.source.clone(),
-            false => Arc::new(Source::of_node(&first.source.node)),
+        let source = if first.source == last.source {
+            first.source.clone()
+        } else {
+            Arc::new(SourceLabels::for_node(&first.source.node))
         };
-        self.refused.push((source, dropped.min(lines.len() as u64)));
-        self.refusal = Some(why);
+        self.dropped_lines.push((source, dropped.min(lines.len() as u64)));
+        self.last_rejection = Some(reason);
     }
 }
 
-/// The second one first, as a stack wants them.
-fn halves(part: Range<usize>) -> [Range<usize>; 2] {
-    let middle = part.start + part.len() / 2;
-    [middle..part.end, part.start..middle]
+/// Splits a range in two. The second half comes first, so that a stack pops the halves in order.
+fn bisect(range: Range<usize>) -> [Range<usize>; 2] {
+    let middle = range.start + range.len() / 2;
+    [middle..range.end, range.start..middle]
 }

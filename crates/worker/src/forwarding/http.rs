@@ -1,43 +1,45 @@
-//! Posting batches to Loki and to OTLP receivers, and what their status codes mean for the lines.
+//! Posts batches to Loki and to OTLP receivers, and classifies their responses.
 //!
-//! Only 400, 413 and 422 say something about the lines. All else is tried again, although OTLP asks that only of 429 and
-//! 502 to 504: a wrong password or path gets mended, and the lines wait in their files at no cost.
+//! Only 400, 413 and 422 mean that the lines themselves were rejected. All other errors are retried, although OTLP
+//! requires that only for 429 and 502 to 504: a wrong password or path can be fixed, and the lines wait in their files
+//! at no cost.
 
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use cluster_model::log_target::{self, Address, Format};
+use cluster_model::log_target::{self, LogTargetAddress, LogTargetFormat};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use reqwest::Url;
 use rustls::ClientConfig;
 
-use super::outcome::{Answer, CONNECT_TIMEOUT, Failure, SetupError};
+use super::outcome::{CONNECT_TIMEOUT, ClientSetupError, SendError, SendOutcome};
 use super::{loki, otlp};
 
-/// Of an answer's body, what is read; and of that, what users see.
+/// Maximum number of bytes that are read from a response body.
 const BODY_BYTES_MAX: usize = 64 << 10;
-const SHOWN_MAX: usize = 240;
-/// Shorter words of a header or path, such as `Bearer` or `push`, are no credentials.
-const CREDENTIAL_MIN: usize = 7;
+/// Maximum number of characters of a response body that are shown to users.
+const MAX_MESSAGE_CHARS: usize = 240;
+/// Minimum length of a credential. Shorter words in a header or path, such as `Bearer` or `push`, are not redacted.
+const MIN_CREDENTIAL_LEN: usize = 7;
 
-pub struct Client {
+pub struct HttpLogClient {
     client: reqwest::Client,
     url: Url,
-    format: Format,
-    /// What an answer may repeat, and users must not see.
+    format: LogTargetFormat,
+    /// Strings to redact from responses, which may echo them.
     credentials: Vec<String>,
 }
 
-impl Client {
-    /// `published` is where to connect in place of the address's host.
+impl HttpLogClient {
+    /// Creates a client. If `published` is set, the client connects there instead of to the host in `address`.
     pub fn new(
-        address: &Address,
+        address: &LogTargetAddress,
         published: Option<SocketAddr>,
         tls: Option<ClientConfig>,
         secret: &[u8],
-    ) -> Result<Self, SetupError> {
+    ) -> Result<Self, ClientSetupError> {
         let scheme = if address.is_tls { "https" } else { "http" };
         let login = address.login.as_ref().map(|login| format!("{}@", login.expose()));
         let (login, path) = (login.unwrap_or_default(), address.path.expose());
@@ -45,15 +47,15 @@ impl Client {
         let mut server = address.clone();
         server.port = port;
         let url = Url::parse(&format!("{scheme}://{login}{}{path}", server.server()));
-        let url = url.map_err(|error| SetupError::Url(error.into()))?;
+        let url = url.map_err(|error| ClientSetupError::Url(error.into()))?;
 
-        let given =
-            log_target::headers(secret).map_err(|why| SetupError::Secret(why.to_string()))?;
+        let headers = log_target::parse_headers(secret)
+            .map_err(|problem| ClientSetupError::Secret(problem.to_string()))?;
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("cluster-worker/", env!("CARGO_PKG_VERSION")))
-            .default_headers(header_map(&given)?)
-            .tls_backend_preconfigured(tls.map_or_else(trusting_nobody, Ok)?)
-            // Headers would go along to another host.
+            .default_headers(header_map(&headers)?)
+            .tls_backend_preconfigured(tls.map_or_else(tls_without_roots, Ok)?)
+            // A redirect would send the secret headers to another host.
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         let is_loopback = address.host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
@@ -62,21 +64,27 @@ impl Client {
         } else if is_loopback || address.host == "localhost" {
             builder = builder.no_proxy();
         }
-        let client = builder.build().map_err(|error| SetupError::Client(cause(&error)))?;
-        let private = given.iter().map(|(_, value)| *value).chain([path, &login]);
-        let words = private.flat_map(|text| text.split([' ', '/', '?', '&', '=', ':', '@']));
-        let credentials = words.filter(|word| word.len() >= CREDENTIAL_MIN).map(str::to_owned);
+        let client = builder
+            .build()
+            .map_err(|error| ClientSetupError::Client(root_cause_message(&error)))?;
+        let sensitive = headers.iter().map(|(_, value)| *value).chain([path, &login]);
+        let words = sensitive.flat_map(|text| text.split([' ', '/', '?', '&', '=', ':', '@']));
+        let credentials = words.filter(|word| word.len() >= MIN_CREDENTIAL_LEN).map(str::to_owned);
         Ok(Self { client, url, format: address.format, credentials: credentials.collect() })
     }
 
-    pub async fn send(&self, body: Vec<u8>, entries: usize) -> Result<Answer, Failure> {
-        let kind =
-            if self.format == Format::Otlp { otlp::CONTENT_TYPE } else { "application/json" };
-        let request = self.client.post(self.url.clone()).header(CONTENT_TYPE, kind).body(body);
-        let mut response = request.send().await.map_err(|error| Failure {
-            // Some servers hang up on a body that is too large.
-            may_be_size: !error.is_connect(),
-            ..Failure::new(cause(&error.without_url()))
+    pub async fn send(&self, body: Vec<u8>, entries: usize) -> Result<SendOutcome, SendError> {
+        let content_type = if self.format == LogTargetFormat::Otlp {
+            otlp::CONTENT_TYPE
+        } else {
+            "application/json"
+        };
+        let request =
+            self.client.post(self.url.clone()).header(CONTENT_TYPE, content_type).body(body);
+        let mut response = request.send().await.map_err(|error| SendError {
+            // Some servers close the connection if the body is too large.
+            may_be_too_large: !error.is_connect(),
+            ..SendError::new(root_cause_message(&error.without_url()))
         })?;
         let mut body = Vec::new();
         while body.len() < BODY_BYTES_MAX
@@ -84,85 +92,95 @@ impl Client {
         {
             body.extend_from_slice(&chunk);
         }
-        self.judge(response.status(), response.headers(), &body, entries)
+        self.classify_response(response.status(), response.headers(), &body, entries)
     }
 
-    fn judge(
+    fn classify_response(
         &self,
         status: StatusCode,
         headers: &HeaderMap,
         body: &[u8],
         entries: usize,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<SendOutcome, SendError> {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let is_protobuf = header(CONTENT_TYPE).is_some_and(|it| it.starts_with(otlp::CONTENT_TYPE));
+        let is_protobuf =
+            header(CONTENT_TYPE).is_some_and(|value| value.starts_with(otlp::CONTENT_TYPE));
         if status.is_success() {
-            if header(CONTENT_TYPE).is_some_and(|kind| kind.starts_with("text/html")) {
-                return Err(Failure::new("it answers with a web page; check the URL"));
+            if header(CONTENT_TYPE)
+                .is_some_and(|content_type| content_type.starts_with("text/html"))
+            {
+                return Err(SendError::new("it answers with a web page; check the URL"));
             }
-            return Ok(match otlp::rejected(body).filter(|_| is_protobuf) {
-                Some((dropped, why)) => Answer::Partly { dropped, why: self.shown(&why) },
-                None => Answer::Taken,
+            return Ok(match otlp::rejected_lines(body).filter(|_| is_protobuf) {
+                Some((dropped, reason)) => {
+                    SendOutcome::PartlyAccepted { dropped, reason: self.redact(&reason) }
+                }
+                None => SendOutcome::Accepted,
             });
         }
-        // Loki calls its `Status` application/octet-stream.
+        // Loki sends its protobuf `Status` with the content type application/octet-stream.
         let is_binary = is_protobuf || header(CONTENT_TYPE) == Some("application/octet-stream");
         let text = otlp::status_message(body).filter(|_| is_binary);
         let text = text.unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
-        let why = match self.shown(&text) {
+        let reason = match self.redact(&text) {
             text if text.is_empty() || text.starts_with('<') => format!("HTTP {status}"),
             text => format!("HTTP {status}: {text}"),
         };
-        match (status.as_u16(), loki::ignored(&text, entries)) {
-            // Vendors publish base URLs, to which OpenTelemetry's own exporters add the path.
-            (404, _) if self.format == Format::Otlp && !self.url.path().ends_with("/v1/logs") => {
-                Err(Failure::new(format!("{why}; the URL's path usually ends with /v1/logs")))
+        match (status.as_u16(), loki::ignored_line_count(&text, entries)) {
+            // Vendors publish base URLs, to which OpenTelemetry's own exporters append the path.
+            (404, _)
+                if self.format == LogTargetFormat::Otlp
+                    && !self.url.path().ends_with("/v1/logs") =>
+            {
+                Err(SendError::new(format!("{reason}; the URL's path usually ends with /v1/logs")))
             }
-            (400, Some(dropped)) => Ok(Answer::Partly { dropped, why }),
-            (400 | 413 | 422, _) => Ok(Answer::Refused { why, is_too_large: status == 413 }),
+            (400, Some(dropped)) => Ok(SendOutcome::PartlyAccepted { dropped, reason }),
+            (400 | 413 | 422, _) => {
+                Ok(SendOutcome::Rejected { reason, is_too_large: status == 413 })
+            }
             _ => {
                 let seconds = header(RETRY_AFTER).and_then(|seconds| seconds.parse().ok());
                 let retry_after = Duration::from_secs(seconds.unwrap_or_default());
-                // Loki never takes a batch that is larger than its burst.
-                Err(Failure { why, retry_after, may_be_size: status == 429 })
+                // A 429 may be caused by the size: Loki never accepts a batch that exceeds its burst limit.
+                Err(SendError { reason, retry_after, may_be_too_large: status == 429 })
             }
         }
     }
 
-    fn shown(&self, text: &str) -> String {
+    fn redact(&self, text: &str) -> String {
         let mut line = text.trim().lines().next().unwrap_or_default().to_owned();
-        // OpenTelemetry's collector repeats the whole header that it does not accept.
+        // The OpenTelemetry collector echoes the whole header that it rejects.
         for scheme in ["Bearer ", "Basic "] {
-            if let Some(at) = line.find(scheme) {
-                line.replace_range(at + scheme.len().., "…");
+            if let Some(index) = line.find(scheme) {
+                line.replace_range(index + scheme.len().., "…");
             }
         }
         let line = self.credentials.iter().fold(line, |line, word| line.replace(word, "…"));
-        line.chars().filter(|c| !c.is_control()).take(SHOWN_MAX).collect()
+        line.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect()
     }
 }
 
-fn header_map(headers: &[(&str, &str)]) -> Result<HeaderMap, SetupError> {
+fn header_map(headers: &[(&str, &str)]) -> Result<HeaderMap, ClientSetupError> {
     let header = |(name, value): &(&str, &str)| {
         let mut value = HeaderValue::from_str(value).ok()?;
         value.set_sensitive(true);
         Some((HeaderName::from_bytes(name.as_bytes()).ok()?, value))
     };
     let map: Option<HeaderMap> = headers.iter().map(header).collect();
-    map.ok_or(SetupError::Header)
+    map.ok_or(ClientSetupError::Header)
 }
 
-/// For plain HTTP, which must also work on a machine without CAs.
-fn trusting_nobody() -> Result<ClientConfig, SetupError> {
+/// Returns a TLS config without root certificates. Plain HTTP uses it, so that it also works on a host without CAs.
+fn tls_without_roots() -> Result<ClientConfig, ClientSetupError> {
     let provider = rustls::crypto::ring::default_provider().into();
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| SetupError::Client(error.to_string()))?;
+    let builder = builder.map_err(|error| ClientSetupError::Client(error.to_string()))?;
     Ok(builder.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth())
 }
 
-/// The innermost error says what happened, the others only where.
-pub fn cause(error: &(dyn Error + 'static)) -> String {
+/// Returns a message for users from the innermost error. The outer errors only add context.
+pub fn root_cause_message(error: &(dyn Error + 'static)) -> String {
     let innermost = std::iter::successors(Some(error), |&error| error.source()).last();
     match innermost.unwrap_or(error).to_string() {
         text if text.contains("UnknownIssuer") || text.contains("CaUsedAsEndEntity") => {
@@ -179,26 +197,35 @@ pub fn cause(error: &(dyn Error + 'static)) -> String {
 mod tests {
     use super::*;
 
-    fn judged(path: &str, status: u16, kind: &'static str, body: &[u8]) -> Result<Answer, Failure> {
-        let address = Address::parse(&format!("otlp+http://127.0.0.1{path}")).unwrap();
-        let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(kind))]);
-        let client = Client::new(&address, None, None, b"").unwrap();
-        client.judge(StatusCode::from_u16(status).unwrap(), &headers, body, 1)
+    fn classify(
+        path: &str,
+        status: u16,
+        content_type: &'static str,
+        body: &[u8],
+    ) -> Result<SendOutcome, SendError> {
+        let address = LogTargetAddress::parse(&format!("otlp+http://127.0.0.1{path}")).unwrap();
+        let headers =
+            HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))]);
+        let client = HttpLogClient::new(&address, None, None, b"").unwrap();
+        client.classify_response(StatusCode::from_u16(status).unwrap(), &headers, body, 1)
     }
 
     #[tokio::test]
-    async fn lokis_refusal_of_otlp_is_read() {
+    async fn loki_otlp_error_status_is_decoded() {
         let text = "x".repeat(60);
         let status = [&[0x12, 60][..], text.as_bytes()].concat();
-        let why = format!("HTTP 400 Bad Request: {text}");
-        let refused = Answer::Refused { why, is_too_large: false };
-        assert_eq!(judged("", 400, "application/octet-stream", &status), Ok(refused));
+        let reason = format!("HTTP 400 Bad Request: {text}");
+        let refused = SendOutcome::Rejected { reason, is_too_large: false };
+        assert_eq!(classify("", 400, "application/octet-stream", &status), Ok(refused));
     }
 
     #[tokio::test]
-    async fn a_base_url_is_told_its_missing_end() {
-        let why = |path| judged(path, 404, "text/plain", b"").unwrap_err().why;
-        assert_eq!(why("/otlp"), "HTTP 404 Not Found; the URL's path usually ends with /v1/logs");
-        assert_eq!(why("/otlp/v1/logs"), "HTTP 404 Not Found");
+    async fn otlp_404_hints_at_the_missing_path() {
+        let reason = |path| classify(path, 404, "text/plain", b"").unwrap_err().reason;
+        assert_eq!(
+            reason("/otlp"),
+            "HTTP 404 Not Found; the URL's path usually ends with /v1/logs"
+        );
+        assert_eq!(reason("/otlp/v1/logs"), "HTTP 404 Not Found");
     }
 }

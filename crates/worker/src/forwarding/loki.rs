@@ -1,38 +1,38 @@
-//! The JSON of Loki's push API.
+//! Encodes batches as JSON for Loki's push API.
 
 use std::borrow::Cow;
 
 use serde::Serialize;
 
-use super::batch::{self, Entry};
+use super::batch::{self, BatchEntry};
 
 #[derive(Serialize)]
-struct Push<'a> {
-    streams: Vec<Stream<'a>>,
+struct PushRequest<'a> {
+    streams: Vec<PushStream<'a>>,
 }
 
 #[derive(Serialize)]
-struct Stream<'a> {
-    stream: Labels<'a>,
-    /// Nanoseconds and text.
+struct PushStream<'a> {
+    stream: StreamLabels<'a>,
+    /// Pairs of a timestamp in nanoseconds and a line.
     values: Vec<(String, Cow<'a, str>)>,
 }
 
 #[derive(Serialize)]
-struct Labels<'a> {
+struct StreamLabels<'a> {
     service: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     stack: &'a str,
-    /// Without it, replicas on one node would share a stream, and the lines of the one that is further behind would be
-    /// refused as too old.
+    /// Without this label, replicas on one node would share a stream, and Loki would reject the lines of a lagging
+    /// replica as too old.
     task: &'a str,
     node: &'a str,
     stream: &'a str,
 }
 
-pub fn encode(entries: &[Entry]) -> Vec<u8> {
-    let streams = batch::streams(entries).map(|(source, stream, entries)| Stream {
-        stream: Labels {
+pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
+    let streams = batch::group_by_stream(entries).map(|(source, stream, entries)| PushStream {
+        stream: StreamLabels {
             service: &source.service,
             stack: &source.stack,
             task: &source.task,
@@ -44,13 +44,13 @@ pub fn encode(entries: &[Entry]) -> Vec<u8> {
             .map(|entry| (entry.unix_nanos.to_string(), String::from_utf8_lossy(&entry.text)))
             .collect(),
     });
-    serde_json::to_vec(&Push { streams: streams.collect() }).unwrap_or_default()
+    serde_json::to_vec(&PushRequest { streams: streams.collect() }).unwrap_or_default()
 }
 
-/// How many lines Loki has left out as too far behind, if its answer accounts for all `entries`. It speaks of one stream
-/// only. After a long outage there may be thousands, too many to find by halving.
-pub fn ignored(answer: &str, entries: usize) -> Option<u64> {
-    let (ignored, rest) = answer.rsplit_once("total ignored: ")?.1.split_once(" out of ")?;
-    let all: usize = rest.split_whitespace().next()?.parse().ok()?;
-    ignored.parse().ok().filter(|_| all == entries)
+/// Returns the number of lines that Loki ignored as too old, if the response covers all `entries`. A response describes
+/// only one stream. After a long outage there may be thousands of such lines, too many to find by bisecting.
+pub fn ignored_line_count(response: &str, entries: usize) -> Option<u64> {
+    let (ignored, rest) = response.rsplit_once("total ignored: ")?.1.split_once(" out of ")?;
+    let total: usize = rest.split_whitespace().next()?.parse().ok()?;
+    ignored.parse().ok().filter(|_| total == entries)
 }

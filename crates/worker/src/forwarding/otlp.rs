@@ -1,9 +1,9 @@
-//! Logs in the OpenTelemetry protocol: the few of its messages and fields that are needed, with their numbers.
+//! Encodes batches for the OpenTelemetry protocol (OTLP). Only the required protobuf messages and fields are defined.
 
 use prost::Message;
 
-use super::batch::{Entry, Stream};
-use super::source::Source;
+use super::batch::{BatchEntry, EntryStream};
+use super::source::SourceLabels;
 
 pub const CONTENT_TYPE: &str = "application/x-protobuf";
 
@@ -55,7 +55,7 @@ struct KeyValue {
 
 #[derive(Message)]
 struct AnyValue {
-    /// Optional, so that an empty line is a text and not an absent value.
+    /// The field is optional, so that an empty line is encoded as an empty string and not as an absent value.
     #[prost(string, optional, tag = "1")]
     string_value: Option<String>,
 }
@@ -74,28 +74,28 @@ struct PartialSuccess {
     error_message: String,
 }
 
-/// `google.rpc.Status`, the body of errors.
+/// `google.rpc.Status`, the body of an error response.
 #[derive(Message)]
-struct Status {
+struct RpcStatus {
     #[prost(string, tag = "2")]
     message: String,
 }
 
-pub fn encode(entries: &[Entry]) -> Vec<u8> {
-    let is_same = |one: &Entry, next: &Entry| {
-        std::sync::Arc::ptr_eq(&one.source, &next.source)
-            && (one.stream == Stream::Cluster) == (next.stream == Stream::Cluster)
+pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
+    let same_resource = |prev: &BatchEntry, next: &BatchEntry| {
+        std::sync::Arc::ptr_eq(&prev.source, &next.source)
+            && (prev.stream == EntryStream::Cluster) == (next.stream == EntryStream::Cluster)
     };
-    let tasks = entries.chunk_by(is_same).map(|entries| ResourceLogs {
+    let tasks = entries.chunk_by(same_resource).map(|entries| ResourceLogs {
         resource: resource(&entries[0].source, entries[0].stream),
-        scope_logs: ScopeLogs { log_records: entries.iter().map(record).collect() },
+        scope_logs: ScopeLogs { log_records: entries.iter().map(log_record).collect() },
     });
     ExportRequest { resource_logs: tasks.collect() }.encode_to_vec()
 }
 
-fn resource(source: &Source, stream: Stream) -> Resource {
-    // Loki makes a stream of each instance.
-    let instance = if stream == Stream::Cluster { stream.name() } else { &source.task };
+fn resource(source: &SourceLabels, stream: EntryStream) -> Resource {
+    // Loki creates one stream for each instance ID, and loss notices need their own stream.
+    let instance = if stream == EntryStream::Cluster { stream.name() } else { &source.task };
     let attributes = [
         ("service.name", source.service.as_str()),
         ("service.namespace", &source.stack),
@@ -103,16 +103,16 @@ fn resource(source: &Source, stream: Stream) -> Resource {
         ("container.id", &source.task_id),
         ("host.name", &source.node),
     ];
-    let given = attributes.into_iter().filter(|(_, value)| !value.is_empty());
-    Resource { attributes: given.map(|(key, value)| attribute(key, value)).collect() }
+    let non_empty = attributes.into_iter().filter(|(_, value)| !value.is_empty());
+    Resource { attributes: non_empty.map(|(key, value)| attribute(key, value)).collect() }
 }
 
-fn record(entry: &Entry) -> LogRecord {
-    let stream = Some(entry.stream).filter(|stream| *stream != Stream::Cluster);
+fn log_record(entry: &BatchEntry) -> LogRecord {
+    let stream = Some(entry.stream).filter(|stream| *stream != EntryStream::Cluster);
     LogRecord {
         time_unix_nano: entry.unix_nanos,
         observed_time_unix_nano: entry.unix_nanos,
-        // One string that is not UTF-8 makes the whole request unreadable.
+        // A single string with invalid UTF-8 would make the whole request undecodable.
         body: AnyValue { string_value: Some(String::from_utf8_lossy(&entry.text).into_owned()) },
         attributes: Vec::from_iter(stream.map(|stream| attribute("log.iostream", stream.name()))),
     }
@@ -122,13 +122,15 @@ fn attribute(key: &str, value: &str) -> KeyValue {
     KeyValue { key: key.to_owned(), value: AnyValue { string_value: Some(value.to_owned()) } }
 }
 
-/// How many lines of a request that succeeded were dropped, and why. A message without a number is only a warning.
-pub fn rejected(body: &[u8]) -> Option<(u64, String)> {
-    let partly = ExportResponse::decode(body).ok()?.partial_success?;
-    let dropped = u64::try_from(partly.rejected_log_records).ok().filter(|dropped| *dropped > 0)?;
-    Some((dropped, partly.error_message))
+/// Returns the number of lines that a successful request dropped, and the reason. A message without a count is only a
+/// warning, and yields `None`.
+pub fn rejected_lines(body: &[u8]) -> Option<(u64, String)> {
+    let partial = ExportResponse::decode(body).ok()?.partial_success?;
+    let dropped =
+        u64::try_from(partial.rejected_log_records).ok().filter(|dropped| *dropped > 0)?;
+    Some((dropped, partial.error_message))
 }
 
 pub fn status_message(body: &[u8]) -> Option<String> {
-    Status::decode(body).ok().map(|status| status.message)
+    RpcStatus::decode(body).ok().map(|status| status.message)
 }

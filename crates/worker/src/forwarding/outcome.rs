@@ -2,43 +2,44 @@
 
 use std::time::Duration;
 
-/// It includes the name's look-up, in which the C library waits 5 s for a name server that is down.
+/// Timeout for connecting. It includes the DNS lookup, in which libc waits 5 s for a name server that is down.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The target's verdict on the lines of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
-    Taken,
-    /// It has kept the others, and must not get any of them again.
-    Partly {
+pub enum SendOutcome {
+    Accepted,
+    /// The target dropped some lines and stored the rest, so no line may be sent again.
+    PartlyAccepted {
         dropped: u64,
-        why: String,
+        reason: String,
     },
-    /// The same request would be refused again.
-    Refused {
-        why: String,
+    /// The target rejected the request, and would reject a retry too.
+    Rejected {
+        reason: String,
         is_too_large: bool,
     },
 }
 
-/// The lines are sent again later.
+/// A retryable error: the lines are sent again later.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Failure {
-    pub why: String,
-    /// What the target asked for.
+pub struct SendError {
+    pub reason: String,
+    /// The delay that the target requested with `Retry-After`.
     pub retry_after: Duration,
-    /// A smaller batch may pass.
-    pub may_be_size: bool,
+    /// Whether a smaller batch might succeed.
+    pub may_be_too_large: bool,
 }
 
-impl Failure {
-    pub fn new(why: impl Into<String>) -> Self {
-        Self { why: why.into(), retry_after: Duration::ZERO, may_be_size: false }
+impl SendError {
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), retry_after: Duration::ZERO, may_be_too_large: false }
     }
 }
 
-/// Why no client can be created for a target.
+/// The reason why no client can be created for a target.
 #[derive(Debug, thiserror::Error)]
-pub enum SetupError {
+pub enum ClientSetupError {
     #[error("this worker does not know such addresses; upgrade it")]
     UnknownAddress,
     #[error("no published port leads to port {port} of service `{service}`")]

@@ -1,242 +1,271 @@
-//! From log files to the entries of one batch, and from the target's answer to the ledger. Blocking.
+//! Reads batches from the log files, and updates the checkpoint with the result of each delivery. All functions block.
 
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster_daemon::chain;
-use cluster_model::log_target::Filter;
-use cluster_runtime::bookmark::{Bookmark, LogFiles};
+use cluster_daemon::error_chain;
+use cluster_model::log_target::LogTargetFilter;
+use cluster_runtime::bookmark::{LogBookmark, LogSnapshot};
 use cluster_runtime::{LogLine, OutputStream};
 
-use super::batch::{Batch, Entry, Stream, now};
-use super::delivery::Delivery;
-use super::ledger::{Cause, Followed, Ledger, Place};
-use super::source::Source;
-use super::{Assigned, ended};
-use crate::node::durable;
+use super::batch::{BatchEntry, EntryStream, LogBatch, now_unix_nanos};
+use super::checkpoint::{CursorPosition, GapCause, TargetCheckpoint, TaskCursor};
+use super::delivery::BatchDelivery;
+use super::source::SourceLabels;
+use super::{AssignedTasks, retained};
+use crate::node::atomic_file;
 
-/// Pieces of a line are joined up to this length, half of what Loki takes by default.
+/// Partial lines are joined up to this length, which is half of Loki's default limit.
 const LINE_BYTES_MAX: usize = 128 << 10;
-/// About what time and framing add to a line.
-const ENTRY_BYTES: usize = 48;
-/// How long the rest of a line is waited for.
-const PIECE_PATIENCE_NANOS: u64 = 1_000_000_000;
-/// A line that is older than the one before it by more follows a step of the clock.
-const SAME_TIME_NANOS: u64 = 1_000_000;
+/// Approximate number of bytes that the timestamp and framing add to a line.
+const ENTRY_OVERHEAD_BYTES: usize = 48;
+/// Maximum time to wait for the rest of a partial line.
+const PARTIAL_LINE_TIMEOUT_NANOS: u64 = 1_000_000_000;
+/// If a line is older than its predecessor by at least this much, the clock was set back and the line keeps its
+/// timestamp.
+const CLOCK_STEP_NANOS: u64 = 1_000_000;
 
 #[derive(Debug, thiserror::Error)]
-pub enum StoreError {
+pub enum CheckpointError {
     #[error("creating {}: {source}", path.display())]
     Directory { path: PathBuf, source: io::Error },
-    #[error("{}", chain(.0))]
-    Ledger(#[from] durable::Error),
+    #[error("{}", error_chain(.0))]
+    Write(#[from] atomic_file::FileError),
 }
 
-/// The logs of a node as one target reads them.
-pub struct Reader {
-    pub ledger: Ledger,
-    stored: Option<Ledger>,
-    /// The target's own.
-    folder: PathBuf,
+/// Reads this node's task logs for one target.
+pub struct TargetReader {
+    pub checkpoint: TargetCheckpoint,
+    stored: Option<TargetCheckpoint>,
+    /// The target's state directory.
+    dir: PathBuf,
     containers: PathBuf,
 }
 
-impl Reader {
-    pub fn open(folder: PathBuf, containers: PathBuf, created_at_ms: u64) -> Self {
-        // This machine's date may be behind that of the managers.
-        let ledger = Ledger::load(&folder, now().min(created_at_ms.saturating_mul(1_000_000)));
-        Self { ledger, stored: None, folder, containers }
+impl TargetReader {
+    pub fn open(dir: PathBuf, containers: PathBuf, created_at_ms: u64) -> Self {
+        // This host's clock may be behind the managers' clocks.
+        let checkpoint = TargetCheckpoint::load(
+            &dir,
+            now_unix_nanos().min(created_at_ms.saturating_mul(1_000_000)),
+        );
+        Self { checkpoint, stored: None, dir, containers }
     }
 
-    /// Decides on new tasks, once: a service that is being removed no longer counts as the target's own.
-    pub fn discover(&mut self, assigned: &Assigned, node: &str, filter: &Filter) {
-        let followed = |source: Option<Source>| {
-            let chosen = source.filter(|source| filter.chooses(&source.service, &source.stack));
-            chosen.map(|source| Followed { source: Arc::new(source), place: None })
+    /// Adds new tasks to the checkpoint. The filter is evaluated only once for each task, because it stops excluding
+    /// the target's own service while that service is being removed.
+    pub fn discover(&mut self, assigned: &AssignedTasks, node: &str, filter: &LogTargetFilter) {
+        let new_cursor = |source: Option<SourceLabels>| {
+            let selected = source.filter(|source| filter.selects(&source.service, &source.stack));
+            selected.map(|source| TaskCursor { source: Arc::new(source), place: None })
         };
         for (task, assignment) in assigned {
             let task = task.to_string();
-            if !self.ledger.tasks.contains_key(&task) && self.containers.join(&task).exists() {
-                self.ledger.tasks.insert(task, followed(Source::of(assignment, node)));
+            if !self.checkpoint.tasks.contains_key(&task) && self.containers.join(&task).exists() {
+                self.checkpoint
+                    .tasks
+                    .insert(task, new_cursor(SourceLabels::from_assignment(assignment, node)));
             }
         }
-        for task in ended::tasks(&self.folder) {
-            let entry = self.ledger.tasks.entry(task);
-            entry.or_insert_with_key(|task| followed(ended::source(&self.folder, task)));
+        for task in retained::task_ids(&self.dir) {
+            let entry = self.checkpoint.tasks.entry(task);
+            entry.or_insert_with_key(|task| new_cursor(retained::load_source(&self.dir, task)));
         }
     }
 
-    /// Lines of about `bytes` in all. Losses are noticed in every log, also in those for which no room is left.
-    pub fn read(&mut self, bytes: usize) -> Batch {
-        let mut batch = Batch::default();
-        for (task, followed) in self.longest_waiting() {
-            let read = self.resume(&task, &followed).and_then(|found| match found {
-                Some((files, place)) => take(&files, place, &followed.source, bytes, &mut batch),
+    /// Reads a batch of about `bytes` bytes. Losses are detected in every log, even after the batch is full.
+    pub fn read(&mut self, bytes: usize) -> LogBatch {
+        let mut batch = LogBatch::default();
+        for (task, cursor) in self.cursors_oldest_first() {
+            let read = self.resume(&task, &cursor).and_then(|opened| match opened {
+                Some((files, position)) => {
+                    append_lines(&files, position, &cursor.source, bytes, &mut batch)
+                }
                 None => Ok(()),
             });
-            if let Some(error) = read.err().filter(|it| it.kind() != io::ErrorKind::Interrupted) {
-                batch.unreadable = Some(format!("reading the log of {task}: {error}"));
+            if let Some(error) = read.err().filter(|err| err.kind() != io::ErrorKind::Interrupted) {
+                batch.read_error = Some(format!("reading the log of {task}: {error}"));
             }
         }
-        batch.entries.splice(..0, self.ledger.gaps.iter().map(Entry::notice));
+        batch.entries.splice(..0, self.checkpoint.gaps.iter().map(BatchEntry::loss_notice));
         batch
     }
 
-    /// Moves on behind what the target has taken or refused.
-    pub fn settle(&mut self, batch: &Batch, delivery: &Delivery) {
-        let ledger = &mut self.ledger;
-        let settled = &batch.entries[..delivery.settled];
-        let notices = settled.iter().take_while(|entry| entry.behind.is_none()).count();
-        ledger.gaps.drain(..notices);
-        for lines in settled[notices..].chunk_by(|one, next| Arc::ptr_eq(&one.source, &next.source))
+    /// Advances the cursors past the entries that were accepted or dropped.
+    pub fn commit(&mut self, batch: &LogBatch, delivery: &BatchDelivery) {
+        let checkpoint = &mut self.checkpoint;
+        let completed = &batch.entries[..delivery.completed];
+        let notices = completed.iter().take_while(|entry| entry.end_position.is_none()).count();
+        checkpoint.gaps.drain(..notices);
+        for lines in
+            completed[notices..].chunk_by(|prev, next| Arc::ptr_eq(&prev.source, &next.source))
         {
-            if let Some(Some(followed)) = ledger.tasks.get_mut(&lines[0].source.task_id) {
-                followed.place = lines[lines.len() - 1].behind;
+            if let Some(Some(cursor)) = checkpoint.tasks.get_mut(&lines[0].source.task_id) {
+                cursor.place = lines[lines.len() - 1].end_position;
             }
         }
-        let lost_before = ledger.lost_lines;
-        ledger.lost_lines += u64::from(delivery.has_told_of_one);
-        for (source, lines) in &delivery.refused {
-            ledger.lose(source, Cause::Refused, Some(*lines));
+        let lost_before = checkpoint.lost_lines;
+        checkpoint.lost_lines += u64::from(delivery.sent_loss_notice);
+        for (source, lines) in &delivery.dropped_lines {
+            checkpoint.record_loss(source, GapCause::Refused, Some(*lines));
         }
-        ledger.sent_lines += (settled.len() - notices) as u64 - (ledger.lost_lines - lost_before);
+        checkpoint.sent_lines +=
+            (completed.len() - notices) as u64 - (checkpoint.lost_lines - lost_before);
     }
 
-    /// Stores the ledger, and deletes the logs of removed containers that are sent or too many.
-    pub fn finish_round(&mut self) -> Result<(), StoreError> {
-        let kept = ended::all(&self.folder);
-        let made = fs::create_dir_all(&kept);
-        made.map_err(|source| StoreError::Directory { path: kept.clone(), source })?;
-        self.give_up_ended();
-        // Before the logs go, or the ledger of a process that dies in between would miss them.
+    /// Saves the checkpoint, and deletes retained logs that are fully sent or exceed the limits.
+    pub fn finish_round(&mut self) -> Result<(), CheckpointError> {
+        let retained_dir = retained::root_dir(&self.dir);
+        let created = fs::create_dir_all(&retained_dir);
+        created
+            .map_err(|source| CheckpointError::Directory { path: retained_dir.clone(), source })?;
+        self.release_retained_logs();
+        // Save before deleting logs. Otherwise, after a crash in between, the checkpoint would refer to missing logs.
         let stored = self.store();
-        let Self { ledger, containers, .. } = self;
+        let Self { checkpoint: ledger, containers, .. } = self;
         let mut vanished = Vec::new();
-        ledger.tasks.retain(|task, followed| {
-            // In this order: a log is kept before its container is removed.
+        ledger.tasks.retain(|task, cursor| {
+            // Check the container first: its log is retained before the container is removed.
             if containers.join(task).exists() {
                 return true;
             }
-            match followed {
-                None => drop(fs::remove_dir_all(kept.join(task))),
-                Some(_) if kept.join(task).exists() => return true,
-                Some(followed) => vanished.extend(followed.place.map(|_| followed.source.clone())),
+            match cursor {
+                None => drop(fs::remove_dir_all(retained_dir.join(task))),
+                Some(_) if retained_dir.join(task).exists() => return true,
+                Some(cursor) => vanished.extend(cursor.place.map(|_| cursor.source.clone())),
             }
-            kept.join(task).exists()
+            retained_dir.join(task).exists()
         });
-        vanished.iter().for_each(|source| ledger.lose(source, Cause::Deleted, None));
+        vanished.iter().for_each(|source| ledger.record_loss(source, GapCause::Deleted, None));
         stored
     }
 
-    fn store(&mut self) -> Result<(), StoreError> {
-        if self.stored.as_ref() != Some(&self.ledger) {
-            self.ledger.store(&self.folder)?;
-            self.stored = Some(self.ledger.clone());
+    fn store(&mut self) -> Result<(), CheckpointError> {
+        if self.stored.as_ref() != Some(&self.checkpoint) {
+            self.checkpoint.store(&self.dir)?;
+            self.stored = Some(self.checkpoint.clone());
         }
         Ok(())
     }
 
-    /// Ends the following of removed containers that have no more lines, and of the oldest beyond the bounds.
-    fn give_up_ended(&mut self) {
-        let kept = ended::tasks(&self.folder);
+    /// Stops tracking retained logs that have no more lines, and the oldest ones beyond the limits.
+    fn release_retained_logs(&mut self) {
+        let retained_ids = retained::task_ids(&self.dir);
         let (mut tasks, mut bytes) = (0, 0);
-        for (task, followed) in self.longest_waiting().into_iter().rev() {
-            if !kept.contains(&task) || self.containers.join(&task).exists() {
+        for (task, cursor) in self.cursors_oldest_first().into_iter().rev() {
+            if !retained_ids.contains(&task) || self.containers.join(&task).exists() {
                 continue;
             }
-            let lost = self.resume(&task, &followed).and_then(|found| {
-                let Some((files, Place { bookmark, .. })) = found else { return Ok(Some(0)) };
+            let lost = self.resume(&task, &cursor).and_then(|opened| {
+                let Some((files, CursorPosition { bookmark, .. })) = opened else {
+                    return Ok(Some(0));
+                };
                 if files.read(bookmark, 1)?.is_empty() {
                     return Ok(Some(0));
                 }
-                (tasks, bytes) = (tasks + 1, bytes + files.bytes());
-                let is_beyond = tasks > ended::TASKS_MAX || bytes > ended::BYTES_MAX;
-                is_beyond.then(|| files.count(bookmark)).transpose()
+                (tasks, bytes) = (tasks + 1, bytes + files.total_bytes());
+                let over_limit = tasks > retained::TASKS_MAX || bytes > retained::BYTES_MAX;
+                over_limit.then(|| files.count(bookmark)).transpose()
             });
             if let Some(lost) = lost.transpose() {
-                self.ledger.lose(&followed.source, Cause::Deleted, lost.ok());
-                self.ledger.tasks.insert(task, None);
+                self.checkpoint.record_loss(&cursor.source, GapCause::Deleted, lost.ok());
+                self.checkpoint.tasks.insert(task, None);
             }
         }
     }
 
-    /// The order in which no task is starved, and the tasks of a slot are sent one after the other.
-    fn longest_waiting(&self) -> Vec<(String, Followed)> {
-        let tasks = self.ledger.tasks.iter();
+    /// Returns the cursors, furthest behind first. This order starves no task, and sends the tasks of a slot one after
+    /// another.
+    fn cursors_oldest_first(&self) -> Vec<(String, TaskCursor)> {
+        let tasks = self.checkpoint.tasks.iter();
         let mut tasks: Vec<_> =
-            tasks.filter_map(|(task, followed)| Some((task.clone(), followed.clone()?))).collect();
-        tasks.sort_by_key(|(_, it)| it.place.map_or(u64::MAX, |place| place.unix_nanos));
+            tasks.filter_map(|(task, cursor)| Some((task.clone(), cursor.clone()?))).collect();
+        tasks.sort_by_key(|(_, cursor)| cursor.place.map_or(u64::MAX, |last| last.unix_nanos));
         tasks
     }
 
-    /// Opens a task's log, and counts what has rotated away. None: it is empty.
-    fn resume(&mut self, task: &str, was: &Followed) -> io::Result<Option<(LogFiles, Place)>> {
-        let from = was.place.map(|place| place.bookmark);
-        let mut files = LogFiles::open(&self.containers.join(task), from);
-        // Looked for afterwards: the container's removal may have begun meanwhile.
-        let kept = ended::all(&self.folder).join(task);
-        if kept.exists() {
-            files = LogFiles::open(&kept, from);
+    /// Opens a task's log at its cursor, and records lines that were lost to rotation. Returns `None` if the log is
+    /// empty.
+    fn resume(
+        &mut self,
+        task: &str,
+        previous: &TaskCursor,
+    ) -> io::Result<Option<(LogSnapshot, CursorPosition)>> {
+        let from = previous.place.map(|position| position.bookmark);
+        let mut files = LogSnapshot::open(&self.containers.join(task), from);
+        // Check for a retained log afterwards: the container's removal may have started in the meantime.
+        let retained_dir = retained::root_dir(&self.dir).join(task);
+        if retained_dir.exists() {
+            files = LogSnapshot::open(&retained_dir, from);
         }
         let files = files?;
-        let found = match from {
+        let start = match from {
             Some(from) => Some(files.resume(from)),
-            None => files.find(self.ledger.since_unix_nanos)?,
+            None => files.find(self.checkpoint.since_unix_nanos)?,
         };
-        let Some((bookmark, missed)) = found else { return Ok(None) };
-        self.ledger.lose(&was.source, Cause::Rotated, missed);
-        let before_all = bookmark.file_began().saturating_sub(1);
-        let place =
-            Place { bookmark, unix_nanos: was.place.map_or(before_all, |it| it.unix_nanos) };
-        let followed = Followed { source: was.source.clone(), place: Some(place) };
-        self.ledger.tasks.insert(task.to_owned(), Some(followed));
-        Ok(Some((files, place)))
+        let Some((bookmark, missed)) = start else { return Ok(None) };
+        self.checkpoint.record_loss(&previous.source, GapCause::Rotated, missed);
+        let initial_nanos = bookmark.file_start_time().saturating_sub(1);
+        let position = CursorPosition {
+            bookmark,
+            unix_nanos: previous.place.map_or(initial_nanos, |last| last.unix_nanos),
+        };
+        let cursor = TaskCursor { source: previous.source.clone(), place: Some(position) };
+        self.checkpoint.tasks.insert(task.to_owned(), Some(cursor));
+        Ok(Some((files, position)))
     }
 }
 
-/// Adds lines of one log until the batch has `bytes`.
-fn take(
-    files: &LogFiles,
-    mut place: Place,
-    source: &Arc<Source>,
+/// Appends lines from one log until the batch holds `bytes` bytes.
+fn append_lines(
+    files: &LogSnapshot,
+    mut position: CursorPosition,
+    source: &Arc<SourceLabels>,
     bytes: usize,
-    batch: &mut Batch,
+    batch: &mut LogBatch,
 ) -> io::Result<()> {
     if batch.bytes >= bytes {
         return Ok(());
     }
-    // So much more that the last line is whole.
-    let records = files.read(place.bookmark, bytes - batch.bytes + 2 * LINE_BYTES_MAX)?;
+    // Read extra bytes, so that the last line is complete.
+    let records = files.read(position.bookmark, bytes - batch.bytes + 2 * LINE_BYTES_MAX)?;
     let mut records = records.into_iter().peekable();
     while let Some((mut line, mut bookmark)) = records.next().filter(|_| batch.bytes < bytes) {
-        while let Some((piece, behind)) = records.next_if(|next| goes_on(&line, next)) {
+        while let Some((piece, end)) = records.next_if(|next| continues_line(&line, next)) {
             line.text.extend(piece.text);
-            (line.partial, bookmark) = (piece.partial, behind);
+            (line.partial, bookmark) = (piece.partial, end);
         }
         let is_unfinished = line.partial && records.peek().is_none();
-        if is_unfinished && now().abs_diff(line.unix_nanos) < PIECE_PATIENCE_NANOS {
+        if is_unfinished && now_unix_nanos().abs_diff(line.unix_nanos) < PARTIAL_LINE_TIMEOUT_NANOS
+        {
             break;
         }
-        // Lines that were written at once have one time, and of equal ones among them Loki would keep only one.
-        let unix_nanos = match place.unix_nanos.checked_sub(line.unix_nanos) {
-            Some(..SAME_TIME_NANOS) => place.unix_nanos + 1,
+        // Make timestamps unique: lines from one write share a timestamp, and Loki would deduplicate identical ones.
+        let unix_nanos = match position.unix_nanos.checked_sub(line.unix_nanos) {
+            Some(..CLOCK_STEP_NANOS) => position.unix_nanos + 1,
             _ => line.unix_nanos,
         };
-        place = Place { bookmark, unix_nanos };
+        position = CursorPosition { bookmark, unix_nanos };
         let stream = match line.stream {
-            OutputStream::Stdout => Stream::Stdout,
-            OutputStream::Stderr => Stream::Stderr,
+            OutputStream::Stdout => EntryStream::Stdout,
+            OutputStream::Stderr => EntryStream::Stderr,
         };
-        batch.bytes += line.text.len() + ENTRY_BYTES;
+        batch.bytes += line.text.len() + ENTRY_OVERHEAD_BYTES;
         let (source, text) = (source.clone(), line.text);
-        batch.entries.push(Entry { source, stream, unix_nanos, text, behind: Some(place) });
+        batch.entries.push(BatchEntry {
+            source,
+            stream,
+            unix_nanos,
+            text,
+            end_position: Some(position),
+        });
     }
     Ok(())
 }
 
-fn goes_on(line: &LogLine, (next, _): &(LogLine, Bookmark)) -> bool {
+fn continues_line(line: &LogLine, (next, _): &(LogLine, LogBookmark)) -> bool {
     line.partial
         && next.stream == line.stream
         && line.text.len() + next.text.len() <= LINE_BYTES_MAX

@@ -1,11 +1,11 @@
-//! The loop of one target: read, send, write down, wait.
+//! The forwarding loop of one target: read a batch, send it, save the checkpoint, wait.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{Backoff, blocking};
+use cluster_daemon::{Backoff, run_blocking};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::log_target::filter_from_pb;
 use tokio::sync::watch;
@@ -13,57 +13,58 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::Forwarding;
-use super::batch::Batch;
-use super::delivery::Delivery;
-use super::link::Link;
-use super::outcome::Failure;
-use super::reader::Reader;
+use super::LogForwarder;
+use super::batch::LogBatch;
+use super::client::TargetClient;
+use super::delivery::BatchDelivery;
+use super::outcome::SendError;
+use super::reader::TargetReader;
 
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Batches shrink when a target finds them too large, and grow back slowly.
+/// Minimum batch size. Batches shrink when a target rejects them as too large, and grow back slowly.
 const BATCH_BYTES_MIN: usize = 16 << 10;
-const BATCH_GROWTH: usize = 4 << 10;
-/// Between batches that are not full. Tests have no second to spare.
-const PERIOD: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 1000 });
-/// In periods: the longest back-off, the longest wait that a target may ask for, and the time between reports that
-/// only say that more was sent.
-const BACKOFF_MAX: u32 = 15;
-const ASKED_WAIT_MAX: u32 = 120;
-const REPORT_PERIOD: u32 = 5;
-/// How long a worker that stops waits for an answer, so that it need not send that batch again.
-const LAST_ANSWER: Duration = Duration::from_secs(2);
+const BATCH_GROWTH_BYTES: usize = 4 << 10;
+/// Interval between batches that are not full. Tests use a shorter one to run faster.
+const INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 1000 });
+/// Maximum back-off, in intervals.
+const MAX_BACKOFF_INTERVALS: u32 = 15;
+/// Maximum `Retry-After` delay that is honoured, in intervals.
+const MAX_RETRY_AFTER_INTERVALS: u32 = 120;
+/// Number of intervals between reports, unless the target starts or stops failing.
+const REPORT_INTERVALS: u32 = 5;
+/// Time that a stopping worker waits for a pending response, so that it does not have to resend the batch.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-pub struct Sender {
-    shared: Arc<Forwarding>,
-    folder: PathBuf,
+pub struct TargetSender {
+    shared: Arc<LogForwarder>,
+    dir: PathBuf,
     own_address: IpAddr,
-    /// None: not made yet, or that failed.
-    link: Option<Link>,
+    /// The client, or `None` if it has not been created yet or its creation failed.
+    client: Option<TargetClient>,
     batch_bytes: usize,
     backoff: Backoff,
     progress: pb::LogProgress,
-    reported: Option<Instant>,
+    reported_at: Option<Instant>,
 }
 
-impl Sender {
-    pub fn new(shared: &Arc<Forwarding>, folder: PathBuf, own_address: IpAddr) -> Self {
+impl TargetSender {
+    pub fn new(shared: &Arc<LogForwarder>, dir: PathBuf, own_address: IpAddr) -> Self {
         Self {
             shared: shared.clone(),
-            folder,
+            dir,
             own_address,
-            link: None,
+            client: None,
             batch_bytes: BATCH_BYTES_MAX,
-            backoff: Backoff::new(PERIOD, PERIOD * BACKOFF_MAX),
+            backoff: Backoff::new(INTERVAL, INTERVAL * MAX_BACKOFF_INTERVALS),
             progress: pb::LogProgress::default(),
-            reported: None,
+            reported_at: None,
         }
     }
 
-    pub async fn run(mut self, mut order: watch::Receiver<pb::LogOrder>, stop: CancellationToken) {
-        while let Err(error) = self.forward(&mut order, &stop).await {
-            tracing::error!(%error, "forwarding begins again at the place that was written down");
-            if stop.run_until_cancelled(sleep(PERIOD * BACKOFF_MAX)).await.is_none() {
+    pub async fn run(mut self, mut config: watch::Receiver<pb::LogOrder>, stop: CancellationToken) {
+        while let Err(error) = self.forward(&mut config, &stop).await {
+            tracing::error!(%error, "log forwarding failed; restarting from the checkpoint");
+            if stop.run_until_cancelled(sleep(INTERVAL * MAX_BACKOFF_INTERVALS)).await.is_none() {
                 return;
             }
         }
@@ -71,137 +72,146 @@ impl Sender {
 
     async fn forward(
         &mut self,
-        orders: &mut watch::Receiver<pb::LogOrder>,
+        configs: &mut watch::Receiver<pb::LogOrder>,
         stop: &CancellationToken,
     ) -> Result<(), JoinError> {
-        let (folder, containers) = (self.folder.clone(), self.shared.data.containers());
-        let created_at_ms = orders.borrow().created_at_ms;
-        let mut reader = blocking(move || {
-            let mut reader = Reader::open(folder, containers, created_at_ms);
-            // Its folder has to be there for the logs of removed containers. Rounds report what fails.
+        let (dir, containers) = (self.dir.clone(), self.shared.data.containers());
+        let created_at_ms = configs.borrow().created_at_ms;
+        let mut reader = run_blocking(move || {
+            let mut reader = TargetReader::open(dir, containers, created_at_ms);
+            // Create the target's directory now, for the logs of removed containers. Later rounds report any error.
             let _ = reader.finish_round();
             reader
         })
         .await?;
         loop {
-            let began = Instant::now();
-            // Before the order: a service is known as the target's own before its tasks are assigned.
+            let started = Instant::now();
+            // Read the assignments before the config: the config excludes the target's own service before that
+            // service's tasks are assigned.
             let assigned = self.shared.assigned.borrow().clone();
-            let order = self.adopt(orders.borrow_and_update());
+            let config = self.apply_config(configs.borrow_and_update());
             let (shared, bytes) = (self.shared.clone(), self.batch_bytes);
-            let filter = filter_from_pb(order.filter.clone());
+            let filter = filter_from_pb(config.filter.clone());
             let batch;
-            (reader, batch) = blocking(move || {
+            (reader, batch) = run_blocking(move || {
                 reader.discover(&assigned, &shared.node_name, &filter);
                 let batch = Arc::new(reader.read(bytes));
                 (reader, batch)
             })
             .await?;
-            let mut delivery = self.deliver(&order, &batch, stop).await?;
-            let next = self.pace(&batch, &delivery, began);
-            let failure = delivery.failure.take().map(|failure| failure.why);
-            let error = failure.or_else(|| batch.unreadable.clone());
-            if let Some(refusal) = delivery.refusal.take() {
+            let mut delivery = self.deliver(&config, &batch, stop).await?;
+            let next_round = self.schedule_next(&batch, &delivery, started);
+            let failure = delivery.failure.take().map(|failure| failure.reason);
+            let error = failure.or_else(|| batch.read_error.clone());
+            if let Some(refusal) = delivery.last_rejection.take() {
                 self.progress.refusal = refusal;
             }
             let stored;
-            (reader, stored) = blocking(move || {
-                reader.settle(&batch, &delivery);
+            (reader, stored) = run_blocking(move || {
+                reader.commit(&batch, &delivery);
                 let stored = reader.finish_round().map_err(|error| error.to_string());
                 (reader, stored)
             })
             .await?;
-            self.report(&order, &reader, error.or(stored.err()).unwrap_or_default());
+            self.report(&config, &reader, error.or(stored.err()).unwrap_or_default());
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                Ok(()) = orders.changed() => orders.mark_changed(),
-                () = sleep_until(next) => {}
+                Ok(()) = configs.changed() => configs.mark_changed(),
+                () = sleep_until(next_round) => {}
             }
         }
     }
 
-    /// A new secret or port gets a new link, and its first try at once.
-    fn adopt(&mut self, order: watch::Ref<'_, pb::LogOrder>) -> pb::LogOrder {
-        if order.has_changed() {
-            self.link = None;
+    /// Returns the current config. After a change, such as a new secret or port, the client is recreated and the
+    /// back-off is reset.
+    fn apply_config(&mut self, config: watch::Ref<'_, pb::LogOrder>) -> pb::LogOrder {
+        if config.has_changed() {
+            self.client = None;
             self.backoff.reset();
         }
-        order.clone()
+        config.clone()
     }
 
     async fn deliver(
         &mut self,
-        order: &pb::LogOrder,
-        batch: &Arc<Batch>,
+        config: &pb::LogOrder,
+        batch: &Arc<LogBatch>,
         stop: &CancellationToken,
-    ) -> Result<Delivery, JoinError> {
-        let mut delivery = Delivery::default();
-        if self.link.is_none() {
-            let (order, own_address) = (order.clone(), self.own_address);
-            match blocking(move || Link::new(&order, own_address)).await? {
-                Ok(link) => self.link = Some(link),
-                Err(error) => delivery.failure = Some(Failure::new(error.to_string())),
+    ) -> Result<BatchDelivery, JoinError> {
+        let mut delivery = BatchDelivery::default();
+        if self.client.is_none() {
+            let (config, own_address) = (config.clone(), self.own_address);
+            match run_blocking(move || TargetClient::new(&config, own_address)).await? {
+                Ok(client) => self.client = Some(client),
+                Err(error) => delivery.failure = Some(SendError::new(error.to_string())),
             }
         }
-        if let Some(link) = &self.link {
+        if let Some(client) = &self.client {
             let stopped = async {
                 stop.cancelled().await;
-                sleep(LAST_ANSWER).await;
+                sleep(SHUTDOWN_GRACE).await;
             };
             tokio::select! {
-                () = delivery.run(link, batch) => {}
+                () = delivery.run(client, batch) => {}
                 () = stopped => {}
             }
         }
         Ok(delivery)
     }
 
-    /// Sets the size of the next batch, and returns its time.
-    fn pace(&mut self, batch: &Batch, delivery: &Delivery, began: Instant) -> Instant {
-        let has_more = batch.bytes >= self.batch_bytes || delivery.settled < batch.entries.len();
-        let bytes = match delivery.too_many {
+    /// Adjusts the batch size, and returns the time at which to send the next batch.
+    fn schedule_next(
+        &mut self,
+        batch: &LogBatch,
+        delivery: &BatchDelivery,
+        started: Instant,
+    ) -> Instant {
+        let has_more = batch.bytes >= self.batch_bytes || delivery.completed < batch.entries.len();
+        let bytes = match delivery.oversized_len {
             Some(entries) => batch.bytes / batch.entries.len() * entries / 2,
-            None => self.batch_bytes + BATCH_GROWTH,
+            None => self.batch_bytes + BATCH_GROWTH_BYTES,
         };
         self.batch_bytes = bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         if let Some(failure) = &delivery.failure {
-            let asked = failure.retry_after.min(PERIOD * ASKED_WAIT_MAX);
-            return Instant::now() + asked.max(PERIOD / 2) + self.backoff.next_delay();
+            let retry_after = failure.retry_after.min(INTERVAL * MAX_RETRY_AFTER_INTERVALS);
+            return Instant::now() + retry_after.max(INTERVAL / 2) + self.backoff.next_delay();
         }
         self.backoff.reset();
-        if has_more { began } else { began + PERIOD }
+        if has_more { started } else { started + INTERVAL }
     }
 
-    fn report(&mut self, order: &pb::LogOrder, reader: &Reader, error: String) {
-        let (name, ledger) = (&order.name, &reader.ledger);
-        let is_news = self.progress.error.is_empty() != error.is_empty();
-        if is_news && error.is_empty() {
-            tracing::info!(name, "a log target takes lines again");
-        } else if is_news {
-            tracing::warn!(name, error, "a log target gets no lines; trying again");
+    fn report(&mut self, config: &pb::LogOrder, reader: &TargetReader, error: String) {
+        let (name, checkpoint) = (&config.name, &reader.checkpoint);
+        let health_changed = self.progress.error.is_empty() != error.is_empty();
+        if health_changed && error.is_empty() {
+            tracing::info!(name, "log target recovered");
+        } else if health_changed {
+            tracing::warn!(name, error, "failed to send to a log target; retrying");
         }
         self.progress = pb::LogProgress {
-            id: order.id,
+            id: config.id,
             error,
-            sent_lines: ledger.sent_lines,
-            lost_lines: ledger.lost_lines,
-            uncounted_gaps: ledger.uncounted_gaps,
+            sent_lines: checkpoint.sent_lines,
+            lost_lines: checkpoint.lost_lines,
+            uncounted_gaps: checkpoint.uncounted_gaps,
             refusal: std::mem::take(&mut self.progress.refusal),
         };
-        if !is_news && self.reported.is_some_and(|at| at.elapsed() < PERIOD * REPORT_PERIOD) {
+        if !health_changed
+            && self.reported_at.is_some_and(|at| at.elapsed() < INTERVAL * REPORT_INTERVALS)
+        {
             return;
         }
         let has_changed = self.shared.report.send_if_modified(|report| {
             let is_new = !report.targets.contains(&self.progress);
             if is_new {
-                report.targets.retain(|target| target.id != order.id);
+                report.targets.retain(|target| target.id != config.id);
                 report.targets.push(self.progress.clone());
             }
             is_new
         });
         if has_changed {
-            self.reported = Some(Instant::now());
+            self.reported_at = Some(Instant::now());
         }
     }
 }

@@ -1,23 +1,24 @@
-//! Whose lines they are, as targets are told.
+//! The labels that identify the origin of log lines to a target.
 
 use serde::{Deserialize, Serialize};
 
 use crate::assignments::Assignment;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct SourceLabels {
     pub service: String,
-    /// Empty: none.
+    /// Name of the stack, or empty if there is none.
     pub stack: String,
-    /// Such as `web.1`. The tasks of a slot share it, so that restarts open no new streams at a target.
+    /// Name of the task, such as `web.1`. The tasks of a slot share it, so that restarts create no new streams at a
+    /// target.
     pub task: String,
     pub task_id: String,
     pub node: String,
 }
 
-impl Source {
-    /// None: its lines must not leave this node.
-    pub fn of(assignment: &Assignment, node: &str) -> Option<Self> {
+impl SourceLabels {
+    /// Returns the labels of a task, or `None` if its logs must not leave this node.
+    pub fn from_assignment(assignment: &Assignment, node: &str) -> Option<Self> {
         let service = &assignment.service_name;
         (!assignment.spec.container.options.log.keep_off).then(|| Self {
             service: service.clone(),
@@ -31,8 +32,8 @@ impl Source {
         })
     }
 
-    /// For what concerns no single task.
-    pub fn of_node(node: &str) -> Self {
+    /// Returns the labels for entries that belong to no single task.
+    pub fn for_node(node: &str) -> Self {
         Self {
             service: "cluster".to_owned(),
             stack: String::new(),

@@ -1,53 +1,54 @@
-//! Syslog messages (RFC 5424) over TLS (RFC 5425).
+//! Sends syslog messages (RFC 5424) over TLS (RFC 5425).
 //!
-//! Syslog acknowledges nothing, and what is written to a connection that has just broken is gone unnoticed. But a
-//! receiver answers the end of a connection only after it has read all before it. So each batch has a connection of its
-//! own, and counts as sent when the receiver has closed that in turn.
+//! Syslog has no acknowledgements, and data that is written to a broken connection is lost silently. However, a
+//! receiver closes its side of a connection only after it has read all preceding data. Each batch therefore uses its
+//! own connection, and counts as delivered once the receiver has closed it.
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use cluster_model::log_target::Address;
+use cluster_model::log_target::LogTargetAddress;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::batch::{Entry, Stream};
-use super::http::cause;
-use super::outcome::{CONNECT_TIMEOUT, Failure, SetupError};
+use super::batch::{BatchEntry, EntryStream};
+use super::http::root_cause_message;
+use super::outcome::{CONNECT_TIMEOUT, ClientSetupError, SendError};
 
-/// A longer line becomes several messages. With its header it stays below the 8 KiB at which rsyslog cuts.
+/// Maximum text in one message; a longer line is split. With its header, a message stays below the 8 KiB at which
+/// rsyslog truncates.
 const TEXT_BYTES_MAX: usize = 7680;
-/// The facility `daemon`, times 8.
-const DAEMON: u8 = 24;
+/// The syslog facility `daemon`, multiplied by 8 as in the priority value.
+const FACILITY_DAEMON: u8 = 24;
 
-pub struct Client {
+pub struct SyslogClient {
     server: String,
     name: ServerName<'static>,
     tls: TlsConnector,
 }
 
-impl Client {
-    /// `published` is where to connect in place of the address's host.
+impl SyslogClient {
+    /// Creates a client. If `published` is set, the client connects there instead of to the host in `address`.
     pub fn new(
-        address: &Address,
+        address: &LogTargetAddress,
         published: Option<SocketAddr>,
         tls: ClientConfig,
-    ) -> Result<Self, SetupError> {
+    ) -> Result<Self, ClientSetupError> {
         let name = ServerName::try_from(address.host.clone());
         Ok(Self {
-            server: published.map_or_else(|| address.server(), |at| at.to_string()),
-            name: name.map_err(|_| SetupError::ServerName)?,
+            server: published.map_or_else(|| address.server(), |addr| addr.to_string()),
+            name: name.map_err(|_| ClientSetupError::ServerName)?,
             tls: Arc::new(tls).into(),
         })
     }
 
-    pub async fn send(&self, messages: &[u8]) -> Result<(), Failure> {
-        self.transfer(messages).await.map_err(|error| Failure::new(cause(&error)))
+    pub async fn send(&self, messages: &[u8]) -> Result<(), SendError> {
+        self.transfer(messages).await.map_err(|error| SendError::new(root_cause_message(&error)))
     }
 
     async fn transfer(&self, messages: &[u8]) -> io::Result<()> {
@@ -58,24 +59,26 @@ impl Client {
         };
         let mut stream = tokio::time::timeout(CONNECT_TIMEOUT, connect).await??;
         stream.write_all(messages).await?;
-        // Both TLS and our half of the socket: receivers built on Netty do not answer the end of TLS 1.3 alone.
+        // Shut down both TLS and the socket's write half: Netty-based receivers do not react to a TLS 1.3
+        // `close_notify` alone.
         stream.shutdown().await?;
         match tokio::io::copy(&mut stream, &mut tokio::io::sink()).await {
-            // Many close the socket without ending TLS. With anything unread, that would have been a reset.
+            // Many receivers close the socket without `close_notify`. That is a success: unread data would have caused
+            // a reset.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => Ok(()),
         }
     }
 }
 
-/// Each message comes after its length.
-pub fn encode(entries: &[Entry]) -> Vec<u8> {
+/// Encodes the entries as syslog messages, each prefixed with its length.
+pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
     let (mut out, mut header) = (Vec::new(), Vec::new());
     for entry in entries {
         let severity = match entry.stream {
-            Stream::Stderr => 3,
-            Stream::Cluster => 4,
-            Stream::Stdout => 6,
+            EntryStream::Stderr => 3,
+            EntryStream::Cluster => 4,
+            EntryStream::Stdout => 6,
         };
         let time = UNIX_EPOCH + Duration::from_nanos(entry.unix_nanos);
         let (time, source) = (humantime::format_rfc3339_micros(time), &entry.source);
@@ -85,13 +88,13 @@ pub fn encode(entries: &[Entry]) -> Vec<u8> {
         let _ = write!(
             header,
             "<{}>1 {time} {host} {application:.48} {process:.128} {} - ",
-            DAEMON + severity,
+            FACILITY_DAEMON + severity,
             entry.stream.name()
         );
         let mut rest = entry.text.as_slice();
         loop {
             let text;
-            (text, rest) = rest.split_at(piece_length(rest));
+            (text, rest) = rest.split_at(chunk_length(rest));
             let _ = write!(out, "{} ", header.len() + text.len());
             out.extend_from_slice(&header);
             out.extend_from_slice(text);
@@ -103,10 +106,10 @@ pub fn encode(entries: &[Entry]) -> Vec<u8> {
     out
 }
 
-/// Cuts no UTF-8 character in two.
-fn piece_length(text: &[u8]) -> usize {
-    let begins_character = |at: &usize| text.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
-    let cut = (TEXT_BYTES_MAX - 3..=TEXT_BYTES_MAX).rfind(begins_character);
+/// Returns the length of the next message's text, without splitting a UTF-8 character.
+fn chunk_length(text: &[u8]) -> usize {
+    let is_char_boundary = |index: &usize| text.get(*index).is_none_or(|byte| byte & 0xc0 != 0x80);
+    let cut = (TEXT_BYTES_MAX - 3..=TEXT_BYTES_MAX).rfind(is_char_boundary);
     cut.unwrap_or(TEXT_BYTES_MAX).min(text.len())
 }
 
@@ -121,27 +124,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_receiver_that_closes_only_after_the_senders_socket_acknowledges_too() {
-        let made = rcgen::generate_simple_self_signed(["logs".to_owned()]).unwrap();
-        let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    async fn send_succeeds_if_receiver_waits_for_tcp_eof() {
+        let cert = rcgen::generate_simple_self_signed(["logs".to_owned()]).unwrap();
+        let key = PrivateKeyDer::Pkcs8(cert.signing_key.serialize_der().into());
         let provider = rustls::crypto::ring::default_provider().into();
         let server = ServerConfig::builder_with_provider(provider);
         let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let server = server.with_single_cert(vec![made.cert.der().clone()], key).unwrap();
+        let server = server.with_single_cert(vec![cert.cert.der().clone()], key).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = Address::parse("syslog+tls://logs").unwrap();
-        let trust = cluster_image::tls_trusting(&made.cert.pem()).unwrap();
-        let client = Client::new(&address, listener.local_addr().ok(), trust).unwrap();
+        let address = LogTargetAddress::parse("syslog+tls://logs").unwrap();
+        let trust = cluster_image::tls_config_from_pem(&cert.cert.pem()).unwrap();
+        let client = SyslogClient::new(&address, listener.local_addr().ok(), trust).unwrap();
         let receive = async {
             let (socket, _) = listener.accept().await.unwrap();
             let mut stream = TlsAcceptor::from(Arc::new(server)).accept(socket).await.unwrap();
-            let mut got = Vec::new();
-            stream.read_to_end(&mut got).await.unwrap();
-            stream.get_mut().0.read_to_end(&mut got).await.unwrap();
-            got
+            let mut received = Vec::new();
+            stream.read_to_end(&mut received).await.unwrap();
+            stream.get_mut().0.read_to_end(&mut received).await.unwrap();
+            received
         };
         let both = async { tokio::join!(client.send(b"5 hello"), receive) };
-        let (sent, got) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
-        assert_eq!((sent, got), (Ok(()), b"5 hello".to_vec()));
+        let (sent, received) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
+        assert_eq!((sent, received), (Ok(()), b"5 hello".to_vec()));
     }
 }

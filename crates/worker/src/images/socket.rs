@@ -1,7 +1,7 @@
-//! The socket through which `cluster-worker image …` reaches a running worker.
+//! The Unix socket through which `cluster-worker image …` reaches a running worker.
 //!
-//! The image store belongs to one process, so a second one asks the first over a socket in the data
-//! folder, which only its owner can open. One JSON line in, one out.
+//! Only one process can own the image store, so a second process sends its request to the first. The socket is in the
+//! data directory, and only its owner can open it. The request and the reply are each one line of JSON.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,30 +12,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::chain;
-use cluster_image::{ImageStore, Reference};
+use cluster_daemon::error_chain;
+use cluster_image::{ImageReference, ImageStore};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader as AsyncBufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
-use crate::images::in_use;
+use crate::images::images_in_use;
 use crate::node::data_dir::DataDir;
 
 const REQUEST_BYTES_MAX: u64 = 16 << 10;
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
-const CALLERS_MAX: usize = 8;
-/// How long a caller may take to say what it wants.
-const CALLER_PATIENCE: Duration = Duration::from_secs(5);
+const REPLY_BYTES_MAX: u64 = 16 << 20;
+const CONNECTIONS_MAX: usize = 8;
+/// Timeout for a client to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What may be asked.
+/// An operation on the image store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub enum ImageRequest {
     /// Import the archive at an absolute path.
     Load(PathBuf),
     List,
-    /// Give an image, named first, one more name.
+    /// Add a name (the second field) to an image (the first field).
     Tag(String, String),
     Remove {
         images: Vec<String>,
@@ -48,22 +48,22 @@ pub enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Reply {
-    /// Lines for the user.
+enum ImageReply {
+    /// The output lines for the user.
     Done(Vec<String>),
     Refused(String),
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ImageSocketError {
     #[error("listening on {}", path.display())]
     Listen {
         path: PathBuf,
         #[source]
         source: std::io::Error,
     },
-    #[error("asking the worker that uses {}", dir.display())]
-    Ask {
+    #[error("sending the request to the worker that uses {}", dir.display())]
+    SendRequest {
         dir: PathBuf,
         #[source]
         source: std::io::Error,
@@ -72,39 +72,40 @@ pub enum Error {
     Refused(String),
 }
 
-/// Does what was asked, in whichever process owns the store.
+/// Executes a request in the process that owns the store.
 pub async fn execute(
     store: &ImageStore,
     data: &DataDir,
-    request: Request,
-) -> Result<Vec<String>, Error> {
-    let refused = |error: cluster_image::Error| Error::Refused(chain(&error));
+    request: ImageRequest,
+) -> Result<Vec<String>, ImageSocketError> {
+    let refused = |error: cluster_image::ImageError| ImageSocketError::Refused(error_chain(&error));
     match request {
-        Request::Load(path) => {
+        ImageRequest::Load(path) => {
             let imported = store.import(&path).await.map_err(refused)?;
             let names = imported.into_iter().flat_map(|image| image.names);
             Ok(names.map(|name| name.to_string()).collect())
         }
-        Request::List => {
+        ImageRequest::List => {
             let images = store.list().await.map_err(refused)?;
-            let line = |image: cluster_image::Summary| {
+            let line = |image: cluster_image::ImageSummary| {
                 let digest = image.manifest_digest.to_string();
                 let short = digest.get(..19).unwrap_or(&digest);
                 format!("{}\t{short}\t{} MiB", image.reference, image.size >> 20)
             };
             Ok(images.into_iter().map(line).collect())
         }
-        Request::Tag(image, name) => {
+        ImageRequest::Tag(image, name) => {
             let names = image.parse().and_then(|image| Ok((image, name.parse()?)));
             let (image, name) = names.map_err(refused)?;
             store.tag(&image, &name).await.map_err(refused)?;
             Ok(vec![name.to_string()])
         }
-        Request::Remove { images, force } => remove(store, data, images, force).await,
-        Request::Prune { all } => {
+        ImageRequest::Remove { images, force } => remove(store, data, images, force).await,
+        ImageRequest::Prune { all } => {
             let unused_for = if all { Duration::ZERO } else { Duration::MAX };
-            let freed = store.prune(in_use(data).await, unused_for).await.map_err(refused)?;
-            Ok(vec![describe(freed)])
+            let freed =
+                store.prune(images_in_use(data).await, unused_for).await.map_err(refused)?;
+            Ok(vec![format_freed(freed)])
         }
     }
 }
@@ -114,18 +115,20 @@ async fn remove(
     data: &DataDir,
     images: Vec<String>,
     force: bool,
-) -> Result<Vec<String>, Error> {
-    let refused = |error: cluster_image::Error| Error::Refused(chain(&error));
-    let names: Result<Vec<Reference>, _> = images.iter().map(|name| name.parse()).collect();
-    let (names, needed) = (names.map_err(refused)?, in_use(data).await);
-    let known = store.list().await.map_err(refused)?;
-    // All or none.
+) -> Result<Vec<String>, ImageSocketError> {
+    let refused = |error: cluster_image::ImageError| ImageSocketError::Refused(error_chain(&error));
+    let names: Result<Vec<ImageReference>, _> = images.iter().map(|name| name.parse()).collect();
+    let (names, needed) = (names.map_err(refused)?, images_in_use(data).await);
+    let stored = store.list().await.map_err(refused)?;
+    // Check all images first, so that either all or none are removed.
     for name in &names {
-        let Some(image) = known.iter().find(|image| image.reference == *name) else {
-            return Err(Error::Refused(format!("there is no image `{name}` on this node")));
+        let Some(image) = stored.iter().find(|image| image.reference == *name) else {
+            return Err(ImageSocketError::Refused(format!(
+                "there is no image `{name}` on this node"
+            )));
         };
         if !force && needed.digests.contains(&image.manifest_digest) {
-            return Err(Error::Refused(format!(
+            return Err(ImageSocketError::Refused(format!(
                 "a container on this node uses `{name}`: remove its service first, or use --force"
             )));
         }
@@ -135,10 +138,10 @@ async fn remove(
     }
     let freed = store.prune(needed, Duration::MAX).await.map_err(refused)?;
     let lines = names.iter().map(|name| format!("removed {name}"));
-    Ok(lines.chain([describe(freed)]).collect())
+    Ok(lines.chain([format_freed(freed)]).collect())
 }
 
-fn describe(freed: cluster_image::Freed) -> String {
+fn format_freed(freed: cluster_image::PruneStats) -> String {
     let names = match freed.references {
         0 => String::new(),
         1 => "removed 1 image, ".to_owned(),
@@ -147,46 +150,47 @@ fn describe(freed: cluster_image::Freed) -> String {
     format!("{names}freed {} MiB", freed.bytes >> 20)
 }
 
-/// The running worker's side.
-pub struct Listening {
+/// Serves image requests in the running worker.
+pub struct ImageServer {
     listener: UnixListener,
     store: ImageStore,
     data: DataDir,
 }
 
-impl Listening {
-    /// Takes the place of whatever an earlier run left; the data folder's lock is ours.
-    pub fn open(data: &DataDir, store: ImageStore) -> Result<Self, Error> {
+impl ImageServer {
+    /// Binds the socket. A leftover socket can safely be replaced, because this process holds the data directory's
+    /// lock.
+    pub fn bind(data: &DataDir, store: ImageStore) -> Result<Self, ImageSocketError> {
         let path = data.socket();
-        let fail = |source| Error::Listen { path: path.clone(), source };
+        let fail = |source| ImageSocketError::Listen { path: path.clone(), source };
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(fail(error)),
             _ => {}
         }
-        let (near, _held) = near(data.root()).map_err(fail)?;
-        let listener = UnixListener::bind(near).map_err(fail)?;
+        let (short_path, _dir_fd) = short_socket_path(data.root()).map_err(fail)?;
+        let listener = UnixListener::bind(short_path).map_err(fail)?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(fail)?;
         Ok(Self { listener, store, data: data.clone() })
     }
 
-    /// Serves for ever.
+    /// Accepts and serves connections. Never returns.
     pub async fn run(self) {
-        let places = Arc::new(Semaphore::new(CALLERS_MAX));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
-            // Never closed.
-            let Ok(place) = places.clone().acquire_owned().await else { return };
+            // The semaphore is never closed.
+            let Ok(permit) = permits.clone().acquire_owned().await else { return };
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     let (store, data) = (self.store.clone(), self.data.clone());
                     tokio::spawn(async move {
-                        let _place = place;
-                        if let Err(error) = answer(stream, &store, &data).await {
-                            tracing::debug!(%error, "a local request was not answered");
+                        let _permit = permit;
+                        if let Err(error) = serve_connection(stream, &store, &data).await {
+                            tracing::debug!(%error, "failed to serve an image request");
                         }
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a local request could not be accepted");
+                    tracing::warn!(%error, "failed to accept a connection on the image socket");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -194,48 +198,55 @@ impl Listening {
     }
 }
 
-async fn answer(mut stream: UnixStream, store: &ImageStore, data: &DataDir) -> std::io::Result<()> {
-    let (reading, mut writing) = stream.split();
+async fn serve_connection(
+    mut stream: UnixStream,
+    store: &ImageStore,
+    data: &DataDir,
+) -> std::io::Result<()> {
+    let (read_half, mut write_half) = stream.split();
     let mut line = Vec::new();
-    let mut reader = AsyncBufReader::new(reading.take(REQUEST_BYTES_MAX));
-    tokio::time::timeout(CALLER_PATIENCE, reader.read_until(b'\n', &mut line)).await??;
-    let answer = match serde_json::from_slice(&line) {
+    let mut reader = AsyncBufReader::new(read_half.take(REQUEST_BYTES_MAX));
+    tokio::time::timeout(REQUEST_TIMEOUT, reader.read_until(b'\n', &mut line)).await??;
+    let reply = match serde_json::from_slice(&line) {
         Ok(request) => match execute(store, data, request).await {
-            Ok(lines) => Reply::Done(lines),
-            Err(error) => Reply::Refused(chain(&error)),
+            Ok(lines) => ImageReply::Done(lines),
+            Err(error) => ImageReply::Refused(error_chain(&error)),
         },
-        Err(error) => Reply::Refused(format!("the request cannot be understood: {error}")),
+        Err(error) => ImageReply::Refused(format!("malformed request: {error}")),
     };
-    let mut text = serde_json::to_vec(&answer)?;
+    let mut text = serde_json::to_vec(&reply)?;
     text.push(b'\n');
-    writing.write_all(&text).await
+    write_half.write_all(&text).await
 }
 
-/// The caller's side; blocking.
-pub fn ask(data: &DataDir, request: &Request) -> Result<Vec<String>, Error> {
-    let failed = |source| Error::Ask { dir: data.root().to_owned(), source };
-    let talk = || -> std::io::Result<Reply> {
-        let (near, _held) = near(data.root())?;
-        let mut stream = BlockingStream::connect(near)?;
+/// Sends a request to the running worker, and waits for the reply. Blocking.
+pub fn send_request(
+    data: &DataDir,
+    request: &ImageRequest,
+) -> Result<Vec<String>, ImageSocketError> {
+    let failed = |source| ImageSocketError::SendRequest { dir: data.root().to_owned(), source };
+    let exchange = || -> std::io::Result<ImageReply> {
+        let (short_path, _dir_fd) = short_socket_path(data.root())?;
+        let mut stream = BlockingStream::connect(short_path)?;
         let mut text = serde_json::to_vec(request)?;
         text.push(b'\n');
         stream.write_all(&text)?;
         let mut line = Vec::new();
-        BufReader::new(stream.take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut line)?;
+        BufReader::new(stream.take(REPLY_BYTES_MAX)).read_until(b'\n', &mut line)?;
         Ok(serde_json::from_slice(&line)?)
     };
-    match talk().map_err(failed)? {
-        Reply::Done(lines) => Ok(lines),
-        Reply::Refused(error) => Err(Error::Refused(error)),
+    match exchange().map_err(failed)? {
+        ImageReply::Done(lines) => Ok(lines),
+        ImageReply::Refused(error) => Err(ImageSocketError::Refused(error)),
     }
 }
 
-/// A short way to the socket: the kernel takes at most 107 bytes of path, and data folders may lie
-/// deep. Valid while the returned descriptor is open.
-fn near(dir: &Path) -> std::io::Result<(PathBuf, OwnedFd)> {
-    let held = OwnedFd::from(File::open(dir)?);
-    let path = PathBuf::from(format!("/proc/self/fd/{}/worker.sock", held.as_raw_fd()));
-    Ok((path, held))
+/// Returns a short path to the socket, which is valid while the returned descriptor is open. The kernel limits socket
+/// paths to 107 bytes, and the data directory's path may be longer.
+fn short_socket_path(dir: &Path) -> std::io::Result<(PathBuf, OwnedFd)> {
+    let dir_fd = OwnedFd::from(File::open(dir)?);
+    let path = PathBuf::from(format!("/proc/self/fd/{}/worker.sock", dir_fd.as_raw_fd()));
+    Ok((path, dir_fd))
 }
 
 #[cfg(test)]
@@ -244,11 +255,11 @@ mod tests {
 
     use super::*;
 
-    /// An image without files, as a folder: two blocks of zeros are an empty archive.
-    fn layout(folder: &Path) {
+    /// Writes the OCI layout of an image without files. Two blocks of zeros are an empty tar archive.
+    fn write_layout(dir: &Path) {
         let blob = |bytes: &[u8]| {
-            let digest = Digest::of(bytes);
-            let blobs = folder.join("blobs/sha256");
+            let digest = Digest::sha256(bytes);
+            let blobs = dir.join("blobs/sha256");
             std::fs::create_dir_all(&blobs).unwrap();
             std::fs::write(blobs.join(digest.hex()), bytes).unwrap();
             serde_json::json!({"digest": digest, "size": bytes.len()})
@@ -260,23 +271,24 @@ mod tests {
         let mut entry = blob(manifest.to_string().as_bytes());
         entry["annotations"] = serde_json::json!({"org.opencontainers.image.ref.name": "app:1"});
         let index = serde_json::json!({"schemaVersion": 2, "manifests": [entry]});
-        std::fs::write(folder.join("index.json"), index.to_string()).unwrap();
+        std::fs::write(dir.join("index.json"), index.to_string()).unwrap();
     }
 
     #[tokio::test]
-    async fn images_are_loaded_named_and_removed() {
+    async fn images_are_loaded_tagged_and_removed() {
         let dir = tempfile::tempdir().unwrap();
-        layout(&dir.path().join("layout"));
+        write_layout(&dir.path().join("layout"));
         let data = DataDir::new(dir.path().join("data"));
         let store = ImageStore::open(&data.images()).unwrap();
-        let ask = |request| execute(&store, &data, request);
-        let remove = |name: &str, force| Request::Remove { images: vec![name.to_owned()], force };
-        assert_eq!(ask(Request::Load(dir.path().join("layout"))).await.unwrap(), ["app:1"]);
-        ask(Request::Tag("app:1".into(), "r.example/app:2".into())).await.unwrap();
-        let all = ask(Request::List).await.unwrap();
+        let run = |request| execute(&store, &data, request);
+        let remove =
+            |name: &str, force| ImageRequest::Remove { images: vec![name.to_owned()], force };
+        assert_eq!(run(ImageRequest::Load(dir.path().join("layout"))).await.unwrap(), ["app:1"]);
+        run(ImageRequest::Tag("app:1".into(), "r.example/app:2".into())).await.unwrap();
+        let all = run(ImageRequest::List).await.unwrap();
         assert_eq!(all.len(), 2, "{all:?}");
 
-        // A container that was made of it, running or not.
+        // Simulate a container, running or stopped, that was created from the image.
         let image = store.list().await.unwrap().remove(0);
         let layer = data.images().join("layers").join(image.diff_ids[0].hex()).join("fs");
         let container = data.containers().join("c1");
@@ -286,34 +298,39 @@ mod tests {
             "labels": {"cluster.image": image.manifest_digest},
         });
         std::fs::write(container.join("spec.json"), spec.to_string()).unwrap();
-        ask(Request::Prune { all: true }).await.unwrap();
-        assert_eq!(ask(Request::List).await.unwrap(), all);
-        let refused = ask(remove("app:1", false)).await.unwrap_err().to_string();
+        run(ImageRequest::Prune { all: true }).await.unwrap();
+        assert_eq!(run(ImageRequest::List).await.unwrap(), all);
+        let refused = run(remove("app:1", false)).await.unwrap_err().to_string();
         assert!(refused.contains("--force"), "{refused}");
-        ask(remove("app:1", true)).await.unwrap();
-        ask(remove("r.example/app:2", true)).await.unwrap();
-        assert!(layer.is_dir(), "the container keeps what it needs");
+        run(remove("app:1", true)).await.unwrap();
+        run(remove("r.example/app:2", true)).await.unwrap();
+        assert!(layer.is_dir(), "the container's layer must remain");
 
         std::fs::remove_dir_all(&container).unwrap();
-        ask(Request::Prune { all: false }).await.unwrap();
+        run(ImageRequest::Prune { all: false }).await.unwrap();
         assert!(!layer.exists());
-        assert!(ask(remove("app:1", false)).await.unwrap_err().to_string().contains("no image"));
+        assert!(run(remove("app:1", false)).await.unwrap_err().to_string().contains("no image"));
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_second_process_asks_the_first_even_from_deep_folders() {
+    async fn socket_works_with_a_long_data_dir_path() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("d".repeat(120));
         std::fs::create_dir(&deep).unwrap();
         let data = DataDir::new(deep);
         let store = ImageStore::open(&data.images()).unwrap();
-        let listening = Listening::open(&data, store).unwrap();
-        let running = tokio::spawn(listening.run());
-        let asked = cluster_daemon::blocking({
+        let server = ImageServer::bind(&data, store).unwrap();
+        let running = tokio::spawn(server.run());
+        let replies = cluster_daemon::run_blocking({
             let data = data.clone();
-            move || (ask(&data, &Request::List), ask(&data, &Request::Load("/no/archive".into())))
+            move || {
+                (
+                    send_request(&data, &ImageRequest::List),
+                    send_request(&data, &ImageRequest::Load("/no/archive".into())),
+                )
+            }
         });
-        let (listed, loaded) = asked.await.unwrap();
+        let (listed, loaded) = replies.await.unwrap();
         assert_eq!(listed.unwrap(), Vec::<String>::new());
         assert!(loaded.unwrap_err().to_string().contains("/no/archive"));
         running.abort();

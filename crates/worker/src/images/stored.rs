@@ -1,72 +1,75 @@
-//! The real image store as a part of a node, and the logins for its pulls.
+//! Implements the node's `ImageProvider` trait with the on-disk image store, and holds the registry credentials for pulls.
 
 use std::sync::{PoisonError, RwLock};
 
 use async_trait::async_trait;
-use cluster_image::{Auth, Image, ImageStore, Progress, PullPolicy, Reference, RegistryOptions};
+use cluster_image::{
+    Image, ImageReference, ImageStore, PullPolicy, PullProgress, RegistryCredentials,
+    RegistryOptions,
+};
 use cluster_model::registry::for_repository;
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
 
-use crate::node::{Images, StoreAccess};
+use crate::node::{ImageProvider, StoreAccess};
 
-/// The image store and how registries are reached.
+/// The image store, with the options and credentials for pulling from registries.
 pub struct StoredImages {
     pub store: ImageStore,
     pub registries: RegistryOptions,
-    pub logins: Logins,
+    pub logins: RegistryLogins,
 }
 
 #[async_trait]
-impl Images for StoredImages {
+impl ImageProvider for StoredImages {
     async fn ensure(
         &self,
-        reference: &Reference,
-        progress: watch::Sender<Progress>,
-    ) -> Result<Image, cluster_image::Error> {
+        reference: &ImageReference,
+        progress: watch::Sender<PullProgress>,
+    ) -> Result<Image, cluster_image::ImageError> {
         let login = self.logins.for_image(reference);
         self.store
             .ensure(reference, PullPolicy::Missing, &self.registries, login, Some(progress))
             .await
     }
 
-    fn stored(&self) -> Option<StoreAccess<'_>> {
+    fn store_access(&self) -> Option<StoreAccess<'_>> {
         Some(StoreAccess { store: &self.store, registries: &self.registries })
     }
 
-    fn log_in(&self, logins: pb::Logins) {
-        self.logins.take(logins);
+    fn set_logins(&self, logins: pb::Logins) {
+        self.logins.replace_all(logins);
     }
 }
 
-/// Credentials for registries as the managers handed them out. In memory only.
+/// The registry credentials that the managers sent. They are kept only in memory.
 #[derive(Default)]
-pub struct Logins(RwLock<Vec<(String, Auth)>>);
+pub struct RegistryLogins(RwLock<Vec<(String, RegistryCredentials)>>);
 
-impl Logins {
-    /// Replaces all.
-    pub fn take(&self, logins: pb::Logins) {
-        let known = logins
+impl RegistryLogins {
+    /// Replaces all credentials.
+    pub fn replace_all(&self, logins: pb::Logins) {
+        let entries = logins
             .logins
             .into_iter()
-            .filter_map(|login| Some((login.registry, auth(login.credentials?))));
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = known.collect();
+            .filter_map(|login| Some((login.registry, auth_from_pb(login.credentials?))));
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = entries.collect();
     }
 
-    pub fn for_image(&self, reference: &Reference) -> Option<Auth> {
+    pub fn for_image(&self, reference: &ImageReference) -> Option<RegistryCredentials> {
         let repository = format!("{}/{}", reference.registry(), reference.repository());
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let logins = known.iter().map(|(scope, auth)| (scope.as_str(), auth));
+        let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let logins = entries.iter().map(|(scope, auth)| (scope.as_str(), auth));
         for_repository(logins, &repository).map(|(_, auth)| auth.clone())
     }
 }
 
-fn auth(credentials: control::Credentials) -> Auth {
+fn auth_from_pb(credentials: control::Credentials) -> RegistryCredentials {
     let control::Credentials { username, password, identity_token, registry_token } = credentials;
     match (identity_token.is_empty(), registry_token.is_empty()) {
-        (false, _) => Auth::IdentityToken(identity_token),
-        (true, false) => Auth::RegistryToken(registry_token),
-        (true, true) => Auth::Basic { username, password },
+        (false, _) => RegistryCredentials::IdentityToken(identity_token),
+        (true, false) => RegistryCredentials::RegistryToken(registry_token),
+        (true, true) => RegistryCredentials::Basic { username, password },
     }
 }

@@ -1,4 +1,5 @@
-//! Requests under way, for services whose replicas follow them. The process samples, and the worker adds up.
+//! Measures in-flight requests for services that autoscale on them. Each ingress process samples its own count, and the
+//! worker sums the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,64 +8,70 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep_until};
 
-use super::Ingress;
-use super::messages::{IngressKind, Reply, Request};
+use super::IngressHandle;
+use super::messages::{IngressKind, IngressReply, IngressRequest};
 use crate::companion::Companion;
 
-const PERIOD: Duration = Duration::from_secs(1);
-const SAMPLES: u32 = 20;
+const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
+const SAMPLES_PER_WINDOW: u32 = 20;
 
-/// The mean of one period, rounded up: requests that are shorter than it count, too.
-pub(super) async fn sample(
+/// Returns the mean number of in-flight requests of each service over one window. The mean is rounded up, so that
+/// requests shorter than the window count too.
+pub(super) async fn sample_in_flight(
     services: &BTreeSet<String>,
-    under_way: impl Fn() -> BTreeMap<String, u32>,
+    in_flight: impl Fn() -> BTreeMap<String, u32>,
 ) -> BTreeMap<String, u32> {
-    let (mut sums, mut ticks) = (BTreeMap::new(), interval(PERIOD / SAMPLES));
-    for _ in 0..SAMPLES {
+    let (mut sums, mut ticks) = (BTreeMap::new(), interval(SAMPLE_WINDOW / SAMPLES_PER_WINDOW));
+    for _ in 0..SAMPLES_PER_WINDOW {
         ticks.tick().await;
-        add(&mut sums, under_way(), services);
+        add_counts(&mut sums, in_flight(), services);
     }
-    sums.values_mut().for_each(|sum| *sum = sum.div_ceil(SAMPLES));
+    sums.values_mut().for_each(|sum| *sum = sum.div_ceil(SAMPLES_PER_WINDOW));
     sums
 }
 
-fn add(sums: &mut BTreeMap<String, u32>, counts: BTreeMap<String, u32>, of: &BTreeSet<String>) {
-    for (id, count) in counts.into_iter().filter(|(id, count)| *count > 0 && of.contains(id)) {
+fn add_counts(
+    sums: &mut BTreeMap<String, u32>,
+    counts: BTreeMap<String, u32>,
+    services: &BTreeSet<String>,
+) {
+    for (id, count) in counts.into_iter().filter(|(id, count)| *count > 0 && services.contains(id))
+    {
         let sum = sums.entry(id).or_default();
         *sum = sum.saturating_add(count);
     }
 }
 
-/// Keeps the load current, for as long as the process runs.
-pub(super) async fn measure(
+/// Polls the ingress processes once per window and publishes the total load. Runs for as long as ingress does.
+pub(super) async fn poll_load(
     process: Arc<Companion<IngressKind>>,
-    mut reporting: watch::Receiver<BTreeSet<String>>,
-    shared: Arc<Ingress>,
+    mut autoscaled: watch::Receiver<BTreeSet<String>>,
+    ingress: Arc<IngressHandle>,
 ) {
     loop {
-        let (services, begun) = (reporting.borrow_and_update().clone(), Instant::now());
+        let (services, start) = (autoscaled.borrow_and_update().clone(), Instant::now());
         if services.is_empty() {
-            set(&shared, BTreeMap::new());
-            if reporting.changed().await.is_err() {
+            publish_load(&ingress, BTreeMap::new());
+            if autoscaled.changed().await.is_err() {
                 return;
             }
             continue;
         }
         let mut load = BTreeMap::new();
-        for reply in process.broadcast(&Request::Load { services: services.clone() }).await {
-            if let Reply::Load(counts) = reply {
-                add(&mut load, counts, &services);
+        for reply in process.broadcast(&IngressRequest::Load { services: services.clone() }).await {
+            if let IngressReply::Load(counts) = reply {
+                add_counts(&mut load, counts, &services);
             }
         }
-        // However soon it has replied.
-        sleep_until(begun + PERIOD).await;
-        set(&shared, load);
+        // Wait out the window even if the process replied early.
+        sleep_until(start + SAMPLE_WINDOW).await;
+        publish_load(&ingress, load);
     }
 }
 
-pub(super) fn set(shared: &Ingress, load: BTreeMap<String, u32>) {
-    if *shared.load.borrow() != load {
-        shared.load.send_replace(load);
+pub(super) fn publish_load(ingress: &IngressHandle, load: BTreeMap<String, u32>) {
+    if *ingress.load.borrow() != load {
+        ingress.load.send_replace(load);
     }
 }
 
@@ -73,15 +80,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_counts_by_its_share_of_the_second() {
-        let begun = Instant::now();
-        let under_way = || {
-            let burst = if begun.elapsed() < PERIOD / 4 { 100 } else { 0 };
-            let rare = u32::from(begun.elapsed().is_zero());
+    async fn burst_is_averaged_over_the_window() {
+        let start = Instant::now();
+        let in_flight = || {
+            let burst = if start.elapsed() < SAMPLE_WINDOW / 4 { 100 } else { 0 };
+            let rare = u32::from(start.elapsed().is_zero());
             let all = [("burst", burst), ("rare", rare), ("idle", 0), ("other", 9)];
             all.map(|(id, count)| (id.to_owned(), count)).into()
         };
-        let means = sample(&["burst", "rare", "idle"].map(String::from).into(), under_way).await;
+        let means =
+            sample_in_flight(&["burst", "rare", "idle"].map(String::from).into(), in_flight).await;
         assert_eq!(means, [("burst".to_owned(), 25), ("rare".to_owned(), 1)].into());
     }
 }

@@ -1,86 +1,89 @@
-//! What a worker requests of its ingress process, and the replies.
+//! The protocol between a worker and its ingress process: settings, requests and replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster_ingress::{Certificate, Config, RouteRequests, Service};
+use cluster_ingress::{Certificate, ProxyConfig, RouteRequests, ServiceConfig};
 use serde::{Deserialize, Serialize};
 
-use super::User;
-use super::routes::Rules;
-use crate::companion::Kind;
+use super::IngressUser;
+use super::routes::ProxyRules;
+use crate::companion::CompanionKind;
 
-/// In one request, so that the process never holds much more than what it serves.
-const CERTIFICATES_MAX: usize = 500;
+/// Maximum number of certificates in one request, so that the process never needs much more memory than its config.
+const MAX_CERTIFICATES_PER_CHANGE: usize = 500;
 
-/// What an ingress process is started with. It gets them as an argument, too, for it confines itself before anything else.
+/// Start-up settings of an ingress process. They are also passed on the command line, because the process sandboxes
+/// itself before it handles any request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct IngressSettings {
     pub node: String,
-    /// For error pages.
+    /// The node name to show on error pages.
     pub node_name: String,
-    pub user: User,
-    /// The only folder that it sees.
+    pub user: IngressUser,
+    /// The only directory that the sandboxed process can access.
     pub root: PathBuf,
     pub cgroup_parent: PathBuf,
     pub memory_bytes: u64,
-    /// Whether its standard input is the listening socket of HTTP, and its standard output that of HTTPS.
+    /// Whether the process inherits the HTTP listener as stdin, and the HTTPS listener as stdout.
     pub listens: [bool; 2],
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
-    Change(Change),
-    /// Requests how many requests these services have under way, on average over the next second.
+pub enum IngressRequest {
+    Change(ConfigChange),
+    /// Requests the mean number of in-flight requests of these services over the next second.
     Load {
         services: BTreeSet<String>,
     },
-    /// Requests how many there are now, of all services.
+    /// Requests the current number of in-flight requests, summed over all services.
     UnderWay,
-    /// Requests the counters of finished requests. Processes of 0.3.0 do not know this request.
+    /// Requests the counters of finished requests. Ingress processes of 0.3.0 do not support this request.
     RouteRequests,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reply {
+pub enum IngressReply {
     Done,
-    /// The change was ignored: the process has a newer version.
+    /// The change was ignored because the process already has a newer version.
     Ahead,
     Load(BTreeMap<String, u32>),
     Count(u32),
     RouteRequests(Vec<RouteRequests>),
 }
 
-/// `None` removes an entry.
+/// An incremental update of the proxy config. A map value of `None` removes the entry.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Change {
-    /// Of the endpoints. A worker that starts may know less than the process, which then ignores it.
+pub struct ConfigChange {
+    /// The endpoints version. A worker that has just started may be behind the process, which then ignores the change.
     pub version: u64,
-    pub services: BTreeMap<String, Option<Arc<Service>>>,
+    pub services: BTreeMap<String, Option<Arc<ServiceConfig>>>,
     pub certificates: BTreeMap<String, Option<Arc<Certificate>>>,
-    pub rules: Option<Arc<Rules>>,
-    /// With the last part of a whole config: the hosts of all its certificates. `services` are all, too.
+    pub rules: Option<Arc<ProxyRules>>,
+    /// Set on the last change of a full sync: the hosts of all certificates. `services` is then complete too, and all
+    /// other entries are removed.
     pub whole: Option<BTreeSet<String>>,
 }
 
-/// What the process serves. It is never sent as such, so a successor takes nothing over from an untrusted process.
+/// The config that the process serves. Its fields are never serialized, so a new process inherits nothing from its
+/// untrusted predecessor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServedConfig {
     #[serde(skip)]
     pub version: u64,
     #[serde(skip)]
-    pub config: Config,
-    /// A whole config has come.
+    pub config: ProxyConfig,
+    /// Whether a full config has been received.
     #[serde(skip)]
     pub is_whole: bool,
 }
 
-impl Served {
-    pub fn apply(&mut self, change: &Change) {
+impl ServedConfig {
+    pub fn apply(&mut self, change: &ConfigChange) {
         if change.version < self.version {
             return;
         }
@@ -102,10 +105,10 @@ impl Served {
         }
     }
 
-    /// The changes that lead to this from anything.
-    pub fn into_changes(self) -> Vec<Change> {
+    /// Converts the config into a full sync: changes that produce this config from any starting state.
+    pub fn into_changes(self) -> Vec<ConfigChange> {
         let Self { version, config, is_whole: true } = self else { return Vec::new() };
-        let Config {
+        let ProxyConfig {
             services,
             certificates,
             challenges,
@@ -115,12 +118,14 @@ impl Served {
             node_address,
         } = config;
         let whole = Some(certificates.keys().cloned().collect());
-        let mut changes =
-            in_parts(version, certificates.into_iter().map(|(host, it)| (host, Some(it))));
-        changes.push(Change {
+        let mut changes = batch_certificates(
+            version,
+            certificates.into_iter().map(|(host, cert)| (host, Some(cert))),
+        );
+        changes.push(ConfigChange {
             version,
             services: services.into_iter().map(|(id, service)| (id, Some(service))).collect(),
-            rules: Some(Arc::new(Rules {
+            rules: Some(Arc::new(ProxyRules {
                 challenges,
                 paused,
                 trusted_proxies,
@@ -128,25 +133,25 @@ impl Served {
                 node_address,
             })),
             whole,
-            ..Change::default()
+            ..ConfigChange::default()
         });
         changes
     }
 }
 
-pub fn in_parts(
+pub fn batch_certificates(
     version: u64,
     certificates: impl Iterator<Item = (String, Option<Arc<Certificate>>)>,
-) -> Vec<Change> {
-    let (mut rest, mut parts) = (certificates.peekable(), Vec::new());
+) -> Vec<ConfigChange> {
+    let (mut rest, mut batches) = (certificates.peekable(), Vec::new());
     while rest.peek().is_some() {
-        let certificates = rest.by_ref().take(CERTIFICATES_MAX).collect();
-        parts.push(Change { version, certificates, ..Change::default() });
+        let certificates = rest.by_ref().take(MAX_CERTIFICATES_PER_CHANGE).collect();
+        batches.push(ConfigChange { version, certificates, ..ConfigChange::default() });
     }
-    parts
+    batches
 }
 
-/// An equal value keeps its `Arc`, by which the proxy knows that it need not read it again.
+/// Applies `changed` to `all`. An unchanged value keeps its `Arc`, so the proxy can see that no reload is needed.
 fn merge<T: Eq>(all: &mut BTreeMap<String, Arc<T>>, changed: &BTreeMap<String, Option<Arc<T>>>) {
     for (key, value) in changed {
         match value {
@@ -157,31 +162,31 @@ fn merge<T: Eq>(all: &mut BTreeMap<String, Arc<T>>, changed: &BTreeMap<String, O
     }
 }
 
-/// The ingress process as a kind of companion.
+/// Defines the ingress process as a kind of companion process.
 pub struct IngressKind;
 
-impl Kind for IngressKind {
+impl CompanionKind for IngressKind {
     const NAME: &str = "ingress";
-    const SERVES: &str = "routes";
+    const DESCRIPTION: &str = "routes";
     const IS_TRUSTED: bool = false;
 
-    type Settings = Settings;
-    type Request = Request;
-    type Reply = Reply;
-    type Wanted = Served;
+    type Settings = IngressSettings;
+    type Request = IngressRequest;
+    type Reply = IngressReply;
+    type DesiredState = ServedConfig;
 
-    fn node(settings: &Settings) -> &str {
+    fn node_id(settings: &IngressSettings) -> &str {
         &settings.node
     }
 
-    fn note(wanted: &mut Served, request: &Request) {
-        if let Request::Change(change) = request {
-            wanted.apply(change);
+    fn record(desired: &mut ServedConfig, request: &IngressRequest) {
+        if let IngressRequest::Change(change) = request {
+            desired.apply(change);
         }
     }
 
-    fn replay(wanted: Served) -> Vec<Request> {
-        wanted.into_changes().into_iter().map(Request::Change).collect()
+    fn replay(desired: ServedConfig) -> Vec<IngressRequest> {
+        desired.into_changes().into_iter().map(IngressRequest::Change).collect()
     }
 }
 
@@ -191,24 +196,27 @@ mod tests {
 
     use super::*;
 
-    /// A worker sends these to retired processes too, which are of other releases.
+    /// The wire format must stay stable: a worker also sends requests to retired processes of other releases.
     #[test]
-    fn requests_and_replies_keep_their_bytes() {
+    fn wire_format_is_stable() {
         let requests = concat!(
             r#"[{"change":{"version":7,"services":{"s":null},"certificates":{"h":null},"#,
             r#""rules":null,"whole":["h"]}},{"load":{"services":["s"]}},"under_way","route_requests"]"#,
         );
-        assert_eq!(to_string(&from_str::<Vec<Request>>(requests).unwrap()).unwrap(), requests);
+        assert_eq!(
+            to_string(&from_str::<Vec<IngressRequest>>(requests).unwrap()).unwrap(),
+            requests
+        );
         let replies = concat!(
             r#"["done","ahead",{"load":{"s":2}},{"count":2},"#,
             r#"{"route_requests":[{"service":"s","route":"h/","by_class":[0,1,0,0,2]}]}]"#
         );
-        assert_eq!(to_string(&from_str::<Vec<Reply>>(replies).unwrap()).unwrap(), replies);
+        assert_eq!(to_string(&from_str::<Vec<IngressReply>>(replies).unwrap()).unwrap(), replies);
     }
 
     #[test]
-    fn nothing_that_a_process_recalls_reaches_its_successor() {
-        let recalled = r#"{"version":9,"is_whole":true,"config":{"paused":{"a.test":"gone"}}}"#;
-        assert!(IngressKind::replay(from_str(recalled).unwrap()).is_empty());
+    fn successor_ignores_state_from_its_predecessor() {
+        let untrusted = r#"{"version":9,"is_whole":true,"config":{"paused":{"a.test":"gone"}}}"#;
+        assert!(IngressKind::replay(from_str(untrusted).unwrap()).is_empty());
     }
 }

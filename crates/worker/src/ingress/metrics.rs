@@ -1,36 +1,36 @@
-//! The metrics of ingress. The process sends only names and numbers; the text is made here.
+//! Ingress metrics. The ingress process sends only names and numbers; the worker renders the Prometheus text.
 
 use std::path::Path;
 
 use cluster_daemon::metrics::Exposition;
 use cluster_ingress::RouteRequests;
 
-use super::messages::{IngressKind, Reply, Request};
+use super::messages::{IngressKind, IngressReply, IngressRequest};
 use crate::companion;
 
-/// Bounds the number of series. Further routes are not reported.
-const ROUTES_MAX: usize = 5000;
+/// Maximum number of routes that are reported, which bounds the number of series.
+const MAX_ROUTES: usize = 5000;
 /// Keeps the reply below the size limit for messages of an untrusted process.
-const REPLY_BYTES_MAX: usize = 1_000_000;
+const MAX_REPLY_BYTES: usize = 1_000_000;
 const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 cluster_daemon::metrics! {
-    /// Requests that this node's ingress has under way, without WebSockets and event streams.
+    /// In-flight requests at this node's ingress, excluding WebSockets and event streams.
     REQUESTS: Gauge "cluster_ingress_requests" [];
     /// Finished requests by route and status class. Service and route are empty if no route matched.
     ROUTE_REQUESTS: Counter "cluster_route_requests_total" ["service", "route", "code"];
 }
 
-/// In Prometheus' text format; empty where no ingress runs.
+/// Renders the metrics in the Prometheus text format. The result is empty if no ingress process is running.
 pub async fn render(run_dir: &Path) -> String {
     let mut text = Exposition::default();
     let request = async |request| companion::request::<IngressKind>(run_dir, &request).await;
-    if let Ok(Reply::Count(count)) = request(Request::UnderWay).await {
+    if let Ok(IngressReply::Count(count)) = request(IngressRequest::UnderWay).await {
         text.add(REQUESTS, &[], count.into());
     }
-    if let Ok(Reply::RouteRequests(routes)) = request(Request::RouteRequests).await {
-        for RouteRequests { service, route, by_class } in routes.iter().take(ROUTES_MAX) {
-            // Zeros are included, because `rate` misses the increase with which a series appears.
+    if let Ok(IngressReply::RouteRequests(routes)) = request(IngressRequest::RouteRequests).await {
+        for RouteRequests { service, route, by_class } in routes.iter().take(MAX_ROUTES) {
+            // Zeros are included, because Prometheus' `rate` ignores the first value of a new series.
             for (class, count) in STATUS_CLASSES.into_iter().zip(by_class) {
                 text.add(ROUTE_REQUESTS, &[service, route, class], *count as f64);
             }
@@ -39,14 +39,14 @@ pub async fn render(run_dir: &Path) -> String {
     text.to_string()
 }
 
-/// Returns as many of the first routes as one reply may contain.
+/// Truncates the list of routes so that it fits into one reply.
 pub(super) fn truncate(routes: Vec<RouteRequests>) -> Vec<RouteRequests> {
     let mut bytes = 0;
     let fits = |route: &RouteRequests| {
         bytes += serde_json::to_vec(route).map_or(0, |json| json.len() + 1);
-        bytes <= REPLY_BYTES_MAX
+        bytes <= MAX_REPLY_BYTES
     };
-    routes.into_iter().take(ROUTES_MAX).take_while(fits).collect()
+    routes.into_iter().take(MAX_ROUTES).take_while(fits).collect()
 }
 
 #[cfg(test)]
@@ -54,22 +54,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_is_bounded_in_routes_and_bytes() {
+    fn reply_is_bounded_in_routes_and_bytes() {
         let reply = |length| {
             let route = RouteRequests {
                 service: "web".into(),
                 route: "a".repeat(length),
                 by_class: [1; 5],
             };
-            truncate(vec![route; ROUTES_MAX + 1])
+            truncate(vec![route; MAX_ROUTES + 1])
         };
-        assert_eq!(reply(20).len(), ROUTES_MAX);
-        let bytes = serde_json::to_vec(&Reply::RouteRequests(reply(500))).unwrap().len();
+        assert_eq!(reply(20).len(), MAX_ROUTES);
+        let bytes = serde_json::to_vec(&IngressReply::RouteRequests(reply(500))).unwrap().len();
         assert!((900_000..1 << 20).contains(&bytes), "{bytes}");
     }
 
     #[test]
-    fn names_are_unique_and_have_prefix_and_unit() {
-        assert_eq!(cluster_daemon::metrics::problems("cluster_", ALL), Vec::<String>::new());
+    fn metric_names_follow_conventions() {
+        assert_eq!(cluster_daemon::metrics::lint_metrics("cluster_", ALL), Vec::<String>::new());
     }
 }

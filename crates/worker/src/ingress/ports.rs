@@ -1,5 +1,5 @@
-//! Ports 80 and 443. The worker opens them, which needs root, and keeps them too: while a process that died is
-//! started again, visitors wait in the backlog and are not refused.
+//! The listening sockets on ports 80 and 443. The worker opens them, which requires root, and keeps them open. While a
+//! crashed ingress process restarts, clients therefore wait in the backlog instead of being refused.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -9,58 +9,62 @@ use std::process::Stdio;
 use cluster_network::mesh;
 use nix::sys::socket::{Shutdown, getsockopt, shutdown, sockopt};
 
-/// Of HTTP and of HTTPS.
-const NUMBERS: [u16; 2] = [80, 443];
+/// The HTTP and HTTPS ports.
+const PORTS: [u16; 2] = [80, 443];
 const BACKLOG: u32 = 4096;
 
-pub(super) struct Ports {
+pub(super) struct IngressPorts {
     address: IpAddr,
-    open: [Option<TcpListener>; 2],
+    listeners: [Option<TcpListener>; 2],
 }
 
-impl Ports {
-    pub fn closed(address: IpAddr) -> Self {
-        Self { address, open: [None, None] }
+impl IngressPorts {
+    pub fn new(address: IpAddr) -> Self {
+        Self { address, listeners: [None, None] }
     }
 
     pub fn close(&mut self) {
-        self.open = [None, None];
+        self.listeners = [None, None];
     }
 
-    /// Frees the ports at once, also while a process has the sockets.
+    /// Releases the ports immediately, even if an ingress process still holds the sockets.
     pub fn shut_down(&mut self) {
-        for socket in self.open.iter_mut().filter_map(Option::take) {
-            // It may be shut down already.
+        for socket in self.listeners.iter_mut().filter_map(Option::take) {
+            // The socket may already be shut down.
             let _ = shutdown(socket.as_raw_fd(), Shutdown::Both);
         }
     }
 
-    pub fn listens(&self) -> [bool; 2] {
-        self.open.each_ref().map(Option::is_some)
+    /// Returns whether the HTTP port and the HTTPS port are open.
+    pub fn open_flags(&self) -> [bool; 2] {
+        self.listeners.each_ref().map(Option::is_some)
     }
 
-    /// Takes those of the sockets that are these ports, whatever else the process has sent.
-    pub fn adopt(&mut self, lent: Vec<TcpListener>) {
-        for socket in lent {
-            let is_at = |port: &u16| mesh::is_at(&socket, (self.address, *port).into());
-            if let Some(place) = NUMBERS.iter().position(is_at) {
-                self.open[place].get_or_insert(socket);
+    /// Adopts the handed-over sockets that are bound to the ingress ports, and drops any others that the process sent.
+    pub fn adopt(&mut self, sockets: Vec<TcpListener>) {
+        for socket in sockets {
+            let is_bound_to = |port: &u16| mesh::is_bound_to(&socket, (self.address, *port).into());
+            if let Some(index) = PORTS.iter().position(is_bound_to) {
+                self.listeners[index].get_or_insert(socket);
             }
         }
     }
 
-    /// Opens what is not open. Returns what is wrong, for people; empty: nothing.
+    /// Opens each port that is not listening. Returns a human-readable description of the failures, or an empty string.
     pub fn open(&mut self) -> String {
         let mut problems = Vec::new();
-        for (port, open) in NUMBERS.into_iter().zip(&mut self.open) {
-            // The process may have shut it down.
-            if open.as_ref().is_some_and(|it| getsockopt(it, sockopt::AcceptConn) == Ok(true)) {
+        for (port, listener) in PORTS.into_iter().zip(&mut self.listeners) {
+            // The ingress process may have shut the socket down.
+            if listener
+                .as_ref()
+                .is_some_and(|socket| getsockopt(socket, sockopt::AcceptConn) == Ok(true))
+            {
                 continue;
             }
-            *open = None;
+            *listener = None;
             let opened = mesh::listen(SocketAddr::new(self.address, port), BACKLOG, false);
             match opened.and_then(tokio::net::TcpListener::into_std) {
-                Ok(socket) => *open = Some(socket),
+                Ok(socket) => *listener = Some(socket),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => problems.push(format!(
                     "another program has port {port}; stop it (`ss -ltnp sport = {port}` names it)"
                 )),
@@ -70,12 +74,12 @@ impl Ports {
         problems.join("; ")
     }
 
-    /// As standard input and output of a process: it inherits nothing else.
-    pub fn for_process(&self) -> io::Result<[Stdio; 2]> {
-        let copy = |socket: &Option<TcpListener>| match socket {
+    /// Duplicates the sockets as stdin and stdout for an ingress process, which inherits no other file descriptors.
+    pub fn to_stdio(&self) -> io::Result<[Stdio; 2]> {
+        let duplicate = |socket: &Option<TcpListener>| match socket {
             Some(socket) => socket.try_clone().map(OwnedFd::from).map(Stdio::from),
             None => Ok(Stdio::null()),
         };
-        Ok([copy(&self.open[0])?, copy(&self.open[1])?])
+        Ok([duplicate(&self.listeners[0])?, duplicate(&self.listeners[1])?])
     }
 }

@@ -1,4 +1,4 @@
-//! The ingress process: the HTTP proxy, as its worker configures it.
+//! The ingress process: runs the HTTP proxy with the config that its worker sends.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -12,154 +12,169 @@ use clap::Args;
 use cluster_daemon::telemetry::{self, LogFormat};
 use cluster_daemon::{lock, memory, panics};
 use cluster_ingress::{
-    Backends, Connection, Deploy, DeployOutcome, Ingress, MemoryLimit, Options, Scheme,
+    ByteStream, DeployHookRequest, DeployHookResponse, Ingress, MemoryLimit, ProxyBackends,
+    ProxyOptions, Scheme,
 };
 use cluster_network::RouterConfig;
 use cluster_network::mesh::{self, TaskStream};
 use futures::future::BoxFuture;
 use tokio::runtime::Builder;
 
-use super::messages::{Change, IngressKind, Reply, Request, Served, Settings};
-use super::{HOOKS_SOCKET, LOG_FOLDER, TASKS_SOCKET, confine, hooks, load, metrics};
-use crate::companion::serve::{self, Bound, Service};
+use super::messages::{
+    ConfigChange, IngressKind, IngressReply, IngressRequest, IngressSettings, ServedConfig,
+};
+use super::{HOOKS_SOCKET, LOG_DIR, TASKS_SOCKET, hooks, load, metrics, sandbox};
+use crate::companion::serve::{self, CompanionService, ControlSocket};
 
-/// For the requests under way of a process that was replaced.
-pub(super) const GRACE: Duration = Duration::from_secs(30);
-/// They check passwords and read certificates.
+/// How long a replaced process waits for its in-flight requests.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size of the blocking thread pool, which verifies passwords and parses certificates.
 const BLOCKING_THREADS: usize = 16;
 
-/// Answer on ports 80 and 443 for the worker of this machine, which starts this by itself.
+/// Serve ports 80 and 443 for this host's worker, which starts this process automatically.
 #[derive(Debug, Args)]
 pub struct IngressArgs {
-    /// Where it listens for the worker's requests.
+    /// The socket on which to listen for the worker's requests.
     socket: PathBuf,
-    /// As JSON.
+    /// The settings, as JSON.
     settings: String,
-    /// Form of the log: text, json or journal.
+    /// Log format: text, json or journal.
     #[arg(long, default_value = "text", env = "CLUSTER_WORKER_LOG_FORMAT")]
     log_format: LogFormat,
 }
 
 pub fn run(args: &IngressArgs) -> anyhow::Result<()> {
-    let settings: Settings =
-        serde_json::from_str(&args.settings).context("reading its settings")?;
-    let sockets = confine::take_sockets(settings.listens).context("taking its sockets")?;
+    let settings: IngressSettings =
+        serde_json::from_str(&args.settings).context("parsing the ingress settings")?;
+    let sockets =
+        sandbox::take_sockets(settings.listens).context("taking over the inherited sockets")?;
     telemetry::init(args.log_format, "info")?;
-    panics::record_with_parent_in_open_file("ingress");
-    let mut builder = match mesh::threads() {
+    panics::record_in_preopened_file("ingress");
+    let mut builder = match mesh::runtime_threads() {
         1 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
-    builder.worker_threads(mesh::threads()).max_blocking_threads(BLOCKING_THREADS).enable_all();
-    let bound = Bound::at(&args.socket)?;
-    // The worker passes the reason on to the managers.
-    let confined = confine::confine(&settings).map_err(|error| format!("ingress: {error:#}"));
+    builder
+        .worker_threads(mesh::runtime_threads())
+        .max_blocking_threads(BLOCKING_THREADS)
+        .enable_all();
+    let control_socket = ControlSocket::bind(&args.socket)?;
+    // A sandboxing failure is returned to the worker later, which forwards the reason to the managers.
+    let sandbox = sandbox::enter_sandbox(&settings).map_err(|error| format!("ingress: {error:#}"));
     let runtime = builder.build().context("starting the async runtime")?;
-    let prepared = Prepared { sockets: Mutex::new(sockets), confined };
-    let outcome = runtime.block_on(serve::run_on::<IngressKind, IngressService>(bound, prepared));
+    let context = IngressContext { sockets: Mutex::new(sockets), sandbox };
+    let outcome =
+        runtime.block_on(serve::run_on::<IngressKind, IngressService>(control_socket, context));
     runtime.shutdown_background();
     outcome
 }
 
-struct Prepared {
+/// State that is set up before the async runtime starts: the inherited sockets and the result of sandboxing.
+struct IngressContext {
     sockets: Mutex<[Option<TcpListener>; 2]>,
-    confined: Result<Option<MemoryLimit>, String>,
+    sandbox: Result<Option<MemoryLimit>, String>,
 }
 
 struct IngressService {
     proxy: Ingress,
-    /// For the next worker, until this process retires.
+    /// The listening sockets, kept for handover to the next worker until this process retires.
     sockets: Mutex<Vec<(TcpListener, Scheme)>>,
-    /// Its own copy: a retired process goes on following changes.
-    served: tokio::sync::Mutex<Served>,
+    /// A separate copy of the config, because a retired process continues to apply changes.
+    served: tokio::sync::Mutex<ServedConfig>,
 }
 
 #[async_trait]
-impl Service<IngressKind> for IngressService {
-    type Context = Prepared;
+impl CompanionService<IngressKind> for IngressService {
+    type Context = IngressContext;
 
-    async fn begin(
-        prepared: &Prepared,
-        settings: &Settings,
-        _lent: Option<Vec<TcpListener>>,
+    async fn start(
+        context: &IngressContext,
+        settings: &IngressSettings,
+        _inherited: Option<Vec<TcpListener>>,
     ) -> anyhow::Result<Self> {
-        let options = Options {
+        let options = ProxyOptions {
             node: settings.node_name.clone(),
-            access_log: Some(LOG_FOLDER.into()),
-            memory: prepared.confined.clone().map_err(anyhow::Error::msg)?,
+            access_log: Some(LOG_DIR.into()),
+            memory: context.sandbox.clone().map_err(anyhow::Error::msg)?,
             local_tasks_address: Some(RouterConfig::default().source_address().into()),
         };
-        let sockets = std::mem::take(&mut *lock(&prepared.sockets));
+        let sockets = std::mem::take(&mut *lock(&context.sockets));
         let sockets = sockets.into_iter().zip([Scheme::Http, Scheme::Https]);
         Ok(Self {
-            proxy: Ingress::new(Arc::new(Surroundings), options),
-            sockets: Mutex::new(sockets.filter_map(|(it, scheme)| Some((it?, scheme))).collect()),
+            proxy: Ingress::new(Arc::new(SocketBackends), options),
+            sockets: Mutex::new(
+                sockets.filter_map(|(socket, scheme)| Some((socket?, scheme))).collect(),
+            ),
             served: tokio::sync::Mutex::default(),
         })
     }
 
-    async fn handle(&self, request: Request, _wanted: &Mutex<Served>) -> Reply {
+    async fn handle(
+        &self,
+        request: IngressRequest,
+        _desired: &Mutex<ServedConfig>,
+    ) -> IngressReply {
         match request {
-            Request::Change(change) => self.change(&change).await,
-            Request::Load { services } => {
-                Reply::Load(load::sample(&services, || self.proxy.under_way()).await)
+            IngressRequest::Change(change) => self.change(&change).await,
+            IngressRequest::Load { services } => IngressReply::Load(
+                load::sample_in_flight(&services, || self.proxy.in_flight_requests()).await,
+            ),
+            IngressRequest::RouteRequests => {
+                IngressReply::RouteRequests(metrics::truncate(self.proxy.route_requests()))
             }
-            Request::RouteRequests => {
-                Reply::RouteRequests(metrics::truncate(self.proxy.route_requests()))
-            }
-            Request::UnderWay => {
-                let each = self.proxy.under_way().into_values();
-                Reply::Count(each.fold(0, u32::saturating_add))
+            IngressRequest::UnderWay => {
+                let counts = self.proxy.in_flight_requests().into_values();
+                IngressReply::Count(counts.fold(0, u32::saturating_add))
             }
         }
     }
 
-    /// Its successor gets the very same sockets.
-    fn share(&self, _shares: bool) -> io::Result<()> {
+    /// Does nothing: the successor inherits the same sockets, so the ports need not be shared.
+    fn set_port_sharing(&self, _shares: bool) -> io::Result<()> {
         Ok(())
     }
 
-    fn listening(&self, after: Option<SocketAddr>, _max: usize) -> io::Result<Vec<TcpListener>> {
+    fn listeners(&self, after: Option<SocketAddr>, _max: usize) -> io::Result<Vec<TcpListener>> {
         let sockets = lock(&self.sockets);
-        let later = sockets.iter().filter(|(socket, _)| socket.local_addr().ok() > after);
-        later.map(|(socket, _)| socket.try_clone()).collect()
+        let remaining = sockets.iter().filter(|(socket, _)| socket.local_addr().ok() > after);
+        remaining.map(|(socket, _)| socket.try_clone()).collect()
     }
 
     fn retire(&self) -> BoxFuture<'static, ()> {
         lock(&self.sockets).clear();
         let proxy = self.proxy.clone();
-        Box::pin(async move { proxy.retire(GRACE).await })
+        Box::pin(async move { proxy.shutdown(DRAIN_TIMEOUT).await })
     }
 }
 
 impl IngressService {
-    async fn change(&self, change: &Change) -> Reply {
+    async fn change(&self, change: &ConfigChange) -> IngressReply {
         let mut served = self.served.lock().await;
         if change.version < served.version {
-            return Reply::Ahead;
+            return IngressReply::Ahead;
         }
-        let was_whole = served.is_whole;
+        let was_complete = served.is_whole;
         served.apply(change);
         let (proxy, config) = (self.proxy.clone(), served.config.clone());
-        let gives_back = change.whole.is_some();
-        // Requests go on while certificates are read.
+        let trim_heap = change.whole.is_some();
+        // Use a blocking thread, so that requests are still served while certificates are parsed.
         let configured = tokio::task::spawn_blocking(move || {
             proxy.configure(config);
-            if gives_back {
-                memory::give_back();
+            if trim_heap {
+                memory::trim_heap();
             }
         });
         if let Err(error) = configured.await {
-            tracing::error!(%error, "a change of routes is not in effect");
+            tracing::error!(%error, "failed to apply a route change");
         }
-        // Until now its predecessor had better answers.
-        if served.is_whole && !was_whole {
-            self.accept();
+        // Accept connections only once the config is complete; until then the predecessor serves clients better.
+        if served.is_whole && !was_complete {
+            self.start_accepting();
         }
-        Reply::Done
+        IngressReply::Done
     }
 
-    fn accept(&self) {
+    fn start_accepting(&self) {
         for (socket, scheme) in &*lock(&self.sockets) {
             let (proxy, scheme) = (self.proxy.clone(), *scheme);
             match socket.try_clone().and_then(tokio::net::TcpListener::from_std) {
@@ -170,22 +185,22 @@ impl IngressService {
     }
 }
 
-/// The two sockets in the folder of the process.
-struct Surroundings;
+/// Reaches tasks and deploy hooks through the two Unix sockets in the process's root directory.
+struct SocketBackends;
 
 #[async_trait]
-impl Backends for Surroundings {
-    /// Tasks see their gateway as the client, because a connection carries the requests of many visitors.
+impl ProxyBackends for SocketBackends {
+    /// Tasks see their gateway as the client address, because one connection carries the requests of many clients.
     async fn connect(
         &self,
         task: &str,
         port: u16,
-        _visitor: SocketAddr,
-    ) -> io::Result<Box<dyn Connection>> {
+        _client: SocketAddr,
+    ) -> io::Result<Box<dyn ByteStream>> {
         Ok(Box::new(TaskStream::connect(Path::new(TASKS_SOCKET), task, port).await?))
     }
 
-    async fn deploy(&self, deploy: Deploy) -> DeployOutcome {
-        hooks::call(Path::new(HOOKS_SOCKET), &deploy).await
+    async fn deploy(&self, deploy: DeployHookRequest) -> DeployHookResponse {
+        hooks::send_request(Path::new(HOOKS_SOCKET), &deploy).await
     }
 }

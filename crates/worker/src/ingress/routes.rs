@@ -1,42 +1,42 @@
-//! Routes and certificates as managers send them. The tasks behind them come with the endpoints.
+//! Routes and certificates received from managers. Their backend tasks arrive separately, with the endpoints.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use cluster_ingress::{Certificate, Protocol, Route, Service, Tls};
+use cluster_ingress::{BackendProtocol, Certificate, Route, ServiceConfig, TlsMode};
 use cluster_model::ingress as model;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::ingress::{ranges_from_pb, route_from_pb};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// For WebSockets and event streams of a service without a drain timeout, as for connections to published ports.
-const STREAM_DRAIN_MS: u64 = 500;
+/// Drain timeout for WebSockets and event streams if the service sets none. Published ports use the same default.
+const DEFAULT_STREAM_DRAIN_MS: u64 = 500;
 
-/// What a change leaves alone stays in its `Arc`, so comparing two of these is quick.
+/// All routes and certificates of this node. Unchanged entries keep their `Arc`, so comparing two versions is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Routes {
-    /// By id.
+pub struct IngressRoutes {
+    /// Routed services by id.
     pub services: BTreeMap<String, Arc<RoutedService>>,
-    /// By host.
+    /// Certificates by host name.
     pub certificates: Arc<BTreeMap<String, Arc<Certificate>>>,
-    pub rules: Arc<Rules>,
+    pub rules: Arc<ProxyRules>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RoutedService {
-    /// Without tasks.
-    pub service: Service,
+    /// The service's proxy config, with an empty task list.
+    pub service: ServiceConfig,
     pub reports_load: bool,
 }
 
-/// The rest of a [`cluster_ingress::Config`].
+/// The fields of a [`cluster_ingress::Config`] other than services and certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Rules {
+pub struct ProxyRules {
     pub challenges: BTreeMap<String, String>,
     pub paused: BTreeMap<String, String>,
     pub trusted_proxies: Vec<IpNet>,
@@ -45,27 +45,28 @@ pub struct Rules {
     pub node_address: Option<IpAddr>,
 }
 
-impl Routes {
-    /// What cannot be understood is left out: one route must not cost a node its session.
-    pub fn apply(&mut self, news: pb::Ingress) {
-        for id in &news.services_gone {
+impl IngressRoutes {
+    /// Applies an update from a manager. Invalid entries are skipped, because one bad route must not end the session.
+    pub fn apply(&mut self, update: pb::Ingress) {
+        for id in &update.services_gone {
             self.services.remove(id);
         }
-        for service in news.services {
-            self.services.insert(service.service_id.clone(), Arc::new(routed(service)));
+        for service in update.services {
+            self.services.insert(service.service_id.clone(), Arc::new(service_from_pb(service)));
         }
-        for host in &news.certificates_gone {
+        for host in &update.certificates_gone {
             Arc::make_mut(&mut self.certificates).remove(host);
         }
-        for pb::HostCertificate { host, chain, key } in news.certificates {
+        for pb::HostCertificate { host, chain, key } in update.certificates {
             let certificate = Arc::new(Certificate { chain_pem: chain, key_pem: key });
             Arc::make_mut(&mut self.certificates).insert(host, certificate);
         }
-        if let Some(rules) = news.rules {
+        if let Some(rules) = update.rules {
             let trusted = ranges_from_pb("trusted_proxies", &rules.trusted_proxies);
-            let trusted =
-                trusted.inspect_err(|error| tracing::warn!(%error, "no proxy is trusted"));
-            self.rules = Arc::new(Rules {
+            let trusted = trusted.inspect_err(
+                |error| tracing::warn!(%error, "invalid proxy ranges; trusting no proxy"),
+            );
+            self.rules = Arc::new(ProxyRules {
                 challenges: rules.challenges.into_iter().collect(),
                 paused: rules.paused.into_iter().collect(),
                 trusted_proxies: trusted.unwrap_or_default(),
@@ -76,25 +77,28 @@ impl Routes {
     }
 }
 
-fn routed(sent: pb::RoutedService) -> RoutedService {
-    let service_id = sent.service_id;
-    let decode = |sent| {
-        let decoded = route_from_pb(sent);
-        decoded.inspect_err(|error| tracing::warn!(service_id, %error, "a route is left out")).ok()
+fn service_from_pb(message: pb::RoutedService) -> RoutedService {
+    let service_id = message.service_id;
+    let decode = |message| {
+        let decoded = route_from_pb(message);
+        decoded
+            .inspect_err(|error| tracing::warn!(service_id, %error, "skipping an invalid route"))
+            .ok()
     };
-    let service = Service {
-        name: sent.service_name,
-        routes: sent.routes.into_iter().filter_map(decode).map(route).collect(),
+    let service = ServiceConfig {
+        name: message.service_name,
+        routes: message.routes.into_iter().filter_map(decode).map(route).collect(),
         tasks: Vec::new(),
-        stream_drain_ms: match sent.drain_timeout_ms {
-            0 => STREAM_DRAIN_MS,
+        stream_drain_ms: match message.drain_timeout_ms {
+            0 => DEFAULT_STREAM_DRAIN_MS,
             timeout_ms => timeout_ms,
         },
-        hook_digest: Some(sent.hook_digest).filter(|digest| !digest.is_empty()),
+        hook_digest: Some(message.hook_digest).filter(|digest| !digest.is_empty()),
     };
-    RoutedService { service, reports_load: sent.reports_load }
+    RoutedService { service, reports_load: message.reports_load }
 }
 
+/// Converts a route of the cluster model into the proxy's representation.
 fn route(route: model::Route) -> Route {
     Route {
         host: route.host,
@@ -103,12 +107,12 @@ fn route(route: model::Route) -> Route {
         strip: route.strip,
         redirect: route.redirect,
         tls: match route.tls {
-            model::Tls::Auto | model::Tls::Internal => Tls::Required,
-            model::Tls::Off => Tls::Off,
+            model::RouteTls::Auto | model::RouteTls::Internal => TlsMode::Required,
+            model::RouteTls::Off => TlsMode::Off,
         },
         protocol: match route.protocol {
-            model::Protocol::Http => Protocol::Http,
-            model::Protocol::H2c => Protocol::H2c,
+            model::RouteProtocol::Http => BackendProtocol::Http,
+            model::RouteProtocol::H2c => BackendProtocol::H2c,
         },
         timeout_ms: route.timeout_ms,
         max_body_bytes: route.max_body_bytes,

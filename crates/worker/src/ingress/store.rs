@@ -1,4 +1,4 @@
-//! The last routes and certificates on disk, so that HTTPS works after a restart before any manager can be reached.
+//! Persists the latest routes and certificates, so that HTTPS works after a restart before any manager is reachable.
 
 use std::fs;
 use std::io;
@@ -11,67 +11,68 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Wanted;
-use super::routes::Routes;
-use crate::node::durable;
+use super::DesiredIngress;
+use super::routes::IngressRoutes;
+use crate::node::atomic_file;
 
 const VERSION: u32 = 1;
-const RETRY: Duration = Duration::from_secs(10);
-/// A write is followed by a pause so many times as long: 10,000 certificates are some 30 MB.
-const PAUSE_FACTOR: u32 = 4;
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Each write is followed by a delay of this multiple of its duration, because 10,000 certificates take about 30 MB.
+const THROTTLE_FACTOR: u32 = 4;
 
 #[derive(Serialize, Deserialize)]
-struct Stored<R> {
+struct RoutesFile<R> {
     version: u32,
     routes: R,
 }
 
-/// `None` also if the file is of no use: managers send all of it again. Blocking.
-pub(crate) fn load(path: &Path) -> Option<Routes> {
+/// Loads the routes. Returns `None` if the file is missing or unusable; managers then send everything again. Blocking.
+pub(crate) fn load(path: &Path) -> Option<IngressRoutes> {
     let read = || {
-        let Some(bytes) = durable::read(path)? else { return Ok(None) };
-        let version = durable::version(&bytes)?;
+        let Some(bytes) = atomic_file::read(path)? else { return Ok(None) };
+        let version = atomic_file::version(&bytes)?;
         ensure!(version <= VERSION, "it has version {version}; this release knows {VERSION}");
-        Ok(Some(serde_json::from_slice::<Stored<Routes>>(&bytes)?.routes))
+        Ok(Some(serde_json::from_slice::<RoutesFile<IngressRoutes>>(&bytes)?.routes))
     };
     read().unwrap_or_else(|error: anyhow::Error| {
         let (path, error) = (path.display(), format!("{error:#}"));
-        tracing::warn!(%path, error, "the kept routes are not usable; waiting for a manager");
+        tracing::warn!(%path, error, "failed to load the saved routes; waiting for a manager");
         None
     })
 }
 
-/// Blocking.
-pub(crate) fn save(path: &Path, routes: &Routes) -> anyhow::Result<()> {
-    Ok(durable::replace(path, &serde_json::to_vec(&Stored { version: VERSION, routes })?)?)
+/// Atomically replaces the routes file. Blocking.
+pub(crate) fn save(path: &Path, routes: &IngressRoutes) -> anyhow::Result<()> {
+    Ok(atomic_file::replace(path, &serde_json::to_vec(&RoutesFile { version: VERSION, routes })?)?)
 }
 
-/// Also what a write has left that was cut short: keys are in it.
+/// Removes the routes file and any temporary file of an interrupted write, because they contain private keys.
 pub(super) fn remove(path: &Path) {
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return };
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    for file in
-        entries.filter(|it| it.file_name().to_string_lossy().contains(&*name.to_string_lossy()))
+    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    for file in entries
+        .filter(|entry| entry.file_name().to_string_lossy().contains(&*name.to_string_lossy()))
     {
         match fs::remove_file(file.path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %file.path().display(), %error, "keys of routes stay on disk");
+                tracing::warn!(path = %file.path().display(), %error, "failed to remove a file with TLS keys");
             }
             _ => {}
         }
     }
 }
 
-/// Makes the file follow what managers send, beside everything else: nobody waits for the disk.
-pub(super) async fn keep(mut wanted: watch::Receiver<Wanted>, path: PathBuf) {
-    let mut written: Option<Arc<Routes>> = None;
-    while wanted.changed().await.is_ok() {
-        let Some(routes) = wanted.borrow_and_update().routes.clone() else { continue };
-        // Also if they are equal, as in a new session: from then on the comparison is one of pointers.
+/// Writes each new version of the routes to disk. Runs in the background, so that no other work waits for the disk.
+pub(super) async fn persist_changes(mut desired: watch::Receiver<DesiredIngress>, path: PathBuf) {
+    let mut written: Option<Arc<IngressRoutes>> = None;
+    while desired.changed().await.is_ok() {
+        let Some(routes) = desired.borrow_and_update().routes.clone() else { continue };
+        // Replace the `Arc` even if the routes are equal, as in a new session, so that later comparisons only compare
+        // pointers.
         if written.replace(routes.clone()).is_some_and(|written| written == routes) {
             continue;
         }
-        let (begun, path) = (Instant::now(), path.clone());
+        let (start, path) = (Instant::now(), path.clone());
         let write = move || {
             if routes.services.is_empty() {
                 remove(&path);
@@ -79,13 +80,13 @@ pub(super) async fn keep(mut wanted: watch::Receiver<Wanted>, path: PathBuf) {
             }
             save(&path, &routes)
         };
-        if let Ok(Err(error)) = cluster_daemon::blocking(write).await {
-            tracing::warn!(error = format!("{error:#}"), "routes are not kept for the next start");
-            sleep(RETRY).await;
+        if let Ok(Err(error)) = cluster_daemon::run_blocking(write).await {
+            tracing::warn!(error = format!("{error:#}"), "failed to save the routes");
+            sleep(RETRY_DELAY).await;
             written = None;
-            wanted.mark_changed();
+            desired.mark_changed();
             continue;
         }
-        sleep((begun.elapsed() * PAUSE_FACTOR).min(RETRY)).await;
+        sleep((start.elapsed() * THROTTLE_FACTOR).min(RETRY_DELAY)).await;
     }
 }

@@ -1,12 +1,14 @@
-//! Last lines: what tasks wrote last is also kept by a second worker, the *keeper*, for when their node is away.
+//! Last lines: the most recent output of each task is replicated to a second worker, the *keeper*, so that it can be
+//! read while the task's node is unreachable.
 //!
-//! *Flow*: the managers name each node's keeper. [`sending`] connects to it through the mesh, says [`OPENING`], and
-//! then rounds of [`Note`]s, each of which [`keeping`] confirms with one byte. Managers ask keepers as they ask for
-//! any lines.
-//! *On failure* of a round, and for another keeper, the sender begins again with the last lines of every task.
+//! *Flow*: the managers assign each node a keeper. The [`sender`] connects to the keeper through the mesh, writes
+//! [`PREAMBLE`], and then sends rounds of [`LastLinesMessage`]s. The [`keeper`] acknowledges each round with one byte.
+//! Managers query keepers with ordinary log requests.
+//!
+//! *On failure* of a round, and when the keeper changes, the sender resends the last lines of every task.
 
-pub mod keeping;
-pub mod sending;
+pub mod keeper;
+pub mod sender;
 
 use std::io;
 use std::time::Duration;
@@ -15,40 +17,40 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
-/// The first line of a connection, by which it differs from those of volumes.
-pub const OPENING: &str = "{\"last_lines\":1}\n";
-/// Of the records of one task.
-const TASK_BYTES_MAX: usize = 64 << 10;
-/// Of a node's tasks, so many have last lines.
-const TASKS_MAX: usize = 10_000;
-const NOTE_BYTES_MAX: u64 = 256 << 10;
-/// For the other worker's part of a round.
-const PATIENCE: Duration = Duration::from_secs(30);
-const CONFIRMED: u8 = 1;
+/// The first line of a connection, which distinguishes it from volume connections.
+pub const PREAMBLE: &str = "{\"last_lines\":1}\n";
+/// Maximum size of the records that are stored for one task.
+const MAX_TASK_BYTES: usize = 64 << 10;
+/// Maximum number of tasks per node whose last lines are replicated.
+const MAX_TASKS: usize = 10_000;
+const MAX_MESSAGE_BYTES: u64 = 256 << 10;
+/// How long to wait for the peer during a round.
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+const ACK: u8 = 1;
 
-/// One line of JSON.
+/// A message from the sender to the keeper, encoded as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Note {
-    /// All tasks of the sender that may have last lines. Those of others are to be forgotten.
+enum LastLinesMessage {
+    /// All of the sender's tasks that may have last lines. The keeper drops the lines of the sender's other tasks.
     Tasks(Vec<String>),
-    /// So many bytes of a log file follow. `fresh`: they replace what is kept of the task.
+    /// Followed by `bytes` bytes of log records. If `fresh` is set, they replace the task's stored records.
     Records { task: String, fresh: bool, bytes: usize },
-    /// The round is over.
+    /// Marks the end of a round.
     Done,
 }
 
-impl Note {
-    async fn write(&self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+impl LastLinesMessage {
+    async fn write(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut line = serde_json::to_vec(self)?;
         line.push(b'\n');
-        to.write_all(&line).await
+        writer.write_all(&line).await
     }
 
-    /// `None` at the end of the connection.
-    async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<Self>> {
+    /// Reads one message. Returns `None` at the end of the stream.
+    async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<Self>> {
         let mut line = Vec::new();
-        from.take(NOTE_BYTES_MAX).read_until(b'\n', &mut line).await?;
+        reader.take(MAX_MESSAGE_BYTES).read_until(b'\n', &mut line).await?;
         Ok((!line.is_empty()).then(|| serde_json::from_slice(&line)).transpose()?)
     }
 }

@@ -1,200 +1,201 @@
-//! Which lines of one task a search shows: by time first, then by pattern with context as grep has it, then the last
-//! so many matches. No I/O.
+//! Selects the lines of one task that a search returns. Filters by time, then by pattern with grep-style context, and
+//! then keeps only the last N matches. Does no I/O.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock};
 
 use cluster_runtime::LogLine;
-use cluster_runtime::logs::records;
+use cluster_runtime::logs::parse_records;
 use regex::bytes::Regex;
 
-use super::joining::Joining;
+use super::reassembly::LineAssembler;
 
-/// A longer line is searched piece by piece.
-const LINE_BYTES_MAX: usize = 4 << 20;
-/// Of lines that wait to be the context of a match.
-const CONTEXT_BYTES_MAX: usize = 4 << 20;
-/// Of lines that wait to be the last ones.
-pub const TAIL_BYTES_MAX: usize = 16 << 20;
+/// Lines longer than this are searched in pieces.
+const MAX_SEARCH_LINE_BYTES: usize = 4 << 20;
+/// Maximum size of the lines buffered as leading context for a future match.
+const MAX_CONTEXT_BYTES: usize = 4 << 20;
+/// Maximum size of the lines buffered for a tail query.
+pub const MAX_TAIL_BYTES: usize = 16 << 20;
 const ESCAPE: u8 = 0x1b;
 
-/// What a reader does not see of a line: a terminal's control sequences, and the return before the line end.
-static UNSEEN: LazyLock<Option<Regex>> =
+/// Matches the invisible parts of a line: terminal control sequences and a trailing carriage return.
+static INVISIBLE: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r"(?-u)\x1b\[[0-?]*[ -/]*[@-~]|\r$").ok());
 
-/// What one request looks for.
+/// The parameters of one search request.
 #[derive(Debug, Default)]
-pub struct Query {
+pub struct SearchQuery {
     pub pattern: Option<Regex>,
     pub lines_before: usize,
     pub lines_after: usize,
     pub since_unix_nanos: u64,
-    /// The first moment that is too late.
+    /// Exclusive end of the time range.
     pub end_unix_nanos: Option<u64>,
     pub tail: Option<usize>,
 }
 
-impl Query {
+impl SearchQuery {
     fn matches(&self, text: &[u8]) -> bool {
         let Some(pattern) = &self.pattern else { return true };
-        let has_unseen = || text.ends_with(b"\r") || text.contains(&ESCAPE);
-        let seen = || UNSEEN.as_ref().map_or(Cow::from(text), |it| it.replace_all(text, b""));
-        pattern.is_match(text) || (has_unseen() && pattern.is_match(&seen()))
+        let has_invisible = || text.ends_with(b"\r") || text.contains(&ESCAPE);
+        let visible = || INVISIBLE.as_ref().map_or(Cow::from(text), |re| re.replace_all(text, b""));
+        pattern.is_match(text) || (has_invisible() && pattern.is_match(&visible()))
     }
 }
 
-/// A line to show.
-pub struct Found {
+/// A line in the search result: a match or context.
+pub struct SelectedLine {
     pub line: LogLine,
-    /// Context was asked for, and lines are left out between the last one shown and this.
+    /// Set if context was requested and lines were omitted between the previous selected line and this line.
     pub after_gap: bool,
     is_match: bool,
 }
 
-pub struct Selection {
-    query: Arc<Query>,
-    joining: Joining,
-    /// The newest lines that are not shown.
-    before: Queue,
-    /// Lines that are still the context of the last match.
-    after: usize,
-    /// `None` before the first match; then, whether a line was left out since the last one shown.
+pub struct LineSelector {
+    query: Arc<SearchQuery>,
+    assembler: LineAssembler,
+    /// The most recent unselected lines, which become leading context if a match follows.
+    leading_context: LineQueue,
+    /// Number of upcoming lines that are trailing context of the last match.
+    trailing_left: usize,
+    /// Whether a line was omitted since the last selected line; `None` before the first match.
     gap: Option<bool>,
-    found: Queue,
-    /// Lines are held back until it is known which matches are the last so many.
+    selected: LineQueue,
+    /// The number of final matches to return. While this is set, selected lines are held back.
     tail: Option<usize>,
-    /// Some of these did not fit.
-    pub is_cut: bool,
-    /// A line was too late, so all that follow are.
-    pub is_over: bool,
+    /// Whether the tail exceeded its size limit and lost lines.
+    pub is_truncated: bool,
+    /// Whether a record after the end of the time range was seen, so that all later records are out of range too.
+    pub is_past_end: bool,
 }
 
-impl Selection {
-    pub fn new(query: &Arc<Query>) -> Self {
+impl LineSelector {
+    pub fn new(query: &Arc<SearchQuery>) -> Self {
         Self {
             query: query.clone(),
-            joining: Joining::new(LINE_BYTES_MAX),
-            before: Queue::default(),
-            after: 0,
+            assembler: LineAssembler::new(MAX_SEARCH_LINE_BYTES),
+            leading_context: LineQueue::default(),
+            trailing_left: 0,
             gap: None,
-            found: Queue::default(),
+            selected: LineQueue::default(),
             tail: query.tail,
-            is_cut: false,
-            is_over: false,
+            is_truncated: false,
+            is_past_end: false,
         }
     }
 
-    /// Takes whole records of a log file.
-    pub fn take(&mut self, bytes: &[u8]) {
-        for record in records(bytes) {
-            self.is_over |= self.query.end_unix_nanos.is_some_and(|end| record.unix_nanos >= end);
-            if self.is_over {
+    /// Processes complete records in the log file format.
+    pub fn feed(&mut self, bytes: &[u8]) {
+        for record in parse_records(bytes) {
+            self.is_past_end |=
+                self.query.end_unix_nanos.is_some_and(|end| record.unix_nanos >= end);
+            if self.is_past_end {
                 return;
             }
             if record.unix_nanos >= self.query.since_unix_nanos
-                && let Some(line) = self.joining.take(record.into())
+                && let Some(line) = self.assembler.push(record.into())
             {
-                self.judge(line);
+                self.process_line(line);
             }
         }
     }
 
-    /// No more records come: a line without an end counts, too.
+    /// Ends the input, and processes any line that has no terminating newline.
     pub fn finish(&mut self) {
-        self.joining.rest().into_iter().for_each(|line| self.judge(line));
+        self.assembler.flush().into_iter().for_each(|line| self.process_line(line));
         self.end_tail();
     }
 
-    /// All that was written before the request has been taken. Every later match is shown.
+    /// Marks the end of the backlog: releases the tail, and selects every later match.
     pub fn end_tail(&mut self) {
         self.tail = None;
     }
 
-    /// Whether [`Self::found`] would return lines.
-    pub fn has_found(&self) -> bool {
-        self.tail.is_none() && !self.found.lines.is_empty()
+    /// Returns whether [`Self::take_selected`] would return lines.
+    pub fn has_selected(&self) -> bool {
+        self.tail.is_none() && !self.selected.lines.is_empty()
     }
 
-    /// The memory that waiting lines take.
+    /// Returns the memory used by buffered lines.
     pub fn buffered_bytes(&self) -> usize {
-        self.found.bytes + self.before.bytes
+        self.selected.bytes + self.leading_context.bytes
     }
 
-    /// What can be shown by now.
-    pub fn found(&mut self) -> VecDeque<Found> {
+    /// Removes and returns the lines that are ready to be sent.
+    pub fn take_selected(&mut self) -> VecDeque<SelectedLine> {
         match self.tail {
             Some(_) => VecDeque::new(),
-            None => std::mem::take(&mut self.found).lines,
+            None => std::mem::take(&mut self.selected).lines,
         }
     }
 
-    fn judge(&mut self, line: LogLine) {
+    fn process_line(&mut self, line: LogLine) {
         let is_match = self.tail != Some(0) && self.query.matches(&line.text);
-        let line = Found { line, after_gap: false, is_match };
+        let line = SelectedLine { line, after_gap: false, is_match };
         if is_match {
-            while let Some(context) = self.before.pop() {
-                self.show(context);
+            while let Some(context) = self.leading_context.pop() {
+                self.select(context);
             }
-            self.show(line);
-            self.after = self.query.lines_after;
-        } else if self.after > 0 {
-            self.after -= 1;
-            self.show(line);
+            self.select(line);
+            self.trailing_left = self.query.lines_after;
+        } else if self.trailing_left > 0 {
+            self.trailing_left -= 1;
+            self.select(line);
         } else {
-            self.before.push(line);
-            while self.before.lines.len() > self.query.lines_before
-                || self.before.bytes > CONTEXT_BYTES_MAX
+            self.leading_context.push(line);
+            while self.leading_context.lines.len() > self.query.lines_before
+                || self.leading_context.bytes > MAX_CONTEXT_BYTES
             {
-                self.before.pop();
+                self.leading_context.pop();
                 self.gap = self.gap.map(|_| true);
             }
         }
     }
 
-    fn show(&mut self, mut line: Found) {
+    fn select(&mut self, mut line: SelectedLine) {
         let has_context = self.query.lines_before + self.query.lines_after > 0;
         line.after_gap = self.gap.replace(false) == Some(true) && has_context;
-        self.found.push(line);
+        self.selected.push(line);
         let Some(tail) = self.tail else { return };
-        if self.found.matches > tail {
-            self.found.drop_first_match(self.query.lines_before);
+        if self.selected.matches > tail {
+            self.selected.drop_first_match(self.query.lines_before);
         }
-        while self.found.bytes > TAIL_BYTES_MAX {
-            self.found.pop();
-            self.is_cut = true;
+        while self.selected.bytes > MAX_TAIL_BYTES {
+            self.selected.pop();
+            self.is_truncated = true;
         }
     }
 }
 
 #[derive(Default)]
-struct Queue {
-    lines: VecDeque<Found>,
+struct LineQueue {
+    lines: VecDeque<SelectedLine>,
     bytes: usize,
     matches: usize,
 }
 
-impl Queue {
-    fn push(&mut self, found: Found) {
-        self.bytes += size_of::<Found>() + found.line.text.len();
-        self.matches += usize::from(found.is_match);
-        self.lines.push_back(found);
+impl LineQueue {
+    fn push(&mut self, entry: SelectedLine) {
+        self.bytes += size_of::<SelectedLine>() + entry.line.text.len();
+        self.matches += usize::from(entry.is_match);
+        self.lines.push_back(entry);
     }
 
-    fn pop(&mut self) -> Option<Found> {
-        let found = self.lines.pop_front()?;
-        self.bytes -= size_of::<Found>() + found.line.text.len();
-        self.matches -= usize::from(found.is_match);
-        Some(found)
+    fn pop(&mut self) -> Option<SelectedLine> {
+        let entry = self.lines.pop_front()?;
+        self.bytes -= size_of::<SelectedLine>() + entry.line.text.len();
+        self.matches -= usize::from(entry.is_match);
+        Some(entry)
     }
 
-    /// It stays, like the lines around it, as far as it is the context of the next.
+    /// Drops the oldest match and its surrounding lines, except lines that are leading context of the next match.
     fn drop_first_match(&mut self, lines_before: usize) {
-        if let Some(first) = self.lines.iter_mut().find(|found| found.is_match) {
+        if let Some(first) = self.lines.iter_mut().find(|entry| entry.is_match) {
             first.is_match = false;
             self.matches -= 1;
         }
-        let next = self.lines.iter().position(|found| found.is_match).unwrap_or(0);
+        let next = self.lines.iter().position(|entry| entry.is_match).unwrap_or(0);
         for _ in lines_before..next {
             self.pop();
         }

@@ -1,5 +1,5 @@
-//! The managers' addresses: those from the command line and those that managers have sent since, in a random order so
-//! that workers spread over them.
+//! The known manager addresses, from the command line and from the managers themselves. They are shuffled so that
+//! workers spread evenly across managers.
 
 use std::sync::Mutex;
 
@@ -7,71 +7,71 @@ use cluster_daemon::lock;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use crate::managers::member::Member;
+use crate::managers::member::MemberRecord;
 use crate::node::data_dir::DataDir;
 
-pub struct Managers {
+pub struct ManagerAddresses {
     data: DataDir,
-    known: Mutex<AddressBook>,
+    book: Mutex<AddressBook>,
 }
 
 struct AddressBook {
-    member: Member,
-    /// From the command line; tried also when managers name others, which may be out of reach.
-    given: Vec<String>,
+    member: MemberRecord,
+    /// Addresses from the command line. They are tried even if managers advertise others, which may be unreachable.
+    configured: Vec<String>,
     order: Vec<String>,
     next: usize,
-    /// Returned last; not returned again while there is another.
+    /// The address returned last. It is not returned twice in a row unless it is the only address.
     last: String,
 }
 
-impl Managers {
-    pub fn new(data: DataDir, member: Member, given: Vec<String>) -> Self {
-        let mut known =
-            AddressBook { member, given, order: Vec::new(), next: 0, last: String::new() };
-        known.shuffle();
-        Self { data, known: Mutex::new(known) }
+impl ManagerAddresses {
+    pub fn new(data: DataDir, member: MemberRecord, configured: Vec<String>) -> Self {
+        let mut book =
+            AddressBook { member, configured, order: Vec::new(), next: 0, last: String::new() };
+        book.shuffle();
+        Self { data, book: Mutex::new(book) }
     }
 
-    /// The next one to try; goes round.
+    /// Returns the next address to try, in round-robin order.
     pub fn next(&self) -> String {
-        let mut known = lock(&self.known);
+        let mut book = lock(&self.book);
         for _ in 0..2 {
-            let place = known.next % known.order.len().max(1);
-            known.next = place + 1;
-            match known.order.get(place) {
-                Some(address) if *address == known.last && known.order.len() > 1 => {}
+            let index = book.next % book.order.len().max(1);
+            book.next = index + 1;
+            match book.order.get(index) {
+                Some(address) if *address == book.last && book.order.len() > 1 => {}
                 Some(address) => {
-                    known.last = address.clone();
+                    book.last = address.clone();
                     break;
                 }
                 None => break,
             }
         }
-        known.last.clone()
+        book.last.clone()
     }
 
-    /// Any, for a single call.
-    pub fn pick(&self) -> String {
-        let known = lock(&self.known);
-        match known.order.len() {
+    /// Returns a random address, for a one-off request.
+    pub fn pick_random(&self) -> String {
+        let book = lock(&self.book);
+        match book.order.len() {
             0 => String::new(),
-            count => known.order[rand::rng().random_range(0..count)].clone(),
+            count => book.order[rand::rng().random_range(0..count)].clone(),
         }
     }
 
-    /// Replaces the addresses by those that a manager sent, and saves them for the next start.
-    pub fn learn(&self, addresses: Vec<String>) {
-        let mut known = lock(&self.known);
-        if !known.member.learn(addresses) {
+    /// Replaces the addresses with the list that a manager sent, and saves them for the next start.
+    pub fn update(&self, addresses: Vec<String>) {
+        let mut book = lock(&self.book);
+        if !book.member.update_managers(addresses) {
             return;
         }
-        known.shuffle();
-        tracing::info!(managers = known.member.managers.join(","), "managers changed");
-        // Rare and small, so it is not worth a thread.
-        if let Err(error) = known.member.store(&self.data) {
+        book.shuffle();
+        tracing::info!(managers = book.member.managers.join(","), "managers changed");
+        // This write is rare and small, so it does not need a blocking thread.
+        if let Err(error) = book.member.store(&self.data) {
             let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "the managers' addresses could not be kept for the next start");
+            tracing::warn!(error, "failed to save the manager addresses");
         }
     }
 }
@@ -80,9 +80,9 @@ impl AddressBook {
     fn shuffle(&mut self) {
         let mut order = self.member.managers.clone();
         order.shuffle(&mut rand::rng());
-        for given in &self.given {
-            if !order.contains(given) {
-                order.push(given.clone());
+        for configured in &self.configured {
+            if !order.contains(configured) {
+                order.push(configured.clone());
             }
         }
         self.order = order;
@@ -95,19 +95,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_are_tried_in_turn_and_news_is_kept() {
+    fn addresses_rotate_and_updates_are_saved() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::new(dir.path());
-        let member = Member { name: "w".into(), boot: 1, managers: vec!["a:1".into()] };
-        let managers = Managers::new(data.clone(), member, vec!["a:1".into(), "b:1".into()]);
+        let member = MemberRecord { name: "w".into(), boot: 1, managers: vec!["a:1".into()] };
+        let managers =
+            ManagerAddresses::new(data.clone(), member, vec!["a:1".into(), "b:1".into()]);
         let mut seen: Vec<_> = (0..2).map(|_| managers.next()).collect();
         seen.sort();
         assert_eq!(seen, ["a:1", "b:1"]);
-        managers.learn(vec!["c:1".into(), "d:1".into()]);
+        managers.update(vec!["c:1".into(), "d:1".into()]);
         let mut seen: Vec<_> = (0..4).map(|_| managers.next()).collect();
         seen.sort();
         assert_eq!(seen, ["a:1", "b:1", "c:1", "d:1"]);
-        let kept = Member::load(&data).unwrap().unwrap();
-        assert_eq!(kept.managers, ["c:1", "d:1"]);
+        let saved = MemberRecord::load(&data).unwrap().unwrap();
+        assert_eq!(saved.managers, ["c:1", "d:1"]);
     }
 }

@@ -1,46 +1,46 @@
-//! Requests of managers about this node's images: resolving a name, listing, loading and removing images. The
-//! reply goes back in the session that brought the request.
+//! Handles managers' requests about this node's images: resolve, list, load and remove. Each reply is sent over the
+//! session that delivered the request.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{OnError, Scope, chain};
-use cluster_image::{ImageStore, Reference};
+use cluster_daemon::{OnError, Scope, error_chain};
+use cluster_image::{ImageReference, ImageStore};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_volume::storage::usage::measure;
-use cluster_volume::{Volumes, backup};
+use cluster_volume::{LocalVolumes, backup};
 use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::Channel;
 
-use crate::images::{Logins, in_use, keep, reason};
+use crate::images::{RegistryLogins, images_in_use, images_to_keep, short_reason};
 use crate::node::{Node, StoreAccess};
 
-/// Requests that are worked on at once; others wait.
-const AT_ONCE: usize = 4;
-/// Replies that wait for the session.
-const REPLIES: usize = 64;
-/// A registry that is slower keeps the user waiting who creates a service.
+/// Maximum number of requests handled concurrently; further requests wait.
+const MAX_CONCURRENT_REQUESTS: usize = 4;
+/// Maximum number of replies queued for the session.
+const MAX_QUEUED_REPLIES: usize = 64;
+/// Timeout for resolving a tag at the registry. It is short because a user who creates a service is waiting.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Parts of an archive that wait to be unpacked.
-const PARTS: usize = 8;
-/// Maximum size of an image's settings in a reply. Managers cache thousands of them.
-const CONFIG_BYTES_MAX: usize = 32 << 10;
+/// Maximum number of archive chunks queued for unpacking.
+const MAX_QUEUED_CHUNKS: usize = 8;
+/// Maximum size of an image config in a reply. Managers cache thousands of them.
+const MAX_CONFIG_BYTES: usize = 32 << 10;
 
 /// The message includes all causes, because it is sent to the manager as one string.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
-    #[error("{}", chain(.0))]
-    Image(#[from] cluster_image::Error),
-    #[error("{}", reason(.0))]
-    Resolve(#[source] cluster_image::Error),
+    #[error("{}", error_chain(.0))]
+    Image(#[from] cluster_image::ImageError),
+    #[error("{}", short_reason(.0))]
+    Resolve(#[source] cluster_image::ImageError),
     #[error(transparent)]
     Backup(#[from] backup::error::BackupError),
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Measure(#[from] tokio::task::JoinError),
     #[error("{}", .0.message())]
     Manager(#[from] tonic::Status),
@@ -49,35 +49,40 @@ enum RequestError {
     #[error("{0} does not answer in time")]
     RegistryTimeout(String),
     #[error("{}", cluster_wire::legacy::image_absent_error(.0))]
-    Absent(String),
+    NotFound(String),
     #[error("a container on this node uses {0}")]
     InUse(String),
-    #[error("the settings of {0} exceed {CONFIG_BYTES_MAX} bytes")]
+    #[error("the settings of {0} exceed {MAX_CONFIG_BYTES} bytes")]
     ConfigTooLarge(String),
     #[error("this worker is too old for what was asked")]
-    Unknown,
+    Unsupported,
 }
 
-/// The requests of one session.
+/// The image requests of one session.
 pub struct ImageRequests {
     node: Arc<Node>,
-    volumes: Arc<Volumes>,
+    volumes: Arc<LocalVolumes>,
     channel: Channel,
     scope: Scope,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     replies: mpsc::Sender<pb::ImageReply>,
     pub finished: mpsc::Receiver<pb::ImageReply>,
 }
 
 impl ImageRequests {
-    pub fn new(node: Arc<Node>, volumes: Arc<Volumes>, channel: Channel, scope: Scope) -> Self {
-        let (replies, finished) = mpsc::channel(REPLIES);
+    pub fn new(
+        node: Arc<Node>,
+        volumes: Arc<LocalVolumes>,
+        channel: Channel,
+        scope: Scope,
+    ) -> Self {
+        let (replies, finished) = mpsc::channel(MAX_QUEUED_REPLIES);
         Self {
             node,
             volumes,
             channel,
             scope,
-            turns: Arc::new(Semaphore::new(AT_ONCE)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
             replies,
             finished,
         }
@@ -86,16 +91,16 @@ impl ImageRequests {
     pub fn start(&self, request: pb::ImageRequest) {
         let (node, volumes, channel) =
             (self.node.clone(), self.volumes.clone(), self.channel.clone());
-        let (turns, replies) = (self.turns.clone(), self.replies.clone());
+        let (permits, replies) = (self.permits.clone(), self.replies.clone());
         self.scope.spawn("image request", OnError::Log, async move {
-            let Ok(_turn) = turns.acquire().await else { return };
+            let Ok(_permit) = permits.acquire().await else { return };
             let request_id = request.request_id.clone();
-            let done = handle(&node, &volumes, channel, request).await;
-            let reply = done.unwrap_or_else(|error| pb::ImageReply {
+            let result = handle(&node, &volumes, channel, request).await;
+            let reply = result.unwrap_or_else(|error| pb::ImageReply {
                 error: error.to_string(),
                 ..Default::default()
             });
-            // The session may be over; the manager then reports that to its caller.
+            // The session may have ended, in which case the manager reports the failure to its client.
             let _ = replies.send(pb::ImageReply { request_id, ..reply }).await;
         });
     }
@@ -103,13 +108,13 @@ impl ImageRequests {
 
 async fn handle(
     node: &Node,
-    volumes: &Arc<Volumes>,
+    volumes: &Arc<LocalVolumes>,
     channel: Channel,
     request: pb::ImageRequest,
 ) -> Result<pb::ImageReply, RequestError> {
-    if let Some(Ask::Measure(wanted)) = request.ask {
+    if let Some(Ask::Measure(query)) = request.ask {
         let volumes = volumes.clone();
-        let measured = cluster_daemon::blocking(move || measure(&volumes, wanted.parts)).await;
+        let measured = cluster_daemon::run_blocking(move || measure(&volumes, query.parts)).await;
         let parts = measured?;
         return Ok(pb::ImageReply { parts, ..pb::ImageReply::default() });
     }
@@ -119,13 +124,13 @@ async fn handle(
         return Ok(pb::ImageReply { backups, foreign_backup_ids, ..pb::ImageReply::default() });
     }
     let StoreAccess { store, registries } =
-        node.parts.images.stored().ok_or(RequestError::NoStore)?;
+        node.drivers.images.store_access().ok_or(RequestError::NoStore)?;
     let mut reply = pb::ImageReply::default();
     match request.ask {
         Some(Ask::Resolve(image)) => {
-            let reference: Reference = image.parse()?;
-            let logins = Logins::default();
-            logins.take(request.logins.unwrap_or_default());
+            let reference: ImageReference = image.parse()?;
+            let logins = RegistryLogins::default();
+            logins.replace_all(request.logins.unwrap_or_default());
             let resolving = store.resolve(&reference, registries, logins.for_image(&reference));
             let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolving).await;
             let slow = |_| RequestError::RegistryTimeout(reference.registry().to_string());
@@ -143,11 +148,11 @@ async fn handle(
         }
         Some(Ask::Inspect(image)) => reply.config = Some(inspect(store, &image).await?),
         Some(Ask::Remove(image)) => {
-            let name: Reference = image.parse()?;
-            let needed = in_use(&node.data).await;
-            let known = store.list().await?;
-            let Some(found) = known.iter().find(|known| known.reference == name) else {
-                return Err(RequestError::Absent(name.to_string()));
+            let name: ImageReference = image.parse()?;
+            let needed = images_in_use(&node.data).await;
+            let images = store.list().await?;
+            let Some(found) = images.iter().find(|entry| entry.reference == name) else {
+                return Err(RequestError::NotFound(name.to_string()));
             };
             if needed.digests.contains(&found.manifest_digest) {
                 return Err(RequestError::InUse(name.to_string()));
@@ -158,26 +163,27 @@ async fn handle(
             reply.freed_bytes = freed.bytes;
         }
         Some(Ask::Prune(prune)) => {
-            let keep = keep(&node.data, &prune.keep.unwrap_or_default()).await;
+            let keep = images_to_keep(&node.data, &prune.keep.unwrap_or_default()).await;
             let freed = store.prune(keep, Duration::ZERO).await?;
             reply.freed_bytes = freed.bytes;
         }
         Some(Ask::PruneUntagged(prune)) => {
-            let keep = keep(&node.data, &prune.keep.unwrap_or_default()).await;
+            let keep = images_to_keep(&node.data, &prune.keep.unwrap_or_default()).await;
             let freed = store.prune_untagged(keep).await?;
             reply.freed_bytes = freed.bytes;
         }
         Some(Ask::Loaded(image)) => {
-            let reference: Reference = image.parse()?;
-            if let Some(loaded) = store.loaded(&reference) {
-                (reply.digest, reply.loaded_at_ms) = (loaded.digest.to_string(), loaded.at_ms);
+            let reference: ImageReference = image.parse()?;
+            if let Some(loaded) = store.loaded_image(&reference) {
+                (reply.digest, reply.loaded_at_ms) =
+                    (loaded.digest.to_string(), loaded.loaded_at_ms);
             }
         }
         Some(Ask::Load(archive_id)) => {
             let request = pb::FetchArchiveRequest { archive_id };
             let parts = DispatcherClient::new(channel).fetch_archive(request).await;
             let mut parts = parts?.into_inner();
-            let (sender, archive) = Archive::new();
+            let (sender, archive) = ArchiveReader::new();
             let feeding = async move {
                 loop {
                     let part = match parts.message().await {
@@ -186,8 +192,8 @@ async fn handle(
                         Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
                         Err(status) => Err(io::Error::other(status.message().to_owned())),
                     };
-                    let broken = part.is_err();
-                    if sender.send(part).await.is_err() || broken {
+                    let failed = part.is_err();
+                    if sender.send(part).await.is_err() || failed {
                         return;
                     }
                 }
@@ -197,16 +203,16 @@ async fn handle(
             reply.names = names.map(|name| name.to_string()).collect();
         }
         Some(Ask::Measure(_) | Ask::ListBackups(_)) | None => {
-            return Err(RequestError::Unknown);
+            return Err(RequestError::Unsupported);
         }
     }
     Ok(reply)
 }
 
 async fn inspect(store: &ImageStore, name: &str) -> Result<control::ImageConfig, RequestError> {
-    let reference = name.parse::<Reference>()?;
+    let reference = name.parse::<ImageReference>()?;
     let image = store.resolve_local(&reference).await?;
-    let config = image.ok_or_else(|| RequestError::Absent(name.to_owned()))?.config.clone();
+    let config = image.ok_or_else(|| RequestError::NotFound(name.to_owned()))?.config.clone();
     let config = control::ImageConfig {
         has_health_check: config.healthcheck.is_some_and(|check| check.command().is_some()),
         entrypoint: config.entrypoint,
@@ -217,34 +223,34 @@ async fn inspect(store: &ImageStore, name: &str) -> Result<control::ImageConfig,
         exposed_ports: config.exposed_ports,
         labels: config.labels,
     };
-    if config.encoded_len() > CONFIG_BYTES_MAX {
+    if config.encoded_len() > MAX_CONFIG_BYTES {
         return Err(RequestError::ConfigTooLarge(name.to_owned()));
     }
     Ok(config)
 }
 
-/// An archive that is still arriving, for a reader on a thread of its own.
-struct Archive {
-    parts: mpsc::Receiver<io::Result<Vec<u8>>>,
-    part: io::Cursor<Vec<u8>>,
+/// A blocking reader over an image archive that is still being received. Must be read on a separate thread.
+struct ArchiveReader {
+    chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
+    chunk: io::Cursor<Vec<u8>>,
 }
 
-impl Archive {
+impl ArchiveReader {
     fn new() -> (mpsc::Sender<io::Result<Vec<u8>>>, Self) {
-        let (sender, parts) = mpsc::channel(PARTS);
-        (sender, Self { parts, part: io::Cursor::default() })
+        let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        (sender, Self { chunks, chunk: io::Cursor::default() })
     }
 }
 
-impl Read for Archive {
+impl Read for ArchiveReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            let read = self.part.read(buffer)?;
+            let read = self.chunk.read(buffer)?;
             if read > 0 || buffer.is_empty() {
                 return Ok(read);
             }
-            match self.parts.blocking_recv() {
-                Some(part) => self.part = io::Cursor::new(part?),
+            match self.chunks.blocking_recv() {
+                Some(chunk) => self.chunk = io::Cursor::new(chunk?),
                 None => return Ok(0),
             }
         }
@@ -256,10 +262,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_reads_as_it_was_sent() {
-        let (sender, mut archive) = Archive::new();
-        for part in [vec![1, 2, 3], Vec::new(), vec![4]] {
-            sender.try_send(Ok(part)).unwrap();
+    fn archive_reader_concatenates_chunks() {
+        let (sender, mut archive) = ArchiveReader::new();
+        for chunk in [vec![1, 2, 3], Vec::new(), vec![4]] {
+            sender.try_send(Ok(chunk)).unwrap();
         }
         drop(sender);
         let mut read = Vec::new();

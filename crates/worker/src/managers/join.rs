@@ -1,6 +1,6 @@
-//! Becoming a member: the token names the CA and proves the right, a manager signs our key.
+//! Joins the cluster. The join token pins the CA and authorizes the request, and a manager signs this node's key.
 //!
-//! Only the first start on a data folder joins; later ones use the identity that is kept there.
+//! Only the first start with a data directory joins; later starts use the identity that is stored there.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use cluster_daemon::Backoff;
 use cluster_identity::{
     ChannelOptions, ConnectError, Identity, IdentityError, JoinToken, KeyAndCsr, Role, TlsClient,
-    TokenError, connect, net::Net,
+    TokenError, connect, net::NetTransport,
 };
 use cluster_pb::ca::v1::ca_client::CaClient;
 use cluster_pb::ca::v1::{JoinRequest, JoinResponse};
@@ -16,10 +16,10 @@ use cluster_wire::Code;
 use cluster_wire::error::{code_of, hint_of};
 use tonic::Status;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum JoinError {
     #[error("field `--token`: not usable")]
     Token(#[source] TokenError),
     #[error(
@@ -44,7 +44,7 @@ pub enum Error {
     )]
     NotAMember { dir: String },
     #[error("the certificate request is not PEM")]
-    Request(#[source] pem::PemError),
+    InvalidCsr(#[source] pem::PemError),
     #[error("preparing TLS for the join")]
     Tls(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("field `--join`: joining through {address} failed")]
@@ -56,24 +56,24 @@ pub enum Error {
     #[error("{address} refused the join: {}{}", status.message(), hint(status))]
     Refused { address: String, status: Box<Status> },
     #[error(
-        "field `--join`: no manager could be reached at {addresses} within {patience:?}; the last \
+        "field `--join`: no manager could be reached at {addresses} within {timeout:?}; the last \
          error was: {last}"
     )]
-    Unreachable { addresses: String, patience: Duration, last: String },
-    #[error("what the manager at {address} answered is not a usable identity")]
-    Response {
+    Unreachable { addresses: String, timeout: Duration, last: String },
+    #[error("the manager at {address} returned an unusable identity")]
+    InvalidIdentity {
         address: String,
         #[source]
         source: IdentityError,
     },
     #[error("the manager at {address} belongs to cluster {seen}, but signed for cluster {signed}")]
-    Inconsistent { address: String, seen: String, signed: String },
+    ClusterMismatch { address: String, seen: String, signed: String },
     #[error(transparent)]
     Identity(IdentityError),
 }
 
-impl Error {
-    /// No manager could be reached; everything else is a refusal.
+impl JoinError {
+    /// Returns whether no manager could be reached. All other errors are refusals.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
     }
@@ -88,70 +88,72 @@ fn hint(status: &Status) -> String {
     hint_of(status).map_or(String::new(), |hint| format!(" ({hint})"))
 }
 
-/// Reads a token and checks that it is for workers.
-pub fn token(text: &str) -> Result<JoinToken, Error> {
-    let token: JoinToken = text.parse().map_err(Error::Token)?;
+/// Parses a join token and checks that it is a worker token.
+pub fn parse_token(text: &str) -> Result<JoinToken, JoinError> {
+    let token: JoinToken = text.parse().map_err(JoinError::Token)?;
     if token.role != Role::Worker {
-        return Err(Error::WrongRole);
+        return Err(JoinError::WrongRole);
     }
     Ok(token)
 }
 
-/// The identity kept in `dir`, expired or not, `None` before the first join. A token, when given beside it, must be of
-/// the same cluster, though its CA may have been replaced since: otherwise this is the wrong folder.
-pub fn kept(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Identity>, Error> {
-    let shown = || dir.display().to_string();
-    let identity = match Identity::load_any_age(dir) {
+/// Loads the identity stored in `dir`, even if it has expired. Returns `None` before the first join.
+///
+/// If a token is given, it must belong to the same cluster, although its CA may have been rotated since. A mismatch
+/// means that this is the wrong data directory.
+pub fn load_identity(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Identity>, JoinError> {
+    let dir_name = || dir.display().to_string();
+    let identity = match Identity::load_ignoring_expiry(dir) {
         Ok(identity) => identity,
         Err(IdentityError::NotFound { .. }) => return Ok(None),
-        Err(error) => return Err(Error::Identity(error)),
+        Err(error) => return Err(JoinError::Identity(error)),
     };
     if identity.role != Role::Worker {
         let Identity { role, node_id, .. } = identity;
-        return Err(Error::OtherRole { dir: shown(), role, node_id });
+        return Err(JoinError::OtherRole { dir: dir_name(), role, node_id });
     }
     if let Some(token) = given
-        && !identity.knew_ca(dir, &token.ca_digest)
+        && !identity.has_trusted_ca(dir, &token.ca_digest)
     {
-        return Err(Error::OtherCluster { dir: shown(), cluster_id: identity.cluster_id });
+        return Err(JoinError::OtherCluster { dir: dir_name(), cluster_id: identity.cluster_id });
     }
     Ok(Some(identity))
 }
 
 /// Joins through any of the addresses; returns the new identity and the managers' addresses.
 ///
-/// *On failure*: addresses that do not respond are tried again until `patience` is over; a refusal ends the attempt at
-/// once, because trying again would not change it. `key` is the same each time, also after a restart: managers
-/// recognise a repeat by it, if they recorded the name and their response was lost.
+/// *On failure*: unresponsive addresses are retried until `timeout` expires. A refusal is returned immediately, because
+/// a retry would not change it. `key` must be the same for every attempt, also after a restart: managers use it to
+/// recognise a retry if they recorded the name but their response was lost.
 pub async fn join(
     addresses: &[String],
     token: &JoinToken,
     name: &str,
     key: &KeyAndCsr,
-    patience: Duration,
-    net: &Net,
-) -> Result<(Identity, Vec<String>), Error> {
+    timeout: Duration,
+    net: &NetTransport,
+) -> Result<(Identity, Vec<String>), JoinError> {
     let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         let mut last = String::new();
         for address in addresses {
             match try_join(address, token, name, key, net).await {
-                Err(Error::Connect { source, .. }) if may_pass(&source) => {
-                    last = cluster_daemon::chain(&source);
+                Err(JoinError::Connect { source, .. }) if is_transient(&source) => {
+                    last = cluster_daemon::error_chain(&source);
                 }
-                Err(Error::Refused { status, .. }) if may_come_back(&status) => {
+                Err(JoinError::Refused { status, .. }) if is_retryable(&status) => {
                     last = format!("{address}: {}", status.message());
                 }
                 other => return other,
             }
-            tracing::warn!(address, error = last, "cannot join yet; trying again");
+            tracing::warn!(address, error = last, "cannot join yet; retrying");
         }
-        let pause = backoff.next_delay();
-        if Instant::now() + pause >= deadline {
-            return Err(Error::Unreachable { addresses: addresses.join(", "), patience, last });
+        let delay = backoff.next_delay();
+        if Instant::now() + delay >= deadline {
+            return Err(JoinError::Unreachable { addresses: addresses.join(", "), timeout, last });
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -160,14 +162,14 @@ async fn try_join(
     token: &JoinToken,
     name: &str,
     key: &KeyAndCsr,
-    net: &Net,
-) -> Result<(Identity, Vec<String>), Error> {
-    let tls = TlsClient::pinned(token.ca_digest).map_err(|error| Error::Tls(error.into()))?;
-    let tls = tls.through(net);
-    let options = ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..Default::default() };
-    let failed = |source| Error::Connect { address: address.into(), source };
+    net: &NetTransport,
+) -> Result<(Identity, Vec<String>), JoinError> {
+    let tls = TlsClient::pinned(token.ca_digest).map_err(|error| JoinError::Tls(error.into()))?;
+    let tls = tls.with_transport(net);
+    let options = ChannelOptions { request_timeout: Some(REQUEST_TIMEOUT), ..Default::default() };
+    let failed = |source| JoinError::Connect { address: address.into(), source };
     let channel = connect(address, &tls, &options).await.map_err(failed)?;
-    let csr_der = pem::parse(&key.csr_pem).map_err(Error::Request)?.into_contents();
+    let csr_der = pem::parse(&key.csr_pem).map_err(JoinError::InvalidCsr)?.into_contents();
     let request = JoinRequest {
         token: token.to_string(),
         csr_der,
@@ -175,21 +177,21 @@ async fn try_join(
         role: Role::Worker.to_string(),
         now_ms: cluster_identity::now_unix() * 1000,
     };
-    let refused = |status| Error::Refused { address: address.into(), status: Box::new(status) };
+    let refused = |status| JoinError::Refused { address: address.into(), status: Box::new(status) };
     let response = CaClient::new(channel).join(request).await.map_err(refused)?.into_inner();
     let JoinResponse { chain, ca, managers, .. } = response;
     let identity = Identity::new(chain, key.key_pem.clone(), ca)
-        .map_err(|source| Error::Response { address: address.into(), source })?;
-    let seen = tls.seen_ca().map(|seen| seen.cluster_id).unwrap_or_default();
+        .map_err(|source| JoinError::InvalidIdentity { address: address.into(), source })?;
+    let seen = tls.pinned_ca().map(|seen| seen.cluster_id).unwrap_or_default();
     if seen != identity.cluster_id {
         let signed = identity.cluster_id;
-        return Err(Error::Inconsistent { address: address.into(), seen, signed });
+        return Err(JoinError::ClusterMismatch { address: address.into(), seen, signed });
     }
     Ok((identity, managers))
 }
 
-/// The manager may be starting, or the network coming up.
-fn may_pass(error: &ConnectError) -> bool {
+/// Returns whether a connection error may be temporary, for example while the manager or the network is starting.
+fn is_transient(error: &ConnectError) -> bool {
     matches!(
         error,
         ConnectError::Unreachable { .. }
@@ -200,9 +202,9 @@ fn may_pass(error: &ConnectError) -> bool {
     )
 }
 
-fn may_come_back(status: &Status) -> bool {
+fn is_retryable(status: &Status) -> bool {
     match code_of(status) {
-        // To join is safe to repeat.
+        // Joining is idempotent, so an unknown outcome can be retried.
         Some(code) => code.is_retryable() || code == Code::UnknownOutcome,
         None => matches!(
             status.code(),
@@ -216,20 +218,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_of_other_roles_and_nonsense_are_refused() {
+    fn manager_and_malformed_tokens_are_rejected() {
         let digest = "a".repeat(52);
         let secret = "a".repeat(26);
         let worker = format!("CLUSTER-1-worker-{digest}-{secret}");
         let manager = format!("CLUSTER-1-manager-{digest}-{secret}");
-        assert!(token(&worker).is_ok());
-        let error = token(&manager).unwrap_err().to_string();
+        assert!(parse_token(&worker).is_ok());
+        let error = parse_token(&manager).unwrap_err().to_string();
         assert!(error.contains("--role worker"), "{error}");
-        assert!(matches!(token("nonsense"), Err(Error::Token(_))));
+        assert!(matches!(parse_token("nonsense"), Err(JoinError::Token(_))));
     }
 
     #[test]
-    fn an_empty_folder_has_no_identity() {
+    fn empty_directory_has_no_identity() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(kept(dir.path(), None).unwrap().is_none());
+        assert!(load_identity(dir.path(), None).unwrap().is_none());
     }
 }

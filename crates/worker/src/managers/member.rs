@@ -1,9 +1,8 @@
-//! What a member remembers from one start to the next: its name, how often it was started, and
-//! where managers were last seen.
+//! The member file, which persists a worker's name, its boot counter and the last known manager addresses.
 //!
-//! It is read before anything else of the folder and written at every start, so its version is that
-//! of the folder: a release that writes any file of it in a way that older ones misread raises the
-//! version here, and older programs refuse the folder before they touch it.
+//! This file is read before any other in the data directory and is written at every start, so its version serves as the
+//! version of the whole directory. A release that writes any file in a format that older releases would misread must
+//! raise this version. Older binaries then refuse the directory before they modify it.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -11,22 +10,22 @@ use std::sync::Mutex;
 use cluster_daemon::lock;
 use serde::{Deserialize, Serialize};
 
+use crate::node::atomic_file;
 use crate::node::data_dir::DataDir;
-use crate::node::durable;
 
 const FIRST_VERSION: u32 = 1;
-/// Of a folder that has had a btrfs image, which older workers would take for ext4.
+/// The version of a data directory that has ever contained a btrfs image, which older workers would treat as ext4.
 const VERSION: u32 = 2;
-/// The version is read and written back.
-static STORING: Mutex<()> = Mutex::new(());
-/// Managers worth remembering.
-const MANAGERS_MAX: usize = 16;
+/// Serializes writes, because each write reads the current version and writes it back.
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
+/// Maximum number of manager addresses to store.
+const MAX_MANAGERS: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum MemberFileError {
     #[error(transparent)]
-    File(#[from] durable::Error),
-    #[error("encoding what this node remembers")]
+    File(#[from] atomic_file::FileError),
+    #[error("encoding the member file")]
     Encode(#[source] serde_json::Error),
     #[error("the file {} is damaged", path.display())]
     Damaged {
@@ -43,58 +42,59 @@ pub enum Error {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberRecord {
     pub name: String,
-    /// Counts starts on this data folder, from 1.
+    /// Number of worker starts with this data directory, counted from 1.
     pub boot: u64,
     pub managers: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct MemberFile {
     version: u32,
     name: String,
     boot: u64,
     managers: Vec<String>,
 }
 
-impl Member {
-    /// `None` before the first join.
-    pub fn load(dir: &DataDir) -> Result<Option<Self>, Error> {
+impl MemberRecord {
+    /// Loads the record. Returns `None` before the first join.
+    pub fn load(dir: &DataDir) -> Result<Option<Self>, MemberFileError> {
         let path = dir.member();
-        let Some(bytes) = durable::read(&path)? else { return Ok(None) };
-        let damaged = |source| Error::Damaged { path: path.clone(), source };
-        let found = durable::version(&bytes).map_err(damaged)?;
+        let Some(bytes) = atomic_file::read(&path)? else { return Ok(None) };
+        let damaged = |source| MemberFileError::Damaged { path: path.clone(), source };
+        let found = atomic_file::version(&bytes).map_err(damaged)?;
         if !(FIRST_VERSION..=VERSION).contains(&found) {
-            return Err(Error::UnknownVersion { path, found });
+            return Err(MemberFileError::UnknownVersion { path, found });
         }
-        let stored: Stored = serde_json::from_slice(&bytes).map_err(damaged)?;
-        let Stored { name, boot, managers, .. } = stored;
+        let stored: MemberFile = serde_json::from_slice(&bytes).map_err(damaged)?;
+        let MemberFile { name, boot, managers, .. } = stored;
         Ok(Some(Self { name, boot, managers }))
     }
 
-    pub fn store(&self, dir: &DataDir) -> Result<(), Error> {
-        let _alone = lock(&STORING);
-        let found = durable::read(&dir.member())?.and_then(|bytes| durable::version(&bytes).ok());
-        self.store_as(dir, found.unwrap_or(FIRST_VERSION))
+    pub fn store(&self, dir: &DataDir) -> Result<(), MemberFileError> {
+        let _guard = lock(&WRITE_LOCK);
+        let found =
+            atomic_file::read(&dir.member())?.and_then(|bytes| atomic_file::version(&bytes).ok());
+        self.store_with_version(dir, found.unwrap_or(FIRST_VERSION))
     }
 
-    fn store_as(&self, dir: &DataDir, version: u32) -> Result<(), Error> {
-        let stored = Stored {
+    fn store_with_version(&self, dir: &DataDir, version: u32) -> Result<(), MemberFileError> {
+        let stored = MemberFile {
             version,
             name: self.name.clone(),
             boot: self.boot,
             managers: self.managers.clone(),
         };
-        let bytes = serde_json::to_vec_pretty(&stored).map_err(Error::Encode)?;
-        Ok(durable::replace(&dir.member(), &bytes)?)
+        let bytes = serde_json::to_vec_pretty(&stored).map_err(MemberFileError::Encode)?;
+        Ok(atomic_file::replace(&dir.member(), &bytes)?)
     }
 
     /// Replaces the managers' addresses; returns whether they changed.
-    pub fn learn(&mut self, mut managers: Vec<String>) -> bool {
+    pub fn update_managers(&mut self, mut managers: Vec<String>) -> bool {
         managers.sort();
         managers.dedup();
-        managers.truncate(MANAGERS_MAX);
+        managers.truncate(MAX_MANAGERS);
         if managers.is_empty() || managers == self.managers {
             return false;
         }
@@ -103,10 +103,10 @@ impl Member {
     }
 }
 
-/// Before a btrfs image is made.
-pub fn note_btrfs(dir: &DataDir) -> Result<(), Error> {
-    let _alone = lock(&STORING);
-    Member::load(dir)?.map_or(Ok(()), |member| member.store_as(dir, VERSION))
+/// Raises the data directory's version. Must be called before a btrfs image is created.
+pub fn raise_version_for_btrfs(dir: &DataDir) -> Result<(), MemberFileError> {
+    let _guard = lock(&WRITE_LOCK);
+    MemberRecord::load(dir)?.map_or(Ok(()), |member| member.store_with_version(dir, VERSION))
 }
 
 #[cfg(test)]
@@ -117,29 +117,30 @@ mod tests {
     fn btrfs_raises_the_version_permanently() {
         let dir = tempfile::tempdir().unwrap();
         let dir = DataDir::new(dir.path());
-        let version = || durable::version(&std::fs::read(dir.member()).unwrap()).unwrap();
-        let member = Member { name: "worker-1".into(), boot: 3, managers: vec!["a:1".into()] };
+        let version = || atomic_file::version(&std::fs::read(dir.member()).unwrap()).unwrap();
+        let member =
+            MemberRecord { name: "worker-1".into(), boot: 3, managers: vec!["a:1".into()] };
         member.store(&dir).unwrap();
         assert_eq!(version(), 1);
-        note_btrfs(&dir).unwrap();
-        assert_eq!(Member::load(&dir).unwrap().as_ref(), Some(&member));
+        raise_version_for_btrfs(&dir).unwrap();
+        assert_eq!(MemberRecord::load(&dir).unwrap().as_ref(), Some(&member));
         member.store(&dir).unwrap();
         assert_eq!(version(), 2);
     }
 
     #[test]
-    fn remembers_and_learns() {
+    fn manager_addresses_are_normalized_and_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let dir = DataDir::new(dir.path());
-        assert_eq!(Member::load(&dir).unwrap(), None);
-        let mut member = Member { name: "worker-1".into(), boot: 3, managers: vec![] };
-        assert!(member.learn(vec!["b:1".into(), "a:1".into(), "b:1".into()]));
-        assert!(!member.learn(vec!["a:1".into(), "b:1".into()]));
-        assert!(!member.learn(vec![]), "an empty list says nothing");
+        assert_eq!(MemberRecord::load(&dir).unwrap(), None);
+        let mut member = MemberRecord { name: "worker-1".into(), boot: 3, managers: vec![] };
+        assert!(member.update_managers(vec!["b:1".into(), "a:1".into(), "b:1".into()]));
+        assert!(!member.update_managers(vec!["a:1".into(), "b:1".into()]));
+        assert!(!member.update_managers(vec![]), "an empty list is ignored");
         member.store(&dir).unwrap();
-        assert_eq!(Member::load(&dir).unwrap(), Some(member));
+        assert_eq!(MemberRecord::load(&dir).unwrap(), Some(member));
         std::fs::write(dir.member(), b"{").unwrap();
-        let error = Member::load(&dir).unwrap_err();
+        let error = MemberRecord::load(&dir).unwrap_err();
         assert!(error.to_string().contains("member.json"), "{error}");
     }
 }

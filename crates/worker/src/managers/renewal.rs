@@ -1,140 +1,151 @@
-//! A fresh certificate in time, without a restart: connections that are open go on, the next ones
-//! use the new identity.
+//! Renews the node certificate without a restart. Open connections are unaffected, and new connections use the new
+//! identity.
 //!
-//! A renewal is due at an age, when the managers want other CAs, or when they want certificates that end sooner. A
-//! certificate cannot be used if it expired while the machine was off or asleep, or if the clock of the manager that
-//! signed it was ahead. Its key still identifies the node, so a manager takes the node back (`Recover`), with its id
-//! and its containers. A new certificate that is not valid now is not accepted in the first place.
+//! A renewal is due when the certificate reaches a certain age, when the managers change the set of CAs, or when they
+//! require a shorter validity. A certificate is unusable if it expired while the host was off or suspended, or if the
+//! signing manager's clock was ahead. Its key still identifies the node, so a manager readmits the node (`Recover`)
+//! with its id and its containers. A new certificate that is not currently valid is rejected.
 //!
-//! A certificate has to be valid by the managers' clock and by this machine's, which may be behind by more than its
-//! lifetime. So the managers' date counts as well, as a session receives it; and before there is one, a manager's
-//! refusal of the certificate is trusted.
+//! A certificate must be valid by both the managers' clock and the local clock, which may lag by more than the
+//! certificate's lifetime. The managers' time, as received in a session, is therefore checked too. Until it has been
+//! received, a manager's refusal of the certificate is trusted.
 
-mod calls;
+mod rpc;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::Backoff;
-use cluster_identity::{CaDigest, Identity, Leaf, TlsIdentity, now_unix, renew_at};
+use cluster_identity::{CaDigest, Identity, LeafCertificate, TlsIdentity, now_unix, renew_at};
 use tokio::sync::watch;
 
-use crate::managers::Managers;
-use crate::managers::trust::{Date, TrustState, WantedCertificate};
+use crate::managers::ManagerAddresses;
+use crate::managers::trust::{CertificateRequirements, ManagerClock, TrustState};
 
-/// The clock is checked this often, because it may be set.
-const CHECK_PERIOD: Duration = Duration::from_secs(10);
-/// All nodes receive a change at once; their renewals are spread over this time.
-const SPREAD: Duration = Duration::from_secs(2);
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+/// How often the wall clock is checked, because it may be stepped.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum random delay before a renewal after a trust change, which all nodes receive at the same time.
+const MAX_JITTER: Duration = Duration::from_secs(2);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
-/// What to do, given certificate and clock.
+/// The next action of the renewal loop, given the certificate and the current time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
-    /// Nothing for so many seconds.
+enum RenewalAction {
+    /// No renewal is due for this many seconds.
     Wait(u64),
     Renew,
-    /// It expired, or is not valid yet: it cannot be used.
+    /// The certificate has expired or is not yet valid, so it cannot authenticate a normal renewal.
     Recover,
 }
 
-/// The date as it is here, and as the managers have it.
+/// The current Unix time in seconds, by the local clock and by the managers' clock.
 #[derive(Clone, Copy, Debug)]
-struct Dates {
-    here: u64,
-    there: u64,
+struct ClockReadings {
+    local: u64,
+    manager: u64,
 }
 
-fn next_step(leaf: &Leaf, dates: Dates, jitter: f64, is_wanted: bool) -> Next {
-    let Dates { here, there } = dates;
-    // The clock that is ahead is the first to show the end. It had its lead when the certificate was made, too.
-    let (now, lead) = (here.max(there), here.saturating_sub(there));
-    let due = renew_at(leaf.not_before.saturating_add(lead), leaf.not_after, jitter);
+fn next_action(
+    leaf: &LeafCertificate,
+    clocks: ClockReadings,
+    jitter: f64,
+    is_compliant: bool,
+) -> RenewalAction {
+    let ClockReadings { local: here, manager: there } = clocks;
+    // The certificate expires first by the clock that is ahead. If that is the local clock, it had the same skew when
+    // the certificate was issued, so `not_before` is shifted by the skew.
+    let (now, skew) = (here.max(there), here.saturating_sub(there));
+    let due = renew_at(leaf.not_before.saturating_add(skew), leaf.not_after, jitter);
     if !(leaf.is_valid_at(here) && leaf.is_valid_at(there)) {
-        Next::Recover
-    } else if now >= due || !is_wanted {
-        Next::Renew
+        RenewalAction::Recover
+    } else if now >= due || !is_compliant {
+        RenewalAction::Renew
     } else {
-        Next::Wait(due - now)
+        RenewalAction::Wait(due - now)
     }
 }
 
-/// Whether a certificate is as the managers want it, its age apart.
-fn is_wanted(
+/// Returns whether a certificate meets the managers' requirements, regardless of its age.
+fn meets_requirements(
     identity: &Identity,
-    leaf: &Leaf,
+    leaf: &LeafCertificate,
     now: u64,
-    wanted: Option<&WantedCertificate>,
+    required: Option<&CertificateRequirements>,
 ) -> bool {
-    wanted.is_none_or(|wanted| {
-        identity.ca_pem == wanted.cas
-            && identity.is_issued_by(&wanted.cas)
-            && leaf.ends_in_time(wanted.cert_validity_s, now)
+    required.is_none_or(|required| {
+        identity.ca_pem == required.cas
+            && identity.is_issued_by(&required.cas)
+            && leaf.expires_within(required.cert_validity_s, now)
     })
 }
 
-/// Renews for ever.
+/// Runs the renewal loop. Never returns.
 pub async fn run(
     tls: TlsIdentity,
     dir: PathBuf,
-    managers: Arc<Managers>,
+    managers: Arc<ManagerAddresses>,
     mut trust: watch::Receiver<TrustState>,
 ) {
     let jitter = rand::random();
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+    let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut failures = 0u32;
     // The CAs that were last confirmed to the managers during a CA rotation.
     let mut confirmed: Option<Vec<CaDigest>> = None;
-    // A new certificate shows its signer's date too: the one that a session received may be old and wrong.
-    let mut signed: Option<Date> = None;
-    let mut is_fresh = false;
+    // The signer's time, taken from the newest certificate. The time received in a session may be stale and wrong.
+    let mut signer_clock: Option<ManagerClock> = None;
+    let mut just_renewed = false;
     loop {
         let state = trust.borrow_and_update().clone();
         let (identity, leaf, now) = (tls.identity(), tls.leaf(), now_unix());
-        let fits = is_wanted(&identity, &leaf, now, state.wanted.as_ref());
-        let dates = Dates { here: now, there: signed.max(state.date).map_or(now, Date::now) };
-        let next = match state.refused == Some(leaf.not_after) {
-            true => Next::Recover,
-            false => next_step(&leaf, dates, jitter, fits),
+        let is_compliant = meets_requirements(&identity, &leaf, now, state.requirements.as_ref());
+        let clocks = ClockReadings {
+            local: now,
+            manager: signer_clock.max(state.manager_clock).map_or(now, ManagerClock::now),
         };
-        if is_fresh && !matches!(next, Next::Wait(_)) {
-            // The next one may be no better.
-            is_fresh = false;
+        let next = if state.refused_not_after == Some(leaf.not_after) {
+            RenewalAction::Recover
+        } else {
+            next_action(&leaf, clocks, jitter, is_compliant)
+        };
+        if just_renewed && !matches!(next, RenewalAction::Wait(_)) {
+            // The new certificate already needs replacing. Back off, because the next one may be no better.
+            just_renewed = false;
             tokio::time::sleep(backoff.next_delay()).await;
             continue;
         }
         let trusted = identity.ca_digests();
-        let owes = fits && state.wanted.is_some_and(|wanted| wanted.confirm);
-        let done = match next {
-            Next::Wait(_) if owes && confirmed.as_ref() != Some(&trusted) => {
-                let sent = calls::confirm(&tls, &managers).await;
+        let must_confirm =
+            is_compliant && state.requirements.is_some_and(|required| required.confirm);
+        let result = match next {
+            RenewalAction::Wait(_) if must_confirm && confirmed.as_ref() != Some(&trusted) => {
+                let sent = rpc::confirm_trust(&tls, &managers).await;
                 sent.map(|()| confirmed = Some(trusted))
             }
-            Next::Wait(seconds) => {
+            RenewalAction::Wait(seconds) => {
                 backoff.reset();
-                is_fresh = false;
-                let left = CHECK_PERIOD.min(Duration::from_secs(seconds));
+                just_renewed = false;
+                let delay = CHECK_INTERVAL.min(Duration::from_secs(seconds));
                 tokio::select! {
-                    () = tokio::time::sleep(left) => {}
+                    () = tokio::time::sleep(delay) => {}
                     changed = trust.changed() => match changed {
-                        Ok(()) => tokio::time::sleep(SPREAD.mul_f64(rand::random())).await,
-                        // The session is over for good; certificates age nevertheless.
-                        Err(_) => tokio::time::sleep(left).await,
+                        Ok(()) => tokio::time::sleep(MAX_JITTER.mul_f64(rand::random())).await,
+                        // The session loop has ended permanently, but the certificate still ages.
+                        Err(_) => tokio::time::sleep(delay).await,
                     },
                 }
                 continue;
             }
-            Next::Renew => calls::renew(&tls, &dir, &managers).await,
-            Next::Recover => calls::recover(&tls, &dir, &managers).await,
+            RenewalAction::Renew => rpc::renew(&tls, &dir, &managers).await,
+            RenewalAction::Recover => rpc::recover(&tls, &dir, &managers).await,
         };
-        match done {
+        match result {
             Ok(()) => {
                 failures = 0;
-                if !matches!(next, Next::Wait(_)) {
-                    is_fresh = true;
-                    signed = Some(Date::new(tls.leaf().made()));
+                if !matches!(next, RenewalAction::Wait(_)) {
+                    just_renewed = true;
+                    signer_clock = Some(ManagerClock::new(tls.leaf().issued_at()));
                 }
             }
             Err(error) => {
@@ -147,7 +158,7 @@ pub async fn run(
                         not_after,
                         expired,
                         failures,
-                        "the certificate could not be renewed; trying again"
+                        "failed to renew the certificate; retrying"
                     );
                 }
                 tokio::time::sleep(backoff.next_delay()).await;

@@ -1,108 +1,109 @@
-//! What managers send about certificates: which CAs count, how long certificates live, which nodes were removed.
+//! Trust settings received from managers: the trusted CAs, the certificate validity and the removed nodes.
 //!
-//! The session receives it; the renewal acts on it.
+//! The session receives these settings, and the renewal loop acts on them.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use cluster_identity::{TlsIdentity, now_unix};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_runtime::lease::Moment;
+use cluster_runtime::lease::BootInstant;
 use tokio::sync::watch;
 
-use crate::node::Balancers;
+use crate::node::LoadBalancers;
 
-/// Clocks that differ by less are not worth a warning.
-const NOTABLE_S: u64 = 60;
+/// Clock skew from which a warning is logged, in seconds.
+const SKEW_WARNING_S: u64 = 60;
 
-/// What the managers want of this node's certificate.
+/// The managers' requirements for this node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantedCertificate {
-    /// PEM; the CA that signs first.
+pub struct CertificateRequirements {
+    /// The trusted CAs as a PEM bundle, with the signing CA first.
     pub cas: String,
     pub cert_validity_s: u64,
-    /// A change of the CA waits for this node.
+    /// Whether a CA rotation is waiting for this node's confirmation.
     pub confirm: bool,
 }
 
-/// The managers' date, as one of them sent it. The greater one was received later.
+/// The managers' wall clock, as reported by one manager. Values are ordered by the time at which they were received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Date {
-    received: Moment,
+pub struct ManagerClock {
+    received: BootInstant,
     seconds: u64,
 }
 
-impl Date {
-    /// Received just now.
+impl ManagerClock {
+    /// Creates a clock from a Unix time that was just received.
     pub fn new(seconds: u64) -> Self {
-        Self { received: Moment::now(), seconds }
+        Self { received: BootInstant::now(), seconds }
     }
 
-    /// What it is by now.
+    /// Returns the managers' current Unix time, extrapolated from the received value.
     pub fn now(self) -> u64 {
         self.seconds.saturating_add(self.received.elapsed_ms() / 1000)
     }
 }
 
-/// What this process has received from managers.
+/// The latest trust settings received from managers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustState {
-    pub wanted: Option<WantedCertificate>,
-    pub date: Option<Date>,
-    /// The end of a certificate of this node that one of them refused for its dates.
-    pub refused: Option<u64>,
+    pub requirements: Option<CertificateRequirements>,
+    pub manager_clock: Option<ManagerClock>,
+    /// The expiry time of this node's certificate that a manager refused as expired or not yet valid.
+    pub refused_not_after: Option<u64>,
 }
 
-/// Applies what a session receives.
-pub struct Trust {
+/// Applies the trust settings that a session receives, and publishes them to the renewal loop.
+pub struct TrustTracker {
     tls: TlsIdentity,
-    balancers: Arc<dyn Balancers>,
+    balancers: Arc<dyn LoadBalancers>,
     state: watch::Sender<TrustState>,
     removed: HashSet<String>,
 }
 
-impl Trust {
-    pub fn new(tls: TlsIdentity, balancers: Arc<dyn Balancers>) -> Self {
+impl TrustTracker {
+    pub fn new(tls: TlsIdentity, balancers: Arc<dyn LoadBalancers>) -> Self {
         Self { tls, balancers, state: watch::Sender::default(), removed: HashSet::new() }
     }
 
-    /// Follows what was received last.
+    /// Returns a receiver for the latest settings.
     pub fn subscribe(&self) -> watch::Receiver<TrustState> {
         self.state.subscribe()
     }
 
-    /// A manager sent its date, in milliseconds; 0: it is of an earlier release.
-    pub fn take_date(&self, date_ms: u64) {
-        let (theirs, ours) = (date_ms / 1000, now_unix());
-        if theirs == 0 {
+    /// Records a manager's Unix time in milliseconds. Managers of earlier releases send 0, which is ignored.
+    pub fn record_manager_time(&self, date_ms: u64) {
+        let (manager_time, local_time) = (date_ms / 1000, now_unix());
+        if manager_time == 0 {
             return;
         }
-        let (seconds, ahead) = (theirs.abs_diff(ours), ours > theirs);
-        if seconds >= NOTABLE_S {
-            tracing::warn!(seconds, ahead, "this machine's clock is not that of the managers");
+        let (seconds, ahead) = (manager_time.abs_diff(local_time), local_time > manager_time);
+        if seconds >= SKEW_WARNING_S {
+            tracing::warn!(seconds, ahead, "the local clock differs from the managers' clock");
         }
-        self.state.send_modify(|state| state.date = Some(Date::new(theirs)));
+        self.state.send_modify(|state| state.manager_clock = Some(ManagerClock::new(manager_time)));
     }
 
-    /// A manager refused this node's certificate as expired, or not valid yet.
-    pub fn refused(&self) {
+    /// Records that a manager refused this node's certificate as expired or not yet valid.
+    pub fn record_refusal(&self) {
         let refused = Some(self.tls.leaf().not_after);
-        self.state
-            .send_if_modified(|state| std::mem::replace(&mut state.refused, refused) != refused);
+        self.state.send_if_modified(|state| {
+            std::mem::replace(&mut state.refused_not_after, refused) != refused
+        });
     }
 
-    pub async fn take(&mut self, message: pb::Trust) {
+    pub async fn apply(&mut self, message: pb::Trust) {
         let removed: HashSet<String> = message.revoked.into_iter().collect();
-        self.tls.deny(removed.clone());
+        self.tls.set_denied_nodes(removed.clone());
         for node in removed.difference(&self.removed) {
-            tracing::info!(node_id = node, "a node was removed; its connections are cut");
+            tracing::info!(node_id = node, "a node was removed; closing its connections");
         }
         if removed != self.removed {
             self.balancers.remove_nodes(&removed).await;
         }
         self.removed = removed;
         let pb::Trust { cas, cert_validity_s, confirm, .. } = message;
-        let wanted = Some(WantedCertificate { cas, cert_validity_s, confirm });
-        self.state.send_modify(|state| state.wanted = wanted);
+        let requirements = Some(CertificateRequirements { cas, cert_validity_s, confirm });
+        self.state.send_modify(|state| state.requirements = requirements);
     }
 }

@@ -1,19 +1,19 @@
-//! Remembers the names of services that were removed from stacks, so that the resolver does not forward them.
+//! Remembers the names of services that were removed from stacks, so that the resolver does not forward them upstream.
 //!
-//! After `stack rm shop`, tasks of other stacks go on asking for `db.shop`, and a stranger may own that domain. Each
-//! worker compares the pictures that it receives and stores the result with its last picture. This needs no new state
-//! format and works with older managers, but a worker knows only the services that it has seen.
+//! After `stack rm shop`, tasks of other stacks keep querying `db.shop`, and a third party may own that domain. Each
+//! worker compares the successive network tables that it receives and stores the result with the latest table. This
+//! needs no new state format and works with older managers, but a worker knows only the services that it has seen.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Named, Networks};
+use super::{NetworkService, NetworkTable};
 
 /// Maximum number of entries, each for one stack in one network.
-const ENTRIES_MAX: usize = 256;
-/// Maximum number of names in an entry. It keeps the jobs of a schedule from displacing the names of other stacks.
-const NAMES_MAX: usize = 256;
+const MAX_ENTRIES: usize = 256;
+/// Maximum number of names in an entry. It keeps the jobs of a schedule from evicting the names of other stacks.
+const MAX_NAMES: usize = 256;
 
 /// The names that removed services of one stack had in one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,26 +27,26 @@ pub struct RemovedServices {
 
 /// Adds to `newer` the removed names of `older`, and the names of the services that have left a network since `older`.
 /// Returns whether `newer` changed.
-pub fn remember_removed(newer: &mut Arc<Networks>, older: &Networks) -> bool {
+pub fn remember_removed(newer: &mut Arc<NetworkTable>, older: &NetworkTable) -> bool {
     let mut removed = older.removed.clone();
     for entry in &newer.removed {
         record(&mut removed, entry.clone());
     }
     for (id, service) in &older.services {
         let Some(stack) = &service.application else { continue };
-        let current = newer.services.get(id).filter(|it| it.application == service.application);
+        let current = newer.services.get(id).filter(|s| s.application == service.application);
         for membership in &service.networks {
-            if current.is_some_and(|it| it.networks.contains(membership)) {
+            if current.is_some_and(|s| s.networks.contains(membership)) {
                 continue;
             }
             let Some(network) = older.networks.get(&membership.network) else { continue };
-            let mut names = own_names(service, stack);
+            let mut names = service_names(service, stack);
             names.extend(membership.aliases.iter().cloned());
             let (stack, network) = (stack.clone(), network.name.clone());
             record(&mut removed, RemovedServices { stack, network, names });
         }
     }
-    while removed.len() > ENTRIES_MAX {
+    while removed.len() > MAX_ENTRIES {
         // Most stacks have a network of their own, which is removed with them and has no other clients.
         let is_orphan = |entry: &RemovedServices| {
             newer.networks.values().all(|network| network.name != entry.network)
@@ -62,31 +62,31 @@ pub fn remember_removed(newer: &mut Arc<Networks>, older: &Networks) -> bool {
 }
 
 /// Returns the full and the short name of a service, such as `shop_db` and `db`.
-fn own_names(service: &Named, stack: &str) -> Vec<String> {
+fn service_names(service: &NetworkService, stack: &str) -> Vec<String> {
     let short = service.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
     std::iter::once(service.name.as_str()).chain(short).map(str::to_owned).collect()
 }
 
 /// Merges `new` with the entry for its stack and network, and moves that entry to the end.
 fn record(removed: &mut Vec<RemovedServices>, new: RemovedServices) {
-    let known = removed.iter().position(|it| it.stack == new.stack && it.network == new.network);
-    let mut names = known.map(|index| removed.remove(index).names).unwrap_or_default();
+    let existing = removed.iter().position(|e| e.stack == new.stack && e.network == new.network);
+    let mut names = existing.map(|index| removed.remove(index).names).unwrap_or_default();
     for name in new.names {
-        names.retain(|known| *known != name);
+        names.retain(|existing| *existing != name);
         names.push(name);
     }
-    names.drain(..names.len().saturating_sub(NAMES_MAX));
+    names.drain(..names.len().saturating_sub(MAX_NAMES));
     removed.push(RemovedServices { stack: new.stack, network: new.network, names });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::networks::{ClusterNetwork, Membership};
+    use crate::networks::{ClusterNetwork, NetworkMembership};
 
-    /// The network `shared`, and services given by stack, name and network.
-    fn picture(services: &[(&str, &str, &str)]) -> Arc<Networks> {
-        let mut picture = Networks::default();
+    /// Builds a table with the network `shared` and the given (stack, name, network) services.
+    fn table(services: &[(&str, &str, &str)]) -> Arc<NetworkTable> {
+        let mut table = NetworkTable::default();
         for name in services.iter().map(|(_, _, network)| *network).chain(["shared"]) {
             let network = ClusterNetwork {
                 name: name.to_owned(),
@@ -95,35 +95,35 @@ mod tests {
                 encrypted: false,
                 ipv6_prefix: String::new(),
             };
-            picture.networks.insert(format!("id-{name}"), network);
+            table.networks.insert(format!("id-{name}"), network);
         }
         for (stack, name, network) in services {
             let aliases = vec!["sql".to_owned()];
-            let service = Named {
+            let service = NetworkService {
                 name: format!("{stack}_{name}"),
                 application: Some((*stack).to_owned()),
                 created_at_ms: 1,
-                networks: vec![Membership {
+                networks: vec![NetworkMembership {
                     network: format!("id-{network}"),
                     address: None,
                     aliases,
                 }],
                 tasks: Default::default(),
             };
-            picture.services.insert(service.name.clone(), service);
+            table.services.insert(service.name.clone(), service);
         }
-        Arc::new(picture)
+        Arc::new(table)
     }
 
-    fn advance(current: &mut Arc<Networks>, services: &[(&str, &str, &str)]) {
-        let older = std::mem::replace(current, picture(services));
+    fn advance(current: &mut Arc<NetworkTable>, services: &[(&str, &str, &str)]) {
+        let older = std::mem::replace(current, table(services));
         remember_removed(current, &older);
     }
 
     #[test]
-    fn names_of_removed_services_are_kept_in_later_pictures() {
+    fn removed_names_survive_later_updates() {
         let services = [("shop", "db", "shared"), ("blog", "web", "shared")];
-        let mut current = picture(&services);
+        let mut current = table(&services);
         advance(&mut current, &services);
         assert!(current.removed.is_empty());
         let expected = [RemovedServices {
@@ -138,15 +138,15 @@ mod tests {
     }
 
     #[test]
-    fn short_lived_stacks_and_jobs_do_not_displace_names_in_shared_networks() {
-        let mut current = picture(&[("shop", "db", "shared")]);
-        for number in 0..ENTRIES_MAX + 10 {
+    fn short_lived_stacks_do_not_evict_shared_network_names() {
+        let mut current = table(&[("shop", "db", "shared")]);
+        for number in 0..MAX_ENTRIES + 10 {
             let name = format!("short{number}");
             let name = name.as_str();
             advance(&mut current, &[(name, "web", name), ("cron", name, "shared")]);
         }
-        assert_eq!(current.removed.len(), ENTRIES_MAX);
+        assert_eq!(current.removed.len(), MAX_ENTRIES);
         assert_eq!(current.removed[0].stack, "shop");
-        assert_eq!(current.removed.iter().map(|entry| entry.names.len()).max(), Some(NAMES_MAX));
+        assert_eq!(current.removed.iter().map(|entry| entry.names.len()).max(), Some(MAX_NAMES));
     }
 }

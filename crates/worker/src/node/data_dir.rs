@@ -1,28 +1,28 @@
-//! Where things lie under the data folder, and nothing else:
+//! The layout of the worker's data directory. This module only builds paths.
 //!
-//! | path | what |
+//! | path | contents |
 //! | --- | --- |
-//! | `LOCK` | held by the one process that uses the folder |
-//! | `worker.sock` | where `cluster-worker image …` reaches the running worker |
+//! | `LOCK_FILE` | locked by the process that uses the directory |
+//! | `worker.sock` | the socket through which `cluster-worker image …` reaches the running worker |
 //! | `identity.json` | key, certificate, CA |
-//! | `member.json` | name, count of starts, known managers |
+//! | `member.json` | node name, boot counter, known managers |
 //! | `wireguard.json` | private key for encrypted networks |
-//! | `assignments` | what this node is to run |
-//! | `panics.log` | one line for each panic of the worker, its companions and its shims |
-//! | `contact` | the last contact with a manager |
-//! | `endpoints` | what the balancers last followed |
-//! | `ingress.json` | routes, and their certificates with keys |
-//! | `scraping.json` | hashes of the tokens for metrics |
-//! | `ingress/` | all that the ingress process sees: two sockets, and its access log |
+//! | `assignments` | the tasks assigned to this node |
+//! | `panics.log` | one line for each panic of the worker, its companion processes and its shims |
+//! | `contact` | time of the last contact with a manager |
+//! | `endpoints` | the endpoints last applied to the load balancers |
+//! | `ingress.json` | routes, with their certificates and private keys |
+//! | `scraping.json` | hashes of the metrics tokens |
+//! | `ingress/` | root directory of the ingress process: two sockets and its access log |
 //! | `images/` | the image store |
-//! | `containers/` | what the runtime keeps of containers, their output included |
-//! | `tasks/<id>/` | how far a task came, and its `/etc/hosts` and the like |
-//! | `parts/<volume>/<part>-<epoch>/` | copies of volumes' parts, removed when the managers name them |
-//! | `backups/` | restic's cache, trial restores, and how far restores came |
-//! | `log-targets/<target>/` | how far each log was forwarded, and logs of removed containers that still wait |
-//! | `mounts/<task>/<volume>/` | volumes that come from elsewhere, and folders of volumes that are mounted alone |
-//! | `mounts/shared/<volume>/` | volumes in memory, for as long as a container has them |
-//! | `volumes/<name>/` | volumes as earlier releases made them; never removed by the worker |
+//! | `containers/` | the runtime's container state, including logs |
+//! | `tasks/<id>/` | a task's progress, and generated files such as its `/etc/hosts` |
+//! | `parts/<volume>/<part>-<epoch>/` | copies of volume parts, removed only when the managers request it |
+//! | `backups/` | restic's cache, test restores, and the progress of restores |
+//! | `log-targets/<target>/` | log forwarding positions, and unsent logs of removed containers |
+//! | `mounts/<task>/<volume>/` | external volumes, and separately mounted subdirectories of volumes |
+//! | `mounts/shared/<volume>/` | in-memory volumes, for as long as a container uses them |
+//! | `volumes/<name>/` | volumes created by earlier releases; never removed by the worker |
 
 use std::path::{Path, PathBuf};
 
@@ -32,28 +32,28 @@ use cluster_volume::dirs::VolumeDirs;
 #[derive(Clone, Debug)]
 pub struct DataDir {
     root: PathBuf,
-    /// Where secrets of tasks are: not on a disk.
-    memory: PathBuf,
+    /// The memory-backed runtime directory, which keeps task secrets off the disk.
+    run_dir: PathBuf,
 }
 
 impl DataDir {
-    /// `root` must be absolute: mounts outlive the working folder.
+    /// `root` must be absolute, because mounts must not depend on the working directory.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root = root.into();
-        Self { memory: root.join("memory"), root }
+        Self { run_dir: root.join("memory"), root }
     }
 
-    /// With a folder that is in memory and gone after a reboot.
-    pub fn with_memory(self, memory: impl Into<PathBuf>) -> Self {
-        Self { memory: memory.into(), ..self }
+    /// Sets the runtime directory, which is memory-backed and does not survive a reboot.
+    pub fn with_run_dir(self, run_dir: impl Into<PathBuf>) -> Self {
+        Self { run_dir: run_dir.into(), ..self }
     }
 
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    pub fn memory(&self) -> &Path {
-        &self.memory
+    pub fn run_dir(&self) -> &Path {
+        &self.run_dir
     }
 
     pub fn socket(&self) -> PathBuf {
@@ -64,8 +64,8 @@ impl DataDir {
         self.root.join("member.json")
     }
 
-    /// The key that a join is asked for with, until it succeeds.
-    pub fn joining(&self) -> PathBuf {
+    /// Path of the private key for a pending join, which is kept until the join succeeds.
+    pub fn join_key(&self) -> PathBuf {
         self.root.join("joining.pem")
     }
 
@@ -113,27 +113,27 @@ impl DataDir {
         self.tasks().join(task.to_string())
     }
 
-    /// Secrets and configs of a task whose container has not ended.
+    /// Directory with a task's secrets and configs, until its container exits.
     pub fn task_files(&self, task: TaskId) -> PathBuf {
         self.all_task_files().join(task.to_string())
     }
 
     pub fn all_task_files(&self) -> PathBuf {
-        self.memory.join("files")
+        self.run_dir.join("files")
     }
 
-    /// Holds the Docker socket of a task whose container has not ended.
+    /// Directory with a task's Docker socket, until its container exits.
     pub fn docker_sockets(&self, task: TaskId) -> PathBuf {
-        self.memory.join("docker").join(task.to_string())
+        self.run_dir.join("docker").join(task.to_string())
     }
 
-    /// Is there when the task's container was stopped because the machine shut down.
-    pub fn halted(&self, task: &str) -> PathBuf {
+    /// Path of the marker file that exists if the task's container was stopped by a host shutdown.
+    pub fn halted_marker(&self, task: &str) -> PathBuf {
         self.tasks().join(task).join("halted")
     }
 
     pub fn volumes(&self) -> VolumeDirs {
-        VolumeDirs::new(&self.root, &self.memory)
+        VolumeDirs::new(&self.root, &self.run_dir)
     }
 
     pub fn log_targets(&self) -> PathBuf {

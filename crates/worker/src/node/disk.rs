@@ -1,5 +1,5 @@
-//! Room on the disk with the data folder. A node without any takes no new tasks, and what fails
-//! there meanwhile is the node's failure, not the task's.
+//! Monitors free space on the data directory's disk. A node with a full disk accepts no new tasks, and failures during
+//! that time are attributed to the node rather than to the task.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,71 +7,76 @@ use std::time::Duration;
 use nix::sys::statvfs::statvfs;
 use tokio::time::MissedTickBehavior;
 
-use super::health::Health;
+use super::health::NodeHealth;
 
-const PERIOD: Duration = Duration::from_secs(5);
-/// Less than this is no room, or less than a hundredth of a small disk.
-const LITTLE_BYTES: u64 = 100 << 20;
-/// With less, most programs fail.
-const NONE_BYTES: u64 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Free space below this threshold is low. On a small disk, the threshold is 1% of its size instead.
+const LOW_SPACE_BYTES: u64 = 100 << 20;
+/// With less free space than this, most programs fail.
+const FULL_DISK_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Room {
+struct DiskSpace {
     free: u64,
     total: u64,
-    /// New files can be made. Some file systems have no fixed number of them.
-    takes_files: bool,
+    /// Whether new files can be created. Always true on file systems without a fixed number of inodes.
+    has_free_inodes: bool,
 }
 
-impl Room {
-    fn of(folder: &Path) -> Option<Self> {
-        let space = statvfs(folder).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(space.fragment_size());
+impl DiskSpace {
+    fn read(dir: &Path) -> Option<Self> {
+        let stat = statvfs(dir).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
         Some(Self {
-            free: bytes(space.blocks_available()),
-            total: bytes(space.blocks()),
-            takes_files: space.files() == 0 || space.files_available() > 0,
+            free: bytes(stat.blocks_available()),
+            total: bytes(stat.blocks()),
+            has_free_inodes: stat.files() == 0 || stat.files_available() > 0,
         })
     }
 
-    fn is_none(self) -> bool {
-        self.free < NONE_BYTES || !self.takes_files
+    fn is_full(self) -> bool {
+        self.free < FULL_DISK_BYTES || !self.has_free_inodes
     }
 
-    /// Where it was little, twice as much must be free until it is enough again.
-    fn is_little(self, was_little: bool) -> bool {
-        let least = LITTLE_BYTES.min(self.total / 100).max(NONE_BYTES);
-        self.is_none() || self.free < if was_little { 2 * least } else { least }
+    /// Returns whether space is low. For hysteresis, a disk that was low needs twice the threshold to recover.
+    fn is_low(self, was_low: bool) -> bool {
+        let threshold = LOW_SPACE_BYTES.min(self.total / 100).max(FULL_DISK_BYTES);
+        self.is_full() || self.free < if was_low { 2 * threshold } else { threshold }
     }
 }
 
-/// Most programs that write fail now.
-pub fn is_full(folder: &Path) -> bool {
-    Room::of(folder).is_some_and(Room::is_none)
+/// Returns whether the disk that contains `dir` is so full that most writes fail.
+pub fn is_full(dir: &Path) -> bool {
+    DiskSpace::read(dir).is_some_and(DiskSpace::is_full)
 }
 
-/// Keeps the node's health informed. Never ends.
-pub async fn watch(folder: &Path, health: &Health) {
-    let mut tick = tokio::time::interval(PERIOD);
+/// Polls the free space and updates the node's health. Never returns.
+pub async fn watch(dir: &Path, health: &NodeHealth) {
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Whether space was low at the previous poll.
     let mut little = false;
     loop {
         tick.tick().await;
-        let asked = folder.to_owned();
-        let Ok(Some(room)) = cluster_daemon::blocking(move || Room::of(&asked)).await else {
+        let path = dir.to_owned();
+        let Ok(Some(space)) = cluster_daemon::run_blocking(move || DiskSpace::read(&path)).await
+        else {
             continue;
         };
-        let is_little = room.is_little(little);
-        if is_little != little {
-            little = is_little;
-            tracing::warn!(free = room.free, little, "room on the disk");
+        let is_low = space.is_low(little);
+        if is_low != little {
+            little = is_low;
+            tracing::warn!(free = space.free, little, "low disk space state changed");
         }
-        let detail = || match room.takes_files {
-            true => format!("{} MiB are free", room.free >> 20),
-            false => "it has no room for more files".to_owned(),
+        let detail = || {
+            if space.has_free_inodes {
+                format!("{} MiB are free", space.free >> 20)
+            } else {
+                "it has no room for more files".to_owned()
+            }
         };
-        health.disk(
-            little.then(|| format!("the disk with {} is full: {}", folder.display(), detail())),
+        health.set_disk_error(
+            little.then(|| format!("the disk with {} is full: {}", dir.display(), detail())),
         );
     }
 }
@@ -81,16 +86,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_full_before_nothing_is_left_and_until_there_is_room_again() {
+    fn low_space_threshold_has_hysteresis() {
         const MIB: u64 = 1 << 20;
-        let room = |free, total| Room { free, total, takes_files: true };
-        assert!(!room(100 * MIB, 1 << 40).is_little(false));
-        assert!(room(99 * MIB, 1 << 40).is_little(false));
-        assert!(room(150 * MIB, 1 << 40).is_little(true));
-        assert!(!room(200 * MIB, 1 << 40).is_little(true));
-        // Disks of a lab are small.
-        assert!(!room(6 * MIB, 512 * MIB).is_little(false));
-        assert!(room(5 * MIB, 512 * MIB).is_little(false));
-        assert!(Room { takes_files: false, ..room(1 << 40, 1 << 40) }.is_little(false));
+        let space = |free, total| DiskSpace { free, total, has_free_inodes: true };
+        assert!(!space(100 * MIB, 1 << 40).is_low(false));
+        assert!(space(99 * MIB, 1 << 40).is_low(false));
+        assert!(space(150 * MIB, 1 << 40).is_low(true));
+        assert!(!space(200 * MIB, 1 << 40).is_low(true));
+        // The disks of a lab cluster are small.
+        assert!(!space(6 * MIB, 512 * MIB).is_low(false));
+        assert!(space(5 * MIB, 512 * MIB).is_low(false));
+        assert!(DiskSpace { has_free_inodes: false, ..space(1 << 40, 1 << 40) }.is_low(false));
     }
 }

@@ -1,5 +1,5 @@
-//! What makes the node unhealthy instead of letting it look fine: calls of the runtime that take too
-//! long, assignments that cannot be written down, and a full disk.
+//! Tracks the conditions that make the node unhealthy: hung container runtime calls, assignments that cannot be saved,
+//! and a full disk.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -8,84 +8,88 @@ use std::time::Duration;
 use cluster_daemon::lock;
 use tokio::time::Instant;
 
-/// A call of the runtime that takes longer is trouble.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// A runtime call that takes longer than this makes the node unhealthy.
+const HUNG_CALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub struct Health {
-    calls: Mutex<Calls>,
-    /// Why what the managers want cannot be taken in.
-    failure: Mutex<Option<String>>,
-    /// What the disk lacks.
-    disk: Mutex<Option<String>>,
+pub struct NodeHealth {
+    calls: Mutex<RuntimeCalls>,
+    /// The reason why the assignments cannot be saved.
+    save_error: Mutex<Option<String>>,
+    /// The current disk space problem, if any.
+    disk_error: Mutex<Option<String>>,
 }
 
 #[derive(Debug, Default)]
-struct Calls {
-    next: u64,
+struct RuntimeCalls {
+    next_id: u64,
     running: BTreeMap<u64, (Instant, String)>,
 }
 
-impl Health {
-    /// Runs a call that should be short.
-    pub async fn watch<T>(&self, what: impl Into<String>, call: impl Future<Output = T>) -> T {
-        let _watched = self.begin(what.into());
+impl NodeHealth {
+    /// Runs a runtime call that should be short, and marks the node unhealthy while the call hangs.
+    pub async fn track_call<T>(
+        &self,
+        operation: impl Into<String>,
+        call: impl Future<Output = T>,
+    ) -> T {
+        let _guard = self.register_call(operation.into());
         call.await
     }
 
-    fn begin(&self, what: String) -> Watched<'_> {
+    fn register_call(&self, operation: String) -> CallGuard<'_> {
         let mut calls = lock(&self.calls);
-        let id = calls.next;
-        calls.next += 1;
-        calls.running.insert(id, (Instant::now(), what));
-        Watched { health: self, id }
+        let id = calls.next_id;
+        calls.next_id += 1;
+        calls.running.insert(id, (Instant::now(), operation));
+        CallGuard { health: self, id }
     }
 
-    /// The assignments cannot be saved. Returns whether that is new.
-    pub fn fails(&self, reason: &str) -> bool {
-        let mut failure = lock(&self.failure);
-        failure.replace(reason.to_owned()).as_deref() != Some(reason)
+    /// Records that the assignments cannot be saved. Returns whether the reason changed.
+    pub fn set_save_error(&self, reason: &str) -> bool {
+        let mut save_error = lock(&self.save_error);
+        save_error.replace(reason.to_owned()).as_deref() != Some(reason)
     }
 
-    /// Something could not be taken in, and nothing was since.
-    pub fn is_failing(&self) -> bool {
-        lock(&self.failure).is_some()
+    /// Returns whether the last attempt to save the assignments failed.
+    pub fn has_save_error(&self) -> bool {
+        lock(&self.save_error).is_some()
     }
 
-    /// They can be saved. Returns whether that is new.
-    pub fn works(&self) -> bool {
-        lock(&self.failure).take().is_some()
+    /// Records that the assignments were saved. Returns whether an error was cleared.
+    pub fn clear_save_error(&self) -> bool {
+        lock(&self.save_error).take().is_some()
     }
 
-    /// What is wrong with the disk, if anything is.
-    pub fn disk(&self, trouble: Option<String>) {
-        *lock(&self.disk) = trouble;
+    /// Sets or clears the disk space problem.
+    pub fn set_disk_error(&self, error: Option<String>) {
+        *lock(&self.disk_error) = error;
     }
 
-    /// What is wrong, for people.
-    pub fn trouble(&self) -> Option<String> {
-        let failure = lock(&self.failure).clone();
-        let disk = || lock(&self.disk).clone();
-        failure.or_else(disk).or_else(|| self.hanging())
+    /// Returns a human-readable reason if the node is unhealthy.
+    pub fn unhealthy_reason(&self) -> Option<String> {
+        let save_error = lock(&self.save_error).clone();
+        let disk = || lock(&self.disk_error).clone();
+        save_error.or_else(disk).or_else(|| self.hung_call())
     }
 
-    fn hanging(&self) -> Option<String> {
+    fn hung_call(&self) -> Option<String> {
         let calls = lock(&self.calls);
-        // Ids grow with time, so the first is the oldest.
-        let (since, what) = calls.running.values().next()?;
+        // Ids increase monotonically, so the first entry is the oldest call.
+        let (since, operation) = calls.running.values().next()?;
         let age = since.elapsed();
-        (age > PATIENCE).then(|| {
-            format!("the container runtime does not answer: {what} takes {} s", age.as_secs())
+        (age > HUNG_CALL_THRESHOLD).then(|| {
+            format!("the container runtime does not answer: {operation} takes {} s", age.as_secs())
         })
     }
 }
 
-struct Watched<'a> {
-    health: &'a Health,
+struct CallGuard<'a> {
+    health: &'a NodeHealth,
     id: u64,
 }
 
-impl Drop for Watched<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         let mut calls = lock(&self.health.calls);
         calls.running.remove(&self.id);
@@ -97,30 +101,31 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_hanging_call_is_told_and_a_finished_one_forgotten() {
-        let health = Health::default();
-        let hangs = health.watch("create of x", tokio::time::sleep(Duration::from_secs(30)));
-        tokio::pin!(hangs);
-        let short = tokio::time::timeout(Duration::from_secs(9), hangs.as_mut()).await;
-        assert!(short.is_err() && health.trouble().is_none());
-        let long = tokio::time::timeout(Duration::from_secs(3), hangs.as_mut()).await;
+    async fn hung_call_is_reported_until_it_returns() {
+        let health = NodeHealth::default();
+        let hung_call =
+            health.track_call("create of x", tokio::time::sleep(Duration::from_secs(30)));
+        tokio::pin!(hung_call);
+        let short = tokio::time::timeout(Duration::from_secs(9), hung_call.as_mut()).await;
+        assert!(short.is_err() && health.unhealthy_reason().is_none());
+        let long = tokio::time::timeout(Duration::from_secs(3), hung_call.as_mut()).await;
         assert!(long.is_err());
-        assert!(health.trouble().unwrap().contains("create of x takes 12 s"));
-        hangs.await;
-        assert_eq!(health.trouble(), None);
+        assert!(health.unhealthy_reason().unwrap().contains("create of x takes 12 s"));
+        hung_call.await;
+        assert_eq!(health.unhealthy_reason(), None);
     }
 
     #[test]
-    fn a_failure_is_news_once_and_is_told_until_it_is_over() {
-        let health = Health::default();
-        assert!(!health.works());
-        assert!(health.fails("disk full") && !health.fails("disk full"));
-        assert_eq!(health.trouble().as_deref(), Some("disk full"));
-        assert!(health.fails("read-only"));
-        health.disk(Some("no room".to_owned()));
-        assert!(health.works() && !health.works());
-        assert_eq!(health.trouble().as_deref(), Some("no room"));
-        health.disk(None);
-        assert_eq!(health.trouble(), None);
+    fn errors_are_reported_until_cleared() {
+        let health = NodeHealth::default();
+        assert!(!health.clear_save_error());
+        assert!(health.set_save_error("disk full") && !health.set_save_error("disk full"));
+        assert_eq!(health.unhealthy_reason().as_deref(), Some("disk full"));
+        assert!(health.set_save_error("read-only"));
+        health.set_disk_error(Some("no room".to_owned()));
+        assert!(health.clear_save_error() && !health.clear_save_error());
+        assert_eq!(health.unhealthy_reason().as_deref(), Some("no room"));
+        health.set_disk_error(None);
+        assert_eq!(health.unhealthy_reason(), None);
     }
 }

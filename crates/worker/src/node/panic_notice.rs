@@ -11,7 +11,7 @@ use tokio::sync::watch;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the notices with an up-to-date panic notice. It comes first, because managers keep only the first few.
-pub fn refreshed(mut notices: Vec<String>) -> Vec<String> {
+pub fn refresh_panic_notice(mut notices: Vec<String>) -> Vec<String> {
     NoticeKind::Panic.remove(&mut notices);
     notices.splice(..0, panics::recent().map(|panic| NoticeKind::Panic.notice(&panic.to_string())));
     notices
@@ -23,7 +23,7 @@ pub async fn watch(notices: watch::Sender<Vec<String>>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         notices.send_if_modified(|current| {
             let previous = std::mem::take(current);
-            *current = refreshed(previous.clone());
+            *current = refresh_panic_notice(previous.clone());
             previous != *current
         });
     }

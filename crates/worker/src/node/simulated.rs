@@ -1,5 +1,5 @@
-//! A machine that only pretends, for tests and for thousands of workers in one process: every image
-//! is here, networks are numbers, balancers follow at once.
+//! Simulated node drivers, for tests and for running thousands of workers in one process. Every image is present, the
+//! network only hands out addresses, and the load balancers apply changes immediately.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::Ipv4Addr;
@@ -8,47 +8,50 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use cluster_daemon::lock;
-use cluster_image::{Image, ImageConfig, Progress, Reference};
+use cluster_image::{Image, ImageConfig, ImageReference, PullProgress};
 use cluster_network::mesh::{HostPort, HostPortError};
-use cluster_network::{Endpoints, Unheard};
+use cluster_network::{Endpoints, UnreachablePort};
 use cluster_runtime::Runtime;
-use cluster_volume::storage::file_systems::plain::PlainFolders;
+use cluster_volume::storage::file_systems::simulated::SimulatedFileSystems;
 use tokio::sync::watch;
 
-use crate::node::{Attached, Balancers, Images, Network, NetworkError, Parts, Place};
+use crate::node::{
+    ImageProvider, LoadBalancers, NetworkAssignment, NetworkAttachment, NetworkDriver,
+    NetworkError, NodeDrivers,
+};
 
-/// Parts around a runtime, usually a simulated one.
-pub fn parts(runtime: Arc<dyn Runtime>, balancers: Arc<SimulatedBalancers>) -> Parts {
-    parts_with(runtime, balancers, SimulatedNetwork::default())
+/// Returns simulated drivers around the given runtime, which is usually simulated too.
+pub fn drivers(runtime: Arc<dyn Runtime>, balancers: Arc<SimulatedBalancers>) -> NodeDrivers {
+    drivers_with_network(runtime, balancers, SimulatedNetwork::default())
 }
 
-/// The same with a network of one's own.
-pub fn parts_with(
+/// Like [`drivers`], but with a custom network.
+pub fn drivers_with_network(
     runtime: Arc<dyn Runtime>,
     balancers: Arc<SimulatedBalancers>,
     network: SimulatedNetwork,
-) -> Parts {
-    Parts {
+) -> NodeDrivers {
+    NodeDrivers {
         runtime,
         images: Arc::new(SimulatedImages),
         network: Arc::new(network),
         balancers,
-        file_systems: Arc::new(PlainFolders),
+        file_systems: Arc::new(SimulatedFileSystems),
     }
 }
 
-/// Has every image except those of the registry `missing.invalid`.
+/// Provides every image except images from the registry `missing.invalid`.
 pub struct SimulatedImages;
 
 #[async_trait]
-impl Images for SimulatedImages {
+impl ImageProvider for SimulatedImages {
     async fn ensure(
         &self,
-        reference: &Reference,
-        _progress: watch::Sender<Progress>,
-    ) -> Result<Image, cluster_image::Error> {
+        reference: &ImageReference,
+        _progress: watch::Sender<PullProgress>,
+    ) -> Result<Image, cluster_image::ImageError> {
         if reference.registry() == "missing.invalid" {
-            return Err(cluster_image::Error::NotFound { reference: reference.to_string() });
+            return Err(cluster_image::ImageError::NotFound { reference: reference.to_string() });
         }
         let config = ImageConfig { cmd: vec!["run".into()], ..ImageConfig::default() };
         let mut image = Image::detached(reference.clone(), config);
@@ -57,32 +60,38 @@ impl Images for SimulatedImages {
     }
 }
 
-/// On all others somebody listens.
-pub const SILENT_PORT: u16 = 9;
+/// The only port on which simulated containers do not listen.
+pub const CLOSED_PORT: u16 = 9;
 
-/// Addresses in the order of asking, or one address for all.
+/// A network that hands out addresses sequentially, or the same address to all containers.
 #[derive(Default)]
 pub struct SimulatedNetwork {
-    everywhere: Option<Ipv4Addr>,
-    attached: Mutex<HashMap<String, Attached>>,
+    fixed_ip: Option<Ipv4Addr>,
+    attached: Mutex<HashMap<String, NetworkAttachment>>,
 }
 
 impl SimulatedNetwork {
-    /// All containers at one address, where a test may answer for them.
-    pub fn at(ip: Ipv4Addr) -> Self {
-        Self { everywhere: Some(ip), ..Self::default() }
+    /// Gives all containers the same address, on which a test can run a server in their place.
+    pub fn with_fixed_ip(ip: Ipv4Addr) -> Self {
+        Self { fixed_ip: Some(ip), ..Self::default() }
     }
 }
 
 #[async_trait]
-impl Network for SimulatedNetwork {
-    async fn attach(&self, id: &str, place: Option<Place>) -> Result<Attached, NetworkError> {
+impl NetworkDriver for SimulatedNetwork {
+    async fn attach(
+        &self,
+        id: &str,
+        assignment: Option<NetworkAssignment>,
+    ) -> Result<NetworkAttachment, NetworkError> {
         let mut attached = lock(&self.attached);
         let number = u32::try_from(attached.len()).unwrap_or(0) + 2;
         let next = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 88, 0, 0)) + number);
-        let given = self.everywhere.or(place.and_then(|place| Some(place.addresses.first()?.1)));
+        let given = self
+            .fixed_ip
+            .or(assignment.and_then(|assignment| Some(assignment.addresses.first()?.1)));
         let fresh =
-            || Attached { netns: None, ip: Some(given.unwrap_or(next)), neighbourhood: None };
+            || NetworkAttachment { netns: None, ip: Some(given.unwrap_or(next)), discovery: None };
         Ok(attached.entry(id.to_owned()).or_insert_with(fresh).clone())
     }
 
@@ -94,16 +103,22 @@ impl Network for SimulatedNetwork {
     async fn recover(
         &self,
         live: &HashSet<String>,
-        _places: &HashMap<String, Place>,
-    ) -> Result<HashMap<String, Attached>, NetworkError> {
+        _assignments: &HashMap<String, NetworkAssignment>,
+    ) -> Result<HashMap<String, NetworkAttachment>, NetworkError> {
         let mut attached = lock(&self.attached);
         attached.retain(|id, _| live.contains(id));
         Ok(attached.clone())
     }
 
-    async fn closed_ports(&self, _id: &str, ports: &[u16]) -> std::io::Result<Vec<Unheard>> {
-        let closed = ports.iter().filter(|port| **port == SILENT_PORT);
-        Ok(closed.map(|&port| Unheard::Nobody { port, others: Vec::new() }).collect())
+    async fn closed_ports(
+        &self,
+        _id: &str,
+        ports: &[u16],
+    ) -> std::io::Result<Vec<UnreachablePort>> {
+        let closed = ports.iter().filter(|port| **port == CLOSED_PORT);
+        Ok(closed
+            .map(|&port| UnreachablePort::NotListening { port, open_ports: Vec::new() })
+            .collect())
     }
 
     fn mtu(&self) -> u32 {
@@ -111,85 +126,87 @@ impl Network for SimulatedNetwork {
     }
 }
 
-/// Remembers the calls that it received.
+/// Load balancers that only record the calls that they receive.
 #[derive(Default)]
 pub struct SimulatedBalancers {
-    followed: Mutex<Arc<Endpoints>>,
-    local: Mutex<BTreeMap<String, Ipv4Addr>>,
-    host: Mutex<BTreeMap<String, Vec<HostPort>>>,
-    /// Tasks to which connections are open.
+    endpoints: Mutex<Arc<Endpoints>>,
+    local_tasks: Mutex<BTreeMap<String, Ipv4Addr>>,
+    host_ports: Mutex<BTreeMap<String, Vec<HostPort>>>,
+    /// The tasks that have open connections.
     busy: watch::Sender<HashSet<String>>,
 }
 
 impl SimulatedBalancers {
-    pub fn followed(&self) -> Arc<Endpoints> {
-        lock(&self.followed).clone()
+    pub fn endpoints(&self) -> Arc<Endpoints> {
+        lock(&self.endpoints).clone()
     }
 
-    pub fn local(&self) -> BTreeMap<String, Ipv4Addr> {
-        lock(&self.local).clone()
+    pub fn local_tasks(&self) -> BTreeMap<String, Ipv4Addr> {
+        lock(&self.local_tasks).clone()
     }
 
-    /// Ports of the machine that are open, by task.
-    pub fn host(&self) -> BTreeMap<String, Vec<HostPort>> {
-        lock(&self.host).clone()
+    /// Returns the open host ports by task.
+    pub fn host_ports(&self) -> BTreeMap<String, Vec<HostPort>> {
+        lock(&self.host_ports).clone()
     }
 
-    /// Pretends that a connection to the task is open, or that all have ended.
+    /// Simulates an open connection to the task, or that all its connections have closed.
     pub fn set_busy(&self, task: &str, busy: bool) {
         self.busy.send_modify(|tasks| {
-            match busy {
-                true => tasks.insert(task.to_owned()),
-                false => tasks.remove(task),
+            if busy {
+                tasks.insert(task.to_owned())
+            } else {
+                tasks.remove(task)
             };
         });
     }
 }
 
 #[async_trait]
-impl Balancers for SimulatedBalancers {
+impl LoadBalancers for SimulatedBalancers {
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64 {
-        let mut followed = lock(&self.followed);
-        if endpoints.version >= followed.version {
-            *followed = endpoints;
+        let mut current = lock(&self.endpoints);
+        if endpoints.version >= current.version {
+            *current = endpoints;
         }
-        followed.version
+        current.version
     }
 
     async fn set_local(&self, task: &str, ip: Ipv4Addr, _default_port: u16) {
-        lock(&self.local).insert(task.to_owned(), ip);
+        lock(&self.local_tasks).insert(task.to_owned(), ip);
     }
 
     async fn remove_local(&self, task: &str) {
-        lock(&self.local).remove(task);
+        lock(&self.local_tasks).remove(task);
     }
 
-    async fn open_host(
+    async fn open_host_ports(
         &self,
         task: &str,
         ports: &[HostPort],
-        insist: bool,
+        keep_retrying: bool,
     ) -> Result<(), HostPortError> {
-        let mut host = lock(&self.host);
-        let mut open = host.iter().filter(|(other, _)| *other != task).flat_map(|(_, open)| open);
+        let mut host_ports = lock(&self.host_ports);
+        let mut open =
+            host_ports.iter().filter(|(other, _)| *other != task).flat_map(|(_, open)| open);
         let taken = open.find(|open| ports.iter().any(|port| port.port() == open.port()));
-        match taken.filter(|_| !insist) {
+        match taken.filter(|_| !keep_retrying) {
             Some(taken) => {
                 Err(HostPortError { port: taken.port(), reason: "it is in use".to_owned() })
             }
             None => {
-                host.insert(task.to_owned(), ports.to_vec());
+                host_ports.insert(task.to_owned(), ports.to_vec());
                 Ok(())
             }
         }
     }
 
-    async fn close_host(&self, task: &str) {
-        lock(&self.host).remove(task);
+    async fn close_host_ports(&self, task: &str) {
+        lock(&self.host_ports).remove(task);
     }
 
     async fn drained(&self, task: &str) {
-        // Never closed.
+        // The channel is never closed.
         let _ = self.busy.subscribe().wait_for(|busy| !busy.contains(task)).await;
     }
 }

@@ -1,13 +1,14 @@
-//! One check: a command in the container, a GET or a connection to one of its ports.
+//! Runs a single check: a command in the container, an HTTP GET, or a TCP connection to one of its ports.
 //!
-//! *Guarantees*: over after `timeout`; what a command forked is gone by then, or killed then.
+//! *Guarantees*: a check ends after `timeout` at the latest, and any remaining child processes of a command are killed
+//! then.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::chain;
-use cluster_model::spec::Check;
+use cluster_daemon::error_chain;
+use cluster_model::spec::ProbeAction;
 use cluster_runtime::{ContainerId, ExecSession, ExecSpec};
 use http_body_util::Empty;
 use hyper::body::Bytes;
@@ -18,108 +19,120 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use crate::node::Node;
-use crate::secrets::Secrets;
+use crate::secrets::SecretStore;
 
-/// The label of a container with its image's SHELL as a JSON list, if it has one.
+/// The container label that holds the image's SHELL as a JSON list, if the image sets one.
 pub const SHELL_LABEL: &str = "cluster.shell";
-/// Commands that are being started at once; how many run is bounded by the tasks.
-const STARTING_MAX: usize = 8;
-/// Output of a command that is kept, of each stream.
-const OUTPUT_BYTES_MAX: usize = 4096;
-/// Characters of it that people see.
-const SHOWN_MAX: usize = 200;
-/// What a command has written may still be on its way when it ended.
-const REST_MAX: Duration = Duration::from_millis(200);
+/// Maximum number of commands being started concurrently. The number of running commands is bounded by the number of
+/// tasks.
+const MAX_CONCURRENT_STARTS: usize = 8;
+/// Maximum number of bytes captured from each output stream of a command.
+const MAX_OUTPUT_BYTES: usize = 4096;
+/// Maximum number of output characters shown to users.
+const MAX_SUMMARY_CHARS: usize = 200;
+/// How long to wait for remaining output after a command has exited.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The runtime may take so long to start a command before nobody waits for it any more; well before
-/// that the node says that its runtime does not answer.
-const START_MAX: Duration = Duration::from_secs(60);
+/// How long the runtime may take to start a command. The node reports its runtime as unresponsive well before this
+/// timeout.
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the checks of all tasks share.
-pub struct Checker {
+/// State shared by the checks of all tasks.
+pub struct CheckExecutor {
     node: Arc<Node>,
-    /// To mask them in the output of commands.
-    secrets: Arc<Secrets>,
-    starting: Semaphore,
+    /// Used to redact secrets from command output.
+    secrets: Arc<SecretStore>,
+    start_permits: Semaphore,
 }
 
-impl Checker {
-    pub fn new(node: Arc<Node>, secrets: Arc<Secrets>) -> Self {
-        Self { node, secrets, starting: Semaphore::new(STARTING_MAX) }
+impl CheckExecutor {
+    pub fn new(node: Arc<Node>, secrets: Arc<SecretStore>) -> Self {
+        Self { node, secrets, start_permits: Semaphore::new(MAX_CONCURRENT_STARTS) }
     }
 }
 
-/// Why a check did not succeed.
+/// The reason why a check did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// The container's own.
+pub enum CheckError {
+    /// The container failed the check.
     Container(String),
-    /// The node could not make the check, so it says nothing about the container.
+    /// The node could not run the check, so the container's health is unknown.
     Node(String),
 }
 
-/// Makes one check; an error says what was wrong.
+/// Runs one check. An error describes the failure.
 pub async fn run(
-    checker: &Checker,
+    executor: &CheckExecutor,
     id: &ContainerId,
     ip: Option<Ipv4Addr>,
-    check: &Check,
+    check: &ProbeAction,
     timeout: Duration,
-) -> Result<(), Fault> {
-    let node = &checker.node;
+) -> Result<(), CheckError> {
+    let node = &executor.node;
     let address = |port: u16| match ip {
         Some(ip) => Ok(SocketAddr::from((ip, port))),
-        None => Err(Fault::Container(
+        None => Err(CheckError::Container(
             "the container has no network; check it with a command".to_owned(),
         )),
     };
-    let (what, checked) = match check {
-        Check::Exec(command) => {
-            let command = &in_shell(node, id, command).await;
-            let what = command.first().cloned().unwrap_or_default();
-            // Neither waiting for its turn nor a slow runtime is the container's fault.
-            let session = match start(checker, id, command).await {
+    let (action, result) = match check {
+        ProbeAction::Exec(command) => {
+            let command = &with_image_shell(node, id, command).await;
+            let action = command.first().cloned().unwrap_or_default();
+            // The timeout starts later: waiting for a permit or for a slow runtime is not the container's fault.
+            let session = match start_command(executor, id, command).await {
                 Ok(session) => session,
-                Err(Fault::Container(why)) => {
-                    return Err(Fault::Container(format!("{what}: {why}")));
+                Err(CheckError::Container(reason)) => {
+                    return Err(CheckError::Container(format!("{action}: {reason}")));
                 }
-                Err(Fault::Node(why)) => return Err(Fault::Node(format!("{what}: {why}"))),
+                Err(CheckError::Node(reason)) => {
+                    return Err(CheckError::Node(format!("{action}: {reason}")));
+                }
             };
-            (what, tokio::time::timeout(timeout, exec(&checker.secrets, session)).await)
+            (
+                action,
+                tokio::time::timeout(timeout, wait_for_command(&executor.secrets, session)).await,
+            )
         }
-        Check::Http { port, path } => {
+        ProbeAction::Http { port, path } => {
             let address = address(*port)?;
-            let what = format!("GET http://{address}{path}");
-            let asking = async {
-                let stream = node.parts.network.connect_probe(address).await;
-                get(stream.map_err(|error| Fault::Container(error.to_string()))?, address, path)
-                    .await
+            let action = format!("GET http://{address}{path}");
+            let request = async {
+                let stream = node.drivers.network.connect_probe(address).await;
+                http_get(
+                    stream.map_err(|error| CheckError::Container(error.to_string()))?,
+                    address,
+                    path,
+                )
+                .await
             };
-            (what, tokio::time::timeout(timeout, asking).await)
+            (action, tokio::time::timeout(timeout, request).await)
         }
-        Check::Tcp { port } => {
+        ProbeAction::Tcp { port } => {
             let address = address(*port)?;
             let connecting = async {
-                let connected = node.parts.network.connect_probe(address).await;
-                connected.map(|_| ()).map_err(|error| Fault::Container(error.to_string()))
+                let connected = node.drivers.network.connect_probe(address).await;
+                connected.map(|_| ()).map_err(|error| CheckError::Container(error.to_string()))
             };
-            let what = format!("connecting to {address}");
-            (what, tokio::time::timeout(timeout, connecting).await)
+            let action = format!("connecting to {address}");
+            (action, tokio::time::timeout(timeout, connecting).await)
         }
     };
-    match checked {
+    match result {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(Fault::Container(why))) => Err(Fault::Container(format!("{what}: {why}"))),
-        Ok(Err(Fault::Node(why))) => Err(Fault::Node(format!("{what}: {why}"))),
-        Err(_) => Err(Fault::Container(format!("{what}: no answer within {timeout:?}"))),
+        Ok(Err(CheckError::Container(reason))) => {
+            Err(CheckError::Container(format!("{action}: {reason}")))
+        }
+        Ok(Err(CheckError::Node(reason))) => Err(CheckError::Node(format!("{action}: {reason}"))),
+        Err(_) => Err(CheckError::Container(format!("{action}: no answer within {timeout:?}"))),
     }
 }
 
-/// A check that is one text is run by the image's SHELL, as in Docker (`getShell` of moby). Specs have it as a line for
-/// `/bin/sh`, which images without a SHELL use.
-async fn in_shell(node: &Node, id: &ContainerId, command: &[String]) -> Vec<String> {
+/// Rewrites a shell-form command to use the image's SHELL, as Docker does (`getShell` in moby). Specs store such a
+/// command as `/bin/sh -c`, which also applies to images without a SHELL.
+async fn with_image_shell(node: &Node, id: &ContainerId, command: &[String]) -> Vec<String> {
     let Some(line) = shell_line(command) else { return command.to_vec() };
-    let container = node.parts.runtime.inspect(id).await.ok().flatten();
+    let container = node.drivers.runtime.inspect(id).await.ok().flatten();
     let label = container.as_ref().and_then(|container| container.labels.get(SHELL_LABEL));
     let shell = label.and_then(|label| serde_json::from_str::<Vec<String>>(label).ok());
     match shell {
@@ -135,95 +148,102 @@ fn shell_line(command: &[String]) -> Option<&str> {
     }
 }
 
-async fn start(
-    checker: &Checker,
+async fn start_command(
+    executor: &CheckExecutor,
     id: &ContainerId,
     command: &[String],
-) -> Result<ExecSession, Fault> {
-    let node = &checker.node;
-    // Never closed.
-    let _place = checker.starting.acquire().await.ok();
-    let spec = ExecSpec { whole: true, ..ExecSpec::new(command.iter().cloned()) };
-    let starting = tokio::time::timeout(START_MAX, node.parts.runtime.exec(id, spec));
-    match node.health.watch(format!("start of a probe in {id}"), starting).await {
+) -> Result<ExecSession, CheckError> {
+    let node = &executor.node;
+    // The semaphore is never closed.
+    let _permit = executor.start_permits.acquire().await.ok();
+    let spec = ExecSpec { kill_descendants: true, ..ExecSpec::new(command.iter().cloned()) };
+    let starting = tokio::time::timeout(EXEC_START_TIMEOUT, node.drivers.runtime.exec(id, spec));
+    match node.health.track_call(format!("start of a probe in {id}"), starting).await {
         Ok(Ok(session)) => Ok(session),
-        Ok(Err(error)) if error.blames_command() => Err(Fault::Container(chain(&error))),
-        Ok(Err(error)) => Err(Fault::Node(chain(&error))),
-        Err(_) => Err(Fault::Node(format!("the runtime did not start it within {START_MAX:?}"))),
+        Ok(Err(error)) if error.is_command_error() => {
+            Err(CheckError::Container(error_chain(&error)))
+        }
+        Ok(Err(error)) => Err(CheckError::Node(error_chain(&error))),
+        Err(_) => Err(CheckError::Node(format!(
+            "the runtime did not start it within {EXEC_START_TIMEOUT:?}"
+        ))),
     }
 }
 
-/// Dropping this kills the command and whatever it forked.
-async fn exec(secrets: &Secrets, session: ExecSession) -> Result<(), Fault> {
+/// Waits for a command's result. Dropping the future kills the command and its child processes.
+async fn wait_for_command(secrets: &SecretStore, session: ExecSession) -> Result<(), CheckError> {
     let ExecSession { stdout, stderr, mut exit, .. } = session;
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let ended = {
-        let reading = async { tokio::join!(read(stdout, &mut out), read(stderr, &mut err)) };
+    let outcome = {
+        let reading = async {
+            tokio::join!(capture_output(stdout, &mut out), capture_output(stderr, &mut err))
+        };
         tokio::pin!(reading);
         tokio::select! {
-            ended = &mut exit => {
-                let _ = tokio::time::timeout(REST_MAX, reading).await;
-                ended
+            outcome = &mut exit => {
+                let _ = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, reading).await;
+                outcome
             }
             _ = &mut reading => exit.await,
         }
     };
-    let exit = ended.map_err(|error| Fault::Node(chain(&error)))?;
+    let exit = outcome.map_err(|error| CheckError::Node(error_chain(&error)))?;
     if exit.code == Some(0) {
         return Ok(());
     }
-    let how = match (exit.code, exit.signal) {
+    let cause = match (exit.code, exit.signal) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(signal)) => format!("killed by signal {signal}"),
-        (None, None) => return Err(Fault::Node("ended with an unknown code".to_owned())),
+        (None, None) => return Err(CheckError::Node("ended with an unknown code".to_owned())),
     };
     out.extend_from_slice(&err);
-    match shown(&secrets.redact(&out)) {
-        text if text.is_empty() => Err(Fault::Container(how)),
-        text => Err(Fault::Container(format!("{how}: {text}"))),
+    match summarize_output(&secrets.redact(&out)) {
+        text if text.is_empty() => Err(CheckError::Container(cause)),
+        text => Err(CheckError::Container(format!("{cause}: {text}"))),
     }
 }
 
-/// Reads to the end, so that the writer never waits, and keeps the beginning.
-async fn read(mut from: impl AsyncRead + Unpin, into: &mut Vec<u8>) {
+/// Reads to EOF, so that the writer never blocks, but keeps only the beginning of the output.
+async fn capture_output(mut reader: impl AsyncRead + Unpin, output: &mut Vec<u8>) {
     let mut chunk = [0; 1024];
-    while let Ok(length @ 1..) = from.read(&mut chunk).await {
-        let room = OUTPUT_BYTES_MAX.saturating_sub(into.len());
-        into.extend_from_slice(&chunk[..length.min(room)]);
+    while let Ok(length @ 1..) = reader.read(&mut chunk).await {
+        let capacity = MAX_OUTPUT_BYTES.saturating_sub(output.len());
+        output.extend_from_slice(&chunk[..length.min(capacity)]);
     }
 }
 
-/// On one line, the end of it: that is where programs say what is wrong.
-fn shown(text: &str) -> String {
+/// Returns the end of the output as a single line, because programs usually print their error last.
+fn summarize_output(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let surplus = line.chars().count().saturating_sub(SHOWN_MAX);
+    let surplus = line.chars().count().saturating_sub(MAX_SUMMARY_CHARS);
     line.chars().skip(surplus).filter(|c| !c.is_control()).collect()
 }
 
-/// Redirections are not followed: they are an answer.
-async fn get(stream: TcpStream, address: SocketAddr, path: &str) -> Result<(), Fault> {
-    // Anything else would not be a path but another form of request.
+/// Sends an HTTP GET. Redirects are not followed and count as success.
+async fn http_get(stream: TcpStream, address: SocketAddr, path: &str) -> Result<(), CheckError> {
+    // Without a leading slash, the request target would not be parsed as a path.
     let slash = if path.starts_with('/') { "" } else { "/" };
     let request = hyper::Request::get(format!("{slash}{path}"))
         .header(hyper::header::HOST, address.to_string())
         .header(hyper::header::USER_AGENT, "cluster-worker")
         .header(hyper::header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| Fault::Container(error.to_string()))?;
+        .map_err(|error| CheckError::Container(error.to_string()))?;
     let connection = http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connection.map_err(|error| Fault::Container(chain(&error)))?;
+    let (mut sender, connection) =
+        connection.map_err(|error| CheckError::Container(error_chain(&error)))?;
     tokio::pin!(connection);
-    let asked = sender.send_request(request);
-    tokio::pin!(asked);
-    let answer = tokio::select! {
-        answer = &mut asked => answer,
-        // Closed: what was answered before is answered still.
-        _ = &mut connection => asked.await,
+    let pending = sender.send_request(request);
+    tokio::pin!(pending);
+    let response = tokio::select! {
+        response = &mut pending => response,
+        // The connection has closed, but a response may have arrived before that.
+        _ = &mut connection => pending.await,
     };
-    let status = answer.map_err(|error| Fault::Container(chain(&error)))?.status();
+    let status = response.map_err(|error| CheckError::Container(error_chain(&error)))?.status();
     match status.as_u16() {
         200..=399 => Ok(()),
-        _ => Err(Fault::Container(format!("status {status}"))),
+        _ => Err(CheckError::Container(format!("status {status}"))),
     }
 }
 
@@ -234,22 +254,22 @@ mod tests {
 
     use super::*;
 
-    async fn answering(answer: &'static str) -> SocketAddr {
+    async fn spawn_server(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = [0; 1024];
                 let _ = stream.read(&mut request).await;
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
         address
     }
 
     #[tokio::test]
-    async fn statuses_decide() {
-        for (answer, error) in [
+    async fn http_check_passes_on_2xx_and_3xx() {
+        for (response, error) in [
             ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", None),
             ("HTTP/1.0 204 No Content\r\n\r\n", None),
             ("HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n", None),
@@ -258,13 +278,13 @@ mod tests {
             ("SSH-2.0-x\r\n", Some("invalid HTTP version")),
             ("", Some("")),
         ] {
-            let address = answering(answer).await;
+            let address = spawn_server(response).await;
             let stream = TcpStream::connect(address).await.unwrap();
-            let got = get(stream, address, "/health?full=1").await;
+            let got = http_get(stream, address, "/health?full=1").await;
             match error {
-                None => assert_eq!(got, Ok(()), "{answer:?}"),
+                None => assert_eq!(got, Ok(()), "{response:?}"),
                 Some(text) => assert!(
-                    matches!(&got, Err(Fault::Container(why)) if why.contains(text)),
+                    matches!(&got, Err(CheckError::Container(reason)) if reason.contains(text)),
                     "{got:?}"
                 ),
             }
@@ -272,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_a_shell_is_told_from_other_commands() {
+    fn shell_form_commands_are_detected() {
         let line = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             shell_line(&words).map(str::to_owned)
@@ -283,10 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn output_is_shown_on_one_line_from_its_end() {
-        assert_eq!(shown(" a\n\tb \x07\n"), "a b ");
+    fn summary_is_the_output_tail_on_one_line() {
+        assert_eq!(summarize_output(" a\n\tb \x07\n"), "a b ");
         let long = "x".repeat(500) + "the reason";
-        assert!(shown(&long).ends_with("the reason"));
-        assert_eq!(shown(&long).chars().count(), SHOWN_MAX);
+        assert!(summarize_output(&long).ends_with("the reason"));
+        assert_eq!(summarize_output(&long).chars().count(), MAX_SUMMARY_CHARS);
     }
 }

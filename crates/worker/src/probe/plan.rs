@@ -1,65 +1,68 @@
-//! Which probes a task has: its spec's, and its image's HEALTHCHECK as liveness if the spec has none.
+//! Determines a task's probes: the probes in its spec, plus its image's HEALTHCHECK if the spec has no liveness probe.
 
 use std::collections::BTreeMap;
 
 use cluster_image::Healthcheck;
-use cluster_model::spec::{Check, CheckTimes, Health, Probe};
+use cluster_model::spec::{HealthCheckOverrides, HealthSpec, Probe, ProbeAction};
 
-/// Label with the image's probe, for later starts of the worker: by then the image may be gone.
-pub const LABEL: &str = "cluster.healthcheck";
-/// Label of containers whose image's probe holds beside other probes of the spec. It is absent if 0.2.0 or a
-/// worker with `--legacy-defaults` started the container.
-pub const BESIDE_LABEL: &str = "cluster.healthcheck.beside";
+/// The container label that stores the image's probe, because the image may be gone when the worker restarts.
+pub const HEALTHCHECK_LABEL: &str = "cluster.healthcheck";
+/// Marks containers whose image's probe applies in addition to the spec's other probes. The label is absent if 0.2.0 or
+/// a worker with `--legacy-defaults` started the container.
+pub const COMBINE_PROBES_LABEL: &str = "cluster.healthcheck.beside";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct ProbePlan {
     pub startup: Option<Probe>,
     pub liveness: Option<Probe>,
-    /// None: as liveness.
+    /// If `None`, the liveness probe determines readiness.
     pub readiness: Option<Probe>,
-    /// Whatever they say, the task goes on.
-    pub ends_nothing: bool,
+    /// Whether the task keeps running regardless of the probe results.
+    pub keep_unhealthy: bool,
 }
 
-impl Plan {
-    /// The spec's probes, and the one that the container's labels carry.
-    pub fn of(health: &Health, labels: &BTreeMap<String, String>) -> Self {
-        let Health { ignore_image, startup, liveness, readiness } = health;
-        let own = Self {
+impl ProbePlan {
+    /// Combines the spec's probes with the image's probe from the container's labels.
+    pub fn new(health: &HealthSpec, labels: &BTreeMap<String, String>) -> Self {
+        let HealthSpec { ignore_image, startup, liveness, readiness } = health;
+        let from_spec = Self {
             startup: startup.clone(),
             liveness: liveness.clone(),
             readiness: readiness.clone(),
-            ends_nothing: false,
+            keep_unhealthy: false,
         };
-        let is_beside = own.is_empty() || labels.contains_key(BESIDE_LABEL);
-        if *ignore_image || own.liveness.is_some() || !is_beside {
-            return own;
+        let allows_image_probe = from_spec.is_empty() || labels.contains_key(COMBINE_PROBES_LABEL);
+        if *ignore_image || from_spec.liveness.is_some() || !allows_image_probe {
+            return from_spec;
         }
-        let read = |text: &String| match serde_json::from_str(text) {
+        let parse = |text: &String| match serde_json::from_str(text) {
             Ok(probe) => probe,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(text, error, "the image's health check is unreadable: not probed");
+                tracing::warn!(text, error, "skipping an unreadable image health check");
                 None
             }
         };
-        Self { liveness: labels.get(LABEL).and_then(read), ..own }
+        Self { liveness: labels.get(HEALTHCHECK_LABEL).and_then(parse), ..from_spec }
     }
 
-    /// The same checks, which only say whether the task is ready.
-    pub fn that_ends_nothing(self) -> Self {
+    /// Converts the plan so that it only determines readiness and never stops the task.
+    pub fn into_readiness_only(self) -> Self {
         let readiness = self.readiness.or(self.liveness).or(self.startup);
-        Self { ends_nothing: readiness.is_some(), readiness, ..Self::default() }
+        Self { keep_unhealthy: readiness.is_some(), readiness, ..Self::default() }
     }
 
-    /// There is nothing to wait for: a task that started runs.
+    /// Returns whether there are no probes, so that the task counts as running as soon as it has started.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// The value of [`LABEL`] for a container of an image, with the times that its service changes.
-pub fn label(healthcheck: Option<&Healthcheck>, times: &CheckTimes) -> String {
+/// Returns the value of [`HEALTHCHECK_LABEL`]: the image's probe, with the service's timing overrides applied.
+pub fn healthcheck_label(
+    healthcheck: Option<&Healthcheck>,
+    times: &HealthCheckOverrides,
+) -> String {
     let probe = healthcheck.and_then(from_image).map(|probe| Probe {
         interval_ms: times.interval_ms.unwrap_or(probe.interval_ms),
         timeout_ms: times.timeout_ms.unwrap_or(probe.timeout_ms),
@@ -72,14 +75,14 @@ pub fn label(healthcheck: Option<&Healthcheck>, times: &CheckTimes) -> String {
 }
 
 fn from_image(healthcheck: &Healthcheck) -> Option<Probe> {
-    let defaults = Probe::new(Check::Exec(healthcheck.command()?));
-    let or = |ns: u64, default: u64| if ns == 0 { default } else { ns.div_ceil(1_000_000) };
+    let defaults = Probe::new(ProbeAction::Exec(healthcheck.command()?));
+    let ms_or = |ns: u64, default: u64| if ns == 0 { default } else { ns.div_ceil(1_000_000) };
     Some(Probe {
-        interval_ms: or(healthcheck.interval_ns, defaults.interval_ms),
-        timeout_ms: or(healthcheck.timeout_ns, defaults.timeout_ms),
+        interval_ms: ms_or(healthcheck.interval_ns, defaults.interval_ms),
+        timeout_ms: ms_or(healthcheck.timeout_ns, defaults.timeout_ms),
         retries: if healthcheck.retries == 0 { defaults.retries } else { healthcheck.retries },
-        start_period_ms: or(healthcheck.start_period_ns, defaults.start_period_ms),
-        start_interval_ms: or(healthcheck.start_interval_ns, defaults.start_interval_ms),
+        start_period_ms: ms_or(healthcheck.start_period_ns, defaults.start_period_ms),
+        start_interval_ms: ms_or(healthcheck.start_interval_ns, defaults.start_interval_ms),
         ..defaults
     })
 }
@@ -90,75 +93,87 @@ mod tests {
 
     fn labels(healthcheck: Option<&Healthcheck>) -> BTreeMap<String, String> {
         BTreeMap::from([
-            (LABEL.to_owned(), label(healthcheck, &CheckTimes::default())),
-            (BESIDE_LABEL.to_owned(), String::new()),
+            (
+                HEALTHCHECK_LABEL.to_owned(),
+                healthcheck_label(healthcheck, &HealthCheckOverrides::default()),
+            ),
+            (COMBINE_PROBES_LABEL.to_owned(), String::new()),
         ])
     }
 
     #[test]
-    fn the_image_s_check_holds_until_the_spec_has_another_one() {
+    fn image_healthcheck_applies_unless_spec_has_liveness() {
         let image = Healthcheck {
             test: vec!["CMD".into(), "/check".into()],
             interval_ns: 2_000_000_000,
             ..Healthcheck::default()
         };
         let mut labels = labels(Some(&image));
-        let plan = Plan::of(&Health::default(), &labels);
+        let plan = ProbePlan::new(&HealthSpec::default(), &labels);
         let probe = plan.liveness.clone().unwrap();
-        assert_eq!(probe.check, Check::Exec(vec!["/check".into()]));
+        assert_eq!(probe.check, ProbeAction::Exec(vec!["/check".into()]));
         assert_eq!((probe.interval_ms, probe.timeout_ms, probe.retries), (2000, 30_000, 3));
         assert!(plan.startup.is_none() && plan.readiness.is_none());
 
-        let ignored = Health { ignore_image: true, ..Health::default() };
-        assert!(Plan::of(&ignored, &labels).is_empty());
-        // As in Kubernetes readiness and startup are other questions than liveness, and as in Docker `--health-cmd`
-        // replaces what the image asks.
-        let port = Some(Probe::new(Check::Tcp { port: 80 }));
-        let readiness = Health { readiness: port.clone(), ..Health::default() };
-        let startup = Health { startup: port.clone(), ..Health::default() };
-        let liveness = Health { liveness: port.clone(), ..Health::default() };
-        let found = [&readiness, &startup, &liveness].map(|own| Plan::of(own, &labels));
-        let [one, two, three] = &found;
-        assert_eq!((&one.liveness, &one.readiness), (&Some(probe.clone()), &port));
-        assert_eq!((&two.liveness, &two.startup), (&Some(probe), &port));
-        assert_eq!(three.liveness, port);
-        // No upgrade begins to end what runs.
-        labels.remove(BESIDE_LABEL);
-        assert_eq!(Plan::of(&readiness, &labels).liveness, None);
+        let ignored = HealthSpec { ignore_image: true, ..HealthSpec::default() };
+        assert!(ProbePlan::new(&ignored, &labels).is_empty());
+        // As in Kubernetes, readiness and startup probes are independent of liveness. As in Docker, `--health-cmd`
+        // replaces the image's check.
+        let port = Some(Probe::new(ProbeAction::Tcp { port: 80 }));
+        let readiness = HealthSpec { readiness: port.clone(), ..HealthSpec::default() };
+        let startup = HealthSpec { startup: port.clone(), ..HealthSpec::default() };
+        let liveness = HealthSpec { liveness: port.clone(), ..HealthSpec::default() };
+        let plans = [&readiness, &startup, &liveness].map(|health| ProbePlan::new(health, &labels));
+        let [with_readiness, with_startup, with_liveness] = &plans;
+        assert_eq!(
+            (&with_readiness.liveness, &with_readiness.readiness),
+            (&Some(probe.clone()), &port)
+        );
+        assert_eq!((&with_startup.liveness, &with_startup.startup), (&Some(probe), &port));
+        assert_eq!(with_liveness.liveness, port);
+        // An upgrade must not add a liveness probe to a running container, because the probe could stop it.
+        labels.remove(COMBINE_PROBES_LABEL);
+        assert_eq!(ProbePlan::new(&readiness, &labels).liveness, None);
     }
 
     #[test]
-    fn images_without_a_check_have_none() {
+    fn image_without_healthcheck_has_no_probes() {
         let none = Healthcheck { test: vec!["NONE".into()], ..Healthcheck::default() };
-        assert!(Plan::of(&Health::default(), &labels(Some(&none))).is_empty());
-        assert!(Plan::of(&Health::default(), &labels(None)).is_empty());
-        let none = Plan::of(&Health::default(), &BTreeMap::new());
-        assert!(none.is_empty() && none.that_ends_nothing().is_empty());
+        assert!(ProbePlan::new(&HealthSpec::default(), &labels(Some(&none))).is_empty());
+        assert!(ProbePlan::new(&HealthSpec::default(), &labels(None)).is_empty());
+        let none = ProbePlan::new(&HealthSpec::default(), &BTreeMap::new());
+        assert!(none.is_empty() && none.into_readiness_only().is_empty());
     }
-    /// Docker's rules, as its reference has them for HEALTHCHECK.
+    /// The defaults are taken from Docker's HEALTHCHECK reference.
     #[test]
-    fn times_are_docker_s_unless_image_or_service_say_otherwise() {
+    fn timings_use_docker_defaults_unless_overridden() {
         let image = |interval_ns, retries| Healthcheck {
             test: vec!["CMD-SHELL".into(), "true".into()],
             interval_ns,
             retries,
             ..Healthcheck::default()
         };
-        let probe = |image: &Healthcheck, times: CheckTimes| -> Probe {
-            let labels = BTreeMap::from([(LABEL.to_owned(), label(Some(image), &times))]);
-            Plan::of(&Health::default(), &labels).liveness.unwrap()
+        let probe = |image: &Healthcheck, times: HealthCheckOverrides| -> Probe {
+            let labels = BTreeMap::from([(
+                HEALTHCHECK_LABEL.to_owned(),
+                healthcheck_label(Some(image), &times),
+            )]);
+            ProbePlan::new(&HealthSpec::default(), &labels).liveness.unwrap()
         };
-        let docker_s = Probe {
-            check: Check::Exec(["/bin/sh", "-c", "true"].map(str::to_owned).into()),
+        let docker_defaults = Probe {
+            check: ProbeAction::Exec(["/bin/sh", "-c", "true"].map(str::to_owned).into()),
             interval_ms: 30_000,
             timeout_ms: 30_000,
             retries: 3,
             start_period_ms: 0,
             start_interval_ms: 5_000,
         };
-        assert_eq!(probe(&image(0, 0), CheckTimes::default()), docker_s);
-        let times =
-            CheckTimes { start_period_ms: Some(60_000), retries: Some(9), ..Default::default() };
+        assert_eq!(probe(&image(0, 0), HealthCheckOverrides::default()), docker_defaults);
+        let times = HealthCheckOverrides {
+            start_period_ms: Some(60_000),
+            retries: Some(9),
+            ..Default::default()
+        };
         let changed = probe(&image(2_000_000_000, 5), times);
         assert_eq!(
             (changed.interval_ms, changed.retries, changed.start_period_ms),

@@ -1,5 +1,5 @@
-//! Secrets and configs as files in memory, below the folder that a reboot empties, and the mounts that show them
-//! to a container.
+//! Writes secrets and configs as memory-backed files under the run directory, which a reboot clears, and builds the
+//! mounts that expose them to a container.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -7,186 +7,195 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 
 use cluster_model::TaskId;
-use cluster_model::secrets::FileUse;
+use cluster_model::secrets::FileReference;
 use cluster_model::spec::{ContainerSpec, Mount as WantedMount, MountKind};
 use cluster_runtime::Mount;
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sys::statfs::statfs;
 use nix::sys::statvfs::FsFlags;
 
-use super::{Missing, Secrets};
+use super::{MissingFileError, SecretStore};
 use crate::assignments::Assignment;
+use crate::node::atomic_file::{self, io_context};
 use crate::node::data_dir::DataDir;
-use crate::node::durable::{self, at};
 
-/// Most that a container may write into a folder of its files, unless the service sets another size.
-const FOLDER_BYTES: u64 = 64 << 20;
+/// Size limit of a tmpfs that contains secrets or configs, unless the service sets another size.
+const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
 /// The kernel's magic number for ramfs.
-const RAMFS: i64 = 0x8584_58f6;
+const RAMFS_MAGIC: i64 = 0x8584_58f6;
 
-/// How a container gets to see its secrets and configs.
+/// The mounts and environment variables through which a container receives its secrets and configs.
 #[derive(Debug, Default)]
 pub struct ContainerFiles {
     pub mounts: Vec<Mount>,
-    /// Names, and the files that have their values.
+    /// Environment variable names, each with the file that contains its value.
     pub variables: Vec<(String, PathBuf)>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum SecretMountError {
     #[error(transparent)]
-    Missing(#[from] Missing),
+    Missing(#[from] MissingFileError),
     #[error(transparent)]
-    File(#[from] durable::Error),
+    File(#[from] atomic_file::FileError),
 }
 
 /// Writes the files of a task's container. Blocking.
 pub fn write(
-    secrets: &Secrets,
+    secrets: &SecretStore,
     data: &DataDir,
     assignment: &Assignment,
-) -> Result<ContainerFiles, Error> {
-    let mut given = ContainerFiles::default();
-    let used = &assignment.spec.container.options.files;
-    if used.is_empty() {
-        return Ok(given);
+) -> Result<ContainerFiles, SecretMountError> {
+    let mut files = ContainerFiles::default();
+    let file_uses = &assignment.spec.container.options.files;
+    if file_uses.is_empty() {
+        return Ok(files);
     }
-    keep_from_swap(data);
-    let folder = data.task_files(assignment.task);
+    ensure_ramfs(data);
+    let dir = data.task_files(assignment.task);
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(&folder).map_err(at("creating", &folder))?;
-    for (place, using) in used.iter().enumerate() {
-        if enclosing_mount(&assignment.spec.container, using).is_some() {
+    builder.recursive(true).mode(0o700).create(&dir).map_err(io_context("creating", &dir))?;
+    for (index, file_use) in file_uses.iter().enumerate() {
+        if enclosing_mount(&assignment.spec.container, file_use).is_some() {
             continue;
         }
-        let content = secrets.content(assignment.task, using)?;
-        let source = folder.join(place.to_string());
-        put(&source, content.expose(), using)?;
-        if !using.variable.is_empty() {
-            given.variables.push((using.variable.clone(), source));
+        let content = secrets.content(assignment.task, file_use)?;
+        let source = dir.join(index.to_string());
+        write_file(&source, content.expose(), file_use)?;
+        if !file_use.variable.is_empty() {
+            files.variables.push((file_use.variable.clone(), source));
             continue;
         }
-        let target = PathBuf::from(&using.target);
-        given.mounts.push(Mount::Bind { source, target, ro: !using.writable });
+        let target = PathBuf::from(&file_use.target);
+        files.mounts.push(Mount::Bind { source, target, ro: !file_use.writable });
     }
-    Ok(given)
+    Ok(files)
 }
 
-/// Mounts a tmpfs and writes the files that lie in it; `None` if there are no such files. Blocking.
-pub fn tmpfs_folder(
-    secrets: &Secrets,
+/// Mounts a tmpfs, writes the files that belong in it, and returns its path. Returns `None` if no file belongs in it.
+/// Blocking.
+pub fn prepare_tmpfs(
+    secrets: &SecretStore,
     data: &DataDir,
     assignment: &Assignment,
     mount: &WantedMount,
-) -> Result<Option<PathBuf>, Error> {
+) -> Result<Option<PathBuf>, SecretMountError> {
     let container = &assignment.spec.container;
-    let used = container.options.files.iter();
-    let own =
-        |using: &&FileUse| enclosing_mount(container, using).is_some_and(|around| around == mount);
-    let own: Vec<&FileUse> = used.filter(own).collect();
-    if own.is_empty() {
+    let file_uses = container.options.files.iter();
+    let is_enclosed = |file_use: &&FileReference| {
+        enclosing_mount(container, file_use).is_some_and(|enclosing| enclosing == mount)
+    };
+    let enclosed: Vec<&FileReference> = file_uses.filter(is_enclosed).collect();
+    if enclosed.is_empty() {
         return Ok(None);
     }
-    let place = container.mounts.iter().position(|other| other == mount).unwrap_or(0);
-    // Names of volumes have no colon.
-    let folder = data.volumes().mounts(assignment.task).join(format!(":{place}"));
-    fs::create_dir_all(&folder).map_err(at("creating", &folder))?;
+    let index = container.mounts.iter().position(|other| other == mount).unwrap_or(0);
+    // The colon prevents a collision with a volume name, which cannot contain one.
+    let dir = data.volumes().task_mounts(assignment.task).join(format!(":{index}"));
+    fs::create_dir_all(&dir).map_err(io_context("creating", &dir))?;
     let MountKind::Tmpfs { size_bytes } = mount.kind else { return Ok(None) };
-    let size = if size_bytes == 0 { FOLDER_BYTES } else { size_bytes };
+    let size = if size_bytes == 0 { DEFAULT_TMPFS_BYTES } else { size_bytes };
     let options = format!("mode=1777,size={size}");
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let mounted = mount_at(Some("tmpfs"), &folder, Some("tmpfs"), flags, Some(options.as_str()));
-    mounted.map_err(io::Error::from).map_err(at("mounting", &folder))?;
-    let inside = |target: &str| {
-        let rest = Path::new(target).strip_prefix(&mount.target).unwrap_or(Path::new(""));
-        folder.join(rest)
+    let mounted = mount_at(Some("tmpfs"), &dir, Some("tmpfs"), flags, Some(options.as_str()));
+    mounted.map_err(io::Error::from).map_err(io_context("mounting", &dir))?;
+    let host_path = |target: &str| {
+        let relative = Path::new(target).strip_prefix(&mount.target).unwrap_or(Path::new(""));
+        dir.join(relative)
     };
-    for using in own {
-        let file = inside(&using.target);
+    for file_use in enclosed {
+        let file = host_path(&file_use.target);
         if let Some(parent) = file.parent() {
-            fs::create_dir_all(parent).map_err(at("creating", parent))?;
+            fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
         }
-        put(&file, secrets.content(assignment.task, using)?.expose(), using)?;
+        write_file(&file, secrets.content(assignment.task, file_use)?.expose(), file_use)?;
     }
-    // Inner mounts need their mount points, even if this one is read-only.
+    // Nested mounts need their mount points to exist, even if this mount is read-only.
     for other in &container.mounts {
         if is_within(Path::new(&other.target), &mount.target) {
-            let place = inside(&other.target);
-            fs::create_dir_all(&place).map_err(at("creating", &place))?;
+            let path = host_path(&other.target);
+            fs::create_dir_all(&path).map_err(io_context("creating", &path))?;
         }
     }
-    for using in &container.options.files {
-        let place = inside(&using.target);
-        if is_within(Path::new(&using.target), &mount.target) && !place.exists() {
-            if let Some(parent) = place.parent() {
-                fs::create_dir_all(parent).map_err(at("creating", parent))?;
+    for file_use in &container.options.files {
+        let path = host_path(&file_use.target);
+        if is_within(Path::new(&file_use.target), &mount.target) && !path.exists() {
+            if let Some(parent) = path.parent() {
+                fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
             }
-            fs::write(&place, "").map_err(at("creating", &place))?;
+            fs::write(&path, "").map_err(io_context("creating", &path))?;
         }
     }
-    Ok(Some(folder))
+    Ok(Some(dir))
 }
 
-/// Removes the files of a task whose container has ended. Blocking.
-pub fn discard(data: &DataDir, task: TaskId) {
-    let folder = data.task_files(task);
-    match fs::remove_dir_all(&folder) {
+/// Removes the files of a task whose container has exited. Blocking.
+pub fn remove_files(data: &DataDir, task: TaskId) {
+    let dir = data.task_files(task);
+    match fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!(%error, folder = %folder.display(), "secrets of a task stay behind");
+            tracing::warn!(%error, folder = %dir.display(), "failed to remove the task's secrets");
         }
         _ => {}
     }
 }
 
-/// The volume or tmpfs in which a writable file lies; `None` if the file is mounted by itself.
+/// Returns the volume or tmpfs mount that contains a writable file, or `None` if the file gets its own bind mount.
 pub(super) fn enclosing_mount<'a>(
     container: &'a ContainerSpec,
-    using: &FileUse,
+    file_use: &FileReference,
 ) -> Option<&'a WantedMount> {
-    let target = Path::new(&using.target);
-    let has_it = |mount: &&WantedMount| using.writable && is_within(target, &mount.target);
-    let innermost = container.mounts.iter().filter(has_it).max_by_key(|mount| mount.target.len());
+    let target = Path::new(&file_use.target);
+    let contains_target =
+        |mount: &&WantedMount| file_use.writable && is_within(target, &mount.target);
+    let innermost =
+        container.mounts.iter().filter(contains_target).max_by_key(|mount| mount.target.len());
     innermost.filter(|mount| !matches!(mount.kind, MountKind::Bind { .. }))
 }
 
-fn is_within(path: &Path, folder: &str) -> bool {
-    path.starts_with(folder) && path != Path::new(folder)
+fn is_within(path: &Path, dir: &str) -> bool {
+    path.starts_with(dir) && path != Path::new(dir)
 }
 
-fn put(place: &Path, content: &[u8], using: &FileUse) -> Result<(), Error> {
-    let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(place);
-    let mut file = opened.map_err(at("creating", place))?;
-    file.write_all(content).map_err(at("writing", place))?;
-    if !using.variable.is_empty() {
+fn write_file(
+    path: &Path,
+    content: &[u8],
+    file_use: &FileReference,
+) -> Result<(), SecretMountError> {
+    let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let mut file = opened.map_err(io_context("creating", path))?;
+    file.write_all(content).map_err(io_context("writing", path))?;
+    if !file_use.variable.is_empty() {
         return Ok(());
     }
-    chown(place, Some(using.uid), Some(using.gid)).map_err(at("giving away", place))?;
-    // Last: changing the owner clears some bits of the mode.
-    fs::set_permissions(place, Permissions::from_mode(using.mode))
-        .map_err(at("setting the mode of", place))?;
+    chown(path, Some(file_use.uid), Some(file_use.gid)).map_err(io_context("giving away", path))?;
+    // Set the mode last, because changing the owner clears some mode bits.
+    fs::set_permissions(path, Permissions::from_mode(file_use.mode))
+        .map_err(io_context("setting the mode of", path))?;
     Ok(())
 }
 
-/// What is in a tmpfs may be swapped to a disk; a ramfs never is. Without ramfs the folder stays as it is.
-fn keep_from_swap(data: &DataDir) {
-    let folder = data.all_task_files();
-    // Scripts come as configs, too, so only the mode decides what may be executed.
+/// Mounts a ramfs on the directory for task files: unlike a tmpfs, a ramfs is never swapped to disk. If ramfs is
+/// unavailable, the directory is left unchanged.
+fn ensure_ramfs(data: &DataDir) {
+    let dir = data.all_task_files();
+    // No `noexec`: configs may be scripts, so only a file's mode decides whether it is executable.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    if let Ok(system) = statfs(&folder)
-        && system.filesystem_type().0 == RAMFS
+    if let Ok(fs_stats) = statfs(&dir)
+        && fs_stats.filesystem_type().0 == RAMFS_MAGIC
     {
-        // An earlier release mounted it.
-        if system.flags().contains(FsFlags::ST_NOEXEC) {
-            let again = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
-            if let Err(error) = mount_at(None::<&str>, &folder, None::<&str>, again, None::<&str>) {
-                tracing::warn!(folder = %folder.display(), %error, "scripts that come as configs cannot be executed");
+        // An earlier release mounted the ramfs with `noexec`.
+        if fs_stats.flags().contains(FsFlags::ST_NOEXEC) {
+            let remount = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
+            if let Err(error) = mount_at(None::<&str>, &dir, None::<&str>, remount, None::<&str>) {
+                tracing::warn!(folder = %dir.display(), %error, "failed to clear noexec; scripts in configs cannot be executed");
             }
         }
         return;
     }
-    let mounted = fs::create_dir_all(&folder).map_err(nix::Error::try_from).is_ok()
-        && mount_at(None::<&str>, &folder, Some("ramfs"), flags, Some("mode=700")).is_ok();
+    let mounted = fs::create_dir_all(&dir).map_err(nix::Error::try_from).is_ok()
+        && mount_at(None::<&str>, &dir, Some("ramfs"), flags, Some("mode=700")).is_ok();
     if !mounted {
-        tracing::debug!(folder = %folder.display(), "secrets are in memory that may be swapped out");
+        tracing::debug!(folder = %dir.display(), "failed to mount a ramfs; secrets may be swapped to disk");
     }
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use cluster_model::rollout_gate::RolloutGate;
 
-const SAMPLE_PERIOD: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A task is busy if it uses at least this fraction of a core (5 %). Health checks and idle runtimes use less.
 const BUSY_DIVISOR: u32 = 20;
 
-/// All points in time are ages of the gate.
+/// Tracks how long a task has been idle. Points in time are measured from the start of the gate.
 #[derive(Debug, Default)]
 pub struct GateTimer {
     sampled_at: Duration,
@@ -18,13 +18,13 @@ pub struct GateTimer {
 
 impl GateTimer {
     pub fn needs_sample(&self, age: Duration) -> bool {
-        age >= self.sampled_at + SAMPLE_PERIOD
+        age >= self.sampled_at + SAMPLE_INTERVAL
     }
 
-    /// Records the task's total CPU time. Without one, the task counts as busy.
+    /// Records the task's total CPU time. If the CPU time is unknown, the task counts as busy.
     pub fn sample(&mut self, age: Duration, cpu_time: Option<Duration>) {
-        let busy = age.saturating_sub(self.sampled_at) / BUSY_DIVISOR;
-        if cpu_time.is_none_or(|total| total.saturating_sub(self.cpu_time) >= busy) {
+        let busy_threshold = age.saturating_sub(self.sampled_at) / BUSY_DIVISOR;
+        if cpu_time.is_none_or(|total| total.saturating_sub(self.cpu_time) >= busy_threshold) {
             self.idle_since = age;
         }
         self.sampled_at = age;
@@ -43,7 +43,7 @@ impl GateTimer {
 mod tests {
     use super::*;
 
-    /// The age in seconds at which a task that is busy for `busy_s` fails.
+    /// Returns the age in seconds at which the gate expires for a task that is busy for its first `busy_s` seconds.
     fn expiry(gate: &RolloutGate, busy_s: Option<u64>) -> Option<u64> {
         let mut timer = GateTimer::default();
         (0..3600).find(|&second| {
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_task_gets_the_whole_deadline_and_an_idle_one_fails_early() {
+    fn idle_task_expires_earlier_than_busy_task() {
         let (timeout_ms, idle_timeout_ms) = (Some(600_000), Some(90_000));
         let gate = RolloutGate { timeout_ms, idle_timeout_ms, ..RolloutGate::default() };
         assert_eq!(expiry(&gate, Some(0)), Some(90));

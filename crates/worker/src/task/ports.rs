@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cluster_model::task::{ClosedPorts, Conditions};
-use cluster_network::Unheard;
+use cluster_model::task::{ClosedPorts, StatusConditions};
+use cluster_network::UnreachablePort;
 
 use super::container::EXPOSED_LABEL;
 use super::status::StatusMessage;
@@ -12,13 +12,14 @@ use super::status::StatusMessage;
 const HTTP_PORT: u16 = 80;
 const LISTED_PORTS_MAX: usize = 16;
 
-/// The TCP ports of the image. They are a label of the container, so that a restarted worker knows them too.
+/// Returns the TCP ports that the image exposes. They are stored in a container label, so that they survive a worker
+/// restart.
 pub fn exposed_ports(labels: &BTreeMap<String, String>) -> Vec<u16> {
     let exposed = labels.get(EXPOSED_LABEL).map_or("", String::as_str);
     exposed.split(',').filter_map(|port| port.parse().ok()).collect()
 }
 
-/// The port of routes that name none.
+/// Returns the port for routes that do not specify one: the image's only exposed port, or else port 80.
 pub fn default_port(labels: &BTreeMap<String, String>) -> u16 {
     match exposed_ports(labels)[..] {
         [only] => only,
@@ -26,21 +27,22 @@ pub fn default_port(labels: &BTreeMap<String, String>) -> u16 {
     }
 }
 
-/// Explains the first closed port. If there are several, it also lists the closed `targets`, so that an unused published
-/// port does not hide the port of a route. Routed ports are at the end of `targets`, and 0 stands for `default_port`.
+/// Builds a status message for the first closed port. If several ports are closed, the message also lists the closed
+/// `targets`, so that an unused published port does not hide the port of a route. Routed ports are at the end of
+/// `targets`, and 0 stands for `default_port`.
 pub fn describe_closed(
-    closed: &[Unheard],
+    closed: &[UnreachablePort],
     targets: &[u16],
     default_port: u16,
 ) -> Option<StatusMessage> {
     let first = closed.first()?;
-    let is_closed = |port| closed.len() > 1 && closed.iter().any(|it| it.port() == port);
+    let is_closed = |port| closed.len() > 1 && closed.iter().any(|entry| entry.port() == port);
     let listed = targets
         .iter()
         .rev()
         .filter(|&&target| is_closed(if target == 0 { default_port } else { target }));
     let listed: Vec<u16> = listed.copied().take(LISTED_PORTS_MAX).collect();
-    let entry = |&target: &u16| {
+    let format_target = |&target: &u16| {
         if target == 0 { format!("{default_port} (default)") } else { target.to_string() }
     };
     let text = if listed.is_empty() {
@@ -48,18 +50,22 @@ pub fn describe_closed(
     } else {
         format!(
             "{first}; closed ports: {}",
-            listed.iter().map(entry).collect::<Vec<_>>().join(", ")
+            listed.iter().map(format_target).collect::<Vec<_>>().join(", ")
         )
     };
-    let (Unheard::Nobody { others, .. } | Unheard::LoopbackOnly { others, .. }) = first;
+    let (UnreachablePort::NotListening { open_ports: others, .. }
+    | UnreachablePort::LoopbackOnly { open_ports: others, .. }) = first;
     let closed_ports = Some(Arc::new(ClosedPorts {
         first: first.port(),
-        is_loopback_only: matches!(first, Unheard::LoopbackOnly { .. }),
+        is_loopback_only: matches!(first, UnreachablePort::LoopbackOnly { .. }),
         open: others.clone(),
         default_target: listed.contains(&0).then_some(default_port),
         targets: listed.into_iter().filter(|target| *target != 0).collect(),
     }));
-    Some(StatusMessage { text, conditions: Conditions { closed_ports, ..Conditions::NONE } })
+    Some(StatusMessage {
+        text,
+        conditions: StatusConditions { closed_ports, ..StatusConditions::NONE },
+    })
 }
 
 #[cfg(test)]
@@ -68,7 +74,8 @@ mod tests {
 
     #[test]
     fn several_closed_ports_are_listed() {
-        let closed = [9229, 80].map(|port| Unheard::LoopbackOnly { port, others: Vec::new() });
+        let closed =
+            [9229, 80].map(|port| UnreachablePort::LoopbackOnly { port, open_ports: Vec::new() });
         let describe = |closed| describe_closed(closed, &[9229, 0, 3000], 80);
         let several = describe(&closed).unwrap();
         assert!(several.text.ends_with("; closed ports: 80 (default), 9229"));

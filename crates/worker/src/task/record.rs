@@ -1,95 +1,99 @@
-//! How far a task came, kept beside its container, so that a restarted worker neither runs an
-//! attempt twice nor reports its end differently. Blocking.
+//! Persists a task's progress next to its container, so that a restarted worker neither runs the task twice nor reports
+//! a different final state. All I/O is blocking.
 //!
-//! Written without a sync: a task whose record is gone after a power cut begins anew.
+//! The file is written without `fsync`. If a power failure loses the record, the task starts from scratch.
 
 use std::path::Path;
 
 use cluster_model::StatusReport;
 use serde::{Deserialize, Serialize};
 
-use crate::node::durable;
+use crate::node::atomic_file;
 
-const FILE: &str = "record.json";
-const VERSION: u32 = 1;
+const FILE_NAME: &str = "record.json";
+const FORMAT_VERSION: u32 = 1;
 
+/// The state of a task that must survive a worker restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    /// A container was made for it.
+pub struct TaskRecord {
+    /// Whether a container was created for the task.
     pub created: bool,
-    /// The machine's boot in which it was made. What is missing after another one was lost with the machine.
+    /// The host's boot ID when the container was created. A container that is missing under another boot ID was lost in
+    /// a reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<String>,
-    /// Once it was up: whether its probes let connections come. None before, and without probes.
+    /// Whether the task is ready for connections according to its probes. `None` before the task is up, and for tasks
+    /// without probes.
     #[serde(default)]
     pub ready: Option<bool>,
     /// The task has passed its rollout gate, so a restarted worker does not enforce it again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub passed_gate: bool,
-    /// Why it is being ended here, whatever the managers want.
+    /// The reason why the worker is terminating the task locally, regardless of its desired state.
     #[serde(default)]
     pub doom: Option<String>,
     /// The typed cause for which this worker stops or rejects the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<cluster_model::task::FailureReason>,
-    /// It is being ended because this node is cut off from the managers, which is no failure of the task.
+    /// The task is being terminated because this node is cut off from the managers, which is not a failure of the task.
     #[serde(default)]
     pub cut_off: bool,
-    /// How it ended, once that was settled.
+    /// The task's final status report, once it has been determined.
     pub ended: Option<StatusReport>,
 }
 
-/// As it is in the file.
+/// The on-disk format of a record.
 #[derive(Serialize, Deserialize)]
-struct Stored<R> {
-    /// Absent in records that were written before it was.
+struct RecordFile<R> {
+    /// The format version. Records that predate this field are version 1.
     #[serde(default = "first")]
     version: u32,
     #[serde(flatten)]
     record: R,
 }
 
+/// Returns the first format version, as the default for serde.
 fn first() -> u32 {
     1
 }
 
-impl Record {
-    /// The machine was restarted since the container was made.
-    pub fn is_of_another_boot(&self) -> bool {
-        let present = cluster_runtime::boot_id().ok();
-        self.boot.is_some() && present.is_some() && self.boot != present
+impl TaskRecord {
+    /// Returns whether the host has rebooted since the container was created.
+    pub fn host_has_rebooted(&self) -> bool {
+        let current = cluster_runtime::boot_id().ok();
+        self.boot.is_some() && current.is_some() && self.boot != current
     }
 
-    /// A damaged or missing record says nothing; nor does one of a newer version, which comes only
-    /// with a task's folder that was copied here, since an older worker refuses the folder of a
-    /// newer one as a whole (`member`).
+    /// Loads the record from a task's directory. Returns the default record if the file is missing, corrupt or of a
+    /// newer version. A newer version occurs only if the task's directory was copied here, because an older worker
+    /// refuses the whole data directory of a newer one (see `member`).
     pub fn load(dir: &Path) -> Self {
-        let path = dir.join(FILE);
-        match durable::read(&path) {
-            Ok(Some(bytes)) => match serde_json::from_slice::<Stored<Self>>(&bytes) {
-                Ok(stored) if stored.version <= VERSION => stored.record,
-                Ok(Stored { version, .. }) => {
-                    tracing::error!(path = %path.display(), version, known = VERSION,
-                        "a task's record is of a newer version; start the newer cluster-worker");
+        let path = dir.join(FILE_NAME);
+        match atomic_file::read(&path) {
+            Ok(Some(bytes)) => match serde_json::from_slice::<RecordFile<Self>>(&bytes) {
+                Ok(stored) if stored.version <= FORMAT_VERSION => stored.record,
+                Ok(RecordFile { version, .. }) => {
+                    tracing::error!(path = %path.display(), version, known = FORMAT_VERSION,
+                        "the task record has a newer format version; start the newer cluster-worker");
                     Self::default()
                 }
                 Err(error) => {
-                    tracing::warn!(dir = %dir.display(), %error, "a task's record is damaged");
+                    tracing::warn!(dir = %dir.display(), %error, "the task record is corrupt");
                     Self::default()
                 }
             },
             Ok(None) => Self::default(),
             Err(error) => {
-                tracing::warn!(dir = %dir.display(), %error, "a task's record cannot be read");
+                tracing::warn!(dir = %dir.display(), %error, "failed to read the task record");
                 Self::default()
             }
         }
     }
 
-    pub fn store(&self, dir: &Path) -> Result<(), durable::Error> {
-        std::fs::create_dir_all(dir).map_err(durable::at("creating", dir))?;
-        let stored = Stored { version: VERSION, record: self };
+    pub fn store(&self, dir: &Path) -> Result<(), atomic_file::FileError> {
+        std::fs::create_dir_all(dir).map_err(atomic_file::io_context("creating", dir))?;
+        let stored = RecordFile { version: FORMAT_VERSION, record: self };
         let bytes = serde_json::to_vec(&stored).unwrap_or_default();
-        durable::replace_unsynced(&dir.join(FILE), &bytes)
+        atomic_file::replace_unsynced(&dir.join(FILE_NAME), &bytes)
     }
 }

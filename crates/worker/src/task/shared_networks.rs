@@ -1,28 +1,29 @@
-//! Containers here whose network others may use, as with Docker's `--network container:NAME`: what listens in one is
-//! there for the other, and all that the other sends goes the same way.
+//! Registry of local containers whose network namespace other containers may join, as with Docker's `--network
+//! container:NAME`. Such containers can reach each other's listening sockets and use the same routes.
 //!
-//! When the owner ends, its network leads nowhere any more. Tasks that used it end, too, and the managers start them
-//! anew where the owner runs then.
+//! When the owning container exits, its network loses connectivity. The tasks that joined it are terminated too, and
+//! the managers restart them on the owner's new node.
 
 use std::collections::BTreeMap;
 
 use cluster_model::TaskId;
 use tokio::sync::watch;
 
-use crate::node::Attached;
+use crate::node::NetworkAttachment;
 
-/// Of containers that use another one's network: that task, for the next start of the worker.
-pub const LABEL: &str = "cluster.network-of";
+/// Label on a container that joined another container's network. It holds the owner's task ID, which the worker reads
+/// back after a restart.
+pub const NETWORK_OWNER_LABEL: &str = "cluster.network-of";
 
-/// A container that has a network of its own.
+/// A container that has its own network namespace.
 #[derive(Clone, Debug)]
-pub struct Owner {
+pub struct NetworkOwner {
     pub service: String,
     pub slot: u32,
-    pub attached: Attached,
+    pub attached: NetworkAttachment,
 }
 
-pub struct SharedNetworks(watch::Sender<BTreeMap<TaskId, Owner>>);
+pub struct SharedNetworks(watch::Sender<BTreeMap<TaskId, NetworkOwner>>);
 
 impl Default for SharedNetworks {
     fn default() -> Self {
@@ -31,30 +32,30 @@ impl Default for SharedNetworks {
 }
 
 impl SharedNetworks {
-    pub fn offer(&self, task: TaskId, owner: Owner) {
-        self.0.send_modify(|all| drop(all.insert(task, owner)));
+    pub fn register(&self, task: TaskId, owner: NetworkOwner) {
+        self.0.send_modify(|owners| drop(owners.insert(task, owner)));
     }
 
-    pub fn withdraw(&self, task: TaskId) {
-        self.0.send_if_modified(|all| all.remove(&task).is_some());
+    pub fn unregister(&self, task: TaskId) {
+        self.0.send_if_modified(|owners| owners.remove(&task).is_some());
     }
 
-    /// That of the service's same slot, or else of any.
-    pub fn of_service(&self, service: &str, slot: u32) -> Option<(TaskId, Attached)> {
-        let all = self.0.borrow();
-        let owners = all.iter().filter(|(_, owner)| owner.service == service);
+    /// Returns the network of a task of `service`, preferring the task in the given slot.
+    pub fn find_by_service(&self, service: &str, slot: u32) -> Option<(TaskId, NetworkAttachment)> {
+        let by_task = self.0.borrow();
+        let owners = by_task.iter().filter(|(_, owner)| owner.service == service);
         let (task, owner) = owners.min_by_key(|(_, owner)| owner.slot != slot)?;
         Some((*task, owner.attached.clone()))
     }
 
-    pub fn of_task(&self, task: TaskId) -> Option<Attached> {
+    pub fn find_by_task(&self, task: TaskId) -> Option<NetworkAttachment> {
         self.0.borrow().get(&task).map(|owner| owner.attached.clone())
     }
 
-    /// Returns once the task's container has ended.
-    pub async fn gone(&self, task: TaskId) {
-        // The sender is ours, so it does not end before.
-        let _ = self.0.subscribe().wait_for(|all| !all.contains_key(&task)).await;
+    /// Waits until the task's container has exited.
+    pub async fn wait_unregistered(&self, task: TaskId) {
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.0.subscribe().wait_for(|by_task| !by_task.contains_key(&task)).await;
     }
 }
 
@@ -65,18 +66,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_uses_the_network_of_its_own_number_as_long_as_that_is_there() {
+    fn lookup_prefers_same_slot_while_it_is_registered() {
         let networks = SharedNetworks::default();
         for (task, slot) in [(7, 1), (8, 2)] {
-            let attached = Attached { netns: None, ip: None, neighbourhood: None };
-            networks.offer(TaskId(task), Owner { service: "vpn".into(), slot, attached });
+            let attached = NetworkAttachment { netns: None, ip: None, discovery: None };
+            networks.register(TaskId(task), NetworkOwner { service: "vpn".into(), slot, attached });
         }
-        let of = |slot| networks.of_service("vpn", slot).map(|(task, _)| task);
-        assert_eq!((of(2), of(9)), (Some(TaskId(8)), Some(TaskId(7))));
-        assert!(networks.of_service("web", 1).is_none());
-        assert!(networks.gone(TaskId(8)).now_or_never().is_none());
-        networks.withdraw(TaskId(8));
-        assert!(networks.gone(TaskId(8)).now_or_never().is_some());
-        assert_eq!(of(2), Some(TaskId(7)));
+        let owner_for = |slot| networks.find_by_service("vpn", slot).map(|(task, _)| task);
+        assert_eq!((owner_for(2), owner_for(9)), (Some(TaskId(8)), Some(TaskId(7))));
+        assert!(networks.find_by_service("web", 1).is_none());
+        assert!(networks.wait_unregistered(TaskId(8)).now_or_never().is_none());
+        networks.unregister(TaskId(8));
+        assert!(networks.wait_unregistered(TaskId(8)).now_or_never().is_some());
+        assert_eq!(owner_for(2), Some(TaskId(7)));
     }
 }

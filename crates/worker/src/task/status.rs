@@ -6,18 +6,18 @@
 use std::sync::Arc;
 
 use cluster_model::StatusReport;
-use cluster_model::task::{ClosedPorts, Conditions, StatusReason};
+use cluster_model::task::{ClosedPorts, StatusConditions, StatusReason};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusMessage {
     pub text: String,
-    pub conditions: Conditions,
+    pub conditions: StatusConditions,
 }
 
 impl StatusMessage {
-    /// Creates a message that has no meaning for programs.
+    /// Creates a message without machine-readable conditions.
     pub fn plain(text: String) -> Self {
-        Self { text, conditions: Conditions::NONE }
+        Self { text, conditions: StatusConditions::NONE }
     }
 
     pub fn new(reason: StatusReason, text: impl Into<String>) -> Self {
@@ -62,11 +62,11 @@ impl StatusMessage {
         let text = format!(
             "out of memory: the kernel killed {processes} of its processes; a higher --limit-memory helps"
         );
-        Self { text, conditions: Conditions { oom_kills: count, ..Conditions::NONE } }
+        Self { text, conditions: StatusConditions { oom_kills: count, ..StatusConditions::NONE } }
     }
 
-    /// Appends another message. The reason and the first closed port of this one take precedence.
-    pub fn and(mut self, other: Self) -> Self {
+    /// Appends another message. The reason and the first closed port of `self` take precedence.
+    pub fn merge(mut self, other: Self) -> Self {
         // A gate and a warning may describe the same closed port.
         if !self.text.ends_with(&other.text) {
             self.text = format!("{}; {}", self.text, other.text);
@@ -81,10 +81,10 @@ impl StatusMessage {
             (own, other) => own.or(other),
         };
         let oom_kills = own.oom_kills.max(other.oom_kills);
-        Self { text: self.text, conditions: Conditions { closed_ports, oom_kills, ..own } }
+        Self { text: self.text, conditions: StatusConditions { closed_ports, oom_kills, ..own } }
     }
 
-    /// Returns the report with this message, if there is one.
+    /// Adds the message, if there is one, to the report.
     pub fn attach(message: Option<Self>, report: StatusReport) -> StatusReport {
         let Some(Self { text, conditions }) = message else { return report };
         StatusReport { message: Some(text.into()), conditions, ..report }
@@ -103,10 +103,10 @@ mod tests {
             StatusMessage::unhealthy("exit code 1"),
             StatusMessage::not_healthy_yet(None),
             StatusMessage::not_healthy_yet(Some("refused")),
-            StatusMessage::not_ready("refused").and(StatusMessage::oom_kills(1)),
+            StatusMessage::not_ready("refused").merge(StatusMessage::oom_kills(1)),
             StatusMessage::not_listening(&[80, 443]),
             StatusMessage::failed_gate(),
-            StatusMessage::failed_while_ready().and(StatusMessage::oom_kills(7)),
+            StatusMessage::failed_while_ready().merge(StatusMessage::oom_kills(7)),
         ] {
             assert_eq!(
                 messages::conditions(Some(&message.text), None),

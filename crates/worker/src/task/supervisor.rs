@@ -1,394 +1,431 @@
-//! Drives one task: asks [`machine::step`], does its answer, reports what came of it.
+//! Drives one task: calls [`state_machine::next_action`], performs the action, and reports the result.
 //!
-//! *Flow*: wanted and found facts in, one action at a time, until the task is forgotten. Being
-//! dropped at any await is harmless: containers run on, and the next start finds facts anew.
+//! *Flow*: the supervisor starts from the desired and the recovered state, and performs one action at a time until the
+//! task is removed. It can safely be dropped at any await point: the container keeps running, and the next worker
+//! process recovers its state.
 //!
-//! *On failure*: what fails before the start rejects the task; a registry that does not answer is
-//! asked a few times first. A runtime that does not answer is asked again with back-off, since
-//! only it knows what became of the container.
+//! *On failure*: an error before the container starts rejects the task, although an unresponsive registry is retried a
+//! few times first. An unresponsive runtime is retried with back-off, because only the runtime knows the container's
+//! state.
 
 mod docker_socket;
-mod ending;
+mod fencing;
 mod gate;
-mod listening;
-mod looking;
-mod preparing;
-mod remarks;
-mod silence;
-mod wellbeing;
+mod health;
+mod inspect;
+mod listener_wait;
+mod startup;
+mod termination;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{Backoff, date_ms};
+use cluster_daemon::{Backoff, unix_time_ms};
 use cluster_image::Image;
-use cluster_model::{Observed, StatusReport, TaskId};
-use cluster_runtime::{ContainerId, Exit, Signal};
+use cluster_model::{ObservedState, StatusReport, TaskId};
+use cluster_runtime::{ContainerExit, ContainerId, Signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::assignments::Assignment;
-use crate::docker_socket::Listening;
-use crate::node::{Attached, Node, container_id};
-use crate::probe::{Probing, Standing};
-use crate::report::Urgency;
-use crate::task::Supervision;
-use crate::task::ending::Ending;
-use crate::task::machine::{self, Action, Container, Facts, Goal, Stopping};
-use crate::task::record::Record;
+use crate::docker_socket::DockerSocketGuard;
+use crate::node::{NetworkAttachment, Node, container_id};
+use crate::probe::{ProbeRunner, ProbeStatus};
+use crate::report::ReportUrgency;
+use crate::task::SupervisorContext;
+use crate::task::exit::TaskExit;
+use crate::task::record::TaskRecord;
+use crate::task::state_machine::{
+    self, ContainerPhase, StopPhase, TaskAction, TaskFacts, TaskGoal,
+};
 use crate::task::status::StatusMessage;
-use cluster_volume::storage::mount_refs::Claim;
+use cluster_volume::storage::mount_refs::MountRef;
 use gate::PendingGate;
-use listening::Awaited;
-use remarks::Remarks;
+use listener_wait::ListenerWait;
+use warnings::WarningState;
 
-/// Grace of a container whose assignment is not known any more and that has no label.
-const DEFAULT_GRACE: Duration = Duration::from_secs(10);
+/// Stop grace period for a container that has neither a known assignment nor a grace period label.
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// What the managers want of a task.
+/// The desired state of a task, as set by the managers.
 #[derive(Clone, Debug)]
-pub enum WantedTask {
+pub enum DesiredTask {
     Assigned(Arc<Assignment>),
-    /// It is no longer assigned.
-    Gone,
+    /// The task is no longer assigned to this node.
+    Unassigned,
 }
 
-/// What was here when the supervisor began.
+/// The container and network attachment that already existed when the supervisor started.
 #[derive(Debug, Default)]
-pub struct Found {
-    pub container: Option<cluster_runtime::Observed>,
-    pub attached: Option<Attached>,
+pub struct RecoveredTask {
+    pub container: Option<cluster_runtime::ObservedContainer>,
+    pub attached: Option<NetworkAttachment>,
 }
 
-pub struct Supervisor {
+pub struct TaskSupervisor {
     node: Arc<Node>,
-    shared: Arc<Supervision>,
+    shared: Arc<SupervisorContext>,
     task: TaskId,
     id: ContainerId,
-    wanted: watch::Receiver<WantedTask>,
-    /// The last one known, for its grace period and ports also after it is gone.
+    desired: watch::Receiver<DesiredTask>,
+    /// The latest assignment. It is retained after the task is unassigned, for its grace period and ports.
     assignment: Option<Arc<Assignment>>,
-    facts: Facts,
+    facts: TaskFacts,
     image: Option<Image>,
-    attached: Option<Attached>,
-    /// Whose network the container uses, if not its own.
+    attached: Option<NetworkAttachment>,
+    /// The task whose network the container joined, if it has no network of its own.
     network_owner: Option<TaskId>,
-    exit: Option<Exit>,
-    /// The container's command ran.
+    exit: Option<ContainerExit>,
+    /// Whether the container's command has started.
     started: bool,
     started_unix_ms: Option<u64>,
-    record: Record,
-    /// Signal and grace that the container was made with.
-    stop_with: (Signal, Duration),
-    /// When the grace period, or the patience after SIGKILL, is over.
-    deadline: Option<Instant>,
-    reported: Observed,
-    /// Labels of the container.
+    record: TaskRecord,
+    /// The stop signal and grace period that the container was created with.
+    stop_config: (Signal, Duration),
+    /// The end of the grace period, or of the timeout after SIGKILL.
+    stop_deadline: Option<Instant>,
+    reported_state: ObservedState,
+    /// The container's labels.
     labels: BTreeMap<String, String>,
-    /// Data that the container has.
-    claims: Vec<Claim>,
-    docker_socket: Option<Listening>,
-    /// It was made a second time, so that its volumes could grow before.
-    is_remade: bool,
-    /// While the container runs, if it has probes.
-    probing: Option<Probing>,
-    /// What its probes said last; none: it has none.
+    /// References to the volume copies that the container mounts.
+    claims: Vec<MountRef>,
+    docker_socket: Option<DockerSocketGuard>,
+    /// Whether the container was already recreated once to let its volumes be resized.
+    is_recreated: bool,
+    /// Runs the task's probes, if it has any, while the container is running.
+    probe_runner: Option<ProbeRunner>,
+    /// The latest result of the probes, or `None` if the task has no probes.
     is_healthy: Option<bool>,
-    /// While nothing is known to listen on a published port.
-    remarks: Option<Remarks>,
-    /// Until somebody in the container listens.
-    awaited: Option<Awaited>,
+    /// State of the periodic checks for warnings, such as a closed published port. Set once the container is running.
+    warnings: Option<WarningState>,
+    /// Set while the supervisor waits for the container to listen on a port.
+    listener_wait: Option<ListenerWait>,
     gate: Option<PendingGate>,
-    /// Until then, a crash counts against the task's rollout.
+    /// The end of the monitor time, during which a crash counts against the task's rollout.
     monitored_until: Option<Instant>,
     /// The reason why the running task is not ready or is unhealthy.
     readiness_message: Option<StatusMessage>,
-    /// Changes of readiness that this process reported.
-    changes: u32,
-    retry: Backoff,
+    /// The number of readiness and message changes that this worker process has reported.
+    status_changes: u32,
+    backoff: Backoff,
 }
 
-impl Supervisor {
+impl TaskSupervisor {
     pub fn new(
         node: Arc<Node>,
-        shared: Arc<Supervision>,
+        shared: Arc<SupervisorContext>,
         task: TaskId,
-        wanted: watch::Receiver<WantedTask>,
-        found: Found,
-        record: Record,
+        desired: watch::Receiver<DesiredTask>,
+        recovered: RecoveredTask,
+        record: TaskRecord,
     ) -> Self {
         let id = container_id(task);
-        let assignment = match &*wanted.borrow() {
-            WantedTask::Assigned(assignment) => Some(assignment.clone()),
-            WantedTask::Gone => None,
+        let assignment = match &*desired.borrow() {
+            DesiredTask::Assigned(assignment) => Some(assignment.clone()),
+            DesiredTask::Unassigned => None,
         };
         let mut supervisor = Self {
             node,
             shared,
             task,
             id,
-            wanted,
+            desired,
             assignment,
-            facts: Facts {
-                image: false,
-                attached: found.attached.is_some(),
-                container: Container::Absent,
-                settled: record.ended.is_some(),
+            facts: TaskFacts {
+                has_image: false,
+                attached: recovered.attached.is_some(),
+                container: ContainerPhase::Absent,
+                finalized: record.ended.is_some(),
                 withdrawn: false,
                 drained: false,
-                doomed: record.doom.is_some(),
-                stopping: Stopping::NotAsked,
+                terminating: record.doom.is_some(),
+                stop_phase: StopPhase::NotSignaled,
             },
             image: None,
-            attached: found.attached,
+            attached: recovered.attached,
             network_owner: None,
             exit: None,
             started: false,
             started_unix_ms: None,
             record,
-            stop_with: (Signal::TERM, DEFAULT_GRACE),
-            deadline: None,
-            reported: Observed::Assigned,
+            stop_config: (Signal::TERM, DEFAULT_GRACE_PERIOD),
+            stop_deadline: None,
+            reported_state: ObservedState::Assigned,
             labels: BTreeMap::new(),
             claims: Vec::new(),
             docker_socket: None,
-            is_remade: false,
-            probing: None,
+            is_recreated: false,
+            probe_runner: None,
             is_healthy: None,
-            remarks: None,
-            awaited: None,
+            warnings: None,
+            listener_wait: None,
             gate: None,
             monitored_until: None,
             readiness_message: None,
-            changes: 0,
-            retry: Backoff::new(Duration::from_millis(100), Duration::from_secs(5)),
+            status_changes: 0,
+            backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(5)),
         };
-        if let Some(container) = &found.container {
-            supervisor.see(container);
+        if let Some(container) = &recovered.container {
+            supervisor.update_from_container(container);
         }
         supervisor
     }
 
     #[tracing::instrument(name = "task", skip_all, fields(task_id = %self.task))]
     pub async fn run(mut self) {
-        let row = self.shared.roster.row(self.task);
-        self.begin().await;
+        let task_info = self.shared.task_info.register(self.task);
+        self.initialize().await;
         loop {
-            let goal = self.take_wanted();
-            row.set(self.assignment.as_ref(), self.is_healthy);
-            self.heed_silence().await;
-            let action = machine::step(goal, &self.facts);
+            let goal = self.read_goal();
+            task_info.set(self.assignment.as_ref(), self.is_healthy);
+            self.enforce_fencing().await;
+            let action = state_machine::next_action(goal, &self.facts);
             tracing::debug!(?goal, ?action, facts = ?self.facts, "step");
             match action {
-                Action::Wait => {
-                    if goal == Goal::Ready && self.facts.container == Container::Created {
-                        self.report(Observed::Ready, Urgency::Now);
+                TaskAction::Wait => {
+                    if goal == TaskGoal::Ready && self.facts.container == ContainerPhase::Created {
+                        self.report(ObservedState::Ready, ReportUrgency::Immediate);
                     }
-                    if !self.wait().await {
+                    if !self.wait_for_event().await {
                         return;
                     }
                 }
-                Action::EnsureImage | Action::Attach | Action::Create | Action::Start
-                    if !self.may_begin() =>
+                TaskAction::EnsureImage
+                | TaskAction::Attach
+                | TaskAction::Create
+                | TaskAction::Start
+                    if !self.may_start() =>
                 {
                     if !self.wait_for_manager().await {
                         return;
                     }
                 }
-                Action::EnsureImage => self.ensure_image().await,
-                Action::Attach => self.attach().await,
-                Action::Create => self.create().await,
-                Action::Start => self.start().await,
-                Action::AwaitWithdrawal => self.await_withdrawal().await,
-                Action::Drain => self.drain().await,
-                Action::Stop => self.stop().await,
-                Action::Kill => self.kill().await,
-                Action::Settle => self.settle(goal).await,
-                Action::Remove => self.remove().await,
-                Action::Detach => self.detach().await,
-                Action::Forget => {
-                    self.forget().await;
+                TaskAction::EnsureImage => self.ensure_image().await,
+                TaskAction::Attach => self.attach_network().await,
+                TaskAction::Create => self.create_container().await,
+                TaskAction::Start => self.start_container().await,
+                TaskAction::AwaitWithdrawal => self.await_withdrawal().await,
+                TaskAction::Drain => self.drain().await,
+                TaskAction::Stop => self.stop().await,
+                TaskAction::Kill => self.kill().await,
+                TaskAction::Finalize => self.finalize(goal).await,
+                TaskAction::Remove => self.remove_container().await,
+                TaskAction::Detach => self.detach_network().await,
+                TaskAction::Forget => {
+                    self.remove_task_dir().await;
                     return;
                 }
             }
         }
     }
 
-    /// Reports what was found: an end, a run that goes on, or a task that is new here.
-    async fn begin(&mut self) {
-        if let Some(ended) = self.record.ended.clone() {
-            self.reported = ended.state;
-            self.shared.outbox.put(ended, Urgency::Now);
+    /// Handles the recovered state: reports a task that has already terminated, adopts a running container, or accepts
+    /// a new task.
+    async fn initialize(&mut self) {
+        if let Some(final_report) = self.record.ended.clone() {
+            self.reported_state = final_report.state;
+            self.shared.outbox.put(final_report, ReportUrgency::Immediate);
             return;
         }
-        if matches!(self.facts.container, Container::Created | Container::Running) {
-            self.renew_docker_socket().await;
+        if matches!(self.facts.container, ContainerPhase::Created | ContainerPhase::Running) {
+            self.reopen_docker_socket().await;
         }
         match self.facts.container {
-            Container::Running => {
-                let shared =
-                    self.network_owner.and_then(|owner| self.shared.shared_networks.of_task(owner));
-                self.attached = self.attached.take().or(shared).or_else(|| self.apart());
+            ContainerPhase::Running => {
+                let shared_network = self
+                    .network_owner
+                    .and_then(|owner| self.shared.shared_networks.find_by_task(owner));
+                self.attached = self
+                    .attached
+                    .take()
+                    .or(shared_network)
+                    .or_else(|| self.host_or_none_attachment());
                 self.facts.attached = self.attached.is_some();
                 match &self.attached {
-                    Some(Attached { ip: Some(ip), .. }) => {
+                    Some(NetworkAttachment { ip: Some(ip), .. }) => {
                         let task = self.task.to_string();
-                        self.node.parts.balancers.set_local(&task, *ip, self.default_port()).await;
+                        self.node
+                            .drivers
+                            .balancers
+                            .set_local(&task, *ip, self.default_port())
+                            .await;
                     }
                     Some(_) => {}
-                    None => tracing::warn!("a running container has no network any more"),
+                    None => tracing::warn!("a running container has lost its network"),
                 }
-                if self.facts.doomed {
+                if self.facts.terminating {
                     return;
                 }
-                // It runs already, so a port that is taken is waited for.
+                // The container is already running, so keep retrying a port that is in use.
                 if let Err(error) = self.open_host_ports(true).await {
-                    tracing::warn!(%error, "a port of the host is not open");
+                    tracing::warn!(%error, "failed to open a host port");
                 }
-                if self.attached.is_some() && self.place().is_some() {
-                    // The network knows of a container that was taken over only what the kernel does.
-                    match self.node.parts.network.attach(self.id.as_str(), self.place()).await {
+                if self.attached.is_some() && self.network_assignment().is_some() {
+                    // For an adopted container, the network driver has only the kernel's state. Attach again to restore
+                    // the rest.
+                    match self
+                        .node
+                        .drivers
+                        .network
+                        .attach(self.id.as_str(), self.network_assignment())
+                        .await
+                    {
                         Ok(attached) => {
                             self.attached = Some(attached);
-                            self.offer_network();
+                            self.register_network();
                         }
-                        Err(error) => tracing::warn!(%error, "names may not be found as before"),
+                        Err(error) => {
+                            tracing::warn!(%error, "failed to reattach the network; DNS names may not resolve")
+                        }
                     }
                 }
-                self.watch_adopted(self.started_unix_ms).await;
+                self.monitor_adopted(self.started_unix_ms).await;
             }
-            Container::Absent if self.record.created => {
-                let vanished = Ending::vanished(self.record.is_of_another_boot());
-                self.conclude(vanished, date_ms()).await;
+            ContainerPhase::Absent if self.record.created => {
+                let vanished = TaskExit::vanished(self.record.host_has_rebooted());
+                self.finish(vanished, unix_time_ms()).await;
             }
-            Container::Absent => self.report(Observed::Accepted, Urgency::Passing),
-            Container::Created | Container::Exited => {}
+            ContainerPhase::Absent => {
+                self.report(ObservedState::Accepted, ReportUrgency::Transient)
+            }
+            ContainerPhase::Created | ContainerPhase::Exited => {}
         }
     }
 
-    fn take_wanted(&mut self) -> Goal {
-        let goal = match &*self.wanted.borrow_and_update() {
-            WantedTask::Assigned(assignment) => {
-                let goal = Goal::of(assignment.desired);
+    fn read_goal(&mut self) -> TaskGoal {
+        let goal = match &*self.desired.borrow_and_update() {
+            DesiredTask::Assigned(assignment) => {
+                let goal = TaskGoal::from_desired(assignment.desired);
                 self.assignment = Some(assignment.clone());
                 goal
             }
-            WantedTask::Gone => Goal::Gone,
+            DesiredTask::Unassigned => TaskGoal::Removed,
         };
-        self.look_at_new_ports();
+        self.recheck_changed_ports();
         goal
     }
 
-    /// Until something changes; false when the worker ends.
-    async fn wait(&mut self) -> bool {
+    /// Waits for the next event and handles it. Returns false if the worker is shutting down.
+    async fn wait_for_event(&mut self) -> bool {
         let (node, shared) = (self.node.clone(), self.shared.clone());
-        let (id, deadline) = (self.id.clone(), self.deadline);
-        let lives = matches!(self.facts.container, Container::Created | Container::Running);
+        let (id, deadline) = (self.id.clone(), self.stop_deadline);
+        let is_live =
+            matches!(self.facts.container, ContainerPhase::Created | ContainerPhase::Running);
         let exit = async {
-            match lives {
-                true => node.parts.runtime.wait(&id).await,
-                false => std::future::pending().await,
+            if is_live {
+                node.drivers.runtime.wait(&id).await
+            } else {
+                std::future::pending().await
             }
         };
-        let owner = self.network_owner.filter(|_| self.runs_on());
-        let (runs_on, silent) = (self.runs_on(), self.silent());
-        let standing = async {
-            match &mut self.probing {
-                Some(probing) if lives => probing.changed().await,
-                _ => std::future::pending::<(Standing, Option<String>)>().await,
+        let owner = self.network_owner.filter(|_| self.is_active());
+        let (is_active, fencing_due) = (self.is_active(), self.fencing_due());
+        let probe_status = async {
+            match &mut self.probe_runner {
+                Some(runner) if is_live => runner.changed().await,
+                _ => std::future::pending::<(ProbeStatus, Option<String>)>().await,
             }
         };
-        let look_at = self.remarks.as_ref().filter(|_| lives).map(|remarks| remarks.at);
-        let listen_at = self.awaited.filter(|_| lives).map(|awaited| awaited.at);
-        let gate_at = self.gate.as_ref().filter(|_| runs_on).map(|gate| gate.next_check);
-        let alone = async {
+        let warnings_at =
+            self.warnings.as_ref().filter(|_| is_live).map(|warnings| warnings.next_check);
+        let listener_at = self.listener_wait.filter(|_| is_live).map(|wait| wait.next_check);
+        let gate_at = self.gate.as_ref().filter(|_| is_active).map(|gate| gate.next_check);
+        let owner_exited = async {
             match owner {
-                Some(owner) => shared.shared_networks.gone(owner).await,
+                Some(owner) => shared.shared_networks.wait_unregistered(owner).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            changed = self.wanted.changed() => changed.is_ok(),
-            ended = exit => {
-                self.ended(ended).await;
+            changed = self.desired.changed() => changed.is_ok(),
+            result = exit => {
+                self.handle_exit(result).await;
                 true
             }
-            (standing, why) = standing => {
-                self.stands(standing, why).await;
+            (probe_status, reason) = probe_status => {
+                self.handle_probe_status(probe_status, reason).await;
                 true
             }
             () = sleep_until(gate_at) => {
                 self.check_gate().await;
                 true
             }
-            () = sleep_until(listen_at) => {
-                self.look_for_listener().await;
+            () = sleep_until(listener_at) => {
+                self.poll_listener().await;
                 true
             }
-            () = sleep_until(look_at) => {
-                self.look_for_remarks().await;
+            () = sleep_until(warnings_at) => {
+                self.check_warnings().await;
                 true
             }
-            () = alone => {
+            () = owner_exited => {
                 let owner = self.assignment.as_ref().and_then(|task| task.spec.container.options.network_owner());
                 let owner = owner.unwrap_or("another service");
-                // A planned stop of the worker costs the task no attempt.
+                // A planned stop of the worker must not use up one of the task's restart attempts.
                 self.record.cut_off |= shared.volumes.leases.is_worker_stopping();
-                self.doom(format!("the container of {owner} has ended, whose network it used"), None).await;
+                self.terminate_locally(format!("the container of {owner} has ended, whose network it used"), None).await;
                 true
             }
-            // Looked at before the next step.
-            () = silent, if runs_on => true,
+            // The main loop enforces fencing before its next step.
+            () = fencing_due, if is_active => true,
             () = sleep_until(deadline) => {
-                self.facts.stopping = Stopping::Overdue;
-                self.deadline = None;
+                self.facts.stop_phase = StopPhase::GraceExpired;
+                self.stop_deadline = None;
                 true
             }
         }
     }
 
-    /// Nothing new is begun before a manager has confirmed that it is still wanted.
+    /// Waits for an event that may allow the task to start. No new work starts until a manager has confirmed that the
+    /// task is still desired. Returns false if the worker is shutting down.
     async fn wait_for_manager(&mut self) -> bool {
         let shared = self.shared.clone();
         let mut session = shared.session.subscribe();
-        let heard = shared.contact.news.notified();
-        let renewed = shared.volumes.leases.news.notified();
-        tokio::pin!(heard, renewed);
-        heard.as_mut().enable();
+        let acknowledged = shared.contact.acknowledged.notified();
+        let renewed = shared.volumes.leases.changed.notified();
+        tokio::pin!(acknowledged, renewed);
+        acknowledged.as_mut().enable();
         renewed.as_mut().enable();
         // The confirmation may have come in between.
-        if self.may_begin() {
+        if self.may_start() {
             return true;
         }
         tokio::select! {
-            heard = session.changed() => heard.is_ok(),
-            changed = self.wanted.changed() => changed.is_ok(),
-            () = heard => true,
+            session_changed = session.changed() => session_changed.is_ok(),
+            changed = self.desired.changed() => changed.is_ok(),
+            () = acknowledged => true,
             () = renewed => true,
         }
     }
 
-    fn report(&mut self, state: Observed, urgency: Urgency) {
-        self.report_with(state, urgency, None);
+    fn report(&mut self, state: ObservedState, urgency: ReportUrgency) {
+        self.report_with_message(state, urgency, None);
     }
 
-    fn report_with(&mut self, state: Observed, urgency: Urgency, message: Option<StatusMessage>) {
-        if state < self.reported || (state == self.reported && message.is_none()) {
+    fn report_with_message(
+        &mut self,
+        state: ObservedState,
+        urgency: ReportUrgency,
+        message: Option<StatusMessage>,
+    ) {
+        if state < self.reported_state || (state == self.reported_state && message.is_none()) {
             return;
         }
-        self.reported = state;
-        // Of two messages about one state the later one counts.
+        self.reported_state = state;
+        // The sequence number lets the later of two messages for the same state win.
         let readiness = match message {
-            Some(_) => self.next_change(),
+            Some(_) => self.next_status_sequence(),
             None => 0,
         };
-        let report = StatusReport { readiness, ..StatusReport::new(self.task, state, date_ms()) };
+        let report =
+            StatusReport { readiness, ..StatusReport::new(self.task, state, unix_time_ms()) };
         self.shared.outbox.put(StatusMessage::attach(message, report), urgency);
     }
 }
 
-/// Never returns without a deadline.
+/// Sleeps until the deadline, or forever if there is none.
 async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,

@@ -1,38 +1,39 @@
-//! What a worker requests of its traffic process, and the replies.
+//! The requests that a worker sends to its traffic process, and their replies.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cluster_network::dns::DnsDirectory;
 use cluster_network::mesh::{HostPort, HostPortError, IngressSocket};
-use cluster_network::names::Directory;
 use cluster_network::{Endpoints, Subnet};
 use serde::{Deserialize, Serialize};
 
-use crate::companion::Kind;
+use crate::companion::CompanionKind;
 
-/// What a traffic process is started with.
+/// The startup configuration of a traffic process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
-    /// Whose ports these are: a machine may join as another node.
+pub struct TrafficSettings {
+    /// ID of the node that owns the ports. A host may rejoin the cluster as a different node.
     #[serde(default)]
     pub node: String,
-    /// Where the worker's identity is kept; it is read again when it was renewed.
+    /// The directory of the worker's TLS identity, which is reloaded after each renewal.
     pub identity: PathBuf,
-    /// Address of published ports.
+    /// The address on which published ports listen.
     pub publish: IpAddr,
-    /// Where other workers reach this one.
+    /// The address at which other workers reach this worker's mesh.
     pub mesh: SocketAddr,
-    /// Containers there are reached directly, all others through the router.
+    /// The local bridge's subnet. Containers in it are reached directly, and all others through the router.
     pub bridge: Subnet,
-    /// File that pins the router's namespace; none where there is none, and then no resolver either.
+    /// The file that pins the router's network namespace. `None` if the node has no router, and therefore no resolver.
     pub router: Option<PathBuf>,
     pub resolv_conf: PathBuf,
-    /// Where the worker waits for others that bring data of volumes.
+    /// The socket on which the worker accepts volume data from other workers.
     #[serde(default)]
     pub worker: Option<PathBuf>,
-    /// The worker expects the sending node's id first; workers of earlier releases do not.
+    /// Whether the worker expects each such stream to begin with the sender's node ID. Workers of earlier releases do
+    /// not.
     #[serde(default)]
     pub names_senders: bool,
     #[serde(default)]
@@ -41,41 +42,47 @@ pub struct Settings {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub enum TrafficRequest {
+    /// Applies a new set of endpoints.
     Follow(Arc<Endpoints>),
     #[serde(rename = "know")]
-    SetNames(Arc<Directory>),
+    SetNames(Arc<DnsDirectory>),
     SetLocal {
         task: String,
         ip: Ipv4Addr,
-        /// What port 0 of a route means.
+        /// The port to use for routes whose target port is 0.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         default_port: Option<u16>,
     },
     RemoveLocal {
         task: String,
     },
+    /// Removes all local tasks except these.
     KeepLocal {
         tasks: HashSet<String>,
     },
+    /// Requests the number of connections that the task closed without a response.
     Unanswered {
         task: String,
     },
     OpenHost {
         task: String,
         ports: Vec<HostPort>,
+        /// Whether to keep retrying a port that cannot be opened, instead of failing.
         insist: bool,
     },
     CloseHost {
         task: String,
     },
+    /// Waits until the task has no open connections.
     Drained {
         task: String,
     },
+    /// Waits until the task has no in-flight ingress requests.
     RequestsDrained {
         task: String,
     },
-    /// Nodes that are no members any more.
+    /// Sets the nodes that were removed from the cluster.
     Remove {
         nodes: HashSet<String>,
     },
@@ -85,7 +92,7 @@ pub enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reply {
+pub enum TrafficReply {
     Done,
     Version(u64),
     Count(usize),
@@ -93,73 +100,73 @@ pub enum Reply {
     Metrics(String),
 }
 
-/// What the worker wants of the process.
+/// The desired state of the traffic process, which the worker replays to a new process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Wanted {
+pub struct DesiredTrafficState {
     endpoints: Option<Arc<Endpoints>>,
-    pub names: Option<Arc<Directory>>,
+    pub names: Option<Arc<DnsDirectory>>,
     local: BTreeMap<String, Ipv4Addr>,
     default_ports: BTreeMap<String, u16>,
     host: BTreeMap<String, Vec<HostPort>>,
     removed: HashSet<String>,
 }
 
-/// The traffic process as a kind of companion.
+/// Defines the traffic process as a kind of companion process.
 pub struct TrafficKind;
 
-impl Kind for TrafficKind {
+impl CompanionKind for TrafficKind {
     const NAME: &str = "traffic";
-    const SERVES: &str = "published ports and names";
+    const DESCRIPTION: &str = "published ports and names";
 
-    type Settings = Settings;
-    type Request = Request;
-    type Reply = Reply;
-    type Wanted = Wanted;
+    type Settings = TrafficSettings;
+    type Request = TrafficRequest;
+    type Reply = TrafficReply;
+    type DesiredState = DesiredTrafficState;
 
-    fn node(settings: &Settings) -> &str {
+    fn node_id(settings: &TrafficSettings) -> &str {
         &settings.node
     }
 
-    fn note(wanted: &mut Wanted, request: &Request) {
+    fn record(desired: &mut DesiredTrafficState, request: &TrafficRequest) {
         match request {
-            Request::Follow(endpoints) => wanted.endpoints = Some(endpoints.clone()),
-            Request::SetNames(names) => wanted.names = Some(names.clone()),
-            Request::SetLocal { task, ip, default_port } => {
-                wanted.local.insert(task.clone(), *ip);
-                wanted.default_ports.extend(default_port.map(|port| (task.clone(), port)));
+            TrafficRequest::Follow(endpoints) => desired.endpoints = Some(endpoints.clone()),
+            TrafficRequest::SetNames(names) => desired.names = Some(names.clone()),
+            TrafficRequest::SetLocal { task, ip, default_port } => {
+                desired.local.insert(task.clone(), *ip);
+                desired.default_ports.extend(default_port.map(|port| (task.clone(), port)));
             }
-            Request::RemoveLocal { task } => {
-                wanted.local.remove(task);
-                wanted.default_ports.remove(task);
+            TrafficRequest::RemoveLocal { task } => {
+                desired.local.remove(task);
+                desired.default_ports.remove(task);
             }
-            Request::KeepLocal { tasks } => {
-                wanted.local.retain(|task, _| tasks.contains(task));
-                wanted.default_ports.retain(|task, _| tasks.contains(task));
+            TrafficRequest::KeepLocal { tasks } => {
+                desired.local.retain(|task, _| tasks.contains(task));
+                desired.default_ports.retain(|task, _| tasks.contains(task));
             }
-            Request::OpenHost { task, ports, .. } => {
-                wanted.host.insert(task.clone(), ports.clone());
+            TrafficRequest::OpenHost { task, ports, .. } => {
+                desired.host.insert(task.clone(), ports.clone());
             }
-            Request::CloseHost { task } => drop(wanted.host.remove(task)),
-            Request::Remove { nodes } => wanted.removed.clone_from(nodes),
-            Request::Unanswered { .. }
-            | Request::Drained { .. }
-            | Request::RequestsDrained { .. }
-            | Request::Metrics => {}
+            TrafficRequest::CloseHost { task } => drop(desired.host.remove(task)),
+            TrafficRequest::Remove { nodes } => desired.removed.clone_from(nodes),
+            TrafficRequest::Unanswered { .. }
+            | TrafficRequest::Drained { .. }
+            | TrafficRequest::RequestsDrained { .. }
+            | TrafficRequest::Metrics => {}
         }
     }
 
-    fn replay(wanted: Wanted) -> Vec<Request> {
-        let mut all = vec![Request::Remove { nodes: wanted.removed }];
-        all.extend(wanted.local.into_iter().map(|(task, ip)| {
-            let default_port = wanted.default_ports.get(&task).copied();
-            Request::SetLocal { task, ip, default_port }
+    fn replay(desired: DesiredTrafficState) -> Vec<TrafficRequest> {
+        let mut requests = vec![TrafficRequest::Remove { nodes: desired.removed }];
+        requests.extend(desired.local.into_iter().map(|(task, ip)| {
+            let default_port = desired.default_ports.get(&task).copied();
+            TrafficRequest::SetLocal { task, ip, default_port }
         }));
-        all.extend(wanted.names.map(Request::SetNames));
-        all.extend(wanted.endpoints.map(Request::Follow));
-        let open = |(task, ports)| Request::OpenHost { task, ports, insist: true };
-        all.extend(wanted.host.into_iter().map(open));
-        all
+        requests.extend(desired.names.map(TrafficRequest::SetNames));
+        requests.extend(desired.endpoints.map(TrafficRequest::Follow));
+        let open = |(task, ports)| TrafficRequest::OpenHost { task, ports, insist: true };
+        requests.extend(desired.host.into_iter().map(open));
+        requests
     }
 }
 
@@ -169,9 +176,9 @@ mod tests {
 
     use super::*;
 
-    /// A worker sends these to retired processes too, which are of other releases.
+    /// A worker also sends these messages to retired processes, which belong to other releases.
     #[test]
-    fn requests_and_replies_keep_their_bytes() {
+    fn requests_and_replies_keep_their_wire_format() {
         let requests = concat!(
             r#"[{"set_local":{"task":"t","ip":"10.192.0.18"}},{"remove_local":{"task":"t"}},"#,
             r#"{"keep_local":{"tasks":["t"]}},{"unanswered":{"task":"t"}},"#,
@@ -180,21 +187,24 @@ mod tests {
             r#"{"requests_drained":{"task":"t"}},"#,
             r#"{"drained":{"task":"t"}},{"remove":{"nodes":["n"]}},"metrics"]"#,
         );
-        assert_eq!(to_string(&from_str::<Vec<Request>>(requests).unwrap()).unwrap(), requests);
-        let names = to_string(&Request::SetNames(Arc::default())).unwrap();
+        assert_eq!(
+            to_string(&from_str::<Vec<TrafficRequest>>(requests).unwrap()).unwrap(),
+            requests
+        );
+        let names = to_string(&TrafficRequest::SetNames(Arc::default())).unwrap();
         assert!(names.starts_with(r#"{"know":{"#), "{names}");
-        let endpoints = to_string(&Request::Follow(Arc::default())).unwrap();
+        let endpoints = to_string(&TrafficRequest::Follow(Arc::default())).unwrap();
         assert!(endpoints.starts_with(r#"{"follow":{"#), "{endpoints}");
         let replies = r#"["done",{"version":7},{"count":2},{"metrics":""}]"#;
-        assert_eq!(to_string(&from_str::<Vec<Reply>>(replies).unwrap()).unwrap(), replies);
+        assert_eq!(to_string(&from_str::<Vec<TrafficReply>>(replies).unwrap()).unwrap(), replies);
     }
 
     #[test]
-    fn what_a_process_of_an_earlier_release_recalls_is_read() {
+    fn state_from_an_earlier_release_is_decoded() {
         let settings = r#"{"node":"n1","identity":"/d","publish":"0.0.0.0","mesh":"0.0.0.0:7101","bridge":"10.88.0.0/16",
             "router":null,"resolv_conf":"/r"}"#;
-        assert_eq!(from_str::<Settings>(settings).unwrap().node, "n1");
-        let wanted: Wanted = from_str(r#"{"local":{"t1":"10.192.0.18"}}"#).unwrap();
-        assert_eq!(wanted.local["t1"], Ipv4Addr::new(10, 192, 0, 18));
+        assert_eq!(from_str::<TrafficSettings>(settings).unwrap().node, "n1");
+        let desired: DesiredTrafficState = from_str(r#"{"local":{"t1":"10.192.0.18"}}"#).unwrap();
+        assert_eq!(desired.local["t1"], Ipv4Addr::new(10, 192, 0, 18));
     }
 }

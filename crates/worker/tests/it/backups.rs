@@ -1,4 +1,4 @@
-//! Backups and restores with the real restic, real file systems, and dumps in real containers.
+//! Tests backups and restores with real restic, real file systems, and dumps in real containers.
 
 mod isolation;
 mod locks;
@@ -13,30 +13,30 @@ use std::time::Duration;
 
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
-use cluster_volume::storage::file_systems::Form;
+use cluster_volume::storage::file_systems::StorageFormat;
 use cluster_volume::storage::image_files;
-use cluster_volume::storage::subvolumes::Shelf;
-use cluster_volume::{Volumes, backup};
+use cluster_volume::storage::subvolumes::SubvolumeKind;
+use cluster_volume::{LocalVolumes, backup};
 use cluster_worker::node::Node;
 use tokio::task::JoinSet;
 
-use crate::machine::{on_a_machine, processes, script};
-use crate::site::id;
+use crate::real_host::{count_processes, script_task, with_real_host};
+use crate::simulated_host::id;
 
-const FOLDER: Form = Form { size_bytes: 0, btrfs: false };
+const DIRECTORY: StorageFormat = StorageFormat { size_bytes: 0, btrfs: false };
 /// Backups that overflow their target are smaller than restic's pack size of 16 MiB, because restic 0.14 can deadlock
 /// if an upload fails while it queues the last pack.
 const ONE_PACK_MIB: u64 = 15;
-const EXT4: Form = Form { size_bytes: 16 << 20, btrfs: false };
-const BTRFS: Form = Form { size_bytes: 128 << 20, btrfs: true };
+const EXT4: StorageFormat = StorageFormat { size_bytes: 16 << 20, btrfs: false };
+const BTRFS: StorageFormat = StorageFormat { size_bytes: 128 << 20, btrfs: true };
 
-/// The part of a worker that makes backups. Dropping it is that worker's death.
-struct Backups {
-    volumes: Arc<Volumes>,
+/// The backup subsystem of a worker. Dropping it simulates a worker crash.
+struct BackupFixture {
+    volumes: Arc<LocalVolumes>,
     _running: JoinSet<()>,
 }
 
-impl Backups {
+impl BackupFixture {
     fn start(node: &Arc<Node>) -> Self {
         let (volumes, mut running) = (Arc::new(cluster_worker::volumes::new(node)), JoinSet::new());
         running.spawn(backup::run(volumes.clone()));
@@ -44,7 +44,7 @@ impl Backups {
     }
 
     fn repository(&self) -> pb::Repository {
-        let address = self.volumes.node.data.root().join("target").display().to_string();
+        let address = self.volumes.node.dirs.root().join("target").display().to_string();
         pb::Repository {
             address,
             password: "key".into(),
@@ -53,23 +53,23 @@ impl Backups {
         }
     }
 
-    fn copy(&self, epoch: u64) -> PathBuf {
-        self.volumes.node.data.parts().join(format!("db-1/1-{epoch}"))
+    fn copy_path(&self, epoch: u64) -> PathBuf {
+        self.volumes.node.dirs.parts().join(format!("db-1/1-{epoch}"))
     }
 
-    /// As for a task.
-    fn open(&self, epoch: u64, form: Form) -> PathBuf {
-        let claim = self.volumes.claims.claim(self.copy(epoch), 0);
+    /// Mounts a volume copy as for a task, and returns its data directory.
+    fn open_copy(&self, epoch: u64, form: StorageFormat) -> PathBuf {
+        let claim = self.volumes.mount_refs.acquire(self.copy_path(epoch), 0);
         let data = image_files::open(&self.volumes.node.file_systems, &claim, form).unwrap();
-        image_files::make_empty(&data).unwrap();
+        image_files::ensure_data_dir(&data).unwrap();
         data
     }
 
-    fn close(&self, epoch: u64) {
-        self.volumes.node.file_systems.close(&self.copy(epoch)).unwrap();
+    fn close_copy(&self, epoch: u64) {
+        self.volumes.node.file_systems.destroy(&self.copy_path(epoch)).unwrap();
     }
 
-    fn backup(&self, ticket: u64, from: Option<pb::StoredCopy>) -> pb::BackUpPart {
+    fn backup_request(&self, ticket: u64, from: Option<pb::StoredCopy>) -> pb::BackUpPart {
         let keep = Some(pb::KeepBackups { last: 1, ..Default::default() });
         pb::BackUpPart {
             ticket,
@@ -80,11 +80,15 @@ impl Backups {
         }
     }
 
-    fn dump(&self, ticket: u64, command: &str) -> pb::BackUpPart {
-        pb::BackUpPart { command: command.into(), task_id: id(1), ..self.backup(ticket, None) }
+    fn dump_request(&self, ticket: u64, command: &str) -> pb::BackUpPart {
+        pb::BackUpPart {
+            command: command.into(),
+            task_id: id(1),
+            ..self.backup_request(ticket, None)
+        }
     }
 
-    fn restore(
+    fn restore_work(
         &self,
         ticket: u64,
         to: Option<pb::StoredCopy>,
@@ -105,160 +109,192 @@ impl Backups {
         pb::VolumeWork { restore, ..Default::default() }
     }
 
-    async fn run(&self, item: pb::BackUpPart) -> pb::FinishedWork {
-        self.finish(pb::VolumeWork { back_up: vec![item], ..Default::default() }).await
+    async fn run_backup(&self, request: pb::BackUpPart) -> pb::FinishedWork {
+        self.run_work(pb::VolumeWork { back_up: vec![request], ..Default::default() }).await
     }
 
-    async fn finish(&self, work: pb::VolumeWork) -> pb::FinishedWork {
-        self.volumes.follow(work);
+    async fn run_work(&self, work: pb::VolumeWork) -> pb::FinishedWork {
+        self.volumes.set_desired(work);
         loop {
             if let Some(finished) =
                 self.volumes.report().and_then(|mut report| report.finished.pop())
             {
                 return finished;
             }
-            self.volumes.news.notified().await;
+            self.volumes.report_pending.notified().await;
         }
     }
 
-    async fn listed(&self) -> Vec<(String, u64)> {
+    async fn list_backups(&self) -> Vec<(String, u64)> {
         let listed = backup::list(&self.volumes.node, &self.repository()).await.unwrap().0;
         listed.into_iter().map(|backup| (backup.method, backup.bytes)).collect()
     }
 }
 
-fn stored(epoch: u64, form: Form) -> Option<pb::StoredCopy> {
+fn stored_copy(epoch: u64, form: StorageFormat) -> Option<pb::StoredCopy> {
     let copy = pb::PartCopy { volume: "db".into(), volume_id: 1, part: "1".into(), epoch };
     Some(pb::StoredCopy { copy: Some(copy), size_bytes: form.size_bytes, btrfs: form.btrfs })
 }
 
-async fn until(is_so: impl Fn() -> bool) {
-    while !is_so() {
+async fn wait_until(condition: impl Fn() -> bool) {
+    while !condition() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[test]
-fn a_snapshot_comes_back_into_every_kind_of_copy_and_only_once() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
-        let data = backups.open(1, BTRFS);
+fn snapshot_restores_once_into_every_kind_of_copy() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
+        let data = backups.open_copy(1, BTRFS);
         fs::write(data.join("file"), "rows").unwrap();
         chown(&data, Some(70), Some(70)).unwrap();
-        let made = backups.run(backups.backup(1, stored(1, BTRFS))).await;
-        let backup = made.backup.expect(&made.error);
+        let result = backups.run_backup(backups.backup_request(1, stored_copy(1, BTRFS))).await;
+        let backup = result.backup.expect(&result.error);
         assert_eq!((&*backup.method, backup.bytes), ("snapshot", 4));
         assert!(
-            backups.volumes.subvolumes(&backups.copy(1)).list(Shelf::Backup).unwrap().is_empty()
+            backups
+                .volumes
+                .subvolumes(&backups.copy_path(1))
+                .list(SubvolumeKind::Backup)
+                .unwrap()
+                .is_empty()
         );
 
-        // As a second copy has it: the newest backup, and so the restores below, come from its round.
-        let second = backups.volumes.subvolumes(&backups.copy(1));
-        second.snapshot(Shelf::Shipped, 1).unwrap();
-        second.drop_data().unwrap();
-        assert_eq!(backups.run(backups.backup(9, stored(1, BTRFS))).await.error, "");
-        assert!(!second.data().exists(), "it stays a second copy");
+        // Turn the copy into a second copy, which has only replicated snapshots. The newest backup, and therefore the
+        // restores below, come from such a snapshot.
+        let secondary = backups.volumes.subvolumes(&backups.copy_path(1));
+        secondary.snapshot(SubvolumeKind::Round, 1).unwrap();
+        secondary.delete_data().unwrap();
+        assert_eq!(
+            backups.run_backup(backups.backup_request(9, stored_copy(1, BTRFS))).await.error,
+            ""
+        );
+        assert!(!secondary.data().exists(), "the backup must not promote the second copy");
 
-        for (epoch, form) in [(2, FOLDER), (3, EXT4), (4, BTRFS)] {
-            fs::write(backups.open(epoch, form).join("of an earlier try"), "").unwrap();
-            let restored =
-                backups.finish(backups.restore(epoch, stored(epoch, form), ["", ""])).await;
+        for (epoch, form) in [(2, DIRECTORY), (3, EXT4), (4, BTRFS)] {
+            fs::write(backups.open_copy(epoch, form).join("of an earlier try"), "").unwrap();
+            let restored = backups
+                .run_work(backups.restore_work(epoch, stored_copy(epoch, form), ["", ""]))
+                .await;
             assert_eq!(restored.error, "");
-            let data = backups.open(epoch, form);
+            let data = backups.open_copy(epoch, form);
             assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{form:?}");
             assert_eq!(fs::read(data.join("file")).unwrap(), b"rows");
             assert_eq!(data.metadata().unwrap().uid(), 70);
         }
         backups
             .volumes
-            .subvolumes(&backups.copy(4))
-            .snapshot(Shelf::Snapshots, 1)
-            .expect("a subvolume");
+            .subvolumes(&backups.copy_path(4))
+            .snapshot(SubvolumeKind::PreUpdate, 1)
+            .expect("the restored copy is a subvolume");
 
         drop(backups);
-        let backups = Backups::start(&node);
-        fs::write(backups.copy(2).join("file"), "newer rows").unwrap();
-        assert_eq!(backups.finish(backups.restore(2, stored(2, FOLDER), ["", ""])).await.error, "");
-        assert_eq!(fs::read(backups.copy(2).join("file")).unwrap(), b"newer rows");
-        [1, 3, 4].into_iter().for_each(|epoch| backups.close(epoch));
-        machine.stop(scope).await;
-        machine
+        let backups = BackupFixture::start(&node);
+        fs::write(backups.copy_path(2).join("file"), "newer rows").unwrap();
+        assert_eq!(
+            backups
+                .run_work(backups.restore_work(2, stored_copy(2, DIRECTORY), ["", ""]))
+                .await
+                .error,
+            ""
+        );
+        assert_eq!(fs::read(backups.copy_path(2).join("file")).unwrap(), b"newer rows");
+        [1, 3, 4].into_iter().for_each(|epoch| backups.close_copy(epoch));
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn missing_data_pushes_no_backup_out_and_checks_leave_nothing() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let left = node.data.volumes().backups().join("scratch/9");
-        fs::create_dir_all(&left).unwrap();
-        let backups = Backups::start(&node);
-        fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
-        let stopped = pb::BackUpPart { stopped: true, ..backups.backup(1, stored(1, FOLDER)) };
-        assert_eq!(backups.run(stopped).await.backup.unwrap().method, "stopped");
-        fs::write(backups.open(2, EXT4).join("file"), "more rows").unwrap();
-        assert_eq!(backups.run(backups.backup(2, stored(2, EXT4))).await.error, "");
-        let missing = backups.run(backups.backup(3, stored(3, BTRFS))).await;
+fn missing_data_evicts_no_backup_and_checks_clean_up() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let leftover = node.data.volumes().backups().join("scratch/9");
+        fs::create_dir_all(&leftover).unwrap();
+        let backups = BackupFixture::start(&node);
+        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
+        let stopped = pb::BackUpPart {
+            stopped: true,
+            ..backups.backup_request(1, stored_copy(1, DIRECTORY))
+        };
+        assert_eq!(backups.run_backup(stopped).await.backup.unwrap().method, "stopped");
+        fs::write(backups.open_copy(2, EXT4).join("file"), "more rows").unwrap();
+        assert_eq!(
+            backups.run_backup(backups.backup_request(2, stored_copy(2, EXT4))).await.error,
+            ""
+        );
+        let missing = backups.run_backup(backups.backup_request(3, stored_copy(3, BTRFS))).await;
         assert!(missing.error.starts_with("its data is missing"), "{missing:?}");
-        assert_eq!(backups.listed().await, [("in-use".to_owned(), 9)]);
+        assert_eq!(backups.list_backups().await, [("in-use".to_owned(), 9)]);
         for (ticket, work) in [(4, Work::Check), (5, Work::Verify)] {
-            let item =
-                pb::BackUpPart { work: work.into(), subset: 1, ..backups.backup(ticket, None) };
-            assert_eq!(backups.run(item).await.error, "");
+            let request = pb::BackUpPart {
+                work: work.into(),
+                subset: 1,
+                ..backups.backup_request(ticket, None)
+            };
+            assert_eq!(backups.run_backup(request).await.error, "");
         }
-        assert_eq!(fs::read_dir(left.parent().unwrap()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(leftover.parent().unwrap()).unwrap().count(), 0);
 
-        // The managers know of a backup that the target lacks; then the target is gone.
-        let knowing = |ticket, work: Work| pb::BackUpPart {
+        // First the target lacks a backup that the managers know of. Then the whole target is missing.
+        let with_unknown_backup = |ticket, work: Work| pb::BackUpPart {
             work: work.into(),
             newest: "0123abcd".into(),
-            ..backups.backup(ticket, stored(2, EXT4))
+            ..backups.backup_request(ticket, stored_copy(2, EXT4))
         };
-        let other = backups.run(knowing(6, Work::Verify)).await.error;
-        assert!(other.contains("no backup 0123abcd"), "{other}");
+        let verify_error = backups.run_backup(with_unknown_backup(6, Work::Verify)).await.error;
+        assert!(verify_error.contains("no backup 0123abcd"), "{verify_error}");
         let target = PathBuf::from(backups.repository().address);
         fs::remove_dir_all(&target).unwrap();
-        let gone = backups.run(knowing(7, Work::Backup)).await.error;
-        assert!(gone.contains("mount that storage") && !target.exists(), "{gone}");
-        backups.close(2);
-        machine.stop(scope).await;
-        machine
+        let backup_error = backups.run_backup(with_unknown_backup(7, Work::Backup)).await.error;
+        assert!(backup_error.contains("mount that storage") && !target.exists(), "{backup_error}");
+        backups.close_copy(2);
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn recovered_cluster_reads_the_backups_of_the_original_and_has_its_own_retention() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
-        fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
+fn recovered_cluster_reads_original_backups_with_separate_retention() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
+        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
         let recovered = pb::Repository { host: "db-1@7".into(), ..backups.repository() };
-        let of_recovered = |ticket, work: Work| pb::BackUpPart {
+        let recovered_request = |ticket, work: Work| pb::BackUpPart {
             work: work.into(),
             repository: Some(recovered.clone()),
-            ..backups.backup(ticket, stored(1, FOLDER))
+            ..backups.backup_request(ticket, stored_copy(1, DIRECTORY))
         };
-        assert_eq!(backups.run(backups.backup(1, stored(1, FOLDER))).await.error, "");
-        assert_eq!(backups.run(of_recovered(2, Work::Verify)).await.error, "");
-        let practice = backups.run(of_recovered(3, Work::Backup)).await.backup.unwrap().id;
-        assert_eq!(backups.run(backups.backup(4, stored(1, FOLDER))).await.error, "");
+        assert_eq!(
+            backups.run_backup(backups.backup_request(1, stored_copy(1, DIRECTORY))).await.error,
+            ""
+        );
+        assert_eq!(backups.run_backup(recovered_request(2, Work::Verify)).await.error, "");
+        let recovered_id =
+            backups.run_backup(recovered_request(3, Work::Backup)).await.backup.unwrap().id;
+        assert_eq!(
+            backups.run_backup(backups.backup_request(4, stored_copy(1, DIRECTORY))).await.error,
+            ""
+        );
         let (listed, foreign) =
             backup::list(&backups.volumes.node, &backups.repository()).await.unwrap();
-        assert_eq!((listed.len(), foreign), (2, vec![practice]));
-        machine.stop(scope).await;
-        machine
+        assert_eq!((listed.len(), foreign), (2, vec![recovered_id]));
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
 fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
-        let data = backups.open(1, FOLDER);
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
+        let data = backups.open_copy(1, DIRECTORY);
         // The target is a file system with space for two backups of 9 MiB.
-        let disk = backups.open(2, Form { size_bytes: 48 << 20, btrfs: false });
+        let disk = backups.open_copy(2, StorageFormat { size_bytes: 48 << 20, btrfs: false });
         let space = nix::sys::statvfs::statvfs(&disk).unwrap();
         let surplus = space.blocks_available() * space.fragment_size() - (23 << 20);
         fs::write(disk.join("ballast"), vec![1; surplus as usize]).unwrap();
@@ -268,37 +304,40 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
             let mut random = fs::File::open("/dev/urandom").unwrap().take(mebibytes << 20);
             io::copy(&mut random, &mut fs::File::create(data.join("file")).unwrap()).unwrap();
             let keep = Some(pb::KeepBackups { last, ..Default::default() });
-            let item = pb::BackUpPart { keep, ..backups.backup(ticket, stored(1, FOLDER)) };
-            backups.run(item).await.error
+            let request = pb::BackUpPart {
+                keep,
+                ..backups.backup_request(ticket, stored_copy(1, DIRECTORY))
+            };
+            backups.run_backup(request).await.error
         };
         assert_eq!(back_up(1, 9, 5).await, "");
         assert_eq!(back_up(2, 9, 5).await, "");
         assert_eq!(back_up(3, 10, 1).await, "");
         let error = back_up(4, ONE_PACK_MIB, 1).await;
         assert!(error.ends_with("enlarge the target, or lower --backup-keep"), "{error}");
-        assert_eq!(backups.listed().await, [("in-use".to_owned(), 10 << 20)]);
-        backups.close(2);
-        machine.stop(scope).await;
-        machine
+        assert_eq!(backups.list_backups().await, [("in-use".to_owned(), 10 << 20)]);
+        backups.close_copy(2);
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn damage_suspends_the_retention_until_the_repository_is_repaired() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
+fn corruption_suspends_retention_until_repository_is_repaired() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
         let mut random = fs::File::open("/dev/urandom").unwrap().take(1 << 20);
-        let mut file = fs::File::create(backups.open(1, FOLDER).join("file")).unwrap();
+        let mut file = fs::File::create(backups.open_copy(1, DIRECTORY).join("file")).unwrap();
         io::copy(&mut random, &mut file).unwrap();
         let run = async |ticket: u64, work: Work| {
-            let item = backups.backup(ticket, stored(1, FOLDER));
-            backups.run(pb::BackUpPart { work: work.into(), ..item }).await
+            let request = backups.backup_request(ticket, stored_copy(1, DIRECTORY));
+            backups.run_backup(pb::BackUpPart { work: work.into(), ..request }).await
         };
         assert_eq!(run(1, Work::Backup).await.error, "");
         let target = PathBuf::from(backups.repository().address);
-        let folders = fs::read_dir(target.join("data")).unwrap();
-        let packs = folders.flat_map(|folder| fs::read_dir(folder.unwrap().path()).unwrap());
+        let dirs = fs::read_dir(target.join("data")).unwrap();
+        let packs = dirs.flat_map(|dir| fs::read_dir(dir.unwrap().path()).unwrap());
         let pack = packs.map(Result::unwrap).max_by_key(|pack| pack.metadata().unwrap().len());
         let pack = pack.unwrap().path();
         let flip_a_bit = || {
@@ -312,150 +351,172 @@ fn damage_suspends_the_retention_until_the_repository_is_repaired() {
         assert!(error.contains(remedy), "{error}");
         let untrusted = run(3, Work::Backup).await;
         assert!(untrusted.backup.is_none() && untrusted.error.contains(remedy), "{untrusted:?}");
-        assert_eq!(backups.listed().await.len(), 2, "the retention keeps only one");
+        assert_eq!(
+            backups.list_backups().await.len(),
+            2,
+            "retention would have kept only one backup"
+        );
 
         flip_a_bit();
         assert_eq!(run(4, Work::Verify).await.error, "");
         assert_eq!(run(5, Work::Backup).await.error, "");
-        assert_eq!(backups.listed().await.len(), 1);
-        machine.stop(scope).await;
-        machine
+        assert_eq!(backups.list_backups().await.len(), 1);
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn verify_removes_the_damage_marker_after_a_repair_that_removed_the_newest_backup() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
-        fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
-        let target = cluster_restic::Target::new(&backups.repository().address, b"").unwrap();
-        let repository = cluster_restic::Repository::new(target, "key");
+fn verify_clears_damage_marker_although_newest_backup_is_gone() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
+        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
+        let target =
+            cluster_restic::RepositoryTarget::new(&backups.repository().address, b"").unwrap();
+        let repository = cluster_restic::ResticRepository::new(target, "key");
         Box::pin(repository.open()).await.unwrap();
-        let marker =
-            cluster_restic::Label { host: "damaged", method: "damaged", is_set_aside: false };
+        let marker = cluster_restic::SnapshotLabel {
+            host: "damaged",
+            method: "damaged",
+            is_set_aside: false,
+        };
         Box::pin(repository.store_bytes(marker, "damaged", b"report")).await.unwrap();
 
         let verify = pb::BackUpPart {
             work: Work::Verify.into(),
             newest: "0123abcd".into(),
-            ..backups.backup(1, stored(1, FOLDER))
+            ..backups.backup_request(1, stored_copy(1, DIRECTORY))
         };
-        let error = backups.run(verify).await.error;
+        let error = backups.run_backup(verify).await.error;
         assert!(error.contains("no backup 0123abcd"), "{error}");
-        assert_eq!(backups.run(backups.backup(2, stored(1, FOLDER))).await.error, "");
-        assert_eq!(backups.listed().await.len(), 1);
-        machine.stop(scope).await;
-        machine
+        assert_eq!(
+            backups.run_backup(backups.backup_request(2, stored_copy(1, DIRECTORY))).await.error,
+            ""
+        );
+        assert_eq!(backups.list_backups().await.len(), 1);
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn backup_and_verify_report_files_that_would_not_fit_the_volume() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
-        let data = backups.open(1, BTRFS);
+fn backup_and_verify_report_data_larger_than_volume() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
+        let data = backups.open_copy(1, BTRFS);
         fs::write(data.join("file"), vec![7; 45 << 20]).unwrap();
         for clone in ["second", "third"] {
             let mut cp = std::process::Command::new("cp");
             cp.args(["--reflink=always", "file", clone]).current_dir(&data);
             assert!(cp.status().unwrap().success());
         }
-        let made = backups.run(backups.backup(1, stored(1, BTRFS))).await;
-        assert!(made.backup.is_some() && made.error.contains("--size 184M db`"), "{made:?}");
-        let verify =
-            pb::BackUpPart { work: Work::Verify.into(), ..backups.backup(2, stored(1, BTRFS)) };
-        let error = backups.run(verify).await.error;
+        let result = backups.run_backup(backups.backup_request(1, stored_copy(1, BTRFS))).await;
+        assert!(result.backup.is_some() && result.error.contains("--size 184M db`"), "{result:?}");
+        let verify = pb::BackUpPart {
+            work: Work::Verify.into(),
+            ..backups.backup_request(2, stored_copy(1, BTRFS))
+        };
+        let error = backups.run_backup(verify).await.error;
         assert!(error.contains("is intact, but") && error.contains("--size"), "{error}");
-        assert_eq!(backups.run(backups.backup(3, stored(1, BTRFS))).await.error, "");
-        backups.close(1);
-        machine.stop(scope).await;
-        machine
+        assert_eq!(
+            backups.run_backup(backups.backup_request(3, stored_copy(1, BTRFS))).await.error,
+            ""
+        );
+        backups.close_copy(1);
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn backup_of_files_in_use_makes_the_next_one_read_recent_files_again() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let backups = Backups::start(&node);
-        let directory = backups.open(1, FOLDER).join("base");
+fn in_use_backup_forces_rereading_of_recent_files() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let backups = BackupFixture::start(&node);
+        let directory = backups.open_copy(1, DIRECTORY).join("base");
         let file = directory.join("mapped");
         fs::create_dir(&directory).unwrap();
         fs::write(&file, "rows").unwrap();
         let before = file.metadata().unwrap();
-        assert_eq!(backups.run(backups.backup(1, stored(1, FOLDER))).await.error, "");
+        assert_eq!(
+            backups.run_backup(backups.backup_request(1, stored_copy(1, DIRECTORY))).await.error,
+            ""
+        );
         let after = file.metadata().unwrap();
         // restic compares the ctime with the one in the previous backup.
         assert_ne!((before.ctime(), before.ctime_nsec()), (after.ctime(), after.ctime_nsec()));
         assert_eq!(before.modified().unwrap(), after.modified().unwrap());
-        machine.stop(scope).await;
-        machine
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn a_dump_that_fails_or_is_called_off_leaves_no_backup() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let (mut session, _) = machine.manager.session().await;
-        session.assign(10, true, vec![script(1, "", |_| {})]).await;
-        session.recorded(&id(1), "running").await;
-        let backups = Backups::start(&node);
-        let failed =
-            backups.run(backups.dump(1, "(seq 100000; echo broken >&2; exit 3) | cat")).await;
+fn failed_or_cancelled_dump_leaves_no_backup() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let (mut session, _) = host.manager.accept_session().await;
+        session.assign(10, true, vec![script_task(1, "", |_| {})]).await;
+        session.await_state(&id(1), "running").await;
+        let backups = BackupFixture::start(&node);
+        let failed = backups
+            .run_backup(backups.dump_request(1, "(seq 100000; echo broken >&2; exit 3) | cat"))
+            .await;
         assert_eq!(
             (&*failed.error, failed.backup),
             ("the backup command ended with code 3: broken", None)
         );
 
-        let back_up = vec![backups.dump(2, "seq 100000; sleep 7701; true")];
-        backups.volumes.follow(pb::VolumeWork { back_up, ..Default::default() });
-        until(|| processes("sleep 7701") == 1).await;
-        backups.volumes.follow(pb::VolumeWork::default());
-        until(|| processes("sleep 7701") == 0).await;
+        let back_up = vec![backups.dump_request(2, "seq 100000; sleep 7701; true")];
+        backups.volumes.set_desired(pb::VolumeWork { back_up, ..Default::default() });
+        wait_until(|| count_processes("sleep 7701") == 1).await;
+        backups.volumes.set_desired(pb::VolumeWork::default());
+        wait_until(|| count_processes("sleep 7701") == 0).await;
 
-        let killed = backups.run(backups.dump(3, "seq 100000; kill -9 $$")).await;
+        let killed = backups.run_backup(backups.dump_request(3, "seq 100000; kill -9 $$")).await;
         assert!(killed.backup.is_none() && !killed.error.is_empty(), "{killed:?}");
-        assert_eq!(backups.listed().await, []);
-        machine.stop(scope).await;
-        machine
+        assert_eq!(backups.list_backups().await, []);
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
-fn a_dump_is_read_after_one_of_what_is_there_and_never_twice() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let (mut session, _) = machine.manager.session().await;
-        session.assign(10, true, vec![script(1, "", |_| {})]).await;
-        session.recorded(&id(1), "running").await;
-        let backups = Backups::start(&node);
-        assert_eq!(backups.run(backups.dump(1, "seq 100000")).await.error, "");
-        let restored =
-            backups.finish(backups.restore(2, None, ["cat >> /tmp/rows", "echo present"])).await;
+fn dump_restore_saves_current_data_and_never_repeats() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let (mut session, _) = host.manager.accept_session().await;
+        session.assign(10, true, vec![script_task(1, "", |_| {})]).await;
+        session.await_state(&id(1), "running").await;
+        let backups = BackupFixture::start(&node);
+        assert_eq!(backups.run_backup(backups.dump_request(1, "seq 100000")).await.error, "");
+        let restored = backups
+            .run_work(backups.restore_work(2, None, ["cat >> /tmp/rows", "echo present"]))
+            .await;
         assert_eq!(restored.error, "");
-        assert_eq!(machine.shell(1, "seq 100000 | cmp - /tmp/rows && echo same").await, "same\n");
+        assert_eq!(host.shell(1, "seq 100000 | cmp - /tmp/rows && echo same").await, "same\n");
         assert_eq!(
-            backups.listed().await,
+            backups.list_backups().await,
             [("dump".to_owned(), 588_895), ("set-aside".to_owned(), 8)]
         );
-        let refused = backups.finish(backups.restore(3, None, ["echo no >&2; exit 2", ""])).await;
+        let refused =
+            backups.run_work(backups.restore_work(3, None, ["echo no >&2; exit 2", ""])).await;
         assert!(
             refused.error.starts_with("the restore command ended with code 2: no"),
             "{refused:?}"
         );
 
-        let slow = backups.restore(4, None, ["cat >> /tmp/rows; sleep 7702; true", ""]);
-        backups.volumes.follow(slow.clone());
-        until(|| processes("sleep 7702") == 1).await;
+        let slow = backups.restore_work(4, None, ["cat >> /tmp/rows; sleep 7702; true", ""]);
+        backups.volumes.set_desired(slow.clone());
+        wait_until(|| count_processes("sleep 7702") == 1).await;
         drop(backups);
-        until(|| processes("sleep 7702") == 0).await;
-        let again = Backups::start(&node).finish(slow).await;
-        assert!(again.error.starts_with("it was cut off"), "{again:?}");
-        assert_eq!(machine.shell(1, "wc -l < /tmp/rows").await.trim(), "200000");
-        machine.stop(scope).await;
-        machine
+        wait_until(|| count_processes("sleep 7702") == 0).await;
+        let retried = BackupFixture::start(&node).run_work(slow).await;
+        assert!(retried.error.starts_with("it was cut off"), "{retried:?}");
+        assert_eq!(host.shell(1, "wc -l < /tmp/rows").await.trim(), "200000");
+        host.stop_worker(scope).await;
+        host
     });
 }

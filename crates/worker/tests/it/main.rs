@@ -1,20 +1,20 @@
-//! The worker against a scripted manager over real mutual TLS, on a simulated machine, and
-//! where it matters on a real one.
-#![allow(clippy::unwrap_used)] // A test that cannot go on has failed.
+//! Tests the worker against a mock manager over real mutual TLS. Tests use a simulated host, or a real host where that
+//! matters.
+#![allow(clippy::unwrap_used)] // A panic is the intended way for a test to fail.
 
 mod backups;
 mod cli;
 mod containers;
-mod door;
 mod gates;
+mod health;
 mod ingress;
+mod ingress_fixture;
 mod lease;
-mod machine;
-mod manager;
 mod measure;
 mod membership;
+mod mock_manager;
+mod real_host;
 mod scenarios;
 mod shutdown;
-mod site;
+mod simulated_host;
 mod traffic;
-mod wellbeing;

@@ -1,4 +1,4 @@
-//! What users asked and what they were told.
+//! Records the requests of simulated users and their responses, for the invariant checks.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,71 +6,75 @@ use cluster_daemon::lock;
 
 use crate::os;
 
-/// What became of a request.
+/// The result of a request, as far as the client knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome<T> {
+pub enum RequestOutcome<T> {
     Done(T),
-    /// It did not happen and will not.
+    /// The request was not applied and never will be.
     Refused,
-    /// It may have happened, or may yet.
+    /// The request may have been applied, or may be applied later.
     Unknown,
 }
 
-/// One request of a user.
+/// One request of a user. Times are nanoseconds since the start of the simulation.
 #[derive(Clone, Debug)]
-pub struct Call {
-    pub begun: u64,
-    pub over: u64,
-    pub what: What,
+pub struct HistoryEntry {
+    pub started_at: u64,
+    pub finished_at: u64,
+    pub operation: Operation,
 }
 
 #[derive(Clone, Debug)]
-pub enum What {
-    /// Answers id and version.
+pub enum Operation {
+    /// On success, the outcome holds the ID and the version of the new service.
     Create {
         name: String,
         replicas: u32,
-        outcome: Outcome<(String, u64)>,
+        outcome: RequestOutcome<(String, u64)>,
     },
-    /// Answers the new version.
+    /// On success, the outcome holds the new version.
     Update {
         id: String,
-        base: u64,
-        outcome: Outcome<u64>,
+        base_version: u64,
+        outcome: RequestOutcome<u64>,
     },
-    /// Told when the request is sent: from then on the service may be gone.
-    RemovalAsked {
+    /// Recorded before the removal request is sent, because the service may be gone at any time after that.
+    RemovalRequested {
         id: String,
     },
     Remove {
         id: String,
-        outcome: Outcome<()>,
+        outcome: RequestOutcome<()>,
     },
-    /// A linearizable read: the version, or that there is no such service.
+    /// A linearizable read. The outcome holds the version, or `None` if the service does not exist.
     Read {
         id: String,
-        outcome: Outcome<Option<u64>>,
+        outcome: RequestOutcome<Option<u64>>,
     },
-    /// What one watch saw of a service, in order: index and version.
+    /// The log index and the service version of each event that one watch received, in order.
     Watch {
         id: String,
-        seen: Vec<(u64, u64)>,
+        events: Vec<(u64, u64)>,
     },
 }
 
-/// Everything users did; clones share it.
+/// The requests of all users. Clones share the same history.
 #[derive(Clone, Default)]
-pub struct History(Arc<Mutex<Vec<Call>>>);
+pub struct RequestHistory(Arc<Mutex<Vec<HistoryEntry>>>);
 
-impl History {
-    pub(super) fn add(&self, begun: u64, what: What) {
-        let call = Call { begun, over: os::elapsed(), what };
-        lock(&self.0).push(call);
+impl RequestHistory {
+    pub(super) fn record(&self, started_at: u64, operation: Operation) {
+        let entry = HistoryEntry { started_at, finished_at: os::elapsed(), operation };
+        lock(&self.0).push(entry);
     }
 
-    /// Runs something on what happened since the `from`th call.
-    pub fn since<T>(&self, from: usize, look: impl FnOnce(&[Call]) -> T) -> T {
-        let calls = lock(&self.0);
-        look(calls.get(from..).unwrap_or_default())
+    /// Calls `visit` with the entries from index `from` on.
+    pub fn with_entries_since<T>(
+        &self,
+        from: usize,
+        visit: impl FnOnce(&[HistoryEntry]) -> T,
+    ) -> T {
+        let entries = lock(&self.0);
+        visit(entries.get(from..).unwrap_or_default())
     }
 }

@@ -1,5 +1,5 @@
-//! Whoever looks after the managers: changes who votes, at times goes away before the answer, and
-//! sees to it in the end that all is as it should be.
+//! A simulated operator who promotes and demotes managers, sometimes disconnects before the response arrives, and
+//! restores the expected number of voters at the end of a run.
 
 use std::time::Duration;
 
@@ -9,120 +9,131 @@ use cluster_wire::Code;
 use cluster_wire::error::code_of;
 use tonic::transport::Channel;
 
-use super::{Access, PATIENCE, Stop, within};
-use crate::rng::Rng;
+use super::{AdminAccess, RPC_TIMEOUT, StopFlag, with_timeout};
+use crate::rng::SimRng;
 
-/// Between two attempts at what must succeed.
-const PAUSE: Duration = Duration::from_millis(100);
-/// So often the right number is seen before nothing more is expected: a change whose answer was lost, or a
-/// manager that joins late, may still add a vote.
-const LOOKS: u32 = 30;
-/// How long an attempt may take of which the next one may do better.
-const ATTEMPT: Duration = Duration::from_secs(1);
+/// Delay between two attempts of an operation that is retried until it succeeds.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Number of polls that must show the desired voter count before it counts as stable. A change whose response was lost,
+/// or a manager that joins late, may still add a voter.
+const REQUIRED_STABLE_POLLS: u32 = 30;
+/// Timeout of one attempt of a write that is retried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The managers as the leader knows them; `None` without one.
-async fn managers(control: &mut ControlClient<Channel>) -> Option<Vec<pb::ManagerStatus>> {
-    let listing = within(control.list_managers(pb::ListManagersRequest::default()));
-    let listed = listing.await.ok()?.into_inner();
-    listed.from_leader.then_some(listed.managers)
+/// Returns the leader's list of managers, or `None` if the response does not come from a leader.
+async fn list_managers(control: &mut ControlClient<Channel>) -> Option<Vec<pb::ManagerStatus>> {
+    let request = with_timeout(control.list_managers(pb::ListManagersRequest::default()));
+    let response = request.await.ok()?.into_inner();
+    response.from_leader.then_some(response.managers)
 }
 
-fn request(manager: &str, change: &str) -> pb::ChangeManagerRequest {
+fn change_request(manager: &str, change: &str) -> pb::ChangeManagerRequest {
     pb::ChangeManagerRequest { manager: manager.into(), change: change.into(), force: true }
 }
 
-/// Promotes and demotes managers at random, so that at least `voters - 1` vote.
-pub async fn shuffle_votes(
-    access: Access,
-    mut rng: Rng,
+/// Promotes and demotes random managers until `stop` is set, keeping at least `voters - 1` voters.
+pub async fn shuffle_voters(
+    access: AdminAccess,
+    mut rng: SimRng,
     voters: usize,
-    stop: Stop,
+    stop: StopFlag,
 ) -> anyhow::Result<()> {
-    let controls = access.controls()?;
-    while !stop.is_asked() {
-        tokio::time::sleep(Duration::from_millis(rng.below(50..600))).await;
+    let controls = access.all_controls()?;
+    while !stop.is_set() {
+        tokio::time::sleep(Duration::from_millis(rng.in_range(50..600))).await;
         let mut control = rng.pick(&controls).clone();
-        let Some(mut known) = managers(&mut control).await else { continue };
-        if known.iter().filter(|manager| manager.voter).count() < voters {
-            known.retain(|manager| !manager.voter);
+        let Some(mut statuses) = list_managers(&mut control).await else { continue };
+        if statuses.iter().filter(|manager| manager.voter).count() < voters {
+            statuses.retain(|manager| !manager.voter);
         }
-        if known.is_empty() {
+        if statuses.is_empty() {
             continue;
         }
-        let manager = rng.pick(&known);
+        let manager = rng.pick(&statuses);
         let change = if manager.voter { "demote" } else { "promote" };
-        let gives_up = rng.chance(60);
-        let patience = if gives_up { Duration::from_millis(rng.below(1..30)) } else { PATIENCE };
-        let changing = Box::pin(control.change_manager(request(&manager.id, change)));
-        // Whatever becomes of it: the end of the run sees to the votes.
-        let _ = tokio::time::timeout(patience, changing).await;
+        let disconnects_early = rng.chance(60);
+        let timeout = if disconnects_early {
+            Duration::from_millis(rng.in_range(1..30))
+        } else {
+            RPC_TIMEOUT
+        };
+        let response = Box::pin(control.change_manager(change_request(&manager.id, change)));
+        // The result does not matter: the voter count is restored at the end of the run.
+        let _ = tokio::time::timeout(timeout, response).await;
     }
     Ok(())
 }
 
-/// Sees to it that so many managers vote, however long that takes. Not done before all `members` answer the leader: one
-/// that still joins may bring a vote.
-pub async fn have_voters(access: &Access, wanted: usize, members: usize) -> anyhow::Result<()> {
-    let controls = access.controls()?;
-    let mut seen = 0;
+/// Promotes or demotes managers until exactly `desired` are voters, without a timeout. Also waits until the leader
+/// reaches all `members`, because a manager that is still joining may add a voter.
+pub async fn ensure_voter_count(
+    access: &AdminAccess,
+    desired: usize,
+    members: usize,
+) -> anyhow::Result<()> {
+    let controls = access.all_controls()?;
+    let mut stable_polls = 0;
     for mut control in controls.into_iter().cycle() {
-        if let Some(known) = managers(&mut control).await {
-            let votes = known.iter().filter(|manager| manager.voter).count();
-            if votes == wanted {
-                seen += u32::from(known.iter().filter(|manager| manager.heard).count() >= members);
-                if seen == LOOKS {
+        if let Some(statuses) = list_managers(&mut control).await {
+            let voters = statuses.iter().filter(|manager| manager.voter).count();
+            if voters == desired {
+                stable_polls +=
+                    u32::from(statuses.iter().filter(|manager| manager.heard).count() >= members);
+                if stable_polls == REQUIRED_STABLE_POLLS {
                     break;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            seen = 0;
+            stable_polls = 0;
             let (voter, change) =
-                if votes < wanted { (false, "promote") } else { (true, "demote") };
-            let fits = |manager: &&pb::ManagerStatus| manager.voter == voter && !manager.leader;
-            if let Some(manager) = known.iter().find(fits) {
-                // It is looked again what came of it.
-                let _ = within(control.change_manager(request(&manager.id, change))).await;
+                if voters < desired { (false, "promote") } else { (true, "demote") };
+            let is_candidate =
+                |manager: &&pb::ManagerStatus| manager.voter == voter && !manager.leader;
+            if let Some(manager) = statuses.iter().find(is_candidate) {
+                // The next poll shows whether the change took effect.
+                let _ =
+                    with_timeout(control.change_manager(change_request(&manager.id, change))).await;
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(())
 }
 
-/// Takes a manager out of the group, however long that takes.
-pub async fn remove_manager(access: Access, name: String) -> anyhow::Result<()> {
-    for mut control in access.controls()?.into_iter().cycle() {
-        match within(control.change_manager(request(&name, "remove"))).await {
+/// Removes a manager from the Raft group, and retries until that succeeds.
+pub async fn remove_manager(access: AdminAccess, name: String) -> anyhow::Result<()> {
+    for mut control in access.all_controls()?.into_iter().cycle() {
+        match with_timeout(control.change_manager(change_request(&name, "remove"))).await {
             Ok(_) => break,
             Err(Some(status)) if code_of(&status) == Some(Code::NotFound) => break,
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
     Ok(())
 }
 
-/// Changes the cluster's own settings through one manager, as often as it takes.
-pub async fn write_through(
-    access: Access,
+/// Updates the cluster's settings through the given manager, and retries until that succeeds.
+pub async fn write_via_manager(
+    access: AdminAccess,
     manager: usize,
     replace_dead_managers_after_ms: Option<u64>,
 ) -> anyhow::Result<()> {
     let mut control = access.control(manager)?;
     loop {
-        let writing = async {
-            let known = control.get_cluster(pb::GetClusterRequest::default()).await.ok()?;
+        let attempt = async {
+            let cluster = control.get_cluster(pb::GetClusterRequest::default()).await.ok()?;
             let request = pb::UpdateClusterRequest {
-                version: known.into_inner().object_version,
+                version: cluster.into_inner().object_version,
                 strategy: "spread".into(),
                 replace_dead_managers_after_ms,
                 ..Default::default()
             };
             control.update_cluster(request).await.ok()
         };
-        if let Ok(Some(_)) = tokio::time::timeout(ATTEMPT, Box::pin(writing)).await {
+        if let Ok(Some(_)) = tokio::time::timeout(ATTEMPT_TIMEOUT, Box::pin(attempt)).await {
             return Ok(());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

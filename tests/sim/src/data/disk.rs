@@ -1,5 +1,5 @@
-//! A worker's disk. As on btrfs, names are durable at once, but what came from another node only after a sync: a power
-//! cut leaves such files empty. Tasks sync all that they write.
+//! The simulated disk of a worker. As on btrfs, file names are durable at once, but data received from another node is
+//! durable only after a sync: a power loss leaves such files empty. Writes of tasks are always synced.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,149 +11,153 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use cluster_daemon::lock;
 use cluster_volume::error::TransferError;
-use cluster_volume::replication::protocol::plain::WholeFolders;
-use cluster_volume::replication::protocol::{Differences, Listing, Reader, Writer};
-use cluster_volume::storage::file_systems::plain::PlainFolders;
-use cluster_volume::storage::file_systems::{FileSystems, Form, Kind, Space};
-use cluster_volume::storage::mount_refs::Claim;
+use cluster_volume::replication::protocol::simulated::SimulatedTransport;
+use cluster_volume::replication::protocol::{
+    DynReader, DynWriter, SnapshotListing, SnapshotTransport,
+};
+use cluster_volume::storage::file_systems::simulated::SimulatedFileSystems;
+use cluster_volume::storage::file_systems::{
+    FileSystemKind, FileSystemSpace, FileSystems, StorageFormat,
+};
+use cluster_volume::storage::mount_refs::MountRef;
 
-use super::{LOG, within};
+use super::{DATA_FILE, sorted_entries};
 
-/// Clones share it.
+/// A simulated file system that tracks unsynced files. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Disk {
-    /// Inodes, which stay the same when files are renamed.
+pub struct WorkerDisk {
+    /// Inode numbers of the unsynced files. Unlike paths, they survive a rename.
     unsynced: Arc<Mutex<BTreeSet<u64>>>,
 }
 
-impl Disk {
-    /// The files of this folder would outlast a power cut.
-    pub fn is_durable(&self, folder: &Path) -> bool {
-        logs(folder).iter().all(|(_, inode)| !lock(&self.unsynced).contains(inode))
+impl WorkerDisk {
+    /// Returns whether the files in this directory would survive a power loss.
+    pub fn is_durable(&self, dir: &Path) -> bool {
+        data_files(dir).iter().all(|(_, inode)| !lock(&self.unsynced).contains(inode))
     }
 
     pub fn lose_power(&self, parts: &Path) -> io::Result<()> {
         let unsynced = std::mem::take(&mut *lock(&self.unsynced));
-        let mut lost = logs(parts).into_iter().filter(|(_, inode)| unsynced.contains(inode));
+        let mut lost = data_files(parts).into_iter().filter(|(_, inode)| unsynced.contains(inode));
         lost.try_for_each(|(path, _)| fs::write(path, ""))
     }
 
-    fn taint(&self, folder: &Path) {
-        lock(&self.unsynced).extend(logs(folder).into_iter().map(|(_, inode)| inode));
+    fn mark_unsynced(&self, dir: &Path) {
+        lock(&self.unsynced).extend(data_files(dir).into_iter().map(|(_, inode)| inode));
     }
 
-    fn flush(&self, folder: &Path) {
+    fn mark_synced(&self, dir: &Path) {
         let mut unsynced = lock(&self.unsynced);
         if !unsynced.is_empty() {
-            logs(folder).iter().for_each(|(_, inode)| _ = unsynced.remove(inode));
+            data_files(dir).iter().for_each(|(_, inode)| _ = unsynced.remove(inode));
         }
     }
 }
 
-/// All files of tasks below a folder, with their inodes.
-fn logs(folder: &Path) -> Vec<(PathBuf, u64)> {
-    let of = |path: PathBuf| match fs::metadata(&path) {
-        Ok(found) if found.is_dir() => logs(&path),
-        Ok(found) if path.ends_with(LOG) => vec![(path, found.ino())],
+/// Lists the data files below a directory recursively, with their inode numbers.
+fn data_files(dir: &Path) -> Vec<(PathBuf, u64)> {
+    let files_below = |path: PathBuf| match fs::metadata(&path) {
+        Ok(metadata) if metadata.is_dir() => data_files(&path),
+        Ok(metadata) if path.ends_with(DATA_FILE) => vec![(path, metadata.ino())],
         _ => Vec::new(),
     };
-    within(folder).into_iter().flat_map(of).collect()
+    sorted_entries(dir).into_iter().flat_map(files_below).collect()
 }
 
 #[async_trait]
-impl FileSystems for Disk {
-    fn kind(&self, copy: &Path) -> io::Result<Option<Kind>> {
-        PlainFolders.kind(copy)
+impl FileSystems for WorkerDisk {
+    fn kind(&self, copy: &Path) -> io::Result<Option<FileSystemKind>> {
+        SimulatedFileSystems.kind(copy)
     }
 
-    fn mount(&self, claim: &Claim, form: Form) -> io::Result<Kind> {
-        PlainFolders.mount(claim, form)
+    fn mount(&self, claim: &MountRef, form: StorageFormat) -> io::Result<FileSystemKind> {
+        SimulatedFileSystems.mount(claim, form)
     }
 
     fn unmount(&self, copy: &Path) -> io::Result<()> {
-        self.flush(copy);
-        PlainFolders.unmount(copy)
+        self.mark_synced(copy);
+        SimulatedFileSystems.unmount(copy)
     }
 
-    fn close(&self, copy: &Path) -> io::Result<()> {
-        PlainFolders.close(copy)
+    fn destroy(&self, copy: &Path) -> io::Result<()> {
+        SimulatedFileSystems.destroy(copy)
     }
 
-    fn waits_for_room(&self, copy: &Path) -> bool {
-        PlainFolders.waits_for_room(copy)
+    fn is_resize_pending(&self, copy: &Path) -> bool {
+        SimulatedFileSystems.is_resize_pending(copy)
     }
 
-    fn space(&self, copy: &Path) -> io::Result<Space> {
-        PlainFolders.space(copy)
+    fn space(&self, copy: &Path) -> io::Result<FileSystemSpace> {
+        SimulatedFileSystems.space(copy)
     }
 
     fn sync(&self, copy: &Path) -> io::Result<()> {
-        self.flush(copy);
+        self.mark_synced(copy);
         Ok(())
     }
 
     async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), TransferError> {
-        PlainFolders.copy_files(from, to).await
+        SimulatedFileSystems.copy_files(from, to).await
     }
 
     fn create(&self, subvolume: &Path) -> io::Result<()> {
-        PlainFolders.create(subvolume)
+        SimulatedFileSystems.create(subvolume)
     }
 
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()> {
-        PlainFolders.snapshot(from, to, writable)?;
-        // btrfs does better, and writes the files out first. Nobody should count on that.
+        SimulatedFileSystems.snapshot(from, to, writable)?;
+        // Real btrfs flushes the files before a snapshot, but the worker must not rely on that.
         if !self.is_durable(from) {
-            self.taint(to);
+            self.mark_unsynced(to);
         }
         Ok(())
     }
 
     fn delete(&self, subvolume: &Path) -> io::Result<()> {
-        // Its inodes may be used again.
-        self.flush(subvolume);
-        PlainFolders.delete(subvolume)
+        // The inode numbers of the deleted files may be reused.
+        self.mark_synced(subvolume);
+        SimulatedFileSystems.delete(subvolume)
     }
 
     fn reclaim(&self, copy: &Path) -> io::Result<()> {
-        PlainFolders.reclaim(copy)
+        SimulatedFileSystems.reclaim(copy)
     }
 
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool> {
-        PlainFolders.is_read_only(subvolume)
+        SimulatedFileSystems.is_read_only(subvolume)
     }
 
-    fn note(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>> {
-        PlainFolders.note(subvolume)
+    fn read_metadata(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>> {
+        SimulatedFileSystems.read_metadata(subvolume)
     }
 
-    fn set_note(&self, subvolume: &Path, note: &[u8]) -> io::Result<()> {
-        PlainFolders.set_note(subvolume, note)
+    fn write_metadata(&self, subvolume: &Path, note: &[u8]) -> io::Result<()> {
+        SimulatedFileSystems.write_metadata(subvolume, note)
     }
 }
 
 #[async_trait]
-impl Differences for Disk {
-    async fn list(&self, copy: &Path) -> io::Result<Listing> {
-        WholeFolders.list(copy).await
+impl SnapshotTransport for WorkerDisk {
+    async fn list(&self, copy: &Path) -> io::Result<SnapshotListing> {
+        SimulatedTransport.list(copy).await
     }
 
     async fn send(
         &self,
         snapshot: &Path,
         parent: Option<&Path>,
-        to: &mut Writer<'_>,
+        to: &mut DynWriter<'_>,
     ) -> io::Result<()> {
-        WholeFolders.send(snapshot, parent, to).await
+        SimulatedTransport.send(snapshot, parent, to).await
     }
 
-    async fn receive(&self, folder: &Path, from: &mut Reader<'_>) -> io::Result<()> {
-        let received = WholeFolders.receive(folder, from).await;
-        self.taint(folder);
+    async fn receive(&self, dir: &Path, from: &mut DynReader<'_>) -> io::Result<()> {
+        let received = SimulatedTransport.receive(dir, from).await;
+        self.mark_unsynced(dir);
         received
     }
 
     async fn has_failed(&self, copy: &Path) -> bool {
-        WholeFolders.has_failed(copy).await
+        SimulatedTransport.has_failed(copy).await
     }
 }

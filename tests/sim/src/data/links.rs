@@ -1,36 +1,36 @@
-//! Connections between workers, over the simulated network: they break, stall and are cut as all others.
+//! Replication connections between workers. They use the simulated network, so network faults affect them too.
 
 use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use cluster_identity::net::{Accept, Net};
-use cluster_volume::replication::Copies;
-use cluster_volume::replication::protocol::{Connection, Dialer, Peer};
+use cluster_identity::net::{CustomListener, NetTransport};
+use cluster_volume::replication::ReplicationService;
+use cluster_volume::replication::protocol::{PeerConnection, PeerDialer, PeerWorker};
 use tokio::io::AsyncWriteExt as _;
 
 pub const MESH_PORT: u16 = 7101;
 
-/// Stands for the mesh, which tells the other worker who calls.
-pub struct Caller {
+/// Replaces the mesh: like the mesh, it sends the ID of the connecting node to the other worker.
+pub struct SimDialer {
     pub node_id: String,
-    pub net: Net,
+    pub net: NetTransport,
 }
 
 #[async_trait]
-impl Dialer for Caller {
-    async fn connect(&self, peer: &Peer) -> io::Result<Box<dyn Connection>> {
+impl PeerDialer for SimDialer {
+    async fn connect(&self, peer: &PeerWorker) -> io::Result<Box<dyn PeerConnection>> {
         let mut socket = self.net.connect(&format!("{}:{}", peer.address, peer.mesh_port)).await?;
         socket.write_all(format!("{}\n", self.node_id).as_bytes()).await?;
         Ok(Box::new(socket))
     }
 }
 
-/// Serves other workers until the machine loses power.
-pub async fn serve(mut listener: Box<dyn Accept>, copies: Arc<Copies>) {
+/// Accepts replication connections from other workers until the host loses power.
+pub async fn serve(mut listener: Box<dyn CustomListener>, copies: Arc<ReplicationService>) {
     while let Ok((socket, _)) = listener.accept().await {
         let copies = copies.clone();
-        // It ends with the program's runtime.
+        // The task is dropped together with the worker's tokio runtime.
         tokio::spawn(async move { drop(copies.serve(socket).await) });
     }
 }

@@ -1,24 +1,24 @@
-//! No node is given more than it has, counting every task until its end is known.
+//! Invariant: memory reservations never exceed a node's capacity. A task counts until it is known to have terminated.
 
-use super::{Look, Violation, broken};
+use super::{InvariantViolation, StepObservation, violation};
 
-pub(super) fn check(look: &Look<'_>) -> Result<(), Violation> {
-    for seen in look.managers {
-        let state = &seen.view.state;
+pub(super) fn check(step: &StepObservation<'_>) -> Result<(), InvariantViolation> {
+    for manager in step.managers {
+        let state = &manager.view.state;
         for node in state.nodes() {
-            let held: u64 = state
+            let reserved: u64 = state
                 .tasks_of_node(node.id)
                 .filter(|task| task.holds_resources())
                 .filter_map(|task| state.service(task.service)?.task_spec(task.revision))
                 .map(|spec| spec.reservations.memory_bytes)
                 .sum();
             let capacity = node.description.capacity.memory_bytes;
-            if held > capacity {
+            if reserved > capacity {
                 let text = format!(
-                    "tasks hold {held} bytes of memory on node {} with {capacity}, index {}",
-                    node.name, seen.view.applied_index
+                    "tasks hold {reserved} bytes of memory on node {} with {capacity}, index {}",
+                    node.name, manager.view.applied_index
                 );
-                return broken("nodes are not overcommitted", text);
+                return violation("nodes are not overcommitted", text);
             }
         }
     }

@@ -1,27 +1,27 @@
-//! A term has one leader.
+//! Invariant: each Raft term has at most one leader.
 
 use std::collections::BTreeMap;
 
 use cluster_model::NodeId;
 
-use super::{Look, Violation, broken};
+use super::{InvariantViolation, StepObservation, violation};
 
 #[derive(Default)]
-pub(super) struct OneLeader {
-    known: BTreeMap<u64, NodeId>,
+pub(super) struct SingleLeader {
+    leader_by_term: BTreeMap<u64, NodeId>,
 }
 
-impl OneLeader {
-    pub(super) fn check(&mut self, look: &Look<'_>) -> Result<(), Violation> {
-        for seen in look.managers {
-            if !seen.leadership.this_node_leads_and_caught_up {
+impl SingleLeader {
+    pub(super) fn check(&mut self, step: &StepObservation<'_>) -> Result<(), InvariantViolation> {
+        for manager in step.managers {
+            if !manager.leadership.this_node_leads_and_caught_up {
                 continue;
             }
-            let term = seen.leadership.term;
-            let first = *self.known.entry(term).or_insert(seen.id);
-            if first != seen.id {
-                let text = format!("{first} and {} lead in term {term}", seen.id);
-                return broken("one leader a term", text);
+            let term = manager.leadership.term;
+            let first = *self.leader_by_term.entry(term).or_insert(manager.id);
+            if first != manager.id {
+                let text = format!("{first} and {} lead in term {term}", manager.id);
+                return violation("one leader a term", text);
             }
         }
         Ok(())

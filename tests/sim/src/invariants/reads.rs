@@ -1,50 +1,55 @@
-//! Compare-and-set is linearizable for each object: of two changes made from one version at most
-//! one is acknowledged, and a read sees what was acknowledged before it began.
+//! Invariant: reads and compare-and-set are linearizable for each object. Of two updates that are based on the same
+//! version, at most one is acknowledged, and a read sees every write that was acknowledged before the read started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::client::{Call, Outcome, What};
+use crate::client::{HistoryEntry, Operation, RequestOutcome};
 
-use super::{Look, Violation, broken};
+use super::{InvariantViolation, StepObservation, violation};
 
 #[derive(Default)]
-pub(super) struct Reads {
-    /// Acknowledged versions of a service with the moment of the acknowledgement.
+pub(super) struct LinearizabilityCheck {
+    /// For each service, the time and the version of every acknowledged write.
     acknowledged: BTreeMap<String, Vec<(u64, u64)>>,
-    bases: BTreeSet<(String, u64)>,
-    /// When somebody first asked for a removal.
-    removal: BTreeMap<String, u64>,
-    /// A read that was told that the service is gone: when it was over.
-    gone: BTreeMap<String, u64>,
-    /// What reads were told, with the moment they were over.
-    read: BTreeMap<String, Vec<(u64, u64)>>,
+    used_base_versions: BTreeSet<(String, u64)>,
+    /// For each service, the time of the first request to remove it.
+    removal_requested_at: BTreeMap<String, u64>,
+    /// For each service, the end time of the first read that did not find it.
+    first_not_found_at: BTreeMap<String, u64>,
+    /// For each service, the end time and the returned version of every read that found it.
+    versions_read: BTreeMap<String, Vec<(u64, u64)>>,
 }
 
-const NAME: &str = "reads and compare-and-set are linearizable";
+const INVARIANT: &str = "reads and compare-and-set are linearizable";
 
-impl Reads {
-    pub(super) fn check(&mut self, look: &Look<'_>) -> Result<(), Violation> {
-        // Requests under way when a removal is asked for may see either.
-        for call in look.calls {
-            if let What::RemovalAsked { id } = &call.what {
-                let begun = self.removal.entry(id.clone()).or_insert(call.begun);
-                *begun = (*begun).min(call.begun);
+impl LinearizabilityCheck {
+    pub(super) fn check(&mut self, step: &StepObservation<'_>) -> Result<(), InvariantViolation> {
+        // Requests that are concurrent with a removal may or may not see the service.
+        for request in step.requests {
+            if let Operation::RemovalRequested { id } = &request.operation {
+                let requested_at =
+                    self.removal_requested_at.entry(id.clone()).or_insert(request.started_at);
+                *requested_at = (*requested_at).min(request.started_at);
             }
         }
-        for call in look.calls {
-            match &call.what {
-                What::Create { outcome: Outcome::Done((id, version)), .. } => {
-                    self.wrote(id, *version, call.over);
+        for request in step.requests {
+            match &request.operation {
+                Operation::Create { outcome: RequestOutcome::Done((id, version)), .. } => {
+                    self.record_write(id, *version, request.finished_at);
                 }
-                What::Update { id, base, outcome: Outcome::Done(version) } => {
-                    if !self.bases.insert((id.clone(), *base)) {
+                Operation::Update {
+                    id,
+                    base_version: base,
+                    outcome: RequestOutcome::Done(version),
+                } => {
+                    if !self.used_base_versions.insert((id.clone(), *base)) {
                         let text = format!("two changes of {id} from version {base} succeeded");
-                        return broken(NAME, text);
+                        return violation(INVARIANT, text);
                     }
-                    self.wrote(id, *version, call.over);
+                    self.record_write(id, *version, request.finished_at);
                 }
-                What::Read { id, outcome: Outcome::Done(version) } => {
-                    self.judge(id, *version, call)?;
+                Operation::Read { id, outcome: RequestOutcome::Done(version) } => {
+                    self.check_read(id, *version, request)?;
                 }
                 _ => {}
             }
@@ -52,41 +57,63 @@ impl Reads {
         Ok(())
     }
 
-    fn wrote(&mut self, id: &str, version: u64, over: u64) {
-        self.acknowledged.entry(id.to_owned()).or_default().push((over, version));
+    fn record_write(&mut self, id: &str, version: u64, finished_at: u64) {
+        self.acknowledged.entry(id.to_owned()).or_default().push((finished_at, version));
     }
 
-    fn judge(&mut self, id: &str, version: Option<u64>, call: &Call) -> Result<(), Violation> {
-        let newest = |known: Option<&Vec<(u64, u64)>>| {
-            let before = known.into_iter().flatten().filter(|(over, _)| *over < call.begun);
+    fn check_read(
+        &mut self,
+        id: &str,
+        version: Option<u64>,
+        request: &HistoryEntry,
+    ) -> Result<(), InvariantViolation> {
+        let newest = |versions: Option<&Vec<(u64, u64)>>| {
+            let before = versions
+                .into_iter()
+                .flatten()
+                .filter(|(finished_at, _)| *finished_at < request.started_at);
             before.map(|(_, version)| *version).max()
         };
-        let written = newest(self.acknowledged.get(id)).max(newest(self.read.get(id)));
+        let written = newest(self.acknowledged.get(id)).max(newest(self.versions_read.get(id)));
         match version {
             Some(found) => {
                 if written.is_some_and(|written| found < written) {
                     let text = format!("a read of {id} found version {found} after {written:?}");
-                    return broken(NAME, text);
+                    return violation(INVARIANT, text);
                 }
-                if self.gone.get(id).is_some_and(|over| *over < call.begun) {
-                    return broken(NAME, format!("a read of {id} found it after it was gone"));
+                if self
+                    .first_not_found_at
+                    .get(id)
+                    .is_some_and(|finished_at| *finished_at < request.started_at)
+                {
+                    return violation(
+                        INVARIANT,
+                        format!("a read of {id} found it after it was gone"),
+                    );
                 }
-                self.read.entry(id.to_owned()).or_default().push((call.over, found));
+                self.versions_read
+                    .entry(id.to_owned())
+                    .or_default()
+                    .push((request.finished_at, found));
             }
-            // Whoever asked for the removal may still wait for the answer: judged at the end.
+            // The removal request may still be in flight, so this case is checked at the end of the run.
             None => {
-                self.gone.entry(id.to_owned()).or_insert(call.over);
+                self.first_not_found_at.entry(id.to_owned()).or_insert(request.finished_at);
             }
         }
         Ok(())
     }
 
-    /// Once every request has ended: what a read did not find, somebody had asked to remove.
-    pub(super) fn at_the_end(&self) -> Result<(), Violation> {
-        for (id, over) in &self.gone {
-            if self.removal.get(id).is_none_or(|begun| begun > over) {
-                let text = format!("a read did not find {id}, which nobody had asked to remove");
-                return broken(NAME, text);
+    /// Checks that a read missed a service only after its removal was requested. All requests must have finished.
+    pub(super) fn check_final(&self) -> Result<(), InvariantViolation> {
+        for (id, finished_at) in &self.first_not_found_at {
+            if self
+                .removal_requested_at
+                .get(id)
+                .is_none_or(|requested_at| requested_at > finished_at)
+            {
+                let text = format!("a read did not find {id}, whose removal was not requested");
+                return violation(INVARIANT, text);
             }
         }
         Ok(())

@@ -1,12 +1,12 @@
-//! A watch shows a service going forward: no older index, and no older version, after a newer one.
+//! Invariant: the events of a watch are in order. The log index increases, and the service's version never decreases.
 
-use crate::client::What;
+use crate::client::Operation;
 
-use super::{Look, Violation, broken};
+use super::{InvariantViolation, StepObservation, violation};
 
-pub(super) fn check(look: &Look<'_>) -> Result<(), Violation> {
-    for call in look.calls {
-        let What::Watch { id, seen } = &call.what else { continue };
+pub(super) fn check(step: &StepObservation<'_>) -> Result<(), InvariantViolation> {
+    for request in step.requests {
+        let Operation::Watch { id, events: seen } = &request.operation else { continue };
         for pair in seen.windows(2) {
             let ((index, version), (next_index, next_version)) = (pair[0], pair[1]);
             if next_index <= index || next_version < version {
@@ -14,7 +14,7 @@ pub(super) fn check(look: &Look<'_>) -> Result<(), Violation> {
                     "a watch of {id} showed version {version} at index {index} and then \
                      {next_version} at {next_index}"
                 );
-                return broken("watches go forward", text);
+                return violation("watches go forward", text);
             }
         }
     }

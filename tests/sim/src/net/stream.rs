@@ -1,4 +1,4 @@
-//! One end of a connection.
+//! One end of a simulated TCP connection.
 
 use std::io;
 use std::pin::Pin;
@@ -6,40 +6,40 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{Piece, WINDOW, Wires};
+use super::{Segment, SimNetwork, WINDOW_BYTES};
 
-/// Reads from one pipe and writes to the other.
-pub(super) struct Stream {
-    wires: Wires,
-    reads: u64,
-    writes: u64,
-    shut: bool,
+/// A byte stream that reads from one pipe of its connection and writes to the other.
+pub(super) struct SimStream {
+    network: SimNetwork,
+    read_pipe: u64,
+    write_pipe: u64,
+    is_shut_down: bool,
 }
 
-impl Stream {
-    pub(super) fn new(wires: Wires, reads: u64, writes: u64) -> Self {
-        Self { wires, reads, writes, shut: false }
+impl SimStream {
+    pub(super) fn new(network: SimNetwork, read_pipe: u64, write_pipe: u64) -> Self {
+        Self { network, read_pipe, write_pipe, is_shut_down: false }
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for SimStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut inner = self.wires.lock();
-        let Some(pipe) = inner.pipes.get_mut(&self.reads) else {
+        let mut inner = self.network.lock();
+        let Some(pipe) = inner.pipes.get_mut(&self.read_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         if pipe.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         if pipe.unread.is_empty() {
-            if pipe.ended {
+            if pipe.eof {
                 return Poll::Ready(Ok(()));
             }
-            pipe.reader = Some(cx.waker().clone());
+            pipe.read_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let count = buf.remaining().min(pipe.unread.len());
@@ -48,33 +48,33 @@ impl AsyncRead for Stream {
         buf.put_slice(&first[..split]);
         buf.put_slice(&second[..count - split]);
         pipe.unread.drain(..count);
-        if let Some(writer) = pipe.writer.take() {
+        if let Some(writer) = pipe.write_waker.take() {
             writer.wake();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for SimStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let mut inner = self.wires.lock();
-        let Some(pipe) = inner.pipes.get_mut(&self.writes) else {
+        let mut inner = self.network.lock();
+        let Some(pipe) = inner.pipes.get_mut(&self.write_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
-        if pipe.reset || self.shut {
+        if pipe.reset || self.is_shut_down {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let room = WINDOW.saturating_sub(pipe.flying + pipe.unread.len());
-        if room == 0 {
-            pipe.writer = Some(cx.waker().clone());
+        let free_window = WINDOW_BYTES.saturating_sub(pipe.in_flight_bytes + pipe.unread.len());
+        if free_window == 0 {
+            pipe.write_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let count = room.min(bytes.len());
-        inner.send(self.writes, Piece::Bytes(bytes[..count].to_vec()));
+        let count = free_window.min(bytes.len());
+        inner.send(self.write_pipe, Segment::Bytes(bytes[..count].to_vec()));
         Poll::Ready(Ok(count))
     }
 
@@ -83,34 +83,35 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.shut {
-            self.shut = true;
-            self.wires.lock().send(self.writes, Piece::End);
+        if !self.is_shut_down {
+            self.is_shut_down = true;
+            self.network.lock().send(self.write_pipe, Segment::Fin);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl Drop for Stream {
+impl Drop for SimStream {
     fn drop(&mut self) {
-        let mut inner = self.wires.lock();
-        let unread = inner.pipes.get(&self.reads).is_some_and(|pipe| !pipe.unread.is_empty());
-        let silent = inner.pipes.get(&self.writes).is_none_or(|pipe| pipe.writer_gone);
-        if !self.shut && !silent {
-            // As the kernel does: bytes that nobody read make it a reset.
-            inner.send(self.writes, if unread { Piece::Reset } else { Piece::End });
+        let mut inner = self.network.lock();
+        let has_unread =
+            inner.pipes.get(&self.read_pipe).is_some_and(|pipe| !pipe.unread.is_empty());
+        let is_closed = inner.pipes.get(&self.write_pipe).is_none_or(|pipe| pipe.writer_closed);
+        if !self.is_shut_down && !is_closed {
+            // As in Linux, closing a socket that has unread data sends a reset.
+            inner.send(self.write_pipe, if has_unread { Segment::Reset } else { Segment::Fin });
         }
-        if let Some(pipe) = inner.pipes.get_mut(&self.reads) {
-            pipe.reader_gone = true;
-            pipe.reader = None;
+        if let Some(pipe) = inner.pipes.get_mut(&self.read_pipe) {
+            pipe.reader_closed = true;
+            pipe.read_waker = None;
             pipe.unread.clear();
-            if let Some(writer) = pipe.writer.take() {
+            if let Some(writer) = pipe.write_waker.take() {
                 writer.wake();
             }
         }
-        if let Some(pipe) = inner.pipes.get_mut(&self.writes) {
-            pipe.writer_gone = true;
-            pipe.writer = None;
+        if let Some(pipe) = inner.pipes.get_mut(&self.write_pipe) {
+            pipe.writer_closed = true;
+            pipe.write_waker = None;
         }
     }
 }

@@ -1,22 +1,23 @@
-//! What happens to a part with a second copy: to its home, to the node of the copy, or by its owner's wish.
+//! Ordeals: scripted scenarios for a part with a second copy. Each one is a failure of the part's home, of the second
+//! copy's node or of the managers, or an operation that the user requests.
 
 use anyhow::ensure;
 use cluster_model::NodeId;
 use cluster_model::volume::PartName;
-use cluster_model::volume::copies::{CopyState, LEASE_OVER_MS, SecondCopy};
-use cluster_runtime::{Script, State};
+use cluster_model::volume::copies::{CopyState, LEASE_EXPIRY_MS, SecondCopy};
+use cluster_runtime::{ContainerState, SimulationScript};
 
-use super::{CONVERGE, SECOND, Sim, WRITES};
-use crate::client::owner::{DATABASE, MAX_LOSS_MS, Wish};
+use super::{CONVERGENCE_TIMEOUT, SECOND, Simulation, VOLUME_WRITE_INTERVAL};
+use crate::client::owner::{DATABASE, MAX_LOSS_MS, OwnerRequest};
 use crate::faults::Fault;
 use crate::net::MILLI;
 
-/// Faults of ordeals last until everything heals.
-const FOR_GOOD_MS: u64 = 3_600_000;
-/// After its home is lost, a task runs elsewhere within this.
-const TAKEN_OVER: u64 = 60 * SECOND;
-/// A takeover that nothing holds up is over by then.
-const OUTLASTED_MS: u64 = LEASE_OVER_MS + 10_000;
+/// A fault duration that is longer than any run, so that the fault lasts until all faults are healed.
+const UNTIL_HEALED_MS: u64 = 3_600_000;
+/// Time within which a task must run on another node after its home is lost.
+const TAKEOVER_TIMEOUT: u64 = 60 * SECOND;
+/// Time after which an unobstructed takeover has finished.
+const TAKEOVER_DURATION_MS: u64 = LEASE_EXPIRY_MS + 10_000;
 
 macro_rules! ordeals {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal,)*) => {
@@ -24,7 +25,7 @@ macro_rules! ordeals {
         pub enum Ordeal { $($(#[doc = $doc])* $name,)* }
 
         impl Ordeal {
-            /// A run begins with the one whose place here its seed has, counted round and round.
+            /// All ordeals. A run starts with the ordeal whose index is the seed modulo the number of ordeals.
             pub const ALL: [Self; [$($text),*].len()] = [$(Self::$name),*];
 
             pub const fn name(self) -> &'static str {
@@ -35,21 +36,21 @@ macro_rules! ordeals {
 }
 
 ordeals! {
-    /// To the node of the second copy, or to a third one.
+    /// The part moves to the node of its second copy, or to a third node.
     Move = "move",
     Drain = "drain",
-    /// An update, and back with the data.
+    /// The service is updated, and then rolled back together with its data.
     Rollback = "rollback-with-data",
     HomeLosesPower = "home-loses-power",
-    /// From all others. Its containers do not end when asked.
+    /// The home is partitioned from all other nodes, and its containers ignore the stop signal.
     HomeIsCutOff = "home-is-cut-off",
-    /// It still reaches the second copy.
+    /// The home is partitioned from the managers, but still reaches the second copy.
     HomeLosesManagers = "home-loses-managers",
-    /// Its worker hangs or is dead, and its containers go on.
+    /// The home's worker is frozen or killed, while its containers keep running.
     HomeLosesWorker = "home-loses-worker",
-    /// The copy becomes late, and then the home loses power.
+    /// The second copy falls behind by more than `max-loss`, and then the home loses power.
     LateCopy = "late-copy",
-    /// Both nodes lose power, and the one with the copy comes back.
+    /// Both nodes lose power, and only the node of the second copy comes back.
     BothLosePower = "both-lose-power",
     CopyLosesPower = "copy-loses-power",
     ManagersAreAway = "managers-are-away",
@@ -57,8 +58,8 @@ ordeals! {
     CopyIsDrained = "copy-is-drained",
 }
 
-/// A part, and the hosts that have it.
-struct Victim {
+/// The part that an ordeal affects, with the host indexes of its home and its second copy.
+struct TargetPart {
     volume: String,
     part: String,
     service: String,
@@ -66,172 +67,204 @@ struct Victim {
     second: usize,
 }
 
-impl Sim {
-    /// One that is not `long` ends at any moment, and nothing is expected of it.
-    pub(super) fn undergo(&mut self, ordeal: Ordeal, is_long: bool) -> anyhow::Result<()> {
-        let pause = self.rng.below(SECOND..5 * SECOND);
-        self.pass(pause)?;
-        let Some(victim) = self.victim(ordeal) else { return Ok(()) };
+impl Simulation {
+    /// Runs an ordeal on a random part. Without `run_to_end`, the ordeal is cut short at a random time, and its result
+    /// is not verified.
+    pub(super) fn run_ordeal(&mut self, ordeal: Ordeal, run_to_end: bool) -> anyhow::Result<()> {
+        let delay = self.rng.in_range(SECOND..5 * SECOND);
+        self.run_for(delay)?;
+        let Some(target) = self.pick_target(ordeal) else { return Ok(()) };
         *self.faults.entry(ordeal.name().to_owned()).or_default() += 1;
-        let Victim { volume, part, home, second, .. } = &victim;
-        self.tell(format!("{}: {volume}/{part} is on {home}, its copy on {second}", ordeal.name()));
-        let before = self.running();
-        let lasts_ms = self.begin(ordeal, &victim)?;
-        if !is_long || self.is_noisy() {
-            let lasts_ms = if is_long { lasts_ms } else { self.rng.below(0..lasts_ms) };
-            return self.pass(lasts_ms * MILLI);
+        let TargetPart { volume, part, home, second, .. } = &target;
+        self.log_event(format!(
+            "{}: {volume}/{part} is on {home}, its copy on {second}",
+            ordeal.name()
+        ));
+        let before = self.running_containers();
+        let duration_ms = self.start_ordeal(ordeal, &target)?;
+        if !run_to_end || self.has_background_faults() {
+            let duration_ms =
+                if run_to_end { duration_ms } else { self.rng.in_range(0..duration_ms) };
+            return self.run_for(duration_ms * MILLI);
         }
-        self.expect(ordeal, &victim, lasts_ms)?;
+        self.verify_ordeal(ordeal, &target, duration_ms)?;
         if matches!(ordeal, Ordeal::ManagersAreAway | Ordeal::CopyLosesPower) {
-            let now = self.running();
-            let is_spared = |(host, _): &&(usize, String)| host == home;
-            let ended = before.iter().filter(is_spared).find(|it| !now.contains(it));
-            ensure!(ended.is_none(), "{ended:?} has ended although it was answered");
+            let now = self.running_containers();
+            let is_on_home = |(host, _): &&(usize, String)| host == home;
+            let stopped =
+                before.iter().filter(is_on_home).find(|container| !now.contains(container));
+            ensure!(
+                stopped.is_none(),
+                "{stopped:?} was stopped although its lease could be renewed"
+            );
         }
         Ok(())
     }
 
-    /// Returns how long it takes until all has happened that follows from it.
-    fn begin(&mut self, ordeal: Ordeal, victim: &Victim) -> anyhow::Result<u64> {
-        let (home, second, for_ms) = (victim.home, victim.second, FOR_GOOD_MS);
+    /// Injects the faults or sends the requests of an ordeal. Returns the milliseconds that its effects take to
+    /// complete.
+    fn start_ordeal(&mut self, ordeal: Ordeal, target: &TargetPart) -> anyhow::Result<u64> {
+        let (home, second, for_ms) = (target.home, target.second, UNTIL_HEALED_MS);
         let lose_power = |host| Fault::PowerLoss { host, down_ms: for_ms };
         match ordeal {
             Ordeal::Move => {
                 let others = self.workers.iter().filter(|worker| worker.number != home);
                 let others: Vec<String> = others.map(|worker| worker.name()).collect();
-                let (volume, part) = (victim.volume.clone(), victim.part.clone());
+                let (volume, part) = (target.volume.clone(), target.part.clone());
                 let node = self.rng.pick(&others).clone();
-                self.wish(Wish::Move { volume, part, node });
+                self.request(OwnerRequest::Move { volume, part, node });
                 return Ok(5_000);
             }
             Ordeal::Drain | Ordeal::CopyIsDrained => {
                 let host = if ordeal == Ordeal::Drain { home } else { second };
-                self.wish(Wish::Drain { node: self.workers[host - self.managers.len()].name() });
+                self.request(OwnerRequest::Drain {
+                    node: self.workers[host - self.managers.len()].name(),
+                });
                 return Ok(8_000);
             }
             Ordeal::Rollback => {
-                self.wish(Wish::Update { service: victim.service.clone() });
-                self.pass(10 * SECOND)?;
-                self.wish(Wish::RollBackWithData { service: victim.service.clone() });
+                self.request(OwnerRequest::Update { service: target.service.clone() });
+                self.run_for(10 * SECOND)?;
+                self.request(OwnerRequest::RollBackWithData { service: target.service.clone() });
                 return Ok(5_000);
             }
-            Ordeal::HomeLosesPower => self.strike(lose_power(home)),
+            Ordeal::HomeLosesPower => self.inject_fault(lose_power(home)),
             Ordeal::HomeIsCutOff => {
-                let stubborn = Script { ignore_stop: true, ..Script::default() };
-                self.workers[home - self.managers.len()].script(stubborn);
-                self.strike(Fault::Isolate { host: home, for_ms });
+                let ignore_stop =
+                    SimulationScript { ignore_stop: true, ..SimulationScript::default() };
+                self.workers[home - self.managers.len()].script(ignore_stop);
+                self.inject_fault(Fault::Isolate { host: home, for_ms });
             }
             Ordeal::HomeLosesManagers => (0..self.managers.len())
-                .for_each(|other| self.strike(Fault::CutBoth { one: home, other, for_ms })),
-            Ordeal::HomeLosesWorker => match self.rng.chance(50) {
-                true => self.strike(Fault::Freeze { host: home, for_ms }),
-                false => self.strike(Fault::Kill { host: home, down_ms: for_ms }),
-            },
+                .for_each(|other| self.inject_fault(Fault::CutBoth { one: home, other, for_ms })),
+            Ordeal::HomeLosesWorker => {
+                if self.rng.chance(50) {
+                    self.inject_fault(Fault::Freeze { host: home, for_ms })
+                } else {
+                    self.inject_fault(Fault::Kill { host: home, down_ms: for_ms })
+                }
+            }
             Ordeal::LateCopy => {
-                self.strike(Fault::CutBoth { one: home, other: second, for_ms });
-                // Writers rest for part of that.
-                self.pass(3 * MAX_LOSS_MS * MILLI)?;
-                self.strike(lose_power(home));
+                self.inject_fault(Fault::CutBoth { one: home, other: second, for_ms });
+                // Wait for longer than `max-loss`, because the writers are idle for part of the time.
+                self.run_for(3 * MAX_LOSS_MS * MILLI)?;
+                self.inject_fault(lose_power(home));
             }
             Ordeal::BothLosePower => {
-                self.strike(lose_power(home));
-                let down_ms = self.rng.below(1..10_000);
-                self.strike(Fault::PowerLoss { host: second, down_ms });
+                self.inject_fault(lose_power(home));
+                let down_ms = self.rng.in_range(1..10_000);
+                self.inject_fault(Fault::PowerLoss { host: second, down_ms });
             }
             Ordeal::CopyLosesPower => {
-                self.strike(lose_power(second));
-                return Ok(LEASE_OVER_MS);
+                self.inject_fault(lose_power(second));
+                return Ok(LEASE_EXPIRY_MS);
             }
             Ordeal::ManagersAreAway => {
                 for host in 0..self.managers.len() {
-                    self.strike(Fault::Kill { host, down_ms: for_ms });
+                    self.inject_fault(Fault::Kill { host, down_ms: for_ms });
                 }
-                return Ok(LEASE_OVER_MS);
+                return Ok(LEASE_EXPIRY_MS);
             }
         }
-        Ok(OUTLASTED_MS)
+        Ok(TAKEOVER_DURATION_MS)
     }
 
-    /// What must come of it while nothing else goes wrong.
-    fn expect(&mut self, ordeal: Ordeal, victim: &Victim, lasts_ms: u64) -> anyhow::Result<()> {
+    /// Checks the expected result of an ordeal. Valid only if no other faults are injected.
+    fn verify_ordeal(
+        &mut self,
+        ordeal: Ordeal,
+        target: &TargetPart,
+        duration_ms: u64,
+    ) -> anyhow::Result<()> {
         match ordeal {
-            Ordeal::ManagersAreAway | Ordeal::CopyLosesPower => return self.pass(lasts_ms * MILLI),
+            Ordeal::ManagersAreAway | Ordeal::CopyLosesPower => {
+                return self.run_for(duration_ms * MILLI);
+            }
             Ordeal::Rollback => {
-                self.pass(lasts_ms * MILLI)?;
-                let went_back = self.protected.ledger.counts.contains_key("rollbacks-of-data");
-                ensure!(went_back, "no data went back");
+                self.run_for(duration_ms * MILLI)?;
+                let was_rolled_back =
+                    self.second_copies.write_history.counts.contains_key("rollbacks-of-data");
+                ensure!(was_rolled_back, "no data was rolled back");
                 return Ok(());
             }
             Ordeal::LateCopy => {
-                self.pass(lasts_ms * MILLI)?;
-                let (volume, part) = (victim.volume.clone(), victim.part.clone());
-                self.wish(Wish::AcceptLoss { volume, part });
+                self.run_for(duration_ms * MILLI)?;
+                let (volume, part) = (target.volume.clone(), target.part.clone());
+                self.request(OwnerRequest::AcceptLoss { volume, part });
             }
             Ordeal::CopyIsDrained => {
-                let deadline = self.now + CONVERGE;
-                self.until(deadline, "its second copy is replaced", |sim| {
-                    sim.has_new_copies(victim)
+                let deadline = self.now + CONVERGENCE_TIMEOUT;
+                self.step_until(deadline, "the second copy is replaced", |sim| {
+                    sim.has_replaced_copies(target)
                 })?;
-                self.strike(Fault::PowerLoss { host: victim.home, down_ms: FOR_GOOD_MS });
+                self.inject_fault(Fault::PowerLoss { host: target.home, down_ms: UNTIL_HEALED_MS });
             }
             _ => {}
         }
-        self.until(self.now + TAKEN_OVER, "its task runs elsewhere", |sim| {
-            sim.now.is_multiple_of(WRITES) && sim.runs_elsewhere(victim)
+        self.step_until(self.now + TAKEOVER_TIMEOUT, "the task runs on another node", |sim| {
+            sim.now.is_multiple_of(VOLUME_WRITE_INTERVAL) && sim.has_failed_over(target)
         })?;
-        self.tell("its task runs elsewhere");
-        self.pass(2 * SECOND)
+        self.log_event("its task runs elsewhere");
+        self.run_for(2 * SECOND)
     }
 
-    /// Whether all volumes of its task have current second copies on another host than at first.
-    fn has_new_copies(&self, victim: &Victim) -> bool {
-        let (Some(state), Ok(name)) = (self.state(), victim.part.parse::<PartName>()) else {
+    /// Returns whether all volumes of the target's task have a current second copy on a different host than before.
+    fn has_replaced_copies(&self, target: &TargetPart) -> bool {
+        let (Some(state), Ok(name)) = (self.latest_state(), target.part.parse::<PartName>()) else {
             return false;
         };
         let is_new = |second: &SecondCopy| {
-            second.state == CopyState::Current && self.host_of(second.node) != Some(victim.second)
+            second.state == CopyState::Current
+                && self.host_index(second.node) != Some(target.second)
         };
-        let volumes = state.volumes().filter(|(_, volume)| volume.owner == victim.service);
+        let volumes = state.volumes().filter(|(_, volume)| volume.owner == target.service);
         let mut parts = volumes.filter_map(|(_, volume)| volume.parts.get(&name));
         parts.all(|part| part.second.as_ref().is_some_and(is_new))
     }
 
-    fn runs_elsewhere(&self, victim: &Victim) -> bool {
-        let volume = self.state().and_then(|state| state.volume(&victim.volume));
-        let part = volume.and_then(|it| it.parts.get(&victim.part.parse::<PartName>().ok()?));
-        let has_it = |id: &str| part.is_some_and(|it| it.tasks.iter().any(|t| t.to_string() == id));
-        self.running().iter().any(|(host, id)| *host != victim.home && has_it(id))
+    fn has_failed_over(&self, target: &TargetPart) -> bool {
+        let volume = self.latest_state().and_then(|state| state.volume(&target.volume));
+        let part =
+            volume.and_then(|volume| volume.parts.get(&target.part.parse::<PartName>().ok()?));
+        let uses_part =
+            |id: &str| part.is_some_and(|part| part.tasks.iter().any(|t| t.to_string() == id));
+        self.running_containers().iter().any(|(host, id)| *host != target.home && uses_part(id))
     }
 
-    /// Hosts and ids of the containers that run.
-    fn running(&self) -> Vec<(usize, String)> {
+    /// Returns the host index and the ID of each running container.
+    fn running_containers(&self) -> Vec<(usize, String)> {
         let all = self.workers.iter().flat_map(|worker| {
-            let running = worker.containers().into_iter().filter(|it| it.state == State::Running);
+            let running = worker
+                .containers()
+                .into_iter()
+                .filter(|container| container.state == ContainerState::Running);
             running.map(|container| (worker.number, container.id.to_string()))
         });
         all.collect()
     }
 
-    fn victim(&mut self, ordeal: Ordeal) -> Option<Victim> {
-        let mut victims = Vec::new();
-        // A move takes one part, and a task with two could run nowhere then.
-        let fits = |owner: &str| ordeal != Ordeal::Move || owner == DATABASE;
-        for (name, volume) in self.state()?.volumes().filter(|(_, it)| fits(&it.owner)) {
-            victims.extend(volume.parts.iter().filter_map(|(part, it)| {
-                Some(Victim {
+    fn pick_target(&mut self, ordeal: Ordeal) -> Option<TargetPart> {
+        let mut targets = Vec::new();
+        // A move affects a single part, so a task with two volumes could not run on any node afterwards.
+        let is_eligible = |owner: &str| ordeal != Ordeal::Move || owner == DATABASE;
+        for (name, volume) in
+            self.latest_state()?.volumes().filter(|(_, candidate)| is_eligible(&candidate.owner))
+        {
+            targets.extend(volume.parts.iter().filter_map(|(part, candidate)| {
+                Some(TargetPart {
                     volume: name.to_owned(),
                     part: part.to_string(),
                     service: volume.owner.clone(),
-                    home: self.host_of(it.home)?,
-                    second: self.host_of(it.second.as_ref()?.node)?,
+                    home: self.host_index(candidate.home)?,
+                    second: self.host_index(candidate.second.as_ref()?.node)?,
                 })
             }));
         }
-        (!victims.is_empty()).then(|| victims.swap_remove(self.rng.index(victims.len())))
+        (!targets.is_empty()).then(|| targets.swap_remove(self.rng.index(targets.len())))
     }
 
-    fn host_of(&self, node: NodeId) -> Option<usize> {
-        let name = self.state().and_then(|state| state.node(node)).map(|node| &node.name);
+    fn host_index(&self, node: NodeId) -> Option<usize> {
+        let name = self.latest_state().and_then(|state| state.node(node)).map(|node| &node.name);
         let worker = self.workers.iter().find(|worker| Some(&worker.name()) == name);
         worker.map(|worker| worker.number)
     }

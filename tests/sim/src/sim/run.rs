@@ -1,4 +1,4 @@
-//! What a run is given and what comes of it; runs have a process and a thread of their own.
+//! The options and the report of a run. Each run gets its own process and thread.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt as _;
@@ -14,30 +14,30 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use super::Sim;
+use super::Simulation;
 use super::drill::Drill;
 use crate::os;
 
-/// A run takes some seconds of CPU time. A program that spins does so within one step, so a limit on steps would not
-/// stop it.
-const CPU_SECONDS_MAX: u64 = 1200;
-/// Only stops a run that is blocked, and so never reaches [`CPU_SECONDS_MAX`].
+/// CPU time limit of a run, which normally takes a few seconds. A busy loop stays within one step, so a limit on the
+/// number of steps would not stop it.
+const MAX_CPU_SECONDS: u64 = 1200;
+/// Wall-clock timeout for a run that is blocked, and therefore never reaches [`MAX_CPU_SECONDS`].
 const HANG_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
-/// What to simulate.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
     pub workers: usize,
-    /// What the run begins with; without one the seed decides.
+    /// The scripted failure scenario that the run starts with. With `None`, the seed decides.
     pub drill: Option<Drill>,
-    /// Volumes have second copies, and the run is about them.
+    /// Whether the run tests volumes with second copies.
     pub data: bool,
-    /// Keep every event as a line.
+    /// Whether every event is kept as a line of text.
     pub keep_trace: bool,
-    /// Nothing goes wrong.
+    /// Whether fault injection is disabled.
     pub calm: bool,
-    /// The programs have this bug.
+    /// The deliberate bug to enable in managers and workers.
     pub mutant: Option<Mutant>,
     /// The leader is killed as soon as it has applied this log index.
     pub kill_at: Option<u64>,
@@ -58,29 +58,29 @@ impl Options {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Report {
+pub struct RunReport {
     pub seed: u64,
-    /// Fingerprint of everything that happened.
+    /// Hash of the whole trace.
     pub hash: u64,
-    /// What went wrong, if anything did.
+    /// The reason why the run failed, if it did.
     pub failure: Option<String>,
-    /// A line for each event worth telling.
+    /// The main events, one line each.
     pub story: Vec<String>,
     pub trace: Vec<String>,
-    /// How often each kind of fault struck.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// How often interesting states were reached.
+    /// Number of times that each notable state was reached.
     pub states: BTreeMap<String, u64>,
     /// Nanoseconds of simulated time.
     pub simulated: u64,
 }
 
-/// Runs one simulation in a process of its own, which `program` (this crate's) becomes. Libraries
-/// keep counters for their process; a run must not depend on those before it.
-pub fn run_apart(program: &Path, options: Options) -> anyhow::Result<Report> {
-    let mut command = Command::new(program);
+/// Runs one simulation in a child process. `executable` is the `cluster-sim` binary. Libraries keep process-wide
+/// counters, so runs in one process would depend on earlier runs.
+pub fn run_in_subprocess(executable: &Path, options: Options) -> anyhow::Result<RunReport> {
+    let mut command = Command::new(executable);
     command.args(["--one", "--seed", &options.seed.to_string()]);
     if options.calm {
         command.arg("--calm");
@@ -102,62 +102,62 @@ pub fn run_apart(program: &Path, options: Options) -> anyhow::Result<Report> {
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
     let child = command.spawn().context("starting a run")?;
-    let process = Pid::from_raw(child.id().try_into().context("a process has a small number")?);
-    let (ended, end) = mpsc::sync_channel(1);
-    std::thread::spawn(move || ended.send(child.wait_with_output()));
-    let ran = match end.recv_timeout(HANG_TIMEOUT) {
-        Ok(ran) => ran.context("waiting for a run")?,
+    let pid = Pid::from_raw(child.id().try_into().context("the PID is out of range")?);
+    let (sender, receiver) = mpsc::sync_channel(1);
+    std::thread::spawn(move || sender.send(child.wait_with_output()));
+    let output = match receiver.recv_timeout(HANG_TIMEOUT) {
+        Ok(output) => output.context("waiting for a run")?,
         Err(_) => {
-            // It may just have ended by itself, which is too late all the same.
-            let _ = kill(process, Signal::SIGKILL);
-            let stuck = anyhow::anyhow!("no end after {HANG_TIMEOUT:?}: is there a deadlock?");
-            return Ok(failed(options.seed, &stuck));
+            // The child may have just exited. The run has timed out either way.
+            let _ = kill(pid, Signal::SIGKILL);
+            let error = anyhow::anyhow!("timed out after {HANG_TIMEOUT:?}: is there a deadlock?");
+            return Ok(failure_report(options.seed, &error));
         }
     };
-    if ran.status.signal() == Some(libc::SIGXCPU) {
-        let spinning = anyhow::anyhow!(
-            "no end after {CPU_SECONDS_MAX} s of CPU time: does a program spin while no time passes?"
+    if output.status.signal() == Some(libc::SIGXCPU) {
+        let error = anyhow::anyhow!(
+            "timed out after {MAX_CPU_SECONDS} s of CPU time: is there a busy loop within one step?"
         );
-        return Ok(failed(options.seed, &spinning));
+        return Ok(failure_report(options.seed, &error));
     }
-    serde_json::from_slice(&ran.stdout)
-        .with_context(|| format!("seed {} ended without a report: {}", options.seed, ran.status))
+    serde_json::from_slice(&output.stdout)
+        .with_context(|| format!("seed {} ended without a report: {}", options.seed, output.status))
 }
 
-/// Runs one simulation on a thread of its own: thread-local randomness begins anew. Changes the
-/// process's folder and CPU limit, and so is for [`run_apart`]'s processes.
-pub fn run(options: Options) -> Report {
-    cluster_planner::checks::leave_out();
-    let running = std::thread::Builder::new().name(format!("seed {}", options.seed)).spawn(
-        move || -> anyhow::Result<Report> {
-            // The soft limit sends SIGXCPU, which `run_apart` recognizes.
-            setrlimit(Resource::RLIMIT_CPU, CPU_SECONDS_MAX, CPU_SECONDS_MAX + 1)
+/// Runs one simulation on a new thread, so that thread-local random state starts fresh. Changes the working directory
+/// and the CPU limit of the process, so only the children of [`run_in_subprocess`] should call it.
+pub fn run(options: Options) -> RunReport {
+    cluster_planner::checks::disable();
+    let spawned = std::thread::Builder::new().name(format!("seed {}", options.seed)).spawn(
+        move || -> anyhow::Result<RunReport> {
+            // The soft limit sends SIGXCPU, which `run_in_subprocess` recognizes.
+            setrlimit(Resource::RLIMIT_CPU, MAX_CPU_SECONDS, MAX_CPU_SECONDS + 1)
                 .context("limiting the run's CPU time")?;
-            let dir = scratch()?;
-            os::watch_panics();
-            os::simulate(options.seed);
+            let dir = create_scratch_dir()?;
+            os::install_panic_hook();
+            os::start_simulation(options.seed);
             cluster_model::mutants::switch(options.mutant);
-            // Paths stand in errors, which travel: they must be the same in each run. And absolute,
-            // as workers need them.
+            // Paths appear in errors that are sent over the network, so they must be identical in every run. Workers
+            // also require absolute paths.
             std::env::set_current_dir(dir.path())?;
-            let mut sim = Sim::new(options, Path::new("/proc/self/cwd"))?;
-            let outcome = sim.live();
-            Ok(sim.report(outcome))
+            let mut sim = Simulation::new(options, Path::new("/proc/self/cwd"))?;
+            let outcome = sim.run();
+            Ok(sim.into_report(outcome))
         },
     );
-    let ended = running.map_err(anyhow::Error::from).and_then(|thread| {
+    let result = spawned.map_err(anyhow::Error::from).and_then(|thread| {
         thread.join().unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
             Err(anyhow::anyhow!("the simulation panicked: {}", text.unwrap_or("no message")))
         })
     });
-    ended.unwrap_or_else(|error| failed(options.seed, &error))
+    result.unwrap_or_else(|error| failure_report(options.seed, &error))
 }
 
-/// The report of a run that did not come to an end.
-pub fn failed(seed: u64, error: &anyhow::Error) -> Report {
-    Report {
+/// Returns the report for a run that did not finish.
+pub fn failure_report(seed: u64, error: &anyhow::Error) -> RunReport {
+    RunReport {
         seed,
         hash: 0,
         failure: Some(format!("{error:#}")),
@@ -169,12 +169,9 @@ pub fn failed(seed: u64, error: &anyhow::Error) -> Report {
     }
 }
 
-/// In memory where there is such a folder: hundreds of small files are synced in each run.
-fn scratch() -> anyhow::Result<tempfile::TempDir> {
-    let memory = Path::new("/dev/shm");
-    let made = match memory.is_dir() {
-        true => tempfile::tempdir_in(memory),
-        false => tempfile::tempdir(),
-    };
-    made.context("making a folder for the run")
+/// Creates the run's temporary directory, in memory if possible, because each run syncs hundreds of small files.
+fn create_scratch_dir() -> anyhow::Result<tempfile::TempDir> {
+    let shm = Path::new("/dev/shm");
+    let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() };
+    dir.context("creating the run's directory")
 }

@@ -1,43 +1,45 @@
-//! A cluster comes up: managers, workers, and a client with a context file.
+//! Starts the simulated cluster, and provides helpers that wait for a condition or for a client request.
 
 use anyhow::{Context as _, ensure};
 use cluster_identity::Context as ContextFile;
-use cluster_identity::net::Net;
+use cluster_identity::net::NetTransport;
 
-use super::{SETUP, Sim};
-use crate::client::Access;
-use crate::manager::{Join, ManagerHost};
+use super::{SETUP_TIMEOUT, Simulation};
+use crate::client::AdminAccess;
+use crate::manager::{JoinConfig, ManagerHost};
 use crate::trace::seconds;
 
-impl Sim {
-    /// The first managers, all workers, and a client with a context file.
+impl Simulation {
+    /// Starts the initial voters, all workers and the client, and waits until all nodes have joined.
     pub(super) fn set_up(&mut self) -> anyhow::Result<()> {
-        let deadline = self.now + SETUP;
+        let deadline = self.now + SETUP_TIMEOUT;
         self.managers[0].start(self.now)?;
-        self.until(deadline, "the first manager founds the cluster", |sim| {
-            let known = |context: &cluster_manager::context::Context| {
+        self.step_until(deadline, "the first manager bootstraps the cluster", |sim| {
+            let is_bootstrapped = |context: &cluster_manager::context::ManagerContext| {
                 context.raft.view().state.cluster().is_some()
             };
-            sim.leader() == Some(0) && sim.managers[0].context().is_some_and(|c| known(&c))
+            sim.leader() == Some(0)
+                && sim.managers[0].context().is_some_and(|c| is_bootstrapped(&c))
         })?;
         let client = self.managers.len() + self.workers.len();
-        let net = Net::over(self.wires.of(client));
+        let net = NetTransport::custom(self.network.for_host(client));
         let context = ContextFile::load(&self.managers[0].admin_context())?;
         let addresses: Vec<String> = self.managers.iter().map(ManagerHost::address).collect();
-        let access = Access::new(&context, addresses.clone(), &net)?;
+        let access = AdminAccess::new(&context, addresses.clone(), &net)?;
         self.access = Some(access.clone());
         self.client.start(self.now, std::future::pending())?;
-        self.manager_token = self.ask(deadline, {
+        self.manager_token = self.run_on_client(deadline, {
             let access = access.clone();
             async move { access.token("manager").await }
         })?;
-        let worker_token = self.ask(deadline, async move { access.token("worker").await })?;
+        let worker_token =
+            self.run_on_client(deadline, async move { access.token("worker").await })?;
         for number in 1..self.managers.len() {
-            let votes = number < self.shape.voters;
-            let spare = !votes && (self.shape.drill.is_some() || self.rng.chance(60));
+            let is_voter = number < self.topology.voters;
+            let spare = !is_voter && (self.topology.drill.is_some() || self.rng.chance(60));
             let (managers, token) = (vec![addresses[0].clone()], self.manager_token.clone());
-            self.managers[number].join_with(Join { managers, token, spare });
-            if votes {
+            self.managers[number].join_with(JoinConfig { managers, token, spare });
+            if is_voter {
                 self.managers[number].start(self.now)?;
             }
         }
@@ -45,8 +47,8 @@ impl Sim {
             worker.join_with(addresses.clone(), worker_token.clone());
             worker.start(self.now)?;
         }
-        let (managers, workers) = (self.shape.voters, self.workers.len());
-        self.until(deadline, "all managers and workers are members", |sim| {
+        let (managers, workers) = (self.topology.voters, self.workers.len());
+        self.step_until(deadline, "all managers and workers are members", |sim| {
             sim.managers[..managers].iter().all(|manager| {
                 let Some(context) = manager.context() else { return false };
                 let voters = context.raft.status().members.iter().filter(|m| m.voter).count();
@@ -57,31 +59,31 @@ impl Sim {
         })
     }
 
-    /// What the client's machine finds out before `deadline`.
-    pub(super) fn ask<T: Send + 'static>(
+    /// Runs `request` on the client host and returns its result. Fails if it has not finished by `deadline`.
+    pub(super) fn run_on_client<T: Send + 'static>(
         &mut self,
         deadline: u64,
-        question: impl Future<Output = anyhow::Result<T>> + Send + 'static,
+        request: impl Future<Output = anyhow::Result<T>> + Send + 'static,
     ) -> anyhow::Result<T> {
-        let asked = self.client.beside(question).context("the client's machine is off")?;
-        let mut asked = Some(asked);
-        self.until(deadline, "the managers answer", |_| {
-            asked.as_ref().is_some_and(tokio::task::JoinHandle::is_finished)
+        let handle = self.client.spawn(request).context("the client host is not running")?;
+        let mut handle = Some(handle);
+        self.step_until(deadline, "the client's request finishes", |_| {
+            handle.as_ref().is_some_and(tokio::task::JoinHandle::is_finished)
         })?;
-        let answer = asked.take().and_then(futures::FutureExt::now_or_never);
-        answer.context("the client did not answer")??
+        let result = handle.take().and_then(futures::FutureExt::now_or_never);
+        result.context("the client's task has no result")??
     }
 
-    pub(super) fn until(
+    pub(super) fn step_until(
         &mut self,
         deadline: u64,
-        what: &str,
-        holds: impl Fn(&Self) -> bool,
+        description: &str,
+        condition: impl Fn(&Self) -> bool,
     ) -> anyhow::Result<()> {
-        let begun = self.now;
-        while !holds(self) {
-            let patience = seconds(deadline.saturating_sub(begun));
-            ensure!(self.now < deadline, "not within {patience:.0} s: {what}");
+        let started_at = self.now;
+        while !condition(self) {
+            let timeout = seconds(deadline.saturating_sub(started_at));
+            ensure!(self.now < deadline, "not within {timeout:.0} s: {description}");
             self.step()?;
         }
         Ok(())

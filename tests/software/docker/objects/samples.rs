@@ -1,4 +1,5 @@
-//! `docker stack deploy` of other projects' Compose files, against what Docker's CLI is known to send for them.
+//! Runs `docker stack deploy` on third-party Compose files, and compares the result with recordings of the requests
+//! that the Docker CLI sends for them.
 //!
 //! The files are not part of this repository. The lab has no worker, so no image is looked up.
 
@@ -6,39 +7,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use cluster_tests::{Cluster, Ran, until};
+use cluster_tests::{Cluster, CommandOutput, until};
 use serde_json::{Value, json};
 
-use crate::docker::api::{Api, request};
-use crate::machine::PATIENCE;
+use crate::docker::api::{DockerApi, request};
+use crate::machine::WAIT_TIMEOUT;
 
-/// Deploys that fail, with a part of what is said.
-const REFUSED: &[(&str, &str)] = &[
+/// Samples whose deployment must fail, with a substring of the error message.
+const EXPECTED_FAILURES: &[(&str, &str)] = &[
     ("elk-swarm", "`rexray/dobs` is a plugin"),
     ("ghost-mysql-swarm", "`rexray/dobs` is a plugin"),
     ("harbor-swarm", "`glusterfs` is a plugin"),
-    // A plugin or a placeholder in a volume's name, whichever the CLI sends first.
+    // The error is about a plugin or about a placeholder in a volume name, whichever the CLI sends first.
     ("vault-swarm", "ContainerSpec.Mounts[0]"),
-    // A swarm refuses these too; the record was made without one.
+    // A real swarm rejects these too. The recording was made without a swarm.
     ("conf-typed-variables", "MaxFailureRatio: is not 0 to 1"),
     ("conf-named-resources", "`volume1` is not an absolute path"),
-    // The CLI lacks a secret's file.
+    // The CLI cannot find the file of a secret.
     ("elk-monitoring-swarm", "no such file"),
 ];
-/// Differences from the record that are none of meaning.
-const OTHERWISE: &[(&str, &str)] = &[
-    // A task's spec leaves out the default.
+/// Differences from the recording that do not change the meaning.
+const ACCEPTED_DIFFERENCES: &[(&str, &str)] = &[
+    // A task's spec omits the default value.
     ("conf-healthcheck", "StartInterval: null instead of 5000000000"),
-    // The record lost the `$` words of a password's hash.
+    // The recording lost the parts of a password hash that start with `$`.
     ("traefik-v3-swarm", "basicauth.users"),
 ];
-/// So many Debian's CLI reads and we take; later ones read more.
-const DEPLOYED_MIN: usize = 30;
-const LISTS: [&str; 4] = ["networks", "secrets", "configs", "services"];
+/// Number of samples that Debian's CLI can parse and the cluster accepts. Newer CLIs parse more.
+const MIN_DEPLOYED: usize = 30;
+const OBJECT_KINDS: [&str; 4] = ["networks", "secrets", "configs", "services"];
 const HOME: &str = "/nonexistent";
 
 #[test]
-fn stacks_of_others_are_deployed_as_sent_and_a_second_deploy_changes_nothing() {
+fn third_party_stacks_deploy_as_sent_and_idempotently() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose/files");
     let Ok(entries) = fs::read_dir(&samples) else {
         eprintln!("SKIPPED: the samples are not here");
@@ -48,208 +49,224 @@ fn stacks_of_others_are_deployed_as_sent_and_a_second_deploy_changes_nothing() {
     let mut names: Vec<String> =
         files.filter_map(|file| Some(file.strip_suffix(".yaml")?.to_owned())).collect();
     names.sort();
-    let cluster = Cluster::bare("docker-samples", 1, 0, |_| {});
-    let api = Api::of(&cluster);
-    let (mut deployed, mut wrong) = (0, Vec::new());
+    let cluster = Cluster::without_images("docker-samples", 1, 0, |_| {});
+    let api = DockerApi::start(&cluster);
+    let (mut deployed, mut failures) = (0, Vec::new());
     for name in &names {
-        let Some(sample) = Sample::of(&samples, name, &api) else { continue };
-        let ran = sample.deploy();
-        let refusal = REFUSED.iter().find(|(known, _)| known == name).map(|(_, says)| says);
-        let problems = match refusal {
+        let Some(sample) = SampleStack::prepare(&samples, name, &api) else { continue };
+        let output = sample.deploy();
+        let expected_error = EXPECTED_FAILURES
+            .iter()
+            .find(|(sample_name, _)| sample_name == name)
+            .map(|(_, message)| message);
+        let problems = match expected_error {
             // The CLI itself cannot read the file.
-            _ if ran.code != 0
-                && !ran.stdout.contains("Creating")
-                && !ran.stderr.contains("daemon") =>
+            _ if output.code != 0
+                && !output.stdout.contains("Creating")
+                && !output.stderr.contains("daemon") =>
             {
                 Vec::new()
             }
-            Some(says) if ran.stderr.contains(says) => Vec::new(),
-            None if ran.code == 0 => {
+            Some(message) if output.stderr.contains(message) => Vec::new(),
+            None if output.code == 0 => {
                 deployed += 1;
                 sample.check()
             }
-            _ => vec![format!("exit {}: {}", ran.code, ran.stderr)],
+            _ => vec![format!("exit {}: {}", output.code, output.stderr)],
         };
-        let is_known = |problem: &String| {
-            OTHERWISE.iter().any(|(known, part)| known == name && problem.contains(part))
+        let is_accepted = |problem: &String| {
+            ACCEPTED_DIFFERENCES
+                .iter()
+                .any(|(sample_name, part)| sample_name == name && problem.contains(part))
         };
-        let problems = problems.iter().filter(|problem| !is_known(problem));
-        wrong.extend(problems.map(|problem| format!("{name}: {problem}")));
+        let problems = problems.iter().filter(|problem| !is_accepted(problem));
+        failures.extend(problems.map(|problem| format!("{name}: {problem}")));
         sample.remove();
     }
     eprintln!("{deployed} stacks were deployed");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(deployed >= DEPLOYED_MIN, "only {deployed} were deployed");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(deployed >= MIN_DEPLOYED, "only {deployed} were deployed");
 }
 
-struct Sample<'a> {
+struct SampleStack<'a> {
     name: &'a str,
-    api: &'a Api,
-    folder: tempfile::TempDir,
-    /// What Docker 28 sent for it.
+    api: &'a DockerApi,
+    dir: tempfile::TempDir,
+    /// The requests that Docker 28 sent for this sample.
     expected: Value,
 }
 
-impl<'a> Sample<'a> {
-    /// None: it is no file for a Swarm.
-    fn of(samples: &Path, name: &'a str, api: &'a Api) -> Option<Self> {
-        let folder = tempfile::tempdir().unwrap();
+impl<'a> SampleStack<'a> {
+    /// Copies the sample's files, and creates its external objects. Returns `None` if the sample is not a valid stack
+    /// file.
+    fn prepare(samples: &Path, name: &'a str, api: &'a DockerApi) -> Option<Self> {
+        let dir = tempfile::tempdir().unwrap();
         let text = fs::read_to_string(samples.join(format!("{name}.expected.json"))).unwrap();
-        let text = text.replace("<DIR>/..", folder.path().parent()?.to_str().unwrap());
-        let text = text.replace("<DIR>", folder.path().to_str().unwrap()).replace("<HOME>", HOME);
+        let text = text.replace("<DIR>/..", dir.path().parent()?.to_str().unwrap());
+        let text = text.replace("<DIR>", dir.path().to_str().unwrap()).replace("<HOME>", HOME);
         let mut expected = text.parse::<Value>().unwrap()["docker_stack_deploy"].take();
         if expected["result"] != "deployed" {
             return None;
         }
-        // A variable without a value sets nothing, and is not kept.
+        // A variable without a value has no effect, and is not stored.
         for service in expected["services"].as_object_mut().unwrap().values_mut() {
             if let Some(Value::Array(env)) = service.pointer_mut("/TaskTemplate/ContainerSpec/Env")
             {
                 env.retain(|variable| variable.as_str().unwrap().contains('='));
             }
         }
-        copy(&samples.join(name), folder.path());
-        fs::copy(samples.join(format!("{name}.yaml")), folder.path().join("compose.yaml")).unwrap();
-        for (list, name) in external(&expected) {
+        copy_dir(&samples.join(name), dir.path());
+        fs::copy(samples.join(format!("{name}.yaml")), dir.path().join("compose.yaml")).unwrap();
+        for (list, name) in external_objects(&expected) {
             let body = json!({ "Name": name, "Data": "eA==" });
-            let (status, said) =
+            let (status, response) =
                 request(&api.socket(), "POST", &format!("/{list}/create"), Some(&body));
-            assert_eq!(status, 201, "{said}");
+            assert_eq!(status, 201, "{response}");
         }
-        Some(Self { name, api, folder, expected })
+        Some(Self { name, api, dir, expected })
     }
 
     fn remove(&self) {
-        let left = || LISTS.into_iter().flat_map(|list| self.own(list).into_keys());
-        if left().next().is_some() {
-            self.api.good(&["stack", "rm", self.name]);
+        let remaining = || OBJECT_KINDS.into_iter().flat_map(|list| self.objects(list).into_keys());
+        if remaining().next().is_some() {
+            self.api.docker_ok(&["stack", "rm", self.name]);
         }
-        assert_eq!(left().next(), None, "is left of {}", self.name);
-        for (list, name) in external(&self.expected) {
-            let (status, said) =
+        assert_eq!(
+            remaining().next(),
+            None,
+            "an object remains after the removal of {}",
+            self.name
+        );
+        for (list, name) in external_objects(&self.expected) {
+            let (status, response) =
                 request(&self.api.socket(), "DELETE", &format!("/{list}/{name}"), None);
-            assert_eq!(status, 204, "{said}");
+            assert_eq!(status, 204, "{response}");
         }
     }
 
-    fn deploy(&self) -> Ran {
+    fn deploy(&self) -> CommandOutput {
         let line = ["stack", "deploy", "--resolve-image=never", "-c", "compose.yaml", self.name];
-        let text = fs::read_to_string(self.folder.path().join(".env")).unwrap_or_default();
+        let text = fs::read_to_string(self.dir.path().join(".env")).unwrap_or_default();
         let pairs = text.lines().filter(|line| !line.starts_with('#'));
         let pairs = pairs.filter_map(|line| line.split(" #").next()?.split_once('='));
         let mut command = self.api.command(&line);
         // The files read variables such as USER and TZ.
         command.env_clear().env("HOME", HOME).env("PATH", "/usr/bin:/bin");
         command.envs(pairs.map(|(key, value)| (key, value.trim_matches(['"', '\'']))));
-        command.current_dir(self.folder.path()).output().unwrap().into()
+        command.current_dir(self.dir.path()).output().unwrap().into()
     }
 
-    /// The stack's objects of one kind, by name.
-    fn own(&self, list: &str) -> BTreeMap<String, Value> {
+    /// Returns the stack's objects of one kind, by name.
+    fn objects(&self, list: &str) -> BTreeMap<String, Value> {
         let label = format!("%22com.docker.stack.namespace={}%22", self.name);
         let all = self.api.get(&format!("/{list}?filters=%7B%22label%22:%5B{label}%5D%7D"));
-        let named = |object: &Value| {
+        let with_name = |object: &Value| {
             let name = object.get("Spec").unwrap_or(object)["Name"].as_str().unwrap();
             (name.to_owned(), object.clone())
         };
-        all.as_array().unwrap().iter().map(named).collect()
+        all.as_array().unwrap().iter().map(with_name).collect()
     }
 
     fn check(&self) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         let networks = self.api.get("/networks");
-        let services = self.own("services");
-        let (tasks, _) = until("replicated services have tasks", PATIENCE, || {
+        let services = self.objects("services");
+        let (tasks, _) = until("replicated services have tasks", WAIT_TIMEOUT, || {
             let tasks = self.api.get("/tasks");
-            let has_task = |it: &&Value| {
-                tasks.as_array().unwrap().iter().any(|task| task["ServiceID"] == it["ID"])
+            let has_task = |item: &&Value| {
+                tasks.as_array().unwrap().iter().any(|task| task["ServiceID"] == item["ID"])
             };
-            let mut wanting = services
+            let mut replicated = services
                 .values()
-                .filter(|it| it["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64() > Some(0));
-            match wanting.find(|it| !has_task(it)) {
+                .filter(|item| item["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64() > Some(0));
+            match replicated.find(|item| !has_task(item)) {
                 Some(service) => Err(service.to_string()),
                 None => Ok(tasks),
             }
         });
-        let mut compare = |path: &str, expected: &Value, own: &Value| {
-            // A swarm answers with the ids of networks that were sent by name.
-            let own = networks.as_array().unwrap().iter().fold(own.to_string(), |text, it| {
-                text.replace(&it["Id"].to_string(), &it["Name"].to_string())
-            });
-            wrong.extend(missing(path, expected, &own.parse().unwrap()));
+        let mut compare = |path: &str, expected: &Value, actual: &Value| {
+            // A swarm returns the IDs of networks that the request gave by name.
+            let actual =
+                networks.as_array().unwrap().iter().fold(actual.to_string(), |text, item| {
+                    text.replace(&item["Id"].to_string(), &item["Name"].to_string())
+                });
+            failures.extend(find_mismatches(path, expected, &actual.parse().unwrap()));
         };
-        for list in LISTS {
-            let own = self.own(list);
+        for list in OBJECT_KINDS {
+            let actual = self.objects(list);
             let expected = self.expected[list].as_object().cloned().unwrap_or_default();
-            assert!(own.keys().all(|it| expected.contains_key(it)), "{}: {own:?}", self.name);
+            assert!(
+                actual.keys().all(|item| expected.contains_key(item)),
+                "{}: {actual:?}",
+                self.name
+            );
             for (name, expected) in &expected {
-                let own = own.get(name).unwrap_or(&Value::Null);
-                compare(name, expected, own.get("Spec").unwrap_or(own));
-                // A service comes back as it was sent; its tasks show what the cluster has made of that.
+                let actual = actual.get(name).unwrap_or(&Value::Null);
+                compare(name, expected, actual.get("Spec").unwrap_or(actual));
+                // A service is returned as it was sent. Its tasks show how the cluster interpreted the spec.
                 let mut tasks = tasks.as_array().unwrap().iter();
-                if let Some(task) = tasks.find(|task| task["ServiceID"] == own["ID"]) {
+                if let Some(task) = tasks.find(|task| task["ServiceID"] == actual["ID"]) {
                     compare(
                         &format!("task of {name}"),
-                        &as_kept(expected["TaskTemplate"].clone()),
+                        &normalize_template(expected["TaskTemplate"].clone()),
                         &task["Spec"],
                     );
                 }
             }
         }
-        let before = self.state();
-        let again = self.deploy();
-        if again.code != 0 || self.state() != before {
-            wrong.push(format!("a second deploy changes it: {again:?}"));
+        let before = self.snapshot();
+        let redeploy = self.deploy();
+        if redeploy.code != 0 || self.snapshot() != before {
+            failures.push(format!("a second deploy changes the stack: {redeploy:?}"));
         }
-        wrong
+        failures
     }
 
-    /// All but the versions of services, which a swarm raises too.
-    fn state(&self) -> Value {
-        let services = self.own("services").into_values();
-        let services = services.map(|it| json!([it["ID"], it["Spec"], it["UpdateStatus"]]));
-        let others = ["networks", "secrets", "configs"].map(|list| self.own(list));
+    /// Returns the stack's objects without the versions of services, which a real swarm also increments on a redeploy.
+    fn snapshot(&self) -> Value {
+        let services = self.objects("services").into_values();
+        let services = services.map(|item| json!([item["ID"], item["Spec"], item["UpdateStatus"]]));
+        let others = ["networks", "secrets", "configs"].map(|list| self.objects(list));
         json!([services.collect::<Value>(), others])
     }
 }
 
-/// What the stack uses and does not create, as list and name.
-fn external(expected: &Value) -> BTreeSet<(&'static str, &str)> {
+/// Returns the kind and the name of each object that the stack uses but does not create.
+fn external_objects(expected: &Value) -> BTreeSet<(&'static str, &str)> {
     fn items(list: &Value) -> impl Iterator<Item = &Value> {
         list.as_array().into_iter().flatten()
     }
     let mut used: Vec<_> =
-        items(&expected["external_networks"]).map(|it| ("networks", it)).collect();
+        items(&expected["external_networks"]).map(|item| ("networks", item)).collect();
     for service in expected["services"].as_object().unwrap().values() {
         let container = &service["TaskTemplate"]["ContainerSpec"];
-        used.extend(items(&container["Secrets"]).map(|it| ("secrets", &it["SecretName"])));
-        used.extend(items(&container["Configs"]).map(|it| ("configs", &it["ConfigName"])));
+        used.extend(items(&container["Secrets"]).map(|item| ("secrets", &item["SecretName"])));
+        used.extend(items(&container["Configs"]).map(|item| ("configs", &item["ConfigName"])));
     }
     let used = used.into_iter().map(|(list, name)| (list, name.as_str().unwrap()));
     used.filter(|(list, name)| expected[list].get(name).is_none()).collect()
 }
 
-/// A task template in the cluster's spelling, without what no task keeps.
-fn as_kept(mut template: Value) -> Value {
+/// Converts a task template to the form that the cluster returns, without the settings that tasks do not store.
+fn normalize_template(mut template: Value) -> Value {
     let remove = |object: &mut Value, key: &str| drop(object.as_object_mut().unwrap().remove(key));
-    // Workers keep the logs, whatever the driver.
+    // Workers store the logs regardless of the log driver.
     remove(&mut template, "LogDriver");
     if template["RestartPolicy"]["Condition"] == "any" {
         remove(&mut template["RestartPolicy"], "Condition");
     }
-    // The first belong to the volume; no bind mount has a propagation.
+    // Volume options are stored with the volume, and bind mounts have no propagation setting.
     let mounts = template.pointer_mut("/ContainerSpec/Mounts").and_then(Value::as_array_mut);
     for mount in mounts.into_iter().flatten() {
         remove(mount, "VolumeOptions");
         remove(mount, "BindOptions");
     }
-    for (list, folder, as_shown) in [("Configs", "/", "/"), ("Secrets", "/run/secrets/", "")] {
+    for (list, dir, prefix) in [("Configs", "/", "/"), ("Secrets", "/run/secrets/", "")] {
         let files = template["ContainerSpec"].get_mut(list).and_then(Value::as_array_mut);
         for name in files.into_iter().flatten().map(|file| &mut file["File"]["Name"]) {
             let path = name.as_str().unwrap();
-            let below = path.strip_prefix(folder).unwrap_or(path);
-            *name = format!("{as_shown}{below}").into();
+            let relative = path.strip_prefix(dir).unwrap_or(path);
+            *name = format!("{prefix}{relative}").into();
         }
     }
     if let Some(placement) = template.get_mut("Placement") {
@@ -259,34 +276,41 @@ fn as_kept(mut template: Value) -> Value {
     template
 }
 
-/// What is expected and not there. Lists may have any order: CLIs differ in it.
-fn missing(path: &str, expected: &Value, own: &Value) -> Vec<String> {
-    match (expected, own) {
+/// Lists the expected values that `actual` lacks. Lists are compared in any order, because the order differs between
+/// CLI versions.
+fn find_mismatches(path: &str, expected: &Value, actual: &Value) -> Vec<String> {
+    match (expected, actual) {
         (Value::Object(fields), _) => {
-            let known = fields
+            let compared = fields
                 .iter()
                 .filter(|(key, _)| !["SecretID", "ConfigID", "bytes"].contains(&key.as_str()));
-            known.flat_map(|(key, it)| missing(&format!("{path}.{key}"), it, &own[key])).collect()
+            compared
+                .flat_map(|(key, item)| {
+                    find_mismatches(&format!("{path}.{key}"), item, &actual[key])
+                })
+                .collect()
         }
         (Value::Array(items), Value::Array(all)) if items.len() == all.len() => {
-            let is_there = |item| all.iter().any(|own| missing(path, item, own).is_empty());
-            let lacking = items.iter().filter(|item| !is_there(item));
-            lacking.map(|item| format!("{path}: {item} is not in {own}")).collect()
+            let has_match =
+                |item| all.iter().any(|actual| find_mismatches(path, item, actual).is_empty());
+            let unmatched = items.iter().filter(|item| !has_match(item));
+            unmatched.map(|item| format!("{path}: {item} is not in {actual}")).collect()
         }
         (Value::Number(a), Value::Number(b)) if a.as_f64() == b.as_f64() => Vec::new(),
         (Value::Array(items), Value::Null) if items.is_empty() => Vec::new(),
-        _ if expected == own => Vec::new(),
-        _ => vec![format!("{path}: {own} instead of {expected}")],
+        _ if expected == actual => Vec::new(),
+        _ => vec![format!("{path}: {actual} instead of {expected}")],
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
         let to = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &to),
-            false => fs::copy(entry.path(), to).map(drop).unwrap(),
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &to)
+        } else {
+            fs::copy(entry.path(), to).map(drop).unwrap()
         }
     }
 }

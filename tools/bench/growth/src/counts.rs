@@ -1,7 +1,8 @@
-//! Work of which `cargo xtask bench check` counts the instructions: one case at one size in each run.
+//! Planner and state machine workloads whose instructions `cargo xtask bench check` counts. Each run executes one case
+//! at one size.
 //!
-//! A case is the world alone, or the world and something done in it; the difference is what counts.
-//! Nothing here looks at a clock, so that the same build counts the same.
+//! A case either only builds the cluster state (a baseline), or builds it and runs an operation; the difference is the
+//! cost of the operation. No case reads a clock, so the counts of one build are repeatable.
 
 #[path = "world.rs"]
 mod world;
@@ -9,97 +10,101 @@ mod world;
 use std::collections::BTreeSet;
 
 use cluster_model::{
-    Change, Command, NodeId, Observed, ServiceId, State, StatusReport, TaskId, apply,
+    Command, NodeId, ObservedState, PlanStep, ServiceId, State, StatusReport, TaskId, apply,
 };
-use cluster_planner::{Ids, Scope, plan};
+use cluster_planner::{IdGenerator, PlanScope, plan};
 
 use world::{Shape, World};
 
-/// In each unit of size.
+/// Number of nodes for each unit of `SIZE`. The number of services scales in the same way.
 const NODES: u64 = 100;
 const SERVICES: u64 = 10;
 const REPLICAS: u32 = 100;
 
 fn main() {
-    cluster_planner::checks::leave_out();
+    cluster_planner::checks::disable();
     let mut args = std::env::args().skip(1);
     let case = args.next().unwrap_or_default();
     let size = args.next().and_then(|size| size.parse().ok()).filter(|size| *size > 0);
-    let Some(done) = size.and_then(|size| run(&case, size)) else {
+    let Some(count) = size.and_then(|size| run_case(&case, size)) else {
         eprintln!(
             "usage: cluster-counts CASE SIZE\n  CASE: world, world-spread, place, place-spread, rest, one, add, \
              report or compare\n  SIZE: hundreds of nodes"
         );
         std::process::exit(2);
     };
-    println!("{case}: {done}");
+    println!("{case}: {count}");
 }
 
-fn run(case: &str, size: u64) -> Option<usize> {
+fn run_case(case: &str, size: u64) -> Option<usize> {
     let world = |shape| World::new(NODES * size, SERVICES * size, REPLICAS, shape);
-    let placed = || {
+    let placed_world = || {
         let mut world = world(Shape::Plain);
-        place(&mut world);
+        place_all_tasks(&mut world);
         world
     };
     Some(match case {
         "world" => world(Shape::Plain).index as usize,
         "world-spread" => world(Shape::Spread).index as usize,
-        "place" => place(&mut world(Shape::Plain)),
-        "place-spread" => place(&mut world(Shape::Spread)),
-        "rest" => rest(&placed()),
-        "one" => one(&placed()),
-        "add" => add(&mut placed()),
-        "report" => report(&mut placed()),
-        "compare" => compare(&mut placed()),
+        "place" => place_all_tasks(&mut world(Shape::Plain)),
+        "place-spread" => place_all_tasks(&mut world(Shape::Spread)),
+        "rest" => plan_steady_state(&placed_world()),
+        "one" => plan_one_service(&placed_world()),
+        "add" => add_services(&mut placed_world()),
+        "report" => report_all_running(&mut placed_world()),
+        "compare" => diff_states(&mut placed_world()),
         _ => return None,
     })
 }
 
-/// Plans and applies until nothing is left; returns how many tasks were placed.
-fn place(world: &mut World) -> usize {
-    let mut ids = Ids::new(1);
+/// Plans and applies changes until none are left. Returns the number of placed tasks.
+fn place_all_tasks(world: &mut World) -> usize {
+    let mut ids = IdGenerator::new(1);
     let mut placed = 0;
     loop {
-        let pass = plan(&world.state, Scope::All, 2, &mut ids);
+        let pass = plan(&world.state, PlanScope::All, 2, &mut ids);
         if pass.changes.is_empty() {
             return placed;
         }
-        placed += pass.changes.iter().filter(|c| matches!(c, Change::Assign { .. })).count();
+        placed += pass.changes.iter().filter(|c| matches!(c, PlanStep::Assign { .. })).count();
         world.write(Command::Plan { at_ms: 2, changes: pass.changes });
     }
 }
 
-/// A pass over everything that finds nothing.
-fn rest(world: &World) -> usize {
-    plan(&world.state, Scope::All, 2, &mut Ids::new(1)).changes.len()
+/// Runs one full planning pass that produces no changes.
+fn plan_steady_state(world: &World) -> usize {
+    plan(&world.state, PlanScope::All, 2, &mut IdGenerator::new(1)).changes.len()
 }
 
-/// A pass over one service that finds nothing, a hundred times.
-fn one(world: &World) -> usize {
-    let one = BTreeSet::from([ServiceId(7)]);
-    let pass = |_| plan(&world.state, Scope::Services(&one), 2, &mut Ids::new(1)).changes.len();
+/// Runs 100 planning passes over a single service, none of which produces changes.
+fn plan_one_service(world: &World) -> usize {
+    let service_ids = BTreeSet::from([ServiceId(7)]);
+    let pass = |_| {
+        plan(&world.state, PlanScope::Services(&service_ids), 2, &mut IdGenerator::new(1))
+            .changes
+            .len()
+    };
     (0..100).map(pass).sum()
 }
 
-/// A new service of one task is created, planned and placed, a hundred times.
-fn add(world: &mut World) -> usize {
-    let (before, mut ids) = (world.state.task_count(), Ids::new(2));
+/// Creates, plans and places 100 new services of one task each.
+fn add_services(world: &mut World) -> usize {
+    let (before, mut ids) = (world.state.task_count(), IdGenerator::new(2));
     let first = world.state.services().count() as u64 + 1;
     for number in first..first + 100 {
         world.create_service(number, 1, Shape::Plain);
-        let new = BTreeSet::from([ServiceId(number)]);
-        let changes = plan(&world.state, Scope::Services(&new), 2, &mut ids).changes;
-        assert!(changes.iter().any(|change| matches!(change, Change::Assign { .. })));
+        let service_ids = BTreeSet::from([ServiceId(number)]);
+        let changes = plan(&world.state, PlanScope::Services(&service_ids), 2, &mut ids).changes;
+        assert!(changes.iter().any(|change| matches!(change, PlanStep::Assign { .. })));
         world.write(Command::Plan { at_ms: 2, changes });
     }
     world.state.task_count() - before
 }
 
-/// All tasks report that they run.
-fn report(world: &mut World) -> usize {
+/// Reports all tasks as running.
+fn report_all_running(world: &mut World) -> usize {
     let running =
-        |(task, node): (TaskId, NodeId)| (node, StatusReport::new(task, Observed::Running, 3));
+        |(task, node): (TaskId, NodeId)| (node, StatusReport::new(task, ObservedState::Running, 3));
     let tasks = world.state.tasks().filter_map(|task| Some((task.id, task.node?)));
     let reports: Vec<_> = tasks.map(running).collect();
     let count = reports.len();
@@ -107,14 +112,14 @@ fn report(world: &mut World) -> usize {
     count
 }
 
-/// Views before and after one report, compared a hundred times.
-fn compare(world: &mut World) -> usize {
+/// Applies one status report and compares the states before and after it, 100 times.
+fn diff_states(world: &mut World) -> usize {
     let mut changed = 0;
     let tasks: Vec<_> =
         world.state.tasks().take(100).filter_map(|task| Some((task.id, task.node?))).collect();
     for (task, node) in tasks {
         let before: State = world.state.clone();
-        let report = StatusReport::new(task, Observed::Running, 3);
+        let report = StatusReport::new(task, ObservedState::Running, 3);
         let command = Command::RecordStatus { reports: vec![(node, report)] };
         world.index += 1;
         assert!(apply(&mut world.state, world.index, &command).reply.is_ok());

@@ -20,22 +20,23 @@ use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, fork};
 use tokio::time::sleep;
 
-use cluster::{Cluster, FIRST_NODES};
+use cluster::{BenchCluster, INITIAL_NODES};
 
-/// The longest period of a loop that visits all objects.
-const IDLE: Duration = Duration::from_secs(60);
+/// Time to leave the manager idle: the longest period of any loop that visits all objects.
+const IDLE_TIME: Duration = Duration::from_secs(60);
 
 fn main() -> Result<()> {
     let services = std::env::args().nth(1).and_then(|count| count.parse().ok());
     let services = services.context("usage: cluster-manager-counts SERVICES")?;
     let directory = tempfile::tempdir()?;
-    cluster_planner::checks::leave_out();
-    os::simulate(1);
+    cluster_planner::checks::disable();
+    os::start_simulation(1);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    let cases =
-        Box::pin(async { run(Box::pin(Cluster::start(directory.path())).await?, services).await });
-    os::turn(0, || runtime.block_on(cases))
+    let cases = Box::pin(async {
+        run(Box::pin(BenchCluster::start(directory.path())).await?, services).await
+    });
+    os::with_host_clock(0, || runtime.block_on(cases))
 }
 
 /// Cachegrind reports only when a process exits, so this forks a child, which inherits the count and exits at once.
@@ -51,11 +52,11 @@ fn end_case(name: &str) {
     };
 }
 
-async fn run(mut cluster: Cluster, services: u64) -> Result<()> {
+async fn run(mut cluster: BenchCluster, services: u64) -> Result<()> {
     end_case("setup");
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
     end_case("empty-leader");
-    cluster.add_nodes_and_settings(0..FIRST_NODES).await?;
+    cluster.add_nodes_and_settings(0..INITIAL_NODES).await?;
     end_case("setup");
     for number in 0..services {
         cluster.create_files(number).await?;
@@ -76,16 +77,16 @@ async fn run(mut cluster: Cluster, services: u64) -> Result<()> {
     }
     end_case("UpdateFile");
     cluster.run_tasks(services).await?;
-    cluster.add_nodes_and_settings(FIRST_NODES..services / 10).await?;
+    cluster.add_nodes_and_settings(INITIAL_NODES..services / 10).await?;
     for number in 0..services / 10 {
         cluster.create_service(services + number, Some(number)).await?;
     }
     sleep(Duration::from_secs(1)).await;
     end_case("setup");
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
     end_case("leader-loops");
-    lists(&mut cluster, usize::try_from(services)?).await?;
-    Box::pin(backups_and_sessions(&mut cluster, usize::try_from(services)?)).await?;
+    measure_lists(&mut cluster, usize::try_from(services)?).await?;
+    Box::pin(measure_backups_and_sessions(&mut cluster, usize::try_from(services)?)).await?;
     // Like `stack rm`, this empties the queue first.
     for service in (services..services + services / 10).map(cluster::name) {
         cluster.control.remove_service(pb::RemoveServiceRequest { service, version: None }).await?;
@@ -99,16 +100,16 @@ async fn run(mut cluster: Cluster, services: u64) -> Result<()> {
     Ok(())
 }
 
-async fn backups_and_sessions(cluster: &mut Cluster, services: usize) -> Result<()> {
+async fn measure_backups_and_sessions(cluster: &mut BenchCluster, services: usize) -> Result<()> {
     cluster.add_backups().await?;
     end_case("setup");
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
     end_case("backup-loops");
     // Opening is not counted, because each worker receives the endpoints of all services.
     let mut sessions = sessions::open(cluster, services)?;
     sleep(Duration::from_secs(5)).await;
     end_case("setup");
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
     end_case("session-loops");
     let dispatch = cluster.manager.context().dispatch.clone();
     for _ in 0..100 {
@@ -127,8 +128,8 @@ async fn backups_and_sessions(cluster: &mut Cluster, services: usize) -> Result<
     Ok(())
 }
 
-async fn lists(cluster: &mut Cluster, services: usize) -> Result<()> {
-    // A list that came back empty would pass at any size, so each has a least length.
+async fn measure_lists(cluster: &mut BenchCluster, services: usize) -> Result<()> {
+    // An empty list would pass the check at any size, so each list has a minimum length.
     macro_rules! count {
         ($case:literal, $rpc:ident($request:expr).$list:ident >= $least:expr) => {
             let length = cluster.control.$rpc($request).await.context($case)?.get_ref().$list.len();

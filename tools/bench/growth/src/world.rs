@@ -1,19 +1,22 @@
-//! A cluster to plan for: equal nodes, equal services.
+//! A synthetic cluster state for planner benchmarks, with identical nodes and identical services.
 
 use std::sync::Arc;
 
 use cluster_model::ClusterVersion;
 use cluster_model::node::NodeDescription;
-use cluster_model::spec::{Mode, Resources, ServiceSpec};
+use cluster_model::spec::{Resources, ServiceMode, ServiceSpec};
 use cluster_model::{Command, NodeId, ServiceId, State, apply};
 
+/// The placement rules of the services.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
+    /// No constraints and no spreading.
     Plain,
-    /// One constraint and two spread levels.
+    /// One constraint and two spread levels (zone and rack).
     Spread,
 }
 
+/// The cluster state, with the log index of the last applied command.
 pub struct World {
     pub state: State,
     pub index: u64,
@@ -50,6 +53,7 @@ impl World {
         self.write(Command::create_service(ServiceId(number), spec, 1));
     }
 
+    /// Applies a command at the next log index. Panics if the command is rejected.
     pub fn write(&mut self, command: Command) {
         self.index += 1;
         let reply = apply(&mut self.state, self.index, &command).reply;
@@ -60,7 +64,7 @@ impl World {
 fn spec(number: u64, replicas: u32, shape: Shape) -> ServiceSpec {
     let mut spec = ServiceSpec {
         name: format!("service-{number}"),
-        mode: Mode::Replicated { replicas },
+        mode: ServiceMode::Replicated { replicas },
         ..ServiceSpec::default()
     };
     spec.task.container.image = "web:1".into();

@@ -1,4 +1,4 @@
-//! A user of the control API: one connection a manager, the next one when it fails.
+//! A control API client. It has one connection to each manager and fails over to the next manager on errors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,95 +16,103 @@ use cluster_wire::error::code_of;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Answers are pages; one of tasks is the largest.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-const ATTEMPTS: u32 = 100;
-const PAUSE: Duration = Duration::from_millis(20);
+/// Maximum size of a response. Lists are paginated, and a page of tasks is the largest response.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_ATTEMPTS: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 type Control = ControlClient<Channel>;
 
-/// Cheap to clone.
+/// A client for all managers, which is cheap to clone.
 #[derive(Clone)]
-pub struct Api {
+pub struct ApiClient {
     tls: TlsClient,
     managers: Arc<Vec<Control>>,
-    /// The manager in use.
+    /// Index of the manager that receives the next request.
     current: Arc<AtomicUsize>,
 }
 
-impl Api {
+impl ApiClient {
     pub fn new(context: ContextFile) -> Result<Self> {
         let identity = TlsIdentity::new(context.identity()?)?;
         let tls = TlsClient::manager(&identity);
         let mut api = Self { tls, managers: Arc::default(), current: Arc::default() };
-        api.use_managers(context.managers)?;
+        api.set_managers(context.managers)?;
         Ok(api)
     }
 
-    pub fn use_managers(&mut self, addresses: Vec<String>) -> Result<()> {
-        let options = ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..Default::default() };
+    pub fn set_managers(&mut self, addresses: Vec<String>) -> Result<()> {
+        let options =
+            ChannelOptions { request_timeout: Some(REQUEST_TIMEOUT), ..Default::default() };
         let dial = |address: &String| {
             let channel = connect_lazy(address, &self.tls, &options)?;
             Ok::<_, anyhow::Error>(
-                ControlClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX),
+                ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES),
             )
         };
         self.managers = Arc::new(addresses.iter().map(dial).collect::<Result<_>>()?);
         Ok(())
     }
 
-    /// A client of one manager, for calls of one's own.
-    pub fn of(&self, place: usize) -> Control {
-        self.managers[place % self.managers.len()].clone()
+    /// Returns the raw gRPC client of one manager, without retries or failover.
+    pub fn manager_client(&self, index: usize) -> Control {
+        self.managers[index % self.managers.len()].clone()
     }
 
-    /// Begins with another manager.
-    pub fn beginning_with(&self, place: usize) -> Self {
-        Self { current: Arc::new(AtomicUsize::new(place)), ..self.clone() }
+    /// Returns a clone that sends its requests to the manager at `index` first.
+    pub fn starting_at(&self, index: usize) -> Self {
+        Self { current: Arc::new(AtomicUsize::new(index)), ..self.clone() }
     }
 
-    /// Calls until a manager answers. Only for requests that may safely be sent twice, or whose
-    /// repetition is refused by name.
-    async fn call<T>(
+    /// Retries a request until a manager responds. The request must be idempotent, or one whose duplicate is rejected
+    /// because the name is taken.
+    async fn call_with_retry<T>(
         &self,
         send: impl AsyncFn(Control) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T> {
-        let mut last = None;
-        for _ in 0..ATTEMPTS {
-            let place = self.current.load(Ordering::Relaxed);
-            match send(self.of(place)).await {
-                Ok(answer) => return Ok(answer.into_inner()),
+        let mut last_error = None;
+        for _ in 0..MAX_ATTEMPTS {
+            let index = self.current.load(Ordering::Relaxed);
+            match send(self.manager_client(index)).await {
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status) => {
                     let retryable = code_of(&status)
                         .is_none_or(|code| code.is_retryable() || code == Code::UnknownOutcome);
                     if !retryable {
                         bail!("{}", status.message());
                     }
-                    self.current.store(place + 1, Ordering::Relaxed);
-                    last = Some(status);
-                    tokio::time::sleep(PAUSE).await;
+                    self.current.store(index + 1, Ordering::Relaxed);
+                    last_error = Some(status);
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
-        bail!("no manager answers: {}", last.map(|status| status.to_string()).unwrap_or_default())
+        bail!(
+            "no manager responds: {}",
+            last_error.map(|status| status.to_string()).unwrap_or_default()
+        )
     }
 
     pub async fn cluster(&self) -> Result<pb::GetClusterResponse> {
         let request = || pb::GetClusterRequest { stale: false, state_hash: false };
-        self.call(async |mut control| control.get_cluster(request()).await).await
+        self.call_with_retry(async |mut control| control.get_cluster(request()).await).await
     }
 
-    pub async fn token(&self, role: &str) -> Result<String> {
+    pub async fn join_token(&self, role: &str) -> Result<String> {
         let request = || pb::GetTokenRequest { role: role.to_owned(), rotate: false };
-        Ok(self.call(async |mut control| control.get_token(request()).await).await?.token)
+        Ok(self
+            .call_with_retry(async |mut control| control.get_token(request()).await)
+            .await?
+            .token)
     }
 
-    /// Creates a service; one that is there already was created by an attempt without an answer.
+    /// Creates a service. If it already exists, an earlier attempt created it and the response was lost.
     pub async fn create(&self, spec: &types::ServiceSpec) -> Result<()> {
         let request =
             || pb::CreateServiceRequest { spec: Some(spec.clone()), ..Default::default() };
-        let created = self.call(async |mut control| control.create_service(request()).await).await;
+        let created =
+            self.call_with_retry(async |mut control| control.create_service(request()).await).await;
         match created {
             Ok(_) => Ok(()),
             Err(error) if error.to_string().contains("already taken") => Ok(()),
@@ -114,8 +122,9 @@ impl Api {
 
     pub async fn service(&self, name: &str) -> Result<types::Service> {
         let request = || pb::GetServiceRequest { service: name.to_owned(), stale: false };
-        let answer = self.call(async |mut control| control.get_service(request()).await).await?;
-        answer.service.with_context(|| format!("no answer about {name}"))
+        let response =
+            self.call_with_retry(async |mut control| control.get_service(request()).await).await?;
+        response.service.with_context(|| format!("the response lacks service {name}"))
     }
 
     /// Edits a service's spec.
@@ -130,20 +139,21 @@ impl Api {
             remove_tasks: Vec::new(),
             ..Default::default()
         };
-        self.call(async |mut control| control.update_service(request()).await).await?;
+        self.call_with_retry(async |mut control| control.update_service(request()).await).await?;
         Ok(())
     }
 
     pub async fn remove(&self, name: &str) -> Result<()> {
         let request = || pb::RemoveServiceRequest { service: name.to_owned(), version: None };
-        self.call(async |mut control| control.remove_service(request()).await).await?;
+        self.call_with_retry(async |mut control| control.remove_service(request()).await).await?;
         Ok(())
     }
 
     pub async fn drain(&self, node: &str) -> Result<()> {
         let request = || pb::GetNodeRequest { node: node.to_owned(), stale: false };
-        let answer = self.call(async |mut control| control.get_node(request()).await).await?;
-        let node = answer.node.context("no answer about a node")?;
+        let response =
+            self.call_with_retry(async |mut control| control.get_node(request()).await).await?;
+        let node = response.node.context("the response lacks the node")?;
         let request = || pb::UpdateNodeRequest {
             id: node.id.clone(),
             version: node.version,
@@ -152,19 +162,20 @@ impl Api {
             drain_deadline_ms: None,
             drain_force: None,
         };
-        self.call(async |mut control| control.update_node(request()).await).await?;
+        self.call_with_retry(async |mut control| control.update_node(request()).await).await?;
         Ok(())
     }
 
-    /// All services, page by page, as `service ls` does; their number.
+    /// Lists all services page by page, as `service ls` does, and returns their number.
     pub async fn list_services(&self) -> Result<usize> {
         let mut after = String::new();
         let mut count = 0;
         loop {
             let request =
                 || pb::ListServicesRequest { stale: false, after: after.clone(), limit: 0 };
-            let page =
-                self.call(async |mut control| control.list_services(request()).await).await?;
+            let page = self
+                .call_with_retry(async |mut control| control.list_services(request()).await)
+                .await?;
             count += page.services.len();
             if page.next.is_empty() {
                 return Ok(count);
@@ -173,13 +184,15 @@ impl Api {
         }
     }
 
-    /// All nodes, as `node ls` does; their number.
+    /// Lists all nodes, as `node ls` does, and returns their number.
     pub async fn list_nodes(&self) -> Result<usize> {
         let mut after = String::new();
         let mut count = 0;
         loop {
             let request = || pb::ListNodesRequest { stale: false, after: after.clone(), limit: 0 };
-            let page = self.call(async |mut control| control.list_nodes(request()).await).await?;
+            let page = self
+                .call_with_retry(async |mut control| control.list_nodes(request()).await)
+                .await?;
             count += page.nodes.len();
             if page.next.is_empty() {
                 return Ok(count);
@@ -189,8 +202,8 @@ impl Api {
     }
 }
 
-/// A service of plain tasks.
-pub fn service(name: &str, replicas: u32) -> types::ServiceSpec {
+/// Returns the spec of a replicated service with default settings.
+pub fn service_spec(name: &str, replicas: u32) -> types::ServiceSpec {
     let container = types::ContainerSpec { image: "web:1".to_owned(), ..Default::default() };
     types::ServiceSpec {
         name: name.to_owned(),

@@ -20,207 +20,214 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tonic::transport::Channel;
 
-use crate::ledger::Ledger;
-use crate::managers::Managers;
-use crate::worker::{Behaviour, Order, Worker};
+use crate::managers::ManagerGroup;
+use crate::timeline::TaskTimeline;
+use crate::worker::{SimulatedWorker, WorkerBehaviour, WorkerCommand};
 
-/// What shapes may tell one worker before it has looked.
-const ORDERS_MAX: usize = 1024;
-/// Joins under way at a time.
-const JOINS: usize = 64;
-/// Classes of nodes: label `class` of the engine, from `c0`.
+/// Capacity of each worker's command queue.
+const MAX_QUEUED_COMMANDS: usize = 1024;
+/// Maximum number of concurrent joins.
+const MAX_CONCURRENT_JOINS: usize = 64;
+/// Number of node classes: the values of the engine label `class`, starting at `c0`.
 pub const CLASSES: u32 = 10;
-/// Zones and racks: labels `zone` and `rack` of the engine. A rack lies in one zone.
+/// Number of values of the engine labels `zone` and `rack`. Each rack belongs to one zone.
 pub const ZONES: u32 = 4;
 pub const RACKS: u32 = 40;
 const CPU_NANOS: u64 = 16_000_000_000;
 const MEMORY_BYTES: u64 = 64 << 30;
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What workers share.
-pub struct Shared {
+/// State shared by all simulated workers.
+pub struct FleetState {
     pub managers: Vec<String>,
-    pub ledger: Ledger,
-    pub behaviour: Behaviour,
+    pub timeline: TaskTimeline,
+    pub behaviour: WorkerBehaviour,
     sessions: AtomicUsize,
-    /// How late the workers' process got its turn at worst, in microseconds.
+    /// Maximum scheduling delay of the worker threads, in microseconds.
     lag_us: AtomicU64,
-    /// Connections of frozen workers, kept so that nobody hears them close.
+    /// Connections of frozen workers. They stay open so that the managers do not see a disconnect.
     frozen: Mutex<Vec<Box<dyn Any + Send>>>,
 }
 
-impl Shared {
+impl FleetState {
     pub fn now_ms(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Counts a session until the answer is dropped.
+    /// Counts a session as open until the returned guard is dropped.
     pub fn open_session(self: &Arc<Self>) -> impl Drop + use<> {
         self.sessions.fetch_add(1, Ordering::Relaxed);
-        OpenSession(self.clone())
+        SessionGuard(self.clone())
     }
 
-    pub fn keep(&self, connection: impl Any + Send) {
+    pub fn keep_open(&self, connection: impl Any + Send) {
         let mut frozen = lock(&self.frozen);
         frozen.push(Box::new(connection));
     }
 }
 
-struct OpenSession(Arc<Shared>);
+struct SessionGuard(Arc<FleetState>);
 
-impl Drop for OpenSession {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.0.sessions.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-pub struct Member {
+pub struct WorkerHandle {
     pub name: String,
-    pub orders: mpsc::Sender<Order>,
+    pub commands: mpsc::Sender<WorkerCommand>,
 }
 
-pub struct Fleet {
-    pub shared: Arc<Shared>,
-    pub members: Vec<Member>,
-    /// From the first join to the last ready node.
-    pub joined_in: Duration,
+pub struct WorkerFleet {
+    pub shared: Arc<FleetState>,
+    pub workers: Vec<WorkerHandle>,
+    /// Time from the first join until the last node was ready.
+    pub join_duration: Duration,
 }
 
-impl Fleet {
-    /// Joins workers, which then run on the given threads, and waits until the managers take all of
-    /// them for ready.
+impl WorkerFleet {
+    /// Joins `count` workers, runs them on the given runtime, and waits until the managers report all of them as ready.
     pub async fn join(
-        managers: &Managers,
+        managers: &ManagerGroup,
         count: u32,
-        behaviour: Behaviour,
-        patience: Duration,
-        workers: &Handle,
+        behaviour: WorkerBehaviour,
+        timeout: Duration,
+        runtime: &Handle,
     ) -> Result<Self> {
-        let token = managers.api.token("worker").await?;
+        let token = managers.api.join_token("worker").await?;
         let addresses = managers.addresses();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FleetState {
             managers: addresses.clone(),
-            ledger: Ledger::open(),
+            timeline: TaskTimeline::start(),
             behaviour,
             sessions: AtomicUsize::new(0),
             lag_us: AtomicU64::new(0),
             frozen: Mutex::default(),
         });
-        workers.spawn(watch_lag(shared.clone()));
-        eprintln!("scale: {count} workers join");
-        let begun = Instant::now();
+        runtime.spawn(watch_lag(shared.clone()));
+        eprintln!("scale: {count} workers are joining");
+        let start = Instant::now();
         let digest = token.parse::<JoinToken>().context("reading the join token")?.ca_digest;
         let tls = TlsClient::pinned(digest)?;
         let options = ChannelOptions::default();
-        let doors: Vec<CaClient<Channel>> = addresses
+        let ca_clients: Vec<CaClient<Channel>> = addresses
             .iter()
             .map(|address| Ok(CaClient::new(connect_lazy(address, &tls, &options)?)))
             .collect::<Result<_>>()?;
         let joins = (0..count).map(|number| {
-            let door = doors[number as usize % doors.len()].clone();
+            let client = ca_clients[number as usize % ca_clients.len()].clone();
             let (token, shared) = (token.clone(), shared.clone());
-            workers.spawn(async move {
-                let identity = join(door, token, number).await?;
-                let (orders, receiver) = mpsc::channel(ORDERS_MAX);
+            runtime.spawn(async move {
+                let identity = join(client, token, number).await?;
+                let (commands, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
                 let tls = TlsIdentity::new(identity)?;
-                let worker =
-                    Worker::new(number, tls, describe(number, behaviour), shared, receiver);
+                let worker = SimulatedWorker::new(
+                    number,
+                    tls,
+                    node_description(number, behaviour),
+                    shared,
+                    receiver,
+                );
                 tokio::spawn(worker.run());
-                Ok(Member { name: name_of(number), orders })
+                Ok(WorkerHandle { name: worker_name(number), commands })
             })
         });
-        let members: Vec<Member> = stream::iter(joins)
-            .buffered(JOINS)
+        let handles: Vec<WorkerHandle> = stream::iter(joins)
+            .buffered(MAX_CONCURRENT_JOINS)
             .map(|joined| joined.context("a join was interrupted").and_then(std::convert::identity))
             .try_collect()
             .await?;
-        let mut fleet = Self { shared, members, joined_in: Duration::ZERO };
-        fleet.wait_until_ready(managers, patience).await?;
-        fleet.joined_in = begun.elapsed();
+        let mut fleet = Self { shared, workers: handles, join_duration: Duration::ZERO };
+        fleet.wait_until_ready(managers, timeout).await?;
+        fleet.join_duration = start.elapsed();
         eprintln!(
-            "scale: all ready after {:.1} s; workers waited for their turn up to {:.1} s",
-            fleet.joined_in.as_secs_f64(),
-            fleet.lag().as_secs_f64()
+            "scale: all ready after {:.1} s; workers had a scheduling delay of up to {:.1} s",
+            fleet.join_duration.as_secs_f64(),
+            fleet.take_lag().as_secs_f64()
         );
         Ok(fleet)
     }
 
-    async fn wait_until_ready(&self, managers: &Managers, patience: Duration) -> Result<()> {
-        let begun = Instant::now();
+    async fn wait_until_ready(&self, managers: &ManagerGroup, timeout: Duration) -> Result<()> {
+        let start = Instant::now();
         loop {
             let ready = managers.api.cluster().await?.workers_ready;
-            if ready as usize >= self.members.len() {
+            if ready as usize >= self.workers.len() {
                 return Ok(());
             }
             ensure!(
-                begun.elapsed() < patience,
-                "{ready} of {} workers are ready after {patience:?}; allow more with --patience",
-                self.members.len()
+                start.elapsed() < timeout,
+                "{ready} of {} workers are ready after {timeout:?}; allow more with --patience",
+                self.workers.len()
             );
-            tokio::time::sleep(POLL * 10).await;
+            tokio::time::sleep(POLL_INTERVAL * 10).await;
         }
     }
 
-    /// Sessions that are open now.
+    /// Returns the number of open sessions.
     pub fn sessions(&self) -> usize {
         self.shared.sessions.load(Ordering::Relaxed)
     }
 
-    /// How late the workers' process got its turn at worst since the last call. Workers on machines
-    /// of their own would not have waited: what is longer than their patience is the bench's doing.
-    pub fn lag(&self) -> Duration {
+    /// Returns and resets the maximum scheduling delay of the worker threads. Workers on their own hosts would have no
+    /// such delay, so a delay that exceeds their timeouts is an artefact of the benchmark.
+    pub fn take_lag(&self) -> Duration {
         Duration::from_micros(self.shared.lag_us.swap(0, Ordering::Relaxed))
     }
 
-    pub fn ledger(&self) -> &Ledger {
-        &self.shared.ledger
+    pub fn timeline(&self) -> &TaskTimeline {
+        &self.shared.timeline
     }
 
-    /// Tells a worker what becomes of it. A frozen one hears nothing, as it should.
-    pub fn order(&self, place: usize, order: Order) -> Result<()> {
-        match self.members[place].orders.try_send(order) {
+    /// Sends a command to a worker. A frozen worker ignores it, as intended.
+    pub fn send_command(&self, index: usize, send_command: WorkerCommand) -> Result<()> {
+        match self.workers[index].commands.try_send(send_command) {
             Ok(()) | Err(TrySendError::Closed(_)) => Ok(()),
             Err(TrySendError::Full(_)) => {
-                bail!("{} has not read its last {ORDERS_MAX} orders", self.members[place].name)
+                bail!(
+                    "{} has not read its last {MAX_QUEUED_COMMANDS} commands",
+                    self.workers[index].name
+                )
             }
         }
     }
 }
 
-async fn watch_lag(shared: Arc<Shared>) {
+async fn watch_lag(shared: Arc<FleetState>) {
     loop {
-        let begun = Instant::now();
-        tokio::time::sleep(POLL).await;
-        let late = begun.elapsed().saturating_sub(POLL).as_micros();
-        shared.lag_us.fetch_max(u64::try_from(late).unwrap_or(u64::MAX), Ordering::Relaxed);
+        let start = Instant::now();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let delay = start.elapsed().saturating_sub(POLL_INTERVAL).as_micros();
+        shared.lag_us.fetch_max(u64::try_from(delay).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }
 
-fn name_of(number: u32) -> String {
+fn worker_name(number: u32) -> String {
     format!("worker-{number}")
 }
 
-async fn join(mut door: CaClient<Channel>, token: String, number: u32) -> Result<Identity> {
+async fn join(mut client: CaClient<Channel>, token: String, number: u32) -> Result<Identity> {
     let key = KeyAndCsr::generate()?;
-    let csr_der = pem::parse(&key.csr_pem).context("reading a request of our own")?.into_contents();
+    let csr_der = pem::parse(&key.csr_pem).context("parsing the generated CSR")?.into_contents();
     let request = JoinRequest {
         token,
         csr_der,
-        name: name_of(number),
+        name: worker_name(number),
         role: Role::Worker.to_string(),
         now_ms: now_unix() * 1000,
     };
-    let answer = match door.join(request.clone()).await {
-        // All share a few connections, and managers keep none of a stranger for long.
-        Err(status) if status.source().is_some() => door.join(request).await,
-        answer => answer,
+    let response = match client.join(request.clone()).await {
+        // Retry once: all joins share a few connections, and managers soon close unauthenticated ones.
+        Err(status) if status.source().is_some() => client.join(request).await,
+        response => response,
     };
-    let answer = answer.context("joining")?.into_inner();
-    Ok(Identity::new(answer.chain, key.key_pem, answer.ca)?)
+    let response = response.context("joining")?.into_inner();
+    Ok(Identity::new(response.chain, key.key_pem, response.ca)?)
 }
 
-fn describe(number: u32, behaviour: Behaviour) -> NodeDescription {
+fn node_description(number: u32, behaviour: WorkerBehaviour) -> NodeDescription {
     let labels = [
         ("class", format!("c{}", number % CLASSES)),
         ("zone", format!("z{}", number % RACKS % ZONES)),

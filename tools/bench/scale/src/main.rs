@@ -1,19 +1,19 @@
-//! Thousands of workers in one process, real but for their containers, against real managers.
+//! Scale benchmark: runs thousands of simulated workers in one process against real managers.
 //!
-//! Everything between the API and a worker's session is what users run: manager processes with
-//! their logs on disk, consensus, planners, mutual TLS, gRPC, heartbeats, assignments, reports. Only
-//! the runtime is simulated: a task runs after a set time, and ends when a shape says so.
+//! Everything between the API and a worker's session is production code: manager processes with Raft logs on disk,
+//! consensus, planners, mutual TLS, gRPC, heartbeats, assignments and status reports. Only the container runtime is
+//! simulated: a task starts after a fixed delay and exits when the benchmark commands it to.
 //!
-//! `cargo xtask bench scale` builds and runs it. A *shape* is one load with its question; it prints
-//! what workers saw and what managers spent.
+//! `cargo xtask bench scale` builds and runs the benchmark. A *shape* is one load scenario. Each run prints the
+//! latencies that workers observed and the resources that managers used.
 
 mod api;
 mod fleet;
-mod ledger;
 mod managers;
 mod process;
 mod report;
 mod shapes;
+mod timeline;
 mod worker;
 
 use std::path::{Path, PathBuf};
@@ -25,112 +25,112 @@ use clap::{Parser, ValueEnum};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::fleet::Fleet;
-use crate::managers::Managers;
-use crate::report::Report;
-use crate::shapes::{Bench, Shape};
+use crate::fleet::WorkerFleet;
+use crate::managers::ManagerGroup;
+use crate::report::BenchReport;
+use crate::shapes::{BenchRun, LoadShape};
 
-/// Priority of the threads that run workers.
+/// Nice value of the threads that run workers.
 const WORKERS_NICE: i32 = -10;
-/// How long the machine is watched before a shape begins.
-const AT_REST: Duration = Duration::from_secs(2);
-/// A machine that sessions alone keep busier than this says more about itself than about managers.
-const BUSY_MAX: f64 = 0.8;
+/// Time for which the host's idle CPU load is sampled before a shape starts.
+const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(2);
+/// If idle sessions alone cause more CPU load than this, the results reflect the host rather than the managers.
+const MAX_IDLE_CPU_LOAD: f64 = 0.8;
 
 /// Measure managers with thousands of simulated workers.
 #[derive(Parser)]
 #[command(name = "cluster-scale")]
-struct Cli {
+struct ScaleArgs {
     /// Simulated workers
     #[arg(long, default_value_t = 5000)]
     nodes: u32,
     /// Manager processes
     #[arg(long, default_value_t = 3)]
     managers: u32,
-    /// What is asked of the cluster: a number from 1 to 10, or a name
+    /// Load scenario: a number from 1 to 10, or a name
     #[arg(long, value_parser = shapes::parse, default_value = "1")]
-    shape: Shape,
-    /// Part of the shape's tasks, for a quick look: 0.1 asks for a tenth
+    shape: LoadShape,
+    /// Factor for the shape's task count: 0.1 runs a tenth
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
     /// How long a simulated container takes to start
     #[arg(long, default_value_t = 0)]
     start_ms: u64,
-    /// Of a thousand starts so many fail
+    /// Container starts that fail, per thousand
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     fail_per_mille: u32,
-    /// Longest wait for one step of a shape, seconds
+    /// Timeout for each step of a shape, in seconds
     #[arg(long, default_value_t = 300)]
     patience: u64,
-    /// Folder with the program cluster-manager
+    /// Directory with the cluster-manager binary
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Folder for the managers' data [default: a new one in the system's temporary folder]
+    /// Directory for the managers' data [default: a new temporary directory]
     #[arg(long)]
     work_dir: Option<PathBuf>,
     /// Keep the managers' data and logs
     #[arg(long)]
     keep: bool,
-    /// Of the shape `overload`: be the generator, at this rate
+    /// Run as the load generator of the shape `overload`, at this request rate
     #[arg(long, hide = true)]
     flood: Option<f64>,
     #[arg(long, hide = true, requires = "flood")]
     flood_context: Option<PathBuf>,
     #[arg(long, hide = true, requires = "flood", value_delimiter = ',')]
     flood_managers: Vec<String>,
-    /// Form of the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    /// Output format
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Output {
+enum OutputFormat {
     Text,
     /// One line
     Json,
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = ScaleArgs::parse();
     if let (Some(rate), Some(context)) = (cli.flood, &cli.flood_context) {
-        return ended(flood(&cli, rate, context));
+        return to_exit_code(run_load_generator(&cli, rate, context));
     }
     match run(&cli) {
         Ok(report) => {
             match cli.output {
-                Output::Text => print!("{report}"),
-                Output::Json => println!("{}", report.json()),
+                OutputFormat::Text => print!("{report}"),
+                OutputFormat::Json => println!("{}", report.to_json()),
             }
             ExitCode::SUCCESS
         }
-        Err(error) => ended(Err(error)),
+        Err(error) => to_exit_code(Err(error)),
     }
 }
 
-fn ended(outcome: Result<()>) -> ExitCode {
+fn to_exit_code(outcome: Result<()>) -> ExitCode {
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     eprintln!("error: {error:#}");
     ExitCode::FAILURE
 }
 
-fn flood(cli: &Cli, rate: f64, context: &Path) -> Result<()> {
-    process::allow_files(4096)?;
+fn run_load_generator(cli: &ScaleArgs, rate: f64, context: &Path) -> Result<()> {
+    process::raise_file_limit(4096)?;
     let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
     let context = cluster_identity::Context::load(context).context("reading the context")?;
     runtime.block_on(async {
-        let mut api = api::Api::new(context)?;
-        api.use_managers(cli.flood_managers.clone())?;
-        shapes::overload::flood(api, rate).await;
+        let mut api = api::ApiClient::new(context)?;
+        api.set_managers(cli.flood_managers.clone())?;
+        shapes::overload::generate_load(api, rate).await;
         Ok(())
     })
 }
 
-fn run(cli: &Cli) -> Result<Report> {
+fn run(cli: &ScaleArgs) -> Result<BenchReport> {
     ensure!(cli.scale > 0.0 && cli.scale <= 10.0, "field `--scale`: use a number from 0 to 10");
     ensure!(cli.nodes > 0, "field `--nodes`: at least 1");
     ensure!((1..=9).contains(&cli.managers), "field `--managers`: from 1 to 9");
-    // A socket here and one in a manager for each worker, and room beside them.
-    process::allow_files(u64::from(cli.nodes) * 2 + 4096)?;
+    // Each worker needs one socket here and one in a manager. The rest is headroom.
+    process::raise_file_limit(u64::from(cli.nodes) * 2 + 4096)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -138,15 +138,15 @@ fn run(cli: &Cli) -> Result<Report> {
     let workers = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("workers")
-        .on_thread_start(go_first)
+        .on_thread_start(raise_priority)
         .build()
         .context("starting the workers' threads")?;
-    // Managers are ended by what holds them, which a signal's own end would skip.
+    // Managers are killed on drop, which the default action of a signal would skip.
     let report = runtime.block_on(async {
-        let mut ended = signal(SignalKind::terminate()).context("listening for signals")?;
+        let mut sigterm = signal(SignalKind::terminate()).context("listening for signals")?;
         tokio::select! {
             report = measure(cli, workers.handle()) => report,
-            _ = ended.recv() => bail!("interrupted"),
+            _ = sigterm.recv() => bail!("interrupted"),
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     });
@@ -155,47 +155,47 @@ fn run(cli: &Cli) -> Result<Report> {
     report
 }
 
-/// Lets the thread that calls it go before all others. Workers have machines of their own, and do not
-/// wait for their turn while managers have much to do.
-fn go_first() {
+/// Raises the priority of the calling thread. Real workers run on their own hosts, so they do not compete with busy
+/// managers for CPU time.
+fn raise_priority() {
     if let Err(error) = rustix::process::nice(WORKERS_NICE) {
-        eprintln!("scale: workers wait for their turn behind managers: {error}");
+        eprintln!("scale: failed to raise the priority of the workers: {error}");
     }
 }
 
-async fn measure(cli: &Cli, workers: &Handle) -> Result<Report> {
-    let mut folder = tempfile::Builder::new();
-    folder.prefix("cluster-scale-").disable_cleanup(cli.keep);
-    let folder = match &cli.work_dir {
-        Some(parent) => folder.tempdir_in(parent),
-        None => folder.tempdir(),
+async fn measure(cli: &ScaleArgs, workers: &Handle) -> Result<BenchReport> {
+    let mut dir = tempfile::Builder::new();
+    dir.prefix("cluster-scale-").disable_cleanup(cli.keep);
+    let dir = match &cli.work_dir {
+        Some(parent) => dir.tempdir_in(parent),
+        None => dir.tempdir(),
     };
-    let folder = folder.context("making a folder for the managers")?;
+    let dir = dir.context("creating a directory for the managers")?;
     if cli.keep {
-        eprintln!("scale: data and logs are kept in {}", folder.path().display());
+        eprintln!("scale: data and logs are kept in {}", dir.path().display());
     }
-    let patience = Duration::from_secs(cli.patience);
-    let managers = Managers::start(&cli.bin_dir, folder.path(), cli.managers).await?;
-    let behaviour = worker::Behaviour {
-        start: Duration::from_millis(cli.start_ms),
+    let timeout = Duration::from_secs(cli.patience);
+    let managers = ManagerGroup::start(&cli.bin_dir, dir.path(), cli.managers).await?;
+    let behaviour = worker::WorkerBehaviour {
+        start_delay: Duration::from_millis(cli.start_ms),
         fail_per_mille: cli.fail_per_mille,
         ..cli.shape.behaviour()
     };
-    let fleet = Fleet::join(&managers, cli.nodes, behaviour, patience, workers).await?;
-    let mut report = Report::new(cli.shape.to_string(), cli.nodes, cli.managers);
-    let busy = process::busy(AT_REST).await?;
+    let fleet = WorkerFleet::join(&managers, cli.nodes, behaviour, timeout, workers).await?;
+    let mut report = BenchReport::new(cli.shape.to_string(), cli.nodes, cli.managers);
+    let busy = process::cpu_load(IDLE_SAMPLE_TIME).await?;
     report.put("busy_at_rest_percent", busy * 100.0, "% of the machine");
-    if busy > BUSY_MAX {
+    if busy > MAX_IDLE_CPU_LOAD {
         eprintln!(
-            "scale: with {} workers at rest {:.0} % of this machine's processors are taken: figures \
-             will say more about it than about managers; try fewer --nodes",
+            "scale: with {} idle workers, {:.0} % of this host's CPU is in use: the results \
+             will reflect the host rather than the managers; try fewer --nodes",
             cli.nodes,
             busy * 100.0
         );
     }
-    let mut bench = Bench { managers, fleet, report, scale: cli.scale, patience };
-    // Joining is not the shape's.
-    bench.fleet.lag();
+    let mut bench = BenchRun { managers, fleet, report, scale: cli.scale, timeout };
+    // Reset the lag, so that the joins do not count towards the shape.
+    bench.fleet.take_lag();
     bench.run(cli.shape).await?;
     bench.put_lag("workers_lag_s");
     Ok(bench.report)

@@ -1,4 +1,4 @@
-//! Manager processes on the loopback device, each with a data folder of its own.
+//! Manager processes on the loopback device, each with its own data directory.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -11,72 +11,72 @@ use cluster_identity::Context as ContextFile;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::api::Api;
-use crate::process::Usage;
+use crate::api::ApiClient;
+use crate::process::ProcessUsage;
 
-const START_WITHIN: Duration = Duration::from_secs(60);
-/// Longer than a worker waits for a manager that says nothing, and longer than its lease.
-const STANDSTILL: Duration = Duration::from_secs(4);
-const POLL: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which managers are paused. It exceeds both a worker's timeout for an unresponsive manager and its lease.
+const PAUSE_DURATION: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-struct Manager {
+struct ManagerProcess {
     name: String,
     address: SocketAddr,
-    folder: PathBuf,
+    dir: PathBuf,
     child: Option<Child>,
 }
 
-/// A group.
-pub struct Managers {
-    program: PathBuf,
-    all: Vec<Manager>,
-    pub api: Api,
+/// The managers of one Raft group.
+pub struct ManagerGroup {
+    binary: PathBuf,
+    processes: Vec<ManagerProcess>,
+    pub api: ApiClient,
 }
 
-impl Managers {
-    /// Starts a group and waits until all of it votes.
-    pub async fn start(bin_dir: &Path, folder: &Path, count: u32) -> Result<Self> {
-        let program = bin_dir.join("cluster-manager");
-        ensure!(program.is_file(), "field `--bin-dir`: {} is not there", program.display());
+impl ManagerGroup {
+    /// Starts `count` managers and waits until all of them are voters.
+    pub async fn start(bin_dir: &Path, dir: &Path, count: u32) -> Result<Self> {
+        let binary = bin_dir.join("cluster-manager");
+        ensure!(binary.is_file(), "field `--bin-dir`: {} does not exist", binary.display());
         let ports = free_ports(count)?;
-        let mut all: Vec<Manager> = (1u32..)
+        let mut processes: Vec<ManagerProcess> = (1u32..)
             .zip(ports)
             .map(|(number, address)| {
                 let name = format!("manager-{number}");
-                Manager { folder: folder.join(&name), name, address, child: None }
+                ManagerProcess { dir: dir.join(&name), name, address, child: None }
             })
             .collect();
-        let first = all.first_mut().context("no manager was asked for")?;
-        first.launch(&program, &["--bootstrap"])?;
+        let first = processes.first_mut().context("at least one manager is required")?;
+        first.launch(&binary, &["--bootstrap"])?;
         let context = wait_for("the first manager", first.child.as_mut(), || {
-            Ok(ContextFile::load(&first.folder.join("admin.json")).ok())
+            Ok(ContextFile::load(&first.dir.join("admin.json")).ok())
         })
         .await?;
         let join = first.address.to_string();
-        let mut api = Api::new(context)?;
-        let begun = Instant::now();
-        // The context is written before the founding is committed.
+        let mut api = ApiClient::new(context)?;
+        let start = Instant::now();
+        // The context file is written before the bootstrap is committed, so the request may fail at first.
         let token = loop {
-            match api.token("manager").await {
+            match api.join_token("manager").await {
                 Ok(token) => break token,
-                Err(error) if begun.elapsed() > START_WITHIN => return Err(error),
-                Err(_) => tokio::time::sleep(POLL).await,
+                Err(error) if start.elapsed() > START_TIMEOUT => return Err(error),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
-        for manager in all.iter_mut().skip(1) {
-            manager.launch(&program, &["--join", &join, "--token", &token])?;
+        for manager in processes.iter_mut().skip(1) {
+            manager.launch(&binary, &["--join", &join, "--token", &token])?;
         }
-        let addresses = all.iter().map(|manager| manager.address.to_string()).collect();
-        api.use_managers(addresses)?;
-        let mut managers = Self { program, all, api };
+        let addresses = processes.iter().map(|manager| manager.address.to_string()).collect();
+        api.set_managers(addresses)?;
+        let mut managers = Self { binary, processes, api };
         managers.wait_for_voters(count as usize).await?;
         Ok(managers)
     }
 
     async fn wait_for_voters(&mut self, count: usize) -> Result<()> {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
-            self.check()?;
+            self.ensure_running()?;
             let cluster = self.api.cluster().await;
             if cluster
                 .is_ok_and(|cluster| cluster.managers.iter().filter(|m| m.voter).count() == count)
@@ -84,52 +84,53 @@ impl Managers {
                 return Ok(());
             }
             ensure!(
-                begun.elapsed() < START_WITHIN,
-                "the managers do not all vote after {START_WITHIN:?}"
+                start.elapsed() < START_TIMEOUT,
+                "not all managers are voters after {START_TIMEOUT:?}"
             );
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// An error if a manager that should run does not.
-    pub fn check(&mut self) -> Result<()> {
-        for manager in &mut self.all {
+    /// Returns an error if a manager has exited unexpectedly.
+    pub fn ensure_running(&mut self) -> Result<()> {
+        for manager in &mut self.processes {
             if let Some(child) = &mut manager.child
-                && let Some(status) = child.try_wait().context("looking at a manager")?
+                && let Some(status) =
+                    child.try_wait().context("checking a manager's exit status")?
             {
-                bail!("{} ended by itself ({status}): {}", manager.name, manager.last_words());
+                bail!("{} exited unexpectedly ({status}): {}", manager.name, manager.log_tail());
             }
         }
         Ok(())
     }
 
     pub fn addresses(&self) -> Vec<String> {
-        self.all.iter().map(|manager| manager.address.to_string()).collect()
+        self.processes.iter().map(|manager| manager.address.to_string()).collect()
     }
 
-    /// The context file that the first manager wrote.
+    /// Returns the path of the context file that the first manager wrote.
     pub fn context_file(&self) -> PathBuf {
-        self.all.first().map(|manager| manager.folder.join("admin.json")).unwrap_or_default()
+        self.processes.first().map(|manager| manager.dir.join("admin.json")).unwrap_or_default()
     }
 
-    /// What each running manager used so far, by its place.
-    pub fn usage(&self) -> Result<Vec<Usage>> {
-        let running = self.all.iter().filter_map(|manager| manager.child.as_ref());
-        running.map(|child| Usage::of(child.id())).collect()
+    /// Returns the resource usage of each running manager, in order.
+    pub fn usage(&self) -> Result<Vec<ProcessUsage>> {
+        let running = self.processes.iter().filter_map(|manager| manager.child.as_ref());
+        running.map(|child| ProcessUsage::from_pid(child.id())).collect()
     }
 
-    /// The place of the manager that leads.
-    pub async fn leader(&mut self) -> Result<usize> {
+    /// Returns the index of the leader.
+    pub async fn leader_index(&mut self) -> Result<usize> {
         let cluster = self.api.cluster().await?;
         let leader = cluster.managers.iter().find(|manager| manager.leader);
-        let name = &leader.context("no manager leads")?.name;
-        let place = self.all.iter().position(|manager| manager.name == *name);
-        place.with_context(|| format!("{name} leads and is none of ours"))
+        let name = &leader.context("there is no leader")?.name;
+        let index = self.processes.iter().position(|manager| manager.name == *name);
+        index.with_context(|| format!("the leader {name} is not in this group"))
     }
 
-    /// SIGKILL.
-    pub fn kill(&mut self, place: usize) -> Result<()> {
-        let manager = &mut self.all[place];
+    /// Kills a manager with SIGKILL.
+    pub fn kill(&mut self, index: usize) -> Result<()> {
+        let manager = &mut self.processes[index];
         if let Some(mut child) = manager.child.take() {
             child.kill().with_context(|| format!("killing {}", manager.name))?;
             child.wait().with_context(|| format!("waiting for {}", manager.name))?;
@@ -137,31 +138,31 @@ impl Managers {
         Ok(())
     }
 
-    /// Stops all managers where they are, and lets them go on after [`STANDSTILL`].
+    /// Suspends all managers with SIGSTOP, and resumes them after [`PAUSE_DURATION`].
     pub async fn pause(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)?;
-        tokio::time::sleep(STANDSTILL).await;
+        tokio::time::sleep(PAUSE_DURATION).await;
         self.signal(Signal::SIGCONT)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        for child in self.all.iter().filter_map(|manager| manager.child.as_ref()) {
-            let pid = Pid::from_raw(i32::try_from(child.id()).context("an odd process id")?);
+        for child in self.processes.iter().filter_map(|manager| manager.child.as_ref()) {
+            let pid = Pid::from_raw(i32::try_from(child.id()).context("process id out of range")?);
             kill(pid, signal).with_context(|| format!("sending {signal} to a manager"))?;
         }
         Ok(())
     }
 
-    /// Starts a killed manager again; does not wait for it.
-    pub fn start_again(&mut self, place: usize) -> Result<()> {
-        let program = self.program.clone();
-        self.all[place].launch(&program, &[])
+    /// Restarts a killed manager without waiting until it is ready.
+    pub fn restart(&mut self, index: usize) -> Result<()> {
+        let binary = self.binary.clone();
+        self.processes[index].launch(&binary, &[])
     }
 
-    /// Bytes of a manager's largest snapshot.
-    pub fn snapshot_bytes(&self, place: usize) -> u64 {
-        let folder = self.all[place].folder.join("raft/snapshots");
-        fs::read_dir(folder)
+    /// Returns the size of a manager's largest snapshot.
+    pub fn snapshot_bytes(&self, index: usize) -> u64 {
+        let dir = self.processes[index].dir.join("raft/snapshots");
+        fs::read_dir(dir)
             .into_iter()
             .flatten()
             .flatten()
@@ -171,55 +172,55 @@ impl Managers {
             .unwrap_or(0)
     }
 
-    /// CPU and memory of one manager.
-    pub fn usage_of(&self, place: usize) -> Result<Usage> {
-        let child = self.all[place].child.as_ref().context("this manager does not run")?;
-        Usage::of(child.id())
+    /// Returns the resource usage of one manager.
+    pub fn usage_of(&self, index: usize) -> Result<ProcessUsage> {
+        let child = self.processes[index].child.as_ref().context("the manager is not running")?;
+        ProcessUsage::from_pid(child.id())
     }
 }
 
-impl Manager {
-    fn launch(&mut self, program: &Path, more: &[&str]) -> Result<()> {
-        fs::create_dir_all(&self.folder)
-            .with_context(|| format!("making {}", self.folder.display()))?;
-        let log = File::options().create(true).append(true).open(self.log());
-        let log = log.with_context(|| format!("opening {}", self.log().display()))?;
-        let child = Command::new(program)
+impl ManagerProcess {
+    fn launch(&mut self, binary: &Path, extra_args: &[&str]) -> Result<()> {
+        fs::create_dir_all(&self.dir)
+            .with_context(|| format!("creating {}", self.dir.display()))?;
+        let log = File::options().create(true).append(true).open(self.log_path());
+        let log = log.with_context(|| format!("opening {}", self.log_path().display()))?;
+        let child = Command::new(binary)
             .args(["--name", &self.name, "--listen", &self.address.to_string()])
             .arg("--data-dir")
-            .arg(&self.folder)
-            .args(more)
+            .arg(&self.dir)
+            .args(extra_args)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .with_context(|| format!("starting {}", program.display()))?;
+            .with_context(|| format!("starting {}", binary.display()))?;
         self.child = Some(child);
         Ok(())
     }
 
-    fn log(&self) -> PathBuf {
-        self.folder.with_extension("log")
+    fn log_path(&self) -> PathBuf {
+        self.dir.with_extension("log")
     }
 
-    fn last_words(&self) -> String {
-        let text = fs::read_to_string(self.log()).unwrap_or_default();
+    fn log_tail(&self) -> String {
+        let text = fs::read_to_string(self.log_path()).unwrap_or_default();
         text.lines().rev().take(3).collect::<Vec<_>>().join(" | ")
     }
 }
 
-/// The process ends with this value.
-impl Drop for Manager {
+/// Kills the process.
+impl Drop for ManagerProcess {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // One that is gone already needs no killing.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Ports that nobody listens on; all are held until all are known.
+/// Returns distinct free ports. All listeners stay open until every port is chosen.
 fn free_ports(count: u32) -> Result<Vec<SocketAddr>> {
     let listeners: Vec<TcpListener> = (0..count)
         .map(|_| TcpListener::bind(("127.0.0.1", 0)))
@@ -230,20 +231,20 @@ fn free_ports(count: u32) -> Result<Vec<SocketAddr>> {
 }
 
 async fn wait_for<T>(
-    what: &str,
+    name: &str,
     mut child: Option<&mut Child>,
-    mut look: impl FnMut() -> Result<Option<T>>,
+    mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        if let Some(found) = look()? {
-            return Ok(found);
+        if let Some(value) = poll()? {
+            return Ok(value);
         }
-        let ended = child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-        if let Some(status) = ended {
-            bail!("{what} ended: {status}");
+        let exit_status = child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+        if let Some(status) = exit_status {
+            bail!("{name} exited: {status}");
         }
-        ensure!(begun.elapsed() < START_WITHIN, "{what} is not there after {START_WITHIN:?}");
-        tokio::time::sleep(POLL).await;
+        ensure!(start.elapsed() < START_TIMEOUT, "{name} is not ready after {START_TIMEOUT:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What the kernel says of a process.
+//! Resource usage of processes and of the host, read from `/proc`.
 
 use std::fs;
 use std::time::Duration;
@@ -7,25 +7,24 @@ use anyhow::{Context, Result};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{SysconfVar, sysconf};
 
-/// One look at a process, or the difference of two.
+/// A sample of one process's resource usage, or the difference between two samples.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Usage {
+pub struct ProcessUsage {
     pub cpu_s: f64,
     pub rss_bytes: u64,
     pub peak_rss_bytes: u64,
-    /// What the kernel wrote to disk for it so far: log and snapshots, in whole pages, room made in
-    /// advance included.
+    /// Bytes written to disk so far for the log and snapshots, in whole pages and including preallocated space.
     pub disk_bytes: u64,
 }
 
-impl Usage {
-    pub fn of(pid: u32) -> Result<Self> {
+impl ProcessUsage {
+    pub fn from_pid(pid: u32) -> Result<Self> {
         let read = |name: &str| {
             let path = format!("/proc/{pid}/{name}");
             fs::read_to_string(&path).with_context(|| format!("reading {path}"))
         };
         let stat = read("stat")?;
-        // The name of the program may hold spaces; the fields behind it do not.
+        // The command name may contain spaces; the fields after it do not.
         let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
         let ticks: u64 =
             fields.split(' ').skip(11).take(2).filter_map(|n| n.parse::<u64>().ok()).sum();
@@ -47,53 +46,53 @@ impl Usage {
     }
 }
 
-/// Time of the machine's processors so far, in ticks of each.
-struct Processors {
-    all: u64,
+/// Cumulative time of all CPUs of the host, in clock ticks.
+struct CpuTimes {
+    total: u64,
     idle: u64,
 }
 
-impl Processors {
-    /// From the text of `/proc/stat`. What a hypervisor gave to others counts as used: nobody here has it.
-    fn of(stat: &str) -> Option<Self> {
+impl CpuTimes {
+    /// Parses the contents of `/proc/stat`. Steal time counts as busy, because it is not available to this host.
+    fn parse(stat: &str) -> Option<Self> {
         let line = stat.lines().next()?.strip_prefix("cpu ")?;
-        // From user to steal. What follows is part of user.
+        // Take the fields from `user` to `steal`. The later fields are already included in `user`.
         let ticks: Vec<u64> = line.split_whitespace().take(8).flat_map(str::parse).collect();
-        Some(Self { all: ticks.iter().sum(), idle: ticks.get(3)? + ticks.get(4)? })
+        Some(Self { total: ticks.iter().sum(), idle: ticks.get(3)? + ticks.get(4)? })
     }
 
     fn now() -> Result<Self> {
         let stat = fs::read_to_string("/proc/stat").context("reading /proc/stat")?;
-        Self::of(&stat).context("the first line of /proc/stat is not as expected")
+        Self::parse(&stat).context("the first line of /proc/stat is not as expected")
     }
 
     fn busy_since(&self, before: &Self) -> f64 {
-        let all = self.all.saturating_sub(before.all).max(1);
-        1.0 - self.idle.saturating_sub(before.idle) as f64 / all as f64
+        let total = self.total.saturating_sub(before.total).max(1);
+        1.0 - self.idle.saturating_sub(before.idle) as f64 / total as f64
     }
 }
 
-/// Watches the machine for so long, and answers the share of its processors that was not idle.
-pub async fn busy(watched: Duration) -> Result<f64> {
-    let before = Processors::now()?;
-    tokio::time::sleep(watched).await;
-    Ok(Processors::now()?.busy_since(&before))
+/// Samples the host for `duration` and returns the fraction of CPU time that was not idle.
+pub async fn cpu_load(duration: Duration) -> Result<f64> {
+    let before = CpuTimes::now()?;
+    tokio::time::sleep(duration).await;
+    Ok(CpuTimes::now()?.busy_since(&before))
 }
 
-/// Bytes that went over the loopback device so far: all traffic of a run, whoever it is between.
+/// Returns the bytes transferred over the loopback device so far, which covers all traffic of a run.
 pub fn loopback_bytes() -> u64 {
     let text = fs::read_to_string("/proc/net/dev").unwrap_or_default();
     let line = text.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// Raises the bound of open files of this process and of those it starts.
-pub fn allow_files(wanted: u64) -> Result<()> {
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("reading the bound of files")?;
-    if soft < wanted {
-        setrlimit(Resource::RLIMIT_NOFILE, wanted, hard.max(wanted)).with_context(|| {
+/// Raises the open file limit of this process and its children.
+pub fn raise_file_limit(limit: u64) -> Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("reading the open file limit")?;
+    if soft < limit {
+        setrlimit(Resource::RLIMIT_NOFILE, limit, hard.max(limit)).with_context(|| {
             format!(
-                "{wanted} open files are needed and {soft} allowed; raise the bound with ulimit -n"
+                "{limit} open files are needed and {soft} allowed; raise the limit with ulimit -n"
             )
         })?;
     }
@@ -105,10 +104,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_that_the_hypervisor_took_counts_as_used() {
-        let before = Processors::of("cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 1 2 3\n").unwrap();
-        let after = Processors::of("cpu  120 0 60 850 60 0 0 10 9 0\n").unwrap();
+    fn steal_time_counts_as_busy() {
+        let before = CpuTimes::parse("cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 1 2 3\n").unwrap();
+        let after = CpuTimes::parse("cpu  120 0 60 850 60 0 0 10 9 0\n").unwrap();
         assert!((after.busy_since(&before) - 0.4).abs() < 1e-9);
-        assert!(Processors::of("intr 5").is_none());
+        assert!(CpuTimes::parse("intr 5").is_none());
     }
 }

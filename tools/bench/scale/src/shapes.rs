@@ -1,4 +1,4 @@
-//! The loads and their questions.
+//! The load scenarios (shapes), and the helpers that they share.
 
 mod burst;
 mod churn;
@@ -16,230 +16,234 @@ use anyhow::{Result, ensure};
 use cluster_pb::types::v1 as types;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::fleet::Fleet;
-use crate::ledger::{Entry, KINDS};
-use crate::managers::Managers;
-use crate::process::{Usage, loopback_bytes};
-use crate::report::Report;
-use crate::worker::Behaviour;
+use crate::fleet::WorkerFleet;
+use crate::managers::ManagerGroup;
+use crate::process::{ProcessUsage, loopback_bytes};
+use crate::report::BenchReport;
+use crate::timeline::{MESSAGE_METRICS, TaskTiming};
+use crate::worker::WorkerBehaviour;
 
-/// Clients that create services at the same time.
+/// Number of clients that create services concurrently.
 const CLIENTS: usize = 16;
-const POLL: Duration = Duration::from_millis(2);
-/// After a load, before memory is looked at.
-const SETTLE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Delay between the end of a load and the measurement of memory.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum LoadShape {
     /// 1: one service of 10,000 replicas.
-    One,
-    /// 2: 1,000 services of 100, each for one class of nodes.
-    Many,
-    /// 3: 5,000 tasks, then 50,000 more, created one at a time.
-    Single,
+    OneService,
+    /// 2: 1,000 services of 100 replicas, each constrained to one node class.
+    ManyServices,
+    /// 3: 5,000 tasks, then 50,000 services of one task each.
+    SingleTaskServices,
     /// 4: two spread levels, resources and host ports.
     Spread,
-    /// 5: one task of a hundred exits each second, for a minute.
+    /// 5: 1% of the tasks exit each second, for one minute.
     Churn,
-    /// 6: one node of twenty dies, one of twenty drains, at once.
-    Loss,
-    /// 7: shape 1, and the leader is killed in the middle.
+    /// 6: 5% of the nodes fail while another 5% are drained.
+    NodeLoss,
+    /// 7: like shape 1, but the leader is killed during placement.
     Failover,
-    /// 8: a service of 1,000 replicas is rolled.
-    Roll,
-    /// 9: 1,000,000 tasks held.
-    Million,
-    /// 10: a full cluster, then services of higher priority.
+    /// 8: a rolling update of a service with 1,000 replicas.
+    RollingUpdate,
+    /// 9: a cluster with 1,000,000 running tasks.
+    MillionTasks,
+    /// 10: a full cluster, then a service of higher priority.
     Preempt,
-    /// Nothing but heartbeats.
+    /// An idle cluster with only heartbeats.
     Idle,
-    /// A follower is killed; its workers go elsewhere.
+    /// A follower is killed, and its workers reconnect to other managers.
     Reconnect,
-    /// All managers stand still for some seconds, with many tasks held.
+    /// All managers are paused for a few seconds while many tasks run.
     Stall,
-    /// Writes of users, one at a time and many.
+    /// API writes, first from one client and then from many.
     Writes,
-    /// Ten times the writes that can be taken.
+    /// API writes at ten times the sustainable rate.
     Overload,
-    /// 100,000 tasks come and go, twice: memory.
+    /// 100,000 tasks are created and removed twice, to check that memory is released.
     Burst,
 }
 
-const NAMES: &[(&str, Shape)] = &[
-    ("1", Shape::One),
-    ("2", Shape::Many),
-    ("3", Shape::Single),
-    ("4", Shape::Spread),
-    ("5", Shape::Churn),
-    ("6", Shape::Loss),
-    ("7", Shape::Failover),
-    ("8", Shape::Roll),
-    ("9", Shape::Million),
-    ("10", Shape::Preempt),
-    ("idle", Shape::Idle),
-    ("reconnect", Shape::Reconnect),
-    ("stall", Shape::Stall),
-    ("writes", Shape::Writes),
-    ("overload", Shape::Overload),
-    ("burst", Shape::Burst),
+const SHAPE_NAMES: &[(&str, LoadShape)] = &[
+    ("1", LoadShape::OneService),
+    ("2", LoadShape::ManyServices),
+    ("3", LoadShape::SingleTaskServices),
+    ("4", LoadShape::Spread),
+    ("5", LoadShape::Churn),
+    ("6", LoadShape::NodeLoss),
+    ("7", LoadShape::Failover),
+    ("8", LoadShape::RollingUpdate),
+    ("9", LoadShape::MillionTasks),
+    ("10", LoadShape::Preempt),
+    ("idle", LoadShape::Idle),
+    ("reconnect", LoadShape::Reconnect),
+    ("stall", LoadShape::Stall),
+    ("writes", LoadShape::Writes),
+    ("overload", LoadShape::Overload),
+    ("burst", LoadShape::Burst),
 ];
 
-pub fn parse(text: &str) -> Result<Shape, String> {
-    let known = NAMES.iter().find(|(name, _)| *name == text);
-    known.map(|(_, shape)| *shape).ok_or_else(|| {
-        let names: Vec<&str> = NAMES.iter().map(|(name, _)| *name).collect();
+pub fn parse(text: &str) -> Result<LoadShape, String> {
+    let found = SHAPE_NAMES.iter().find(|(name, _)| *name == text);
+    found.map(|(_, shape)| *shape).ok_or_else(|| {
+        let names: Vec<&str> = SHAPE_NAMES.iter().map(|(name, _)| *name).collect();
         format!("there is no such shape; use one of {}", names.join(", "))
     })
 }
 
-impl fmt::Display for Shape {
+impl fmt::Display for LoadShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = NAMES.iter().find(|(_, shape)| shape == self).map_or("?", |(name, _)| *name);
+        let name =
+            SHAPE_NAMES.iter().find(|(_, shape)| shape == self).map_or("?", |(name, _)| *name);
         f.write_str(name)
     }
 }
 
-impl Shape {
-    pub fn behaviour(self) -> Behaviour {
-        Behaviour {
-            // Small nodes are full with few tasks.
-            cpu_nanos: if self == Shape::Preempt { preempt::NODE_CPU_NANOS } else { 0 },
-            ..Behaviour::default()
+impl LoadShape {
+    pub fn behaviour(self) -> WorkerBehaviour {
+        WorkerBehaviour {
+            // Use small nodes, so that few tasks fill the cluster.
+            cpu_nanos: if self == LoadShape::Preempt { preempt::NODE_CPU_NANOS } else { 0 },
+            ..WorkerBehaviour::default()
         }
     }
 }
 
 /// A running cluster under measurement.
-pub struct Bench {
-    pub managers: Managers,
-    pub fleet: Fleet,
-    pub report: Report,
+pub struct BenchRun {
+    pub managers: ManagerGroup,
+    pub fleet: WorkerFleet,
+    pub report: BenchReport,
     pub scale: f64,
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
-/// Where things stood when a measurement began.
-struct Mark {
+/// Counter values at the start of a measurement.
+struct CounterBaseline {
     at_us: u64,
-    usage: Vec<Usage>,
+    usage: Vec<ProcessUsage>,
     wire_bytes: u64,
-    heard: [u64; KINDS.len()],
+    messages: [u64; MESSAGE_METRICS.len()],
 }
 
-impl Bench {
-    pub async fn run(&mut self, shape: Shape) -> Result<()> {
+impl BenchRun {
+    pub async fn run(&mut self, shape: LoadShape) -> Result<()> {
         match shape {
-            Shape::One => self.one().await,
-            Shape::Many => self.many().await,
-            Shape::Single => self.single().await,
-            Shape::Spread => self.spread().await,
-            Shape::Churn => self.churn().await,
-            Shape::Loss => self.loss().await,
-            Shape::Failover => self.failover().await,
-            Shape::Roll => self.roll().await,
-            Shape::Million => self.million().await,
-            Shape::Preempt => self.preempt().await,
-            Shape::Idle => self.idle().await,
-            Shape::Reconnect => self.reconnect().await,
-            Shape::Stall => self.stall().await,
-            Shape::Writes => self.writes().await,
-            Shape::Overload => self.overload().await,
-            Shape::Burst => self.burst().await,
+            LoadShape::OneService => self.one_service().await,
+            LoadShape::ManyServices => self.many_services().await,
+            LoadShape::SingleTaskServices => self.single_task_services().await,
+            LoadShape::Spread => self.spread().await,
+            LoadShape::Churn => self.churn().await,
+            LoadShape::NodeLoss => self.node_loss().await,
+            LoadShape::Failover => self.failover().await,
+            LoadShape::RollingUpdate => self.rolling_update().await,
+            LoadShape::MillionTasks => self.million_tasks().await,
+            LoadShape::Preempt => self.preempt().await,
+            LoadShape::Idle => self.idle().await,
+            LoadShape::Reconnect => self.reconnect().await,
+            LoadShape::Stall => self.stall().await,
+            LoadShape::Writes => self.writes().await,
+            LoadShape::Overload => self.overload().await,
+            LoadShape::Burst => self.burst().await,
         }?;
-        self.managers.check()
+        self.managers.ensure_running()
     }
 
-    /// A count of the shape, scaled; at least one.
+    /// Multiplies a count by `--scale`. The result is at least 1.
     fn scaled(&self, count: u32) -> u32 {
         ((f64::from(count) * self.scale) as u32).max(1)
     }
 
-    fn mark(&self) -> Result<Mark> {
-        Ok(Mark {
+    fn baseline(&self) -> Result<CounterBaseline> {
+        Ok(CounterBaseline {
             usage: self.managers.usage()?,
             wire_bytes: loopback_bytes(),
-            heard: self.fleet.ledger().heard_counts(),
-            at_us: self.fleet.ledger().now_us(),
+            messages: self.fleet.timeline().message_counts(),
+            at_us: self.fleet.timeline().now_us(),
         })
     }
 
     pub fn put_lag(&mut self, name: &'static str) {
-        let lag = self.fleet.lag();
+        let lag = self.fleet.take_lag();
         self.report.put(name, lag.as_secs_f64(), "s");
     }
 
-    /// Reports the tasks assigned since a mark and what they cost.
-    fn placed(&mut self, mark: &Mark) -> Result<Vec<Entry>> {
-        let entries = self.fleet.ledger().since(mark.at_us);
-        let entries: Vec<Entry> = entries.into_iter().map(|(_, entry)| entry).collect();
-        self.report.placements(mark.at_us, &entries);
-        self.cost(mark, entries.len())?;
+    /// Reports the latencies and cost of the tasks that were assigned since `baseline`, and returns these tasks.
+    fn put_placements(&mut self, baseline: &CounterBaseline) -> Result<Vec<TaskTiming>> {
+        let entries = self.fleet.timeline().assigned_since(baseline.at_us);
+        let entries: Vec<TaskTiming> = entries.into_iter().map(|(_, entry)| entry).collect();
+        self.report.put_placements(baseline.at_us, &entries);
+        self.put_cost(baseline, entries.len())?;
         Ok(entries)
     }
 
-    fn cost(&mut self, mark: &Mark, tasks: usize) -> Result<()> {
+    fn put_cost(&mut self, baseline: &CounterBaseline, tasks: usize) -> Result<()> {
         let usage = self.managers.usage()?;
-        // After the loss of a manager the rest cannot be told apart from before by place.
-        if usage.len() == mark.usage.len() {
-            self.report.usage(&mark.usage, &usage, tasks);
+        // After a manager is lost, the two samples can no longer be matched by index.
+        if usage.len() == baseline.usage.len() {
+            self.report.put_usage(&baseline.usage, &usage, tasks);
         }
-        let each = tasks.max(1) as f64;
-        let wire = loopback_bytes().saturating_sub(mark.wire_bytes);
-        self.report.put("wire_bytes_per_task", wire as f64 / each, "B");
-        let heard = self.fleet.ledger().heard_counts();
-        for (kind, (before, after)) in KINDS.iter().zip(mark.heard.iter().zip(&heard)) {
-            self.report.put(kind, (after - before) as f64 / each, "");
+        let divisor = tasks.max(1) as f64;
+        let wire = loopback_bytes().saturating_sub(baseline.wire_bytes);
+        self.report.put("wire_bytes_per_task", wire as f64 / divisor, "B");
+        let messages = self.fleet.timeline().message_counts();
+        for (kind, (before, after)) in
+            MESSAGE_METRICS.iter().zip(baseline.messages.iter().zip(&messages))
+        {
+            self.report.put(kind, (after - before) as f64 / divisor, "");
         }
         Ok(())
     }
 
-    /// Waits until something holds; an error says what was waited for.
-    async fn until(
+    /// Waits until `condition` is true. The timeout error includes `description`.
+    async fn wait_until(
         &mut self,
-        what: &str,
-        mut holds: impl FnMut(&Fleet) -> bool,
+        description: &str,
+        mut condition: impl FnMut(&WorkerFleet) -> bool,
     ) -> Result<Duration> {
-        let begun = Instant::now();
-        while !holds(&self.fleet) {
-            self.managers.check()?;
-            let ledger = self.fleet.ledger();
+        let start = Instant::now();
+        while !condition(&self.fleet) {
+            self.managers.ensure_running()?;
+            let timeline = self.fleet.timeline();
             ensure!(
-                begun.elapsed() < self.patience,
-                "{what}: not after {:?}; {} tasks were assigned, {} ran, {} ended; allow more with \
+                start.elapsed() < self.timeout,
+                "{description}: timed out after {:?}; {} tasks were assigned, {} ran, {} ended; allow more with \
                  --patience",
-                self.patience,
-                ledger.assigned_count(),
-                ledger.running_count(),
-                ledger.stopped_count()
+                self.timeout,
+                timeline.assigned_count(),
+                timeline.running_count(),
+                timeline.stopped_count()
             );
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(begun.elapsed())
+        Ok(start.elapsed())
     }
 
-    /// Waits until so many tasks have run in all.
-    async fn until_running(&mut self, count: usize) -> Result<()> {
-        let what = format!("{count} tasks running");
-        self.until(&what, |fleet| fleet.ledger().running_count() >= count).await?;
+    /// Waits until a total of `count` tasks have started.
+    async fn wait_for_running(&mut self, count: usize) -> Result<()> {
+        let description = format!("{count} tasks running");
+        self.wait_until(&description, |fleet| fleet.timeline().running_count() >= count).await?;
         Ok(())
     }
 
-    /// Waits until managers hold the reports of so many tasks.
-    async fn until_recorded(&mut self, count: u64) -> Result<()> {
-        let what = format!("reports of {count} tasks recorded");
-        self.until(&what, |fleet| fleet.ledger().recorded_count() >= count).await?;
+    /// Waits until the managers have acknowledged `count` task statuses.
+    async fn wait_for_acknowledged(&mut self, count: u64) -> Result<()> {
+        let description = format!("reports of {count} tasks recorded");
+        self.wait_until(&description, |fleet| fleet.timeline().acknowledged_count() >= count)
+            .await?;
         Ok(())
     }
 
     /// Creates services from several clients, spread over the managers.
     async fn create_all(&mut self, specs: impl Iterator<Item = types::ServiceSpec>) -> Result<()> {
-        let creates = specs.enumerate().map(|(place, spec)| {
-            let api = self.managers.api.beginning_with(place);
+        let creates = specs.enumerate().map(|(index, spec)| {
+            let api = self.managers.api.starting_at(index);
             async move { api.create(&spec).await }
         });
-        let begun = Instant::now();
+        let start = Instant::now();
         stream::iter(creates).buffer_unordered(CLIENTS).try_collect::<()>().await?;
-        self.report.put("creates_answered_s", begun.elapsed().as_secs_f64(), "s");
+        self.report.put("creates_answered_s", start.elapsed().as_secs_f64(), "s");
         Ok(())
     }
 }

@@ -1,23 +1,25 @@
-//! One simulated worker: a real session, containers that only pretend.
+//! A simulated worker, with a real session and fake containers.
 //!
-//! It speaks as `cluster-worker` does (hello, heartbeats, reports repeated until acknowledged,
-//! acknowledged endpoints, the next manager when one is lost) and accepts what that accepts. It
-//! keeps nothing on disk, and follows endpoints by counting them.
+//! It follows the protocol of `cluster-worker` (hello, heartbeats, status reports that are resent until acknowledged,
+//! endpoint acknowledgements, failover to the next manager) and accepts the same messages. It persists nothing, and
+//! only counts endpoint updates.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_identity::{ChannelOptions, ConnectError, Patience, TlsClient, TlsIdentity, connect};
+use cluster_identity::{
+    AdaptiveTimeout, ChannelOptions, ConnectError, TlsClient, TlsIdentity, connect,
+};
 use cluster_model::ClusterVersion;
-use cluster_model::{Observed, StatusReport, TaskId};
+use cluster_model::{ObservedState, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
 use cluster_pb::dispatcher::v1::manager_message::Item as Heard;
 use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::types::v1::NodeDescription;
+use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::dispatch::report_to_pb;
-use cluster_wire::held::{self, HeldTask};
 use rand::Rng as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -27,142 +29,144 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::fleet::Shared;
+use crate::fleet::FleetState;
 
-const OUTGOING_MAX: usize = 64;
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// All limits are the worker's, and grow as its do.
+const MAX_QUEUED_MESSAGES: usize = 64;
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
+/// This timeout and the limits below match the real worker's, and back off in the same way.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 const PING_PERIOD: Duration = Duration::from_millis(1100);
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
-const SILENT_AFTER: Duration = Duration::from_millis(1500);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(1500);
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const REPORTS_IN_FLIGHT_MAX: usize = 4;
-const REPORTED_AT_ONCE_MAX: usize = 256;
+const MAX_TASKS_PER_REPORT: usize = 256;
 
-/// What simulated containers do.
+/// Settings of the simulated containers and of their node.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Behaviour {
-    /// From the assignment until the container runs.
-    pub start: Duration,
-    /// Of a thousand starts so many fail.
+pub struct WorkerBehaviour {
+    /// Delay from the assignment until the container runs.
+    pub start_delay: Duration,
+    /// Number of container starts that fail, per thousand.
     pub fail_per_mille: u32,
     pub cpu_nanos: u64,
 }
 
-/// What a shape tells a worker.
+/// A command from the benchmark to a worker.
 #[derive(Clone, Copy, Debug)]
-pub enum Order {
-    /// This task's container ends with exit code 1.
+pub enum WorkerCommand {
+    /// Makes the task's container exit with code 1.
     Exit(TaskId),
-    /// As if the machine lost power: the connection stays and says nothing more.
+    /// Simulates a power loss: the connection stays open, but the worker sends nothing more.
     Freeze,
 }
 
-struct Run {
-    held: HeldTask,
-    state: Observed,
-    /// Ends when it was asked to, else by itself.
-    asked: bool,
+struct SimulatedTask {
+    assignment: AssignmentState,
+    state: ObservedState,
+    /// Whether a manager has requested the task's shutdown.
+    stop_requested: bool,
 }
 
-pub struct Worker {
+pub struct SimulatedWorker {
     pub number: u32,
     pub tls: TlsIdentity,
     pub description: NodeDescription,
-    pub shared: Arc<Shared>,
-    pub orders: mpsc::Receiver<Order>,
-    tasks: BTreeMap<TaskId, Run>,
+    pub shared: Arc<FleetState>,
+    pub commands: mpsc::Receiver<WorkerCommand>,
+    tasks: BTreeMap<TaskId, SimulatedTask>,
     starting: VecDeque<(Instant, TaskId)>,
-    /// To be reported, in order, the latest state of each.
-    unsaid: Vec<TaskId>,
+    /// Tasks whose status is not yet reported, in order. Each is reported with its latest state.
+    unreported: Vec<TaskId>,
     in_flight: VecDeque<(u64, Vec<TaskId>)>,
-    random: StdRng,
-    last_word: Instant,
+    rng: StdRng,
+    last_received: Instant,
 }
 
-impl Worker {
+impl SimulatedWorker {
     pub fn new(
         number: u32,
         tls: TlsIdentity,
         description: NodeDescription,
-        shared: Arc<Shared>,
-        orders: mpsc::Receiver<Order>,
+        shared: Arc<FleetState>,
+        commands: mpsc::Receiver<WorkerCommand>,
     ) -> Self {
         Self {
             number,
             tls,
             description,
             shared,
-            orders,
+            commands,
             tasks: BTreeMap::new(),
             starting: VecDeque::new(),
-            unsaid: Vec::new(),
+            unreported: Vec::new(),
             in_flight: VecDeque::new(),
-            random: StdRng::seed_from_u64(u64::from(number)),
-            last_word: Instant::now(),
+            rng: StdRng::seed_from_u64(u64::from(number)),
+            last_received: Instant::now(),
         }
     }
 
-    /// Keeps a session open until it is told to freeze.
+    /// Keeps a session open, reconnecting as needed, until the worker is frozen.
     pub async fn run(mut self) {
-        // As workers do: those of a lost manager shall not all go to the same one.
+        // Shuffle as real workers do, so that the workers of a failed manager spread over the remaining ones.
         let mut managers = self.shared.managers.clone();
-        managers.shuffle(&mut self.random);
-        let mut place = 0;
-        let mut pause = RETRY_FIRST;
-        let mut patience = Patience::default();
+        managers.shuffle(&mut self.rng);
+        let mut index = 0;
+        let mut backoff = INITIAL_BACKOFF;
+        let mut timeouts = AdaptiveTimeout::default();
         loop {
-            let address = &managers[place % managers.len()];
-            let begun = Instant::now();
-            self.last_word = begun;
-            let (connected, silent) = match self.open(address, patience).await {
+            let address = &managers[index % managers.len()];
+            let start = Instant::now();
+            self.last_received = start;
+            let (connected, timed_out) = match self.open_session(address, timeouts).await {
                 Ok((inbound, out)) => {
-                    let counted = self.shared.open_session();
-                    let frozen = self.talk(inbound, out).await;
-                    drop(counted);
+                    let guard = self.shared.open_session();
+                    let frozen = self.run_session(inbound, out).await;
+                    drop(guard);
                     if frozen {
                         return;
                     }
-                    (true, self.last_word.elapsed() >= SILENT_AFTER)
+                    (true, self.last_received.elapsed() >= UNRESPONSIVE_AFTER)
                 }
-                Err(silent) => (false, silent),
+                Err(timed_out) => (false, timed_out),
             };
-            let steady = patience.ended(begun.elapsed(), silent);
-            if steady || (connected && !silent) {
-                pause = RETRY_FIRST;
+            let steady = timeouts.record_disconnect(start.elapsed(), timed_out);
+            if steady || (connected && !timed_out) {
+                backoff = INITIAL_BACKOFF;
             }
-            place += 1;
-            // Half of it by chance: workers of a lost manager shall not come back all at once.
-            tokio::time::sleep(pause.mul_f64(self.random.random_range(0.5..=1.0))).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            index += 1;
+            // Add jitter, so that the workers of a failed manager do not all reconnect at once.
+            tokio::time::sleep(backoff.mul_f64(self.rng.random_range(0.5..=1.0))).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Otherwise answers whether it was a limit that ended the try.
-    async fn open(
+    /// Opens a session. The error value is `true` if the attempt timed out.
+    async fn open_session(
         &self,
         address: &str,
-        patience: Patience,
+        timeouts: AdaptiveTimeout,
     ) -> Result<(Streaming<pb::ManagerMessage>, mpsc::Sender<pb::WorkerMessage>), bool> {
         let options = ChannelOptions {
-            connect_timeout: patience.stretch(CONNECT_TIMEOUT).min(CONNECT_TIMEOUT_MAX),
+            connect_timeout: timeouts.scale(CONNECT_TIMEOUT).min(CONNECT_TIMEOUT_MAX),
             keep_alive_interval: PING_PERIOD,
-            keep_alive_timeout: patience.stretch(PING_TIMEOUT),
+            keep_alive_timeout: timeouts.scale(PING_TIMEOUT),
             ..Default::default()
         };
         let channel = connect(address, &TlsClient::manager(&self.tls), &options).await;
         let channel = channel.map_err(|error| matches!(error, ConnectError::Timeout { .. }))?;
-        let (out, receiver) = mpsc::channel(OUTGOING_MAX);
-        let held = held::digest(self.tasks.iter().map(|(task, run)| (*task, &run.held)));
+        let (out, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let digest = assignment_state::digest(
+            self.tasks.iter().map(|(task, entry)| (*task, &entry.assignment)),
+        );
         let hello = pb::Hello {
             description: Some(self.description.clone()),
-            held,
+            held: digest,
             knows_image_requests: false,
             understands: ClusterVersion::CURRENT.into(),
             knows_exec: false,
@@ -174,113 +178,126 @@ impl Worker {
         };
         out.try_send(pb::WorkerMessage { item: Some(Said::Hello(hello)) }).map_err(|_| false)?;
         let mut client =
-            DispatcherClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            DispatcherClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let opened = client.session(ReceiverStream::new(receiver));
-        let limit = patience.stretch(OPEN_TIMEOUT).min(OPEN_TIMEOUT_MAX);
-        let opened = tokio::time::timeout(limit, opened).await;
+        let timeout = timeouts.scale(OPEN_TIMEOUT).min(OPEN_TIMEOUT_MAX);
+        let opened = tokio::time::timeout(timeout, opened).await;
         let opened = opened.map_err(|_| true)?.map_err(|_| false)?;
         Ok((opened.into_inner(), out))
     }
 
-    /// Answers whether the worker was frozen; otherwise the session ended.
-    async fn talk(
+    /// Runs a session. Returns `true` if the worker was frozen, and `false` if the session ended.
+    async fn run_session(
         &mut self,
         mut inbound: Streaming<pb::ManagerMessage>,
         out: mpsc::Sender<pb::WorkerMessage>,
     ) -> bool {
-        // Whatever was not acknowledged is said again.
-        let again: Vec<TaskId> = self.in_flight.drain(..).flat_map(|(_, tasks)| tasks).collect();
-        self.unsaid.extend(again);
+        // Resend all reports that were not acknowledged.
+        let unacknowledged: Vec<TaskId> =
+            self.in_flight.drain(..).flat_map(|(_, tasks)| tasks).collect();
+        self.unreported.extend(unacknowledged);
         let mut reports = 0;
-        let mut beats = 0;
+        let mut heartbeats = 0;
         let mut period = HEARTBEAT_PERIOD;
-        let mut beat = Instant::now() + period.mul_f64(self.random.random_range(0.0..1.0));
+        let mut next_heartbeat = Instant::now() + period.mul_f64(self.rng.random_range(0.0..1.0));
         loop {
-            let say = |item| out.try_send(pb::WorkerMessage { item: Some(item) }).is_ok();
-            while !self.unsaid.is_empty() && self.in_flight.len() < REPORTS_IN_FLIGHT_MAX {
+            let send = |item| out.try_send(pb::WorkerMessage { item: Some(item) }).is_ok();
+            while !self.unreported.is_empty() && self.in_flight.len() < REPORTS_IN_FLIGHT_MAX {
                 reports += 1;
-                if !say(Said::Report(self.report(reports))) {
+                if !send(Said::Report(self.build_report(reports))) {
                     return false;
                 }
             }
             let next_start = self.starting.front().map(|(at, _)| *at);
             tokio::select! {
-                heard = inbound.message() => {
-                    let Ok(Some(message)) = heard else { return false };
-                    self.last_word = Instant::now();
-                    self.shared.ledger.heard(kind(&message));
+                received = inbound.message() => {
+                    let Ok(Some(message)) = received else { return false };
+                    self.last_received = Instant::now();
+                    self.shared.timeline.record_message(message_kind(&message));
                     match message.item {
                         Some(Heard::Welcome(welcome)) => {
                             period = Duration::from_millis(welcome.heartbeat_period_ms.max(50));
                         }
-                        Some(Heard::Assignments(message)) => self.follow(message),
-                        Some(Heard::Reported(reported)) => self.recorded(reported.sequence),
+                        Some(Heard::Assignments(message)) => self.apply_assignments(message),
+                        Some(Heard::Reported(reported)) => self.on_acknowledged(reported.sequence),
                         Some(Heard::Endpoints(message)) if !message.more => {
                             let endpoints_version = message.version;
-                            if !say(Said::Acknowledge(pb::Acknowledge { endpoints_version })) {
+                            if !send(Said::Acknowledge(pb::Acknowledge { endpoints_version })) {
                                 return false;
                             }
                         }
                         _ => {}
                     }
                 }
-                Some(order) = self.orders.recv() => match order {
-                    Order::Exit(task) => self.ends(task, Observed::Failed),
-                    Order::Freeze => {
-                        // Power is off, but nobody hears the connection break.
-                        self.shared.keep((Box::new(inbound), out.clone()));
+                Some(command) = self.commands.recv() => match command {
+                    WorkerCommand::Exit(task) => self.finish_task(task, ObservedState::Failed),
+                    WorkerCommand::Freeze => {
+                        // Keep the connection open, because a power loss does not close it.
+                        self.shared.keep_open((Box::new(inbound), out.clone()));
                         return true;
                     }
                 },
-                () = sleep_until(next_start) => self.start_due(),
-                () = tokio::time::sleep_until(beat) => {
-                    beats += 1;
-                    let heartbeat = pb::Heartbeat { trouble: String::new(), sequence: beats };
-                    if !say(Said::Heartbeat(heartbeat)) {
+                () = sleep_until(next_start) => self.start_due_tasks(),
+                () = tokio::time::sleep_until(next_heartbeat) => {
+                    heartbeats += 1;
+                    let heartbeat = pb::Heartbeat { trouble: String::new(), sequence: heartbeats };
+                    if !send(Said::Heartbeat(heartbeat)) {
                         return false;
                     }
-                    beat = Instant::now() + period.mul_f64(self.random.random_range(0.9..=1.0));
+                    next_heartbeat = Instant::now() + period.mul_f64(self.rng.random_range(0.9..=1.0));
                 }
             }
         }
     }
 
-    fn follow(&mut self, message: pb::Assignments) {
-        let mut named = message.full.then(std::collections::HashSet::new);
+    fn apply_assignments(&mut self, message: pb::Assignments) {
+        let mut listed = message.full.then(std::collections::HashSet::new);
         for assignment in &message.tasks {
             let Ok(task) = assignment.task_id.parse::<TaskId>() else { continue };
-            let Ok(held) = HeldTask::from_pb(assignment) else { continue };
-            if let Some(named) = &mut named {
-                named.insert(task);
+            let Ok(parsed) = AssignmentState::from_pb(assignment) else { continue };
+            if let Some(listed) = &mut listed {
+                listed.insert(task);
             }
-            let wanted = matches!(assignment.desired_state.as_str(), "running");
-            let (service, slot) = (held.service, assignment.slot);
-            let mut known = self.tasks.get_mut(&task);
-            if let Some(run) = &mut known {
-                run.held = held.clone();
+            let should_run = matches!(assignment.desired_state.as_str(), "running");
+            let (service, slot) = (parsed.service, assignment.slot);
+            let mut existing = self.tasks.get_mut(&task);
+            if let Some(entry) = &mut existing {
+                entry.assignment = parsed.clone();
             }
-            match known {
-                None if wanted => {
-                    self.shared.ledger.assigned(task, service, slot, self.number);
-                    self.tasks.insert(task, Run { held, state: Observed::Accepted, asked: false });
-                    self.starting.push_back((Instant::now() + self.shared.behaviour.start, task));
+            match existing {
+                None if should_run => {
+                    self.shared.timeline.record_assigned(task, service, slot, self.number);
+                    self.tasks.insert(
+                        task,
+                        SimulatedTask {
+                            assignment: parsed,
+                            state: ObservedState::Accepted,
+                            stop_requested: false,
+                        },
+                    );
+                    self.starting
+                        .push_back((Instant::now() + self.shared.behaviour.start_delay, task));
                 }
                 None => {
-                    // Prepared and waiting, or over before it was heard of.
+                    // The task is either on standby (`ready`), or was shut down before this worker received it.
                     let ready = assignment.desired_state == "ready";
-                    let state = if ready { Observed::Ready } else { Observed::Shutdown };
-                    self.tasks.insert(task, Run { held, state, asked: false });
-                    self.unsaid.push(task);
+                    let state = if ready { ObservedState::Ready } else { ObservedState::Shutdown };
+                    self.tasks.insert(
+                        task,
+                        SimulatedTask { assignment: parsed, state, stop_requested: false },
+                    );
+                    self.unreported.push(task);
                 }
-                Some(run) if wanted && run.state == Observed::Ready => {
-                    self.shared.ledger.assigned(task, service, slot, self.number);
-                    run.state = Observed::Starting;
-                    self.starting.push_back((Instant::now() + self.shared.behaviour.start, task));
+                Some(entry) if should_run && entry.state == ObservedState::Ready => {
+                    self.shared.timeline.record_assigned(task, service, slot, self.number);
+                    entry.state = ObservedState::Starting;
+                    self.starting
+                        .push_back((Instant::now() + self.shared.behaviour.start_delay, task));
                 }
-                Some(run) if !wanted && assignment.desired_state != "ready" => {
-                    if !run.asked {
-                        run.asked = true;
-                        self.ends(task, Observed::Shutdown);
+                Some(entry) if !should_run && assignment.desired_state != "ready" => {
+                    if !entry.stop_requested {
+                        entry.stop_requested = true;
+                        self.finish_task(task, ObservedState::Shutdown);
                     }
                 }
                 Some(_) => {}
@@ -291,68 +308,70 @@ impl Worker {
                 self.tasks.remove(&task);
             }
         }
-        // A full set of several parts is judged by its parts only: nothing is ever missing here.
-        if let Some(named) = named.filter(|_| !message.more && message.sequence == 1) {
-            self.tasks.retain(|task, _| named.contains(task));
+        // Remove unlisted tasks only if the full set came in one message. A set in several chunks removes none.
+        if let Some(listed) = listed.filter(|_| !message.more && message.sequence == 1) {
+            self.tasks.retain(|task, _| listed.contains(task));
         }
-        if self.shared.behaviour.start.is_zero() {
-            self.start_due();
+        if self.shared.behaviour.start_delay.is_zero() {
+            self.start_due_tasks();
         }
     }
 
-    fn start_due(&mut self) {
+    fn start_due_tasks(&mut self) {
         let now = Instant::now();
         while let Some((_, task)) = pop_front_if(&mut self.starting, |(at, _)| *at <= now) {
-            let fails = self.shared.behaviour.fail_per_mille;
-            let failed = fails > 0 && self.random.random_range(0..1000) < fails;
-            let Some(run) = self.tasks.get_mut(&task).filter(|run| !run.state.is_terminal()) else {
+            let failure_rate = self.shared.behaviour.fail_per_mille;
+            let failed = failure_rate > 0 && self.rng.random_range(0..1000) < failure_rate;
+            let Some(entry) = self.tasks.get_mut(&task).filter(|entry| !entry.state.is_terminal())
+            else {
                 continue;
             };
             if failed {
-                self.ends(task, Observed::Failed);
+                self.finish_task(task, ObservedState::Failed);
                 continue;
             }
-            run.state = Observed::Running;
-            self.shared.ledger.running(task);
-            self.unsaid.push(task);
+            entry.state = ObservedState::Running;
+            self.shared.timeline.record_running(task);
+            self.unreported.push(task);
         }
     }
 
-    fn ends(&mut self, task: TaskId, state: Observed) {
-        let Some(run) = self.tasks.get_mut(&task).filter(|run| !run.state.is_terminal()) else {
+    fn finish_task(&mut self, task: TaskId, state: ObservedState) {
+        let Some(entry) = self.tasks.get_mut(&task).filter(|entry| !entry.state.is_terminal())
+        else {
             return;
         };
-        run.state = state;
-        self.unsaid.push(task);
-        self.shared.ledger.stopped(task);
+        entry.state = state;
+        self.unreported.push(task);
+        self.shared.timeline.record_stopped(task);
     }
 
-    fn report(&mut self, sequence: u64) -> pb::Report {
-        let count = self.unsaid.len().min(REPORTED_AT_ONCE_MAX);
-        let tasks: Vec<TaskId> = self.unsaid.drain(..count).collect();
+    fn build_report(&mut self, sequence: u64) -> pb::Report {
+        let count = self.unreported.len().min(MAX_TASKS_PER_REPORT);
+        let tasks: Vec<TaskId> = self.unreported.drain(..count).collect();
         let at_ms = self.shared.now_ms();
-        let told = tasks.iter().filter_map(|task| {
-            let run = self.tasks.get(task)?;
-            let mut report = StatusReport::new(*task, run.state, at_ms);
-            report.exit_code = (run.state == Observed::Failed).then_some(1);
+        let statuses = tasks.iter().filter_map(|task| {
+            let entry = self.tasks.get(task)?;
+            let mut report = StatusReport::new(*task, entry.state, at_ms);
+            report.exit_code = (entry.state == ObservedState::Failed).then_some(1);
             Some(report_to_pb(&report))
         });
-        let report = pb::Report { sequence, tasks: told.collect(), now_ms: Some(at_ms) };
+        let report = pb::Report { sequence, tasks: statuses.collect(), now_ms: Some(at_ms) };
         self.in_flight.push_back((sequence, tasks));
         report
     }
 
-    fn recorded(&mut self, sequence: u64) {
+    fn on_acknowledged(&mut self, sequence: u64) {
         while let Some((_, tasks)) =
             pop_front_if(&mut self.in_flight, |(number, _)| *number <= sequence)
         {
-            self.shared.ledger.recorded(tasks.len());
+            self.shared.timeline.record_acknowledged(tasks.len());
         }
     }
 }
 
-/// The message's place in [`crate::ledger::KINDS`].
-fn kind(message: &pb::ManagerMessage) -> usize {
+/// Returns the index of the message's kind in [`crate::timeline::MESSAGE_METRICS`].
+fn message_kind(message: &pb::ManagerMessage) -> usize {
     match message.item {
         Some(Heard::Assignments(_)) => 0,
         Some(Heard::Reported(_)) => 1,
@@ -363,13 +382,13 @@ fn kind(message: &pb::ManagerMessage) -> usize {
     }
 }
 
-async fn sleep_until(moment: Option<Instant>) {
-    match moment {
-        Some(moment) => tokio::time::sleep_until(moment).await,
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-fn pop_front_if<T>(queue: &mut VecDeque<T>, wanted: impl Fn(&T) -> bool) -> Option<T> {
-    queue.front().is_some_and(wanted).then(|| queue.pop_front()).flatten()
+fn pop_front_if<T>(queue: &mut VecDeque<T>, predicate: impl Fn(&T) -> bool) -> Option<T> {
+    queue.front().is_some_and(predicate).then(|| queue.pop_front()).flatten()
 }

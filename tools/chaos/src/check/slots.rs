@@ -1,144 +1,163 @@
-//! What really runs, judged sample by sample: the kernel's view, never our own reports.
+//! Checks the running containers, one sample at a time. Samples come from the kernel, never from the cluster's own
+//! reports.
 //!
-//! | rule | objects to |
+//! | rule | violated by |
 //! | --- | --- |
-//! | `slot` | two tasks of a slot with its own data, or three of another, in two samples in a row, on settled nodes |
-//! | `leftover` | a task of a removed service, on such a node, 15 s after the removal; any task 30 s after the end |
+//! | `slot` | two tasks in a slot with its own data, or three in another, in two consecutive samples of settled nodes |
+//! | `leftover` | a task on a settled node 15 s after its service was removed; any task 30 s after the end of the run |
 //!
-//! A node is *settled* when nothing was done to it for [`Bounds::settle`]: a cut-off node may run
-//! what was replaced elsewhere, and gets that long after its return to stop it.
+//! A node is *settled* when it has had no fault for [`GracePeriods::settle`]. A partitioned node may still run tasks
+//! that were replaced elsewhere, and has that long after it reconnects to stop them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Objection;
+use super::RuleViolation;
 
-/// A container with at least one living process.
+/// A container with at least one live process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Live {
+pub struct LiveContainer {
     pub node: String,
     pub task: String,
-    /// None while the container is not yet its program.
-    pub role: Option<Role>,
+    /// `None` until the container's process has executed its entrypoint.
+    pub identity: Option<TaskIdentity>,
 }
 
-/// What a container's environment says of it.
+/// The service and slot of a container, read from its environment variables.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Role {
+pub struct TaskIdentity {
     pub service_id: String,
     pub service: String,
     pub slot: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct GracePeriods {
+    /// Time that a node has after a fault to stop replaced tasks.
     pub settle: Duration,
-    pub removed: Duration,
+    /// Time that a removed service's tasks have to stop.
+    pub removal: Duration,
 }
 
-/// What the judge must know besides the processes.
-pub trait Circumstances {
-    /// How long ago anything was done to the node, or undone.
-    fn quiet_for(&self, node: &str) -> Duration;
-    /// How long ago the removal of the service was acknowledged.
-    fn removed_for(&self, service_id: &str) -> Option<Duration>;
-    /// How many tasks one slot may have at once: two where the new one starts first.
-    fn per_slot(&self, service: &str) -> usize;
-    /// Whether each node has a slot of its own.
+/// Facts about the run that the checker needs in addition to the running containers.
+pub trait RunContext {
+    /// Returns the time since a fault was last injected or reverted on the node.
+    fn time_since_fault(&self, node: &str) -> Duration;
+    /// Returns the time since the removal of the service was acknowledged.
+    fn time_since_removal(&self, service_id: &str) -> Option<Duration>;
+    /// Returns the maximum number of concurrent tasks in one slot: two if the new task starts first.
+    fn max_tasks_per_slot(&self, service: &str) -> usize;
+    /// Returns whether the service has one slot on each node.
     fn is_global(&self, service: &str) -> bool;
 }
 
-type Suspicion = (String, BTreeSet<String>);
+/// A slot or service, with the tasks that appear to violate a rule.
+type SuspectedViolation = (String, BTreeSet<String>);
 
 #[derive(Debug)]
-pub struct Judge {
-    bounds: Bounds,
-    suspected: BTreeSet<Suspicion>,
-    told: BTreeSet<Suspicion>,
-    /// Samples in which at least one slot could be judged.
-    pub judged: u64,
+pub struct SlotChecker {
+    grace: GracePeriods,
+    suspected: BTreeSet<SuspectedViolation>,
+    reported: BTreeSet<SuspectedViolation>,
+    /// Number of samples in which at least one slot could be checked.
+    pub checked_samples: u64,
 }
 
-impl Judge {
-    pub fn new(bounds: Bounds) -> Self {
-        Self { bounds, suspected: BTreeSet::new(), told: BTreeSet::new(), judged: 0 }
+impl SlotChecker {
+    pub fn new(grace: GracePeriods) -> Self {
+        Self { grace, suspected: BTreeSet::new(), reported: BTreeSet::new(), checked_samples: 0 }
     }
 
-    pub fn feed(&mut self, live: &[Live], now: &impl Circumstances) -> Vec<Objection> {
-        let mut objections = Vec::new();
-        let settled = |live: &&Live| now.quiet_for(&live.node) >= self.bounds.settle;
+    pub fn check_sample(
+        &mut self,
+        live: &[LiveContainer],
+        context: &impl RunContext,
+    ) -> Vec<RuleViolation> {
+        let mut violations = Vec::new();
+        let settled =
+            |live: &&LiveContainer| context.time_since_fault(&live.node) >= self.grace.settle;
         let mut slots: BTreeMap<String, (usize, BTreeSet<String>)> = BTreeMap::new();
         let mut suspected = BTreeSet::new();
-        for one in live.iter().filter(settled) {
-            let Some(role) = &one.role else { continue };
-            let mut slot = format!("{}.{} ({})", role.service, role.slot, role.service_id);
-            if now.is_global(&role.service) {
-                slot = format!("{slot} of {}", one.node);
+        for container in live.iter().filter(settled) {
+            let Some(identity) = &container.identity else { continue };
+            let mut slot =
+                format!("{}.{} ({})", identity.service, identity.slot, identity.service_id);
+            if context.is_global(&identity.service) {
+                slot = format!("{slot} of {}", container.node);
             }
-            let entry = slots.entry(slot).or_insert((now.per_slot(&role.service), BTreeSet::new()));
-            entry.1.insert(format!("{} on {}", one.task, one.node));
-            let removed = now.removed_for(&role.service_id);
-            if let Some(ago) = removed.filter(|ago| *ago > self.bounds.removed) {
-                let key = (role.service_id.clone(), BTreeSet::from([one.task.clone()]));
-                if self.told.insert(key) {
+            let entry = slots
+                .entry(slot)
+                .or_insert((context.max_tasks_per_slot(&identity.service), BTreeSet::new()));
+            entry.1.insert(format!("{} on {}", container.task, container.node));
+            let removed = context.time_since_removal(&identity.service_id);
+            if let Some(ago) = removed.filter(|ago| *ago > self.grace.removal) {
+                let key = (identity.service_id.clone(), BTreeSet::from([container.task.clone()]));
+                if self.reported.insert(key) {
                     let detail = format!(
                         "{} of {} ({}) runs on {}, {:.1} s after the removal",
-                        one.task,
-                        role.service,
-                        role.service_id,
-                        one.node,
+                        container.task,
+                        identity.service,
+                        identity.service_id,
+                        container.node,
                         ago.as_secs_f64()
                     );
-                    objections.push(Objection::new("leftover", detail));
+                    violations.push(RuleViolation::new("leftover", detail));
                 }
             }
         }
-        self.judged += u64::from(!slots.is_empty());
-        for (slot, (most, tasks)) in slots {
-            if tasks.len() <= most {
+        self.checked_samples += u64::from(!slots.is_empty());
+        for (slot, (limit, tasks)) in slots {
+            if tasks.len() <= limit {
                 continue;
             }
             let key = (slot, tasks);
-            if self.suspected.contains(&key) && self.told.insert(key.clone()) {
+            if self.suspected.contains(&key) && self.reported.insert(key.clone()) {
                 let tasks: Vec<&str> = key.1.iter().map(String::as_str).collect();
                 let detail = format!("{} is filled by {}", key.0, tasks.join(" and "));
-                objections.push(Objection::new("slot", detail));
+                violations.push(RuleViolation::new("slot", detail));
             }
             suspected.insert(key);
         }
         self.suspected = suspected;
-        objections
+        violations
     }
 }
 
-/// What the API says should run.
+/// The desired state of a service, as read from the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredService {
     pub service_id: String,
     pub service: String,
     pub replicas: u32,
     pub is_global: bool,
 }
 
-/// What runs too much or too little; empty when desired equals running. Slots keep their numbers
-/// when a service shrinks, so that it is their count that is asked for.
-pub fn differences(wanted: &[Wanted], nodes: &[String], live: &[Live]) -> Vec<String> {
+/// Describes every surplus or missing task; the result is empty if the running tasks match the desired state. Only the
+/// number of slots is compared, because slots keep their numbers when a service scales down.
+pub fn differences(
+    desired: &[DesiredService],
+    nodes: &[String],
+    live: &[LiveContainer],
+) -> Vec<String> {
     let mut problems = Vec::new();
     let mut filled: BTreeMap<&str, BTreeMap<String, Vec<String>>> = BTreeMap::new();
-    for one in live {
-        let shown = format!("{} on {}", one.task, one.node);
-        let Some(role) = &one.role else {
-            problems.push(format!("{shown} is not yet its program"));
+    for container in live {
+        let label = format!("{} on {}", container.task, container.node);
+        let Some(identity) = &container.identity else {
+            problems.push(format!("{label} is not yet its program"));
             continue;
         };
-        let Some(service) = wanted.iter().find(|known| known.service_id == role.service_id) else {
-            problems.push(format!("{shown} is of {}, which is gone", role.service));
+        let Some(service) =
+            desired.iter().find(|candidate| candidate.service_id == identity.service_id)
+        else {
+            problems.push(format!("{label} is of {}, which is gone", identity.service));
             continue;
         };
-        let slot = if service.is_global { one.node.clone() } else { role.slot.to_string() };
-        filled.entry(&service.service_id).or_default().entry(slot).or_default().push(shown);
+        let slot =
+            if service.is_global { container.node.clone() } else { identity.slot.to_string() };
+        filled.entry(&service.service_id).or_default().entry(slot).or_default().push(label);
     }
-    for service in wanted {
+    for service in desired {
         let name = format!("{} ({})", service.service, service.service_id);
         let slots = filled.remove(service.service_id.as_str()).unwrap_or_default();
         for (slot, tasks) in slots.iter().filter(|(_, tasks)| tasks.len() > 1) {
@@ -158,24 +177,24 @@ pub fn differences(wanted: &[Wanted], nodes: &[String], live: &[Live]) -> Vec<St
 mod tests {
     use super::*;
 
-    const BOUNDS: Bounds =
-        Bounds { settle: Duration::from_secs(10), removed: Duration::from_secs(5) };
+    const GRACE_PERIODS: GracePeriods =
+        GracePeriods { settle: Duration::from_secs(10), removal: Duration::from_secs(5) };
 
-    struct Now {
-        quiet: BTreeMap<&'static str, u64>,
+    struct FakeContext {
+        secs_since_fault: BTreeMap<&'static str, u64>,
         removed: Option<u64>,
     }
 
-    impl Circumstances for Now {
-        fn quiet_for(&self, node: &str) -> Duration {
-            Duration::from_secs(*self.quiet.get(node).unwrap_or(&100))
+    impl RunContext for FakeContext {
+        fn time_since_fault(&self, node: &str) -> Duration {
+            Duration::from_secs(*self.secs_since_fault.get(node).unwrap_or(&100))
         }
 
-        fn removed_for(&self, _: &str) -> Option<Duration> {
+        fn time_since_removal(&self, _: &str) -> Option<Duration> {
             self.removed.map(Duration::from_secs)
         }
 
-        fn per_slot(&self, service: &str) -> usize {
+        fn max_tasks_per_slot(&self, service: &str) -> usize {
             if service == "first" { 2 } else { 1 }
         }
 
@@ -184,64 +203,76 @@ mod tests {
         }
     }
 
-    const CALM: Now = Now { quiet: BTreeMap::new(), removed: None };
+    const NO_FAULTS: FakeContext = FakeContext { secs_since_fault: BTreeMap::new(), removed: None };
 
-    fn live(node: &str, task: &str, service: &str, slot: u32) -> Live {
-        let role = Role { service_id: "id".to_owned(), service: service.to_owned(), slot };
-        Live { node: node.to_owned(), task: task.to_owned(), role: Some(role) }
+    fn live(node: &str, task: &str, service: &str, slot: u32) -> LiveContainer {
+        let identity =
+            TaskIdentity { service_id: "id".to_owned(), service: service.to_owned(), slot };
+        LiveContainer { node: node.to_owned(), task: task.to_owned(), identity: Some(identity) }
     }
 
-    fn twice(live: &[Live], now: &Now) -> Vec<&'static str> {
-        let mut judge = Judge::new(BOUNDS);
-        let mut found = judge.feed(live, now);
-        found.extend(judge.feed(live, now));
-        found.extend(judge.feed(live, now));
-        found.into_iter().map(|objection| objection.rule).collect()
+    fn violated_rules(live: &[LiveContainer], context: &FakeContext) -> Vec<&'static str> {
+        let mut checker = SlotChecker::new(GRACE_PERIODS);
+        let mut found = checker.check_sample(live, context);
+        found.extend(checker.check_sample(live, context));
+        found.extend(checker.check_sample(live, context));
+        found.into_iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
-    fn two_tasks_in_a_slot_are_found_once() {
+    fn duplicate_slot_is_reported_once() {
         let both = [live("n1", "a", "web", 1), live("n2", "b", "web", 1)];
-        assert_eq!(twice(&both, &CALM), ["slot"]);
-        assert_eq!(Judge::new(BOUNDS).feed(&both, &CALM), [], "one sample may straddle a change");
-        assert_eq!(twice(&[live("n1", "a", "web", 1), live("n1", "b", "web", 1)], &CALM), ["slot"]);
+        assert_eq!(violated_rules(&both, &NO_FAULTS), ["slot"]);
         assert_eq!(
-            twice(&[live("n1", "a", "web", 1), live("n2", "b", "web", 2)], &CALM),
+            SlotChecker::new(GRACE_PERIODS).check_sample(&both, &NO_FAULTS),
+            [],
+            "one sample may straddle a change"
+        );
+        assert_eq!(
+            violated_rules(&[live("n1", "a", "web", 1), live("n1", "b", "web", 1)], &NO_FAULTS),
+            ["slot"]
+        );
+        assert_eq!(
+            violated_rules(&[live("n1", "a", "web", 1), live("n2", "b", "web", 2)], &NO_FAULTS),
             [] as [&str; 0]
         );
     }
 
     #[test]
-    fn a_node_that_was_away_gets_its_time() {
+    fn recovered_node_gets_a_grace_period() {
         let both = [live("n1", "a", "web", 1), live("n2", "b", "web", 1)];
-        let away = |since| Now { quiet: BTreeMap::from([("n1", since)]), removed: None };
-        assert_eq!(twice(&both, &away(9)), [] as [&str; 0]);
-        assert_eq!(twice(&both, &away(10)), ["slot"]);
+        let recovered = |since| FakeContext {
+            secs_since_fault: BTreeMap::from([("n1", since)]),
+            removed: None,
+        };
+        assert_eq!(violated_rules(&both, &recovered(9)), [] as [&str; 0]);
+        assert_eq!(violated_rules(&both, &recovered(10)), ["slot"]);
     }
 
     #[test]
-    fn start_first_has_two_and_not_three_and_global_one_a_node() {
+    fn slot_limits_apply_to_start_first_and_global_services() {
         let mut three = vec![live("n1", "a", "first", 1), live("n2", "b", "first", 1)];
-        assert_eq!(twice(&three, &CALM), [] as [&str; 0]);
+        assert_eq!(violated_rules(&three, &NO_FAULTS), [] as [&str; 0]);
         three.push(live("n3", "c", "first", 1));
-        assert_eq!(twice(&three, &CALM), ["slot"]);
+        assert_eq!(violated_rules(&three, &NO_FAULTS), ["slot"]);
         let global = [live("n1", "a", "everywhere", 0), live("n2", "b", "everywhere", 0)];
-        assert_eq!(twice(&global, &CALM), [] as [&str; 0]);
+        assert_eq!(violated_rules(&global, &NO_FAULTS), [] as [&str; 0]);
         let global = [live("n1", "a", "everywhere", 0), live("n1", "b", "everywhere", 0)];
-        assert_eq!(twice(&global, &CALM), ["slot"]);
+        assert_eq!(violated_rules(&global, &NO_FAULTS), ["slot"]);
     }
 
     #[test]
-    fn what_a_removed_service_leaves_is_found() {
-        let one = [live("n1", "a", "web", 1)];
-        let after = |removed| Now { quiet: BTreeMap::new(), removed: Some(removed) };
-        assert_eq!(twice(&one, &after(5)), [] as [&str; 0]);
-        assert_eq!(twice(&one, &after(6)), ["leftover"]);
+    fn task_of_removed_service_is_reported() {
+        let containers = [live("n1", "a", "web", 1)];
+        let after =
+            |removed| FakeContext { secs_since_fault: BTreeMap::new(), removed: Some(removed) };
+        assert_eq!(violated_rules(&containers, &after(5)), [] as [&str; 0]);
+        assert_eq!(violated_rules(&containers, &after(6)), ["leftover"]);
     }
 
     #[test]
-    fn differences_name_what_is_too_much_and_what_is_missing() {
-        let wanted = |replicas, is_global| Wanted {
+    fn differences_list_surplus_and_missing_tasks() {
+        let desired = |replicas, is_global| DesiredService {
             service_id: "id".to_owned(),
             service: "web".to_owned(),
             replicas,
@@ -249,15 +280,15 @@ mod tests {
         };
         let nodes = ["n1".to_owned(), "n2".to_owned()];
         let both = [live("n1", "a", "web", 1), live("n2", "b", "web", 2)];
-        assert_eq!(differences(&[wanted(2, false)], &nodes, &both), [] as [&str; 0]);
-        assert_eq!(differences(&[wanted(1, false)], &nodes, &both).len(), 1);
-        assert_eq!(differences(&[wanted(3, false)], &nodes, &both).len(), 1);
+        assert_eq!(differences(&[desired(2, false)], &nodes, &both), [] as [&str; 0]);
+        assert_eq!(differences(&[desired(1, false)], &nodes, &both).len(), 1);
+        assert_eq!(differences(&[desired(3, false)], &nodes, &both).len(), 1);
         assert_eq!(differences(&[], &nodes, &both).len(), 2);
         let gap = [live("n1", "a", "web", 1), live("n2", "b", "web", 3)];
-        assert_eq!(differences(&[wanted(2, false)], &nodes, &gap), [] as [&str; 0], "shrunk");
-        let twins = [live("n1", "a", "web", 1), live("n2", "b", "web", 1)];
-        assert_eq!(differences(&[wanted(1, false)], &nodes, &twins).len(), 1);
-        assert_eq!(differences(&[wanted(0, true)], &nodes, &twins), [] as [&str; 0]);
-        assert_eq!(differences(&[wanted(0, true)], &nodes, &twins[..1]).len(), 1);
+        assert_eq!(differences(&[desired(2, false)], &nodes, &gap), [] as [&str; 0], "scaled down");
+        let duplicates = [live("n1", "a", "web", 1), live("n2", "b", "web", 1)];
+        assert_eq!(differences(&[desired(1, false)], &nodes, &duplicates).len(), 1);
+        assert_eq!(differences(&[desired(0, true)], &nodes, &duplicates), [] as [&str; 0]);
+        assert_eq!(differences(&[desired(0, true)], &nodes, &duplicates[..1]).len(), 1);
     }
 }

@@ -1,36 +1,39 @@
-//! The end of a full disk.
+//! Reverts a full-disk fault and checks how the daemon handled it.
 
 use std::time::Duration;
 
-use cluster_lab::{NodeState, Role};
+use cluster_lab::{NodeRole, NodeState};
 
-use super::Injector;
+use super::FaultInjector;
 use crate::error::Result;
 
-/// Where a daemon that stopped says why.
-const TAIL: usize = 40;
-const STAYS: Duration = Duration::from_secs(2);
+/// Number of log lines that are searched for the reason why a daemon stopped.
+const LOG_TAIL_LINES: usize = 40;
+const MIN_UPTIME: Duration = Duration::from_secs(2);
 
-impl Injector<'_> {
-    /// Frees the disk; a manager may have stopped, if it said why.
-    pub(super) fn free(&mut self, node: &str) -> Result<String> {
+impl FaultInjector<'_> {
+    /// Frees the disk space. A manager is allowed to have stopped, provided that it logged the reason.
+    pub(super) fn free_disk(&mut self, node: &str) -> Result<String> {
         let status = self.lab.status()?.into_iter().find(|row| row.name == node);
         let stopped = status.is_some_and(|row| row.state == NodeState::AgentDown);
         self.lab.free_disk(node)?;
         if !stopped {
-            return Ok("its disk has room again; its daemon went on all the time".to_owned());
+            return Ok("disk space is freed; its daemon kept running".to_owned());
         }
-        let tail = self.log_tail(node, TAIL).to_lowercase();
+        let tail = self.log_tail(node, LOG_TAIL_LINES).to_lowercase();
         if !tail.contains("no space") {
-            self.object("silent-stop", format!("{node} stopped on a full disk without saying so"));
+            self.add_violation(
+                "silent-stop",
+                format!("{node} stopped on a full disk without saying so"),
+            );
         }
-        if self.role(node) == Role::Worker {
-            self.object("stopped", format!("{node}: a worker ends where its disk is full"));
+        if self.role(node) == NodeRole::Worker {
+            self.add_violation("stopped", format!("{node}: a worker ends where its disk is full"));
         }
-        if let Some(how) = self.lab.try_agent(node, STAYS)? {
-            let detail = format!("{node} does not start although its disk has room: {how}");
-            self.object("stopped", detail);
+        if let Some(exit_status) = self.lab.try_start_agent(node, MIN_UPTIME)? {
+            let detail = format!("{node} does not start although its disk has room: {exit_status}");
+            self.add_violation("stopped", detail);
         }
-        Ok("its disk has room again; its daemon had stopped, said why, and is started".to_owned())
+        Ok("disk space is freed; its daemon had stopped and is restarted".to_owned())
     }
 }

@@ -1,8 +1,8 @@
-//! State files that are flipped or deleted while the daemon is down.
+//! Corrupts or deletes state files while the daemon is stopped.
 //!
-//! A manager whose log or snapshots are not what it wrote must refuse to start and say which file;
-//! then it gets its files back from a copy, or is replaced: taken out of the cluster, emptied, and
-//! joined anew. A worker must start: what it lost, the managers tell it again.
+//! A manager with a corrupt log or snapshot must refuse to start and name the file. Its files are then restored from a
+//! copy, or the manager is replaced: removed from the cluster, wiped and rejoined. A worker must start, because the
+//! managers resend the state that it lost.
 
 use std::fs;
 use std::io;
@@ -10,196 +10,213 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use cluster_lab::Role;
+use cluster_lab::NodeRole;
 
-use super::{Injector, Undo};
-use crate::error::{Error, Result};
+use super::{FaultInjector, RevertAction};
+use crate::error::{ChaosError, Result};
 
-const REFUSES_WITHIN: Duration = Duration::from_secs(6);
-const STAYS: Duration = Duration::from_secs(3);
-const VOTES_WITHIN: Duration = Duration::from_secs(30);
-const TAIL: usize = 15;
-/// Of a worker: what it can get again from the managers.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(6);
+const MIN_UPTIME: Duration = Duration::from_secs(3);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+const LOG_TAIL_LINES: usize = 15;
+/// Worker files whose contents can be fetched from the managers again.
 const WORKER_FILES: [&str; 3] = ["assignments", "endpoints", "contact"];
-/// The one that founded the cluster would found another one if it came back empty.
-const FOUNDER: &str = "manager-1";
+/// This manager is never replaced: with an empty data directory it would bootstrap a new cluster.
+const BOOTSTRAP_MANAGER: &str = "manager-1";
 
-impl Injector<'_> {
-    pub(super) fn damage(&mut self, node: &str, pick: u64) -> Result<(String, Undo)> {
+impl FaultInjector<'_> {
+    pub(super) fn corrupt_state(
+        &mut self,
+        node: &str,
+        selector: u64,
+    ) -> Result<(String, RevertAction)> {
         self.lab.kill_agent(node)?;
         match self.role(node) {
-            Role::Manager => self.damage_manager(node, pick),
-            Role::Worker => self.damage_worker(node, pick),
+            NodeRole::Manager => self.corrupt_manager(node, selector),
+            NodeRole::Worker => self.corrupt_worker(node, selector),
         }
     }
 
-    fn damage_manager(&mut self, node: &str, pick: u64) -> Result<(String, Undo)> {
+    fn corrupt_manager(&mut self, node: &str, selector: u64) -> Result<(String, RevertAction)> {
         let data = self.lab.data_path(node);
         let copy = data.with_file_name("data.copy");
-        copy_folder(&data, &copy)?;
-        let what = match pick % 3 {
+        copy_dir(&data, &copy)?;
+        let description = match selector % 3 {
             0 => {
                 let log = data.join("raft/log");
-                fs::remove_dir_all(&log).map_err(|source| Error::file("removing", &log, source))?;
+                fs::remove_dir_all(&log)
+                    .map_err(|source| ChaosError::file("removing", &log, source))?;
                 "its log is deleted".to_owned()
             }
             1 => {
-                let Some(file) = largest(&data.join("raft/snapshots")) else {
-                    return self.flip_log(node, &data, copy);
+                let Some(file) = fullest_file(&data.join("raft/snapshots")) else {
+                    return self.corrupt_log(node, &data, copy);
                 };
-                flip(&file)?;
-                format!("a byte of {} is flipped", shown(&data, &file))
+                flip_bit(&file)?;
+                format!("a byte of {} is flipped", relative_path(&data, &file))
             }
-            _ => return self.flip_log(node, &data, copy),
+            _ => return self.corrupt_log(node, &data, copy),
         };
-        self.must_refuse(node, what, copy, pick)
+        self.expect_start_failure(node, description, copy, selector)
     }
 
-    fn flip_log(&mut self, node: &str, data: &Path, copy: PathBuf) -> Result<(String, Undo)> {
-        let log = data.join("raft/log");
-        let Some(file) = largest(&log) else {
-            let source = io::Error::other("it holds no file");
-            return Err(Error::file("looking for a log segment in", &log, source));
-        };
-        flip(&file)?;
-        let what = format!("a byte of {} is flipped", shown(data, &file));
-        self.must_refuse(node, what, copy, 0)
-    }
-
-    fn must_refuse(
+    fn corrupt_log(
         &mut self,
         node: &str,
-        what: String,
+        data: &Path,
         copy: PathBuf,
-        pick: u64,
-    ) -> Result<(String, Undo)> {
-        let ended = self.lab.try_agent(node, REFUSES_WITHIN)?;
-        let tail = self.log_tail(node, TAIL);
-        match ended {
+    ) -> Result<(String, RevertAction)> {
+        let log = data.join("raft/log");
+        let Some(file) = fullest_file(&log) else {
+            let source = io::Error::other("the directory has no files");
+            return Err(ChaosError::file("looking for a log segment in", &log, source));
+        };
+        flip_bit(&file)?;
+        let description = format!("a byte of {} is flipped", relative_path(data, &file));
+        self.expect_start_failure(node, description, copy, 0)
+    }
+
+    fn expect_start_failure(
+        &mut self,
+        node: &str,
+        description: String,
+        copy: PathBuf,
+        selector: u64,
+    ) -> Result<(String, RevertAction)> {
+        let exit_status = self.lab.try_start_agent(node, EXIT_TIMEOUT)?;
+        let tail = self.log_tail(node, LOG_TAIL_LINES);
+        match exit_status {
             None => {
-                self.object("damage", format!("{node} runs although {what}"));
+                self.add_violation("damage", format!("{node} runs although {description}"));
                 self.lab.kill_agent(node)?;
             }
-            Some(_) if !names_damage(&tail, &self.lab.data_path(node)) => {
-                self.object("damage", format!("{node} does not say what is damaged: {tail}"));
+            Some(_) if !logs_corrupt_path(&tail, &self.lab.data_path(node)) => {
+                self.add_violation(
+                    "damage",
+                    format!("{node} does not say what is damaged: {tail}"),
+                );
             }
             Some(_) => {}
         }
-        let replaced = node != FOUNDER && pick % 2 == 1;
-        let undo = if replaced { Undo::Replace } else { Undo::Restore(copy) };
-        Ok((format!("{what}; it refuses to start"), undo))
+        let replaced = node != BOOTSTRAP_MANAGER && selector % 2 == 1;
+        let revert = if replaced { RevertAction::Replace } else { RevertAction::Restore(copy) };
+        Ok((format!("{description}; it refuses to start"), revert))
     }
 
-    fn damage_worker(&mut self, node: &str, pick: u64) -> Result<(String, Undo)> {
+    fn corrupt_worker(&mut self, node: &str, selector: u64) -> Result<(String, RevertAction)> {
         let data = self.lab.data_path(node);
-        let names = usize::try_from(pick % WORKER_FILES.len() as u64).unwrap_or(0);
-        let file = data.join(WORKER_FILES[names]);
-        let what = if pick.is_multiple_of(2) || !file.exists() {
+        let index = usize::try_from(selector % WORKER_FILES.len() as u64).unwrap_or(0);
+        let file = data.join(WORKER_FILES[index]);
+        let description = if selector.is_multiple_of(2) || !file.exists() {
             match fs::remove_file(&file) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(Error::file("removing", &file, error));
+                    return Err(ChaosError::file("removing", &file, error));
                 }
-                _ => format!("its file {} is deleted", shown(&data, &file)),
+                _ => format!("its file {} is deleted", relative_path(&data, &file)),
             }
         } else {
-            flip(&file)?;
-            format!("a byte of its file {} is flipped", shown(&data, &file))
+            flip_bit(&file)?;
+            format!("a byte of its file {} is flipped", relative_path(&data, &file))
         };
-        if let Some(how) = self.lab.try_agent(node, STAYS)? {
-            let tail = self.log_tail(node, TAIL);
-            self.object("damage", format!("{node} does not start after {what} ({how}): {tail}"));
-            // So that the run can go on.
+        if let Some(exit_status) = self.lab.try_start_agent(node, MIN_UPTIME)? {
+            let tail = self.log_tail(node, LOG_TAIL_LINES);
+            self.add_violation(
+                "damage",
+                format!("{node} does not start after {description} ({exit_status}): {tail}"),
+            );
+            // Remove the file so that the run can continue.
             let _ = fs::remove_file(&file);
         }
-        Ok((what, Undo::StartAgent))
+        Ok((description, RevertAction::StartAgent))
     }
 
-    /// The way out with a copy of the files.
+    /// Recovers a manager by restoring its data directory from a copy.
     pub(super) fn restore(&mut self, node: &str, copy: &Path) -> Result<String> {
         let data = self.lab.data_path(node);
-        empty(&data)?;
-        copy_folder(copy, &data)?;
-        fs::remove_dir_all(copy).map_err(|source| Error::file("removing", copy, source))?;
+        clear_dir(&data)?;
+        copy_dir(copy, &data)?;
+        fs::remove_dir_all(copy).map_err(|source| ChaosError::file("removing", copy, source))?;
         self.lab.start_agent(node)?;
-        Ok("its files are back, it is started again".to_owned())
+        Ok("its files are restored and its daemon is restarted".to_owned())
     }
 
-    /// The way out without one.
+    /// Recovers a manager without the copy: removes it from the cluster, wipes it and lets it rejoin.
     pub(super) fn replace(&mut self, node: &str) -> Result<String> {
         let data = self.lab.data_path(node);
         let copy = data.with_file_name("data.copy");
-        fs::remove_dir_all(&copy).map_err(|source| Error::file("removing", &copy, source))?;
+        fs::remove_dir_all(&copy).map_err(|source| ChaosError::file("removing", &copy, source))?;
         self.load.remove_node(node)?;
-        empty(&data)?;
+        clear_dir(&data)?;
         self.lab.start_agent(node)?;
-        let begin = Instant::now();
+        let start = Instant::now();
         while !self.load.voters()?.iter().any(|voter| voter == node) {
-            if begin.elapsed() > VOTES_WITHIN {
-                let tail = self.log_tail(node, TAIL);
-                let detail = format!("{node} has no vote {VOTES_WITHIN:?} after it joined: {tail}");
-                self.object("replace", detail);
+            if start.elapsed() > PROMOTION_TIMEOUT {
+                let tail = self.log_tail(node, LOG_TAIL_LINES);
+                let detail =
+                    format!("{node} has no vote {PROMOTION_TIMEOUT:?} after it joined: {tail}");
+                self.add_violation("replace", detail);
                 break;
             }
             std::thread::sleep(Duration::from_millis(200));
         }
-        let took = begin.elapsed().as_secs_f64();
-        Ok(format!("it is taken out, emptied, and votes again after {took:.1} s"))
+        let elapsed = start.elapsed().as_secs_f64();
+        Ok(format!("it was removed and wiped, and is a voter again after {elapsed:.1} s"))
     }
 }
 
-/// The reason for the end comes last, and names a file or the folder.
-fn names_damage(log: &str, data: &Path) -> bool {
+/// Returns whether the log ends with an error that names the data directory or a file in it.
+fn logs_corrupt_path(log: &str, data: &Path) -> bool {
     let errors = log.lines().rev().take(3).filter(|line| line.to_lowercase().contains("error"));
     let data = data.display().to_string();
     errors.into_iter().any(|line| line.contains(&data))
 }
 
-fn shown(data: &Path, file: &Path) -> String {
+fn relative_path(data: &Path, file: &Path) -> String {
     file.strip_prefix(data).unwrap_or(file).display().to_string()
 }
 
-/// The file below that holds most, the newest of several.
-fn largest(folder: &Path) -> Option<PathBuf> {
-    let files = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
-    files.filter(|path| path.is_file()).max_by_key(|path| used(path))
+/// Returns the file in `dir` with the most data, ignoring trailing zeros.
+fn fullest_file(dir: &Path) -> Option<PathBuf> {
+    let files = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
+    files.filter(|path| path.is_file()).max_by_key(|path| used_bytes(path))
 }
 
-/// Where the last byte that is not zero lies: segments are filled with zeros beforehand.
-fn used(path: &Path) -> usize {
+/// Returns the file's length without trailing zeros, because log segments are preallocated with zeros.
+fn used_bytes(path: &Path) -> usize {
     let bytes = fs::read(path).unwrap_or_default();
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |place| place + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |index| index + 1)
 }
 
-/// Flips one bit in the middle of what the file holds.
-fn flip(path: &Path) -> Result<()> {
-    let mut bytes = fs::read(path).map_err(|source| Error::file("reading", path, source))?;
-    let middle = used(path) / 2;
+/// Flips one bit in the middle of the file's used bytes.
+fn flip_bit(path: &Path) -> Result<()> {
+    let mut bytes = fs::read(path).map_err(|source| ChaosError::file("reading", path, source))?;
+    let middle = used_bytes(path) / 2;
     if let Some(byte) = bytes.get_mut(middle) {
         *byte ^= 0x10;
     }
-    fs::write(path, bytes).map_err(|source| Error::file("damaging", path, source))
+    fs::write(path, bytes).map_err(|source| ChaosError::file("damaging", path, source))
 }
 
-/// Empties a folder that may be a mount point.
-fn empty(folder: &Path) -> Result<()> {
-    let entries = fs::read_dir(folder).map_err(|source| Error::file("listing", folder, source))?;
+/// Removes the contents of a directory, which may be a mount point.
+fn clear_dir(dir: &Path) -> Result<()> {
+    let entries = fs::read_dir(dir).map_err(|source| ChaosError::file("listing", dir, source))?;
     for entry in entries.flatten() {
         let path = entry.path();
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        removed.map_err(|source| Error::file("removing", &path, source))?;
+        removed.map_err(|source| ChaosError::file("removing", &path, source))?;
     }
     Ok(())
 }
 
-/// A copy with owners, modes and links, into a folder that may be there.
-fn copy_folder(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir_all(to).map_err(|source| Error::file("creating", to, source))?;
+/// Copies a directory with owners, modes and links. The destination may already exist.
+fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir_all(to).map_err(|source| ChaosError::file("creating", to, source))?;
     let status = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
     match status {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Error::file("copying", from, io::Error::other(status.to_string()))),
-        Err(source) => Err(Error::file("copying", from, source)),
+        Ok(status) => Err(ChaosError::file("copying", from, io::Error::other(status.to_string()))),
+        Err(source) => Err(ChaosError::file("copying", from, source)),
     }
 }
 
@@ -208,34 +225,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flip_meets_what_is_used_of_the_fullest_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let (full, spare) = (folder.path().join("1"), folder.path().join("2"));
+    fn bit_flip_hits_used_bytes_of_fullest_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (full, zeroed) = (dir.path().join("1"), dir.path().join("2"));
         fs::write(&full, [[7u8; 100].as_slice(), &[0; 1000]].concat()).unwrap();
-        fs::write(&spare, [0u8; 5000]).unwrap();
-        assert_eq!(largest(folder.path()), Some(full.clone()));
-        flip(&full).unwrap();
+        fs::write(&zeroed, [0u8; 5000]).unwrap();
+        assert_eq!(fullest_file(dir.path()), Some(full.clone()));
+        flip_bit(&full).unwrap();
         assert_eq!(fs::read(&full).unwrap()[50], 7 ^ 0x10);
     }
 
     #[test]
-    fn a_refusal_names_what_is_damaged() {
+    fn start_failure_must_name_the_corrupt_path() {
         let data = Path::new("/lab/manager-1/data");
         let good = "INFO joined\nerror: /lab/manager-1/data/raft/log/1.log: its checksum is wrong";
-        assert!(names_damage(good, data));
-        assert!(!names_damage("INFO joined\nerror: damaged", data));
-        assert!(!names_damage("INFO opened /lab/manager-1/data", data));
+        assert!(logs_corrupt_path(good, data));
+        assert!(!logs_corrupt_path("INFO joined\nerror: damaged", data));
+        assert!(!logs_corrupt_path("INFO opened /lab/manager-1/data", data));
     }
 
     #[test]
-    fn a_folder_is_copied_and_emptied() {
-        let folder = tempfile::tempdir().unwrap();
-        let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+    fn directory_is_copied_and_cleared() {
+        let dir = tempfile::tempdir().unwrap();
+        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::create_dir_all(from.join("below")).unwrap();
         fs::write(from.join("below/file"), "x").unwrap();
-        copy_folder(&from, &to).unwrap();
+        copy_dir(&from, &to).unwrap();
         assert_eq!(fs::read_to_string(to.join("below/file")).unwrap(), "x");
-        empty(&to).unwrap();
+        clear_dir(&to).unwrap();
         assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! A service with data: it counts, and no number that somebody heard may ever come again.
+//! Detects data loss with a stateful counter service, which must never return the same number twice.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,23 +8,23 @@ use std::time::Duration;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 
-use super::client::{Client, Control, Failed, outcome};
-use super::{COUNTER, Shared, spec, visitor};
-use crate::check::Objection;
+use super::client::{ChaosClient, Control, RequestError, classify_error};
+use super::{COUNTER_SERVICE, LoadState, http_probe, spec};
+use crate::check::RuleViolation;
 use crate::error::Result;
-use crate::history::{Outcome, Refusal};
+use crate::history::{OpOutcome, RejectionReason};
 
-const PERIOD: Duration = Duration::from_millis(50);
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One task with a volume, which goes where the task has to go.
-pub(super) fn service(image: &str) -> types::ServiceSpec {
-    let mut counter = spec::service(COUNTER, image, 1);
+/// Returns the counter's spec: one task with a volume that moves with the task.
+pub(super) fn service_spec(image: &str) -> types::ServiceSpec {
+    let mut counter = spec::service(COUNTER_SERVICE, image, 1);
     let container = counter.task.get_or_insert_default().container.get_or_insert_default();
     container.env = vec!["COUNT_FILE=/data/count".to_owned()];
     container.mounts = vec![types::Mount {
         kind: types::mount::Kind::Volume.into(),
-        source: COUNTER.to_owned(),
+        source: COUNTER_SERVICE.to_owned(),
         target: "/data".to_owned(),
         ..Default::default()
     }];
@@ -32,46 +32,48 @@ pub(super) fn service(image: &str) -> types::ServiceSpec {
     counter
 }
 
-/// Asks for one number after the other, by one worker after the other.
-pub(super) async fn run(shared: Arc<Shared>, targets: Vec<SocketAddr>) {
+/// Requests numbers in a loop, rotating through the workers.
+pub(super) async fn run(shared: Arc<LoadState>, targets: Vec<SocketAddr>) {
     for target in targets.iter().cycle() {
-        if shared.is_over() || shared.closed.load(Ordering::Acquire) {
+        if shared.is_finished() || shared.removing_services.load(Ordering::Acquire) {
             return;
         }
-        let before = shared.lock().counted;
-        let answer = tokio::time::timeout(ANSWER_WITHIN, visitor::get(*target, "/count")).await;
-        // What is not answered may have been counted; numbers may be left out.
-        if let Ok(Ok(body)) = answer {
+        let before = shared.lock().max_counter;
+        let response =
+            tokio::time::timeout(REQUEST_TIMEOUT, http_probe::get(*target, "/count")).await;
+        // A request without a response may still have incremented the counter, so gaps are allowed.
+        if let Ok(Ok(body)) = response {
             let number = body.trim().parse().unwrap_or(0);
-            let mut inner = shared.lock();
+            let mut records = shared.lock();
             if number <= before {
-                let detail = format!("{COUNTER} says {number} after somebody heard {before}");
-                inner.objections.push(Objection::new("data", detail));
+                let detail =
+                    format!("{COUNTER_SERVICE} says {number} after somebody heard {before}");
+                records.violations.push(RuleViolation::new("data", detail));
             }
-            inner.counted = inner.counted.max(number);
+            records.max_counter = records.max_counter.max(number);
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// With its service gone, nobody holds it.
-pub(super) async fn remove_volume(client: &mut Client, within: Duration) -> Result<()> {
-    let removed = client.insist(within, "removing the volume", async |client| {
-        let request = pb::RemoveVolumeRequest { name: COUNTER.to_owned() };
+/// Removes the counter's volume, which is unused once the service is removed.
+pub(super) async fn remove_volume(client: &mut ChaosClient, timeout: Duration) -> Result<()> {
+    let removed = client.retry(timeout, "removing the volume", async |client| {
+        let request = pb::RemoveVolumeRequest { name: COUNTER_SERVICE.to_owned() };
         let removed = client
-            .ask(request, async |mut control: Control, request| {
+            .send_once(request, async |mut control: Control, request| {
                 control.remove_volume(request).await
             })
             .await;
         match removed {
             Ok(_) => Ok(()),
-            Err(failed) if is_gone(&failed) => Ok(()),
-            Err(failed) => Err(failed),
+            Err(error) if is_not_found(&error) => Ok(()),
+            Err(error) => Err(error),
         }
     });
     removed.await
 }
 
-fn is_gone(failed: &Failed) -> bool {
-    outcome(failed) == Outcome::Refused(Refusal::NotFound)
+fn is_not_found(error: &RequestError) -> bool {
+    classify_error(error) == OpOutcome::Rejected(RejectionReason::NotFound)
 }

@@ -1,52 +1,54 @@
-//! Draining one worker after the other, and making it usable again.
+//! Repeatedly drains a random worker and reactivates it.
 
 use std::time::{Duration, Instant};
 
 use rand::seq::IndexedRandom;
 
-use super::client::Client;
-use crate::error::{Error, Result};
+use super::client::ChaosClient;
+use crate::error::{ChaosError, Result};
 
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-pub(super) async fn run(mut client: Client, nodes: Vec<String>) {
-    while !client.shared.is_calm() {
-        client.rest(6000..12000).await;
-        let Some(name) = nodes.choose(&mut client.random).cloned() else { return };
-        if client.shared.is_calm() {
+pub(super) async fn run(mut client: ChaosClient, nodes: Vec<String>) {
+    while !client.shared.is_quiescing() {
+        client.sleep_unless_quiescing(6000..12000).await;
+        let Some(name) = nodes.choose(&mut client.rng).cloned() else { return };
+        if client.shared.is_quiescing() {
             return;
         }
-        set(&mut client, &name, "drain").await;
-        client.rest(2000..5000).await;
-        // Tried until it works: a forgotten drain would starve the others.
-        while !set(&mut client, &name, "active").await && !client.shared.is_calm() {
-            tokio::time::sleep(PAUSE).await;
+        try_set_availability(&mut client, &name, "drain").await;
+        client.sleep_unless_quiescing(2000..5000).await;
+        // Retry until it succeeds: nodes that stay drained would leave no capacity for tasks.
+        while !try_set_availability(&mut client, &name, "active").await
+            && !client.shared.is_quiescing()
+        {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// One try, by the version read just now; whether the node is so afterwards.
-async fn set(client: &mut Client, name: &str, availability: &str) -> bool {
+/// Makes one attempt to read and update the node. Returns whether the node now has this availability.
+async fn try_set_availability(client: &mut ChaosClient, name: &str, availability: &str) -> bool {
     match client.read_node(name).await {
         Ok(Some(read)) if read.object.availability == availability => true,
         Ok(Some(read)) => client.set_availability(&read, availability).await,
-        // Nothing to set.
+        // The node does not exist, so there is nothing to update.
         Ok(None) => true,
         Err(_) => false,
     }
 }
 
-/// Makes every worker usable again.
-pub(super) async fn undrain_all(client: &mut Client, within: Duration) -> Result<()> {
-    let deadline = Instant::now() + within;
-    let nodes = client.nodes(within).await?;
+/// Sets the availability of every worker to `active`.
+pub(super) async fn undrain_all(client: &mut ChaosClient, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout;
+    let nodes = client.worker_names(timeout).await?;
     for name in nodes {
-        while !set(client, &name, "active").await {
+        while !try_set_availability(client, &name, "active").await {
             if Instant::now() > deadline {
                 let reason = format!("{name} stays drained");
-                return Err(Error::Talk { doing: "making the nodes usable again", reason });
+                return Err(ChaosError::Request { operation: "reactivating the nodes", reason });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
     Ok(())

@@ -1,25 +1,25 @@
-//! The services of a run: what they ask for, and reading back what there should be.
+//! The services of a run: builds their specs, creates and removes them, and reads back the desired state.
 
 use std::time::{Duration, Instant};
 
 use cluster_pb::types::v1 as types;
 use rand::Rng;
 
-use super::client::{Client, Read};
-use super::{EVERYWHERE, PREFIX, WEB, counter};
-use crate::check::slots::Wanted;
-use crate::error::{Error, Result};
+use super::client::{ChaosClient, VersionedObject};
+use super::{GLOBAL_SERVICE, SERVICE_PREFIX, WEB_SERVICE, counter};
+use crate::check::slots::DesiredService;
+use crate::error::{ChaosError, Result};
 
-const GRACE_MILLIS: u64 = 2000;
-const MONITOR_MILLIS: u64 = 300;
-/// So that a program which is killed again and again is back soon.
+const STOP_GRACE_MILLIS: u64 = 2000;
+const ROLLOUT_MONITOR_MILLIS: u64 = 300;
+/// The restart back-off is capped so that a container that is killed repeatedly restarts quickly.
 const BACK_OFF_MAX_MILLIS: u64 = 2000;
 const WEB_REPLICAS: u32 = 3;
 
 pub(super) fn service(name: &str, image: &str, replicas: u32) -> types::ServiceSpec {
     let container = types::ContainerSpec {
         image: image.to_owned(),
-        stop_grace_period_ms: Some(GRACE_MILLIS),
+        stop_grace_period_ms: Some(STOP_GRACE_MILLIS),
         ..Default::default()
     };
     let restart =
@@ -31,7 +31,7 @@ pub(super) fn service(name: &str, image: &str, replicas: u32) -> types::ServiceS
     };
     let update = types::UpdatePolicy {
         parallelism: "1".to_owned(),
-        monitor_ms: Some(MONITOR_MILLIS),
+        monitor_ms: Some(ROLLOUT_MONITOR_MILLIS),
         ..Default::default()
     };
     types::ServiceSpec {
@@ -44,8 +44,8 @@ pub(super) fn service(name: &str, image: &str, replicas: u32) -> types::ServiceS
     }
 }
 
-/// A changed environment makes a new revision, hence a rollout.
-pub(super) fn revise(spec: &mut types::ServiceSpec, version: &str) {
+/// Changes an environment variable, which creates a new revision and starts a rollout.
+pub(super) fn bump_revision(spec: &mut types::ServiceSpec, version: &str) {
     let container = spec.task.as_mut().and_then(|task| task.container.as_mut());
     if let Some(container) = container {
         container.env.retain(|pair| !pair.starts_with("WEB_VERSION="));
@@ -53,62 +53,68 @@ pub(super) fn revise(spec: &mut types::ServiceSpec, version: &str) {
     }
 }
 
-/// Published ports of what is there all the time.
-pub struct Ports {
+/// Published ports of the long-running services.
+pub struct PublishedPorts {
     pub web: u16,
     pub counter: u16,
 }
 
-/// Creates what is there all the time.
-pub(super) async fn standing(client: &mut Client) -> Result<Ports> {
+/// Creates the services that exist for the whole run.
+pub(super) async fn create_long_running(client: &mut ChaosClient) -> Result<PublishedPorts> {
     let image = client.shared.image.clone();
-    let mut web = service(WEB, &image, WEB_REPLICAS);
+    let mut web = service(WEB_SERVICE, &image, WEB_REPLICAS);
     web.ports = vec![types::PortSpec { published: 0, target: 80, ..Default::default() }];
     if let Some(update) = &mut web.update {
         update.order = types::update_policy::Order::StartFirst.into();
     }
-    let mut everywhere = service(EVERYWHERE, &image, 0);
-    everywhere.mode = types::service_spec::Mode::Global.into();
-    create(client, everywhere).await?;
-    let counter = counter::service(&image);
-    Ok(Ports { web: published(client, web).await?, counter: published(client, counter).await? })
+    let mut global = service(GLOBAL_SERVICE, &image, 0);
+    global.mode = types::service_spec::Mode::Global.into();
+    create(client, global).await?;
+    let counter = counter::service_spec(&image);
+    Ok(PublishedPorts {
+        web: create_published(client, web).await?,
+        counter: create_published(client, counter).await?,
+    })
 }
 
-async fn published(client: &mut Client, spec: types::ServiceSpec) -> Result<u16> {
-    let made = create(client, spec).await?;
-    let published = made.ports.first().map(|port| port.published).unwrap_or_default();
-    u16::try_from(published).ok().filter(|port| *port != 0).ok_or_else(|| Error::Talk {
-        doing: "publishing a service",
+async fn create_published(client: &mut ChaosClient, spec: types::ServiceSpec) -> Result<u16> {
+    let response = create(client, spec).await?;
+    let published = response.ports.first().map(|port| port.published).unwrap_or_default();
+    u16::try_from(published).ok().filter(|port| *port != 0).ok_or_else(|| ChaosError::Request {
+        operation: "publishing a service",
         reason: format!("it got port {published}"),
     })
 }
 
-/// Before any fault: it must succeed at once.
+/// Creates a service without retries, because no fault has been injected yet.
 async fn create(
-    client: &mut Client,
+    client: &mut ChaosClient,
     spec: types::ServiceSpec,
 ) -> Result<cluster_pb::control::v1::CreateServiceResponse> {
-    client.create(spec).await.map_err(|failed| Error::Talk {
-        doing: "creating a service",
-        reason: format!("{failed:?}"),
+    client.create(spec).await.map_err(|error| ChaosError::Request {
+        operation: "creating a service",
+        reason: format!("{error:?}"),
     })
 }
 
-/// Reads all services of ours, one by one, into the history.
-pub(super) async fn wanted(client: &mut Client, within: Duration) -> Result<Vec<Wanted>> {
-    let names = client.list(within).await?.into_iter().filter_map(|service| service.spec);
+/// Reads all chaos services one by one, so that each read is recorded in the history.
+pub(super) async fn read_desired(
+    client: &mut ChaosClient,
+    timeout: Duration,
+) -> Result<Vec<DesiredService>> {
+    let names = client.list_services(timeout).await?.into_iter().filter_map(|service| service.spec);
     let names: Vec<String> =
-        names.map(|spec| spec.name).filter(|name| name.starts_with(PREFIX)).collect();
-    let mut wanted = Vec::new();
+        names.map(|spec| spec.name).filter(|name| name.starts_with(SERVICE_PREFIX)).collect();
+    let mut desired = Vec::new();
     for name in names {
-        wanted.extend(client.read_surely(&name, within).await?.and_then(of));
+        desired.extend(client.read_with_retry(&name, timeout).await?.and_then(to_desired));
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
-fn of(read: Read<types::Service>) -> Option<Wanted> {
+fn to_desired(read: VersionedObject<types::Service>) -> Option<DesiredService> {
     let spec = read.object.spec?;
-    Some(Wanted {
+    Some(DesiredService {
         service_id: read.object.id,
         service: spec.name,
         replicas: spec.replicas,
@@ -116,23 +122,23 @@ fn of(read: Read<types::Service>) -> Option<Wanted> {
     })
 }
 
-pub(super) async fn remove_all(client: &mut Client, within: Duration) -> Result<()> {
-    let deadline = Instant::now() + within;
+pub(super) async fn remove_all(client: &mut ChaosClient, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let all = client.list(within).await?.into_iter();
-        let ours: Vec<String> = all
+        let services = client.list_services(timeout).await?.into_iter();
+        let names: Vec<String> = services
             .filter_map(|service| service.spec)
             .map(|spec| spec.name)
-            .filter(|name| name.starts_with(PREFIX))
+            .filter(|name| name.starts_with(SERVICE_PREFIX))
             .collect();
-        if ours.is_empty() {
+        if names.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            let reason = format!("{} are still there", ours.join(", "));
-            return Err(Error::Talk { doing: "removing the services", reason });
+            let reason = format!("{} still exist", names.join(", "));
+            return Err(ChaosError::Request { operation: "removing the services", reason });
         }
-        for name in ours {
+        for name in names {
             if let Ok(Some(read)) = client.read(&name).await {
                 client.remove(&read).await;
             }
@@ -140,16 +146,16 @@ pub(super) async fn remove_all(client: &mut Client, within: Duration) -> Result<
     }
 }
 
-/// One of the changes that a writer makes to what it read; `None`: it removes it.
-pub(super) fn change(
-    client: &mut Client,
-    read: &Read<types::Service>,
+/// Returns a randomly changed spec for a writer to submit, or `None` if the writer should remove the service.
+pub(super) fn random_change(
+    client: &mut ChaosClient,
+    read: &VersionedObject<types::Service>,
 ) -> Option<types::ServiceSpec> {
     let mut spec = read.object.spec.clone()?;
-    match client.random.random_range(0..100) {
+    match client.rng.random_range(0..100) {
         0..45 => {}
-        45..75 => spec.replicas = client.random.random_range(0..4),
-        75..92 => revise(&mut spec, &format!("{}", client.random.random::<u32>())),
+        45..75 => spec.replicas = client.rng.random_range(0..4),
+        75..92 => bump_revision(&mut spec, &format!("{}", client.rng.random::<u32>())),
         _ => return None,
     }
     Some(spec)

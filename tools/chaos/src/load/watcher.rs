@@ -1,4 +1,4 @@
-//! Watchers: one stream after the other on one service, each message judged as it comes.
+//! Watchers, each of which watches one service, reconnects when its stream ends, and checks every message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,111 +6,117 @@ use std::time::Duration;
 use cluster_pb::control::v1 as pb;
 use tonic::Streaming;
 
-use super::Shared;
-use super::client::Client;
-use crate::check::Objection;
-use crate::check::slots::Wanted;
-use crate::check::watches::{Frame, Judge};
-use crate::history::{Call, Kind, Outcome, Seen, Sighting};
+use super::LoadState;
+use super::client::ChaosClient;
+use crate::check::RuleViolation;
+use crate::check::slots::DesiredService;
+use crate::check::watches::{WatchChecker, WatchMessage};
+use crate::history::{ObjectKind, ObjectSnapshot, OpOutcome, OpRequest, WatchEvent};
 
-const OPEN_WITHIN: Duration = Duration::from_secs(6);
-const PAUSE: Duration = Duration::from_millis(250);
-const LOOK: Duration = Duration::from_millis(500);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(mut client: Client, name: String) {
-    let mut follower = Follower {
-        judge: Judge::new(name.as_str()),
+pub(super) async fn run(mut client: ChaosClient, name: String) {
+    let mut watcher = ServiceWatcher {
+        checker: WatchChecker::new(name.as_str()),
         shared: client.shared.clone(),
         name: name.clone(),
         previous: None,
-        count: 0,
+        changes: 0,
     };
-    while !client.shared.is_over() {
-        follower.judge.reopened();
-        if let Some((place, mut control)) = client.control().await {
+    while !client.shared.is_finished() {
+        watcher.checker.on_reopen();
+        if let Some((index, mut control)) = client.pick_manager().await {
             let request = pb::WatchServiceRequest { service: name.clone() };
-            let opened = tokio::time::timeout(OPEN_WITHIN, control.watch_service(request)).await;
+            let opened = tokio::time::timeout(OPEN_TIMEOUT, control.watch_service(request)).await;
             match opened {
-                Ok(Ok(stream)) => follower.follow(&client, stream.into_inner()).await,
-                // No such service is a good answer too, but leaves the manager alone as well.
+                Ok(Ok(stream)) => watcher.read_stream(&client, stream.into_inner()).await,
+                // An error status is a valid response, for example if the service does not exist.
                 Ok(Err(_)) => {}
-                Err(_) => client.forget(place),
+                Err(_) => client.drop_connection(index),
             }
-            if !client.shared.is_over() {
-                client.forget(place);
+            if !client.shared.is_finished() {
+                client.drop_connection(index);
             }
         }
-        client.shared.lock().watched.insert(name.clone(), None);
-        tokio::time::sleep(PAUSE).await;
+        client.shared.lock().watched_versions.insert(name.clone(), None);
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-struct Follower {
-    judge: Judge,
-    shared: Arc<Shared>,
+struct ServiceWatcher {
+    checker: WatchChecker,
+    shared: Arc<LoadState>,
     name: String,
     previous: Option<pb::WatchServiceResponse>,
-    /// Of different views; stands for a view's content.
-    count: u64,
+    /// Number of content changes so far, which serves as the digest of the current view.
+    changes: u64,
 }
 
-impl Follower {
-    async fn follow(&mut self, client: &Client, mut stream: Streaming<pb::WatchServiceResponse>) {
-        while !self.shared.is_over() {
-            match tokio::time::timeout(LOOK, stream.message()).await {
-                Ok(Ok(Some(message))) => self.take(client, message),
+impl ServiceWatcher {
+    async fn read_stream(
+        &mut self,
+        client: &ChaosClient,
+        mut stream: Streaming<pb::WatchServiceResponse>,
+    ) {
+        while !self.shared.is_finished() {
+            match tokio::time::timeout(STOP_POLL_INTERVAL, stream.message()).await {
+                Ok(Ok(Some(message))) => self.handle_message(client, message),
                 Ok(Ok(None) | Err(_)) => return,
                 Err(_) => {}
             }
         }
     }
 
-    fn take(&mut self, client: &Client, message: pb::WatchServiceResponse) {
+    fn handle_message(&mut self, client: &ChaosClient, message: pb::WatchServiceResponse) {
         let Some(service) = message.service.clone() else { return };
         let (at, index) = (self.shared.now(), message.index);
-        let mark = client.mark_of(&service);
+        let write_id = client.write_id_of(&service);
         let content = pb::WatchServiceResponse { index: 0, ..message };
         if self.previous.as_ref() != Some(&content) {
-            self.count += 1;
+            self.changes += 1;
         }
         let tasks = content.tasks.iter();
-        let frame = Frame {
+        let entry = WatchMessage {
             index,
             id: service.id.clone(),
             version: service.version,
             tasks: tasks
                 .map(|task| (task.id.clone(), task.version, task.observed_state.clone()))
                 .collect(),
-            digest: self.count,
+            digest: self.changes,
         };
         self.previous = Some(content);
-        let objections = self.judge.feed(frame);
-        let seen = Seen { id: service.id.clone(), version: service.version, mark, index };
-        let mut inner = self.shared.lock();
-        inner.objections.extend(objections);
-        inner.history.sightings.push(Sighting { at, seen });
-        inner.watched.insert(self.name.clone(), Some((service.id, service.version)));
+        let violations = self.checker.check_message(entry);
+        let state =
+            ObjectSnapshot { id: service.id.clone(), version: service.version, write_id, index };
+        let mut records = self.shared.lock();
+        records.violations.extend(violations);
+        records.history.watch_events.push(WatchEvent { at, state });
+        records.watched_versions.insert(self.name.clone(), Some((service.id, service.version)));
     }
 }
 
-/// Watchers of services that there are, and do not hold what was read of them last.
-pub(super) fn gaps(shared: &Shared, wanted: &[Wanted]) -> Vec<Objection> {
-    let inner = shared.lock();
+/// Returns a violation for each existing service whose watcher has not received the version that was last read.
+pub(super) fn gaps(shared: &LoadState, desired: &[DesiredService]) -> Vec<RuleViolation> {
+    let records = shared.lock();
     let mut gaps = Vec::new();
-    let there = |name: &str| wanted.iter().any(|service| service.service == name);
-    for (name, held) in inner.watched.iter().filter(|(name, _)| there(name)) {
-        let last = inner.history.ops.iter().rev().find_map(|op| match (&op.call, &op.outcome) {
-            (Call::Read { kind: Kind::Service, name: read }, Outcome::Found(seen))
-                if read == name =>
-            {
-                Some(seen)
-            }
-            _ => None,
-        });
-        let Some(seen) = last else { continue };
-        if held.as_ref() != Some(&(seen.id.clone(), seen.version)) {
-            let detail = format!("watch of {name}: it holds {held:?}, the last state is {seen:?}");
-            gaps.push(Objection::new("watch", detail));
+    let exists = |name: &str| desired.iter().any(|service| service.service == name);
+    for (name, watched) in records.watched_versions.iter().filter(|(name, _)| exists(name)) {
+        let last =
+            records.history.ops.iter().rev().find_map(|op| match (&op.request, &op.outcome) {
+                (
+                    OpRequest::Read { kind: ObjectKind::Service, name: read },
+                    OpOutcome::Found(state),
+                ) if read == name => Some(state),
+                _ => None,
+            });
+        let Some(state) = last else { continue };
+        if watched.as_ref() != Some(&(state.id.clone(), state.version)) {
+            let detail =
+                format!("watch of {name}: it holds {watched:?}, the last state is {state:?}");
+            gaps.push(RuleViolation::new("watch", detail));
         }
     }
     gaps

@@ -1,19 +1,20 @@
-//! `dockerd` on the machines of a lab, each with a data folder and sockets of its own; none is the machine's own.
+//! Runs `dockerd` on the nodes of a lab. Each daemon has its own data directory and sockets, separate from the host's
+//! Docker.
 
 use anyhow::{Result, bail};
-use cluster_lab::{Lab, Machine};
+use cluster_lab::{Lab, LabMachine};
 
-const HOST: &str = "unix:///run/docker.sock";
+const DOCKER_HOST: &str = "unix:///run/docker.sock";
 
-/// What a machine of the lab `name` runs.
-pub(super) fn daemon(name: &str, machine: &Machine<'_>) -> Vec<String> {
+/// Returns the `dockerd` command line for a node of the lab `lab_name`.
+pub(super) fn daemon_argv(lab_name: &str, machine: &LabMachine<'_>) -> Vec<String> {
     let data = machine.data.join("docker").display().to_string();
-    let cgroup = format!("/clusterlab/{name}/{}/ctr", machine.name);
+    let cgroup = format!("/clusterlab/{lab_name}/{}/ctr", machine.name);
     let flags = [
         ("--data-root", data.as_str()),
         ("--exec-root", "/run/docker"),
         ("--pidfile", "/run/docker.pid"),
-        ("--host", HOST),
+        ("--host", DOCKER_HOST),
         ("--cgroup-parent", cgroup.as_str()),
         ("--log-level", "error"),
     ];
@@ -21,9 +22,9 @@ pub(super) fn daemon(name: &str, machine: &Machine<'_>) -> Vec<String> {
     std::iter::once("dockerd".to_owned()).chain(flags).collect()
 }
 
-/// Runs `docker` on a machine; an error carries what it said.
-pub(super) fn call(lab: &Lab, node: &str, args: &[&str]) -> Result<String> {
-    let output = lab.exec_output(node, &[&["docker", "--host", HOST], args].concat())?;
+/// Runs `docker` on a node and returns its stdout. An error includes its stderr.
+pub(super) fn run_cli(lab: &Lab, node: &str, args: &[&str]) -> Result<String> {
+    let output = lab.exec_output(node, &[&["docker", "--host", DOCKER_HOST], args].concat())?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         bail!("docker {} on {node} ({}): {}", args.join(" "), output.status, stderr.trim());

@@ -1,8 +1,8 @@
-//! `cargo xtask bench images`: loading and pulling images beside Docker.
+//! `cargo xtask bench images`: measures loading and pulling images, compared with Docker.
 //!
-//! The same images on the same disk, in turns. Docker gets a daemon of its own, without any network
-//! of its own, and both pull from a registry on loopback. Ours is on the disk when it returns; Docker
-//! leaves that to the kernel, so a `sync` after each counts for both.
+//! Both implementations handle the same images on the same disk, alternately. Docker gets a dedicated daemon without
+//! networking, and both pull from a registry on loopback. Our store syncs before it returns, while Docker leaves that
+//! to the kernel, so both timings include a final `sync`.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -14,42 +14,42 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
-use super::figures::{median, shown};
+use super::report::{format_duration, median};
 use crate::cargo;
 use crate::images;
 use crate::setup;
 
-/// Large, with thousands of small files, and in the format that all of Docker's releases read.
+/// These images are large, have thousands of small files, and use the format that all Docker releases read.
 const IMAGES: &[&str] = &["postgres", "tomcat", "wordpress"];
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
-pub struct Args {
-    /// Runs of each measurement.
+pub struct ImageBenchArgs {
+    /// Number of runs of each measurement.
     #[arg(long, default_value_t = 5)]
     runs: usize,
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(args: &ImageBenchArgs) -> Result<()> {
     ensure!(args.runs > 0, "--runs must be at least 1");
-    // Not installed unasked: it would start a service and change the machine's packet filter.
+    // Docker is not installed automatically: it would start a service and change the host's firewall rules.
     ensure!(
-        setup::installed("dockerd") && setup::installed("docker"),
+        setup::has_binary("dockerd") && setup::has_binary("docker"),
         "Docker is not installed here (`apt install docker.io`)"
     );
-    setup::ensure(&[setup::REGISTRY])?;
+    setup::ensure_root_and_tools(&[setup::REGISTRY])?;
     let archives = images::build(IMAGES)?;
     let build =
         ["build", "--release", "--quiet", "--package", "cluster-image", "--example", "load"];
     cargo::run(&mut cargo::cargo(build))?;
     let target = cargo::metadata()?.target_directory;
-    // On the disk of the build folder; /tmp may be memory.
-    let home = tempfile::Builder::new().prefix("bench-images-").tempdir_in(&target)?;
-    let bench = Bench {
-        load: target.join("release/examples/load"),
-        registry: Registry::start(home.path())?,
-        docker: Docker::start(home.path())?,
-        home,
+    // Use the disk of the target directory, because /tmp may be a tmpfs.
+    let work_dir = tempfile::Builder::new().prefix("bench-images-").tempdir_in(&target)?;
+    let bench = ImageBench {
+        load_binary: target.join("release/examples/load"),
+        registry: LocalRegistry::start(work_dir.path())?,
+        docker: DockerDaemon::start(work_dir.path())?,
+        work_dir,
     };
     println!("| image | what | here | memory | Docker | times as fast |");
     println!("| --- | --- | --- | --- | --- | --- |");
@@ -59,77 +59,82 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-struct Bench {
-    load: PathBuf,
-    docker: Docker,
-    registry: Registry,
-    home: TempDir,
+struct ImageBench {
+    load_binary: PathBuf,
+    docker: DockerDaemon,
+    registry: LocalRegistry,
+    work_dir: TempDir,
 }
 
-impl Bench {
+impl ImageBench {
     fn compare(&self, name: &str, archive: &Path, runs: usize) -> Result<()> {
         let archive = archive.display().to_string();
-        let loaded = self.docker.call(&["load", "--quiet", "--input", &archive])?;
+        let loaded = self.docker.run_cli(&["load", "--quiet", "--input", &archive])?;
         let local = loaded.trim().rsplit_once(' ').context("docker load names no image")?.1;
         let remote = format!("{}/{name}:1", self.registry.address);
-        self.docker.call(&["tag", local, &remote])?;
-        self.docker.call(&["push", "--quiet", &remote])?;
-        let ways = [
+        self.docker.run_cli(&["tag", local, &remote])?;
+        self.docker.run_cli(&["push", "--quiet", &remote])?;
+        let operations = [
             ("load", archive.as_str(), ["load", "--quiet", "--input", &archive]),
             ("pull", remote.as_str(), ["pull", "--quiet", "--disable-content-trust", &remote]),
         ];
-        for (what, source, docker) in ways {
-            let (mut ours, mut theirs, mut memory) = (Vec::new(), Vec::new(), 0);
+        for (operation, source, docker_args) in operations {
+            let (mut our_times, mut docker_times, mut memory) = (Vec::new(), Vec::new(), 0);
             for _ in 0..runs {
-                let (took, used) = self.ours(source)?;
-                ours.push(took);
-                memory = memory.max(used);
-                self.docker.call(&["system", "prune", "--all", "--force"])?;
-                theirs.push(to_disk(|| self.docker.call(&docker).map(drop))?);
+                let (elapsed, used_kib) = self.measure_own_store(source)?;
+                our_times.push(elapsed);
+                memory = memory.max(used_kib);
+                self.docker.run_cli(&["system", "prune", "--all", "--force"])?;
+                docker_times.push(time_with_sync(|| self.docker.run_cli(&docker_args).map(drop))?);
             }
-            let (ours, theirs) = (middle(ours), middle(theirs));
+            let (our_time, docker_time) =
+                (median_duration(our_times), median_duration(docker_times));
             println!(
-                "| {name} | {what} | {} | {} MiB | {} | {:.1} |",
-                shown(ours),
+                "| {name} | {operation} | {} | {} MiB | {} | {:.1} |",
+                format_duration(our_time),
                 memory / 1024,
-                shown(theirs),
-                theirs.as_secs_f64() / ours.as_secs_f64()
+                format_duration(docker_time),
+                docker_time.as_secs_f64() / our_time.as_secs_f64()
             );
         }
         Ok(())
     }
 
-    /// Into an empty store; how long it took and how many KiB of memory.
-    fn ours(&self, source: &str) -> Result<(Duration, u64)> {
-        let store = self.home.path().join("store");
+    /// Loads or pulls an image into an empty store. Returns the elapsed time and the memory usage in KiB.
+    fn measure_own_store(&self, source: &str) -> Result<(Duration, u64)> {
+        let store = self.work_dir.path().join("store");
         if store.exists() {
             fs::remove_dir_all(&store)?;
         }
         let mut memory = String::new();
-        let took = to_disk(|| {
-            memory = output(Command::new(&self.load).arg(&store).arg(source))?;
+        let elapsed = time_with_sync(|| {
+            memory = capture_stdout(Command::new(&self.load_binary).arg(&store).arg(source))?;
             Ok(())
         })?;
-        let memory = memory.split_whitespace().next().context("no memory was told")?.parse()?;
-        Ok((took, memory))
+        let memory = memory
+            .split_whitespace()
+            .next()
+            .context("the loader printed no memory usage")?
+            .parse()?;
+        Ok((elapsed, memory))
     }
 }
 
-/// How long `work` takes until all of it is on the disk.
-fn to_disk(work: impl FnOnce() -> Result<()>) -> Result<Duration> {
+/// Returns the time that `work` takes, including the `sync` that flushes its writes to disk.
+fn time_with_sync(work: impl FnOnce() -> Result<()>) -> Result<Duration> {
     nix::unistd::sync();
-    let begin = Instant::now();
+    let started = Instant::now();
     work()?;
     nix::unistd::sync();
-    Ok(begin.elapsed())
+    Ok(started.elapsed())
 }
 
-fn middle(mut times: Vec<Duration>) -> Duration {
+fn median_duration(mut times: Vec<Duration>) -> Duration {
     times.sort();
     median(&times).unwrap_or_default()
 }
 
-fn output(command: &mut Command) -> Result<String> {
+fn capture_stdout(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
     if !output.status.success() {
         bail!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -137,66 +142,67 @@ fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// A daemon that is ended with its value.
-struct Daemon(Child);
+/// A daemon process that is terminated on drop.
+struct DaemonProcess(Child);
 
-impl Daemon {
+impl DaemonProcess {
     fn start(command: &mut Command, is_ready: impl Fn() -> bool) -> Result<Self> {
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let mut daemon = Self(child.with_context(|| format!("starting {command:?}"))?);
-        let deadline = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         while !is_ready() {
             if let Some(status) = daemon.0.try_wait()? {
-                bail!("{command:?} ended at once ({status})");
+                bail!("{command:?} exited during start-up ({status})");
             }
-            ensure!(Instant::now() < deadline, "{command:?} does not answer");
+            ensure!(Instant::now() < deadline, "{command:?} did not become ready");
             thread::sleep(Duration::from_millis(50));
         }
         Ok(daemon)
     }
 }
 
-impl Drop for Daemon {
+impl Drop for DaemonProcess {
     fn drop(&mut self) {
-        // Asked to, not killed: dockerd ends its own containerd.
+        // Use SIGTERM instead of SIGKILL, so that dockerd stops its own containerd.
         let pid = nix::unistd::Pid::from_raw(self.0.id().cast_signed());
         let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
         let _ = self.0.wait();
     }
 }
 
-struct Docker {
-    _daemon: Daemon,
+struct DockerDaemon {
+    _daemon: DaemonProcess,
     host: String,
 }
 
-impl Docker {
-    fn start(home: &Path) -> Result<Self> {
-        let inside = |name: &str| home.join(name).display().to_string();
-        let host = format!("unix://{}", inside("docker.sock"));
+impl DockerDaemon {
+    fn start(work_dir: &Path) -> Result<Self> {
+        let path_of = |name: &str| work_dir.join(name).display().to_string();
+        let host = format!("unix://{}", path_of("docker.sock"));
         let mut dockerd = Command::new("dockerd");
-        dockerd.args(["--host", &host, "--data-root", &inside("docker")]);
-        dockerd.args(["--exec-root", &inside("docker-run"), "--pidfile", &inside("docker.pid")]);
+        dockerd.args(["--host", &host, "--data-root", &path_of("docker")]);
+        dockerd.args(["--exec-root", &path_of("docker-run"), "--pidfile", &path_of("docker.pid")]);
         dockerd.args(["--bridge", "none", "--iptables=false", "--ip-forward=false"]);
-        let answers = || output(Command::new("docker").args(["--host", &host, "info"])).is_ok();
-        Ok(Self { _daemon: Daemon::start(&mut dockerd, answers)?, host: host.clone() })
+        let is_ready =
+            || capture_stdout(Command::new("docker").args(["--host", &host, "info"])).is_ok();
+        Ok(Self { _daemon: DaemonProcess::start(&mut dockerd, is_ready)?, host: host.clone() })
     }
 
-    fn call(&self, args: &[&str]) -> Result<String> {
-        output(Command::new("docker").args(["--host", &self.host]).args(args))
+    fn run_cli(&self, args: &[&str]) -> Result<String> {
+        capture_stdout(Command::new("docker").args(["--host", &self.host]).args(args))
     }
 }
 
-struct Registry {
-    _daemon: Daemon,
+struct LocalRegistry {
+    _daemon: DaemonProcess,
     address: String,
 }
 
-impl Registry {
-    fn start(home: &Path) -> Result<Self> {
+impl LocalRegistry {
+    fn start(work_dir: &Path) -> Result<Self> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-        let config = home.join("registry.yml");
-        let data = home.join("registry").display().to_string();
+        let config = work_dir.join("registry.yml");
+        let data = work_dir.join("registry").display().to_string();
         fs::write(
             &config,
             format!(
@@ -204,8 +210,8 @@ impl Registry {
             ),
         )?;
         let mut registry = Command::new(cluster_test_programs::require("docker-registry"));
-        let answers = || TcpStream::connect(&address).is_ok();
-        let daemon = Daemon::start(registry.arg("serve").arg(config), answers)?;
+        let is_ready = || TcpStream::connect(&address).is_ok();
+        let daemon = DaemonProcess::start(registry.arg("serve").arg(config), is_ready)?;
         Ok(Self { _daemon: daemon, address })
     }
 }

@@ -1,14 +1,16 @@
-//! `cargo xtask bench ingress`: what routes cost, beside nginx, HAProxy and Caddy in front of the same task.
+//! `cargo xtask bench ingress`: measures the cost of routes, compared with nginx, HAProxy and Caddy in front of the
+//! same task.
 //!
-//! `site` sets the cluster up, `others` starts the other proxies, `load` and `visitor` ask, `meter` weighs, `report`
-//! compares. All proxies are measured in turn, run after run, so that a slow moment of the machine meets them all.
+//! `site` sets up the cluster, `reference_proxies` starts the other proxies, `load` and `https_client` send requests,
+//! `meter` measures CPU time and memory, and `report` compares the results. Each run measures all proxies in turn, so
+//! that a temporary slowdown of the host affects all of them.
 
+mod https_client;
 mod load;
 mod meter;
-mod others;
+mod reference_proxies;
 mod report;
 mod site;
-mod visitor;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,137 +19,170 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_lab::LabOptions;
 
-use crate::cluster::{Cluster, Speed};
+use crate::cluster::{BuildProfile, LabCluster};
 use crate::image;
 use crate::interrupt;
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::setup;
 
-use super::network::{busy_percent, until, with};
+use super::network::{busy_percent, retry, with_cluster};
 
-use load::Direction;
-use meter::Meter;
-use report::{Measure, Proxy, Report};
-use site::Site;
+use load::TransferDirection;
+use meter::ProxyMeter;
+use report::{IngressReport, ProxyKind, ProxyMetric};
+use site::BenchSite;
 
-const NAME: &str = "bench-ingress";
-const SMALL: &str = "/bytes?count=1024";
+const LAB_NAME: &str = "bench-ingress";
+const SMALL_RESPONSE_PATH: &str = "/bytes?count=1024";
 
 #[derive(clap::Args)]
-pub(super) struct Args {
-    /// Use the programs in this folder instead of building them.
+pub(super) struct IngressBenchArgs {
+    /// Use the binaries in this directory instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
-    /// Runs of each measurement.
+    /// Number of runs of each measurement.
     #[arg(long, default_value_t = 5)]
     runs: usize,
-    /// One short run, which only shows that all can be measured.
+    /// Do one short run, only to check that all measurements work.
     #[arg(long, conflicts_with = "runs")]
     quick: bool,
 }
 
-/// How much is measured.
+/// The size of the workload.
 #[derive(Clone, Copy)]
-struct Size {
+struct WorkloadSize {
     runs: usize,
     window: Duration,
     transfer_bytes: u64,
     idle_clients: usize,
 }
 
-/// A proxy as clients reach it.
-struct Door {
-    proxy: Proxy,
+/// The addresses at which clients reach a proxy, and the meter of its processes.
+struct ProxyEndpoint {
+    proxy: ProxyKind,
     host: &'static str,
     http: SocketAddr,
     https: SocketAddr,
-    meter: Meter,
+    meter: ProxyMeter,
 }
 
-pub(super) fn run(args: &Args) -> Result<()> {
+pub(super) fn run(args: &IngressBenchArgs) -> Result<()> {
     ensure!(args.runs > 0, "--runs must be at least 1");
     let (runs, window_ms, transfer_bytes, idle_clients) =
         if args.quick { (1, 500, 64 << 20, 200) } else { (args.runs, 1500, 1 << 30, 800) };
-    let size =
-        Size { runs, window: Duration::from_millis(window_ms), transfer_bytes, idle_clients };
-    let mut phases = Phases::new();
-    phases.run("set-up", || setup::ensure(&[setup::LAB, setup::HTTP]))?;
-    let bin_dir =
-        phases.run("build", || Cluster::build(args.bin_dir.as_deref(), Speed::OfRunning))?;
+    let size = WorkloadSize {
+        runs,
+        window: Duration::from_millis(window_ms),
+        transfer_bytes,
+        idle_clients,
+    };
+    let mut phases = PhaseTimer::new();
+    phases.run("set-up", || setup::ensure_root_and_tools(&[setup::LAB, setup::HTTP]))?;
+    let bin_dir = phases.run("build", || {
+        LabCluster::build_binaries(args.bin_dir.as_deref(), BuildProfile::Release)
+    })?;
     let archive = phases.run("image", image::build)?;
-    interrupt::remove_labs(&[NAME])?;
-    let mut report = Report::new(size);
-    let options = LabOptions { managers: 1, ..LabOptions::new(NAME, bin_dir) };
-    phases.run("cluster", || with(&options, |it| measure(it, &archive, size, &mut report)))?;
+    interrupt::remove_labs_on_signal(&[LAB_NAME])?;
+    let mut report = IngressReport::new(size);
+    let options = LabOptions { managers: 1, ..LabOptions::new(LAB_NAME, bin_dir) };
+    phases.run("cluster", || {
+        with_cluster(&options, |cluster| measure(cluster, &archive, size, &mut report))
+    })?;
     print!("{report}");
     eprintln!("bench: {}", phases.summary());
     Ok(())
 }
 
-fn measure(cluster: &Cluster, archive: &Path, size: Size, report: &mut Report) -> Result<()> {
-    let site = Site::build(cluster, archive, size)?;
-    let mut doors = vec![site.door(Proxy::Ingress)?];
-    doors.extend(others::start(&site, report)?);
-    let far = site.door(Proxy::IngressFar)?;
-    report.others_percent = busy_percent()?;
-    for door in &doors {
-        memory(&site, door, report).with_context(|| door.proxy.title())?;
+fn measure(
+    cluster: &LabCluster,
+    archive: &Path,
+    size: WorkloadSize,
+    report: &mut IngressReport,
+) -> Result<()> {
+    let site = BenchSite::build(cluster, archive, size)?;
+    let mut endpoints = vec![site.endpoint(ProxyKind::Ingress)?];
+    endpoints.extend(reference_proxies::start(&site, report)?);
+    let remote = site.endpoint(ProxyKind::IngressRemoteTask)?;
+    report.background_cpu_percent = busy_percent()?;
+    for endpoint in &endpoints {
+        measure_memory(&site, endpoint, report).with_context(|| endpoint.proxy.title())?;
     }
     for run in 1..=size.runs {
         eprintln!("    run {run}");
-        for measure in Measure::OF_LOAD {
-            let is_far_too = [Measure::Http1, Measure::Latency].contains(&measure);
-            for door in doors.iter().chain(is_far_too.then_some(&far)) {
-                sample(&site, door, measure, report)
-                    .with_context(|| format!("{}: {}", door.proxy.title(), measure.title()))?;
+        for metric in ProxyMetric::UNDER_LOAD {
+            let include_remote = [ProxyMetric::Http1, ProxyMetric::Latency].contains(&metric);
+            for endpoint in endpoints.iter().chain(include_remote.then_some(&remote)) {
+                take_sample(&site, endpoint, metric, report)
+                    .with_context(|| format!("{}: {}", endpoint.proxy.title(), metric.title()))?;
             }
         }
-        report.sample(Proxy::Ingress, Measure::NewRoute, site.add_route(run)?);
-        report.sample(Proxy::Ingress, Measure::NewCertificate, site.upload_certificate(run)?);
+        report.add_sample(ProxyKind::Ingress, ProxyMetric::NewRoute, site.add_route(run)?);
+        report.add_sample(
+            ProxyKind::Ingress,
+            ProxyMetric::NewCertificate,
+            site.upload_certificate(run)?,
+        );
     }
     Ok(())
 }
 
-/// Once, and first: later a process has free memory from earlier loads, which would hide what it needs.
-fn memory(site: &Site, door: &Door, report: &mut Report) -> Result<()> {
-    let (resident, own) = door.meter.idle_kib()?;
-    report.sample(door.proxy, Measure::IdleResident, resident);
-    report.sample(door.proxy, Measure::IdleOwn, own);
-    let growth = door.meter.growth_kib(|| {
-        load::transfer(site, door, Direction::Down)?;
-        load::transfer(site, door, Direction::Up)
+/// Measures memory usage. This runs once, before any load: later a process could reuse memory that it has freed, which
+/// would hide its real demand.
+fn measure_memory(
+    site: &BenchSite,
+    endpoint: &ProxyEndpoint,
+    report: &mut IngressReport,
+) -> Result<()> {
+    let (resident, anonymous) = endpoint.meter.idle_kib()?;
+    report.add_sample(endpoint.proxy, ProxyMetric::IdleResident, resident);
+    report.add_sample(endpoint.proxy, ProxyMetric::IdleAnonymous, anonymous);
+    let growth = endpoint.meter.growth_kib(|| {
+        load::transfer(site, endpoint, TransferDirection::Download)?;
+        load::transfer(site, endpoint, TransferDirection::Upload)
     })?;
-    report.sample(door.proxy, Measure::Growth, growth);
-    let before = door.meter.anonymous_kib()?;
-    let clients = visitor::idle(site, door)?;
-    let each = (door.meter.anonymous_kib()? - before) / clients.len() as f64;
-    report.sample(door.proxy, Measure::IdleClient, each);
+    report.add_sample(endpoint.proxy, ProxyMetric::MemoryGrowth, growth);
+    let before = endpoint.meter.anonymous_kib()?;
+    let clients = https_client::connect_idle_clients(site, endpoint)?;
+    let per_client = (endpoint.meter.anonymous_kib()? - before) / clients.len() as f64;
+    report.add_sample(endpoint.proxy, ProxyMetric::IdleClient, per_client);
     Ok(())
 }
 
-fn sample(site: &Site, door: &Door, measure: Measure, report: &mut Report) -> Result<()> {
-    let before = door.meter.spent()?;
-    let value = match measure {
-        Measure::Down | Measure::Up => {
-            let direction = if measure == Measure::Up { Direction::Up } else { Direction::Down };
-            load::transfer(site, door, direction)?;
-            (door.meter.spent()? - before) * f64::from(1 << 30) / site.size.transfer_bytes as f64
+fn take_sample(
+    site: &BenchSite,
+    endpoint: &ProxyEndpoint,
+    metric: ProxyMetric,
+    report: &mut IngressReport,
+) -> Result<()> {
+    let before = endpoint.meter.cpu_seconds()?;
+    let value = match metric {
+        ProxyMetric::Download | ProxyMetric::Upload => {
+            let direction = if metric == ProxyMetric::Upload {
+                TransferDirection::Upload
+            } else {
+                TransferDirection::Download
+            };
+            load::transfer(site, endpoint, direction)?;
+            (endpoint.meter.cpu_seconds()? - before) * f64::from(1 << 30)
+                / site.size.transfer_bytes as f64
         }
-        Measure::Latency => {
-            // The same load for all, unless that is more than half of what one carries.
-            let carried = |proxy| report.latest(proxy, Measure::Throughput).context("no load yet");
-            let rate = carried(door.proxy)?.min(carried(Proxy::Ingress)?) / 2.0;
-            visitor::p99(site, door, rate)?
+        ProxyMetric::Latency => {
+            // All proxies get the same request rate, unless it exceeds half of a proxy's own throughput.
+            let throughput = |proxy| {
+                report.latest(proxy, ProxyMetric::Throughput).context("throughput was not measured")
+            };
+            let rate = throughput(endpoint.proxy)?.min(throughput(ProxyKind::Ingress)?) / 2.0;
+            https_client::p99_latency(site, endpoint, rate)?
         }
         _ => {
-            let requests = load::small(site, door, measure)?;
-            if measure == Measure::Http1 {
+            let requests = load::send_small_requests(site, endpoint, metric)?;
+            if metric == ProxyMetric::Http1 {
                 let rate = requests / site.size.window.as_secs_f64();
-                report.sample(door.proxy, Measure::Throughput, rate);
+                report.add_sample(endpoint.proxy, ProxyMetric::Throughput, rate);
             }
-            (door.meter.spent()? - before) / requests
+            (endpoint.meter.cpu_seconds()? - before) / requests
         }
     };
-    report.sample(door.proxy, measure, value);
+    report.add_sample(endpoint.proxy, metric, value);
     Ok(())
 }

@@ -9,24 +9,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use cluster_lab::LabOptions;
 
-use super::idle::{TICKS_PER_SECOND, ticks};
+use super::idle::{TICKS_PER_SECOND, cpu_ticks};
 use super::network;
-use crate::cluster::{Cluster, Speed};
+use crate::cluster::{BuildProfile, LabCluster};
 use crate::{interrupt, setup};
 
-const NAME: &str = "bench-lists";
+const LAB_NAME: &str = "bench-lists";
 const RUNS: u32 = 10;
 /// One deploy changes at most 1,000 services.
 const STACK_SIZE: u64 = 1000;
-/// The leader still issues certificates after a deploy has returned.
-const SETTLE: Duration = Duration::from_secs(15);
-pub(super) const LISTS: [&str; 7] =
+/// Wait before measuring idle usage, because the leader still issues certificates after a deploy has returned.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+pub(super) const LIST_COMMANDS: [&str; 7] =
     ["service ls", "secret ls", "volume ls", "route ls", "network ls", "stack ls", "cluster info"];
-pub(super) const DEPLOY: &str = "stack deploy --detach --resolve-image=never";
+pub(super) const DEPLOY_COMMAND: &str = "stack deploy --detach --resolve-image=never";
 
 #[derive(clap::Args)]
-pub(super) struct Args {
-    /// Use the programs in this folder instead of building them.
+pub(super) struct ListBenchArgs {
+    /// Use the binaries in this directory instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
     /// The number of services, in stacks of 1,000. Each has no replicas, a route, a secret and a volume.
@@ -37,12 +37,12 @@ pub(super) struct Args {
     seconds: u64,
 }
 
-pub(super) fn run(args: &Args) -> Result<()> {
-    setup::ensure(&[setup::LAB])?;
-    let bin_dir = Cluster::build(args.bin_dir.as_deref(), Speed::OfRunning)?;
-    let options = LabOptions { managers: 1, workers: 1, ..LabOptions::new(NAME, bin_dir) };
-    interrupt::remove_labs(&[NAME])?;
-    network::with(&options, |cluster| measure(cluster, args))
+pub(super) fn run(args: &ListBenchArgs) -> Result<()> {
+    setup::ensure_root_and_tools(&[setup::LAB])?;
+    let bin_dir = LabCluster::build_binaries(args.bin_dir.as_deref(), BuildProfile::Release)?;
+    let options = LabOptions { managers: 1, workers: 1, ..LabOptions::new(LAB_NAME, bin_dir) };
+    interrupt::remove_labs_on_signal(&[LAB_NAME])?;
+    network::with_cluster(&options, |cluster| measure(cluster, args))
 }
 
 /// Writes the Compose file of the stack `many`, with a service for each of `numbers`, and returns its path.
@@ -63,25 +63,29 @@ pub(super) fn write_stack(directory: &Path, numbers: Range<u64>) -> Result<PathB
     Ok(path)
 }
 
-fn measure(cluster: &Cluster, args: &Args) -> Result<()> {
+fn measure(cluster: &LabCluster, args: &ListBenchArgs) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let processes = cluster.lab.processes("manager-1")?;
-    let manager =
-        processes.iter().find(|it| it.name == "cluster-manager").context("no manager runs")?;
+    let manager = processes
+        .iter()
+        .find(|process| process.name == "cluster-manager")
+        .context("no manager is running")?;
     let cpu_seconds = || {
-        anyhow::Ok(ticks(manager.pid).context("the manager has exited")? as f64 / TICKS_PER_SECOND)
+        anyhow::Ok(
+            cpu_ticks(manager.pid).context("the manager has exited")? as f64 / TICKS_PER_SECOND,
+        )
     };
-    let time = |command: &str, flags: &[&str], runs: u32| {
-        let words: Vec<&str> = command.split(' ').chain(flags.iter().copied()).collect();
+    let time_command = |command: &str, flags: &[&str], runs: u32| {
+        let argv: Vec<&str> = command.split(' ').chain(flags.iter().copied()).collect();
         let (started, before) = (Instant::now(), cpu_seconds()?);
-        (0..runs).try_for_each(|_| cluster.ctl(&words).map(drop))?;
+        (0..runs).try_for_each(|_| cluster.ctl(&argv).map(drop))?;
         let (elapsed, cpu) =
             (started.elapsed() / runs, (cpu_seconds()? - before) / f64::from(runs));
         println!("| `{command}` | {} ms | {:.0} ms |", elapsed.as_millis(), cpu * 1000.0);
         anyhow::Ok(())
     };
-    let idle = |label: &str| {
-        thread::sleep(SETTLE);
+    let measure_idle = |label: &str| {
+        thread::sleep(SETTLE_TIME);
         let (started, before) = (Instant::now(), cpu_seconds()?);
         thread::sleep(Duration::from_secs(args.seconds));
         let percent = 100.0 * (cpu_seconds()? - before) / started.elapsed().as_secs_f64();
@@ -92,12 +96,12 @@ fn measure(cluster: &Cluster, args: &Args) -> Result<()> {
     for first in (0..args.services).step_by(STACK_SIZE as usize) {
         let file = write_stack(directory.path(), first..args.services.min(first + STACK_SIZE))?;
         let flags = ["-c", &file.display().to_string(), &format!("from{first}")];
-        time(DEPLOY, &flags, 1)?;
-        time("stack diff", &flags, RUNS)?;
+        time_command(DEPLOY_COMMAND, &flags, 1)?;
+        time_command("stack diff", &flags, RUNS)?;
     }
-    idle("without")?;
-    LISTS.iter().try_for_each(|list| time(list, &[], RUNS))?;
+    measure_idle("without")?;
+    LIST_COMMANDS.iter().try_for_each(|list| time_command(list, &[], RUNS))?;
     // This is the loopback address of the manager's own namespace in the lab.
     cluster.ctl(&["alert", "create", "bench", "--webhook", "http://127.0.0.1:9"])?;
-    idle("with")
+    measure_idle("with")
 }

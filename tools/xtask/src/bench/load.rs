@@ -1,8 +1,7 @@
-//! A steady load on the published port while something happens to the cluster behind it, and how
-//! many requests failed.
+//! Sends a constant load to the published port during a disruption of the cluster, and counts the failed requests.
 //!
-//! Open loop: a request is due every so often whether or not the ones before were answered, so a
-//! cluster that stalls cannot hide it. Bounded in rate, in time and in requests under way.
+//! The load is open-loop: requests are scheduled at fixed intervals, whether or not earlier ones have completed, so a
+//! stall of the cluster shows in the results. The rate, the duration and the number of requests in flight are bounded.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,112 +11,116 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::{Cluster, ask};
+use crate::cluster::{LabCluster, http_get};
 
-/// Requests a second over all workers.
-pub(super) const RATE: u64 = 500;
-/// Threads that share the rate: as many requests are under way at most.
+/// Total request rate across all workers.
+pub(super) const REQUESTS_PER_SECOND: u64 = 500;
+/// Number of threads that share the rate, and hence the maximum number of requests in flight.
 const CLIENTS: u64 = 50;
-/// A load ends by itself after so long.
-const LONGEST: Duration = Duration::from_secs(120);
+/// The load stops by itself after this time.
+const MAX_DURATION: Duration = Duration::from_secs(120);
 
-/// Requests that are being sent.
-pub(super) struct Load {
+/// A running load generator.
+pub(super) struct LoadGenerator {
     stop: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
-    clients: Vec<JoinHandle<Vec<Outcome>>>,
+    clients: Vec<JoinHandle<Vec<RequestOutcome>>>,
 }
 
-struct Outcome {
-    to: SocketAddr,
-    took: Duration,
+struct RequestOutcome {
+    address: SocketAddr,
+    latency: Duration,
     error: Option<String>,
 }
 
-/// What became of them.
-pub(super) struct Told {
+/// Statistics of the requests that a load generator sent.
+pub(super) struct LoadSummary {
     pub sent: usize,
     pub failed: usize,
     pub p99: Duration,
     pub first_error: Option<String>,
 }
 
-impl Load {
-    /// Starts the load from the client's place and waits until it flows.
-    pub fn start(cluster: &Cluster) -> Result<Self> {
+impl LoadGenerator {
+    /// Starts the load in the client's network namespace, and waits until requests are being sent.
+    pub fn start(cluster: &LabCluster) -> Result<Self> {
         let workers = cluster.workers()?;
-        ensure!(!workers.is_empty(), "no worker is on");
+        ensure!(!workers.is_empty(), "no worker is running");
         let addresses: Arc<Vec<IpAddr>> =
             Arc::new(workers.into_iter().map(|(_, address)| address).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let sent = Arc::new(AtomicU64::new(0));
-        let begin = Instant::now();
+        let started = Instant::now();
         let clients = (0..CLIENTS).map(|number| {
             let (stop, sent, addresses) = (stop.clone(), sent.clone(), addresses.clone());
-            // A new thread lives in the namespace of the one that made it.
-            let start =
-                move || std::thread::spawn(move || client(number, begin, &addresses, &stop, &sent));
-            cluster.lab.inside("client", start).context("starting the load")
+            // A new thread inherits the network namespace of the thread that spawns it.
+            let start = move || {
+                std::thread::spawn(move || run_client(number, started, &addresses, &stop, &sent))
+            };
+            cluster.lab.in_netns("client", start).context("starting the load")
         });
         let clients = clients.collect::<Result<Vec<_>>>()?;
         let load = Self { stop, sent, clients };
-        load.flow()?;
+        load.wait_for_progress()?;
         Ok(load)
     }
 
     /// Waits for another half second's worth of requests.
-    fn flow(&self) -> Result<()> {
-        let wanted = self.sent.load(Ordering::Acquire) + RATE / 2;
-        let begin = Instant::now();
-        while self.sent.load(Ordering::Acquire) < wanted {
-            ensure!(begin.elapsed() < Duration::from_secs(20), "the load does not flow");
+    fn wait_for_progress(&self) -> Result<()> {
+        let target = self.sent.load(Ordering::Acquire) + REQUESTS_PER_SECOND / 2;
+        let started = Instant::now();
+        while self.sent.load(Ordering::Acquire) < target {
+            ensure!(
+                started.elapsed() < Duration::from_secs(20),
+                "the load generator makes no progress"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
     }
 
-    /// Lets some more through and ends it. What was sent to `dead` after it died counts as its own
-    /// loss, not the cluster's, and is left out.
-    pub fn stop(self, dead: Option<IpAddr>) -> Result<Told> {
-        self.flow()?;
+    /// Waits for some more requests, and then stops the load. Requests to `dead_worker` are excluded, because their
+    /// failure is not the cluster's fault.
+    pub fn stop(self, dead_worker: Option<IpAddr>) -> Result<LoadSummary> {
+        self.wait_for_progress()?;
         self.stop.store(true, Ordering::Release);
         let mut outcomes = Vec::new();
         for client in self.clients {
             outcomes.extend(client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?);
         }
-        outcomes.retain(|outcome| Some(outcome.to.ip()) != dead);
-        let mut times: Vec<Duration> = outcomes.iter().map(|outcome| outcome.took).collect();
-        times.sort_unstable();
-        let p99 = times.get(times.len() * 99 / 100).copied().unwrap_or_default();
+        outcomes.retain(|outcome| Some(outcome.address.ip()) != dead_worker);
+        let mut latencies: Vec<Duration> = outcomes.iter().map(|outcome| outcome.latency).collect();
+        latencies.sort_unstable();
+        let p99 = latencies.get(latencies.len() * 99 / 100).copied().unwrap_or_default();
         let failed = outcomes.iter().filter(|outcome| outcome.error.is_some()).count();
         let first_error = outcomes.iter().find_map(|outcome| outcome.error.clone());
-        Ok(Told { sent: outcomes.len(), failed, p99, first_error })
+        Ok(LoadSummary { sent: outcomes.len(), failed, p99, first_error })
     }
 }
 
-fn client(
+fn run_client(
     number: u64,
-    begin: Instant,
+    started: Instant,
     addresses: &[IpAddr],
     stop: &AtomicBool,
     sent: &AtomicU64,
-) -> Vec<Outcome> {
+) -> Vec<RequestOutcome> {
     let period = Duration::from_secs(1) * u32::try_from(CLIENTS).unwrap_or(1)
-        / u32::try_from(RATE).unwrap_or(1);
+        / u32::try_from(REQUESTS_PER_SECOND).unwrap_or(1);
     let mut due =
-        begin + period * u32::try_from(number).unwrap_or(0) / u32::try_from(CLIENTS).unwrap_or(1);
-    let mut turn = usize::try_from(number).unwrap_or(0);
+        started + period * u32::try_from(number).unwrap_or(0) / u32::try_from(CLIENTS).unwrap_or(1);
+    let mut next_index = usize::try_from(number).unwrap_or(0);
     let mut outcomes = Vec::new();
-    while !stop.load(Ordering::Acquire) && begin.elapsed() < LONGEST {
+    while !stop.load(Ordering::Acquire) && started.elapsed() < MAX_DURATION {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         due += period;
-        let to = SocketAddr::from((addresses[turn % addresses.len()], 80));
-        turn += 1;
-        let asked = Instant::now();
-        let answer = ask(to, "/");
+        let address = SocketAddr::from((addresses[next_index % addresses.len()], 80));
+        next_index += 1;
+        let sent_at = Instant::now();
+        let response = http_get(address, "/");
         sent.fetch_add(1, Ordering::AcqRel);
-        let error = answer.err().map(|error| error.to_string());
-        outcomes.push(Outcome { to, took: asked.elapsed(), error });
+        let error = response.err().map(|error| error.to_string());
+        outcomes.push(RequestOutcome { address, latency: sent_at.elapsed(), error });
     }
     outcomes
 }

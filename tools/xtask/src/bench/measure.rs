@@ -1,12 +1,12 @@
-//! `cargo xtask bench measure`: what measuring costs a worker. It needs the real machine of the worker's tests, so it
-//! is one of them.
+//! `cargo xtask bench measure`: the cost of collecting container metrics on a worker. The benchmark needs the real-host
+//! fixture of the worker's tests, so it is implemented as one of these tests.
 
 use anyhow::Result;
 
 use crate::{cargo, setup};
 
 pub(super) fn run() -> Result<()> {
-    setup::ensure(&[setup::LAB, setup::BASIC])?;
+    setup::ensure_root_and_tools(&[setup::LAB, setup::BASIC])?;
     let mut command = cargo::cargo(["test", "--release", "--quiet"]);
     command.args(["--package", "cluster-worker", "--test", "it"]);
     command.args(["--", "--ignored", "--nocapture", "measure::cost"]);

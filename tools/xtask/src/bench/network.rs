@@ -1,15 +1,16 @@
-//! `cargo xtask bench network`: what traffic between tasks, published ports and names cost, beside Docker's
-//! networks, HAProxy and machines without us.
+//! `cargo xtask bench network`: measures the cost of task-to-task traffic, published ports and DNS, compared with
+//! Docker's networks, HAProxy and plain hosts.
 //!
-//! A cluster of one manager and two workers, another one whose workers use the tunnel, and `dockerd` on two
-//! machines of its own. The same clients and servers enter the network namespaces of their tasks: `places` finds
-//! those, `traffic` sends, `meter` weighs, `names` asks, `report` compares. All ways are measured in turn, run after
-//! run, so that a slow moment of the machine meets them all.
+//! The benchmark starts a cluster of one manager and two workers, a second cluster whose workers use the tunnel, and
+//! `dockerd` on two separate nodes. The same clients and servers run in the network namespaces of all their tasks.
+//! `topology` finds these namespaces, `traffic` generates load, `meter` measures CPU time, `dns` sends DNS queries, and
+//! `report` compares the results. Each run measures all network paths in turn, so that a temporary slowdown of the host
+//! affects all of them.
 
+mod dns;
 mod meter;
-mod names;
-mod places;
 mod report;
+mod topology;
 mod traffic;
 
 use std::path::{Path, PathBuf};
@@ -18,125 +19,136 @@ use anyhow::{Result, ensure};
 use cluster_lab::{Lab, LabOptions};
 
 use crate::cargo;
-use crate::cluster::{Cluster, Speed};
+use crate::cluster::{BuildProfile, LabCluster};
 use crate::image;
 use crate::interrupt;
-use crate::phases::Phases;
+use crate::phases::PhaseTimer;
 use crate::setup;
 
 pub(super) use meter::busy_percent;
-pub(super) use places::until;
+pub(super) use topology::retry;
 
-use meter::Meter;
-use places::Route;
-use report::Report;
-use traffic::Kind;
+use meter::CpuMeter;
+use report::NetworkReport;
+use topology::NetworkPath;
+use traffic::TrafficKind;
 
-const NAME: &str = "bench-network";
-const DOCKER: &str = "bench-docker";
-const TUNNEL: &str = "bench-tunnel";
+const LAB_NAME: &str = "bench-network";
+const DOCKER_LAB_NAME: &str = "bench-docker";
+const TUNNEL_LAB_NAME: &str = "bench-tunnel";
 
 #[derive(clap::Args)]
-pub(super) struct Args {
-    /// Use the programs in this folder instead of building them.
+pub(super) struct NetworkBenchArgs {
+    /// Use the binaries in this directory instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
-    /// Runs of each measurement.
+    /// Number of runs of each measurement.
     #[arg(long, default_value_t = 5)]
     runs: usize,
 }
 
-pub(super) fn run(args: &Args) -> Result<()> {
+pub(super) fn run(args: &NetworkBenchArgs) -> Result<()> {
     ensure!(args.runs > 0, "--runs must be at least 1");
-    let mut phases = Phases::new();
-    phases.run("set-up", || setup::ensure(&[setup::LAB]))?;
-    let bin_dir =
-        phases.run("build", || Cluster::build(args.bin_dir.as_deref(), Speed::OfRunning))?;
+    let mut phases = PhaseTimer::new();
+    phases.run("set-up", || setup::ensure_root_and_tools(&[setup::LAB]))?;
+    let bin_dir = phases.run("build", || {
+        LabCluster::build_binaries(args.bin_dir.as_deref(), BuildProfile::Release)
+    })?;
     let archive = phases.run("image", image::build)?;
-    interrupt::remove_labs(&[NAME, DOCKER, TUNNEL])?;
-    let mut report = Report::new(args.runs);
-    let docker = phases.run("docker", || Ok(docker(&bin_dir, &archive, &mut report)))?;
-    let measured = phases.run("cluster", || cluster(&bin_dir, &archive, docker, &mut report));
-    Lab::remove_in(&LabOptions::new(DOCKER, &bin_dir).base, DOCKER)?;
-    measured?;
+    interrupt::remove_labs_on_signal(&[LAB_NAME, DOCKER_LAB_NAME, TUNNEL_LAB_NAME])?;
+    let mut report = NetworkReport::new(args.runs);
+    let docker_paths =
+        phases.run("docker", || Ok(set_up_docker(&bin_dir, &archive, &mut report)))?;
+    let result =
+        phases.run("cluster", || run_clusters(&bin_dir, &archive, docker_paths, &mut report));
+    Lab::remove_in(&LabOptions::new(DOCKER_LAB_NAME, &bin_dir).base, DOCKER_LAB_NAME)?;
+    result?;
     print!("{report}");
     eprintln!("bench: {}", phases.summary());
     Ok(())
 }
 
-/// The ways over Docker's bridge and its overlay network, where there is a Docker that runs.
-fn docker(bin_dir: &Path, archive: &Path, report: &mut Report) -> Vec<Route> {
-    if !setup::installed("dockerd") || !setup::installed("docker") {
+/// Returns the paths over Docker's bridge and overlay network, if Docker is installed and works.
+fn set_up_docker(bin_dir: &Path, archive: &Path, report: &mut NetworkReport) -> Vec<NetworkPath> {
+    if !setup::has_binary("dockerd") || !setup::has_binary("docker") {
         report.note("Docker is not installed here (`apt install docker.io`), so it was skipped.");
         return Vec::new();
     }
-    // Ours stay worth printing when the others do not run on this kernel.
-    let mut routes = Vec::new();
-    match places::docker(DOCKER, bin_dir, archive) {
+    // Our own results are still printed if Docker does not run on this kernel.
+    let mut paths = Vec::new();
+    match topology::docker_paths(DOCKER_LAB_NAME, bin_dir, archive) {
         Ok((bridge, overlay)) => {
-            routes.push(bridge);
+            paths.push(bridge);
             match overlay {
-                Ok(overlay) => routes.push(overlay),
+                Ok(overlay) => paths.push(overlay),
                 Err(error) => report.note(&format!("Docker's overlay was skipped: {error:#}.")),
             }
         }
         Err(error) => report.note(&format!("Docker was skipped: {error:#}.")),
     }
-    routes
+    paths
 }
 
-fn cluster(bin_dir: &Path, archive: &Path, docker: Vec<Route>, report: &mut Report) -> Result<()> {
+fn run_clusters(
+    bin_dir: &Path,
+    archive: &Path,
+    docker_paths: Vec<NetworkPath>,
+    report: &mut NetworkReport,
+) -> Result<()> {
     let options = |name| LabOptions { managers: 1, workers: 2, ..LabOptions::new(name, bin_dir) };
-    let mut tunnel = options(TUNNEL);
+    let mut tunnel = options(TUNNEL_LAB_NAME);
     tunnel.env.push(("CLUSTER_WORKER_DIRECT".to_owned(), "false".to_owned()));
-    with(&tunnel, |other| {
-        let tasks = places::tasks(other, archive)?;
-        let routes = docker.into_iter().chain([places::tunnel(&tasks)?]).collect();
-        with(&options(NAME), |cluster| measure(cluster, archive, routes, report))
+    with_cluster(&tunnel, |tunnel_cluster| {
+        let tasks = topology::start_tasks(tunnel_cluster, archive)?;
+        let paths = docker_paths.into_iter().chain([topology::tunnel_path(&tasks)?]).collect();
+        with_cluster(&options(LAB_NAME), |cluster| measure(cluster, archive, paths, report))
     })
 }
 
-/// Does `work` with a cluster that is there as long.
-pub(super) fn with(options: &LabOptions, work: impl FnOnce(&Cluster) -> Result<()>) -> Result<()> {
+/// Starts a cluster, runs `work` on it, and removes the cluster again.
+pub(super) fn with_cluster(
+    options: &LabOptions,
+    work: impl FnOnce(&LabCluster) -> Result<()>,
+) -> Result<()> {
     Lab::remove_in(&options.base, &options.name)?;
-    let cluster = Cluster::with(options)?;
-    let done = work(&cluster);
-    if done.is_err() {
+    let cluster = LabCluster::with_options(options)?;
+    let result = work(&cluster);
+    if result.is_err() {
         cluster.save_logs(&cargo::metadata()?.target_directory.join("bench-logs"))?;
     }
     let removed = cluster.down();
-    done.and(removed)
+    result.and(removed)
 }
 
 fn measure(
-    cluster: &Cluster,
+    cluster: &LabCluster,
     archive: &Path,
-    mut routes: Vec<Route>,
-    report: &mut Report,
+    mut paths: Vec<NetworkPath>,
+    report: &mut NetworkReport,
 ) -> Result<()> {
-    let tasks = places::tasks(cluster, archive)?;
-    routes.extend(places::ours(cluster, &tasks)?);
-    let has_proxy = setup::installed("haproxy");
-    if !has_proxy {
+    let tasks = topology::start_tasks(cluster, archive)?;
+    paths.extend(topology::cluster_paths(cluster, &tasks)?);
+    let has_haproxy = setup::has_binary("haproxy");
+    if !has_haproxy {
         report.note("HAProxy is not installed here (`apt install haproxy`), so it was skipped.");
     }
-    routes.extend(places::others(cluster, has_proxy)?);
-    for route in &routes {
-        places::until(&format!("an answer: {}", route.way.title()), || {
-            traffic::reach(&route.from, route.to)
+    paths.extend(topology::baseline_paths(cluster, has_haproxy)?);
+    for path in &paths {
+        topology::retry(&format!("a response: {}", path.kind.title()), || {
+            traffic::probe(&path.from, path.to)
         })?;
     }
-    report.others_percent = meter::busy_percent()?;
-    let meter = Meter::of(&cluster.lab)?;
+    report.background_cpu_percent = meter::busy_percent()?;
+    let meter = CpuMeter::new(&cluster.lab)?;
     for run in 1..=report.runs {
         eprintln!("    run {run}");
-        for kind in [Kind::Small, Kind::Bulk] {
-            for route in &routes {
-                let rate = traffic::measure(&meter, &route.from, route.to, kind)?;
-                report.sample(route.way, kind, rate);
+        for kind in [TrafficKind::Small, TrafficKind::Bulk] {
+            for path in &paths {
+                let rate = traffic::measure(&meter, &path.from, path.to, kind)?;
+                report.add_sample(path.kind, kind, rate);
             }
         }
-        report.names.push(names::answered_a_second(&tasks.caller, places::NEAR)?);
+        report.dns_rates.push(dns::responses_per_second(&tasks.caller, topology::LOCAL_SERVICE)?);
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `cargo xtask bench scale`: builds the managers and the simulated workers, and runs one shape.
+//! `cargo xtask bench scale`: builds the managers and the simulated workers, and runs the benchmark for one workload
+//! shape.
 
 use std::path::PathBuf;
 
@@ -7,10 +8,10 @@ use anyhow::Result;
 use crate::cargo;
 
 #[derive(clap::Args)]
-// The measurement has help of its own.
+// `--help` is passed on to the benchmark binary, which has its own help.
 #[command(disable_help_flag = true)]
-pub(super) struct Args {
-    /// Use the programs in this folder instead of building them.
+pub(super) struct ScaleBenchArgs {
+    /// Use the binaries in this directory instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
     /// Flags of the measurement, such as `--nodes 5000 --managers 3 --shape 1 --output json`; `--help` lists
@@ -19,9 +20,9 @@ pub(super) struct Args {
     flags: Vec<String>,
 }
 
-pub(super) fn run(args: &Args) -> Result<()> {
+pub(super) fn run(args: &ScaleBenchArgs) -> Result<()> {
     let bin_dir = match &args.bin_dir {
-        Some(folder) => folder.clone(),
+        Some(dir) => dir.clone(),
         None => build()?,
     };
     let mut command = std::process::Command::new(bin_dir.join("cluster-scale"));

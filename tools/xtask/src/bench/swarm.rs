@@ -1,7 +1,7 @@
-//! Measuring Docker Swarm on the same machines: a `dockerd` on each, and its own API.
+//! Measures Docker Swarm on the same lab topology, with a `dockerd` on each node, through Docker's API.
 //!
-//! "Running" is the state Swarm shows for a task. Nothing is published: Swarm's routing mesh needs
-//! IPVS, which not every kernel has, and leaving it out is in Swarm's favour.
+//! A task counts as running when Swarm reports that state. No port is published, because Swarm's routing mesh needs
+//! IPVS, which not every kernel has. This omission favours Swarm.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,28 +9,28 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster_lab::{Lab, LabOptions, Role};
+use cluster_lab::{Lab, LabOptions, NodeRole};
 use serde_json::Value;
 
 use crate::cluster::kill_process;
 
 use super::docker;
-use super::figures::{Contender, Figure, Report};
 use super::idle;
+use super::report::{BenchReport, BenchScenario, Orchestrator};
 
-pub(super) const NAME: &str = "swarm";
-const PATIENCE: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(2);
+pub(super) const LAB_NAME: &str = "swarm";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A running task as Swarm's API lists it.
 #[derive(Clone, Debug)]
-struct Task {
+struct SwarmTask {
     id: String,
     slot: u64,
     node: String,
 }
 
-struct Swarm {
+struct SwarmCluster {
     lab: Lab,
 }
 
@@ -38,58 +38,69 @@ pub(super) fn measure(
     bin_dir: &Path,
     archive: &Path,
     runs: usize,
-    report: &mut Report,
+    report: &mut BenchReport,
 ) -> Result<()> {
-    let options = LabOptions::new(NAME, bin_dir);
-    Lab::remove_in(&options.base, NAME)?;
-    let swarm = Swarm { lab: Lab::up_machines(&options, |machine| docker::daemon(NAME, machine))? };
-    let measured = swarm.form(archive).and_then(|()| swarm.all(runs, report));
+    let options = LabOptions::new(LAB_NAME, bin_dir);
+    Lab::remove_in(&options.base, LAB_NAME)?;
+    let swarm = SwarmCluster {
+        lab: Lab::up_machines(&options, |machine| docker::daemon_argv(LAB_NAME, machine))?,
+    };
+    let result = swarm.bootstrap(archive).and_then(|()| swarm.run_scenarios(runs, report));
     let removed = swarm.lab.down().context("removing the lab");
-    measured.and(removed)
+    result.and(removed)
 }
 
-impl Swarm {
+impl SwarmCluster {
     fn docker(&self, node: &str, args: &[&str]) -> Result<String> {
-        docker::call(&self.lab, node, args)
+        docker::run_cli(&self.lab, node, args)
     }
 
-    /// Asks a node's API through its socket, seen through the daemon's root folder.
-    fn api(&self, node: &str, path: &str) -> Result<Value> {
+    /// Sends a GET request to a node's Docker API. The socket is reached through the daemon's root directory in
+    /// `/proc`.
+    fn api_get(&self, node: &str, path: &str) -> Result<Value> {
         let status = self.lab.status()?.into_iter().find(|row| row.name == node);
         let pid = status
             .and_then(|row| row.pid)
             .with_context(|| format!("dockerd does not run on {node}"))?;
         let mut stream = UnixStream::connect(format!("/proc/{pid}/root/run/docker.sock"))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        // Version 1.0, so that the answer is not chunked.
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        // HTTP/1.0 prevents a chunked response.
         write!(stream, "GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
         let (head, body) =
-            answer.split_once("\r\n\r\n").context("the API's answer has no end of head")?;
+            response.split_once("\r\n\r\n").context("the API response has incomplete headers")?;
         ensure!(head.contains(" 200 "), "{path}: {}", head.lines().next().unwrap_or_default());
         Ok(serde_json::from_str(body)?)
     }
 
-    fn nodes(&self, role: Role) -> Result<Vec<(String, String)>> {
+    fn nodes(&self, role: NodeRole) -> Result<Vec<(String, String)>> {
         let nodes = self.lab.status()?.into_iter().filter(|node| node.role == role);
         Ok(nodes.map(|node| (node.name, node.address.to_string())).collect())
     }
 
-    fn form(&self, archive: &Path) -> Result<()> {
-        let (managers, workers) = (self.nodes(Role::Manager)?, self.nodes(Role::Worker)?);
+    fn bootstrap(&self, archive: &Path) -> Result<()> {
+        let (managers, workers) = (self.nodes(NodeRole::Manager)?, self.nodes(NodeRole::Worker)?);
         for (node, _) in managers.iter().chain(&workers) {
-            until("dockerd to answer", || Ok(self.api(node, "/info").is_ok()))?;
+            wait_until("a response from dockerd", || Ok(self.api_get(node, "/info").is_ok()))?;
         }
         let (first, address) = &managers[0];
         self.docker(first, &["swarm", "init", "--advertise-addr", address])?;
         for (role, nodes) in [("manager", &managers[1..]), ("worker", &workers[..])] {
             let token = self.docker(first, &["swarm", "join-token", "--quiet", role])?;
-            for (node, own) in nodes {
+            for (node, node_address) in nodes {
                 let remote = format!("{address}:2377");
                 self.docker(
                     node,
-                    &["swarm", "join", "--token", &token, "--advertise-addr", own, &remote],
+                    &[
+                        "swarm",
+                        "join",
+                        "--token",
+                        &token,
+                        "--advertise-addr",
+                        node_address,
+                        &remote,
+                    ],
                 )?;
             }
         }
@@ -100,50 +111,50 @@ impl Swarm {
         Ok(())
     }
 
-    fn all(&self, runs: usize, report: &mut Report) -> Result<()> {
-        let kinds = |name: &str| match name {
+    fn run_scenarios(&self, runs: usize, report: &mut BenchReport) -> Result<()> {
+        let classify_daemon = |name: &str| match name {
             "dockerd" => Some("dockerd"),
             "containerd" => Some("containerd"),
             _ => None,
         };
-        idle::weigh(&self.lab, Contender::Swarm, kinds, report)?;
+        idle::measure(&self.lab, Orchestrator::Swarm, classify_daemon, report)?;
         for _ in 0..runs {
-            self.create_and_exit(report)?;
+            self.measure_create_and_restart(report)?;
         }
-        self.roll_ten(runs, report)?;
-        self.create()?;
-        let shims = |name: &str| {
+        self.measure_rolling_update(runs, report)?;
+        self.create_service()?;
+        let classify_shim = |name: &str| {
             name.starts_with("containerd-shim").then_some("containerd-shim, one a container")
         };
-        idle::weigh(&self.lab, Contender::Swarm, shims, report)?;
+        idle::measure(&self.lab, Orchestrator::Swarm, classify_shim, report)?;
         for _ in 0..runs {
-            self.worker_loss(report)?;
+            self.measure_worker_loss(report)?;
         }
         for run in 0..runs {
-            self.leader_loss(run, report)?;
+            self.measure_leader_loss(run, report)?;
         }
         Ok(())
     }
 
-    /// A manager that is on and answers for the cluster.
-    fn speaker(&self) -> Result<String> {
-        for (node, _) in self.nodes(Role::Manager)? {
-            if self.api(&node, "/nodes").is_ok() {
+    /// Returns a manager that is running and serves cluster requests.
+    fn available_manager(&self) -> Result<String> {
+        for (node, _) in self.nodes(NodeRole::Manager)? {
+            if self.api_get(&node, "/nodes").is_ok() {
                 return Ok(node);
             }
         }
-        bail!("no manager of the swarm answers")
+        bail!("no manager of the swarm responds")
     }
 
-    fn running(&self, speaker: &str) -> Result<Vec<Task>> {
-        let listed = self.api(speaker, "/tasks")?;
-        let tasks = listed.as_array().context("the task list is no list")?.iter();
+    fn running_tasks(&self, manager: &str) -> Result<Vec<SwarmTask>> {
+        let response = self.api_get(manager, "/tasks")?;
+        let tasks = response.as_array().context("the task list is not an array")?.iter();
         let running = tasks.filter(|task| {
             task["Status"]["State"] == "running" && task["DesiredState"] == "running"
         });
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         Ok(running
-            .map(|task| Task {
+            .map(|task| SwarmTask {
                 id: text(&task["ID"]),
                 slot: task["Slot"].as_u64().unwrap_or(0),
                 node: text(&task["NodeID"]),
@@ -151,11 +162,11 @@ impl Swarm {
             .collect())
     }
 
-    fn create(&self) -> Result<(Vec<Task>, Duration)> {
-        let speaker = self.speaker()?;
-        let begin = Instant::now();
+    fn create_service(&self) -> Result<(Vec<SwarmTask>, Duration)> {
+        let manager = self.available_manager()?;
+        let started = Instant::now();
         self.docker(
-            &speaker,
+            &manager,
             &[
                 "service",
                 "create",
@@ -171,65 +182,69 @@ impl Swarm {
                 "web:1",
             ],
         )?;
-        let tasks = self.until_running(&speaker, |tasks| tasks.len() == 2)?;
-        Ok((tasks, begin.elapsed()))
+        let tasks = self.wait_for_tasks(&manager, |tasks| tasks.len() == 2)?;
+        Ok((tasks, started.elapsed()))
     }
 
-    fn until_running(&self, speaker: &str, enough: impl Fn(&[Task]) -> bool) -> Result<Vec<Task>> {
+    fn wait_for_tasks(
+        &self,
+        manager: &str,
+        predicate: impl Fn(&[SwarmTask]) -> bool,
+    ) -> Result<Vec<SwarmTask>> {
         let mut tasks = Vec::new();
-        until("the tasks to run", || {
-            tasks = self.running(speaker)?;
-            Ok(enough(&tasks))
+        wait_until("the tasks to run", || {
+            tasks = self.running_tasks(manager)?;
+            Ok(predicate(&tasks))
         })?;
         Ok(tasks)
     }
 
-    /// The lab's name of a node that Swarm names by id.
-    fn name_of(&self, speaker: &str, id: &str) -> Result<String> {
-        let node = self.api(speaker, &format!("/nodes/{id}"))?;
+    /// Returns the lab's name of the node with this Swarm node ID.
+    fn node_name(&self, manager: &str, id: &str) -> Result<String> {
+        let node = self.api_get(manager, &format!("/nodes/{id}"))?;
         Ok(node["Description"]["Hostname"]
             .as_str()
             .context("the node has no host name")?
             .to_owned())
     }
 
-    fn create_and_exit(&self, report: &mut Report) -> Result<()> {
-        let (tasks, took) = self.create()?;
-        report.sample(Figure::CreateToRunning, Contender::Swarm, took);
-        let speaker = self.speaker()?;
+    fn measure_create_and_restart(&self, report: &mut BenchReport) -> Result<()> {
+        let (tasks, elapsed) = self.create_service()?;
+        report.add_sample(BenchScenario::CreateToRunning, Orchestrator::Swarm, elapsed);
+        let manager = self.available_manager()?;
         let victim = tasks[0].clone();
-        let node = self.name_of(&speaker, &victim.node)?;
+        let node = self.node_name(&manager, &victim.node)?;
         let processes = self.lab.processes(&node)?.into_iter();
-        let mut webs = processes
+        let mut servers = processes
             .filter(|process| process.argv.first().is_some_and(|program| program == "/web"));
-        let process = webs.next().with_context(|| format!("no web server runs on {node}"))?;
-        let begin = Instant::now();
+        let process = servers.next().with_context(|| format!("no web server runs on {node}"))?;
+        let started = Instant::now();
         kill_process(process.pid)?;
-        self.until_running(&speaker, |tasks| {
+        self.wait_for_tasks(&manager, |tasks| {
             tasks.iter().any(|task| task.slot == victim.slot && task.id != victim.id)
         })?;
-        report.sample(Figure::ExitToReplaced, Contender::Swarm, begin.elapsed());
-        self.docker(&speaker, &["service", "rm", "web"])?;
-        until("the service's containers to end", || {
-            Ok(self.nodes(Role::Worker)?.iter().all(|(node, _)| {
-                self.api(node, "/containers/json")
+        report.add_sample(BenchScenario::ExitToReplaced, Orchestrator::Swarm, started.elapsed());
+        self.docker(&manager, &["service", "rm", "web"])?;
+        wait_until("the service's containers to end", || {
+            Ok(self.nodes(NodeRole::Worker)?.iter().all(|(node, _)| {
+                self.api_get(node, "/containers/json")
                     .is_ok_and(|list| list.as_array().is_some_and(Vec::is_empty))
             }))
         })
     }
 
-    /// The same update as ours, by Swarm's own rules: each batch waits for running.
-    fn roll_ten(&self, runs: usize, report: &mut Report) -> Result<()> {
-        let speaker = self.speaker()?;
+    /// Measures the same rolling update as in our cluster. Swarm starts each batch when the previous one is running.
+    fn measure_rolling_update(&self, runs: usize, report: &mut BenchReport) -> Result<()> {
+        let manager = self.available_manager()?;
         let create = "service create --quiet --detach --no-resolve-image --name web --replicas 10 \
                       --update-parallelism 2 --constraint node.role==worker web:1";
-        self.docker(&speaker, &create.split_whitespace().collect::<Vec<_>>())?;
-        let mut old = self.until_running(&speaker, |tasks| tasks.len() == 10)?;
+        self.docker(&manager, &create.split_whitespace().collect::<Vec<_>>())?;
+        let mut current_tasks = self.wait_for_tasks(&manager, |tasks| tasks.len() == 10)?;
         for run in 0..runs {
             let image = if run % 2 == 0 { "web:2" } else { "web:1" };
-            let begin = Instant::now();
+            let started = Instant::now();
             self.docker(
-                &speaker,
+                &manager,
                 &[
                     "service",
                     "update",
@@ -241,66 +256,70 @@ impl Swarm {
                     "web",
                 ],
             )?;
-            let before: Vec<String> = old.iter().map(|task| task.id.clone()).collect();
-            old = self.until_running(&speaker, |tasks| {
-                tasks.iter().filter(|task| !before.contains(&task.id)).count() == 10
+            let old_ids: Vec<String> = current_tasks.iter().map(|task| task.id.clone()).collect();
+            current_tasks = self.wait_for_tasks(&manager, |tasks| {
+                tasks.iter().filter(|task| !old_ids.contains(&task.id)).count() == 10
             })?;
-            report.sample(Figure::RollTen, Contender::Swarm, begin.elapsed());
-            until("the update to be over", || {
-                let service = self.api(&speaker, "/services/web")?;
+            report.add_sample(BenchScenario::RollingUpdate, Orchestrator::Swarm, started.elapsed());
+            wait_until("the completion of the update", || {
+                let service = self.api_get(&manager, "/services/web")?;
                 Ok(service["UpdateStatus"]["State"] == "completed")
             })?;
         }
-        self.docker(&speaker, &["service", "rm", "web"])?;
-        until("the service's containers to end", || {
-            Ok(self.nodes(Role::Worker)?.iter().all(|(node, _)| {
-                self.api(node, "/containers/json")
+        self.docker(&manager, &["service", "rm", "web"])?;
+        wait_until("the service's containers to end", || {
+            Ok(self.nodes(NodeRole::Worker)?.iter().all(|(node, _)| {
+                self.api_get(node, "/containers/json")
                     .is_ok_and(|list| list.as_array().is_some_and(Vec::is_empty))
             }))
         })
     }
 
-    fn worker_loss(&self, report: &mut Report) -> Result<()> {
-        let speaker = self.speaker()?;
-        let tasks = self.until_running(&speaker, |tasks| tasks.len() == 2)?;
+    fn measure_worker_loss(&self, report: &mut BenchReport) -> Result<()> {
+        let manager = self.available_manager()?;
+        let tasks = self.wait_for_tasks(&manager, |tasks| tasks.len() == 2)?;
         let victim = tasks[0].node.clone();
-        let node = self.name_of(&speaker, &victim)?;
-        let begin = Instant::now();
+        let node = self.node_name(&manager, &victim)?;
+        let started = Instant::now();
         self.lab.kill(&node)?;
-        self.until_running(&speaker, |tasks| {
+        self.wait_for_tasks(&manager, |tasks| {
             tasks.iter().filter(|task| task.node != victim).count() >= 2
         })?;
-        report.sample(Figure::WorkerLossToReplaced, Contender::Swarm, begin.elapsed());
+        report.add_sample(
+            BenchScenario::WorkerLossToReplaced,
+            Orchestrator::Swarm,
+            started.elapsed(),
+        );
         self.lab.start(&node)?;
-        until("the worker's return", || {
-            Ok(self.api(&speaker, &format!("/nodes/{victim}"))?["Status"]["State"] == "ready")
+        wait_until("the worker's return", || {
+            Ok(self.api_get(&manager, &format!("/nodes/{victim}"))?["Status"]["State"] == "ready")
         })
     }
 
-    fn leader_loss(&self, run: usize, report: &mut Report) -> Result<()> {
-        let listed = self.api(&self.speaker()?, "/nodes")?;
-        let nodes = listed.as_array().context("the node list is no list")?;
+    fn measure_leader_loss(&self, run: usize, report: &mut BenchReport) -> Result<()> {
+        let response = self.api_get(&self.available_manager()?, "/nodes")?;
+        let nodes = response.as_array().context("the node list is not an array")?;
         let leader = nodes.iter().find(|node| node["ManagerStatus"]["Leader"] == true);
         let leader = leader
             .and_then(|node| node["Description"]["Hostname"].as_str())
-            .context("nobody leads")?;
-        let managers = self.nodes(Role::Manager)?;
-        let others: Vec<&str> =
+            .context("the swarm has no leader")?;
+        let managers = self.nodes(NodeRole::Manager)?;
+        let followers: Vec<&str> =
             managers.iter().map(|(name, _)| name.as_str()).filter(|name| *name != leader).collect();
         let label = format!("bench.run={run}");
-        let begin = Instant::now();
+        let started = Instant::now();
         self.lab.kill(leader)?;
-        until("the first write", || {
+        wait_until("the first write", || {
             let write = |node: &&str| {
                 self.docker(node, &["node", "update", "--label-add", &label, "worker-1"]).is_ok()
             };
-            Ok(others.iter().any(write))
+            Ok(followers.iter().any(write))
         })?;
-        report.sample(Figure::LeaderLossToWrite, Contender::Swarm, begin.elapsed());
+        report.add_sample(BenchScenario::LeaderLossToWrite, Orchestrator::Swarm, started.elapsed());
         self.lab.start(leader)?;
-        until("all managers to be reachable", || {
-            let Ok(listed) = self.api(others[0], "/nodes") else { return Ok(false) };
-            let nodes = listed.as_array().map(Vec::as_slice).unwrap_or_default();
+        wait_until("all managers to be reachable", || {
+            let Ok(response) = self.api_get(followers[0], "/nodes") else { return Ok(false) };
+            let nodes = response.as_array().map(Vec::as_slice).unwrap_or_default();
             let reachable =
                 nodes.iter().filter(|node| node["ManagerStatus"]["Reachability"] == "reachable");
             Ok(reachable.count() == managers.len())
@@ -308,11 +327,14 @@ impl Swarm {
     }
 }
 
-fn until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    let begin = Instant::now();
+fn wait_until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    let started = Instant::now();
     while !condition()? {
-        ensure!(begin.elapsed() < PATIENCE, "{what} did not happen within {PATIENCE:?}");
-        std::thread::sleep(POLL);
+        ensure!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "{description} did not happen within {WAIT_TIMEOUT:?}"
+        );
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -1,96 +1,97 @@
-//! What an image is made of: a short Dockerfile as a value.
+//! Image recipes: the equivalent of a short Dockerfile as a Rust value.
 
 use std::fmt;
 
-/// One image. Lists of steps are layers: `FROM`, then one `RUN` or `COPY` after the other.
+/// The definition of one image. Each list of steps becomes one layer on top of the base, like a `RUN` or `MOV_REG`
+/// instruction.
 #[derive(Debug)]
-pub struct Recipe {
-    /// Also the archive's name.
+pub struct ImageRecipe {
+    /// The name of the image, and of its archive.
     pub name: &'static str,
     pub tag: &'static str,
-    pub from: From,
-    pub layers: &'static [&'static [Step]],
+    pub from: BaseImage,
+    pub layers: &'static [&'static [BuildStep]],
     pub env: &'static [(&'static str, &'static str)],
     pub user: &'static str,
-    pub folder: &'static str,
+    pub working_dir: &'static str,
     pub ports: &'static [u16],
     pub volumes: &'static [&'static str],
     pub entrypoint: &'static [&'static str],
     pub command: &'static [&'static str],
     pub stop_signal: &'static str,
-    pub health: Option<Health>,
-    pub packing: Packing,
+    pub health: Option<HealthCheck>,
+    pub archive_format: ArchiveFormat,
 }
 
-/// What a recipe has that says nothing about it.
-pub const PLAIN: Recipe = Recipe {
+/// Default values for the fields that a recipe does not set.
+pub const DEFAULTS: ImageRecipe = ImageRecipe {
     name: "",
     tag: "1",
-    from: From::Scratch,
+    from: BaseImage::Scratch,
     layers: &[],
     env: &[("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")],
     user: "",
-    folder: "",
+    working_dir: "",
     ports: &[],
     volumes: &[],
     entrypoint: &[],
     command: &[],
     stop_signal: "",
     health: None,
-    packing: Packing::DockerSave,
+    archive_format: ArchiveFormat::DockerSave,
 };
 
 #[derive(Debug)]
-pub enum From {
+pub enum BaseImage {
     Scratch,
-    Debian(Debian),
-    /// All layers of another image; they are shared.
-    Image(&'static Recipe),
+    Debian(DebianSystem),
+    /// Another image, whose layers are shared.
+    Image(&'static ImageRecipe),
 }
 
-/// A minimal system, without manuals and translations.
+/// A minimal Debian system, without manual pages and translations.
 #[derive(Debug)]
-pub struct Debian {
+pub struct DebianSystem {
     pub suite: &'static str,
-    /// As Debian calls it; empty: this machine's.
+    /// The Debian name of the architecture. An empty string means the host's architecture.
     pub architecture: &'static str,
 }
 
-const DEBIAN_12: Debian = Debian { suite: "bookworm", architecture: "" };
-pub const BOOKWORM: From = From::Debian(DEBIAN_12);
+const DEBIAN_12: DebianSystem = DebianSystem { suite: "bookworm", architecture: "" };
+pub const BOOKWORM: BaseImage = BaseImage::Debian(DEBIAN_12);
 
 #[derive(Debug)]
-pub enum Step {
-    /// Debian packages, with what they depend on.
+pub enum BuildStep {
+    /// Installs Debian packages with their dependencies.
     Apt(&'static [&'static str]),
-    /// Python packages from PyPI, for all of the image's programs.
+    /// Installs Python packages from PyPI system-wide.
     Pip(&'static [&'static str]),
-    /// Node packages from npm, into `node_modules` of this folder.
+    /// Installs packages from npm into `node_modules` of this directory.
     Npm(&'static str, &'static [&'static str]),
-    /// A line of shell inside the image, without a network.
+    /// Runs a shell command inside the image, without network access.
     Run(&'static str),
-    /// A file with these contents: path, mode, text.
+    /// Writes a file. The fields are its path, mode and contents.
     Copy(&'static str, u32, &'static str),
-    /// Files of a Debian package alone, without what it depends on: package, path in it, path here.
-    /// For images from scratch.
+    /// Copies a file out of a Debian package without installing it, for images built from scratch. The fields are the
+    /// package, the path in the package and the path in the image.
     Extract(&'static str, &'static str, &'static str),
 }
 
-/// `HEALTHCHECK`.
+/// The equivalent of a Dockerfile's `HEALTHCHECK`.
 #[derive(Debug)]
-pub struct Health {
-    /// Run by the image's shell.
+pub struct HealthCheck {
+    /// The command, which the image's shell runs.
     pub command: &'static str,
-    pub every_s: u64,
-    pub timeout_s: u64,
+    pub interval_secs: u64,
+    pub timeout_secs: u64,
     pub retries: u64,
-    pub start_s: u64,
+    pub start_period_secs: u64,
 }
 
-/// How the archive is written; tools differ, and all of them must load.
+/// The format of the archive. Common tools write different formats, and the product must load all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Packing {
-    /// As `docker save` does: a folder for each layer, uncompressed.
+pub enum ArchiveFormat {
+    /// The format of `docker save`: one directory for each layer, uncompressed.
     DockerSave,
     /// An OCI layout with gzip layers, as BuildKit and skopeo write it.
     OciGzip,
@@ -98,22 +99,22 @@ pub enum Packing {
     OciZstd,
 }
 
-impl Recipe {
-    /// `nginx:1`.
+impl ImageRecipe {
+    /// Returns the image reference, such as `nginx:1`.
     pub fn reference(&self) -> String {
         format!("{}:{}", self.name, self.tag)
     }
 
-    /// Where its packages come from.
-    pub fn debian(&self) -> &Debian {
+    /// Returns the Debian suite and architecture that provide the image's packages.
+    pub fn debian(&self) -> &DebianSystem {
         match &self.from {
-            From::Scratch => &DEBIAN_12,
-            From::Debian(debian) => debian,
-            From::Image(base) => base.debian(),
+            BaseImage::Scratch => &DEBIAN_12,
+            BaseImage::Debian(debian) => debian,
+            BaseImage::Image(base) => base.debian(),
         }
     }
 
-    /// The architecture, as OCI calls it.
+    /// Returns the OCI name of the architecture.
     pub fn architecture(&self) -> &'static str {
         match self.debian().architecture {
             "i386" => "386",
@@ -123,22 +124,22 @@ impl Recipe {
     }
 }
 
-impl fmt::Display for Debian {
+impl fmt::Display for DebianSystem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Debian {} {}", self.suite, self.architecture)
     }
 }
 
-/// As a Dockerfile would say it, without files' contents.
-impl fmt::Display for Step {
+/// Formats the step as in a Dockerfile, without file contents.
+impl fmt::Display for BuildStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Apt(packages) => write!(f, "apt-get install {}", packages.join(" ")),
             Self::Pip(packages) => write!(f, "pip install {}", packages.join(" ")),
-            Self::Npm(folder, packages) => {
-                write!(f, "npm install --prefix {folder} {}", packages.join(" "))
+            Self::Npm(dir, packages) => {
+                write!(f, "npm install --prefix {dir} {}", packages.join(" "))
             }
-            Self::Run(line) => f.write_str(line),
+            Self::Run(command) => f.write_str(command),
             Self::Copy(path, ..) => write!(f, "COPY {path}"),
             Self::Extract(package, _, path) => write!(f, "COPY {path} of {package}"),
         }

@@ -1,19 +1,19 @@
-//! The images, like the official ones in what matters to an orchestrator: users, volumes, ports,
-//! signals, entrypoints, health checks.
+//! The image recipes. They match the official images in all aspects that matter to an orchestrator: users, volumes,
+//! ports, signals, entrypoints and health checks.
 
 mod apps;
 mod data;
-mod plain;
+mod edge_cases;
 mod web;
 
-use super::recipe::{From, Recipe};
+use super::recipe::{BaseImage, ImageRecipe};
 
-/// In the order in which they are built: an image comes after the one it builds on.
-pub const ALL: &[&Recipe] = &[
+/// All recipes in build order: each image comes after its base image.
+pub const RECIPES: &[&ImageRecipe] = &[
     &web::NGINX,
     &data::POSTGRES,
     &apps::GUESTBOOK,
-    &plain::SCRATCH,
+    &edge_cases::SCRATCH,
     &data::REDIS,
     &data::SQLITE,
     &web::HAPROXY,
@@ -24,12 +24,14 @@ pub const ALL: &[&Recipe] = &[
     &data::RABBITMQ,
     &apps::TOMCAT,
     &apps::NODE,
-    &plain::OLD,
+    &edge_cases::LEGACY,
 ];
 
 /// Whether another image builds on this one.
-pub fn is_base(recipe: &Recipe) -> bool {
-    ALL.iter().any(|other| matches!(other.from, From::Image(base) if base.name == recipe.name))
+pub fn is_base(recipe: &ImageRecipe) -> bool {
+    RECIPES
+        .iter()
+        .any(|other| matches!(other.from, BaseImage::Image(base) if base.name == recipe.name))
 }
 
 #[cfg(test)]
@@ -37,24 +39,25 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::images::recipe::Packing;
+    use crate::images::recipe::ArchiveFormat;
 
     #[test]
-    fn images_have_names_of_their_own_and_come_after_their_base() {
+    fn names_are_unique_and_bases_come_first() {
         let mut seen = BTreeSet::new();
-        for recipe in ALL {
-            if let From::Image(base) = recipe.from {
+        for recipe in RECIPES {
+            if let BaseImage::Image(base) = recipe.from {
                 assert!(seen.contains(base.name), "{} comes before {}", recipe.name, base.name);
             }
-            assert!(seen.insert(recipe.name), "{} is there twice", recipe.name);
+            assert!(seen.insert(recipe.name), "{} is listed twice", recipe.name);
         }
     }
 
     #[test]
     fn every_archive_format_is_used_by_an_image() {
-        let ways: Vec<Packing> = ALL.iter().map(|recipe| recipe.packing).collect();
-        for way in [Packing::DockerSave, Packing::OciGzip, Packing::OciZstd] {
-            assert!(ways.contains(&way), "none is {way:?}");
+        let formats: Vec<ArchiveFormat> =
+            RECIPES.iter().map(|recipe| recipe.archive_format).collect();
+        for format in [ArchiveFormat::DockerSave, ArchiveFormat::OciGzip, ArchiveFormat::OciZstd] {
+            assert!(formats.contains(&format), "no image uses {format:?}");
         }
     }
 }

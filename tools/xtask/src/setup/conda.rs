@@ -1,6 +1,6 @@
-//! Programs that Debian lacks, from conda-forge, each below `tools` of the target folder.
+//! Installs tools that Debian lacks from conda-forge, each below `tools` in the target directory.
 //!
-//! The client is `micromamba`. Debian has none, so a machine without it gets another from PyPI.
+//! The preferred client is `micromamba`. Debian does not package it, so a host without it uses py-rattler from PyPI.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,10 +8,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::{installed, python};
+use super::{has_binary, python};
 use crate::cargo;
 
-const INSTALL: &str = "
+const RATTLER_INSTALL_SCRIPT: &str = "
 import asyncio, sys, rattler
 async def main(package, folder):
     machine = rattler.VirtualPackage.detect()
@@ -20,35 +20,33 @@ async def main(package, folder):
 asyncio.run(main(*sys.argv[1:]))
 ";
 
-/// The proxy that finds services through a task's Docker socket.
+/// Installs Traefik, a proxy that discovers services through a task's Docker socket.
 pub fn traefik() -> Result<PathBuf> {
     ensure("traefik", "traefik ==3.7.1")
 }
 
-/// The version that `deny.toml` is written for.
+/// Installs the version of cargo-deny that `deny.toml` is written for.
 pub fn cargo_deny() -> Result<PathBuf> {
     ensure("cargo-deny", "cargo-deny ==0.19.0")
 }
 
-/// Returns the path of the package's program.
+/// Installs a package unless it is already installed, and returns the path of its binary.
 fn ensure(name: &str, package: &str) -> Result<PathBuf> {
-    let folder = cargo::metadata()?.target_directory.join("tools").join(name);
-    let program = folder.join("bin").join(name);
-    let note = folder.join("installed");
-    if fs::read_to_string(&note).is_ok_and(|had| had == package) {
-        return Ok(program);
+    let dir = cargo::metadata()?.target_directory.join("tools").join(name);
+    let binary = dir.join("bin").join(name);
+    let marker = dir.join("installed");
+    if fs::read_to_string(&marker).is_ok_and(|content| content == package) {
+        return Ok(binary);
     }
-    // It may be half of an installation, which micromamba would refuse.
-    let _ = fs::remove_dir_all(&folder);
-    if installed("micromamba") {
+    // The directory may hold a partial installation, which micromamba would refuse.
+    let _ = fs::remove_dir_all(&dir);
+    if has_binary("micromamba") {
         let create = ["create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge"];
-        cargo::run(
-            Command::new("micromamba").args(create).arg("--prefix").arg(&folder).arg(package),
-        )?;
+        cargo::run(Command::new("micromamba").args(create).arg("--prefix").arg(&dir).arg(package))?;
     } else {
         let client = python::ensure("rattler", "py-rattler==0.28.0")?;
-        cargo::run(Command::new(client).args(["-c", INSTALL, package]).arg(&folder))?;
+        cargo::run(Command::new(client).args(["-c", RATTLER_INSTALL_SCRIPT, package]).arg(&dir))?;
     }
-    fs::write(&note, package).with_context(|| format!("writing {}", note.display()))?;
-    Ok(program)
+    fs::write(&marker, package).with_context(|| format!("writing {}", marker.display()))?;
+    Ok(binary)
 }

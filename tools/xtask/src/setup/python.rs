@@ -1,4 +1,4 @@
-//! What the tests need from PyPI, each in a virtual environment below `tools` of the target folder.
+//! Installs the PyPI packages that tests need, each in a virtual environment below `tools` in the target directory.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,35 +6,39 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::Tool;
+use super::RequiredTool;
 use crate::cargo;
 
-pub const TOOLS: &[Tool] =
-    &[Tool { program: "", package: "python3-venv", purpose: "environments of Python packages" }];
+pub const TOOLS: &[RequiredTool] = &[RequiredTool {
+    program: "",
+    package: "python3-venv",
+    purpose: "environments of Python packages",
+}];
 
-/// The S3 server. Most of it serves other parts of AWS and is never loaded, so nothing is compiled ahead.
+/// Installs moto, an S3 server. Most of its code serves other AWS APIs and is never loaded, so it is not precompiled.
 pub fn moto() -> Result<PathBuf> {
     ensure("moto", include_str!("python/moto.txt"))
 }
 
-/// The definitions of the OpenTelemetry protocol.
+/// Installs the definitions of the OpenTelemetry protocol.
 pub fn otlp() -> Result<PathBuf> {
     ensure("otlp", include_str!("python/otlp.txt"))
 }
 
-/// Installs the packages of a requirements file unless they are there, and returns the Python that has them.
+/// Installs the packages of a requirements file unless they are already installed, and returns the path of the
+/// environment's Python interpreter.
 pub(super) fn ensure(name: &str, requirements: &str) -> Result<PathBuf> {
-    let folder = cargo::metadata()?.target_directory.join("tools").join(name);
-    let (python, note) = (folder.join("bin/python"), folder.join("installed"));
-    if python.exists() && fs::read_to_string(&note).is_ok_and(|had| had == requirements) {
+    let dir = cargo::metadata()?.target_directory.join("tools").join(name);
+    let (python, marker) = (dir.join("bin/python"), dir.join("installed"));
+    if python.exists() && fs::read_to_string(&marker).is_ok_and(|content| content == requirements) {
         return Ok(python);
     }
-    cargo::run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&folder))?;
+    cargo::run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&dir))?;
     let options = ["--quiet", "--no-compile", "--disable-pip-version-check"];
     let mut pip = Command::new(&python);
-    let file = folder.join("requirements.txt");
+    let file = dir.join("requirements.txt");
     fs::write(&file, requirements).with_context(|| format!("writing {}", file.display()))?;
     cargo::run(pip.args(["-m", "pip", "install"]).args(options).arg("-r").arg(&file))?;
-    fs::rename(&file, &note).with_context(|| format!("writing {}", note.display()))?;
+    fs::rename(&file, &marker).with_context(|| format!("writing {}", marker.display()))?;
     Ok(python)
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// A program, its Debian package, and its purpose.
-pub struct Tool {
+pub struct RequiredTool {
     /// The tool is present if this program is in `PATH`, or if the package is installed. It is empty for a library.
     pub program: &'static str,
     pub package: &'static str,
@@ -29,44 +29,56 @@ pub const UNPACKED: &[(&str, &str)] = &[
 ];
 
 /// The programs that a lab needs.
-pub const LAB: &[Tool] = &[
-    Tool { program: "ip", package: "iproute2", purpose: "the lab's network" },
-    Tool { program: "nft", package: "nftables", purpose: "published ports and partitions" },
-    Tool { program: "curl", package: "curl", purpose: "asking the web app" },
-    Tool { program: "rsync", package: "rsync", purpose: "moving volumes between nodes" },
-    Tool { program: "btrfs", package: "btrfs-progs", purpose: "second copies and snapshots" },
-    Tool { program: "restic", package: "restic", purpose: "backups" },
+pub const LAB: &[RequiredTool] = &[
+    RequiredTool { program: "ip", package: "iproute2", purpose: "the lab's network" },
+    RequiredTool { program: "nft", package: "nftables", purpose: "published ports and partitions" },
+    RequiredTool { program: "curl", package: "curl", purpose: "requests to the web app" },
+    RequiredTool { program: "rsync", package: "rsync", purpose: "moving volumes between nodes" },
+    RequiredTool {
+        program: "btrfs",
+        package: "btrfs-progs",
+        purpose: "second copies and snapshots",
+    },
+    RequiredTool { program: "restic", package: "restic", purpose: "backups" },
 ];
 
 /// The programs that virtual machines need in addition to [`LAB`].
-pub const MACHINES: &[Tool] = &[
-    Tool {
+pub const VM_LAB: &[RequiredTool] = &[
+    RequiredTool {
         program: "qemu-system-x86_64",
         package: "qemu-system-x86",
         purpose: "running virtual machines",
     },
-    Tool { program: "qemu-img", package: "qemu-utils", purpose: "the machines' disks" },
-    Tool { program: "mmdebstrap", package: "mmdebstrap", purpose: "the machines' system" },
-    Tool { program: "mke2fs", package: "e2fsprogs", purpose: "the machines' file system" },
-    Tool { program: "ssh", package: "openssh-client", purpose: "getting into the machines" },
+    RequiredTool { program: "qemu-img", package: "qemu-utils", purpose: "the machines' disks" },
+    RequiredTool { program: "mmdebstrap", package: "mmdebstrap", purpose: "the machines' system" },
+    RequiredTool { program: "mke2fs", package: "e2fsprogs", purpose: "the machines' file system" },
+    RequiredTool {
+        program: "ssh",
+        package: "openssh-client",
+        purpose: "logging in to the machines",
+    },
 ];
 
 /// The program that counts instructions.
-pub const VALGRIND: &[Tool] =
-    &[Tool { program: "valgrind", package: "valgrind", purpose: "counting instructions" }];
+pub const VALGRIND: &[RequiredTool] =
+    &[RequiredTool { program: "valgrind", package: "valgrind", purpose: "counting instructions" }];
 
 /// The programs that the default tests need in addition to [`LAB`].
-pub const BASIC: &[Tool] = &[
-    Tool {
+pub const BASIC: &[RequiredTool] = &[
+    RequiredTool {
         program: "busybox",
         package: "busybox-static",
         purpose: "the images of test containers",
     },
-    Tool { program: "mkfs.ext4", package: "e2fsprogs", purpose: "volumes with a size" },
-    Tool { program: "losetup", package: "mount", purpose: "volumes with a size" },
-    Tool { program: "kill", package: "procps", purpose: "sending signals to daemons" },
-    Tool { program: "openssl", package: "openssl", purpose: "certificates as users create them" },
-    Tool {
+    RequiredTool { program: "mkfs.ext4", package: "e2fsprogs", purpose: "volumes with a size" },
+    RequiredTool { program: "losetup", package: "mount", purpose: "volumes with a size" },
+    RequiredTool { program: "kill", package: "procps", purpose: "sending signals to daemons" },
+    RequiredTool {
+        program: "openssl",
+        package: "openssl",
+        purpose: "certificates as users create them",
+    },
+    RequiredTool {
         program: "update-ca-certificates",
         package: "ca-certificates",
         purpose: "the registry client's roots of trust",
@@ -74,65 +86,100 @@ pub const BASIC: &[Tool] = &[
 ];
 
 /// A real registry.
-pub const REGISTRY: &[Tool] = &[Tool {
+pub const REGISTRY: &[RequiredTool] = &[RequiredTool {
     program: "docker-registry",
     package: "docker-registry",
     purpose: "pulling from a real registry",
 }];
 
 /// The decompressor for the programs of earlier releases.
-pub const XZ: &[Tool] =
-    &[Tool { program: "xz", package: "xz-utils", purpose: "unpacking earlier releases" }];
+pub const XZ: &[RequiredTool] =
+    &[RequiredTool { program: "xz", package: "xz-utils", purpose: "unpacking earlier releases" }];
 
 /// The alternative container backend.
-pub const RUNC: &[Tool] =
-    &[Tool { program: "runc", package: "runc", purpose: "the second container backend" }];
+pub const RUNC: &[RequiredTool] =
+    &[RequiredTool { program: "runc", package: "runc", purpose: "the second container backend" }];
 
-/// An ACME server and a packet filter. None of these packages has a service.
-pub const NETWORK: &[Tool] = &[
-    Tool { program: "pebble", package: "pebble", purpose: "ordering from a real ACME server" },
-    Tool { program: "iptables", package: "iptables", purpose: "packet filters of other programs" },
+/// An ACME server and iptables. None of these packages starts a service.
+pub const NETWORK: &[RequiredTool] = &[
+    RequiredTool {
+        program: "pebble",
+        package: "pebble",
+        purpose: "ordering from a real ACME server",
+    },
+    RequiredTool {
+        program: "iptables",
+        package: "iptables",
+        purpose: "third-party firewall rules",
+    },
 ];
 
-/// The encryption for kernels without WireGuard.
-pub const WIREGUARD: &[Tool] =
-    &[Tool { program: "wireguard-go", package: "wireguard-go", purpose: "encrypted networks" }];
+/// Userspace WireGuard, for kernels without the module.
+pub const WIREGUARD: &[RequiredTool] = &[RequiredTool {
+    program: "wireguard-go",
+    package: "wireguard-go",
+    purpose: "encrypted networks",
+}];
 
 /// Programs that create certificates and load for routes.
-pub const HTTP: &[Tool] = &[
-    Tool { program: "openssl", package: "openssl", purpose: "certificates as users have them" },
-    Tool { program: "h2load", package: "nghttp2-client", purpose: "load on routes" },
+pub const HTTP: &[RequiredTool] = &[
+    RequiredTool {
+        program: "openssl",
+        package: "openssl",
+        purpose: "certificates as users have them",
+    },
+    RequiredTool { program: "h2load", package: "nghttp2-client", purpose: "load on routes" },
 ];
 
 /// A server and a client whose quirks the proxy must tolerate. Only the package `uwsgi` would start a service.
-pub const HTTP_PEERS: &[Tool] = &[
-    Tool { program: "", package: "uwsgi-plugin-python3", purpose: "uWSGI behind a route" },
-    Tool { program: "/usr/bin/git", package: "git", purpose: "pushing through a route" },
+pub const HTTP_PEERS: &[RequiredTool] = &[
+    RequiredTool { program: "", package: "uwsgi-plugin-python3", purpose: "uWSGI behind a route" },
+    RequiredTool { program: "/usr/bin/git", package: "git", purpose: "pushing through a route" },
 ];
 
-/// Other visitors of routes. None of these packages has a daemon.
-pub const VISITORS: &[Tool] = &[
-    Tool { program: "chromium", package: "chromium", purpose: "opening a page by its name" },
-    Tool { program: "certutil", package: "libnss3-tools", purpose: "the browser's roots of trust" },
-    Tool { program: "", package: "python3-websockets", purpose: "WebSockets through routes" },
-    Tool { program: "", package: "python3-grpcio", purpose: "gRPC through routes" },
+/// Further clients of routes: a browser, WebSockets and gRPC. None of these packages has a daemon.
+pub const ROUTE_CLIENTS: &[RequiredTool] = &[
+    RequiredTool {
+        program: "chromium",
+        package: "chromium",
+        purpose: "opening a page by its name",
+    },
+    RequiredTool {
+        program: "certutil",
+        package: "libnss3-tools",
+        purpose: "the browser's roots of trust",
+    },
+    RequiredTool {
+        program: "",
+        package: "python3-websockets",
+        purpose: "WebSockets through routes",
+    },
+    RequiredTool { program: "", package: "python3-grpcio", purpose: "gRPC through routes" },
 ];
 
 /// Clients of databases, and the servers that receive backups.
-pub const DATA: &[Tool] = &[
-    Tool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" },
-    Tool { program: "mariadb", package: "mariadb-client-core", purpose: "load on MariaDB" },
-    Tool { program: "redis-cli", package: "redis-tools", purpose: "load on Redis" },
-    Tool { program: "socat", package: "socat", purpose: "reaching SQLite and the S3 server" },
-    Tool { program: "sshd", package: "openssh-server", purpose: "backups over SFTP" },
-    Tool { program: "", package: "libwrap0", purpose: "sshd" },
-    Tool { program: "ssh", package: "openssh-client", purpose: "backups over SFTP" },
+pub const DATA: &[RequiredTool] = &[
+    RequiredTool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" },
+    RequiredTool { program: "mariadb", package: "mariadb-client-core", purpose: "load on MariaDB" },
+    RequiredTool { program: "redis-cli", package: "redis-tools", purpose: "load on Redis" },
+    RequiredTool {
+        program: "socat",
+        package: "socat",
+        purpose: "reaching SQLite and the S3 server",
+    },
+    RequiredTool { program: "sshd", package: "openssh-server", purpose: "backups over SFTP" },
+    RequiredTool { program: "", package: "libwrap0", purpose: "sshd" },
+    RequiredTool { program: "ssh", package: "openssh-client", purpose: "backups over SFTP" },
 ];
 
 /// Programs that read and produce metrics.
-pub const PROMETHEUS: &[Tool] = &[
-    Tool { program: "prometheus", package: "prometheus", purpose: "scraping nodes, testing rules" },
-    Tool {
+pub const PROMETHEUS: &[RequiredTool] = &[
+    RequiredTool {
+        program: "prometheus",
+        package: "prometheus",
+        purpose: "scraping nodes, testing rules",
+    },
+    RequiredTool {
         program: "prometheus-node-exporter",
         package: "prometheus-node-exporter",
         purpose: "metrics to compare with",
@@ -140,35 +187,35 @@ pub const PROMETHEUS: &[Tool] = &[
 ];
 
 /// Programs that receive alerts and logs.
-pub const RECEIVERS: &[Tool] = &[
-    Tool { program: "", package: "python3-aiosmtpd", purpose: "alerts by mail" },
-    Tool { program: "rsyslogd", package: "rsyslog", purpose: "logs by syslog" },
-    Tool { program: "", package: "rsyslog-gnutls", purpose: "syslog over TLS" },
-    Tool { program: "", package: "libestr0", purpose: "rsyslogd" },
-    Tool { program: "", package: "libfastjson4", purpose: "rsyslogd" },
+pub const RECEIVERS: &[RequiredTool] = &[
+    RequiredTool { program: "", package: "python3-aiosmtpd", purpose: "alerts by mail" },
+    RequiredTool { program: "rsyslogd", package: "rsyslog", purpose: "logs by syslog" },
+    RequiredTool { program: "", package: "rsyslog-gnutls", purpose: "syslog over TLS" },
+    RequiredTool { program: "", package: "libestr0", purpose: "rsyslogd" },
+    RequiredTool { program: "", package: "libfastjson4", purpose: "rsyslogd" },
 ];
 
 /// Docker and its clients: the source of imports, and the reference for our API responses.
-pub const DOCKER: &[Tool] = &[
-    Tool { program: "dockerd", package: "docker.io", purpose: "a Swarm to move in from" },
-    Tool { program: "containerd", package: "containerd", purpose: "dockerd" },
-    Tool { program: "tini", package: "tini", purpose: "dockerd" },
-    Tool { program: "runc", package: "runc", purpose: "dockerd" },
-    Tool { program: "iptables", package: "iptables", purpose: "dockerd" },
-    Tool { program: "", package: "libdevmapper1.02.1", purpose: "dockerd" },
-    Tool {
+pub const DOCKER: &[RequiredTool] = &[
+    RequiredTool { program: "dockerd", package: "docker.io", purpose: "a Swarm to import from" },
+    RequiredTool { program: "containerd", package: "containerd", purpose: "dockerd" },
+    RequiredTool { program: "tini", package: "tini", purpose: "dockerd" },
+    RequiredTool { program: "runc", package: "runc", purpose: "dockerd" },
+    RequiredTool { program: "iptables", package: "iptables", purpose: "dockerd" },
+    RequiredTool { program: "", package: "libdevmapper1.02.1", purpose: "dockerd" },
+    RequiredTool {
         program: "/usr/bin/docker-compose",
         package: "docker-compose",
-        purpose: "a Compose project to move in",
+        purpose: "a Compose project to import",
     },
 ];
 
-/// Firewalls that tests start in networks of their own. Debian starts them with the machine, too, which may cut it off:
-/// they are installed only where no systemd runs, as in containers.
-pub fn firewalls() -> &'static [Tool] {
-    const ALL: &[Tool] = &[
-        Tool { program: "ufw", package: "ufw", purpose: "tests beside it" },
-        Tool { program: "firewalld", package: "firewalld", purpose: "tests beside it" },
+/// Returns the firewalls that tests start in their own network namespaces. Debian also starts them at boot, which may
+/// cut the host off from the network. So they are installed only where systemd does not run, as in containers.
+pub fn firewalls() -> &'static [RequiredTool] {
+    const ALL: &[RequiredTool] = &[
+        RequiredTool { program: "ufw", package: "ufw", purpose: "coexistence tests" },
+        RequiredTool { program: "firewalld", package: "firewalld", purpose: "coexistence tests" },
     ];
     if Path::new("/run/systemd/system").is_dir() { &[] } else { ALL }
 }

@@ -1,4 +1,4 @@
-//! Removes the labs of tests that Ctrl-C or a timeout has ended.
+//! Removes the labs of tests that were terminated by Ctrl-C or a timeout.
 
 use std::process::exit;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
@@ -8,24 +8,24 @@ use anyhow::{Context, Result};
 use cluster_tests::cluster::remove_abandoned_labs;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::interrupt::INTERRUPTED;
+use crate::interrupt::EXIT_INTERRUPTED;
 
-/// Each running test has a read lock. The signal handler takes the write lock, and exits with it.
+/// Each running test holds a read lock. The signal handler takes the write lock, and exits while holding it.
 static RUNNING: RwLock<()> = RwLock::new(());
 
-/// Postpones the signal handler while the result lives. After a signal, this never returns.
-pub fn postpone() -> RwLockReadGuard<'static, ()> {
+/// Delays the signal handler's clean-up until the returned guard is dropped. After a signal, this call blocks forever.
+pub fn delay_cleanup() -> RwLockReadGuard<'static, ()> {
     RUNNING.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub fn remove_labs() {
-    let _running = postpone();
+    let _running = delay_cleanup();
     remove_abandoned_labs();
 }
 
 /// Makes SIGINT and SIGTERM wait for the running tests, remove their labs and exit. The signals are not blocked
 /// as in [`crate::interrupt`], because the tests would inherit that and ignore Ctrl-C.
-pub fn on_interrupt() -> Result<()> {
+pub fn install_signal_handler() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let listen = |kind| runtime.block_on(async { signal(kind) }).context("listening for signals");
     let mut interrupt = listen(SignalKind::interrupt())?;
@@ -43,13 +43,13 @@ pub fn on_interrupt() -> Result<()> {
         thread::spawn(|| {
             let _stopped = RUNNING.write();
             remove_abandoned_labs();
-            exit(INTERRUPTED);
+            exit(EXIT_INTERRUPTED);
         });
         eprintln!(
             "\ninterrupted; cleaning up after the running tests. Interrupt again to skip that."
         );
         wait_for_signal();
-        exit(INTERRUPTED);
+        exit(EXIT_INTERRUPTED);
     });
     Ok(())
 }

@@ -1,27 +1,28 @@
-//! Finds the panics that a test did not notice: those of background tasks, and those of the programs that it started.
+//! Detects panics that a test did not notice, in its background tasks or in the processes that it started.
 //!
-//! Labs clear the environment of their nodes, so `cluster_tests::Cluster` checks the nodes' own panic records.
+//! Labs clear the environment of their nodes, so `cluster_tests::LabCluster` checks the nodes' own panic records.
 
 use cluster_tests::cluster::LAB_PANIC;
 
-/// Makes our programs record their panics in this file (`cluster_daemon::panics::PATH_VARIABLE`).
+/// The environment variable that names the file in which our binaries record panics
+/// (`cluster_daemon::panics::PATH_VARIABLE`).
 pub const RECORD_VARIABLE: &str = "CLUSTER_PANIC_LOG";
 
-/// The ends of the names of tests that cause a panic on purpose.
-const EXPECTED: &[&str] = &[
-    "two_crates_cannot_register_one_name",
-    "a_panic_is_a_failure_and_spares_the_others",
+/// Name suffixes of the tests that cause a panic on purpose.
+const EXPECTED_PANICS: &[&str] = &[
+    "duplicate_metric_name_panics",
+    "panic_fails_only_its_own_task",
     "task_is_restarted_with_a_delay_until_it_completes",
-    "replication_resumes_after_a_panic_on_the_home",
+    "replication_resumes_after_panic_on_primary",
     "second_copy_reports_a_panic_and_recovers",
-    "panic_in_a_move_is_reported_as_its_failure",
-    "restarting_runs_until_success_through_errors_and_panics",
+    "panic_in_move_is_reported_as_failure",
+    "restarting_task_recovers_from_errors_and_panics",
 ];
 
-/// The first panic in a test's panic record or on its standard error, unless the test expects one. A test that has
-/// not `passed` has panicked itself, so only a lab's report counts on its standard error.
-pub fn find(test: &str, passed: bool, record: &str, stderr: &str) -> Option<String> {
-    // The simulation fails for panics by itself, except for those of its deliberate bugs.
+/// Returns the first panic in a test's panic record or on its stderr, unless the test expects one. A failed test has
+/// printed its own panic, so in that case only a lab's panic report counts on stderr.
+pub fn find_unexpected(test: &str, passed: bool, record: &str, stderr: &str) -> Option<String> {
+    // The simulation detects panics itself, and tolerates the panics of its deliberate bugs.
     if test.starts_with("cluster-sim::") {
         return None;
     }
@@ -30,5 +31,5 @@ pub fn find(test: &str, passed: bool, record: &str, stderr: &str) -> Option<Stri
             || (passed && line.contains("thread '") && line.contains(" panicked at "))
     });
     let first = record.lines().chain(printed).next().map(str::to_owned);
-    first.filter(|_| !EXPECTED.iter().any(|end| test.ends_with(end)))
+    first.filter(|_| !EXPECTED_PANICS.iter().any(|suffix| test.ends_with(suffix)))
 }

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::runner::Outcome;
+use super::runner::TestOutcome;
 use super::skipped;
-use crate::phases::seconds;
+use crate::phases::format_elapsed;
 use crate::setup;
 
-/// Slower tests are printed when they end, to show progress.
-const SLOW: Duration = Duration::from_secs(10);
+/// Slower tests are printed when they finish, to show progress.
+const SLOW_TEST_THRESHOLD: Duration = Duration::from_secs(10);
 /// The number of slowest tests in the summary.
-const SLOWEST: usize = 10;
+const SLOWEST_TESTS_SHOWN: usize = 10;
 
 #[derive(Default)]
-pub struct Report {
+pub struct TestReport {
     passed: usize,
     /// Names of failed tests, and errors of suites.
     failed: Vec<String>,
@@ -31,19 +31,19 @@ pub struct Report {
     durations: Vec<(Duration, String)>,
 }
 
-impl Report {
-    pub fn add_test(&mut self, name: &str, duration: Duration, outcome: Outcome) {
+impl TestReport {
+    pub fn add_test(&mut self, name: &str, duration: Duration, outcome: TestOutcome) {
         self.durations.push((duration, name.to_owned()));
         match outcome {
-            Outcome::Passed => {
-                if duration >= SLOW {
-                    println!("    {name}: {}", seconds(duration));
+            TestOutcome::Passed => {
+                if duration >= SLOW_TEST_THRESHOLD {
+                    println!("    {name}: {}", format_elapsed(duration));
                 }
                 self.passed += 1;
             }
-            Outcome::Skipped(reason) => self.skipped.push((name.to_owned(), reason)),
-            Outcome::Failed(output) => {
-                println!("FAILED {name} after {}\n{output}", seconds(duration));
+            TestOutcome::Skipped(reason) => self.skipped.push((name.to_owned(), reason)),
+            TestOutcome::Failed(output) => {
+                println!("FAILED {name} after {}\n{output}", format_elapsed(duration));
                 self.add_failure(name.to_owned());
             }
         }
@@ -51,10 +51,7 @@ impl Report {
 
     /// Records the result of an xtask command that is part of a suite.
     pub fn add_command(&mut self, name: &str, passed: bool) {
-        match passed {
-            true => self.passed += 1,
-            false => self.add_failure(name.to_owned()),
-        }
+        if passed { self.passed += 1 } else { self.add_failure(name.to_owned()) }
     }
 
     pub fn add_failure(&mut self, failure: String) {
@@ -69,25 +66,30 @@ impl Report {
     /// Prints the summary, and writes the durations of all tests to `times_file`.
     pub fn print(&mut self, times_file: &Path) -> Result<()> {
         self.durations.sort_by(|a, b| b.cmp(a));
-        let slowest = self.durations.iter().take(SLOWEST);
+        let slowest = self.durations.iter().take(SLOWEST_TESTS_SHOWN);
         print_list(
             "slowest tests",
-            slowest.map(|(it, name)| format!("{:>10} {name}", seconds(*it))),
+            slowest.map(|(duration, name)| format!("{:>10} {name}", format_elapsed(*duration))),
         );
-        print_list("skipped", self.skipped.iter().map(|(name, why)| format!("{name}: {why}")));
+        print_list(
+            "skipped",
+            self.skipped.iter().map(|(name, reason)| format!("{name}: {reason}")),
+        );
         let mut modules = BTreeMap::<&str, usize>::new();
         for name in &self.without_root {
             *modules.entry(top_module(name)).or_default() += 1;
         }
         print_list(
-            &format!("not run without root; to include them, {}", setup::BECOME_ROOT),
+            &format!("not run without root; to include them, {}", setup::RUN_AS_ROOT_HINT),
             modules.iter().map(|(module, count)| format!("{count:4} in {module}")),
         );
         println!("\ntest: {}", self.totals());
         if self.durations.is_empty() {
             return Ok(());
         }
-        let line = |(it, name): &(Duration, String)| format!("{:8.2} {name}\n", it.as_secs_f64());
+        let line = |(duration, name): &(Duration, String)| {
+            format!("{:8.2} {name}\n", duration.as_secs_f64())
+        };
         fs::write(times_file, self.durations.iter().map(line).collect::<String>())
             .with_context(|| format!("writing {}", times_file.display()))
     }
@@ -103,7 +105,7 @@ impl Report {
         let failed = self.failed.iter().map(|name| format!("failed: {name}"));
         let flaky =
             self.flaky.iter().map(|name| format!("flaky (it passed when run alone): {name}"));
-        let skipped = self.skipped.iter().filter(|(name, _)| strict && !skipped::is_accepted(name));
+        let skipped = self.skipped.iter().filter(|(name, _)| strict && !skipped::is_allowed(name));
         let skipped =
             skipped.map(|(name, _)| format!("skipped, and not listed in skipped.rs: {name}"));
         let problems: Vec<String> = failed.chain(flaky).chain(skipped).collect();
@@ -113,10 +115,10 @@ impl Report {
     }
 }
 
-/// `package::target module` of a test's full name.
+/// Returns the prefix `package::target module` of a test's full name.
 fn top_module(name: &str) -> &str {
-    let Some((program, path)) = name.split_once(' ') else { return name };
-    path.find("::").map_or(program, |end| &name[..program.len() + 1 + end])
+    let Some((binary, path)) = name.split_once(' ') else { return name };
+    path.find("::").map_or(binary, |end| &name[..binary.len() + 1 + end])
 }
 
 fn print_list(title: &str, lines: impl Iterator<Item = String>) {

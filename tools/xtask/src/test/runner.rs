@@ -1,6 +1,6 @@
-//! Runs tests in parallel, each in a process of its own.
+//! Runs tests in parallel, each in its own process.
 //!
-//! Tests start in the order of their [`Load`], as soon as the machine has capacity for them.
+//! Tests start in the order of their [`LoadClass`], as soon as the host has capacity for them.
 
 use std::ffi::OsString;
 use std::fs;
@@ -14,42 +14,42 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::wait::slowdown;
 
-use super::programs::Test;
-use super::report::Report;
+use super::binaries::TestCase;
+use super::report::TestReport;
 use super::{cleanup, panics, skipped};
 
 /// The exit code of `timeout` after it has terminated the test.
-const TIMED_OUT: i32 = 124;
+const EXIT_TIMED_OUT: i32 = 124;
 /// A line of progress is printed after this many tests.
 const PROGRESS_INTERVAL: usize = 500;
 
-/// The share of the machine that a test needs.
+/// The share of the host that a test needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Load {
+pub enum LoadClass {
     /// A test of one crate. Most of these wait for timers or processes, so two share a CPU.
     Light,
     /// A test that keeps one CPU busy.
     Compute,
     /// A whole cluster of real processes. Two run at once.
     Lab,
-    /// A cluster that shares its directory with other tests, or that loads the whole machine.
+    /// A cluster that shares its directory with other tests, or that loads the whole host.
     Exclusive,
 }
 
-impl Load {
-    fn of(test: &Test) -> Self {
-        let is_slow_machine = slowdown() > 1;
+impl LoadClass {
+    fn for_test(test: &TestCase) -> Self {
+        let is_slow_host = slowdown() > 1;
         match (test.program.package.as_str(), test.program.target.as_str()) {
             ("cluster-tests", "chaos" | "promises") => Self::Exclusive,
-            ("cluster-tests", _) if is_slow_machine => Self::Exclusive,
+            ("cluster-tests", _) if is_slow_host => Self::Exclusive,
             ("cluster-tests", _) => Self::Lab,
             ("cluster-sim", _) => Self::Compute,
-            _ if is_slow_machine => Self::Compute,
+            _ if is_slow_host => Self::Compute,
             _ => Self::Light,
         }
     }
 
-    /// How much of `capacity` the test takes.
+    /// Returns the part of `capacity` that the test occupies.
     fn weight(self, capacity: usize) -> usize {
         match self {
             Self::Light => 1,
@@ -71,50 +71,51 @@ impl Load {
 
 /// One test: a command that exits with 0 if it passes.
 #[derive(Debug, Clone)]
-pub struct Job {
-    /// As it is printed, and as filters see it.
+pub struct TestJob {
+    /// The name that is printed, and that filters match against.
     pub name: String,
-    pub load: Load,
+    pub load: LoadClass,
     pub program: PathBuf,
     pub args: Vec<OsString>,
-    pub folder: PathBuf,
+    pub working_dir: PathBuf,
 }
 
-impl From<Test> for Job {
-    fn from(test: Test) -> Self {
+impl From<TestCase> for TestJob {
+    fn from(test: TestCase) -> Self {
         let args = ["--exact", &test.name, "--nocapture", "--test-threads=1"];
         Self {
             name: test.full_name(),
-            load: Load::of(&test),
+            load: LoadClass::for_test(&test),
             args: args.map(OsString::from).to_vec(),
             program: test.program.path,
-            folder: test.program.folder,
+            working_dir: test.program.folder,
         }
     }
 }
 
-pub enum Outcome {
+pub enum TestOutcome {
     Passed,
-    /// The test gave this reason why it cannot run here.
+    /// The test skipped itself for this reason.
     Skipped(String),
     /// The test failed with this output.
     Failed(String),
 }
 
-/// Runs all jobs. With `diagnose`, each failed job then runs alone, to distinguish flaky tests from broken tests.
-pub fn run(jobs: Vec<Job>, diagnose: bool, report: &mut Report) {
+/// Runs all jobs. With `retry_failed`, each failed job then runs again alone, to distinguish flaky tests from broken
+/// tests.
+pub fn run(jobs: Vec<TestJob>, retry_failed: bool, report: &mut TestReport) {
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let failed = run_parallel(jobs, 2 * cpus.min(8), report);
-    for job in failed.iter().filter(|_| diagnose) {
+    for job in failed.iter().filter(|_| retry_failed) {
         println!("    running {} again, alone", job.name);
-        if matches!(execute(job), Outcome::Passed) {
+        if matches!(execute(job), TestOutcome::Passed) {
             report.mark_flaky(&job.name);
         }
     }
 }
 
 /// Returns the jobs that failed.
-fn run_parallel(mut jobs: Vec<Job>, capacity: usize, report: &mut Report) -> Vec<Job> {
+fn run_parallel(mut jobs: Vec<TestJob>, capacity: usize, report: &mut TestReport) -> Vec<TestJob> {
     jobs.sort_by_key(|job| job.load);
     let (total, mut free, mut failed) = (jobs.len(), capacity, Vec::new());
     let mut waiting = jobs.into_iter().peekable();
@@ -124,16 +125,16 @@ fn run_parallel(mut jobs: Vec<Job>, capacity: usize, report: &mut Report) -> Vec
             free -= job.load.weight(capacity);
             let sender = sender.clone();
             thread::spawn(move || {
-                let begin = Instant::now();
+                let started = Instant::now();
                 let outcome = execute(&job);
-                sender.send((job, begin.elapsed(), outcome)).ok();
+                sender.send((job, started.elapsed(), outcome)).ok();
             });
         }
         let (job, duration, outcome) = results.recv().expect("this function holds a sender");
         // An interrupted test has not failed, so it is not reported.
-        drop(cleanup::postpone());
+        drop(cleanup::delay_cleanup());
         free += job.load.weight(capacity);
-        if matches!(outcome, Outcome::Failed(_)) {
+        if matches!(outcome, TestOutcome::Failed(_)) {
             failed.push(job.clone());
         }
         report.add_test(&job.name, duration, outcome);
@@ -144,12 +145,12 @@ fn run_parallel(mut jobs: Vec<Job>, capacity: usize, report: &mut Report) -> Vec
     failed
 }
 
-fn execute(job: &Job) -> Outcome {
-    try_execute(job).unwrap_or_else(|error| Outcome::Failed(format!("{error:#}")))
+fn execute(job: &TestJob) -> TestOutcome {
+    try_execute(job).unwrap_or_else(|error| TestOutcome::Failed(format!("{error:#}")))
 }
 
-fn try_execute(job: &Job) -> Result<Outcome> {
-    let _running = cleanup::postpone();
+fn try_execute(job: &TestJob) -> Result<TestOutcome> {
+    let _running = cleanup::delay_cleanup();
     let limit = job.load.timeout_seconds().to_string();
     let record = tempfile::NamedTempFile::new().context("creating a panic record")?;
     // Some tests run daemons as other users.
@@ -162,8 +163,8 @@ fn try_execute(job: &Job) -> Result<Outcome> {
         .args(["--foreground", "--kill-after=5", &limit])
         .arg(&job.program)
         .args(&job.args)
-        .current_dir(&job.folder)
-        .env("CARGO_MANIFEST_DIR", &job.folder)
+        .current_dir(&job.working_dir)
+        .env("CARGO_MANIFEST_DIR", &job.working_dir)
         .env(panics::RECORD_VARIABLE, record.path())
         .stdin(Stdio::null())
         .stdout(append(&stdout)?)
@@ -171,23 +172,27 @@ fn try_execute(job: &Job) -> Result<Outcome> {
         .status()
         .context("running `timeout` of coreutils")?;
     let stderr = String::from_utf8_lossy(&fs::read(&stderr)?).into_owned();
-    let panic =
-        panics::find(&job.name, status.success(), &fs::read_to_string(record.path())?, &stderr);
+    let panic = panics::find_unexpected(
+        &job.name,
+        status.success(),
+        &fs::read_to_string(record.path())?,
+        &stderr,
+    );
     let mut text = String::from_utf8_lossy(&fs::read(&stdout)?).into_owned();
-    // libtest also exits with 0 if the program has no test of this name.
+    // libtest also exits with 0 if the binary has no test of this name.
     ensure!(!text.trim_start().starts_with("running 0 tests"), "the program has no such test");
     if status.success() && panic.is_none() {
         let skipped = skipped::reason(&stderr).map(str::to_owned);
-        return Ok(skipped.map_or(Outcome::Passed, Outcome::Skipped));
+        return Ok(skipped.map_or(TestOutcome::Passed, TestOutcome::Skipped));
     }
     text.push_str(&stderr);
-    if status.code() == Some(TIMED_OUT) {
+    if status.code() == Some(EXIT_TIMED_OUT) {
         text.push_str(&format!("the test timed out after {limit} s\n"));
     }
     if let Some(panic) = panic {
         text.push_str(&format!("a thread or process panicked: {panic}\n"));
     }
-    Ok(Outcome::Failed(text))
+    Ok(TestOutcome::Failed(text))
 }
 
 #[cfg(test)]
@@ -196,59 +201,61 @@ mod tests {
 
     use super::*;
 
-    fn job(name: &str, script: &str, folder: &Path) -> Job {
-        Job {
+    fn job(name: &str, script: &str, dir: &Path) -> TestJob {
+        TestJob {
             name: name.to_owned(),
-            load: Load::Light,
+            load: LoadClass::Light,
             program: PathBuf::from("/bin/sh"),
             args: ["-c", script].map(OsString::from).to_vec(),
-            folder: folder.to_owned(),
+            working_dir: dir.to_owned(),
         }
     }
 
     #[test]
     fn labs_run_in_pairs_and_exclusive_tests_run_alone() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // Each lab waits for the other, so they finish only if they run at the same time.
-        let lab = |own: &str, other: &str| {
-            let script =
-                format!("touch {own}; until [ -e {other} ]; do sleep 0.01; done; touch {own}.done");
-            Job { load: Load::Lab, ..job(own, &script, folder.path()) }
+        let lab = |name: &str, other: &str| {
+            let script = format!(
+                "touch {name}; until [ -e {other} ]; do sleep 0.01; done; touch {name}.done"
+            );
+            TestJob { load: LoadClass::Lab, ..job(name, &script, dir.path()) }
         };
-        let exclusive = job("exclusive", "[ -e a.done ] && [ -e b.done ]", folder.path());
-        let jobs = vec![Job { load: Load::Exclusive, ..exclusive }, lab("a", "b"), lab("b", "a")];
-        let mut report = Report::default();
+        let exclusive = job("exclusive", "[ -e a.done ] && [ -e b.done ]", dir.path());
+        let jobs =
+            vec![TestJob { load: LoadClass::Exclusive, ..exclusive }, lab("a", "b"), lab("b", "a")];
+        let mut report = TestReport::default();
         run_parallel(jobs, 4, &mut report);
         assert_eq!(report.totals(), "3 passed, 0 failed, 0 flaky, 0 skipped");
     }
 
     #[test]
-    fn a_test_that_passes_on_the_second_try_fails_the_run() {
+    fn flaky_test_fails_the_run() {
         let cases = [(false, "1 failed, 0 flaky", "x\n"), (true, "0 failed, 1 flaky", "x\nx\n")];
-        for (diagnose, counts, attempts) in cases {
-            let (folder, mut report) = (tempfile::tempdir().unwrap(), Report::default());
-            let flaky = job("race", "echo x >>attempts; [ $(wc -l <attempts) = 2 ]", folder.path());
-            run(vec![flaky], diagnose, &mut report);
+        for (retry_failed, counts, attempts) in cases {
+            let (dir, mut report) = (tempfile::tempdir().unwrap(), TestReport::default());
+            let flaky = job("race", "echo x >>attempts; [ $(wc -l <attempts) = 2 ]", dir.path());
+            run(vec![flaky], retry_failed, &mut report);
             assert_eq!(report.totals(), format!("0 passed, {counts}, 0 skipped"));
-            assert_eq!(fs::read_to_string(folder.path().join("attempts")).unwrap(), attempts);
+            assert_eq!(fs::read_to_string(dir.path().join("attempts")).unwrap(), attempts);
             assert!(report.verdict(false).unwrap_err().to_string().ends_with(": race"));
         }
     }
 
     #[test]
-    fn a_test_that_the_program_lacks_fails() {
-        let missing = Job {
+    fn unknown_test_name_fails() {
+        let missing = TestJob {
             program: std::env::current_exe().unwrap(),
             args: ["--exact", "no_such_test"].map(OsString::from).to_vec(),
             ..job("missing", "", Path::new("/"))
         };
         assert!(
-            matches!(execute(&missing), Outcome::Failed(text) if text.contains("no such test"))
+            matches!(execute(&missing), TestOutcome::Failed(text) if text.contains("no such test"))
         );
     }
 
     #[test]
-    fn a_panic_in_the_background_fails_a_test() {
+    fn background_panic_fails_the_test() {
         let scripts = [
             "echo '1 traffic a.rs:1:2' >> $CLUSTER_PANIC_LOG",
             "echo 'a process of the lab panicked: worker-1: 1 shim a.rs:1:2' >&2; false",
@@ -256,20 +263,20 @@ mod tests {
         ];
         for script in scripts {
             let outcome = execute(&job("quiet", script, Path::new("/")));
-            assert!(matches!(outcome, Outcome::Failed(text) if text.contains("a.rs:1:2")));
+            assert!(matches!(outcome, TestOutcome::Failed(text) if text.contains("a.rs:1:2")));
         }
     }
 
     #[test]
-    fn a_skipped_test_fails_only_a_strict_run_and_an_empty_run_always_fails() {
-        let (folder, mut report) = (tempfile::tempdir().unwrap(), Report::default());
+    fn empty_run_and_strict_run_with_skips_fail() {
+        let (dir, mut report) = (tempfile::tempdir().unwrap(), TestReport::default());
         assert!(report.verdict(false).is_err());
         let jobs = [("fine", "true"), ("idle", "echo 'SKIPPED: no moon' >&2")];
-        run(jobs.map(|(name, it)| job(name, it, folder.path())).to_vec(), false, &mut report);
+        run(jobs.map(|(name, script)| job(name, script, dir.path())).to_vec(), false, &mut report);
         assert_eq!(report.totals(), "1 passed, 0 failed, 0 flaky, 1 skipped");
         report.verdict(false).unwrap();
         assert!(report.verdict(true).unwrap_err().to_string().ends_with("skipped.rs: idle"));
-        let times = folder.path().join("times");
+        let times = dir.path().join("times");
         report.print(&times).unwrap();
         assert!(fs::read_to_string(&times).unwrap().contains(" fine\n"));
     }

@@ -4,24 +4,26 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
-use super::programs::Test;
-use super::suites::{DEFAULT, NEED_ROOT, SUITES, Suite, VM};
+use super::binaries::TestCase;
+use super::suites::{DEFAULT, ROOT_ONLY_PREFIXES, SUITES, TestSuite, VM};
 
-/// Pairs each test with its suite. It fails if the table of suites does not fit the tests that exist.
-pub fn assign(tests: Vec<Test>) -> Result<Vec<(&'static Suite, Test)>> {
-    let names: Vec<String> = tests.iter().map(Test::full_name).collect();
-    for prefix in NEED_ROOT {
+/// Pairs each test with its suite. Fails if the table of suites does not match the existing tests.
+pub fn assign(tests: Vec<TestCase>) -> Result<Vec<(&'static TestSuite, TestCase)>> {
+    let names: Vec<String> = tests.iter().map(TestCase::full_name).collect();
+    for prefix in ROOT_ONLY_PREFIXES {
         let is_used = names.iter().any(|name| name.starts_with(prefix));
         ensure!(is_used, "update tools/xtask/src/test/suites.rs: `{prefix}` selects no test");
     }
-    Ok(owners(SUITES, &names)?.into_iter().zip(tests).collect())
+    Ok(owning_suites(SUITES, &names)?.into_iter().zip(tests).collect())
 }
 
-/// A test belongs to the suite with the longest prefix of its name. Tests of crates need no prefix to be default tests,
-/// but end-to-end tests do, so that a new module of them cannot slow the default down unnoticed.
-fn owners<'a>(suites: &[&'a Suite], names: &[String]) -> Result<Vec<&'a Suite>> {
-    let prefixes = suites.iter().flat_map(|suite| suite.tests.iter().map(move |it| (*it, *suite)));
-    let prefixes: Vec<(&str, &Suite)> = prefixes.collect();
+/// Returns the suite of each test, which is the suite with the longest matching prefix. A crate's test without a match
+/// is a default test. End-to-end tests must have a match, so that a new module cannot slow down the default suite
+/// unnoticed.
+fn owning_suites<'a>(suites: &[&'a TestSuite], names: &[String]) -> Result<Vec<&'a TestSuite>> {
+    let prefixes =
+        suites.iter().flat_map(|suite| suite.tests.iter().map(move |prefix| (*prefix, *suite)));
+    let prefixes: Vec<(&str, &TestSuite)> = prefixes.collect();
     let (mut problems, mut unused, mut owners) = (Vec::new(), BTreeSet::new(), Vec::new());
     for (prefix, _) in &prefixes {
         if !unused.insert(*prefix) {
@@ -47,10 +49,11 @@ fn owners<'a>(suites: &[&'a Suite], names: &[String]) -> Result<Vec<&'a Suite>> 
     Ok(owners)
 }
 
-/// The suite that CI runs in addition to the default tests.
-pub fn in_rotation(commit_count: usize) -> &'static Suite {
-    let suites = SUITES.iter().copied().filter(|it| !it.is_default() && it.name != VM.name);
-    let suites: Vec<&Suite> = suites.collect();
+/// Returns the suite that CI runs in addition to the default tests, chosen in rotation by the commit count.
+pub fn rotating_suite(commit_count: usize) -> &'static TestSuite {
+    let suites =
+        SUITES.iter().copied().filter(|suite| !suite.is_default() && suite.name != VM.name);
+    let suites: Vec<&TestSuite> = suites.collect();
     suites[commit_count % suites.len()]
 }
 
@@ -59,14 +62,14 @@ mod tests {
     use super::*;
 
     fn owner_names(tests: [&'static [&'static str]; 2], names: &[&str]) -> Result<Vec<String>> {
-        let a = Suite { name: "a", tests: tests[0], ..DEFAULT };
-        let b = Suite { name: "b", tests: tests[1], ..DEFAULT };
+        let a = TestSuite { name: "a", tests: tests[0], ..DEFAULT };
+        let b = TestSuite { name: "b", tests: tests[1], ..DEFAULT };
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        Ok(owners(&[&a, &b], &names)?.iter().map(|suite| suite.name.to_owned()).collect())
+        Ok(owning_suites(&[&a, &b], &names)?.iter().map(|suite| suite.name.to_owned()).collect())
     }
 
     #[test]
-    fn the_longest_prefix_decides_and_tests_of_crates_are_default_tests() {
+    fn longest_prefix_wins_with_default_as_fallback() {
         let owners = owner_names(
             [&["x::it m::"], &["x::it m::one"]],
             &["x::it m::one", "x::it m::two", "x::x t"],
@@ -75,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_and_unused_prefixes_and_unassigned_scenarios_are_reported() {
+    fn duplicate_unused_and_missing_prefixes_are_reported() {
         let error =
             owner_names([&["x::", "gone::"], &["x::"]], &["x::x t", "cluster-tests::it new"]);
         let error = error.unwrap_err().to_string();
@@ -89,14 +92,16 @@ mod tests {
     }
 
     #[test]
-    fn the_rotation_covers_all_suites_but_the_virtual_machines() {
-        let covered: BTreeSet<&str> = (0..SUITES.len()).map(|it| in_rotation(it).name).collect();
-        let others = SUITES.iter().map(|suite| suite.name).filter(|name| !covered.contains(name));
-        assert_eq!(others.collect::<Vec<_>>(), ["default", "vm"]);
+    fn rotation_covers_all_suites_except_default_and_vm() {
+        let covered: BTreeSet<&str> =
+            (0..SUITES.len()).map(|count| rotating_suite(count).name).collect();
+        let uncovered =
+            SUITES.iter().map(|suite| suite.name).filter(|name| !covered.contains(name));
+        assert_eq!(uncovered.collect::<Vec<_>>(), ["default", "vm"]);
     }
 
     #[test]
-    fn the_workflow_has_a_job_for_every_suite() {
+    fn ci_workflow_has_a_job_per_suite() {
         let names: Vec<&str> = SUITES.iter().map(|suite| suite.name).collect();
         let workflow = include_str!("../../../../.github/workflows/ci.yml");
         assert!(workflow.contains(&format!("suite: [{}]", names.join(", "))), "{names:?}");

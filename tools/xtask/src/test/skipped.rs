@@ -1,53 +1,50 @@
-//! Tests that may skip themselves where everything else has to run, and why.
+//! The tests that may skip themselves even in a strict run, with the reasons.
 //!
-//! A test that cannot do its work on this machine prints a line `SKIPPED: why` and returns.
+//! A test that cannot run on this host prints a line `SKIPPED: reason` and returns.
 
-/// What such a line begins with.
-const WORD: &str = "SKIPPED: ";
+/// The prefix of the line with which a test reports that it was skipped.
+const SKIP_PREFIX: &str = "SKIPPED: ";
 
-/// The end of the test's name, and what is missing in a fresh clone.
-const ACCEPTED: &[(&str, &str)] = &[
-    (
-        "a_cluster_of_0_1_0_is_upgraded_under_load",
-        "the programs of 0.1.0, 19 MB, are not in the repository",
-    ),
-    ("a_cluster_of_0_2_0_is_upgraded_under_load", "nor are those of 0.2.0"),
-    ("a_cluster_of_0_3_0_is_upgraded_under_load", "nor are those of 0.3.0"),
+/// Pairs of a test name's suffix and the reason why the test cannot run in a fresh clone.
+const ALLOWED_SKIPS: &[(&str, &str)] = &[
+    ("upgrades_from_0_1_0_under_load", "the binaries of 0.1.0, 19 MB, are not in the repository"),
+    ("upgrades_from_0_2_0_under_load", "needs the binaries of 0.2.0"),
+    ("upgrades_from_0_3_0_under_load", "needs the binaries of 0.3.0"),
     ("every_feature_of_0_3_0_survives_a_rolling_upgrade", "it needs the same programs"),
-    ("a_clusterctl_of_0_2_0_changes_the_image_and_leaves_the_routes", "the same programs"),
-    ("_keeps_its_meaning", "the same programs, of each release"),
+    ("old_clusterctl_update_preserves_routes", "needs the binaries of 0.2.0"),
+    ("_preserves_behaviour", "needs the binaries of each release"),
     (
-        "files_of_others_mean_what_they_mean_to_compose",
-        "other people's Compose files are not in the repository: not all may be published",
+        "samples_match_docker_compose_output",
+        "third-party Compose files are not in the repository: not all may be published",
     ),
-    ("files_of_others_are_planned_by_real_managers", "the same files"),
-    ("stacks_of_others_are_deployed_as_sent_and_a_second_deploy_changes_nothing", "the same files"),
-    ("labels_of_others_make_these_routes", "the same files"),
-    ("traefik_labels_of_others_become_routes_or_are_refused_by_name", "the same files"),
+    ("third_party_compose_files_are_planned", "needs third-party Compose files"),
+    ("third_party_stacks_deploy_as_sent_and_idempotently", "needs third-party Compose files"),
+    ("sample_labels_create_the_expected_routes", "needs third-party Compose files"),
+    ("third_party_traefik_labels_are_converted_or_rejected", "needs third-party Compose files"),
     (
-        "the_profile_is_docker_s_but_for_the_listed_differences",
+        "profile_matches_docker_except_for_listed_differences",
         "Docker's own profile is not in the repository",
     ),
     (
-        "a_segment_far_ahead_ends_no_connection_to_the_outside",
-        "the tests of Docker Swarm load IPVS, and the tested rule is not used beside it",
+        "out_of_window_segment_keeps_external_connection_open",
+        "the tests of Docker Swarm load IPVS, and the tested rule is not used while IPVS is loaded",
     ),
-    ("beside_ufw_itself", FIREWALLS),
-    ("beside_firewalld_itself", FIREWALLS),
-    ("nodes_get_in_where_ufw_is_once_its_commands_were_typed", FIREWALLS),
-    ("nodes_get_in_where_firewalld_is_once_its_commands_were_typed", FIREWALLS),
+    ("egress_survives_real_ufw_reload", FIREWALL_REASON),
+    ("egress_survives_real_firewalld_reload", FIREWALL_REASON),
+    ("suggested_ufw_commands_open_node_ports", FIREWALL_REASON),
+    ("suggested_firewalld_commands_open_node_ports", FIREWALL_REASON),
 ];
-const FIREWALLS: &str =
+const FIREWALL_REASON: &str =
     "firewalls are not installed where systemd would start them, see `setup::firewalls`";
 
-/// Why a test that printed this did not do its work, if it says so.
+/// Returns the reason for skipping that a test printed, if any.
 pub fn reason(output: &str) -> Option<&str> {
-    output.lines().find_map(|line| line.trim_start().strip_prefix(WORD))
+    output.lines().find_map(|line| line.trim_start().strip_prefix(SKIP_PREFIX))
 }
 
-/// Whether the test called `name` may skip itself everywhere.
-pub fn is_accepted(name: &str) -> bool {
-    ACCEPTED.iter().any(|(end, _)| name.ends_with(end))
+/// Returns whether the test `name` may skip itself in a strict run.
+pub fn is_allowed(name: &str) -> bool {
+    ALLOWED_SKIPS.iter().any(|(suffix, _)| name.ends_with(suffix))
 }
 
 #[cfg(test)]
@@ -55,14 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_is_a_line_of_its_own() {
+    fn skip_prefix_must_start_the_line() {
         assert_eq!(reason("running 1 test\nSKIPPED: no runc\nok"), Some("no runc"));
         assert_eq!(reason("it says SKIPPED: for this"), None);
     }
 
     #[test]
-    fn only_listed_tests_may_skip_themselves_everywhere() {
-        assert!(is_accepted("cluster-network::it firewall::beside_ufw_itself"));
-        assert!(!is_accepted("cluster-network::it firewall::beside_ufw"));
+    fn only_listed_tests_may_be_skipped() {
+        assert!(is_allowed("cluster-network::it firewall::egress_survives_real_ufw_reload"));
+        assert!(!is_allowed("cluster-network::it firewall::egress_survives_real_ufw"));
     }
 }

@@ -2,38 +2,38 @@
 
 use anyhow::Result;
 
-use super::programs;
-use super::runner::Job;
+use super::binaries;
+use super::runner::TestJob;
 use crate::images;
-use crate::setup::{self, Tool, conda, docker_clients, python};
+use crate::setup::{self, RequiredTool, conda, docker_clients, python};
 
-pub struct Suite {
+pub struct TestSuite {
     pub name: &'static str,
     pub description: &'static str,
     /// Prefixes of test names. If several suites have a prefix of a test's name, the longest one decides.
     pub tests: &'static [&'static str],
     /// The Debian packages that the suite needs in addition to the packages of [`DEFAULT`].
-    pub tools: &'static [&'static [Tool]],
-    /// The rest of the set-up. It may change the programs that the jobs run.
-    pub prepare: fn(&mut [Job]) -> Result<()>,
+    pub tools: &'static [&'static [RequiredTool]],
+    /// Further set-up after the packages are installed. It may replace the binaries that the jobs run.
+    pub prepare: fn(&mut [TestJob]) -> Result<()>,
     /// Commands of xtask that count as tests. They do their own set-up.
-    pub commands: &'static [Check],
+    pub commands: &'static [SuiteCommand],
 }
 
 /// A command of xtask that counts as a test.
-pub struct Check {
-    /// The filter that selects it.
+pub struct SuiteCommand {
+    /// The name by which a filter selects the command.
     pub name: &'static str,
     pub arguments: &'static str,
 }
 
-impl Suite {
+impl TestSuite {
     pub fn is_default(&self) -> bool {
         self.name == DEFAULT.name
     }
 }
 
-pub const SUITES: &[&Suite] = &[
+pub const SUITES: &[&TestSuite] = &[
     &DEFAULT,
     &CLUSTER,
     &SERVICES,
@@ -49,24 +49,24 @@ pub const SUITES: &[&Suite] = &[
 
 /// The default suite also has all tests of crates that no other suite lists. A test that needs a third-party server, or that asserts an
 /// upper bound on elapsed time, belongs to another suite.
-pub const DEFAULT: Suite = Suite {
+pub const DEFAULT: TestSuite = TestSuite {
     name: "default",
     description: "The tests of all crates, and smoke tests on real containers",
     tests: &[
-        "cluster-tests::it failures::a_killed_container_is_replaced",
-        "cluster-tests::it failures::a_lost_leader_costs_no_write",
-        "cluster-tests::it failures::a_lost_worker_is_replaced",
+        "cluster-tests::it failures::killed_container_is_replaced",
+        "cluster-tests::it failures::leader_failover_loses_no_write",
+        "cluster-tests::it failures::lost_worker_is_replaced",
         "cluster-tests::it failures::logs_follow_all_replicas",
-        "cluster-tests::it files::",
-        "cluster-tests::it manual::every_block_of_the_manual",
-        "cluster-tests::it rollouts::a_bad_image_pauses_the_update",
-        "cluster-tests::it routes::requests::requests_reach_the_service",
-        "cluster-tests::it services::a_service_is_created",
-        "cluster-tests::it stacks::a_compose_file_runs",
-        "cluster-tests::it volumes::slots_find_their_own_data",
-        "cluster-tests::promises answers::",
+        "cluster-tests::it secrets_and_configs::",
+        "cluster-tests::it manual::every_manual_block",
+        "cluster-tests::it rollouts::bad_image_pauses_update",
+        "cluster-tests::it routes::requests::requests_are_routed",
+        "cluster-tests::it services::service_is_created",
+        "cluster-tests::it stacks::stack_deploys_and_redeploy",
+        "cluster-tests::it volumes::slots_keep_their_data",
+        "cluster-tests::promises json_output::",
         "cluster-tests::promises commands::",
-        "cluster-tests::promises folders::of_0_3_0::a_cluster_goes_on",
+        "cluster-tests::promises data_dirs::of_0_3_0::a_cluster_goes_on",
         "cluster-tests::promises lists::",
     ],
     tools: &[setup::LAB, setup::BASIC],
@@ -74,35 +74,35 @@ pub const DEFAULT: Suite = Suite {
     commands: &[],
 };
 
-const CLUSTER: Suite = Suite {
+const CLUSTER: TestSuite = TestSuite {
     name: "cluster",
     description: "Joining, consensus, failures of machines, recovery and chaos",
     tests: &[
-        "cluster-identity::cluster_identity tls::tests::strangers::silent_clients_delay_nobody",
+        "cluster-identity::cluster_identity tls::tests::bad_peers::idle_clients_cannot_exhaust",
         "cluster-tests::chaos ",
         "cluster-tests::it bad_input::",
         "cluster-tests::it certificates::",
         "cluster-tests::it consensus::",
-        "cluster-tests::it contacts::",
+        "cluster-tests::it manager_discovery::",
         "cluster-tests::it failures::",
-        "cluster-tests::it folders::",
-        "cluster-tests::it joining::",
-        "cluster-tests::it machines::",
+        "cluster-tests::it data_dirs::",
+        "cluster-tests::it init_and_join::",
+        "cluster-tests::it host_configs::",
         "cluster-tests::it managers::",
         "cluster-tests::it panics::",
         "cluster-tests::it partitions::",
         "cluster-tests::it recovery::",
-        "cluster-tests::it strangers::",
+        "cluster-tests::it bad_clients::",
         "cluster-tests::it upgrades::",
-        "cluster-worker::it containers::a_task_ends_by_itself_when_nobody_hears_its_node",
-        "cluster-worker::it containers::without_any_manager_a_task_ends_by_itself",
+        "cluster-worker::it containers::task_is_fenced_when_heartbeats_go_unacknowledged",
+        "cluster-worker::it containers::fencing_without_managers_is_reported_later",
     ],
     tools: &[setup::REGISTRY, setup::WIREGUARD],
     prepare: |_| Ok(()),
     commands: &[],
 };
 
-const SERVICES: Suite = Suite {
+const SERVICES: TestSuite = TestSuite {
     name: "services",
     description: "Rollouts, stacks, jobs, logs, exec, images, the backend runc and the manual",
     tests: &[
@@ -111,7 +111,7 @@ const SERVICES: Suite = Suite {
         "cluster-runtime::contract killed::",
         "cluster-tests::it events::",
         "cluster-tests::it exec::",
-        "cluster-tests::it following::",
+        "cluster-tests::it log_follow::",
         "cluster-tests::it health::",
         "cluster-tests::it images::",
         "cluster-tests::it logs::",
@@ -128,45 +128,45 @@ const SERVICES: Suite = Suite {
     commands: &[],
 };
 
-const NETWORK: Suite = Suite {
+const NETWORK: TestSuite = TestSuite {
     name: "network",
     description: "Routes, ACME, names, firewalls and encryption",
     tests: &[
         "cluster-ingress::cluster_ingress tests::software::",
         "cluster-manager::it route_certificates::orders::",
-        "cluster-network::cluster_network router::trial::tests::an_attempt",
+        "cluster-network::cluster_network router::preflight::tests::preflight_check_leaves",
         "cluster-network::it firewall::",
         "cluster-network::it router::encryption::",
-        "cluster-network::it router::filters::",
-        "cluster-network::it router::size::a_change_costs_little_in_a_large_cluster",
-        "cluster-tests::it names::",
+        "cluster-network::it router::host_firewalls::",
+        "cluster-network::it router::scale::incremental_change_is_cheap_in_a_large_cluster",
+        "cluster-tests::it service_discovery::",
         "cluster-tests::it routes::",
         "cluster-tests::it traffic::",
-        "cluster-tests::it visitors::",
-        "cluster-tests::it ways::",
-        "cluster-worker::it ingress::a_route_without_a_port_finds_that_of_the_image",
-        "cluster-worker::it wellbeing::a_published_port_on_which_nothing_listens",
+        "cluster-tests::it published_ports::",
+        "cluster-tests::it network_paths::",
+        "cluster-worker::it ingress::route_defaults_to_image_port_and_requests_delay_stop",
+        "cluster-worker::it health::closed_published_port_is_reported_until_fixed",
     ],
     tools: &[
         setup::NETWORK,
         setup::WIREGUARD,
         setup::HTTP,
         setup::HTTP_PEERS,
-        setup::VISITORS,
+        setup::ROUTE_CLIENTS,
         setup::XZ,
     ],
-    prepare: |_| setup::ensure(&[setup::firewalls()]),
+    prepare: |_| setup::ensure_root_and_tools(&[setup::firewalls()]),
     commands: &[],
 };
 
-const DATA: Suite = Suite {
+const DATA: TestSuite = TestSuite {
     name: "data",
     description: "Volumes, second copies and backups, with real databases",
     tests: &[
         "cluster-restic::it servers::",
         "cluster-tests::it snapshots::",
         "cluster-tests::it volumes::",
-        "cluster-tests::software durable::",
+        "cluster-tests::software durability::",
         "cluster-tests::software moves::",
         "cluster-worker::it backups::locks::",
     ],
@@ -178,9 +178,9 @@ const DATA: Suite = Suite {
     commands: &[],
 };
 
-const DOCKER: Suite = Suite {
+const DOCKER: TestSuite = TestSuite {
     name: "docker",
-    description: "Docker's API with its real clients, and moving in from dockerd",
+    description: "Docker's API with its real clients, and imports from dockerd",
     tests: &["cluster-tests::software docker::"],
     tools: &[setup::DOCKER, setup::DATA, setup::PROMETHEUS, python::TOOLS],
     prepare: |_| {
@@ -191,13 +191,13 @@ const DOCKER: Suite = Suite {
     commands: &[],
 };
 
-const MONITORING: Suite = Suite {
+const MONITORING: TestSuite = TestSuite {
     name: "monitoring",
     description: "Metrics, alerts and log forwarding, with real receivers",
     tests: &[
         "cluster-manager::cluster_manager usage::tests::promtool",
         "cluster-tests::it alerts::",
-        "cluster-tests::it forwarding::",
+        "cluster-tests::it log_forwarding::",
         "cluster-tests::it scraping::",
         "cluster-tests::it top::",
         "cluster-worker::cluster_worker forwarding::tests::real::",
@@ -208,7 +208,7 @@ const MONITORING: Suite = Suite {
     commands: &[],
 };
 
-const SOFTWARE: Suite = Suite {
+const SOFTWARE: TestSuite = TestSuite {
     name: "software",
     description: "Third-party images: web servers, databases and applications",
     tests: &["cluster-tests::software "],
@@ -217,46 +217,46 @@ const SOFTWARE: Suite = Suite {
     commands: &[],
 };
 
-const RELEASE: Suite = Suite {
+const RELEASE: TestSuite = TestSuite {
     name: "release",
     description: "Data and upgrades of earlier releases, packages, scripts and dependencies",
     tests: &["cluster-tests::it releases::", "cluster-tests::promises "],
     tools: &[setup::XZ, python::TOOLS],
     prepare: |_| Ok(()),
     commands: &[
-        Check { name: "scripts", arguments: "lint" },
-        Check { name: "dependencies", arguments: "dependencies" },
-        Check { name: "packages", arguments: "deb --programs" },
+        SuiteCommand { name: "scripts", arguments: "lint" },
+        SuiteCommand { name: "dependencies", arguments: "dependencies" },
+        SuiteCommand { name: "packages", arguments: "deb --programs" },
     ],
 };
 
-const SIM: Suite = Suite {
+const SIM: TestSuite = TestSuite {
     name: "sim",
     description: "The deterministic simulation, and the instruction counts",
     tests: &["cluster-sim::simulation "],
     tools: &[],
     prepare: |jobs| {
-        let optimised = programs::build_simulation()?;
+        let optimised = binaries::build_simulation()?;
         jobs.iter_mut().for_each(|job| job.program.clone_from(&optimised.path));
         Ok(())
     },
-    commands: &[Check { name: "instructions", arguments: "bench check" }],
+    commands: &[SuiteCommand { name: "instructions", arguments: "bench check" }],
 };
 
-pub const VM: Suite = Suite {
+pub const VM: TestSuite = TestSuite {
     name: "vm",
     description: "The drill on virtual machines with Debian 12's kernel",
     tests: &[],
     tools: &[],
     prepare: |_| Ok(()),
-    commands: &[Check { name: "drill", arguments: "vm-lab run" }],
+    commands: &[SuiteCommand { name: "drill", arguments: "vm-lab run" }],
 };
 
 /// Prefixes of the default tests that need root, or programs that only root can install.
-pub const NEED_ROOT: &[&str] = &[
+pub const ROOT_ONLY_PREFIXES: &[&str] = &[
     "cluster-identity::cluster_identity routes::",
     "cluster-image::it ",
-    "cluster-lab::cluster_lab loops::",
+    "cluster-lab::cluster_lab loop_devices::",
     "cluster-lab::it ",
     "cluster-network::cluster_network bridge::survey::tests::an_attempt",
     "cluster-network::cluster_network kernel::abort::tests::a_server_goes_on",
@@ -265,14 +265,14 @@ pub const NEED_ROOT: &[&str] = &[
     "cluster-restic::it ",
     "cluster-runtime::cluster_runtime cgroup::counters::tests::a_real_cgroup",
     "cluster-runtime::cluster_runtime cgroup::freezer::",
-    "cluster-runtime::cluster_runtime shim::device::filter::tests::the_kernel_takes_it",
-    "cluster-runtime::cluster_runtime shim::executor::tests::a_working_folder",
+    "cluster-runtime::cluster_runtime shim::device::filter::tests::kernel_accepts_the_filter",
+    "cluster-runtime::cluster_runtime shim::executor::tests::working_directory_outside_the_root",
     "cluster-runtime::cluster_runtime shim::oci::tests::only_root_holds_capabilities",
-    "cluster-runtime::cluster_runtime within::tests::folders_are_made",
+    "cluster-runtime::cluster_runtime safe_path::tests::directories_are_created",
     "cluster-runtime::contract embedded_",
     "cluster-runtime::contract privileged::",
     "cluster-setup::cluster_setup preflight::gather::images::",
-    "cluster-setup::cluster_setup preflight::gather::storage::tests::layers_are_tried",
+    "cluster-setup::cluster_setup preflight::gather::storage::tests::layer_probe_leaves_no_files",
     "cluster-tests::",
     "cluster-volume::cluster_volume backup::ownership::",
     "cluster-volume::cluster_volume backup::revert::",
@@ -289,5 +289,5 @@ pub const NEED_ROOT: &[&str] = &[
 ];
 
 pub fn needs_root(test: &str) -> bool {
-    NEED_ROOT.iter().any(|prefix| test.starts_with(prefix))
+    ROOT_ONLY_PREFIXES.iter().any(|prefix| test.starts_with(prefix))
 }

@@ -1,22 +1,22 @@
-//! Which of our crates may depend on which, read from `cargo metadata`.
+//! Checks the dependencies between our crates, as reported by `cargo metadata`, against the allowed layering.
 
-use crate::cargo::{Metadata, Package};
+use crate::cargo::{CargoPackage, WorkspaceMetadata};
 
-use super::Findings;
+use super::TidyFindings;
 
-/// Every crate of the product and what of it each may use. A crate that is not listed is a problem:
-/// adding one means deciding where it belongs.
+/// Every product crate with the workspace crates that it may depend on. An unlisted crate fails the check, so that each
+/// new crate is assigned to a layer.
 const LAYERS: &[(&str, &[&str])] = &[
-    // Pure: values in, values out.
+    // Pure crates, which take values and return values.
     ("cluster-input", &[]),
     ("cluster-model", &["cluster-input"]),
     ("cluster-planner", &["cluster-input", "cluster-model"]),
-    // The wire.
+    // The wire protocol.
     ("cluster-pb", &[]),
     ("cluster-wire", &["cluster-input", "cluster-model", "cluster-pb"]),
-    // The state as a file: managers write it, clusterctl reads it.
+    // The state archive, which managers write and clusterctl reads.
     ("cluster-archive", &["cluster-model"]),
-    // Parts that know nothing of the cluster's state.
+    // Components that do not depend on the cluster state.
     ("cluster-identity", &["cluster-input"]),
     ("cluster-daemon", &[]),
     ("cluster-image", &["cluster-daemon", "cluster-input"]),
@@ -32,7 +32,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cluster-ingress", &[]),
     ("cluster-lab", &[]),
     ("cluster-demo-image", &[]),
-    // The users' side: Compose files in, specs out; connections to managers.
+    // The client side: conversion of Compose files to specs, and connections to managers.
     ("cluster-values", &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire"]),
     (
         "cluster-compose",
@@ -42,7 +42,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-client",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
     ),
-    // Docker's API over ours, for `clusterctl` and for managers.
+    // The Docker API on top of ours, for `clusterctl` and for managers.
     (
         "cluster-docker",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-values", "cluster-wire"],
@@ -60,7 +60,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-wire",
         ],
     ),
-    // Putting a daemon on a machine: checks of the machine, settings, systemd.
+    // Installation of a daemon on a host: preflight checks, settings and systemd.
     (
         "cluster-setup",
         &[
@@ -73,7 +73,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-input",
         ],
     ),
-    // The replicated log of the managers, and what runs on it.
+    // The managers' replicated log and its state machine.
     ("cluster-raft", &["cluster-model", "cluster-archive", "cluster-pb", "cluster-daemon"]),
     // The volumes of one node, without its tasks and its session.
     (
@@ -89,7 +89,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-network",
         ],
     ),
-    // Programs, on top and never on each other.
+    // The binaries, which form the top layer and never depend on each other.
     (
         "cluster-manager",
         &[
@@ -148,12 +148,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What proves the product may use all of it; no crate of the product is below these folders.
-const TOOLS: &[&str] = &["tools", "tests", "examples"];
+/// Crates in these directories may depend on any crate. No product crate is located there.
+const TOOL_DIRS: &[&str] = &["tools", "tests", "examples"];
 
-/// Replicated history and leader's opinion must not depend on clock, chance or I/O.
-const PURE: &[&str] = &["cluster-model", "cluster-planner"];
-const IMPURE: &[&str] = &[
+/// The replicated state and the leader's decisions must not depend on clocks, randomness or I/O.
+const PURE_CRATES: &[&str] = &["cluster-model", "cluster-planner"];
+const IMPURE_DEPENDENCIES: &[&str] = &[
     "async-trait",
     "chrono",
     "futures",
@@ -180,83 +180,90 @@ const IMPURE: &[&str] = &[
     "tracing-subscriber",
 ];
 
-pub(super) fn check(metadata: &Metadata, findings: &mut Findings) {
-    let is_tool = |package: &Package| {
-        let folder = package.manifest_path.strip_prefix(&metadata.workspace_root);
-        folder.is_ok_and(|folder| TOOLS.iter().any(|tools| folder.starts_with(tools)))
+pub(super) fn check(metadata: &WorkspaceMetadata, findings: &mut TidyFindings) {
+    let is_tool = |package: &CargoPackage| {
+        let path = package.manifest_path.strip_prefix(&metadata.workspace_root);
+        path.is_ok_and(|path| TOOL_DIRS.iter().any(|dir| path.starts_with(dir)))
     };
-    let ours: Vec<&str> = metadata.packages.iter().map(|package| package.name.as_str()).collect();
+    let workspace_crates: Vec<&str> =
+        metadata.packages.iter().map(|package| package.name.as_str()).collect();
     for package in metadata.packages.iter().filter(|package| !is_tool(package)) {
         let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == package.name) else {
-            findings.problems.push(format!(
-                "{}: new crate; give it a place in xtask's layer table",
-                package.name
-            ));
+            findings
+                .problems
+                .push(format!("{}: new crate; add it to xtask's layer table", package.name));
             continue;
         };
-        for used in shipped(package).filter(|used| ours.contains(used)) {
-            if !allowed.contains(&used) {
-                findings.problems.push(format!("{} must not depend on {used}", package.name));
+        for dependency in
+            non_dev_dependencies(package).filter(|dependency| workspace_crates.contains(dependency))
+        {
+            if !allowed.contains(&dependency) {
+                findings.problems.push(format!("{} must not depend on {dependency}", package.name));
             }
         }
-        if PURE.contains(&package.name.as_str()) {
-            for used in shipped(package).filter(|used| IMPURE.contains(used)) {
+        if PURE_CRATES.contains(&package.name.as_str()) {
+            for dependency in non_dev_dependencies(package)
+                .filter(|dependency| IMPURE_DEPENDENCIES.contains(dependency))
+            {
                 findings
                     .problems
-                    .push(format!("{} is pure and must not depend on {used}", package.name));
+                    .push(format!("{} is pure and must not depend on {dependency}", package.name));
             }
         }
     }
 }
 
-/// What ends up in the crate; what only its tests use is free.
-fn shipped(package: &Package) -> impl Iterator<Item = &str> {
+/// Returns the names of a package's dependencies, except development dependencies, which are unrestricted.
+fn non_dev_dependencies(package: &CargoPackage) -> impl Iterator<Item = &str> {
     let dependencies = package.dependencies.iter();
-    dependencies.filter(|used| used.kind.as_deref() != Some("dev")).map(|used| used.name.as_str())
+    dependencies
+        .filter(|dependency| dependency.kind.as_deref() != Some("dev"))
+        .map(|dependency| dependency.name.as_str())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cargo::{self, Dependency};
+    use crate::cargo::{self, CargoDependency};
 
-    /// As the workspace has them: only the tests are no product here.
-    fn folder(name: &str) -> &str {
+    /// Returns the crate's directory as in the real workspace. In these tests, only `cluster-tests` is not a product
+    /// crate.
+    fn parent_dir(name: &str) -> &str {
         if name == "cluster-tests" { "tests" } else { "crates" }
     }
 
     fn problems(packages: &[(&str, &[&str])]) -> Vec<String> {
-        let packages = packages.iter().map(|(name, uses)| Package {
+        let packages = packages.iter().map(|(name, uses)| CargoPackage {
             name: (*name).to_owned(),
             description: None,
             metadata: serde_json::Value::Null,
             version: "0.0.0".to_owned(),
-            manifest_path: format!("/{}/Cargo.toml", folder(name)).into(),
+            manifest_path: format!("/{}/Cargo.toml", parent_dir(name)).into(),
             dependencies: uses
                 .iter()
-                .map(|name| Dependency { name: (*name).to_owned(), kind: None })
+                .map(|name| CargoDependency { name: (*name).to_owned(), kind: None })
                 .collect(),
             targets: Vec::new(),
         });
-        let metadata = Metadata {
+        let metadata = WorkspaceMetadata {
             packages: packages.collect(),
             target_directory: "/t".into(),
             workspace_root: "/".into(),
         };
-        let mut findings = Findings::default();
+        let mut findings = TidyFindings::default();
         check(&metadata, &mut findings);
         findings.problems
     }
 
     #[test]
-    fn the_workspace_keeps_its_layers() {
-        let mut findings = Findings::default();
+    fn workspace_respects_the_layers() {
+        let mut findings = TidyFindings::default();
         check(&cargo::metadata().unwrap(), &mut findings);
         assert_eq!(findings.problems, Vec::<String>::new());
     }
 
     #[test]
-    fn a_clock_or_a_runtime_in_a_pure_crate_is_found() {
+    fn impure_dependency_of_pure_crate_is_reported() {
         for impure in ["tokio", "tonic", "rand", "time"] {
             let found = problems(&[("cluster-model", &["serde", impure])]);
             assert_eq!(found, [format!("cluster-model is pure and must not depend on {impure}")]);
@@ -264,19 +271,19 @@ mod tests {
     }
 
     #[test]
-    fn programs_do_not_use_each_other() {
+    fn dependency_between_binaries_is_reported() {
         let found = problems(&[("cluster-worker", &["cluster-manager"]), ("cluster-manager", &[])]);
         assert_eq!(found, ["cluster-worker must not depend on cluster-manager"]);
     }
 
     #[test]
-    fn the_product_never_uses_a_tool() {
+    fn product_dependency_on_a_tool_is_reported() {
         let found = problems(&[("cluster-ctl", &["cluster-tests"]), ("cluster-tests", &[])]);
         assert_eq!(found, ["cluster-ctl must not depend on cluster-tests"]);
     }
 
     #[test]
-    fn a_new_crate_needs_a_place() {
+    fn unlisted_product_crate_is_reported() {
         assert_eq!(problems(&[("cluster-misc", &[])]).len(), 1);
         assert_eq!(
             problems(&[("cluster-tests", &["cluster-lab"]), ("cluster-lab", &[])]),

@@ -1,7 +1,7 @@
-//! The manual's links: each must lead to a file, and to a heading in it, that exists.
+//! Checks that each link in the manual points to an existing file and heading.
 //!
-//! Pages link each other; comments and messages in the sources name pages as well. What is wrong is
-//! found by [`broken_links`] and [`missing_pages`], which see texts only.
+//! Pages link to each other, and comments and messages in the sources mention pages too. [`broken_links`] and
+//! [`missing_pages`] find the errors; they work on file contents only, without I/O.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -10,33 +10,33 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
-use crate::cargo::Metadata;
+use crate::cargo::WorkspaceMetadata;
 
-use super::{Findings, files};
+use super::{TidyFindings, files};
 
-/// Where sources name pages.
+/// Directories and extensions of the source files that may mention pages.
 const SOURCES: [(&str, &str); 4] =
     [("crates", "rs"), ("tests", "rs"), ("proto", "proto"), ("deploy", "md")];
 
-/// Texts by their paths from the root of the repository, such as `docs/jobs.md`.
-type Texts = BTreeMap<String, String>;
+/// File contents by their path from the repository root, such as `docs/jobs.md`.
+type FileContents = BTreeMap<String, String>;
 
-pub(super) fn check(metadata: &Metadata, findings: &mut Findings) -> Result<()> {
+pub(super) fn check(metadata: &WorkspaceMetadata, findings: &mut TidyFindings) -> Result<()> {
     let root = &metadata.workspace_root;
-    let mut pages = Texts::new();
+    let mut pages = FileContents::new();
     for entry in fs::read_dir(root).context("listing the repository")? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "md") {
-            read(root, &path, &mut pages)?;
+            load_file(root, &path, &mut pages)?;
         }
     }
-    for path in files::below(&root.join("docs"), "md")? {
-        read(root, &path, &mut pages)?;
+    for path in files::find_files(&root.join("docs"), "md")? {
+        load_file(root, &path, &mut pages)?;
     }
     let mut texts = pages.clone();
-    for (folder, extension) in SOURCES {
-        for path in files::below(&root.join(folder), extension)? {
-            read(root, &path, &mut texts)?;
+    for (dir, extension) in SOURCES {
+        for path in files::find_files(&root.join(dir), extension)? {
+            load_file(root, &path, &mut texts)?;
         }
     }
     findings.problems.extend(broken_links(&pages, |path| root.join(path).exists()));
@@ -44,15 +44,15 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Findings) -> Result<()> 
     Ok(())
 }
 
-fn read(root: &Path, path: &Path, texts: &mut Texts) -> Result<()> {
+fn load_file(root: &Path, path: &Path, texts: &mut FileContents) -> Result<()> {
     let text = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
     let name = path.strip_prefix(root).unwrap_or(path).display().to_string();
     texts.insert(name, text);
     Ok(())
 }
 
-/// Links of pages to what is not there; `exists` knows the files that are no pages.
-fn broken_links(pages: &Texts, exists: impl Fn(&str) -> bool) -> Vec<String> {
+/// Reports links to missing files or headings. `exists` checks the targets that are not Markdown pages.
+fn broken_links(pages: &FileContents, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let anchors: HashMap<&str, HashSet<String>> =
         pages.iter().map(|(path, text)| (path.as_str(), anchors(text))).collect();
     let mut problems = Vec::new();
@@ -79,22 +79,22 @@ fn broken_links(pages: &Texts, exists: impl Fn(&str) -> bool) -> Vec<String> {
     problems
 }
 
-/// Pages below `docs` that texts name in passing, outside links, and that are not there.
-fn missing_pages(texts: &Texts, pages: &Texts) -> Vec<String> {
+/// Reports pages below `docs` that are mentioned in plain text, outside links, and do not exist.
+fn missing_pages(texts: &FileContents, pages: &FileContents) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, text) in texts {
         for (number, line) in (1..).zip(text.lines()) {
-            for (at, folder) in line.match_indices("docs/") {
-                // Part of a longer path, or of an address.
-                if line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '/') {
+            for (offset, dir) in line.match_indices("docs/") {
+                // Skip a match that is part of a longer path or a URL.
+                if line[..offset].ends_with(|c: char| c.is_alphanumeric() || c == '/') {
                     continue;
                 }
-                let name = line[at + folder.len()..]
+                let name = line[offset + dir.len()..]
                     .split(|c: char| !c.is_ascii_alphanumeric() && !"-_./".contains(c))
                     .next()
                     .and_then(|rest| rest.split_once(".md"));
                 let Some((name, _)) = name else { continue };
-                let page = format!("{folder}{name}.md");
+                let page = format!("{dir}{name}.md");
                 if !pages.contains_key(&page) {
                     problems.push(format!("{path}:{number}: there is no {page}"));
                 }
@@ -104,7 +104,7 @@ fn missing_pages(texts: &Texts, pages: &Texts) -> Vec<String> {
     problems
 }
 
-/// Targets of links and pictures, each with its line.
+/// Returns the targets of all links and images, each with its line number.
 fn links(text: &str) -> Vec<(usize, String)> {
     let events = Parser::new_ext(text, Options::ENABLE_TABLES).into_offset_iter();
     let links = events.filter_map(|(event, range)| match event {
@@ -117,7 +117,7 @@ fn links(text: &str) -> Vec<(usize, String)> {
     links.collect()
 }
 
-/// What can stand behind `#` in links to this page, by GitHub's rules.
+/// Returns the anchors of a page's headings, by GitHub's rules.
 fn anchors(text: &str) -> HashSet<String> {
     let mut anchors = HashSet::new();
     let mut heading: Option<String> = None;
@@ -130,12 +130,12 @@ fn anchors(text: &str) -> HashSet<String> {
                 }
             }
             Event::End(TagEnd::Heading(_)) => {
-                let anchor = anchor(&heading.take().unwrap_or_default());
-                let repeated = (1..).map(|count| format!("{anchor}-{count}"));
-                let free = std::iter::once(anchor.clone())
-                    .chain(repeated)
+                let anchor = slugify(&heading.take().unwrap_or_default());
+                let numbered = (1..).map(|count| format!("{anchor}-{count}"));
+                let unique = std::iter::once(anchor.clone())
+                    .chain(numbered)
                     .find(|anchor| !anchors.contains(anchor));
-                anchors.extend(free);
+                anchors.extend(unique);
             }
             _ => {}
         }
@@ -143,12 +143,12 @@ fn anchors(text: &str) -> HashSet<String> {
     anchors
 }
 
-fn anchor(heading: &str) -> String {
-    let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-    kept.collect::<String>().to_lowercase().replace(' ', "-")
+fn slugify(heading: &str) -> String {
+    let allowed = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+    allowed.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-/// Where a link of `page` leads, from the root; `None` when it leaves the repository.
+/// Resolves a link in `page` to a path from the repository root. Returns `None` if it points outside the repository.
 fn resolve(page: &str, link: &str) -> Option<String> {
     if link.is_empty() {
         return Some(page.to_owned());
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
     use crate::cargo;
 
-    fn texts(texts: &[(&str, &str)]) -> Texts {
+    fn texts(texts: &[(&str, &str)]) -> FileContents {
         texts.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect()
     }
 
@@ -183,14 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_no_broken_links() {
-        let mut findings = Findings::default();
+    fn manual_has_no_broken_links() {
+        let mut findings = TidyFindings::default();
         check(&cargo::metadata().unwrap(), &mut findings).unwrap();
         assert_eq!(findings.problems, Vec::<String>::new());
     }
 
     #[test]
-    fn links_to_pages_headings_and_files_that_exist_are_fine() {
+    fn valid_links_are_accepted() {
         let page = "# A\n\n[a](#a) [b](jobs.md) [c](jobs.md#run-once-or-twice) [d](../README.md)\n\
                     [e](jobs.md#notes-1) [f](https://example.org/x#y) ![g](plots/a.svg)\n\n\
                     ```\n[not](a-link.md)\n```\n\n`[nor](this.md)`\n";
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_link_is_told_with_its_line() {
+    fn broken_link_is_reported_with_its_line() {
         let page = "# A\n\n[a](work.md)\n[b](jobs.md#notes-2)\n\n[c](#b)\n[d](../../x.md)\n\n\
                     | | |\n| --- | --- |\n| [e](plots/b.svg) | |\n";
         let expected = [
@@ -212,18 +212,18 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_comments_name_must_exist() {
-        // In two parts, so that this file does not find itself.
-        let named = |name: &str| format!("{}/{name}", "docs");
-        let pages = texts(&[(&named("jobs.md"), "# Jobs\n")]);
+    fn missing_page_in_a_comment_is_reported() {
+        // The path is assembled at run time, so that the check does not match this file.
+        let docs_path = |name: &str| format!("{}/{name}", "docs");
+        let pages = texts(&[(&docs_path("jobs.md"), "# Jobs\n")]);
         let comment = format!(
             "//! See {}.\n// {} has more ({}).\n// https://example.org/{}\n",
-            named("jobs.md"),
-            named("work.md"),
-            named("plots"),
-            named("work.md"),
+            docs_path("jobs.md"),
+            docs_path("work.md"),
+            docs_path("plots"),
+            docs_path("work.md"),
         );
         let found = missing_pages(&texts(&[("crates/a.rs", &comment)]), &pages);
-        assert_eq!(found, [format!("crates/a.rs:2: there is no {}", named("work.md"))]);
+        assert_eq!(found, [format!("crates/a.rs:2: there is no {}", docs_path("work.md"))]);
     }
 }

@@ -16,52 +16,52 @@ use crate::setup::conda;
 pub const ADVISORIES_SKIPPED: &str = "not checked: security advisories, because their database \
     needs the internet; run `cargo xtask dependencies --advisories`";
 
-const POLICY: &[&str] =
+const POLICY_ARGS: &[&str] =
     &["--locked", "check", "--hide-inclusion-graph", "bans", "licenses", "sources"];
-const FETCH: &[&str] = &["fetch", "db"];
+const FETCH_ARGS: &[&str] = &["fetch", "db"];
 /// With `--frozen`, cargo-deny refuses a database that is missing or older than `deny.toml` allows.
-const ADVISORIES: &[&str] = &["--frozen", "check", "--hide-inclusion-graph", "advisories"];
+const ADVISORY_ARGS: &[&str] = &["--frozen", "check", "--hide-inclusion-graph", "advisories"];
 
-/// Checks everything except the advisories. With `strictly`, it fails if cargo-deny cannot be installed.
-pub fn check(strictly: bool) -> Result<()> {
+/// Checks everything except the advisories. With `strict`, it fails if cargo-deny cannot be installed.
+pub fn check(strict: bool) -> Result<()> {
     match conda::cargo_deny() {
-        Ok(program) => deny(&program, POLICY)?,
-        Err(error) if strictly => return Err(error.context("installing cargo-deny")),
+        Ok(program) => run_cargo_deny(&program, POLICY_ARGS)?,
+        Err(error) if strict => return Err(error.context("installing cargo-deny")),
         Err(error) => eprintln!("    skipped: cargo-deny cannot be installed here ({error:#})"),
     }
     eprintln!("    {ADVISORIES_SKIPPED}");
     Ok(())
 }
 
-/// Checks everything. Without cargo-deny or the advisory database, it fails if `strictly` is set, and otherwise warns
-/// and checks nothing.
-pub fn check_with_advisories(strictly: bool) -> Result<()> {
+/// Checks everything. Without cargo-deny or the advisory database, it fails if `strict` is set, and otherwise warns and
+/// checks nothing.
+pub fn check_with_advisories(strict: bool) -> Result<()> {
     let program = match conda::cargo_deny().context("installing cargo-deny") {
         Ok(program) => program,
-        Err(error) => return fail_or_warn(error, strictly),
+        Err(error) => return fail_or_warn(error, strict),
     };
-    run_all_checks(strictly, |arguments| deny(&program, arguments))
+    run_all_checks(strict, |arguments| run_cargo_deny(&program, arguments))
 }
 
-fn run_all_checks(strictly: bool, mut deny: impl FnMut(&[&str]) -> Result<()>) -> Result<()> {
+fn run_all_checks(strict: bool, mut deny: impl FnMut(&[&str]) -> Result<()>) -> Result<()> {
     // The fetch comes first, because the other steps may fail without a network too.
-    if let Err(error) = deny(FETCH).context("fetching the advisory database") {
-        return fail_or_warn(error, strictly);
+    if let Err(error) = deny(FETCH_ARGS).context("fetching the advisory database") {
+        return fail_or_warn(error, strict);
     }
     // This also downloads the crates, which `--frozen` cannot do.
-    deny(POLICY)?;
-    deny(ADVISORIES)
+    deny(POLICY_ARGS)?;
+    deny(ADVISORY_ARGS)
 }
 
-fn fail_or_warn(error: anyhow::Error, strictly: bool) -> Result<()> {
-    if strictly {
+fn fail_or_warn(error: anyhow::Error, strict: bool) -> Result<()> {
+    if strict {
         return Err(error);
     }
     eprintln!("    warning: {error:#}\n    {ADVISORIES_SKIPPED}");
     Ok(())
 }
 
-fn deny(program: &Path, arguments: &[&str]) -> Result<()> {
+fn run_cargo_deny(program: &Path, arguments: &[&str]) -> Result<()> {
     let root = cargo::metadata()?.workspace_root;
     cargo::run(Command::new(program).args(arguments).current_dir(root))
 }
@@ -72,9 +72,9 @@ mod tests {
 
     use super::*;
 
-    /// Whether the check passes if these calls of cargo-deny fail.
-    fn passes(strictly: bool, failing: &[&[&str]]) -> bool {
-        let result = run_all_checks(strictly, |arguments| {
+    /// Returns whether the check passes if these invocations of cargo-deny fail.
+    fn passes(strict: bool, failing: &[&[&str]]) -> bool {
+        let result = run_all_checks(strict, |arguments| {
             ensure!(!failing.contains(&arguments), "cargo-deny failed");
             Ok(())
         });
@@ -83,18 +83,18 @@ mod tests {
 
     #[test]
     fn only_the_strict_check_fails_offline() {
-        assert!(!passes(true, &[FETCH]));
-        assert!(passes(false, &[FETCH, POLICY, ADVISORIES]));
+        assert!(!passes(true, &[FETCH_ARGS]));
+        assert!(passes(false, &[FETCH_ARGS, POLICY_ARGS, ADVISORY_ARGS]));
     }
 
     #[test]
     fn an_advisory_always_fails_the_check() {
-        assert!(!passes(true, &[ADVISORIES]));
-        assert!(!passes(false, &[ADVISORIES]));
+        assert!(!passes(true, &[ADVISORY_ARGS]));
+        assert!(!passes(false, &[ADVISORY_ARGS]));
     }
 
     #[test]
-    fn a_hosted_workflow_checks_the_advisories() {
+    fn ci_workflow_checks_the_advisories() {
         let workflow = include_str!("../../../../.github/workflows/advisories.yml");
         assert!(workflow.contains("run: cargo xtask dependencies --advisories\n"));
     }

@@ -1,8 +1,8 @@
-//! Denied warnings, clippy's included, while tests are built.
+//! Denies all warnings, including clippy's, during the build of the tests.
 //!
-//! clippy by itself would read the whole workspace and all that it depends on once more. But it is a compiler, too.
-//! So cargo starts this program in rustc's place, and it lets clippy compile each source once: with its tests, or
-//! alone where there are none. The programs that tests run are made by rustc, as anywhere else.
+//! A separate clippy run would process the whole workspace and its dependencies again. But clippy is also a compiler,
+//! so cargo runs xtask as a rustc wrapper, which compiles each source with clippy exactly once: in its test build, or
+//! in its normal build if it has no tests. The binaries that tests start are compiled by rustc as usual.
 
 use std::env;
 use std::ffi::OsString;
@@ -13,51 +13,54 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::require;
-use crate::cargo::{self, Metadata};
+use super::require_subcommand;
+use crate::cargo::{self, WorkspaceMetadata};
 
-/// Set while cargo starts this program as a compiler: the sources that are built without tests only.
-const UNTESTED: &str = "XTASK_UNTESTED";
+/// This environment variable is set while cargo runs xtask as a rustc wrapper. It lists the sources that have no test
+/// build.
+const UNTESTED_SOURCES_VAR: &str = "XTASK_UNTESTED";
 
-/// Has `build` fail at any warning.
-pub fn deny(build: &mut Command) -> Result<()> {
-    require("clippy", "clippy")?;
+/// Configures the `build` command to fail on any warning.
+pub fn deny_warnings(build: &mut Command) -> Result<()> {
+    require_subcommand("clippy", "clippy")?;
     let metadata = cargo::metadata()?;
-    // A copy, because the build replaces this program.
-    let folder = metadata.target_directory.join("tools");
-    fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
-    let compiler = folder.join("strict-rustc");
-    let this = env::current_exe().context("finding this program")?;
-    fs::copy(&this, &compiler).with_context(|| format!("writing {}", compiler.display()))?;
-    let untested = env::join_paths(untested(&metadata)).context("a path with a colon")?;
-    build.env("RUSTC_WORKSPACE_WRAPPER", compiler).env(UNTESTED, untested);
+    // The wrapper is a copy of xtask, because the build replaces the xtask binary.
+    let dir = metadata.target_directory.join("tools");
+    fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
+    let wrapper = dir.join("strict-rustc");
+    let current_exe = env::current_exe().context("locating the xtask binary")?;
+    fs::copy(&current_exe, &wrapper).with_context(|| format!("writing {}", wrapper.display()))?;
+    let untested =
+        env::join_paths(untested_sources(&metadata)).context("a source path contains a colon")?;
+    build.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env(UNTESTED_SOURCES_VAR, untested);
     Ok(())
 }
 
-/// Relative to the workspace, as cargo names them to compilers.
-fn untested(metadata: &Metadata) -> Vec<PathBuf> {
+/// Returns the root sources of the targets that have no test build. The paths are relative to the workspace, as cargo
+/// passes them to the compiler.
+fn untested_sources(metadata: &WorkspaceMetadata) -> Vec<PathBuf> {
     let targets = metadata.packages.iter().flat_map(|package| &package.targets);
-    let without = targets.filter(|target| !target.test);
+    let without_tests = targets.filter(|target| !target.test);
     let relative = |path: &Path| path.strip_prefix(&metadata.workspace_root).map(Path::to_owned);
-    without.filter_map(|target| relative(&target.src_path).ok()).collect()
+    without_tests.filter_map(|target| relative(&target.src_path).ok()).collect()
 }
 
-/// If cargo started this program as a compiler, becomes one; returns only if that fails.
-pub fn compile() -> Option<std::io::Error> {
-    let untested = env::var_os(UNTESTED)?;
+/// Executes the compiler if cargo started xtask as a rustc wrapper. Returns `None` if it did not, and the error if
+/// `exec` fails.
+pub fn exec_if_rustc_wrapper() -> Option<std::io::Error> {
+    let untested = env::var_os(UNTESTED_SOURCES_VAR)?;
     let mut args = env::args_os().skip(1);
     let rustc = args.next()?;
     let args: Vec<OsString> = args.collect();
-    let mut compiler = match is_linted(&args, &untested) {
-        true => {
-            let mut clippy = Command::new("clippy-driver");
-            clippy.arg(&rustc);
-            clippy
-        }
-        false => Command::new(&rustc),
+    let mut compiler = if is_linted(&args, &untested) {
+        let mut clippy = Command::new("clippy-driver");
+        clippy.arg(&rustc);
+        clippy
+    } else {
+        Command::new(&rustc)
     };
     compiler.args(&args);
-    // cargo also asks for the version, and what is printed then.
+    // cargo also calls the wrapper to query the compiler's version, which needs no lint flags.
     if args.iter().any(|arg| arg == "--crate-name") {
         compiler.arg("-Dwarnings");
     }
@@ -86,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn every_source_has_its_turn() {
+    fn untested_sources_include_binaries_and_build_scripts() {
         let metadata = cargo::metadata().unwrap();
-        let untested = untested(&metadata);
+        let untested = untested_sources(&metadata);
         assert!(untested.contains(&PathBuf::from("crates/ctl/src/main.rs")), "{untested:?}");
         assert!(untested.contains(&PathBuf::from("crates/pb/build.rs")), "{untested:?}");
         assert!(!untested.contains(&PathBuf::from("crates/ctl/src/lib.rs")), "{untested:?}");

@@ -1,4 +1,4 @@
-//! An HTTP client on the machines' network. It is curl, which verifies the certificates of routes.
+//! An HTTP client on the VMs' network. It uses curl, which verifies the certificates of routes.
 
 use std::fmt;
 use std::fs;
@@ -7,51 +7,51 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::{Machine, VmLab};
+use cluster_vmlab::{VirtualMachine, VmLab};
 use tempfile::NamedTempFile;
 
-use super::form;
+use super::provision;
 
-/// The host name of the drill's routes. The cluster's own CA signs for it.
-pub const HOST: &str = "shop.internal";
-/// In seconds, for a short answer. An emulated machine is slow while it installs packages.
+/// The host name of the drill's routes. The cluster's own CA issues its certificate.
+pub const ROUTE_HOST: &str = "shop.internal";
+/// Timeout in seconds for a short response. An emulated VM is slow while it installs packages.
 const REQUEST_TIMEOUT: &str = "15";
-/// In seconds, for a download or a stream of events.
+/// Timeout in seconds for a download or an event stream.
 const STREAM_TIMEOUT: &str = "600";
 
-/// How a request enters the cluster.
+/// The entry point through which a request reaches the cluster.
 #[derive(Clone, Copy)]
-pub enum Entry {
+pub enum EntryPoint {
     Port(u16),
-    /// HTTPS to [`HOST`].
+    /// HTTPS to [`ROUTE_HOST`].
     Route,
 }
 
 /// Sends requests through one worker.
-pub struct Client<'a> {
+pub struct HttpClient<'a> {
     lab: &'a VmLab,
-    worker: Machine,
+    worker: VirtualMachine,
     origin: String,
-    /// The CA of routes.
+    /// The CA certificate that verifies routes.
     ca: Option<NamedTempFile>,
 }
 
-impl<'a> Client<'a> {
-    pub fn new(lab: &'a VmLab, worker: &Machine, entry: Entry) -> Result<Self> {
+impl<'a> HttpClient<'a> {
+    pub fn new(lab: &'a VmLab, worker: &VirtualMachine, entry: EntryPoint) -> Result<Self> {
         let (origin, ca) = match entry {
-            Entry::Port(port) => (format!("http://{HOST}:{port}"), None),
-            Entry::Route => {
+            EntryPoint::Port(port) => (format!("http://{ROUTE_HOST}:{port}"), None),
+            EntryPoint::Route => {
                 let ca = NamedTempFile::new().context("creating a file")?;
-                fs::write(&ca, form::ctl_output(lab, &["route", "ca"])?)
+                fs::write(&ca, provision::ctl_output(lab, &["route", "ca"])?)
                     .context("writing the CA")?;
-                (format!("https://{HOST}"), Some(ca))
+                (format!("https://{ROUTE_HOST}"), Some(ca))
             }
         };
         Ok(Self { lab, worker: worker.clone(), origin, ca })
     }
 
     pub fn get(&self, path: &str) -> Result<String> {
-        body(&mut self.command(path)).with_context(|| self.to_string())
+        run_curl(&mut self.command(path)).with_context(|| self.to_string())
     }
 
     /// Passes the body to `read`, which must read all of it.
@@ -74,7 +74,7 @@ impl<'a> Client<'a> {
     }
 
     fn command(&self, path: &str) -> Command {
-        let mut curl = curl(self.lab);
+        let mut curl = curl_command(self.lab);
         if let Some(ca) = &self.ca {
             curl.arg("--cacert").arg(ca.path());
         }
@@ -84,13 +84,13 @@ impl<'a> Client<'a> {
     }
 }
 
-impl fmt::Display for Client<'_> {
+impl fmt::Display for HttpClient<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} through {}", self.origin, self.worker.name())
     }
 }
 
-pub fn curl(lab: &VmLab) -> Command {
+pub fn curl_command(lab: &VmLab) -> Command {
     let mut curl = lab.command(Path::new("curl"));
     curl.args(["--disable", "--silent", "--show-error", "--fail", "--noproxy", "*"]);
     curl.args(["--max-time", REQUEST_TIMEOUT]);
@@ -98,7 +98,7 @@ pub fn curl(lab: &VmLab) -> Command {
 }
 
 /// Runs curl, and returns the body of the response.
-pub fn body(curl: &mut Command) -> Result<String> {
+pub fn run_curl(curl: &mut Command) -> Result<String> {
     let output = curl.output().context("running curl")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

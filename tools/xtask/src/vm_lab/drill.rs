@@ -1,17 +1,17 @@
-//! The drill: uses the packages on virtual machines as a user does, and causes the failures of
-//! real machines.
+//! The drill: an end-to-end test that operates the packages on virtual machines as a user would, and injects the
+//! failures of real hosts.
 //!
-//! Each step begins with an empty cluster and is followed by a check of the journals, and `doctor`
-//! runs at the end. After a failure the journals are saved, and the lab stays as it is.
+//! Each step begins with an empty cluster and is followed by a check of the journals, and `doctor` runs at the end.
+//! After a failure the journals are saved, and the lab is left unchanged for inspection.
 
 mod backup;
 mod cluster;
 mod confinement;
 mod connections;
+mod counter;
 mod disk;
 mod docker;
 mod health;
-mod ledger;
 mod memory;
 mod metrics;
 mod networks;
@@ -32,25 +32,24 @@ use clap::ValueEnum as _;
 use cluster_vmlab::VmLab;
 
 use crate::image;
-use crate::phases::{Phases, seconds};
+use crate::phases::{PhaseTimer, format_elapsed};
 
-use self::steps::Step;
-use super::form;
+use self::steps::DrillStep;
+use super::provision;
 
 #[derive(clap::Args)]
 #[group(id = "drill")]
-pub struct Args {
+pub struct DrillArgs {
     /// Run only these steps, in the drill's order; may be repeated.
     #[arg(long, value_enum, value_delimiter = ',')]
-    step: Vec<Step>,
-    /// Run the part for everyday use, in which no machine loses power.
+    step: Vec<DrillStep>,
+    /// Run the quick subset of the steps, in which no machine loses power.
     #[arg(long, conflicts_with = "step")]
     quick: bool,
     /// Run the remaining steps after one has failed.
     #[arg(long)]
     keep_going: bool,
-    /// Directory with newer packages to upgrade to [default: those that are installed, repacked as
-    /// a newer version].
+    /// Directory with newer packages to upgrade to [default: the installed packages, repacked with a higher version].
     #[arg(long)]
     upgrade: Option<PathBuf>,
     /// Archive with the web app's image, instead of building it.
@@ -58,52 +57,53 @@ pub struct Args {
     image: Option<PathBuf>,
 }
 
-impl Args {
-    fn selects(&self, step: Step) -> bool {
-        match self.quick {
-            true => Step::QUICK.contains(&step),
-            false => self.step.is_empty() || self.step.contains(&step),
+impl DrillArgs {
+    fn is_selected(&self, step: DrillStep) -> bool {
+        if self.quick {
+            DrillStep::QUICK.contains(&step)
+        } else {
+            self.step.is_empty() || self.step.contains(&step)
         }
     }
 }
 
-/// What all steps need.
-struct Drill<'a> {
+/// The context that all steps share.
+struct DrillContext<'a> {
     lab: &'a VmLab,
-    upgrade: Option<&'a Path>,
+    upgrade_dir: Option<&'a Path>,
     /// Multiplies all timeouts, for steps with a slow workload.
     timeout_factor: u32,
 }
 
-pub fn run(folder: &Path, args: &Args) -> Result<()> {
-    let lab = VmLab::open(folder)?;
-    let drill = Drill { lab: &lab, upgrade: args.upgrade.as_deref(), timeout_factor: 1 };
-    let mut phases = Phases::new();
+pub fn run(dir: &Path, args: &DrillArgs) -> Result<()> {
+    let lab = VmLab::open(dir)?;
+    let drill = DrillContext { lab: &lab, upgrade_dir: args.upgrade.as_deref(), timeout_factor: 1 };
+    let mut phases = PhaseTimer::new();
     let outcome = run_steps(&drill, args, &mut phases);
     println!("{}", phases.summary());
     if outcome.is_err() {
-        eprintln!("the journals and consoles are in {}", form::save_logs(&lab)?.display());
+        eprintln!("the journals and consoles are in {}", provision::save_logs(&lab)?.display());
     }
     outcome
 }
 
-fn run_steps(drill: &Drill<'_>, args: &Args, phases: &mut Phases) -> Result<()> {
+fn run_steps(drill: &DrillContext<'_>, args: &DrillArgs, phases: &mut PhaseTimer) -> Result<()> {
     ensure!(drill.workers().len() >= 2, "the drill needs at least two workers");
     phases.run("preparation", || {
-        let archive = args.image.as_deref().map_or_else(image::build, super::absolute)?;
+        let archive = args.image.as_deref().map_or_else(image::build, super::absolute_path)?;
         reset::machines(drill)?;
-        form::ctl_output(drill.lab, &["image", "load", &archive.to_string_lossy()]).map(drop)
+        provision::ctl_output(drill.lab, &["image", "load", &archive.to_string_lossy()]).map(drop)
     })?;
     let mut failed = Vec::new();
-    for &step in Step::value_variants().iter().filter(|step| args.selects(**step)) {
-        let (name, act) = step.definition();
+    for &step in DrillStep::value_variants().iter().filter(|step| args.is_selected(**step)) {
+        let (name, run_step) = step.definition();
         let outcome = phases.run(name, || {
             if !failed.is_empty() {
                 reset::machines(drill)?;
             }
             reset::cluster(drill)?;
             // A panic often explains why the step failed, so both results are reported.
-            all_ok([act(drill), health::check(drill)])
+            all_ok([run_step(drill), health::check(drill)])
         });
         if let Err(error) = outcome {
             eprintln!("error: {error:#}");
@@ -114,9 +114,10 @@ fn run_steps(drill: &Drill<'_>, args: &Args, phases: &mut Phases) -> Result<()> 
         }
     }
     let doctor = phases.run("doctor", || health::doctor(drill));
-    let steps = match failed.is_empty() {
-        true => Ok(()),
-        false => Err(anyhow!("these steps failed: {}", failed.join(", "))),
+    let steps = if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(anyhow!("these steps failed: {}", failed.join(", ")))
     };
     all_ok([doctor, steps])
 }
@@ -129,7 +130,7 @@ fn all_ok(results: impl IntoIterator<Item = Result<()>>) -> Result<()> {
     Ok(())
 }
 
-/// Prints a line of progress.
-fn report(begin: Instant, line: &str) {
-    println!("    after {}: {line}", seconds(begin.elapsed()));
+/// Prints a progress line with the time since `started`.
+fn print_progress(started: Instant, line: &str) {
+    println!("    after {}: {line}", format_elapsed(started.elapsed()));
 }

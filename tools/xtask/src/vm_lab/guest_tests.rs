@@ -1,7 +1,7 @@
 //! `cargo xtask vm-lab cargo-test`: runs tests inside one virtual machine, with its kernel and cgroup v2.
 //!
-//! The test programs are built on this computer. They and the sources are copied to the same paths in the machine,
-//! because tests find programs and fixtures by paths that are compiled into them.
+//! The test binaries are built on the host. They and the sources are copied to the same paths in the VM, because tests
+//! find binaries and fixtures by paths that are compiled into them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,31 +10,31 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::wait::SLOWDOWN_VARIABLE;
-use cluster_vmlab::{Options, VmLab};
+use cluster_vmlab::{VmLab, VmLabOptions};
 
-use crate::phases::Phases;
-use crate::test::{self, Test};
+use crate::phases::PhaseTimer;
+use crate::test::{self, TestCase};
 use crate::{cargo, image, setup};
 
 const MACHINE: &str = "worker-1";
-/// Their tests all run.
+/// The packages whose tests all run.
 const PACKAGES: [&str; 4] =
     ["cluster-network", "cluster-runtime", "cluster-volume", "cluster-worker"];
-/// The main scenarios, as filters. Under emulation, each takes up to four minutes.
+/// Filters for the main end-to-end scenarios. Under emulation, each takes up to four minutes.
 const SCENARIOS: [&str; 10] = [
-    "services::a_service_is_created_reached_scaled_updated_and_removed",
-    "failures::a_killed_container_is_replaced",
-    "failures::a_killed_agent_adopts_its_containers",
-    "failures::a_killed_shim_leaves_its_container",
-    "failures::a_task_that_eats_too_much_memory",
-    "failures::a_lost_leader_costs_no_write",
-    "failures::a_lost_worker_is_replaced",
-    "names::an_encrypted_network_reaches_a_worker",
-    "volumes::slots_find_their_own_data",
-    "volumes::a_volume_with_a_size_keeps_to_it",
+    "services::service_is_created_scaled_updated_and_removed",
+    "failures::killed_container_is_replaced",
+    "failures::killed_agent_adopts_containers",
+    "failures::service_survives_a_killed_shim",
+    "failures::oom_killed_task_is_reported",
+    "failures::leader_failover_loses_no_write",
+    "failures::lost_worker_is_replaced",
+    "service_discovery::encrypted_network_reaches_worker",
+    "volumes::slots_keep_their_data",
+    "volumes::volume_size_limit_is_enforced",
 ];
-/// The programs that these tests start.
-const PROGRAMS: [&str; 9] = [
+/// The binaries that these tests start.
+const BINARIES: [&str; 9] = [
     "client",
     "cluster-lab-helper",
     "cluster-manager",
@@ -46,11 +46,11 @@ const PROGRAMS: [&str; 9] = [
     "xtask",
 ];
 
-/// Third-party programs that tests compare our metrics with. They are unpacked on this computer and copied.
+/// Third-party tools that tests compare our metrics with. They are unpacked on the host and copied.
 const TOOLS: [&str; 2] = ["prometheus-node-exporter", "promtool"];
 
 #[derive(clap::Args)]
-pub struct Args {
+pub struct GuestTestArgs {
     /// Run only tests whose name contains one of these [default: all tests of the network, runtime and worker crates,
     /// and the main scenarios].
     filters: Vec<String>,
@@ -65,18 +65,18 @@ pub struct Args {
     kernel: super::KernelChoice,
 }
 
-/// After a failure the machine stays up for inspection, and the next call uses it again.
-pub fn run(folder: &Path, args: &Args) -> Result<()> {
-    let mut phases = Phases::new();
+/// Runs the tests. After a failure the VM stays up for inspection, and the next run reuses it.
+pub fn run(dir: &Path, args: &GuestTestArgs) -> Result<()> {
+    let mut phases = PhaseTimer::new();
     phases.run("set-up", || {
         super::qemu::ensure()?;
-        setup::ensure(&[setup::PROMETHEUS])
+        setup::ensure_root_and_tools(&[setup::PROMETHEUS])
     })?;
-    let web = phases.run("image", image::build)?;
-    let programs = phases.run("build", || test::build(args.strict))?;
-    let tests = select(test::list(&programs, args.default)?, args)?;
-    let options = Options {
-        folder: folder.to_owned(),
+    let web_image = phases.run("image", image::build)?;
+    let binaries = phases.run("build", || test::build(args.strict))?;
+    let tests = select_tests(test::list(&binaries, args.default)?, args)?;
+    let options = VmLabOptions {
+        dir: dir.to_owned(),
         managers: 0,
         workers: 1,
         memory_mb: 4096,
@@ -88,22 +88,22 @@ pub fn run(folder: &Path, args: &Args) -> Result<()> {
     let lab =
         phases.run("machine", || Ok(VmLab::up(&options, &mut |line| eprintln!("    {line}"))?))?;
     let metadata = cargo::metadata()?;
-    let debug = metadata.target_directory.join("debug");
+    let debug_dir = metadata.target_directory.join("debug");
     // Some tests run `cargo metadata`, which needs no compiler.
     let cargo = PathBuf::from(std::env::var_os("CARGO").context("run this with `cargo xtask`")?);
     phases.run("copy", || {
         let executables = tests.iter().map(|test| test.program.path.clone()).chain([cargo.clone()]);
-        let executables = executables.chain(PROGRAMS.map(|name| debug.join(name)));
+        let executables = executables.chain(BINARIES.map(|name| debug_dir.join(name)));
         let executables =
             executables.chain(TOOLS.map(|name| cluster_test_programs::require(name).into()));
-        copy(&lab, &metadata.workspace_root, executables.collect(), &web)
+        copy_to_machine(&lab, &metadata.workspace_root, executables.collect(), &web_image)
     })?;
     phases.run("tests", || run_in_machine(&lab, &metadata.target_directory, &cargo, &tests))?;
     println!("{}", phases.summary());
-    super::down(folder, false)
+    super::down(dir, false)
 }
 
-fn select(mut tests: Vec<Test>, args: &Args) -> Result<Vec<Test>> {
+fn select_tests(mut tests: Vec<TestCase>, args: &GuestTestArgs) -> Result<Vec<TestCase>> {
     let mut filters: Vec<&str> = args.filters.iter().map(String::as_str).collect();
     if filters.is_empty() {
         if args.default {
@@ -121,15 +121,20 @@ fn select(mut tests: Vec<Test>, args: &Args) -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-fn copy(lab: &VmLab, workspace: &Path, executables: BTreeSet<PathBuf>, image: &Path) -> Result<()> {
-    let staging = tempfile::tempdir_in(lab.run_folder()).context("creating a staging directory")?;
+fn copy_to_machine(
+    lab: &VmLab,
+    workspace: &Path,
+    executables: BTreeSet<PathBuf>,
+    image: &Path,
+) -> Result<()> {
+    let staging = tempfile::tempdir_in(lab.run_dir()).context("creating a staging directory")?;
     let staged = |path: &Path| -> Result<PathBuf> {
         let staged = staging.path().join(path.strip_prefix("/")?);
         fs::create_dir_all(staged.parent().unwrap_or(staging.path()))?;
         Ok(staged)
     };
     for executable in executables {
-        // Symbols are most of a test program's size.
+        // Symbols make up most of a test binary's size.
         cargo::run(Command::new("strip").arg("-o").arg(staged(&executable)?).arg(&executable))?;
     }
     fs::copy(image, staged(image)?).context("copying the image")?;
@@ -154,13 +159,13 @@ fn copy(lab: &VmLab, workspace: &Path, executables: BTreeSet<PathBuf>, image: &P
     Ok(())
 }
 
-fn run_in_machine(lab: &VmLab, target: &Path, cargo: &Path, tests: &[Test]) -> Result<()> {
+fn run_in_machine(lab: &VmLab, target: &Path, cargo: &Path, tests: &[TestCase]) -> Result<()> {
     lab.script_with_input(MACHINE, "cat >/root/tests.json", &serde_json::to_vec(tests)?)?;
     // Cargo creates `tmp` for tests when it builds them.
     let script = format!(
         "mkdir -p '{0}/tmp' && CARGO='{2}' {SLOWDOWN_VARIABLE}={1} '{0}/debug/xtask' test-prebuilt /root/tests.json",
         target.display(),
-        lab.accelerator().patience(),
+        lab.accelerator().timeout_factor(),
         cargo.display()
     );
     cargo::run(&mut lab.ssh(MACHINE, Some(&script))?)

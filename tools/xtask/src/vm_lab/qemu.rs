@@ -1,4 +1,4 @@
-//! Installs qemu and the other programs that the lab needs on this computer.
+//! Installs qemu and the other tools that the lab needs on the host.
 
 use std::process::Command;
 
@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use crate::{cargo, setup};
 
 pub fn ensure() -> Result<()> {
-    setup::ensure(&[setup::LAB])?;
-    let only_utils = setup::installed("qemu-img") && !setup::installed("qemu-system-x86_64");
-    if only_utils && setup::installed("apt-get") {
+    setup::ensure_root_and_tools(&[setup::LAB])?;
+    let only_utils = setup::has_binary("qemu-img") && !setup::has_binary("qemu-system-x86_64");
+    if only_utils && setup::has_binary("apt-get") {
         install_matching_versions()?;
     }
-    setup::ensure(&[setup::MACHINES])
+    setup::ensure_root_and_tools(&[setup::VM_LAB])
 }
 
 /// A `qemu-utils` from backports conflicts with the emulator of the stable release, so both are
@@ -20,9 +20,9 @@ pub fn ensure() -> Result<()> {
 fn install_matching_versions() -> Result<()> {
     cargo::run(Command::new("apt-get").args(["update", "--quiet", "--quiet"]))?;
     let mut show = Command::new("apt-cache");
-    let shown = show.args(["show", "--no-all-versions", "qemu-system-x86"]).output();
-    let shown = String::from_utf8(shown.context("running apt-cache")?.stdout)?;
-    let version = shown.lines().find_map(|line| line.strip_prefix("Version: "));
+    let output = show.args(["show", "--no-all-versions", "qemu-system-x86"]).output();
+    let output = String::from_utf8(output.context("running apt-cache")?.stdout)?;
+    let version = output.lines().find_map(|line| line.strip_prefix("Version: "));
     let version = version.context("apt offers no package qemu-system-x86")?;
     eprintln!("    installing qemu-system-x86 and qemu-utils in version {version}");
     let mut install = Command::new("apt-get");

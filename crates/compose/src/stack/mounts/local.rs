@@ -1,206 +1,211 @@
-//! Bind mounts of paths on this machine, which nodes do not have. Files that exist are sent along as configs and
-//! secrets; what does not exist yet, or may be written, becomes a volume.
+//! Converts bind mounts of local paths, which nodes do not have. Existing files are uploaded as configs and secrets.
+//! Paths that do not exist yet, or that may be written, become volumes.
 
 use std::path::Path;
 
 use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
-use cluster_values::secrets::kind_number;
+use cluster_values::secrets::file_kind_number;
 
-use crate::Problem;
-use crate::stack::Notice;
-use crate::stack::beside::{Beside, Sent, is_file, is_private};
-use crate::stack::folders::{DataFolder, hidden_below, reads_alone, volume_of};
-use crate::stack::objects::Objects;
-use crate::stack::part::Part;
+use crate::ComposeError;
+use crate::stack::StackNotice;
+use crate::stack::data_dirs::{DataDir, hidden_subpaths, is_read_only_target, volume_name};
+use crate::stack::field::YamlField;
+use crate::stack::local_files::{LocalEntry, LocalFile, is_private, looks_like_file};
+use crate::stack::objects::StackObjects;
 
-/// Folders with a user's keys to other machines: they are never sent to a cluster.
-const PRIVATE_KEYS: [&str; 7] =
+/// Directories with the user's credentials for other systems. They are never uploaded to a cluster.
+const CREDENTIAL_DIRS: [&str; 7] =
     ["~/.aws", "~/.azure", "~/.config", "~/.docker", "~/.gnupg", "~/.kube", "~/.ssh"];
-/// One text for all mounts, so that it is printed once.
-const KEPT: &str = "the cluster keeps the data in volumes; `clusterctl volume ls` shows them";
+/// The notice for data that is stored in a volume. All mounts use the same text, so that it is printed once.
+const VOLUME_NOTICE: &str =
+    "the cluster keeps the data in volumes; `clusterctl volume ls` shows them";
 
-/// One such mount, and what it is added to.
+/// A bind mount of a local path, with the container and stack state that it is added to.
 pub struct LocalMount<'a, 'o> {
     pub service: &'a str,
-    pub item: &'a Part<'a>,
+    pub item: &'a YamlField<'a>,
     pub mount: pb::Mount,
     pub container: &'a mut pb::ContainerSpec,
-    pub objects: &'a mut Objects<'o>,
-    pub notices: &'a mut Vec<Notice>,
+    pub objects: &'a mut StackObjects<'o>,
+    pub notices: &'a mut Vec<StackNotice>,
 }
 
-/// What a mounted path is for.
-enum Purpose {
-    PrivateKeys,
-    /// Too much to send, and the image is built from it: developers mount their sources to try changes at once.
-    Sources,
-    SettingsFile(Sent),
-    SettingsFolder(Vec<Sent>),
-    /// A file that the program fills, as Traefik does its store of certificates.
-    DataFile(Sent),
-    /// A folder in a volume, and the files that it begins with.
-    DataFolder(DataFolder, Vec<Sent>),
-    /// Docker would create a folder of that name, with which no program can start.
+/// The inferred purpose of a mounted path.
+enum MountPurpose {
+    Credentials,
+    /// Source code that is too large to upload and is in the image's build context. Developers mount it for live
+    /// reloading.
+    SourceCode,
+    ConfigFile(LocalFile),
+    ConfigDir(Vec<LocalFile>),
+    /// A file that the application writes, such as Traefik's certificate store.
+    DataFile(LocalFile),
+    /// A directory in a volume, and the files that it is seeded with.
+    DataDir(DataDir, Vec<LocalFile>),
+    /// A file that does not exist. Docker would create a directory of that name, and the application would fail to
+    /// start.
     MissingFile,
-    EmptyFolder,
+    EmptyDir,
 }
 
 impl LocalMount<'_, '_> {
-    /// `siblings` are all mounts of the service.
-    pub fn add(mut self, siblings: &[Part<'_>]) -> Result<(), Problem> {
-        let mut hidden = hidden_below(&self.mount.target, siblings);
-        // A service that backs up a folder must see the data of the volumes within it.
-        let mut inner = self.objects.data_folders_below(&self.mount.source);
-        inner.retain(|(path, _)| !hidden.contains(path));
-        hidden.extend(inner.iter().map(|(path, _)| path.clone()));
-        // A mount of the whole project is for its sources, not for its data.
+    /// Adds the mount to the container. `siblings` contains all mounts of the service.
+    pub fn add(mut self, siblings: &[YamlField<'_>]) -> Result<(), ComposeError> {
+        let mut hidden = hidden_subpaths(&self.mount.target, siblings);
+        // A service that backs up a directory must also see the volumes nested in it.
+        let mut nested = self.objects.data_dirs_under(&self.mount.source);
+        nested.retain(|(path, _)| !hidden.contains(path));
+        hidden.extend(nested.iter().map(|(path, _)| path.clone()));
+        // A mount of the whole project directory is meant for source code, not for data.
         let is_project = self.mount.source.trim_matches(['.', '/']).is_empty();
         let mounts_before = self.container.mounts.len();
         self.add_path(&hidden)?;
         if is_project || self.container.mounts.len() == mounts_before {
             return Ok(());
         }
-        for (path, volume) in inner {
+        for (path, volume) in nested {
             let target = format!("{}/{path}", self.mount.target);
             self.push_volume(volume, pb::Mount { target, no_copy: true, ..self.mount.clone() });
         }
         Ok(())
     }
 
-    fn add_path(&mut self, hidden: &[String]) -> Result<(), Problem> {
+    fn add_path(&mut self, hidden: &[String]) -> Result<(), ComposeError> {
         let path = &self.mount.source.trim_end_matches('/').to_owned();
         match self.classify(path, hidden)? {
-            Purpose::PrivateKeys => {
-                return Err(self.item.refuse(format!(
-                    "{path} is your own on this machine; put what the service needs into a folder beside this file"
+            MountPurpose::Credentials => {
+                return Err(self.item.error(format!(
+                    "{path} holds your personal credentials; put what the service needs into a folder beside this file"
                 )));
             }
-            Purpose::Sources => self.notice(format!(
+            MountPurpose::SourceCode => self.notice(format!(
                 "left out: {path} is too much to send along, and the image is built from it"
             )),
-            Purpose::SettingsFile(file) => self.add_settings_file(path, file),
-            Purpose::SettingsFolder(files) => {
-                self.push_memory();
-                files.into_iter().for_each(|file| self.send(path, file, false));
+            MountPurpose::ConfigFile(file) => self.add_config_file(path, file),
+            MountPurpose::ConfigDir(files) => {
+                self.push_tmpfs();
+                files.into_iter().for_each(|file| self.upload(path, file, false));
             }
-            Purpose::DataFile(file) => self.add_data_file(path, &file),
-            Purpose::DataFolder(folder, files) => self.add_data_folder(path, folder, files),
-            Purpose::MissingFile => {
-                self.objects.misses(self.item.refuse(format!("there is no file {path}")))
+            MountPurpose::DataFile(file) => self.add_data_file(path, &file),
+            MountPurpose::DataDir(dir, files) => self.add_data_dir(path, dir, files),
+            MountPurpose::MissingFile => {
+                self.objects.record_missing(self.item.error(format!("there is no file {path}")))
             }
-            Purpose::EmptyFolder => {
+            MountPurpose::EmptyDir => {
                 if hidden.is_empty() {
-                    self.notice(format!("{path} is empty here, and so it is there"));
+                    self.notice(format!("{path} is empty, so an empty tmpfs is mounted"));
                 }
-                self.push_memory();
+                self.push_tmpfs();
             }
         }
         Ok(())
     }
 
-    fn classify(&mut self, path: &str, hidden: &[String]) -> Result<Purpose, Problem> {
-        if PRIVATE_KEYS.iter().any(|keys| Path::new(path).starts_with(keys))
-            && matches!(self.objects.look(path, self.item), Ok(Beside::Folder(_)) | Err(_))
+    fn classify(&mut self, path: &str, hidden: &[String]) -> Result<MountPurpose, ComposeError> {
+        if CREDENTIAL_DIRS.iter().any(|dir| Path::new(path).starts_with(dir))
+            && matches!(self.objects.read_local(path, self.item), Ok(LocalEntry::Dir(_)) | Err(_))
         {
-            return Ok(Purpose::PrivateKeys);
+            return Ok(MountPurpose::Credentials);
         }
-        let data = self.objects.data_folder(path);
-        let found = match self.objects.look_without(path, hidden, self.item) {
-            Ok(found) => found,
-            Err(_) if data.as_ref().is_some_and(|data| data.is_there) => {
-                self.notice("too much to send along; the stack goes on with the data that it has");
-                Beside::Nothing
+        let data = self.objects.data_dir(path);
+        let entry = match self.objects.read_local_except(path, hidden, self.item) {
+            Ok(entry) => entry,
+            Err(_) if data.as_ref().is_some_and(|data| data.exists) => {
+                self.notice("too large to upload; the stack keeps the data in its existing volume");
+                LocalEntry::Empty
             }
-            Err(_) if self.objects.is_built_from(self.service, path) => {
-                return Ok(Purpose::Sources);
+            Err(_) if self.objects.is_in_build_context(self.service, path) => {
+                return Ok(MountPurpose::SourceCode);
             }
-            Err(problem) => return Err(problem),
+            Err(error) => return Err(error),
         };
-        Ok(match (found, data) {
-            // A file that is mounted by itself is no part of a data folder, wherever it lies.
-            (Beside::File(file), _) => {
-                let is_to_fill = file.content.is_empty() && self.may_be_written();
-                match is_to_fill || self.objects.has_volume(&volume_of(path, self.objects)) {
-                    true => Purpose::DataFile(file),
-                    false => Purpose::SettingsFile(file),
+        Ok(match (entry, data) {
+            // A single mounted file is never part of a data directory, even if it is located in one.
+            (LocalEntry::File(file), _) => {
+                let is_empty_writable = file.content.is_empty() && self.may_be_written();
+                if is_empty_writable || self.objects.has_volume(&volume_name(path, self.objects)) {
+                    MountPurpose::DataFile(file)
+                } else {
+                    MountPurpose::ConfigFile(file)
                 }
             }
-            (Beside::Folder(files), Some(data)) => Purpose::DataFolder(data, files),
-            (Beside::Folder(files), None) => Purpose::SettingsFolder(files),
-            (Beside::Nothing, _) if is_file(path) => Purpose::MissingFile,
-            (Beside::Nothing, Some(data)) => Purpose::DataFolder(data, Vec::new()),
-            (Beside::Nothing, None) => Purpose::EmptyFolder,
+            (LocalEntry::Dir(files), Some(data)) => MountPurpose::DataDir(data, files),
+            (LocalEntry::Dir(files), None) => MountPurpose::ConfigDir(files),
+            (LocalEntry::Empty, _) if looks_like_file(path) => MountPurpose::MissingFile,
+            (LocalEntry::Empty, Some(data)) => MountPurpose::DataDir(data, Vec::new()),
+            (LocalEntry::Empty, None) => MountPurpose::EmptyDir,
         })
     }
 
     fn may_be_written(&self) -> bool {
-        !self.mount.read_only && !reads_alone(&self.mount.target)
+        !self.mount.read_only && !is_read_only_target(&self.mount.target)
     }
 
-    fn add_settings_file(&mut self, path: &str, file: Sent) {
-        if self.may_be_written() && !is_settings(path) {
-            self.notice("the container has a copy of this file, which ends with it; for data, mount the folder around it");
+    fn add_config_file(&mut self, path: &str, file: LocalFile) {
+        if self.may_be_written() && !has_config_extension(path) {
+            self.notice("the container has a copy of this file, which is lost when it stops; for data, mount the parent directory");
         }
-        self.send(path, file, false);
+        self.upload(path, file, false);
     }
 
-    fn add_data_file(&mut self, path: &str, file: &Sent) {
-        let volume = volume_of(path, self.objects);
+    fn add_data_file(&mut self, path: &str, file: &LocalFile) {
+        let volume = volume_name(path, self.objects);
         if !self.objects.has_volume(&volume) {
-            self.notice(KEPT);
+            self.notice(VOLUME_NOTICE);
         }
         let subpath = path.rsplit('/').next().unwrap_or_default().to_owned();
-        // Any user of the container may fill a file that others may read here.
+        // If the local file is not private, any user in the container may write to it.
         let file_mode = if is_private(file.mode) { 0o600 } else { 0o666 };
         self.push_volume(volume, pb::Mount { subpath, file_mode, ..self.mount.clone() });
     }
 
-    fn add_data_folder(&mut self, path: &str, folder: DataFolder, mut files: Vec<Sent>) {
-        // No config holds such a file, so the volume got it by an import.
-        files.retain(|file| !folder.is_there || file.content.len() <= FileKind::Config.bytes_max());
-        if !folder.is_there && files.is_empty() {
-            self.notice(KEPT);
-        } else if !folder.is_there && !self.mount.read_only {
+    fn add_data_dir(&mut self, path: &str, dir: DataDir, mut files: Vec<LocalFile>) {
+        // A file that is too large for a config reached the existing volume through an import.
+        files.retain(|file| !dir.exists || file.content.len() <= FileKind::Config.bytes_max());
+        if !dir.exists && files.is_empty() {
+            self.notice(VOLUME_NOTICE);
+        } else if !dir.exists && !self.mount.read_only {
             self.notice(
                 "a volume that begins with these files; if the program only reads them, end the mount \
                  with :ro, and the service may run on any node",
             );
         }
-        // As a bind mount does, it hides what the image has there.
-        let mount = pb::Mount { no_copy: true, subpath: folder.subpath, ..self.mount.clone() };
-        self.push_volume(folder.volume, mount);
-        files.into_iter().for_each(|file| self.send(path, file, true));
+        // Like a bind mount, the volume hides the image's files at the target.
+        let mount = pb::Mount { no_copy: true, subpath: dir.subpath, ..self.mount.clone() };
+        self.push_volume(dir.volume, mount);
+        files.into_iter().for_each(|file| self.upload(path, file, true));
     }
 
-    /// Sends a file along, as a config or a secret.
-    fn send(&mut self, path: &str, file: Sent, is_in_volume: bool) {
+    /// Uploads a file as a config or a secret, and mounts it in the container.
+    fn upload(&mut self, path: &str, file: LocalFile, is_in_volume: bool) {
         let mount = &self.mount;
-        let (from, target) = match file.path.as_str() {
+        let (source, target) = match file.path.as_str() {
             "" => (path.to_owned(), mount.target.clone()),
-            below => (format!("{path}/{below}"), format!("{}/{below}", mount.target)),
+            subpath => (format!("{path}/{subpath}"), format!("{}/{subpath}", mount.target)),
         };
-        // A file that only its owner may read here becomes a secret, which no user of the cluster can read back. Files
-        // of a folder are otherwise plain copies, which a read-only mount of the folder protects.
-        let is_secret = is_private(file.mode) && FileKind::Secret.takes(&file.content);
+        // A file that only its owner may read becomes a secret, which cluster users cannot read back. Other files of a
+        // directory are writable copies, and a read-only mount of the directory protects them.
+        let is_secret = is_private(file.mode) && FileKind::Secret.accepts(&file.content);
         let writable = !(mount.read_only && (file.path.is_empty() || is_secret && !is_in_volume));
-        let mode = if writable { Some(file.mode) } else { file.mode_to_read() };
+        let mode = if writable { Some(file.mode) } else { file.read_only_mode() };
         let (uid, gid) = file.owner;
         let kind = match (is_secret, writable) {
             (false, _) => FileKind::Config,
             (true, false) => FileKind::Secret,
-            (true, true) => self.kind_of_writable_private_file(&from),
+            (true, true) => self.kind_of_writable_private_file(&source),
         };
-        let name = self.objects.send(&from, kind, writable, file.content, self.item.node);
-        let kind = kind_number(kind);
-        let using =
+        let name =
+            self.objects.add_local_file(&source, kind, writable, file.content, self.item.node);
+        let kind = file_kind_number(kind);
+        let file_use =
             pb::FileUse { kind, name, target, mode, uid, gid, writable, ..Default::default() };
-        self.container.options.get_or_insert_default().files.push(using);
+        self.container.options.get_or_insert_default().files.push(file_use);
     }
 
     fn kind_of_writable_private_file(&mut self, path: &str) -> FileKind {
-        // Another kind would restart the service, although neither the file nor the Compose file has changed.
+        // Changing the kind would restart the service, although neither the file nor the Compose file has changed.
         if self.objects.is_deployed_as_private_config(path) {
             self.notice(
                 "private files stay in the configs of an earlier deploy, which users of the cluster can read; after \
@@ -219,26 +224,26 @@ impl LocalMount<'_, '_> {
     }
 
     fn push_volume(&mut self, source: String, mount: pb::Mount) {
-        let (kind, volume) = (Kind::Volume.into(), Some(self.objects.own_volume()));
+        let (kind, volume) = (Kind::Volume.into(), Some(self.objects.default_volume_spec()));
         self.container.mounts.push(pb::Mount { kind, source, volume, ..mount });
     }
 
-    /// An empty folder that hides what the image has there, as a bind mount does.
-    fn push_memory(&mut self) {
+    /// Mounts an empty tmpfs, which hides the image's files at the target, as a bind mount does.
+    fn push_tmpfs(&mut self) {
         let (kind, source) = (Kind::Tmpfs.into(), String::new());
         self.container.mounts.push(pb::Mount { kind, source, ..self.mount.clone() });
     }
 
-    fn notice(&mut self, effect: impl Into<String>) {
-        self.notices.push(self.item.notice(effect));
+    fn notice(&mut self, message: impl Into<String>) {
+        self.notices.push(self.item.notice(message));
     }
 }
 
-/// By its ending, whether a file is one that people write and programs only read.
-fn is_settings(path: &str) -> bool {
-    const ENDINGS: [&str; 15] = [
+/// Returns whether the extension suggests a file that users edit and applications only read.
+fn has_config_extension(path: &str) -> bool {
+    const EXTENSIONS: [&str; 15] = [
         "cfg", "cnf", "conf", "crt", "css", "html", "js", "key", "pem", "py", "sh", "sql", "toml",
         "yaml", "yml",
     ];
-    path.rsplit_once('.').is_some_and(|(_, ending)| ENDINGS.contains(&ending))
+    path.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension))
 }

@@ -1,27 +1,32 @@
-//! Networks that services of the file are in.
+//! Converts the networks that the file's services attach to.
 
 use cluster_pb::control::v1::CreateNetworkRequest;
 
-use super::Objects;
-use crate::Problem;
-use crate::stack::part::{Part, unknown};
-use crate::stack::{ExternalKind, Notice};
+use super::StackObjects;
+use crate::ComposeError;
+use crate::stack::field::{YamlField, unknown_key};
+use crate::stack::{ExternalKind, StackNotice};
 
-impl Objects<'_> {
-    pub fn network(&mut self, key: &str, user: &Part<'_>) -> Result<String, Problem> {
+impl StackObjects<'_> {
+    /// Registers a network that a service uses, and returns its name in the cluster.
+    pub fn use_network(
+        &mut self,
+        key: &str,
+        referrer: &YamlField<'_>,
+    ) -> Result<String, ComposeError> {
         let declared = match key {
-            "default" => self.declared("networks", key),
-            _ => Some(self.needed("networks", key, user)?),
+            "default" => self.declaration("networks", key),
+            _ => Some(self.require_declaration("networks", key, referrer)?),
         };
         let Some(declared) = declared else {
             self.networks.insert(key.to_owned());
-            return Ok(self.own_name(key));
+            return Ok(self.scoped_name(key));
         };
-        let (name, is_external) = self.name_of(key, &declared)?;
+        let (name, is_external) = self.resolve_name(key, &declared)?;
         match is_external {
-            // Docker's names for the node's own network, and for none.
+            // These are Docker's names for the host network and for no network.
             true if name == "host" || name == "none" => {}
-            true => self.external(ExternalKind::Network, &name, &declared),
+            true => self.add_external(ExternalKind::Network, &name, &declared),
             false => {
                 self.networks.insert(key.to_owned());
             }
@@ -32,54 +37,54 @@ impl Objects<'_> {
     pub(super) fn network_request(
         &self,
         key: &str,
-        notices: &mut Vec<Notice>,
-    ) -> Result<CreateNetworkRequest, Problem> {
+        notices: &mut Vec<StackNotice>,
+    ) -> Result<CreateNetworkRequest, ComposeError> {
         let mut request = CreateNetworkRequest {
-            name: self.own_name(key),
-            labels: [self.label()].into(),
+            name: self.scoped_name(key),
+            labels: [self.stack_label()].into(),
             ..Default::default()
         };
-        let Some(declared) = self.declared("networks", key) else { return Ok(request) };
-        request.name = self.name_of(key, &declared)?.0;
-        for (key, part) in declared.entries()? {
+        let Some(declared) = self.declaration("networks", key) else { return Ok(request) };
+        request.name = self.resolve_name(key, &declared)?.0;
+        for (key, field) in declared.entries()? {
             match key {
                 "name" | "external" | "attachable" | "enable_ipv4" => {}
-                "driver" => match part.text()? {
-                    // What is a bridge on one machine is a network of the whole cluster here.
+                "driver" => match field.text()? {
+                    // A single-host bridge network becomes a cluster-wide network.
                     "" | "overlay" | "bridge" | "default" => {}
                     other => {
-                        let problem = format!(
-                            "`{other}` leads past the cluster; take `driver` out, or use `network_mode: host`"
+                        let message = format!(
+                            "`{other}` bypasses the cluster's networks; remove `driver`, or use `network_mode: host`"
                         );
-                        return Err(part.refuse(problem));
+                        return Err(field.error(message));
                     }
                 },
                 "driver_opts" => {
-                    for (key, part) in part.entries()? {
+                    for (key, field) in field.entries()? {
                         match key {
-                            "encrypted" => request.encrypted = Some(part.text()? != "false"),
+                            "encrypted" => request.encrypted = Some(field.text()? != "false"),
                             _ => notices.push(
-                                part.notice("is for Docker's own networks, and does nothing here"),
+                                field.notice("is for Docker's own networks, and does nothing here"),
                             ),
                         }
                     }
                 }
-                "internal" => request.internal = part.switch()?,
-                "enable_ipv6" => request.ipv6 = part.switch()?,
+                "internal" => request.internal = field.parse_bool()?,
+                "enable_ipv6" => request.ipv6 = field.parse_bool()?,
                 "labels" => {
-                    let labels = part.pairs()?.into_iter();
+                    let labels = field.pairs()?.into_iter();
                     request
                         .labels
                         .extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
                 }
                 "ipam" => {
-                    let configs = part.get("config").map(|configs| configs.items()).transpose()?;
+                    let configs = field.get("config").map(|configs| configs.items()).transpose()?;
                     for subnet in
-                        configs.unwrap_or_default().iter().filter_map(|one| one.get("subnet"))
+                        configs.unwrap_or_default().iter().filter_map(|config| config.get("subnet"))
                     {
                         let text = subnet.text()?;
                         match text.parse() {
-                            Ok(subnet) if is_usable(&request.name, subnet) => {
+                            Ok(subnet) if is_valid_subnet(&request.name, subnet) => {
                                 request.subnets.push(text.to_owned())
                             }
                             _ if text.contains("::") => {
@@ -104,7 +109,7 @@ impl Objects<'_> {
                         "external",
                         "labels",
                     ];
-                    return Err(unknown(&part, &keys));
+                    return Err(unknown_key(&field, &keys));
                 }
             }
         }
@@ -112,8 +117,8 @@ impl Objects<'_> {
     }
 }
 
-/// Whether the cluster can take a network's addresses from this subnet.
-fn is_usable(name: &str, subnet: cluster_model::network::Range) -> bool {
+/// Returns whether the cluster accepts this subnet for a network.
+fn is_valid_subnet(name: &str, subnet: cluster_model::network::AddressRange) -> bool {
     let spec = cluster_model::network::NetworkSpec {
         name: name.to_owned(),
         subnets: vec![subnet],

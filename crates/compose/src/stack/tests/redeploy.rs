@@ -1,11 +1,11 @@
-//! Files that are deployed again, over the services of earlier releases.
+//! Tests redeploying a file over services that earlier releases deployed.
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::traefik::{routes_of, told};
+use super::traefik::{notices_of, routes_of};
 use super::*;
 
-/// Returns the services as the cluster has them after a deploy.
+/// Returns the services as the cluster stores them after a deploy.
 fn stored(stack: &Stack) -> Vec<pb::Service> {
     let service = |member: &StackService| pb::Service {
         spec: Some(member.spec.clone()),
@@ -20,7 +20,7 @@ fn options_mut(service: &mut pb::Service) -> &mut pb::ContainerOptions {
     task.container.get_or_insert_default().options.get_or_insert_default()
 }
 
-/// Returns the services as 0.2.0 stored them: without routes, sockets and the label of the rules.
+/// Returns the services as 0.2.0 stored them: without routes, sockets and `COMPOSE_RULES_LABEL`.
 fn stored_by_0_2(text: &str) -> Vec<pb::Service> {
     let mut services = stored(&stack(text).unwrap());
     for service in &mut services {
@@ -38,23 +38,23 @@ const ADMIN: &str = "services:
 ";
 
 #[test]
-fn unchanged_labels_give_a_deployed_service_no_first_route() {
-    let folder = Path::new("/nonexistent");
+fn unchanged_labels_add_no_route_to_legacy_service() {
+    let dir = Path::new("/nonexistent");
     let first = stack(ADMIN).unwrap();
     assert_eq!(routes_of(&first).len(), 1);
-    assert_eq!(routes_of(&redeploy(folder, ADMIN, &stored(&first))), routes_of(&first));
+    assert_eq!(routes_of(&redeploy(dir, ADMIN, &stored(&first))), routes_of(&first));
 
     let old = stored_by_0_2(ADMIN);
-    let again = redeploy(folder, &ADMIN.replace("web:1", "web:2"), &old);
+    let again = redeploy(dir, &ADMIN.replace("web:1", "web:2"), &old);
     assert!(routes_of(&again).is_empty());
-    assert!(told(&again).contains("`x-own-traefik: replace`"), "{}", told(&again));
+    assert!(notices_of(&again).contains("`x-own-traefik: replace`"), "{}", notices_of(&again));
     for text in [format!("x-own-traefik: replace\n{ADMIN}"), ADMIN.replace("a.test", "b.test")] {
-        assert_eq!(routes_of(&redeploy(folder, &text, &old)).len(), 1, "{text}");
+        assert_eq!(routes_of(&redeploy(dir, &text, &old)).len(), 1, "{text}");
     }
 }
 
 #[test]
-fn new_service_gets_its_routes_unless_they_would_serve_withheld_urls() {
+fn new_route_must_not_serve_withheld_urls() {
     let with_site = |host: &str| {
         let site = format!(
             "  site: {{image: web:1, labels: ['traefik.http.routers.site.rule=Host(`{host}`)']}}\n"
@@ -67,7 +67,7 @@ fn new_service_gets_its_routes_unless_they_would_serve_withheld_urls() {
 }
 
 #[test]
-fn deployed_service_gets_a_first_socket_only_if_the_file_names_a_scope() {
+fn legacy_service_gets_socket_only_with_explicit_scope() {
     let text = "services:
   watch:
     image: web:1
@@ -95,10 +95,10 @@ fn after_deploy(text: &str, services: &[pb::Service]) -> Vec<pb::Service> {
 }
 
 #[test]
-fn edited_file_adds_a_socket_or_route_to_a_service_that_this_release_wrote() {
+fn edit_adds_socket_or_route_to_current_service() {
     for earlier in [Vec::new(), stored_by_0_2(PLAIN)] {
-        let written = after_deploy(PLAIN, &earlier);
-        let mut edited = after_deploy(&format!("{ADMIN}{SOCKET}"), &written);
+        let deployed = after_deploy(PLAIN, &earlier);
+        let mut edited = after_deploy(&format!("{ADMIN}{SOCKET}"), &deployed);
         assert!(edited[0].routing.is_some());
         assert!(options_mut(&mut edited[0]).docker_socket.is_some());
     }
@@ -107,7 +107,7 @@ fn edited_file_adds_a_socket_or_route_to_a_service_that_this_release_wrote() {
 }
 
 #[test]
-fn updates_of_a_service_of_0_2_never_add_its_ignored_socket_or_route() {
+fn legacy_service_updates_add_no_socket_or_route() {
     for text in [ADMIN.to_owned(), format!("{PLAIN}{SOCKET}")] {
         let mut services = stored_by_0_2(&text);
         for image in ["web:2", "web:3"] {
@@ -119,30 +119,30 @@ fn updates_of_a_service_of_0_2_never_add_its_ignored_socket_or_route() {
 }
 
 #[test]
-fn private_file_of_a_folder_is_a_secret_unless_it_is_deployed_as_a_config() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    fs::create_dir(folder.join("data")).unwrap();
+fn private_file_becomes_secret_unless_deployed_as_config() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::create_dir(dir.join("data")).unwrap();
     for (name, mode) in [("data/page", 0o644), ("data/server.key", 0o600)] {
-        fs::write(folder.join(name), "content").unwrap();
-        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(mode)).unwrap();
+        fs::write(dir.join(name), "content").unwrap();
+        fs::set_permissions(dir.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
     let text = "services:
   web: {image: a, volumes: ['./data:/data']}
   other: {image: a, volumes: ['./data:/data']}
 ";
     let kinds = |stack: &Stack| stack.files.iter().map(|file| file.kind).collect::<Vec<_>>();
-    let first = redeploy(folder, text, &[]);
+    let first = redeploy(dir, text, &[]);
     assert_eq!(kinds(&first), [FileKind::Config, FileKind::Secret]);
     let mut services = stored(&first);
-    assert_eq!(stored(&redeploy(folder, text, &services)), services);
+    assert_eq!(stored(&redeploy(dir, text, &services)), services);
 
     for service in &mut services {
         let key = &mut options_mut(service).files[1];
         assert!(key.writable && key.mode == Some(0o600), "{key:?}");
         key.set_kind(pb::FileKind::Config);
     }
-    let again = redeploy(folder, text, &services);
+    let again = redeploy(dir, text, &services);
     assert_eq!((kinds(&again), stored(&again)), (vec![FileKind::Config; 2], services));
 
     // A declared secret of the same name keeps its own content.
@@ -150,5 +150,5 @@ fn private_file_of_a_folder_is_a_secret_unless_it_is_deployed_as_a_config() {
   web: {image: a, volumes: ['./data:/data'], secrets: [data-server.key]}
 secrets: {data-server.key: {content: declared}}
 ";
-    assert_eq!(redeploy(folder, text, &[]).files.len(), 3);
+    assert_eq!(redeploy(dir, text, &[]).files.len(), 3);
 }

@@ -1,6 +1,6 @@
-//! Slips in `x-routes` and `x-scaling` that would otherwise pass unnoticed.
+//! Tests for mistakes in `x-routes` and `x-scaling` that would otherwise go unnoticed.
 
-use super::traefik::{routes_of, told};
+use super::traefik::{notices_of, routes_of};
 use super::*;
 
 fn file(keys: &str) -> String {
@@ -8,12 +8,12 @@ fn file(keys: &str) -> String {
 }
 
 #[test]
-fn a_key_that_yaml_split_from_its_route_is_no_host() {
+fn route_option_split_by_yaml_is_rejected() {
     for key in ["strip", "sticky", "port=8080"] {
-        let said = said(&file(&format!("x-routes: [a.test/api,{key}]")));
+        let error = error_of(&file(&format!("x-routes: [a.test/api,{key}]")));
         assert!(
-            said.contains("x-routes[1]: is a key of a route") && said.contains("quotes"),
-            "{said}"
+            error.contains("x-routes[1]: is a key of a route") && error.contains("quotes"),
+            "{error}"
         );
     }
     let hosts = stack(&file("x-routes: [auth, redirect, 'strip']")).unwrap();
@@ -21,15 +21,15 @@ fn a_key_that_yaml_split_from_its_route_is_no_host() {
 }
 
 #[test]
-fn a_mistyped_or_misplaced_extension_gets_a_notice() {
-    for (keys, wanted) in [
+fn misspelled_or_misplaced_extension_gets_a_notice() {
+    for (keys, expected) in [
         ("x-route: [a.test]", "services.web.x-route: has no effect; did you mean `x-routes`?"),
         ("x-scale: {}", "did you mean `x-scaling`?"),
         ("deploy: {x-routes: [a.test]}", "deploy.x-routes: has no effect here; write it beside"),
         ("deploy: {x-scaling: {}}", "deploy.x-scaling: has no effect here"),
     ] {
-        let told = told(&stack(&file(keys)).unwrap());
-        assert!(told.contains(wanted), "{told}");
+        let notices = notices_of(&stack(&file(keys)).unwrap());
+        assert!(notices.contains(expected), "{notices}");
     }
-    assert_eq!(told(&stack(&file("x-own: 1")).unwrap()), "");
+    assert_eq!(notices_of(&stack(&file("x-own: 1")).unwrap()), "");
 }

@@ -1,16 +1,18 @@
-//! Traefik's labels, `x-routes` and `x-scaling`. What Traefik does with these labels was tried with its release 3.7.
+//! Tests for Traefik labels, `x-routes` and `x-scaling`. The expected behaviour of the labels was verified with Traefik
+//! 3.7.
 
-mod guards;
-mod own;
+mod access_control;
+mod replacement;
 
-use cluster_values::route::written;
+use cluster_values::route::format_route;
 
 use super::*;
 
 const HASH: &str = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/";
 
-/// A service with labels, one a line; `R.`, `S.` and `M.` are short for routers, services and middlewares.
-fn labelled(key: &str, labels: &str) -> String {
+/// Returns a service definition with one label for each line of `labels`. `R.`, `S.` and `M.` abbreviate routers,
+/// services and middlewares.
+fn labelled_service(key: &str, labels: &str) -> String {
     let line = |label: &str| {
         let label = match label.trim().split_once('.') {
             Some(("R", rest)) => format!("http.routers.{rest}"),
@@ -27,26 +29,30 @@ fn labelled(key: &str, labels: &str) -> String {
 }
 
 pub fn routes_of(stack: &Stack) -> Vec<String> {
-    let of_member = |member: &StackService| -> Vec<String> {
-        let line = |route| format!("{} {}", member.key, written(route).replace(HASH, "HASH"));
+    let member_routes = |member: &StackService| -> Vec<String> {
+        let line = |route| format!("{} {}", member.key, format_route(route).replace(HASH, "HASH"));
         member.routing.routes.iter().map(line).collect()
     };
-    let mut all: Vec<String> = stack.services.iter().flat_map(of_member).collect();
-    all.sort();
-    all
+    let mut routes: Vec<String> = stack.services.iter().flat_map(member_routes).collect();
+    routes.sort();
+    routes
 }
 
-pub fn told(stack: &Stack) -> String {
-    stack.notices.iter().map(|notice| format!("{}: {}\n", notice.at, notice.effect)).collect()
+pub fn notices_of(stack: &Stack) -> String {
+    stack
+        .notices
+        .iter()
+        .map(|notice| format!("{}: {}\n", notice.location, notice.message))
+        .collect()
 }
 
-fn web(labels: &str) -> Stack {
-    stack(&format!("services:\n{}", labelled("web", labels))).unwrap()
+fn web_stack(labels: &str) -> Stack {
+    stack(&format!("services:\n{}", labelled_service("web", labels))).unwrap()
 }
 
 #[test]
 fn routers_become_routes() {
-    for (labels, wanted) in [
+    for (labels, expected) in [
         ("R.a.rule=Host(`A.test`) || Host(`b.test`)", &["web a.test", "web b.test"][..]),
         ("R.a.rule=Host(`a.test`)\nR.a.entryPoints=web", &["web a.test,tls=off"]),
         ("R.a.rule=Host(`a.test`)\nenable=false", &[]),
@@ -96,23 +102,29 @@ fn routers_become_routes() {
             &["web a.test,port=1,allow=::1/128", "web b.test,port=2,allow=::1/128"],
         ),
     ] {
-        let stack = web(labels);
-        assert_eq!(routes_of(&stack), wanted, "{labels}\n{}", told(&stack));
+        let stack = web_stack(labels);
+        assert_eq!(routes_of(&stack), expected, "{labels}\n{}", notices_of(&stack));
     }
 }
 
 #[test]
-fn middlewares_and_services_may_stand_on_another_service() {
-    let one = labelled("one", "R.a.rule=Host(`a.test`)\nR.a.middlewares=U@swarm\nR.a.service=s");
-    let two = labelled("two", "M.u.basicauth.users=ada:HASH\nS.s.loadbalancer.server.port=81");
+fn labels_may_be_defined_on_another_service() {
+    let one =
+        labelled_service("one", "R.a.rule=Host(`a.test`)\nR.a.middlewares=U@swarm\nR.a.service=s");
+    let two =
+        labelled_service("two", "M.u.basicauth.users=ada:HASH\nS.s.loadbalancer.server.port=81");
     let stack = stack(&format!("services:\n{one}{two}")).unwrap();
     assert_eq!(routes_of(&stack), ["two a.test,port=81,auth=ada:HASH"]);
-    assert!(told(&stack).contains("make the route a.test,port=81,auth=ada:…"), "{}", told(&stack));
+    assert!(
+        notices_of(&stack).contains("make the route a.test,port=81,auth=ada:…"),
+        "{}",
+        notices_of(&stack)
+    );
 }
 
 #[test]
-fn what_cannot_be_carried_makes_no_route() {
-    for (labels, said) in [
+fn unsupported_labels_create_no_route() {
+    for (labels, notice) in [
         (
             "R.a.middlewares=sso@file",
             ":6: services.web.labels.traefik.http.routers.a.middlewares: no route for a.test: middleware `sso@file`",
@@ -120,7 +132,7 @@ fn what_cannot_be_carried_makes_no_route() {
         ("R.a.middlewares=m\nM.m.forwardauth.address=http://sso", "no `forwardauth.address`"),
         ("R.a.middlewares=m\nM.m.ratelimit.average=5", "`x-routes`"),
         ("R.a.middlewares=m\nM.m.basicauth.usersfile=/users", "no `basicauth.usersfile`"),
-        ("R.a.middlewares=m\nM.m.basicauth.users=", "lets nobody in"),
+        ("R.a.middlewares=m\nM.m.basicauth.users=", "allows no client"),
         ("R.a.middlewares=m\nM.m.basicauth.users=ada:plain", "USER:HASH"),
         ("R.a.middlewares=m,m\nM.m.ipallowlist.sourcerange=::1", "only one `ipallowlist`"),
         (
@@ -137,11 +149,11 @@ fn what_cannot_be_carried_makes_no_route() {
         ("R.a.service=other@file", "not one service of this file"),
         ("S.s.loadbalancer.server.scheme=https", "without TLS"),
     ] {
-        let stack = web(&format!("R.a.rule=Host(`a.test`)\n{labels}"));
+        let stack = web_stack(&format!("R.a.rule=Host(`a.test`)\n{labels}"));
         assert!(
-            routes_of(&stack).is_empty() && told(&stack).contains(said),
+            routes_of(&stack).is_empty() && notices_of(&stack).contains(notice),
             "{labels}: {}",
-            told(&stack)
+            notices_of(&stack)
         );
     }
     for labels in [
@@ -152,33 +164,36 @@ fn what_cannot_be_carried_makes_no_route() {
         "frontend.rule=Host:a.test\nfrontend.auth.forward.address=http://sso",
         "frontend.rule=Host:a.test;AddPrefix:/x",
     ] {
-        let stack = web(labels);
-        assert!(routes_of(&stack).is_empty() && told(&stack).contains("no route"), "{labels}");
+        let stack = web_stack(labels);
+        assert!(
+            routes_of(&stack).is_empty() && notices_of(&stack).contains("no route"),
+            "{labels}"
+        );
     }
 }
 
 #[test]
-fn no_route_serves_what_a_guard_had() {
-    const GUARD: &str = "R.b.middlewares=u\nM.u.basicauth.users=ada:HASH";
-    const GUARDED: &str = "web a.test/admin,auth=ada:HASH";
-    for (rule, more, wanted) in [
-        ("PathPrefix(`/admin/`)", GUARD, &["web a.test", GUARDED][..]),
-        // Traefik also guards /admin.php.
-        ("PathPrefix(`/admin`)", GUARD, &[GUARDED]),
+fn routes_never_expose_protected_urls() {
+    const AUTH_LABELS: &str = "R.b.middlewares=u\nM.u.basicauth.users=ada:HASH";
+    const AUTH_ROUTE: &str = "web a.test/admin,auth=ada:HASH";
+    for (rule, extra, expected) in [
+        ("PathPrefix(`/admin/`)", AUTH_LABELS, &["web a.test", AUTH_ROUTE][..]),
+        // Traefik also protects /admin.php with this rule.
+        ("PathPrefix(`/admin`)", AUTH_LABELS, &[AUTH_ROUTE]),
         ("PathPrefix(`/admin/`)", "R.b.middlewares=sso@file", &[]),
         ("PathPrefix(`/admin/`)", "R.b.service=noop@internal", &[]),
-        ("Path(`/admin`)", GUARD, &[]),
-        ("Method(`POST`)", GUARD, &[]),
-        // These took no request away that the first would not answer the same way.
+        ("Path(`/admin`)", AUTH_LABELS, &[]),
+        ("Method(`POST`)", AUTH_LABELS, &[]),
+        // The first router would handle these routers' requests in the same way, or they receive none of its requests.
         ("Path(`/socket`)", "", &["web a.test"]),
         ("Path(`/admin`)", "R.b.middlewares=sso@file\nR.b.priority=1", &["web a.test"]),
         ("Path(`/admin`)", "R.b.middlewares=sso@file\nR.b.entrypoints=vpn", &["web a.test"]),
     ] {
-        let labels = format!("R.a.rule=Host(`a.test`)\nR.b.rule=Host(`a.test`) && {rule}\n{more}");
-        assert_eq!(routes_of(&web(&labels)), wanted, "{labels}");
+        let labels = format!("R.a.rule=Host(`a.test`)\nR.b.rule=Host(`a.test`) && {rule}\n{extra}");
+        assert_eq!(routes_of(&web_stack(&labels)), expected, "{labels}");
     }
-    for (labels, wanted) in [
-        // With its priority the guarded router gets everything.
+    for (labels, expected) in [
+        // The protected router has the higher priority, so it receives all requests.
         (
             "R.a.rule=Host(`a.test`) && PathPrefix(`/x`)\nR.b.rule=Host(`a.test`)\nR.b.priority=99",
             &["web a.test,auth=ada:HASH"][..],
@@ -190,31 +205,36 @@ fn no_route_serves_what_a_guard_had() {
         ("R.a.rule=Host(`a.test`)\nR.b.rule=Host(`a.test`)", &["web a.test,auth=ada:HASH"]),
         ("R.a.rule=PathPrefix(`/`)\nR.b.rule=Host(`a.test`) && Path(`/x`)", &[]),
     ] {
-        assert_eq!(routes_of(&web(&format!("{labels}\n{GUARD}"))), wanted, "{labels}");
+        assert_eq!(
+            routes_of(&web_stack(&format!("{labels}\n{AUTH_LABELS}"))),
+            expected,
+            "{labels}"
+        );
     }
-    let near = "R.a.rule=Host(`a.test`) && PathPrefix(`/x/`)\nR.a.entrypoints=web
+    let similar = "R.a.rule=Host(`a.test`) && PathPrefix(`/x/`)\nR.a.entrypoints=web
                 R.b.rule=Host(`a.test`) && PathPrefix(`/x`)\nR.b.tls=true\nR.b.middlewares=z\nM.z.compress=true";
-    assert_eq!(routes_of(&web(near)), ["web a.test/x,compress"]);
+    assert_eq!(routes_of(&web_stack(similar)), ["web a.test/x,compress"]);
 }
 
 #[test]
-fn routes_of_the_file_replace_labels() {
-    let own = format!(
+fn x_routes_override_traefik_labels() {
+    let extensions = format!(
         "    x-routes: ['b.test,auth=ada:{HASH}']\n    x-scaling: {{replicas: 2..10, per-replica: 50}}\n"
     );
-    let text = format!("services:\n{}{own}", labelled("web", "R.a.rule=Host(`a.test`)"));
+    let text =
+        format!("services:\n{}{extensions}", labelled_service("web", "R.a.rule=Host(`a.test`)"));
     let stack = stack(&text).unwrap();
     assert_eq!(routes_of(&stack), ["web b.test,auth=ada:HASH"]);
     let member = &stack.services[0];
     assert_eq!((member.spec.replicas, member.routing.scaling.unwrap().max_replicas), (2, 10));
-    for (keys, wanted) in [
+    for (keys, expected) in [
         ("x-routes: ['a.test:80']", "compose.yaml:4: services.web.x-routes[0]: is served on"),
         ("x-routes: [a.test, a.test/]", "services.web.x-routes: `a.test` is there twice"),
         ("x-scaling: {replicas: 2..3, per-replica: 5}", "add one in `x-routes`"),
         ("x-scaling: {replicas: 3, per-replica: 5}", "write for example"),
         ("x-scaling: {replicas: 2..3, per_replica: 5}", "per-replica: 50"),
     ] {
-        let said = said(&format!("services:\n  web:\n    image: web\n    {keys}\n"));
-        assert!(said.contains(wanted), "{said}");
+        let error = error_of(&format!("services:\n  web:\n    image: web\n    {keys}\n"));
+        assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,27 +1,27 @@
-//! What programs get for the values in a file, and in the files that it names.
+//! Tests the values that containers receive from a Compose file and from the files that it refers to.
 
 use std::fs;
 use std::path::Path;
 
 use cluster_pb::types::v1 as pb;
 
-use super::{container, redeploy, said, stack, stack_in};
+use super::{container, error_of, redeploy, stack, stack_in};
 
 #[test]
-fn files_of_variables_use_those_of_the_service() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("app.env"), "URL=postgres://${DB}/x\nKEY=a$bc\n").unwrap();
+fn env_file_interpolates_the_service_environment() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("app.env"), "URL=postgres://${DB}/x\nKEY=a$bc\n").unwrap();
     let text = "services:\n  web: {image: a, env_file: app.env, environment: {DB: db}}\n";
-    let stack = stack_in(folder.path(), text, &[]).unwrap();
+    let stack = stack_in(dir.path(), text, &[]).unwrap();
     let env = container(stack.services[0].spec.clone()).env;
     assert_eq!(env, ["URL=postgres://db/x", "KEY=a", "DB=db"]);
-    assert_eq!(stack.notices[0].at, "app.env:2");
-    assert!(stack.notices[0].effect.contains("variable bc is not set"));
+    assert_eq!(stack.notices[0].location, "app.env:2");
+    assert!(stack.notices[0].message.contains("variable bc is not set"));
 }
 
-/// `types.FileMode` of compose-go: a text is octal, and a number what YAML takes it for.
+/// As in `types.FileMode` of compose-go, a string is octal and a number follows YAML's rules.
 #[test]
-fn rights_in_quotes_are_octal() {
+fn quoted_file_modes_are_octal() {
     let mode = |mode: &str| {
         let text = format!(
             "services:\n  web:\n    image: a\n    secrets:\n      - source: s\n        mode: {mode}\nsecrets: {{s: \
@@ -31,7 +31,7 @@ fn rights_in_quotes_are_octal() {
             container(stack.services.remove(0).spec).options.unwrap().files[0].mode.unwrap()
         })
     };
-    for (written, wanted) in [
+    for (input, expected) in [
         ("0440", 0o440),
         ("\"440\"", 0o440),
         ("'0400'", 0o400),
@@ -39,13 +39,13 @@ fn rights_in_quotes_are_octal() {
         ("288", 0o440),
         ("${NONE:-555}", 0o555),
     ] {
-        assert_eq!(mode(written).unwrap(), wanted, "{written}");
+        assert_eq!(mode(input).unwrap(), expected, "{input}");
     }
     assert!(mode("'999'").unwrap_err().to_string().contains("0440"));
 }
 
 #[test]
-fn numbers_and_switches_arrive_as_with_compose() {
+fn numbers_and_booleans_are_formatted_like_compose() {
     let text = "services:
   web:
     image: a
@@ -56,14 +56,17 @@ fn numbers_and_switches_arrive_as_with_compose() {
     let container = container(stack.services[0].spec.clone());
     assert_eq!(container.env, ["DEBUG=true", "N=83", "V=1.1", "S=1.10", "Y=yes", "D=2020-01-01"]);
     assert_eq!(container.labels["on"], "true");
-    // Who wrote a number may have meant its text, and some programs look for `True`.
-    let told: Vec<&str> = stack.notices.iter().map(|notice| notice.effect.as_str()).collect();
-    assert!(told.len() == 3 && told[0].starts_with("`True` is read as true,"), "{told:?}");
-    assert!(told[1].starts_with("`0123` is read as the number 83"), "{told:?}");
+    // The user may have meant a number as a string, and some applications expect `True`, so each change gets a notice.
+    let messages: Vec<&str> = stack.notices.iter().map(|notice| notice.message.as_str()).collect();
+    assert!(
+        messages.len() == 3 && messages[0].starts_with("`True` is read as true,"),
+        "{messages:?}"
+    );
+    assert!(messages[1].starts_with("`0123` is read as the number 83"), "{messages:?}");
 }
 
 #[test]
-fn unquoted_value_is_kept_if_the_deployed_service_has_its_text() {
+fn redeploy_keeps_unquoted_value_verbatim() {
     let deployed = "services:\n  db: {image: a, environment: [PASSWORD=0123, VERSION=1.1]}\n";
     let spec = stack(deployed).unwrap().services.remove(0).spec;
     let services = [pb::Service { spec: Some(spec), ..Default::default() }];
@@ -81,33 +84,33 @@ fn unquoted_value_is_kept_if_the_deployed_service_has_its_text() {
 }
 
 #[test]
-fn a_variable_without_a_value_is_not_set_by_a_file_either() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("app.env"), "DEBUG=1\nTOKEN=old\nKEPT=1\n").unwrap();
+fn variable_without_value_overrides_the_env_file() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("app.env"), "DEBUG=1\nTOKEN=old\nKEPT=1\n").unwrap();
     let text = "services:\n  web: {image: a, env_file: app.env, environment: [DEBUG, TOKEN]}\n";
-    let stack = stack_in(folder.path(), text, &[]).unwrap();
+    let stack = stack_in(dir.path(), text, &[]).unwrap();
     assert_eq!(container(stack.services[0].spec.clone()).env, ["TOKEN=t0", "KEPT=1"]);
-    assert_eq!(stack.notices[0].at, "compose.yaml:2: services.web.environment.DEBUG");
+    assert_eq!(stack.notices[0].location, "compose.yaml:2: services.web.environment.DEBUG");
 }
 
 #[test]
-fn files_of_labels_are_read_and_labels_have_the_last_word() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("a.labels"), "a=1\nb='$x'\nc=${a}2\n").unwrap();
+fn labels_override_label_files() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("a.labels"), "a=1\nb='$x'\nc=${a}2\n").unwrap();
     let text = "services:\n  web: {image: a, labels: {a: mine}, label_file: ./a.labels}\n";
-    let stack = stack_in(folder.path(), text, &[]).unwrap();
+    let stack = stack_in(dir.path(), text, &[]).unwrap();
     let labels = container(stack.services[0].spec.clone()).labels;
     assert_eq!(
         (labels["a"].as_str(), labels["b"].as_str(), labels["c"].as_str()),
         ("mine", "$x", "12")
     );
-    let gone = text.replace("a.labels", "b.labels");
-    assert!(stack_in(folder.path(), &gone, &[]).unwrap_err().to_string().contains("no file"));
+    let missing = text.replace("a.labels", "b.labels");
+    assert!(stack_in(dir.path(), &missing, &[]).unwrap_err().to_string().contains("no file"));
 }
 
-/// `secretGetter` of swarmkit: `{{secret "x"}}` is the one whose file is called so.
+/// As in swarmkit's `secretGetter`, `{{secret "x"}}` refers to the secret whose target file is named `x`.
 #[test]
-fn templates_name_files_as_the_service_finds_them() {
+fn template_references_resolve_by_target() {
     let text = "services:
   web:
     image: a
@@ -128,12 +131,12 @@ secrets:
         "{{secret \"shop_password\"}} {{secret \"shop_other\"}} {{ secret \"own\" }} ."
     );
     assert!(file("shop_other").template && !file("shop_password").template);
-    for (part, wanted) in [
+    for (needle, expected) in [
         ("\"key\"", "secret `none`, which service web does not have"),
         (".Task.Slot", "placeholder"),
     ] {
-        let wrong = text.replace(part, if part.starts_with('.') { "if" } else { "\"none\"" });
-        let said = said(&wrong);
-        assert!(said.starts_with("compose.yaml:") && said.contains(wanted), "{said}");
+        let invalid = text.replace(needle, if needle.starts_with('.') { "if" } else { "\"none\"" });
+        let error = error_of(&invalid);
+        assert!(error.starts_with("compose.yaml:") && error.contains(expected), "{error}");
     }
 }

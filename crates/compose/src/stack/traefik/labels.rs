@@ -1,33 +1,33 @@
-//! The labels of one service that are meant for Traefik, by router, service and middleware.
+//! Collects the Traefik labels of one service, and groups them by router, service and middleware.
 
 use std::collections::BTreeMap;
 
-use super::first;
-use crate::stack::part::Part;
-use crate::stack::{Notice, StackService};
+use super::v1;
+use crate::stack::field::YamlField;
+use crate::stack::{StackNotice, StackService};
 
 #[derive(Clone, Debug)]
-pub struct Label {
-    /// In lower case, without what was already used to sort it.
+pub struct TraefikLabel {
+    /// The key in lower case, without the prefix by which the label was grouped.
     pub key: String,
     pub value: String,
-    /// Line and key in the file.
-    pub at: String,
+    /// The label's file, line and key.
+    pub location: String,
 }
 
-impl Label {
-    pub fn notice(&self, effect: impl Into<String>) -> Notice {
-        Notice { at: self.at.clone(), effect: effect.into() }
+impl TraefikLabel {
+    pub fn notice(&self, message: impl Into<String>) -> StackNotice {
+        StackNotice { location: self.location.clone(), message: message.into() }
     }
 
-    /// With the words that Go takes.
-    pub fn is_on(&self) -> bool {
+    /// Returns whether the value is true in Go's boolean syntax.
+    pub fn is_true(&self) -> bool {
         ["true", "t", "1"].contains(&self.value.to_ascii_lowercase().as_str())
     }
 
-    /// Of a label that names a whole section, such as `tls`: it needs no value.
+    /// Returns whether a label that names a whole section, such as `tls`, enables it. Such a label needs no value.
     pub fn enables_section(&self) -> bool {
-        self.value.is_empty() || self.is_on()
+        self.value.is_empty() || self.is_true()
     }
 
     pub fn list(&self) -> impl Iterator<Item = &str> {
@@ -35,102 +35,110 @@ impl Label {
     }
 }
 
-/// The labels of routers, of services or of middlewares, by name.
-pub type Objects = BTreeMap<String, Vec<Label>>;
+/// The labels of routers, services or middlewares, grouped by the object's name.
+pub type LabelGroups = BTreeMap<String, Vec<TraefikLabel>>;
 
-pub struct Labelled<'a> {
+/// A service of the stack with its Traefik labels.
+pub struct LabelledService<'a> {
     pub member: &'a StackService,
-    pub part: Part<'a>,
-    /// `traefik.enable`
+    pub field: YamlField<'a>,
+    /// The value of `traefik.enable`.
     pub is_enabled: Option<bool>,
-    /// Its routers were written for Traefik 1.
-    pub is_first: bool,
-    pub routers: Objects,
-    pub services: Objects,
-    pub middlewares: Objects,
-    /// A label for which Traefik would refuse all of them. It may be the misspelt one that adds the password.
-    pub mistake: Option<Label>,
-    /// A router of TCP or UDP.
-    pub stream: Option<Label>,
+    /// Whether the labels are treated as Traefik 1 labels.
+    pub is_v1: bool,
+    pub routers: LabelGroups,
+    pub services: LabelGroups,
+    pub middlewares: LabelGroups,
+    /// A label that makes Traefik reject all labels of the service. It may be a misspelt authentication label.
+    pub invalid_label: Option<TraefikLabel>,
+    /// A label of a TCP or UDP router.
+    pub tcp_udp_router: Option<TraefikLabel>,
 }
 
-impl<'a> Labelled<'a> {
-    pub fn read(member: &'a StackService, part: Part<'a>) -> Self {
-        let mut labels = of_service(member, &part);
-        let enabling = labels.iter().filter(|label| label.key == "enable");
-        let is_enabled = enabling.map(Label::is_on).min();
-        // A file in the middle of a migration has both kinds.
-        let is_first = !labels.iter().any(|label| label.key.starts_with("http.routers."));
-        if is_first {
-            labels.extend(first::rewritten(&member.key, &labels));
+impl<'a> LabelledService<'a> {
+    pub fn read(member: &'a StackService, field: YamlField<'a>) -> Self {
+        let mut labels = collect_labels(member, &field);
+        let enable_labels = labels.iter().filter(|label| label.key == "enable");
+        let is_enabled = enable_labels.map(TraefikLabel::is_true).min();
+        // A partly migrated file has both kinds of label. The Traefik 1 labels are then ignored.
+        let is_v1 = !labels.iter().any(|label| label.key.starts_with("http.routers."));
+        if is_v1 {
+            labels.extend(v1::convert_labels(&member.key, &labels));
         }
-        let [routers, services, middlewares] = [(); 3].map(|()| Objects::new());
-        let (mistake, stream) = (None, None);
-        let mut read = Self {
+        let [routers, services, middlewares] = [(); 3].map(|()| LabelGroups::new());
+        let (invalid_label, tcp_udp_router) = (None, None);
+        let mut service = Self {
             member,
-            part,
+            field,
             is_enabled,
-            is_first,
+            is_v1,
             routers,
             services,
             middlewares,
-            mistake,
-            stream,
+            invalid_label,
+            tcp_udp_router,
         };
-        labels.into_iter().for_each(|label| read.sort(label));
-        read
+        labels.into_iter().for_each(|label| service.add_label(label));
+        service
     }
 
     pub fn has_routers(&self) -> bool {
         self.is_enabled != Some(false) && !self.routers.is_empty()
     }
 
-    fn sort(&mut self, label: Label) {
-        let (objects, name, key) = match label.key.splitn(4, '.').collect::<Vec<_>>()[..] {
+    fn add_label(&mut self, label: TraefikLabel) {
+        let (groups, name, key) = match label.key.splitn(4, '.').collect::<Vec<_>>()[..] {
             ["http", "routers", name, key] => (&mut self.routers, name, key),
             ["http", "services", name, key] => (&mut self.services, name, key),
             ["http", "middlewares", name, key] => (&mut self.middlewares, name, key),
-            ["tcp" | "udp", "routers", ..] => return self.stream = Some(label),
-            // A segment of Traefik 1 may have any name.
+            ["tcp" | "udp", "routers", ..] => return self.tcp_udp_router = Some(label),
+            // A Traefik 1 segment may have any name, including `http`.
             ["http", "frontend" | "port" | "protocol" | "backend" | "weight", ..] => return,
-            ["http", ..] => return self.mistake = Some(label),
+            ["http", ..] => return self.invalid_label = Some(label),
             _ => return,
         };
-        let known = objects.entry(name.to_owned()).or_default();
-        match known.iter().find(|known| known.key == key) {
+        let group = groups.entry(name.to_owned()).or_default();
+        match group.iter().find(|existing| existing.key == key) {
             Some(same) if same.value == label.value => {}
-            Some(_) => self.mistake = Some(label),
-            None => known.push(Label { key: key.to_owned(), ..label.clone() }),
+            Some(_) => self.invalid_label = Some(label),
+            None => group.push(TraefikLabel { key: key.to_owned(), ..label.clone() }),
         }
     }
 }
 
-/// Of the container and of `deploy`. The spec has those of `label_file` too, and the file has the lines.
-fn of_service(member: &StackService, part: &Part<'_>) -> Vec<Label> {
+/// Collects the Traefik labels of the container and of `deploy`. The values come from the spec, which includes
+/// `label_file`, and the line numbers come from the file.
+fn collect_labels(member: &StackService, field: &YamlField<'_>) -> Vec<TraefikLabel> {
     let container = member.spec.task.iter().flat_map(|task| &task.container);
-    let of_container = container.map(|container| (&container.labels, part.get("labels")));
-    let of_deploy = (&member.spec.labels, part.get("deploy").and_then(|it| it.get("labels")));
+    let container_labels = container.map(|container| (&container.labels, field.get("labels")));
+    let deploy_labels =
+        (&member.spec.labels, field.get("deploy").and_then(|deploy| deploy.get("labels")));
     let mut labels = Vec::new();
-    for (pairs, written) in of_container.chain([of_deploy]) {
+    for (pairs, section) in container_labels.chain([deploy_labels]) {
         for (name, value) in pairs {
             let lower = name.trim().to_ascii_lowercase();
             let Some(key) = lower.strip_prefix("traefik.") else { continue };
-            let at = match written.as_ref().and_then(|written| written.get(name)) {
-                Some(label) => label.notice("").at,
-                None => format!("{}: {name}", part.notice("").at),
+            let location = match section.as_ref().and_then(|section| section.get(name)) {
+                Some(label) => label.notice("").location,
+                None => format!("{}: {name}", field.notice("").location),
             };
-            labels.push(Label { key: key.to_owned(), value: value.trim().to_owned(), at });
+            labels.push(TraefikLabel {
+                key: key.to_owned(),
+                value: value.trim().to_owned(),
+                location,
+            });
         }
     }
     labels
 }
 
-/// What the labels of a router or middleware say, wherever they stand.
-pub fn pairs(labels: &[Label]) -> BTreeMap<&str, &str> {
+/// Returns the keys and values of a router's or middleware's labels, without their locations.
+pub fn pairs(labels: &[TraefikLabel]) -> BTreeMap<&str, &str> {
     labels.iter().map(|label| (label.key.as_str(), label.value.as_str())).collect()
 }
 
-/// A name without the provider that labels come from. Those of other providers keep theirs, and are found nowhere.
+/// Removes the `@docker` or `@swarm` provider suffix from a name. Names of other providers keep their suffix, so they
+/// match no definition.
 pub fn local_name(reference: &str) -> String {
     let lower = reference.to_ascii_lowercase();
     lower.strip_suffix("@docker").or(lower.strip_suffix("@swarm")).unwrap_or(&lower).to_owned()

@@ -1,19 +1,21 @@
-//! Middlewares as the keys of a route. Whatever is not listed here makes no route: it may be the password.
+//! Converts middlewares to route options. An unsupported middleware prevents the route, because it may enforce
+//! authentication.
 
 use std::collections::BTreeMap;
 
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 use cluster_pb::types::v1 as pb;
-use cluster_values::digits;
-use cluster_values::route::range;
+use cluster_values::parse_digits;
+use cluster_values::route::ip_range;
 
-use super::labels::{Label, Labelled, local_name, pairs};
-use crate::stack::Notice;
+use super::labels::{LabelledService, TraefikLabel, local_name, pairs};
+use crate::stack::StackNotice;
 
-/// Of one router, with those in chains, which may name each other.
-const MIDDLEWARES_MAX: usize = 64;
+/// Maximum number of middlewares of one router, including chain members. The limit stops chains that form a cycle.
+const MAX_MIDDLEWARES: usize = 64;
 
-/// Options of `headers` that set one header: to their own value, or, if they are switches, to this one.
+/// Options of the `headers` middleware that set one header: the option, the header, and the fixed value if the option
+/// is a boolean. Other options set the header to their own value.
 const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 11] = [
     ("browserxssfilter", "x-xss-protection", Some("1; mode=block")),
     ("contenttypenosniff", "x-content-type-options", Some("nosniff")),
@@ -28,55 +30,63 @@ const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 11] = [
     ("referrerpolicy", "referrer-policy", None),
 ];
 
-/// What the middlewares of a router do together.
+/// The combined effect of a router's middlewares.
 #[derive(Clone, Default)]
-pub struct Effect {
-    /// Without host, path and port.
+pub struct MiddlewareChain {
+    /// The route's options, without host, path and port.
     pub route: pb::Route,
     pub redirects_to_https: bool,
-    /// The prefixes of `stripprefix`, which mean something only beside a path.
-    pub strips: Option<Label>,
+    /// The label with the prefixes of `stripprefix`. They can be evaluated only after the route's path is known.
+    pub strip_prefixes: Option<TraefikLabel>,
     count: usize,
 }
 
-impl Effect {
-    /// Adds the middleware that the label `by` names.
-    pub fn add(&mut self, name: &str, by: &Label, all: &[Labelled<'_>]) -> Result<(), Notice> {
+impl MiddlewareChain {
+    /// Applies the middleware `name`, which the label `referrer` refers to.
+    pub fn add(
+        &mut self,
+        name: &str,
+        referrer: &TraefikLabel,
+        services: &[LabelledService<'_>],
+    ) -> Result<(), StackNotice> {
         self.count += 1;
-        if self.count > MIDDLEWARES_MAX {
-            return Err(by.notice(format!("more than {MIDDLEWARES_MAX} middlewares, or a circle")));
+        if self.count > MAX_MIDDLEWARES {
+            return Err(
+                referrer.notice(format!("more than {MAX_MIDDLEWARES} middlewares, or a circle"))
+            );
         }
-        let labels = defined(name, by, all)?;
+        let labels = find_definition(name, referrer, services)?;
         if let [label] = labels
             && label.key == "chain.middlewares"
         {
-            return label.list().try_for_each(|name| self.add(name, label, all));
+            return label.list().try_for_each(|name| self.add(name, label, services));
         }
-        let mut response_headers = strict_transport(labels);
-        // Options of their own come after `customresponseheaders`, and values after switches.
-        let is_option =
-            |label: &&Label| RESPONSE_HEADERS.iter().position(|it| label.key.ends_with(it.0));
-        let mut ordered: Vec<&Label> = labels.iter().collect();
-        ordered.sort_by_key(is_option);
+        let mut response_headers = hsts_header(labels);
+        // Dedicated options override `customresponseheaders`, and options with values override boolean options.
+        let option_rank = |label: &&TraefikLabel| {
+            RESPONSE_HEADERS.iter().position(|entry| label.key.ends_with(entry.0))
+        };
+        let mut ordered: Vec<&TraefikLabel> = labels.iter().collect();
+        ordered.sort_by_key(option_rank);
         for label in ordered {
-            self.set(label, &mut response_headers).map_err(|why| label.notice(why))?;
+            self.apply_label(label, &mut response_headers).map_err(|error| label.notice(error))?;
         }
-        let lacks = |kind: &str, is_empty: bool| {
+        let find_empty = |kind: &str, is_empty: bool| {
             labels.iter().find(|label| is_empty && label.key.starts_with(kind))
         };
         let (auth, allow) = (self.route.auth.is_empty(), self.route.allow.is_empty());
-        if let Some(label) = lacks("basicauth", auth).or(lacks("ip", allow)) {
-            return Err(label.notice("the middleware lets nobody in"));
+        if let Some(label) = find_empty("basicauth", auth).or(find_empty("ip", allow)) {
+            return Err(label.notice("the middleware allows no client"));
         }
-        // The answer passes the middlewares backwards, so the first one has the last word.
+        // A response passes through the middlewares in reverse order, so the first middleware takes precedence.
         response_headers.append(&mut self.route.response_headers);
         self.route.response_headers = response_headers;
         Ok(())
     }
 
-    fn set(
+    fn apply_label(
         &mut self,
-        label: &Label,
+        label: &TraefikLabel,
         response: &mut BTreeMap<String, String>,
     ) -> Result<(), String> {
         let route = &mut self.route;
@@ -88,46 +98,50 @@ impl Effect {
             ("basicauth", "users") if route.auth.is_empty() => {
                 route.auth = label.list().map(str::to_owned).collect();
             }
-            ("basicauth", "removeheader") if label.is_on() => {
+            ("basicauth", "removeheader") if label.is_true() => {
                 route.request_headers.insert("authorization".to_owned(), String::new());
             }
             ("ipallowlist" | "ipwhitelist", "sourcerange") if route.allow.is_empty() => {
-                route.allow = label.list().map(range).collect::<Result<_, _>>()?;
+                route.allow = label.list().map(ip_range).collect::<Result<_, _>>()?;
             }
-            ("stripprefix", "prefixes") if self.strips.is_none() => {
-                self.strips = Some(label.clone())
+            ("stripprefix", "prefixes") if self.strip_prefixes.is_none() => {
+                self.strip_prefixes = Some(label.clone())
             }
             ("basicauth", "users") | ("stripprefix", "prefixes") | (_, "sourcerange") => {
-                return Err(format!("a route has only one `{}`", shown(kind)));
+                return Err(format!("a route has only one `{}`", excerpt(kind)));
             }
             ("compress", _) => route.compress |= !option.is_empty() || label.enables_section(),
             ("buffering", "maxrequestbodybytes") => {
-                let bytes = digits::<u64>(&label.value).ok_or("this is no number of bytes")?;
+                let bytes =
+                    parse_digits::<u64>(&label.value).ok_or("this is no number of bytes")?;
                 let limits = route.max_body_bytes.into_iter().chain((bytes > 0).then_some(bytes));
                 route.max_body_bytes = limits.min();
             }
-            ("headers", _) => return self.set_header(option, label, response),
-            // These change how it is done, and not who gets what.
+            ("headers", _) => return self.apply_header_option(option, label, response),
+            // These options affect neither access control nor routing.
             ("redirectscheme", "permanent" | "port")
             | ("basicauth", "realm" | "removeheader")
             | ("ipallowlist", "rejectstatuscode")
             | ("stripprefix", "forceslash")
             | ("buffering", "memrequestbodybytes" | "memresponsebodybytes" | "retryexpression")
             | ("retry", _) => {}
-            _ => return Err(lacking(label)),
+            _ => return Err(unsupported_message(label)),
         }
         Ok(())
     }
 
-    fn set_header(
+    fn apply_header_option(
         &mut self,
         option: &str,
-        label: &Label,
+        label: &TraefikLabel,
         response: &mut BTreeMap<String, String>,
     ) -> Result<(), String> {
-        if let Some((_, name, fixed)) = RESPONSE_HEADERS.iter().find(|it| it.0 == option) {
+        if let Some((_, name, fixed)) = RESPONSE_HEADERS.iter().find(|entry| entry.0 == option) {
             let value =
-                fixed.map_or(label.value.as_str(), |it| if label.is_on() { it } else { "" });
+                fixed.map_or(
+                    label.value.as_str(),
+                    |fixed_value| if label.is_true() { fixed_value } else { "" },
+                );
             response.extend((!value.is_empty()).then(|| ((*name).to_owned(), value.to_owned())));
             return Ok(());
         }
@@ -138,43 +152,54 @@ impl Effect {
             ("customresponseheaders", name) => {
                 response.insert(name.to_owned(), label.value.clone());
             }
-            ("sslredirect" | "ssltemporaryredirect", _) => self.redirects_to_https |= label.is_on(),
+            ("sslredirect" | "ssltemporaryredirect", _) => {
+                self.redirects_to_https |= label.is_true()
+            }
             ("stsseconds" | "stsincludesubdomains" | "stspreload" | "forcestsheader", _) => {}
             ("sslproxyheaders" | "hostsproxyheaders" | "sslhost", _) => {}
-            ("isdevelopment" | "sslforcehost" | "addvaryheader", _) if !label.is_on() => {}
-            _ => return Err(lacking(label)),
+            ("isdevelopment" | "sslforcehost" | "addvaryheader", _) if !label.is_true() => {}
+            _ => return Err(unsupported_message(label)),
         }
         Ok(())
     }
 }
 
-fn lacking(label: &Label) -> String {
-    format!("routes have no `{}`", shown(&label.key))
+fn unsupported_message(label: &TraefikLabel) -> String {
+    format!("routes have no `{}`", excerpt(&label.key))
 }
 
-/// The labels of a middleware, on whichever service of the file they stand.
-fn defined<'a>(name: &str, by: &Label, all: &'a [Labelled<'_>]) -> Result<&'a [Label], Notice> {
+/// Returns the labels of a middleware, which any service of the file may define.
+fn find_definition<'a>(
+    name: &str,
+    referrer: &TraefikLabel,
+    services: &'a [LabelledService<'_>],
+) -> Result<&'a [TraefikLabel], StackNotice> {
     let local = local_name(name);
-    let mut found = all.iter().filter_map(|it| Some((it.middlewares.get(&local)?, &it.mistake)));
-    let Some((labels, mistake)) = found.next() else {
-        let name = shown(name);
+    let mut found = services
+        .iter()
+        .filter_map(|service| Some((service.middlewares.get(&local)?, &service.invalid_label)));
+    let Some((labels, invalid)) = found.next() else {
+        let name = excerpt(name);
         return Err(
-            by.notice(format!("middleware `{name}` is not in this file, and may be a guard"))
+            referrer.notice(format!("middleware `{name}` is not in this file, and may be a guard"))
         );
     };
-    if mistake.is_some() || found.any(|(other, _)| pairs(other) != pairs(labels)) {
-        return Err(by.notice(format!("middleware `{}` has no clear definition", shown(name))));
+    if invalid.is_some() || found.any(|(other, _)| pairs(other) != pairs(labels)) {
+        return Err(
+            referrer.notice(format!("middleware `{}` has no clear definition", excerpt(name)))
+        );
     }
     Ok(labels)
 }
 
-/// The one header that several options make.
-fn strict_transport(labels: &[Label]) -> BTreeMap<String, String> {
-    let option = |key: &str| labels.iter().find(|it| it.key.strip_prefix("headers.") == Some(key));
-    let seconds = option("stsseconds").and_then(|label| digits::<u64>(&label.value));
+/// Returns the `Strict-Transport-Security` header, which combines several options.
+fn hsts_header(labels: &[TraefikLabel]) -> BTreeMap<String, String> {
+    let option =
+        |key: &str| labels.iter().find(|label| label.key.strip_prefix("headers.") == Some(key));
+    let seconds = option("stsseconds").and_then(|label| parse_digits::<u64>(&label.value));
     let Some(seconds @ 1..) = seconds else { return BTreeMap::new() };
     let flags = [("stsincludesubdomains", "; includeSubDomains"), ("stspreload", "; preload")];
-    let flags = flags.into_iter().filter(|(key, _)| option(key).is_some_and(Label::is_on));
+    let flags = flags.into_iter().filter(|(key, _)| option(key).is_some_and(TraefikLabel::is_true));
     let flags: String = flags.map(|(_, text)| text).collect();
     [("strict-transport-security".to_owned(), format!("max-age={seconds}{flags}"))].into()
 }

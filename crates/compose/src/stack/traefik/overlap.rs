@@ -1,47 +1,49 @@
-//! Routers beside each other: which of their claims become routes.
+//! Resolves overlaps between routers, and decides which candidates become routes.
 //!
-//! Traefik gives a request to the matching router with the highest priority, and routes give it to the most exact host
-//! and then the longest path. A claim makes no route where that would hand it requests that Traefik gave to another
-//! router: the other one may be the one with the password.
+//! Traefik sends a request to the matching router with the highest priority. Routes instead prefer the most specific
+//! host and then the longest path. A candidate is rejected if its route would receive requests that Traefik sent to
+//! another router, because that router may enforce authentication.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 use cluster_pb::types::v1 as pb;
 
-use super::routers::{Claim, Scheme};
+use super::routers::{RouteCandidate, RouterScheme};
 use super::rule::{ANY_HOST, covers_host};
-use crate::stack::Notice;
-use crate::stack::routes::{Share, excludes};
+use crate::stack::StackNotice;
+use crate::stack::routes::{WebPortUsage, routes_conflict};
 
-/// Routes, each with the place of its service. `taken` is what services have without labels. `withheld` returns
-/// why the service at a place must get no routes.
-pub fn settle(
-    claims: Vec<Claim>,
-    taken: &[(&str, Share<'_>)],
+/// Returns the accepted routes, each with the index of its service. `taken` contains the routes that do not come from
+/// labels. `withheld` returns the reason, if any, why the service at an index must get no routes.
+pub fn select_routes(
+    candidates: Vec<RouteCandidate>,
+    taken: &[(&str, WebPortUsage<'_>)],
     withheld: &dyn Fn(usize) -> Option<String>,
-    notices: &mut Vec<Notice>,
+    notices: &mut Vec<StackNotice>,
 ) -> Vec<(usize, pb::Route)> {
-    let mut claims = with_one_scheme_for_each_host(claims);
-    for claim in &mut claims {
-        let routes = claim.route.as_ref().map(std::slice::from_ref).unwrap_or_default();
-        let wanted = Share { port: None, routes };
-        if let Some(why) = taken.iter().find_map(|(owner, held)| wanted.clash(*held, owner)) {
-            claim.route = Err(claim.rule.notice(why));
+    let mut candidates = unify_schemes(candidates);
+    for candidate in &mut candidates {
+        let routes = candidate.route.as_ref().map(std::slice::from_ref).unwrap_or_default();
+        let usage = WebPortUsage { port: None, routes };
+        if let Some(reason) =
+            taken.iter().find_map(|(owner, existing)| usage.conflict_with(*existing, owner))
+        {
+            candidate.route = Err(candidate.rule.notice(reason));
         }
     }
-    claims.sort_by_key(|claim| Reverse(claim.priority));
-    reject_overlaps(&mut claims);
-    // This comes second, so that a claim that fails anyway reports its own reason.
-    for claim in claims.iter_mut().filter(|claim| claim.route.is_ok()) {
-        if let Some(why) = claim.target.and_then(withheld) {
-            claim.route = Err(claim.rule.notice(why));
+    candidates.sort_by_key(|candidate| Reverse(candidate.priority));
+    reject_overlaps(&mut candidates);
+    // Withholding comes second, so that a candidate that is rejected anyway reports its own reason.
+    for candidate in candidates.iter_mut().filter(|candidate| candidate.route.is_ok()) {
+        if let Some(reason) = candidate.target.and_then(withheld) {
+            candidate.route = Err(candidate.rule.notice(reason));
         }
     }
-    reject_overlaps(&mut claims);
+    reject_overlaps(&mut candidates);
     let mut routes: Vec<(usize, pb::Route)> = Vec::new();
-    for Claim { on, rule, target, route, .. } in claims {
+    for RouteCandidate { matcher: on, rule, target, route, .. } in candidates {
         match route.map(|route| target.map(|target| (target, route))) {
             Ok(Some(route)) if !routes.contains(&route) => {
                 if !on.prefix.ends_with('/') {
@@ -52,125 +54,137 @@ pub fn settle(
             }
             Ok(_) => {}
             Err(notice) => {
-                let place = shown(&format!("{}{}", on.host, on.prefix.trim_end_matches('/')));
-                notices.push(no_route(&place, notice));
+                let url = excerpt(&format!("{}{}", on.host, on.prefix.trim_end_matches('/')));
+                notices.push(no_route_notice(&url, notice));
             }
         }
     }
     routes
 }
 
-/// Repeats until nothing changes, because a claim that fails may leave its requests to others, which fail in turn.
-fn reject_overlaps(claims: &mut [Claim]) {
-    let mut is_settled = false;
-    while !std::mem::replace(&mut is_settled, true) {
-        for place in 0..claims.len() {
-            if let Some(why) = objection(claims, place) {
-                claims[place].route = Err(claims[place].rule.notice(why));
-                is_settled = false;
+/// Rejects overlapping candidates until nothing changes. The requests of a rejected candidate may fall to other
+/// candidates, which must then be rejected too.
+fn reject_overlaps(candidates: &mut [RouteCandidate]) {
+    let mut is_stable = false;
+    while !std::mem::replace(&mut is_stable, true) {
+        for index in 0..candidates.len() {
+            if let Some(reason) = overlap_reason(candidates, index) {
+                candidates[index].route = Err(candidates[index].rule.notice(reason));
+                is_stable = false;
             }
         }
     }
 }
 
-/// Adds the consequence and the way out to a reason.
-pub fn no_route(place: &str, why: Notice) -> Notice {
-    let place =
-        if ["", ANY_HOST].contains(&place) { String::new() } else { format!(" for {place}") };
-    let effect = format!(
-        "no route{place}: {}; change the label, or give the service `x-routes`, which replaces its labels",
-        why.effect
+/// Extends a notice with the consequence (no route for `url`) and the remedy.
+pub fn no_route_notice(url: &str, reason: StackNotice) -> StackNotice {
+    let url = if ["", ANY_HOST].contains(&url) { String::new() } else { format!(" for {url}") };
+    let message = format!(
+        "no route{url}: {}; change the label, or give the service `x-routes`, which replaces its labels",
+        reason.message
     );
-    Notice { effect, ..why }
+    StackNotice { message, ..reason }
 }
 
-/// A host is served over HTTPS or in clear. With HTTPS port 80 only redirects, so the routers that did that, or that
-/// repeat one with TLS, are not needed, whatever their middlewares are.
-fn with_one_scheme_for_each_host(all: Vec<Claim>) -> Vec<Claim> {
-    let has_name = |it: &Claim| it.on.host != ANY_HOST && it.on.host.parse::<IpAddr>().is_err();
-    let is_needed = |claim: &&Claim| {
-        let is_twin = |other: &Claim| other.scheme == Scheme::Secure && other.on == claim.on;
-        // Beside such a router, one that redirects is meant for port 80 alone.
-        let is_stricter = |other: &Claim| {
-            let guards_more = other.guards.iter().any(|it| !claim.guards.contains(it));
-            other.scheme == Scheme::Secure
-                && other.target == claim.target
-                && (guards_more || other.on.host == claim.on.host)
+/// Chooses HTTPS or plain HTTP for each host. With HTTPS, port 80 only redirects. So routers that redirect to HTTPS, or
+/// that duplicate a TLS router, are dropped regardless of their middlewares.
+fn unify_schemes(all: Vec<RouteCandidate>) -> Vec<RouteCandidate> {
+    let has_hostname = |subject: &RouteCandidate| {
+        subject.matcher.host != ANY_HOST && subject.matcher.host.parse::<IpAddr>().is_err()
+    };
+    let is_needed = |candidate: &&RouteCandidate| {
+        let is_tls_duplicate = |other: &RouteCandidate| {
+            other.scheme == RouterScheme::Https && other.matcher == candidate.matcher
         };
-        match claim.scheme {
-            Scheme::Secure => true,
-            _ if all.iter().any(is_twin) => false,
-            Scheme::Plain => !claim.redirects_to_https,
-            Scheme::Either => {
-                !claim.redirects_to_https || has_name(claim) && !all.iter().any(is_stricter)
+        // If a stricter TLS router exists, a redirecting router is meant only for port 80.
+        let is_stricter = |other: &RouteCandidate| {
+            let protects_more =
+                other.protections.iter().any(|name| !candidate.protections.contains(name));
+            other.scheme == RouterScheme::Https
+                && other.target == candidate.target
+                && (protects_more || other.matcher.host == candidate.matcher.host)
+        };
+        match candidate.scheme {
+            RouterScheme::Https => true,
+            _ if all.iter().any(is_tls_duplicate) => false,
+            RouterScheme::Http => !candidate.redirects_to_https,
+            RouterScheme::Unknown => {
+                !candidate.redirects_to_https
+                    || has_hostname(candidate) && !all.iter().any(is_stricter)
             }
         }
     };
-    let with_scheme = |claim: &Claim| {
-        let is_nameless = !has_name(claim);
-        let mut claim = claim.clone();
-        let mut of_host = all.iter().filter(|other| other.on.host == claim.on.host);
-        let redirects_first = |it: &Claim| {
-            it.redirects_to_https && it.priority >= claim.priority && it.on.and(&claim.on).is_some()
+    let with_scheme = |candidate: &RouteCandidate| {
+        let lacks_hostname = !has_hostname(candidate);
+        let mut candidate = candidate.clone();
+        let mut same_host = all.iter().filter(|other| other.matcher.host == candidate.matcher.host);
+        let redirects_first = |peer: &RouteCandidate| {
+            peer.redirects_to_https
+                && peer.priority >= candidate.priority
+                && peer.matcher.intersect(&candidate.matcher).is_some()
         };
-        let is_secure = of_host.any(|it| it.scheme != Scheme::Plain || it.redirects_to_https)
-            || all.iter().any(|it| it.on.beyond.is_none() && redirects_first(it));
-        match &mut claim.route {
-            Ok(_) if claim.scheme == Scheme::Secure && is_nameless => {
-                claim.route = Err(claim.rule.notice("HTTPS needs the name of a host"));
+        let is_secure = same_host
+            .any(|peer| peer.scheme != RouterScheme::Http || peer.redirects_to_https)
+            || all.iter().any(|peer| peer.matcher.unsupported.is_none() && redirects_first(peer));
+        match &mut candidate.route {
+            Ok(_) if candidate.scheme == RouterScheme::Https && lacks_hostname => {
+                candidate.route = Err(candidate.rule.notice("HTTPS needs the name of a host"));
             }
-            Ok(route) if !is_secure && !is_nameless => route.set_tls(pb::route::Tls::Off),
+            Ok(route) if !is_secure && !lacks_hostname => route.set_tls(pb::route::Tls::Off),
             _ => {}
         }
-        claim
+        candidate
     };
     all.iter().filter(is_needed).map(with_scheme).collect()
 }
 
-/// Why a claim that could be a route must not be one.
-fn objection(claims: &[Claim], place: usize) -> Option<String> {
-    let claim = &claims[place];
-    let route = claim.route.as_ref().ok()?;
-    let others = claims.iter().enumerate().filter(|(other, _)| *other != place);
+/// Returns the reason, if any, why an otherwise valid candidate must not become a route.
+fn overlap_reason(candidates: &[RouteCandidate], index: usize) -> Option<String> {
+    let candidate = &candidates[index];
+    let route = candidate.route.as_ref().ok()?;
+    let others = candidates.iter().enumerate().filter(|(other, _)| *other != index);
     let mut rivals = others.map(|(_, other)| other).filter(|other| {
-        // Of two for one host and path, one has to give way: the one in clear, whatever its priority.
-        let has_same_place = other.route.as_ref().is_ok_and(|it| excludes(it, route));
-        let is_first = match (other.scheme, claim.scheme) {
-            (Scheme::Plain, Scheme::Secure) => false,
-            (Scheme::Secure, Scheme::Plain) if has_same_place => true,
-            _ => other.priority >= claim.priority,
+        // If two candidates have the same host and path, the plain HTTP one loses regardless of its priority.
+        let conflicts =
+            other.route.as_ref().is_ok_and(|other_route| routes_conflict(other_route, route));
+        let takes_precedence = match (other.scheme, candidate.scheme) {
+            (RouterScheme::Http, RouterScheme::Https) => false,
+            (RouterScheme::Https, RouterScheme::Http) if conflicts => true,
+            _ => other.priority >= candidate.priority,
         };
-        is_first && (has_same_place || other.on.and(&claim.on).is_some())
+        takes_precedence && (conflicts || other.matcher.intersect(&candidate.matcher).is_some())
     });
     rivals.find_map(|rival| {
-        let at = rival.rule.at.split_once(": ").map_or("", |(line, _)| line);
-        let is_alike =
-            rival.target == claim.target && rival.guards.iter().all(|it| claim.guards.contains(it));
-        let taken = || format!("it would also serve requests that belong to the router at {at}");
-        let Ok(theirs) = &rival.route else {
-            // A catch-all that leads elsewhere opens nothing of the rival's service.
-            let is_apart = !covers_host(&rival.on.host, &claim.on.host)
-                && rival.target.is_some_and(|target| Some(target) != claim.target);
-            return (!is_alike && !is_apart).then(taken);
+        let location = rival.rule.location.split_once(": ").map_or("", |(line, _)| line);
+        let is_equivalent =
+            rival.target == candidate.target && rival.protections.iter().all(|name| candidate.protections.contains(name));
+        let overlap_message = || format!("it would also serve requests that belong to the router at {location}");
+        let Ok(rival_route) = &rival.route else {
+            // A catch-all route to a different service exposes nothing of the rival's service.
+            let is_unrelated = !covers_host(&rival.matcher.host, &candidate.matcher.host)
+                && rival.target.is_some_and(|target| Some(target) != candidate.target);
+            return (!is_equivalent && !is_unrelated).then(overlap_message);
         };
-        if (&theirs.host, &theirs.path) == (&route.host, &route.path) {
-            let is_repeat = theirs == route && rival.target == claim.target;
-            return (!is_repeat).then(|| format!("the router at {at} has the same host and path"));
+        if (&rival_route.host, &rival_route.path) == (&route.host, &route.path) {
+            let is_duplicate = rival_route == route && rival.target == candidate.target;
+            return (!is_duplicate).then(|| format!("the router at {location} has the same host and path"));
         }
-        let is_more_exact = match theirs.host == route.host {
-            true => theirs.path.len() > route.path.len(),
-            false => covers_host(&route.host, &theirs.host),
-        };
-        if !is_more_exact {
-            return (!is_alike).then(taken);
+        let is_more_specific = if rival_route.host == route.host {
+rival_route.path.len() > route.path.len()
+} else {
+covers_host(&route.host, &rival_route.host)
+};
+        if !is_more_specific {
+            return (!is_equivalent).then(overlap_message);
         }
-        // Traefik guards /admin.php with PathPrefix(`/admin`); a route would leave it to this claim.
-        let guards_more = !theirs.auth.is_empty() && theirs.auth != route.auth
-            || !theirs.allow.is_empty() && theirs.allow != route.allow;
-        let prefix = shown(&rival.on.prefix);
-        (guards_more && rival.target == claim.target && !rival.on.prefix.ends_with('/')).then(|| {
+        // In Traefik, PathPrefix(`/admin`) also protects /admin.php. With routes, that request would reach this
+        // candidate.
+        let protects_more = !rival_route.auth.is_empty() && rival_route.auth != route.auth
+            || !rival_route.allow.is_empty() && rival_route.allow != route.allow;
+        let prefix = excerpt(&rival.matcher.prefix);
+        (protects_more && rival.target == candidate.target && !rival.matcher.prefix.ends_with('/')).then(|| {
             format!(
-                "it would open {prefix}.php and the like, which the router at {at} guards unless that says \
+                "it would open {prefix}.php and the like, which the router at {location} guards unless that says \
                  PathPrefix(`{prefix}/`)"
             )
         })

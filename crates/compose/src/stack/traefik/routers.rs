@@ -1,184 +1,202 @@
-//! Each router by itself: the hosts and paths that it claims, and the route that each would be.
+//! Converts each router separately to route candidates, one for each host and path that its rule matches.
 
-use cluster_input::quote::shown;
+use cluster_input::quote::excerpt;
 use cluster_pb::types::v1 as pb;
-use cluster_values::{digits, route};
+use cluster_values::{parse_digits, route};
 
-use super::labels::{Label, Labelled, local_name, pairs};
-use super::middlewares::Effect;
-use super::proxy::{EntryPoint, Proxy, is_traefik};
-use super::rule::{self, Alternative};
-use crate::stack::Notice;
-use crate::stack::routes::{self, ROUTES};
+use super::labels::{LabelledService, TraefikLabel, local_name, pairs};
+use super::middlewares::MiddlewareChain;
+use super::proxy::{EntryPoint, TraefikConfig, is_traefik};
+use super::rule::{self, RuleAlternative};
+use crate::stack::StackNotice;
+use crate::stack::routes::{self, ROUTES_KEY};
 
-/// What people call the entry points at ports 80 and 443. One with another name may be a private port.
-const PLAIN_NAMES: [&str; 5] = ["web", "http", "insecure", "web-insecure", "webinsecure"];
-const SECURE_NAMES: [&str; 6] = ["websecure", "https", "web-secure", "web_secure", "secure", "ssl"];
-/// Of a file; `overlap` compares each with each.
-const CLAIMS_MAX: usize = 1_000;
+/// Conventional names of the entry points on ports 80 and 443. An entry point with another name may be a private port.
+const HTTP_ENTRY_POINTS: [&str; 5] = ["web", "http", "insecure", "web-insecure", "webinsecure"];
+const HTTPS_ENTRY_POINTS: [&str; 6] =
+    ["websecure", "https", "web-secure", "web_secure", "secure", "ssl"];
+/// Maximum number of candidates in one file, because `overlap` compares all pairs.
+const MAX_CANDIDATES: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scheme {
-    Plain,
-    Secure,
-    /// Settings of Traefik decide that the file does not have.
-    Either,
+pub enum RouterScheme {
+    Http,
+    Https,
+    /// The scheme depends on Traefik settings that are not in the file.
+    Unknown,
 }
 
+/// One host and path of a router, which may become a route.
 #[derive(Clone)]
-pub struct Claim {
-    pub on: Alternative,
-    pub rule: Label,
+pub struct RouteCandidate {
+    pub matcher: RuleAlternative,
+    pub rule: TraefikLabel,
     pub priority: i64,
-    pub scheme: Scheme,
+    pub scheme: RouterScheme,
     pub redirects_to_https: bool,
-    /// The place of the service that it leads to.
+    /// The index of the service that receives the requests.
     pub target: Option<usize>,
-    /// The names of its middlewares and options of TLS.
-    pub guards: Vec<String>,
-    /// Or why there is none.
-    pub route: Result<pb::Route, Notice>,
+    /// The router's middlewares and unsupported settings, such as TLS options. Any of them may restrict access.
+    pub protections: Vec<String>,
+    /// The route, or the reason why there is none.
+    pub route: Result<pb::Route, StackNotice>,
 }
 
-pub fn claims(
-    all: &[Labelled<'_>],
-    proxy: Option<&Proxy>,
-    notices: &mut Vec<Notice>,
-) -> Vec<Claim> {
-    let mut claims = Vec::new();
-    for (place, service) in all.iter().enumerate() {
-        if !counts(service, proxy) {
+pub fn collect_candidates(
+    services: &[LabelledService<'_>],
+    proxy: Option<&TraefikConfig>,
+    notices: &mut Vec<StackNotice>,
+) -> Vec<RouteCandidate> {
+    let mut candidates = Vec::new();
+    for (index, service) in services.iter().enumerate() {
+        if !labels_apply(service, proxy) {
             continue;
         }
-        if let Some(label) = &service.stream {
+        if let Some(label) = &service.tcp_udp_router {
             notices
                 .push(label.notice("no route: only HTTP has routes; publish the port in `ports`"));
         }
         for (name, labels) in &service.routers {
-            match (Router { name, labels, place, all, proxy }).claims() {
-                Ok(more) => claims.extend(more),
-                Err(notice) => notices.push(super::overlap::no_route("", notice)),
+            match (TraefikRouter { name, labels, index, services, proxy }).candidates() {
+                Ok(found) => candidates.extend(found),
+                Err(notice) => notices.push(super::overlap::no_route_notice("", notice)),
             }
-            if claims.len() > CLAIMS_MAX {
-                let why = format!("Traefik's labels make no routes: more than {CLAIMS_MAX}");
-                notices.push(service.part.notice(why));
+            if candidates.len() > MAX_CANDIDATES {
+                let reason = format!("Traefik's labels make no routes: more than {MAX_CANDIDATES}");
+                notices.push(service.field.notice(reason));
                 return Vec::new();
             }
         }
     }
-    claims
+    candidates
 }
 
-/// Whether Traefik would read the service's labels, and nothing replaces them.
-fn counts(service: &Labelled<'_>, proxy: Option<&Proxy>) -> bool {
-    let is_served = proxy.is_none_or(|it| it.serves(service.member, service.is_enabled));
-    is_served && service.is_enabled != Some(false) && service.part.get(ROUTES).is_none()
+/// Returns whether Traefik would read the service's labels and `x-routes` does not override them.
+fn labels_apply(service: &LabelledService<'_>, proxy: Option<&TraefikConfig>) -> bool {
+    let is_served = proxy.is_none_or(|config| config.serves(service.member, service.is_enabled));
+    is_served && service.is_enabled != Some(false) && service.field.get(ROUTES_KEY).is_none()
 }
 
-/// How visitors reach a router.
-struct Entry {
-    scheme: Scheme,
-    /// Those of its entry points.
+/// The combined settings of a router's entry points.
+struct EntrySettings {
+    scheme: RouterScheme,
+    /// The middlewares of the entry points.
     middlewares: Vec<String>,
-    /// Its entry points send all visitors elsewhere.
+    /// Whether the entry points redirect all clients.
     redirects: bool,
-    /// What else the file's own Traefik puts before it.
-    guard: Option<&'static str>,
+    /// Any other restriction that the file's Traefik applies before the router.
+    restriction: Option<&'static str>,
 }
 
-struct Router<'a> {
+struct TraefikRouter<'a> {
     name: &'a str,
-    labels: &'a [Label],
-    /// Of the service that has these labels.
-    place: usize,
-    all: &'a [Labelled<'a>],
-    proxy: Option<&'a Proxy>,
+    labels: &'a [TraefikLabel],
+    /// The index of the service that has these labels.
+    index: usize,
+    services: &'a [LabelledService<'a>],
+    proxy: Option<&'a TraefikConfig>,
 }
 
-impl Router<'_> {
-    fn get(&self, key: &str) -> Option<&Label> {
+impl TraefikRouter<'_> {
+    fn get(&self, key: &str) -> Option<&TraefikLabel> {
         self.labels.iter().find(|label| label.key == key)
     }
 
-    /// An error is about a router that takes no request away from others.
-    fn claims(&self) -> Result<Vec<Claim>, Notice> {
-        // Traefik's own pages go with it.
-        if self.get("service").is_some_and(|it| it.value.ends_with("@internal"))
-            && self.get("service").is_some_and(|it| it.value != "noop@internal")
+    /// Returns the router's candidates. Fails only for a router that takes no requests away from other routers.
+    fn candidates(&self) -> Result<Vec<RouteCandidate>, StackNotice> {
+        // Traefik's internal pages, such as its dashboard, are removed together with Traefik.
+        if self.get("service").is_some_and(|label| label.value.ends_with("@internal"))
+            && self.get("service").is_some_and(|label| label.value != "noop@internal")
         {
             return Ok(Vec::new());
         }
         let Some(rule) = self.get("rule") else {
             let first = self.labels.first();
-            return first.map_or(Ok(Vec::new()), |it| Err(it.notice("the router has no rule")));
+            return first
+                .map_or(Ok(Vec::new()), |label| Err(label.notice("the router has no rule")));
         };
-        let Entry { scheme, middlewares: mut guards, redirects, guard } = self.entry(rule)?;
-        let by = self.get("middlewares").unwrap_or(rule);
-        guards.extend(self.get("middlewares").into_iter().flat_map(Label::list).map(str::to_owned));
-        let mut effect = Effect::default();
-        let added = guards.iter().try_for_each(|name| effect.add(name, by, self.all));
-        let guard = guard.map(|why| rule.notice(format!("the file's own Traefik {why}")));
-        let unknown = self.unknown(rule).or(guard);
-        guards.extend(unknown.iter().map(|notice| notice.at.clone()));
-        let target = self.target(rule, &mut effect.route);
-        let (alternatives, read) = match rule::parse(&rule.value) {
+        let EntrySettings { scheme, middlewares: mut protections, redirects, restriction: guard } =
+            self.entry_settings(rule)?;
+        let referrer = self.get("middlewares").unwrap_or(rule);
+        protections.extend(
+            self.get("middlewares").into_iter().flat_map(TraefikLabel::list).map(str::to_owned),
+        );
+        let mut chain = MiddlewareChain::default();
+        let chain_result =
+            protections.iter().try_for_each(|name| chain.add(name, referrer, self.services));
+        let restriction =
+            guard.map(|reason| rule.notice(format!("the file's own Traefik {reason}")));
+        let unsupported = self.find_unsupported(rule).or(restriction);
+        protections.extend(unsupported.iter().map(|notice| notice.location.clone()));
+        let target = self.resolve_target(rule, &mut chain.route);
+        let (alternatives, parsed) = match rule::parse(&rule.value) {
             Ok(alternatives) => (alternatives, Ok(())),
-            Err(why) => {
-                (vec![Alternative::everything()], Err(rule.notice(format!("the rule {why}"))))
+            Err(reason) => {
+                (vec![RuleAlternative::match_all()], Err(rule.notice(format!("the rule {reason}"))))
             }
         };
-        let usable = read.and(added).and(unknown.map_or(Ok(()), Err)).and(target.clone());
+        let usable =
+            parsed.and(chain_result).and(unsupported.map_or(Ok(()), Err)).and(target.clone());
         let priority = self.get("priority").and_then(|label| label.value.parse().ok());
-        let length = i64::try_from(rule.value.len()).unwrap_or(i64::MAX);
-        let claim = |on: Alternative| Claim {
-            route: usable.clone().and_then(|target| self.route(&on, &effect, rule, target)),
-            on,
+        let rule_len = i64::try_from(rule.value.len()).unwrap_or(i64::MAX);
+        let candidate = |matcher: RuleAlternative| RouteCandidate {
+            route: usable
+                .clone()
+                .and_then(|target| self.build_route(&matcher, &chain, rule, target)),
+            matcher,
             rule: rule.clone(),
-            priority: priority.filter(|priority| *priority != 0).unwrap_or(length),
+            priority: priority.filter(|priority| *priority != 0).unwrap_or(rule_len),
             scheme,
-            redirects_to_https: redirects || effect.redirects_to_https,
+            redirects_to_https: redirects || chain.redirects_to_https,
             target: target.clone().ok(),
-            guards: guards.iter().map(|name| local_name(name)).collect(),
+            protections: protections.iter().map(|name| local_name(name)).collect(),
         };
-        Ok(alternatives.into_iter().map(claim).collect())
+        Ok(alternatives.into_iter().map(candidate).collect())
     }
 
-    fn entry(&self, rule: &Label) -> Result<Entry, Notice> {
-        let asks_for_tls =
-            |it: &Label| it.key.starts_with("tls.") || it.key == "tls" && it.enables_section();
-        let has_tls = self.labels.iter().any(asks_for_tls);
-        let known = self.proxy.map(|proxy| &proxy.entry_points).filter(|known| !known.is_empty());
+    fn entry_settings(&self, rule: &TraefikLabel) -> Result<EntrySettings, StackNotice> {
+        let requests_tls = |label: &TraefikLabel| {
+            label.key.starts_with("tls.") || label.key == "tls" && label.enables_section()
+        };
+        let has_tls = self.labels.iter().any(requests_tls);
+        let configured =
+            self.proxy.map(|proxy| &proxy.entry_points).filter(|configured| !configured.is_empty());
         let named = self.get("entrypoints").filter(|label| label.list().next().is_some());
         let entry = |name: &str| {
             let name = name.to_ascii_lowercase();
-            let is_secure = SECURE_NAMES.contains(&name.as_str());
-            let is_public = is_secure || PLAIN_NAMES.contains(&name.as_str());
-            let own = match known {
-                Some(known) => known.get(&name)?.clone(),
+            let is_secure = HTTPS_ENTRY_POINTS.contains(&name.as_str());
+            let is_public = is_secure || HTTP_ENTRY_POINTS.contains(&name.as_str());
+            let base = match configured {
+                Some(configured) => configured.get(&name)?.clone(),
                 None => EntryPoint { is_public, ..EntryPoint::default() },
             };
-            Some(EntryPoint { has_tls: own.has_tls || is_secure, ..own })
+            Some(EntryPoint { has_tls: base.has_tls || is_secure, ..base })
         };
         let mut entries: Vec<EntryPoint> = match named {
             Some(label) => label.list().filter_map(entry).collect(),
-            None => known.into_iter().flat_map(|known| known.values().cloned()).collect(),
+            None => {
+                configured.into_iter().flat_map(|configured| configured.values().cloned()).collect()
+            }
         };
         let has_defaults = entries.iter().any(|entry| entry.is_default);
         let is_open = |entry: &EntryPoint| entry.is_public && (entry.is_default || !has_defaults);
-        if named.is_none() && known.is_some() && !entries.iter().any(is_open) {
+        if named.is_none() && configured.is_some() && !entries.iter().any(is_open) {
             return Err(rule.notice("the default entry points may be private ports"));
         }
         entries.retain(|entry| entry.is_public);
         let redirects = !entries.is_empty() && entries.iter().all(|entry| entry.redirects);
-        let guard = entries.iter().find_map(|entry| entry.guard).or_else(|| self.proxy?.guard);
+        let restriction =
+            entries.iter().find_map(|entry| entry.restriction).or_else(|| self.proxy?.restriction);
         let scheme = match named {
             Some(label) if entries.is_empty() => {
-                let name = shown(&label.value);
+                let name = excerpt(&label.value);
                 return Err(label.notice(format!("entry point `{name}` may be a private port")));
             }
-            _ if has_tls || entries.iter().any(|entry| entry.has_tls) => Scheme::Secure,
-            None if !redirects && !self.proxy.is_some_and(Proxy::is_plain) => Scheme::Either,
-            _ => Scheme::Plain,
+            _ if has_tls || entries.iter().any(|entry| entry.has_tls) => RouterScheme::Https,
+            None if !redirects && !self.proxy.is_some_and(TraefikConfig::is_plain) => {
+                RouterScheme::Unknown
+            }
+            _ => RouterScheme::Http,
         };
         let mut middlewares: Vec<String> = Vec::new();
         for name in entries.into_iter().flat_map(|entry| entry.middlewares) {
@@ -186,127 +204,155 @@ impl Router<'_> {
                 middlewares.push(name);
             }
         }
-        Ok(Entry { scheme, middlewares, redirects, guard })
+        Ok(EntrySettings { scheme, middlewares, redirects, restriction })
     }
 
-    /// A label of the router, or a mistake in those beside it, that routes cannot follow.
-    fn unknown(&self, rule: &Label) -> Option<Notice> {
-        let service = self.all.get(self.place)?;
-        if let Some(label) = &service.mistake {
+    /// Returns a notice if a label of the router is unsupported, or if a related label is invalid.
+    fn find_unsupported(&self, rule: &TraefikLabel) -> Option<StackNotice> {
+        let service = self.services.get(self.index)?;
+        if let Some(label) = &service.invalid_label {
             return Some(label.notice("this label is unknown, or is there twice with two values"));
         }
-        if self.proxy.is_some_and(|proxy| proxy.is_first == Some(!service.is_first)) {
+        if self.proxy.is_some_and(|proxy| proxy.is_v1 == Some(!service.is_v1)) {
             return Some(rule.notice("the file's own Traefik reads the labels of another release"));
         }
-        // Traefik drops them all, and the other one may have the guard.
-        let differs = |other: &&Labelled<'_>| {
-            let labels = other.routers.get(self.name).filter(|_| counts(other, self.proxy));
+        // Traefik drops all conflicting definitions, and the other definition may be the one that restricts access.
+        let differs = |other: &&LabelledService<'_>| {
+            let labels = other.routers.get(self.name).filter(|_| labels_apply(other, self.proxy));
             labels.is_some_and(|labels| pairs(labels) != pairs(self.labels))
         };
-        if let Some(other) = self.all.iter().find(differs) {
+        if let Some(other) = self.services.iter().find(differs) {
             return Some(
                 rule.notice(format!("`{}` has another router of this name", other.member.key)),
             );
         }
-        let is_known = |label: &&Label| match label.key.as_str() {
+        let is_known = |label: &&TraefikLabel| match label.key.as_str() {
             "rule" | "rulesyntax" | "entrypoints" | "middlewares" | "service" | "priority" => true,
             "tls" | "tls.certresolver" => true,
-            // Others may ask for the client's certificate.
+            // Other TLS options may require a client certificate.
             "tls.options" => label.value == "default",
             key => key.starts_with("tls.domains") || key.starts_with("observability."),
         };
         let label = self.labels.iter().find(|label| !is_known(label))?;
-        Some(label.notice(format!("routes have no `{}`", shown(&label.key))))
+        Some(label.notice(format!("routes have no `{}`", excerpt(&label.key))))
     }
 
-    /// The place of the service that gets the requests. Writes how into the route.
-    fn target(&self, rule: &Label, route: &mut pb::Route) -> Result<usize, Notice> {
-        let own = self.all.get(self.place).map(|service| &service.services);
-        let (place, labels): (usize, &[Label]) = match self.get("service") {
+    /// Returns the index of the service that receives the requests, and applies its load balancer settings to `route`.
+    fn resolve_target(
+        &self,
+        rule: &TraefikLabel,
+        route: &mut pb::Route,
+    ) -> Result<usize, StackNotice> {
+        let own_services = self.services.get(self.index).map(|service| &service.services);
+        let (index, labels): (usize, &[TraefikLabel]) = match self.get("service") {
             Some(label) => {
                 let name = local_name(&label.value);
-                let all = self.all.iter().enumerate();
-                let found: Vec<_> =
-                    all.filter_map(|(place, it)| Some((place, it.services.get(&name)?))).collect();
-                let [(place, labels)] = found[..] else {
-                    let name = shown(&label.value);
+                let services = self.services.iter().enumerate();
+                let found: Vec<_> = services
+                    .filter_map(|(index, owner)| Some((index, owner.services.get(&name)?)))
+                    .collect();
+                let [(index, labels)] = found[..] else {
+                    let name = excerpt(&label.value);
                     return Err(label.notice(format!("`{name}` is not one service of this file")));
                 };
-                (place, labels)
+                (index, labels)
             }
-            None if own.is_some_and(|own| own.len() > 1) => {
+            None if own_services.is_some_and(|own_services| own_services.len() > 1) => {
                 return Err(rule.notice("the router does not say which of the services it means"));
             }
-            None => (self.place, own.and_then(|own| own.values().next()).map_or(&[], |it| it)),
+            None => (
+                self.index,
+                own_services
+                    .and_then(|own_services| own_services.values().next())
+                    .map_or(&[], |group| group),
+            ),
         };
-        let Some(service) = self.all.get(place).filter(|it| !is_traefik(&it.member.spec)) else {
+        let Some(service) = self
+            .services
+            .get(index)
+            .filter(|found_service| !is_traefik(&found_service.member.spec))
+        else {
             return Err(rule.notice("the router leads to Traefik itself"));
         };
-        if !counts(service, self.proxy) {
-            return Err(rule.notice(format!("the labels of `{}` do not count", service.member.key)));
+        if !labels_apply(service, self.proxy) {
+            return Err(rule.notice(format!("the labels of `{}` are ignored", service.member.key)));
         }
         route.port = lowest_port(service).unwrap_or(0);
-        labels
-            .iter()
-            .try_for_each(|label| balance(label, route).map_err(|why| label.notice(why)))?;
-        Ok(place)
+        labels.iter().try_for_each(|label| {
+            apply_load_balancer_label(label, route).map_err(|reason| label.notice(reason))
+        })?;
+        Ok(index)
     }
 
-    fn route(
+    fn build_route(
         &self,
-        on: &Alternative,
-        effect: &Effect,
-        rule: &Label,
+        matcher: &RuleAlternative,
+        chain: &MiddlewareChain,
+        rule: &TraefikLabel,
         target: usize,
-    ) -> Result<pb::Route, Notice> {
-        if let Some(matcher) = &on.beyond {
-            return Err(rule.notice(format!("routes match hosts and prefixes, not `{matcher}`")));
+    ) -> Result<pb::Route, StackNotice> {
+        if let Some(unsupported) = &matcher.unsupported {
+            return Err(
+                rule.notice(format!("routes match hosts and prefixes, not `{unsupported}`"))
+            );
         }
-        let path = on.prefix.strip_suffix('/').filter(|it| !it.is_empty()).unwrap_or(&on.prefix);
+        let path = matcher
+            .prefix
+            .strip_suffix('/')
+            .filter(|trimmed| !trimmed.is_empty())
+            .unwrap_or(&matcher.prefix);
         let mut route =
-            pb::Route { host: on.host.clone(), path: path.to_owned(), ..effect.route.clone() };
-        if let Some(label) = &effect.strips {
-            // The first one that fits is removed.
-            let fits = |it: &&str| it.starts_with(&on.prefix) || on.prefix.starts_with(it);
-            match label.list().find(fits).map(|prefix| prefix.trim_end_matches('/')) {
+            pb::Route { host: matcher.host.clone(), path: path.to_owned(), ..chain.route.clone() };
+        if let Some(label) = &chain.strip_prefixes {
+            // Traefik strips the first matching prefix.
+            let overlaps = |stripped: &&str| {
+                stripped.starts_with(&matcher.prefix) || matcher.prefix.starts_with(stripped)
+            };
+            match label.list().find(overlaps).map(|prefix| prefix.trim_end_matches('/')) {
                 None | Some("") => {}
                 Some(prefix) if prefix == path => route.strip = true,
                 Some(_) => return Err(label.notice("a route strips its whole path or nothing")),
             }
         }
-        route::check(&route).map_err(|why| rule.notice(why))?;
+        route::check(&route).map_err(|reason| rule.notice(reason))?;
         let routing = pb::Routing { routes: vec![route.clone()], scaling: None };
-        match self.all.get(target).and_then(|it| routes::problem(&it.member.spec, &routing)) {
+        match self
+            .services
+            .get(target)
+            .and_then(|service| routes::validation_error(&service.member.spec, &routing))
+        {
             Some((field, problem)) => Err(rule.notice(format!("{field}: {problem}"))),
             None => Ok(route),
         }
     }
 }
 
-/// One label of a service's load balancer.
-fn balance(label: &Label, route: &mut pb::Route) -> Result<(), String> {
+/// Applies one load balancer label to the route.
+fn apply_load_balancer_label(label: &TraefikLabel, route: &mut pb::Route) -> Result<(), String> {
     let key = label.key.strip_prefix("loadbalancer.").unwrap_or(&label.key);
     match (key, label.value.as_str()) {
         ("server.port", port) => {
-            let port = digits::<u16>(port).filter(|port| *port > 0);
+            let port = parse_digits::<u16>(port).filter(|port| *port > 0);
             route.port = port.ok_or("this is no port")?.into();
         }
         ("server.scheme", "h2c") => route.set_protocol(pb::route::Protocol::H2c),
         ("server.scheme", "http") | ("loadbalancer" | "strategy" | "server.weight", _) => {}
         ("server.scheme", _) => return Err("routes speak HTTP to tasks, without TLS".to_owned()),
-        ("passhostheader", _) if label.is_on() => {}
+        ("passhostheader", _) if label.is_true() => {}
         ("sticky" | "sticky.cookie", _) => route.sticky |= label.enables_section(),
         _ if key.starts_with("sticky.cookie.") => route.sticky = true,
         _ if key.starts_with("healthcheck.") || key.starts_with("responseforwarding.") => {}
-        _ => return Err(format!("routes have no `{}`", shown(key))),
+        _ => return Err(format!("routes have no `{}`", excerpt(key))),
     }
     Ok(())
 }
 
-/// Without a label for it, Traefik takes the lowest port that the container is known to have.
-fn lowest_port(service: &Labelled<'_>) -> Option<u32> {
-    let exposed = service.part.get("expose").and_then(|part| part.texts().ok()).unwrap_or_default();
-    let exposed = exposed.iter().filter_map(|port| digits::<u16>(port.trim_end_matches("/tcp")));
+/// Returns the container's lowest known port, which Traefik uses if no label sets the port.
+fn lowest_port(service: &LabelledService<'_>) -> Option<u32> {
+    let exposed =
+        service.field.get("expose").and_then(|field| field.texts().ok()).unwrap_or_default();
+    let exposed =
+        exposed.iter().filter_map(|port| parse_digits::<u16>(port.trim_end_matches("/tcp")));
     let published = service.member.spec.ports.iter();
     let published = published.filter(|port| port.protocol() != pb::port_spec::Protocol::Udp);
     published.map(|port| port.target).chain(exposed.map(u32::from)).min()

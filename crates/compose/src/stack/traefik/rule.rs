@@ -1,113 +1,129 @@
-//! A router's rule, in the syntax of Traefik 2 and 3, as the hosts and paths that it can match.
+//! Parses a router rule in the syntax of Traefik 2 and 3 into the hosts and paths that it can match.
 
-use cluster_input::quote::shown;
-use cluster_values::route::tidy_host;
+use cluster_input::quote::excerpt;
+use cluster_values::route::normalize_host;
 
-const BYTES_MAX: usize = 16 << 10;
-const DEPTH_MAX: usize = 16;
-pub const ALTERNATIVES_MAX: usize = 256;
+const MAX_RULE_BYTES: usize = 16 << 10;
+const MAX_DEPTH: usize = 16;
+pub const MAX_ALTERNATIVES: usize = 256;
 pub const ANY_HOST: &str = "*";
 
-/// One of the ways in which a request can match.
+/// One alternative of a rule: a host and a path prefix that a request can match.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Alternative {
+pub struct RuleAlternative {
     pub host: String,
-    /// As Traefik compares it, letter by letter: `/api` also matches `/apis`.
+    /// The path prefix. Traefik compares it character by character, so `/api` also matches `/apis`.
     pub prefix: String,
-    /// A matcher that routes lack. With it, only some of the requests for this host and prefix match.
-    pub beyond: Option<String>,
+    /// A matcher that routes do not support. If set, only some of the requests for this host and prefix match.
+    pub unsupported: Option<String>,
 }
 
-impl Alternative {
-    pub fn everything() -> Self {
-        Self { host: ANY_HOST.to_owned(), prefix: "/".to_owned(), beyond: None }
+impl RuleAlternative {
+    pub fn match_all() -> Self {
+        Self { host: ANY_HOST.to_owned(), prefix: "/".to_owned(), unsupported: None }
     }
 
-    /// The requests that match both, if there can be any.
-    pub fn and(&self, other: &Self) -> Option<Self> {
-        let narrower = |one: &String, other: &String, covers: fn(&str, &str) -> bool| {
-            let found = covers(one, other).then_some(other).or(covers(other, one).then_some(one));
+    /// Returns the alternative for the requests that match both, or `None` if no request can.
+    pub fn intersect(&self, other: &Self) -> Option<Self> {
+        let narrower = |left: &String, right: &String, covers: fn(&str, &str) -> bool| {
+            let found =
+                covers(left, right).then_some(right).or(covers(right, left).then_some(left));
             found.cloned()
         };
         Some(Self {
             host: narrower(&self.host, &other.host, covers_host)?,
-            prefix: narrower(&self.prefix, &other.prefix, |wide, path| path.starts_with(wide))?,
-            beyond: self.beyond.clone().or_else(|| other.beyond.clone()),
+            prefix: narrower(&self.prefix, &other.prefix, |pattern, path| {
+                path.starts_with(pattern)
+            })?,
+            unsupported: self.unsupported.clone().or_else(|| other.unsupported.clone()),
         })
     }
 }
 
-pub fn covers_host(wide: &str, host: &str) -> bool {
-    let below = wide.strip_prefix("*.").zip(host.split_once('.'));
-    wide == ANY_HOST || wide == host || below.is_some_and(|(domain, (_, rest))| domain == rest)
+pub fn covers_host(pattern: &str, host: &str) -> bool {
+    let wildcard = pattern.strip_prefix("*.").zip(host.split_once('.'));
+    pattern == ANY_HOST
+        || pattern == host
+        || wildcard.is_some_and(|(domain, (_, rest))| domain == rest)
 }
 
-pub fn parse(text: &str) -> Result<Vec<Alternative>, String> {
-    if text.len() > BYTES_MAX {
-        return Err(format!("is longer than {} KiB", BYTES_MAX >> 10));
+pub fn parse(text: &str) -> Result<Vec<RuleAlternative>, String> {
+    if text.len() > MAX_RULE_BYTES {
+        return Err(format!("is longer than {} KiB", MAX_RULE_BYTES >> 10));
     }
-    let mut parser = Parser(text);
-    let mut all = parser.any_of(0)?;
+    let mut parser = RuleParser(text);
+    let mut alternatives = parser.parse_or(0)?;
     if !parser.0.trim().is_empty() {
         return Err(parser.expected("`&&` or `||`"));
     }
-    // Path(`/a`) || PathPrefix(`/a/`) is how whole segments are written for Traefik.
-    let whole: Vec<Alternative> = all.iter().filter(|it| it.beyond.is_none()).cloned().collect();
-    all.retain(|it| {
-        let below = Alternative { prefix: format!("{}/", it.prefix), beyond: None, ..it.clone() };
-        it.beyond.as_deref() != Some("Path") || !whole.contains(&below)
+    // Path(`/a`) || PathPrefix(`/a/`) is the Traefik idiom for matching whole path segments.
+    let supported: Vec<RuleAlternative> =
+        alternatives.iter().filter(|alt| alt.unsupported.is_none()).cloned().collect();
+    alternatives.retain(|alt| {
+        let subtree = RuleAlternative {
+            prefix: format!("{}/", alt.prefix),
+            unsupported: None,
+            ..alt.clone()
+        };
+        alt.unsupported.as_deref() != Some("Path") || !supported.contains(&subtree)
     });
-    Ok(all)
+    Ok(alternatives)
 }
 
-/// The arguments, if the text is one call of this function.
-pub fn arguments_of<'a>(function: &str, text: &'a str) -> Option<Vec<&'a str>> {
-    let mut parser = Parser(text);
-    let (name, arguments) = parser.call().ok()?;
+/// Returns the arguments if the text is a single call of `function`.
+pub fn call_arguments<'a>(function: &str, text: &'a str) -> Option<Vec<&'a str>> {
+    let mut parser = RuleParser(text);
+    let (name, arguments) = parser.parse_call().ok()?;
     (name.eq_ignore_ascii_case(function) && parser.0.trim().is_empty()).then_some(arguments)
 }
 
-/// What is left to read.
-struct Parser<'a>(&'a str);
+/// A recursive descent parser that holds the remaining input.
+struct RuleParser<'a>(&'a str);
 
-impl<'a> Parser<'a> {
-    fn any_of(&mut self, depth: usize) -> Result<Vec<Alternative>, String> {
-        let mut all = self.all_of(depth)?;
-        while self.takes("||") {
-            all.extend(self.all_of(depth)?);
-            bound(all.len())?;
+impl<'a> RuleParser<'a> {
+    fn parse_or(&mut self, depth: usize) -> Result<Vec<RuleAlternative>, String> {
+        let mut alternatives = self.parse_and(depth)?;
+        while self.consume("||") {
+            alternatives.extend(self.parse_and(depth)?);
+            check_alternative_count(alternatives.len())?;
         }
-        Ok(all)
+        Ok(alternatives)
     }
 
-    fn all_of(&mut self, depth: usize) -> Result<Vec<Alternative>, String> {
-        let mut all = self.single(depth)?;
-        while self.takes("&&") {
-            let next = self.single(depth)?;
-            bound(all.len() * next.len())?;
-            all = all.iter().flat_map(|one| next.iter().filter_map(|it| one.and(it))).collect();
+    fn parse_and(&mut self, depth: usize) -> Result<Vec<RuleAlternative>, String> {
+        let mut alternatives = self.parse_term(depth)?;
+        while self.consume("&&") {
+            let next = self.parse_term(depth)?;
+            check_alternative_count(alternatives.len() * next.len())?;
+            alternatives = alternatives
+                .iter()
+                .flat_map(|left| next.iter().filter_map(|right| left.intersect(right)))
+                .collect();
         }
-        Ok(all)
+        Ok(alternatives)
     }
 
-    fn single(&mut self, depth: usize) -> Result<Vec<Alternative>, String> {
-        if depth > DEPTH_MAX {
-            return Err(format!("is nested more than {DEPTH_MAX} deep"));
+    fn parse_term(&mut self, depth: usize) -> Result<Vec<RuleAlternative>, String> {
+        if depth > MAX_DEPTH {
+            return Err(format!("is nested more than {MAX_DEPTH} deep"));
         }
-        if self.takes("!") {
-            self.single(depth + 1)?;
-            return Ok(vec![Alternative { beyond: Some("!".into()), ..Alternative::everything() }]);
+        if self.consume("!") {
+            self.parse_term(depth + 1)?;
+            return Ok(vec![RuleAlternative {
+                unsupported: Some("!".into()),
+                ..RuleAlternative::match_all()
+            }]);
         }
-        if self.takes("(") {
-            let inside = self.any_of(depth + 1)?;
-            return if self.takes(")") { Ok(inside) } else { Err(self.expected("`)`")) };
+        if self.consume("(") {
+            let inside = self.parse_or(depth + 1)?;
+            return if self.consume(")") { Ok(inside) } else { Err(self.expected("`)`")) };
         }
-        // In Traefik 2 several arguments are alternatives.
-        let (name, arguments) = self.call()?;
-        Ok(arguments.into_iter().map(|argument| matcher(name, argument)).collect())
+        // In Traefik 2, several arguments are alternatives.
+        let (name, arguments) = self.parse_call()?;
+        Ok(arguments.into_iter().map(|argument| convert_matcher(name, argument)).collect())
     }
 
-    fn call(&mut self) -> Result<(&'a str, Vec<&'a str>), String> {
+    fn parse_call(&mut self) -> Result<(&'a str, Vec<&'a str>), String> {
         let text = self.0.trim_start();
         let end = text.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(text.len());
         let (name, rest) = text.split_at(end);
@@ -115,16 +131,17 @@ impl<'a> Parser<'a> {
             return Err(self.expected("a matcher such as Host(`app.example.com`)"));
         };
         self.0 = rest;
-        let mut arguments = vec![self.text()?];
-        while self.takes(",") && !self.0.trim_start().starts_with(')') {
-            arguments.push(self.text()?);
-            bound(arguments.len())?;
+        let mut arguments = vec![self.parse_string()?];
+        while self.consume(",") && !self.0.trim_start().starts_with(')') {
+            arguments.push(self.parse_string()?);
+            check_alternative_count(arguments.len())?;
         }
-        if self.takes(")") { Ok((name, arguments)) } else { Err(self.expected("`)`")) }
+        if self.consume(")") { Ok((name, arguments)) } else { Err(self.expected("`)`")) }
     }
 
-    /// As in Go: in backticks or double quotes. Escapes stay as they are; no host or path of a route has one.
-    fn text(&mut self) -> Result<&'a str, String> {
+    /// Parses a Go string in backticks or double quotes. Escapes are not decoded, because no route's host or path
+    /// contains one.
+    fn parse_string(&mut self) -> Result<&'a str, String> {
         let start = self.0.trim_start();
         let quoted = |quote| start.strip_prefix(quote)?.split_once(quote);
         let (text, rest) =
@@ -133,47 +150,51 @@ impl<'a> Parser<'a> {
         Ok(text)
     }
 
-    fn takes(&mut self, token: &str) -> bool {
+    fn consume(&mut self, token: &str) -> bool {
         let rest = self.0.trim_start().strip_prefix(token);
         self.0 = rest.unwrap_or(self.0);
         rest.is_some()
     }
 
-    fn expected(&self, what: &str) -> String {
+    fn expected(&self, expected: &str) -> String {
         match self.0.trim() {
-            "" => format!("ends where {what} has to follow"),
-            rest => format!("needs {what} at `{}`", shown(rest)),
+            "" => format!("ends where {expected} has to follow"),
+            rest => format!("needs {expected} at `{}`", excerpt(rest)),
         }
     }
 }
 
-fn bound(alternatives: usize) -> Result<(), String> {
+fn check_alternative_count(alternatives: usize) -> Result<(), String> {
     match alternatives {
-        0..=ALTERNATIVES_MAX => Ok(()),
-        _ => Err(format!("has more than {ALTERNATIVES_MAX} alternatives")),
+        0..=MAX_ALTERNATIVES => Ok(()),
+        _ => Err(format!("has more than {MAX_ALTERNATIVES} alternatives")),
     }
 }
 
-fn matcher(name: &str, argument: &str) -> Alternative {
-    let all = Alternative::everything();
-    let beyond = Some(shown(name));
-    // Traefik 2 has patterns in braces.
-    let plain = argument.split(['{', '\\']).next().filter(|plain| plain.starts_with('/'));
-    let prefix = plain.unwrap_or("/").to_owned();
+fn convert_matcher(name: &str, argument: &str) -> RuleAlternative {
+    let any = RuleAlternative::match_all();
+    let unsupported = Some(excerpt(name));
+    // Traefik 2 allows patterns in braces.
+    let literal = argument.split(['{', '\\']).next().filter(|literal| literal.starts_with('/'));
+    let prefix = literal.unwrap_or("/").to_owned();
     match name.to_ascii_lowercase().as_str() {
-        "host" | "hostheader" => Alternative { host: tidy_host(argument), ..all },
-        "hostregexp" if is_catch_all(argument) => all,
-        "pathprefix" if prefix == argument => Alternative { prefix, ..all },
+        "host" | "hostheader" => RuleAlternative { host: normalize_host(argument), ..any },
+        "hostregexp" if is_catch_all(argument) => any,
+        "pathprefix" if prefix == argument => RuleAlternative { prefix, ..any },
         "pathprefix" => {
-            Alternative { prefix, beyond: Some("PathPrefix with a pattern".into()), ..all }
+            RuleAlternative { prefix, unsupported: Some("PathPrefix with a pattern".into()), ..any }
         }
-        "path" if prefix == argument => Alternative { prefix, beyond: Some("Path".into()), ..all },
-        "path" => Alternative { prefix, beyond: Some("Path with a pattern".into()), ..all },
-        _ => Alternative { beyond, ..all },
+        "path" if prefix == argument => {
+            RuleAlternative { prefix, unsupported: Some("Path".into()), ..any }
+        }
+        "path" => {
+            RuleAlternative { prefix, unsupported: Some("Path with a pattern".into()), ..any }
+        }
+        _ => RuleAlternative { unsupported, ..any },
     }
 }
 
-/// `.+` in Traefik 3, `{host:.+}` before.
+/// Returns whether a pattern matches every host: `.+` in Traefik 3, or `{host:.+}` in earlier versions.
 fn is_catch_all(pattern: &str) -> bool {
     let named = || pattern.strip_prefix('{')?.strip_suffix('}')?.split_once(':');
     let pattern = named().map_or(pattern, |(_, pattern)| pattern);
@@ -184,16 +205,16 @@ fn is_catch_all(pattern: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> String {
-        let shown = |Alternative { host, prefix, beyond }| {
-            format!("{host}{prefix}{}", beyond.map(|it| format!("[{it}]")).unwrap_or_default())
+    fn parse_and_format(text: &str) -> String {
+        let describe = |RuleAlternative { host, prefix, unsupported: beyond }| {
+            format!("{host}{prefix}{}", beyond.map(|name| format!("[{name}]")).unwrap_or_default())
         };
-        parse(text).unwrap().into_iter().map(shown).collect::<Vec<_>>().join(" ")
+        parse(text).unwrap().into_iter().map(describe).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn rules_mean_what_they_do_for_traefik() {
-        for (rule, meant) in [
+    fn rules_are_parsed_like_traefik() {
+        for (rule, expected) in [
             ("Host(`a`) || Host(`b`) && PathPrefix(`/x`)", "a/ b/x"),
             ("(Host(`a`)||Host(`b`)) && (PathPrefix(`/x`, `/y/`))", "a/x a/y/ b/x b/y/"),
             ("host(\"C.\") && pathprefix(`/Api`)", "c/Api"),
@@ -206,14 +227,14 @@ mod tests {
             ("HostRegexp(`{host:.+}`) || HostRegexp(`^.+$`)", "*/ */"),
             ("HostRegexp(`a{any:.*}`)", "*/[HostRegexp]"),
         ] {
-            assert_eq!(read(rule), meant, "{rule}");
+            assert_eq!(parse_and_format(rule), expected, "{rule}");
         }
     }
 
     #[test]
-    fn mistakes_and_huge_rules_are_refused() {
+    fn invalid_and_oversized_rules_are_rejected() {
         let many = ["(Path(`/`) || Path(`/`))"; 9].join(" && ");
-        for (rule, said) in [
+        for (rule, expected) in [
             ("Host('a')", "backticks"),
             ("Host(`a`", "ends where `)`"),
             ("Host(`a`) & Path(`/`)", "`&&` or `||`"),
@@ -221,7 +242,7 @@ mod tests {
             (&"(".repeat(1000), "nested"),
             (&many, "alternatives"),
         ] {
-            assert!(parse(rule).unwrap_err().contains(said), "{rule}");
+            assert!(parse(rule).unwrap_err().contains(expected), "{rule}");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Settings of the file's own Traefik that would be lost if routes replaced it.
+//! Finds the settings of the file's Traefik service that would be lost if routes replaced it.
 //!
-//! Every setting counts unless it is known to be harmless, so that the flags of future releases are not dropped silently.
+//! A setting counts as unsupported unless it is known to be harmless, so that flags of future Traefik releases are not
+//! dropped silently.
 
 use cluster_model::ingress::AcmeSettings;
 use cluster_pb::types::v1 as pb;
@@ -8,7 +9,8 @@ use cluster_pb::types::v1 as pb;
 use super::proxy::{is_public, uses_host_network};
 use crate::stack::routes::is_web_port;
 
-/// Describes each such setting, with its replacement if there is one. Values are omitted, because they may be secret.
+/// Describes each unsupported setting, with its replacement if there is one. Values are omitted, because they may be
+/// secret.
 pub fn describe(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<String> {
     let mut found = Vec::new();
     for (key, value) in settings {
@@ -18,14 +20,15 @@ pub fn describe(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<St
             found.push(format!("`--{key}`{advice}"));
         }
     }
-    let publishes = |number| match uses_host_network(spec) {
-        true => {
+    let publishes = |number| {
+        if uses_host_network(spec) {
             settings.iter().filter_map(|(key, value)| entry_address(key, value)).any(|address| {
                 is_public(address, spec)
                     && address.trim_end_matches("/tcp").ends_with(&format!(":{number}"))
             })
+        } else {
+            spec.ports.iter().any(|port| is_web_port(port) && port.published == number)
         }
-        false => spec.ports.iter().any(|it| is_web_port(it) && it.published == number),
     };
     if publishes(443) && !publishes(80) {
         found.push("port 443 without port 80 (routes need port 80 for certificates)".to_owned());
@@ -33,11 +36,11 @@ pub fn describe(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<St
     found
 }
 
-/// Returns the address that a setting gives to an entry point.
+/// Returns the entry point address that a setting defines, if any.
 fn entry_address<'a>(key: &str, value: &'a str) -> Option<&'a str> {
     match key.split('.').collect::<Vec<_>>()[..] {
         ["entrypoints", _, "address"] => Some(value),
-        // Traefik 1 writes `Name:https Address::443 TLS`.
+        // The Traefik 1 syntax is `Name:https Address::443 TLS`.
         ["entrypoints"] => {
             let mut words = value.split_whitespace().filter_map(|word| word.split_once(':'));
             words.find(|(name, _)| name.eq_ignore_ascii_case("address")).map(|(_, address)| address)
@@ -49,25 +52,25 @@ fn entry_address<'a>(key: &str, value: &'a str) -> Option<&'a str> {
 fn is_harmless(key: &[&str], value: &str, spec: &pb::ServiceSpec) -> bool {
     let is_off = value.eq_ignore_ascii_case("false");
     match key {
-        // Visitors do not notice how Traefik is observed.
+        // Observability settings do not affect clients.
         ["accesslog" | "api" | "global" | "log" | "metrics" | "ping" | "pilot" | "tracing", ..]
         | ["entrypoints", _, "observability", ..]
         | ["experimental", "otlplogs"]
-        // These only declare a name.
+        // These settings only declare a name.
         | ["entrypoints" | "certificatesresolvers", _]
-        // Traefik 1 has these names for the same purposes.
+        // These are the Traefik 1 names of the observability settings.
         | ["checknewversion" | "debug" | "loglevel" | "sendanonymoususage" | "traefiklog" | "web", ..]
-        // `Proxy::read` evaluates these.
+        // `TraefikConfig::read` evaluates these settings.
         | ["providers" | "docker" | "constraints" | "defaultentrypoints", ..]
         | ["entrypoints", _, "asdefault"]
         | ["entrypoints", _, "http", "middlewares" | "redirections" | "tls", ..]
-        // Clients fall back to HTTP/2, and routes retry by themselves.
+        // Clients fall back to HTTP/2, and routes retry requests automatically.
         | ["entrypoints", _, "http3", ..]
         | ["experimental", "http3"]
         | ["retry", ..] => true,
-        // `Proxy::read` evaluates the other words of Traefik 1's entry points.
+        // `TraefikConfig::read` evaluates the other options of Traefik 1 entry points.
         ["entrypoints"] | ["entrypoints", _, "address"] => {
-            !entry_address(&key.join("."), value).is_some_and(|it| is_published_at_other_port(it, spec))
+            !entry_address(&key.join("."), value).is_some_and(|address| is_published_at_other_port(address, spec))
         }
         ["entrypoints", _, "forwardedheaders" | "proxyprotocol", "insecure"]
         | ["serverstransport", "insecureskipverify"] => is_off,
@@ -91,7 +94,7 @@ fn is_published_at_other_port(address: &str, spec: &pb::ServiceSpec) -> bool {
     }
     let host_ports = spec.task.iter().flat_map(|task| &task.host_ports);
     let mut published = spec.ports.iter().chain(host_ports);
-    published.any(|it| Some(it.target) == port && ![80, 443].contains(&it.published))
+    published.any(|mapping| Some(mapping.target) == port && ![80, 443].contains(&mapping.published))
 }
 
 fn advice(key: &[&str]) -> Option<&'static str> {

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 
 use clap::ArgGroup;
 use cluster_client::Error;
-use cluster_compose::stack::LABEL;
+use cluster_compose::stack::STACK_LABEL;
 use cluster_pb::control::v1::{AlertTarget, CreateAlertTargetRequest};
 use cluster_pb::types::v1::Service;
 use cluster_wire::Code;
 
-use crate::flags::pem;
+use crate::flags::read_pem;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("destination").required(true).args(["webhook", "mail", "alive"])))]
-pub struct Args {
+pub struct AlertCreateArgs {
     /// Name of the target
     name: String,
 
@@ -30,7 +30,7 @@ pub struct Args {
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     mail: Vec<String>,
 
-    /// Send no messages, but GET this URL every minute, so that a service outside notices when the managers are gone
+    /// Send no messages, but GET this URL every minute, so that an external monitor notices when the managers are down
     #[arg(long, value_name = "URL", conflicts_with_all = ["only", "when", "lines"])]
     alive: Option<String>,
 
@@ -46,7 +46,7 @@ pub struct Args {
     #[arg(long, value_name = "stack=NAME|service=NAME")]
     only: Vec<String>,
 
-    /// down: leave out services that still have a ready task [default: always]
+    /// down: skip services that still have a ready task [default: always]
     #[arg(long, value_parser = ["always", "down"])]
     when: Option<String>,
 
@@ -55,13 +55,13 @@ pub struct Args {
     lines: Option<u32>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &AlertCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let (kind, url) = match (&args.webhook, &args.alive) {
         (Some(url), _) => ("webhook", url.as_str()),
         (None, Some(url)) => ("alive", url.as_str()),
         (None, None) => ("mail", ""),
     };
-    let ca_pem = args.ca.as_ref().map(|path| pem("--ca", path, "CERTIFICATE")).transpose()?;
+    let ca_pem = args.ca.as_ref().map(|path| read_pem("--ca", path, "CERTIFICATE")).transpose()?;
     let target = AlertTarget {
         name: args.name.clone(),
         kind: kind.to_owned(),
@@ -77,21 +77,28 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     let request = CreateAlertTargetRequest { target: Some(target) };
     client.create_alert_target(request).await.map_err(with_hint)?;
-    // A misspelt name would be silent for ever. The target exists by now, so a failure to look is no error.
+    // A misspelt filter would silently match nothing. The target already exists, so a failure to list the services is
+    // ignored.
     if !args.only.is_empty()
         && let Ok(services) = client.all_services(true).await
     {
-        for only in args.only.iter().filter(|only| !services.iter().any(|it| names(only, it))) {
-            invocation.printer.say(&format!("warning: no service matches `--only {only}` yet"));
+        for filter in args
+            .only
+            .iter()
+            .filter(|filter| !services.iter().any(|service| matches_filter(filter, service)))
+        {
+            invocation
+                .printer
+                .message(&format!("warning: no service matches `--only {filter}` yet"));
         }
     }
     if kind == "webhook" && url.starts_with("http://") && args.lines != Some(0) {
         invocation
             .printer
-            .say("warning: messages hold log lines, and http:// does not encrypt them");
+            .message("warning: messages hold log lines, and http:// does not encrypt them");
     }
     if url.starts_with("http://") && args.header_secret.is_some() {
-        invocation.printer.say("warning: credentials go to this target unencrypted; use https");
+        invocation.printer.message("warning: credentials go to this target unencrypted; use https");
     }
     if kind == "webhook"
         && args.format.is_none()
@@ -99,20 +106,21 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     {
         invocation
             .printer
-            .say(&format!("warning: this address probably needs `--format {format}`"));
+            .message(&format!("warning: this address probably needs `--format {format}`"));
     }
-    invocation.printer.say(&format!("`clusterctl alert test {}` tries it", args.name));
+    invocation.printer.message(&format!("`clusterctl alert test {}` tries it", args.name));
     invocation.printer.data(&args.name)
 }
 
-fn names(only: &str, service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| match only.split_once('=') {
-        Some(("stack", stack)) => spec.labels.get(LABEL).is_some_and(|it| it == stack),
+fn matches_filter(filter: &str, service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| match filter.split_once('=') {
+        Some(("stack", stack)) => spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack),
         Some((_, name)) => spec.name == name,
         None => false,
     })
 }
 
+/// Returns the body format that a well-known webhook provider expects, judging by the URL's host.
 fn expected_format(url: &str) -> Option<&'static str> {
     match url.strip_prefix("https://")?.split(['/', ':']).next()? {
         "hooks.slack.com" => Some("slack"),

@@ -8,16 +8,16 @@ use cluster_pb::control::v1::{ListAlertsRequest, ListAlertsResponse};
 use serde_json::{Value, json};
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
+use crate::output::{OutputArgs, OutputFormat, Table};
 use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct AlertLsArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &AlertLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListAlertsRequest { stale: args.show.stale };
     let response = invocation.client()?.list_alerts(request).await?;
     let view = AlertsView::from(response.clone());
@@ -25,12 +25,12 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if args.show.quiet {
         return view.targets.iter().try_for_each(|target| printer.data(&target.name));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&to_json(&view, response));
     }
-    let mut targets = Table::new(["NAME", "KIND", "TO", "ONLY", "STATUS"]).last_below();
+    let mut targets = Table::new(["NAME", "KIND", "TO", "ONLY", "STATUS"]).wrap_last_column();
     for target in &view.targets {
-        let (kind, to) = match target.kind.as_str() {
+        let (kind, destination) = match target.kind.as_str() {
             "mail" => ("mail", target.recipients.join(", ")),
             "webhook" if target.format != "json" => (target.format.as_str(), target.url.clone()),
             kind => (kind, target.url.clone()),
@@ -40,23 +40,23 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         targets.row([
             target.name.clone(),
             kind.to_owned(),
-            to,
+            destination,
             only.join(", "),
-            status(target, now_ms),
+            format_status(target, now_ms),
         ]);
     }
     printer.table(&targets)?;
-    if view.targets.iter().any(|it| it.waiting > 0 && it.failing_since_ms.is_none()) {
-        printer.say("beyond 20 messages an hour, the rest wait for a summary every 10 minutes");
+    if view.targets.iter().any(|target| target.waiting > 0 && target.failing_since_ms.is_none()) {
+        printer.message("beyond 20 messages an hour, the rest wait for a summary every 10 minutes");
     }
     if !view.mail.server.is_empty() {
-        printer.say(&format!("mail goes from {} through {}", view.mail.from, view.mail.server));
+        printer.message(&format!("mail goes from {} through {}", view.mail.from, view.mail.server));
     }
     if view.troubles.is_empty() {
-        printer.say("no trouble is open");
+        printer.message("no trouble is open");
         return Ok(());
     }
-    let mut troubles = Table::new(["TROUBLE", "SINCE", "WHAT"]).last_below();
+    let mut troubles = Table::new(["TROUBLE", "SINCE", "WHAT"]).wrap_last_column();
     for trouble in &view.troubles {
         let since = trouble.since_ms.map(|since_ms| ago(since_ms, now_ms)).unwrap_or_default();
         troubles.row([trouble.kind.replace('_', " "), since, one_line(&trouble.text)]);
@@ -65,11 +65,12 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     printer.table(&troubles)
 }
 
-/// The released views cannot gain fields, so later ones are added here.
+/// Builds the JSON output. The client's released view types cannot gain fields, so newer fields are added here.
 fn to_json(view: &AlertsView, response: ListAlertsResponse) -> Value {
     let mut json = json!(view);
     for (index, status) in response.targets.into_iter().enumerate() {
-        let secret = status.target.map(|it| it.header_secret).filter(|name| !name.is_empty());
+        let secret =
+            status.target.map(|target| target.header_secret).filter(|name| !name.is_empty());
         json["targets"][index]["header_secret"] = secret.into();
     }
     for (index, trouble) in response.troubles.into_iter().enumerate() {
@@ -78,7 +79,7 @@ fn to_json(view: &AlertsView, response: ListAlertsResponse) -> Value {
     json
 }
 
-fn status(target: &AlertTargetView, now_ms: u64) -> String {
+fn format_status(target: &AlertTargetView, now_ms: u64) -> String {
     let mut parts = vec![match (target.failing_since_ms, target.delivered_at_ms) {
         (Some(since_ms), _) => {
             format!(

@@ -1,16 +1,16 @@
-//! The verbs of `alert` against a scripted manager.
+//! Tests of the `alert` subcommands against a fake manager.
 
 use cluster_pb::control::v1 as pb;
 
-use crate::testing::fake::Script;
+use crate::testing::fake::ManagerScript;
 use crate::testing::run;
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
 #[test]
-fn a_target_has_one_destination_and_only_the_flags_that_suit_it() {
+fn create_requires_one_destination_and_matching_flags() {
     for line in [
         "alert create ops",
         "alert create ops --webhook https://a.test --mail a@b.test",
@@ -19,15 +19,15 @@ fn a_target_has_one_destination_and_only_the_flags_that_suit_it() {
         "alert create ops --alive https://a.test --when down",
     ] {
         assert!(
-            crate::Cli::parse_words(["clusterctl"].into_iter().chain(words(line))).is_err(),
+            crate::Cli::parse_args(["clusterctl"].into_iter().chain(split_args(line))).is_err(),
             "{line}"
         );
     }
     let line = "alert create ops --mail a@b.test,c@b.test --only stack=shop --when down --lines 0";
-    let (ran, manager) = run(Script::default(), &words(line));
-    assert_eq!((ran.code, ran.out.as_str()), (0, "ops\n"), "{ran:?}");
-    assert!(ran.err.contains("no service matches `--only stack=shop`"), "{ran:?}");
-    let sent = manager.sent::<pb::CreateAlertTargetRequest>().remove(0).target.unwrap();
+    let (output, manager) = run(ManagerScript::default(), &split_args(line));
+    assert_eq!((output.code, output.out.as_str()), (0, "ops\n"), "{output:?}");
+    assert!(output.err.contains("no service matches `--only stack=shop`"), "{output:?}");
+    let sent = manager.received::<pb::CreateAlertTargetRequest>().remove(0).target.unwrap();
     assert_eq!((sent.kind.as_str(), sent.recipients.len()), ("mail", 2));
     assert_eq!(
         (sent.only, sent.only_when_down, sent.lines),
@@ -38,18 +38,18 @@ fn a_target_has_one_destination_and_only_the_flags_that_suit_it() {
         [("discord.com", "discord"), ("ntfy.sh", "text"), ("a.westus.logic.azure.com:443", "teams")]
     {
         let line = format!("alert create ops --webhook https://{host}/KEY");
-        let (ran, _) = run(Script::default(), &words(&line));
+        let (output, _) = run(ManagerScript::default(), &split_args(&line));
         assert!(
-            ran.err.contains(&format!("--format {format}")) && !ran.err.contains("KEY"),
-            "{ran:?}"
+            output.err.contains(&format!("--format {format}")) && !output.err.contains("KEY"),
+            "{output:?}"
         );
     }
 }
 
 #[test]
-fn the_list_names_targets_that_fail_and_open_troubles() {
-    let script = Script { time_ms: Some(1_000_000), ..Script::default() }.answer(
-        |_: &pb::ListAlertsRequest| {
+fn ls_shows_failing_targets_and_open_alerts() {
+    let script = ManagerScript { time_ms: Some(1_000_000), ..ManagerScript::default() }
+        .with_handler(|_: &pb::ListAlertsRequest| {
             let (name, kind, format) = ("ops".into(), "webhook".into(), "slack".into());
             let target = pb::AlertTarget {
                 name,
@@ -72,11 +72,13 @@ fn the_list_names_targets_that_fail_and_open_troubles() {
                 troubles: vec![trouble],
                 ..Default::default()
             })
-        },
-    );
-    let (ran, _) = run(script, &words("alert ls"));
-    let lines: Vec<String> =
-        ran.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        });
+    let (output, _) = run(script, &split_args("alert ls"));
+    let lines: Vec<String> = output
+        .out
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect();
     assert_eq!(
         lines[1],
         "ops slack https://a.test fails for 2 minutes: HTTP 404 Not Found; 2 waiting"
@@ -85,10 +87,13 @@ fn the_list_names_targets_that_fail_and_open_troubles() {
 }
 
 #[test]
-fn a_test_that_is_not_delivered_fails_with_the_reason() {
-    let script = Script::default().answer(|_: &pb::TestAlertTargetRequest| {
+fn undelivered_test_message_fails_with_reason() {
+    let script = ManagerScript::default().with_handler(|_: &pb::TestAlertTargetRequest| {
         Ok(pb::TestAlertTargetResponse { manager: "m1".into(), failure: "HTTP 410 Gone".into() })
     });
-    let (ran, _) = run(script, &words("alert test ops"));
-    assert!(ran.code == 1 && ran.err.contains("HTTP 410 Gone") && ran.out.is_empty(), "{ran:?}");
+    let (output, _) = run(script, &split_args("alert test ops"));
+    assert!(
+        output.code == 1 && output.err.contains("HTTP 410 Gone") && output.out.is_empty(),
+        "{output:?}"
+    );
 }

@@ -9,9 +9,9 @@ use cluster_client::Error;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum CaCommand {
     /// Show the CA, the validity of certificates and the progress of a CA rotation
-    Info(info::Args),
+    Info(info::CaInfoArgs),
     /// Replace the CA and every node's certificate; tasks keep running
     ///
     /// The new CA signs all certificates from now on. Nodes trust it at once, because the old CA has signed it. When
@@ -19,16 +19,15 @@ pub enum Verb {
     /// it stop working. This command renews the context that it uses, and names the users who have to run `clusterctl
     /// context renew` during the rotation, which usually takes less than a minute. A user who misses it needs a new
     /// context: `clusterctl context revoke NAME`, then `context create NAME`. Import copies of admin.json again from a
-    /// manager's folder.
+    /// manager's data directory.
     ///
-    /// The rotation continues if this command is stopped; `clusterctl cluster ca info` shows its
-    /// progress.
-    Rotate(rotate::Args),
+    /// The rotation continues if this command is stopped; `clusterctl cluster ca info` shows its progress.
+    Rotate(rotate::CaRotateArgs),
 }
 
-pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(verb: &CaCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
-        Verb::Info(args) => info::run(args, invocation).await,
-        Verb::Rotate(args) => rotate::run(args, invocation).await,
+        CaCommand::Info(args) => info::run(args, invocation).await,
+        CaCommand::Rotate(args) => rotate::run(args, invocation).await,
     }
 }

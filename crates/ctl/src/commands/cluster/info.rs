@@ -11,19 +11,19 @@ use cluster_pb::control::v1::{
 use cluster_wire::{Code, warnings};
 use serde_json::{Value, json};
 
-use crate::commands::manager::heard;
+use crate::commands::manager::format_reachability;
 use crate::invocation::Invocation;
-use crate::output::{Focus, Format, Show, Table, pairs};
+use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, Table, format_pairs};
 use crate::template::docker;
-use crate::text::{ago, moment};
+use crate::text::{ago, format_rfc3339};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ClusterInfoArgs {
     #[command(flatten)]
-    focus: Focus,
+    focus: DockerInspectArgs,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(serde::Serialize)]
@@ -34,7 +34,7 @@ struct ClusterInfo {
     warning_details: Vec<Value>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = GetClusterRequest { stale: args.show.stale, state_hash: !args.show.quiet };
     let mut client = invocation.client()?;
     let mut view = ClusterView::from(client.get_cluster(request).await?);
@@ -45,31 +45,31 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if client.knows_routes() {
         let request = GetIngressSettingsRequest { stale: args.show.stale };
         view.ingress = client.get_ingress_settings(request).await?.into();
-        add_data(&mut view, args.show.stale, &mut client).await?;
+        add_data_settings(&mut view, args.show.stale, &mut client).await?;
     }
     let mut warning_details = Vec::new();
     if client.lists_warnings() {
         match client.list_warnings(ListWarningsRequest { stale: args.show.stale }).await {
-            Ok(listed) => {
-                view.warnings.extend(listed.additional_texts);
-                warning_details.extend(listed.warnings.into_iter().map(|it| {
-                    json!({"kind": it.kind, "object": it.object, "text": it.text, "services": it.services})
+            Ok(response) => {
+                view.warnings.extend(response.additional_texts);
+                warning_details.extend(response.warnings.into_iter().map(|warning| {
+                    json!({"kind": warning.kind, "object": warning.object, "text": warning.text, "services": warning.services})
                 }));
             }
             Err(error) if error.code == Some(Code::OlderManager) => {}
             Err(error) => return Err(error),
         }
     }
-    if let Some(shape) = args.focus.shape() {
-        return invocation.printer.focus(&docker::info(&view), shape);
+    if let Some(shape) = args.focus.custom_format() {
+        return invocation.printer.formatted_object(&docker::info_object(&view), shape);
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return invocation.printer.json(&ClusterInfo { view, warning_details });
     }
     let rows = [
         ("id", view.id.clone()),
         ("name", view.name.clone()),
-        ("created", moment(view.created_at_ms)),
+        ("created", format_rfc3339(view.created_at_ms)),
         ("version", view.version.clone()),
         ("storm", view.storm.clone()),
         ("placement", view.strategy.clone()),
@@ -77,47 +77,53 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ("tasks", view.tasks.to_string()),
         ("workers", format!("{} of {} ready", view.workers_ready, view.workers)),
         ("heartbeat", format!("{} ms, lease {} ms", view.heartbeat_period_ms, view.lease_ms)),
-        ("snapshots", snapshots(&view)),
-        ("spares", spares(&view)),
+        ("snapshots", format_snapshot_schedule(&view)),
+        ("spares", format_spare_policy(&view)),
         ("term, index", format!("{}, {}", view.term, view.index)),
-        ("state hash", state_hash(&view)),
+        ("state hash", format_state_hash(&view)),
     ];
-    let data = data(&view.data, invocation.clock.now_ms());
-    let text = pairs(&[&rows[..], &data, &ingress(&view.ingress)].concat());
+    let data = data_rows(&view.data, invocation.clock.now_ms());
+    let text = format_pairs(&[&rows[..], &data, &ingress_rows(&view.ingress)].concat());
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS", "STATUS", "HEARD", "HOLDS"]);
     for manager in view.managers {
         let answering = if manager.answering { " (answering)" } else { "" };
-        let holds = if manager.matched == 0 { String::new() } else { manager.matched.to_string() };
-        let heard = heard(&manager);
+        let match_index =
+            if manager.matched == 0 { String::new() } else { manager.matched.to_string() };
+        let reachability = format_reachability(&manager);
         table.row([
             manager.name,
             manager.id,
             manager.address,
             format!("{}{answering}", manager.role),
-            heard,
-            holds,
+            reachability,
+            match_index,
         ]);
     }
     invocation.printer.raw(format!("{text}\n{table}").as_bytes())?;
     for warning in &view.warnings {
-        invocation.printer.say(&format!("warning: {}", one_line(warning)));
+        invocation.printer.message(&format!("warning: {}", one_line(warning)));
     }
     Ok(())
 }
 
-/// The settings for volumes, and warnings about data that is less safe than they ask for.
-async fn add_data(view: &mut ClusterView, stale: bool, client: &mut Client) -> Result<(), Error> {
+/// Adds the volume settings to `view`, with warnings about data that is less protected than the settings require.
+async fn add_data_settings(
+    view: &mut ClusterView,
+    stale: bool,
+    client: &mut Client,
+) -> Result<(), Error> {
     let settings = client.get_data_settings(GetDataSettingsRequest { stale }).await?;
     let volumes = client.list_volumes(ListVolumesRequest { stale, measured: false }).await?.volumes;
     let now_ms = client.clock().now_ms();
-    view.warnings.extend(warnings::of_settings(&settings, &volumes, now_ms).map(|it| it.text));
-    view.warnings.extend(warnings::of_volumes(&volumes, now_ms));
+    view.warnings
+        .extend(warnings::for_settings(&settings, &volumes, now_ms).map(|warning| warning.text));
+    view.warnings.extend(warnings::for_volumes(&volumes, now_ms));
     view.data = settings.into();
     Ok(())
 }
 
-/// As with routes, defaults are not shown.
-fn data(view: &DataView, now_ms: u64) -> Vec<(&'static str, String)> {
+/// Returns the rows for the volume settings. Default values are omitted, as for the ingress settings.
+fn data_rows(view: &DataView, now_ms: u64) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     if !view.backup_to.is_empty() {
         rows.push(("backups to", view.backup_to.clone()));
@@ -130,8 +136,8 @@ fn data(view: &DataView, now_ms: u64) -> Vec<(&'static str, String)> {
     rows
 }
 
-/// What has its default is empty, and not shown.
-fn ingress(view: &IngressView) -> [(&'static str, String); 8] {
+/// Returns the rows for the ingress settings. A setting at its default has an empty value, so its row is not printed.
+fn ingress_rows(view: &IngressView) -> [(&'static str, String); 8] {
     let if_set = |is_set: bool, text: &str| if is_set { text.to_owned() } else { String::new() };
     [
         ("trusted proxies", view.trusted_proxies.join(", ")),
@@ -145,21 +151,21 @@ fn ingress(view: &IngressView) -> [(&'static str, String); 8] {
     ]
 }
 
-fn snapshots(view: &ClusterView) -> String {
+fn format_snapshot_schedule(view: &ClusterView) -> String {
     match view.snapshot_every_ms {
         0 => "off".to_owned(),
         ms => format!("every {}, {} kept", duration::exact(ms), view.snapshot_keep),
     }
 }
 
-fn state_hash(view: &ClusterView) -> String {
+fn format_state_hash(view: &ClusterView) -> String {
     match view.state_hash.as_str() {
         "" => String::new(),
         hash => format!("{hash} at index {}", view.index),
     }
 }
 
-fn spares(view: &ClusterView) -> String {
+fn format_spare_policy(view: &ClusterView) -> String {
     match view.replace_dead_managers_after_ms {
         0 => "do not replace dead managers".to_owned(),
         ms => format!("replace dead managers after {}", duration::exact(ms)),

@@ -6,18 +6,18 @@ use cluster_pb::control::v1::{GetClusterRequest, GetTokenRequest};
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("role").required(true).args(["given", "role_flag"]))]
-pub struct Args {
+pub struct ClusterTokenArgs {
     /// Role of the machines that join with it
     #[arg(value_name = "ROLE")]
-    given: Option<Role>,
+    given: Option<JoinRole>,
 
     /// The same, as a flag
     #[arg(id = "role_flag", long = "role", value_name = "ROLE")]
-    role_flag: Option<Role>,
+    role_flag: Option<JoinRole>,
 
     /// Create a new token; the current one stops working
     #[arg(long)]
@@ -29,11 +29,11 @@ pub struct Args {
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Role {
+enum JoinRole {
     Worker,
     Manager,
 }
@@ -45,11 +45,11 @@ struct TokenView {
     managers: Vec<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ClusterTokenArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let role = match args.given.or(args.role_flag) {
-        Some(Role::Manager) => "manager",
-        // Clap lets none through without a role.
-        Some(Role::Worker) | None => "worker",
+        Some(JoinRole::Manager) => "manager",
+        // `None` cannot occur: clap requires a role.
+        Some(JoinRole::Worker) | None => "worker",
     };
     let mut client = invocation.client()?;
     let request = GetTokenRequest { role: role.to_owned(), rotate: args.rotate };
@@ -57,22 +57,22 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if args.quiet {
         return invocation.printer.data(&token);
     }
-    // Those who join must reach the managers' own addresses, which need not be those in the context.
+    // Joining nodes must reach the managers' own addresses, which may differ from the addresses in the context.
     let cluster =
         client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
     let managers: Vec<String> =
         cluster.managers.into_iter().map(|manager| manager.address).collect();
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&TokenView { role, token, managers });
     }
     if args.rotate {
-        invocation.printer.say(&format!("the previous {role} token no longer works"));
+        invocation.printer.message(&format!("the previous {role} token no longer works"));
     }
-    invocation.printer.say(&format!("To add a {role}, run this as root on its machine:\n"));
-    invocation.printer.data(&command(role, &token, &managers))
+    invocation.printer.message(&format!("To add a {role}, run this as root on its machine:\n"));
+    invocation.printer.data(&join_command(role, &token, &managers))
 }
 
-/// Shells run `echo` themselves, so that no list of processes shows the token.
-fn command(role: &str, token: &str, managers: &[String]) -> String {
+/// Returns the shell command that joins a node. `echo` is a shell builtin, so the token appears in no process list.
+fn join_command(role: &str, token: &str, managers: &[String]) -> String {
     format!("echo {token} | cluster-{role} join --token - {}", managers.join(" "))
 }

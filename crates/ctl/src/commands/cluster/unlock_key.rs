@@ -6,14 +6,13 @@ use cluster_pb::control::v1::GetUnlockKeyRequest;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Create a new key. Running managers use it at once; a manager that is off needs the previous
-    /// key once more
+pub struct ClusterUnlockKeyArgs {
+    /// Create a new key. Running managers use it at once; a stopped manager needs the previous key once more
     #[arg(long)]
     rotate: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ClusterUnlockKeyArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = GetUnlockKeyRequest { rotate: args.rotate };
     let key = invocation.client()?.get_unlock_key(request).await?.unlock_key;
     invocation.printer.data(&key)

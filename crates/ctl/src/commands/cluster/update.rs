@@ -9,12 +9,12 @@ use std::time::Duration;
 use clap::ArgGroup;
 use cluster_client::Error;
 use cluster_pb::control::v1::{GetClusterRequest, UpdateClusterRequest, UpdateSecurityRequest};
-use cluster_values::duration::{duration, or_off};
+use cluster_values::duration::{duration, millis_or_off};
 
-use self::data::Data;
-use self::ingress::Ingress;
-use self::mail::Mail;
-use crate::commands::service::Strategy;
+use self::data::DataSettingsArgs;
+use self::ingress::IngressSettingsArgs;
+use self::mail::MailSettingsArgs;
+use crate::commands::service::PlacementStrategy;
 use crate::commands::service::registry::warn;
 use crate::invocation::Invocation;
 
@@ -23,23 +23,22 @@ use crate::invocation::Invocation;
     "strategy", "replace_dead_managers_after", "snapshot_every", "snapshot_keep", "cert_validity",
     "rotate_data_keys", "lease",
 ])))]
-pub struct Args {
-    /// Default placement strategy of services: spread: the emptiest nodes first; bin-pack: the
-    /// fullest nodes that have room
+pub struct ClusterUpdateArgs {
+    /// Default placement strategy of services: spread: the emptiest nodes first; bin-pack: the fullest nodes that have
+    /// capacity
     #[arg(long)]
-    strategy: Option<Strategy>,
+    strategy: Option<PlacementStrategy>,
 
-    /// How long a silent worker counts as alive before it is declared down; at least twice the
-    /// heartbeat period
+    /// How long an unreachable worker counts as alive before it is declared down; at least twice the heartbeat period
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     lease: Option<Duration>,
 
     /// Promote a spare when a voting manager has been unreachable for this long; off: never
-    #[arg(long, value_name = "DURATION|off", value_parser = or_off)]
+    #[arg(long, value_name = "DURATION|off", value_parser = millis_or_off)]
     replace_dead_managers_after: Option<u64>,
 
     /// How often each manager writes a snapshot to its disk; off: never
-    #[arg(long, value_name = "DURATION|off", value_parser = or_off)]
+    #[arg(long, value_name = "DURATION|off", value_parser = millis_or_off)]
     snapshot_every: Option<u64>,
 
     /// Number of these snapshots that each manager keeps
@@ -56,18 +55,18 @@ pub struct Args {
     rotate_data_keys: bool,
 
     #[command(flatten)]
-    ingress: Ingress,
+    ingress: IngressSettingsArgs,
 
     #[command(flatten)]
-    data: Data,
+    data: DataSettingsArgs,
 
     #[command(flatten)]
-    mail: Mail,
+    mail: MailSettingsArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let strategy = args.strategy.map(|strategy| strategy.as_str().to_owned()).unwrap_or_default();
-    let asked = UpdateClusterRequest {
+    let general = UpdateClusterRequest {
         version: 0,
         strategy,
         replace_dead_managers_after_ms: args.replace_dead_managers_after,
@@ -75,38 +74,39 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         snapshot_keep: args.snapshot_keep,
         lease_ms: args.lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
     };
-    let secures = args.cert_validity.is_some() || args.rotate_data_keys;
-    let of_routes = args.ingress.request()?;
-    let of_data = args.data.request();
-    let of_mail = args.mail.request()?;
-    if asked == UpdateClusterRequest::default()
-        && !secures
-        && of_routes.is_none()
-        && of_data.is_none()
-        && of_mail.is_none()
+    let updates_security = args.cert_validity.is_some() || args.rotate_data_keys;
+    let ingress_request = args.ingress.to_request()?;
+    let data_request = args.data.to_request();
+    let mail_request = args.mail.to_request()?;
+    if general == UpdateClusterRequest::default()
+        && !updates_security
+        && ingress_request.is_none()
+        && data_request.is_none()
+        && mail_request.is_none()
     {
         let error = Error::usage("no setting is given");
         return Err(error.hint("`clusterctl cluster update --help` lists them"));
     }
     let mut client = invocation.client()?;
     let cluster = client.get_cluster(GetClusterRequest::default()).await?;
-    // Each group of settings is a request of its own, so a later one can be refused after an earlier one was applied.
+    // Each group of settings is a separate request, so a later request can be rejected after an earlier one was
+    // applied.
     let mut applied = Vec::new();
-    let updating = async {
-        if asked != UpdateClusterRequest::default() {
-            let request = UpdateClusterRequest { version: cluster.object_version, ..asked };
+    let apply_all = async {
+        if general != UpdateClusterRequest::default() {
+            let request = UpdateClusterRequest { version: cluster.object_version, ..general };
             client.update_cluster(request).await?;
             applied.push("general");
         }
-        if let Some(request) = of_data {
+        if let Some(request) = data_request {
             data::update(request, &mut client, &mut invocation.printer).await?;
             applied.push("volume");
         }
-        if let Some(request) = of_mail {
+        if let Some(request) = mail_request {
             client.update_mail_settings(request).await?;
             applied.push("mail");
         }
-        if secures {
+        if updates_security {
             let request = UpdateSecurityRequest {
                 cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),
                 rotate_data_keys: args.rotate_data_keys,
@@ -115,19 +115,19 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             client.update_security(request).await?;
             applied.push("security");
         }
-        if let Some(request) = of_routes {
+        if let Some(request) = ingress_request {
             let updated =
-                client.update_ingress_settings(request).await.map_err(ingress::explain)?;
+                client.update_ingress_settings(request).await.map_err(ingress::with_flag_name)?;
             warn(invocation, &updated.warnings);
         }
         Ok::<(), Error>(())
     };
-    if let Err(error) = Box::pin(updating).await {
+    if let Err(error) = Box::pin(apply_all).await {
         if !applied.is_empty() {
             let groups = applied.join(" and ");
             invocation
                 .printer
-                .say(&format!("The {groups} settings were changed before this error:"));
+                .message(&format!("The {groups} settings were changed before this error:"));
         }
         return Err(error);
     }

@@ -11,7 +11,7 @@ use cluster_values::duration::duration;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ContextCreateArgs {
     /// Name of the person or program, as shown in lists and logs
     name: String,
 
@@ -28,15 +28,15 @@ pub struct Args {
     force: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ContextCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let name = &args.name;
     let path = args.file.clone().unwrap_or_else(|| format!("{name}.json").into());
-    let is_printed = path.as_os_str() == "-";
-    if !is_printed && !args.force && path.exists() {
+    let to_stdout = path.as_os_str() == "-";
+    if !to_stdout && !args.force && path.exists() {
         let message = format!("{} exists already", path.display());
         return Err(Error::refused(message).hint("choose another file, or use --force"));
     }
-    // The key is made here and never travels.
+    // The private key is generated locally and is never sent to the managers.
     let key = KeyAndCsr::generate().map_err(|error| Error::caused(&error))?;
     let mut client = invocation.client()?;
     let request = CreateUserRequest {
@@ -44,23 +44,23 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         csr_der: key.csr_pem.into_bytes(),
         cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),
     };
-    let answer = client.create_user(request).await?;
-    // From here on there is a user, with or without a file.
-    let without_file = |error: Error| {
+    let response = client.create_user(request).await?;
+    // The user now exists, even if writing the file fails.
+    let with_revoke_hint = |error: Error| {
         error.hint(format!("`clusterctl context revoke {name}` removes the user; then repeat"))
     };
-    let identity = Identity::new(answer.chain, key.key_pem, answer.ca)
-        .map_err(|error| without_file(Error::caused(&error)))?;
-    let context = Context::new(&answer.cluster_name, client.context().contacts(), &identity)
-        .map_err(|error| without_file(Error::caused(&error)))?;
+    let identity = Identity::new(response.chain, key.key_pem, response.ca)
+        .map_err(|error| with_revoke_hint(Error::caused(&error)))?;
+    let context = Context::new(&response.cluster_name, client.context().contacts(), &identity)
+        .map_err(|error| with_revoke_hint(Error::caused(&error)))?;
     let printer = &mut invocation.printer;
-    if is_printed {
-        let text = context.encode().map_err(|error| without_file(Error::caused(&error)))?;
+    if to_stdout {
+        let text = context.encode().map_err(|error| with_revoke_hint(Error::caused(&error)))?;
         return printer.raw(&text);
     }
-    context.save(&path).map_err(|error| without_file(Error::caused(&error)))?;
+    context.save(&path).map_err(|error| with_revoke_hint(Error::caused(&error)))?;
     let path = path.display().to_string();
-    printer.say(&format!(
+    printer.message(&format!(
         "{name} uses it with `clusterctl context import FILE` or --context-file; it holds the key, so hand it \
          over secretly"
     ));
@@ -69,44 +69,49 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
 
 #[cfg(test)]
 mod tests {
-    use cluster_identity::{Ca, Role, Subject, now_unix};
+    use cluster_identity::{ClusterCa, Role, Subject, now_unix};
     use cluster_pb::control::v1::CreateUserResponse;
 
     use super::*;
-    use crate::testing::fake::{FakeManager, Script};
+    use crate::testing::fake::{FakeManager, ManagerScript};
     use crate::testing::{ca, clusterctl, context};
 
     #[test]
-    fn a_colleague_gets_a_file_that_works_elsewhere() {
+    fn create_writes_a_usable_context_for_a_new_user() {
         let authority = ca("c1");
-        let signer = Ca::from_pem(authority.cert_pem(), authority.key_pem()).unwrap();
-        let script = Script::default().answer(move |asked: &CreateUserRequest| {
+        let signer = ClusterCa::from_pem(authority.cert_pem(), authority.key_pem()).unwrap();
+        let script = ManagerScript::default().with_handler(move |request: &CreateUserRequest| {
             let (role, cluster_id) = (Role::Admin, signer.cluster_id().to_owned());
             let subject = Subject { role, node_id: "user1".into(), cluster_id };
-            let (user, validity) = (Some(asked.name.as_str()), Duration::from_secs(3600));
-            let chain = signer.sign_for(&asked.csr_der, &subject, user, now_unix(), validity);
+            let (user, validity) = (Some(request.name.as_str()), Duration::from_secs(3600));
+            let chain =
+                signer.sign_for_user(&request.csr_der, &subject, user, now_unix(), validity);
             let (chain, ca) = (chain.unwrap(), signer.cert_pem().to_owned());
             Ok(CreateUserResponse { chain, ca, cluster_name: "prod".into() })
         });
         let manager = FakeManager::start(&authority, script);
-        let own = context(&authority, "mine", vec![manager.address.to_string()]);
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("anna.json").display().to_string();
+        let admin = context(&authority, "mine", vec![manager.address.to_string()]);
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("anna.json").display().to_string();
 
-        let ran = clusterctl(&own, &["context", "create", "anna", &file]);
-        assert_eq!((ran.code, ran.out.trim()), (0, file.as_str()), "{}", ran.err);
-        let made = Context::load(file.as_ref()).unwrap();
-        assert_eq!((made.name.as_str(), made.contacts()), ("prod", own.contacts()));
-        let identity = made.identity().unwrap();
+        let output = clusterctl(&admin, &["context", "create", "anna", &file]);
+        assert_eq!((output.code, output.out.trim()), (0, file.as_str()), "{}", output.err);
+        let created = Context::load(file.as_ref()).unwrap();
+        assert_eq!((created.name.as_str(), created.contacts()), ("prod", admin.contacts()));
+        let identity = created.identity().unwrap();
         assert_eq!(identity.role, Role::Admin);
         assert_eq!(identity.leaf().unwrap().user.as_deref(), Some("anna"));
-        assert_ne!(made.key_pem.expose(), own.key_pem.expose());
+        assert_ne!(created.key_pem.expose(), admin.key_pem.expose());
 
-        let again = clusterctl(&own, &["context", "create", "ben", &file]);
-        assert_eq!(again.code, 1);
-        assert!(again.err.contains("exists already"), "{}", again.err);
-        assert_eq!(manager.sent::<CreateUserRequest>().len(), 1, "nobody was created for it");
-        let printed = clusterctl(&own, &["context", "create", "ben", "-"]);
+        let duplicate = clusterctl(&admin, &["context", "create", "ben", &file]);
+        assert_eq!(duplicate.code, 1);
+        assert!(duplicate.err.contains("exists already"), "{}", duplicate.err);
+        assert_eq!(
+            manager.received::<CreateUserRequest>().len(),
+            1,
+            "a second user must not be created"
+        );
+        let printed = clusterctl(&admin, &["context", "create", "ben", "-"]);
         assert!(printed.out.starts_with('{') && printed.err.is_empty(), "{printed:?}");
     }
 }

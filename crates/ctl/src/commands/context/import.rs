@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use cluster_client::Error;
 use cluster_client::contexts::{self, ADMIN_FILE, Store};
-use cluster_identity::{Context, Leaf};
+use cluster_identity::{Context, LeafCertificate};
 
-use crate::commands::lab::context::managers_from_here;
+use crate::commands::lab::context::local_manager_addresses;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// The context file, such as the admin.json in the first manager's data folder
+pub struct ContextImportArgs {
+    /// The context file, such as the admin.json in the first manager's data directory
     file: PathBuf,
 
     /// Name for the context (default: the one in the file)
@@ -27,22 +27,23 @@ pub struct Args {
     force: bool,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut context = contexts::load(&args.file)?;
     if let Some(name) = &args.name {
         context.name.clone_from(name);
     }
-    let of_lab = managers_from_here(&context.cluster_id).filter(|_| args.manager.is_empty());
-    match of_lab {
+    let lab_managers =
+        local_manager_addresses(&context.cluster_id).filter(|_| args.manager.is_empty());
+    match lab_managers {
         Some(managers) => (context.managers, context.learned) = (managers, Vec::new()),
-        None => look_first(&mut context, &args.manager),
+        None => prepend_managers(&mut context, &args.manager),
     }
     let store = Store::of_user()?;
-    let replaced = other_user(&store, &context);
+    let replaced = user_change(&store, &context);
     store.save(&context, args.force)?;
-    if let Some((before, now)) = replaced {
-        invocation.printer.say(&format!(
-            "notice: `{}` was the context of {before}, and is that of {now} now; next time, --name keeps both",
+    if let Some((old_user, new_user)) = replaced {
+        invocation.printer.message(&format!(
+            "notice: `{}` was the context of {old_user}, and is that of {new_user} now; next time, --name keeps both",
             context.name
         ));
     }
@@ -50,25 +51,25 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     invocation.printer.data(&context.name)
 }
 
-/// Whose context takes the place of whose, if they are two.
-fn other_user(store: &Store, context: &Context) -> Option<(String, String)> {
+/// Returns the old and the new user if `context` would replace a stored context of another user.
+fn user_change(store: &Store, context: &Context) -> Option<(String, String)> {
     let user = |context: &Context| {
-        let user = Leaf::from_pem(&context.chain_pem).ok()?.user;
+        let user = LeafCertificate::from_pem(&context.chain_pem).ok()?.user;
         Some(user.unwrap_or_else(|| ADMIN_FILE.to_owned()))
     };
-    let (before, now) = (user(&store.load(&context.name).ok()?)?, user(context)?);
-    (before != now).then_some((before, now))
+    let (old_user, new_user) = (user(&store.load(&context.name).ok()?)?, user(context)?);
+    (old_user != new_user).then_some((old_user, new_user))
 }
 
-/// Saving checks the addresses.
-fn look_first(context: &mut Context, managers: &[String]) {
+/// Puts `managers` first among the context's addresses. The addresses are validated when the context is saved.
+fn prepend_managers(context: &mut Context, managers: &[String]) {
     if managers.is_empty() {
         return;
     }
     let mut all = managers.to_vec();
-    all.extend(context.contacts().into_iter().filter(|known| !managers.contains(known)));
+    all.extend(context.contacts().into_iter().filter(|address| !managers.contains(address)));
     context.managers = all;
-    // What was learned would stand before them.
+    // Learned addresses would otherwise be tried before the given managers.
     context.learned.clear();
 }
 
@@ -78,11 +79,11 @@ mod tests {
     use crate::testing::{ca, context};
 
     #[test]
-    fn a_file_that_is_older_than_the_managers_is_told_where_they_are() {
+    fn given_managers_are_tried_first() {
         let mut context = context(&ca("c1"), "a", vec!["10.0.0.1:7001".into()]);
-        look_first(&mut context, &["10.0.0.4:7001".into(), "10.0.0.1:7001".into()]);
+        prepend_managers(&mut context, &["10.0.0.4:7001".into(), "10.0.0.1:7001".into()]);
         assert_eq!(context.contacts(), ["10.0.0.4:7001", "10.0.0.1:7001"]);
-        look_first(&mut context, &["10.0.0.5:7001".into()]);
+        prepend_managers(&mut context, &["10.0.0.5:7001".into()]);
         assert_eq!(context.contacts(), ["10.0.0.5:7001", "10.0.0.4:7001", "10.0.0.1:7001"]);
     }
 }

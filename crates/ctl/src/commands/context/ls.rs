@@ -5,13 +5,13 @@ use cluster_client::contexts::Store;
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, Table};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ContextLsArgs {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Print names only
     #[arg(long, short)]
@@ -19,24 +19,24 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct ContextRow {
     name: String,
     current: bool,
     cluster_id: String,
     managers: Vec<String>,
-    /// Why the file is of no use; empty when it is fine.
+    /// The reason why the context cannot be loaded; empty if it is valid.
     error: String,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub fn run(args: &ContextLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let store = Store::of_user()?;
     let current = store.current()?;
-    let rows: Vec<Row> =
-        store.names()?.into_iter().map(|name| row(&store, name, &current)).collect();
+    let rows: Vec<ContextRow> =
+        store.names()?.into_iter().map(|name| load_row(&store, name, &current)).collect();
     if args.quiet {
         return rows.iter().try_for_each(|row| invocation.printer.data(&row.name));
     }
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&rows);
     }
     let mut table = Table::new(["NAME", "CURRENT", "CLUSTER", "MANAGERS", "ERROR"]);
@@ -47,17 +47,17 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     invocation.printer.table(&table)
 }
 
-fn row(store: &Store, name: String, current: &Option<String>) -> Row {
+fn load_row(store: &Store, name: String, current: &Option<String>) -> ContextRow {
     let is_current = current.as_ref() == Some(&name);
     match store.load(&name) {
-        Ok(context) => Row {
+        Ok(context) => ContextRow {
             name,
             current: is_current,
             managers: context.contacts(),
             cluster_id: context.cluster_id,
             error: String::new(),
         },
-        Err(error) => Row {
+        Err(error) => ContextRow {
             name,
             current: is_current,
             cluster_id: String::new(),

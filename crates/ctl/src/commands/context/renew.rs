@@ -3,24 +3,24 @@
 use cluster_client::{Error, contexts};
 
 use crate::invocation::Invocation;
-use crate::text::moment;
+use crate::text::format_rfc3339;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {}
+pub struct ContextRenewArgs {}
 
-pub async fn run(_: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(_: &ContextRenewArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let not_after = renew(invocation).await?;
     let name = invocation.global.selection().load()?.name;
-    invocation.printer.say(&format!("valid until {}", moment(not_after * 1000)));
+    invocation.printer.message(&format!("valid until {}", format_rfc3339(not_after * 1000)));
     invocation.printer.data(&name)
 }
 
-/// Renews the context and keeps it where it was; until when it is good, unix seconds.
+/// Renews the selected context's certificate and rewrites its file. Returns the new expiry time in Unix seconds.
 pub async fn renew(invocation: &Invocation) -> Result<u64, Error> {
     let path = invocation.global.selection().path()?;
     let context = contexts::load(&path)?;
-    let fresh = invocation.client()?.renew(&context).await?;
-    contexts::write(&path, &fresh)?;
-    let identity = fresh.identity().map_err(|error| Error::caused(&error))?;
+    let renewed = invocation.client()?.renew(&context).await?;
+    contexts::write(&path, &renewed)?;
+    let identity = renewed.identity().map_err(|error| Error::caused(&error))?;
     identity.not_after().map_err(|error| Error::caused(&error))
 }

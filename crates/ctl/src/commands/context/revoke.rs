@@ -7,18 +7,18 @@ use cluster_pb::control::v1::RevokeUserRequest;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ContextRevokeArgs {
     /// Users, as shown by `context users`
     #[arg(required = true, value_name = "NAME")]
     users: Vec<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ContextRevokeArgs, invocation: &mut Invocation) -> Result<(), Error> {
     for_each(invocation, &args.users, async |invocation, name| {
         let request = RevokeUserRequest { name: name.clone() };
         invocation.client()?.revoke_user(request).await?;
         if name == ADMIN_FILE {
-            invocation.printer.say(
+            invocation.printer.message(
                 "no copy of admin.json works any more; managers that keep the file write a new one within seconds",
             );
         }

@@ -6,13 +6,13 @@ use cluster_client::contexts::Store;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ContextRmArgs {
     /// The contexts to remove
     #[arg(required = true, value_name = "NAMES")]
     contexts: Vec<String>,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub fn run(args: &ContextRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let store = Store::of_user()?;
     for name in &args.contexts {
         store.remove(name)?;

@@ -5,17 +5,17 @@ use cluster_client::contexts::Store;
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, pairs};
-use crate::text::moment;
+use crate::output::{OutputFormat, format_pairs};
+use crate::text::format_rfc3339;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ContextShowArgs {
     /// The context to show (default: the one in use)
     name: Option<String>,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Serialize)]
@@ -25,12 +25,12 @@ struct ContextView {
     managers: Vec<String>,
     role: String,
     certificate_id: String,
-    /// Empty when nobody owns the certificate.
+    /// Empty if the certificate names no user, as in `admin.json`.
     user: String,
     expires_at_ms: u64,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub fn run(args: &ContextShowArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let context = match &args.name {
         Some(name) => Store::of_user()?.load(name)?,
         None => invocation.global.selection().load()?,
@@ -46,17 +46,17 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
         user: leaf.user.unwrap_or_default(),
         expires_at_ms: leaf.not_after * 1000,
     };
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    let text = pairs(&[
+    let text = format_pairs(&[
         ("name", view.name),
         ("cluster", view.cluster_id),
         ("managers", view.managers.join(", ")),
         ("role", view.role),
         ("certificate", view.certificate_id),
         ("user", if view.user.is_empty() { "that of admin.json".to_owned() } else { view.user }),
-        ("expires", moment(view.expires_at_ms)),
+        ("expires", format_rfc3339(view.expires_at_ms)),
     ]);
     invocation.printer.raw(text.as_bytes())
 }

@@ -5,13 +5,13 @@ use cluster_pb::control::v1::{ListUsersRequest, User};
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
-use crate::text::{ago, moment};
+use crate::output::{OutputArgs, OutputFormat, Table};
+use crate::text::{ago, format_rfc3339};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ContextUsersArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -19,19 +19,19 @@ struct UserView {
     name: String,
     created_at_ms: u64,
     created_by: String,
-    /// 0: the managers renew it.
+    /// 0 if the managers renew the certificate themselves.
     expires_at_ms: u64,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ContextUsersArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListUsersRequest { stale: args.show.stale };
     let users = invocation.client()?.list_users(request).await?.users;
-    let rows: Vec<UserView> = users.into_iter().map(view).collect();
+    let rows: Vec<UserView> = users.into_iter().map(to_view).collect();
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.name));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let now = invocation.clock.now_ms();
@@ -39,15 +39,15 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     for row in rows {
         let expires = match row.expires_at_ms {
             0 => "renewed by managers".to_owned(),
-            end if end < now => format!("expired {}", ago(end, now)),
-            end => moment(end),
+            at_ms if at_ms < now => format!("expired {}", ago(at_ms, now)),
+            at_ms => format_rfc3339(at_ms),
         };
         table.row([row.name, ago(row.created_at_ms, now), row.created_by, expires]);
     }
     printer.table(&table)
 }
 
-fn view(user: User) -> UserView {
+fn to_view(user: User) -> UserView {
     UserView {
         name: user.name,
         created_at_ms: user.created_at_ms,
@@ -61,11 +61,11 @@ mod tests {
     use cluster_pb::control::v1::{ListUsersResponse, RevokeUserRequest};
 
     use super::*;
-    use crate::testing::fake::Script;
+    use crate::testing::fake::ManagerScript;
     use crate::testing::run;
 
     #[test]
-    fn users_are_listed_with_who_made_them_and_their_end() {
+    fn users_are_listed_with_creator_and_expiry() {
         let user = |name: &str, created_by: &str, not_after| User {
             name: name.into(),
             created_at_ms: 1,
@@ -77,24 +77,29 @@ mod tests {
             user("anna", "admin.json", 4_000_000_000),
             user("ci", "anna", 2),
         ];
-        let script = Script::default().answer(move |_: &ListUsersRequest| {
+        let script = ManagerScript::default().with_handler(move |_: &ListUsersRequest| {
             Ok(ListUsersResponse { users: users.clone(), index: 1 })
         });
-        let (ran, _manager) = run(script, &["context", "users"]);
-        let lines: Vec<&str> = ran.out.lines().collect();
-        assert!(lines[1].ends_with("renewed by managers"), "{ran:?}");
+        let (output, _manager) = run(script, &["context", "users"]);
+        let lines: Vec<&str> = output.out.lines().collect();
+        assert!(lines[1].ends_with("renewed by managers"), "{output:?}");
         assert!(lines[2].contains("admin.json") && lines[2].ends_with("2096-10-02T07:06:40.000Z"));
-        assert!(lines[3].contains("expired"), "{ran:?}");
+        assert!(lines[3].contains("expired"), "{output:?}");
     }
 
     #[test]
     fn users_are_revoked_by_name() {
-        let (ran, manager) = run(Script::default(), &["context", "revoke", "anna", "admin.json"]);
-        assert_eq!((ran.code, ran.out.as_str()), (0, "anna\nadmin.json\n"), "{}", ran.err);
-        assert!(ran.err.contains("managers that keep the file write a new one"), "{}", ran.err);
-        let asked = manager.sent::<RevokeUserRequest>();
+        let (output, manager) =
+            run(ManagerScript::default(), &["context", "revoke", "anna", "admin.json"]);
+        assert_eq!((output.code, output.out.as_str()), (0, "anna\nadmin.json\n"), "{}", output.err);
+        assert!(
+            output.err.contains("managers that keep the file write a new one"),
+            "{}",
+            output.err
+        );
+        let requests = manager.received::<RevokeUserRequest>();
         assert_eq!(
-            asked.iter().map(|asked| &*asked.name).collect::<Vec<_>>(),
+            requests.iter().map(|request| &*request.name).collect::<Vec<_>>(),
             ["anna", "admin.json"]
         );
     }

@@ -4,56 +4,57 @@ use std::path::Path;
 use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::control::v1::{ExecEnded, ExecResponse};
 
-use crate::testing::fake::{FakeManager, Script};
-use crate::testing::{Ran, ca, clusterctl, context};
+use crate::testing::fake::{FakeManager, ManagerScript};
+use crate::testing::{CliOutput, ca, clusterctl, context};
 
-/// Copies from a container that says these things.
-fn copied(program: Vec<FromTask>, to: &Path) -> Ran {
+/// Runs `cp` from a fake container whose copier sends `responses`.
+fn run_cp(responses: Vec<FromTask>, to: &Path) -> CliOutput {
     let ca = ca("c1");
-    let program = program.into_iter().map(|item| ExecResponse { item: Some(item) }).collect();
-    let manager = FakeManager::start(&ca, Script { program, ..Default::default() });
+    let responses = responses.into_iter().map(|item| ExecResponse { item: Some(item) }).collect();
+    let manager =
+        FakeManager::start(&ca, ManagerScript { program: responses, ..Default::default() });
     let context = context(&ca, "test", vec![manager.address.to_string()]);
-    clusterctl(&context, &["cp", "db:/backup", to.to_str().expect("text")])
+    clusterctl(&context, &["cp", "db:/backup", to.to_str().expect("the path is UTF-8")])
 }
 
-fn ended(code: u32) -> FromTask {
+fn exited(code: u32) -> FromTask {
     FromTask::Ended(ExecEnded { exit_code: Some(code), reason: String::new() })
 }
 
 #[test]
-fn a_copy_that_breaks_off_says_how_far_it_came_and_leaves_the_old_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let (there, here) = (folder.path().join("there"), folder.path().join("here"));
-    fs::write(&there, vec![7; 50_000]).unwrap();
-    fs::write(&here, "the good one").unwrap();
+fn interrupted_copy_reports_progress_and_keeps_old_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, dest) = (dir.path().join("there"), dir.path().join("here"));
+    fs::write(&source, vec![7; 50_000]).unwrap();
+    fs::write(&dest, "the good one").unwrap();
     let mut archive = Vec::new();
-    cluster_copy::pack(&there, Path::new("here"), false, &mut archive).unwrap();
-    let part = || FromTask::Stdout(archive[..20_480].to_vec());
+    cluster_copy::pack(&source, Path::new("here"), false, &mut archive).unwrap();
+    let partial = || FromTask::Stdout(archive[..20_480].to_vec());
 
-    let ran = copied(vec![part()], &here);
+    let output = run_cp(vec![partial()], &dest);
     let expected = "error: the copy broke off after 20KiB: the connection to the program broke; it is \
                     killed\nhint: a file that had not arrived whole is as it was before\n";
-    assert_eq!((ran.code, ran.err.as_str()), (3, expected));
-    // Killed in the container, which leaves no words.
-    let ran = copied(vec![part(), ended(137)], &here);
-    assert_eq!(ran.code, 1);
-    assert!(ran.err.starts_with("error: the copy broke off after 20KiB: "), "{}", ran.err);
-    assert_eq!(fs::read(&here).unwrap(), b"the good one");
+    assert_eq!((output.code, output.err.as_str()), (3, expected));
+    // The copier is killed in the container and prints no error.
+    let output = run_cp(vec![partial(), exited(137)], &dest);
+    assert_eq!(output.code, 1);
+    assert!(output.err.starts_with("error: the copy broke off after 20KiB: "), "{}", output.err);
+    assert_eq!(fs::read(&dest).unwrap(), b"the good one");
 
-    // By a link, as Docker does it: the link stays one.
-    let link = folder.path().join("link");
+    // As in Docker, a copy to a symlink writes the link's target and keeps the link.
+    let link = dir.path().join("link");
     std::os::unix::fs::symlink("here", &link).unwrap();
-    let ran = copied(vec![FromTask::Stdout(archive.clone()), ended(0)], &link);
-    assert_eq!((ran.code, ran.err.as_str()), (0, ""));
-    assert_eq!(fs::read(&here).unwrap(), vec![7; 50_000]);
+    let output = run_cp(vec![FromTask::Stdout(archive.clone()), exited(0)], &link);
+    assert_eq!((output.code, output.err.as_str()), (0, ""));
+    assert_eq!(fs::read(&dest).unwrap(), vec![7; 50_000]);
     assert!(link.is_symlink());
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
 
     // A user who redirects standard output to a file does not want that file replaced.
-    let ran = copied(Vec::new(), Path::new("/dev/stdin"));
-    assert_eq!(ran.code, 1, "{}", ran.err);
+    let output = run_cp(Vec::new(), Path::new("/dev/stdin"));
+    assert_eq!(output.code, 1, "{}", output.err);
 
-    let missing = folder.path().join("missing/.");
-    let ran = copied(Vec::new(), &missing);
-    assert!(ran.code == 1 && ran.err.contains("there is no folder"), "{}", ran.err);
+    let missing = dir.path().join("missing/.");
+    let output = run_cp(Vec::new(), &missing);
+    assert!(output.code == 1 && output.err.contains("there is no folder"), "{}", output.err);
 }

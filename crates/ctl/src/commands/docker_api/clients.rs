@@ -1,70 +1,77 @@
-//! The cluster's API for many requests at once: a [`Client`] makes one call at a time, so each call borrows one.
+//! A pool of cluster clients for concurrent requests. A [`Client`] sends one request at a time, so each request borrows
+//! a client from the pool.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use cluster_client::contexts::Selection;
 use cluster_client::{Client, Code, Error, Exit};
-use cluster_docker::{Control, Streamed};
+use cluster_docker::{Control, RpcStream};
 use cluster_pb::control::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use futures::{StreamExt, TryStreamExt};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tonic::Streaming;
 
-use crate::invocation::Global;
+use crate::invocation::GlobalArgs;
 
-const CALLS_AT_ONCE: usize = 16;
-/// A client renews the context's certificate only at its first call.
-const CLIENT_AGE_MAX: Duration = Duration::from_secs(600);
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+/// Clients are replaced at this age, because a client renews the context's certificate only on its first request.
+const MAX_CLIENT_AGE: Duration = Duration::from_secs(600);
 
 pub struct Clients {
     selection: Selection,
     timeout: Duration,
-    turns: Semaphore,
+    permits: Semaphore,
     idle: Mutex<Vec<(Instant, Client)>>,
 }
 
-struct Borrowed<'a> {
+struct PooledClient<'a> {
     client: Client,
-    opened: Instant,
-    _turn: Option<SemaphorePermit<'a>>,
+    opened_at: Instant,
+    _permit: Option<SemaphorePermit<'a>>,
 }
 
 impl Clients {
-    pub fn new(global: &Global) -> Result<Self, Error> {
-        // By its file, so that a later `context use` does not lead the socket to another cluster.
+    pub fn new(global: &GlobalArgs) -> Result<Self, Error> {
+        // Select the context by its file, so that a later `context use` does not switch the socket to another cluster.
         let selection = Selection { file: Some(global.selection().path()?), name: None };
-        let turns = Semaphore::new(CALLS_AT_ONCE);
-        Ok(Self { selection, timeout: global.timeout, turns, idle: Mutex::default() })
+        let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
+        Ok(Self { selection, timeout: global.timeout, permits, idle: Mutex::default() })
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<(Instant, Client)>> {
+    fn lock_idle(&self) -> MutexGuard<'_, Vec<(Instant, Client)>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn borrow(&self) -> Result<Borrowed<'_>, Failure> {
-        let _turn = self.turns.acquire().await.ok();
-        self.idle().retain(|(opened, _)| opened.elapsed() < CLIENT_AGE_MAX);
-        let idle = self.idle().pop();
-        let (opened, client) = match idle {
+    async fn borrow(&self) -> Result<PooledClient<'_>, ApiError> {
+        let _permit = self.permits.acquire().await.ok();
+        self.lock_idle().retain(|(opened_at, _)| opened_at.elapsed() < MAX_CLIENT_AGE);
+        let idle = self.lock_idle().pop();
+        let (opened_at, client) = match idle {
             Some(idle) => idle,
             None => (Instant::now(), Client::open(&self.selection, self.timeout).map_err(failure)?),
         };
-        Ok(Borrowed { client, opened, _turn })
+        Ok(PooledClient { client, opened_at, _permit })
     }
 
-    /// A client that has lost its manager, or found an older one, is not kept: a new one tries all of them.
-    fn give_back<T>(&self, borrowed: Borrowed<'_>, done: Result<T, Error>) -> Result<T, Failure> {
-        let is_there = done.as_ref().err().is_none_or(|error| error.exit == Exit::Refused);
-        if is_there && borrowed.client.serves_docker() {
-            self.idle().push((borrowed.opened, borrowed.client));
+    /// Returns a client to the pool. A client that lost its manager or reached an older manager is dropped instead,
+    /// because a new client tries all managers.
+    fn give_back<T>(
+        &self,
+        borrowed: PooledClient<'_>,
+        result: Result<T, Error>,
+    ) -> Result<T, ApiError> {
+        let is_connected = result.as_ref().err().is_none_or(|error| error.exit == Exit::Refused);
+        if is_connected && borrowed.client.serves_docker() {
+            self.lock_idle().push((borrowed.opened_at, borrowed.client));
         }
-        done.map_err(failure)
+        result.map_err(failure)
     }
 }
 
-/// An older manager would send services and tasks without their revisions and addresses.
+/// Fails if the manager is too old for the Docker API: it would send services and tasks without their revisions and
+/// addresses.
 pub fn check(client: &Client) -> Result<(), Error> {
     if client.serves_docker() {
         return Ok(());
@@ -73,39 +80,40 @@ pub fn check(client: &Client) -> Result<(), Error> {
     Err(Error { code: Some(Code::OlderManager), ..error.hint(Code::OlderManager.hint()) })
 }
 
-fn failure(error: Error) -> Failure {
+/// Converts a client error to the error type of the control API.
+fn failure(error: Error) -> ApiError {
     let code = error.code.unwrap_or(match error.exit {
         Exit::Unreachable | Exit::TimedOut => Code::NoLeader,
         _ => Code::Internal,
     });
     let mut message = [vec![error.message], error.causes].concat().join(": ");
-    // Such as that a write may have happened.
+    // Keep the hint, which may warn, for example, that a write may have been applied.
     if let Some(hint) = error.hint.filter(|_| error.code.is_none()) {
         message = format!("{message}; {hint}");
     }
-    Failure::new(code, message)
+    ApiError::new(code, message)
 }
 
-/// A stream keeps its client to itself. A few that nobody reads, as behind `docker logs | less`, fill the window of their
-/// connection, and would hold up all else on it.
-fn streamed<T: Send + 'static>(client: Client, responses: Streaming<T>) -> Streamed<T> {
-    let broke = move |status: tonic::Status| {
-        let _held = &client;
+/// Wraps a response stream, which keeps its client for exclusive use. A few unread streams, as with `docker logs |
+/// less`, fill the flow-control window of their connection and would block all other requests on it.
+fn streamed<T: Send + 'static>(client: Client, responses: Streaming<T>) -> RpcStream<T> {
+    let to_failure = move |status: tonic::Status| {
+        let _keep_alive = &client;
         match Error::from_status(&status) {
             Error { code: None, .. } => {
-                Failure::new(Code::Stopping, "the manager's connection broke")
+                ApiError::new(Code::Stopping, "the manager's connection broke")
             }
             error => failure(error),
         }
     };
-    responses.map_err(broke).boxed()
+    responses.map_err(to_failure).boxed()
 }
 
 macro_rules! implement {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         #[async_trait::async_trait]
         impl Control for Clients {
-            $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, Failure> {
+            $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, ApiError> {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.$call(request).await;
                 self.give_back(borrowed, done)
@@ -114,7 +122,7 @@ macro_rules! implement {
             async fn watch(
                 &self,
                 request: pb::WatchRequest,
-            ) -> Result<Streamed<pb::WatchResponse>, Failure> {
+            ) -> Result<RpcStream<pb::WatchResponse>, ApiError> {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.watch(request).await;
                 let done = done.and_then(|responses| check(&borrowed.client).map(|()| responses));
@@ -124,7 +132,7 @@ macro_rules! implement {
             async fn logs(
                 &self,
                 request: pb::LogsRequest,
-            ) -> Result<Streamed<pb::LogsResponse>, Failure> {
+            ) -> Result<RpcStream<pb::LogsResponse>, ApiError> {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.logs(request).await;
                 Ok(streamed(borrowed.client, done.map_err(failure)?))
@@ -133,7 +141,7 @@ macro_rules! implement {
             async fn exec(
                 &self,
                 start: pb::ExecStart,
-            ) -> Result<(mpsc::Sender<pb::ExecRequest>, Streamed<pb::ExecResponse>), Failure> {
+            ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError> {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.exec(start).await;
                 let (input, output) = done.map_err(failure)?;

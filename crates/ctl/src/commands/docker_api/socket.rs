@@ -1,4 +1,5 @@
-//! The socket's file: only its owner can connect, and nothing but a dead socket is replaced.
+//! The Unix socket of the Docker API. Only its owner can connect, and an existing file is replaced only if it is a
+//! stale socket.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -9,31 +10,31 @@ use cluster_client::Error;
 use cluster_client::contexts::Store;
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
-const NAME: &str = "cluster.sock";
+const SOCKET_FILE_NAME: &str = "cluster.sock";
 const BACKLOG: u32 = 1024;
 
-/// Its file is removed with it.
+/// A listening Unix socket whose file is removed on drop.
 #[derive(Debug)]
-pub struct Socket {
+pub struct ApiSocket {
     listener: UnixListener,
     path: PathBuf,
 }
 
-impl Socket {
+impl ApiSocket {
     pub fn listen(path: Option<&Path>) -> Result<Self, Error> {
-        // As `DOCKER_HOST` has it.
-        let bare = path.and_then(Path::to_str).and_then(|text| text.strip_prefix("unix://"));
-        let path = bare.map(Path::new).or(path);
+        // Also accept the `unix://` prefix, as in `DOCKER_HOST`.
+        let stripped = path.and_then(Path::to_str).and_then(|text| text.strip_prefix("unix://"));
+        let path = stripped.map(Path::new).or(path);
         let path = path.map_or_else(default_path, |path| Ok(path.to_owned()))?;
-        let failed = |error: io::Error| {
+        let listen_error = |error: io::Error| {
             Error::refused(format!("listening on {}", path.display()))
                 .cause(error.to_string())
                 .hint("choose another path with --socket")
         };
-        let path = std::path::absolute(&path).map_err(failed)?;
-        remove_if_dead(&path)
+        let path = std::path::absolute(&path).map_err(listen_error)?;
+        remove_if_stale(&path)
             .and_then(|()| bind(&path))
-            .map_err(failed)
+            .map_err(listen_error)
             .map(|listener| Self { listener, path })
     }
 
@@ -46,30 +47,31 @@ impl Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for ApiSocket {
     fn drop(&mut self) {
-        // The next start removes it otherwise.
+        // If this fails, the next start removes the stale socket.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// `sudo` and cron set no `XDG_RUNTIME_DIR`.
+/// Returns the default socket path: in `XDG_RUNTIME_DIR`, or else in the context store, since `sudo` and cron do not
+/// set that variable.
 fn default_path() -> Result<PathBuf, Error> {
-    match std::env::var_os("XDG_RUNTIME_DIR").filter(|folder| !folder.is_empty()) {
-        Some(folder) => Ok(Path::new(&folder).join(NAME)),
+    match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
+        Some(dir) => Ok(Path::new(&dir).join(SOCKET_FILE_NAME)),
         None => {
             let store = Store::of_user()?;
-            let folder = store.folder();
-            // If this fails, so does listening, with the path.
-            let _ = fs::create_dir_all(folder);
-            Ok(folder.join(NAME))
+            let dir = store.folder();
+            // If this fails, listening fails too, and that error names the path.
+            let _ = fs::create_dir_all(dir);
+            Ok(dir.join(SOCKET_FILE_NAME))
         }
     }
 }
 
-fn remove_if_dead(path: &Path) -> io::Result<()> {
-    let Ok(present) = fs::symlink_metadata(path) else { return Ok(()) };
-    if !present.file_type().is_socket() {
+fn remove_if_stale(path: &Path) -> io::Result<()> {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return Ok(()) };
+    if !metadata.file_type().is_socket() {
         return Err(io::Error::other("a file is there that is no socket"));
     }
     match std::os::unix::net::UnixStream::connect(path) {
@@ -79,7 +81,8 @@ fn remove_if_dead(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Nobody can connect before `listen`, whatever the mode was until then.
+/// Binds the socket, restricts it to its owner and then listens. No client can connect before `listen`, so the initial
+/// mode does not matter.
 fn bind(path: &Path) -> io::Result<UnixListener> {
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
@@ -92,19 +95,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_dead_socket_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, file) = (folder.path().join(NAME), folder.path().join("file"));
+    async fn only_a_stale_socket_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, file) = (dir.path().join(SOCKET_FILE_NAME), dir.path().join("file"));
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-        let socket = Socket::listen(Some(&path)).unwrap();
+        let socket = ApiSocket::listen(Some(&path)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let second = Socket::listen(Some(&path)).unwrap_err();
+        let second = ApiSocket::listen(Some(&path)).unwrap_err();
         assert_eq!(second.causes, ["another program listens there"]);
         drop(socket);
         assert!(!path.exists());
 
         fs::write(&file, "mine").unwrap();
-        assert!(Socket::listen(Some(&file)).is_err());
+        assert!(ApiSocket::listen(Some(&file)).is_err());
         assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
     }
 }

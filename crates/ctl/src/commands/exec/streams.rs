@@ -1,7 +1,7 @@
-//! Joins this process's streams and signals with those of a program in a task.
+//! Connects this process's standard streams and signals to a program in a task.
 //!
-//! Nothing here waits for a reader or a terminal on the thread that serves the connection. A reader that pauses for
-//! minutes, such as a pager, ends neither the connection nor the program.
+//! No code here blocks on a reader or a terminal in the thread that serves the connection. A reader that pauses for
+//! minutes, such as a pager, therefore ends neither the connection nor the program.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,14 +16,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
-use super::terminal::{Raw, size};
+use super::terminal::{RawModeGuard, size};
 
-/// Bytes of one piece of input.
-const CHUNK: usize = 32 * 1024;
-/// A program that does not care for so many requests to end is left to end with the connection.
-const INSISTING: u32 = 3;
-/// Signals that are the program's business. A hang-up is ours: it ends us, and the program with us.
-const PASSED: [SignalKind; 5] = [
+/// Maximum number of bytes of input in one message.
+const MAX_CHUNK_BYTES: usize = 32 * 1024;
+/// After this many SIGINT or SIGTERM signals, clusterctl closes the connection, which kills the program.
+const MAX_STOP_SIGNALS: u32 = 3;
+/// Signals that are forwarded to the program. SIGHUP is not: it terminates clusterctl, and the program with it.
+const FORWARDED_SIGNALS: [SignalKind; 5] = [
     SignalKind::interrupt(),
     SignalKind::quit(),
     SignalKind::terminate(),
@@ -31,89 +31,97 @@ const PASSED: [SignalKind; 5] = [
     SignalKind::user_defined2(),
 ];
 
-pub type Reader = Box<dyn AsyncRead + Send + Unpin>;
-pub type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+pub type BoxedReader = Box<dyn AsyncRead + Send + Unpin>;
+pub type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// Where the program's input comes from and its output goes.
-pub struct Streams {
-    pub input: Option<Reader>,
-    pub output: Writer,
-    pub errors: Writer,
-    /// The program has a terminal, which follows ours in its size.
+/// The local streams that are connected to the program's stdin, stdout and stderr.
+pub struct ExecStreams {
+    pub input: Option<BoxedReader>,
+    pub output: BoxedWriter,
+    pub errors: BoxedWriter,
+    /// Whether the program has a terminal, whose size follows the local terminal's.
     pub terminal: bool,
-    /// From its start on every key goes to the program.
-    pub keys: bool,
-    /// Signals end this process's side, and are not the program's business.
-    pub own_signals: bool,
-    /// Bytes of input and output that went by.
-    pub passed: Arc<AtomicU64>,
+    /// Whether the local terminal switches to raw mode when the program starts, so that every key is sent to it.
+    pub raw_mode: bool,
+    /// Whether signals interrupt the local side instead of being forwarded to the program.
+    pub local_signals: bool,
+    /// Number of stdin and stdout bytes transferred so far.
+    pub transferred: Arc<AtomicU64>,
 }
 
-impl Streams {
-    pub fn of_process(interactive: bool, terminal: bool) -> Self {
+impl ExecStreams {
+    pub fn from_stdio(interactive: bool, terminal: bool) -> Self {
         Self {
-            input: interactive.then(|| Box::new(tokio::io::stdin()) as Reader),
+            input: interactive.then(|| Box::new(tokio::io::stdin()) as BoxedReader),
             output: Box::new(tokio::io::stdout()),
             errors: Box::new(tokio::io::stderr()),
             terminal,
-            keys: interactive && terminal,
-            own_signals: false,
-            passed: Arc::default(),
+            raw_mode: interactive && terminal,
+            local_signals: false,
+            transferred: Arc::default(),
         }
     }
 
-    /// Runs until the program has ended, or the reader of the output has closed it.
-    pub async fn join(
+    /// Forwards the streams until the program exits or the reader of the output closes it.
+    pub async fn attach(
         self,
         requests: mpsc::Sender<ExecRequest>,
         responses: Streaming<ExecResponse>,
     ) -> Result<ExecEnded, Error> {
         let credit = Arc::new(Semaphore::new(0));
-        let Self { input, output, errors, terminal, keys, own_signals, passed } = self;
-        let signals = pass_signals(&requests, own_signals)?;
-        let resizes = pass_sizes(terminal, &requests)?;
+        let Self {
+            input,
+            output,
+            errors,
+            terminal,
+            raw_mode: keys,
+            local_signals: own_signals,
+            transferred: passed,
+        } = self;
+        let signals = forward_signals(&requests, own_signals)?;
+        let resizes = forward_resizes(terminal, &requests)?;
         tokio::select! {
-            ended = receive(responses, &credit, output, errors, keys, &passed) => ended,
+            ended = receive_output(responses, &credit, output, errors, keys, &passed) => ended,
             signal = signals => Err(if own_signals {
                 Error::interrupted(signal)
             } else {
                 Error::refused(format!(
-                    "the program did not stop after {INSISTING} signals (last: {signal}); it is killed"
+                    "the program did not stop after {MAX_STOP_SIGNALS} signals (last: {signal}); it is killed"
                 ))
             }),
-            never = send(input, &credit, &requests, &passed) => match never {},
+            never = send_input(input, &credit, &requests, &passed) => match never {},
             never = resizes => match never {},
         }
     }
 }
 
-async fn receive(
+async fn receive_output(
     mut responses: Streaming<ExecResponse>,
     credit: &Semaphore,
-    mut output: Writer,
-    mut errors: Writer,
-    keys: bool,
-    passed: &AtomicU64,
+    mut output: BoxedWriter,
+    mut errors: BoxedWriter,
+    raw_mode: bool,
+    transferred: &AtomicU64,
 ) -> Result<ExecEnded, Error> {
-    let mut _raw = None;
+    let mut _raw_guard = None;
     loop {
-        let message = responses.message().await.map_err(|status| broken(Some(&status)))?;
-        let message = message.ok_or_else(|| broken(None))?;
+        let message = responses.message().await.map_err(|status| stream_error(Some(&status)))?;
+        let message = message.ok_or_else(|| stream_error(None))?;
         match message.item {
             Some(FromTask::Stdout(bytes)) => {
-                passed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-                if write(&mut output, &bytes).await.is_err() {
+                transferred.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                if write_and_flush(&mut output, &bytes).await.is_err() {
                     return Err(Error::reader_left());
                 }
             }
             // A user who closed stderr may still want stdout.
-            Some(FromTask::Stderr(bytes)) => drop(write(&mut errors, &bytes).await),
+            Some(FromTask::Stderr(bytes)) => drop(write_and_flush(&mut errors, &bytes).await),
             Some(FromTask::Credit(bytes)) => {
-                let bytes = usize::try_from(bytes).unwrap_or(CHUNK);
+                let bytes = usize::try_from(bytes).unwrap_or(MAX_CHUNK_BYTES);
                 credit.add_permits(bytes.min(Semaphore::MAX_PERMITS - credit.available_permits()));
             }
             Some(FromTask::Ended(ended)) => return Ok(ended),
-            Some(FromTask::Started(_)) if keys => _raw = Raw::begin()?,
+            Some(FromTask::Started(_)) if raw_mode => _raw_guard = RawModeGuard::enable()?,
             Some(
                 FromTask::Started(_)
                 | FromTask::NameTried(_)
@@ -125,9 +133,9 @@ async fn receive(
     }
 }
 
-/// What breaks under a program is the way to it, whatever the layers in between call that. Managers give
-/// their own refusals a code.
-fn broken(status: Option<&Status>) -> Error {
+/// Converts the failure of the response stream to an error. Only a manager's own errors carry a code; any other status
+/// is reported as a broken connection, whichever layer produced it.
+fn stream_error(status: Option<&Status>) -> Error {
     let error = Error::unreachable("the connection to the program broke; it is killed");
     match status {
         Some(status) if code_of(status).is_some() => Error::from_status(status),
@@ -136,31 +144,31 @@ fn broken(status: Option<&Status>) -> Error {
     }
 }
 
-async fn write(to: &mut Writer, bytes: &[u8]) -> std::io::Result<()> {
-    to.write_all(bytes).await?;
-    to.flush().await
+async fn write_and_flush(writer: &mut BoxedWriter, bytes: &[u8]) -> std::io::Result<()> {
+    writer.write_all(bytes).await?;
+    writer.flush().await
 }
 
-/// Sends input as far as the program reads it.
-async fn send(
-    input: Option<Reader>,
+/// Sends input within the flow-control credit, which is granted as the program reads.
+async fn send_input(
+    input: Option<BoxedReader>,
     credit: &Semaphore,
     requests: &mpsc::Sender<ExecRequest>,
-    passed: &AtomicU64,
+    transferred: &AtomicU64,
 ) -> std::convert::Infallible {
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; MAX_CHUNK_BYTES];
     if let Some(mut input) = input {
-        // Never closed.
-        while let Ok(first) = credit.acquire().await {
-            first.forget();
-            let length = 1 + credit.available_permits().min(CHUNK - 1);
-            // Input that cannot be read has ended.
+        // The semaphore is never closed.
+        while let Ok(permit) = credit.acquire().await {
+            permit.forget();
+            let length = 1 + credit.available_permits().min(MAX_CHUNK_BYTES - 1);
+            // A read error is treated as the end of input.
             let read = input.read(&mut chunk[..length]).await.unwrap_or_default();
             if read == 0 {
                 break;
             }
             credit.forget_permits(read - 1);
-            passed.fetch_add(read as u64, Ordering::Relaxed);
+            transferred.fetch_add(read as u64, Ordering::Relaxed);
             let item = Some(ToTask::Input(chunk[..read].to_vec()));
             if requests.send(ExecRequest { item }).await.is_err() {
                 break;
@@ -172,12 +180,12 @@ async fn send(
     std::future::pending().await
 }
 
-/// Sends the size of our terminal whenever it changes.
-fn pass_sizes(
+/// Sends the size of the local terminal whenever it changes.
+fn forward_resizes(
     terminal: bool,
     requests: &mpsc::Sender<ExecRequest>,
 ) -> Result<impl Future<Output = std::convert::Infallible> + use<>, Error> {
-    let mut changed = signal(SignalKind::window_change()).map_err(unwatched)?;
+    let mut changed = signal(SignalKind::window_change()).map_err(signal_setup_error)?;
     let requests = requests.clone();
     Ok(async move {
         while terminal && changed.recv().await.is_some() {
@@ -188,32 +196,32 @@ fn pass_sizes(
     })
 }
 
-fn unwatched(error: std::io::Error) -> Error {
+fn signal_setup_error(error: std::io::Error) -> Error {
     Error::refused("watching for signals").cause(error.to_string())
 }
 
-/// Passes signals on, unless they are `own`; resolves with one that ends us.
-fn pass_signals(
+/// Forwards signals to the program, unless `local_signals` is set. Resolves to the signal that ends the session.
+fn forward_signals(
     requests: &mpsc::Sender<ExecRequest>,
-    own: bool,
+    local_signals: bool,
 ) -> Result<impl Future<Output = i32> + use<>, Error> {
-    let watched = PASSED.iter().map(|kind| Ok((kind.as_raw_value(), signal(*kind)?)));
-    let watched: std::io::Result<Vec<(i32, Signal)>> = watched.collect();
-    let mut watched = watched.map_err(unwatched)?;
+    let listeners = FORWARDED_SIGNALS.iter().map(|kind| Ok((kind.as_raw_value(), signal(*kind)?)));
+    let listeners: std::io::Result<Vec<(i32, Signal)>> = listeners.collect();
+    let mut listeners = listeners.map_err(signal_setup_error)?;
     let requests = requests.clone();
     Ok(async move {
-        let mut stops = 0;
+        let mut stop_count = 0;
         loop {
-            let any = watched.iter_mut().map(|(number, signal)| {
+            let waits = listeners.iter_mut().map(|(number, signal)| {
                 Box::pin(async move {
                     signal.recv().await;
                     *number
                 })
             });
-            let (number, ..) = futures::future::select_all(any).await;
-            let ends = [SignalKind::interrupt(), SignalKind::terminate()];
-            stops += u32::from(ends.iter().any(|kind| kind.as_raw_value() == number));
-            if own || stops >= INSISTING {
+            let (number, ..) = futures::future::select_all(waits).await;
+            let stop_signals = [SignalKind::interrupt(), SignalKind::terminate()];
+            stop_count += u32::from(stop_signals.iter().any(|kind| kind.as_raw_value() == number));
+            if local_signals || stop_count >= MAX_STOP_SIGNALS {
                 return number;
             }
             let item = Some(ToTask::Signal(number.unsigned_abs()));

@@ -6,21 +6,21 @@ use cluster_client::Error;
 use cluster_pb::control::v1::ListImagesRequest;
 use serde::Serialize;
 
-use super::{refuse_failures, tell_left_out};
-use crate::filter::{Key, keep};
+use super::{check_node_errors, report_skipped_workers};
+use crate::filter::{FilterKey, apply_filters};
 use crate::invocation::Invocation;
-use crate::output::{Choice, Format, Table};
-use crate::text::bytes;
+use crate::output::{DockerListArgs, OutputFormat, Table};
+use crate::text::format_bytes;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ImageLsArgs {
     /// Only this node (default: all ready workers)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Print only the names
     #[arg(long, short)]
@@ -31,44 +31,44 @@ pub struct Args {
     no_trunc: bool,
 
     #[command(flatten)]
-    choice: Choice,
+    choice: DockerListArgs,
 }
 
-/// Of digests, as Docker shows them.
-const DIGITS: usize = 12;
+/// Number of hex digits in a shortened digest, as in Docker.
+const SHORT_DIGEST_LEN: usize = 12;
 
-const KEYS: &[Key<ImageView>] = &[
+const FILTER_KEYS: &[FilterKey<ImageView>] = &[
     ("reference", |row, pattern| {
-        matches(&row.name, pattern) || matches(split(&row.name).0, pattern)
+        glob_matches(&row.name, pattern) || glob_matches(split_tag(&row.name).0, pattern)
     }),
-    // As in Docker: a digest is no tag. `image prune` removes such.
-    ("dangling", |row, wanted| row.name.contains('@') == (wanted == "true")),
+    // As in Docker, an image that is named only by its digest is dangling. `image prune` removes such images.
+    ("dangling", |row, value| row.name.contains('@') == (value == "true")),
     ("node", |row, node| row.nodes.iter().any(|name| name == node)),
 ];
 
-/// Repository and tag.
-fn split(name: &str) -> (&str, &str) {
+/// Splits an image name into repository and tag.
+fn split_tag(name: &str) -> (&str, &str) {
     let name = name.split('@').next().unwrap_or_default();
     match name.rsplit_once(':') {
-        // The colon of a port is before a slash.
+        // A colon before a slash belongs to a port, not to a tag.
         Some((repository, tag)) if !tag.contains('/') => (repository, tag),
         _ => (name, "<none>"),
     }
 }
 
-/// A digest in a name is longer than all columns together.
-fn in_short(name: &str) -> String {
+/// Shortens the digest in an image name, which would otherwise be wider than all other columns together.
+fn shorten_name(name: &str) -> String {
     match name.split_once("@sha256:") {
         Some((name, hex)) => {
-            let hex: String = hex.chars().take(DIGITS).collect();
+            let hex: String = hex.chars().take(SHORT_DIGEST_LEN).collect();
             format!("{name}@sha256:{hex}…")
         }
         None => name.to_owned(),
     }
 }
 
-/// `*` stands for anything.
-fn matches(name: &str, pattern: &str) -> bool {
+/// Matches `name` against `pattern`, in which `*` stands for any sequence of characters.
+fn glob_matches(name: &str, pattern: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = name.strip_prefix(first) else { return false };
@@ -82,17 +82,17 @@ fn matches(name: &str, pattern: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// The same content under the same name, wherever it is.
+/// An image, identified by name and digest, with the nodes that store it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct ImageView {
     name: String,
     digest: String,
-    /// Unpacked.
+    /// Size of the unpacked image.
     size_bytes: u64,
     nodes: Vec<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ImageLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListImagesRequest { node: args.node.clone().unwrap_or_default() };
     let nodes = invocation.client()?.list_images(request).await?.nodes;
     let mut images: BTreeMap<(String, String), ImageView> = BTreeMap::new();
@@ -109,19 +109,19 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         }
     }
     let mut rows: Vec<ImageView> = images.into_values().collect();
-    keep(&mut rows, &args.choice.filter, KEYS)?;
+    apply_filters(&mut rows, &args.choice.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.quiet {
         rows.iter().try_for_each(|row| printer.data(&row.name))?;
-    } else if args.output == Format::Json {
+    } else if args.output == OutputFormat::Json {
         printer.json(&rows)?;
     } else {
         let mut table = Table::new(["IMAGE", "DIGEST", "SIZE", "NODES"]);
         for row in rows {
             let digest = row.digest.split_once(':').map_or(row.digest.as_str(), |(_, hex)| hex);
-            let digests = if args.no_trunc { digest.len() } else { DIGITS };
-            let digest: String = digest.chars().take(digests).collect();
-            let (repository, tag) = split(&row.name);
+            let digest_len = if args.no_trunc { digest.len() } else { SHORT_DIGEST_LEN };
+            let digest: String = digest.chars().take(digest_len).collect();
+            let (repository, tag) = split_tag(&row.name);
             let fields = [
                 ("Repository", repository),
                 ("Tag", tag),
@@ -129,19 +129,19 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
                 ("Image", row.name.as_str()),
             ];
             let fields = fields.map(|(name, value)| (name, value.to_owned()));
-            let name = if args.no_trunc { row.name } else { in_short(&row.name) };
-            table.row([name, digest, bytes(row.size_bytes), row.nodes.join(", ")]);
+            let name = if args.no_trunc { row.name } else { shorten_name(&row.name) };
+            table.row([name, digest, format_bytes(row.size_bytes), row.nodes.join(", ")]);
             fields.into_iter().for_each(|(name, value)| table.field(name, value));
         }
-        printer.listing(&table, args.choice.format.as_ref())?;
+        printer.formatted_table(&table, args.choice.format.as_ref())?;
     }
-    tell_left_out(invocation, args.node.as_deref()).await;
+    report_skipped_workers(invocation, args.node.as_deref()).await;
     let failed = nodes.iter().filter(|node| !node.error.is_empty());
     if failed.clone().count() == nodes.len() {
-        return refuse_failures("say what it has", &nodes);
+        return check_node_errors("say what it has", &nodes);
     }
     failed.for_each(|node| {
-        invocation.printer.say(&format!("{}: {}", node.node_name, node.error));
+        invocation.printer.message(&format!("{}: {}", node.node_name, node.error));
     });
     Ok(())
 }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_found_by_patterns() {
+    fn glob_matching_and_tag_splitting() {
         for (name, pattern, expected) in [
             ("nginx:1.27", "nginx:*", true),
             ("nginx:1.27", "*27", true),
@@ -160,9 +160,9 @@ mod tests {
             ("nginx", "nginx", true),
             ("aba", "ab*ba", false),
         ] {
-            assert_eq!(matches(name, pattern), expected, "{name} {pattern}");
+            assert_eq!(glob_matches(name, pattern), expected, "{name} {pattern}");
         }
-        assert_eq!(split("localhost:5000/web"), ("localhost:5000/web", "<none>"));
-        assert_eq!(split("localhost:5000/web:1"), ("localhost:5000/web", "1"));
+        assert_eq!(split_tag("localhost:5000/web"), ("localhost:5000/web", "<none>"));
+        assert_eq!(split_tag("localhost:5000/web:1"), ("localhost:5000/web", "1"));
     }
 }

@@ -4,12 +4,12 @@ use cluster_client::Error;
 use cluster_pb::control::v1::{NodeImages, RemoveImagesRequest};
 use cluster_wire::legacy::is_image_absent;
 
-use super::{refuse_failures, tell_left_out};
+use super::{check_node_errors, report_skipped_workers};
 use crate::invocation::{Invocation, for_each};
-use crate::text::bytes;
+use crate::text::format_bytes;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ImageRmArgs {
     /// Names, as shown by `image ls`
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
@@ -21,8 +21,8 @@ pub struct Args {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Images that tasks or kept revisions of services need are never removed.")]
-pub struct PruneArgs {
-    /// Also remove images with a tag; those that were loaded from archives may not exist in any registry
+pub struct ImagePruneArgs {
+    /// Also remove tagged images; images that were loaded from archives may not exist in any registry
     #[arg(
         long,
         short,
@@ -37,55 +37,54 @@ pub struct PruneArgs {
     node: Option<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ImageRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let removed = for_each(invocation, &args.images, async |invocation, image| {
-        let request = RemoveImagesRequest { image: image.clone(), ..on(args.node.as_ref()) };
+        let request =
+            RemoveImagesRequest { image: image.clone(), ..base_request(args.node.as_ref()) };
         let nodes = invocation.client()?.remove_images(request).await?.nodes;
-        is_gone(image, args.node.as_deref(), &nodes)?;
+        check_removed(image, args.node.as_deref(), &nodes)?;
         invocation.printer.data(image)
     })
     .await;
-    tell_left_out(invocation, args.node.as_deref()).await;
+    report_skipped_workers(invocation, args.node.as_deref()).await;
     removed
 }
 
-pub async fn prune(args: &PruneArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = RemoveImagesRequest { all: args.all, ..on(args.node.as_ref()) };
+pub async fn prune(args: &ImagePruneArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let request = RemoveImagesRequest { all: args.all, ..base_request(args.node.as_ref()) };
     let nodes = invocation.client()?.remove_images(request).await?.nodes;
     let freed: u64 = nodes.iter().map(|node| node.freed_bytes).sum();
-    invocation.printer.say(&format!("freed {}", bytes(freed)));
-    tell_left_out(invocation, args.node.as_deref()).await;
-    // A timer that tidies up shall not fail because a single node is away.
-    match nodes.iter().all(|node| !node.error.is_empty()) {
-        true => refuse_failures("remove images", &nodes),
-        false => {
-            let failed = nodes.iter().filter(|node| !node.error.is_empty());
-            failed.for_each(|node| {
-                invocation.printer.say(&format!("{}: {}", node.node_name, node.error));
-            });
-            Ok(())
-        }
+    invocation.printer.message(&format!("freed {}", format_bytes(freed)));
+    report_skipped_workers(invocation, args.node.as_deref()).await;
+    // Fail only if all nodes failed: a scheduled cleanup should not fail because one node is unreachable.
+    if nodes.iter().all(|node| !node.error.is_empty()) {
+        check_node_errors("remove images", &nodes)
+    } else {
+        let failed = nodes.iter().filter(|node| !node.error.is_empty());
+        failed.for_each(|node| {
+            invocation.printer.message(&format!("{}: {}", node.node_name, node.error));
+        });
+        Ok(())
     }
 }
 
-/// Nodes that never had the image are as they should be, if some other had it.
-fn is_gone(image: &str, only: Option<&str>, nodes: &[NodeImages]) -> Result<(), Error> {
-    refuse_failures(
+/// Checks that `image` was removed. A node that did not have the image is not an error, unless no node had it.
+fn check_removed(image: &str, only: Option<&str>, nodes: &[NodeImages]) -> Result<(), Error> {
+    check_node_errors(
         &format!("remove {image}"),
         nodes.iter().filter(|node| !is_image_absent(node)),
     )?;
-    match nodes.iter().all(is_image_absent) {
-        true => {
-            let message = match only {
-                Some(node) => format!("{node} has no image `{image}`"),
-                None => format!("no node that is ready has an image `{image}`"),
-            };
-            Err(Error::refused(message).hint("`clusterctl image ls` lists them"))
-        }
-        false => Ok(()),
+    if nodes.iter().all(is_image_absent) {
+        let message = match only {
+            Some(node) => format!("{node} has no image `{image}`"),
+            None => format!("no node that is ready has an image `{image}`"),
+        };
+        Err(Error::refused(message).hint("`clusterctl image ls` lists them"))
+    } else {
+        Ok(())
     }
 }
 
-fn on(node: Option<&String>) -> RemoveImagesRequest {
+fn base_request(node: Option<&String>) -> RemoveImagesRequest {
     RemoveImagesRequest { node: node.cloned().unwrap_or_default(), ..Default::default() }
 }

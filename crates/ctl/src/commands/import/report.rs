@@ -1,68 +1,77 @@
-//! `import docker` without `--go`: reads Docker, writes the files, and reads them again as `stack deploy` would.
+//! `import docker` without `--go`: inspects Docker, writes the Compose files, and validates them as `stack deploy`
+//! would.
 
 mod view;
 
 use cluster_client::Error;
-use cluster_compose::stack::{self, Stack, written_folders};
-use cluster_compose::{Node, Problem};
-use cluster_import::engine::Reader;
-use cluster_import::moving::specs;
-use cluster_import::{Application, Draft, Review, Snapshot, Swarm, files};
+use cluster_compose::stack::{self, Stack, writable_dir_volumes};
+use cluster_compose::{ComposeError, YamlNode};
+use cluster_import::engine::DockerReader;
+use cluster_import::migration::specs;
+use cluster_import::{
+    Application, ComposeDraft, ComposeReview, DockerSnapshot, SwarmStatus, files,
+};
 
 use self::view::ReportView;
-use super::Args;
-use crate::commands::stack::{Files, Project, check};
+use super::ImportDockerArgs;
+use crate::commands::stack::{ComposeFileArgs, ComposeProject, validate_stack};
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let reader = Reader::open(args.host()?, invocation.global.timeout).await?;
-    let docker = snapshot(&reader).await?;
-    let all = cluster_import::applications(&docker, &args.dir);
-    let view = ReportView::of(&reviewed(&docker, &all, args)?, &all, &docker, args);
+pub async fn run(args: &ImportDockerArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let reader = DockerReader::open(args.host()?, invocation.global.timeout).await?;
+    let docker = read_snapshot(&reader).await?;
+    let all = cluster_import::group_applications(&docker, &args.dir);
+    let view = ReportView::new(&review_selected(&docker, &all, args)?, &all, &docker, args);
     match args.output {
-        Format::Json => invocation.printer.json(&view),
-        Format::Table => invocation.printer.raw(view.text(args).as_bytes()),
+        OutputFormat::Json => invocation.printer.json(&view),
+        OutputFormat::Table => invocation.printer.raw(view.to_text(args).as_bytes()),
     }
 }
 
-/// Reads what runs, writes the files and reads them again: all applications, or exactly the one that is named.
-pub async fn applications(reader: &Reader, args: &Args) -> Result<Vec<Application>, Error> {
-    let docker = snapshot(reader).await?;
-    reviewed(&docker, &cluster_import::applications(&docker, &args.dir), args)
+/// Inspects Docker, then writes and validates the Compose files of all applications, or only of the one that `args`
+/// names.
+pub async fn review_applications(
+    reader: &DockerReader,
+    args: &ImportDockerArgs,
+) -> Result<Vec<Application>, Error> {
+    let docker = read_snapshot(reader).await?;
+    review_selected(&docker, &cluster_import::group_applications(&docker, &args.dir), args)
 }
 
-async fn snapshot(reader: &Reader) -> Result<Snapshot, Error> {
-    let docker = Snapshot::read(reader).await?;
-    match docker.swarm() {
-        Swarm::Locked => Err(Error::refused("the Swarm is locked, so its services cannot be read")
-            .hint("run `docker swarm unlock`, or run this on another manager")),
-        Swarm::Unwell(state) => Err(Error::refused("the Swarm's services cannot be read")
+async fn read_snapshot(reader: &DockerReader) -> Result<DockerSnapshot, Error> {
+    let docker = DockerSnapshot::read(reader).await?;
+    match docker.swarm_status() {
+        SwarmStatus::Locked => {
+            Err(Error::refused("the Swarm is locked, so its services cannot be read")
+                .hint("run `docker swarm unlock`, or run this on another manager"))
+        }
+        SwarmStatus::Unhealthy(state) => Err(Error::refused("the Swarm's services cannot be read")
             .cause(format!("the state of this node is: {state}"))
             .hint("run this on a manager that `docker node ls` shows as reachable")),
-        Swarm::None | Swarm::Manager | Swarm::Worker(_) => Ok(docker),
+        SwarmStatus::None | SwarmStatus::Manager | SwarmStatus::Worker(_) => Ok(docker),
     }
 }
 
-fn reviewed(
-    docker: &Snapshot,
+fn review_selected(
+    docker: &DockerSnapshot,
     all: &[Application],
-    args: &Args,
+    args: &ImportDockerArgs,
 ) -> Result<Vec<Application>, Error> {
-    let is_wanted = |it: &&Application| match &args.application {
-        Some(name) => it.name == *name,
-        None => !it.is_stopped() || files::has_moved(it),
+    let is_selected = |app: &&Application| match &args.application {
+        Some(name) => app.name == *name,
+        None => !app.is_stopped() || files::has_moved(app),
     };
-    let wanted: Vec<&Application> = all.iter().filter(is_wanted).collect();
-    let is_worker = matches!(docker.swarm(), Swarm::Worker(_));
-    if wanted.is_empty() && (is_worker || args.application.is_some()) {
-        return Err(none_found(docker, all, args));
+    let selected: Vec<&Application> = all.iter().filter(is_selected).collect();
+    let is_worker = matches!(docker.swarm_status(), SwarmStatus::Worker(_));
+    if selected.is_empty() && (is_worker || args.application.is_some()) {
+        return Err(not_found_error(docker, all, args));
     }
-    wanted.into_iter().map(|it| review(it.clone(), docker, all)).collect()
+    selected.into_iter().map(|app| review(app.clone(), docker, all)).collect()
 }
 
-fn none_found(docker: &Snapshot, all: &[Application], args: &Args) -> Error {
-    if let Swarm::Worker(managers) = docker.swarm() {
+fn not_found_error(docker: &DockerSnapshot, all: &[Application], args: &ImportDockerArgs) -> Error {
+    if let SwarmStatus::Worker(managers) = docker.swarm_status() {
         let message =
             format!("{} is a worker of its Swarm, and cannot list services", docker.hostname());
         return Error::refused(message)
@@ -70,8 +79,8 @@ fn none_found(docker: &Snapshot, all: &[Application], args: &Args) -> Error {
     }
     let name = args.application.as_deref().unwrap_or_default();
     let error = Error::refused(format!("Docker has no application `{name}`"));
-    let names: Vec<&str> = all.iter().map(|it| it.name.as_str()).collect();
-    match all.iter().find(|it| it.members.iter().any(|member| member.name == name)) {
+    let names: Vec<&str> = all.iter().map(|app| app.name.as_str()).collect();
+    match all.iter().find(|app| app.members.iter().any(|member| member.name == name)) {
         Some(owner) => {
             error.hint(format!("it is a part of `{}`, which moves as a whole", owner.name))
         }
@@ -83,58 +92,68 @@ fn none_found(docker: &Snapshot, all: &[Application], args: &Args) -> Error {
 
 fn review(
     mut application: Application,
-    docker: &Snapshot,
+    docker: &DockerSnapshot,
     all: &[Application],
 ) -> Result<Application, Error> {
-    // Its specs have lost replicas and ports, and so would a file that is written from them.
-    let stopped = application.members.iter().find_map(|member| specs::stopped_by(&member.json));
-    let elsewhere = stopped.filter(|_| !files::has_moved(&application)).map(str::to_owned);
-    if let Some(folder) = elsewhere {
-        application.files = vec![std::path::Path::new(&folder).join("move.json")];
+    // An import has removed the replicas and ports from the application's specs, so a Compose file that is generated
+    // from them would lack these too.
+    let move_dir = application.members.iter().find_map(|member| specs::migration_dir(&member.json));
+    let other_move_dir = move_dir.filter(|_| !files::has_moved(&application)).map(str::to_owned);
+    if let Some(dir) = other_move_dir {
+        application.files = vec![std::path::Path::new(&dir).join("move.json")];
         let message = "a move has stopped it on Docker; give the --dir of that move";
-        Review::refuse(&mut application, message);
+        ComposeReview::record_error(&mut application, message);
         return Ok(application);
     }
-    let draft = Draft::of(&mut application, docker);
-    let origin = files::provide(&mut application, &draft.root).map_err(|error| {
+    let draft = ComposeDraft::from_application(&mut application, docker);
+    let origin = files::prepare_files(&mut application, &draft.root).map_err(|error| {
         Error::refused(format!("writing the Compose file in {}", application.folder.display()))
             .cause(error.to_string())
             .hint("name another folder with --dir")
     })?;
-    // What Docker has of it now is what `--go` left there.
+    // Docker now has only the stopped remains that `--go` left, so there is nothing to review.
     if files::has_moved(&application) {
         return Ok(application);
     }
-    match load(&mut application) {
+    match load_project(&mut application) {
         Ok(mut project) => {
             let root = project.loaded.root.clone();
-            // `--go` imports them, however large they are.
-            project.volumes = project.with_surroundings(|around| written_folders(&root, around));
+            // `--go` imports the directories that services write to as volumes, regardless of their size.
+            project.volumes = project.with_context(|context| writable_dir_volumes(&root, context));
             let unset = std::mem::take(&mut project.loaded.unset);
-            let review = Review { docker, all, draft: &draft, origin: &origin, unset: &unset };
-            review.judge(&mut application, &root, |root| read_checked(&project, root));
+            let review = ComposeReview {
+                docker,
+                all_applications: all,
+                draft: &draft,
+                origin: &origin,
+                unset_variables: &unset,
+            };
+            review.collect_findings(&mut application, &root, |root| read_checked(&project, root));
         }
-        Err(error) => Review::refuse(&mut application, &told(error)),
+        Err(error) => ComposeReview::record_error(&mut application, &flatten_error(error)),
     }
     Ok(application)
 }
 
-/// Reads a tree in the project's surroundings, with the checks that need no cluster.
-fn read_checked(project: &Project, root: &Node) -> Result<Stack, Problem> {
-    let stack = project.with_surroundings(|around| stack::read(root, around))?;
-    check(&stack).map_err(|refusal| Problem::new(refusal.place, told(refusal.error)))?;
+/// Reads a Compose document in the project's context, and runs the checks that need no cluster.
+fn read_checked(project: &ComposeProject, root: &YamlNode) -> Result<Stack, ComposeError> {
+    let stack = project.with_context(|context| stack::read(root, context))?;
+    validate_stack(&stack).map_err(|rejection| {
+        ComposeError::new(rejection.location, flatten_error(rejection.error))
+    })?;
     Ok(stack)
 }
 
-fn load(application: &mut Application) -> Result<Project, Error> {
-    let mut project = Files::of(application).read()?;
-    Review::choose_profiles(application, &project.loaded.root);
+fn load_project(application: &mut Application) -> Result<ComposeProject, Error> {
+    let mut project = ComposeFileArgs::from_application(application).load_project()?;
+    ComposeReview::choose_profiles(application, &project.loaded.root);
     if !application.profiles.is_empty() {
-        project = Files::of(application).read()?;
+        project = ComposeFileArgs::from_application(application).load_project()?;
     }
     Ok(project)
 }
 
-fn told(error: Error) -> String {
+/// Joins an error's message, causes and hint into one line.
+fn flatten_error(error: Error) -> String {
     [error.message].into_iter().chain(error.causes).chain(error.hint).collect::<Vec<_>>().join("; ")
 }

@@ -1,5 +1,5 @@
-//! `lab chaos`: finds the lab and hands over to `cluster-chaos`, which stays away from the machines of
-//! those who only operate a cluster.
+//! `lab chaos`: selects the lab and executes `cluster-chaos`. That is a separate binary, so that hosts that only
+//! operate a cluster do not need it.
 
 use std::env;
 use std::ffi::OsStr;
@@ -10,16 +10,16 @@ use std::process::Command;
 
 use cluster_client::Error;
 
-use super::Which;
+use super::LabSelector;
 use crate::invocation::Invocation;
 
-const PROGRAM: &str = "cluster-chaos";
-const MINUTES_MAX: f64 = 24.0 * 60.0;
+const CHAOS_BINARY: &str = "cluster-chaos";
+const MAX_MINUTES: f64 = 24.0 * 60.0;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabChaosArgs {
     /// How long to inject faults; setup and checks take extra time
-    #[arg(long, value_name = "M", default_value = "5", value_parser = minutes)]
+    #[arg(long, value_name = "M", default_value = "5", value_parser = parse_minutes)]
     minutes: f64,
 
     /// The same seed repeats the same faults on the same nodes at the same times (default: random)
@@ -36,21 +36,22 @@ pub struct Args {
     image: String,
 
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
-fn minutes(text: &str) -> Result<f64, String> {
+fn parse_minutes(text: &str) -> Result<f64, String> {
     let minutes: Option<f64> = text.parse().ok();
-    let minutes = minutes.filter(|minutes| *minutes > 0.0 && *minutes <= MINUTES_MAX);
+    let minutes = minutes.filter(|minutes| *minutes > 0.0 && *minutes <= MAX_MINUTES);
     minutes
         .ok_or_else(|| format!("`{text}` is not a number of minutes; write for example 5 or 0.5"))
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
+pub fn run(args: &LabChaosArgs, invocation: &mut Invocation) -> Result<i32, Error> {
     let lab = args.which.open(invocation)?;
-    let own = env::current_exe().unwrap_or_default();
-    let mut command = command(args, lab.name(), &program(&own, env::var_os("PATH").as_deref()));
-    // It takes this process's place, so that signals and exit codes are its own.
+    let exe = env::current_exe().unwrap_or_default();
+    let mut command =
+        build_command(args, lab.name(), &find_binary(&exe, env::var_os("PATH").as_deref()));
+    // `exec` replaces this process, so `cluster-chaos` receives the signals and determines the exit code.
     let error = command.exec();
     let failed = Error::refused(format!("starting {}", command.get_program().display()));
     Err(match error.kind() {
@@ -63,17 +64,17 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
     .cause(error.to_string()))
 }
 
-/// Beside this program, else where the package has it, else wherever the shell would find it.
-fn program(own: &Path, path: Option<&OsStr>) -> PathBuf {
-    let folders = env::split_paths(path.unwrap_or_default());
-    let own = own.parent().map(Path::to_owned);
-    let known = own.into_iter().chain([PathBuf::from("/usr/lib/clusterctl")]).chain(folders);
-    let mut programs = known.map(|folder| folder.join(PROGRAM));
-    programs.find(|program| program.is_file()).unwrap_or_else(|| PROGRAM.into())
+/// Searches for `cluster-chaos` next to this executable, then in the package's directory, then in `PATH`.
+fn find_binary(exe: &Path, path: Option<&OsStr>) -> PathBuf {
+    let path_dirs = env::split_paths(path.unwrap_or_default());
+    let exe_dir = exe.parent().map(Path::to_owned);
+    let dirs = exe_dir.into_iter().chain([PathBuf::from("/usr/lib/clusterctl")]).chain(path_dirs);
+    let mut candidates = dirs.map(|dir| dir.join(CHAOS_BINARY));
+    candidates.find(|binary| binary.is_file()).unwrap_or_else(|| CHAOS_BINARY.into())
 }
 
-fn command(args: &Args, lab: &str, program: &Path) -> Command {
-    let mut command = Command::new(program);
+fn build_command(args: &LabChaosArgs, lab: &str, binary: &Path) -> Command {
+    let mut command = Command::new(binary);
     command.args(["--name", lab, "--image", &args.image]);
     command.args(["--minutes", &args.minutes.to_string()]);
     if let Some(seed) = args.seed {
@@ -90,23 +91,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minutes_may_be_broken() {
-        assert_eq!(minutes("5"), Ok(5.0));
-        assert_eq!(minutes("0.5"), Ok(0.5));
+    fn minutes_may_be_fractional() {
+        assert_eq!(parse_minutes("5"), Ok(5.0));
+        assert_eq!(parse_minutes("0.5"), Ok(0.5));
         for text in ["", "0", "-1", "x", "NaN", "inf", "1e9"] {
-            assert!(minutes(text).is_err(), "{text}");
+            assert!(parse_minutes(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn the_program_beside_this_one_comes_first() {
-        let (own, path) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let found = || program(&own.path().join("clusterctl"), Some(path.path().as_os_str()));
-        std::fs::write(path.path().join(PROGRAM), "").unwrap();
+    fn binary_next_to_clusterctl_is_preferred() {
+        let (exe_dir, path) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let find =
+            || find_binary(&exe_dir.path().join("clusterctl"), Some(path.path().as_os_str()));
+        std::fs::write(path.path().join(CHAOS_BINARY), "").unwrap();
         if !Path::new("/usr/lib/clusterctl").exists() {
-            assert_eq!(found(), path.path().join(PROGRAM));
+            assert_eq!(find(), path.path().join(CHAOS_BINARY));
         }
-        std::fs::write(own.path().join(PROGRAM), "").unwrap();
-        assert_eq!(found(), own.path().join(PROGRAM));
+        std::fs::write(exe_dir.path().join(CHAOS_BINARY), "").unwrap();
+        assert_eq!(find(), exe_dir.path().join(CHAOS_BINARY));
     }
 }

@@ -3,34 +3,35 @@
 use cluster_client::{Error, contexts};
 use cluster_lab::{Lab, default_base};
 
-use super::{Which, context, explain};
+use super::{LabSelector, context, to_cli_error};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabDownArgs {
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub fn run(args: &LabDownArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let name = args.which.name(invocation)?;
     let base = default_base();
     let lab = Lab::open(&name);
     let cluster = lab.as_ref().ok().and_then(|lab| contexts::load(&lab.context_file()).ok());
     match lab {
-        Ok(lab) => lab.down().map_err(|error| explain(&error))?,
-        // What a killed `up` or `down` left is removed, too; a lab that never was is an error.
+        Ok(lab) => lab.down().map_err(|error| to_cli_error(&error))?,
+        // Also remove the leftovers of a killed `up` or `down`. A lab that left nothing behind is an error.
         Err(error) => {
-            let left = Lab::leftovers_in(&base, &name).map_err(|error| explain(&error))?;
-            if left.is_empty() {
-                return Err(explain(&error));
+            let leftovers =
+                Lab::leftovers_in(&base, &name).map_err(|error| to_cli_error(&error))?;
+            if leftovers.is_empty() {
+                return Err(to_cli_error(&error));
             }
-            Lab::remove_in(&base, &name).map_err(|error| explain(&error))?;
+            Lab::remove_in(&base, &name).map_err(|error| to_cli_error(&error))?;
         }
     }
     if let Some(cluster) = cluster {
-        context::forget(&cluster.cluster_id)?;
+        context::remove_all(&cluster.cluster_id)?;
     }
-    invocation.printer.say(&format!("lab {name} is gone"));
+    invocation.printer.message(&format!("lab {name} is gone"));
     Ok(())
 }

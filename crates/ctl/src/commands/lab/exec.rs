@@ -4,15 +4,15 @@ use std::os::unix::process::CommandExt;
 
 use cluster_client::Error;
 
-use super::{Which, explain};
+use super::{LabSelector, to_cli_error};
 use crate::invocation::Invocation;
 
-/// As shells have it for commands that cannot be run.
-const CANNOT_RUN: i32 = 127;
+/// The exit code that shells use for a command that cannot be run.
+const EXIT_CANNOT_RUN: i32 = 127;
 
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "clusterctl lab exec [OPTIONS] NODE|client -- COMMAND [ARG]...")]
-pub struct Args {
+pub struct LabExecArgs {
     /// A node, or `client`
     #[arg(value_name = "NODE|client")]
     place: String,
@@ -22,16 +22,17 @@ pub struct Args {
     command: Vec<String>,
 
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
-/// Becomes the command, so that streams, signals and exit code are its own.
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
-    let lab = args.which.open_harmlessly(invocation)?;
-    let mut command = lab.command(&args.place, &args.command).map_err(|error| explain(&error))?;
+/// Replaces this process with the command, which inherits its streams and signals and determines the exit code.
+pub fn run(args: &LabExecArgs, invocation: &mut Invocation) -> Result<i32, Error> {
+    let lab = args.which.open_or_only_lab(invocation)?;
+    let mut command =
+        lab.command(&args.place, &args.command).map_err(|error| to_cli_error(&error))?;
     let error = command.exec();
     let program = args.command.first().map(String::as_str).unwrap_or_default();
     let report = Error::refused(format!("running {program} on {}", args.place));
     invocation.printer.error(&report.cause(error.to_string()));
-    Ok(CANNOT_RUN)
+    Ok(EXIT_CANNOT_RUN)
 }

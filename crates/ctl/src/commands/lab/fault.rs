@@ -1,63 +1,63 @@
-//! `lab kill|pause|resume|cut|heal|kill-agent|start-agent NODE…` and the like
+//! `lab kill|pause|resume|cut|heal|kill-agent|start-agent NODE…` and other commands that inject or repair a fault.
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_lab::{Direction, Lab};
+use cluster_lab::{Lab, LinkDirection};
 
-use super::{Which, explain};
+use super::{LabSelector, to_cli_error};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabFaultArgs {
     /// Nodes, such as worker-1
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct CutArgs {
+pub struct LabCutArgs {
     #[command(flatten)]
-    args: Args,
+    args: LabFaultArgs,
 
     /// Drop only incoming or only outgoing traffic
     #[arg(long)]
-    direction: Option<Way>,
+    direction: Option<TrafficDirection>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Way {
+pub enum TrafficDirection {
     In,
     Out,
 }
 
-impl From<Way> for Direction {
-    fn from(way: Way) -> Self {
-        match way {
-            Way::In => Self::In,
-            Way::Out => Self::Out,
+impl From<TrafficDirection> for LinkDirection {
+    fn from(direction: TrafficDirection) -> Self {
+        match direction {
+            TrafficDirection::In => Self::In,
+            TrafficDirection::Out => Self::Out,
         }
     }
 }
 
 pub fn run(
-    args: &Args,
+    args: &LabFaultArgs,
     invocation: &mut Invocation,
-    act: impl Fn(&Lab, &str) -> cluster_lab::Result<()>,
+    action: impl Fn(&Lab, &str) -> cluster_lab::Result<()>,
 ) -> Result<(), Error> {
     let lab = args.which.open(invocation)?;
     for node in &args.nodes {
-        act(&lab, node).map_err(|error| explain(&error))?;
+        action(&lab, node).map_err(|error| to_cli_error(&error))?;
         invocation.printer.data(node)?;
     }
     Ok(())
 }
 
-pub fn cut(args: &CutArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub fn cut(args: &LabCutArgs, invocation: &mut Invocation) -> Result<(), Error> {
     run(&args.args, invocation, |lab, node| match args.direction {
         None => lab.cut(node),
-        Some(way) => lab.cut_one_way(node, way.into()),
+        Some(direction) => lab.cut_one_way(node, direction.into()),
     })
 }

@@ -6,37 +6,37 @@ use std::time::Duration;
 use cluster_client::{Client, Error, contexts};
 use cluster_lab::Lab;
 
-use super::Which;
+use super::LabSelector;
 use crate::commands::image;
-use crate::commands::image::source::{self, Archive};
-use crate::invocation::{Invocation, wait};
+use crate::commands::image::source::{self, ArchiveReader};
+use crate::invocation::{Invocation, block_on};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabLoadImageArgs {
     /// An archive (OCI, `docker save`), `-` for standard input, or else an image of this machine's
     /// Docker or Podman, such as app:1
     #[arg(value_name = "ARCHIVE|-|IMAGE")]
     archive: PathBuf,
 
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = args.which.open_harmlessly(invocation)?;
+pub fn run(args: &LabLoadImageArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let lab = args.which.open_or_only_lab(invocation)?;
     let archive = source::open(&args.archive)?;
     let names = load(&lab, archive, invocation.global.timeout)?;
-    invocation.printer.say(&format!("every worker has {}", names.join(", ")));
+    invocation.printer.message(&format!("every worker has {}", names.join(", ")));
     names.iter().try_for_each(|name| invocation.printer.data(name))
 }
 
-/// Puts the images of an archive on all workers that are ready; returns their names.
-pub fn load(lab: &Lab, archive: Archive, timeout: Duration) -> Result<Vec<String>, Error> {
+/// Loads the images of an archive on all ready workers, and returns their names.
+pub fn load(lab: &Lab, archive: ArchiveReader, timeout: Duration) -> Result<Vec<String>, Error> {
     let client = Client::new(&contexts::load(&lab.context_file())?, timeout)?;
-    let nodes = wait(image::load::put_on_workers(client, archive, None, |_| {}))?;
+    let nodes = block_on(image::load::load_on_workers(client, archive, None, |_| {}))?;
     if let Some(failed) = nodes.iter().find(|node| !node.error.is_empty()) {
         let failure = Error::refused(format!("loading the image on {}", failed.node_name));
         return Err(failure.cause(failed.error.clone()));
     }
-    Ok(image::load::names(&nodes).into_iter().map(str::to_owned).collect())
+    Ok(image::load::image_names(&nodes).into_iter().map(str::to_owned).collect())
 }

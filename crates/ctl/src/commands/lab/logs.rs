@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use cluster_client::Error;
 
-use super::{Which, explain, io_error};
+use super::{LabSelector, io_error, to_cli_error};
 use crate::invocation::Invocation;
 
-const POLL: Duration = Duration::from_millis(200);
-const CHUNK: usize = 64 * 1024;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabLogsArgs {
     /// A node, such as manager-1
     node: String,
 
@@ -22,19 +22,19 @@ pub struct Args {
     follow: bool,
 
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = args.which.open_harmlessly(invocation)?;
-    // Refuses names of nodes that are not there.
-    lab.agent_exit(&args.node).map_err(|error| explain(&error))?;
+pub fn run(args: &LabLogsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let lab = args.which.open_or_only_lab(invocation)?;
+    // This call only validates the node name: it fails for an unknown node.
+    lab.agent_exit(&args.node).map_err(|error| to_cli_error(&error))?;
     let path = lab.log_path(&args.node);
     let mut file = File::open(&path).map_err(|error| io_error("opening", &path, &error))?;
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         match file.read(&mut chunk).map_err(|error| io_error("reading", &path, &error))? {
-            0 if args.follow => std::thread::sleep(POLL),
+            0 if args.follow => std::thread::sleep(POLL_INTERVAL),
             0 => return Ok(()),
             count => invocation.printer.raw(&chunk[..count])?,
         }

@@ -1,18 +1,18 @@
 //! `lab ls`
 
 use cluster_client::Error;
-use cluster_lab::{Lab, NodeState, NodeStatus, Role, default_base};
+use cluster_lab::{Lab, NodeRole, NodeState, NodeStatus, default_base};
 use serde::Serialize;
 
-use super::{explain, which};
+use super::{selector, to_cli_error};
 use crate::invocation::Invocation;
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, Table};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabLsArgs {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Print names only
     #[arg(long, short)]
@@ -20,9 +20,9 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct LabRow {
     name: String,
-    /// Whether commands are about this one when they name none.
+    /// Whether commands use this lab when `--name` is not given.
     current: bool,
     managers: usize,
     workers: usize,
@@ -31,16 +31,17 @@ struct Row {
     state: &'static str,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let meant = which::of_context(&which::known()?, invocation.global.selection().find());
-    let current = meant.ok().map(|meant| meant.name);
-    let labs = Lab::all_in(&default_base()).map_err(|error| explain(&error))?;
+pub fn run(args: &LabLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let selected =
+        selector::select_by_context(&selector::local_labs()?, invocation.global.selection().find());
+    let current = selected.ok().map(|selected| selected.name);
+    let labs = Lab::all_in(&default_base()).map_err(|error| to_cli_error(&error))?;
     if args.quiet {
         return labs.iter().try_for_each(|lab| invocation.printer.data(lab.name()));
     }
-    let rows: Vec<Row> =
-        labs.iter().map(|lab| row(lab, current.as_deref() == Some(lab.name()))).collect();
-    if args.output == Format::Json {
+    let rows: Vec<LabRow> =
+        labs.iter().map(|lab| to_row(lab, current.as_deref() == Some(lab.name()))).collect();
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&rows);
     }
     let mut table = Table::new(["NAME", "CURRENT", "MANAGERS", "WORKERS", "ON", "STATE"]);
@@ -58,19 +59,19 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     invocation.printer.table(&table)
 }
 
-fn row(lab: &Lab, current: bool) -> Row {
+fn to_row(lab: &Lab, current: bool) -> LabRow {
     let status = lab.is_complete().and_then(|complete| Ok((complete, lab.status()?)));
-    // A lab of a newer release must not hide the others.
+    // A lab that cannot be read, such as one created by a newer release, must not fail the whole list.
     let (state, nodes) = match status {
-        Ok((complete, nodes)) => (state(complete, &nodes), nodes),
+        Ok((complete, nodes)) => (lab_state(complete, &nodes), nodes),
         Err(_) => ("unreadable", Vec::new()),
     };
     let count = |role| nodes.iter().filter(|node| node.role == role).count();
-    Row {
+    LabRow {
         name: lab.name().to_owned(),
         current,
-        managers: count(Role::Manager),
-        workers: count(Role::Worker),
+        managers: count(NodeRole::Manager),
+        workers: count(NodeRole::Worker),
         nodes_on: nodes.iter().filter(|node| is_on(node)).count(),
         state,
     }
@@ -80,13 +81,13 @@ fn is_on(node: &NodeStatus) -> bool {
     node.state != NodeState::Stopped
 }
 
-fn state(complete: bool, nodes: &[NodeStatus]) -> &'static str {
+fn lab_state(complete: bool, nodes: &[NodeStatus]) -> &'static str {
     if !complete {
         return "incomplete";
     }
     match nodes.iter().filter(|node| is_on(node)).count() {
         0 => "stopped",
-        on if on == nodes.len() => "running",
+        count if count == nodes.len() => "running",
         _ => "partly-stopped",
     }
 }

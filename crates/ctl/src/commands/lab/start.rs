@@ -3,19 +3,19 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::Error;
-use cluster_lab::{Lab, Settled};
+use cluster_lab::{Lab, StartupReport};
 
-use super::{Which, context, explain};
+use super::{LabSelector, context, to_cli_error};
 use crate::invocation::Invocation;
 
-/// For nodes that are started one by one: managers without a majority, and workers without managers, do
-/// not get to work, and that is no fault.
-const ONE_WITHIN: Duration = Duration::from_secs(3);
-/// All nodes together find each other in about two seconds.
-const ALL_WITHIN: Duration = Duration::from_secs(60);
+/// How long to wait for individually started nodes. A timeout is not an error, because managers without a quorum and
+/// workers without managers cannot become ready.
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait when the whole lab is started, which normally takes about two seconds.
+const LAB_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabStartArgs {
     /// Nodes, such as worker-1 (default: all that are off, for example after a reboot of this
     /// machine)
     #[arg(value_name = "NODE")]
@@ -26,69 +26,75 @@ pub struct Args {
     new_disk: bool,
 
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = match args.new_disk {
-        true => args.which.open(invocation)?,
-        false => args.which.open_harmlessly(invocation)?,
+pub fn run(args: &LabStartArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let lab = if args.new_disk {
+        args.which.open(invocation)?
+    } else {
+        args.which.open_or_only_lab(invocation)?
     };
     if args.nodes.is_empty() {
-        let started = all(&lab, invocation)?;
+        let started = start_all(&lab, invocation)?;
         return started.iter().try_for_each(|node| invocation.printer.data(node));
     }
     for node in &args.nodes {
-        let started = match args.new_disk {
-            true => lab.start_anew(node),
-            false => lab.start(node).and_then(|()| lab.revive_agent(node)),
+        let started = if args.new_disk {
+            lab.wipe_and_rejoin(node)
+        } else {
+            lab.start(node).and_then(|()| lab.restart_exited_agent(node))
         };
-        started.map_err(|error| explain(&error))?;
+        started.map_err(|error| to_cli_error(&error))?;
     }
     context::refresh(&lab)?;
-    let Settled { ended, .. } =
-        lab.settle(&args.nodes, ONE_WITHIN).map_err(|error| explain(&error))?;
+    let StartupReport { exited: ended, .. } = lab
+        .wait_for_startup(&args.nodes, NODE_START_TIMEOUT)
+        .map_err(|error| to_cli_error(&error))?;
     match ended.as_slice() {
         [] => args.nodes.iter().try_for_each(|node| invocation.printer.data(node)),
         [first, others @ ..] => {
-            others.iter().for_each(|error| invocation.printer.error(&explained(&lab, error)));
-            Err(explained(&lab, first))
+            others
+                .iter()
+                .for_each(|error| invocation.printer.error(&agent_exit_error(&lab, error)));
+            Err(agent_exit_error(&lab, first))
         }
     }
 }
 
-fn explained(lab: &Lab, ended: &cluster_lab::Error) -> Error {
-    let error = explain(ended);
-    match ended {
-        cluster_lab::Error::Ended { node, is_removed: true, .. } => {
-            let again = format!("clusterctl lab start --name {} --new-disk {node}", lab.name());
-            error.hint(format!("`{again}` makes it join as a new node"))
+fn agent_exit_error(lab: &Lab, lab_error: &cluster_lab::LabError) -> Error {
+    let error = to_cli_error(lab_error);
+    match lab_error {
+        cluster_lab::LabError::AgentExited { node, is_removed: true, .. } => {
+            let command = format!("clusterctl lab start --name {} --new-disk {node}", lab.name());
+            error.hint(format!("`{command}` makes it join as a new node"))
         }
         _ => error,
     }
 }
 
-/// Brings the whole lab back; returns which nodes were started. Those that were removed from the cluster
-/// end again, which is said and keeps nobody from the others.
-pub fn all(lab: &Lab, invocation: &mut Invocation) -> Result<Vec<String>, Error> {
-    let begin = Instant::now();
-    let started = lab.start_all().map_err(|error| explain(&error))?;
+/// Starts all stopped nodes of the lab, and returns their names. Nodes that were removed from the cluster exit again;
+/// this is reported but does not fail the command.
+pub fn start_all(lab: &Lab, invocation: &mut Invocation) -> Result<Vec<String>, Error> {
+    let started_at = Instant::now();
+    let started = lab.start_all().map_err(|error| to_cli_error(&error))?;
     context::refresh(lab)?;
-    let settled = lab.settle(&started, ALL_WITHIN).map_err(|error| explain(&error))?;
+    let settled =
+        lab.wait_for_startup(&started, LAB_START_TIMEOUT).map_err(|error| to_cli_error(&error))?;
     let printer = &mut invocation.printer;
-    settled.ended.iter().for_each(|error| printer.error(&explained(lab, error)));
-    if !settled.silent.is_empty() {
-        let silent = settled.silent.join(", ");
-        return Err(Error::timed_out(format!("{silent}: started, but not ready yet"))
+    settled.exited.iter().for_each(|error| printer.error(&agent_exit_error(lab, error)));
+    if !settled.unresponsive.is_empty() {
+        let unready = settled.unresponsive.join(", ");
+        return Err(Error::timed_out(format!("{unready}: started, but not ready yet"))
             .hint(format!("`clusterctl lab logs --name {} NODE` may say why", lab.name())));
     }
-    let took = begin.elapsed().as_secs_f64();
+    let elapsed = started_at.elapsed().as_secs_f64();
     let line = match started.len() {
         0 => format!("all nodes of lab {} are on", lab.name()),
         count => {
-            format!("lab {} is back after {took:.1} s: {count} nodes were started", lab.name())
+            format!("lab {} is back after {elapsed:.1} s: {count} nodes were started", lab.name())
         }
     };
-    printer.say(&line);
+    printer.message(&line);
     Ok(started)
 }

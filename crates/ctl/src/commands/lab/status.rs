@@ -7,25 +7,25 @@ use cluster_lab::{Lab, NodeStatus};
 use cluster_pb::control::v1::GetClusterRequest;
 use serde::Serialize;
 
-use super::{Which, explain};
+use super::{LabSelector, to_cli_error};
 use crate::invocation::Invocation;
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, Table};
 
 /// How long to wait for the leader's name; the rest of the status needs no manager.
-const LEADER_WITHIN: Duration = Duration::from_secs(2);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LabStatusArgs {
     #[command(flatten)]
-    which: Which,
+    which: LabSelector,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Serialize)]
-struct Row {
+struct NodeRow {
     name: String,
     role: String,
     leader: bool,
@@ -36,21 +36,22 @@ struct Row {
     state: String,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    print(&args.which.open_harmlessly(invocation)?, args.output, invocation)
+pub fn run(args: &LabStatusArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    print(&args.which.open_or_only_lab(invocation)?, args.output, invocation)
 }
 
-pub fn print(lab: &Lab, format: Format, invocation: &mut Invocation) -> Result<(), Error> {
-    let nodes = lab.status().map_err(|error| explain(&error))?;
-    let leader = match leader(lab) {
+pub fn print(lab: &Lab, format: OutputFormat, invocation: &mut Invocation) -> Result<(), Error> {
+    let nodes = lab.status().map_err(|error| to_cli_error(&error))?;
+    let leader = match query_leader(lab) {
         Ok(leader) => leader,
         Err(error) => {
-            invocation.printer.say(&format!("notice: the leader is unknown: {error}"));
+            invocation.printer.message(&format!("notice: the leader is unknown: {error}"));
             None
         }
     };
-    let rows: Vec<Row> = nodes.into_iter().map(|node| row(node, leader.as_deref())).collect();
-    if format == Format::Json {
+    let rows: Vec<NodeRow> =
+        nodes.into_iter().map(|node| to_row(node, leader.as_deref())).collect();
+    if format == OutputFormat::Json {
         return invocation.printer.json(&rows);
     }
     let mut table = Table::new(["NAME", "ROLE", "LEADER", "ADDRESS", "PID", "STATE"]);
@@ -64,8 +65,8 @@ pub fn print(lab: &Lab, format: Format, invocation: &mut Invocation) -> Result<(
     invocation.printer.table(&table)
 }
 
-fn row(node: NodeStatus, leader: Option<&str>) -> Row {
-    Row {
+fn to_row(node: NodeStatus, leader: Option<&str>) -> NodeRow {
+    NodeRow {
         leader: leader == Some(node.name.as_str()),
         name: node.name,
         role: node.role.to_string(),
@@ -76,11 +77,11 @@ fn row(node: NodeStatus, leader: Option<&str>) -> Row {
     }
 }
 
-fn leader(lab: &Lab) -> Result<Option<String>, Error> {
+fn query_leader(lab: &Lab) -> Result<Option<String>, Error> {
     let context = contexts::load(&lab.context_file())?;
-    let mut client = Client::new(&context, LEADER_WITHIN)?;
+    let mut client = Client::new(&context, LEADER_QUERY_TIMEOUT)?;
     let request = GetClusterRequest { stale: true, ..Default::default() };
-    let cluster = crate::invocation::wait(client.get_cluster(request))?;
+    let cluster = crate::invocation::block_on(client.get_cluster(request))?;
     let mut managers = cluster.managers.into_iter();
     Ok(managers.find(|manager| manager.leader).map(|manager| manager.name))
 }

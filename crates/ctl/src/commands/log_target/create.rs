@@ -12,7 +12,7 @@ use crate::commands::service::registry::warn;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LogTargetCreateArgs {
     /// Name of the log target
     name: String,
 
@@ -22,7 +22,7 @@ pub struct Args {
     /// service that publishes the port.
     url: String,
 
-    /// Forward this service; a last `*` matches any ending (default: all services)
+    /// Forward this service; a trailing `*` matches any suffix (default: all services)
     #[arg(long, value_name = "FILTER")]
     service: Vec<String>,
 
@@ -30,7 +30,7 @@ pub struct Args {
     #[arg(long, value_name = "FILTER")]
     stack: Vec<String>,
 
-    /// Leave out this service, such as a proxy in front of the target
+    /// Exclude this service, such as a proxy in front of the target
     #[arg(long, value_name = "FILTER")]
     exclude: Vec<String>,
 
@@ -43,7 +43,7 @@ pub struct Args {
     ca: Option<PathBuf>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &LogTargetCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = CreateLogTargetRequest {
         name: args.name.clone(),
         url: args.url.clone(),
@@ -61,12 +61,13 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
 }
 
 fn read_ca(path: &Path) -> Result<String, Error> {
-    let unusable = |why: &dyn ToString| {
-        Error::usage(format!("field `--ca`: cannot use {}", path.display())).cause(why.to_string())
+    let ca_error = |cause: &dyn ToString| {
+        Error::usage(format!("field `--ca`: cannot use {}", path.display()))
+            .cause(cause.to_string())
     };
     match File::open(path).and_then(|file| cluster_input::text::read(file, CA_BYTES_MAX as u64)) {
-        Ok(pem) if pem.is_empty() => Err(unusable(&"it is empty")),
-        read => read.map_err(|error| unusable(&error)),
+        Ok(pem) if pem.is_empty() => Err(ca_error(&"it is empty")),
+        result => result.map_err(|error| ca_error(&error)),
     }
 }
 

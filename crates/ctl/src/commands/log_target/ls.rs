@@ -7,15 +7,15 @@ use cluster_pb::control::v1::{ListLogTargetsRequest, LogFilter, LogTarget};
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
+use crate::output::{OutputArgs, OutputFormat, Table};
 
-/// Nodes that one line names, and errors that are shown for one target.
-const NAMED_MAX: usize = 5;
+/// Maximum number of nodes listed in one line, and of errors shown for one target.
+const MAX_LISTED: usize = 5;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct LogTargetLsArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -29,17 +29,17 @@ struct LogTargetView {
     header_secret: Option<String>,
     has_ca: bool,
     created_at_ms: u64,
-    /// Those that the counts are of.
+    /// Number of nodes that have reported, and that the counters cover.
     nodes: u32,
     sent_lines: u64,
     lost_lines: u64,
     uncounted_gaps: u64,
-    failing: Vec<FailingView>,
+    failing: Vec<FailingNodeView>,
     last_refusal: Option<String>,
 }
 
 #[derive(Serialize)]
-struct FailingView {
+struct FailingNodeView {
     node: String,
     error: String,
 }
@@ -47,7 +47,7 @@ struct FailingView {
 impl From<LogTarget> for LogTargetView {
     fn from(target: LogTarget) -> Self {
         let LogFilter { services, stacks, excluded } = target.filter.unwrap_or_default();
-        let given = |text: String| Some(text).filter(|text| !text.is_empty());
+        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         let failing = target.failing.into_iter();
         Self {
             name: target.name,
@@ -56,7 +56,7 @@ impl From<LogTarget> for LogTargetView {
             stacks,
             excluded,
             own_services: target.own_services,
-            header_secret: given(target.header_secret),
+            header_secret: non_empty(target.header_secret),
             has_ca: target.has_ca,
             created_at_ms: target.created_at_ms,
             nodes: target.nodes,
@@ -64,32 +64,33 @@ impl From<LogTarget> for LogTargetView {
             lost_lines: target.lost_lines,
             uncounted_gaps: target.uncounted_gaps,
             failing: failing
-                .map(|it| FailingView { node: it.node_name, error: it.error })
+                .map(|failure| FailingNodeView { node: failure.node_name, error: failure.error })
                 .collect(),
-            last_refusal: given(target.refusal),
+            last_refusal: non_empty(target.refusal),
         }
     }
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &LogTargetLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListLogTargetsRequest { stale: args.show.stale };
-    let listed = invocation.client()?.list_log_targets(request).await?;
-    let targets: Vec<_> = listed.targets.into_iter().map(LogTargetView::from).collect();
+    let response = invocation.client()?.list_log_targets(request).await?;
+    let targets: Vec<_> = response.targets.into_iter().map(LogTargetView::from).collect();
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return targets.iter().try_for_each(|target| printer.data(&target.name));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         printer.json(&targets)?;
     } else {
         let mut table = Table::new(["NAME", "ADDRESS", "SERVICES", "STATE", "SENT", "LOST"]);
         targets.iter().for_each(|target| table.row(target.row()));
         printer.table(&table)?;
-        targets.iter().flat_map(LogTargetView::remarks).for_each(|line| printer.say(&line));
+        targets.iter().flat_map(LogTargetView::error_lines).for_each(|line| printer.message(&line));
     }
-    if !listed.older_nodes.is_empty() {
-        let nodes = some_of(listed.older_nodes.iter().map(String::as_str).collect());
-        printer.say(&format!("warning: workers of an earlier release forward nothing: {nodes}"));
+    if !response.older_nodes.is_empty() {
+        let nodes = format_node_list(response.older_nodes.iter().map(String::as_str).collect());
+        printer
+            .message(&format!("warning: workers of an earlier release forward nothing: {nodes}"));
     }
     Ok(())
 }
@@ -97,11 +98,11 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
 impl LogTargetView {
     fn row(&self) -> [String; 6] {
         let stacks = self.stacks.iter().map(|stack| format!("stack {stack}"));
-        let chosen: Vec<_> = self.services.iter().cloned().chain(stacks).collect();
-        let mut services = if chosen.is_empty() { "all".to_owned() } else { chosen.join(", ") };
-        let left_out = [self.excluded.as_slice(), &self.own_services].concat();
-        if !left_out.is_empty() {
-            services = format!("{services} but {}", left_out.join(", "));
+        let included: Vec<_> = self.services.iter().cloned().chain(stacks).collect();
+        let mut services = if included.is_empty() { "all".to_owned() } else { included.join(", ") };
+        let excluded = [self.excluded.as_slice(), &self.own_services].concat();
+        if !excluded.is_empty() {
+            services = format!("{services} but {}", excluded.join(", "));
         }
         let state = match (self.failing.len(), self.nodes) {
             (_, 0) => "no report".to_owned(),
@@ -114,23 +115,26 @@ impl LogTargetView {
         [self.name.clone(), self.address.clone(), services, state, sent, lost]
     }
 
-    /// Each error once, with the nodes that have it.
-    fn remarks(&self) -> Vec<String> {
+    /// Returns a line for each distinct error with the nodes that report it, and a line for the target's last
+    /// rejection.
+    fn error_lines(&self) -> Vec<String> {
         let mut errors: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for failing in &self.failing {
             errors.entry(&failing.error).or_default().push(&failing.node);
         }
         let name = &self.name;
-        let errors = errors.into_iter().take(NAMED_MAX);
-        let errors = errors.map(|(error, on)| format!("{name} fails on {}: {error}", some_of(on)));
-        let refusal = self.last_refusal.iter().map(|why| format!("{name} refused lines: {why}"));
+        let errors = errors.into_iter().take(MAX_LISTED);
+        let errors = errors
+            .map(|(error, nodes)| format!("{name} fails on {}: {error}", format_node_list(nodes)));
+        let refusal =
+            self.last_refusal.iter().map(|reason| format!("{name} refused lines: {reason}"));
         errors.chain(refusal).collect()
     }
 }
 
-fn some_of(nodes: Vec<&str>) -> String {
-    match nodes.split_at_checked(NAMED_MAX) {
-        Some((named, more @ [_, ..])) => format!("{} and {} more", named.join(", "), more.len()),
+fn format_node_list(nodes: Vec<&str>) -> String {
+    match nodes.split_at_checked(MAX_LISTED) {
+        Some((listed, more @ [_, ..])) => format!("{} and {} more", listed.join(", "), more.len()),
         _ => nodes.join(", "),
     }
 }

@@ -6,16 +6,16 @@ use cluster_input::duration;
 use cluster_pb::control::v1::ListManagersRequest;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
+use crate::output::{OutputArgs, OutputFormat, Table};
 use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ManagerLsArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListManagersRequest { stale: args.show.stale };
     let response = invocation.client()?.list_managers(request).await?;
     let rows: Vec<ManagerView> = response.managers.into_iter().map(ManagerView::from).collect();
@@ -23,12 +23,12 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.id));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table =
         Table::new(["NAME", "ID", "ADDRESS", "ROLE", "HEARD", "LAG", "VERSION", "SNAPSHOT"])
-            .spare(&["SNAPSHOT", "VERSION", "ID", "LAG"]);
+            .optional_columns(&["SNAPSHOT", "VERSION", "ID", "LAG"]);
     for row in rows {
         let snapshot = match (row.snapshot_failure.is_empty(), row.snapshot_at_ms) {
             (false, _) => "failed".to_owned(),
@@ -41,7 +41,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             row.id.clone(),
             row.address.clone(),
             format!("{}{answering}", row.role),
-            heard(&row),
+            format_reachability(&row),
             row.lag.map(|lag| lag.to_string()).unwrap_or_default(),
             row.version.clone(),
             snapshot,
@@ -49,19 +49,21 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     printer.table(&table)?;
     if !response.from_leader {
-        printer.say("this was not confirmed by a leader: it is what the contacted manager knows");
+        printer
+            .message("this was not confirmed by a leader: it is what the contacted manager knows");
     }
     for warning in &response.warnings {
-        printer.say(&format!("warning: {warning}"));
+        printer.message(&format!("warning: {warning}"));
     }
     Ok(())
 }
 
-pub fn heard(manager: &ManagerView) -> String {
+/// Formats the HEARD column: whether the manager is reachable, or for how long it has been unreachable.
+pub fn format_reachability(manager: &ManagerView) -> String {
     match (manager.heard, manager.silent_ms) {
         (true, _) => "yes".to_owned(),
         (false, 0) => "no".to_owned(),
-        // Whole seconds: nobody reads more.
+        // Round down to whole seconds; more precision is not useful.
         (false, ms) => format!("not for {}", duration::exact(ms / 1000 * 1000)),
     }
 }

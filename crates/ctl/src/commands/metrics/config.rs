@@ -4,21 +4,21 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use cluster_client::Error;
-use cluster_identity::scraping::digest;
+use cluster_identity::metrics_auth::digest;
 use cluster_identity::{Role, role_server_name};
 use cluster_pb::control::v1::{GetScrapingRequest, GetScrapingResponse};
 
-use super::folder::{CA, CONFIG, Folder, TOKEN};
+use super::config_dir::{CA_FILE, CONFIG_FILE, ConfigDir, TOKEN_FILE};
 use super::token;
 use crate::invocation::Invocation;
 use crate::text;
 
-/// Workers named in a warning.
-const NAMED_MAX: usize = 5;
+/// Maximum number of workers that a warning lists by name.
+const MAX_LISTED_WORKERS: usize = 5;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// The folder to write to; it is created if it is missing
+pub struct MetricsConfigArgs {
+    /// The directory to write to; it is created if it is missing
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
@@ -27,40 +27,43 @@ pub struct Args {
     rotate: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &MetricsConfigArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let mut scraping = client.get_scraping(GetScrapingRequest {}).await?;
     if scraping.managers.is_empty() {
         return Err(Error::refused("no manager serves metrics, so Prometheus would find no node")
             .hint("start at least one manager without `--metrics-port 0`"));
     }
-    let folder = Folder::open(&args.out, &heading(&scraping))?;
-    let held = folder.token()?.map(|token| digest(token.as_bytes()));
-    let previous = scraping.previous.iter().find(|token| Some(&token.sha256) == held.as_ref());
-    let is_known =
-        previous.is_some() || held.as_ref() == scraping.token.as_ref().map(|it| &it.sha256);
-    if held.is_some() && !is_known {
-        folder.may_replace(TOKEN)?;
+    let dir = ConfigDir::open(&args.out, &config_header(&scraping))?;
+    let local_hash = dir.read_token()?.map(|token| digest(token.as_bytes()));
+    let previous =
+        scraping.previous.iter().find(|token| Some(&token.sha256) == local_hash.as_ref());
+    let is_known = previous.is_some()
+        || local_hash.as_ref() == scraping.token.as_ref().map(|current| &current.sha256);
+    if local_hash.is_some() && !is_known {
+        dir.check_replaceable(TOKEN_FILE)?;
     }
     let printer = &mut invocation.printer;
     if args.rotate || scraping.token.is_none() {
         let token = token::generate()?;
-        // First, so that the cluster never gets a token that cannot be written.
-        let file = folder.prepare(TOKEN, &format!("{token}\n"))?;
-        token::register(&mut client, &token, &scraping, token::GRACE).await?;
-        file.put_in_place()?;
+        // Stage the file first, so that the cluster never registers a token that cannot be written.
+        let file = dir.stage(TOKEN_FILE, &format!("{token}\n"))?;
+        token::register(&mut client, &token, &scraping, token::DEFAULT_GRACE_PERIOD).await?;
+        file.commit()?;
         scraping = client.get_scraping(GetScrapingRequest {}).await?;
-        printer.say(&format!("created a token; Prometheus' user must be able to read `{TOKEN}`"));
+        printer.message(&format!(
+            "created a token; Prometheus' user must be able to read `{TOKEN_FILE}`"
+        ));
         for previous in &scraping.previous {
-            printer.say(&token::ending(previous, scraping.now_ms));
+            printer.message(&token::format_expiry(previous, scraping.now_ms));
         }
     } else if let Some(previous) = previous {
-        let ends = text::until(previous.ends_at_ms, scraping.now_ms);
-        printer.say(&format!(
-            "warning: the token in this folder was replaced and ends {ends}: copy the new one there"
+        let expires = text::format_until(previous.ends_at_ms, scraping.now_ms);
+        printer.message(&format!(
+            "warning: the token in this folder was replaced and ends {expires}: copy the new one there"
         ));
     } else if !is_known {
-        let path = args.out.join(TOKEN);
+        let path = args.out.join(TOKEN_FILE);
         let message = format!(
             "{} does not hold the cluster's token, of which the cluster keeps only a hash",
             path.display()
@@ -70,29 +73,29 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
              then ends after a day",
         ));
     }
-    // It marks the folder as ours, so it comes before the CA.
-    folder.prepare(CONFIG, &jobs(&scraping))?.put_in_place()?;
-    folder.prepare(CA, &scraping.ca_certificate)?.put_in_place()?;
-    if let Some(warning) = left_out(&scraping.older_workers) {
-        printer.say(&warning);
+    // The configuration marks the directory as belonging to this cluster, so it is written before the CA.
+    dir.stage(CONFIG_FILE, &render_config(&scraping))?.commit()?;
+    dir.stage(CA_FILE, &scraping.ca_certificate)?.commit()?;
+    if let Some(warning) = older_workers_warning(&scraping.older_workers) {
+        printer.message(&warning);
     }
-    printer.data(&args.out.join(CONFIG).display().to_string())
+    printer.data(&args.out.join(CONFIG_FILE).display().to_string())
 }
 
-/// The first line, by which a later call knows its own file.
-fn heading(scraping: &GetScrapingResponse) -> String {
+/// Returns the first line of the configuration, by which a later run recognizes its own file.
+fn config_header(scraping: &GetScrapingResponse) -> String {
     format!("# Written by `clusterctl metrics config` for cluster {}.\n", scraping.cluster_id)
 }
 
-/// A whole configuration. Prometheus looks for the other files in the folder of this one.
-fn jobs(scraping: &GetScrapingResponse) -> String {
+/// Renders a complete Prometheus configuration. Prometheus resolves the other files relative to its directory.
+fn render_config(scraping: &GetScrapingResponse) -> String {
     // Without `type`, service discovery sends the bare token.
-    let authorization = format!("authorization: {{type: Bearer, credentials_file: {TOKEN}}}");
+    let authorization = format!("authorization: {{type: Bearer, credentials_file: {TOKEN_FILE}}}");
     let tls = |role| {
         let name = role_server_name(role, &scraping.cluster_id);
-        format!("tls_config: {{ca_file: {CA}, server_name: {name}}}")
+        format!("tls_config: {{ca_file: {CA_FILE}, server_name: {name}}}")
     };
-    let mut text = heading(scraping) + "scrape_configs:\n";
+    let mut text = config_header(scraping) + "scrape_configs:\n";
     for (role, path) in [(Role::Worker, "targets"), (Role::Manager, "targets/managers")] {
         // Writing to a String cannot fail.
         let _ = writeln!(
@@ -112,8 +115,8 @@ fn jobs(scraping: &GetScrapingResponse) -> String {
     text
 }
 
-fn left_out(older: &[String]) -> Option<String> {
-    let more = older.len().saturating_sub(NAMED_MAX);
+fn older_workers_warning(older: &[String]) -> Option<String> {
+    let more = older.len().saturating_sub(MAX_LISTED_WORKERS);
     let names = older[..older.len() - more].join(", ");
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!older.is_empty()).then(|| {

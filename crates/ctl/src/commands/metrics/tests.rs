@@ -1,26 +1,26 @@
-//! What a second call of `metrics config` does to the files of a running Prometheus.
+//! Tests of the `metrics` commands, mainly of how repeated runs of `metrics config` treat existing files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use cluster_identity::scraping::digest;
+use cluster_identity::metrics_auth::digest;
 use cluster_pb::control::v1::update_scraping_request::Change;
 use cluster_pb::control::v1::{
     GetScrapingRequest, GetScrapingResponse, MetricsToken, UpdateScrapingRequest,
     UpdateScrapingResponse,
 };
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use crate::testing::fake::Script;
-use crate::testing::{Ran, run};
+use crate::testing::fake::ManagerScript;
+use crate::testing::{CliOutput, run};
 
-/// What the managers hold between commands.
+/// The fake managers' scraping state, which persists between commands.
 #[derive(Clone)]
-struct Cluster(Arc<Mutex<GetScrapingResponse>>);
+struct FakeCluster(Arc<Mutex<GetScrapingResponse>>);
 
-impl Cluster {
+impl FakeCluster {
     fn new(id: &str) -> Self {
         Self(Arc::new(Mutex::new(GetScrapingResponse {
             cluster_id: id.into(),
@@ -30,126 +30,129 @@ impl Cluster {
         })))
     }
 
-    fn script(&self) -> Script {
-        let (reading, writing) = (self.clone(), self.clone());
-        Script::default()
-            .answer(move |_: &GetScrapingRequest| Ok(reading.0.lock().unwrap().clone()))
-            .answer(move |request: &UpdateScrapingRequest| {
-                let mut held = writing.0.lock().unwrap();
+    fn script(&self) -> ManagerScript {
+        let (reader, writer) = (self.clone(), self.clone());
+        ManagerScript::default()
+            .with_handler(move |_: &GetScrapingRequest| Ok(reader.0.lock().unwrap().clone()))
+            .with_handler(move |request: &UpdateScrapingRequest| {
+                let mut state = writer.0.lock().unwrap();
                 if let Some(Change::NewToken(new)) = request.change.clone() {
                     let token = MetricsToken { sha256: new.sha256, ..Default::default() };
-                    let replaced = held.token.replace(token);
+                    let replaced = state.token.replace(token);
                     assert_eq!(replaced.clone().unwrap_or_default().sha256, new.replaces);
-                    let ending = |token| MetricsToken { ends_at_ms: new.grace_ms, ..token };
-                    held.previous.extend(replaced.map(ending));
+                    let with_expiry = |token| MetricsToken { ends_at_ms: new.grace_ms, ..token };
+                    state.previous.extend(replaced.map(with_expiry));
                 }
                 Ok(UpdateScrapingResponse {})
             })
     }
 
-    fn config(&self, folder: &Path, more: &[&str]) -> Ran {
-        let line = ["metrics", "config", "--out", folder.to_str().unwrap()];
-        run(self.script(), &[&line, more].concat()).0
+    fn run_config(&self, dir: &Path, extra_args: &[&str]) -> CliOutput {
+        let args = ["metrics", "config", "--out", dir.to_str().unwrap()];
+        run(self.script(), &[&args, extra_args].concat()).0
     }
 
     fn has_token(&self, token: &str) -> bool {
-        let held = self.0.lock().unwrap().token.clone();
-        held.is_some_and(|held| held.sha256 == digest(token.trim().as_bytes()))
+        let current = self.0.lock().unwrap().token.clone();
+        current.is_some_and(|current| current.sha256 == digest(token.trim().as_bytes()))
     }
 }
 
-fn text(folder: &Path, name: &str) -> String {
-    fs::read_to_string(folder.join(name)).unwrap()
+fn read_file(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).unwrap()
 }
 
-fn mode(folder: &Path, name: &str) -> u32 {
-    fs::metadata(folder.join(name)).unwrap().permissions().mode() & 0o777
+fn file_mode(dir: &Path, name: &str) -> u32 {
+    fs::metadata(dir.join(name)).unwrap().permissions().mode() & 0o777
 }
 
 #[test]
-fn a_second_call_keeps_the_token_and_follows_the_managers() {
-    let (cluster, root) = (Cluster::new("c1"), tempfile::tempdir().unwrap());
-    let folder = root.path().join("new/prometheus");
-    let ran = cluster.config(&folder, &[]);
-    assert_eq!(ran.out.trim(), folder.join("cluster.yml").to_str().unwrap(), "{ran:?}");
-    let token = text(&folder, "token");
-    assert!(cluster.has_token(&token) && !ran.err.contains(token.trim()));
-    assert_eq!((mode(&folder, "token"), mode(&folder, "ca.pem")), (0o600, 0o644));
-    assert!(text(&folder, "cluster.yml").contains("url: https://[fd00::2]:7205/targets\n"));
+fn second_run_keeps_token_and_updates_managers() {
+    let (cluster, root) = (FakeCluster::new("c1"), tempfile::tempdir().unwrap());
+    let dir = root.path().join("new/prometheus");
+    let output = cluster.run_config(&dir, &[]);
+    assert_eq!(output.out.trim(), dir.join("cluster.yml").to_str().unwrap(), "{output:?}");
+    let token = read_file(&dir, "token");
+    assert!(cluster.has_token(&token) && !output.err.contains(token.trim()));
+    assert_eq!((file_mode(&dir, "token"), file_mode(&dir, "ca.pem")), (0o600, 0o644));
+    assert!(read_file(&dir, "cluster.yml").contains("url: https://[fd00::2]:7205/targets\n"));
 
     cluster.0.lock().unwrap().managers.pop();
     cluster.0.lock().unwrap().older_workers = (1..=7).map(|n| format!("w{n}")).collect();
-    let ran = cluster.config(&folder, &[]);
-    assert!(ran.code == 0 && ran.err.contains("w1, w2, w3, w4, w5 and 2 more"), "{ran:?}");
-    assert!(text(&folder, "token") == token && cluster.has_token(&token));
-    assert!(!text(&folder, "cluster.yml").contains("fd00"));
+    let output = cluster.run_config(&dir, &[]);
+    assert!(output.code == 0 && output.err.contains("w1, w2, w3, w4, w5 and 2 more"), "{output:?}");
+    assert!(read_file(&dir, "token") == token && cluster.has_token(&token));
+    assert!(!read_file(&dir, "cluster.yml").contains("fd00"));
 }
 
 #[test]
-fn another_folder_needs_the_token_or_a_rotation() {
-    let cluster = Cluster::new("c1");
+fn new_directory_needs_the_token_or_a_rotation() {
+    let cluster = FakeCluster::new("c1");
     let [first, copied, rotated] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let [first, copied, rotated] = [first.path(), copied.path(), rotated.path()];
-    cluster.config(first, &[]);
-    let ran = cluster.config(copied, &[]);
-    assert!(ran.code == 1 && ran.err.contains("--rotate"), "{ran:?}");
-    assert!(cluster.has_token(&text(first, "token")) && !copied.join("cluster.yml").exists());
+    cluster.run_config(first, &[]);
+    let output = cluster.run_config(copied, &[]);
+    assert!(output.code == 1 && output.err.contains("--rotate"), "{output:?}");
+    assert!(cluster.has_token(&read_file(first, "token")) && !copied.join("cluster.yml").exists());
     fs::copy(first.join("token"), copied.join("token")).unwrap();
-    assert_eq!(cluster.config(copied, &[]).code, 0);
-    assert_eq!(text(copied, "cluster.yml"), text(first, "cluster.yml"));
+    assert_eq!(cluster.run_config(copied, &[]).code, 0);
+    assert_eq!(read_file(copied, "cluster.yml"), read_file(first, "cluster.yml"));
 
-    let ran = cluster.config(rotated, &["--rotate"]);
-    assert!(ran.code == 0 && ran.err.contains("a previous token ends in"), "{ran:?}");
-    assert!(cluster.has_token(&text(rotated, "token")));
-    let ran = cluster.config(first, &[]);
-    assert!(ran.code == 0 && ran.err.contains("was replaced and ends in"), "{ran:?}");
+    let output = cluster.run_config(rotated, &["--rotate"]);
+    assert!(output.code == 0 && output.err.contains("a previous token ends in"), "{output:?}");
+    assert!(cluster.has_token(&read_file(rotated, "token")));
+    let output = cluster.run_config(first, &[]);
+    assert!(output.code == 0 && output.err.contains("was replaced and ends in"), "{output:?}");
 }
 
 #[test]
-fn a_new_token_has_the_mode_of_the_old_one_and_comes_only_once_it_works() {
-    let (cluster, folder) = (Cluster::new("c1"), tempfile::tempdir().unwrap());
-    let folder = folder.path();
-    cluster.config(folder, &[]);
-    fs::set_permissions(folder.join("token"), Permissions::from_mode(0o640)).unwrap();
-    let refusing = cluster.script().refuse::<UpdateScrapingRequest, UpdateScrapingResponse>(
-        Failure::new(Code::InvalidField, "no"),
+fn rotation_keeps_mode_and_writes_only_registered_tokens() {
+    let (cluster, dir) = (FakeCluster::new("c1"), tempfile::tempdir().unwrap());
+    let dir = dir.path();
+    cluster.run_config(dir, &[]);
+    fs::set_permissions(dir.join("token"), Permissions::from_mode(0o640)).unwrap();
+    let rejecting = cluster.script().with_failure::<UpdateScrapingRequest, UpdateScrapingResponse>(
+        ApiError::new(Code::InvalidField, "no"),
     );
-    let line = ["metrics", "config", "--rotate", "--out", folder.to_str().unwrap()];
-    assert_eq!(run(refusing, &line).0.code, 1);
-    assert!(cluster.has_token(&text(folder, "token")));
-    assert_eq!(fs::read_dir(folder).unwrap().count(), 3, "nothing is left behind");
+    let args = ["metrics", "config", "--rotate", "--out", dir.to_str().unwrap()];
+    assert_eq!(run(rejecting, &args).0.code, 1);
+    assert!(cluster.has_token(&read_file(dir, "token")));
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 3, "nothing is left behind");
 
-    let old = text(folder, "token");
-    assert_eq!(cluster.config(folder, &["--rotate"]).code, 0);
-    assert!(cluster.has_token(&text(folder, "token")) && !cluster.has_token(&old));
-    assert_eq!(mode(folder, "token"), 0o640);
+    let old = read_file(dir, "token");
+    assert_eq!(cluster.run_config(dir, &["--rotate"]).code, 0);
+    assert!(cluster.has_token(&read_file(dir, "token")) && !cluster.has_token(&old));
+    assert_eq!(file_mode(dir, "token"), 0o640);
 }
 
 #[test]
-fn files_of_others_are_never_replaced() {
-    let cluster = Cluster::new("c1");
+fn foreign_files_are_never_replaced() {
+    let cluster = FakeCluster::new("c1");
     let other = tempfile::tempdir().unwrap();
-    Cluster::new("c2").config(other.path(), &[]);
-    assert_eq!(cluster.config(other.path(), &["--rotate"]).code, 1);
-    assert_eq!(text(other.path(), "ca.pem"), "CA of c2\n");
+    FakeCluster::new("c2").run_config(other.path(), &[]);
+    assert_eq!(cluster.run_config(other.path(), &["--rotate"]).code, 1);
+    assert_eq!(read_file(other.path(), "ca.pem"), "CA of c2\n");
     for name in ["cluster.yml", "ca.pem", "token"] {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(name), "mine").unwrap();
-        let ran = cluster.config(folder.path(), &["--rotate"]);
-        assert!(ran.code == 1 && ran.err.contains("was not written for this cluster"), "{ran:?}");
-        assert_eq!(text(folder.path(), name), "mine");
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(name), "mine").unwrap();
+        let output = cluster.run_config(dir.path(), &["--rotate"]);
+        assert!(
+            output.code == 1 && output.err.contains("was not written for this cluster"),
+            "{output:?}"
+        );
+        assert_eq!(read_file(dir.path(), name), "mine");
     }
     assert_eq!(cluster.0.lock().unwrap().token, None);
 }
 
 #[test]
 fn only_a_rotation_prints_a_token() {
-    let cluster = Cluster::new("c1");
-    let (ran, _manager) = run(cluster.script(), &["metrics", "token"]);
-    assert!(ran.out.starts_with("there is no token"), "{ran:?}");
-    let (ran, _manager) = run(cluster.script(), &["metrics", "token", "--rotate"]);
-    assert!(cluster.has_token(&ran.out), "{ran:?}");
-    let (ran, manager) = run(cluster.script(), &["metrics", "token", "--grace", "0s"]);
-    assert!(ran.out.contains("only its hash"), "{ran:?}");
-    assert_eq!(manager.sent::<UpdateScrapingRequest>()[0].change, Some(Change::GraceMs(0)));
+    let cluster = FakeCluster::new("c1");
+    let (output, _manager) = run(cluster.script(), &["metrics", "token"]);
+    assert!(output.out.starts_with("there is no token"), "{output:?}");
+    let (output, _manager) = run(cluster.script(), &["metrics", "token", "--rotate"]);
+    assert!(cluster.has_token(&output.out), "{output:?}");
+    let (output, manager) = run(cluster.script(), &["metrics", "token", "--grace", "0s"]);
+    assert!(output.out.contains("only its hash"), "{output:?}");
+    assert_eq!(manager.received::<UpdateScrapingRequest>()[0].change, Some(Change::GraceMs(0)));
 }

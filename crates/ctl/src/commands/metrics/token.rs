@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
-use cluster_identity::scraping::{digest, new_token};
+use cluster_identity::metrics_auth::{digest, new_token};
 use cluster_pb::control::v1::update_scraping_request::Change;
 use cluster_pb::control::v1::{
     GetScrapingRequest, GetScrapingResponse, MetricsToken, NewMetricsToken, RevokeMetricsTokens,
@@ -14,29 +14,30 @@ use cluster_values::duration::duration;
 use crate::invocation::Invocation;
 use crate::text;
 
-pub const GRACE: Duration = Duration::from_secs(24 * 3600);
+/// How long the previous token stays valid after a rotation, unless `--grace` is given.
+pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct MetricsTokenArgs {
     /// Create a new token and print it, this once; the previous one works for another day
     #[arg(long)]
     rotate: bool,
 
-    /// End previous tokens after this long at the latest; 0s ends them now
+    /// Expire previous tokens after this long at the latest; 0s expires them now
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
 
-    /// End all tokens now and close the nodes' ports. Prometheus then needs all of its files anew
+    /// Revoke all tokens now and close the nodes' ports. Prometheus then needs a new set of files
     #[arg(long, conflicts_with_all = ["rotate", "grace"])]
     revoke: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &MetricsTokenArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     if args.rotate {
         let before = client.get_scraping(GetScrapingRequest {}).await?;
         let token = generate()?;
-        register(&mut client, &token, &before, args.grace.unwrap_or(GRACE)).await?;
+        register(&mut client, &token, &before, args.grace.unwrap_or(DEFAULT_GRACE_PERIOD)).await?;
         invocation.printer.data(&token)?;
     } else if let Some(grace) = args.grace {
         update(&mut client, Change::GraceMs(millis(grace))).await?;
@@ -55,10 +56,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
                 .to_owned()
         }
     }];
-    lines.extend(scraping.previous.iter().map(|token| ending(token, scraping.now_ms)));
+    lines.extend(scraping.previous.iter().map(|token| format_expiry(token, scraping.now_ms)));
     if args.rotate {
-        // The output is the token alone.
-        lines.iter().for_each(|line| invocation.printer.say(line));
+        // Standard output carries only the token, so the status goes to stderr.
+        lines.iter().for_each(|line| invocation.printer.message(line));
         return Ok(());
     }
     invocation.printer.data(&lines.join("\n"))
@@ -68,7 +69,7 @@ pub fn generate() -> Result<String, Error> {
     new_token().map_err(|error| Error::caused(&error))
 }
 
-/// Makes `token` the cluster's, unless somebody has changed that since `before`.
+/// Registers `token` as the cluster's token. Fails if the token has changed since `before` was read.
 pub async fn register(
     client: &mut Client,
     token: &str,
@@ -83,14 +84,14 @@ pub async fn register(
     update(client, Change::NewToken(new)).await
 }
 
-pub fn ending(previous: &MetricsToken, now_ms: u64) -> String {
-    format!("a previous token ends {}", text::until(previous.ends_at_ms, now_ms))
+pub fn format_expiry(previous: &MetricsToken, now_ms: u64) -> String {
+    format!("a previous token ends {}", text::format_until(previous.ends_at_ms, now_ms))
 }
 
 async fn update(client: &mut Client, change: Change) -> Result<(), Error> {
     client.update_scraping(UpdateScrapingRequest { change: Some(change) }).await.map(drop)
 }
 
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -5,11 +5,11 @@ use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_values::label::{Label, label};
 
 use crate::commands::service::registry::warn;
-use crate::flags::switch;
+use crate::flags::bool_parser;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NetworkCreateArgs {
     /// Name of the network
     #[arg(value_name = "NETWORK")]
     name: String,
@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(
         long,
         value_name = "BOOL",
-        value_parser = switch(),
+        value_parser = bool_parser(),
         ignore_case = true,
         num_args = 0..=1,
         require_equals = true,
@@ -42,7 +42,7 @@ pub struct Args {
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label: Vec<Label>,
 
-    // Docker's words for what every network here is.
+    // These flags exist for Docker compatibility: every network is an attachable overlay network.
     #[arg(long, short, hide = true, value_parser = ["overlay"])]
     driver: Option<String>,
     #[arg(long, hide = true)]
@@ -51,7 +51,7 @@ pub struct Args {
     opt: Option<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &NetworkCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = CreateNetworkRequest {
         name: args.name.clone(),
         labels: args.label.iter().cloned().collect(),
@@ -61,7 +61,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ipv6: args.ipv6,
     };
     let created = invocation.client()?.create_network(request).await?;
-    invocation.printer.say(match created.encrypted {
+    invocation.printer.message(match created.encrypted {
         Some(true) => "its packets are encrypted between nodes",
         Some(false) => "its packets are not encrypted between nodes",
         None => "whether its packets are encrypted between nodes is decided with the first task",

@@ -2,30 +2,32 @@
 
 use cluster_client::Error;
 
-use super::{NetworkView, encryption};
+use super::{NetworkView, format_encryption};
 use crate::invocation::{Invocation, for_each};
-use crate::output::{Show, pairs};
-use crate::text::moment;
+use crate::output::{OutputArgs, format_pairs};
+use crate::text::format_rfc3339;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NetworkInspectArgs {
     /// Names or ids
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let known = super::all(invocation, args.show.stale).await?;
-    for_each(invocation, &args.networks, async |invocation, wanted| {
-        let found = known.iter().find(|network| network.name == *wanted || network.id == *wanted);
+pub async fn run(args: &NetworkInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let networks = super::list_networks(invocation, args.show.stale).await?;
+    for_each(invocation, &args.networks, async |invocation, name_or_id| {
+        let found = networks
+            .iter()
+            .find(|network| network.name == *name_or_id || network.id == *name_or_id);
         let found = found.ok_or_else(|| {
-            Error::refused(format!("this cluster has no network `{wanted}`"))
+            Error::refused(format!("this cluster has no network `{name_or_id}`"))
                 .hint("`clusterctl network ls` lists them")
         })?;
-        args.show.one(&mut invocation.printer, &found.id, found, describe)
+        args.show.print_object(&mut invocation.printer, &found.id, found, describe)
     })
     .await
 }
@@ -33,13 +35,13 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
 fn describe(network: &NetworkView) -> String {
     let labels: Vec<String> =
         network.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    pairs(&[
+    format_pairs(&[
         ("id", network.id.clone()),
         ("name", network.name.clone()),
-        ("created", moment(network.created_at_ms)),
+        ("created", format_rfc3339(network.created_at_ms)),
         ("subnets", network.subnets.join(" ")),
         ("way out", if network.internal { "none" } else { "through each node" }.to_owned()),
-        ("encrypted", encryption(network.encrypted).to_owned()),
+        ("encrypted", format_encryption(network.encrypted).to_owned()),
         ("ipv6", if network.ipv6 { "yes" } else { "no" }.to_owned()),
         ("services", network.services.join(", ")),
         ("tasks", network.tasks.to_string()),

@@ -2,29 +2,30 @@
 
 use cluster_client::Error;
 
-use super::encryption;
+use super::format_encryption;
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
+use crate::output::{OutputArgs, OutputFormat, Table};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NetworkLsArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let networks = super::all(invocation, args.show.stale).await?;
+pub async fn run(args: &NetworkLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let networks = super::list_networks(invocation, args.show.stale).await?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return networks.iter().try_for_each(|network| printer.data(&network.id));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&networks);
     }
     let mut table = Table::new(["ID", "NAME", "ENCRYPTED", "SERVICES", "TASKS", "SUBNETS"]);
     for network in networks {
         let (services, tasks) = (network.services.len().to_string(), network.tasks.to_string());
-        let encrypted = network.encrypted.map_or("-", |_| encryption(network.encrypted)).to_owned();
+        let encrypted =
+            network.encrypted.map_or("-", |_| format_encryption(network.encrypted)).to_owned();
         let subnets = network.subnets.join(" ");
         table.row([network.id, network.name, encrypted, services, tasks, subnets]);
     }

@@ -1,4 +1,4 @@
-//! Whole command lines against a scripted manager.
+//! Runs `network` commands against a fake manager.
 
 use cluster_pb::control::v1::exec_response::Item;
 use cluster_pb::control::v1::{
@@ -7,10 +7,10 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1::Task;
 
-use crate::testing::fake::Script;
+use crate::testing::fake::ManagerScript;
 use crate::testing::run;
 
-fn networks() -> Script {
+fn script_with_networks() -> ManagerScript {
     let network = |name: &str, services: &[&str]| Network {
         id: format!("id-{name}"),
         name: name.into(),
@@ -21,28 +21,28 @@ fn networks() -> Script {
         ipv6: false,
         ..Default::default()
     };
-    Script {
+    ManagerScript {
         networks: vec![network("default", &["web"]), network("back", &[])],
         ..Default::default()
     }
 }
 
 #[test]
-fn networks_are_listed_and_shown() {
-    let (ran, _manager) = run(networks(), &["network", "ls"]);
-    assert_eq!((ran.code, ran.out.lines().count()), (0, 3), "{} {}", ran.out, ran.err);
-    let (ran, _manager) = run(networks(), &["network", "inspect", "default"]);
-    assert!(ran.out.contains("services") && ran.out.contains("web"), "{}", ran.out);
-    assert!(ran.out.contains("decided with the first task"), "{}", ran.out);
-    let (ran, _manager) = run(networks(), &["network", "inspect", "front"]);
-    assert!(ran.code == 1 && ran.err.contains("no network `front`"), "{}", ran.err);
+fn networks_are_listed_and_inspected() {
+    let (output, _manager) = run(script_with_networks(), &["network", "ls"]);
+    assert_eq!((output.code, output.out.lines().count()), (0, 3), "{} {}", output.out, output.err);
+    let (output, _manager) = run(script_with_networks(), &["network", "inspect", "default"]);
+    assert!(output.out.contains("services") && output.out.contains("web"), "{}", output.out);
+    assert!(output.out.contains("decided with the first task"), "{}", output.out);
+    let (output, _manager) = run(script_with_networks(), &["network", "inspect", "front"]);
+    assert!(output.code == 1 && output.err.contains("no network `front`"), "{}", output.err);
 }
 
 #[test]
-fn a_network_gets_more_addresses() {
+fn update_adds_a_subnet() {
     let line = ["network", "update", "--subnet-add", "10.201.0.0/24", "back"];
-    let (ran, manager) = run(networks(), &line);
-    assert_eq!((ran.code, ran.out.as_str()), (0, "back\n"), "{}", ran.err);
+    let (output, manager) = run(script_with_networks(), &line);
+    assert_eq!((output.code, output.out.as_str()), (0, "back\n"), "{}", output.err);
     assert_eq!(
         manager.script.lock().unwrap().networks[1].subnets,
         ["10.192.0.0/20", "10.201.0.0/24"]
@@ -50,32 +50,32 @@ fn a_network_gets_more_addresses() {
 }
 
 #[test]
-fn a_network_is_made_as_docker_makes_it() {
+fn create_accepts_docker_flags() {
     let line = ["network", "create", "--driver", "overlay", "--internal", "--label", "a=b", "back"];
-    let (ran, manager) = run(Script::default(), &line);
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    let created = manager.sent::<CreateNetworkRequest>();
+    let (output, manager) = run(ManagerScript::default(), &line);
+    assert_eq!(output.code, 0, "{}", output.err);
+    let created = manager.received::<CreateNetworkRequest>();
     assert_eq!((created[0].name.as_str(), created[0].internal), ("back", true));
     assert_eq!((created[0].labels["a"].as_str(), created[0].encrypted), ("b", None));
-    assert!(ran.err.contains("are encrypted"), "{}", ran.err);
+    assert!(output.err.contains("are encrypted"), "{}", output.err);
     for (flag, encrypted) in
         [("--encrypted", true), ("--encrypted=false", false), ("--opt=encrypted", true)]
     {
-        let (ran, manager) = run(Script::default(), &["network", "create", flag, "back"]);
-        let created = manager.sent::<CreateNetworkRequest>();
-        assert_eq!(created[0].encrypted, Some(encrypted), "{flag} {}", ran.err);
+        let (output, manager) = run(ManagerScript::default(), &["network", "create", flag, "back"]);
+        let created = manager.received::<CreateNetworkRequest>();
+        assert_eq!(created[0].encrypted, Some(encrypted), "{flag} {}", output.err);
     }
 }
 
-/// A manager whose worker has tried a name, and the tasks that it lists.
-fn tried(addresses: &[(&str, &str)], tasks: &[(&str, &str)]) -> Script {
-    let told = |tried: &[(&str, &str)]| {
-        let tried = tried.iter().map(|(address, reaction)| AddressTried {
+/// Returns a script that responds to a connectivity check and lists `tasks`. Each pair is an address and its reaction.
+fn script_with_check(addresses: &[(&str, &str)], tasks: &[(&str, &str)]) -> ManagerScript {
+    let to_probes = |pairs: &[(&str, &str)]| {
+        let probes = pairs.iter().map(|(address, reaction)| AddressTried {
             address: (*address).to_owned(),
             reaction: (*reaction).to_owned(),
             way: if *address == "10.192.0.16" { "direct".to_owned() } else { String::new() },
         });
-        tried.collect()
+        probes.collect()
     };
     let listed = tasks.iter().zip(1..).map(|((address, _), slot)| Task {
         service_name: "db".into(),
@@ -84,59 +84,63 @@ fn tried(addresses: &[(&str, &str)], tasks: &[(&str, &str)]) -> Script {
         address: (*address).to_owned(),
         ..Task::default()
     });
-    let found = NameTried { addresses: told(addresses), tasks: told(tasks) };
-    let program = [
-        Item::NameTried(found),
+    let report = NameTried { addresses: to_probes(addresses), tasks: to_probes(tasks) };
+    let items = [
+        Item::NameTried(report),
         Item::Ended(ExecEnded { exit_code: Some(0), reason: String::new() }),
     ];
-    let program = program.into_iter().map(|item| ExecResponse { item: Some(item) }).collect();
+    let program = items.into_iter().map(|item| ExecResponse { item: Some(item) }).collect();
     let tasks = ListTasksResponse { tasks: listed.collect(), ..Default::default() };
-    Script { program, tasks, ..networks() }
+    ManagerScript { program, tasks, ..script_with_networks() }
 }
 
 #[test]
-fn a_check_says_what_is_wrong_between_two_services() {
-    let check = |script: Script, to: &str| run(script, &["network", "check", "web", to]);
+fn check_diagnoses_each_connection_failure() {
+    let check = |script: ManagerScript, to: &str| run(script, &["network", "check", "web", to]);
     let service = ("10.192.0.3", "accepts");
-    let ways = |second| tried(&[service], &[("10.192.0.16", "accepts"), ("10.192.0.32", second)]);
+    let with_reaction = |reaction| {
+        script_with_check(&[service], &[("10.192.0.16", "accepts"), ("10.192.0.32", reaction)])
+    };
 
-    let (ran, manager) = check(ways("accepts"), "db:5432");
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    assert!(ran.out.contains("db.2") && ran.out.contains("worker-2"), "{}", ran.out);
-    let rows = ran.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let told: Vec<_> = rows.map(|row| row[3].to_owned()).collect();
-    assert_eq!(told, ["WAY", "-", "direct", "-"], "a service has no way of its own");
-    let asked = manager.sent::<ExecStart>().remove(0);
+    let (output, manager) = check(with_reaction("accepts"), "db:5432");
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert!(output.out.contains("db.2") && output.out.contains("worker-2"), "{}", output.out);
+    let rows = output.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let routes: Vec<_> = rows.map(|row| row[3].to_owned()).collect();
+    assert_eq!(routes, ["WAY", "-", "direct", "-"], "a service address has no route");
+    let request = manager.received::<ExecStart>().remove(0);
     let name = TryName { name: "db".into(), port: 5432 };
-    assert_eq!((asked.target.as_str(), asked.try_name), ("web", Some(name)));
+    assert_eq!((request.target.as_str(), request.try_name), ("web", Some(name)));
 
-    for (reaction, words) in [
+    for (reaction, expected) in [
         ("refuses", "nobody listens on port 5432 of db.2 on worker-2"),
         ("silent", "`web` does not reach db.2 on worker-2"),
         ("unreachable", "7102 and 7103"),
         ("loses large packets", "--mtu"),
     ] {
-        let (ran, _manager) = check(ways(reaction), "db:5432");
-        assert!(ran.code == 1 && ran.err.contains(words), "{reaction}: {}", ran.err);
+        let (output, _manager) = check(with_reaction(reaction), "db:5432");
+        assert!(output.code == 1 && output.err.contains(expected), "{reaction}: {}", output.err);
     }
-    // Nobody asked for a port: the way is there.
-    let (ran, _manager) = check(ways("refuses"), "db");
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    for (to, words) in [("db:0", "1-65535"), (":80", "NAME[:PORT]")] {
-        let (ran, _manager) = check(ways("accepts"), to);
-        assert!(ran.code == 2 && ran.err.contains(words), "{to}: {}", ran.err);
+    // Without a port, a refused connection proves that the route works.
+    let (output, _manager) = check(with_reaction("refuses"), "db");
+    assert_eq!(output.code, 0, "{}", output.err);
+    for (to, expected) in [("db:0", "1-65535"), (":80", "NAME[:PORT]")] {
+        let (output, _manager) = check(with_reaction("accepts"), to);
+        assert!(output.code == 2 && output.err.contains(expected), "{to}: {}", output.err);
     }
 }
 
 #[test]
-fn a_check_of_an_unknown_name_says_where_it_is() {
-    let with = |service: &str| {
-        let mut script = tried(&[], &[]);
+fn check_explains_an_unresolved_name() {
+    let check_with = |service: &str| {
+        let mut script = script_with_check(&[], &[]);
         script.networks[1].services = vec![service.to_owned()];
         run(script, &["network", "check", "web.1", "db"]).0
     };
-    let ran = with("db");
-    assert!(ran.err.contains("shares no network") && ran.err.contains("--network-add back web"));
-    let ran = with("cache");
-    assert!(ran.code == 1 && ran.err.contains("finds nobody called `db`"), "{}", ran.err);
+    let output = check_with("db");
+    assert!(
+        output.err.contains("shares no network") && output.err.contains("--network-add back web")
+    );
+    let output = check_with("cache");
+    assert!(output.code == 1 && output.err.contains("finds nobody called `db`"), "{}", output.err);
 }

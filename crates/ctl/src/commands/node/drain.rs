@@ -1,5 +1,5 @@
-//! `node drain NODE`: moves a node's tasks away, and shows what it waits for until none is left. Managers run the
-//! drain, so it continues when this command ends.
+//! `node drain NODE`: moves a node's tasks to other nodes, and shows progress until the node is empty. The managers run
+//! the drain, so it continues if this command exits.
 
 use std::time::{Duration, Instant};
 
@@ -12,29 +12,29 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::milliseconds;
-use cluster_wire::states::{Availability, HasState, StateName};
+use cluster_wire::states::{HasState, NodeAvailability, StateName};
 
 use super::require_worker;
 use crate::commands::service::{DryRun, show_forecast};
 use crate::invocation::Invocation;
 use crate::output::Printer;
 
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
-/// How long managers may be out of reach, in one go, before the wait is given up.
-const BLIND_MAX: Duration = Duration::from_secs(30);
-/// Tasks named before a drain begins.
-const WARNINGS_MAX: usize = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The wait fails once the managers have been continuously unreachable for this long.
+const MANAGER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of task warnings that are printed before a drain starts.
+const MAX_WARNINGS: usize = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "The node gets no new tasks. Its tasks stop a few at a time, once their \
                   replacements run elsewhere. Tasks that no other node can take keep running until \
                   --deadline or --force, and are pending from then on. Ctrl-C detaches: the drain \
                   continues. `clusterctl node undrain NODE` ends it.")]
-pub struct Args {
+pub struct NodeDrainArgs {
     /// Name, id, or at least its first six characters
     node: String,
 
-    /// After this time, stop all tasks that are left, even those that run nowhere else yet (default: never)
+    /// After this time, stop all remaining tasks, even if their replacements are not running yet (default: never)
     #[arg(long, value_name = "DURATION", value_parser = milliseconds, allow_hyphen_values = true)]
     deadline: Option<u64>,
 
@@ -50,14 +50,14 @@ pub struct Args {
     dry_run: DryRun,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let node = read(&mut client, &args.node).await?;
+    let node = get_node(&mut client, &args.node).await?;
     require_worker(&node, "drained")?;
     let request = UpdateNodeRequest {
         id: node.id.clone(),
         version: node.version,
-        availability: Availability::Drain.name().to_owned(),
+        availability: NodeAvailability::Drain.name().to_owned(),
         labels: node.labels,
         drain_deadline_ms: args.deadline.filter(|_| !args.force),
         drain_force: Some(args.force),
@@ -67,15 +67,17 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return show_forecast(invocation, &mut client, &args.dry_run, change).await;
     }
     if !args.force {
-        let what = forecast(&mut client, request.clone()).await;
-        warnings(&what, &node.name).iter().for_each(|line| invocation.printer.say(line));
+        let preview = fetch_forecast(&mut client, request.clone()).await;
+        drain_warnings(&preview, &node.name)
+            .iter()
+            .for_each(|line| invocation.printer.message(line));
     }
     let deadline_ms = request.drain_deadline_ms;
     client.update_node(request).await?;
     invocation.printer.data(&node.id)?;
     if let Some(deadline_ms) = deadline_ms {
         let (name, after) = (&node.name, duration::exact(deadline_ms));
-        invocation.printer.say(&format!(
+        invocation.printer.message(&format!(
             "what is left on {name} after {after} is stopped, whether it runs elsewhere by then or not"
         ));
     }
@@ -85,99 +87,102 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let name = node.name;
     let printer = &mut invocation.printer;
     tokio::select! {
-        done = empty(printer, &mut client, &node.id, &name) => done?,
+        done = wait_until_empty(printer, &mut client, &node.id, &name) => done?,
         _ = tokio::signal::ctrl_c() => {
             let line = format!(
                 "detached; the drain continues: see `clusterctl node inspect {name}`"
             );
-            printer.say(&line);
+            printer.message(&line);
             return Ok(());
         }
     }
     let volumes = match client.list_volumes(ListVolumesRequest::default()).await {
-        Ok(answer) => answer.volumes,
+        Ok(response) => response.volumes,
         Err(error) => {
-            printer.say(&format!("whether data stays on {name} is not known: {error}"));
+            printer.message(&format!("whether data stays on {name} is not known: {error}"));
             Vec::new()
         }
     };
-    for (part, why) in stays(&volumes, &name) {
-        printer.say(&format!("{part} stays on {name}: {why}"));
+    for (part, reason) in remaining_parts(&volumes, &name) {
+        printer.message(&format!("{part} stays on {name}: {reason}"));
     }
     let copies = second_copies(&volumes, &name);
     if !copies.is_empty() {
-        printer.say(&format!(
+        printer.message(&format!(
             "the only second copy of {} is still on {name}, and falls behind while that node is off; \
              it moves once another node can hold it",
             copies.join(", ")
         ));
     }
-    let unused = unused(&volumes, &name);
+    let unused = unused_parts(&volumes, &name);
     if !unused.is_empty() {
         let parts = unused.join(", ");
-        printer.say(&format!(
+        printer.message(&format!(
             "data that no service uses stays on {name}: {parts}; `clusterctl volume move PART NODE` takes it elsewhere"
         ));
     }
-    printer.say(&format!(
+    printer.message(&format!(
         "node {name} is empty; `clusterctl node undrain {name}` lets it accept \
                           tasks again"
     ));
     Ok(())
 }
 
-/// A failed forecast does not prevent the drain.
-async fn forecast(client: &mut Client, request: UpdateNodeRequest) -> ForecastResponse {
+/// Returns the forecast for the drain. A failure yields an empty forecast, so that it does not prevent the drain.
+async fn fetch_forecast(client: &mut Client, request: UpdateNodeRequest) -> ForecastResponse {
     let request = ForecastRequest { change: Some(Change::Node(request)), then: Vec::new() };
     client.forecast(request).await.unwrap_or_default()
 }
 
-/// What users of the services notice, or what the drain will wait for.
-fn warnings(forecast: &ForecastResponse, node: &str) -> Vec<String> {
-    let stays = forecast.pending.iter().filter(|step| step.from_node_name == node);
-    let stays = stays.map(|step| format!("{}.{} {}", step.service_name, step.slot, step.reason));
-    let stops = forecast.steps.iter().filter(|step| step.interrupts);
-    let stops = stops.map(|step| {
+/// Returns a warning for each task that blocks the drain or whose move interrupts its service.
+fn drain_warnings(forecast: &ForecastResponse, node: &str) -> Vec<String> {
+    let blocked = forecast.pending.iter().filter(|step| step.from_node_name == node);
+    let blocked =
+        blocked.map(|step| format!("{}.{} {}", step.service_name, step.slot, step.reason));
+    let interrupted = forecast.steps.iter().filter(|step| step.interrupts);
+    let interrupted = interrupted.map(|step| {
         let (service, slot, to) = (&step.service_name, step.slot, &step.node_name);
         format!("{service}.{slot} stops before it starts on {to}")
     });
-    let mut lines: Vec<String> = stays.chain(stops).collect();
-    let more = lines.len().saturating_sub(WARNINGS_MAX);
-    if more > 0 {
-        lines.truncate(WARNINGS_MAX);
-        lines.push(format!("and {more} more: `clusterctl node drain --dry-run {node}` names them"));
+    let mut lines: Vec<String> = blocked.chain(interrupted).collect();
+    let omitted = lines.len().saturating_sub(MAX_WARNINGS);
+    if omitted > 0 {
+        lines.truncate(MAX_WARNINGS);
+        lines.push(format!(
+            "and {omitted} more: `clusterctl node drain --dry-run {node}` names them"
+        ));
     }
     lines
 }
 
-/// Data that services use and that found no other node, with the reason.
-fn stays(volumes: &[Volume], node: &str) -> Vec<(String, String)> {
+/// Returns the volume parts that services use and that remain on the node, each with the reason.
+fn remaining_parts(volumes: &[Volume], node: &str) -> Vec<(String, String)> {
     let used = volumes.iter().filter(|volume| !volume.services.is_empty() && !volume.plain);
     let parts = used.flat_map(|volume| {
-        let here = volume.parts.iter().filter(|part| is_here(part, node));
-        let why = |part: &VolumePart| match part.trouble.as_str() {
+        let local_parts = volume.parts.iter().filter(|part| is_left_on_node(part, node));
+        let reason = |part: &VolumePart| match part.trouble.as_str() {
             "" if part.tasks == 0 => {
                 "no task uses it now; it goes where the next one does".to_owned()
             }
             "" => "no other node can take its task, which waits for this one".to_owned(),
-            trouble => trouble.to_owned(),
+            error => error.to_owned(),
         };
-        here.map(move |part| (format!("{}/{}", volume.name, part.name), why(part)))
+        local_parts.map(move |part| (format!("{}/{}", volume.name, part.name), reason(part)))
     });
     parts.collect()
 }
 
-/// Users need to know of this data before they switch the node off.
-fn unused(volumes: &[Volume], node: &str) -> Vec<String> {
+/// Returns the parts of unused volumes on the node. Users need to know about this data before they power the node off.
+fn unused_parts(volumes: &[Volume], node: &str) -> Vec<String> {
     let unused = volumes.iter().filter(|volume| volume.services.is_empty());
     let parts = unused.flat_map(|volume| {
-        let here = volume.parts.iter().filter(|part| is_here(part, node));
-        here.map(|part| format!("{}/{}", volume.name, part.name))
+        let local_parts = volume.parts.iter().filter(|part| is_left_on_node(part, node));
+        local_parts.map(|part| format!("{}/{}", volume.name, part.name))
     });
     parts.collect()
 }
 
-/// The parts whose second copy is on the node.
+/// Returns the volume parts whose second copy (replica) is on the node.
 fn second_copies(volumes: &[Volume], node: &str) -> Vec<String> {
     let has_copy = |part: &&VolumePart| part.second.iter().any(|second| second.node == node);
     let parts = volumes.iter().flat_map(|volume| {
@@ -186,57 +191,59 @@ fn second_copies(volumes: &[Volume], node: &str) -> Vec<String> {
     parts.collect()
 }
 
-/// What is the node's own belongs there.
-fn is_here(part: &VolumePart, node: &str) -> bool {
+/// Returns whether the part is on the node and is not being moved. The node's own part of a per-node volume is
+/// excluded, because it belongs there.
+fn is_left_on_node(part: &VolumePart, node: &str) -> bool {
     part.node == node && part.name != node && part.moves_to.is_empty()
 }
 
-async fn read(client: &mut Client, node: &str) -> Result<pb::Node, Error> {
+async fn get_node(client: &mut Client, node: &str) -> Result<pb::Node, Error> {
     let request = GetNodeRequest { node: node.to_owned(), stale: false };
-    let answer = client.get_node(request).await?;
-    answer.node.ok_or_else(|| Error::refused(format!("the manager sent no node `{node}`")))
+    let response = client.get_node(request).await?;
+    response.node.ok_or_else(|| Error::refused(format!("the manager sent no node `{node}`")))
 }
 
-/// Returns when the node has no task left.
-async fn empty(
+/// Polls the node and prints progress until the node has no tasks left.
+async fn wait_until_empty(
     printer: &mut Printer,
     client: &mut Client,
     id: &str,
     name: &str,
 ) -> Result<(), Error> {
     let mut reported: Vec<String> = Vec::new();
-    let mut blind_since: Option<Instant> = None;
+    let mut unreachable_since: Option<Instant> = None;
     loop {
-        match read(client, id).await {
-            Ok(node) if !node.is(Availability::Drain) => {
+        match get_node(client, id).await {
+            Ok(node) if !node.is(NodeAvailability::Drain) => {
                 let message =
                     format!("node {name} is no longer drained: it is {}", node.availability);
                 return Err(Error::refused(message).hint("somebody else changed its availability"));
             }
             Ok(node) => {
-                blind_since = None;
-                let now = waits(&node);
-                if printer.is_live() {
-                    printer.draw(&now);
+                unreachable_since = None;
+                let lines = progress_lines(&node);
+                if printer.can_redraw() {
+                    printer.draw(&lines);
                 } else {
-                    now.iter()
+                    lines
+                        .iter()
                         .filter(|line| !reported.contains(&without_seconds(line)))
-                        .for_each(|line| printer.say(line));
+                        .for_each(|line| printer.message(line));
                 }
                 if node.tasks == 0 && node.drain_waits.is_empty() {
                     return Ok(());
                 }
-                reported = now.iter().map(|line| without_seconds(line)).collect();
+                reported = lines.iter().map(|line| without_seconds(line)).collect();
             }
             Err(error) if matches!(error.exit, Exit::Unreachable | Exit::TimedOut) => {
-                let is_first = blind_since.is_none();
-                let since = *blind_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= BLIND_MAX {
+                let is_first = unreachable_since.is_none();
+                let since = *unreachable_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= MANAGER_RECONNECT_TIMEOUT {
                     let hint = format!("the drain continues; see `clusterctl node inspect {name}`");
                     return Err(error.hint(hint));
                 }
                 if is_first {
-                    printer.say(&format!(
+                    printer.message(&format!(
                         "lost the connection to the managers ({error}); asking \
                                           again"
                     ));
@@ -245,19 +252,20 @@ async fn empty(
             }
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// That a deadline comes nearer is no news.
+/// Removes countdowns such as the `9` in `9 s`, so that a line is not printed again only because its deadline is
+/// closer.
 fn without_seconds(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
-    let counts = |pair: &[&str]| pair[1] == "s" && pair[0].parse::<u64>().is_ok();
-    let kept = words.windows(2).filter(|pair| !counts(pair)).map(|pair| pair[0]);
+    let is_countdown = |pair: &[&str]| pair[1] == "s" && pair[0].parse::<u64>().is_ok();
+    let kept = words.windows(2).filter(|pair| !is_countdown(pair)).map(|pair| pair[0]);
     kept.chain(words.last().copied()).collect::<Vec<_>>().join(" ")
 }
 
-fn waits(node: &pb::Node) -> Vec<String> {
+fn progress_lines(node: &pb::Node) -> Vec<String> {
     let plural = if node.tasks == 1 { "" } else { "s" };
     let mut lines = vec![format!("{} task{plural} left on {}", node.tasks, node.name)];
     lines.extend(node.drain_waits.iter().map(|wait| format!("waiting: {wait}")));

@@ -8,39 +8,45 @@ use cluster_pb::control::v1::GetNodeRequest;
 use cluster_wire::states::{HasState, NodeRole};
 
 use crate::invocation::{Invocation, for_each};
-use crate::output::{Focus, Format, Show, pairs};
+use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, format_pairs};
 use crate::template::docker;
-use crate::text::{bytes, cores, moment};
+use crate::text::{format_bytes, format_cores, format_rfc3339};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NodeInspectArgs {
     /// Names, ids, or at least their first six characters
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
 
     #[command(flatten)]
-    pub focus: Focus,
+    pub focus: DockerInspectArgs,
 
     #[command(flatten)]
-    pub show: Show,
+    pub show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    for_each(invocation, &args.nodes, async |invocation, node| one(node, args, invocation).await)
-        .await
+pub async fn run(args: &NodeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    for_each(invocation, &args.nodes, async |invocation, node| {
+        inspect_node(node, args, invocation).await
+    })
+    .await
 }
 
-async fn one(node: &str, args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+async fn inspect_node(
+    node: &str,
+    args: &NodeInspectArgs,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     let request = GetNodeRequest { node: node.to_owned(), stale: args.show.stale };
-    let answer = invocation.client()?.get_node(request).await?;
-    let view = NodeView::from(answer.node.unwrap_or_default());
+    let response = invocation.client()?.get_node(request).await?;
+    let view = NodeView::from(response.node.unwrap_or_default());
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    if let Some(shape) = args.focus.shape() {
-        return invocation.printer.focus(&docker::node(&view), shape);
+    if let Some(shape) = args.focus.custom_format() {
+        return invocation.printer.formatted_object(&docker::node_object(&view), shape);
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
     invocation.printer.raw(describe(view).as_bytes())
@@ -49,10 +55,11 @@ async fn one(node: &str, args: &Args, invocation: &mut Invocation) -> Result<(),
 fn describe(view: NodeView) -> String {
     let is_worker = view.is(NodeRole::Worker);
     let worker_only = |text: String| if is_worker { text } else { String::new() };
-    let amounts =
-        |cpu: u64, memory: u64| worker_only(format!("{} cores, {}", cores(cpu), bytes(memory)));
-    let generic: Vec<String> = view.generic.iter().map(generic).collect();
-    pairs(&[
+    let resources = |cpu: u64, memory: u64| {
+        worker_only(format!("{} cores, {}", format_cores(cpu), format_bytes(memory)))
+    };
+    let generic: Vec<String> = view.generic.iter().map(generic_resource).collect();
+    format_pairs(&[
         ("id", view.id),
         ("name", view.name),
         ("role", view.role.clone()),
@@ -60,13 +67,13 @@ fn describe(view: NodeView) -> String {
         ("message", view.message),
         ("manager status", view.manager_status),
         ("availability", worker_only(view.availability)),
-        ("drain deadline", view.drain_deadline_ms.map(moment).unwrap_or_default()),
+        ("drain deadline", view.drain_deadline_ms.map(format_rfc3339).unwrap_or_default()),
         ("drain waits for", view.drain_waits.join("; ")),
         ("address", view.address),
         ("mesh port", worker_only(view.mesh_port.to_string())),
         ("tasks", worker_only(view.tasks.to_string())),
-        ("capacity", amounts(view.capacity.cpu_nanos, view.capacity.memory_bytes)),
-        ("reserved", amounts(view.reserved.cpu_nanos, view.reserved.memory_bytes)),
+        ("capacity", resources(view.capacity.cpu_nanos, view.capacity.memory_bytes)),
+        ("reserved", resources(view.reserved.cpu_nanos, view.reserved.memory_bytes)),
         ("generic", generic.join(", ")),
         ("labels", labels(&view.labels)),
         ("engine labels", labels(&view.engine_labels)),
@@ -74,11 +81,11 @@ fn describe(view: NodeView) -> String {
         ("agent", view.agent_version),
         ("runtime", view.runtime),
         ("notices", view.notices.join("; ")),
-        ("joined", moment(view.created_at_ms)),
+        ("joined", format_rfc3339(view.created_at_ms)),
     ])
 }
 
-fn generic(resource: &GenericView) -> String {
+fn generic_resource(resource: &GenericView) -> String {
     match resource.names.as_slice() {
         [] => format!("{} {}", resource.count, resource.kind),
         names => format!("{} {}: {}", resource.count, resource.kind, names.join(" ")),
@@ -86,6 +93,6 @@ fn generic(resource: &GenericView) -> String {
 }
 
 fn labels(labels: &BTreeMap<String, String>) -> String {
-    let shown: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    shown.join(", ")
+    let entries: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    entries.join(", ")
 }

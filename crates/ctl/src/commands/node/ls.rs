@@ -4,41 +4,41 @@ use cluster_client::Error;
 use cluster_client::view::NodeView;
 use cluster_wire::states::{HasState, NodeRole};
 
-use crate::filter::{Key, has_label, keep};
+use crate::filter::{FilterKey, apply_filters, has_label};
+use crate::hosts::merge_host_rows;
 use crate::invocation::Invocation;
-use crate::machines::joined;
-use crate::output::{Choice, Format, Show, Table};
+use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table};
 use crate::template::docker;
-use crate::text::{ago, capital};
+use crate::text::{ago, capitalize};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NodeLsArgs {
     #[command(flatten)]
-    choice: Choice,
+    choice: DockerListArgs,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
-const KEYS: &[Key<NodeView>] = &[
+const FILTER_KEYS: &[FilterKey<NodeView>] = &[
     ("id", |row, id| row.id.starts_with(id)),
     ("name", |row, name| row.name.starts_with(name)),
     ("role", |row, role| row.role == role),
     ("label", |row, label| has_label(&row.engine_labels, label) || has_label(&row.labels, label)),
     ("node.label", |row, label| has_label(&row.labels, label)),
-    // No join is ever pending: a node is a member, or was refused.
+    // Membership is never pending: a join is either accepted or rejected.
     ("membership", |_, membership| membership == "accepted"),
 ];
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let nodes = invocation.client()?.all_nodes(args.show.stale).await?;
     let mut rows: Vec<NodeView> = nodes.into_iter().map(NodeView::from).collect();
-    keep(&mut rows, &args.choice.filter, KEYS)?;
+    apply_filters(&mut rows, &args.choice.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.id));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new([
@@ -52,21 +52,22 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         "TASKS",
         "SINCE",
     ])
-    .spare(&["SINCE", "ADDRESS", "ID", "AVAILABILITY"]);
+    .optional_columns(&["SINCE", "ADDRESS", "ID", "AVAILABILITY"]);
     let now = invocation.clock.now_ms();
-    // Programs that choose fields get what they always got.
-    let rows = if args.choice.format.is_some() { rows } else { joined(rows) };
+    // With `--format`, a host's manager and worker rows are not merged, so that scripts keep their output.
+    let rows = if args.choice.format.is_some() { rows } else { merge_host_rows(rows) };
     for row in rows {
-        let remarks = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
-        let remarks: Vec<&str> = remarks.into_iter().filter(|it| !it.is_empty()).collect();
-        let state = match remarks.is_empty() {
-            true => row.state.clone(),
-            false => format!("{} ({})", row.state, remarks.join("; ")),
+        let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
+        let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
+        let state = if notes.is_empty() {
+            row.state.clone()
+        } else {
+            format!("{} ({})", row.state, notes.join("; "))
         };
         let fields = [
             ("Hostname", row.name.clone()),
-            ("Status", capital(&row.state)),
-            ("Availability", capital(&row.availability)),
+            ("Status", capitalize(&row.state)),
+            ("Availability", capitalize(&row.availability)),
             ("ManagerStatus", docker::manager_status(&row)),
             ("EngineVersion", row.agent_version.clone()),
         ];
@@ -91,5 +92,5 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ]);
         fields.into_iter().for_each(|(name, value)| table.field(name, value));
     }
-    printer.listing(&table, args.choice.format.as_ref())
+    printer.formatted_table(&table, args.choice.format.as_ref())
 }

@@ -7,7 +7,7 @@ use cluster_pb::control::v1::{GetNodeRequest, RemoveNodeRequest};
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NodeRmArgs {
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
@@ -18,7 +18,7 @@ pub struct Args {
     force: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.nodes, async |invocation, name| {
         let request = GetNodeRequest { node: name.clone(), stale: false };
@@ -26,7 +26,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         let request = RemoveNodeRequest { node: node.id, force: args.force };
         let removed = client.remove_node(request).await?;
         if !removed.certificates.is_empty() {
-            invocation.printer.say(&format!(
+            invocation.printer.message(&format!(
                 "notice: node {} had the private keys of {}; if others can read its disk, `clusterctl route retry \
                  --new-key HOST` replaces an issued one, and `route cert` an uploaded one",
                 node.name,
@@ -34,7 +34,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             ));
         }
         if !removed.set_aside.is_empty() {
-            invocation.printer.say(&format!(
+            invocation.printer.message(&format!(
                 "notice: node {} had the set-aside data {}, which `clusterctl volume restore` can no longer bring \
                  back; keep its data folder if you may need that",
                 node.name,

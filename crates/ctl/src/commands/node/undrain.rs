@@ -1,20 +1,20 @@
-//! `node undrain NODE…`: takes drained and paused nodes back.
+//! `node undrain NODE…`: makes drained and paused nodes active again.
 
 use cluster_client::Error;
 use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
-use cluster_wire::states::{Availability, StateName};
+use cluster_wire::states::{NodeAvailability, StateName};
 
 use super::require_worker;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct NodeUndrainArgs {
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &NodeUndrainArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.nodes, async |invocation, name| {
         let request = GetNodeRequest { node: name.clone(), stale: false };
@@ -23,7 +23,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         let request = UpdateNodeRequest {
             id: node.id.clone(),
             version: node.version,
-            availability: Availability::Active.name().to_owned(),
+            availability: NodeAvailability::Active.name().to_owned(),
             labels: node.labels,
             ..Default::default()
         };

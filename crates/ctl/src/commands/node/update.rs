@@ -10,14 +10,14 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
-pub struct Args {
+pub struct NodeUpdateArgs {
     /// Name, id, or at least its first six characters
     node: String,
 
     /// active: accepts tasks; pause: keeps its tasks and gets no new ones; drain: its tasks move to
     /// other nodes
     #[arg(long, group = "change")]
-    availability: Option<Availability>,
+    availability: Option<AvailabilityArg>,
 
     /// Add a label, or replace its value
     #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = label)]
@@ -29,13 +29,13 @@ pub struct Args {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Availability {
+enum AvailabilityArg {
     Active,
     Pause,
     Drain,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &NodeUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let request = GetNodeRequest { node: args.node.clone(), stale: false };
     let node = client.get_node(request).await?.node.unwrap_or_default();
@@ -48,9 +48,9 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     labels.extend(args.label_add.iter().cloned());
     let availability = match args.availability {
-        Some(Availability::Active) => "active".to_owned(),
-        Some(Availability::Pause) => "pause".to_owned(),
-        Some(Availability::Drain) => "drain".to_owned(),
+        Some(AvailabilityArg::Active) => "active".to_owned(),
+        Some(AvailabilityArg::Pause) => "pause".to_owned(),
+        Some(AvailabilityArg::Drain) => "drain".to_owned(),
         None => node.availability,
     };
     client

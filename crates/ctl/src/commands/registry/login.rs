@@ -5,10 +5,12 @@ use std::io::IsTerminal as _;
 use cluster_client::Error;
 use cluster_pb::control::v1::{Credentials, SetLoginRequest};
 
-use crate::docker_config::{self, Login, is_fleeting, registry_name, warn_fleeting};
+use crate::docker_config::{
+    self, DockerLogin, is_short_lived_user, normalize_registry, short_lived_warning,
+};
 use crate::invocation::Invocation;
 
-const PASSWORD_MAX: u64 = 64 * 1024;
+const MAX_PASSWORD_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -16,7 +18,7 @@ const PASSWORD_MAX: u64 = 64 * 1024;
                         used. The cluster stores it encrypted and sends it only to workers that \
                         pull from the registry. It is not verified before the first pull."
 )]
-pub struct Args {
+pub struct RegistryLoginArgs {
     /// HOST[:PORT], or with /PATH for a part of the registry
     #[arg(default_value = "docker.io")]
     registry: String,
@@ -30,16 +32,16 @@ pub struct Args {
     password_stdin: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let registry = registry_name(&args.registry);
-    let Login { credentials, is_fleeting } = match &args.username {
+pub async fn run(args: &RegistryLoginArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let registry = normalize_registry(&args.registry);
+    let DockerLogin { credentials, is_short_lived: is_fleeting } = match &args.username {
         Some(username) => {
-            let (username, password) = (username.clone(), password(args)?);
-            let is_fleeting = is_fleeting(&username);
+            let (username, password) = (username.clone(), read_password(args)?);
+            let is_short_lived = is_short_lived_user(&username);
             let credentials = Credentials { username, password, ..Credentials::default() };
-            Login { credentials, is_fleeting }
+            DockerLogin { credentials, is_short_lived }
         }
-        None => docker_config::credentials(&registry)?.ok_or_else(|| {
+        None => docker_config::load_login(&registry)?.ok_or_else(|| {
             Error::usage(format!("Docker's configuration here has no login for {registry}"))
                 .hint("add --username NAME --password-stdin, or run `docker login` first")
         })?,
@@ -47,23 +49,23 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let request = SetLoginRequest { registry: registry.clone(), credentials: Some(credentials) };
     invocation.client()?.set_login(request).await?;
     if is_fleeting {
-        invocation.printer.say(&warn_fleeting(&registry));
+        invocation.printer.message(&short_lived_warning(&registry));
     }
     invocation.printer.data(&registry)
 }
 
-/// From standard input, in one piece; a person is asked for it.
-fn password(args: &Args) -> Result<String, Error> {
+/// Reads the password from all of standard input with `--password-stdin`, or else prompts for it on a terminal.
+fn read_password(args: &RegistryLoginArgs) -> Result<String, Error> {
     let stdin = std::io::stdin();
-    let read = if args.password_stdin {
-        cluster_input::text::read(stdin, PASSWORD_MAX)
+    let input = if args.password_stdin {
+        cluster_input::text::read(stdin, MAX_PASSWORD_BYTES)
     } else if stdin.is_terminal() {
         rpassword::prompt_password("password: ")
     } else {
         return Err(Error::usage("--username: the password is missing; add --password-stdin"));
     };
     let text =
-        read.map_err(|error| Error::refused("reading the password").cause(error.to_string()))?;
+        input.map_err(|error| Error::refused("reading the password").cause(error.to_string()))?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(Error::usage("the password is empty"));

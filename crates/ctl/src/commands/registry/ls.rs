@@ -5,13 +5,13 @@ use cluster_pb::control::v1::ListLoginsRequest;
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
+use crate::output::{OutputArgs, OutputFormat, Table};
 use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct RegistryLsArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -21,7 +21,7 @@ struct LoginView {
     changed_at_ms: u64,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &RegistryLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListLoginsRequest { stale: args.show.stale };
     let logins = invocation.client()?.list_logins(request).await?.logins;
     let rows: Vec<LoginView> = logins
@@ -36,7 +36,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.registry));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new(["REGISTRY", "USERNAME", "CHANGED"]);

@@ -1,6 +1,6 @@
-//! The end of a deploy: where its services answer, once their first certificates are there.
+//! Prints the URLs of services at the end of a deploy, after waiting for their first certificates.
 //!
-//! Nothing here fails the command. The services run, and the managers keep trying.
+//! Errors here do not fail the command: the services are running, and the managers keep retrying.
 
 use std::time::Duration;
 
@@ -9,49 +9,53 @@ use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
 use tokio::time::Instant;
 
-use crate::commands::service::converge::Patience;
+use crate::commands::service::converge::WaitArgs;
 use crate::output::Printer;
 
-const CERTIFICATE_WITHIN: Duration = Duration::from_secs(30);
-const POLL_PERIOD: Duration = Duration::from_millis(200);
-/// Of the routes of one service, and of its problems: hundreds would push all else off the screen.
-const LINES_MAX: usize = 10;
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of routes, and of problems, that are printed for each service. Hundreds would flood the screen.
+const MAX_LINES_PER_SERVICE: usize = 10;
 
-pub async fn announce(
+pub async fn announce_routes(
     services: &[&str],
     client: &mut Client,
     printer: &mut Printer,
-    patience: &Patience,
+    wait_args: &WaitArgs,
 ) {
-    if services.is_empty() || patience.is_detached() {
+    if services.is_empty() || wait_args.is_detached() {
         return;
     }
-    let settled = tokio::select! {
-        settled = settled(services, client, printer, patience) => settled,
-        _ = tokio::signal::ctrl_c() => return printer.say("detached; see `clusterctl route ls`"),
+    let result = tokio::select! {
+        settled = wait_for_certificates(services, client, printer, wait_args) => settled,
+        _ = tokio::signal::ctrl_c() => return printer.message("detached; see `clusterctl route ls`"),
     };
-    let (routes, warnings) = match settled {
-        Ok(settled) => settled,
+    let (routes, warnings) = match result {
+        Ok(listed) => listed,
         Err(error) => {
-            return printer.say(&format!("warning: {error}; see `clusterctl route ls`"));
+            return printer.message(&format!("warning: {error}; see `clusterctl route ls`"));
         }
     };
-    let by_service = || routes.chunk_by(|one, next| one.service == next.service);
-    for routes in by_service().filter(|_| !patience.is_quiet()) {
-        first_lines(routes, address).iter().for_each(|line| printer.say(&one_line(line)));
+    let by_service = || routes.chunk_by(|route, next| route.service == next.service);
+    for routes in by_service().filter(|_| !wait_args.is_quiet()) {
+        truncated_lines(routes, format_url)
+            .iter()
+            .for_each(|line| printer.message(&one_line(line)));
     }
-    let problems = by_service().flat_map(|routes| first_lines(routes, problem));
-    problems.chain(warnings).for_each(|it| printer.say(&format!("warning: {}", one_line(&it))));
+    let problems = by_service().flat_map(|routes| truncated_lines(routes, format_problem));
+    problems
+        .chain(warnings)
+        .for_each(|warning| printer.message(&format!("warning: {}", one_line(&warning))));
 }
 
-fn address(route: &RouteStatusView) -> Option<String> {
+fn format_url(route: &RouteStatusView) -> Option<String> {
     Some(match route.route.redirect.as_str() {
         "" => format!("{} leads to service {}", route.url, route.service),
         target => format!("{} redirects to {target}", route.url),
     })
 }
 
-fn problem(route: &RouteStatusView) -> Option<String> {
+fn format_problem(route: &RouteStatusView) -> Option<String> {
     let problem = match route.problem.as_str() {
         "" if route.awaits_certificate => "no certificate yet; see `clusterctl route ls`",
         "" => return None,
@@ -60,39 +64,40 @@ fn problem(route: &RouteStatusView) -> Option<String> {
     Some(format!("{}: {problem}", route.route.name()))
 }
 
-/// About the routes of one service.
-fn first_lines(
+/// Formats the routes of one service, truncated to [`MAX_LINES_PER_SERVICE`] lines.
+fn truncated_lines(
     routes: &[RouteStatusView],
-    line: fn(&RouteStatusView) -> Option<String>,
+    format_line: fn(&RouteStatusView) -> Option<String>,
 ) -> Vec<String> {
-    let mut lines: Vec<String> = routes.iter().filter_map(line).collect();
-    if lines.len() > LINES_MAX {
-        let more = lines.split_off(LINES_MAX).len();
-        lines.push(format!("and {more} more: `clusterctl route ls {}`", routes[0].service));
+    let mut lines: Vec<String> = routes.iter().filter_map(format_line).collect();
+    if lines.len() > MAX_LINES_PER_SERVICE {
+        let omitted = lines.split_off(MAX_LINES_PER_SERVICE).len();
+        lines.push(format!("and {omitted} more: `clusterctl route ls {}`", routes[0].service));
     }
     lines
 }
 
-/// The routes when none awaits a certificate or the time is over, and the warnings about nodes.
-async fn settled(
+/// Waits until no route awaits a certificate or the timeout expires. Returns the routes and the warnings about nodes.
+async fn wait_for_certificates(
     services: &[&str],
     client: &mut Client,
     printer: &mut Printer,
-    patience: &Patience,
+    wait_args: &WaitArgs,
 ) -> Result<(Vec<RouteStatusView>, Vec<String>), Error> {
-    let end = Instant::now() + CERTIFICATE_WITHIN.min(patience.wait_timeout());
+    let deadline = Instant::now() + CERTIFICATE_TIMEOUT.min(wait_args.wait_timeout());
     let (mut routes, mut warnings) = (Vec::new(), Vec::new());
     for service in services {
-        let mut is_told = patience.is_quiet();
+        let mut is_reported = wait_args.is_quiet();
         let listed = loop {
             let listed = client.all_routes(service, false).await?;
             let waiting = listed.routes.iter().find(|status| status.awaits_certificate);
             let route = waiting.and_then(|status| status.route.as_ref());
-            let Some(route) = route.filter(|_| Instant::now() < end) else { break listed };
-            if !std::mem::replace(&mut is_told, true) {
-                printer.say(&format!("waiting for the certificate of {}", one_line(&route.host)));
+            let Some(route) = route.filter(|_| Instant::now() < deadline) else { break listed };
+            if !std::mem::replace(&mut is_reported, true) {
+                printer
+                    .message(&format!("waiting for the certificate of {}", one_line(&route.host)));
             }
-            tokio::time::sleep(POLL_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         routes.extend(listed.routes.into_iter().map(RouteStatusView::from));
         warnings = listed.warnings;

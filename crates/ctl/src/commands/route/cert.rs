@@ -6,22 +6,22 @@ use cluster_client::Error;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::SetRouteCertificateRequest;
 
-use super::Host;
+use super::RouteHostArgs;
 use crate::commands::service::registry::warn;
-use crate::flags::pem;
+use crate::flags::read_pem;
 use crate::invocation::Invocation;
-use crate::text::moment;
+use crate::text::format_rfc3339;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "An uploaded certificate takes the place of an issued one, and is not renewed: upload \
+    after_help = "An uploaded certificate replaces an issued one, and is not renewed: upload \
                   the next one before it expires."
 )]
-pub struct Args {
+pub struct RouteCertArgs {
     #[command(flatten)]
-    of: Host,
+    of: RouteHostArgs,
 
-    /// The host's certificate and then those that signed it, in PEM, such as fullchain.pem
+    /// The host's certificate followed by its chain, in PEM, such as fullchain.pem
     #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now"])]
     cert: Option<PathBuf>,
 
@@ -38,7 +38,7 @@ pub struct Args {
     now: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &RouteCertArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let host = &args.of.host;
     let mut request = SetRouteCertificateRequest {
         host: host.clone(),
@@ -46,13 +46,14 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ..Default::default()
     };
     if let (Some(cert), Some(key)) = (&args.cert, &args.key) {
-        request.chain = pem("--cert", cert, "CERTIFICATE")?;
-        request.key = pem("--key", key, "PRIVATE KEY")?;
+        request.chain = read_pem("--cert", cert, "CERTIFICATE")?;
+        request.key = read_pem("--key", key, "PRIVATE KEY")?;
     }
     let stored = invocation.client()?.set_route_certificate(request).await?;
     if let Some(certificate) = stored.certificate.filter(|_| !args.rm) {
-        let (issuer, end) = (one_line(&certificate.issuer), moment(certificate.not_after_ms));
-        invocation.printer.say(&format!("issued by {issuer}, valid until {end}"));
+        let (issuer, expiry) =
+            (one_line(&certificate.issuer), format_rfc3339(certificate.not_after_ms));
+        invocation.printer.message(&format!("issued by {issuer}, valid until {expiry}"));
     }
     warn(invocation, &stored.warnings);
     invocation.printer.data(host)

@@ -7,32 +7,34 @@ use cluster_pb::control::v1::{AcmeKeyRotation, RotateAcmeKeysRequest, RotateRout
 
 use crate::invocation::Invocation;
 
-/// The manager answers only after the ACME servers have answered or timed out.
+/// Additional request timeout: the manager responds only after the ACME servers have responded or timed out.
 const ACME_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
-pub struct CaArgs {
+pub struct RouteRotateCaArgs {
     /// Switch to the new CA; clients that do not trust it yet will reject the routes
     #[arg(long)]
     finish: bool,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct AcmeKeyArgs {
+pub struct RouteRotateAcmeKeyArgs {
     /// Deactivate and discard an account whose key cannot be replaced; the next order creates a new one
     #[arg(long)]
     force: bool,
 }
 
-pub async fn ca(args: &CaArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn rotate_ca(args: &RouteRotateCaArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = RotateRouteCaRequest { finish: args.finish };
     let certificate = invocation.client()?.rotate_route_ca(request).await?.certificate;
     if certificate.is_empty() {
-        invocation.printer.say("the cluster has no CA for routes, so there is nothing to rotate");
+        invocation
+            .printer
+            .message("the cluster has no CA for routes, so there is nothing to rotate");
         return Ok(());
     }
     if args.finish {
-        invocation.printer.say(
+        invocation.printer.message(
             "the new CA is replacing all certificates of the old one (see `clusterctl route ls`); \
              remove the old CA from your clients",
         );
@@ -41,24 +43,29 @@ pub async fn ca(args: &CaArgs, invocation: &mut Invocation) -> Result<(), Error>
     invocation.printer.data(certificate.trim_end())?;
     invocation
         .printer
-        .say("make your clients trust this CA, then run `clusterctl route rotate-ca --finish`");
+        .message("make your clients trust this CA, then run `clusterctl route rotate-ca --finish`");
     Ok(())
 }
 
-pub async fn acme_key(args: &AcmeKeyArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn rotate_acme_key(
+    args: &RouteRotateAcmeKeyArgs,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     let timeout = invocation.global.timeout.saturating_add(ACME_TIMEOUT);
     let mut client = Client::open(&invocation.global.selection(), timeout)?;
     let request = RotateAcmeKeysRequest { force: args.force };
     let accounts = client.rotate_acme_keys(request).await?.accounts;
     if accounts.is_empty() {
-        invocation.printer.say("the cluster has no ACME account, so there is nothing to rotate");
+        invocation
+            .printer
+            .message("the cluster has no ACME account, so there is nothing to rotate");
     }
     let mut failures = Vec::new();
     for AcmeKeyRotation { directory, error, discarded } in accounts {
         if discarded {
-            invocation.printer.say(&format!("discarded the account at {directory}: {error}"));
+            invocation.printer.message(&format!("discarded the account at {directory}: {error}"));
         } else if error.is_empty() {
-            invocation.printer.say(&format!("the account at {directory} has a new key"));
+            invocation.printer.message(&format!("the account at {directory} has a new key"));
         } else {
             failures.push(format!("{directory}: {error}"));
         }

@@ -1,22 +1,22 @@
-//! `route` and the settings for all routes, against a scripted manager.
+//! Runs `route` commands and the ingress settings of `cluster update` against a fake manager.
 
 use std::fs;
 
 use cluster_pb::control::v1::*;
 use cluster_values::route::route;
 
-use crate::testing::fake::Script;
+use crate::testing::fake::ManagerScript;
 use crate::testing::run;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const CERT: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
 const KEY: &str = "-----BEGIN EC PRIVATE KEY-----\nBBBB\n-----END EC PRIVATE KEY-----\n";
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-fn two_pages() -> Script {
+fn script_with_two_pages() -> ManagerScript {
     let status = |text| RouteStatus {
         route: route(text).ok(),
         service: "web".into(),
@@ -25,7 +25,7 @@ fn two_pages() -> Script {
         https: true,
         ..Default::default()
     };
-    Script::default().answer(move |request: &ListRoutesRequest| {
+    ManagerScript::default().with_handler(move |request: &ListRoutesRequest| {
         let certificate = Some(RouteCertificate {
             issuer: "Pebble".into(),
             not_after_ms: 62 * DAY_MS + 5,
@@ -52,109 +52,121 @@ fn two_pages() -> Script {
 
 #[test]
 fn routes_are_listed_with_certificates_and_problems() {
-    let (ran, _manager) = run(two_pages(), &["route", "ls"]);
+    let (output, _manager) = run(script_with_two_pages(), &["route", "ls"]);
     let table = "\
 HOST            PATH   SERVICE   READY   CERTIFICATE   EXPIRES   PROBLEM
 a.example.com   /api   web       2/3     Pebble        61 days
 b.example.com   /      web       2/3     none                    no such name
 ::1             /      web       2/3     off                     paused: `clusterctl route resume ::1`
 ";
-    assert_eq!((ran.out.as_str(), ran.err.as_str()), (table, "warning: node w1 is too old\n"));
-    let (ran, manager) = run(two_pages(), &words("route ls -o json web"));
-    let rows: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
+    assert_eq!(
+        (output.out.as_str(), output.err.as_str()),
+        (table, "warning: node w1 is too old\n")
+    );
+    let (output, manager) = run(script_with_two_pages(), &split_args("route ls -o json web"));
+    let rows: serde_json::Value = serde_json::from_str(&output.out).unwrap();
     assert_eq!(rows[0]["url"], "https://a.example.com/api");
     assert_eq!(rows[0]["certificate"]["issuer"], "Pebble");
     assert_eq!(rows[2]["url"], "http://[::1]");
-    assert!(manager.sent::<ListRoutesRequest>().iter().all(|request| request.service == "web"));
+    assert!(manager.received::<ListRoutesRequest>().iter().all(|request| request.service == "web"));
 }
 
 #[test]
-fn hosts_are_sent_as_routes_name_them() {
-    let (ran, manager) = run(Script::default(), &words("route pause A.test. --message Soon"));
+fn pause_resume_and_retry_send_normalized_hosts() {
+    let (output, manager) =
+        run(ManagerScript::default(), &split_args("route pause A.test. --message Soon"));
     let paused = PauseHostRequest { host: "a.test".into(), paused: true, message: "Soon".into() };
-    assert_eq!((ran.out.as_str(), manager.sent()), ("a.test\n", vec![paused]));
-    let (_, manager) = run(Script::default(), &words("route resume a.test"));
-    assert!(!manager.sent::<PauseHostRequest>()[0].paused);
-    let (_, manager) = run(Script::default(), &words("route retry a.test --new-key"));
-    assert!(manager.sent::<RetryRouteCertificateRequest>()[0].new_key);
-    assert!(run(Script::default(), &words("route retry a.test")).0.err.contains("missing or due"));
-    assert_eq!(run(Script::default(), &["route", "ca"]).0.out, "PEM\n");
+    assert_eq!((output.out.as_str(), manager.received()), ("a.test\n", vec![paused]));
+    let (_, manager) = run(ManagerScript::default(), &split_args("route resume a.test"));
+    assert!(!manager.received::<PauseHostRequest>()[0].paused);
+    let (_, manager) = run(ManagerScript::default(), &split_args("route retry a.test --new-key"));
+    assert!(manager.received::<RetryRouteCertificateRequest>()[0].new_key);
+    assert!(
+        run(ManagerScript::default(), &split_args("route retry a.test"))
+            .0
+            .err
+            .contains("missing or due")
+    );
+    assert_eq!(run(ManagerScript::default(), &["route", "ca"]).0.out, "PEM\n");
 }
 
 #[test]
-fn a_ca_rotation_prints_the_new_root_and_names_the_next_step() {
-    let (ran, manager) = run(Script::default(), &words("route rotate-ca"));
-    assert!(ran.out == "NEW\n" && ran.err.contains("rotate-ca --finish"), "{ran:?}");
-    assert!(!manager.sent::<RotateRouteCaRequest>()[0].finish);
-    let (ran, manager) = run(Script::default(), &words("route rotate-ca --finish"));
-    assert!(ran.out.is_empty() && ran.err.contains("remove the old CA"), "{ran:?}");
-    assert!(manager.sent::<RotateRouteCaRequest>()[0].finish);
+fn ca_rotation_prints_new_root_and_next_step() {
+    let (output, manager) = run(ManagerScript::default(), &split_args("route rotate-ca"));
+    assert!(output.out == "NEW\n" && output.err.contains("rotate-ca --finish"), "{output:?}");
+    assert!(!manager.received::<RotateRouteCaRequest>()[0].finish);
+    let (output, manager) = run(ManagerScript::default(), &split_args("route rotate-ca --finish"));
+    assert!(output.out.is_empty() && output.err.contains("remove the old CA"), "{output:?}");
+    assert!(manager.received::<RotateRouteCaRequest>()[0].finish);
 }
 
 #[test]
-fn an_acme_key_that_was_not_replaced_is_an_error_unless_the_account_is_discarded() {
+fn failed_acme_key_rotation_requires_force() {
     let script = || {
-        Script::default().answer(|request: &RotateAcmeKeysRequest| {
+        ManagerScript::default().with_handler(|request: &RotateAcmeKeysRequest| {
             let (directory, error) = ("https://ca.test".to_owned(), "the CA refuses".to_owned());
             let account = AcmeKeyRotation { directory, error, discarded: request.force };
             Ok(RotateAcmeKeysResponse { accounts: vec![account] })
         })
     };
-    let (ran, _manager) = run(script(), &words("route rotate-acme-key"));
-    assert_eq!(ran.code, 1);
-    assert!(ran.err.contains("the CA refuses") && ran.err.contains("--force"), "{ran:?}");
-    let (ran, _manager) = run(script(), &words("route rotate-acme-key --force"));
-    assert!(ran.code == 0 && ran.err.contains("discarded the account"), "{ran:?}");
+    let (output, _manager) = run(script(), &split_args("route rotate-acme-key"));
+    assert_eq!(output.code, 1);
+    assert!(output.err.contains("the CA refuses") && output.err.contains("--force"), "{output:?}");
+    let (output, _manager) = run(script(), &split_args("route rotate-acme-key --force"));
+    assert!(output.code == 0 && output.err.contains("discarded the account"), "{output:?}");
 }
 
 #[test]
-fn the_access_log_stays_json() {
+fn access_log_is_printed_as_plain_json() {
     let line = LogLine { text: b"{\"status\":200}".to_vec(), ..Default::default() };
     let logs = vec![LogsResponse { item: Some(logs_response::Item::Line(line)) }];
-    let (ran, manager) =
-        run(Script { logs, ..Script::default() }, &words("route logs -n 5 a.test"));
-    assert_eq!(ran.out, "{\"status\":200}\n");
-    let asked = LogsRequest { route: "a.test".into(), tail: Some(5), ..Default::default() };
-    assert_eq!(manager.sent::<LogsRequest>(), [asked]);
+    let (output, manager) = run(
+        ManagerScript { logs, ..ManagerScript::default() },
+        &split_args("route logs -n 5 a.test"),
+    );
+    assert_eq!(output.out, "{\"status\":200}\n");
+    let expected = LogsRequest { route: "a.test".into(), tail: Some(5), ..Default::default() };
+    assert_eq!(manager.received::<LogsRequest>(), [expected]);
 }
 
 #[test]
-fn a_key_never_travels_as_part_of_a_chain() {
-    let folder = tempfile::tempdir().unwrap();
+fn uploaded_chain_never_includes_the_private_key() {
+    let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
-        fs::write(folder.path().join(name), text).unwrap();
-        folder.path().join(name).display().to_string()
+        fs::write(dir.path().join(name), text).unwrap();
+        dir.path().join(name).display().to_string()
     };
     let both = file("both.pem", &format!("subject=a\r\n{KEY}{CERT}{CERT}"));
     let upload = |cert: &str, key: &str| {
-        run(Script::default(), &["route", "cert", "*.a.test", "--cert", cert, "--key", key])
+        run(ManagerScript::default(), &["route", "cert", "*.a.test", "--cert", cert, "--key", key])
     };
-    let sent = upload(&both, &both).1.sent::<SetRouteCertificateRequest>().remove(0);
+    let sent = upload(&both, &both).1.received::<SetRouteCertificateRequest>().remove(0);
     assert_eq!((sent.chain, sent.key.as_str()), (CERT.repeat(2), KEY));
-    let (cert, locked) = (file("cert.pem", CERT), file("key.pem", &KEY.replace("EC", "ENCRYPTED")));
-    for (cert, key, said) in [
-        (&locked, &cert, "--cert: "),
+    let (cert, encrypted) =
+        (file("cert.pem", CERT), file("key.pem", &KEY.replace("EC", "ENCRYPTED")));
+    for (cert, key, expected) in [
+        (&encrypted, &cert, "--cert: "),
         (&cert, &cert, "BEGIN PRIVATE KEY"),
-        (&cert, &locked, "needs a password"),
+        (&cert, &encrypted, "needs a password"),
         (&cert, &format!("{cert}.absent"), "--key: reading"),
     ] {
-        let (ran, _manager) = upload(cert, key);
-        assert!(ran.code == 2 && ran.err.contains(said), "{}", ran.err);
+        let (output, _manager) = upload(cert, key);
+        assert!(output.code == 2 && output.err.contains(expected), "{}", output.err);
     }
-    let (_, manager) = run(Script::default(), &words("route cert a.test --rm --now"));
+    let (_, manager) = run(ManagerScript::default(), &split_args("route cert a.test --rm --now"));
     let removal = SetRouteCertificateRequest { host: "a.test".into(), ..Default::default() };
-    assert_eq!(manager.sent::<SetRouteCertificateRequest>(), [removal]);
-    let (_, manager) = run(Script::default(), &words("route cert a.test --rm"));
-    assert!(manager.sent::<SetRouteCertificateRequest>()[0].keep_until_replaced);
+    assert_eq!(manager.received::<SetRouteCertificateRequest>(), [removal]);
+    let (_, manager) = run(ManagerScript::default(), &split_args("route cert a.test --rm"));
+    assert!(manager.received::<SetRouteCertificateRequest>()[0].keep_until_replaced);
 }
 
 #[test]
-fn only_the_settings_that_are_named_change() {
+fn update_sends_only_the_given_ingress_settings() {
     let line = "cluster update --trusted-proxy 10.1.2.3/8 --trusted-proxy ::1 --ingress-nodes none \
                 --acme-directory production --proxy-protocol off --acme-eab none";
-    let (ran, manager) = run(Script::default(), &words(line));
+    let (output, manager) = run(ManagerScript::default(), &split_args(line));
     let items = vec!["10.0.0.0/8".into(), "::1/128".into()];
-    let wanted = UpdateIngressSettingsRequest {
+    let expected = UpdateIngressSettingsRequest {
         trusted_proxies: Some(update_ingress_settings_request::List { items }),
         nodes: Some(Default::default()),
         acme_directory: Some(String::new()),
@@ -162,31 +174,36 @@ fn only_the_settings_that_are_named_change() {
         acme_eab: Some(AcmeBinding::default()),
         ..Default::default()
     };
-    assert_eq!((ran.code, manager.sent()), (0, vec![wanted]), "{}", ran.err);
-    assert!(manager.sent::<UpdateClusterRequest>().is_empty());
-    let (_, manager) = run(Script::default(), &words("cluster update --snapshot-keep 2"));
-    assert!(manager.sent::<UpdateIngressSettingsRequest>().is_empty());
+    assert_eq!((output.code, manager.received()), (0, vec![expected]), "{}", output.err);
+    assert!(manager.received::<UpdateClusterRequest>().is_empty());
+    let (_, manager) =
+        run(ManagerScript::default(), &split_args("cluster update --snapshot-keep 2"));
+    assert!(manager.received::<UpdateIngressSettingsRequest>().is_empty());
 }
 
 #[test]
-fn settings_are_shown_where_they_are_set() {
-    let script = Script::default().answer(|_: &GetIngressSettingsRequest| {
+fn info_omits_unset_ingress_settings() {
+    let script = ManagerScript::default().with_handler(|_: &GetIngressSettingsRequest| {
         Ok(GetIngressSettingsResponse { acme_email: "a@b.test".into(), ..Default::default() })
     });
-    let (ran, _manager) = run(script, &["cluster", "info"]);
-    assert!(ran.out.contains("a@b.test") && !ran.out.contains("proxies"), "{}", ran.out);
+    let (output, _manager) = run(script, &["cluster", "info"]);
+    assert!(output.out.contains("a@b.test") && !output.out.contains("proxies"), "{}", output.out);
 }
 
 #[test]
-fn the_removal_of_a_node_names_the_keys_and_the_set_aside_data_that_it_had() {
-    let script = Script::default().answer(|_: &RemoveNodeRequest| {
+fn node_rm_reports_keys_and_set_aside_data() {
+    let script = ManagerScript::default().with_handler(|_: &RemoveNodeRequest| {
         Ok(RemoveNodeResponse {
             id: "n1".into(),
             certificates: vec!["a.test".into()],
             set_aside: vec!["db/1~7".into()],
         })
     });
-    let (ran, _manager) = run(script, &words("node rm w1"));
-    assert!(ran.err.contains("set-aside data db/1~7,"), "{}", ran.err);
-    assert!(ran.out == "n1\n" && ran.err.contains("private keys of a.test;"), "{}", ran.err);
+    let (output, _manager) = run(script, &split_args("node rm w1"));
+    assert!(output.err.contains("set-aside data db/1~7,"), "{}", output.err);
+    assert!(
+        output.out == "n1\n" && output.err.contains("private keys of a.test;"),
+        "{}",
+        output.err
+    );
 }

@@ -1,5 +1,5 @@
-//! A spec is checked with the managers' own rules before it is sent, so that errors can name the flag. The managers
-//! check again.
+//! Validates a spec with the managers' rules before it is sent, so that errors can name the flag. The managers validate
+//! it again.
 
 use cluster_client::{Error, Exit};
 use cluster_compose::stack::routing_problem;
@@ -9,138 +9,138 @@ use cluster_wire::error::split_field;
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::options;
-pub use super::options::Verb;
+pub use super::options::SpecVerb;
 
-/// Checks a new spec.
-pub fn new(spec: &pb::ServiceSpec) -> Result<(), Error> {
-    admit(Verb::Create, None, spec, &read(Verb::Create, spec)?)
+/// Validates the spec of a new service.
+pub fn new_spec(spec: &pb::ServiceSpec) -> Result<(), Error> {
+    check_admission(SpecVerb::Create, None, spec, &decode(SpecVerb::Create, spec)?)
 }
 
-/// Checks a changed spec. If the old spec already breaks this program's rules, the managers are of another release, and
-/// they alone decide.
-pub fn changed(before: &pb::ServiceSpec, after: &pb::ServiceSpec) -> Result<(), Error> {
-    let Ok(before) = read(Verb::Update, before) else { return Ok(()) };
-    admit(Verb::Update, Some(&before), after, &read(Verb::Update, after)?)
+/// Validates an updated spec. If the old spec already violates this binary's rules, the managers run a different
+/// release, and validation is left to them.
+pub fn updated_spec(before: &pb::ServiceSpec, after: &pb::ServiceSpec) -> Result<(), Error> {
+    let Ok(before) = decode(SpecVerb::Update, before) else { return Ok(()) };
+    check_admission(SpecVerb::Update, Some(&before), after, &decode(SpecVerb::Update, after)?)
 }
 
-/// Checks routes and scaling.
-pub fn routed(verb: Verb, spec: &pb::ServiceSpec, routed: &pb::Routing) -> Result<(), Error> {
-    let problem = routing_problem(spec, routed);
-    problem.map_or(Ok(()), |(field, problem)| Err(refuse(verb, spec, &field, &problem)))
+/// Validates routes and scaling.
+pub fn routing(verb: SpecVerb, spec: &pb::ServiceSpec, routing: &pb::Routing) -> Result<(), Error> {
+    let problem = routing_problem(spec, routing);
+    problem.map_or(Ok(()), |(field, problem)| Err(usage_error(verb, spec, &field, &problem)))
 }
 
-/// Returns the field and the problem of a new spec that did not come from flags.
-pub fn problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
-    let read = match service_spec_from_pb(spec.clone()) {
-        Ok(read) => read,
+/// Returns the invalid field and its problem, for a new spec that was not built from flags.
+pub fn find_problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
+    let decoded = match service_spec_from_pb(spec.clone()) {
+        Ok(decoded) => decoded,
         Err(error) => return Some((error.field, error.problem)),
     };
-    let checked = validate::service(&read).and_then(|()| validate::admission(None, &read));
+    let checked = validate::service(&decoded).and_then(|()| validate::admission(None, &decoded));
     checked.err().map(|invalid| (invalid.field, invalid.problem))
 }
 
-/// Whether both mean the same, though perhaps in different fields.
-pub fn is_same(one: &pb::ServiceSpec, other: &pb::ServiceSpec) -> bool {
-    let (one, other) = (service_spec_from_pb(one.clone()), service_spec_from_pb(other.clone()));
-    matches!((one, other), (Ok(one), Ok(other)) if one == other)
+/// Returns whether two specs decode to the same model, even if they use different protobuf fields.
+pub fn is_equivalent(left: &pb::ServiceSpec, right: &pb::ServiceSpec) -> bool {
+    let (left, right) = (service_spec_from_pb(left.clone()), service_spec_from_pb(right.clone()));
+    matches!((left, right), (Ok(left), Ok(right)) if left == right)
 }
 
-/// The spec as the model has it, if it keeps the model's rules.
-fn read(verb: Verb, spec: &pb::ServiceSpec) -> Result<ServiceSpec, Error> {
-    let read = service_spec_from_pb(spec.clone())
-        .map_err(|error| refuse(verb, spec, &error.field, &error.problem))?;
-    validate::service(&read)
-        .map_err(|invalid| refuse(verb, spec, &invalid.field, &invalid.problem))?;
-    Ok(read)
+/// Converts the spec to the model and validates it.
+fn decode(verb: SpecVerb, spec: &pb::ServiceSpec) -> Result<ServiceSpec, Error> {
+    let decoded = service_spec_from_pb(spec.clone())
+        .map_err(|error| usage_error(verb, spec, &error.field, &error.problem))?;
+    validate::service(&decoded)
+        .map_err(|invalid| usage_error(verb, spec, &invalid.field, &invalid.problem))?;
+    Ok(decoded)
 }
 
-fn admit(
-    verb: Verb,
+fn check_admission(
+    verb: SpecVerb,
     before: Option<&ServiceSpec>,
     spec: &pb::ServiceSpec,
-    read: &ServiceSpec,
+    decoded: &ServiceSpec,
 ) -> Result<(), Error> {
-    validate::admission(before, read)
-        .map_err(|invalid| refuse(verb, spec, &invalid.field, &invalid.problem))
+    validate::admission(before, decoded)
+        .map_err(|invalid| usage_error(verb, spec, &invalid.field, &invalid.problem))
 }
 
-fn refuse(verb: Verb, spec: &pb::ServiceSpec, field: &str, problem: &str) -> Error {
-    let name = flag(verb, field, spec).unwrap_or_else(|| format!("field `{field}`"));
+fn usage_error(verb: SpecVerb, spec: &pb::ServiceSpec, field: &str, problem: &str) -> Error {
+    let name = flag_for_field(verb, field, spec).unwrap_or_else(|| format!("field `{field}`"));
     Error::usage(format!("{name}: {problem}"))
 }
 
 /// Replaces the field in a manager's error by the flag that set it.
-pub fn explain(verb: Verb, spec: &pb::ServiceSpec, error: Error) -> Error {
+pub fn name_flag_in_error(verb: SpecVerb, spec: &pb::ServiceSpec, error: Error) -> Error {
     let named = split_field(&error.message);
     let Some((field, problem)) = named.filter(|_| error.exit == Exit::Refused) else {
         return error;
     };
-    match flag(verb, field, spec) {
+    match flag_for_field(verb, field, spec) {
         Some(flag) => Error { message: format!("{flag}: {problem}"), ..error },
         None => error,
     }
 }
 
-/// The flag that fills a field of the spec.
-fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
-    let (path, place) = match field.split_once('[') {
+/// Returns the flag that sets a field of the spec.
+fn flag_for_field(verb: SpecVerb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
+    let (path, index) = match field.split_once('[') {
         Some((path, rest)) => {
-            (path, rest.split(']').next().and_then(|place| place.parse::<usize>().ok()))
+            (path, rest.split(']').next().and_then(|index| index.parse::<usize>().ok()))
         }
         None => (field, None),
     };
-    let list = |flag: &str| match verb {
-        Verb::Create => flag.to_owned(),
-        Verb::Update => format!("{flag}-add"),
+    let list_flag = |flag: &str| match verb {
+        SpecVerb::Create => flag.to_owned(),
+        SpecVerb::Update => format!("{flag}-add"),
     };
     let (head, tail) = path.split_once('.').unwrap_or((path, ""));
     let dashed = |text: &str| text.replace(['_', '.'], "-");
     Some(match (head, tail) {
-        ("image", _) if verb == Verb::Create => "IMAGE".to_owned(),
-        ("args", _) if verb == Verb::Create => "ARG".to_owned(),
-        ("labels", _) => list("--label"),
-        ("env", _) => list("--env"),
-        ("container_labels", _) => list("--container-label"),
-        ("mounts", _) => list("--mount"),
-        ("ports" | "host_ports", _) => list("--publish"),
+        ("image", _) if verb == SpecVerb::Create => "IMAGE".to_owned(),
+        ("args", _) if verb == SpecVerb::Create => "ARG".to_owned(),
+        ("labels", _) => list_flag("--label"),
+        ("env", _) => list_flag("--env"),
+        ("container_labels", _) => list_flag("--container-label"),
+        ("mounts", _) => list_flag("--mount"),
+        ("ports" | "host_ports", _) => list_flag("--publish"),
         ("routes" | "routing", _) => match field.split_once("].") {
-            Some((_, key)) => format!("{}: {key}", list("--route")),
-            None => list("--route"),
+            Some((_, key)) => format!("{}: {key}", list_flag("--route")),
+            None => list_flag("--route"),
         },
         ("scaling", "requests_per_replica") => "--per-replica".to_owned(),
         ("scaling", _) => "--replicas".to_owned(),
-        ("constraints", _) => list("--constraint"),
-        ("spread_over", _) => list("--placement-pref"),
-        ("generic", _) => list("--generic-resource"),
+        ("constraints", _) => list_flag("--constraint"),
+        ("spread_over", _) => list_flag("--placement-pref"),
+        ("generic", _) => list_flag("--generic-resource"),
         ("affinities", _) => {
             let affinities = spec.task.as_ref().map(|task| task.affinities.as_slice());
-            let at = place.and_then(|place| affinities.unwrap_or_default().get(place));
-            let anti = at.is_some_and(|affinity| affinity.weight < 0);
-            list(if anti { "--anti-affinity" } else { "--affinity" })
+            let selected = index.and_then(|index| affinities.unwrap_or_default().get(index));
+            let anti = selected.is_some_and(|affinity| affinity.weight < 0);
+            list_flag(if anti { "--anti-affinity" } else { "--affinity" })
         }
-        ("limits", what) => format!("--limit-{what}"),
-        ("reservations", what) => format!("--reserve-{what}"),
+        ("limits", subfield) => format!("--limit-{subfield}"),
+        ("reservations", subfield) => format!("--reserve-{subfield}"),
         ("update" | "rollback", "") => format!("--{head}-…"),
-        ("update" | "rollback" | "restart", what) => format!("--{head}-{}", dashed(what)),
+        ("update" | "rollback" | "restart", subfield) => format!("--{head}-{}", dashed(subfield)),
         ("disconnect", _) => "--on-disconnect".to_owned(),
         ("strategy", _) => "--placement-strategy".to_owned(),
         ("max_per_node", _) => "--replicas-max-per-node".to_owned(),
-        ("health", what) => probe_flag(what, spec)?,
+        ("health", subfield) => probe_flag(subfield, spec)?,
         ("options", "files") => {
             let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
             let options = container.and_then(|container| container.options.as_ref());
-            let using = options.and_then(|options| options.files.get(place?));
-            list(match using {
-                Some(using) if !using.variable.is_empty() => "--env-secret",
-                Some(using) if using.kind() == pb::FileKind::Config => "--config",
+            let file = options.and_then(|options| options.files.get(index?));
+            list_flag(match file {
+                Some(file) if !file.variable.is_empty() => "--env-secret",
+                Some(file) if file.kind() == pb::FileKind::Config => "--config",
                 _ => "--secret",
             })
         }
         ("options", "docker_socket" | "docker_socket.target") => "--docker-api".to_owned(),
-        ("options", what) => options::flag(verb, what)?,
+        ("options", subfield) => options::flag_for_field(verb, subfield)?,
         ("job", "schedule" | "schedule.cron") => "--schedule".to_owned(),
         ("job", "schedule.time_zone") => "--schedule-timezone".to_owned(),
-        ("job", what) => format!("--{}", dashed(what)),
+        ("job", subfield) => format!("--{}", dashed(subfield)),
         (
             "name" | "replicas" | "mode" | "max_concurrent" | "image" | "args" | "workdir" | "user"
             | "hostname" | "stop_signal" | "stop_grace_period" | "drain_timeout" | "priority"
@@ -152,7 +152,7 @@ fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
 }
 
 fn probe_flag(path: &str, spec: &pb::ServiceSpec) -> Option<String> {
-    let (probe, what) = path.split_once('.').unwrap_or((path, ""));
+    let (probe, subfield) = path.split_once('.').unwrap_or((path, ""));
     let health = spec.task.as_ref()?.health.as_ref()?;
     let (prefix, probe) = match probe {
         "startup" => ("startup", &health.startup),
@@ -160,23 +160,23 @@ fn probe_flag(path: &str, spec: &pb::ServiceSpec) -> Option<String> {
         "readiness" => ("readiness", &health.readiness),
         _ => return None,
     };
-    let what = match (what, probe.as_ref().and_then(|probe| probe.check.as_ref())) {
+    let subfield = match (subfield, probe.as_ref().and_then(|probe| probe.check.as_ref())) {
         ("exec" | "", _) => "cmd".to_owned(),
         ("port", Some(pb::probe::Check::Tcp(_))) => "tcp".to_owned(),
         ("port" | "path", _) => "http".to_owned(),
-        (what, _) => what.replace('_', "-"),
+        (subfield, _) => subfield.replace('_', "-"),
     };
-    Some(format!("--{prefix}-{what}"))
+    Some(format!("--{prefix}-{subfield}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_wire::{Code, Failure};
+    use cluster_wire::{ApiError, Code};
 
     use super::*;
 
     #[test]
-    fn fields_are_named_by_their_flags() {
+    fn fields_map_to_their_flags() {
         let spec = pb::ServiceSpec::default();
         for (field, create, update) in [
             ("name", "--name", "--name"),
@@ -209,17 +209,25 @@ mod tests {
             ("options.files[0].target", "--secret", "--secret-add"),
             ("options.image_check.start_period", "--health-start-period", "--health-start-period"),
         ] {
-            assert_eq!(flag(Verb::Create, field, &spec).as_deref(), Some(create), "{field}");
-            assert_eq!(flag(Verb::Update, field, &spec).as_deref(), Some(update), "{field}");
+            assert_eq!(
+                flag_for_field(SpecVerb::Create, field, &spec).as_deref(),
+                Some(create),
+                "{field}"
+            );
+            assert_eq!(
+                flag_for_field(SpecVerb::Update, field, &spec).as_deref(),
+                Some(update),
+                "{field}"
+            );
         }
-        assert_eq!(flag(Verb::Create, "unheard_of", &spec), None);
+        assert_eq!(flag_for_field(SpecVerb::Create, "unheard_of", &spec), None);
     }
 
     #[test]
-    fn a_managers_refusal_gets_the_flags_name() {
+    fn manager_error_names_the_flag() {
         let message = "field `job.schedule.cron`: `61 * * * *`: minute 61 is not 0-59";
-        let error = Error::from_status(&Failure::new(Code::InvalidField, message).into());
-        let error = explain(Verb::Create, &pb::ServiceSpec::default(), error);
+        let error = Error::from_status(&ApiError::new(Code::InvalidField, message).into());
+        let error = name_flag_in_error(SpecVerb::Create, &pb::ServiceSpec::default(), error);
         assert_eq!(error.message, "--schedule: `61 * * * *`: minute 61 is not 0-59");
         assert_eq!((error.exit, error.code), (Exit::Refused, Some(Code::InvalidField)));
     }

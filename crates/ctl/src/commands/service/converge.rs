@@ -1,6 +1,6 @@
-//! Waiting until a service is as asked, and showing how far it is.
+//! Waits until a service converges to its desired state, and shows the progress.
 //!
-//! *On failure* of the manager that is watched, another is asked and the wait goes on.
+//! *On failure* of the watched manager, the wait resumes on another manager.
 
 mod goal;
 pub mod last_lines;
@@ -15,28 +15,28 @@ use cluster_pb::control::v1::{
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::duration;
 use cluster_wire::Code;
-use cluster_wire::states::{HasState, Observed};
+use cluster_wire::states::{HasState, ObservedState};
 use tonic::Streaming;
 
-pub use self::goal::Goal;
+pub use self::goal::ConvergenceGoal;
 pub use self::ports::{PortBaseline, verify_ports};
-use super::images;
-use crate::commands::route::announce::announce;
+use super::image_hints;
+use crate::commands::route::announce::announce_routes;
 use crate::invocation::Invocation;
 use crate::output::Printer;
-use crate::progress::{Limits, Picture, ProgressVerdict, Tracker, draw};
-use crate::text::{moment, until};
+use crate::progress::{ProgressTracker, ProgressVerdict, ProgressView, WaitLimits, render};
+use crate::text::{format_rfc3339, format_until};
 
-/// How long managers may be out of reach, in one go, before the wait is given up.
-pub const BLIND_MAX: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The wait fails once the managers have been continuously unreachable for this long.
+pub const MANAGER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// This exceeds the default progress deadline, so that the command reports the outcome of the rollout.
 const ROLLOUT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Waiting")]
-pub struct Patience {
+pub struct WaitArgs {
     /// Return at once instead of waiting until the service runs as requested
     #[arg(long, short)]
     detach: bool,
@@ -61,27 +61,27 @@ pub struct Patience {
     )]
     settle: Duration,
 
-    /// It is enough that programs have begun.
+    /// Whether to wait only until the tasks have started.
     #[arg(skip)]
     only_started: bool,
 
-    /// How long the service's health check may take to say what it finds.
+    /// The time that the service's health check may take to produce a result.
     #[arg(skip)]
     check: Duration,
 
-    /// How long to wait for a job. `None` waits until it ends.
+    /// Timeout for a job. `None` waits until the job ends.
     #[arg(skip)]
     job_timeout: Option<Duration>,
 
     #[arg(skip)]
     never_limits_jobs: bool,
 
-    /// A dependency may begin to listen only once the services that wait for it exist.
+    /// Whether to skip the port check. A dependency may start listening only once its dependents exist.
     #[arg(skip)]
     skips_ports: bool,
 }
 
-impl Patience {
+impl WaitArgs {
     pub fn is_quiet(&self) -> bool {
         self.quiet
     }
@@ -90,7 +90,7 @@ impl Patience {
         self.wait_timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT)
     }
 
-    /// For callers that pass on a `--wait-timeout` which the user has not chosen for jobs.
+    /// Exempts jobs from `--wait-timeout`, for callers whose user did not choose that timeout for jobs.
     pub fn without_job_timeout(self) -> Self {
         Self { never_limits_jobs: true, ..self }
     }
@@ -99,7 +99,8 @@ impl Patience {
         self.detach
     }
 
-    /// For what others wait for: it counts as soon as it runs, also for those who wait for nothing else.
+    /// Returns the settings for a dependency of other services. It needs no settle time, and is awaited even with
+    /// `--detach`.
     pub fn for_dependency(&self, only_started: bool) -> Self {
         // The default timeout does not apply to a running job, because a migration may take hours.
         let job_timeout = self.wait_timeout.filter(|_| !self.never_limits_jobs);
@@ -113,187 +114,200 @@ impl Patience {
         }
     }
 
-    /// Of a program that has begun it waits for what its health check says, which may take this long.
-    pub fn with_check(&self, check: Duration) -> Self {
-        Self { check, ..self.clone() }
+    /// Allows a started task up to `timeout` for its health check to produce a result.
+    pub fn with_health_check_timeout(&self, timeout: Duration) -> Self {
+        Self { check: timeout, ..self.clone() }
     }
 
-    /// For one of several that began to settle some time ago.
-    pub fn since(&self, begun: Instant) -> Self {
-        Self { settle: self.settle.saturating_sub(begun.elapsed()), ..self.clone() }
+    /// Deducts the time since `start` from the settle time, for services that settle concurrently.
+    pub fn settling_since(&self, start: Instant) -> Self {
+        Self { settle: self.settle.saturating_sub(start.elapsed()), ..self.clone() }
     }
 }
 
-/// How a wait ended that found no fault.
+/// The result of a wait that did not fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// The service is as asked, or as far as it goes without a user's word.
+pub enum ConvergenceOutcome {
+    /// The service has converged, or cannot progress further without user action.
     Reached,
-    /// The user does not want to wait any longer.
+    /// The user pressed Ctrl-C.
     Interrupted,
 }
 
-/// Returns when the service has converged or the user detached; else why it cannot.
+/// Waits until the service converges or the user detaches, and prints the URLs of a converged service's routes. Fails
+/// if the service cannot converge.
 pub async fn wait(
     invocation: &mut Invocation,
     client: &mut Client,
-    goal: &Goal,
-    patience: &Patience,
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
 ) -> Result<(), Error> {
-    if reach(invocation, client, goal, patience).await? == End::Interrupted {
+    if wait_for_goal(invocation, client, goal, wait_args).await? == ConvergenceOutcome::Interrupted
+    {
         let line = format!("detached; see `clusterctl service ps {}`", goal.name);
-        invocation.printer.say(&line);
+        invocation.printer.message(&line);
     } else if goal.has_routes {
-        announce(&[&goal.id], client, &mut invocation.printer, patience).await;
+        announce_routes(&[&goal.id], client, &mut invocation.printer, wait_args).await;
     }
     Ok(())
 }
 
-/// The same for those who do something else when the user does not wait.
-pub async fn reach(
+/// Like [`wait`], but leaves it to the caller to handle an interruption and to print the routes.
+pub async fn wait_for_goal(
     invocation: &mut Invocation,
     client: &mut Client,
-    goal: &Goal,
-    patience: &Patience,
-) -> Result<End, Error> {
-    let ended = look_on(invocation, client, goal, patience).await;
-    goal.warn(&mut invocation.printer, ended.as_ref().err());
-    ended
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
+) -> Result<ConvergenceOutcome, Error> {
+    let result = wait_and_report(invocation, client, goal, wait_args).await;
+    goal.print_warnings(&mut invocation.printer, result.as_ref().err());
+    result
 }
 
-async fn look_on(
+async fn wait_and_report(
     invocation: &mut Invocation,
     client: &mut Client,
-    goal: &Goal,
-    patience: &Patience,
-) -> Result<End, Error> {
-    if patience.detach {
-        return Ok(End::Reached);
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
+) -> Result<ConvergenceOutcome, Error> {
+    if wait_args.detach {
+        return Ok(ConvergenceOutcome::Reached);
     }
     if goal.is_scheduled {
-        tell_next_launch(invocation, client, goal, patience).await?;
-        return Ok(End::Reached);
+        report_next_launch(invocation, client, goal, wait_args).await?;
+        return Ok(ConvergenceOutcome::Reached);
     }
-    let mut screen = Screen::new(patience.quiet);
+    let mut display = ProgressDisplay::new(wait_args.quiet);
     let printer = &mut invocation.printer;
     let outcome = tokio::select! {
-        outcome = follow(printer, &mut screen, client, goal, patience) => outcome,
-        _ = tokio::signal::ctrl_c() => return Ok(End::Interrupted),
+        outcome = watch_with_retry(printer, &mut display, client, goal, wait_args) => outcome,
+        _ = tokio::signal::ctrl_c() => return Ok(ConvergenceOutcome::Interrupted),
     };
     match outcome {
-        Ok(outcome) => tell(printer, &screen, goal, patience, outcome),
+        Ok(outcome) => report_outcome(printer, &display, goal, wait_args, outcome),
         Err(error) => {
-            screen.leave_reasons(printer);
+            display.clear_failures(printer);
             if error.exit != Exit::Unreachable {
                 last_lines::show(&goal.id, client, invocation).await;
             }
             return Err(error);
         }
     }
-    Ok(End::Reached)
+    Ok(ConvergenceOutcome::Reached)
 }
 
-/// How it ended.
-fn tell(
+/// Prints the final status line of the wait.
+fn report_outcome(
     printer: &mut Printer,
-    screen: &Screen,
-    goal: &Goal,
-    patience: &Patience,
+    display: &ProgressDisplay,
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
     outcome: WatchOutcome,
 ) {
     let line = match outcome {
-        WatchOutcome::Converged if goal.is_global && screen.last.wanted == 0 => {
+        WatchOutcome::Converged if goal.is_global && display.last.desired == 0 => {
             format!(
                 "service {} runs on no node yet: none is active and meets its constraints",
                 goal.name
             )
         }
         WatchOutcome::Converged => {
-            let lines = &screen.last.lines;
-            let has_ended = goal.may_end
+            let lines = &display.last.lines;
+            let has_ended = goal.allows_completion
                 && !lines.is_empty()
-                && lines.iter().all(|line| line.is(Observed::Complete));
-            let what = match (goal.is_job || has_ended, patience.only_started) {
+                && lines.iter().all(|line| line.is(ObservedState::Complete));
+            let status = match (goal.is_job || has_ended, wait_args.only_started) {
                 (_, true) => "has started",
                 (true, false) => "completed",
                 (false, false) => "converged",
             };
-            format!("service {} {what}", goal.name)
+            format!("service {} {status}", goal.name)
         }
         WatchOutcome::StillPaused(reason) => format!("service {} is changed; {reason}", goal.name),
-        WatchOutcome::Awaiting => format!(
+        WatchOutcome::AwaitingPromotion => format!(
             "the canaries of service {0} are healthy and wait for promotion: `clusterctl service \
              promote {0}` updates the other slots, `clusterctl service rollback {0}` rolls back",
             goal.name
         ),
     };
-    screen.say(printer, &line);
+    display.print(printer, &line);
 }
 
-/// A scheduled service runs nothing itself: there is nothing to wait for.
-async fn tell_next_launch(
+/// Prints the next launch time. A scheduled service has no tasks of its own, so there is nothing to wait for.
+async fn report_next_launch(
     invocation: &mut Invocation,
     client: &mut Client,
-    goal: &Goal,
-    patience: &Patience,
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
 ) -> Result<(), Error> {
-    if patience.quiet {
+    if wait_args.quiet {
         return Ok(());
     }
-    let line = match read(client, &goal.id).await?.next_launch_ms {
+    let line = match get_service(client, &goal.id).await?.next_launch_ms {
         0 => format!("service {} has no further launch", goal.name),
         next => {
-            let (at, wait) = (moment(next), until(next, invocation.clock.now_ms()));
+            let (at, wait) = (format_rfc3339(next), format_until(next, invocation.clock.now_ms()));
             format!("the next launch of service {} is {wait}, at {at}", goal.name)
         }
     };
-    invocation.printer.say(&line);
+    invocation.printer.message(&line);
     Ok(())
 }
 
 enum WatchOutcome {
     Converged,
-    Awaiting,
+    AwaitingPromotion,
     StillPaused(String),
 }
 
-async fn follow(
+/// Watches the service until the wait ends, and reconnects if a manager becomes unreachable.
+async fn watch_with_retry(
     printer: &mut Printer,
-    screen: &mut Screen,
+    display: &mut ProgressDisplay,
     client: &mut Client,
-    goal: &Goal,
-    patience: &Patience,
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
 ) -> Result<WatchOutcome, Error> {
-    let limits = Limits {
-        patience: patience.wait_timeout(),
-        rollout_start: patience.wait_timeout.unwrap_or(ROLLOUT_START_TIMEOUT),
-        job: patience.job_timeout,
-        check: patience.check,
-        settle: patience.settle,
-        may_end: goal.may_end,
-        only_started: patience.only_started,
+    let limits = WaitLimits {
+        stall_timeout: wait_args.wait_timeout(),
+        rollout_start_timeout: wait_args.wait_timeout.unwrap_or(ROLLOUT_START_TIMEOUT),
+        job_timeout: wait_args.job_timeout,
+        health_check_timeout: wait_args.check,
+        settle_time: wait_args.settle,
+        may_exit: goal.allows_completion,
+        only_started: wait_args.only_started,
     };
-    let mut tracker = Tracker::new(limits, goal.before.clone(), Instant::now());
-    let mut blind_since: Option<Instant> = None;
+    let mut tracker = ProgressTracker::new(limits, goal.before.clone(), Instant::now());
+    let mut unreachable_since: Option<Instant> = None;
     loop {
-        let error = match watch(client, goal).await {
+        let error = match open_watch(client, goal).await {
             Ok(mut stream) => {
-                match look(printer, screen, goal, &mut tracker, &mut stream, &mut blind_since).await
+                match follow_stream(
+                    printer,
+                    display,
+                    goal,
+                    &mut tracker,
+                    &mut stream,
+                    &mut unreachable_since,
+                )
+                .await
                 {
-                    Ok(WatchOutcome::Converged) if !goal.ignores_ports && !patience.skips_ports => {
+                    Ok(WatchOutcome::Converged)
+                        if !goal.ignores_ports && !wait_args.skips_ports =>
+                    {
                         let (service, before) = (tracker.service(), &goal.port_baseline);
-                        Box::pin(verify_ports(service, before, client, printer, patience)).await?;
+                        Box::pin(verify_ports(service, before, client, printer, wait_args)).await?;
                         return Ok(WatchOutcome::Converged);
                     }
                     Ok(outcome) => return Ok(outcome),
-                    Err(Break::Final(error)) => {
+                    Err(WatchError::Fatal(error)) => {
                         let (service, before) = (tracker.service(), &goal.port_baseline);
                         Box::pin(ports::warn_if_unreachable(service, before, client, printer))
                             .await;
-                        let hint = ways_on(goal, &error, client).await;
+                        let hint = recovery_hint(goal, &error, client).await;
                         return Err(error.hint(hint));
                     }
-                    Err(Break::Lost(error)) => error,
+                    Err(WatchError::Disconnected(error)) => error,
                 }
             }
             Err(error) => error,
@@ -301,91 +315,105 @@ async fn follow(
         if error.code == Some(Code::NotFound) {
             return Err(Error::refused(format!("service {} was removed meanwhile", goal.name)));
         }
-        let temporary = matches!(error.exit, Exit::Unreachable | Exit::TimedOut);
-        // Told once for as long as it lasts.
-        if temporary && blind_since.is_none() {
+        let is_transient = matches!(error.exit, Exit::Unreachable | Exit::TimedOut);
+        // Each outage is reported only once.
+        if is_transient && unreachable_since.is_none() {
             let line =
                 format!("lost the connection to the manager ({error}); asking another manager");
-            screen.say(printer, &line);
+            display.print(printer, &line);
         }
-        let since = *blind_since.get_or_insert_with(Instant::now);
-        if !temporary || since.elapsed() >= BLIND_MAX {
+        let since = *unreachable_since.get_or_insert_with(Instant::now);
+        if !is_transient || since.elapsed() >= MANAGER_RECONNECT_TIMEOUT {
             let hint = format!("the service stays; see `clusterctl service ps {}`", goal.name);
             return Err(error.hint(hint));
         }
         client.leave_manager();
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn watch(client: &mut Client, goal: &Goal) -> Result<Streaming<WatchServiceResponse>, Error> {
+async fn open_watch(
+    client: &mut Client,
+    goal: &ConvergenceGoal,
+) -> Result<Streaming<WatchServiceResponse>, Error> {
     client.watch_service(WatchServiceRequest { service: goal.id.clone() }).await
 }
 
-enum Break {
-    Final(Error),
-    /// The stream ended; another may tell more.
-    Lost(Error),
+enum WatchError {
+    Fatal(Error),
+    /// The stream ended, but the watch may succeed on another manager.
+    Disconnected(Error),
 }
 
-/// Follows one stream.
-async fn look(
+/// Processes one watch stream until the wait ends or the stream fails.
+async fn follow_stream(
     printer: &mut Printer,
-    screen: &mut Screen,
-    goal: &Goal,
-    tracker: &mut Tracker,
+    display: &mut ProgressDisplay,
+    goal: &ConvergenceGoal,
+    tracker: &mut ProgressTracker,
     stream: &mut Streaming<WatchServiceResponse>,
-    blind_since: &mut Option<Instant>,
-) -> Result<WatchOutcome, Break> {
+    unreachable_since: &mut Option<Instant>,
+) -> Result<WatchOutcome, WatchError> {
     loop {
-        let until = match tracker.verdict(Instant::now()) {
+        let deadline = match tracker.verdict(Instant::now()) {
             ProgressVerdict::Converged => return Ok(WatchOutcome::Converged),
-            ProgressVerdict::Awaiting => return Ok(WatchOutcome::Awaiting),
+            ProgressVerdict::AwaitingPromotion => return Ok(WatchOutcome::AwaitingPromotion),
             ProgressVerdict::StillPaused { reason } => {
                 return Ok(WatchOutcome::StillPaused(reason));
             }
-            ProgressVerdict::Failing { reason, ways_on } => {
-                return Err(Break::Final(failing(goal, &reason, ways_on)));
+            ProgressVerdict::Failing { reason, next_steps: ways_on } => {
+                return Err(WatchError::Fatal(failure_error(goal, &reason, ways_on)));
             }
-            ProgressVerdict::Ending { reason } => {
-                let way = match goal.is_of_stack {
-                    true => "`mode: replicated-job` below its `deploy:`",
-                    false => "`clusterctl run`, or `service create --mode replicated-job`",
+            ProgressVerdict::TasksExit { reason } => {
+                let advice = if goal.is_in_stack {
+                    "`mode: replicated-job` below its `deploy:`"
+                } else {
+                    "`clusterctl run`, or `service create --mode replicated-job`"
                 };
-                let ways_on = format!("a program that ends is a job: {way}");
-                return Err(Break::Final(failing(goal, &reason, Some(ways_on))));
+                let hint = format!("a program that ends is a job: {advice}");
+                return Err(WatchError::Fatal(failure_error(goal, &reason, Some(hint))));
             }
-            ProgressVerdict::Stuck { reason } => return Err(Break::Final(stuck(goal, &reason))),
+            ProgressVerdict::Stuck { reason } => {
+                return Err(WatchError::Fatal(timeout_error(goal, &reason)));
+            }
             ProgressVerdict::Waiting { until } => until,
         };
-        let message = match until {
-            Some(until) => match tokio::time::timeout_at(until.into(), stream.message()).await {
-                Ok(message) => message,
-                Err(_) => continue,
-            },
+        let message = match deadline {
+            Some(deadline) => {
+                match tokio::time::timeout_at(deadline.into(), stream.message()).await {
+                    Ok(message) => message,
+                    Err(_) => continue,
+                }
+            }
             None => stream.message().await,
         };
         let response = match message {
             Ok(Some(response)) => response,
-            // Removed, or the manager stops: asking again tells which.
-            Ok(None) => return Err(Break::Lost(Error::unreachable("the manager ended the watch"))),
-            Err(status) => return Err(Break::Lost(lost(&status))),
+            // The service was removed, or the manager is stopping. The next request shows which.
+            Ok(None) => {
+                return Err(WatchError::Disconnected(Error::unreachable(
+                    "the manager ended the watch",
+                )));
+            }
+            Err(status) => return Err(WatchError::Disconnected(retryable_error(&status))),
         };
-        if blind_since.take().is_some() {
-            screen.say(printer, "a manager answers again");
+        if unreachable_since.take().is_some() {
+            display.print(printer, "a manager answers again");
         }
-        let is_news =
-            |service: &pb::Service| service.version >= goal.version && response.index >= goal.index;
-        let Some(service) = response.service.filter(is_news) else {
+        let is_up_to_date = |service: &pb::Service| {
+            service.version >= goal.min_version && response.index >= goal.min_index
+        };
+        let Some(service) = response.service.filter(is_up_to_date) else {
             continue;
         };
         tracker.observe(&service, &response.tasks, Instant::now());
-        screen.show(printer, tracker.picture());
+        display.show(printer, tracker.view());
     }
 }
 
-/// A watch that breaks did no harm, whatever the status says.
-fn lost(status: &tonic::Status) -> Error {
+/// Converts the status of a failed watch to an error. A watch has no side effects, so every status except `NotFound` is
+/// retryable.
+fn retryable_error(status: &tonic::Status) -> Error {
     let error = Error::from_status(status);
     match error.code {
         Some(Code::NotFound) => error,
@@ -393,26 +421,26 @@ fn lost(status: &tonic::Status) -> Error {
     }
 }
 
-fn failing(goal: &Goal, reason: &str, ways_on: Option<String>) -> Error {
-    let what = if goal.is_job { "did not complete" } else { "does not converge" };
-    let error = Error::refused(format!("service {} {what}: {reason}", goal.name));
-    Error { hint: ways_on, ..error }
+fn failure_error(goal: &ConvergenceGoal, reason: &str, hint: Option<String>) -> Error {
+    let status = if goal.is_job { "did not complete" } else { "does not converge" };
+    let error = Error::refused(format!("service {} {status}: {reason}", goal.name));
+    Error { hint, ..error }
 }
 
-/// What the user can do now, or where to look.
-async fn ways_on(goal: &Goal, error: &Error, client: &mut Client) -> String {
+/// Returns a hint that suggests a fix, or the commands that show more detail.
+async fn recovery_hint(goal: &ConvergenceGoal, error: &Error, client: &mut Client) -> String {
     let name = &goal.name;
-    let tasks = newest(&goal.id, client).await;
-    if let Some(task) = tasks.iter().find(|task| images::lacks_image(task)) {
-        let advice = images::advice(task, client).await;
-        return error.hint.as_ref().map_or(advice.clone(), |known| format!("{advice}; {known}"));
+    let tasks = latest_revision_tasks(&goal.id, client).await;
+    if let Some(task) = tasks.iter().find(|task| image_hints::lacks_image(task)) {
+        let advice = image_hints::image_hint(task, client).await;
+        return error.hint.as_ref().map_or(advice.clone(), |hint| format!("{advice}; {hint}"));
     }
-    if let Some(known) = &error.hint {
-        return known.clone();
+    if let Some(hint) = &error.hint {
+        return hint.clone();
     }
-    // Only what has begun has logs.
-    let has_begun = tasks.is_empty() || tasks.iter().any(last_lines::has_started);
-    match (error.exit, has_begun) {
+    // Only tasks that have started have logs.
+    let has_started = tasks.is_empty() || tasks.iter().any(last_lines::has_started);
+    match (error.exit, has_started) {
         (Exit::TimedOut, _) => format!(
             "the service stays and the managers keep trying; see `clusterctl service ps {name}`"
         ),
@@ -426,64 +454,66 @@ async fn ways_on(goal: &Goal, error: &Error, client: &mut Client) -> String {
     }
 }
 
-/// Tasks of the newest revision; none where nobody answers.
-async fn newest(service: &str, client: &mut Client) -> Vec<pb::Task> {
+/// Returns the tasks of the latest revision, or no tasks if the request fails.
+async fn latest_revision_tasks(service: &str, client: &mut Client) -> Vec<pb::Task> {
     let request = ListTasksRequest { service: service.to_owned(), ..Default::default() };
-    let mut tasks = client.list_tasks(request).await.map(|answer| answer.tasks).unwrap_or_default();
-    let newest = tasks.iter().map(|task| task.revision).max();
-    tasks.retain(|task| Some(task.revision) == newest);
+    let mut tasks =
+        client.list_tasks(request).await.map(|response| response.tasks).unwrap_or_default();
+    let latest = tasks.iter().map(|task| task.revision).max();
+    tasks.retain(|task| Some(task.revision) == latest);
     tasks
 }
 
-fn stuck(goal: &Goal, reason: &str) -> Error {
+fn timeout_error(goal: &ConvergenceGoal, reason: &str) -> Error {
     Error::timed_out(format!("service {} did not converge in time: {reason}", goal.name))
 }
 
-/// Shows pictures: drawn over each other for a person, a line per change for anything else.
-struct Screen {
+/// Displays progress: redrawn in place on a terminal, and otherwise as one line for each change.
+struct ProgressDisplay {
     quiet: bool,
-    last: Picture,
+    last: ProgressView,
 }
 
-impl Screen {
+impl ProgressDisplay {
     fn new(quiet: bool) -> Self {
-        Self { quiet, last: Picture::default() }
+        Self { quiet, last: ProgressView::default() }
     }
 
-    fn show(&mut self, printer: &mut Printer, picture: Picture) {
-        if !self.quiet && picture != self.last {
-            if printer.is_live() {
-                printer.draw(&draw::whole(&picture, printer.room()));
+    fn show(&mut self, printer: &mut Printer, progress: ProgressView) {
+        if !self.quiet && progress != self.last {
+            if printer.can_redraw() {
+                printer.draw(&render::full_display(&progress, printer.max_live_lines()));
             } else {
-                for line in draw::changes(&self.last, &picture) {
-                    printer.say(&line);
+                for line in render::changes(&self.last, &progress) {
+                    printer.message(&line);
                 }
             }
         }
-        self.last = picture;
+        self.last = progress;
     }
 
-    /// The last picture stays on a terminal, and the error below it has the reason.
-    fn leave_reasons(&mut self, printer: &mut Printer) {
+    /// Redraws the last frame on a terminal without the failure reasons, because the error below it includes the
+    /// reason.
+    fn clear_failures(&mut self, printer: &mut Printer) {
         if printer.has_drawn() {
             self.last.lines.iter_mut().for_each(|line| line.failure.clear());
-            printer.draw(&draw::whole(&self.last, printer.room()));
+            printer.draw(&render::full_display(&self.last, printer.max_live_lines()));
         }
     }
 
-    fn say(&self, printer: &mut Printer, line: &str) {
+    fn print(&self, printer: &mut Printer, line: &str) {
         if !self.quiet {
-            printer.say(line);
+            printer.message(line);
         }
     }
 }
 
-/// The service as it is now, for read-modify-write.
-pub async fn read(
+/// Fetches the current state of a service, for a read-modify-write.
+pub async fn get_service(
     client: &mut Client,
     name: &str,
 ) -> Result<cluster_pb::types::v1::Service, Error> {
     let request = GetServiceRequest { service: name.to_owned(), stale: false };
-    let answer = client.get_service(request).await?;
-    answer.service.ok_or_else(|| Error::refused(format!("the manager sent no service `{name}`")))
+    let response = client.get_service(request).await?;
+    response.service.ok_or_else(|| Error::refused(format!("the manager sent no service `{name}`")))
 }

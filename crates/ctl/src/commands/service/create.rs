@@ -12,19 +12,19 @@ use cluster_pb::types::v1::service_spec::Mode as Wire;
 use cluster_values::constraint::constraint;
 use cluster_values::label::{Label, label};
 use cluster_values::mount::mount;
-use cluster_values::placement::{affinity, anti_affinity, generic, preference};
-use cluster_values::port::{Published, publish};
+use cluster_values::placement::{affinity, anti_affinity, generic_resource, preference};
+use cluster_values::port::{PublishedPorts, publish};
 
-use super::converge::{self, Goal, Patience};
-use super::dry_run::{self, DryRun, Plan};
+use super::converge::{self, ConvergenceGoal, WaitArgs};
+use super::dry_run::{self, DryRun, DryRunPlan};
 use super::options::{CreateFlags, drop_unset};
 use super::registry::RegistryArgs;
-use super::routing::{self, NewRoutes};
-use super::settings::{self, Settings};
-use super::{check, doubts};
+use super::routing::{self, CreateRouteArgs};
+use super::settings::{self, ServiceSettingsArgs};
+use super::{check, warnings};
 use crate::flags;
+use crate::hosts::check_role_constraint;
 use crate::invocation::Invocation;
-use crate::machines::check_roles;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -35,7 +35,7 @@ use crate::machines::check_roles;
                   keep failing or the job fails, and with code 4 if a task cannot be placed or \
                   started in time."
 )]
-pub struct Args {
+pub struct ServiceCreateArgs {
     /// The image, then the arguments that replace the image's own command
     #[arg(
         required = true,
@@ -53,11 +53,11 @@ pub struct Args {
     /// later; replicated-job: --replicas tasks that run to completion; global-job: one task on each
     /// node that runs to completion (default: replicated; with --schedule: replicated-job)
     #[arg(long, value_name = "MODE", ignore_case = true)]
-    mode: Option<Mode>,
+    mode: Option<ServiceModeArg>,
 
     /// Publish a port of the service on every worker, or a range of ports; without PUBLISHED, the managers choose. Long
     /// form: published=8080,target=80[,protocol=udp][,mode=host] [,source=node|proxy-v1|proxy-v2]. mode=host: only on
-    /// the task's own node. source: which client address tasks see, instead of the visitor's
+    /// the task's own node. source: which client address tasks see, instead of the client's own
     #[arg(
         long,
         short,
@@ -65,7 +65,7 @@ pub struct Args {
         value_parser = publish,
         allow_hyphen_values = true
     )]
-    publish: Vec<Published>,
+    publish: Vec<PublishedPorts>,
 
     /// Environment variable; KEY alone takes the value from your environment
     #[arg(long, short, value_name = "KEY[=VALUE]")]
@@ -89,13 +89,13 @@ pub struct Args {
     container_label: Vec<Label>,
 
     #[command(flatten)]
-    settings: Settings<CreateFlags>,
+    settings: ServiceSettingsArgs<CreateFlags>,
 
     #[command(flatten)]
-    wishes: Wishes,
+    wishes: CreatePlacementArgs,
 
     #[command(flatten)]
-    routes: NewRoutes,
+    routes: CreateRouteArgs,
 
     #[command(flatten)]
     registry: RegistryArgs,
@@ -104,12 +104,12 @@ pub struct Args {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Placement")]
-struct Wishes {
+struct CreatePlacementArgs {
     /// Run only on nodes that match, such as node.labels.zone==a; may be repeated, all must match
     #[arg(long, value_name = "CONSTRAINT", value_parser = constraint, allow_hyphen_values = true)]
     constraint: Vec<String>,
@@ -128,66 +128,73 @@ struct Wishes {
     anti_affinity: Vec<pb::Affinity>,
 
     /// Reserve a countable resource of the node, such as gpu=1
-    #[arg(long, value_name = "KIND=N", value_parser = generic)]
+    #[arg(long, value_name = "KIND=N", value_parser = generic_resource)]
     generic_resource: Vec<(String, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Mode {
+enum ServiceModeArg {
     Replicated,
     Global,
     ReplicatedJob,
     GlobalJob,
 }
 
-impl From<Mode> for Wire {
-    fn from(mode: Mode) -> Self {
+impl From<ServiceModeArg> for Wire {
+    fn from(mode: ServiceModeArg) -> Self {
         match mode {
-            Mode::Replicated => Wire::Replicated,
-            Mode::Global => Wire::Global,
-            Mode::ReplicatedJob => Wire::ReplicatedJob,
-            Mode::GlobalJob => Wire::GlobalJob,
+            ServiceModeArg::Replicated => Wire::Replicated,
+            ServiceModeArg::Global => Wire::Global,
+            ServiceModeArg::ReplicatedJob => Wire::ReplicatedJob,
+            ServiceModeArg::GlobalJob => Wire::GlobalJob,
         }
     }
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let mut doubts = Vec::new();
-    let spec = build(args, &mut doubts)?;
-    check::new(&spec)?;
-    let routed =
+pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let mut input_warnings = Vec::new();
+    let spec = build_spec(args, &mut input_warnings)?;
+    check::new_spec(&spec)?;
+    let desired_routing =
         pb::Routing { routes: args.routes.route.clone(), scaling: args.settings.scaling(None)? };
-    check::routed(check::Verb::Create, &spec, &routed)?;
-    doubts.extend(doubts::templates(&pb::ServiceSpec::default(), &spec));
-    doubts.extend(super::docker_socket::doubts(&pb::ServiceSpec::default(), &spec));
-    doubts
-        .extend(doubts::flag_after_image::<Args>(args.image_and_args.get(1..).unwrap_or_default()));
-    doubts::warn(invocation, &doubts);
+    check::routing(check::SpecVerb::Create, &spec, &desired_routing)?;
+    input_warnings.extend(warnings::unknown_placeholders(&pb::ServiceSpec::default(), &spec));
+    input_warnings.extend(super::docker_socket::warnings(&pb::ServiceSpec::default(), &spec));
+    input_warnings.extend(warnings::flag_after_image::<ServiceCreateArgs>(
+        args.image_and_args.get(1..).unwrap_or_default(),
+    ));
+    warnings::warn(invocation, &input_warnings);
     let mut client = invocation.client()?;
-    check_roles(None, &spec, &mut client).await?;
+    check_role_constraint(None, &spec, &mut client).await?;
     let keep_tag = args.registry.no_resolve_image;
-    let routing = routing::if_changed(None, &routed);
+    let routing = routing::if_changed(None, &desired_routing);
     let request =
         CreateServiceRequest { spec: Some(spec.clone()), keep_tag, routing, ..Default::default() };
-    let explain = |error| check::explain(check::Verb::Create, &spec, error);
+    let explain = |error| check::name_flag_in_error(check::SpecVerb::Create, &spec, error);
     if args.dry_run.dry_run {
-        let routes = routing::changes(&spec.name, None, &routed);
-        let plan = Plan { changes: vec![Change::Create(request)], routes, ..Plan::default() };
-        return dry_run::show_all(invocation, &mut client, &args.dry_run, plan)
+        let routes = routing::changes(&spec.name, None, &desired_routing);
+        let plan =
+            DryRunPlan { changes: vec![Change::Create(request)], routes, ..DryRunPlan::default() };
+        return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
             .await
             .map_err(explain);
     }
-    args.registry.hand_over(&mut client, &spec, invocation).await?;
+    args.registry.send_credentials(&mut client, &spec, invocation).await?;
     let created = client.create_service(request).await.map_err(explain)?;
     invocation.printer.data(&created.id)?;
-    let goal = Goal::created(created.id, &spec, created.version).with_warnings(created.warnings);
-    converge::wait(invocation, &mut client, &goal.with_routes(&routed), &args.patience).await
+    let goal = ConvergenceGoal::for_create(created.id, &spec, created.version)
+        .with_warnings(created.warnings);
+    converge::wait(invocation, &mut client, &goal.with_routes(&desired_routing), &args.patience)
+        .await
 }
 
-/// What may not be what was meant goes into `doubts`.
-fn build(args: &Args, doubts: &mut Vec<String>) -> Result<pb::ServiceSpec, Error> {
-    let (image, rest) = match args.image_and_args.as_slice() {
-        [image, rest @ ..] => (image.clone(), rest.to_vec()),
+/// Builds the spec from the flags. Warnings about probable mistakes are appended to `input_warnings`.
+fn build_spec(
+    args: &ServiceCreateArgs,
+    input_warnings: &mut Vec<String>,
+) -> Result<pb::ServiceSpec, Error> {
+    let (image, command_args) = match args.image_and_args.as_slice() {
+        [image, command_args @ ..] => (image.clone(), command_args.to_vec()),
         [] => return Err(Error::usage("IMAGE is missing")),
     };
     if args.settings.max_per_node() == Some(0) {
@@ -196,22 +203,23 @@ fn build(args: &Args, doubts: &mut Vec<String>) -> Result<pb::ServiceSpec, Error
              the flag out for no limit",
         ));
     }
-    let own = |key: &str| std::env::var(key).ok();
+    let lookup_env = |key: &str| std::env::var(key).ok();
     let mut container = pb::ContainerSpec {
-        args: rest,
-        env: flags::environment(&args.env_file, &args.env, own, doubts)?,
+        args: command_args,
+        env: flags::build_environment(&args.env_file, &args.env, lookup_env, input_warnings)?,
         mounts: args.mount.clone(),
         labels: args.container_label.iter().cloned().collect(),
         image,
         ..Default::default()
     };
     args.settings.options.apply(&mut container)?;
-    let mode = args.mode.map(Wire::from).unwrap_or(match args.settings.has_schedule() {
-        true => Wire::ReplicatedJob,
-        false => Wire::Replicated,
+    let mode = args.mode.map(Wire::from).unwrap_or(if args.settings.has_schedule() {
+        Wire::ReplicatedJob
+    } else {
+        Wire::Replicated
     });
     let mut spec = pb::ServiceSpec {
-        name: args.name.clone().unwrap_or_else(|| name_for(&container.image)),
+        name: args.name.clone().unwrap_or_else(|| generate_name(&container.image)),
         labels: args.label.iter().cloned().collect(),
         mode: mode.into(),
         task: Some(pb::TaskSpec { container: Some(container), ..Default::default() }),
@@ -225,7 +233,7 @@ fn build(args: &Args, doubts: &mut Vec<String>) -> Result<pb::ServiceSpec, Error
     Ok(spec)
 }
 
-impl Wishes {
+impl CreatePlacementArgs {
     fn apply(&self, task: &mut pb::TaskSpec) -> Result<(), Error> {
         task.constraints.clone_from(&self.constraint);
         task.spread_over.clone_from(&self.placement_pref);
@@ -240,8 +248,8 @@ impl Wishes {
     }
 }
 
-/// The last part of the image's name, and a few characters that make it unlikely to be taken.
-pub fn name_for(image: &str) -> String {
+/// Generates a service name from the last component of the image name, with a random suffix to avoid collisions.
+pub fn generate_name(image: &str) -> String {
     let path = image.split('@').next().unwrap_or_default();
     let last = path.rsplit('/').next().unwrap_or_default();
     let base: String = last
@@ -254,7 +262,7 @@ pub fn name_for(image: &str) -> String {
         .collect();
     let base = base.trim_matches(['-', '_']);
     let base = if base.is_empty() { "service" } else { base };
-    // Each `RandomState` has fresh random keys; what they hash nothing to serves as a number.
+    // Each `RandomState` has fresh random keys, so the hash of empty input is a random number.
     let random = RandomState::new().build_hasher().finish() & 0xf_ffff;
     format!("{base}-{random:05x}")
 }

@@ -1,35 +1,35 @@
-//! `service diff SERVICE [--from N] [--to N]`: what two revisions run differently.
+//! `service diff SERVICE [--from N] [--to N]`: shows the differences between the task specs of two revisions.
 
 use std::collections::BTreeMap;
 
 use cluster_client::Error;
 use cluster_client::view::TaskSpecView;
-use cluster_model::secrets::FileUse;
+use cluster_model::secrets::FileReference;
 use cluster_pb::types::v1::Revision;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::history::revisions;
-use super::rollback::revision;
+use super::history::list_revisions;
+use super::rollback::parse_revision;
 use crate::invocation::Invocation;
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, Table};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceDiffArgs {
     /// Name, id, or at least its first six characters
     service: String,
 
     /// The older revision (default: the one before the current one)
-    #[arg(long, value_name = "REVISION", value_parser = revision, allow_hyphen_values = true)]
+    #[arg(long, value_name = "REVISION", value_parser = parse_revision, allow_hyphen_values = true)]
     from: Option<u32>,
 
     /// The newer revision (default: the current one)
-    #[arg(long, value_name = "REVISION", value_parser = revision, allow_hyphen_values = true)]
+    #[arg(long, value_name = "REVISION", value_parser = parse_revision, allow_hyphen_values = true)]
     to: Option<u32>,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
@@ -37,9 +37,9 @@ pub struct Args {
 }
 
 #[derive(Debug, PartialEq, Serialize)]
-pub struct Difference {
+pub struct FieldDifference {
     pub field: String,
-    /// Null: not there.
+    /// The old value, or null if the field was absent.
     pub from: Option<Value>,
     pub to: Option<Value>,
 }
@@ -48,25 +48,25 @@ pub struct Difference {
 struct RevisionDiffView {
     from: u32,
     to: u32,
-    differences: Vec<Difference>,
+    differences: Vec<FieldDifference>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let kept = revisions(&mut invocation.client()?, &args.service, args.stale).await?;
-    let from = choose(&kept, "--from", args.from, |revision| revision.previous)?;
-    let to = choose(&kept, "--to", args.to, |revision| revision.current)?;
+pub async fn run(args: &ServiceDiffArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let history = list_revisions(&mut invocation.client()?, &args.service, args.stale).await?;
+    let from = select_revision(&history, "--from", args.from, |revision| revision.previous)?;
+    let to = select_revision(&history, "--to", args.to, |revision| revision.current)?;
     let view = RevisionDiffView {
         from: from.number,
         to: to.number,
-        differences: differences(&task(from), &task(to))?,
+        differences: differences(&task_spec(from), &task_spec(to))?,
     };
     let printer = &mut invocation.printer;
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         return printer.json(&view);
     }
-    printer.say(&format!("from revision {} to revision {}", view.from, view.to));
+    printer.message(&format!("from revision {} to revision {}", view.from, view.to));
     if view.differences.is_empty() {
-        printer.say("both run the same");
+        printer.message("both run the same");
         return Ok(());
     }
     let mut table = Table::new(["FIELD", "FROM", "TO"]);
@@ -74,9 +74,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     printer.table(&table)
 }
 
-/// The rows of a table. Unlike JSON output, it omits fields that only follow from another changed field.
-pub fn table_rows(mut differences: Vec<Difference>) -> Vec<[String; 3]> {
-    /// A field, and the fields that its change explains.
+/// Converts differences to table rows. Unlike the JSON output, the rows omit fields that are implied by another changed
+/// field.
+pub fn table_rows(mut differences: Vec<FieldDifference>) -> Vec<[String; 3]> {
+    /// Each entry is a field, and the fields whose changes it implies.
     const IMPLIED: [(&str, &[&str]); 2] = [
         ("image", &["spec.container.image", "spec.container.options.image_digest"]),
         ("replicas", &["desired"]),
@@ -86,11 +87,12 @@ pub fn table_rows(mut differences: Vec<Difference>) -> Vec<[String; 3]> {
             differences.retain(|difference| !implied.contains(&difference.field.as_str()));
         }
     }
-    differences.into_iter().flat_map(Difference::rows).collect()
+    differences.into_iter().flat_map(FieldDifference::rows).collect()
 }
 
-impl Difference {
-    /// For people: the field, what it was, what it is. Of lists only what is not in both.
+impl FieldDifference {
+    /// Returns table rows with the field, its old value and its new value. For lists, only removed and added items are
+    /// shown.
     fn rows(self) -> Vec<[String; 3]> {
         let Self { field, from, to } = self;
         let list = |side: &Option<Value>| match side {
@@ -99,59 +101,59 @@ impl Difference {
         };
         let (before, after) = (list(&from), list(&to));
         if field.ends_with("options.files") {
-            return files(before, after);
+            return file_rows(before, after);
         }
-        let only = |of: &[Value], other: &[Value]| {
-            let own = of.iter().filter(|item| !other.contains(item));
-            own.map(|item| shown(Some(item.clone()))).collect::<Vec<_>>().join(", ")
+        let items_only_in = |values: &[Value], other: &[Value]| {
+            let unique = values.iter().filter(|item| !other.contains(item));
+            unique.map(|item| format_value(Some(item.clone()))).collect::<Vec<_>>().join(", ")
         };
-        let (gone, new) = (only(&before, &after), only(&after, &before));
-        match gone.is_empty() && new.is_empty() {
-            // No lists, or the same in another order.
-            true => vec![[field, shown(from), shown(to)]],
-            false => {
-                let listed = |items: String| if items.is_empty() { "-".to_owned() } else { items };
-                vec![[field, listed(gone), listed(new)]]
-            }
+        let (removed, added) = (items_only_in(&before, &after), items_only_in(&after, &before));
+        if removed.is_empty() && added.is_empty() {
+            // The values are not lists, or are lists that differ only in order.
+            vec![[field, format_value(from), format_value(to)]]
+        } else {
+            let or_dash = |items: String| if items.is_empty() { "-".to_owned() } else { items };
+            vec![[field, or_dash(removed), or_dash(added)]]
         }
     }
 }
 
-/// Secrets and configs, each with its place.
-fn files(before: Vec<Value>, after: Vec<Value>) -> Vec<[String; 3]> {
-    let read = |items: Vec<Value>| -> Vec<FileUse> {
+/// Returns the rows for changed secrets and configs, which are matched by their target path or variable.
+fn file_rows(before: Vec<Value>, after: Vec<Value>) -> Vec<[String; 3]> {
+    let parse = |items: Vec<Value>| -> Vec<FileReference> {
         items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect()
     };
-    let (before, after) = (read(before), read(after));
-    let place = |using: &FileUse| (using.target.clone(), using.variable.clone());
-    let named = |using: &FileUse| {
-        let at = if using.variable.is_empty() { &using.target } else { &using.variable };
-        format!("{} {}, in {at}", using.kind.name(), using.name)
+    let (before, after) = (parse(before), parse(after));
+    let location = |file: &FileReference| (file.target.clone(), file.variable.clone());
+    let label = |file: &FileReference| {
+        let target = if file.variable.is_empty() { &file.target } else { &file.variable };
+        format!("{} {}, in {target}", file.kind.name(), file.name)
     };
-    let version = |using: &FileUse| match using.version {
-        // The managers have not given it a number yet.
+    let version = |file: &FileReference| match file.version {
+        // The managers have not assigned a version number yet.
         0 => "new content".to_owned(),
         version => format!("version {version}"),
     };
-    let gone = before.iter().filter(|old| after.iter().all(|new| place(new) != place(old)));
+    let removed =
+        before.iter().filter(|old| after.iter().all(|new| location(new) != location(old)));
     let mut rows: Vec<[String; 3]> =
-        gone.map(|old| [named(old), version(old), "-".to_owned()]).collect();
+        removed.map(|old| [label(old), version(old), "-".to_owned()]).collect();
     for new in &after {
-        let old = before.iter().find(|old| place(old) == place(new));
+        let old = before.iter().find(|old| location(old) == location(new));
         rows.push(match old {
             Some(old) if old == new => continue,
-            None => [named(new), "-".to_owned(), version(new)],
+            None => [label(new), "-".to_owned(), version(new)],
             Some(old) if (old.kind, &old.name) != (new.kind, &new.name) => {
-                [named(new), format!("{} {}", old.kind.name(), old.name), version(new)]
+                [label(new), format!("{} {}", old.kind.name(), old.name), version(new)]
             }
-            Some(old) if old.version != new.version => [named(new), version(old), version(new)],
-            Some(_) => [named(new), "-".to_owned(), "other owner or mode".to_owned()],
+            Some(old) if old.version != new.version => [label(new), version(old), version(new)],
+            Some(_) => [label(new), "-".to_owned(), "other owner or mode".to_owned()],
         });
     }
     rows
 }
 
-fn shown(value: Option<Value>) -> String {
+fn format_value(value: Option<Value>) -> String {
     match value {
         None => "-".to_owned(),
         Some(Value::String(text)) => text,
@@ -159,18 +161,18 @@ fn shown(value: Option<Value>) -> String {
     }
 }
 
-fn choose<'a>(
-    kept: &'a [Revision],
+fn select_revision<'a>(
+    history: &'a [Revision],
     flag: &str,
-    wanted: Option<u32>,
-    default: impl Fn(&Revision) -> bool,
+    requested: Option<u32>,
+    is_default: impl Fn(&Revision) -> bool,
 ) -> Result<&'a Revision, Error> {
-    let found = match wanted {
-        Some(number) => kept.iter().find(|revision| revision.number == number),
-        None => kept.iter().find(|revision| default(revision)),
+    let found = match requested {
+        Some(number) => history.iter().find(|revision| revision.number == number),
+        None => history.iter().find(|revision| is_default(revision)),
     };
-    let numbers: Vec<String> = kept.iter().map(|revision| revision.number.to_string()).collect();
-    found.ok_or_else(|| match wanted {
+    let numbers: Vec<String> = history.iter().map(|revision| revision.number.to_string()).collect();
+    found.ok_or_else(|| match requested {
         Some(number) => Error::refused(format!(
             "{flag}: revision {number} is not kept; there are {}",
             numbers.join(", ")
@@ -180,29 +182,32 @@ fn choose<'a>(
     })
 }
 
-fn task(revision: &Revision) -> TaskSpecView {
+fn task_spec(revision: &Revision) -> TaskSpecView {
     revision.task.clone().unwrap_or_default().into()
 }
 
-/// What two views of the same kind say differently.
-pub fn differences(from: &impl Serialize, to: &impl Serialize) -> Result<Vec<Difference>, Error> {
-    let (before, after) = (fields(from)?, fields(to)?);
+/// Returns the fields that differ between two views of the same type.
+pub fn differences(
+    from: &impl Serialize,
+    to: &impl Serialize,
+) -> Result<Vec<FieldDifference>, Error> {
+    let (before, after) = (leaf_fields(from)?, leaf_fields(to)?);
     let mut names: Vec<&String> = before.keys().chain(after.keys()).collect();
     names.sort();
     names.dedup();
-    let mut all = Vec::new();
+    let mut changes = Vec::new();
     for name in names {
         let (from, to) = (before.get(name), after.get(name));
         if from != to {
             let value = |side: Option<&Value>| side.filter(|value| !value.is_null()).cloned();
-            all.push(Difference { field: name.clone(), from: value(from), to: value(to) });
+            changes.push(FieldDifference { field: name.clone(), from: value(from), to: value(to) });
         }
     }
-    Ok(all)
+    Ok(changes)
 }
 
-/// Every leaf under its path; environment variables under their names.
-fn fields(view: &impl Serialize) -> Result<BTreeMap<String, Value>, Error> {
+/// Flattens a view into a map from field path to leaf value. Each environment variable has its own entry.
+fn leaf_fields(view: &impl Serialize) -> Result<BTreeMap<String, Value>, Error> {
     let value = serde_json::to_value(view)
         .map_err(|error| Error::refused("encoding JSON").cause(error.to_string()))?;
     let mut leaves = BTreeMap::new();
@@ -211,20 +216,20 @@ fn fields(view: &impl Serialize) -> Result<BTreeMap<String, Value>, Error> {
 }
 
 fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
-    let below = |name: &str| match path.as_str() {
+    let child_path = |name: &str| match path.as_str() {
         "" => name.to_owned(),
         path => format!("{path}.{name}"),
     };
     match value {
         Value::Object(members) => {
             for (name, member) in members {
-                flatten(below(&name), member, leaves);
+                flatten(child_path(&name), member, leaves);
             }
         }
         Value::Array(pairs) if path.ends_with("container.env") => {
             for pair in pairs.iter().filter_map(Value::as_str) {
                 let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                leaves.insert(below(key), value.into());
+                leaves.insert(child_path(key), value.into());
             }
         }
         Value::Null => {}
@@ -249,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_told_field_by_field() {
+    fn diff_lists_only_changed_fields() {
         let env = |pairs: &[&str]| pairs.iter().map(|pair| (*pair).to_owned()).collect();
         let old = pb::ContainerSpec {
             image: "web:1".into(),
@@ -260,17 +265,17 @@ mod tests {
         let new =
             pb::ContainerSpec { image: "web:2".into(), env: env(&["B=3", "C=4"]), ..old.clone() };
         let new = pb::ContainerSpec { user: None, ..new };
-        let listed = differences(
-            &task(&revision(1, old.clone(), &[])),
-            &task(&revision(2, new, &["node.role==worker"])),
+        let changes = differences(
+            &task_spec(&revision(1, old.clone(), &[])),
+            &task_spec(&revision(2, new, &["node.role==worker"])),
         )
         .unwrap();
-        let listed: Vec<(String, Option<Value>, Option<Value>)> =
-            listed.into_iter().map(|one| (one.field, one.from, one.to)).collect();
+        let changes: Vec<(String, Option<Value>, Option<Value>)> =
+            changes.into_iter().map(|change| (change.field, change.from, change.to)).collect();
         let row =
             |field: &str, from: Option<Value>, to: Option<Value>| (field.to_owned(), from, to);
         assert_eq!(
-            listed,
+            changes,
             [
                 row("constraints", Some(json!([])), Some(json!(["node.role==worker"]))),
                 row("container.env.A", Some(json!("1")), None),
@@ -281,29 +286,32 @@ mod tests {
             ]
         );
         assert_eq!(
-            differences(&task(&revision(1, old.clone(), &[])), &task(&revision(2, old, &[])))
-                .unwrap(),
+            differences(
+                &task_spec(&revision(1, old.clone(), &[])),
+                &task_spec(&revision(2, old, &[]))
+            )
+            .unwrap(),
             []
         );
     }
 
     fn rows(field: &str, from: Value, to: Value) -> Vec<[String; 3]> {
-        Difference { field: field.into(), from: Some(from), to: Some(to) }.rows()
+        FieldDifference { field: field.into(), from: Some(from), to: Some(to) }.rows()
     }
 
     #[test]
-    fn of_lists_only_what_is_not_in_both_is_shown() {
+    fn list_diff_shows_removed_and_added_items() {
         let row = |texts: [&str; 3]| vec![texts.map(str::to_owned)];
-        let shown = rows("container.cap_add", json!(["A", "B"]), json!(["B", "C", "D"]));
-        assert_eq!(shown, row(["container.cap_add", "A", "C, D"]));
-        let shown = rows("container.args", json!(["a", "b"]), json!(["b", "a"]));
-        assert_eq!(shown, row(["container.args", r#"["a","b"]"#, r#"["b","a"]"#]));
+        let actual = rows("container.cap_add", json!(["A", "B"]), json!(["B", "C", "D"]));
+        assert_eq!(actual, row(["container.cap_add", "A", "C, D"]));
+        let actual = rows("container.args", json!(["a", "b"]), json!(["b", "a"]));
+        assert_eq!(actual, row(["container.args", r#"["a","b"]"#, r#"["b","a"]"#]));
         assert_eq!(rows("replicas", json!(1), json!(2)), row(["replicas", "1", "2"]));
     }
 
     #[test]
-    fn a_changed_file_is_one_line() {
-        let using = |name: &str, target: &str, version| FileUse {
+    fn changed_config_is_one_row() {
+        let file = |name: &str, target: &str, version| FileReference {
             name: name.into(),
             target: target.into(),
             version,
@@ -316,10 +324,10 @@ mod tests {
             mode: 0o444,
             writable: false,
         };
-        let list = |all: &[FileUse]| serde_json::to_value(all).unwrap();
-        let kept = using("shop_web", "/etc/web.conf", 1);
-        let before = list(&[kept.clone(), using("shop_api", "/etc/api.conf", 3)]);
-        let after = list(&[kept, using("shop_api", "/etc/api.conf", 0)]);
+        let list = |all: &[FileReference]| serde_json::to_value(all).unwrap();
+        let unchanged = file("shop_web", "/etc/web.conf", 1);
+        let before = list(&[unchanged.clone(), file("shop_api", "/etc/api.conf", 3)]);
+        let after = list(&[unchanged, file("shop_api", "/etc/api.conf", 0)]);
         assert_eq!(
             rows("container.options.files", before, after),
             [["config shop_api, in /etc/api.conf", "version 3", "new content"].map(str::to_owned)]
@@ -327,11 +335,12 @@ mod tests {
     }
 
     #[test]
-    fn revisions_that_are_not_there_are_said_so() {
-        let kept = [Revision { number: 3, current: true, ..Default::default() }];
-        let said = choose(&kept, "--from", None, |revision| revision.previous).unwrap_err();
-        assert!(said.message.contains("no earlier revision"));
-        let said = choose(&kept, "--from", Some(1), |_| true).unwrap_err();
-        assert_eq!(said.message, "--from: revision 1 is not kept; there are 3");
+    fn missing_revision_is_reported() {
+        let history = [Revision { number: 3, current: true, ..Default::default() }];
+        let error =
+            select_revision(&history, "--from", None, |revision| revision.previous).unwrap_err();
+        assert!(error.message.contains("no earlier revision"));
+        let error = select_revision(&history, "--from", Some(1), |_| true).unwrap_err();
+        assert_eq!(error.message, "--from: revision 1 is not kept; there are 3");
     }
 }

@@ -1,4 +1,4 @@
-//! The Docker socket of a service's tasks, and what they are granted there.
+//! The Docker API socket of a service's tasks, and the level of access that it grants.
 
 use clap::ValueEnum;
 use cluster_docker::{AS_SENT_LABEL, PREVIOUS_LABEL};
@@ -6,20 +6,20 @@ use cluster_model::spec::{ContainerOptions, DOCKER_API_LABEL, DockerSocket};
 use cluster_pb::types::v1 as pb;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Grant {
+pub enum DockerApiGrant {
     Discover,
     View,
     Manage,
     None,
 }
 
-impl Grant {
+impl DockerApiGrant {
     pub fn apply(self, spec: &mut pb::ServiceSpec) {
         let container = spec.task.get_or_insert_default().container.get_or_insert_default();
         let socket = &mut container.options.get_or_insert_default().docker_socket;
-        let usual =
-            || pb::DockerSocket { target: DockerSocket::USUAL_TARGET.into(), read_only: false };
-        *socket = (self != Self::None).then(|| socket.take().unwrap_or_else(usual));
+        let default_socket =
+            || pb::DockerSocket { target: DockerSocket::DEFAULT_TARGET.into(), read_only: false };
+        *socket = (self != Self::None).then(|| socket.take().unwrap_or_else(default_socket));
         match self {
             Self::View => spec.labels.insert(DOCKER_API_LABEL.into(), "view".into()),
             Self::Manage => spec.labels.insert(DOCKER_API_LABEL.into(), "manage".into()),
@@ -28,7 +28,7 @@ impl Grant {
     }
 }
 
-/// For `service inspect`; empty without a socket.
+/// Describes the socket for `service inspect`. Returns an empty string if there is no socket.
 pub fn describe(options: &ContainerOptions, label: Option<&String>) -> String {
     let Some(DockerSocket { target, read_only }) = &options.docker_socket else {
         return String::new();
@@ -41,48 +41,49 @@ pub fn describe(options: &ContainerOptions, label: Option<&String>) -> String {
     format!("{scope}, at {target}")
 }
 
-/// Whether a label only serves Docker's API, and is nothing for people.
-pub fn is_note(label: &str) -> bool {
+/// Returns whether a label is internal to the Docker API, and is hidden from users.
+pub fn is_internal_label(label: &str) -> bool {
     [AS_SENT_LABEL, PREVIOUS_LABEL].contains(&label)
 }
 
-/// Keeps the labels that a Compose file does not speak of: a grant, while there is a socket, and the notes of Docker's API.
-pub fn keep(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
+/// Copies labels that the Compose file does not set from `before`: the Docker API's internal labels, and the grant if
+/// the service keeps its socket.
+pub fn preserve_labels(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let keeps_socket = socket(spec).and(socket(before)).is_some();
     for (key, value) in &before.labels {
-        if is_note(key) || (keeps_socket && key == DOCKER_API_LABEL) {
+        if is_internal_label(key) || (keeps_socket && key == DOCKER_API_LABEL) {
             spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
         }
     }
 }
 
-/// Warnings about what is new in a spec.
-pub fn doubts(before: &pb::ServiceSpec, spec: &pb::ServiceSpec) -> Vec<String> {
-    let binds_dockers = |spec: &pb::ServiceSpec| {
+/// Returns warnings about the Docker socket that apply to `spec` but did not apply to `before`.
+pub fn warnings(before: &pb::ServiceSpec, spec: &pb::ServiceSpec) -> Vec<String> {
+    let binds_host_socket = |spec: &pb::ServiceSpec| {
         let mut mounts = container(spec).into_iter().flat_map(|container| &container.mounts);
         mounts.any(|mount| {
             mount.kind() == pb::mount::Kind::Bind
                 && cluster_values::mount::DOCKER_SOCKETS.contains(&mount.source.as_str())
         })
     };
-    let manages_in_vain = |spec: &pb::ServiceSpec| {
+    let has_read_only_manage = |spec: &pb::ServiceSpec| {
         socket(spec).is_some_and(|socket| socket.read_only)
             && spec.labels.get(DOCKER_API_LABEL).is_some_and(|scope| scope == "manage")
     };
-    let mut doubts = Vec::new();
-    if binds_dockers(spec) && !binds_dockers(before) {
-        doubts.push(
+    let mut messages = Vec::new();
+    if binds_host_socket(spec) && !binds_host_socket(before) {
+        messages.push(
             "docker.sock is mounted from the node, where only a Docker of its own has one; for a socket that leads to \
              the cluster, use `--docker-api discover` in its place",
         );
     }
-    if manages_in_vain(spec) && !manages_in_vain(before) {
-        doubts.push(
+    if has_read_only_manage(spec) && !has_read_only_manage(before) {
+        messages.push(
             "--docker-api: the socket is mounted read-only, so it gets no more than view; remove `:ro` in the Compose \
              file",
         );
     }
-    doubts.into_iter().map(str::to_owned).collect()
+    messages.into_iter().map(str::to_owned).collect()
 }
 
 fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {
@@ -97,54 +98,64 @@ fn socket(spec: &pb::ServiceSpec) -> Option<&pb::DockerSocket> {
 mod tests {
     use super::*;
 
-    fn granted(grant: Grant, mut spec: pb::ServiceSpec) -> pb::ServiceSpec {
+    fn with_grant(grant: DockerApiGrant, mut spec: pb::ServiceSpec) -> pb::ServiceSpec {
         grant.apply(&mut spec);
         spec
     }
 
-    fn mounting(container: pb::ContainerSpec) -> pb::ServiceSpec {
+    fn spec_with_container(container: pb::ContainerSpec) -> pb::ServiceSpec {
         let task = pb::TaskSpec { container: Some(container), ..Default::default() };
         pb::ServiceSpec { task: Some(task), ..Default::default() }
     }
 
-    fn read_only() -> pb::ServiceSpec {
+    fn spec_with_read_only_socket() -> pb::ServiceSpec {
         let docker_socket = Some(pb::DockerSocket { target: "/tmp/d".into(), read_only: true });
         let options = pb::ContainerOptions { docker_socket, ..Default::default() };
-        mounting(pb::ContainerSpec { options: Some(options.into()), ..Default::default() })
+        spec_with_container(pb::ContainerSpec {
+            options: Some(options.into()),
+            ..Default::default()
+        })
     }
 
     #[test]
-    fn a_grant_adds_a_socket_only_where_there_is_none_and_none_takes_both() {
-        let new = granted(Grant::View, pb::ServiceSpec::default());
-        assert_eq!(socket(&new).unwrap().target, "/var/run/docker.sock");
-        assert_eq!(new.labels[DOCKER_API_LABEL], "view");
-        let more = granted(Grant::Manage, read_only());
-        assert_eq!(more.task, read_only().task);
-        assert!(doubts(&read_only(), &more)[0].contains("read-only"));
-        assert_eq!(granted(Grant::Discover, more.clone()), read_only());
-        let none = granted(Grant::None, more);
+    fn grant_adds_keeps_or_removes_the_socket() {
+        let view = with_grant(DockerApiGrant::View, pb::ServiceSpec::default());
+        assert_eq!(socket(&view).unwrap().target, "/var/run/docker.sock");
+        assert_eq!(view.labels[DOCKER_API_LABEL], "view");
+        let manage = with_grant(DockerApiGrant::Manage, spec_with_read_only_socket());
+        assert_eq!(manage.task, spec_with_read_only_socket().task);
+        assert!(warnings(&spec_with_read_only_socket(), &manage)[0].contains("read-only"));
+        assert_eq!(
+            with_grant(DockerApiGrant::Discover, manage.clone()),
+            spec_with_read_only_socket()
+        );
+        let none = with_grant(DockerApiGrant::None, manage);
         assert!(socket(&none).is_none() && none.labels.is_empty());
     }
 
     #[test]
-    fn a_deploy_keeps_a_grant_unless_the_file_has_its_own_or_no_socket() {
-        let mut before = granted(Grant::Manage, read_only());
+    fn deploy_preserves_grant_unless_overridden_or_unmounted() {
+        let mut before = with_grant(DockerApiGrant::Manage, spec_with_read_only_socket());
         before.labels.insert(AS_SENT_LABEL.into(), "{}".into());
         let deployed = |mut spec| {
-            keep(&mut spec, &before);
+            preserve_labels(&mut spec, &before);
             spec
         };
-        assert_eq!(deployed(read_only()), before);
-        assert_eq!(deployed(granted(Grant::View, read_only())).labels[DOCKER_API_LABEL], "view");
+        assert_eq!(deployed(spec_with_read_only_socket()), before);
+        assert_eq!(
+            deployed(with_grant(DockerApiGrant::View, spec_with_read_only_socket())).labels
+                [DOCKER_API_LABEL],
+            "view"
+        );
         assert!(!deployed(pb::ServiceSpec::default()).labels.contains_key(DOCKER_API_LABEL));
     }
 
     #[test]
-    fn a_bind_of_docker_s_socket_gets_one_hint() {
+    fn docker_socket_bind_mount_warns_once() {
         let (kind, source) = (pb::mount::Kind::Bind.into(), "/run/docker.sock".into());
         let mounts = vec![pb::Mount { kind, source, ..Default::default() }];
-        let bound = mounting(pb::ContainerSpec { mounts, ..Default::default() });
-        assert!(doubts(&pb::ServiceSpec::default(), &bound)[0].contains("--docker-api discover"));
-        assert_eq!(doubts(&bound, &bound), Vec::<String>::new());
+        let bound = spec_with_container(pb::ContainerSpec { mounts, ..Default::default() });
+        assert!(warnings(&pb::ServiceSpec::default(), &bound)[0].contains("--docker-api discover"));
+        assert_eq!(warnings(&bound, &bound), Vec::<String>::new());
     }
 }

@@ -1,4 +1,5 @@
-//! `--dry-run`: what the managers would do, planned by their real planners on a copy.
+//! `--dry-run`: shows a forecast of a change. The managers compute it by running their real planners on a copy of the
+//! state.
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1 as control;
@@ -8,7 +9,7 @@ use serde::Serialize;
 use super::routing::RoutingChange;
 use crate::commands::stack::protection::VolumeChange;
 use crate::invocation::Invocation;
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, Table};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Dry run")]
@@ -19,14 +20,14 @@ pub struct DryRun {
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table", requires = "dry_run")]
-    output: Format,
+    output: OutputFormat,
 }
 
-/// What a command would ask for.
+/// The changes that a command would request.
 #[derive(Default)]
-pub struct Plan {
+pub struct DryRunPlan {
     pub changes: Vec<control::forecast_request::Change>,
-    /// What they do to routes, which no step of a task shows.
+    /// Changes to routes, which the forecast's task steps do not show.
     pub routes: Vec<RoutingChange>,
     pub volumes: Vec<VolumeChange>,
 }
@@ -35,12 +36,12 @@ pub struct Plan {
 struct ForecastView {
     started: u32,
     stopped: u32,
-    /// On the same node.
+    /// Number of tasks that are replaced on the same node.
     replaced: u32,
     moved: u32,
     preempted: u32,
     pending: usize,
-    /// The change is larger than one forecast: there is more to come.
+    /// Whether the change is too large for one forecast, so that only its first steps are shown.
     truncated: bool,
     steps: Vec<StepView>,
     routes: Vec<RoutingChange>,
@@ -65,11 +66,11 @@ impl From<control::SecondCopyMove> for CopyMoveView {
 
 #[derive(Serialize)]
 struct StepView {
-    /// start, stop, replace, move, preempt or pending
+    /// One of start, stop, replace, move, preempt and pending.
     action: String,
     task: String,
     node: String,
-    /// Of a move: the node that it leaves.
+    /// The source node of a move.
     from: String,
     reason: String,
 }
@@ -91,53 +92,59 @@ impl From<control::Step> for StepView {
 }
 
 impl From<control::ForecastResponse> for ForecastView {
-    fn from(answer: control::ForecastResponse) -> Self {
-        let pending = answer.pending.len();
+    fn from(response: control::ForecastResponse) -> Self {
+        let pending = response.pending.len();
         Self {
-            started: answer.started,
-            stopped: answer.stopped,
-            replaced: answer.replaced,
-            moved: answer.moved,
-            preempted: answer.preempted,
+            started: response.started,
+            stopped: response.stopped,
+            replaced: response.replaced,
+            moved: response.moved,
+            preempted: response.preempted,
             pending,
-            truncated: answer.truncated,
-            steps: answer.steps.into_iter().chain(answer.pending).map(StepView::from).collect(),
+            truncated: response.truncated,
+            steps: response.steps.into_iter().chain(response.pending).map(StepView::from).collect(),
             routes: Vec::new(),
             volumes: Vec::new(),
-            second_copies: answer.second_copies.into_iter().map(CopyMoveView::from).collect(),
+            second_copies: response.second_copies.into_iter().map(CopyMoveView::from).collect(),
         }
     }
 }
 
-/// Asks and shows.
-pub async fn show(
+/// Requests and prints the forecast for a single change.
+pub async fn show_forecast(
     invocation: &mut Invocation,
     client: &mut Client,
     args: &DryRun,
     change: control::forecast_request::Change,
 ) -> Result<(), Error> {
-    show_all(invocation, client, args, Plan { changes: vec![change], ..Plan::default() }).await
+    show_plan(
+        invocation,
+        client,
+        args,
+        DryRunPlan { changes: vec![change], ..DryRunPlan::default() },
+    )
+    .await
 }
 
-/// What the managers would not take, whatever else runs.
-pub async fn refuse_invalid(
+/// Fails if the managers would reject a field of the changes, regardless of the cluster's state.
+pub async fn validate_changes(
     client: &mut Client,
     changes: Vec<control::forecast_request::Change>,
 ) -> Result<(), Error> {
-    match ask(client, changes).await {
+    match fetch_forecast(client, changes).await {
         Err(error) if error.code == Some(Code::InvalidField) => Err(error),
         // A failed forecast does not prevent the change.
         _ => Ok(()),
     }
 }
 
-/// Plans all changes together.
-async fn ask(
+/// Requests one forecast for all changes together.
+async fn fetch_forecast(
     client: &mut Client,
     changes: Vec<control::forecast_request::Change>,
 ) -> Result<ForecastView, Error> {
-    let alone = |change| control::ForecastRequest { change: Some(change), then: Vec::new() };
-    let mut requests = changes.into_iter().map(alone);
+    let to_request = |change| control::ForecastRequest { change: Some(change), then: Vec::new() };
+    let mut requests = changes.into_iter().map(to_request);
     let Some(first) = requests.next() else {
         return Ok(control::ForecastResponse::default().into());
     };
@@ -147,35 +154,35 @@ async fn ask(
         .into())
 }
 
-pub async fn show_all(
+pub async fn show_plan(
     invocation: &mut Invocation,
     client: &mut Client,
     args: &DryRun,
-    Plan { changes, routes, volumes }: Plan,
+    DryRunPlan { changes, routes, volumes }: DryRunPlan,
 ) -> Result<(), Error> {
-    let view = ForecastView { routes, volumes, ..ask(client, changes).await? };
+    let view = ForecastView { routes, volumes, ..fetch_forecast(client, changes).await? };
     let printer = &mut invocation.printer;
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         return printer.json(&view);
     }
-    let totals = totals(&view);
+    let totals = format_totals(&view);
     let mut table = Table::new(["ACTION", "TASK", "NODE", "FROM", "REASON"]);
     for step in view.steps {
         table.row([step.action, step.task, step.node, step.from, step.reason]);
     }
     printer.raw(format!("{table}\n{totals}\n").as_bytes())?;
-    let shown = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+    let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     if !view.routes.is_empty() {
         let mut table = Table::new(["SERVICE", "FIELD", "FROM", "TO"]);
         for RoutingChange { service, field, from, to } in view.routes {
-            table.row([service, field.to_owned(), shown(from), shown(to)]);
+            table.row([service, field.to_owned(), or_dash(from), or_dash(to)]);
         }
         printer.raw(format!("\n{table}").as_bytes())?;
     }
     if !view.volumes.is_empty() {
         let mut table = Table::new(["VOLUME", "FIELD", "FROM", "TO"]);
         for VolumeChange { volume, field, from, to } in view.volumes {
-            table.row([volume, field.to_owned(), shown(from), shown(to)]);
+            table.row([volume, field.to_owned(), or_dash(from), or_dash(to)]);
         }
         printer.raw(format!("\n{table}").as_bytes())?;
     }
@@ -187,16 +194,16 @@ pub async fn show_all(
         }
         printer.raw(format!("\n{table}").as_bytes())?;
     }
-    printer.say("this is a forecast: nothing was changed");
+    printer.message("this is a forecast: nothing was changed");
     Ok(())
 }
 
-fn totals(view: &ForecastView) -> String {
+fn format_totals(view: &ForecastView) -> String {
     let ForecastView { started, stopped, replaced, moved, preempted, pending, truncated, .. } =
         view;
-    let more = if *truncated { " (the beginning only: the change is large)" } else { "" };
+    let suffix = if *truncated { " (the beginning only: the change is large)" } else { "" };
     format!(
         "{started} to start, {stopped} to stop, {replaced} to replace, {moved} to move, \
-         {preempted} to preempt, {pending} without a node{more}"
+         {preempted} to preempt, {pending} without a node{suffix}"
     )
 }

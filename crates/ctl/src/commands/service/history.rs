@@ -6,27 +6,27 @@ use cluster_pb::control::v1::ListRevisionsRequest;
 use cluster_pb::types::v1::Revision;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table};
+use crate::output::{OutputArgs, OutputFormat, Table};
 use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceHistoryArgs {
     /// Name, id, or at least its first six characters
     service: String,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ServiceHistoryArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let revisions = revisions(&mut client, &args.service, args.show.stale).await?;
+    let revisions = list_revisions(&mut client, &args.service, args.show.stale).await?;
     let rows: Vec<RevisionView> = revisions.into_iter().map(RevisionView::from).collect();
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.revision.to_string()));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new(["REVISION", "CREATED", "IMAGE", "TASKS", ""]);
@@ -48,8 +48,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     printer.table(&table)
 }
 
-/// The newest first.
-pub async fn revisions(
+/// Returns the revisions of a service, newest first.
+pub async fn list_revisions(
     client: &mut Client,
     service: &str,
     stale: bool,

@@ -8,11 +8,11 @@ use crate::invocation::Invocation;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "`curl -X POST 'URL?tag=1.4.2'` updates the service to that tag of its image; without \
-                  `tag`, the present one is looked up again; with `wait=120` the answer comes when the \
+                  `tag`, the current tag is resolved again; with `wait=120` the response is sent when the \
                   update has ended. The URL is on one of the service's routes. It holds a key and is \
                   shown only once."
 )]
-pub struct Args {
+pub struct ServiceHookArgs {
     /// Name, id, or at least its first six characters
     service: String,
 
@@ -25,13 +25,15 @@ pub struct Args {
     rm: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let Args { service, rotate, rm } = args;
+pub async fn run(args: &ServiceHookArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let ServiceHookArgs { service, rotate, rm } = args;
     let request = SetHookRequest { service: service.clone(), rotate: *rotate, remove: *rm };
     let url = invocation.client()?.set_hook(request).await?.url;
     if *rm {
         return invocation.printer.data(service);
     }
-    invocation.printer.say("keep this URL secret: whoever has it can deploy any tag of the image");
+    invocation
+        .printer
+        .message("keep this URL secret: whoever has it can deploy any tag of the image");
     invocation.printer.data(&url)
 }

@@ -14,62 +14,68 @@ use cluster_input::quote::one_line;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::GetServiceRequest;
 use cluster_pb::types::v1 as pb;
-use cluster_values::route::written;
+use cluster_values::route::format_route;
 
 use super::docker_socket;
 use super::ls::{ports, replicas};
-use super::routing::written_scaling;
+use super::routing::format_scaling;
 use crate::invocation::{Invocation, for_each};
-use crate::output::{Focus, Format, Show, pairs};
+use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, format_pairs};
 use crate::template::docker;
-use crate::text::{ago, bytes, cores, moment, until};
+use crate::text::{ago, format_bytes, format_cores, format_rfc3339, format_until};
 
-/// Events shown to people; JSON has all that are kept.
-const EVENTS_SHOWN: usize = 10;
+/// Maximum number of events in the text output. The JSON output has all retained events.
+const MAX_EVENTS_SHOWN: usize = 10;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceInspectArgs {
     /// Names, ids, or at least their first six characters
     #[arg(required = true, value_name = "SERVICE")]
     pub services: Vec<String>,
 
     #[command(flatten)]
-    pub focus: Focus,
+    pub focus: DockerInspectArgs,
 
     #[command(flatten)]
-    pub show: Show,
+    pub show: OutputArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ServiceInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
     for_each(invocation, &args.services, async |invocation, service| {
-        one(service, args, invocation).await
+        inspect_service(service, args, invocation).await
     })
     .await
 }
 
-async fn one(service: &str, args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+async fn inspect_service(
+    service: &str,
+    args: &ServiceInspectArgs,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     let request = GetServiceRequest { service: service.to_owned(), stale: args.show.stale };
-    let answer = invocation.client()?.get_service(request).await?;
-    let service = answer.service.unwrap_or_default();
-    let routes = routes(&service);
+    let response = invocation.client()?.get_service(request).await?;
+    let service = response.service.unwrap_or_default();
+    let routes = route_rows(&service);
     let view = ServiceView::from(service);
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    if let Some(shape) = args.focus.shape() {
-        return invocation.printer.focus(&docker::service(&view), shape);
+    if let Some(shape) = args.focus.custom_format() {
+        return invocation.printer.formatted_object(&docker::service_object(&view), shape);
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
     invocation.printer.raw(describe(&view, routes, invocation.clock.now_ms()).as_bytes())
 }
 
-fn describe(view: &ServiceView, routes: Rows, now: u64) -> String {
-    let mut text = pairs(&[status(view, now), process(view), routes, policies(view)].concat());
+fn describe(view: &ServiceView, routes: InspectRows, now: u64) -> String {
+    let mut text = format_pairs(
+        &[status_rows(view, now), container_rows(view), routes, policy_rows(view)].concat(),
+    );
     if !view.events.is_empty() {
         text.push_str("events:\n");
-        let last = view.events.iter().rev().take(EVENTS_SHOWN);
+        let last = view.events.iter().rev().take(MAX_EVENTS_SHOWN);
         let rows = last.map(|event| (ago(event.at_ms, now), event.text.clone()));
         for (age, detail) in rows {
             text.push_str(&format!("  {age:<15} {}\n", one_line(&detail)));
@@ -78,15 +84,15 @@ fn describe(view: &ServiceView, routes: Rows, now: u64) -> String {
     text
 }
 
-type Rows = Vec<(&'static str, String)>;
+type InspectRows = Vec<(&'static str, String)>;
 
-/// How it stands.
-fn status(view: &ServiceView, now: u64) -> Rows {
+/// Returns the rows for the service's identity and current status.
+fn status_rows(view: &ServiceView, now: u64) -> InspectRows {
     let outdated = match view.outdated {
         0 => String::new(),
         count => format!(", {count} still of an older revision"),
     };
-    let launch = |ms: u64| format!("{} ({})", moment(ms), until(ms, now));
+    let launch = |ms: u64| format!("{} ({})", format_rfc3339(ms), format_until(ms, now));
     vec![
         ("id", view.id.clone()),
         ("name", view.name.clone()),
@@ -94,16 +100,16 @@ fn status(view: &ServiceView, now: u64) -> Rows {
         ("address", view.address.clone()),
         ("replicas", format!("{}{outdated}", replicas(view, now))),
         ("update status", view.rollout.as_ref().map(|r| rollout(r, now)).unwrap_or_default()),
-        ("run", view.run.as_ref().map(|r| run_of(r, now)).unwrap_or_default()),
+        ("run", view.run.as_ref().map(|r| job_run(r, now)).unwrap_or_default()),
         ("schedule", view.spec.schedule.as_ref().map(schedule).unwrap_or_default()),
         ("next launch", view.next_launch_ms.map(launch).unwrap_or_default()),
-        ("last launch", view.last_launch_ms.map(moment).unwrap_or_default()),
+        ("last launch", view.last_launch_ms.map(format_rfc3339).unwrap_or_default()),
         ("launched by", view.parent_id.clone()),
     ]
 }
 
-/// What runs.
-fn process(view: &ServiceView) -> Rows {
+/// Returns the rows for the container and its runtime settings.
+fn container_rows(view: &ServiceView) -> InspectRows {
     let task = &view.spec.task;
     let container = &task.container;
     let mounts: Vec<String> = container.mounts.iter().map(mount).collect();
@@ -134,36 +140,39 @@ fn process(view: &ServiceView) -> Rows {
         ("health", health(&task.health)),
         ("readiness", task.health.readiness.as_ref().map(probe).unwrap_or_default()),
         ("startup", task.health.startup.as_ref().map(probe).unwrap_or_default()),
-        ("restart", restart(&task.restart)),
-        ("stop", stop(view)),
+        ("restart", restart_policy(&task.restart)),
+        ("stop", stop_settings(view)),
     ]);
     rows
 }
 
-/// Each route as `--route-add` takes it, which replaces all its keys.
-fn routes(service: &pb::Service) -> Rows {
+/// Returns the rows for routes, scaling and the deploy hook. Routes use the syntax of `--route-add`, because that flag
+/// replaces all keys of a route.
+fn route_rows(service: &pb::Service) -> InspectRows {
     let Some(routing) = &service.routing else { return Vec::new() };
-    let mut rows: Rows = routing.routes.iter().map(|route| ("route", written(route))).collect();
-    rows.extend(routing.scaling.map(|scaling| ("scaling", written_scaling(scaling))));
+    let mut rows: InspectRows =
+        routing.routes.iter().map(|route| ("route", format_route(route))).collect();
+    rows.extend(routing.scaling.map(|scaling| ("scaling", format_scaling(scaling))));
     rows.extend(service.has_hook.then(|| ("deploy hook", "yes".to_owned())));
     rows
 }
 
-/// How it is looked after.
-fn policies(view: &ServiceView) -> Rows {
+/// Returns the rows for the update, failure and placement policies, and for metadata.
+fn policy_rows(view: &ServiceView) -> InspectRows {
     let (spec, task) = (&view.spec, &view.spec.task);
-    let runs_on = view.run.is_none();
-    let policy = |policy: &UpdateView| if runs_on { update(policy) } else { String::new() };
+    let is_long_running = view.run.is_none();
+    let policy =
+        |policy: &UpdateView| if is_long_running { update_policy(policy) } else { String::new() };
     let optional = |ms: Option<u64>| ms.map(duration::exact).unwrap_or_default();
     let affinities: Vec<String> = task.affinities.iter().map(affinity).collect();
     let per_node = match task.max_per_node {
         0 => String::new(),
-        most => format!("at most {most}"),
+        max => format!("at most {max}"),
     };
     vec![
         ("update", policy(&spec.update)),
         ("rollback", policy(&spec.rollback)),
-        ("silent node", disconnect(&spec.disconnect)),
+        ("silent node", disconnect_policy(&spec.disconnect)),
         ("priority", spec.priority.to_string()),
         ("max unavailable", spec.max_unavailable.clone()),
         ("kept after finish", optional(spec.ttl_after_finished_ms)),
@@ -178,8 +187,8 @@ fn policies(view: &ServiceView) -> Rows {
         ("revision", view.revision.to_string()),
         ("previous revision", view.previous_revision.map(|n| n.to_string()).unwrap_or_default()),
         ("version", view.version.to_string()),
-        ("created", moment(view.created_at_ms)),
-        ("updated", moment(view.updated_at_ms)),
+        ("created", format_rfc3339(view.created_at_ms)),
+        ("updated", format_rfc3339(view.updated_at_ms)),
     ]
 }
 
@@ -197,7 +206,7 @@ fn rollout(rollout: &RolloutView, now: u64) -> String {
     )
 }
 
-fn run_of(run: &RunView, now: u64) -> String {
+fn job_run(run: &RunView, now: u64) -> String {
     let started = ago(run.started_at_ms, now);
     match run.finished_at_ms {
         Some(end) => format!("{} {}, began {started}", run.outcome, ago(end, now)),
@@ -211,9 +220,9 @@ fn schedule(schedule: &ScheduleView) -> String {
         Some(ms) => format!(", at most {} late", duration::exact(*ms)),
         None => String::new(),
     };
-    let (good, bad) = (schedule.keep_succeeded, schedule.keep_failed);
+    let (succeeded, failed) = (schedule.keep_succeeded, schedule.keep_failed);
     format!(
-        "{cron} in {time_zone}, overlap {overlap}{deadline}, keeps {good} that succeeded and {bad} \
+        "{cron} in {time_zone}, overlap {overlap}{deadline}, keeps {succeeded} that succeeded and {failed} \
          that failed"
     )
 }
@@ -228,20 +237,20 @@ fn health(health: &HealthView) -> String {
 }
 
 fn probe(probe: &ProbeView) -> String {
-    let what = match (probe.kind, probe.port) {
+    let check = match (probe.kind, probe.port) {
         ("http", Some(port)) => format!("http {port}{}", probe.path),
         (kind, Some(port)) => format!("{kind} {port}"),
         (_, None) => probe.command.join(" "),
     };
     format!(
-        "{what}, every {}, {} timeout, {} retries",
+        "{check}, every {}, {} timeout, {} retries",
         duration::exact(probe.interval_ms),
         duration::exact(probe.timeout_ms),
         probe.retries
     )
 }
 
-fn stop(view: &ServiceView) -> String {
+fn stop_settings(view: &ServiceView) -> String {
     let container = &view.spec.task.container;
     let signal = match &container.stop_signal {
         Some(signal) => format!("{signal}, "),
@@ -254,12 +263,12 @@ fn stop(view: &ServiceView) -> String {
     format!("{drain}{signal}{} grace period", duration::exact(container.stop_grace_period_ms))
 }
 
-fn update(policy: &UpdateView) -> String {
-    let at_once = match policy.parallelism.as_str() {
+fn update_policy(policy: &UpdateView) -> String {
+    let parallelism = match policy.parallelism.as_str() {
         "0" => "all".to_owned(),
         amount => amount.to_owned(),
     };
-    let mut text = format!("{at_once} at a time, {}", policy.order);
+    let mut text = format!("{parallelism} at a time, {}", policy.order);
     if policy.delay_ms != 0 {
         text.push_str(&format!(", {} between slots", duration::exact(policy.delay_ms)));
     }
@@ -281,7 +290,7 @@ fn update(policy: &UpdateView) -> String {
     text
 }
 
-fn disconnect(policy: &DisconnectView) -> String {
+fn disconnect_policy(policy: &DisconnectView) -> String {
     match policy.after_ms {
         Some(ms) => format!("{} {}", policy.policy, duration::exact(ms)),
         None => policy.policy.to_owned(),
@@ -297,27 +306,27 @@ fn affinity(affinity: &AffinityView) -> String {
 }
 
 fn mount(mount: &MountView) -> String {
-    let folder = match mount.subpath.as_str() {
+    let dir = match mount.subpath.as_str() {
         "" => String::new(),
         subpath => format!(" folder {subpath}"),
     };
     let read_only = if mount.read_only { " (read-only)" } else { "" };
-    format!("{} {}{folder} on {}{read_only}", mount.kind, mount.source, mount.target)
+    format!("{} {}{dir} on {}{read_only}", mount.kind, mount.source, mount.target)
         .replace("  ", " ")
 }
 
 fn resources(resources: &ResourcesView) -> String {
     let mut parts = Vec::new();
     if resources.cpu_nanos != 0 {
-        parts.push(format!("{} cores", cores(resources.cpu_nanos)));
+        parts.push(format!("{} cores", format_cores(resources.cpu_nanos)));
     }
     if resources.memory_bytes != 0 {
-        parts.push(bytes(resources.memory_bytes));
+        parts.push(format_bytes(resources.memory_bytes));
     }
     parts.join(", ")
 }
 
-fn restart(policy: &RestartView) -> String {
+fn restart_policy(policy: &RestartView) -> String {
     let delay = match policy.delay_ms {
         Some(ms) => format!("after {ms} ms"),
         None if policy.max_delay_ms == 60_000 => "with back-off".to_owned(),
@@ -336,9 +345,9 @@ fn restart(policy: &RestartView) -> String {
 }
 
 fn labels(labels: &BTreeMap<String, String>) -> String {
-    let of_people = labels.iter().filter(|(key, _)| !docker_socket::is_note(key));
-    let shown: Vec<String> = of_people.map(|(key, value)| format!("{key}={value}")).collect();
-    shown.join(", ")
+    let user_labels = labels.iter().filter(|(key, _)| !docker_socket::is_internal_label(key));
+    let entries: Vec<String> = user_labels.map(|(key, value)| format!("{key}={value}")).collect();
+    entries.join(", ")
 }
 
 #[cfg(test)]

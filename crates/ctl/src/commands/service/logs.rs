@@ -1,153 +1,167 @@
-//! `service logs [-f] SERVICE|TASK`, and the same for stacks and routes.
+//! `service logs [-f] SERVICE|TASK`, `stack logs` and `route logs`
 //!
-//! *On failure* of the manager asked, another goes on after the last line of each task.
+//! *On failure* of the manager, the stream resumes on another manager after the last printed line of each task.
 
 mod flags;
-mod visible;
+mod sanitize;
 
 use std::collections::HashSet;
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
-use cluster_docker::Printed;
+use cluster_docker::LogDeduplicator;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::control::v1::{LogLine, LogsRequest, LogsResponse};
-use cluster_values::amount::{Tail, tail};
-use cluster_values::moment::Moment;
+use cluster_values::amount::{LogTail, tail};
+use cluster_values::timestamp::PointInTime;
 use cluster_wire::Code;
 use tonic::Streaming;
 
-use self::flags::Lines;
-use self::visible::visible;
+use self::flags::LogArgs;
+use self::sanitize::escape_control_chars;
 use super::ps;
 use crate::invocation::Invocation;
-use crate::local_time::log_time;
+use crate::local_time::parse_log_time;
 use crate::output::Printer;
-use crate::text::moment_nanos;
+use crate::text::format_rfc3339_nanos;
 
-const BLIND_MAX: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// A stream that breaks this soon is no help; after so many of them in a row it is given up.
-const SHORT: Duration = Duration::from_secs(1);
-const SHORT_MAX: u32 = 20;
+const MANAGER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A stream that fails sooner than this is short-lived. The command fails after [`MAX_SHORT_STREAMS`] consecutive
+/// short-lived streams.
+const SHORT_STREAM_THRESHOLD: Duration = Duration::from_secs(1);
+const MAX_SHORT_STREAMS: u32 = 20;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceLogsArgs {
     /// A service (name, id, or at least its first six characters) or a task (id, or name as in web.1)
     #[arg(value_name = "SERVICE|TASK")]
     object: String,
 
     #[command(flatten)]
-    lines: Lines,
+    lines: LogArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct StackArgs {
+pub struct StackLogsArgs {
     stack: String,
 
     #[command(flatten)]
-    lines: Lines,
+    lines: LogArgs,
 }
 
-/// Which lines of an access log are wanted.
+/// The flags that select lines of an access log.
 #[derive(Debug, clap::Args)]
-pub struct RouteLines {
+pub struct AccessLogArgs {
     /// Follow new lines until Ctrl-C
     #[arg(long, short)]
     follow: bool,
 
     /// Only the last lines of each worker
     #[arg(long, short = 'n', value_name = "N|all", value_parser = tail, allow_hyphen_values = true)]
-    tail: Option<Tail>,
+    tail: Option<LogTail>,
 
     /// Only lines since then: 5m (ago), seconds since 1970, or '2026-12-01 14:00' (UTC, unless it ends like +01:00)
-    #[arg(long, value_name = "MOMENT", value_parser = log_time)]
-    since: Option<Moment>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_log_time)]
+    since: Option<PointInTime>,
 }
 
-/// Without a prefix, so that the lines stay JSON.
-pub async fn of_route(
+/// Prints the access log of a host. The lines have no prefix, so that they remain valid JSON.
+pub async fn print_route_logs(
     host: &str,
-    lines: &RouteLines,
+    lines: &AccessLogArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let RouteLines { follow, tail, since } = *lines;
-    let lines = Lines { follow, tail, since, raw: true, ..Lines::default() };
-    show(&lines, LogsRequest { route: host.to_owned(), ..Default::default() }, invocation).await
+    let AccessLogArgs { follow, tail, since } = *lines;
+    let lines = LogArgs { follow, tail, since, raw: true, ..LogArgs::default() };
+    stream_logs(&lines, LogsRequest { route: host.to_owned(), ..Default::default() }, invocation)
+        .await
 }
 
-/// What a task writes, as it writes it, until it has ended.
-pub async fn of_task(task: &str, invocation: &mut Invocation) -> Result<(), Error> {
-    let lines = Lines { follow: true, raw: true, ..Lines::default() };
-    run(&Args { object: task.to_owned(), lines }, invocation).await
+/// Streams the raw output of a task until the task ends.
+pub async fn follow_task_logs(task: &str, invocation: &mut Invocation) -> Result<(), Error> {
+    let lines = LogArgs { follow: true, raw: true, ..LogArgs::default() };
+    run(&ServiceLogsArgs { object: task.to_owned(), lines }, invocation).await
 }
 
-pub async fn of_stack(args: &StackArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let subject = LogsRequest { stack: args.stack.clone(), ..Default::default() };
-    show(&args.lines, subject, invocation).await
-}
-
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let subject = LogsRequest { service: args.object.clone(), ..Default::default() };
-    show(&args.lines, subject, invocation).await
-}
-
-async fn show(
-    args: &Lines,
-    subject: LogsRequest,
+pub async fn print_stack_logs(
+    args: &StackLogsArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let is_number = invocation.global.context.as_ref().is_some_and(|it| it.parse::<u32>().is_ok());
-    let mut client = invocation.client().map_err(|error| match is_number {
-        true => error.hint("--context chooses a cluster; -C shows lines around each match"),
-        false => error,
-    })?;
-    let mut request = args.request(subject, &mut client).await?;
-    let asked = Instant::now();
-    let mut stream = open(&mut client, &mut request).await?;
-    let begun_ms = Moment::Ago(asked.elapsed()).at_ms(client.clock().now_ms());
-    let mut printed = Printed::default();
-    let mut notices = HashSet::new();
-    let mut short = 0;
-    loop {
-        let (printer, begun) = (&mut invocation.printer, Instant::now());
-        let error = match copy(args, printer, &mut stream, &mut printed, &mut notices).await {
-            Err(error) if error.exit == Exit::Unreachable && short < SHORT_MAX => error,
-            ended => return ended,
-        };
-        short = if begun.elapsed() < SHORT { short + 1 } else { 0 };
-        printer.say(&format!("notice: {error}; asking another manager"));
-        tokio::time::sleep(RETRY_PAUSE).await;
-        request.after = printed.positions();
-        // A task that was silent until now, and has spoken since, did so while we followed.
-        if args.follow && request.tail.take().is_some() {
-            request.since_ms = request.since_ms.max(begun_ms);
+    let target = LogsRequest { stack: args.stack.clone(), ..Default::default() };
+    stream_logs(&args.lines, target, invocation).await
+}
+
+pub async fn run(args: &ServiceLogsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let target = LogsRequest { service: args.object.clone(), ..Default::default() };
+    stream_logs(&args.lines, target, invocation).await
+}
+
+async fn stream_logs(
+    args: &LogArgs,
+    target: LogsRequest,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let is_numeric_context =
+        invocation.global.context.as_ref().is_some_and(|name| name.parse::<u32>().is_ok());
+    let mut client = invocation.client().map_err(|error| {
+        if is_numeric_context {
+            error.hint("--context chooses a cluster; -C shows lines around each match")
+        } else {
+            error
         }
-        stream = match reopen(&mut client, &request).await {
-            // Removed meanwhile: nothing more will come.
+    })?;
+    let mut request = args.to_request(target, &mut client).await?;
+    let requested_at = Instant::now();
+    let mut stream = open_stream(&mut client, &mut request).await?;
+    let start_ms = PointInTime::Ago(requested_at.elapsed()).unix_ms(client.clock().now_ms());
+    let mut printed = LogDeduplicator::default();
+    let mut notices = HashSet::new();
+    let mut short_streams = 0;
+    loop {
+        let (printer, opened_at) = (&mut invocation.printer, Instant::now());
+        let error = match print_stream(args, printer, &mut stream, &mut printed, &mut notices).await
+        {
+            Err(error) if error.exit == Exit::Unreachable && short_streams < MAX_SHORT_STREAMS => {
+                error
+            }
+            result => return result,
+        };
+        short_streams =
+            if opened_at.elapsed() < SHORT_STREAM_THRESHOLD { short_streams + 1 } else { 0 };
+        printer.message(&format!("notice: {error}; asking another manager"));
+        tokio::time::sleep(RETRY_DELAY).await;
+        request.after = printed.resume_positions();
+        // Drop `--tail` on resume: a task without printed lines may have logged since the start, and all these lines
+        // are new.
+        if args.follow && request.tail.take().is_some() {
+            request.since_ms = request.since_ms.max(start_ms);
+        }
+        stream = match reopen_stream(&mut client, &request).await {
+            // The service or task was removed, so there will be no more lines.
             Err(error) if args.follow && error.code == Some(Code::NotFound) => return Ok(()),
             opened => opened?,
         };
     }
 }
 
-/// Tries the object as a service, then as a task's id, then as its name.
-async fn open(
+/// Opens the log stream. The argument is tried as a service, then as a task id, then as a task name.
+async fn open_stream(
     client: &mut Client,
     request: &mut LogsRequest,
 ) -> Result<Streaming<LogsResponse>, Error> {
     let error = match client.logs(request.clone()).await {
         Err(error) if error.code == Some(Code::NotFound) && !request.service.is_empty() => error,
-        answer => return answer,
+        result => return result,
     };
     request.task = std::mem::take(&mut request.service);
     match client.logs(request.clone()).await {
-        Err(second) if second.code == Some(Code::NotFound) => {}
-        answer => return answer,
+        Err(retry_error) if retry_error.code == Some(Code::NotFound) => {}
+        result => return result,
     }
-    match named_task(client, &request.task).await? {
+    match find_task_by_name(client, &request.task).await? {
         Some(id) => {
             request.task = id;
             client.logs(request.clone()).await
@@ -160,10 +174,10 @@ async fn open(
     }
 }
 
-/// The id of a task that is called `web.1`, or `web.1.ID` as the prefix of its lines has it.
-async fn named_task(client: &mut Client, name: &str) -> Result<Option<String>, Error> {
+/// Returns the id of the task named `web.1`, or `web.1.ID` as in the prefix of its log lines.
+async fn find_task_by_name(client: &mut Client, name: &str) -> Result<Option<String>, Error> {
     let parts: Vec<&str> = name.rsplitn(3, '.').collect();
-    let (service, wanted) = match parts.as_slice() {
+    let (service, id_or_name) = match parts.as_slice() {
         [_, service] => (*service, name),
         [id, _, service] => (*service, *id),
         _ => return Ok(None),
@@ -172,35 +186,38 @@ async fn named_task(client: &mut Client, name: &str) -> Result<Option<String>, E
         Err(error) if error.code == Some(Code::NotFound) => return Ok(None),
         tasks => tasks?,
     };
-    let found = ps::in_order(tasks).find(|task| task.id == wanted || task.name == wanted);
+    let found = ps::sort_tasks(tasks).find(|task| task.id == id_or_name || task.name == id_or_name);
     Ok(found.map(|task| task.id))
 }
 
-async fn reopen(
+async fn reopen_stream(
     client: &mut Client,
     request: &LogsRequest,
 ) -> Result<Streaming<LogsResponse>, Error> {
-    let begin = Instant::now();
+    let start = Instant::now();
     loop {
         client.leave_manager();
         match client.logs(request.clone()).await {
-            Err(error) if error.exit == Exit::Unreachable && begin.elapsed() < BLIND_MAX => {
-                tokio::time::sleep(RETRY_PAUSE).await;
+            Err(error)
+                if error.exit == Exit::Unreachable
+                    && start.elapsed() < MANAGER_RECONNECT_TIMEOUT =>
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
 
-/// Prints a stream to its end. What the stream before it said of missing lines is not said again.
-async fn copy(
-    args: &Lines,
+/// Prints a stream until it ends. Notices about missing lines that the previous stream sent are not repeated.
+async fn print_stream(
+    args: &LogArgs,
     printer: &mut Printer,
     stream: &mut Streaming<LogsResponse>,
-    printed: &mut Printed,
+    printed: &mut LogDeduplicator,
     notices: &mut HashSet<String>,
 ) -> Result<(), Error> {
-    let said = std::mem::take(notices);
+    let previous_notices = std::mem::take(notices);
     loop {
         let item = match stream.message().await {
             Ok(Some(response)) => response.item,
@@ -208,10 +225,10 @@ async fn copy(
             Err(status) => return Err(Error::from_status(&status)),
         };
         match item {
-            Some(Item::Line(line)) if printed.is_new(&line) => print(args, printer, &line)?,
+            Some(Item::Line(line)) if printed.is_new(&line) => print_line(args, printer, &line)?,
             Some(Item::Notice(text)) => {
-                if !said.contains(&text) {
-                    printer.say(&format!("notice: {}", one_line(&text)));
+                if !previous_notices.contains(&text) {
+                    printer.message(&format!("notice: {}", one_line(&text)));
                 }
                 notices.insert(text);
             }
@@ -220,32 +237,33 @@ async fn copy(
     }
 }
 
-fn print(args: &Lines, printer: &mut Printer, line: &LogLine) -> Result<(), Error> {
+fn print_line(args: &LogArgs, printer: &mut Printer, line: &LogLine) -> Result<(), Error> {
     if line.after_gap {
         printer.raw(b"--\n")?;
     }
-    let is_error = line.stream == "stderr";
-    let is_seen = if is_error { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
+    let is_stderr = line.stream == "stderr";
+    let is_terminal =
+        if is_stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
     let mut bytes = prefix(args, line).into_bytes();
-    if is_seen && !args.raw {
-        bytes.append(&mut visible(&line.text));
+    if is_terminal && !args.raw {
+        bytes.append(&mut escape_control_chars(&line.text));
     } else {
         bytes.extend_from_slice(&line.text);
     }
     if !bytes.ends_with(b"\n") {
         bytes.push(b'\n');
     }
-    if is_error {
+    if is_stderr {
         printer.raw_err(&bytes);
         return Ok(());
     }
     printer.raw(&bytes)
 }
 
-fn prefix(args: &Lines, line: &LogLine) -> String {
+fn prefix(args: &LogArgs, line: &LogLine) -> String {
     let mut text = String::new();
     if args.timestamps {
-        text.push_str(&moment_nanos(line.unix_nanos));
+        text.push_str(&format_rfc3339_nanos(line.unix_nanos));
         text.push(' ');
     }
     if args.raw {
@@ -264,8 +282,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_whose_it_is() {
-        let mut args = Lines::default();
+    fn prefix_identifies_the_task_and_node() {
+        let mut args = LogArgs::default();
         let line = LogLine {
             task_id: "abc".into(),
             service_name: "web".into(),

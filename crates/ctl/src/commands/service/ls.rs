@@ -5,69 +5,72 @@ use cluster_client::view::{PortView, ServiceView};
 use cluster_pb::types::v1::Service;
 use cluster_wire::states::{HasState, JobOutcome};
 
-use crate::filter::{Key, has_label, keep};
+use crate::filter::{FilterKey, apply_filters, has_label};
 use crate::invocation::Invocation;
-use crate::output::{Choice, Format, Show, Table};
-use crate::text::until;
+use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table};
+use crate::text::format_until;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceLsArgs {
     #[command(flatten)]
-    choice: Choice,
+    choice: DockerListArgs,
 
     #[command(flatten)]
-    pub show: Show,
+    pub show: OutputArgs,
 }
 
-/// `route ls` shows all.
-const ROUTES_SHOWN: usize = 3;
+/// Maximum number of routes that are shown for each service. `route ls` shows all routes.
+const MAX_ROUTES_SHOWN: usize = 3;
 
-const KEYS: &[Key<ServiceView>] = &[
+const FILTER_KEYS: &[FilterKey<ServiceView>] = &[
     ("id", |row, id| row.id.starts_with(id)),
     ("name", |row, name| row.name.starts_with(name)),
     ("label", |row, label| has_label(&row.spec.labels, label)),
     ("mode", |row, mode| row.mode == mode),
 ];
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ServiceLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let services = invocation.client()?.all_services(args.show.stale).await?;
     args.print(services, invocation)
 }
 
-impl Args {
+impl ServiceLsArgs {
     pub(in crate::commands) fn print(
         &self,
         services: Vec<Service>,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let mut rows: Vec<ServiceView> = services.into_iter().map(ServiceView::from).collect();
-        keep(&mut rows, &self.choice.filter, KEYS)?;
+        apply_filters(&mut rows, &self.choice.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
         if self.show.quiet {
             return rows.iter().try_for_each(|row| printer.data(&row.id));
         }
-        if self.show.output == Format::Json {
+        if self.show.output == OutputFormat::Json {
             return printer.json(&rows);
         }
         let mut table = Table::new(["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"])
-            .spare(&["ID", "MODE"])
-            .last_below();
+            .optional_columns(&["ID", "MODE"])
+            .wrap_last_column();
         let now = invocation.clock.now_ms();
         for row in rows {
-            let (mode, replicas, shown) = (mode(&row), replicas(&row, now), ways_in(&row));
-            table.row([row.id, row.name, mode, replicas, row.image, shown]);
+            let (mode, replicas, endpoints) =
+                (mode(&row), replicas(&row, now), format_endpoints(&row));
+            table.row([row.id, row.name, mode, replicas, row.image, endpoints]);
         }
-        printer.listing(&table, self.choice.format.as_ref())
+        printer.formatted_table(&table, self.choice.format.as_ref())
     }
 }
 
-/// Published ports, then routes.
-pub fn ways_in(row: &ServiceView) -> String {
-    let routes = row.routes.iter().take(ROUTES_SHOWN).map(|route| route.name());
-    let more = row.routes.len().checked_sub(ROUTES_SHOWN).filter(|more| *more > 0);
-    let all = [ports(&row.ports)].into_iter().chain(routes);
-    let all = all.chain(more.map(|more| format!("{more} more"))).filter(|way| !way.is_empty());
-    all.collect::<Vec<_>>().join(", ")
+/// Formats the published ports of a service, followed by its routes.
+pub fn format_endpoints(row: &ServiceView) -> String {
+    let routes = row.routes.iter().take(MAX_ROUTES_SHOWN).map(|route| route.name());
+    let omitted = row.routes.len().checked_sub(MAX_ROUTES_SHOWN).filter(|omitted| *omitted > 0);
+    let entries = [ports(&row.ports)].into_iter().chain(routes);
+    let entries = entries
+        .chain(omitted.map(|omitted| format!("{omitted} more")))
+        .filter(|entry| !entry.is_empty());
+    entries.collect::<Vec<_>>().join(", ")
 }
 
 fn mode(row: &ServiceView) -> String {
@@ -77,23 +80,23 @@ fn mode(row: &ServiceView) -> String {
     }
 }
 
-/// How many tasks run and how many there should be, and what else decides that.
+/// Formats the running and desired task counts, with the schedule, job progress, scaling range or per-node limit.
 pub fn replicas(row: &ServiceView, now: u64) -> String {
     if row.spec.schedule.is_some() {
         return match row.next_launch_ms {
-            Some(next) => format!("next {}", until(next, now)),
+            Some(next) => format!("next {}", format_until(next, now)),
             None => "no further launch".to_owned(),
         };
     }
     let counts = match row.run.as_ref() {
-        // Of a job, those that are left over may run.
+        // A job runs at most as many tasks as it has completions remaining.
         Some(_) => {
-            let left = row.desired.saturating_sub(row.completed);
-            let most = match row.spec.max_concurrent {
-                0 => left,
-                most => left.min(most),
+            let remaining = row.desired.saturating_sub(row.completed);
+            let max = match row.spec.max_concurrent {
+                0 => remaining,
+                max => remaining.min(max),
             };
-            format!("{}/{most} ({}/{} completed)", row.running, row.completed, row.desired)
+            format!("{}/{max} ({}/{} completed)", row.running, row.completed, row.desired)
         }
         None if row.completed > 0 => {
             format!("{}/{} ({} completed)", row.running, row.desired, row.completed)
@@ -108,31 +111,32 @@ pub fn replicas(row: &ServiceView, now: u64) -> String {
         (_, Some(JobOutcome::Failed)) => format!("{counts}, failed"),
         (_, Some(JobOutcome::TimedOut)) => format!("{counts}, timed out"),
         (0, _) => counts,
-        (most, _) => format!("{counts} (max {most} per node)"),
+        (max, _) => format!("{counts} (max {max} per node)"),
     }
 }
 
-/// As Docker writes them; neighbours that lead to neighbours as one range.
+/// Formats ports as Docker does. Consecutive published ports with consecutive targets are merged into a range.
 pub fn ports(ports: &[PortView]) -> String {
-    let mut shown: Vec<String> = Vec::new();
+    let mut entries: Vec<String> = Vec::new();
     let mut rest = ports;
     while let Some(first) = rest.first() {
-        let follows = |(step, port): (u32, &PortView)| {
-            let way = |port: &PortView| (port.protocol, port.mode, port.source);
-            way(port) == way(first)
-                && (port.published, port.target) == (first.published + step, first.target + step)
+        let continues_range = |(offset, port): (u32, &PortView)| {
+            let settings = |port: &PortView| (port.protocol, port.mode, port.source);
+            settings(port) == settings(first)
+                && (port.published, port.target)
+                    == (first.published + offset, first.target + offset)
         };
-        let count = (0..).zip(rest).take_while(|one| follows((one.0, one.1))).count().max(1);
+        let count =
+            (0..).zip(rest).take_while(|pair| continues_range((pair.0, pair.1))).count().max(1);
         let last = &rest[count - 1];
-        let range = |first: u32, last: u32| match first == last {
-            true => first.to_string(),
-            false => format!("{first}-{last}"),
+        let range = |first: u32, last: u32| {
+            if first == last { first.to_string() } else { format!("{first}-{last}") }
         };
         let (published, target) =
             (range(first.published, last.published), range(first.target, last.target));
-        let place = if first.mode == "host" { "node" } else { "*" };
-        shown.push(format!("{place}:{published}->{target}/{}", first.protocol));
+        let address = if first.mode == "host" { "node" } else { "*" };
+        entries.push(format!("{address}:{published}->{target}/{}", first.protocol));
         rest = &rest[count..];
     }
-    shown.join(", ")
+    entries.join(", ")
 }

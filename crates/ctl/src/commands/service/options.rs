@@ -1,5 +1,5 @@
-//! Options of containers on the command line. One row of [`table::TABLE`] gives an option its flags in `service create`
-//! and `service update`, its name in errors, and its text in `service inspect`.
+//! Container options on the command line. Each row of [`table::CONTAINER_OPTIONS`] defines an option's flags in
+//! `service create` and `service update`, its name in errors, and its text in `service inspect`.
 
 mod edit;
 mod input;
@@ -10,34 +10,35 @@ use cluster_client::Error;
 use cluster_model::spec::ContainerOptions;
 use cluster_pb::types::v1 as pb;
 
-pub use self::input::Verb;
-use self::table::TABLE;
+pub use self::input::SpecVerb;
+use self::table::CONTAINER_OPTIONS;
 
-/// The flags as they were given. `UPDATE`: those of `service update`, otherwise those of `service create`.
+/// The parsed container flags of `service update` if `UPDATE` is true, and otherwise of `service create`.
 #[derive(Clone, Debug)]
 pub struct OptionFlags<const UPDATE: bool>(ArgMatches);
 
 pub type CreateFlags = OptionFlags<false>;
 pub type UpdateFlags = OptionFlags<true>;
 
-/// The group of these flags, for flags that exclude them all.
-pub const GROUP: &str = "Container";
+/// The id of the clap group of these flags, for flags that conflict with all of them.
+pub const GROUP_ID: &str = "Container";
 
 impl<const UPDATE: bool> OptionFlags<UPDATE> {
-    const VERB: Verb = if UPDATE { Verb::Update } else { Verb::Create };
+    const VERB: SpecVerb = if UPDATE { SpecVerb::Update } else { SpecVerb::Create };
 
-    /// Writes what was given into the container, and leaves all else as it is.
+    /// Applies the given flags to the container, and leaves all other options unchanged.
     pub fn apply(&self, container: &mut pb::ContainerSpec) -> Result<(), Error> {
         let options = container.options.get_or_insert_default();
-        TABLE.iter().try_for_each(|row| row.input.apply(Self::VERB, &self.0, options))
+        CONTAINER_OPTIONS.iter().try_for_each(|row| row.input.apply(Self::VERB, &self.0, options))
     }
 }
 
 impl<const UPDATE: bool> clap::Args for OptionFlags<UPDATE> {
     fn augment_args(command: Command) -> Command {
-        let args: Vec<_> = TABLE.iter().flat_map(|row| row.input.args(Self::VERB)).collect();
+        let args: Vec<_> =
+            CONTAINER_OPTIONS.iter().flat_map(|row| row.input.args(Self::VERB)).collect();
         let ids = args.iter().map(|arg| arg.get_id().clone());
-        let group = ArgGroup::new(GROUP).multiple(true).args(ids);
+        let group = ArgGroup::new(GROUP_ID).multiple(true).args(ids);
         command.next_help_heading("Container").group(group).args(args)
     }
 
@@ -57,17 +58,17 @@ impl<const UPDATE: bool> clap::FromArgMatches for OptionFlags<UPDATE> {
     }
 }
 
-/// The flag that sets a field, which errors name as `options.FIELD`.
-pub fn flag(verb: Verb, field: &str) -> Option<String> {
-    let row = TABLE.iter().find(|row| row.field == field)?;
-    Some(format!("--{}", row.input.flag(verb)))
+/// Returns the flag that sets a field. Errors name the field as `options.FIELD`.
+pub fn flag_for_field(verb: SpecVerb, field: &str) -> Option<String> {
+    let row = CONTAINER_OPTIONS.iter().find(|row| row.field == field)?;
+    Some(format!("--{}", row.input.flag_name(verb)))
 }
 
-/// The options that are set, in the words of their flags: `flag=value`, and then the switches.
+/// Formats the options that are set, using their flag names: first `flag=value` entries, then switches.
 pub fn describe(options: &ContainerOptions) -> Vec<String> {
     let (mut values, mut switches) = (Vec::new(), Vec::new());
-    for row in TABLE {
-        let flag = row.input.flag(Verb::Create);
+    for row in CONTAINER_OPTIONS {
+        let flag = row.input.flag_name(SpecVerb::Create);
         for value in (row.show)(options) {
             match value.as_str() {
                 "" => switches.push(flag.to_owned()),
@@ -78,7 +79,7 @@ pub fn describe(options: &ContainerOptions) -> Vec<String> {
     [values, switches].concat()
 }
 
-/// Removes options in which nothing is set, since managers return such a spec without them.
+/// Removes option messages in which nothing is set, because the managers omit them from the specs that they return.
 pub fn drop_unset(container: &mut pb::ContainerSpec) {
     if let Some(options) = &mut container.options {
         options.image_check.take_if(|times| *times == pb::CheckTimes::default());

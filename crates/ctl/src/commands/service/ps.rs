@@ -1,4 +1,4 @@
-//! `service ps SERVICE…`, and the list of tasks for `node ps` and `ps`.
+//! `service ps SERVICE…`, and the task list that it shares with `node ps` and `ps`.
 
 use std::cmp::Reverse;
 
@@ -6,12 +6,12 @@ use cluster_client::Error;
 use cluster_client::view::TaskView;
 use cluster_input::quote::{one_line, shortened};
 use cluster_pb::types::v1::Task;
-use cluster_wire::states::{Desired, HasState, Observed};
+use cluster_wire::states::{DesiredState, HasState, ObservedState};
 
-use crate::filter::{Key, keep};
+use crate::filter::{FilterKey, apply_filters};
 use crate::invocation::Invocation;
-use crate::output::{Choice, Format, Show, Table};
-use crate::text::{ago, capital, until};
+use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table};
+use crate::text::{ago, capitalize, format_until};
 
 const REASON_WIDTH: usize = 60;
 
@@ -20,79 +20,80 @@ const REASON_WIDTH: usize = 60;
     after_help = "The current task of each slot comes first. \\_ marks earlier tasks, |- one that \
                         still runs beside it."
 )]
-pub struct Args {
+pub struct ServicePsArgs {
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 
     #[command(flatten)]
-    list: TaskList,
+    list: TaskListArgs,
 }
 
-/// How tasks are listed.
+/// The flags of commands that list tasks.
 #[derive(Debug, clap::Args)]
-pub struct TaskList {
+pub struct TaskListArgs {
     /// Do not shorten long values
     #[arg(long)]
     no_trunc: bool,
 
     #[command(flatten)]
-    choice: Choice,
+    choice: DockerListArgs,
 
     #[command(flatten)]
-    pub show: Show,
+    pub show: OutputArgs,
 }
 
-const KEYS: &[Key<TaskView>] = &[
+const FILTER_KEYS: &[FilterKey<TaskView>] = &[
     ("id", |row, id| row.id.starts_with(id)),
     ("name", |row, name| row.name.starts_with(name)),
     ("service", |row, service| row.service == service || row.service_id == service),
     ("node", |row, node| row.node == node || row.node_id.starts_with(node)),
-    // Docker's lists know no other; those that wait shall run, too.
+    // `running` also matches tasks that wait to start, because Docker's lists have no separate state for them.
     ("desired-state", |row, state| match state {
-        "running" => is_wanted(row),
+        "running" => should_run(row),
         state => row.desired_state == state,
     }),
     ("status", |row, state| row.observed_state == state),
 ];
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ServicePsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let mut rows: Vec<TaskView> = Vec::new();
     for service in &args.services {
         let tasks = client.all_tasks(service, "", args.list.show.stale).await?;
-        rows.extend(in_order(tasks));
+        rows.extend(sort_tasks(tasks));
     }
     args.list.print(rows, invocation)
 }
 
-impl TaskList {
+impl TaskListArgs {
     pub fn print(&self, mut rows: Vec<TaskView>, invocation: &mut Invocation) -> Result<(), Error> {
-        keep(&mut rows, &self.choice.filter, KEYS)?;
+        apply_filters(&mut rows, &self.choice.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
         if self.show.quiet {
             return rows.iter().try_for_each(|row| printer.data(&row.id));
         }
-        if self.show.output == Format::Json {
+        if self.show.output == OutputFormat::Json {
             return printer.json(&rows);
         }
         let table = table(&rows, self.no_trunc, invocation.clock.now_ms());
-        let is_cut = |row: &TaskView| !self.no_trunc && why(row).chars().count() > REASON_WIDTH;
-        if self.choice.format.is_none() && rows.iter().any(is_cut) {
-            printer.say("notice: reasons are shortened; --no-trunc shows all of them");
+        let is_truncated =
+            |row: &TaskView| !self.no_trunc && format_reason(row).chars().count() > REASON_WIDTH;
+        if self.choice.format.is_none() && rows.iter().any(is_truncated) {
+            printer.message("notice: reasons are shortened; --no-trunc shows all of them");
         }
-        printer.listing(&table, self.choice.format.as_ref())
+        printer.formatted_table(&table, self.choice.format.as_ref())
     }
 }
 
-/// Service by service and slot by slot; within one, what shall run comes first, then the newest attempt.
-pub fn in_order(mut tasks: Vec<Task>) -> impl Iterator<Item = TaskView> {
-    let wanted = |task: &Task| task.is_any(&[Desired::Ready, Desired::Running]);
-    tasks.sort_by(|one, other| {
+/// Sorts tasks by service and slot. Within a slot, tasks that should run come first, and then the newest.
+pub fn sort_tasks(mut tasks: Vec<Task>) -> impl Iterator<Item = TaskView> {
+    let is_desired = |task: &Task| task.is_any(&[DesiredState::Ready, DesiredState::Running]);
+    tasks.sort_by(|left, right| {
         let key = |task: &Task| {
-            (task.slot, !wanted(task), Reverse(task.created_at_ms), Reverse(task.version))
+            (task.slot, !is_desired(task), Reverse(task.created_at_ms), Reverse(task.version))
         };
-        one.service_name.cmp(&other.service_name).then_with(|| key(one).cmp(&key(other)))
+        left.service_name.cmp(&right.service_name).then_with(|| key(left).cmp(&key(right)))
     });
     tasks.into_iter().map(TaskView::from)
 }
@@ -107,22 +108,23 @@ fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
         "CURRENT STATE",
         "ERROR/REASON",
     ])
-    .spare(&["IMAGE", "DESIRED STATE", "ID"])
-    .last_below();
-    let mut before: Option<&TaskView> = None;
+    .optional_columns(&["IMAGE", "DESIRED STATE", "ID"])
+    .wrap_last_column();
+    let mut previous: Option<&TaskView> = None;
     for row in rows {
-        let older =
-            before.is_some_and(|last| last.service_id == row.service_id && last.slot == row.slot);
-        // Of two that run, the younger starts beside the older.
-        let pair = older && is_wanted(row) && before.is_some_and(|last| last.beside == row.id);
-        before = Some(row);
-        let name = match (older, pair) {
+        let is_older =
+            previous.is_some_and(|last| last.service_id == row.service_id && last.slot == row.slot);
+        // In a start-first update, the new task runs beside the old task.
+        let overlaps =
+            is_older && should_run(row) && previous.is_some_and(|last| last.beside == row.id);
+        previous = Some(row);
+        let name = match (is_older, overlaps) {
             (false, _) => row.name.clone(),
             (true, true) => format!(" |- {}", row.name),
             (true, false) => format!(" \\_ {}", row.name),
         };
-        let state = state(row, now);
-        let why = if no_trunc { why(row) } else { in_short(row) };
+        let state = format_state(row, now);
+        let reason = if no_trunc { format_reason(row) } else { short_reason(row) };
         table.row([
             row.id.clone(),
             name,
@@ -130,71 +132,73 @@ fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
             row.node.clone(),
             row.desired_state.clone(),
             state.clone(),
-            why,
+            reason,
         ]);
-        // As Docker's lists have them: a plain name, and states with a capital.
+        // `--format` gets these fields as in Docker: the name without a marker, and capitalized states.
         table.field("Name", row.name.clone());
-        table.field("DesiredState", capital(&row.desired_state));
-        table.field("CurrentState", capital(&state));
+        table.field("DesiredState", capitalize(&row.desired_state));
+        table.field("CurrentState", capitalize(&state));
     }
     table
 }
 
-pub fn is_wanted(row: &TaskView) -> bool {
-    row.is_any(&[Desired::Ready, Desired::Running])
+pub fn should_run(row: &TaskView) -> bool {
+    row.is_any(&[DesiredState::Ready, DesiredState::Running])
 }
 
-fn state(row: &TaskView, now: u64) -> String {
+fn format_state(row: &TaskView, now: u64) -> String {
     let since = ago(row.observed_at_ms, now);
-    let waits = row.is(Desired::Ready);
+    let is_waiting = row.is(DesiredState::Ready);
     let state = &row.observed_state;
-    match row.not_before_ms.filter(|_| waits) {
+    match row.not_before_ms.filter(|_| is_waiting) {
         Some(next) if row.crash_loop => {
-            format!("crash loop, next start {}", until(next, now))
+            format!("crash loop, next start {}", format_until(next, now))
         }
-        Some(next) if next > now => format!("{state}, starts {}", until(next, now)),
-        _ if row.is(Observed::Running) && !row.ready && is_wanted(row) => {
+        Some(next) if next > now => format!("{state}, starts {}", format_until(next, now)),
+        _ if row.is(ObservedState::Running) && !row.ready && should_run(row) => {
             format!("running (not ready) {since}")
         }
         _ => format!("{state} {since}"),
     }
 }
 
-/// An error names its cause last, after what was being done, so its end is kept.
-fn in_short(row: &TaskView) -> String {
-    let why = why(row);
-    if row.error.is_empty() || why.chars().count() <= REASON_WIDTH {
-        return shortened(&why, REASON_WIDTH);
+/// Shortens the reason to [`REASON_WIDTH`]. An error keeps its end, because the root cause comes last.
+fn short_reason(row: &TaskView) -> String {
+    let reason = format_reason(row);
+    if row.error.is_empty() || reason.chars().count() <= REASON_WIDTH {
+        return shortened(&reason, REASON_WIDTH);
     }
-    let mut causes = why.rmatch_indices(": ").map(|(place, colon)| &why[place + colon.len()..]);
+    let mut causes =
+        reason.rmatch_indices(": ").map(|(index, colon)| &reason[index + colon.len()..]);
     let fits = |cause: &&str| cause.chars().count() < REASON_WIDTH;
     match causes.clone().take_while(fits).last() {
-        Some(most) => format!("…{most}"),
-        None => both_ends(causes.next().unwrap_or(&why)),
+        Some(suffix) => format!("…{suffix}"),
+        None => elide_middle(causes.next().unwrap_or(&reason)),
     }
 }
 
-/// Keeps both ends: the subject is at one, and what happened to it at the other.
-fn both_ends(text: &str) -> String {
+/// Cuts out the middle of the text, because its start names the subject and its end gives the problem.
+fn elide_middle(text: &str) -> String {
     let characters: Vec<char> = text.chars().collect();
     let half = (REASON_WIDTH - 1) / 2;
-    let (begin, end) = (&characters[..half], &characters[characters.len() - half..]);
-    begin.iter().chain(['…'].iter()).chain(end).collect()
+    let (start, end) = (&characters[..half], &characters[characters.len() - half..]);
+    start.iter().chain(['…'].iter()).chain(end).collect()
 }
 
-/// What went wrong; else why it is not running yet, or what is the matter with its node.
-fn why(row: &TaskView) -> String {
+/// Returns the task's error. Otherwise returns the reason why the task is not running yet, or a problem with its node.
+fn format_reason(row: &TaskView) -> String {
     if !row.error.is_empty() {
         return one_line(&row.error);
     }
-    let ended = row.is_any(&[Observed::Failed, Observed::Rejected, Observed::Complete]);
+    let ended =
+        row.is_any(&[ObservedState::Failed, ObservedState::Rejected, ObservedState::Complete]);
     match row.exit_code {
         _ if row.oom => "ran out of memory".to_owned(),
         Some(code) if ended && code != 0 => format!("exited with code {code}"),
-        _ if row.is(Observed::Running) && row.ready => match row.beside.as_str() {
-            // What its silent node means for it.
+        _ if row.is(ObservedState::Running) && row.ready => match row.beside.as_str() {
+            // The message describes how an unreachable node affects the task.
             "" => one_line(&row.message),
-            older => format!("in place of {older}"),
+            old_task => format!("in place of {old_task}"),
         },
         _ => one_line(&row.message),
     }
@@ -220,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_attempt_leads_and_history_is_indented() {
+    fn newest_task_is_first_and_history_is_indented() {
         let mut failed = task(1, 1_000, "shutdown", "failed");
         failed.exit_code = Some(7);
         let mut pending = task(2, 1_000, "running", "pending");
         pending.message = "no suitable node (constraints refused 3 nodes)".into();
         let rows: Vec<TaskView> =
-            in_order(vec![failed, pending, task(1, 3_000, "running", "running")]).collect();
+            sort_tasks(vec![failed, pending, task(1, 3_000, "running", "running")]).collect();
         let text = table(&rows, false, 4_000).to_string();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("web.1") && lines[1].contains("running 1 second ago"));
@@ -235,10 +239,10 @@ mod tests {
     }
 
     #[test]
-    fn what_shall_run_leads_its_slot() {
+    fn desired_task_is_first_in_its_slot() {
         let withdrawn = task(1, 3_000, "shutdown", "shutdown");
         let rows: Vec<TaskView> =
-            in_order(vec![withdrawn, task(1, 1_000, "running", "running")]).collect();
+            sort_tasks(vec![withdrawn, task(1, 1_000, "running", "running")]).collect();
         let text = table(&rows, false, 4_000).to_string();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("   web.1") && lines[1].contains("running"), "{text}");
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn long_reasons_are_cut_unless_asked_otherwise() {
+    fn long_reasons_are_truncated_without_no_trunc() {
         let mut task = task(1, 1_000, "running", "pending");
         task.error = "x".repeat(200);
         let rows = [TaskView::from(task)];
@@ -254,37 +258,37 @@ mod tests {
         assert!(table(&rows, true, 0).to_string().contains(&"x".repeat(200)));
 
         let short = |error: &str| {
-            in_short(&TaskView::from(Task { error: error.into(), ..Task::default() }))
+            short_reason(&TaskView::from(Task { error: error.into(), ..Task::default() }))
         };
-        let doing = "container 7f3a9c1b2d4e: create failed: failed to create the container";
-        let ends = "exec: /run.sh has Windows line endings";
-        assert_eq!(short(&format!("{doing}: {ends}")), format!("…{ends}"));
+        let context = "container 7f3a9c1b2d4e: create failed: failed to create the container";
+        let cause = "exec: /run.sh has Windows line endings";
+        assert_eq!(short(&format!("{context}: {cause}")), format!("…{cause}"));
         let long = format!("`/{}` is not in the image", "y".repeat(100));
-        let ends = format!("`/{}…{} is not in the image", "y".repeat(27), "y".repeat(8) + "`");
-        assert_eq!(short(&format!("{doing}: {long}")), ends);
+        let elided = format!("`/{}…{} is not in the image", "y".repeat(27), "y".repeat(8) + "`");
+        assert_eq!(short(&format!("{context}: {long}")), elided);
         assert_eq!(short("exited: at once"), "exited: at once");
     }
 
     #[test]
-    fn states_say_what_is_waited_for() {
-        let shown = |task: Task, now| state(&TaskView::from(task), now);
+    fn state_shows_start_delay_and_readiness() {
+        let state_at = |task: Task, now| format_state(&TaskView::from(task), now);
         let crash =
             Task { crash_loop: true, not_before_ms: 17_000, ..task(1, 1_000, "ready", "ready") };
-        assert_eq!(shown(crash, 1_000), "crash loop, next start in 16s");
-        let waits = Task { not_before_ms: 3_000, ..task(1, 1_000, "ready", "ready") };
-        assert_eq!(shown(waits, 1_000), "ready, starts in 2s");
+        assert_eq!(state_at(crash, 1_000), "crash loop, next start in 16s");
+        let waiting = Task { not_before_ms: 3_000, ..task(1, 1_000, "ready", "ready") };
+        assert_eq!(state_at(waiting, 1_000), "ready, starts in 2s");
         let unready = Task { ready: false, ..task(1, 1_000, "running", "running") };
-        assert_eq!(shown(unready, 3_000), "running (not ready) 2 seconds ago");
-        let leaving = Task { ready: false, ..task(1, 1_000, "shutdown", "running") };
-        assert_eq!(shown(leaving, 3_000), "running 2 seconds ago");
+        assert_eq!(state_at(unready, 3_000), "running (not ready) 2 seconds ago");
+        let stopping = Task { ready: false, ..task(1, 1_000, "shutdown", "running") };
+        assert_eq!(state_at(stopping, 3_000), "running 2 seconds ago");
     }
 
     #[test]
-    fn two_tasks_of_a_slot_stand_together() {
+    fn overlapping_tasks_of_a_slot_are_adjacent() {
         let old = task(1, 1_000, "running", "running");
         let new = Task { beside: old.id.clone(), ..task(1, 2_000, "running", "starting") };
         let ended = task(1, 500, "shutdown", "failed");
-        let rows: Vec<TaskView> = in_order(vec![ended, old, new]).collect();
+        let rows: Vec<TaskView> = sort_tasks(vec![ended, old, new]).collect();
         let text = table(&rows, false, 4_000).to_string();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("   web.1") && lines[1].contains("starting"), "{text}");

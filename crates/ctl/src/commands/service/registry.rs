@@ -1,4 +1,4 @@
-//! What `service create` and `service update` have to do with registries.
+//! The registry flags of `service create` and `service update`.
 
 use cluster_client::{Client, Error};
 use cluster_model::registry::repository;
@@ -21,8 +21,9 @@ pub struct RegistryArgs {
 }
 
 impl RegistryArgs {
-    /// The login is for this repository alone, so it replaces none of the registry's.
-    pub async fn hand_over(
+    /// With `--with-registry-auth`, sends the local Docker login to the cluster. The login is stored only for the
+    /// image's repository, so it does not replace a login for the whole registry.
+    pub async fn send_credentials(
         &self,
         client: &mut Client,
         spec: &pb::ServiceSpec,
@@ -33,21 +34,21 @@ impl RegistryArgs {
         }
         let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
         let registry = repository(container.map_or("", |container| container.image.as_str()));
-        let login = docker_config::credentials(&registry)?.ok_or_else(|| {
+        let login = docker_config::load_login(&registry)?.ok_or_else(|| {
             Error::refused(format!("--with-registry-auth: Docker has no login for {registry} here"))
                 .hint("run `docker login`, or `clusterctl registry login`")
         })?;
-        if login.is_fleeting {
-            invocation.printer.say(&docker_config::warn_fleeting(&registry));
+        if login.is_short_lived {
+            invocation.printer.message(&docker_config::short_lived_warning(&registry));
         }
         let request = SetLoginRequest { registry, credentials: Some(login.credentials) };
         client.set_login(request).await.map(drop)
     }
 }
 
-/// What the managers found worth saying although they did as asked.
+/// Prints the warnings that the managers returned with a successful response.
 pub fn warn(invocation: &mut Invocation, warnings: &[String]) {
     for warning in warnings {
-        invocation.printer.say(&format!("warning: {warning}"));
+        invocation.printer.message(&format!("warning: {warning}"));
     }
 }

@@ -1,18 +1,18 @@
-//! What the `--…-rm` flags of `service update` share.
+//! Shared helpers for the `--…-rm` flags of `service update`.
 
 use cluster_client::Error;
 
-/// Removes the texts in `gone`, then appends those in `new` that are not there yet.
-pub fn replace(
+/// Removes the strings in `to_remove`, then appends the strings in `to_add` that the list does not have yet.
+pub fn remove_and_add(
     flag: &str,
     list: &mut Vec<String>,
-    gone: &[String],
-    new: &[String],
+    to_remove: &[String],
+    to_add: &[String],
 ) -> Result<(), Error> {
-    for removed in gone {
+    for removed in to_remove {
         remove(flag, list, removed, |other| other == removed)?;
     }
-    for added in new {
+    for added in to_add {
         if !list.contains(added) {
             list.push(added.clone());
         }
@@ -20,19 +20,19 @@ pub fn replace(
     Ok(())
 }
 
-/// Removing what is not there is most likely a typing mistake.
+/// Removes the matching items. Fails if there are none, because that is most likely a typo.
 pub fn remove<T>(
     flag: &str,
     list: &mut Vec<T>,
-    what: &impl std::fmt::Display,
-    is_it: impl Fn(&T) -> bool,
+    name: &impl std::fmt::Display,
+    is_match: impl Fn(&T) -> bool,
 ) -> Result<(), Error> {
-    let before = list.len();
-    list.retain(|item| !is_it(item));
-    if list.len() == before { Err(missing(flag, what)) } else { Ok(()) }
+    let old_len = list.len();
+    list.retain(|item| !is_match(item));
+    if list.len() == old_len { Err(not_found_error(flag, name)) } else { Ok(()) }
 }
 
-pub fn missing(flag: &str, what: &impl std::fmt::Display) -> Error {
-    Error::refused(format!("{flag}: the service has no `{what}`"))
+pub fn not_found_error(flag: &str, name: &impl std::fmt::Display) -> Error {
+    Error::refused(format!("{flag}: the service has no `{name}`"))
         .hint("`clusterctl service inspect` shows what it has")
 }

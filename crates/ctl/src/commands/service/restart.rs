@@ -1,11 +1,11 @@
-//! `service restart SERVICE…`: replaces every task although nothing changed, under the update
-//! policy. Of a job: begins another run.
+//! `service restart SERVICE…`: replaces every task under the update policy, although the spec has not changed. For a
+//! job, it starts another run.
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;
 
 use super::check;
-use super::converge::{self, Goal, Patience};
+use super::converge::{self, ConvergenceGoal, WaitArgs};
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
@@ -13,35 +13,35 @@ use crate::invocation::{Invocation, for_each};
     after_help = "Tasks are replaced under the service's update policy (--update-…). Waits until \
                         that is done; Ctrl-C detaches. A job starts another run."
 )]
-pub struct Args {
+pub struct ServiceRestartArgs {
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
-/// All are asked for first, then waited for.
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+/// Sends all restart requests first, and then waits for each service.
+pub async fn run(args: &ServiceRestartArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let mut goals = Vec::new();
-    let asked = for_each(invocation, &args.services, async |invocation, service| {
+    let request_result = for_each(invocation, &args.services, async |invocation, service| {
         let goal = restart(&mut client, service).await?;
         invocation.printer.data(&goal.id)?;
         goals.push(goal);
         Ok(())
     })
     .await;
-    let reached = for_each(invocation, &goals, async |invocation, goal| {
+    let wait_result = for_each(invocation, &goals, async |invocation, goal| {
         converge::wait(invocation, &mut client, goal, &args.patience).await
     })
     .await;
-    asked.and(reached)
+    request_result.and(wait_result)
 }
 
-async fn restart(client: &mut Client, name: &str) -> Result<Goal, Error> {
-    let service = converge::read(client, name).await?;
+async fn restart(client: &mut Client, name: &str) -> Result<ConvergenceGoal, Error> {
+    let service = converge::get_service(client, name).await?;
     let mut spec = service.spec.clone().unwrap_or_default();
     if spec.job.as_ref().is_some_and(|job| job.schedule.is_some()) {
         let message = format!(
@@ -60,7 +60,7 @@ async fn restart(client: &mut Client, name: &str) -> Result<Goal, Error> {
         remove_tasks: Vec::new(),
         ..Default::default()
     };
-    let explain = |error| check::explain(check::Verb::Update, &spec, error);
+    let explain = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
     let version = client.update_service(request).await.map_err(explain)?.version;
-    Ok(Goal::changed(&service, version))
+    Ok(ConvergenceGoal::for_update(&service, version))
 }

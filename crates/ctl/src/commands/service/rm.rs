@@ -7,7 +7,7 @@ use super::version::Expected;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceRmArgs {
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
@@ -16,7 +16,7 @@ pub struct Args {
     expected: Expected,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ServiceRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let version = args.expected.expect_version;
     if version.is_some() && args.services.len() > 1 {
         return Err(Error::usage("--expect-version: is for one service at a time"));

@@ -1,15 +1,15 @@
-//! Routes and scaling by requests, which stand beside a service's spec: their flags, and how two of them differ.
+//! Flags and diffs for routes and request-based autoscaling, which are stored outside the service's spec.
 
 use cluster_client::Error;
 use cluster_input::quote::shortened;
 use cluster_pb::types::v1 as pb;
-use cluster_values::amount::Replicas;
-use cluster_values::route::{name, place, route, written};
+use cluster_values::amount::ReplicaSetting;
+use cluster_values::route::{format_route, route, route_identity, route_name};
 use serde::Serialize;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Routes")]
-pub struct NewRoutes {
+pub struct CreateRouteArgs {
     /// Serve this host, and perhaps only this path, over HTTPS on every worker; may be repeated. Keys: port=N (default: the
     /// only one that the image exposes, else 80), strip, redirect=HOST, tls=auto|internal|off, protocol=http|h2c,
     /// timeout=DURATION, max-body=BYTES, sticky, compress; and any number of auth=USER:HASH, allow=CIDR,
@@ -18,6 +18,7 @@ pub struct NewRoutes {
     pub route: Vec<pb::Route>,
 }
 
+// `service update` refers to this type by name, as a clap group id.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Routes")]
 pub struct RouteLists {
@@ -26,29 +27,33 @@ pub struct RouteLists {
     route_add: Vec<pb::Route>,
 
     /// Remove a route
-    #[arg(long, value_name = "NAME[/PATH]", value_parser = place)]
+    #[arg(long, value_name = "NAME[/PATH]", value_parser = route_identity)]
     route_rm: Vec<pb::Route>,
 }
 
 impl RouteLists {
     pub fn apply(&self, routes: &mut Vec<pb::Route>) -> Result<(), Error> {
-        let is_absent = |gone: &&pb::Route| routes.iter().all(|it| !has_same_place(it, gone));
+        let is_absent = |removed: &&pb::Route| {
+            routes.iter().all(|route| !has_same_host_and_path(route, removed))
+        };
         if let Some(absent) = self.route_rm.iter().find(is_absent) {
-            let known = match routes.iter().map(name).collect::<Vec<_>>().join(", ") {
+            let hint = match routes.iter().map(route_name).collect::<Vec<_>>().join(", ") {
                 none if none.is_empty() => "it has none".to_owned(),
                 names => format!("it has {}", shortened(&names, 200)),
             };
-            let message = format!("--route-rm: the service has no route `{}`", name(absent));
-            return Err(Error::refused(message).hint(known));
+            let message = format!("--route-rm: the service has no route `{}`", route_name(absent));
+            return Err(Error::refused(message).hint(hint));
         }
-        routes.retain(|known| !self.route_rm.iter().any(|gone| has_same_place(known, gone)));
-        for (count, new) in self.route_add.iter().enumerate() {
-            if self.route_add[..count].iter().any(|earlier| has_same_place(earlier, new)) {
+        routes.retain(|existing| {
+            !self.route_rm.iter().any(|removed| has_same_host_and_path(existing, removed))
+        });
+        for (index, new) in self.route_add.iter().enumerate() {
+            if self.route_add[..index].iter().any(|earlier| has_same_host_and_path(earlier, new)) {
                 let problem = "is there twice; put its keys into one route";
-                return Err(Error::usage(format!("--route-add: `{}` {problem}", name(new))));
+                return Err(Error::usage(format!("--route-add: `{}` {problem}", route_name(new))));
             }
-            match routes.iter_mut().find(|known| has_same_place(known, new)) {
-                Some(known) => known.clone_from(new),
+            match routes.iter_mut().find(|existing| has_same_host_and_path(existing, new)) {
+                Some(existing) => existing.clone_from(new),
                 None => routes.push(new.clone()),
             }
         }
@@ -56,19 +61,19 @@ impl RouteLists {
     }
 }
 
-fn has_same_place(one: &pb::Route, other: &pb::Route) -> bool {
-    (&one.host, &one.path) == (&other.host, &other.path)
+fn has_same_host_and_path(left: &pb::Route, right: &pb::Route) -> bool {
+    (&left.host, &left.path) == (&right.host, &right.path)
 }
 
-/// What `--replicas` and `--per-replica` make of the scaling that a service has.
-pub fn scaling(
+/// Applies `--replicas` and `--per-replica` to a service's current scaling policy.
+pub fn apply_scaling(
     before: Option<pb::Scaling>,
-    replicas: Option<Replicas>,
+    replicas: Option<ReplicaSetting>,
     per_replica: Option<u32>,
 ) -> Result<Option<pb::Scaling>, Error> {
     let range = match replicas {
-        Some(Replicas::Range(min, max)) => Some((min, max)),
-        Some(Replicas::Count(_)) => None,
+        Some(ReplicaSetting::Range(min, max)) => Some((min, max)),
+        Some(ReplicaSetting::Count(_)) => None,
         None => before.map(|scaling| (scaling.min_replicas, scaling.max_replicas)),
     };
     match (range, per_replica.or(before.map(|scaling| scaling.requests_per_replica))) {
@@ -85,46 +90,50 @@ pub fn scaling(
     }
 }
 
-/// A route, or the scaling, that is not what it was.
+/// A change to a route or to the scaling policy.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct RoutingChange {
     pub service: String,
-    /// `routes` or `scaling`
+    /// Either `routes` or `scaling`.
     pub field: &'static str,
-    /// As flags write it; empty: not there.
+    /// The old value in flag syntax, or empty if there was none.
     pub from: String,
     pub to: String,
 }
 
-/// The order of routes means nothing.
+/// Returns the differences between two routing configurations. The order of routes is ignored.
 pub fn changes(
     service: &str,
     before: Option<&pb::Routing>,
     after: &pb::Routing,
 ) -> Vec<RoutingChange> {
     let old = before.map_or(&[][..], |routing| &routing.routes);
-    let at = |routes: &[pb::Route], place: &pb::Route| {
-        routes.iter().find(|it| has_same_place(it, place)).map(written).unwrap_or_default()
+    let find_route = |routes: &[pb::Route], key: &pb::Route| {
+        routes
+            .iter()
+            .find(|route| has_same_host_and_path(route, key))
+            .map(format_route)
+            .unwrap_or_default()
     };
-    let of_new = after.routes.iter().map(|new| ("routes", at(old, new), written(new)));
-    let gone = old.iter().filter(|old| at(&after.routes, old).is_empty());
-    let scaling = |it: Option<pb::Scaling>| it.map(written_scaling).unwrap_or_default();
-    let all = of_new.chain(gone.map(|old| ("routes", written(old), String::new()))).chain([(
-        "scaling",
-        scaling(before.and_then(|it| it.scaling)),
-        scaling(after.scaling),
-    )]);
+    let current =
+        after.routes.iter().map(|new| ("routes", find_route(old, new), format_route(new)));
+    let removed = old.iter().filter(|old| find_route(&after.routes, old).is_empty());
+    let scaling = |value: Option<pb::Scaling>| value.map(format_scaling).unwrap_or_default();
+    let all = current.chain(removed.map(|old| ("routes", format_route(old), String::new()))).chain(
+        [("scaling", scaling(before.and_then(|routing| routing.scaling)), scaling(after.scaling))],
+    );
     all.filter(|(_, from, to)| from != to)
         .map(|(field, from, to)| RoutingChange { service: service.to_owned(), field, from, to })
         .collect()
 }
 
-/// For a request: none where nothing changes, so that managers without routes take it.
+/// Returns the routing for a request, or `None` if it is unchanged, so that managers without support for routes accept
+/// the request.
 pub fn if_changed(before: Option<&pb::Routing>, after: &pb::Routing) -> Option<pb::Routing> {
     (!changes("", before, after).is_empty()).then(|| after.clone())
 }
 
-pub fn written_scaling(scaling: pb::Scaling) -> String {
+pub fn format_scaling(scaling: pb::Scaling) -> String {
     let pb::Scaling { min_replicas: min, max_replicas: max, requests_per_replica } = scaling;
     format!("{min}..{max} replicas, {requests_per_replica} requests each")
 }

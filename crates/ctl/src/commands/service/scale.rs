@@ -1,25 +1,25 @@
 //! `service scale SERVICE=N…`
 
-pub mod empty;
+pub mod empty_volumes;
 
 use cluster_client::view::task_name;
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::replicas;
-use cluster_wire::states::{Desired, HasState, is_over};
+use cluster_wire::states::{DesiredState, HasState, is_terminal};
 
-use super::converge::{self, Goal, Patience};
+use super::converge::{self, ConvergenceGoal, WaitArgs};
 use super::settings::is_global;
 use super::version::Expected;
-use super::{check, doubts};
+use super::{check, warnings};
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct ServiceScaleArgs {
     /// Services and their number of replicas
-    #[arg(required = true, value_name = "SERVICE=N", value_parser = target)]
-    targets: Vec<Target>,
+    #[arg(required = true, value_name = "SERVICE=N", value_parser = parse_target)]
+    targets: Vec<ScaleTarget>,
 
     /// When one service is scaled down, remove the slot of this task first: its id, or its name as
     /// in web.2; may be repeated
@@ -30,57 +30,59 @@ pub struct Args {
     expected: Expected,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Target {
+struct ScaleTarget {
     service: String,
     replicas: u32,
 }
 
-fn target(text: &str) -> Result<Target, String> {
+fn parse_target(text: &str) -> Result<ScaleTarget, String> {
     match text.split_once('=') {
         Some((service, count)) if !service.is_empty() => {
-            Ok(Target { service: service.to_owned(), replicas: replicas(count)? })
+            Ok(ScaleTarget { service: service.to_owned(), replicas: replicas(count)? })
         }
         _ => Err("write SERVICE=N, such as web=3".to_owned()),
     }
 }
 
-/// All are asked for first, then waited for.
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let only_one = [
+/// Sends all scale requests first, and then waits for each service.
+pub async fn run(args: &ServiceScaleArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let single_service_flags = [
         ("--remove", !args.remove.is_empty()),
         ("--expect-version", args.expected.expect_version.is_some()),
     ];
-    if let Some((flag, _)) = only_one.iter().find(|(_, given)| *given && args.targets.len() > 1) {
+    if let Some((flag, _)) =
+        single_service_flags.iter().find(|(_, given)| *given && args.targets.len() > 1)
+    {
         return Err(Error::usage(format!("{flag}: is for one service at a time")));
     }
     let mut client = invocation.client()?;
     let mut goals = Vec::new();
-    let asked = for_each(invocation, &args.targets, async |invocation, target| {
-        let (goal, doubts) = scale(&mut client, target, args).await?;
-        doubts::warn(invocation, &doubts);
+    let request_result = for_each(invocation, &args.targets, async |invocation, target| {
+        let (goal, scale_warnings) = scale(&mut client, target, args).await?;
+        warnings::warn(invocation, &scale_warnings);
         invocation.printer.data(&goal.id)?;
         goals.push(goal);
         Ok(())
     })
     .await;
-    let reached = for_each(invocation, &goals, async |invocation, goal| {
+    let wait_result = for_each(invocation, &goals, async |invocation, goal| {
         converge::wait(invocation, &mut client, goal, &args.patience).await
     })
     .await;
-    asked.and(reached)
+    request_result.and(wait_result)
 }
 
-/// Also says what may not have been meant.
+/// Scales one service. Returns the goal to wait for, and warnings about probable mistakes.
 async fn scale(
     client: &mut Client,
-    target: &Target,
-    args: &Args,
-) -> Result<(Goal, Vec<String>), Error> {
-    let service = converge::read(client, &target.service).await?;
+    target: &ScaleTarget,
+    args: &ServiceScaleArgs,
+) -> Result<(ConvergenceGoal, Vec<String>), Error> {
+    let service = converge::get_service(client, &target.service).await?;
     args.expected.check(&service)?;
     let mut spec = service.spec.clone().unwrap_or_default();
     if is_global(&spec) {
@@ -91,20 +93,22 @@ async fn scale(
         return Err(Error::refused(message).hint("choose its nodes with --constraint-add"));
     }
     let scaling = service.routing.as_ref().and_then(|routing| routing.scaling);
-    let meaning = scaling.map(|scaling| within(scaling, &service, target.replicas)).transpose()?;
+    let autoscaling_warning = scaling
+        .map(|scaling| check_autoscaling_range(scaling, &service, target.replicas))
+        .transpose()?;
     let remove_tasks = match args.remove.as_slice() {
         [] => Vec::new(),
-        wanted => {
-            let now = if scaling.is_some() { service.desired } else { spec.replicas };
-            check_shrinks(now.saturating_sub(target.replicas), wanted.len(), now)?;
+        names => {
+            let current = if scaling.is_some() { service.desired } else { spec.replicas };
+            check_removal_count(current.saturating_sub(target.replicas), names.len(), current)?;
             let tasks = client.all_tasks(&service.id, "", false).await?;
-            wanted.iter().map(|wanted| resolve(&tasks, wanted)).collect::<Result<_, _>>()?
+            names.iter().map(|name| resolve_task_id(&tasks, name)).collect::<Result<_, _>>()?
         }
     };
     let before = spec.clone();
     spec.replicas = target.replicas;
-    let mut doubts = empty::slots(client, &before, &spec).await;
-    doubts.extend(meaning);
+    let mut scale_warnings = empty_volumes::new_slot_warnings(client, &before, &spec).await;
+    scale_warnings.extend(autoscaling_warning);
     let request = UpdateServiceRequest {
         id: service.id.clone(),
         version: service.version,
@@ -112,51 +116,62 @@ async fn scale(
         remove_tasks,
         ..Default::default()
     };
-    let explain = |error| check::explain(check::Verb::Update, &spec, error);
+    let explain = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
     let version = client.update_service(request).await.map_err(explain)?.version;
-    Ok((Goal::changed(&service, version), doubts))
+    Ok((ConvergenceGoal::for_update(&service, version), scale_warnings))
 }
 
-/// What a number means to a service whose replicas follow requests. One that would do nothing is refused.
-fn within(scaling: pb::Scaling, service: &pb::Service, replicas: u32) -> Result<String, Error> {
+/// Checks a replica count against the service's autoscaling range. Rejects a count that would have no effect, and
+/// otherwise returns a warning that the count is temporary.
+fn check_autoscaling_range(
+    scaling: pb::Scaling,
+    service: &pb::Service,
+    replicas: u32,
+) -> Result<String, Error> {
     let (min, max) = (scaling.min_replicas, scaling.max_replicas);
-    let (name, start) = service.spec.as_ref().map_or(("", 0), |it| (&*it.name, it.replicas));
-    let follows = format!("service {name} has {min} to {max} replicas, as its requests need");
-    let fixed =
-        format!("`clusterctl service update --replicas {replicas} {name}` fixes the number");
-    if !(min..=max).contains(&replicas) || replicas == start && replicas != service.desired {
-        let message = format!("{follows}; now {}", service.desired);
-        return Err(Error::refused(message).hint(fixed));
+    let (name, spec_replicas) =
+        service.spec.as_ref().map_or(("", 0), |spec| (&*spec.name, spec.replicas));
+    let summary = format!("service {name} has {min} to {max} replicas, as its requests need");
+    let hint = format!("`clusterctl service update --replicas {replicas} {name}` fixes the number");
+    if !(min..=max).contains(&replicas) || replicas == spec_replicas && replicas != service.desired
+    {
+        let message = format!("{summary}; now {}", service.desired);
+        return Err(Error::refused(message).hint(hint));
     }
-    Ok(format!("{follows}, so {replicas} holds only for now; {fixed}"))
+    Ok(format!("{summary}, so {replicas} holds only for now; {hint}"))
 }
 
-fn check_shrinks(fewer: u32, named: usize, now: u32) -> Result<(), Error> {
-    if usize::try_from(fewer).is_ok_and(|fewer| named <= fewer) {
+fn check_removal_count(reduction: u32, named_count: usize, current: u32) -> Result<(), Error> {
+    if usize::try_from(reduction).is_ok_and(|reduction| named_count <= reduction) {
         return Ok(());
     }
     Err(Error::usage(format!(
-        "--remove: names {named} tasks, but the service shrinks by {fewer} (it has {now} replicas); \
+        "--remove: names {named_count} tasks, but the service shrinks by {reduction} (it has {current} replicas); \
          to replace tasks instead, use `clusterctl service restart`"
     )))
 }
 
-/// The id of a task that is named by its id, the beginning of it, or its name.
-fn resolve(tasks: &[pb::Task], wanted: &str) -> Result<String, Error> {
-    let present =
-        |task: &&pb::Task| task.is_any(&[Desired::Ready, Desired::Running]) && !is_over(task);
-    let mut named = tasks.iter().filter(present).filter(|task| task_name(task) == wanted);
-    // Two tasks of a slot may run beside each other: either names the slot.
-    if let Some(task) = named.next() {
+/// Resolves a task id, id prefix or name to the task's id.
+fn resolve_task_id(tasks: &[pb::Task], name_or_id: &str) -> Result<String, Error> {
+    let is_current = |task: &&pb::Task| {
+        task.is_any(&[DesiredState::Ready, DesiredState::Running]) && !is_terminal(task)
+    };
+    let mut by_name = tasks.iter().filter(is_current).filter(|task| task_name(task) == name_or_id);
+    // A slot may have two running tasks, and either of them identifies the slot.
+    if let Some(task) = by_name.next() {
         return Ok(task.id.clone());
     }
-    let begins: Vec<&pb::Task> =
-        tasks.iter().filter(|task| !wanted.is_empty() && task.id.starts_with(wanted)).collect();
-    match begins.as_slice() {
+    let by_prefix: Vec<&pb::Task> = tasks
+        .iter()
+        .filter(|task| !name_or_id.is_empty() && task.id.starts_with(name_or_id))
+        .collect();
+    match by_prefix.as_slice() {
         [task] => Ok(task.id.clone()),
-        [] => Err(Error::refused(format!("--remove: the service has no current task `{wanted}`"))
-            .hint("`clusterctl service ps` shows ids and names such as web.2")),
-        _ => Err(Error::refused(format!("--remove: several tasks begin with `{wanted}`"))
+        [] => {
+            Err(Error::refused(format!("--remove: the service has no current task `{name_or_id}`"))
+                .hint("`clusterctl service ps` shows ids and names such as web.2"))
+        }
+        _ => Err(Error::refused(format!("--remove: several tasks begin with `{name_or_id}`"))
             .hint("give more characters of the id")),
     }
 }
@@ -166,15 +181,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_a_name_and_a_number() {
-        assert_eq!(target("web=3"), Ok(Target { service: "web".into(), replicas: 3 }));
+    fn target_requires_a_service_and_a_count() {
+        assert_eq!(parse_target("web=3"), Ok(ScaleTarget { service: "web".into(), replicas: 3 }));
         for text in ["web", "=3", "web=", "web=-1", "web=x"] {
-            assert!(target(text).is_err(), "{text}");
+            assert!(parse_target(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn tasks_to_remove_are_named_in_three_ways() {
+    fn task_resolves_by_name_id_or_prefix() {
         let task = |id: &str, slot, observed: &str| pb::Task {
             id: id.into(),
             service_name: "web".into(),
@@ -184,11 +199,11 @@ mod tests {
             ..Default::default()
         };
         let tasks = [task("abc", 1, "failed"), task("abd", 1, "running"), task("x1", 2, "running")];
-        assert_eq!(resolve(&tasks, "web.1").unwrap(), "abd");
-        assert_eq!(resolve(&tasks, "x").unwrap(), "x1");
-        assert_eq!(resolve(&tasks, "abd").unwrap(), "abd");
-        assert!(resolve(&tasks, "ab").unwrap_err().message.contains("several"));
-        assert!(resolve(&tasks, "web.3").unwrap_err().message.contains("no current task"));
-        assert!(check_shrinks(1, 2, 3).unwrap_err().message.contains("shrinks by 1"));
+        assert_eq!(resolve_task_id(&tasks, "web.1").unwrap(), "abd");
+        assert_eq!(resolve_task_id(&tasks, "x").unwrap(), "x1");
+        assert_eq!(resolve_task_id(&tasks, "abd").unwrap(), "abd");
+        assert!(resolve_task_id(&tasks, "ab").unwrap_err().message.contains("several"));
+        assert!(resolve_task_id(&tasks, "web.3").unwrap_err().message.contains("no current task"));
+        assert!(check_removal_count(1, 2, 3).unwrap_err().message.contains("shrinks by 1"));
     }
 }

@@ -1,5 +1,5 @@
-//! Flags that `service create` and `service update` share: fields with one value. What is not given stays as it is; an
-//! empty text resets a setting.
+//! Single-valued flags that `service create` and `service update` share. An omitted flag leaves its setting unchanged,
+//! and an empty string resets the setting.
 
 mod health;
 mod jobs;
@@ -9,16 +9,17 @@ mod rollout;
 
 use cluster_client::Error;
 use cluster_pb::types::v1 as pb;
-use cluster_values::amount::{Replicas, bytes, cpus, per_replica, replicas_or_range};
+use cluster_values::amount::{ReplicaSetting, bytes, cpus, per_replica, replicas_or_range};
 use cluster_values::container::signal;
 use cluster_values::duration::milliseconds;
+use cluster_values::shell_words::{ShellWords, split_words};
 use cluster_values::template::hostname;
-use cluster_values::words::{Words, words};
 
-use super::docker_socket::Grant;
-use crate::flags::switch;
+use super::docker_socket::DockerApiGrant;
+use crate::flags::bool_parser;
 
-/// The groups that these flags form, for flags that exclude them all.
+/// Ids of the clap argument groups of these flags, for flags that conflict with all of them. Clap uses the name of each
+/// struct as its group id, so the structs and this list must be renamed together.
 pub const GROUPS: [&str; 12] = [
     "General",
     "Resources",
@@ -35,10 +36,11 @@ pub const GROUPS: [&str; 12] = [
 ];
 
 #[derive(Clone, Debug, clap::Args)]
-pub struct Settings<O: clap::Args> {
+pub struct ServiceSettingsArgs<O: clap::Args> {
     #[command(flatten)]
     general: General,
-    // The verb's own flags for container options, which it applies itself. They stand here for their place in `--help`.
+    // Container option flags, which differ by subcommand and are applied by the subcommand. They are flattened here
+    // only to set their position in `--help`.
     #[command(flatten)]
     pub options: O,
     #[command(flatten)]
@@ -68,15 +70,15 @@ struct General {
     /// Number of tasks; for a replicated job, number of completions (default: 1). With a range such as 2..10, the
     /// number follows the requests of the service's routes
     #[arg(long, value_name = "N|MIN..MAX", value_parser = replicas_or_range, allow_hyphen_values = true)]
-    replicas: Option<Replicas>,
+    replicas: Option<ReplicaSetting>,
 
     /// With a range of replicas: requests under way that one task takes
     #[arg(long, value_name = "N", value_parser = per_replica, allow_hyphen_values = true)]
     per_replica: Option<u32>,
 
     /// Command that replaces the image's entrypoint, split as a shell would
-    #[arg(long, value_name = "COMMAND", value_parser = words)]
-    entrypoint: Option<Words>,
+    #[arg(long, value_name = "COMMAND", value_parser = split_words)]
+    entrypoint: Option<ShellWords>,
 
     /// Working directory inside the container
     #[arg(long, short, value_name = "DIR")]
@@ -94,7 +96,7 @@ struct General {
     #[arg(
         long,
         value_name = "BOOL",
-        value_parser = switch(),
+        value_parser = bool_parser(),
         ignore_case = true,
         num_args = 0..=1,
         require_equals = true,
@@ -118,7 +120,7 @@ struct General {
     /// Give tasks a /var/run/docker.sock that leads to the cluster: discover lists what runs, view also reads logs
     /// and variables, manage may do all that you may, none takes the socket away
     #[arg(long, value_name = "SCOPE", hide_possible_values = true)]
-    docker_api: Option<Grant>,
+    docker_api: Option<DockerApiGrant>,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -141,15 +143,15 @@ struct Resources {
     reserve_memory: Option<u64>,
 }
 
-impl<O: clap::Args> Settings<O> {
-    /// Writes what was given into the spec.
+impl<O: clap::Args> ServiceSettingsArgs<O> {
+    /// Writes the given flags into the spec.
     pub fn apply(&self, spec: &mut pb::ServiceSpec) -> Result<(), Error> {
         if self.general.replicas.is_some() && is_global(spec) {
             return Err(Error::usage(
                 "--replicas: a global service runs one task on each node; leave the flag out",
             ));
         }
-        put(&mut spec.replicas, self.general.replicas.map(Replicas::least));
+        put(&mut spec.replicas, self.general.replicas.map(ReplicaSetting::minimum));
         if let Some(grant) = self.general.docker_api {
             grant.apply(spec);
         }
@@ -167,12 +169,12 @@ impl<O: clap::Args> Settings<O> {
         self.jobs.apply(spec)
     }
 
-    /// What becomes of the scaling that the service has.
+    /// Returns the service's autoscaling settings after `--replicas` and `--per-replica` are applied to `before`.
     pub fn scaling(&self, before: Option<pb::Scaling>) -> Result<Option<pb::Scaling>, Error> {
-        super::routing::scaling(before, self.general.replicas, self.general.per_replica)
+        super::routing::apply_scaling(before, self.general.replicas, self.general.per_replica)
     }
 
-    /// `--replicas-max-per-node` as given.
+    /// Returns the value of `--replicas-max-per-node`, if the flag was given.
     pub fn max_per_node(&self) -> Option<u32> {
         self.placement.max_per_node()
     }
@@ -212,14 +214,16 @@ impl Resources {
     }
 }
 
-fn put<T>(field: &mut T, given: Option<T>) {
-    if let Some(value) = given {
+/// Overwrites `field` if the flag was given.
+fn put<T>(field: &mut T, flag_value: Option<T>) {
+    if let Some(value) = flag_value {
         *field = value;
     }
 }
 
-fn put_text(field: &mut Option<String>, given: &Option<String>) {
-    match given.as_deref() {
+/// Overwrites `field` if the flag was given. An empty string clears the field.
+fn put_text(field: &mut Option<String>, flag_value: &Option<String>) {
+    match flag_value.as_deref() {
         Some("") => *field = None,
         Some(text) => *field = Some(text.to_owned()),
         None => {}

@@ -1,5 +1,5 @@
-//! `service update [OPTIONS] SERVICE`: read, change what was asked, write back against the version
-//! that was read. A version that moved on meanwhile is an error (E0105), never overwritten.
+//! `service update [OPTIONS] SERVICE`: reads the service, applies the flags, and writes the spec back on the condition
+//! that its version is unchanged. A concurrent change causes an error (E0105) and is never overwritten.
 
 mod lists;
 
@@ -11,21 +11,21 @@ use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{FileData, UpdateServiceRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
-use cluster_values::secrets::kind_number;
-use cluster_values::words::{Words, words};
+use cluster_values::secrets::file_kind_number;
+use cluster_values::shell_words::{ShellWords, split_words};
 
-use super::converge::{self, Goal, Patience};
-use super::dry_run::{self, DryRun, Plan};
+use super::converge::{self, ConvergenceGoal, WaitArgs};
+use super::dry_run::{self, DryRun, DryRunPlan};
 use super::options::{self, UpdateFlags, drop_unset};
 use super::registry::RegistryArgs;
+use super::rollout_action::{self, RolloutAction};
 use super::routing::{self, RouteLists};
-use super::settings::{GROUPS, Settings};
-use super::steer::{self, Steer};
+use super::settings::{GROUPS, ServiceSettingsArgs};
 use super::version::Expected;
-use super::{check, doubts, order, scale};
-use crate::flags::secret_content;
+use super::{check, list_order, scale, warnings};
+use crate::flags::read_secret_content;
+use crate::hosts::check_role_constraint;
 use crate::invocation::Invocation;
-use crate::machines::check_roles;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -35,7 +35,7 @@ use crate::machines::check_roles;
                         a paused update is resumed. An empty value, as in --user '', resets a \
                         text, a check, or a duration whose help says so; 0 removes a limit."
 )]
-pub struct Args {
+pub struct ServiceUpdateArgs {
     /// Name, id, or at least its first six characters
     service: String,
 
@@ -46,7 +46,7 @@ pub struct Args {
     lists: lists::Lists,
 
     #[command(flatten)]
-    settings: Settings<UpdateFlags>,
+    settings: ServiceSettingsArgs<UpdateFlags>,
 
     #[command(flatten)]
     wishes: lists::WishLists,
@@ -55,7 +55,7 @@ pub struct Args {
     routes: RouteLists,
 
     #[command(flatten)]
-    steering: Steering,
+    steering: PauseResumeArgs,
 
     #[command(flatten)]
     expected: Expected,
@@ -67,9 +67,11 @@ pub struct Args {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
+// Flags that change the image, arguments, configs or secrets of the tasks, or force their replacement. The struct's
+// name is also a clap group id, which `PauseResumeArgs` refers to.
 #[derive(Clone, Debug, clap::Args)]
 struct Content {
     /// New image
@@ -77,8 +79,8 @@ struct Content {
     image: Option<String>,
 
     /// Arguments that replace the image's command, split as a shell would
-    #[arg(long, value_name = "ARGS", value_parser = words, allow_hyphen_values = true)]
-    args: Option<Words>,
+    #[arg(long, value_name = "ARGS", value_parser = split_words, allow_hyphen_values = true)]
+    args: Option<ShellWords>,
 
     /// Store a new version of a config in one atomic step with this update
     #[arg(long, value_name = "CONFIG=FILE", value_parser = data)]
@@ -95,12 +97,12 @@ struct Content {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Pause and resume")]
-struct Steering {
+struct PauseResumeArgs {
     /// Pause the update; slots that are already updated stay updated
     #[arg(
         long,
         conflicts_with_all = GROUPS,
-        conflicts_with_all = ["Content", "Lists", options::GROUP, "WishLists", "RouteLists", "DryRun", "Expected", "resume"]
+        conflicts_with_all = ["Content", "Lists", options::GROUP_ID, "WishLists", "RouteLists", "DryRun", "Expected", "resume"]
     )]
     pause: bool,
 
@@ -108,45 +110,66 @@ struct Steering {
     #[arg(
         long,
         conflicts_with_all = GROUPS,
-        conflicts_with_all = ["Content", "Lists", options::GROUP, "WishLists", "RouteLists", "DryRun", "Expected"]
+        conflicts_with_all = ["Content", "Lists", options::GROUP_ID, "WishLists", "RouteLists", "DryRun", "Expected"]
     )]
     resume: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     if args.steering.pause {
-        return steer::run(invocation, &args.service, Steer::Pause, &args.patience).await;
+        return rollout_action::run(
+            invocation,
+            &args.service,
+            RolloutAction::Pause,
+            &args.patience,
+        )
+        .await;
     }
     if args.steering.resume {
-        return steer::run(invocation, &args.service, Steer::Resume, &args.patience).await;
+        return rollout_action::run(
+            invocation,
+            &args.service,
+            RolloutAction::Resume,
+            &args.patience,
+        )
+        .await;
     }
     let mut client = invocation.client()?;
-    let service = converge::read(&mut client, &args.service).await?;
+    let service = converge::get_service(&mut client, &args.service).await?;
     args.expected.check(&service)?;
     let before = service.spec.clone().unwrap_or_default();
     let mut spec = before.clone();
-    change(&mut spec, args)?;
-    order::keep(&mut spec, &before);
-    let mut routed = service.routing.clone().unwrap_or_default();
-    args.routes.apply(&mut routed.routes)?;
-    routed.scaling = args.settings.scaling(routed.scaling)?;
-    let routing = routing::if_changed(service.routing.as_ref(), &routed);
-    check_roles(Some(&before), &spec, &mut client).await?;
-    let file_data = new_contents(&mut spec, &args.change, invocation)?;
-    // A tag may lead to something new by now, though it is the same text.
-    let asks_for_nothing =
-        args.change.image.is_none() && routing.is_none() && check::is_same(&before, &spec);
-    if asks_for_nothing && is_paused(&service) && !args.dry_run.dry_run {
+    apply_args(&mut spec, args)?;
+    list_order::preserve(&mut spec, &before);
+    let mut new_routing = service.routing.clone().unwrap_or_default();
+    args.routes.apply(&mut new_routing.routes)?;
+    new_routing.scaling = args.settings.scaling(new_routing.scaling)?;
+    let routing = routing::if_changed(service.routing.as_ref(), &new_routing);
+    check_role_constraint(Some(&before), &spec, &mut client).await?;
+    let file_data = read_file_data(&mut spec, &args.change, invocation)?;
+    // `--image` always counts as a change, because the same tag may now resolve to a different image.
+    let is_noop =
+        args.change.image.is_none() && routing.is_none() && check::is_equivalent(&before, &spec);
+    if is_noop && is_paused(&service) && !args.dry_run.dry_run {
         let line = "notice: the paused update was resumed; nothing else was changed";
-        invocation.printer.say(line);
-        return steer::run(invocation, &args.service, Steer::Resume, &args.patience).await;
+        invocation.printer.message(line);
+        return rollout_action::run(
+            invocation,
+            &args.service,
+            RolloutAction::Resume,
+            &args.patience,
+        )
+        .await;
     }
-    check::changed(&before, &spec)?;
-    check::routed(check::Verb::Update, &spec, &routed)?;
-    doubts::warn(invocation, &doubts::templates(&before, &spec));
-    doubts::warn(invocation, &super::docker_socket::doubts(&before, &spec));
-    doubts::warn(invocation, &scale::empty::slots(&mut client, &before, &spec).await);
-    // Present though empty: absent would leave the options as they are.
+    check::updated_spec(&before, &spec)?;
+    check::routing(check::SpecVerb::Update, &spec, &new_routing)?;
+    warnings::warn(invocation, &warnings::unknown_placeholders(&before, &spec));
+    warnings::warn(invocation, &super::docker_socket::warnings(&before, &spec));
+    warnings::warn(
+        invocation,
+        &scale::empty_volumes::new_slot_warnings(&mut client, &before, &spec).await,
+    );
+    // Always send the options, even if they are empty: an absent field would leave the stored options unchanged.
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     container.options.get_or_insert_default();
     let request = UpdateServiceRequest {
@@ -160,30 +183,33 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         after: Vec::new(),
         routing,
     };
-    let explain = |error| check::explain(check::Verb::Update, &spec, error);
+    let explain_error = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
     if args.dry_run.dry_run {
-        let routes = routing::changes(&spec.name, service.routing.as_ref(), &routed);
-        let plan = Plan { changes: vec![Change::Update(request)], routes, ..Plan::default() };
-        return dry_run::show_all(invocation, &mut client, &args.dry_run, plan)
+        let routes = routing::changes(&spec.name, service.routing.as_ref(), &new_routing);
+        let plan =
+            DryRunPlan { changes: vec![Change::Update(request)], routes, ..DryRunPlan::default() };
+        return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
             .await
-            .map_err(explain);
+            .map_err(explain_error);
     }
-    args.registry.hand_over(&mut client, &spec, invocation).await?;
-    let updated = client.update_service(request).await.map_err(explain)?;
+    args.registry.send_credentials(&mut client, &spec, invocation).await?;
+    let updated = client.update_service(request).await.map_err(explain_error)?;
     invocation.printer.data(&service.id)?;
-    let goal = Goal::changed(&service, updated.version).with_warnings(updated.warnings);
-    converge::wait(invocation, &mut client, &goal.with_routes(&routed), &args.patience).await
+    let goal =
+        ConvergenceGoal::for_update(&service, updated.version).with_warnings(updated.warnings);
+    converge::wait(invocation, &mut client, &goal.with_routes(&new_routing), &args.patience).await
 }
 
-/// `CONFIG=FILE`.
+/// Parses `CONFIG=FILE`.
 fn data(text: &str) -> Result<(String, PathBuf), String> {
-    let parted = text.split_once('=').filter(|(name, file)| !name.is_empty() && !file.is_empty());
-    let (name, file) = parted.ok_or("write for example app.conf=./app.conf")?;
+    let pair = text.split_once('=').filter(|(name, file)| !name.is_empty() && !file.is_empty());
+    let (name, file) = pair.ok_or("write for example app.conf=./app.conf")?;
     Ok((name.to_owned(), file.into()))
 }
 
-/// New versions for this service. It has to use them already.
-fn new_contents(
+/// Reads the new contents for `--config-data` and `--secret-data`. The service must already use these configs and
+/// secrets.
+fn read_file_data(
     spec: &mut pb::ServiceSpec,
     args: &Content,
     invocation: &mut Invocation,
@@ -194,11 +220,11 @@ fn new_contents(
     let options = container.options.get_or_insert_default();
     let mut contents = Vec::new();
     for (kind, (name, path)) in configs.chain(secrets) {
-        let number = kind_number(kind);
+        let kind_id = file_kind_number(kind);
         let mut is_used = false;
-        for using in &mut options.files {
-            if using.kind == number && using.name == *name {
-                (using.version, using.pinned, is_used) = (0, false, true);
+        for file_use in &mut options.files {
+            if file_use.kind == kind_id && file_use.name == *name {
+                (file_use.version, file_use.pinned, is_used) = (0, false, true);
             }
         }
         if !is_used {
@@ -208,8 +234,8 @@ fn new_contents(
             ))
             .hint(format!("`--{kind}-add {name}` gives it to the service")));
         }
-        let content = secret_content(kind, path, &mut invocation.printer)?;
-        contents.push(FileData { kind: number, name: name.clone(), content });
+        let content = read_secret_content(kind, path, &mut invocation.printer)?;
+        contents.push(FileData { kind: kind_id, name: name.clone(), content });
     }
     Ok(contents)
 }
@@ -218,7 +244,7 @@ fn is_paused(service: &pb::Service) -> bool {
     service.rollout.as_ref().is_some_and(cluster_wire::states::is_paused)
 }
 
-fn change(spec: &mut pb::ServiceSpec, args: &Args) -> Result<(), Error> {
+fn apply_args(spec: &mut pb::ServiceSpec, args: &ServiceUpdateArgs) -> Result<(), Error> {
     args.settings.apply(spec)?;
     args.lists.apply(spec)?;
     let is_job = matches!(spec.mode(), Mode::ReplicatedJob | Mode::GlobalJob);
@@ -229,13 +255,13 @@ fn change(spec: &mut pb::ServiceSpec, args: &Args) -> Result<(), Error> {
     }
     let container = task.container.get_or_insert_default();
     if args.change.force {
-        // A new run of a job has what its secrets and configs are by now.
+        // A new run of a job uses the current versions of its unpinned secrets and configs.
         if is_job && let Some(options) = &mut container.options {
             options
                 .files
                 .iter_mut()
-                .filter(|using| !using.pinned)
-                .for_each(|using| using.version = 0);
+                .filter(|file_use| !file_use.pinned)
+                .for_each(|file_use| file_use.version = 0);
         }
     }
     args.settings.options.apply(container)?;

@@ -1,8 +1,8 @@
-//! `--expect-version N`: a change is made only to the version that somebody looked at.
+//! `--expect-version N`: applies a change only if the service is still at the version that the user inspected.
 
 use cluster_client::Error;
 use cluster_pb::types::v1 as pb;
-use cluster_values::digits;
+use cluster_values::parse_digits;
 use cluster_wire::Code;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -19,15 +19,15 @@ pub struct Expected {
 }
 
 fn version(text: &str) -> Result<u64, String> {
-    match digits(text) {
+    match parse_digits(text) {
         Some(version @ 1..) => Ok(version),
         _ => Err("write the number that `clusterctl service inspect` shows as version".to_owned()),
     }
 }
 
 impl Expected {
-    /// What follows is written against the version that was read: comparing here is enough, and a
-    /// change between reading and writing is refused by the managers.
+    /// Fails if the service is not at the expected version. A client-side comparison is enough: the following write is
+    /// conditional on the version that was read, so the managers reject it if the service changes in between.
     pub fn check(&self, service: &pb::Service) -> Result<(), Error> {
         match self.expect_version {
             Some(expected) if expected != service.version => {

@@ -1,18 +1,18 @@
-//! `stack deploy --build`: images that the file says how to build.
+//! `stack deploy --build`: builds the images of services that have a `build` section.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use cluster_client::Error;
-use cluster_compose::stack::{Build, Stack, StackService};
+use cluster_compose::stack::{BuildConfig, Stack, StackService};
 
-use crate::commands::image::load::put_on_workers;
-use crate::commands::image::source::{self, Builder};
+use crate::commands::image::load::load_on_workers;
+use crate::commands::image::source::{self, ImageBuilder};
 use crate::invocation::Invocation;
 
-/// Builds each image once, and loads it onto all workers. Its tag is derived from its content, so that services are
-/// updated when that changes, and only then.
-pub async fn images(stack: &mut Stack, invocation: &mut Invocation) -> Result<(), Error> {
+/// Builds each image once and loads it onto all workers. The tag is derived from the image's content, so that a service
+/// is updated exactly when that content changes.
+pub async fn build_images(stack: &mut Stack, invocation: &mut Invocation) -> Result<(), Error> {
     let mut built: BTreeMap<String, String> = BTreeMap::new();
     for member in &mut stack.services {
         let Some(build) = &member.build else { continue };
@@ -21,21 +21,22 @@ pub async fn images(stack: &mut Stack, invocation: &mut Invocation) -> Result<()
             container.image.clone_from(name);
             continue;
         }
-        let named = std::mem::take(&mut container.image);
-        invocation.printer.say(&format!("building {named} for service {}", member.spec.name));
-        let name = Builder::found()?.build(&named, build)?;
+        let image = std::mem::take(&mut container.image);
+        invocation.printer.message(&format!("building {image} for service {}", member.spec.name));
+        let name = ImageBuilder::detect()?.build(&image, build)?;
         let archive = source::open(Path::new(&name))?;
-        let nodes = put_on_workers(invocation.client()?, archive, None, |_| {}).await?;
+        let nodes = load_on_workers(invocation.client()?, archive, None, |_| {}).await?;
         if let Some(failed) = nodes.iter().find(|node| !node.error.is_empty()) {
             let message = format!("{}: loading image {name}", failed.node_name);
             return Err(Error::refused(message).cause(failed.error.clone()));
         }
-        invocation.printer.say(&format!("image {name} is on {} workers", nodes.len()));
+        invocation.printer.message(&format!("image {name} is on {} workers", nodes.len()));
         container.image.clone_from(&name);
-        built.insert(named, name);
+        built.insert(image, name);
     }
-    // Others may run what was built for one of them.
-    let builds: BTreeMap<String, Build> = stack.services.iter().filter_map(built_as).collect();
+    // Services without a `build` section may use an image that was built for another service.
+    let builds: BTreeMap<String, BuildConfig> =
+        stack.services.iter().filter_map(image_and_build).collect();
     for member in stack.services.iter_mut().filter(|member| member.build.is_none()) {
         let container = member.spec.task.get_or_insert_default().container.get_or_insert_default();
         if let Some(name) = built.get(&container.image) {
@@ -46,7 +47,7 @@ pub async fn images(stack: &mut Stack, invocation: &mut Invocation) -> Result<()
     Ok(())
 }
 
-fn built_as(member: &StackService) -> Option<(String, Build)> {
+fn image_and_build(member: &StackService) -> Option<(String, BuildConfig)> {
     let container = member.spec.task.as_ref()?.container.as_ref()?;
     Some((container.image.clone(), member.build.clone()?))
 }

@@ -1,9 +1,9 @@
-//! What a stack asks for beside what the cluster has. Values in, values out.
+//! Validates a stack and compares it with the objects in the cluster. The functions are pure and do no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_client::Error;
-use cluster_compose::SourcePlace;
+use cluster_compose::SourceLocation;
 use cluster_compose::stack::{
     COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, Stack, StackService,
     StoredFile,
@@ -12,33 +12,33 @@ use cluster_model::secrets::FileKind;
 use cluster_model::validate;
 use cluster_pb::control::v1::Volume;
 use cluster_pb::types::v1 as pb;
-use cluster_values::port::written;
-use cluster_values::secrets::kind_number;
+use cluster_values::port::format_port;
+use cluster_values::secrets::file_kind_number;
 
-use super::outcome::has_ended;
-use super::present::{Present, name_of, stack_of};
-use super::{fixed, routes, short_names};
-use crate::commands::service::{check as spec, docker_socket, order};
+use super::cluster_objects::{ClusterObjects, name_of, stack_of};
+use super::service_status::has_finished;
+use super::{immutable, routes, short_names};
+use crate::commands::service::{check as spec, docker_socket, list_order};
 
-/// An error that one line of a Compose file causes.
-pub struct Refusal {
-    pub place: SourcePlace,
+/// A validation error, with the line of the Compose file that causes it.
+pub struct StackValidationError {
+    pub location: SourceLocation,
     pub error: Error,
 }
 
-impl From<Refusal> for Error {
-    fn from(Refusal { place, error }: Refusal) -> Self {
+impl From<StackValidationError> for Error {
+    fn from(StackValidationError { location: place, error }: StackValidationError) -> Self {
         Self { message: format!("{place}: {}", error.message), ..error }
     }
 }
 
-/// Refuses what cannot work, so that nothing is changed by half.
-pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
+/// Rejects a stack that cannot be deployed to this cluster, so that the deploy does not fail halfway.
+pub fn validate_against_cluster(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
     let mut missing: Vec<(String, String)> = Vec::new();
     for external in &stack.externals {
-        if !present.has(external.kind, &external.name) {
+        if !cluster.contains(external.kind, &external.name) {
             let (kind, name) = (external.kind, &external.name);
-            let (word, way) = match kind {
+            let (kind_name, command) = match kind {
                 ExternalKind::Network => ("network", format!("clusterctl network create {name}")),
                 ExternalKind::Volume => ("volume", format!("clusterctl volume create {name}")),
                 ExternalKind::File(FileKind::Secret) => {
@@ -48,70 +48,73 @@ pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
                     ("config", format!("clusterctl config create {name} FILE"))
                 }
             };
-            let message = format!("{}: the cluster has no {word} `{name}`", external.place);
-            missing.push((message, format!("`{way}`")));
+            let message = format!("{}: the cluster has no {kind_name} `{name}`", external.location);
+            missing.push((message, format!("`{command}`")));
         }
     }
     if !missing.is_empty() {
-        // All at once, so that one round of commands is enough.
-        let (messages, ways): (Vec<String>, Vec<String>) = missing.into_iter().unzip();
-        let verb = if ways.len() == 1 { "makes it" } else { "make them" };
+        // Report all missing objects at once, so that the user can create them before a single retry.
+        let (messages, commands): (Vec<String>, Vec<String>) = missing.into_iter().unzip();
+        let verb = if commands.len() == 1 { "makes it" } else { "make them" };
         let error = Error::refused(messages.join("; "));
-        return Err(error.hint(format!("{} {verb}", ways.join(", "))));
+        return Err(error.hint(format!("{} {verb}", commands.join(", "))));
     }
-    fixed::admit(stack, present)?;
+    immutable::reject_conflicts(stack, cluster)?;
     for member in &stack.services {
-        admit_service(stack, member, present)?;
+        validate_service(stack, member, cluster)?;
     }
-    let others = present.services.iter().filter(|other| stack_of(other) != Some(&stack.name));
-    refuse_taken_ports(stack, others, "publish another port, or remove that service")?;
-    routes::admit(stack, present)
+    let others = cluster.services.iter().filter(|other| stack_of(other) != Some(&stack.name));
+    reject_port_conflicts(stack, others, "publish another port, or remove that service")?;
+    routes::validate_against_cluster(stack, cluster)
 }
 
-/// What is done otherwise than the file says, for what the cluster has.
-pub fn notices(stack: &Stack, present: &Present) -> Vec<String> {
-    let mut notices = fixed::networks_that_stay(stack, present);
-    notices.extend(fixed::made_anew(stack, present));
-    notices.extend(folders_of_nodes(stack, present));
-    notices.extend(data_apart(stack, present));
-    notices.extend(short_names::notices(stack, present));
+/// Returns notices about effects of the deploy that the file does not suggest, given the objects in the cluster.
+pub fn notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
+    let mut notices = immutable::network_notices(stack, cluster);
+    notices.extend(immutable::recreate_notices(stack, cluster));
+    notices.extend(host_dir_notice(stack, cluster));
+    notices.extend(per_slot_volume_notices(stack, cluster));
+    notices.extend(short_names::notices(stack, cluster));
     notices
 }
 
-/// Where the cluster has several nodes, it makes no folder on one of them that a service's data would then be bound to.
-fn folders_of_nodes(stack: &Stack, present: &Present) -> Option<String> {
-    let folders = stack.services.iter().flat_map(|member| {
+/// Returns a notice about bind-mounted host directories. A cluster with several nodes does not create a missing
+/// directory, because that would tie the service's data to one node.
+fn host_dir_notice(stack: &Stack, cluster: &ClusterObjects) -> Option<String> {
+    let dirs = stack.services.iter().flat_map(|member| {
         let container = member.spec.task.as_ref().and_then(|task| task.container.as_ref());
         let mounts = container.into_iter().flat_map(|container| &container.mounts);
         mounts.filter_map(|mount| match &mount.volume {
-            Some(volume) => folder_behind(volume),
+            Some(volume) => bind_source(volume),
             None => mount.make_source.then_some(mount.source.as_str()),
         })
     });
-    let folders: BTreeSet<&str> = folders.filter(|_| present.machines.count() > 1).collect();
-    let first = folders.first()?;
-    let all = folders.iter().copied().collect::<Vec<_>>().join(", ");
+    let dirs: BTreeSet<&str> = dirs.filter(|_| cluster.machines.count() > 1).collect();
+    let first = dirs.first()?;
+    let list = dirs.iter().copied().collect::<Vec<_>>().join(", ");
     Some(format!(
-        "notice: {all}: a folder of the node that runs the service, and has to be there; written as ./{} it would be a \
+        "notice: {list}: a folder of the node that runs the service, and has to be there; written as ./{} it would be a \
          volume, which goes where the service goes",
         first.rsplit('/').next().unwrap_or_default()
     ))
 }
 
-/// Volumes of which each replica has its own part, and that others look into.
-fn data_apart(stack: &Stack, present: &Present) -> Vec<String> {
+/// Returns a notice for each volume that has a separate part per replica although several services mount it.
+fn per_slot_volume_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
     let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in &stack.services {
         let containers = member.spec.task.iter().flat_map(|task| &task.container);
-        let sources = containers.flat_map(|it| &it.mounts).map(|mount| mount.source.as_str());
+        let sources =
+            containers.flat_map(|container| &container.mounts).map(|mount| mount.source.as_str());
         for source in BTreeSet::from_iter(sources) {
             users.entry(source).or_default().push(&member.key);
         }
     }
     let notice = |volume: &Volume| {
         let users = users.get(volume.name.as_str())?;
-        let of_slots = volume.parts.iter().filter(|part| part.name.parse::<u32>().is_ok()).count();
-        (of_slots > 1 && users.len() > 1).then(|| {
+        let slot_parts =
+            volume.parts.iter().filter(|part| part.name.parse::<u32>().is_ok()).count();
+        (slot_parts > 1 && users.len() > 1).then(|| {
             format!(
                 "notice: volume {}: each replica has data of its own, so {} do not see the same files; \
                  `clusterctl volume create --per all` makes a volume for all",
@@ -120,28 +123,28 @@ fn data_apart(stack: &Stack, present: &Present) -> Vec<String> {
             )
         })
     };
-    present.volumes.iter().filter_map(notice).collect()
+    cluster.volumes.iter().filter_map(notice).collect()
 }
 
-/// The folder of a node that a volume is no more than another name for.
-fn folder_behind(volume: &pb::VolumeSpec) -> Option<&str> {
+/// Returns the host directory of a volume that is only a bind mount (`o: bind` with `device`).
+fn bind_source(volume: &pb::VolumeSpec) -> Option<&str> {
     let options = volume.options.get("o")?;
-    let is_bound = options.split(',').any(|option| ["bind", "rbind"].contains(&option.trim()));
-    volume.options.get("device").filter(|_| is_bound).map(String::as_str)
+    let is_bind = options.split(',').any(|option| ["bind", "rbind"].contains(&option.trim()));
+    volume.options.get("device").filter(|_| is_bind).map(String::as_str)
 }
 
-/// Refuses what cannot work in any cluster.
-pub fn check(stack: &Stack) -> Result<(), Refusal> {
-    stack.services.iter().try_for_each(check_spec)?;
-    refuse_taken_ports(stack, std::iter::empty(), "publish another port")?;
-    routes::check(stack)
+/// Rejects a stack that cannot be deployed to any cluster.
+pub fn validate_stack(stack: &Stack) -> Result<(), StackValidationError> {
+    stack.services.iter().try_for_each(validate_spec)?;
+    reject_port_conflicts(stack, std::iter::empty(), "publish another port")?;
+    routes::validate_stack(stack)
 }
 
-/// Refuses what no manager would take, by the file's own key.
-fn check_spec(member: &StackService) -> Result<(), Refusal> {
-    let Some((field, problem)) = spec::problem(&member.spec) else { return Ok(()) };
-    /// What Compose calls otherwise.
-    const KEYS: [(&str, &str); 9] = [
+/// Rejects a spec that the managers would reject. The error names the Compose key instead of the spec's field.
+fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
+    let Some((field, problem)) = spec::find_problem(&member.spec) else { return Ok(()) };
+    /// Spec fields whose Compose key has a different name, as (field, key).
+    const COMPOSE_KEYS: [(&str, &str); 9] = [
         ("aliases", "networks"),
         ("args", "command"),
         ("docker_socket", "volumes"),
@@ -152,39 +155,47 @@ fn check_spec(member: &StackService) -> Result<(), Refusal> {
         ("reservations", "mem_reservation"),
         ("workdir", "working_dir"),
     ];
-    let of_member = |part: &str| {
-        let plain = part.split('[').next().unwrap_or_default();
-        let of_compose = KEYS.iter().find(|(own, _)| *own == plain).map(|(_, key)| *key);
-        // Lists have the plural: `security_opts[0]` is of `security_opt`.
-        let is_it = |key: &str| plain.starts_with(key) || of_compose == Some(key);
-        let keys = member.keys.iter().filter(|(key, _)| is_it(key));
+    let find_key = |segment: &str| {
+        let name = segment.split('[').next().unwrap_or_default();
+        let compose_key = COMPOSE_KEYS
+            .iter()
+            .find(|(name_in_spec, _)| *name_in_spec == name)
+            .map(|(_, key)| *key);
+        // List fields have plural names: `security_opts[0]` matches the key `security_opt`.
+        let is_match = |key: &str| name.starts_with(key) || compose_key == Some(key);
+        let keys = member.key_locations.iter().filter(|(key, _)| is_match(key));
         keys.max_by_key(|(key, _)| key.len())
     };
-    let (place, at) = match field.rsplit('.').find_map(of_member) {
-        Some((own, place)) => (place, format!("{}.{own}", member.key)),
-        None => (&member.place, format!("{}: {field}", member.key)),
+    let (location, path) = match field.rsplit('.').find_map(find_key) {
+        Some((key, location)) => (location, format!("{}.{key}", member.key)),
+        None => (&member.location, format!("{}: {field}", member.key)),
     };
-    let error = Error::usage(format!("services.{at}: {problem}"));
+    let error = Error::usage(format!("services.{path}: {problem}"));
     let error = match field.as_str() {
         "name" if validate::name("", &member.key).is_ok() => {
             error.hint("the stack's name is a part of it: a shorter one helps")
         }
         _ => error,
     };
-    Err(Refusal { place: place.clone(), error })
+    Err(StackValidationError { location: location.clone(), error })
 }
 
-fn admit_service(stack: &Stack, member: &StackService, present: &Present) -> Result<(), Error> {
-    let (place, key) = (&member.place, &member.key);
-    check_spec(member)?;
+fn validate_service(
+    stack: &Stack,
+    member: &StackService,
+    cluster: &ClusterObjects,
+) -> Result<(), Error> {
+    let (location, key) = (&member.location, &member.key);
+    validate_spec(member)?;
     let name = &member.spec.name;
-    if let Some(other) = present.service(name).filter(|other| stack_of(other) != Some(&stack.name))
+    if let Some(other) = cluster.service(name).filter(|other| stack_of(other) != Some(&stack.name))
     {
-        let of = match stack_of(other) {
+        let owner = match stack_of(other) {
             Some(stack) => format!("of stack `{stack}`"),
             None => "of no stack".to_owned(),
         };
-        let message = format!("{place}: services.{key}: the cluster has a service `{name}`, {of}");
+        let message =
+            format!("{location}: services.{key}: the cluster has a service `{name}`, {owner}");
         return Err(
             Error::refused(message).hint("give this stack another name, or remove the service")
         );
@@ -192,80 +203,89 @@ fn admit_service(stack: &Stack, member: &StackService, present: &Present) -> Res
     Ok(())
 }
 
-/// A service with another name than before begins beside the old one, which keeps its ports and routes.
-pub fn refuse_ports_left_behind(stack: &Stack, present: &Present) -> Result<(), Error> {
+/// Rejects ports and routes that are still held by services that the file no longer defines. Without `--prune`, a
+/// renamed service starts next to the old one, which keeps its ports and routes.
+pub fn reject_orphan_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
     let hint = "the file does not have that service any more: --prune removes it";
-    refuse_taken_ports(stack, gone(stack, present), hint)?;
-    routes::refuse_left_behind(stack, present)
+    reject_port_conflicts(stack, orphaned_services(stack, cluster), hint)?;
+    routes::reject_orphan_conflicts(stack, cluster)
 }
 
-/// A port leads to one service, of the file or of these others.
-fn refuse_taken_ports<'a>(
+/// Rejects a published port that another service of the file, or a service in `others`, already uses.
+fn reject_port_conflicts<'a>(
     stack: &'a Stack,
     others: impl Iterator<Item = &'a pb::Service>,
     hint: &str,
-) -> Result<(), Refusal> {
-    let number = |port: &pb::PortSpec| {
+) -> Result<(), StackValidationError> {
+    let port_key = |port: &pb::PortSpec| {
         let is_udp = port.protocol() == pb::port_spec::Protocol::Udp;
         (port.published > 0 && !port.host).then_some((port.published, is_udp))
     };
     let mut owners = BTreeMap::new();
     for other in others {
-        owners.extend(other.ports.iter().filter_map(number).map(|port| (port, name_of(other))));
+        owners.extend(other.ports.iter().filter_map(port_key).map(|port| (port, name_of(other))));
     }
     for member in &stack.services {
         let ports = &member.spec.ports;
         if let Some((port, other)) =
-            ports.iter().find_map(|it| Some((it, owners.get(&number(it)?)?)))
+            ports.iter().find_map(|candidate| Some((candidate, owners.get(&port_key(candidate)?)?)))
         {
-            let (key, port) = (&member.key, written(port));
+            let (key, port) = (&member.key, format_port(port));
             let message = format!("services.{key}.ports: {port}: service `{other}` has this port");
             let error = Error::refused(message).hint(hint);
-            return Err(Refusal { place: member.place.clone(), error });
+            return Err(StackValidationError { location: member.location.clone(), error });
         }
-        owners
-            .extend(ports.iter().filter_map(number).map(|port| (port, member.spec.name.as_str())));
+        owners.extend(
+            ports.iter().filter_map(port_key).map(|port| (port, member.spec.name.as_str())),
+        );
     }
     Ok(())
 }
 
-/// Nodes that are managers' machines, or others. Returns what to say about it.
-pub fn place_by_role(member: &mut StackService, present: &Present) -> Option<String> {
-    let is_manager = member.beside_managers?;
-    // Any change runs a job again, so one keeps the addresses that 0.2.0 wrote in place of the role.
-    let ended = present.service(&member.spec.name).filter(|it| member.is_job() || has_ended(it));
-    let stored = ended.and_then(|service| service.spec.as_ref()?.task.as_ref());
-    let kept = present.machines.by_address(is_manager).filter(|addresses| {
+/// Adds the constraint for the service's `node.role`: hosts that also run a manager, or hosts that do not. Returns a
+/// notice instead if no node that runs tasks has that role.
+pub fn add_role_constraint(member: &mut StackService, cluster: &ClusterObjects) -> Option<String> {
+    let is_manager = member.on_manager_nodes?;
+    // Any change reruns a job, so a job or finished service keeps the address constraints that 0.2.0 stored instead of
+    // the role.
+    let finished = cluster
+        .service(&member.spec.name)
+        .filter(|existing| member.is_job() || has_finished(existing));
+    let stored = finished.and_then(|service| service.spec.as_ref()?.task.as_ref());
+    let legacy = cluster.machines.address_constraints(is_manager).filter(|addresses| {
         stored.is_some_and(|task| {
-            let is_of_role = |constraint: &String| constraint.starts_with("node.role");
-            addresses.iter().all(|it| task.constraints.contains(it))
-                && !task.constraints.iter().any(is_of_role)
+            let is_role_constraint = |constraint: &String| constraint.starts_with("node.role");
+            addresses.iter().all(|constraint| task.constraints.contains(constraint))
+                && !task.constraints.iter().any(is_role_constraint)
         })
     });
-    match kept.or_else(|| Some(vec![present.machines.with_role(is_manager)?.to_owned()])) {
+    match legacy.or_else(|| Some(vec![cluster.machines.role_constraint(is_manager)?.to_owned()])) {
         Some(constraints) => {
             member.spec.task.get_or_insert_default().constraints.extend(constraints);
             None
         }
         None => Some(format!(
             "{}: services.{}: no node that runs tasks has the role {}; `node.role` is left out",
-            member.place,
+            member.location,
             member.key,
             if is_manager { "manager" } else { "worker" }
         )),
     }
 }
 
-/// What a service is to be, with what a deploy leaves as it is: also the version of each file that `is_kept`, and the
-/// order of lists where it says nothing.
-pub fn wanted(
+/// Returns the desired spec of a service. Values that a deploy does not manage are copied from the existing service,
+/// including the version of each secret or config for which `keeps_version` returns true, and the order of lists whose
+/// order has no meaning.
+pub fn desired_spec(
     member: &StackService,
     existing: Option<&pb::Service>,
-    is_kept: impl Fn(&pb::FileUse) -> bool,
+    keeps_version: impl Fn(&pb::FileUse) -> bool,
 ) -> pb::ServiceSpec {
     let mut spec = member.spec.clone();
     let Some(spec_before) = existing.and_then(|service| service.spec.as_ref()) else { return spec };
-    if !member.has_replicas && fixed::mode(&spec) == fixed::mode(spec_before) {
+    if !member.has_replicas
+        && immutable::effective_mode(&spec) == immutable::effective_mode(spec_before)
+    {
         spec.replicas = spec_before.replicas;
     }
     let before = spec_before.task.clone().unwrap_or_default();
@@ -278,15 +298,16 @@ pub fn wanted(
     if container.image == before.image {
         options.image_digest = old.image_digest;
     }
-    for using in &mut options.files {
-        let known = old.files.iter().find(|old| (old.kind, &old.name) == (using.kind, &using.name));
-        if let Some(known) = known.filter(|known| is_kept(known)) {
-            (using.version, using.file) = (known.version, known.file);
+    for file_use in &mut options.files {
+        let previous =
+            old.files.iter().find(|old| (old.kind, &old.name) == (file_use.kind, &file_use.name));
+        if let Some(previous) = previous.filter(|previous| keeps_version(previous)) {
+            (file_use.version, file_use.file) = (previous.version, previous.file);
         }
     }
-    docker_socket::keep(&mut spec, spec_before);
-    order::keep(&mut spec, spec_before);
-    order::keep_networks(&mut spec, spec_before);
+    docker_socket::preserve_labels(&mut spec, spec_before);
+    list_order::preserve(&mut spec, spec_before);
+    list_order::preserve_networks(&mut spec, spec_before);
     keep_bookkeeping_labels(spec, spec_before)
 }
 
@@ -294,43 +315,53 @@ pub fn wanted(
 /// not write them, and a deploy of the same file must leave their services alone.
 fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
     let mut keys = vec![DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
-    // Where this release has written the service, a different `expose` is the user's change.
+    // If this release has written the service, a different `expose` is a change by the user.
     if [COMPOSE_RULES_LABEL, EXPOSE_LABEL].iter().all(|key| !before.labels.contains_key(*key)) {
         keys.push(EXPOSE_LABEL);
     }
     if keys.iter().all(|key| spec.labels.get(*key) == before.labels.get(*key)) {
         return spec;
     }
-    let mut kept = spec.clone();
+    let mut with_old_labels = spec.clone();
     for key in keys {
-        kept.labels.remove(key);
-        kept.labels.extend(before.labels.get(key).map(|value| (key.to_owned(), value.clone())));
+        with_old_labels.labels.remove(key);
+        with_old_labels
+            .labels
+            .extend(before.labels.get(key).map(|value| (key.to_owned(), value.clone())));
     }
-    if spec::is_same(before, &kept) { kept } else { spec }
+    if spec::is_equivalent(before, &with_old_labels) { with_old_labels } else { spec }
 }
 
-/// Whether a service keeps its version of a file. Those that the stack brings with it are what they are in the file.
-/// Of others the stack says nothing: a service that went back to an earlier one stays with it.
-pub fn is_kept<'a>(stack: &'a Stack, present: &'a Present) -> impl Fn(&pb::FileUse) -> bool + 'a {
-    let key = |file: &StoredFile| (kind_number(file.kind), file.name.clone());
+/// Returns a predicate for whether a service keeps its current version of a secret or config. If the stack defines the
+/// file, only the latest version is kept. The stack does not manage external files, so a service that was rolled back
+/// to an earlier version stays on that version.
+pub fn keeps_file_version<'a>(
+    stack: &'a Stack,
+    cluster: &'a ClusterObjects,
+) -> impl Fn(&pb::FileUse) -> bool + 'a {
+    let key = |file: &StoredFile| (file_kind_number(file.kind), file.name.clone());
     let files: BTreeMap<_, _> = stack.files.iter().map(|file| (key(file), file)).collect();
-    move |used| {
-        files.get(&(used.kind, used.name.clone())).is_none_or(|file| {
-            let known = present.file(file.kind, &file.name);
-            known.and_then(|known| known.versions.last()) == Some(&used.version)
+    move |file_use| {
+        files.get(&(file_use.kind, file_use.name.clone())).is_none_or(|file| {
+            let stored = cluster.file(file.kind, &file.name);
+            stored.and_then(|stored| stored.versions.last()) == Some(&file_use.version)
         })
     }
 }
 
-/// Services of the stack that its file does not have any more.
-pub fn gone<'a>(stack: &'a Stack, present: &'a Present) -> impl Iterator<Item = &'a pb::Service> {
-    let names = stack.services.iter().map(|member| &member.spec.name).chain(&stack.left_out);
-    let wanted: BTreeSet<&str> = names.map(String::as_str).collect();
-    // What `clusterctl run` started beside them has a name of its own, and ends by itself.
+/// Returns the orphans of a stack: its deployed services that the file no longer defines.
+pub fn orphaned_services<'a>(
+    stack: &'a Stack,
+    cluster: &'a ClusterObjects,
+) -> impl Iterator<Item = &'a pb::Service> {
+    let names =
+        stack.services.iter().map(|member| &member.spec.name).chain(&stack.disabled_services);
+    let defined: BTreeSet<&str> = names.map(String::as_str).collect();
+    // Jobs that `clusterctl run` started in the stack lack the stack's name prefix, and finish on their own.
     let is_member =
         |service: &&pb::Service| name_of(service).starts_with(&format!("{}_", stack.name));
-    present
-        .of_stack(&stack.name)
+    cluster
+        .stack_services(&stack.name)
         .filter(is_member)
-        .filter(move |service| !wanted.contains(name_of(service)))
+        .filter(move |service| !defined.contains(name_of(service)))
 }

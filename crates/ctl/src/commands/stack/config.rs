@@ -1,9 +1,9 @@
-//! `stack config`
+//! `stack config`: validates the Compose files and prints the merged result.
 
 use cluster_client::Error;
 
-use super::compare::check;
-use super::files::{Files, refuse_missing, warn_of_missing};
+use super::compare::validate_stack;
+use super::files::{ComposeFileArgs, fail_if_missing, warn_if_missing};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -12,15 +12,15 @@ use crate::invocation::Invocation;
                   without the services of other profiles. Needs no cluster; errors, notices and \
                   exit codes are those of `stack deploy`."
 )]
-pub struct Args {
+pub struct StackConfigArgs {
     #[command(flatten)]
-    files: Files,
+    files: ComposeFileArgs,
 
     /// Images without a name are built, as with `stack deploy --build`
     #[arg(long)]
     build: bool,
 
-    /// Only warn about what a deploy needs and this machine lacks, such as the file of a secret
+    /// Only warn about missing local inputs of a deploy, such as the file of a secret
     #[arg(
         long,
         env = "CLUSTERCTL_LEGACY_DEFAULTS",
@@ -34,17 +34,19 @@ pub struct Args {
     quiet: bool,
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let mut project = args.files.read()?;
+pub fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let mut project = args.files.load_project()?;
     project.builds = args.build;
-    let stack = project.stack(invocation)?;
-    check(&stack)?;
+    let stack = project.to_stack_with_notices(invocation)?;
+    validate_stack(&stack)?;
     if !args.quiet {
-        invocation.printer.raw(cluster_compose::emit(&project.whole(&stack)).as_bytes())?;
+        invocation
+            .printer
+            .raw(cluster_compose::emit(&project.resolved_document(&stack)).as_bytes())?;
     }
     if args.allow_missing {
-        warn_of_missing(&stack.missing, invocation);
+        warn_if_missing(&stack.missing, invocation);
         return Ok(());
     }
-    refuse_missing(&stack.missing)
+    fail_if_missing(&stack.missing)
 }

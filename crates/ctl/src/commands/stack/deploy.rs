@@ -1,27 +1,30 @@
 //! `stack deploy [STACK]`
 //!
-//! *Flow.* Everything is read and checked first. Then networks, secrets and configs are made, volumes are updated,
-//! and the services follow, see `steps`.
+//! *Flow.* The command first reads and validates all input. It then creates networks, secrets and configs, updates
+//! volumes, and finally deploys the services (see `steps`).
 
-mod left;
 mod order;
+mod revisions;
 mod steps;
 
 use std::collections::BTreeMap;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{LABEL, Resolve, Stack, StoredFile};
+use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StoredFile};
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
-use cluster_values::secrets::kind_number;
+use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
-use self::steps::Deploy;
-use super::compare::{admit, gone, notices, place_by_role, refuse_ports_left_behind};
-use super::files::{Files, refuse_missing};
-use super::present::{Present, changed_configs, name_of, unseen_secrets};
+use self::steps::StackDeployment;
+use super::cluster_objects::{ClusterObjects, changed_configs, name_of, uncompared_secrets_notice};
+use super::compare::{
+    add_role_constraint, notices, orphaned_services, reject_orphan_conflicts,
+    validate_against_cluster,
+};
+use super::files::{ComposeFileArgs, fail_if_missing};
 use super::{build, forecast, protection, queue, routes, teardown};
-use crate::commands::service::converge::Patience;
+use crate::commands::service::converge::WaitArgs;
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::flags;
 use crate::invocation::Invocation;
@@ -33,9 +36,9 @@ use crate::invocation::Invocation;
                   Ctrl-C and --detach only end the wait; `clusterctl stack cancel` withdraws what has not begun. \
                   Volumes and their data are never removed."
 )]
-pub struct Args {
+pub struct StackDeployArgs {
     #[command(flatten)]
-    files: Files,
+    files: ComposeFileArgs,
 
     /// Build the images that the file says how to build, with this machine's Docker or Podman, and hand them to the
     /// workers
@@ -48,8 +51,8 @@ pub struct Args {
 
     /// When to look up what an image's tag leads to: at each deploy, for a new or changed image, or never. A service's
     /// `pull_policy` may ask for less
-    #[arg(long, value_name = "WHEN", default_value = "always", value_parser = flags::resolve())]
-    resolve_image: Resolve,
+    #[arg(long, value_name = "WHEN", default_value = "always", value_parser = flags::resolve_image_parser())]
+    resolve_image: ResolvePolicy,
 
     /// Send this machine's Docker logins for the images' registries to the workers that pull them
     #[arg(long)]
@@ -68,98 +71,100 @@ pub struct Args {
     dry_run: DryRun,
 
     #[command(flatten)]
-    pub(super) patience: Patience,
+    pub(super) patience: WaitArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let mut project = args.files.read()?;
+pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let mut project = args.files.load_project()?;
     project.builds = args.build;
-    // Mistakes in the file are told before anybody is asked.
-    let missing = project.read_alone()?.missing;
+    // Report errors in the file before contacting a manager.
+    let missing = project.to_stack_offline()?.missing;
     if !args.dry_run.dry_run {
-        refuse_missing(&missing)?;
+        fail_if_missing(&missing)?;
     }
     let mut client = invocation.client()?;
-    let mut present = Present::read(&mut client, false).await?;
+    let mut cluster = ClusterObjects::read(&mut client, false).await?;
     project.prunes = args.prune;
-    project.learn(&present);
+    project.set_cluster_objects(&cluster);
     project.check_writable_secrets(&mut client).await?;
-    let mut stack = project.stack(invocation)?;
+    let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {
-        if let Some(notice) = place_by_role(member, &present) {
-            invocation.printer.say(&format!("notice: {notice}"));
+        if let Some(notice) = add_role_constraint(member, &cluster) {
+            invocation.printer.message(&format!("notice: {notice}"));
         }
     }
-    let updates = protection::take_updates(&mut stack, &present);
-    admit(&stack, &present)?;
+    let updates = protection::take_updates(&mut stack, &cluster);
+    validate_against_cluster(&stack, &cluster)?;
     if !args.prune {
-        refuse_ports_left_behind(&stack, &present)?;
+        reject_orphan_conflicts(&stack, &cluster)?;
     }
-    notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
-    protection::notices(&updates).iter().for_each(|line| invocation.printer.say(line));
+    notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
+    protection::notices(&updates).iter().for_each(|line| invocation.printer.message(line));
     if args.dry_run.dry_run {
-        unseen_secrets(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
+        uncompared_secrets_notice(&stack, &cluster)
+            .iter()
+            .for_each(|line| invocation.printer.message(line));
         queue::report_waiting(&mut client, &stack.name, invocation).await?;
-        let changed = changed_configs(&stack, &present, &mut client).await?;
-        let changes = forecast::all_changes(&stack, &present, &changed, args.prune);
-        let routes = routes::changes(&stack, &present, args.prune);
+        let changed = changed_configs(&stack, &cluster, &mut client).await?;
+        let changes = forecast::all_changes(&stack, &cluster, &changed, args.prune);
+        let routes = routes::changes(&stack, &cluster, args.prune);
         let volumes = updates.iter().flat_map(|update| update.changes()).collect();
-        let plan = dry_run::Plan { changes, routes, volumes };
-        dry_run::show_all(invocation, &mut client, &args.dry_run, plan).await?;
-        return refuse_missing(&stack.missing);
+        let plan = dry_run::DryRunPlan { changes, routes, volumes };
+        dry_run::show_plan(invocation, &mut client, &args.dry_run, plan).await?;
+        return fail_if_missing(&stack.missing);
     }
-    // A Traefik that stays needs its files too.
-    refuse_missing(&stack.missing)?;
-    dry_run::refuse_invalid(&mut client, forecast::without_removals(&stack, &present)).await?;
-    build::images(&mut stack, invocation).await?;
-    // The later deploy wins. A change of the earlier one may have been made since the services were read.
+    // A Traefik service that is kept instead of being replaced by routes also needs its files.
+    fail_if_missing(&stack.missing)?;
+    dry_run::validate_changes(&mut client, forecast::without_removals(&stack, &cluster)).await?;
+    build::build_images(&mut stack, invocation).await?;
+    // The later deploy wins. A queued change of the earlier deploy may have been applied since the services were read.
     let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
     if !withdrawn.is_empty() {
-        present.reload_services(&mut client).await?;
+        cluster.reload_services(&mut client).await?;
     }
     for queued in withdrawn.iter().filter(|queued| queued.failure.is_empty()) {
         if stack.services.iter().all(|member| member.spec.name != queued.service) {
-            let what = queue::untouched(&queued.service, !queued.creates);
+            let status = queue::describe_skipped(&queued.service, !queued.creates);
             invocation
                 .printer
-                .say(&format!("notice: {what}: only an earlier deploy had queued it"));
+                .message(&format!("notice: {status}: only an earlier deploy had queued it"));
         }
     }
-    let gone: Vec<&pb::Service> = gone(&stack, &present).collect();
+    let orphans: Vec<&pb::Service> = orphaned_services(&stack, &cluster).collect();
     if args.prune {
-        Box::pin(teardown::remove_services(gone, &mut client, invocation)).await?;
+        Box::pin(teardown::remove_services(orphans, &mut client, invocation)).await?;
     } else {
-        for name in gone.into_iter().map(name_of) {
+        for name in orphans.into_iter().map(name_of) {
             let line = format!("notice: service {name} is not in the file; --prune removes it");
-            invocation.printer.say(&line);
+            invocation.printer.message(&line);
         }
     }
-    make_networks(&stack, &mut present, &mut client, invocation).await?;
-    let versions = store_files(&stack, &present, &mut client, invocation).await?;
+    create_networks(&stack, &mut cluster, &mut client, invocation).await?;
+    let versions = store_files(&stack, &cluster, &mut client, invocation).await?;
     protection::apply(&updates, &args.patience, &mut client, invocation).await?;
-    let mut deploy = Deploy::new(args, &stack, present, versions, client)?;
+    let mut deploy = StackDeployment::new(args, &stack, cluster, versions, client)?;
     deploy.write_all(invocation).await?;
     deploy.finish(invocation).await?;
     invocation.printer.data(&stack.name)
 }
 
-async fn make_networks(
+async fn create_networks(
     stack: &Stack,
-    present: &mut Present,
+    cluster: &mut ClusterObjects,
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     for request in &stack.networks {
-        if present.networks.iter().any(|known| known.name == request.name) {
+        if cluster.networks.iter().any(|existing| existing.name == request.name) {
             continue;
         }
         match client.create_network(request.clone()).await {
-            Ok(_) => invocation.printer.say(&format!("network {} is created", request.name)),
-            // Another deploy was quicker, perhaps of another file.
+            Ok(_) => invocation.printer.message(&format!("network {} is created", request.name)),
+            // A concurrent deploy, possibly of a different file, created the network first.
             Err(error) if error.code == Some(Code::NameTaken) => {
                 let request = control::ListNetworksRequest { stale: false };
-                present.networks = client.list_networks(request).await?.networks;
-                admit(stack, present)?;
+                cluster.networks = client.list_networks(request).await?.networks;
+                validate_against_cluster(stack, cluster)?;
             }
             Err(error) => {
                 let message = format!("network {}: {error}", request.name);
@@ -170,50 +175,53 @@ async fn make_networks(
     Ok(())
 }
 
-/// The versions that files have then. Services take them with their next update, not before.
+/// Stores the stack's secrets and configs, and returns their versions by kind and name. A service switches to a new
+/// version only with its next update.
 async fn store_files(
     stack: &Stack,
-    present: &Present,
+    cluster: &ClusterObjects,
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<BTreeMap<(i32, String), u32>, Error> {
     let mut versions = BTreeMap::new();
     for file in &stack.files {
-        let StoredFile { kind, name, content, template, place } = file.clone();
-        let (word, number) = (kind.name(), kind_number(kind));
-        let explain =
-            |error: Error| Error { message: format!("{place}: {word} {name}: {error}"), ..error };
-        let known = present.file(kind, &name).and_then(|known| known.versions.last());
-        if known.is_none() {
+        let StoredFile { kind, name, content, template, location: place } = file.clone();
+        let (kind_name, kind_id) = (kind.name(), file_kind_number(kind));
+        let add_context = |error: Error| Error {
+            message: format!("{place}: {kind_name} {name}: {error}"),
+            ..error
+        };
+        let latest = cluster.file(kind, &name).and_then(|latest| latest.versions.last());
+        if latest.is_none() {
             let request = control::CreateFileRequest {
-                kind: number,
+                kind: kind_id,
                 name: name.clone(),
-                labels: [(LABEL.to_owned(), stack.name.clone())].into(),
+                labels: [(STACK_LABEL.to_owned(), stack.name.clone())].into(),
                 content: content.clone(),
                 template,
             };
             match client.create_file(request).await {
                 Ok(_) => {
-                    invocation.printer.say(&format!("{word} {name} is created"));
-                    versions.insert((number, name), 1);
+                    invocation.printer.message(&format!("{kind_name} {name} is created"));
+                    versions.insert((kind_id, name), 1);
                     continue;
                 }
-                // Another deploy was quicker, perhaps with another content.
+                // A concurrent deploy created the file first, possibly with different content.
                 Err(error) if error.code == Some(Code::NameTaken) => {}
-                Err(error) => return Err(explain(error)),
+                Err(error) => return Err(add_context(error)),
             }
         }
         let request = control::UpdateFileRequest {
-            kind: number,
+            kind: kind_id,
             name: name.clone(),
             content,
             keep_services: true,
         };
-        let version = client.update_file(request).await.map_err(explain)?.version;
-        if known != Some(&version) {
-            invocation.printer.say(&format!("{word} {name} has a new version"));
+        let version = client.update_file(request).await.map_err(add_context)?.version;
+        if latest != Some(&version) {
+            invocation.printer.message(&format!("{kind_name} {name} has a new version"));
         }
-        versions.insert((number, name), version);
+        versions.insert((kind_id, name), version);
     }
     Ok(versions)
 }

@@ -1,4 +1,4 @@
-//! `stack diff [STACK]`
+//! `stack diff [STACK]`: shows the changes that a deploy would apply.
 
 use std::collections::BTreeSet;
 
@@ -9,23 +9,26 @@ use cluster_pb::types::v1 as pb;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 use serde::Serialize;
 
-use super::compare::{admit, gone, is_kept, notices, place_by_role, wanted};
-use super::files::{Files, warn_of_missing};
-use super::present::{Present, changed_configs, name_of, unseen_secrets};
+use super::cluster_objects::{ClusterObjects, changed_configs, name_of, uncompared_secrets_notice};
+use super::compare::{
+    add_role_constraint, desired_spec, keeps_file_version, notices, orphaned_services,
+    validate_against_cluster,
+};
+use super::files::{ComposeFileArgs, warn_if_missing};
 use super::{protection, queue};
-use crate::commands::service::diff::{Difference, differences, table_rows};
+use crate::commands::service::diff::{FieldDifference, differences, table_rows};
 use crate::commands::service::routing;
 use crate::invocation::Invocation;
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, Table};
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Changes nothing. `stack deploy --dry-run` shows which tasks would start, stop and move. Contents of \
                   secrets cannot be read, so a changed one is only seen by `stack deploy`."
 )]
-pub struct Args {
+pub struct StackDiffArgs {
     #[command(flatten)]
-    files: Files,
+    files: ComposeFileArgs,
 
     /// As with `stack deploy --prune`: services that the file does not have any more are removed
     #[arg(long)]
@@ -33,7 +36,7 @@ pub struct Args {
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Serialize)]
@@ -44,88 +47,91 @@ struct StackDiffView {
 
 #[derive(Serialize)]
 struct ChangeView {
-    /// service, network, volume, secret or config
+    /// The object's kind: `service`, `network`, `volume`, `secret` or `config`.
     kind: &'static str,
     name: String,
-    /// create, update, remove, or leave: `stack deploy --prune` removes it
+    /// One of `create`, `update`, `remove` and `leave`. `leave` marks a service that only `stack deploy --prune`
+    /// removes.
     action: &'static str,
-    /// Of a service or volume that is updated, and the routes of a new one.
-    differences: Vec<Difference>,
+    /// The changed fields of an updated service or volume, or the routes of a new service.
+    differences: Vec<FieldDifference>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let mut project = args.files.read()?;
-    warn_of_missing(&project.read_alone()?.missing, invocation);
+pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let mut project = args.files.load_project()?;
+    warn_if_missing(&project.to_stack_offline()?.missing, invocation);
     let mut client = invocation.client()?;
-    let present = Present::read(&mut client, false).await?;
+    let cluster = ClusterObjects::read(&mut client, false).await?;
     project.prunes = args.prune;
-    project.learn(&present);
+    project.set_cluster_objects(&cluster);
     project.check_writable_secrets(&mut client).await?;
-    let mut stack = project.stack(invocation)?;
+    let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {
-        place_by_role(member, &present);
+        add_role_constraint(member, &cluster);
     }
-    let updates = protection::take_updates(&mut stack, &present);
-    admit(&stack, &present)?;
-    notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
-    protection::notices(&updates).iter().for_each(|line| invocation.printer.say(line));
+    let updates = protection::take_updates(&mut stack, &cluster);
+    validate_against_cluster(&stack, &cluster)?;
+    notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
+    protection::notices(&updates).iter().for_each(|line| invocation.printer.message(line));
     queue::report_waiting(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
-    let mut note = |kind, name: &str, action, differences| {
+    let mut record = |kind, name: &str, action, differences| {
         changes.push(ChangeView { kind, name: name.to_owned(), action, differences });
     };
     for network in &stack.networks {
-        if present.networks.iter().all(|known| known.name != network.name) {
-            note("network", &network.name, "create", Vec::new());
+        if cluster.networks.iter().all(|existing| existing.name != network.name) {
+            record("network", &network.name, "create", Vec::new());
         }
     }
     for file in &stack.files {
-        if present.file(file.kind, &file.name).is_none() {
-            note(file.kind.name(), &file.name, "create", Vec::new());
+        if cluster.file(file.kind, &file.name).is_none() {
+            record(file.kind.name(), &file.name, "create", Vec::new());
         }
     }
-    let changed = changed_configs(&stack, &present, &mut client).await?;
+    let changed = changed_configs(&stack, &cluster, &mut client).await?;
     for (_, name) in &changed {
-        note(FileKind::Config.name(), name, "update", Vec::new());
+        record(FileKind::Config.name(), name, "update", Vec::new());
     }
     for update in &updates {
         let changes = update.changes().into_iter();
-        let differences = changes.map(|it| difference(it.field, it.from, it.to)).collect();
-        note("volume", update.name(), "update", differences);
+        let differences =
+            changes.map(|change| difference(change.field, change.from, change.to)).collect();
+        record("volume", update.name(), "update", differences);
     }
     let changed = BTreeSet::from_iter(changed);
-    let is_kept = is_kept(&stack, &present);
+    let keeps_version = keeps_file_version(&stack, &cluster);
     for member in &stack.services {
-        let existing = present.service(&member.spec.name);
-        let spec = wanted(member, existing, |used| {
-            !changed.contains(&(used.kind, used.name.clone())) && is_kept(used)
+        let existing = cluster.service(&member.spec.name);
+        let spec = desired_spec(member, existing, |file_use| {
+            !changed.contains(&(file_use.kind, file_use.name.clone())) && keeps_version(file_use)
         });
         let name = &member.spec.name;
-        let routed = existing.and_then(|service| service.routing.as_ref());
-        let of_routes = routing::changes(name, routed, &member.routing).into_iter();
-        let of_routes = of_routes.map(|it| difference(it.field, it.from, it.to));
+        let old_routing = existing.and_then(|service| service.routing.as_ref());
+        let route_diffs = routing::changes(name, old_routing, &member.routing).into_iter();
+        let route_diffs =
+            route_diffs.map(|change| difference(change.field, change.from, change.to));
         let Some(before) = existing.and_then(|service| service.spec.clone()) else {
-            note("service", name, "create", of_routes.collect());
+            record("service", name, "create", route_diffs.collect());
             continue;
         };
-        let mut differences = differences(&view(before), &view(spec))?;
-        differences.extend(of_routes);
+        let mut differences = differences(&spec_view(before), &spec_view(spec))?;
+        differences.extend(route_diffs);
         if !differences.is_empty() {
-            note("service", name, "update", differences);
+            record("service", name, "update", differences);
         }
     }
-    for service in gone(&stack, &present) {
+    for service in orphaned_services(&stack, &cluster) {
         let action = if args.prune { "remove" } else { "leave" };
-        note("service", name_of(service), action, Vec::new());
+        record("service", name_of(service), action, Vec::new());
     }
     let view = StackDiffView { stack: stack.name.clone(), changes };
     let printer = &mut invocation.printer;
-    unseen_secrets(&stack, &present).iter().for_each(|line| printer.say(line));
-    if args.output == Format::Json {
+    uncompared_secrets_notice(&stack, &cluster).iter().for_each(|line| printer.message(line));
+    if args.output == OutputFormat::Json {
         return printer.json(&view);
     }
     if view.changes.is_empty() {
-        printer.say("the cluster is as the file says");
+        printer.message("the cluster is as the file says");
         return Ok(());
     }
     let mut table = Table::new(["CHANGE", "OBJECT", "FIELD", "FROM", "TO"]);
@@ -142,15 +148,15 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     printer.table(&table)
 }
 
-fn difference(field: &str, from: String, to: String) -> Difference {
-    let side = |text: String| (!text.is_empty()).then(|| text.into());
-    Difference { field: field.to_owned(), from: side(from), to: side(to) }
+fn difference(field: &str, from: String, to: String) -> FieldDifference {
+    let non_empty = |text: String| (!text.is_empty()).then(|| text.into());
+    FieldDifference { field: field.to_owned(), from: non_empty(from), to: non_empty(to) }
 }
 
-/// The spec alone, with defaults written out.
-fn view(spec: pb::ServiceSpec) -> ServiceView {
+/// Returns a view that contains only the spec, with defaults filled in.
+fn spec_view(spec: pb::ServiceSpec) -> ServiceView {
     let spec = match service_spec_from_pb(spec.clone()) {
-        Ok(read) => service_spec_to_pb(&read),
+        Ok(decoded) => service_spec_to_pb(&decoded),
         Err(_) => spec,
     };
     let (ports, desired) = (spec.ports.clone(), spec.replicas);

@@ -1,30 +1,31 @@
-//! Finding and reading Compose files.
+//! Finds and reads Compose files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{self, Notice, Stack, Surroundings};
+use cluster_compose::stack::{self, Stack, StackContext, StackNotice};
 use cluster_compose::{
-    Loaded, Node, Outside, Problem, Source, SourcePlace, Unset, keep_services, load, read_env_file,
+    ComposeError, ComposeSource, LoadContext, LoadedProject, SourceLocation, UnsetVariable,
+    YamlNode, keep_services, load, read_env_file,
 };
 use cluster_model::ClusterVersion;
 use cluster_model::validate;
 use cluster_pb::control::v1::{ListManagersRequest, ListManagersResponse};
 use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
 
-use super::present::Present;
+use super::cluster_objects::ClusterObjects;
 use crate::invocation::Invocation;
 
-/// In the order in which Compose looks for them; each may have a second one on top.
-const NAMES: [&str; 4] =
+/// Default file names, in the order in which Compose searches for them. Each may have an `.override` file.
+const DEFAULT_FILE_NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-const BYTES_MAX: u64 = 16 << 20;
-const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+const MAX_FILE_BYTES: u64 = 16 << 20;
+const PROJECT_NAME_VAR: &str = "COMPOSE_PROJECT_NAME";
 
 #[derive(Clone, Debug, clap::Args)]
-pub struct Files {
+pub struct ComposeFileArgs {
     /// Name of the stack (default: `name:` in the file, else the name of its folder)
     #[arg(value_name = "STACK")]
     stack: Option<String>,
@@ -43,27 +44,27 @@ pub struct Files {
     profile: Vec<String>,
 }
 
-/// A Compose file, read.
-pub struct Project {
+/// The loaded Compose files of a stack, with the context that is needed to interpret them.
+pub struct ComposeProject {
     pub name: String,
-    pub loaded: Loaded,
-    folder: PathBuf,
+    pub loaded: LoadedProject,
+    dir: PathBuf,
     variables: BTreeMap<String, String>,
     profiles: Vec<String>,
-    /// Images that the file says how to build are built.
+    /// Whether images with a `build` section are built (`--build`).
     pub builds: bool,
-    /// Services that the file no longer has are removed.
+    /// Whether services that the file no longer defines are removed (`--prune`).
     pub prunes: bool,
-    /// False if a manager is known to be of a release without writable secrets.
+    /// False if a manager is known to run a release without writable secrets.
     allows_writable_secrets: bool,
-    /// Those that the cluster has, once it was asked.
+    /// Names of the volumes in the cluster. Empty until the cluster has been queried.
     pub volumes: BTreeSet<String>,
     services: Vec<Service>,
 }
 
-impl Files {
-    /// As if a command line had named them.
-    pub fn of(application: &cluster_import::Application) -> Self {
+impl ComposeFileArgs {
+    /// Returns the arguments that select the Compose files of an imported application.
+    pub fn from_application(application: &cluster_import::Application) -> Self {
         Self {
             stack: Some(application.name.clone()),
             files: application.files.clone(),
@@ -72,61 +73,62 @@ impl Files {
         }
     }
 
-    pub fn read(&self) -> Result<Project, Error> {
+    pub fn load_project(&self) -> Result<ComposeProject, Error> {
         let files = match self.files.as_slice() {
-            [] => self.chosen()?,
+            [] => self.default_files()?,
             files => files.to_vec(),
         };
-        // Paths count from the folder of the first file; of standard input, from this one.
+        // Relative paths start from the directory of the first file, or from the current directory for standard input.
         let first = files.first().and_then(|file| file.parent()).unwrap_or(Path::new(""));
-        let folder = if first == Path::new("") { PathBuf::from(".") } else { first.to_owned() };
-        let (mut variables, unset) = self.variables(&folder)?;
-        let known = |name: &str| variable(&variables, name);
+        let dir = if first == Path::new("") { PathBuf::from(".") } else { first.to_owned() };
+        let (mut variables, unset) = self.read_env_files(&dir)?;
+        let lookup = |name: &str| lookup_variable(&variables, name);
         let mut sources = Vec::new();
         for file in &files {
             let (name, text) = match file.to_str() {
-                Some("-") => ("standard input".to_owned(), text(std::io::stdin())),
-                _ => (file.display().to_string(), open(file)),
+                Some("-") => ("standard input".to_owned(), read_text(std::io::stdin())),
+                _ => (file.display().to_string(), read_path(file)),
             };
             let text = text.map_err(|problem| Error::usage(format!("{name}: {problem}")))?;
-            sources.push(Source { name, text });
+            sources.push(ComposeSource { name, text });
         }
-        let read = |path: &str| open(&folder.join(path));
-        let loaded =
-            load(&sources, &Outside { variables: &known, read: &read }).map_err(refused)?;
-        let named = loaded.root.map().and_then(|root| root.text("name")).map(str::to_owned);
-        let name = self.stack.clone().or_else(|| known(PROJECT_NAME)).or(named);
-        let name = name.map_or_else(|| name_of(&folder), Ok)?;
-        // Names of objects begin with it.
+        let read_file = |path: &str| read_path(&dir.join(path));
+        let loaded = load(&sources, &LoadContext { variables: &lookup, read_file: &read_file })
+            .map_err(usage_error)?;
+        let name_in_file = loaded.root.map().and_then(|root| root.text("name")).map(str::to_owned);
+        let name = self.stack.clone().or_else(|| lookup(PROJECT_NAME_VAR)).or(name_in_file);
+        let name = name.map_or_else(|| name_from_dir(&dir), Ok)?;
+        // The stack's name is the prefix of its objects' names, so it must be valid as such.
         if validate::name("", &format!("{name}_x")).is_err() {
             let message = format!("`{name}` is no name for a stack");
             return Err(Error::usage(message)
                 .hint("use up to 61 letters, digits and inner `-`, `_` or `.`, such as shop"));
         }
-        // The file may use its own name, which is only known once it was read.
-        let is_used = loaded.unset.iter().any(|unset| unset.name == PROJECT_NAME);
-        let loaded = match is_used {
-            false => loaded,
-            true => {
-                variables.insert(PROJECT_NAME.to_owned(), name.clone());
-                let known = |name: &str| variable(&variables, name);
-                load(&sources, &Outside { variables: &known, read: &read }).map_err(refused)?
-            }
+        // The file may refer to its own project name, which is only known after the file was read once.
+        let is_used = loaded.unset.iter().any(|unset| unset.name == PROJECT_NAME_VAR);
+        let loaded = if is_used {
+            variables.insert(PROJECT_NAME_VAR.to_owned(), name.clone());
+            let lookup = |name: &str| lookup_variable(&variables, name);
+            load(&sources, &LoadContext { variables: &lookup, read_file: &read_file })
+                .map_err(usage_error)?
+        } else {
+            loaded
         };
-        let loaded = Loaded { unset: unset.into_iter().chain(loaded.unset).collect(), ..loaded };
-        let known = |name: &str| variable(&variables, name);
+        let loaded =
+            LoadedProject { unset: unset.into_iter().chain(loaded.unset).collect(), ..loaded };
+        let lookup = |name: &str| lookup_variable(&variables, name);
         let profiles = match self.profile.as_slice() {
-            // Where nobody names one, services with the profile '' are meant, as in Compose.
+            // As in Compose, if no profile is selected, services with the profile '' are enabled.
             [] => {
-                let listed = known("COMPOSE_PROFILES").unwrap_or_default();
-                listed.split(',').map(|name| name.trim().to_owned()).collect()
+                let list = lookup("COMPOSE_PROFILES").unwrap_or_default();
+                list.split(',').map(|name| name.trim().to_owned()).collect()
             }
             profiles => profiles.to_vec(),
         };
-        Ok(Project {
+        Ok(ComposeProject {
             name,
             loaded,
-            folder,
+            dir,
             variables,
             profiles,
             builds: false,
@@ -137,21 +139,26 @@ impl Files {
         })
     }
 
-    /// Those that `COMPOSE_FILE` names, or else what lies in this folder.
-    fn chosen(&self) -> Result<Vec<PathBuf>, Error> {
-        let (variables, _) = self.variables(Path::new(""))?;
-        let known = |name: &str| variable(&variables, name).filter(|value| !value.is_empty());
-        let Some(listed) = known("COMPOSE_FILE") else { return found() };
-        let separator = known("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
-        Ok(listed.split(&separator).map(PathBuf::from).collect())
+    /// Returns the files that `COMPOSE_FILE` lists, or else the default files in the current directory or its parents.
+    fn default_files(&self) -> Result<Vec<PathBuf>, Error> {
+        let (variables, _) = self.read_env_files(Path::new(""))?;
+        let lookup =
+            |name: &str| lookup_variable(&variables, name).filter(|value| !value.is_empty());
+        let Some(list) = lookup("COMPOSE_FILE") else { return find_compose_files() };
+        let separator = lookup("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
+        Ok(list.split(&separator).map(PathBuf::from).collect())
     }
 
-    /// The shell's come first, then those of the files; and what these use without having it.
-    fn variables(&self, folder: &Path) -> Result<(BTreeMap<String, String>, Vec<Unset>), Error> {
+    /// Reads the env files. Returns their variables, and the unset variables that they refer to. In lookups, the
+    /// process environment takes precedence over these files.
+    fn read_env_files(
+        &self,
+        dir: &Path,
+    ) -> Result<(BTreeMap<String, String>, Vec<UnsetVariable>), Error> {
         let files = match self.env_file.as_slice() {
-            // As in Compose: that of this folder has the last word.
+            // As in Compose, the `.env` of the current directory takes precedence.
             [] => {
-                let mut files = vec![folder.join(".env"), PathBuf::from(".env")];
+                let mut files = vec![dir.join(".env"), PathBuf::from(".env")];
                 files.dedup_by_key(|file| file.canonicalize().ok());
                 files.retain(|file| file.is_file());
                 files
@@ -160,66 +167,75 @@ impl Files {
         };
         let (mut variables, mut unset) = (BTreeMap::new(), Vec::new());
         for file in files {
-            let shown = file.strip_prefix(".").unwrap_or(&file).display();
+            let path = file.strip_prefix(".").unwrap_or(&file).display();
             let text =
-                open(&file).map_err(|problem| Error::usage(format!("{shown}: {problem}")))?;
-            let read = {
-                let known = |name: &str| variable(&variables, name);
-                read_env_file(&text, &known)
-                    .map_err(|(line, problem)| Error::usage(format!("{shown}:{line}: {problem}")))?
+                read_path(&file).map_err(|problem| Error::usage(format!("{path}: {problem}")))?;
+            let parsed = {
+                let lookup = |name: &str| lookup_variable(&variables, name);
+                read_env_file(&text, &lookup)
+                    .map_err(|(line, problem)| Error::usage(format!("{path}:{line}: {problem}")))?
             };
-            let place = |line| SourcePlace { file: shown.to_string().into(), line };
-            let names = read.unset.into_iter();
-            let dollar = Unset::IN_QUOTES;
-            unset.extend(names.map(|(line, name)| Unset { name, place: place(line), dollar }));
-            variables.extend(read.pairs.into_iter().filter_map(|(key, value)| Some((key, value?))));
+            let location = |line| SourceLocation { file: path.to_string().into(), line };
+            let names = parsed.unset.into_iter();
+            let dollar = UnsetVariable::ENV_FILE_HINT;
+            unset.extend(names.map(|(line, name)| UnsetVariable {
+                name,
+                location: location(line),
+                escape_hint: dollar,
+            }));
+            variables
+                .extend(parsed.pairs.into_iter().filter_map(|(key, value)| Some((key, value?))));
         }
         Ok((variables, unset))
     }
 }
 
-impl Project {
-    /// The file as it is understood, also where it takes values from outside, with what the stack has of it.
-    pub fn whole(&self, stack: &Stack) -> Node {
+impl ComposeProject {
+    /// Returns the resolved Compose document. It has only the services that `stack` contains, and `environment` entries
+    /// without a value are filled in from the variables.
+    pub fn resolved_document(&self, stack: &Stack) -> YamlNode {
         let mut root = self.loaded.root.clone();
-        keep_services(&mut root, |key| stack.has(key));
-        let name = root.made_text(&self.name);
+        keep_services(&mut root, |key| stack.has_service(key));
+        let name = root.with_text(&self.name);
         if let Some(map) = root.map_mut() {
-            map.put_first("name", name);
+            map.insert_first("name", name);
         }
         let services = root.map_mut().and_then(|root| root.get_mut("services")?.map_mut());
         for (_, service) in services.into_iter().flat_map(|services| services.iter_mut()) {
-            let own =
+            let env =
                 service.map_mut().and_then(|service| service.get_mut("environment")?.map_mut());
-            for (key, node) in own.into_iter().flat_map(|own| own.iter_mut()) {
-                if let Some(value) = variable(&self.variables, key).filter(|_| node.is_null()) {
-                    *node = node.made_text(value);
+            for (key, node) in env.into_iter().flat_map(|env| env.iter_mut()) {
+                if let Some(value) =
+                    lookup_variable(&self.variables, key).filter(|_| node.is_null())
+                {
+                    *node = node.with_text(value);
                 }
             }
         }
         root
     }
 
-    /// What it asks for.
-    pub fn read(&self) -> Result<Stack, Error> {
-        self.with_surroundings(|around| stack::read(&self.loaded.root, around)).map_err(refused)
+    /// Converts the Compose files to the stack that they define.
+    pub fn to_stack(&self) -> Result<Stack, Error> {
+        self.with_context(|context| stack::read(&self.loaded.root, context)).map_err(usage_error)
     }
 
-    /// The same before the cluster was asked. It may have the volume of a folder that is too large to send along.
-    pub fn read_alone(&self) -> Result<Stack, Error> {
+    /// Like [`Self::to_stack`], but for use before the cluster was queried. It assumes that the volumes for writable
+    /// directories exist, because the cluster may have the volume of a directory that is too large to upload.
+    pub fn to_stack_offline(&self) -> Result<Stack, Error> {
         let root = &self.loaded.root;
-        let read = self.with_surroundings(|around| {
-            let volumes = &stack::written_folders(root, around);
-            stack::read(root, &Surroundings { volumes, ..*around })
+        let result = self.with_context(|context| {
+            let volumes = &stack::writable_dir_volumes(root, context);
+            stack::read(root, &StackContext { volumes, ..*context })
         });
-        read.map_err(refused)
+        result.map_err(usage_error)
     }
 
-    pub fn with_surroundings<T>(&self, read: impl FnOnce(&Surroundings<'_>) -> T) -> T {
-        let variables = |name: &str| variable(&self.variables, name);
-        let around = Surroundings {
+    pub fn with_context<T>(&self, read: impl FnOnce(&StackContext<'_>) -> T) -> T {
+        let variables = |name: &str| lookup_variable(&self.variables, name);
+        let context = StackContext {
             name: &self.name,
-            folder: &self.folder,
+            dir: &self.dir,
             variables: &variables,
             profiles: &self.profiles,
             builds: self.builds,
@@ -228,42 +244,47 @@ impl Project {
             prunes: self.prunes,
             allows_writable_secrets: self.allows_writable_secrets,
         };
-        read(&around)
+        read(&context)
     }
 
-    /// From now on it is read beside what the cluster has.
-    pub fn learn(&mut self, present: &Present) {
-        self.volumes = present.volumes.iter().map(|volume| volume.name.clone()).collect();
-        self.services.clone_from(&present.services);
+    /// Records the cluster's volumes and services, which later conversions to a stack take into account.
+    pub fn set_cluster_objects(&mut self, cluster: &ClusterObjects) {
+        self.volumes = cluster.volumes.iter().map(|volume| volume.name.clone()).collect();
+        self.services.clone_from(&cluster.services);
     }
 
     /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise private files stay configs, so
     /// that the stack can also be deployed during an upgrade.
     pub async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
-        // A deployed secret shows that they are accepted, and must not turn into a config that users can read.
-        let is_in_use = self.services.iter().flat_map(|it| &it.spec).any(has_writable_secret);
-        if !is_in_use && self.read()?.services.iter().any(|it| has_writable_secret(&it.spec)) {
-            let listed = client.list_managers(ListManagersRequest::default()).await?;
-            self.allows_writable_secrets = !has_manager_before_0_4(&listed);
+        // A deployed writable secret proves that they are accepted, and must not turn into a config that users can
+        // read.
+        let is_in_use =
+            self.services.iter().flat_map(|service| &service.spec).any(has_writable_secret);
+        if !is_in_use
+            && self.to_stack()?.services.iter().any(|service| has_writable_secret(&service.spec))
+        {
+            let response = client.list_managers(ListManagersRequest::default()).await?;
+            self.allows_writable_secrets = !has_manager_before_0_4(&response);
         }
         Ok(())
     }
 
-    /// As [`Self::read`], and prints each deviation from the file.
-    pub fn stack(&self, invocation: &mut Invocation) -> Result<Stack, Error> {
+    /// Like [`Self::to_stack`], but also prints a warning or notice for each deviation from the file.
+    pub fn to_stack_with_notices(&self, invocation: &mut Invocation) -> Result<Stack, Error> {
         let unset = self.loaded.unset.iter();
         let unset: Vec<String> =
-            unset.map(|unset| format!("{}: {}", unset.place, unset.effect())).collect();
+            unset.map(|unset| format!("{}: {}", unset.location, unset.message())).collect();
         for line in &unset {
-            invocation.printer.say(&format!("warning: {line}"));
+            invocation.printer.message(&format!("warning: {line}"));
         }
-        let stack = self.read()?;
-        // Services may have the same file of variables as the Compose file.
-        let is_reported =
-            |notice: &Notice| unset.contains(&format!("{}: {}", notice.at, notice.effect));
+        let stack = self.to_stack()?;
+        // Services may use the same env file as the Compose file, so skip notices that repeat a warning above.
+        let is_reported = |notice: &StackNotice| {
+            unset.contains(&format!("{}: {}", notice.location, notice.message))
+        };
         let notices = stack.notices.iter().filter(|notice| !is_reported(notice));
         for line in notice_lines(notices) {
-            invocation.printer.say(&format!("notice: {line}"));
+            invocation.printer.message(&format!("notice: {line}"));
         }
         Ok(stack)
     }
@@ -273,110 +294,111 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
     let containers = spec.task.iter().flat_map(|task| &task.container);
     let options = containers.flat_map(|container| &container.options);
     let mut files = options.flat_map(|options| &options.files);
-    files.any(|using| using.writable && using.kind() == FileKind::Secret)
+    files.any(|file_use| file_use.writable && file_use.kind() == FileKind::Secret)
 }
 
 /// A new leader does not know the version of a manager that is down, but it knows the command set. Older managers
 /// report only versions.
-fn has_manager_before_0_4(listed: &ListManagersResponse) -> bool {
+fn has_manager_before_0_4(response: &ListManagersResponse) -> bool {
     let is_older =
         |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
     // A leader reports 0 for a few seconds after it finds that a manager has not yet responded.
-    (ClusterVersion::V0_2..ClusterVersion::V0_4).contains(&listed.common_command_set.into())
-        || listed.managers.iter().any(|manager| is_older(&manager.version))
+    (ClusterVersion::V0_2..ClusterVersion::V0_4).contains(&response.common_command_set.into())
+        || response.managers.iter().any(|manager| is_older(&manager.version))
 }
 
-/// What a deploy cannot do without.
-pub fn refuse_missing(missing: &[Problem]) -> Result<(), Error> {
-    let all: Vec<String> = missing.iter().map(ToString::to_string).collect();
-    if all.is_empty() { Ok(()) } else { Err(Error::usage(all.join("; "))) }
+/// Fails if local inputs that a deploy needs are missing.
+pub fn fail_if_missing(missing: &[ComposeError]) -> Result<(), Error> {
+    let messages: Vec<String> = missing.iter().map(ToString::to_string).collect();
+    if messages.is_empty() { Ok(()) } else { Err(Error::usage(messages.join("; "))) }
 }
 
-/// For commands that can do without what is missing.
-pub fn warn_of_missing(missing: &[Problem], invocation: &mut Invocation) {
+/// Warns about missing local inputs, for commands that do not need them.
+pub fn warn_if_missing(missing: &[ComposeError], invocation: &mut Invocation) {
     for missing in missing {
-        invocation.printer.say(&format!("warning: `stack deploy` refuses this: {missing}"));
+        invocation.printer.message(&format!("warning: `stack deploy` refuses this: {missing}"));
     }
 }
 
-const OTHERS_NAMED: usize = 12;
+/// Maximum number of locations that a notice lists after the first one.
+const MAX_EXTRA_LOCATIONS: usize = 12;
 
-/// A line for each effect, with the first place that it is about.
-fn notice_lines<'a>(notices: impl Iterator<Item = &'a Notice>) -> Vec<String> {
+/// Returns one line for each distinct effect, with the locations that cause it.
+fn notice_lines<'a>(notices: impl Iterator<Item = &'a StackNotice>) -> Vec<String> {
     let mut effects: Vec<(&str, Vec<&str>)> = Vec::new();
-    for Notice { at, effect } in notices {
-        match effects.iter_mut().find(|(known, _)| known == effect) {
-            Some((_, places)) if places.contains(&at.as_str()) => {}
-            Some((_, places)) => places.push(at),
+    for StackNotice { location: at, message: effect } in notices {
+        match effects.iter_mut().find(|(other, _)| other == effect) {
+            Some((_, locations)) if locations.contains(&at.as_str()) => {}
+            Some((_, locations)) => locations.push(at),
             None => effects.push((effect, vec![at])),
         }
     }
-    let line = |(effect, places): (&str, Vec<&str>)| match places.as_slice() {
+    let line = |(effect, locations): (&str, Vec<&str>)| match locations.as_slice() {
         ["", ..] | [] => effect.to_owned(),
         [first, others @ ..] => {
-            // The line of the first is enough to find them all.
-            let keys = others.iter().take(OTHERS_NAMED);
+            // Only the first location keeps its file and line, which is enough to find the others.
+            let keys = others.iter().take(MAX_EXTRA_LOCATIONS);
             let keys = keys.map(|at| at.rsplit_once(": ").map_or(*at, |(_, key)| key));
-            let mut named: Vec<String> =
+            let mut labels: Vec<String> =
                 [*first].into_iter().chain(keys).map(str::to_owned).collect();
-            if let Some(more @ 1..) = others.len().checked_sub(OTHERS_NAMED) {
-                named.push(format!("and {more} more"));
+            if let Some(more @ 1..) = others.len().checked_sub(MAX_EXTRA_LOCATIONS) {
+                labels.push(format!("and {more} more"));
             }
-            format!("{}: {effect}", named.join(", "))
+            format!("{}: {effect}", labels.join(", "))
         }
     };
     effects.into_iter().map(line).collect()
 }
 
-pub fn refused(problem: Problem) -> Error {
+pub fn usage_error(problem: ComposeError) -> Error {
     Error::usage(problem.to_string())
 }
 
-fn variable(of_files: &BTreeMap<String, String>, name: &str) -> Option<String> {
-    std::env::var(name).ok().or_else(|| of_files.get(name).cloned())
+fn lookup_variable(from_files: &BTreeMap<String, String>, name: &str) -> Option<String> {
+    std::env::var(name).ok().or_else(|| from_files.get(name).cloned())
 }
 
-fn found() -> Result<Vec<PathBuf>, Error> {
-    // As Compose: the nearest folder, from this one on up.
-    let whole = std::env::current_dir().unwrap_or_default();
-    let folders = whole.ancestors().scan(PathBuf::new(), |way, _| {
-        let folder = way.clone();
-        way.push("..");
-        Some(folder)
+fn find_compose_files() -> Result<Vec<PathBuf>, Error> {
+    // As in Compose, search the current directory and then its parents.
+    let cwd = std::env::current_dir().unwrap_or_default();
+    let dirs = cwd.ancestors().scan(PathBuf::new(), |relative, _| {
+        let dir = relative.clone();
+        relative.push("..");
+        Some(dir)
     });
-    let found = folders.flat_map(|folder| NAMES.map(|name| (folder.clone(), name)));
-    let (folder, first) =
-        found.into_iter().find(|(folder, name)| folder.join(name).is_file()).ok_or_else(|| {
-            let names = NAMES.join(", ");
+    let candidates = dirs.flat_map(|dir| DEFAULT_FILE_NAMES.map(|name| (dir.clone(), name)));
+    let (dir, first) =
+        candidates.into_iter().find(|(dir, name)| dir.join(name).is_file()).ok_or_else(|| {
+            let names = DEFAULT_FILE_NAMES.join(", ");
             Error::usage(format!("neither this folder nor those around it have one of {names}"))
                 .hint("name a file with -c")
         })?;
-    let mut files = vec![folder.join(first)];
-    if let Some((stem, end)) = first.rsplit_once('.') {
-        let over = folder.join(format!("{stem}.override.{end}"));
-        files.extend(over.is_file().then_some(over));
+    let mut files = vec![dir.join(first)];
+    if let Some((stem, extension)) = first.rsplit_once('.') {
+        let override_file = dir.join(format!("{stem}.override.{extension}"));
+        files.extend(override_file.is_file().then_some(override_file));
     }
     Ok(files)
 }
 
-fn open(path: &Path) -> Result<String, String> {
+fn read_path(path: &Path) -> Result<String, String> {
     let file = fs::File::open(path).map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => "there is no such file".to_owned(),
         _ => error.to_string(),
     })?;
-    text(file)
+    read_text(file)
 }
 
-fn text(source: impl std::io::Read) -> Result<String, String> {
-    cluster_input::text::read(source.take(BYTES_MAX + 2), BYTES_MAX)
+fn read_text(source: impl std::io::Read) -> Result<String, String> {
+    cluster_input::text::read(source.take(MAX_FILE_BYTES + 2), MAX_FILE_BYTES)
         .map_err(|error| error.to_string())
 }
 
-/// As Compose makes a name of a folder's.
-fn name_of(folder: &Path) -> Result<String, Error> {
-    let whole = fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
+/// Derives the stack's name from a directory name, as Compose does.
+fn name_from_dir(dir: &Path) -> Result<String, Error> {
+    let absolute = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
     let name =
-        whole.file_name().map(|name| name.to_string_lossy().to_lowercase()).unwrap_or_default();
+        absolute.file_name().map(|name| name.to_string_lossy().to_lowercase()).unwrap_or_default();
     let name: String =
         name.chars().filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).collect();
     match name.trim_matches(['-', '_']) {

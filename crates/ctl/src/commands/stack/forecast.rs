@@ -1,4 +1,4 @@
-//! A deploy as changes that managers can plan without doing them.
+//! Converts a deploy into a list of changes that the managers can simulate without applying them.
 
 use std::collections::BTreeSet;
 
@@ -9,27 +9,27 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
 
-use super::compare::{gone, is_kept, wanted};
-use super::fixed::is_made_anew;
-use super::present::{Present, stack_of};
-use super::routes::is_in_the_way;
+use super::cluster_objects::{ClusterObjects, stack_of};
+use super::compare::{desired_spec, keeps_file_version, orphaned_services};
+use super::immutable::needs_recreate;
+use super::routes::conflicts_with;
 use crate::commands::service::{check, routing};
 
-/// Returns the changes of a deploy that remove and replace no service, for validation.
-pub fn without_removals(stack: &Stack, present: &Present) -> Vec<Change> {
-    plan(stack, present, &[], None)
+/// Returns the changes of a deploy that neither remove nor replace a service, for validation.
+pub fn without_removals(stack: &Stack, cluster: &ClusterObjects) -> Vec<Change> {
+    plan(stack, cluster, &[], None)
 }
 
 /// Returns all changes of a deploy. Networks and files that do not exist yet are ignored. Services get new tasks for
 /// the configs in `changed`.
 pub fn all_changes(
     stack: &Stack,
-    present: &Present,
+    cluster: &ClusterObjects,
     changed: &[(i32, String)],
     prunes: bool,
 ) -> Vec<Change> {
-    let gone = gone(stack, present).filter(|_| prunes).map(removal).collect();
-    plan(stack, present, changed, Some(gone))
+    let removals = orphaned_services(stack, cluster).filter(|_| prunes).map(removal).collect();
+    plan(stack, cluster, changed, Some(removals))
 }
 
 fn removal(service: &pb::Service) -> Change {
@@ -37,60 +37,66 @@ fn removal(service: &pb::Service) -> Change {
     Change::Remove(control::RemoveServiceRequest { service, version })
 }
 
-/// `removals`: those that come first; none: there are to be none.
+/// Returns `removals`, followed by the changes to the stack's services. If `removals` is `None`, no service is removed,
+/// so services that must be recreated are omitted.
 fn plan(
     stack: &Stack,
-    present: &Present,
+    cluster: &ClusterObjects,
     changed: &[(i32, String)],
     removals: Option<Vec<Change>>,
 ) -> Vec<Change> {
     let changed = BTreeSet::from_iter(changed.iter().cloned());
     let removes = removals.is_some();
     let mut changes = removals.unwrap_or_default();
-    // A forecast knows no service that makes way: those that take over come last, and are planned without routes.
+    // A forecast cannot simulate a route handover, so services that take over a route or port come last and are planned
+    // without routes.
     let takes_over = |member: &StackService| {
-        present
+        cluster
             .possible_conflicts(member)
-            .any(|holder| stack_of(holder) == Some(&stack.name) && is_in_the_way(holder, member))
+            .any(|owner| stack_of(owner) == Some(&stack.name) && conflicts_with(owner, member))
     };
     let mut members: Vec<&StackService> = stack.services.iter().collect();
     members.sort_by_cached_key(|member| takes_over(member));
-    let is_kept = is_kept(stack, present);
+    let keeps_version = keeps_file_version(stack, cluster);
     for member in members {
-        let existing = present.service(&member.spec.name);
-        let routed =
+        let existing = cluster.service(&member.spec.name);
+        let new_routing =
             if takes_over(member) { pb::Routing::default() } else { member.routing.clone() };
-        let routing = routing::if_changed(existing.and_then(|it| it.routing.as_ref()), &routed);
-        let mut spec = wanted(member, existing, &is_kept);
+        let routing = routing::if_changed(
+            existing.and_then(|service| service.routing.as_ref()),
+            &new_routing,
+        );
+        let mut spec = desired_spec(member, existing, &keeps_version);
         let before = existing.and_then(|service| service.spec.as_ref());
         let task = spec.task.get_or_insert_default();
         let files = task.container.iter().flat_map(|container| &container.options);
-        let has_new = |using: &pb::FileUse| changed.contains(&(using.kind, using.name.clone()));
-        if before.is_some() && files.flat_map(|options| &options.files).any(has_new) {
+        let has_new_version =
+            |file_use: &pb::FileUse| changed.contains(&(file_use.kind, file_use.name.clone()));
+        if before.is_some() && files.flat_map(|options| &options.files).any(has_new_version) {
             task.force_update += 1;
         }
-        let anew = existing.filter(|existing| is_made_anew(existing, &spec));
-        let is_left_out = anew.is_some() && !removes;
-        let is_same = before.is_some_and(|before| check::is_same(before, &spec));
-        if is_left_out || is_same && routing.is_none() {
+        let recreated = existing.filter(|existing| needs_recreate(existing, &spec));
+        let is_omitted = recreated.is_some() && !removes;
+        let is_same = before.is_some_and(|before| check::is_equivalent(before, &spec));
+        if is_omitted || is_same && routing.is_none() {
             continue;
         }
         let container = spec.task.get_or_insert_default().container.get_or_insert_default();
         let options = container.options.get_or_insert_default();
         options.networks.retain(|attachment| {
             let name = &attachment.network;
-            is_reserved(name) || present.has(ExternalKind::Network, name)
+            is_reserved(name) || cluster.contains(ExternalKind::Network, name)
         });
-        let kind = |using: &pb::FileUse| match using.kind() {
+        let kind = |file_use: &pb::FileUse| match file_use.kind() {
             pb::FileKind::Config => FileKind::Config,
             _ => FileKind::Secret,
         };
-        options.files.retain(|using| present.file(kind(using), &using.name).is_some());
-        changes.extend(anew.map(removal));
-        changes.push(match existing.filter(|_| anew.is_none()) {
+        options.files.retain(|file_use| cluster.file(kind(file_use), &file_use.name).is_some());
+        changes.extend(recreated.map(removal));
+        changes.push(match existing.filter(|_| recreated.is_none()) {
             None => Change::Create(control::CreateServiceRequest {
                 spec: Some(spec),
-                routing: routing::if_changed(None, &routed),
+                routing: routing::if_changed(None, &new_routing),
                 keep_tag: true,
                 ..Default::default()
             }),

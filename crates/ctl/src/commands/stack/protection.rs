@@ -1,5 +1,5 @@
-//! Volumes that exist, and that the file protects otherwise. Only the keys that the file has count: what was set by
-//! hand stays.
+//! Updates the protection settings (copies, snapshots, backups) of existing volumes from the Compose file. Only keys
+//! that the file contains are applied, so settings that were made manually are preserved.
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::Stack;
@@ -7,17 +7,17 @@ use cluster_pb::control::v1::{UpdateVolumeRequest, Volume};
 use cluster_pb::types::v1::VolumeSpec;
 use serde::Serialize;
 
-use super::present::Present;
-use crate::commands::service::converge::Patience;
-use crate::commands::volume::protection::{Costs, ProtectionView};
-use crate::commands::volume::update::converted;
-use crate::commands::volume::waiting::Watch;
+use super::cluster_objects::ClusterObjects;
+use crate::commands::service::converge::WaitArgs;
+use crate::commands::volume::protection::{ProtectionImpact, ProtectionView};
+use crate::commands::volume::update::conversion_progress;
+use crate::commands::volume::watch::VolumeWatcher;
 use crate::invocation::Invocation;
-use crate::text::bytes;
+use crate::text::format_bytes;
 
-/// A volume, and what it is to be.
+/// An existing volume and its desired spec.
 pub struct VolumeUpdate {
-    known: Volume,
+    existing: Volume,
     spec: VolumeSpec,
 }
 
@@ -26,32 +26,36 @@ pub struct VolumeUpdate {
 pub struct VolumeChange {
     pub volume: String,
     pub field: &'static str,
-    /// Empty: there was none.
+    /// The old value, or an empty string if the key was not set.
     pub from: String,
     pub to: String,
 }
 
-/// Takes out of the mounts what they say about the protection of existing volumes: a mount only describes a new one.
-pub fn take_updates(stack: &mut Stack, present: &Present) -> Vec<VolumeUpdate> {
+/// Removes the protection settings of existing volumes from the mounts and returns them as updates, because the spec in
+/// a mount only applies to a new volume.
+pub fn take_updates(stack: &mut Stack, cluster: &ClusterObjects) -> Vec<VolumeUpdate> {
     let mut updates: Vec<VolumeUpdate> = Vec::new();
     let tasks = stack.services.iter_mut().filter_map(|member| member.spec.task.as_mut());
     let containers = tasks.filter_map(|task| task.container.as_mut());
     for mount in containers.flat_map(|container| &mut container.mounts) {
-        let known = present.volume(&mount.source).filter(|known| !known.plain);
+        let existing = cluster.volume(&mount.source).filter(|existing| !existing.plain);
         let change = stack.protection.get(&mount.source);
-        let (Some(known), Some(change), Some(described)) = (known, change, &mut mount.volume)
+        let (Some(existing), Some(change), Some(mount_spec)) =
+            (existing, change, &mut mount.volume)
         else {
             continue;
         };
-        let mut spec = known.spec.clone().unwrap_or_default();
-        spec.protection = Some(change.of_existing_volume(spec.protection.as_ref()));
-        described.protection = None;
-        // A folder gets its size when it is converted.
-        if spec.size_bytes == 0 && ProtectionView::of(Some(&spec)).needs_btrfs() {
-            spec.size_bytes = std::mem::take(&mut described.size_bytes);
+        let mut spec = existing.spec.clone().unwrap_or_default();
+        spec.protection = Some(change.for_existing_volume(spec.protection.as_ref()));
+        mount_spec.protection = None;
+        // A volume that is a plain directory gets its size when it is converted to btrfs.
+        if spec.size_bytes == 0 && ProtectionView::from_spec(Some(&spec)).needs_btrfs() {
+            spec.size_bytes = std::mem::take(&mut mount_spec.size_bytes);
         }
-        let update = VolumeUpdate { known: known.clone(), spec };
-        if !update.changes().is_empty() && updates.iter().all(|it| it.known.name != known.name) {
+        let update = VolumeUpdate { existing: existing.clone(), spec };
+        if !update.changes().is_empty()
+            && updates.iter().all(|other| other.existing.name != existing.name)
+        {
             updates.push(update);
         }
     }
@@ -60,35 +64,38 @@ pub fn take_updates(stack: &mut Stack, present: &Present) -> Vec<VolumeUpdate> {
 
 impl VolumeUpdate {
     pub fn name(&self) -> &str {
-        &self.known.name
+        &self.existing.name
     }
 
     pub fn changes(&self) -> Vec<VolumeChange> {
-        let written = |spec: Option<&VolumeSpec>| {
+        let fields = |spec: Option<&VolumeSpec>| {
             let size = spec.map(|spec| spec.size_bytes).filter(|size| *size > 0);
-            ProtectionView::of(spec)
-                .written()
-                .chain([("size", size.map(bytes).unwrap_or_default())])
+            ProtectionView::from_spec(spec)
+                .key_values()
+                .chain([("size", size.map(format_bytes).unwrap_or_default())])
         };
-        let pairs = written(self.known.spec.as_ref()).zip(written(Some(&self.spec)));
+        let pairs = fields(self.existing.spec.as_ref()).zip(fields(Some(&self.spec)));
         let changed = pairs.filter(|(before, after)| before != after);
-        let volume = || self.known.name.clone();
+        let volume = || self.existing.name.clone();
         changed
             .map(|((field, from), (_, to))| VolumeChange { volume: volume(), field, from, to })
             .collect()
     }
 }
 
-/// What the updates cost.
+/// Returns notices about the costs of the updates.
 pub fn notices(updates: &[VolumeUpdate]) -> Vec<String> {
-    let lines = updates.iter().flat_map(|update| Costs::of(&update.known, &update.spec).lines);
+    let lines = updates
+        .iter()
+        .flat_map(|update| ProtectionImpact::new(&update.existing, &update.spec).lines);
     lines.map(|line| format!("notice: {line}")).collect()
 }
 
-/// Comes before the services, and waits for conversions: an update in the same deploy gets its snapshot then.
+/// Applies the updates and waits for conversions. This runs before the services are written, so that a service update
+/// in the same deploy already gets its snapshot.
 pub async fn apply(
     updates: &[VolumeUpdate],
-    patience: &Patience,
+    wait_args: &WaitArgs,
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
@@ -96,15 +103,23 @@ pub async fn apply(
         let name = update.name();
         let request =
             UpdateVolumeRequest { name: name.to_owned(), spec: Some(update.spec.clone()) };
-        let explain = |error: Error| Error { message: format!("volume {name}: {error}"), ..error };
-        client.update_volume(request).await.map_err(explain)?;
-        let changes = update.changes().into_iter().map(|it| format!("{}={}", it.field, it.to));
+        let add_context =
+            |error: Error| Error { message: format!("volume {name}: {error}"), ..error };
+        client.update_volume(request).await.map_err(add_context)?;
+        let changes =
+            update.changes().into_iter().map(|change| format!("{}={}", change.field, change.to));
         let changes = changes.collect::<Vec<_>>().join(", ");
-        invocation.printer.say(&format!("volume {name} is updated: {changes}"));
+        invocation.printer.message(&format!("volume {name} is updated: {changes}"));
     }
-    for update in updates.iter().filter(|it| ProtectionView::of(Some(&it.spec)).needs_btrfs()) {
-        let look = |volume: &Volume| converted(&update.known, volume);
-        if Watch::from(patience).volume(update.name(), invocation, look).await?.is_none() {
+    for update in
+        updates.iter().filter(|change| ProtectionView::from_spec(Some(&change.spec)).needs_btrfs())
+    {
+        let check = |volume: &Volume| conversion_progress(&update.existing, volume);
+        if VolumeWatcher::from(wait_args)
+            .wait_for_volume(update.name(), invocation, check)
+            .await?
+            .is_none()
+        {
             break;
         }
     }

@@ -1,37 +1,38 @@
-//! Changes that the managers make once other services are ready: `stack cancel`, and what other commands say of them.
+//! Queued changes, which the managers apply once other services are ready. Implements `stack cancel` and the notices
+//! that other commands print about the queue.
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::control::v1::{Dependency, QueuedChange, WithdrawQueuedChangesRequest};
 
-use super::present::{stack_of, unknown};
+use super::cluster_objects::{stack_not_found, stack_of};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Services that still wait for others stay as they are, or are not created. What has begun goes on."
+    after_help = "Services that still wait for others stay as they are, or are not created. Changes in progress continue."
 )]
-pub struct CancelArgs {
+pub struct StackCancelArgs {
     stack: String,
 }
 
-pub async fn cancel(args: &CancelArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn cancel(args: &StackCancelArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let withdrawn = withdraw_all(&mut client, &args.stack).await?;
     if withdrawn.is_empty() {
         let services = client.all_services(false).await?;
         if services.iter().all(|service| stack_of(service) != Some(&args.stack)) {
-            return Err(unknown(&args.stack));
+            return Err(stack_not_found(&args.stack));
         }
-        invocation.printer.say(&format!("stack {} has no queued change", args.stack));
+        invocation.printer.message(&format!("stack {} has no queued change", args.stack));
     }
     for queued in withdrawn {
-        invocation.printer.say(&untouched(&queued.service, !queued.creates));
+        invocation.printer.message(&describe_skipped(&queued.service, !queued.creates));
     }
     invocation.printer.data(&args.stack)
 }
 
-pub async fn of_stack(
+pub async fn list_for_stack(
     client: &mut Client,
     stack: &str,
     stale: bool,
@@ -41,9 +42,9 @@ pub async fn of_stack(
     Ok(queue)
 }
 
-/// Empties the queue of a stack, and returns what was in it. One of these may have been made in the last moment.
+/// Empties the queue of a stack and returns its entries. An entry may have been applied just before the withdrawal.
 pub async fn withdraw_all(client: &mut Client, stack: &str) -> Result<Vec<QueuedChange>, Error> {
-    let queue = of_stack(client, stack, false).await?;
+    let queue = list_for_stack(client, stack, false).await?;
     if !queue.is_empty() {
         let changes = queue.iter().map(|queued| (queued.service.clone(), queued.version)).collect();
         client.withdraw_queued_changes(WithdrawQueuedChangesRequest { changes }).await?;
@@ -51,22 +52,22 @@ pub async fn withdraw_all(client: &mut Client, stack: &str) -> Result<Vec<Queued
     Ok(queue)
 }
 
-pub fn untouched(service: &str, exists: bool) -> String {
+pub fn describe_skipped(service: &str, exists: bool) -> String {
     format!("service {service} is {}", if exists { "left as it was" } else { "not created" })
 }
 
-/// Where a change stands, in one sentence.
+/// Describes the status of a queued change in one sentence.
 pub fn describe(queued: &QueuedChange) -> String {
     match queued.failure.as_str() {
-        "" => format!("service {} is queued{}", queued.service, until(&queued.waits_for)),
+        "" => format!("service {} is queued{}", queued.service, until_clause(&queued.waits_for)),
         failure => format!("the change of service {} was given up: {failure}", queued.service),
     }
 }
 
-/// " until db is healthy and migrate has completed"
-pub fn until(dependencies: &[Dependency]) -> String {
+/// Formats dependencies as a suffix, such as " until db is healthy and migrate has completed".
+pub fn until_clause(dependencies: &[Dependency]) -> String {
     let phrase = |dependency: &Dependency| {
-        format!("{} {}", dependency.service, reached(dependency.condition()))
+        format!("{} {}", dependency.service, describe_condition(dependency.condition()))
     };
     match dependencies.iter().map(phrase).collect::<Vec<_>>() {
         none if none.is_empty() => String::new(),
@@ -74,7 +75,7 @@ pub fn until(dependencies: &[Dependency]) -> String {
     }
 }
 
-pub fn reached(condition: Condition) -> &'static str {
+pub fn describe_condition(condition: Condition) -> &'static str {
     match condition {
         Condition::Written => "is changed",
         Condition::Unspecified | Condition::Started => "has started",
@@ -83,23 +84,23 @@ pub fn reached(condition: Condition) -> &'static str {
     }
 }
 
-/// Beside a list, which shows only what exists.
+/// Prints a notice for each queued change, to complement a listing that shows only existing services.
 pub fn report(queue: &[QueuedChange], invocation: &mut Invocation) {
     for queued in queue {
-        invocation.printer.say(&format!("notice: {}", describe(queued)));
+        invocation.printer.message(&format!("notice: {}", describe(queued)));
     }
 }
 
-/// Beside a comparison with the cluster, which is about to change by itself.
+/// Warns about waiting changes, because they will alter the cluster state that a diff or dry run compares against.
 pub async fn report_waiting(
     client: &mut Client,
     stack: &str,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    for queued in of_stack(client, stack, false).await? {
+    for queued in list_for_stack(client, stack, false).await? {
         if queued.failure.is_empty() {
             let line = format!("warning: {}; a deploy withdraws that change", describe(&queued));
-            invocation.printer.say(&line);
+            invocation.printer.message(&line);
         }
     }
     Ok(())

@@ -5,28 +5,28 @@ use std::time::{Duration, Instant};
 use cluster_client::{Client, Error};
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{Network, RemoveFileRequest, RemoveNetworkRequest};
-use cluster_values::secrets::kind_number;
+use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
-use super::present::{Present, is_of, stack_of, unknown};
+use super::cluster_objects::{ClusterObjects, belongs_to, stack_not_found, stack_of};
 use super::{queue, teardown};
 use crate::invocation::{Invocation, for_each};
 
-/// Longer than tasks get to end, unless their service says more.
-const ENDING_MAX: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum time to wait until stopping tasks release a network. This exceeds the default stop grace period.
+const NETWORK_RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Removes services, networks, secrets and configs of the stacks. Volumes and their data stay: \
                   `clusterctl volume rm` removes them."
 )]
-pub struct Args {
+pub struct StackRmArgs {
     #[arg(required = true, value_name = "STACK")]
     stacks: Vec<String>,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &StackRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.stacks, async |invocation, stack| {
         let volumes = remove(stack, &mut client, invocation).await?;
@@ -35,91 +35,98 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             let line = format!(
                 "volumes stay with their data; `clusterctl volume rm {names}` removes them"
             );
-            invocation.printer.say(&line);
+            invocation.printer.message(&line);
         }
         invocation.printer.data(stack)
     })
     .await
 }
 
-/// Returns the names of its volumes, which stay.
+/// Removes a stack and returns the names of its volumes, which are kept.
 pub(super) async fn remove(
     stack: &str,
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
-    // First, so that no service is created after the others were listed.
+    // Withdraw queued changes first, so that no service is created after the services were listed.
     let mut removed = queue::withdraw_all(client, stack).await?.len();
-    let present = Present::read(client, false).await?;
-    let services: Vec<_> = present.of_stack(stack).collect();
+    let cluster = ClusterObjects::read(client, false).await?;
+    let services: Vec<_> = cluster.stack_services(stack).collect();
     removed += services.len();
     Box::pin(teardown::remove_services(services, client, invocation)).await?;
-    let files = [(FileKind::Secret, &present.secrets), (FileKind::Config, &present.configs)];
+    let files = [(FileKind::Secret, &cluster.secrets), (FileKind::Config, &cluster.configs)];
     for (kind, files) in files {
-        for file in files.iter().filter(|file| is_of(stack, &file.labels)) {
+        for file in files.iter().filter(|file| belongs_to(stack, &file.labels)) {
             let request = RemoveFileRequest {
-                kind: kind_number(kind),
+                kind: file_kind_number(kind),
                 name: file.name.clone(),
                 ..Default::default()
             };
-            let done = is_gone(client.remove_file(request).await.map(drop));
-            removed += report(done, kind.name(), &file.name, invocation);
+            let result = ignore_not_found(client.remove_file(request).await.map(drop));
+            removed += report_removal(result, kind.name(), &file.name, invocation);
         }
     }
-    for network in present.networks.iter().filter(|network| is_of(stack, &network.labels)) {
-        let done = is_gone(remove_network(network, stack, &present, client).await);
-        removed += report(done, "network", &network.name, invocation);
+    for network in cluster.networks.iter().filter(|network| belongs_to(stack, &network.labels)) {
+        let result = ignore_not_found(remove_network(network, stack, &cluster, client).await);
+        removed += report_removal(result, "network", &network.name, invocation);
     }
     if removed == 0 {
-        return Err(unknown(stack));
+        return Err(stack_not_found(stack));
     }
-    let volumes = present
+    let volumes = cluster
         .volumes
         .iter()
-        .filter(|volume| volume.spec.as_ref().is_some_and(|spec| is_of(stack, &spec.labels)));
+        .filter(|volume| volume.spec.as_ref().is_some_and(|spec| belongs_to(stack, &spec.labels)));
     Ok(volumes.map(|volume| volume.name.clone()).collect())
 }
 
-/// Tasks that still end keep it, and with it their addresses.
+/// Removes a network, and retries while stopping tasks still hold addresses in it.
 async fn remove_network(
     network: &Network,
     stack: &str,
-    present: &Present,
+    cluster: &ClusterObjects,
     client: &mut Client,
 ) -> Result<(), Error> {
-    // One that is removed already is in no list, and its tasks still end.
-    let is_other =
-        |name: &String| present.service(name).is_some_and(|it| stack_of(it) != Some(stack));
-    let only_ours = !network.services.iter().any(is_other);
-    let begun = Instant::now();
+    // An already removed service is not listed, but its tasks may still be stopping, so it does not count as foreign.
+    let is_foreign = |name: &String| {
+        cluster.service(name).is_some_and(|service| stack_of(service) != Some(stack))
+    };
+    let only_ours = !network.services.iter().any(is_foreign);
+    let started = Instant::now();
     loop {
         let request = RemoveNetworkRequest { network: network.id.clone() };
-        let done = client.remove_network(request).await.map(drop);
-        let is_busy = done.as_ref().is_err_and(|error| error.code == Some(Code::NetworkInUse));
-        if !is_busy || !only_ours || begun.elapsed() >= ENDING_MAX {
-            return done;
+        let result = client.remove_network(request).await.map(drop);
+        let is_busy = result.as_ref().is_err_and(|error| error.code == Some(Code::NetworkInUse));
+        if !is_busy || !only_ours || started.elapsed() >= NETWORK_RELEASE_TIMEOUT {
+            return result;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Somebody else was quicker.
-pub fn is_gone(done: Result<(), Error>) -> Result<(), Error> {
-    match done {
+/// Treats `NotFound` as success: another client removed the object first.
+pub fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
+    match result {
         Err(error) if error.code == Some(Code::NotFound) => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
-/// What services of others use stays, and keeps nothing else from being removed. How many were.
-fn report(done: Result<(), Error>, kind: &str, name: &str, invocation: &mut Invocation) -> usize {
-    match done {
+/// Prints the result of a removal and returns the number of removed objects (0 or 1). An object that services outside
+/// the stack use is kept, and does not block other removals.
+fn report_removal(
+    result: Result<(), Error>,
+    kind: &str,
+    name: &str,
+    invocation: &mut Invocation,
+) -> usize {
+    match result {
         Ok(()) => {
-            invocation.printer.say(&format!("{kind} {name} is removed"));
+            invocation.printer.message(&format!("{kind} {name} is removed"));
             1
         }
         Err(error) => {
-            invocation.printer.say(&format!("notice: {kind} {name} stays: {error}"));
+            invocation.printer.message(&format!("notice: {kind} {name} stays: {error}"));
             0
         }
     }

@@ -1,107 +1,127 @@
-//! The routes of a stack beside those that the cluster has. Values in, values out.
+//! Compares the routes of a stack with the routes in the cluster. The functions are pure and do no I/O.
 
 use cluster_client::Error;
-use cluster_compose::stack::{Share, Stack, StackService, excludes, is_web_port};
+use cluster_compose::stack::{Stack, StackService, WebPortUsage, is_web_port, routes_conflict};
 use cluster_pb::types::v1 as pb;
 
-use super::compare::{Refusal, gone};
-use super::present::{Present, name_of, stack_of};
-use super::share_index::ShareIndex;
+use super::cluster_objects::{ClusterObjects, name_of, stack_of};
+use super::compare::{StackValidationError, orphaned_services};
+use super::route_index::RouteConflictIndex;
 use crate::commands::service::routing::{self, RoutingChange};
 
-/// Refuses routes and ports that two services of the file cannot have together.
-pub fn check(stack: &Stack) -> Result<(), Refusal> {
-    let index = ShareIndex::new(stack.services.iter().map(Share::wanted_by));
+/// Rejects routes and ports that conflict between services of the file.
+pub fn validate_stack(stack: &Stack) -> Result<(), StackValidationError> {
+    let index = RouteConflictIndex::new(stack.services.iter().map(WebPortUsage::from_member));
     for member in &stack.services {
-        // Routes are told from the side that has them; a service may also be in its own way.
-        let wanted = Share { port: None, ..Share::wanted_by(member) };
-        let others = index.candidates(wanted).into_iter().map(|position| {
+        // Each conflict is reported for the service that has the route. A route may also conflict with its own
+        // service's port.
+        let desired = WebPortUsage { port: None, ..WebPortUsage::from_member(member) };
+        let others = index.candidates(desired).into_iter().map(|position| {
             let other = &stack.services[position];
-            let held = Share::wanted_by(other);
+            let held = WebPortUsage::from_member(other);
             let routes = if other.key == member.key { &[] } else { held.routes };
-            (other.spec.name.as_str(), Share { routes, ..held })
+            (other.spec.name.as_str(), WebPortUsage { routes, ..held })
         });
-        refuse(member, wanted, others, "keep either the route or what is in its way")?;
+        reject_first_conflict(
+            member,
+            desired,
+            others,
+            "keep either the route or what is in its way",
+        )?;
     }
     Ok(())
 }
 
-/// Refuses what services outside the file are in the way of.
-pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
-    check(stack)?;
+/// Also rejects routes and ports that conflict with services that the deploy does not manage.
+pub fn validate_against_cluster(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
+    validate_stack(stack)?;
     let is_outside = |service: &&pb::Service| {
         stack_of(service) != Some(&stack.name)
-            || stack.left_out.iter().any(|it| it == name_of(service))
+            || stack.disabled_services.iter().any(|name| name == name_of(service))
     };
     let hint = "`clusterctl route ls` shows the routes, and `clusterctl service ls` the ports";
-    refuse_beside(stack, present.services.iter().filter(is_outside), hint)
+    reject_conflicts_with(stack, cluster.services.iter().filter(is_outside), hint)
 }
 
-/// The same for those that only `--prune` removes.
-pub fn refuse_left_behind(stack: &Stack, present: &Present) -> Result<(), Error> {
+/// Rejects routes and ports that conflict with orphaned services, which only `--prune` removes.
+pub fn reject_orphan_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
     let hint = "that service is no part of the stack any more: --prune removes it";
-    refuse_beside(stack, gone(stack, present), hint)
+    reject_conflicts_with(stack, orphaned_services(stack, cluster), hint)
 }
 
-fn refuse_beside<'a>(
+fn reject_conflicts_with<'a>(
     stack: &Stack,
     others: impl Iterator<Item = &'a pb::Service>,
     hint: &str,
 ) -> Result<(), Error> {
-    let others: Vec<_> = others.map(|other| (name_of(other), Share::held_by(other))).collect();
-    let index = ShareIndex::new(others.iter().map(|(_, share)| *share));
+    let others: Vec<_> =
+        others.map(|other| (name_of(other), WebPortUsage::from_service(other))).collect();
+    let index = RouteConflictIndex::new(others.iter().map(|(_, share)| *share));
     for member in &stack.services {
-        let wanted = Share::wanted_by(member);
-        refuse(member, wanted, index.candidates(wanted).into_iter().map(|at| others[at]), hint)?;
+        let desired = WebPortUsage::from_member(member);
+        reject_first_conflict(
+            member,
+            desired,
+            index.candidates(desired).into_iter().map(|position| others[position]),
+            hint,
+        )?;
     }
     Ok(())
 }
 
-fn refuse<'a>(
+fn reject_first_conflict<'a>(
     member: &StackService,
-    wanted: Share<'_>,
-    mut others: impl Iterator<Item = (&'a str, Share<'a>)>,
+    desired: WebPortUsage<'_>,
+    mut others: impl Iterator<Item = (&'a str, WebPortUsage<'a>)>,
     hint: &str,
-) -> Result<(), Refusal> {
-    let Some(why) = others.find_map(|(owner, held)| wanted.clash(held, owner)) else {
+) -> Result<(), StackValidationError> {
+    let Some(reason) = others.find_map(|(owner, held)| desired.conflict_with(held, owner)) else {
         return Ok(());
     };
-    let error = Error::refused(format!("services.{}: {why}", member.key)).hint(hint);
-    Err(Refusal { place: member.place.clone(), error })
+    let error = Error::refused(format!("services.{}: {reason}", member.key)).hint(hint);
+    Err(StackValidationError { location: member.location.clone(), error })
 }
 
-/// Whether another service has to give up a route, or port 80 or 443, before this one can be written.
-pub fn is_in_the_way(holder: &pb::Service, member: &StackService) -> bool {
-    let name = name_of(holder);
+/// Returns whether `owner` must release a route, or port 80 or 443, before `member` can be written.
+pub fn conflicts_with(owner: &pb::Service, member: &StackService) -> bool {
+    let name = name_of(owner);
     name != member.spec.name
-        && Share::wanted_by(member).clash(Share::held_by(holder), name).is_some()
+        && WebPortUsage::from_member(member)
+            .conflict_with(WebPortUsage::from_service(owner), name)
+            .is_some()
 }
 
-/// The holder as it is, without what is in the way.
-pub fn released(holder: &pb::Service, member: &StackService) -> (pb::ServiceSpec, pb::Routing) {
-    let wanted = Share::wanted_by(member);
-    let mut spec = holder.spec.clone().unwrap_or_default();
-    if !wanted.routes.is_empty() {
+/// Returns the spec and routing of `owner` without the routes and ports that conflict with `member`.
+pub fn without_conflicts(
+    owner: &pb::Service,
+    member: &StackService,
+) -> (pb::ServiceSpec, pb::Routing) {
+    let desired = WebPortUsage::from_member(member);
+    let mut spec = owner.spec.clone().unwrap_or_default();
+    if !desired.routes.is_empty() {
         spec.ports.retain(|port| !is_web_port(port));
         spec.task.get_or_insert_default().host_ports.retain(|port| !is_web_port(port));
     }
-    let mut routing = holder.routing.clone().unwrap_or_default();
-    let is_wanted = |held: &pb::Route| wanted.routes.iter().any(|route| excludes(held, route));
-    routing.routes.retain(|held| wanted.port.is_none() && !is_wanted(held));
+    let mut routing = owner.routing.clone().unwrap_or_default();
+    let is_conflicting =
+        |held: &pb::Route| desired.routes.iter().any(|route| routes_conflict(held, route));
+    routing.routes.retain(|held| desired.port.is_none() && !is_conflicting(held));
     if routing.routes.iter().all(|route| !route.redirect.is_empty()) {
         routing.scaling = None;
     }
     (spec, routing)
 }
 
-/// What a deploy does to routes and scaling.
-pub fn changes(stack: &Stack, present: &Present, prunes: bool) -> Vec<RoutingChange> {
-    let none = pb::Routing::default();
-    let pruned = gone(stack, present).filter(|_| prunes).map(|service| (name_of(service), &none));
-    let written = stack.services.iter().map(|member| (member.spec.name.as_str(), &member.routing));
-    let before = |name| present.service(name).and_then(|service| service.routing.as_ref());
+/// Returns the changes that a deploy applies to routes and autoscaling.
+pub fn changes(stack: &Stack, cluster: &ClusterObjects, prunes: bool) -> Vec<RoutingChange> {
+    let empty = pb::Routing::default();
+    let pruned = orphaned_services(stack, cluster)
+        .filter(|_| prunes)
+        .map(|service| (name_of(service), &empty));
+    let deployed = stack.services.iter().map(|member| (member.spec.name.as_str(), &member.routing));
+    let before = |name| cluster.service(name).and_then(|service| service.routing.as_ref());
     pruned
-        .chain(written)
+        .chain(deployed)
         .flat_map(|(name, after)| routing::changes(name, before(name), after))
         .collect()
 }

@@ -9,45 +9,45 @@ use cluster_pb::types::v1::Service;
 use cluster_wire::states::{HasState, JobOutcome};
 use serde::Serialize;
 
-use super::present::{Present, is_of, stack_of, unknown};
+use super::cluster_objects::{ClusterObjects, belongs_to, stack_not_found, stack_of};
 use super::queue;
-use crate::commands::service::{TaskList, in_order, ls};
-use crate::filter::{Key, keep};
+use crate::commands::service::{TaskListArgs, ls, sort_tasks};
+use crate::filter::{FilterKey, apply_filters};
 use crate::invocation::Invocation;
-use crate::output::{Choice, Format, Show, Table, pairs};
+use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table, format_pairs};
 
 #[derive(Debug, clap::Args)]
-pub struct LsArgs {
+pub struct StackLsArgs {
     #[command(flatten)]
-    choice: Choice,
+    choice: DockerListArgs,
 
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct ServicesArgs {
+pub struct StackServicesArgs {
     stack: String,
 
     #[command(flatten)]
-    list: ls::Args,
+    list: ls::ServiceLsArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct PsArgs {
+pub struct StackPsArgs {
     stack: String,
 
     #[command(flatten)]
-    list: TaskList,
+    list: TaskListArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct InspectArgs {
+pub struct StackInspectArgs {
     stack: String,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
@@ -58,26 +58,26 @@ pub struct InspectArgs {
 struct StackView {
     name: String,
     services: usize,
-    /// Services with as many tasks as they should have.
+    /// Number of services that have all their desired tasks.
     running: usize,
-    /// Changes that wait for other services.
+    /// Number of queued changes that wait for other services.
     queued: usize,
 }
 
-const KEYS: &[Key<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
+const FILTER_KEYS: &[FilterKey<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
 
-pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let services = client.all_services(args.show.stale).await?;
     let mut queue = client.queued_changes(args.show.stale).await?;
     queue.retain(|queued| queued.failure.is_empty() && !queued.stack.is_empty());
-    // Each is a stack's name, and what it adds to its services, its running ones and its queued changes.
+    // Each item is a stack's name and three flags: whether it counts as a service, as running, and as queued.
     let existing = services
         .iter()
         .filter_map(|service| Some((stack_of(service)?, true, is_complete(service), false)));
-    let coming = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
+    let pending = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
-    for (name, is_service, is_running, is_queued) in existing.chain(coming) {
+    for (name, is_service, is_running, is_queued) in existing.chain(pending) {
         let empty = || StackView { name: name.to_owned(), services: 0, running: 0, queued: 0 };
         let stack = stacks.entry(name).or_insert_with(empty);
         stack.services += usize::from(is_service);
@@ -85,12 +85,12 @@ pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error>
         stack.queued += usize::from(is_queued);
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
-    keep(&mut rows, &args.choice.filter, KEYS)?;
+    apply_filters(&mut rows, &args.choice.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.name));
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new(["NAME", "SERVICES", "RUNNING", "QUEUED"]);
@@ -102,7 +102,7 @@ pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error>
             row.queued.to_string(),
         ]);
     }
-    printer.listing(&table, args.choice.format.as_ref())
+    printer.formatted_table(&table, args.choice.format.as_ref())
 }
 
 pub fn is_complete(service: &Service) -> bool {
@@ -112,8 +112,8 @@ pub fn is_complete(service: &Service) -> bool {
     }
 }
 
-/// The services of a stack that there is.
-async fn members(
+/// Returns the services of a stack and prints its queued changes. Fails if the stack does not exist.
+async fn list_stack_services(
     stack: &str,
     stale: bool,
     invocation: &mut Invocation,
@@ -121,50 +121,47 @@ async fn members(
     let mut client = invocation.client()?;
     let mut services = client.all_services(stale).await?;
     services.retain(|service| stack_of(service) == Some(stack));
-    let queue = queue::of_stack(&mut client, stack, stale).await?;
+    let queue = queue::list_for_stack(&mut client, stack, stale).await?;
     queue::report(&queue, invocation);
-    match services.is_empty() && queue.is_empty() {
-        true => Err(unknown(stack)),
-        false => Ok(services),
-    }
+    if services.is_empty() && queue.is_empty() { Err(stack_not_found(stack)) } else { Ok(services) }
 }
 
-pub async fn services(args: &ServicesArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = members(&args.stack, args.list.show.stale, invocation).await?;
+pub async fn services(args: &StackServicesArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let services = list_stack_services(&args.stack, args.list.show.stale, invocation).await?;
     args.list.print(services, invocation)
 }
 
-pub async fn ps(args: &PsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = members(&args.stack, args.list.show.stale, invocation).await?;
+pub async fn ps(args: &StackPsArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let services = list_stack_services(&args.stack, args.list.show.stale, invocation).await?;
     let mut client = invocation.client()?;
     let mut rows = Vec::new();
     for service in services {
         let tasks = client.all_tasks(&service.id, "", args.list.show.stale).await?;
-        rows.extend(in_order(tasks));
+        rows.extend(sort_tasks(tasks));
     }
     args.list.print(rows, invocation)
 }
 
 #[derive(Serialize)]
-struct WholeView {
+struct StackDetailsView {
     name: String,
     services: Vec<ServiceView>,
     networks: Vec<String>,
     volumes: Vec<String>,
     secrets: Vec<String>,
     configs: Vec<String>,
-    queued: Vec<QueuedView>,
+    queued: Vec<QueuedChangeView>,
 }
 
-/// A change that waits for other services, or was given up.
+/// A queued change that waits for other services, or that has failed.
 #[derive(Serialize)]
-struct QueuedView {
+struct QueuedChangeView {
     service: String,
     waits_for: Vec<String>,
     failure: Option<String>,
 }
 
-impl From<&QueuedChange> for QueuedView {
+impl From<&QueuedChange> for QueuedChangeView {
     fn from(queued: &QueuedChange) -> Self {
         Self {
             service: queued.service.clone(),
@@ -174,50 +171,53 @@ impl From<&QueuedChange> for QueuedView {
     }
 }
 
-pub async fn inspect(args: &InspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn inspect(args: &StackInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let (mut client, stack) = (invocation.client()?, args.stack.as_str());
-    let present = Present::read(&mut client, args.stale).await?;
-    let queue = queue::of_stack(&mut client, stack, args.stale).await?;
-    let services: Vec<&Service> = present.of_stack(stack).collect();
-    let networks =
-        present.networks.iter().filter(|one| is_of(stack, &one.labels)).map(|one| one.name.clone());
-    let volumes = present
+    let cluster = ClusterObjects::read(&mut client, args.stale).await?;
+    let queue = queue::list_for_stack(&mut client, stack, args.stale).await?;
+    let services: Vec<&Service> = cluster.stack_services(stack).collect();
+    let networks = cluster
+        .networks
+        .iter()
+        .filter(|network| belongs_to(stack, &network.labels))
+        .map(|network| network.name.clone());
+    let volumes = cluster
         .volumes
         .iter()
-        .filter(|one| one.spec.as_ref().is_some_and(|spec| is_of(stack, &spec.labels)));
+        .filter(|volume| volume.spec.as_ref().is_some_and(|spec| belongs_to(stack, &spec.labels)));
     let files = |files: &[cluster_pb::control::v1::StoredFile]| {
         files
             .iter()
-            .filter(|one| is_of(stack, &one.labels))
-            .map(|one| one.name.clone())
+            .filter(|file| belongs_to(stack, &file.labels))
+            .map(|file| file.name.clone())
             .collect::<Vec<_>>()
     };
-    let view = WholeView {
+    let view = StackDetailsView {
         name: stack.to_owned(),
         networks: networks.collect(),
         volumes: volumes.map(|volume| volume.name.clone()).collect(),
-        secrets: files(&present.secrets),
-        configs: files(&present.configs),
+        secrets: files(&cluster.secrets),
+        configs: files(&cluster.configs),
         services: services.into_iter().cloned().map(ServiceView::from).collect(),
-        queued: queue.iter().map(QueuedView::from).collect(),
+        queued: queue.iter().map(QueuedChangeView::from).collect(),
     };
     if view.services.is_empty() && view.networks.is_empty() {
-        return Err(unknown(stack));
+        return Err(stack_not_found(stack));
     }
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
     queue::report(&queue, invocation);
     let printer = &mut invocation.printer;
     let service = |row: &ServiceView| {
-        let ports = ls::ways_in(row);
+        let ports = ls::format_endpoints(row);
         format!("{} ({}/{}) {} {ports}", row.name, row.running, row.desired, row.image)
             .trim_end()
             .to_owned()
     };
     let services: Vec<String> = view.services.iter().map(service).collect();
     let list = |names: &[String]| names.join(", ");
-    let text = pairs(&[
+    let text = format_pairs(&[
         ("name", view.name.clone()),
         ("services", services.join("\n          ")),
         ("networks", list(&view.networks)),

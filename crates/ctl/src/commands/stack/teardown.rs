@@ -7,15 +7,15 @@ use cluster_client::{Client, Error};
 use cluster_compose::stack::{DEPENDS_ON_LABEL, stop_groups};
 use cluster_pb::control::v1::RemoveServiceRequest;
 use cluster_pb::types::v1 as pb;
-use cluster_wire::states::{HasState, NodeState, is_over};
+use cluster_wire::states::{HasState, NodeState, is_terminal};
 
-use super::present::name_of;
-use super::rm::is_gone;
+use super::cluster_objects::name_of;
+use super::rm::ignore_not_found;
 use crate::invocation::Invocation;
 
 /// The stop grace period of a service that sets none.
 const DEFAULT_GRACE_MS: u64 = 10_000;
-/// The time for a worker to learn of a removal and to report the exit.
+/// Time allowed for a worker to learn of a removal and to report the task's exit.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -30,11 +30,11 @@ pub async fn remove_services(
     for (index, group) in groups.iter().enumerate() {
         for service in group {
             let request = RemoveServiceRequest { service: service.id.clone(), version: None };
-            is_gone(client.remove_service(request).await.map(drop))?;
-            invocation.printer.say(&format!("service {} is removed", name_of(service)));
+            ignore_not_found(client.remove_service(request).await.map(drop))?;
+            invocation.printer.message(&format!("service {} is removed", name_of(service)));
         }
         if index + 1 < groups.len() {
-            await_exit(group, client, invocation).await?;
+            wait_for_exit(group, client, invocation).await?;
         }
     }
     Ok(())
@@ -45,8 +45,9 @@ fn depends_on(service: &pb::Service) -> Vec<&str> {
     label.into_iter().flat_map(|names| names.split(',')).collect()
 }
 
-/// Waits until the tasks of these services have exited, or should have. Tasks on nodes that are down are ignored.
-async fn await_exit(
+/// Waits until the tasks of these services have exited, or their stop timeout has passed. Tasks on nodes that are down
+/// are ignored.
+async fn wait_for_exit(
     services: &[&pb::Service],
     client: &mut Client,
     invocation: &mut Invocation,
@@ -55,7 +56,7 @@ async fn await_exit(
     let nodes = client.all_nodes(false).await?;
     let ids: BTreeSet<&String> = services.iter().map(|service| &service.id).collect();
     let is_stopping = |task: &&pb::Task| {
-        !is_over(task)
+        !is_terminal(task)
             && ids.contains(&task.service_id)
             && nodes.iter().any(|node| node.id == task.node_id && node.is(NodeState::Ready))
     };
@@ -65,7 +66,7 @@ async fn await_exit(
         let Some(task) = tasks.iter().find(is_stopping) else { return Ok(()) };
         let waited = started.elapsed();
         if waited >= timeout {
-            invocation.printer.say(&format!(
+            invocation.printer.message(&format!(
                 "notice: a task of {} on {} has not stopped after {} s; the services that it depends on are removed \
                  anyway",
                 task.service_name,

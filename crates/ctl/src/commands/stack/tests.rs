@@ -1,73 +1,76 @@
-//! Whole command lines against a manager that says what it is told to.
+//! Tests that run complete command lines against a scripted fake manager.
 
-mod again;
-mod anew;
 mod private_files;
 mod queued;
+mod recreate;
+mod redeploy;
 mod routes;
 mod teardown;
 mod volumes;
 
 use std::fs;
 
-use cluster_compose::stack::LABEL;
+use cluster_compose::stack::STACK_LABEL;
 use cluster_pb::control::v1::{
     CreateNetworkRequest, CreateServiceRequest, CreateServiceResponse, GetServiceResponse, Network,
     RemoveServiceRequest, StoredFile, UpdateServiceRequest, Volume, VolumePart,
 };
 use cluster_pb::types::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 
-use crate::testing::fake::{FakeManager, Script};
-use crate::testing::{self, Ran};
+use crate::testing::fake::{FakeManager, ManagerScript};
+use crate::testing::{self, CliOutput};
 
-/// `stack COMMAND -c FILE shop`.
-fn run(script: Script, text: &str, words: &[&str]) -> (Ran, FakeManager) {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("compose.yaml");
+/// Runs `stack ARGS -c FILE shop`, where the Compose file contains `text`.
+fn run(script: ManagerScript, text: &str, args: &[&str]) -> (CliOutput, FakeManager) {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("compose.yaml");
     fs::write(&file, text).unwrap();
     let file = file.display().to_string();
-    testing::run(script, &[&["stack"], words, &["-c", &file, "shop"]].concat())
+    testing::run(script, &[&["stack"], args, &["-c", &file, "shop"]].concat())
 }
 
 fn service(name: &str, stack: &str, port: u32) -> pb::Service {
     let ports = vec![pb::PortSpec { published: port, target: 80, ..Default::default() }];
-    let labels = [(LABEL.to_owned(), stack.to_owned())].into();
+    let labels = [(STACK_LABEL.to_owned(), stack.to_owned())].into();
     let spec = pb::ServiceSpec { name: name.to_owned(), labels, ..Default::default() };
     pb::Service { id: "s1".into(), spec: Some(spec), ports, ..Default::default() }
 }
 
-fn with(service: pb::Service) -> Script {
+fn with_service(service: pb::Service) -> ManagerScript {
     let service = GetServiceResponse { service: Some(service), ..Default::default() };
-    Script { service, ..Script::default() }
+    ManagerScript { service, ..ManagerScript::default() }
 }
 
-/// What a first deploy of the file would write.
-fn specs(text: &str) -> Vec<pb::ServiceSpec> {
-    let (ran, manager) = run(Script::default(), text, &["deploy", "--detach"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
+/// Returns the service specs that a first deploy of the file creates.
+fn deployed_specs(text: &str) -> Vec<pb::ServiceSpec> {
+    let (output, manager) = run(ManagerScript::default(), text, &["deploy", "--detach"]);
+    assert_eq!(output.code, 0, "{}", output.err);
     let created = std::mem::take(&mut manager.script.lock().unwrap().created);
     created.into_iter().filter_map(|request| request.spec).collect()
 }
 
-fn stored(spec: pb::ServiceSpec) -> pb::Service {
+fn stored_service(spec: pb::ServiceSpec) -> pb::Service {
     let ports = spec.ports.clone();
     let spec = Some(spec);
     pb::Service { id: "s1".into(), revision: 2, version: 4, ports, spec, ..Default::default() }
 }
 
-fn refuse_new(script: Script, failure: Failure) -> Script {
-    script.refuse::<CreateServiceRequest, CreateServiceResponse>(failure)
+fn reject_create(script: ManagerScript, failure: ApiError) -> ManagerScript {
+    script.with_failure::<CreateServiceRequest, CreateServiceResponse>(failure)
 }
 
 const WEB: &str = "services:\n  web:\n    image: web:1\n    ports: ['80:80']\n";
 
 #[test]
-fn networks_come_before_the_services_in_them() {
-    let (ran, manager) = run(Script::default(), WEB, &["deploy", "--detach"]);
-    assert_eq!((ran.code, ran.out.as_str()), (0, "shop\n"), "{}", ran.err);
-    assert_eq!(manager.sent::<CreateNetworkRequest>()[0].name, "shop_default");
-    assert_eq!(manager.sent::<CreateServiceRequest>()[0].spec.as_ref().unwrap().name, "shop_web");
+fn deploy_creates_networks_before_services() {
+    let (output, manager) = run(ManagerScript::default(), WEB, &["deploy", "--detach"]);
+    assert_eq!((output.code, output.out.as_str()), (0, "shop\n"), "{}", output.err);
+    assert_eq!(manager.received::<CreateNetworkRequest>()[0].name, "shop_default");
+    assert_eq!(
+        manager.received::<CreateServiceRequest>()[0].spec.as_ref().unwrap().name,
+        "shop_web"
+    );
 }
 
 #[test]
@@ -77,133 +80,153 @@ fn deploy_suggests_the_full_name_of_a_service_in_another_stack() {
         ("command: serve --peers=tasks.db.blog", true),
         ("environment: {A: db.blog.cluster.internal, B: my-db.blog, C: web.shop}", false),
     ] {
-        let script = with(service("blog_db", "blog", 81));
-        let (ran, _manager) = run(script, &format!("{WEB}    {keys}\n"), &["deploy", "--detach"]);
+        let script = with_service(service("blog_db", "blog", 81));
+        let (output, _manager) =
+            run(script, &format!("{WEB}    {keys}\n"), &["deploy", "--detach"]);
         assert_eq!(
-            (ran.code, ran.err.contains(".cluster.internal")),
+            (output.code, output.err.contains(".cluster.internal")),
             (0, is_suggested),
             "{keys}: {}",
-            ran.err
+            output.err
         );
     }
 }
 
 #[test]
-fn nothing_is_changed_when_something_cannot_work() {
+fn invalid_stack_changes_nothing() {
     let external = format!("{WEB}    networks: [proxy]\nnetworks: {{proxy: {{external: true}}}}\n");
-    let many = format!("{WEB}    deploy: {{replicas: 1000000}}\n");
+    let too_many_replicas = format!("{WEB}    deploy: {{replicas: 1000000}}\n");
     let missing = format!("{WEB}    volumes: ['./nginx.conf:/etc/nginx.conf']\n");
-    let folder = format!("{WEB}    working_dir: here\n");
-    for (script, text, wanted) in [
-        (Script::default(), external.as_str(), "clusterctl network create proxy"),
-        (Script::default(), &many, "services.web: replicas"),
-        (Script::default(), &missing, "there is no file ./nginx.conf"),
-        (Script::default(), &folder, "compose.yaml:5: services.web.working_dir"),
-        (Script::default(), "services:\n  web:\n    build: .\n", "push the image"),
-        (with(service("other", "blog", 80)), WEB, "service `other` has this port"),
-        (with(service("shop_web", "blog", 81)), WEB, "of stack `blog`"),
+    let relative_workdir = format!("{WEB}    working_dir: here\n");
+    for (script, text, expected) in [
+        (ManagerScript::default(), external.as_str(), "clusterctl network create proxy"),
+        (ManagerScript::default(), &too_many_replicas, "services.web: replicas"),
+        (ManagerScript::default(), &missing, "there is no file ./nginx.conf"),
+        (ManagerScript::default(), &relative_workdir, "compose.yaml:5: services.web.working_dir"),
+        (ManagerScript::default(), "services:\n  web:\n    build: .\n", "push the image"),
+        (with_service(service("other", "blog", 80)), WEB, "service `other` has this port"),
+        (with_service(service("shop_web", "blog", 81)), WEB, "of stack `blog`"),
     ] {
-        let (ran, manager) = run(script, text, &["deploy"]);
-        assert!(ran.code != 0 && ran.err.contains(wanted), "{}", ran.err);
-        assert!(ran.err.contains("compose.yaml:"), "{}", ran.err);
+        let (output, manager) = run(script, text, &["deploy"]);
+        assert!(output.code != 0 && output.err.contains(expected), "{}", output.err);
+        assert!(output.err.contains("compose.yaml:"), "{}", output.err);
         assert!(
-            manager.sent::<CreateNetworkRequest>().is_empty()
-                && manager.sent::<CreateServiceRequest>().is_empty()
+            manager.received::<CreateNetworkRequest>().is_empty()
+                && manager.received::<CreateServiceRequest>().is_empty()
         );
     }
 }
 
 #[test]
-fn what_has_left_the_file_goes_only_when_asked() {
-    let old = || with(service("shop_old", "shop", 81));
-    let (ran, manager) = run(old(), WEB, &["deploy", "--detach"]);
-    assert!(ran.err.contains("shop_old is not in the file; --prune"), "{}", ran.err);
-    assert!(manager.sent::<RemoveServiceRequest>().is_empty());
-    for (words, says) in [(&["diff"][..], "leave"), (&["diff", "--prune"][..], "remove")] {
-        let (ran, _manager) = run(old(), WEB, words);
-        let line = ran.out.lines().find(|line| line.contains("service shop_old"));
-        assert!(line.is_some_and(|line| line.starts_with(says)), "{}", ran.out);
+fn orphaned_service_is_removed_only_with_prune() {
+    let old = || with_service(service("shop_old", "shop", 81));
+    let (output, manager) = run(old(), WEB, &["deploy", "--detach"]);
+    assert!(output.err.contains("shop_old is not in the file; --prune"), "{}", output.err);
+    assert!(manager.received::<RemoveServiceRequest>().is_empty());
+    for (args, action) in [(&["diff"][..], "leave"), (&["diff", "--prune"][..], "remove")] {
+        let (output, _manager) = run(old(), WEB, args);
+        let line = output.out.lines().find(|line| line.contains("service shop_old"));
+        assert!(line.is_some_and(|line| line.starts_with(action)), "{}", output.out);
     }
-    let (ran, manager) = run(old(), WEB, &["deploy", "--detach", "--prune"]);
-    assert!(ran.code == 0 && !manager.sent::<RemoveServiceRequest>().is_empty(), "{}", ran.err);
+    let (output, manager) = run(old(), WEB, &["deploy", "--detach", "--prune"]);
+    assert!(
+        output.code == 0 && !manager.received::<RemoveServiceRequest>().is_empty(),
+        "{}",
+        output.err
+    );
 }
 
 #[test]
-fn roles_are_those_of_machines() {
+fn node_role_refers_to_the_host() {
     let node = |role: &str, address: &str| {
         let description = pb::NodeDescription { address: address.into(), ..Default::default() };
         pb::Node { role: role.into(), description: Some(description), ..Default::default() }
     };
     let text = format!("{WEB}    deploy: {{placement: {{constraints: [node.role == manager]}}}}\n");
     let constraints = |nodes: Vec<pb::Node>| {
-        let (ran, manager) =
-            run(Script { nodes, ..Script::default() }, &text, &["deploy", "--detach"]);
-        assert_eq!(ran.code, 0, "{}", ran.err);
-        let spec = manager.sent::<CreateServiceRequest>().remove(0).spec.unwrap();
-        (spec.task.unwrap().constraints, ran.err)
+        let (output, manager) = run(
+            ManagerScript { nodes, ..ManagerScript::default() },
+            &text,
+            &["deploy", "--detach"],
+        );
+        assert_eq!(output.code, 0, "{}", output.err);
+        let spec = manager.received::<CreateServiceRequest>().remove(0).spec.unwrap();
+        (spec.task.unwrap().constraints, output.err)
     };
     let manager = || node("manager", "10.0.0.1:7100");
-    let two = vec![manager(), node("worker", "10.0.0.1"), node("worker", "10.0.0.2")];
-    assert_eq!(constraints(two).0, ["node.role==manager"]);
-    let (none, said) = constraints(vec![manager(), node("worker", "10.0.0.2")]);
-    assert!(none.is_empty() && said.contains("`node.role` is left out"), "{said}");
+    let nodes_with_roles = vec![manager(), node("worker", "10.0.0.1"), node("worker", "10.0.0.2")];
+    assert_eq!(constraints(nodes_with_roles).0, ["node.role==manager"]);
+    let (unmatched, stderr) = constraints(vec![manager(), node("worker", "10.0.0.2")]);
+    assert!(unmatched.is_empty() && stderr.contains("`node.role` is left out"), "{stderr}");
 }
 
 #[test]
-fn files_are_understood_without_a_cluster() {
+fn config_validates_without_contacting_the_cluster() {
     let network = Network { name: "shop_default".into(), ..Default::default() };
-    let script = Script { networks: vec![network], ..Script::default() };
-    let (ran, manager) = run(script, WEB, &["config"]);
+    let script = ManagerScript { networks: vec![network], ..ManagerScript::default() };
+    let (output, manager) = run(script, WEB, &["config"]);
     assert!(
-        ran.out.starts_with("name: shop\n") && ran.out.contains("published: \"80\""),
+        output.out.starts_with("name: shop\n") && output.out.contains("published: \"80\""),
         "{}",
-        ran.out
+        output.out
     );
-    assert_eq!(manager.script.lock().unwrap().asked, 0);
-    let (ran, _manager) = run(Script::default(), "services:\n  web: {imgae: x}\n", &["config"]);
+    assert_eq!(manager.script.lock().unwrap().request_count, 0);
+    let (output, _manager) =
+        run(ManagerScript::default(), "services:\n  web: {imgae: x}\n", &["config"]);
     assert!(
-        ran.code == 2 && ran.err.contains("compose.yaml:2: services.web.imgae: Compose"),
+        output.code == 2 && output.err.contains("compose.yaml:2: services.web.imgae: Compose"),
         "{}",
-        ran.err
+        output.err
     );
 }
 
 #[test]
-fn a_network_that_is_there_is_not_taken_for_what_the_file_says_now() {
-    let known = |internal| Script {
+fn existing_network_is_compared_with_the_file() {
+    let with_network = |internal| ManagerScript {
         networks: vec![Network { name: "shop_back".into(), internal, ..Network::default() }],
-        ..Script::default()
+        ..ManagerScript::default()
     };
     let text = |internal: bool| {
         format!("{WEB}    networks: [back]\nnetworks: {{back: {{internal: {internal}}}}}\n")
     };
-    // It would have a way out.
-    let (ran, manager) = run(known(false), &text(true), &["deploy", "--detach"]);
-    assert!(ran.code != 0 && ran.err.contains("without `internal`"), "{}", ran.err);
-    assert!(manager.sent::<CreateServiceRequest>().is_empty());
-    let (ran, _) = run(known(true), &text(false), &["deploy", "--detach"]);
-    assert!(ran.code == 0 && ran.err.contains("stays as it is: `internal`"), "{}", ran.err);
-    let (ran, _) = run(known(true), &text(true), &["deploy", "--detach"]);
-    assert!(ran.code == 0 && !ran.err.contains("stays as it is"), "{}", ran.err);
+    // The existing network would give the service outbound access.
+    let (output, manager) = run(with_network(false), &text(true), &["deploy", "--detach"]);
+    assert!(output.code != 0 && output.err.contains("without `internal`"), "{}", output.err);
+    assert!(manager.received::<CreateServiceRequest>().is_empty());
+    let (output, _) = run(with_network(true), &text(false), &["deploy", "--detach"]);
+    assert!(
+        output.code == 0 && output.err.contains("stays as it is: `internal`"),
+        "{}",
+        output.err
+    );
+    let (output, _) = run(with_network(true), &text(true), &["deploy", "--detach"]);
+    assert!(output.code == 0 && !output.err.contains("stays as it is"), "{}", output.err);
 }
 
 #[test]
-fn files_that_others_stored_are_theirs() {
-    let known = |stack: &str, versions: Vec<u32>| {
-        let labels = [(LABEL.to_owned(), stack.to_owned())].into();
+fn deploy_does_not_modify_foreign_secrets() {
+    let stored_file = |stack: &str, versions: Vec<u32>| {
+        let labels = [(STACK_LABEL.to_owned(), stack.to_owned())].into();
         StoredFile { name: "app-key".into(), labels, versions, ..Default::default() }
     };
-    let text = |how: &str| {
-        format!("{WEB}    secrets: [key]\nsecrets: {{key: {{name: app-key, {how}}}}}\n")
+    let text = |source: &str| {
+        format!("{WEB}    secrets: [key]\nsecrets: {{key: {{name: app-key, {source}}}}}\n")
     };
-    let script = |stack| Script { files: vec![known(stack, vec![1, 2])], ..Script::default() };
+    let script = |stack| ManagerScript {
+        files: vec![stored_file(stack, vec![1, 2])],
+        ..ManagerScript::default()
+    };
     for stack in ["", "blog"] {
-        let (ran, manager) = run(script(stack), &text("environment: HOME"), &["deploy"]);
-        assert!(ran.code != 0 && ran.err.contains("`external: true` uses it"), "{}", ran.err);
-        assert!(manager.sent::<CreateServiceRequest>().is_empty());
+        let (output, manager) = run(script(stack), &text("environment: HOME"), &["deploy"]);
+        assert!(
+            output.code != 0 && output.err.contains("`external: true` uses it"),
+            "{}",
+            output.err
+        );
+        assert!(manager.received::<CreateServiceRequest>().is_empty());
     }
-    // A service that went back to the first version stays there.
-    let using = pb::FileUse {
+    // A service that was rolled back to the first version keeps that version.
+    let file_use = pb::FileUse {
         kind: pb::FileKind::Secret.into(),
         name: "app-key".into(),
         target: "/run/secrets/key".into(),
@@ -213,94 +236,114 @@ fn files_that_others_stored_are_theirs() {
     let mut web = service("shop_web", "shop", 80);
     let task = web.spec.as_mut().unwrap().task.get_or_insert_default();
     let container = task.container.get_or_insert_default();
-    container.options.get_or_insert_default().files.push(using);
-    let script = Script { files: vec![known("", vec![1, 2])], ..with(web) };
-    let (ran, manager) = run(script, &text("external: true"), &["deploy", "--detach"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    let spec = manager.sent::<UpdateServiceRequest>().remove(0).spec.unwrap();
+    container.options.get_or_insert_default().files.push(file_use);
+    let script = ManagerScript { files: vec![stored_file("", vec![1, 2])], ..with_service(web) };
+    let (output, manager) = run(script, &text("external: true"), &["deploy", "--detach"]);
+    assert_eq!(output.code, 0, "{}", output.err);
+    let spec = manager.received::<UpdateServiceRequest>().remove(0).spec.unwrap();
     let files = spec.task.unwrap().container.unwrap().options.unwrap().files;
     assert_eq!(files[0].version, 1);
 }
 
 #[test]
-fn a_service_with_another_name_needs_the_port_of_the_old_one() {
-    let old = || with(service("shop_old", "shop", 80));
-    for words in [&["deploy", "--detach"][..], &["deploy", "--dry-run"]] {
-        let (ran, manager) = run(old(), WEB, words);
-        assert!(ran.code == 1 && ran.err.contains("`shop_old` has this port"), "{}", ran.err);
-        assert!(ran.err.contains("--prune removes it"), "{}", ran.err);
-        assert!(manager.sent::<CreateNetworkRequest>().is_empty());
+fn renamed_service_conflicts_with_old_port_unless_pruned() {
+    let old = || with_service(service("shop_old", "shop", 80));
+    for args in [&["deploy", "--detach"][..], &["deploy", "--dry-run"]] {
+        let (output, manager) = run(old(), WEB, args);
+        assert!(
+            output.code == 1 && output.err.contains("`shop_old` has this port"),
+            "{}",
+            output.err
+        );
+        assert!(output.err.contains("--prune removes it"), "{}", output.err);
+        assert!(manager.received::<CreateNetworkRequest>().is_empty());
     }
-    let (ran, _manager) = run(old(), WEB, &["deploy", "--detach", "--prune"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
+    let (output, _manager) = run(old(), WEB, &["deploy", "--detach", "--prune"]);
+    assert_eq!(output.code, 0, "{}", output.err);
 }
 
 #[test]
-fn a_port_that_two_services_publish_is_refused_without_a_cluster() {
+fn config_rejects_duplicate_published_port() {
     let text = format!("{WEB}  other: {{image: b, ports: ['80:8080']}}\n");
-    let (ran, _manager) = run(Script::default(), &text, &["config"]);
-    assert!(ran.code == 1 && ran.err.contains("service `shop_web` has this port"), "{}", ran.err);
+    let (output, _manager) = run(ManagerScript::default(), &text, &["config"]);
+    assert!(
+        output.code == 1 && output.err.contains("service `shop_web` has this port"),
+        "{}",
+        output.err
+    );
 }
 
 #[test]
 fn config_with_allow_missing_only_warns_about_a_missing_file() {
     let text = format!("{WEB}    secrets: [key]\nsecrets: {{key: {{file: ./absent}}}}\n");
-    let (ran, _manager) = run(Script::default(), &text, &["config", "--allow-missing"]);
-    assert!(ran.code == 0 && ran.err.contains("`stack deploy` refuses this"), "{}", ran.err);
+    let (output, _manager) = run(ManagerScript::default(), &text, &["config", "--allow-missing"]);
+    assert!(
+        output.code == 0 && output.err.contains("`stack deploy` refuses this"),
+        "{}",
+        output.err
+    );
 }
 
-/// As with `docker compose config`.
+/// `docker compose config` behaves the same way.
 #[test]
-fn what_profiles_leave_out_is_not_printed() {
+fn config_omits_services_of_inactive_profiles() {
     let text = format!(
         "{WEB}  debug: {{image: b, profiles: [dev], volumes: ['dumps:/d']}}\nvolumes: {{dumps: }}\n"
     );
-    let (ran, _manager) = run(Script::default(), &text, &["config"]);
+    let (output, _manager) = run(ManagerScript::default(), &text, &["config"]);
     assert!(
-        ran.code == 0 && !["debug", "dumps"].iter().any(|gone| ran.out.contains(gone)),
+        output.code == 0 && !["debug", "dumps"].iter().any(|name| output.out.contains(name)),
         "{}",
-        ran.out
+        output.out
     );
-    let (ran, _manager) = run(Script::default(), &text, &["config", "--profile", "dev"]);
-    assert!(ran.out.contains("  debug:\n") && ran.out.contains("  dumps:\n"), "{}", ran.out);
+    let (output, _manager) = run(ManagerScript::default(), &text, &["config", "--profile", "dev"]);
+    assert!(
+        output.out.contains("  debug:\n") && output.out.contains("  dumps:\n"),
+        "{}",
+        output.out
+    );
 }
 
 #[test]
-fn values_from_outside_are_in_the_file_that_is_printed() {
+fn config_prints_values_from_the_environment() {
     let text = format!("{WEB}    environment: [HOME, NOT_SET_ANYWHERE, A=1]\n");
-    let (ran, _manager) = run(Script::default(), &text, &["config"]);
+    let (output, _manager) = run(ManagerScript::default(), &text, &["config"]);
     let home = format!("HOME: {}\n", std::env::var("HOME").unwrap());
-    assert!(ran.out.contains(&home) && ran.out.contains("NOT_SET_ANYWHERE:\n"), "{}", ran.out);
+    assert!(
+        output.out.contains(&home) && output.out.contains("NOT_SET_ANYWHERE:\n"),
+        "{}",
+        output.out
+    );
 }
 
 #[test]
-fn whoever_sees_one_replica_s_data_is_told() {
+fn sharing_a_per_slot_volume_prints_a_notice() {
     let part = |name: &str| VolumePart { name: name.into(), ..Default::default() };
     let volume = |parts| Volume { name: "shop_up".into(), parts, ..Default::default() };
     let text = format!(
         "{WEB}    volumes: ['up:/up']\n  files: {{image: a, volumes: ['up:/up']}}\nvolumes: {{up: }}\n"
     );
-    for (parts, is_told) in [(vec![part("1"), part("2")], true), (vec![part("all")], false)] {
-        let script = Script { volumes: vec![volume(parts)], ..Script::default() };
-        let (ran, _manager) = run(script, &text, &["deploy", "--detach"]);
+    for (parts, has_notice) in [(vec![part("1"), part("2")], true), (vec![part("all")], false)] {
+        let script = ManagerScript { volumes: vec![volume(parts)], ..ManagerScript::default() };
+        let (output, _manager) = run(script, &text, &["deploy", "--detach"]);
         assert_eq!(
-            ran.err.contains("web and files do not see the same files"),
-            is_told,
+            output.err.contains("web and files do not see the same files"),
+            has_notice,
             "{}",
-            ran.err
+            output.err
         );
     }
 }
 
 #[test]
 fn diff_has_one_row_for_each_change() {
-    let mut spec = specs(WEB).remove(0);
+    let mut spec = deployed_specs(WEB).remove(0);
     let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
     container.options.get_or_insert_default().image_digest =
         Some(format!("sha256:{}", "0".repeat(64)));
     let text = WEB.replace("web:1", "web:2").replace("80:80", "81:80") + "    scale: 2\n";
-    let (ran, _manager) = run(with(stored(spec)), &text, &["diff"]);
-    let rows = ran.out.lines().filter(|line| line.contains("shop_web"));
+    let (output, _manager) = run(with_service(stored_service(spec)), &text, &["diff"]);
+    let rows = output.out.lines().filter(|line| line.contains("shop_web"));
     let fields: Vec<_> = rows.filter_map(|row| row.split_whitespace().nth(3)).collect();
-    assert_eq!(fields, ["image", "ports", "replicas"], "{}{}", ran.out, ran.err);
+    assert_eq!(fields, ["image", "ports", "replicas"], "{}{}", output.out, output.err);
 }

@@ -1,4 +1,4 @@
-//! What keys do on the screen of `top`.
+//! Handles keyboard input on the `top` screen.
 
 use std::ops::ControlFlow;
 
@@ -6,28 +6,28 @@ use clap::ValueEnum as _;
 use cluster_client::Error;
 use tokio::signal::unix::SignalKind;
 
-use super::rows::Order;
+use super::rows::SortColumn;
 
 const CTRL_C: u8 = 0x03;
 const CTRL_D: u8 = 0x04;
 const ESCAPE: u8 = 0x1b;
-const FILTER_MAX: usize = 64;
+const MAX_FILTER_LEN: usize = 64;
 
-/// What the user has chosen.
-pub struct Choices {
-    pub order: Order,
+/// The sort order and filter that the user has selected.
+pub struct ViewOptions {
+    pub order: SortColumn,
     pub filter: String,
-    /// Keys go to the filter.
-    is_typing: bool,
+    /// Whether key presses edit the filter.
+    is_editing_filter: bool,
 }
 
-impl Choices {
-    pub fn new(order: Order) -> Self {
-        Self { order, filter: String::new(), is_typing: false }
+impl ViewOptions {
+    pub fn new(order: SortColumn) -> Self {
+        Self { order, filter: String::new(), is_editing_filter: false }
     }
 
-    /// Takes what one read of the terminal gave. Breaks with the command's result.
-    pub fn press(&mut self, keys: &[u8]) -> ControlFlow<Result<(), Error>> {
+    /// Handles the bytes of one read from the terminal. Returns `Break` with the command's result if the user quits.
+    pub fn handle_keys(&mut self, keys: &[u8]) -> ControlFlow<Result<(), Error>> {
         let mut keys = keys.iter().copied();
         while let Some(key) = keys.next() {
             match key {
@@ -37,36 +37,37 @@ impl Choices {
                 }
                 CTRL_D => return ControlFlow::Break(Ok(())),
                 ESCAPE => match keys.next() {
-                    // Arrows and function keys end with a letter, which is no command.
+                    // The escape sequences of arrow and function keys end with a letter, which must not be read as a
+                    // command.
                     Some(b'[' | b'O') => drop(keys.find(|key| (0x40..=0x7e).contains(key))),
-                    _ => (self.filter, self.is_typing) = (String::new(), false),
+                    _ => (self.filter, self.is_editing_filter) = (String::new(), false),
                 },
-                _ if self.is_typing => self.edit(key),
+                _ if self.is_editing_filter => self.edit_filter(key),
                 b'q' => return ControlFlow::Break(Ok(())),
-                b'/' => self.is_typing = true,
-                b'c' => self.order = Order::Cpu,
-                b'm' => self.order = Order::Memory,
-                b'n' => self.order = Order::Network,
-                b'd' => self.order = Order::Disk,
-                b'a' => self.order = Order::Name,
+                b'/' => self.is_editing_filter = true,
+                b'c' => self.order = SortColumn::Cpu,
+                b'm' => self.order = SortColumn::Memory,
+                b'n' => self.order = SortColumn::Network,
+                b'd' => self.order = SortColumn::Disk,
+                b'a' => self.order = SortColumn::Name,
                 _ => {}
             }
         }
         ControlFlow::Continue(())
     }
 
-    fn edit(&mut self, key: u8) {
+    fn edit_filter(&mut self, key: u8) {
         match key {
-            b'\r' | b'\n' => self.is_typing = false,
+            b'\r' | b'\n' => self.is_editing_filter = false,
             0x08 | 0x7f => drop(self.filter.pop()),
-            b'!'..=b'~' if self.filter.len() < FILTER_MAX => self.filter.push(key.into()),
+            b'!'..=b'~' if self.filter.len() < MAX_FILTER_LEN => self.filter.push(key.into()),
             _ => {}
         }
     }
 
-    /// The last line of the screen.
-    pub fn line(&self) -> String {
-        if self.is_typing {
+    /// Returns the status line at the bottom of the screen.
+    pub fn status_line(&self) -> String {
+        if self.is_editing_filter {
             return format!("filter: {}_   Enter keeps it, Esc drops it", self.filter);
         }
         let order = self.order.to_possible_value().map(|value| value.get_name().to_owned());

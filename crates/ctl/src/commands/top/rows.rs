@@ -1,4 +1,4 @@
-//! One answer of the managers: its order and its table.
+//! Sorts one usage response from the managers and formats it as a table.
 
 use std::cmp::Reverse;
 
@@ -11,13 +11,13 @@ use cluster_wire::states::{HasState, NodeState};
 use serde::Serialize;
 
 use crate::output::Table;
-use crate::text::bytes;
+use crate::text::format_bytes;
 
-/// Stands for a number that was not measured.
-const GAP: &str = "-";
+/// Placeholder for a value that was not measured.
+const NOT_MEASURED: &str = "-";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Order {
+pub enum SortColumn {
     Cpu,
     Memory,
     Network,
@@ -25,15 +25,15 @@ pub enum Order {
     Name,
 }
 
-pub struct Rows {
+pub struct UsageRows {
     header: &'static [&'static str],
-    pub list: Vec<Row>,
+    pub list: Vec<UsageRow>,
     pub notices: Vec<String>,
 }
 
 #[derive(Serialize)]
 #[serde(untagged)]
-pub enum Row {
+pub enum UsageRow {
     Service {
         #[serde(flatten)]
         view: ServiceUsageView,
@@ -54,47 +54,54 @@ const HEADERS: [&[&str]; 3] = [
     &["NODE", "TASKS", "CPU", "OF ALL", "MEMORY", "OF ALL", "NET IN/OUT", "DISK R/W", "DISK FREE"],
 ];
 
-impl Rows {
-    pub fn of(request: &GetUsageRequest, response: GetUsageResponse) -> Self {
+impl UsageRows {
+    pub fn from_response(request: &GetUsageRequest, response: GetUsageResponse) -> Self {
         let GetUsageResponse { services, tasks, nodes, notices } = response;
-        let [of_services, of_tasks, of_nodes] = HEADERS;
-        let killed = |in_use: Option<InUse>| in_use.map_or(0, |it| it.oom_kills_last_hour);
+        let [service_header, task_header, node_header] = HEADERS;
+        let count_oom_kills =
+            |in_use: Option<InUse>| in_use.map_or(0, |usage| usage.oom_kills_last_hour);
         let (header, list) = if request.nodes {
-            (of_nodes, nodes.into_iter().map(|it| Row::Node(it.into())).collect())
+            (node_header, nodes.into_iter().map(|usage| UsageRow::Node(usage.into())).collect())
         } else if request.service.is_empty() {
             (
-                of_services,
+                service_header,
                 services
                     .into_iter()
-                    .map(|it| Row::Service { oom_kills: killed(it.in_use), view: it.into() })
+                    .map(|usage| UsageRow::Service {
+                        oom_kills: count_oom_kills(usage.in_use),
+                        view: usage.into(),
+                    })
                     .collect(),
             )
         } else {
             (
-                of_tasks,
+                task_header,
                 tasks
                     .into_iter()
-                    .map(|it| Row::Task { oom_kills: killed(it.in_use), view: it.into() })
+                    .map(|usage| UsageRow::Task {
+                        oom_kills: count_oom_kills(usage.in_use),
+                        view: usage.into(),
+                    })
                     .collect(),
             )
         };
         Self { header, list, notices }
     }
 
-    /// The most first, gaps last, and equals by name.
-    pub fn sort(&mut self, order: Order) {
+    /// Sorts in descending order. Rows without a measurement come last, and ties are ordered by name.
+    pub fn sort(&mut self, order: SortColumn) {
         self.list.sort_by_cached_key(|row| {
-            let (name, used) = row.parts();
-            let both = |a: Option<u64>, b: Option<u64>| Some(a?.saturating_add(b?));
+            let (name, used) = row.name_and_usage();
+            let sum = |a: Option<u64>, b: Option<u64>| Some(a?.saturating_add(b?));
             let amount = match order {
-                // As it is shown: rows of idle tasks must not jump around.
-                Order::Cpu => used.cpu_cores.map(|cores| (cores * 1000.0).round() as u64),
-                Order::Memory => used.memory_bytes,
-                Order::Network => {
-                    both(used.receive_bytes_per_second, used.transmit_bytes_per_second)
+                // Round to the displayed precision, so that the rows of idle tasks do not jump around.
+                SortColumn::Cpu => used.cpu_cores.map(|cores| (cores * 1000.0).round() as u64),
+                SortColumn::Memory => used.memory_bytes,
+                SortColumn::Network => {
+                    sum(used.receive_bytes_per_second, used.transmit_bytes_per_second)
                 }
-                Order::Disk => both(used.read_bytes_per_second, used.write_bytes_per_second),
-                Order::Name => None,
+                SortColumn::Disk => sum(used.read_bytes_per_second, used.write_bytes_per_second),
+                SortColumn::Name => None,
             };
             // `web.2` comes before `web.10`.
             let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
@@ -102,76 +109,86 @@ impl Rows {
         });
     }
 
-    /// Of the rows that have `filter` in their name, or for tasks in that of their node.
+    /// Returns a table of the rows whose name contains `filter`. Tasks also match by the name of their node.
     pub fn table(&self, filter: &str) -> Table {
-        let mut table = Table::of(self.header.iter().map(|title| (*title).to_owned()).collect());
+        let mut table =
+            Table::from_header(self.header.iter().map(|title| (*title).to_owned()).collect());
         let filter = filter.to_lowercase();
-        let has = |name: &str| name.to_lowercase().contains(&filter);
+        let is_match = |name: &str| name.to_lowercase().contains(&filter);
         for row in &self.list {
-            if has(row.parts().0) || matches!(row, Row::Task { view, .. } if has(&view.node)) {
+            if is_match(row.name_and_usage().0)
+                || matches!(row, UsageRow::Task { view, .. } if is_match(&view.node))
+            {
                 table.push(row.cells());
             }
         }
         match self.list.first() {
-            Some(Row::Node(_)) => table.spare(&["DISK R/W", "NET IN/OUT"]),
-            _ => table.last_below(),
+            Some(UsageRow::Node(_)) => table.optional_columns(&["DISK R/W", "NET IN/OUT"]),
+            _ => table.wrap_last_column(),
         }
     }
 }
 
-impl Row {
-    fn parts(&self) -> (&str, &InUseView) {
+impl UsageRow {
+    fn name_and_usage(&self) -> (&str, &InUseView) {
         match self {
-            Row::Service { view, .. } => (&view.name, &view.in_use),
-            Row::Task { view, .. } => (&view.name, &view.in_use),
-            Row::Node(node) => (&node.name, &node.in_use),
+            UsageRow::Service { view, .. } => (&view.name, &view.in_use),
+            UsageRow::Task { view, .. } => (&view.name, &view.in_use),
+            UsageRow::Node(node) => (&node.name, &node.in_use),
         }
     }
 
     fn cells(&self) -> Vec<String> {
         let (second, last) = match self {
-            Row::Service { view, oom_kills } => (
+            UsageRow::Service { view, oom_kills } => (
                 format!("{}/{}", view.running, view.desired),
                 failures(&view.last_hour, *oom_kills),
             ),
-            Row::Task { view, oom_kills } => {
+            UsageRow::Task { view, oom_kills } => {
                 (view.node.clone(), failures(&view.last_hour, *oom_kills))
             }
-            Row::Node(node) => (
+            UsageRow::Node(node) => (
                 if node.is(NodeState::Ready) { node.tasks.to_string() } else { node.state.clone() },
-                node.disk_free_bytes.map_or(GAP.to_owned(), bytes),
+                node.disk_free_bytes.map_or(NOT_MEASURED.to_owned(), format_bytes),
             ),
         };
-        let (name, used) = self.parts();
-        let mark =
-            if matches!(self, Row::Service { view, .. } if view.unmeasured > 0) { "+" } else { "" };
-        let amount = |text: Option<String>| text.map_or(GAP.to_owned(), |text| text + mark);
-        let share = |ratio: Option<f64>| ratio.map(|it| format!("{:.0}%", it * 100.0));
+        let (name, used) = self.name_and_usage();
+        let mark = if matches!(self, UsageRow::Service { view, .. } if view.unmeasured > 0) {
+            "+"
+        } else {
+            ""
+        };
+        let amount =
+            |text: Option<String>| text.map_or(NOT_MEASURED.to_owned(), |text| text + mark);
+        let percent = |ratio: Option<f64>| ratio.map(|ratio| format!("{:.0}%", ratio * 100.0));
         vec![
             name.to_owned(),
             second,
             amount(used.cpu_cores.map(|cores| format!("{:.1}%", cores * 100.0))),
-            share(used.cpu_ratio).unwrap_or_default(),
-            amount(used.memory_bytes.map(bytes)),
-            share(used.memory_ratio).unwrap_or_default(),
-            amount(used.receive_bytes_per_second.zip(used.transmit_bytes_per_second).map(rates)),
-            amount(used.read_bytes_per_second.zip(used.write_bytes_per_second).map(rates)),
+            percent(used.cpu_ratio).unwrap_or_default(),
+            amount(used.memory_bytes.map(format_bytes)),
+            percent(used.memory_ratio).unwrap_or_default(),
+            amount(
+                used.receive_bytes_per_second.zip(used.transmit_bytes_per_second).map(format_rates),
+            ),
+            amount(used.read_bytes_per_second.zip(used.write_bytes_per_second).map(format_rates)),
             last,
         ]
     }
 }
 
-/// Two rates in the unit that suits the larger.
-fn rates((first, second): (u64, u64)) -> String {
+/// Formats two rates in the unit that suits the larger one.
+fn format_rates((first, second): (u64, u64)) -> String {
     let units = [("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1000)];
-    let Some((unit, one)) = units.into_iter().find(|(_, one)| first.max(second) >= *one) else {
+    let Some((unit, factor)) = units.into_iter().find(|(_, factor)| first.max(second) >= *factor)
+    else {
         return format!("{first}/{second} B/s");
     };
-    let shown = |rate: u64| match rate as f64 / one as f64 {
+    let scaled = |rate: u64| match rate as f64 / factor as f64 {
         amount if rate == 0 || amount >= 9.95 => format!("{amount:.0}"),
         amount => format!("{amount:.1}"),
     };
-    format!("{}/{} {unit}/s", shown(first), shown(second))
+    format!("{}/{} {unit}/s", scaled(first), scaled(second))
 }
 
 fn failures(FailuresView { failures, more, cause }: &FailuresView, oom_kills: u64) -> String {

@@ -1,7 +1,7 @@
-//! The screen of `top`, which refreshes until the user leaves.
+//! The interactive screen of `top`, which refreshes until the user quits.
 //!
-//! *Guarantees*: keys work while a manager is waited for. Numbers that are no longer current are taken off the screen.
-//! However the command ends, short of SIGKILL, the terminal is as it was.
+//! *Guarantees*: keys work while a request to a manager is pending. Stale values are removed from the screen. The
+//! terminal is restored on every exit except SIGKILL.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -15,52 +15,52 @@ use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::keys::Choices;
-use super::rows::{Order, Rows};
-use crate::commands::exec::terminal::Raw;
+use super::keys::ViewOptions;
+use super::rows::{SortColumn, UsageRows};
+use crate::commands::exec::terminal::RawModeGuard;
 use crate::output::Printer;
-use crate::signals::Signals;
+use crate::signals::SignalListener;
 
-/// Watched workers measure as often.
-const PERIOD: Duration = Duration::from_secs(2);
-/// Without a further answer, numbers stay on the screen this long.
-const CURRENT: Duration = Duration::from_secs(7);
-/// To the second screen, without cursor and without wrapping of lines; and back.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
+/// Time between refreshes. Workers measure at the same interval while their usage is being watched.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which values stay on the screen if no further response arrives.
+const STALE_AFTER: Duration = Duration::from_secs(7);
+/// Escape sequences that switch to the alternate screen, hide the cursor and disable line wrapping, and that undo this.
+const ENTER_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 pub async fn run(
     client: Client,
     request: GetUsageRequest,
-    first: Rows,
-    order: Order,
+    first: UsageRows,
+    order: SortColumn,
     printer: &mut Printer,
 ) -> Result<(), Error> {
     let listen = |kind| signal(kind).map_err(|error| Error::caused(&error));
     let (mut resizes, mut quits) =
         (listen(SignalKind::window_change())?, listen(SignalKind::quit())?);
-    let mut signals = Signals::listen()?;
-    let _raw = Raw::begin()?;
-    let mut screen = Screen::enter(printer)?;
-    let mut answers = Box::pin(answers(client, request));
+    let mut signals = SignalListener::listen()?;
+    let _raw = RawModeGuard::enable()?;
+    let mut screen = AlternateScreen::enter(printer)?;
+    let mut responses = Box::pin(poll_usage(client, request));
     let (mut keyboard, mut keys) = (tokio::io::stdin(), [0; 256]);
-    let (mut shown, mut current_until) = (Ok(first), Instant::now() + CURRENT);
-    let mut choices = Choices::new(order);
+    let (mut content, mut stale_at) = (Ok(first), Instant::now() + STALE_AFTER);
+    let mut options = ViewOptions::new(order);
     loop {
-        screen.draw(&mut shown, &choices)?;
+        screen.draw(&mut content, &options)?;
         tokio::select! {
-            Some(answer) = answers.next() => {
-                shown = match answer {
-                    Err(error) if is_final(&error) => return Err(error),
-                    answer => answer.map_err(|error| format!("{}; trying again", error.message)),
+            Some(result) = responses.next() => {
+                content = match result {
+                    Err(error) if is_permanent(&error) => return Err(error),
+                    result => result.map_err(|error| format!("{}; trying again", error.message)),
                 };
-                current_until = Instant::now() + CURRENT;
+                stale_at = Instant::now() + STALE_AFTER;
             }
-            () = sleep_until(current_until), if shown.is_ok() => {
-                shown = Err("waiting for a manager".to_owned());
+            () = sleep_until(stale_at), if content.is_ok() => {
+                content = Err("waiting for a manager".to_owned());
             }
             read = keyboard.read(&mut keys) => match read {
-                Ok(count @ 1..) => if let ControlFlow::Break(result) = choices.press(&keys[..count]) {
+                Ok(count @ 1..) => if let ControlFlow::Break(result) = options.handle_keys(&keys[..count]) {
                     return result;
                 },
                 // The terminal is gone.
@@ -73,67 +73,77 @@ pub async fn run(
     }
 }
 
-fn answers(client: Client, request: GetUsageRequest) -> impl Stream<Item = Result<Rows, Error>> {
+fn poll_usage(
+    client: Client,
+    request: GetUsageRequest,
+) -> impl Stream<Item = Result<UsageRows, Error>> {
     stream::unfold((client, request), async |(mut client, request)| {
-        sleep(PERIOD).await;
-        let answer = client.get_usage(request.clone()).await;
-        if answer.is_err() {
+        sleep(REFRESH_INTERVAL).await;
+        let result = client.get_usage(request.clone()).await;
+        if result.is_err() {
             client.leave_manager();
         }
-        Some((answer.map(|response| Rows::of(&request, response)), (client, request)))
+        Some((
+            result.map(|response| UsageRows::from_response(&request, response)),
+            (client, request),
+        ))
     })
 }
 
-/// Asking again cannot help, as when the service was removed.
-fn is_final(error: &Error) -> bool {
-    // While managers are being upgraded, the one that knows the call may be back soon.
+/// Returns whether a retry cannot help, for example because the service was removed.
+fn is_permanent(error: &Error) -> bool {
+    // During an upgrade, a manager that supports the request may be back soon.
     error.code.is_some_and(|code| !code.is_retryable() && code != Code::OlderManager)
 }
 
-/// The terminal's second screen, for as long as this lives.
-struct Screen<'a>(&'a mut Printer);
+/// A guard that keeps the terminal on its alternate screen until it is dropped.
+struct AlternateScreen<'a>(&'a mut Printer);
 
-impl<'a> Screen<'a> {
+impl<'a> AlternateScreen<'a> {
     fn enter(printer: &'a mut Printer) -> Result<Self, Error> {
-        printer.raw(ENTER.as_bytes())?;
+        printer.raw(ENTER_SCREEN.as_bytes())?;
         Ok(Self(printer))
     }
 
-    fn draw(&mut self, shown: &mut Result<Rows, String>, choices: &Choices) -> Result<(), Error> {
-        let lines = picture(shown, choices, self.0.window().unwrap_or((80, 24)));
-        // Over the old lines, not on a cleared screen, which would flicker.
+    fn draw(
+        &mut self,
+        content: &mut Result<UsageRows, String>,
+        options: &ViewOptions,
+    ) -> Result<(), Error> {
+        let lines = render_lines(content, options, self.0.window_size().unwrap_or((80, 24)));
+        // Overwrite the old lines instead of clearing the screen, which would flicker.
         self.0.raw(format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")).as_bytes())
     }
 }
 
-impl Drop for Screen<'_> {
+impl Drop for AlternateScreen<'_> {
     fn drop(&mut self) {
-        // A terminal that is gone needs no repair.
-        let _ = self.0.raw(LEAVE.as_bytes());
+        // Ignore errors: a closed terminal does not need to be restored.
+        let _ = self.0.raw(LEAVE_SCREEN.as_bytes());
     }
 }
 
-/// One line for each of the window's.
-pub fn picture(
-    shown: &mut Result<Rows, String>,
-    choices: &Choices,
+/// Renders the screen as exactly one string for each line of the window.
+pub fn render_lines(
+    content: &mut Result<UsageRows, String>,
+    options: &ViewOptions,
     (columns, height): (usize, usize),
 ) -> Vec<String> {
-    let (table, notices) = match shown {
+    let (table, notices) = match content {
         Ok(rows) => {
-            rows.sort(choices.order);
-            (rows.table(&choices.filter).fitting(columns), &rows.notices[..])
+            rows.sort(options.order);
+            (rows.table(&options.filter).render_for_width(columns), &rows.notices[..])
         }
-        Err(why) => (one_line(why), &[][..]),
+        Err(message) => (one_line(message), &[][..]),
     };
     let mut lines: Vec<String> = table.lines().map(str::to_owned).collect();
-    let room = height.saturating_sub(notices.len() + 1).max(1);
-    if lines.len() > room {
-        let more = lines.split_off(room - 1).len();
+    let table_height = height.saturating_sub(notices.len() + 1).max(1);
+    if lines.len() > table_height {
+        let more = lines.split_off(table_height - 1).len();
         lines.push(format!("… and {more} more lines"));
     }
-    lines.resize(room, String::new());
+    lines.resize(table_height, String::new());
     lines.extend(notices.iter().map(|notice| one_line(notice)));
-    lines.push(choices.line());
+    lines.push(options.status_line());
     lines.iter().take(height).map(|line| shortened(line, columns)).collect()
 }

@@ -2,113 +2,127 @@
 
 use cluster_client::Error;
 use cluster_input::duration;
-use cluster_model::volume::copies::LEASE_OVER_MS;
+use cluster_model::volume::copies::LEASE_EXPIRY_MS;
 use cluster_pb::control::v1::{SecondCopy, TakeOverVolumeRequest, Volume, VolumePart};
 use cluster_wire::states::{CopyStatus, HasState};
 use serde::Serialize;
 
 use super::protection::ProtectionView;
-use super::waiting::{self, Progress, Watch};
-use super::{ASIDE_DAYS, measured, part, part_of};
-use crate::commands::service::converge::Patience;
-use crate::consent::Consent;
+use super::watch::{self, OperationProgress, VolumeWatcher};
+use super::{SET_ASIDE_DAYS, fetch_measured_volume, select_part, split_part_name};
+use crate::commands::service::converge::WaitArgs;
+use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A second copy that is current takes over by itself when its home is down. This command is for one \
-                  that is late, and for a home that you know is off. Parts that the same tasks use take over together."
+    after_help = "A current second copy takes over automatically when its home is down. Use this command for a copy \
+                  that is late, or for a home that you know is off. Parts that the same tasks use take over together."
 )]
-pub struct Args {
+pub struct VolumeTakeoverArgs {
     /// Such as db/1; the volume's name alone if it has one part
     #[arg(value_name = "VOLUME[/PART]")]
     part: String,
 
-    /// Take over with a copy that is late: what it lacks is missing afterwards
+    /// Take over with a copy that is late: writes that it has not received are missing afterwards
     #[arg(long)]
     accept_loss: bool,
 
-    /// Do not wait until the old task has surely stopped: you vouch that nothing runs on the home
+    /// Do not wait until the old task is certain to have stopped: you confirm that nothing runs on the home
     #[arg(long)]
     home_is_off: bool,
 
     #[command(flatten)]
-    consent: Consent,
+    consent: ConfirmArgs,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 #[derive(Serialize)]
 struct TakeoverView {
-    /// The one that was named, and those that the same tasks use.
+    /// The requested part, and the other parts that the same tasks use.
     parts: Vec<String>,
-    /// Their new home.
+    /// The new home of the parts.
     node: String,
-    /// False: nobody waited for the end.
+    /// False if the command did not wait for the takeover.
     done: bool,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let (name, part) = part(&args.part);
-    let volume = measured(&name, invocation).await?;
-    let found = part_of(&volume, &part)?;
-    let shown = format!("{name}/{}", found.name);
-    let second = usable_copy(args, &shown, found)?;
-    args.consent.ask(&mut invocation.printer, &costs(args, &shown, &volume, found, second))?;
+    let (name, part) = split_part_name(&args.part);
+    let volume = fetch_measured_volume(&name, invocation).await?;
+    let found = select_part(&volume, &part)?;
+    let full_name = format!("{name}/{}", found.name);
+    let second = usable_copy(args, &full_name, found)?;
+    args.consent.confirm(
+        &mut invocation.printer,
+        &describe_impact(args, &full_name, &volume, found, second),
+    )?;
     let request = TakeOverVolumeRequest {
         volume: name,
         part: found.name.clone(),
         accept_loss: args.accept_loss,
         home_is_off: args.home_is_off,
     };
-    let ordered = client.take_over_volume(request).await?;
-    let look = |_: &Volume, part: &VolumePart| progress(&shown, &ordered.node, part);
-    let done = Watch::from(&args.patience).part(&shown, invocation, look).await?.is_some();
-    let view = TakeoverView { parts: ordered.parts, node: ordered.node, done };
+    let response = client.take_over_volume(request).await?;
+    let check = |_: &Volume, part: &VolumePart| takeover_progress(&full_name, &response.node, part);
+    let done = VolumeWatcher::from(&args.patience)
+        .wait_for_part(&full_name, invocation, check)
+        .await?
+        .is_some();
+    let view = TakeoverView { parts: response.parts, node: response.node, done };
     match args.output {
-        Format::Json => invocation.printer.json(&view)?,
-        Format::Table => view.parts.iter().try_for_each(|part| invocation.printer.data(part))?,
+        OutputFormat::Json => invocation.printer.json(&view)?,
+        OutputFormat::Table => {
+            view.parts.iter().try_for_each(|part| invocation.printer.data(part))?
+        }
     }
     if !done {
         return Ok(());
     }
     if !args.patience.is_quiet() {
-        invocation.printer.say(&format!("{} is the home of {}", view.node, view.parts.join(", ")));
+        invocation.printer.message(&format!(
+            "{} is the home of {}",
+            view.node,
+            view.parts.join(", ")
+        ));
     }
-    waiting::services(&volume.services, &args.patience, invocation).await
+    watch::wait_for_services(&volume.services, &args.patience, invocation).await
 }
 
-/// Nobody is asked to agree to what the managers would refuse.
+/// Returns the second copy if it can take over. This is checked before the prompt, so that the user does not confirm a
+/// request that the managers would reject.
 fn usable_copy<'a>(
-    args: &Args,
-    shown: &str,
+    args: &VolumeTakeoverArgs,
+    full_name: &str,
     part: &'a VolumePart,
 ) -> Result<&'a SecondCopy, Error> {
     // A late copy may also take over from a home whose disk has failed, which only the managers know.
     let is_late = part.second.as_ref().is_some_and(|second| second.is(CopyStatus::Late));
     if !(part.node_down || part.lost || is_late) {
-        let error = Error::refused(format!("{}, the home of {shown}, is not down", part.node));
-        return Err(
-            error.hint(format!("`clusterctl volume move {shown} NODE` moves it and loses nothing"))
-        );
+        let error = Error::refused(format!("{}, the home of {full_name}, is not down", part.node));
+        return Err(error.hint(format!(
+            "`clusterctl volume move {full_name} NODE` moves it and loses nothing"
+        )));
     }
-    let restore = format!("`clusterctl volume restore {shown}` brings back its newest backup");
+    let restore_hint =
+        format!("`clusterctl volume restore {full_name}` brings back its newest backup");
     match &part.second {
-        None => Err(Error::refused(format!("{shown} has no second copy")).hint(restore)),
+        None => Err(Error::refused(format!("{full_name} has no second copy")).hint(restore_hint)),
         Some(second) if second.is(CopyStatus::Filling) => {
-            let message = format!("the second copy of {shown} on {} is not whole", second.node);
-            Err(Error::refused(message).hint(restore))
+            let message = format!("the second copy of {full_name} on {} is not whole", second.node);
+            Err(Error::refused(message).hint(restore_hint))
         }
         Some(second) if second.is(CopyStatus::Late) && !args.accept_loss && !second.takes_over => {
-            let (node, how_old) = (&second.node, how_old(second));
-            let message = format!("the second copy of {shown} on {node} is late: {how_old}");
+            let (node, age) = (&second.node, describe_age(second));
+            let message = format!("the second copy of {full_name} on {node} is late: {age}");
             let hint = "--accept-loss goes on with the copy, without what was written since";
             Err(Error::refused(message).hint(hint))
         }
@@ -116,62 +130,66 @@ fn usable_copy<'a>(
     }
 }
 
-fn how_old(second: &SecondCopy) -> String {
+fn describe_age(second: &SecondCopy) -> String {
     second.age_ms.map_or("its age is unknown".to_owned(), |ms| {
         format!("it is {} old", duration::rounded(ms))
     })
 }
 
-fn costs(
-    args: &Args,
-    shown: &str,
+fn describe_impact(
+    args: &VolumeTakeoverArgs,
+    full_name: &str,
     volume: &Volume,
     part: &VolumePart,
     second: &SecondCopy,
 ) -> Vec<String> {
     let (home, node) = (if part.lost { "its home" } else { &part.node }, &second.node);
-    let lacks = match second.typed() {
+    let data_loss = match second.typed() {
         Some(CopyStatus::Current) => {
-            let max_loss = duration::exact(ProtectionView::of(volume.spec.as_ref()).max_loss_ms);
+            let max_loss =
+                duration::exact(ProtectionView::from_spec(volume.spec.as_ref()).max_loss_ms);
             format!("It lacks at most the last {max_loss} before {home} lost contact.")
         }
-        _ => format!("It is late: {}, and lacks all that was written since.", how_old(second)),
+        _ => format!("It is late: {}, and lacks all that was written since.", describe_age(second)),
     };
-    let mut costs = vec![format!("The second copy on {node} becomes {shown}. {lacks}")];
+    let mut lines = vec![format!("The second copy on {node} becomes {full_name}. {data_loss}")];
     if !part.lost {
-        costs.push(format!(
-            "If {home} returns, those writes are set aside there for {ASIDE_DAYS} days."
+        lines.push(format!(
+            "If {home} returns, those writes are set aside there for {SET_ASIDE_DAYS} days."
         ));
     }
-    costs.push(match args.home_is_off {
-        true => format!(
-            "Nobody waits for {home}: if a task still runs there, two of them write at once."
-        ),
-        false => format!(
+    lines.push(if args.home_is_off {
+        format!("Nobody waits for {home}: if a task still runs there, two of them write at once.")
+    } else {
+        format!(
             "It waits until the task on {home} has surely stopped, which takes about {}.",
-            duration::exact(LEASE_OVER_MS)
-        ),
+            duration::exact(LEASE_EXPIRY_MS)
+        )
     });
-    costs
+    lines
 }
 
-fn progress(shown: &str, node: &str, part: &VolumePart) -> Result<Progress<()>, Error> {
+fn takeover_progress(
+    full_name: &str,
+    node: &str,
+    part: &VolumePart,
+) -> Result<OperationProgress<()>, Error> {
     match &part.second {
-        _ if part.node == node => Ok(Progress::Done(())),
-        Some(second) if second.takes_over && second.node_down => {
-            Ok(Progress::Held(format!("{shown}: {node}, which has its second copy, is down")))
-        }
+        _ if part.node == node => Ok(OperationProgress::Done(())),
+        Some(second) if second.takes_over && second.node_down => Ok(OperationProgress::Blocked(
+            format!("{full_name}: {node}, which has its second copy, is down"),
+        )),
         Some(second) if second.takes_over => {
-            Ok(Progress::At(format!("{shown}: {node} takes over")))
+            Ok(OperationProgress::InProgress(format!("{full_name}: {node} takes over")))
         }
         second => {
-            let trouble = second.as_ref().map(|second| second.trouble.as_str());
-            let why = match trouble.filter(|trouble| !trouble.is_empty()) {
+            let error = second.as_ref().map(|second| second.trouble.as_str());
+            let cause = match error.filter(|error| !error.is_empty()) {
                 _ if !part.node_down && !part.lost => "that node is back",
-                Some(trouble) => trouble,
+                Some(error) => error,
                 None => "the second copy cannot take over as it is now; try again",
             };
-            Err(Error::refused(format!("{node} did not take {shown} over")).cause(why))
+            Err(Error::refused(format!("{node} did not take {full_name} over")).cause(cause))
         }
     }
 }

@@ -8,24 +8,24 @@ use cluster_values::amount::bytes;
 use cluster_values::label::{Label, label};
 use cluster_wire::states::{CopyStatus, HasState};
 
-use super::protection::{self, Costs, ProtectionView};
-use super::waiting::{self, Progress, Watch};
-use super::{find, growing, measured};
-use crate::commands::service::converge::Patience;
-use crate::consent::Consent;
+use super::protection::{self, ProtectionImpact, ProtectionView};
+use super::watch::{self, OperationProgress, VolumeWatcher};
+use super::{fetch_measured_volume, fetch_volume, resize};
+use crate::commands::service::converge::WaitArgs;
+use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
 
-/// Until the leader has planned, it seems that no node fits.
-const PLACING: Duration = Duration::from_secs(3);
+/// Time that the leader gets to place a second copy. Until it has planned, the part reports that no node fits.
+const PLACEMENT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Snapshots and second copies need btrfs. A part that is stored otherwise is converted: it is copied on \
-                  its node while its task runs, and the task stops for the last changes. The command says what that \
-                  costs and asks first. It waits until the parts are converted and their second copies are current; \
+                  its node while its task runs, and the task stops for the last changes. The command shows the \
+                  impact and asks first. It waits until the parts are converted and their second copies are current; \
                   Ctrl-C detaches."
 )]
-pub struct Args {
+pub struct VolumeUpdateArgs {
     #[arg(value_name = "VOLUME")]
     name: String,
 
@@ -43,23 +43,24 @@ pub struct Args {
     label_rm: Vec<String>,
 
     #[command(flatten)]
-    consent: Consent,
+    consent: ConfirmArgs,
 
     #[command(flatten)]
-    protection: protection::Flags,
+    protection: protection::ProtectionArgs,
 
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let change = args.protection.change();
-    let reshapes = change.copies.is_some() || change.snapshots.is_some();
-    let found = match reshapes {
-        true => measured(&args.name, invocation).await?,
-        false => find(&args.name, false, invocation).await?,
+pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let change = args.protection.to_change();
+    let changes_storage = change.copies.is_some() || change.snapshots.is_some();
+    let current = if changes_storage {
+        fetch_measured_volume(&args.name, invocation).await?
+    } else {
+        fetch_volume(&args.name, false, invocation).await?
     };
-    let mut spec = found.spec.clone().unwrap_or_default();
+    let mut spec = current.spec.clone().unwrap_or_default();
     for key in &args.label_rm {
         if spec.labels.remove(key).is_none() {
             return Err(Error::usage(format!("--label-rm: the volume has no label `{key}`")));
@@ -68,56 +69,63 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     spec.labels.extend(args.label_add.iter().cloned());
     spec.size_bytes = args.size.unwrap_or(spec.size_bytes);
     spec.protection =
-        (!change.is_empty()).then(|| change.of_existing_volume(spec.protection.as_ref()));
+        (!change.is_empty()).then(|| change.for_existing_volume(spec.protection.as_ref()));
     let mut client = invocation.client()?;
     if !change.is_empty() {
-        let costs = Costs::of(&found, &spec);
-        let consent = Consent { yes: args.consent.yes || !costs.needs_consent };
-        consent.ask(&mut invocation.printer, &costs.lines)?;
+        let impact = ProtectionImpact::new(&current, &spec);
+        let confirmation = ConfirmArgs { yes: args.consent.yes || !impact.needs_confirmation };
+        confirmation.confirm(&mut invocation.printer, &impact.lines)?;
     }
-    let needs_btrfs = ProtectionView::of(Some(&spec)).needs_btrfs();
+    let needs_btrfs = ProtectionView::from_spec(Some(&spec)).needs_btrfs();
     client.update_volume(UpdateVolumeRequest { name: args.name.clone(), spec: Some(spec) }).await?;
     invocation.printer.data(&args.name)?;
-    if reshapes && needs_btrfs {
-        let watch = Watch::from(&args.patience);
-        let mut lacks_since = None;
-        let look = |volume: &Volume| match protected(&found, volume)? {
-            Progress::Done(lacking)
-                if !lacking.is_empty()
-                    && lacks_since.get_or_insert_with(Instant::now).elapsed()
-                        < PLACING.min(watch.held_max) =>
+    if changes_storage && needs_btrfs {
+        let watcher = VolumeWatcher::from(&args.patience);
+        let mut unplaced_since = None;
+        let check = |volume: &Volume| match protection_progress(&current, volume)? {
+            OperationProgress::Done(warnings)
+                if !warnings.is_empty()
+                    && unplaced_since.get_or_insert_with(Instant::now).elapsed()
+                        < PLACEMENT_GRACE_PERIOD.min(watcher.blocked_timeout) =>
             {
-                Ok(Progress::At(format!("{}: looks for a node for its second copy", volume.name)))
+                Ok(OperationProgress::InProgress(format!(
+                    "{}: looks for a node for its second copy",
+                    volume.name
+                )))
             }
             progress => Ok(progress),
         };
-        let Some(lacking) = watch.volume(&args.name, invocation, look).await? else {
+        let Some(warnings) = watcher.wait_for_volume(&args.name, invocation, check).await? else {
             return Ok(());
         };
-        lacking.iter().for_each(|line| invocation.printer.say(&format!("warning: {line}")));
-        if found.parts.iter().any(|part| !protection::is_btrfs(part) && part.tasks > 0) {
-            waiting::services(&found.services, &args.patience, invocation).await?;
+        warnings.iter().for_each(|line| invocation.printer.message(&format!("warning: {line}")));
+        if current.parts.iter().any(|part| !protection::is_btrfs(part) && part.tasks > 0) {
+            watch::wait_for_services(&current.services, &args.patience, invocation).await?;
         }
     }
     if args.size.is_some() {
-        growing::report(&args.name, invocation).await?;
+        resize::report_pending_parts(&args.name, invocation).await?;
     }
     Ok(())
 }
 
-/// Done when no part waits for btrfs any more. `before` is the volume before it asked for that.
-pub fn converted(before: &Volume, volume: &Volume) -> Result<Progress<()>, Error> {
-    let mut waiting = volume.parts.iter().filter(|part| part.converting);
-    let is_told_first = |part: &&VolumePart| part.closed || !part.trouble.is_empty();
-    let Some(part) = waiting.clone().find(is_told_first).or_else(|| waiting.next()) else {
-        return Ok(Progress::Done(()));
+/// Returns the progress of the conversion to btrfs, which is done when no part is converting. `before` is the volume as
+/// it was before the update.
+pub fn conversion_progress(
+    before: &Volume,
+    volume: &Volume,
+) -> Result<OperationProgress<()>, Error> {
+    let mut converting = volume.parts.iter().filter(|part| part.converting);
+    let has_priority = |part: &&VolumePart| part.closed || !part.trouble.is_empty();
+    let Some(part) = converting.clone().find(has_priority).or_else(|| converting.next()) else {
+        return Ok(OperationProgress::Done(()));
     };
-    let shown = format!("{}/{}", volume.name, part.name);
+    let full_name = format!("{}/{}", volume.name, part.name);
     if !part.trouble.is_empty() {
-        // It may be of an earlier move or try, and the next try is still to come.
+        // An unchanged error may stem from an earlier move or attempt, and the next attempt is still to come.
         if before.parts.iter().any(|old| old.name == part.name && old.trouble == part.trouble) {
-            return Ok(Progress::Held(format!(
-                "{shown}: waits for another try after: {}",
+            return Ok(OperationProgress::Blocked(format!(
+                "{full_name}: waits for another try after: {}",
                 part.trouble
             )));
         }
@@ -126,48 +134,61 @@ pub fn converted(before: &Volume, volume: &Volume) -> Result<Progress<()>, Error
              {}` ends that",
             volume.name
         );
-        let failed = Error::refused(format!("{shown} is not converted to btrfs yet"));
-        return Err(failed.cause(part.trouble.clone()).hint(hint));
+        let error = Error::refused(format!("{full_name} is not converted to btrfs yet"));
+        return Err(error.cause(part.trouble.clone()).hint(hint));
     }
     Ok(match (part.node_down, part.closed, part.tasks) {
-        (true, ..) => Progress::Held(format!("{shown}: its node {} is down", part.node)),
-        (_, false, _) => Progress::At(format!("{shown}: is being converted to btrfs")),
-        (_, true, 0) => Progress::At(format!("{shown}: the last changes follow")),
-        (_, true, _) => Progress::At(format!("{shown}: its tasks stop")),
+        (true, ..) => {
+            OperationProgress::Blocked(format!("{full_name}: its node {} is down", part.node))
+        }
+        (_, false, _) => {
+            OperationProgress::InProgress(format!("{full_name}: is being converted to btrfs"))
+        }
+        (_, true, 0) => {
+            OperationProgress::InProgress(format!("{full_name}: the last changes follow"))
+        }
+        (_, true, _) => OperationProgress::InProgress(format!("{full_name}: its tasks stop")),
     })
 }
 
-/// Done when each second copy is current. Returns those for which there is no node: they come when there is one.
-fn protected(before: &Volume, volume: &Volume) -> Result<Progress<Vec<String>>, Error> {
-    match converted(before, volume)? {
-        Progress::At(stage) => return Ok(Progress::At(stage)),
-        Progress::Held(why) => return Ok(Progress::Held(why)),
-        Progress::Done(()) => {}
+/// Returns the progress of the conversion and of the second copies, which is done when every copy is current. `Done`
+/// carries a warning for each copy that has no node; such a copy is created once a node fits.
+fn protection_progress(
+    before: &Volume,
+    volume: &Volume,
+) -> Result<OperationProgress<Vec<String>>, Error> {
+    match conversion_progress(before, volume)? {
+        OperationProgress::InProgress(stage) => return Ok(OperationProgress::InProgress(stage)),
+        OperationProgress::Blocked(reason) => return Ok(OperationProgress::Blocked(reason)),
+        OperationProgress::Done(()) => {}
     }
-    let mut lacking = Vec::new();
-    let has_copies = ProtectionView::of(volume.spec.as_ref()).copies > 1;
+    let mut warnings = Vec::new();
+    let has_copies = ProtectionView::from_spec(volume.spec.as_ref()).copies > 1;
     for part in volume.parts.iter().filter(|_| has_copies) {
-        let shown = format!("{}/{}", volume.name, part.name);
+        let full_name = format!("{}/{}", volume.name, part.name);
         let Some(second) = &part.second else {
             if part.lacks_second.is_empty() {
-                return Ok(Progress::Held(format!("{shown}: waits for its second copy")));
+                return Ok(OperationProgress::Blocked(format!(
+                    "{full_name}: waits for its second copy"
+                )));
             }
-            let remedy = cluster_wire::warnings::for_missing_copy(&volume.name, part);
-            lacking.push(format!("{shown} has no second copy: {}; {remedy}", part.lacks_second));
+            let remedy = cluster_wire::warnings::missing_copy_remedy(&volume.name, part);
+            warnings
+                .push(format!("{full_name} has no second copy: {}; {remedy}", part.lacks_second));
             continue;
         };
-        let copy = format!("{shown}: its second copy on {}", second.node);
+        let copy = format!("{full_name}: its second copy on {}", second.node);
         return Ok(match second.trouble.as_str() {
             _ if second.is(CopyStatus::Current) => continue,
             _ if second.node_down || part.node_down => {
-                Progress::Held(format!("{copy} waits for a node that is down"))
+                OperationProgress::Blocked(format!("{copy} waits for a node that is down"))
             }
-            "" => Progress::At(format!("{copy} is being filled")),
-            trouble => {
-                let remedy = cluster_wire::warnings::for_stalled_copy(&second.node);
-                Progress::Held(format!("{copy} gets no data: {trouble}; {remedy}"))
+            "" => OperationProgress::InProgress(format!("{copy} is being filled")),
+            error => {
+                let remedy = cluster_wire::warnings::stalled_copy_remedy(&second.node);
+                OperationProgress::Blocked(format!("{copy} gets no data: {error}; {remedy}"))
             }
         });
     }
-    Ok(Progress::Done(lacking))
+    Ok(OperationProgress::Done(warnings))
 }

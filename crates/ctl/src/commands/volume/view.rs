@@ -1,29 +1,29 @@
-//! Volumes as `--output json` shows them. Names and types are promised to scripts.
+//! The JSON representation of volumes for `--output json`. Field names and types are a stable interface for scripts.
 
 use std::collections::BTreeMap;
 
 use cluster_pb::control::v1::{self as pb, Volume, VolumePart};
 use serde::Serialize;
 
-use super::given;
+use super::none_if_empty;
 use super::protection::ProtectionView;
-use crate::text::bytes;
+use crate::text::format_bytes;
 
-/// As many characters of an id as restic shows.
-const SHORT_ID: usize = 8;
+/// Length of an abbreviated backup id, the same as in restic.
+const SHORT_ID_LEN: usize = 8;
 
 #[derive(Debug, Serialize)]
 pub struct VolumeView {
     pub name: String,
-    /// slot, node or all; null for what is mounted from elsewhere.
+    /// The scope of each part: `slot`, `node` or `all`. Null for a volume that mounts external storage.
     pub per: Option<String>,
-    /// As for Docker's local driver.
+    /// Mount options, as for Docker's `local` driver.
     pub options: BTreeMap<String, String>,
-    /// Room for each part; null: what the node's disk has.
+    /// Size limit of each part; null if only the node's disk limits it.
     pub size_bytes: Option<u64>,
     pub labels: BTreeMap<String, String>,
     pub created_at_ms: u64,
-    /// An earlier release made it: a folder of each node that used it.
+    /// Whether an earlier release created the volume, as a plain directory on each node that used it.
     pub plain: bool,
     pub services: Vec<String>,
     pub parts: Vec<PartView>,
@@ -34,49 +34,49 @@ pub struct VolumeView {
 pub struct PartView {
     pub name: String,
     pub node: String,
-    /// So many have it now.
+    /// Number of tasks that currently use the part.
     pub tasks: u32,
-    /// Null: nowhere.
+    /// The destination node of a move; null if the part is not moving.
     pub moves_to: Option<String>,
-    /// Why it did not get to another node, or onto btrfs.
+    /// The error of a failed move or conversion to btrfs.
     pub trouble: Option<String>,
-    /// It is still being brought in from elsewhere.
+    /// Whether the part's data is still being imported.
     pub incoming: bool,
     pub node_down: bool,
-    /// Null: its node did not say.
+    /// Null if the node did not report it.
     pub used_bytes: Option<u64>,
-    /// The bound that it has now; null: none, or its node did not say.
+    /// The current size limit; null if there is none or the node did not report it.
     pub size_bytes: Option<u64>,
-    /// Why that is less than the volume's size; null: it is not.
+    /// The reason why `size_bytes` is below the volume's size; null if it is not.
     pub lacks_room: Option<String>,
-    /// folder, ext4 or btrfs; null: the managers are of an earlier release.
+    /// `folder`, `ext4` or `btrfs`; null if the managers run an earlier release.
     pub stored_as: Option<String>,
-    /// It is not on btrfs yet, which its volume asks for.
+    /// Whether the volume requires btrfs and the part has not been converted yet.
     pub converting: bool,
-    /// A live import waits for `volume finish`.
+    /// Whether a live import is waiting for `volume finish`.
     pub awaits_finish: bool,
-    /// Its home was removed.
+    /// Whether the part's home was removed from the cluster.
     pub lost: bool,
     pub second_copy: Option<SecondCopyView>,
-    /// Why it has none although its volume asks for one.
+    /// The reason why the part has no second copy although its volume requires one.
     pub lacks_second: Option<String>,
     /// The copy on another node that becomes the second copy once it is current.
     pub replacement: Option<SecondCopyView>,
-    /// The oldest first.
+    /// Snapshots, oldest first.
     pub snapshots: Vec<SnapshotView>,
-    pub set_aside: Vec<AsideView>,
-    pub backup: BackupsView,
+    pub set_aside: Vec<SetAsideView>,
+    pub backup: BackupStatusView,
     pub restoring: bool,
-    /// How the last restore or rollback ended.
+    /// The outcome of the last restore or rollback.
     pub restored: Option<OutcomeView>,
 }
 
 #[derive(Debug, Serialize)]
 pub struct SecondCopyView {
     pub node: String,
-    /// filling, current or late
+    /// `filling`, `current` or `late`.
     pub state: String,
-    /// It has all that was written until so long ago; null: unknown.
+    /// Replication lag: the copy has all writes that are older than this. Null if unknown.
     pub age_ms: Option<u64>,
     pub node_down: bool,
     pub trouble: Option<String>,
@@ -94,22 +94,22 @@ pub struct SnapshotView {
 }
 
 #[derive(Debug, Serialize)]
-pub struct AsideView {
-    /// As `volume restore` takes it.
+pub struct SetAsideView {
+    /// The name that `volume restore` accepts, such as `db/1~7`.
     pub name: String,
     pub number: u64,
     pub node: String,
     pub at_ms: u64,
     pub until_ms: u64,
-    /// restore, rollback or takeover
+    /// The operation that set the data aside: `restore`, `rollback` or `takeover`.
     pub cause: String,
 }
 
 #[derive(Debug, Serialize)]
-pub struct BackupsView {
-    /// The newest good one.
+pub struct BackupStatusView {
+    /// The newest successful backup.
     pub last: Option<BackupView>,
-    /// backup, check or verify
+    /// The operation in progress: `backup`, `check` or `verify`.
     pub running: Option<String>,
     pub overdue: bool,
     pub backed_up: Option<OutcomeView>,
@@ -120,11 +120,11 @@ pub struct BackupsView {
 pub struct BackupView {
     pub id: String,
     pub at_ms: u64,
-    /// Null: unknown.
+    /// Null if the size is unknown.
     pub bytes: Option<u64>,
-    /// dump, snapshot, stopped or in-use
+    /// `dump`, `snapshot`, `stopped` or `in-use`.
     pub method: String,
-    /// All parts of its backup set. Only `volume backups` knows them.
+    /// All parts in this backup's set. Only `volume backups` fills this in.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set: Vec<String>,
 }
@@ -132,13 +132,13 @@ pub struct BackupView {
 #[derive(Debug, Serialize)]
 pub struct OutcomeView {
     pub at_ms: u64,
-    /// Null: it went well.
+    /// Null on success.
     pub error: Option<String>,
 }
 
 impl From<Volume> for VolumeView {
     fn from(volume: Volume) -> Self {
-        let protection = ProtectionView::of(volume.spec.as_ref());
+        let protection = ProtectionView::from_spec(volume.spec.as_ref());
         let spec = volume.spec.unwrap_or_default();
         let per = match (spec.per.as_str(), spec.options.is_empty(), volume.plain) {
             ("", true, false) => Some("slot".to_owned()),
@@ -147,7 +147,7 @@ impl From<Volume> for VolumeView {
             (per, ..) => Some(per.to_owned()),
         };
         Self {
-            parts: volume.parts.into_iter().map(|part| PartView::of(&volume.name, part)).collect(),
+            parts: volume.parts.into_iter().map(|part| PartView::new(&volume.name, part)).collect(),
             name: volume.name,
             per,
             options: spec.options,
@@ -162,32 +162,36 @@ impl From<Volume> for VolumeView {
 }
 
 impl PartView {
-    fn of(volume: &str, part: VolumePart) -> Self {
-        let shown = format!("{volume}/{}", part.name);
+    fn new(volume: &str, part: VolumePart) -> Self {
+        let full_name = format!("{volume}/{}", part.name);
         let backups = part.backups.unwrap_or_default();
         Self {
             name: part.name,
             node: part.node,
             tasks: part.tasks,
-            moves_to: given(part.moves_to),
-            trouble: given(part.trouble),
+            moves_to: none_if_empty(part.moves_to),
+            trouble: none_if_empty(part.trouble),
             incoming: part.incoming,
             node_down: part.node_down,
             used_bytes: part.used_bytes,
             size_bytes: Some(part.size_bytes).filter(|size| *size > 0),
-            lacks_room: given(part.lacks_room),
-            stored_as: given(part.stored_as),
+            lacks_room: none_if_empty(part.lacks_room),
+            stored_as: none_if_empty(part.stored_as),
             converting: part.converting,
             awaits_finish: part.awaits_finish,
             lost: part.lost,
             second_copy: part.second.map(Into::into),
-            lacks_second: given(part.lacks_second),
+            lacks_second: none_if_empty(part.lacks_second),
             replacement: part.replacement.map(Into::into),
             snapshots: part.snapshots.into_iter().map(Into::into).collect(),
-            set_aside: part.set_aside.into_iter().map(|it| AsideView::of(&shown, it)).collect(),
-            backup: BackupsView {
+            set_aside: part
+                .set_aside
+                .into_iter()
+                .map(|aside| SetAsideView::new(&full_name, aside))
+                .collect(),
+            backup: BackupStatusView {
                 last: backups.last.map(Into::into),
-                running: given(backups.running),
+                running: none_if_empty(backups.running),
                 overdue: backups.overdue,
                 backed_up: backups.backed_up.map(Into::into),
                 checked: backups.checked.map(Into::into),
@@ -201,7 +205,7 @@ impl PartView {
 impl From<pb::SecondCopy> for SecondCopyView {
     fn from(copy: pb::SecondCopy) -> Self {
         let pb::SecondCopy { node, state, age_ms, node_down, trouble, takes_over } = copy;
-        Self { node, state, age_ms, node_down, trouble: given(trouble), takes_over }
+        Self { node, state, age_ms, node_down, trouble: none_if_empty(trouble), takes_over }
     }
 }
 
@@ -212,8 +216,8 @@ impl From<pb::VolumeSnapshot> for SnapshotView {
     }
 }
 
-impl AsideView {
-    pub fn of(part: &str, aside: pb::SetAside) -> Self {
+impl SetAsideView {
+    pub fn new(part: &str, aside: pb::SetAside) -> Self {
         let pb::SetAside { number, node, at_ms, until_ms, cause } = aside;
         Self { name: format!("{part}~{number}"), number, node, at_ms, until_ms, cause }
     }
@@ -227,15 +231,15 @@ impl From<pb::Backup> for BackupView {
 
 impl BackupView {
     pub fn short_id(&self) -> &str {
-        self.id.get(..SHORT_ID).unwrap_or(&self.id)
+        self.id.get(..SHORT_ID_LEN).unwrap_or(&self.id)
     }
 
-    pub fn is_of_files_in_use(&self) -> bool {
+    pub fn was_taken_in_use(&self) -> bool {
         self.method == "in-use"
     }
 
-    /// Its method, for people.
-    pub fn how(&self) -> &str {
+    /// Returns the backup method in human-readable form.
+    pub fn display_method(&self) -> &str {
         match self.method.as_str() {
             "in-use" => "taken while in use",
             "stopped" => "taken while stopped",
@@ -243,17 +247,17 @@ impl BackupView {
         }
     }
 
-    /// `dump, 3.2MiB`
-    pub fn facts(&self) -> String {
+    /// Returns the method and size, for example `dump, 3.2MiB`.
+    pub fn summary(&self) -> String {
         match self.bytes {
-            Some(size) => format!("{}, {}", self.how(), bytes(size)),
-            None => self.how().to_owned(),
+            Some(size) => format!("{}, {}", self.display_method(), format_bytes(size)),
+            None => self.display_method().to_owned(),
         }
     }
 }
 
 impl From<pb::WorkOutcome> for OutcomeView {
     fn from(outcome: pb::WorkOutcome) -> Self {
-        Self { at_ms: outcome.at_ms, error: given(outcome.error) }
+        Self { at_ms: outcome.at_ms, error: none_if_empty(outcome.error) }
     }
 }

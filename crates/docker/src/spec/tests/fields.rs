@@ -1,10 +1,10 @@
-//! Each field is honoured, warned of or refused, and comes back as it was sent.
+//! Tests that each field is applied, ignored with a warning, or rejected, and that it is returned as it was sent.
 
 use super::*;
 
 #[test]
-fn every_field_of_the_container_is_honoured() {
-    let service = created(&full());
+fn all_container_fields_are_applied() {
+    let service = created(&full_spec());
     let (container, options) = (container(&service), options(&service));
     assert_eq!((container.image.as_str(), container.read_only), ("web:1", true));
     assert_eq!(
@@ -23,7 +23,7 @@ fn every_field_of_the_container_is_honoured() {
         pb::FileUse { kind, name, file, target, mode: Some(0o444), ..Default::default() }
     };
     let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-    let wanted = pb::ContainerOptions {
+    let expected = pb::ContainerOptions {
         cap_add: words("NET_ADMIN"),
         cap_drop: words("ALL"),
         ulimits: vec![pb::Ulimit { name: "nofile".into(), soft: Some(1024), hard: None }],
@@ -59,34 +59,34 @@ fn every_field_of_the_container_is_honoured() {
         docker_socket: Some(pb::DockerSocket { target: "/docker.sock".into(), read_only: true }),
         ..Default::default()
     };
-    assert_eq!(options, wanted);
+    assert_eq!(options, expected);
 }
 
 #[test]
-fn mounts_mean_what_they_do_in_a_stack_of_ours() {
-    let spec = try_create(&full()).unwrap().spec;
+fn mounts_have_stack_deploy_semantics() {
+    let spec = try_create(&full_spec()).unwrap().spec;
     let mounts = spec.task.unwrap().container.unwrap().mounts;
-    let [memory, bind, anonymous, share, data] = mounts.as_slice() else { panic!("{mounts:?}") };
-    assert_eq!((memory.kind(), memory.size_bytes), (pb::mount::Kind::Tmpfs, 8192));
+    let [tmpfs, bind, anonymous, share, data] = mounts.as_slice() else { panic!("{mounts:?}") };
+    assert_eq!((tmpfs.kind(), tmpfs.size_bytes), (pb::mount::Kind::Tmpfs, 8192));
     assert_eq!((bind.source.as_str(), bind.make_source), ("/etc/web", true));
     assert_eq!((anonymous.source.as_str(), &anonymous.volume), ("web..var-cache", &None));
-    let (of_share, of_data) = (share.volume.clone().unwrap(), data.volume.clone().unwrap());
+    let (share_volume, data_volume) = (share.volume.clone().unwrap(), data.volume.clone().unwrap());
     assert_eq!((share.subpath.as_str(), share.no_copy), ("web", true));
     assert_eq!(
-        (of_share.options["device"].as_str(), of_share.labels["kind"].as_str()),
+        (share_volume.options["device"].as_str(), share_volume.labels["kind"].as_str()),
         ("//nas/web", "cifs")
     );
     assert_eq!(
-        (of_data.per.as_str(), of_data.size_bytes, of_data.protection.unwrap().copies),
+        (data_volume.per.as_str(), data_volume.size_bytes, data_volume.protection.unwrap().copies),
         ("all", 1 << 30, 2)
     );
 }
 
 #[test]
-fn every_field_around_the_container_is_honoured() {
-    let service = created(&full());
-    let spec = service_spec_from_pb(own(&service).clone()).unwrap();
-    let (task, ours) = (&spec.task, task(&service));
+fn all_service_and_task_fields_are_applied() {
+    let service = created(&full_spec());
+    let spec = service_spec_from_pb(stored_spec(&service).clone()).unwrap();
+    let (task, pb_task) = (&spec.task, task(&service));
     assert_eq!((spec.replicas(), task.force_update, spec.labels["team"].as_str()), (3, 4, "a"));
     assert_eq!((task.limits.cpu_nanos, task.limits.memory_bytes), (500_000_000, 64 << 20));
     assert_eq!(
@@ -100,99 +100,111 @@ fn every_field_around_the_container_is_honoured() {
         (Some(1), Some(3), Some(60_000))
     );
     assert_eq!(
-        ours.constraints,
+        pb_task.constraints,
         ["node.role==manager", "node.platform.os in (linux)", "node.platform.arch in (amd64)"]
     );
-    assert_eq!((ours.spread_over.join(" "), ours.max_per_node), ("node.labels.rack".into(), 2));
+    assert_eq!(
+        (pb_task.spread_over.join(" "), pb_task.max_per_node),
+        ("node.labels.rack".into(), 2)
+    );
     let probe = task.health.liveness.clone().unwrap();
     assert_eq!(
         probe.check,
-        cluster_model::spec::Check::Exec(
+        cluster_model::spec::ProbeAction::Exec(
             ["/bin/sh", "-c", "test -e /ready"].map(Into::into).into()
         )
     );
     let times =
         [probe.interval_ms, probe.timeout_ms, probe.start_period_ms, probe.start_interval_ms];
     assert_eq!((times, probe.retries), ([2_000, 30_000, 4_000, 1_000], 5));
-    let policies = [spec.update, spec.rollback].map(|it| {
-        let (times, ratio) = ([it.delay_ms, it.monitor_ms], it.max_failure_ratio_ppm);
-        format!("{} {times:?} {:?} {:?} {ratio}", it.parallelism, it.order, it.failure_action)
+    let policies = [spec.update, spec.rollback].map(|entry| {
+        let (times, ratio) = ([entry.delay_ms, entry.monitor_ms], entry.max_failure_ratio_ppm);
+        format!(
+            "{} {times:?} {:?} {:?} {ratio}",
+            entry.parallelism, entry.order, entry.failure_action
+        )
     });
     assert_eq!(
         policies,
         ["0 [1000, 2000] StartFirst Rollback 400000", "2 [0, 5000] StopFirst Continue 0"]
     );
     let ports = [spec.ports[0], task.host_ports[0]]
-        .map(|it| format!("{}:{} {:?}", it.published, it.target, it.protocol));
+        .map(|entry| format!("{}:{} {:?}", entry.published, entry.target, entry.protocol));
     assert_eq!(ports, ["0:80 Tcp", "5353:53 Udp"]);
 }
 
 #[test]
-fn a_spec_comes_back_as_it_was_sent() {
-    assert_eq!(shown(&created(&full())), full());
+fn spec_round_trips_unchanged() {
+    assert_eq!(inspect(&created(&full_spec())), full_spec());
     let networks = json!({ "Networks": [{ "Target": "back" }], "Mode": { "ReplicatedJob": {} } });
-    let wanted = web(json!({
+    let expected = web(json!({
         "Labels": {},
         "Networks": [{ "Target": "backid" }],
         "Mode": { "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } },
         "TaskTemplate": { "ContainerSpec": { "Isolation": "default" }, "ForceUpdate": 0, "Runtime": "container" },
     }));
     let service = created(&web(networks));
-    assert_eq!(shown(&service), wanted);
+    assert_eq!(inspect(&service), expected);
     assert_eq!(options(&service).networks[0].network, "back");
 }
 
 #[test]
-fn without_its_label_a_spec_still_means_the_same() {
-    let service = created(&full());
+fn missing_or_invalid_as_sent_label_preserves_meaning() {
+    let service = created(&full_spec());
     for label in ["", "{", r#"{"fields":{"s.Name":["00000000",5],"x":["",1]}}"#] {
-        let mut bare = service.clone();
-        bare.spec.as_mut().unwrap().labels.insert(AS_SENT_LABEL.into(), label.into());
-        let mut again = created(&shown(&bare));
-        // Docker's field for it shows only as it was sent.
+        let mut unlabeled = service.clone();
+        unlabeled.spec.as_mut().unwrap().labels.insert(AS_SENT_LABEL.into(), label.into());
+        let mut recreated = created(&inspect(&unlabeled));
+        // `CreateMountpoint` is returned only through the as-sent label, so it is lost here.
         let container =
-            again.spec.as_mut().unwrap().task.as_mut().unwrap().container.as_mut().unwrap();
+            recreated.spec.as_mut().unwrap().task.as_mut().unwrap().container.as_mut().unwrap();
         container.mounts[1].make_source = true;
-        assert_eq!(task(&again), task(&service));
+        assert_eq!(task(&recreated), task(&service));
         assert_eq!(
-            (&own(&again).update, &own(&again).ports),
-            (&own(&service).update, &own(&service).ports)
+            (&stored_spec(&recreated).update, &stored_spec(&recreated).ports),
+            (&stored_spec(&service).update, &stored_spec(&service).ports)
         );
     }
 }
 
 #[test]
-fn what_does_not_fit_into_the_label_comes_back_in_our_words() {
+fn oversized_patch_falls_back_to_derived_value() {
     let constraints: Vec<String> =
-        (0..60).map(|it| format!("node.labels.{} != {it}", "x".repeat(80))).collect();
-    let more =
+        (0..60).map(|index| format!("node.labels.{} != {index}", "x".repeat(80))).collect();
+    let template =
         json!({ "Placement": { "Constraints": constraints }, "LogDriver": { "Name": "local" } });
-    let shown = shown(&created(&web(json!({ "TaskTemplate": more }))));
+    let inspected = inspect(&created(&web(json!({ "TaskTemplate": template }))));
     assert_eq!(
-        shown["TaskTemplate"]["Placement"]["Constraints"][0],
+        inspected["TaskTemplate"]["Placement"]["Constraints"][0],
         constraints[0].replace(' ', "")
     );
-    assert_eq!(shown["TaskTemplate"]["LogDriver"]["Name"], "local");
+    assert_eq!(inspected["TaskTemplate"]["LogDriver"]["Name"], "local");
 }
 
 #[test]
-fn zero_and_empty_mean_what_they_do_in_docker() {
+fn zero_and_empty_values_have_docker_semantics() {
     let policy = json!({ "Condition": "", "MaxAttempts": 0, "Window": 0 });
     let service = created(&web(json!({ "TaskTemplate": { "RestartPolicy": policy } })));
     assert_eq!(task(&service), task(&created(&web(json!({})))));
     let service = created(&web_with_container(
         json!({ "Command": [""], "Args": ["a", "b"], "Env": ["UNSET"] }),
     ));
-    let read = container(&service);
-    assert_eq!([read.entrypoint.concat(), read.args.concat(), read.env.concat()], ["a", "b", ""]);
-    let checked = |check| created(&web_with_container(json!({ "Healthcheck": check })));
-    assert!(task(&checked(json!({ "Test": ["NONE"] }))).health.as_ref().unwrap().ignore_image);
-    let times = options(&checked(json!({ "Test": [], "Interval": 0, "Retries": 2 }))).image_check;
+    let converted = container(&service);
+    assert_eq!(
+        [converted.entrypoint.concat(), converted.args.concat(), converted.env.concat()],
+        ["a", "b", ""]
+    );
+    let with_healthcheck = |check| created(&web_with_container(json!({ "Healthcheck": check })));
+    assert!(
+        task(&with_healthcheck(json!({ "Test": ["NONE"] }))).health.as_ref().unwrap().ignore_image
+    );
+    let times =
+        options(&with_healthcheck(json!({ "Test": [], "Interval": 0, "Retries": 2 }))).image_check;
     assert_eq!(times, Some(pb::CheckTimes { retries: Some(2), ..Default::default() }));
 }
 
 #[test]
-fn a_refusal_names_dockers_field_and_the_way_out() {
+fn rejection_names_docker_field_and_gives_hint() {
     let mount = |mount| web_with_container(json!({ "Mounts": [mount] }));
     let driver = |driver| {
         mount(
@@ -201,7 +213,7 @@ fn a_refusal_names_dockers_field_and_the_way_out() {
     };
     let port = |port| web(json!({ "EndpointSpec": { "Ports": [port] } }));
     let task = |task| web(json!({ "TaskTemplate": task }));
-    for (sent, field, way_out) in [
+    for (sent, field, hint) in [
         (web(json!({ "Name": "a b" })), "Name", "use 1-63"),
         (web(json!({ "Mode": { "Global": {}, "Replicated": {} } })), "Mode", "give one of"),
         (
@@ -270,23 +282,23 @@ fn a_refusal_names_dockers_field_and_the_way_out() {
         (driver(json!({ "Name": "rexray" })), "DriverConfig", "without a driver"),
         (driver(json!({ "Options": { "iops": "1" } })), "DriverConfig", "use type"),
     ] {
-        let Err(Error { status, message }) = try_create(&sent) else {
+        let Err(DockerError { status, message }) = try_create(&sent) else {
             panic!("{sent} is accepted")
         };
         assert!(
-            status == 400 && message.contains(field) && message.contains(way_out),
+            status == 400 && message.contains(field) && message.contains(hint),
             "{sent}: {message}"
         );
     }
 }
 
 #[test]
-fn what_a_service_can_do_without_is_a_warning_once() {
+fn ignored_field_warns_only_once() {
     let bind =
         json!({ "Source": "/", "Target": "/host", "BindOptions": { "Propagation": "rslave" } });
     let job = json!({ "Mode": { "GlobalJob": {} }, "UpdateConfig": { "Parallelism": 2 } });
     let on_host = json!({ "Networks": [{ "Target": "host" }], "EndpointSpec": { "Ports": [{ "TargetPort": 80 }] } });
-    for (sent, said) in [
+    for (sent, expected_text) in [
         (web(json!({ "TaskTemplate": { "LogDriver": { "Name": "gelf" } } })), "`gelf`"),
         (web(json!({ "TaskTemplate": { "LogDriver": { "Options": { "tag": "a" } } } })), "`tag`"),
         (
@@ -297,12 +309,15 @@ fn what_a_service_can_do_without_is_a_warning_once() {
         (web(job), "UpdateConfig"),
         (web(on_host), "Ports"),
     ] {
-        let Written { spec, warnings, .. } = try_create(&sent).unwrap();
+        let PreparedSpec { spec, warnings, .. } = try_create(&sent).unwrap();
         assert!(
-            matches!(warnings.as_slice(), [only] if only.contains(said)),
+            matches!(warnings.as_slice(), [only] if only.contains(expected_text)),
             "{sent}: {warnings:?}"
         );
-        assert!(try_update(&stored(spec), &sent, VERSION).unwrap().warnings.is_empty(), "{sent}");
+        assert!(
+            try_update(&stored_service(spec), &sent, API_VERSION).unwrap().warnings.is_empty(),
+            "{sent}"
+        );
     }
-    assert!(try_create(&full()).unwrap().warnings.is_empty());
+    assert!(try_create(&full_spec()).unwrap().warnings.is_empty());
 }

@@ -1,10 +1,10 @@
-//! An update changes what the client changed, and nothing else.
+//! Tests that an update applies only the client's changes.
 
 use super::*;
 
-/// The service of `full.json` with all that only `clusterctl` can say.
-fn ours() -> pb::Service {
-    let mut spec = created(&full()).spec.unwrap();
+/// Returns the service from `full.json`, extended with the settings that only `clusterctl` can express.
+fn extended_service() -> pb::Service {
+    let mut spec = created(&full_spec()).spec.unwrap();
     spec.labels = [(DOCKER_API_LABEL.into(), "view".into())].into();
     (spec.priority, spec.max_unavailable) = (Some(90), "50%".into());
     spec.disconnect =
@@ -32,37 +32,41 @@ fn ours() -> pb::Service {
     let variable =
         pb::FileUse { target: String::new(), variable: "KEY".into(), ..options.files[0].clone() };
     options.files.push(variable);
-    stored(spec)
+    stored_service(spec)
 }
 
-fn without_notes(service: &pb::Service) -> pb::ServiceSpec {
-    let mut spec = own(service).clone();
+fn without_record_labels(service: &pb::Service) -> pb::ServiceSpec {
+    let mut spec = stored_spec(service).clone();
     spec.labels.retain(|key, _| ![AS_SENT_LABEL, PREVIOUS_LABEL].contains(&key.as_str()));
     spec
 }
 
 #[test]
-fn a_spec_that_is_posted_back_changes_nothing() {
-    for service in [ours(), created(&full()), created(&web(json!({})))] {
-        let mut with_defaults = present(&service, &networks());
-        complete::with_defaults(&mut with_defaults);
-        // As Docker's CLI does it.
-        let mut sorted = present(&service, &networks());
+fn posting_spec_back_changes_nothing() {
+    for service in [extended_service(), created(&full_spec()), created(&web(json!({})))] {
+        let mut with_defaults = to_docker_spec(&service, &networks());
+        defaults::insert_defaults(&mut with_defaults);
+        // Docker's CLI shortens the image name and sorts lists like this.
+        let mut sorted = to_docker_spec(&service, &networks());
         let container = sorted.task_template.container_spec.as_mut().unwrap();
         container.image = container.image.replace("docker.io/library/", "");
-        container.mounts.sort_by(|one, other| one.source.cmp(&other.source));
+        container.mounts.sort_by(|left, right| left.source.cmp(&right.source));
         container.env.sort();
-        for sent in [shown(&service), json!(with_defaults), json!(sorted)] {
-            assert!(!try_update(&service, &sent, VERSION).unwrap().looks_up_tag);
-            assert_eq!(without_notes(&updated(&service, &sent)), without_notes(&service), "{sent}");
+        for sent in [inspect(&service), json!(with_defaults), json!(sorted)] {
+            assert!(!try_update(&service, &sent, API_VERSION).unwrap().resolve_tag);
+            assert_eq!(
+                without_record_labels(&updated(&service, &sent)),
+                without_record_labels(&service),
+                "{sent}"
+            );
         }
     }
 }
 
 #[test]
-fn what_only_we_have_survives_a_change_beside_it() {
-    let service = ours();
-    let mut sent = shown(&service);
+fn native_settings_survive_changes_to_adjacent_fields() {
+    let service = extended_service();
+    let mut sent = inspect(&service);
     sent["UpdateConfig"]["Delay"] = 0.into();
     sent["EndpointSpec"]["Ports"].as_array_mut().unwrap().push(json!({ "TargetPort": 443 }));
     sent["TaskTemplate"]["RestartPolicy"]["MaxAttempts"] = 4.into();
@@ -72,10 +76,10 @@ fn what_only_we_have_survives_a_change_beside_it() {
     changed["Mounts"][3]["ReadOnly"] = true.into();
     changed["Mounts"].as_array_mut().unwrap().remove(0);
 
-    let mut wanted = own(&service).clone();
-    wanted.update.as_mut().unwrap().delay_ms = 0;
-    wanted.ports.push(pb::PortSpec { target: 443, ..Default::default() });
-    let task = wanted.task.as_mut().unwrap();
+    let mut expected = stored_spec(&service).clone();
+    expected.update.as_mut().unwrap().delay_ms = 0;
+    expected.ports.push(pb::PortSpec { target: 443, ..Default::default() });
+    let task = expected.task.as_mut().unwrap();
     task.restart.as_mut().unwrap().max_attempts = Some(4);
     let container = task.container.as_mut().unwrap();
     container.mounts[3].read_only = true;
@@ -83,44 +87,47 @@ fn what_only_we_have_survives_a_change_beside_it() {
     let options = container.options.as_mut().unwrap();
     options.security_opts.remove(1);
     options.files[0].uid = 35;
-    assert_eq!(without_notes(&updated(&service, &sent)), wanted);
+    assert_eq!(without_record_labels(&updated(&service, &sent)), expected);
 }
 
 #[test]
-fn a_deploy_takes_away_all_that_docker_sees_and_nothing_else() {
-    let service = updated(&ours(), &web(json!({})));
+fn minimal_spec_resets_only_fields_visible_to_docker() {
+    let service = updated(&extended_service(), &web(json!({})));
     let options = options(&service);
     assert_eq!(
         (container(&service).mounts.len(), options.tmpfs.len(), options.docker_socket),
         (0, 0, None)
     );
     assert_eq!(options.security_opts, ["systempaths=unconfined"]);
-    assert_eq!(options.files.iter().map(|it| it.variable.as_str()).collect::<Vec<_>>(), ["KEY"]);
+    assert_eq!(
+        options.files.iter().map(|file| file.variable.as_str()).collect::<Vec<_>>(),
+        ["KEY"]
+    );
     assert!(options.privileged && options.keep_unhealthy && options.log.unwrap().keep_off);
     let health = task(&service).health.clone().unwrap();
     assert!(health.liveness.is_none() && health.readiness.is_some());
-    let spec = own(&service);
+    let spec = stored_spec(&service);
     assert_eq!((spec.priority, spec.update.as_ref().unwrap().canary), (Some(90), 1));
     assert_eq!(spec.labels[DOCKER_API_LABEL], "view");
 }
 
 #[test]
-fn a_client_takes_away_only_a_grant_that_it_made() {
-    let grant = |service: &pb::Service| own(service).labels.get(DOCKER_API_LABEL).cloned();
-    assert_eq!(shown(&ours())["Labels"], json!({}));
+fn client_revokes_only_grants_made_through_docker_api() {
+    let grant = |service: &pb::Service| stored_spec(service).labels.get(DOCKER_API_LABEL).cloned();
+    assert_eq!(inspect(&extended_service())["Labels"], json!({}));
     let granted = created(&web(json!({ "Labels": { DOCKER_API_LABEL: "manage" } })));
-    let posted_back = updated(&granted, &shown(&granted));
+    let posted_back = updated(&granted, &inspect(&granted));
     assert_eq!(grant(&posted_back).as_deref(), Some("manage"));
-    let taken = updated(&posted_back, &web(json!({})));
-    assert_eq!(grant(&taken), None);
-    let before = previous(&taken, &present(&taken, &[]), None, &[]).unwrap();
+    let revoked = updated(&posted_back, &web(json!({})));
+    assert_eq!(grant(&revoked), None);
+    let before = previous_spec(&revoked, &to_docker_spec(&revoked, &[]), None, &[]).unwrap();
     assert_eq!(json!(before.spec.labels), json!({}));
 }
 
 #[test]
-fn an_older_client_leaves_the_fields_that_it_does_not_know() {
-    let service = created(&full());
-    let mut sent = full();
+fn older_client_preserves_newer_fields() {
+    let service = created(&full_spec());
+    let mut sent = full_spec();
     let unknown = json!({
         "OomScoreAdj": null,
         "Privileges": { "Seccomp": null, "AppArmor": null, "NoNewPrivileges": null },
@@ -129,20 +136,21 @@ fn an_older_client_leaves_the_fields_that_it_does_not_know() {
     });
     patch::apply(&mut sent["TaskTemplate"]["ContainerSpec"], &unknown);
     assert_eq!(
-        task(&after(&service, try_update(&service, &sent, 41).unwrap().spec)),
+        task(&apply_spec(&service, try_update(&service, &sent, 41).unwrap().spec)),
         task(&service)
     );
     assert_eq!(container(&updated(&service, &sent)).mounts[3].subpath, "");
 }
 
 #[test]
-fn an_image_keeps_its_digest_until_the_client_says_otherwise() {
-    let service = ours();
+fn image_keeps_digest_until_client_changes_it() {
+    let service = extended_service();
     let with_image = |image: &str| {
-        let mut sent = shown(&service);
+        let mut sent = inspect(&service);
         sent["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
-        let Written { spec, looks_up_tag, .. } = try_update(&service, &sent, VERSION).unwrap();
-        (show::image(container(&stored(spec))), looks_up_tag)
+        let PreparedSpec { spec, resolve_tag: looks_up_tag, .. } =
+            try_update(&service, &sent, API_VERSION).unwrap();
+        (to_docker::image(container(&stored_service(spec))), looks_up_tag)
     };
     let pinned = format!("docker.io/library/web:latest@{DIGEST}");
     let other = format!("web:latest@{}", DIGEST.replace('0', "f"));
@@ -153,36 +161,36 @@ fn an_image_keeps_its_digest_until_the_client_says_otherwise() {
 }
 
 #[test]
-fn a_change_by_clusterctl_shows_and_leaves_the_other_fields_as_sent() {
-    let mut service = created(&full());
+fn clusterctl_change_invalidates_only_affected_patches() {
+    let mut service = created(&full_spec());
     let spec = service.spec.as_mut().unwrap();
     spec.replicas = 5;
     spec.task.as_mut().unwrap().constraints = vec!["node.labels.a==b".into()];
-    let mut wanted = full();
+    let mut expected = full_spec();
     let placement =
         json!({ "Placement": { "Constraints": ["node.labels.a==b"], "Platforms": null } });
     patch::apply(
-        &mut wanted,
+        &mut expected,
         &json!({ "Mode": { "Replicated": { "Replicas": 5 } }, "TaskTemplate": placement }),
     );
-    assert_eq!(shown(&service), wanted);
+    assert_eq!(inspect(&service), expected);
 }
 
 #[test]
-fn replicas_that_follow_requests_show_as_they_are_and_stay() {
+fn autoscaled_replicas_are_reported_but_not_stored() {
     let routing = Some(pb::Routing { scaling: Some(pb::Scaling::default()), routes: Vec::new() });
-    let service = pb::Service { routing, desired: 7, ..created(&full()) };
-    assert_eq!(shown(&service)["Mode"]["Replicated"]["Replicas"], 7);
-    for sent in [shown(&service), web(json!({ "Mode": { "Replicated": {} } }))] {
-        assert_eq!(own(&updated(&service, &sent)).replicas, 3);
+    let service = pb::Service { routing, desired: 7, ..created(&full_spec()) };
+    assert_eq!(inspect(&service)["Mode"]["Replicated"]["Replicas"], 7);
+    for sent in [inspect(&service), web(json!({ "Mode": { "Replicated": {} } }))] {
+        assert_eq!(stored_spec(&updated(&service, &sent)).replicas, 3);
     }
 }
 
 #[test]
-fn the_previous_spec_is_that_before_the_last_update_whatever_it_changed() {
+fn previous_spec_reflects_any_kind_of_last_update() {
     let previous_of = |service: &pb::Service, revision: &pb::Service| {
         let revision = Some(task(revision)).filter(|_| service.previous > 0);
-        previous(service, &present(service, &networks()), revision, &networks())
+        previous_spec(service, &to_docker_spec(service, &networks()), revision, &networks())
     };
     let first = created(&web(json!({})));
     assert!(previous_of(&first, &first).is_none());
@@ -190,16 +198,16 @@ fn the_previous_spec_is_that_before_the_last_update_whatever_it_changed() {
     sent["Labels"] = json!({ "a": "b" });
     let second = updated(&first, &sent);
     let before = previous_of(&second, &first).unwrap();
-    assert_eq!((json!(before.spec), before.is_same_task), (shown(&first), false));
+    assert_eq!((json!(before.spec), before.is_same_task), (inspect(&first), false));
 
     sent["Mode"] = json!({ "Replicated": { "Replicas": 4 } });
     let mut scaled = updated(&second, &sent);
     let before = previous_of(&scaled, &first).unwrap();
-    assert_eq!((json!(before.spec), before.is_same_task), (shown(&second), true));
-    let back = with_known(|known| finish_rollback(before.spec, &scaled, &scaled, known));
-    let back = after(&scaled, back.unwrap().unwrap().spec);
-    assert_eq!(shown(&back), shown(&second));
-    assert_eq!(json!(previous_of(&back, &first).unwrap().spec), shown(&scaled));
+    assert_eq!((json!(before.spec), before.is_same_task), (inspect(&second), true));
+    let rolled_back = with_refs(|refs| finish_rollback(before.spec, &scaled, &scaled, refs));
+    let rolled_back = apply_spec(&scaled, rolled_back.unwrap().unwrap().spec);
+    assert_eq!(inspect(&rolled_back), inspect(&second));
+    assert_eq!(json!(previous_of(&rolled_back, &first).unwrap().spec), inspect(&scaled));
 
     scaled.spec.as_mut().unwrap().replicas = 9;
     let before = previous_of(&scaled, &first).unwrap();
@@ -207,9 +215,9 @@ fn the_previous_spec_is_that_before_the_last_update_whatever_it_changed() {
 }
 
 #[test]
-fn after_a_rollback_the_label_of_a_stack_names_the_image_that_runs() {
+fn stack_image_label_names_running_image_after_rollback() {
     let mut service = created(&web(json!({ "Labels": { STACK_IMAGE_LABEL: "web:2" } })));
-    assert_eq!(shown(&service)["Labels"][STACK_IMAGE_LABEL], "web:2");
+    assert_eq!(inspect(&service)["Labels"][STACK_IMAGE_LABEL], "web:2");
     service.rollout = Some(pb::Rollout { kind: "rollback".into(), ..Default::default() });
-    assert_eq!(shown(&service)["Labels"][STACK_IMAGE_LABEL], "web:1");
+    assert_eq!(inspect(&service)["Labels"][STACK_IMAGE_LABEL], "web:1");
 }

@@ -1,201 +1,202 @@
-//! Members, joiners, and every kind of peer that must not be believed.
+//! gRPC connections of cluster members and joining nodes, and the peers that must be rejected.
 
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::{soon, start, tls, who};
-use crate::testing::{DAY, ca, chain, member, member_signed_ago, member_signed_ahead};
+use super::{start_server, tls, whoami, with_timeout};
+use crate::testing::{DAY, ca, error_chain, member, member_signed_ago, member_signed_ahead};
 use crate::{
-    CaDigest, ChannelOptions, ConnectError, Identity, Protocol, Role, SeenCa, TlsClient, TlsError,
-    connect, connect_lazy, find_connect_error,
+    AlpnProtocol, CaDigest, ChannelOptions, ConnectError, Identity, PinnedCa, Role, TlsClient,
+    TlsError, connect, connect_lazy, find_connect_error,
 };
 
 async fn dial_error(address: &str, client: &TlsClient) -> ConnectError {
-    soon(connect(address, client, &ChannelOptions::default())).await.unwrap_err()
+    with_timeout(connect(address, client, &ChannelOptions::default())).await.unwrap_err()
 }
 
 #[tokio::test]
-async fn members_know_each_other() {
+async fn server_identifies_clients_of_every_role() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
+    let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     for role in [Role::Manager, Role::Worker, Role::Admin] {
         let identity = member(&ca, role, "n1");
         let expected = format!("{role} n1 clusterone {}", identity.not_after().unwrap());
         let client = TlsClient::manager(&tls(identity));
         let options = ChannelOptions::default();
-        let channel = soon(connect(&server.address, &client, &options)).await.unwrap();
-        assert_eq!(who(&channel).await.unwrap(), expected);
+        let channel = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
+        assert_eq!(whoami(&channel).await.unwrap(), expected);
         let lazy = connect_lazy(&server.address, &client, &options).unwrap();
-        assert_eq!(who(&lazy).await.unwrap(), expected);
+        assert_eq!(whoami(&lazy).await.unwrap(), expected);
     }
 }
 
-/// Dialling reads the server's first bytes; a reader with any buffer must still get them all.
+/// Dialing prefetches the server's first bytes. The caller must receive all of them, whatever its buffer size.
 #[tokio::test]
-async fn bytes_read_while_dialling_are_not_lost() {
+async fn prefetched_bytes_reach_the_caller() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
+    let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     let client = TlsClient::manager(&tls(member(&ca, Role::Worker, "w1")));
     let mut stream = client.dial(&server.address, super::HANG_TIMEOUT).await.unwrap();
     let mut header = [0; 9];
     for byte in &mut header {
-        *byte = soon(stream.read_u8()).await.unwrap();
+        *byte = with_timeout(stream.read_u8()).await.unwrap();
     }
     let settings_type = 4;
     assert_eq!(header[3], settings_type, "{header:?}");
     let mut settings = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
     assert!(!settings.is_empty());
-    soon(stream.read_exact(&mut settings)).await.unwrap();
+    with_timeout(stream.read_exact(&mut settings)).await.unwrap();
     assert_eq!(settings.len() % 6, 0);
     assert!(settings.chunks(6).all(|setting| setting[0] == 0 && setting[1] < 9), "{settings:?}");
 }
 
 #[tokio::test]
-async fn one_manager_is_not_another() {
+async fn manager_with_unexpected_node_id_is_rejected() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
-    let ours = tls(member(&ca, Role::Manager, "m2"));
+    let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
+    let identity = tls(member(&ca, Role::Manager, "m2"));
     let options = ChannelOptions::default();
-    let right = TlsClient::manager_node(&ours, "m1");
-    soon(connect(&server.address, &right, &options)).await.unwrap();
-    let error = dial_error(&server.address, &TlsClient::manager_node(&ours, "m3")).await;
+    let right = TlsClient::manager_node(&identity, "m1");
+    with_timeout(connect(&server.address, &right, &options)).await.unwrap();
+    let error = dial_error(&server.address, &TlsClient::manager_node(&identity, "m3")).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     assert!(error.to_string().contains("is not the manager m3"), "{error}");
 }
 
 #[tokio::test]
-async fn a_joiner_is_nobody_and_learns_the_ca() {
+async fn joining_node_is_anonymous_and_learns_the_ca() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
+    let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     let joiner = TlsClient::pinned(ca.digest()).unwrap();
-    assert_eq!(joiner.seen_ca(), None);
+    assert_eq!(joiner.pinned_ca(), None);
     let options = ChannelOptions::default();
-    let channel = soon(connect(&server.address, &joiner, &options)).await.unwrap();
-    assert_eq!(who(&channel).await.unwrap(), "nobody");
-    let expected = SeenCa { ca_pem: ca.cert_pem().to_owned(), cluster_id: "clusterone".to_owned() };
-    assert_eq!(joiner.seen_ca(), Some(expected));
+    let channel = with_timeout(connect(&server.address, &joiner, &options)).await.unwrap();
+    assert_eq!(whoami(&channel).await.unwrap(), "anonymous");
+    let expected =
+        PinnedCa { ca_pem: ca.cert_pem().to_owned(), cluster_id: "clusterone".to_owned() };
+    assert_eq!(joiner.pinned_ca(), Some(expected));
 }
 
 #[tokio::test]
-async fn a_joiner_believes_only_a_manager_under_the_pinned_ca() {
+async fn joining_node_accepts_only_pinned_ca_managers() {
     let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let manager = start(&tls(member(&one, Role::Manager, "m1"))).await;
-    for digest in [two.digest(), CaDigest::of_der(b"nothing")] {
+    let manager = start_server(&tls(member(&one, Role::Manager, "m1"))).await;
+    for digest in [two.digest(), CaDigest::from_der(b"nothing")] {
         let joiner = TlsClient::pinned(digest).unwrap();
         let error = dial_error(&manager.address, &joiner).await;
-        assert!(matches!(error, ConnectError::OtherClusterThanToken { .. }), "{error:?}");
-        assert_eq!(joiner.seen_ca(), None);
+        assert!(matches!(error, ConnectError::TokenCaMismatch { .. }), "{error:?}");
+        assert_eq!(joiner.pinned_ca(), None);
     }
 
     let joiner = TlsClient::pinned(one.digest()).unwrap();
-    let worker = start(&tls(member(&one, Role::Worker, "w1"))).await;
+    let worker = start_server(&tls(member(&one, Role::Worker, "w1"))).await;
     let error = dial_error(&worker.address, &joiner).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
-    let expired = start(&tls(member_signed_ago(&one, Role::Manager, "m2", 3 * DAY))).await;
+    let expired = start_server(&tls(member_signed_ago(&one, Role::Manager, "m2", 3 * DAY))).await;
     let error = dial_error(&expired.address, &joiner).await;
     assert!(matches!(error, ConnectError::PeerExpired { .. }), "{error:?}");
-    assert_eq!(joiner.seen_ca(), None);
+    assert_eq!(joiner.pinned_ca(), None);
 }
 
 #[tokio::test]
-async fn a_pinned_root_beside_a_foreign_leaf_is_not_believed() {
-    // The root is public: anybody can send it along.
+async fn foreign_leaf_with_pinned_root_is_rejected() {
+    // The root certificate is public, so an attacker can include it in a chain.
     let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let mut liar = member(&two, Role::Manager, "m1");
-    liar.chain_pem.push_str(one.cert_pem());
-    let server = start(&tls(liar)).await;
+    let mut impostor = member(&two, Role::Manager, "m1");
+    impostor.chain_pem.push_str(one.cert_pem());
+    let server = start_server(&tls(impostor)).await;
     let joiner = TlsClient::pinned(one.digest()).unwrap();
     let error = dial_error(&server.address, &joiner).await;
-    assert!(matches!(error, ConnectError::OtherClusterThanToken { .. }), "{error:?}");
-    assert_eq!(joiner.seen_ca(), None);
+    assert!(matches!(error, ConnectError::TokenCaMismatch { .. }), "{error:?}");
+    assert_eq!(joiner.pinned_ca(), None);
 }
 
 #[tokio::test]
-async fn the_server_of_another_cluster_is_named_so() {
-    let server = start(&tls(member(&ca("clusterone"), Role::Manager, "m1"))).await;
-    let stranger = tls(member(&ca("clustertwo"), Role::Admin, "root"));
-    let error = dial_error(&server.address, &TlsClient::manager(&stranger)).await;
+async fn server_of_another_cluster_is_reported() {
+    let server = start_server(&tls(member(&ca("clusterone"), Role::Manager, "m1"))).await;
+    let foreign = tls(member(&ca("clustertwo"), Role::Admin, "root"));
+    let error = dial_error(&server.address, &TlsClient::manager(&foreign)).await;
     assert!(matches!(error, ConnectError::OtherCluster { .. }), "{error:?}");
     assert!(!error.is_retryable());
-    // The same cause is found behind a call on a lazy channel.
+    // The same cause can be extracted from a failed request on a lazy channel.
     let options = ChannelOptions::default();
-    let lazy = connect_lazy(&server.address, &TlsClient::manager(&stranger), &options).unwrap();
-    let error = who(&lazy).await.unwrap_err();
+    let lazy = connect_lazy(&server.address, &TlsClient::manager(&foreign), &options).unwrap();
+    let error = whoami(&lazy).await.unwrap_err();
     let found = find_connect_error(&error);
-    assert!(matches!(found, Some(ConnectError::OtherCluster { .. })), "{}", chain(&error));
-    // And behind the status that generated clients make of it.
+    assert!(matches!(found, Some(ConnectError::OtherCluster { .. })), "{}", error_chain(&error));
+    // The cause also survives the conversion to a `Status` in generated clients.
     let status = tonic::Status::from_error(Box::new(error));
     assert_eq!(status.code(), tonic::Code::Unavailable);
     let found = find_connect_error(&status);
-    assert!(matches!(found, Some(ConnectError::OtherCluster { .. })), "{}", chain(&status));
+    assert!(matches!(found, Some(ConnectError::OtherCluster { .. })), "{}", error_chain(&status));
 }
 
 #[tokio::test]
-async fn a_client_certificate_of_another_cluster_is_refused_and_told_so() {
+async fn foreign_client_certificate_is_rejected() {
     let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let server = start(&tls(member(&one, Role::Manager, "m1"))).await;
-    // Trusts the right CA, and so passes its own check, but was signed by the other.
-    let stranger = member(&two, Role::Admin, "root");
-    let stranger =
-        Identity { ca_pem: one.cert_pem().into(), cluster_id: "clusterone".into(), ..stranger };
-    let error = dial_error(&server.address, &TlsClient::manager(&tls(stranger))).await;
-    assert!(matches!(error, ConnectError::RefusedForeign { .. }), "{error:?}");
+    let server = start_server(&tls(member(&one, Role::Manager, "m1"))).await;
+    // The client trusts the server's CA, so its own verification passes, but another CA issued its certificate.
+    let foreign = member(&two, Role::Admin, "root");
+    let foreign =
+        Identity { ca_pem: one.cert_pem().into(), cluster_id: "clusterone".into(), ..foreign };
+    let error = dial_error(&server.address, &TlsClient::manager(&tls(foreign))).await;
+    assert!(matches!(error, ConnectError::RejectedIssuer { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn a_manager_outside_its_dates_is_named_so() {
+async fn expired_or_future_server_certificate_is_reported() {
     let ca = ca("clusterone");
     let client = TlsClient::manager(&tls(member(&ca, Role::Worker, "w1")));
-    let expired = start(&tls(member_signed_ago(&ca, Role::Manager, "m1", 3 * DAY))).await;
+    let expired = start_server(&tls(member_signed_ago(&ca, Role::Manager, "m1", 3 * DAY))).await;
     let error = dial_error(&expired.address, &client).await;
     assert!(matches!(error, ConnectError::PeerExpired { .. }), "{error:?}");
-    let early = start(&tls(member_signed_ahead(&ca, Role::Manager, "m1", 2 * DAY))).await;
+    let early = start_server(&tls(member_signed_ahead(&ca, Role::Manager, "m1", 2 * DAY))).await;
     let error = dial_error(&early.address, &client).await;
     assert!(matches!(error, ConnectError::PeerNotYetValid { .. }), "{error:?}");
     assert!(error.to_string().contains("clock"), "{error}");
-    // Two hours ahead is more than the backdating covers, half an hour is not.
-    let slightly = std::time::Duration::from_secs(1800);
-    let server = start(&tls(member_signed_ahead(&ca, Role::Manager, "m1", slightly))).await;
-    soon(connect(&server.address, &client, &ChannelOptions::default())).await.unwrap();
+    // Backdating covers half an hour of clock skew, but not two hours.
+    let skew = std::time::Duration::from_secs(1800);
+    let server = start_server(&tls(member_signed_ahead(&ca, Role::Manager, "m1", skew))).await;
+    with_timeout(connect(&server.address, &client, &ChannelOptions::default())).await.unwrap();
 }
 
 #[tokio::test]
-async fn our_own_certificate_outside_its_dates_is_noticed_here() {
+async fn client_detects_own_expired_or_future_certificate() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
+    let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     let expired = tls(member_signed_ago(&ca, Role::Worker, "w1", 3 * DAY));
     let error = dial_error(&server.address, &TlsClient::manager(&expired)).await;
-    assert!(matches!(error, ConnectError::OwnExpired { .. }), "{error:?}");
+    assert!(matches!(error, ConnectError::LocalCertExpired { .. }), "{error:?}");
     let early = tls(member_signed_ahead(&ca, Role::Worker, "w1", 2 * DAY));
     let error = dial_error(&server.address, &TlsClient::manager(&early)).await;
-    assert!(matches!(error, ConnectError::OwnNotYetValid { .. }), "{error:?}");
+    assert!(matches!(error, ConnectError::LocalCertNotYetValid { .. }), "{error:?}");
 }
 
-/// A client whose clock is wrong does not notice its own expiry; the server must.
+/// A client with a wrong clock does not detect that its certificate has expired, so the server must.
 #[tokio::test]
-async fn the_server_refuses_a_client_certificate_outside_its_dates() {
+async fn server_rejects_expired_or_future_client_certificate() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
+    let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     for identity in [
         member_signed_ago(&ca, Role::Admin, "root", 3 * DAY),
         member_signed_ahead(&ca, Role::Admin, "root", 2 * DAY),
     ] {
-        let config = tls(identity).loaded().client(Protocol::Grpc);
+        let config = tls(identity).loaded().client_config(AlpnProtocol::Grpc);
         let name = ServerName::try_from("manager.clusterone.cluster.internal").unwrap();
         let tcp = TcpStream::connect(&server.address).await.unwrap();
-        let mut stream = soon(TlsConnector::from(config).connect(name, tcp)).await.unwrap();
-        let error = soon(stream.read_u8()).await.unwrap_err();
+        let mut stream = with_timeout(TlsConnector::from(config).connect(name, tcp)).await.unwrap();
+        let error = with_timeout(stream.read_u8()).await.unwrap_err();
         let error = ConnectError::from_tls(&server.address, "a manager", false, error);
-        assert!(matches!(error, ConnectError::RefusedDates { .. }), "{error:?}");
+        assert!(matches!(error, ConnectError::RejectedValidity { .. }), "{error:?}");
     }
 }
 
 #[tokio::test]
-async fn a_worker_does_not_pass_for_a_manager() {
+async fn worker_cannot_impersonate_a_manager() {
     let ca = ca("clusterone");
-    let server = start(&tls(member(&ca, Role::Worker, "w1"))).await;
+    let server = start_server(&tls(member(&ca, Role::Worker, "w1"))).await;
     let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
     let error = dial_error(&server.address, &client).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
@@ -203,28 +204,28 @@ async fn a_worker_does_not_pass_for_a_manager() {
 }
 
 #[tokio::test]
-async fn a_new_identity_is_used_at_once_and_open_connections_go_on() {
+async fn replaced_identity_affects_only_new_connections() {
     let ca = ca("clusterone");
     let server_identity = tls(member(&ca, Role::Manager, "m1"));
-    let server = start(&server_identity).await;
-    let ours = tls(member(&ca, Role::Worker, "w1"));
-    let client = TlsClient::manager(&ours);
+    let server = start_server(&server_identity).await;
+    let identity = tls(member(&ca, Role::Worker, "w1"));
+    let client = TlsClient::manager(&identity);
     let options = ChannelOptions::default();
-    let before = soon(connect(&server.address, &client, &options)).await.unwrap();
-    let first = who(&before).await.unwrap();
+    let before = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
+    let first = whoami(&before).await.unwrap();
 
     let later = crate::now_unix() + 600;
     let worker = crate::testing::subject(&ca, Role::Worker, "w1");
-    ours.replace(ca.issue(&worker, later, DAY).unwrap()).unwrap();
+    identity.replace(ca.issue(&worker, later, DAY).unwrap()).unwrap();
     server_identity.replace(member(&ca, Role::Manager, "m1")).unwrap();
 
-    let after = soon(connect(&server.address, &client, &options)).await.unwrap();
-    let second = who(&after).await.unwrap();
+    let after = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
+    let second = whoami(&after).await.unwrap();
     assert_eq!(second, format!("worker w1 clusterone {}", later + DAY.as_secs()));
-    assert_eq!(who(&before).await.unwrap(), first);
+    assert_eq!(whoami(&before).await.unwrap(), first);
     assert_ne!(first, second);
 
-    let error = ours.replace(member(&ca, Role::Worker, "w2")).unwrap_err();
-    assert!(matches!(error, TlsError::OtherSubject { .. }), "{error:?}");
-    assert_eq!(ours.leaf().not_after, later + DAY.as_secs());
+    let error = identity.replace(member(&ca, Role::Worker, "w2")).unwrap_err();
+    assert!(matches!(error, TlsError::SubjectMismatch { .. }), "{error:?}");
+    assert_eq!(identity.leaf().not_after, later + DAY.as_secs());
 }

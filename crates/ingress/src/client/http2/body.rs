@@ -7,29 +7,29 @@ use h2::RecvStream;
 use http::{HeaderMap, header};
 use hyper::body::Frame;
 
-use super::Responder;
-use super::windows::{Demand, Windows};
+use super::Http2Responder;
+use super::windows::{ReceiveWindows, WindowDemand};
 
 pub struct Http2Body {
     stream: RecvStream,
-    demand: Option<Demand>,
-    /// The announced length, which h2 enforces.
+    demand: Option<WindowDemand>,
+    /// The declared `Content-Length`, which h2 enforces.
     pub length: Option<u64>,
-    pub responder: Responder,
+    pub responder: Http2Responder,
 }
 
 impl Http2Body {
     pub(super) fn new(
         stream: RecvStream,
         headers: &HeaderMap,
-        windows: &Windows,
-        responder: Responder,
+        windows: &ReceiveWindows,
+        responder: Http2Responder,
     ) -> Self {
         if stream.is_end_stream() {
             return Self { stream, demand: None, length: Some(0), responder };
         }
         let length =
-            headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+            headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
         Self { stream, demand: Some(windows.add_upload(headers, length)), length, responder }
     }
 
@@ -49,7 +49,7 @@ impl Http2Body {
             demand.record_consumed(data.len());
         }
         let _ = self.stream.flow_control().release_capacity(data.len());
-        // A response may last for hours after its request has ended.
+        // Release the window demand now, because the response may last for hours after the request body has ended.
         self.demand.take_if(|_| self.stream.is_end_stream());
         Poll::Ready(Some(Ok(Frame::data(data))))
     }

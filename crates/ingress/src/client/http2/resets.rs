@@ -1,6 +1,6 @@
-//! Logs the malformed requests that h2 refuses.
+//! Logs the malformed requests that h2 rejects.
 //!
-//! h2 resets their streams without reporting them to its caller, so they are visible only in the frames that it writes.
+//! h2 resets their streams without notifying its caller, so they can be detected only in the frames that h2 writes.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,18 +9,18 @@ use std::task::{Context, Poll, ready};
 use http::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::Connection;
-use crate::client::{Client, refusal};
+use crate::ByteStream;
+use crate::client::{ClientConnection, parse_error};
 
-/// RFC 9113, sections 4.1, 6.4 and 7.
-const HEADER_BYTES: usize = 9;
+/// Frame layout and error code from RFC 9113, sections 4.1, 6.4 and 7.
+const FRAME_HEADER_BYTES: usize = 9;
 const RST_STREAM: u8 = 3;
-const RST_STREAM_BYTES: usize = HEADER_BYTES + 4;
+const RST_STREAM_BYTES: usize = FRAME_HEADER_BYTES + 4;
 const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
 
 pub struct ResetLogger<'a> {
-    stream: &'a mut Box<dyn Connection>,
-    client: &'a Client,
+    stream: &'a mut Box<dyn ByteStream>,
+    client: &'a ClientConnection,
     scanner: FrameScanner,
 }
 
@@ -29,23 +29,23 @@ struct FrameScanner {
     /// The first bytes of the current frame.
     prefix: [u8; RST_STREAM_BYTES],
     filled: usize,
-    payload_left: usize,
+    payload_remaining: usize,
 }
 
 impl FrameScanner {
-    /// Returns the number of resets with `PROTOCOL_ERROR` that end in these bytes.
+    /// Returns the number of `RST_STREAM` frames with `PROTOCOL_ERROR` that `bytes` completes.
     fn scan(&mut self, mut bytes: &[u8]) -> usize {
         let mut resets = 0;
         loop {
-            let skipped = self.payload_left.min(bytes.len());
-            self.payload_left -= skipped;
+            let skipped = self.payload_remaining.min(bytes.len());
+            self.payload_remaining -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first() else { return resets };
             bytes = rest;
             self.prefix[self.filled] = *byte;
             self.filled += 1;
             let [high, middle, low, kind, ..] = self.prefix;
-            if self.filled == HEADER_BYTES && kind != RST_STREAM {
-                self.payload_left = u32::from_be_bytes([0, high, middle, low]) as usize;
+            if self.filled == FRAME_HEADER_BYTES && kind != RST_STREAM {
+                self.payload_remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
                 self.filled = 0;
             } else if self.filled == RST_STREAM_BYTES {
                 resets += usize::from(self.prefix.ends_with(&PROTOCOL_ERROR));
@@ -56,7 +56,7 @@ impl FrameScanner {
 }
 
 impl<'a> ResetLogger<'a> {
-    pub fn new(stream: &'a mut Box<dyn Connection>, client: &'a Client) -> Self {
+    pub fn new(stream: &'a mut Box<dyn ByteStream>, client: &'a ClientConnection) -> Self {
         Self { stream, client, scanner: FrameScanner::default() }
     }
 }
@@ -65,9 +65,9 @@ impl AsyncRead for ResetLogger<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, to)
+        Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
@@ -83,15 +83,20 @@ impl AsyncWrite for ResetLogger<'_> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, parts))?;
-        let mut left = written;
-        for part in parts {
-            let part = &part[..part.len().min(left)];
-            left -= part.len();
-            for _ in 0..self.scanner.scan(part) {
-                refusal::log(self.client, &[], StatusCode::BAD_REQUEST, refusal::BAD_REQUEST);
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices))?;
+        let mut remaining = written;
+        for slice in slices {
+            let slice = &slice[..slice.len().min(remaining)];
+            remaining -= slice.len();
+            for _ in 0..self.scanner.scan(slice) {
+                parse_error::log(
+                    self.client,
+                    &[],
+                    StatusCode::BAD_REQUEST,
+                    parse_error::BAD_REQUEST_REASON,
+                );
             }
         }
         Poll::Ready(Ok(written))
@@ -115,14 +120,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_protocol_errors_count_however_the_frames_are_split() {
+    fn scanner_counts_protocol_errors_across_split_frames() {
         let reset = |code| [0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, code];
         let data_header = |length| [0, 0, length, 0, 0, 0, 0, 0, 1];
         let frames =
             [&data_header(13)[..], &reset(1), &reset(8), &data_header(0), &reset(1)].concat();
         for size in 1..=frames.len() {
             let mut scanner = FrameScanner::default();
-            assert_eq!(frames.chunks(size).map(|part| scanner.scan(part)).sum::<usize>(), 1);
+            assert_eq!(frames.chunks(size).map(|slice| scanner.scan(slice)).sum::<usize>(), 1);
         }
     }
 }

@@ -14,26 +14,30 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use hyper::body::Body;
 
 use crate::lock;
-use crate::reply::Reply;
+use crate::reply::ResponseBody;
 use crate::request::headers;
 
-/// Flow control does not apply to interim responses, so they would pile up for a client that does not read.
-const INTERIM_RESPONSES_MAX: u8 = 16;
+/// Maximum number of interim responses per stream. They are not flow-controlled, so they would accumulate for a client
+/// that does not read.
+const MAX_INTERIM_RESPONSES: u8 = 16;
 
 #[derive(Clone)]
-pub struct Responder(Arc<Mutex<State>>);
+pub struct Http2Responder(Arc<Mutex<ResponderState>>);
 
-struct State {
+struct ResponderState {
     respond: SendResponse<Bytes>,
     interim_responses_left: u8,
 }
 
-impl Responder {
+impl Http2Responder {
     pub(super) fn new(respond: SendResponse<Bytes>) -> Self {
-        Self(Arc::new(Mutex::new(State { respond, interim_responses_left: INTERIM_RESPONSES_MAX })))
+        Self(Arc::new(Mutex::new(ResponderState {
+            respond,
+            interim_responses_left: MAX_INTERIM_RESPONSES,
+        })))
     }
 
-    /// Does nothing once the final response has begun.
+    /// Sends an interim (1xx) response. Does nothing once the final response has started.
     pub fn send_interim(&self, status: StatusCode, mut fields: HeaderMap) {
         let mut state = lock(&self.0);
         if state.interim_responses_left > 0 {
@@ -46,8 +50,11 @@ impl Responder {
         }
     }
 
-    /// Returns `None` if the client resets the stream or closes the connection first.
-    pub(super) async fn unless_reset<F: Future + Unpin>(&self, mut future: F) -> Option<F::Output> {
+    /// Awaits `future`, or returns `None` if the client resets the stream or closes the connection first.
+    pub(super) async fn run_until_reset<F: Future + Unpin>(
+        &self,
+        mut future: F,
+    ) -> Option<F::Output> {
         poll_fn(|cx| match Pin::new(&mut future).poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending => lock(&self.0).respond.poll_reset(cx).map(|_| None),
@@ -55,9 +62,9 @@ impl Responder {
         .await
     }
 
-    pub(super) async fn send(&self, response: Response<Reply>) {
+    pub(super) async fn send(&self, response: Response<ResponseBody>) {
         let (mut head, mut body) = response.into_parts();
-        // Error pages set this for HTTP/1.1. A task's hop-by-hop headers are already removed.
+        // Error pages set this header for HTTP/1.1. The hop-by-hop headers of a task's response are already removed.
         head.headers.remove(header::CONNECTION);
         head.headers.entry(header::DATE).or_insert_with(current_date);
         let is_empty = body.is_end_stream();
@@ -79,8 +86,8 @@ impl Responder {
     }
 }
 
-/// Returns `None` if the body or the stream fails.
-async fn send_body(stream: &mut SendStream<Bytes>, body: &mut Reply) -> Option<()> {
+/// Streams the response body. Returns `None` if the body or the stream fails.
+async fn send_body(stream: &mut SendStream<Bytes>, body: &mut ResponseBody) -> Option<()> {
     loop {
         let next = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(frame.transpose().ok()),
@@ -92,7 +99,7 @@ async fn send_body(stream: &mut SendStream<Bytes>, body: &mut Reply) -> Option<(
             Err(frame) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
         };
         if !data.is_empty() {
-            // h2 buffers whatever it is given, so waiting for capacity is the only back-pressure.
+            // h2 buffers data without limit, so waiting for capacity is the only back-pressure.
             stream.reserve_capacity(1);
             while stream.capacity() == 0 {
                 poll_fn(|cx| stream.poll_capacity(cx)).await?.ok()?;
@@ -106,7 +113,7 @@ async fn send_body(stream: &mut SendStream<Bytes>, body: &mut Reply) -> Option<(
     }
 }
 
-/// The value is formatted once per second and thread.
+/// Returns the value of the `ManagerClock` header, which each thread formats at most once per second.
 fn current_date() -> HeaderValue {
     thread_local! {
         static CACHE: RefCell<(u64, HeaderValue)> = const { RefCell::new((u64::MAX, HeaderValue::from_static(""))) };

@@ -1,35 +1,33 @@
-//! The cluster as a whole: its summary, its settings and its join tokens.
+//! Handlers for the cluster's summary, settings and join tokens.
 
-use cluster_daemon::{chain, lock};
+use cluster_daemon::{error_chain, lock};
 use cluster_identity::{CaDigest, JoinSecret, JoinToken, Role};
 use cluster_model::cluster::Secret;
-use cluster_model::{Command, NodeState, Upkeep};
+use cluster_model::{Command, MaintenanceSettings, NodeState};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::storm;
-use cluster_raft::View;
-use cluster_wire::{Code, Failure, spec};
+use cluster_raft::StateView;
+use cluster_wire::{ApiError, Code, spec};
 
 use super::managers::list_managers;
 use super::{route_certificates, routes};
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-/// Snapshots that are kept when the user sets only their period.
-const KEEP_DEFAULT: u32 = 10;
+/// Number of scheduled snapshots to keep if the user sets only their interval.
+const DEFAULT_SNAPSHOT_RETENTION: u32 = 10;
 
 pub async fn get_cluster(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetClusterRequest,
-) -> Result<pb::GetClusterResponse, Failure> {
+) -> Result<pb::GetClusterResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
     let cluster = lookup::cluster(state)?;
     let leadership = context.raft.leadership().borrow().clone();
     let listed = list_managers(context, pb::ListManagersRequest { stale: request.stale }).await?;
-    let state_hash = match request.state_hash {
-        true => state_hash(context, &view).await?,
-        false => String::new(),
-    };
+    let state_hash =
+        if request.state_hash { state_hash(context, &view).await? } else { String::new() };
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     Ok(pb::GetClusterResponse {
         id: cluster.id.to_string(),
@@ -47,7 +45,7 @@ pub async fn get_cluster(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         strategy: spec::strategy_to_str(cluster.strategy).to_owned(),
         object_version: cluster.version,
-        storm: storm::assess(state, context.clock.now_ms())
+        storm: storm::detect(state, context.clock.now_ms())
             .map(|storm| storm.text)
             .unwrap_or_default(),
         state_hash,
@@ -64,33 +62,33 @@ pub async fn get_cluster(
 }
 
 pub async fn update_cluster(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateClusterRequest,
-) -> Result<pb::UpdateClusterResponse, Failure> {
+) -> Result<pb::UpdateClusterResponse, ApiError> {
     let strategy = match request.strategy.as_str() {
         "" => None,
-        text => Some(spec::strategy_from_str(text).map_err(Failure::from)?),
+        text => Some(spec::strategy_from_str(text).map_err(ApiError::from)?),
     };
     let view = context.read(false).await?;
     let cluster = lookup::cluster(&view.state)?;
-    let present = cluster.upkeep;
-    let every_ms = request.snapshot_every_ms.unwrap_or(present.snapshot_every_ms);
+    let current = cluster.upkeep;
+    let every_ms = request.snapshot_every_ms.unwrap_or(current.snapshot_every_ms);
     let keep = match request.snapshot_keep {
         Some(keep) => keep,
-        None if present.snapshot_keep == 0 && every_ms > 0 => KEEP_DEFAULT,
-        None => present.snapshot_keep,
+        None if current.snapshot_keep == 0 && every_ms > 0 => DEFAULT_SNAPSHOT_RETENTION,
+        None => current.snapshot_keep,
     };
-    let upkeep = Upkeep {
+    let upkeep = MaintenanceSettings {
         replace_dead_after_ms: request
             .replace_dead_managers_after_ms
-            .unwrap_or(present.replace_dead_after_ms),
+            .unwrap_or(current.replace_dead_after_ms),
         snapshot_every_ms: every_ms,
         snapshot_keep: keep,
     };
-    // Before anything is changed: one wrong setting changes none.
-    upkeep.check().map_err(Failure::from)?;
+    // Validate first, so that an invalid setting changes nothing.
+    upkeep.check().map_err(ApiError::from)?;
     let mut version = request.version;
-    // The lease goes first, because it is refused if it is invalid or some manager is too old for it.
+    // The lease is changed first, because it is rejected if it is invalid or a manager is too old to support it.
     if let Some(lease_ms) = request.lease_ms.filter(|lease_ms| *lease_ms != cluster.lease_ms) {
         (version, _) = context.propose(Command::SetLease { version, lease_ms }).await?;
         tracing::info!(lease_ms, "cluster updated");
@@ -99,7 +97,7 @@ pub async fn update_cluster(
         (version, _) = context.propose(Command::UpdateCluster { version, strategy }).await?;
         tracing::info!(strategy = request.strategy, "cluster updated");
     }
-    if upkeep != present {
+    if upkeep != current {
         context.propose(Command::UpdateUpkeep { version, upkeep }).await?;
         tracing::info!(?upkeep, "cluster updated");
     }
@@ -107,20 +105,20 @@ pub async fn update_cluster(
 }
 
 pub async fn get_token(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetTokenRequest,
-) -> Result<pb::GetTokenResponse, Failure> {
+) -> Result<pb::GetTokenResponse, ApiError> {
     let role = match request.role.as_str() {
         "worker" => Role::Worker,
         "manager" => Role::Manager,
         _ => {
-            return Err(Failure::invalid_field("role", "use worker or manager"));
+            return Err(ApiError::invalid_field("role", "use worker or manager"));
         }
     };
     if request.rotate {
-        let fresh =
-            JoinSecret::generate().map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
-        let secret = Secret::new(fresh.expose());
+        let generated = JoinSecret::generate()
+            .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?;
+        let secret = Secret::new(generated.expose());
         let command = match role {
             Role::Manager => Command::SetManagerToken(secret),
             _ => Command::SetWorkerToken(secret),
@@ -130,38 +128,42 @@ pub async fn get_token(
     }
     let view = context.read(false).await?;
     let cluster = lookup::cluster(&view.state)?;
-    context.record_reading(&format!("the {role}s' join token"));
+    context.record_secret_read(&format!("the {role}s' join token"));
     let stored = match role {
         Role::Manager => &cluster.manager_token,
         _ => &cluster.worker_token,
     };
-    let internal = |error: &dyn std::error::Error| Failure::new(Code::Internal, chain(error));
+    let internal =
+        |error: &dyn std::error::Error| ApiError::new(Code::Internal, error_chain(error));
     let token = JoinToken {
         role,
-        ca_digest: CaDigest::of_pem(&cluster.ca_certificate).map_err(|e| internal(&e))?,
+        ca_digest: CaDigest::from_pem(&cluster.ca_certificate).map_err(|e| internal(&e))?,
         secret: JoinSecret::parse(stored.expose()).map_err(|e| internal(&e))?,
     };
     Ok(pb::GetTokenResponse { token: token.to_string() })
 }
 
-/// The state's hash, computed once for each index and one at a time.
-async fn state_hash(context: &Context, view: &View) -> Result<String, Failure> {
-    let known = || {
-        let hashed = lock(&context.computations.state_hash);
-        hashed.as_ref().filter(|(at, _)| *at == view.applied_index).map(|(_, hash)| hash.clone())
+/// Returns the hash of the state. The result is cached by log index, and only one hash is computed at a time.
+async fn state_hash(context: &ManagerContext, view: &StateView) -> Result<String, ApiError> {
+    let cached = || {
+        let cache = lock(&context.computations.state_hash);
+        cache
+            .as_ref()
+            .filter(|(index, _)| *index == view.applied_index)
+            .map(|(_, hash)| hash.clone())
     };
-    if let Some(hash) = known() {
+    if let Some(hash) = cached() {
         return Ok(hash);
     }
-    let internal = |text: String| Failure::new(Code::Internal, text);
+    let internal = |text: String| ApiError::new(Code::Internal, text);
     let permit = context.computations.encodings.clone().acquire_owned().await;
     let _permit = permit.map_err(|error| internal(error.to_string()))?;
     let state = view.state.clone();
-    let hashing = cluster_daemon::blocking(move || cluster_archive::state_hash(&state));
+    let hashing = cluster_daemon::run_blocking(move || cluster_archive::state_hash(&state));
     let hash = hashing
         .await
         .map_err(|error| internal(error.to_string()))?
-        .map_err(|error| internal(chain(&error)))?;
+        .map_err(|error| internal(error_chain(&error)))?;
     *lock(&context.computations.state_hash) = Some((view.applied_index, hash.clone()));
     Ok(hash)
 }

@@ -1,73 +1,73 @@
-//! `Exec`: a program in a running task, for users who may change services.
+//! `Exec`: runs a command in a running task, for users who may change services.
 //!
-//! Who ran what, where and when is in this manager's log; values of the environment are not.
+//! This manager logs the user, command, task and time of each exec, but not the values of environment variables.
 //!
-//! The path of an `exec`: the client's stream goes to the manager that holds the worker's session (`dispatch/exec.rs`).
-//! `worker/src/exec.rs` opens a separate connection for it, so a slow client delays only itself, and starts the program
+//! *Flow*: the client's stream is relayed to the manager that holds the worker's session (`dispatch/exec.rs`).
+//! `worker/src/exec.rs` opens a separate connection for it, so a slow client delays only itself, and starts the process
 //! through the shim.
 
 use std::time::Duration;
 
 use cluster_daemon::OnError;
-use cluster_identity::{Peer, Role};
+use cluster_identity::{Role, TlsPeer};
 use cluster_model::ClusterVersion;
-use cluster_model::event::{Event, Happened, Kind};
-use cluster_model::{Observed, State, Task};
+use cluster_model::event::{Event, EventDetail, EventKind};
+use cluster_model::{ObservedState, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::context::Context;
-use crate::dispatch::exec::{self, QUEUE};
+use crate::context::ManagerContext;
+use crate::dispatch::exec::{self, EXEC_QUEUE_CAPACITY};
 use crate::lookup;
 
-/// Without a leader, a shell is wanted more than ever: then what is known here has to do.
-const READ_MAX: Duration = Duration::from_secs(1);
-/// Characters of a command that are logged.
-const COMMAND_SHOWN: usize = 1000;
+/// Timeout for a consistent read, after which the local state is used: a shell is needed most when there is no leader.
+const LEADER_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of characters of a command that are logged.
+const LOGGED_COMMAND_CHARS_MAX: usize = 1000;
 
 pub async fn run(
-    context: &Context,
-    caller: Peer,
-    mut user: Streaming<pb::ExecRequest>,
-) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, Failure> {
-    let first = exec::first(&mut user).await?;
-    start(context, (caller.node_id, caller.role), first, user.boxed()).await
+    context: &ManagerContext,
+    caller: TlsPeer,
+    mut requests: Streaming<pb::ExecRequest>,
+) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, ApiError> {
+    let first = exec::read_start(&mut requests).await?;
+    start(context, (caller.node_id, caller.role), first, requests.boxed()).await
 }
 
-/// `caller`: the id and role in the certificate that asked for it.
+/// Starts an exec and relays its streams. `caller` and `role` come from the requester's certificate.
 pub(super) async fn start(
-    context: &Context,
+    context: &ManagerContext,
     (caller, role): (String, Role),
     start: pb::ExecStart,
-    user: BoxStream<'static, Result<pb::ExecRequest, Status>>,
-) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, Failure> {
+    requests: BoxStream<'static, Result<pb::ExecRequest, Status>>,
+) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, ApiError> {
     let (field, args) = match &start.toolbox {
         Some(toolbox) => ("toolbox.args", &toolbox.args),
         None => ("args", &start.args),
     };
-    let needs_no_args = start.copy.is_some() || start.own_command || only_looks(&start);
+    let needs_no_args = start.copy.is_some() || start.own_command || is_inspection(&start);
     if !needs_no_args && args.first().is_none_or(String::is_empty) {
         let problem = "names no program";
-        return Err(Failure::invalid_field(format!("start.{field}"), problem));
+        return Err(ApiError::invalid_field(format!("start.{field}"), problem));
     }
-    let read = tokio::time::timeout(READ_MAX, context.read(false)).await;
+    let read = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
     let view = read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
-    let task = find(&view.state, &start.target)?;
+    let task = find_task(&view.state, &start.target)?;
     let node = task.node.and_then(|id| view.state.node(id)).filter(|_| start.list_processes);
-    if let Some(older) = node.filter(|node| !node.supports(ClusterVersion::V0_3)) {
+    if let Some(old_worker) = node.filter(|node| !node.supports(ClusterVersion::V0_3)) {
         let message =
-            format!("worker {} is of an older release, which lists no processes", older.name);
-        return Err(Failure::new(Code::OlderWorker, message));
+            format!("worker {} is of an older release, which lists no processes", old_worker.name);
+        return Err(ApiError::new(Code::OlderWorker, message));
     }
-    let place = context.dispatch.execs.place()?;
-    let command = shown(&start);
-    let command: String = command.chars().take(COMMAND_SHOWN).collect();
+    let permit = context.dispatch.execs.acquire_permit()?;
+    let command = describe_command(&start);
+    let command: String = command.chars().take(LOGGED_COMMAND_CHARS_MAX).collect();
     let service = view.state.service(task.service).map(|service| service.spec.name.clone());
     let span = tracing::info_span!(
         "exec",
@@ -80,41 +80,43 @@ pub(super) async fn start(
         user = start.user,
         command,
     );
-    let access = access(&start).and_then(|happened| {
-        Event::of_task(&view.state, context.clock.now_ms(), Kind::Access, task, happened)
+    let audit_event = audit_detail(&start).and_then(|detail| {
+        Event::for_task(&view.state, context.clock.now_ms(), EventKind::Access, task, detail)
     });
-    let line = context.dispatch.execs.open(task, start).await?;
-    access.into_iter().for_each(|event| context.record_access(event));
+    let channel = context.dispatch.execs.open(task, start).await?;
+    audit_event.into_iter().for_each(|event| context.record_access(event));
     span.in_scope(|| tracing::info!("a user runs a program in a task"));
-    let (out, receiver) = mpsc::channel(QUEUE);
-    context.dispatch.calls.spawn("exec", OnError::Log, async move {
-        let ended = exec::relay(user, line, out).await;
+    let (sender, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
+    context.dispatch.request_scope.spawn("exec", OnError::Log, async move {
+        let ended = exec::relay(requests, channel, sender).await;
         let exit_code = ended.as_ref().and_then(|ended| ended.exit_code);
-        let reason = ended.map_or_else(|| "one side left".to_owned(), |ended| ended.reason);
-        span.in_scope(|| tracing::info!(exit_code, reason, "a user's program has ended"));
-        drop(place);
+        let reason = ended
+            .map_or_else(|| "the client or worker disconnected".to_owned(), |ended| ended.reason);
+        span.in_scope(|| tracing::info!(exit_code, reason, "exec finished"));
+        drop(permit);
     });
     Ok(ReceiverStream::new(receiver))
 }
 
-/// The worker answers by itself, and nothing runs in the task.
-fn only_looks(start: &pb::ExecStart) -> bool {
+/// Whether the worker handles the request itself, without running a process in the task.
+fn is_inspection(start: &pb::ExecStart) -> bool {
     start.try_name.is_some() || start.list_processes
 }
 
-/// The command is left out: its arguments may hold secrets, and events reach more people than the log.
-fn access(start: &pb::ExecStart) -> Option<Happened> {
+/// Returns the detail of the audit event, if the request needs one. The command is omitted, because its arguments may
+/// contain secrets and more people can read events than the log.
+fn audit_detail(start: &pb::ExecStart) -> Option<EventDetail> {
     match start.copy.as_ref().map(|copy| &copy.action) {
-        Some(Some(Action::Pack(_) | Action::Unpack(_))) => Some(Happened::Copied),
+        Some(Some(Action::Pack(_) | Action::Unpack(_))) => Some(EventDetail::Copied),
         Some(_) => None,
-        None => (!only_looks(start)).then_some(Happened::Exec),
+        None => (!is_inspection(start)).then_some(EventDetail::Exec),
     }
 }
 
-/// What runs, as the log has it.
-fn shown(start: &pb::ExecStart) -> String {
-    if let Some(wanted) = &start.try_name {
-        return format!("look up {}", wanted.name);
+/// Describes the requested operation for the log.
+fn describe_command(start: &pb::ExecStart) -> String {
+    if let Some(query) = &start.try_name {
+        return format!("look up {}", query.name);
     }
     if start.list_processes && !start.check_ports.is_empty() {
         return "check the ports".to_owned();
@@ -123,61 +125,61 @@ fn shown(start: &pb::ExecStart) -> String {
         return "list the processes".to_owned();
     }
     match (&start.copy, &start.toolbox) {
-        (Some(copy), _) => copying(copy),
+        (Some(copy), _) => describe_copy(copy),
         (None, Some(toolbox)) => format!("{} of {}", toolbox.args.join(" "), toolbox.image),
-        (None, None) if start.own_command => "the container's own".to_owned(),
+        (None, None) if start.own_command => "the container's own command".to_owned(),
         (None, None) => start.args.join(" "),
     }
 }
 
-fn copying(copy: &pb::CopyFiles) -> String {
+fn describe_copy(copy: &pb::CopyFiles) -> String {
     match &copy.action {
-        Some(Action::Look(path)) => format!("look at {path}"),
+        Some(Action::Look(path)) => format!("inspect {path}"),
         Some(Action::Pack(pack)) => format!("copy from {}", pack.path),
         Some(Action::Unpack(unpack)) => format!("copy into {}", unpack.folder),
         None => String::new(),
     }
 }
 
-/// The task that is meant by a service, `SERVICE.SLOT` or a task's id.
-fn find<'a>(state: &'a State, text: &str) -> Result<&'a Task, Failure> {
-    let of_slot = || {
+/// Resolves a service, `SERVICE.SLOT` or a task id to a task.
+fn find_task<'a>(state: &'a State, text: &str) -> Result<&'a Task, ApiError> {
+    let parse_slot = || {
         let (name, slot) = text.rsplit_once('.')?;
-        let service = lookup::service_in_full(state, name)?;
+        let service = lookup::service_exact(state, name)?;
         Some((service, slot.parse::<u32>().ok()?))
     };
     let tasks: Vec<&Task> = match lookup::service(state, text) {
         Ok(service) => state.tasks_of_service(service.id).collect(),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
-        Err(_) => match of_slot() {
+        Err(_) => match parse_slot() {
             Some((service, slot)) => state.tasks_of_slot(service.id, slot).collect(),
-            // As logs name tasks: SERVICE.SLOT.ID.
-            None => return by_id(state, text.rsplit('.').next().unwrap_or(text), text),
+            // Logs name tasks in the form SERVICE.SLOT.ID.
+            None => return find_task_by_id(state, text.rsplit('.').next().unwrap_or(text), text),
         },
     };
     let running = tasks.iter().filter(|task| may_have_container(task));
-    // Not one that is being stopped, nor one that starts, if there is another; then the first slot, and there
-    // the newest.
+    // Prefer tasks that are neither stopping nor starting, then the lowest slot, then the newest task.
     let best = running.min_by_key(|task| {
-        let is_up = task.status.state == Observed::Running;
-        (!task.is_wanted(), !is_up, task.slot, u64::MAX - task.created_at_ms)
+        let is_running = task.status.state == ObservedState::Running;
+        (!task.should_run(), !is_running, task.slot, u64::MAX - task.created_at_ms)
     });
-    let none = || Failure::new(Code::NotNow, format!("no task of `{text}` runs"));
-    best.copied().ok_or_else(none)
+    let not_running = || ApiError::new(Code::NotNow, format!("no task of `{text}` runs"));
+    best.copied().ok_or_else(not_running)
 }
 
-fn by_id<'a>(state: &'a State, id: &str, text: &str) -> Result<&'a Task, Failure> {
+fn find_task_by_id<'a>(state: &'a State, id: &str, text: &str) -> Result<&'a Task, ApiError> {
     let task = lookup::task(state, id).map_err(|failure| match failure.code {
-        Code::NotFound => Failure::not_found("service or task", text),
+        Code::NotFound => ApiError::not_found("service or task", text),
         _ => failure,
     })?;
     if may_have_container(task) {
         return Ok(task);
     }
-    Err(Failure::new(Code::NotNow, format!("task `{text}` does not run")))
+    Err(ApiError::new(Code::NotNow, format!("task `{text}` does not run")))
 }
 
-/// While a task starts, its container may run already: a check may be why it does not get further.
+/// A starting task may already have a running container: a failing check may be the reason that it is still starting.
 fn may_have_container(task: &Task) -> bool {
-    task.node.is_some() && matches!(task.status.state, Observed::Starting | Observed::Running)
+    task.node.is_some()
+        && matches!(task.status.state, ObservedState::Starting | ObservedState::Running)
 }

@@ -1,64 +1,71 @@
-//! Why a service or a task is where it is, or nowhere, and what led to it: the planner's
-//! explanation of each slot, with its history and what holds the service as a whole up.
+//! `Explain`: reports why a service or task is or is not placed on a node. The response has the planner's explanation
+//! and the history of each slot, and the conditions that block the whole service.
 
 use std::cmp::Reverse;
 
-use cluster_model::ingress::Scaling;
+use cluster_model::ingress::AutoscalePolicy;
 use cluster_model::{JobOutcome, RolloutState, Service, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
-use cluster_planner::explain::{self, Explanation};
+use cluster_planner::explain::{self, TaskExplanation};
 use cluster_planner::{cron, storm};
-use cluster_raft::View;
-use cluster_wire::{Code, Failure, object};
+use cluster_raft::StateView;
+use cluster_wire::{ApiError, Code, object};
 
-use super::task::Shown;
-use crate::context::Context;
+use super::task::TaskEncoder;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-/// Slots explained in one answer.
+/// Maximum number of slots in one response.
 const SLOTS_MAX: usize = 200;
 
 pub async fn run(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ExplainRequest,
-) -> Result<pb::ExplainResponse, Failure> {
+) -> Result<pb::ExplainResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let now_ms = context.clock.now_ms();
-    // Inspecting every node for each of many slots must not hold other requests up.
+    // Inspecting every node for each of many slots must not block other requests.
     let explanations = &context.computations.explanations;
-    explanations.take(move || explanation(&view, &request.object, now_ms)).await?
+    explanations.run(move || build_response(&view, &request.object, now_ms)).await?
 }
 
-fn explanation(view: &View, object: &str, now_ms: u64) -> Result<pb::ExplainResponse, Failure> {
+fn build_response(
+    view: &StateView,
+    object: &str,
+    now_ms: u64,
+) -> Result<pb::ExplainResponse, ApiError> {
     let state = &view.state;
-    let (service, only) = find(state, object)?;
+    let (service, only_slot) = find_subject(state, object)?;
     let mut tasks: Vec<&Task> = state.tasks_of_service(service.id).collect();
-    tasks.retain(|task| only.is_none_or(|slot| task.slot == slot));
+    tasks.retain(|task| only_slot.is_none_or(|slot| task.slot == slot));
     let mut slots: Vec<Vec<&Task>> =
         tasks.chunk_by(|a, b| a.slot == b.slot).map(<[&Task]>::to_vec).collect();
-    // What does not run is what is asked about.
-    slots.sort_by_key(|tasks| tasks.iter().any(|task| task.serves()));
-    let mut remarks = remarks(state, service, now_ms);
+    // Slots without a serving task come first, because they are the reason for the request.
+    slots.sort_by_key(|tasks| tasks.iter().any(|task| task.is_serving()));
+    let mut remarks = service_remarks(state, service, now_ms);
     if slots.len() > SLOTS_MAX {
         let more = slots.len() - SLOTS_MAX;
         remarks.push(format!("{more} more slots are left out; those that run come last"));
         slots.truncate(SLOTS_MAX);
     }
     slots.sort_by_key(|tasks| tasks.first().map(|task| task.slot));
-    let shown = Shown::of(state, now_ms);
+    let encoder = TaskEncoder::new(state, now_ms);
     Ok(pb::ExplainResponse {
         service_id: service.id.to_string(),
         service_name: service.spec.name.clone(),
-        slots: slots.into_iter().map(|tasks| slot(state, &shown, tasks, now_ms)).collect(),
+        slots: slots
+            .into_iter()
+            .map(|tasks| explain_slot(state, &encoder, tasks, now_ms))
+            .collect(),
         events: service.events.iter().map(object::event).collect(),
         remarks,
         index: view.applied_index,
     })
 }
 
-/// A service, or the slot of a task.
-fn find<'a>(state: &'a State, text: &str) -> Result<(&'a Service, Option<u32>), Failure> {
-    let missing = match lookup::service(state, text) {
+/// Resolves `text` to a service, and also to a slot if it names a slot or a task.
+fn find_subject<'a>(state: &'a State, text: &str) -> Result<(&'a Service, Option<u32>), ApiError> {
+    let not_found = match lookup::service(state, text) {
         Ok(service) => return Ok((service, None)),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
         Err(failure) => failure,
@@ -72,51 +79,51 @@ fn find<'a>(state: &'a State, text: &str) -> Result<(&'a Service, Option<u32>), 
     }
     match lookup::task(state, text) {
         Ok(task) => {
-            let service = state.service(task.service).ok_or(missing)?;
+            let service = state.service(task.service).ok_or(not_found)?;
             Ok((service, Some(task.slot)))
         }
         Err(failure) if failure.code == Code::NotFound => {
-            Err(Failure::not_found("service or task", text))
+            Err(ApiError::not_found("service or task", text))
         }
         Err(failure) => Err(failure),
     }
 }
 
-fn slot(
+fn explain_slot(
     state: &State,
-    shown: &Shown<'_>,
+    encoder: &TaskEncoder<'_>,
     mut tasks: Vec<&Task>,
     now_ms: u64,
 ) -> pb::SlotExplanation {
     tasks.sort_by_key(|task| (!task.fills_slot(), Reverse((task.created_at_ms, task.version))));
-    let present = tasks.first().copied();
-    let explained = match present {
+    let current = tasks.first().copied();
+    let explanation = match current {
         Some(task) => explain::task(state, task.id, now_ms),
-        None => Explanation::default(),
+        None => TaskExplanation::default(),
     };
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let obstacles = explained.obstacles.into_iter().map(|obstacle| pb::Obstacle {
+    let obstacles = explanation.obstacles.into_iter().map(|obstacle| pb::Obstacle {
         nodes: count(obstacle.count),
-        why: obstacle.why,
+        why: obstacle.reason,
         examples: obstacle.examples,
     });
-    let id: Option<TaskId> = present.map(|task| task.id);
-    let before = tasks.iter().filter(|task| Some(task.id) != id);
+    let id: Option<TaskId> = current.map(|task| task.id);
+    let earlier = tasks.iter().filter(|task| Some(task.id) != id);
     pb::SlotExplanation {
-        slot: present.map_or(0, |task| task.slot),
-        task: present.map(|task| shown.task(task)),
-        verdict: explained.verdict,
+        slot: current.map_or(0, |task| task.slot),
+        task: current.map(|task| encoder.task(task)),
+        verdict: explanation.verdict,
         obstacles: obstacles.collect(),
-        remedies: explained.remedies,
-        history: before.map(|task| shown.task(task)).collect(),
+        remedies: explanation.remedies,
+        history: earlier.map(|task| encoder.task(task)).collect(),
     }
 }
 
-/// What concerns the service as a whole.
-fn remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String> {
+/// Returns the remarks that apply to the whole service.
+fn service_remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String> {
     let mut remarks = Vec::new();
     if let Some(rollout) = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over()) {
-        let what = match rollout.state {
+        let progress = match rollout.state {
             RolloutState::Running => "is under way",
             RolloutState::AwaitingPromotion => "waits: promote it or roll it back",
             RolloutState::PausedByUser => "is paused by a user: resume it or roll it back",
@@ -124,11 +131,13 @@ fn remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String> {
             RolloutState::Completed => "is over",
         };
         remarks.push(format!(
-            "the move from revision {} to {} {what} ({} of {} slots failed; {})",
+            "the move from revision {} to {} {progress} ({} of {} slots failed; {})",
             rollout.from, rollout.to, rollout.failures, rollout.total, rollout.message
         ));
     }
-    if let Some(Scaling { min_replicas, max_replicas, requests_per_replica }) = service.scaling() {
+    if let Some(AutoscalePolicy { min_replicas, max_replicas, requests_per_replica }) =
+        service.scaling()
+    {
         remarks.push(format!(
             "has {} of {min_replicas} to {max_replicas} replicas: one for each {requests_per_replica} \
              requests under way at the busiest moment of the last 5 minutes",
@@ -150,6 +159,6 @@ fn remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String> {
             None => "its schedule has no further moment".to_owned(),
         });
     }
-    remarks.extend(storm::assess(state, now_ms).map(|storm| storm.text));
+    remarks.extend(storm::detect(state, now_ms).map(|storm| storm.text));
     remarks
 }

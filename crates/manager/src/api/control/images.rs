@@ -1,4 +1,4 @@
-//! Images: what their tags lead to, and what the workers store.
+//! Handlers for images: resolving tags to digests, and managing the images that workers store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,155 +10,167 @@ use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, ListStored, Login, Logins, Prune};
 use cluster_pb::peer::v1::ImageAnswer;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::dispatch::archives::IncomingArchive;
-use crate::dispatch::images::{kept, login_for};
+use crate::dispatch::images::{images_to_keep, login_for};
 use crate::lookup;
 
-/// How long a worker may take to ask a registry for a digest. The creation of a service waits for it.
+/// Timeout for a worker to resolve a digest at a registry. Creating a service waits for this.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a worker may take to report what it has loaded: short, because it may have just gone.
-const LOADED_TIMEOUT: Duration = Duration::from_secs(1);
-/// Workers asked for that. An archive is mostly loaded on all.
-const ASKED_MAX: usize = 200;
-/// Lists of containers in Docker's API wait for this.
+/// Timeout for a worker to report a loaded image. It is short, because the worker may have just gone down.
+const LOADED_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of workers that are queried for a loaded image. An archive is usually loaded on all workers.
+const QUERIED_WORKERS_MAX: usize = 200;
+/// Timeout for inspecting an image. Container listings in the Docker API wait for this.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Large images on slow disks.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for loading an archive, long enough for large images on slow disks.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Nodes that a warning names.
-const NAMED: usize = 5;
-/// Workers that load an archive at the same time: all read it from one manager.
-const LOADING_MAX: usize = 8;
+/// Maximum number of nodes that a warning names.
+const WARNING_NODES_MAX: usize = 5;
+/// Maximum number of workers that load an archive concurrently, because all of them read it from one manager.
+const CONCURRENT_LOADS_MAX: usize = 8;
 
-/// Writes down which content the image's tag stands for now, so that all tasks of the revision run
-/// the same. Returns what the user should know when it cannot be found out.
-pub async fn pin(context: &Context, spec: &mut ServiceSpec) -> Option<String> {
+/// Pins the image's tag to its current digest, so that all tasks of the revision run the same image. Returns a warning
+/// for the user if the tag cannot be resolved, or if nodes have loaded different images for it.
+pub async fn pin_digest(context: &ManagerContext, spec: &mut ServiceSpec) -> Option<String> {
     try_pin(context, spec).await.unwrap_or_else(|error| {
         Some(format!("{error}; each worker takes what the tag leads to, which may differ"))
     })
 }
 
-/// Like [`pin`], but a failed lookup is an error instead of a warning.
-pub async fn try_pin(context: &Context, spec: &mut ServiceSpec) -> Result<Option<String>, String> {
+/// Like [`pin_digest`], but a failed lookup is an error instead of a warning.
+pub async fn try_pin(
+    context: &ManagerContext,
+    spec: &mut ServiceSpec,
+) -> Result<Option<String>, String> {
     let container = &mut spec.task.container;
     if container.image.contains('@') || container.options.image_digest.is_some() {
         return Ok(None);
     }
-    match digest_of(context, &container.image, None).await {
-        Resolved::Digest(digest) => {
+    match resolve_digest(context, &container.image, None).await {
+        DigestResolution::Digest(digest) => {
             container.options.image_digest = Some(digest);
             Ok(None)
         }
-        Resolved::Loaded(LoadedLast { digest, elsewhere }) => {
+        DigestResolution::Loaded(LatestLoadedImage { digest, differing_nodes: elsewhere }) => {
             container.options.image_digest = Some(digest);
             let state = context.raft.view().state;
-            let lacks = state.nodes().filter(|node| elsewhere.contains(&node.id.to_string()));
-            let mut lacks: Vec<&str> = lacks.map(|node| node.name.as_str()).collect();
-            lacks.sort_unstable();
-            Ok((!lacks.is_empty()).then(|| differs(&container.image, &lacks)))
+            let outdated = state.nodes().filter(|node| elsewhere.contains(&node.id.to_string()));
+            let mut outdated: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
+            outdated.sort_unstable();
+            Ok((!outdated.is_empty()).then(|| digest_mismatch_warning(&container.image, &outdated)))
         }
-        // There is no worker yet, or only older ones.
-        Resolved::NobodyToAsk => Ok(None),
-        Resolved::Failed(why) => {
-            Err(format!("the content of image {} could not be looked up ({why})", container.image))
-        }
+        // There is no worker yet, or all workers run older releases.
+        DigestResolution::NoWorker => Ok(None),
+        DigestResolution::Failed(reason) => Err(format!(
+            "the content of image {} could not be looked up ({reason})",
+            container.image
+        )),
     }
 }
 
-/// As [`pin`] for an update: the same image keeps its content unless the user asks for a look.
-pub async fn pin_again(
-    context: &Context,
+/// Like [`pin_digest`], for an update. An unchanged image keeps its digest unless `resolve_tag` is set.
+pub async fn pin_digest_on_update(
+    context: &ManagerContext,
     id: ServiceId,
     spec: &mut ServiceSpec,
-    look_up: bool,
+    resolve_tag: bool,
     keep_tag: bool,
 ) -> Option<String> {
     let state = context.raft.view().state;
     let before = &state.service(id)?.spec.task.container;
-    let same = before.image == spec.task.container.image;
-    let known = before.options.image_digest.clone().filter(|_| same);
-    // What the client read may belong to the image before.
+    let is_same_image = before.image == spec.task.container.image;
+    let previous_digest = before.options.image_digest.clone().filter(|_| is_same_image);
+    // The digest that the client sent may belong to the previous image.
     spec.task.container.options.image_digest = None;
     let mut warning = None;
-    if !same || look_up {
+    if !is_same_image || resolve_tag {
         if keep_tag {
             return None;
         }
-        warning = pin(context, spec).await;
+        warning = pin_digest(context, spec).await;
     }
     let pinned = &mut spec.task.container.options.image_digest;
-    *pinned = pinned.take().or(known);
+    *pinned = pinned.take().or(previous_digest);
     warning
 }
 
-/// What an archive brought under a name comes first: Docker Hub may have somebody else's image there.
-async fn digest_of(context: &Context, image: &str, login: Option<Login>) -> Resolved {
+/// Resolves an image name to a digest. An image loaded from an archive takes precedence, because Docker Hub may have an
+/// unrelated image of the same name.
+async fn resolve_digest(
+    context: &ManagerContext,
+    image: &str,
+    login: Option<Login>,
+) -> DigestResolution {
     let state = context.raft.view().state;
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
-    // In the order in which they joined: later ones may lack what was loaded.
-    let ready: Vec<NodeId> = ready.map(|node| node.id).take(ASKED_MAX).collect();
+    // Nodes are queried in the order in which they joined, because newer nodes may lack the loaded image.
+    let ready: Vec<NodeId> = ready.map(|node| node.id).take(QUERIED_WORKERS_MAX).collect();
     if !ready.is_empty() {
-        let ask = Some(Ask::Loaded(image.to_owned()));
-        let request = ImageRequest { ask, ..ImageRequest::default() };
-        let answers =
-            context.dispatch.images.ask_everywhere(&ready, &request, LOADED_TIMEOUT).await;
-        if let Some(loaded) = LoadedLast::of(answers) {
-            return Resolved::Loaded(loaded);
+        let operation = Some(Ask::Loaded(image.to_owned()));
+        let request = ImageRequest { ask: operation, ..ImageRequest::default() };
+        let responses =
+            context.dispatch.images.query_workers(&ready, &request, LOADED_QUERY_TIMEOUT).await;
+        if let Some(loaded) = LatestLoadedImage::from_responses(responses) {
+            return DigestResolution::Loaded(loaded);
         }
     }
     let logins =
         Logins { logins: login.or_else(|| login_for(&state, image)).into_iter().collect() };
-    let ask = Some(Ask::Resolve(image.to_owned()));
-    let request = ImageRequest { ask, logins: Some(logins), ..ImageRequest::default() };
-    let mut answers = context.dispatch.images.ask_everywhere(&[], &request, RESOLVE_TIMEOUT).await;
-    match answers.pop().and_then(|answer| answer.reply) {
-        None => Resolved::NobodyToAsk,
-        Some(reply) if reply.error.is_empty() => Resolved::Digest(reply.digest),
-        Some(reply) => Resolved::Failed(reply.error),
+    let operation = Some(Ask::Resolve(image.to_owned()));
+    let request = ImageRequest { ask: operation, logins: Some(logins), ..ImageRequest::default() };
+    let mut responses = context.dispatch.images.query_workers(&[], &request, RESOLVE_TIMEOUT).await;
+    match responses.pop().and_then(|entry| entry.reply) {
+        None => DigestResolution::NoWorker,
+        Some(reply) if reply.error.is_empty() => DigestResolution::Digest(reply.digest),
+        Some(reply) => DigestResolution::Failed(reply.error),
     }
 }
 
 pub async fn resolve_image(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ResolveImageRequest,
-) -> Result<pb::ResolveImageResponse, Failure> {
+) -> Result<pb::ResolveImageResponse, ApiError> {
     let pb::ResolveImageRequest { image, credentials } = request;
     let registry = cluster_model::registry::repository(&image);
     let login = credentials.is_some().then_some(Login { registry, credentials });
     let mut response = pb::ResolveImageResponse::default();
-    match digest_of(context, &image, login).await {
-        Resolved::Digest(digest) => response.digest = digest,
-        Resolved::Loaded(last) => (response.digest, response.loaded) = (last.digest, true),
-        Resolved::NobodyToAsk => response.error = "no worker is there to look it up".to_owned(),
-        Resolved::Failed(why) => response.error = why,
+    match resolve_digest(context, &image, login).await {
+        DigestResolution::Digest(digest) => response.digest = digest,
+        DigestResolution::Loaded(last) => (response.digest, response.loaded) = (last.digest, true),
+        DigestResolution::NoWorker => {
+            response.error = "no worker is there to look it up".to_owned()
+        }
+        DigestResolution::Failed(reason) => response.error = reason,
     }
     Ok(response)
 }
 
 pub async fn list_images(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListImagesRequest,
-) -> Result<pb::ListImagesResponse, Failure> {
-    let nodes = ask_nodes(context, &request.node, Ask::List(ListStored {}), ANSWER_TIMEOUT).await?;
+) -> Result<pb::ListImagesResponse, ApiError> {
+    let nodes =
+        query_nodes(context, &request.node, Ask::List(ListStored {}), RESPONSE_TIMEOUT).await?;
     Ok(pb::ListImagesResponse { nodes })
 }
 
 pub async fn inspect_image(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::InspectImageRequest,
-) -> Result<pb::InspectImageResponse, Failure> {
+) -> Result<pb::InspectImageResponse, ApiError> {
     let node = lookup::node(&context.raft.view().state, &request.node)?.id;
     let request = ImageRequest { ask: Some(Ask::Inspect(request.image)), ..Default::default() };
-    let mut answers =
-        context.dispatch.images.ask_everywhere(&[node], &request, INSPECT_TIMEOUT).await;
-    Ok(match answers.pop().and_then(|answer| answer.reply) {
+    let mut responses =
+        context.dispatch.images.query_workers(&[node], &request, INSPECT_TIMEOUT).await;
+    Ok(match responses.pop().and_then(|response| response.reply) {
         Some(reply) => pb::InspectImageResponse { config: reply.config, error: reply.error },
         None => {
             pb::InspectImageResponse { config: None, error: "the worker did not answer".into() }
@@ -167,185 +179,191 @@ pub async fn inspect_image(
 }
 
 pub async fn remove_images(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RemoveImagesRequest,
-) -> Result<pb::RemoveImagesResponse, Failure> {
-    let ask = match request.image.as_str() {
+) -> Result<pb::RemoveImagesResponse, ApiError> {
+    let operation = match request.image.as_str() {
         "" => {
-            let keep = Some(kept(&context.read(false).await?.state));
-            let ask: fn(Prune) -> Ask = if request.all { Ask::Prune } else { Ask::PruneUntagged };
-            ask(Prune { keep })
+            let keep = Some(images_to_keep(&context.read(false).await?.state));
+            let operation: fn(Prune) -> Ask =
+                if request.all { Ask::Prune } else { Ask::PruneUntagged };
+            operation(Prune { keep })
         }
         image => {
-            // Of a single node it may go: others keep it, and a failover finds it there.
+            // Removal from a single node is allowed: other nodes keep the image, so a failover still finds it.
             if request.node.is_empty() {
-                refuse_used(&context.read(false).await?.state, image)?;
+                reject_if_in_use(&context.read(false).await?.state, image)?;
             }
             Ask::Remove(image.to_owned())
         }
     };
-    let nodes = ask_nodes(context, &request.node, ask, ANSWER_TIMEOUT).await?;
+    let nodes = query_nodes(context, &request.node, operation, RESPONSE_TIMEOUT).await?;
     Ok(pb::RemoveImagesResponse { nodes })
 }
 
-async fn ask_nodes(
-    context: &Context,
+async fn query_nodes(
+    context: &ManagerContext,
     node: &str,
-    ask: Ask,
-    patience: Duration,
-) -> Result<Vec<pb::NodeImages>, Failure> {
+    operation: Ask,
+    timeout: Duration,
+) -> Result<Vec<pb::NodeImages>, ApiError> {
     let view = context.read(false).await?;
-    let nodes = wanted_nodes(&view.state, node)?;
+    let nodes = target_nodes(&view.state, node)?;
     let ids: Vec<NodeId> = nodes.keys().copied().collect();
-    let request = ImageRequest { ask: Some(ask), ..ImageRequest::default() };
-    let answers = match ids.as_slice() {
+    let request = ImageRequest { ask: Some(operation), ..ImageRequest::default() };
+    let responses = match ids.as_slice() {
         [] => Vec::new(),
-        ids => context.dispatch.images.ask_everywhere(ids, &request, patience).await,
+        ids => context.dispatch.images.query_workers(ids, &request, timeout).await,
     };
-    Ok(by_node(nodes, answers))
+    Ok(responses_by_node(nodes, responses))
 }
 
-/// Takes the archive in, then has the workers load it, a few at a time.
+/// Receives an image archive, and then has the workers load it, a few at a time.
 pub async fn load_images(
-    context: &Context,
+    context: &ManagerContext,
     mut request: Streaming<pb::LoadImagesRequest>,
-) -> Result<ReceiverStream<Result<pb::LoadImagesResponse, Status>>, Failure> {
+) -> Result<ReceiverStream<Result<pb::LoadImagesResponse, Status>>, ApiError> {
     let mut incoming = IncomingArchive::new()?;
     let mut node = None;
-    while let Some(part) = request.message().await.map_err(broken)? {
-        let named = node.get_or_insert(part.node);
+    while let Some(message) = request.message().await.map_err(upload_error)? {
+        let node_name = node.get_or_insert(message.node);
         if incoming.bytes == 0 {
-            // Before anything large is sent: a name that does not exist.
-            wanted_nodes(&context.raft.view().state, named)?;
+            // Reject an unknown node name before the archive is uploaded.
+            target_nodes(&context.raft.view().state, node_name)?;
         }
-        incoming.write(&part.chunk)?;
+        incoming.write(&message.chunk)?;
     }
     if incoming.bytes == 0 {
-        return Err(Failure::new(Code::InvalidField, "the archive is empty"));
+        return Err(ApiError::new(Code::InvalidField, "the archive is empty"));
     }
     let view = context.read(false).await?;
-    let nodes = wanted_nodes(&view.state, &node.unwrap_or_default())?;
-    let kept = context.dispatch.archives.keep(incoming)?;
-    let (out, answers) = mpsc::channel(LOADING_MAX);
-    let (calls, context) = (&context.dispatch.calls, context.clone());
-    calls.spawn("load images", cluster_daemon::OnError::Log, async move {
-        load_everywhere(&context, &kept.id, nodes, out).await;
-        drop(kept);
+    let nodes = target_nodes(&view.state, &node.unwrap_or_default())?;
+    let archive = context.dispatch.archives.register(incoming)?;
+    let (sender, responses) = mpsc::channel(CONCURRENT_LOADS_MAX);
+    let (scope, context) = (&context.dispatch.request_scope, context.clone());
+    scope.spawn("load images", cluster_daemon::OnError::Log, async move {
+        load_on_nodes(&context, &archive.id, nodes, sender).await;
+        drop(archive);
     });
-    Ok(ReceiverStream::new(answers))
+    Ok(ReceiverStream::new(responses))
 }
 
-/// An image that was loaded is in no registry: a service that lost all copies could never start again, nor go back to it.
-fn refuse_used(state: &State, image: &str) -> Result<(), Failure> {
-    let Ok(wanted) = image_name::parse(image) else { return Ok(()) };
+/// Rejects the removal of an image that a service needs. A loaded image is in no registry, so without any copy the
+/// service could neither start again nor roll back to it.
+fn reject_if_in_use(state: &State, image: &str) -> Result<(), ApiError> {
+    let Ok(reference) = image_name::parse(image) else { return Ok(()) };
     let uses = |service: &Service, revision: u32| {
         let spec = service.task_spec(revision);
-        spec.is_some_and(|spec| is_meant(&wanted, &spec.container))
+        spec.is_some_and(|spec| matches_image(&reference, &spec.container))
     };
-    let refuse = |service: &Service, why: &str| {
+    let reject = |service: &Service, reason: &str| {
         let name = &service.spec.name;
         let message = format!(
-            "service {name} {why}: remove the service first, or take the image from a single node with --node"
+            "service {name} {reason}: remove the service first, or take the image from a single node with --node"
         );
-        Err(Failure::new(Code::NotNow, message).about_service().about_service())
+        Err(ApiError::new(Code::NotNow, message).about_service().about_service())
     };
     let services = || state.services().filter(|service| !service.removed);
     if let Some(service) = services().find(|service| uses(service, service.revision)) {
-        return refuse(service, &format!("needs the image `{image}` wherever it may start"));
+        return reject(service, &format!("needs the image `{image}` wherever it may start"));
     }
     let mut waiting = state.queue().filter(|queued| queued.is_waiting());
-    if let Some(queued) = waiting.find(|it| is_meant(&wanted, &it.change.spec().task.container)) {
+    if let Some(queued) =
+        waiting.find(|entry| matches_image(&reference, &entry.change.spec().task.container))
+    {
         let message = format!(
             "the queued change of service {} needs the image `{image}`: withdraw it with `clusterctl stack cancel`, \
              or take the image from a single node with --node",
             queued.name()
         );
-        return Err(Failure::new(Code::NotNow, message).about_service().about_service());
+        return Err(ApiError::new(Code::NotNow, message).about_service().about_service());
     }
-    let may_return =
+    let needs_for_rollback =
         |service: &&Service| service.revisions.keys().any(|revision| uses(service, *revision));
-    match services().find(may_return) {
-        Some(service) => refuse(service, &format!("needs the image `{image}` to roll back")),
+    match services().find(needs_for_rollback) {
+        Some(service) => reject(service, &format!("needs the image `{image}` to roll back")),
         None => Ok(()),
     }
 }
 
-/// Whether `wanted` names the image of this container, by its tag or by its content.
-fn is_meant(wanted: &ImageName, container: &ContainerSpec) -> bool {
+/// Whether `reference` names the container's image, by tag or by digest.
+fn matches_image(reference: &ImageName, container: &ContainerSpec) -> bool {
     let Ok(used) = image_name::parse(&container.image) else { return false };
-    let content = used.digest.as_ref().or(container.options.image_digest.as_ref());
-    (&used.registry, &used.repository) == (&wanted.registry, &wanted.repository)
-        && match &wanted.digest {
-            Some(digest) => content == Some(digest),
-            None => used.tag == wanted.tag,
+    let used_digest = used.digest.as_ref().or(container.options.image_digest.as_ref());
+    (&used.registry, &used.repository) == (&reference.registry, &reference.repository)
+        && match &reference.digest {
+            Some(digest) => used_digest == Some(digest),
+            None => used.tag == reference.tag,
         }
 }
 
-enum Resolved {
+enum DigestResolution {
     Digest(String),
-    Loaded(LoadedLast),
-    NobodyToAsk,
+    Loaded(LatestLoadedImage),
+    NoWorker,
     Failed(String),
 }
 
-/// What archives brought under one name: one that was away may have an earlier archive's.
+/// The image that was most recently loaded from an archive under one name. A node that was offline may still have the
+/// image of an earlier archive.
 #[derive(Debug, PartialEq, Eq)]
-struct LoadedLast {
+struct LatestLoadedImage {
     digest: String,
-    /// Ids of nodes where the name means something else.
-    elsewhere: Vec<String>,
+    /// Ids of the nodes on which the name refers to another digest.
+    differing_nodes: Vec<String>,
 }
 
-impl LoadedLast {
-    /// If no worker reports when it loaded the image, the digest that most of them have wins.
-    fn of(answers: Vec<ImageAnswer>) -> Option<Self> {
-        let answers =
-            answers.into_iter().filter_map(|answer| Some((answer.node_id, answer.reply?)));
-        let loaded: Vec<(String, ImageReply)> = answers
+impl LatestLoadedImage {
+    /// Picks the most recently loaded digest. If no worker reports a load time, the most common digest wins.
+    fn from_responses(responses: Vec<ImageAnswer>) -> Option<Self> {
+        let responses =
+            responses.into_iter().filter_map(|response| Some((response.node_id, response.reply?)));
+        let loaded: Vec<(String, ImageReply)> = responses
             .filter(|(_, reply)| reply.error.is_empty() && !reply.digest.is_empty())
             .collect();
-        let mut known: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
+        let mut by_digest: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
         for (_, reply) in &loaded {
-            let (last_ms, count) = known.entry(&reply.digest).or_default();
+            let (last_ms, count) = by_digest.entry(&reply.digest).or_default();
             *last_ms = reply.loaded_at_ms.unwrap_or(0).max(*last_ms);
             *count += 1;
         }
-        let (digest, _) = known.into_iter().max_by_key(|(_, of_digest)| *of_digest)?;
+        let (digest, _) = by_digest.into_iter().max_by_key(|(_, rank)| *rank)?;
         let digest = digest.to_owned();
         let others = loaded.into_iter().filter(|(_, reply)| reply.digest != digest);
-        Some(Self { elsewhere: others.map(|(node, _)| node).collect(), digest })
+        Some(Self { differing_nodes: others.map(|(node, _)| node).collect(), digest })
     }
 }
 
-fn differs(image: &str, nodes: &[&str]) -> String {
-    let (named, more) = nodes.split_at(nodes.len().min(NAMED));
+fn digest_mismatch_warning(image: &str, nodes: &[&str]) -> String {
+    let (listed, more) = nodes.split_at(nodes.len().min(WARNING_NODES_MAX));
     let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
     format!(
         "{image} is another image on {}{more} than the one that was loaded last, which is taken: load that there, \
          too, with `clusterctl image load`",
-        named.join(", ")
+        listed.join(", ")
     )
 }
 
 type NodeNames = BTreeMap<NodeId, String>;
 
-async fn load_everywhere(
-    context: &Context,
+async fn load_on_nodes(
+    context: &ManagerContext,
     archive: &str,
     nodes: NodeNames,
-    out: mpsc::Sender<Result<pb::LoadImagesResponse, Status>>,
+    sender: mpsc::Sender<Result<pb::LoadImagesResponse, Status>>,
 ) {
     let load = |(id, name): (NodeId, String)| async move {
-        let ask = Some(Ask::Load(archive.to_owned()));
-        let request = ImageRequest { ask, ..ImageRequest::default() };
-        let answers = context.dispatch.images.ask_everywhere(&[id], &request, LOAD_TIMEOUT).await;
-        by_node([(id, name)].into(), answers)
+        let operation = Some(Ask::Load(archive.to_owned()));
+        let request = ImageRequest { ask: operation, ..ImageRequest::default() };
+        let responses = context.dispatch.images.query_workers(&[id], &request, LOAD_TIMEOUT).await;
+        responses_by_node([(id, name)].into(), responses)
     };
     let mut waiting = nodes.into_iter();
-    let mut loading: FuturesUnordered<_> = waiting.by_ref().take(LOADING_MAX).map(load).collect();
+    let mut loading: FuturesUnordered<_> =
+        waiting.by_ref().take(CONCURRENT_LOADS_MAX).map(load).collect();
     while let Some(done) = loading.next().await {
         for node in done {
-            if out.send(Ok(pb::LoadImagesResponse { node: Some(node) })).await.is_err() {
+            if sender.send(Ok(pb::LoadImagesResponse { node: Some(node) })).await.is_err() {
                 return;
             }
         }
@@ -353,8 +371,8 @@ async fn load_everywhere(
     }
 }
 
-/// The node of this name, or all that are ready.
-fn wanted_nodes(state: &State, node: &str) -> Result<NodeNames, Failure> {
+/// Returns the named node, or all ready nodes if the name is empty.
+fn target_nodes(state: &State, node: &str) -> Result<NodeNames, ApiError> {
     if node.is_empty() {
         let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
         return Ok(ready.map(|node| (node.id, node.name.clone())).collect());
@@ -363,10 +381,12 @@ fn wanted_nodes(state: &State, node: &str) -> Result<NodeNames, Failure> {
     Ok([(node.id, node.name.clone())].into())
 }
 
-/// One entry for each node, whether it answered or not.
-fn by_node(nodes: NodeNames, answers: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
-    let mut replies: BTreeMap<String, ImageReply> =
-        answers.into_iter().filter_map(|answer| Some((answer.node_id, answer.reply?))).collect();
+/// Returns one entry for each node, with an error for nodes that did not respond.
+fn responses_by_node(nodes: NodeNames, responses: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
+    let mut replies: BTreeMap<String, ImageReply> = responses
+        .into_iter()
+        .filter_map(|response| Some((response.node_id, response.reply?)))
+        .collect();
     let entry = |(id, node_name): (NodeId, String)| {
         let node_id = id.to_string();
         let reply = replies.remove(&node_id).unwrap_or_else(|| ImageReply {
@@ -385,8 +405,8 @@ fn by_node(nodes: NodeNames, answers: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
     nodes.into_iter().map(entry).collect()
 }
 
-fn broken(status: Status) -> Failure {
-    Failure::new(Code::Internal, format!("the archive did not come whole: {}", status.message()))
+fn upload_error(status: Status) -> ApiError {
+    ApiError::new(Code::Internal, format!("the archive did not come whole: {}", status.message()))
 }
 
 #[cfg(test)]
@@ -401,55 +421,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_that_a_service_needs_or_may_go_back_to_stays() {
+    fn image_in_use_or_needed_for_rollback_is_kept() {
         let mut state = State::default();
         let mut spec = service("idle", 0);
-        let content = |digit: &str| format!("sha256:{}", digit.repeat(64));
+        let digest = |digit: &str| format!("sha256:{}", digit.repeat(64));
         spec.task.container.image = "app:1".into();
-        spec.task.container.options.image_digest = Some(content("1"));
+        spec.task.container.options.image_digest = Some(digest("1"));
         let id = ServiceId(1);
         let create = Command::create_service(id, Arc::new(spec.clone()), 1);
-        apply(&mut state, 1, &create).reply.expect("it is taken");
-        let by_content = format!("app@{}", content("1"));
-        let refused = |state: &State, why: &str| {
-            for used in ["app:1", "docker.io/library/app:1", &by_content] {
-                let refusal = refuse_used(state, used).expect_err(used);
-                assert!(refusal.message.contains(why), "{refusal:?}");
+        apply(&mut state, 1, &create).reply.expect("the command is accepted");
+        let by_digest = format!("app@{}", digest("1"));
+        let assert_rejected = |state: &State, reason: &str| {
+            for used in ["app:1", "docker.io/library/app:1", &by_digest] {
+                let failure = reject_if_in_use(state, used).expect_err(used);
+                assert!(failure.message.contains(reason), "{failure:?}");
             }
         };
-        refused(&state, "wherever it may start");
-        for unused in ["app:2", &format!("app@{}", content("2"))] {
-            refuse_used(&state, unused).expect("nobody needs it");
+        assert_rejected(&state, "wherever it may start");
+        for unused in ["app:2", &format!("app@{}", digest("2"))] {
+            reject_if_in_use(&state, unused).expect("the image is unused");
         }
         spec.task.container.image = "app:2".into();
-        spec.task.container.options.image_digest = Some(content("2"));
+        spec.task.container.options.image_digest = Some(digest("2"));
         let (spec, give_up) = (Arc::new(spec), Vec::new());
         let update = Command::from(ServiceWrite::new(
             ServiceChange::Update { id, version: 1, spec, give_up },
             2,
         ));
-        apply(&mut state, 2, &update).reply.expect("it is taken");
-        refused(&state, "to roll back");
+        apply(&mut state, 2, &update).reply.expect("the command is accepted");
+        assert_rejected(&state, "to roll back");
         let remove = Command::RemoveService { id, at_ms: 3, version: None };
-        apply(&mut state, 3, &remove).reply.expect("it is removed");
-        refuse_used(&state, "app:1").expect("nobody needs it");
+        apply(&mut state, 3, &remove).reply.expect("the service is removed");
+        reject_if_in_use(&state, "app:1").expect("the image is unused");
     }
 
     #[test]
-    fn the_image_of_a_queued_change_is_neither_removed_nor_pruned() {
+    fn queued_change_protects_its_image_from_removal() {
         let mut state = State::default();
         let mut spec = service("app", 1);
         spec.task.container.image = "app:2".into();
         queue_service(&mut state, spec);
-        let refusal = refuse_used(&state, "app:2").expect_err("the change needs it");
-        assert!(refusal.message.contains("queued change of service app"), "{refusal:?}");
-        refuse_used(&state, "app:1").expect("nothing needs it");
-        assert!(kept(&state).images.contains(&"app:2".to_owned()));
+        let failure = reject_if_in_use(&state, "app:2").expect_err("the change needs it");
+        assert!(failure.message.contains("queued change of service app"), "{failure:?}");
+        reject_if_in_use(&state, "app:1").expect("the image is unused");
+        assert!(images_to_keep(&state).images.contains(&"app:2".to_owned()));
     }
 
     #[test]
-    fn of_several_archives_the_one_that_came_last_is_meant() {
-        let answer = |(node, digest, loaded_at_ms): &(&str, &str, Option<u64>)| ImageAnswer {
+    fn most_recently_loaded_archive_wins() {
+        let response = |(node, digest, loaded_at_ms): &(&str, &str, Option<u64>)| ImageAnswer {
             node_id: (*node).to_owned(),
             reply: Some(ImageReply {
                 digest: (*digest).to_owned(),
@@ -457,26 +477,27 @@ mod tests {
                 ..ImageReply::default()
             }),
         };
-        for (answers, digest, elsewhere) in [
+        for (responses, digest, differing_nodes) in [
             (&[("n1", "b", Some(5)), ("n2", "a", Some(9))][..], "a", &["n1"][..]),
             (
                 &[("n1", "b", Some(9)), ("n2", "a", Some(5)), ("n3", "a", Some(6))],
                 "b",
                 &["n2", "n3"],
             ),
-            // Workers without the image are not named.
+            // Workers without the image are not listed.
             (&[("n1", "a", Some(5)), ("n2", "", None), ("n3", "a", Some(7))], "a", &[]),
-            // Workers of earlier releases know no time.
+            // Workers of earlier releases report no load time.
             (&[("n1", "b", None), ("n2", "a", None), ("n3", "a", None)], "a", &["n1"]),
         ] {
-            let found = LoadedLast::of(answers.iter().map(answer).collect()).expect("loaded");
+            let found = LatestLoadedImage::from_responses(responses.iter().map(response).collect())
+                .expect("loaded");
             assert_eq!(
-                (found.digest.as_str(), found.elsewhere),
-                (digest, elsewhere.iter().map(|id| (*id).to_owned()).collect())
+                (found.digest.as_str(), found.differing_nodes),
+                (digest, differing_nodes.iter().map(|id| (*id).to_owned()).collect())
             );
         }
-        assert_eq!(LoadedLast::of(vec![answer(&("n1", "", None))]), None);
-        let warning = differs("app:1", &["w1", "w2", "w3", "w4", "w5", "w6"]);
+        assert_eq!(LatestLoadedImage::from_responses(vec![response(&("n1", "", None))]), None);
+        let warning = digest_mismatch_warning("app:1", &["w1", "w2", "w3", "w4", "w5", "w6"]);
         assert!(warning.contains("on w1, w2, w3, w4, w5 and 1 more than"), "{warning}");
     }
 }

@@ -1,24 +1,24 @@
-//! The settings that hold for all routes.
+//! Handlers for the ingress settings, which apply to all routes.
 
 use cluster_identity::routes::trusted_roots;
 use cluster_model::Command;
 use cluster_model::cluster::Secret;
 use cluster_model::constraint::Constraint;
-use cluster_model::ingress::{AcmeBinding, IngressChange, SettingsChange};
+use cluster_model::ingress::{AcmeBinding, IngressChange, IngressSettingsChange};
 use cluster_pb::control::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use cluster_wire::ingress::ranges_from_pb;
 
 use super::routes;
-use crate::context::Context;
-use crate::leader::binding_key;
+use crate::context::ManagerContext;
+use crate::leader::decode_binding_key;
 
-const KEY_ID_MAX: usize = 1024;
+const KEY_ID_BYTES_MAX: usize = 1024;
 
 pub async fn get_ingress_settings(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetIngressSettingsRequest,
-) -> Result<pb::GetIngressSettingsResponse, Failure> {
+) -> Result<pb::GetIngressSettingsResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let settings = view.state.ingress_settings();
     let acme = &settings.acme;
@@ -30,18 +30,22 @@ pub async fn get_ingress_settings(
         acme_email: acme.email.clone(),
         acme_profile: acme.profile.clone(),
         has_acme_ca: !acme.ca_pem.is_empty(),
-        acme_eab_key_id: acme.binding.as_ref().map(|it| it.key_id.clone()).unwrap_or_default(),
+        acme_eab_key_id: acme
+            .binding
+            .as_ref()
+            .map(|binding| binding.key_id.clone())
+            .unwrap_or_default(),
     })
 }
 
 pub async fn update_ingress_settings(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateIngressSettingsRequest,
-) -> Result<pb::UpdateIngressSettingsResponse, Failure> {
+) -> Result<pb::UpdateIngressSettingsResponse, ApiError> {
     let change = decode(request)?;
     let trusts_all = change.trusted_proxies.iter().flatten().any(|range| range.prefix_len() == 0);
     context.propose(Command::ChangeIngress(IngressChange::Settings(Box::new(change)))).await?;
-    tracing::info!("settings of routes changed");
+    tracing::info!("ingress settings changed");
     let mut warnings = routes::node_warnings(&context.raft.view().state);
     if trusts_all {
         let risk =
@@ -51,32 +55,37 @@ pub async fn update_ingress_settings(
     Ok(pb::UpdateIngressSettingsResponse { warnings })
 }
 
-/// Now, while the user is there: the leader would find out only with the next order.
-fn check_acme_files(request: &pb::UpdateIngressSettingsRequest) -> Result<(), Failure> {
+/// Validates the ACME CA and account binding while the user can still get an error. The leader would only detect a
+/// problem at the next certificate order.
+fn check_acme_files(request: &pb::UpdateIngressSettingsRequest) -> Result<(), ApiError> {
     if let Some(ca) = request.acme_ca.as_ref().filter(|ca| !ca.is_empty()) {
-        trusted_roots(ca).map_err(|error| Failure::invalid_field("acme_ca", error))?;
+        trusted_roots(ca).map_err(|error| ApiError::invalid_field("acme_ca", error))?;
     }
     let binding = request.acme_eab.as_ref().filter(|binding| !binding.key_id.is_empty());
-    if binding.is_some_and(|it| it.key_id.len() > KEY_ID_MAX || binding_key(&it.hmac_key).is_none())
-    {
+    if binding.is_some_and(|eab| {
+        eab.key_id.len() > KEY_ID_BYTES_MAX || decode_binding_key(&eab.hmac_key).is_none()
+    }) {
         let problem = "give the key id and the HMAC key, in base64url, as the CA handed \
                     them out";
-        return Err(Failure::invalid_field("acme_eab", problem));
+        return Err(ApiError::invalid_field("acme_eab", problem));
     }
     Ok(())
 }
 
-fn decode(request: pb::UpdateIngressSettingsRequest) -> Result<SettingsChange, Failure> {
+fn decode(request: pb::UpdateIngressSettingsRequest) -> Result<IngressSettingsChange, ApiError> {
     check_acme_files(&request)?;
     let constraint = |text: &String| match text.parse::<Constraint>() {
-        Ok(constraint) => Ok(constraint.in_words_of_nodes()),
-        Err(error) => Err(Failure::invalid_field("nodes", error)),
+        Ok(constraint) => Ok(constraint.with_normalized_arch()),
+        Err(error) => Err(ApiError::invalid_field("nodes", error)),
     };
-    let proxies = request.trusted_proxies.map(|it| ranges_from_pb("trusted_proxies", &it.items));
-    let nodes = request.nodes.map(|it| it.items.iter().map(constraint).collect());
-    let binding =
-        |it: pb::AcmeBinding| AcmeBinding { key_id: it.key_id, hmac_key: Secret::new(it.hmac_key) };
-    Ok(SettingsChange {
+    let proxies =
+        request.trusted_proxies.map(|list| ranges_from_pb("trusted_proxies", &list.items));
+    let nodes = request.nodes.map(|list| list.items.iter().map(constraint).collect());
+    let binding = |eab: pb::AcmeBinding| AcmeBinding {
+        key_id: eab.key_id,
+        hmac_key: Secret::new(eab.hmac_key),
+    };
+    Ok(IngressSettingsChange {
         trusted_proxies: proxies.transpose()?,
         proxy_protocol: request.proxy_protocol,
         nodes: nodes.transpose()?,

@@ -1,4 +1,4 @@
-//! Log targets, and how they are doing.
+//! Handlers for log targets and their delivery status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,29 +11,29 @@ use cluster_model::{Command, NodeState, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::LogReport;
 use cluster_pb::peer::v1::GatherLogReportsRequest;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use cluster_wire::log_target::{filter_from_pb, filter_to_pb};
 use futures::future::join_all;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-/// A manager that takes longer is left out with its workers.
-const PEER_PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for another manager's reports. After it, the reports of that manager's workers are omitted.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn create_log_target(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::CreateLogTargetRequest,
-) -> Result<pb::CreateLogTargetResponse, Failure> {
+) -> Result<pb::CreateLogTargetResponse, ApiError> {
     let pb::CreateLogTargetRequest { name, url, filter, header_secret, ca } = request;
-    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     let spec = LogTargetSpec {
         url: Secret::new(url),
         filter: filter_from_pb(filter),
-        header_secret: given(header_secret),
-        ca: given(ca),
+        header_secret: non_empty(header_secret),
+        ca: non_empty(ca),
     };
     let address = spec.check()?;
     spec.ca.as_deref().map_or(Ok(()), check_ca)?;
@@ -43,7 +43,8 @@ pub async fn create_log_target(
     tracing::info!(name, %address, "log target created");
 
     let state = context.raft.view().state;
-    let is_service = state.monitoring().log_targets.get(&name).is_some_and(|it| it.is_service);
+    let is_service =
+        state.monitoring().log_targets.get(&name).is_some_and(|target| target.is_service);
     let mut warnings = Vec::new();
     if has_credentials && !address.is_tls && !is_service {
         warnings.push("credentials go to this target unencrypted; use https".to_owned());
@@ -59,36 +60,39 @@ pub async fn create_log_target(
 }
 
 pub async fn remove_log_target(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RemoveLogTargetRequest,
-) -> Result<pb::RemoveLogTargetResponse, Failure> {
+) -> Result<pb::RemoveLogTargetResponse, ApiError> {
     propose(context, LogTargetChange::Remove { name: request.name.clone() }).await?;
     tracing::info!(name = request.name, "log target removed");
     Ok(pb::RemoveLogTargetResponse {})
 }
 
 pub async fn list_log_targets(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListLogTargetsRequest,
-) -> Result<pb::ListLogTargetsResponse, Failure> {
+) -> Result<pb::ListLogTargetsResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let (state, index) = (&view.state, view.applied_index);
     let targets = &state.monitoring().log_targets;
     if targets.is_empty() {
         return Ok(pb::ListLogTargetsResponse { index, ..Default::default() });
     }
-    let reports = reports(context, state).await;
-    let targets = targets.iter().map(|(name, it)| shown(state, name, it, &reports)).collect();
+    let reports = gather_reports(context, state).await;
+    let targets = targets
+        .iter()
+        .map(|(name, target)| log_target_to_pb(state, name, target, &reports))
+        .collect();
     Ok(pb::ListLogTargetsResponse { targets, index, older_nodes: older_nodes(state) })
 }
 
-async fn propose(context: &Context, change: LogTargetChange) -> Result<(), Failure> {
+async fn propose(context: &ManagerContext, change: LogTargetChange) -> Result<(), ApiError> {
     let (change, at_ms) = (MonitoringChange::LogTarget(change), context.clock.now_ms());
     context.propose(Command::ChangeMonitoring { change, at_ms }).await.map(drop)
 }
 
-fn check_ca(pem: &str) -> Result<(), Failure> {
-    let invalid = |problem| Err(Failure::invalid_field("ca", problem));
+fn check_ca(pem: &str) -> Result<(), ApiError> {
+    let invalid = |problem| Err(ApiError::invalid_field("ca", problem));
     if pem.contains("PRIVATE KEY-----") {
         return invalid("holds a private key; give the certificate alone");
     }
@@ -99,52 +103,60 @@ fn check_ca(pem: &str) -> Result<(), Failure> {
     }
 }
 
-/// What the workers of all managers last said, by the names of their nodes.
-pub async fn reports<'a>(context: &Context, state: &'a State) -> BTreeMap<&'a str, LogReport> {
-    let asked = context.peers.others(state).map(async |manager| {
+/// Returns the latest log forwarding reports of the workers of all managers, keyed by node name.
+pub async fn gather_reports<'a>(
+    context: &ManagerContext,
+    state: &'a State,
+) -> BTreeMap<&'a str, LogReport> {
+    let requests = context.peers.others(state).map(async |manager| {
         let mut peer = context.peers.shared(&manager.address).ok()?;
-        let asked = peer.gather_log_reports(GatherLogReportsRequest {});
-        Some(tokio::time::timeout(PEER_PATIENCE, asked).await.ok()?.ok()?.into_inner().nodes)
+        let request = peer.gather_log_reports(GatherLogReportsRequest {});
+        Some(tokio::time::timeout(PEER_TIMEOUT, request).await.ok()?.ok()?.into_inner().nodes)
     });
-    let others = join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten().flatten();
+    let others = join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten().flatten();
     let all = others.chain(context.dispatch.log_targets.reports());
-    all.filter_map(|one| Some((state.node(one.node_id.parse().ok()?)?.name.as_str(), one.report?)))
-        .collect()
+    all.filter_map(|entry| {
+        Some((state.node(entry.node_id.parse().ok()?)?.name.as_str(), entry.report?))
+    })
+    .collect()
 }
 
-fn shown(
+fn log_target_to_pb(
     state: &State,
     name: &str,
     target: &LogTarget,
     reports: &BTreeMap<&str, LogReport>,
 ) -> pb::LogTarget {
-    let mut shown = pb::LogTarget {
+    let mut target_pb = pb::LogTarget {
         name: name.to_owned(),
         address: target.address().map(|address| address.to_string()).unwrap_or_default(),
         filter: Some(filter_to_pb(&target.spec.filter)),
-        own_services: target.own_services(state),
+        own_services: target.receiver_services(state),
         header_secret: target.spec.header_secret.clone().unwrap_or_default(),
         has_ca: target.spec.ca.is_some(),
         created_at_ms: target.created_at_ms,
         ..pb::LogTarget::default()
     };
     for (node, report) in reports {
-        let Some(progress) = report.targets.iter().find(|it| it.id == target.id) else { continue };
-        shown.nodes += 1;
-        shown.sent_lines = shown.sent_lines.saturating_add(progress.sent_lines);
-        shown.lost_lines = shown.lost_lines.saturating_add(progress.lost_lines);
-        shown.uncounted_gaps = shown.uncounted_gaps.saturating_add(progress.uncounted_gaps);
+        let Some(progress) = report.targets.iter().find(|entry| entry.id == target.id) else {
+            continue;
+        };
+        target_pb.nodes += 1;
+        target_pb.sent_lines = target_pb.sent_lines.saturating_add(progress.sent_lines);
+        target_pb.lost_lines = target_pb.lost_lines.saturating_add(progress.lost_lines);
+        target_pb.uncounted_gaps = target_pb.uncounted_gaps.saturating_add(progress.uncounted_gaps);
         if !progress.error.is_empty() {
             let (node_name, error) = ((*node).to_owned(), progress.error.clone());
-            shown.failing.push(pb::FailingNode { node_name, error });
+            target_pb.failing.push(pb::FailingNode { node_name, error });
         }
-        if shown.refusal.is_empty() {
-            shown.refusal.clone_from(&progress.refusal);
+        if target_pb.refusal.is_empty() {
+            target_pb.refusal.clone_from(&progress.refusal);
         }
     }
-    shown
+    target_pb
 }
 
+/// Returns the names of the ready workers whose release is too old to forward logs.
 pub fn older_nodes(state: &State) -> Vec<String> {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
     let older = ready.filter(|node| !node.supports(ClusterVersion::V0_3));

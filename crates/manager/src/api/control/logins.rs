@@ -1,16 +1,16 @@
-//! Credentials for registries.
+//! Handlers for registry credentials.
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use cluster_model::Command;
 use cluster_model::cluster::Secret;
-use cluster_model::registry::{self, Credentials};
+use cluster_model::registry::{self, LoginCredentials};
 use cluster_pb::control::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 
 pub async fn list_logins(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListLoginsRequest,
-) -> Result<pb::ListLoginsResponse, Failure> {
+) -> Result<pb::ListLoginsResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let logins = view.state.logins().map(|(scope, login)| pb::RegistryLogin {
         registry: scope.to_owned(),
@@ -21,19 +21,19 @@ pub async fn list_logins(
 }
 
 pub async fn set_login(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::SetLoginRequest,
-) -> Result<pb::SetLoginResponse, Failure> {
+) -> Result<pb::SetLoginResponse, ApiError> {
     let scope = request.registry;
     let credentials = request.credentials.map(credentials_from_pb).transpose()?;
     if let Some(credentials) = &credentials {
         registry::check(&scope, credentials)?;
     }
-    let known = context.read(false).await?.state;
-    let same = known
+    let state = context.read(false).await?.state;
+    let is_unchanged = state
         .logins()
         .any(|(other, login)| other == scope && Some(&login.credentials) == credentials.as_ref());
-    if !same {
+    if !is_unchanged {
         let removed = credentials.is_none();
         let at_ms = context.clock.now_ms();
         let command = Command::SetLogin { scope: scope.clone(), credentials, at_ms };
@@ -43,17 +43,17 @@ pub async fn set_login(
     Ok(pb::SetLoginResponse {})
 }
 
-fn credentials_from_pb(given: pb::Credentials) -> Result<Credentials, Failure> {
-    let pb::Credentials { username, password, identity_token, registry_token } = given;
+fn credentials_from_pb(credentials: pb::Credentials) -> Result<LoginCredentials, ApiError> {
+    let pb::Credentials { username, password, identity_token, registry_token } = credentials;
     match (password.as_str(), identity_token.as_str(), registry_token.as_str()) {
-        (_, "", "") => Ok(Credentials::Password { username, password: Secret::new(password) }),
+        (_, "", "") => Ok(LoginCredentials::Password { username, password: Secret::new(password) }),
         ("", _, "") => {
-            Ok(Credentials::IdentityToken { username, token: Secret::new(identity_token) })
+            Ok(LoginCredentials::IdentityToken { username, token: Secret::new(identity_token) })
         }
-        ("", "", _) => Ok(Credentials::RegistryToken { token: Secret::new(registry_token) }),
+        ("", "", _) => Ok(LoginCredentials::RegistryToken { token: Secret::new(registry_token) }),
         _ => {
             let problem = "give one of password, identity_token, registry_token";
-            Err(Failure::invalid_field("credentials", problem))
+            Err(ApiError::invalid_field("credentials", problem))
         }
     }
 }

@@ -1,8 +1,9 @@
-//! `Logs`: lines of all replicas, wherever they run and whichever manager their workers talk to.
+//! `Logs`: streams the log lines of all replicas, on any node and through any manager.
 //!
-//! Each worker merges its tasks by time, and each manager merges its workers, so memory does not grow with the lines.
+//! Each worker merges its tasks' lines by time, and each manager merges its workers' streams, so memory use does not
+//! grow with the number of lines.
 //!
-//! *On failure* of another manager while lines are followed, the stream ends and the reader asks again; see
+//! *On failure* of another manager while logs are followed, the stream ends and the client retries; see
 //! [`crate::dispatch::logs`].
 
 pub(crate) mod coverage;
@@ -15,35 +16,36 @@ use cluster_daemon::OnError;
 use cluster_model::{NodeState, Service, ServiceId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::peer::v1::CollectLogsRequest;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use futures::Stream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-use self::coverage::Coverage;
-use crate::context::Context;
+use self::coverage::WorkerCoverage;
+use crate::context::ManagerContext;
 use crate::dispatch::logs::{
-    LogSender, LogSources, LogSubject, QUEUE, interrupt, notice, outgoing,
+    LINE_QUEUE_CAPACITY, LogSender, LogSources, LogSubject, interrupt, notice, response_stream,
 };
 use crate::lookup;
 
-/// How long another manager may take to take the request.
+/// Timeout for another manager to accept the request.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same if the other managers have the sessions of all wanted workers. A worker may have just changed its manager.
+/// Shorter timeout for a manager that is not needed, because the other managers have the sessions of all relevant
+/// workers. It still gets some time, because a worker may have just switched managers.
 const UNNEEDED_PEER_TIMEOUT: Duration = Duration::from_millis(500);
-/// When following: how often one that did not is asked again.
-const PEER_PERIOD: Duration = Duration::from_secs(1);
+/// Interval at which an unresponsive manager is retried while logs are followed.
+const PEER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(
-    context: &Context,
+    context: &ManagerContext,
     mut request: pb::LogsRequest,
-) -> Result<impl Stream<Item = Result<pb::LogsResponse, Status>> + use<>, Failure> {
+) -> Result<impl Stream<Item = Result<pb::LogsResponse, Status>> + use<>, ApiError> {
     if let Some(search) = &request.search {
         if !request.route.is_empty() {
             let problem = "access logs cannot be searched; leave it out";
-            return Err(Failure::invalid_field("search", problem));
+            return Err(ApiError::invalid_field("search", problem));
         }
         cluster_wire::search::pattern(search)?;
         request.follow &= search.until_ms == 0 || search.until_ms > context.clock.date_ms();
@@ -51,57 +53,73 @@ pub async fn run(
     let view = context.read(false).await?;
     let state = &view.state;
     let mut notices = Vec::new();
-    let wanted = match request.task.as_str() {
+    let subject = match request.task.as_str() {
         _ if !request.route.is_empty() => {
             request.route = lookup::routed_host(state, &request.route)?;
-            notices.extend(silent_ingress_nodes(state));
+            notices.extend(down_ingress_notices(state));
             LogSubject::Route
         }
         _ if !request.stack.is_empty() => Some(LogSubject::Stack(request.stack.clone()))
-            .filter(|stack| !stack.is_over(state))
-            .ok_or_else(|| Failure::not_found("stack", &request.stack))?,
+            .filter(|stack| !stack.is_finished(state))
+            .ok_or_else(|| ApiError::not_found("stack", &request.stack))?,
         "" => {
-            let (service, note) = source(state, lookup::service(state, &request.service)?);
+            let (service, note) = log_source(state, lookup::service(state, &request.service)?);
             notices.extend(note);
             LogSubject::Service(service)
         }
         text => LogSubject::Task(lookup::task(state, text)?.id),
     };
-    // The other managers look up by id.
-    match wanted {
+    // The other managers expect ids, not names.
+    match subject {
         LogSubject::Service(id) => request.service = id.to_string(),
         LogSubject::Task(id) => request.task = id.to_string(),
         LogSubject::Stack(_) | LogSubject::Route => {}
     }
     let (lines, direct) = LogSources::new(request.follow);
     notices.into_iter().for_each(|text| lines.notify(text));
-    let local = context.dispatch.logs.local_workers(&wanted).into_iter().collect();
-    let coverage =
-        Coverage::new(&wanted.ready_nodes(state) - &local, context.peers.others(state).count());
-    let calls = &context.dispatch.calls;
+    let local = context.dispatch.logs.local_workers(&subject).into_iter().collect();
+    let coverage = WorkerCoverage::new(
+        &subject.ready_nodes(state) - &local,
+        context.peers.others(state).count(),
+    );
+    let scope = &context.dispatch.request_scope;
     for manager in context.peers.others(state) {
         let (name, address) = (manager.name.clone(), manager.address.clone());
         let (context, request, lines) = (context.clone(), request.clone(), lines.open());
-        let asking =
-            ask_manager(context, name, address, wanted.clone(), request, lines, coverage.clone());
-        calls.spawn("ask a manager for lines", OnError::Log, asking);
+        let forwarding = forward_peer_logs(
+            context,
+            name,
+            address,
+            subject.clone(),
+            request,
+            lines,
+            coverage.clone(),
+        );
+        scope.spawn("forward peer logs", OnError::Log, forwarding);
     }
-    let (all, gathered) = mpsc::channel(QUEUE);
-    let adding = last_lines::add(context.clone(), wanted.clone(), request.clone(), direct, all);
-    calls.spawn("add last lines", OnError::Log, adding);
-    let (out, receiver) = mpsc::channel(QUEUE);
-    calls.spawn(
+    let (merged_sender, merged) = mpsc::channel(LINE_QUEUE_CAPACITY);
+    let merging = last_lines::merge_last_lines(
+        context.clone(),
+        subject.clone(),
+        request.clone(),
+        direct,
+        merged_sender,
+    );
+    scope.spawn("add last lines", OnError::Log, merging);
+    let (sender, receiver) = mpsc::channel(LINE_QUEUE_CAPACITY);
+    scope.spawn(
         "reorder lines",
         OnError::Log,
-        reorder::run(gathered, out, request.follow, reorder::LINES_MAX),
+        reorder::run(merged, sender, request.follow, reorder::LINES_MAX),
     );
-    let collecting = context.dispatch.logs.clone().collect(wanted, request, lines);
-    calls.spawn("collect lines", OnError::Log, collecting);
-    Ok(outgoing(calls, Box::pin(ReceiverStream::new(receiver))))
+    let collecting = context.dispatch.logs.clone().collect(subject, request, lines);
+    scope.spawn("collect lines", OnError::Log, collecting);
+    Ok(response_stream(scope, Box::pin(ReceiverStream::new(receiver))))
 }
 
-/// The service whose tasks write. One with a schedule runs nothing itself: its latest job does.
-fn source(state: &State, service: &Service) -> (ServiceId, Option<String>) {
+/// Returns the service whose logs are read, and a notice for the user. A scheduled service has no tasks of its own, so
+/// its latest job is used.
+fn log_source(state: &State, service: &Service) -> (ServiceId, Option<String>) {
     if service.spec.job.schedule.is_none() {
         return (service.id, None);
     }
@@ -112,21 +130,21 @@ fn source(state: &State, service: &Service) -> (ServiceId, Option<String>) {
     }
 }
 
-/// Nodes with a part of the access log that cannot answer.
-fn silent_ingress_nodes(state: &State) -> Vec<String> {
+/// Returns a notice for each ingress node that is down, because its part of the access log is missing.
+fn down_ingress_notices(state: &State) -> Vec<String> {
     let mut notices: Vec<String> = state
         .nodes()
         .filter(|node| state.serves_routes(node) && node.state != NodeState::Ready)
         .map(|node| format!("worker {} is down: its lines are missing", node.name))
         .collect();
     notices.sort();
-    notices.truncate(QUEUE / 2);
+    notices.truncate(LINE_QUEUE_CAPACITY / 2);
     notices
 }
 
 /// Returns `None` if the manager does not answer.
-async fn open_peer(
-    context: &Context,
+async fn open_peer_stream(
+    context: &ManagerContext,
     address: &str,
     request: &CollectLogsRequest,
 ) -> Option<Response<Streaming<pb::LogsResponse>>> {
@@ -134,14 +152,14 @@ async fn open_peer(
     timeout(PEER_TIMEOUT, peer.collect_logs(request.clone())).await.ok()?.ok()
 }
 
-async fn ask_manager(
-    context: Context,
+async fn forward_peer_logs(
+    context: ManagerContext,
     name: String,
     address: String,
-    wanted: LogSubject,
+    subject: LogSubject,
     request: pb::LogsRequest,
     lines: LogSender,
-    coverage: Coverage,
+    coverage: WorkerCoverage,
 ) {
     let missing = || {
         notice(format!(
@@ -149,36 +167,37 @@ async fn ask_manager(
         ))
     };
     let follow = request.follow;
-    let call = CollectLogsRequest { request: Some(request.clone()), ..Default::default() };
+    let peer_request = CollectLogsRequest { request: Some(request.clone()), ..Default::default() };
     let is_unneeded = async {
         sleep(UNNEEDED_PEER_TIMEOUT).await;
         coverage.is_complete().await
     };
     let opened = tokio::select! {
-        opened = open_peer(&context, &address, &call) => opened,
+        opened = open_peer_stream(&context, &address, &peer_request) => opened,
         true = is_unneeded, if !follow => return,
     };
     coverage.record(opened.as_ref().map(Response::metadata));
     let mut stream = match opened {
         Some(response) => response.into_inner(),
         None => {
-            // A reader that follows also wants later tasks, which may run on that manager's workers.
+            // A client that follows the logs also needs future tasks, which may run on that manager's workers.
             if follow || !coverage.is_complete().await {
-                // The reader may have gone.
+                // The client may have disconnected.
                 let _ = lines.send(missing()).await;
             }
             if !follow {
                 return;
             }
-            let answers = async {
-                while open_peer(&context, &address, &call).await.is_none() {
-                    sleep(PEER_PERIOD).await;
+            let reconnected = async {
+                while open_peer_stream(&context, &address, &peer_request).await.is_none() {
+                    sleep(PEER_RETRY_INTERVAL).await;
                 }
             };
-            // Workers may have gone there from others, with lines that the reader has.
+            // Interrupt the stream instead of resuming it: workers may have moved to that manager, and it would repeat
+            // lines that the client already has.
             return tokio::select! {
-                () = answers => interrupt(&lines, format!("manager {name} answers again")).await,
-                () = context.dispatch.logs.over(&wanted, &request) => {}
+                () = reconnected => interrupt(&lines, format!("manager {name} answers again")).await,
+                () = context.dispatch.logs.wait_until_finished(&subject, &request) => {}
                 () = lines.closed() => {}
             };
         }

@@ -1,27 +1,27 @@
-//! The group of managers; `crate::managers` does the work.
+//! Handlers for listing and changing managers. The logic is in `crate::managers`.
 
 use cluster_pb::control::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use tonic::Status;
 
-use crate::context::Context;
-use crate::managers::{change, survey};
+use crate::context::ManagerContext;
+use crate::managers::{change, member_status};
 
 pub async fn list_managers(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListManagersRequest,
-) -> Result<pb::ListManagersResponse, Failure> {
-    let mut listed = survey::survey(context, request.stale).await;
-    let own = context.node_id.to_string();
-    for manager in &mut listed.managers {
-        manager.answering = manager.id == own;
+) -> Result<pb::ListManagersResponse, ApiError> {
+    let mut response = member_status::list_managers(context, request.stale).await;
+    let own_id = context.node_id.to_string();
+    for manager in &mut response.managers {
+        manager.answering = manager.id == own_id;
     }
-    Ok(listed)
+    Ok(response)
 }
 
 pub async fn change_manager(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ChangeManagerRequest,
 ) -> Result<pb::ChangeManagerResponse, Status> {
-    change::change(context, request).await
+    change::submit(context, request).await
 }

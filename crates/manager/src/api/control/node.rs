@@ -1,92 +1,100 @@
-//! Nodes: workers, and managers shown as nodes.
+//! Handlers for nodes. Managers are listed as nodes alongside the workers.
 
 use std::collections::BTreeMap;
 
 use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::volume::copies::CopyState;
-use cluster_model::{Availability, Command, DrainPolicy, Manager, NodeId, NodeSpec, Reply, State};
+use cluster_model::{
+    ApplyReply, Command, DrainPolicy, ManagerMember, NodeAvailability, NodeId, NodeSpec, State,
+};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::explain;
-use cluster_raft::View;
-use cluster_wire::{Code, Failure, object};
+use cluster_raft::StateView;
+use cluster_wire::{ApiError, Code, object};
 use tonic::Status;
 
-use super::page::{page, page_limit};
-use crate::context::Context;
+use super::pagination::{page_limit, take_page};
+use crate::context::ManagerContext;
 use crate::dispatch::ingress;
 use crate::lookup::{self, AnyNode};
-use crate::managers::{change, survey};
+use crate::managers::{change, member_status};
 
-/// Tasks named that a drain waits for.
+/// Maximum number of tasks that are listed as blocking a drain.
 const DRAIN_WAITS_MAX: usize = 100;
 
 const DRAIN_DEADLINE_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
 
-const CERTIFICATES_NAMED: usize = 1000;
+const LISTED_CERTIFICATES_MAX: usize = 1000;
 
 pub async fn list_nodes(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListNodesRequest,
-) -> Result<pb::ListNodesResponse, Failure> {
+) -> Result<pb::ListNodesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let mut all = Vec::from_iter(managers_as_nodes(context, &view, |_, _| true).await);
     let limit = page_limit(request.limit);
     let mut workers: Vec<_> = view.state.nodes().filter(|node| node.name > request.after).collect();
     workers.sort_unstable_by_key(|node| &node.name);
-    // One more than fits shows that another page follows.
+    // One extra node shows whether another page follows.
     all.extend(workers.into_iter().take(limit + 1).map(|node| object::node(&view.state, node)));
     all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     all.retain(|node| node.name > request.after);
-    let (nodes, more) = page(all.into_iter(), limit);
+    let (nodes, more) = take_page(all.into_iter(), limit);
     let next = nodes.last().filter(|_| more).map(|last| last.name.clone()).unwrap_or_default();
     Ok(pb::ListNodesResponse { nodes, index: view.applied_index, next })
 }
 
 pub async fn get_node(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetNodeRequest,
-) -> Result<pb::GetNodeResponse, Failure> {
+) -> Result<pb::GetNodeResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let node = find_node(context, &view, &request.node).await?;
     Ok(pb::GetNodeResponse { node: Some(node), index: view.applied_index })
 }
 
-async fn find_node(context: &Context, view: &View, text: &str) -> Result<types::Node, Failure> {
+async fn find_node(
+    context: &ManagerContext,
+    view: &StateView,
+    text: &str,
+) -> Result<types::Node, ApiError> {
     match lookup::any_node(&view.state, text)? {
         AnyNode::Worker(node) => {
-            let mut shown = object::node(&view.state, node);
-            if node.spec.availability == Availability::Drain {
+            let mut node_pb = object::node(&view.state, node);
+            if node.spec.availability == NodeAvailability::Drain {
                 let now_ms = context.clock.now_ms();
-                shown.drain_waits = explain::drain(&view.state, node.id, now_ms);
-                let left = shown.drain_waits.len().saturating_sub(DRAIN_WAITS_MAX);
-                shown.drain_waits.truncate(DRAIN_WAITS_MAX);
-                if left > 0 {
-                    shown.drain_waits.push(format!("{left} more are left out"));
+                node_pb.drain_waits = explain::drain(&view.state, node.id, now_ms);
+                let omitted = node_pb.drain_waits.len().saturating_sub(DRAIN_WAITS_MAX);
+                node_pb.drain_waits.truncate(DRAIN_WAITS_MAX);
+                if omitted > 0 {
+                    node_pb.drain_waits.push(format!("{omitted} more are left out"));
                 }
             }
-            Ok(shown)
+            Ok(node_pb)
         }
         AnyNode::Manager(id, _) => {
             let found = managers_as_nodes(context, view, |other, _| other == id).await.pop();
-            found.ok_or_else(|| Failure::not_found("node", text))
+            found.ok_or_else(|| ApiError::not_found("node", text))
         }
     }
 }
 
 async fn managers_as_nodes(
-    context: &Context,
-    view: &View,
-    wanted: impl Fn(NodeId, &Manager) -> bool,
+    context: &ManagerContext,
+    view: &StateView,
+    include: impl Fn(NodeId, &ManagerMember) -> bool,
 ) -> Vec<types::Node> {
     let Some(cluster) = view.state.cluster() else { return Vec::new() };
     let leader = context.raft.leader().map(|(id, _)| id);
-    let managers: Vec<(&NodeId, &Manager)> =
-        cluster.managers.iter().filter(|(id, manager)| wanted(**id, manager)).collect();
-    let looks =
-        managers.iter().map(|(id, manager)| survey::reaches(context, **id, &manager.address));
-    let (reached, panics) = tokio::join!(futures::future::join_all(looks), manager_panics(context));
-    let node = |(id, manager): (&NodeId, &Manager), up: bool| {
+    let managers: Vec<(&NodeId, &ManagerMember)> =
+        cluster.managers.iter().filter(|(id, manager)| include(**id, manager)).collect();
+    let probes = managers
+        .iter()
+        .map(|(id, manager)| member_status::is_reachable(context, **id, &manager.address));
+    let (reachable, panics) =
+        tokio::join!(futures::future::join_all(probes), manager_panics(context));
+    let node = |(id, manager): (&NodeId, &ManagerMember), up: bool| {
         let status = match (leader == Some(*id), up) {
             (true, _) => "leader",
             (false, true) => "follower",
@@ -108,15 +116,19 @@ async fn managers_as_nodes(
             ..Default::default()
         }
     };
-    managers.into_iter().zip(reached).map(|(entry, up)| node(entry, up)).collect()
+    managers.into_iter().zip(reachable).map(|(entry, up)| node(entry, up)).collect()
 }
 
-/// A notice for each manager that has panicked recently, by its id. Only the leader knows of all managers, and a
-/// listing must not wait long for one that is gone.
-async fn manager_panics(context: &Context) -> BTreeMap<String, String> {
-    let survey = tokio::time::timeout(survey::REACH_TIMEOUT, survey::from_leader(context)).await;
+/// Returns a notice for each manager that panicked recently, keyed by manager id. Only the leader has this information
+/// for all managers, and a listing must not wait long for an unreachable leader.
+async fn manager_panics(context: &ManagerContext) -> BTreeMap<String, String> {
+    let survey = tokio::time::timeout(
+        member_status::PROBE_TIMEOUT,
+        member_status::list_from_leader(context),
+    )
+    .await;
     let managers = survey.ok().flatten().map(|survey| survey.managers).unwrap_or_default();
-    let own = (context.node_id.to_string(), context.own_wellbeing().panic);
+    let own = (context.node_id.to_string(), context.local_health().panic);
     let all = managers.into_iter().map(|manager| (manager.id, manager.panic)).chain([own]);
     all.filter(|(_, panic)| !panic.is_empty())
         .map(|(id, panic)| (id, NoticeKind::Panic.notice(&panic)))
@@ -124,39 +136,41 @@ async fn manager_panics(context: &Context) -> BTreeMap<String, String> {
 }
 
 pub async fn update_node(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateNodeRequest,
-) -> Result<pb::UpdateNodeResponse, Failure> {
+) -> Result<pb::UpdateNodeResponse, ApiError> {
     let availability = request.availability.clone();
     let view = context.read(false).await?;
     let (id, command) = update_command(context, request, &view.state)?;
     let (index, reply) = context.propose(command).await?;
     tracing::info!(node_id = %id, availability, "node updated");
     let version = match reply {
-        Reply::Node { version, .. } => version,
+        ApplyReply::Node { version, .. } => version,
         _ => index,
     };
     Ok(pb::UpdateNodeResponse { version })
 }
 
-/// Decodes and validates a request; also for dry runs.
+/// Decodes and validates an update request. Dry runs use this too.
 pub fn update_command(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateNodeRequest,
     state: &State,
-) -> Result<(NodeId, Command), Failure> {
-    let id: NodeId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
+) -> Result<(NodeId, Command), ApiError> {
+    let id: NodeId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
     let availability = object::availability_from_str(&request.availability)?;
     let at_ms = context.clock.now_ms();
     if request.drain_deadline_ms.is_some_and(|after_ms| after_ms > DRAIN_DEADLINE_MAX_MS) {
         let problem = "at most 7 days, for example 10m";
-        return Err(Failure::invalid_field("drain_deadline", problem));
+        return Err(ApiError::invalid_field("drain_deadline", problem));
     }
-    let held = state.node(id).filter(|node| node.spec.availability == Availability::Drain);
-    let silent = request.drain_deadline_ms.is_none() && request.drain_force.is_none();
-    let drain = match held {
-        // A request that only relabels a draining node keeps the limits of the drain.
-        Some(held) if silent && availability == Availability::Drain => held.spec.drain,
+    let draining = state.node(id).filter(|node| node.spec.availability == NodeAvailability::Drain);
+    let has_no_drain_options = request.drain_deadline_ms.is_none() && request.drain_force.is_none();
+    let drain = match draining {
+        // A request that only relabels a draining node keeps the drain policy.
+        Some(draining) if has_no_drain_options && availability == NodeAvailability::Drain => {
+            draining.spec.drain
+        }
         _ => DrainPolicy {
             deadline_at_ms: request.drain_deadline_ms.map(|after_ms| at_ms + after_ms),
             force: request.drain_force.unwrap_or(false),
@@ -168,7 +182,7 @@ pub fn update_command(
 }
 
 pub async fn remove_node(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RemoveNodeRequest,
 ) -> Result<pb::RemoveNodeResponse, Status> {
     let view = context.read(false).await?;
@@ -182,30 +196,32 @@ pub async fn remove_node(
     let at_ms = context.clock.now_ms();
     let removed = context.propose(Command::RemoveNode { id, force: request.force, at_ms }).await;
     removed.map_err(|failure| match failure.code {
-        Code::HasData => explain_data(&view.state, id).unwrap_or(failure),
+        Code::HasData => data_loss_error(&view.state, id).unwrap_or(failure),
         _ => failure,
     })?;
     tracing::info!(node_id = %id, "node removed");
     let had_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
     let hosts = ingress::certificates(&view.state).into_keys().filter(|_| had_keys);
-    let certificates = hosts.take(CERTIFICATES_NAMED).map(str::to_owned).collect();
+    let certificates = hosts.take(LISTED_CERTIFICATES_MAX).map(str::to_owned).collect();
     let set_aside = set_aside_on(&view.state, id);
     Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates, set_aside })
 }
 
-/// Names the data that would be lost with a node separately from the data that has a second copy.
-fn explain_data(state: &State, node: NodeId) -> Option<Failure> {
+/// Builds an error that lists the data which would be lost with the node separately from the data that has a second
+/// copy.
+fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
     const NAMES_MAX: usize = 5;
-    let (mut only, mut copied) = (Vec::new(), Vec::new());
-    for (volume, name, part) in state.parts_that_need(node) {
-        let second = part.second.as_ref().filter(|it| part.home == node && it.is_whole());
+    let (mut only_copies, mut replicated) = (Vec::new(), Vec::new());
+    for (volume, name, part) in state.parts_depending_on(node) {
+        let second = part.second.as_ref().filter(|copy| part.home == node && copy.is_consistent());
         match second.and_then(|second| Some((second, state.node(second.node)?))) {
             Some((second, other)) => {
                 let age = if second.state == CopyState::Current { "current" } else { "late" };
                 let down = if state.is_down(other.id) { ", which is down" } else { "" };
-                copied.push(format!("{volume}/{name} ({age} second copy on {}{down})", other.name));
+                replicated
+                    .push(format!("{volume}/{name} ({age} second copy on {}{down})", other.name));
             }
-            None => only.push(format!("{volume}/{name}")),
+            None => only_copies.push(format!("{volume}/{name}")),
         }
     }
     let clause = |(verb, names): (&str, Vec<String>)| match names.len() {
@@ -215,39 +231,39 @@ fn explain_data(state: &State, node: NodeId) -> Option<Failure> {
             Some(format!("{verb} {} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX))
         }
     };
-    let clauses = [("has the only copy of", only), ("is the home of", copied)];
+    let clauses = [("has the only copy of", only_copies), ("is the home of", replicated)];
     let clauses: Vec<String> = clauses.into_iter().filter_map(clause).collect();
     let message = format!("node `{}` {}", state.node(node)?.name, clauses.join("; it "));
-    (!clauses.is_empty()).then(|| Failure::new(Code::HasData, message))
+    (!clauses.is_empty()).then(|| ApiError::new(Code::HasData, message))
 }
 
-/// The names of the set-aside data on a node.
+/// Returns the names of the set-aside data on a node.
 fn set_aside_on(state: &cluster_model::State, node: NodeId) -> Vec<String> {
     const NAMES_MAX: usize = 1000;
     let mut names = Vec::new();
-    for (volume, kept) in state.volumes() {
-        for (name, part) in &kept.parts {
-            let here = part.asides.iter().filter(|aside| aside.node == node);
-            names.extend(here.map(|aside| format!("{volume}/{name}~{}", aside.number)));
+    for (volume, stored) in state.volumes() {
+        for (name, part) in &stored.parts {
+            let on_node = part.asides.iter().filter(|aside| aside.node == node);
+            names.extend(on_node.map(|aside| format!("{volume}/{name}~{}", aside.number)));
         }
     }
     names.truncate(NAMES_MAX);
     names
 }
 
-/// Takes a manager out of the group, as `manager rm` does; one that runs only by force.
+/// Removes a manager from the Raft group, like `manager rm`. A running manager is removed only with `force`.
 async fn remove_manager(
-    context: &Context,
+    context: &ManagerContext,
     id: NodeId,
-    manager: &Manager,
+    manager: &ManagerMember,
     force: bool,
 ) -> Result<(), Status> {
-    if !force && survey::reaches(context, id, &manager.address).await {
+    if !force && member_status::is_reachable(context, id, &manager.address).await {
         let message =
             format!("manager `{}` is running; stop it first, or force its removal", manager.name);
-        return Err(Failure::new(Code::NodeReady, message).into());
+        return Err(ApiError::new(Code::NodeReady, message).into());
     }
     let (manager, change) = (id.to_string(), "remove".to_owned());
     let request = pb::ChangeManagerRequest { manager, change, force: true };
-    change::change(context, request).await.map(drop)
+    change::submit(context, request).await.map(drop)
 }

@@ -1,29 +1,31 @@
-//! Changes of services that wait for other services. They are queued by `service`, and made by the planner.
+//! Handlers for service changes that wait for other services. The `service` module queues them, and the planner applies
+//! them.
 
 use cluster_model::command::ServiceChange;
-use cluster_model::{Command, Reply, ServiceId, State};
+use cluster_model::{ApplyReply, Command, ServiceId, State};
 use cluster_pb::control::v1 as pb;
-use cluster_planner::queue::pending;
+use cluster_planner::queue::pending_dependencies;
 use cluster_wire::queue::queued_change;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
 pub async fn list_queued_changes(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListQueuedChangesRequest,
-) -> Result<pb::ListQueuedChangesResponse, Failure> {
+) -> Result<pb::ListQueuedChangesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
-    let changes = state.queue().map(|queued| queued_change(queued, pending(state, queued)));
+    let changes =
+        state.queue().map(|queued| queued_change(queued, pending_dependencies(state, queued)));
     Ok(pb::ListQueuedChangesResponse { changes: changes.collect(), index: view.applied_index })
 }
 
 pub async fn withdraw_queued_changes(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::WithdrawQueuedChangesRequest,
-) -> Result<pb::WithdrawQueuedChangesResponse, Failure> {
-    // Only what is queued enters the log, which bounds the command by the queue.
+) -> Result<pb::WithdrawQueuedChangesResponse, ApiError> {
+    // Only changes that are queued are proposed, so the queue's size bounds the command's size.
     let state = context.read(false).await?.state;
     let is_queued = |(name, _): &(String, u64)| state.queued(name).is_some();
     let changes: Vec<_> = request.changes.into_iter().filter(is_queued).collect();
@@ -32,38 +34,41 @@ pub async fn withdraw_queued_changes(
         return Ok(pb::WithdrawQueuedChangesResponse { withdrawn: 0 });
     }
     let withdrawn = match context.propose(Command::WithdrawChanges { changes }).await? {
-        (_, Reply::Counted { taken, .. }) => taken,
+        (_, ApplyReply::Counted { taken, .. }) => taken,
         _ => 0,
     };
     tracing::info!(count = withdrawn, "queued changes withdrawn");
     Ok(pb::WithdrawQueuedChangesResponse { withdrawn })
 }
 
-/// Withdraws the queued creation of a service, and returns the id that the service would have had. If it returns `None`,
-/// this manager's state is current, and has the service if it was created meanwhile.
+/// Withdraws the queued creation of a service, and returns the id that the service would have had. After a result of
+/// `None`, this manager's state is current, and contains the service if it was created in the meantime.
 pub async fn withdraw_creation(
-    context: &Context,
+    context: &ManagerContext,
     name: &str,
     version: Option<u64>,
-) -> Result<Option<ServiceId>, Failure> {
+) -> Result<Option<ServiceId>, ApiError> {
     let state = context.read(false).await?.state;
-    let queued = state.queued(name).filter(|it| matches!(it.change, ServiceChange::Create { .. }));
+    let queued =
+        state.queued(name).filter(|entry| matches!(entry.change, ServiceChange::Create { .. }));
     let Some(queued) = queued.filter(|_| state.service_named(name).is_none()) else {
         return Ok(None);
     };
     let changes = vec![(name.to_owned(), version.unwrap_or(queued.version))];
     let (_, reply) = context.propose(Command::WithdrawChanges { changes }).await?;
-    Ok(matches!(reply, Reply::Counted { taken: 1.., .. }).then(|| queued.change.id()))
+    Ok(matches!(reply, ApplyReply::Counted { taken: 1.., .. }).then(|| queued.change.id()))
 }
 
-/// Refuses to remove a volume that a queued change mounts, because the service would start with an empty one.
-pub fn refuse_if_mounted(state: &State, volume: &str) -> Result<(), Failure> {
-    let mut waiting = state.queue().filter(|it| it.is_waiting() && state.volume(volume).is_some());
-    let user = waiting.find(|it| it.change.spec().task.volumes().any(|name| name == volume));
-    let Some(queued) = user else { return Ok(()) };
+/// Rejects the removal of a volume that a queued change mounts, because the service would start with an empty volume.
+pub fn reject_if_mounted(state: &State, volume: &str) -> Result<(), ApiError> {
+    let mut waiting =
+        state.queue().filter(|entry| entry.is_waiting() && state.volume(volume).is_some());
+    let mounting =
+        waiting.find(|entry| entry.change.spec().task.volumes().any(|name| name == volume));
+    let Some(queued) = mounting else { return Ok(()) };
     let message = format!(
         "volume `{volume}` is used by the queued change of service {}, which `clusterctl stack cancel` withdraws",
         queued.name()
     );
-    Err(Failure::new(Code::VolumeInUse, message))
+    Err(ApiError::new(Code::VolumeInUse, message))
 }

@@ -1,42 +1,47 @@
-//! Certificates for the hosts of routes, as users upload, retry and see them, and the rotation of their issuers' keys.
+//! Handlers for route certificates: upload, retry, status, and the rotation of the issuers' keys.
 
-use cluster_daemon::chain;
-use cluster_identity::routes::Chain;
+use cluster_daemon::error_chain;
+use cluster_identity::routes::CertificateChain;
 use cluster_model::ingress::Route;
-use cluster_model::ingress::certificates::{Certificate, CertificateChange, Source};
+use cluster_model::ingress::certificates::{CertificateChange, CertificateSource, TlsCertificate};
 use cluster_model::{Command, State, validate};
 use cluster_pb::control::v1 as pb;
-use cluster_planner::acme::{self, Issuer};
-use cluster_wire::{Code, Failure};
+use cluster_planner::acme::{self, CertificateIssuer};
+use cluster_wire::{ApiError, Code};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::{leader, route_ca};
 
 pub use acme::warnings;
 
-/// The issuer's clock may be ahead by so much.
-const CLOCK_SLACK_S: u64 = 300;
+/// Maximum number of seconds by which the issuer's clock may be ahead.
+const CLOCK_SKEW_MAX_S: u64 = 300;
 
-/// How a route stands with its certificate.
-pub struct Status {
+/// The certificate status of a route.
+pub struct RouteTlsStatus {
     pub certificate: Option<pb::RouteCertificate>,
-    /// Why it has none, or soon will not, and what to do. Empty: all is well.
+    /// Explains why the certificate is missing or soon will be, and how to fix that. Empty if there is no problem.
     pub problem: String,
-    /// The first one is being issued, and nothing has gone wrong so far.
-    pub is_awaited: bool,
+    /// Whether the first certificate is being issued and no error has occurred so far.
+    pub is_pending: bool,
 }
 
-pub fn status(state: &State, route: &Route, date_ms: u64) -> Status {
-    let acme::Status { problem, is_awaited } = acme::status(state, route, date_ms);
-    let serving = state.certificates().serving(&route.host).filter(|_| route.is_https());
-    Status { certificate: serving.map(|(_, certificate)| to_pb(certificate)), problem, is_awaited }
+pub fn status(state: &State, route: &Route, date_ms: u64) -> RouteTlsStatus {
+    let acme::RouteCertificateStatus { problem, is_pending: is_awaited } =
+        acme::status(state, route, date_ms);
+    let serving = state.certificates().served_for(&route.host).filter(|_| route.is_https());
+    RouteTlsStatus {
+        certificate: serving.map(|(_, certificate)| to_pb(certificate)),
+        problem,
+        is_pending: is_awaited,
+    }
 }
 
-fn to_pb(certificate: &Certificate) -> pb::RouteCertificate {
+fn to_pb(certificate: &TlsCertificate) -> pb::RouteCertificate {
     let source = match certificate.source {
-        Source::Uploaded => "uploaded",
-        Source::Internal => "internal",
-        Source::Acme { .. } => "acme",
+        CertificateSource::Uploaded => "uploaded",
+        CertificateSource::Internal => "internal",
+        CertificateSource::Acme { .. } => "acme",
     };
     pb::RouteCertificate {
         source: source.to_owned(),
@@ -47,13 +52,13 @@ fn to_pb(certificate: &Certificate) -> pb::RouteCertificate {
 }
 
 pub async fn set_route_certificate(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::SetRouteCertificateRequest,
-) -> Result<pb::SetRouteCertificateResponse, Failure> {
+) -> Result<pb::SetRouteCertificateResponse, ApiError> {
     let host = request.host.to_ascii_lowercase();
     validate::host("host", &host)?;
     if !Route::new(&host).is_https() {
-        return Err(Failure::invalid_field(
+        return Err(ApiError::invalid_field(
             "host",
             "`*` and IP addresses are served without TLS; give a name",
         ));
@@ -64,11 +69,11 @@ pub async fn set_route_certificate(
         let immediately = !request.keep_until_replaced;
         response.warnings.extend(remove_upload(context, &state, &host, immediately).await?);
     } else {
-        let read = read_upload(&host, &request, context.clock.date_ms() / 1000)?;
-        response.warnings = read.warnings.iter().map(ToString::to_string).collect();
-        let is_covered = |it: &str| {
-            it == host
-                || it
+        let upload = parse_upload(&host, &request, context.clock.date_ms() / 1000)?;
+        response.warnings = upload.warnings.iter().map(ToString::to_string).collect();
+        let is_covered = |name: &str| {
+            name == host
+                || name
                     .split_once('.')
                     .is_some_and(|(_, parent)| host.strip_prefix("*.") == Some(parent))
         };
@@ -76,7 +81,8 @@ pub async fn set_route_certificate(
         if !state.routes().any(|(route, _)| is_used(route)) {
             response.warnings.push(format!("no route with HTTPS uses {host} yet"));
         }
-        let certificate = Some(route_ca::stored(read, Source::Uploaded));
+        let certificate =
+            Some(route_ca::to_stored_certificate(upload, CertificateSource::Uploaded));
         response.certificate = certificate.as_ref().map(to_pb);
         let change = CertificateChange::Upload { host: host.clone(), certificate };
         context.propose(Command::ChangeCertificates(change)).await?;
@@ -85,13 +91,13 @@ pub async fn set_route_certificate(
     Ok(response)
 }
 
-/// Returns a warning if there was nothing to remove, or the result may surprise the user.
+/// Removes an uploaded certificate. Returns a warning if there was none, or if the result may surprise the user.
 async fn remove_upload(
-    context: &Context,
+    context: &ManagerContext,
     state: &State,
     host: &str,
     immediately: bool,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, ApiError> {
     let is_retired =
         |state: &State| !state.certificates().hosts_with_retired_upload(host).is_empty();
     let upload = state.certificates().uploaded_for(host).map(|(name, _)| name);
@@ -102,12 +108,10 @@ async fn remove_upload(
             wildcard.unwrap_or_default()
         )));
     }
-    let change = match immediately {
-        true => CertificateChange::WithdrawUpload { host: host.to_owned() },
-        false => CertificateChange::RetireUpload {
-            host: host.to_owned(),
-            date_ms: context.clock.date_ms(),
-        },
+    let change = if immediately {
+        CertificateChange::WithdrawUpload { host: host.to_owned() }
+    } else {
+        CertificateChange::RetireUpload { host: host.to_owned(), date_ms: context.clock.date_ms() }
     };
     let fallback = CertificateChange::Upload { host: host.to_owned(), certificate: None };
     let has_older_manager = propose_with_fallback(context, change, fallback).await?;
@@ -125,12 +129,12 @@ async fn remove_upload(
     }))
 }
 
-/// Returns true if `fallback` was applied, because a manager is too old for `change`.
+/// Proposes `change`, or `fallback` if a manager is too old for `change`. Returns true if `fallback` was applied.
 async fn propose_with_fallback(
-    context: &Context,
+    context: &ManagerContext,
     change: CertificateChange,
     fallback: CertificateChange,
-) -> Result<bool, Failure> {
+) -> Result<bool, ApiError> {
     match context.propose(Command::ChangeCertificates(change)).await {
         Err(failure) if failure.code == Code::NotUnderstood => {
             context.propose(Command::ChangeCertificates(fallback)).await.map(|_| true)
@@ -139,50 +143,58 @@ async fn propose_with_fallback(
     }
 }
 
-fn read_upload(
+fn parse_upload(
     host: &str,
     request: &pb::SetRouteCertificateRequest,
     now_unix: u64,
-) -> Result<Chain, Failure> {
-    let read = Chain::read(host, &request.chain, &request.key, now_unix).map_err(|error| {
-        Failure::invalid_field(if error.is_about_key() { "key" } else { "chain" }, &chain(&error))
-    })?;
-    // It would take the place of one that works.
-    if read.not_before > now_unix + CLOCK_SLACK_S {
-        let from = cluster_identity::date(read.not_before);
-        return Err(Failure::invalid_field(
+) -> Result<CertificateChain, ApiError> {
+    let upload =
+        CertificateChain::parse(host, &request.chain, &request.key, now_unix).map_err(|error| {
+            ApiError::invalid_field(
+                if error.is_key_error() { "key" } else { "chain" },
+                &error_chain(&error),
+            )
+        })?;
+    // A certificate that is not yet valid would replace a working one.
+    if upload.not_before > now_unix + CLOCK_SKEW_MAX_S {
+        let from = cluster_identity::format_date(upload.not_before);
+        return Err(ApiError::invalid_field(
             "chain",
             &format!("it is valid only from {from}; upload it then"),
         ));
     }
-    Ok(read)
+    Ok(upload)
 }
 
 pub async fn retry_route_certificate(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RetryRouteCertificateRequest,
-) -> Result<pb::RetryRouteCertificateResponse, Failure> {
+) -> Result<pb::RetryRouteCertificateResponse, ApiError> {
     let (host, new_key) = (request.host.to_ascii_lowercase(), request.new_key);
     validate::host("host", &host)?;
     let (state, date_ms) = (context.read(false).await?.state, context.clock.date_ms());
     let Some((route, _)) = state.routes_of_host(&host).next() else {
-        return Err(Failure::not_found("route", &host));
+        return Err(ApiError::not_found("route", &host));
     };
-    let refusal = match (acme::issuer(&state, route), state.certificates().uploaded_for(&host)) {
-        (Issuer::Internal | Issuer::Acme, _) => None,
-        (Issuer::Impossible(_), _) => Some(acme::status(&state, route, date_ms).problem),
-        (Issuer::Nobody, Some((name, _))) if route.is_https() => Some(format!(
+    let rejection = match (acme::issuer(&state, route), state.certificates().uploaded_for(&host)) {
+        (CertificateIssuer::Internal | CertificateIssuer::Acme, _) => None,
+        (CertificateIssuer::Impossible(_), _) => Some(acme::status(&state, route, date_ms).problem),
+        (CertificateIssuer::NotNeeded, Some((name, _))) if route.is_https() => Some(format!(
             "{host} has an uploaded certificate; after `clusterctl route cert --rm '{name}'` it \
              serves until the cluster has obtained one"
         )),
-        (Issuer::Nobody, _) => Some(format!("{host} is served without TLS")),
+        (CertificateIssuer::NotNeeded, _) => Some(format!("{host} is served without TLS")),
     };
-    if let Some(refusal) = refusal {
-        return Err(Failure::invalid_field("host", &refusal));
+    if let Some(rejection) = rejection {
+        return Err(ApiError::invalid_field("host", &rejection));
     }
     let retry = CertificateChange::Retry { host: host.clone(), new_key };
-    let serving = state.certificates().serving(&host);
-    if new_key && serving.is_some_and(|(_, it)| matches!(it.source, Source::Acme { .. })) {
+    let serving = state.certificates().served_for(&host);
+    if new_key
+        && serving.is_some_and(|(_, certificate)| {
+            matches!(certificate.source, CertificateSource::Acme { .. })
+        })
+    {
         let replace = CertificateChange::ReplaceKey { host: host.clone() };
         if propose_with_fallback(context, replace, retry).await? {
             tracing::warn!(
@@ -197,9 +209,9 @@ pub async fn retry_route_certificate(
 }
 
 pub async fn get_route_ca(
-    context: &Context,
+    context: &ManagerContext,
     _request: pb::GetRouteCaRequest,
-) -> Result<pb::GetRouteCaResponse, Failure> {
+) -> Result<pb::GetRouteCaResponse, ApiError> {
     let state = context.read(false).await?.state;
     let mut certificate = route_ca::get_or_create(context, &state).await?.certificate_pem;
     if let Some(next) = state.certificates().next_ca() {
@@ -209,36 +221,38 @@ pub async fn get_route_ca(
 }
 
 pub async fn rotate_route_ca(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RotateRouteCaRequest,
-) -> Result<pb::RotateRouteCaResponse, Failure> {
+) -> Result<pb::RotateRouteCaResponse, ApiError> {
     let state = context.read(false).await?.state;
     if state.certificates().ca().is_none() {
         return Ok(pb::RotateRouteCaResponse::default());
     }
     if !request.finish {
         let certificate = route_ca::begin_rotation(context, &state).await?;
-        tracing::info!("began a rotation of the CA for routes");
+        tracing::info!("route CA rotation started");
         return Ok(pb::RotateRouteCaResponse { certificate });
     }
     let Some(next) = state.certificates().next_ca() else {
         let problem = "no rotation is in progress; begin one with `clusterctl route rotate-ca`";
-        return Err(Failure::invalid_field("finish", problem));
+        return Err(ApiError::invalid_field("finish", problem));
     };
     let certificate = next.certificate_pem.clone();
     let change = CertificateChange::FinishCaRotation { certificate_pem: certificate.clone() };
     context.propose(Command::ChangeCertificates(change)).await?;
-    tracing::info!("finished the rotation of the CA for routes");
+    tracing::info!("route CA rotation finished");
     Ok(pb::RotateRouteCaResponse { certificate })
 }
 
 pub async fn rotate_acme_keys(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RotateAcmeKeysRequest,
-) -> Result<pb::RotateAcmeKeysResponse, Failure> {
+) -> Result<pb::RotateAcmeKeysResponse, ApiError> {
     let state = context.read(false).await?.state;
-    // The task outlives a client that disconnects, because a key that the CA has accepted must be stored.
+    // The rotation runs in its own task and survives a client disconnect, because a key that the CA has accepted must
+    // be stored.
     let rotation = tokio::spawn(leader::rotate_account_keys(context.clone(), state, request.force));
-    let accounts = rotation.await.map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
+    let accounts =
+        rotation.await.map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?;
     Ok(pb::RotateAcmeKeysResponse { accounts })
 }

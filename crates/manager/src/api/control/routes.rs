@@ -1,76 +1,77 @@
-//! Routes as users list and pause them, with what keeps each from answering.
+//! Handlers for listing and pausing routes, and the diagnosis of routes that cannot serve requests.
 
-mod unheard;
+mod not_listening;
 
 use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
-use cluster_model::alerts::{Warning, WarningKind};
+use cluster_model::alerts::{ClusterWarning, WarningKind};
 use cluster_model::ingress::{IngressChange, Route};
 use cluster_model::{Command, NodeState, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::acme::serving_nodes;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use cluster_wire::ingress::route_to_pb;
-use cluster_wire::object::{self, Counts};
+use cluster_wire::object::{self, TaskCounts};
 
-use super::page::{page, page_limit};
+use super::pagination::{page_limit, take_page};
 use super::route_certificates;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::lookup;
-use crate::warnings::last_known;
+use crate::warnings::carry_over_warning;
 
-/// Nodes that one warning names, and warnings about single nodes.
-const NAMED_MAX: usize = 10;
-/// A longer circle of redirects goes unnoticed.
+/// Maximum number of names in one warning, and of warnings about individual nodes.
+const LISTED_NAMES_MAX: usize = 10;
+/// Maximum length of a redirect loop that is detected.
 const REDIRECTS_MAX: usize = 8;
-const PAUSED: &str = "This site is paused for maintenance. Please try again later.";
+const DEFAULT_PAUSE_MESSAGE: &str = "This site is paused for maintenance. Please try again later.";
 
 pub async fn list_routes(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListRoutesRequest,
-) -> Result<pb::ListRoutesResponse, Failure> {
+) -> Result<pb::ListRoutesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
     let (only_service, only_host) = match request.service.as_str() {
         "" => (None, None),
         name => match lookup::service(state, name) {
             Ok(service) => (Some(service.id), None),
-            Err(failure) => (None, Some(lookup::serving_host(state, name).ok_or(failure)?)),
+            Err(failure) => (None, Some(lookup::matching_route_host(state, name).ok_or(failure)?)),
         },
     };
     let (host, path) = request.after.split_at(request.after.find('/').unwrap_or(0));
-    let asked = state.routes_after(host, path).filter(|(route, service)| {
+    let matching = state.routes_after(host, path).filter(|(route, service)| {
         only_service.is_none_or(|id| id == service.id)
             && only_host.as_ref().is_none_or(|host| *host == route.host)
     });
     let (now_ms, is_served) = (context.clock.date_ms(), serving_nodes(state).next().is_some());
     let mut counts = context.dispatch.counts.reader(state);
-    let routes = asked.map(|(route, service)| {
-        status(state, route, service, counts.of(service), is_served, now_ms)
+    let routes = matching.map(|(route, service)| {
+        route_status(state, route, service, counts.get(service), is_served, now_ms)
     });
-    let (routes, more) = page(routes, page_limit(request.limit));
-    counts.keep();
+    let (routes, more) = take_page(routes, page_limit(request.limit));
+    counts.commit();
     let last = routes.last().filter(|_| more).and_then(|last| last.route.as_ref());
     let next = last.map(|route| format!("{}{}", route.host, route.path)).unwrap_or_default();
     let mut warnings = Vec::new();
     if request.after.is_empty() {
         warnings = node_warnings(state);
-        warnings.extend(request.service.is_empty().then(|| unused_uploads(state)).flatten());
+        warnings
+            .extend(request.service.is_empty().then(|| unused_uploads_warning(state)).flatten());
     }
     Ok(pb::ListRoutesResponse { routes, index: view.applied_index, next, warnings, now_ms })
 }
 
-fn status(
+fn route_status(
     state: &State,
     route: &Route,
     service: &Service,
-    counts: Counts,
+    counts: TaskCounts,
     is_served: bool,
     now_ms: u64,
 ) -> pb::RouteStatus {
     let name = &service.spec.name;
-    let (ready, desired) = (counts.running, object::desired(state, service, counts));
+    let (ready, desired) = (counts.running, object::desired_tasks(state, service, counts));
     let paused = state.paused_hosts().contains_key(&route.host);
     let tls = route_certificates::status(state, route, now_ms);
     let lacks_tasks = ready == 0 && route.redirect.is_none();
@@ -95,7 +96,7 @@ fn status(
         certificate: tls.certificate,
         problem: problems.into_iter().flatten().collect::<Vec<_>>().join("; "),
         paused,
-        awaits_certificate: tls.is_awaited,
+        awaits_certificate: tls.is_pending,
     }
 }
 
@@ -105,7 +106,9 @@ fn misconfiguration(
     service: &Service,
 ) -> Option<(WarningKind, String)> {
     match route.redirect {
-        None => Some((WarningKind::RoutePortClosed, unheard::problem(state, route, service)?)),
+        None => {
+            Some((WarningKind::RoutePortClosed, not_listening::diagnose(state, route, service)?))
+        }
         Some(_) => redirect_loop(state, route).map(|_| {
             let problem = "its redirects lead back to it; remove one of them";
             (WarningKind::RouteRedirectLoop, problem.to_owned())
@@ -113,30 +116,32 @@ fn misconfiguration(
     }
 }
 
-/// All warnings about routes and about the workers that serve them, except for certificates.
-pub fn warnings(state: &State) -> Vec<Warning> {
-    let of_routes = state.routes().filter_map(|(route, service)| {
-        // All routes of a loop share one object, so that the loop causes one alert.
-        let first = redirect_loop(state, route).into_iter().flatten().map(|it| &it.host).min();
+/// Returns all warnings about routes and ingress workers, except certificate warnings.
+pub fn warnings(state: &State) -> Vec<ClusterWarning> {
+    let route_warnings = state.routes().filter_map(|(route, service)| {
+        // All routes of a loop share one object name, so that the loop raises one alert.
+        let first = redirect_loop(state, route).into_iter().flatten().map(|hop| &hop.host).min();
         let name = || format!("{}{}", first.unwrap_or(&route.host), route.path);
         let tasks = || state.tasks_of_service(service.id);
         let warning = match misconfiguration(state, route, service) {
-            Some((kind, problem)) => Warning::new(
+            Some((kind, problem)) => ClusterWarning::new(
                 kind,
                 &name(),
                 format!("route {}{}: {problem}", route.host, route.path),
             ),
-            None if tasks().any(|it| it.is_wanted()) && !tasks().any(|it| it.serves()) => {
-                last_known(state, WarningKind::RoutePortClosed, &name())?
+            None if tasks().any(|task| task.should_run())
+                && !tasks().any(|task| task.is_serving()) =>
+            {
+                carry_over_warning(state, WarningKind::RoutePortClosed, &name())?
             }
             None => return None,
         };
-        Some(Warning { services: vec![service.spec.name.clone()], ..warning })
+        Some(ClusterWarning { services: vec![service.spec.name.clone()], ..warning })
     });
-    of_routes.chain(ingress_warnings(state)).collect()
+    route_warnings.chain(ingress_warnings(state)).collect()
 }
 
-/// The routes that the redirects of `route` lead through, if they lead back to it.
+/// Returns the routes in the redirect chain of `route`, if the chain leads back to it.
 fn redirect_loop<'a>(state: &'a State, route: &'a Route) -> Option<Vec<&'a Route>> {
     let targets = std::iter::successors(Some(route), |from| {
         let host = from.redirect.as_deref().filter(|_| !from.strip)?;
@@ -146,8 +151,9 @@ fn redirect_loop<'a>(state: &'a State, route: &'a Route) -> Option<Vec<&'a Route
     targets.iter().any(|to| to.host == route.host).then_some(targets)
 }
 
-/// No row shows these, so their private keys would be kept for ever, and a mistyped host would go unnoticed.
-fn unused_uploads(state: &State) -> Option<String> {
+/// Returns a warning about uploaded certificates that no route uses. The route list does not show them, so their
+/// private keys would be kept forever, and a mistyped host would go unnoticed.
+fn unused_uploads_warning(state: &State) -> Option<String> {
     let certificates = state.certificates();
     let mut unused: BTreeSet<&str> = certificates.uploaded_hosts().collect();
     unused.first()?;
@@ -157,67 +163,70 @@ fn unused_uploads(state: &State) -> Option<String> {
         }
     }
     let first = unused.first()?;
-    let more = if unused.len() > NAMED_MAX { ", …" } else { "" };
+    let more = if unused.len() > LISTED_NAMES_MAX { ", …" } else { "" };
     Some(format!(
         "no route uses the certificate uploaded for {}{more}; `clusterctl route cert --rm '{first}'` \
          removes it",
-        unused.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ")
+        unused.iter().take(LISTED_NAMES_MAX).copied().collect::<Vec<_>>().join(", ")
     ))
 }
 
-/// About workers that should serve routes and do not.
+/// Returns the warnings about workers that should serve routes but do not.
 pub fn node_warnings(state: &State) -> Vec<String> {
     let warnings = ingress_warnings(state);
-    let failed = warnings.iter().take_while(|it| it.kind == WarningKind::IngressFailed).count();
-    let mut texts: Vec<String> = warnings.into_iter().map(|it| it.text).collect();
-    if failed > NAMED_MAX {
-        let summary = format!("{} more workers serve no routes", failed - NAMED_MAX);
-        texts.splice(NAMED_MAX..failed, [summary]);
+    let failed =
+        warnings.iter().take_while(|warning| warning.kind == WarningKind::IngressFailed).count();
+    let mut texts: Vec<String> = warnings.into_iter().map(|warning| warning.text).collect();
+    if failed > LISTED_NAMES_MAX {
+        let summary = format!("{} more workers serve no routes", failed - LISTED_NAMES_MAX);
+        texts.splice(LISTED_NAMES_MAX..failed, [summary]);
     }
     texts
 }
 
-fn ingress_warnings(state: &State) -> Vec<Warning> {
+fn ingress_warnings(state: &State) -> Vec<ClusterWarning> {
     if !state.has_routes() {
         return Vec::new();
     }
     let ready = || state.nodes().filter(|node| node.state == NodeState::Ready);
-    let troubled = ready().filter(|node| state.serves_routes(node)).filter_map(|node| {
-        let trouble = state.ingress_troubles().get(&node.id)?;
-        let text = format!("worker {} serves no routes: {trouble}", node.name);
-        Some(Warning::new(WarningKind::IngressFailed, &node.name, text))
+    let failures = ready().filter(|node| state.serves_routes(node)).filter_map(|node| {
+        let error = state.ingress_errors().get(&node.id)?;
+        let text = format!("worker {} serves no routes: {error}", node.name);
+        Some(ClusterWarning::new(WarningKind::IngressFailed, &node.name, text))
     });
-    let mut warnings: Vec<Warning> = troubled.collect();
+    let mut warnings: Vec<ClusterWarning> = failures.collect();
     let older = ready().filter(|node| !node.supports(ClusterVersion::V0_3));
     let older: Vec<&str> = older.map(|node| node.name.as_str()).collect();
     if !older.is_empty() {
-        let more = if older.len() > NAMED_MAX { ", …" } else { "" };
+        let more = if older.len() > LISTED_NAMES_MAX { ", …" } else { "" };
         let text = format!(
             "workers of an older release serve no routes, and their tasks get no requests: {}{more}; \
              upgrade them (docs/upgrades.md)",
-            older[..older.len().min(NAMED_MAX)].join(", ")
+            older[..older.len().min(LISTED_NAMES_MAX)].join(", ")
         );
-        warnings.push(Warning::new(WarningKind::IngressOutdated, "", text));
+        warnings.push(ClusterWarning::new(WarningKind::IngressOutdated, "", text));
     }
     if ready().next().is_some() && !ready().any(|node| state.is_ingress_node(node)) {
         let fix = "`clusterctl cluster update --ingress-nodes none` lets all serve";
         let text = format!("no ready worker meets the constraints for serving routes; {fix}");
-        warnings.push(Warning::new(WarningKind::IngressConstraintsUnmet, "", text));
+        warnings.push(ClusterWarning::new(WarningKind::IngressConstraintsUnmet, "", text));
     }
-    // If no worker is left, every site is down, which targets with a filter must learn too.
+    // If no ingress worker is left, every site is down, so alert targets that filter by service must be notified too.
     if let Some(first) = warnings.first_mut().filter(|_| serving_nodes(state).next().is_none()) {
-        let routed = state.services().filter(|it| !it.removed && !it.routes().is_empty());
-        first.services = routed.map(|it| it.spec.name.clone()).collect();
+        let routed =
+            state.services().filter(|service| !service.removed && !service.routes().is_empty());
+        first.services = routed.map(|service| service.spec.name.clone()).collect();
     }
     warnings
 }
 
 pub async fn pause_host(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::PauseHostRequest,
-) -> Result<pb::PauseHostResponse, Failure> {
+) -> Result<pb::PauseHostResponse, ApiError> {
     let host = lookup::routed_host(&context.read(false).await?.state, &request.host)?;
-    let message = if request.message.is_empty() { PAUSED.to_owned() } else { request.message };
+    let message =
+        if request.message.is_empty() { DEFAULT_PAUSE_MESSAGE.to_owned() } else { request.message };
     let message = request.paused.then_some(message);
     context
         .propose(Command::ChangeIngress(IngressChange::Pause { host: host.clone(), message }))

@@ -1,42 +1,41 @@
-//! Secrets and configs.
+//! Handlers for secrets and configs, which the protocol calls *files*.
 //!
-//! The path of a secret: it is proposed here, and `model/src/apply/secrets.rs` stores its versions; the protocol calls
-//! secrets and configs *files*. `dispatch/secrets.rs` sends it to the workers that need it, where
-//! `worker/src/secrets.rs` keeps it in memory and mounts it.
+//! *Flow*: a secret is proposed here, and `model/src/apply/secrets.rs` stores its versions. `dispatch/secrets.rs` sends
+//! it to the workers that need it, where `worker/src/secrets.rs` keeps it in memory and mounts it.
 
 use std::collections::BTreeSet;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use cluster_model::command::NewContent;
-use cluster_model::secrets::{Content, FileKind, FileUse, StoredFile};
+use cluster_model::secrets::{FileContent, FileKind, FileReference, StoredFile};
 use cluster_model::{Command, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::spec::file_kind_from_pb;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
 pub async fn list_files(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListFilesRequest,
-) -> Result<pb::ListFilesResponse, Failure> {
-    let wanted = kind_of(request.kind)?;
+) -> Result<pb::ListFilesResponse, ApiError> {
+    let requested_kind = parse_kind(request.kind)?;
     let view = context.read(request.stale).await?;
-    let files = view.state.files().filter(|(kind, ..)| *kind == wanted);
-    let files = files.map(|(_, name, file)| shown(&view.state, name, file)).collect();
+    let files = view.state.files().filter(|(kind, ..)| *kind == requested_kind);
+    let files = files.map(|(_, name, file)| file_to_pb(&view.state, name, file)).collect();
     Ok(pb::ListFilesResponse { files, index: view.applied_index })
 }
 
 pub async fn create_file(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::CreateFileRequest,
-) -> Result<pb::CreateFileResponse, Failure> {
+) -> Result<pb::CreateFileResponse, ApiError> {
     let pb::CreateFileRequest { kind, name, labels, content, template } = request;
-    let kind = kind_of(kind)?;
+    let kind = parse_kind(kind)?;
     let command = Command::CreateFile {
         kind,
         name: name.clone(),
         labels,
         template,
-        content: Content::new(content),
+        content: FileContent::new(content),
         at_ms: context.clock.now_ms(),
     };
     context.propose(command).await?;
@@ -45,38 +44,39 @@ pub async fn create_file(
 }
 
 pub async fn update_file(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateFileRequest,
-) -> Result<pb::UpdateFileResponse, Failure> {
+) -> Result<pb::UpdateFileResponse, ApiError> {
     let pb::UpdateFileRequest { kind, name, content, keep_services } = request;
-    let (kind, content, roll) = (kind_of(kind)?, Content::new(content), !keep_services);
+    let (kind, content, roll) = (parse_kind(kind)?, FileContent::new(content), !keep_services);
     let at_ms = context.clock.now_ms();
     let command = Command::UpdateFile { kind, name: name.clone(), content, roll, at_ms };
     let (index, _) = context.propose(command).await?;
     let state = context.raft.view().state;
-    let newest = state.file(kind, &name).map_or(0, StoredFile::newest);
-    // Written by the very command.
+    let newest = state.file(kind, &name).map_or(0, StoredFile::newest_version);
+    // The services that this command rolled have its log index as their version.
     let users =
         state.file(kind, &name).into_iter().flat_map(|file| state.services_with_file(file.id));
     let rolling = users.filter(|service| service.version == index);
     let rolling = rolling.map(|service| service.spec.name.clone()).collect();
-    let left = state.file(kind, &name).filter(|_| roll).map(|file| left(&state, file));
+    let outdated =
+        state.file(kind, &name).filter(|_| roll).map(|file| outdated_services(&state, file));
     tracing::info!(name, version = newest, "{} updated", kind.name());
-    Ok(pb::UpdateFileResponse { version: newest, rolling, left: left.unwrap_or_default() })
+    Ok(pb::UpdateFileResponse { version: newest, rolling, left: outdated.unwrap_or_default() })
 }
 
 pub async fn label_file(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::LabelFileRequest,
-) -> Result<pb::LabelFileResponse, Failure> {
+) -> Result<pb::LabelFileResponse, ApiError> {
     let pb::LabelFileRequest { kind, name, labels, content } = request;
-    let kind = kind_of(kind)?;
+    let kind = parse_kind(kind)?;
     let state = context.read(false).await?.state;
-    let file = state.file(kind, &name).ok_or_else(|| Failure::not_found(kind.name(), &name))?;
-    let newest = file.contents.get(&file.newest());
-    if content.map(Content::new).is_some_and(|content| Some(&content) != newest) {
+    let file = state.file(kind, &name).ok_or_else(|| ApiError::not_found(kind.name(), &name))?;
+    let newest = file.contents.get(&file.newest_version());
+    if content.map(FileContent::new).is_some_and(|content| Some(&content) != newest) {
         let message = format!("{} `{name}` has another content", kind.name());
-        return Err(Failure::new(Code::Immutable, message));
+        return Err(ApiError::new(Code::Immutable, message));
     }
     if file.labels != labels {
         let at_ms = context.clock.now_ms();
@@ -87,11 +87,11 @@ pub async fn label_file(
 }
 
 pub async fn remove_file(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RemoveFileRequest,
-) -> Result<pb::RemoveFileResponse, Failure> {
+) -> Result<pb::RemoveFileResponse, ApiError> {
     let pb::RemoveFileRequest { kind, name, version, force } = request;
-    let kind = kind_of(kind)?;
+    let kind = parse_kind(kind)?;
     let command = match version {
         0 => Command::RemoveFile { kind, name: name.clone() },
         version => Command::RemoveVersion { kind, name: name.clone(), version, force },
@@ -102,53 +102,54 @@ pub async fn remove_file(
 }
 
 pub async fn read_config(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ReadConfigRequest,
-) -> Result<pb::ReadConfigResponse, Failure> {
+) -> Result<pb::ReadConfigResponse, ApiError> {
     let pb::ReadConfigRequest { name, version } = request;
     let state = context.read(false).await?.state;
     let file = state.file(FileKind::Config, &name);
     let content = file.and_then(|file| {
-        let version = if version == 0 { file.newest() } else { version };
+        let version = if version == 0 { file.newest_version() } else { version };
         file.contents.get(&version)
     });
-    let content = content.ok_or_else(|| Failure::not_found("config", &name))?;
+    let content = content.ok_or_else(|| ApiError::not_found("config", &name))?;
     Ok(pb::ReadConfigResponse { content: content.expose().to_vec() })
 }
 
-/// Services that would have the newest version if they could.
-fn left(state: &State, file: &StoredFile) -> Vec<String> {
-    let is_behind =
-        |using: &FileUse| using.file == file.id && !using.pinned && using.version != file.newest();
+/// Returns the services that follow the file's newest version but could not be updated to it.
+fn outdated_services(state: &State, file: &StoredFile) -> Vec<String> {
+    let is_behind = |file_use: &FileReference| {
+        file_use.file == file.id && !file_use.pinned && file_use.version != file.newest_version()
+    };
     let running = state
         .services_with_file(file.id)
         .filter(|service| !service.removed && service.parent.is_none());
-    // Jobs have it at their next run.
-    let left = running
+    // Jobs get the newest version on their next run.
+    let outdated = running
         .filter(|service| !service.spec.mode.is_job())
         .filter(|service| service.spec.task.container.options.files.iter().any(is_behind));
-    left.map(|service| service.spec.name.clone()).collect()
+    outdated.map(|service| service.spec.name.clone()).collect()
 }
 
-/// New versions that come with an update of a service.
-pub fn contents(data: Vec<pb::FileData>) -> Result<Vec<NewContent>, Failure> {
+/// Decodes the new file contents that accompany a service update.
+pub fn contents_from_pb(data: Vec<pb::FileData>) -> Result<Vec<NewContent>, ApiError> {
     let content = |data: pb::FileData| {
         let pb::FileData { kind, name, content } = data;
-        Ok(NewContent { kind: kind_of(kind)?, name, content: Content::new(content) })
+        Ok(NewContent { kind: parse_kind(kind)?, name, content: FileContent::new(content) })
     };
     data.into_iter().map(content).collect()
 }
 
-fn kind_of(kind: i32) -> Result<FileKind, Failure> {
-    let unknown = || Failure::invalid_field("kind", "use secret or config");
+fn parse_kind(kind: i32) -> Result<FileKind, ApiError> {
+    let unknown = || ApiError::invalid_field("kind", "use secret or config");
     file_kind_from_pb(kind).ok_or_else(unknown)
 }
 
-fn shown(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
+fn file_to_pb(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
     let used_by = |service: &Service| {
         let used = service.spec.task.container.options.files.iter();
-        // Once, also where it is a file and a variable.
-        let keys = used.filter(|using| using.file == file.id).map(FileUse::key);
+        // List each version once, even if it is used both as a file and as a variable.
+        let keys = used.filter(|file_use| file_use.file == file.id).map(FileReference::key);
         let keys: BTreeSet<_> = keys.collect();
         let user = |(_, version)| pb::FileUser { service: service.spec.name.clone(), version };
         keys.into_iter().map(user).collect::<Vec<_>>()

@@ -1,39 +1,41 @@
-//! Certificates and locks, as users see and change them.
+//! Handlers for the security settings: certificate validity, CA rotation, autolock and data keys.
 
-use cluster_daemon::chain;
-use cluster_identity::{Ca, CaDigest, JoinSecret, Leaf, SecretPem, UnlockKey, now_unix};
+use cluster_daemon::error_chain;
+use cluster_identity::{
+    CaDigest, ClusterCa, JoinSecret, LeafCertificate, SecretPem, UnlockKey, now_unix,
+};
 use cluster_model::cluster::Secret;
 use cluster_model::security::NewCa;
-use cluster_model::{Command, NodeId, Secure, State};
+use cluster_model::{Command, NodeId, SecurityCommand, State};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::states::StateName;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-/// Nodes named that have not confirmed.
-const MISSING_MAX: usize = 100;
+/// Maximum number of listed nodes that have not confirmed a CA rotation.
+const UNCONFIRMED_NODES_MAX: usize = 100;
 
-fn internal(error: &dyn std::error::Error) -> Failure {
-    Failure::new(Code::Internal, chain(error))
+fn internal_error(error: &dyn std::error::Error) -> ApiError {
+    ApiError::new(Code::Internal, error_chain(error))
 }
 
 pub async fn get_security(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetSecurityRequest,
-) -> Result<pb::GetSecurityResponse, Failure> {
+) -> Result<pb::GetSecurityResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
     let ca = &lookup::cluster(state)?.ca_certificate;
     let security = state.security();
     let revoked = security.map_or(0, |security| security.revoked.len());
     Ok(pb::GetSecurityResponse {
-        ca_digest: CaDigest::of_pem(ca).map_err(|error| internal(&error))?.to_string(),
-        ca_not_after: Leaf::not_after_of(ca).map_err(|error| internal(&error))?,
+        ca_digest: CaDigest::from_pem(ca).map_err(|error| internal_error(&error))?.to_string(),
+        ca_not_after: LeafCertificate::parse_expiry(ca).map_err(|error| internal_error(&error))?,
         cert_validity_s: state.cert_validity_s(),
         autolock: security.is_some_and(|security| security.unlock_key.is_some()),
-        rotation: rotation(state),
+        rotation: rotation_to_pb(state),
         ca_rotated_at_ms: security.map_or(0, |security| security.ca_rotated_at_ms),
         revoked: u32::try_from(revoked).unwrap_or(u32::MAX),
         index: view.applied_index,
@@ -41,104 +43,105 @@ pub async fn get_security(
 }
 
 pub async fn update_security(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateSecurityRequest,
-) -> Result<pb::UpdateSecurityResponse, Failure> {
+) -> Result<pb::UpdateSecurityResponse, ApiError> {
     let mut response = pb::UpdateSecurityResponse::default();
     if let Some(seconds) = request.cert_validity_s {
-        secure(context, Secure::SetCertValidity { seconds }).await?;
-        tracing::info!(seconds, "validity of certificates changed");
+        change(context, SecurityCommand::SetCertValidity { seconds }).await?;
+        tracing::info!(seconds, "certificate validity changed");
     }
     match request.autolock {
         Some(true) => {
             let view = context.read(false).await?;
-            let locked = view.state.security().and_then(|known| known.unlock_key.clone());
-            response.unlock_key = match locked {
+            let current_key =
+                view.state.security().and_then(|security| security.unlock_key.clone());
+            response.unlock_key = match current_key {
                 Some(key) => key.expose().to_owned(),
                 None => new_unlock_key(context).await?,
             };
         }
         Some(false) => {
-            secure(context, Secure::SetUnlockKey { key: None }).await?;
-            tracing::info!("autolock is off");
+            change(context, SecurityCommand::SetUnlockKey { key: None }).await?;
+            tracing::info!("autolock disabled");
         }
         None => {}
     }
     if request.rotate_data_keys {
-        secure(context, Secure::RotateDataKeys).await?;
-        tracing::info!("new data keys are made");
+        change(context, SecurityCommand::RotateDataKeys).await?;
+        tracing::info!("data key rotation requested");
     }
     Ok(response)
 }
 
 pub async fn get_unlock_key(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetUnlockKeyRequest,
-) -> Result<pb::GetUnlockKeyResponse, Failure> {
+) -> Result<pb::GetUnlockKeyResponse, ApiError> {
     let view = context.read(false).await?;
-    let locked = view.state.security().and_then(|known| known.unlock_key.clone());
-    let Some(key) = locked else {
-        return Err(Failure::new(Code::NotLocked, "the managers are not locked"));
+    let current_key = view.state.security().and_then(|security| security.unlock_key.clone());
+    let Some(key) = current_key else {
+        return Err(ApiError::new(Code::NotLocked, "the managers are not locked"));
     };
-    let unlock_key = match request.rotate {
-        true => new_unlock_key(context).await?,
-        false => key.expose().to_owned(),
-    };
-    context.record_reading("the unlock key");
+    let unlock_key =
+        if request.rotate { new_unlock_key(context).await? } else { key.expose().to_owned() };
+    context.record_secret_read("the unlock key");
     Ok(pb::GetUnlockKeyResponse { unlock_key })
 }
 
-async fn new_unlock_key(context: &Context) -> Result<String, Failure> {
-    let key = UnlockKey::generate().map_err(|error| internal(&error))?.expose();
-    secure(context, Secure::SetUnlockKey { key: Some(Secret::new(key.clone())) }).await?;
-    tracing::info!("the managers' folders get a new lock");
+async fn new_unlock_key(context: &ManagerContext) -> Result<String, ApiError> {
+    let key = UnlockKey::generate().map_err(|error| internal_error(&error))?.expose();
+    change(context, SecurityCommand::SetUnlockKey { key: Some(Secret::new(key.clone())) }).await?;
+    tracing::info!("new unlock key set");
     Ok(key)
 }
 
 pub async fn rotate_ca(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RotateCaRequest,
-) -> Result<pb::RotateCaResponse, Failure> {
+) -> Result<pb::RotateCaResponse, ApiError> {
     let view = context.read(false).await?;
     if request.force && view.state.rotation().is_some() {
-        secure(context, Secure::ForceCa).await?;
-        tracing::warn!("the change of the CA waits for absent nodes no longer");
+        change(context, SecurityCommand::ForceCa).await?;
+        tracing::warn!("CA rotation forced; no longer waiting for unreachable nodes");
         return Ok(pb::RotateCaResponse {});
     }
     let cluster = lookup::cluster(&view.state)?;
     let key = SecretPem::new(cluster.ca_key.expose());
-    let old = Ca::from_pem(&cluster.ca_certificate, &key).map_err(|error| internal(&error))?;
+    let old = ClusterCa::from_pem(&cluster.ca_certificate, &key)
+        .map_err(|error| internal_error(&error))?;
     let now = now_unix();
-    let new = Ca::create(old.cluster_id(), now).map_err(|error| internal(&error))?;
+    let new = ClusterCa::create(old.cluster_id(), now).map_err(|error| internal_error(&error))?;
     let token = || JoinSecret::generate().map(|secret| Secret::new(secret.expose()));
     let new = NewCa {
         replaces: cluster.ca_certificate.clone(),
         certificate: new.cert_pem().to_owned(),
         key: Secret::new(new.key_pem().expose().to_owned()),
-        cross_certificate: old.cross_sign(&new, now).map_err(|error| internal(&error))?,
-        worker_token: token().map_err(|error| internal(&error))?,
-        manager_token: token().map_err(|error| internal(&error))?,
+        cross_certificate: old.cross_sign(&new, now).map_err(|error| internal_error(&error))?,
+        worker_token: token().map_err(|error| internal_error(&error))?,
+        manager_token: token().map_err(|error| internal_error(&error))?,
         at_ms: context.clock.now_ms(),
     };
-    secure(context, Secure::RotateCa(Box::new(new))).await?;
+    change(context, SecurityCommand::RotateCa(Box::new(new))).await?;
     if request.force {
-        secure(context, Secure::ForceCa).await?;
+        change(context, SecurityCommand::ForceCa).await?;
     }
-    tracing::warn!(force = request.force, "the CA is being replaced");
+    tracing::warn!(force = request.force, "CA rotation started");
     Ok(pb::RotateCaResponse {})
 }
 
-async fn secure(context: &Context, secure: Secure) -> Result<(), Failure> {
-    context.propose(Command::Secure(secure)).await.map(drop)
+/// Proposes a change of the security settings.
+async fn change(context: &ManagerContext, change: SecurityCommand) -> Result<(), ApiError> {
+    context.propose(Command::Secure(change)).await.map(drop)
 }
 
-fn rotation(state: &State) -> Option<pb::CaRotation> {
+fn rotation_to_pb(state: &State) -> Option<pb::CaRotation> {
     let rotation = state.rotation()?;
-    let missing: Vec<NodeId> = state.ca_missing().collect();
-    let waits: Vec<NodeId> = state.ca_waits_for().collect();
+    let missing: Vec<NodeId> = state.ca_unconfirmed_members().collect();
+    let awaited: Vec<NodeId> = state.ca_rotation_blockers().collect();
     let managers = state.cluster().map_or(0, |cluster| cluster.managers.len());
     let nodes = managers + state.node_count();
-    let shown = |id: &NodeId| {
+    let node_to_pb = |id: &NodeId| {
         let worker = state.node(*id);
         let manager = state.cluster().and_then(|cluster| cluster.managers.get(id));
         let name = worker.map(|node| &node.name).or(manager.map(|manager| &manager.name));
@@ -147,19 +150,24 @@ fn rotation(state: &State) -> Option<pb::CaRotation> {
             name: name.cloned().unwrap_or_default(),
             role: if worker.is_some() { "worker" } else { "manager" }.to_owned(),
             state: worker.map_or("", |node| node.state.name()).to_owned(),
-            waited_for: waits.contains(id),
+            waited_for: awaited.contains(id),
         }
     };
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    // Those that hold it up first.
-    let (held, other): (Vec<NodeId>, Vec<NodeId>) =
-        missing.iter().partition(|id| waits.binary_search(id).is_ok() || waits.contains(id));
+    // The nodes that block the rotation are listed first.
+    let (blocking, other): (Vec<NodeId>, Vec<NodeId>) =
+        missing.iter().partition(|id| awaited.binary_search(id).is_ok() || awaited.contains(id));
     Some(pb::CaRotation {
         phase: rotation.phase.as_str().to_owned(),
         started_at_ms: rotation.started_at_ms,
         force: rotation.force,
         done: count(nodes.saturating_sub(missing.len())),
         nodes: count(nodes),
-        missing: held.iter().chain(&other).take(MISSING_MAX).map(shown).collect(),
+        missing: blocking
+            .iter()
+            .chain(&other)
+            .take(UNCONFIRMED_NODES_MAX)
+            .map(node_to_pb)
+            .collect(),
     })
 }

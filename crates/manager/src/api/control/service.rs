@@ -1,50 +1,50 @@
-//! Services: creating, changing, removing and reading them.
+//! Handlers for creating, updating, removing and reading services.
 
-pub mod needs;
+pub mod related_objects;
 mod roles;
 
 use std::sync::Arc;
 
 use cluster_model::ClusterVersion;
 use cluster_model::command::{ServiceChange, ServiceWrite};
-use cluster_model::spec::{ContainerSpec, PortSpec, Protocol};
+use cluster_model::spec::{ContainerSpec, PortSpec, TransportProtocol};
 use cluster_model::{
-    Command, Reply, Service, ServiceId, ServiceSpec, State, Steer, TaskId, validate,
+    ApplyReply, Command, RolloutAction, Service, ServiceId, ServiceSpec, State, TaskId, validate,
 };
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::cron;
 use cluster_wire::queue::dependencies_from_pb;
-use cluster_wire::{Code, Failure, object, spec};
+use cluster_wire::{ApiError, Code, object, spec};
 
-use self::needs::Needs;
-pub(super) use self::needs::refuse_lost_volumes;
-use super::page::{page, page_limit};
+use self::related_objects::RelatedObjects;
+pub(super) use self::related_objects::reject_removed_volumes;
+use super::pagination::{page_limit, take_page};
 use super::{images, queue, secrets};
-use crate::context::Context;
-use crate::ids::mint;
+use crate::context::ManagerContext;
+use crate::ids::random_id;
 use crate::lookup;
 
 pub async fn create_service(
-    context: &Context,
+    context: &ManagerContext,
     mut request: pb::CreateServiceRequest,
-) -> Result<pb::CreateServiceResponse, Failure> {
+) -> Result<pb::CreateServiceResponse, ApiError> {
     let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
     let keep_tag = request.keep_tag;
-    let needs = Needs::of(request.spec.as_ref(), request.routing.take())?;
+    let related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
     let mut write = create_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
     if !keep_tag {
-        warnings.extend(images::pin(context, Arc::make_mut(write.change.spec_mut())).await);
+        warnings.extend(images::pin_digest(context, Arc::make_mut(write.change.spec_mut())).await);
     }
     if !after.is_empty() {
-        let version = needs::queue(context, write, needs, after).await?;
+        let version = related_objects::queue(context, write, related, after).await?;
         let (id, ports) = (id.to_string(), Vec::new());
         return Ok(pb::CreateServiceResponse { id, version, ports, warnings });
     }
-    let (index, _) = needs::propose(context, write, needs).await?;
+    let (index, _) = related_objects::propose(context, write, related).await?;
     let view = context.raft.view();
-    warnings.extend(needs::order_warning(&view.state, id));
+    warnings.extend(related_objects::order_warning(&view.state, id));
     let service = view.state.service(id);
     let name = service.map(|service| service.spec.name.as_str()).unwrap_or_default();
     tracing::info!(service_id = %id, name, index, "service created");
@@ -52,29 +52,30 @@ pub async fn create_service(
     Ok(pb::CreateServiceResponse { id: id.to_string(), version: index, ports, warnings })
 }
 
-/// The time of a write. A schedule counts its launches from it, so there it is the date.
-fn write_time_ms(context: &Context, spec: &ServiceSpec) -> u64 {
+/// Returns the timestamp of a write. Scheduled services use the wall clock, because their launches are computed from
+/// it.
+fn write_time_ms(context: &ManagerContext, spec: &ServiceSpec) -> u64 {
     match spec.job.schedule {
         Some(_) => context.clock.date_ms(),
         None => context.clock.now_ms(),
     }
 }
 
-/// Decodes and validates a request; also for dry runs.
+/// Decodes and validates a create request. Dry runs use this too.
 pub fn create_command(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::CreateServiceRequest,
-) -> Result<ServiceWrite, Failure> {
-    let mut spec = decode(request.spec)?;
-    roles::resolve(&context.raft.view().state, None, &mut spec);
+) -> Result<ServiceWrite, ApiError> {
+    let mut spec = decode_and_validate(request.spec)?;
+    roles::resolve_role_constraints(&context.raft.view().state, None, &mut spec);
     let spec = Arc::new(spec);
     validate::admission(None, &spec)?;
-    refuse_ports_of_workers(&context.raft.view().state, &[], &spec.ports)?;
-    let (id, at_ms) = (ServiceId(mint()), write_time_ms(context, &spec));
+    reject_mesh_ports(&context.raft.view().state, &[], &spec.ports)?;
+    let (id, at_ms) = (ServiceId(random_id()), write_time_ms(context, &spec));
     let change = match request.replaces {
         None => ServiceChange::Create { id, spec },
         Some(pb::ReplacedService { id: old, version }) => {
-            let old = old.parse().map_err(|error| Failure::invalid_field("replaces.id", error))?;
+            let old = old.parse().map_err(|error| ApiError::invalid_field("replaces.id", error))?;
             ServiceChange::Replace { old, version, id, spec }
         }
     };
@@ -82,124 +83,133 @@ pub fn create_command(
 }
 
 pub async fn update_service(
-    context: &Context,
+    context: &ManagerContext,
     mut request: pb::UpdateServiceRequest,
-) -> Result<pb::UpdateServiceResponse, Failure> {
-    let (look_up, keep_tag) = (request.look_up_tag, request.keep_tag);
-    let mut needs = Needs::of(request.spec.as_ref(), request.routing.take())?;
-    needs.contents = secrets::contents(std::mem::take(&mut request.file_data))?;
+) -> Result<pb::UpdateServiceResponse, ApiError> {
+    let (resolve_tag, keep_tag) = (request.look_up_tag, request.keep_tag);
+    let mut related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
+    related.contents = secrets::contents_from_pb(std::mem::take(&mut request.file_data))?;
     let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
-    if !after.is_empty() && !needs.contents.is_empty() {
+    if !after.is_empty() && !related.contents.is_empty() {
         let problem = "cannot be queued; store the files first, with UpdateFile";
-        return Err(Failure::invalid_field("file_data", problem));
+        return Err(ApiError::invalid_field("file_data", problem));
     }
     let mut write = update_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
     warnings.extend(
-        images::pin_again(context, id, Arc::make_mut(write.change.spec_mut()), look_up, keep_tag)
-            .await,
+        images::pin_digest_on_update(
+            context,
+            id,
+            Arc::make_mut(write.change.spec_mut()),
+            resolve_tag,
+            keep_tag,
+        )
+        .await,
     );
     if !after.is_empty() {
-        let version = needs::queue(context, write, needs, after).await?;
+        let version = related_objects::queue(context, write, related, after).await?;
         return Ok(pb::UpdateServiceResponse { version, warnings });
     }
-    let (index, reply) = needs::propose(context, write, needs).await?;
-    warnings.extend(needs::order_warning(&context.raft.view().state, id));
+    let (index, reply) = related_objects::propose(context, write, related).await?;
+    warnings.extend(related_objects::order_warning(&context.raft.view().state, id));
     tracing::info!(service_id = %id, index, "service updated");
     let version = match reply {
-        Reply::Service { version, .. } => version,
+        ApplyReply::Service { version, .. } => version,
         _ => index,
     };
     Ok(pb::UpdateServiceResponse { version, warnings })
 }
 
-/// Decodes and validates a request; also for dry runs.
+/// Decodes and validates an update request. Dry runs use this too.
 pub fn update_command(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateServiceRequest,
-) -> Result<ServiceWrite, Failure> {
-    let id: ServiceId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
+) -> Result<ServiceWrite, ApiError> {
+    let id: ServiceId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
     let container = request.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
-    let knows_options = container.is_some_and(|container| container.options.is_some());
-    let mut spec = read(request.spec)?;
+    let has_options = container.is_some_and(|container| container.options.is_some());
+    let mut spec = decode_spec(request.spec)?;
     let view = context.raft.view();
     let before = view.state.service(id).map(|service| service.spec.as_ref());
-    if !knows_options && let Some(before) = before {
-        // A 0.1.0 client cannot send back what it did not see.
-        keep_options(&mut spec.task.container, &before.task.container);
+    if !has_options && let Some(before) = before {
+        // A 0.1.0 client cannot send back fields that it does not know.
+        preserve_options(&mut spec.task.container, &before.task.container);
         spec.task.min_version = spec.task.min_version.max(before.task.min_version);
-        keep_unseen(&mut spec.ports, &before.ports);
-        keep_unseen(&mut spec.task.host_ports, &before.task.host_ports);
+        preserve_port_fields(&mut spec.ports, &before.ports);
+        preserve_port_fields(&mut spec.task.host_ports, &before.task.host_ports);
     }
-    check(&mut spec)?;
-    roles::resolve(&view.state, before, &mut spec);
+    validate_spec(&mut spec)?;
+    roles::resolve_role_constraints(&view.state, before, &mut spec);
     validate::admission(before, &spec)?;
     let ports = before.map_or(&[][..], |before| &before.ports);
-    refuse_ports_of_workers(&view.state, ports, &spec.ports)?;
+    reject_mesh_ports(&view.state, ports, &spec.ports)?;
     let spec = Arc::new(spec);
-    let give_up = request.remove_tasks.iter().enumerate().map(|(place, text)| {
-        let refuse = |error| Failure::invalid_field(format!("remove_tasks[{place}]"), error);
-        text.parse::<TaskId>().map_err(refuse)
+    let tasks_to_remove = request.remove_tasks.iter().enumerate().map(|(index, text)| {
+        let invalid = |error| ApiError::invalid_field(format!("remove_tasks[{index}]"), error);
+        text.parse::<TaskId>().map_err(invalid)
     });
-    let give_up = give_up.collect::<Result<Vec<_>, _>>()?;
+    let tasks_to_remove = tasks_to_remove.collect::<Result<Vec<_>, _>>()?;
     let (version, at_ms) = (request.version, write_time_ms(context, &spec));
-    Ok(ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up }, at_ms))
+    Ok(ServiceWrite::new(
+        ServiceChange::Update { id, version, spec, give_up: tasks_to_remove },
+        at_ms,
+    ))
 }
 
 pub async fn remove_service(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RemoveServiceRequest,
-) -> Result<pb::RemoveServiceResponse, Failure> {
+) -> Result<pb::RemoveServiceResponse, ApiError> {
     let id = find_and_remove(context, &request).await?;
     tracing::info!(service_id = %id, "service removed");
     Ok(pb::RemoveServiceResponse { id: id.to_string() })
 }
 
-/// A full name or id is looked up locally, which saves a round trip to the leader. If this manager is behind,
-/// the service with that id is gone, and the name is looked up again in the leader's state.
+/// Removes a service. A full name or id is looked up locally, which saves a round trip to the leader. If the local
+/// state was stale and that service no longer exists, the lookup is repeated after catching up with the leader.
 async fn find_and_remove(
-    context: &Context,
+    context: &ManagerContext,
     request: &pb::RemoveServiceRequest,
-) -> Result<ServiceId, Failure> {
+) -> Result<ServiceId, ApiError> {
     let name = &request.service;
-    let id_in_full = |state: &State| lookup::service_in_full(state, name).map(|service| service.id);
-    let Some(known) = context.raft.look(|view| id_in_full(&view.state)) else {
+    let exact_match = |state: &State| lookup::service_exact(state, name).map(|service| service.id);
+    let Some(local_id) = context.raft.with_view(|view| exact_match(&view.state)) else {
         if let Some(id) = queue::withdraw_creation(context, name, request.version).await? {
             return Ok(id);
         }
         let id = lookup::service(&context.raft.view().state, name)?.id;
         return propose_removal(context, id, request.version).await;
     };
-    match propose_removal(context, known, request.version).await {
+    match propose_removal(context, local_id, request.version).await {
         Err(failure) if failure.code == Code::NotFound => {}
-        done => return done,
+        result => return result,
     }
-    // Not by the beginning of an id: that would be another service.
+    // Do not match an id prefix here, because it would select a different service.
     let view = context.read(false).await?;
-    let id = id_in_full(&view.state).ok_or_else(|| Failure::not_found("service", name))?;
+    let id = exact_match(&view.state).ok_or_else(|| ApiError::not_found("service", name))?;
     propose_removal(context, id, request.version).await
 }
 
 async fn propose_removal(
-    context: &Context,
+    context: &ManagerContext,
     id: ServiceId,
     version: Option<u64>,
-) -> Result<ServiceId, Failure> {
+) -> Result<ServiceId, ApiError> {
     let at_ms = context.clock.now_ms();
     context.propose(Command::RemoveService { id, at_ms, version }).await?;
     Ok(id)
 }
 
 pub async fn roll_back_service(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RollBackServiceRequest,
-) -> Result<pb::RollBackServiceResponse, Failure> {
-    let id: ServiceId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
+) -> Result<pb::RollBackServiceResponse, ApiError> {
+    let id: ServiceId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
     let at_ms = context.clock.now_ms();
     let to = (request.to != 0).then_some(request.to);
-    needs::refuse_lost_volumes(&context.read(false).await?.state, id, to)?;
+    related_objects::reject_removed_volumes(&context.read(false).await?.state, id, to)?;
     let command = Command::RollBackService { id, version: request.version, to, at_ms };
-    let (index, _) = context.propose(command).await.map_err(Failure::about_service)?;
+    let (index, _) = context.propose(command).await.map_err(ApiError::about_service)?;
     let view = context.raft.view();
     let revision = view.state.service(id).map_or(0, |service| service.revision);
     tracing::info!(service_id = %id, index, revision, "service rolled back");
@@ -207,16 +217,16 @@ pub async fn roll_back_service(
 }
 
 pub async fn steer_rollout(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::SteerRolloutRequest,
-) -> Result<pb::SteerRolloutResponse, Failure> {
-    let steer = match request.steer.as_str() {
-        "pause" => Steer::Pause,
-        "resume" => Steer::Resume,
-        "promote" => Steer::Promote,
+) -> Result<pb::SteerRolloutResponse, ApiError> {
+    let action = match request.steer.as_str() {
+        "pause" => RolloutAction::Pause,
+        "resume" => RolloutAction::Resume,
+        "promote" => RolloutAction::Promote,
         _ => {
             let problem = "is unknown; use pause, resume or promote";
-            return Err(Failure::invalid_field("steer", problem));
+            return Err(ApiError::invalid_field("steer", problem));
         }
     };
     let view = context.read(false).await?;
@@ -224,34 +234,40 @@ pub async fn steer_rollout(
     let (id, version) = (service.id, service.version);
     let at_ms = context.clock.now_ms();
     context
-        .propose(Command::SteerRollout { id, steer, at_ms })
+        .propose(Command::SteerRollout { id, steer: action, at_ms })
         .await
-        .map_err(Failure::about_service)?;
-    tracing::info!(service_id = %id, steer = request.steer, "rollout steered");
+        .map_err(ApiError::about_service)?;
+    tracing::info!(service_id = %id, steer = request.steer, "rollout action applied");
     Ok(pb::SteerRolloutResponse { id: id.to_string(), version })
 }
 
 pub async fn get_service(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetServiceRequest,
-) -> Result<pb::GetServiceResponse, Failure> {
+) -> Result<pb::GetServiceResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let service = lookup::service(&view.state, &request.service)?;
-    let service = Some(shown(context, &view.state, service, object::counts(&view.state, service)));
+    let service = Some(service_to_pb(
+        context,
+        &view.state,
+        service,
+        object::count_tasks(&view.state, service),
+    ));
     Ok(pb::GetServiceResponse { service, index: view.applied_index })
 }
 
 pub async fn list_services(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListServicesRequest,
-) -> Result<pb::ListServicesResponse, Failure> {
+) -> Result<pb::ListServicesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let limit = page_limit(request.limit);
-    let asked = view.state.services_named_after(&request.after);
+    let matching = view.state.services_named_after(&request.after);
     let mut counts = context.dispatch.counts.reader(&view.state);
-    let services = asked.map(|service| shown(context, &view.state, service, counts.of(service)));
-    let (services, more) = page(services, limit);
-    let counted = counts.keep();
+    let services =
+        matching.map(|service| service_to_pb(context, &view.state, service, counts.get(service)));
+    let (services, more) = take_page(services, limit);
+    let counted = counts.commit();
     tracing::debug!(counted, shown = services.len(), "listed services");
     let last = services.last().filter(|_| more);
     let next = last.and_then(|last| last.spec.as_ref()).map(|spec| spec.name.clone());
@@ -260,9 +276,9 @@ pub async fn list_services(
 }
 
 pub async fn list_revisions(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListRevisionsRequest,
-) -> Result<pb::ListRevisionsResponse, Failure> {
+) -> Result<pb::ListRevisionsResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let service = lookup::service(&view.state, &request.service)?;
     Ok(pb::ListRevisionsResponse {
@@ -272,41 +288,41 @@ pub async fn list_revisions(
     })
 }
 
-/// A service as users see it, with the next launch of its schedule.
-fn shown(
-    context: &Context,
+/// Encodes a service for users, including the time of its next scheduled launch.
+fn service_to_pb(
+    context: &ManagerContext,
     state: &State,
     service: &Service,
-    counts: object::Counts,
+    counts: object::TaskCounts,
 ) -> types::Service {
-    let mut shown = object::service_with(state, service, counts);
+    let mut service_pb = object::service_with_counts(state, service, counts);
     if let Some(schedule) = &service.spec.job.schedule {
         let after_ms = context.clock.date_ms().max(service.last_launch_ms);
-        shown.next_launch_ms = cron::next_after(schedule, after_ms).unwrap_or(0);
+        service_pb.next_launch_ms = cron::next_after(schedule, after_ms).unwrap_or(0);
     }
-    shown
+    service_pb
 }
 
-/// Nobody would reach a service at the port by which workers reach each other.
-fn refuse_ports_of_workers(
+/// Rejects a newly published port that workers use for the mesh, because the service would be unreachable on it.
+fn reject_mesh_ports(
     state: &State,
     before: &[PortSpec],
     ports: &[PortSpec],
-) -> Result<(), Failure> {
+) -> Result<(), ApiError> {
     let is_taken = |port: &PortSpec| {
         let number = port.published;
-        port.protocol == Protocol::Tcp
-            && before.iter().all(|known| known.published != number)
+        port.protocol == TransportProtocol::Tcp
+            && before.iter().all(|old| old.published != number)
             && state.nodes().any(|node| node.description.mesh_port == number)
     };
-    let Some(place) = ports.iter().position(is_taken) else { return Ok(()) };
+    let Some(index) = ports.iter().position(is_taken) else { return Ok(()) };
     let problem =
-        format!("workers reach each other at port {}; publish another one", ports[place].published);
-    Err(Failure::invalid_field(format!("ports[{place}].published"), problem))
+        format!("workers reach each other at port {}; publish another one", ports[index].published);
+    Err(ApiError::invalid_field(format!("ports[{index}].published"), problem))
 }
 
-/// Keeps all options, except those of a mount that was removed or has another volume now.
-fn keep_options(container: &mut ContainerSpec, before: &ContainerSpec) {
+/// Preserves all container options, except the options of a mount that was removed or now has another volume.
+fn preserve_options(container: &mut ContainerSpec, before: &ContainerSpec) {
     let source = |container: &ContainerSpec, target: &String| {
         let found = container.mounts.iter().find(|mount| mount.target == *target);
         found.map(|mount| mount.kind.clone())
@@ -316,69 +332,69 @@ fn keep_options(container: &mut ContainerSpec, before: &ContainerSpec) {
     container.options = options;
 }
 
-/// 0.1.0 clients know neither the protocol nor the source of a port, so both keep their values.
-fn keep_unseen(ports: &mut [PortSpec], before: &[PortSpec]) {
+/// Preserves the protocol and source of existing ports, because 0.1.0 clients know neither field.
+fn preserve_port_fields(ports: &mut [PortSpec], before: &[PortSpec]) {
     let mut before = before.to_vec();
     for port in ports {
-        let is_it = |old: &PortSpec| (old.published, old.target) == (port.published, port.target);
-        if let Some(place) = before.iter().position(is_it) {
-            *port = before.remove(place);
+        let is_match =
+            |old: &PortSpec| (old.published, old.target) == (port.published, port.target);
+        if let Some(index) = before.iter().position(is_match) {
+            *port = before.remove(index);
         }
     }
 }
 
-fn decode(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, Failure> {
-    let mut spec = read(spec)?;
-    check(&mut spec)?;
+fn decode_and_validate(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+    let mut spec = decode_spec(spec)?;
+    validate_spec(&mut spec)?;
     Ok(spec)
 }
 
-fn read(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, Failure> {
-    let missing = || Failure::invalid_field("spec", "is missing");
+fn decode_spec(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+    let missing = || ApiError::invalid_field("spec", "is missing");
     let spec = spec.ok_or_else(missing)?;
-    let needed =
+    let required =
         spec.task.as_ref().and_then(cluster_pb::min_version).map(|field| field.version.into());
     let mut spec = spec::service_spec_from_pb(spec)?;
-    spec.task.min_version = needed.filter(|needed| *needed >= ClusterVersion::V0_4);
+    spec.task.min_version = required.filter(|required| *required >= ClusterVersion::V0_4);
     Ok(spec)
 }
 
-/// Validates before anything is proposed, so that what is plainly wrong costs the group nothing; `apply` checks
-/// again.
-fn check(spec: &mut ServiceSpec) -> Result<(), Failure> {
+/// Validates a spec before it is proposed, so that an invalid spec causes no Raft write. `apply` validates it again.
+fn validate_spec(spec: &mut ServiceSpec) -> Result<(), ApiError> {
     validate::service(spec)?;
     for constraint in &mut spec.task.placement.constraints {
-        *constraint = constraint.in_words_of_nodes();
+        *constraint = constraint.with_normalized_arch();
     }
     if let Some(schedule) = &spec.job.schedule {
-        // Only the planner knows calendars, and only here can the user get an error.
+        // Only the planner can parse schedules, and only here can an error still be returned to the user.
         cron::validate(&schedule.cron, &schedule.time_zone)
-            .map_err(|problem| Failure::invalid_field("job.schedule", problem))?;
+            .map_err(|problem| ApiError::invalid_field("job.schedule", problem))?;
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_model::spec::{Mount, MountKind, Source, VolumeMount};
+    use cluster_model::spec::{Mount, MountKind, SourceMode, VolumeMount};
 
     use super::*;
 
     #[test]
-    fn older_clients_change_no_port_that_they_cannot_see() {
-        let udp = PortSpec { protocol: Protocol::Udp, ..PortSpec::new(53, 53) };
-        let proxied = PortSpec { source: Source::ProxyV1, ..PortSpec::new(80, 80) };
+    fn old_client_update_preserves_unknown_port_fields() {
+        let udp = PortSpec { protocol: TransportProtocol::Udp, ..PortSpec::new(53, 53) };
+        let proxied = PortSpec { source: SourceMode::ProxyV1, ..PortSpec::new(80, 80) };
         let before = [PortSpec::new(53, 53), udp, proxied];
-        // They add one, and leave the others as they saw them.
+        // The old client adds one port, and sends the existing ports back without their protocol and source.
         let mut ports = vec![PortSpec::new(443, 443)];
         ports.extend(before.map(|port| PortSpec::new(port.published, port.target)));
-        keep_unseen(&mut ports, &before);
+        preserve_port_fields(&mut ports, &before);
         ports.sort_by_key(|port| (port.published, port.protocol));
         assert_eq!(ports, [PortSpec::new(53, 53), udp, proxied, PortSpec::new(443, 443)]);
     }
 
     #[test]
-    fn older_clients_remove_a_mount_with_the_options_that_they_cannot_see() {
+    fn old_client_removing_a_mount_drops_its_options() {
         let mount = |name: &str, target: &str| {
             let kind = MountKind::Volume { name: name.into() };
             Mount { kind, target: target.into(), read_only: false }
@@ -386,18 +402,18 @@ mod tests {
         let mounts = vec![mount("a", "/a"), mount("b", "/b"), mount("c", "/c")];
         let mut before = ContainerSpec { mounts, ..ContainerSpec::default() };
         before.options.init = true;
-        let how = VolumeMount { no_copy: true, ..VolumeMount::default() };
-        let targets = ["/a", "/b", "/c"].map(|target| (target.to_owned(), how.clone()));
+        let mount_options = VolumeMount { no_copy: true, ..VolumeMount::default() };
+        let targets = ["/a", "/b", "/c"].map(|target| (target.to_owned(), mount_options.clone()));
         before.options.volume_mounts = targets.into();
         let mounts = vec![mount("a", "/a"), mount("other", "/b")];
         let mut after = ContainerSpec { mounts, ..ContainerSpec::default() };
-        keep_options(&mut after, &before);
+        preserve_options(&mut after, &before);
         assert!(after.options.init);
-        assert_eq!(after.options.volume_mounts, [("/a".to_owned(), how)].into());
+        assert_eq!(after.options.volume_mounts, [("/a".to_owned(), mount_options)].into());
     }
 
     #[test]
-    fn architectures_are_stored_as_nodes_report_them() {
+    fn architecture_constraints_are_normalized() {
         let container = types::ContainerSpec { image: "web:1".into(), ..Default::default() };
         let constraints = ["node.platform.arch==x86_64", "node.labels.arch==x86_64"];
         let task = types::TaskSpec {
@@ -411,8 +427,8 @@ mod tests {
             task: Some(task),
             ..Default::default()
         };
-        let read = decode(Some(spec)).expect("a spec").task.placement.constraints;
-        let read: Vec<String> = read.iter().map(ToString::to_string).collect();
-        assert_eq!(read, ["node.platform.arch==amd64", "node.labels.arch==x86_64"]);
+        let stored = decode_and_validate(Some(spec)).expect("a spec").task.placement.constraints;
+        let stored: Vec<String> = stored.iter().map(ToString::to_string).collect();
+        assert_eq!(stored, ["node.platform.arch==amd64", "node.labels.arch==x86_64"]);
     }
 }

@@ -1,30 +1,30 @@
-//! Reading the whole state out as a file, in parts.
+//! `SaveSnapshot`: streams the whole state to the client as a snapshot file, in chunks.
 
 use std::io;
 
-use cluster_archive::Header;
-use cluster_daemon::{chain, date_ms};
+use cluster_archive::ArchiveHeader;
+use cluster_daemon::{error_chain, unix_time_ms};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::save_snapshot_response::Part;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-/// Bytes of one part.
-const CHUNK: usize = 256 * 1024;
-/// Parts that wait for the reader; the writer waits when there are as many.
-const QUEUE: usize = 4;
+/// Size of one chunk.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Maximum number of chunks that wait for the client before the writer blocks.
+const QUEUED_CHUNKS_MAX: usize = 4;
 
-/// Nothing is written here: the file is made while it is sent. One at a time; a reader that
-/// leaves ends it.
+/// Encodes the snapshot while it is sent, without writing to disk. Only one snapshot is sent at a time, and encoding
+/// stops if the client disconnects.
 pub async fn save_snapshot(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::SaveSnapshotRequest,
-) -> Result<ReceiverStream<Result<pb::SaveSnapshotResponse, Status>>, Failure> {
+) -> Result<ReceiverStream<Result<pb::SaveSnapshotResponse, Status>>, ApiError> {
     let view = context.read(request.stale).await?;
     lookup::cluster(&view.state)?;
     let permit = context
@@ -32,70 +32,71 @@ pub async fn save_snapshot(
         .encodings
         .clone()
         .try_acquire_owned()
-        .map_err(|_| Failure::new(Code::Busy, "this manager is saving a snapshot already"))?;
-    let (sender, receiver) = mpsc::channel(QUEUE);
-    tracing::info!(index = view.applied_index, "a snapshot is read out");
+        .map_err(|_| ApiError::new(Code::Busy, "this manager is saving a snapshot already"))?;
+    let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    tracing::info!(index = view.applied_index, "sending a snapshot to a client");
     tokio::task::spawn_blocking(move || {
-        let mut parts = PartWriter { sender, buffer: Vec::with_capacity(CHUNK), bytes: 0 };
-        let at = (view.term, view.applied_index);
+        let mut writer = ChunkWriter { sender, buffer: Vec::with_capacity(CHUNK_BYTES), bytes: 0 };
+        let position = (view.term, view.applied_index);
         // The client of 0.2.0 discards a file that it cannot decode. The client of 0.3.0 saves any state but sends the
         // same request, so a state that 0.2.0 could not read anyway is sent whole instead of being refused.
         let reduced = (!request.any_format).then(|| view.state.for_older_clients());
         let state = reduced.as_ref().unwrap_or(&view.state);
-        let written = Header::of(state, at, date_ms(), env!("CARGO_PKG_VERSION"))
-            .and_then(|header| cluster_archive::write(&header, state, &mut parts));
+        let written =
+            ArchiveHeader::from_state(state, position, unix_time_ms(), env!("CARGO_PKG_VERSION"))
+                .and_then(|header| cluster_archive::write(&header, state, &mut writer));
         drop(permit);
         match written {
-            Ok(()) => parts.end(),
-            Err(error) => parts.fail(&error),
+            Ok(()) => writer.finish(),
+            Err(error) => writer.fail(&error),
         }
     });
     Ok(ReceiverStream::new(receiver))
 }
 
-struct PartWriter {
+struct ChunkWriter {
     sender: mpsc::Sender<Result<pb::SaveSnapshotResponse, Status>>,
     buffer: Vec<u8>,
     bytes: u64,
 }
 
-impl PartWriter {
+impl ChunkWriter {
     fn send(&self, part: Part) -> io::Result<()> {
         let sent = self.sender.blocking_send(Ok(pb::SaveSnapshotResponse { part: Some(part) }));
-        sent.map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the reader has left"))
+        sent.map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected"))
     }
 
-    fn end(self) {
+    fn finish(self) {
         let sum = Part::Sum(pb::SnapshotSum { bytes: self.bytes });
-        // A reader that left wants no more.
+        // Sending fails only if the client has disconnected.
         let _ = self.send(sum);
     }
 
-    fn fail(self, error: &cluster_archive::Error) {
-        let why = chain(error);
-        tracing::warn!(reason = why, "a snapshot was not read out whole");
-        let failure = Failure::new(Code::Internal, format!("the snapshot is not whole: {why}"));
-        // As above.
+    fn fail(self, error: &cluster_archive::ArchiveError) {
+        let cause = error_chain(error);
+        tracing::warn!(reason = cause, "failed to send a complete snapshot");
+        let failure = ApiError::new(Code::Internal, format!("the snapshot is not whole: {cause}"));
+        // Sending fails only if the client has disconnected.
         let _ = self.sender.blocking_send(Err(failure.into()));
     }
 }
 
-impl io::Write for PartWriter {
+impl io::Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = (CHUNK - self.buffer.len()).min(bytes.len());
-        self.buffer.extend_from_slice(&bytes[..taken]);
-        self.bytes += taken as u64;
-        if self.buffer.len() == CHUNK {
+        let count = (CHUNK_BYTES - self.buffer.len()).min(bytes.len());
+        self.buffer.extend_from_slice(&bytes[..count]);
+        self.bytes += count as u64;
+        if self.buffer.len() == CHUNK_BYTES {
             self.flush()?;
         }
-        Ok(taken)
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK));
+        let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
         self.send(Part::Chunk(chunk))
     }
 }

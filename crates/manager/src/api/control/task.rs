@@ -1,30 +1,30 @@
-//! Tasks as users see them.
+//! Handlers for listing tasks, and the encoding of tasks for users.
 
-use cluster_model::task::{Conditions, StatusReason};
-use cluster_model::{Observed, State, Task, TaskId};
+use cluster_model::task::{StatusConditions, StatusReason};
+use cluster_model::{ObservedState, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
-use cluster_planner::{SilentTasks, explain};
-use cluster_wire::{Failure, object};
+use cluster_planner::{UnreachableTasks, explain};
+use cluster_wire::{ApiError, object};
 
-use super::page::{page, page_limit};
-use crate::context::Context;
+use super::pagination::{page_limit, take_page};
+use crate::context::ManagerContext;
 use crate::lookup;
 
 pub async fn list_tasks(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListTasksRequest,
-) -> Result<pb::ListTasksResponse, Failure> {
+) -> Result<pb::ListTasksResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
     let node = match request.node.as_str() {
         "" => None,
         text => Some(lookup::node(state, text)?.id),
     };
-    let not_an_id = |_| Failure::invalid_field("after", "is not a task id");
+    let invalid_id = |_| ApiError::invalid_field("after", "is not a task id");
     let after = match request.after.as_str() {
         "" => TaskId(0),
-        text => text.parse().map_err(not_an_id)?,
+        text => text.parse().map_err(invalid_id)?,
     };
     let tasks: Box<dyn Iterator<Item = &Task> + Send> = match (request.service.as_str(), node) {
         ("", None) => Box::new(state.tasks_after(after)),
@@ -38,54 +38,61 @@ pub async fn list_tasks(
             Box::new(tasks.into_iter())
         }
     };
-    let here = |task: &&Task| node.is_none_or(|node| task.node == Some(node));
-    let asked = tasks.filter(here).filter(|task| task.id > after);
+    let on_node = |task: &&Task| node.is_none_or(|node| task.node == Some(node));
+    let matching = tasks.filter(on_node).filter(|task| task.id > after);
     let limit = page_limit(request.limit);
-    let shown = Shown::of(state, context.clock.now_ms());
-    let (tasks, more) = page(asked.map(|task| shown.task(task)), limit);
+    let encoder = TaskEncoder::new(state, context.clock.now_ms());
+    let (tasks, more) = take_page(matching.map(|task| encoder.task(task)), limit);
     let next = tasks.last().filter(|_| more).map(|last| last.id.clone()).unwrap_or_default();
     Ok(pb::ListTasksResponse { tasks, index: view.applied_index, next })
 }
 
-/// Shows tasks of one view, with why those of silent nodes are not replaced and others do not begin.
-pub struct Shown<'a> {
+/// Encodes the tasks of one view for users. It adds the reason why a task on an unreachable node is not replaced, or
+/// why a task does not start.
+pub struct TaskEncoder<'a> {
     state: &'a State,
-    held: SilentTasks<'a>,
+    unreachable_tasks: UnreachableTasks<'a>,
 }
 
-impl<'a> Shown<'a> {
-    pub fn of(state: &'a State, now_ms: u64) -> Self {
-        Self { state, held: SilentTasks::of(state, now_ms) }
+impl<'a> TaskEncoder<'a> {
+    pub fn new(state: &'a State, now_ms: u64) -> Self {
+        Self { state, unreachable_tasks: UnreachableTasks::new(state, now_ms) }
     }
 
+    /// Encodes one task.
     pub fn task(&self, task: &Task) -> types::Task {
-        let mut shown = object::task(self.state, task);
-        let why = self.held.why(task).or_else(|| self.untaken(task));
-        if let Some(why) = why.or_else(|| explain::withheld(self.state, task)) {
-            let conditions = Conditions { failure: task.conditions().failure, ..Conditions::NONE };
-            shown.conditions = cluster_wire::conditions::to_pb(&conditions, &why, &shown.error);
-            shown.message = why;
-        } else if task.conditions().reason == Some(StatusReason::NotListening)
-            && !shown.message.is_empty()
-            && self.has_end(task)
+        let mut task_pb = object::task(self.state, task);
+        let reason =
+            self.unreachable_tasks.wait_reason(task).or_else(|| self.unhealthy_node_reason(task));
+        if let Some(reason) = reason.or_else(|| explain::traffic_withheld_reason(self.state, task))
         {
-            (shown.ready, shown.message, shown.conditions) = (true, String::new(), None);
+            let conditions =
+                StatusConditions { failure: task.conditions().failure, ..StatusConditions::NONE };
+            task_pb.conditions =
+                cluster_wire::conditions::to_pb(&conditions, &reason, &task_pb.error);
+            task_pb.message = reason;
+        } else if task.conditions().reason == Some(StatusReason::NotListening)
+            && !task_pb.message.is_empty()
+            && self.is_job_without_ports(task)
+        {
+            (task_pb.ready, task_pb.message, task_pb.conditions) = (true, String::new(), None);
         }
-        shown
+        task_pb
     }
 
-    /// A job's: nobody connects to it, which its worker does not know.
-    fn has_end(&self, task: &Task) -> bool {
+    /// Whether the task belongs to a job without ports. No client connects to such a task, but its worker does not know
+    /// that.
+    fn is_job_without_ports(&self, task: &Task) -> bool {
         let service = self.state.service(task.service);
         service.is_some_and(|service| service.spec.mode.is_job() && service.ports.is_empty())
     }
 
-    /// The task's node has not begun with it, and has trouble.
-    fn untaken(&self, task: &Task) -> Option<String> {
-        let waits = task.fills_slot() && task.status.state == Observed::Assigned;
-        let node = self.state.node(task.node.filter(|_| waits)?)?;
-        let trouble = node.description.trouble()?;
-        Some(format!("node {} takes nothing new: {trouble}", node.name))
+    /// Returns the reason if the task has not been started because its node is unhealthy.
+    fn unhealthy_node_reason(&self, task: &Task) -> Option<String> {
+        let is_waiting = task.fills_slot() && task.status.state == ObservedState::Assigned;
+        let node = self.state.node(task.node.filter(|_| is_waiting)?)?;
+        let error = node.description.unhealthy_reason()?;
+        Some(format!("node {} takes nothing new: {error}", node.name))
     }
 }
 
@@ -93,10 +100,10 @@ impl<'a> Shown<'a> {
 mod tests {
     use std::sync::Arc;
 
-    use cluster_model::spec::Mode;
+    use cluster_model::spec::ServiceMode;
     use cluster_model::testing::service;
     use cluster_model::{Command, NodeDescription, NodeId, ServiceId, StatusReport, apply};
-    use cluster_planner::{Ids, Scope};
+    use cluster_planner::{IdGenerator, PlanScope};
 
     use super::*;
 
@@ -106,40 +113,40 @@ mod tests {
         let mut index = 0;
         let mut write = |state: &mut State, command| {
             index += 1;
-            apply(state, index, &command).reply.expect("it is taken");
+            apply(state, index, &command).reply.expect("the command is accepted");
         };
         let node = NodeId(1);
         write(&mut state, Command::RegisterNode { id: node, name: "w1".into(), at_ms: 1 });
         let description = Box::new(NodeDescription { healthy: true, ..Default::default() });
         write(&mut state, Command::NodeReady { id: node, description, at_ms: 1 });
         let mut job = service("job", 1);
-        job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 1 };
+        job.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 };
         for (id, spec) in [(1, job), (2, service("web", 1))] {
             let create = Command::create_service(ServiceId(id), Arc::new(spec), 1);
             write(&mut state, create);
         }
-        let plan = cluster_planner::plan(&state, Scope::All, 2, &mut Ids::new(1));
+        let plan = cluster_planner::plan(&state, PlanScope::All, 2, &mut IdGenerator::new(1));
         write(&mut state, Command::Plan { at_ms: 2, changes: plan.changes });
         let report = |task: &Task| StatusReport {
             ready: false,
             message: Some("nothing listens on port 80 yet".into()),
             conditions: StatusReason::NotListening.into(),
-            ..StatusReport::new(task.id, Observed::Running, 3)
+            ..StatusReport::new(task.id, ObservedState::Running, 3)
         };
         let reports = state.tasks().map(|task| (node, report(task))).collect();
         write(&mut state, Command::RecordStatus { reports });
-        let shown = Shown::of(&state, 4);
-        let seen = |id| {
+        let encoder = TaskEncoder::new(&state, 4);
+        let readiness = |id| {
             let task = state.tasks_of_service(ServiceId(id)).next().expect("a task");
-            let types::Task { ready, message, .. } = shown.task(task);
+            let types::Task { ready, message, .. } = encoder.task(task);
             (ready, message)
         };
         let running = |id| {
-            let service = state.service(ServiceId(id)).expect("it was created");
-            object::counts(&state, service).running
+            let service = state.service(ServiceId(id)).expect("the service exists");
+            object::count_tasks(&state, service).running
         };
         assert_eq!((running(1), running(2)), (1, 0));
-        assert_eq!(seen(1), (true, String::new()));
-        assert_eq!(seen(2), (false, "nothing listens on port 80 yet".to_owned()));
+        assert_eq!(readiness(1), (true, String::new()));
+        assert_eq!(readiness(2), (false, "nothing listens on port 80 yet".to_owned()));
     }
 }

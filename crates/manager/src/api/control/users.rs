@@ -1,30 +1,30 @@
-//! Users: who administers the cluster with a certificate of their own.
+//! Handlers for users: the administrators who have their own certificate.
 
-use cluster_daemon::chain;
-use cluster_identity::{Leaf, Peer, Role, Subject};
+use cluster_daemon::error_chain;
+use cluster_identity::{LeafCertificate, Role, Subject, TlsPeer};
 use cluster_model::apply::check_user;
-use cluster_model::user::{SHARED, User, UserChange};
+use cluster_model::user::{SHARED_ADMIN_NAME, User, UserChange};
 use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use crate::access::users::name_of;
-use crate::context::Context;
+use crate::access::users::user_name;
+use crate::context::ManagerContext;
 use crate::credentials::certificates::sign_for;
-use crate::ids::mint;
+use crate::ids::random_id;
 use crate::lookup;
 
 pub async fn create_user(
-    context: &Context,
-    caller: &Peer,
+    context: &ManagerContext,
+    caller: &TlsPeer,
     request: pb::CreateUserRequest,
-) -> Result<pb::CreateUserResponse, Failure> {
+) -> Result<pb::CreateUserResponse, ApiError> {
     let pb::CreateUserRequest { name, csr_der, cert_validity_s } = request;
     check_user(&name, cert_validity_s)?;
     let view = context.read(false).await?;
     let state = &view.state;
     let cluster = lookup::cluster(state)?;
-    let id = NodeId(mint());
+    let id = NodeId(random_id());
     let subject =
         Subject { role: Role::Admin, node_id: id.to_string(), cluster_id: cluster.id.to_string() };
     let validity_s = cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
@@ -32,8 +32,8 @@ pub async fn create_user(
     let user = User {
         id,
         created_at_ms: context.clock.now_ms(),
-        created_by: name_of(caller).to_owned(),
-        not_after: end_of(&chain)?,
+        created_by: user_name(caller).to_owned(),
+        not_after: expiry_of(&chain)?,
         cert_validity_s,
     };
     change(context, UserChange::Create { name: name.clone(), user }).await?;
@@ -43,15 +43,15 @@ pub async fn create_user(
 }
 
 pub async fn list_users(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListUsersRequest,
-) -> Result<pb::ListUsersResponse, Failure> {
+) -> Result<pb::ListUsersResponse, ApiError> {
     let view = context.read(request.stale).await?;
-    let founded_at_ms = lookup::cluster(&view.state)?.created_at_ms;
+    let cluster_created_at_ms = lookup::cluster(&view.state)?.created_at_ms;
     let replaced_at_ms = view.state.shared_admin().map(|shared| shared.since_ms);
     let shared = pb::User {
-        name: SHARED.to_owned(),
-        created_at_ms: replaced_at_ms.unwrap_or(founded_at_ms),
+        name: SHARED_ADMIN_NAME.to_owned(),
+        created_at_ms: replaced_at_ms.unwrap_or(cluster_created_at_ms),
         ..Default::default()
     };
     let users = view.state.users().map(|(name, user)| pb::User {
@@ -65,52 +65,53 @@ pub async fn list_users(
 }
 
 pub async fn revoke_user(
-    context: &Context,
-    caller: &Peer,
+    context: &ManagerContext,
+    caller: &TlsPeer,
     request: pb::RevokeUserRequest,
-) -> Result<pb::RevokeUserResponse, Failure> {
+) -> Result<pb::RevokeUserResponse, ApiError> {
     let name = request.name;
-    if name == name_of(caller) {
+    if name == user_name(caller) {
         let problem = format!(
             "you use the context of `{name}` yourself, and would be shut out; make another \
              with `clusterctl context create NAME`, import it, and repeat"
         );
-        return Err(Failure::invalid_field("name", problem));
+        return Err(ApiError::invalid_field("name", problem));
     }
-    let revoke = match name == SHARED {
-        true => {
-            let at_ms = context.clock.now_ms();
-            UserChange::ReplaceShared { id: NodeId(mint()), at_ms }
-        }
-        false => UserChange::Revoke { name: name.clone() },
+    let revoke = if name == SHARED_ADMIN_NAME {
+        let at_ms = context.clock.now_ms();
+        UserChange::ReplaceShared { id: NodeId(random_id()), at_ms }
+    } else {
+        UserChange::Revoke { name: name.clone() }
     };
     change(context, revoke).await?;
     tracing::info!(name, "revoked a user");
     Ok(pb::RevokeUserResponse {})
 }
 
-/// The next certificate of a user, who may be revoked meanwhile.
+/// Issues a renewed certificate to a user. The user may be revoked concurrently.
 pub async fn renew_user(
-    context: &Context,
+    context: &ManagerContext,
     state: &State,
     csr: &[u8],
     subject: &Subject,
     name: &str,
-) -> Result<String, Failure> {
-    let known = state.user(name).ok_or_else(|| Failure::not_found("user", name))?;
-    let validity_s = known.cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
+) -> Result<String, ApiError> {
+    let user = state.user(name).ok_or_else(|| ApiError::not_found("user", name))?;
+    let validity_s = user.cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
     let chain = sign_for(state, csr, subject, Some(name), validity_s)?;
-    let (name, id, not_after) = (name.to_owned(), known.id, end_of(&chain)?);
+    let (name, id, not_after) = (name.to_owned(), user.id, expiry_of(&chain)?);
     change(context, UserChange::Renew { name, id, not_after }).await?;
     Ok(chain)
 }
 
-async fn change(context: &Context, change: UserChange) -> Result<(), Failure> {
+/// Proposes a change of the users.
+async fn change(context: &ManagerContext, change: UserChange) -> Result<(), ApiError> {
     context.propose(Command::ChangeUsers(change)).await.map(drop)
 }
 
-/// When a signed certificate ends, unix seconds.
-fn end_of(signed: &str) -> Result<u64, Failure> {
-    let leaf = Leaf::from_pem(signed);
-    leaf.map(|leaf| leaf.not_after).map_err(|error| Failure::new(Code::Internal, chain(&error)))
+/// Returns the expiry of a certificate in Unix seconds.
+fn expiry_of(pem: &str) -> Result<u64, ApiError> {
+    let leaf = LeafCertificate::from_pem(pem);
+    leaf.map(|leaf| leaf.not_after)
+        .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))
 }

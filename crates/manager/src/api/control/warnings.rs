@@ -1,32 +1,34 @@
-//! Lists the warnings for `cluster info`. `GetCluster` has only those that need no answer from a worker.
+//! Lists the warnings for `cluster info`. `GetCluster` returns only the warnings that need no response from a worker.
 
 use cluster_model::alerts::WarningKind as Kind;
 use cluster_pb::control::v1 as pb;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 use cluster_wire::warnings::to_pb;
 
-use crate::context::Context;
-use crate::warnings::{Measurements, gather};
+use crate::context::ManagerContext;
+use crate::warnings::{WorkerMeasurements, gather};
 
 /// Maximum number of warnings of one kind, and of services in one warning.
 const LISTED_MAX: usize = 100;
-/// Maximum number of lines about one kind.
+/// Maximum number of text lines for one kind of warning.
 const TEXTS_MAX: usize = 20;
 
 pub async fn list_warnings(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListWarningsRequest,
-) -> Result<pb::ListWarningsResponse, Failure> {
+) -> Result<pb::ListWarningsResponse, ApiError> {
     context.read(request.stale).await?;
-    let mut all = gather(context, &Measurements::take(context).await, request.stale).await?;
-    all.sort_by_key(|it| it.kind);
-    all.iter_mut().for_each(|it| it.services.truncate(LISTED_MAX));
+    let mut all =
+        gather(context, &WorkerMeasurements::collect(context).await, request.stale).await?;
+    all.sort_by_key(|warning| warning.kind);
+    all.iter_mut().for_each(|warning| warning.services.truncate(LISTED_MAX));
     let (mut warnings, mut additional_texts) = (Vec::new(), Vec::new());
     for group in all.chunk_by(|a, b| a.kind == b.kind) {
         warnings.extend(group.iter().take(LISTED_MAX).cloned().map(to_pb));
         let kind = group[0].kind;
         if is_additional(kind) {
-            additional_texts.extend(group.iter().take(TEXTS_MAX).map(|it| it.text.clone()));
+            additional_texts
+                .extend(group.iter().take(TEXTS_MAX).map(|warning| warning.text.clone()));
             if let more @ 1.. = group.len().saturating_sub(TEXTS_MAX) {
                 additional_texts.push(format!("{more} more of the kind {}", kind.name()));
             }
@@ -35,7 +37,7 @@ pub async fn list_warnings(
     Ok(pb::ListWarningsResponse { warnings, additional_texts })
 }
 
-/// Whether clients learn of this kind only here. They get the others from calls that 0.3.0 has too.
+/// Whether only this RPC reports the kind. Clients get the other kinds from RPCs that 0.3.0 also has.
 fn is_additional(kind: Kind) -> bool {
     match kind {
         Kind::ManagerDiskAlmostFull

@@ -1,6 +1,7 @@
-//! `Watch`: events and objects of the whole cluster.
+//! `Watch`: streams the events and objects of the whole cluster.
 //!
-//! A reader is a cursor and the last view that it got. So a slow one costs no queue: it gets the difference when it reads on.
+//! A watcher consists of an event cursor and the last view that it was sent. A slow client therefore needs no queue: it
+//! receives the difference when it resumes reading.
 
 mod objects;
 mod service;
@@ -9,93 +10,95 @@ use std::time::Duration;
 
 use cluster_daemon::OnError;
 use cluster_model::State;
-use cluster_model::event::Cursor;
+use cluster_model::event::EventCursor;
 use cluster_pb::control::v1::{WatchRequest, WatchResponse};
-use cluster_raft::View;
-use cluster_wire::event::{self, Query};
-use cluster_wire::{Code, Failure};
+use cluster_raft::StateView;
+use cluster_wire::event::{self, EventFilter};
+use cluster_wire::{ApiError, Code};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
 pub use service::watch_service;
 
-const EVENTS_AT_ONCE: usize = 500;
-/// Changes that come faster are sent together.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How often a manager makes sure that its silence means that nothing happens.
-const CHECK_PERIOD: Duration = Duration::from_secs(5);
+const EVENTS_PER_RESPONSE_MAX: usize = 500;
+/// Delay between two updates, which batches rapid changes.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Interval at which the manager checks that it still reaches the leader, so that an idle stream means that nothing
+/// changed.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-type Sender = mpsc::Sender<Result<WatchResponse, Status>>;
+type WatchSender = mpsc::Sender<Result<WatchResponse, Status>>;
 
 pub async fn run(
-    context: &Context,
+    context: &ManagerContext,
     request: WatchRequest,
-) -> Result<ReceiverStream<Result<WatchResponse, Status>>, Failure> {
+) -> Result<ReceiverStream<Result<WatchResponse, Status>>, ApiError> {
     let WatchRequest { events, objects, follow, stale, revisions } = request;
-    let query = events.map(Query::new).transpose()?;
+    let query = events.map(EventFilter::new).transpose()?;
     if query.is_none() && !objects {
-        return Err(Failure::invalid_field("events", "set it, or `objects`"));
+        return Err(ApiError::invalid_field("events", "set it, or `objects`"));
     }
     let view = context.read(stale).await?;
     if let Some(query) = &query {
-        check(&view, query, stale)?;
+        validate_query(&view, query, stale)?;
     }
     let (sender, receiver) = mpsc::channel(1);
     let cursor = query.as_ref().and_then(|query| query.after);
-    let seen = objects.then(State::default);
-    let mut reader = Reader { context: context.clone(), sender, query, cursor, seen, revisions };
-    context.dispatch.calls.spawn("watch", OnError::Log, async move {
-        let is_there = reader.send(&view, true).await.is_some();
-        // Or each reader would keep the state of its first moment in memory, for days.
+    let last_state = objects.then(State::default);
+    let mut watcher =
+        ClusterWatcher { context: context.clone(), sender, query, cursor, last_state, revisions };
+    context.dispatch.request_scope.spawn("watch", OnError::Log, async move {
+        let is_connected = watcher.send_updates(&view, true).await.is_some();
+        // Otherwise each watcher would keep its initial state in memory, possibly for days.
         drop(view);
-        if is_there && follow {
-            reader.follow(stale).await;
+        if is_connected && follow {
+            watcher.follow(stale).await;
         }
     });
     Ok(ReceiverStream::new(receiver))
 }
 
-fn check(view: &View, query: &Query, stale: bool) -> Result<(), Failure> {
+fn validate_query(view: &StateView, query: &EventFilter, stale: bool) -> Result<(), ApiError> {
     if view.state.events().is_none() {
         let message = "this cluster keeps no events yet: they begin once every manager runs this release; \
                        `clusterctl manager ls` shows which do";
-        return Err(Failure::new(Code::NotUnderstood, message));
+        return Err(ApiError::new(Code::NotUnderstood, message));
     }
     match query.after {
         Some(after) if after.0 > view.applied_index && !stale => {
             let problem = format!("this cluster never had the cursor {after}");
-            Err(Failure::invalid_field("events.after", problem))
+            Err(ApiError::invalid_field("events.after", problem))
         }
         _ => Ok(()),
     }
 }
 
-struct Reader {
-    context: Context,
-    sender: Sender,
-    query: Option<Query>,
-    /// None: before all events, whatever was forgotten.
-    cursor: Option<Cursor>,
-    /// None: it wants no objects.
-    seen: Option<State>,
+struct ClusterWatcher {
+    context: ManagerContext,
+    sender: WatchSender,
+    query: Option<EventFilter>,
+    /// The position in the event history. `None` starts at the oldest retained event, without reporting a gap.
+    cursor: Option<EventCursor>,
+    /// The state that was last sent, or `None` if the client requested no objects.
+    last_state: Option<State>,
     revisions: bool,
 }
 
-impl Reader {
+impl ClusterWatcher {
     async fn follow(&mut self, stale: bool) -> Option<()> {
-        let mut feed = self.context.raft.feed();
-        let mut checks = tokio::time::interval(CHECK_PERIOD);
+        let mut feed = self.context.raft.subscribe_applied();
+        let mut checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            self.send(&self.context.raft.view(), false).await?;
-            tokio::time::sleep(PAUSE).await;
+            self.send_updates(&self.context.raft.view(), false).await?;
+            tokio::time::sleep(BATCH_DELAY).await;
             tokio::select! {
                 biased;
                 () = self.sender.closed() => return None,
-                // Cut off from the others, this manager sends its readers away.
+                // A manager that is partitioned from the leader ends the stream with an error.
                 _ = checks.tick() => if let Err(failure) = self.context.read(stale).await {
                     return self.sender.send(Err(failure.into())).await.ok();
                 },
@@ -104,12 +107,17 @@ impl Reader {
         }
     }
 
-    /// All that the reader lacks of a view. None: it has left.
-    async fn send(&mut self, view: &View, is_first: bool) -> Option<()> {
-        let seen = self.seen.as_mut().map(|seen| std::mem::replace(seen, view.state.clone()));
+    /// Sends the events and objects of a view that the client has not received yet. Returns `None` if the client has
+    /// disconnected.
+    async fn send_updates(&mut self, view: &StateView, is_first: bool) -> Option<()> {
+        let last_state = self
+            .last_state
+            .as_mut()
+            .map(|last_state| std::mem::replace(last_state, view.state.clone()));
         let now_ms = self.context.clock.now_ms();
-        let seen = seen.as_ref().unwrap_or(&view.state);
-        let mut objects = objects::pages(seen, &view.state, self.revisions, now_ms).peekable();
+        let last_state = last_state.as_ref().unwrap_or(&view.state);
+        let mut objects =
+            objects::pages(last_state, &view.state, self.revisions, now_ms).peekable();
         let mut has_sent = false;
         loop {
             let mut response = objects.next().unwrap_or_default();
@@ -127,16 +135,17 @@ impl Reader {
         }
     }
 
-    /// True: more follow.
+    /// Adds the next page of events to the response. Returns true if more events follow.
     fn add_events(&mut self, state: &State, response: &mut WatchResponse) -> bool {
         let Some((query, history)) = self.query.as_ref().zip(state.events()) else { return false };
-        response.gap = self.cursor.is_some_and(|cursor| cursor < history.forgotten());
+        response.gap = self.cursor.is_some_and(|cursor| cursor < history.last_evicted());
         let from = self.cursor.unwrap_or_default();
-        let wanted = history.after(from).filter(|(_, event)| query.admits(event));
-        let page: Vec<_> = wanted.take(EVENTS_AT_ONCE).collect();
-        let last = page.get(EVENTS_AT_ONCE - 1).map(|(cursor, _)| *cursor);
+        let matching = history.after(from).filter(|(_, event)| query.matches(event));
+        let page: Vec<_> = matching.take(EVENTS_PER_RESPONSE_MAX).collect();
+        let last = page.get(EVENTS_PER_RESPONSE_MAX - 1).map(|(cursor, _)| *cursor);
         let cursor = last.unwrap_or(history.end().max(from));
-        response.events = page.into_iter().map(|(cursor, it)| event::event(cursor, it)).collect();
+        response.events =
+            page.into_iter().map(|(cursor, entry)| event::event(cursor, entry)).collect();
         response.cursor = cursor.to_string();
         response.kept_since_ms = history.since_ms();
         self.cursor = Some(cursor);

@@ -1,21 +1,23 @@
 use cluster_model::ClusterVersion;
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
-use cluster_model::ingress::{IngressChange, Route, Routing};
-use cluster_model::network::{DEFAULT, NetworkSpec, Range};
-use cluster_model::node::Encryption;
+use cluster_model::ingress::{IngressChange, Route, RoutingSpec};
+use cluster_model::network::{AddressRange, DEFAULT_NETWORK, NetworkSpec};
 use cluster_model::node::NodeDescription;
-use cluster_model::spec::{Attachment, Mode, PortSpec, Protocol, ServiceSpec};
-use cluster_model::{Change, Command, NetworkId, NodeId, Observed, StatusReport, Task, apply};
-use cluster_planner::{Ids, Scope};
+use cluster_model::node::NodeEncryption;
+use cluster_model::spec::{AttachmentSpec, PortSpec, ServiceMode, ServiceSpec, TransportProtocol};
+use cluster_model::{
+    Command, NetworkId, NodeId, ObservedState, PlanStep, StatusReport, Task, apply,
+};
+use cluster_planner::{IdGenerator, PlanScope};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
-use crate::dispatch::counts::KeptCounts;
+use crate::dispatch::counts::TaskCountCache;
 
 #[test]
-fn a_large_service_comes_in_several_messages_and_the_others_beside_it() {
+fn large_service_is_split_across_bounded_messages() {
     let service = |name: &str, backends: usize, gone: usize| pb::ServiceEndpoints {
         service_id: name.to_owned(),
         backends: vec![pb::Backend::default(); backends],
@@ -31,83 +33,89 @@ fn a_large_service_comes_in_several_messages_and_the_others_beside_it() {
         service("d", 0, 0),
     ];
     let gone = vec!["e".to_owned(); ENTRIES_MAX + 1];
-    let messages = parts(7, true, services, gone.clone());
+    let messages = split_into_messages(7, true, services, gone.clone());
     let (last, first) = messages.split_last().unwrap();
     assert!(!last.more && first.iter().all(|message| message.more));
     assert!(messages.iter().all(|message| message.full && message.version == 7));
     assert_eq!(messages.iter().flat_map(|message| message.gone.clone()).collect::<Vec<_>>(), gone);
     let entries = |message: &pb::Endpoints| -> usize {
         let services = message.services.iter();
-        let held: usize = services.map(|part| 1 + part.backends.len() + part.gone.len()).sum();
-        held + message.gone.len()
+        let count: usize = services.map(|part| 1 + part.backends.len() + part.gone.len()).sum();
+        count + message.gone.len()
     };
     assert!(messages.iter().all(|message| entries(message) <= ENTRIES_MAX));
     assert!(first.iter().all(|message| entries(message) == ENTRIES_MAX));
-    let of = |name: &str| -> Vec<pb::ServiceEndpoints> {
+    let parts_of = |name: &str| -> Vec<pb::ServiceEndpoints> {
         let all = messages.iter().flat_map(|message| message.services.clone());
         all.filter(|part| part.service_id == name).collect()
     };
-    let b = of("b");
+    let b = parts_of("b");
     assert_eq!(b.iter().map(|part| part.backends.len()).sum::<usize>(), large);
-    // Only the first says that there are no others.
+    // Only the first part replaces the service's existing backends.
     assert!(!b[0].delta && b[1..].iter().all(|part| part.delta));
-    assert_eq!(of("c").iter().map(|part| part.gone.len()).sum::<usize>(), large);
-    assert!(of("c").iter().all(|part| part.delta));
-    assert_eq!((of("a").len(), of("d").len()), (1, 1));
+    assert_eq!(parts_of("c").iter().map(|part| part.gone.len()).sum::<usize>(), large);
+    assert!(parts_of("c").iter().all(|part| part.delta));
+    assert_eq!((parts_of("a").len(), parts_of("d").len()), (1, 1));
 }
 
-/// What a session has received: backends by service and task, the networks, and the routes.
+/// The state that a session has received: backends by service and task, the networks, and the routes.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Received(BTreeMap<String, BTreeMap<String, pb::Backend>>, NetworkPicture, RoutePicture);
+struct ReceivedEndpoints(
+    BTreeMap<String, BTreeMap<String, pb::Backend>>,
+    ReceivedNetworks,
+    ReceivedRoutes,
+);
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct RoutePicture {
+struct ReceivedRoutes {
     services: BTreeMap<String, pb::RoutedService>,
     rules: pb::IngressRules,
 }
 
-impl RoutePicture {
-    fn receive(&mut self, news: &pb::Ingress) {
-        self.services.extend(news.services.iter().map(|it| (it.service_id.clone(), it.clone())));
-        self.services.retain(|id, _| !news.services_gone.contains(id));
-        self.rules = news.rules.clone().unwrap_or(self.rules.clone());
+impl ReceivedRoutes {
+    fn receive(&mut self, update: &pb::Ingress) {
+        self.services.extend(
+            update.services.iter().map(|service| (service.service_id.clone(), service.clone())),
+        );
+        self.services.retain(|id, _| !update.services_gone.contains(id));
+        self.rules = update.rules.clone().unwrap_or(self.rules.clone());
     }
 }
 
-/// Nodes, and services with their tasks.
+/// The received networks, their nodes, and their services with tasks.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct NetworkPicture {
+struct ReceivedNetworks {
     networks: Vec<pb::Network>,
     nodes: BTreeMap<String, pb::NetworkNode>,
     services: BTreeMap<String, (pb::NetworkService, BTreeMap<String, pb::NetworkTask>)>,
 }
 
-impl NetworkPicture {
-    fn receive(&mut self, news: &pb::Networks) {
-        if !news.pool.is_empty() {
-            self.networks.clone_from(&news.networks);
+impl ReceivedNetworks {
+    fn receive(&mut self, update: &pb::Networks) {
+        if !update.pool.is_empty() {
+            self.networks.clone_from(&update.networks);
         }
-        self.nodes.extend(news.nodes.iter().map(|node| (node.node_id.clone(), node.clone())));
-        self.nodes.retain(|id, _| !news.nodes_gone.contains(id));
-        for service in &news.services {
+        self.nodes.extend(update.nodes.iter().map(|node| (node.node_id.clone(), node.clone())));
+        self.nodes.retain(|id, _| !update.nodes_gone.contains(id));
+        for service in &update.services {
             let id = &service.service_id;
-            let held = self.services.remove(id).filter(|_| service.delta);
-            let mut tasks = held.unwrap_or_default().1;
+            let previous = self.services.remove(id).filter(|_| service.delta);
+            let mut tasks = previous.unwrap_or_default().1;
             tasks.extend(service.tasks.iter().map(|task| (task.task_id.clone(), task.clone())));
             tasks.retain(|task, _| !service.gone.contains(task));
-            let alone = pb::NetworkService {
+            let without_tasks = pb::NetworkService {
                 tasks: Vec::new(),
                 gone: Vec::new(),
                 delta: false,
                 ..service.clone()
             };
-            self.services.insert(id.clone(), (alone, tasks));
+            self.services.insert(id.clone(), (without_tasks, tasks));
         }
-        self.services.retain(|id, _| !news.services_gone.contains(id));
+        self.services.retain(|id, _| !update.services_gone.contains(id));
     }
 }
 
-impl Received {
+impl ReceivedEndpoints {
     fn receive(&mut self, messages: &[pb::Endpoints]) {
         if messages[0].full {
             *self = Self::default();
@@ -120,13 +128,13 @@ impl Received {
                 self.2.receive(ingress);
             }
             for service in &message.services {
-                let known = self.0.entry(service.service_id.clone()).or_default();
+                let backends = self.0.entry(service.service_id.clone()).or_default();
                 if !service.delta {
-                    known.clear();
+                    backends.clear();
                 }
                 let all = service.backends.iter().cloned();
-                known.extend(all.map(|backend| (backend.task_id.clone(), backend)));
-                known.retain(|task, _| !service.gone.contains(task));
+                backends.extend(all.map(|backend| (backend.task_id.clone(), backend)));
+                backends.retain(|task, _| !service.gone.contains(task));
             }
             for gone in &message.gone {
                 self.0.remove(gone);
@@ -134,7 +142,7 @@ impl Received {
         }
     }
 
-    fn of(state: &State) -> Self {
+    fn from_state(state: &State) -> Self {
         let mut received = Self::default();
         received.receive(&full_endpoints(state));
         received
@@ -143,60 +151,62 @@ impl Received {
 
 const NODES: u64 = 5;
 
-/// A cluster in which things go on at random.
-struct Life {
+/// A cluster state that is changed by random commands.
+struct RandomCluster {
     state: State,
     index: u64,
     rng: StdRng,
-    ids: Ids,
+    ids: IdGenerator,
 }
 
-impl Life {
+impl RandomCluster {
     fn new(seed: u64) -> Self {
         let rng = StdRng::seed_from_u64(seed);
-        let mut life = Self { state: State::default(), index: 0, rng, ids: Ids::new(seed | 1) };
+        let mut cluster =
+            Self { state: State::default(), index: 0, rng, ids: IdGenerator::new(seed | 1) };
         for number in 1..=NODES {
             let (id, name) = (NodeId(number), format!("node-{number}"));
-            life.write(Command::RegisterNode { id, name, at_ms: 1 });
-            life.ready(id);
+            cluster.write(Command::RegisterNode { id, name, at_ms: 1 });
+            cluster.mark_ready(id);
         }
-        life
+        cluster
     }
 
-    /// What is refused changes nothing.
+    /// Applies a command. A rejected command changes nothing.
     fn write(&mut self, command: Command) {
         self.index += 1;
-        let _refused_or_done = apply(&mut self.state, self.index, &command).reply;
+        let _result = apply(&mut self.state, self.index, &command).reply;
     }
 
-    fn ready(&mut self, id: NodeId) {
+    fn mark_ready(&mut self, id: NodeId) {
         let address = format!("10.0.{}.1", self.rng.random_range(0..3));
         let mut description = NodeDescription { address, healthy: true, ..Default::default() };
         // One worker has no router.
         description.worker.version = ClusterVersion::CURRENT;
         description.worker.mtu = (id != NodeId(NODES)).then_some(1500);
         let public_key = format!("{:064}", self.rng.random_range(0..3));
-        description.worker.encryption = Some(Encryption { public_key, by_kernel: false });
+        description.worker.encryption = Some(NodeEncryption { public_key, by_kernel: false });
         self.write(Command::NodeReady { id, description: Box::new(description), at_ms: 1 });
     }
 
     fn step(&mut self) {
         let services: Vec<(ServiceId, u64)> =
             self.state.services().map(|service| (service.id, service.version)).collect();
-        let one =
+        let picked =
             (!services.is_empty()).then(|| services[self.rng.random_range(0..services.len())]);
         if self.index == 40 {
             let pool = "10.192.0.0/16".parse().expect("a range");
-            let spec = NetworkSpec { name: DEFAULT.into(), ..NetworkSpec::default() };
+            let spec = NetworkSpec { name: DEFAULT_NETWORK.into(), ..NetworkSpec::default() };
             self.write(Command::CreateNetwork { id: NetworkId(1), spec, pool, at_ms: 1 });
         }
-        match (self.rng.random_range(0..19), one) {
-            (16 | 17, Some((id, version))) => self.route(id, version),
+        match (self.rng.random_range(0..19), picked) {
+            (16 | 17, Some((id, version))) => self.update_routes(id, version),
             (18, _) => {
-                let (host, message) = (self.host(), self.rng.random_bool(0.7).then(String::new));
+                let (host, message) =
+                    (self.random_host(), self.rng.random_bool(0.7).then(String::new));
                 self.write(Command::ChangeIngress(IngressChange::Pause { host, message }));
             }
-            // They come and go, and take over each other's addresses.
+            // Networks are created and removed, so their address ranges are reused.
             (14, _) => {
                 let id = self.index;
                 let spec = NetworkSpec { name: format!("n{}", id % 3), ..NetworkSpec::default() };
@@ -210,13 +220,13 @@ impl Life {
                 }
             }
             (0, _) => {
-                let spec = self.spec();
+                let spec = self.random_spec();
                 let id = ServiceId(self.index + 1000);
                 self.write(Command::create_service(id, spec, 1));
             }
             (1, Some((id, version))) => {
-                let mut spec = (*self.spec()).clone();
-                let owner = self.state.service(id).expect("it was just listed");
+                let mut spec = (*self.random_spec()).clone();
+                let owner = self.state.service(id).expect("the service exists");
                 spec.name.clone_from(&owner.spec.name);
                 let spec = Arc::new(spec);
                 let give_up = Vec::new();
@@ -231,47 +241,47 @@ impl Life {
             (3, _) => {
                 let node = NodeId(self.rng.random_range(1..=NODES));
                 let version = self.state.node(node).map_or(0, |node| node.version);
-                let down = Change::NodeDown { node, version, message: "silent".into() };
+                let down = PlanStep::NodeDown { node, version, message: "silent".into() };
                 self.write(Command::Plan { at_ms: 2, changes: vec![down] });
             }
             (4, _) => {
                 let node = NodeId(self.rng.random_range(1..=NODES));
-                // Also one that is ready already, with another address.
-                self.ready(node);
+                // The node may already be ready, and may get another address.
+                self.mark_ready(node);
             }
             (5, _) => {
                 let id = NodeId(self.rng.random_range(1..=NODES));
                 self.write(Command::RemoveNode { id, force: true, at_ms: 2 });
                 let name = format!("node-{}", self.index);
                 self.write(Command::RegisterNode { id, name, at_ms: 2 });
-                self.ready(id);
+                self.mark_ready(id);
             }
             (6 | 7, _) => {
-                let plan = cluster_planner::plan(&self.state, Scope::All, 3, &mut self.ids);
+                let plan = cluster_planner::plan(&self.state, PlanScope::All, 3, &mut self.ids);
                 self.write(Command::Plan { at_ms: 3, changes: plan.changes });
             }
-            _ => self.report(),
+            _ => self.report_status(),
         }
     }
 
-    fn host(&mut self) -> String {
+    fn random_host(&mut self) -> String {
         format!("h{}.example", self.rng.random_range(0..3))
     }
 
-    fn route(&mut self, id: ServiceId, version: u64) {
-        let spec = self.state.service(id).expect("it was just listed").spec.clone();
-        let route = Route { port: self.rng.random_range(0..2), ..Route::new(&self.host()) };
+    fn update_routes(&mut self, id: ServiceId, version: u64) {
+        let spec = self.state.service(id).expect("the service exists").spec.clone();
+        let route = Route { port: self.rng.random_range(0..2), ..Route::new(&self.random_host()) };
         let routes = self.rng.random_bool(0.8).then_some(route).into_iter().collect();
         self.write(Command::from(ServiceWrite {
-            routing: Some(Routing { routes, scaling: None }),
+            routing: Some(RoutingSpec { routes, scaling: None }),
             ..ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up: Vec::new() }, 1)
         }));
     }
 
-    fn spec(&mut self) -> Arc<ServiceSpec> {
+    fn random_spec(&mut self) -> Arc<ServiceSpec> {
         let mut spec = ServiceSpec {
             name: format!("s{}", self.index),
-            mode: Mode::Replicated { replicas: self.rng.random_range(1..6) },
+            mode: ServiceMode::Replicated { replicas: self.rng.random_range(1..6) },
             ..ServiceSpec::default()
         };
         spec.task.container.image = "web:1".into();
@@ -282,25 +292,30 @@ impl Life {
         if self.rng.random_bool(0.4) {
             let network = format!("n{}", self.rng.random_range(0..3));
             spec.task.container.options.networks =
-                vec![Attachment { network, aliases: Vec::new() }];
+                vec![AttachmentSpec { network, aliases: Vec::new() }];
         }
         if self.rng.random_bool(0.8) {
             let published = self.rng.random_range(8000..8010);
-            let protocol = if self.rng.random_bool(0.2) { Protocol::Udp } else { Protocol::Tcp };
+            let protocol = if self.rng.random_bool(0.2) {
+                TransportProtocol::Udp
+            } else {
+                TransportProtocol::Tcp
+            };
             let target = self.rng.random_range(80..82);
             spec.ports = vec![PortSpec { protocol, ..PortSpec::new(published, target) }];
         }
         Arc::new(spec)
     }
 
-    fn report(&mut self) {
+    fn report_status(&mut self) {
         let tasks: Vec<&Task> = self.state.tasks().filter(|task| task.node.is_some()).collect();
         if tasks.is_empty() {
             return;
         }
         let task = tasks[self.rng.random_range(0..tasks.len())];
-        let node = task.node.expect("only those");
-        let state = if self.rng.random_bool(0.9) { Observed::Running } else { Observed::Failed };
+        let node = task.node.expect("the task is assigned");
+        let state =
+            if self.rng.random_bool(0.9) { ObservedState::Running } else { ObservedState::Failed };
         let mut report = StatusReport::new(task.id, state, 4);
         report.ready = self.rng.random_bool(0.7);
         report.readiness = task.status.readiness + 1;
@@ -308,93 +323,103 @@ impl Life {
     }
 }
 
-/// Routers refuse a picture in which two nodes have an address.
-fn is_apart(received: &Received) -> bool {
+/// Whether no address blocks overlap. Routers reject a configuration in which two nodes share an address.
+fn has_disjoint_blocks(received: &ReceivedEndpoints) -> bool {
     let blocks = received.1.nodes.values().flat_map(|node| &node.blocks);
-    let blocks: Vec<Range> = blocks.map(|block| block.parse().expect("a range")).collect();
+    let blocks: Vec<AddressRange> = blocks.map(|block| block.parse().expect("a range")).collect();
     blocks
         .iter()
         .enumerate()
-        .all(|(place, one)| blocks[place + 1..].iter().all(|other| !one.overlaps(*other)))
+        .all(|(index, block)| blocks[index + 1..].iter().all(|other| !block.overlaps(*other)))
 }
 
-/// Whenever a session begins, and however many earlier deltas it receives again: after each delta it knows what a
-/// full set would contain.
+/// After each delta, a session has the contents of a full set, regardless of when it started and of how many earlier
+/// deltas it received again.
 #[test]
-fn deltas_lead_where_full_sets_lead() {
-    let mut news = 0;
+fn applying_deltas_yields_the_full_set() {
+    let mut delta_count = 0;
     for seed in 0..40 {
-        let mut life = Life::new(seed);
+        let mut cluster = RandomCluster::new(seed);
         let mut published = State::default();
         let mut deltas: Vec<Vec<pb::Endpoints>> = Vec::new();
-        let mut sessions: Vec<Received> = Vec::new();
+        let mut sessions: Vec<ReceivedEndpoints> = Vec::new();
         for _ in 0..200 {
-            life.step();
-            if life.rng.random_bool(0.5) {
+            cluster.step();
+            if cluster.rng.random_bool(0.5) {
                 continue;
             }
-            if life.rng.random_bool(0.1) {
-                let mut received = Received::of(&published);
-                let again = life.rng.random_range(0..=deltas.len().min(4));
-                for delta in &deltas[deltas.len() - again..] {
+            if cluster.rng.random_bool(0.1) {
+                let mut received = ReceivedEndpoints::from_state(&published);
+                let replayed = cluster.rng.random_range(0..=deltas.len().min(4));
+                for delta in &deltas[deltas.len() - replayed..] {
                     received.receive(delta);
                 }
-                assert_eq!(received, Received::of(&published), "seed {seed}, {again} deltas again");
+                assert_eq!(
+                    received,
+                    ReceivedEndpoints::from_state(&published),
+                    "seed {seed}, {replayed} deltas replayed"
+                );
                 sessions.push(received);
             }
-            if life.state.endpoints_version() == published.endpoints_version() {
-                assert_eq!(Received::of(&life.state), Received::of(&published), "seed {seed}");
+            if cluster.state.endpoints_version() == published.endpoints_version() {
+                assert_eq!(
+                    ReceivedEndpoints::from_state(&cluster.state),
+                    ReceivedEndpoints::from_state(&published),
+                    "seed {seed}"
+                );
                 continue;
             }
-            let delta = endpoint_delta(&published, &life.state, &life.state.changes(&published));
-            published = life.state.clone();
+            let delta =
+                endpoint_delta(&published, &cluster.state, &cluster.state.changes(&published));
+            published = cluster.state.clone();
             for received in &mut sessions {
                 received.receive(&delta);
-                assert_eq!(*received, Received::of(&published), "seed {seed}");
-                assert!(is_apart(received), "seed {seed}: {:#?}", received.1.nodes);
+                assert_eq!(*received, ReceivedEndpoints::from_state(&published), "seed {seed}");
+                assert!(has_disjoint_blocks(received), "seed {seed}: {:#?}", received.1.nodes);
             }
             deltas.push(delta);
-            news += 1;
+            delta_count += 1;
         }
     }
-    assert!(news > 500, "only {news} changes of endpoints");
+    assert!(delta_count > 500, "only {delta_count} changes of endpoints");
 }
 
-/// Whatever the router has seen when a list is made, and whatever changes before it is kept.
+/// The counts are correct regardless of the router's state when a reader is created, and of changes before the commit.
 #[test]
-fn kept_counts_are_those_of_the_view() {
-    let (mut looks, mut looked) = (0, 0);
+fn cached_counts_match_the_view() {
+    let (mut reads, mut misses) = (0, 0);
     for seed in 0..40 {
-        let mut life = Life::new(seed);
+        let mut cluster = RandomCluster::new(seed);
         let mut last = State::default();
-        // Now and then too much changes at once to be looked at, in every other life.
+        // With every second seed, some changes exceed the scan limit and invalidate the whole cache.
         let bounds = [usize::MAX, 3];
-        let counts = KeptCounts::bounded(bounds[usize::try_from(seed % 2).expect("0 or 1")]);
+        let counts =
+            TaskCountCache::with_scan_limit(bounds[usize::try_from(seed % 2).expect("0 or 1")]);
         let mut views: Vec<State> = Vec::new();
         for _ in 0..200 {
-            life.step();
-            views.push(life.state.clone());
-            let follows = life.rng.random_bool(0.4);
-            if life.rng.random_bool(0.3) {
-                // An older one, too: reads may be slow.
-                let back = life.rng.random_range(0..views.len().min(3));
-                let view = views[views.len() - 1 - back].clone();
+            cluster.step();
+            views.push(cluster.state.clone());
+            let router_advances = cluster.rng.random_bool(0.4);
+            if cluster.rng.random_bool(0.3) {
+                // Older views are used too, because reads may be slow.
+                let age = cluster.rng.random_range(0..views.len().min(3));
+                let view = views[views.len() - 1 - age].clone();
                 let mut reader = counts.reader(&view);
                 for service in view.services() {
-                    let shown = reader.of(service);
-                    assert_eq!(shown, object::counts(&view, service), "seed {seed}");
-                    looks += 1;
+                    let actual = reader.get(service);
+                    assert_eq!(actual, object::count_tasks(&view, service), "seed {seed}");
+                    reads += 1;
                 }
-                if follows {
-                    counts.follow(&last, &life.state, &life.state.changes(&last));
-                    last = life.state.clone();
+                if router_advances {
+                    counts.apply_changes(&last, &cluster.state, &cluster.state.changes(&last));
+                    last = cluster.state.clone();
                 }
-                looked += reader.keep();
-            } else if follows {
-                counts.follow(&last, &life.state, &life.state.changes(&last));
-                last = life.state.clone();
+                misses += reader.commit();
+            } else if router_advances {
+                counts.apply_changes(&last, &cluster.state, &cluster.state.changes(&last));
+                last = cluster.state.clone();
             }
         }
     }
-    assert!(looked * 10 < looks * 9, "{looked} of {looks} services were counted anew");
+    assert!(misses * 10 < reads * 9, "{misses} of {reads} services missed the cache");
 }

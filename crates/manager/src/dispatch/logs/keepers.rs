@@ -1,7 +1,9 @@
-//! Which worker keeps the last lines of which: the next ready one in the order of ids, one of another zone first.
+//! Assigns each node a keeper: another worker that stores the last log lines of the node's tasks. The keeper is the
+//! next ready worker on a ring ordered by node id, and a worker in another zone is preferred.
 //!
-//! A node looks only at its next few, so the change of a node concerns as few, whatever the size of the cluster, and no
-//! worker keeps for more. Every manager derives the same from the state, and nothing is stored.
+//! A node considers only a few successors. A node change therefore affects only that many nodes, whatever the size of
+//! the cluster, and no worker is the keeper of more nodes than that. Every manager derives the same assignment from the
+//! state, and nothing is stored.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -12,43 +14,44 @@ use cluster_model::ClusterVersion;
 use cluster_model::{Node, NodeId, NodeState};
 use cluster_pb::dispatcher::v1 as pb;
 
-/// Among so many next workers a node's keeper is chosen.
-const CHOICE: usize = 16;
-/// So many are asked for its lines: since it went away, others may have joined, come back or changed their zone.
-const ASKED: usize = 2 * CHOICE;
-const ZONE: &str = "zone";
+/// Number of successors on the ring among which a node's keeper is chosen.
+const KEEPER_CANDIDATES: usize = 16;
+/// Number of successors that are queried for a node's lines. It is larger because workers may have joined, returned or
+/// changed their zone since the node went down.
+const QUERIED_SUCCESSORS: usize = 2 * KEEPER_CANDIDATES;
+const ZONE_LABEL: &str = "zone";
 
-/// The workers that can keep lines.
+/// The workers that can act as keepers, ordered by node id.
 #[derive(Default)]
-pub struct Keepers(Mutex<BTreeMap<NodeId, Member>>);
+pub struct KeeperRing(Mutex<BTreeMap<NodeId, RingMember>>);
 
 #[derive(Clone, PartialEq)]
-struct Member {
+struct RingMember {
     zone: Option<String>,
     keeper: pb::Keeper,
 }
 
-impl Member {
-    fn of(node: &Node) -> Option<Self> {
-        let told = &node.description;
-        (node.state == NodeState::Ready && told.worker.version >= ClusterVersion::V0_3).then(|| {
-            Self {
+impl RingMember {
+    fn from_node(node: &Node) -> Option<Self> {
+        let description = &node.description;
+        (node.state == NodeState::Ready && description.worker.version >= ClusterVersion::V0_3).then(
+            || Self {
                 zone: zone(node).cloned(),
                 keeper: pb::Keeper {
                     node_id: node.id.to_string(),
-                    address: told.address.clone(),
-                    mesh_port: told.mesh_port.into(),
-                    boot: told.boot,
+                    address: description.address.clone(),
+                    mesh_port: description.mesh_port.into(),
+                    boot: description.boot,
                 },
-            }
-        })
+            },
+        )
     }
 }
 
-impl Keepers {
-    /// Takes a node that changed or is gone. Returns the nodes that may have another keeper now.
-    pub fn follow(&self, id: NodeId, node: Option<&Node>) -> Vec<NodeId> {
-        let (mut ring, member) = (lock(&self.0), node.and_then(Member::of));
+impl KeeperRing {
+    /// Updates the ring for a node that changed or was removed. Returns the nodes whose keeper may have changed.
+    pub fn update(&self, id: NodeId, node: Option<&Node>) -> Vec<NodeId> {
+        let (mut ring, member) = (lock(&self.0), node.and_then(RingMember::from_node));
         if ring.get(&id) == member.as_ref() {
             return Vec::new();
         }
@@ -56,33 +59,33 @@ impl Keepers {
             Some(member) => ring.insert(id, member),
             None => ring.remove(&id),
         };
-        after(&ring, id).rev().take(CHOICE).map(|(id, _)| *id).collect()
+        successors(&ring, id).rev().take(KEEPER_CANDIDATES).map(|(id, _)| *id).collect()
     }
 
-    /// Empty if there is none.
-    pub fn of(&self, node: &Node) -> pb::Keeper {
+    /// Returns the node's keeper, or an empty message if it has none.
+    pub fn keeper_for(&self, node: &Node) -> pb::Keeper {
         let ring = lock(&self.0);
-        let next = after(&ring, node.id).take(CHOICE).map(|(_, member)| member);
+        let next = successors(&ring, node.id).take(KEEPER_CANDIDATES).map(|(_, member)| member);
         let chosen = next.min_by_key(|member| member.zone.as_ref() == zone(node));
         chosen.map(|member| member.keeper.clone()).unwrap_or_default()
     }
 
-    /// Those that may have lines of a node, which may have been removed.
+    /// Returns the workers that may have last lines of a node, even if that node was removed.
     pub fn candidates(&self, node: NodeId) -> Vec<NodeId> {
-        after(&lock(&self.0), node).take(ASKED).map(|(id, _)| *id).collect()
+        successors(&lock(&self.0), node).take(QUERIED_SUCCESSORS).map(|(id, _)| *id).collect()
     }
 }
 
-/// All others, from the next one on.
-fn after(
-    ring: &BTreeMap<NodeId, Member>,
+/// Iterates over all other members in ring order, starting after `id`.
+fn successors(
+    ring: &BTreeMap<NodeId, RingMember>,
     id: NodeId,
-) -> impl DoubleEndedIterator<Item = (&NodeId, &Member)> {
+) -> impl DoubleEndedIterator<Item = (&NodeId, &RingMember)> {
     ring.range((Excluded(id), Unbounded)).chain(ring.range(..id))
 }
 
 fn zone(node: &Node) -> Option<&String> {
-    node.spec.labels.get(ZONE).or_else(|| node.description.labels.get(ZONE))
+    node.spec.labels.get(ZONE_LABEL).or_else(|| node.description.labels.get(ZONE_LABEL))
 }
 
 #[cfg(test)]
@@ -99,7 +102,10 @@ mod tests {
             version: 0,
             created_at_ms: 0,
             name: String::new(),
-            spec: NodeSpec { labels: [(ZONE.into(), zone.into())].into(), ..NodeSpec::default() },
+            spec: NodeSpec {
+                labels: [(ZONE_LABEL.into(), zone.into())].into(),
+                ..NodeSpec::default()
+            },
             description,
             state: NodeState::Ready,
             message: "".into(),
@@ -110,17 +116,17 @@ mod tests {
         }
     }
 
-    fn ring(nodes: &[Node]) -> Keepers {
-        let keepers = Keepers::default();
-        nodes.iter().for_each(|node| drop(keepers.follow(node.id, Some(node))));
+    fn ring(nodes: &[Node]) -> KeeperRing {
+        let keepers = KeeperRing::default();
+        nodes.iter().for_each(|node| drop(keepers.update(node.id, Some(node))));
         keepers
     }
 
     #[test]
-    fn the_next_able_worker_keeps_and_another_zone_comes_first() {
+    fn keeper_is_next_eligible_worker_preferring_other_zones() {
         let chosen = |nodes: &[Node]| -> Vec<u64> {
             let keepers = ring(nodes);
-            let id = |node| keepers.of(node).node_id.parse().map_or(0, |id: NodeId| id.0);
+            let id = |node| keepers.keeper_for(node).node_id.parse().map_or(0, |id: NodeId| id.0);
             nodes.iter().map(id).collect()
         };
         assert_eq!(chosen(&[node(1, "a")]), [0]);
@@ -133,21 +139,21 @@ mod tests {
     }
 
     #[test]
-    fn a_change_among_thousands_wakes_few_and_all_whom_it_concerns() {
+    fn node_change_wakes_few_but_all_affected_nodes() {
         let nodes: Vec<Node> =
             (1..=5000).map(|id| node(id, if id % 40 == 1 { "b" } else { "a" })).collect();
         let keepers = ring(&nodes);
-        let all = || nodes.iter().map(|node| keepers.of(node)).collect::<Vec<_>>();
-        assert_eq!(keepers.follow(nodes[7].id, Some(&nodes[7])), []);
-        for gone in [1, 2, 41, 5000].map(NodeId) {
-            let (before, keeper) = (all(), keepers.of(&node(gone.0, "a")).node_id);
-            let woken = keepers.follow(gone, None);
-            assert_eq!(woken.len(), CHOICE);
-            for ((node, before), now) in nodes.iter().zip(before).zip(all()) {
+        let all = || nodes.iter().map(|node| keepers.keeper_for(node)).collect::<Vec<_>>();
+        assert_eq!(keepers.update(nodes[7].id, Some(&nodes[7])), []);
+        for removed in [1, 2, 41, 5000].map(NodeId) {
+            let (before, keeper) = (all(), keepers.keeper_for(&node(removed.0, "a")).node_id);
+            let woken = keepers.update(removed, None);
+            assert_eq!(woken.len(), KEEPER_CANDIDATES);
+            for ((node, before), after) in nodes.iter().zip(before).zip(all()) {
                 let is_member = lock(&keepers.0).contains_key(&node.id);
-                assert!(before == now || woken.contains(&node.id) || !is_member, "{}", node.id);
+                assert!(before == after || woken.contains(&node.id) || !is_member, "{}", node.id);
             }
-            assert!(keepers.candidates(gone).contains(&keeper.parse().unwrap()));
+            assert!(keepers.candidates(removed).contains(&keeper.parse().unwrap()));
         }
     }
 }

@@ -12,14 +12,16 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 
 use super::{LogItem, LogSender};
 
-/// The number of lines that one source can send ahead.
-const SOURCE_QUEUE: usize = 32;
-/// When following, a source that is silent for this long has sent its backlog. Workers use a shorter time.
+/// Number of lines that are buffered for each source.
+const SOURCE_QUEUE_CAPACITY: usize = 32;
+/// In follow mode, a source that is idle for this long is assumed to have sent its backlog. Workers use a shorter
+/// timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub type LogStream = BoxStream<'static, LogItem>;
 
-/// Adds sources to a merged stream. Unless the reader follows, that stream begins when all clones are dropped.
+/// A handle for adding sources to a merged stream. Except in follow mode, the stream starts only when all clones of the
+/// handle are dropped.
 #[derive(Clone)]
 pub struct LogSources(mpsc::UnboundedSender<LogStream>);
 
@@ -28,30 +30,30 @@ impl LogSources {
         // The channel holds one entry for each request to a worker or manager, and no lines.
         let (sender, receiver) = mpsc::unbounded_channel();
         let sources = UnboundedReceiverStream::new(receiver).boxed();
-        (Self(sender), merge_sorted(sources, time_of, follow.then_some(IDLE_TIMEOUT)))
+        (Self(sender), merge_sorted(sources, item_timestamp, follow.then_some(IDLE_TIMEOUT)))
     }
 
-    /// Adds a source, which must send its lines in the order of their times.
+    /// Adds a source, which must send its lines in timestamp order.
     pub fn open(&self) -> LogSender {
-        let (sender, receiver) = mpsc::channel(SOURCE_QUEUE);
-        // If the reader has gone, the returned sender is closed.
+        let (sender, receiver) = mpsc::channel(SOURCE_QUEUE_CAPACITY);
+        // If the reader has disconnected, the returned sender is closed.
         let _ = self.0.send(ReceiverStream::new(receiver).boxed());
         sender
     }
 
     pub fn notify(&self, text: String) {
-        // A new queue has room.
+        // A new queue cannot be full.
         let _ = self.open().try_send(super::notice(text));
     }
 
-    /// Returns when the reader has gone.
+    /// Resolves when the reader has disconnected.
     pub async fn closed(&self) {
         self.0.closed().await;
     }
 }
 
-/// The sort key of an item. Notices and errors come as early as possible.
-pub fn time_of(item: &LogItem) -> u64 {
+/// Returns the sort key of an item. Notices and errors sort first.
+pub fn item_timestamp(item: &LogItem) -> u64 {
     match item {
         Ok(LogsResponse { item: Some(Item::Line(line)) }) => line.unix_nanos,
         _ => 0,

@@ -1,5 +1,5 @@
-//! What a worker sends: heartbeats, acknowledgements and reports. Nothing here waits for anything but the worker, so
-//! a heartbeat is never delayed.
+//! Handles the messages from a worker: heartbeats, acknowledgements and reports. The loop never blocks on anything but
+//! the worker, so a heartbeat is never delayed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use cluster_model::{Command, NodeDescription, NodeState, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_pb::dispatcher::v1::worker_message::Item as In;
-use cluster_wire::{Code, Failure, dispatch as wire};
+use cluster_wire::{ApiError, Code, dispatch as wire};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
@@ -18,240 +18,244 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tonic::Streaming;
 
-use super::answers::Answers;
-use super::{Sender, Who};
-use crate::dispatch::{Dispatch, images, loads, reports, volumes};
+use super::heartbeats::HeartbeatResponder;
+use super::{SessionSender, WorkerInstance};
+use crate::dispatch::{DispatchState, images, loads, reports, volumes};
 use crate::store;
 
-/// Reports of one worker that may wait for their commit.
-const REPORTS_PENDING_MAX: usize = 64;
-/// Clocks that are kept, and reports on their way, differ by less.
-const DATE_SLACK_MS: u64 = 2000;
-/// How often a node that is not ready is declared ready again.
-const READY_RETRY: Duration = Duration::from_millis(500);
-/// Characters of a worker's trouble that are kept.
-const TROUBLE_MAX: usize = 200;
+/// Maximum number of uncommitted reports per worker.
+const MAX_PENDING_REPORTS: usize = 64;
+/// Clock offsets up to this value are ignored. It covers synchronized clocks and the transit time of a report.
+const CLOCK_TOLERANCE_MS: u64 = 2000;
+/// Minimum interval between proposals that mark a node as ready.
+const READY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of characters that are kept of a worker's error.
+const MAX_ERROR_CHARS: usize = 200;
 
-/// A report's number, once it is recorded.
-type Recorded = BoxFuture<'static, Result<u64, Failure>>;
+/// Resolves with a report's sequence number once the report is committed.
+type CommitFuture = BoxFuture<'static, Result<u64, ApiError>>;
 
-pub(super) struct Inbound<'a> {
-    dispatch: &'a Arc<Dispatch>,
-    who: Who,
+pub(super) struct InboundHandler<'a> {
+    dispatch: &'a Arc<DispatchState>,
+    worker: WorkerInstance,
     session: u64,
     description: NodeDescription,
-    /// Why the worker serves no routes, by its last report. None: it has sent none.
-    ingress_trouble: Option<String>,
-    /// When the node was last proposed as ready.
-    declared: Option<Instant>,
-    /// That proposal, while it is under way.
-    declaring: Option<BoxFuture<'static, ()>>,
-    /// Reports up to this one are recorded.
-    reported: watch::Sender<u64>,
-    /// For answers to heartbeats: one that finds no room is left out, the next counts for it too.
-    out: Sender,
-    answers: Answers<'a>,
-    /// How far the worker's date is behind the cluster's, judging by the report that arrived fastest.
-    behind_ms: Option<i64>,
+    /// The error that keeps the worker from serving routes, from its last report. It is `None` before the first report.
+    ingress_error: Option<String>,
+    /// Time of the last proposal of the node's status.
+    proposed_at: Option<Instant>,
+    /// The proposal of the node's status that is in flight, if any.
+    proposal: Option<BoxFuture<'static, ()>>,
+    /// Sequence number of the last committed report.
+    committed: watch::Sender<u64>,
+    /// Carries heartbeat acknowledgements. If the queue is full, the acknowledgement is dropped, and the next one
+    /// covers it.
+    out: SessionSender,
+    heartbeats: HeartbeatResponder<'a>,
+    /// How far the worker's clock is behind the cluster's, estimated from the report that arrived fastest.
+    clock_lag_ms: Option<i64>,
 }
 
-impl<'a> Inbound<'a> {
+impl<'a> InboundHandler<'a> {
     pub fn new(
-        dispatch: &'a Arc<Dispatch>,
-        who: Who,
+        dispatch: &'a Arc<DispatchState>,
+        worker: WorkerInstance,
         session: u64,
         description: NodeDescription,
-        reported: watch::Sender<u64>,
-        answers: Answers<'a>,
-        out: Sender,
+        committed: watch::Sender<u64>,
+        heartbeats: HeartbeatResponder<'a>,
+        out: SessionSender,
     ) -> Self {
         Self {
             dispatch,
-            who,
+            worker,
             session,
             description,
-            ingress_trouble: None,
-            declared: None,
-            declaring: None,
-            reported,
+            ingress_error: None,
+            proposed_at: None,
+            proposal: None,
+            committed,
             out,
-            answers,
-            behind_ms: None,
+            heartbeats,
+            clock_lag_ms: None,
         }
     }
 
-    pub async fn run(mut self, mut messages: Streaming<pb::WorkerMessage>) -> Result<(), Failure> {
-        let mut silent_at = self.look()?;
-        // Set again only when it ends: each message moves the limit.
-        let silence = sleep_until(silent_at);
-        tokio::pin!(silence);
-        // In order: a number stands for all reports before it.
-        let mut recorded: FuturesOrdered<Recorded> = FuturesOrdered::new();
+    pub async fn run(mut self, mut messages: Streaming<pb::WorkerMessage>) -> Result<(), ApiError> {
+        let mut idle_deadline = self.refresh()?;
+        // Each message moves the deadline, but the timer is reset only when it fires.
+        let idle_timer = sleep_until(idle_deadline);
+        tokio::pin!(idle_timer);
+        // Commits complete in order, because acknowledging a sequence number covers all earlier reports.
+        let mut commits: FuturesOrdered<CommitFuture> = FuturesOrdered::new();
         loop {
             tokio::select! {
                 message = messages.message() => match message {
                     Ok(Some(message)) => {
-                        if let Some(report) = self.received(message, recorded.len())? {
-                            recorded.push_back(report);
+                        if let Some(report) = self.handle_message(message, commits.len())? {
+                            commits.push_back(report);
                         }
-                        silent_at = self.look()?;
+                        idle_deadline = self.refresh()?;
                     }
                     Ok(None) => return Ok(()),
                     Err(status) => {
                         let message = format!("stream broke: {}", status.message());
-                        return Err(Failure::new(Code::Internal, message));
+                        return Err(ApiError::new(Code::Internal, message));
                     }
                 },
-                Some(sequence) = recorded.next(), if !recorded.is_empty() => {
-                    self.reported.send_replace(sequence?);
+                Some(sequence) = commits.next(), if !commits.is_empty() => {
+                    self.committed.send_replace(sequence?);
                 }
-                sequence = self.answers.next() => {
-                    let answer = Out::Heard(pb::Heard { sequence });
-                    // A worker that does not read has its next heartbeat answered.
-                    let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(answer) }));
-                    // What is recorded but not acknowledged can go with it.
-                    self.reported.send_modify(|_| {});
+                sequence = self.heartbeats.next_ack() => {
+                    let ack = Out::Heard(pb::Heard { sequence });
+                    // If the queue is full, the worker's next heartbeat is acknowledged instead.
+                    let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(ack) }));
+                    // Send any pending acknowledgement of reports along with this message.
+                    self.committed.send_modify(|_| {});
                 }
-                () = finish(&mut self.declaring) => self.answers.reconsider(),
-                () = &mut silence => {
-                    if silent_at <= Instant::now() {
-                        return Err(Failure::new(Code::Stopping, "the worker went silent"));
+                () = await_optional(&mut self.proposal) => self.heartbeats.retry_deferred(),
+                () = &mut idle_timer => {
+                    if idle_deadline <= Instant::now() {
+                        return Err(ApiError::new(Code::Stopping, "the worker went silent"));
                     }
-                    silence.as_mut().reset(silent_at);
+                    idle_timer.as_mut().reset(idle_deadline);
                 }
             }
         }
     }
 
-    /// Whether the session may go on, and until when without another word.
-    fn look(&mut self) -> Result<Instant, Failure> {
+    /// Syncs the node's status and returns the new idle deadline. Fails if the session must end.
+    fn refresh(&mut self) -> Result<Instant, ApiError> {
         let dispatch = self.dispatch;
-        dispatch.raft.look(|view| {
-            self.declare(&view.state)?;
-            Ok(self.silence_limit(&view.state))
+        dispatch.raft.with_view(|view| {
+            self.sync_node_status(&view.state)?;
+            Ok(self.next_idle_deadline(&view.state))
         })
     }
 
-    /// A session outlives a silence of twice the lease: the node is down by then, but may be back.
-    fn silence_limit(&self, state: &State) -> Instant {
+    /// A session may be idle for two leases: the node is down by then, but it may come back.
+    fn next_idle_deadline(&self, state: &State) -> Instant {
         let lease = state.cluster().map_or(3000, |cluster| cluster.lease_ms);
         Instant::now() + Duration::from_millis(lease.saturating_mul(2))
     }
 
-    /// Proposes the node as ready, and then its trouble with routes, if the state has them otherwise: one proposal at a
-    /// time, without blocking the session; the outcome shows in the state. Called for each message, so a node that was
-    /// declared down is ready again as soon as it sends one.
-    fn declare(&mut self, state: &State) -> Result<(), Failure> {
-        let node = self.who.standing(state)?;
-        let soon = self.declared.is_some_and(|at| at.elapsed() < READY_RETRY);
-        if soon || self.declaring.is_some() {
+    /// Proposes the node as ready, and then its ingress error, if the state differs. One proposal runs at a time
+    /// without blocking the session, and its outcome shows in the state. This is called for each message, so a node
+    /// that was declared down is ready again as soon as it sends a message.
+    fn sync_node_status(&mut self, state: &State) -> Result<(), ApiError> {
+        let node = self.worker.current_node(state)?;
+        let is_throttled = self.proposed_at.is_some_and(|at| at.elapsed() < READY_RETRY_INTERVAL);
+        if is_throttled || self.proposal.is_some() {
             return Ok(());
         }
-        let (dispatch, id) = (self.dispatch, self.who.node);
-        let recorded = state.ingress_troubles().get(&id).map_or("", String::as_str);
+        let (dispatch, id) = (self.dispatch, self.worker.node);
+        let recorded = state.ingress_errors().get(&id).map_or("", String::as_str);
         let command = if node.state != NodeState::Ready || node.description != self.description {
             let description = Box::new(self.description.clone());
             Command::NodeReady { id, description, at_ms: dispatch.clock.now_ms() }
-        } else if let Some(trouble) = self.ingress_trouble.as_ref().filter(|it| *it != recorded) {
-            let trouble = Some(trouble.clone()).filter(|trouble| !trouble.is_empty());
-            Command::ChangeIngress(IngressChange::Trouble { node: id, trouble })
+        } else if let Some(error) =
+            self.ingress_error.as_ref().filter(|reported| *reported != recorded)
+        {
+            let error = Some(error.clone()).filter(|error| !error.is_empty());
+            Command::ChangeIngress(IngressChange::Trouble { node: id, trouble: error })
         } else {
             return Ok(());
         };
-        self.declared = Some(Instant::now());
+        self.proposed_at = Some(Instant::now());
         let raft = dispatch.raft.clone();
-        self.declaring = Some(Box::pin(async move {
+        self.proposal = Some(Box::pin(async move {
             if let Err(failure) = store::propose(&raft, command).await {
-                tracing::warn!(node_id = %id, reason = %failure, "could not record a node as ready");
+                tracing::warn!(node_id = %id, reason = %failure, "failed to record a node's status");
             }
         }));
         Ok(())
     }
 
     /// Handles a message. For a report, returns the future that records it.
-    fn received(
+    fn handle_message(
         &mut self,
         message: pb::WorkerMessage,
         pending: usize,
-    ) -> Result<Option<Recorded>, Failure> {
-        let (live_nodes, node) = (&self.dispatch.live_nodes, self.who.node);
+    ) -> Result<Option<CommitFuture>, ApiError> {
+        let (live_nodes, node) = (&self.dispatch.live_nodes, self.worker.node);
         match message.item {
             Some(In::Acknowledge(acknowledge)) => {
-                live_nodes.acknowledged(node, acknowledge.endpoints_version);
+                live_nodes.record_ack(node, acknowledge.endpoints_version);
             }
             Some(In::Heartbeat(heartbeat)) => {
-                live_nodes.seen(node);
+                live_nodes.record_seen(node);
                 if heartbeat.sequence > 0 {
-                    self.answers.received(heartbeat.sequence);
+                    self.heartbeats.on_heartbeat(heartbeat.sequence);
                 }
-                self.note_health(&heartbeat.trouble);
+                self.update_health(&heartbeat.trouble);
             }
             Some(In::Report(report)) => {
-                live_nodes.seen(node);
+                live_nodes.record_seen(node);
                 return Ok(Some(self.report(report, pending)?));
             }
             Some(In::Hello(_)) => {
-                return Err(Failure::new(Code::InvalidField, "hello came twice"));
+                return Err(ApiError::new(Code::InvalidField, "hello came twice"));
             }
             Some(In::ImageReply(reply)) => {
-                live_nodes.seen(node);
-                self.dispatch.images.answered(node, reply);
+                live_nodes.record_seen(node);
+                self.dispatch.images.handle_reply(node, reply);
             }
             Some(In::VolumeReport(report)) => {
-                live_nodes.seen(node);
+                live_nodes.record_seen(node);
                 let dispatch = self.dispatch.clone();
-                tokio::spawn(async move { volumes::record(&dispatch, node, report).await });
+                tokio::spawn(async move { volumes::record_report(&dispatch, node, report).await });
             }
             Some(In::KeptImagesWanted(_)) => {
-                live_nodes.seen(node);
-                let kept = images::kept(&self.dispatch.raft.view().state);
-                // A worker that does not read asks again.
-                let item = Some(Out::KeptImages(kept));
+                live_nodes.record_seen(node);
+                let images_to_keep = images::images_to_keep(&self.dispatch.raft.view().state);
+                // If the queue is full, the worker repeats its request.
+                let item = Some(Out::KeptImages(images_to_keep));
                 let _ = self.out.try_send(Ok(pb::ManagerMessage { item }));
             }
             Some(In::IngressStatus(status)) => {
-                self.ingress_trouble = Some(status.trouble.chars().take(TROUBLE_MAX).collect());
+                self.ingress_error = Some(status.trouble.chars().take(MAX_ERROR_CHARS).collect());
             }
             Some(In::Load(load)) => {
                 self.dispatch.loads.set_session(self.session, loads::decode(load.requests));
             }
             Some(In::LogReport(report)) => {
-                self.dispatch.log_targets.reported(node, self.session, report);
+                self.dispatch.log_targets.record_report(node, self.session, report);
             }
             Some(In::Usage(usage)) => self.dispatch.usage.record(node, self.session, usage),
-            // A newer worker may send what we do not know; it is alive.
-            None => live_nodes.seen(node),
+            // A newer worker may send unknown messages. They still show that it is alive.
+            None => live_nodes.record_seen(node),
         }
         Ok(None)
     }
 
-    /// Trouble is part of the node's description.
-    fn note_health(&mut self, trouble: &str) {
-        let healthy = trouble.is_empty();
+    /// Stores the health error from a heartbeat in the node's description.
+    fn update_health(&mut self, error: &str) {
+        let healthy = error.is_empty();
         if healthy == self.description.healthy {
             return;
         }
         self.description.healthy = healthy;
         NoticeKind::Unhealthy.remove(&mut self.description.notices);
         if !healthy {
-            let shown: String = trouble.chars().take(TROUBLE_MAX).collect();
-            self.description.notices.push(NoticeKind::Unhealthy.notice(&shown));
+            let truncated: String = error.chars().take(MAX_ERROR_CHARS).collect();
+            self.description.notices.push(NoticeKind::Unhealthy.notice(&truncated));
         }
-        self.declared = None;
+        self.proposed_at = None;
     }
 
-    fn report(&mut self, report: pb::Report, pending: usize) -> Result<Recorded, Failure> {
-        if pending >= REPORTS_PENDING_MAX {
-            return Err(Failure::new(Code::Busy, "too many reports wait to be recorded"));
+    /// Converts the timestamps of a report to cluster time, and returns the future that commits it.
+    fn report(&mut self, report: pb::Report, pending: usize) -> Result<CommitFuture, ApiError> {
+        if pending >= MAX_PENDING_REPORTS {
+            return Err(ApiError::new(Code::Busy, "too many reports wait to be recorded"));
         }
         let mut reports =
             report.tasks.into_iter().map(wire::report_from_pb).collect::<Result<Vec<_>, _>>()?;
         let now_ms = self.dispatch.clock.now_ms();
-        self.behind_ms = behind(self.behind_ms, report.now_ms, now_ms);
+        self.clock_lag_ms = estimate_lag(self.clock_lag_ms, report.now_ms, now_ms);
         for task in &mut reports {
-            task.at_ms = not_ahead(in_cluster_time(task.at_ms, self.behind_ms), now_ms);
+            task.at_ms = clamp_to_now(to_cluster_time(task.at_ms, self.clock_lag_ms), now_ms);
         }
-        let (dispatch, node) = (self.dispatch.clone(), self.who.node);
+        let (dispatch, node) = (self.dispatch.clone(), self.worker.node);
         Ok(Box::pin(async move {
             reports::record(&dispatch.reports, node, reports).await?;
             Ok(report.sequence)
@@ -259,26 +263,27 @@ impl<'a> Inbound<'a> {
     }
 }
 
-/// With one more report, which its worker dates at `sent_ms`; workers of earlier releases do not. What was long under way
-/// looks as if the worker were behind, so the smallest counts.
-fn behind(known: Option<i64>, sent_ms: Option<u64>, now_ms: u64) -> Option<i64> {
-    let seen = sent_ms.map(|sent_ms| now_ms.wrapping_sub(sent_ms) as i64);
-    known.into_iter().chain(seen).min()
+/// Updates the estimate of the worker's clock lag with a report that the worker stamped `sent_ms`. Workers of earlier
+/// releases send no timestamp. Transit time looks like additional lag, so the minimum is used.
+fn estimate_lag(previous: Option<i64>, sent_ms: Option<u64>, now_ms: u64) -> Option<i64> {
+    let sample = sent_ms.map(|sent_ms| now_ms.wrapping_sub(sent_ms) as i64);
+    previous.into_iter().chain(sample).min()
 }
 
-/// A moment by the date of a worker that is so far behind.
-fn in_cluster_time(at_ms: u64, behind_ms: Option<i64>) -> u64 {
-    let wrong = behind_ms.filter(|behind_ms| behind_ms.unsigned_abs() > DATE_SLACK_MS);
-    at_ms.saturating_add_signed(wrong.unwrap_or_default())
+/// Converts a worker's timestamp to cluster time, given the lag of the worker's clock.
+fn to_cluster_time(at_ms: u64, lag_ms: Option<i64>) -> u64 {
+    let correction = lag_ms.filter(|lag_ms| lag_ms.unsigned_abs() > CLOCK_TOLERANCE_MS);
+    at_ms.saturating_add_signed(correction.unwrap_or_default())
 }
 
-/// Events are forgotten by the time of the newest, so one report from next year would erase them all.
-fn not_ahead(at_ms: u64, now_ms: u64) -> u64 {
-    if at_ms > now_ms.saturating_add(DATE_SLACK_MS) { now_ms } else { at_ms }
+/// Replaces a timestamp in the future with the current time. Events expire relative to the newest event, so one report
+/// dated next year would erase them all.
+fn clamp_to_now(at_ms: u64, now_ms: u64) -> u64 {
+    if at_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS) { now_ms } else { at_ms }
 }
 
-/// Sees a future through, if there is one.
-async fn finish(running: &mut Option<BoxFuture<'static, ()>>) {
+/// Awaits the future and clears the option. Never resolves if there is no future.
+async fn await_optional(running: &mut Option<BoxFuture<'static, ()>>) {
     match running {
         Some(future) => {
             future.await;
@@ -293,25 +298,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_reported_from_the_future() {
+    fn future_timestamps_are_clamped() {
         assert_eq!(
-            [0, 9_000, 10_500, 13_000, u64::MAX].map(|at_ms| not_ahead(at_ms, 10_000)),
+            [0, 9_000, 10_500, 13_000, u64::MAX].map(|at_ms| clamp_to_now(at_ms, 10_000)),
             [0, 9_000, 10_500, 10_000, 10_000]
         );
     }
 
     #[test]
-    fn workers_with_a_wrong_date_report_in_the_clusters_time() {
+    fn skewed_worker_timestamps_are_corrected() {
         let (now_ms, began_ms) = (10_000_000, 9_000_000);
-        for off_ms in [-1_200_000_i64, 1_200_000] {
-            let by_worker = |ms: u64| ms.saturating_add_signed(off_ms);
-            let behind_ms = behind(None, Some(by_worker(now_ms)), now_ms);
-            assert_eq!(in_cluster_time(by_worker(began_ms), behind_ms), began_ms);
+        for skew_ms in [-1_200_000_i64, 1_200_000] {
+            let worker_time = |ms: u64| ms.saturating_add_signed(skew_ms);
+            let lag_ms = estimate_lag(None, Some(worker_time(now_ms)), now_ms);
+            assert_eq!(to_cluster_time(worker_time(began_ms), lag_ms), began_ms);
         }
         // A delayed report does not change the estimate.
-        let behind_ms =
-            behind(behind(None, Some(now_ms - 300), now_ms), Some(now_ms - 5000), now_ms);
-        assert_eq!(in_cluster_time(began_ms, behind_ms), began_ms);
-        assert_eq!(in_cluster_time(began_ms, behind(None, None, now_ms)), began_ms);
+        let lag_ms = estimate_lag(
+            estimate_lag(None, Some(now_ms - 300), now_ms),
+            Some(now_ms - 5000),
+            now_ms,
+        );
+        assert_eq!(to_cluster_time(began_ms, lag_ms), began_ms);
+        assert_eq!(to_cluster_time(began_ms, estimate_lag(None, None, now_ms)), began_ms);
     }
 }

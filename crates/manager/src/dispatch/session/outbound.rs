@@ -1,5 +1,5 @@
-//! What is sent to a worker: where the managers are, what to run, where published ports lead, which of its reports
-//! are recorded, whose output is wanted.
+//! Sends messages to a worker: manager addresses, task assignments, endpoints of published ports, acknowledgements of
+//! its reports, and log requests.
 
 mod assignments;
 mod settings;
@@ -12,179 +12,180 @@ use cluster_model::ClusterVersion;
 use cluster_model::{ServiceId, State, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
-use cluster_wire::held::HeldTask;
-use cluster_wire::{Code, Failure};
+use cluster_wire::assignment_state::AssignmentState;
+use cluster_wire::{ApiError, Code};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::answers::Footing;
-use super::receipts::Receipts;
-use super::{Abilities, SEND_TIMEOUT, Sender, Who};
-use crate::dispatch::endpoints::Delta;
-use crate::dispatch::table::Mailbox;
-use crate::dispatch::{Dispatch, scraping, secrets};
+use super::heartbeats::SharedSessionState;
+use super::report_acks::ReportAcks;
+use super::{SEND_TIMEOUT, SessionSender, WorkerFeatures, WorkerInstance};
+use crate::dispatch::endpoints::EndpointDelta;
+use crate::dispatch::table::SessionMailbox;
+use crate::dispatch::{DispatchState, scraping, secrets};
 
-type Revision = (ServiceId, u32);
+type RevisionKey = (ServiceId, u32);
 
-pub(super) struct Outbound<'a> {
-    dispatch: &'a Dispatch,
-    who: Who,
-    mailbox: Arc<Mailbox>,
-    out: Sender,
-    /// Of the last assignments message.
+pub(super) struct OutboundHandler<'a> {
+    dispatch: &'a DispatchState,
+    worker: WorkerInstance,
+    mailbox: Arc<SessionMailbox>,
+    out: SessionSender,
+    /// Sequence number of the last assignments message.
     sequence: u64,
-    receipts: Receipts,
+    report_acks: ReportAcks,
     /// The managers' addresses as last sent.
     managers: Vec<String>,
     /// The version of the trusted CAs and revocations that was sent last.
-    trust: Option<u64>,
-    scraping: Option<scraping::Versions>,
-    /// The logins for registries that the worker has.
+    trust_version: Option<u64>,
+    scrape_versions: Option<scraping::ScrapeVersions>,
+    /// The registry logins that the worker has.
     logins: pb::Logins,
     /// Secrets and configs that the worker has.
     secrets: BTreeSet<secrets::FileKey>,
-    /// What it has to do for volumes, as last sent.
+    /// The worker's volume work, as last sent.
     volume_work: Option<pb::VolumeWork>,
     log_orders: Option<Arc<pb::LogOrders>>,
-    /// Who keeps its last lines, as last sent.
+    /// The keeper of the worker's last lines, as last sent.
     keeper: Option<pb::Keeper>,
-    /// The withdrawn version that was sent last.
-    withdrawn: u64,
-    /// Later ones that tasks here wait for.
-    awaited: BTreeSet<u64>,
-    /// What the worker knows of its tasks.
-    sent: BTreeMap<TaskId, HeldTask>,
-    /// Specs the worker holds: those of tasks it knows.
-    specs: HashSet<Revision>,
-    abilities: Abilities,
-    footing: &'a Footing,
-    /// It gets routes and the keys of their certificates.
+    /// The endpoints version that was last sent in a `Withdrawn` message, which means that all workers have
+    /// acknowledged it.
+    withdrawn_version: u64,
+    /// Later endpoints versions that tasks on this worker wait for before they are stopped.
+    awaited_versions: BTreeSet<u64>,
+    /// The worker's tasks, as last sent.
+    sent: BTreeMap<TaskId, AssignmentState>,
+    /// The task specs that the worker has, which are the specs of the tasks in `sent`.
+    specs: HashSet<RevisionKey>,
+    features: WorkerFeatures,
+    shared: &'a SharedSessionState,
+    /// Whether the worker receives routes and the private keys of their certificates.
     serves_routes: bool,
     /// See [`pb::Endpoints::ingress_address`].
     ingress_address: String,
-    /// On behalf of a worker that understands too little, to be recorded.
-    refusals: Vec<StatusReport>,
+    /// Rejections of tasks that this worker is too old for. The manager records them on the worker's behalf.
+    rejections: Vec<StatusReport>,
 }
 
-impl<'a> Outbound<'a> {
+impl<'a> OutboundHandler<'a> {
     pub fn new(
-        dispatch: &'a Dispatch,
-        who: Who,
-        mailbox: Arc<Mailbox>,
-        out: Sender,
-        abilities: Abilities,
-        footing: &'a Footing,
+        dispatch: &'a DispatchState,
+        worker: WorkerInstance,
+        mailbox: Arc<SessionMailbox>,
+        out: SessionSender,
+        features: WorkerFeatures,
+        shared: &'a SharedSessionState,
     ) -> Self {
         Self {
             dispatch,
-            who,
+            worker,
             mailbox,
             out,
             sequence: 0,
-            receipts: Receipts::new(),
+            report_acks: ReportAcks::new(),
             managers: Vec::new(),
-            trust: None,
-            scraping: None,
+            trust_version: None,
+            scrape_versions: None,
             logins: pb::Logins::default(),
             secrets: BTreeSet::new(),
             volume_work: None,
             log_orders: None,
             keeper: None,
-            withdrawn: 0,
-            awaited: BTreeSet::new(),
+            withdrawn_version: 0,
+            awaited_versions: BTreeSet::new(),
             sent: BTreeMap::new(),
             specs: HashSet::new(),
-            abilities,
-            footing,
+            features,
+            shared,
             serves_routes: false,
             ingress_address: String::new(),
-            refusals: Vec::new(),
+            rejections: Vec::new(),
         }
     }
 
     pub async fn run(
         mut self,
-        held: Vec<u8>,
-        mut endpoints: broadcast::Receiver<Delta>,
-        mut recorded: watch::Receiver<u64>,
+        assignments_digest: Vec<u8>,
+        mut endpoints: broadcast::Receiver<EndpointDelta>,
+        mut committed: watch::Receiver<u64>,
         mut requests: mpsc::Receiver<Out>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let mut withdrawn = self.dispatch.endpoints.watch_withdrawn();
-        Box::pin(self.begin(held)).await?;
+        Box::pin(self.send_initial_state(assignments_digest)).await?;
         loop {
             tokio::select! {
-                () = self.mailbox.wake.notified() => Box::pin(self.changed()).await?,
+                () = self.mailbox.wake.notified() => Box::pin(self.send_changes()).await?,
                 delta = endpoints.recv() => match delta {
-                    Ok(delta) => self.endpoints((*delta).clone()).await?,
-                    Err(broadcast::error::RecvError::Lagged(_)) => self.all_endpoints().await?,
+                    Ok(delta) => self.send_endpoints((*delta).clone()).await?,
+                    Err(broadcast::error::RecvError::Lagged(_)) => self.send_all_endpoints().await?,
                     Err(broadcast::error::RecvError::Closed) => return Ok(()),
                 },
                 changed = withdrawn.changed() => {
                     if changed.is_err() { return Ok(()) }
                     withdrawn.mark_unchanged();
-                    self.withdrawn().await?;
+                    self.send_withdrawn_if_awaited().await?;
                 }
-                changed = recorded.changed() => {
+                changed = committed.changed() => {
                     if changed.is_err() { return Ok(()) }
-                    let sequence = *recorded.borrow_and_update();
+                    let sequence = *committed.borrow_and_update();
                     let sessions = self.dispatch.endpoints.subscribers();
-                    if self.receipts.recorded(sequence, Instant::now(), sessions) {
-                        self.acknowledge().await?;
+                    if self.report_acks.on_commit(sequence, Instant::now(), sessions) {
+                        self.acknowledge_reports().await?;
                     }
                 }
-                () = sleep_until(self.receipts.at()), if self.receipts.are_owed() => {
-                    self.acknowledge().await?;
+                () = sleep_until(self.report_acks.deadline()), if self.report_acks.is_pending() => {
+                    self.acknowledge_reports().await?;
                 }
                 Some(request) = requests.recv() => self.send(request).await?,
             }
         }
     }
 
-    /// All that the worker has to know first.
-    async fn begin(&mut self, held: Vec<u8>) -> Result<(), Failure> {
-        let stopping = |_| Failure::new(Code::Stopping, "this manager is stopping");
-        let _turn = self.dispatch.openings.acquire().await.map_err(stopping)?;
-        let is_current = self.footing.is_current();
-        // Taken now: one that is kept keeps alive what changes after it.
+    /// Sends the initial state of a new session.
+    async fn send_initial_state(&mut self, assignments_digest: Vec<u8>) -> Result<(), ApiError> {
+        let stopping = |_| ApiError::new(Code::Stopping, "this manager is stopping");
+        let _permit = self.dispatch.initial_sync_permits.acquire().await.map_err(stopping)?;
+        let is_current = self.shared.is_current();
+        // Take the view only after the permit: a view that is held keeps outdated parts of the state in memory.
         let view = self.dispatch.raft.view();
-        self.welcome(&view.state).await?;
-        self.settings(&view, is_current).await?;
-        self.full_set(&view, &held).await?;
+        self.send_welcome(&view.state).await?;
+        self.send_settings(&view, is_current).await?;
+        self.send_full_set(&view, &assignments_digest).await?;
         if is_current {
-            self.volume_work(&view.state).await?;
+            self.send_volume_work(&view.state).await?;
         }
         self.update_ingress_role(&view.state);
-        self.all_endpoints().await?;
-        // The worker does not know what was reached before this session.
+        self.send_all_endpoints().await?;
+        // The worker does not know which version was reached before this session.
         let version = self.dispatch.endpoints.withdrawn();
         self.send_withdrawn(version).await
     }
 
-    async fn acknowledge(&mut self) -> Result<(), Failure> {
-        let sequence = self.receipts.take();
-        self.push(Out::Reported(pb::Reported { sequence })).await
+    async fn acknowledge_reports(&mut self) -> Result<(), ApiError> {
+        let sequence = self.report_acks.take();
+        self.enqueue(Out::Reported(pb::Reported { sequence })).await
     }
 
-    /// Sends the version of endpoints that all workers follow, if a task here waits for it.
-    async fn withdrawn(&mut self) -> Result<(), Failure> {
+    /// Sends the endpoints version that all workers have acknowledged, if a task on this worker waits for it.
+    async fn send_withdrawn_if_awaited(&mut self) -> Result<(), ApiError> {
         let version = self.dispatch.endpoints.withdrawn();
-        if self.awaited.first().is_none_or(|awaited| *awaited > version) {
+        if self.awaited_versions.first().is_none_or(|awaited| *awaited > version) {
             return Ok(());
         }
         self.send_withdrawn(version).await
     }
 
-    async fn send_withdrawn(&mut self, version: u64) -> Result<(), Failure> {
-        self.awaited.retain(|awaited| *awaited > version);
-        self.withdrawn = version;
+    async fn send_withdrawn(&mut self, version: u64) -> Result<(), ApiError> {
+        self.awaited_versions.retain(|awaited| *awaited > version);
+        self.withdrawn_version = version;
         self.send(Out::Withdrawn(pb::Withdrawn { version })).await
     }
 
-    async fn welcome(&mut self, state: &State) -> Result<(), Failure> {
+    async fn send_welcome(&mut self, state: &State) -> Result<(), ApiError> {
         let Some(cluster) = state.cluster() else {
-            return Err(Failure::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"));
+            return Err(ApiError::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"));
         };
-        let name = state.node(self.who.node).map(|node| node.name.clone()).unwrap_or_default();
+        let name = state.node(self.worker.node).map(|node| node.name.clone()).unwrap_or_default();
         self.send(Out::Welcome(pb::Welcome {
             heartbeat_period_ms: cluster.heartbeat_period_ms,
             lease_ms: cluster.lease_ms,
@@ -195,26 +196,26 @@ impl<'a> Outbound<'a> {
         .await
     }
 
-    /// Something of this node or of the cluster changed: sends what is new.
-    async fn changed(&mut self) -> Result<(), Failure> {
-        // Taken first and looked at second: what changes in between is looked at twice.
-        let (dirty, is_current) = (self.mailbox.take_dirty(), self.footing.is_current());
+    /// Sends the updates after a change of this node or of the cluster.
+    async fn send_changes(&mut self) -> Result<(), ApiError> {
+        // Take the dirty set before the view, so that a change in between is processed twice instead of being missed.
+        let (dirty, is_current) = (self.mailbox.take_dirty(), self.shared.is_current());
         let view = self.dispatch.raft.view();
-        self.who.standing(&view.state)?;
-        self.settings(&view, is_current).await?;
+        self.worker.current_node(&view.state)?;
+        self.send_settings(&view, is_current).await?;
         if is_current {
-            self.volume_work(&view.state).await?;
+            self.send_volume_work(&view.state).await?;
         }
         if self.update_ingress_role(&view.state) {
-            self.all_endpoints().await?;
+            self.send_all_endpoints().await?;
         }
-        self.changed_tasks(&view, dirty).await
+        self.send_changed_tasks(&view, dirty).await
     }
 
-    /// Returns whether the worker needs a full set of endpoints.
+    /// Updates whether the worker serves routes. Returns whether it needs a full set of endpoints.
     fn update_ingress_role(&mut self, state: &State) -> bool {
-        let node = state.node(self.who.node).filter(|node| {
-            self.abilities.understands >= ClusterVersion::V0_3 && state.is_ingress_node(node)
+        let node = state.node(self.worker.node).filter(|node| {
+            self.features.version >= ClusterVersion::V0_3 && state.is_ingress_node(node)
         });
         let has_peers = self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
         let address = node.filter(|_| has_peers).map_or("", |node| &node.description.address);
@@ -225,13 +226,13 @@ impl<'a> Outbound<'a> {
         has_changed
     }
 
-    async fn all_endpoints(&mut self) -> Result<(), Failure> {
-        self.endpoints(self.dispatch.endpoints.full()).await
+    async fn send_all_endpoints(&mut self) -> Result<(), ApiError> {
+        self.send_endpoints(self.dispatch.endpoints.full_set()).await
     }
 
-    async fn endpoints(&mut self, messages: Vec<pb::Endpoints>) -> Result<(), Failure> {
+    async fn send_endpoints(&mut self, messages: Vec<pb::Endpoints>) -> Result<(), ApiError> {
         for mut message in messages {
-            if !self.abilities.has_router {
+            if !self.features.has_router {
                 message.networks = None;
             }
             message.serves_routes = self.serves_routes;
@@ -244,20 +245,20 @@ impl<'a> Outbound<'a> {
         Ok(())
     }
 
-    async fn send(&mut self, item: Out) -> Result<(), Failure> {
-        self.push(item).await?;
-        if self.receipts.are_owed() {
-            self.acknowledge().await?;
+    async fn send(&mut self, item: Out) -> Result<(), ApiError> {
+        self.enqueue(item).await?;
+        if self.report_acks.is_pending() {
+            self.acknowledge_reports().await?;
         }
         Ok(())
     }
 
-    async fn push(&self, item: Out) -> Result<(), Failure> {
+    async fn enqueue(&self, item: Out) -> Result<(), ApiError> {
         let message = Ok(pb::ManagerMessage { item: Some(item) });
         match timeout(SEND_TIMEOUT, self.out.send(message)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Failure::new(Code::Stopping, "the worker closed the session")),
-            Err(_) => Err(Failure::new(Code::Busy, "the worker does not read its messages")),
+            Ok(Err(_)) => Err(ApiError::new(Code::Stopping, "the worker closed the session")),
+            Err(_) => Err(ApiError::new(Code::Busy, "the worker does not read its messages")),
         }
     }
 }

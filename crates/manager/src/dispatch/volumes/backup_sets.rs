@@ -3,28 +3,34 @@
 use std::cell::LazyCell;
 
 use cluster_model::State;
-use cluster_model::volume::backups::Run;
+use cluster_model::volume::backups::BackupRun;
 use cluster_model::volume::{Part, PartName};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::restore_part::Source;
 use cluster_planner::data::backup_sets::candidates;
-use cluster_planner::data::group::Groups;
+use cluster_planner::data::group::PartGroups;
 
 use super::repository;
 
-/// The parts whose tasks are stopped for this run or for its set.
-pub(super) fn closed_parts<'a>(state: &'a State, part: &'a Part, run: &Run) -> Vec<&'a Part> {
-    let members = run.set.iter().filter_map(|at| state.volume(&at.volume)?.parts.get(&at.part));
-    let is_closed = |part: &&Part| {
+/// Returns the parts whose tasks are stopped for this backup run or for its set.
+pub(super) fn quiesced_parts<'a>(
+    state: &'a State,
+    part: &'a Part,
+    run: &BackupRun,
+) -> Vec<&'a Part> {
+    let members =
+        run.set.iter().filter_map(|member| state.volume(&member.volume)?.parts.get(&member.part));
+    let is_quiesced = |part: &&Part| {
         part.backups.run.iter().any(|other| other.set == run.set && other.closes_part())
     };
-    members.chain([part]).filter(is_closed).collect()
+    members.chain([part]).filter(is_quiesced).collect()
 }
 
-/// After the loss of all machines, each part gets its newest backup. The machines may have been lost in the middle of a
-/// set, so the worker looks into the repositories of the task's other volumes before it chooses.
+/// Adds the repositories of a task's other volumes to restores of the newest backup. After the loss of all hosts, each
+/// part gets its newest backup. The hosts may have been lost in the middle of a set, so the worker checks these
+/// repositories before it chooses a backup.
 pub(super) fn add_partners(state: &State, restores: &mut [pb::RestorePart]) {
-    let groups = LazyCell::new(|| Groups::of(state));
+    let groups = LazyCell::new(|| PartGroups::from_state(state));
     for restore in restores {
         let Some(Source::Backup(from)) = &mut restore.source else { continue };
         let Some(copy) = restore.to.as_ref().and_then(|to| to.copy.as_ref()) else { continue };
@@ -32,9 +38,10 @@ pub(super) fn add_partners(state: &State, restores: &mut [pb::RestorePart]) {
         if !from.id.is_empty() || !from.command.is_empty() {
             continue;
         }
-        let Some(group) = groups.with(&copy.volume, part) else { continue };
-        for at in candidates(group, &copy.volume, part) {
-            from.partners.insert(at.to_string(), repository(state, &at.volume, at.part));
+        let Some(group) = groups.group_of(&copy.volume, part) else { continue };
+        for member in candidates(group, &copy.volume, part) {
+            from.partners
+                .insert(member.to_string(), repository(state, &member.volume, member.part));
         }
     }
 }

@@ -1,38 +1,39 @@
-//! The tasks that a worker must cut off from their clients, because they wait for a restore or read a dump.
+//! Finds the tasks that a worker must isolate from their clients, because they wait for a restore or are loading a
+//! dump.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::network::ipv6_prefix;
-use cluster_model::spec::Mode;
-use cluster_model::{Changes, NodeId, State, Task, TaskId};
+use cluster_model::spec::ServiceMode;
+use cluster_model::{NodeId, State, StateDiff, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
 use super::NodeVolumes;
-use super::protection::{Named, parts};
+use super::protection::{NamedPart, all_parts};
 
-/// Includes tasks that have not started, and those between two attempts of a restore. A task is listed once for each of
-/// its parts that is being restored.
+/// Returns the tasks that wait for a restore, including tasks that have not started and tasks between two restore
+/// attempts. A task is listed once for each of its parts that is being restored.
 pub fn tasks_awaiting_restore(state: &State) -> impl Iterator<Item = &Task> {
-    awaiting_restore(state, parts(state).take_while(|_| state.has_had_protection()))
+    awaiting_restore(state, all_parts(state).take_while(|_| state.has_had_protection()))
 }
 
 fn awaiting_restore<'a>(
     state: &'a State,
-    parts: impl Iterator<Item = Named<'a>>,
+    parts: impl Iterator<Item = NamedPart<'a>>,
 ) -> impl Iterator<Item = &'a Task> {
-    let restored = parts.map(|part| part.kept).filter(|part| part.restore.is_some());
-    let tasks = restored.flat_map(|part| part.tasks.iter()).filter_map(|id| state.task(*id));
+    let restoring = parts.map(|part| part.record).filter(|part| part.restore.is_some());
+    let tasks = restoring.flat_map(|part| part.tasks.iter()).filter_map(|id| state.task(*id));
     tasks.filter(|task| state.awaits_restore(task))
 }
 
-/// Whether names and the address of its service must not lead other services to the task.
+/// Returns whether the task must be left out of DNS and of its service's load balancer.
 ///
-/// If each member of a database is a service with one replica, the members reach each other by those names and
-/// addresses. They then stay in place, and the worker's filter alone keeps clients away.
+/// If each member of a database is a service with one replica, the members reach each other through these names and
+/// addresses. Such a task is not hidden, and only the worker's firewall rules keep clients away.
 pub fn is_hidden(state: &State, task: &Task) -> bool {
     let is_only_replica = || {
         let mode = state.service(task.service).map(|service| service.spec.mode);
-        mode == Some(Mode::Replicated { replicas: 1 })
+        mode == Some(ServiceMode::Replicated { replicas: 1 })
     };
     state.awaits_restore(task) && !(is_only_replica() && state.peer_services(task).next().is_some())
 }
@@ -60,10 +61,12 @@ fn isolated_task(state: &State, task: &Task) -> pb::IsolatedTask {
     }
 }
 
-/// The nodes with an isolated task whose peers may have changed. Every peer has a volume.
-pub(super) fn nodes_with_changed_peers(state: &State, changes: &Changes) -> BTreeSet<NodeId> {
+/// Returns the nodes with an isolated task whose peers may have changed. Every peer has a volume.
+pub(super) fn nodes_with_changed_peers(state: &State, changes: &StateDiff) -> BTreeSet<NodeId> {
     let mut changed = changes.tasks.iter().filter_map(|change| state.task(change.task));
-    if changes.services.is_empty() && !changed.any(|it| state.parts_of_task(it).next().is_some()) {
+    if changes.services.is_empty()
+        && !changed.any(|task| state.parts_of_task(task).next().is_some())
+    {
         return BTreeSet::new();
     }
     tasks_awaiting_restore(state).filter_map(|task| task.node).collect()

@@ -1,22 +1,22 @@
-//! What a worker says of second copies, snapshots, backups and restores, as changes of the state. Only news from the node
-//! that has the work counts: workers repeat themselves.
+//! Converts a worker's report on second copies, snapshots, backups and restores into state changes. Workers resend
+//! their reports, so only new information from the node that owns the work is recorded.
 
-use cluster_model::volume::backups::Backup;
+use cluster_model::volume::backups::BackupRecord;
 use cluster_model::volume::change::{DataChange, PartChange};
 use cluster_model::volume::copies::{CopyState, SecondCopy};
-use cluster_model::volume::restoring::Snapshot;
+use cluster_model::volume::restore::PartSnapshot;
 use cluster_model::{NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
 
 use super::NodeVolumes;
-use super::protection::Named;
+use super::protection::NamedPart;
 
-/// Of a worker's words in the state.
-const TEXT_MAX: usize = 500;
-/// Of a part in the state; volumes keep fewer.
-const SNAPSHOTS_MAX: usize = 32;
+/// Maximum number of characters of a worker's message that are stored in the state.
+const MAX_TEXT_CHARS: usize = 500;
+/// Maximum number of snapshots per part in the state. Volumes retain fewer than this.
+const MAX_SNAPSHOTS: usize = 32;
 
-pub(super) fn changes(
+pub(super) fn to_changes(
     state: &State,
     node: NodeId,
     volumes: &NodeVolumes,
@@ -25,85 +25,134 @@ pub(super) fn changes(
 ) -> Vec<DataChange> {
     let mut changes = Vec::new();
     for part in volumes.parts(state).take_while(|_| state.has_had_protection()) {
-        let is_home = part.kept.home == node;
-        let shipped = part.kept.replicas().map(|replica| shipped(replica, report, now_ms));
-        let of_home = shipped.chain([snapshots(part, report, now_ms)]);
-        let of_any =
-            [ready(part, node, report), opened(part, node, report), finished(part, node, report)];
-        let news = of_home.filter(|_| is_home).chain(of_any).flatten();
-        changes
-            .extend(news.map(|it| DataChange::of_part(part.name, part.part, part.kept.epoch, it)));
+        let is_home = part.record.home == node;
+        let replication =
+            part.record.replicas().map(|replica| replication_change(replica, report, now_ms));
+        let from_home = replication.chain([snapshots_change(part, report, now_ms)]);
+        let from_any_node = [
+            takeover_change(part, node, report),
+            repository_change(part, node, report),
+            completion_change(part, node, report),
+        ];
+        let updates = from_home.filter(|_| is_home).chain(from_any_node).flatten();
+        changes.extend(updates.map(|change| {
+            DataChange::for_part(part.volume_name, part.part_name, part.record.epoch, change)
+        }));
     }
     changes
 }
 
-fn text(said: &str) -> Option<String> {
-    (!said.is_empty()).then(|| said.chars().take(TEXT_MAX).collect())
+fn bounded_text(message: &str) -> Option<String> {
+    (!message.is_empty()).then(|| message.chars().take(MAX_TEXT_CHARS).collect())
 }
 
-fn shipped(second: &SecondCopy, report: &pb::VolumeReport, now_ms: u64) -> Option<PartChange> {
-    let is_it = |shipped: &&pb::ShippedPart| shipped.ticket == second.ticket;
-    let shipped = report.shipped.iter().find(is_it)?;
-    let state = match shipped.state() {
+fn replication_change(
+    secondary: &SecondCopy,
+    report: &pb::VolumeReport,
+    now_ms: u64,
+) -> Option<PartChange> {
+    let is_match = |status: &&pb::ShippedPart| status.ticket == secondary.ticket;
+    let status = report.shipped.iter().find(is_match)?;
+    let state = match status.state() {
         pb::shipped_part::State::Filling => CopyState::Filling,
         pb::shipped_part::State::Current => CopyState::Current,
         pb::shipped_part::State::Late => {
-            let is_known = shipped.age_ms > 0;
-            CopyState::Late { as_of_ms: is_known.then(|| now_ms.saturating_sub(shipped.age_ms)) }
+            let is_known = status.age_ms > 0;
+            CopyState::Late { as_of_ms: is_known.then(|| now_ms.saturating_sub(status.age_ms)) }
         }
     };
-    let (trouble, home_failed) = (text(&shipped.trouble), shipped.home_failed);
-    let is_news = (second.state_after(state), &trouble, home_failed)
-        != (second.state, &second.trouble, second.home_failed);
-    is_news.then_some(PartChange::Shipped { ticket: second.ticket, state, trouble, home_failed })
+    let (trouble, home_failed) = (bounded_text(&status.trouble), status.home_failed);
+    let has_changed = (secondary.state_after(state), &trouble, home_failed)
+        != (secondary.state, &secondary.trouble, secondary.home_failed);
+    has_changed.then_some(PartChange::Shipped {
+        ticket: secondary.ticket,
+        state,
+        trouble,
+        home_failed,
+    })
 }
 
-fn snapshots(part: Named<'_>, report: &pb::VolumeReport, now_ms: u64) -> Option<PartChange> {
-    let told = report.snapshots.iter().find(|told| told.copy == part.copy(part.kept.epoch))?;
-    let known = &part.kept.snapshots;
-    let kept = told.snapshots.iter().take(SNAPSHOTS_MAX).filter_map(|told| {
-        known.iter().find(|known| known.number == told.number).cloned().or_else(|| {
-            Some(Snapshot {
-                number: told.number,
-                at_ms: now_ms.saturating_sub(told.age_ms),
-                service: told.service_id.parse().ok()?,
-                of_revision: told.of_revision,
-                before_revision: told.before_revision,
+fn snapshots_change(
+    part: NamedPart<'_>,
+    report: &pb::VolumeReport,
+    now_ms: u64,
+) -> Option<PartChange> {
+    let reported = report
+        .snapshots
+        .iter()
+        .find(|reported| reported.copy == part.copy_at(part.record.epoch))?;
+    let recorded = &part.record.snapshots;
+    let retained = reported.snapshots.iter().take(MAX_SNAPSHOTS).filter_map(|reported| {
+        recorded.iter().find(|recorded| recorded.number == reported.number).cloned().or_else(|| {
+            Some(PartSnapshot {
+                number: reported.number,
+                at_ms: now_ms.saturating_sub(reported.age_ms),
+                service: reported.service_id.parse().ok()?,
+                of_revision: reported.of_revision,
+                before_revision: reported.before_revision,
             })
         })
     });
-    let kept: Vec<Snapshot> = kept.collect();
-    (kept != *known).then_some(PartChange::Snapshots { kept, for_room: told.for_room })
+    let retained: Vec<PartSnapshot> = retained.collect();
+    (retained != *recorded)
+        .then_some(PartChange::Snapshots { kept: retained, for_room: reported.for_room })
 }
 
-fn ready(part: Named<'_>, node: NodeId, report: &pb::VolumeReport) -> Option<PartChange> {
-    let second = part.kept.second.as_ref().filter(|second| second.node == node)?;
-    let order = second.takeover.as_ref().filter(|takeover| !takeover.ready)?.order;
-    // Parts that are taken over together have one order.
-    let is_it = |it: &&pb::ReadyPart| it.takeover == order && it.copy == part.copy(second.epoch);
-    let ready = report.ready.iter().find(is_it)?;
-    Some(PartChange::Ready { order, is_late: ready.late, error: text(&ready.error) })
+fn takeover_change(
+    part: NamedPart<'_>,
+    node: NodeId,
+    report: &pb::VolumeReport,
+) -> Option<PartChange> {
+    let secondary = part.record.second.as_ref().filter(|secondary| secondary.node == node)?;
+    let order = secondary.takeover.as_ref().filter(|takeover| !takeover.ready)?.order;
+    // Parts that are taken over together share one order number, so the copy must match too.
+    let is_match = |ready: &&pb::ReadyPart| {
+        ready.takeover == order && ready.copy == part.copy_at(secondary.epoch)
+    };
+    let ready = report.ready.iter().find(is_match)?;
+    Some(PartChange::Ready { order, is_late: ready.late, error: bounded_text(&ready.error) })
 }
 
-fn opened(part: Named<'_>, node: NodeId, report: &pb::VolumeReport) -> Option<PartChange> {
+fn repository_change(
+    part: NamedPart<'_>,
+    node: NodeId,
+    report: &pb::VolumeReport,
+) -> Option<PartChange> {
     let run =
-        part.kept.backups.run.as_ref().filter(|run| run.node == node && run.awaits_repository)?;
-    let opened = report.finished.iter().find(|it| it.ticket == run.opening_ticket())?;
-    Some(match text(&opened.error) {
+        part.record.backups.run.as_ref().filter(|run| run.node == node && run.awaits_repository)?;
+    let opened = report.finished.iter().find(|work| work.ticket == run.opening_ticket())?;
+    Some(match bounded_text(&opened.error) {
         None => PartChange::RepositoryOpened { ticket: run.ticket },
         error => PartChange::Finished { ticket: run.ticket, error, backup: None },
     })
 }
 
-fn finished(part: Named<'_>, node: NodeId, report: &pb::VolumeReport) -> Option<PartChange> {
-    let run = part.kept.backups.run.iter().filter(|run| run.node == node).map(|run| run.ticket);
-    let restore = part.kept.restore.iter().filter(|it| it.node == Some(node) && !it.set.is_staged);
+fn completion_change(
+    part: NamedPart<'_>,
+    node: NodeId,
+    report: &pb::VolumeReport,
+) -> Option<PartChange> {
+    let run = part.record.backups.run.iter().filter(|run| run.node == node).map(|run| run.ticket);
+    let restore = part
+        .record
+        .restore
+        .iter()
+        .filter(|pending| pending.node == Some(node) && !pending.set.is_staged);
     let mut tickets = run.chain(restore.map(|restore| restore.ticket));
     let finished =
-        tickets.find_map(|ticket| report.finished.iter().find(|it| it.ticket == ticket))?;
-    let backup = finished.backup.as_ref().and_then(|made| {
-        let method = made.method.parse().ok()?;
-        Some(Backup { id: text(&made.id)?, at_ms: 0, bytes: made.bytes, method })
+        tickets.find_map(|ticket| report.finished.iter().find(|work| work.ticket == ticket))?;
+    let backup = finished.backup.as_ref().and_then(|created| {
+        let method = created.method.parse().ok()?;
+        Some(BackupRecord {
+            id: bounded_text(&created.id)?,
+            at_ms: 0,
+            bytes: created.bytes,
+            method,
+        })
     });
-    Some(PartChange::Finished { ticket: finished.ticket, error: text(&finished.error), backup })
+    Some(PartChange::Finished {
+        ticket: finished.ticket,
+        error: bounded_text(&finished.error),
+        backup,
+    })
 }

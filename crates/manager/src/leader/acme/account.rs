@@ -1,104 +1,110 @@
-//! The cluster's account with the ACME server: made with the first order, and again if the server has lost it.
+//! The cluster's ACME account. It is created with the first order, and recreated if the server has lost it.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use cluster_daemon::blocking;
+use cluster_daemon::run_blocking;
 use cluster_model::cluster::Secret;
 use cluster_model::ingress::AcmeBinding;
-use cluster_model::ingress::certificates::{Account as Stored, CertificateChange};
-use cluster_planner::acme::Outcome;
+use cluster_model::ingress::certificates::{AcmeAccount as Stored, CertificateChange};
+use cluster_planner::acme::AcmeJobOutcome;
 use instant_acme::{Account, ExternalAccountKey, NewAccount};
 use tokio::sync::Mutex;
 
-use super::failure::Failure;
-use super::host::{Host, Interrupted};
-use super::http::{self, Http};
+use super::error::AcmeError;
+use super::host::{HostJob, JobInterrupted};
+use super::http::{self, AcmeHttpClient};
 
-const KEY_BYTES_MAX: usize = 1024;
+const MAX_BINDING_KEY_BYTES: usize = 1024;
 
-/// What the jobs of one leader share.
+/// The HTTP client and the account creation lock that the jobs of one leader share.
 #[derive(Default)]
-pub struct Accounts {
-    /// With the setting `ca_pem` that it was made for.
+pub struct AccountManager {
+    /// The cached client, with the `ca_pem` setting that it was built for.
     client: Mutex<Option<(String, reqwest::Client)>>,
-    /// Orders that begin together make one account.
-    creating: Mutex<()>,
+    /// Ensures that concurrent orders create only one account.
+    creation_lock: Mutex<()>,
 }
 
-impl Accounts {
-    pub async fn http(&self, host: &Host) -> Result<Http, Failure> {
+impl AccountManager {
+    pub async fn http_client(&self, host: &HostJob) -> Result<AcmeHttpClient, AcmeError> {
         let ca_pem = &host.settings().ca_pem;
-        let mut known = self.client.lock().await;
-        if let Some((_, client)) = known.as_ref().filter(|(made_for, _)| made_for == ca_pem) {
-            return Ok(Http::new(client.clone()));
+        let mut cached = self.client.lock().await;
+        if let Some((_, client)) = cached.as_ref().filter(|(built_for, _)| built_for == ca_pem) {
+            return Ok(AcmeHttpClient::new(client.clone()));
         }
         let trusted = ca_pem.clone();
-        let client = blocking(move || http::client(&trusted)).await.map_err(|_| Interrupted)?;
-        let client = client.map_err(|error| Failure::Settings(format!("--acme-ca: {error:#}")))?;
-        *known = Some((ca_pem.clone(), client.clone()));
-        Ok(Http::new(client))
+        let client =
+            run_blocking(move || http::build_client(&trusted)).await.map_err(|_| JobInterrupted)?;
+        let client =
+            client.map_err(|error| AcmeError::Settings(format!("--acme-ca: {error:#}")))?;
+        *cached = Some((ca_pem.clone(), client.clone()));
+        Ok(AcmeHttpClient::new(client))
     }
 
-    /// Reads the directory each time: its URLs and profiles change.
-    pub async fn open(&self, host: &Host, http: &Http) -> Result<Account, Failure> {
-        let creating = self.creating.lock().await;
-        let stored = stored(host);
+    /// Loads the account, or creates it if needed. Fetches the ACME directory each time, because its URLs and profiles
+    /// change.
+    pub async fn open(&self, host: &HostJob, http: &AcmeHttpClient) -> Result<Account, AcmeError> {
+        let guard = self.creation_lock.lock().await;
+        let stored = stored_account(host);
         let binding = host.settings().binding.as_ref();
-        // Users remove a binding that has been used; only another one means another account.
-        let fits = |it: &&Stored| {
-            binding.is_none_or(|new| Some(&new.key_id) == it.binding_key_id.as_ref())
+        // Users remove an external account binding after it was used, so only a different binding requires a new
+        // account.
+        let matches_binding = |account: &&Stored| {
+            binding.is_none_or(|new| Some(&new.key_id) == account.binding_key_id.as_ref())
         };
-        let Some(known) = stored.as_ref().filter(fits) else {
+        let Some(existing) = stored.as_ref().filter(matches_binding) else {
             return create(host, http, stored.map(|before| before.url)).await;
         };
-        drop(creating);
-        load(known, http).await
+        drop(guard);
+        load(existing, http).await
     }
 
-    pub async fn forget(&self, host: &Host, url: &str) {
+    pub async fn discard(&self, host: &HostJob, url: &str) {
         let directory = host.settings().directory_url().to_owned();
         tracing::info!(directory, "the ACME server no longer accepts the account");
         let before = Some(url.to_owned());
-        // Refused when another job has noticed it first.
+        // The proposal is refused if another job has already discarded the account.
         let _ =
             host.propose(CertificateChange::SetAccount { directory, before, account: None }).await;
     }
 
-    pub async fn update_contact(&self, host: &Host) -> Result<Outcome, Interrupted> {
-        let known = stored(host).ok_or(Interrupted)?;
+    pub async fn update_contact(&self, host: &HostJob) -> Result<AcmeJobOutcome, JobInterrupted> {
+        let existing = stored_account(host).ok_or(JobInterrupted)?;
         let email = host.settings().email.clone();
         let update = async {
-            let account = load(&known, &self.http(host).await?).await?;
+            let account = load(&existing, &self.http_client(host).await?).await?;
             let contact = contact(&email);
-            Ok::<_, Failure>(account.update_contacts(contact.as_deref().as_slice()).await?)
+            Ok::<_, AcmeError>(account.update_contacts(contact.as_deref().as_slice()).await?)
         };
         match update.await {
             Ok(()) => {
-                let (directory, before) = (known.directory.clone(), Some(known.url.clone()));
+                let (directory, before) = (existing.directory.clone(), Some(existing.url.clone()));
                 // A user may have rotated the key meanwhile.
-                let latest = stored(host).filter(|it| it.url == known.url).ok_or(Interrupted)?;
+                let latest = stored_account(host)
+                    .filter(|current| current.url == existing.url)
+                    .ok_or(JobInterrupted)?;
                 let account = Some(Stored { email, ..latest });
                 host.propose(CertificateChange::SetAccount { directory, before, account }).await?;
             }
-            Err(failure) if failure.is_bad_nonce() => return Err(Interrupted),
-            Err(failure) if failure.is_account_gone() => self.forget(host, &known.url).await,
+            Err(failure) if failure.is_bad_nonce() => return Err(JobInterrupted),
+            Err(failure) if failure.is_account_gone() => self.discard(host, &existing.url).await,
             Err(failure) => {
-                let reason = failure.text(&known.directory);
-                tracing::warn!(reason, "the ACME server does not have the new mail address");
-                return Ok(Outcome::CaRefuses);
+                let reason = failure.user_message(&existing.directory);
+                tracing::warn!(reason, "failed to update the ACME account's mail address");
+                return Ok(AcmeJobOutcome::CaFailed);
             }
         }
-        Ok(Outcome::Done)
+        Ok(AcmeJobOutcome::Done)
     }
 }
 
-/// As of now: another job may have made it.
-pub fn stored(host: &Host) -> Option<Stored> {
+/// Returns the stored account from the latest state, because another job may have created it.
+pub fn stored_account(host: &HostJob) -> Option<Stored> {
     let state = host.context.raft.view().state;
     state.certificates().account(host.settings().directory_url()).cloned()
 }
 
-pub async fn load(stored: &Stored, http: &Http) -> Result<Account, Failure> {
+pub async fn load(stored: &Stored, http: &AcmeHttpClient) -> Result<Account, AcmeError> {
     let key = hex::decode(stored.key.expose()).map_err(|_| instant_acme::Error::KeyRejected)?;
     let builder = Account::builder_with_http(Box::new(http.clone()));
     Ok(builder.from_parts(stored.url.clone(), key.into(), stored.directory.clone()).await?)
@@ -108,8 +114,12 @@ fn contact(email: &str) -> Option<String> {
     (!email.is_empty()).then(|| format!("mailto:{email}"))
 }
 
-async fn create(host: &Host, http: &Http, before: Option<String>) -> Result<Account, Failure> {
-    host.check()?;
+async fn create(
+    host: &HostJob,
+    http: &AcmeHttpClient,
+    before: Option<String>,
+) -> Result<Account, AcmeError> {
+    host.ensure_current()?;
     let settings = host.settings();
     let directory = settings.directory_url().to_owned();
     let contact = contact(&settings.email);
@@ -122,9 +132,9 @@ async fn create(host: &Host, http: &Http, before: Option<String>) -> Result<Acco
     let binding = settings.binding.as_ref().map(external_key).transpose()?;
     let builder = Account::builder_with_http(Box::new(http.clone()));
     let created = builder.create(&new, directory.clone(), binding.as_ref()).await;
-    let (account, credentials) = created.map_err(|error| match Failure::from(error) {
-        failure if failure.is_temporary(http.last()) => failure,
-        failure => Failure::Settings(format!("no account: {}", failure.text(&directory))),
+    let (account, credentials) = created.map_err(|error| match AcmeError::from(error) {
+        failure if failure.is_temporary(http.last_response()) => failure,
+        failure => AcmeError::Settings(format!("no account: {}", failure.user_message(&directory))),
     })?;
     let stored = Stored {
         directory: directory.clone(),
@@ -139,15 +149,18 @@ async fn create(host: &Host, http: &Http, before: Option<String>) -> Result<Acco
     Ok(account)
 }
 
-fn external_key(binding: &AcmeBinding) -> Result<ExternalAccountKey, Failure> {
-    let key = binding_key(binding.hmac_key.expose());
+fn external_key(binding: &AcmeBinding) -> Result<ExternalAccountKey, AcmeError> {
+    let key = decode_binding_key(binding.hmac_key.expose());
     let key =
-        key.ok_or_else(|| Failure::Settings("the key of --acme-eab is damaged".to_owned()))?;
+        key.ok_or_else(|| AcmeError::Settings("the key of --acme-eab is damaged".to_owned()))?;
     Ok(ExternalAccountKey::new(binding.key_id.clone(), &key))
 }
 
-/// The bytes of an HMAC key. Some CAs hand it out with padding, or in the other alphabet.
-pub fn binding_key(text: &str) -> Option<Vec<u8>> {
+/// Decodes an HMAC key. Some CAs issue it with padding, or in the standard instead of the URL-safe base64 alphabet.
+pub fn decode_binding_key(text: &str) -> Option<Vec<u8>> {
     let text = text.trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
-    BASE64_URL_SAFE_NO_PAD.decode(text).ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()))
+    BASE64_URL_SAFE_NO_PAD
+        .decode(text)
+        .ok()
+        .filter(|key| (1..=MAX_BINDING_KEY_BYTES).contains(&key.len()))
 }

@@ -1,31 +1,34 @@
-//! A job's hold on one host: it reads from one view, and writes only while nobody else has.
+//! The context of an ACME job for one host name. The job reads from one view of the state, and its writes succeed only
+//! if the host's issuance was not modified concurrently.
 
 use std::time::Duration;
 
 use cluster_model::ingress::AcmeSettings;
-use cluster_model::ingress::certificates::{CertificateChange, HostStep, Issuance, IssuanceStep};
-use cluster_model::{Command, Reply, State};
+use cluster_model::ingress::certificates::{
+    CertificateChange, IssuanceState, IssuanceStep, IssuanceUpdate,
+};
+use cluster_model::{ApplyReply, Command, State};
 
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-/// One slow worker does not hold up a certificate.
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for all workers to receive a challenge, so that one slow worker does not block a certificate.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The state changed under a job, or could not be written. The planner decides anew.
+/// The state changed while a job was running, or could not be written. The planner then plans again.
 #[derive(Debug)]
-pub struct Interrupted;
+pub struct JobInterrupted;
 
-pub struct Host {
-    pub context: Context,
+pub struct HostJob {
+    pub context: ManagerContext,
     /// The view in which the job was planned.
     pub state: State,
     pub name: String,
-    /// With this job's own steps.
-    pub issuance: Issuance,
+    /// The host's issuance, including the steps that this job has committed.
+    pub issuance: IssuanceState,
 }
 
-impl Host {
-    pub fn new(context: &Context, state: &State, name: String) -> Self {
+impl HostJob {
+    pub fn new(context: &ManagerContext, state: &State, name: String) -> Self {
         let issuance = state.certificates().issuance(&name).cloned().unwrap_or_default();
         Self { context: context.clone(), state: state.clone(), name, issuance }
     }
@@ -38,40 +41,44 @@ impl Host {
         self.context.clock.date_ms()
     }
 
-    pub async fn propose(&self, change: CertificateChange) -> Result<(u64, Reply), Interrupted> {
+    pub async fn propose(
+        &self,
+        change: CertificateChange,
+    ) -> Result<(u64, ApplyReply), JobInterrupted> {
         self.context.propose(Command::ChangeCertificates(change)).await.map_err(|failure| {
-            tracing::debug!(host = self.name, reason = %failure, "a step is not stored");
-            Interrupted
+            tracing::debug!(host = self.name, reason = %failure, "failed to store a certificate change");
+            JobInterrupted
         })
     }
 
-    pub async fn commit(&mut self, step: IssuanceStep) -> Result<(), Interrupted> {
-        let step = HostStep { host: self.name.clone(), version: self.issuance.version, step };
+    pub async fn commit(&mut self, step: IssuanceStep) -> Result<(), JobInterrupted> {
+        let step = IssuanceUpdate { host: self.name.clone(), version: self.issuance.version, step };
         let (index, reply) = self.propose(CertificateChange::Advance(vec![step])).await?;
         let state = self.context.raft.view().state;
         self.issuance = state.certificates().issuance(&self.name).cloned().unwrap_or_default();
         let is_ours = self.issuance.version <= index;
-        (is_ours && matches!(reply, Reply::Counted { taken: 1, .. }))
+        (is_ours && matches!(reply, ApplyReply::Counted { taken: 1, .. }))
             .then_some(())
-            .ok_or(Interrupted)
+            .ok_or(JobInterrupted)
     }
 
-    /// Whether going on still makes sense.
-    pub fn check(&self) -> Result<(), Interrupted> {
+    /// Fails if the job is obsolete: the issuance or the settings have changed, or the host has no route any more.
+    pub fn ensure_current(&self) -> Result<(), JobInterrupted> {
         let state = self.context.raft.view().state;
-        let version = state.certificates().issuance(&self.name).map_or(0, |it| it.version);
+        let version =
+            state.certificates().issuance(&self.name).map_or(0, |issuance| issuance.version);
         let is_same = version == self.issuance.version
             && &state.ingress_settings().acme == self.settings()
             && state.routes_of_host(&self.name).next().is_some();
-        is_same.then_some(()).ok_or(Interrupted)
+        is_same.then_some(()).ok_or(JobInterrupted)
     }
 
-    /// Until all live workers answer the challenges that are stored now.
+    /// Waits until all live workers serve the challenges that are stored now, or until the timeout.
     pub async fn wait_for_workers(&self) {
         let version = self.context.raft.view().state.endpoints_version();
-        let mut followed = self.context.dispatch.endpoints.watch_withdrawn();
-        let all_follow = followed.wait_for(|followed| *followed >= version);
-        if tokio::time::timeout(FOLLOWED_WITHIN, all_follow).await.is_err() {
+        let mut acked = self.context.dispatch.endpoints.watch_withdrawn();
+        let all_acked = acked.wait_for(|acked| *acked >= version);
+        if tokio::time::timeout(PROPAGATION_TIMEOUT, all_acked).await.is_err() {
             tracing::debug!(host = self.name, version, "not all workers have the challenge");
         }
     }

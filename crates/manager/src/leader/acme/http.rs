@@ -1,4 +1,4 @@
-//! HTTPS to the ACME server, with bounds, through the proxy that `HTTPS_PROXY` and `NO_PROXY` name.
+//! The HTTPS client for the ACME server. It limits time and response size, and honours `HTTPS_PROXY` and `NO_PROXY`.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -11,94 +11,99 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 
-use super::failure::detail;
-use crate::leader::https::{body, builder, cause, retry_after, roots};
+use super::error::problem_detail;
+use crate::leader::https::{client_builder, load_roots, parse_retry_after, read_body, root_cause};
 
-const AGENT: &str = concat!("cluster-manager/", env!("CARGO_PKG_VERSION"), " instant-acme");
-/// Some CAs sign while the request to finalize waits.
+const USER_AGENT_VALUE: &str =
+    concat!("cluster-manager/", env!("CARGO_PKG_VERSION"), " instant-acme");
+/// This is long because some CAs sign the certificate before they respond to the finalize request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
-const ANSWER_BYTES_MAX: usize = 256 * 1024;
-/// What an answer without `Retry-After` counts as.
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
+/// The value that is assumed for a response without `Retry-After`.
 const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(12 * 3600);
 
-/// No answer came, or only that the server is away.
+/// The server sent no usable response, or reported that it is unavailable.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Unreachable(pub String);
+pub struct UnreachableError(pub String);
 
-/// What the library does not pass on of an answer.
+/// The parts of a response that the ACME library does not expose.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Answer {
+pub struct ResponseInfo {
     pub status: StatusCode,
     pub retry_after: Option<Duration>,
 }
 
-/// Of one job; clones share the last answer.
+/// The HTTP client of one job. Clones share the record of the last response.
 #[derive(Clone)]
-pub struct Http {
+pub struct AcmeHttpClient {
     client: reqwest::Client,
-    last: Arc<Mutex<Answer>>,
+    last_response: Arc<Mutex<ResponseInfo>>,
 }
 
-/// Trusts the machine's CAs and these. Blocking.
-pub fn client(ca_pem: &str) -> anyhow::Result<reqwest::Client> {
-    Ok(builder(roots(ca_pem)?)?
-        .user_agent(AGENT)
+/// Builds a client that trusts the system's CAs and the CAs in `ca_pem`. This function blocks.
+pub fn build_client(ca_pem: &str) -> anyhow::Result<reqwest::Client> {
+    Ok(client_builder(load_roots(ca_pem)?)?
+        .user_agent(USER_AGENT_VALUE)
         .https_only(true)
         .timeout(REQUEST_TIMEOUT)
         .build()?)
 }
 
-impl Http {
+impl AcmeHttpClient {
     pub fn new(client: reqwest::Client) -> Self {
-        Self { client, last: Arc::default() }
+        Self { client, last_response: Arc::default() }
     }
 
-    pub fn last(&self) -> Answer {
-        *lock(&self.last)
+    pub fn last_response(&self) -> ResponseInfo {
+        *lock(&self.last_response)
     }
 
     async fn exchange(
         self,
         request: Request<BodyWrapper<Bytes>>,
-    ) -> Result<BytesResponse, Unreachable> {
-        let failed = |error: reqwest::Error| Unreachable(cause(&error));
-        *lock(&self.last) = Answer::default();
-        let (mut head, sent) = request.into_parts();
-        let Ok(sent) = sent.collect().await;
+    ) -> Result<BytesResponse, UnreachableError> {
+        let failed = |error: reqwest::Error| UnreachableError(root_cause(&error));
+        *lock(&self.last_response) = ResponseInfo::default();
+        let (mut head, request_body) = request.into_parts();
+        let Ok(request_body) = request_body.collect().await;
         head.headers.remove(USER_AGENT);
         let is_post = head.method == Method::POST;
         let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers);
-        let response = request.body(sent.to_bytes()).send().await.map_err(failed)?;
+        let response = request.body(request_body.to_bytes()).send().await.map_err(failed)?;
         let (status, mut headers) = (response.status(), response.headers().clone());
         let retry_after =
-            headers.get(RETRY_AFTER).and_then(|it| retry_after(it, SystemTime::now()));
-        *lock(&self.last) = Answer { status, retry_after };
-        // The library needs the header with renewal information, and adds any number in it to the time.
+            headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value, SystemTime::now()));
+        *lock(&self.last_response) = ResponseInfo { status, retry_after };
+        // The library requires this header on renewal information, and adds its value to the current time unchecked.
         headers.insert(RETRY_AFTER, retry_after.unwrap_or(RETRY_AFTER_DEFAULT).as_secs().into());
-        let mut body = body(response, ANSWER_BYTES_MAX).await.map_err(failed)?;
+        let mut body = read_body(response, MAX_RESPONSE_BYTES).await.map_err(failed)?;
         if status.is_redirection() {
-            return Err(Unreachable(format!("it redirects ({status}); give the final URL")));
+            return Err(UnreachableError(format!("it redirects ({status}); give the final URL")));
         }
-        let problem = body.as_ref().and_then(|it| serde_json::from_slice::<Problem>(it).ok());
-        // For the directory and nonces the library reads no problem, so maintenance would look like a wrong URL.
+        let problem = body.as_ref().and_then(|bytes| serde_json::from_slice::<Problem>(bytes).ok());
+        // The library parses no problem document for directory and nonce requests, so maintenance would look like a
+        // wrong URL.
         if !is_post && (status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS) {
-            let why = problem.map(|it| format!(": {}", detail(&it))).unwrap_or_default();
-            return Err(Unreachable(format!("HTTP {status}{why}")));
+            let reason = problem
+                .map(|document| format!(": {}", problem_detail(&document)))
+                .unwrap_or_default();
+            return Err(UnreachableError(format!("HTTP {status}{reason}")));
         }
-        // Proxies and load balancers answer in HTML.
+        // Proxies and load balancers send their errors as HTML.
         if !status.is_success() && problem.is_none() {
             body =
                 Some(serde_json::json!({ "detail": format!("HTTP {status}") }).to_string().into());
         }
-        let body = body.ok_or_else(|| Unreachable("its answer is larger than 256 KiB".into()))?;
+        let body =
+            body.ok_or_else(|| UnreachableError("its answer is larger than 256 KiB".into()))?;
         let (mut parts, ()) = Response::new(()).into_parts();
         (parts.status, parts.headers) = (status, headers);
         Ok(BytesResponse { parts, body: Box::new(Bytes::from(body)) })
     }
 }
 
-impl HttpClient for Http {
+impl HttpClient for AcmeHttpClient {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,

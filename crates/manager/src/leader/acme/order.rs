@@ -1,93 +1,110 @@
-//! One order, from its beginning or from where it was left, to a certificate or a failure (RFC 8555, section 7.4).
+//! Starts or resumes one ACME order, and drives it to a certificate or a failure (RFC 8555, section 7.4).
 //!
-//! The CA's view of the order decides each step, so repeating one does no harm. The order and its key are stored
-//! before anything is done with them, and a challenge before the CA is asked to check it.
+//! The order's status at the CA decides each step, so steps are safe to repeat. The order and its key are stored before
+//! they are used, and a challenge is stored before the CA is asked to validate it.
 
 use std::time::Duration;
 
 use cluster_identity::SecretPem;
-use cluster_identity::routes::{Chain, new_key, signing_request};
+use cluster_identity::routes::{CertificateChain, new_key, signing_request};
 use cluster_model::cluster::Secret;
-use cluster_model::ingress::certificates::{Challenge, IssuanceStep, Order as Stored, Source};
-use cluster_planner::acme::{Outcome, failed_order};
+use cluster_model::ingress::certificates::{
+    AcmeChallenge, AcmeOrder as Stored, CertificateSource, IssuanceStep,
+};
+use cluster_planner::acme::{AcmeJobOutcome, failed_order};
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewOrder,
     Order, OrderStatus,
 };
 use tokio::time::{Instant, sleep};
 
-use super::account::Accounts;
-use super::failure::{Failure, detail};
-use super::host::{Host, Interrupted};
-use super::http::{Answer, Http};
-use super::{look_up, renewal};
+use super::account::AccountManager;
+use super::error::{AcmeError, problem_detail};
+use super::host::{HostJob, JobInterrupted};
+use super::http::{AcmeHttpClient, ResponseInfo};
+use super::{dns_check, renewal};
 use crate::route_ca;
 
-/// Then the order is left for the next try, and another host gets its place.
-const PATIENCE: Duration = Duration::from_secs(180);
-const FIRST_POLL: Duration = Duration::from_millis(250);
-const POLL_MAX: Duration = Duration::from_secs(5);
-/// A `Retry-After` of an order under way counts up to this: the name may have no certificate meanwhile.
-const ASKED_POLL_MAX: Duration = Duration::from_secs(30);
-/// A CA may refuse any nonce.
-const BAD_NONCES_MAX: u32 = 20;
-/// An order that has failed so often is given up, even if each failure seemed temporary. One that is only
-/// slow is kept until the CA ends it.
-const TRIES_OF_AN_ORDER: u32 = 4;
-const TOKEN_BYTES_MAX: usize = 256;
-const URL_BYTES_MAX: usize = 2048;
+/// After this time the order is left for the next attempt, so that another host's job can run.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Upper limit for `Retry-After` while an order is in progress, because the name may have no certificate in the
+/// meantime.
+const MAX_POLL_RETRY_AFTER: Duration = Duration::from_secs(30);
+/// Maximum number of retries after `badNonce`. A CA may reject any nonce.
+const MAX_BAD_NONCES: u32 = 20;
+/// An order is abandoned after this many failures, even if each seemed temporary. An order that is only slow is kept
+/// until the CA ends it.
+const MAX_ORDER_ATTEMPTS: u32 = 4;
+const MAX_TOKEN_BYTES: usize = 256;
+const MAX_URL_BYTES: usize = 2048;
 
-pub async fn run(host: &mut Host, accounts: &Accounts) -> Result<Outcome, Interrupted> {
-    let (result, last) = match accounts.http(host).await {
-        Ok(http) => (obtain(host, accounts, &http).await, http.last()),
-        Err(failure) => (Err(failure), Answer::default()),
+pub async fn run(
+    host: &mut HostJob,
+    accounts: &AccountManager,
+) -> Result<AcmeJobOutcome, JobInterrupted> {
+    let (result, response) = match accounts.http_client(host).await {
+        Ok(http) => (obtain(host, accounts, &http).await, http.last_response()),
+        Err(failure) => (Err(failure), ResponseInfo::default()),
     };
     let failure = match result {
-        Ok(()) => return Ok(Outcome::Done),
-        Err(Failure::Interrupted) => return Err(Interrupted),
+        Ok(()) => return Ok(AcmeJobOutcome::Done),
+        Err(AcmeError::Interrupted) => return Err(JobInterrupted),
         Err(failure) => failure,
     };
-    let mut problem = failure.text(host.settings().directory_url());
-    if let Failure::Validation(why) = &failure {
-        let found = look_up::examine(host).await?.doubt();
-        // Let's Encrypt's words when its own check passed, and those from elsewhere did not.
-        let advice = found.as_deref().unwrap_or(match why.contains("secondary validation") {
-            true => "the CA checks from several countries: DNS and port 80 must answer all of them",
-            false => "port 80 of the workers must be open to the CA",
-        });
+    let mut problem = failure.user_message(host.settings().directory_url());
+    if let AcmeError::Validation(message) = &failure {
+        let dns_problem = dns_check::check_host(host).await?.possible_problem();
+        // Let's Encrypt uses this phrase when its primary validation passed and validation from other locations failed.
+        let advice =
+            dns_problem.as_deref().unwrap_or(if message.contains("secondary validation") {
+                "the CA checks from several countries: DNS and port 80 must answer all of them"
+            } else {
+                "port 80 of the workers must be open to the CA"
+            });
         problem = format!("{problem}; {advice}");
     }
-    let (is_temporary, is_slow) = (failure.is_temporary(last), matches!(failure, Failure::Slow));
-    let asked = last.retry_after.filter(|_| is_temporary && !is_slow);
-    let asked_ms = asked.and_then(|wait| u64::try_from(wait.as_millis()).ok());
-    let stored = failed_order(&host.state, &host.name, &problem, asked_ms, host.date_ms());
+    let (is_temporary, is_slow) =
+        (failure.is_temporary(response), matches!(failure, AcmeError::Timeout));
+    let retry_after = response.retry_after.filter(|_| is_temporary && !is_slow);
+    let retry_after_ms = retry_after.and_then(|wait| u64::try_from(wait.as_millis()).ok());
+    let stored = failed_order(&host.state, &host.name, &problem, retry_after_ms, host.date_ms());
     let (keeps_order, reason) =
-        (is_slow || is_temporary && stored.count < TRIES_OF_AN_ORDER, stored.problem.clone());
+        (is_slow || is_temporary && stored.count < MAX_ORDER_ATTEMPTS, stored.problem.clone());
     host.commit(IssuanceStep::Failed { failure: stored, keeps_order }).await?;
-    tracing::warn!(host = host.name, reason, "no certificate was obtained");
-    Ok(if failure.concerns_all(last) { Outcome::CaRefuses } else { Outcome::Done })
+    tracing::warn!(host = host.name, reason, "failed to obtain a certificate");
+    Ok(if failure.affects_all_hosts(response) {
+        AcmeJobOutcome::CaFailed
+    } else {
+        AcmeJobOutcome::Done
+    })
 }
 
-async fn obtain(host: &mut Host, accounts: &Accounts, http: &Http) -> Result<(), Failure> {
+async fn obtain(
+    host: &mut HostJob,
+    accounts: &AccountManager,
+    http: &AcmeHttpClient,
+) -> Result<(), AcmeError> {
     let (mut bad_nonces, mut has_new_account) = (0, false);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + ORDER_TIMEOUT;
     loop {
         let mut account_url = None;
         let attempt = async {
             let account = accounts.open(host, http).await?;
             account_url = Some(account.id().to_owned());
-            let order = match resume(host, &account, http).await? {
+            let order = match resume_order(host, &account, http).await? {
                 Some(order) => order,
-                None => begin(host, &account, http).await?,
+                None => create_order(host, &account, http).await?,
             };
-            finish(host, order, http, deadline).await
+            complete_order(host, order, http, deadline).await
         };
         match (attempt.await, account_url) {
-            (Err(failure), _) if failure.is_bad_nonce() && bad_nonces < BAD_NONCES_MAX => {
+            (Err(failure), _) if failure.is_bad_nonce() && bad_nonces < MAX_BAD_NONCES => {
                 bad_nonces += 1;
             }
             (Err(failure), Some(url)) if failure.is_account_gone() && !has_new_account => {
-                accounts.forget(host, &url).await;
+                accounts.discard(host, &url).await;
                 has_new_account = true;
             }
             (result, _) => return result,
@@ -95,20 +112,29 @@ async fn obtain(host: &mut Host, accounts: &Accounts, http: &Http) -> Result<(),
     }
 }
 
-/// The stored order, unless the settings want another or the CA has forgotten it.
-async fn resume(host: &Host, account: &Account, http: &Http) -> Result<Option<Order>, Failure> {
-    let fits =
-        |it: &&Stored| it.account_url == account.id() && it.profile == host.settings().profile;
-    let Some(stored) = host.issuance.order.as_ref().filter(fits) else { return Ok(None) };
-    match account.order(stored.url.clone()).await.map_err(Failure::from) {
+/// Fetches the stored order. Returns `None` if the settings require a new order or the CA no longer knows it.
+async fn resume_order(
+    host: &HostJob,
+    account: &Account,
+    http: &AcmeHttpClient,
+) -> Result<Option<Order>, AcmeError> {
+    let is_reusable = |order: &&Stored| {
+        order.account_url == account.id() && order.profile == host.settings().profile
+    };
+    let Some(stored) = host.issuance.order.as_ref().filter(is_reusable) else { return Ok(None) };
+    match account.order(stored.url.clone()).await.map_err(AcmeError::from) {
         Ok(order) => Ok(Some(order)),
-        Err(failure) if failure.is_temporary(http.last()) => Err(failure),
+        Err(failure) if failure.is_temporary(http.last_response()) => Err(failure),
         Err(_) => Ok(None),
     }
 }
 
-async fn begin(host: &mut Host, account: &Account, http: &Http) -> Result<Order, Failure> {
-    host.check()?;
+async fn create_order(
+    host: &mut HostJob,
+    account: &Account,
+    http: &AcmeHttpClient,
+) -> Result<Order, AcmeError> {
+    host.ensure_current()?;
     let profile = host.settings().profile.clone();
     check_profile(account, &profile)?;
     let names = [Identifier::Dns(host.name.clone())];
@@ -117,12 +143,12 @@ async fn begin(host: &mut Host, account: &Account, http: &Http) -> Result<Order,
         profile => NewOrder::new(&names).profile(profile),
     };
     let mut order = None;
-    if let Some(old) = renewal::identifier(host) {
-        match account.new_order(&new().replaces(old)).await.map_err(Failure::from) {
+    if let Some(old) = renewal::certificate_id(host) {
+        match account.new_order(&new().replaces(old)).await.map_err(AcmeError::from) {
             Ok(replacing) => order = Some(replacing),
-            Err(failure) if failure.is_temporary(http.last()) => return Err(failure),
-            // The CA does not know the field, or another order or account has the certificate. Without the field the
-            // order only counts against more limits.
+            Err(failure) if failure.is_temporary(http.last_response()) => return Err(failure),
+            // The CA does not support `replaces`, or the certificate belongs to another order or account. Omitting the
+            // field only makes the order count against more rate limits.
             Err(_) => {}
         }
     }
@@ -130,8 +156,8 @@ async fn begin(host: &mut Host, account: &Account, http: &Http) -> Result<Order,
         Some(order) => order,
         None => account.new_order(&new()).await?,
     };
-    if order.url().len() > URL_BYTES_MAX {
-        return Err(Failure::Order("the CA's URL of the order is too long".to_owned()));
+    if order.url().len() > MAX_URL_BYTES {
+        return Err(AcmeError::Order("the CA's URL of the order is too long".to_owned()));
     }
     let stored = Stored {
         url: order.url().to_owned(),
@@ -143,85 +169,91 @@ async fn begin(host: &mut Host, account: &Account, http: &Http) -> Result<Order,
     Ok(order)
 }
 
-/// A CA that knows no profiles would ignore the wish.
-fn check_profile(account: &Account, profile: &str) -> Result<(), Failure> {
+/// Fails if the CA does not offer the profile. A CA without profile support would silently ignore it.
+fn check_profile(account: &Account, profile: &str) -> Result<(), AcmeError> {
     let mut offered: Vec<&str> = account.profiles().map(|offered| offered.name).collect();
     if profile.is_empty() || offered.contains(&profile) {
         return Ok(());
     }
     offered.sort_unstable();
     let offered = if offered.is_empty() { "none".to_owned() } else { offered.join(", ") };
-    Err(Failure::Settings(format!(
+    Err(AcmeError::Settings(format!(
         "the CA has no profile `{profile}` (it offers {offered}); change `cluster update \
          --acme-profile`"
     )))
 }
 
-async fn finish(
-    host: &mut Host,
+async fn complete_order(
+    host: &mut HostJob,
     mut order: Order,
-    http: &Http,
+    http: &AcmeHttpClient,
     deadline: Instant,
-) -> Result<(), Failure> {
-    let key = host.issuance.order.as_ref().ok_or(Interrupted)?.key_pem.expose();
+) -> Result<(), AcmeError> {
+    let key = host.issuance.order.as_ref().ok_or(JobInterrupted)?.key_pem.expose();
     let key = SecretPem::new(key);
-    let (mut is_answered, mut is_finalized, mut pause) = (false, false, FIRST_POLL);
+    let (mut is_answered, mut is_finalized, mut interval) = (false, false, INITIAL_POLL_INTERVAL);
     loop {
         match order.state().status {
             OrderStatus::Pending if !is_answered => {
-                answer_challenge(host, &mut order).await?;
+                respond_to_challenge(host, &mut order).await?;
                 is_answered = true;
             }
             OrderStatus::Ready if !is_finalized => {
-                host.check()?;
+                host.ensure_current()?;
                 order.finalize_csr(&signing_request(&host.name, &key)?).await?;
-                (is_finalized, pause) = (true, FIRST_POLL);
+                (is_finalized, interval) = (true, INITIAL_POLL_INTERVAL);
                 continue;
             }
             OrderStatus::Pending | OrderStatus::Ready | OrderStatus::Processing => {}
             OrderStatus::Valid => break,
-            OrderStatus::Invalid => return Err(why_invalid(&mut order).await?),
+            OrderStatus::Invalid => return Err(fetch_order_error(&mut order).await?),
         }
-        let wait = http.last().retry_after.unwrap_or(pause).clamp(pause, ASKED_POLL_MAX);
+        let wait = http
+            .last_response()
+            .retry_after
+            .unwrap_or(interval)
+            .clamp(interval, MAX_POLL_RETRY_AFTER);
         if Instant::now() + wait > deadline {
-            return Err(Failure::Slow);
+            return Err(AcmeError::Timeout);
         }
         sleep(wait).await;
-        pause = (pause * 2).min(POLL_MAX);
-        host.check()?;
+        interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        host.ensure_current()?;
         order.refresh().await?;
     }
-    let text = order.certificate().await?.ok_or(Failure::Slow)?;
+    let text = order.certificate().await?.ok_or(AcmeError::Timeout)?;
     let at_ms = host.date_ms();
-    let chain = Chain::read(&host.name, &text, key.expose(), at_ms / 1000)?;
-    let until = cluster_identity::date(chain.not_after);
-    let source = Source::Acme { directory: host.settings().directory_url().to_owned() };
-    let certificate = route_ca::stored(chain, source).into();
+    let chain = CertificateChain::parse(&host.name, &text, key.expose(), at_ms / 1000)?;
+    let until = cluster_identity::format_date(chain.not_after);
+    let source = CertificateSource::Acme { directory: host.settings().directory_url().to_owned() };
+    let certificate = route_ca::to_stored_certificate(chain, source).into();
     host.commit(IssuanceStep::Issued { certificate, at_ms }).await?;
     tracing::info!(host = host.name, until, "certificate obtained");
     Ok(())
 }
 
-/// An order for one name has one authorization. The CA may reuse one that is valid, or being checked.
-async fn answer_challenge(host: &mut Host, order: &mut Order) -> Result<(), Failure> {
+/// Responds to the HTTP-01 challenge. An order for one name has one authorization, and the CA may reuse an
+/// authorization that is valid or being validated.
+async fn respond_to_challenge(host: &mut HostJob, order: &mut Order) -> Result<(), AcmeError> {
     let mut authorizations = order.authorizations();
     let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
     match authorization.status {
         AuthorizationStatus::Pending => {}
         AuthorizationStatus::Valid => return Ok(()),
-        // ZeroSSL calls such an order pending, for the three months until it expires.
-        _ => return Err(why_invalid(order).await?),
+        // ZeroSSL reports such an order as pending for three months, until it expires.
+        _ => return Err(fetch_order_error(order).await?),
     }
     let Some(mut offered) = authorization.challenge(ChallengeType::Http01) else {
         let problem = "the CA offers no check by HTTP-01 for this name; upload a certificate";
-        return Err(Failure::Order(problem.to_owned()));
+        return Err(AcmeError::Order(problem.to_owned()));
     };
     let token = offered.token.clone();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-    if !(1..=TOKEN_BYTES_MAX).contains(&token.len()) || !token.chars().all(is_allowed) {
-        return Err(Failure::Order("the CA's token is not in base64url".to_owned()));
+    if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) || !token.chars().all(is_allowed) {
+        return Err(AcmeError::Order("the CA's token is not in base64url".to_owned()));
     }
-    let challenge = Challenge { token, answer: offered.key_authorization().as_str().to_owned() };
+    let challenge =
+        AcmeChallenge { token, answer: offered.key_authorization().as_str().to_owned() };
     if host.context.raft.view().state.certificates().challenge(&host.name) != Some(&challenge) {
         host.commit(IssuanceStep::Challenged(challenge)).await?;
     }
@@ -229,34 +261,35 @@ async fn answer_challenge(host: &mut Host, order: &mut Order) -> Result<(), Fail
         return Ok(());
     }
     host.wait_for_workers().await;
-    host.check()?;
+    host.ensure_current()?;
     match offered.set_ready().await {
-        // Some CAs check at once, and answer with the challenge's error.
-        Err(Error::Api(problem)) if is_about_validation(problem.r#type.as_deref()) => {
-            Err(Failure::Validation(detail(&problem)))
+        // Some CAs validate synchronously, and respond with the challenge's error.
+        Err(Error::Api(problem)) if is_validation_error(problem.r#type.as_deref()) => {
+            Err(AcmeError::Validation(problem_detail(&problem)))
         }
         other => Ok(other?),
     }
 }
 
-fn is_about_validation(kind: Option<&str>) -> bool {
+fn is_validation_error(kind: Option<&str>) -> bool {
     let kinds = [":connection", ":dns", ":incorrectResponse", ":tls"];
-    kind.is_some_and(|kind| kinds.iter().any(|ending| kind.ends_with(ending)))
+    kind.is_some_and(|kind| kinds.iter().any(|suffix| kind.ends_with(suffix)))
 }
 
-/// The reason is with the challenge; the order has one only if finalizing failed.
-async fn why_invalid(order: &mut Order) -> Result<Failure, Failure> {
-    let of_order = order.state().error.as_ref().map(detail);
+/// Fetches the reason why an order is invalid. The reason is on the challenge; the order itself has an error only if
+/// finalization failed.
+async fn fetch_order_error(order: &mut Order) -> Result<AcmeError, AcmeError> {
+    let order_error = order.state().error.as_ref().map(problem_detail);
     let mut authorizations = order.authorizations();
     if let Some(mut authorization) = authorizations.next().await.transpose()? {
         let challenges = &authorization.refresh().await?.challenges;
         if let Some(problem) = challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
             return Ok(match problem.r#type.as_deref() {
                 Some(kind) if kind.ends_with(":caa") => Error::Api(problem.clone()).into(),
-                _ => Failure::Validation(detail(problem)),
+                _ => AcmeError::Validation(problem_detail(problem)),
             });
         }
     }
-    let why = of_order.unwrap_or_else(|| "it gives no reason".to_owned());
-    Ok(Failure::Order(format!("the CA gave the order up: {why}")))
+    let message = order_error.unwrap_or_else(|| "it gives no reason".to_owned());
+    Ok(AcmeError::Order(format!("the CA gave the order up: {message}")))
 }

@@ -1,131 +1,137 @@
-//! The way to one target, whatever its kind.
+//! A common interface for delivering notifications to any kind of alert target.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster_daemon::{blocking, chain};
+use cluster_daemon::{error_chain, run_blocking};
 use cluster_input::quote::{one_line, shortened};
 use cluster_model::State;
-use cluster_model::alerts::{Destination, MailSettings, TargetSpec};
-use cluster_model::secrets::{Content, FileKind};
+use cluster_model::alerts::{AlertDestination, AlertTargetSpec, MailSettings};
+use cluster_model::secrets::{FileContent, FileKind};
 
-use super::Letter;
-use super::mail::Mailer;
-use super::webhook::Webhook;
+use super::Notification;
+use super::mail::MailClient;
+use super::webhook::WebhookClient;
 
 pub use super::mail::check_address;
 pub use super::webhook::{origin, parse_url};
 
-const REASON_CHARS_MAX: usize = 250;
+const MAX_REASON_CHARS: usize = 250;
 
-/// All that a delivery depends on.
+/// All settings and secrets that delivery to one target depends on.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Route {
-    destination: Destination,
-    headers: Option<Content>,
-    /// These two for mail only.
+pub struct DeliveryConfig {
+    destination: AlertDestination,
+    headers: Option<FileContent>,
+    /// This field and `login` are used only for mail.
     mail: MailSettings,
-    login: Option<Content>,
+    login: Option<FileContent>,
 }
 
-impl Route {
-    pub fn of(state: &State, spec: &TargetSpec) -> Self {
-        let is_mail = matches!(spec.destination, Destination::Mail { .. });
+impl DeliveryConfig {
+    pub fn from_spec(state: &State, spec: &AlertTargetSpec) -> Self {
+        let is_mail = matches!(spec.destination, AlertDestination::Mail { .. });
         let mail =
             if is_mail { state.monitoring().alerts.mail.clone() } else { MailSettings::default() };
         let content = |name: &str| {
             let secret = state.file(FileKind::Secret, name)?;
-            secret.contents.get(&secret.newest()).cloned()
+            secret.contents.get(&secret.newest_version()).cloned()
         };
         let (login, headers) =
             (content(&mail.login), spec.header_secret.as_deref().and_then(content));
         Self { destination: spec.destination.clone(), headers, mail, login }
     }
 
-    /// The mail addresses; a webhook has none.
+    /// Returns the mail addresses. A webhook has none.
     pub fn recipients(&self) -> &[String] {
         match &self.destination {
-            Destination::Mail { recipients } => recipients,
-            Destination::Webhook { .. } | Destination::Alive { .. } => &[],
+            AlertDestination::Mail { recipients } => recipients,
+            AlertDestination::Webhook { .. } | AlertDestination::Alive { .. } => &[],
         }
     }
 
-    pub fn is_alive_call(&self) -> bool {
-        matches!(self.destination, Destination::Alive { .. })
+    /// Returns whether the target is a dead man's switch, which receives periodic pings instead of messages.
+    pub fn is_alive_ping(&self) -> bool {
+        matches!(self.destination, AlertDestination::Alive { .. })
     }
 }
 
-/// Why a target has not got a message.
+/// The reason why a message was not delivered to a target.
 #[derive(Debug)]
-pub struct Refused {
-    /// Never with more of a URL than its host.
+pub struct DeliveryError {
+    /// Contains at most the scheme and host of a URL.
     pub reason: String,
     pub retry_after: Option<Duration>,
-    pub scope: RefusalScope,
+    pub scope: DeliveryErrorScope,
 }
 
-/// What a refusal applies to, which decides what else can be sent before it is retried.
+/// The extent of a delivery error, which decides whether other messages can be sent before the retry.
 #[derive(Debug)]
-pub enum RefusalScope {
+pub enum DeliveryErrorScope {
     Target,
     /// The target may accept other messages.
     Message,
-    /// The mail server refused some recipients. Those in neither list were refused temporarily.
+    /// The mail server refused some recipients. Recipients in neither list were refused temporarily.
     Recipients {
         accepted: Vec<String>,
         rejected: Vec<String>,
     },
 }
 
-impl Refused {
+impl DeliveryError {
     pub fn new(reason: &str) -> Self {
-        let reason = shortened(&one_line(reason), REASON_CHARS_MAX);
-        Self { reason, retry_after: None, scope: RefusalScope::Target }
+        let reason = shortened(&one_line(reason), MAX_REASON_CHARS);
+        Self { reason, retry_after: None, scope: DeliveryErrorScope::Target }
     }
 }
 
-/// What to add to `cause` if it is about a server's certificate. `flag` names a CA.
-pub(super) fn certificate_fix(cause: &str, flag: &str) -> String {
+/// Returns a hint to append to `cause` if that is a server certificate error. `flag` is the option that sets a CA.
+pub(super) fn certificate_hint(cause: &str, flag: &str) -> String {
     if cause.contains("UnknownIssuer") {
         format!("; name its CA with `{flag}`")
     } else if cause.contains("CaUsedAsEndEntity") {
-        // As `openssl req -x509` makes them.
+        // `openssl req -x509` creates such certificates.
         format!("; make the certificate with basicConstraints=CA:FALSE, and name it with `{flag}`")
     } else {
         String::new()
     }
 }
 
-pub enum Channel {
-    Webhook(Webhook),
-    Mail(Box<Mailer>),
+pub enum AlertChannel {
+    Webhook(WebhookClient),
+    Mail(Box<MailClient>),
 }
 
-impl Channel {
-    /// Reads the machine's CAs; connects to nobody yet.
-    pub async fn open(route: Route) -> Result<Self, Refused> {
-        let opening = blocking(move || match &route.destination {
-            Destination::Webhook { url, format, ca_pem } => {
-                Webhook::new(url.expose(), Some(*format), ca_pem, route.headers.as_ref())
+impl AlertChannel {
+    /// Builds the channel and loads the system's CAs. No connection is opened yet.
+    pub async fn open(config: DeliveryConfig) -> Result<Self, DeliveryError> {
+        let opening = run_blocking(move || match &config.destination {
+            AlertDestination::Webhook { url, format, ca_pem } => {
+                WebhookClient::new(url.expose(), Some(*format), ca_pem, config.headers.as_ref())
                     .map(Self::Webhook)
             }
-            Destination::Alive { url, ca_pem } => {
-                Webhook::new(url.expose(), None, ca_pem, route.headers.as_ref()).map(Self::Webhook)
+            AlertDestination::Alive { url, ca_pem } => {
+                WebhookClient::new(url.expose(), None, ca_pem, config.headers.as_ref())
+                    .map(Self::Webhook)
             }
-            Destination::Mail { recipients } => {
-                let mailer = Mailer::new(&route.mail, route.login.as_ref(), recipients)?;
+            AlertDestination::Mail { recipients } => {
+                let mailer = MailClient::new(&config.mail, config.login.as_ref(), recipients)?;
                 Ok(Self::Mail(Box::new(mailer)))
             }
         });
-        let opened = opening.await.map_err(|error| Refused::new(&error.to_string()))?;
-        opened.map_err(|error| Refused::new(&chain(error.as_ref())))
+        let opened = opening.await.map_err(|error| DeliveryError::new(&error.to_string()))?;
+        opened.map_err(|error| DeliveryError::new(&error_chain(error.as_ref())))
     }
 
-    /// Mail goes to the target's recipients except `skipped`.
-    pub async fn send(&self, letter: &Letter, skipped: &BTreeSet<String>) -> Result<(), Refused> {
+    /// Sends a notification. Mail goes to all of the target's recipients except `skipped`.
+    pub async fn send(
+        &self,
+        notification: &Notification,
+        skipped: &BTreeSet<String>,
+    ) -> Result<(), DeliveryError> {
         match self {
-            Self::Webhook(webhook) => webhook.send(letter).await,
-            Self::Mail(mailer) => mailer.send(letter, skipped).await,
+            Self::Webhook(webhook) => webhook.send(notification).await,
+            Self::Mail(mailer) => mailer.send(notification, skipped).await,
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Messages by mail: plain text, and only over TLS, so a server that offers no STARTTLS gets nothing.
+//! Sends notifications by mail, as plain text and only over TLS. Nothing is sent to a server that offers no STARTTLS.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use cluster_model::alerts::mail::{self, Server};
-use cluster_model::alerts::{MailSettings, Phase};
-use cluster_model::secrets::Content;
-use cluster_model::validate::Invalid;
+use cluster_model::alerts::mail::{self, SmtpServer};
+use cluster_model::alerts::{AlertPhase, MailSettings};
+use cluster_model::secrets::FileContent;
+use cluster_model::validate::ValidationError;
 use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue, MIME_VERSION_1_0};
 use lettre::transport::smtp::Error;
@@ -18,19 +18,19 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, Message};
 use tokio::time::timeout;
 
-use super::channel::{RefusalScope, Refused, certificate_fix};
-use super::{Letter, render};
+use super::channel::{DeliveryError, DeliveryErrorScope, certificate_hint};
+use super::{Notification, render};
 
-/// For the whole exchange. It has about ten round trips, and some servers delay their greeting on purpose.
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// For each of the server's addresses, so that a broken way over IPv6 leaves time for IPv4.
+/// Timeout for the whole SMTP exchange. It has about ten round trips, and some servers delay their greeting on purpose.
+const SMTP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Connection timeout for each of the server's addresses, so that a broken IPv6 route leaves time for IPv4.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// The mail is taken by then, and must not be sent again.
+/// Timeout for `QUIT`. The server has accepted the mail by then, so a timeout must not cause a resend.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// What servers answer to a message that is too large or looks like spam.
-const ABOUT_CONTENT: [u16; 2] = [552, 554];
-/// The server closes the connection, whichever command it answers.
-const CLOSING: u16 = 421;
+/// SMTP reply codes for a message that is too large or looks like spam.
+const CONTENT_REJECTION_CODES: [u16; 2] = [552, 554];
+/// The SMTP reply code with which a server closes the connection, in response to any command.
+const SERVICE_CLOSING_CODE: u16 = 421;
 
 #[derive(Default)]
 struct RecipientReplies {
@@ -38,7 +38,7 @@ struct RecipientReplies {
     errors: Vec<(String, Error)>,
 }
 
-pub struct Mailer {
+pub struct MailClient {
     server: (String, u16),
     tls: TlsParameters,
     starttls: bool,
@@ -47,30 +47,30 @@ pub struct Mailer {
     recipients: Vec<Address>,
 }
 
-pub fn check_address(field: &str, text: &str) -> Result<(), Invalid> {
-    let shown = cluster_input::quote::shown(text);
-    let problem = format!("`{shown}` is not an address such as ops@example.com");
-    text.parse::<Address>().map(drop).map_err(|_| Invalid { field: field.into(), problem })
+pub fn check_address(field: &str, text: &str) -> Result<(), ValidationError> {
+    let quoted = cluster_input::quote::excerpt(text);
+    let problem = format!("`{quoted}` is not an address such as ops@example.com");
+    text.parse::<Address>().map(drop).map_err(|_| ValidationError { field: field.into(), problem })
 }
 
-impl Mailer {
-    /// Blocking.
+impl MailClient {
+    /// Creates the client. This function blocks.
     pub fn new(
         settings: &MailSettings,
-        login: Option<&Content>,
+        login: Option<&FileContent>,
         recipients: &[String],
     ) -> anyhow::Result<Self> {
         let server =
-            Server::parse(&settings.server).map_err(|invalid| anyhow::anyhow!("{invalid}"))?;
+            SmtpServer::parse(&settings.server).map_err(|invalid| anyhow::anyhow!("{invalid}"))?;
         let mut tls = TlsParameters::builder(server.host.to_owned());
         if !settings.ca_pem.is_empty() {
             tls = tls.add_root_certificate(Certificate::from_pem(settings.ca_pem.as_bytes())?);
         }
         let login = (!settings.login.is_empty()).then(|| {
             let (user, password) =
-                login.and_then(|content| mail::login(content.expose())).with_context(|| {
-                    format!("secret `{}` must hold one line USER:PASSWORD", settings.login)
-                })?;
+                login.and_then(|content| mail::parse_login(content.expose())).with_context(
+                    || format!("secret `{}` must hold one line USER:PASSWORD", settings.login),
+                )?;
             anyhow::Ok(Credentials::new(user.into(), password.into()))
         });
         let recipients =
@@ -85,41 +85,54 @@ impl Mailer {
         })
     }
 
-    /// A reply to `RCPT` applies to that recipient alone, so the others get the mail even if this returns an error.
-    pub async fn send(&self, letter: &Letter, skipped: &BTreeSet<String>) -> Result<(), Refused> {
-        let message = self.compose(letter).map_err(|error| Refused::new(&error.to_string()))?;
-        let late = |_| {
-            Refused::new(&format!("the mail server did not answer within {} s", TIMEOUT.as_secs()))
+    /// Sends a notification. A reply to `RCPT` applies to one recipient only, so the other recipients get the mail even
+    /// if this returns an error.
+    pub async fn send(
+        &self,
+        notification: &Notification,
+        skipped: &BTreeSet<String>,
+    ) -> Result<(), DeliveryError> {
+        let message =
+            self.compose(notification).map_err(|error| DeliveryError::new(&error.to_string()))?;
+        let timed_out = |_| {
+            DeliveryError::new(&format!(
+                "the mail server did not answer within {} s",
+                SMTP_TIMEOUT.as_secs()
+            ))
         };
         let exchange = Box::pin(async {
             let mut connection = self.connect().await?;
-            let replies = self.hand_over(&mut connection, &message.formatted(), skipped).await;
+            let replies = self.submit(&mut connection, &message.formatted(), skipped).await;
             Ok::<_, Error>((connection, replies))
         });
-        let exchanged = timeout(TIMEOUT, exchange).await.map_err(late)?;
-        let (mut connection, replies) = exchanged.map_err(|error| refused(&error))?;
+        let exchanged = timeout(SMTP_TIMEOUT, exchange).await.map_err(timed_out)?;
+        let (mut connection, replies) = exchanged.map_err(|error| to_delivery_error(&error))?;
         let _ = timeout(QUIT_TIMEOUT, Box::pin(connection.abort())).await;
-        let RecipientReplies { accepted, mut errors } = replies.map_err(|error| refused(&error))?;
-        // Temporary refusals come first, because they are why the message still waits.
+        let RecipientReplies { accepted, mut errors } =
+            replies.map_err(|error| to_delivery_error(&error))?;
+        // Temporary refusals come first, because they are the reason why the message stays pending.
         errors.sort_by_key(|(_, error)| rejects_recipient(error));
         let Some((_, first)) = errors.first() else { return Ok(()) };
         let names: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
-        let reason = format!("no mail for {}: {}", names.join(", "), refused(first).reason);
+        let reason =
+            format!("no mail for {}: {}", names.join(", "), to_delivery_error(first).reason);
         let permanent = errors.into_iter().filter(|(_, error)| rejects_recipient(error));
         let rejected = permanent.map(|(address, _)| address).collect();
-        Err(Refused {
-            scope: RefusalScope::Recipients { accepted, rejected },
-            ..Refused::new(&reason)
+        Err(DeliveryError {
+            scope: DeliveryErrorScope::Recipients { accepted, rejected },
+            ..DeliveryError::new(&reason)
         })
     }
 
     async fn connect(&self) -> Result<AsyncSmtpConnection, Error> {
-        // Some relays turn away the library's own greeting, which names 127.0.0.1.
+        // Some relays reject the library's default greeting, which names 127.0.0.1.
         let name = ClientId::Domain(self.from.domain().to_owned());
-        let (server, at_once) = (self.server.clone(), (!self.starttls).then(|| self.tls.clone()));
-        let patience = Some(CONNECT_TIMEOUT);
+        let (server, implicit_tls) =
+            (self.server.clone(), (!self.starttls).then(|| self.tls.clone()));
+        let connect_timeout = Some(CONNECT_TIMEOUT);
         let mut connection =
-            AsyncSmtpConnection::connect_tokio1(server, patience, &name, at_once, None).await?;
+            AsyncSmtpConnection::connect_tokio1(server, connect_timeout, &name, implicit_tls, None)
+                .await?;
         if self.starttls {
             connection.starttls(self.tls.clone(), &name).await?;
         }
@@ -129,8 +142,8 @@ impl Mailer {
         Ok(connection)
     }
 
-    /// Addresses and `mail` are ASCII, so no extension is needed.
-    async fn hand_over(
+    /// Runs the mail transaction. The addresses and `mail` are ASCII, so no SMTP extension is needed.
+    async fn submit(
         &self,
         connection: &mut AsyncSmtpConnection,
         mail: &[u8],
@@ -138,10 +151,16 @@ impl Mailer {
     ) -> Result<RecipientReplies, Error> {
         connection.command(Mail::new(Some(self.from.clone()), Vec::new())).await?;
         let mut replies = RecipientReplies::default();
-        for recipient in self.recipients.iter().filter(|it| !skipped.contains(&it.to_string())) {
+        for recipient in
+            self.recipients.iter().filter(|address| !skipped.contains(&address.to_string()))
+        {
             match connection.command(Rcpt::new(recipient.clone(), Vec::new())).await {
                 Ok(_) => replies.accepted.push(recipient.to_string()),
-                Err(error) if error.status().is_some_and(|code| u16::from(code) != CLOSING) => {
+                Err(error)
+                    if error
+                        .status()
+                        .is_some_and(|code| u16::from(code) != SERVICE_CLOSING_CODE) =>
+                {
                     replies.errors.push((recipient.to_string(), error));
                 }
                 Err(error) => return Err(error),
@@ -154,53 +173,55 @@ impl Mailer {
         Ok(replies)
     }
 
-    fn compose(&self, letter: &Letter) -> Result<Message, lettre::error::Error> {
+    fn compose(&self, notification: &Notification) -> Result<Message, lettre::error::Error> {
         let id = |id: &str| format!("<{id}@{}>", self.from.domain());
-        // RFC 3834: nobody's out-of-office reply comes back.
+        // This header suppresses out-of-office replies (RFC 3834).
         let automatic = HeaderValue::new(
             HeaderName::new_from_ascii_str("Auto-Submitted"),
             "auto-generated".into(),
         );
         let mut message = Message::builder()
             .from(Mailbox::new(None, self.from.clone()))
-            .subject(render::subject(letter))
-            .message_id(Some(id(&letter.id)))
+            .subject(render::subject(notification))
+            .message_id(Some(id(&notification.id)))
             .raw_header(automatic)
-            // The library adds it only to mail with parts. Without it, the body's encoding need not be undone.
+            // The library adds this header only to multipart mail. Without it, mail clients need not decode the body.
             .header(MIME_VERSION_1_0)
             .header(ContentType::TEXT_PLAIN);
-        // Mail programs put the messages of one trouble into one thread.
-        if let Some(trouble) = &letter.trouble {
-            message = message.references(id(trouble));
-            if letter.message.phase != Phase::Began {
-                message = message.in_reply_to(id(trouble));
+        // These headers make mail clients group the messages of one alert into a thread.
+        if let Some(alert_id) = &notification.alert_id {
+            message = message.references(id(alert_id));
+            if notification.message.phase != AlertPhase::Began {
+                message = message.in_reply_to(id(alert_id));
             }
         }
         for recipient in &self.recipients {
             message = message.to(Mailbox::new(None, recipient.clone()));
         }
-        message.body(render::plain(letter))
+        message.body(render::plain_text(notification))
     }
 }
 
-fn refused(error: &Error) -> Refused {
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
+fn to_delivery_error(error: &Error) -> DeliveryError {
+    let causes =
+        std::iter::successors(Some(error as &dyn std::error::Error), |outer| outer.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
     let code = error.status().map(u16::from);
     let reason = match code {
         Some(code) => format!("the mail server answered {code} {cause}"),
         None => {
-            let fix = certificate_fix(&cause, "cluster update --mail-ca");
-            format!("no mail was sent: {cause}{fix}")
+            let hint = certificate_hint(&cause, "cluster update --mail-ca");
+            format!("no mail was sent: {cause}{hint}")
         }
     };
-    let is_about_content = code.is_some_and(|code| ABOUT_CONTENT.contains(&code));
-    let scope = if is_about_content { RefusalScope::Message } else { RefusalScope::Target };
-    Refused { scope, ..Refused::new(&reason) }
+    let is_content_error = code.is_some_and(|code| CONTENT_REJECTION_CODES.contains(&code));
+    let scope =
+        if is_content_error { DeliveryErrorScope::Message } else { DeliveryErrorScope::Target };
+    DeliveryError { scope, ..DeliveryError::new(&reason) }
 }
 
-/// Whether a reply to `RCPT` is final. Old servers reply with 552 when a message has too many recipients, and RFC 5321,
-/// section 4.5.3.1.10, asks clients to treat that as temporary.
+/// Returns whether a reply to `RCPT` is a permanent rejection. Old servers reply with 552 when a message has too many
+/// recipients, and RFC 5321, section 4.5.3.1.10, asks clients to treat that as temporary.
 fn rejects_recipient(error: &Error) -> bool {
     error.is_permanent() && error.status().map(u16::from) != Some(552)
 }

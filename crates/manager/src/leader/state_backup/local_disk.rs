@@ -1,18 +1,19 @@
-//! Detects a backup target on the machine's own disk. A share that is not mounted looks exactly like a directory that
-//! was chosen on purpose, so this is a warning, which a marker file turns off.
+//! Detects a backup target on the host's own disk. An unmounted share looks exactly like a directory that was chosen on
+//! purpose, so this is only a warning, which a marker file turns off.
 
 use std::path::Path;
 
 const MARKER: &str = "local-disk-is-intended";
-/// The data directories of managers and workers are in the second one by default.
+/// By default, the data directories of managers and workers are in `/var/lib`.
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/", "/var/lib"];
 
-/// Blocks while a file server hangs.
+/// Returns a warning if the target is on the system disk. This function blocks while a file server hangs.
 pub fn warning(target: &Path) -> Option<String> {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let device = |path: &Path| mounted_device(&mountinfo, &path.canonicalize().ok()?);
-    let own = target.ancestors().find_map(device)?;
-    let is_local = SYSTEM_DIRECTORIES.iter().any(|it| device(Path::new(it)) == Some(own));
+    let target_device = target.ancestors().find_map(device)?;
+    let is_local =
+        SYSTEM_DIRECTORIES.iter().any(|dir| device(Path::new(dir)) == Some(target_device));
     let marker = target.join(MARKER);
     (is_local && !marker.exists()).then(|| {
         format!(
@@ -24,9 +25,10 @@ pub fn warning(target: &Path) -> Option<String> {
     })
 }
 
-/// The device number of the file system that contains `path`. Unlike `st_dev`, it is the same for all subvolumes of btrfs.
+/// Returns the device number of the file system that contains `path`. Unlike `st_dev`, it is the same for all btrfs
+/// subvolumes.
 fn mounted_device<'a>(mountinfo: &'a str, path: &Path) -> Option<&'a str> {
-    // The longest mount point decides, and among equal ones the last.
+    // The longest matching mount point wins, and among equal ones the last.
     mountinfo
         .lines()
         .filter_map(|line| {
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subvolumes_belong_to_the_device_of_their_file_system() {
+    fn subvolumes_share_their_file_systems_device() {
         let mountinfo = "29 1 0:30 /@ / rw - btrfs /dev/vda rw\n\
             30 29 0:30 /@srv /srv rw - btrfs /dev/vda rw\n\
             31 30 0:41 / /srv/my\\040share rw - autofs systemd-1 rw\n\
@@ -54,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unmarked_directory_on_the_system_disk_causes_a_warning() {
+    fn only_unmarked_directory_on_system_disk_warns() {
         let directory = tempfile::tempdir_in("/var/tmp").unwrap();
         assert!(warning(&directory.path().join("not/mounted")).is_some());
         assert!(warning(directory.path()).is_some());

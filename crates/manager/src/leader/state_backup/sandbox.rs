@@ -1,13 +1,13 @@
-//! How the systemd sandbox of the manager's service affects backups to a local path.
+//! Handles the effects of the manager's systemd sandbox on backups to a local path.
 
 use std::path::{Component, Path, PathBuf};
 
 /// `PrivateTmp=` replaces the first two with directories that are deleted when the service stops, and `RemoveIPC=`
 /// deletes the manager's files in the third.
-const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+const TEMPORARY_DIRECTORIES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 
-/// The temporary directory that contains a backup target, if any. Symbolic links are not followed, because they may
-/// differ between machines.
+/// Returns the temporary directory that contains a backup target, if any. Symbolic links are not followed, because they
+/// may differ between hosts.
 pub fn temporary_directory(target: &str) -> Option<&'static str> {
     let mut path = PathBuf::new();
     for component in Path::new(target).components() {
@@ -16,7 +16,7 @@ pub fn temporary_directory(target: &str) -> Option<&'static str> {
             other => path.push(other),
         }
     }
-    TEMPORARY.into_iter().find(|directory| path.starts_with(directory))
+    TEMPORARY_DIRECTORIES.into_iter().find(|directory| path.starts_with(directory))
 }
 
 /// Fails if the resolved target is in a private temporary directory of this process. Admission cannot see symbolic links,
@@ -41,7 +41,8 @@ fn is_private(mountinfo: &str, directory: &str) -> bool {
     })
 }
 
-/// Without the `-`, systemd refuses to start the service while the directory is missing.
+/// Explains how to give the manager write access. Without the `-` in `ReadWritePaths=`, systemd refuses to start the
+/// service while the directory is missing.
 pub fn write_access_advice(directory: &Path) -> String {
     format!(
         "on each manager, give {directory} to the user cluster-manager, add ReadWritePaths=-{directory} to its \

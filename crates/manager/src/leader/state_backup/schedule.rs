@@ -1,47 +1,49 @@
-//! When the state is stored: every hour, and soon after what a recovery would miss most.
+//! Schedules state backups: every hour, and soon after the changes that matter most for a recovery.
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// Between two, on average.
-const PAUSE_MS: u64 = 60_000;
-/// So many may follow each other at once after a quiet time.
-const BURST: u64 = 3;
-/// After failures the pause doubles so often.
-const DOUBLINGS_MAX: u32 = 4;
+/// Minimum average interval between two backups.
+const MIN_INTERVAL_MS: u64 = 60_000;
+/// Number of backups that may run back to back after an idle period.
+const MAX_BURST: u64 = 3;
+/// Maximum number of times that the retry delay doubles after failures.
+const MAX_DOUBLINGS: u32 = 4;
 
-/// Each changes with what it stands for.
+/// Hashes of the parts of the state whose change triggers a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct StateFingerprint {
     /// The target and its credentials.
     pub access: u64,
     /// The newest backups of parts.
     pub backups: u64,
     /// Services, volumes, secrets and configs.
-    pub wishes: u64,
+    pub specs: u64,
 }
 
 #[derive(Default)]
-pub struct Schedule {
-    /// Of the last try. A new leader does not know what the last one stored.
-    tried: Option<Marks>,
-    /// When that began, or failed.
-    at_ms: u64,
+pub struct BackupSchedule {
+    /// The fingerprint of the last attempt. It is `None` on a new leader, which does not know its predecessor's last
+    /// backup.
+    attempted: Option<StateFingerprint>,
+    /// When the last attempt started, or when it failed.
+    attempted_at_ms: u64,
     failures: u32,
-    /// Until then the tries so far would have taken with a pause after each.
-    spent_until_ms: u64,
+    /// State of the rate limiter: the time at which the attempts so far would have ended if each had taken the minimum
+    /// interval.
+    throttled_until_ms: u64,
 }
 
-impl Schedule {
-    /// Whether one is due; it then counts as begun.
-    pub fn begins(&mut self, marks: Marks, now_ms: u64) -> bool {
-        let waited_ms = now_ms.saturating_sub(self.at_ms);
-        let is_due = match self.tried {
-            Some(tried) if tried.access == marks.access => match self.failures {
-                0 if tried.backups != marks.backups => {
-                    self.spent_until_ms <= now_ms + (BURST - 1) * PAUSE_MS
+impl BackupSchedule {
+    /// Returns whether a backup is due, and if so records it as started.
+    pub fn start_if_due(&mut self, fingerprint: StateFingerprint, now_ms: u64) -> bool {
+        let waited_ms = now_ms.saturating_sub(self.attempted_at_ms);
+        let is_due = match self.attempted {
+            Some(attempted) if attempted.access == fingerprint.access => match self.failures {
+                0 if attempted.backups != fingerprint.backups => {
+                    self.throttled_until_ms <= now_ms + (MAX_BURST - 1) * MIN_INTERVAL_MS
                 }
-                0 if tried.wishes != marks.wishes => self.spent_until_ms <= now_ms,
+                0 if attempted.specs != fingerprint.specs => self.throttled_until_ms <= now_ms,
                 0 => waited_ms >= HOUR_MS,
-                failures => waited_ms >= PAUSE_MS << (failures - 1).min(DOUBLINGS_MAX),
+                failures => waited_ms >= MIN_INTERVAL_MS << (failures - 1).min(MAX_DOUBLINGS),
             },
             _ => {
                 *self = Self::default();
@@ -49,16 +51,17 @@ impl Schedule {
             }
         };
         if is_due {
-            (self.tried, self.at_ms) = (Some(marks), now_ms);
-            self.spent_until_ms = self.spent_until_ms.max(now_ms) + PAUSE_MS;
+            (self.attempted, self.attempted_at_ms) = (Some(fingerprint), now_ms);
+            self.throttled_until_ms = self.throttled_until_ms.max(now_ms) + MIN_INTERVAL_MS;
         }
         is_due
     }
 
-    pub fn ended(&mut self, went_well: bool, now_ms: u64) {
-        match went_well {
-            true => self.failures = 0,
-            false => (self.failures, self.at_ms) = (self.failures.saturating_add(1), now_ms),
+    pub fn record_result(&mut self, succeeded: bool, now_ms: u64) {
+        if succeeded {
+            self.failures = 0
+        } else {
+            (self.failures, self.attempted_at_ms) = (self.failures.saturating_add(1), now_ms)
         }
     }
 }
@@ -67,31 +70,48 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// The seconds at which one begins.
-    fn tries(seconds: u64, went_well: bool, marks: impl Fn(u64) -> Marks) -> Vec<u64> {
-        let mut schedule = Schedule::default();
-        let begins = |second: &u64| {
-            let begins = schedule.begins(marks(*second), second * 1000);
-            if begins {
-                schedule.ended(went_well, second * 1000);
+    /// Simulates the schedule, and returns the seconds at which a backup starts.
+    fn start_times(
+        seconds: u64,
+        succeeded: bool,
+        fingerprint: impl Fn(u64) -> StateFingerprint,
+    ) -> Vec<u64> {
+        let mut schedule = BackupSchedule::default();
+        let starts = |second: &u64| {
+            let starts = schedule.start_if_due(fingerprint(*second), second * 1000);
+            if starts {
+                schedule.record_result(succeeded, second * 1000);
             }
-            begins
+            starts
         };
-        (0..seconds).filter(begins).collect()
+        (0..seconds).filter(starts).collect()
     }
 
     #[test]
-    fn it_is_stored_hourly_and_after_changes_about_once_a_minute() {
-        let same = Marks::default();
-        assert_eq!(tries(7201, true, |_| same), [0, 3600, 7200]);
-        assert_eq!(tries(200, true, |backups| Marks { backups, ..same }), [0, 1, 2, 60, 120, 180]);
-        assert_eq!(tries(200, true, |wishes| Marks { wishes, ..same }), [0, 60, 120, 180]);
-        assert_eq!(tries(200, true, |second| Marks { backups: second / 110, ..same }), [0, 110]);
+    fn backup_runs_hourly_and_rate_limited_after_changes() {
+        let same = StateFingerprint::default();
+        assert_eq!(start_times(7201, true, |_| same), [0, 3600, 7200]);
+        assert_eq!(
+            start_times(200, true, |backups| StateFingerprint { backups, ..same }),
+            [0, 1, 2, 60, 120, 180]
+        );
+        assert_eq!(
+            start_times(200, true, |specs| StateFingerprint { specs, ..same }),
+            [0, 60, 120, 180]
+        );
+        assert_eq!(
+            start_times(200, true, |second| StateFingerprint { backups: second / 110, ..same }),
+            [0, 110]
+        );
     }
 
     #[test]
-    fn failures_are_tried_ever_later_but_at_once_with_other_credentials() {
-        let marks = |second| Marks { access: second / 3000, backups: second, wishes: 0 };
-        assert_eq!(tries(3100, false, marks), [0, 60, 180, 420, 900, 1860, 2820, 3000, 3060]);
+    fn failures_back_off_until_credentials_change() {
+        let fingerprint =
+            |second| StateFingerprint { access: second / 3000, backups: second, specs: 0 };
+        assert_eq!(
+            start_times(3100, false, fingerprint),
+            [0, 60, 180, 420, 900, 1860, 2820, 3000, 3060]
+        );
     }
 }

@@ -1,38 +1,41 @@
-//! Writes the state to its repository, and applies the retention.
+//! Writes the state to its repository, and applies the retention policy.
 
-use cluster_daemon::chain;
-use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
+use cluster_daemon::error_chain;
+use cluster_restic::{
+    ResticError, ResticRepository, ResticSnapshot, SnapshotLabel, SnapshotRetention,
+};
 
-use super::{FILE, METHOD};
+use super::{STATE_FILE, STATE_METHOD};
 
-const KEEP: Keep = Keep { last: 10, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
+const RETENTION: SnapshotRetention =
+    SnapshotRetention { last: 10, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
 /// Pruning costs more than storing, so it waits until the cluster has this many snapshots.
-const SNAPSHOTS_MAX: usize = 60;
+const PRUNE_THRESHOLD: usize = 60;
 
 /// Stores the state and applies the retention. If the target is full, it applies the retention first and tries again.
 pub async fn store(
-    repository: &Repository,
+    repository: &ResticRepository,
     host: &str,
     state: &[u8],
-    earlier: &[Snapshot],
-) -> Result<(), Error> {
-    let label = Label { host, method: METHOD, is_set_aside: false };
-    match Box::pin(repository.store_bytes(label, FILE, state)).await {
+    snapshots: &[ResticSnapshot],
+) -> Result<(), ResticError> {
+    let label = SnapshotLabel { host, method: STATE_METHOD, is_set_aside: false };
+    match Box::pin(repository.store_bytes(label, STATE_FILE, state)).await {
         Ok(_) => {}
-        Err(Error::Full { .. }) => {
-            repository.forget(host, KEEP).await?;
+        Err(ResticError::Full { .. }) => {
+            repository.forget(host, RETENTION).await?;
             repository.prune_without_repacking().await?;
-            return Box::pin(repository.store_bytes(label, FILE, state)).await.map(drop);
+            return Box::pin(repository.store_bytes(label, STATE_FILE, state)).await.map(drop);
         }
         Err(error) => return Err(error),
     }
-    if earlier.iter().filter(|snapshot| snapshot.host == host).count() >= SNAPSHOTS_MAX {
-        let forgetting = async {
-            repository.forget(host, KEEP).await?;
+    if snapshots.iter().filter(|snapshot| snapshot.host == host).count() >= PRUNE_THRESHOLD {
+        let retention = async {
+            repository.forget(host, RETENTION).await?;
             repository.prune().await
         };
-        if let Err(error) = Box::pin(forgetting).await {
-            tracing::warn!(error = chain(&error), "older backups of the state stay for now");
+        if let Err(error) = Box::pin(retention).await {
+            tracing::warn!(error = error_chain(&error), "failed to prune old state backups");
         }
     }
     Ok(())
@@ -40,14 +43,14 @@ pub async fn store(
 
 #[cfg(test)]
 mod tests {
-    use cluster_restic::Target;
+    use cluster_restic::RepositoryTarget;
 
     use super::*;
 
     #[tokio::test]
     async fn retention_frees_a_full_target() {
         let directory = tempfile::tempdir().unwrap();
-        let program = directory.path().join("restic");
+        let binary = directory.path().join("restic");
         // This restic has space only after `forget` and `prune`.
         let script = r#"#!/bin/sh
 case $* in
@@ -61,10 +64,11 @@ esac
 "#;
         // A child process writes it, because a descriptor that leaks into another test's fork would cause ETXTBSY.
         let mut write = std::process::Command::new("sh");
-        write.args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#]).arg(&program).arg(script);
+        write.args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#]).arg(&binary).arg(script);
         assert!(write.status().unwrap().success());
-        let target = Target::new(directory.path().join("state").to_str().unwrap(), b"").unwrap();
-        let repository = Repository::new(target, "key").with_program(program);
+        let target =
+            RepositoryTarget::new(directory.path().join("state").to_str().unwrap(), b"").unwrap();
+        let repository = ResticRepository::new(target, "key").with_program(binary);
         Box::pin(store(&repository, "cluster", b"state", &[])).await.unwrap();
     }
 }

@@ -1,20 +1,20 @@
-//! What a recovery prints before and after.
+//! The text that `recover` prints before and after a recovery.
 
 use std::fmt::Write as _;
 
-use cluster_daemon::date_ms;
+use cluster_daemon::unix_time_ms;
 use cluster_input::duration;
-use cluster_model::volume::backups::Method;
-use cluster_model::volume::restoring::Origin;
+use cluster_model::volume::backups::BackupMethod;
+use cluster_model::volume::restore::RestoreOrigin;
 use cluster_model::volume::{Part, PartName};
-use cluster_model::{Manager, NodeState, State};
+use cluster_model::{ManagerMember, NodeState, State};
 
-use super::source::{Kind, Source};
-use crate::cli::Recover;
+use super::source::{RecoverySource, SourceKind};
+use crate::cli::RecoverArgs;
 
-/// What is there, what will be kept, and what will be lost.
-pub fn before(cli: &Recover, source: &Source) -> String {
-    let Source { state, index, term, .. } = source;
+/// Describes the source of the recovery, and which data will be kept and lost.
+pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
+    let RecoverySource { state, index, term, .. } = source;
     let mut text = String::new();
     let mut line = |label: &str, value: &str| {
         // Writing to a String cannot fail.
@@ -23,7 +23,7 @@ pub fn before(cli: &Recover, source: &Source) -> String {
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
     line("cluster", &format!("{cluster} (id {})", source.cluster_id));
     match &source.kind {
-        Kind::Data { was, .. } => {
+        SourceKind::Data { survivor: was, .. } => {
             line(
                 "from",
                 &format!(
@@ -34,8 +34,8 @@ pub fn before(cli: &Recover, source: &Source) -> String {
                 ),
             );
         }
-        Kind::Snapshot { created_at_ms, program } => {
-            let age = date_ms().saturating_sub(*created_at_ms);
+        SourceKind::Snapshot { created_at_ms, version: program } => {
+            let age = unix_time_ms().saturating_sub(*created_at_ms);
             line(
                 "from",
                 &format!("a snapshot that version {program} wrote {} ago", duration::rounded(age)),
@@ -55,7 +55,7 @@ pub fn before(cli: &Recover, source: &Source) -> String {
         ),
     );
     match &source.kind {
-        Kind::Data { committed, snapshot, .. } => {
+        SourceKind::Data { committed, snapshot, .. } => {
             if *snapshot > 0 {
                 line("", &format!("its own snapshot covers it up to index {snapshot}"));
             }
@@ -75,7 +75,7 @@ pub fn before(cli: &Recover, source: &Source) -> String {
                 ),
             );
         }
-        Kind::Snapshot { .. } => {
+        SourceKind::Snapshot { .. } => {
             line(
                 "lost",
                 &format!("every change after index {index}, when the snapshot was written:"),
@@ -87,36 +87,37 @@ pub fn before(cli: &Recover, source: &Source) -> String {
             line("", "workers that joined since then must join again with empty folders");
         }
     }
-    if matches!(source.kind, Kind::Data { .. }) && cli.data_dir.join("removed.json").exists() {
+    if matches!(source.kind, SourceKind::Data { .. }) && cli.data_dir.join("removed.json").exists()
+    {
         line(
             "beware",
             "this manager was removed from the cluster: the others may hold a newer state",
         );
     }
-    for (place, manager) in source.dropped.iter().enumerate() {
-        let label = if place == 0 { "dropped" } else { "" };
+    for (position, manager) in source.dropped.iter().enumerate() {
+        let label = if position == 0 { "dropped" } else { "" };
         line(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
     }
     if !source.dropped.is_empty() {
         line("", "they must be off for good; each may join again with an empty data folder");
     }
-    // Each run draws one, so that of a preview would be none.
+    // Each run generates a new id, so a dry run must not show one.
     let id =
         if cli.yes { format!("has the new id {}", source.node_id) } else { "gets a new id".into() };
-    let Manager { name, address, .. } = &source.manager;
+    let ManagerMember { name, address, .. } = &source.manager;
     line("then", &format!("manager {name} at {address} {id} and is the only voter;"));
     line(
         "",
         &format!(
             "its log goes on after index {}, in terms above {}",
-            source.begins.index, source.begins.term
+            source.log_start.index, source.log_start.term
         ),
     );
     text
 }
 
-/// Where the recovered cluster reads and writes backups.
-pub fn backups(source: &Source, recovered: &State) -> String {
+/// Describes where the recovered cluster reads and writes backups.
+pub fn backup_summary(source: &RecoverySource, recovered: &State) -> String {
     let (before, after) = (source.state.data_settings(), recovered.data_settings());
     let target = &after.backup_to;
     if target.is_empty() {
@@ -141,18 +142,18 @@ pub fn backups(source: &Source, recovered: &State) -> String {
             after.backup_credentials
         ));
     }
-    for other in &source.fetched.other_writers {
+    for other in &source.backup_inputs.other_writers {
         lines.push(format!(
             "An earlier or second cluster stored its last state there {} ago; --state-id {} takes that one.",
-            duration::rounded(date_ms().saturating_sub(other.at_ms)),
+            duration::rounded(unix_time_ms().saturating_sub(other.at_ms)),
             other.id
         ));
     }
     lines.join("\n") + "\n"
 }
 
-/// What becomes of each part in a state whose machines were lost.
-pub fn volumes(state: &State) -> String {
+/// Describes how each part is recovered after the loss of all hosts.
+pub fn volume_summary(state: &State) -> String {
     let mut text =
         "All workers are removed; they must be off for good. The data of volumes:\n".to_owned();
     for (name, volume) in state.volumes() {
@@ -160,38 +161,39 @@ pub fn volumes(state: &State) -> String {
             volume.parts.iter().filter(|(name, _)| !matches!(name, PartName::Node(_)))
         {
             // Writing to a String cannot fail.
-            let _ = writeln!(text, "  {:<24} {}", format!("{name}/{part_name}"), fate(part));
+            let _ =
+                writeln!(text, "  {:<24} {}", format!("{name}/{part_name}"), part_outcome(part));
         }
     }
     text + "Parts of nodes, plain folders and binds have no backups, and begin empty.\n"
 }
 
-fn fate(part: &Part) -> String {
-    // A restore of a chosen backup goes on, for example that of `volume restore --as`.
-    if let Some(Origin::Backup { volume, part, id, .. }) =
-        part.restore.as_ref().map(|it| &it.origin)
+fn part_outcome(part: &Part) -> String {
+    // A restore of a specific backup continues, for example one started by `volume restore --as`.
+    if let Some(RestoreOrigin::Backup { volume, part, id, .. }) =
+        part.restore.as_ref().map(|restore| &restore.origin)
         && !id.is_empty()
     {
         return format!("comes back from backup {id} of {volume}/{part}");
     }
-    let known = part.backups.last.as_ref().map(|last| {
-        let age = duration::rounded(date_ms().saturating_sub(last.at_ms));
+    let newest = part.backups.last.as_ref().map(|last| {
+        let age = duration::rounded(unix_time_ms().saturating_sub(last.at_ms));
         (last.method, format!("{} ({}, {age} old)", last.id, last.method.name()))
     });
-    match (part.restore.is_some(), known) {
-        (true, Some((_, known))) => {
-            format!("comes back from its newest backup: {known}, or a later one")
+    match (part.restore.is_some(), newest) {
+        (true, Some((_, newest))) => {
+            format!("comes back from its newest backup: {newest}, or a later one")
         }
         (true, None) => {
             "comes back from its newest backup, if one was made after this state".to_owned()
         }
-        (false, Some((Method::Dump, known))) => {
+        (false, Some((BackupMethod::Dump, newest))) => {
             format!(
-                "has the backup {known}, which needs `clusterctl volume restore --restore-command`"
+                "has the backup {newest}, which needs `clusterctl volume restore --restore-command`"
             )
         }
-        (false, Some((_, known))) => {
-            format!("has the backup {known}, which needs `clusterctl volume restore`")
+        (false, Some((_, newest))) => {
+            format!("has the backup {newest}, which needs `clusterctl volume restore`")
         }
         (false, None) if part.lost => {
             "has no backup: its tasks wait until `clusterctl volume reset` lets them begin empty"
@@ -201,18 +203,19 @@ fn fate(part: &Part) -> String {
     }
 }
 
-/// What to do next.
-pub fn after(cli: &Recover, source: &Source) -> String {
+/// Describes the steps that the user has to take after the recovery.
+pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let dir = cli.data_dir.display();
-    let lock = match source.lock {
+    let lock = match source.unlock_key {
         Some(_) => {
             "\nThe folder is locked as before: the manager wants the unlock key when it starts."
         }
         None => "",
     };
-    let workers = match cli.machines_are_lost {
-        true => "And new workers:         clusterctl cluster token --role worker",
-        false => "Workers come back by themselves; their containers run on.",
+    let workers = if cli.machines_are_lost {
+        "And new workers:         clusterctl cluster token --role worker"
+    } else {
+        "Workers come back by themselves; their containers run on."
     };
     format!(
         "Recovered: state hash {} as of index {}.\n\

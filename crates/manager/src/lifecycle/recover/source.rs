@@ -1,121 +1,122 @@
-//! What a recovery starts from.
+//! Loads the state that a recovery starts from.
 
 use std::fs::File;
 use std::io::BufReader;
 
 use anyhow::{Context as _, anyhow, bail};
 use cluster_archive::{SavedManager, state_hash};
-use cluster_daemon::date_ms;
+use cluster_daemon::unix_time_ms;
 use cluster_identity::{Identity, Role, UnlockKey};
-use cluster_model::secrets::{Content, FileKind};
+use cluster_model::secrets::{FileContent, FileKind};
 use cluster_model::volume::change::DataChange;
-use cluster_model::{ClusterId, Command, Manager, NodeId, State};
+use cluster_model::{ClusterId, Command, ManagerMember, NodeId, State};
 use cluster_raft::RaftNode;
 
-use super::backup::Fetched;
-use crate::cli::Recover;
-use crate::ids::mint;
-use crate::leader::state_backup::credentials;
+use super::backup::BackupInputs;
+use crate::cli::RecoverArgs;
+use crate::ids::random_id;
+use crate::leader::state_backup::backup_credentials;
 use crate::lifecycle::{raft_dir, unlock};
 use cluster_raft::disk::OsDisk;
-use cluster_raft::offline::{self, Beginning};
+use cluster_raft::offline::{self, InitialPosition};
 
-/// Terms and indexes after a recovery are at least this far above the old ones: more than a group of old managers
-/// could reach before it learns that it is out.
-const AHEAD_MIN: u64 = 1_000_000;
+/// Minimum jump of terms and indexes in a recovery. A group of old managers cannot advance this far before it learns
+/// that it was replaced.
+const MIN_LOG_JUMP: u64 = 1_000_000;
 
-/// A state, who had it, and who goes on with it.
-pub struct Source {
+/// The state to recover, its origin, and the new manager that continues with it.
+pub struct RecoverySource {
     pub state: State,
     pub hash: String,
     pub cluster_id: ClusterId,
-    /// Position of the last entry in it.
+    /// Log position of the last entry in the state.
     pub index: u64,
     pub term: u64,
-    pub kind: Kind,
+    pub kind: SourceKind,
     pub dropped: Vec<SavedManager>,
     pub node_id: NodeId,
-    pub manager: Manager,
-    pub begins: Beginning,
-    /// What the folder was locked with; the new one is locked with it, too.
-    pub lock: Option<UnlockKey>,
-    /// Empty without `--from-backup`.
-    pub fetched: Fetched,
+    pub manager: ManagerMember,
+    pub log_start: InitialPosition,
+    /// The unlock key of the old data directory, with which the new directory is locked too.
+    pub unlock_key: Option<UnlockKey>,
+    /// The inputs from the backup target. They are empty without `--from-backup`.
+    pub backup_inputs: BackupInputs,
 }
 
-pub enum Kind {
-    /// The manager whose folder it is, what it knew to be committed, and its snapshot.
+pub enum SourceKind {
+    /// A surviving manager's data directory: that manager, its last known commit index, and the index of its snapshot.
     Data {
-        was: SavedManager,
+        survivor: SavedManager,
         committed: u64,
         snapshot: u64,
     },
     Snapshot {
         created_at_ms: u64,
-        program: String,
+        version: String,
     },
 }
 
-impl Source {
-    /// The state that the new manager begins with. Machines are lost here and not by an entry of its log: so that
-    /// happens once, and before any worker can join.
-    pub fn recovered_state(&self, cli: &Recover) -> anyhow::Result<State> {
+impl RecoverySource {
+    /// Returns the state that the new manager starts with. `--machines-are-lost` is applied here and not through a log
+    /// entry, so that it happens exactly once, and before any worker can join.
+    pub fn recovered_state(&self, cli: &RecoverArgs) -> anyhow::Result<State> {
         let mut state = self.state.clone();
-        state.recover_volumes(self.begins.index);
+        state.recover_volumes(self.log_start.index);
         if let Some(target) = self.new_backup_target(cli)? {
             state.relocate_backups(target);
         }
-        state.fork_backups(date_ms());
+        state.fork_backups(unix_time_ms());
         self.store_credentials(&mut state)?;
         if cli.machines_are_lost {
             let command =
-                Command::ChangeData { change: DataChange::LoseMachines, at_ms: date_ms() };
-            let applied = cluster_model::apply(&mut state, self.begins.index, &command);
-            applied.reply.context("cannot give the machines up (--machines-are-lost)")?;
+                Command::ChangeData { change: DataChange::LoseMachines, at_ms: unix_time_ms() };
+            let applied = cluster_model::apply(&mut state, self.log_start.index, &command);
+            applied.reply.context("cannot mark the machines as lost (--machines-are-lost)")?;
         }
         Ok(state)
     }
 
-    /// Makes backups use `--credentials` if they differ from those in the state. They get a new secret, because services
-    /// may use the old one.
+    /// Makes backups use `--credentials` if they differ from the credentials in the state. They are stored as a new
+    /// secret, because services may use the old one.
     fn store_credentials(&self, state: &mut State) -> anyhow::Result<()> {
-        let given = self.fetched.credentials.as_slice();
-        if given.is_empty() || credentials(state, state.data_settings()) == Some(given) {
+        let given = self.backup_inputs.credentials.as_slice();
+        if given.is_empty() || backup_credentials(state, state.data_settings()) == Some(given) {
             return Ok(());
         }
-        let at_ms = date_ms();
+        let at_ms = unix_time_ms();
         let name = format!("backup-credentials-{at_ms}");
         let command = Command::CreateFile {
             kind: FileKind::Secret,
             name: name.clone(),
             labels: Default::default(),
             template: false,
-            content: Content::new(given.to_vec()),
+            content: FileContent::new(given.to_vec()),
             at_ms,
         };
-        let applied = cluster_model::apply(state, self.begins.index, &command);
+        let applied = cluster_model::apply(state, self.log_start.index, &command);
         applied.reply.context("cannot store --credentials as a secret")?;
         state.set_backup_credentials(name);
         Ok(())
     }
 
-    /// The target of `--from-backup`, if the state names another one. A recovery from a copy must neither read the
-    /// original's backups nor write to them.
-    fn new_backup_target(&self, cli: &Recover) -> anyhow::Result<Option<String>> {
+    /// Returns the target of `--from-backup`, if it differs from the target in the state. A recovery from a copy must
+    /// neither read nor write the original's backups.
+    fn new_backup_target(&self, cli: &RecoverArgs) -> anyhow::Result<Option<String>> {
         let Some(target) = &cli.from_backup else { return Ok(None) };
-        let target = match target.contains(':') {
-            true => target.clone(),
-            false => std::path::absolute(target).context("--from-backup")?.display().to_string(),
+        let target = if target.contains(':') {
+            target.clone()
+        } else {
+            std::path::absolute(target).context("--from-backup")?.display().to_string()
         };
         let recorded = self.state.data_settings().backup_to.trim_end_matches('/');
         Ok((target.trim_end_matches('/') != recorded).then_some(target))
     }
 }
 
-/// The folder of a manager that survived.
-pub fn from_data(cli: &Recover) -> anyhow::Result<Source> {
+/// Loads the state from the data directory of a surviving manager.
+pub fn from_data(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let dir = &cli.data_dir;
-    let keys = unlock::open_with(dir, cli.unlock_key_file.as_deref())?;
+    let keys = unlock::open_offline(dir, cli.unlock_key_file.as_deref())?;
     let identity = keys
         .load_identity()
         .with_context(|| format!("cannot use {}", Identity::path(dir).display()))?;
@@ -128,46 +129,50 @@ pub fn from_data(cli: &Recover) -> anyhow::Result<Source> {
     }
     let cluster_id: ClusterId =
         identity.cluster_id.parse().context("the certificate names no cluster id")?;
-    let own: NodeId = identity.node_id.parse().context("the certificate names no node id")?;
-    // Looking makes no keys: what would be written with them could not be read again.
-    let ring = keys.is_kept().then(|| keys.ring());
-    let contents = offline::read(&raft, cluster_id, own, ring)
+    let own_id: NodeId = identity.node_id.parse().context("the certificate names no node id")?;
+    // Use only keys that are already stored: data that is written with newly generated keys could not be read again.
+    let ring = keys.is_persisted().then(|| keys.ring());
+    let contents = offline::read(&raft, cluster_id, own_id, ring)
         .with_context(|| format!("cannot read {}", raft.display()))?;
     let state = contents.state;
     let cluster = state.cluster().with_context(|| {
         format!("{} holds a log in which no cluster was founded", dir.display())
     })?;
-    let known = cluster.managers.get(&own);
-    let listed = contents.members.iter().find(|member| member.id == own);
-    let was = SavedManager {
-        id: own.to_string(),
-        name: known.map(|known| known.name.clone()).unwrap_or_default(),
-        address: known
-            .map(|known| known.address.clone())
+    let manager = cluster.managers.get(&own_id);
+    let listed = contents.members.iter().find(|member| member.id == own_id);
+    let survivor = SavedManager {
+        id: own_id.to_string(),
+        name: manager.map(|manager| manager.name.clone()).unwrap_or_default(),
+        address: manager
+            .map(|manager| manager.address.clone())
             .or_else(|| listed.map(|listed| listed.address.clone()))
             .unwrap_or_default(),
     };
-    let mut dropped = members(&state, Some(own));
-    for member in contents.members.iter().filter(|member| member.id != own) {
-        if !dropped.iter().any(|known| known.id == member.id.to_string()) {
+    let mut dropped = members(&state, Some(own_id));
+    for member in contents.members.iter().filter(|member| member.id != own_id) {
+        if !dropped.iter().any(|manager| manager.id == member.id.to_string()) {
             let (id, address) = (member.id.to_string(), member.address.clone());
             dropped.push(SavedManager { name: id.clone(), id, address });
         }
     }
-    let name = cli.name.clone().unwrap_or_else(|| was.name.clone());
+    let name = cli.name.clone().unwrap_or_else(|| survivor.name.clone());
     let address = match cli.advertise {
         Some(address) => address.to_string(),
-        None => was.address.clone(),
+        None => survivor.address.clone(),
     };
-    let kind = Kind::Data { was, committed: contents.committed, snapshot: contents.snapshot };
+    let kind = SourceKind::Data {
+        survivor,
+        committed: contents.commit_index,
+        snapshot: contents.snapshot_index,
+    };
     let position = (contents.newest_term, contents.term, contents.index);
-    let mut source = finish(state, cluster_id, position, kind, dropped, name, address)?;
-    source.lock = keys.lock();
+    let mut source = build_source(state, cluster_id, position, kind, dropped, name, address)?;
+    source.unlock_key = keys.unlock_key();
     Ok(source)
 }
 
-/// A snapshot from a file or from the backups, for a folder that is empty yet.
-pub fn from_snapshot(cli: &Recover) -> anyhow::Result<Source> {
+/// Loads a snapshot from a file or from the backup target, for a data directory that is still empty.
+pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let dir = &cli.data_dir;
     if Identity::path(dir).exists() || RaftNode::has_state(&OsDisk, &raft_dir(dir))? {
         bail!(
@@ -186,11 +191,11 @@ pub fn from_snapshot(cli: &Recover) -> anyhow::Result<Source> {
             "--advertise is needed with {option}: IP:PORT at which others will reach this manager"
         );
     };
-    let mut fetched = Fetched::default();
+    let mut backup_inputs = BackupInputs::default();
     let (read, from) = match (&cli.from_backup, &cli.from_snapshot) {
         (Some(target), _) => {
             let bytes;
-            (bytes, fetched) = super::backup::fetch(cli, target)?;
+            (bytes, backup_inputs) = super::backup::fetch(cli, target)?;
             (cluster_archive::read(&bytes[..]), target.clone())
         }
         (None, Some(file)) => {
@@ -204,23 +209,25 @@ pub fn from_snapshot(cli: &Recover) -> anyhow::Result<Source> {
     let cluster = state.cluster().context("the snapshot holds no cluster")?;
     let cluster_id = cluster.id;
     let dropped = members(&state, None);
-    let kind = Kind::Snapshot { created_at_ms: header.created_at_ms, program: header.program };
+    let kind =
+        SourceKind::Snapshot { created_at_ms: header.created_at_ms, version: header.program };
     let position = (header.term, header.term, header.index);
-    let source = finish(state, cluster_id, position, kind, dropped, name, address.to_string())?;
-    Ok(Source { fetched, ..source })
+    let source =
+        build_source(state, cluster_id, position, kind, dropped, name, address.to_string())?;
+    Ok(RecoverySource { backup_inputs, ..source })
 }
 
-/// Further ahead with each millisecond: a snapshot may be restored a second time, and workers refuse what is older
-/// than what the first group sent them.
-fn beginning(index: u64, term: u64, date_ms: u64) -> Beginning {
-    let ahead = date_ms.max(AHEAD_MIN);
-    Beginning { index: index.saturating_add(ahead), term: term.saturating_add(ahead) }
+/// Returns the first log position after a recovery. The jump grows with the wall clock, because the same snapshot may
+/// be restored a second time, and workers reject assignments that are older than the first recovery's.
+fn new_log_start(index: u64, term: u64, date_ms: u64) -> InitialPosition {
+    let jump = date_ms.max(MIN_LOG_JUMP);
+    InitialPosition { index: index.saturating_add(jump), term: term.saturating_add(jump) }
 }
 
-fn members(state: &State, without: Option<NodeId>) -> Vec<SavedManager> {
+fn members(state: &State, except: Option<NodeId>) -> Vec<SavedManager> {
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
-    let others = managers.filter(|(id, _)| Some(**id) != without);
-    let member = |(id, manager): (&NodeId, &Manager)| SavedManager {
+    let others = managers.filter(|(id, _)| Some(**id) != except);
+    let member = |(id, manager): (&NodeId, &ManagerMember)| SavedManager {
         id: id.to_string(),
         name: manager.name.clone(),
         address: manager.address.clone(),
@@ -228,25 +235,25 @@ fn members(state: &State, without: Option<NodeId>) -> Vec<SavedManager> {
     others.map(member).collect()
 }
 
-fn finish(
+fn build_source(
     state: State,
     cluster_id: ClusterId,
     (newest_term, term, index): (u64, u64, u64),
-    kind: Kind,
+    kind: SourceKind,
     dropped: Vec<SavedManager>,
     name: String,
     address: String,
-) -> anyhow::Result<Source> {
+) -> anyhow::Result<RecoverySource> {
     cluster_model::validate::name("name", &name).map_err(|invalid| anyhow!("--name: {invalid}"))?;
     if address.parse::<std::net::SocketAddr>().is_err() {
         bail!("--advertise is needed: IP:PORT at which others will reach this manager");
     }
     let hash = state_hash(&state)?;
-    let begins = beginning(index, newest_term, date_ms());
-    let manager = Manager { name, address, joined_at_ms: date_ms() };
-    let node_id = NodeId(mint());
-    let lock = None;
-    Ok(Source {
+    let log_start = new_log_start(index, newest_term, unix_time_ms());
+    let manager = ManagerMember { name, address, joined_at_ms: unix_time_ms() };
+    let node_id = NodeId(random_id());
+    let unlock_key = None;
+    Ok(RecoverySource {
         state,
         hash,
         cluster_id,
@@ -256,9 +263,9 @@ fn finish(
         dropped,
         node_id,
         manager,
-        begins,
-        lock,
-        fetched: Fetched::default(),
+        log_start,
+        unlock_key,
+        backup_inputs: BackupInputs::default(),
     })
 }
 
@@ -267,13 +274,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_snapshot_begins_above_what_it_led_to_before() {
-        let first = beginning(700, 5, 1_800_000_000_000);
+    fn second_recovery_of_snapshot_starts_above_first() {
+        let first = new_log_start(700, 5, 1_800_000_000_000);
         assert!(first.index > 1_000_700 && first.term > 1_000_005);
-        // Ten seconds later; that group had some elections, and wrote some entries.
-        let second = beginning(700, 5, 1_800_000_010_000);
+        // Ten seconds later, after the first recovered group has held some elections and written some entries.
+        let second = new_log_start(700, 5, 1_800_000_010_000);
         assert!(second.term > first.term + 1_000 && second.index > first.index + 1_000);
-        let without_clock = beginning(700, 5, 0);
+        let without_clock = new_log_start(700, 5, 0);
         assert_eq!(without_clock.index, 1_000_700);
     }
 }

@@ -1,23 +1,23 @@
-//! `cluster-manager join`: this machine becomes a further manager of a cluster.
+//! `cluster-manager join`: adds this host to an existing cluster as a manager.
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
 use cluster_identity::{JoinToken, Role};
-use cluster_setup::command::{require_root, say};
-use cluster_setup::{Outcome, TokenSource, address};
+use cluster_setup::command::{print_stderr, require_root};
+use cluster_setup::{EnrollOutcome, TokenSource, address};
 
-use super::{MachineArgs, print, setting};
+use super::{HostSetupArgs, env_setting, print_line};
 
 const COMMAND: &str = "cluster-manager join";
 
-/// Make this machine a further manager: check it, write the settings of cluster-manager.service,
-/// start it now and at every boot.
+/// Add this machine to a cluster as a manager: check it, write the settings of cluster-manager.service, start it now
+/// and at every boot.
 ///
 /// Safe to repeat: it resumes where it stopped. The token does not stay on a machine that has joined.
 #[derive(Clone, Debug, Args)]
-pub struct Join {
+pub struct JoinArgs {
     /// Managers of the cluster
     #[arg(required = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub managers: Vec<String>,
@@ -36,16 +36,16 @@ pub struct Join {
     pub spare: bool,
 
     #[command(flatten)]
-    pub machine: MachineArgs,
+    pub machine: HostSetupArgs,
 }
 
-pub fn run(join: &Join) -> anyhow::Result<()> {
+pub fn run(join: &JoinArgs) -> anyhow::Result<()> {
     require_root(COMMAND)?;
     let machine = &join.machine;
     let file = join.token_file.as_deref();
-    let source = TokenSource { given: join.token.as_deref(), file, role: "manager" };
-    let text = source.read()?;
-    let token: JoinToken = text.parse().context("--token is not usable")?;
+    let source = TokenSource { argument: join.token.as_deref(), file, role: "manager" };
+    let token_text = source.read()?;
+    let token: JoinToken = token_text.parse().context("--token is not usable")?;
     if token.role != Role::Manager {
         bail!(
             "field `--token`: this token is for joining as a {}; `clusterctl cluster token --role \
@@ -53,9 +53,9 @@ pub fn run(join: &Join) -> anyhow::Result<()> {
             token.role
         );
     }
-    let owner = machine.owner()?;
+    let owner = machine.data_dir_owner()?;
     let is_member = owner.is_some();
-    if let Some(owner) = owner.filter(|owner| !owner.knew_ca(&token.ca_digest)) {
+    if let Some(owner) = owner.filter(|owner| !owner.has_trusted_ca(&token.ca_digest)) {
         bail!(
             "this machine is a manager of cluster {} already, and the token is of another cluster; to \
              move it, remove it there (`clusterctl manager rm`) and use an empty data folder (now {})",
@@ -63,8 +63,8 @@ pub fn run(join: &Join) -> anyhow::Result<()> {
             machine.data_dir.display()
         );
     }
-    let advertise = machine.advertised(is_member, || {
-        address::towards(&join.managers).with_context(|| {
+    let advertise = machine.advertise_address(is_member, || {
+        address::route_source(&join.managers).with_context(|| {
             format!(
                 "none of {} resolves and has a route, so this machine's address is not known; check the \
                  addresses of the managers, or give --advertise IP",
@@ -72,21 +72,23 @@ pub fn run(join: &Join) -> anyhow::Result<()> {
             )
         })
     })?;
-    let kept = machine.kept(advertise);
-    let mut once =
-        vec![setting("JOIN", join.managers.join(",")), ("CLUSTER_JOIN_TOKEN".to_owned(), text)];
+    let persistent = machine.persistent_settings(advertise);
+    let mut one_time = vec![
+        env_setting("JOIN", join.managers.join(",")),
+        ("CLUSTER_JOIN_TOKEN".to_owned(), token_text),
+    ];
     if join.spare {
-        once.push(setting("SPARE", "true"));
+        one_time.push(env_setting("SPARE", "true"));
     }
-    let mut options = machine.options(&kept, advertise);
+    let mut options = machine.preflight_options(&persistent, advertise);
     options.managers.clone_from(&join.managers);
     options.ca = Some(token.ca_digest);
-    machine.check(&kept, &once, options)?;
-    let outcome = machine.enlist(COMMAND, kept, once)?;
-    if outcome == Outcome::Already {
-        say("this machine is a manager already; nothing was changed");
+    machine.run_preflight(&persistent, &one_time, options)?;
+    let outcome = machine.install_and_start(COMMAND, persistent, one_time)?;
+    if outcome == EnrollOutcome::AlreadyMember {
+        print_stderr("this machine is a manager already; nothing was changed");
     }
-    print(&format!(
+    print_line(&format!(
         "This machine is a manager of the cluster, at {advertise}.\n`clusterctl manager ls` shows all of \
          them, where a context of the cluster is known."
     ))

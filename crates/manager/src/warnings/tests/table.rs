@@ -1,147 +1,163 @@
-//! Every kind of trouble and of warning sends exactly one message when it begins and one when it ends. The matches are
-//! exhaustive, so a new kind does not compile without a row.
+//! Checks that every kind of alert and warning sends exactly one notification when it fires and one when it resolves.
+//! The matches are exhaustive, so a new kind does not compile without a row.
 
 use cluster_model::ClusterVersion;
-use cluster_model::alerts::{AlertChange, Kind, Message, Phase, Warning, WarningKind as W};
+use cluster_model::alerts::{
+    AlertChange, AlertKind, AlertMessage, AlertPhase, ClusterWarning, WarningKind as W,
+};
 use cluster_model::cluster::Secret;
 use cluster_model::ingress::certificates::{
-    Account, CertificateChange, HostStep, InternalCa, IssuanceStep, Order, RevocationOutcome,
-    Source,
+    AcmeAccount, AcmeOrder, CertificateChange, CertificateSource, InternalCa, IssuanceStep,
+    IssuanceUpdate, RevocationOutcome,
 };
-use cluster_model::ingress::{IngressChange, Route, SettingsChange};
+use cluster_model::ingress::{IngressChange, IngressSettingsChange, Route};
 use cluster_model::legacy::messages::NoticeKind;
-use cluster_model::spec::{Mode, Overlap};
+use cluster_model::spec::{OverlapPolicy, ServiceMode};
 use cluster_model::{
-    Availability, Command, NodeId, NodeSpec, Observed, ServiceId, StatusReport, Task, testing,
+    Command, NodeAvailability, NodeId, NodeSpec, ObservedState, ServiceId, StatusReport, Task,
+    testing,
 };
 use cluster_pb::control::v1 as pb;
 
-use super::fixture::{DAY_MS, Fixture, HOST, WEB};
-use super::{disk, failure, hang};
+use super::fixture::{AlertFixture, DAY_MS, HOST, WEB};
+use super::{disk_with_usage, failed_outcome, hang};
 
 /// Causes a problem if its argument is true, and repairs it otherwise.
-type Switch = fn(&mut Fixture, bool);
+type ProblemToggle = fn(&mut AlertFixture, bool);
 
 #[test]
-fn every_kind_sends_one_message_when_it_begins_and_one_when_it_ends() {
-    let mut wrong = Vec::new();
-    for kind in Kind::ALL {
-        for (row, (warning, switch)) in rows(kind).into_iter().enumerate() {
-            let mut fixture = Fixture::new(&[]);
+fn every_kind_notifies_once_on_firing_and_on_resolution() {
+    let mut failures = Vec::new();
+    for kind in AlertKind::ALL {
+        for (row, (warning, toggle)) in rows(kind).into_iter().enumerate() {
+            let mut fixture = AlertFixture::new(&[]);
             let [began, ended] = [true, false].map(|on| {
-                switch(&mut fixture, on);
+                toggle(&mut fixture, on);
                 next_messages(&mut fixture)
             });
-            let is = |message: &Message, phase| {
+            let is_expected = |message: &AlertMessage, phase| {
                 let kinds = (message.trouble.unwrap().1, W::split(&message.objects[0]).1);
                 message.phase == phase && kinds == (kind, warning)
             };
             match (&began[..], &ended[..]) {
                 ([a], [b])
-                    if is(a, Phase::Began) && is(b, Phase::Ended) && a.trouble == b.trouble => {}
-                _ => wrong
+                    if is_expected(a, AlertPhase::Began)
+                        && is_expected(b, AlertPhase::Ended)
+                        && a.trouble == b.trouble => {}
+                _ => failures
                     .push(format!("{kind:?}, row {row}, {warning:?}: {began:?}, then {ended:?}")),
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Waits for a message, and then for any that follow it.
-fn next_messages(fixture: &mut Fixture) -> Vec<Message> {
-    let first = (0..65).map(|_| fixture.run(60)).find(|it| !it.is_empty());
+/// Waits for the first notification, and then for any that follow it.
+fn next_messages(fixture: &mut AlertFixture) -> Vec<AlertMessage> {
+    let first = (0..65).map(|_| fixture.run(60)).find(|messages| !messages.is_empty());
     [first.unwrap_or_default(), fixture.run(120)].concat()
 }
 
-fn rows(kind: Kind) -> Vec<(Option<W>, Switch)> {
-    let switches: &[Switch] = match kind {
-        Kind::Storm => &[|f, on| (3..=5).for_each(|node| f.silence(node, on))],
-        Kind::NodeDown => &[|f, on| f.silence(1, on)],
-        Kind::ManagerSilent => &[warning_row(W::ManagerSilent)],
-        Kind::UpdateFailed => &[|f, on| {
+fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
+    let toggles: &[ProblemToggle] = match kind {
+        AlertKind::Storm => &[|f, on| (3..=5).for_each(|node| f.set_unreachable(node, on))],
+        AlertKind::NodeDown => &[|f, on| f.set_unreachable(1, on)],
+        AlertKind::ManagerSilent => &[warning_toggle(W::ManagerSilent)],
+        AlertKind::UpdateFailed => &[|f, on| {
             f.fault = Some(|task, report| fail_if(task.revision == 2, report));
-            f.update(|spec| spec.task.container.image = format!("web:{on}"));
+            f.update_web(|spec| spec.task.container.image = format!("web:{on}"));
         }],
-        Kind::JobFailed => &[
-            |f, on| job(f, on, Overlap::Forbid, |task, it| fail_if(task.service != WEB, it)),
-            |f, on| job(f, on, Overlap::Forbid, hang),
-            |f, on| job(f, on, Overlap::Replace, hang),
-            |f, on| job(f, on, Overlap::Allow, hang),
-        ],
-        Kind::ServiceFails => &[
-            |f, on| fault(f, on, |task, it| fail_if(task.slot == 1, it)),
-            |f, on| fault(f, on, |task, it| it.ready = task.slot != 1),
+        AlertKind::JobFailed => &[
             |f, on| {
-                f.update(|spec| spec.mode = Mode::Replicated { replicas: 3 });
-                fault(f, on, |task, it| it.ready = task.slot != 3);
+                set_job_fault(f, on, OverlapPolicy::Forbid, |task, report| {
+                    fail_if(task.service != WEB, report)
+                })
             },
-            |f, on| fault(f, on, |_, it| it.message = Some("unhealthy: exit code 1".into())),
-            // The remark stays after the kills have stopped.
+            |f, on| set_job_fault(f, on, OverlapPolicy::Forbid, hang),
+            |f, on| set_job_fault(f, on, OverlapPolicy::Replace, hang),
+            |f, on| set_job_fault(f, on, OverlapPolicy::Allow, hang),
+        ],
+        AlertKind::ServiceFails => &[
+            |f, on| fault(f, on, |task, report| fail_if(task.slot == 1, report)),
+            |f, on| fault(f, on, |task, report| report.ready = task.slot != 1),
+            |f, on| {
+                f.update_web(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
+                fault(f, on, |task, report| report.ready = task.slot != 3);
+            },
+            |f, on| {
+                fault(f, on, |_, report| report.message = Some("unhealthy: exit code 1".into()))
+            },
+            // The status message remains after the OOM kills have stopped.
             |f, _| {
-                const REMARK: &str = "out of memory: the kernel killed 18 of its processes";
-                f.fault = Some(|_, it| it.message = Some(REMARK.into()));
+                const STATUS_MESSAGE: &str = "out of memory: the kernel killed 18 of its processes";
+                f.fault = Some(|_, report| report.message = Some(STATUS_MESSAGE.into()));
             },
         ],
-        Kind::ServiceWaits => &[|f, on| {
-            (1..=5).for_each(|node| pause(f, NodeId(node), on));
-            f.update(|spec| spec.mode = Mode::Replicated { replicas: 3 });
+        AlertKind::ServiceWaits => &[|f, on| {
+            (1..=5).for_each(|node| set_paused(f, NodeId(node), on));
+            f.update_web(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
         }],
-        Kind::ServiceDown => &[|f, on| fault(f, on, |_, it| it.ready = false)],
-        Kind::TargetFails => &[|f, on| {
+        AlertKind::ServiceDown => &[|f, on| fault(f, on, |_, report| report.ready = false)],
+        AlertKind::TargetFails => &[|f, on| {
             let target = "other".to_owned();
             if on {
-                f.target(&target, &[]);
-                f.alerts(AlertChange::Failed { target, reason: "refused".into() });
+                f.create_target(&target, &[]);
+                f.change_alerts(AlertChange::Failed { target, reason: "refused".into() });
             } else {
-                f.alerts(AlertChange::Delivered { target, message: None });
+                f.change_alerts(AlertChange::Delivered { target, message: None });
             }
         }],
-        Kind::Warning => {
-            let kinds = W::ALL.iter().filter(|it| **it != W::ManagerSilent);
-            return kinds.map(|it| (Some(*it), warning_row(*it))).collect();
+        AlertKind::Warning => {
+            let kinds = W::ALL.iter().filter(|warning| **warning != W::ManagerSilent);
+            return kinds.map(|warning| (Some(*warning), warning_toggle(*warning))).collect();
         }
     };
-    switches.iter().map(|it| (None, *it)).collect()
+    toggles.iter().map(|toggle| (None, *toggle)).collect()
 }
 
 #[expect(clippy::too_many_lines, reason = "it is a table with a row for each kind")]
-pub fn warning_row(kind: W) -> Switch {
+pub fn warning_toggle(kind: W) -> ProblemToggle {
     match kind {
         W::ManagerSilent => |f, on| (f.manager().heard, f.manager().silent_ms) = (!on, 5000),
         W::ManagerLeaving => |f, on| f.manager().role = text(on, "leaving"),
         W::ManagerOverloaded => |f, on| f.manager().busy = on,
         W::ManagerSnapshotFailed => |f, on| f.manager().snapshot_failure = text(on, "read-only"),
-        W::ManagerDiskAlmostFull => |f, on| f.manager().disk = disk(if on { 90 } else { 84 }),
+        W::ManagerDiskAlmostFull => {
+            |f, on| f.manager().disk = disk_with_usage(if on { 90 } else { 84 })
+        }
         W::ManagerCertificateNotRenewed => {
             |f, on| f.manager().overdue_certificate_not_after = on.then_some(1)
         }
         W::ManagerPanicked => |f, on| f.manager().panic = text(on, "main.rs:1"),
-        W::ManagerNotReplaced => |f, on| from_leader(f, on, W::ManagerNotReplaced),
+        W::ManagerNotReplaced => |f, on| set_leader_warning(f, on, W::ManagerNotReplaced),
         W::NodeUnhealthy => |f, on| {
-            f.describe(5, |it| {
-                it.healthy = !on;
-                it.notices.push(NoticeKind::Unhealthy.notice("the disk is full"));
+            f.report_node(5, |description| {
+                description.healthy = !on;
+                description.notices.push(NoticeKind::Unhealthy.notice("the disk is full"));
             })
         },
-        W::NodeDiskAlmostFull => |f, on| f.usage().disk = disk(if on { 90 } else { 84 }),
+        W::NodeDiskAlmostFull => |f, on| f.usage().disk = disk_with_usage(if on { 90 } else { 84 }),
         W::NodeCertificateNotRenewed => {
             |f, on| f.usage().overdue_certificate_not_after = on.then_some(1)
         }
-        W::NodePanicked => {
-            |f, on| f.describe(5, |it| it.notices.push(text(on, &NoticeKind::Panic.notice(""))))
-        }
+        W::NodePanicked => |f, on| {
+            f.report_node(5, |description| {
+                description.notices.push(text(on, &NoticeKind::Panic.notice("")))
+            })
+        },
         W::IngressFailed => |f, on| {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));
             f.apply(Command::ChangeIngress(IngressChange::Trouble { node, trouble }));
         },
-        W::IngressOutdated => |f, on| downgrade(f, on),
+        W::IngressOutdated => |f, on| set_old_version(f, on),
         W::IngressConstraintsUnmet => |f, on| {
             let nodes = Vec::from_iter(on.then(|| "node.labels.edge==1".parse().unwrap()));
-            f.ingress(SettingsChange { nodes: Some(nodes), ..Default::default() });
+            f.change_ingress(IngressSettingsChange { nodes: Some(nodes), ..Default::default() });
         },
         W::RoutePortClosed => |f, on| {
-            const REMARK: &str = "port 80 is published, but nothing listens on it in the container";
-            fault(f, on, |_, it| it.message = Some(REMARK.into()));
+            const STATUS_MESSAGE: &str =
+                "port 80 is published, but nothing listens on it in the container";
+            fault(f, on, |_, report| report.message = Some(STATUS_MESSAGE.into()));
         },
         W::RouteRedirectLoop => |f, on| {
             let redirect = |from, to: &str| Route { redirect: Some(to.into()), ..Route::new(from) };
@@ -152,23 +168,27 @@ pub fn warning_row(kind: W) -> Switch {
             );
         },
         W::CertificateUnavailable => |f, on| routes(f, on, vec![Route::new("shop.example.com")]),
-        W::CertificateExpiring => |f, on| f.upload(HOST, if on { DAY_MS } else { 90 * DAY_MS }),
-        W::CertificateExpired => |f, on| f.upload(HOST, if on { 0 } else { 90 * DAY_MS }),
+        W::CertificateExpiring => {
+            |f, on| f.upload_certificate(HOST, if on { DAY_MS } else { 90 * DAY_MS })
+        }
+        W::CertificateExpired => {
+            |f, on| f.upload_certificate(HOST, if on { 0 } else { 90 * DAY_MS })
+        }
         W::CertificateNotRevoked => postpone_revocation,
         W::AcmeStaging => |f, on| {
             let acme_directory = Some(text(on, "staging"));
-            f.ingress(SettingsChange { acme_directory, ..Default::default() });
+            f.change_ingress(IngressSettingsChange { acme_directory, ..Default::default() });
         },
         W::RouteCaRotating => rotate_ca,
         W::BackupTargetMissing => |f, on| {
             f.backups();
             f.observed.settings.settings.get_or_insert_default().backup_to = text(!on, "/backups");
         },
-        W::BackupPasswords => |f, on| from_leader(f, on, W::BackupPasswords),
-        W::BackupStateKey => |f, on| from_leader(f, on, W::BackupStateKey),
-        W::BackupSecondWriter => |f, on| from_leader(f, on, W::BackupSecondWriter),
-        W::BackupTargetLocal => |f, on| from_leader(f, on, W::BackupTargetLocal),
-        W::BackupTargetNotShared => |f, on| from_leader(f, on, W::BackupTargetNotShared),
+        W::BackupPasswords => |f, on| set_leader_warning(f, on, W::BackupPasswords),
+        W::BackupStateKey => |f, on| set_leader_warning(f, on, W::BackupStateKey),
+        W::BackupSecondWriter => |f, on| set_leader_warning(f, on, W::BackupSecondWriter),
+        W::BackupTargetLocal => |f, on| set_leader_warning(f, on, W::BackupTargetLocal),
+        W::BackupTargetNotShared => |f, on| set_leader_warning(f, on, W::BackupTargetNotShared),
         W::StateBackupFailed => |f, on| f.observed.settings.state_backup_error = text(on, "full"),
         W::StateBackupOverdue => {
             |f, on| f.observed.settings.state_backup_at_ms = if on { 1 } else { f.now_ms() }
@@ -196,75 +216,89 @@ pub fn warning_row(kind: W) -> Switch {
             f.part().of_node = on;
         },
         W::BackupOverdue => |f, on| f.backups().overdue = on,
-        W::BackupFailed => |f, on| f.backups().backed_up = failure(on),
-        W::BackupCheckFailed => |f, on| f.backups().checked = failure(on),
-        W::RestoreFailed => |f, on| (f.part().restoring, f.part().restored) = (on, failure(on)),
-        W::RollbackFailed => {
-            |f, on| (f.part().rollback_remedy, f.part().restored) = (text(on, "retry"), failure(on))
+        W::BackupFailed => |f, on| f.backups().backed_up = failed_outcome(on),
+        W::BackupCheckFailed => |f, on| f.backups().checked = failed_outcome(on),
+        W::RestoreFailed => {
+            |f, on| (f.part().restoring, f.part().restored) = (on, failed_outcome(on))
         }
+        W::RollbackFailed => |f, on| {
+            (f.part().rollback_remedy, f.part().restored) = (text(on, "retry"), failed_outcome(on))
+        },
         W::LogTargetFails => |f, on| f.log_progress().error = text(on, "connection refused"),
         W::LogLinesLost => |f, on| f.log_progress().lost_lines += u64::from(on),
         W::LogForwardingOutdated => |f, on| {
             f.log_progress();
-            downgrade(f, on);
+            set_old_version(f, on);
         },
     }
 }
 
+/// Returns `text` if `on` is set, and an empty string otherwise.
 fn text(on: bool, text: &str) -> String {
     if on { text.to_owned() } else { String::new() }
 }
 
 fn fail_if(condition: bool, report: &mut StatusReport) {
     if condition {
-        report.state = Observed::Failed;
+        report.state = ObservedState::Failed;
     }
 }
 
-fn fault(f: &mut Fixture, on: bool, fault: fn(&Task, &mut StatusReport)) {
+/// Injects `fault` into task reports if `on` is set, and clears it otherwise.
+fn fault(f: &mut AlertFixture, on: bool, fault: fn(&Task, &mut StatusReport)) {
     f.fault = on.then_some(fault);
 }
 
-fn job(f: &mut Fixture, on: bool, overlap: Overlap, fault: fn(&Task, &mut StatusReport)) {
+fn set_job_fault(
+    f: &mut AlertFixture,
+    on: bool,
+    overlap: OverlapPolicy,
+    fault: fn(&Task, &mut StatusReport),
+) {
     if on {
-        f.schedule(overlap, 1);
+        f.create_cron_job(overlap, 1);
     }
     f.fault = on.then_some(fault);
 }
 
-fn pause(f: &mut Fixture, id: NodeId, on: bool) {
-    let availability = if on { Availability::Pause } else { Availability::Active };
+fn set_paused(f: &mut AlertFixture, id: NodeId, on: bool) {
+    let availability = if on { NodeAvailability::Pause } else { NodeAvailability::Active };
     let spec = NodeSpec { availability, ..Default::default() };
     let version = f.state.node(id).unwrap().version;
     f.apply(Command::UpdateNode { id, version, spec, at_ms: f.now_ms() });
 }
 
-fn downgrade(f: &mut Fixture, on: bool) {
-    f.describe(5, |it| {
-        it.worker.version = if on { ClusterVersion::V0_2 } else { ClusterVersion::CURRENT }
+fn set_old_version(f: &mut AlertFixture, on: bool) {
+    f.report_node(5, |description| {
+        description.worker.version = if on { ClusterVersion::V0_2 } else { ClusterVersion::CURRENT }
     });
 }
 
-fn from_leader(f: &mut Fixture, on: bool, kind: W) {
+fn set_leader_warning(f: &mut AlertFixture, on: bool, kind: W) {
     let warning =
-        cluster_wire::warnings::to_pb(Warning::new(kind, "", "a loop of the leader warns"));
+        cluster_wire::warnings::to_pb(ClusterWarning::new(kind, "", "a loop of the leader warns"));
     f.observed.managers.leader_warnings = Vec::from_iter(on.then_some(warning));
 }
 
-fn routes(f: &mut Fixture, on: bool, routes: Vec<Route>) {
-    match on {
-        true => f.routed(ServiceId(2), testing::service("other", 0), routes),
-        false => f.remove(ServiceId(2)),
+/// Creates a second service with `routes` if `on` is set, and removes it otherwise.
+fn routes(f: &mut AlertFixture, on: bool, routes: Vec<Route>) {
+    if on {
+        f.create_routed_service(ServiceId(2), testing::service("other", 0), routes)
+    } else {
+        f.remove_service(ServiceId(2))
     }
 }
 
-fn postpone_revocation(f: &mut Fixture, on: bool) {
+fn postpone_revocation(f: &mut AlertFixture, on: bool) {
     let mut outcome = RevocationOutcome::Revoked;
     if on {
         let (host, directory) = ("shop.example.com".to_owned(), "https://ca.test/acme".to_owned());
-        f.ingress(SettingsChange { acme_directory: Some(directory.clone()), ..Default::default() });
+        f.change_ingress(IngressSettingsChange {
+            acme_directory: Some(directory.clone()),
+            ..Default::default()
+        });
         routes(f, true, vec![Route::new(&host)]);
-        issue(f, &host, directory);
+        issue_certificate(f, &host, directory);
         f.apply(Command::ChangeCertificates(CertificateChange::ReplaceKey { host }));
         outcome = RevocationOutcome::Postponed("timeout".into());
     }
@@ -272,24 +306,34 @@ fn postpone_revocation(f: &mut Fixture, on: bool) {
     f.apply(Command::ChangeCertificates(CertificateChange::RecordRevocation { id, outcome }));
 }
 
-fn issue(f: &mut Fixture, host: &str, directory: String) {
+fn issue_certificate(f: &mut AlertFixture, host: &str, directory: String) {
     let (url, key, empty) = (directory.clone(), Secret::new(String::new()), String::new);
-    let certificate = f.certificate(Source::Acme { directory: url.clone() }, 90 * DAY_MS).into();
-    let order =
-        Order { url: empty(), account_url: url.clone(), profile: empty(), key_pem: key.clone() };
-    let account =
-        Some(Account { directory: url.clone(), url, key, email: empty(), binding_key_id: None });
+    let certificate =
+        f.certificate(CertificateSource::Acme { directory: url.clone() }, 90 * DAY_MS).into();
+    let order = AcmeOrder {
+        url: empty(),
+        account_url: url.clone(),
+        profile: empty(),
+        key_pem: key.clone(),
+    };
+    let account = Some(AcmeAccount {
+        directory: url.clone(),
+        url,
+        key,
+        email: empty(),
+        binding_key_id: None,
+    });
     let change = CertificateChange::SetAccount { directory, before: None, account };
     f.apply(Command::ChangeCertificates(change));
     let issued = IssuanceStep::Issued { certificate, at_ms: f.now_ms() };
     for step in [IssuanceStep::Ordered(order), issued] {
-        let version = f.state.certificates().issuance(host).map_or(0, |it| it.version);
-        let steps = vec![HostStep { host: host.into(), version, step }];
+        let version = f.state.certificates().issuance(host).map_or(0, |issuance| issuance.version);
+        let steps = vec![IssuanceUpdate { host: host.into(), version, step }];
         f.apply(Command::ChangeCertificates(CertificateChange::Advance(steps)));
     }
 }
 
-fn rotate_ca(f: &mut Fixture, on: bool) {
+fn rotate_ca(f: &mut AlertFixture, on: bool) {
     let ca =
         |pem: &str| InternalCa { certificate_pem: pem.into(), key_pem: Secret::new(String::new()) };
     let mut change = |change| f.apply(Command::ChangeCertificates(change));

@@ -1,4 +1,4 @@
-//! A worker played by a test: speaks the dispatcher's protocol and runs nothing.
+//! A fake worker that implements the dispatcher protocol but runs no containers.
 
 use cluster_model::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,33 +18,33 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::{Manager, channel, eventually, hang_timeout};
+use super::{ManagerProcess, channel, eventually, hang_timeout};
 
-pub struct Worker {
+pub struct FakeWorker {
     pub id: String,
     pub identity: TlsIdentity,
     pub boot: u64,
-    /// Digest of the assignments it holds.
-    pub held: Vec<u8>,
-    /// It answers questions about images.
-    pub has_images: bool,
-    pub understands: ClusterVersion,
+    /// Digest of the assignments that the worker already has.
+    pub assignments_digest: Vec<u8>,
+    /// Whether the worker announces support for image requests.
+    pub supports_images: bool,
+    pub feature_version: ClusterVersion,
     pub lacks_btrfs: bool,
-    pub knows_exec: bool,
+    pub supports_exec: bool,
 }
 
-impl Worker {
+impl FakeWorker {
     pub fn new(identity: TlsIdentity) -> Self {
         let id = identity.identity().node_id.clone();
         Self {
             id,
             identity,
             boot: 1,
-            held: Vec::new(),
-            has_images: false,
-            understands: ClusterVersion::CURRENT,
+            assignments_digest: Vec::new(),
+            supports_images: false,
+            feature_version: ClusterVersion::CURRENT,
             lacks_btrfs: false,
-            knows_exec: true,
+            supports_exec: true,
         }
     }
 
@@ -61,10 +61,10 @@ impl Worker {
         };
         pb::Hello {
             description: Some(description),
-            held: self.held.clone(),
-            knows_image_requests: self.has_images,
-            understands: self.understands.into(),
-            knows_exec: self.knows_exec,
+            held: self.assignments_digest.clone(),
+            knows_image_requests: self.supports_images,
+            understands: self.feature_version.into(),
+            knows_exec: self.supports_exec,
             mtu: 0,
             encryption: None,
             volume_room_bytes: 0,
@@ -73,35 +73,39 @@ impl Worker {
         }
     }
 
-    /// Opens a session that has said hello and whose heart beats.
-    pub async fn open(&self, manager: &Manager) -> Session {
+    /// Opens a session, sends the hello message and starts the heartbeats.
+    pub async fn open_session(&self, manager: &ManagerProcess) -> WorkerSession {
         let channel = channel(&manager.address, &self.identity);
-        let (out, receiver) = mpsc::channel(64);
-        out.send(say(Said::Hello(self.hello()))).await.unwrap();
+        let (outbound, receiver) = mpsc::channel(64);
+        outbound.send(to_message(Said::Hello(self.hello()))).await.unwrap();
         let inbound = DispatcherClient::new(channel.clone())
             .session(ReceiverStream::new(receiver))
             .await
             .unwrap()
             .into_inner();
-        Session {
+        WorkerSession {
             channel,
-            beat: tokio::spawn(beat(out.clone())),
-            out,
+            heartbeat_task: tokio::spawn(send_heartbeats(outbound.clone())),
+            outbound,
             inbound,
             sequence: 0,
-            said: Vec::new(),
-            heard: Known::default(),
+            sent_reports: Vec::new(),
+            view: WorkerView::default(),
         }
     }
 
     /// Opens a session, and waits until it has all assignments and endpoints and the node is `ready`. The manager sends
-    /// those before it has stored the node's state.
-    pub async fn ready(&self, manager: &Manager) -> Session {
-        let mut session = self.open(manager).await;
-        session.until("the full sets", |known| known.full && known.endpoints.is_some()).await;
+    /// the assignments and endpoints before it has stored the node's state.
+    pub async fn connect(&self, manager: &ManagerProcess) -> WorkerSession {
+        let mut session = self.open_session(manager).await;
+        session
+            .wait_for("all assignments and endpoints", |view| {
+                view.is_synced && view.endpoints_version.is_some()
+            })
+            .await;
         eventually("the node to be ready", async || {
             // The manager renews this file, so it works even after the test's own certificate has expired.
-            let path = manager.data.with_file_name("manager-1").join("admin.json");
+            let path = manager.data_dir.with_file_name("manager-1").join("admin.json");
             let admin = TlsIdentity::new(Context::load(&path).ok()?.identity().ok()?).ok()?;
             let request = GetNodeRequest { node: self.id.clone(), stale: false };
             let mut control = ControlClient::new(channel(&manager.address, &admin));
@@ -113,66 +117,70 @@ impl Worker {
     }
 }
 
-fn say(item: Said) -> pb::WorkerMessage {
+fn to_message(item: Said) -> pb::WorkerMessage {
     pb::WorkerMessage { item: Some(item) }
 }
 
-async fn beat(out: mpsc::Sender<pb::WorkerMessage>) {
-    let mut period = tokio::time::interval(Duration::from_millis(200));
+async fn send_heartbeats(outbound: mpsc::Sender<pb::WorkerMessage>) {
+    let mut interval = tokio::time::interval(Duration::from_millis(200));
     loop {
-        period.tick().await;
-        if out.send(say(Said::Heartbeat(pb::Heartbeat::default()))).await.is_err() {
+        interval.tick().await;
+        if outbound.send(to_message(Said::Heartbeat(pb::Heartbeat::default()))).await.is_err() {
             return;
         }
     }
 }
 
-/// What a session has heard so far.
+/// The worker's view of the cluster, built from the messages that its session has received.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct WorkerView {
     pub welcome: Option<pb::Welcome>,
     pub managers: Vec<String>,
-    pub full: bool,
-    /// Instead of a full set.
-    pub as_held: bool,
+    /// Whether the complete set of assignments has been received or confirmed.
+    pub is_synced: bool,
+    /// Whether the manager confirmed the worker's digest instead of sending the full set of assignments.
+    pub digest_matched: bool,
+    /// Term and version of the last assignments message.
     pub stamp: (u64, u64),
     pub sequence: u64,
     pub assignments: BTreeMap<String, pb::Assignment>,
-    /// Version, and backends by service.
-    pub endpoints: Option<u64>,
+    /// Version of the last endpoints message.
+    pub endpoints_version: Option<u64>,
+    /// Task IDs of the backends, keyed by service ID.
     pub backends: BTreeMap<String, BTreeSet<String>>,
-    /// By service.
+    /// Services with routes, keyed by service ID.
     pub routed: BTreeMap<String, pb::RoutedService>,
-    /// By host.
+    /// Route certificates, keyed by host.
     pub certificates: BTreeMap<String, pb::HostCertificate>,
     pub rules: pb::IngressRules,
-    pub withdrawn: u64,
-    pub reported: u64,
+    pub withdrawn_version: u64,
+    /// Sequence number of the last status report that the manager has recorded.
+    pub acked_report: u64,
     pub keeper: pb::Keeper,
     pub log_requests: Vec<pb::LogRequest>,
     pub image_requests: Vec<pb::ImageRequest>,
     pub exec_offers: Vec<pb::ExecOffer>,
     pub watches: Vec<pb::WatchUsage>,
-    /// Registries that it has logins for.
+    /// Registries for which the worker has credentials.
     pub logins: Vec<String>,
-    /// Contents of secrets and configs, in the order in which they came.
+    /// Contents of secrets and configs, in order of arrival.
     pub files: Vec<Vec<u8>>,
-    /// The last one.
+    /// The most recent volume instructions.
     pub volume_work: pb::VolumeWork,
     pub log_orders: Vec<pb::LogOrder>,
     pub trust: Option<pb::Trust>,
 }
 
-impl Known {
-    pub fn desired(&self, task: &str) -> Option<&str> {
+impl WorkerView {
+    pub fn desired_state(&self, task: &str) -> Option<&str> {
         self.assignments.get(task).map(|assignment| assignment.desired_state.as_str())
     }
 
-    fn learn(&mut self, item: Heard) {
+    fn apply_message(&mut self, item: Heard) {
         match item {
             Heard::Welcome(welcome) => self.welcome = Some(welcome),
             Heard::Managers(managers) => self.managers = managers.addresses,
-            Heard::Assignments(message) => self.assigned(message),
+            Heard::Assignments(message) => self.apply_assignments(message),
             Heard::Endpoints(message) => {
                 if message.full {
                     self.backends.clear();
@@ -180,35 +188,39 @@ impl Known {
                     self.certificates.clear();
                 }
                 let ingress = message.ingress.unwrap_or_default();
-                self.routed
-                    .extend(ingress.services.into_iter().map(|it| (it.service_id.clone(), it)));
+                self.routed.extend(
+                    ingress.services.into_iter().map(|route| (route.service_id.clone(), route)),
+                );
                 self.routed.retain(|id, _| !ingress.services_gone.contains(id));
                 self.certificates
-                    .extend(ingress.certificates.into_iter().map(|it| (it.host.clone(), it)));
+                    .extend(ingress.certificates.into_iter().map(|cert| (cert.host.clone(), cert)));
                 self.certificates.retain(|host, _| !ingress.certificates_gone.contains(host));
                 if let Some(rules) = ingress.rules {
                     self.rules = rules;
                 }
                 for service in message.services {
-                    let known = self.backends.entry(service.service_id).or_default();
+                    let backends = self.backends.entry(service.service_id).or_default();
                     if !service.delta {
-                        known.clear();
+                        backends.clear();
                     }
-                    known.extend(service.backends.into_iter().map(|backend| backend.task_id));
-                    known.retain(|task| !service.gone.contains(task));
+                    backends.extend(service.backends.into_iter().map(|backend| backend.task_id));
+                    backends.retain(|task| !service.gone.contains(task));
                 }
                 for gone in message.gone {
                     self.backends.remove(&gone);
                 }
-                self.endpoints = Some(message.version);
+                self.endpoints_version = Some(message.version);
             }
             Heard::Withdrawn(withdrawn) => {
-                assert!(withdrawn.version >= self.withdrawn, "withdrawn goes back");
-                self.withdrawn = withdrawn.version;
+                assert!(
+                    withdrawn.version >= self.withdrawn_version,
+                    "the withdrawn version decreased"
+                );
+                self.withdrawn_version = withdrawn.version;
             }
             Heard::Heard(_) => {}
             Heard::Trust(trust) => self.trust = Some(trust),
-            Heard::Reported(reported) => self.reported = reported.sequence,
+            Heard::Reported(reported) => self.acked_report = reported.sequence,
             Heard::Keeper(keeper) => self.keeper = keeper,
             Heard::LogRequest(request) => self.log_requests.push(request),
             Heard::ImageRequest(request) => self.image_requests.push(request),
@@ -224,61 +236,61 @@ impl Known {
         }
     }
 
-    fn assigned(&mut self, message: pb::Assignments) {
-        assert_eq!(message.sequence, self.sequence + 1, "a gap");
+    fn apply_assignments(&mut self, message: pb::Assignments) {
+        assert_eq!(message.sequence, self.sequence + 1, "gap in the sequence numbers");
         let stamp = (message.term, message.version);
         assert!(stamp >= self.stamp, "{stamp:?} is older than {:?}", self.stamp);
         (self.sequence, self.stamp) = (message.sequence, stamp);
         for mut task in message.tasks {
-            let known = self.assignments.get(&task.task_id);
+            let previous = self.assignments.get(&task.task_id);
             let same_spec = |other: &pb::Assignment| {
                 (&other.service_id, other.revision) == (&task.service_id, task.revision)
             };
             let spec = || self.assignments.values().find(|other| same_spec(other))?.spec.clone();
-            task.spec = task.spec.clone().or_else(|| known?.spec.clone()).or_else(spec);
+            task.spec = task.spec.clone().or_else(|| previous?.spec.clone()).or_else(spec);
             assert!(task.spec.is_some(), "no spec for {}", task.task_id);
             self.assignments.insert(task.task_id.clone(), task);
         }
         for task in message.removed {
             self.assignments.remove(&task);
         }
-        self.full |= (message.full && !message.more) || message.as_held;
-        self.as_held |= message.as_held;
+        self.is_synced |= (message.full && !message.more) || message.as_held;
+        self.digest_matched |= message.as_held;
     }
 }
 
-pub struct Session {
+pub struct WorkerSession {
     channel: Channel,
-    out: mpsc::Sender<pb::WorkerMessage>,
+    outbound: mpsc::Sender<pb::WorkerMessage>,
     inbound: Streaming<pb::ManagerMessage>,
-    beat: JoinHandle<()>,
+    heartbeat_task: JoinHandle<()>,
     sequence: u64,
-    said: Vec<pb::Report>,
-    pub heard: Known,
+    sent_reports: Vec<pb::Report>,
+    pub view: WorkerView,
 }
 
-impl Drop for Session {
+impl Drop for WorkerSession {
     fn drop(&mut self) {
-        self.beat.abort();
+        self.heartbeat_task.abort();
     }
 }
 
-impl Session {
-    /// Stops speaking without closing anything.
-    pub fn fall_silent(&self) {
-        self.beat.abort();
+impl WorkerSession {
+    /// Stops the heartbeats but keeps the connection open.
+    pub fn stop_heartbeats(&self) {
+        self.heartbeat_task.abort();
     }
 
-    pub fn speak_again(&mut self) {
-        self.beat = tokio::spawn(beat(self.out.clone()));
+    pub fn resume_heartbeats(&mut self) {
+        self.heartbeat_task = tokio::spawn(send_heartbeats(self.outbound.clone()));
     }
 
-    async fn say(&self, item: Said) {
-        self.out.send(say(item)).await.unwrap();
+    async fn send_item(&self, item: Said) {
+        self.outbound.send(to_message(item)).await.unwrap();
     }
 
     pub async fn send(&self, item: Said) {
-        self.out.send(say(item)).await.unwrap();
+        self.outbound.send(to_message(item)).await.unwrap();
     }
 
     pub async fn call_hook(&self, request: pb::CallHookRequest) -> pb::CallHookResponse {
@@ -286,22 +298,22 @@ impl Session {
     }
 
     pub async fn acknowledge(&self, endpoints_version: u64) {
-        self.say(Said::Acknowledge(pb::Acknowledge { endpoints_version })).await;
+        self.send_item(Said::Acknowledge(pb::Acknowledge { endpoints_version })).await;
     }
 
-    /// Waits for a question about images and answers it.
-    pub async fn answer(&mut self, reply: pb::ImageReply) -> pb::ImageRequest {
-        self.until("a question about images", |known| !known.image_requests.is_empty()).await;
-        let request = self.heard.image_requests.remove(0);
+    /// Waits for an image request, replies to it, and returns the request.
+    pub async fn reply_to_image_request(&mut self, reply: pb::ImageReply) -> pb::ImageRequest {
+        self.wait_for("an image request", |view| !view.image_requests.is_empty()).await;
+        let request = self.view.image_requests.remove(0);
         let request_id = request.request_id.clone();
-        self.say(Said::ImageReply(pb::ImageReply { request_id, ..reply })).await;
+        self.send_item(Said::ImageReply(pb::ImageReply { request_id, ..reply })).await;
         request
     }
 
-    /// Says that it made a copy that it was told to make.
-    pub async fn copied(&self, ticket: u64, last: bool) {
+    /// Reports that the volume copy with this ticket has finished.
+    pub async fn report_copied(&self, ticket: u64, last: bool) {
         let copied = vec![pb::CopiedPart { ticket, last, error: String::new() }];
-        self.say(Said::VolumeReport(pb::VolumeReport {
+        self.send_item(Said::VolumeReport(pb::VolumeReport {
             copied,
             discarded: Vec::new(),
             ..Default::default()
@@ -309,22 +321,22 @@ impl Session {
         .await;
     }
 
-    /// Waits for a program that a user wants to run, and opens the stream for it.
-    pub async fn stand_by(
+    /// Waits for an exec offer, and opens the stream that serves it.
+    pub async fn accept_exec(
         &mut self,
     ) -> (mpsc::Sender<pb::ServeExecRequest>, Streaming<ExecRequest>) {
-        self.until("an offer", |known| !known.exec_offers.is_empty()).await;
-        let offer = self.heard.exec_offers.remove(0);
-        let (say, receiver) = mpsc::channel(4);
+        self.wait_for("an offer", |view| !view.exec_offers.is_empty()).await;
+        let offer = self.view.exec_offers.remove(0);
+        let (sender, receiver) = mpsc::channel(4);
         let first = pb::ServeExecRequest { request_id: offer.request_id, response: None };
-        say.send(first).await.unwrap();
+        sender.send(first).await.unwrap();
         let mut client = DispatcherClient::new(self.channel.clone());
-        let heard = client.serve_exec(ReceiverStream::new(receiver)).await.unwrap();
-        (say, heard.into_inner())
+        let response = client.serve_exec(ReceiverStream::new(receiver)).await.unwrap();
+        (sender, response.into_inner())
     }
 
-    /// Reports states; answers the report's number.
-    pub async fn report(&mut self, tasks: &[(&str, &str)]) -> u64 {
+    /// Reports task states, and returns the sequence number of the report.
+    pub async fn report_states(&mut self, tasks: &[(&str, &str)]) -> u64 {
         let report = |(task, state): &(&str, &str)| pb::TaskReport {
             task_id: (*task).into(),
             state: (*state).into(),
@@ -338,86 +350,91 @@ impl Session {
     pub async fn send_report(&mut self, tasks: Vec<pb::TaskReport>) -> u64 {
         self.sequence += 1;
         let report = pb::Report { sequence: self.sequence, tasks, now_ms: None };
-        self.said.push(report.clone());
-        self.say(Said::Report(report)).await;
+        self.sent_reports.push(report.clone());
+        self.send_item(Said::Report(report)).await;
         self.sequence
     }
 
-    /// Reports a state and waits until it is recorded.
-    pub async fn becomes(&mut self, task: &str, state: &str) {
-        let sequence = self.report(&[(task, state)]).await;
-        self.until("the report to be recorded", |known| known.reported >= sequence).await;
+    /// Reports a task's state and waits until the manager has recorded it.
+    pub async fn set_task_state(&mut self, task: &str, state: &str) {
+        let sequence = self.report_states(&[(task, state)]).await;
+        self.wait_for("the report to be recorded", |view| view.acked_report >= sequence).await;
     }
 
-    /// Takes every assignment that comes to running until there are so many.
-    pub async fn run(&mut self, count: usize) -> Vec<String> {
-        self.until("assignments", |known| known.assignments.len() >= count).await;
-        let tasks: Vec<String> = self.heard.assignments.keys().cloned().collect();
+    /// Waits for at least `count` assignments, reports all of them as running, and returns their task IDs.
+    pub async fn run_tasks(&mut self, count: usize) -> Vec<String> {
+        self.wait_for("assignments", |view| view.assignments.len() >= count).await;
+        let tasks: Vec<String> = self.view.assignments.keys().cloned().collect();
         for task in &tasks {
-            self.becomes(task, "running").await;
+            self.set_task_state(task, "running").await;
         }
         tasks
     }
 
-    /// Listens until something is known.
-    pub async fn until(&mut self, what: &str, done: impl Fn(&Known) -> bool) {
-        let listening = async {
-            while !done(&self.heard) {
+    /// Receives messages until `condition` holds.
+    pub async fn wait_for(&mut self, description: &str, condition: impl Fn(&WorkerView) -> bool) {
+        let receive = async {
+            while !condition(&self.view) {
                 match self.inbound.message().await {
-                    Ok(Some(message)) => self.heard.learn(message.item.unwrap()),
-                    ended => panic!("the session ended ({ended:?}) before {what}"),
+                    Ok(Some(message)) => self.view.apply_message(message.item.unwrap()),
+                    result => panic!("the session ended ({result:?}) before {description}"),
                 }
             }
         };
-        if tokio::time::timeout(hang_timeout(), listening).await.is_err() {
-            panic!("waited in vain for {what}: {:?}", self.heard);
+        if tokio::time::timeout(hang_timeout(), receive).await.is_err() {
+            panic!("timed out waiting for {description}: {:?}", self.view);
         }
     }
 
-    /// Listens to one message; false if the session has ended.
-    pub async fn listen(&mut self) -> bool {
+    /// Receives one message. Returns false if the session has ended.
+    pub async fn receive_one(&mut self) -> bool {
         let Ok(Some(message)) = self.inbound.message().await else { return false };
-        self.heard.learn(message.item.unwrap());
+        self.view.apply_message(message.item.unwrap());
         true
     }
 
-    /// Listens until it has the full set; false if the manager ends the session before.
-    pub async fn is_served(&mut self) -> bool {
-        while !self.heard.full {
+    /// Receives messages until the assignments are complete. Returns false if the manager closes the session first.
+    pub async fn wait_for_sync(&mut self) -> bool {
+        while !self.view.is_synced {
             let Ok(Some(message)) = self.inbound.message().await else { return false };
-            self.heard.learn(message.item.unwrap());
+            self.view.apply_message(message.item.unwrap());
         }
         true
     }
 
-    /// Listens for a while in which something must not come to be known.
-    pub async fn never(&mut self, wait: Duration, what: &str, wrong: impl Fn(&Known) -> bool) {
-        let listening = async {
+    /// Receives messages for `duration`, and asserts that `condition` never holds.
+    pub async fn assert_never(
+        &mut self,
+        duration: Duration,
+        description: &str,
+        condition: impl Fn(&WorkerView) -> bool,
+    ) {
+        let receive = async {
             while let Ok(Some(message)) = self.inbound.message().await {
-                self.heard.learn(message.item.unwrap());
-                assert!(!wrong(&self.heard), "{what}: {:?}", self.heard);
+                self.view.apply_message(message.item.unwrap());
+                assert!(!condition(&self.view), "{description}: {:?}", self.view);
             }
             panic!("the session ended");
         };
-        let _: Result<(), _> = tokio::time::timeout(wait, listening).await;
+        let _: Result<(), _> = tokio::time::timeout(duration, receive).await;
     }
 
-    /// Listens until the manager ends the session.
-    pub async fn end(&mut self) -> Status {
-        let listening = async {
+    /// Receives messages until the manager closes the session, and returns the final status.
+    pub async fn wait_for_close(&mut self) -> Status {
+        let receive = async {
             loop {
                 match self.inbound.message().await {
-                    Ok(Some(message)) => self.heard.learn(message.item.unwrap()),
-                    Ok(None) => panic!("it ended without a word"),
+                    Ok(Some(message)) => self.view.apply_message(message.item.unwrap()),
+                    Ok(None) => panic!("the session ended without an error status"),
                     Err(status) => return status,
                 }
             }
         };
-        tokio::time::timeout(hang_timeout(), listening).await.expect("the session should end")
+        tokio::time::timeout(hang_timeout(), receive).await.expect("the session should end")
     }
 
-    /// Opens the stream of lines that was asked for; it lasts as long as the sender.
-    pub fn publish(&self) -> mpsc::Sender<pb::PublishLogsRequest> {
+    /// Opens a stream for the requested log lines. It stays open until the sender is dropped.
+    pub fn publish_logs(&self) -> mpsc::Sender<pb::PublishLogsRequest> {
         let (lines, receiver) = mpsc::channel(8);
         let mut client = DispatcherClient::new(self.channel.clone());
         tokio::spawn(async move { client.publish_logs(ReceiverStream::new(receiver)).await });

@@ -1,6 +1,7 @@
-//! An ACME server for what Pebble lacks: renewal information (RFC 9773), profiles, rate limits and bad days.
+//! A mock ACME server for features that Pebble lacks: renewal information (RFC 9773), profiles, rate limits and
+//! injected failures.
 //!
-//! Every name is authorized already, and signatures are not checked.
+//! Every name is already authorized, and signatures are not verified.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use cluster_identity::routes::RouteCa;
-use cluster_identity::{date, now_unix};
+use cluster_identity::{format_date, now_unix};
 use rcgen::{CertificateSigningRequestParams, Issuer, KeyPair, SerialNumber};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -18,36 +19,38 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use super::site::{Site, read_request, server_certificate};
+use super::test_env::{RouteTestEnv, read_request, server_certificate};
 
-/// Status, further header lines, and body.
-pub type Answer = (u16, String, String);
+/// An HTTP response: status, additional header lines, and body.
+pub type MockResponse = (u16, String, String);
 
+/// The mock's configuration and its record of the requests that it received.
 #[derive(Default)]
-pub struct Books {
-    pub life_s: u64,
-    /// The next certificate that is asked about is to be renewed at once.
-    pub revokes_next: bool,
-    /// The next answer about an order calls it pending.
-    pub is_next_pending: bool,
-    /// Given once each, to the next request whose path begins so.
-    pub scripted: Vec<(&'static str, Answer)>,
-    /// Payloads, also of refused requests.
+pub struct MockAcmeState {
+    pub validity_s: u64,
+    /// If set, the next response with renewal information requests an immediate renewal.
+    pub renew_next_immediately: bool,
+    /// If set, the next response about an order reports it as pending.
+    pub next_order_is_pending: bool,
+    /// Scripted responses. Each is returned once, to the next request whose path starts with its prefix.
+    pub scripted: Vec<(&'static str, MockResponse)>,
+    /// Payloads of all new-order requests, including rejected ones.
     pub new_orders: Vec<Value>,
     pub contacts: Vec<Value>,
     /// The old and the new public key of each accepted key change.
     pub key_changes: Vec<(Value, Value)>,
-    /// Identifiers of the certificates that were asked about.
-    pub questions: Vec<String>,
+    /// Identifiers of the certificates whose renewal information was requested.
+    pub renewal_queries: Vec<String>,
     /// The payloads of accepted revocations.
     pub revocations: Vec<Value>,
-    /// By the order's place in `new_orders`.
+    /// Issued chains, each with the index of its order in `new_orders`.
     chains: Vec<(usize, String)>,
 }
 
-pub struct Mock(Arc<Mutex<Books>>);
+pub struct MockAcmeServer(Arc<Mutex<MockAcmeState>>);
 
-pub fn problem(status: u16, kind: &str, detail: &str, headers: &str) -> Answer {
+/// Returns an ACME problem document.
+pub fn problem_response(status: u16, kind: &str, detail: &str, headers: &str) -> MockResponse {
     let kind = format!("urn:ietf:params:acme:error:{kind}");
     (
         status,
@@ -56,9 +59,9 @@ pub fn problem(status: u16, kind: &str, detail: &str, headers: &str) -> Answer {
     )
 }
 
-impl Mock {
-    /// The site orders from it from now on.
-    pub async fn serving(site: &Site, life_s: u64) -> Self {
+impl MockAcmeServer {
+    /// Starts the server and configures the cluster to order certificates from it.
+    pub async fn start(env: &RouteTestEnv, validity_s: u64) -> Self {
         let [root, chain, key] = server_certificate();
         let chain = vec![CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
@@ -66,33 +69,34 @@ impl Mock {
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base = format!("https://{}", listener.local_addr().unwrap());
-        let books = Arc::new(Mutex::new(Books { life_s, ..Books::default() }));
-        let (mock, directory) = (Self(books.clone()), format!("{base}/directory"));
+        let state = Arc::new(Mutex::new(MockAcmeState { validity_s, ..MockAcmeState::default() }));
+        let (mock, directory) = (Self(state.clone()), format!("{base}/directory"));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let Ok(mut stream) = acceptor.accept(stream).await else { continue };
                 let Some((path, body)) = read_request(&mut stream).await else { continue };
                 let (status, headers, body) =
-                    books.lock().unwrap().answer(&base, &path, payload(&body));
-                let always = format!(
+                    state.lock().unwrap().respond(&base, &path, decode_payload(&body));
+                let common_headers = format!(
                     "connection: close\r\nreplay-nonce: n\r\ncontent-length: {}",
                     body.len()
                 );
-                let answer = format!("HTTP/1.1 {status} -\r\n{headers}{always}\r\n\r\n{body}");
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let response =
+                    format!("HTTP/1.1 {status} -\r\n{headers}{common_headers}\r\n\r\n{body}");
+                let _ = stream.write_all(response.as_bytes()).await;
                 let _ = stream.shutdown().await;
             }
         });
-        site.order_from(&directory, &root).await;
+        env.use_acme_server(&directory, &root).await;
         mock
     }
 
-    pub fn books(&self) -> MutexGuard<'_, Books> {
+    pub fn state(&self) -> MutexGuard<'_, MockAcmeState> {
         self.0.lock().unwrap()
     }
 }
 
-fn payload(jws: &[u8]) -> Value {
+fn decode_payload(jws: &[u8]) -> Value {
     let read = || {
         let jws: Value = serde_json::from_slice(jws).ok()?;
         serde_json::from_slice(&BASE64.decode(jws["payload"].as_str()?).ok()?).ok()
@@ -100,13 +104,13 @@ fn payload(jws: &[u8]) -> Value {
     read().unwrap_or_default()
 }
 
-impl Books {
-    fn answer(&mut self, base: &str, path: &str, payload: Value) -> Answer {
+impl MockAcmeState {
+    fn respond(&mut self, base: &str, path: &str, payload: Value) -> MockResponse {
         if path == "/new-order" {
             self.new_orders.push(payload.clone());
         }
-        if let Some(place) = self.scripted.iter().position(|(start, _)| path.starts_with(start)) {
-            return self.scripted.remove(place).1;
+        if let Some(index) = self.scripted.iter().position(|(prefix, _)| path.starts_with(prefix)) {
+            return self.scripted.remove(index).1;
         }
         let (kind, rest) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
         let number = || rest.parse().unwrap();
@@ -143,20 +147,23 @@ impl Books {
             }
             "new-order" => {
                 let number = self.new_orders.len() - 1;
-                (201, format!("location: {base}/order/{number}\r\n"), self.order(base, number))
+                (201, format!("location: {base}/order/{number}\r\n"), self.order_json(base, number))
             }
-            "order" => ok(self.order(base, number())),
+            "order" => ok(self.order_json(base, number())),
             "finalize" => {
                 self.sign(number(), payload["csr"].as_str().unwrap());
-                ok(self.order(base, number()))
+                ok(self.order_json(base, number()))
             }
             "certificate" => ok(self.chain(number()).unwrap().to_owned()),
             "renewal-info" => {
-                self.questions.push(rest.to_owned());
-                let is_urgent = std::mem::take(&mut self.revokes_next);
-                let start =
-                    if is_urgent { now_unix() - 3600 } else { now_unix() + self.life_s * 2 / 3 };
-                let window = json!({ "start": date(start), "end": date(start + 2) });
+                self.renewal_queries.push(rest.to_owned());
+                let is_urgent = std::mem::take(&mut self.renew_next_immediately);
+                let start = if is_urgent {
+                    now_unix() - 3600
+                } else {
+                    now_unix() + self.validity_s * 2 / 3
+                };
+                let window = json!({ "start": format_date(start), "end": format_date(start + 2) });
                 (
                     200,
                     "retry-after: 21600\r\n".into(),
@@ -168,15 +175,18 @@ impl Books {
     }
 
     fn chain(&self, number: usize) -> Option<&str> {
-        self.chains.iter().find(|(of, _)| *of == number).map(|(_, chain)| chain.as_str())
+        self.chains
+            .iter()
+            .find(|(order_number, _)| *order_number == number)
+            .map(|(_, chain)| chain.as_str())
     }
 
-    /// It repeats `replaces` and `profile`.
-    fn order(&mut self, base: &str, number: usize) -> String {
+    /// Returns the JSON of an order. It echoes `replaces` and `profile` from the request.
+    fn order_json(&mut self, base: &str, number: usize) -> String {
         let mut order = self.new_orders[number].clone();
         order["authorizations"] = json!([format!("{base}/authorization/{number}")]);
         order["finalize"] = format!("{base}/finalize/{number}").into();
-        let is_pending = std::mem::take(&mut self.is_next_pending);
+        let is_pending = std::mem::take(&mut self.next_order_is_pending);
         order["status"] = if is_pending { "pending" } else { "ready" }.into();
         if self.chain(number).is_some() {
             order["status"] = "valid".into();
@@ -185,7 +195,8 @@ impl Books {
         order.to_string()
     }
 
-    /// The serial number is 0x87 and the order's number: its first bit needs a zero byte before it.
+    /// Signs the CSR of an order. The serial number is 0x87 followed by the order's number, so its high bit is set and
+    /// its DER encoding needs a leading zero byte.
     fn sign(&mut self, number: usize, request: &str) {
         let ca = RouteCa::create("mock", now_unix()).unwrap();
         let key = KeyPair::from_pem(ca.key_pem().expose()).unwrap();
@@ -194,7 +205,7 @@ impl Books {
         let mut request = CertificateSigningRequestParams::from_der(&der).unwrap();
         let params = &mut request.params;
         params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_unix());
-        params.not_after = params.not_before + Duration::from_secs(self.life_s);
+        params.not_after = params.not_before + Duration::from_secs(self.validity_s);
         params.serial_number = Some(SerialNumber::from_slice(&[0x87, number.try_into().unwrap()]));
         params.use_authority_key_identifier_extension = true;
         self.chains.push((number, request.signed_by(&issuer).unwrap().pem() + ca.cert_pem()));

@@ -1,4 +1,4 @@
-//! Pebble, the test server of Let's Encrypt, on loopback. Its DNS server gives every name the address 127.0.0.1.
+//! Runs Pebble, the test server of Let's Encrypt, on loopback. Its DNS server resolves every name to 127.0.0.1.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -6,24 +6,24 @@ use std::process::{Child, Command};
 
 use tempfile::TempDir;
 
-use super::site::{Site, server_certificate};
+use super::test_env::{RouteTestEnv, server_certificate};
 use crate::harness::eventually;
 
 pub const KEY_ID: &str = "kid-1";
 pub const HMAC_KEY: &str = "dGhpcnR5LXR3byBieXRlcyBmb3IgdGhlIHRlc3RzPz8_";
 
 #[derive(Default)]
-pub struct Options {
+pub struct PebbleOptions {
     pub bad_nonces_percent: u8,
     pub reuses_authorizations: bool,
-    pub needs_binding: bool,
+    pub requires_eab: bool,
 }
 
-pub struct Pebble {
+pub struct PebbleServer {
     pub directory: String,
-    /// Of the server itself.
+    /// Root certificate of the server's own TLS endpoint.
     pub root: String,
-    options: Options,
+    options: PebbleOptions,
     address: String,
     admin: String,
     dns: String,
@@ -31,9 +31,9 @@ pub struct Pebble {
     children: Vec<Child>,
 }
 
-impl Pebble {
-    /// The site orders from it from now on.
-    pub async fn serving(site: &Site, options: Options) -> Option<Self> {
+impl PebbleServer {
+    /// Starts Pebble and configures the cluster to order certificates from it. Returns `None` if it is not installed.
+    pub async fn start(env: &RouteTestEnv, options: PebbleOptions) -> Option<Self> {
         if Command::new("pebble").arg("-h").output().is_err() {
             eprintln!("SKIPPED: pebble is not installed");
             return None;
@@ -46,8 +46,8 @@ impl Pebble {
             "managementListenAddress": admin,
             "certificate": "chain",
             "privateKey": "key",
-            "httpPort": site.port,
-            "externalAccountBindingRequired": options.needs_binding,
+            "httpPort": env.port,
+            "externalAccountBindingRequired": options.requires_eab,
             "externalAccountMACKeys": { KEY_ID: HMAC_KEY },
         }});
         for (name, text) in [("chain", chain), ("key", key), ("config", config.to_string())] {
@@ -56,30 +56,30 @@ impl Pebble {
         let directory = format!("https://{address}/dir");
         let mut pebble =
             Self { directory, root, options, address, admin, dns, dir, children: Vec::new() };
-        let mut names = Command::new("pebble-challtestsrv");
-        names.args(["-dns01", &pebble.dns, "-management", &management]);
-        names.args(["-defaultIPv6=", "-http01=", "-https01=", "-tlsalpn01="]);
-        pebble.start(names, "dns.log", &pebble.dns.clone()).await;
+        let mut dns_server = Command::new("pebble-challtestsrv");
+        dns_server.args(["-dns01", &pebble.dns, "-management", &management]);
+        dns_server.args(["-defaultIPv6=", "-http01=", "-https01=", "-tlsalpn01="]);
+        pebble.spawn_process(dns_server, "dns.log", &pebble.dns.clone()).await;
         pebble.start_server().await;
-        site.order_from(&pebble.directory, &pebble.root).await;
+        env.use_acme_server(&pebble.directory, &pebble.root).await;
         Some(pebble)
     }
 
-    /// It keeps nothing on disk: accounts and orders are gone.
+    /// Restarts the server. Pebble keeps nothing on disk, so all accounts and orders are lost.
     pub async fn restart(&mut self) {
-        end(self.children.pop().unwrap());
+        kill_child(self.children.pop().unwrap());
         self.start_server().await;
     }
 
-    pub fn orders(&self) -> usize {
+    pub fn order_count(&self) -> usize {
         self.log().matches("Added order").count()
     }
 
-    pub fn accounts(&self) -> usize {
+    pub fn account_count(&self) -> usize {
         self.log().matches("accounts in memory").count()
     }
 
-    /// Returns what Pebble's management API reports about a certificate.
+    /// Returns the status of a certificate from Pebble's management API.
     pub fn certificate_status(&self, chain: &str) -> serde_json::Value {
         let (_, serial) = cluster_identity::routes::renewal_id_parts(chain).unwrap();
         let url = format!("https://{}/cert-status-by-serial/{}", self.admin, hex::encode(serial));
@@ -102,10 +102,10 @@ impl Pebble {
         server.env("PEBBLE_WFE_NONCEREJECT", self.options.bad_nonces_percent.to_string());
         server
             .env("PEBBLE_AUTHZREUSE", if self.options.reuses_authorizations { "100" } else { "0" });
-        self.start(server, "log", &self.address.clone()).await;
+        self.spawn_process(server, "log", &self.address.clone()).await;
     }
 
-    async fn start(&mut self, mut command: Command, log: &str, address: &str) {
+    async fn spawn_process(&mut self, mut command: Command, log: &str, address: &str) {
         let log = File::create(self.dir.path().join(log)).unwrap();
         command.current_dir(&self.dir).stdout(log.try_clone().unwrap()).stderr(log);
         self.children.push(command.spawn().unwrap());
@@ -113,14 +113,14 @@ impl Pebble {
     }
 }
 
-fn end(mut child: Child) {
+fn kill_child(mut child: Child) {
     let _ = child.kill();
     let _ = child.wait();
 }
 
-impl Drop for Pebble {
+impl Drop for PebbleServer {
     fn drop(&mut self) {
-        self.children.drain(..).for_each(end);
+        self.children.drain(..).for_each(kill_child);
         if std::thread::panicking() {
             eprintln!("--- pebble\n{}", self.log());
         }

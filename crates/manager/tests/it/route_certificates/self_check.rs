@@ -1,22 +1,23 @@
-//! Names whose addresses are no worker's own, as behind a NAT. The test runs itself again in a network of its own, where
-//! it has such addresses and port 80.
+//! Tests of names that resolve to an address which no worker has, as behind a NAT. The test re-executes itself in a new
+//! network namespace, where it can add such addresses and bind port 80.
 
 use std::process::Command;
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
-use super::mock::Mock;
-use super::site::{Site, answer, read_request};
-use crate::harness::Cluster;
+use super::mock::MockAcmeServer;
+use super::test_env::{RouteTestEnv, read_request, serve_challenges};
+use crate::harness::TestCluster;
 
-const TEST: &str = "route_certificates::self_check::an_address_counts_if_the_workers_answer_there";
-/// Set for the second run: the network of the first.
-const OUTER: &str = "CLUSTER_TEST_OUTER_NETWORK";
-const NAT: &str = "203.0.113.1";
-const STRANGER: &str = "203.0.113.9";
-const CLOSED: &str = "203.0.113.10";
-const STALE: &str = "2001:db8::1";
+const TEST_NAME: &str =
+    "route_certificates::self_check::address_is_accepted_if_it_reaches_a_worker";
+/// Environment variable that is set in the child process, and identifies the network namespace of its parent.
+const PARENT_NETNS_VAR: &str = "CLUSTER_TEST_OUTER_NETWORK";
+const NAT_IP: &str = "203.0.113.1";
+const FOREIGN_IP: &str = "203.0.113.9";
+const CLOSED_IP: &str = "203.0.113.10";
+const STALE_IP: &str = "2001:db8::1";
 
 fn succeeds(command: &mut Command) -> bool {
     command.status().is_ok_and(|status| status.success())
@@ -26,58 +27,67 @@ fn add_address(address: &str) -> bool {
     succeeds(Command::new("ip").args(["address", "add", address, "dev", "lo"]))
 }
 
-/// False in the first run, which has then waited for the second.
-fn is_in_own_network() -> bool {
-    let network = std::fs::read_link("/proc/self/ns/net").unwrap().into_os_string();
-    if let Some(outer) = std::env::var_os(OUTER) {
-        assert_ne!(network, outer);
+/// Returns true in the child process. In the parent, runs the test in a child with a new network namespace, waits for
+/// it, and returns false.
+fn enter_network_namespace() -> bool {
+    let netns = std::fs::read_link("/proc/self/ns/net").unwrap().into_os_string();
+    if let Some(parent_netns) = std::env::var_os(PARENT_NETNS_VAR) {
+        assert_ne!(netns, parent_netns);
         assert!(succeeds(Command::new("ip").args(["link", "set", "lo", "up"])));
         return true;
     }
     let unshared = || {
         let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--net"]).env(OUTER, &network);
+        command.args(["--map-root-user", "--net"]).env(PARENT_NETNS_VAR, &netns);
         command
     };
     if succeeds(unshared().args(["ip", "-Version"])) {
-        let again = std::env::current_exe().unwrap();
-        let output = unshared().arg(again).args(["--exact", TEST]).output().unwrap();
-        let told = String::from_utf8_lossy(&output.stdout);
-        assert!(told.contains("ok. 1 passed"), "{told}");
+        let test_binary = std::env::current_exe().unwrap();
+        let output = unshared().arg(test_binary).args(["--exact", TEST_NAME]).output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("ok. 1 passed"), "{stdout}");
     } else {
-        eprintln!("SKIPPED: this user may not make a network namespace");
+        eprintln!("SKIPPED: this user may not create a network namespace");
     }
     false
 }
 
 #[tokio::test]
-async fn an_address_counts_if_the_workers_answer_there() {
-    if !is_in_own_network() {
+async fn address_is_accepted_if_it_reaches_a_worker() {
+    if !enter_network_namespace() {
         return;
     }
-    assert!([NAT, STRANGER, CLOSED].into_iter().all(add_address));
-    let has_ipv6 = add_address(STALE);
-    let site = Site::on(Cluster::with_own_names(1).await.unwrap()).await;
-    let mock = Mock::serving(&site, 86_400).await;
-    tokio::spawn(answer(TcpListener::bind((NAT, 80)).await.unwrap(), site.front.clone()));
-    let stranger = TcpListener::bind((STRANGER, 80)).await.unwrap();
+    assert!([NAT_IP, FOREIGN_IP, CLOSED_IP].into_iter().all(add_address));
+    let has_ipv6 = add_address(STALE_IP);
+    let env = RouteTestEnv::new(TestCluster::with_private_dns(1).await.unwrap()).await;
+    let mock = MockAcmeServer::start(&env, 86_400).await;
+    tokio::spawn(serve_challenges(
+        TcpListener::bind((NAT_IP, 80)).await.unwrap(),
+        env.ingress.clone(),
+    ));
+    let foreign_server = TcpListener::bind((FOREIGN_IP, 80)).await.unwrap();
     tokio::spawn(async move {
-        while let Ok((mut stream, _)) = stranger.accept().await {
+        while let Ok((mut stream, _)) = foreign_server.accept().await {
             read_request(&mut stream).await;
             let _ = stream.write_all(b"HTTP/1.0 200 OK\r\n\r\nThis domain is parked").await;
         }
     });
-    let names = [("nat", &[NAT, CLOSED][..]), ("parked", &[STRANGER]), ("stale", &[NAT, STALE])];
+    let names = [
+        ("nat", &[NAT_IP, CLOSED_IP][..]),
+        ("parked", &[FOREIGN_IP]),
+        ("stale", &[NAT_IP, STALE_IP]),
+    ];
     for (name, addresses) in &names[..if has_ipv6 { 3 } else { 2 }] {
         let host = format!("{name}.example.com");
-        addresses.iter().for_each(|address| site.cluster.add_name(&host, address));
-        site.route(name, &[&host]).await;
+        addresses.iter().for_each(|address| env.cluster.add_host_entry(&host, address));
+        env.create_routes(name, &[&host]).await;
     }
-    site.certificate("nat.example.com").await;
-    site.problem("parked.example.com", "203.0.113.9 is none of our workers: correct the A").await;
+    env.wait_for_certificate("nat.example.com").await;
+    env.wait_for_problem("parked.example.com", "203.0.113.9 is none of our workers: correct the A")
+        .await;
     if has_ipv6 {
-        let problem = site.problem("stale.example.com", "AAAA record").await;
-        assert!(problem.contains(STALE), "{problem}");
+        let problem = env.wait_for_problem("stale.example.com", "AAAA record").await;
+        assert!(problem.contains(STALE_IP), "{problem}");
     }
-    assert_eq!(mock.books().new_orders.len(), 1);
+    assert_eq!(mock.state().new_orders.len(), 1);
 }

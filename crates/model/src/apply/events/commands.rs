@@ -1,119 +1,141 @@
-//! Events that follow from a command alone, once it is accepted.
+//! Events that are derived from a command alone, and recorded if the command is accepted.
 
 use crate::alerts::AlertChange;
-use crate::apply::Step;
+use crate::apply::ApplyContext;
 use crate::command::Command;
-use crate::event::{Event, Happened, Kind};
+use crate::event::{Event, EventDetail, EventKind};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
 use crate::log_target::LogTargetChange;
 use crate::monitoring::MonitoringChange;
-use crate::scraping::ScrapingChange;
+use crate::scrape::ScrapingChange;
 use crate::secrets::FileKind;
-use crate::security::Secure;
+use crate::security::SecurityCommand;
 use crate::state::State;
-use crate::user::{SHARED, UserChange};
+use crate::user::{SHARED_ADMIN_NAME, UserChange};
 use crate::volume::change::{DataChange, PartChange};
 
-type Told = (Kind, String, Happened);
+/// The kind, the object name and the detail of an event.
+type EventSummary = (EventKind, String, EventDetail);
 
-impl Step<'_> {
-    /// Asked before the command is applied, while what it removes still has a name.
-    pub(in crate::apply) fn event_of(&self, command: &Command) -> Option<Event> {
+impl ApplyContext<'_> {
+    /// Returns the event for a command, if it has one. Must be called before the command is applied, while objects that
+    /// it removes still have names.
+    pub(in crate::apply) fn command_event(&self, command: &Command) -> Option<Event> {
         let history = self.state.events()?;
-        let (kind, name, happened) = told(self.state, command)?;
+        let (kind, name, detail) = summarize(self.state, command)?;
         let event =
-            Event { user: self.user.to_owned(), ..Event::new(self.at_ms, kind, name, happened) };
-        (!history.has_just_had(&event)).then_some(event)
+            Event { user: self.user.to_owned(), ..Event::new(self.at_ms, kind, name, detail) };
+        (!history.has_recent_duplicate(&event)).then_some(event)
     }
 }
 
-impl From<FileKind> for Kind {
+impl From<FileKind> for EventKind {
     fn from(kind: FileKind) -> Self {
         match kind {
-            FileKind::Secret => Kind::Secret,
-            FileKind::Config => Kind::Config,
+            FileKind::Secret => EventKind::Secret,
+            FileKind::Config => EventKind::Config,
         }
     }
 }
 
-fn told(state: &State, command: &Command) -> Option<Told> {
-    use Happened::{Changed, Created, Removed, Rotated};
-    let network = |id| state.networks().find(|it| it.id == id).map(|it| it.spec.name.clone());
-    let manager = |id| state.cluster()?.managers.get(id).map(|it| it.name.clone());
+fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
+    use EventDetail::{Changed, Created, Removed, Rotated};
+    let network = |id| state.networks().find(|net| net.id == id).map(|net| net.spec.name.clone());
+    let manager = |id| state.cluster()?.managers.get(id).map(|member| member.name.clone());
     Some(match command {
         Command::PutManager { id, manager: new } => {
             if state.cluster()?.managers.get(id) == Some(new) {
                 return None;
             }
-            let happened = if manager(id).is_some() { Changed } else { Happened::Joined };
-            (Kind::Manager, new.name.clone(), happened)
+            let detail = if manager(id).is_some() { Changed } else { EventDetail::Joined };
+            (EventKind::Manager, new.name.clone(), detail)
         }
-        Command::RemoveManager { id } => (Kind::Manager, manager(id)?, Removed),
+        Command::RemoveManager { id } => (EventKind::Manager, manager(id)?, Removed),
         Command::Recover { manager, .. } => {
-            (Kind::Manager, manager.name.clone(), Happened::Recovered)
+            (EventKind::Manager, manager.name.clone(), EventDetail::Recovered)
         }
-        Command::CreateNetwork { spec, .. } => (Kind::Network, spec.name.clone(), Created),
-        Command::ExtendNetwork { id, .. } => (Kind::Network, network(*id)?, Changed),
-        Command::RemoveNetwork { id } => (Kind::Network, network(*id)?, Removed),
+        Command::CreateNetwork { spec, .. } => (EventKind::Network, spec.name.clone(), Created),
+        Command::ExtendNetwork { id, .. } => (EventKind::Network, network(*id)?, Changed),
+        Command::RemoveNetwork { id } => (EventKind::Network, network(*id)?, Removed),
         Command::CreateFile { kind, name, .. } => ((*kind).into(), name.clone(), Created),
         Command::RemoveFile { kind, name } => ((*kind).into(), name.clone(), Removed),
         Command::RemoveVersion { kind, name, version, .. } => {
             ((*kind).into(), format!("{name}@{version}"), Removed)
         }
-        Command::UpdateVolume { name, .. } => (Kind::Volume, name.clone(), Changed),
-        Command::RemoveVolume { name, .. } => (Kind::Volume, name.clone(), Removed),
-        Command::SetWorkerToken(_) => (Kind::Access, "the workers' join token".into(), Rotated),
-        Command::SetManagerToken(_) => (Kind::Access, "the managers' join token".into(), Rotated),
+        Command::UpdateVolume { name, .. } => (EventKind::Volume, name.clone(), Changed),
+        Command::RemoveVolume { name, .. } => (EventKind::Volume, name.clone(), Removed),
+        Command::SetWorkerToken(_) => {
+            (EventKind::Access, "the workers' join token".into(), Rotated)
+        }
+        Command::SetManagerToken(_) => {
+            (EventKind::Access, "the managers' join token".into(), Rotated)
+        }
         Command::SetLogin { scope, credentials, .. } => {
-            let happened = if credentials.is_some() { Changed } else { Removed };
-            (Kind::Access, format!("the login for {scope}"), happened)
+            let detail = if credentials.is_some() { Changed } else { Removed };
+            (EventKind::Access, format!("the login for {scope}"), detail)
         }
         Command::ChangeUsers(change) => match change {
-            UserChange::Create { name, .. } => (Kind::Access, format!("user {name}"), Created),
-            UserChange::Revoke { name } => (Kind::Access, format!("user {name}"), Removed),
-            UserChange::ReplaceShared { .. } => (Kind::Access, SHARED.into(), Rotated),
+            UserChange::Create { name, .. } => (EventKind::Access, format!("user {name}"), Created),
+            UserChange::Revoke { name } => (EventKind::Access, format!("user {name}"), Removed),
+            UserChange::ReplaceShared { .. } => {
+                (EventKind::Access, SHARED_ADMIN_NAME.into(), Rotated)
+            }
             UserChange::Renew { .. } => return None,
         },
-        Command::Secure(secure) => match secure {
-            Secure::RotateCa(_) => (Kind::Certificate, "the cluster's CA".into(), Rotated),
-            Secure::SetUnlockKey { .. } => (Kind::Access, "the unlock key".into(), Changed),
-            Secure::RotateDataKeys => (Kind::Access, "the managers' data key".into(), Rotated),
-            Secure::SetCertValidity { .. } => setting("the lifetime of certificates"),
-            Secure::ForceCa | Secure::ConfirmCa { .. } | Secure::AdvanceCa { .. } => return None,
+        Command::Secure(security) => match security {
+            SecurityCommand::RotateCa(_) => {
+                (EventKind::Certificate, "the cluster's CA".into(), Rotated)
+            }
+            SecurityCommand::SetUnlockKey { .. } => {
+                (EventKind::Access, "the unlock key".into(), Changed)
+            }
+            SecurityCommand::RotateDataKeys => {
+                (EventKind::Access, "the managers' data key".into(), Rotated)
+            }
+            SecurityCommand::SetCertValidity { .. } => {
+                setting_changed("the lifetime of certificates")
+            }
+            SecurityCommand::ForceCa
+            | SecurityCommand::ConfirmCa { .. }
+            | SecurityCommand::AdvanceCa { .. } => return None,
         },
-        Command::ChangeCertificates(CertificateChange::Upload { host, certificate }) => {
-            (Kind::Certificate, host.clone(), if certificate.is_some() { Changed } else { Removed })
-        }
+        Command::ChangeCertificates(CertificateChange::Upload { host, certificate }) => (
+            EventKind::Certificate,
+            host.clone(),
+            if certificate.is_some() { Changed } else { Removed },
+        ),
         Command::ChangeCertificates(
             CertificateChange::RetireUpload { host, .. }
             | CertificateChange::WithdrawUpload { host },
-        ) => (Kind::Certificate, host.clone(), Removed),
+        ) => (EventKind::Certificate, host.clone(), Removed),
         Command::ChangeCertificates(CertificateChange::BeginCaRotation(_)) => {
-            (Kind::Certificate, "the next CA for routes".into(), Created)
+            (EventKind::Certificate, "the next CA for routes".into(), Created)
         }
         Command::ChangeCertificates(CertificateChange::FinishCaRotation { .. }) => {
-            (Kind::Certificate, "the CA for routes".into(), Rotated)
+            (EventKind::Certificate, "the CA for routes".into(), Rotated)
         }
         Command::ChangeIngress(IngressChange::Pause { host, message }) => {
             let text =
                 if message.is_some() { "its routes are paused" } else { "its routes answer again" };
-            (Kind::Cluster, host.clone(), Happened::Noted { text: text.into() })
+            (EventKind::Cluster, host.clone(), EventDetail::Noted { text: text.into() })
         }
-        Command::ChangeIngress(IngressChange::Settings(_)) => setting("the set-up of routes"),
-        Command::UpdateCluster { .. } => setting("the placement strategy"),
-        Command::SetLease { .. } => setting("the workers' lease"),
-        Command::UpdateUpkeep { .. } => setting("the managers' upkeep"),
+        Command::ChangeIngress(IngressChange::Settings(_)) => {
+            setting_changed("the set-up of routes")
+        }
+        Command::UpdateCluster { .. } => setting_changed("the placement strategy"),
+        Command::SetLease { .. } => setting_changed("the workers' lease"),
+        Command::UpdateUpkeep { .. } => setting_changed("the managers' upkeep"),
         Command::ChangeData { change: DataChange::Settings { .. }, .. } => {
-            setting("the set-up of backups")
+            setting_changed("the set-up of backups")
         }
-        Command::ChangeMonitoring { change, .. } => return of_monitoring(change),
-        _ => return of_data(command),
+        Command::ChangeMonitoring { change, .. } => return summarize_monitoring(change),
+        _ => return summarize_data_command(command),
     })
 }
 
-/// Orders that decide what becomes of data. Their outcomes have events of their own.
-fn of_data(command: &Command) -> Option<Told> {
+/// Summarizes a request to reset, move, restore or fail over volume data. The outcome is recorded as a separate event.
+fn summarize_data_command(command: &Command) -> Option<EventSummary> {
     let (volume, text) = match command {
         Command::ResetPart { volume, part, .. } => {
             (volume, format!("the data of part {part} was given up"))
@@ -139,20 +161,21 @@ fn of_data(command: &Command) -> Option<Told> {
         },
         _ => return None,
     };
-    Some((Kind::Volume, volume.clone(), Happened::Noted { text: text.into() }))
+    Some((EventKind::Volume, volume.clone(), EventDetail::Noted { text: text.into() }))
 }
 
-fn of_monitoring(change: &MonitoringChange) -> Option<Told> {
-    use Happened::{Changed, Created, Removed, Rotated};
-    let target =
-        |of: &str, name, happened| (Kind::Cluster, format!("{of} target {name}"), happened);
-    let token = |happened| (Kind::Access, "the token for metrics".to_owned(), happened);
+fn summarize_monitoring(change: &MonitoringChange) -> Option<EventSummary> {
+    use EventDetail::{Changed, Created, Removed, Rotated};
+    let target = |purpose: &str, name, detail| {
+        (EventKind::Cluster, format!("{purpose} target {name}"), detail)
+    };
+    let token = |detail| (EventKind::Access, "the token for metrics".to_owned(), detail);
     Some(match change {
         MonitoringChange::BeginEvents => return None,
         MonitoringChange::Alerts(change) => match change {
             AlertChange::Create { name, .. } => target("alert", name, Created),
             AlertChange::Remove { name } => target("alert", name, Removed),
-            AlertChange::SetMail(_) => setting("the set-up of mail"),
+            AlertChange::SetMail(_) => setting_changed("the set-up of mail"),
             _ => return None,
         },
         MonitoringChange::LogTarget(change) => match change {
@@ -169,6 +192,6 @@ fn of_monitoring(change: &MonitoringChange) -> Option<Told> {
     })
 }
 
-fn setting(name: &str) -> Told {
-    (Kind::Cluster, name.to_owned(), Happened::Changed)
+fn setting_changed(name: &str) -> EventSummary {
+    (EventKind::Cluster, name.to_owned(), EventDetail::Changed)
 }

@@ -1,91 +1,93 @@
-//! Events of tasks: those that went wrong or changed nodes. An ordinary start or stop is none.
+//! Events of tasks that failed or moved to another node. A normal start or stop produces no event.
 
 use std::sync::Arc;
 
-use crate::apply::Step;
-use crate::event::{Event, Happened, Kind, Topic};
+use crate::apply::ApplyContext;
+use crate::event::{Event, EventDetail, EventKind, EventTopic};
 use crate::id::NodeId;
 use crate::legacy::messages::without_unhealthy_label;
 use crate::state::State;
-use crate::task::{FailureReason, Moved, Observed, Reason, Task};
+use crate::task::{FailureReason, ObservedState, RescheduleCause, Task, TaskReason};
 
-/// Of a process that SIGKILL ended.
-const KILLED: i32 = 137;
+/// Exit code of a process that was killed by SIGKILL.
+const SIGKILL_EXIT_CODE: i32 = 137;
 
-impl Step<'_> {
-    /// Before a worker's report is written. `at_ms` is the report's.
-    pub(in crate::apply) fn record_report(&mut self, new: &Task, at_ms: u64) {
-        // Nearly all reports.
+impl ApplyContext<'_> {
+    /// Records the failure in a worker's report, if any. Must be called before `new` is stored. `at_ms` is the time of
+    /// the report.
+    pub(in crate::apply) fn record_report_event(&mut self, new: &Task, at_ms: u64) {
+        // Fast path for nearly all reports.
         if !new.status.state.is_terminal() && !new.is_unhealthy() {
             return;
         }
-        let Some(happened) = self.trouble_of(new) else { return };
-        if let Some(event) = Event::of_task(self.state, at_ms, Kind::Task, new, happened) {
-            self.record(event);
+        let Some(detail) = self.failure_detail(new) else { return };
+        if let Some(event) = Event::for_task(self.state, at_ms, EventKind::Task, new, detail) {
+            self.record_event(event);
         }
     }
 
-    fn trouble_of(&self, new: &Task) -> Option<Happened> {
-        // What a node tells of its lost tasks when it returns is no news.
+    fn failure_detail(&self, new: &Task) -> Option<EventDetail> {
+        // Ignore the reports that a returning node sends for tasks that were already marked lost.
         let old = self.state.task(new.id).filter(|old| !old.status.state.is_terminal())?;
         let details = &new.status.details;
         let (exit_code, why) = (details.exit_code, details.error.clone().unwrap_or_default());
         let unhealthy = |text: &str| {
-            Some(Happened::Unhealthy { why: Arc::from(without_unhealthy_label(text)) })
+            Some(EventDetail::Unhealthy { why: Arc::from(without_unhealthy_label(text)) })
         };
         match new.status.state {
-            Observed::Failed if new.status.oom && exit_code == Some(KILLED) => {
-                Some(Happened::OutOfMemory)
+            ObservedState::Failed if new.status.oom && exit_code == Some(SIGKILL_EXIT_CODE) => {
+                Some(EventDetail::OutOfMemory)
             }
-            Observed::Failed | Observed::Rejected | Observed::Lost => {
+            ObservedState::Failed | ObservedState::Rejected | ObservedState::Lost => {
                 match details.conditions.failure {
                     Some(FailureReason::Unhealthy) => unhealthy(&why),
-                    _ => Some(Happened::Failed { exit_code, why }),
+                    _ => Some(EventDetail::Failed { exit_code, why }),
                 }
             }
-            Observed::Complete => {
+            ObservedState::Complete => {
                 let is_job = self.state.service(new.service)?.spec.mode.is_job();
-                (new.is_wanted() && !is_job).then_some(Happened::Failed { exit_code, why })
+                (new.should_run() && !is_job).then_some(EventDetail::Failed { exit_code, why })
             }
-            Observed::Shutdown => {
-                (exit_code == Some(KILLED) && !why.is_empty()).then_some(Happened::Killed { why })
-            }
+            ObservedState::Shutdown => (exit_code == Some(SIGKILL_EXIT_CODE) && !why.is_empty())
+                .then_some(EventDetail::Killed { why }),
             _ if old.is_unhealthy() => None,
             _ => unhealthy(details.message.as_deref().unwrap_or_default()),
         }
     }
 
     pub(in crate::apply) fn record_lost(&mut self, task: &Task) {
-        self.record_leaving(task, task.node, true, Happened::Lost { tasks: 1 });
+        self.record_departure(task, task.node, true, EventDetail::Lost { tasks: 1 });
     }
 
-    /// A task gets its node.
+    /// Records a move if a rescheduled task is assigned to a different node than its predecessor.
     pub(in crate::apply) fn record_placed(&mut self, task: &Task, node: NodeId) {
-        let Reason::Reschedule(why) = task.reason else { return };
+        let TaskReason::Reschedule(why) = task.reason else { return };
         let Some(to) = self.state.node(node).map(|node| vec![node.name.clone()]) else { return };
-        let earlier =
-            self.state.tasks_of_slot(task.service, task.slot).filter(|it| it.id != task.id);
-        let earlier =
-            earlier.filter(|it| it.node.is_some()).max_by_key(|it| (it.created_at_ms, it.version));
-        let from = earlier.and_then(|earlier| earlier.node);
-        // Its node has returned, or its data was only converted.
+        let previous =
+            self.state.tasks_of_slot(task.service, task.slot).filter(|other| other.id != task.id);
+        let previous = previous
+            .filter(|other| other.node.is_some())
+            .max_by_key(|other| (other.created_at_ms, other.version));
+        let from = previous.and_then(|previous| previous.node);
+        // The node is the same if it has returned, or if the task's volume was only converted.
         if from != Some(node) {
-            let is_for_node = matches!(why, Moved::NodeDown | Moved::NodeDrained);
-            self.record_leaving(
+            let is_caused_by_node =
+                matches!(why, RescheduleCause::NodeDown | RescheduleCause::NodeDrained);
+            self.record_departure(
                 task,
                 from,
-                is_for_node,
-                Happened::Moved { tasks: 1, why, to, to_more: false },
+                is_caused_by_node,
+                EventDetail::Moved { tasks: 1, why, to, to_more: false },
             );
         }
     }
 
-    fn record_leaving(
+    fn record_departure(
         &mut self,
         task: &Task,
         from: Option<NodeId>,
-        is_for_node: bool,
-        happened: Happened,
+        is_caused_by_node: bool,
+        detail: EventDetail,
     ) {
         let (Some(history), Some(service)) =
             (self.state.events(), self.state.service(task.service))
@@ -96,22 +98,22 @@ impl Step<'_> {
             .and_then(|id| self.state.node(id))
             .map(|node| node.name.clone())
             .unwrap_or_default();
-        let cause = history.latest(&Topic::Node(node.clone())).filter(|_| is_for_node);
-        // Who asks for a scheduled service means its jobs too.
+        let cause = history.latest(&EventTopic::Node(node.clone())).filter(|_| is_caused_by_node);
+        // A query for a scheduled service includes the jobs that it launched.
         let service = service.parent.and_then(|id| self.state.service(id)).unwrap_or(service);
-        let event = Event::of_service(self.at_ms, Kind::Moved, service, happened);
-        self.record(Event { node, follows: cause.map(|(cursor, _)| cursor), ..event });
+        let event = Event::for_service(self.at_ms, EventKind::Moved, service, detail);
+        self.record_event(Event { node, follows: cause.map(|(cursor, _)| cursor), ..event });
     }
 }
 
 impl Event {
-    /// None: the task's service is gone.
-    pub fn of_task(
+    /// Builds an event about a task. Returns `None` if the task's service no longer exists.
+    pub fn for_task(
         state: &State,
         at_ms: u64,
-        kind: Kind,
+        kind: EventKind,
         task: &Task,
-        happened: Happened,
+        detail: EventDetail,
     ) -> Option<Self> {
         let service = state.service(task.service)?;
         let parent = service.parent.and_then(|parent| state.service(parent));
@@ -120,7 +122,7 @@ impl Event {
             name: format!("{}.{}", service.spec.name, task.slot),
             node: node.map(|node| node.name.clone()).unwrap_or_default(),
             task: Some(task.id),
-            ..Self::of_service(at_ms, kind, parent.unwrap_or(service), happened)
+            ..Self::for_service(at_ms, kind, parent.unwrap_or(service), detail)
         })
     }
 }

@@ -1,22 +1,26 @@
-//! Targets of alerts, the mail server and records.
+//! Tests of alert targets, the mail server and the outbox.
 
 use std::sync::Arc;
 
-use super::fixture::Fixture;
+use super::fixture::ApplyFixture;
 use crate::ClusterVersion;
 use crate::alerts::*;
 use crate::cluster::Secret;
-use crate::command::{Command, Refusal};
+use crate::command::{ApplyError, Command};
 use crate::monitoring::MonitoringChange;
 use crate::testing::oldest_reader;
 
-fn change(fixture: &mut Fixture, change: AlertChange) -> Result<(), String> {
+fn change(fixture: &mut ApplyFixture, change: AlertChange) -> Result<(), String> {
     let command = Command::ChangeMonitoring { change: MonitoringChange::Alerts(change), at_ms: 7 };
-    fixture.apply(command).map(drop).map_err(|refusal: Refusal| refusal.to_string())
+    fixture.apply(command).map(drop).map_err(|refusal: ApplyError| refusal.to_string())
 }
 
-fn create(fixture: &mut Fixture, name: &str, destination: Destination) -> Result<(), String> {
-    let spec = TargetSpec {
+fn create(
+    fixture: &mut ApplyFixture,
+    name: &str,
+    destination: AlertDestination,
+) -> Result<(), String> {
+    let spec = AlertTargetSpec {
         destination,
         only: Vec::new(),
         only_when_down: false,
@@ -26,19 +30,19 @@ fn create(fixture: &mut Fixture, name: &str, destination: Destination) -> Result
     change(fixture, AlertChange::Create { name: name.into(), spec: Box::new(spec) })
 }
 
-fn webhook() -> Destination {
+fn webhook() -> AlertDestination {
     let url = Secret::new("https://chat.test/key".into());
-    Destination::Webhook { url, format: Format::Json, ca_pem: String::new() }
+    AlertDestination::Webhook { url, format: WebhookFormat::Json, ca_pem: String::new() }
 }
 
-fn alerts(fixture: &Fixture) -> &Alerts {
+fn alerts(fixture: &ApplyFixture) -> &AlertState {
     &fixture.state.monitoring().alerts
 }
 
-fn record(fixture: &Fixture, ids: std::ops::Range<u64>) -> AlertChange {
-    let message = |id| Message {
+fn update_with_messages(fixture: &ApplyFixture, ids: std::ops::Range<u64>) -> AlertChange {
+    let message = |id| AlertMessage {
         id,
-        phase: Phase::Summary,
+        phase: AlertPhase::Summary,
         trouble: None,
         objects: Vec::new(),
         at_ms: 1,
@@ -48,21 +52,21 @@ fn record(fixture: &Fixture, ids: std::ops::Range<u64>) -> AlertChange {
         task: None,
     };
     let targets = || alerts(fixture).targets.keys().cloned().collect();
-    let messages = ids.map(|id| Outgoing { message: Arc::new(message(id)), targets: targets() });
+    let messages = ids.map(|id| OutboxEntry { message: Arc::new(message(id)), targets: targets() });
     let version = alerts(fixture).version;
-    AlertChange::Record(Box::new(Record {
+    AlertChange::Record(Box::new(AlertUpdate {
         version,
         messages: messages.collect(),
-        ..Record::default()
+        ..AlertUpdate::default()
     }))
 }
 
 #[test]
-fn targets_have_names_of_their_own_and_a_bound() {
-    let mut fixture = Fixture::default();
+fn target_names_are_unique_and_count_is_limited() {
+    let mut fixture = ApplyFixture::default();
     create(&mut fixture, "t0", webhook()).unwrap();
     assert!(create(&mut fixture, "t0", webhook()).unwrap_err().contains("already taken"));
-    for number in 1..TARGETS_MAX {
+    for number in 1..MAX_ALERT_TARGETS {
         create(&mut fixture, &format!("t{number}"), webhook()).unwrap();
     }
     assert!(create(&mut fixture, "more", webhook()).unwrap_err().contains("100 targets"));
@@ -70,9 +74,9 @@ fn targets_have_names_of_their_own_and_a_bound() {
 }
 
 #[test]
-fn mail_needs_a_server_which_stays_while_it_is_used() {
-    let mut fixture = Fixture::default();
-    let mail = |to: &str| Destination::Mail { recipients: vec![to.into()] };
+fn mail_target_requires_server_and_blocks_its_removal() {
+    let mut fixture = ApplyFixture::default();
+    let mail = |to: &str| AlertDestination::Mail { recipients: vec![to.into()] };
     let set = |server: &str, from: Option<&str>, login: Option<&str>| {
         let (server, from, login) =
             (Some(server.into()), from.map(Into::into), login.map(Into::into));
@@ -93,23 +97,23 @@ fn mail_needs_a_server_which_stays_while_it_is_used() {
 }
 
 #[test]
-fn a_record_is_taken_once_and_its_message_stays_until_all_have_it() {
-    let mut fixture = Fixture::default();
+fn update_applies_once_and_message_waits_for_all_targets() {
+    let mut fixture = ApplyFixture::default();
     create(&mut fixture, "a", webhook()).unwrap();
     create(&mut fixture, "b", webhook()).unwrap();
-    let first = record(&fixture, 0..1);
+    let first = update_with_messages(&fixture, 0..1);
     change(&mut fixture, first.clone()).unwrap();
     assert!(change(&mut fixture, first).is_err());
     for _ in 0..2 {
         change(&mut fixture, AlertChange::Delivered { target: "a".into(), message: Some(0) })
             .unwrap();
     }
-    let waiting = |fixture: &Fixture, name| alerts(fixture).waiting_for(name).count();
-    assert_eq!((waiting(&fixture, "a"), waiting(&fixture, "b")), (0, 1));
+    let pending = |fixture: &ApplyFixture, name| alerts(fixture).pending_messages(name).count();
+    assert_eq!((pending(&fixture, "a"), pending(&fixture, "b")), (0, 1));
 
-    let flood = record(&fixture, 1..MESSAGES_MAX as u64 + 1);
+    let flood = update_with_messages(&fixture, 1..MAX_OUTBOX_MESSAGES as u64 + 1);
     change(&mut fixture, flood).unwrap();
-    assert_eq!(alerts(&fixture).outbox.len(), MESSAGES_MAX);
+    assert_eq!(alerts(&fixture).outbox.len(), MAX_OUTBOX_MESSAGES);
     assert_eq!(["a", "b"].map(|name| alerts(&fixture).targets[name].lost), [0, 1]);
     for name in ["a", "b"] {
         change(&mut fixture, AlertChange::Remove { name: name.into() }).unwrap();
@@ -118,11 +122,11 @@ fn a_record_is_taken_once_and_its_message_stays_until_all_have_it() {
 }
 
 #[test]
-fn only_targets_with_new_formats_or_headers_exclude_older_managers() {
+fn only_new_formats_and_headers_require_version_0_4() {
     let command = |format, header_secret| {
         let url = Secret::new("https://chat.test/key".into());
-        let destination = Destination::Webhook { url, format, ca_pem: String::new() };
-        let spec = TargetSpec {
+        let destination = AlertDestination::Webhook { url, format, ca_pem: String::new() };
+        let spec = AlertTargetSpec {
             destination,
             only: Vec::new(),
             only_when_down: false,
@@ -132,10 +136,15 @@ fn only_targets_with_new_formats_or_headers_exclude_older_managers() {
         let create = AlertChange::Create { name: "ops".into(), spec: Box::new(spec) };
         Command::ChangeMonitoring { change: MonitoringChange::Alerts(create), at_ms: 7 }
     };
-    assert_eq!(command(Format::Json, Some("token".into())).min_version(), ClusterVersion::V0_4);
+    assert_eq!(
+        command(WebhookFormat::Json, Some("token".into())).min_version(),
+        ClusterVersion::V0_4
+    );
     let (old, new) = (ClusterVersion::V0_3, ClusterVersion::V0_4);
-    for (format, version) in [(Format::Slack, old), (Format::Teams, new), (Format::Text, new)] {
-        let mut fixture = Fixture::default();
+    for (format, version) in
+        [(WebhookFormat::Slack, old), (WebhookFormat::Teams, new), (WebhookFormat::Text, new)]
+    {
+        let mut fixture = ApplyFixture::default();
         fixture.apply(command(format, None)).unwrap();
         assert_eq!(
             (command(format, None).min_version(), oldest_reader(&fixture.state)),

@@ -1,19 +1,19 @@
-//! A state that is written to through `apply` alone, with short words for the usual commands.
+//! A test state that is modified only through `apply`, with helpers for common commands.
 
 use std::sync::Arc;
 
-use crate::command::{Change, Command, NewTask, Refusal, Reply, StatusReport};
+use crate::command::{ApplyError, ApplyReply, Command, NewTask, PlanStep, StatusReport};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::NodeDescription;
 use crate::spec::{PortSpec, Resources, ServiceSpec};
 use crate::state::State;
-use crate::task::{Desired, Observed, Reason, Task};
+use crate::task::{DesiredState, ObservedState, Task, TaskReason};
 use crate::testing;
 
 pub const WEB: ServiceId = ServiceId(1);
 
 #[derive(Default)]
-pub struct Fixture {
+pub struct ApplyFixture {
     pub state: State,
     pub index: u64,
 }
@@ -29,12 +29,12 @@ fn port(published: u16, target: u16) -> PortSpec {
     PortSpec::new(published, target)
 }
 
-pub fn new_task(slot: u32, desired: Desired) -> NewTask {
-    NewTask { desired, ..NewTask::new(slot, Reason::ScaleUp) }
+pub fn new_task(slot: u32, desired: DesiredState) -> NewTask {
+    NewTask { desired, ..NewTask::new(slot, TaskReason::ScaleUp) }
 }
 
-impl Fixture {
-    /// Two nodes with room for two tasks each, and the service `web` on port 80.
+impl ApplyFixture {
+    /// Returns a cluster of two nodes with capacity for two tasks each, and the service `web` on port 80.
     pub fn web() -> Self {
         let mut fixture = Self::default();
         fixture.join(NodeId(1));
@@ -43,7 +43,7 @@ impl Fixture {
         fixture
     }
 
-    pub fn apply(&mut self, command: impl Into<crate::Envelope>) -> Result<Reply, Refusal> {
+    pub fn apply(&mut self, command: impl Into<crate::Envelope>) -> Result<ApplyReply, ApplyError> {
         let before = self.state.clone();
         self.index += 1;
         let reply = crate::apply_entry(&mut self.state, self.index, &command.into()).reply;
@@ -59,7 +59,7 @@ impl Fixture {
         self.hello(id, 1).expect("ready");
     }
 
-    pub fn hello(&mut self, id: NodeId, boot: u64) -> Result<Reply, Refusal> {
+    pub fn hello(&mut self, id: NodeId, boot: u64) -> Result<ApplyReply, ApplyError> {
         let description = Box::new(NodeDescription {
             address: format!("10.0.0.{}", id.0),
             mesh_port: 7101,
@@ -71,7 +71,7 @@ impl Fixture {
         self.apply(Command::NodeReady { id, description, at_ms: 2 })
     }
 
-    pub fn create(&mut self, id: ServiceId, spec: ServiceSpec) -> Result<Reply, Refusal> {
+    pub fn create(&mut self, id: ServiceId, spec: ServiceSpec) -> Result<ApplyReply, ApplyError> {
         self.apply(Command::create_service(id, Arc::new(spec), 3))
     }
 
@@ -79,7 +79,7 @@ impl Fixture {
         &mut self,
         id: ServiceId,
         edit: impl FnOnce(&mut ServiceSpec),
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let service = self.state.service(id).expect("known");
         let mut spec = (*service.spec).clone();
         edit(&mut spec);
@@ -87,53 +87,53 @@ impl Fixture {
         self.apply(Command::update_service(id, version, spec, 4))
     }
 
-    /// Applies one step and answers whether it was taken.
-    pub fn change(&mut self, change: Change) -> bool {
+    /// Applies one plan step and returns whether it was accepted.
+    pub fn plan_step(&mut self, plan_step: PlanStep) -> bool {
         let before = self.state.clone();
-        let reply = self.apply(Command::Plan { at_ms: 5, changes: vec![change] });
-        let taken = match reply {
-            Ok(Reply::Counted { taken: 1, refused: 0 }) => true,
-            Ok(Reply::Counted { taken: 0, refused: 0 | 1 }) => false,
+        let reply = self.apply(Command::Plan { at_ms: 5, changes: vec![plan_step] });
+        let is_accepted = match reply {
+            Ok(ApplyReply::Counted { taken: 1, refused: 0 }) => true,
+            Ok(ApplyReply::Counted { taken: 0, refused: 0 | 1 }) => false,
             other => panic!("unexpected {other:?}"),
         };
-        assert!(taken || self.state == before, "a refused step changed something");
-        taken
+        assert!(is_accepted || self.state == before, "a refused step changed something");
+        is_accepted
     }
 
-    pub fn add(&mut self, task: u64, new: NewTask) -> bool {
+    pub fn add_task(&mut self, task: u64, new: NewTask) -> bool {
         let (base, tasks) = (TaskId(task), vec![new]);
-        self.change(Change::CreateTasks { service: WEB, revision: 1, base, tasks })
+        self.plan_step(PlanStep::CreateTasks { service: WEB, revision: 1, base, tasks })
     }
 
     pub fn assign(&mut self, task: u64, node: u64) -> bool {
-        self.change(Change::Assign { task: TaskId(task), node: NodeId(node) })
+        self.plan_step(PlanStep::Assign { task: TaskId(task), node: NodeId(node) })
     }
 
-    pub fn desire(&mut self, task: u64, desired: Desired) -> bool {
-        let (task, reason) = (TaskId(task), Reason::ScaleDown);
-        self.change(Change::SetDesired { task, desired, reason })
+    pub fn set_desired(&mut self, task: u64, desired: DesiredState) -> bool {
+        let (task, reason) = (TaskId(task), TaskReason::ScaleDown);
+        self.plan_step(PlanStep::SetDesired { task, desired, reason })
     }
 
-    pub fn report(&mut self, node: u64, task: u64, state: Observed) -> bool {
+    pub fn report(&mut self, node: u64, task: u64, state: ObservedState) -> bool {
         let report = StatusReport::new(TaskId(task), state, 100 + self.index);
         let reply = self.apply(Command::RecordStatus { reports: vec![(NodeId(node), report)] });
-        reply == Ok(Reply::Counted { taken: 1, refused: 0 })
+        reply == Ok(ApplyReply::Counted { taken: 1, refused: 0 })
     }
 
-    /// A task of `web` that runs on a node.
-    pub fn running(&mut self, task: u64, slot: u32, node: u64) {
-        assert!(self.add(task, new_task(slot, Desired::Running)));
+    /// Creates a task of `web`, assigns it to a node, and reports it as running.
+    pub fn start_task(&mut self, task: u64, slot: u32, node: u64) {
+        assert!(self.add_task(task, new_task(slot, DesiredState::Running)));
         assert!(self.assign(task, node));
-        assert!(self.report(node, task, Observed::Running));
+        assert!(self.report(node, task, ObservedState::Running));
     }
 
     pub fn node_down(&mut self, node: u64) -> bool {
         let node = NodeId(node);
         let version = self.state.node(node).expect("known").version;
-        let down = self.change(Change::NodeDown { node, version, message: "silent".into() });
+        let down = self.plan_step(PlanStep::NodeDown { node, version, message: "silent".into() });
         let tasks: Vec<TaskId> = self.state.tasks_of_node(node).map(|task| task.id).collect();
         for task in tasks {
-            self.change(Change::Lose { task });
+            self.plan_step(PlanStep::Lose { task });
         }
         down
     }

@@ -1,66 +1,70 @@
-//! Networks that fill up, and that go.
+//! Tests of address exhaustion and of the removal of networks.
 
-use super::fixture::{Fixture, WEB, spec};
-use crate::command::{Command, Refusal, Reply};
+use super::fixture::{ApplyFixture, WEB, spec};
+use crate::command::{ApplyError, ApplyReply, Command};
 use crate::id::{NetworkId, ServiceId};
 use crate::network::NetworkSpec;
-use crate::spec::{Attachment, ServiceSpec};
+use crate::spec::{AttachmentSpec, ServiceSpec};
 
-const BACK: NetworkId = NetworkId(7);
+const BACK_NETWORK: NetworkId = NetworkId(7);
 
-/// With a network `back` of 32 addresses.
-fn with_back() -> Fixture {
-    let mut fixture = Fixture::web();
+/// Returns a fixture with a network `back` of 32 addresses.
+fn with_back_network() -> ApplyFixture {
+    let mut fixture = ApplyFixture::web();
     let subnets = vec!["172.30.0.0/27".parse().expect("a range")];
     let spec = NetworkSpec { name: "back".into(), subnets, ..NetworkSpec::default() };
     let pool = "10.192.0.0/10".parse().expect("a range");
-    fixture.apply(Command::CreateNetwork { id: BACK, spec, pool, at_ms: 1 }).expect("created");
+    fixture
+        .apply(Command::CreateNetwork { id: BACK_NETWORK, spec, pool, at_ms: 1 })
+        .expect("created");
     fixture
 }
 
-fn join_back(spec: &mut ServiceSpec) {
-    let back = Attachment { network: "back".into(), aliases: Vec::new() };
-    spec.task.container.options.networks = vec![back];
+fn join_back_network(spec: &mut ServiceSpec) {
+    let attachment = AttachmentSpec { network: "back".into(), aliases: Vec::new() };
+    spec.task.container.options.networks = vec![attachment];
 }
 
-fn remove(fixture: &mut Fixture) -> Result<Reply, Refusal> {
-    fixture.apply(Command::RemoveNetwork { id: BACK })
+fn remove(fixture: &mut ApplyFixture) -> Result<ApplyReply, ApplyError> {
+    fixture.apply(Command::RemoveNetwork { id: BACK_NETWORK })
 }
 
 #[test]
-fn a_service_without_an_address_is_refused() {
-    let mut fixture = with_back();
+fn full_network_refuses_new_services() {
+    let mut fixture = with_back_network();
     let mut create = |number: u64| {
         let mut spec = spec(&format!("s{number}"), &[]);
-        join_back(&mut spec);
+        join_back_network(&mut spec);
         fixture.create(ServiceId(100 + number), spec)
     };
-    // The one that ends in 0 is no address.
+    // The address that ends in 0 is not usable.
     assert!((0..31).all(|number| create(number).is_ok()));
     let refusal = create(31).expect_err("full").to_string();
     assert!(refusal.contains("`back` has no address left for another service"), "{refusal}");
-    fixture.update(WEB, join_back).expect_err("full for those that come later, too");
+    fixture.update(WEB, join_back_network).expect_err("existing services cannot join either");
     let mut extend = |subnet: &str| {
         let subnets = vec![subnet.parse().expect("a range")];
-        fixture.apply(Command::ExtendNetwork { id: BACK, subnets })
+        fixture.apply(Command::ExtendNetwork { id: BACK_NETWORK, subnets })
     };
     for taken in ["172.30.0.0/24", "10.0.0.0/24", "172.31.0.0/30"] {
-        assert!(matches!(extend(taken), Err(Refusal::Invalid(_))), "{taken}");
+        assert!(matches!(extend(taken), Err(ApplyError::Invalid(_))), "{taken}");
     }
-    extend("172.31.0.0/24").expect("nobody has it");
-    fixture.update(WEB, join_back).expect("there is room again");
-    fixture.update(ServiceId(100), |spec| spec.task.container.image = "b".into()).expect("its own");
+    extend("172.31.0.0/24").expect("the subnet is unused");
+    fixture.update(WEB, join_back_network).expect("addresses are available");
+    fixture
+        .update(ServiceId(100), |spec| spec.task.container.image = "b".into())
+        .expect("has an address");
 }
 
 #[test]
-fn a_network_goes_once_its_last_service_left() {
-    let mut fixture = with_back();
-    fixture.update(WEB, join_back).expect("updated");
-    assert!(matches!(remove(&mut fixture), Err(Refusal::NetworkInUse { .. })));
+fn network_is_removable_after_its_last_service_leaves() {
+    let mut fixture = with_back_network();
+    fixture.update(WEB, join_back_network).expect("updated");
+    assert!(matches!(remove(&mut fixture), Err(ApplyError::NetworkInUse { .. })));
     fixture.update(WEB, |spec| spec.task.container.options.networks.clear()).expect("updated");
-    remove(&mut fixture).expect("nobody uses it");
+    remove(&mut fixture).expect("the network is unused");
     let version = fixture.state.service(WEB).expect("known").version;
-    let back = Command::RollBackService { id: WEB, version, to: None, at_ms: 9 };
-    let refusal = fixture.apply(back).expect_err("it is gone").to_string();
+    let rollback = Command::RollBackService { id: WEB, version, to: None, at_ms: 9 };
+    let refusal = fixture.apply(rollback).expect_err("the network was removed").to_string();
     assert!(refusal.contains("back"), "{refusal}");
 }

@@ -1,91 +1,91 @@
-//! Agents' reports and what follows for the balancers.
+//! Tests of workers' status reports and their effect on load balancing.
 
-use super::fixture::{Fixture, WEB, new_task};
-use crate::command::{Command, Reply, StatusReport};
+use super::fixture::{ApplyFixture, WEB, new_task};
+use crate::command::{ApplyReply, Command, StatusReport};
 use crate::id::{NodeId, TaskId};
-use crate::task::{Desired, Observed};
+use crate::task::{DesiredState, ObservedState};
 
 #[test]
-fn reports_may_come_late_and_twice() {
-    let mut fixture = Fixture::web();
-    assert!(fixture.add(10, new_task(1, Desired::Running)));
-    assert!(!fixture.report(1, 10, Observed::Running), "it has no node");
+fn late_and_duplicate_reports_are_ignored() {
+    let mut fixture = ApplyFixture::web();
+    assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
+    assert!(!fixture.report(1, 10, ObservedState::Running), "the task has no node");
     assert!(fixture.assign(10, 1));
-    assert!(!fixture.report(2, 10, Observed::Running), "it is not this node's");
-    assert!(fixture.report(1, 10, Observed::Running));
+    assert!(!fixture.report(2, 10, ObservedState::Running), "the task is on another node");
+    assert!(fixture.report(1, 10, ObservedState::Running));
     let since = fixture.task(10).status.started_at_ms;
-    assert!(!fixture.report(1, 10, Observed::Running));
-    assert!(!fixture.report(1, 10, Observed::Preparing));
-    assert!(fixture.report(1, 10, Observed::Failed));
-    assert!(!fixture.report(1, 10, Observed::Running));
-    assert!(!fixture.report(1, 10, Observed::Lost));
+    assert!(!fixture.report(1, 10, ObservedState::Running));
+    assert!(!fixture.report(1, 10, ObservedState::Preparing));
+    assert!(fixture.report(1, 10, ObservedState::Failed));
+    assert!(!fixture.report(1, 10, ObservedState::Running));
+    assert!(!fixture.report(1, 10, ObservedState::Lost));
     assert_eq!(fixture.task(10).status.started_at_ms, since);
-    assert!(!fixture.report(1, 99, Observed::Running), "forgotten tasks are passed over");
+    assert!(!fixture.report(1, 99, ObservedState::Running), "unknown tasks are ignored");
 }
 
 #[test]
-fn a_task_that_stops_serving_is_stamped_so_that_its_signal_can_wait() {
-    let mut fixture = Fixture::web();
-    fixture.running(10, 1, 1);
+fn stopping_task_records_its_withdrawal_index() {
+    let mut fixture = ApplyFixture::web();
+    fixture.start_task(10, 1, 1);
     assert_eq!(fixture.task(10).withdrawn, 0);
-    assert!(fixture.desire(10, Desired::Shutdown));
+    assert!(fixture.set_desired(10, DesiredState::Shutdown));
     assert_eq!(fixture.task(10).withdrawn, fixture.index);
     assert_eq!(fixture.state.endpoints_version(), fixture.index);
-    let stamped = fixture.index;
-    assert!(fixture.desire(10, Desired::Remove));
-    assert_eq!(fixture.task(10).withdrawn, stamped);
-    assert!(fixture.report(1, 10, Observed::Shutdown));
-    assert!(fixture.state.task(TaskId(10)).is_none(), "stopped, then forgotten");
+    let withdrawn_at = fixture.index;
+    assert!(fixture.set_desired(10, DesiredState::Remove));
+    assert_eq!(fixture.task(10).withdrawn, withdrawn_at);
+    assert!(fixture.report(1, 10, ObservedState::Shutdown));
+    assert!(fixture.state.task(TaskId(10)).is_none(), "the stopped task is deleted");
 }
 
 #[test]
-fn nothing_waits_for_the_balancers_where_nothing_is_published_or_nothing_served() {
-    let mut fixture = Fixture::web();
+fn task_that_received_no_traffic_has_no_withdrawal_index() {
+    let mut fixture = ApplyFixture::web();
     fixture.update(WEB, |spec| spec.ports.clear()).expect("updated");
     let version = fixture.state.endpoints_version();
-    fixture.running(10, 1, 1);
-    assert!(fixture.desire(10, Desired::Shutdown));
+    fixture.start_task(10, 1, 1);
+    assert!(fixture.set_desired(10, DesiredState::Shutdown));
     assert_eq!((fixture.task(10).withdrawn, fixture.state.endpoints_version()), (0, version));
 
-    let mut fixture = Fixture::web();
-    assert!(fixture.add(10, new_task(1, Desired::Running)));
+    let mut fixture = ApplyFixture::web();
+    assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
-    assert!(fixture.desire(10, Desired::Shutdown));
+    assert!(fixture.set_desired(10, DesiredState::Shutdown));
     assert_eq!(fixture.task(10).withdrawn, 0);
 }
 
 #[test]
-fn a_task_that_ends_by_itself_leaves_the_balancers_without_a_stamp() {
-    let mut fixture = Fixture::web();
-    fixture.running(10, 1, 1);
-    assert!(fixture.report(1, 10, Observed::Failed));
+fn failed_task_leaves_endpoints_without_withdrawal_index() {
+    let mut fixture = ApplyFixture::web();
+    fixture.start_task(10, 1, 1);
+    assert!(fixture.report(1, 10, ObservedState::Failed));
     assert_eq!(fixture.task(10).withdrawn, 0);
     assert_eq!(fixture.state.endpoints_version(), fixture.index);
 }
 
 #[test]
-fn a_message_changes_within_a_state_and_never_back() {
-    let mut fixture = Fixture::web();
-    assert!(fixture.add(10, new_task(1, Desired::Running)));
+fn message_updates_within_a_state_are_monotonic() {
+    let mut fixture = ApplyFixture::web();
+    assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
-    assert!(fixture.report(1, 10, Observed::Starting));
-    let mut says = |number: u64, text: &str| {
+    assert!(fixture.report(1, 10, ObservedState::Starting));
+    let mut send_message = |number: u64, text: &str| {
         let report = StatusReport {
             message: Some(text.into()),
             readiness: number,
-            ..StatusReport::new(TaskId(10), Observed::Starting, 100)
+            ..StatusReport::new(TaskId(10), ObservedState::Starting, 100)
         };
         let reports = vec![(NodeId(1), report)];
         let reply = fixture.apply(Command::RecordStatus { reports });
         let status = fixture.task(10).status.clone();
         assert!(!status.ready);
         (
-            reply == Ok(Reply::Counted { taken: 1, refused: 0 }),
+            reply == Ok(ApplyReply::Counted { taken: 1, refused: 0 }),
             status.details.message.as_deref().unwrap().to_owned(),
         )
     };
-    assert_eq!(says(1, "a"), (true, "a".into()));
-    assert_eq!(says(3, "c"), (true, "c".into()));
-    assert_eq!(says(2, "b"), (false, "c".into()));
-    assert_eq!(says(3, "c"), (false, "c".into()), "it is no news");
+    assert_eq!(send_message(1, "a"), (true, "a".into()));
+    assert_eq!(send_message(3, "c"), (true, "c".into()));
+    assert_eq!(send_message(2, "b"), (false, "c".into()));
+    assert_eq!(send_message(3, "c"), (false, "c".into()), "a duplicate is ignored");
 }

@@ -1,31 +1,35 @@
-//! Routes: who owns a host and path, ports 80 and 443, and what stays through updates.
+//! Tests of routes: ownership of hosts and paths, conflicts on ports 80 and 443, and persistence across updates.
 
 use std::sync::Arc;
 
-use super::fixture::{Fixture, WEB, spec};
+use super::fixture::{ApplyFixture, WEB, spec};
 use crate::ClusterVersion;
 use crate::command::ServiceWrite;
-use crate::command::{Change, Command, Refusal, Reply, ServiceChange};
+use crate::command::{ApplyError, ApplyReply, Command, PlanStep, ServiceChange};
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::ingress::{IngressChange, Route, Routing, Scaling, Tls};
-use crate::queue::{Condition, Dependency};
-use crate::spec::{Mode, PortSpec, ServiceSpec};
+use crate::ingress::{AutoscalePolicy, IngressChange, Route, RouteTls, RoutingSpec};
+use crate::queue::{DependencyCondition, ServiceDependency};
+use crate::spec::{PortSpec, ServiceMode, ServiceSpec};
 use crate::state::State;
-use crate::task::Desired;
+use crate::task::DesiredState;
 use crate::testing::oldest_reader;
 use crate::testing::round_trip;
 
 const API: ServiceId = ServiceId(2);
 
-fn routing(routes: &[&str]) -> Routing {
+fn routing(routes: &[&str]) -> RoutingSpec {
     let route = |text: &&str| match text.split_once('/') {
         Some((host, path)) => Route { path: format!("/{path}"), ..Route::new(host) },
         None => Route::new(text),
     };
-    Routing { routes: routes.iter().map(route).collect(), scaling: None }
+    RoutingSpec { routes: routes.iter().map(route).collect(), scaling: None }
 }
 
-fn write(service: ServiceChange, after: Vec<Dependency>, routing: Routing) -> Command {
+fn write_command(
+    service: ServiceChange,
+    after: Vec<ServiceDependency>,
+    routing: RoutingSpec,
+) -> Command {
     let (volumes, contents) = (Vec::new(), Vec::new());
     Command::from(ServiceWrite {
         volumes,
@@ -36,31 +40,31 @@ fn write(service: ServiceChange, after: Vec<Dependency>, routing: Routing) -> Co
     })
 }
 
-fn api() -> ServiceChange {
+fn create_api() -> ServiceChange {
     ServiceChange::Create { id: API, spec: Arc::new(spec("api", &[])) }
 }
 
-impl Fixture {
-    /// `web` has traded its port 80 for a route.
-    fn routed() -> Self {
+impl ApplyFixture {
+    /// Returns a fixture in which `web` has a route instead of its published port 80.
+    fn with_route() -> Self {
         let mut fixture = Self::web();
-        fixture.route(routing(&["example.com"]), |spec| spec.ports.clear()).unwrap();
+        fixture.update_routes(routing(&["example.com"]), |spec| spec.ports.clear()).unwrap();
         fixture
     }
 
-    fn route(
+    fn update_routes(
         &mut self,
-        routing: Routing,
+        routing: RoutingSpec,
         edit: impl FnOnce(&mut ServiceSpec),
-    ) -> Result<Reply, Refusal> {
+    ) -> Result<ApplyReply, ApplyError> {
         let service = self.state.service(WEB).unwrap();
         let (version, mut spec) = (service.version, service.spec.clone());
         edit(Arc::make_mut(&mut spec));
         let change = ServiceChange::Update { id: WEB, version, spec, give_up: Vec::new() };
-        self.apply(write(change, Vec::new(), routing))
+        self.apply(write_command(change, Vec::new(), routing))
     }
 
-    fn ingress(&mut self, change: IngressChange) -> Result<Reply, Refusal> {
+    fn change_ingress(&mut self, change: IngressChange) -> Result<ApplyReply, ApplyError> {
         self.apply(Command::ChangeIngress(change))
     }
 
@@ -71,7 +75,7 @@ impl Fixture {
             .collect()
     }
 
-    fn roll_back(&mut self) -> Result<Reply, Refusal> {
+    fn roll_back(&mut self) -> Result<ApplyReply, ApplyError> {
         let version = self.state.service(WEB).unwrap().version;
         self.apply(Command::RollBackService { id: WEB, version, to: None, at_ms: 7 })
     }
@@ -80,64 +84,80 @@ impl Fixture {
         self.apply(Command::RemoveService { id, at_ms: 8, version: None }).unwrap();
     }
 
-    /// Workers learn of the last command.
-    fn is_announced(&self) -> bool {
+    /// Returns whether the last command is propagated to workers.
+    fn bumped_endpoints(&self) -> bool {
         self.state.endpoints_version() == self.index
     }
 }
 
 #[test]
-fn a_host_and_path_belong_to_one_service_until_it_is_removed() {
-    let mut fixture = Fixture::routed();
-    fixture.running(1, 1, 1);
-    let taken =
-        fixture.apply(write(api(), Vec::new(), routing(&["example.com/api", "example.com"])));
+fn route_belongs_to_one_service_until_its_removal() {
+    let mut fixture = ApplyFixture::with_route();
+    fixture.start_task(1, 1, 1);
+    let taken = fixture.apply(write_command(
+        create_api(),
+        Vec::new(),
+        routing(&["example.com/api", "example.com"]),
+    ));
     assert_eq!(
         taken.unwrap_err().to_string(),
         "route `example.com` already leads to service `web`"
     );
     let mut plain = routing(&["example.com/api"]);
-    plain.routes[0].tls = Tls::Off;
-    let differs = fixture.apply(write(api(), Vec::new(), plain)).unwrap_err().to_string();
-    assert!(differs.contains("routes[0].tls") && differs.contains("`web`"), "{differs}");
+    plain.routes[0].tls = RouteTls::Off;
+    let tls_conflict =
+        fixture.apply(write_command(create_api(), Vec::new(), plain)).unwrap_err().to_string();
+    assert!(
+        tls_conflict.contains("routes[0].tls") && tls_conflict.contains("`web`"),
+        "{tls_conflict}"
+    );
 
     fixture.remove(WEB);
-    assert!(fixture.is_announced() && fixture.state.service(WEB).is_some(), "its task still ends");
-    fixture.apply(write(api(), Vec::new(), routing(&["example.com/api", "example.com"]))).unwrap();
+    assert!(
+        fixture.bumped_endpoints() && fixture.state.service(WEB).is_some(),
+        "its task is stopping"
+    );
+    fixture
+        .apply(write_command(
+            create_api(),
+            Vec::new(),
+            routing(&["example.com/api", "example.com"]),
+        ))
+        .unwrap();
     assert_eq!(fixture.routes(), ["example.com api", "example.com/api api"]);
 }
 
 #[test]
-fn ports_80_and_443_are_published_or_serve_routes() {
-    let mut fixture = Fixture::web();
-    let refusal = fixture.apply(write(api(), Vec::new(), routing(&["example.com"])));
-    assert_eq!(refusal, Err(Refusal::RoutesNeedPort { port: 80, service: "web".into() }));
+fn published_ports_80_and_443_conflict_with_routes() {
+    let mut fixture = ApplyFixture::web();
+    let refusal = fixture.apply(write_command(create_api(), Vec::new(), routing(&["example.com"])));
+    assert_eq!(refusal, Err(ApplyError::RoutesNeedPort { port: 80, service: "web".into() }));
 
-    fixture.route(routing(&["example.com"]), |spec| spec.ports.clear()).unwrap();
+    fixture.update_routes(routing(&["example.com"]), |spec| spec.ports.clear()).unwrap();
     let refusal = fixture.create(API, spec("api", &[(443, 443)])).unwrap_err().to_string();
     assert_eq!(refusal, "port 443 serves routes, such as `example.com` of service `web`");
 
-    fixture.route(routing(&[]), |spec| spec.ports.push(PortSpec::new(80, 80))).unwrap();
-    assert!(fixture.is_announced());
-    assert!(oldest_reader(&fixture.state) == ClusterVersion::V0_2, "nothing of routes is left");
+    fixture.update_routes(routing(&[]), |spec| spec.ports.push(PortSpec::new(80, 80))).unwrap();
+    assert!(fixture.bumped_endpoints());
+    assert!(oldest_reader(&fixture.state) == ClusterVersion::V0_2, "no routing state remains");
 }
 
 #[test]
-fn a_rollback_cannot_take_port_80_back() {
-    let mut fixture = Fixture::web();
+fn rollback_cannot_reclaim_port_80() {
+    let mut fixture = ApplyFixture::web();
     fixture.update(WEB, |spec| spec.task.host_ports = std::mem::take(&mut spec.ports)).unwrap();
-    fixture.route(routing(&["example.com"]), |spec| spec.task.host_ports.clear()).unwrap();
-    assert!(matches!(fixture.roll_back(), Err(Refusal::PortServesRoutes { port: 80, .. })));
+    fixture.update_routes(routing(&["example.com"]), |spec| spec.task.host_ports.clear()).unwrap();
+    assert!(matches!(fixture.roll_back(), Err(ApplyError::PortServesRoutes { port: 80, .. })));
 }
 
 #[test]
-fn routes_replace_no_task_and_outlast_updates_and_rollbacks() {
-    let mut fixture = Fixture::routed();
-    fixture.route(routing(&["example.org"]), |_| {}).unwrap();
-    assert!(fixture.is_announced());
+fn routes_create_no_revision_and_survive_rollbacks() {
+    let mut fixture = ApplyFixture::with_route();
+    fixture.update_routes(routing(&["example.org"]), |_| {}).unwrap();
+    assert!(fixture.bumped_endpoints());
     assert_eq!(fixture.state.service(WEB).unwrap().revision, 1);
-    fixture.route(routing(&["example.org"]), |_| {}).unwrap();
-    assert!(!fixture.is_announced(), "the same routes again");
+    fixture.update_routes(routing(&["example.org"]), |_| {}).unwrap();
+    assert!(!fixture.bumped_endpoints(), "the same routes again");
 
     fixture.update(WEB, |spec| spec.task.container.image = "web:2".into()).unwrap();
     fixture.roll_back().unwrap();
@@ -145,128 +165,134 @@ fn routes_replace_no_task_and_outlast_updates_and_rollbacks() {
 }
 
 #[test]
-fn a_routed_task_is_withdrawn_before_it_stops() {
-    let mut fixture = Fixture::routed();
-    fixture.running(1, 1, 1);
-    assert!(fixture.is_announced());
-    assert!(fixture.desire(1, Desired::Shutdown));
+fn routed_task_is_withdrawn_before_it_stops() {
+    let mut fixture = ApplyFixture::with_route();
+    fixture.start_task(1, 1, 1);
+    assert!(fixture.bumped_endpoints());
+    assert!(fixture.set_desired(1, DesiredState::Shutdown));
     assert_eq!(fixture.task(1).withdrawn, fixture.index);
 }
 
 #[test]
-fn a_stored_state_has_its_routes_back() {
-    let mut fixture = Fixture::routed();
-    fixture.apply(write(api(), Vec::new(), routing(&["*.example.com/api"]))).unwrap();
-    let read: State = round_trip(&fixture.state);
-    assert_eq!((oldest_reader(&read), &read), (ClusterVersion::V0_3, &fixture.state));
+fn routes_survive_a_round_trip() {
+    let mut fixture = ApplyFixture::with_route();
+    fixture
+        .apply(write_command(create_api(), Vec::new(), routing(&["*.example.com/api"])))
+        .unwrap();
+    let decoded: State = round_trip(&fixture.state);
+    assert_eq!((oldest_reader(&decoded), &decoded), (ClusterVersion::V0_3, &fixture.state));
 }
 
 #[test]
-fn queued_routes_come_with_their_service() {
-    let mut fixture = Fixture::routed();
-    let on_web = Dependency {
+fn queued_routes_are_applied_with_their_service() {
+    let mut fixture = ApplyFixture::with_route();
+    let on_web = ServiceDependency {
         service: "web".into(),
-        condition: Condition::Written,
+        condition: DependencyCondition::Written,
         is_required: true,
         since: 0,
     };
-    fixture.apply(write(api(), vec![on_web], routing(&["example.com"]))).unwrap();
+    fixture.apply(write_command(create_api(), vec![on_web], routing(&["example.com"]))).unwrap();
     let version = fixture.index;
-    fixture.route(routing(&[]), |_| {}).unwrap();
-    assert!(fixture.change(Change::MakeQueued { service: "api".into(), version }));
+    fixture.update_routes(routing(&[]), |_| {}).unwrap();
+    assert!(fixture.plan_step(PlanStep::MakeQueued { service: "api".into(), version }));
     assert_eq!(fixture.routes(), ["example.com api"]);
     assert_eq!(fixture.state.queued_routing("api"), None);
 }
 
 #[test]
-fn a_pause_outlasts_a_move_of_its_route_but_not_its_service() {
-    let mut fixture = Fixture::routed();
+fn host_pause_survives_route_move_but_not_service_removal() {
+    let mut fixture = ApplyFixture::with_route();
     let pause =
         |host: &str| IngressChange::Pause { host: host.into(), message: Some("soon".into()) };
-    assert!(matches!(fixture.ingress(pause("example.org")), Err(Refusal::NotFound { .. })));
-    fixture.ingress(pause("example.com")).unwrap();
-    assert!(fixture.is_announced());
-    fixture.route(routing(&[]), |_| {}).unwrap();
+    assert!(matches!(
+        fixture.change_ingress(pause("example.org")),
+        Err(ApplyError::NotFound { .. })
+    ));
+    fixture.change_ingress(pause("example.com")).unwrap();
+    assert!(fixture.bumped_endpoints());
+    fixture.update_routes(routing(&[]), |_| {}).unwrap();
     fixture.remove(WEB);
-    fixture.apply(write(api(), Vec::new(), routing(&["example.com"]))).unwrap();
+    fixture.apply(write_command(create_api(), Vec::new(), routing(&["example.com"]))).unwrap();
     assert_eq!(fixture.state.paused_hosts().len(), 1);
     fixture.remove(API);
     assert!(fixture.state.paused_hosts().is_empty());
 }
 
 #[test]
-fn of_two_new_hook_keys_the_first_counts() {
-    let mut fixture = Fixture::routed();
+fn first_of_two_concurrent_hook_keys_wins() {
+    let mut fixture = ApplyFixture::with_route();
     let hook = |digest: &str| IngressChange::Hook {
         service: WEB,
         before: None,
         digest: Some(digest.into()),
         at_ms: 9,
     };
-    fixture.ingress(hook("aa")).unwrap();
-    assert!(fixture.is_announced());
-    assert!(fixture.ingress(hook("bb")).is_err());
-    fixture.route(routing(&["example.org"]), |_| {}).unwrap();
+    fixture.change_ingress(hook("aa")).unwrap();
+    assert!(fixture.bumped_endpoints());
+    assert!(fixture.change_ingress(hook("bb")).is_err());
+    fixture.update_routes(routing(&["example.org"]), |_| {}).unwrap();
     let routed = fixture.state.service(WEB).unwrap().routed.as_ref().unwrap();
     assert_eq!(routed.hook_digest.as_deref(), Some("aa"));
 }
 
 #[test]
-fn a_trouble_leaves_with_its_node() {
-    let (mut fixture, node) = (Fixture::routed(), NodeId(1));
-    let trouble = IngressChange::Trouble { node, trouble: Some("port 80 is taken".into()) };
-    fixture.ingress(trouble.clone()).unwrap();
+fn ingress_error_is_removed_with_its_node() {
+    let (mut fixture, node) = (ApplyFixture::with_route(), NodeId(1));
+    let error = IngressChange::Trouble { node, trouble: Some("port 80 is taken".into()) };
+    fixture.change_ingress(error.clone()).unwrap();
     fixture.apply(Command::RemoveNode { id: node, force: true, at_ms: 9 }).unwrap();
-    assert!(fixture.ingress(trouble).is_err());
-    assert!(fixture.state.ingress_troubles().is_empty());
+    assert!(fixture.change_ingress(error).is_err());
+    assert!(fixture.state.ingress_errors().is_empty());
 }
 
 #[test]
-fn scaled_replicas_stay_through_a_deploy_but_not_a_new_number() {
-    let mut fixture = Fixture::routed();
-    let scaling = |max_replicas| Routing {
-        scaling: Some(Scaling { min_replicas: 2, max_replicas, requests_per_replica: 50 }),
+fn autoscaled_replicas_survive_deploy_but_not_manual_scaling() {
+    let mut fixture = ApplyFixture::with_route();
+    let scaling = |max_replicas| RoutingSpec {
+        scaling: Some(AutoscalePolicy { min_replicas: 2, max_replicas, requests_per_replica: 50 }),
         ..routing(&["example.com"])
     };
     let scale = |from, to| IngressChange::Scale { service: WEB, from, to, requests: 1, at_ms: 9 };
-    let replicas = |fixture: &Fixture| fixture.state.service(WEB).unwrap().replicas();
-    assert!(fixture.ingress(scale(2, 3)).is_err(), "it does not scale yet");
-    fixture.route(scaling(10), |_| {}).unwrap();
+    let replicas = |fixture: &ApplyFixture| fixture.state.service(WEB).unwrap().replicas();
+    assert!(fixture.change_ingress(scale(2, 3)).is_err(), "autoscaling is not enabled yet");
+    fixture.update_routes(scaling(10), |_| {}).unwrap();
     let version = fixture.index;
-    assert!(fixture.ingress(scale(2, 11)).is_err());
-    fixture.ingress(scale(2, 8)).unwrap();
-    assert!(fixture.ingress(scale(2, 4)).is_err(), "a late one");
+    assert!(fixture.change_ingress(scale(2, 11)).is_err());
+    fixture.change_ingress(scale(2, 8)).unwrap();
+    assert!(fixture.change_ingress(scale(2, 4)).is_err(), "the decision is stale");
     let service = fixture.state.service(WEB).unwrap();
     assert_eq!((service.version, service.spec.replicas(), service.replicas()), (version, 2, 8));
 
-    fixture.route(scaling(6), |spec| spec.task.container.image = "web:2".into()).unwrap();
+    fixture.update_routes(scaling(6), |spec| spec.task.container.image = "web:2".into()).unwrap();
     assert_eq!(replicas(&fixture), 6);
-    fixture.update(WEB, |spec| spec.mode = Mode::Replicated { replicas: 3 }).unwrap();
+    fixture.update(WEB, |spec| spec.mode = ServiceMode::Replicated { replicas: 3 }).unwrap();
     assert_eq!(replicas(&fixture), 3);
     let events = &fixture.state.service(WEB).unwrap().events;
     assert_eq!(&*events.last().unwrap().text, "scaled from 6 to 3");
-    fixture.ingress(scale(3, 5)).unwrap();
-    fixture.route(routing(&["example.com"]), |_| {}).unwrap();
+    fixture.change_ingress(scale(3, 5)).unwrap();
+    fixture.update_routes(routing(&["example.com"]), |_| {}).unwrap();
     assert_eq!(replicas(&fixture), 3);
 }
 
 #[test]
-fn tasks_are_given_up_only_as_far_as_the_scaled_replicas_shrink() {
-    let mut fixture = Fixture::routed();
-    let scaling = Some(Scaling { min_replicas: 2, max_replicas: 9, requests_per_replica: 50 });
-    fixture.route(Routing { scaling, ..routing(&["example.com"]) }, |_| {}).unwrap();
+fn removed_tasks_are_limited_by_the_autoscaled_decrease() {
+    let mut fixture = ApplyFixture::with_route();
+    let scaling =
+        Some(AutoscalePolicy { min_replicas: 2, max_replicas: 9, requests_per_replica: 50 });
+    fixture.update_routes(RoutingSpec { scaling, ..routing(&["example.com"]) }, |_| {}).unwrap();
     let scale = IngressChange::Scale { service: WEB, from: 2, to: 5, requests: 250, at_ms: 9 };
-    fixture.ingress(scale).unwrap();
-    for (replicas, fewer) in [(4, 1), (1, 3), (2, 0)] {
+    fixture.change_ingress(scale).unwrap();
+    for (replicas, shrinks_by) in [(4, 1), (1, 3), (2, 0)] {
         let service = fixture.state.service(WEB).unwrap();
         let (version, mut spec) = (service.version, service.spec.clone());
-        Arc::make_mut(&mut spec).mode = Mode::Replicated { replicas };
+        Arc::make_mut(&mut spec).mode = ServiceMode::Replicated { replicas };
         let give_up = (1..=4).map(TaskId).collect();
         let update = Command::from(ServiceWrite::new(
             ServiceChange::Update { id: WEB, version, spec, give_up },
             10,
         ));
         let refusal = fixture.apply(update).unwrap_err().to_string();
-        assert!(refusal.contains(&format!("shrinks by {fewer}")), "{replicas}: {refusal}");
+        assert!(refusal.contains(&format!("shrinks by {shrinks_by}")), "{replicas}: {refusal}");
     }
 }

@@ -1,16 +1,16 @@
-//! Parts on their way to other nodes.
+//! Moves parts to other nodes.
 
 use crate::ClusterVersion;
-use crate::apply::Step;
-use crate::command::{Refusal, Reply};
-use crate::event::{Event, Happened};
+use crate::apply::ApplyContext;
+use crate::command::{ApplyError, ApplyReply};
+use crate::event::{Event, EventDetail};
 use crate::id::NodeId;
-use crate::node::Availability;
+use crate::node::NodeAvailability;
 use crate::volume::copies::SecondCopy;
-use crate::volume::moving::{Copied, Transfer, Trouble};
+use crate::volume::transfer::{PartTransfer, TransferFailure, TransferReport};
 use crate::volume::{Part, PartCopy, PartName, Volume};
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(in crate::apply) fn move_part(
         &mut self,
         name: &str,
@@ -18,48 +18,49 @@ impl Step<'_> {
         to: Option<NodeId>,
         ticket: u64,
         at_ms: u64,
-    ) -> Result<Reply, Refusal> {
-        let (volume, kept) = self.existing_part(name, part)?;
-        let not_now = |what: &str| Err(Refusal::NotNow(format!("{name}/{part} {what}")));
+    ) -> Result<ApplyReply, ApplyError> {
+        let (volume, stored) = self.existing_part(name, part)?;
+        let not_now = |problem: &str| Err(ApplyError::NotNow(format!("{name}/{part} {problem}")));
         let Some(to) = to else {
-            if kept.transfer.as_ref().is_none_or(|transfer| transfer.source.is_some()) {
+            if stored.transfer.as_ref().is_none_or(|transfer| transfer.source.is_some()) {
                 return not_now("is not being moved");
             }
-            self.end_transfer(name, part, None, at_ms);
-            return Ok(Reply::Done);
+            self.abort_transfer(name, part, None, at_ms);
+            return Ok(ApplyReply::Done);
         };
         self.existing_node(to)?;
         if matches!(part, PartName::Node(_)) {
             return not_now("belongs to its node");
         }
-        if let Some(transfer) = &kept.transfer {
-            return match transfer.to == to {
-                true => Ok(Reply::Done),
-                false => not_now("is on its way to another node; end that with --cancel first"),
+        if let Some(transfer) = &stored.transfer {
+            return if transfer.to == to {
+                Ok(ApplyReply::Done)
+            } else {
+                not_now("is on its way to another node; end that with --cancel first")
             };
         }
-        if kept.epoch > 0 && !kept.is_settled() || kept.restore.is_some() {
+        if stored.epoch > 0 && !stored.is_settled() || stored.restore.is_some() {
             return not_now("is being restored or taken over, or its home is gone");
         }
-        let is_older = self.existing_node(to)?.description.worker.version < ClusterVersion::V0_3;
-        if is_older && volume.next_form(kept).is_some() {
+        let is_outdated = self.existing_node(to)?.description.worker.version < ClusterVersion::V0_3;
+        if is_outdated && volume.next_storage(stored).is_some() {
             return not_now("needs btrfs; upgrade the worker of that node first");
         }
-        if kept.home == to {
+        if stored.home == to {
             return not_now("is on that node");
         }
-        self.working_node(kept.home)?;
-        if self.working_node(to)?.spec.availability == Availability::Drain {
-            let why =
+        self.available_node(stored.home)?;
+        if self.available_node(to)?.spec.availability == NodeAvailability::Drain {
+            let reason =
                 "is not moved to a node that is drained; end that with `clusterctl node undrain`";
-            return not_now(why);
+            return not_now(reason);
         }
         self.begin_transfer(name, part, to, ticket, at_ms);
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
-    /// As a planner wants it.
-    pub(in crate::apply) fn move_part_on(
+    /// Starts a move that a planner proposed. Returns `false` if the step is stale.
+    pub(in crate::apply) fn move_part_for_plan(
         &mut self,
         at_ms: u64,
         name: &str,
@@ -67,10 +68,11 @@ impl Step<'_> {
         epoch: u64,
         (to, ticket): (NodeId, u64),
     ) -> bool {
-        let Ok((_, kept)) = self.existing_part(name, part) else { return false };
-        let is_free = kept.epoch == epoch && kept.transfer.is_none() && kept.home != to;
-        let is_free = is_free && !kept.lost && kept.restore.is_none() && kept.takeover().is_none();
-        if !is_free || self.state.node(to).is_none() {
+        let Ok((_, stored)) = self.existing_part(name, part) else { return false };
+        let is_movable = stored.epoch == epoch && stored.transfer.is_none() && stored.home != to;
+        let is_movable =
+            is_movable && !stored.lost && stored.restore.is_none() && stored.takeover().is_none();
+        if !is_movable || self.state.node(to).is_none() {
             return false;
         }
         self.begin_transfer(name, part, to, ticket, at_ms);
@@ -85,96 +87,101 @@ impl Step<'_> {
         ticket: u64,
         at_ms: u64,
     ) {
-        self.change_part(name, part, at_ms, |volume, kept| {
-            // A second copy there lacks only the last writes.
-            let second = kept.second.as_ref().filter(|second| second.node == to);
+        self.change_part(name, part, at_ms, |volume, stored| {
+            // A second copy on the destination is reused, because it lacks only the latest writes.
+            let second = stored.second.as_ref().filter(|second| second.node == to);
             let epoch = second.map_or_else(|| volume.next_epoch(), |second| second.epoch);
-            kept.trouble = None;
-            kept.transfer = Some(Transfer {
+            stored.trouble = None;
+            stored.transfer = Some(PartTransfer {
                 ticket,
                 to,
                 epoch,
                 begun_at_ms: at_ms,
-                // What nobody has goes at once.
-                closed: kept.tasks.is_empty(),
+                // A part without tasks is closed immediately, so that a single copy pass suffices.
+                closed: stored.tasks.is_empty(),
                 source: None,
-                form: volume.next_form(kept),
+                form: volume.next_storage(stored),
                 awaits_finish: false,
             });
         });
     }
 
-    /// Everything stays where it is.
-    pub(in crate::apply) fn end_transfer(
+    /// Aborts the part's transfer, if any. The data stays on its home.
+    pub(in crate::apply) fn abort_transfer(
         &mut self,
         name: &str,
         part: PartName,
-        why: Option<String>,
+        reason: Option<String>,
         at_ms: u64,
     ) {
-        if self.existing_part(name, part).is_ok_and(|(_, kept)| kept.transfer.is_some()) {
-            self.change_part(name, part, at_ms, |_, kept| {
-                let Some(Transfer { to, .. }) = kept.transfer.take() else { return };
-                kept.trouble = why.map(|message| Trouble { to, at_ms, message });
+        if self.existing_part(name, part).is_ok_and(|(_, stored)| stored.transfer.is_some()) {
+            self.change_part(name, part, at_ms, |_, stored| {
+                let Some(PartTransfer { to, .. }) = stored.transfer.take() else { return };
+                stored.trouble = reason.map(|message| TransferFailure { to, at_ms, message });
             });
         }
     }
 
-    pub(in crate::apply) fn record_volumes(
+    pub(in crate::apply) fn record_volume_reports(
         &mut self,
         node: NodeId,
-        copied: &[Copied],
+        copied: &[TransferReport],
         discarded: &[PartCopy],
         at_ms: u64,
-    ) -> Reply {
+    ) -> ApplyReply {
         for copy in discarded {
-            self.state.discarded(node, copy);
+            self.state.confirm_discard(node, copy);
         }
-        for copied in copied {
-            self.copied(node, copied, at_ms);
+        for copy_report in copied {
+            self.copy_report(node, copy_report, at_ms);
         }
-        Reply::Done
+        ApplyReply::Done
     }
 
-    fn copied(&mut self, node: NodeId, copied: &Copied, at_ms: u64) {
+    /// Applies a worker's report of one copy pass of a transfer.
+    fn copy_report(&mut self, node: NodeId, copy_report: &TransferReport, at_ms: u64) {
         let found = self.state.transfers().find(|(.., part, transfer)| {
-            transfer.ticket == copied.ticket && transfer.from(part) == node
+            transfer.ticket == copy_report.ticket && transfer.source_node(part) == node
         });
-        let Some((name, _, part, kept, transfer)) = found else { return };
-        let is_held = transfer.source.is_none() && kept.is_held();
+        let Some((name, _, part, stored, transfer)) = found else { return };
+        let is_held = transfer.source.is_none() && stored.is_attached();
         let (name, transfer) = (name.to_owned(), transfer.clone());
-        if let Some(error) = &copied.error {
+        if let Some(error) = &copy_report.error {
             let text = format!("part {part} was not moved: {error}").into();
-            self.record(self.event_of_volume(&name, Happened::Noted { text }));
-            return self.end_transfer(&name, part, Some(error.clone()), at_ms);
+            self.record_event(self.volume_event(&name, EventDetail::Noted { text }));
+            return self.abort_transfer(&name, part, Some(error.clone()), at_ms);
         }
-        if !(copied.last && transfer.closed) || is_held {
-            // Only users know when the writers of a live import have stopped.
+        if !(copy_report.last && transfer.closed) || is_held {
+            // Only the user knows when the writers of a live import have stopped.
             let is_live = transfer.source.is_some() && !transfer.closed;
-            self.edit_part(&name, part, |kept| {
-                kept.transfer =
-                    Some(Transfer { closed: !is_live, awaits_finish: is_live, ..transfer });
+            self.edit_part(&name, part, |stored| {
+                stored.transfer =
+                    Some(PartTransfer { closed: !is_live, awaits_finish: is_live, ..transfer });
             });
             return;
         }
         let name_of = |id| self.state.node(id).map(|node| node.name.clone()).unwrap_or_default();
-        let event = self.event_of_volume(&name, Happened::DataMoved { to: name_of(transfer.to) });
+        let event = self.volume_event(&name, EventDetail::DataMoved { to: name_of(transfer.to) });
         if node != transfer.to {
-            self.record(Event { node: name_of(node), ..event });
+            self.record_event(Event { node: name_of(node), ..event });
         }
-        self.change_part(&name, part, at_ms, |volume, kept| arrive(volume, kept, &transfer, at_ms));
+        self.change_part(&name, part, at_ms, |volume, stored| {
+            complete_transfer(volume, stored, &transfer, at_ms)
+        });
     }
 }
 
-/// The new copy becomes the part. A second copy goes on behind it: the old home, if the two change places.
-fn arrive(volume: &mut Volume, part: &mut Part, transfer: &Transfer, at_ms: u64) {
+/// Makes the transferred copy the part's current data. Replication continues from the new home. If the part moved to
+/// the node of its second copy, the old home becomes the second copy.
+fn complete_transfer(volume: &mut Volume, part: &mut Part, transfer: &PartTransfer, at_ms: u64) {
     let (home, epoch) = (part.home, part.epoch);
-    part.settle(transfer.to, transfer.epoch, at_ms);
+    part.set_home(transfer.to, transfer.epoch, at_ms);
     part.form = transfer.form;
     let Some(second) = &mut part.second else { return };
-    match second.node == transfer.to {
-        true => *second = SecondCopy::new(home, epoch, transfer.ticket, second.leased, at_ms),
-        false => second.begin_again(transfer.ticket, at_ms),
+    if second.node == transfer.to {
+        *second = SecondCopy::new(home, epoch, transfer.ticket, second.leased, at_ms)
+    } else {
+        second.reset(transfer.ticket, at_ms)
     }
-    part.rename_second(volume.next_epoch());
+    part.raise_second_epoch(volume.next_epoch());
 }

@@ -1,32 +1,32 @@
-//! How far the leader has come with one host's certificate. A new leader goes on from here.
+//! The progress of obtaining one host's certificate. It is replicated, so that a new leader can resume the issuance.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Certificate;
+use super::TlsCertificate;
 use crate::cluster::Secret;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Issuance {
-    /// Log index of the last change; 0 for a host of which nothing is stored.
+pub struct IssuanceState {
+    /// Log index of the last change, or 0 if nothing is stored for the host.
     pub version: u64,
     /// The last issued certificate, or a removed upload that serves until the next one is issued.
-    pub certificate: Option<Arc<Certificate>>,
+    pub certificate: Option<Arc<TlsCertificate>>,
     pub obtained_ms: u64,
-    /// From when to when the CA wants it renewed (RFC 9773).
+    /// Start and end of the renewal window that the CA suggests (RFC 9773).
     pub window_ms: Option<(u64, u64)>,
-    /// A user says that its key is no longer secret.
+    /// Whether a user has reported the certificate's key as compromised.
     pub needs_new_key: bool,
-    /// A user wants one order, whatever DNS says.
+    /// Whether a user has requested one order regardless of the DNS check.
     pub is_forced: bool,
     pub dns: Option<DnsProblem>,
-    pub order: Option<Order>,
+    pub order: Option<AcmeOrder>,
     pub failure: Option<FailedOrder>,
 }
 
-/// Why the CA would not reach the workers under this name.
+/// The reason why the CA could not reach the workers under this hostname.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsProblem {
     pub problem: String,
@@ -34,17 +34,17 @@ pub struct DnsProblem {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+pub struct AcmeOrder {
     pub url: String,
     pub account_url: String,
     pub profile: String,
-    /// Of the certificate to come.
+    /// The private key of the ordered certificate.
     pub key_pem: Secret,
 }
 
-/// What `/.well-known/acme-challenge/TOKEN` answers.
+/// An HTTP-01 challenge: workers serve `answer` at `/.well-known/acme-challenge/TOKEN`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Challenge {
+pub struct AcmeChallenge {
     pub token: String,
     pub answer: String,
 }
@@ -52,18 +52,18 @@ pub struct Challenge {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedOrder {
     pub problem: String,
-    /// Failures in a row.
+    /// Number of consecutive failures.
     pub count: u32,
     pub at_ms: u64,
     pub retry_at_ms: u64,
-    /// A digest of the ACME settings: with others it may work.
+    /// A digest of the ACME settings at the time of the failure. An order with different settings may succeed.
     pub settings: u64,
 }
 
-/// Refused when the host's issuance changed since `version` was read, so a step that is late or repeated, or that of a
-/// deposed leader, does nothing.
+/// An issuance step for one host. It is refused if the host's issuance has changed since `version` was read, so a step
+/// that is late, repeated or from a deposed leader has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostStep {
+pub struct IssuanceUpdate {
     pub host: String,
     pub version: u64,
     pub step: IssuanceStep,
@@ -71,31 +71,32 @@ pub struct HostStep {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IssuanceStep {
-    /// A look-up found something else than the one before.
+    /// The result of the DNS check has changed.
     LookedUp(Option<DnsProblem>),
-    Ordered(Order),
-    Challenged(Challenge),
-    /// An order that may still succeed is kept for the next try.
+    Ordered(AcmeOrder),
+    Challenged(AcmeChallenge),
+    /// An attempt failed. `keeps_order` keeps an order that may still succeed for the next attempt.
     Failed {
         failure: FailedOrder,
         keeps_order: bool,
     },
     Issued {
-        certificate: Arc<Certificate>,
+        certificate: Arc<TlsCertificate>,
         at_ms: u64,
     },
+    /// Stores the renewal window that the CA suggests.
     Window {
         start_ms: u64,
         end_ms: u64,
     },
-    /// No certificate is due any more: ends the order, and forgets what went wrong.
+    /// Drops the order and the recorded errors, because no certificate is due any more.
     Abandon,
-    /// Drops the certificate too. Refused while it serves a route.
+    /// Drops the whole issuance, including the certificate. Refused while the certificate is served for a route.
     Forget,
 }
 
-impl Issuance {
-    /// Something is stored of an attempt to get the next certificate.
+impl IssuanceState {
+    /// Returns whether any state of an attempt to obtain the next certificate is stored.
     pub fn has_attempt(&self) -> bool {
         self.is_forced || self.dns.is_some() || self.order.is_some() || self.failure.is_some()
     }

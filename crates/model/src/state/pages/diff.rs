@@ -1,23 +1,23 @@
-//! What two tables do not have in common. Only pages that they do not share are looked at.
+//! Computes the differences between two tables. Pages that the tables share are skipped.
 
 use std::cmp::Ordering;
 
 use triomphe::Arc;
 
-use super::{Entry, Node, Pages};
+use super::{PagedTable, TableEntry, TreeNode};
 
-/// What is in one of two tables, or in both and not the same.
+/// An entry that is in only one of two tables, or that differs between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Difference<'a, E> {
+pub(crate) enum EntryDiff<'a, E> {
     Added(&'a E),
     Removed(&'a E),
     Changed { old: &'a E, new: &'a E },
 }
 
-impl<E: Entry> Pages<E> {
-    /// What another table has otherwise, in order. Pages that both share are not looked at.
-    pub fn diff<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = Difference<'a, E>> {
-        let (old, new) = not_shared(&self.root, &new.root);
+impl<E: TableEntry> PagedTable<E> {
+    /// Returns the differences from this table to `new`, in key order. Shared pages are skipped.
+    pub fn diff<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = EntryDiff<'a, E>> {
+        let (old, new) = unshared_pages(&self.root, &new.root);
         let mut old = old.into_iter().flatten().peekable();
         let mut new = new.into_iter().flatten().peekable();
         let next = move || {
@@ -28,43 +28,46 @@ impl<E: Entry> Pages<E> {
                 (None, Some(_)) => Ordering::Greater,
             };
             Some(match order {
-                Ordering::Less => old.next().map(Difference::Removed),
-                Ordering::Greater => new.next().map(Difference::Added),
-                Ordering::Equal => old.next().zip(new.next()).and_then(|(old, new)| {
-                    (old != new).then_some(Difference::Changed { old, new })
-                }),
+                Ordering::Less => old.next().map(EntryDiff::Removed),
+                Ordering::Greater => new.next().map(EntryDiff::Added),
+                Ordering::Equal => old
+                    .next()
+                    .zip(new.next())
+                    .and_then(|(old, new)| (old != new).then_some(EntryDiff::Changed { old, new })),
             })
         };
         std::iter::from_fn(next).flatten()
     }
 }
 
-/// The pages of either that the other does not have, in order.
-fn not_shared<'a, E: Entry>(
-    old: &'a Arc<Node<E>>,
-    new: &'a Arc<Node<E>>,
+/// Returns, for each of the two trees, the pages that the other tree does not share, in key order.
+fn unshared_pages<'a, E: TableEntry>(
+    old: &'a Arc<TreeNode<E>>,
+    new: &'a Arc<TreeNode<E>>,
 ) -> (Vec<&'a [E]>, Vec<&'a [E]>) {
-    let (mut old, mut new) = (Unopened::new(old), Unopened::new(new));
+    let (mut old, mut new) = (TreeTraversal::new(old), TreeTraversal::new(new));
     loop {
         match (old.nodes.last(), new.nodes.last()) {
             (None, None) => return (old.pages, new.pages),
-            (Some(_), None) => old.open(),
-            (None, Some(_)) => new.open(),
-            (Some(one), Some(other)) if Arc::ptr_eq(one, other) => {
+            (Some(_), None) => old.descend(),
+            (None, Some(_)) => new.descend(),
+            (Some(old_node), Some(new_node)) if Arc::ptr_eq(old_node, new_node) => {
                 old.nodes.pop();
                 new.nodes.pop();
             }
-            // What begins first cannot be shared with what begins later, but its parts may.
-            (Some(one), Some(other)) => match one.first().cmp(&other.first()) {
-                Ordering::Less => old.open(),
-                Ordering::Greater => new.open(),
+            // Nodes with different first keys cannot be shared, but their children can, so descend into the earlier
+            // node.
+            (Some(old_node), Some(new_node)) => match old_node.first().cmp(&new_node.first()) {
+                Ordering::Less => old.descend(),
+                Ordering::Greater => new.descend(),
                 Ordering::Equal => {
-                    let forks = [one, other].map(|node| matches!(***node, Node::Fork(_)));
-                    if forks[0] || !forks[1] {
-                        old.open();
+                    let is_internal =
+                        [old_node, new_node].map(|node| matches!(***node, TreeNode::Internal(_)));
+                    if is_internal[0] || !is_internal[1] {
+                        old.descend();
                     }
-                    if forks[1] || !forks[0] {
-                        new.open();
+                    if is_internal[1] || !is_internal[0] {
+                        new.descend();
                     }
                 }
             },
@@ -72,21 +75,21 @@ fn not_shared<'a, E: Entry>(
     }
 }
 
-/// A tree on the way from its nodes, the next one last, to its pages.
-struct Unopened<'a, E: Entry> {
-    nodes: Vec<&'a Arc<Node<E>>>,
+/// The state of a depth-first traversal: a stack of unvisited nodes, and the pages collected so far.
+struct TreeTraversal<'a, E: TableEntry> {
+    nodes: Vec<&'a Arc<TreeNode<E>>>,
     pages: Vec<&'a [E]>,
 }
 
-impl<'a, E: Entry> Unopened<'a, E> {
-    fn new(root: &'a Arc<Node<E>>) -> Self {
+impl<'a, E: TableEntry> TreeTraversal<'a, E> {
+    fn new(root: &'a Arc<TreeNode<E>>) -> Self {
         Self { nodes: vec![root], pages: Vec::new() }
     }
 
-    fn open(&mut self) {
+    fn descend(&mut self) {
         match self.nodes.pop().map(Arc::as_ref) {
-            Some(Node::Page(page)) => self.pages.push(page),
-            Some(Node::Fork(branches)) => {
+            Some(TreeNode::Page(page)) => self.pages.push(page),
+            Some(TreeNode::Internal(branches)) => {
                 self.nodes.extend(branches.iter().rev().map(|branch| &branch.node));
             }
             None => {}

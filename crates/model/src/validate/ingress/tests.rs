@@ -1,17 +1,17 @@
-//! What is accepted as a route, and that each refusal says what to write instead.
+//! Tests of route validation, including the advice in each error.
 
 use super::*;
-use crate::ingress::SettingsChange;
+use crate::ingress::IngressSettingsChange;
 use crate::testing;
 
-fn refusal(edit: impl FnOnce(&mut Route)) -> String {
+fn route_error(edit: impl FnOnce(&mut Route)) -> String {
     let mut edited = Route::new("example.com");
     edit(&mut edited);
     route(&edited).unwrap_err().to_string()
 }
 
 #[test]
-fn hosts_are_what_browsers_send() {
+fn invalid_hosts_are_rejected_with_advice() {
     for good in [
         "a",
         "xn--bcher-kva.example",
@@ -43,7 +43,7 @@ fn hosts_are_what_browsers_send() {
 }
 
 #[test]
-fn paths_are_whole_plain_segments() {
+fn paths_must_be_plain_segments() {
     for good in ["/", "/api", "/.well-known/matrix", "/@me/a.b"] {
         assert_eq!(path(good), Ok(()), "{good}");
     }
@@ -53,7 +53,7 @@ fn paths_are_whole_plain_segments() {
 }
 
 #[test]
-fn logins_are_what_htpasswd_prints_and_are_never_shown() {
+fn logins_need_htpasswd_format_and_are_not_echoed() {
     for good in [
         "me:$2y$05$bS1MCqJDSPMCOq1.39pxr.PqvgpW8rOCnaUl/C.Py4fYR6afVf8DC",
         "me:$apr1$khNm9wDF$65Yjq2Yx5ZvN4nOEVBZvv.",
@@ -61,7 +61,7 @@ fn logins_are_what_htpasswd_prints_and_are_never_shown() {
     ] {
         assert_eq!(login(good), Ok(()), "{good}");
     }
-    // The second is what a shell leaves of a hash without quotes.
+    // The second value is the result of passing a hash through a shell without quotes.
     for bad in ["me:hunter2", "me:y5hunter2", "hunter2"] {
         let problem = login(bad).unwrap_err().problem;
         assert!(problem.contains("htpasswd -nB") && !problem.contains("hunter2"), "{problem}");
@@ -70,53 +70,69 @@ fn logins_are_what_htpasswd_prints_and_are_never_shown() {
 }
 
 #[test]
-fn keys_that_cannot_work_are_named() {
+fn route_errors_name_the_invalid_key() {
     let header = |name: &str, value: &str| [(name.to_owned(), value.to_owned())].into();
-    for (field, refusal) in [
-        ("redirect", refusal(|it| it.redirect = Some("example.com".into()))),
-        ("tls", refusal(|it| (it.host, it.tls) = ("*".into(), Tls::Internal))),
-        ("timeout", refusal(|it| it.timeout_ms = Some(0))),
-        ("request-header", refusal(|it| it.request_headers = header("content-length", "0"))),
-        ("request-header", refusal(|it| it.request_headers = header("proxy-authorization", "a"))),
-        ("request-header", refusal(|it| it.request_headers = header("host", ""))),
-        ("response-header", refusal(|it| it.response_headers = header("a", "b\r\nc: d"))),
+    for (field, error) in [
+        ("redirect", route_error(|route| route.redirect = Some("example.com".into()))),
+        ("tls", route_error(|route| (route.host, route.tls) = ("*".into(), RouteTls::Internal))),
+        ("timeout", route_error(|route| route.timeout_ms = Some(0))),
+        (
+            "request-header",
+            route_error(|route| route.request_headers = header("content-length", "0")),
+        ),
+        (
+            "request-header",
+            route_error(|route| route.request_headers = header("proxy-authorization", "a")),
+        ),
+        ("request-header", route_error(|route| route.request_headers = header("host", ""))),
+        ("response-header", route_error(|route| route.response_headers = header("a", "b\r\nc: d"))),
     ] {
-        assert!(refusal.starts_with(&format!("field `{field}`")), "{refusal}");
+        assert!(error.starts_with(&format!("field `{field}`")), "{error}");
     }
 }
 
 #[test]
-fn routes_and_scaling_suit_their_service() {
-    let (web, one) = (testing::service("web", 1), vec![Route::new("example.com")]);
-    let job = ServiceSpec { mode: Mode::GlobalJob, ..web.clone() };
-    let global = ServiceSpec { mode: Mode::Global, ..web.clone() };
+fn routes_and_scaling_must_match_service_mode() {
+    let (web, single) = (testing::service("web", 1), vec![Route::new("example.com")]);
+    let job = ServiceSpec { mode: ServiceMode::GlobalJob, ..web.clone() };
+    let global = ServiceSpec { mode: ServiceMode::Global, ..web.clone() };
     let range = |min_replicas, max_replicas| {
-        Some(Scaling { min_replicas, max_replicas, requests_per_replica: 1 })
+        Some(AutoscalePolicy { min_replicas, max_replicas, requests_per_replica: 1 })
     };
     let check = |spec, routes: &[Route], scaling| {
-        routing(spec, &Routing { routes: routes.to_vec(), scaling }).err().map(|it| it.field)
+        routing(spec, &RoutingSpec { routes: routes.to_vec(), scaling })
+            .err()
+            .map(|error| error.field)
     };
-    assert_eq!(check(&web, &one, range(1, 1)), None);
-    assert_eq!(check(&job, &one, None).unwrap(), "routes");
-    assert_eq!(check(&web, &[&one[..], &one].concat(), None).unwrap(), "routes[1]");
-    assert_eq!(check(&global, &one, range(1, 2)).unwrap(), "scaling");
+    assert_eq!(check(&web, &single, range(1, 1)), None);
+    assert_eq!(check(&job, &single, None).unwrap(), "routes");
+    assert_eq!(check(&web, &[&single[..], &single].concat(), None).unwrap(), "routes[1]");
+    assert_eq!(check(&global, &single, range(1, 2)).unwrap(), "scaling");
     assert_eq!(check(&web, &[], range(1, 2)).unwrap(), "scaling");
-    assert_eq!(check(&web, &one, range(0, 2)).unwrap(), "scaling.replicas");
-    assert_eq!(check(&web, &one, range(3, 2)).unwrap(), "scaling.replicas");
+    assert_eq!(check(&web, &single, range(0, 2)).unwrap(), "scaling.replicas");
+    assert_eq!(check(&web, &single, range(3, 2)).unwrap(), "scaling.replicas");
 }
 
 #[test]
-fn settings_that_cannot_work_are_named() {
-    let refused = |edit: fn(&mut SettingsChange)| {
-        let mut change = SettingsChange::default();
+fn settings_errors_name_the_invalid_field() {
+    let invalid_field = |edit: fn(&mut IngressSettingsChange)| {
+        let mut change = IngressSettingsChange::default();
         edit(&mut change);
-        ingress_settings(&Settings::default().changed(&change)).err().map(|it| it.field)
+        ingress_settings(&IngressSettings::default().with_change(&change))
+            .err()
+            .map(|error| error.field)
     };
-    assert_eq!(refused(|it| it.acme_directory = Some("staging".into())), None);
+    assert_eq!(invalid_field(|update| update.acme_directory = Some("staging".into())), None);
     assert_eq!(
-        refused(|it| it.acme_directory = Some("http://ca".into())).unwrap(),
+        invalid_field(|update| update.acme_directory = Some("http://ca".into())).unwrap(),
         "acme_directory"
     );
-    assert_eq!(refused(|it| it.acme_email = Some("a@b.c,d@e.f".into())).unwrap(), "acme_email");
-    assert_eq!(refused(|it| it.proxy_protocol = Some(true)).unwrap(), "proxy_protocol");
+    assert_eq!(
+        invalid_field(|update| update.acme_email = Some("a@b.c,d@e.f".into())).unwrap(),
+        "acme_email"
+    );
+    assert_eq!(
+        invalid_field(|update| update.proxy_protocol = Some(true)).unwrap(),
+        "proxy_protocol"
+    );
 }

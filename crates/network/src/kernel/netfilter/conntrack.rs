@@ -1,7 +1,7 @@
-//! Connections that the kernel remembers, because it leads them or might.
+//! Lists and deletes entries of the kernel's connection tracking table.
 //!
-//! It leads all datagrams of a client to the task that got the first one, as long as they keep coming. When
-//! that task leaves, somebody has to make the kernel choose again: [`forget`].
+//! Conntrack sends all datagrams of a UDP flow to the task that received the first datagram, as long as the flow is
+//! active. When that task is removed, [`delete_udp_flows`] makes the kernel choose a new task.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,199 +11,235 @@ use std::os::fd::AsRawFd;
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use super::{DONE, DUMP, ERROR, FAMILY, REQUEST, attribute, message, next_message, open, send};
-use crate::kernel::family::Family;
+use super::{
+    FAMILY_HEADER_LEN, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, encode_message,
+    find_attr, next_message, open, send,
+};
+use crate::kernel::family::IpFamily;
 
-/// Messages and attributes of nfnetlink_conntrack.h.
-const GET: u16 = 1 << 8 | 1;
-const DELETE: u16 = 1 << 8 | 2;
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
+/// Message and attribute types from nfnetlink_conntrack.h.
+const IPCTNL_MSG_CT_GET: u16 = 1 << 8 | 1;
+const IPCTNL_MSG_CT_DELETE: u16 = 1 << 8 | 2;
+const TUPLE_ORIGINAL: u16 = 1;
+const TUPLE_REPLY: u16 = 2;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
-/// The source's number and the destination's.
-const ENDS_IPV4: (u16, u16) = (1, 2);
-const ENDS_IPV6: (u16, u16) = (3, 4);
+/// Attribute types of the source and the destination address.
+const IPV4_ADDRESS_ATTRS: (u16, u16) = (1, 2);
+const IPV6_ADDRESS_ATTRS: (u16, u16) = (3, 4);
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
 
-const DATAGRAMS: u8 = 17;
-const STREAMS: u8 = 6;
-/// The kernel answers at once.
-const PATIENCE: i64 = 5;
+const IPPROTO_UDP: u8 = 17;
+const IPPROTO_TCP: u8 = 6;
+/// Receive timeout. The kernel normally responds immediately.
+const RECV_TIMEOUT_SECS: i64 = 5;
 
-/// From where to where.
+/// The source and destination of one direction of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Direction {
+pub struct FlowTuple {
     pub from: SocketAddrV4,
     pub to: SocketAddrV4,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Entry<'a> {
+struct ConntrackEntry<'a> {
     protocol: u8,
-    /// As the client sends.
-    question: Direction,
-    /// As the answers come, before anybody changes their addresses.
-    answer: Direction,
-    /// By which the kernel finds it again.
+    /// The tuple of the packets that the client sends.
+    original: FlowTuple,
+    /// The tuple of the replies, before address translation.
+    reply: FlowTuple,
+    /// The encoded original tuple, which identifies the entry in a delete request.
     key: &'a [u8],
 }
 
-/// Forgets datagrams from services to tasks that `is_gone` names, in the namespace of the calling thread.
-pub fn forget(family: Family, is_gone: impl Fn(Ipv4Addr, Ipv4Addr) -> bool) -> io::Result<()> {
-    let delete = open()?;
-    each(family, |entry| {
-        let (service, task) = (*entry.question.to.ip(), *entry.answer.from.ip());
-        if entry.protocol == DATAGRAMS && is_gone(service, task) {
-            send(&delete, &message(DELETE, REQUEST, all(family), entry.key))?;
-        }
-        Ok(())
-    })
-}
-
-/// Streams with an end that `is_wanted`: as their clients see them, and as their servers do.
-pub fn streams(
-    family: Family,
-    is_wanted: impl Fn(Ipv4Addr) -> bool,
-) -> io::Result<Vec<(Direction, Direction)>> {
-    let mut found = Vec::new();
-    each(family, |entry| {
-        let ends = [*entry.question.from.ip(), *entry.answer.from.ip()];
-        if entry.protocol == STREAMS && ends.into_iter().any(&is_wanted) {
-            found.push((entry.question, entry.answer));
-        }
-        Ok(())
-    })?;
-    Ok(found)
-}
-
-/// Forgets streams that are translated in neither direction, between ends that `are_known` elsewhere.
-pub fn forget_plain(
-    family: Family,
-    are_known: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
+/// Deletes the UDP entries for which `is_stale(service, task)` is true, in the namespace of the calling thread.
+pub fn delete_udp_flows(
+    family: IpFamily,
+    is_stale: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
 ) -> io::Result<()> {
     let delete = open()?;
-    each(family, |entry| {
-        let Entry { protocol, question, answer, key } = entry;
-        let is_plain = question.from == answer.to && question.to == answer.from;
-        if protocol == STREAMS && is_plain && are_known(*question.from.ip(), *question.to.ip()) {
-            send(&delete, &message(DELETE, REQUEST, all(family), key))?;
+    for_each_entry(family, |entry| {
+        let (service, task) = (*entry.original.to.ip(), *entry.reply.from.ip());
+        if entry.protocol == IPPROTO_UDP && is_stale(service, task) {
+            send(
+                &delete,
+                &encode_message(
+                    IPCTNL_MSG_CT_DELETE,
+                    NLM_F_REQUEST,
+                    family_header(family),
+                    entry.key,
+                ),
+            )?;
         }
         Ok(())
     })
 }
 
-/// Who has sent something to a translated address, and who got it.
-pub fn translated(family: Family) -> io::Result<BTreeSet<(Ipv4Addr, Ipv4Addr)>> {
-    let mut found = BTreeSet::new();
-    each(family, |entry| {
-        let (client, task) = (*entry.question.from.ip(), *entry.answer.from.ip());
-        if *entry.question.to.ip() != task {
-            found.insert((client, task));
+/// Returns the original and reply tuples of the TCP connections whose client or server matches `is_selected`.
+pub fn tcp_connections(
+    family: IpFamily,
+    is_selected: impl Fn(Ipv4Addr) -> bool,
+) -> io::Result<Vec<(FlowTuple, FlowTuple)>> {
+    let mut connections = Vec::new();
+    for_each_entry(family, |entry| {
+        let addresses = [*entry.original.from.ip(), *entry.reply.from.ip()];
+        if entry.protocol == IPPROTO_TCP && addresses.into_iter().any(&is_selected) {
+            connections.push((entry.original, entry.reply));
         }
         Ok(())
     })?;
-    Ok(found)
+    Ok(connections)
 }
 
-fn all(family: Family) -> [u8; FAMILY] {
-    [family.number(), 0, 0, 0]
+/// Deletes the TCP entries without NAT for which `should_delete(source, destination)` is true.
+pub fn delete_untranslated_tcp(
+    family: IpFamily,
+    should_delete: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
+) -> io::Result<()> {
+    let delete = open()?;
+    for_each_entry(family, |entry| {
+        let ConntrackEntry { protocol, original: question, reply: answer, key } = entry;
+        let is_untranslated = question.from == answer.to && question.to == answer.from;
+        if protocol == IPPROTO_TCP
+            && is_untranslated
+            && should_delete(*question.from.ip(), *question.to.ip())
+        {
+            send(
+                &delete,
+                &encode_message(IPCTNL_MSG_CT_DELETE, NLM_F_REQUEST, family_header(family), key),
+            )?;
+        }
+        Ok(())
+    })
 }
 
-fn each(family: Family, mut work: impl FnMut(Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+/// Returns the client and the backend address of every connection with destination NAT.
+pub fn dnat_pairs(family: IpFamily) -> io::Result<BTreeSet<(Ipv4Addr, Ipv4Addr)>> {
+    let mut connections = BTreeSet::new();
+    for_each_entry(family, |entry| {
+        let (client, task) = (*entry.original.from.ip(), *entry.reply.from.ip());
+        if *entry.original.to.ip() != task {
+            connections.insert((client, task));
+        }
+        Ok(())
+    })?;
+    Ok(connections)
+}
+
+fn family_header(family: IpFamily) -> [u8; FAMILY_HEADER_LEN] {
+    [family.af_number(), 0, 0, 0]
+}
+
+fn for_each_entry(
+    family: IpFamily,
+    mut visit: impl FnMut(ConntrackEntry<'_>) -> io::Result<()>,
+) -> io::Result<()> {
     let socket = open()?;
-    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(PATIENCE))?;
-    send(&socket, &message(GET, REQUEST | DUMP, all(family), &[]))?;
+    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(RECV_TIMEOUT_SECS))?;
+    send(
+        &socket,
+        &encode_message(IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, family_header(family), &[]),
+    )?;
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         let mut rest = &buffer[..length];
         while let Some((kind, body, next)) = next_message(rest) {
-            if kind == DONE || kind == ERROR {
+            if kind == NLMSG_DONE || kind == NLMSG_ERROR {
                 return Ok(());
             }
-            if let Some(entry) = body.get(FAMILY..).and_then(|body| entry(family, body)) {
-                work(entry)?;
+            if let Some(entry) =
+                body.get(FAMILY_HEADER_LEN..).and_then(|body| parse_entry(family, body))
+            {
+                visit(entry)?;
             }
             rest = next;
         }
     }
 }
 
-/// Reads any bytes as a list that the kernel sent.
+/// Parses arbitrary bytes as a conntrack dump.
 #[cfg(feature = "fuzzing")]
-pub fn read(mut bytes: &[u8]) {
+pub fn fuzz_dump(mut bytes: &[u8]) {
     while let Some((_, body, next)) = next_message(bytes) {
-        assert!(next.len() < bytes.len(), "an end");
-        if let Some(entry) = body.get(FAMILY..).and_then(|body| entry(Family::Ipv4, body)) {
+        assert!(next.len() < bytes.len(), "the parser must make progress");
+        if let Some(entry) =
+            body.get(FAMILY_HEADER_LEN..).and_then(|body| parse_entry(IpFamily::Ipv4, body))
+        {
             assert!(entry.key.len() <= body.len());
         }
         bytes = next;
     }
 }
 
-fn entry(family: Family, attributes: &[u8]) -> Option<Entry<'_>> {
-    let (key, tuple) = attribute(attributes, ORIGINAL)?;
-    let protocol = attribute(attribute(tuple, TUPLE_PROTOCOL)?.1, PROTOCOL_NUMBER)?.1;
-    Some(Entry {
+fn parse_entry(family: IpFamily, attributes: &[u8]) -> Option<ConntrackEntry<'_>> {
+    let (key, tuple) = find_attr(attributes, TUPLE_ORIGINAL)?;
+    let protocol = find_attr(find_attr(tuple, TUPLE_PROTOCOL)?.1, PROTOCOL_NUMBER)?.1;
+    Some(ConntrackEntry {
         protocol: *protocol.first()?,
-        question: direction(family, tuple)?,
-        answer: direction(family, attribute(attributes, REPLY)?.1)?,
+        original: parse_tuple(family, tuple)?,
+        reply: parse_tuple(family, find_attr(attributes, TUPLE_REPLY)?.1)?,
         key,
     })
 }
 
-fn direction(family: Family, tuple: &[u8]) -> Option<Direction> {
-    let (_, addresses) = attribute(tuple, TUPLE_IP)?;
-    let (_, protocol) = attribute(tuple, TUPLE_PROTOCOL)?;
-    let end = |address, port| {
-        let address = family.read(attribute(addresses, address)?.1)?;
+fn parse_tuple(family: IpFamily, tuple: &[u8]) -> Option<FlowTuple> {
+    let (_, addresses) = find_attr(tuple, TUPLE_IP)?;
+    let (_, protocol) = find_attr(tuple, TUPLE_PROTOCOL)?;
+    let endpoint = |address, port| {
+        let address = family.parse_octets(find_attr(addresses, address)?.1)?;
         // Not every protocol has ports.
-        let port = attribute(protocol, port).and_then(|(_, port)| port.try_into().ok());
+        let port = find_attr(protocol, port).and_then(|(_, port)| port.try_into().ok());
         Some(SocketAddrV4::new(address, port.map_or(0, u16::from_be_bytes)))
     };
     let (source, destination) = match family {
-        Family::Ipv4 => ENDS_IPV4,
-        Family::Ipv6(_) => ENDS_IPV6,
+        IpFamily::Ipv4 => IPV4_ADDRESS_ATTRS,
+        IpFamily::Ipv6(_) => IPV6_ADDRESS_ATTRS,
     };
-    Some(Direction { from: end(source, SOURCE_PORT)?, to: end(destination, DESTINATION_PORT)? })
+    Some(FlowTuple {
+        from: endpoint(source, SOURCE_PORT)?,
+        to: endpoint(destination, DESTINATION_PORT)?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{NESTED, written};
+    use super::super::{NLA_F_NESTED, encode_attr};
     use super::*;
 
-    fn tuple(family: Family, kind: u16, way: Direction) -> Vec<u8> {
-        let (source, destination) = if family == Family::Ipv4 { ENDS_IPV4 } else { ENDS_IPV6 };
-        let ends = [(source, way.from), (destination, way.to)];
+    fn encode_tuple(family: IpFamily, kind: u16, flow: FlowTuple) -> Vec<u8> {
+        let (source, destination) =
+            if family == IpFamily::Ipv4 { IPV4_ADDRESS_ATTRS } else { IPV6_ADDRESS_ATTRS };
+        let endpoints = [(source, flow.from), (destination, flow.to)];
         let octets =
-            |(end, address): (u16, SocketAddrV4)| written(end, &family.octets(*address.ip()));
-        let addresses = ends.map(octets).concat();
-        let ports = [(SOURCE_PORT, way.from), (DESTINATION_PORT, way.to)]
-            .map(|(end, address)| written(end, &address.port().to_be_bytes()))
+            |(attr, address): (u16, SocketAddrV4)| encode_attr(attr, &family.octets(*address.ip()));
+        let addresses = endpoints.map(octets).concat();
+        let ports = [(SOURCE_PORT, flow.from), (DESTINATION_PORT, flow.to)]
+            .map(|(attr, address)| encode_attr(attr, &address.port().to_be_bytes()))
             .concat();
-        let protocol = [written(PROTOCOL_NUMBER, &[DATAGRAMS]), ports].concat();
-        let inner =
-            [written(TUPLE_IP | NESTED, &addresses), written(TUPLE_PROTOCOL | NESTED, &protocol)];
-        written(kind | NESTED, &inner.concat())
+        let protocol = [encode_attr(PROTOCOL_NUMBER, &[IPPROTO_UDP]), ports].concat();
+        let inner = [
+            encode_attr(TUPLE_IP | NLA_F_NESTED, &addresses),
+            encode_attr(TUPLE_PROTOCOL | NLA_F_NESTED, &protocol),
+        ];
+        encode_attr(kind | NLA_F_NESTED, &inner.concat())
     }
 
     #[test]
-    fn a_connection_is_told_by_both_of_its_directions() {
+    fn entry_is_parsed_only_with_both_tuples() {
         let [client, service, task] =
-            ["10.1.0.2:999", "10.1.0.200:53", "10.1.0.9:53"].map(|end| end.parse().unwrap());
-        let question = Direction { from: client, to: service };
-        let answer = Direction { from: task, to: client };
-        for family in [Family::Ipv4, Family::Ipv6("fd01::/96".parse().unwrap())] {
-            let key = tuple(family, ORIGINAL, question);
-            let bytes = [key.clone(), tuple(family, REPLY, answer)].concat();
-            let found = Entry { protocol: DATAGRAMS, question, answer, key: &key };
-            assert_eq!(entry(family, &bytes), Some(found));
+            ["10.1.0.2:999", "10.1.0.200:53", "10.1.0.9:53"].map(|text| text.parse().unwrap());
+        let original = FlowTuple { from: client, to: service };
+        let reply = FlowTuple { from: task, to: client };
+        for family in [IpFamily::Ipv4, IpFamily::Ipv6("fd01::/96".parse().unwrap())] {
+            let key = encode_tuple(family, TUPLE_ORIGINAL, original);
+            let bytes = [key.clone(), encode_tuple(family, TUPLE_REPLY, reply)].concat();
+            let expected = ConntrackEntry { protocol: IPPROTO_UDP, original, reply, key: &key };
+            assert_eq!(parse_entry(family, &bytes), Some(expected));
             for length in 0..bytes.len() {
-                assert_eq!(entry(family, &bytes[..length]), None, "{length}");
+                assert_eq!(parse_entry(family, &bytes[..length]), None, "{length}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Elements of sets and maps, added and deleted in one transaction, and whole sets and chains that go.
+//! nftables transactions that add and delete elements of sets and maps, and delete whole sets and chains.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -6,121 +6,128 @@ use std::os::fd::AsRawFd;
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt::SndBufForce};
 
 use super::{
-    ACKNOWLEDGE, CREATE, ERROR, FAMILY, NESTED, REQUEST, message, next_message, open, send, written,
+    FAMILY_HEADER_LEN, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NLMSG_ERROR,
+    encode_attr, encode_message, next_message, open, send,
 };
 
-/// Messages and attributes of nfnetlink.h and nf_tables.h.
-const TABLES: u16 = 10;
-const BEGIN: u16 = 16;
-const END: u16 = 17;
-const ADD: u16 = TABLES << 8 | 12;
-const DELETE: u16 = TABLES << 8 | 14;
-const DELETE_CHAIN: u16 = TABLES << 8 | 5;
-const DELETE_SET: u16 = TABLES << 8 | 11;
-const CHAIN: u16 = 3;
-const TABLE: u16 = 1;
-const SET: u16 = 2;
-const ELEMENTS: u16 = 3 | NESTED;
-const ELEMENT: u16 = 1 | NESTED;
-const KEY: u16 = 1 | NESTED;
-const DATA: u16 = 2 | NESTED;
-const VALUE: u16 = 1;
+/// Message and attribute types from nfnetlink.h and nf_tables.h.
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
+const BATCH_BEGIN: u16 = 16;
+const BATCH_END: u16 = 17;
+const ADD_ELEMENTS: u16 = NFNL_SUBSYS_NFTABLES << 8 | 12;
+const DELETE_ELEMENTS: u16 = NFNL_SUBSYS_NFTABLES << 8 | 14;
+const DELETE_CHAIN: u16 = NFNL_SUBSYS_NFTABLES << 8 | 5;
+const DELETE_SET: u16 = NFNL_SUBSYS_NFTABLES << 8 | 11;
+const ATTR_CHAIN: u16 = 3;
+const ATTR_TABLE: u16 = 1;
+const ATTR_SET: u16 = 2;
+const ATTR_ELEMENTS: u16 = 3 | NLA_F_NESTED;
+const ATTR_ELEMENT: u16 = 1 | NLA_F_NESTED;
+const ATTR_KEY: u16 = 1 | NLA_F_NESTED;
+const ATTR_DATA: u16 = 2 | NLA_F_NESTED;
+const ATTR_VALUE: u16 = 1;
 
-/// So many that their list fits into 16 bits.
-const ELEMENTS_MAX: usize = 500;
+/// Limits the elements in one message, so that the length of their list attribute fits in 16 bits.
+const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
 
-/// The number of tables whose chains see packets as devices do.
-pub const NETDEV: u8 = 5;
+/// The `netdev` table family, whose chains are attached to devices.
+pub const NFPROTO_NETDEV: u8 = 5;
 
-/// Changes to tables of one name, collected and then done all at once or not at all. Each names the table's family by
-/// its number.
+/// A batch of changes that is applied atomically. All changes target tables of the same name, and each change specifies
+/// its table's family by number.
 #[derive(Debug)]
-pub struct Transaction {
+pub struct NftTransaction {
     table: String,
     messages: Vec<u8>,
-    /// Where the last message begins.
-    last: usize,
+    /// Offset of the last message in `messages`.
+    last_offset: usize,
 }
 
-impl Transaction {
+impl NftTransaction {
     pub fn new(table: &str) -> Self {
-        let messages = message(BEGIN, REQUEST, batch(), &[]);
-        Transaction { table: table.to_owned(), messages, last: 0 }
+        let messages = encode_message(BATCH_BEGIN, NLM_F_REQUEST, batch_header(), &[]);
+        NftTransaction { table: table.to_owned(), messages, last_offset: 0 }
     }
 
-    /// Elements are keys, with a value in a map.
-    pub fn change(
+    /// Adds or deletes elements. Each element is a key and, in a map, a value.
+    pub fn update_elements(
         &mut self,
         family: u8,
-        is_new: bool,
+        is_add: bool,
         set: &str,
         elements: &[(Vec<u8>, Option<Vec<u8>>)],
     ) {
-        let kind = if is_new { ADD } else { DELETE };
-        for elements in elements.chunks(ELEMENTS_MAX) {
+        let kind = if is_add { ADD_ELEMENTS } else { DELETE_ELEMENTS };
+        for elements in elements.chunks(MAX_ELEMENTS_PER_MESSAGE) {
             let mut list = Vec::new();
             for (key, value) in elements {
-                let mut element = written(KEY, &written(VALUE, key));
+                let mut element = encode_attr(ATTR_KEY, &encode_attr(ATTR_VALUE, key));
                 if let Some(value) = value {
-                    element.extend(written(DATA, &written(VALUE, value)));
+                    element.extend(encode_attr(ATTR_DATA, &encode_attr(ATTR_VALUE, value)));
                 }
-                list.extend(written(ELEMENT, &element));
+                list.extend(encode_attr(ATTR_ELEMENT, &element));
             }
-            let mut attributes = written(SET, &text(set));
-            attributes.extend(written(ELEMENTS, &list));
-            self.add(kind, family, &attributes);
+            let mut attributes = encode_attr(ATTR_SET, &c_string(set));
+            attributes.extend(encode_attr(ATTR_ELEMENTS, &list));
+            self.push_message(kind, family, &attributes);
         }
     }
 
-    /// With its rules. Nothing may lead there any more.
+    /// Deletes a chain and its rules. The chain must no longer be referenced.
     pub fn delete_chain(&mut self, family: u8, name: &str) {
-        self.add(DELETE_CHAIN, family, &written(CHAIN, &text(name)));
+        self.push_message(DELETE_CHAIN, family, &encode_attr(ATTR_CHAIN, &c_string(name)));
     }
 
     pub fn delete_set(&mut self, family: u8, name: &str) {
-        self.add(DELETE_SET, family, &written(SET, &text(name)));
+        self.push_message(DELETE_SET, family, &encode_attr(ATTR_SET, &c_string(name)));
     }
 
-    fn add(&mut self, kind: u16, family: u8, about: &[u8]) {
-        let attributes = [&written(TABLE, &text(&self.table)), about].concat();
-        self.last = self.messages.len();
-        self.messages.extend(message(kind, REQUEST | CREATE, [family, 0, 0, 0], &attributes));
+    fn push_message(&mut self, kind: u16, family: u8, object_attrs: &[u8]) {
+        let attributes = [&encode_attr(ATTR_TABLE, &c_string(&self.table)), object_attrs].concat();
+        self.last_offset = self.messages.len();
+        self.messages.extend(encode_message(
+            kind,
+            NLM_F_REQUEST | NLM_F_CREATE,
+            [family, 0, 0, 0],
+            &attributes,
+        ));
     }
 
-    /// In the namespace of the calling thread.
+    /// Applies the batch in the namespace of the calling thread.
     pub fn commit(mut self) -> io::Result<()> {
-        if self.last == 0 {
+        if self.last_offset == 0 {
             return Ok(());
         }
-        // Only the last one is answered if all goes well.
-        let flags = REQUEST | CREATE | ACKNOWLEDGE;
-        self.messages[self.last + 6..self.last + 8].copy_from_slice(&flags.to_ne_bytes());
-        self.messages.extend(message(END, REQUEST, batch(), &[]));
+        // Request an acknowledgement only for the last message; errors are always reported.
+        let flags = NLM_F_REQUEST | NLM_F_CREATE | NLM_F_ACK;
+        self.messages[self.last_offset + 6..self.last_offset + 8]
+            .copy_from_slice(&flags.to_ne_bytes());
+        self.messages.extend(encode_message(BATCH_END, NLM_F_REQUEST, batch_header(), &[]));
         let socket = open()?;
         setsockopt(&socket, SndBufForce, &(self.messages.len() * 2))?;
         send(&socket, &self.messages)?;
-        let mut answer = vec![0; 64 << 10];
-        let length = recv(socket.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
-        outcome(&answer[..length])
+        let mut response = vec![0; 64 << 10];
+        let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
+        parse_ack(&response[..length])
     }
 }
 
-/// What an answer says that is only about success.
-pub fn outcome(answer: &[u8]) -> io::Result<()> {
-    let Some((ERROR, body, _)) = next_message(answer) else {
+/// Converts a netlink acknowledgement into a result.
+pub fn parse_ack(response: &[u8]) -> io::Result<()> {
+    let Some((NLMSG_ERROR, body, _)) = next_message(response) else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     let code = body.first_chunk().map_or(-libc::EINVAL, |code| i32::from_ne_bytes(*code));
     if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) }
 }
 
-fn batch() -> [u8; FAMILY] {
-    let [high, low] = TABLES.to_be_bytes();
+fn batch_header() -> [u8; FAMILY_HEADER_LEN] {
+    let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     [0, 0, high, low]
 }
 
-fn text(text: &str) -> Vec<u8> {
-    [text.as_bytes(), &[0]].concat()
+fn c_string(c_string: &str) -> Vec<u8> {
+    [c_string.as_bytes(), &[0]].concat()
 }
 
 #[cfg(test)]
@@ -132,29 +139,34 @@ mod tests {
 
     const IPV4: u8 = 2;
 
-    /// Needs root, and happens in a namespace that ends with its thread.
+    /// Requires root. Runs in a scratch namespace that is deleted with its thread.
     #[test]
-    fn all_of_a_transaction_is_done_or_nothing() {
-        let tried = std::thread::spawn(|| {
+    fn transaction_is_atomic() {
+        let thread = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("root");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.unwrap();
             let rules = "table ip t { set s { type ipv4_addr; }; }";
             runtime.block_on(nft::load(rules)).unwrap();
-            let change = |is_new, last: &[u8]| {
-                let elements: Vec<_> =
-                    last.iter().map(|last| (vec![10, 0, 0, *last], None)).collect();
-                let mut transaction = Transaction::new("t");
-                transaction.change(IPV4, is_new, "s", &elements);
+            let change = |is_add, last_octet: &[u8]| {
+                let elements: Vec<_> = last_octet
+                    .iter()
+                    .map(|last_octet| (vec![10, 0, 0, *last_octet], None))
+                    .collect();
+                let mut transaction = NftTransaction::new("t");
+                transaction.update_elements(IPV4, is_add, "s", &elements);
                 transaction.commit().map_err(|error| error.raw_os_error())
             };
             assert_eq!(change(true, &[1, 2]), Ok(()));
             assert_eq!(change(false, &[1, 3, 2]), Err(Some(libc::ENOENT)));
             assert_eq!(change(false, &[2]), Ok(()));
-            assert_eq!(Transaction::new("t").commit().map_err(|error| error.to_string()), Ok(()));
-            runtime.block_on(nft::ask(&["list", "set", "ip", "t", "s"], "")).unwrap()
+            assert_eq!(
+                NftTransaction::new("t").commit().map_err(|error| error.to_string()),
+                Ok(())
+            );
+            runtime.block_on(nft::run_nft(&["list", "set", "ip", "t", "s"], "")).unwrap()
         });
-        let left = tried.join().unwrap();
-        assert!(left.contains("elements = { 10.0.0.1 }"), "{left}");
+        let remaining = thread.join().unwrap();
+        assert!(remaining.contains("elements = { 10.0.0.1 }"), "{remaining}");
     }
 }

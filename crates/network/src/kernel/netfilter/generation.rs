@@ -1,40 +1,42 @@
-//! How often the packet filter of a namespace was changed, by whomever.
+//! Reads the generation counter of a namespace's nftables ruleset.
 //!
-//! The kernel counts transactions. Whoever knows the number after its own last one knows at the price of one
-//! small message that all rules and elements are still as it left them.
+//! The kernel increments the counter on every transaction, by any program. A caller that saved the value after its own
+//! last transaction can verify with one small request that all rules and elements are unchanged.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{MsgFlags, recv};
 
-use super::{FAMILY, REQUEST, attribute, message, next_message, open, send};
+use super::{
+    FAMILY_HEADER_LEN, NLM_F_REQUEST, encode_message, find_attr, next_message, open, send,
+};
 
-/// Messages of nf_tables (nfnetlink.h, nf_tables.h).
+/// Message and attribute types from nfnetlink.h and nf_tables.h.
 const GET_GENERATION: u16 = 10 << 8 | 16;
-const GENERATION: u16 = 10 << 8 | 15;
+const NEW_GENERATION: u16 = 10 << 8 | 15;
 const GENERATION_ID: u16 = 1;
 
-/// A question that can be asked again and again, about the namespace of the thread that made it.
+/// A reusable socket that queries the ruleset generation in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub struct Generation(OwnedFd);
+pub struct GenerationReader(OwnedFd);
 
-impl Generation {
+impl GenerationReader {
     pub fn open() -> io::Result<Self> {
-        open().map(Generation)
+        open().map(GenerationReader)
     }
 
-    /// The kernel answers before it returns from the question, so this never waits.
-    pub fn now(&self) -> io::Result<u32> {
-        send(&self.0, &message(GET_GENERATION, REQUEST, [0; FAMILY], &[]))?;
-        let mut answer = [0; 256];
-        let length = recv(self.0.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
-        read(&answer[..length]).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    /// Returns the current generation. Never blocks, because the kernel queues the response before the send returns.
+    pub fn current(&self) -> io::Result<u32> {
+        send(&self.0, &encode_message(GET_GENERATION, NLM_F_REQUEST, [0; FAMILY_HEADER_LEN], &[]))?;
+        let mut response = [0; 256];
+        let length = recv(self.0.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
+        parse_generation(&response[..length]).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 }
 
-fn read(answer: &[u8]) -> Option<u32> {
-    let (kind, body, _) = next_message(answer)?;
-    let (_, number) = attribute(body.get(FAMILY..)?, GENERATION_ID)?;
-    (kind == GENERATION).then_some(u32::from_be_bytes(number.try_into().ok()?))
+fn parse_generation(response: &[u8]) -> Option<u32> {
+    let (kind, body, _) = next_message(response)?;
+    let (_, number) = find_attr(body.get(FAMILY_HEADER_LEN..)?, GENERATION_ID)?;
+    (kind == NEW_GENERATION).then_some(u32::from_be_bytes(number.try_into().ok()?))
 }

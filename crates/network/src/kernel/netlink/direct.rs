@@ -1,4 +1,4 @@
-//! Messages about the way to other machines that needs no tunnel: network cards, neighbours, and who is near.
+//! rtnetlink requests for direct routing to other hosts, without a tunnel: interfaces, neighbours and on-link routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,44 +12,47 @@ use rtnetlink::packet_route::neighbour::{
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 
-use super::{Netlink, Prefix, RT_TABLE_MAIN, into_io, tolerate};
+use super::{Ipv4Cidr, Netlink, RT_TABLE_MAIN, ignore_errno, into_io};
 
-/// A network device as far as it matters to what leaves by it.
+/// The properties of a network device that are needed to send frames through it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Card {
+pub struct NetworkInterface {
     pub index: u32,
     pub name: String,
-    /// None for what is no Ethernet.
+    /// The MAC address, or `None` if the device is not Ethernet.
     pub mac: Option<[u8; 6]>,
     pub mtu: u32,
 }
 
 impl Netlink {
-    pub async fn cards(&self) -> io::Result<Vec<Card>> {
-        let found = self.handle.link().get().execute();
-        let found: Vec<LinkMessage> = found.try_collect().await.map_err(into_io)?;
-        Ok(found.iter().map(card).collect())
+    pub async fn interfaces(&self) -> io::Result<Vec<NetworkInterface>> {
+        let messages = self.handle.link().get().execute();
+        let messages: Vec<LinkMessage> = messages.try_collect().await.map_err(into_io)?;
+        Ok(messages.iter().map(parse_interface).collect())
     }
 
-    /// The neighbours of a device that were fixed, by address.
-    pub async fn fixed_neighbours(&self, index: u32) -> io::Result<BTreeMap<Ipv4Addr, Vec<u8>>> {
-        let found = self.neighbours(index).await?;
-        Ok(found.iter().filter_map(neighbour).collect())
+    /// Returns the MAC addresses of a device's permanent neighbour entries, by IP address.
+    pub async fn permanent_neighbours(
+        &self,
+        index: u32,
+    ) -> io::Result<BTreeMap<Ipv4Addr, Vec<u8>>> {
+        let messages = self.neighbours(index).await?;
+        Ok(messages.iter().filter_map(parse_neighbour).collect())
     }
 
-    /// One that is gone already is fine.
+    /// Removes the permanent neighbour entries for `addresses`. Missing entries are ignored.
     pub async fn remove_neighbours(
         &self,
         index: u32,
-        unwanted: &BTreeSet<Ipv4Addr>,
+        addresses: &BTreeSet<Ipv4Addr>,
     ) -> io::Result<()> {
-        if unwanted.is_empty() {
+        if addresses.is_empty() {
             return Ok(());
         }
         for message in self.neighbours(index).await? {
-            if neighbour(&message).is_some_and(|(ip, _)| unwanted.contains(&ip)) {
+            if parse_neighbour(&message).is_some_and(|(ip, _)| addresses.contains(&ip)) {
                 let removed = self.handle.neighbours().del(message).execute().await;
-                tolerate(removed, libc::ENOENT)?;
+                ignore_errno(removed, libc::ENOENT)?;
             }
         }
         Ok(())
@@ -58,41 +61,44 @@ impl Netlink {
     async fn neighbours(&self, index: u32) -> io::Result<Vec<NeighbourMessage>> {
         let mut request = self.handle.neighbours().get().set_address_family(AddressFamily::Inet);
         request.message_mut().header.ifindex = index;
-        let found = request.execute().try_collect::<Vec<NeighbourMessage>>().await;
-        let found = found.map_err(into_io)?;
-        let is_fixed = |message: &NeighbourMessage| {
+        let messages = request.execute().try_collect::<Vec<NeighbourMessage>>().await;
+        let messages = messages.map_err(into_io)?;
+        let is_permanent = |message: &NeighbourMessage| {
             message.header.ifindex == index && message.header.state == NeighbourState::Permanent
         };
-        Ok(found.into_iter().filter(is_fixed).collect())
+        Ok(messages.into_iter().filter(is_permanent).collect())
     }
 
-    /// The IPv4 routes of the main table, each with the device whose own network it leads to: none where it leads to
-    /// a gateway or elsewhere.
-    pub async fn nearby(&self) -> io::Result<Vec<(Prefix, Option<u32>)>> {
+    /// Returns the IPv4 routes of the main table. Each has its output device if it is an on-link unicast route, and
+    /// `None` otherwise, for example if it uses a gateway.
+    pub async fn on_link_routes(&self) -> io::Result<Vec<(Ipv4Cidr, Option<u32>)>> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = AddressFamily::Inet;
-        let found = self.handle.route().get(filter).execute();
-        let found: Vec<RouteMessage> = found.try_collect().await.map_err(into_io)?;
-        let found = found.iter().filter(|route| route.header.table == RT_TABLE_MAIN);
-        Ok(found.map(nearby).collect())
+        let messages = self.handle.route().get(filter).execute();
+        let messages: Vec<RouteMessage> = messages.try_collect().await.map_err(into_io)?;
+        let messages = messages.iter().filter(|route| route.header.table == RT_TABLE_MAIN);
+        Ok(messages.map(parse_on_link_route).collect())
     }
 }
 
-fn card(message: &LinkMessage) -> Card {
-    let mut card = Card { index: message.header.index, ..Card::default() };
+fn parse_interface(message: &LinkMessage) -> NetworkInterface {
+    let mut interface =
+        NetworkInterface { index: message.header.index, ..NetworkInterface::default() };
     let is_ethernet = message.header.link_layer_type == LinkLayerType::Ether;
     for attribute in &message.attributes {
         match attribute {
-            LinkAttribute::IfName(name) => card.name.clone_from(name),
-            LinkAttribute::Mtu(mtu) => card.mtu = *mtu,
-            LinkAttribute::Address(mac) if is_ethernet => card.mac = mac.as_slice().try_into().ok(),
+            LinkAttribute::IfName(name) => interface.name.clone_from(name),
+            LinkAttribute::Mtu(mtu) => interface.mtu = *mtu,
+            LinkAttribute::Address(mac) if is_ethernet => {
+                interface.mac = mac.as_slice().try_into().ok()
+            }
             _ => {}
         }
     }
-    card
+    interface
 }
 
-fn neighbour(message: &NeighbourMessage) -> Option<(Ipv4Addr, Vec<u8>)> {
+fn parse_neighbour(message: &NeighbourMessage) -> Option<(Ipv4Addr, Vec<u8>)> {
     let ip = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(*ip),
         _ => None,
@@ -104,20 +110,20 @@ fn neighbour(message: &NeighbourMessage) -> Option<(Ipv4Addr, Vec<u8>)> {
     Some((ip?, mac.unwrap_or_default()))
 }
 
-fn nearby(route: &RouteMessage) -> (Prefix, Option<u32>) {
+fn parse_on_link_route(route: &RouteMessage) -> (Ipv4Cidr, Option<u32>) {
     let mut network = Ipv4Addr::UNSPECIFIED;
     let mut device = None;
-    let mut is_far = route.header.kind != RouteType::Unicast;
+    let mut is_off_link = route.header.kind != RouteType::Unicast;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(ip)) => network = *ip,
             RouteAttribute::Oif(index) => device = Some(*index),
             RouteAttribute::Gateway(_) | RouteAttribute::Via(_) | RouteAttribute::MultiPath(_) => {
-                is_far = true;
+                is_off_link = true;
             }
             _ => {}
         }
     }
     let prefix = (network, route.header.destination_prefix_length);
-    (prefix, device.filter(|_| !is_far))
+    (prefix, device.filter(|_| !is_off_link))
 }

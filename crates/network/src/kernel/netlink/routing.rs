@@ -1,5 +1,5 @@
-//! Messages of a namespace that routes: ways in tables of their own, rules that choose a table, tunnels,
-//! fixed neighbours, and cables between namespaces.
+//! rtnetlink requests for the router's namespace: routing tables, policy routing rules, tunnels, permanent neighbours,
+//! and veth pairs between namespaces.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,92 +19,92 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard, RouteMessageBuilder};
 
-use super::{Netlink, into_io, tolerate};
-use crate::kernel::family::Family;
+use super::{Netlink, ignore_errno, into_io};
+use crate::kernel::family::IpFamily;
 
 /// An address and the length of its prefix.
-pub type Prefix = (Ipv4Addr, u8);
+pub type Ipv4Cidr = (Ipv4Addr, u8);
 
-/// Where a route leads. Without a device packets are refused at once.
+/// The next hop of a route. Without a device, the route is of type `unreachable`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NextHop {
     pub device: Option<u32>,
     pub gateway: Option<Ipv4Addr>,
-    /// What packets of this namespace itself carry as their source.
+    /// The preferred source address for packets that originate in this namespace.
     pub source: Option<Ipv4Addr>,
-    /// The machine at the other end of a tunnel.
+    /// The address of the host at the remote end of the tunnel.
     pub peer: Option<IpAddr>,
-    /// The address of this machine that the tunnel begins at. None: whichever the kernel sends from.
-    pub own_end: Option<IpAddr>,
+    /// The local address of the tunnel, or `None` to let the kernel choose.
+    pub tunnel_source: Option<IpAddr>,
     pub mtu: Option<u32>,
 }
 
-/// Which table is looked at, in the order of priorities.
+/// A policy routing rule, which selects a routing table. Rules are evaluated in order of priority.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rule {
+pub struct RoutingRule {
     pub priority: u32,
-    /// Only for packets with this mark.
+    /// If set, the rule matches only packets with this firewall mark.
     pub mark: Option<u32>,
-    /// Only for packets that this namespace itself sends.
-    pub own: bool,
+    /// Whether the rule matches only packets that originate in this namespace.
+    pub only_local: bool,
     pub table: u8,
 }
 
-/// Two ends in two namespaces, both down.
+/// Parameters of a veth pair between two namespaces. Both ends are created down.
 #[derive(Debug)]
-pub struct Wire<'a> {
-    pub near: &'a str,
-    pub near_mac: [u8; 6],
-    /// For people: whose it is.
+pub struct RoutedVethPair<'a> {
+    pub name: &'a str,
+    pub mac: [u8; 6],
+    /// The interface alias, which shows operators the owner of the device.
     pub alias: &'a str,
-    pub far: &'a str,
-    pub far_mac: [u8; 6],
+    pub peer_name: &'a str,
+    pub peer_mac: [u8; 6],
     pub netns: BorrowedFd<'a>,
     pub mtu: u32,
 }
 
-/// A tunnel device that only sends.
+/// Parameters of a VXLAN device that is used only for sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shortcut {
-    /// Its own UDP port, to which nobody sends.
+pub struct SendOnlyVxlan {
+    /// The device's own UDP port, which receives no traffic.
     pub port: u16,
-    /// Where the other machines take tunnels.
-    pub peers_port: u16,
-    /// The address of this machine that it begins at. None: whichever the kernel sends from.
-    pub own_end: Option<IpAddr>,
+    /// The UDP port on which the other hosts receive tunnel traffic.
+    pub remote_port: u16,
+    /// The local address of the tunnel, or `None` to let the kernel choose.
+    pub tunnel_source: Option<IpAddr>,
     pub is_ipv6: bool,
     pub mtu: u32,
 }
 
-/// Any network identifier will do: machines tell their tunnels apart by address.
-const TUNNEL_ID: u64 = 1;
-const SHORTCUT_ID: u32 = 1;
+/// The VXLAN network identifier is arbitrary, because hosts distinguish tunnels by address.
+const TUNNEL_VNI: u64 = 1;
+const FAST_PATH_VNI: u32 = 1;
 const TUNNEL_TTL: u8 = 64;
-/// A millisecond each; on a busy machine it may take some.
-const CARRIES_TRIES: u32 = 2000;
+/// Maximum number of carrier checks, one per millisecond. A busy host may need several.
+const MAX_CARRIER_POLLS: u32 = 2000;
 
 impl Netlink {
-    pub async fn add_wire(&self, wire: Wire<'_>) -> io::Result<()> {
-        let far = LinkUnspec::new_with_name(wire.far)
-            .setns_by_fd(wire.netns.as_raw_fd())
-            .address(wire.far_mac.to_vec())
-            .mtu(wire.mtu)
+    pub async fn add_routed_veth(&self, veth: RoutedVethPair<'_>) -> io::Result<()> {
+        let peer = LinkUnspec::new_with_name(veth.peer_name)
+            .setns_by_fd(veth.netns.as_raw_fd())
+            .address(veth.peer_mac.to_vec())
+            .mtu(veth.mtu)
             .build();
-        let message = LinkVeth::new(wire.near, wire.far)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(far)))
-            .address(wire.near_mac.to_vec())
-            .alias(wire.alias)
-            .mtu(wire.mtu)
+        let message = LinkVeth::new(veth.name, veth.peer_name)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+            .address(veth.mac.to_vec())
+            .alias(veth.alias)
+            .mtu(veth.mtu)
             .build();
         self.handle.link().add(message).execute().await.map_err(into_io)
     }
 
-    /// Waits until this end of a wire carries packets. The one that comes up first does so a little after the
-    /// other, and until then loses them.
-    pub async fn carries(&self, index: u32) -> io::Result<()> {
-        for _ in 0..CARRIES_TRIES {
-            let mut found = self.handle.link().get().match_index(index).execute();
-            let link = found.try_next().await.map_err(into_io)?;
+    /// Waits until this end of a veth pair is running. The end that is set up first starts running slightly after its
+    /// peer, and drops packets until then.
+    pub async fn wait_for_carrier(&self, index: u32) -> io::Result<()> {
+        for _ in 0..MAX_CARRIER_POLLS {
+            let mut messages = self.handle.link().get().match_index(index).execute();
+            let link = messages.try_next().await.map_err(into_io)?;
             if link.is_some_and(|link| link.header.flags.contains(LinkFlags::Running)) {
                 return Ok(());
             }
@@ -113,8 +113,8 @@ impl Netlink {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    /// A tunnel device whose packets say themselves which machine they are for. It appears in `netns`,
-    /// while its socket stays in the namespace of this netlink socket.
+    /// Creates a VXLAN device that takes each packet's remote host from its tunnel metadata. The device is created in
+    /// `netns`, while its UDP socket stays in the namespace of this netlink socket.
     pub async fn add_tunnel(
         &self,
         name: &str,
@@ -126,7 +126,7 @@ impl Netlink {
             .collect_metadata(true)
             .port(port)
             .learning(false)
-            // Over IPv6 too what is inside has checksums of its own.
+            // Accept zero UDP checksums over IPv6 too, because the inner packets have their own.
             .udp_zero_csum6_rx(true)
             .mtu(mtu)
             .setns_by_fd(netns.as_raw_fd())
@@ -134,25 +134,25 @@ impl Netlink {
         self.handle.link().add(message).execute().await.map_err(into_io)
     }
 
-    /// A tunnel device for packets whose hardware address says which machine they are for: see
-    /// [`Netlink::fix_machine`]. Its socket stays here, too.
-    pub async fn add_shortcut(
+    /// Creates a VXLAN device that selects the remote host by destination MAC address; see [`Netlink::set_fdb_entry`].
+    /// The device is created in `netns`, while its UDP socket stays in the namespace of this netlink socket.
+    pub async fn add_send_only_vxlan(
         &self,
         name: &str,
-        device: Shortcut,
+        device: SendOnlyVxlan,
         netns: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        let message = LinkVxlan::new(name, SHORTCUT_ID)
+        let message = LinkVxlan::new(name, FAST_PATH_VNI)
             .port(device.port)
             .ttl(TUNNEL_TTL)
             .learning(false)
-            // As the other tunnel does.
+            // Omit UDP checksums, like the device of `add_tunnel`.
             .udp_csum(false)
             .udp_zero_csum6_tx(true)
             .mtu(device.mtu);
-        let message = match device.own_end {
-            Some(IpAddr::V4(own)) => message.local(own),
-            Some(IpAddr::V6(own)) => message.local6(own),
+        let message = match device.tunnel_source {
+            Some(IpAddr::V4(source_ip)) => message.local(source_ip),
+            Some(IpAddr::V6(source_ip)) => message.local6(source_ip),
             None if device.is_ipv6 => message.local6(Ipv6Addr::UNSPECIFIED),
             None => message,
         };
@@ -160,29 +160,34 @@ impl Netlink {
         self.handle.link().add(message).execute().await.map_err(into_io)
     }
 
-    /// Makes packets with this hardware address leave a shortcut for a machine.
-    pub async fn fix_machine(
+    /// Sets the forwarding database entry that makes the VXLAN device `index` send frames for `mac` to `remote`.
+    pub async fn set_fdb_entry(
         &self,
-        shortcut: u32,
+        index: u32,
         mac: [u8; 6],
-        machine: IpAddr,
+        remote: IpAddr,
         port: u16,
     ) -> io::Result<()> {
-        let mut request = self.handle.neighbours().add_bridge(shortcut, &mac).destination(machine);
+        let mut request = self.handle.neighbours().add_bridge(index, &mac).destination(remote);
         let attributes = &mut request.message_mut().attributes;
         attributes.push(NeighbourAttribute::Port(port));
-        attributes.push(NeighbourAttribute::Vni(SHORTCUT_ID));
+        attributes.push(NeighbourAttribute::Vni(FAST_PATH_VNI));
         request.flags(NeighbourFlags::Own).replace().execute().await.map_err(into_io)
     }
 
-    /// A WireGuard device of the kernel, which appears in `netns` while its socket stays here likewise.
+    /// Creates a kernel WireGuard device in `netns`. Its UDP socket stays in the namespace of this netlink socket.
     pub async fn add_wireguard(&self, name: &str, netns: BorrowedFd<'_>) -> io::Result<()> {
         let message = LinkWireguard::new(name).setns_by_fd(netns.as_raw_fd()).build();
         self.handle.link().add(message).execute().await.map_err(into_io)
     }
 
-    /// Gives a device to another namespace, under another name there. It is down then.
-    pub async fn give(&self, index: u32, netns: BorrowedFd<'_>, name: &str) -> io::Result<()> {
+    /// Moves a device to another namespace and renames it. The move sets the device down.
+    pub async fn move_to_netns(
+        &self,
+        index: u32,
+        netns: BorrowedFd<'_>,
+        name: &str,
+    ) -> io::Result<()> {
         let device = LinkUnspec::new_with_index(index).setns_by_fd(netns.as_raw_fd()).name(name);
         self.handle.link().set(device.build()).execute().await.map_err(into_io)
     }
@@ -192,9 +197,9 @@ impl Netlink {
         self.handle.link().set(message).execute().await.map_err(into_io)
     }
 
-    /// Lets this device carry packets from and to 127.0.0.0/8. Others, such as that of a VPN in a container, still
-    /// do not.
-    pub async fn carry_loopback(&self, index: u32) -> io::Result<()> {
+    /// Allows packets from and to 127.0.0.0/8 on this device. Other devices, such as a VPN's device in a container, are
+    /// unaffected.
+    pub async fn enable_route_localnet(&self, index: u32) -> io::Result<()> {
         let mut settings = InetDevConf::default();
         settings.route_localnet = 1;
         let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
@@ -204,66 +209,87 @@ impl Netlink {
         self.handle.link().set(message).execute().await.map_err(into_io)
     }
 
-    /// Makes it known for good who has this address; nobody is asked.
-    pub async fn fix_neighbour(&self, index: u32, ip: Ipv4Addr, mac: [u8; 6]) -> io::Result<()> {
+    /// Sets a permanent neighbour entry, so that the address needs no ARP or neighbour discovery.
+    pub async fn set_permanent_neighbour(
+        &self,
+        index: u32,
+        ip: Ipv4Addr,
+        mac: [u8; 6],
+    ) -> io::Result<()> {
         let request = self.handle.neighbours().add(index, self.family.ip(ip));
         request.link_layer_address(&mac).replace().execute().await.map_err(into_io)
     }
 
     pub async fn remove_address(&self, index: u32, ip: Ipv4Addr, length: u8) -> io::Result<()> {
-        let mut found = self.handle.address().get().set_link_index_filter(index).execute();
-        while let Some(message) = found.try_next().await.map_err(into_io)? {
-            if self.address(&message) == Some((ip, length)) {
+        let mut messages = self.handle.address().get().set_link_index_filter(index).execute();
+        while let Some(message) = messages.try_next().await.map_err(into_io)? {
+            if self.parse_address(&message) == Some((ip, length)) {
                 let removed = self.handle.address().del(message).execute().await;
-                return tolerate(removed, libc::EADDRNOTAVAIL);
+                return ignore_errno(removed, libc::EADDRNOTAVAIL);
             }
         }
         Ok(())
     }
 
-    pub async fn ways(&self, table: u8) -> io::Result<BTreeMap<Prefix, NextHop>> {
+    pub async fn table_routes(&self, table: u8) -> io::Result<BTreeMap<Ipv4Cidr, NextHop>> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = self.family.address_family();
-        let found: Vec<RouteMessage> =
+        let messages: Vec<RouteMessage> =
             self.handle.route().get(filter).execute().try_collect().await.map_err(into_io)?;
-        let found = found.iter().filter(|route| route.header.table == table);
-        Ok(found.filter_map(|route| way(self.family, route)).collect())
+        let messages = messages.iter().filter(|route| route.header.table == table);
+        Ok(messages.filter_map(|route| parse_route(self.family, route)).collect())
     }
 
-    /// Adds a route, or makes it lead elsewhere.
-    pub async fn set_way(&self, table: u8, to: Prefix, way: &NextHop) -> io::Result<()> {
-        let message = route(self.family, table, to, way);
+    /// Adds a route, or replaces its next hop.
+    pub async fn replace_route(
+        &self,
+        table: u8,
+        destination: Ipv4Cidr,
+        hop: &NextHop,
+    ) -> io::Result<()> {
+        let message = route_message(self.family, table, destination, hop);
         self.handle.route().add(message).replace().execute().await.map_err(into_io)
     }
 
-    /// Whatever looks into this table is for this namespace itself, whoever has the address.
-    pub async fn deliver_all(&self, table: u8) -> io::Result<()> {
-        let to_all = (Ipv4Addr::UNSPECIFIED, 0);
-        let message = to(self.family, table, to_all)
+    /// Sets a `local` default route, which delivers all packets that use this table to the namespace itself.
+    pub async fn set_local_default_route(&self, table: u8) -> io::Result<()> {
+        let default_prefix = (Ipv4Addr::UNSPECIFIED, 0);
+        let message = route_to(self.family, table, default_prefix)
             .kind(RouteType::Local)
             .scope(RouteScope::Host)
             .output_interface(LOOPBACK_INDEX);
         self.handle.route().add(message.build()).replace().execute().await.map_err(into_io)
     }
 
-    /// Whatever looks into this table is dropped, and nobody is told.
-    pub async fn lose_all(&self, table: u8) -> io::Result<()> {
-        let message = to(self.family, table, (Ipv4Addr::UNSPECIFIED, 0)).kind(RouteType::BlackHole);
+    /// Sets a `blackhole` default route, which silently drops all packets that use this table.
+    pub async fn set_blackhole_default_route(&self, table: u8) -> io::Result<()> {
+        let message =
+            route_to(self.family, table, (Ipv4Addr::UNSPECIFIED, 0)).kind(RouteType::BlackHole);
         self.handle.route().add(message.build()).replace().execute().await.map_err(into_io)
     }
 
-    /// One that is gone already is fine.
-    pub async fn remove_way(&self, table: u8, to: Prefix, way: &NextHop) -> io::Result<()> {
-        let removed = self.handle.route().del(route(self.family, table, to, way)).execute().await;
-        tolerate(removed, libc::ESRCH)
+    /// Removes a route. Succeeds if the route does not exist.
+    pub async fn remove_route(
+        &self,
+        table: u8,
+        destination: Ipv4Cidr,
+        hop: &NextHop,
+    ) -> io::Result<()> {
+        let removed = self
+            .handle
+            .route()
+            .del(route_message(self.family, table, destination, hop))
+            .execute()
+            .await;
+        ignore_errno(removed, libc::ESRCH)
     }
 
-    /// Makes these the only rules. Rules of other programs are unwanted here.
-    pub async fn set_rules(&self, wanted: &[Rule]) -> io::Result<()> {
-        let found = self.handle.rule().get(self.family.version()).execute();
-        let found: Vec<RuleMessage> = found.try_collect().await.map_err(into_io)?;
-        let known: Vec<Option<Rule>> = found.iter().map(rule).collect();
-        for missing in wanted.iter().filter(|rule| !known.contains(&Some((*rule).clone()))) {
+    /// Replaces all policy routing rules with `desired`. Rules of other programs are deleted too.
+    pub async fn set_rules(&self, desired: &[RoutingRule]) -> io::Result<()> {
+        let messages = self.handle.rule().get(self.family.version()).execute();
+        let messages: Vec<RuleMessage> = messages.try_collect().await.map_err(into_io)?;
+        let parsed: Vec<Option<RoutingRule>> = messages.iter().map(parse_rule).collect();
+        for missing in desired.iter().filter(|rule| !parsed.contains(&Some((*rule).clone()))) {
             let mut request = self.handle.rule().add();
             request.message_mut().header.family = self.family.address_family();
             request = request
@@ -273,14 +299,14 @@ impl Netlink {
             if let Some(mark) = missing.mark {
                 request = request.fw_mark(mark);
             }
-            if missing.own {
+            if missing.only_local {
                 request = request.input_interface(LOOPBACK);
             }
-            tolerate(request.execute().await, libc::EEXIST)?;
+            ignore_errno(request.execute().await, libc::EEXIST)?;
         }
-        for (message, known) in found.into_iter().zip(known) {
-            if !known.is_some_and(|rule| wanted.contains(&rule)) {
-                tolerate(self.handle.rule().del(message).execute().await, libc::ENOENT)?;
+        for (message, parsed) in messages.into_iter().zip(parsed) {
+            if !parsed.is_some_and(|rule| desired.contains(&rule)) {
+                ignore_errno(self.handle.rule().del(message).execute().await, libc::ENOENT)?;
             }
         }
         Ok(())
@@ -290,8 +316,8 @@ impl Netlink {
 const LOOPBACK: &str = "lo";
 const LOOPBACK_INDEX: u32 = 1;
 
-fn to(family: Family, table: u8, to: Prefix) -> RouteMessageBuilder<IpAddr> {
-    let (destination, length) = family.prefix(to);
+fn route_to(family: IpFamily, table: u8, route_to: Ipv4Cidr) -> RouteMessageBuilder<IpAddr> {
+    let (destination, length) = family.prefix(route_to);
     let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(table.into());
     let message = route.get_mut();
     message.header.address_family = family.address_family();
@@ -300,35 +326,40 @@ fn to(family: Family, table: u8, to: Prefix) -> RouteMessageBuilder<IpAddr> {
     route
 }
 
-fn route(family: Family, table: u8, destination: Prefix, way: &NextHop) -> RouteMessage {
-    let mut route = to(family, table, destination);
-    match way.device {
+fn route_message(
+    family: IpFamily,
+    table: u8,
+    destination: Ipv4Cidr,
+    hop: &NextHop,
+) -> RouteMessage {
+    let mut route = route_to(family, table, destination);
+    match hop.device {
         Some(device) => route = route.output_interface(device),
         None => route = route.kind(RouteType::Unreachable),
     }
-    if way.gateway.is_some() {
+    if hop.gateway.is_some() {
         route = route.onlink();
     }
-    route = match way.peer {
+    route = match hop.peer {
         Some(IpAddr::V4(peer)) => {
             let mut tunnel = vec![
-                RouteIpTunnel::Id(TUNNEL_ID),
+                RouteIpTunnel::Id(TUNNEL_VNI),
                 RouteIpTunnel::Destination(peer),
                 RouteIpTunnel::Ttl(TUNNEL_TTL),
             ];
-            if let Some(IpAddr::V4(own)) = way.own_end {
-                tunnel.push(RouteIpTunnel::Source(own));
+            if let Some(IpAddr::V4(source_ip)) = hop.tunnel_source {
+                tunnel.push(RouteIpTunnel::Source(source_ip));
             }
             route.encap_ip(tunnel)
         }
         Some(IpAddr::V6(peer)) => {
             let mut tunnel = vec![
-                RouteIp6Tunnel::Id(TUNNEL_ID),
+                RouteIp6Tunnel::Id(TUNNEL_VNI),
                 RouteIp6Tunnel::Destination(peer),
                 RouteIp6Tunnel::Hoplimit(TUNNEL_TTL),
             ];
-            if let Some(IpAddr::V6(own)) = way.own_end {
-                tunnel.push(RouteIp6Tunnel::Source(own));
+            if let Some(IpAddr::V6(source_ip)) = hop.tunnel_source {
+                tunnel.push(RouteIp6Tunnel::Source(source_ip));
             }
             route.encap_ip6(tunnel)
         }
@@ -336,20 +367,20 @@ fn route(family: Family, table: u8, destination: Prefix, way: &NextHop) -> Route
     };
     let attributes = &mut route.get_mut().attributes;
     let address = |address| RouteAddress::from(family.ip(address));
-    attributes.extend(way.gateway.map(|ip| RouteAttribute::Gateway(address(ip))));
-    attributes.extend(way.source.map(|ip| RouteAttribute::PrefSource(address(ip))));
-    attributes.extend(way.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+    attributes.extend(hop.gateway.map(|ip| RouteAttribute::Gateway(address(ip))));
+    attributes.extend(hop.source.map(|ip| RouteAttribute::PrefSource(address(ip))));
+    attributes.extend(hop.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
     route.build()
 }
 
-/// None for a route to strangers.
-fn way(family: Family, message: &RouteMessage) -> Option<(Prefix, NextHop)> {
+/// Parses a route. Returns `None` if its destination is outside the addresses that `family` represents.
+fn parse_route(family: IpFamily, message: &RouteMessage) -> Option<(Ipv4Cidr, NextHop)> {
     let address = |address: &RouteAddress| match address {
-        RouteAddress::Inet(ip) => family.known((*ip).into()),
-        RouteAddress::Inet6(ip) => family.known((*ip).into()),
+        RouteAddress::Inet(ip) => family.extract_ipv4((*ip).into()),
+        RouteAddress::Inet6(ip) => family.extract_ipv4((*ip).into()),
         _ => None,
     };
-    let mut way = NextHop::default();
+    let mut hop = NextHop::default();
     let mut destination = None;
     for attribute in &message.attributes {
         match attribute {
@@ -357,18 +388,18 @@ fn way(family: Family, message: &RouteMessage) -> Option<(Prefix, NextHop)> {
             RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {
                 destination = Some((*ip).into());
             }
-            // IPv6 has a device for what it refuses.
+            // The kernel reports a device even for an unreachable IPv6 route.
             RouteAttribute::Oif(index) if message.header.kind != RouteType::Unreachable => {
-                way.device = Some(*index);
+                hop.device = Some(*index);
             }
-            RouteAttribute::Gateway(ip) => way.gateway = address(ip),
-            RouteAttribute::PrefSource(ip) => way.source = address(ip),
-            RouteAttribute::Encap(parts) => {
-                way.peer = parts.iter().find_map(peer);
-                way.own_end = parts.iter().find_map(own_end);
+            RouteAttribute::Gateway(ip) => hop.gateway = address(ip),
+            RouteAttribute::PrefSource(ip) => hop.source = address(ip),
+            RouteAttribute::Encap(encaps) => {
+                hop.peer = encaps.iter().find_map(parse_tunnel_peer);
+                hop.tunnel_source = encaps.iter().find_map(parse_tunnel_source);
             }
             RouteAttribute::Metrics(metrics) => {
-                way.mtu = metrics.iter().find_map(|metric| match metric {
+                hop.mtu = metrics.iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(mtu) => Some(*mtu),
                     _ => None,
                 });
@@ -377,35 +408,36 @@ fn way(family: Family, message: &RouteMessage) -> Option<(Prefix, NextHop)> {
         }
     }
     let length = message.header.destination_prefix_length;
-    Some((family.known_prefix(destination, length)?, way))
+    Some((family.extract_ipv4_prefix(destination, length)?, hop))
 }
 
-fn peer(part: &RouteLwTunnelEncap) -> Option<IpAddr> {
-    match part {
+fn parse_tunnel_peer(encap: &RouteLwTunnelEncap) -> Option<IpAddr> {
+    match encap {
         RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(ip)) => Some((*ip).into()),
         RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(ip)) => Some((*ip).into()),
         _ => None,
     }
 }
 
-fn own_end(part: &RouteLwTunnelEncap) -> Option<IpAddr> {
-    let ip: IpAddr = match part {
+fn parse_tunnel_source(encap: &RouteLwTunnelEncap) -> Option<IpAddr> {
+    let ip: IpAddr = match encap {
         RouteLwTunnelEncap::Ip(RouteIpTunnel::Source(ip)) => (*ip).into(),
         RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Source(ip)) => (*ip).into(),
         _ => return None,
     };
-    // So the kernel tells that it may choose.
+    // An unspecified address means that the kernel chooses the source.
     (!ip.is_unspecified()).then_some(ip)
 }
 
-/// `None` for a rule that we never write.
-fn rule(message: &RuleMessage) -> Option<Rule> {
-    let mut rule = Rule { priority: 0, mark: None, own: false, table: message.header.table };
+/// Parses a policy routing rule. Returns `None` for a kind of rule that this crate never creates.
+fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
+    let mut rule =
+        RoutingRule { priority: 0, mark: None, only_local: false, table: message.header.table };
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Priority(priority) => rule.priority = *priority,
             RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
-            RuleAttribute::Iifname(name) if name == LOOPBACK => rule.own = true,
+            RuleAttribute::Iifname(name) if name == LOOPBACK => rule.only_local = true,
             RuleAttribute::Iifname(_) | RuleAttribute::Oifname(_) => return None,
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Keys of machines, written as hexadecimal digits.
+//! WireGuard keys of hosts, encoded as hexadecimal text.
 
 use std::fmt;
 use std::io;
@@ -8,32 +8,32 @@ use curve25519_dalek::MontgomeryPoint;
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 
-const BYTES: usize = 32;
+const KEY_LEN: usize = 32;
 
-/// Whoever has it can read what is sent to its machine, and speak in its name.
+/// A host's private key. Its holder can decrypt traffic to the host and impersonate it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct PrivateKey([u8; BYTES]);
+pub struct PrivateKey([u8; KEY_LEN]);
 
-/// How others know a machine.
+/// A host's public key, which identifies the host to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PublicKey([u8; BYTES]);
+pub struct PublicKey([u8; KEY_LEN]);
 
-/// Says nothing of the text: it may be almost a key.
+/// A malformed key. The error omits the input, which may be a nearly correct secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a key has 64 hexadecimal digits")]
-pub struct KeyError;
+pub struct ParseKeyError;
 
 impl PrivateKey {
     pub fn generate() -> io::Result<Self> {
-        let mut bytes = [0; BYTES];
+        let mut bytes = [0; KEY_LEN];
         OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
-        Ok(Self::of(bytes))
+        Ok(Self::from_bytes(bytes))
     }
 
-    /// Some bits are the same in all keys; WireGuard sets them so and tells them so.
-    pub(super) fn of(mut bytes: [u8; BYTES]) -> Self {
+    /// Clamps the key as Curve25519 requires. WireGuard also clamps keys, and reports them in that form.
+    pub(super) fn from_bytes(mut bytes: [u8; KEY_LEN]) -> Self {
         bytes[0] &= 0xf8;
-        bytes[BYTES - 1] = bytes[BYTES - 1] & 0x7f | 0x40;
+        bytes[KEY_LEN - 1] = bytes[KEY_LEN - 1] & 0x7f | 0x40;
         PrivateKey(bytes)
     }
 
@@ -41,45 +41,45 @@ impl PrivateKey {
         PublicKey(MontgomeryPoint::mul_base_clamped(self.0).to_bytes())
     }
 
-    /// For its file and for WireGuard, and nobody else.
+    /// Returns the secret as hexadecimal text. Use it only for the key file and for WireGuard.
     pub fn expose(&self) -> String {
         hex::encode(self.0)
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(super) fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
 impl PublicKey {
-    pub(super) fn of(bytes: [u8; BYTES]) -> Self {
+    pub(super) fn from_bytes(bytes: [u8; KEY_LEN]) -> Self {
         PublicKey(bytes)
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(super) fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-fn read(text: &str) -> Result<[u8; BYTES], KeyError> {
-    let mut bytes = [0; BYTES];
-    hex::decode_to_slice(text, &mut bytes).map_err(|_| KeyError)?;
+fn decode_hex(text: &str) -> Result<[u8; KEY_LEN], ParseKeyError> {
+    let mut bytes = [0; KEY_LEN];
+    hex::decode_to_slice(text, &mut bytes).map_err(|_| ParseKeyError)?;
     Ok(bytes)
 }
 
 impl FromStr for PrivateKey {
-    type Err = KeyError;
+    type Err = ParseKeyError;
 
-    fn from_str(text: &str) -> Result<Self, KeyError> {
-        read(text).map(Self::of)
+    fn from_str(text: &str) -> Result<Self, ParseKeyError> {
+        decode_hex(text).map(Self::from_bytes)
     }
 }
 
 impl FromStr for PublicKey {
-    type Err = KeyError;
+    type Err = ParseKeyError;
 
-    fn from_str(text: &str) -> Result<Self, KeyError> {
-        read(text).map(Self::of)
+    fn from_str(text: &str) -> Result<Self, ParseKeyError> {
+        decode_hex(text).map(Self::from_bytes)
     }
 }
 
@@ -105,12 +105,12 @@ impl fmt::Debug for PublicKey {
 mod tests {
     use super::*;
 
-    /// The public one is what `openssl pkey -pubout` says.
+    /// A test key pair. The public key was computed with `openssl pkey -pubout`.
     const PRIVATE: &str = "480102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e5f";
     const PUBLIC: &str = "acce140efb912fba938f1cd9afac5c64ec333c13a3f9d0b69f16663c37aea130";
 
     #[test]
-    fn the_public_key_follows_from_the_private_one() {
+    fn public_key_is_derived_from_private_key() {
         let key: PrivateKey = PRIVATE.parse().unwrap();
         assert_eq!(key.public().to_string(), PUBLIC);
         assert_eq!(PUBLIC.parse(), Ok(key.public()));
@@ -118,12 +118,12 @@ mod tests {
     }
 
     #[test]
-    fn private_keys_are_all_different_and_never_shown() {
-        let [one, other] = [(); 2].map(|()| PrivateKey::generate().unwrap());
-        assert_ne!(one, other);
-        assert_eq!(format!("{one:?}"), "PrivateKey(…)");
+    fn private_keys_are_unique_redacted_and_validated() {
+        let [first, second] = [(); 2].map(|()| PrivateKey::generate().unwrap());
+        assert_ne!(first, second);
+        assert_eq!(format!("{first:?}"), "PrivateKey(…)");
         for text in ["", "00", &PRIVATE[1..], &format!("{PRIVATE}0"), &PRIVATE.replace('7', "g")] {
-            assert_eq!(text.parse::<PrivateKey>(), Err(KeyError), "{text}");
+            assert_eq!(text.parse::<PrivateKey>(), Err(ParseKeyError), "{text}");
         }
     }
 }

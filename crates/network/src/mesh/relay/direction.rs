@@ -1,92 +1,97 @@
-//! One direction of a relay.
+//! Copies the data of one direction of a relay.
 
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
-use cluster_identity::net::Room;
+use cluster_identity::net::PooledBuffer;
 use tokio::io::ReadBuf;
 
-use super::End;
-use super::pipe::Pipe;
+use super::RelayStream;
+use super::pipe::SplicePipe;
 
-/// With what TLS adds it fits into one of the kernel's largest packets. A little more would need a second one, and each
-/// passes all layers, filters and routers.
-const PIECE: usize = 62 << 10;
-/// Between two plain sockets so much is read before it is known to be a burst, whose rest passes within the kernel.
-const BEGINNING: usize = 16 << 10;
+/// Maximum size of one write. With the TLS overhead it still fits in one of the kernel's largest packets. Slightly more
+/// would need a second packet, and each packet traverses all layers, filters and routers.
+const MAX_CHUNK_BYTES: usize = 62 << 10;
+/// Between two plain sockets, a read of this size indicates a burst, and the rest of the burst is spliced.
+const SPLICE_THRESHOLD_BYTES: usize = 16 << 10;
 
-/// Then others have their turn.
-const TURN: u64 = 1 << 20;
+/// Number of bytes after which the relay yields to other tasks.
+const YIELD_AFTER_BYTES: u64 = 1 << 20;
 
-pub(super) struct Direction {
-    /// Bytes taken from the one end and given to the other.
-    pub carried: u64,
-    /// What lies between `start` and `end` was read and not written yet. There is no room while there is nothing.
-    room: Option<Room>,
+pub(super) struct RelayDirection {
+    /// Total number of bytes read from the source.
+    pub transferred: u64,
+    /// A pooled buffer, held only while it contains data. The bytes from `start` to `end` are not written yet.
+    buffer: Option<PooledBuffer>,
     start: usize,
     end: usize,
-    /// As much came as there was room for.
+    /// Whether the last read reached its size limit.
     is_burst: bool,
-    /// All pipes were in use.
+    /// Whether the last attempt to get a pipe failed because all pipes were in use.
     lacks_pipe: bool,
     is_flushed: bool,
-    /// The rest of a burst passes there.
-    pipe: Option<Pipe>,
-    state: State,
-    /// Why nothing more comes. What was read before goes out first.
-    failure: Option<io::Error>,
+    /// The pipe through which the current burst is spliced.
+    pipe: Option<SplicePipe>,
+    state: CopyState,
+    /// The error that ended reading. It is returned after the buffered data has been written.
+    read_error: Option<io::Error>,
 }
 
 #[derive(PartialEq, Eq)]
-enum State {
+enum CopyState {
     Open,
-    /// Nothing more comes from the one end.
-    Ended,
-    /// The other end knows that.
+    /// The source has reached EOF or failed.
+    ReadClosed,
+    /// The destination has been shut down.
     Done,
 }
 
-impl Direction {
+impl RelayDirection {
     pub fn new() -> Self {
         Self {
-            carried: 0,
-            room: None,
+            transferred: 0,
+            buffer: None,
             start: 0,
             end: 0,
             is_burst: false,
             lacks_pipe: false,
             is_flushed: true,
             pipe: None,
-            state: State::Open,
-            failure: None,
+            state: CopyState::Open,
+            read_error: None,
         }
     }
 
-    /// Ready once the other end has got everything, and its end.
-    pub fn poll<From: End, To: End>(
+    /// Completes once all data has been written to `to` and its sending side is shut down.
+    pub fn poll<From: RelayStream, To: RelayStream>(
         &mut self,
         context: &mut Context<'_>,
         from: &mut From,
         to: &mut To,
     ) -> Poll<io::Result<()>> {
-        let turn = self.carried + TURN;
-        while self.state != State::Done {
-            if self.carried >= turn {
+        let yield_at = self.transferred + YIELD_AFTER_BYTES;
+        while self.state != CopyState::Done {
+            if self.transferred >= yield_at {
                 // tokio resumes a yielded task after it has polled sockets and timers. After `wake_by_ref` it would
-                // do so only every 61 turns, and on a slow machine with one CPU the pings of other workers time out.
+                // poll them only every 61 ticks, and on a slow host with one CPU the pings of other workers would time
+                // out.
                 ready!(pin!(tokio::task::yield_now()).poll(context));
             }
             if self.pipe.is_some() {
-                ready!(self.poll_pass(context, from, to))?;
+                ready!(self.poll_splice(context, from, to))?;
                 continue;
             }
             self.read::<From, To>(context, from);
             if self.start < self.end {
                 ready!(self.poll_write(context, to))?;
-                (self.room, self.start, self.end) = (None, 0, 0);
-                if self.is_burst && self.state == State::Open && From::IS_PLAIN && To::IS_PLAIN {
-                    self.pipe = Pipe::take();
+                (self.buffer, self.start, self.end) = (None, 0, 0);
+                if self.is_burst
+                    && self.state == CopyState::Open
+                    && From::SUPPORTS_SPLICE
+                    && To::SUPPORTS_SPLICE
+                {
+                    self.pipe = SplicePipe::acquire();
                     self.lacks_pipe = self.pipe.is_none();
                 }
                 continue;
@@ -95,53 +100,61 @@ impl Direction {
                 ready!(Pin::new(&mut *to).poll_flush(context))?;
                 self.is_flushed = true;
             }
-            if self.state == State::Open {
+            if self.state == CopyState::Open {
                 return Poll::Pending;
             }
-            if let Some(failure) = self.failure.take() {
-                return Poll::Ready(Err(failure));
+            if let Some(read_error) = self.read_error.take() {
+                return Poll::Ready(Err(read_error));
             }
             ready!(Pin::new(&mut *to).poll_shutdown(context))?;
-            self.state = State::Done;
+            self.state = CopyState::Done;
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Reads what has arrived, as long as there is room. If nothing has, `from` wakes the task when it does.
-    fn read<From: End, To: End>(&mut self, context: &mut Context<'_>, from: &mut From) {
-        let mut room = self.room.take().unwrap_or_else(Room::take);
-        let may_pass = From::IS_PLAIN && To::IS_PLAIN && !self.lacks_pipe;
-        let most = if may_pass { BEGINNING } else { PIECE };
-        while self.state == State::Open && self.end < most {
-            let mut free = ReadBuf::new(&mut room[self.end..most]);
+    /// Reads the available data, up to the size limit. If there is none, `from` wakes the task when data arrives.
+    fn read<From: RelayStream, To: RelayStream>(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &mut From,
+    ) {
+        let mut buffer = self.buffer.take().unwrap_or_else(PooledBuffer::acquire);
+        let can_splice = From::SUPPORTS_SPLICE && To::SUPPORTS_SPLICE && !self.lacks_pipe;
+        let limit = if can_splice { SPLICE_THRESHOLD_BYTES } else { MAX_CHUNK_BYTES };
+        while self.state == CopyState::Open && self.end < limit {
+            let mut free = ReadBuf::new(&mut buffer[self.end..limit]);
             let Poll::Ready(result) = Pin::new(&mut *from).poll_read(context, &mut free) else {
                 break;
             };
             match result.map(|()| free.filled().len()) {
                 Err(error) => {
-                    self.failure = Some(error);
-                    self.state = State::Ended;
+                    self.read_error = Some(error);
+                    self.state = CopyState::ReadClosed;
                 }
-                Ok(0) => self.state = State::Ended,
+                Ok(0) => self.state = CopyState::ReadClosed,
                 Ok(read) => {
                     self.end += read;
-                    self.carried += read as u64;
-                    if From::IS_PLAIN {
-                        // It gives all at once, TLS a record at a time.
+                    self.transferred += read as u64;
+                    if From::SUPPORTS_SPLICE {
+                        // A plain socket returns all available data in one read, whereas TLS returns one record.
                         break;
                     }
                 }
             }
         }
-        self.is_burst = self.end == most;
-        self.room = (self.end > 0).then_some(room);
+        self.is_burst = self.end == limit;
+        self.buffer = (self.end > 0).then_some(buffer);
     }
 
-    /// Ready once nothing is left.
-    fn poll_write(&mut self, context: &mut Context<'_>, to: &mut impl End) -> Poll<io::Result<()>> {
-        let Some(room) = &self.room else { return Poll::Ready(Ok(())) };
+    /// Writes the buffered data, and completes once the buffer is empty.
+    fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        to: &mut impl RelayStream,
+    ) -> Poll<io::Result<()>> {
+        let Some(buffer) = &self.buffer else { return Poll::Ready(Ok(())) };
         while self.start < self.end {
-            let bytes = &room[self.start..self.end];
+            let bytes = &buffer[self.start..self.end];
             let written = ready!(Pin::new(&mut *to).poll_write(context, bytes))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -152,12 +165,12 @@ impl Direction {
         Poll::Ready(Ok(()))
     }
 
-    /// Passes on what has come, and gives the pipe back once there is nothing more.
-    fn poll_pass(
+    /// Splices the available data, and releases the pipe once the source has no more.
+    fn poll_splice(
         &mut self,
         context: &mut Context<'_>,
-        from: &mut impl End,
-        to: &mut impl End,
+        from: &mut impl RelayStream,
+        to: &mut impl RelayStream,
     ) -> Poll<io::Result<()>> {
         let Some(pipe) = &mut self.pipe else { return Poll::Ready(Ok(())) };
         if pipe.is_empty() {
@@ -167,11 +180,11 @@ impl Direction {
             };
             match result? {
                 0 => {
-                    self.state = State::Ended;
+                    self.state = CopyState::ReadClosed;
                     self.pipe = None;
                     return Poll::Ready(Ok(()));
                 }
-                read => self.carried += read as u64,
+                read => self.transferred += read as u64,
             }
         }
         to.poll_drain(context, pipe)
@@ -189,9 +202,9 @@ mod tests {
 
     use super::*;
 
-    struct Broken;
+    struct FailingReader;
 
-    impl AsyncRead for Broken {
+    impl AsyncRead for FailingReader {
         fn poll_read(
             self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -201,33 +214,37 @@ mod tests {
         }
     }
 
-    impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> End for Join<R, W> {}
+    impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> RelayStream for Join<R, W> {}
 
-    impl End for DuplexStream {}
+    impl RelayStream for DuplexStream {}
 
     #[tokio::test]
-    async fn a_burst_leaves_others_their_turn_and_no_room_behind() {
-        let all = 3 * TURN;
-        let (mut sender, mut from) = duplex(all as usize);
-        sender.write_all(&vec![7; all as usize]).await.unwrap();
-        let (mut to, _receiver) = duplex(all as usize);
-        let mut way = Direction::new();
-        let mut turns = Vec::new();
-        while way.carried < all {
+    async fn burst_yields_and_releases_its_buffer() {
+        let total = 3 * YIELD_AFTER_BYTES;
+        let (mut sender, mut from) = duplex(total as usize);
+        sender.write_all(&vec![7; total as usize]).await.unwrap();
+        let (mut to, _receiver) = duplex(total as usize);
+        let mut direction = RelayDirection::new();
+        let mut progress = Vec::new();
+        while direction.transferred < total {
             poll_fn(|context| {
-                assert!(way.poll(context, &mut from, &mut to).is_pending());
+                assert!(direction.poll(context, &mut from, &mut to).is_pending());
                 Poll::Ready(())
             })
             .await;
-            turns.push(way.carried);
+            progress.push(direction.transferred);
         }
-        assert!((TURN..TURN + PIECE as u64).contains(&turns[0]), "{turns:?}");
-        poll_fn(|context| Poll::Ready(way.poll(context, &mut from, &mut to).is_pending())).await;
-        assert!(way.room.is_none());
+        assert!(
+            (YIELD_AFTER_BYTES..YIELD_AFTER_BYTES + MAX_CHUNK_BYTES as u64).contains(&progress[0]),
+            "{progress:?}"
+        );
+        poll_fn(|context| Poll::Ready(direction.poll(context, &mut from, &mut to).is_pending()))
+            .await;
+        assert!(direction.buffer.is_none());
     }
 
     #[tokio::test]
-    async fn an_endless_burst_does_not_starve_other_sockets() {
+    async fn endless_burst_does_not_starve_other_sockets() {
         let (mut peer, other) = std::os::unix::net::UnixStream::pair().unwrap();
         std::io::Write::write_all(&mut peer, b"ping").unwrap();
         other.set_nonblocking(true).unwrap();
@@ -235,24 +252,25 @@ mod tests {
             // The runtime learns that this socket is readable only when it polls for I/O.
             let other = tokio::net::UnixStream::from_std(other).unwrap();
             let (mut from, mut to) = (join(repeat(7), sink()), join(empty(), sink()));
-            let mut way = Direction::new();
+            let mut direction = RelayDirection::new();
             tokio::select! {
                 biased;
                 ready = other.readable() => ready.unwrap(),
-                ended = poll_fn(|context| way.poll(context, &mut from, &mut to)) => panic!("{ended:?}"),
+                result = poll_fn(|context| direction.poll(context, &mut from, &mut to)) => panic!("{result:?}"),
             }
-            way.carried
+            direction.transferred
         });
-        let carried = relay.await.unwrap();
-        assert!(carried < 3 * TURN, "{carried} bytes were relayed first");
+        let transferred = relay.await.unwrap();
+        assert!(transferred < 3 * YIELD_AFTER_BYTES, "{transferred} bytes were relayed first");
     }
 
     #[tokio::test]
-    async fn what_came_before_an_error_arrives() {
-        let mut from = join((&b"last words"[..]).chain(Broken), sink());
+    async fn data_before_read_error_is_delivered() {
+        let mut from = join((&b"last words"[..]).chain(FailingReader), sink());
         let mut to = join(empty(), BufWriter::new(Vec::new()));
-        let mut way = Direction::new();
-        let error = poll_fn(|context| way.poll(context, &mut from, &mut to)).await.unwrap_err();
+        let mut direction = RelayDirection::new();
+        let error =
+            poll_fn(|context| direction.poll(context, &mut from, &mut to)).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
         assert_eq!(to.writer().get_ref(), b"last words");
     }

@@ -1,4 +1,4 @@
-//! Bursts between two sockets that pass within the kernel, instead of through a buffer of this process.
+//! A pool of pipes for zero-copy transfer between two sockets with `splice`.
 
 use std::io::{self, Read};
 use std::mem;
@@ -14,54 +14,54 @@ use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-const ROOM: usize = 1 << 20;
-/// An empty pipe has room for so much in any case.
-const PAGE: usize = 4096;
-/// In this process. Each is two descriptors, and holds as much as it has room for while its reader is slow.
-const PIPES_MAX: usize = 64;
+const PIPE_CAPACITY: usize = 1 << 20;
+/// The minimum capacity of a pipe.
+const PAGE_SIZE: usize = 4096;
+/// Maximum number of pipes in this process. Each uses two file descriptors, and stays full while its reader is slow.
+const MAX_PIPES: usize = 64;
 
-static OPEN: AtomicUsize = AtomicUsize::new(0);
-static IDLE: Mutex<Vec<Ends>> = Mutex::new(Vec::new());
+static OPEN_PIPES: AtomicUsize = AtomicUsize::new(0);
+static IDLE_PIPES: Mutex<Vec<PipeFds>> = Mutex::new(Vec::new());
 
-/// Where bytes come out, and where they go in.
-type Ends = (OwnedFd, OwnedFd);
+/// The read end and the write end of a pipe.
+type PipeFds = (OwnedFd, OwnedFd);
 
-/// Others use it again if it is empty when it is dropped.
-pub(super) struct Pipe {
-    ends: Option<Ends>,
+/// A pooled pipe. It returns to the pool if it is empty when dropped.
+pub(super) struct SplicePipe {
+    fds: Option<PipeFds>,
     filled: usize,
 }
 
-impl Pipe {
-    /// `None` when all are in use, or the kernel has none to give.
-    pub fn take() -> Option<Self> {
-        let idle = idle().pop();
-        let ends = idle.or_else(|| {
-            if OPEN.fetch_add(1, Ordering::Relaxed) < PIPES_MAX
-                && let Ok(ends) = open()
+impl SplicePipe {
+    /// Returns an idle or new pipe, or `None` if the limit is reached or the kernel cannot create a pipe.
+    pub fn acquire() -> Option<Self> {
+        let idle = idle_pipes().pop();
+        let fds = idle.or_else(|| {
+            if OPEN_PIPES.fetch_add(1, Ordering::Relaxed) < MAX_PIPES
+                && let Ok(fds) = open_pipe()
             {
-                return Some(ends);
+                return Some(fds);
             }
-            OPEN.fetch_sub(1, Ordering::Relaxed);
+            OPEN_PIPES.fetch_sub(1, Ordering::Relaxed);
             None
         });
-        ends.map(|ends| Pipe { ends: Some(ends), filled: 0 })
+        fds.map(|fds| SplicePipe { fds: Some(fds), filled: 0 })
     }
 
     pub fn is_empty(&self) -> bool {
         self.filled == 0
     }
 
-    /// Moves what has arrived into the empty pipe; 0 is the end.
+    /// Splices the available data into the empty pipe. Returns 0 at EOF.
     pub fn poll_fill(
         &mut self,
         context: &mut Context<'_>,
         from: &TcpStream,
     ) -> Poll<io::Result<usize>> {
-        let Some((_, into)) = &self.ends else { return Poll::Ready(Ok(0)) };
+        let Some((_, write_end)) = &self.fds else { return Poll::Ready(Ok(0)) };
         loop {
             ready!(from.poll_read_ready(context))?;
-            match from.try_io(Interest::READABLE, || fill(from, into)) {
+            match from.try_io(Interest::READABLE, || fill_pipe(from, write_end)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
                     self.filled = *result.as_ref().unwrap_or(&0);
@@ -71,16 +71,16 @@ impl Pipe {
         }
     }
 
-    /// Ready once it is empty.
+    /// Splices the pipe's contents into `to`, and completes once the pipe is empty.
     pub fn poll_drain(
         &mut self,
         context: &mut Context<'_>,
         to: &TcpStream,
     ) -> Poll<io::Result<()>> {
-        let Some((out, _)) = &self.ends else { return Poll::Ready(Ok(())) };
+        let Some((read_end, _)) = &self.fds else { return Poll::Ready(Ok(())) };
         while self.filled > 0 {
             ready!(to.poll_write_ready(context))?;
-            match to.try_io(Interest::WRITABLE, || pass(out, to, self.filled)) {
+            match to.try_io(Interest::WRITABLE, || splice_nonblocking(read_end, to, self.filled)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => self.filled -= result?,
             }
@@ -89,46 +89,47 @@ impl Pipe {
     }
 }
 
-impl Drop for Pipe {
+impl Drop for SplicePipe {
     fn drop(&mut self) {
-        let ends = mem::take(&mut self.ends);
+        let fds = mem::take(&mut self.fds);
         if self.is_empty() {
-            idle().extend(ends);
+            idle_pipes().extend(fds);
         } else {
-            OPEN.fetch_sub(1, Ordering::Relaxed);
+            OPEN_PIPES.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
-fn idle() -> MutexGuard<'static, Vec<Ends>> {
-    lock(&IDLE)
+fn idle_pipes() -> MutexGuard<'static, Vec<PipeFds>> {
+    lock(&IDLE_PIPES)
 }
 
-fn open() -> nix::Result<Ends> {
-    let (out, into) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-    // One without so much room is still worth it.
-    let _ = fcntl(&into, FcntlArg::F_SETPIPE_SZ(ROOM as i32));
-    Ok((out, into))
+fn open_pipe() -> nix::Result<PipeFds> {
+    let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
+    // Ignore a failure, because a smaller pipe is still useful.
+    let _ = fcntl(&write_end, FcntlArg::F_SETPIPE_SZ(PIPE_CAPACITY as i32));
+    Ok((read_end, write_end))
 }
 
-/// The kernel passes nothing on at an urgent byte, as if that were all. Plain reading leaves the byte out and goes on.
-fn fill(from: &TcpStream, into: &OwnedFd) -> io::Result<usize> {
-    let passed = pass(from, into, ROOM);
-    let is_all = match &passed {
-        Ok(passed) => *passed == 0,
+/// Fills the pipe from a socket. `splice` stops at a TCP urgent byte as if there were no more data, so this falls back
+/// to a plain read, which skips that byte.
+fn fill_pipe(from: &TcpStream, write_end: &OwnedFd) -> io::Result<usize> {
+    let spliced = splice_nonblocking(from, write_end, PIPE_CAPACITY);
+    let appears_drained = match &spliced {
+        Ok(spliced) => *spliced == 0,
         Err(error) => error.kind() == io::ErrorKind::WouldBlock,
     };
-    if !is_all {
-        return passed;
+    if !appears_drained {
+        return spliced;
     }
-    let mut behind = [0; PAGE];
-    let read = (&*SockRef::from(from)).read(&mut behind)?;
-    Ok(write(into, &behind[..read])?)
+    let mut buffer = [0; PAGE_SIZE];
+    let read = (&*SockRef::from(from)).read(&mut buffer)?;
+    Ok(write(write_end, &buffer[..read])?)
 }
 
-fn pass(from: &impl AsFd, to: &impl AsFd, most: usize) -> io::Result<usize> {
+fn splice_nonblocking(from: &impl AsFd, to: &impl AsFd, max_len: usize) -> io::Result<usize> {
     let flags = SpliceFFlags::SPLICE_F_MOVE | SpliceFFlags::SPLICE_F_NONBLOCK;
-    Ok(splice(from, None, to, None, most, flags)?)
+    Ok(splice(from, None, to, None, max_len, flags)?)
 }
 
 #[cfg(test)]
@@ -142,18 +143,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_lies_behind_an_urgent_byte_passes() {
+    async fn data_after_urgent_byte_is_relayed() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (from, _) = listener.accept().await.unwrap();
         SockRef::from(&client).send_out_of_band(b"!").unwrap();
         client.write_all(b"behind").unwrap();
         drop(client);
-        let mut pipe = Pipe::take().unwrap();
+        let mut pipe = SplicePipe::acquire().unwrap();
         let filled = poll_fn(|context| pipe.poll_fill(context, &from)).await.unwrap();
-        let mut passed = [0; 16];
-        let read = nix::unistd::read(&pipe.ends.as_ref().unwrap().0, &mut passed).unwrap();
-        assert_eq!((filled, &passed[..read]), (6, &b"behind"[..]));
+        let mut spliced = [0; 16];
+        let read = nix::unistd::read(&pipe.fds.as_ref().unwrap().0, &mut spliced).unwrap();
+        assert_eq!((filled, &spliced[..read]), (6, &b"behind"[..]));
         pipe.filled = 0;
     }
 }

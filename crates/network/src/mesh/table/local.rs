@@ -1,29 +1,29 @@
-//! The containers of this machine.
+//! Tracks the containers that run on this host.
 
 use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio_util::sync::CancellationToken;
 
-use super::Table;
+use super::BackendTable;
 
 #[derive(Debug, Clone)]
 pub(super) struct LocalTask {
     pub ip: Ipv4Addr,
-    /// What port 0 of a route means.
+    /// The port that a route's port 0 resolves to.
     default_port: Option<u16>,
-    pub gone: CancellationToken,
-    /// Connections that it closed without replying to the last bytes.
+    pub removed: CancellationToken,
+    /// Number of connections that the container closed without replying to the client's last bytes.
     unanswered: usize,
 }
 
-impl Table {
+impl BackendTable {
     pub fn set_local(&mut self, task_id: &str, ip: Ipv4Addr) {
-        let same = self.local.get(task_id).is_some_and(|task| task.ip == ip);
-        if !same {
+        let is_unchanged = self.local.get(task_id).is_some_and(|task| task.ip == ip);
+        if !is_unchanged {
             self.remove_local(task_id);
-            let gone = self.stop.child_token();
-            let task = LocalTask { ip, default_port: None, gone, unanswered: 0 };
+            let removed = self.stop.child_token();
+            let task = LocalTask { ip, default_port: None, removed, unanswered: 0 };
             self.local.insert(task_id.to_owned(), task);
         }
     }
@@ -34,34 +34,34 @@ impl Table {
         }
     }
 
-    /// Where a container of this machine listens; port 0 is its default port.
+    /// Returns the address of a local container's port. Port 0 means its default port.
     pub fn local_addr(&self, task_id: &str, port: u16) -> Option<SocketAddr> {
         let task = self.local.get(task_id)?;
         Some((task.ip, if port == 0 { task.default_port? } else { port }).into())
     }
 
-    /// The container is gone, so whatever is still connected to it is cut.
+    /// Unregisters a container and aborts its remaining connections.
     pub fn remove_local(&mut self, task_id: &str) {
         if let Some(task) = self.local.remove(task_id) {
-            task.gone.cancel();
+            task.removed.cancel();
         }
     }
 
-    pub fn keep_local(&mut self, tasks: &HashSet<String>) {
-        let gone = self.local.keys().filter(|task| !tasks.contains(*task));
-        for task in gone.cloned().collect::<Vec<_>>() {
+    pub fn retain_local(&mut self, tasks: &HashSet<String>) {
+        let removed = self.local.keys().filter(|task| !tasks.contains(*task));
+        for task in removed.cloned().collect::<Vec<_>>() {
             self.remove_local(&task);
         }
     }
 
-    /// The container has closed a connection without replying to a request.
+    /// Records that the container closed a connection without replying to a request.
     pub fn count_unanswered(&mut self, task_id: &str) {
         if let Some(task) = self.local.get_mut(task_id) {
             task.unanswered += 1;
         }
     }
 
-    pub fn unanswered(&self, task_id: &str) -> usize {
+    pub fn unanswered_count(&self, task_id: &str) -> usize {
         self.local.get(task_id).map_or(0, |task| task.unanswered)
     }
 

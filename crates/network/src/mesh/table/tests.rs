@@ -1,5 +1,5 @@
 use super::super::endpoints::PublishedPort;
-use super::super::ports::Protocol;
+use super::super::ports::PortProtocol;
 use super::*;
 
 fn snapshot(version: u64, tasks: &[&str]) -> Endpoints {
@@ -13,8 +13,8 @@ fn snapshot(version: u64, tasks: &[&str]) -> Endpoints {
         version,
         ports: vec![PublishedPort {
             published: 80,
-            protocol: Protocol::Tcp,
-            source: Source::Visitor,
+            protocol: PortProtocol::Tcp,
+            source: ClientAddressMode::Visitor,
             service_id: "s".to_owned(),
             service_name: "web".to_owned(),
             backends: backends.collect(),
@@ -23,110 +23,110 @@ fn snapshot(version: u64, tasks: &[&str]) -> Endpoints {
     }
 }
 
-fn table(tasks: &[&str]) -> Table {
-    let mut table = Table::new(Duration::from_secs(1), CancellationToken::new());
+fn table(tasks: &[&str]) -> BackendTable {
+    let mut table = BackendTable::new(Duration::from_secs(1), CancellationToken::new());
     assert!(table.replace(&snapshot(1, tasks)));
     table
 }
 
-fn turns(table: &mut Table, count: usize, now: Instant) -> Vec<String> {
+fn pick_backends(table: &mut BackendTable, count: usize, now: Instant) -> Vec<String> {
     (0..count)
         .map(|_| {
-            let start = table.take_turn(80.into(), now);
-            let next = table.next(80.into(), start, &HashSet::new(), now);
+            let start = table.advance_cursor(80.into(), now);
+            let next = table.next_backend(80.into(), start, &HashSet::new(), now);
             next.unwrap().task_id.clone()
         })
         .collect()
 }
 
 #[test]
-fn takes_turns_and_keeps_its_place_over_a_new_snapshot() {
+fn round_robin_position_survives_new_snapshot() {
     let mut table = table(&["b", "a"]);
     let now = Instant::now();
-    assert_eq!(turns(&mut table, 3, now), ["a", "b", "a"]);
+    assert_eq!(pick_backends(&mut table, 3, now), ["a", "b", "a"]);
     table.replace(&snapshot(2, &["a", "b"]));
-    assert_eq!(turns(&mut table, 2, now), ["b", "a"]);
+    assert_eq!(pick_backends(&mut table, 2, now), ["b", "a"]);
 }
 
 #[test]
-fn suspects_come_last_and_the_others_share_evenly() {
+fn outliers_come_last_and_load_stays_even() {
     let mut table = table(&["a", "b", "c"]);
     let now = Instant::now();
-    table.suspect(Suspect::Task("b".into()), now);
-    assert_eq!(turns(&mut table, 4, now), ["a", "c", "a", "c"]);
+    table.suspect(OutlierId::Task("b".into()), now);
+    assert_eq!(pick_backends(&mut table, 4, now), ["a", "c", "a", "c"]);
     let tried = HashSet::from(["a".to_owned(), "c".to_owned()]);
-    let last = table.next(80.into(), 0, &tried, now).unwrap();
+    let last = table.next_backend(80.into(), 0, &tried, now).unwrap();
     assert_eq!(last.task_id, "b");
     let later = now + Duration::from_millis(1001);
-    assert!(turns(&mut table, 3, later).contains(&"b".to_owned()));
+    assert!(pick_backends(&mut table, 3, later).contains(&"b".to_owned()));
 }
 
 #[test]
-fn holds_failures_against_a_suspect_for_longer_each_time_but_not_for_ever() {
+fn outlier_backoff_doubles_up_to_a_limit() {
     let mut table = table(&["a"]);
-    let task = Suspect::Task("a".into());
+    let task = OutlierId::Task("a".into());
     let mut now = Instant::now();
-    let mut pauses = Vec::new();
+    let mut delays = Vec::new();
     for _ in 0..40 {
         table.suspect(task.clone(), now);
         table.suspect(task.clone(), now);
-        let pause = table.suspects[&task].until - now;
-        pauses.push(pause.as_secs());
-        now += pause;
+        let delay = table.outliers[&task].until - now;
+        delays.push(delay.as_secs());
+        now += delay;
     }
-    assert_eq!(pauses[..4], [1, 2, 4, 8]);
-    assert_eq!(pauses[39], 8);
-    table.trust(&task);
-    assert!(table.suspects.is_empty());
-    assert_eq!(turns(&mut table, 1, now), ["a"]);
+    assert_eq!(delays[..4], [1, 2, 4, 8]);
+    assert_eq!(delays[39], 8);
+    table.clear_outlier(&task);
+    assert!(table.outliers.is_empty());
+    assert_eq!(pick_backends(&mut table, 1, now), ["a"]);
 }
 
 #[test]
-fn refuses_to_go_back() {
+fn older_snapshot_is_rejected() {
     let mut table = table(&["a"]);
     table.replace(&snapshot(7, &["a", "b"]));
     assert!(!table.replace(&snapshot(6, &[])));
-    assert_eq!(table.service_of(80.into()), Some(("web", 2)));
+    assert_eq!(table.service_summary(80.into()), Some(("web", 2)));
     assert_eq!(table.version, 7);
 }
 
 #[test]
-fn an_attempt_at_a_removed_task_is_stopped_and_never_becomes_a_connection() {
+fn dial_to_removed_task_is_cancelled() {
     let mut table = table(&["a", "b"]);
-    let via = Via::Published(80.into());
-    let tokens = table.begin(via, "a", Some("node-of-a")).unwrap();
+    let origin = ConnectionOrigin::Published(80.into());
+    let tokens = table.begin_dial(origin, "a", Some("node-of-a")).unwrap();
     table.replace(&snapshot(2, &["b"]));
     assert!(tokens.stop_dialing.is_cancelled());
-    assert!(!tokens.cut.is_cancelled());
+    assert!(!tokens.abort.is_cancelled());
     assert!(table.has_stale_dials());
-    assert!(!table.promote(via, "a"));
+    assert!(!table.promote(origin, "a"));
     table.end_dial("a", Some("node-of-a"));
     assert!(!table.has_stale_dials() && table.is_idle("a"));
-    assert!(table.begin(via, "a", Some("node-of-a")).is_none());
+    assert!(table.begin_dial(origin, "a", Some("node-of-a")).is_none());
 }
 
 #[test]
-fn established_connections_outlive_removal_but_not_their_node() {
+fn connections_survive_removal_but_not_node_loss() {
     let mut table = table(&["a", "b"]);
-    let via = Via::Published(80.into());
-    let tokens = table.begin(via, "a", Some("node-of-a")).unwrap();
-    assert!(table.promote(via, "a"));
+    let origin = ConnectionOrigin::Published(80.into());
+    let tokens = table.begin_dial(origin, "a", Some("node-of-a")).unwrap();
+    assert!(table.promote(origin, "a"));
     table.replace(&snapshot(2, &["b"]));
-    assert_eq!(table.open("a"), 1);
-    assert!(!tokens.cut.is_cancelled());
-    table.lose_node("node-of-a");
-    assert!(tokens.cut.is_cancelled());
+    assert_eq!(table.open_connections("a"), 1);
+    assert!(!tokens.abort.is_cancelled());
+    table.abort_node_connections("node-of-a");
+    assert!(tokens.abort.is_cancelled());
     table.end_open("a", Some("node-of-a"));
     assert!(!table.is_node_used("node-of-a"));
     assert!(table.is_idle("a"));
 }
 
 #[test]
-fn a_peer_reaches_only_local_tasks_on_their_published_target_port() {
+fn peer_reaches_only_published_ports_of_local_tasks() {
     let mut table = table(&["a", "b"]);
     table.set_local("a", Ipv4Addr::LOCALHOST);
-    assert!(table.begin(Via::Peer(8080.into()), "a", None).is_some());
-    assert!(table.begin(Via::Peer(22.into()), "a", None).is_none());
-    assert!(table.begin(Via::Peer(8080.into()), "b", None).is_none());
-    assert!(table.begin(Via::Peer(8080.into()), "zzz", None).is_none());
+    assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "a", None).is_some());
+    assert!(table.begin_dial(ConnectionOrigin::Peer(22.into()), "a", None).is_none());
+    assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "b", None).is_none());
+    assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "zzz", None).is_none());
 }

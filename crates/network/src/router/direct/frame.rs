@@ -1,178 +1,186 @@
-//! What probes look like: packets as tasks send them, so that whatever stops those stops these too.
+//! Wire format of probes. Probes resemble task packets, so anything that blocks task traffic also blocks them.
 //!
-//! The kernel counts a hop where they leave the router, so they arrive with one left, and are never forwarded. The
-//! first bytes of their payload distinguish them from other packets:
+//! The kernel decrements the TTL when they leave the router, so they arrive with a TTL of 1 and are never forwarded.
+//! The first bytes of the payload distinguish them from other packets:
 //!
-//! | bytes | |
+//! | bytes | content |
 //! | --- | --- |
 //! | 7 | `cluster` |
-//! | 1 | its kind: 1 here I am, 2 a question, 3 the answer |
-//! | 8 | the number of the question |
+//! | 1 | kind: 1 announcement, 2 request, 3 reply |
+//! | 8 | probe ID |
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-pub type Mac = [u8; 6];
+pub type MacAddress = [u8; 6];
 
-pub const BROADCAST: Mac = [0xff; 6];
-/// The shortest packet that has room for everything.
-pub const SMALLEST: u16 = (IP + TCP + CARGO) as u16;
+pub const BROADCAST: MacAddress = [0xff; 6];
+/// Length of the smallest IP packet that holds all headers and the payload.
+pub const MIN_PROBE_LEN: u16 = (IP_HEADER_LEN + TCP_HEADER_LEN + PAYLOAD_LEN) as u16;
 
-const MARK: &[u8; 7] = b"cluster";
-const CARGO: usize = MARK.len() + 1 + 8;
-const ETHERNET: usize = 14;
-const IP: usize = 20;
-const UDP: usize = 8;
-const TCP: usize = 20;
-const IPV4: [u8; 2] = [0x08, 0x00];
-/// IPv4 with a header of 20 bytes.
-const PLAIN_HEADER: u8 = 0x45;
+const MAGIC: &[u8; 7] = b"cluster";
+const PAYLOAD_LEN: usize = MAGIC.len() + 1 + 8;
+const ETH_HEADER_LEN: usize = 14;
+const IP_HEADER_LEN: usize = 20;
+const UDP_HEADER_LEN: usize = 8;
+const TCP_HEADER_LEN: usize = 20;
+const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
+/// First byte of an IPv4 header of 20 bytes, without options.
+const VERSION_AND_IHL: u8 = 0x45;
 const DO_NOT_FRAGMENT: [u8; 2] = [0x40, 0];
-/// Broadcasts pass without a hop being counted.
-const LAST_HOP: u8 = 1;
-/// A header of 20 bytes, of a segment with data in the middle of a connection.
-const SEGMENT: [u8; 2] = [0x50, 0x18];
+/// TTL with which probes arrive. Broadcasts are sent with this value, because their TTL is not decremented.
+const ARRIVAL_TTL: u8 = 1;
+/// TCP data offset and flags: a header of 20 bytes with PSH and ACK, as on a data segment of an open connection.
+const TCP_OFFSET_AND_FLAGS: [u8; 2] = [0x50, 0x18];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum ProbeProtocol {
     Udp,
     Tcp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeKind {
-    Here = 1,
-    Question = 2,
-    Answer = 3,
+    Announce = 1,
+    Request = 2,
+    Reply = 3,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Station {
-    pub mac: Mac,
+pub struct ProbeEndpoint {
+    pub mac: MacAddress,
     pub address: SocketAddrV4,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Frame {
-    pub from: Station,
-    pub to: Station,
-    pub protocol: Protocol,
+pub struct ProbeFrame {
+    pub from: ProbeEndpoint,
+    pub to: ProbeEndpoint,
+    pub protocol: ProbeProtocol,
     pub kind: ProbeKind,
-    pub number: u64,
-    /// Of the whole IP packet.
+    pub id: u64,
+    /// Total length of the IP packet.
     pub length: u16,
 }
 
-impl Protocol {
+impl ProbeProtocol {
     fn number(self) -> u8 {
         match self {
-            Protocol::Udp => 17,
-            Protocol::Tcp => 6,
+            ProbeProtocol::Udp => 17,
+            ProbeProtocol::Tcp => 6,
         }
     }
 
-    fn header(self) -> usize {
+    fn header_len(self) -> usize {
         match self {
-            Protocol::Udp => UDP,
-            Protocol::Tcp => TCP,
+            ProbeProtocol::Udp => UDP_HEADER_LEN,
+            ProbeProtocol::Tcp => TCP_HEADER_LEN,
         }
     }
 }
 
-impl Frame {
-    /// The same back to where it came from, as long as it was, with these hardware addresses.
-    pub fn answer(&self, from: Mac, to: Mac) -> Self {
-        let from = Station { mac: from, ..self.to };
-        let to = Station { mac: to, ..self.from };
-        Frame { from, to, kind: ProbeKind::Answer, ..self.clone() }
+impl ProbeFrame {
+    /// Returns the reply to this frame: the same length, with swapped endpoints and the given MAC addresses.
+    pub fn reply(&self, from: MacAddress, to: MacAddress) -> Self {
+        let from = ProbeEndpoint { mac: from, ..self.to };
+        let to = ProbeEndpoint { mac: to, ..self.from };
+        ProbeFrame { from, to, kind: ProbeKind::Reply, ..self.clone() }
     }
 
-    pub fn bytes(&self) -> Vec<u8> {
-        let length = self.length.max(SMALLEST);
-        let mut bytes = Vec::with_capacity(ETHERNET + usize::from(length));
+    pub fn encode(&self) -> Vec<u8> {
+        let length = self.length.max(MIN_PROBE_LEN);
+        let mut bytes = Vec::with_capacity(ETH_HEADER_LEN + usize::from(length));
         bytes.extend(self.to.mac);
         bytes.extend(self.from.mac);
-        bytes.extend(IPV4);
-        bytes.extend([PLAIN_HEADER, 0]);
+        bytes.extend(ETHERTYPE_IPV4);
+        bytes.extend([VERSION_AND_IHL, 0]);
         bytes.extend(length.to_be_bytes());
         bytes.extend([0, 0]);
         bytes.extend(DO_NOT_FRAGMENT);
-        let hops = LAST_HOP + u8::from(self.to.mac != BROADCAST);
-        bytes.extend([hops, self.protocol.number(), 0, 0]);
+        let ttl = ARRIVAL_TTL + u8::from(self.to.mac != BROADCAST);
+        bytes.extend([ttl, self.protocol.number(), 0, 0]);
         bytes.extend(self.from.address.ip().octets());
         bytes.extend(self.to.address.ip().octets());
-        let checksum = !sum(0, &bytes[ETHERNET..]);
-        bytes[ETHERNET + 10..ETHERNET + 12].copy_from_slice(&checksum.to_be_bytes());
+        let checksum = !internet_sum(0, &bytes[ETH_HEADER_LEN..]);
+        bytes[ETH_HEADER_LEN + 10..ETH_HEADER_LEN + 12].copy_from_slice(&checksum.to_be_bytes());
 
-        let rest = length - IP as u16;
+        let l4_len = length - IP_HEADER_LEN as u16;
         bytes.extend(self.from.address.port().to_be_bytes());
         bytes.extend(self.to.address.port().to_be_bytes());
-        let checksum_at = match self.protocol {
-            Protocol::Udp => {
-                bytes.extend(rest.to_be_bytes());
+        let checksum_offset = match self.protocol {
+            ProbeProtocol::Udp => {
+                bytes.extend(l4_len.to_be_bytes());
                 bytes.extend([0, 0]);
                 6
             }
-            Protocol::Tcp => {
-                bytes.extend(self.number.to_be_bytes());
-                bytes.extend(SEGMENT);
+            ProbeProtocol::Tcp => {
+                bytes.extend(self.id.to_be_bytes());
+                bytes.extend(TCP_OFFSET_AND_FLAGS);
                 bytes.extend([0xff, 0xff, 0, 0, 0, 0]);
                 16
             }
         };
-        bytes.extend(MARK);
+        bytes.extend(MAGIC);
         bytes.push(self.kind as u8);
-        bytes.extend(self.number.to_be_bytes());
-        bytes.resize(ETHERNET + usize::from(length), 0);
-        let addresses = sum(0, &bytes[ETHERNET + 12..ETHERNET + IP]);
-        let start = sum(addresses, &[[0, self.protocol.number()], rest.to_be_bytes()].concat());
+        bytes.extend(self.id.to_be_bytes());
+        bytes.resize(ETH_HEADER_LEN + usize::from(length), 0);
+        let address_sum =
+            internet_sum(0, &bytes[ETH_HEADER_LEN + 12..ETH_HEADER_LEN + IP_HEADER_LEN]);
+        let start = internet_sum(
+            address_sum,
+            &[[0, self.protocol.number()], l4_len.to_be_bytes()].concat(),
+        );
         // Zero would mean that there is no checksum.
-        let checksum = match !sum(start, &bytes[ETHERNET + IP..]) {
+        let checksum = match !internet_sum(start, &bytes[ETH_HEADER_LEN + IP_HEADER_LEN..]) {
             0 => 0xffff,
             checksum => checksum,
         };
-        let at = ETHERNET + IP + checksum_at;
-        bytes[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
+        let offset = ETH_HEADER_LEN + IP_HEADER_LEN + checksum_offset;
+        bytes[offset..offset + 2].copy_from_slice(&checksum.to_be_bytes());
         bytes
     }
 
-    /// None for whatever is no probe.
-    pub fn read(bytes: &[u8]) -> Option<Self> {
-        let (ethernet, packet) = bytes.split_at_checked(ETHERNET)?;
-        let length = u16::from_be_bytes(array(packet, 2)?);
+    /// Decodes an Ethernet frame. Returns `None` if it is not a valid probe.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (ethernet, packet) = bytes.split_at_checked(ETH_HEADER_LEN)?;
+        let length = u16::from_be_bytes(read_array(packet, 2)?);
         // Short frames are padded.
-        let (header, rest) = packet.get(..usize::from(length))?.split_at_checked(IP)?;
-        let is_plain = ethernet.ends_with(&IPV4)
-            && header[0] == PLAIN_HEADER
+        let (header, l4_bytes) =
+            packet.get(..usize::from(length))?.split_at_checked(IP_HEADER_LEN)?;
+        let is_valid = ethernet.ends_with(&ETHERTYPE_IPV4)
+            && header[0] == VERSION_AND_IHL
             && header[6..8] == DO_NOT_FRAGMENT
-            && (LAST_HOP..=LAST_HOP + 1).contains(&header[8])
-            // An answer would be larger than its question.
-            && length >= SMALLEST;
-        let protocol = [Protocol::Udp, Protocol::Tcp];
+            && (ARRIVAL_TTL..=ARRIVAL_TTL + 1).contains(&header[8])
+            // Otherwise the reply would be larger than the request.
+            && length >= MIN_PROBE_LEN;
+        let protocol = [ProbeProtocol::Udp, ProbeProtocol::Tcp];
         let protocol = protocol.into_iter().find(|protocol| protocol.number() == header[9])?;
-        let cargo = rest.get(protocol.header()..)?.strip_prefix(MARK)?;
-        let (kind, cargo) = cargo.split_first()?;
-        let words = [ProbeKind::Here, ProbeKind::Question, ProbeKind::Answer];
-        let kind = words.into_iter().find(|known| *known as u8 == *kind)?;
-        let end = |mac, ip, port| {
-            let ip = Ipv4Addr::from(array::<4>(header, ip)?);
-            let port = u16::from_be_bytes(array(rest, port)?);
-            Some(Station { mac: array(ethernet, mac)?, address: SocketAddrV4::new(ip, port) })
+        let payload = l4_bytes.get(protocol.header_len()..)?.strip_prefix(MAGIC)?;
+        let (kind, payload) = payload.split_first()?;
+        let kinds = [ProbeKind::Announce, ProbeKind::Request, ProbeKind::Reply];
+        let kind = kinds.into_iter().find(|candidate| *candidate as u8 == *kind)?;
+        let endpoint = |mac, ip, port| {
+            let ip = Ipv4Addr::from(read_array::<4>(header, ip)?);
+            let port = u16::from_be_bytes(read_array(l4_bytes, port)?);
+            Some(ProbeEndpoint {
+                mac: read_array(ethernet, mac)?,
+                address: SocketAddrV4::new(ip, port),
+            })
         };
-        let (from, to) = (end(6, 12, 0)?, end(0, 16, 2)?);
-        let number = u64::from_be_bytes(array(cargo, 0)?);
-        is_plain.then_some(Frame { from, to, protocol, kind, number, length })
+        let (from, to) = (endpoint(6, 12, 0)?, endpoint(0, 16, 2)?);
+        let id = u64::from_be_bytes(read_array(payload, 0)?);
+        is_valid.then_some(ProbeFrame { from, to, protocol, kind, id, length })
     }
 }
 
-fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at + N)?.try_into().ok()
+fn read_array<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..offset + N)?.try_into().ok()
 }
 
-/// The sum that checksums of IP are the complement of.
-fn sum(start: u16, bytes: &[u8]) -> u16 {
+/// Returns the ones' complement sum of `start` and `bytes`. An IP checksum is the complement of this sum.
+fn internet_sum(start: u16, bytes: &[u8]) -> u16 {
     let words = bytes
         .chunks(2)
-        .map(|kind| u32::from(kind[0]) << 8 | u32::from(kind.get(1).copied().unwrap_or_default()));
+        .map(|word| u32::from(word[0]) << 8 | u32::from(word.get(1).copied().unwrap_or_default()));
     let mut sum = u32::from(start) + words.sum::<u32>();
     while let carry @ 1.. = sum >> 16 {
         sum = (sum & 0xffff) + carry;
@@ -184,62 +192,64 @@ fn sum(start: u16, bytes: &[u8]) -> u16 {
 mod tests {
     use super::*;
 
-    fn frame(protocol: Protocol, length: u16) -> Frame {
-        let end = |last: u8| Station {
+    fn frame(protocol: ProbeProtocol, length: u16) -> ProbeFrame {
+        let endpoint = |last: u8| ProbeEndpoint {
             mac: [0x02, 0x44, 192, 0, 2, last],
             address: SocketAddrV4::new([10, 1, last, 7].into(), 40_000 + u16::from(last)),
         };
-        let (from, to) = (end(1), end(2));
-        Frame {
+        let (from, to) = (endpoint(1), endpoint(2));
+        ProbeFrame {
             from,
             to,
             protocol,
-            kind: ProbeKind::Question,
-            number: 0x0123_4567_89ab_cdef,
+            kind: ProbeKind::Request,
+            id: 0x0123_4567_89ab_cdef,
             length,
         }
     }
 
     #[test]
-    fn is_read_as_it_was_written_and_returned_in_its_own_size() {
-        for protocol in [Protocol::Udp, Protocol::Tcp] {
-            for length in [SMALLEST, 1500, 9000, 1281] {
-                let question = frame(protocol, length);
-                let mut bytes = question.bytes();
+    fn frame_round_trips_and_reply_has_same_length() {
+        for protocol in [ProbeProtocol::Udp, ProbeProtocol::Tcp] {
+            for length in [MIN_PROBE_LEN, 1500, 9000, 1281] {
+                let request = frame(protocol, length);
+                let mut bytes = request.encode();
                 assert_eq!(bytes.len(), 14 + usize::from(length));
-                // As a card pads it.
+                // Append padding, as a NIC would.
                 bytes.extend([0; 9]);
-                assert_eq!(Frame::read(&bytes), Some(question.clone()));
-                let answer = question.answer(question.to.mac, question.from.mac);
-                assert_eq!((answer.from, answer.to), (question.to, question.from));
-                assert_eq!(answer.bytes().len(), 14 + usize::from(length));
+                assert_eq!(ProbeFrame::decode(&bytes), Some(request.clone()));
+                let reply = request.reply(request.to.mac, request.from.mac);
+                assert_eq!((reply.from, reply.to), (request.to, request.from));
+                assert_eq!(reply.encode().len(), 14 + usize::from(length));
             }
         }
     }
 
     #[test]
-    fn checksums_add_up() {
-        for protocol in [Protocol::Udp, Protocol::Tcp] {
-            let bytes = frame(protocol, 1281).bytes();
-            assert_eq!(sum(0, &bytes[14..34]), 0xffff);
-            let pseudo =
-                sum(0, &[&bytes[26..34], &[0, bytes[23]], &1261u16.to_be_bytes()].concat());
-            assert_eq!(sum(pseudo, &bytes[34..]), 0xffff, "{protocol:?}");
+    fn checksums_are_valid() {
+        for protocol in [ProbeProtocol::Udp, ProbeProtocol::Tcp] {
+            let bytes = frame(protocol, 1281).encode();
+            assert_eq!(internet_sum(0, &bytes[14..34]), 0xffff);
+            let pseudo = internet_sum(
+                0,
+                &[&bytes[26..34], &[0, bytes[23]], &1261u16.to_be_bytes()].concat(),
+            );
+            assert_eq!(internet_sum(pseudo, &bytes[34..]), 0xffff, "{protocol:?}");
         }
     }
 
     #[test]
-    fn other_packets_and_broken_ones_are_none() {
-        let whole = frame(Protocol::Tcp, 100).bytes();
-        assert!(Frame::read(&whole).is_some());
-        for length in 0..whole.len() {
-            assert_eq!(Frame::read(&whole[..length]), None, "{length}");
+    fn truncated_and_foreign_packets_are_rejected() {
+        let valid = frame(ProbeProtocol::Tcp, 100).encode();
+        assert!(ProbeFrame::decode(&valid).is_some());
+        for length in 0..valid.len() {
+            assert_eq!(ProbeFrame::decode(&valid[..length]), None, "{length}");
         }
-        // Type, header, fragment, hops, protocol, mark, word.
-        for at in [12, 14, 20, 22, 23, 54, 61] {
-            let mut other = whole.clone();
-            other[at] ^= 0x40;
-            assert_eq!(Frame::read(&other), None, "{at}");
+        // These are the offsets of EtherType, IP version, fragment flags, TTL, protocol, magic and kind.
+        for offset in [12, 14, 20, 22, 23, 54, 61] {
+            let mut corrupted = valid.clone();
+            corrupted[offset] ^= 0x40;
+            assert_eq!(ProbeFrame::decode(&corrupted), None, "{offset}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The socket behind the questions and answers of [`Prober`].
+//! The packet socket and background task that send and receive frames for [`PeerProber`].
 //!
-//! It sees what arrives at `direct` before any packet filter does, and nothing of what is sent there.
+//! The socket receives incoming frames on `direct` before any firewall rules run, and ignores outgoing frames.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,210 +21,210 @@ use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::sync::{Notify, watch};
 
-use super::core::Prober;
-use super::frame::Frame;
-use super::{DIRECT, Device};
+use super::frame::ProbeFrame;
+use super::prober::PeerProber;
+use super::{DIRECT_DEVICE, DirectDevice};
 use crate::kernel::netns;
 use crate::restart::restart_on_panic;
 
-/// After the device failed.
-const RETRY: Duration = Duration::from_secs(2);
-/// The largest packet there is.
-const LARGEST: usize = 1 << 16;
+/// Delay before the socket is reopened after a device failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Size of the receive buffer, which holds the largest possible IP packet.
+const MAX_PACKET_BYTES: usize = 1 << 16;
 
-/// Asks and answers in the background until it is dropped.
+/// Sends probes and replies to the probes of peers in a background task, until it is dropped.
 #[derive(Debug)]
-pub struct Probes {
-    shared: Arc<Shared>,
+pub struct ProbeRunner {
+    shared: Arc<SharedProbeState>,
     task: tokio::task::JoinHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    /// With the number of the device that it is about.
-    core: Mutex<Option<(u32, Prober)>>,
+struct SharedProbeState {
+    /// The index of the probed device, and its prober.
+    prober: Mutex<Option<(u32, PeerProber)>>,
     changed: Notify,
-    reached: watch::Sender<BTreeSet<Ipv4Addr>>,
+    reachable: watch::Sender<BTreeSet<Ipv4Addr>>,
 }
 
-impl Probes {
-    /// Called in the router's namespace. Sends no probes yet.
-    pub fn begin(router: OwnedFd) -> Self {
-        let shared = Arc::new(Shared::default());
+impl ProbeRunner {
+    /// Spawns the background task for the namespace `router`. No probes are sent until a device is set.
+    pub fn spawn(router: OwnedFd) -> Self {
+        let shared = Arc::new(SharedProbeState::default());
         let task = tokio::spawn({
             let shared = shared.clone();
-            async move { restart_on_panic("direct way probes", || run(&router, &shared)).await }
+            async move { restart_on_panic("direct path probes", || run(&router, &shared)).await }
         });
-        Probes { shared, task }
+        ProbeRunner { shared, task }
     }
 
-    /// Goes on with this device and its peers. `reached`: the peers that the kernel sends to directly now. It counts
-    /// the first time only, and never for a device that was just made.
-    pub fn ask(&self, device: Option<&Device>, reached: &BTreeSet<Ipv4Addr>) {
+    /// Sets the device and peers to probe. `reachable` lists the peers that the kernel already routes to directly. It
+    /// is used only if there was no device before, and never for a newly created device.
+    pub fn set_device(&self, device: Option<&DirectDevice>, reachable: &BTreeSet<Ipv4Addr>) {
         let now = Instant::now();
-        let mut core = self.shared.core();
-        *core = device.map(|device| {
+        let mut prober = self.shared.prober();
+        *prober = device.map(|device| {
             let segment = device.segment.clone();
-            match core.take() {
-                Some((index, mut core)) if index == device.index => {
-                    core.change(segment, now);
-                    (index, core)
+            match prober.take() {
+                Some((index, mut prober)) if index == device.index => {
+                    prober.set_segment(segment, now);
+                    (index, prober)
                 }
-                None if !device.is_new => (device.index, Prober::new(segment, reached, now)),
-                _ => (device.index, Prober::new(segment, &BTreeSet::new(), now)),
+                None if !device.is_new => (device.index, PeerProber::new(segment, reachable, now)),
+                _ => (device.index, PeerProber::new(segment, &BTreeSet::new(), now)),
             }
         });
-        self.shared.publish(core);
+        self.shared.publish(prober);
         self.shared.changed.notify_one();
     }
 
-    /// The machines that are reached directly now, by their addresses.
-    pub fn reached(&self) -> watch::Receiver<BTreeSet<Ipv4Addr>> {
-        self.shared.reached.subscribe()
+    /// Subscribes to the addresses of the hosts that are directly reachable.
+    pub fn reachable(&self) -> watch::Receiver<BTreeSet<Ipv4Addr>> {
+        self.shared.reachable.subscribe()
     }
 }
 
-impl Drop for Probes {
+impl Drop for ProbeRunner {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Shared {
-    fn core(&self) -> MutexGuard<'_, Option<(u32, Prober)>> {
-        lock(&self.core)
+impl SharedProbeState {
+    fn prober(&self) -> MutexGuard<'_, Option<(u32, PeerProber)>> {
+        lock(&self.prober)
     }
 
-    fn index(&self) -> Option<u32> {
-        self.core().as_ref().map(|(index, _)| *index)
+    fn device_index(&self) -> Option<u32> {
+        self.prober().as_ref().map(|(index, _)| *index)
     }
 
-    /// Still under the lock, so that the last value sent is the newest.
-    fn publish(&self, core: MutexGuard<'_, Option<(u32, Prober)>>) {
-        let nobody = BTreeSet::new();
-        let reached = core.as_ref().map_or(&nobody, |(_, core)| core.reached());
-        self.reached.send_if_modified(|told| {
-            let is_news = told != reached;
-            if is_news {
-                let (before, now) = (told.len(), reached.len());
-                tracing::info!(before, now, "nodes are reached without the tunnel");
-                told.clone_from(reached);
+    /// Publishes the reachable peers while holding the lock, so that the last value sent is the newest.
+    fn publish(&self, prober: MutexGuard<'_, Option<(u32, PeerProber)>>) {
+        let empty = BTreeSet::new();
+        let reachable = prober.as_ref().map_or(&empty, |(_, prober)| prober.reachable());
+        self.reachable.send_if_modified(|published| {
+            let changed = published != reachable;
+            if changed {
+                let (before, now) = (published.len(), reachable.len());
+                tracing::info!(before, now, "the set of directly reachable nodes changed");
+                published.clone_from(reachable);
             }
-            is_news
+            changed
         });
     }
 
-    /// What to send now, and when to look again.
-    fn speak(&self) -> (Vec<Frame>, Option<Instant>) {
-        let mut core = self.core();
-        let Some((_, asking)) = core.as_mut() else { return Default::default() };
-        let frames = asking.speak(Instant::now(), &mut rand::rng());
-        let wake = asking.wake();
-        self.publish(core);
-        (frames, wake)
+    /// Returns the frames to send now, and the time of the next poll.
+    fn poll_transmit(&self) -> (Vec<ProbeFrame>, Option<Instant>) {
+        let mut guard = self.prober();
+        let Some((_, state)) = guard.as_mut() else { return Default::default() };
+        let frames = state.poll_transmit(Instant::now(), &mut rand::rng());
+        let wakeup = state.next_wakeup();
+        self.publish(guard);
+        (frames, wakeup)
     }
 
-    fn receive(&self, bytes: &[u8]) -> Option<Frame> {
-        let frame = Frame::read(bytes)?;
-        let mut core = self.core();
-        let answer = core.as_mut()?.1.receive(&frame, Instant::now());
-        self.publish(core);
-        answer
+    fn receive(&self, bytes: &[u8]) -> Option<ProbeFrame> {
+        let frame = ProbeFrame::decode(bytes)?;
+        let mut prober = self.prober();
+        let reply = prober.as_mut()?.1.receive(&frame, Instant::now());
+        self.publish(prober);
+        reply
     }
 
-    /// No peer is reached through a device that is gone or down.
-    fn lose(&self, index: u32) {
-        let mut core = self.core();
-        if let Some((_, core)) = core.as_mut().filter(|(known, _)| *known == index) {
-            core.lose(Instant::now());
+    /// Marks all peers as unreachable, because the device with this index is deleted or down.
+    fn reset(&self, index: u32) {
+        let mut prober = self.prober();
+        if let Some((_, prober)) = prober.as_mut().filter(|(current, _)| *current == index) {
+            prober.reset(Instant::now());
         }
-        self.publish(core);
+        self.publish(prober);
     }
 }
 
-async fn run(router: &OwnedFd, shared: &Shared) {
+async fn run(router: &OwnedFd, shared: &SharedProbeState) {
     loop {
-        let Some(index) = shared.index() else {
+        let Some(index) = shared.device_index() else {
             shared.changed.notified().await;
             continue;
         };
-        let served = match netns::within(router.as_fd(), move || open(index)).await {
-            // Without probes a peer would count as reached for ever, so a panic closes the way like any failure.
+        let result = match netns::run_in(router.as_fd(), move || open_packet_socket(index)).await {
+            // Without probes a peer would stay reachable forever, so a panic disables the path like any other failure.
             Ok(socket) => {
-                let served = AssertUnwindSafe(serve(&socket, index, shared)).catch_unwind().await;
-                served.unwrap_or_else(|_| Err(io::Error::other("probing panicked")))
+                let result = AssertUnwindSafe(serve(&socket, index, shared)).catch_unwind().await;
+                result.unwrap_or_else(|_| Err(io::Error::other("probing panicked")))
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = served {
-            tracing::debug!(%error, "the direct way is closed");
-            shared.lose(index);
-            let _ = tokio::time::timeout(RETRY, shared.changed.notified()).await;
+        if let Err(error) = result {
+            tracing::debug!(%error, "probing failed; disabling the direct path");
+            shared.reset(index);
+            let _ = tokio::time::timeout(RETRY_DELAY, shared.changed.notified()).await;
         }
     }
 }
 
-/// Until there is another device, or this one fails.
-async fn serve(socket: &UnixDatagram, index: u32, shared: &Shared) -> io::Result<()> {
-    let mut buffer = vec![0; LARGEST];
-    while shared.index() == Some(index) {
-        let (frames, wake) = shared.speak();
+/// Sends and receives probes until the device is replaced or fails.
+async fn serve(socket: &UnixDatagram, index: u32, shared: &SharedProbeState) -> io::Result<()> {
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
+    while shared.device_index() == Some(index) {
+        let (frames, wakeup) = shared.poll_transmit();
         for frame in frames {
             send(socket, &frame).await?;
         }
-        let until = async {
-            match wake {
-                Some(wake) => tokio::time::sleep_until(wake.into()).await,
+        let timer = async {
+            match wakeup {
+                Some(wakeup) => tokio::time::sleep_until(wakeup.into()).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             received = socket.recv(&mut buffer) => {
-                if let Some(answer) = shared.receive(&buffer[..received?]) {
-                    send(socket, &answer).await?;
+                if let Some(reply) = shared.receive(&buffer[..received?]) {
+                    send(socket, &reply).await?;
                 }
             }
-            // That the device is gone or down is no reason to read.
-            broken = socket.ready(Interest::ERROR) => {
-                broken?;
+            // A deleted or downed device does not make the socket readable, so errors are awaited separately.
+            readiness = socket.ready(Interest::ERROR) => {
+                readiness?;
                 return Err(socket.take_error()?.unwrap_or(io::ErrorKind::NetworkDown.into()));
             }
-            () = until => {}
+            () = timer => {}
             () = shared.changed.notified() => {}
         }
     }
     Ok(())
 }
 
-/// What does not fit or finds no room is lost, as on any network.
-async fn send(socket: &UnixDatagram, frame: &Frame) -> io::Result<()> {
-    match socket.send(&frame.bytes()).await {
-        Err(error) if !is_loss(&error) => Err(error),
+/// Sends a frame. A frame that is too large or finds no buffer space is dropped, like ordinary packet loss.
+async fn send(socket: &UnixDatagram, frame: &ProbeFrame) -> io::Result<()> {
+    match socket.send(&frame.encode()).await {
+        Err(error) if !is_packet_loss(&error) => Err(error),
         _ => Ok(()),
     }
 }
 
-fn is_loss(error: &io::Error) -> bool {
+fn is_packet_loss(error: &io::Error) -> bool {
     let losses = [libc::EMSGSIZE, libc::ENOBUFS, libc::ENOMEM, libc::EINTR];
     error.raw_os_error().is_some_and(|error| losses.contains(&error))
 }
 
-/// Sees packets on this device alone, as they are on the wire. Called in the router's namespace.
-fn open(index: u32) -> io::Result<UnixDatagram> {
+/// Opens a raw packet socket bound to this device. Must be called in the router's namespace.
+fn open_packet_socket(index: u32) -> io::Result<UnixDatagram> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let opened = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll)?;
-    let opened = Socket::from(opened);
-    opened.attach_filter(&FILTER)?;
+    let packet_socket = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll)?;
+    let packet_socket = Socket::from(packet_socket);
+    packet_socket.attach_filter(&PROBE_FILTER)?;
     // Otherwise the kernel would copy each packet that tasks send.
-    setsockopt(&opened, IgnoreOutgoing, &true)?;
-    let is_it = |address: &nix::sys::socket::LinkAddr| {
+    setsockopt(&packet_socket, IgnoreOutgoing, &true)?;
+    let has_index = |address: &nix::sys::socket::LinkAddr| {
         u32::try_from(address.ifindex()).is_ok_and(|found| found == index)
     };
-    let found = getifaddrs()?.filter(|found| found.interface_name == DIRECT);
-    let found = found.filter_map(|found| found.address?.as_link_addr().copied()).find(is_it);
-    bind(opened.as_raw_fd(), &found.ok_or(io::ErrorKind::NotFound)?)?;
-    // Reading and writing packets is the same for every kind of socket.
-    UnixDatagram::from_std(OwnedFd::from(opened).into())
+    let found = getifaddrs()?.filter(|found| found.interface_name == DIRECT_DEVICE);
+    let found = found.filter_map(|found| found.address?.as_link_addr().copied()).find(has_index);
+    bind(packet_socket.as_raw_fd(), &found.ok_or(io::ErrorKind::NotFound)?)?;
+    // `UnixDatagram` serves as a wrapper, because sending and receiving work the same on every kind of socket.
+    UnixDatagram::from_std(OwnedFd::from(packet_socket).into())
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -238,18 +238,18 @@ nix::setsockopt_impl!(
     sockopt::SetBool
 );
 
-/// IPv4 with one hop left: nearly all packets of tasks are skipped after two instructions.
-const FILTER: [SockFilter; 6] = [
+/// BPF filter that accepts IPv4 packets with a TTL of 1. Nearly all task packets are skipped after two instructions.
+const PROBE_FILTER: [SockFilter; 6] = [
     SockFilter::new(LOAD_BYTE, 0, 0, 22),
-    SockFilter::new(IS_EQUAL, 0, 3, 1),
+    SockFilter::new(JUMP_IF_EQUAL, 0, 3, 1),
     SockFilter::new(LOAD_HALF, 0, 0, 12),
-    SockFilter::new(IS_EQUAL, 0, 1, 0x0800),
-    SockFilter::new(RETURN, 0, 0, LARGEST as u32),
+    SockFilter::new(JUMP_IF_EQUAL, 0, 1, 0x0800),
+    SockFilter::new(RETURN, 0, 0, MAX_PACKET_BYTES as u32),
     SockFilter::new(RETURN, 0, 0, 0),
 ];
 
-/// Instructions of the kernel's socket filters (linux/filter.h).
+/// Classic BPF opcodes (linux/filter.h).
 const LOAD_BYTE: u16 = 0x30;
 const LOAD_HALF: u16 = 0x28;
-const IS_EQUAL: u16 = 0x15;
+const JUMP_IF_EQUAL: u16 = 0x15;
 const RETURN: u16 = 0x06;

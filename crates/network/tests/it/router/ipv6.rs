@@ -1,86 +1,93 @@
-//! Packets between tasks of networks with IPv6.
+//! Tests of traffic between tasks in dual-stack networks.
 
 use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
-use super::world::{World, ask, at, hold, probe, refused, serve_at};
-use crate::netns::{inside, machine, sh};
+use super::harness::{
+    RouterCluster, assert_refused, fetch, fetch_expecting_failure, open_echo_stream, serve_at,
+    with_netns,
+};
+use crate::netns::{on_test_host, run_in_netns, sh};
 
 async fn serve(netns: &Path) {
     serve_at(netns, (Ipv6Addr::UNSPECIFIED, 80).into(), 0).await;
 }
 
 #[test]
-fn tasks_reach_each_other_and_services_by_ipv6_too() {
-    machine(|dir| async move {
-        let mut world = World::new(&dir, 2).await;
-        let a = world.task(1, "a", 2, &[1]).await;
-        // Some run already when their network gets it.
-        let prefix = world.give_ipv6().await;
-        let b = world.task(2, "b", 3, &[1]).await;
-        let stranger = world.task(2, "stranger", 4, &[2]).await;
-        for netns in [&a, &b, &stranger] {
+fn tasks_and_services_are_reachable_over_ipv6() {
+    on_test_host(|dir| async move {
+        let mut cluster = RouterCluster::new(&dir, 2).await;
+        let a = cluster.add_task(1, "a", 2, &[1]).await;
+        // One task is already running when IPv6 is enabled on its network.
+        let prefix = cluster.enable_ipv6().await;
+        let b = cluster.add_task(2, "b", 3, &[1]).await;
+        let other_network = cluster.add_task(2, "stranger", 4, &[2]).await;
+        for netns in [&a, &b, &other_network] {
             serve(netns).await;
         }
         let ip = |ip: [u8; 4]| prefix.embed(ip.into());
         let [first, second] = [ip([10, 1, 1, 2]), ip([10, 1, 2, 3])];
-        assert_eq!(ask(&a, second, 80).await.unwrap(), format!("{first} asked {second}\n"));
-        // Nobody there, another network, nothing outside.
-        refused(&a, ip([10, 1, 2, 99])).await;
-        for elsewhere in [ip([10, 2, 2, 4]), "2001:db8::1".parse().unwrap()] {
-            let error = probe(&a, elsewhere, 80).await.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::NetworkUnreachable, "{elsewhere}");
+        assert_eq!(fetch(&a, second, 80).await.unwrap(), format!("{first} asked {second}\n"));
+        // An unassigned address, another network and an external address must all fail.
+        assert_refused(&a, ip([10, 1, 2, 99])).await;
+        for unreachable_ip in [ip([10, 2, 2, 4]), "2001:db8::1".parse().unwrap()] {
+            let error = fetch_expecting_failure(&a, unreachable_ip, 80).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::NetworkUnreachable, "{unreachable_ip}");
         }
 
         let service = Ipv4Addr::new(10, 1, 200, 1);
-        world.services.insert(service, vec![[10, 1, 2, 3].into()]);
-        world.apply().await;
-        let seen = ask(&a, prefix.embed(service), 80).await.unwrap();
-        assert_eq!(seen, format!("{first} asked {second}\n"));
-        // Behind IPv4 it is the same service.
-        assert_eq!(ask(&a, service, 80).await.unwrap(), "::ffff:10.1.1.2 asked ::ffff:10.1.2.3\n");
+        cluster.services.insert(service, vec![[10, 1, 2, 3].into()]);
+        cluster.apply().await;
+        let response = fetch(&a, prefix.embed(service), 80).await.unwrap();
+        assert_eq!(response, format!("{first} asked {second}\n"));
+        // The IPv4 address reaches the same service.
+        assert_eq!(
+            fetch(&a, service, 80).await.unwrap(),
+            "::ffff:10.1.1.2 asked ::ffff:10.1.2.3\n"
+        );
 
-        // Whoever removes the rules stops it, and the next look brings it back.
+        // Flushing the rules blocks the traffic, and the next resync restores it.
         sh(&format!("nsenter --net={} nft flush ruleset", dir.join("r1").display()));
-        assert!(probe(&a, second, 80).await.is_err());
-        world.look().await;
-        ask(&a, second, 80).await.unwrap();
+        assert!(fetch_expecting_failure(&a, second, 80).await.is_err());
+        cluster.resync().await;
+        fetch(&a, second, 80).await.unwrap();
     });
 }
 
 #[test]
-fn a_task_cannot_have_the_ipv6_address_of_another() {
-    machine(|dir| async move {
-        let mut world = World::new(&dir, 1).await;
-        let prefix = world.give_ipv6().await;
-        let a = world.task(1, "a", 2, &[1]).await;
-        let b = world.task(1, "b", 3, &[2]).await;
+fn spoofed_ipv6_source_is_blocked() {
+    on_test_host(|dir| async move {
+        let mut cluster = RouterCluster::new(&dir, 1).await;
+        let prefix = cluster.enable_ipv6().await;
+        let a = cluster.add_task(1, "a", 2, &[1]).await;
+        let b = cluster.add_task(1, "b", 3, &[2]).await;
         serve(&b).await;
-        let (own, other) = (prefix.embed([10, 2, 1, 9].into()), prefix.embed([10, 2, 1, 3].into()));
+        let (spoofed, target) =
+            (prefix.embed([10, 2, 1, 9].into()), prefix.embed([10, 2, 1, 3].into()));
         let gateway = prefix.embed([169, 254, 1, 1].into());
         let forge = format!(
-            "ip addr add {own}/128 dev eth0 nodad && \
-             ip route add {other}/128 via {gateway} dev eth0 onlink src {own}"
+            "ip addr add {spoofed}/128 dev eth0 nodad && \
+             ip route add {target}/128 via {gateway} dev eth0 onlink src {spoofed}"
         );
-        inside(&a, move || sh(&forge)).await;
-        assert!(probe(&a, other, 80).await.is_err());
+        run_in_netns(&a, move || sh(&forge)).await;
+        assert!(fetch_expecting_failure(&a, target, 80).await.is_err());
     });
 }
 
 #[test]
-fn nobody_waits_for_a_lost_node_by_ipv6() {
-    machine(|dir| async move {
-        let mut world = World::new(&dir, 2).await;
-        let prefix = world.give_ipv6().await;
-        let a = world.task(1, "a", 2, &[1]).await;
-        let b = world.task(2, "b", 3, &[1]).await;
+fn ipv6_connection_to_lost_node_is_aborted() {
+    on_test_host(|dir| async move {
+        let mut cluster = RouterCluster::new(&dir, 2).await;
+        let prefix = cluster.enable_ipv6().await;
+        let a = cluster.add_task(1, "a", 2, &[1]).await;
+        let b = cluster.add_task(2, "b", 3, &[1]).await;
         serve(&b).await;
-        let mut open = hold(&a, prefix.embed([10, 1, 2, 3].into()), 80).await;
-        let mut wanted = world.wanted(0);
-        wanted.nodes.remove("n2");
-        at(&world.machines[0].netns, world.machines[0].router.want(wanted)).await.unwrap();
-        let error = open.read(&mut [0]).unwrap_err();
+        let mut stream = open_echo_stream(&a, prefix.embed([10, 1, 2, 3].into()), 80).await;
+        let mut desired = cluster.desired_state(0);
+        desired.nodes.remove("n2");
+        with_netns(&cluster.hosts[0].netns, cluster.hosts[0].router.apply(desired)).await.unwrap();
+        let error = stream.read(&mut [0]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
     });
 }

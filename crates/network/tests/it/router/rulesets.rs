@@ -1,4 +1,4 @@
-//! The names in our nftables rulesets, and the takeover of rulesets with other names.
+//! Tests of the names in the nftables rulesets, and of replacing rulesets that use older names.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -6,8 +6,8 @@ use std::path::Path;
 use cluster_network::{Bridge, BridgeConfig, Router};
 use serde_json::Value;
 
-use super::world::{World, at, hold, is_alive, serve};
-use crate::netns::{machine, sh};
+use super::harness::{RouterCluster, is_alive, open_echo_stream, serve, with_netns};
+use crate::netns::{on_test_host, sh};
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 1, 200, 1);
 const TASK: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 3);
@@ -34,36 +34,36 @@ fn assert_prefixed(netns: &Path) -> Vec<String> {
 /// A name without the prefix may be a keyword in the next release of nft.
 #[test]
 fn all_chains_sets_and_maps_have_the_prefix() {
-    machine(|dir| async move {
-        let mut world = World::direct(&dir, 2).await;
-        world.task(1, "a", 2, &[1]).await;
-        world.give_ipv6().await;
-        let host = &world.machines[0].netns;
-        at(host, Bridge::ensure(BridgeConfig::new(dir.join("netns")))).await.unwrap();
-        let of_host = [
+    on_test_host(|dir| async move {
+        let mut cluster = RouterCluster::direct(&dir, 2).await;
+        cluster.add_task(1, "a", 2, &[1]).await;
+        cluster.enable_ipv6().await;
+        let host = &cluster.hosts[0].netns;
+        with_netns(host, Bridge::ensure(BridgeConfig::new(dir.join("netns")))).await.unwrap();
+        let host_tables = [
             "inet cluster_router",
             "ip cluster_bridge",
             "ip cluster_guard",
             "ip cluster_router",
             "netdev cluster_router",
         ];
-        assert_eq!(assert_prefixed(host), of_host);
-        let of_router = ["ip cluster", "ip6 cluster", "netdev cluster", "netdev shortcuts"];
-        assert_eq!(assert_prefixed(&dir.join("r1")), of_router);
+        assert_eq!(assert_prefixed(host), host_tables);
+        let router_tables = ["ip cluster", "ip6 cluster", "netdev cluster", "netdev shortcuts"];
+        assert_eq!(assert_prefixed(&dir.join("r1")), router_tables);
     });
 }
 
-/// Release 0.3.0 has the same tables with other names in them.
+/// Release 0.3.0 uses the same tables, with different names for their chains, sets and maps.
 #[test]
-fn rules_with_other_names_are_replaced_without_breaking_connections() {
-    machine(|dir| async move {
-        let mut world = World::new(&dir, 2).await;
-        let client = world.task(1, "a", 2, &[1]).await;
-        let server = world.task(2, "b", 3, &[1]).await;
-        world.services.insert(SERVICE, vec![TASK]);
-        world.apply().await;
+fn legacy_rulesets_are_replaced_without_breaking_connections() {
+    on_test_host(|dir| async move {
+        let mut cluster = RouterCluster::new(&dir, 2).await;
+        let client = cluster.add_task(1, "a", 2, &[1]).await;
+        let server = cluster.add_task(2, "b", 3, &[1]).await;
+        cluster.services.insert(SERVICE, vec![TASK]);
+        cluster.apply().await;
         serve(&server, 80, 0).await;
-        let (host, router) = (world.machines[0].netns.clone(), dir.join("r1"));
+        let (host, router) = (cluster.hosts[0].netns.clone(), dir.join("r1"));
         for netns in [&host, &router] {
             let nft = format!("nsenter --net={} nft", netns.display());
             let renamed = sh(&format!("{nft} list ruleset")).replace("cl_", "old_");
@@ -71,12 +71,16 @@ fn rules_with_other_names_are_replaced_without_breaking_connections() {
             std::fs::write(&file, format!("flush ruleset\n{renamed}")).unwrap();
             sh(&format!("{nft} -f {}", file.display()));
         }
-        let mut streams = [hold(&client, TASK, 80).await, hold(&client, SERVICE, 80).await];
+        let mut streams = [
+            open_echo_stream(&client, TASK, 80).await,
+            open_echo_stream(&client, SERVICE, 80).await,
+        ];
 
-        world.machines[0].router = at(&host, Router::ensure(world.config(1))).await.unwrap();
-        world.apply().await;
+        cluster.hosts[0].router =
+            with_netns(&host, Router::ensure(cluster.config(1))).await.unwrap();
+        cluster.apply().await;
         assert!(streams.iter_mut().all(is_alive));
-        hold(&client, SERVICE, 80).await;
+        open_echo_stream(&client, SERVICE, 80).await;
         assert_prefixed(&host);
         assert_prefixed(&router);
     });

@@ -1,106 +1,115 @@
-//! When backups and checks are made.
+//! Tests of the scheduling of backups and repository checks.
 
 use cluster_model::cluster::Secret;
-use cluster_model::volume::backups::{Backup, Method, Work};
+use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord};
 use cluster_planner::data::backups::is_overdue;
 
 use super::*;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
-pub(super) fn made() -> Backup {
-    Backup { id: "00ff00ff".into(), at_ms: 0, bytes: 7, method: Method::InUse }
+pub(super) fn sample_backup() -> BackupRecord {
+    BackupRecord { id: "00ff00ff".into(), at_ms: 0, bytes: 7, method: BackupMethod::InUse }
 }
 
-/// A running database whose first backup has begun.
-pub(super) fn backed_up(protection: Protection) -> World {
-    let mut world = World::with_nodes(3);
+/// Creates a running database whose first backup has started.
+pub(super) fn world_with_backup(protection: ProtectionSpec) -> TestWorld {
+    let mut world = TestWorld::with_nodes(3);
     let (backup_to, key) = (Some("/backups".into()), Secret::new("key".into()));
     let settings =
         DataChange::Settings { backup_to, backup_credentials: None, second_copy: None, key };
     world.change(settings).expect("set");
-    world.protected_volume("data", Protection { backup_every_ms: HOUR_MS, ..protection });
-    world.create(DB.0, database(1, &["data"]));
-    world.protect(2);
+    world
+        .create_protected_volume("data", ProtectionSpec { backup_every_ms: HOUR_MS, ..protection });
+    world.create(DB.0, database_spec(1, &["data"]));
+    world.run_data_planner(2);
     world
 }
 
-fn work(world: &World) -> Option<Work> {
+fn current_work(world: &TestWorld) -> Option<BackupOperation> {
     world.part("data").backups.run.as_ref().map(|run| run.work)
 }
 
-fn after(world: &mut World, ms: u64) -> Option<Work> {
+fn work_after(world: &mut TestWorld, ms: u64) -> Option<BackupOperation> {
     world.advance(ms);
-    world.protect(1);
-    work(world)
+    world.run_data_planner(1);
+    current_work(world)
 }
 
 #[test]
-fn each_moment_has_one_backup_and_a_failed_one_is_tried_again() {
-    let mut world = backed_up(Protection::default());
-    assert_eq!(work(&world), Some(Work::Backup));
-    world.finish("data", None);
-    assert_eq!(after(&mut world, HOUR_MS / 2), None);
-    assert_eq!(after(&mut world, HOUR_MS / 4), Some(Work::Backup));
-    world.finish("data", Some("no way"));
-    assert_eq!(after(&mut world, 60_000), None);
-    assert_eq!(after(&mut world, 5 * 60_000), Some(Work::Backup));
-    let volume = world.state.volume("data").expect("there");
+fn one_backup_runs_per_period_and_failures_are_retried() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    assert_eq!(current_work(&world), Some(BackupOperation::Backup));
+    world.report_finished("data", None);
+    assert_eq!(work_after(&mut world, HOUR_MS / 2), None);
+    assert_eq!(work_after(&mut world, HOUR_MS / 4), Some(BackupOperation::Backup));
+    world.report_finished("data", Some("no way"));
+    assert_eq!(work_after(&mut world, 60_000), None);
+    assert_eq!(work_after(&mut world, 5 * 60_000), Some(BackupOperation::Backup));
+    let volume = world.state.volume("data").expect("exists");
     let is_overdue = |in_ms| is_overdue(volume, world.part("data"), world.now_ms + in_ms);
     assert!(!is_overdue(0) && is_overdue(2 * HOUR_MS));
 }
 
 #[test]
-fn a_check_follows_each_week_and_one_that_failed_is_repeated() {
-    let mut world = backed_up(Protection::default());
-    for (wait_h, error, checks) in [(7 * 24, Some("damaged"), 0), (24, None, 1)] {
-        world.finish("data", None);
-        assert_eq!(after(&mut world, wait_h * HOUR_MS), Some(Work::Backup));
-        world.finish("data", None);
-        assert_eq!(after(&mut world, 0), Some(Work::Check));
-        world.finish("data", error);
+fn check_runs_weekly_and_repeats_after_failure() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    for (wait_hours, error, checks) in [(7 * 24, Some("damaged"), 0), (24, None, 1)] {
+        world.report_finished("data", None);
+        assert_eq!(work_after(&mut world, wait_hours * HOUR_MS), Some(BackupOperation::Backup));
+        world.report_finished("data", None);
+        assert_eq!(work_after(&mut world, 0), Some(BackupOperation::Check));
+        world.report_finished("data", error);
         assert_eq!(world.part("data").backups.checks, checks);
-        assert_eq!(after(&mut world, HOUR_MS), Some(Work::Backup));
+        assert_eq!(work_after(&mut world, HOUR_MS), Some(BackupOperation::Backup));
     }
 }
 
 #[test]
 fn failed_backup_is_not_retried_early_while_the_check_fails() {
-    let mut world = backed_up(Protection::default());
-    world.finish("data", None);
-    assert_eq!(after(&mut world, 7 * 24 * HOUR_MS), Some(Work::Backup));
-    world.finish("data", None);
-    assert_eq!(after(&mut world, 0), Some(Work::Check));
-    world.finish("data", Some("damaged"));
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
+    assert_eq!(work_after(&mut world, 7 * 24 * HOUR_MS), Some(BackupOperation::Backup));
+    world.report_finished("data", None);
+    assert_eq!(work_after(&mut world, 0), Some(BackupOperation::Check));
+    world.report_finished("data", Some("damaged"));
     let until_next_period = HOUR_MS - world.now_ms % HOUR_MS;
-    assert_eq!(after(&mut world, until_next_period), Some(Work::Backup));
-    world.finish("data", Some("may refer to damaged data"));
-    assert_eq!(after(&mut world, HOUR_MS / 2), None);
-    assert_eq!(after(&mut world, HOUR_MS / 2), Some(Work::Backup));
+    assert_eq!(work_after(&mut world, until_next_period), Some(BackupOperation::Backup));
+    world.report_finished("data", Some("may refer to damaged data"));
+    assert_eq!(work_after(&mut world, HOUR_MS / 2), None);
+    assert_eq!(work_after(&mut world, HOUR_MS / 2), Some(BackupOperation::Backup));
 }
 
 #[test]
-fn a_task_that_is_stopped_for_its_backup_starts_again_however_that_ends() {
+fn task_stopped_for_backup_restarts_on_any_outcome() {
     for error in [None, Some("no way")] {
-        let mut world = backed_up(Protection { backup_stop: true, ..Protection::default() });
+        let mut world =
+            world_with_backup(ProtectionSpec { backup_stop: true, ..ProtectionSpec::default() });
         super::grouped_backups::open_repositories(&mut world);
-        assert_eq!(world.runs_on(), None);
-        world.finish("data", error);
-        world.protect(1);
-        assert_eq!(world.runs_on(), Some(world.part("data").home));
+        assert_eq!(world.db_node(), None);
+        world.report_finished("data", error);
+        world.run_data_planner(1);
+        assert_eq!(world.db_node(), Some(world.part("data").home));
     }
 }
 
 #[test]
-fn a_current_copy_spares_the_home_and_a_node_that_goes_down_ends_its_run() {
-    let mut world = backed_up(copied());
-    world.finish("data", None);
-    world.ship("data", CopyState::Current);
-    after(&mut world, HOUR_MS);
-    let node = world.part("data").backups.run.as_ref().expect("begun").node;
-    assert_eq!(node, world.second("data").node);
-    world.cut_off(node);
-    world.protect(5);
-    assert_eq!(work(&world), None);
-    assert!(world.part("data").backups.backed_up.as_ref().is_some_and(|it| it.error.is_some()));
+fn backup_runs_on_second_copy_and_fails_with_its_node() {
+    let mut world = world_with_backup(with_second_copy());
+    world.report_finished("data", None);
+    world.report_copy_state("data", CopyState::Current);
+    work_after(&mut world, HOUR_MS);
+    let node = world.part("data").backups.run.as_ref().expect("started").node;
+    assert_eq!(node, world.second_copy("data").node);
+    world.disconnect(node);
+    world.run_data_planner(5);
+    assert_eq!(current_work(&world), None);
+    assert!(
+        world
+            .part("data")
+            .backups
+            .backed_up
+            .as_ref()
+            .is_some_and(|outcome| outcome.error.is_some())
+    );
 }

@@ -1,43 +1,45 @@
 //! The volumes of one task move together.
 
-use cluster_model::volume::moving::Copied;
-use cluster_planner::data::group::Groups;
-use cluster_planner::transfers::{companions, outcomes_to_record};
+use cluster_model::volume::transfer::TransferReport;
+use cluster_planner::data::group::PartGroups;
+use cluster_planner::transfers::{companion_parts, outcomes_to_record};
 
 use super::*;
 
 const VOLUMES: [&str; 2] = ["data", "log"];
 
-/// A service with two volumes that has run and now has no task.
-fn stopped(replicas: u32) -> World {
-    let mut world = World::with_nodes(1);
+/// Creates a service with two volumes, runs it, and scales it to zero.
+fn world_with_stopped_service(replicas: u32) -> TestWorld {
+    let mut world = TestWorld::with_nodes(1);
     VOLUMES.iter().for_each(|name| world.create_volume(name));
-    world.create(DB.0, database(replicas, &VOLUMES));
-    world.settle_through_waits();
+    world.create(DB.0, database_spec(replicas, &VOLUMES));
+    world.settle_with_timers();
     world.scale(DB, 0);
-    world.settle_through_waits();
+    world.settle_with_timers();
     world
 }
 
-/// Both volumes are on their way to node 2, with the tickets 1 and 2.
-fn moving() -> World {
-    let mut world = stopped(1);
+/// Starts moving both volumes to node 2, with the tickets 1 and 2.
+fn world_with_moves() -> TestWorld {
+    let mut world = world_with_stopped_service(1);
     world.join(NodeId(2), 1024 * MIB);
     for (ticket, volume) in (1..).zip(VOLUMES) {
         let (volume, to, at_ms) = (volume.to_owned(), Some(NodeId(2)), world.now_ms);
-        world.apply(Command::MovePart { volume, part: FIRST, to, ticket, at_ms }).expect("begun");
+        world
+            .apply(Command::MovePart { volume, part: FIRST_PART, to, ticket, at_ms })
+            .expect("started");
     }
     world
 }
 
-/// The home reports the ends of these transfers. Returns the homes of the volumes afterwards.
-fn report(world: &mut World, ends: &[(u64, Option<&str>)]) -> [NodeId; 2] {
-    let end = |&(ticket, error): &(u64, Option<&str>)| Copied {
+/// Reports the results of transfers from the current home, and returns the volumes' homes afterwards.
+fn report_transfers(world: &mut TestWorld, results: &[(u64, Option<&str>)]) -> [NodeId; 2] {
+    let to_report = |&(ticket, error): &(u64, Option<&str>)| TransferReport {
         ticket,
         last: true,
         error: error.map(str::to_owned),
     };
-    let reported: Vec<Copied> = ends.iter().map(end).collect();
+    let reported: Vec<TransferReport> = results.iter().map(to_report).collect();
     let copied = outcomes_to_record(&world.state, &reported);
     let (node, at_ms) = (NodeId(1), world.now_ms);
     let command = Command::RecordVolumes { node, copied, discarded: Vec::new(), at_ms };
@@ -46,23 +48,25 @@ fn report(world: &mut World, ends: &[(u64, Option<&str>)]) -> [NodeId; 2] {
 }
 
 #[test]
-fn the_parts_of_a_slot_belong_together_without_a_task() {
-    let world = stopped(2);
-    let found = companions(&world.state, &Groups::of(&world.state), "data", FIRST);
-    assert_eq!(found, [(world.at("log"), world.part("log"))]);
+fn parts_of_a_slot_are_grouped_without_a_task() {
+    let world = world_with_stopped_service(2);
+    let found =
+        companion_parts(&world.state, &PartGroups::from_state(&world.state), "data", FIRST_PART);
+    assert_eq!(found, [(world.part_at("log"), world.part("log"))]);
 }
 
 #[test]
-fn a_part_arrives_only_with_the_other_parts_of_its_task() {
-    let mut world = moving();
-    assert_eq!(report(&mut world, &[(1, None)]), [NodeId(1); 2]);
-    assert_eq!(report(&mut world, &[(1, None), (2, None)]), [NodeId(2); 2]);
+fn move_completes_only_when_all_parts_have_arrived() {
+    let mut world = world_with_moves();
+    assert_eq!(report_transfers(&mut world, &[(1, None)]), [NodeId(1); 2]);
+    assert_eq!(report_transfers(&mut world, &[(1, None), (2, None)]), [NodeId(2); 2]);
 }
 
 #[test]
-fn a_part_that_fails_keeps_the_other_parts_of_its_task_at_home() {
-    let mut world = moving();
-    assert_eq!(report(&mut world, &[(1, None), (2, Some("disk full"))]), [NodeId(1); 2]);
-    let trouble = |volume| world.part(volume).trouble.clone().expect("it failed").message;
-    assert_eq!(VOLUMES.map(trouble), ["its task also needs log/1: disk full", "disk full"]);
+fn one_failed_transfer_keeps_all_parts_at_home() {
+    let mut world = world_with_moves();
+    assert_eq!(report_transfers(&mut world, &[(1, None), (2, Some("disk full"))]), [NodeId(1); 2]);
+    let error_message =
+        |volume| world.part(volume).trouble.clone().expect("the move failed").message;
+    assert_eq!(VOLUMES.map(error_message), ["its task also needs log/1: disk full", "disk full"]);
 }

@@ -1,29 +1,30 @@
-//! Commands, reports and faults in any order: no needed copy is thrown away, and users can end every state.
+//! Property test with commands, reports and faults in any order: no needed copy is deleted, and users can recover from
+//! every state.
 
-use cluster_model::volume::change::Earlier;
-use cluster_model::volume::copies::Cause;
-use cluster_model::volume::restoring::Snapshot;
-use cluster_model::{Availability, State};
+use cluster_model::volume::change::RestorePoint;
+use cluster_model::volume::copies::TakeoverCause;
+use cluster_model::volume::restore::PartSnapshot;
+use cluster_model::{NodeAvailability, State};
 use proptest::prelude::*;
 
-use super::interrupted::{dump, target};
-use super::restores::files;
+use super::interruptions::{backup_settings, dump_backup};
+use super::restores::file_backup;
 use super::*;
 
-const NODES: u64 = 4;
+const NODE_COUNT: u64 = 4;
 const VOLUMES: [&str; 2] = ["data", "log"];
 
 #[derive(Clone, Debug)]
-enum Op {
+enum VolumeOp {
     Wait(u64),
-    /// Of the part's home, or else of this node.
-    Cut(Option<u64>),
+    /// Disconnects the given node, or the part's home if `None`.
+    Disconnect(Option<u64>),
     Join(u64),
     Drain(u64),
     Remove(u64),
     Scale(u32),
-    Copies(bool),
-    Ship {
+    SetSecondCopy(bool),
+    ReportCopy {
         is_late: bool,
         home_failed: bool,
     },
@@ -41,180 +42,194 @@ enum Op {
     Reset,
 }
 
-fn op() -> impl Strategy<Value = Op> {
-    let (node, rarely) = (|| 1..=NODES, || prop::bool::weighted(0.2));
+fn any_op() -> impl Strategy<Value = VolumeOp> {
+    let (node, rarely) = (|| 1..=NODE_COUNT, || prop::bool::weighted(0.2));
     prop_oneof![
-        4 => prop_oneof![Just(4_000), Just(31_000), Just(11 * 60_000)].prop_map(Op::Wait),
-        3 => prop::option::of(node()).prop_map(Op::Cut),
-        3 => node().prop_map(Op::Join),
-        1 => node().prop_map(Op::Drain),
-        1 => node().prop_map(Op::Remove),
-        1 => (0..=1u32).prop_map(Op::Scale),
-        1 => any::<bool>().prop_map(Op::Copies),
-        4 => (rarely(), rarely()).prop_map(|(is_late, home_failed)| Op::Ship { is_late, home_failed }),
-        4 => (rarely(), rarely()).prop_map(|(is_late, fails)| Op::Ready { is_late, fails }),
-        3 => rarely().prop_map(|fails| Op::Finish { fails }),
-        2 => Just(Op::TakeOver),
-        1 => node().prop_map(Op::Move),
-        3 => (0..4u8).prop_map(Op::Restore),
-        1 => Just(Op::Cancel),
-        1 => Just(Op::Reset),
+        4 => prop_oneof![Just(4_000), Just(31_000), Just(11 * 60_000)].prop_map(VolumeOp::Wait),
+        3 => prop::option::of(node()).prop_map(VolumeOp::Disconnect),
+        3 => node().prop_map(VolumeOp::Join),
+        1 => node().prop_map(VolumeOp::Drain),
+        1 => node().prop_map(VolumeOp::Remove),
+        1 => (0..=1u32).prop_map(VolumeOp::Scale),
+        1 => any::<bool>().prop_map(VolumeOp::SetSecondCopy),
+        4 => (rarely(), rarely()).prop_map(|(is_late, home_failed)| VolumeOp::ReportCopy { is_late, home_failed }),
+        4 => (rarely(), rarely()).prop_map(|(is_late, fails)| VolumeOp::Ready { is_late, fails }),
+        3 => rarely().prop_map(|fails| VolumeOp::Finish { fails }),
+        2 => Just(VolumeOp::TakeOver),
+        1 => node().prop_map(VolumeOp::Move),
+        3 => (0..4u8).prop_map(VolumeOp::Restore),
+        1 => Just(VolumeOp::Cancel),
+        1 => Just(VolumeOp::Reset),
     ]
 }
 
-fn find<'a>(world: &'a World, volume: &str) -> Option<&'a Part> {
-    world.state.volume(volume)?.parts.get(&FIRST)
+fn find_part<'a>(world: &'a TestWorld, volume: &str) -> Option<&'a Part> {
+    world.state.volume(volume)?.parts.get(&FIRST_PART)
 }
 
-/// None where the operation does not apply. Refusals are as good as any other end.
-fn step(world: &mut World, volume: &str, op: &Op) -> Option<()> {
-    let (part, at_ms, name) = (find(world, volume)?.clone(), world.now_ms, volume.to_owned());
+/// Applies `op` to the volume. Returns `None` unless it submitted a command that was accepted; a rejection is a valid
+/// outcome.
+fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
+    let (part, at_ms, name) = (find_part(world, volume)?.clone(), world.now_ms, volume.to_owned());
     let ticket = world.log.len() as u64;
-    let said = |fails: bool| fails.then(|| "no way".to_owned());
-    let of_part = |change| Command::ChangeData {
-        change: DataChange::of_part(volume, FIRST, part.epoch, change),
+    let error_if = |fails: bool| fails.then(|| "no way".to_owned());
+    let to_command = |change| Command::ChangeData {
+        change: DataChange::for_part(volume, FIRST_PART, part.epoch, change),
         at_ms,
     };
     let command = match *op {
-        Op::Wait(ms) => {
+        VolumeOp::Wait(ms) => {
             world.advance(ms);
             return None;
         }
-        Op::Cut(node) => {
-            world.cut_off(node.map_or(part.home, NodeId));
+        VolumeOp::Disconnect(node) => {
+            world.disconnect(node.map_or(part.home, NodeId));
             world.advance(4_000);
             return None;
         }
-        Op::Join(node) => {
+        VolumeOp::Join(node) => {
             let id = world.state.node(NodeId(node))?.id;
             world.join(id, 1024 * MIB);
             return None;
         }
-        Op::Drain(node) => {
-            world.availability(NodeId(node), Availability::Drain);
+        VolumeOp::Drain(node) => {
+            world.availability(NodeId(node), NodeAvailability::Drain);
             return None;
         }
-        Op::Scale(replicas) => {
+        VolumeOp::Scale(replicas) => {
             world.scale(DB, replicas);
             return None;
         }
-        Op::Remove(node) => Command::RemoveNode { id: NodeId(node), force: true, at_ms },
-        Op::Copies(second_copy) => {
+        VolumeOp::Remove(node) => Command::RemoveNode { id: NodeId(node), force: true, at_ms },
+        VolumeOp::SetSecondCopy(second_copy) => {
             let mut spec = world.state.volume(volume)?.spec.clone();
             spec.protection.second_copy = second_copy;
             Command::UpdateVolume { name, spec }
         }
-        Op::Ship { is_late, home_failed } => {
-            let ticket = part.second.as_ref().filter(|_| !world.state.is_away(&part))?.ticket;
+        VolumeOp::ReportCopy { is_late, home_failed } => {
+            let ticket = part.second.as_ref().filter(|_| !world.state.is_home_down(&part))?.ticket;
             let state =
                 if is_late { CopyState::Late { as_of_ms: None } } else { CopyState::Current };
-            of_part(PartChange::Shipped { ticket, state, trouble: None, home_failed })
+            to_command(PartChange::Shipped { ticket, state, trouble: None, home_failed })
         }
-        Op::Ready { is_late, fails } => of_part(PartChange::Ready {
+        VolumeOp::Ready { is_late, fails } => to_command(PartChange::Ready {
             order: part.takeover()?.order,
             is_late,
-            error: said(fails),
+            error: error_if(fails),
         }),
-        Op::Finish { fails } => {
-            // As workers get their orders.
+        VolumeOp::Finish { fails } => {
+            // Finish only a restore that a worker would have been assigned.
             let restore = part
                 .restore
                 .iter()
-                .filter(|it| it.node.is_some() && it.is_dump() == part.is_held());
+                .filter(|job| job.node.is_some() && job.is_dump() == part.is_attached());
             let run = part.backups.run.iter().map(|run| run.ticket);
-            let ticket = restore.map(|it| it.ticket).chain(run).next()?;
-            of_part(PartChange::Finished {
+            let ticket = restore.map(|job| job.ticket).chain(run).next()?;
+            to_command(PartChange::Finished {
                 ticket,
-                error: said(fails),
-                backup: (!fails).then(backups::made),
+                error: error_if(fails),
+                backup: (!fails).then(backups::sample_backup),
             })
         }
-        Op::TakeOver => {
+        VolumeOp::TakeOver => {
             let parts =
-                VOLUMES.iter().filter(|it| find(world, it).is_some()).map(|it| world.at(it));
+                VOLUMES.iter().filter(|v| find_part(world, v).is_some()).map(|v| world.part_at(v));
             let change = DataChange::OrderTakeover {
                 parts: parts.collect(),
-                cause: Cause::Off,
+                cause: TakeoverCause::Off,
                 accepts_loss: true,
             };
             Command::ChangeData { change, at_ms }
         }
-        Op::Move(to) => {
-            Command::MovePart { volume: name, part: FIRST, to: Some(NodeId(to)), ticket, at_ms }
-        }
-        Op::Restore(kind) => {
-            let kept = vec![Snapshot {
+        VolumeOp::Move(to) => Command::MovePart {
+            volume: name,
+            part: FIRST_PART,
+            to: Some(NodeId(to)),
+            ticket,
+            at_ms,
+        },
+        VolumeOp::Restore(kind) => {
+            let kept = vec![PartSnapshot {
                 number: 1,
                 at_ms,
                 service: DB,
                 of_revision: 1,
                 before_revision: 2,
             }];
-            world.apply(of_part(PartChange::Snapshots { kept, for_room: false })).ok()?;
+            world.apply(to_command(PartChange::Snapshots { kept, for_room: false })).ok()?;
             let from = match kind {
-                0 => files(),
-                1 => dump(),
-                2 => Earlier::Snapshot(1),
-                _ => Earlier::Aside(part.asides.last()?.number),
+                0 => file_backup(),
+                1 => dump_backup(),
+                2 => RestorePoint::Snapshot(1),
+                _ => RestorePoint::Aside(part.asides.last()?.number),
             };
-            of_part(PartChange::Restore { from, node: None, home_is_off: true, ticket })
+            to_command(PartChange::Restore { from, node: None, home_is_off: true, ticket })
         }
-        Op::Cancel => {
-            let restores = vec![(world.at(volume), part.restore.as_ref()?.ticket)];
+        VolumeOp::Cancel => {
+            let restores = vec![(world.part_at(volume), part.restore.as_ref()?.ticket)];
             Command::ChangeData { change: DataChange::CancelRestores { restores }, at_ms }
         }
-        Op::Reset => Command::ResetPart { volume: name, part: FIRST, at_ms },
+        VolumeOp::Reset => Command::ResetPart { volume: name, part: FIRST_PART, at_ms },
     };
     world.apply(command).ok().map(drop)
 }
 
-fn check(before: &State, after: &World, volume: &str, op: &Op) {
-    let Some(part) = find(after, volume) else { return };
+fn check_invariants(before: &State, after: &TestWorld, volume: &str, op: &VolumeOp) {
+    let Some(part) = find_part(after, volume) else { return };
     assert!(
-        part.second.iter().all(|it| it.epoch > part.epoch && it.node != part.home),
+        part.second.iter().all(|copy| copy.epoch > part.epoch && copy.node != part.home),
         "{part:#?}"
     );
     let mut tasks = part.tasks.iter().filter_map(|id| after.state.task(*id));
     assert!(tasks.all(|task| task.node == Some(part.home)), "{part:#?}");
-    let is_of_copy = |node| node == part.home || part.second.iter().any(|it| it.node == node);
-    assert!(part.backups.run.iter().all(|run| is_of_copy(run.node)), "{part:#?}");
-    let Some(old) = before.volume(volume).and_then(|it| it.parts.get(&FIRST)) else { return };
+    let has_copy = |node| node == part.home || part.second.iter().any(|copy| copy.node == node);
+    assert!(part.backups.run.iter().all(|run| has_copy(run.node)), "{part:#?}");
+    let Some(old) = before.volume(volume).and_then(|volume| volume.parts.get(&FIRST_PART)) else {
+        return;
+    };
     assert!(old.epoch <= part.epoch, "{old:#?} {part:#?}");
     assert!(old.epoch == part.epoch || old.tasks.is_disjoint(&part.tasks), "{old:#?} {part:#?}");
     let keeps_asides =
-        old.asides.iter().all(|it| part.asides.iter().any(|new| new.number == it.number));
-    assert!(keeps_asides || matches!(op, Op::Remove(_) | Op::Reset), "{old:#?} {part:#?}");
+        old.asides.iter().all(|aside| part.asides.iter().any(|new| new.number == aside.number));
+    assert!(
+        keeps_asides || matches!(op, VolumeOp::Remove(_) | VolumeOp::Reset),
+        "{old:#?} {part:#?}"
+    );
 }
 
-fn run(ops: &[(bool, Op)], volumes: &[&str]) {
-    let mut world = World::with_nodes(NODES);
-    world.disks.is_unchecked = true;
-    world.change(target("/backups")).expect("set");
+fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
+    let mut world = TestWorld::with_nodes(NODE_COUNT);
+    world.disks.allows_lost_writes = true;
+    world.change(backup_settings("/backups")).expect("set");
     for volume in volumes {
-        world.protected_volume(volume, Protection { backup_every_ms: 600_000, ..copied() });
+        world.create_protected_volume(
+            volume,
+            ProtectionSpec { backup_every_ms: 600_000, ..with_second_copy() },
+        );
     }
-    world.create(DB.0, database(1, volumes));
-    world.protect(2);
-    volumes.iter().for_each(|volume| world.ship(volume, CopyState::Current));
+    world.create(DB.0, database_spec(1, volumes));
+    world.run_data_planner(2);
+    volumes.iter().for_each(|volume| world.report_copy_state(volume, CopyState::Current));
     for (is_first, op) in ops {
         let before = world.state.clone();
         step(&mut world, volumes[if *is_first { 0 } else { volumes.len() - 1 }], op);
-        world.protect(1);
-        volumes.iter().for_each(|volume| check(&before, &world, volume, op));
+        world.run_data_planner(1);
+        volumes.iter().for_each(|volume| check_invariants(&before, &world, volume, op));
     }
-    // Nodes that are down stay so. A restore on a new one brings the service back, whatever was under way.
-    let new = NodeId(NODES + 1);
-    world.join(new, 1024 * MIB);
+    // Nodes that are down stay down. A restore onto a new node must bring the service back, regardless of the
+    // operations in progress.
+    let new_node = NodeId(NODE_COUNT + 1);
+    world.join(new_node, 1024 * MIB);
     world.scale(DB, 1);
     for round in 0..12 {
         for volume in volumes {
-            step(&mut world, volume, &Op::Ship { is_late: false, home_failed: false });
-            step(&mut world, volume, &Op::Ready { is_late: false, fails: false });
-            step(&mut world, volume, &Op::Finish { fails: false });
-            if find(&world, volume)
-                .is_some_and(|part| (part.home != new || part.is_closed()) && round > 1)
+            step(&mut world, volume, &VolumeOp::ReportCopy { is_late: false, home_failed: false });
+            step(&mut world, volume, &VolumeOp::Ready { is_late: false, fails: false });
+            step(&mut world, volume, &VolumeOp::Finish { fails: false });
+            if find_part(&world, volume)
+                .is_some_and(|part| (part.home != new_node || part.is_closed()) && round > 1)
             {
-                let (from, node) = (files(), Some(new));
+                let (from, node) = (file_backup(), Some(new_node));
                 let restore = PartChange::Restore {
                     from,
                     node,
@@ -222,25 +237,25 @@ fn run(ops: &[(bool, Op)], volumes: &[&str]) {
                     ticket: 1_000_000 + round,
                 };
                 world.change_part(volume, restore).ok();
-                world.protect(1);
-                step(&mut world, volume, &Op::Finish { fails: false });
+                world.run_data_planner(1);
+                step(&mut world, volume, &VolumeOp::Finish { fails: false });
             }
         }
         world.advance(31_000);
-        world.protect(1);
+        world.run_data_planner(1);
     }
-    let parts: Vec<_> = volumes.iter().map(|volume| find(&world, volume)).collect();
-    assert!(world.runs_on().is_some(), "{parts:#?} {:#?}", world.holders(DB));
+    let parts: Vec<_> = volumes.iter().map(|volume| find_part(&world, volume)).collect();
+    assert!(world.db_node().is_some(), "{parts:#?} {:#?}", world.slot_tasks(DB));
     world.check_replay();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
-    fn whatever_happens_data_is_kept_and_the_service_can_come_back(
-        ops in prop::collection::vec((any::<bool>(), op()), 1..40),
+    fn data_survives_and_service_recovers_from_any_sequence(
+        ops in prop::collection::vec((any::<bool>(), any_op()), 1..40),
         volumes in 1..=VOLUMES.len(),
     ) {
-        run(&ops, &VOLUMES[..volumes]);
+        run_ops(&ops, &VOLUMES[..volumes]);
     }
 }

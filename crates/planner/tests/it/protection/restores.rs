@@ -1,151 +1,163 @@
-//! Earlier data comes back, and what it replaces stays.
+//! Tests of restores: earlier data is brought back, and the data that it replaces is set aside.
 
-use cluster_model::volume::change::Earlier;
-use cluster_model::volume::restoring::Snapshot;
-use cluster_planner::data::snapshots_to_go_back;
+use cluster_model::volume::change::RestorePoint;
+use cluster_model::volume::restore::PartSnapshot;
+use cluster_planner::data::select_rollback_snapshots;
 
-use super::backups::backed_up;
+use super::backups::world_with_backup;
 use super::*;
 
-pub(super) fn restore(
-    world: &mut World,
-    from: Earlier,
+pub(super) fn start_restore(
+    world: &mut TestWorld,
+    from: RestorePoint,
     home_is_off: bool,
-) -> Result<Reply, Refusal> {
-    world.disks.begin_anew();
+) -> Result<ApplyReply, ApplyError> {
+    world.disks.reset();
     world.change_part("data", PartChange::Restore { from, node: None, home_is_off, ticket: 5 })
 }
 
-pub(super) fn files() -> Earlier {
-    Earlier::Backup { id: "00ff00ff".into(), command: String::new() }
+pub(super) fn file_backup() -> RestorePoint {
+    RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() }
 }
 
 #[test]
-fn a_restore_stops_the_task_and_can_be_taken_back() {
-    let mut world = backed_up(Protection::default());
-    world.finish("data", None);
+fn restore_stops_the_task_and_can_be_undone() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
     let epoch = world.part("data").epoch;
-    restore(&mut world, files(), false).expect("begun");
-    world.protect(1);
-    assert_eq!(world.runs_on(), None);
-    world.finish("data", Some("no way"));
-    world.protect(1);
-    assert!(world.runs_on().is_some() && world.part("data").epoch == epoch, "nothing has changed");
+    start_restore(&mut world, file_backup(), false).expect("started");
+    world.run_data_planner(1);
+    assert_eq!(world.db_node(), None);
+    world.report_finished("data", Some("no way"));
+    world.run_data_planner(1);
+    assert!(world.db_node().is_some() && world.part("data").epoch == epoch, "nothing has changed");
 
-    restore(&mut world, files(), false).expect("begun");
-    world.protect(1);
-    world.disks.begin_anew();
-    world.finish("data", None);
-    world.protect(1);
+    start_restore(&mut world, file_backup(), false).expect("started");
+    world.run_data_planner(1);
+    world.disks.reset();
+    world.report_finished("data", None);
+    world.run_data_planner(1);
     let aside = world.part("data").asides[0].clone();
-    assert!(world.runs_on().is_some() && aside.epochs == [epoch]);
-    restore(&mut world, Earlier::Aside(aside.number), false).expect("begun");
-    world.protect(1);
-    world.finish("data", None);
+    assert!(world.db_node().is_some() && aside.epochs == [epoch]);
+    start_restore(&mut world, RestorePoint::Aside(aside.number), false).expect("started");
+    world.run_data_planner(1);
+    world.report_finished("data", None);
     assert_eq!(world.part("data").asides.len(), 2);
 }
 
 #[test]
-fn a_restore_does_not_wait_behind_a_move_that_failed() {
-    let mut world = backed_up(Protection::default());
-    world.finish("data", None);
+fn restore_is_not_blocked_by_failed_move() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
     let home = world.part("data").home;
     let to = world.state.nodes().map(|node| node.id).find(|node| *node != home);
-    world.disks.cut_off = true;
+    world.disks.transfers_fail = true;
     let (volume, at_ms) = ("data".to_owned(), world.now_ms);
-    world.apply(Command::MovePart { volume, part: FIRST, to, ticket: 9, at_ms }).expect("begun");
-    world.protect(1);
-    assert!(world.part("data").trouble.is_some() && world.runs_on().is_some());
-    restore(&mut world, files(), false).expect("begun");
-    world.protect(1);
-    assert_eq!(world.runs_on(), None);
+    world
+        .apply(Command::MovePart { volume, part: FIRST_PART, to, ticket: 9, at_ms })
+        .expect("started");
+    world.run_data_planner(1);
+    assert!(world.part("data").trouble.is_some() && world.db_node().is_some());
+    start_restore(&mut world, file_backup(), false).expect("started");
+    world.run_data_planner(1);
+    assert_eq!(world.db_node(), None);
 }
 
 #[test]
-fn a_restore_elsewhere_needs_the_word_that_the_home_is_off() {
-    let mut world = backed_up(Protection::default());
-    world.finish("data", None);
+fn restore_on_another_node_requires_home_is_off() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
     let home = world.part("data").home;
-    world.cut_off(home);
-    world.protect(5);
-    let refusal = restore(&mut world, files(), false).expect_err("it may run").to_string();
+    world.disconnect(home);
+    world.run_data_planner(5);
+    let refusal = start_restore(&mut world, file_backup(), false)
+        .expect_err("the home may still be running")
+        .to_string();
     assert!(refusal.contains("--home-is-off"), "{refusal}");
-    restore(&mut world, files(), true).expect("begun");
-    world.protect(1);
-    world.finish("data", None);
-    world.protect(1);
-    assert!(world.runs_on().is_some_and(|node| node != home));
+    start_restore(&mut world, file_backup(), true).expect("started");
+    world.run_data_planner(1);
+    world.report_finished("data", None);
+    world.run_data_planner(1);
+    assert!(world.db_node().is_some_and(|node| node != home));
     assert_eq!(world.part("data").asides[0].node, home);
 }
 
 #[test]
-fn on_new_machines_no_task_starts_before_its_data_is_back() {
-    let mut world = backed_up(Protection::default());
-    world.finish("data", None);
+fn recovery_starts_no_task_before_its_data_is_restored() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
     world.create_volume("cache");
-    let cache = world.create(2, ServiceSpec { name: "cache".into(), ..database(1, &["cache"]) });
-    world.protect(1);
-    world.change(DataChange::LoseMachines).expect("lost");
-    world.live.clear();
-    world.disks.begin_anew();
+    let cache =
+        world.create(2, ServiceSpec { name: "cache".into(), ..database_spec(1, &["cache"]) });
+    world.run_data_planner(1);
+    world.change(DataChange::LoseMachines).expect("accepted");
+    world.containers.clear();
+    world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
-    world.protect(2);
-    world.finish("data", Some("no way"));
-    world.protect(11);
-    assert_eq!(world.runs_on(), None);
-    world.finish("data", None);
-    world.protect(1);
-    assert_eq!(world.runs_on(), Some(NodeId(7)));
-    let waiting = world.holder(cache, 1).status.details.message.clone().expect("said");
-    assert!(waiting.contains("volume reset"), "it has no backup: {waiting}");
+    world.run_data_planner(2);
+    world.report_finished("data", Some("no way"));
+    world.run_data_planner(11);
+    assert_eq!(world.db_node(), None);
+    world.report_finished("data", None);
+    world.run_data_planner(1);
+    assert_eq!(world.db_node(), Some(NodeId(7)));
+    let message = world.slot_task(cache, 1).status.details.message.clone().expect("has a message");
+    assert!(message.contains("volume reset"), "the volume has no backup: {message}");
 }
 
 #[test]
-fn a_recovery_forgets_the_failure_of_an_earlier_restore() {
-    let mut world = backed_up(Protection::default());
-    world.finish("data", None);
-    restore(&mut world, files(), false).expect("begun");
-    world.protect(1);
-    world.finish("data", Some("no room"));
+fn recovery_clears_earlier_restore_failure() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
+    start_restore(&mut world, file_backup(), false).expect("started");
+    world.run_data_planner(1);
+    world.report_finished("data", Some("no room"));
     assert!(world.part("data").restored.is_some());
-    world.change(DataChange::LoseMachines).expect("lost");
+    world.change(DataChange::LoseMachines).expect("accepted");
     let part = world.part("data");
     assert!(part.restore.is_some() && part.restored.is_none(), "{part:?}");
 }
 
 #[test]
-fn a_dump_gets_an_empty_part_and_no_backup_is_made_of_that() {
+fn empty_part_awaiting_dump_is_not_backed_up() {
     let (backup_command, restore_command) = ("dump".to_owned(), "read".to_owned());
-    let mut world = backed_up(Protection { backup_command, restore_command, ..Default::default() });
-    world.finish("data", Some("no way"));
-    world.change(DataChange::LoseMachines).expect("lost");
-    world.live.clear();
-    world.disks.begin_anew();
+    let mut world =
+        world_with_backup(ProtectionSpec { backup_command, restore_command, ..Default::default() });
+    world.report_finished("data", Some("no way"));
+    world.change(DataChange::LoseMachines).expect("accepted");
+    world.containers.clear();
+    world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
-    world.protect(2);
-    assert_eq!(world.runs_on(), Some(NodeId(7)));
-    world.finish("data", Some("it is still starting"));
-    world.protect(60 * 60);
+    world.run_data_planner(2);
+    assert_eq!(world.db_node(), Some(NodeId(7)));
+    world.report_finished("data", Some("it is still starting"));
+    world.run_data_planner(60 * 60);
     let part = world.part("data");
-    assert!(part.backups.run.is_none() && part.restore.iter().any(|it| it.node.is_some()));
+    assert!(
+        part.backups.run.is_none() && part.restore.iter().any(|restore| restore.node.is_some())
+    );
 }
 
-/// Three slots, updated from revision 1 to 2, of which so many have their snapshot.
-fn updated(with_snapshot: u32) -> World {
-    let mut world = World::with_nodes(3);
-    world.protected_volume("data", Protection { snapshots: Some(3), ..Protection::default() });
-    world.create(DB.0, database(3, &["data"]));
+/// Creates three slots and updates them from revision 1 to 2. The first `snapshot_count` slots have a snapshot from
+/// before the update.
+fn world_after_update(snapshot_count: u32) -> TestWorld {
+    let mut world = TestWorld::with_nodes(3);
+    world.create_protected_volume(
+        "data",
+        ProtectionSpec { snapshots: Some(3), ..ProtectionSpec::default() },
+    );
+    world.create(DB.0, database_spec(3, &["data"]));
     world.settle();
     world.set_image(DB, "db:2");
-    world.settle_through_waits();
-    (1..=with_snapshot).for_each(|slot| snapshots(&mut world, slot, &[(1, 2)]));
+    world.settle_with_timers();
+    (1..=snapshot_count).for_each(|slot| report_snapshots(&mut world, slot, &[(1, 2)]));
     world
 }
 
-fn snapshots(world: &mut World, slot: u32, revisions: &[(u32, u32)]) {
+fn report_snapshots(world: &mut TestWorld, slot: u32, revisions: &[(u32, u32)]) {
     let part = PartName::Slot(slot);
-    let epoch = world.state.volume("data").expect("there").parts[&part].epoch;
-    let kept = (1..).zip(revisions).map(|(number, &(of_revision, before_revision))| Snapshot {
+    let epoch = world.state.volume("data").expect("exists").parts[&part].epoch;
+    let kept = (1..).zip(revisions).map(|(number, &(of_revision, before_revision))| PartSnapshot {
         number,
         at_ms: 1,
         service: DB,
@@ -153,52 +165,55 @@ fn snapshots(world: &mut World, slot: u32, revisions: &[(u32, u32)]) {
         before_revision,
     });
     let change = PartChange::Snapshots { kept: kept.collect(), for_room: false };
-    world.change(DataChange::of_part("data", part, epoch, change)).expect("reported");
+    world.change(DataChange::for_part("data", part, epoch, change)).expect("reported");
 }
 
-fn going_back(world: &World) -> Result<Vec<(PartAt, u64)>, String> {
-    let going = snapshots_to_go_back(&world.state, world.state.service(DB).expect("there"), 1)?;
-    Ok(going.into_iter().map(|(at, snapshot)| (at, snapshot.number)).collect())
+fn rollback_snapshots(world: &TestWorld) -> Result<Vec<(PartAt, u64)>, String> {
+    let selected =
+        select_rollback_snapshots(&world.state, world.state.service(DB).expect("exists"), 1)?;
+    Ok(selected.into_iter().map(|(at, snapshot)| (at, snapshot.number)).collect())
 }
 
 #[test]
-fn the_revision_that_was_left_never_gets_the_data_that_went_back() {
-    let mut world = updated(3);
+fn abandoned_revision_never_mounts_rolled_back_data() {
+    let mut world = world_after_update(3);
     let (parts, version) = (
-        going_back(&world).expect("all have one"),
-        world.state.service(DB).expect("there").version,
+        rollback_snapshots(&world).expect("all parts have a snapshot"),
+        world.state.service(DB).expect("exists").version,
     );
     let change = DataChange::RollBack { id: DB, version, to: 1, parts: parts.clone(), ticket: 10 };
-    world.change(change).expect("begun");
+    world.change(change).expect("started");
     world.settle();
     for (ticket, (at, _)) in (10..).zip(parts) {
         let change = PartChange::Finished { ticket, error: None, backup: None };
         world.change(DataChange::Part { at, change }).expect("reported");
     }
-    let left = |world: &World| {
-        world.tasks(DB).iter().filter(|it| it.revision == 2 && it.has_started()).count()
+    let started_abandoned = |world: &TestWorld| {
+        world.tasks(DB).iter().filter(|task| task.revision == 2 && task.has_started()).count()
     };
-    let before = left(&world);
-    world.settle_through_waits();
-    assert_eq!((world.serving(DB, 1), left(&world)), (3, before));
+    let before = started_abandoned(&world);
+    world.settle_with_timers();
+    assert_eq!((world.serving_count(DB, 1), started_abandoned(&world)), (3, before));
 }
 
 #[test]
-fn all_parts_go_back_or_none_and_also_after_the_software_has() {
-    let refusal = going_back(&updated(2)).expect_err("one has none");
+fn data_rollback_needs_all_snapshots_even_after_service_rollback() {
+    let refusal = rollback_snapshots(&world_after_update(2)).expect_err("one part has no snapshot");
     assert!(refusal.contains("data/3 has no snapshot"), "{refusal}");
 
-    let mut world = updated(0);
+    let mut world = world_after_update(0);
     world.roll_back(DB).expect("rolled back");
-    world.settle_through_waits();
-    snapshots(&mut world, 1, &[(1, 2), (2, 1)]);
-    snapshots(&mut world, 2, &[(1, 9), (9, 1)]);
-    let refusal = going_back(&world).expect_err("its snapshot is of an earlier update");
+    world.settle_with_timers();
+    report_snapshots(&mut world, 1, &[(1, 2), (2, 1)]);
+    report_snapshots(&mut world, 2, &[(1, 9), (9, 1)]);
+    let refusal = rollback_snapshots(&world).expect_err("the snapshot is from another update");
     assert!(refusal.contains("data/2 has no snapshot"), "{refusal}");
-    (2..=3).for_each(|slot| snapshots(&mut world, slot, &[(1, 2), (2, 1)]));
-    let parts = going_back(&world).expect("all have one");
-    assert_eq!((parts.len(), &parts[0]), (3, &(world.at("data"), 1)));
-    let version = world.state.service(DB).expect("there").version;
-    world.change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 1 }).expect("begun");
+    (2..=3).for_each(|slot| report_snapshots(&mut world, slot, &[(1, 2), (2, 1)]));
+    let parts = rollback_snapshots(&world).expect("all parts have a snapshot");
+    assert_eq!((parts.len(), &parts[0]), (3, &(world.part_at("data"), 1)));
+    let version = world.state.service(DB).expect("exists").version;
+    world
+        .change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 1 })
+        .expect("started");
     assert!(world.part("data").restore.is_some());
 }

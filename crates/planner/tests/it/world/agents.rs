@@ -1,28 +1,36 @@
-//! What the workers of the miniature do and say.
+//! Simulated worker agents, which advance tasks and report their status.
 
-use cluster_model::{Command, Desired, NodeId, NodeState, Observed, StatusReport, Task, TaskId};
+use cluster_model::{
+    Command, DesiredState, NodeId, NodeState, ObservedState, StatusReport, Task, TaskId,
+};
 
-use super::{BAD, CRASH, LONG, UNREADY, World};
+use super::{BAD_IMAGE, CRASH_IMAGE, LONG_JOB_IMAGE, TestWorld, UNREADY_IMAGE};
 
-impl World {
-    /// What the agent of a node would report next of one task.
-    fn next_report(&self, task: &Task) -> Option<Observed> {
-        let job = self.state.service(task.service)?.spec.mode.is_job();
+impl TestWorld {
+    /// Returns the next state that the agent would report for `task`, if any.
+    fn next_report(&self, task: &Task) -> Option<ObservedState> {
+        let is_job = self.state.service(task.service)?.spec.mode.is_job();
         let image = self.state.service(task.service)?.task_spec(task.revision)?;
-        let image = if self.healed { "good" } else { image.container.image.as_str() };
+        let image = if self.images_fixed { "good" } else { image.container.image.as_str() };
         let state = task.status.state;
-        if task.desired > Desired::Running {
-            let over = state.is_terminal() && state != Observed::Lost;
-            return (!over).then_some(Observed::Shutdown);
+        if task.desired > DesiredState::Running {
+            let has_exited = state.is_terminal() && state != ObservedState::Lost;
+            return (!has_exited).then_some(ObservedState::Shutdown);
         }
         match state {
-            Observed::Assigned if image == BAD => Some(Observed::Rejected),
-            Observed::Assigned => Some(Observed::Preparing),
-            Observed::Preparing => Some(Observed::Ready),
-            Observed::Ready if task.desired == Desired::Running => Some(Observed::Running),
-            Observed::Running if image == CRASH => Some(Observed::Failed),
-            Observed::Running if image != UNREADY && !task.status.ready => Some(Observed::Running),
-            Observed::Running if job && image != LONG => Some(Observed::Complete),
+            ObservedState::Assigned if image == BAD_IMAGE => Some(ObservedState::Rejected),
+            ObservedState::Assigned => Some(ObservedState::Preparing),
+            ObservedState::Preparing => Some(ObservedState::Ready),
+            ObservedState::Ready if task.desired == DesiredState::Running => {
+                Some(ObservedState::Running)
+            }
+            ObservedState::Running if image == CRASH_IMAGE => Some(ObservedState::Failed),
+            ObservedState::Running if image != UNREADY_IMAGE && !task.status.ready => {
+                Some(ObservedState::Running)
+            }
+            ObservedState::Running if is_job && image != LONG_JOB_IMAGE => {
+                Some(ObservedState::Complete)
+            }
             _ => None,
         }
     }
@@ -32,31 +40,33 @@ impl World {
         spec.is_some_and(|spec| spec.container.image == image)
     }
 
-    /// One step of the agent of a node. Returns whether it had anything to say.
-    pub fn agent(&mut self, id: NodeId) -> bool {
-        if self.cut.contains(&id) {
+    /// Runs one step of a node's agent. Returns whether the agent reported anything.
+    pub fn step_agent(&mut self, id: NodeId) -> bool {
+        if self.disconnected.contains(&id) {
             return false;
         }
         let Some(node) = self.state.node(id) else { return false };
         if node.state != NodeState::Ready {
             let memory = node.description.capacity.memory_bytes;
-            self.hello(id, memory);
+            self.report_ready(id, memory);
             return true;
         }
-        // What it is no longer told of it stops.
+        // The agent stops containers whose tasks no longer exist.
         let state = &self.state;
-        self.live.retain(|task, node| *node != id || state.task(*task).is_some());
+        self.containers.retain(|task, node| *node != id || state.task(*task).is_some());
         self.disks.write(state, id);
-        if let Some(done) = self.disks.work(state, id, &self.cut, self.now_ms) {
-            self.apply(done).expect("recorded");
+        if let Some(command) =
+            self.disks.run_volume_jobs(state, id, &self.disconnected, self.now_ms)
+        {
+            self.apply(command).expect("recorded");
             return true;
         }
         let reports: Vec<_> = self
             .state
             .tasks_of_node(id)
             .filter_map(|task| {
-                let mut report = report(task.id, self.next_report(task)?, self.now_ms);
-                report.ready &= self.healed || !self.runs_image(task, UNREADY);
+                let mut report = status_report(task.id, self.next_report(task)?, self.now_ms);
+                report.ready &= self.images_fixed || !self.runs_image(task, UNREADY_IMAGE);
                 report.readiness = task.status.readiness + 1;
                 Some((id, report))
             })
@@ -68,24 +78,24 @@ impl World {
         true
     }
 
-    pub fn agents(&mut self) -> bool {
+    pub fn step_agents(&mut self) -> bool {
         let nodes: Vec<NodeId> = self.state.nodes().map(|node| node.id).collect();
-        let mut spoke = false;
+        let mut has_reported = false;
         for id in nodes {
-            spoke |= self.agent(id);
+            has_reported |= self.step_agent(id);
         }
-        spoke
+        has_reported
     }
 
-    /// The container of a task ends by itself.
-    pub fn ends(&mut self, id: TaskId, state: Observed) {
+    /// Reports that the task's container has exited with `state`.
+    pub fn exit_task(&mut self, id: TaskId, state: ObservedState) {
         let Some(node) = self.state.task(id).and_then(|task| task.node) else { return };
-        let reports = vec![(node, report(id, state, self.now_ms))];
+        let reports = vec![(node, status_report(id, state, self.now_ms))];
         self.apply(Command::RecordStatus { reports }).expect("recorded");
     }
 }
 
-fn report(task: TaskId, state: Observed, at_ms: u64) -> StatusReport {
-    let exit_code = (state == Observed::Failed).then_some(1);
+fn status_report(task: TaskId, state: ObservedState, at_ms: u64) -> StatusReport {
+    let exit_code = (state == ObservedState::Failed).then_some(1);
     StatusReport { exit_code, ..StatusReport::new(task, state, at_ms) }
 }

@@ -1,61 +1,62 @@
-//! What holds in the miniature whatever happens.
+//! Safety invariants of the simulated cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::spec::Disconnect;
+use cluster_model::spec::DisconnectPolicy;
 use cluster_model::testing::round_trip;
-use cluster_model::{Command, Desired, Observed, ServiceId, State, Task, TaskId};
+use cluster_model::{Command, DesiredState, ObservedState, ServiceId, State, Task, TaskId};
 
-use super::World;
+use super::TestWorld;
 
-impl World {
-    /// The log alone gives this state, and the state survives a snapshot with its indexes.
+impl TestWorld {
+    /// Asserts that replaying the log reproduces the state, and that the state and its indexes survive a snapshot round
+    /// trip.
     pub fn check_replay(&self) {
         let mut replayed = State::default();
         for (index, command) in (1u64..).zip(&self.log) {
-            // Refused then, refused now.
+            // Commands that were rejected originally are rejected again.
             let _ = cluster_model::apply(&mut replayed, index, command);
         }
         assert_eq!(replayed, self.state, "the same log gives another state");
-        let read = round_trip(&self.state);
-        assert_eq!(read, self.state, "indexes drifted from the tables");
+        let restored = round_trip(&self.state);
+        assert_eq!(restored, self.state, "indexes drifted from the tables");
     }
 
-    pub(super) fn observe(&mut self, command: &Command) {
-        // An operator's word that nothing runs there.
+    pub(super) fn track_containers(&mut self, command: &Command) {
+        // By removing a node, the operator confirms that nothing runs on it.
         if let Command::RemoveNode { id, .. } = command
             && self.state.node(*id).is_none()
         {
-            self.live.retain(|_, node| node != id);
+            self.containers.retain(|_, node| node != id);
         }
         let Command::RecordStatus { reports } = command else { return };
         for (node, report) in reports {
             if report.state.is_terminal() {
-                self.live.remove(&report.task);
-            } else if report.state == Observed::Running
+                self.containers.remove(&report.task);
+            } else if report.state == ObservedState::Running
                 && self.state.task(report.task).is_some_and(|t| !t.status.state.is_terminal())
             {
-                self.live.insert(report.task, *node);
+                self.containers.insert(report.task, *node);
             }
         }
     }
 
-    /// Unless losses are replaced at once, no slot has two live tasks, wherever they run.
-    pub(super) fn check_live(&self) {
+    /// Asserts that no slot has two running containers on any nodes, unless the disconnect policy is `Replace`.
+    pub(super) fn check_one_container_per_slot(&self) {
         let mut slots: BTreeMap<(ServiceId, u32), TaskId> = BTreeMap::new();
-        for id in self.live.keys() {
+        for id in self.containers.keys() {
             let Some(task) = self.state.task(*id) else { continue };
             let Some(service) = self.state.service(task.service) else { continue };
-            if service.spec.disconnect == Disconnect::Replace {
+            if service.spec.disconnect == DisconnectPolicy::Replace {
                 continue;
             }
             let other = slots.insert((task.service, task.slot), *id);
-            assert_eq!(other, None, "two live: {:#?}", self.tasks(task.service));
+            assert_eq!(other, None, "two containers in one slot: {:#?}", self.tasks(task.service));
         }
     }
 }
 
-/// What may never happen, whatever is applied.
+/// Checks the invariants that must hold after every command.
 pub(super) fn check_step(before: &State, after: &State) {
     let mut slots = BTreeSet::new();
     for change in after.changes(before).tasks {
@@ -70,19 +71,25 @@ pub(super) fn check_step(before: &State, after: &State) {
     }
     for (service, slot) in slots {
         let tasks: Vec<&Task> = after.tasks_of_slot(service, slot).collect();
-        let fill: Vec<&&Task> = tasks.iter().filter(|task| task.fills_slot()).collect();
-        let pair = matches!(fill[..], [one, other] if one.is_beside(other));
-        assert!(fill.len() <= 1 || pair, "filled twice: {tasks:#?}");
-        for one in tasks.iter().filter(|t| t.desired == Desired::Running && t.fills_slot()) {
-            let barred = |other: &&&Task| other.id != one.id && !one.is_beside(other);
-            let other = tasks.iter().filter(barred).find(|task| task.holds_resources());
+        let slot_tasks: Vec<&&Task> = tasks.iter().filter(|task| task.fills_slot()).collect();
+        let is_surge_pair = matches!(slot_tasks[..], [one, other] if one.may_overlap(other));
+        assert!(slot_tasks.len() <= 1 || is_surge_pair, "filled twice: {tasks:#?}");
+        for one in tasks.iter().filter(|t| t.desired == DesiredState::Running && t.fills_slot()) {
+            let conflicts = |other: &&&Task| other.id != one.id && !one.may_overlap(other);
+            let other = tasks.iter().filter(conflicts).find(|task| task.holds_resources());
             assert!(other.is_none(), "may run twice: {tasks:#?}");
         }
     }
-    crate::holdings::check(before, after);
+    crate::node_resources::check(before, after);
     for node in after.nodes() {
-        let (held, room) = (after.usage(node.id).reserved, node.description.capacity);
-        assert!(held.memory_bytes <= room.memory_bytes, "memory of {node:?} overbooked: {held:?}");
-        assert!(held.cpu_nanos <= room.cpu_nanos, "CPU of {node:?} overbooked: {held:?}");
+        let (reserved, capacity) = (after.usage(node.id).reserved, node.description.capacity);
+        assert!(
+            reserved.memory_bytes <= capacity.memory_bytes,
+            "memory of {node:?} overbooked: {reserved:?}"
+        );
+        assert!(
+            reserved.cpu_nanos <= capacity.cpu_nanos,
+            "CPU of {node:?} overbooked: {reserved:?}"
+        );
     }
 }

@@ -1,30 +1,30 @@
-//! Certificates of routes: uploaded ones, and each step of the leader.
+//! Samples of route certificates: uploads, and each issuance step that the leader records.
 
 use std::sync::Arc;
 
 use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
 use cluster_model::ingress::certificates::{
-    Account, Certificate, CertificateChange, Challenge, DnsProblem, FailedOrder, HostStep,
-    InternalCa, IssuanceStep, Order, RevocationOutcome, Source,
+    AcmeAccount, AcmeChallenge, AcmeOrder, CertificateChange, CertificateSource, DnsProblem,
+    FailedOrder, InternalCa, IssuanceStep, IssuanceUpdate, RevocationOutcome, TlsCertificate,
 };
-use cluster_model::{Reply, State};
+use cluster_model::{ApplyReply, State};
 
 use super::AT_MS;
 
 const FIRST_INDEX: u64 = 800;
-/// These three are as the samples of routes have them.
+/// The directory and the two hosts must match the samples in `routes`.
 const DIRECTORY: &str = "https://ca.example.com/directory";
-const PUBLIC: &str = "app.example.com";
-const PRIVATE: &str = "staff.example.com";
+const PUBLIC_HOST: &str = "app.example.com";
+const PRIVATE_HOST: &str = "staff.example.com";
 const ACCOUNT: &str = "https://ca.example.com/account/1";
 
 fn key() -> Secret {
     Secret::new("key".into())
 }
 
-fn certificate(source: Source) -> Certificate {
-    Certificate {
+fn certificate(source: CertificateSource) -> TlsCertificate {
+    TlsCertificate {
         chain_pem: "chain".into(),
         key_pem: key(),
         source,
@@ -35,17 +35,17 @@ fn certificate(source: Source) -> Certificate {
     }
 }
 
-fn challenge(token: &str) -> Challenge {
-    Challenge { token: token.into(), answer: "answer".into() }
+fn challenge(token: &str) -> AcmeChallenge {
+    AcmeChallenge { token: token.into(), answer: "answer".into() }
 }
 
-fn issued(source: Source) -> IssuanceStep {
+fn issued(source: CertificateSource) -> IssuanceStep {
     IssuanceStep::Issued { certificate: Arc::new(certificate(source)), at_ms: AT_MS }
 }
 
-/// A certificate, and a renewal that has failed once and is under way again.
-fn public_steps() -> Vec<(&'static str, IssuanceStep)> {
-    let order = IssuanceStep::Ordered(Order {
+/// Returns the steps of an issuance, followed by a renewal that has failed once and is being retried.
+fn acme_steps() -> Vec<(&'static str, IssuanceStep)> {
+    let order = IssuanceStep::Ordered(AcmeOrder {
         url: "https://ca.example.com/order/1".into(),
         account_url: ACCOUNT.into(),
         profile: "shortlived".into(),
@@ -57,7 +57,7 @@ fn public_steps() -> Vec<(&'static str, IssuanceStep)> {
         FailedOrder { problem, count: 2, at_ms, retry_at_ms: at_ms + 1, settings: u64::MAX };
     vec![
         ("issuance-ordered", order.clone()),
-        ("issuance-issued", issued(Source::Acme { directory: DIRECTORY.into() })),
+        ("issuance-issued", issued(CertificateSource::Acme { directory: DIRECTORY.into() })),
         ("issuance-abandon", IssuanceStep::Abandon),
         ("issuance-window", IssuanceStep::Window { start_ms: at_ms + 6000, end_ms: at_ms + 7000 }),
         ("issuance-ordered-again", order),
@@ -67,19 +67,20 @@ fn public_steps() -> Vec<(&'static str, IssuanceStep)> {
     ]
 }
 
-/// In an order in which each is accepted, from `FIRST_INDEX` on.
+/// Returns the commands in an order in which each is accepted, if applied from `FIRST_INDEX` on.
 pub fn commands() -> Vec<(&'static str, Command)> {
     let advance = |host: &str, version, step| {
-        CertificateChange::Advance(vec![HostStep { host: host.into(), version, step }])
+        CertificateChange::Advance(vec![IssuanceUpdate { host: host.into(), version, step }])
     };
-    let account = Some(Account {
+    let account = Some(AcmeAccount {
         directory: DIRECTORY.into(),
         url: ACCOUNT.into(),
         key: key(),
         email: "ops@example.com".into(),
         binding_key_id: Some("kid".into()),
     });
-    let (host, certificate) = ("*.example.org".into(), Some(certificate(Source::Uploaded)));
+    let (host, certificate) =
+        ("*.example.org".into(), Some(certificate(CertificateSource::Uploaded)));
     let ca = InternalCa { certificate_pem: "root".into(), key_pem: key() };
     let directory = DIRECTORY.into();
     let mut all = vec![
@@ -87,25 +88,30 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("certificate-ca", CertificateChange::CreateCa(ca)),
         ("certificate-self-check", CertificateChange::CreateSelfCheck(challenge("own"))),
         ("certificate-account", CertificateChange::SetAccount { directory, before: None, account }),
-        ("issuance-internal", advance(PRIVATE, 0, issued(Source::Internal))),
-        ("certificate-retry", CertificateChange::Retry { host: PRIVATE.into(), new_key: true }),
+        ("issuance-internal", advance(PRIVATE_HOST, 0, issued(CertificateSource::Internal))),
+        (
+            "certificate-retry",
+            CertificateChange::Retry { host: PRIVATE_HOST.into(), new_key: true },
+        ),
         ("issuance-forget", advance("gone.example.com", 0, IssuanceStep::Forget)),
     ];
     let mut version = 0;
-    for (name, step) in public_steps() {
+    for (name, step) in acme_steps() {
         let index = FIRST_INDEX + all.len() as u64;
-        all.push((name, advance(PUBLIC, std::mem::replace(&mut version, index), step)));
+        all.push((name, advance(PUBLIC_HOST, std::mem::replace(&mut version, index), step)));
     }
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
 
-/// Replacements of the internal CA and of certificates. They are not part of [`state`], whose format is older.
+/// Returns commands that replace the internal CA and certificates. They are not part of [`state`], whose format is
+/// older.
 pub fn rotation_commands() -> Vec<(&'static str, Command)> {
     let next = InternalCa { certificate_pem: "next root".into(), key_pem: key() };
     let certificate_pem = next.certificate_pem.clone();
-    let certificate = Arc::new(Certificate { ca_generation: 1, ..certificate(Source::Internal) });
+    let certificate =
+        Arc::new(TlsCertificate { ca_generation: 1, ..certificate(CertificateSource::Internal) });
     let step = IssuanceStep::Issued { certificate, at_ms: AT_MS };
-    let issued = HostStep { host: PRIVATE.into(), version: 0, step };
+    let issued = IssuanceUpdate { host: PRIVATE_HOST.into(), version: 0, step };
     let record = |outcome| CertificateChange::RecordRevocation { id: 7, outcome };
     let all = [
         ("route-ca-begin-rotation", CertificateChange::BeginCaRotation(next)),
@@ -113,23 +119,29 @@ pub fn rotation_commands() -> Vec<(&'static str, Command)> {
         ("issuance-after-rotation", CertificateChange::Advance(vec![issued])),
         (
             "certificate-retire-upload",
-            CertificateChange::RetireUpload { host: PUBLIC.into(), date_ms: AT_MS },
+            CertificateChange::RetireUpload { host: PUBLIC_HOST.into(), date_ms: AT_MS },
         ),
-        ("certificate-replace-key", CertificateChange::ReplaceKey { host: PUBLIC.into() }),
+        ("certificate-replace-key", CertificateChange::ReplaceKey { host: PUBLIC_HOST.into() }),
         ("revocation-done", record(RevocationOutcome::Revoked)),
         ("revocation-expired", record(RevocationOutcome::Expired)),
         ("revocation-postponed", record(RevocationOutcome::Postponed("why".into()))),
-        ("certificate-withdraw-upload", CertificateChange::WithdrawUpload { host: PUBLIC.into() }),
+        (
+            "certificate-withdraw-upload",
+            CertificateChange::WithdrawUpload { host: PUBLIC_HOST.into() },
+        ),
     ];
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
 
-/// The state with routes, and a row in each table of certificates.
+/// Extends the state of the route samples with a row in each certificate table.
 pub fn state() -> State {
     let mut state = super::routes::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(commands()) {
         let reply = cluster_model::apply(&mut state, index, &command).reply;
-        assert!(matches!(reply, Ok(Reply::Done | Reply::Counted { refused: 0, .. })), "{name}");
+        assert!(
+            matches!(reply, Ok(ApplyReply::Done | ApplyReply::Counted { refused: 0, .. })),
+            "{name}"
+        );
     }
     assert_eq!(state.certificates().challenges().count(), 2);
     state

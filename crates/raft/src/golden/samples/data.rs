@@ -1,30 +1,30 @@
-//! Second copies, snapshots, backups and restores.
+//! Samples of second copies, volume snapshots, backups and restores.
 
 use std::sync::Arc;
 
 use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
-use cluster_model::volume::backups::{Backup, Method, Run, Work};
-use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
-use cluster_model::volume::copies::{Cause, CopyState};
-use cluster_model::volume::moving::{Copied, Source};
-use cluster_model::volume::protection::Protection;
-use cluster_model::volume::restoring::Snapshot;
+use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord, BackupRun};
+use cluster_model::volume::change::{DataChange, PartAt, PartChange, RestorePoint};
+use cluster_model::volume::copies::{CopyState, TakeoverCause};
+use cluster_model::volume::protection::ProtectionSpec;
+use cluster_model::volume::restore::PartSnapshot;
+use cluster_model::volume::transfer::{ImportLocation, TransferReport};
 use cluster_model::volume::{PartName, VolumeSpec};
-use cluster_model::{Change, NodeDescription, NodeId, State};
+use cluster_model::{NodeDescription, NodeId, PlanStep, State};
 
 use super::{AT_MS, SERVICE, TASK};
 
 const FIRST_INDEX: u64 = 900;
 const HOME: NodeId = NodeId(901);
 const OTHER: NodeId = NodeId(902);
-const FIRST: PartName = PartName::Slot(1);
-/// The index at which the takeover is ordered.
+const FIRST_PART: PartName = PartName::Slot(1);
+/// The log index of the command that orders the takeover.
 const ORDER: u64 = 917;
 
 fn spec() -> Box<VolumeSpec> {
-    let protection = Protection {
+    let protection = ProtectionSpec {
         second_copy: true,
         max_loss_ms: 9_000,
         snapshots: Some(2),
@@ -42,15 +42,15 @@ fn data(change: DataChange) -> Command {
 }
 
 fn at(epoch: u64) -> PartAt {
-    PartAt { volume: "kept".into(), part: FIRST, epoch }
+    PartAt { volume: "kept".into(), part: FIRST_PART, epoch }
 }
 
 fn part(epoch: u64, change: PartChange) -> Command {
     data(DataChange::Part { at: at(epoch), change })
 }
 
-fn run(work: Work) -> Run {
-    Run {
+fn run(work: BackupOperation) -> BackupRun {
+    BackupRun {
         ticket: 3,
         work,
         node: HOME,
@@ -63,12 +63,12 @@ fn run(work: Work) -> Run {
 }
 
 fn copied(last: bool) -> Command {
-    let copied = vec![Copied { ticket: 1, last, error: None }];
+    let copied = vec![TransferReport { ticket: 1, last, error: None }];
     Command::RecordVolumes { node: HOME, copied, discarded: Vec::new(), at_ms: AT_MS }
 }
 
-/// In an order in which each is accepted.
-fn story() -> Vec<(&'static str, Command)> {
+/// Returns commands in an order in which each is accepted. Commands with an empty name only set up the state.
+fn command_sequence() -> Vec<(&'static str, Command)> {
     let mut description = NodeDescription { healthy: true, ..NodeDescription::default() };
     description.worker.version = ClusterVersion::V0_3;
     let register = |id, name: &str| Command::RegisterNode { id, name: name.into(), at_ms: AT_MS };
@@ -76,15 +76,21 @@ fn story() -> Vec<(&'static str, Command)> {
         |id| Command::NodeReady { id, description: Box::new(description.clone()), at_ms: AT_MS };
     let (backup_to, key) = (Some("/backups".into()), Secret::new("key".into()));
     let (backup_credentials, second_copy) = (Some(String::new()), Some(true));
-    let source = Source { node: HOME, path: "/srv/db".into() };
-    let backup = Backup { id: "00ff00ff".into(), at_ms: 0, bytes: 7, method: Method::InUse };
-    let snapshot =
-        Snapshot { number: 8, at_ms: AT_MS, service: SERVICE, of_revision: 1, before_revision: 2 };
+    let source = ImportLocation { node: HOME, path: "/srv/db".into() };
+    let backup =
+        BackupRecord { id: "00ff00ff".into(), at_ms: 0, bytes: 7, method: BackupMethod::InUse };
+    let snapshot = PartSnapshot {
+        number: 8,
+        at_ms: AT_MS,
+        service: SERVICE,
+        of_revision: 1,
+        before_revision: 2,
+    };
     let (state, trouble) = (CopyState::Current, Some("slow".into()));
     let down =
-        Change::NodeDown { node: HOME, version: FIRST_INDEX + 1, message: Arc::from("silent") };
+        PlanStep::NodeDown { node: HOME, version: FIRST_INDEX + 1, message: Arc::from("silent") };
     let (name, volume) = ("trial".into(), "kept".into());
-    let from = Earlier::Backup { id: "00ff00ff".into(), command: String::new() };
+    let from = RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() };
     vec![
         ("", register(HOME, "home")),
         ("", ready(HOME)),
@@ -114,7 +120,10 @@ fn story() -> Vec<(&'static str, Command)> {
             part(1, PartChange::Shipped { ticket: 2, state, trouble, home_failed: false }),
         ),
         ("data-snapshots", part(1, PartChange::Snapshots { kept: vec![snapshot], for_room: true })),
-        ("data-begin-run", part(1, PartChange::BeginRun { run: run(Work::Backup), after: None })),
+        (
+            "data-begin-run",
+            part(1, PartChange::BeginRun { run: run(BackupOperation::Backup), after: None }),
+        ),
         (
             "data-finished",
             part(1, PartChange::Finished { ticket: 3, error: None, backup: Some(backup) }),
@@ -125,7 +134,7 @@ fn story() -> Vec<(&'static str, Command)> {
                 name,
                 spec: spec(),
                 volume,
-                part: FIRST,
+                part: FIRST_PART,
                 from,
                 node: OTHER,
                 ticket: 4,
@@ -136,7 +145,7 @@ fn story() -> Vec<(&'static str, Command)> {
             "data-order-takeover",
             data(DataChange::OrderTakeover {
                 parts: vec![at(1)],
-                cause: Cause::Down,
+                cause: TakeoverCause::Down,
                 accepts_loss: true,
             }),
         ),
@@ -150,7 +159,7 @@ fn story() -> Vec<(&'static str, Command)> {
             part(
                 2,
                 PartChange::Restore {
-                    from: Earlier::Snapshot(8),
+                    from: RestorePoint::Snapshot(8),
                     node: None,
                     home_is_off: false,
                     ticket: 6,
@@ -162,10 +171,10 @@ fn story() -> Vec<(&'static str, Command)> {
 
 pub fn commands() -> Vec<(&'static str, Command)> {
     let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(at(1), 8)]);
-    let (from, node) = (Earlier::Aside(3), Some(HOME));
-    let runs = vec![(at(1), run(Work::Backup), Some(2))];
+    let (from, node) = (RestorePoint::Aside(3), Some(HOME));
+    let runs = vec![(at(1), run(BackupOperation::Backup), Some(2))];
     let set =
-        vec![(at(1), Earlier::Backup { id: "00ff00ff".into(), command: String::new() }, node)];
+        vec![(at(1), RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() }, node)];
     let others = [
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
         ("data-separate-passwords", data(DataChange::SeparatePasswords)),
@@ -184,7 +193,10 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("data-remember-target", data(DataChange::RememberBackupTarget)),
         ("data-drop-aside", part(1, PartChange::DropAside { number: 3 })),
         ("data-remove-aside", part(1, PartChange::RemoveAside { number: 3 })),
-        ("data-verify", part(1, PartChange::BeginRun { run: run(Work::Verify), after: Some(3) })),
+        (
+            "data-verify",
+            part(1, PartChange::BeginRun { run: run(BackupOperation::Verify), after: Some(3) }),
+        ),
         (
             "data-restore-aside",
             part(1, PartChange::Restore { from, node, home_is_off: true, ticket: 6 }),
@@ -213,16 +225,16 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             data(DataChange::RestoreSet { parts: set, home_is_off: true, ticket: 6 }),
         ),
     ];
-    story().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()
+    command_sequence().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()
 }
 
-/// The state of the seventh format, and a part that was taken over and is being restored.
+/// Extends the state of format 7 with a part that was taken over and is being restored.
 pub fn state() -> State {
     let mut state = super::certificates::state();
-    for (index, (name, command)) in (FIRST_INDEX..).zip(story()) {
+    for (index, (name, command)) in (FIRST_INDEX..).zip(command_sequence()) {
         let outcome = cluster_model::apply(&mut state, index, &command);
         outcome.reply.unwrap_or_else(|refusal| panic!("{index} {name}: {refusal}"));
     }
-    assert_eq!(state.volume("kept").unwrap().parts[&FIRST].home, OTHER);
+    assert_eq!(state.volume("kept").unwrap().parts[&FIRST_PART].home, OTHER);
     state
 }

@@ -1,4 +1,4 @@
-//! Samples of set 11: what Docker's API needs.
+//! Samples of command set 11, which the Docker API needs.
 
 use std::sync::Arc;
 

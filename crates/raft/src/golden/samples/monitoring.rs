@@ -1,64 +1,69 @@
-//! Events, and the settings of monitoring.
+//! Samples of events and monitoring settings.
 
 use std::sync::Arc;
 
 use cluster_model::alerts::{
-    self, AlertChange, Destination, Format, MailChange, Message, Only, Outgoing, Pace, Phase,
-    Record, TargetSpec, Trouble,
+    self, Alert, AlertChange, AlertDestination, AlertFilter, AlertMessage, AlertPhase,
+    AlertTargetSpec, AlertUpdate, MailChange, OutboxEntry, RateLimitState, WebhookFormat,
 };
 use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
-use cluster_model::event::{Event, Happened, Kind};
-use cluster_model::log_target::{Filter, LogTargetChange, LogTargetSpec};
+use cluster_model::event::{Event, EventDetail, EventKind};
+use cluster_model::log_target::{LogTargetChange, LogTargetFilter, LogTargetSpec};
 use cluster_model::monitoring::MonitoringChange;
-use cluster_model::scraping::{MetricsCa, ScrapingChange};
+use cluster_model::scrape::{MetricsCa, ScrapingChange};
 use cluster_model::service::{JobOutcome, RolloutKind, RolloutState};
-use cluster_model::task::Moved;
-use cluster_model::{Availability, NodeId, State, TaskId};
+use cluster_model::task::RescheduleCause;
+use cluster_model::{NodeAvailability, NodeId, State, TaskId};
 
 use super::AT_MS;
 
 const FIRST_INDEX: u64 = 1000;
 
-/// One of each, so that the stored names of all are frozen.
+/// Returns one event of each variant, to pin all their stored names.
 fn events() -> Vec<Event> {
-    let why = || Arc::from("why");
+    let reason = || Arc::from("why");
     let (kind, state) = (RolloutKind::Update, RolloutState::Paused);
     let all = [
-        Happened::Created,
-        Happened::Changed,
-        Happened::Removed,
-        Happened::Updated { to: 2 },
-        Happened::Scaled { from: 1, to: 2 },
-        Happened::RolledBack { to: 1 },
-        Happened::Rollout { kind, state, to: 2, why: why() },
-        Happened::JobEnded { outcome: JobOutcome::Failed },
-        Happened::Noted { text: why() },
-        Happened::Failed { exit_code: Some(1), why: why() },
-        Happened::OutOfMemory,
-        Happened::Unhealthy { why: why() },
-        Happened::Healthy,
-        Happened::Killed { why: why() },
-        Happened::Waits { tasks: 2, why: why() },
-        Happened::WaitEnded,
-        Happened::Lost { tasks: 2 },
-        Happened::Moved { tasks: 2, why: Moved::NodeDown, to: vec!["b".into()], to_more: true },
-        Happened::DataMoved { to: "b".into() },
-        Happened::Joined,
-        Happened::Down { why: why() },
-        Happened::Back,
-        Happened::Availability { to: Availability::Drain },
-        Happened::Leads { term: 3 },
-        Happened::Recovered,
-        Happened::Storm { down: 3, of: 4 },
-        Happened::StormEnded,
-        Happened::Issued,
-        Happened::NotIssued { why: why() },
-        Happened::Rotated,
-        Happened::Read,
-        Happened::Copied,
+        EventDetail::Created,
+        EventDetail::Changed,
+        EventDetail::Removed,
+        EventDetail::Updated { to: 2 },
+        EventDetail::Scaled { from: 1, to: 2 },
+        EventDetail::RolledBack { to: 1 },
+        EventDetail::Rollout { kind, state, to: 2, why: reason() },
+        EventDetail::JobEnded { outcome: JobOutcome::Failed },
+        EventDetail::Noted { text: reason() },
+        EventDetail::Failed { exit_code: Some(1), why: reason() },
+        EventDetail::OutOfMemory,
+        EventDetail::Unhealthy { why: reason() },
+        EventDetail::Healthy,
+        EventDetail::Killed { why: reason() },
+        EventDetail::Waits { tasks: 2, why: reason() },
+        EventDetail::WaitEnded,
+        EventDetail::Lost { tasks: 2 },
+        EventDetail::Moved {
+            tasks: 2,
+            why: RescheduleCause::NodeDown,
+            to: vec!["b".into()],
+            to_more: true,
+        },
+        EventDetail::DataMoved { to: "b".into() },
+        EventDetail::Joined,
+        EventDetail::Down { why: reason() },
+        EventDetail::Back,
+        EventDetail::Availability { to: NodeAvailability::Drain },
+        EventDetail::Leads { term: 3 },
+        EventDetail::Recovered,
+        EventDetail::Storm { down: 3, of: 4 },
+        EventDetail::StormEnded,
+        EventDetail::Issued,
+        EventDetail::NotIssued { why: reason() },
+        EventDetail::Rotated,
+        EventDetail::Read,
+        EventDetail::Copied,
     ];
-    let kinds = Kind::ALL.into_iter().cycle();
+    let kinds = EventKind::ALL.into_iter().cycle();
     let each = kinds.zip(all).map(|(kind, happened)| Event::new(AT_MS, kind, "a", happened));
     let repeated = (0..5).map(|number| Event {
         service: "web".into(),
@@ -66,7 +71,7 @@ fn events() -> Vec<Event> {
         node: "b".into(),
         task: Some(TaskId(7)),
         user: "anna".into(),
-        ..Event::new(AT_MS + number, Kind::Access, "web.1", Happened::Exec)
+        ..Event::new(AT_MS + number, EventKind::Access, "web.1", EventDetail::Exec)
     });
     each.chain(repeated).collect()
 }
@@ -79,10 +84,10 @@ fn secret(text: &str) -> Secret {
     Secret::new(text.to_owned())
 }
 
-/// The index of the command before it is the version.
+/// Returns a change that records an alert. `version` is the log index of the preceding command.
 fn record(version: u64) -> AlertChange {
-    let (kind, told) = (alerts::Kind::ServiceFails, ["hook".to_owned()]);
-    let trouble = Trouble {
+    let (kind, targets) = (alerts::AlertKind::ServiceFails, ["hook".to_owned()]);
+    let trouble = Alert {
         id: 1,
         kind,
         object: "web".into(),
@@ -92,13 +97,13 @@ fn record(version: u64) -> AlertChange {
         cause: Some("other".into()),
         revision: 2,
         failures: 3,
-        told: told.clone().into(),
+        told: targets.clone().into(),
         told_ms: AT_MS,
         reminders: 1,
     };
-    let message = Message {
+    let message = AlertMessage {
         id: 2,
-        phase: Phase::Began,
+        phase: AlertPhase::Began,
         trouble: Some((1, kind)),
         objects: vec!["web".into()],
         at_ms: AT_MS,
@@ -107,26 +112,26 @@ fn record(version: u64) -> AlertChange {
         more: "clusterctl explain web".into(),
         task: Some(TaskId(7)),
     };
-    let pace = Pace {
+    let pace = RateLimitState {
         sent_ms: vec![AT_MS],
         held: 1,
         held_since_ms: AT_MS,
         held_titles: vec!["held".into()],
     };
-    AlertChange::Record(Box::new(Record {
+    AlertChange::Record(Box::new(AlertUpdate {
         version,
         ended: vec!["gone".into()],
         troubles: vec![trouble],
         paces: [("hook".to_owned(), pace)].into(),
-        messages: vec![Outgoing { message: Arc::new(message), targets: told.into() }],
+        messages: vec![OutboxEntry { message: Arc::new(message), targets: targets.into() }],
         given_up: vec![9],
     }))
 }
 
-fn of_alerts() -> [(&'static str, AlertChange); 8] {
+fn alert_changes() -> [(&'static str, AlertChange); 8] {
     let create = |name: &str, destination, only, lines| AlertChange::Create {
         name: name.into(),
-        spec: Box::new(TargetSpec {
+        spec: Box::new(AlertTargetSpec {
             destination,
             only,
             only_when_down: lines > 0,
@@ -141,16 +146,17 @@ fn of_alerts() -> [(&'static str, AlertChange); 8] {
         login: None,
         ca_pem: None,
     };
-    let only = vec![Only::Stack("shop".into()), Only::Service("web".into())];
+    let only = vec![AlertFilter::Stack("shop".into()), AlertFilter::Service("web".into())];
     let recipients = vec!["ops@mail.test".into()];
-    let hook = Destination::Webhook { url: url(), format: Format::Slack, ca_pem: ca_pem() };
+    let hook =
+        AlertDestination::Webhook { url: url(), format: WebhookFormat::Slack, ca_pem: ca_pem() };
     [
         ("alerts-set-mail", AlertChange::SetMail(Box::new(mail))),
         ("alerts-create-webhook", create("hook", hook, only, 10)),
-        ("alerts-create-mail", create("mail", Destination::Mail { recipients }, vec![], 0)),
+        ("alerts-create-mail", create("mail", AlertDestination::Mail { recipients }, vec![], 0)),
         (
             "alerts-create-alive",
-            create("alive", Destination::Alive { url: url(), ca_pem: ca_pem() }, vec![], 0),
+            create("alive", AlertDestination::Alive { url: url(), ca_pem: ca_pem() }, vec![], 0),
         ),
         ("alerts-record", record(FIRST_INDEX + 3)),
         ("alerts-delivered", AlertChange::Delivered { target: "mail".into(), message: Some(2) }),
@@ -159,9 +165,9 @@ fn of_alerts() -> [(&'static str, AlertChange); 8] {
     ]
 }
 
-fn of_log_targets() -> [(&'static str, LogTargetChange); 3] {
+fn log_target_changes() -> [(&'static str, LogTargetChange); 3] {
     let create = |name: &str| {
-        let filter = Filter {
+        let filter = LogTargetFilter {
             services: vec!["web".into()],
             stacks: vec!["shop".into()],
             excluded: vec!["db".into()],
@@ -181,7 +187,7 @@ fn of_log_targets() -> [(&'static str, LogTargetChange); 3] {
     ]
 }
 
-fn of_scraping() -> [(&'static str, ScrapingChange); 3] {
+fn scraping_changes() -> [(&'static str, ScrapingChange); 3] {
     let ca = MetricsCa { certificate: "certificate".into(), key: secret("key") };
     let (first, next) = ("a".repeat(64), "b".repeat(64));
     [
@@ -194,13 +200,20 @@ fn of_scraping() -> [(&'static str, ScrapingChange); 3] {
     ]
 }
 
-fn story() -> Vec<(&'static str, Command)> {
+fn command_sequence() -> Vec<(&'static str, Command)> {
     let command =
         Box::new(Command::RegisterNode { id: NodeId(77), name: "late".into(), at_ms: AT_MS });
     let mut all = Vec::new();
-    all.extend(of_alerts().map(|(name, it)| (name, change(MonitoringChange::Alerts(it)))));
-    all.extend(of_log_targets().map(|(name, it)| (name, change(MonitoringChange::LogTarget(it)))));
-    all.extend(of_scraping().map(|(name, it)| (name, change(MonitoringChange::Scraping(it)))));
+    all.extend(
+        alert_changes().map(|(name, inner)| (name, change(MonitoringChange::Alerts(inner)))),
+    );
+    all.extend(
+        log_target_changes()
+            .map(|(name, inner)| (name, change(MonitoringChange::LogTarget(inner)))),
+    );
+    all.extend(
+        scraping_changes().map(|(name, inner)| (name, change(MonitoringChange::Scraping(inner)))),
+    );
     all.extend([
         ("begin-events", change(MonitoringChange::BeginEvents)),
         ("record-events", Command::RecordEvents { events: events(), at_ms: AT_MS }),
@@ -209,7 +222,7 @@ fn story() -> Vec<(&'static str, Command)> {
     all
 }
 
-fn create_unkept() -> Command {
+fn create_without_last_lines() -> Command {
     let mut command = super::create_with_options();
     if let Command::WriteService(write) = &mut command {
         let spec = write.change.spec_mut();
@@ -218,10 +231,10 @@ fn create_unkept() -> Command {
     command
 }
 
-fn create_webhook(format: Format, header_secret: Option<String>) -> Command {
+fn create_webhook(format: WebhookFormat, header_secret: Option<String>) -> Command {
     let url = secret("https://chat.test/hook");
-    let destination = Destination::Webhook { url, format, ca_pem: String::new() };
-    let spec = TargetSpec {
+    let destination = AlertDestination::Webhook { url, format, ca_pem: String::new() };
+    let spec = AlertTargetSpec {
         destination,
         only: Vec::new(),
         only_when_down: false,
@@ -239,21 +252,24 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("scraping-revoke", ScrapingChange::Revoke),
         ("scraping-manager-port", ScrapingChange::ManagerPort { manager: NodeId(1), port: 9 }),
     ];
-    story()
+    command_sequence()
         .into_iter()
-        .chain(others.map(|(name, it)| (name, change(MonitoringChange::Scraping(it)))))
-        .chain([("create-service-keep-off", create_unkept())])
+        .chain(others.map(|(name, inner)| (name, change(MonitoringChange::Scraping(inner)))))
+        .chain([("create-service-keep-off", create_without_last_lines())])
         .chain([
-            ("alerts-create-teams", create_webhook(Format::Teams, None)),
-            ("alerts-create-text-headers", create_webhook(Format::Text, Some("token".into()))),
+            ("alerts-create-teams", create_webhook(WebhookFormat::Teams, None)),
+            (
+                "alerts-create-text-headers",
+                create_webhook(WebhookFormat::Text, Some("token".into())),
+            ),
         ])
         .collect()
 }
 
-/// The state of the eighth format, with events, targets, a trouble and tokens.
+/// Extends the state of format 8 with events, targets, an alert and tokens.
 pub fn state() -> State {
     let mut state = super::data::state();
-    for (index, (name, command)) in (FIRST_INDEX..).zip(story()) {
+    for (index, (name, command)) in (FIRST_INDEX..).zip(command_sequence()) {
         let outcome =
             cluster_model::apply_entry(&mut state, index, &super::envelope(name, command));
         outcome.reply.unwrap_or_else(|refusal| panic!("{index} {name}: {refusal}"));

@@ -1,65 +1,72 @@
-//! What planners decide, and what workers report.
+//! Samples of the planners' changes and the workers' status reports.
 
-use cluster_model::command::{Change, NewTask, StatusReport};
+use cluster_model::command::{NewTask, PlanStep, StatusReport};
 use cluster_model::service::{JobOutcome, Rollout, RolloutKind, RolloutState};
-use cluster_model::task::{Desired, Moved, Observed, PendingReason, Reason};
+use cluster_model::task::{
+    DesiredState, ObservedState, PendingReason, RescheduleCause, TaskReason,
+};
 use cluster_model::{NodeId, ServiceId};
 
 use super::{AT_MS, NODE, SERVICE, TASK};
 
-/// A change's name. A new one needs a sample in `changes`.
-pub(super) fn change_name(change: &Change) -> &'static str {
+/// Returns the sample name of a change. A new variant also needs a sample in `changes`.
+pub(super) fn change_name(change: &PlanStep) -> &'static str {
     match change {
-        Change::CreateTasks { .. } => "create-tasks",
-        Change::Assign { .. } => "assign",
-        Change::SetDesired { .. } => "set-desired",
-        Change::Explain { .. } => "explain",
-        Change::Delete { .. } => "delete",
-        Change::NodeDown { .. } => "node-down",
-        Change::Lose { .. } => "lose",
-        Change::SetRollout { .. } => "set-rollout",
-        Change::RollBack { .. } => "roll-back",
-        Change::FinishJob { .. } => "finish-job",
-        Change::Launch { .. } => "launch",
-        Change::SkipLaunch { .. } => "skip-launch",
-        Change::RemoveJob { .. } => "remove-job",
-        Change::BindVolumes { .. } => "bind-volumes",
-        Change::SetBackLaunches { .. } => "set-back-launches",
-        Change::MovePart { .. } => "move-part",
-        Change::MakeQueued { .. } => "make-queued",
-        Change::GiveUpQueued { .. } => "give-up-queued",
+        PlanStep::CreateTasks { .. } => "create-tasks",
+        PlanStep::Assign { .. } => "assign",
+        PlanStep::SetDesired { .. } => "set-desired",
+        PlanStep::Explain { .. } => "explain",
+        PlanStep::Delete { .. } => "delete",
+        PlanStep::NodeDown { .. } => "node-down",
+        PlanStep::Lose { .. } => "lose",
+        PlanStep::SetRollout { .. } => "set-rollout",
+        PlanStep::RollBack { .. } => "roll-back",
+        PlanStep::FinishJob { .. } => "finish-job",
+        PlanStep::Launch { .. } => "launch",
+        PlanStep::SkipLaunch { .. } => "skip-launch",
+        PlanStep::RemoveJob { .. } => "remove-job",
+        PlanStep::BindVolumes { .. } => "bind-volumes",
+        PlanStep::SetBackLaunches { .. } => "set-back-launches",
+        PlanStep::MovePart { .. } => "move-part",
+        PlanStep::MakeQueued { .. } => "make-queued",
+        PlanStep::GiveUpQueued { .. } => "give-up-queued",
     }
 }
 
-pub(super) fn new_task(slot: u32, reason: Reason) -> NewTask {
+pub(super) fn new_task(slot: u32, reason: TaskReason) -> NewTask {
     NewTask { not_before_ms: AT_MS, restarts: slot - 1, ..NewTask::new(slot, reason) }
 }
 
-pub(super) fn create_tasks(tasks: Vec<NewTask>) -> Change {
-    Change::CreateTasks { service: SERVICE, revision: 1, base: TASK, tasks }
+pub(super) fn create_tasks(tasks: Vec<NewTask>) -> PlanStep {
+    PlanStep::CreateTasks { service: SERVICE, revision: 1, base: TASK, tasks }
 }
 
-/// One change of each kind.
-pub(super) fn changes() -> Vec<Change> {
+/// Returns one change of each kind.
+pub(super) fn changes() -> Vec<PlanStep> {
     let reasons = [
-        Reason::ScaleUp,
-        Reason::ScaleDown,
-        Reason::Restart,
-        Reason::Reschedule(Moved::NodeDown),
-        Reason::Reschedule(Moved::NodeDrained),
-        Reason::Reschedule(Moved::NodeRemoved),
-        Reason::Reschedule(Moved::ConstraintsNotMet),
-        Reason::Reschedule(Moved::Preempted),
-        Reason::Update,
-        Reason::ServiceRemoved,
-        Reason::Exhausted,
-        Reason::Completed,
-        Reason::TimedOut,
-        Reason::NewRun,
-        Reason::Withdrawn,
+        TaskReason::ScaleUp,
+        TaskReason::ScaleDown,
+        TaskReason::Restart,
+        TaskReason::Reschedule(RescheduleCause::NodeDown),
+        TaskReason::Reschedule(RescheduleCause::NodeDrained),
+        TaskReason::Reschedule(RescheduleCause::NodeRemoved),
+        TaskReason::Reschedule(RescheduleCause::ConstraintsNotMet),
+        TaskReason::Reschedule(RescheduleCause::Preempted),
+        TaskReason::Update,
+        TaskReason::ServiceRemoved,
+        TaskReason::Exhausted,
+        TaskReason::Completed,
+        TaskReason::TimedOut,
+        TaskReason::NewRun,
+        TaskReason::Withdrawn,
     ];
-    let desired =
-        [Desired::Ready, Desired::Running, Desired::Complete, Desired::Shutdown, Desired::Remove];
+    let desired = [
+        DesiredState::Ready,
+        DesiredState::Running,
+        DesiredState::Complete,
+        DesiredState::Shutdown,
+        DesiredState::Remove,
+    ];
     let tasks = (1..).zip(reasons).map(|(slot, reason)| NewTask {
         desired: desired[slot as usize % desired.len()],
         target: Some(NODE),
@@ -68,40 +75,44 @@ pub(super) fn changes() -> Vec<Change> {
     });
     vec![
         create_tasks(tasks.collect()),
-        Change::Assign { task: TASK, node: NODE },
-        Change::SetDesired { task: TASK, desired: Desired::Shutdown, reason: Reason::ScaleDown },
-        Change::Explain {
+        PlanStep::Assign { task: TASK, node: NODE },
+        PlanStep::SetDesired {
+            task: TASK,
+            desired: DesiredState::Shutdown,
+            reason: TaskReason::ScaleDown,
+        },
+        PlanStep::Explain {
             task: TASK,
             reason: PendingReason::Resources,
             message: "no node has room".into(),
         },
-        Change::Delete { task: TASK },
-        Change::NodeDown { node: NODE, version: 9, message: "no heartbeat for 3 s".into() },
-        Change::Lose { task: TASK },
-        Change::SetRollout { service: SERVICE, version: 9, rollout: Box::new(rollout()) },
-        Change::RollBack { service: SERVICE, version: 9, message: "too many failures".into() },
-        Change::FinishJob {
+        PlanStep::Delete { task: TASK },
+        PlanStep::NodeDown { node: NODE, version: 9, message: "no heartbeat for 3 s".into() },
+        PlanStep::Lose { task: TASK },
+        PlanStep::SetRollout { service: SERVICE, version: 9, rollout: Box::new(rollout()) },
+        PlanStep::RollBack { service: SERVICE, version: 9, message: "too many failures".into() },
+        PlanStep::FinishJob {
             service: ServiceId(101),
             started_at_ms: AT_MS,
             outcome: JobOutcome::TimedOut,
         },
-        Change::Launch {
+        PlanStep::Launch {
             parent: ServiceId(101),
             child: ServiceId(102),
             scheduled_at_ms: AT_MS + 60_000,
         },
-        Change::SkipLaunch {
+        PlanStep::SkipLaunch {
             parent: ServiceId(101),
             scheduled_at_ms: AT_MS + 60_000,
             message: "the last one still runs".into(),
         },
-        Change::RemoveJob {
+        PlanStep::RemoveJob {
             service: ServiceId(102),
             started_at_ms: AT_MS,
             finished_at_ms: AT_MS + 1,
         },
-        Change::BindVolumes { task: TASK },
-        Change::SetBackLaunches {
+        PlanStep::BindVolumes { task: TASK },
+        PlanStep::SetBackLaunches {
             parent: ServiceId(101),
             last_launch_ms: AT_MS + 7_200_000,
             date_ms: AT_MS,
@@ -127,7 +138,7 @@ pub(super) fn rollout() -> Rollout {
     }
 }
 
-pub(super) fn report(state: Observed, exit_code: Option<i32>) -> StatusReport {
+pub(super) fn report(state: ObservedState, exit_code: Option<i32>) -> StatusReport {
     StatusReport {
         task: TASK,
         state,
@@ -136,32 +147,32 @@ pub(super) fn report(state: Observed, exit_code: Option<i32>) -> StatusReport {
         error: exit_code.map(|code| format!("exit code {code}").into()),
         exit_code,
         oom: exit_code == Some(137),
-        ready: state == Observed::Running,
+        ready: state == ObservedState::Running,
         readiness: 7,
         conditions: cluster_model::task::StatusReason::Pulling.into(),
     }
 }
 
-/// One report of each state.
+/// Returns one report for each observed state.
 pub(super) fn reports() -> Vec<(NodeId, StatusReport)> {
     let states = [
-        Observed::New,
-        Observed::Pending,
-        Observed::Assigned,
-        Observed::Accepted,
-        Observed::Preparing,
-        Observed::Ready,
-        Observed::Starting,
-        Observed::Running,
-        Observed::Complete,
-        Observed::Shutdown,
-        Observed::Failed,
-        Observed::Rejected,
-        Observed::Lost,
+        ObservedState::New,
+        ObservedState::Pending,
+        ObservedState::Assigned,
+        ObservedState::Accepted,
+        ObservedState::Preparing,
+        ObservedState::Ready,
+        ObservedState::Starting,
+        ObservedState::Running,
+        ObservedState::Complete,
+        ObservedState::Shutdown,
+        ObservedState::Failed,
+        ObservedState::Rejected,
+        ObservedState::Lost,
     ];
     let code = |state| match state {
-        Observed::Failed => Some(137),
-        Observed::Rejected => Some(-1),
+        ObservedState::Failed => Some(137),
+        ObservedState::Rejected => Some(-1),
         _ => None,
     };
     states.map(|state| (NODE, report(state, code(state)))).into()

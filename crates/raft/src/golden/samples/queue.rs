@@ -1,48 +1,56 @@
-//! Queued changes, and roles of machines.
+//! Samples of queued changes and of constraints on a host's role.
 
 use std::sync::Arc;
 
 use cluster_model::command::ServiceWrite;
-use cluster_model::command::{Change, Command, ServiceChange};
-use cluster_model::constraint::{Constraint, Key, Rule};
-use cluster_model::queue::{Condition, Dependency};
+use cluster_model::command::{Command, PlanStep, ServiceChange};
+use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
+use cluster_model::queue::{DependencyCondition, ServiceDependency};
 use cluster_model::{ServiceId, ServiceSpec, State, testing};
 
 use super::AT_MS;
 
 const FIRST_INDEX: u64 = 500;
 
-fn beside_managers(name: &str) -> Arc<ServiceSpec> {
+fn spec_on_manager_hosts(name: &str) -> Arc<ServiceSpec> {
     let mut spec = testing::service(name, 1);
-    let constraint = Constraint { key: Key::MachineRole, rule: Rule::Equal("manager".into()) };
+    let constraint = Constraint {
+        key: ConstraintKey::MachineRole,
+        rule: ConstraintRule::Equal("manager".into()),
+    };
     spec.task.placement.constraints.push(constraint);
     Arc::new(spec)
 }
 
 fn queue(id: u64, name: &str) -> Command {
-    let all = [Condition::Written, Condition::Started, Condition::Healthy, Condition::Completed];
-    let on_first = |condition| Dependency {
+    let all = [
+        DependencyCondition::Written,
+        DependencyCondition::Started,
+        DependencyCondition::Healthy,
+        DependencyCondition::Completed,
+    ];
+    let on_first = |condition| ServiceDependency {
         service: "first".into(),
         condition,
-        is_required: condition != Condition::Written,
+        is_required: condition != DependencyCondition::Written,
         since: 0,
     };
     Command::from(ServiceWrite {
         after: Some(all.map(on_first).into()),
         ..ServiceWrite::new(
-            ServiceChange::Create { id: ServiceId(id), spec: beside_managers(name) },
+            ServiceChange::Create { id: ServiceId(id), spec: spec_on_manager_hosts(name) },
             AT_MS,
         )
     })
 }
 
-/// In an order in which each is accepted.
+/// Returns the commands in an order in which each is accepted.
 pub fn commands() -> Vec<(&'static str, Command)> {
     let plan = |change| Command::Plan { at_ms: AT_MS, changes: vec![change] };
-    let (id, spec) = (ServiceId(600), beside_managers("first"));
-    let make = Change::MakeQueued { service: "made".into(), version: FIRST_INDEX + 1 };
+    let (id, spec) = (ServiceId(600), spec_on_manager_hosts("first"));
+    let make = PlanStep::MakeQueued { service: "made".into(), version: FIRST_INDEX + 1 };
     let (service, why) = ("given-up".into(), "first failed".into());
-    let give_up = Change::GiveUpQueued { service, version: FIRST_INDEX + 2, why };
+    let give_up = PlanStep::GiveUpQueued { service, version: FIRST_INDEX + 2, why };
     let changes = vec![("withdrawn".into(), FIRST_INDEX + 3)];
     vec![
         ("create-service-role", Command::create_service(id, spec, AT_MS)),
@@ -56,7 +64,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// The state of the fifth format, with one change that waits and one that was given up.
+/// Extends the state of format 5 with one waiting and one abandoned queued change.
 pub fn state() -> State {
     let mut state = super::users::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(commands()) {

@@ -1,4 +1,4 @@
-//! Routes, and what else workers serve on ports 80 and 443.
+//! Samples of routes and the other ingress features on ports 80 and 443.
 
 use std::sync::Arc;
 
@@ -6,12 +6,13 @@ use cluster_model::cluster::Secret;
 use cluster_model::command::ServiceWrite;
 use cluster_model::command::{Command, ServiceChange};
 use cluster_model::ingress::{
-    AcmeBinding, IngressChange, PORTS, Protocol, Route, Routing, Scaling, SettingsChange, Tls,
+    AcmeBinding, AutoscalePolicy, IngressChange, IngressSettingsChange, PORTS, Route,
+    RouteProtocol, RouteTls, RoutingSpec,
 };
-use cluster_model::queue::{Condition, Dependency};
+use cluster_model::queue::{DependencyCondition, ServiceDependency};
 use cluster_model::{ServiceId, State, testing};
 
-use super::{AT_MS, NODE, map};
+use super::{AT_MS, NODE, string_map};
 
 const FIRST_INDEX: u64 = 700;
 const SITE: ServiceId = ServiceId(700);
@@ -23,20 +24,25 @@ fn full_route() -> Route {
         port: 8080,
         strip: true,
         redirect: None,
-        tls: Tls::Auto,
-        protocol: Protocol::H2c,
+        tls: RouteTls::Auto,
+        protocol: RouteProtocol::H2c,
         timeout_ms: Some(60_000),
         max_body_bytes: Some(1 << 20),
         sticky: true,
         auth: vec!["me:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=".into()],
         allow: vec!["192.0.2.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()],
         compress: true,
-        request_headers: map(&[("x-team", "shop")]),
-        response_headers: map(&[("server", "")]),
+        request_headers: string_map(&[("x-team", "shop")]),
+        response_headers: string_map(&[("server", "")]),
     }
 }
 
-fn write(id: ServiceId, name: &str, after: Vec<Dependency>, routing: Routing) -> Command {
+fn write(
+    id: ServiceId,
+    name: &str,
+    after: Vec<ServiceDependency>,
+    routing: RoutingSpec,
+) -> Command {
     let service = ServiceChange::Create { id, spec: Arc::new(testing::service(name, 2)) };
     let (volumes, contents) = (Vec::new(), Vec::new());
     Command::from(ServiceWrite {
@@ -48,8 +54,8 @@ fn write(id: ServiceId, name: &str, after: Vec<Dependency>, routing: Routing) ->
     })
 }
 
-fn settings() -> SettingsChange {
-    SettingsChange {
+fn settings() -> IngressSettingsChange {
+    IngressSettingsChange {
         trusted_proxies: Some(vec!["10.0.0.0/8".parse().unwrap()]),
         proxy_protocol: Some(true),
         nodes: Some(vec!["node.labels.edge==true".parse().unwrap()]),
@@ -64,22 +70,23 @@ fn settings() -> SettingsChange {
     }
 }
 
-/// In an order in which each is accepted.
+/// Returns the commands in an order in which each is accepted.
 pub fn commands() -> Vec<(&'static str, Command)> {
     let routes = vec![
         full_route(),
-        Route { redirect: Some("app.example.com".into()), tls: Tls::Off, ..Route::new("*") },
-        Route { tls: Tls::Internal, ..Route::new("staff.example.com") },
+        Route { redirect: Some("app.example.com".into()), tls: RouteTls::Off, ..Route::new("*") },
+        Route { tls: RouteTls::Internal, ..Route::new("staff.example.com") },
     ];
-    let scaling = Some(Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
-    let (condition, service) = (Condition::Healthy, "site".into());
-    let after = vec![Dependency { service, condition, is_required: true, since: 0 }];
-    let later = Routing { routes: vec![Route::new("later.example.com")], scaling: None };
+    let scaling =
+        Some(AutoscalePolicy { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
+    let (condition, service) = (DependencyCondition::Healthy, "site".into());
+    let after = vec![ServiceDependency { service, condition, is_required: true, since: 0 }];
+    let later = RoutingSpec { routes: vec![Route::new("later.example.com")], scaling: None };
     let (host, message) = ("app.example.com".into(), Some("Back at noon".into()));
     let (service, digest, at_ms) = (SITE, Some("00ff".into()), AT_MS);
     let change = Command::ChangeIngress;
     vec![
-        ("write-routed-service", write(SITE, "site", Vec::new(), Routing { routes, scaling })),
+        ("write-routed-service", write(SITE, "site", Vec::new(), RoutingSpec { routes, scaling })),
         ("queue-routed-service", write(ServiceId(701), "later", after, later)),
         ("ingress-settings", change(IngressChange::Settings(Box::new(settings())))),
         ("ingress-pause", change(IngressChange::Pause { host, message })),
@@ -95,7 +102,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// The state of the sixth format, with a row in each table of the seventh.
+/// Extends the state of format 6 with a row in each route table of format 7.
 pub fn state() -> State {
     let mut state = super::queue::state();
     let owners = PORTS.into_iter().filter_map(|port| state.port_owner(port));

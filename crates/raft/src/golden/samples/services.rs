@@ -1,24 +1,24 @@
-//! Services, from one with nothing set to one with everything.
+//! Samples of services, from a minimal spec to a spec with every field set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster_model::ServiceId;
 use cluster_model::command::Command;
-use cluster_model::network::DEFAULT;
-use cluster_model::secrets::{FileKind, FileUse};
+use cluster_model::network::DEFAULT_NETWORK;
+use cluster_model::secrets::{FileKind, FileReference};
 use cluster_model::spec::{
-    Affinity, AffinityTarget, Amount, Attachment, Check, CheckTimes, ContainerOptions,
-    ContainerSpec, Disconnect, EndpointMode, FailureAction, Health, Host, JobPolicy, LogOptions,
-    Mode, Mount, MountKind, Order, Overlap, Placement, PortSpec, Probe, Resources,
-    RestartCondition, RestartPolicy, Schedule, ServiceSpec, Strategy, TaskSpec, Tmpfs, Ulimit,
-    UpdatePolicy,
+    Affinity, AffinityTarget, AttachmentSpec, ContainerOptions, ContainerSpec, CountOrPercent,
+    DisconnectPolicy, EndpointMode, ExtraHost, FailureAction, HealthCheckOverrides, HealthSpec,
+    JobPolicy, JobSchedule, LogOptions, Mount, MountKind, OverlapPolicy, Placement,
+    PlacementStrategy, PortSpec, Probe, ProbeAction, Resources, RestartCondition, RestartPolicy,
+    ServiceMode, ServiceSpec, TaskSpec, TmpfsSpec, Ulimit, UpdateOrder, UpdatePolicy,
 };
 
-use super::{AT_MS, SERVICE, map};
+use super::{AT_MS, SERVICE, string_map};
 
-/// Every field set to something, and every kind of mount and constraint.
-pub(super) fn full() -> ServiceSpec {
+/// Returns a spec with every field set, and with every kind of mount and constraint.
+pub(super) fn full_spec() -> ServiceSpec {
     let mount = |kind, target: &str| Mount { kind, target: target.into(), read_only: true };
     let text = |text: &str| Some(text.to_owned());
     let constraints = [
@@ -47,13 +47,13 @@ pub(super) fn full() -> ServiceSpec {
         read_only: true,
         stop_signal: text("SIGINT"),
         stop_grace_period_ms: 10_000,
-        labels: map(&[("tier", "front")]),
+        labels: string_map(&[("tier", "front")]),
         options: ContainerOptions::default(),
     };
     ServiceSpec {
         name: "web".into(),
-        labels: map(&[("team", "one")]),
-        mode: Mode::Replicated { replicas: 2 },
+        labels: string_map(&[("team", "one")]),
+        mode: ServiceMode::Replicated { replicas: 2 },
         task: TaskSpec {
             min_version: None,
             container,
@@ -70,7 +70,7 @@ pub(super) fn full() -> ServiceSpec {
                 constraints: constraints.map(|text| text.parse().unwrap()).into(),
                 spread_over: vec!["node.labels.rack".parse().unwrap()],
                 max_per_node: 2,
-                strategy: Some(Strategy::BinPack),
+                strategy: Some(PlacementStrategy::BinPack),
                 affinities: vec![
                     Affinity { target: AffinityTarget::Service("db".into()), weight: 50 },
                     Affinity {
@@ -82,27 +82,27 @@ pub(super) fn full() -> ServiceSpec {
             force_update: 1,
             generic: [("gpu".into(), 1)].into(),
             host_ports: vec![PortSpec::new(8080, 80)],
-            health: Health {
+            health: HealthSpec {
                 ignore_image: true,
-                startup: Some(Probe::new(Check::Tcp { port: 80 })),
-                liveness: Some(Probe::new(Check::Exec(vec!["/ok".into()]))),
-                readiness: Some(Probe::new(Check::Http { port: 80, path: "/".into() })),
+                startup: Some(Probe::new(ProbeAction::Tcp { port: 80 })),
+                liveness: Some(Probe::new(ProbeAction::Exec(vec!["/ok".into()]))),
+                readiness: Some(Probe::new(ProbeAction::Http { port: 80, path: "/".into() })),
             },
             drain_timeout_ms: 5_000,
         },
         ports: vec![PortSpec::new(80, 8080)],
         update: UpdatePolicy {
-            parallelism: Amount::Percent(25),
-            order: Order::StartFirst,
+            parallelism: CountOrPercent::Percent(25),
+            order: UpdateOrder::StartFirst,
             failure_action: FailureAction::Rollback,
             canary: 1,
             auto_promote: true,
             ..UpdatePolicy::default()
         },
         rollback: UpdatePolicy::default(),
-        disconnect: Disconnect::StopAfter { after_ms: 30_000 },
+        disconnect: DisconnectPolicy::StopAfter { after_ms: 30_000 },
         priority: 70,
-        max_unavailable: Amount::Count(1),
+        max_unavailable: CountOrPercent::Count(1),
         job: JobPolicy::default(),
     }
 }
@@ -110,17 +110,17 @@ pub(super) fn full() -> ServiceSpec {
 pub(super) fn create_job() -> Command {
     let mut spec = ServiceSpec {
         name: "backup".into(),
-        mode: Mode::ReplicatedJob { completions: 5, max_concurrent: 2 },
+        mode: ServiceMode::ReplicatedJob { completions: 5, max_concurrent: 2 },
         ..ServiceSpec::default()
     };
     spec.task.container.image = "backup:1".into();
     spec.job = JobPolicy {
         ttl_after_finished_ms: Some(60_000),
         max_run_duration_ms: Some(3_600_000),
-        schedule: Some(Schedule {
+        schedule: Some(JobSchedule {
             cron: "*/5 * * * *".into(),
             time_zone: "Europe/Vienna".into(),
-            overlap: Overlap::Replace,
+            overlap: OverlapPolicy::Replace,
             starting_deadline_ms: Some(60_000),
             keep_succeeded: 3,
             keep_failed: 1,
@@ -130,7 +130,7 @@ pub(super) fn create_job() -> Command {
 }
 
 pub(super) fn create_bare() -> Command {
-    let mut spec = full();
+    let mut spec = full_spec();
     spec.name = "bare".into();
     spec.labels.clear();
     spec.task.placement.constraints.clear();
@@ -156,7 +156,7 @@ pub(super) fn create_bare() -> Command {
     Command::create_service(SERVICE, Arc::new(spec), AT_MS)
 }
 
-/// Every option set to something.
+/// Returns a command that creates a service with every container option set.
 pub(super) fn create_with_options() -> Command {
     let Command::WriteService(write) = create_bare() else { unreachable!() };
     let mut spec = (**write.change.spec()).clone();
@@ -171,7 +171,7 @@ pub(super) fn create_with_options() -> Command {
         cap_add: list("NET_ADMIN"),
         cap_drop: list("CHOWN"),
         ulimits: vec![Ulimit { name: "nofile".into(), soft: Some(1024), hard: None }],
-        sysctls: map(&[("net.core.somaxconn", "1024")]),
+        sysctls: string_map(&[("net.core.somaxconn", "1024")]),
         init: true,
         devices: list("/dev/fuse"),
         dns: list("10.0.0.53"),
@@ -180,24 +180,24 @@ pub(super) fn create_with_options() -> Command {
         files: Vec::new(),
         networks: Vec::new(),
         endpoint_mode: EndpointMode::Vip,
-        hosts: vec![Host { name: "db".into(), address: "10.0.0.5".into() }],
+        hosts: vec![ExtraHost { name: "db".into(), address: "10.0.0.5".into() }],
         groups: list("video"),
         tty: true,
         pids_limit: Some(0),
         oom_score_adj: -500,
         shm_size_bytes: 1 << 30,
-        tmpfs: vec![Tmpfs { target: "/run".into(), options: list("size=64m") }],
+        tmpfs: vec![TmpfsSpec { target: "/run".into(), options: list("size=64m") }],
         security_opts: list("no-new-privileges"),
         privileged: true,
         log: LogOptions { max_size_bytes: 10 << 20, max_files: 3, keep_off: false },
-        image_check: CheckTimes {
+        image_check: HealthCheckOverrides {
             interval_ms: Some(5_000),
             timeout_ms: Some(1_000),
             retries: Some(2),
             start_period_ms: Some(0),
             start_interval_ms: Some(500),
         },
-        // Of a later set of commands.
+        // These options belong to later command sets.
         keep_unhealthy: false,
         docker_socket: None,
     };
@@ -207,7 +207,7 @@ pub(super) fn create_with_options() -> Command {
 pub(super) fn create_with_file() -> Command {
     let mut spec = ServiceSpec { name: "trusted".into(), ..ServiceSpec::default() };
     spec.task.container.image = "web:1".into();
-    spec.task.container.options.files = vec![FileUse {
+    spec.task.container.options.files = vec![FileReference {
         kind: FileKind::Secret,
         name: "password".into(),
         version: 0,
@@ -226,7 +226,8 @@ pub(super) fn create_with_file() -> Command {
 pub(super) fn create_in_network() -> Command {
     let mut spec = ServiceSpec { name: "networked".into(), ..ServiceSpec::default() };
     spec.task.container.image = "web:1".into();
-    let attachment = Attachment { network: DEFAULT.into(), aliases: vec!["www".into()] };
+    let attachment =
+        AttachmentSpec { network: DEFAULT_NETWORK.into(), aliases: vec!["www".into()] };
     spec.task.container.options.networks = vec![attachment];
     Command::create_service(ServiceId(104), Arc::new(spec), AT_MS)
 }

@@ -1,7 +1,7 @@
-//! Users.
+//! Samples of user commands.
 
 use cluster_model::command::Command;
-use cluster_model::user::{SHARED, User, UserChange};
+use cluster_model::user::{SHARED_ADMIN_NAME, User, UserChange};
 use cluster_model::{NodeId, State};
 
 use super::AT_MS;
@@ -13,7 +13,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let user = User {
         id: ID,
         created_at_ms: AT_MS,
-        created_by: SHARED.into(),
+        created_by: SHARED_ADMIN_NAME.into(),
         not_after: 1_700_000_100,
         cert_validity_s: Some(86_400),
     };
@@ -26,7 +26,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     changes.map(|(name, change)| (name, Command::ChangeUsers(change))).into()
 }
 
-/// The state of the fourth format, and a user beside a certificate that was replaced.
+/// Extends the state of format 4 with a user and a replaced shared certificate.
 pub fn state() -> State {
     let mut state = super::volumes::state();
     for (index, (name, command)) in (400..).zip(commands()).take(3) {

@@ -1,20 +1,20 @@
-//! Volumes.
+//! Samples of volume commands.
 
 use std::sync::Arc;
 
 use cluster_model::ClusterVersion;
 use cluster_model::command::ServiceWrite;
-use cluster_model::command::{Change, Command, NewContent, NewVolume, ServiceChange};
-use cluster_model::secrets::{Content, FileKind};
+use cluster_model::command::{Command, NewContent, NewVolume, PlanStep, ServiceChange};
+use cluster_model::secrets::{FileContent, FileKind};
 use cluster_model::spec::{
     ContainerOptions, ContainerSpec, Mount, MountKind, ServiceSpec, TaskSpec, VolumeMount,
 };
-use cluster_model::task::{Desired, Moved, Observed, Reason};
-use cluster_model::volume::moving::{Copied, Source};
-use cluster_model::volume::{PartCopy, PartName, Per, VolumeSpec};
+use cluster_model::task::{DesiredState, ObservedState, RescheduleCause, TaskReason};
+use cluster_model::volume::transfer::{ImportLocation, TransferReport};
+use cluster_model::volume::{PartCopy, PartName, PartScope, VolumeSpec};
 use cluster_model::{NodeId, ServiceId, State, StatusReport, TaskId};
 
-use super::{AT_MS, NODE, SERVICE, TASK, map, networked_state, new_task};
+use super::{AT_MS, NODE, SERVICE, TASK, networked_state, new_task, string_map};
 
 const OTHER: NodeId = NodeId(13);
 
@@ -43,7 +43,7 @@ fn service() -> Arc<ServiceSpec> {
 }
 
 fn create(id: ServiceId) -> Command {
-    let spec = VolumeSpec { labels: map(&[("team", "one")]), ..VolumeSpec::default() };
+    let spec = VolumeSpec { labels: string_map(&[("team", "one")]), ..VolumeSpec::default() };
     let volumes = vec![NewVolume { name: "data".into(), spec }];
     let service = ServiceChange::Create { id, spec: service() };
     Command::from(ServiceWrite { volumes, ..ServiceWrite::new(service, AT_MS) })
@@ -56,31 +56,31 @@ fn move_part() -> Command {
 
 pub fn commands() -> Vec<(&'static str, Command)> {
     let mounted = VolumeSpec {
-        labels: map(&[("team", "one")]),
-        per: Some(Per::All),
-        options: map(&[("type", "nfs"), ("device", ":/export")]),
+        labels: string_map(&[("team", "one")]),
+        per: Some(PartScope::All),
+        options: string_map(&[("type", "nfs"), ("device", ":/export")]),
         size_bytes: 1 << 30,
         ..VolumeSpec::default()
     };
-    let source = Source { node: NODE, path: "/srv/data".into() };
+    let source = ImportLocation { node: NODE, path: "/srv/data".into() };
     let update =
         ServiceChange::Update { id: SERVICE, version: 2, spec: service(), give_up: vec![TASK] };
     let copied = vec![
-        Copied { ticket: 77, last: true, error: None },
-        Copied { ticket: 78, last: false, error: Some("the disk is full".into()) },
+        TransferReport { ticket: 77, last: true, error: None },
+        TransferReport { ticket: 78, last: false, error: Some("the disk is full".into()) },
     ];
     let (volume, part) = (String::from("data"), PartName::Node(NODE));
     let discarded = vec![PartCopy { volume_id: 9, part, epoch: 3, volume: volume.clone() }];
-    let reason = Reason::Reschedule(Moved::Volume);
+    let reason = TaskReason::Reschedule(RescheduleCause::Volume);
     let changes = vec![
-        Change::MovePart {
+        PlanStep::MovePart {
             volume: volume.clone(),
             part: PartName::All,
             epoch: 2,
             to: NODE,
             ticket: 5,
         },
-        Change::SetDesired { task: TASK, desired: Desired::Shutdown, reason },
+        PlanStep::SetDesired { task: TASK, desired: DesiredState::Shutdown, reason },
     ];
     vec![
         (
@@ -99,7 +99,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 contents: vec![NewContent {
                     kind: FileKind::Config,
                     name: "app.conf".into(),
-                    content: Content::new(b"debug=2".to_vec()),
+                    content: FileContent::new(b"debug=2".to_vec()),
                 }],
                 ..ServiceWrite::new(update, AT_MS)
             }),
@@ -134,19 +134,19 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// The state of the third format, and a volume whose data is on its way.
+/// Extends the state of format 3 with a volume whose data is being moved.
 pub fn state() -> State {
     let mut state = networked_state();
     let mut description = state.node(NODE).unwrap().description.clone();
     description.worker.version = ClusterVersion::V0_2;
     let description = Box::new(description);
     let (service, task) = (ServiceId(110), TaskId(6000));
-    let tasks = vec![new_task(1, Reason::ScaleUp)];
+    let tasks = vec![new_task(1, TaskReason::ScaleUp)];
     let changes = vec![
-        Change::CreateTasks { service, revision: 1, base: task, tasks },
-        Change::Assign { task, node: NODE },
+        PlanStep::CreateTasks { service, revision: 1, base: task, tasks },
+        PlanStep::Assign { task, node: NODE },
     ];
-    let report = StatusReport::new(task, Observed::Running, AT_MS);
+    let report = StatusReport::new(task, ObservedState::Running, AT_MS);
     let script = [
         Command::NodeReady { id: NODE, description, at_ms: AT_MS },
         Command::RegisterNode { id: OTHER, name: "worker-3".into(), at_ms: AT_MS },

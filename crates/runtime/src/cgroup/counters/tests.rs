@@ -4,26 +4,26 @@ use std::time::Duration;
 
 use super::*;
 use crate::ContainerId;
-use crate::cgroup::Hierarchies;
+use crate::cgroup::CgroupHierarchies;
 
-fn read(v1: &[&str], files: &[(&str, &str)]) -> Option<Counters> {
+fn read_counters(v1: &[&str], files: &[(&str, &str)]) -> Option<ContainerCounters> {
     let mount = tempfile::tempdir().unwrap();
     fs::create_dir(mount.path().join("a")).unwrap();
     for (name, text) in files {
         fs::write(mount.path().join("a").join(name), text).unwrap();
     }
     let v1 = v1.iter().map(|name| ((*name).to_owned(), mount.path().to_owned())).collect();
-    let cgroup = Hierarchies { v1, v2: Some(mount.path().to_owned()) }.at("/a");
-    Reader::default().read(&cgroup, None, zero())
+    let cgroup = CgroupHierarchies { v1, v2: Some(mount.path().to_owned()) }.cgroup("/a");
+    CounterReader::default().read(&cgroup, None, zero_counters())
 }
 
-fn zero() -> Counters {
-    Counters::zero(ContainerId::new("a").unwrap(), None)
+fn zero_counters() -> ContainerCounters {
+    ContainerCounters::zero(ContainerId::new("a").unwrap(), None)
 }
 
-fn expected() -> Counters {
-    Counters {
-        cpu: Cpu {
+fn expected_counters() -> ContainerCounters {
+    ContainerCounters {
+        cpu: CpuCounters {
             total: 3_000_001_000,
             user: 2_000_000_000,
             system: 1_000_000_000,
@@ -31,7 +31,7 @@ fn expected() -> Counters {
             throttled_periods: 7,
             throttled: 5000,
         },
-        memory: Memory {
+        memory: MemoryCounters {
             usage: 900,
             working_set: 700,
             rss: 500,
@@ -39,7 +39,7 @@ fn expected() -> Counters {
             swap: 60,
             oom_kills: 2,
         },
-        disks: vec![Disk {
+        disks: vec![DiskCounters {
             device: (8, 16),
             reads: 1,
             writes: 3,
@@ -47,12 +47,12 @@ fn expected() -> Counters {
             written_bytes: 12288,
         }],
         threads: 4,
-        ..zero()
+        ..zero_counters()
     }
 }
 
 #[test]
-fn version_2_is_read() {
+fn reads_cgroup_v2_counters() {
     let cpu = "usage_usec 3000001\nuser_usec 2000000\nsystem_usec 1000000\ncore_sched.force_idle_usec 9\n\
                nr_periods 40\nnr_throttled 7\nthrottled_usec 5\nnr_bursts 0\n";
     let io = "7:0 8:16 rbytes=4096 wbytes=12288 rios=1 wios=3 dbytes=9 dios=9 cost.vrate=100.00\n253:0 \n";
@@ -65,11 +65,11 @@ fn version_2_is_read() {
         ("io.stat", io),
         ("pids.current", "4\n"),
     ];
-    assert_eq!(read(&[], &files), Some(expected()));
+    assert_eq!(read_counters(&[], &files), Some(expected_counters()));
 }
 
 #[test]
-fn version_1_is_read() {
+fn reads_cgroup_v1_counters() {
     let stat = "cache 9\nrss 9\ninactive_file 9\ntotal_cache 300\ntotal_rss 500\ntotal_rss_huge 9\n\
                 total_swap 60\ntotal_inactive_file 200\n";
     let bytes = "7:0 Read 0\n8:16 Read 4096\n8:16 Write 12288\n8:16 Sync 9\n8:16 Total 16384\nTotal 16384\n";
@@ -84,65 +84,73 @@ fn version_1_is_read() {
         ("blkio.throttle.io_serviced_recursive", "8:16 Read 1\n8:16 Write 3\nTotal 4\n"),
         ("pids.current", "4\n"),
     ];
-    assert_eq!(read(&["cpu", "cpuacct", "memory", "blkio", "pids"], &files), Some(expected()));
+    assert_eq!(
+        read_counters(&["cpu", "cpuacct", "memory", "blkio", "pids"], &files),
+        Some(expected_counters())
+    );
 }
 
 #[test]
-fn controllers_may_be_missing_but_not_the_cgroup() {
-    let cpu = Cpu { total: 7000, ..Cpu::default() };
-    assert_eq!(read(&[], &[("cpu.stat", "usage_usec 7\n")]), Some(Counters { cpu, ..zero() }));
-    assert_eq!(read(&[], &[]), None);
+fn missing_controllers_are_tolerated_unlike_missing_cgroup() {
+    let cpu = CpuCounters { total: 7000, ..CpuCounters::default() };
+    assert_eq!(
+        read_counters(&[], &[("cpu.stat", "usage_usec 7\n")]),
+        Some(ContainerCounters { cpu, ..zero_counters() })
+    );
+    assert_eq!(read_counters(&[], &[]), None);
 }
 
-fn shell(line: &str) -> String {
-    let output = Command::new("sh").args(["-ec", line]).output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
+fn run_shell(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// In whichever version this machine has. Needs root.
+/// Uses whichever cgroup version this host has. Needs root.
 #[test]
-fn a_real_cgroup_counts_what_its_processes_read_write_and_keep() {
+fn a_real_cgroup_counts_io_memory_and_cpu() {
     const MIB: u64 = 1 << 20;
-    let (folder, memory) =
-        (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
-    let image = folder.path().join("disk");
+    let (dir, tmpfs) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+    let image = dir.path().join("disk");
     fs::File::create(&image).unwrap().set_len(8 * MIB).unwrap();
-    let disk = shell(&format!("losetup --find --show {}", image.display()));
-    // It is detached when this is closed, however the test ends.
+    let disk = run_shell(&format!("losetup --find --show {}", image.display()));
+    // The loop device is detached when this file is closed, even if the test fails.
     let _attached = fs::File::open(&disk).unwrap();
-    let number = shell(&format!("losetup --detach {disk}; cat /sys/block/{}/dev", &disk[5..]));
+    let major_minor =
+        run_shell(&format!("losetup --detach {disk}; cat /sys/block/{}/dev", &disk[5..]));
 
-    let hierarchies = Hierarchies::detect().unwrap();
-    let cgroup = hierarchies.at(format!("/counters-{}", std::process::id()));
-    let mut folders = ["cpuacct", "memory", "blkio"].map(|name| cgroup.v1(name));
+    let hierarchies = CgroupHierarchies::detect().unwrap();
+    let cgroup = hierarchies.cgroup(format!("/counters-{}", std::process::id()));
+    let mut dirs = ["cpuacct", "memory", "blkio"].map(|name| cgroup.v1(name));
     if hierarchies.is_unified() {
-        shell("echo +memory +io > /sys/fs/cgroup/cgroup.subtree_control");
-        folders[0] = cgroup.v2();
+        run_shell("echo +memory +io > /sys/fs/cgroup/cgroup.subtree_control");
+        dirs[0] = cgroup.v2();
     }
-    let mut line = String::new();
-    for folder in folders.iter().flatten().map(|folder| folder.display()) {
-        line += &format!("mkdir -p {folder}; echo $$ > {folder}/cgroup.procs; ");
+    let mut script = String::new();
+    for dir in dirs.iter().flatten().map(|dir| dir.display()) {
+        script += &format!("mkdir -p {dir}; echo $$ > {dir}/cgroup.procs; ");
     }
     if let Some(blkio) = cgroup.v1("blkio") {
-        // Newer kernels count in version 1 only on disks that have had a rule.
-        line += &format!("echo {number} 0 > {}/blkio.throttle.read_bps_device; ", blkio.display());
+        // With cgroup v1, newer kernels count I/O only on devices that have had a throttling rule.
+        script +=
+            &format!("echo {major_minor} 0 > {}/blkio.throttle.read_bps_device; ", blkio.display());
     }
-    shell(&format!(
-        "{line} dd if=/dev/zero of={disk} bs=64k count=64 oflag=direct; \
+    run_shell(&format!(
+        "{script} dd if=/dev/zero of={disk} bs=64k count=64 oflag=direct; \
          dd if={disk} of=/dev/null bs=64k count=32 iflag=direct; dd if=/dev/zero of={}/kept bs=1M count=32",
-        memory.path().display()
+        tmpfs.path().display()
     ));
-    let counters = Reader::default().read(&cgroup, Some(std::process::id()), zero());
+    let counters =
+        CounterReader::default().read(&cgroup, Some(std::process::id()), zero_counters());
     cgroup.remove(Duration::from_secs(5)).unwrap();
 
-    let Counters { cpu, memory, disks, .. } = counters.unwrap();
-    let device = device(&number).unwrap();
+    let ContainerCounters { cpu, memory, disks, .. } = counters.unwrap();
+    let device = parse_device(&major_minor).unwrap();
     let expected =
-        Disk { device, reads: 32, writes: 64, read_bytes: 2 * MIB, written_bytes: 4 * MIB };
+        DiskCounters { device, reads: 32, writes: 64, read_bytes: 2 * MIB, written_bytes: 4 * MIB };
     assert!(disks.contains(&expected), "{disks:?}");
-    // The disk, too, may be a file in memory.
+    // The loop device's backing file may also be in memory.
     assert!((31 * MIB..38 * MIB).contains(&memory.working_set), "{memory:?}");
     assert!(cpu.total > 1_000_000, "{cpu:?}");
-    assert_eq!(Reader::default().read(&cgroup, None, zero()), None);
+    assert_eq!(CounterReader::default().read(&cgroup, None, zero_counters()), None);
 }

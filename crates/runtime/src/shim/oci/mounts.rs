@@ -1,101 +1,105 @@
-//! What is mounted in a container: our own, the devices' and the caller's, parents first.
+//! Builds a container's mount list from the default mounts, the device mounts and the caller's mounts.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::shim::oci::Template;
-use crate::shim::rootfs::EMPTY;
+use crate::shim::oci::OciTemplate;
+use crate::shim::rootfs::EMPTY_DIR;
 use crate::spec::Mount;
 
-/// Docker's size of `/dev/shm`.
-const SHM_BYTES: u64 = 64 << 20;
+/// Docker's default size of `/dev/shm`.
+const DEFAULT_SHM_BYTES: u64 = 64 << 20;
 
-/// All mounts, in the order they are made. One of the caller replaces ours at the same place, and one
-/// in another's folder is made after it, whoever gave which first.
-pub fn all(template: &Template<'_>) -> Vec<Value> {
-    let given = template.mounts;
-    let mut mounts = own(template);
+/// Returns all mounts in mount order. A caller's mount replaces a default or device mount with the same target. A
+/// nested mount always comes after its parent, regardless of the order in the spec.
+pub fn build(template: &OciTemplate<'_>) -> Vec<Value> {
+    let requested = template.mounts;
+    let mut mounts = default_mounts(template);
     mounts.extend(template.devices.mounts.iter().cloned());
     let target = |mount: &Value| mount["destination"].as_str().map(Path::new).map(Path::to_owned);
-    mounts.retain(|ours| given.iter().all(|mount| Some(mount.target()) != target(ours).as_deref()));
-    // A volume may come with device files of its own.
-    let no_devices = !template.limits_devices && !template.spec.options.privileged;
-    mounts.extend(given.iter().map(|mount| user_mount(mount, no_devices)));
-    // Stable: of two at one place the later one is seen.
+    mounts.retain(|existing| {
+        requested.iter().all(|mount| Some(mount.target()) != target(existing).as_deref())
+    });
+    // A volume may contain device nodes, which must stay unusable when no device rules are enforced.
+    let nodev = !template.enforces_device_rules && !template.spec.options.privileged;
+    mounts.extend(requested.iter().map(|mount| user_mount(mount, nodev)));
+    // The sort is stable, so the later of two mounts with the same target remains the visible one.
     mounts.sort_by_key(|mount| target(mount).map(|path| path.components().count()));
     mounts
 }
 
-fn own(template: &Template<'_>) -> Vec<Value> {
+fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
     let options = &template.spec.options;
     let access = if options.privileged { "rw" } else { "ro" };
-    let shm = format!("size={}", options.shm_size_bytes.unwrap_or(SHM_BYTES));
-    let devices = ["nosuid", "strictatime", "mode=755", "size=65536k"];
-    let terminals = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"];
-    let plain = ["nosuid", "noexec", "nodev"];
-    let cgroup = ["nosuid", "noexec", "nodev", "relatime", access];
+    let shm = format!("size={}", options.shm_size_bytes.unwrap_or(DEFAULT_SHM_BYTES));
+    let dev_options = ["nosuid", "strictatime", "mode=755", "size=65536k"];
+    let devpts_options = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"];
+    let restricted = ["nosuid", "noexec", "nodev"];
+    let cgroup_options = ["nosuid", "noexec", "nodev", "relatime", access];
     let mut mounts = vec![
-        mounted("proc", "/proc", "proc", &plain),
-        mounted("tmpfs", "/dev", "tmpfs", &devices),
-        mounted("devpts", "/dev/pts", "devpts", &terminals),
-        mounted("sysfs", "/sys", "sysfs", &["nosuid", "noexec", "nodev", access]),
-        mounted("cgroup", "/sys/fs/cgroup", "cgroup", &cgroup),
-        mounted("mqueue", "/dev/mqueue", "mqueue", &plain),
-        mounted("shm", "/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm]),
+        mount_entry("proc", "/proc", "proc", &restricted),
+        mount_entry("tmpfs", "/dev", "tmpfs", &dev_options),
+        mount_entry("devpts", "/dev/pts", "devpts", &devpts_options),
+        mount_entry("sysfs", "/sys", "sysfs", &["nosuid", "noexec", "nodev", access]),
+        mount_entry("cgroup", "/sys/fs/cgroup", "cgroup", &cgroup_options),
+        mount_entry("mqueue", "/dev/mqueue", "mqueue", &restricted),
+        mount_entry("shm", "/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm]),
     ];
     if !options.privileged && !options.system_paths_unconfined {
-        mounts.extend(hidden_heat(template.root));
+        mounts.extend(thermal_throttle_masks(template.root));
     }
     if options.beside.is_some() {
-        // Under version 1 libcontainer looks for its process among the machine's by the number that this has in
-        // the container.
+        // Omit the cgroup mount: on cgroup v1, libcontainer would look up its process among the host's processes by the
+        // PID that the process has inside the container.
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
     mounts
 }
 
-/// Of each processor, how often it was too hot: others can learn from that what a container computes. Machines may
-/// have hundreds of processors, and a folder is mounted several times as fast as an empty file system, which
-/// the backends would take for a masked path.
-fn hidden_heat(root: &Path) -> impl Iterator<Item = Value> {
-    let empty = root.with_file_name(EMPTY);
-    let processors = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
-    let heat = processors.map(|entry| entry.path().join("thermal_throttle"));
-    heat.filter(|path| path.exists()).map(move |path| {
+/// Returns mounts that hide each CPU's thermal throttling counters, a side channel that reveals other containers'
+/// computations.
+///
+/// These are not masked paths, because a host may have hundreds of CPUs and bind-mounting an empty directory is several
+/// times faster than mounting the empty file system that the backends use for masking.
+fn thermal_throttle_masks(root: &Path) -> impl Iterator<Item = Value> {
+    let empty = root.with_file_name(EMPTY_DIR);
+    let cpus = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let counters = cpus.map(|entry| entry.path().join("thermal_throttle"));
+    counters.filter(|path| path.exists()).map(move |path| {
         let options = ["bind", "ro", "nosuid", "nodev", "noexec"];
         json!({"source": empty, "destination": path, "type": "bind", "options": options})
     })
 }
 
-fn mounted(source: &str, target: &str, kind: &str, options: &[&str]) -> Value {
+fn mount_entry(source: &str, target: &str, kind: &str, options: &[&str]) -> Value {
     json!({"source": source, "destination": target, "type": kind, "options": options})
 }
 
-fn user_mount(mount: &Mount, no_devices: bool) -> Value {
+fn user_mount(mount: &Mount, nodev: bool) -> Value {
     match mount {
         Mount::Bind { source: host, target, ro }
         | Mount::Volume { host_path: host, target, ro, .. } => {
             let mut options = vec!["rbind", "rprivate", if *ro { "ro" } else { "rw" }];
-            if *ro && crate::sys::can_change_mounts_below() {
-                // What is mounted below is read-only, too.
+            if *ro && crate::sys::supports_mount_setattr() {
+                // Make submounts read-only as well.
                 options.push("rro");
             }
-            if no_devices && !host.starts_with("/dev") && !target.starts_with("/dev") {
-                // Not for what is mounted below: the machine's root may be given, with its `/dev/null`.
+            if nodev && !host.starts_with("/dev") && !target.starts_with("/dev") {
+                // This option is not recursive, because the source may be the host's root, which includes `/dev/null`.
                 options.push("nodev");
             }
             json!({"source": host, "destination": target, "type": "bind", "options": options})
         }
-        Mount::Tmpfs { target, size, mode, options: more } => {
+        Mount::Tmpfs { target, size, mode, options: extra_options } => {
             let mut options = vec![
                 "nosuid".to_owned(),
                 "nodev".to_owned(),
                 format!("mode={:o}", mode.unwrap_or(0o1777) & 0o7777),
             ];
             options.extend(size.map(|bytes| format!("size={bytes}")));
-            options.extend(more.iter().cloned());
+            options.extend(extra_options.iter().cloned());
             json!({"source": "tmpfs", "destination": target, "type": "tmpfs", "options": options})
         }
     }

@@ -1,17 +1,17 @@
 use super::*;
 use crate::spec::{ContainerId, ImageRoot};
 
-fn template(spec: &ContainerSpec, uid: u32) -> Value {
-    Template {
+fn oci_config(spec: &ContainerSpec, uid: u32) -> Value {
+    OciTemplate {
         spec,
-        identity: &Identity { uid, ..Identity::default() },
+        identity: &UserIdentity { uid, ..UserIdentity::default() },
         root: Path::new("/r"),
         cgroup: Path::new("/c/x"),
-        backend: Backend::Runc,
-        hierarchies: &Hierarchies::default(),
-        limits_devices: true,
+        backend: OciBackend::Runc,
+        hierarchies: &CgroupHierarchies::default(),
+        enforces_device_rules: true,
         mounts: &spec.all_mounts(Path::new("/own")),
-        devices: &Given::none(),
+        devices: &ContainerDevices::empty(),
     }
     .config()
 }
@@ -26,29 +26,32 @@ fn spec() -> ContainerSpec {
     ContainerSpec::new(ContainerId::new("x").expect("id"), image)
 }
 
-/// Nothing else keeps a container from a device file that a volume brought along.
+/// Without device rules, only `nodev` stops a container from opening a device node in a volume.
 #[test]
-fn device_files_in_volumes_are_closed_where_no_rules_are_enforced() {
-    let options = |spec: &ContainerSpec, limits_devices: bool| {
-        let hierarchies = Hierarchies::default();
-        let template = Template {
+fn binds_are_nodev_when_device_rules_are_not_enforced() {
+    let nodev_sources = |spec: &ContainerSpec, enforces_device_rules: bool| {
+        let hierarchies = CgroupHierarchies::default();
+        let template = OciTemplate {
             spec,
-            identity: &Identity::default(),
+            identity: &UserIdentity::default(),
             root: Path::new("/r"),
             cgroup: Path::new("/c/x"),
-            backend: Backend::Runc,
+            backend: OciBackend::Runc,
             hierarchies: &hierarchies,
-            limits_devices,
+            enforces_device_rules,
             mounts: &spec.mounts,
-            devices: &Given::none(),
+            devices: &ContainerDevices::empty(),
         };
         let config = template.config();
         let mounts = config["mounts"].as_array().expect("mounts").clone();
-        let closed = mounts.into_iter().filter(|mount| mount["type"] == "bind").filter(|mount| {
-            mount["options"].as_array().expect("options").contains(&json!("nodev"))
-        });
-        let sources = closed.filter_map(|mount| Some(mount["source"].as_str()?.to_owned()));
-        sources.filter(|source| !source.ends_with(crate::shim::rootfs::EMPTY)).collect::<Vec<_>>()
+        let nodev_mounts =
+            mounts.into_iter().filter(|mount| mount["type"] == "bind").filter(|mount| {
+                mount["options"].as_array().expect("options").contains(&json!("nodev"))
+            });
+        let sources = nodev_mounts.filter_map(|mount| Some(mount["source"].as_str()?.to_owned()));
+        sources
+            .filter(|source| !source.ends_with(crate::shim::rootfs::EMPTY_DIR))
+            .collect::<Vec<_>>()
     };
     let bind = |source: &str, target: &str| Mount::Bind {
         source: source.into(),
@@ -57,36 +60,36 @@ fn device_files_in_volumes_are_closed_where_no_rules_are_enforced() {
     };
     let mounts = vec![bind("/srv", "/data"), bind("/dev/snd", "/snd"), bind("/fake", "/dev")];
     let mut spec = ContainerSpec { mounts, ..spec() };
-    assert_eq!(options(&spec, false), ["/srv"]);
-    assert!(options(&spec, true).is_empty(), "programs may make a `null` of their own");
+    assert_eq!(nodev_sources(&spec, false), ["/srv"]);
+    assert!(nodev_sources(&spec, true).is_empty(), "programs may create their own `null` device");
     spec.options.privileged = true;
-    assert!(options(&spec, false).is_empty());
+    assert!(nodev_sources(&spec, false).is_empty());
 }
 
 #[test]
 fn only_root_holds_capabilities() {
-    let root = template(&spec(), 0);
+    let root = oci_config(&spec(), 0);
     assert_eq!(
         root["process"]["capabilities"]["effective"],
         root["process"]["capabilities"]["bounding"]
     );
-    let user = template(&spec(), 7);
+    let user = oci_config(&spec(), 7);
     assert_eq!(user["process"]["capabilities"]["effective"], json!([]));
     assert_ne!(user["process"]["capabilities"]["bounding"], json!([]));
 }
 
 #[test]
-fn later_variables_win_and_defaults_fill() {
+fn spec_variables_override_image_and_defaults() {
     let spec = ContainerSpec {
         env: vec![("A".into(), "3".into()), ("PATH".into(), "/x".into())],
         ..spec()
     };
-    let env = template(&spec, 0)["process"]["env"].clone();
+    let env = oci_config(&spec, 0)["process"]["env"].clone();
     assert_eq!(env, json!(["B=2", "A=3", "PATH=/x", "HOSTNAME=x", "HOME=/"]));
 }
 
 #[test]
-fn a_mount_of_the_caller_replaces_ours() {
+fn caller_mount_replaces_default_mount() {
     let tmpfs = Mount::Tmpfs {
         target: "/dev/shm".into(),
         size: Some(1 << 20),
@@ -94,7 +97,7 @@ fn a_mount_of_the_caller_replaces_ours() {
         options: Vec::new(),
     };
     let spec = ContainerSpec { mounts: vec![tmpfs], ..spec() };
-    let config = template(&spec, 0);
+    let config = oci_config(&spec, 0);
     let shm: Vec<_> = config["mounts"]
         .as_array()
         .expect("mounts")
@@ -106,14 +109,14 @@ fn a_mount_of_the_caller_replaces_ours() {
 }
 
 #[test]
-fn parents_are_mounted_before_what_lies_in_them() {
+fn parent_mounts_precede_nested_mounts() {
     let bind = |target: &str| Mount::Bind { source: "/h".into(), target: target.into(), ro: true };
     let mut spec = ContainerSpec {
         mounts: ["/data/conf", "/etc/hosts", "/data", "/etc", "/dev"].map(bind).into(),
         ..spec()
     };
     spec.image.volumes = vec!["/data/".into(), "srv/data/deep".into(), "/srv".into()];
-    let config = template(&spec, 0);
+    let config = oci_config(&spec, 0);
     let mounts = config["mounts"].as_array().expect("mounts");
     let order: Vec<_> = mounts.iter().filter_map(|mount| mount["destination"].as_str()).collect();
     assert_eq!(

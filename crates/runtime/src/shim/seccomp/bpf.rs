@@ -1,130 +1,134 @@
-//! A table of answers to system calls as a program of the kernel's packet filter machine.
+//! Compiles tables of system call actions into a classic BPF program for seccomp.
 //!
-//! For each processor mode, numbers are cut into stretches with one answer, and the program looks for
-//! the stretch from below. Kernels from 5.11 on ask it only once for calls that are always allowed.
+//! For each ABI, the system call numbers are grouped into ranges with the same action, and the program tests the ranges
+//! in ascending order. Since Linux 5.11 the kernel caches the result for calls that are always allowed.
 
 use std::collections::BTreeMap;
 
 use libc::sock_filter;
 
-/// Numbers from here on are single calls of one processor, far above the common ones.
-const PRIVATE: u32 = 0x1000;
+/// Numbers from this value upward are architecture-private system calls, far above the regular numbers.
+const FIRST_PRIVATE_SYSCALL: u32 = 0x1000;
 
 /// Offsets in `struct seccomp_data`.
-const NUMBER: u32 = 0;
-const ARCHITECTURE: u32 = 4;
-/// The lower half of the first argument; both processors are little-endian.
-const FIRST_ARGUMENT: u32 = 16;
+const NUMBER_OFFSET: u32 = 0;
+const ARCH_OFFSET: u32 = 4;
+/// Offset of the low 32 bits of the first argument. Both supported architectures are little-endian.
+const ARG0_OFFSET: u32 = 16;
 
-/// What a call gets.
+/// The filter's decision for one system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyscallAction {
-    /// It is made.
+    /// Allows the call.
     Allow,
-    /// It fails with this error.
+    /// Fails the call with this errno.
     Errno(i32),
-    /// It is made if its first argument is one of these, and fails with EPERM otherwise.
-    IfFirstIs(&'static [u32]),
-    /// The other way round.
-    IfFirstIsNot(&'static [u32]),
-    /// It is made if its first argument has none of these bits.
-    IfFirstLacks(u32),
+    /// Allows the call if its first argument is one of these values, and otherwise fails it with EPERM.
+    AllowIfArg0In(&'static [u32]),
+    /// Fails the call with EPERM if its first argument is one of these values, and otherwise allows it.
+    AllowIfArg0NotIn(&'static [u32]),
+    /// Allows the call if its first argument has none of these bits set, and otherwise fails it with EPERM.
+    AllowIfArg0BitsClear(u32),
 }
 
-/// Answers of one processor mode by number; calls that are not in it fail.
-pub struct Table {
-    /// Its `AUDIT_ARCH_*`.
-    pub audit: u32,
-    /// Later ones replace earlier ones.
-    pub answers: BTreeMap<u32, SyscallAction>,
+/// The actions for the system calls of one ABI. Calls that are not listed fail.
+pub struct SyscallTable {
+    /// The ABI's `AUDIT_ARCH_*` value.
+    pub audit_arch: u32,
+    /// Actions by system call number. A later insertion replaces an earlier one.
+    pub actions: BTreeMap<u32, SyscallAction>,
 }
 
-/// A program, ready to be installed.
+/// A compiled seccomp program that is ready to be installed.
 #[derive(Clone)]
-pub struct Filter(pub(super) Vec<sock_filter>);
+pub struct SeccompFilter(pub(super) Vec<sock_filter>);
 
-impl Filter {
-    /// Programs of any other mode are killed.
-    pub fn of(tables: &[Table]) -> Self {
-        let mut program = vec![load(ARCHITECTURE)];
+impl SeccompFilter {
+    /// Compiles the tables into one program. A process that uses an ABI without a table is killed.
+    pub fn from_tables(tables: &[SyscallTable]) -> Self {
+        let mut program = vec![load(ARCH_OFFSET)];
         for table in tables {
-            let body = table.body();
+            let body = table.compile();
             let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-            program.push(jump(libc::BPF_JEQ, table.audit, 1, 0));
-            // Bodies are too long for the distance of a condition.
+            program.push(jump(libc::BPF_JEQ, table.audit_arch, 1, 0));
+            // A table's code is too long for the 8-bit offset of a conditional jump, so skip it with an unconditional
+            // jump.
             program.push(statement(libc::BPF_JMP | libc::BPF_JA, length));
             program.extend(body);
         }
-        program.push(answer(libc::SECCOMP_RET_KILL_PROCESS));
+        program.push(ret(libc::SECCOMP_RET_KILL_PROCESS));
         Self(program)
     }
 
-    /// Confines this process for good.
+    /// Installs the filter on this process permanently.
     pub fn install(&self) -> std::io::Result<()> {
-        crate::sys::install_filter(&self.0)
+        crate::sys::install_seccomp_filter(&self.0)
     }
 }
 
-impl Table {
-    fn body(&self) -> Vec<sock_filter> {
-        let newest = self.answers.keys().filter(|number| **number < PRIVATE).max();
+impl SyscallTable {
+    fn compile(&self) -> Vec<sock_filter> {
+        let newest = self.actions.keys().filter(|number| **number < FIRST_PRIVATE_SYSCALL).max();
         let newest = newest.copied().unwrap_or_default();
-        let unlisted = |number: u32| match number <= newest {
-            true => SyscallAction::Errno(libc::EPERM),
-            false => SyscallAction::Errno(libc::ENOSYS),
+        let unlisted = |number: u32| {
+            if number <= newest {
+                SyscallAction::Errno(libc::EPERM)
+            } else {
+                SyscallAction::Errno(libc::ENOSYS)
+            }
         };
-        // Each stretch by the number after its last.
-        let mut stretches: Vec<(u32, SyscallAction)> = Vec::new();
-        let mut add = |end: u32, answer: SyscallAction| match stretches.last_mut() {
-            Some((last, same)) if *same == answer => *last = end,
-            _ => stretches.push((end, answer)),
+        // Each range is identified by its exclusive upper bound.
+        let mut ranges: Vec<(u32, SyscallAction)> = Vec::new();
+        let mut add = |end: u32, action: SyscallAction| match ranges.last_mut() {
+            Some((last_end, last_action)) if *last_action == action => *last_end = end,
+            _ => ranges.push((end, action)),
         };
         let mut next = 0;
-        for (number, answer) in &self.answers {
+        for (number, action) in &self.actions {
             if *number > next {
                 add(*number, unlisted(next));
             }
             next = number + 1;
-            add(next, *answer);
+            add(next, *action);
         }
-        let mut program = vec![load(NUMBER)];
-        for (end, answer) in stretches {
-            let code = answer.code();
+        let mut program = vec![load(NUMBER_OFFSET)];
+        for (end, action) in ranges {
+            let code = action.compile();
             let length = u8::try_from(code.len()).unwrap_or(u8::MAX);
             program.push(jump(libc::BPF_JGE, end, length, 0));
             program.extend(code);
         }
-        program.push(answer_errno(libc::ENOSYS));
+        program.push(ret_errno(libc::ENOSYS));
         program
     }
 }
 
 impl SyscallAction {
-    /// Always ends with an answer.
-    fn code(self) -> Vec<sock_filter> {
-        let (allow, deny) = (answer(libc::SECCOMP_RET_ALLOW), answer_errno(libc::EPERM));
-        let compare = |values: &[u32], same: sock_filter, other: sock_filter| {
-            let mut code = vec![load(FIRST_ARGUMENT)];
+    /// Returns the instructions for this action. Every path through them ends in a return instruction.
+    fn compile(self) -> Vec<sock_filter> {
+        let (allow, deny) = (ret(libc::SECCOMP_RET_ALLOW), ret_errno(libc::EPERM));
+        let compare = |values: &[u32], on_match: sock_filter, otherwise: sock_filter| {
+            let mut code = vec![load(ARG0_OFFSET)];
             for value in values {
-                code.extend([jump(libc::BPF_JEQ, *value, 0, 1), same]);
+                code.extend([jump(libc::BPF_JEQ, *value, 0, 1), on_match]);
             }
-            code.push(other);
+            code.push(otherwise);
             code
         };
         match self {
             Self::Allow => vec![allow],
-            Self::Errno(errno) => vec![answer_errno(errno)],
-            Self::IfFirstIs(values) => compare(values, allow, deny),
-            Self::IfFirstIsNot(values) => compare(values, deny, allow),
-            Self::IfFirstLacks(bits) => {
-                vec![load(FIRST_ARGUMENT), jump(libc::BPF_JSET, bits, 0, 1), deny, allow]
+            Self::Errno(errno) => vec![ret_errno(errno)],
+            Self::AllowIfArg0In(values) => compare(values, allow, deny),
+            Self::AllowIfArg0NotIn(values) => compare(values, deny, allow),
+            Self::AllowIfArg0BitsClear(bits) => {
+                vec![load(ARG0_OFFSET), jump(libc::BPF_JSET, bits, 0, 1), deny, allow]
             }
         }
     }
 }
 
 fn instruction(code: u32, jt: u8, jf: u8, k: u32) -> sock_filter {
-    // Codes of the machine have eight bits.
+    // Classic BPF opcodes have eight bits, so the conversion cannot fail.
     sock_filter { code: u16::try_from(code).unwrap_or_default(), jt, jf, k }
 }
 
@@ -140,10 +144,10 @@ fn load(offset: u32) -> sock_filter {
     statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset)
 }
 
-fn answer(value: u32) -> sock_filter {
+fn ret(value: u32) -> sock_filter {
     statement(libc::BPF_RET | libc::BPF_K, value)
 }
 
-fn answer_errno(errno: i32) -> sock_filter {
-    answer(libc::SECCOMP_RET_ERRNO | errno.unsigned_abs())
+fn ret_errno(errno: i32) -> sock_filter {
+    ret(libc::SECCOMP_RET_ERRNO | errno.unsigned_abs())
 }

@@ -1,9 +1,9 @@
-//! Which system calls a container may make: Docker's default profile, as names.
+//! The system calls that a container may make: Docker's default seccomp profile, by name.
 //!
-//! Numbers differ between processors, and a 64-bit one runs 32-bit programs too, so the filter looks
-//! each name up in the tables it needs; a name that a table lacks does not matter there.
+//! System call numbers differ between architectures, and a 64-bit CPU also runs 32-bit programs. The filter therefore
+//! looks up each name in the table of every ABI that it supports, and skips names that an ABI lacks.
 
-/// Allowed to everybody, whatever the arguments.
+/// System calls that every container may make, with any arguments.
 #[rustfmt::skip]
 pub const ALLOWED: &[&str] = &[
     "_llseek", "_newselect", "accept", "accept4", "access", "adjtimex", "alarm", "arch_prctl",
@@ -64,9 +64,9 @@ pub const ALLOWED: &[&str] = &[
     "write", "writev",
 ];
 
-/// Allowed, whatever the arguments, to containers with a capability.
+/// System calls that a container may make with any arguments if it has the given capability.
 #[rustfmt::skip]
-pub const WITH_CAPABILITY: &[(&str, &[&str])] = &[
+pub const ALLOWED_BY_CAPABILITY: &[(&str, &[&str])] = &[
     ("CAP_BPF", &["bpf"]),
     ("CAP_DAC_READ_SEARCH", &["open_by_handle_at"]),
     ("CAP_PERFMON", &["perf_event_open"]),
@@ -88,17 +88,18 @@ pub const WITH_CAPABILITY: &[(&str, &[&str])] = &[
     ("CAP_SYS_TTY_CONFIG", &["vhangup"]),
 ];
 
-/// Flags of `clone` that make namespaces; calls with any of them are refused.
+/// The `clone` flags that create namespaces. Calls with any of them are denied.
 pub const NAMESPACE_FLAGS: u32 = 0x7E02_0000;
-/// Execution domains that `personality` may set; the last one only asks.
+/// Execution domains that `personality` may set. The last value only queries the current domain.
 pub const PERSONALITIES: [u32; 5] = [0x0, 0x0008, 0x2_0000, 0x2_0008, 0xffff_ffff];
-/// Families that `socket` refuses: the kernel's cryptography, a way to exploits that containers do
-/// not need, and sockets between virtual machines and their host, which know no namespaces.
-pub const REFUSED_FAMILIES: [u32; 2] = [libc::AF_ALG.unsigned_abs(), libc::AF_VSOCK.unsigned_abs()];
+/// Address families that `socket` denies. `AF_ALG`, the kernel's crypto API, is attack surface that containers do not
+/// need. `AF_VSOCK`, for sockets between virtual machines and their host, is not namespaced.
+pub const DENIED_SOCKET_FAMILIES: [u32; 2] =
+    [libc::AF_ALG.unsigned_abs(), libc::AF_VSOCK.unsigned_abs()];
 
-/// Where the filter differs from Docker's on purpose: what, and why.
+/// Intentional differences from Docker's profile, each with its reason.
 #[cfg(test)]
-pub const DIFFERENCES: &[(&str, &str)] = &[(
+pub const DIFFERENCES_FROM_DOCKER: &[(&str, &str)] = &[(
     "SCMP_ARCH_X32",
     "distributions switch the x32 ABI off, and its second set of numbers only helps attackers",
 )];

@@ -1,4 +1,4 @@
-//! The filter's answers, by running its program, against the profile and against Docker's own.
+//! Runs the compiled filter in a BPF interpreter and compares the results with the profile and with Docker's profile.
 
 use std::path::Path;
 
@@ -10,32 +10,33 @@ use crate::spec::capabilities;
 
 const ALLOW: u32 = SECCOMP_RET_ALLOW;
 const DENY: u32 = SECCOMP_RET_ERRNO | EPERM.unsigned_abs();
-const ABSENT: u32 = SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
+const NOT_IMPLEMENTED: u32 = SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
 
-/// What the kernel would do with a call.
-fn run(program: &[sock_filter], audit: u32, number: u32, argument: u32) -> u32 {
-    let (mut at, mut held) = (0usize, 0u32);
+/// Runs the program for one system call as the kernel would, and returns the seccomp action.
+fn interpret(program: &[sock_filter], audit: u32, number: u32, argument: u32) -> u32 {
+    let (mut pc, mut accumulator) = (0usize, 0u32);
     loop {
-        let step = program[at];
-        let code = u32::from(step.code);
-        at += 1;
-        let jump = |truth: bool| usize::from(if truth { step.jt } else { step.jf });
+        let instruction = program[pc];
+        let code = u32::from(instruction.code);
+        pc += 1;
+        let jump =
+            |condition: bool| usize::from(if condition { instruction.jt } else { instruction.jf });
         match code & 0x07 {
             libc::BPF_LD => {
-                held = match step.k {
+                accumulator = match instruction.k {
                     0 => number,
                     4 => audit,
                     16 => argument,
                     other => panic!("a load from {other}"),
                 }
             }
-            libc::BPF_RET => return step.k,
+            libc::BPF_RET => return instruction.k,
             libc::BPF_JMP => {
-                at += match code & 0xf0 {
-                    libc::BPF_JA => step.k as usize,
-                    libc::BPF_JEQ => jump(held == step.k),
-                    libc::BPF_JGE => jump(held >= step.k),
-                    libc::BPF_JSET => jump(held & step.k != 0),
+                pc += match code & 0xf0 {
+                    libc::BPF_JA => instruction.k as usize,
+                    libc::BPF_JEQ => jump(accumulator == instruction.k),
+                    libc::BPF_JGE => jump(accumulator >= instruction.k),
+                    libc::BPF_JSET => jump(accumulator & instruction.k != 0),
                     other => panic!("a condition {other:#x}"),
                 }
             }
@@ -44,101 +45,114 @@ fn run(program: &[sock_filter], audit: u32, number: u32, argument: u32) -> u32 {
     }
 }
 
-fn capabilities() -> Vec<&'static str> {
+fn default_capabilities() -> Vec<&'static str> {
     capabilities::DEFAULT.to_vec()
 }
 
 #[test]
-fn each_processor_mode_has_its_own_numbers() {
-    for processor in ["x86_64", "aarch64"] {
-        let Filter(program) = filter_for(processor, &capabilities()).unwrap();
-        assert!(program.len() < 4096, "the kernel takes no more: {}", program.len());
-        for mode in architectures(processor).unwrap() {
-            let ask =
-                |name: &str, argument| run(&program, mode.audit, mode.numbers[name], argument);
+fn filter_uses_the_syscall_numbers_of_each_abi() {
+    for target_arch in ["x86_64", "aarch64"] {
+        let SeccompFilter(program) =
+            build_filter_for(target_arch, &default_capabilities()).unwrap();
+        assert!(program.len() < 4096, "the program exceeds the kernel's limit: {}", program.len());
+        for abi in architectures(target_arch).unwrap() {
+            let verdict =
+                |name: &str, argument| interpret(&program, abi.audit, abi.numbers[name], argument);
             for name in ["brk", "read", "execve", "futex", "chroot", "removexattrat"] {
-                assert_eq!(ask(name, 0), ALLOW, "{name} of {}", mode.name);
+                assert_eq!(verdict(name, 0), ALLOW, "{name} of {}", abi.name);
             }
             for name in ["mount", "unshare", "setns", "bpf", "keyctl", "io_uring_setup", "reboot"] {
-                assert_eq!(ask(name, 0), DENY, "{name} of {}", mode.name);
+                assert_eq!(verdict(name, 0), DENY, "{name} of {}", abi.name);
             }
-            assert_eq!(ask("clone3", 0), ABSENT);
-            assert_eq!(ask("clone", 0x11), ALLOW);
-            assert_eq!(ask("clone", 0x1000_0011), DENY, "a user namespace");
-            assert_eq!(run(&program, mode.audit, 900, 0), ABSENT, "newer than the profile");
+            assert_eq!(verdict("clone3", 0), NOT_IMPLEMENTED);
+            assert_eq!(verdict("clone", 0x11), ALLOW);
+            assert_eq!(verdict("clone", 0x1000_0011), DENY, "a user namespace");
+            assert_eq!(
+                interpret(&program, abi.audit, 900, 0),
+                NOT_IMPLEMENTED,
+                "newer than the profile"
+            );
         }
-        assert_eq!(run(&program, 1, 0, 0), SECCOMP_RET_KILL_PROCESS, "another processor");
+        assert_eq!(
+            interpret(&program, 1, 0, 0),
+            SECCOMP_RET_KILL_PROCESS,
+            "an unknown architecture"
+        );
     }
-    let Filter(program) = filter_for("x86_64", &capabilities()).unwrap();
-    assert_eq!(run(&program, 0xC000_003E, 0x4000_0000, 0), ABSENT, "read of the x32 ABI");
+    let SeccompFilter(program) = build_filter_for("x86_64", &default_capabilities()).unwrap();
+    assert_eq!(
+        interpret(&program, 0xC000_003E, 0x4000_0000, 0),
+        NOT_IMPLEMENTED,
+        "read of the x32 ABI"
+    );
 }
 
-/// The numbers are those of the kernel's headers, so a wrong name in the `syscalls` crate cannot hide here.
+/// The numbers come from the kernel's headers, so this test detects a wrong name in the `syscalls` crate.
 #[test]
 fn arm_programs_may_call_stat_and_set_up_thread_local_storage() {
-    let Filter(program) = filter_for("aarch64", &capabilities()).unwrap();
-    assert_eq!(run(&program, 0xC000_00B7, 79, 0), ALLOW, "newfstatat");
+    let SeccompFilter(program) = build_filter_for("aarch64", &default_capabilities()).unwrap();
+    assert_eq!(interpret(&program, 0xC000_00B7, 79, 0), ALLOW, "newfstatat");
     for private in [0xf_0001, 0xf_0002, 0xf_0005] {
-        assert_eq!(run(&program, 0x4000_0028, private, 0), ALLOW, "{private:#x}");
+        assert_eq!(interpret(&program, 0x4000_0028, private, 0), ALLOW, "{private:#x}");
     }
     for unknown in [900, 0xf_0000, 0xf_0003, 0xf_0006] {
-        assert_eq!(run(&program, 0x4000_0028, unknown, 0), ABSENT, "{unknown:#x}");
+        assert_eq!(interpret(&program, 0x4000_0028, unknown, 0), NOT_IMPLEMENTED, "{unknown:#x}");
     }
 }
 
 /// The filter skips a name that a table lacks, so a name that all tables lack is a mistake.
 #[test]
-fn every_name_of_the_profile_has_a_number_on_some_processor() {
-    let modes = ["x86_64", "aarch64"].map(|processor| architectures(processor).unwrap());
-    let has_number = |name: &&str| modes.iter().flatten().any(|it| it.numbers.contains_key(name));
+fn every_profile_syscall_exists_on_some_architecture() {
+    let abis = ["x86_64", "aarch64"].map(|target_arch| architectures(target_arch).unwrap());
+    let has_number = |name: &&str| abis.iter().flatten().any(|abi| abi.numbers.contains_key(name));
     let unknown: Vec<_> =
-        allowed(&capabilities::ALL).into_iter().filter(|it| !has_number(it)).collect();
-    // One call of RISC-V, and PowerPC's name of `arm_sync_file_range`.
+        allowed_syscalls(&capabilities::ALL).into_iter().filter(|name| !has_number(name)).collect();
+    // The exceptions are a RISC-V call and PowerPC's name for `arm_sync_file_range`.
     assert_eq!(unknown, ["riscv_hwprobe", "sync_file_range2"]);
 }
 
-/// A profile as Docker keeps it.
+/// A seccomp profile in Docker's JSON format.
 #[derive(Deserialize)]
-struct Moby {
-    syscalls: Vec<Rule>,
+struct DockerProfile {
+    syscalls: Vec<SyscallRule>,
 }
 
 #[derive(Deserialize)]
-struct Rule {
+struct SyscallRule {
     names: Vec<String>,
     action: String,
     #[serde(default, rename = "errnoRet")]
     errno: Option<u32>,
-    args: Option<Vec<Condition>>,
-    includes: Option<Filters>,
-    excludes: Option<Filters>,
+    args: Option<Vec<ArgCondition>>,
+    includes: Option<RuleFilters>,
+    excludes: Option<RuleFilters>,
 }
 
 #[derive(Deserialize)]
-struct Condition {
+struct ArgCondition {
     index: u32,
     value: u64,
     op: String,
 }
 
 #[derive(Default, Deserialize)]
-struct Filters {
+struct RuleFilters {
     caps: Option<Vec<String>>,
     arches: Option<Vec<String>>,
 }
 
-impl Moby {
-    /// Rules of one rule set are alternatives; the first that matches answers.
-    fn ask(&self, name: &str, argument: u32, held: &[&str], processor: &str) -> u32 {
-        let known = |name: &String| held.contains(&name.as_str());
+impl DockerProfile {
+    /// Returns the action of the first rule that matches the call.
+    fn verdict(&self, name: &str, argument: u32, caps: &[&str], target_arch: &str) -> u32 {
+        let has_capability = |name: &String| caps.contains(&name.as_str());
         for rule in self.syscalls.iter().filter(|rule| rule.names.iter().any(|n| n == name)) {
             let included = rule.includes.as_ref().is_none_or(|filters| {
-                filters.caps.iter().flatten().all(known)
-                    && filters.arches.as_ref().is_none_or(|a| a.iter().any(|a| a == processor))
+                filters.caps.iter().flatten().all(has_capability)
+                    && filters.arches.as_ref().is_none_or(|a| a.iter().any(|a| a == target_arch))
             });
             let excluded = rule.excludes.as_ref().is_some_and(|filters| {
-                filters.caps.iter().flatten().any(known)
-                    || filters.arches.iter().flatten().any(|a| a == processor)
+                filters.caps.iter().flatten().any(has_capability)
+                    || filters.arches.iter().flatten().any(|a| a == target_arch)
             });
             if !included || excluded {
                 continue;
@@ -165,13 +179,17 @@ impl Moby {
     }
 }
 
-/// Every call of every mode, with arguments that conditions look at, for containers with no, the
-/// usual and all capabilities.
+/// Compares every system call of every ABI, with the argument values that conditions test, for containers with no
+/// capabilities, the default capabilities and all capabilities.
 #[test]
-fn the_profile_is_docker_s_but_for_the_listed_differences() {
-    assert!(profile::DIFFERENCES.iter().all(|(what, why)| !what.is_empty() && !why.is_empty()));
-    let profile = oci_profile(&capabilities());
-    for (difference, _) in profile::DIFFERENCES {
+fn profile_matches_docker_except_for_listed_differences() {
+    assert!(
+        profile::DIFFERENCES_FROM_DOCKER
+            .iter()
+            .all(|(item, reason)| !item.is_empty() && !reason.is_empty())
+    );
+    let profile = oci_profile(&default_capabilities());
+    for (difference, _) in profile::DIFFERENCES_FROM_DOCKER {
         assert!(!profile.to_string().contains(difference), "{difference} is no difference");
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -180,25 +198,26 @@ fn the_profile_is_docker_s_but_for_the_listed_differences() {
         eprintln!("SKIPPED: Docker's profile is not at {}", path.display());
         return;
     };
-    let moby: Moby = serde_json::from_str(&text).unwrap();
+    let docker_profile: DockerProfile = serde_json::from_str(&text).unwrap();
     let arguments =
         (0..64).chain([0x1000_0000, 0x0200_0000, 0x2_0000, 0x2_0008, 0x4_0000, u32::MAX]);
     let arguments: Vec<u32> = arguments.collect();
     let all = capabilities::ALL.to_vec();
-    for (processor, docker_s) in [("x86_64", "amd64"), ("aarch64", "arm64")] {
-        for held in [Vec::new(), capabilities(), all.clone()] {
-            let Filter(program) = filter_for(processor, &held).unwrap();
-            for mode in architectures(processor).unwrap() {
-                for (name, number) in &mode.numbers {
+    for (target_arch, docker_arch) in [("x86_64", "amd64"), ("aarch64", "arm64")] {
+        for caps in [Vec::new(), default_capabilities(), all.clone()] {
+            let SeccompFilter(program) = build_filter_for(target_arch, &caps).unwrap();
+            for abi in architectures(target_arch).unwrap() {
+                for (name, number) in &abi.numbers {
                     for argument in &arguments {
-                        let ours = run(&program, mode.audit, *number, *argument);
-                        let theirs = moby.ask(name, *argument, &held, docker_s);
-                        // What is newer than both is only told otherwise.
-                        let same = ours == theirs || (ours, theirs) == (ABSENT, DENY);
+                        let actual = interpret(&program, abi.audit, *number, *argument);
+                        let expected = docker_profile.verdict(name, *argument, &caps, docker_arch);
+                        // Calls newer than both profiles are denied by both, and only the errno differs.
+                        let same =
+                            actual == expected || (actual, expected) == (NOT_IMPLEMENTED, DENY);
                         assert!(
                             same,
-                            "{name}({argument:#x}) of {}: {ours:#x} {theirs:#x}",
-                            mode.name
+                            "{name}({argument:#x}) of {}: {actual:#x} {expected:#x}",
+                            abi.name
                         );
                     }
                 }

@@ -1,4 +1,4 @@
-//! One connection to the shim.
+//! A client connection to the shim's control socket.
 
 use std::io::{self, IoSliceMut, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -8,94 +8,100 @@ use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
-use crate::shim::group::Group;
-use crate::shim::protocol::{MAX_LINE, Reply, Request};
+use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::protocol::{MAX_LINE_BYTES, ShimReply, ShimRequest};
 use crate::spec::Signal;
 use crate::sys;
 
-/// Descriptors a request may carry.
+/// Maximum number of descriptors in one request.
 const MAX_FDS: usize = 3;
 
-/// A connection, its half-read request, and what it waits for.
-pub struct Client {
+/// A client connection with its partially read request and its current state.
+pub struct ClientConnection {
     stream: UnixStream,
     buffer: Vec<u8>,
     fds: Vec<OwnedFd>,
-    role: Role,
+    state: ClientState,
 }
 
-enum Role {
-    Asking,
-    Waiting,
-    Running { pid: u32, pidfd: OwnedFd, group: Option<Group>, kept: bool },
+enum ClientState {
+    Idle,
+    WaitingForExit,
+    RunningExec { pid: u32, pidfd: OwnedFd, exec_cgroup: Option<ExecCgroup>, has_reaper: bool },
 }
 
-/// Outcome of reading.
-pub enum Read {
-    /// No whole request yet.
-    Nothing,
-    /// The other side is gone, or made no sense.
+/// The result of reading from a connection.
+pub enum ReadOutcome {
+    /// No complete request has arrived yet.
+    Incomplete,
+    /// The peer closed the connection or sent an invalid request.
     Closed,
     /// A request and the descriptors that came with it.
-    Request(Request, Vec<OwnedFd>),
+    Request(ShimRequest, Vec<OwnedFd>),
 }
 
-impl Client {
-    /// Takes over an accepted, non-blocking connection.
+impl ClientConnection {
+    /// Wraps an accepted, non-blocking connection.
     pub fn new(stream: UnixStream) -> Self {
-        Self { stream, buffer: Vec::new(), fds: Vec::new(), role: Role::Asking }
+        Self { stream, buffer: Vec::new(), fds: Vec::new(), state: ClientState::Idle }
     }
 
-    /// For `poll`.
+    /// Returns the socket's descriptor, for polling.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 
-    /// It asked for the exit.
+    /// Returns whether the client is waiting for the container to exit.
     pub fn is_waiting(&self) -> bool {
-        matches!(self.role, Role::Waiting)
+        matches!(self.state, ClientState::WaitingForExit)
     }
 
-    /// It runs this process.
+    /// Returns the PID of the connection's exec process, if it has one.
     pub fn exec_pid(&self) -> Option<u32> {
-        match self.role {
-            Role::Running { pid, .. } => Some(pid),
-            Role::Asking | Role::Waiting => None,
+        match self.state {
+            ClientState::RunningExec { pid, .. } => Some(pid),
+            ClientState::Idle | ClientState::WaitingForExit => None,
         }
     }
 
-    /// From now on it waits for the exit.
-    pub fn wait(&mut self) {
-        self.role = Role::Waiting;
+    /// Marks the client as waiting for the container to exit.
+    pub fn start_waiting(&mut self) {
+        self.state = ClientState::WaitingForExit;
     }
 
-    /// From now on it runs this process.
-    pub fn run(&mut self, pid: u32, pidfd: OwnedFd, group: Option<Group>, kept: bool) {
-        self.role = Role::Running { pid, pidfd, group, kept };
+    /// Makes this connection the owner of a started exec process.
+    pub fn start_exec(
+        &mut self,
+        pid: u32,
+        pidfd: OwnedFd,
+        exec_cgroup: Option<ExecCgroup>,
+        has_reaper: bool,
+    ) {
+        self.state = ClientState::RunningExec { pid, pidfd, exec_cgroup, has_reaper };
     }
 
-    /// Signals the process that it runs, if that is still there.
+    /// Signals the connection's exec process, if it is still running.
     pub fn signal(&self, signal: Signal) {
-        if let Role::Running { pidfd, .. } = &self.role {
+        if let ClientState::RunningExec { pidfd, .. } = &self.state {
             let _ = sys::pidfd_send_signal(pidfd.as_fd(), signal.number());
         }
     }
 
-    /// Its process has ended: what that left behind is ended too, if so asked.
-    pub fn ended(&mut self) {
-        if let Role::Running { group, .. } = &mut self.role {
+    /// Handles the exit of the exec process. Dropping its cgroup, if it has one, kills the remaining descendants.
+    pub fn on_exec_exit(&mut self) {
+        if let ClientState::RunningExec { exec_cgroup: group, .. } = &mut self.state {
             *group = None;
         }
     }
 
-    /// Reads what there is.
-    pub fn read(&mut self) -> Read {
+    /// Reads available data without blocking.
+    pub fn read(&mut self) -> ReadOutcome {
         let mut chunk = [0; 4096];
         let received = {
-            let mut space = cmsg_space!([std::os::fd::RawFd; MAX_FDS]);
-            let mut parts = [IoSliceMut::new(&mut chunk)];
+            let mut cmsg_buffer = cmsg_space!([std::os::fd::RawFd; MAX_FDS]);
+            let mut iov = [IoSliceMut::new(&mut chunk)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
-            match recvmsg::<()>(self.stream.as_raw_fd(), &mut parts, Some(&mut space), flags) {
+            match recvmsg::<()>(self.stream.as_raw_fd(), &mut iov, Some(&mut cmsg_buffer), flags) {
                 Ok(message) => {
                     for control in message.cmsgs().into_iter().flatten() {
                         if let ControlMessageOwned::ScmRights(fds) = control {
@@ -104,44 +110,46 @@ impl Client {
                     }
                     message.bytes
                 }
-                Err(Errno::EAGAIN | Errno::EINTR) => return Read::Nothing,
-                Err(_) => return Read::Closed,
+                Err(Errno::EAGAIN | Errno::EINTR) => return ReadOutcome::Incomplete,
+                Err(_) => return ReadOutcome::Closed,
             }
         };
         if received == 0 {
-            return Read::Closed;
+            return ReadOutcome::Closed;
         }
         self.buffer.extend_from_slice(&chunk[..received]);
-        if self.buffer.len() > MAX_LINE || self.fds.len() > MAX_FDS {
-            return Read::Closed;
+        if self.buffer.len() > MAX_LINE_BYTES || self.fds.len() > MAX_FDS {
+            return ReadOutcome::Closed;
         }
         let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') else {
-            return Read::Nothing;
+            return ReadOutcome::Incomplete;
         };
         let request = serde_json::from_slice(&self.buffer[..end]);
-        // One request at a time; memory of a large one is given back.
+        // Clients send one request at a time. Replace the buffer to free the memory of a large request.
         self.buffer = Vec::new();
         match request {
-            Ok(request) => Read::Request(request, std::mem::take(&mut self.fds)),
-            Err(_) => Read::Closed,
+            Ok(request) => ReadOutcome::Request(request, std::mem::take(&mut self.fds)),
+            Err(_) => ReadOutcome::Closed,
         }
     }
 
-    /// Sends one reply. Replies are far smaller than a socket's buffer, so a full one means that
-    /// the other side does not read, and it is given up.
-    pub fn write(&mut self, reply: &Reply) -> io::Result<()> {
+    /// Sends one reply. Replies are far smaller than the socket buffer, so a full buffer means that the peer is not
+    /// reading. The write then fails and the connection is dropped.
+    pub fn write(&mut self, reply: &ShimReply) -> io::Result<()> {
         let mut line = serde_json::to_vec(reply).map_err(io::Error::other)?;
         line.push(b'\n');
         self.stream.write_all(&line)
     }
 }
 
-impl Drop for Client {
-    /// An exec belongs to its connection.
+impl Drop for ClientConnection {
+    /// Kills the exec process, which must not outlive its connection.
     fn drop(&mut self) {
-        if let Role::Running { pid, pidfd, group, kept } = &self.role {
-            if let (Some(group), true) = (group, kept) {
-                group.end_all_but(*pid, pidfd.as_fd());
+        if let ClientState::RunningExec { pid, pidfd, exec_cgroup: group, has_reaper: kept } =
+            &self.state
+        {
+            if let (Some(exec_cgroup), true) = (group, kept) {
+                exec_cgroup.kill_all_except(*pid, pidfd.as_fd());
             }
             let _ = sys::pidfd_send_signal(pidfd.as_fd(), 9);
         }

@@ -1,100 +1,106 @@
-//! Starting what connections ask for beside the container's own process.
+//! Handles requests that start an additional process in the container: execs and file copies.
 
 use std::io;
 use std::os::fd::OwnedFd;
 
-use cluster_daemon::date_ms;
+use cluster_daemon::unix_time_ms;
 
 use crate::exec::CopyFiles;
-use crate::observe::State;
-use crate::shim::group::Group;
-use crate::shim::protocol::{ExecRequest, Reply, TerminalRequest};
-use crate::shim::server::{Command, Server};
-use crate::shim::youki::Stdio;
-use crate::shim::{Backend, copier};
+use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::protocol::{ExecRequest, ShimReply, TerminalRequest};
+use crate::shim::server::{AttachedCommand, ShimServer};
+use crate::shim::youki::StdioFds;
+use crate::shim::{OciBackend, copier};
+use crate::status::ContainerState;
 use crate::sys;
 
-/// What an exec is for.
-pub enum Work {
-    /// A program, in a terminal if there is one.
+/// The kind of process that an exec request starts.
+pub enum ExecKind {
+    /// A program, optionally in a terminal.
     Program(ExecRequest, Option<TerminalRequest>),
-    /// Copying files.
+    /// A file copy.
     Copy(CopyFiles),
 }
 
-impl Work {
-    fn is_whole(&self) -> bool {
+impl ExecKind {
+    fn needs_cgroup(&self) -> bool {
         match self {
             Self::Program(request, _) => request.whole,
             Self::Copy(_) => true,
         }
     }
 
-    /// It is the command that an attended container waits for.
-    fn is_command(&self) -> bool {
+    /// Returns whether this exec starts the command that an attached container is waiting to run.
+    fn is_attached_command(&self) -> bool {
         matches!(self, Self::Program(request, _) if request.args.is_empty())
     }
 
-    fn is_kept(&self) -> bool {
+    fn needs_reaper(&self) -> bool {
         matches!(self, Self::Program(request, _) if request.kept)
     }
 }
 
-impl Server {
-    /// Starts it for the connection `key`, with the streams in `fds`.
-    pub fn exec(&mut self, key: u64, work: &Work, fds: Vec<OwnedFd>) -> Reply {
-        if self.init.state != State::Running {
-            return Reply::WrongState(self.init.state);
+impl ShimServer {
+    /// Starts the process for the connection `client_id`, with `fds` as its standard streams.
+    pub fn exec(&mut self, client_id: u64, kind: &ExecKind, fds: Vec<OwnedFd>) -> ShimReply {
+        if self.init.state != ContainerState::Running {
+            return ShimReply::WrongState(self.init.state);
         }
-        if work.is_command() {
+        if kind.is_attached_command() {
             if !self.handle.spec.options.attended {
-                return Reply::Failed("there is no command".to_owned());
+                return ShimReply::Failed("there is no command".to_owned());
             }
-            if !matches!(self.command, Command::Awaited) {
-                return Reply::Failed("its command runs already, for somebody else".to_owned());
+            if !matches!(self.command, AttachedCommand::NotStarted) {
+                return ShimReply::Failed("its command runs already for another client".to_owned());
             }
         }
         let Ok([stdin, stdout, stderr]) = <[OwnedFd; 3]>::try_from(fds) else {
-            return Reply::Failed("an exec needs three descriptors".to_owned());
+            return ShimReply::Failed("an exec needs three descriptors".to_owned());
         };
-        let group = match self.group(work.is_whole()) {
-            Ok(group) => group,
-            Err(error) => return Reply::Failed(format!("make the cgroup of the exec: {error}")),
-        };
-        let stdio = Stdio { stdin, stdout, stderr };
-        let init = &self.record.init;
-        let started = match (work, &group) {
-            (Work::Program(request, terminal), group) => {
-                self.handle.exec(init, request, terminal.as_ref(), stdio, group.as_ref())
+        let exec_cgroup = match self.create_exec_cgroup(kind.needs_cgroup()) {
+            Ok(exec_cgroup) => exec_cgroup,
+            Err(error) => {
+                return ShimReply::Failed(format!("create the cgroup of the exec: {error}"));
             }
-            (Work::Copy(copy), Some(group)) => copier::start(init, copy, &stdio, group),
-            (Work::Copy(_), None) => return Reply::Failed("a copy needs a cgroup".to_owned()),
+        };
+        let stdio = StdioFds { stdin, stdout, stderr };
+        let init = &self.record.init;
+        let started = match (kind, &exec_cgroup) {
+            (ExecKind::Program(request, terminal), exec_cgroup) => {
+                self.handle.exec(init, request, terminal.as_ref(), stdio, exec_cgroup.as_ref())
+            }
+            (ExecKind::Copy(copy), Some(exec_cgroup)) => {
+                copier::start(init, copy, &stdio, exec_cgroup)
+            }
+            (ExecKind::Copy(_), None) => {
+                return ShimReply::Failed("a copy needs a cgroup".to_owned());
+            }
         };
         let pid = match started {
             Ok(pid) => pid,
-            Err(reason) => return Reply::Failed(reason.to_string()),
+            Err(reason) => return ShimReply::Failed(reason.to_string()),
         };
-        // Not collected yet, so the number still stands for it even if it already ended.
+        // The process has not been reaped, so its PID cannot have been reused even if it has already exited.
         let pidfd = match sys::pidfd_open(pid) {
             Ok(pidfd) => pidfd,
-            Err(error) => return Reply::Failed(format!("watch the process: {error}")),
+            Err(error) => return ShimReply::Failed(format!("watch the process: {error}")),
         };
-        if work.is_command() {
-            self.command = Command::Runs(pid);
+        if kind.is_attached_command() {
+            self.command = AttachedCommand::Running(pid);
         }
-        if let Some(client) = self.clients.get_mut(&key) {
-            let kept = work.is_kept() && self.handle.backend == Backend::Libcontainer;
-            client.run(pid, pidfd, group, kept);
+        if let Some(client) = self.clients.get_mut(&client_id) {
+            let has_reaper = kind.needs_reaper() && self.handle.backend == OciBackend::Libcontainer;
+            client.start_exec(pid, pidfd, exec_cgroup, has_reaper);
         }
-        Reply::Pid { pid, at_unix_ms: date_ms() }
+        ShimReply::Pid { pid, at_unix_ms: unix_time_ms() }
     }
 
-    fn group(&mut self, whole: bool) -> io::Result<Option<Group>> {
-        if !whole {
+    fn create_exec_cgroup(&mut self, needed: bool) -> io::Result<Option<ExecCgroup>> {
+        if !needed {
             return Ok(None);
         }
-        self.next_group += 1;
-        let cgroup = self.handle.hierarchies.at(&self.handle.cgroup);
-        Group::make(&cgroup, self.next_group).map(Some)
+        self.next_exec_cgroup_id += 1;
+        let cgroup = self.handle.hierarchies.cgroup(&self.handle.cgroup);
+        ExecCgroup::create(&cgroup, self.next_exec_cgroup_id).map(Some)
     }
 }

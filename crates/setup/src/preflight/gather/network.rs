@@ -1,138 +1,153 @@
-//! The network of this machine, and the scratch one.
+//! Inspects the host's network configuration and runs probes in scratch network namespaces.
 
 use std::fs;
 use std::net::IpAddr;
 
-use cluster_daemon::chain;
-use cluster_network::survey::{self, Entrance, LocalRoute, Obstacle, Ports, Purpose, Trial};
+use cluster_daemon::error_chain;
+use cluster_network::host_checks::{
+    self, FirewallBlocker, FirewallTraffic, InboundPorts, LocalRoute, NetworkDryRun, PortRange,
+};
 use cluster_network::{BridgeConfig, RouterConfig, router};
 use nix::unistd::{AccessFlags, access};
 
-use super::text;
+use super::read_trimmed;
 use crate::address;
-use crate::preflight::facts::{ReversePath, Setting};
-use crate::preflight::{Options, Role};
+use crate::preflight::facts::{ReversePathFilter, SysctlState};
+use crate::preflight::{DaemonRole, PreflightOptions};
 
-const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 
-pub(super) struct Network {
-    pub trial: Result<Trial, String>,
+pub(super) struct NetworkFacts {
+    pub bridge_probe: Result<NetworkDryRun, String>,
     pub router: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
     pub legacy_tables: Vec<String>,
     pub bridge_is_filtered: bool,
-    pub forwarding: Setting,
-    pub reverse_path: ReversePath,
+    pub forwarding: SysctlState,
+    pub reverse_path: ReversePathFilter,
     pub routes: Result<Vec<LocalRoute>, String>,
     pub local_ports: Option<(u16, u16)>,
 }
 
-pub(super) async fn look(options: &Options) -> Network {
+pub(super) async fn probe(options: &PreflightOptions) -> NetworkFacts {
     let mut config = BridgeConfig::new("/run/cluster-worker/netns");
     config.bridge_name.clone_from(&options.bridge);
     config.subnet = options.subnet;
-    let trial = tokio::task::spawn_blocking(move || survey::attempt(config)).await;
-    let trial = match trial {
-        Ok(Ok(trial)) => Ok(trial),
+    let bridge_probe = tokio::task::spawn_blocking(move || host_checks::dry_run(config)).await;
+    let bridge_probe = match bridge_probe {
+        Ok(Ok(bridge_probe)) => Ok(bridge_probe),
         Ok(Err(error)) => Err(error.to_string()),
         Err(error) => Err(error.to_string()),
     };
-    let routes = survey::routes().await.map_err(|error| error.to_string());
+    let routes = host_checks::routes().await.map_err(|error| error.to_string());
     let default_routes = routes.iter().flatten().filter(|route| route.prefix_len == 0);
     let mut uplinks: Vec<&str> = default_routes.map(|route| route.device.as_str()).collect();
     uplinks.sort_unstable();
     uplinks.dedup();
-    let reverse_path = ReversePath { strict: strict(&uplinks), uplinks: uplinks.len() };
-    // Absent where the old tables are not loaded.
-    let legacy = text("/proc/net/ip_tables_names").unwrap_or_default();
-    Network {
-        trial,
-        router: if has_router(options) { Some(try_router().await) } else { None },
-        nft_version: survey::nft_version().await,
+    let reverse_path =
+        ReversePathFilter { strict: strict_rp_filter_devices(&uplinks), uplinks: uplinks.len() };
+    // The file does not exist unless iptables-legacy is loaded.
+    let legacy = read_trimmed("/proc/net/ip_tables_names").unwrap_or_default();
+    NetworkFacts {
+        bridge_probe,
+        router: if has_router(options) { Some(probe_router().await) } else { None },
+        nft_version: host_checks::nft_version().await,
         legacy_tables: legacy.lines().map(str::to_owned).collect(),
-        bridge_is_filtered: text("/proc/sys/net/bridge/bridge-nf-call-iptables").as_deref()
+        bridge_is_filtered: read_trimmed("/proc/sys/net/bridge/bridge-nf-call-iptables").as_deref()
             == Some("1"),
-        forwarding: Setting {
-            value: text(FORWARDING),
-            writable: access(FORWARDING, AccessFlags::W_OK).is_ok(),
+        forwarding: SysctlState {
+            value: read_trimmed(IP_FORWARD_PATH),
+            writable: access(IP_FORWARD_PATH, AccessFlags::W_OK).is_ok(),
         },
         reverse_path,
         routes,
-        local_ports: local_ports(
-            &text("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default(),
+        local_ports: parse_port_range(
+            &read_trimmed("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default(),
         ),
     }
 }
 
-/// Of two workers on one machine, only the one with the default bridge has a router.
-fn has_router(options: &Options) -> bool {
+/// Returns whether the worker has a router. If two workers share a host, only the worker with the default bridge has
+/// one.
+fn has_router(options: &PreflightOptions) -> bool {
     options.bridge == BridgeConfig::new("").bridge_name
 }
 
-/// Builds a router in scratch namespaces, as the worker does at its start.
-async fn try_router() -> Result<(), String> {
-    match tokio::task::spawn_blocking(router::attempt).await {
-        Ok(Ok(outcome)) => outcome.map_err(|error| chain(&error)),
+/// Builds a router in scratch namespaces, as the worker does at start-up.
+async fn probe_router() -> Result<(), String> {
+    match tokio::task::spawn_blocking(router::preflight_check).await {
+        Ok(Ok(outcome)) => outcome.map_err(|error| error_chain(&error)),
         Ok(Err(error)) => Err(format!("no scratch namespaces: {error}")),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// What packet filters end of what the role needs.
-pub(super) async fn obstacles(options: &Options) -> Result<Vec<Obstacle>, String> {
-    let routes = survey::routes().await.map_err(|error| error.to_string())?;
+/// Returns the firewall rules that drop traffic which the role needs.
+pub(super) async fn firewall_blocks(
+    options: &PreflightOptions,
+) -> Result<Vec<FirewallBlocker>, String> {
+    let routes = host_checks::routes().await.map_err(|error| error.to_string())?;
     let uplink = routes.iter().find(|route| route.prefix_len == 0);
     let uplink = uplink.map(|route| route.device.as_str());
     let router = RouterConfig::default();
     let mut devices = vec![(options.bridge.as_str(), options.subnet)];
     if has_router(options) {
-        devices.push((&router.device, router.way_out));
+        devices.push((&router.host_device, router.uplink_subnet));
     }
-    let mut entrance = Entrance::default();
+    let mut inbound = InboundPorts::default();
     if !options.listen.is_loopback() {
-        // Other nodes come the way on which the managers are. Names may have to be looked up.
+        // Other nodes connect through the device that leads to the managers. Finding it may block on DNS.
         let managers = options.managers.clone();
-        let device = tokio::task::spawn_blocking(move || address::device_towards(&managers));
-        entrance.device = device.await.ok().flatten();
-        entrance.ports.push(Ports::tcp(options.port));
-        if options.role == Role::Worker {
-            entrance.ports.push(router.tunnels());
+        let device = tokio::task::spawn_blocking(move || address::route_device(&managers));
+        inbound.device = device.await.ok().flatten();
+        inbound.ports.push(PortRange::tcp(options.port));
+        if options.role == DaemonRole::Worker {
+            inbound.ports.push(router.tunnel_ports());
         }
     }
-    let found = survey::obstacles(&devices, uplink, &entrance).await?;
-    let counts = |way: Purpose| matches!(way, Purpose::Ports(_)) || options.role == Role::Worker;
-    Ok(found.into_iter().filter(|obstacle| counts(obstacle.way)).collect())
+    let blocks = host_checks::firewall_blockers(&devices, uplink, &inbound).await?;
+    let is_relevant = |purpose: FirewallTraffic| {
+        matches!(purpose, FirewallTraffic::Inbound(_)) || options.role == DaemonRole::Worker
+    };
+    Ok(blocks.into_iter().filter(|block| is_relevant(block.traffic)).collect())
 }
 
-/// Filters that close these TCP ports to the world. If they cannot be looked at, [`obstacles`] says why.
-pub(super) async fn closed_to_visitors(options: &Options, ports: &[u16]) -> Vec<Obstacle> {
-    let routes = survey::routes().await.unwrap_or_default();
+/// Returns the firewall rules that block external clients from these TCP ports. Errors are ignored here, because
+/// [`firewall_blocks`] reports them.
+pub(super) async fn public_port_blocks(
+    options: &PreflightOptions,
+    ports: &[u16],
+) -> Vec<FirewallBlocker> {
+    let routes = host_checks::routes().await.unwrap_or_default();
     let uplink = routes.iter().find(|route| route.prefix_len == 0);
     let uplink = uplink.map(|route| route.device.as_str());
-    let entrance =
-        Entrance { device: None, ports: ports.iter().copied().map(Ports::tcp).collect() };
+    let inbound =
+        InboundPorts { device: None, ports: ports.iter().copied().map(PortRange::tcp).collect() };
     let devices = [(options.bridge.as_str(), options.subnet)];
-    let mut found = survey::obstacles(&devices, uplink, &entrance).await.unwrap_or_default();
-    found.retain(|obstacle| matches!(obstacle.way, Purpose::Ports(_)));
-    found
+    let mut blocks =
+        host_checks::firewall_blockers(&devices, uplink, &inbound).await.unwrap_or_default();
+    blocks.retain(|block| matches!(block.traffic, FirewallTraffic::Inbound(_)));
+    blocks
 }
 
-/// The machine's servers; those that a local one asks where it is the only one, as with systemd-resolved.
-pub(super) fn name_servers(own: &str, resolved: &str) -> Vec<IpAddr> {
-    let servers = |text: &str| -> Vec<IpAddr> {
+/// Returns the host's non-loopback DNS servers. If resolv.conf lists only a local stub resolver, such as
+/// systemd-resolved, returns the stub's upstream servers.
+pub(super) fn name_servers(resolv_conf: &str, upstream_conf: &str) -> Vec<IpAddr> {
+    let parse_servers = |text: &str| -> Vec<IpAddr> {
         let lines = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-        // A link-local address may name its device.
+        // A link-local address may have a zone suffix, such as `%eth0`.
         let addresses = lines.filter_map(|rest| rest.trim().split('%').next()?.parse().ok());
         addresses.filter(|address: &IpAddr| !address.is_loopback()).collect()
     };
-    match servers(own) {
-        none if none.is_empty() => servers(resolved),
-        found => found,
+    match parse_servers(resolv_conf) {
+        none if none.is_empty() => parse_servers(upstream_conf),
+        servers => servers,
     }
 }
 
-/// Devices that are strict; the larger of a device's value and that of `all` counts.
-fn strict(devices: &[&str]) -> Vec<String> {
+/// Returns the devices with strict reverse path filtering. The kernel uses the maximum of a device's value and the
+/// value of `all`.
+fn strict_rp_filter_devices(devices: &[&str]) -> Vec<String> {
     let value = |device: &str| -> u32 {
         let path = format!("/proc/sys/net/ipv4/conf/{device}/rp_filter");
         fs::read_to_string(path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
@@ -142,7 +157,7 @@ fn strict(devices: &[&str]) -> Vec<String> {
     strict.map(|device| (*device).to_owned()).collect()
 }
 
-fn local_ports(text: &str) -> Option<(u16, u16)> {
+fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     let mut numbers = text.split_whitespace().map(str::parse::<u16>);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
@@ -152,18 +167,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_servers_behind_a_local_one_are_found() {
+    fn stub_resolver_is_replaced_by_its_upstreams() {
         let stub = "nameserver 127.0.0.53\noptions edns0\n";
-        let behind = "nameserver 192.0.2.53\nnameserver fe80::1%2\n";
+        let upstream = "nameserver 192.0.2.53\nnameserver fe80::1%2\n";
         let both: [IpAddr; 2] = ["192.0.2.53".parse().unwrap(), "fe80::1".parse().unwrap()];
-        assert_eq!(name_servers(stub, behind), both);
-        assert_eq!(name_servers("nameserver 192.0.2.1\n", behind).len(), 1);
+        assert_eq!(name_servers(stub, upstream), both);
+        assert_eq!(name_servers("nameserver 192.0.2.1\n", upstream).len(), 1);
         assert!(name_servers(stub, "").is_empty());
     }
 
     #[test]
-    fn a_range_of_ports() {
-        assert_eq!(local_ports("32768\t60999"), Some((32768, 60999)));
-        assert_eq!(local_ports(""), None);
+    fn local_port_range_is_parsed() {
+        assert_eq!(parse_port_range("32768\t60999"), Some((32768, 60999)));
+        assert_eq!(parse_port_range(""), None);
     }
 }

@@ -1,4 +1,5 @@
-//! The state folder and its file system. Tried in a scratch folder beside it, or in it.
+//! Probes the data directory and its file system. The probes use a scratch directory inside the data directory, or
+//! inside its nearest existing ancestor.
 
 use std::fs;
 use std::io;
@@ -12,61 +13,61 @@ use nix::sys::stat::Mode;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use tempfile::TempDir;
 
-use crate::preflight::facts::StateFolder;
+use crate::preflight::facts::DataDirFacts;
 
-pub(super) fn state_folder(path: &Path) -> StateFolder {
+pub(super) fn probe_data_dir(path: &Path) -> DataDirFacts {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let existing = path.ancestors().find(|folder| folder.is_dir());
+    let existing = path.ancestors().find(|dir| dir.is_dir());
     let existing = existing.map_or_else(|| PathBuf::from("/"), Path::to_owned);
     let (flags, free_bytes) = match statvfs(&existing) {
-        Ok(found) => {
-            (found.flags(), found.blocks_available().saturating_mul(found.fragment_size()))
+        Ok(stats) => {
+            (stats.flags(), stats.blocks_available().saturating_mul(stats.fragment_size()))
         }
         Err(_) => (FsFlags::empty(), 0),
     };
-    StateFolder {
+    DataDirFacts {
         read_only: flags.contains(FsFlags::ST_RDONLY),
         no_exec: flags.contains(FsFlags::ST_NOEXEC),
         free_bytes,
-        writable: scratch(&existing).map(drop).map_err(|error| error.to_string()),
+        writable: create_scratch_dir(&existing).map(drop).map_err(|error| error.to_string()),
         path,
-        existing,
+        nearest_existing: existing,
     }
 }
 
-pub(super) fn scratch(folder: &Path) -> io::Result<TempDir> {
-    tempfile::Builder::new().prefix(".cluster-preflight-").tempdir_in(folder)
+pub(super) fn create_scratch_dir(dir: &Path) -> io::Result<TempDir> {
+    tempfile::Builder::new().prefix(".cluster-preflight-").tempdir_in(dir)
 }
 
-/// An overlay mount in that file system, in a mount namespace that ends with the attempt; and
-/// extended attributes.
-pub(super) fn try_layers(existing: &Path) -> (Result<(), String>, Result<(), String>) {
-    let scratch = match scratch(existing) {
+/// Probes the file system for overlayfs and extended attribute support, and returns the results in that order. The
+/// overlay is mounted in a temporary mount namespace.
+pub(super) fn probe_layer_support(base_dir: &Path) -> (Result<(), String>, Result<(), String>) {
+    let scratch = match create_scratch_dir(base_dir) {
         Ok(scratch) => scratch,
         Err(error) => return (Err(error.to_string()), Err(error.to_string())),
     };
     let xattr = xattr::set(scratch.path(), "trusted.cluster.probe", b"1");
-    let folder = scratch.path().to_owned();
-    let tried = std::thread::Builder::new()
+    let dir = scratch.path().to_owned();
+    let mounted = std::thread::Builder::new()
         .name("overlay".to_owned())
-        .spawn(move || overlay(&folder))
+        .spawn(move || probe_overlay(&dir))
         .and_then(|thread| {
             thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
         });
-    let told = |result: io::Result<()>| result.map_err(|error| error.to_string());
-    (told(tried), told(xattr))
+    let stringify = |result: io::Result<()>| result.map_err(|error| error.to_string());
+    (stringify(mounted), stringify(xattr))
 }
 
-fn overlay(folder: &Path) -> io::Result<()> {
+fn probe_overlay(dir: &Path) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    let part = |name: &str| folder.join(name);
+    let subdir = |name: &str| dir.join(name);
     for name in ["lower", "upper", "work", "merged"] {
-        fs::create_dir(part(name))?;
+        fs::create_dir(subdir(name))?;
     }
-    fs::write(part("lower").join("below"), b"1")?;
-    if !tells_types(folder)? {
+    fs::write(subdir("lower").join("below"), b"1")?;
+    if !supports_d_type(dir)? {
         return Err(io::Error::other(
             "its folders do not tell the types of files (as XFS made with ftype=0), so what containers \
              remove would show again",
@@ -74,24 +75,24 @@ fn overlay(folder: &Path) -> io::Result<()> {
     }
     let options = format!(
         "lowerdir={},upperdir={},workdir={},xino=off",
-        part("lower").display(),
-        part("upper").display(),
-        part("work").display()
+        subdir("lower").display(),
+        subdir("upper").display(),
+        subdir("work").display()
     );
-    let merged = part("merged");
+    let merged = subdir("merged");
     mount(Some("overlay"), &merged, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
-    // Copying up and hiding what is below is what containers do.
-    let used = fs::write(merged.join("below"), b"2")
+    // Exercise copy-up and whiteouts, as containers do.
+    let result = fs::write(merged.join("below"), b"2")
         .and_then(|()| fs::remove_file(merged.join("below")))
         .and_then(|()| fs::write(merged.join("above"), b"3"));
     umount2(&merged, MntFlags::MNT_DETACH)?;
-    used
+    result
 }
 
-/// Whether whoever lists a folder learns what is a file and what a folder. Overlays need it, and the
-/// kernel mounts them without it all the same.
-fn tells_types(folder: &Path) -> io::Result<bool> {
-    let mut entries = Dir::open(folder, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())?;
+/// Returns whether directory entries report their file type (`d_type`). overlayfs needs this, but the kernel mounts an
+/// overlay even without it.
+fn supports_d_type(dir: &Path) -> io::Result<bool> {
+    let mut entries = Dir::open(dir, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())?;
     for entry in entries.iter() {
         if entry?.file_type().is_none() {
             return Ok(false);
@@ -105,24 +106,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_judged_by_the_nearest_that_exists() {
-        let folder = tempfile::tempdir().unwrap();
-        let found = state_folder(&folder.path().join("a/b"));
-        assert_eq!(found.existing, folder.path());
-        assert!(found.free_bytes > 0 && !found.read_only);
-        assert_eq!(found.writable, Ok(()));
-        let none = state_folder(Path::new("/proc/cluster"));
-        assert!(none.writable.is_err(), "{none:?}");
+    fn missing_dir_is_probed_at_nearest_ancestor() {
+        let dir = tempfile::tempdir().unwrap();
+        let facts = probe_data_dir(&dir.path().join("a/b"));
+        assert_eq!(facts.nearest_existing, dir.path());
+        assert!(facts.free_bytes > 0 && !facts.read_only);
+        assert_eq!(facts.writable, Ok(()));
+        let unwritable = probe_data_dir(Path::new("/proc/cluster"));
+        assert!(unwritable.writable.is_err(), "{unwritable:?}");
     }
 
     #[test]
-    fn layers_are_tried_and_leave_nothing() {
-        // Overlays do not go over overlays: not in every folder for temporary files.
-        let folder = tempfile::tempdir_in("/var/tmp").unwrap();
-        let (overlay, xattr) = try_layers(folder.path());
+    fn layer_probe_leaves_no_files() {
+        // The default temporary directory may be on overlayfs, which cannot hold another overlay.
+        let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+        let (overlay, xattr) = probe_layer_support(dir.path());
         assert_eq!((overlay, xattr), (Ok(()), Ok(())));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-        let (overlay, xattr) = try_layers(Path::new("/proc"));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+        let (overlay, xattr) = probe_layer_support(Path::new("/proc"));
         assert!(overlay.is_err() && xattr.is_err());
     }
 }

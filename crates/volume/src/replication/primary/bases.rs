@@ -1,13 +1,13 @@
-//! The rounds that a home keeps, and the room that they take.
+//! Manages the base snapshots that a primary keeps for incremental sends, and the disk space that they use.
 //!
-//! For each node that it sends to, the home keeps the last round that both have, as the base of the next difference.
-//! A round holds on to what the writer has replaced since. Where less than a tenth of the volume is free and half of
-//! the room has gone since the base was made, all rounds go and the next copy is a whole one. A nearly full volume
-//! whose free space does not shrink keeps its base.
+//! For each destination node, the primary keeps the last round that both sides have, as the base of the next
+//! incremental send. A round pins the blocks that the task has overwritten since. If less than a tenth of the volume is
+//! free and the free space has halved since the base was created, all rounds are deleted and the next send is a full
+//! one. A nearly full volume whose free space does not shrink keeps its base.
 //!
 //! A volume with no free space at all never keeps a base, even an unchanged one. Volumes are mounted with `nodatacow`,
-//! so a task can overwrite its files in a full volume, but only while no snapshot shares their blocks. A base would also
-//! keep the space of deleted files. Neither would show as a further loss of free space.
+//! so a task can overwrite its files in a full volume, but only while no snapshot shares their blocks. A base would
+//! also pin the space of deleted files. Neither would show as a further loss of free space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,183 +21,201 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Shipper;
-use super::round::Parcel;
-use crate::orders::named;
-use crate::replication::protocol::{Name, is_btrfs_error};
-use crate::storage::file_systems::Space;
-use crate::storage::subvolumes::{Shelf, Subvolumes};
+use super::Primaries;
+use super::round::OutgoingPart;
+use crate::orders::required_copy;
+use crate::replication::protocol::{SnapshotId, is_btrfs_error};
+use crate::storage::file_systems::FileSystemSpace;
+use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 use crate::unwind::blocking;
 
-/// How often free room is looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// After rounds went for room, the writer has the volume to itself for so long.
-const REST: Duration = Duration::from_secs(30);
-/// A base that nobody asks for stays so long: between the copies of a move, or until an old home is filled again.
-const UNUSED: Duration = Duration::from_secs(3600);
-/// In place of an epoch: the rounds that were found in a copy, for whoever may have them.
-const FOUND: u64 = 0;
-/// After btrfs failed at so many differences, a whole copy is sent. The same difference would fail for ever: it has
-/// zeros in place of new holes, which may not fit, and kernels have had faults with certain renames.
-const FAILURES_MAX: u32 = 3;
+/// Interval between checks of a volume's free space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After a base was evicted to free space, no round runs for this long, so that the task can use the space.
+const EVICTION_COOLDOWN: Duration = Duration::from_secs(30);
+/// Lifetime of an unused base. It covers the time between the transfers of a move, or until a former primary is synced
+/// again.
+const UNUSED_BASE_TTL: Duration = Duration::from_secs(3600);
+/// Placeholder epoch for rounds that were found on disk and whose destination is unknown.
+const UNKNOWN_EPOCH: u64 = 0;
+/// Number of btrfs failures after which a full send replaces the incremental one. The same incremental stream would
+/// fail forever: it contains zeros for new holes, which may not fit, and some kernels have bugs with certain renames.
+const MAX_INCREMENTAL_FAILURES: u32 = 3;
 
-/// By copy, and by the epoch that it is sent to.
+/// All bases, keyed by copy directory and then by the epoch of the destination copy.
 #[derive(Default)]
-pub struct Bases(Mutex<BTreeMap<PathBuf, BTreeMap<u64, Arc<Base>>>>);
+pub struct BaseRegistry(Mutex<BTreeMap<PathBuf, BTreeMap<u64, Arc<IncrementalBase>>>>);
 
-pub struct Base {
-    /// One round at a time: a move to the second copy takes turns with its shipping.
-    pub turn: tokio::sync::Mutex<()>,
-    kept: Mutex<Kept>,
-    /// When the rounds last had to go.
-    crowded_at: watch::Sender<Option<Instant>>,
+/// The base snapshot for incremental sends of one part to one destination.
+pub struct IncrementalBase {
+    /// Serializes rounds, because a move to the second copy shares this base with regular replication.
+    pub round_lock: tokio::sync::Mutex<()>,
+    state: Mutex<BaseState>,
+    /// When the base was last evicted to free space.
+    evicted_at: watch::Sender<Option<Instant>>,
 }
 
-struct Kept {
+struct BaseState {
+    /// The newest round that both nodes have.
     common: Option<u64>,
-    /// The other node may have it, even if it never said so.
+    /// The round that was sent last. The secondary may have it even without having confirmed it.
     sent: Option<u64>,
-    /// The first round that this process made for it.
+    /// The first round that this process created for the destination.
     first: Option<u64>,
-    /// The other node has not listed its rounds yet, so any round from before this process may be the common one.
+    /// The secondary has not listed its rounds yet, so any round from before this process started may be the common
+    /// one.
     awaits_listing: bool,
-    /// When the older of the two was made.
+    /// Free space of the volume when the older of `common` and `sent` was created.
     free_bytes: Option<u64>,
     used_at: Instant,
-    /// Of btrfs, since the last round arrived.
+    /// Number of btrfs failures since the last successful round.
     failures: u32,
 }
 
-impl Bases {
-    pub(super) fn of(&self, parcel: &Parcel) -> Arc<Base> {
-        let base = self.get(&parcel.folder, parcel.to.epoch);
-        lock(&base.kept).used_at = Instant::now();
+impl BaseRegistry {
+    pub(super) fn for_part(&self, part: &OutgoingPart) -> Arc<IncrementalBase> {
+        let base = self.get_or_create(&part.copy_dir, part.to.epoch);
+        lock(&base.state).used_at = Instant::now();
         base
     }
 
-    fn get(&self, copy: &Path, epoch: u64) -> Arc<Base> {
+    fn get_or_create(&self, copy_dir: &Path, epoch: u64) -> Arc<IncrementalBase> {
         let new = || {
-            let kept = Kept {
+            let state = BaseState {
                 common: None,
                 sent: None,
                 first: None,
-                awaits_listing: epoch != FOUND,
+                awaits_listing: epoch != UNKNOWN_EPOCH,
                 free_bytes: None,
                 used_at: Instant::now(),
                 failures: 0,
             };
-            let crowded_at = watch::Sender::new(None);
-            Arc::new(Base { turn: tokio::sync::Mutex::new(()), kept: Mutex::new(kept), crowded_at })
+            let evicted_at = watch::Sender::new(None);
+            Arc::new(IncrementalBase {
+                round_lock: tokio::sync::Mutex::new(()),
+                state: Mutex::new(state),
+                evicted_at,
+            })
         };
-        lock(&self.0).entry(copy.to_owned()).or_default().entry(epoch).or_insert_with(new).clone()
+        lock(&self.0)
+            .entry(copy_dir.to_owned())
+            .or_default()
+            .entry(epoch)
+            .or_insert_with(new)
+            .clone()
     }
 
-    fn within(&self, copy: &Path) -> Vec<Arc<Base>> {
-        lock(&self.0).get(copy).into_iter().flat_map(BTreeMap::values).cloned().collect()
+    fn for_copy(&self, copy_dir: &Path) -> Vec<Arc<IncrementalBase>> {
+        lock(&self.0).get(copy_dir).into_iter().flat_map(BTreeMap::values).cloned().collect()
     }
 
-    /// Returns whether any was forgotten.
-    fn forget_unused(&self, copy: &Path) -> bool {
+    /// Removes the bases of a copy that have expired. Returns whether any was removed.
+    fn remove_unused(&self, copy_dir: &Path) -> bool {
         let mut all = lock(&self.0);
-        let Some(bases) = all.get_mut(copy) else { return false };
+        let Some(bases) = all.get_mut(copy_dir) else { return false };
         let before = bases.len();
         bases.retain(|_, base| {
-            base.turn.try_lock().is_err() || lock(&base.kept).used_at.elapsed() < UNUSED
+            base.round_lock.try_lock().is_err()
+                || lock(&base.state).used_at.elapsed() < UNUSED_BASE_TTL
         });
-        let left = bases.len();
-        if left == 0 {
-            all.remove(copy);
+        let remaining = bases.len();
+        if remaining == 0 {
+            all.remove(copy_dir);
         }
-        left < before
+        remaining < before
     }
 }
 
-impl Base {
-    pub fn begin(&self, parent: Option<Name>, round: u64, space: Space) {
-        let mut kept = lock(&self.kept);
-        kept.common = if let Some(Name::Round(common)) = parent { Some(common) } else { None };
-        (kept.sent, kept.awaits_listing) = (Some(round), false);
-        kept.first.get_or_insert(round);
-        kept.free_bytes = kept.common.and(kept.free_bytes).or(Some(space.free_bytes));
+impl IncrementalBase {
+    pub fn start_round(&self, parent: Option<SnapshotId>, round: u64, space: FileSystemSpace) {
+        let mut state = lock(&self.state);
+        state.common =
+            if let Some(SnapshotId::Round(common)) = parent { Some(common) } else { None };
+        (state.sent, state.awaits_listing) = (Some(round), false);
+        state.first.get_or_insert(round);
+        state.free_bytes = state.common.and(state.free_bytes).or(Some(space.free_bytes));
     }
 
-    /// The other node has what was sent. `space` is as it was then.
-    pub fn advance(&self, space: Space) {
-        let mut kept = lock(&self.kept);
-        (kept.common, kept.free_bytes) = (kept.sent.take(), Some(space.free_bytes));
-        kept.failures = 0;
+    /// Records that the secondary has the sent round. `space` was measured when that round started.
+    pub fn confirm_round(&self, space: FileSystemSpace) {
+        let mut state = lock(&self.state);
+        (state.common, state.free_bytes) = (state.sent.take(), Some(space.free_bytes));
+        state.failures = 0;
     }
 
-    /// A connection that breaks says nothing against the difference.
-    pub fn note_failure(&self, error: &io::Error) {
+    /// Counts btrfs errors only: a broken connection does not indicate a faulty incremental stream.
+    pub fn record_failure(&self, error: &io::Error) {
         if is_btrfs_error(error) {
-            let mut kept = lock(&self.kept);
-            kept.failures = kept.failures.saturating_add(1);
+            let mut state = lock(&self.state);
+            state.failures = state.failures.saturating_add(1);
         }
     }
 
-    pub fn needs_whole(&self) -> bool {
-        lock(&self.kept).failures >= FAILURES_MAX
+    pub fn needs_full_send(&self) -> bool {
+        lock(&self.state).failures >= MAX_INCREMENTAL_FAILURES
     }
 
-    /// Resolves when a round has to make way for the writer. Somebody waits for a move, so that is tried at once.
-    pub async fn crowded(&self, moves: bool) -> io::Error {
+    /// Resolves when a round must be aborted to free space for the task. A move ignores the cooldown, because a user is
+    /// waiting for it.
+    pub async fn wait_for_eviction(&self, is_move: bool) -> io::Error {
         let since = Instant::now();
-        let is_now =
-            |at: &Option<Instant>| at.is_some_and(|at| since <= at || !moves && since < at + REST);
-        let _ = self.crowded_at.subscribe().wait_for(is_now).await;
+        let is_evicted = |at: &Option<Instant>| {
+            at.is_some_and(|at| since <= at || !is_move && since < at + EVICTION_COOLDOWN)
+        };
+        let _ = self.evicted_at.subscribe().wait_for(is_evicted).await;
         io::Error::other(
             "less than a tenth of the volume is free, and its task needs that: give it a larger size",
         )
     }
 
     fn has_rounds(&self) -> bool {
-        let kept = lock(&self.kept);
-        kept.common.or(kept.sent).is_some()
+        let state = lock(&self.state);
+        state.common.or(state.sent).is_some()
     }
 }
 
-/// After a restart no base knows its rounds, and the room counts from the first look.
-fn take_room(bases: &[Arc<Base>], space: Space) -> bool {
+/// Returns whether the bases pin too much space. After a restart no base knows its rounds, so the loss of free space
+/// counts from the first check.
+fn need_eviction(bases: &[Arc<IncrementalBase>], space: FileSystemSpace) -> bool {
     let are_known = bases.iter().any(|base| base.has_rounds());
     bases.iter().filter(|base| base.has_rounds() || !are_known).any(|base| {
-        let then = *lock(&base.kept).free_bytes.get_or_insert(space.free_bytes);
-        space.is_tight() && space.free_bytes <= then / 2
+        let initial_free = *lock(&base.state).free_bytes.get_or_insert(space.free_bytes);
+        space.is_nearly_full() && space.free_bytes <= initial_free / 2
     })
 }
 
-/// Leaves in `rounds` those that no base needs or may need.
-fn retain_unneeded(rounds: &mut Vec<u64>, bases: &[Arc<Base>]) {
-    if bases.iter().any(|base| lock(&base.kept).awaits_listing) {
-        let first = bases.iter().filter_map(|base| lock(&base.kept).first).min();
+/// Filters `rounds` down to the rounds that no base needs or may need.
+fn retain_unneeded(rounds: &mut Vec<u64>, bases: &[Arc<IncrementalBase>]) {
+    if bases.iter().any(|base| lock(&base.state).awaits_listing) {
+        let first = bases.iter().filter_map(|base| lock(&base.state).first).min();
         rounds.retain(|round| first.is_some_and(|first| *round >= first));
     }
     for base in bases {
-        let kept = lock(&base.kept);
-        rounds.retain(|round| ![kept.common, kept.sent].contains(&Some(*round)));
+        let state = lock(&base.state);
+        rounds.retain(|round| ![state.common, state.sent].contains(&Some(*round)));
     }
 }
 
-impl Shipper {
-    /// Does not end.
-    pub(super) async fn look_after_bases(&self) {
-        let mut tick = tokio::time::interval(LOOK);
+impl Primaries {
+    /// Periodically evicts bases that pin too much space, and prunes unused bases. Never returns.
+    pub(super) async fn maintain_bases(&self) {
+        let mut tick = tokio::time::interval(SPACE_POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut looking, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut checks, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
             tokio::select! {
                 biased;
-                Some(copy) = looking.next() => {
-                    busy.remove(&copy);
+                Some(copy_dir) = checks.next() => {
+                    busy.remove(&copy_dir);
                 }
                 _ = tick.tick() => {
-                    let sizes = self.volumes.wanted.borrow().sizes.clone();
-                    let homes = sizes.iter().filter_map(|part| named(&part.copy).ok());
+                    let sizes = self.volumes.desired.borrow().sizes.clone();
+                    let primaries = sizes.iter().filter_map(|part| required_copy(&part.copy).ok());
                     let mut copies: Vec<PathBuf> = lock(&self.bases.0).keys().cloned().collect();
-                    copies.extend(homes.map(|copy| self.volumes.node.data.part(&copy)));
-                    for copy in copies {
-                        if busy.insert(copy.clone()) {
-                            looking.push(self.look_at(copy));
+                    copies.extend(primaries.map(|copy_dir| self.volumes.node.dirs.copy_dir(&copy_dir)));
+                    for copy_dir in copies {
+                        if busy.insert(copy_dir.clone()) {
+                            checks.push(self.check_copy(copy_dir));
                         }
                     }
                 }
@@ -205,73 +223,81 @@ impl Shipper {
         }
     }
 
-    async fn look_at(&self, copy: PathBuf) -> PathBuf {
-        if let Err(error) = self.make_room(&self.volumes.subvolumes(&copy)).await {
-            tracing::debug!(%error, copy = %copy.display(), "the rounds of a copy were not looked at");
+    async fn check_copy(&self, copy_dir: PathBuf) -> PathBuf {
+        if let Err(error) = self.evict_if_needed(&self.volumes.subvolumes(&copy_dir)).await {
+            tracing::debug!(%error, copy = %copy_dir.display(), "failed to check the base snapshots of a copy");
         }
-        copy
+        copy_dir
     }
 
-    async fn make_room(&self, copy: &Subvolumes) -> io::Result<()> {
-        let has_forgotten = self.bases.forget_unused(copy.copy());
-        let own = copy.clone();
+    async fn evict_if_needed(&self, subvolumes: &CopySubvolumes) -> io::Result<()> {
+        let has_removed = self.bases.remove_unused(subvolumes.copy_dir());
+        let owned = subvolumes.clone();
         let space = blocking(move || {
-            let has_rounds = own.data().try_exists()? && !own.list(Shelf::Shipped)?.is_empty();
-            has_rounds.then(|| own.space()).transpose()
+            let has_rounds =
+                owned.data().try_exists()? && !owned.list(SubvolumeKind::Round)?.is_empty();
+            has_rounds.then(|| owned.space()).transpose()
         });
         let Some(space) = space.await? else { return Ok(()) };
-        let mut bases = self.bases.within(copy.copy());
-        if has_forgotten && bases.is_empty() {
-            self.prune(copy).await;
+        let mut bases = self.bases.for_copy(subvolumes.copy_dir());
+        if has_removed && bases.is_empty() {
+            self.prune(subvolumes).await;
             return Ok(());
         }
         if bases.is_empty() {
-            bases.push(self.bases.get(copy.copy(), FOUND));
+            bases.push(self.bases.get_or_create(subvolumes.copy_dir(), UNKNOWN_EPOCH));
         }
-        if !take_room(&bases, space) {
+        if !need_eviction(&bases, space) {
             return Ok(());
         }
-        // Rounds that are deleted already may be what takes it.
-        let own = copy.clone();
-        let space = blocking(move || own.reclaim().and_then(|()| own.space())).await?;
-        if !take_room(&bases, space) {
+        // The space may still be held by rounds that are deleted but not yet reclaimed.
+        let owned = subvolumes.clone();
+        let space = blocking(move || owned.reclaim().and_then(|()| owned.space())).await?;
+        if !need_eviction(&bases, space) {
             return Ok(());
         }
-        tracing::info!(copy = %copy.copy().display(), "a volume is nearly full; its next copy is a whole one");
-        // A base that a long fill has pinned goes alone, so that the other copy stays current.
+        tracing::info!(copy = %subvolumes.copy_dir().display(), "volume is nearly full; its next round will be a full send");
+        // If only the base of a long initial sync pins the space, only that base is evicted, so that the other copy
+        // stays current.
         let are_known = bases.iter().any(|base| base.has_rounds());
         for base in &bases {
-            lock(&base.kept).awaits_listing = false;
-            if are_known && base.has_rounds() && !take_room(std::slice::from_ref(base), space) {
+            lock(&base.state).awaits_listing = false;
+            if are_known && base.has_rounds() && !need_eviction(std::slice::from_ref(base), space) {
                 continue;
             }
-            base.crowded_at.send_replace(Some(Instant::now()));
-            let _turn = base.turn.lock().await;
-            let mut kept = lock(&base.kept);
-            (kept.common, kept.sent) = (None, None);
+            base.evicted_at.send_replace(Some(Instant::now()));
+            let _guard = base.round_lock.lock().await;
+            let mut state = lock(&base.state);
+            (state.common, state.sent) = (None, None);
         }
-        self.prune(copy).await;
-        let own = copy.clone();
-        blocking(move || own.reclaim()).await
+        self.prune(subvolumes).await;
+        let owned = subvolumes.clone();
+        blocking(move || owned.reclaim()).await
     }
 
-    /// Deletes the rounds that are nobody's base. What fails goes the next time.
-    pub(super) async fn prune(&self, copy: &Subvolumes) {
+    /// Deletes the rounds that no base needs. A failed deletion is retried by the next call.
+    pub(super) async fn prune(&self, subvolumes: &CopySubvolumes) {
         let pruned = async {
-            let own = copy.clone();
-            // First: a round is noted before it is made.
-            let mut rounds = blocking(move || own.list(Shelf::Shipped)).await?;
-            retain_unneeded(&mut rounds, &self.bases.within(copy.copy()));
-            let own = copy.clone();
-            blocking(move || match own.data().try_exists()? {
-                true => rounds.into_iter().try_for_each(|round| own.delete(Shelf::Shipped, round)),
-                // It has become a second copy, whose rounds are all that it has.
-                false => Ok(()),
+            let owned = subvolumes.clone();
+            // The rounds are listed before the bases are read, because a round is recorded in its base before it is
+            // created.
+            let mut rounds = blocking(move || owned.list(SubvolumeKind::Round)).await?;
+            retain_unneeded(&mut rounds, &self.bases.for_copy(subvolumes.copy_dir()));
+            let owned = subvolumes.clone();
+            blocking(move || {
+                if owned.data().try_exists()? {
+                    rounds
+                        .into_iter()
+                        .try_for_each(|round| owned.delete(SubvolumeKind::Round, round))
+                } else {
+                    // The copy has become a secondary, whose rounds are its only data.
+                    Ok(())
+                }
             })
             .await
         };
         if let Err(error) = pruned.await {
-            tracing::debug!(%error, copy = %copy.copy().display(), "a round stays for now");
+            tracing::debug!(%error, copy = %subvolumes.copy_dir().display(), "failed to delete an obsolete round");
         }
     }
 }
@@ -282,42 +308,43 @@ mod tests {
     use crate::replication::protocol::BtrfsError;
 
     #[test]
-    fn rounds_from_before_a_restart_stay_until_every_copy_has_listed_its_own() {
-        let (bases, copy) = (Bases::default(), Path::new("copy"));
-        let (second, replacement) = (bases.get(copy, 2), bases.get(copy, 3));
-        let space = Space { size_bytes: 100, free_bytes: 90 };
+    fn pre_restart_rounds_are_kept_until_all_secondaries_list_theirs() {
+        let (bases, copy_dir) = (BaseRegistry::default(), Path::new("copy"));
+        let (second, replacement) =
+            (bases.get_or_create(copy_dir, 2), bases.get_or_create(copy_dir, 3));
+        let space = FileSystemSpace { size_bytes: 100, free_bytes: 90 };
         let unneeded = || {
             let mut rounds = vec![4, 5, 6, 7];
-            retain_unneeded(&mut rounds, &bases.within(copy));
+            retain_unneeded(&mut rounds, &bases.for_copy(copy_dir));
             rounds
         };
-        replacement.begin(None, 6, space);
-        replacement.begin(None, 7, space);
+        replacement.start_round(None, 6, space);
+        replacement.start_round(None, 7, space);
         assert_eq!(unneeded(), [6]);
-        second.begin(Some(Name::Round(5)), 8, space);
+        second.start_round(Some(SnapshotId::Round(5)), 8, space);
         assert_eq!(unneeded(), [4, 6]);
     }
 
     #[test]
-    fn only_errors_of_btrfs_lead_to_a_whole_copy() {
-        let base = Bases::default().get(Path::new("copy"), 2);
-        for _ in 0..FAILURES_MAX {
-            base.note_failure(&io::Error::other("on db-btrfs: connection reset"));
+    fn only_btrfs_errors_trigger_a_full_send() {
+        let base = BaseRegistry::default().get_or_create(Path::new("copy"), 2);
+        for _ in 0..MAX_INCREMENTAL_FAILURES {
+            base.record_failure(&io::Error::other("on db-btrfs: connection reset"));
         }
-        assert!(!base.needs_whole());
-        for _ in 0..FAILURES_MAX {
-            base.note_failure(&io::Error::other(BtrfsError("no space".to_owned())));
+        assert!(!base.needs_full_send());
+        for _ in 0..MAX_INCREMENTAL_FAILURES {
+            base.record_failure(&io::Error::other(BtrfsError("no space".to_owned())));
         }
-        assert!(base.needs_whole());
+        assert!(base.needs_full_send());
     }
 
     #[test]
-    fn nearly_full_volume_keeps_its_base_but_a_completely_full_one_does_not() {
+    fn base_survives_nearly_full_volume_but_not_full_volume() {
         let drops_base = |free_before, free_now| {
-            let space = |free_bytes| Space { size_bytes: 1000, free_bytes };
-            let base = Bases::default().get(Path::new("copy"), 2);
-            base.begin(None, 1, space(free_before));
-            take_room(&[base], space(free_now))
+            let space = |free_bytes| FileSystemSpace { size_bytes: 1000, free_bytes };
+            let base = BaseRegistry::default().get_or_create(Path::new("copy"), 2);
+            base.start_round(None, 1, space(free_before));
+            need_eviction(&[base], space(free_now))
         };
         assert!(!drops_base(50, 50));
         assert!(drops_base(50, 25));

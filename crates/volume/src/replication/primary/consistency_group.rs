@@ -1,5 +1,5 @@
-//! The volumes of one container go in one round, and their snapshots are of one moment: a database with its log in one
-//! and its tables in another must find both as after a power cut.
+//! Replicates all volumes of one container in one round, from snapshots of the same moment. A database with its log in
+//! one volume and its tables in another needs both to be crash-consistent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,57 +7,61 @@ use std::sync::Arc;
 
 use cluster_daemon::lock;
 
-use super::{Shipment, Shipper};
+use super::{Primaries, ReplicationLink};
 use crate::storage::freeze;
-use crate::storage::subvolumes::{Shelf, Subvolumes};
+use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 
-impl Shipper {
-    /// Those that go in one round with this one, by ticket, and whether that is all who should. A copy is first filled
-    /// alone, so that its partners stay current meanwhile.
-    pub(super) fn group_of(&self, shipment: &Arc<Shipment>) -> (Vec<Arc<Shipment>>, bool) {
-        let node_id = shipment.peer().node_id;
-        let mut all = self.all();
-        all.retain(|other| other.peer().node_id == node_id);
-        let containers = self.volumes.holds.containers();
+impl Primaries {
+    /// Returns the links that share a round with this link, ordered by ticket, and whether the group is complete. The
+    /// initial sync of a copy runs alone, so that the rest of its group stays current meanwhile.
+    pub(super) fn consistency_group(
+        &self,
+        link: &Arc<ReplicationLink>,
+    ) -> (Vec<Arc<ReplicationLink>>, bool) {
+        let node_id = link.peer().node_id;
+        let mut links = self.all_links();
+        links.retain(|other| other.peer().node_id == node_id);
+        let containers = self.volumes.attachments.containers();
         let mut partners_by_copy = BTreeMap::<_, BTreeSet<_>>::new();
         for (_, copies) in &containers {
             for copy in copies {
                 partners_by_copy.entry(copy).or_default().extend(copies.iter().cloned());
             }
         }
-        for other in &all {
-            // What a container wrote last is shipped after its end.
-            if let Some(partners) = partners_by_copy.get(&other.folder) {
+        for other in &links {
+            // The group is remembered, because a container's last writes are replicated after it has exited.
+            if let Some(partners) = partners_by_copy.get(&other.copy_dir) {
                 lock(&other.schedule).partners.clone_from(partners);
             }
         }
-        let mut folders = BTreeSet::from([shipment.folder.clone()]);
+        let mut dirs = BTreeSet::from([link.copy_dir.clone()]);
         loop {
-            let known = folders.len();
-            for other in &all {
+            let previous_len = dirs.len();
+            for other in &links {
                 let partners = &lock(&other.schedule).partners;
-                if !partners.is_disjoint(&folders) {
-                    folders.extend(partners.iter().cloned());
+                if !partners.is_disjoint(&dirs) {
+                    dirs.extend(partners.iter().cloned());
                 }
             }
-            if folders.len() == known {
+            if dirs.len() == previous_len {
                 break;
             }
         }
-        all.retain(|other| folders.contains(&other.folder));
-        let is_filled = |member: &Arc<Shipment>| {
-            let standing = lock(&member.standing);
-            standing.is_whole || standing.confirmed.is_some()
+        links.retain(|other| dirs.contains(&other.copy_dir));
+        let is_synced = |member: &Arc<ReplicationLink>| {
+            let status = lock(&member.status);
+            status.is_synced || status.confirmed.is_some()
         };
-        if !is_filled(shipment) {
-            return (vec![shipment.clone()], all.len() <= 1);
+        if !is_synced(link) {
+            return (vec![link.clone()], links.len() <= 1);
         }
-        all.retain(is_filled);
-        (all, true)
+        links.retain(is_synced);
+        (links, true)
     }
 
-    pub(super) async fn snapshot(&self, copies: &[Subvolumes], round: u64) -> io::Result<()> {
-        let make = move |copy: &Subvolumes| copy.snapshot(Shelf::Shipped, round).map(drop);
-        freeze::snapshot(&self.volumes, copies, Shelf::Shipped, round, make).await
+    pub(super) async fn snapshot(&self, copies: &[CopySubvolumes], round: u64) -> io::Result<()> {
+        let take_snapshot =
+            move |copy: &CopySubvolumes| copy.snapshot(SubvolumeKind::Round, round).map(drop);
+        freeze::snapshot(&self.volumes, copies, SubvolumeKind::Round, round, take_snapshot).await
     }
 }

@@ -1,94 +1,97 @@
 //! The final round of replication before a planned stop of the worker, such as a reboot.
 //!
-//! Second copies take over when the home stays away, so they must have every acknowledged write by then.
+//! Second copies take over if the primary stays down, so they must have every acknowledged write by then.
 //!
-//! *Flow*: the worker stops the tasks of leased volumes, waits for their containers, and ships one more round. It keeps
-//! its session and its leases meanwhile, so no takeover begins and each task has its whole grace period.
-//! *On failure* a copy is reported as late, to the managers and to its own worker. It then does not take over unless a
-//! user accepts the loss.
+//! *Flow*: the worker stops the tasks of leased volumes, waits for their containers to exit, and sends one more round.
+//! It keeps its session and its leases meanwhile, so no takeover starts and each task gets its full grace period.
+//! *On failure* a copy is reported as late, to the managers and to the secondary. The copy then does not take over
+//! unless a user accepts the data loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster_daemon::{chain, lock};
+use cluster_daemon::{error_chain, lock};
 use cluster_pb::dispatcher::v1::shipped_part::State;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::migration::with_retries;
-use super::{Shipment, Shipper, TICK};
+use super::{POLL_INTERVAL, Primaries, ReplicationLink};
 use crate::unwind::catch_panic;
 
-/// Maximum time for the containers to end.
+/// Maximum time for the containers to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time for the round, with its retries.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for a manager to send the list of copies, or to record their states.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Shipper {
-    /// Stops the tasks of leased volumes and ships their last changes, unless `abort` resolves first. Such tasks never
-    /// start again in this process.
-    pub async fn ship_final_rounds(&self, abort: impl Future<Output = ()>) {
+impl Primaries {
+    /// Stops the tasks of leased volumes and replicates their last changes, unless `abort` resolves first. Such tasks
+    /// never start again in this process.
+    pub async fn send_final_rounds(&self, abort: impl Future<Output = ()>) {
         self.volumes.leases.release();
-        let shipped = Mutex::default();
+        let synced = Mutex::default();
         tokio::select! {
             biased;
             () = abort => {}
-            outcome = catch_panic(self.stop_and_ship(&shipped)) => if let Err(error) = outcome {
+            outcome = catch_panic(self.stop_and_replicate(&synced)) => if let Err(error) = outcome {
                 tracing::error!(%error, "the final round failed");
             },
         }
-        let shipped = lock(&shipped).clone();
-        *lock(&self.final_tickets) = Some(shipped.clone());
-        let is_recorded = |shipment: &Arc<Shipment>| {
-            let state = lock(&shipment.item).known.as_ref().map(|known| known.state());
-            (state == Some(State::Current)) == shipped.contains(&shipment.ticket)
+        let synced = lock(&synced).clone();
+        *lock(&self.final_tickets) = Some(synced.clone());
+        let is_recorded = |link: &Arc<ReplicationLink>| {
+            let state = lock(&link.item).known.as_ref().map(|known| known.state());
+            (state == Some(State::Current)) == synced.contains(&link.ticket)
         };
-        if !wait_for_manager(|| self.leased().iter().all(is_recorded)).await {
+        if !wait_for_manager(|| self.leased_links().iter().all(is_recorded)).await {
             tracing::warn!("no manager has recorded the state of the second copies");
         }
     }
 
-    /// Whether the final rounds are over, and this copy did not receive one.
-    pub(super) fn missed_final_round(&self, shipment: &Shipment) -> bool {
-        let is_leased = lock(&shipment.item).leased;
+    /// Returns whether the final rounds are over and this copy did not receive one.
+    pub(super) fn missed_final_round(&self, link: &ReplicationLink) -> bool {
+        let is_leased = lock(&link.item).leased;
         let tickets = lock(&self.final_tickets);
-        is_leased && tickets.as_ref().is_some_and(|tickets| !tickets.contains(&shipment.ticket))
+        is_leased && tickets.as_ref().is_some_and(|tickets| !tickets.contains(&link.ticket))
     }
 
-    pub(super) fn leased(&self) -> Vec<Arc<Shipment>> {
-        self.all().into_iter().filter(|shipment| lock(&shipment.item).leased).collect()
+    pub(super) fn leased_links(&self) -> Vec<Arc<ReplicationLink>> {
+        self.all_links().into_iter().filter(|link| lock(&link.item).leased).collect()
     }
 
-    /// Adds the tickets of the copies that have all changes to `shipped`.
-    async fn stop_and_ship(&self, shipped: &Mutex<BTreeSet<u64>>) {
+    /// Waits for the containers to exit, and runs the final rounds. Adds the ticket of each copy that has all changes
+    /// to `synced`.
+    async fn stop_and_replicate(&self, synced: &Mutex<BTreeSet<u64>>) {
         // A worker that has just restarted knows its leases from their files, but not yet their copies.
-        if !wait_for_manager(|| self.volumes.leases.armed_count() <= self.leased().len()).await {
-            tracing::warn!("no manager has named the second copies, so they lack the last changes");
+        if !wait_for_manager(|| self.volumes.leases.armed_count() <= self.leased_links().len())
+            .await
+        {
+            tracing::warn!("no manager sent the list of second copies; they lack the last changes");
         }
-        // Groups are known only from running containers, and are remembered afterwards.
-        self.leased().iter().for_each(|shipment| drop(self.group_of(shipment)));
-        timeout(STOP_TIMEOUT, self.idle(&self.leased())).await.ok();
+        // Groups are derived from running containers, so they are computed and cached before the containers exit.
+        self.leased_links().iter().for_each(|link| drop(self.consistency_group(link)));
+        timeout(STOP_TIMEOUT, self.wait_detached(&self.leased_links())).await.ok();
 
         let mut groups = BTreeMap::new();
-        for shipment in self.leased() {
-            let (group, is_complete) = self.group_of(&shipment);
+        for link in self.leased_links() {
+            let (group, is_complete) = self.consistency_group(&link);
             let tickets: Vec<u64> = group.iter().map(|member| member.ticket).collect();
             groups.insert(tickets, (group, is_complete));
         }
         let rounds = groups.iter().map(|(tickets, (group, is_complete))| async move {
-            let volumes: Vec<&str> = group.iter().map(|it| it.from.volume.as_str()).collect();
+            let volumes: Vec<&str> = group.iter().map(|link| link.from.volume.as_str()).collect();
             match self.final_round(group, *is_complete).await {
                 Ok(()) => {
                     tracing::info!(?volumes, "the second copy has all changes");
-                    lock(shipped).extend(tickets);
+                    lock(synced).extend(tickets);
                 }
                 Err(error) => {
-                    let error = chain(&error);
+                    let error = error_chain(&error);
                     tracing::warn!(?volumes, error, "the second copy lacks the last changes");
                 }
             }
@@ -97,29 +100,35 @@ impl Shipper {
     }
 
     /// Returns once no container uses these volumes.
-    async fn idle(&self, shipments: &[Arc<Shipment>]) {
-        join_all(shipments.iter().map(|shipment| self.volumes.holds.idle(&shipment.folder))).await;
+    async fn wait_detached(&self, links: &[Arc<ReplicationLink>]) {
+        join_all(links.iter().map(|link| self.volumes.attachments.wait_detached(&link.copy_dir)))
+            .await;
     }
 
-    async fn final_round(&self, group: &[Arc<Shipment>], is_complete: bool) -> io::Result<()> {
-        let is_idle = tokio::task::unconstrained(self.idle(group)).now_or_never().is_some();
-        if !is_idle {
+    async fn final_round(
+        &self,
+        group: &[Arc<ReplicationLink>],
+        is_complete: bool,
+    ) -> io::Result<()> {
+        let is_detached =
+            tokio::task::unconstrained(self.wait_detached(group)).now_or_never().is_some();
+        if !is_detached {
             return Err(io::Error::other("its task did not stop"));
         }
-        // Filling a copy can take hours, and it cannot take over before that.
-        if !group.iter().all(|member| lock(&member.standing).is_whole) {
-            return Err(io::Error::other("it is not filled yet"));
+        // An initial sync can take hours, and the copy cannot take over before it is complete.
+        if !group.iter().all(|member| lock(&member.status).is_synced) {
+            return Err(io::Error::other("its initial sync is not complete"));
         }
-        let round = with_retries(|| self.ship(group, is_complete, true));
+        let round = with_retries(|| self.replicate(group, is_complete, true));
         timeout(ROUND_TIMEOUT, round).await?.map(drop)
     }
 }
 
-/// Returns whether the condition held in time.
+/// Polls the condition, and returns whether it became true before the timeout.
 async fn wait_for_manager(condition: impl Fn() -> bool) -> bool {
     let poll = async {
         while !condition() {
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout(MANAGER_TIMEOUT, poll).await.is_ok()

@@ -1,96 +1,101 @@
-//! The home's questions to the worker of a second copy. The answers for leased copies renew the lease, and each question
-//! says how the copy stands. They have a connection of their own, so they wait behind no data.
+//! Heartbeats from the primary to the secondary. Each heartbeat carries the copy's status, and responses for leased
+//! copies renew the lease. Heartbeats use their own connection, so they never queue behind data.
 
 use std::io;
 use std::time::Duration;
 
-use cluster_daemon::{chain, lock};
-use cluster_runtime::lease::Moment;
+use cluster_daemon::{error_chain, lock};
+use cluster_runtime::lease::BootInstant;
 use tokio::io::BufReader;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{RETRY, Shipment, Shipper};
-use crate::replication::protocol::messages::{self, Answer, Call, Question};
-use crate::replication::protocol::{Connection, Peer};
+use super::{Primaries, RETRY_DELAY, ReplicationLink};
+use crate::replication::protocol::messages::{
+    self, HeartbeatRequest, HeartbeatResponse, ReplicationRequest,
+};
+use crate::replication::protocol::{PeerConnection, PeerWorker};
 
-/// With these a lease outlasts one question that gets no answer, and several that are refused.
-const PERIOD: Duration = Duration::from_secs(4);
-const PATIENCE: Duration = Duration::from_secs(4);
+/// With this interval and timeout, a lease survives one heartbeat that times out, and several that are refused.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 
-type Open = (Peer, BufReader<Box<dyn Connection>>);
+type CachedConnection = (PeerWorker, BufReader<Box<dyn PeerConnection>>);
 
-impl Shipper {
-    /// Does not end.
-    pub(super) async fn keep_asking(&self, shipment: &Shipment) {
-        let mut open = None;
+impl Primaries {
+    /// Sends heartbeats to the secondary. Never returns.
+    pub(super) async fn run_heartbeats(&self, link: &ReplicationLink) {
+        let mut cached = None;
         loop {
-            let (begun, sent) = (Instant::now(), Moment::now());
-            let question = question(shipment);
-            let answer = timeout(PATIENCE, self.ask(&mut open, shipment.peer(), &question)).await;
-            let silent = |_| Err(io::Error::other("the other node does not answer"));
-            let pause = match answer.unwrap_or_else(silent) {
-                Ok(answer) => {
-                    self.renew_lease(shipment, sent);
-                    if lock(&shipment.standing).hear(question.round, answer)
-                        && let Some(due) = &mut lock(&shipment.schedule).due
+            let (started, sent) = (Instant::now(), BootInstant::now());
+            let request = build_heartbeat(link);
+            let response =
+                timeout(HEARTBEAT_TIMEOUT, self.send_heartbeat(&mut cached, link.peer(), &request))
+                    .await;
+            let timed_out = |_| Err(io::Error::other("the other node does not answer"));
+            let delay = match response.unwrap_or_else(timed_out) {
+                Ok(response) => {
+                    self.renew_lease(link, sent);
+                    if lock(&link.status).record_heartbeat(request.round, response)
+                        && let Some(due) = &mut lock(&link.schedule).due
                     {
-                        *due = begun;
+                        *due = started;
                     }
-                    PERIOD
+                    HEARTBEAT_INTERVAL
                 }
                 Err(error) => {
-                    open = None;
-                    lock(&shipment.standing).miss(chain(&error));
-                    RETRY
+                    cached = None;
+                    lock(&link.status).record_heartbeat_failure(error_chain(&error));
+                    RETRY_DELAY
                 }
             };
             tokio::select! {
                 biased;
-                () = shipment.changed.notified() => {}
-                () = sleep_until(begun + pause) => {}
+                () = link.status_changed.notified() => {}
+                () = sleep_until(started + delay) => {}
             }
         }
     }
 
-    /// Renews the lease as far as the nodes of all leased copies have answered.
+    /// Renews the lease up to the time that the secondaries of all leased copies have acknowledged.
     ///
     /// The managers may promote a replacement and order it to take over while this node is disconnected from them. Only
-    /// the node that takes over stops answering, so the lease must expire when any one of the nodes does not answer.
-    fn renew_lease(&self, shipment: &Shipment, sent: Moment) {
-        *lock(&shipment.answered) = Some(sent);
-        let copies = self.leased().into_iter().filter(|copy| copy.from == shipment.from);
-        // A copy without any answer has the smallest value.
-        if let Some(oldest) = copies.map(|copy| *lock(&copy.answered)).min().flatten() {
-            self.volumes.leases.renew(&shipment.from, oldest);
+    /// the node that takes over stops responding, so the lease must expire when any one of the secondaries does not
+    /// respond.
+    fn renew_lease(&self, link: &ReplicationLink, sent: BootInstant) {
+        *lock(&link.last_heartbeat) = Some(sent);
+        let links = self.leased_links().into_iter().filter(|other| other.from == link.from);
+        // `None` is the minimum, so a secondary that has never responded prevents the renewal.
+        if let Some(oldest) = links.map(|other| *lock(&other.last_heartbeat)).min().flatten() {
+            self.volumes.leases.renew(&link.from, oldest);
         }
     }
 
-    async fn ask(
+    async fn send_heartbeat(
         &self,
-        open: &mut Option<Open>,
-        peer: Peer,
-        question: &Question,
-    ) -> io::Result<Answer> {
-        let (_, connection) = match open.take().filter(|(with, _)| *with == peer) {
-            Some(kept) => open.insert(kept),
+        cached: &mut Option<CachedConnection>,
+        peer: PeerWorker,
+        request: &HeartbeatRequest,
+    ) -> io::Result<HeartbeatResponse> {
+        let (_, connection) = match cached.take().filter(|(cached_peer, _)| *cached_peer == peer) {
+            Some(reusable) => cached.insert(reusable),
             None => {
                 let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
-                messages::write(&mut connection, &Call::Questions {}).await?;
-                open.insert((peer, connection))
+                messages::write(&mut connection, &ReplicationRequest::Questions {}).await?;
+                cached.insert((peer, connection))
             }
         };
-        messages::write(connection, question).await?;
-        messages::reply(connection).await
+        messages::write(connection, request).await?;
+        messages::read_reply(connection).await
     }
 }
 
-fn question(shipment: &Shipment) -> Question {
-    let standing = lock(&shipment.standing);
-    Question {
-        ticket: shipment.ticket,
-        to: shipment.to.clone(),
-        round: standing.round(),
-        age_ms: standing.age_ms(),
-        late: standing.is_late(),
+fn build_heartbeat(link: &ReplicationLink) -> HeartbeatRequest {
+    let status = lock(&link.status);
+    HeartbeatRequest {
+        ticket: link.ticket,
+        to: link.to.clone(),
+        round: status.round(),
+        age_ms: status.age_ms(),
+        late: status.is_late(),
     }
 }

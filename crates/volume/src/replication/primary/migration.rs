@@ -1,7 +1,8 @@
-//! Moves of parts on btrfs: rounds while the task runs, until they are short, and one more after its end.
+//! Moves a btrfs part to another node: sends rounds while the task runs until they are short, and one more after the
+//! task has stopped.
 //!
-//! A move to the second copy is made of that copy's own rounds, so it stays fit to take over throughout. In a move
-//! elsewhere the second copy gets the last round too, which the new home then has in common with it.
+//! A move to the second copy uses that copy's regular rounds, so the copy can take over at any time. In a move to
+//! another node, the second copy receives the last round too, so that it shares a base with the new primary.
 
 use std::io;
 use std::sync::Arc;
@@ -11,101 +12,104 @@ use cluster_pb::dispatcher::v1 as pb;
 use tokio::io::BufReader;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::round::{Parcel, Purpose};
-use super::{RETRY, Shipment, Shipper};
-use crate::orders::named;
-use crate::replication::protocol::Peer;
-use crate::replication::protocol::messages::{self, Call};
-use crate::storage::file_systems::Form;
+use super::round::{OutgoingPart, RoundOptions};
+use super::{Primaries, RETRY_DELAY, ReplicationLink};
+use crate::orders::required_copy;
+use crate::replication::protocol::PeerWorker;
+use crate::replication::protocol::messages::{self, ReplicationRequest};
+use crate::storage::file_systems::StorageFormat;
 use crate::storage::image_files;
 use crate::unwind::blocking;
 
-/// After a round of less than this, or after so many, the task may stop.
-const SHORT: Duration = Duration::from_secs(2);
-const ROUNDS_MAX: usize = 5;
-const TRIES: usize = 3;
-/// A stopped task waits so long for a second copy that it does not move to.
-const ASIDE: Duration = Duration::from_secs(2);
+/// The task may be stopped once a round takes less than this, or after [`MAX_PRECOPY_ROUNDS`] rounds.
+const SHORT_ROUND_DURATION: Duration = Duration::from_secs(2);
+const MAX_PRECOPY_ROUNDS: usize = 5;
+const MAX_ROUND_ATTEMPTS: usize = 3;
+/// Maximum time that a stopped task waits for a second copy that is not the destination of the move.
+const SECOND_COPY_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Shipper {
-    /// Returns when all of it is on the other node's disk. Safe to stop waiting for.
-    pub async fn carry(&self, item: &pb::SendPart) -> io::Result<()> {
-        let parcel = Parcel {
+impl Primaries {
+    /// Transfers a part, and returns when all data is on the other node's disk. Cancel-safe.
+    pub async fn migrate(&self, item: &pb::SendPart) -> io::Result<()> {
+        let part = OutgoingPart {
             ticket: item.ticket,
-            folder: self.volumes.node.data.part(&named(&item.from)?),
-            to: named(&item.to)?,
+            copy_dir: self.volumes.node.dirs.copy_dir(&required_copy(&item.from)?),
+            to: required_copy(&item.to)?,
             size_bytes: item.size_bytes,
-            second: None,
+            link: None,
         };
         let pb::SendPart { node_id, address, mesh_port, .. } = item.clone();
-        let peer = Peer { node_id, address, mesh_port };
+        let peer = PeerWorker { node_id, address, mesh_port };
         if item.last {
-            self.volumes.holds.idle(&parcel.folder).await;
+            self.volumes.attachments.wait_detached(&part.copy_dir).await;
         }
         if !item.written {
-            self.make_empty(&parcel).await?;
+            self.create_empty_part(&part).await?;
         }
         if item.last {
-            return self.carry_rest(&peer, &parcel).await;
+            return self.send_last_round(&peer, &part).await;
         }
         let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
-        let images = Call::Images { ticket: parcel.ticket, to: parcel.to.clone() };
+        let images = ReplicationRequest::Images { ticket: part.ticket, to: part.to.clone() };
         messages::write(&mut connection, &images).await?;
-        messages::reply::<()>(&mut connection).await?;
+        messages::read_reply::<()>(&mut connection).await?;
         drop(connection);
-        let mut before = Duration::MAX;
-        for _ in 0..ROUNDS_MAX {
-            let begun = Instant::now();
-            with_retries(|| self.carry_more(&peer, &parcel)).await?;
-            if begun.elapsed() < SHORT || begun.elapsed() >= before {
+        let mut previous = Duration::MAX;
+        for _ in 0..MAX_PRECOPY_ROUNDS {
+            let started = Instant::now();
+            with_retries(|| self.send_precopy_round(&peer, &part)).await?;
+            if started.elapsed() < SHORT_ROUND_DURATION || started.elapsed() >= previous {
                 break;
             }
-            before = begun.elapsed();
+            previous = started.elapsed();
         }
         Ok(())
     }
 
-    async fn carry_more(&self, peer: &Peer, parcel: &Parcel) -> io::Result<()> {
-        match self.shipment_of(parcel).filter(|second| second.to == parcel.to) {
-            Some(second) => {
-                let (group, is_complete) = self.group_of(&second);
-                self.ship(&group, is_complete, false).await.map(drop)
+    async fn send_precopy_round(&self, peer: &PeerWorker, part: &OutgoingPart) -> io::Result<()> {
+        match self.find_link(part).filter(|link| link.to == part.to) {
+            Some(link) => {
+                let (group, is_complete) = self.consistency_group(&link);
+                self.replicate(&group, is_complete, false).await.map(drop)
             }
             None => {
-                let purpose = Purpose { moves: true, urgent: false, round: None };
-                self.round(peer, std::slice::from_ref(parcel), purpose).await.map(drop)
+                let options = RoundOptions { is_move: true, urgent: false, round: None };
+                self.run_round(peer, std::slice::from_ref(part), options).await.map(drop)
             }
         }
     }
 
-    async fn carry_rest(&self, peer: &Peer, parcel: &Parcel) -> io::Result<()> {
+    async fn send_last_round(&self, peer: &PeerWorker, part: &OutgoingPart) -> io::Result<()> {
         let mut round = None;
-        if let Some(second) = self.shipment_of(parcel) {
-            let (group, is_complete) = self.group_of(&second);
-            let ship = self.ship(&group, is_complete, true);
-            // It may fail: a partner may have moved already.
-            let shipped = match second.to == parcel.to {
-                true => Some(ship.await),
-                false => timeout(ASIDE, ship).await.ok(),
+        if let Some(link) = self.find_link(part) {
+            let (group, is_complete) = self.consistency_group(&link);
+            let replication = self.replicate(&group, is_complete, true);
+            // A failure is ignored, because another part of the group may have moved already.
+            let replicated = if link.to == part.to {
+                Some(replication.await)
+            } else {
+                timeout(SECOND_COPY_TIMEOUT, replication).await.ok()
             };
-            round = shipped.and_then(Result::ok).map(|delivered| delivered.round);
+            round = replicated.and_then(Result::ok).map(|result| result.round);
         }
-        let parcels = std::slice::from_ref(parcel);
-        let purpose = |round| Purpose { moves: true, urgent: true, round };
-        with_retries(|| self.round(peer, parcels, purpose(round.take()))).await.map(drop)
+        let parts = std::slice::from_ref(part);
+        let options = |round| RoundOptions { is_move: true, urgent: true, round };
+        with_retries(|| self.run_round(peer, parts, options(round.take()))).await.map(drop)
     }
 
-    fn shipment_of(&self, parcel: &Parcel) -> Option<Arc<Shipment>> {
-        self.all().into_iter().find(|shipment| shipment.folder == parcel.folder)
+    fn find_link(&self, part: &OutgoingPart) -> Option<Arc<ReplicationLink>> {
+        self.all_links().into_iter().find(|link| link.copy_dir == part.copy_dir)
     }
 
-    /// No task has used it yet, so it goes over empty.
-    async fn make_empty(&self, parcel: &Parcel) -> io::Result<()> {
-        let claim = self.volumes.claims.claim(parcel.folder.clone(), parcel.ticket);
+    /// Creates an empty copy to transfer, for a part that no task has used yet.
+    async fn create_empty_part(&self, part: &OutgoingPart) -> io::Result<()> {
+        let mount_ref = self.volumes.mount_refs.acquire(part.copy_dir.clone(), part.ticket);
         let file_systems = self.volumes.node.file_systems.clone();
-        let form = Form { size_bytes: parcel.size_bytes, btrfs: true };
-        blocking(move || image_files::make_empty(&image_files::open(&file_systems, &claim, form)?))
-            .await
+        let format = StorageFormat { size_bytes: part.size_bytes, btrfs: true };
+        blocking(move || {
+            image_files::ensure_data_dir(&image_files::open(&file_systems, &mount_ref, format)?)
+        })
+        .await
     }
 }
 
@@ -113,12 +117,12 @@ impl Shipper {
 pub(super) async fn with_retries<T, F: Future<Output = io::Result<T>>>(
     mut work: impl FnMut() -> F,
 ) -> io::Result<T> {
-    for _ in 1..TRIES {
+    for _ in 1..MAX_ROUND_ATTEMPTS {
         match work().await {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(error) => tracing::debug!(%error, "retrying a round"),
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
     work().await
 }

@@ -1,5 +1,5 @@
-//! One round, as its sender makes it: ask what the other node has, make a snapshot, send the difference, and hear
-//! that it is durable. Snapshots from before updates that the other node lacks go first.
+//! The sending side of one round: requests the secondary's snapshot list, takes a snapshot, sends it incrementally, and
+//! waits for confirmation that it is durable. Pre-update snapshots that the secondary lacks are sent first.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,267 +11,299 @@ use cluster_model::volume::PartCopy;
 use futures::future::select_all;
 use tokio::io::BufReader;
 
-use super::bases::Base;
-use super::{Shipment, Shipper};
-use crate::replication::protocol::messages::{self, Call, FRAME_MAX, Lines, Offer, Offered, Step};
-use crate::replication::protocol::{AsOf, Listing, Name, Peer, Writer, next_round};
-use crate::storage::file_systems::{Form, Kind, Space};
+use super::bases::IncrementalBase;
+use super::{Primaries, ReplicationLink};
+use crate::replication::protocol::messages::{
+    self, DynBufReader, MAX_FRAME_BYTES, OfferedPart, ReplicationRequest, RoundOffer, RoundStep,
+};
+use crate::replication::protocol::{
+    DynWriter, PastInstant, PeerWorker, SnapshotId, SnapshotListing, next_round,
+};
+use crate::storage::file_systems::{FileSystemKind, FileSystemSpace, StorageFormat};
 use crate::storage::image_files;
-use crate::storage::mount_refs::Claim;
-use crate::storage::subvolumes::Subvolumes;
+use crate::storage::mount_refs::MountRef;
+use crate::storage::subvolumes::CopySubvolumes;
 use crate::transfer::frames;
 use crate::unwind::blocking;
 
-/// A part in a round.
-pub(super) struct Parcel {
+/// A part to send in a round.
+pub(super) struct OutgoingPart {
     pub ticket: u64,
-    pub folder: PathBuf,
+    pub copy_dir: PathBuf,
     pub to: PartCopy,
     pub size_bytes: u64,
-    /// If the part is still as this second copy has it, nothing needs to be sent or said.
-    pub second: Option<Arc<Shipment>>,
+    /// If this is set and the part is unchanged since the link's last confirmed round, the secondary is not contacted.
+    pub link: Option<Arc<ReplicationLink>>,
 }
 
-impl Parcel {
-    fn confirmed(&self) -> Option<Confirmed> {
-        lock(&self.second.as_ref()?.standing).confirmed.clone()
+impl OutgoingPart {
+    fn confirmed(&self) -> Option<ConfirmedRound> {
+        lock(&self.link.as_ref()?.status).confirmed.clone()
     }
 }
 
-/// What the other node has.
+/// The round and the pre-update snapshots that the secondary has confirmed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct ConfirmedRound {
     pub round: u64,
     snapshots: BTreeMap<u64, String>,
 }
 
 #[derive(Clone, Copy)]
-pub struct Purpose {
-    /// As in [`Offer`].
-    pub moves: bool,
+pub struct RoundOptions {
+    /// This and `urgent` are passed on in the [`RoundOffer`].
+    pub is_move: bool,
     pub urgent: bool,
-    /// This one is sent, instead of a new one.
+    /// An existing round to send instead of a new snapshot.
     pub round: Option<u64>,
 }
 
-pub struct Delivered {
+pub struct RoundResult {
     pub round: u64,
-    /// It has all that was written until then.
-    pub as_of: AsOf,
+    /// The round contains all writes up to this time.
+    pub as_of: PastInstant,
     snapshots: Vec<BTreeMap<u64, String>>,
 }
 
-impl Delivered {
-    pub fn confirmed(&self, parcel: usize) -> Confirmed {
-        let snapshots = self.snapshots.get(parcel).cloned().unwrap_or_default();
-        Confirmed { round: self.round, snapshots }
+impl RoundResult {
+    pub fn confirmed(&self, index: usize) -> ConfirmedRound {
+        let snapshots = self.snapshots.get(index).cloned().unwrap_or_default();
+        ConfirmedRound { round: self.round, snapshots }
     }
 }
 
-/// The home has no usable data of this copy.
+/// The primary has no usable data for this copy.
 #[derive(Debug, thiserror::Error)]
-#[error("{problem}")]
-struct Lost {
-    copy: PathBuf,
-    problem: String,
+#[error("{reason}")]
+struct DataLostError {
+    copy_dir: PathBuf,
+    reason: String,
 }
 
-pub fn is_lost(error: &io::Error, copy: &Path) -> bool {
-    let lost = error.get_ref().and_then(|inner| inner.downcast_ref::<Lost>());
-    lost.is_some_and(|lost| lost.copy == copy)
+pub fn is_data_lost(error: &io::Error, copy_dir: &Path) -> bool {
+    let lost = error.get_ref().and_then(|inner| inner.downcast_ref::<DataLostError>());
+    lost.is_some_and(|lost| lost.copy_dir == copy_dir)
 }
 
-/// A parcel whose copy is open.
-struct Loaded<'a> {
-    parcel: &'a Parcel,
-    base: &'a Base,
-    subvolumes: Subvolumes,
-    listing: Listing,
-    space: Space,
-    _claim: Arc<Claim>,
+/// An outgoing part whose copy is mounted and listed.
+struct MountedPart<'a> {
+    outgoing: &'a OutgoingPart,
+    base: &'a IncrementalBase,
+    subvolumes: CopySubvolumes,
+    listing: SnapshotListing,
+    space: FileSystemSpace,
+    _mount_ref: Arc<MountRef>,
 }
 
-impl Shipper {
-    /// Safe to stop waiting for.
-    pub(super) async fn round(
+impl Primaries {
+    /// Runs one round, and aborts it if one of its bases is evicted. Cancel-safe.
+    pub(super) async fn run_round(
         &self,
-        peer: &Peer,
-        parcels: &[Parcel],
-        purpose: Purpose,
-    ) -> io::Result<Delivered> {
-        let bases: Vec<Arc<Base>> = parcels.iter().map(|parcel| self.bases.of(parcel)).collect();
-        let mut turns = Vec::new();
+        peer: &PeerWorker,
+        outgoing_parts: &[OutgoingPart],
+        options: RoundOptions,
+    ) -> io::Result<RoundResult> {
+        let bases: Vec<Arc<IncrementalBase>> =
+            outgoing_parts.iter().map(|outgoing| self.bases.for_part(outgoing)).collect();
+        let mut guards = Vec::new();
         for base in &bases {
-            turns.push(base.turn.lock().await);
+            guards.push(base.round_lock.lock().await);
         }
-        let crowded = select_all(bases.iter().map(|base| Box::pin(base.crowded(purpose.moves))));
+        let evicted =
+            select_all(bases.iter().map(|base| Box::pin(base.wait_for_eviction(options.is_move))));
         tokio::select! {
             biased;
-            (error, ..) = crowded => Err(error),
-            delivered = self.deliver(peer, parcels, &bases, purpose) => delivered,
+            (error, ..) = evicted => Err(error),
+            result = self.send_round(peer, outgoing_parts, &bases, options) => result,
         }
     }
 
-    async fn deliver(
+    async fn send_round(
         &self,
-        peer: &Peer,
-        parcels: &[Parcel],
-        bases: &[Arc<Base>],
-        purpose: Purpose,
-    ) -> io::Result<Delivered> {
-        let as_of = AsOf::now();
+        peer: &PeerWorker,
+        outgoing_parts: &[OutgoingPart],
+        bases: &[Arc<IncrementalBase>],
+        options: RoundOptions,
+    ) -> io::Result<RoundResult> {
+        let as_of = PastInstant::now();
         let mut parts = Vec::new();
-        for (parcel, base) in parcels.iter().zip(bases) {
-            parts.push(self.load(parcel, base).await?);
+        for (outgoing, base) in outgoing_parts.iter().zip(bases) {
+            parts.push(self.mount_part(outgoing, base).await?);
         }
         let snapshots = parts.iter().map(|part| part.listing.snapshots.clone()).collect();
-        if let Some(round) = unchanged_since(&parts) {
-            return Ok(Delivered { round, as_of, snapshots });
+        if let Some(round) = unchanged_round(&parts) {
+            return Ok(RoundResult { round, as_of, snapshots });
         }
 
-        let (heard, mut said) = tokio::io::split(self.dialer.connect(peer).await?);
-        let mut heard = BufReader::new(heard);
-        messages::write(&mut said, &Call::Round(offer(&parts, purpose))).await?;
-        let theirs: Vec<Listing> = messages::reply(&mut heard).await?;
-        if theirs.len() != parts.len() {
+        let (reader, mut writer) = tokio::io::split(self.dialer.connect(peer).await?);
+        let mut reader = BufReader::new(reader);
+        messages::write(&mut writer, &ReplicationRequest::Round(build_offer(&parts, options)))
+            .await?;
+        let remote: Vec<SnapshotListing> = messages::read_reply(&mut reader).await?;
+        if remote.len() != parts.len() {
             return Err(io::Error::other("the other node answered for other parts"));
         }
-        let parents = parts
-            .iter()
-            .zip(&theirs)
-            .map(|(part, has)| common(&part.listing, has).filter(|_| !part.base.needs_whole()));
-        let parents: Vec<Option<Name>> = parents.collect();
-        let listings = parts.iter().map(|part| &part.listing).chain(&theirs);
+        let parents = parts.iter().zip(&remote).map(|(part, remote_listing)| {
+            newest_common_snapshot(&part.listing, remote_listing)
+                .filter(|_| !part.base.needs_full_send())
+        });
+        let parents: Vec<Option<SnapshotId>> = parents.collect();
+        let listings = parts.iter().map(|part| &part.listing).chain(&remote);
         let newest = listings.flat_map(|listing| listing.rounds.keys()).max();
-        let round = purpose.round.map_or_else(|| next_round(*newest.unwrap_or(&0)), Ok)?;
+        let round = options.round.map_or_else(|| next_round(*newest.unwrap_or(&0)), Ok)?;
         for (part, parent) in parts.iter().zip(&parents) {
-            part.base.begin(*parent, round, part.space);
+            part.base.start_round(*parent, round, part.space);
             self.prune(&part.subvolumes).await;
         }
 
-        let is_whole = parents.iter().any(|parent| !matches!(parent, Some(Name::Round(_))));
-        let mut places = Vec::new();
-        for (pool, is_needed) in [(&self.places_for_whole, is_whole), (&self.places, true)] {
-            if is_needed && !purpose.urgent {
-                places.push(pool.acquire().await);
+        let is_full_send =
+            parents.iter().any(|parent| !matches!(parent, Some(SnapshotId::Round(_))));
+        let mut permits = Vec::new();
+        for (pool, is_needed) in
+            [(&self.full_send_permits, is_full_send), (&self.round_permits, true)]
+        {
+            if is_needed && !options.urgent {
+                permits.push(pool.acquire().await);
             }
         }
-        let as_of = AsOf::now();
-        if purpose.round.is_none() {
-            let copies: Vec<Subvolumes> = parts.iter().map(|it| it.subvolumes.clone()).collect();
+        let as_of = PastInstant::now();
+        if options.round.is_none() {
+            let copies: Vec<CopySubvolumes> =
+                parts.iter().map(|mounted| mounted.subvolumes.clone()).collect();
             self.snapshot(&copies, round).await?;
         }
-        for (place, (part, has)) in parts.iter().zip(&theirs).enumerate() {
-            let mut parent = parents[place];
-            for name in lacking(&part.listing, has, round) {
-                // The first stream makes room for the later ones too.
-                let whole = parent == parents[place] && !matches!(parent, Some(Name::Round(_)));
-                let step = Step::Take { part: place, name, whole };
-                messages::write(&mut said, &step).await?;
-                let sent = self.send(&part.subvolumes, name, parent, &mut heard, &mut said).await;
-                sent.inspect_err(|error| part.base.note_failure(error))?;
-                parent = Some(name);
+        for (index, (part, remote_listing)) in parts.iter().zip(&remote).enumerate() {
+            let mut parent = parents[index];
+            for id in missing_snapshots(&part.listing, remote_listing, round) {
+                // The first stream reserves space for the later streams too.
+                let is_full_stream =
+                    parent == parents[index] && !matches!(parent, Some(SnapshotId::Round(_)));
+                let step = RoundStep::Take { part: index, name: id, whole: is_full_stream };
+                messages::write(&mut writer, &step).await?;
+                let sent = self
+                    .send_snapshot(&part.subvolumes, id, parent, &mut reader, &mut writer)
+                    .await;
+                sent.inspect_err(|error| part.base.record_failure(error))?;
+                parent = Some(id);
             }
         }
-        messages::write(&mut said, &Step::Commit { round, age_ms: as_of.age_ms() }).await?;
-        messages::reply::<()>(&mut heard).await?;
+        messages::write(&mut writer, &RoundStep::Commit { round, age_ms: as_of.age_ms() }).await?;
+        messages::read_reply::<()>(&mut reader).await?;
         for part in &parts {
-            part.base.advance(part.space);
+            part.base.confirm_round(part.space);
             self.prune(&part.subvolumes).await;
         }
-        Ok(Delivered { round, as_of, snapshots })
+        Ok(RoundResult { round, as_of, snapshots })
     }
 
-    /// Never makes an image: an empty one would take the place of the data on the other node.
-    async fn load<'a>(&self, parcel: &'a Parcel, base: &'a Base) -> io::Result<Loaded<'a>> {
-        let claim = Arc::new(self.volumes.claims.claim(parcel.folder.clone(), parcel.ticket));
-        let (file_systems, own) = (self.volumes.node.file_systems.clone(), claim.clone());
-        let form = Form { size_bytes: parcel.size_bytes, btrfs: true };
+    /// Mounts and lists a part. A missing image is never created, because an empty one would replace the data on the
+    /// secondary.
+    async fn mount_part<'a>(
+        &self,
+        outgoing: &'a OutgoingPart,
+        base: &'a IncrementalBase,
+    ) -> io::Result<MountedPart<'a>> {
+        let mount_ref =
+            Arc::new(self.volumes.mount_refs.acquire(outgoing.copy_dir.clone(), outgoing.ticket));
+        let (file_systems, ref_clone) = (self.volumes.node.file_systems.clone(), mount_ref.clone());
+        let format = StorageFormat { size_bytes: outgoing.size_bytes, btrfs: true };
         let space = blocking(move || {
-            let copy = own.copy();
-            let lost = |problem| io::Error::other(Lost { copy: copy.to_owned(), problem });
+            let copy_dir = ref_clone.copy_dir();
+            let lost =
+                |reason| io::Error::other(DataLostError { copy_dir: copy_dir.to_owned(), reason });
             let missing =
                 |path: &Path| format!("its data is missing: {} is not there", path.display());
-            match file_systems.kind(copy)? {
-                Some(Kind::Btrfs) => {}
-                Some(Kind::Ext4) => return Err(io::Error::other("its data is not on btrfs")),
-                None => return Err(lost(missing(&image_files::image(copy)))),
+            match file_systems.kind(copy_dir)? {
+                Some(FileSystemKind::Btrfs) => {}
+                Some(FileSystemKind::Ext4) => {
+                    return Err(io::Error::other("its data is not on btrfs"));
+                }
+                None => return Err(lost(missing(&image_files::image_path(copy_dir)))),
             }
-            let data = image_files::open(&file_systems, &own, form)?;
+            let data = image_files::open(&file_systems, &ref_clone, format)?;
             if !data.try_exists()? {
                 return Err(io::Error::other(missing(&data)));
             }
-            file_systems.sync(copy).map_err(|error| match error.raw_os_error() {
+            file_systems.sync(copy_dir).map_err(|error| match error.raw_os_error() {
                 Some(libc::EIO) => lost(format!("writing its data to the disk: {error}")),
                 _ => error,
             })?;
-            file_systems.space(copy)
+            file_systems.space(copy_dir)
         });
         let space = space.await?;
-        let listing = self.differences.list(&parcel.folder).await?;
+        let listing = self.transport.list(&outgoing.copy_dir).await?;
         if let Some(nested) = &listing.nested {
             return Err(io::Error::other(format!(
                 "`{nested}` in it is a btrfs subvolume, which copies would leave out: replace it by a folder"
             )));
         }
-        let subvolumes = self.volumes.subvolumes(&parcel.folder);
-        Ok(Loaded { parcel, base, subvolumes, listing, space, _claim: claim })
+        let subvolumes = self.volumes.subvolumes(&outgoing.copy_dir);
+        Ok(MountedPart { outgoing, base, subvolumes, listing, space, _mount_ref: mount_ref })
     }
 
-    /// Listens meanwhile, as the other node may refuse at any point.
-    async fn send(
+    /// Streams one snapshot. The reply is read concurrently, because the secondary may refuse the stream at any point.
+    async fn send_snapshot(
         &self,
-        copy: &Subvolumes,
-        name: Name,
-        parent: Option<Name>,
-        heard: &mut Lines<'_>,
-        mut said: &mut Writer<'_>,
+        subvolumes: &CopySubvolumes,
+        id: SnapshotId,
+        parent: Option<SnapshotId>,
+        reader: &mut DynBufReader<'_>,
+        mut writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
-        let (snapshot, parent) = (name.path(copy), parent.map(|parent| parent.path(copy)));
-        let (mut made, mut read) = tokio::io::duplex(FRAME_MAX);
-        let make =
-            async move { self.differences.send(&snapshot, parent.as_deref(), &mut made).await };
-        let say = async {
-            tokio::try_join!(biased; make, frames::wrap(&mut read, &mut said))?;
-            messages::end_frames(said).await
+        let (snapshot, parent) =
+            (id.path(subvolumes), parent.map(|parent| parent.path(subvolumes)));
+        let (mut pipe_writer, mut pipe_reader) = tokio::io::duplex(MAX_FRAME_BYTES);
+        let produce = async move {
+            self.transport.send(&snapshot, parent.as_deref(), &mut pipe_writer).await
         };
-        tokio::try_join!(biased; messages::reply::<()>(heard), say).map(drop)
+        let transmit = async {
+            tokio::try_join!(biased; produce, frames::encode(&mut pipe_reader, &mut writer))?;
+            messages::end_frames(writer).await
+        };
+        tokio::try_join!(biased; messages::read_reply::<()>(reader), transmit).map(drop)
     }
 }
 
-/// The round that the other node has of all of them, if none was changed since.
-fn unchanged_since(parts: &[Loaded<'_>]) -> Option<u64> {
-    let round = parts.first()?.parcel.confirmed()?.round;
-    let is_unchanged = |Loaded { parcel, listing, .. }: &Loaded<'_>| {
-        let now = Confirmed { round, snapshots: listing.snapshots.clone() };
-        parcel.confirmed() == Some(now) && listing.unchanged_since.contains(&round)
+/// Returns the round that the secondary has of all parts, if no part has changed since.
+fn unchanged_round(parts: &[MountedPart<'_>]) -> Option<u64> {
+    let round = parts.first()?.outgoing.confirmed()?.round;
+    let is_unchanged = |MountedPart { outgoing: parcel, listing, .. }: &MountedPart<'_>| {
+        let current = ConfirmedRound { round, snapshots: listing.snapshots.clone() };
+        parcel.confirmed() == Some(current) && listing.unchanged_since.contains(&round)
     };
     parts.iter().all(is_unchanged).then_some(round)
 }
 
-fn offer(parts: &[Loaded<'_>], purpose: Purpose) -> Offer {
-    let offered = parts.iter().map(|part| Offered {
-        ticket: part.parcel.ticket,
-        to: part.parcel.to.clone(),
+fn build_offer(parts: &[MountedPart<'_>], options: RoundOptions) -> RoundOffer {
+    let offered = parts.iter().map(|part| OfferedPart {
+        ticket: part.outgoing.ticket,
+        to: part.outgoing.to.clone(),
         used_bytes: part.space.size_bytes.saturating_sub(part.space.free_bytes),
         snapshots: part.listing.snapshots.clone(),
     });
-    Offer { parts: offered.collect(), moves: purpose.moves, urgent: purpose.urgent }
+    RoundOffer { parts: offered.collect(), moves: options.is_move, urgent: options.urgent }
 }
 
-/// The newest snapshot that both have.
-fn common(ours: &Listing, theirs: &Listing) -> Option<Name> {
-    let newest = |ours: &BTreeMap<u64, String>, theirs: &BTreeMap<u64, String>| {
-        let both = ours.iter().rfind(|(number, identity)| theirs.get(number) == Some(identity));
+/// Returns the newest snapshot that both nodes have.
+fn newest_common_snapshot(local: &SnapshotListing, remote: &SnapshotListing) -> Option<SnapshotId> {
+    let newest = |local: &BTreeMap<u64, String>, remote: &BTreeMap<u64, String>| {
+        let both = local.iter().rfind(|(number, identity)| remote.get(number) == Some(identity));
         both.map(|(number, _)| *number)
     };
-    let round = newest(&ours.rounds, &theirs.rounds).map(Name::Round);
-    round.or_else(|| newest(&ours.snapshots, &theirs.snapshots).map(Name::Snapshot))
+    let round = newest(&local.rounds, &remote.rounds).map(SnapshotId::Round);
+    round.or_else(|| newest(&local.snapshots, &remote.snapshots).map(SnapshotId::Snapshot))
 }
 
-/// The oldest first, so that each differs little from the one before.
-fn lacking(ours: &Listing, theirs: &Listing, round: u64) -> Vec<Name> {
-    let snapshots = ours.snapshots.iter().filter(|(at, it)| theirs.snapshots.get(at) != Some(it));
-    let round = (!theirs.rounds.contains_key(&round)).then_some(Name::Round(round));
-    snapshots.map(|(number, _)| Name::Snapshot(*number)).chain(round).collect()
+/// Returns the snapshots that the secondary lacks, oldest first, so that each differs little from its predecessor.
+fn missing_snapshots(
+    local: &SnapshotListing,
+    remote: &SnapshotListing,
+    round: u64,
+) -> Vec<SnapshotId> {
+    let snapshots = local
+        .snapshots
+        .iter()
+        .filter(|(key, identity)| remote.snapshots.get(key) != Some(identity));
+    let round = (!remote.rounds.contains_key(&round)).then_some(SnapshotId::Round(round));
+    snapshots.map(|(number, _)| SnapshotId::Snapshot(*number)).chain(round).collect()
 }

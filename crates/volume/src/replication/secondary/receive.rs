@@ -1,4 +1,4 @@
-//! Takes one round in: only what the managers announced, and only into a copy that is nobody's data.
+//! Receives one round. Only data that the managers announced is accepted, and only into a copy that is not a live part.
 
 use std::io;
 use std::sync::Arc;
@@ -12,114 +12,124 @@ use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::store::Store;
-use super::{Held, Holder, is_named, told_to_hold};
-use crate::replication::protocol::messages::{self, FRAME_MAX, Lines, Offer, Offered, Reply, Step};
-use crate::replication::protocol::{AsOf, Listing, Name, Writer};
-use crate::storage::subvolumes::Shelf;
+use super::store::ReplicaStore;
+use super::{Secondaries, Secondary, find_hold_order, is_same_copy};
+use crate::replication::protocol::messages::{
+    self, DynBufReader, MAX_FRAME_BYTES, OfferedPart, PeerReply, RoundOffer, RoundStep,
+};
+use crate::replication::protocol::{DynWriter, PastInstant, SnapshotId, SnapshotListing};
+use crate::storage::subvolumes::SubvolumeKind;
 use crate::unwind::blocking;
 
-/// The other worker may receive its instructions first.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum wait for the matching work order, because the sender may receive its order first.
+const WORK_ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A part of an offer, as the managers announced it.
-struct Expected {
+struct AnnouncedPart {
     size_bytes: u64,
-    /// If it is a second copy, which a move may come to as well.
+    /// The work order for the second copy, if the destination is one. A move may also go to a second copy.
     hold: Option<pb::HoldPart>,
 }
 
-struct Part {
-    held: Arc<Held>,
-    store: Store,
-    expected: Expected,
+struct IncomingPart {
+    secondary: Arc<Secondary>,
+    store: ReplicaStore,
+    announced: AnnouncedPart,
 }
 
-impl Holder {
+impl Secondaries {
     pub(super) async fn fetch_images(
         &self,
         sender: Option<&str>,
         ticket: u64,
         to: &PartCopy,
-        said: &mut Writer<'_>,
+        writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
         let fetch = async {
-            let item = self.once_told(|work| told_to_receive(work, sender, ticket, to).cloned());
+            let item =
+                self.wait_for_order(|work| find_receive_order(work, sender, ticket, to).cloned());
             for image in item.await?.images {
                 self.volumes.node.services.pull_image(&image).await?;
             }
             Ok(())
         };
-        pulsing(said, fetch).await?;
-        reply(said, ()).await
+        with_keepalives(writer, fetch).await?;
+        send_reply(writer, ()).await
     }
 
-    pub(super) async fn take_round(
+    pub(super) async fn serve_round(
         &self,
         sender: Option<&str>,
-        offer: &Offer,
-        heard: &mut Lines<'_>,
-        said: &mut Writer<'_>,
+        offer: &RoundOffer,
+        reader: &mut DynBufReader<'_>,
+        writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
-        let expect = |work: &pb::VolumeWork| -> io::Result<Vec<Expected>> {
-            offer.parts.iter().map(|part| expected(work, sender, offer.moves, part)).collect()
+        let find_all = |work: &pb::VolumeWork| -> io::Result<Vec<AnnouncedPart>> {
+            offer.parts.iter().map(|part| find_announced(work, sender, offer.moves, part)).collect()
         };
-        let expected = self.once_told(expect).await?;
-        let is_twice =
-            |(at, part): (usize, &Offered)| offer.parts[..at].iter().any(|it| it.to == part.to);
-        if expected.is_empty() || offer.parts.iter().enumerate().any(is_twice) {
+        let announced = self.wait_for_order(find_all).await?;
+        let is_duplicate = |(index, part): (usize, &OfferedPart)| {
+            offer.parts[..index].iter().any(|other| other.to == part.to)
+        };
+        if announced.is_empty() || offer.parts.iter().enumerate().any(is_duplicate) {
             return Err(io::Error::other("an offer must name each of its parts once"));
         }
-        let folders = offer.parts.iter().map(|part| self.volumes.node.data.part(&part.to));
-        let held: Vec<Arc<Held>> = folders.map(|folder| self.held(&folder)).collect();
-        let replaced = select_all(held.iter().map(|held| {
-            held.offers.send_modify(|count| *count += 1);
-            let mut offers = held.offers.subscribe();
+        let dirs = offer.parts.iter().map(|part| self.volumes.node.dirs.copy_dir(&part.to));
+        let secondaries: Vec<Arc<Secondary>> = dirs.map(|dir| self.get_or_create(&dir)).collect();
+        let replaced = select_all(secondaries.iter().map(|secondary| {
+            secondary.offers.send_modify(|count| *count += 1);
+            let mut offers = secondary.offers.subscribe();
             Box::pin(async move { offers.changed().await })
         }));
-        let mut wanted = self.volumes.wanted.subscribe();
-        let withdrawn = async { drop(wanted.wait_for(|work| expect(work).is_err()).await) };
+        let mut desired = self.volumes.desired.subscribe();
+        let withdrawn = async { drop(desired.wait_for(|work| find_all(work).is_err()).await) };
         tokio::select! {
             biased;
             () = withdrawn => Err(io::Error::other("the managers no longer want this data here")),
             _ = replaced => Err(io::Error::other("a later round has begun")),
-            taken = self.take(offer, held.iter().cloned().zip(expected).collect(), heard, said) => taken,
+            result = self.receive_round(offer, secondaries.iter().cloned().zip(announced).collect(), reader, writer) => result,
         }
     }
 
-    async fn once_told<T>(&self, find: impl Fn(&pb::VolumeWork) -> io::Result<T>) -> io::Result<T> {
-        let mut wanted = self.volumes.wanted.subscribe();
-        drop(timeout(PATIENCE, wanted.wait_for(|work| find(work).is_ok())).await);
-        find(&wanted.borrow())
+    async fn wait_for_order<T>(
+        &self,
+        find: impl Fn(&pb::VolumeWork) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut desired = self.volumes.desired.subscribe();
+        drop(timeout(WORK_ORDER_TIMEOUT, desired.wait_for(|work| find(work).is_ok())).await);
+        find(&desired.borrow())
     }
 
-    async fn take(
+    async fn receive_round(
         &self,
-        offer: &Offer,
-        expected: Vec<(Arc<Held>, Expected)>,
-        heard: &mut Lines<'_>,
-        said: &mut Writer<'_>,
+        offer: &RoundOffer,
+        announced: Vec<(Arc<Secondary>, AnnouncedPart)>,
+        reader: &mut DynBufReader<'_>,
+        writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
         let (mut parts, mut listings) = (Vec::new(), Vec::new());
-        for ((held, expected), offered) in expected.into_iter().zip(&offer.parts) {
-            let (store, listing) = pulsing(said, self.prepare(&held, &expected, offered)).await?;
-            parts.push(Part { held, store, expected });
+        for ((secondary, announced), offered) in announced.into_iter().zip(&offer.parts) {
+            let (store, listing) =
+                with_keepalives(writer, self.prepare(&secondary, &announced, offered)).await?;
+            parts.push(IncomingPart { secondary, store, announced });
             listings.push(listing);
         }
-        reply(said, listings).await?;
+        send_reply(writer, listings).await?;
         loop {
-            let step = pulsing(said, messages::read(heard)).await?;
+            let step = with_keepalives(writer, messages::read(reader)).await?;
             match step.ok_or(io::ErrorKind::UnexpectedEof)? {
-                Step::Take { part, name, whole } => {
-                    let named = parts.get(part).zip(offer.parts.get(part));
-                    let (part, offered) = named.ok_or(io::ErrorKind::InvalidData)?;
-                    let take = self.take_snapshot(part, offered, name, whole, offer.urgent, heard);
-                    pulsing(said, take).await?;
-                    reply(said, ()).await?;
+                RoundStep::Take { part, name, whole } => {
+                    let indexed = parts.get(part).zip(offer.parts.get(part));
+                    let (part, offered) = indexed.ok_or(io::ErrorKind::InvalidData)?;
+                    let receive =
+                        self.receive_snapshot(part, offered, name, whole, offer.urgent, reader);
+                    with_keepalives(writer, receive).await?;
+                    send_reply(writer, ()).await?;
                 }
-                Step::Commit { round, age_ms } => {
-                    pulsing(said, self.commit(&parts, round, AsOf::ago(age_ms))).await?;
-                    return reply(said, ()).await;
+                RoundStep::Commit { round, age_ms } => {
+                    with_keepalives(writer, self.commit(&parts, round, PastInstant::ago(age_ms)))
+                        .await?;
+                    return send_reply(writer, ()).await;
                 }
             }
         }
@@ -127,150 +137,163 @@ impl Holder {
 
     async fn prepare(
         &self,
-        held: &Held,
-        expected: &Expected,
-        offered: &Offered,
-    ) -> io::Result<(Store, Listing)> {
-        let store = self.store(held).await;
-        self.open(held, &store, expected.size_bytes, expected.hold.as_ref()).await?;
-        let mut listing = self.differences.list(store.copy()).await?;
-        let is_kept = |number: &u64, it: &String| offered.snapshots.get(number) == Some(it);
-        let gone = listing.snapshots.iter().filter(|(number, it)| !is_kept(number, it));
-        let gone: Vec<u64> = gone.map(|(number, _)| *number).collect();
-        listing.snapshots.retain(|number, it| is_kept(number, it));
-        let tidy = move |store: &Store| {
+        secondary: &Secondary,
+        announced: &AnnouncedPart,
+        offered: &OfferedPart,
+    ) -> io::Result<(ReplicaStore, SnapshotListing)> {
+        let store = self.lock_store(secondary).await;
+        self.open(secondary, &store, announced.size_bytes, announced.hold.as_ref()).await?;
+        let mut listing = self.transport.list(store.copy_dir()).await?;
+        let is_kept =
+            |number: &u64, identity: &String| offered.snapshots.get(number) == Some(identity);
+        let obsolete =
+            listing.snapshots.iter().filter(|(number, identity)| !is_kept(number, identity));
+        let obsolete: Vec<u64> = obsolete.map(|(number, _)| *number).collect();
+        listing.snapshots.retain(|number, identity| is_kept(number, identity));
+        let delete_obsolete = move |store: &ReplicaStore| {
             if store.subvolumes.data().try_exists()? {
                 return Err(io::Error::other("that copy is in use as the part itself"));
             }
-            gone.iter().try_for_each(|number| store.subvolumes.delete(Shelf::Snapshots, *number))
+            obsolete
+                .iter()
+                .try_for_each(|number| store.subvolumes.delete(SubvolumeKind::PreUpdate, *number))
         };
-        store.run(tidy).await?;
+        store.run(delete_obsolete).await?;
         Ok((store, listing))
     }
 
-    async fn take_snapshot(
+    async fn receive_snapshot(
         &self,
-        Part { store, expected, .. }: &Part,
-        offered: &Offered,
-        name: Name,
-        is_whole: bool,
+        IncomingPart { store, announced: expected, .. }: &IncomingPart,
+        offered: &OfferedPart,
+        id: SnapshotId,
+        is_full_send: bool,
         is_urgent: bool,
-        heard: &mut Lines<'_>,
+        reader: &mut DynBufReader<'_>,
     ) -> io::Result<()> {
-        if matches!(name, Name::Snapshot(number) if !offered.snapshots.contains_key(&number)) {
+        if matches!(id, SnapshotId::Snapshot(number) if !offered.snapshots.contains_key(&number)) {
             return Err(io::Error::other("that snapshot was not offered"));
         }
-        let mut places = Vec::new();
-        for (pool, is_needed) in [(&self.places_for_whole, is_whole), (&self.places, true)] {
+        let mut permits = Vec::new();
+        for (pool, is_needed) in
+            [(&self.full_send_permits, is_full_send), (&self.receive_permits, true)]
+        {
             if is_needed && !is_urgent {
-                places.push(pool.acquire().await);
+                permits.push(pool.acquire().await);
             }
         }
-        let (is_held, size_bytes) = (expected.hold.is_some(), expected.size_bytes);
-        let whole_bytes = is_whole.then_some(offered.used_bytes);
-        let make_room = move |store: &Store| {
-            store.clear()?;
-            // What a move has brought so far protects nobody.
-            if is_whole && !is_held {
-                store.drop_rounds_but(None)?;
+        let (is_second_copy, size_bytes) = (expected.hold.is_some(), expected.size_bytes);
+        let full_send_bytes = is_full_send.then_some(offered.used_bytes);
+        let reserve_space = move |store: &ReplicaStore| {
+            store.clear_incoming()?;
+            // The earlier rounds of a move are not a replica, so they can be deleted to free space.
+            if is_full_send && !is_second_copy {
+                store.delete_rounds_except(None)?;
             }
-            store.make_room(whole_bytes, size_bytes)
+            store.reserve_space(full_send_bytes, size_bytes)
         };
-        store.run(make_room).await?;
-        let (mut written, mut read) = tokio::io::duplex(FRAME_MAX);
-        let unwrap = async move { messages::unwrap(heard, &mut written).await };
+        store.run(reserve_space).await?;
+        let (mut pipe_writer, mut pipe_reader) = tokio::io::duplex(MAX_FRAME_BYTES);
+        let decode = async move { messages::decode_frames(reader, &mut pipe_writer).await };
         let incoming = store.incoming();
-        tokio::try_join!(biased; unwrap, self.differences.receive(&incoming, &mut read))?;
-        let finish = move |store: &Store| {
-            if !store.has(name)? {
+        tokio::try_join!(biased; decode, self.transport.receive(&incoming, &mut pipe_reader))?;
+        let finish = move |store: &ReplicaStore| {
+            if !store.has_snapshot(id)? {
                 return Err(io::Error::other(
                     "the stream held another snapshot than was announced",
                 ));
             }
-            if let Name::Snapshot(_) = name {
+            if let SnapshotId::Snapshot(_) = id {
                 store.sync()?;
-                store.place(name)?;
+                store.publish(id)?;
             }
             Ok(())
         };
         store.run(finish).await
     }
 
-    /// All are durable before the first gets its place, which [`Store::settle`] relies on.
-    async fn commit(&self, parts: &[Part], round: u64, as_of: AsOf) -> io::Result<()> {
-        let stores: Vec<Store> = parts.iter().map(|part| part.store.clone()).collect();
+    /// Commits the round in all parts. Every snapshot is durable before the first one is published, which
+    /// [`ReplicaStore::recover_commit`] relies on.
+    async fn commit(
+        &self,
+        parts: &[IncomingPart],
+        round: u64,
+        as_of: PastInstant,
+    ) -> io::Result<()> {
+        let stores: Vec<ReplicaStore> = parts.iter().map(|part| part.store.clone()).collect();
         blocking(move || {
             for store in &stores {
-                if !store.has(Name::Round(round))? {
+                if !store.has_snapshot(SnapshotId::Round(round))? {
                     return Err(io::Error::other("the round has not arrived"));
                 }
                 store.sync()?;
             }
-            stores.iter().try_for_each(|store| store.place(Name::Round(round)))?;
+            stores.iter().try_for_each(|store| store.publish(SnapshotId::Round(round)))?;
             for store in &stores {
-                store.drop_rounds_but(Some(round))?;
-                store.clear()?;
+                store.delete_rounds_except(Some(round))?;
+                store.clear_incoming()?;
             }
             Ok(())
         })
         .await?;
-        for Part { held, expected, .. } in parts {
-            let mut known = lock(&held.known);
-            known.round = Some(round);
-            self.note_age(held, &mut known, expected.hold.as_ref().map(|_| as_of));
-            held.changed.notify_one();
+        for IncomingPart { secondary: held, announced: expected, .. } in parts {
+            let mut state = lock(&held.state);
+            state.round = Some(round);
+            self.record_as_of(held, &mut state, expected.hold.as_ref().map(|_| as_of));
+            held.state_changed.notify_one();
         }
         Ok(())
     }
 }
 
-fn expected(
+fn find_announced(
     work: &pb::VolumeWork,
     sender: Option<&str>,
-    moves: bool,
-    Offered { ticket, to, .. }: &Offered,
-) -> io::Result<Expected> {
-    let size_bytes = match moves {
-        true => told_to_receive(work, sender, *ticket, to)?.size_bytes,
-        false => told_to_hold(work, sender, *ticket, to)?.size_bytes,
+    is_move: bool,
+    OfferedPart { ticket, to, .. }: &OfferedPart,
+) -> io::Result<AnnouncedPart> {
+    let size_bytes = if is_move {
+        find_receive_order(work, sender, *ticket, to)?.size_bytes
+    } else {
+        find_hold_order(work, sender, *ticket, to)?.size_bytes
     };
-    let hold = work.hold.iter().find(|item| is_named(&item.copy, to));
+    let hold = work.hold.iter().find(|item| is_same_copy(&item.copy, to));
     if let Some(hold) = hold {
-        told_to_hold(work, sender, hold.ticket, to)?;
+        find_hold_order(work, sender, hold.ticket, to)?;
     }
-    Ok(Expected { size_bytes, hold: hold.cloned() })
+    Ok(AnnouncedPart { size_bytes, hold: hold.cloned() })
 }
 
-fn told_to_receive<'a>(
+fn find_receive_order<'a>(
     work: &'a pb::VolumeWork,
     sender: Option<&str>,
     ticket: u64,
     to: &PartCopy,
 ) -> io::Result<&'a pb::ReceivePart> {
-    let item = work.receive.iter().find(|item| item.ticket == ticket && is_named(&item.to, to));
+    let item = work.receive.iter().find(|item| item.ticket == ticket && is_same_copy(&item.to, to));
     let item = item.filter(|item| sender.is_none_or(|sender| sender == item.from_node_id));
     item.ok_or_else(|| io::Error::other("the managers have not told it to take in this data"))
 }
 
-async fn reply<T: Serialize + Sync>(said: &mut Writer<'_>, value: T) -> io::Result<()> {
-    messages::write(said, &Reply::Ok(value)).await
+async fn send_reply<T: Serialize + Sync>(writer: &mut DynWriter<'_>, value: T) -> io::Result<()> {
+    messages::write(writer, &PeerReply::Ok(value)).await
 }
 
-/// Shows the sender that this end is there, however long the work takes.
-async fn pulsing<T>(
-    said: &mut Writer<'_>,
+/// Awaits `work` and sends keepalives meanwhile, so that the sender does not time out.
+async fn with_keepalives<T>(
+    writer: &mut DynWriter<'_>,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let pulse = async {
+    let keepalives = async {
         loop {
-            tokio::time::sleep(messages::PULSE).await;
-            said.write_all(b"\n").await?;
-            said.flush().await?;
+            tokio::time::sleep(messages::KEEPALIVE_INTERVAL).await;
+            writer.write_all(b"\n").await?;
+            writer.flush().await?;
         }
     };
     tokio::select! {
         biased;
-        done = work => done,
-        failed = pulse => failed,
+        result = work => result,
+        failed = keepalives => failed,
     }
 }

@@ -1,4 +1,5 @@
-//! Looks after one second copy: opens it, goes on from an earlier copy, writes down what the home said, and takes over.
+//! Reconciles one second copy: mounts it, reuses an earlier copy, saves the status that the primary reported, and
+//! promotes it on takeover.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,238 +9,264 @@ use std::time::Duration;
 use cluster_daemon::lock;
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::PartCopy;
-use cluster_model::volume::copies::LEASE_OVER_MS;
+use cluster_model::volume::copies::LEASE_EXPIRY_MS;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::store::{Note, Store};
-use super::{Held, Holder};
-use crate::orders::named;
-use crate::replication::protocol::AsOf;
+use super::store::{ReplicaStore, SavedStatus};
+use super::{Secondaries, Secondary};
+use crate::orders::required_copy;
+use crate::replication::protocol::PastInstant;
 use crate::storage::image_files;
-use crate::storage::mount_refs::Claim;
-use crate::storage::subvolumes::Shelf;
+use crate::storage::mount_refs::MountRef;
+use crate::storage::subvolumes::SubvolumeKind;
 use crate::unwind::{blocking, catch_panic, restart_on_panic};
 
-/// How often a copy that gets no rounds is looked at, and how soon after a failure.
-const LOOK: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_secs(2);
-/// Before a takeover is reported as impossible.
-const TRIES: usize = 3;
+/// Interval between maintenance passes over a copy, also while it receives no rounds.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Number of failed checks before a takeover is reported as impossible.
+const MAX_TAKEOVER_ATTEMPTS: usize = 3;
 
-impl Holder {
-    /// Ends only when it has reported on a takeover. After a panic it starts again.
-    pub(super) async fn keep(self: Arc<Self>, item: pb::HoldPart, held: Arc<Held>) {
-        // The home passes this on to the managers.
-        let report = |error| lock(&held.known).trouble = self.here(&io::Error::other(error));
-        restart_on_panic(|| self.keep_once(&item, &held), report).await;
+impl Secondaries {
+    /// Reconciles the copy, and restarts after a panic. Returns only after reporting the result of a takeover.
+    pub(super) async fn reconcile(self: Arc<Self>, item: pb::HoldPart, secondary: Arc<Secondary>) {
+        // The primary receives this error in a heartbeat response, and forwards it to the managers.
+        let report =
+            |error| lock(&secondary.state).error = self.error_with_node(&io::Error::other(error));
+        restart_on_panic(|| self.reconcile_inner(&item, &secondary), report).await;
     }
 
-    async fn keep_once(&self, item: &pb::HoldPart, held: &Held) {
+    async fn reconcile_inner(&self, item: &pb::HoldPart, secondary: &Secondary) {
         let fetch = async {
             for image in &item.images {
-                if let Err(why) = self.volumes.node.services.pull_image(image).await {
-                    tracing::info!(image, %why, "an image for a second copy was not fetched");
+                if let Err(error) = self.volumes.node.services.pull_image(image).await {
+                    tracing::info!(image, %error, "failed to pull an image for a second copy");
                 }
             }
         };
         match item.takeover {
-            0 => drop(tokio::join!(fetch, self.look_after(item, held), self.write_down(held))),
-            _ => drop(tokio::join!(fetch, self.take_over(item, held))),
+            0 => drop(tokio::join!(
+                fetch,
+                self.maintain(item, secondary),
+                self.run_persist_loop(secondary)
+            )),
+            _ => drop(tokio::join!(fetch, self.take_over(item, secondary))),
         }
     }
 
-    pub(super) async fn store(&self, held: &Held) -> Store {
-        Store {
-            _turn: Arc::new(held.turn.clone().lock_owned().await),
-            subvolumes: self.volumes.subvolumes(&held.folder),
+    pub(super) async fn lock_store(&self, secondary: &Secondary) -> ReplicaStore {
+        ReplicaStore {
+            _guard: Arc::new(secondary.store_lock.clone().lock_owned().await),
+            subvolumes: self.volumes.subvolumes(&secondary.copy_dir),
             file_systems: self.volumes.node.file_systems.clone(),
-            claim: Arc::new(self.volumes.claims.claim(held.folder.clone(), 0)),
+            mount_ref: Arc::new(self.volumes.mount_refs.acquire(secondary.copy_dir.clone(), 0)),
         }
     }
 
-    /// Makes it if it is not there, and finishes what was cut off.
+    /// Mounts the copy, creates it if it is missing, and completes an interrupted commit.
     pub(super) async fn open(
         &self,
-        held: &Held,
-        store: &Store,
+        secondary: &Secondary,
+        store: &ReplicaStore,
         size_bytes: u64,
         hold: Option<&pb::HoldPart>,
     ) -> io::Result<()> {
         if let Some(hold) = hold {
-            self.go_on(store, hold).await?;
+            self.reuse_earlier_copy(store, hold).await?;
         }
-        if self.differences.has_failed(store.copy()).await {
-            // A new mount may take writes again.
-            store.run(|store| store.file_systems.unmount(store.copy())).await?;
+        if self.transport.has_failed(store.copy_dir()).await {
+            // Remounting may make a failed file system writable again.
+            store.run(|store| store.file_systems.unmount(store.copy_dir())).await?;
         }
         store.run(move |store| store.mount(size_bytes)).await?;
-        let others = self.others(hold, store);
-        let read = move |store: &Store| {
-            let has_arrivals = store.incoming().read_dir().is_ok_and(|mut it| it.next().is_some());
+        let others = self.sibling_copies(hold, store);
+        let recover = move |store: &ReplicaStore| {
+            let has_incoming =
+                store.incoming().read_dir().is_ok_and(|mut entries| entries.next().is_some());
             let mut mounted = Vec::new();
-            for (other, size_bytes) in others.iter().filter(|_| has_arrivals) {
-                // One that does not open takes nothing over either.
-                let _ = image_files::keep(&*store.file_systems, other, *size_bytes);
-                mounted.push(other.copy().to_owned());
+            for (other, size_bytes) in others.iter().filter(|_| has_incoming) {
+                // The error is ignored, because a copy that cannot be mounted cannot take over either.
+                let _ = image_files::ensure_size(&*store.file_systems, other, *size_bytes);
+                mounted.push(other.copy_dir().to_owned());
             }
-            store.settle(&mounted)?;
-            Ok((store.subvolumes.newest_whole_round()?, Note::read(store.copy())))
+            store.recover_commit(&mounted)?;
+            Ok((store.subvolumes.newest_complete_round()?, SavedStatus::read(store.copy_dir())))
         };
-        let (round, note) = store.run(read).await?;
-        let mut known = lock(&held.known);
-        (known.round, known.trouble) = (round.or(Some(0)), String::new());
-        known.is_late.get_or_insert(note.is_late);
-        let as_of = known.as_of.or(note.age_ms().map(AsOf::ago));
-        self.note_age(held, &mut known, as_of.filter(|_| round.is_some() && hold.is_some()));
+        let (round, saved) = store.run(recover).await?;
+        let mut state = lock(&secondary.state);
+        (state.round, state.error) = (round.or(Some(0)), String::new());
+        state.is_late.get_or_insert(saved.is_late);
+        let as_of = state.as_of.or(saved.age_ms().map(PastInstant::ago));
+        self.record_as_of(
+            secondary,
+            &mut state,
+            as_of.filter(|_| round.is_some() && hold.is_some()),
+        );
         Ok(())
     }
 
-    /// The other copies that are held for the same home, with their sizes.
-    fn others(&self, hold: Option<&pb::HoldPart>, store: &Store) -> Vec<(Claim, u64)> {
-        let work = self.volumes.wanted.borrow();
-        let home = hold.map(|hold| &hold.from_node_id);
-        let others = work.hold.iter().filter(|other| Some(&other.from_node_id) == home);
+    /// Returns the other second copies that have the same primary, with their sizes.
+    fn sibling_copies(
+        &self,
+        hold: Option<&pb::HoldPart>,
+        store: &ReplicaStore,
+    ) -> Vec<(MountRef, u64)> {
+        let work = self.volumes.desired.borrow();
+        let primary = hold.map(|hold| &hold.from_node_id);
+        let others = work.hold.iter().filter(|other| Some(&other.from_node_id) == primary);
         let others = others.filter_map(|other| {
-            let folder = self.volumes.node.data.part(&named(&other.copy).ok()?);
-            (folder != store.copy())
-                .then(|| (self.volumes.claims.claim(folder, 0), other.size_bytes))
+            let dir = self.volumes.node.dirs.copy_dir(&required_copy(&other.copy).ok()?);
+            (dir != store.copy_dir())
+                .then(|| (self.volumes.mount_refs.acquire(dir, 0), other.size_bytes))
         });
         others.collect()
     }
 
-    /// From the newest earlier copy, unless this one is there.
-    async fn go_on(&self, store: &Store, hold: &pb::HoldPart) -> io::Result<()> {
-        let copy = named(&hold.copy)?;
+    /// Reuses the newest earlier copy of the part as this second copy, unless the second copy already exists.
+    async fn reuse_earlier_copy(
+        &self,
+        store: &ReplicaStore,
+        hold: &pb::HoldPart,
+    ) -> io::Result<()> {
+        let copy = required_copy(&hold.copy)?;
         let mut epochs = hold.continues.clone();
         epochs.retain(|epoch| *epoch < copy.epoch);
         epochs.sort_unstable();
-        let folder = |epoch| self.volumes.node.data.part(&PartCopy { epoch, ..copy.clone() });
-        let folders: Vec<PathBuf> = epochs.into_iter().rev().map(folder).collect();
-        let find = move |store: &Store| {
+        let dir_of = |epoch| self.volumes.node.dirs.copy_dir(&PartCopy { epoch, ..copy.clone() });
+        let dirs: Vec<PathBuf> = epochs.into_iter().rev().map(dir_of).collect();
+        let find = move |store: &ReplicaStore| {
             if store.exists()? {
                 return Ok(None);
             }
-            for folder in folders {
-                if store.file_systems.kind(&folder)?.is_some() {
-                    return Ok(Some(folder));
+            for dir in dirs {
+                if store.file_systems.kind(&dir)?.is_some() {
+                    return Ok(Some(dir));
                 }
             }
             Ok(None)
         };
         let Some(earlier) = store.run(find).await? else { return Ok(()) };
-        // A container that is being stopped writes its last words.
-        self.volumes.holds.idle(&earlier).await;
-        let claim = self.volumes.claims.claim(earlier, hold.ticket);
-        while !claim.is_only() {
-            sleep(RETRY / 10).await;
+        // A container that is being stopped may still write to the earlier copy.
+        self.volumes.attachments.wait_detached(&earlier).await;
+        let mount_ref = self.volumes.mount_refs.acquire(earlier, hold.ticket);
+        while !mount_ref.is_exclusive() {
+            sleep(RETRY_DELAY / 10).await;
         }
         let set_aside = hold.set_aside;
-        store.run(move |store| store.continue_from(&claim, set_aside)).await?;
-        tracing::info!(volume = copy.volume, part = %copy.part, set_aside, "an earlier copy becomes the second copy");
+        store.run(move |store| store.adopt_earlier_copy(&mount_ref, set_aside)).await?;
+        tracing::info!(volume = copy.volume, part = %copy.part, set_aside, "reusing an earlier copy as the second copy");
         Ok(())
     }
 
-    async fn look_after(&self, item: &pb::HoldPart, held: &Held) {
+    async fn maintain(&self, item: &pb::HoldPart, secondary: &Secondary) {
         loop {
-            let looked = async {
-                let store = self.store(held).await;
-                self.open(held, &store, item.size_bytes, Some(item)).await?;
+            let pass = async {
+                let store = self.lock_store(secondary).await;
+                self.open(secondary, &store, item.size_bytes, Some(item)).await?;
                 let (kept, removed) = (item.asides.clone(), item.removed_asides.clone());
-                let tidy = move |store: &Store| {
+                let prune = move |store: &ReplicaStore| {
                     store.subvolumes.prune_asides(&kept, &removed)?;
                     store.subvolumes.space()
                 };
-                io::Result::Ok((store.run(tidy).await?, store.claim))
+                io::Result::Ok((store.run(prune).await?, store.mount_ref))
             };
-            let (space, claim) = match looked.await {
+            let (space, mount_ref) = match pass.await {
                 Ok(found) => found,
                 Err(error) => {
-                    lock(&held.known).trouble = self.here(&error);
-                    sleep(RETRY).await;
+                    lock(&secondary.state).error = self.error_with_node(&error);
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
-            // It may have grown for a whole copy. Rounds go on meanwhile.
+            // The image may have grown for a full send. Rounds continue while it shrinks.
             if space.size_bytes - space.free_bytes < item.size_bytes / 4 * 3
-                && let Err(error) = self.differences.shrink(&held.folder, item.size_bytes).await
+                && let Err(error) =
+                    self.transport.shrink(&secondary.copy_dir, item.size_bytes).await
             {
-                tracing::debug!(%error, "a second copy keeps more room than its size for now");
+                tracing::debug!(%error, "failed to shrink the image of a second copy");
             }
-            drop(claim);
-            sleep(LOOK).await;
+            drop(mount_ref);
+            sleep(RECONCILE_INTERVAL).await;
         }
     }
 
-    /// Apart from answers, which must not wait for a disk.
-    async fn write_down(&self, held: &Held) {
+    /// Persists the status whenever it changes. This is a separate loop, because heartbeat responses must not wait for
+    /// the disk.
+    async fn run_persist_loop(&self, secondary: &Secondary) {
         loop {
-            let written = self.write_note(held).await;
+            let written = self.persist_status(secondary).await;
             if let Err(error) = &written {
-                tracing::debug!(%error, "how a second copy stands was not written down");
+                tracing::debug!(%error, "failed to persist the status of a second copy");
             }
-            let _ =
-                timeout(if written.is_ok() { LOOK } else { RETRY }, held.changed.notified()).await;
+            let _ = timeout(
+                if written.is_ok() { RECONCILE_INTERVAL } else { RETRY_DELAY },
+                secondary.state_changed.notified(),
+            )
+            .await;
         }
     }
 
-    async fn write_note(&self, held: &Held) -> io::Result<()> {
-        let note = {
-            let known = lock(&held.known);
-            // Else it may not be mounted.
-            let is_open = known.round.is_some_and(|round| round != 0);
-            let Some(is_late) = known.is_late.filter(|_| is_open) else { return Ok(()) };
-            Note::new(is_late, known.as_of.map(AsOf::age_ms))
+    async fn persist_status(&self, secondary: &Secondary) -> io::Result<()> {
+        let saved = {
+            let state = lock(&secondary.state);
+            // A copy without a known round may not be mounted.
+            let is_open = state.round.is_some_and(|round| round != 0);
+            let Some(is_late) = state.is_late.filter(|_| is_open) else { return Ok(()) };
+            SavedStatus::new(is_late, state.as_of.map(PastInstant::age_ms))
         };
-        let claim = self.volumes.claims.claim(held.folder.clone(), 0);
-        let copy = self.volumes.subvolumes(&held.folder);
-        blocking(move || match copy.list(Shelf::Shipped)?.is_empty() {
-            true => Err(io::Error::other("it is not mounted")),
-            false => note.write(claim.copy()),
+        let mount_ref = self.volumes.mount_refs.acquire(secondary.copy_dir.clone(), 0);
+        let subvolumes = self.volumes.subvolumes(&secondary.copy_dir);
+        blocking(move || {
+            if subvolumes.list(SubvolumeKind::Round)?.is_empty() {
+                Err(io::Error::other("it is not mounted"))
+            } else {
+                saved.write(mount_ref.copy_dir())
+            }
         })
         .await
     }
 
-    async fn take_over(&self, item: &pb::HoldPart, held: &Held) {
-        // The home may be down, so only this report can tell the managers of a panic.
+    async fn take_over(&self, item: &pb::HoldPart, secondary: &Secondary) {
+        // The primary may be down, so a panic can reach the managers only through this report.
         let check = || async {
-            let checked = catch_panic(self.check(item, held)).await;
+            let checked = catch_panic(self.check_takeover(item, secondary)).await;
             checked.unwrap_or_else(|error| Err(io::Error::other(error)))
         };
         let mut checked = check().await;
-        for _ in 1..TRIES {
+        for _ in 1..MAX_TAKEOVER_ATTEMPTS {
             if checked.is_err() {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 checked = check().await;
             }
         }
-        // The last word may have come just before the order.
-        let _ = self.write_note(held).await;
+        // The primary's last status may have arrived just before the takeover order, and not be persisted yet.
+        let _ = self.persist_status(secondary).await;
         if checked.is_ok() && !item.home_has_stopped && !is(Mutant::TakeoverTooEarly) {
-            // The list with the order has come, so no answer follows this one.
-            let answered_at = lock(&held.known).answered_at;
-            sleep_until(answered_at + Duration::from_millis(LEASE_OVER_MS)).await;
+            // The takeover order has arrived, so no later heartbeat response can be sent.
+            let last_response_at = lock(&secondary.state).last_response_at;
+            sleep_until(last_response_at + Duration::from_millis(LEASE_EXPIRY_MS)).await;
         }
         let ready = pb::ReadyPart {
             takeover: item.takeover,
             copy: item.copy.clone(),
-            late: lock(&held.known).is_late.unwrap_or(true),
-            error: checked.err().map(|error| self.here(&error)).unwrap_or_default(),
+            late: lock(&secondary.state).is_late.unwrap_or(true),
+            error: checked.err().map(|error| self.error_with_node(&error)).unwrap_or_default(),
         };
-        tracing::info!(copy = %held.folder.display(), late = ready.late, error = ready.error, "a second copy has done its waiting");
-        lock(&self.volumes.findings.ready).insert(item.ticket, ready);
-        self.volumes.news.notify_one();
+        tracing::info!(copy = %secondary.copy_dir.display(), late = ready.late, error = ready.error, "second copy finished waiting for its takeover");
+        lock(&self.volumes.replication.ready).insert(item.ticket, ready);
+        self.volumes.report_pending.notify_one();
     }
 
-    /// Waits for a commit that is under way.
-    async fn check(&self, item: &pb::HoldPart, held: &Held) -> io::Result<()> {
-        let store = self.store(held).await;
-        self.go_on(&store, item).await?;
-        if !store.run(Store::exists).await? {
+    /// Checks that the copy can take over. Waits for a commit that is in progress.
+    async fn check_takeover(&self, item: &pb::HoldPart, secondary: &Secondary) -> io::Result<()> {
+        let store = self.lock_store(secondary).await;
+        self.reuse_earlier_copy(&store, item).await?;
+        if !store.run(ReplicaStore::exists).await? {
             return Err(io::Error::other("the second copy is missing"));
         }
-        self.open(held, &store, item.size_bytes, Some(item)).await?;
-        match lock(&held.known).round {
+        self.open(secondary, &store, item.size_bytes, Some(item)).await?;
+        match lock(&secondary.state).round {
             Some(1..) => Ok(()),
             _ => Err(io::Error::other("the second copy is not whole")),
         }

@@ -1,5 +1,5 @@
-//! The loop device that shows a file system in a file to the kernel. Nothing changes the file system but through it: a
-//! mounted device, wherever it is mounted, is refused to `e2fsck` and `resize2fs`, while the file is open to all.
+//! The loop device of an image file. The file system is modified only through this device: `e2fsck` and `resize2fs`
+//! refuse a device that is mounted in any namespace, whereas the file itself has no such protection.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -12,56 +12,59 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, statfs};
 
-/// What a container had mounted the kernel lets go of soon after its end.
-const PATIENCE: Duration = Duration::from_secs(1);
-const ATTACHING_MAX: u32 = 5;
-/// Bits of what `e2fsck` ends with: it found errors and mended them; it leaves some to people.
-const MENDED: i32 = 1;
-const UNMENDED: i32 = 4;
+/// Maximum wait for the kernel to release a container's mounts, which it does shortly after the container exits.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ATTACH_ATTEMPTS: u32 = 5;
+/// Bits of the exit code of `e2fsck`: errors were corrected, and errors remain that need a manual repair.
+const FSCK_CORRECTED: i32 = 1;
+const FSCK_UNCORRECTED: i32 = 4;
 
-/// Dropped, the device goes with its last mount, however this process ends.
-pub struct Device {
+/// An attached loop device. Once this handle is closed, also by a crash, the kernel detaches the device with its last
+/// unmount.
+pub struct LoopDevice {
     path: PathBuf,
-    _open: File,
+    _file: File,
 }
 
-impl Device {
-    /// The one that the file has, or a new one: two would not know of each other's writes.
+impl LoopDevice {
+    /// Returns the image's existing loop device, or attaches a new one. Two devices for one image would not see each
+    /// other's writes.
     pub fn attach(image: &Path) -> io::Result<Self> {
-        // Others on this kernel take free devices too, and one that was just unmounted is about to go.
-        for _ in 1..ATTACHING_MAX {
-            match Self::try_to_attach(image) {
+        // Other processes compete for free devices, and a device that was just unmounted is about to be detached.
+        for _ in 1..MAX_ATTACH_ATTEMPTS {
+            match Self::try_attach(image) {
                 Ok(device) => return Ok(device),
-                Err(_) => std::thread::sleep(PATIENCE / 20),
+                Err(_) => std::thread::sleep(RELEASE_TIMEOUT / 20),
             }
         }
-        Self::try_to_attach(image)
+        Self::try_attach(image)
     }
 
-    fn try_to_attach(image: &Path) -> io::Result<Self> {
-        let how = ["--find", "--show", "--nooverlap"].map(OsStr::new);
-        let shown = run("losetup", &[&how[..], &[image.as_os_str()]].concat())?;
-        let path = PathBuf::from(shown.trim());
-        let open = File::open(&path)?;
-        // Until it was opened it might go, and come back as another file's.
-        let how = ["--noheadings", "--output", "NAME", "--associated"].map(OsStr::new);
-        let own = run("losetup", &[&how[..], &[image.as_os_str()]].concat())?;
-        if !own.lines().any(|line| line.trim() == shown.trim()) {
+    fn try_attach(image: &Path) -> io::Result<Self> {
+        let args = ["--find", "--show", "--nooverlap"].map(OsStr::new);
+        let found = run("losetup", &[&args[..], &[image.as_os_str()]].concat())?;
+        let path = PathBuf::from(found.trim());
+        let file = File::open(&path)?;
+        // Before it was opened, the device may have been detached and reused for another file.
+        let args = ["--noheadings", "--output", "NAME", "--associated"].map(OsStr::new);
+        let associated = run("losetup", &[&args[..], &[image.as_os_str()]].concat())?;
+        if !associated.lines().any(|line| line.trim() == found.trim()) {
             return Err(io::Error::other("losetup: its loop device was taken by another file"));
         }
-        // While somebody has it, the kernel only notes that it is to go with the last one.
+        // The device is open, so the kernel only marks it to be detached after its last user (autoclear).
         run("losetup", &["--detach".as_ref(), path.as_ref()])?;
-        let device = Self { path, _open: open };
+        let device = Self { path, _file: file };
         if let Err(error) = device.use_direct_io(image) {
             tracing::debug!(%error, image = %image.display(), "a loop device uses buffered I/O");
         }
         Ok(device)
     }
 
-    /// Keeps the volume's data from being cached a second time, as pages of the image.
+    /// Enables direct I/O, so that the volume's data is not cached a second time as pages of the image.
     ///
-    /// This is a separate step after attaching, because the kernel would otherwise raise the device's logical block size
-    /// to that of the disk, and an ext4 with smaller blocks would no longer mount. Here it refuses instead.
+    /// This is a separate step after attaching, because the kernel would otherwise raise the device's logical block
+    /// size to the disk's, and an ext4 with smaller blocks would no longer mount. As a separate step, the call fails
+    /// instead.
     fn use_direct_io(&self, image: &Path) -> io::Result<()> {
         // Pages may change while they are written directly, which breaks the checksums of btrfs and ZFS.
         if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&statfs(image)?.filesystem_type()) {
@@ -70,38 +73,38 @@ impl Device {
         run("losetup", &["--direct-io=on".as_ref(), self.path.as_ref()]).map(drop)
     }
 
-    /// Whether nobody has it mounted, in any container or other place.
+    /// Returns whether the device is not mounted in any mount namespace.
     pub fn is_free(&self) -> io::Result<bool> {
-        let mut alone = OpenOptions::new();
-        alone.read(true).custom_flags(libc::O_EXCL);
-        match alone.open(&self.path) {
+        let mut exclusive = OpenOptions::new();
+        exclusive.read(true).custom_flags(libc::O_EXCL);
+        match exclusive.open(&self.path) {
             Ok(_) => Ok(true),
             Err(error) if error.raw_os_error() == Some(Errno::EBUSY as i32) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// The same, after those who just had it were given a moment.
-    pub fn gets_free(&self) -> io::Result<bool> {
-        let begun = Instant::now();
+    /// Waits briefly for recent users to release the device, and returns whether it is free.
+    pub fn wait_until_free(&self) -> io::Result<bool> {
+        let started = Instant::now();
         while !self.is_free()? {
-            if begun.elapsed() > PATIENCE {
+            if started.elapsed() > RELEASE_TIMEOUT {
                 return Ok(false);
             }
-            std::thread::sleep(PATIENCE / 50);
+            std::thread::sleep(RELEASE_TIMEOUT / 50);
         }
         Ok(true)
     }
 
-    /// What a machine does with its disks when it starts: a power cut, or a resize that broke off, leaves something to
-    /// mend. Without `all` it believes a file system that says it is clean. `InvalidData`: it is for people to mend.
-    pub fn check(&self, all: bool) -> io::Result<()> {
-        let how = if all { "-fp" } else { "-p" };
-        let output = output("e2fsck", &[how.as_ref(), self.path.as_ref()])?;
+    /// Runs `e2fsck` as a host does at boot, to repair the effects of a power loss or an interrupted resize. Without
+    /// `force`, a file system that is marked clean is not checked. `InvalidData` means that a manual repair is needed.
+    pub fn fsck(&self, force: bool) -> io::Result<()> {
+        let args = if force { "-fp" } else { "-p" };
+        let output = run_unchecked("e2fsck", &[args.as_ref(), self.path.as_ref()])?;
         match output.status.code() {
-            Some(0 | MENDED) => Ok(()),
-            Some(code) if code & UNMENDED != 0 => Err(io::ErrorKind::InvalidData.into()),
-            _ => Err(problem("e2fsck", &output)),
+            Some(0 | FSCK_CORRECTED) => Ok(()),
+            Some(code) if code & FSCK_UNCORRECTED != 0 => Err(io::ErrorKind::InvalidData.into()),
+            _ => Err(command_error("e2fsck", &output)),
         }
     }
 
@@ -109,41 +112,43 @@ impl Device {
         &self.path
     }
 
-    /// It gets the size that its file has now.
-    pub fn follow_file(&self) -> io::Result<()> {
+    /// Updates the device's capacity to the current size of its file.
+    pub fn refresh_capacity(&self) -> io::Result<()> {
         run("losetup", &["--set-capacity".as_ref(), self.path.as_ref()]).map(drop)
     }
 
-    /// ext4 takes all room of its file. While it is mounted, some kernels refuse that.
+    /// Grows an ext4 to the size of its image file. Some kernels refuse this while it is mounted.
     pub fn grow(&self) -> io::Result<()> {
-        self.follow_file()?;
+        self.refresh_capacity()?;
         run("resize2fs", &[self.path.as_ref()]).map(drop)
     }
 
-    pub fn mount(&self, folder: &Path, kind: &str, options: &str) -> io::Result<()> {
-        let how = ["-t", kind, "-o", options].map(OsStr::new);
-        run("mount", &[&how[..], &[self.path.as_ref(), folder.as_ref()]].concat()).map(drop)
+    pub fn mount(&self, dir: &Path, kind: &str, options: &str) -> io::Result<()> {
+        let args = ["-t", kind, "-o", options].map(OsStr::new);
+        run("mount", &[&args[..], &[self.path.as_ref(), dir.as_ref()]].concat()).map(drop)
     }
 }
 
 pub fn run(program: &str, args: &[&OsStr]) -> io::Result<String> {
-    let output = output(program, args)?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(problem(program, &output)),
+    let output = run_unchecked(program, args)?;
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(command_error(program, &output))
     }
 }
 
-fn output(program: &str, args: &[&OsStr]) -> io::Result<Output> {
+fn run_unchecked(program: &str, args: &[&OsStr]) -> io::Result<Output> {
     let output = Command::new(program).args(args).output();
     output.map_err(|error| io::Error::new(error.kind(), format!("running {program}: {error}")))
 }
 
-fn problem(program: &str, output: &Output) -> io::Error {
-    let said = String::from_utf8_lossy(&output.stderr);
-    // First some say who they are, and `mount` at last where there may be more.
+fn command_error(program: &str, output: &Output) -> io::Error {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // The last line is the reason: some tools print their version first. `mount` appends a hint about dmesg, which is
+    // skipped.
     let is_reason = |line: &&str| !line.trim().is_empty() && !line.contains("dmesg(1)");
-    let reason = said.lines().rfind(is_reason).unwrap_or("no reason given").trim();
+    let reason = stderr.lines().rfind(is_reason).unwrap_or("no reason given").trim();
     let reason =
         reason.strip_prefix(program).map_or(reason, |rest| rest.trim_start_matches([':', ' ']));
     io::Error::other(format!("{program}: {reason}"))

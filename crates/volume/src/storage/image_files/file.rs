@@ -1,4 +1,4 @@
-//! The file of an image: made, made larger, and asked what it holds. Blocking.
+//! Creates, extends and inspects image files. All calls block.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -10,69 +10,73 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::fstatvfs;
 
-use super::{BLOCK, GROUP, available, run};
+use super::{BLOCK_GROUP_BYTES, STAT_BLOCK_BYTES, available_bytes, run};
 use crate::storage::btrfs;
-use crate::storage::file_systems::{Form, Kind};
+use crate::storage::file_systems::{FileSystemKind, StorageFormat};
 
-/// Where ext4 says what it is and how large.
-const SUPERBLOCK: u64 = 1024;
+/// Offset of the ext4 superblock, which contains the magic number and the size.
+const SUPERBLOCK_OFFSET: u64 = 1024;
 const MAGIC: (u64, u64) = (56, 0xEF53);
 
 /// The file system in an image.
-pub struct Content {
-    pub kind: Kind,
+pub struct FileSystemInfo {
+    pub kind: FileSystemKind,
     pub size_bytes: u64,
 }
 
-/// One that says nothing of itself counts as ext4, whose check then finds it damaged.
-pub fn read(image: &Path) -> io::Result<Content> {
+/// Reads the type and size from the superblock. An unrecognized image counts as ext4, whose check then reports it as
+/// damaged.
+pub fn read_superblock(image: &Path) -> io::Result<FileSystemInfo> {
     let file = File::open(image)?;
-    let field = |place: u64| {
+    let field = |offset: u64| {
         let mut bytes = [0; 4];
-        file.read_exact_at(&mut bytes, SUPERBLOCK + place)?;
+        file.read_exact_at(&mut bytes, SUPERBLOCK_OFFSET + offset)?;
         Ok::<u64, io::Error>(u32::from_le_bytes(bytes).into())
     };
-    // First: btrfs leaves this place empty, while ext4 may have a user's bytes where btrfs names itself.
+    // ext4 is tested first: btrfs leaves this offset empty, whereas ext4 may have user data at the offset of the btrfs
+    // magic number.
     if field(MAGIC.0)? & 0xFFFF != MAGIC.1
         && let Some(size_bytes) = btrfs::size(&file)?
     {
-        return Ok(Content { kind: Kind::Btrfs, size_bytes });
+        return Ok(FileSystemInfo { kind: FileSystemKind::Btrfs, size_bytes });
     }
-    let (blocks, size) = (field(4)?, 10 + field(24)?.min(6));
-    Ok(Content { kind: Kind::Ext4, size_bytes: blocks << size })
+    let (blocks, block_shift) = (field(4)?, 10 + field(24)?.min(6));
+    Ok(FileSystemInfo { kind: FileSystemKind::Ext4, size_bytes: blocks << block_shift })
 }
 
-/// The file is larger than the file system in it.
-pub fn has_more_room(image: &Path) -> io::Result<bool> {
-    Ok(image.metadata()?.len() > read(image)?.size_bytes + GROUP)
+/// Returns whether the image file is larger than the file system in it.
+pub fn needs_resize(image: &Path) -> io::Result<bool> {
+    Ok(image.metadata()?.len() > read_superblock(image)?.size_bytes + BLOCK_GROUP_BYTES)
 }
 
-/// Whole or not at all.
-pub fn create(image: &Path, form: Form) -> io::Result<()> {
-    let unfinished = image.with_extension("new");
-    let made = File::create(&unfinished).and_then(|file| {
-        if form.btrfs {
-            allocate(&file, form.size_bytes.max(btrfs::SIZE_MIN))?;
-            btrfs::make(&unfinished)?;
+/// Creates and formats an image atomically.
+pub fn create(image: &Path, format: StorageFormat) -> io::Result<()> {
+    let temp_path = image.with_extension("new");
+    let created = File::create(&temp_path).and_then(|file| {
+        if format.btrfs {
+            allocate(&file, format.size_bytes.max(btrfs::MIN_IMAGE_BYTES))?;
+            btrfs::mkfs(&temp_path)?;
         } else {
-            allocate(&file, form.size_bytes)?;
-            // By default it discards what it does not write, and the kernel does so later: both make holes.
-            let how = ["-q", "-F", "-m0", "-E", "nodiscard,lazy_itable_init=0"].map(OsStr::new);
-            run("mkfs.ext4", &[&how[..], &[unfinished.as_ref()]].concat())?;
+            allocate(&file, format.size_bytes)?;
+            // By default mkfs discards unused blocks, and the kernel's lazy inode table initialization does so later.
+            // Both punch holes.
+            let args = ["-q", "-F", "-m0", "-E", "nodiscard,lazy_itable_init=0"].map(OsStr::new);
+            run("mkfs.ext4", &[&args[..], &[temp_path.as_ref()]].concat())?;
         }
         file.sync_all()?;
-        fs::rename(&unfinished, image)?;
-        // What is synced within the image is lost with its name.
-        image.ancestors().skip(1).take(2).try_for_each(|folder| File::open(folder)?.sync_all())
+        fs::rename(&temp_path, image)?;
+        // The directory entries must be durable too, or data that was synced inside the image could be lost.
+        image.ancestors().skip(1).take(2).try_for_each(|dir| File::open(dir)?.sync_all())
     });
-    if made.is_err() {
-        // Its room is needed.
-        let _ = fs::remove_file(&unfinished);
+    if created.is_err() {
+        // Release the space that the incomplete image has allocated.
+        let _ = fs::remove_file(&temp_path);
     }
-    made
+    created
 }
 
-/// Fills the holes that discards left, as a weekly `fstrim` does; then to its new size, or not at all.
+/// Reallocates the holes that discards left, for example a weekly `fstrim`. Then grows the file to its new size, or
+/// leaves its size unchanged.
 pub fn extend(image: &Path, size_bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(image)?;
     let before = file.metadata()?.len();
@@ -82,22 +86,22 @@ pub fn extend(image: &Path, size_bytes: u64) -> io::Result<()> {
     }
     let allocated = allocate(&file, size_bytes);
     if allocated.is_err() {
-        // What it got of a full disk is of use to others. A length that stays the same might free nothing.
+        // Release the blocks of the partial allocation. Truncating to an unchanged length might free nothing.
         file.set_len(before + 1)?;
         file.set_len(before)?;
     }
     allocated
 }
 
-/// Now, so that a full disk refuses the volume and not its users' writes. Keeps what is there.
+/// Preallocates the file and keeps its contents. A full disk then fails the volume's creation instead of later writes.
 fn allocate(file: &File, size_bytes: u64) -> io::Result<()> {
-    let known = file.metadata()?;
-    let lacks = size_bytes.saturating_sub(known.blocks() * BLOCK);
-    if lacks == 0 && known.len() >= size_bytes {
+    let metadata = file.metadata()?;
+    let missing_bytes = size_bytes.saturating_sub(metadata.blocks() * STAT_BLOCK_BYTES);
+    if missing_bytes == 0 && metadata.len() >= size_bytes {
         return Ok(());
     }
-    // The kernel would take the rest of a full disk before it says no.
-    if available(&fstatvfs(file)?) < lacks {
+    // The kernel would allocate all remaining disk space before it fails.
+    if available_bytes(&fstatvfs(file)?) < missing_bytes {
         return Err(Errno::ENOSPC.into());
     }
     let size = i64::try_from(size_bytes).map_err(io::Error::other)?;

@@ -1,4 +1,5 @@
-//! A node's folder for tests with real file systems, loop devices and mounts, so as root.
+//! Test fixture with a node's data directory, for tests with real file systems, loop devices and mounts. It requires
+//! root.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,70 +9,71 @@ use cluster_pb::dispatcher::v1 as pb;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-use super::{image, make_empty, open, read_folder};
+use super::{ensure_data_dir, image_path, list_dir, open};
 use crate::node::testing;
-use crate::storage::btrfs::SIZE_MIN;
-use crate::storage::file_systems::{FileSystems, Form};
-use crate::storage::mount_refs::{Claim, Claims};
-use crate::storage::subvolumes::Subvolumes;
-use crate::volumes::Volumes;
+use crate::storage::btrfs::MIN_IMAGE_BYTES;
+use crate::storage::file_systems::{FileSystems, StorageFormat};
+use crate::storage::mount_refs::{MountRef, MountRefs};
+use crate::storage::subvolumes::CopySubvolumes;
+use crate::volumes::LocalVolumes;
 
-pub const BTRFS: Form = Form { size_bytes: SIZE_MIN, btrfs: true };
+pub const BTRFS: StorageFormat = StorageFormat { size_bytes: MIN_IMAGE_BYTES, btrfs: true };
 
-/// [`Bench::copy`], as managers name it.
-pub fn copy(epoch: u64) -> pb::PartCopy {
+/// Returns the protobuf name of the copy in [`VolumeFixture::copy_dir`].
+pub fn pb_copy(epoch: u64) -> pb::PartCopy {
     pb::PartCopy { volume: "db".into(), volume_id: 1, part: "1".into(), epoch }
 }
 
-/// What this thread and those that it starts mount nobody else sees.
-pub struct Bench {
-    pub folder: tempfile::TempDir,
-    pub claims: Claims,
+/// A temporary data directory. The calling thread and its children get a private mount namespace.
+pub struct VolumeFixture {
+    pub dir: tempfile::TempDir,
+    pub mount_refs: MountRefs,
     pub file_systems: Arc<dyn FileSystems>,
 }
 
-impl Bench {
+impl VolumeFixture {
     pub fn new() -> Self {
         let none = None::<&str>;
         unshare(CloneFlags::CLONE_NEWNS).expect("root");
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private");
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::create_dir_all(folder.path().join("parts/db-1")).expect("made");
-        let file_systems = testing::image_files(testing::dirs(folder.path()));
-        Self { folder, claims: Claims::default(), file_systems }
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(dir.path().join("parts/db-1")).expect("created");
+        let file_systems = testing::image_files(testing::dirs(dir.path()));
+        Self { dir, mount_refs: MountRefs::default(), file_systems }
     }
 
-    /// Of the copy with the first epoch.
-    pub fn claim(&self, user: u64) -> Claim {
-        self.claims.claim(self.copy(1), user)
+    /// Acquires a mount reference to the copy with epoch 1.
+    pub fn mount_ref(&self, owner: u64) -> MountRef {
+        self.mount_refs.acquire(self.copy_dir(1), owner)
     }
 
-    pub fn copy(&self, epoch: u64) -> PathBuf {
-        self.folder.path().join(format!("parts/db-1/1-{epoch}"))
+    pub fn copy_dir(&self, epoch: u64) -> PathBuf {
+        self.dir.path().join(format!("parts/db-1/1-{epoch}"))
     }
 
     pub fn image(&self) -> PathBuf {
-        image(&self.copy(1))
+        image_path(&self.copy_dir(1))
     }
 
-    /// Of a worker on this folder, whose other parts are simulated.
-    pub fn volumes(&self, file_systems: Arc<dyn FileSystems>) -> Arc<Volumes> {
-        testing::volumes("a", "worker-1", testing::dirs(self.folder.path()), file_systems)
+    /// Returns the volumes of a worker that uses this directory and a simulated runtime.
+    pub fn volumes(&self, file_systems: Arc<dyn FileSystems>) -> Arc<LocalVolumes> {
+        testing::volumes("a", "worker-1", testing::dirs(self.dir.path()), file_systems)
     }
 
-    /// A copy on btrfs with empty data.
-    pub fn btrfs(&self, epoch: u64) -> Subvolumes {
-        let claim = self.claims.claim(self.copy(epoch), 1);
-        make_empty(&open(&self.file_systems, &claim, BTRFS).expect("made")).expect("made");
-        Subvolumes::new(&self.file_systems, claim.copy())
+    /// Creates a btrfs copy with an empty data directory.
+    pub fn btrfs_copy(&self, epoch: u64) -> CopySubvolumes {
+        let mount_ref = self.mount_refs.acquire(self.copy_dir(epoch), 1);
+        ensure_data_dir(&open(&self.file_systems, &mount_ref, BTRFS).expect("created"))
+            .expect("made");
+        CopySubvolumes::new(&self.file_systems, mount_ref.copy_dir())
     }
 }
 
-impl Drop for Bench {
+impl Drop for VolumeFixture {
     fn drop(&mut self) {
-        for copy in read_folder(&self.folder.path().join("parts/db-1")).unwrap_or_default() {
-            let _ = self.file_systems.close(&copy);
+        for path in list_dir(&self.dir.path().join("parts/db-1")).unwrap_or_default() {
+            let _ = self.file_systems.destroy(&path);
         }
-        let _ = umount2(&self.folder.path().join("parts"), MntFlags::MNT_DETACH);
+        let _ = umount2(&self.dir.path().join("parts"), MntFlags::MNT_DETACH);
     }
 }

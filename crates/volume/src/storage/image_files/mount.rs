@@ -1,4 +1,4 @@
-//! The real [`FileSystems`]: images on loop devices.
+//! The production [`FileSystems`], which mounts image files on loop devices.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,134 +8,148 @@ use async_trait::async_trait;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
 
-use super::device::Device;
-use super::{alone, available, file, image};
+use super::device::LoopDevice;
+use super::{available_bytes, file, image_path, lock_parent};
 use crate::dirs::VolumeDirs;
 use crate::error::TransferError;
-use crate::storage::file_systems::{FileSystems, Form, Kind, Space};
-use crate::storage::mount_refs::Claim;
-use crate::storage::propagation::share;
+use crate::storage::file_systems::{FileSystemKind, FileSystemSpace, FileSystems, StorageFormat};
+use crate::storage::mount_refs::MountRef;
+use crate::storage::propagation::make_shared;
 use crate::storage::{btrfs, is_mounted};
 use crate::transfer::rsync;
 
 pub struct ImageFiles {
-    data: VolumeDirs,
+    dirs: VolumeDirs,
     before_btrfs: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
 }
 
 impl ImageFiles {
-    /// `before_btrfs` runs before each btrfs image is created, and prevents that if it fails.
+    /// `before_btrfs` runs before each btrfs image is created. If it fails, the image is not created.
     pub fn new(
-        data: VolumeDirs,
+        dirs: VolumeDirs,
         before_btrfs: impl Fn() -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
-        Self { data, before_btrfs: Box::new(before_btrfs) }
+        Self { dirs, before_btrfs: Box::new(before_btrfs) }
     }
 
-    fn mount_ext4(&self, claim: &Claim, device: &Device, lags: bool) -> io::Result<()> {
-        let copy = claim.copy();
-        if is_mounted(copy)? {
+    fn mount_ext4(
+        &self,
+        mount_ref: &MountRef,
+        device: &LoopDevice,
+        needs_resize: bool,
+    ) -> io::Result<()> {
+        let copy_dir = mount_ref.copy_dir();
+        if is_mounted(copy_dir)? {
             let Err(error) = device.grow() else { return Ok(()) };
-            // This kernel lets it grow only where nobody has it mounted.
-            tracing::debug!(%error, copy = %copy.display(), "a volume does not grow in use");
-            if !(claim.is_only() && umount2(copy, MntFlags::empty()).is_ok()) {
+            // This kernel refuses an online resize, so the file system must be unmounted first.
+            tracing::debug!(%error, copy = %copy_dir.display(), "online resize of a volume failed");
+            if !(mount_ref.is_exclusive() && umount2(copy_dir, MntFlags::empty()).is_ok()) {
                 return Ok(());
             }
         }
-        let is_free = if lags { device.gets_free() } else { device.is_free() };
+        let is_free = if needs_resize { device.wait_until_free() } else { device.is_free() };
         if is_free? {
-            device.check(lags).map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData => damaged(copy, "e2fsck -f", "its task then starts"),
+            device.fsck(needs_resize).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidData => {
+                    damaged_error(copy_dir, "e2fsck -f", "its task then starts")
+                }
                 _ => error,
             })?;
-            if lags && let Err(error) = device.grow() {
-                tracing::warn!(%error, copy = %copy.display(), "a volume does not grow");
+            if needs_resize && let Err(error) = device.grow() {
+                tracing::warn!(%error, copy = %copy_dir.display(), "failed to grow a volume");
             }
         }
-        self.share();
-        // Discarding would give the room back.
-        device.mount(copy, "ext4", "nodiscard")
+        self.share_mounts();
+        // Discards would release the image's preallocated space.
+        device.mount(copy_dir, "ext4", "nodiscard")
     }
 
-    /// The kernel checks it as it reads it, and mends what a power cut leaves.
-    fn mount_btrfs(&self, copy: &Path, device: &Device, lags: bool) -> io::Result<()> {
-        if !is_mounted(copy)? {
-            self.share();
-            device.mount(copy, "btrfs", btrfs::MOUNT_OPTIONS).map_err(|error| {
-                match device.is_free().unwrap_or(false) && btrfs::is_damaged(device.path()) {
-                    true => damaged(copy, "btrfs check", "or restore a backup"),
-                    false => error,
+    /// Mounts a btrfs without an fsck: the kernel verifies it on reading, and recovers from a power loss by itself.
+    fn mount_btrfs(
+        &self,
+        copy_dir: &Path,
+        device: &LoopDevice,
+        needs_resize: bool,
+    ) -> io::Result<()> {
+        if !is_mounted(copy_dir)? {
+            self.share_mounts();
+            device.mount(copy_dir, "btrfs", btrfs::MOUNT_OPTIONS).map_err(|error| {
+                if device.is_free().unwrap_or(false) && btrfs::is_damaged(device.path()) {
+                    damaged_error(copy_dir, "btrfs check", "or restore a backup")
+                } else {
+                    error
                 }
             })?;
         }
-        if lags && let Err(error) = device.follow_file().and_then(|()| btrfs::grow(copy)) {
-            tracing::warn!(%error, copy = %copy.display(), "a volume does not grow");
+        if needs_resize
+            && let Err(error) = device.refresh_capacity().and_then(|()| btrfs::grow(copy_dir))
+        {
+            tracing::warn!(%error, copy = %copy_dir.display(), "failed to grow a volume");
         }
         Ok(())
     }
 
-    fn share(&self) {
-        if let Err(error) = share(&self.data.parts()) {
-            tracing::debug!(%error, "what is unmounted may stay in use");
+    fn share_mounts(&self) {
+        if let Err(error) = make_shared(&self.dirs.parts()) {
+            tracing::debug!(%error, "failed to make mounts shared; unmounted volumes may stay in use");
         }
     }
 }
 
 #[async_trait]
 impl FileSystems for ImageFiles {
-    fn kind(&self, copy: &Path) -> io::Result<Option<Kind>> {
-        match file::read(&image(copy)) {
-            Ok(content) => Ok(Some(content.kind)),
+    fn kind(&self, copy_dir: &Path) -> io::Result<Option<FileSystemKind>> {
+        match file::read_superblock(&image_path(copy_dir)) {
+            Ok(info) => Ok(Some(info.kind)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    fn mount(&self, claim: &Claim, form: Form) -> io::Result<Kind> {
-        let (copy, image) = (claim.copy(), image(claim.copy()));
-        fs::create_dir_all(copy)?;
-        let _alone = alone(copy)?;
+    fn mount(&self, mount_ref: &MountRef, format: StorageFormat) -> io::Result<FileSystemKind> {
+        let (copy_dir, image) = (mount_ref.copy_dir(), image_path(mount_ref.copy_dir()));
+        fs::create_dir_all(copy_dir)?;
+        let _lock = lock_parent(copy_dir)?;
         if !image.exists() {
-            if form.btrfs {
+            if format.btrfs {
                 (self.before_btrfs)()?;
             }
-            file::create(&image, form)?;
+            file::create(&image, format)?;
         }
-        let kind = file::read(&image)?.kind;
-        let size_bytes = match kind == Kind::Btrfs && image.metadata()?.len() < form.size_bytes {
-            true => form.size_bytes.max(btrfs::GROWN_MIN),
-            false => form.size_bytes,
-        };
-        // Data that is there is not kept from its tasks for want of more room.
+        let kind = file::read_superblock(&image)?.kind;
+        let size_bytes =
+            if kind == FileSystemKind::Btrfs && image.metadata()?.len() < format.size_bytes {
+                format.size_bytes.max(btrfs::MIN_RESIZE_BYTES)
+            } else {
+                format.size_bytes
+            };
+        // A failed extension is only logged, so that tasks can still use the existing data.
         if let Err(error) = file::extend(&image, size_bytes) {
-            tracing::warn!(%error, copy = %copy.display(), "a volume does not get all of its room");
+            tracing::warn!(%error, copy = %copy_dir.display(), "failed to allocate the full size of a volume");
         }
-        let lags = file::has_more_room(&image)?;
-        if lags || !is_mounted(copy)? {
-            let device = Device::attach(&image)?;
+        let needs_resize = file::needs_resize(&image)?;
+        if needs_resize || !is_mounted(copy_dir)? {
+            let device = LoopDevice::attach(&image)?;
             match kind {
-                Kind::Ext4 => self.mount_ext4(claim, &device, lags)?,
-                Kind::Btrfs => self.mount_btrfs(copy, &device, lags)?,
+                FileSystemKind::Ext4 => self.mount_ext4(mount_ref, &device, needs_resize)?,
+                FileSystemKind::Btrfs => self.mount_btrfs(copy_dir, &device, needs_resize)?,
             }
         }
         Ok(kind)
     }
 
-    fn unmount(&self, copy: &Path) -> io::Result<()> {
-        match is_mounted(copy)? {
-            true => Ok(umount2(copy, MntFlags::empty())?),
-            false => Ok(()),
-        }
+    fn unmount(&self, copy_dir: &Path) -> io::Result<()> {
+        if is_mounted(copy_dir)? { Ok(umount2(copy_dir, MntFlags::empty())?) } else { Ok(()) }
     }
 
-    fn close(&self, copy: &Path) -> io::Result<()> {
-        if is_mounted(copy).unwrap_or(false)
-            && let Err(error) = umount2(copy, MntFlags::MNT_DETACH)
+    fn destroy(&self, copy_dir: &Path) -> io::Result<()> {
+        if is_mounted(copy_dir).unwrap_or(false)
+            && let Err(error) = umount2(copy_dir, MntFlags::MNT_DETACH)
         {
-            tracing::warn!(%error, copy = %copy.display(), "a copy with a size stays mounted");
+            tracing::warn!(%error, copy = %copy_dir.display(), "failed to unmount an image");
         }
-        // The second is what a worker leaves that ended while it made the image.
-        for file in [image(copy), copy.with_extension("new")] {
+        // The `.new` file remains if a worker died while it created the image.
+        for file in [image_path(copy_dir), copy_dir.with_extension("new")] {
             match fs::remove_file(file) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -144,27 +158,30 @@ impl FileSystems for ImageFiles {
         Ok(())
     }
 
-    fn waits_for_room(&self, copy: &Path) -> bool {
-        file::has_more_room(&image(copy)).unwrap_or(false)
+    fn is_resize_pending(&self, copy_dir: &Path) -> bool {
+        file::needs_resize(&image_path(copy_dir)).unwrap_or(false)
     }
 
-    fn space(&self, copy: &Path) -> io::Result<Space> {
-        let space = statvfs(copy)?;
+    fn space(&self, copy_dir: &Path) -> io::Result<FileSystemSpace> {
+        let space = statvfs(copy_dir)?;
         let size_bytes = space.blocks().saturating_mul(space.fragment_size());
-        let uncounted = btrfs::uncounted_bytes(&image(copy)).unwrap_or(0);
-        Ok(Space { size_bytes, free_bytes: available(&space).saturating_sub(uncounted) })
+        let uncommitted = btrfs::uncommitted_bytes(&image_path(copy_dir)).unwrap_or(0);
+        Ok(FileSystemSpace {
+            size_bytes,
+            free_bytes: available_bytes(&space).saturating_sub(uncommitted),
+        })
     }
 
-    fn sync(&self, copy: &Path) -> io::Result<()> {
-        Ok(nix::unistd::syncfs(File::open(copy)?)?)
+    fn sync(&self, copy_dir: &Path) -> io::Result<()> {
+        Ok(nix::unistd::syncfs(File::open(copy_dir)?)?)
     }
 
     async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), TransferError> {
-        rsync::copy_files(&self.data, from, to).await
+        rsync::copy_files(&self.dirs, from, to).await
     }
 
     fn supports_btrfs(&self) -> bool {
-        let checked = btrfs::check_support(self.data.root());
+        let checked = btrfs::check_support(self.dirs.root());
         if let Err(reason) = &checked {
             tracing::info!(%reason, "this node cannot hold volumes with snapshots or second copies");
         }
@@ -187,35 +204,36 @@ impl FileSystems for ImageFiles {
         btrfs::delete_recursively(subvolume)
     }
 
-    fn reclaim(&self, copy: &Path) -> io::Result<()> {
-        btrfs::reclaim(copy)
+    fn reclaim(&self, copy_dir: &Path) -> io::Result<()> {
+        btrfs::reclaim(copy_dir)
     }
 
     fn exclusive_bytes(&self, subvolume: &Path) -> io::Result<u64> {
         btrfs::exclusive_bytes(subvolume)
     }
 
-    fn nested(&self, subvolume: &Path) -> io::Result<Option<String>> {
-        btrfs::nested(subvolume)
+    fn find_nested(&self, subvolume: &Path) -> io::Result<Option<String>> {
+        btrfs::find_nested(subvolume)
     }
 
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool> {
         btrfs::is_read_only(subvolume)
     }
 
-    fn note(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>> {
-        btrfs::note(subvolume)
+    fn read_metadata(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>> {
+        btrfs::read_metadata(subvolume)
     }
 
-    fn set_note(&self, subvolume: &Path, note: &[u8]) -> io::Result<()> {
-        btrfs::set_note(subvolume, note)
+    fn write_metadata(&self, subvolume: &Path, metadata: &[u8]) -> io::Result<()> {
+        btrfs::write_metadata(subvolume, metadata)
     }
 }
 
-/// A repair has the device to itself: its task, which is tried again and again, would work on the same file.
-fn damaged(copy: &Path, check: &str, then: &str) -> io::Error {
+/// Builds the error with repair instructions. The repair uses the loop device, for exclusive access: the task is
+/// retried repeatedly, and would otherwise use the same file.
+fn damaged_error(copy_dir: &Path, repair_command: &str, next_step: &str) -> io::Error {
     io::Error::other(format!(
-        "its file system is damaged: run `{check} $(losetup --find --show --nooverlap {})` on this node; {then}",
-        image(copy).display()
+        "its file system is damaged: run `{repair_command} $(losetup --find --show --nooverlap {})` on this node; {next_step}",
+        image_path(copy_dir).display()
     ))
 }

@@ -1,4 +1,4 @@
-//! With real file systems, loop devices and mounts, so as root.
+//! Tests with real file systems, loop devices and mounts. They require root.
 
 use std::fs::OpenOptions;
 use std::io::Read as _;
@@ -7,170 +7,198 @@ use std::process::{Child, Command, Stdio};
 
 use nix::mount::{MntFlags, umount2};
 
-use super::fixture::{BTRFS, Bench};
+use super::fixture::{BTRFS, VolumeFixture};
 use super::*;
 
 const MIB: u64 = 1 << 20;
 
-impl Bench {
-    /// As ext4, if it has to be made.
-    fn open(&self, claim: &Claim, size_bytes: u64) -> io::Result<PathBuf> {
-        open(&self.file_systems, claim, Form { size_bytes, btrfs: false })
+impl VolumeFixture {
+    /// Opens a copy, and creates it as ext4 if it is missing.
+    fn open(&self, mount_ref: &MountRef, size_bytes: u64) -> io::Result<PathBuf> {
+        open(&self.file_systems, mount_ref, StorageFormat { size_bytes, btrfs: false })
     }
 }
 
-/// As the containers of a node do, it keeps what is mounted when it starts.
-fn container() -> Child {
-    let mut own = Command::new("unshare");
-    own.args(["--mount", "--propagation", "private", "sh", "-c", "echo ready; exec sleep 60"]);
-    let mut child = own.stdout(Stdio::piped()).spawn().expect("unshare starts");
-    let mut said = [0; 6];
-    child.stdout.as_mut().expect("piped").read_exact(&mut said).expect("it has its mounts");
+/// Starts a process that, like a container, keeps the mounts that existed when it started.
+fn spawn_container() -> Child {
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--propagation", "private", "sh", "-c", "echo ready; exec sleep 60"]);
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("unshare starts");
+    let mut ready = [0; 6];
+    child
+        .stdout
+        .as_mut()
+        .expect("piped")
+        .read_exact(&mut ready)
+        .expect("the mount namespace exists");
     child
 }
 
-fn is_sound(image: &Path) -> bool {
+fn passes_fsck(image: &Path) -> bool {
     let checked = Command::new("e2fsck").args(["-f", "-n"]).arg(image).output().expect("e2fsck");
     checked.status.success()
 }
 
 #[test]
-fn a_volume_gets_more_room_only_while_that_harms_nobody() {
-    let bench = Bench::new();
-    let (old, new) = (bench.claim(1), bench.claim(2));
-    let data = bench.open(&old, 24 * MIB).expect("made");
-    fs::create_dir_all(&data).expect("made");
+fn volume_grows_only_when_resize_is_safe() {
+    let fixture = VolumeFixture::new();
+    let (old, new) = (fixture.mount_ref(1), fixture.mount_ref(2));
+    let data = fixture.open(&old, 24 * MIB).expect("created");
+    fs::create_dir_all(&data).expect("created");
     fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
-    let mut holder = container();
-    // `volume update --size`, while it is in use; then `service restart`, which makes the next container meanwhile.
-    keep(&*bench.file_systems, &bench.claim(0), 64 * MIB).expect("looked after");
-    bench.open(&new, 64 * MIB).expect("opened");
-    let kernel_grows_it = !bench.file_systems.waits_for_room(old.copy());
-    let measure = || measure(new.copy(), 64 * MIB).expect("measured").expect("mounted");
-    assert_eq!(measure().lacks.is_none(), kernel_grows_it);
+    let mut container = spawn_container();
+    // Simulate `volume update --size` on a volume in use, then `service restart`, which creates the next container
+    // while the old one runs.
+    ensure_size(&*fixture.file_systems, &fixture.mount_ref(0), 64 * MIB).expect("maintained");
+    fixture.open(&new, 64 * MIB).expect("opened");
+    let resized_online = !fixture.file_systems.is_resize_pending(old.copy_dir());
+    let measure = || measure(new.copy_dir(), 64 * MIB).expect("measured").expect("mounted");
+    assert_eq!(measure().resize_blocker.is_none(), resized_online);
     fs::write(data.join("more"), vec![8; 3 << 20]).expect("written");
-    // Nobody knows of that container, and still nothing happens to it.
+    // The container no longer has a mount reference, but its mount must still not be affected.
     drop(old);
-    bench.open(&new, 64 * MIB).expect("opened");
-    assert_eq!(bench.file_systems.waits_for_room(new.copy()), !kernel_grows_it);
-    holder.kill().and_then(|()| holder.wait()).expect("it ends");
-    let data = bench.open(&new, 64 * MIB).expect("opened");
-    assert_eq!(measure().lacks, None);
+    fixture.open(&new, 64 * MIB).expect("opened");
+    assert_eq!(fixture.file_systems.is_resize_pending(new.copy_dir()), !resized_online);
+    container.kill().and_then(|()| container.wait()).expect("the container exits");
+    let data = fixture.open(&new, 64 * MIB).expect("opened");
+    assert_eq!(measure().resize_blocker, None);
     assert_eq!(measure().size_bytes, 64 * MIB);
-    assert_eq!(fs::read(data.join("rows")).expect("there"), vec![7; 3 << 20]);
-    assert_eq!(fs::read(data.join("more")).expect("there"), vec![8; 3 << 20]);
-    // The machine is switched off, and on again.
-    umount2(new.copy(), MntFlags::empty()).expect("free");
-    assert!(is_sound(&bench.image()));
-    assert!(bench.open(&new, 64 * MIB).expect("opened").join("rows").exists());
+    assert_eq!(fs::read(data.join("rows")).expect("exists"), vec![7; 3 << 20]);
+    assert_eq!(fs::read(data.join("more")).expect("exists"), vec![8; 3 << 20]);
+    // Simulate a reboot of the host.
+    umount2(new.copy_dir(), MntFlags::empty()).expect("not in use");
+    assert!(passes_fsck(&fixture.image()));
+    assert!(fixture.open(&new, 64 * MIB).expect("opened").join("rows").exists());
 }
 
-/// `mke2fs` and a weekly `fstrim` give back what is not used, and others would take it.
+/// `mke2fs` and a weekly `fstrim` release unused blocks, which other files could then take.
 #[test]
-fn a_volume_keeps_its_room_on_the_disk() {
-    let bench = Bench::new();
-    let claim = bench.claim(1);
-    let owned = || bench.image().metadata().expect("there").blocks() * BLOCK;
-    bench.open(&claim, 64 * MIB).expect("made");
-    assert!(owned() >= 64 * MIB, "{}", owned());
-    run("fstrim", &[claim.copy().as_ref()]).expect("trimmed");
-    assert!(owned() < 32 * MIB, "{}", owned());
-    keep(&*bench.file_systems, &claim, 64 * MIB).expect("looked after");
-    assert!(owned() >= 64 * MIB, "{}", owned());
+fn volume_keeps_its_preallocated_disk_space() {
+    let fixture = VolumeFixture::new();
+    let mount_ref = fixture.mount_ref(1);
+    let allocated = || fixture.image().metadata().expect("exists").blocks() * STAT_BLOCK_BYTES;
+    fixture.open(&mount_ref, 64 * MIB).expect("created");
+    assert!(allocated() >= 64 * MIB, "{}", allocated());
+    run("fstrim", &[mount_ref.copy_dir().as_ref()]).expect("trimmed");
+    assert!(allocated() < 32 * MIB, "{}", allocated());
+    ensure_size(&*fixture.file_systems, &mount_ref, 64 * MIB).expect("maintained");
+    assert!(allocated() >= 64 * MIB, "{}", allocated());
 }
 
-/// A power cut while `resize2fs` worked, or worse.
+/// Simulates a power loss during `resize2fs`, and then worse damage.
 #[test]
-fn a_file_system_is_mended_or_left_to_people_before_it_is_mounted() {
-    let bench = Bench::new();
-    let claim = bench.claim(1);
-    bench.open(&claim, 24 * MIB).expect("made");
-    let spoil = |how: &str| {
-        umount2(claim.copy(), MntFlags::empty()).expect("free");
+fn file_system_is_repaired_or_reported_before_mounting() {
+    let fixture = VolumeFixture::new();
+    let mount_ref = fixture.mount_ref(1);
+    fixture.open(&mount_ref, 24 * MIB).expect("created");
+    let corrupt = |request: &str| {
+        umount2(mount_ref.copy_dir(), MntFlags::empty()).expect("not in use");
         // A mount namespace that a parallel test has just created may still hold the device, which skips the check.
-        let device = super::device::Device::attach(&bench.image()).expect("attached");
-        assert!((0..60).any(|_| device.gets_free().expect("checked")), "the device stays in use");
+        let device = super::device::LoopDevice::attach(&fixture.image()).expect("attached");
+        assert!(
+            (0..60).any(|_| device.wait_until_free().expect("checked")),
+            "the device stays in use"
+        );
         drop(device);
-        for line in [how, "ssv state 2"] {
-            run("debugfs", &["-w".as_ref(), "-R".as_ref(), line.as_ref(), bench.image().as_ref()])
-                .expect("spoiled");
+        for line in [request, "ssv state 2"] {
+            run(
+                "debugfs",
+                &["-w".as_ref(), "-R".as_ref(), line.as_ref(), fixture.image().as_ref()],
+            )
+            .expect("corrupted");
         }
     };
-    spoil("ssv state 2");
-    bench.open(&claim, 24 * MIB).expect("mended");
-    assert!(is_mounted(claim.copy()).expect("looked at"));
-    // It has no root any more.
-    spoil("clri <2>");
-    let error = bench.open(&claim, 24 * MIB).expect_err("it is for people").to_string();
+    corrupt("ssv state 2");
+    fixture.open(&mount_ref, 24 * MIB).expect("repaired");
+    assert!(is_mounted(mount_ref.copy_dir()).expect("checked"));
+    // Clear the root inode.
+    corrupt("clri <2>");
+    let error =
+        fixture.open(&mount_ref, 24 * MIB).expect_err("a manual repair is needed").to_string();
     assert!(error.contains("run `e2fsck -f $(losetup ") && error.contains("1-1.img)`"), "{error}");
-    // Somebody does.
-    let how = ["--find", "--show", "--nooverlap"].map(std::ffi::OsStr::new);
-    let device = run("losetup", &[&how[..], &[bench.image().as_ref()]].concat()).expect("shown");
-    let mut alone = OpenOptions::new();
-    let _at_work = alone.write(true).custom_flags(libc::O_EXCL).open(device.trim()).expect("free");
-    let error = bench.open(&claim, 24 * MIB).expect_err("it is not touched meanwhile").to_string();
+    // An operator starts the repair.
+    let args = ["--find", "--show", "--nooverlap"].map(std::ffi::OsStr::new);
+    let device =
+        run("losetup", &[&args[..], &[fixture.image().as_ref()]].concat()).expect("attached");
+    let mut exclusive = OpenOptions::new();
+    let _repair =
+        exclusive.write(true).custom_flags(libc::O_EXCL).open(device.trim()).expect("not in use");
+    let error =
+        fixture.open(&mount_ref, 24 * MIB).expect_err("the repair blocks the mount").to_string();
     assert!(error.starts_with("mount: /") && error.contains("busy"), "{error}");
 }
 
 #[test]
-fn btrfs_is_known_by_its_image_and_grows_in_use() {
-    let bench = Bench::new();
-    let claim = bench.claim(1);
-    let data = open(&bench.file_systems, &claim, Form { size_bytes: 24 * MIB, ..BTRFS });
-    let data = data.expect("made");
+fn btrfs_is_detected_from_image_and_grows_online() {
+    let fixture = VolumeFixture::new();
+    let mount_ref = fixture.mount_ref(1);
+    let data =
+        open(&fixture.file_systems, &mount_ref, StorageFormat { size_bytes: 24 * MIB, ..BTRFS });
+    let data = data.expect("created");
     assert!(!data.exists(), "its first task fills it");
-    make_empty(&data).expect("made");
-    assert_eq!(data.metadata().expect("there").ino(), 256, "the root of a subvolume");
+    ensure_data_dir(&data).expect("created");
+    assert_eq!(data.metadata().expect("exists").ino(), 256, "the root of a subvolume");
     fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
-    let measure = |size| measure(claim.copy(), size).expect("measured").expect("mounted");
-    assert_eq!((measure(24 * MIB).size_bytes, measure(24 * MIB).lacks), (128 * MIB, None));
-    let mut holder = container();
-    keep(&*bench.file_systems, &bench.claim(0), 160 * MIB).expect("looked after");
-    holder.kill().and_then(|()| holder.wait()).expect("it ends");
-    assert_eq!((measure(160 * MIB).size_bytes, measure(160 * MIB).lacks), (256 * MIB, None));
-    assert!(bench.image().metadata().expect("there").blocks() * BLOCK >= 256 * MIB);
-    bench.file_systems.unmount(claim.copy()).expect("free");
-    let data = bench.open(&claim, 160 * MIB).expect("opened as what it is");
-    assert_eq!(fs::read(data.join("rows")).expect("there"), vec![7; 3 << 20]);
+    let measure = |size| measure(mount_ref.copy_dir(), size).expect("measured").expect("mounted");
+    assert_eq!((measure(24 * MIB).size_bytes, measure(24 * MIB).resize_blocker), (128 * MIB, None));
+    let mut container = spawn_container();
+    ensure_size(&*fixture.file_systems, &fixture.mount_ref(0), 160 * MIB).expect("maintained");
+    container.kill().and_then(|()| container.wait()).expect("the container exits");
+    assert_eq!(
+        (measure(160 * MIB).size_bytes, measure(160 * MIB).resize_blocker),
+        (256 * MIB, None)
+    );
+    assert!(fixture.image().metadata().expect("exists").blocks() * STAT_BLOCK_BYTES >= 256 * MIB);
+    fixture.file_systems.unmount(mount_ref.copy_dir()).expect("not in use");
+    let data = fixture.open(&mount_ref, 160 * MIB).expect("opened as btrfs");
+    assert_eq!(fs::read(data.join("rows")).expect("exists"), vec![7; 3 << 20]);
 }
 
 #[test]
-fn ext4_stays_ext4_whatever_is_asked_for_or_written_in_it() {
-    let bench = Bench::new();
-    let claim = bench.claim(1);
-    bench.open(&claim, 24 * MIB).expect("made");
-    assert_eq!(bench.file_systems.mount(&claim, BTRFS).expect("mounted"), Kind::Ext4);
-    bench.file_systems.unmount(claim.copy()).expect("free");
-    let image = OpenOptions::new().write(true).open(bench.image()).expect("there");
+fn ext4_image_stays_ext4_despite_format_or_content() {
+    let fixture = VolumeFixture::new();
+    let mount_ref = fixture.mount_ref(1);
+    fixture.open(&mount_ref, 24 * MIB).expect("created");
+    assert_eq!(
+        fixture.file_systems.mount(&mount_ref, BTRFS).expect("mounted"),
+        FileSystemKind::Ext4
+    );
+    fixture.file_systems.unmount(mount_ref.copy_dir()).expect("not in use");
+    let image = OpenOptions::new().write(true).open(fixture.image()).expect("exists");
     image.write_all_at(b"_BHRfS_M", 65_600).expect("written");
-    assert_eq!(bench.file_systems.kind(claim.copy()).expect("read"), Some(Kind::Ext4));
+    assert_eq!(
+        fixture.file_systems.kind(mount_ref.copy_dir()).expect("read"),
+        Some(FileSystemKind::Ext4)
+    );
 }
 
 #[test]
-fn damaged_btrfs_is_left_to_people() {
-    let bench = Bench::new();
-    bench.btrfs(1);
-    bench.file_systems.unmount(&bench.copy(1)).expect("free");
-    let image = OpenOptions::new().write(true).open(bench.image()).expect("there");
-    image.write_all_at(&vec![0; 16 << 20], MIB).expect("spoiled");
-    let error = open(&bench.file_systems, &bench.claim(1), BTRFS).expect_err("it is").to_string();
+fn damaged_btrfs_error_has_repair_instructions() {
+    let fixture = VolumeFixture::new();
+    fixture.btrfs_copy(1);
+    fixture.file_systems.unmount(&fixture.copy_dir(1)).expect("not in use");
+    let image = OpenOptions::new().write(true).open(fixture.image()).expect("exists");
+    image.write_all_at(&vec![0; 16 << 20], MIB).expect("corrupted");
+    let error = open(&fixture.file_systems, &fixture.mount_ref(1), BTRFS)
+        .expect_err("the image is damaged")
+        .to_string();
     assert!(error.contains("damaged: run `btrfs check $(losetup "), "{error}");
 }
 
 #[test]
 fn btrfs_image_is_created_only_after_the_hook_succeeds() {
-    let mut bench = Bench::new();
-    let data = crate::node::testing::dirs(bench.folder.path());
-    bench.file_systems = Arc::new(ImageFiles::new(data, || Err(io::Error::other("refused"))));
-    bench.open(&bench.claim(1), 24 * MIB).expect("ext4 does not run the hook");
-    let claim = bench.claims.claim(bench.copy(2), 1);
-    let error = open(&bench.file_systems, &claim, BTRFS).expect_err("the hook fails");
+    let mut fixture = VolumeFixture::new();
+    let data = crate::node::testing::dirs(fixture.dir.path());
+    fixture.file_systems = Arc::new(ImageFiles::new(data, || Err(io::Error::other("refused"))));
+    fixture.open(&fixture.mount_ref(1), 24 * MIB).expect("ext4 does not run the hook");
+    let mount_ref = fixture.mount_refs.acquire(fixture.copy_dir(2), 1);
+    let error = open(&fixture.file_systems, &mount_ref, BTRFS).expect_err("the hook fails");
     assert_eq!(error.to_string(), "refused");
-    assert!(!image(claim.copy()).exists());
+    assert!(!image_path(mount_ref.copy_dir()).exists());
 }
 
 #[test]
-fn loop_devices_use_direct_io_where_the_disk_allows_it_and_keep_their_sector_size() {
+fn loop_device_uses_direct_io_only_if_sector_size_allows() {
     let words = |program: &str, words: &[&str], path: &Path| {
         let args: Vec<_> = words.iter().map(AsRef::as_ref).chain([path.as_os_str()]).collect();
         run(program, &args).expect("it succeeds").split_whitespace().collect::<Vec<_>>().join(" ")
@@ -182,14 +210,15 @@ fn loop_devices_use_direct_io_where_the_disk_allows_it_and_keep_their_sector_siz
         File::create(&disk).and_then(|file| file.set_len(32 * MIB)).expect("created");
         fs::create_dir(&mounted).expect("created");
         words("mkfs.ext4", &["-q", "-b4096"], &disk);
-        let disk = device::Device::attach(&disk).expect("attached");
+        let disk = device::LoopDevice::attach(&disk).expect("attached");
         words("losetup", &["--sector-size", sector_size], disk.path());
         disk.mount(&mounted, "ext4", "nodiscard").expect("mounted");
         let image = mounted.join("image");
         let device = File::create(&image).and_then(|file| file.set_len(MIB));
-        let device = device.and_then(|()| device::Device::attach(&image));
-        let shown = device.map(|it| words("losetup", &["-n", "-O", "DIO,LOG-SEC"], it.path()));
+        let device = device.and_then(|()| device::LoopDevice::attach(&image));
+        let settings =
+            device.map(|device| words("losetup", &["-n", "-O", "DIO,LOG-SEC"], device.path()));
         umount2(&mounted, MntFlags::MNT_DETACH).expect("unmounted");
-        assert_eq!(shown.expect("attached"), expected, "sectors of {sector_size} bytes");
+        assert_eq!(settings.expect("attached"), expected, "sectors of {sector_size} bytes");
     }
 }

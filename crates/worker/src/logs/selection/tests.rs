@@ -2,15 +2,15 @@ use std::io::Write as _;
 use std::process::Command;
 
 use cluster_runtime::OutputStream;
-use cluster_runtime::logs::MAX_TEXT;
+use cluster_runtime::logs::MAX_TEXT_BYTES;
 
 use super::*;
 
-/// As the shim writes them; the time of a line is its number.
+/// Encodes lines as the shim writes them. Each line's timestamp is its line number.
 fn log(lines: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (line, unix_nanos) in lines.iter().zip(1..) {
-        let mut pieces = line.chunks(MAX_TEXT).peekable();
+        let mut pieces = line.chunks(MAX_TEXT_BYTES).peekable();
         while let Some(text) = pieces.next() {
             let (stream, partial) = (OutputStream::Stdout, pieces.peek().is_some());
             LogLine { unix_nanos, stream, text: text.to_vec(), partial }.encode(&mut bytes);
@@ -23,28 +23,28 @@ fn words(text: &str) -> Vec<u8> {
     log(&text.split(' ').map(str::as_bytes).collect::<Vec<_>>())
 }
 
-fn query(pattern: &str, lines_before: usize, lines_after: usize) -> Query {
+fn query(pattern: &str, lines_before: usize, lines_after: usize) -> SearchQuery {
     let pattern = Some(Regex::new(pattern).unwrap());
-    Query { pattern, lines_before, lines_after, ..Query::default() }
+    SearchQuery { pattern, lines_before, lines_after, ..SearchQuery::default() }
 }
 
-fn shown(selection: &mut Selection) -> String {
-    let text = |found: Found| {
+fn render(selector: &mut LineSelector) -> String {
+    let text = |found: SelectedLine| {
         let gap = if found.after_gap { "-- " } else { "" };
         format!("{gap}{}", String::from_utf8_lossy(&found.line.text))
     };
-    selection.found().into_iter().map(text).collect::<Vec<_>>().join(" ")
+    selector.take_selected().into_iter().map(text).collect::<Vec<_>>().join(" ")
 }
 
-fn search(query: Query, log: &[u8]) -> String {
-    let mut selection = Selection::new(&Arc::new(query));
-    selection.take(log);
-    selection.finish();
-    shown(&mut selection)
+fn search(query: SearchQuery, log: &[u8]) -> String {
+    let mut selector = LineSelector::new(&Arc::new(query));
+    selector.feed(log);
+    selector.finish();
+    render(&mut selector)
 }
 
 #[test]
-fn context_is_that_of_grep() {
+fn context_lines_match_grep() {
     let text = "x1 a b c d x2 x3 e x4 f g x5 h i j x6 k l m n o p x7";
     let mut file = tempfile::NamedTempFile::new().unwrap();
     writeln!(file, "{}", text.replace(' ', "\n")).unwrap();
@@ -58,53 +58,58 @@ fn context_is_that_of_grep() {
 }
 
 #[test]
-fn the_tail_counts_matches_within_the_times() {
+fn tail_counts_matches_within_time_range() {
     let log = words("x1 a b c x2 x3 d e f x4 g");
-    let last = |tail, query| search(Query { tail: Some(tail), ..query }, &log);
+    let last = |tail, query| search(SearchQuery { tail: Some(tail), ..query }, &log);
     assert_eq!(last(0, query("x", 1, 1)), "");
     assert_eq!(last(1, query("x", 1, 1)), "f x4 g");
     assert_eq!(last(2, query("x", 1, 1)), "x2 x3 d -- f x4 g");
     assert_eq!(last(9, query("x", 0, 0)), "x1 x2 x3 x4");
-    let between = || Query { since_unix_nanos: 3, end_unix_nanos: Some(7), ..Query::default() };
+    let between =
+        || SearchQuery { since_unix_nanos: 3, end_unix_nanos: Some(7), ..SearchQuery::default() };
     assert_eq!(last(2, between()), "x2 x3");
     assert_eq!(last(9, between()), "b c x2 x3");
 }
 
 #[test]
-fn a_follower_gets_the_tail_and_then_every_match() {
-    let mut selection = Selection::new(&Arc::new(Query { tail: Some(1), ..query("x", 0, 1) }));
-    selection.take(&words("x1 a x2"));
-    assert_eq!(shown(&mut selection), "");
-    selection.end_tail();
-    selection.take(&words("b c x3 x4"));
-    assert_eq!(shown(&mut selection), "x2 b -- x3 x4");
+fn follow_returns_tail_then_every_match() {
+    let mut selector =
+        LineSelector::new(&Arc::new(SearchQuery { tail: Some(1), ..query("x", 0, 1) }));
+    selector.feed(&words("x1 a x2"));
+    assert_eq!(render(&mut selector), "");
+    selector.end_tail();
+    selector.feed(&words("b c x3 x4"));
+    assert_eq!(render(&mut selector), "x2 b -- x3 x4");
 }
 
 #[test]
-fn a_line_matches_as_written_or_as_seen() {
+fn pattern_matches_raw_or_visible_text() {
     let coloured = "\x1b[1;31mERROR\x1b[0m: <db>\r";
     let log = log(&[coloured.as_bytes(), b"\xff\xfe bytes", "Größe".as_bytes()]);
     for pattern in ["^ERROR: <db>$", r"\x1b\[1;31m", r"\<db\>"] {
         assert_eq!(search(query(pattern, 0, 0), &log), coloured, "{pattern}");
     }
     assert_eq!(search(query("bytes|(?i)GRÖ", 0, 0), &log), "\u{fffd}\u{fffd} bytes Größe");
-    assert_eq!(search(query("stdout|1970", 0, 0), &log), "", "the head of a record is no text");
+    assert_eq!(search(query("stdout|1970", 0, 0), &log), "", "record headers are not searched");
 }
 
 #[test]
-fn a_match_may_cross_the_pieces_of_a_long_line() {
-    let long = format!("{}needle{}", "a".repeat(32 * MAX_TEXT - 3), "b".repeat(500_000));
+fn match_can_span_partial_records() {
+    let long = format!("{}needle{}", "a".repeat(32 * MAX_TEXT_BYTES - 3), "b".repeat(500_000));
     assert!(search(query("needle", 0, 0), &log(&[b"c", long.as_bytes(), b"d"])) == long);
 }
 
 #[test]
-fn what_waits_is_bounded() {
+fn buffered_lines_are_bounded() {
     let long = log(&[&vec![b'a'; 1 << 20]]);
-    let tail = Query { tail: Some(100), ..Query::default() };
-    let mut selections = [tail, query("x", 100, 0)].map(|query| Selection::new(&Arc::new(query)));
-    for selection in &mut selections {
-        (0..17).for_each(|_| selection.take(&long));
+    let tail = SearchQuery { tail: Some(100), ..SearchQuery::default() };
+    let mut selectors = [tail, query("x", 100, 0)].map(|query| LineSelector::new(&Arc::new(query)));
+    for selector in &mut selectors {
+        (0..17).for_each(|_| selector.feed(&long));
     }
-    let [tail, context] = selections;
-    assert_eq!((tail.found.lines.len(), tail.is_cut, context.before.lines.len()), (15, true, 3));
+    let [tail, context] = selectors;
+    assert_eq!(
+        (tail.selected.lines.len(), tail.is_truncated, context.leading_context.lines.len()),
+        (15, true, 3)
+    );
 }

@@ -1,26 +1,26 @@
 use std::time::Duration;
 
-use cluster_identity::{Ca, Role, Subject};
-use cluster_runtime::lease::Moment;
+use cluster_identity::{ClusterCa, Role, Subject};
+use cluster_runtime::lease::BootInstant;
 
 use super::*;
 
 const HOUR: u64 = 3600;
 const NOW: u64 = 1_790_000_000;
 
-fn ca() -> Ca {
-    Ca::create("0000000000001", NOW).unwrap()
+fn ca() -> ClusterCa {
+    ClusterCa::create("0000000000001", NOW).unwrap()
 }
 
-fn next_step(leaf: &Leaf, now: u64, jitter: f64, is_wanted: bool) -> Next {
-    super::next_step(leaf, Dates { here: now, there: now }, jitter, is_wanted)
+fn next_action(leaf: &LeafCertificate, now: u64, jitter: f64, is_compliant: bool) -> RenewalAction {
+    super::next_action(leaf, ClockReadings { local: now, manager: now }, jitter, is_compliant)
 }
 
-fn issued(ca: &Ca, at: u64, hours: u64) -> Identity {
+fn issued(ca: &ClusterCa, at: u64, hours: u64) -> Identity {
     issued_for(ca, at, hours * HOUR)
 }
 
-fn issued_for(ca: &Ca, at: u64, seconds: u64) -> Identity {
+fn issued_for(ca: &ClusterCa, at: u64, seconds: u64) -> Identity {
     let subject = Subject {
         role: Role::Worker,
         node_id: "0000000000002".into(),
@@ -29,10 +29,10 @@ fn issued_for(ca: &Ca, at: u64, seconds: u64) -> Identity {
     ca.issue(&subject, at, Duration::from_secs(seconds)).unwrap()
 }
 
-/// Days of certificates that live for hours, on a clock that moves by leaps: a machine that is
-/// awake is never without a valid one, and renews a bounded number of times.
+/// Simulates ten days with certificates that are valid for hours. A running host always has a valid certificate, and
+/// the number of renewals is bounded.
 #[test]
-fn certificates_of_hours_under_a_moved_clock() {
+fn short_lived_certificates_are_renewed_before_expiry() {
     const DAYS: u64 = 10;
     let ca = ca();
     for hours in [1, 6, 24] {
@@ -40,21 +40,21 @@ fn certificates_of_hours_under_a_moved_clock() {
         let mut leaf = issued(&ca, now, hours).leaf().unwrap();
         let jitter = 0.7;
         while now < NOW + DAYS * 24 * HOUR {
-            match next_step(&leaf, now, jitter, true) {
-                Next::Wait(seconds) => {
+            match next_action(&leaf, now, jitter, true) {
+                RenewalAction::Wait(seconds) => {
                     assert!(seconds > 0 && now + seconds <= leaf.not_after);
-                    now += seconds.min(CHECK_PERIOD.as_secs());
+                    now += seconds.min(CHECK_INTERVAL.as_secs());
                 }
-                Next::Renew => {
+                RenewalAction::Renew => {
                     assert!(leaf.is_valid_at(now));
                     renewals += 1;
                     leaf = issued(&ca, now, hours).leaf().unwrap();
                     assert!(
-                        matches!(next_step(&leaf, now, jitter, true), Next::Wait(_)),
-                        "no loop"
+                        matches!(next_action(&leaf, now, jitter, true), RenewalAction::Wait(_)),
+                        "renewed again immediately"
                     );
                 }
-                Next::Recover => panic!("it expired while awake"),
+                RenewalAction::Recover => panic!("the certificate expired on a running host"),
             }
         }
         let expected = DAYS * 24 / hours;
@@ -62,94 +62,109 @@ fn certificates_of_hours_under_a_moved_clock() {
     }
 }
 
-/// A node is never without a certificate that counts with managers whose clock is another, and does not renew without
-/// a pause.
+/// Despite clock skew, a node always has a certificate that the managers accept, and does not renew in a tight loop.
 #[test]
-fn a_clock_that_is_off_by_more_than_certificates_live_loses_no_node() {
+fn renewal_tolerates_skew_beyond_certificate_lifetime() {
     let ca = ca();
-    for (life, off) in [(60, -1_200i64), (10, -1_200), (3_600, -1_200), (3_600, 1_200), (60, 30)] {
-        let (mut there, mut renewals) = (NOW, 0u64);
-        let mut leaf = issued_for(&ca, there, life).leaf().unwrap();
-        while there < NOW + 20 * life {
-            let here = there.checked_add_signed(off).unwrap();
-            match super::next_step(&leaf, Dates { here, there }, 0.7, true) {
-                Next::Wait(seconds) => there += seconds.min(CHECK_PERIOD.as_secs()),
-                Next::Renew => {
+    for (lifetime, skew) in
+        [(60, -1_200i64), (10, -1_200), (3_600, -1_200), (3_600, 1_200), (60, 30)]
+    {
+        let (mut manager, mut renewals) = (NOW, 0u64);
+        let mut leaf = issued_for(&ca, manager, lifetime).leaf().unwrap();
+        while manager < NOW + 20 * lifetime {
+            let local = manager.checked_add_signed(skew).unwrap();
+            match super::next_action(&leaf, ClockReadings { local, manager }, 0.7, true) {
+                RenewalAction::Wait(seconds) => manager += seconds.min(CHECK_INTERVAL.as_secs()),
+                RenewalAction::Renew => {
                     renewals += 1;
-                    let fresh = issued_for(&ca, there, life);
-                    calls::check_clocks(&fresh, here).unwrap();
+                    let fresh = issued_for(&ca, manager, lifetime);
+                    rpc::check_clocks(&fresh, local).unwrap();
                     leaf = fresh.leaf().unwrap();
                 }
-                Next::Recover => panic!("{life} s, {off} s off: it expired"),
+                RenewalAction::Recover => {
+                    panic!("{lifetime} s, {skew} s skew: the certificate expired")
+                }
             }
-            assert!(leaf.is_valid_at(there) && leaf.is_valid_at(here), "{life} s, {off} s off");
+            assert!(
+                leaf.is_valid_at(manager) && leaf.is_valid_at(local),
+                "{lifetime} s, {skew} s skew"
+            );
         }
-        assert!((20..=80).contains(&renewals), "{life} s, {off} s off: {renewals}");
+        assert!((20..=80).contains(&renewals), "{lifetime} s, {skew} s skew: {renewals}");
     }
 }
 
-/// A session received a wrong date long ago; the signer of the new certificate had another.
+/// A session received a wrong time long ago, and the signer of the new certificate had a different time.
 #[test]
-fn a_new_certificate_tells_the_managers_date() {
+fn new_certificate_corrects_the_manager_clock() {
     let leaf = issued(&ca(), NOW, 24).leaf().unwrap();
-    let heard = Date::new(NOW - 400 * 24 * HOUR);
-    let dates = |date: Date| Dates { here: NOW, there: date.now() };
-    assert_eq!(super::next_step(&leaf, dates(heard), 0.0, true), Next::Recover);
-    let begun = Moment::now();
-    while Moment::now() == begun {}
-    let there = Date::new(leaf.made()).max(heard);
-    assert!(matches!(super::next_step(&leaf, dates(there), 0.0, true), Next::Wait(_)));
+    let stale = ManagerClock::new(NOW - 400 * 24 * HOUR);
+    let clocks = |clock: ManagerClock| ClockReadings { local: NOW, manager: clock.now() };
+    assert_eq!(super::next_action(&leaf, clocks(stale), 0.0, true), RenewalAction::Recover);
+    let start = BootInstant::now();
+    while BootInstant::now() == start {}
+    let manager = ManagerClock::new(leaf.issued_at()).max(stale);
+    assert!(matches!(
+        super::next_action(&leaf, clocks(manager), 0.0, true),
+        RenewalAction::Wait(_)
+    ));
 }
 
 #[test]
-fn who_cannot_show_its_certificate_recovers() {
+fn expired_or_future_certificate_triggers_recovery() {
     let leaf = issued(&ca(), NOW, 24).leaf().unwrap();
-    assert_eq!(next_step(&leaf, NOW + 24 * HOUR, 0.0, true), Next::Renew, "the last second");
-    assert_eq!(next_step(&leaf, NOW + 24 * HOUR + 1, 0.0, true), Next::Recover);
-    assert_eq!(next_step(&leaf, NOW + 400 * 24 * HOUR, 0.0, true), Next::Recover);
-    // A manager signed it whose clock was hours ahead.
-    assert_eq!(next_step(&leaf, NOW - 2 * HOUR, 0.0, true), Next::Recover);
-    assert_eq!(next_step(&leaf, NOW - HOUR, 0.0, true), Next::Wait(13 * HOUR));
+    assert_eq!(
+        next_action(&leaf, NOW + 24 * HOUR, 0.0, true),
+        RenewalAction::Renew,
+        "the last second"
+    );
+    assert_eq!(next_action(&leaf, NOW + 24 * HOUR + 1, 0.0, true), RenewalAction::Recover);
+    assert_eq!(next_action(&leaf, NOW + 400 * 24 * HOUR, 0.0, true), RenewalAction::Recover);
+    // The certificate was signed by a manager whose clock was hours ahead.
+    assert_eq!(next_action(&leaf, NOW - 2 * HOUR, 0.0, true), RenewalAction::Recover);
+    assert_eq!(next_action(&leaf, NOW - HOUR, 0.0, true), RenewalAction::Wait(13 * HOUR));
 }
 
 #[test]
-fn a_certificate_of_another_time_is_not_taken() {
+fn certificate_outside_its_validity_is_rejected() {
     let ca = ca();
-    for (ahead, says) in [(2, "valid only from"), (400 * 24, "valid only from")] {
+    for (ahead, expected) in [(2, "valid only from"), (400 * 24, "valid only from")] {
         let signed = issued(&ca, NOW + ahead * HOUR, 24);
-        let error = format!("{:#}", calls::check_clocks(&signed, NOW).unwrap_err());
-        let off = format!("this machine's clock is {} s behind the manager's", ahead * HOUR);
-        assert!(error.contains(&off) && error.contains(says), "{error}");
+        let error = format!("{:#}", rpc::check_clocks(&signed, NOW).unwrap_err());
+        let skew_message =
+            format!("this machine's clock is {} s behind the manager's", ahead * HOUR);
+        assert!(error.contains(&skew_message) && error.contains(expected), "{error}");
     }
-    let expired = calls::check_clocks(&issued(&ca, NOW - 48 * HOUR, 24), NOW).unwrap_err();
+    let expired = rpc::check_clocks(&issued(&ca, NOW - 48 * HOUR, 24), NOW).unwrap_err();
     assert!(expired.to_string().contains("172800 s ahead of"), "{expired}");
-    assert!(calls::check_clocks(&issued(&ca, NOW + HOUR / 2, 24), NOW).is_ok());
+    assert!(rpc::check_clocks(&issued(&ca, NOW + HOUR / 2, 24), NOW).is_ok());
 }
 
-/// Else it would renew without a pause: each new certificate would end as late as the last.
+/// Otherwise the node would renew in a tight loop, because each new certificate would appear just as long-lived.
 #[test]
-fn a_clock_that_is_behind_the_managers_is_no_reason_to_renew() {
+fn lagging_local_clock_does_not_trigger_renewal() {
     let ca = ca();
     let identity = issued(&ca, NOW + HOUR / 2, 24);
     let cas = ca.cert_pem().to_owned();
-    let wanted = WantedCertificate { cas, cert_validity_s: 24 * HOUR, confirm: false };
-    assert!(is_wanted(&identity, &identity.leaf().unwrap(), NOW, Some(&wanted)));
+    let required = CertificateRequirements { cas, cert_validity_s: 24 * HOUR, confirm: false };
+    assert!(meets_requirements(&identity, &identity.leaf().unwrap(), NOW, Some(&required)));
 }
 
 #[test]
-fn what_the_managers_want_is_a_reason_to_renew() {
+fn changed_requirements_trigger_renewal() {
     let (old, new) = (ca(), ca());
     let identity = issued(&old, NOW, 24);
     let leaf = identity.leaf().unwrap();
-    let wanted = |cas: String, hours: u64| {
-        let wanted = WantedCertificate { cas, cert_validity_s: hours * HOUR, confirm: false };
-        is_wanted(&identity, &leaf, NOW, Some(&wanted))
+    let complies = |cas: String, hours: u64| {
+        let required =
+            CertificateRequirements { cas, cert_validity_s: hours * HOUR, confirm: false };
+        meets_requirements(&identity, &leaf, NOW, Some(&required))
     };
-    assert!(is_wanted(&identity, &leaf, NOW, None), "nothing was heard yet");
-    assert!(wanted(old.cert_pem().into(), 24));
-    assert!(wanted(old.cert_pem().into(), 2400));
-    assert!(!wanted(old.cert_pem().into(), 1), "it lives longer than certificates shall");
-    assert!(!wanted(format!("{}{}", new.cert_pem(), old.cert_pem()), 24));
-    assert!(!wanted(new.cert_pem().into(), 24));
-    assert_eq!(next_step(&leaf, NOW, 0.5, false), Next::Renew);
+    assert!(meets_requirements(&identity, &leaf, NOW, None), "no requirements were received yet");
+    assert!(complies(old.cert_pem().into(), 24));
+    assert!(complies(old.cert_pem().into(), 2400));
+    assert!(!complies(old.cert_pem().into(), 1), "the validity exceeds the limit");
+    assert!(!complies(format!("{}{}", new.cert_pem(), old.cert_pem()), 24));
+    assert!(!complies(new.cert_pem().into(), 24));
+    assert_eq!(next_action(&leaf, NOW, 0.5, false), RenewalAction::Renew);
 }

@@ -1,40 +1,43 @@
-//! The task's Docker socket, from before its container is made until that has ended.
+//! Manages the task's Docker socket, which is open from before the container is created until it has exited.
 
 use std::path::PathBuf;
 
-use super::Supervisor;
+use super::TaskSupervisor;
 use crate::docker_socket;
-use crate::node::durable;
+use crate::node::atomic_file;
 
-impl Supervisor {
-    /// Does nothing for a task that asks for none.
-    pub(super) fn open_docker_socket(&mut self) -> Result<(), durable::Error> {
-        if self.docker_target().is_some() {
+impl TaskSupervisor {
+    /// Opens the task's Docker socket, if its spec requests one.
+    pub(super) fn open_docker_socket(&mut self) -> Result<(), atomic_file::FileError> {
+        if self.docker_socket_target().is_some() {
             let manager = self.shared.manager.subscribe();
             self.docker_socket = Some(docker_socket::listen(&self.node, self.task, manager)?);
         }
         Ok(())
     }
 
-    /// For a container that an earlier worker made.
-    pub(super) async fn renew_docker_socket(&mut self) {
-        let Some(target) = self.docker_target() else { return };
-        let renewed = async {
-            let container = self.node.parts.runtime.inspect(&self.id).await?;
-            // Without a process it has ended meanwhile.
+    /// Reopens the socket and replaces it in a container that a previous worker process created.
+    pub(super) async fn reopen_docker_socket(&mut self) {
+        let Some(target) = self.docker_socket_target() else { return };
+        let reopen = async {
+            let container = self.node.drivers.runtime.inspect(&self.id).await?;
+            // A container without a PID has exited in the meantime.
             let Some(pid) = container.and_then(|container| container.pid) else { return Ok(()) };
             self.open_docker_socket()?;
             let (node, task) = (self.node.clone(), self.task);
             let replace = move || docker_socket::replace(&node, task, pid, &target);
-            anyhow::Ok(cluster_daemon::blocking(replace).await??)
+            anyhow::Ok(cluster_daemon::run_blocking(replace).await??)
         };
-        if let Err(error) = renewed.await {
+        if let Err(error) = reopen.await {
             let error = format!("{error:#}");
-            tracing::warn!(error, "a task's Docker socket stays closed until the task is replaced");
+            tracing::warn!(
+                error,
+                "failed to reopen the Docker socket; it stays closed until the task is replaced"
+            );
         }
     }
 
-    fn docker_target(&self) -> Option<PathBuf> {
+    fn docker_socket_target(&self) -> Option<PathBuf> {
         let socket = self.assignment.as_ref()?.spec.container.options.docker_socket.as_ref()?;
         Some(socket.target.clone().into())
     }

@@ -5,20 +5,20 @@
 use std::io;
 use std::time::Duration;
 
-use cluster_model::Observed;
+use cluster_model::ObservedState;
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::task::FailureReason;
-use cluster_network::Unheard;
+use cluster_network::UnreachablePort;
 use tokio::time::Instant;
 
-use super::Supervisor;
+use super::TaskSupervisor;
 use crate::task::gate_timer::GateTimer;
 use crate::task::ports::describe_closed;
 use crate::task::status::StatusMessage;
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Most programs listen within this time, and such a short wait is not reported.
+/// Most programs start listening within this time, so a shorter wait is not reported.
 const REPORT_DELAY: Duration = Duration::from_millis(70);
 
 /// A gate that the task has not passed yet.
@@ -26,19 +26,19 @@ pub(super) struct PendingGate {
     gate: RolloutGate,
     started: Instant,
     timer: GateTimer,
-    /// `None` while the probes have no result. A task without probes has `Ok`.
+    /// The result of the probes, or `None` while it is pending. Always `Ok` for a task without probes.
     pub probe_result: Option<Result<(), String>>,
     pub next_check: Instant,
 }
 
-impl Supervisor {
+impl TaskSupervisor {
     fn unpassed_gate(&self) -> Option<&RolloutGate> {
         self.assignment.as_ref()?.gate.as_ref().filter(|_| !self.record.passed_gate)
     }
 
-    /// Starts to enforce the gate, and returns whether it requires anything of this task. After a restart of the worker,
-    /// the timeouts begin again.
-    pub(super) fn begin_gate(&mut self, has_probes: bool) -> bool {
+    /// Starts enforcing the gate, and returns whether any of its conditions apply to this task. A worker restart resets
+    /// the timeouts.
+    pub(super) fn start_gate(&mut self, has_probes: bool) -> bool {
         let applies = |gate: &&RolloutGate| {
             let has_ports = !gate.routed_ports.is_empty() || !gate.published_ports.is_empty();
             has_ports || (gate.requires_health && has_probes)
@@ -57,9 +57,10 @@ impl Supervisor {
         let Some(mut pending) = self.gate.take() else { return };
         let age = pending.started.elapsed();
         if pending.timer.needs_sample(age) {
-            let closed = self.closed_port(&pending.gate).await;
+            let closed = self.find_closed_port(&pending.gate).await;
             let is_starting = matches!(closed, Ok(Some(port)) if !port.listens_elsewhere());
-            let cpu_time = self.stats().await.map(|it| Duration::from_nanos(it.cpu_usage_nanos));
+            let cpu_time =
+                self.stats().await.map(|stats| Duration::from_nanos(stats.cpu_usage_nanos));
             pending.timer.sample(age, cpu_time.filter(|_| !is_starting));
         }
         pending.next_check = Instant::now() + (age / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
@@ -67,16 +68,17 @@ impl Supervisor {
             self.gate = Some(pending);
             return;
         };
-        let unhealthy = result.as_ref().err().map(|why| StatusMessage::unhealthy(why));
-        let required = unhealthy.clone().filter(|_| pending.gate.requires_health);
-        let closed = match self.closed_port(&pending.gate).await {
+        let unhealthy = result.as_ref().err().map(|reason| StatusMessage::unhealthy(reason));
+        let health_failure = unhealthy.clone().filter(|_| pending.gate.requires_health);
+        let closed = match self.find_closed_port(&pending.gate).await {
             Ok(closed) => describe_closed(closed.as_slice(), &[], 0),
             Err(error) => Some(StatusMessage::plain(format!(
                 "failed to list the container's sockets: {error}"
             ))),
         };
-        let fails_check = required.is_some().then_some(FailureReason::Unhealthy);
-        let Some(cause) = required.into_iter().chain(closed).reduce(StatusMessage::and) else {
+        let failure_reason = health_failure.is_some().then_some(FailureReason::Unhealthy);
+        let Some(cause) = health_failure.into_iter().chain(closed).reduce(StatusMessage::merge)
+        else {
             return self.become_ready(unhealthy).await;
         };
         let closed_ports = cause.conditions.closed_ports;
@@ -88,7 +90,10 @@ impl Supervisor {
             );
             self.gate = Some(pending);
             return self
-                .doom(error, fails_check.or(closed_ports.map(|_| FailureReason::NotListening)))
+                .terminate_locally(
+                    error,
+                    failure_reason.or(closed_ports.map(|_| FailureReason::NotListening)),
+                )
                 .await;
         }
         self.gate = Some(pending);
@@ -100,9 +105,10 @@ impl Supervisor {
         }
     }
 
-    /// Returns a required port on which nothing listens. Ports that the service has dropped meanwhile are not required.
-    async fn closed_port(&self, gate: &RolloutGate) -> io::Result<Option<Unheard>> {
-        let current = self.published();
+    /// Returns a required port on which nothing listens. Ports that were since removed from the service are not
+    /// required.
+    async fn find_closed_port(&self, gate: &RolloutGate) -> io::Result<Option<UnreachablePort>> {
+        let current = self.served_ports();
         let required = |ports: &[u16]| -> Vec<u16> {
             let resolved = ports.iter().map(|port| self.resolve_port(*port));
             resolved.filter(|port| current.contains(port)).collect()
@@ -127,29 +133,31 @@ impl Supervisor {
         }
     }
 
-    /// Whether this process saw the task ready and healthy, with a probe or a port to show for it.
+    /// Returns whether this worker process observed the task as ready and healthy, confirmed by a probe or a port
+    /// check.
     fn has_passed_checks(&self) -> bool {
         let is_ready = self.record.ready == Some(true) && self.readiness_message.is_none();
         is_ready
-            && self.remarks.is_some()
-            && (self.is_healthy == Some(true) || !self.published().is_empty())
+            && self.warnings.is_some()
+            && (self.is_healthy == Some(true) || !self.served_ports().is_empty())
     }
 
-    /// The message of the task's last report.
-    pub(super) fn final_message(&self, state: Observed) -> Option<StatusMessage> {
+    /// Returns the message for the task's final report.
+    pub(super) fn final_message(&self, state: ObservedState) -> Option<StatusMessage> {
         let is_monitored = self.unpassed_gate().is_some()
             || self.monitored_until.is_some_and(|until| Instant::now() < until);
         match state {
-            // The managers derive the gate of the task's successor from it.
-            Observed::Shutdown => self.running_message(),
-            Observed::Failed if is_monitored => Some(StatusMessage::failed_gate()),
-            // A fix is often deployed while the task restarts, and its gate then needs this evidence.
-            Observed::Failed if self.has_passed_checks() => Some(
-                self.remark()
+            // The managers derive the gate of the replacement task from this message.
+            ObservedState::Shutdown => self.running_message(),
+            ObservedState::Failed if is_monitored => Some(StatusMessage::failed_gate()),
+            // A fix is often deployed while the task restarts, and the new gate needs this evidence that the task was
+            // ready.
+            ObservedState::Failed if self.has_passed_checks() => Some(
+                self.current_warning()
                     .into_iter()
-                    .fold(StatusMessage::failed_while_ready(), StatusMessage::and),
+                    .fold(StatusMessage::failed_while_ready(), StatusMessage::merge),
             ),
-            Observed::Complete if self.gate.is_some() => Some(StatusMessage::failed_gate()),
+            ObservedState::Complete if self.gate.is_some() => Some(StatusMessage::failed_gate()),
             _ => None,
         }
     }

@@ -11,14 +11,14 @@ const HOST_PORT: u16 = 9000;
 const TARGET_PORT: u16 = 7;
 
 fn echo_server() -> pb::Assignment {
-    script(1, &format!("nc -ll -p {TARGET_PORT} -e cat &"), |spec| {
+    script_task(1, &format!("nc -ll -p {TARGET_PORT} -e cat &"), |spec| {
         let (published, target) = (u32::from(HOST_PORT), u32::from(TARGET_PORT));
         spec.host_ports =
             vec![types::PortSpec { published, target, host: true, ..Default::default() }];
     })
 }
 
-fn isolating(peers: &[&str], work: pb::VolumeWork) -> pb::VolumeWork {
+fn with_isolation(peers: &[&str], work: pb::VolumeWork) -> pb::VolumeWork {
     let peers = peers.iter().map(|peer| (*peer).to_owned()).collect();
     let ipv6_prefix = "fd00:1:2:3:4:5::/96".to_owned();
     pb::VolumeWork {
@@ -31,15 +31,15 @@ async fn echoes(stream: &mut TcpStream) -> bool {
     stream.write_all(b"x").await.is_ok() && matches!(stream.read_u8().await, Ok(b'x'))
 }
 
-/// A new connection through the host port, if the task answers on it.
-async fn client() -> Option<TcpStream> {
+/// Connects through the host port, and returns the connection if the task responds on it.
+async fn try_connect() -> Option<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", HOST_PORT)).await.ok()?;
     echoes(&mut stream).await.then_some(stream)
 }
 
 async fn wait_for_client() -> TcpStream {
     loop {
-        if let Some(stream) = client().await {
+        if let Some(stream) = try_connect().await {
             return stream;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -47,68 +47,70 @@ async fn wait_for_client() -> TcpStream {
 }
 
 #[test]
-fn only_probes_and_local_clients_reach_a_task_until_the_managers_end_its_restore() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let (mut session, _) = machine.manager.session().await;
+fn restoring_task_accepts_only_probes_and_local_clients() {
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let (mut session, _) = host.manager.accept_session().await;
         session.assign(10, true, vec![echo_server()]).await;
-        session.recorded(&id(1), "running").await;
-        let address = node.parts.network.attach(&id(1), None).await.unwrap().ip.unwrap();
-        let backups = Backups::start(&node);
-        assert_eq!(backups.run(backups.dump(1, "echo rows")).await.error, "");
-        let mut open = wait_for_client().await;
+        session.await_state(&id(1), "running").await;
+        let address = node.drivers.network.attach(&id(1), None).await.unwrap().ip.unwrap();
+        let backups = BackupFixture::start(&node);
+        assert_eq!(backups.run_backup(backups.dump_request(1, "echo rows")).await.error, "");
+        let mut existing = wait_for_client().await;
 
-        let restore = isolating(&[], backups.restore(2, None, ["cat; sleep 7711; true", ""]));
-        backups.volumes.follow(restore.clone());
-        until(|| processes("sleep 7711") == 1).await;
-        assert!(!echoes(&mut open).await, "an open connection is reset");
-        assert!(client().await.is_none(), "the host port is blocked");
+        let restore =
+            with_isolation(&[], backups.restore_work(2, None, ["cat; sleep 7711; true", ""]));
+        backups.volumes.set_desired(restore.clone());
+        wait_until(|| count_processes("sleep 7711") == 1).await;
+        assert!(!echoes(&mut existing).await, "an open connection is reset");
+        assert!(try_connect().await.is_none(), "the host port is blocked");
         TcpStream::connect((address, TARGET_PORT)).await.expect_err("its address is blocked");
-        let probe = node.parts.network.connect_probe((address, TARGET_PORT).into()).await;
+        let probe = node.drivers.network.connect_probe((address, TARGET_PORT).into()).await;
         assert!(echoes(&mut probe.unwrap()).await, "a probe gets its reply");
         let local = format!("echo local | nc 127.0.0.1 {TARGET_PORT}");
-        assert_eq!(machine.shell(1, &local).await, "local\n");
+        assert_eq!(host.shell(1, &local).await, "local\n");
 
-        // The worker restarts, and the managers may still retry the restore that was cut off.
+        // The worker restarts, and the managers may still retry the interrupted restore.
         drop(backups);
-        until(|| processes("sleep 7711") == 0).await;
-        let backups = Backups::start(&node);
-        assert!(backups.finish(restore).await.error.starts_with("it was cut off"));
-        assert!(client().await.is_none(), "the task stays isolated");
-        // Unlike a real process, a dropped worker could still finish loading its filter later.
+        wait_until(|| count_processes("sleep 7711") == 0).await;
+        let backups = BackupFixture::start(&node);
+        assert!(backups.run_work(restore).await.error.starts_with("it was cut off"));
+        assert!(try_connect().await.is_none(), "the task stays isolated");
+        // Unlike a killed process, a dropped worker could still finish loading its firewall rules later.
         ensure(&backups.volumes, &id(1)).await.unwrap();
 
-        // The restore ends while the worker is down, so only the marker leads to the filter.
+        // The restore ends while the worker is down, so the new worker can find the firewall rules only through the
+        // marker.
         drop(backups);
-        let backups = Backups::start(&node);
-        backups.volumes.follow(pb::VolumeWork::default());
+        let backups = BackupFixture::start(&node);
+        backups.volumes.set_desired(pb::VolumeWork::default());
         wait_for_client().await;
-        machine.stop(scope).await;
-        machine
+        host.stop_worker(scope).await;
+        host
     });
 }
 
 #[test]
 fn peers_reach_an_isolated_task() {
-    on_a_machine(async |mut machine| {
-        let (scope, node) = machine.begin().await;
-        let (mut session, _) = machine.manager.session().await;
-        session.assign(10, true, vec![echo_server(), script(2, "", |_| {})]).await;
-        session.recorded(&id(1), "running").await;
-        session.recorded(&id(2), "running").await;
-        let address = node.parts.network.attach(&id(1), None).await.unwrap().ip.unwrap();
-        let peer = node.parts.network.attach(&id(2), None).await.unwrap().ip.unwrap().to_string();
+    with_real_host(async |mut host| {
+        let (scope, node) = host.start_with_node().await;
+        let (mut session, _) = host.manager.accept_session().await;
+        session.assign(10, true, vec![echo_server(), script_task(2, "", |_| {})]).await;
+        session.await_state(&id(1), "running").await;
+        session.await_state(&id(2), "running").await;
+        let address = node.drivers.network.attach(&id(1), None).await.unwrap().ip.unwrap();
+        let peer = node.drivers.network.attach(&id(2), None).await.unwrap().ip.unwrap().to_string();
         wait_for_client().await;
 
         let (volumes, task) = (cluster_worker::volumes::new(&node), id(1));
         let request = format!("echo peer | nc {address} {TARGET_PORT} 2>/dev/null");
         for (peers, reply) in [(vec![], ""), (vec![peer.as_str()], "peer\n")] {
-            volumes.follow(isolating(&peers, pb::VolumeWork::default()));
+            volumes.set_desired(with_isolation(&peers, pb::VolumeWork::default()));
             ensure(&volumes, &task).await.unwrap();
-            assert_eq!(machine.shell(2, &request).await, reply);
-            assert!(client().await.is_none());
+            assert_eq!(host.shell(2, &request).await, reply);
+            assert!(try_connect().await.is_none());
         }
-        machine.stop(scope).await;
-        machine
+        host.stop_worker(scope).await;
+        host
     });
 }

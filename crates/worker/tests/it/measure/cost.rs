@@ -1,74 +1,78 @@
-//! `cargo xtask bench measure`: the CPU time that measuring 200 real containers costs, kernel included.
+//! `cargo xtask bench measure`: the CPU cost, including kernel time, of collecting metrics for 200 real containers.
 #![allow(clippy::print_stdout)] // The figures are the result.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use cluster_worker::measure::{PERIOD, WATCHED_PERIOD};
+use cluster_worker::stats::{SAMPLE_INTERVAL, WATCH_INTERVAL};
 use nix::time::{ClockId, clock_gettime};
 
-use super::idle;
-use crate::machine::on_a_machine_for;
-use crate::site::id;
+use super::idle_task;
+use crate::real_host::with_real_host_timeout;
+use crate::simulated_host::id;
 
 const CONTAINERS: u64 = 200;
-const PHASE: Duration = Duration::from_secs(30);
-const SCRAPE_PERIOD: Duration = Duration::from_secs(15);
+const PHASE_DURATION: Duration = Duration::from_secs(30);
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The percentage of a core for `rounds`, and for `work` every `period`.
+/// Returns the percentage of a core that is used by `collector` and by running `work` every `period`.
 ///
-/// Supervisors and the scripted manager share this thread, so only the polls of these two count on it. Other threads
-/// read files for them, and count whole.
-async fn share(
-    rounds: Pin<&mut impl Future<Output = ()>>,
+/// The supervisors and the mock manager share this thread, so only the time spent polling these two futures is counted
+/// on it. Other threads read files on their behalf, and are counted in full.
+async fn cpu_percent(
+    collector: Pin<&mut impl Future<Output = ()>>,
     period: Duration,
     work: impl AsyncFn(),
 ) -> f64 {
-    let used = |clock| Duration::from(clock_gettime(clock).unwrap());
-    let here = || used(ClockId::CLOCK_THREAD_CPUTIME_ID);
-    let elsewhere = || used(ClockId::CLOCK_PROCESS_CPUTIME_ID).as_secs_f64() - here().as_secs_f64();
+    let cpu_time = |clock| Duration::from(clock_gettime(clock).unwrap());
+    let this_thread = || cpu_time(ClockId::CLOCK_THREAD_CPUTIME_ID);
+    let other_threads =
+        || cpu_time(ClockId::CLOCK_PROCESS_CPUTIME_ID).as_secs_f64() - this_thread().as_secs_f64();
     let phase = async {
-        for _ in 0..PHASE.as_secs() / period.as_secs() {
+        for _ in 0..PHASE_DURATION.as_secs() / period.as_secs() {
             tokio::join!(work(), tokio::time::sleep(period));
         }
     };
-    let mut both = Box::pin(futures::future::select(rounds, Box::pin(phase)));
-    let (before, mut polls) = (elsewhere(), Duration::ZERO);
+    let mut both = Box::pin(futures::future::select(collector, Box::pin(phase)));
+    let (before, mut poll_time) = (other_threads(), Duration::ZERO);
     poll_fn(|context| {
-        let began = here();
+        let start = this_thread();
         let polled = both.as_mut().poll(context).map(drop);
-        polls += here() - began;
+        poll_time += this_thread() - start;
         polled
     })
     .await;
-    100.0 * (polls.as_secs_f64() + elsewhere() - before) / PHASE.as_secs_f64()
+    100.0 * (poll_time.as_secs_f64() + other_threads() - before) / PHASE_DURATION.as_secs_f64()
 }
 
 #[test]
 #[ignore = "takes three minutes: cargo xtask bench measure"]
-fn measuring_200_containers_takes_at_most_half_a_percent_of_a_core() {
-    on_a_machine_for(20 * PHASE, async |mut machine| {
-        let (scope, meter) = machine.begin_with_meter().await;
-        let (mut session, _) = machine.manager.session().await;
+fn stats_for_200_containers_stay_within_cpu_budget() {
+    with_real_host_timeout(20 * PHASE_DURATION, async |mut host| {
+        let (scope, stats) = host.start_with_stats().await;
+        let (mut session, _) = host.manager.accept_session().await;
         for task in 1..=CONTAINERS {
-            session.assign(task, task == 1, vec![idle(task, |_| ())]).await;
-            session.recorded(&id(task), "running").await;
+            session.assign(task, task == 1, vec![idle_task(task, |_| ())]).await;
+            session.await_state(&id(task), "running").await;
         }
-        let mut run = pin!(meter.clone().run());
-        // Past the first two rounds and into the middle of a period, so that each phase has whole ones.
-        let _ = tokio::time::timeout(WATCHED_PERIOD + PERIOD / 2, &mut run).await;
-        assert_eq!(meter.usage().borrow().tasks.len() as u64, CONTAINERS);
-        let rounds = share(run.as_mut(), PHASE, async || ()).await;
-        let scraped = share(run.as_mut(), SCRAPE_PERIOD, async || drop(meter.render().await)).await;
-        let watched = share(run.as_mut(), WATCHED_PERIOD, async || meter.watch_for(PERIOD)).await;
+        let mut run = pin!(stats.clone().run());
+        // Skip the first two samples and half an interval, so that each phase contains a whole number of samples.
+        let _ = tokio::time::timeout(WATCH_INTERVAL + SAMPLE_INTERVAL / 2, &mut run).await;
+        assert_eq!(stats.subscribe().borrow().tasks.len() as u64, CONTAINERS);
+        let baseline = cpu_percent(run.as_mut(), PHASE_DURATION, async || ()).await;
+        let scraped =
+            cpu_percent(run.as_mut(), SCRAPE_INTERVAL, async || drop(stats.render().await)).await;
+        let watched =
+            cpu_percent(run.as_mut(), WATCH_INTERVAL, async || stats.watch_for(SAMPLE_INTERVAL))
+                .await;
         println!("| {CONTAINERS} containers | % of a core | target |\n| --- | --- | --- |");
-        println!("| a round every {PERIOD:?} | {rounds:.2} | 0.5 |");
-        println!("| the same, and /metrics every {SCRAPE_PERIOD:?} | {scraped:.2} | |");
-        println!("| a round every {WATCHED_PERIOD:?} | {watched:.2} | 2 |");
-        println!("\n/metrics has {} KiB.", meter.render().await.len() >> 10);
-        assert!(rounds <= 0.5 && watched <= 2.0);
-        machine.stop(scope).await;
-        machine
+        println!("| a round every {SAMPLE_INTERVAL:?} | {baseline:.2} | 0.5 |");
+        println!("| the same, and /metrics every {SCRAPE_INTERVAL:?} | {scraped:.2} | |");
+        println!("| a round every {WATCH_INTERVAL:?} | {watched:.2} | 2 |");
+        println!("\n/metrics has {} KiB.", stats.render().await.len() >> 10);
+        assert!(baseline <= 0.5 && watched <= 2.0);
+        host.stop_worker(scope).await;
+        host
     });
 }

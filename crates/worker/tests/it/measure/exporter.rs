@@ -1,17 +1,17 @@
-//! The machine's metrics beside those of Debian's node-exporter, and the text before `promtool`.
+//! Compares the host metrics with Debian's node-exporter, and validates the exposition format with `promtool`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::series;
-use crate::machine::on_a_machine;
+use super::parse_series;
+use crate::real_host::with_real_host;
 
-/// In the test's own network namespace.
-const ADDRESS: &str = "127.0.0.1:9100";
-/// Gauges that do not change by themselves.
-const STEADY: [&str; 11] = [
+/// The address of node-exporter, inside the test's own network namespace.
+const EXPORTER_ADDRESS: &str = "127.0.0.1:9100";
+/// Gauges whose values do not change during the test.
+const CONSTANT_GAUGES: [&str; 11] = [
     "node_memory_MemTotal_bytes",
     "node_memory_HugePages_Total",
     "node_boot_time_seconds",
@@ -25,26 +25,33 @@ const STEADY: [&str; 11] = [
     "node_network_speed_bytes",
 ];
 
-/// It may only object to the names of other programs: to their capitals, units and endings.
+/// Asserts that `promtool` accepts the metrics. It may only warn about the capitalization, units and suffixes of names
+/// that were adopted from other programs.
 pub fn assert_promtool_accepts(text: &str) {
     let mut promtool = Command::new(cluster_test_programs::require("promtool"));
     promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut child = promtool.spawn().expect("promtool of Debian's prometheus");
     child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    // 3: it has read everything, and has remarks.
-    assert!(matches!(output.status.code(), Some(0 | 3)), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // Exit code 3 means that the input was parsed and has lint warnings.
+    assert!(matches!(output.status.code(), Some(0 | 3)), "{stderr}");
     let inherited = ["node_memory_", "node_netstat_", "node_sockstat_", "node_entropy_"];
-    for remark in said.lines().filter(|line| !line.is_empty()) {
-        assert!(inherited.iter().any(|start| remark.starts_with(start)), "{remark}");
+    for warning in stderr.lines().filter(|line| !line.is_empty()) {
+        assert!(inherited.iter().any(|prefix| warning.starts_with(prefix)), "{warning}");
     }
 }
 
 async fn scrape() -> String {
     loop {
         let mut curl = tokio::process::Command::new("curl");
-        curl.args(["--silent", "--fail", "--noproxy", "*", &format!("http://{ADDRESS}/metrics")]);
+        curl.args([
+            "--silent",
+            "--fail",
+            "--noproxy",
+            "*",
+            &format!("http://{EXPORTER_ADDRESS}/metrics"),
+        ]);
         let output = curl.output().await.unwrap();
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
@@ -53,34 +60,35 @@ async fn scrape() -> String {
     }
 }
 
-fn types(text: &str) -> BTreeMap<&str, &str> {
+fn metric_types(text: &str) -> BTreeMap<&str, &str> {
     text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect()
 }
 
 #[test]
-fn the_machine_has_the_names_types_labels_and_values_of_node_exporter() {
-    on_a_machine(async |mut machine| {
-        let (scope, meter) = machine.begin_with_meter().await;
+fn host_metrics_match_node_exporter() {
+    with_real_host(async |mut host| {
+        let (scope, stats) = host.start_with_stats().await;
         let neighbour = "neighbour add 10.88.0.9 lladdr 02:00:00:00:00:09 dev cluster0".split(' ');
         assert!(Command::new("ip").args(neighbour).status().unwrap().success());
-        let program = cluster_test_programs::require("prometheus-node-exporter");
-        let mut exporter = tokio::process::Command::new(program);
-        exporter.args(["--collector.disable-defaults", "--web.listen-address", ADDRESS]);
+        let binary = cluster_test_programs::require("prometheus-node-exporter");
+        let mut exporter = tokio::process::Command::new(binary);
+        exporter.args(["--collector.disable-defaults", "--web.listen-address", EXPORTER_ADDRESS]);
         let collectors = "arp conntrack cpu diskstats entropy filefd filesystem loadavg meminfo netclass netdev netstat \
                           pressure sockstat softnet stat time timex uname vmstat";
         exporter.args(collectors.split(' ').map(|name| format!("--collector.{name}")));
-        // Debian's build leaves out more than the original.
+        // Debian's build excludes more mounts and devices by default than upstream.
         exporter.args(["--collector.filesystem.mount-points-exclude=^/(dev|proc|sys)($|/)"]);
         exporter.args(["--collector.netdev.device-exclude=^$"]);
         let _exporter = exporter.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
 
-        let (first, text, last) = (scrape().await, meter.render().await, scrape().await);
-        let (before, ours, after) = (series(&first), series(&text), series(&last));
-        let (their_types, our_types) = (types(&first), types(&text));
+        let (first, text, last) = (scrape().await, stats.render().await, scrape().await);
+        let (before, ours, after) =
+            (parse_series(&first), parse_series(&text), parse_series(&last));
+        let (their_types, our_types) = (metric_types(&first), metric_types(&text));
         let mut compared = 0;
         for (series, value) in ours.iter().filter(|(series, _)| series.starts_with("node_")) {
             let name = series.split('{').next().unwrap();
-            // Other tests mount and unmount.
+            // Other tests mount and unmount file systems concurrently.
             let is_other_mount =
                 name.contains("filesystem") && !series.ends_with("mountpoint=\"/\"}");
             if name == "node_meta" || is_other_mount {
@@ -92,15 +100,15 @@ fn the_machine_has_the_names_types_labels_and_values_of_node_exporter() {
             };
             let (low, high) = (before.min(*after), before.max(*after));
             let slack = match our_types[name] {
-                _ if STEADY.contains(&name) => 0.0,
-                // The kernel's `iowait` may go back a little, in favour of `idle`.
+                _ if CONSTANT_GAUGES.contains(&name) => 0.0,
+                // The kernel's `iowait` counter may decrease slightly in favor of `idle`.
                 "counter" => 0.5,
                 _ if name == "node_time_seconds" || name.starts_with("node_vmstat") => 0.5,
                 _ if name.starts_with("node_filesystem") || name.contains("MemAvailable") => {
                     high / 4.0
                 }
                 _ if name.starts_with("node_timex") => 0.001,
-                // Whatever else runs here moves them.
+                // Other processes on the host affect the remaining gauges.
                 _ => f64::INFINITY,
             };
             assert!(
@@ -110,7 +118,7 @@ fn the_machine_has_the_names_types_labels_and_values_of_node_exporter() {
             compared += 1;
         }
         assert!(compared > 200, "{text}");
-        let complete = [
+        let required_prefixes = [
             "node_arp_",
             "node_timex_sync",
             "node_cpu_seconds_total",
@@ -119,15 +127,17 @@ fn the_machine_has_the_names_types_labels_and_values_of_node_exporter() {
             "node_pressure_",
             "node_load",
         ];
-        for series in before.keys().filter(|it| complete.iter().any(|start| it.starts_with(start)))
+        for series in before
+            .keys()
+            .filter(|key| required_prefixes.iter().any(|prefix| key.starts_with(prefix)))
         {
             assert!(ours.contains_key(series), "{series} is missing");
         }
         assert_eq!(ours["machine_memory_bytes"], before["node_memory_MemTotal_bytes"]);
         let cpus =
-            before.keys().filter(|it| it.starts_with("node_cpu_seconds") && it.contains("idle"));
+            before.keys().filter(|key| key.starts_with("node_cpu_seconds") && key.contains("idle"));
         assert_eq!(ours["machine_cpu_cores"], cpus.count() as f64);
-        machine.stop(scope).await;
-        machine
+        host.stop_worker(scope).await;
+        host
     });
 }

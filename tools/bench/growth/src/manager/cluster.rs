@@ -1,4 +1,5 @@
-//! One manager, and the objects that it is filled with. Its nodes have no workers: their reports are written directly.
+//! A single manager and the objects that the benchmark creates in it. Its nodes have no workers, so their status
+//! reports are proposed directly.
 
 use std::net::TcpListener;
 use std::ops::Range;
@@ -8,77 +9,86 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Parser as _;
-use cluster_identity::net::Net;
+use cluster_identity::net::NetTransport;
 use cluster_identity::{Context, KeyAndCsr};
-use cluster_manager::cli::Cli;
-use cluster_manager::lifecycle::Manager;
-use cluster_manager::lifecycle::host::Host;
+use cluster_manager::cli::ManagerArgs;
+use cluster_manager::lifecycle::RunningManager;
+use cluster_manager::lifecycle::host::HostEnvironment;
 use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
-use cluster_model::volume::backups::{Backup, Method, Work};
+use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
-use cluster_model::{Command, NodeDescription, NodeId, Observed, StatusReport};
+use cluster_model::{Command, NodeDescription, NodeId, ObservedState, StatusReport};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::types::v1::{self as types, FileKind};
-use cluster_planner::data::backups::run_for;
-use cluster_raft::{RaftConfig, Threads};
-use cluster_sim::client::Access;
-use cluster_sim::disk::MachineDisk;
+use cluster_planner::data::backups::prepare_run;
+use cluster_raft::{RaftConfig, ThreadingMode};
+use cluster_sim::client::AdminAccess;
+use cluster_sim::disk::ManagerDisk;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::loopback::{ADDRESS, Loopback};
+use super::loopback::{ADDRESS, LoopbackNetwork};
 
-/// The nodes and networks that exist while services are created. Placing a task with a volume compares all nodes, so ten
-/// times the tasks on ten times the nodes would be a hundred times the comparisons.
-pub const FIRST_NODES: u64 = 3;
+/// Number of nodes and networks that exist while services are created. It is fixed because placing a task with a volume
+/// compares all nodes: ten times the tasks on ten times the nodes would take a hundred times the comparisons.
+pub const INITIAL_NODES: u64 = 3;
 const SECOND: Duration = Duration::from_secs(1);
-const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
+const FILE_KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
 
-pub struct Cluster {
-    pub manager: Manager,
+pub struct BenchCluster {
+    pub manager: RunningManager,
     pub control: ControlClient<Channel>,
-    pub net: Net,
-    /// Reserves the address that the targets of alerts, logs and backups name. Nothing is sent there.
-    target: TcpListener,
+    pub net: NetTransport,
+    /// Reserves the address that the alert, log and backup targets point to. No data is sent to it.
+    target_listener: TcpListener,
 }
 
-/// The name of a service and of its objects. All names have the same length.
+/// Returns the name shared by a service and its objects. All names have the same length.
 pub fn name(number: u64) -> String {
     format!("app-{number:05}")
 }
 
-impl Cluster {
+impl BenchCluster {
     pub async fn start(directory: &Path) -> Result<Self> {
-        let host = Host {
-            net: Net::over(Arc::new(Loopback::default())),
-            disk: Arc::new(MachineDisk::default()),
-            adapt: Some(Arc::new(|config: &mut RaftConfig| {
-                config.threads = Threads::Callers;
+        let host = HostEnvironment {
+            net: NetTransport::custom(Arc::new(LoopbackNetwork::default())),
+            disk: Arc::new(ManagerDisk::default()),
+            config_hook: Some(Arc::new(|config: &mut RaftConfig| {
+                config.threading = ThreadingMode::CallerRuntime;
                 // A snapshot would be counted for whichever case happened to run.
-                config.snapshot_every = 1 << 30;
+                config.snapshot_entries = 1 << 30;
                 config.snapshot_bytes = 1 << 40;
             })),
-            ..Host::default()
+            ..HostEnvironment::default()
         };
         let (data, listen) =
             (format!("--data-dir={}", directory.display()), format!("--listen={ADDRESS}"));
-        let cli =
-            Cli::parse_from(["cluster-manager", "--bootstrap", "--name=manager", &data, &listen]);
-        let mut manager = Box::pin(Manager::start(cli, &host)).await?;
-        Box::pin(manager.take_part()).await?;
+        let cli = ManagerArgs::parse_from([
+            "cluster-manager",
+            "--bootstrap",
+            "--name=manager",
+            &data,
+            &listen,
+        ]);
+        let mut manager = Box::pin(RunningManager::start(cli, &host)).await?;
+        Box::pin(manager.participate()).await?;
         sleep(5 * SECOND).await;
         let admin = Context::load(&directory.join("admin.json"))?;
-        let control = Access::new(&admin, vec![ADDRESS.to_string()], &host.net)?.control(0)?;
-        let mut cluster =
-            Self { manager, control, net: host.net, target: TcpListener::bind("127.0.0.1:0")? };
+        let control = AdminAccess::new(&admin, vec![ADDRESS.to_string()], &host.net)?.control(0)?;
+        let mut cluster = Self {
+            manager,
+            control,
+            net: host.net,
+            target_listener: TcpListener::bind("127.0.0.1:0")?,
+        };
         cluster.add_targets().await?;
         Ok(cluster)
     }
 
     async fn add_targets(&mut self) -> Result<()> {
-        let address = self.target.local_addr()?;
+        let address = self.target_listener.local_addr()?;
         let target = pb::AlertTarget {
             name: "alerts".into(),
             kind: "webhook".into(),
@@ -136,7 +146,7 @@ impl Cluster {
             loop {
                 numbers
                     .clone()
-                    .for_each(|number| context.dispatch.live_nodes.seen(NodeId(number + 1)));
+                    .for_each(|number| context.dispatch.live_nodes.record_seen(NodeId(number + 1)));
                 sleep(SECOND).await;
             }
         });
@@ -144,7 +154,7 @@ impl Cluster {
     }
 
     pub async fn create_files(&mut self, number: u64) -> Result<()> {
-        for kind in KINDS {
+        for kind in FILE_KINDS {
             let (kind, name, content) = (kind.into(), name(number), b"content".into());
             self.control
                 .create_file(pb::CreateFileRequest { kind, name, content, ..Default::default() })
@@ -163,9 +173,9 @@ impl Cluster {
             ..Default::default()
         };
         let network =
-            types::NetworkAttachment { network: name(number % FIRST_NODES), aliases: Vec::new() };
+            types::NetworkAttachment { network: name(number % INITIAL_NODES), aliases: Vec::new() };
         let options = types::ContainerOptions {
-            files: KINDS.map(file).into(),
+            files: FILE_KINDS.map(file).into(),
             networks: vec![network],
             ..Default::default()
         };
@@ -202,8 +212,11 @@ impl Cluster {
             ..Default::default()
         };
         let condition = pb::dependency::Condition::Completed.into();
-        let after =
-            after.map(|it| pb::Dependency { service: name(it), condition, ..Default::default() });
+        let after = after.map(|index| pb::Dependency {
+            service: name(index),
+            condition,
+            ..Default::default()
+        });
         let request = pb::CreateServiceRequest {
             spec: Some(types::ServiceSpec {
                 name: name(number),
@@ -225,7 +238,7 @@ impl Cluster {
     pub async fn add_backups(&self) -> Result<()> {
         let context = self.manager.context();
         let settings = DataChange::Settings {
-            backup_to: Some(format!("s3:http://{}/backups", self.target.local_addr()?)),
+            backup_to: Some(format!("s3:http://{}/backups", self.target_listener.local_addr()?)),
             backup_credentials: Some(name(0)),
             second_copy: None,
             key: Secret::new("key".to_owned()),
@@ -235,13 +248,13 @@ impl Cluster {
         for ((name, volume), ticket) in state.volumes().zip(1..) {
             for (part, stored) in &volume.parts {
                 let at = PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch };
-                let run = run_for(&state, &at, Work::Backup, ticket, at_ms)
+                let run = prepare_run(&state, &at, BackupOperation::Backup, ticket, at_ms)
                     .map_err(anyhow::Error::msg)?;
-                let backup = Some(Backup {
+                let backup = Some(BackupRecord {
                     id: "00ff00ff".into(),
                     at_ms,
                     bytes: 1,
-                    method: Method::Snapshot,
+                    method: BackupMethod::Snapshot,
                 });
                 let steps = [
                     PartChange::BeginRun { run, after: None },
@@ -256,7 +269,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until each service has a certificate and a placed task, and reports that the tasks run.
+    /// Waits until each service has a certificate and a placed task, then reports the tasks as running.
     pub async fn run_tasks(&self, services: u64) -> Result<()> {
         let context = self.manager.context();
         for _ in 0..60 {
@@ -264,10 +277,10 @@ impl Cluster {
             let state = context.raft.view().state;
             let running = |id| StatusReport {
                 ready: true,
-                ..StatusReport::new(id, Observed::Running, context.clock.now_ms())
+                ..StatusReport::new(id, ObservedState::Running, context.clock.now_ms())
             };
             let reports: Vec<_> =
-                state.tasks().filter_map(|it| Some((it.node?, running(it.id)))).collect();
+                state.tasks().filter_map(|task| Some((task.node?, running(task.id)))).collect();
             if reports.len().min(state.certificates().issuances().count()) as u64 == services {
                 context.propose(Command::RecordStatus { reports }).await?;
                 return Ok(());

@@ -1,11 +1,12 @@
-//! Sessions of imitated workers, which send heartbeats and volume reports, and answer requests without doing any work.
+//! Sessions of simulated workers, which send heartbeats and volume reports, and respond to requests without doing any
+//! work.
 
 use cluster_model::ClusterVersion;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use cluster_identity::{
-    Ca, ChannelOptions, DEFAULT_VALIDITY, Role, SecretPem, Subject, TlsClient, TlsIdentity,
+    ChannelOptions, ClusterCa, DEFAULT_VALIDITY, Role, SecretPem, Subject, TlsClient, TlsIdentity,
     connect_lazy, now_unix,
 };
 use cluster_pb::control::v1::Backup;
@@ -19,14 +20,14 @@ use futures::{SinkExt as _, StreamExt as _};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::cluster::Cluster;
+use super::cluster::BenchCluster;
 use super::loopback::ADDRESS;
 
-/// Opens a session for each node. Each list of backups has `backups` entries.
-pub fn open(cluster: &Cluster, backups: usize) -> Result<JoinSet<Result<()>>> {
+/// Opens a session for each node. A request to list backups gets a response with `backups` entries.
+pub fn open(cluster: &BenchCluster, backups: usize) -> Result<JoinSet<Result<()>>> {
     let state = cluster.manager.context().raft.view().state;
     let stored = state.cluster().context("there is no cluster")?;
-    let ca = Ca::from_pem(&stored.ca_certificate, &SecretPem::new(stored.ca_key.expose()))?;
+    let ca = ClusterCa::from_pem(&stored.ca_certificate, &SecretPem::new(stored.ca_key.expose()))?;
     let mut sessions = JoinSet::new();
     for node in state.nodes() {
         let subject = Subject {
@@ -35,8 +36,8 @@ pub fn open(cluster: &Cluster, backups: usize) -> Result<JoinSet<Result<()>>> {
             cluster_id: stored.id.to_string(),
         };
         let identity = TlsIdentity::new(ca.issue(&subject, now_unix(), DEFAULT_VALIDITY)?)?;
-        let tls = TlsClient::manager(&identity.over(&cluster.net));
-        sessions.spawn(run(
+        let tls = TlsClient::manager(&identity.with_transport(&cluster.net));
+        sessions.spawn(run_session(
             connect_lazy(&ADDRESS.to_string(), &tls, &ChannelOptions::default())?,
             backups,
         ));
@@ -44,7 +45,7 @@ pub fn open(cluster: &Cluster, backups: usize) -> Result<JoinSet<Result<()>>> {
     Ok(sessions)
 }
 
-async fn run(channel: Channel, backups: usize) -> Result<()> {
+async fn run_session(channel: Channel, backups: usize) -> Result<()> {
     let (mut sender, items) = mpsc::channel(16);
     let description = NodeDescription {
         address: ADDRESS.ip().to_string(),
@@ -72,15 +73,15 @@ async fn run(channel: Channel, backups: usize) -> Result<()> {
             }
             message = inbound.message() => {
                 let item = message?.context("the manager ended a session")?.item;
-                if let Some(answer) = item.and_then(|item| answer(item, backups)) {
-                    sender.send(answer).await?;
+                if let Some(response) = item.and_then(|item| build_response(item, backups)) {
+                    sender.send(response).await?;
                 }
             }
         }
     }
 }
 
-fn answer(received: Received, backups: usize) -> Option<Item> {
+fn build_response(received: Received, backups: usize) -> Option<Item> {
     let Received::ImageRequest(pb::ImageRequest { request_id, ask, .. }) = received else {
         return None;
     };

@@ -1,39 +1,40 @@
-//! Whether memory returns after a burst.
+//! Checks that managers release their memory after a burst of tasks.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::{Bench, SETTLE};
-use crate::api::{Api, service};
+use super::{BenchRun, SETTLE_TIME};
+use crate::api::{ApiClient, service_spec};
 
 const SERVICES: u32 = 100;
 const REPLICAS: u32 = 1_000;
-const WRITE_EVERY: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Bench {
-    /// A hundred thousand tasks come and go, twice: what is kept after the first time may be of use
-    /// the second, but must not grow. Other users go on writing: no cluster in use is ever silent.
+impl BenchRun {
+    /// Creates and removes 100,000 tasks twice. Memory retained after the first round may be reused in the second, but
+    /// must not grow. A background client keeps writing, because a cluster in use is never idle.
     pub(super) async fn burst(&mut self) -> Result<()> {
-        let others = self.managers.api.clone();
+        let api = self.managers.api.clone();
         tokio::select! {
-            ended = self.come_and_go() => ended,
-            Err(error) = keep_writing(others) => Err(error),
+            result = self.create_and_remove_twice() => result,
+            Err(error) = keep_writing(api) => Err(error),
         }
     }
 
-    async fn come_and_go(&mut self) -> Result<()> {
+    async fn create_and_remove_twice(&mut self) -> Result<()> {
         let services = self.scaled(SERVICES);
         let tasks = services as usize * REPLICAS as usize;
         self.put_memory("rss_before_mib").await?;
         let rounds =
             [("rss_held_mib", "rss_after_mib"), ("rss_held_again_mib", "rss_after_again_mib")];
-        for (round, (held, after)) in (1..).zip(rounds) {
+        for (round, (peak_metric, after_metric)) in (1..).zip(rounds) {
             let name = |number: u32| format!("burst-{round}-{number}");
-            self.create_all((0..services).map(|number| service(&name(number), REPLICAS))).await?;
-            self.until_running(tasks * round).await?;
-            self.put_memory(held).await?;
+            self.create_all((0..services).map(|number| service_spec(&name(number), REPLICAS)))
+                .await?;
+            self.wait_for_running(tasks * round).await?;
+            self.put_memory(peak_metric).await?;
             for number in 0..services {
                 let name = name(number);
                 self.managers
@@ -42,28 +43,31 @@ impl Bench {
                     .await
                     .with_context(|| format!("removing {name}"))?;
             }
-            let what = format!("{} tasks ended", tasks * round);
-            self.until(&what, |fleet| fleet.ledger().stopped_count() >= tasks * round).await?;
-            self.put_memory(after).await?;
+            let description = format!("{} tasks ended", tasks * round);
+            self.wait_until(&description, |fleet| {
+                fleet.timeline().stopped_count() >= tasks * round
+            })
+            .await?;
+            self.put_memory(after_metric).await?;
         }
         Ok(())
     }
 
-    /// The memory of the largest manager, once what it took for a moment is given back.
+    /// Waits for temporary allocations to be released, then records the largest RSS of any manager.
     pub(super) async fn put_memory(&mut self, name: &'static str) -> Result<()> {
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         let rss = self.managers.usage()?.iter().map(|usage| usage.rss_bytes).max().unwrap_or(0);
         self.report.put(name, rss as f64 / f64::from(1 << 20), "MiB");
         Ok(())
     }
 }
 
-async fn keep_writing(api: Api) -> Result<Infallible> {
+async fn keep_writing(api: ApiClient) -> Result<Infallible> {
     const NAME: &str = "others";
-    api.create(&service(NAME, 0)).await?;
+    api.create(&service_spec(NAME, 0)).await?;
     let mut write = 0_u64;
     loop {
-        tokio::time::sleep(WRITE_EVERY).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
         write += 1;
         api.update(NAME, |spec| {
             spec.labels.insert("write".to_owned(), write.to_string());

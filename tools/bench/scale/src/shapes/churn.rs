@@ -1,4 +1,4 @@
-//! Tasks that keep ending.
+//! Measures how quickly tasks that exit are replaced, under a constant rate of exits.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,43 +9,43 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-use super::Bench;
-use crate::report::Times;
-use crate::worker::Order;
+use super::BenchRun;
+use crate::report::LatencySamples;
+use crate::worker::WorkerCommand;
 
-const SECONDS: u32 = 60;
+const DURATION_SECS: u32 = 60;
 
-impl Bench {
-    /// Each second one task of a hundred exits, each at most once, so that every exit is the first
-    /// failure of its slot.
+impl BenchRun {
+    /// Makes 1% of the tasks exit each second. Only original tasks are chosen, so every exit is the first failure of
+    /// its slot.
     pub(super) async fn churn(&mut self) -> Result<()> {
-        let tasks = self.warm().await?;
-        let mut untouched = self.fleet.ledger().since(0);
-        untouched.sort_unstable_by_key(|(task, _)| *task);
-        let mut random = StdRng::seed_from_u64(1);
-        let mark = self.mark()?;
+        let tasks = self.warm_up().await?;
+        let mut candidates = self.fleet.timeline().assigned_since(0);
+        candidates.sort_unstable_by_key(|(task, _)| *task);
+        let mut rng = StdRng::seed_from_u64(1);
+        let baseline = self.baseline()?;
         let mut exited: HashMap<(ServiceId, u32), u64> = HashMap::new();
-        let mut beat = tokio::time::interval(Duration::from_secs(1));
-        for _ in 0..SECONDS {
-            beat.tick().await;
-            untouched.shuffle(&mut random);
-            let left = untouched.len().saturating_sub(tasks.div_ceil(100));
-            let chosen = untouched.split_off(left);
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        for _ in 0..DURATION_SECS {
+            ticker.tick().await;
+            candidates.shuffle(&mut rng);
+            let remaining = candidates.len().saturating_sub(tasks.div_ceil(100));
+            let chosen = candidates.split_off(remaining);
             for (task, entry) in &chosen {
-                exited.insert((entry.service, entry.slot), self.fleet.ledger().now_us());
-                self.fleet.order(entry.worker as usize, Order::Exit(*task))?;
+                exited.insert((entry.service, entry.slot), self.fleet.timeline().now_us());
+                self.fleet.send_command(entry.worker as usize, WorkerCommand::Exit(*task))?;
             }
         }
-        self.until_running(tasks + exited.len()).await?;
-        let entries = self.placed(&mark)?;
-        let waits = entries.iter().filter_map(|entry| {
+        self.wait_for_running(tasks + exited.len()).await?;
+        let entries = self.put_placements(&baseline)?;
+        let delays = entries.iter().filter_map(|entry| {
             let exit = exited.get(&(entry.service, entry.slot))?;
             Some(entry.running_us?.saturating_sub(*exit))
         });
-        let waits = Times::of(waits, 0);
-        self.report.put("exit_to_running_p50_s", waits.at(50), "s");
-        self.report.put("exit_to_running_p99_s", waits.at(99), "s");
-        self.report.put("exit_to_running_max_s", waits.last_s(), "s");
+        let delays = LatencySamples::new(delays, 0);
+        self.report.put("exit_to_running_p50_s", delays.percentile_s(50), "s");
+        self.report.put("exit_to_running_p99_s", delays.percentile_s(99), "s");
+        self.report.put("exit_to_running_max_s", delays.max_s(), "s");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! A million tasks held: memory, snapshot, restart, lists, watches.
+//! Measures a cluster with one million tasks: memory, snapshot size, restart time, lists and watches.
 
 use std::time::{Duration, Instant};
 
@@ -6,71 +6,71 @@ use anyhow::{Context as _, Result};
 use cluster_pb::control::v1 as pb;
 use futures::StreamExt as _;
 
-use super::Bench;
-use crate::api::service;
+use super::BenchRun;
+use crate::api::service_spec;
 
 const REPLICAS: u32 = 10_000;
 const WATCHERS: usize = 100;
-/// Calls of which the median counts.
-const CALLS: usize = 5;
+/// Number of list requests from which the median latency is taken.
+const LIST_SAMPLES: usize = 5;
 const SMALL_SERVICES: u32 = 900;
 
-impl Bench {
-    pub(super) async fn million(&mut self) -> Result<()> {
+impl BenchRun {
+    pub(super) async fn million_tasks(&mut self) -> Result<()> {
         let services = self.scaled(100);
-        let mark = self.mark()?;
+        let baseline = self.baseline()?;
         self.create_all(
-            (0..services).map(|number| service(&format!("million-{number}"), REPLICAS)),
+            (0..services).map(|number| service_spec(&format!("million-{number}"), REPLICAS)),
         )
         .await?;
         let tasks = services as usize * REPLICAS as usize;
-        self.until_running(tasks).await?;
-        self.until_recorded(tasks as u64).await?;
-        self.placed(&mark)?;
-        let names = (0..SMALL_SERVICES).map(|number| service(&format!("small-{number}"), 1));
-        self.create_all(names).await?;
-        self.until_running(tasks + SMALL_SERVICES as usize).await?;
+        self.wait_for_running(tasks).await?;
+        self.wait_for_acknowledged(tasks as u64).await?;
+        self.put_placements(&baseline)?;
+        let specs = (0..SMALL_SERVICES).map(|number| service_spec(&format!("small-{number}"), 1));
+        self.create_all(specs).await?;
+        self.wait_for_running(tasks + SMALL_SERVICES as usize).await?;
         self.put_memory("manager_rss_held_mib").await?;
-        self.lists().await?;
-        self.fan_out().await?;
-        self.restart().await
+        self.measure_lists().await?;
+        self.measure_watch_fan_out().await?;
+        self.measure_restart().await
     }
 
-    /// How long users wait for what is held.
-    pub(super) async fn lists(&mut self) -> Result<()> {
+    /// Measures the latency of listing all services and all nodes.
+    pub(super) async fn measure_lists(&mut self) -> Result<()> {
         let api = self.managers.api.clone();
         let mut services = Vec::new();
         let mut nodes = Vec::new();
-        for _ in 0..CALLS {
-            let begun = Instant::now();
+        for _ in 0..LIST_SAMPLES {
+            let start = Instant::now();
             let count = api.list_services().await?;
-            services.push(begun.elapsed());
+            services.push(start.elapsed());
             self.report.put("services", count as f64, "");
-            let begun = Instant::now();
+            let start = Instant::now();
             api.list_nodes().await?;
-            nodes.push(begun.elapsed());
+            nodes.push(start.elapsed());
         }
         self.report.put("service_ls_ms", median_ms(services), "ms");
         self.report.put("node_ls_ms", median_ms(nodes), "ms");
         Ok(())
     }
 
-    /// From a write to the last of a hundred watchers of the service.
-    async fn fan_out(&mut self) -> Result<()> {
+    /// Measures the time from a service update until all of its 100 watchers have received it.
+    async fn measure_watch_fan_out(&mut self) -> Result<()> {
         let name = "small-0";
         let mut streams = Vec::new();
-        for place in 0..WATCHERS {
+        for index in 0..WATCHERS {
             let request = pb::WatchServiceRequest { service: name.to_owned() };
-            let stream = self.managers.api.of(place).watch_service(request).await;
+            let stream = self.managers.api.manager_client(index).watch_service(request).await;
             let mut stream = stream.context("opening a watch")?.into_inner();
-            stream.message().await.context("the first view of a watch")?;
+            stream.message().await.context("receiving the first message of a watch")?;
             streams.push(stream);
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         let update = self.managers.api.update(name, |spec| {
             spec.labels.insert("seen".to_owned(), "yes".to_owned());
         });
-        let seen = futures::stream::iter(streams).map(|mut stream| async move {
+        let watchers = futures::stream::iter(streams).map(|mut stream| async move {
             while let Ok(Some(view)) = stream.message().await {
                 let spec = view.service.and_then(|service| service.spec);
                 if spec.is_some_and(|spec| spec.labels.contains_key("seen")) {
@@ -78,17 +78,17 @@ impl Bench {
                 }
             }
         });
-        let seen = seen.buffer_unordered(WATCHERS).count();
-        let (updated, _) = tokio::join!(update, seen);
+        let watchers = watchers.buffer_unordered(WATCHERS).count();
+        let (updated, _) = tokio::join!(update, watchers);
         updated?;
-        self.report.put("watch_100_ms", begun.elapsed().as_secs_f64() * 1e3, "ms");
+        self.report.put("watch_100_ms", start.elapsed().as_secs_f64() * 1e3, "ms");
         Ok(())
     }
 
-    /// Kills a follower and starts it again, twice: the workers of the first time go to the others and
-    /// stay there, so the second tells what the start alone takes.
-    async fn restart(&mut self) -> Result<()> {
-        let leader = self.managers.leader().await?;
+    /// Kills and restarts a follower twice. Its workers move to other managers the first time and stay there, so the
+    /// second restart measures the start-up time alone.
+    async fn measure_restart(&mut self) -> Result<()> {
+        let leader = self.managers.leader_index().await?;
         let victim = (leader + 1) % self.managers.addresses().len();
         self.report.put(
             "snapshot_mib",
@@ -96,58 +96,62 @@ impl Bench {
             "MiB",
         );
         self.put_lag("workers_lag_before_s");
-        let ledger = self.fleet.ledger();
-        let (assigned, stopped) = (ledger.assigned_count(), ledger.stopped_count());
-        let (answered, reconnected) = self.start_again(victim, true).await?;
-        self.report.put("restart_s", answered.as_secs_f64(), "s");
+        let timeline = self.fleet.timeline();
+        let (assigned, stopped) = (timeline.assigned_count(), timeline.stopped_count());
+        let (ready_after, reconnected) = self.restart_manager(victim, true).await?;
+        self.report.put("restart_s", ready_after.as_secs_f64(), "s");
         self.report.put("reconnected_s", reconnected.as_secs_f64(), "s");
-        tokio::time::sleep(super::SETTLE).await;
-        let (answered, _) = self.start_again(victim, false).await?;
-        self.report.put("restart_without_workers_s", answered.as_secs_f64(), "s");
-        tokio::time::sleep(super::SETTLE).await;
-        let ledger = self.fleet.ledger();
-        let touched = ledger.assigned_count() - assigned + ledger.stopped_count() - stopped;
-        self.report.put("tasks_touched", touched as f64, "");
+        tokio::time::sleep(super::SETTLE_TIME).await;
+        let (ready_after, _) = self.restart_manager(victim, false).await?;
+        self.report.put("restart_without_workers_s", ready_after.as_secs_f64(), "s");
+        tokio::time::sleep(super::SETTLE_TIME).await;
+        let timeline = self.fleet.timeline();
+        let disrupted = timeline.assigned_count() - assigned + timeline.stopped_count() - stopped;
+        self.report.put("tasks_touched", disrupted as f64, "");
         let usage = self.managers.usage_of(victim)?;
         self.report.put("restart_rss_mib", usage.rss_bytes as f64 / f64::from(1 << 20), "MiB");
         Ok(())
     }
 
-    /// How long until the killed manager answers a linearizable read by itself, and until all workers
-    /// have sessions again if it had any.
-    async fn start_again(&mut self, victim: usize, had_any: bool) -> Result<(Duration, Duration)> {
-        let workers = self.fleet.members.len();
+    /// Kills and restarts a manager. Returns the time until it serves a linearizable read, and the time until all of
+    /// its workers, if it had any, have reconnected.
+    async fn restart_manager(
+        &mut self,
+        victim: usize,
+        had_workers: bool,
+    ) -> Result<(Duration, Duration)> {
+        let workers = self.fleet.workers.len();
         self.managers.kill(victim)?;
-        let begun = Instant::now();
-        self.managers.start_again(victim)?;
-        let api = self.managers.api.of(victim);
-        let answers = async {
+        let start = Instant::now();
+        self.managers.restart(victim)?;
+        let api = self.managers.api.manager_client(victim);
+        let first_response = async {
             let request = pb::GetServiceRequest { service: "small-0".to_owned(), stale: false };
             while api.clone().get_service(request.clone()).await.is_err() {
-                tokio::time::sleep(super::POLL).await;
+                tokio::time::sleep(super::POLL_INTERVAL).await;
             }
-            begun.elapsed()
+            start.elapsed()
         };
-        let sessions_back = async {
-            let mut noticed = !had_any;
+        let reconnected = async {
+            let mut noticed = !had_workers;
             loop {
                 let sessions = self.fleet.sessions();
                 noticed |= sessions < workers;
                 if noticed && sessions == workers {
-                    return begun.elapsed();
+                    return start.elapsed();
                 }
-                tokio::time::sleep(super::POLL).await;
+                tokio::time::sleep(super::POLL_INTERVAL).await;
             }
         };
-        let both = async { tokio::join!(answers, sessions_back) };
-        let both = tokio::time::timeout(self.patience, both).await;
-        self.managers.check()?;
+        let both = async { tokio::join!(first_response, reconnected) };
+        let both = tokio::time::timeout(self.timeout, both).await;
+        self.managers.ensure_running()?;
         both.with_context(|| {
             let sessions = self.fleet.sessions();
             format!(
-                "{:?} after the restart of a manager it does not answer, or workers are not back: \
+                "{:?} after its restart, a manager does not respond or workers have not reconnected: \
                  {sessions} of {workers} have a session",
-                self.patience
+                self.timeout
             )
         })
     }

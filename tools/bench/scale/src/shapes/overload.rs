@@ -1,4 +1,4 @@
-//! Writes of users: as many as go through, and more than the managers can take.
+//! Measures API write throughput, and the behaviour of managers under more writes than they can handle.
 
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
@@ -13,100 +13,101 @@ use cluster_wire::error::code_of;
 use tokio::task::JoinSet;
 use tonic::{Code as Grpc, Status};
 
-use super::Bench;
-use crate::api::{Api, service};
-use crate::managers::Managers;
+use super::BenchRun;
+use crate::api::{ApiClient, service_spec};
+use crate::managers::ManagerGroup;
 
-const PROBE: Duration = Duration::from_secs(10);
-const FLOOD: Duration = Duration::from_secs(60);
-const TIMES: f64 = 10.0;
-/// Clients that write at the same time.
+const PROBE_DURATION: Duration = Duration::from_secs(10);
+const OVERLOAD_DURATION: Duration = Duration::from_secs(60);
+const OVERLOAD_FACTOR: f64 = 10.0;
+/// Number of clients that write concurrently.
 const WRITERS: usize = 64;
-/// Requests that wait for an answer here; the flood goes on without those beyond.
-const OUTSTANDING_MAX: usize = 20_000;
-const TICK: Duration = Duration::from_millis(10);
+/// Maximum number of requests in flight. The generator skips further requests.
+const MAX_IN_FLIGHT: usize = 20_000;
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What became of requests.
+/// Request counters by outcome.
 #[derive(Default)]
-struct Tally {
+struct RequestStats {
     sent: AtomicU64,
     acknowledged: AtomicU64,
-    pushed_back: AtomicU64,
-    unclear: AtomicU64,
-    /// The generator itself was full.
-    withheld: AtomicU64,
-    outstanding: AtomicUsize,
+    throttled: AtomicU64,
+    other_errors: AtomicU64,
+    /// Requests that the generator skipped because it had too many in flight.
+    skipped: AtomicU64,
+    in_flight: AtomicUsize,
     slowest_us: AtomicU64,
 }
 
-impl Bench {
-    /// What one client and then sixty-four get through, each with one write at a time.
+impl BenchRun {
+    /// Measures the write latency of one client and the throughput of 64. Each client sends one write at a time.
     pub(super) async fn writes(&mut self) -> Result<()> {
-        let alone = self.sustained(1).await?;
-        self.report.put("one_client_ms", 1e3 / alone, "ms");
-        let together = self.sustained(WRITERS).await?;
-        self.report.put("writes_per_s", together, "1/s");
+        let serial_rate = self.sustained_rate(1).await?;
+        self.report.put("one_client_ms", 1e3 / serial_rate, "ms");
+        let concurrent_rate = self.sustained_rate(WRITERS).await?;
+        self.report.put("writes_per_s", concurrent_rate, "1/s");
         Ok(())
     }
 
-    /// Writes that so many clients get acknowledged in a second.
-    async fn sustained(&mut self, clients: usize) -> Result<f64> {
-        let calm = Arc::new(Tally::default());
+    /// Returns the number of acknowledged writes per second with `clients` concurrent clients.
+    async fn sustained_rate(&mut self, clients: usize) -> Result<f64> {
+        let totals = Arc::new(RequestStats::default());
         let stop = Arc::new(AtomicBool::new(false));
         let mut running = JoinSet::new();
         for number in 0..clients {
-            let (api, tally, stop) = (self.managers.api.clone(), calm.clone(), stop.clone());
+            let (api, stats, stop) = (self.managers.api.clone(), totals.clone(), stop.clone());
             running.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
-                    pair(&api, &format!("calm-{number}"), number, &tally).await;
+                    create_and_remove(&api, &format!("calm-{number}"), number, &stats).await;
                 }
             });
         }
-        tokio::time::sleep(PROBE).await;
+        tokio::time::sleep(PROBE_DURATION).await;
         stop.store(true, Ordering::Relaxed);
         while running.join_next().await.is_some() {}
-        let sustained = calm.acknowledged.load(Ordering::Relaxed) as f64 / PROBE.as_secs_f64();
+        let sustained =
+            totals.acknowledged.load(Ordering::Relaxed) as f64 / PROBE_DURATION.as_secs_f64();
         ensure!(sustained > 0.0, "no write was acknowledged");
         Ok(sustained)
     }
 
-    /// Finds what sixteen clients get through, then asks for ten times as much for a minute.
+    /// Measures the throughput of 16 clients, then offers ten times that rate for one minute.
     pub(super) async fn overload(&mut self) -> Result<()> {
-        let sustained = self.sustained(super::CLIENTS).await?;
+        let sustained = self.sustained_rate(super::CLIENTS).await?;
         self.report.put("sustained_writes_per_s", sustained, "1/s");
-        let offered = sustained * TIMES * self.scale;
-        let mark = self.mark()?;
-        let mut flood = Flood::start(&self.managers, offered)?;
-        let mut least_ready = usize::MAX;
-        let mut looks = tokio::time::interval(Duration::from_secs(1));
-        let told = loop {
-            looks.tick().await;
-            self.managers.check()?;
-            // What a manager knows without waiting for its turn.
+        let offered = sustained * OVERLOAD_FACTOR * self.scale;
+        let baseline = self.baseline()?;
+        let mut generator = LoadGenerator::start(&self.managers, offered)?;
+        let mut min_ready = usize::MAX;
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        let results = loop {
+            ticker.tick().await;
+            self.managers.ensure_running()?;
+            // Use a stale read, which does not wait behind the writes.
             let request = pb::GetClusterRequest { stale: true, state_hash: false };
-            if let Ok(cluster) = self.managers.api.of(0).get_cluster(request).await {
-                least_ready = least_ready.min(cluster.into_inner().workers_ready as usize);
+            if let Ok(cluster) = self.managers.api.manager_client(0).get_cluster(request).await {
+                min_ready = min_ready.min(cluster.into_inner().workers_ready as usize);
             }
-            if let Some(told) = flood.ended()? {
-                break told;
+            if let Some(results) = generator.try_results()? {
+                break results;
             }
         };
         self.report.put("offered_per_s", offered, "1/s");
-        for (name, figure) in FIGURES.iter().zip(told) {
-            self.report.put(name, figure, "");
+        for (name, value) in GENERATOR_METRICS.iter().zip(results) {
+            self.report.put(name, value, "");
         }
-        self.report.put("workers_ready_least", least_ready as f64, "");
-        self.cost(&mark, 1)?;
+        self.report.put("workers_ready_least", min_ready as f64, "");
+        self.put_cost(&baseline, 1)?;
         self.report.put("sessions_open", self.fleet.sessions() as f64, "");
-        tokio::time::sleep(super::SETTLE).await;
+        tokio::time::sleep(super::SETTLE_TIME).await;
         let rss = self.managers.usage()?.iter().map(|usage| usage.rss_bytes).max().unwrap_or(0);
         self.report.put("manager_rss_after_mib", rss as f64 / f64::from(1 << 20), "MiB");
         Ok(())
     }
 }
 
-/// What a flood tells, in this order.
-const FIGURES: [&str; 6] = [
+/// Names of the values that the generator prints, in order.
+const GENERATOR_METRICS: [&str; 6] = [
     "sent_per_s",
     "acknowledged_per_s",
     "pushed_back_per_s",
@@ -115,16 +116,16 @@ const FIGURES: [&str; 6] = [
     "slowest_acknowledged_s",
 ];
 
-/// The generator is a process of its own that steps back for everybody else, as if it ran on other
-/// machines: what it costs itself is not the question.
-struct Flood(Child);
+/// The load generator's process. It runs at the lowest priority, as if it were on other hosts, because its own CPU cost
+/// is not being measured.
+struct LoadGenerator(Child);
 
-impl Flood {
-    fn start(managers: &Managers, offered: f64) -> Result<Self> {
-        let program = std::env::current_exe().context("finding this program")?;
+impl LoadGenerator {
+    fn start(managers: &ManagerGroup, offered: f64) -> Result<Self> {
+        let binary = std::env::current_exe().context("finding this program")?;
         let child = Command::new("nice")
             .args(["-n", "19"])
-            .arg(program)
+            .arg(binary)
             .args(["--bin-dir", "-", "--flood", &offered.to_string()])
             .arg("--flood-context")
             .arg(managers.context_file())
@@ -132,100 +133,101 @@ impl Flood {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .context("starting the flood")?;
+            .context("starting the load generator")?;
         Ok(Self(child))
     }
 
-    /// Its figures, once it has ended.
-    fn ended(&mut self) -> Result<Option<Vec<f64>>> {
-        let Some(status) = self.0.try_wait().context("looking at the flood")? else {
+    /// Returns the generator's results, or `None` while it is still running.
+    fn try_results(&mut self) -> Result<Option<Vec<f64>>> {
+        let Some(status) = self.0.try_wait().context("polling the load generator")? else {
             return Ok(None);
         };
-        ensure!(status.success(), "the flood failed: {status}");
+        ensure!(status.success(), "the load generator failed: {status}");
         let mut text = String::new();
-        let mut out = self.0.stdout.take().context("the flood has no output")?;
-        out.read_to_string(&mut text).context("reading the flood's figures")?;
-        let figures = text.split_whitespace().map(str::parse).collect::<Result<_, _>>();
-        Ok(Some(figures.context("the flood printed no figures")?))
+        let mut out = self.0.stdout.take().context("the generator has no stdout")?;
+        out.read_to_string(&mut text).context("reading the generator's results")?;
+        let values = text.split_whitespace().map(str::parse).collect::<Result<_, _>>();
+        Ok(Some(values.context("parsing the generator's results")?))
     }
 }
 
-impl Drop for Flood {
+impl Drop for LoadGenerator {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The generator: asks at a rate for a minute and prints what became of it.
-pub async fn flood(api: Api, offered: f64) {
-    let tally = Arc::new(Tally::default());
-    let mut tick = tokio::time::interval(TICK);
-    let begun = Instant::now();
-    let mut asked = 0u64;
-    while begun.elapsed() < FLOOD {
+/// Sends `offered` requests per second for one minute, then prints the statistics.
+pub async fn generate_load(api: ApiClient, offered: f64) {
+    let stats = Arc::new(RequestStats::default());
+    let mut tick = tokio::time::interval(TICK_INTERVAL);
+    let start = Instant::now();
+    let mut operations = 0u64;
+    while start.elapsed() < OVERLOAD_DURATION {
         tick.tick().await;
-        // Each asks twice.
-        let due = (begun.elapsed().as_secs_f64() * offered / 2.0) as u64;
-        while asked < due {
-            asked += 1;
-            ask(&api, asked, &tally);
+        // Each operation sends two requests: a create and a remove.
+        let due = (start.elapsed().as_secs_f64() * offered / 2.0) as u64;
+        while operations < due {
+            operations += 1;
+            spawn_operation(&api, operations, &stats);
         }
     }
-    let took = begun.elapsed().as_secs_f64();
-    let count = |of: &AtomicU64| of.load(Ordering::Relaxed) as f64;
-    let rate = |of: &AtomicU64| count(of) / took;
+    let elapsed = start.elapsed().as_secs_f64();
+    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
+    let rate = |counter: &AtomicU64| count(counter) / elapsed;
     println!(
         "{} {} {} {} {} {}",
-        rate(&tally.sent),
-        rate(&tally.acknowledged),
-        rate(&tally.pushed_back),
-        count(&tally.unclear),
-        count(&tally.withheld),
-        count(&tally.slowest_us) / 1e6
+        rate(&stats.sent),
+        rate(&stats.acknowledged),
+        rate(&stats.throttled),
+        count(&stats.other_errors),
+        count(&stats.skipped),
+        count(&stats.slowest_us) / 1e6
     );
 }
 
-fn ask(api: &Api, number: u64, tally: &Arc<Tally>) {
-    if tally.outstanding.load(Ordering::Relaxed) >= OUTSTANDING_MAX {
-        tally.withheld.fetch_add(1, Ordering::Relaxed);
+fn spawn_operation(api: &ApiClient, number: u64, stats: &Arc<RequestStats>) {
+    if stats.in_flight.load(Ordering::Relaxed) >= MAX_IN_FLIGHT {
+        stats.skipped.fetch_add(1, Ordering::Relaxed);
         return;
     }
-    tally.outstanding.fetch_add(1, Ordering::Relaxed);
-    let (api, tally) = (api.clone(), tally.clone());
+    stats.in_flight.fetch_add(1, Ordering::Relaxed);
+    let (api, stats) = (api.clone(), stats.clone());
     tokio::spawn(async move {
         let name = format!("flood-{number}");
-        pair(&api, &name, number as usize, &tally).await;
-        tally.outstanding.fetch_sub(1, Ordering::Relaxed);
+        create_and_remove(&api, &name, number as usize, &stats).await;
+        stats.in_flight.fetch_sub(1, Ordering::Relaxed);
     });
 }
 
 /// Creates a service without tasks and removes it.
-async fn pair(api: &Api, name: &str, place: usize, tally: &Tally) {
-    let mut control = api.of(place);
-    let request = pb::CreateServiceRequest { spec: Some(service(name, 0)), ..Default::default() };
-    let begun = Instant::now();
-    if !count(tally, begun, control.create_service(request).await.map(drop)) {
+async fn create_and_remove(api: &ApiClient, name: &str, index: usize, stats: &RequestStats) {
+    let mut control = api.manager_client(index);
+    let request =
+        pb::CreateServiceRequest { spec: Some(service_spec(name, 0)), ..Default::default() };
+    let start = Instant::now();
+    if !record_result(stats, start, control.create_service(request).await.map(drop)) {
         return;
     }
     let request = pb::RemoveServiceRequest { service: name.to_owned(), version: None };
-    let begun = Instant::now();
-    count(tally, begun, control.remove_service(request).await.map(drop));
+    let start = Instant::now();
+    record_result(stats, start, control.remove_service(request).await.map(drop));
 }
 
-fn count(tally: &Tally, begun: Instant, answer: Result<(), Status>) -> bool {
-    tally.sent.fetch_add(1, Ordering::Relaxed);
-    let of = match &answer {
+fn record_result(stats: &RequestStats, start: Instant, result: Result<(), Status>) -> bool {
+    stats.sent.fetch_add(1, Ordering::Relaxed);
+    let counter = match &result {
         Ok(()) => {
-            let took = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-            tally.slowest_us.fetch_max(took, Ordering::Relaxed);
-            &tally.acknowledged
+            let elapsed = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
+            stats.slowest_us.fetch_max(elapsed, Ordering::Relaxed);
+            &stats.acknowledged
         }
-        Err(status) if code_of(status) == Some(Code::Busy) => &tally.pushed_back,
-        Err(status) if status.code() == Grpc::ResourceExhausted => &tally.pushed_back,
-        Err(_) => &tally.unclear,
+        Err(status) if code_of(status) == Some(Code::Busy) => &stats.throttled,
+        Err(status) if status.code() == Grpc::ResourceExhausted => &stats.throttled,
+        Err(_) => &stats.other_errors,
     };
-    of.fetch_add(1, Ordering::Relaxed);
-    answer.is_ok()
+    counter.fetch_add(1, Ordering::Relaxed);
+    result.is_ok()
 }

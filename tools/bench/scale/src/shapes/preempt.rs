@@ -1,43 +1,43 @@
-//! A cluster without room.
+//! Measures preemption in a cluster without free capacity.
 
 use anyhow::Result;
 use cluster_pb::types::v1 as types;
 
-use super::Bench;
-use super::create::task;
-use crate::api::service;
+use super::BenchRun;
+use super::create::task_spec_mut;
+use crate::api::service_spec;
 
-/// A node of this shape.
+/// CPU capacity of each node in this shape.
 pub const NODE_CPU_NANOS: u64 = 4_000_000_000;
 const TASK_CPU_NANOS: u64 = 1_000_000_000;
-const TASKS_OF_NODE: u32 = 4;
+const TASKS_PER_NODE: u32 = 4;
 const SERVICES: u32 = 20;
 
-impl Bench {
-    /// Fills every node, then asks for a thousand tasks of higher priority.
+impl BenchRun {
+    /// Fills every node, then creates 1,000 tasks of higher priority.
     pub(super) async fn preempt(&mut self) -> Result<()> {
-        let full = self.fleet.members.len() as u32 * TASKS_OF_NODE;
-        let low = (0..SERVICES).map(|number| {
-            let replicas = full / SERVICES + u32::from(number < full % SERVICES);
-            sized(&format!("low-{number}"), replicas, 10)
+        let capacity = self.fleet.workers.len() as u32 * TASKS_PER_NODE;
+        let low_priority = (0..SERVICES).map(|number| {
+            let replicas = capacity / SERVICES + u32::from(number < capacity % SERVICES);
+            spec_with_priority(&format!("low-{number}"), replicas, 10)
         });
-        self.create_all(low).await?;
-        self.until_running(full as usize).await?;
-        self.until_recorded(u64::from(full)).await?;
-        let wanted = self.scaled(1_000).min(full);
-        let mark = self.mark()?;
-        self.managers.api.create(&sized("high", wanted, 90)).await?;
-        self.until_running((full + wanted) as usize).await?;
-        self.placed(&mark)?;
+        self.create_all(low_priority).await?;
+        self.wait_for_running(capacity as usize).await?;
+        self.wait_for_acknowledged(u64::from(capacity)).await?;
+        let high_priority = self.scaled(1_000).min(capacity);
+        let baseline = self.baseline()?;
+        self.managers.api.create(&spec_with_priority("high", high_priority, 90)).await?;
+        self.wait_for_running((capacity + high_priority) as usize).await?;
+        self.put_placements(&baseline)?;
         Ok(())
     }
 }
 
-fn sized(name: &str, replicas: u32, priority: u32) -> types::ServiceSpec {
-    let mut spec = service(name, replicas);
+fn spec_with_priority(name: &str, replicas: u32, priority: u32) -> types::ServiceSpec {
+    let mut spec = service_spec(name, replicas);
     spec.priority = Some(priority);
     spec.max_unavailable = "100%".to_owned();
-    task(&mut spec).reservations =
+    task_spec_mut(&mut spec).reservations =
         Some(types::Resources { cpu_nanos: TASK_CPU_NANOS, memory_bytes: 0 });
     spec
 }

@@ -1,4 +1,4 @@
-//! Counts the instructions of `clusterctl`, which talks to a real manager on the loopback interface.
+//! Counts the instructions of `clusterctl` commands against a real manager on the loopback interface.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Counts, cachegrind, instructions};
-use crate::bench::lists::{DEPLOY, LISTS, write_stack};
+use super::{InstructionCounts, cachegrind, count_instructions};
+use crate::bench::lists::{DEPLOY_COMMAND, LIST_COMMANDS, write_stack};
 
-struct Manager(Child);
+struct ManagerProcess(Child);
 
-impl Drop for Manager {
+impl Drop for ManagerProcess {
     fn drop(&mut self) {
-        // It may have exited already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-pub fn count(bin_dir: &Path, services: u64) -> Result<Counts> {
+pub fn count(bin_dir: &Path, services: u64) -> Result<InstructionCounts> {
     eprintln!("counting clusterctl with {services} services");
     let directory = tempfile::tempdir()?;
     let (data, ctl) = (directory.path().join("manager"), bin_dir.join("clusterctl"));
@@ -31,28 +31,31 @@ pub fn count(bin_dir: &Path, services: u64) -> Result<Counts> {
         .args(["--bootstrap", "--listen", &address, "--data-dir"])
         .arg(&data)
         .stderr(Stdio::null());
-    let _manager = Manager(manager.spawn().context("starting a manager")?);
-    let with_words = |mut command: Command, words: &str| {
-        command.args(words.split(' ')).arg("--context-file").arg(data.join("admin.json"));
+    let _manager = ManagerProcess(manager.spawn().context("starting a manager")?);
+    let with_args = |mut command: Command, args: &str| {
+        command.args(args.split(' ')).arg("--context-file").arg(data.join("admin.json"));
         command.arg("--timeout=5m").current_dir(directory.path());
         command
     };
     let is_ready = (0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        with_words(Command::new(&ctl), "network inspect default")
+        with_args(Command::new(&ctl), "network inspect default")
             .output()
-            .is_ok_and(|it| it.status.success())
+            .is_ok_and(|output| output.status.success())
     });
     ensure!(is_ready, "the manager did not start");
-    let cases =
-        [("stack deploy", DEPLOY), ("stack deploy again", DEPLOY), ("stack diff", "stack diff")];
+    let cases = [
+        ("stack deploy", DEPLOY_COMMAND),
+        ("stack deploy again", DEPLOY_COMMAND),
+        ("stack diff", "stack diff"),
+    ];
     let cases = cases
         .into_iter()
-        .chain(LISTS.map(|list| (list, list)))
+        .chain(LIST_COMMANDS.map(|list| (list, list)))
         .chain([("stack rm", "stack rm many")]);
     cases
-        .map(|(case, words)| {
-            Ok((case.to_owned(), instructions(&mut with_words(cachegrind(&ctl), words), case)?))
+        .map(|(case, args)| {
+            Ok((case.to_owned(), count_instructions(&mut with_args(cachegrind(&ctl), args), case)?))
         })
         .collect()
 }

@@ -4,33 +4,33 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Counts, cachegrind, totals};
+use super::{InstructionCounts, cachegrind, parse_totals};
 
-pub fn count(bin_dir: &Path, services: u64) -> Result<Counts> {
+pub fn count(bin_dir: &Path, services: u64) -> Result<InstructionCounts> {
     eprintln!("counting a manager with {services} services");
     let output = cachegrind(&bin_dir.join("cluster-manager-counts"))
         .arg(services.to_string())
         .output()
         .context("running valgrind")?;
-    let errors = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // A loop that panics is restarted, and only stderr shows that.
     ensure!(
-        output.status.success() && !errors.contains("panicked"),
-        "the manager failed: {errors}"
+        output.status.success() && !stderr.contains("panicked"),
+        "the manager failed: {stderr}"
     );
-    let mut counts = Counts::new();
-    let (mut totals, mut before) = (totals(&errors), 0);
+    let mut counts = InstructionCounts::new();
+    let (mut totals, mut previous_total) = (parse_totals(&stderr), 0);
     for case in String::from_utf8_lossy(&output.stdout).lines() {
         let total =
             totals.next().with_context(|| format!("valgrind printed no count for {case}"))?;
-        counts.insert(case.to_owned(), total - before);
-        before = total;
+        counts.insert(case.to_owned(), total - previous_total);
+        previous_total = total;
     }
     counts.remove("setup");
     // The fixed cost of timers would hide the growth of the loops.
-    let fixed = counts.remove("empty-leader").context("no count for the empty leader")?;
+    let fixed_cost = counts.remove("empty-leader").context("no count for the empty leader")?;
     for (_, count) in counts.iter_mut().filter(|(case, _)| case.ends_with("-loops")) {
-        *count = count.saturating_sub(fixed);
+        *count = count.saturating_sub(fixed_cost);
     }
     Ok(counts)
 }

@@ -1,4 +1,4 @@
-//! The measurements, in the order in which one database can go through them.
+//! The measurements, ordered so that a single database can go through all of them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,167 +7,183 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::data::{Row, Sftp, longest_stop};
+use cluster_tests::data::{AckedRow, SftpServer, longest_write_gap};
 
-use super::subject::{Subject, goes_on, missing, require_every_row};
+use super::database::{BenchDatabase, ensure_no_rows_lost, missing_rows, wait_for_new_rows};
 
-/// Between rows while something else is measured.
-const PAUSE: Duration = Duration::from_millis(2);
-/// A second copy gets what was written every 10 s.
-const ROUND: Duration = Duration::from_secs(10);
+/// Delay between inserts while another operation is measured.
+const INSERT_DELAY: Duration = Duration::from_millis(2);
+/// Interval at which changes are replicated to the second copy.
+const REPLICATION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Rows of what, result and goal.
+/// The results. Each row has the name of a measurement, its result and its target.
 #[derive(Default)]
-pub(super) struct Table(Vec<[String; 3]>);
+pub(super) struct ResultTable(Vec<[String; 3]>);
 
-impl Table {
-    fn add(&mut self, what: &str, result: String, goal: &str) {
-        eprintln!("    {what}: {result}");
-        self.0.push([what.to_owned(), result, goal.to_owned()]);
+impl ResultTable {
+    fn add(&mut self, name: &str, result: String, target: &str) {
+        eprintln!("    {name}: {result}");
+        self.0.push([name.to_owned(), result, target.to_owned()]);
     }
 }
 
-impl fmt::Display for Table {
+impl fmt::Display for ResultTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| what | result | target |\n| --- | --- | --- |")?;
         self.0.iter().try_for_each(|row| writeln!(f, "| {} |", row.join(" | ")))
     }
 }
 
-pub(super) fn all(subject: &Subject<'_>, window: Duration, table: &mut Table) -> Result<()> {
-    table.add("writes on ext4", writes(subject, window)?, "");
-    table.add("stop in a restart", stop(subject, "service restart db")?, "");
-    let other = if subject.part()?["node"] == "worker-1" { "worker-2" } else { "worker-1" };
-    let moved = stop(subject, &format!("volume move db/1 {other}"))?;
-    table.add("stop in a move by rsync", moved, "restart + 15 s");
-    let converted = stop(subject, "volume update db --snapshots 3 --yes")?;
-    table.add("stop in the conversion to btrfs", converted, "");
+pub(super) fn measure_all(
+    db: &BenchDatabase<'_>,
+    window: Duration,
+    table: &mut ResultTable,
+) -> Result<()> {
+    table.add("writes on ext4", measure_writes(db, window)?, "");
+    table.add("stop in a restart", measure_downtime(db, "service restart db")?, "");
+    let other_worker = if db.part()?["node"] == "worker-1" { "worker-2" } else { "worker-1" };
+    let move_downtime = measure_downtime(db, &format!("volume move db/1 {other_worker}"))?;
+    table.add("stop in a move by rsync", move_downtime, "restart + 15 s");
+    let conversion_downtime = measure_downtime(db, "volume update db --snapshots 3 --yes")?;
+    table.add("stop in the conversion to btrfs", conversion_downtime, "");
 
-    table.add("writes on btrfs", writes(subject, window)?, "");
-    let filled = subject.run("volume update db --copies 2 --yes")?;
-    table.add("a second copy is filled", format!("{filled:.1?}"), "");
-    table.add("writes with a second copy", writes(subject, window)?, "p99 + 20 %");
-    let [_, second, _] = subject.places()?;
-    let moved = stop(subject, &format!("volume move db/1 {second}"))?;
-    table.add("stop in a move to the second copy", moved, "restart + 3 s");
-    table.add("idle traffic", idle_traffic(subject, window)?, "one message in 10 s");
+    table.add("writes on btrfs", measure_writes(db, window)?, "");
+    let initial_sync = db.timed_ctl("volume update db --copies 2 --yes")?;
+    table.add("a second copy is filled", format!("{initial_sync:.1?}"), "");
+    table.add("writes with a second copy", measure_writes(db, window)?, "p99 + 20 %");
+    let [_, secondary, _] = db.nodes_by_role()?;
+    let move_downtime = measure_downtime(db, &format!("volume move db/1 {secondary}"))?;
+    table.add("stop in a move to the second copy", move_downtime, "restart + 3 s");
+    table.add("idle traffic", measure_idle_traffic(db, window)?, "one message in 10 s");
 
-    backups(subject, table)?;
-    table.add("rollback with data, until it answers", rollback(subject)?, "20 s");
-    table.add("machine lost, until it answers", lost_machine(subject)?, "60 s; 30 s of rows");
-    subject.run("volume update db --copies 1 --yes")?;
-    table.add("writes on btrfs, once more without a copy", writes(subject, window)?, "");
+    measure_backups(db, table)?;
+    table.add("rollback with data, until it answers", measure_rollback(db)?, "20 s");
+    table.add("machine lost, until it answers", measure_failover(db)?, "60 s; 30 s of rows");
+    db.timed_ctl("volume update db --copies 1 --yes")?;
+    table.add("writes on btrfs, once more without a copy", measure_writes(db, window)?, "");
     Ok(())
 }
 
-/// One client that commits row after row.
-fn writes(subject: &Subject<'_>, window: Duration) -> Result<String> {
-    // What the step before left to write is not this one's cost.
-    subject.ask("TRUNCATE ledger; CHECKPOINT")?;
+/// Measures the throughput and latency of one client that commits rows back to back.
+fn measure_writes(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
+    // Flush the pending writes of the previous step, so that they do not distort this measurement.
+    db.query("TRUNCATE ledger; CHECKPOINT")?;
     nix::unistd::sync();
-    let mut writer = subject.write(Duration::ZERO)?;
-    let begun = Instant::now();
+    let mut writer = db.start_writer(Duration::ZERO)?;
+    let started = Instant::now();
     sleep(window);
     writer.stop();
     let rows = writer.rows();
-    let timed = rows.iter().filter(|row| row.sent > begun);
-    let mut times: Vec<Duration> = timed.map(|row| row.acknowledged - row.sent).collect();
-    ensure!(!times.is_empty(), "no row was written");
-    times.sort();
-    subject.ask("TRUNCATE ledger; CHECKPOINT")?;
-    let (median, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-    let (rate, longest) = (times.len() as u64 / window.as_secs(), longest_stop(&rows, begun));
+    let measured_rows = rows.iter().filter(|row| row.sent > started);
+    let mut latencies: Vec<Duration> =
+        measured_rows.map(|row| row.acknowledged - row.sent).collect();
+    ensure!(!latencies.is_empty(), "no row was written");
+    latencies.sort();
+    db.query("TRUNCATE ledger; CHECKPOINT")?;
+    let (median, p99) = (latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]);
+    let (rate, longest) =
+        (latencies.len() as u64 / window.as_secs(), longest_write_gap(&rows, started));
     Ok(format!("{rate} a second; p50 {median:.2?}, p99 {p99:.2?}, longest {longest:.0?}"))
 }
 
-/// How long the client got no row acknowledged during a command that may lose none.
-fn stop(subject: &Subject<'_>, line: &str) -> Result<String> {
-    let writer = subject.write(PAUSE)?;
-    let begun = Instant::now();
-    let took = subject.run(line)?;
-    goes_on(&writer)?;
-    require_every_row(&writer).with_context(|| line.to_owned())?;
-    Ok(format!("{:.2?} of {took:.1?}", longest_stop(&writer.rows(), begun)))
+/// Measures the longest gap between acknowledged inserts during a command, which must not lose any row.
+fn measure_downtime(db: &BenchDatabase<'_>, command: &str) -> Result<String> {
+    let writer = db.start_writer(INSERT_DELAY)?;
+    let started = Instant::now();
+    let elapsed = db.timed_ctl(command)?;
+    wait_for_new_rows(&writer)?;
+    ensure_no_rows_lost(&writer).with_context(|| command.to_owned())?;
+    Ok(format!("{:.2?} of {elapsed:.1?}", longest_write_gap(&writer.rows(), started)))
 }
 
-/// What the second copy's node gets from the home, and for comparison from a worker with nothing of the volume.
-fn idle_traffic(subject: &Subject<'_>, window: Duration) -> Result<String> {
-    let [home, second, third] = subject.places()?;
-    subject.ask("VACUUM ANALYZE ledger; CHECKPOINT")?;
-    // PostgreSQL logs its running transactions once more, 15 s after the last.
-    sleep(3 * ROUND);
-    let nft = |line: &str| -> Result<String> {
-        let said = subject.cluster.lab.exec_output(&second, &["nft", line])?;
-        ensure!(said.status.success(), "nft {line}: {}", String::from_utf8_lossy(&said.stderr));
-        Ok(String::from_utf8_lossy(&said.stdout).into_owned())
+/// Measures the idle traffic that the secondary receives from the primary and, for comparison, from a worker that has
+/// no copy of the volume.
+fn measure_idle_traffic(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
+    let [primary, secondary, unrelated] = db.nodes_by_role()?;
+    db.query("VACUUM ANALYZE ledger; CHECKPOINT")?;
+    // PostgreSQL logs its running transactions once more, 15 s after the last transaction.
+    sleep(3 * REPLICATION_INTERVAL);
+    let nft = |command: &str| -> Result<String> {
+        let output = db.cluster.lab.exec_output(&secondary, &["nft", command])?;
+        ensure!(
+            output.status.success(),
+            "nft {command}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    let workers: BTreeMap<_, _> = subject.cluster.workers()?.into_iter().collect();
-    let (home, third) = (workers[&home], workers[&third]);
+    let workers: BTreeMap<_, _> = db.cluster.workers()?.into_iter().collect();
+    let (primary, unrelated) = (workers[&primary], workers[&unrelated]);
     nft(&format!(
         "add table ip bench; add chain ip bench counted {{ type filter hook prerouting priority -400; }}; \
-         add rule ip bench counted ip saddr {home} counter; add rule ip bench counted ip saddr {third} counter"
+         add rule ip bench counted ip saddr {primary} counter; add rule ip bench counted ip saddr {unrelated} counter"
     ))?;
     sleep(window);
-    let listed = nft("list table ip bench")?;
+    let listing = nft("list table ip bench")?;
     nft("delete table ip bench")?;
-    let counters = listed.lines().filter_map(|line| {
+    let counters = listing.lines().filter_map(|line| {
         let (packets, bytes) = line.split_once("counter packets ")?.1.split_once(" bytes ")?;
         Some(format!("{packets} packets, {bytes} bytes"))
     });
-    let [from_home, from_third] = <[String; 2]>::try_from(counters.collect::<Vec<_>>())
+    let [from_primary, from_unrelated] = <[String; 2]>::try_from(counters.collect::<Vec<_>>())
         .map_err(|found| anyhow::anyhow!("two counters were expected: {found:?}"))?;
-    Ok(format!("in {window:?} {from_home} from the home; {from_third} from another worker"))
+    Ok(format!("in {window:?} {from_primary} from the home; {from_unrelated} from another worker"))
 }
 
-/// Over SFTP, whose server shares the machine's processors and disk.
-fn backups(subject: &Subject<'_>, table: &mut Table) -> Result<()> {
-    let sftp = Sftp::start(&subject.cluster.lab);
-    let file = subject.cluster.lab.folder().join("credentials");
+/// Measures backup and restore over SFTP. The SFTP server shares this host's CPUs and disk.
+fn measure_backups(db: &BenchDatabase<'_>, table: &mut ResultTable) -> Result<()> {
+    let sftp = SftpServer::start(&db.cluster.lab);
+    let file = db.cluster.lab.dir().join("credentials");
     fs::write(&file, &sftp.credentials).context("writing the credentials")?;
-    subject.cluster.ctl(&["secret", "create", "keys", &file.to_string_lossy()])?;
+    db.cluster.ctl(&["secret", "create", "keys", &file.to_string_lossy()])?;
     let target = ["--backup-to", &sftp.target, "--backup-credentials", "keys"];
-    subject.cluster.ctl(&[&["cluster", "update"], &target[..]].concat())?;
-    let first = subject.run("volume backup db")?;
-    let bytes = subject.part()?["backup"]["last"]["bytes"].as_u64().context("no backup's size")?;
-    let speed =
-        |took: Duration| format!("{took:.1?}, {:.0} MB/s", bytes as f64 / 1e6 / took.as_secs_f64());
+    db.cluster.ctl(&[&["cluster", "update"], &target[..]].concat())?;
+    let first = db.timed_ctl("volume backup db")?;
+    let bytes = db.part()?["backup"]["last"]["bytes"].as_u64().context("the backup has no size")?;
+    let speed = |elapsed: Duration| {
+        format!("{elapsed:.1?}, {:.0} MB/s", bytes as f64 / 1e6 / elapsed.as_secs_f64())
+    };
     table.add("first backup", speed(first), "50 MB/s a core");
-    table.add("next backup", format!("{:.1?}", subject.run("volume backup db")?), "");
-    table.add("restore", speed(subject.run("volume restore db --as restored --yes")?), "");
-    subject.run("volume rm restored")?;
-    subject.run("cluster update --backup-to off").map(drop)
+    table.add("next backup", format!("{:.1?}", db.timed_ctl("volume backup db")?), "");
+    table.add("restore", speed(db.timed_ctl("volume restore db --as restored --yes")?), "");
+    db.timed_ctl("volume rm restored")?;
+    db.timed_ctl("cluster update --backup-to off").map(drop)
 }
 
-fn rollback(subject: &Subject<'_>) -> Result<String> {
-    let mut before = subject.write(PAUSE)?;
-    before.stop();
-    subject.run("service update --env-add VERSION=2 db")?;
-    let writer = subject.write(PAUSE)?;
-    subject.ask("DROP TABLE ballast")?;
-    let begun = Instant::now();
-    subject.run("service rollback --with-data --yes db")?;
-    goes_on(&writer)?;
-    require_every_row(&before).context("rolling back")?;
-    subject.ask("TABLE ballast LIMIT 1")?;
-    Ok(format!("{:.1?}", back_after(&writer.rows(), begun)?))
+fn measure_rollback(db: &BenchDatabase<'_>) -> Result<String> {
+    let mut early_writer = db.start_writer(INSERT_DELAY)?;
+    early_writer.stop();
+    db.timed_ctl("service update --env-add VERSION=2 db")?;
+    let writer = db.start_writer(INSERT_DELAY)?;
+    db.query("DROP TABLE ballast")?;
+    let started = Instant::now();
+    db.timed_ctl("service rollback --with-data --yes db")?;
+    wait_for_new_rows(&writer)?;
+    ensure_no_rows_lost(&early_writer).context("rolling back")?;
+    db.query("TABLE ballast LIMIT 1")?;
+    Ok(format!("{:.1?}", recovery_time(&writer.rows(), started)?))
 }
 
-fn lost_machine(subject: &Subject<'_>) -> Result<String> {
-    let [home, ..] = subject.places()?;
-    let writer = subject.write(PAUSE)?;
-    sleep(ROUND * 7 / 2);
-    let killed = Instant::now();
-    subject.cluster.lab.kill(&home)?;
-    goes_on(&writer)?;
-    let lost = missing(&writer)?;
-    let age = lost.first().map(|row| killed.saturating_duration_since(row.acknowledged));
-    let away = back_after(&writer.rows(), killed)?;
-    Ok(format!("{away:.1?}; {} rows of the last {:.1?} lost", lost.len(), age.unwrap_or_default()))
+fn measure_failover(db: &BenchDatabase<'_>) -> Result<String> {
+    let [primary, ..] = db.nodes_by_role()?;
+    let writer = db.start_writer(INSERT_DELAY)?;
+    sleep(REPLICATION_INTERVAL * 7 / 2);
+    let killed_at = Instant::now();
+    db.cluster.lab.kill(&primary)?;
+    wait_for_new_rows(&writer)?;
+    let lost = missing_rows(&writer)?;
+    let age = lost.first().map(|row| killed_at.saturating_duration_since(row.acknowledged));
+    let downtime = recovery_time(&writer.rows(), killed_at)?;
+    Ok(format!(
+        "{downtime:.1?}; {} rows of the last {:.1?} lost",
+        lost.len(),
+        age.unwrap_or_default()
+    ))
 }
 
-/// From `moment` to the row that ended the longest stop since.
-fn back_after(rows: &[Row], moment: Instant) -> Result<Duration> {
-    let later = rows.windows(2).filter(|pair| pair[1].acknowledged > moment);
+/// Returns the time from `since` to the acknowledgement that ended the longest gap after it.
+fn recovery_time(rows: &[AckedRow], since: Instant) -> Result<Duration> {
+    let later = rows.windows(2).filter(|pair| pair[1].acknowledged > since);
     let pair = later.max_by_key(|pair| pair[1].acknowledged - pair[0].acknowledged);
-    Ok(pair.context("no row was written")?[1].acknowledged - moment)
+    Ok(pair.context("no row was written")?[1].acknowledged - since)
 }

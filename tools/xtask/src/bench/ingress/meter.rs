@@ -1,68 +1,71 @@
-//! Processor time and memory of one proxy's processes, and of nobody else.
+//! Measures the CPU time and memory of one proxy's processes only.
 
 use std::fs;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use cluster_lab::Process;
+use cluster_lab::NodeProcess;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 
-const ENDED: &str = "a process of the proxy has ended";
-const LOOK_PERIOD: Duration = Duration::from_millis(10);
+const PROCESS_EXITED: &str = "a process of the proxy has exited";
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) struct Meter {
-    /// Those that speak HTTP.
-    proxy: Vec<i32>,
-    /// With those that carry its connections, and would be there without it.
-    all: Vec<i32>,
+pub(super) struct ProxyMeter {
+    /// The processes that handle HTTP.
+    proxy_pids: Vec<i32>,
+    /// The proxy's processes plus the traffic processes, which relay its connections and would also run without it.
+    all_pids: Vec<i32>,
 }
 
-impl Meter {
-    pub fn of(proxy: &[Process], carriers: &[Process]) -> Result<Self> {
+impl ProxyMeter {
+    pub fn new(proxy: &[NodeProcess], relays: &[NodeProcess]) -> Result<Self> {
         ensure!(!proxy.is_empty(), "the proxy has no process");
-        let all = proxy.iter().chain(carriers).map(|process| process.pid).collect();
-        Ok(Self { proxy: proxy.iter().map(|process| process.pid).collect(), all })
+        let all_pids = proxy.iter().chain(relays).map(|process| process.pid).collect();
+        Ok(Self { proxy_pids: proxy.iter().map(|process| process.pid).collect(), all_pids })
     }
 
-    /// So far, in seconds.
-    pub fn spent(&self) -> Result<f64> {
-        let of =
+    /// Returns the CPU time used so far, in seconds.
+    pub fn cpu_seconds(&self) -> Result<f64> {
+        let cpu_time_of =
             |pid: &i32| ClockId::pid_cpu_clock_id(Pid::from_raw(*pid))?.now().map(Duration::from);
-        let spent: nix::Result<Duration> = self.all.iter().map(of).sum();
-        Ok(spent.context(ENDED)?.as_secs_f64())
+        let total: nix::Result<Duration> = self.all_pids.iter().map(cpu_time_of).sum();
+        Ok(total.context(PROCESS_EXITED)?.as_secs_f64())
     }
 
-    /// Of the proxy alone: all that is resident, and the part of it that no file backs.
+    /// Returns the resident and the anonymous memory of the proxy's own processes.
     pub fn idle_kib(&self) -> Result<(f64, f64)> {
-        Ok((sum(&self.proxy, "Rss:")?, sum(&self.proxy, "Pss_Anon:")?))
+        Ok((
+            sum_smaps_field(&self.proxy_pids, "Rss:")?,
+            sum_smaps_field(&self.proxy_pids, "Pss_Anon:")?,
+        ))
     }
 
     pub fn anonymous_kib(&self) -> Result<f64> {
-        sum(&self.all, "Pss_Anon:")
+        sum_smaps_field(&self.all_pids, "Pss_Anon:")
     }
 
-    /// By how much memory exceeded its start while `work` was done.
+    /// Returns the peak increase of anonymous memory while `work` runs.
     pub fn growth_kib(&self, work: impl FnOnce() -> Result<()> + Send) -> Result<f64> {
         let before = self.anonymous_kib()?;
         thread::scope(|scope| {
-            let (work, mut most) = (scope.spawn(work), before);
+            let (work, mut peak) = (scope.spawn(work), before);
             while !work.is_finished() {
-                thread::sleep(LOOK_PERIOD);
-                most = most.max(self.anonymous_kib()?);
+                thread::sleep(POLL_INTERVAL);
+                peak = peak.max(self.anonymous_kib()?);
             }
-            work.join().map_err(|_| anyhow!("the load panicked"))??;
-            Ok(most - before)
+            work.join().map_err(|_| anyhow!("the load thread panicked"))??;
+            Ok(peak - before)
         })
     }
 }
 
-fn sum(pids: &[i32], field: &str) -> Result<f64> {
-    let of = |pid: &i32| {
+fn sum_smaps_field(pids: &[i32], field: &str) -> Result<f64> {
+    let field_of = |pid: &i32| {
         let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
         let line = text.lines().find_map(|line| line.strip_prefix(field))?;
         line.split_ascii_whitespace().next()?.parse::<f64>().ok()
     };
-    pids.iter().map(of).sum::<Option<f64>>().context(ENDED)
+    pids.iter().map(field_of).sum::<Option<f64>>().context(PROCESS_EXITED)
 }

@@ -1,4 +1,4 @@
-//! The cluster under measurement: two services with routes, and certificates from a CA of the benchmark's own.
+//! The cluster under test: two services with routes, and certificates from the benchmark's own CA.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -9,155 +9,163 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use cluster_lab::Process;
+use cluster_lab::NodeProcess;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use crate::cluster::Cluster;
+use crate::cluster::LabCluster;
 
-use super::meter::Meter;
-use super::report::Proxy;
-use super::visitor::{self, Visitor};
-use super::{Door, Size, until};
+use super::https_client::{self, HttpsClient};
+use super::meter::ProxyMeter;
+use super::report::ProxyKind;
+use super::{ProxyEndpoint, WorkloadSize, retry};
 
-/// The worker that clients ask.
-pub(super) const WORKER: &str = "worker-1";
+/// The worker that clients connect to.
+pub(super) const ENTRY_WORKER: &str = "worker-1";
 const OTHER_WORKER: &str = "worker-2";
-/// Leads to the task on that worker.
-pub(super) const NEAR: &str = "near.bench.test";
-/// The same without TLS.
-pub(super) const CLEAR: &str = "clear.bench.test";
-const FAR: &str = "far.bench.test";
-const PATIENCE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(2);
+/// Host name of the route to the task on the entry worker.
+pub(super) const LOCAL_TASK_HOST: &str = "near.bench.test";
+/// Host name of the route to the same task without TLS.
+pub(super) const PLAIN_HTTP_HOST: &str = "clear.bench.test";
+const REMOTE_TASK_HOST: &str = "far.bench.test";
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-pub(super) struct Site<'a> {
-    pub cluster: &'a Cluster,
-    pub size: Size,
-    /// Of [`WORKER`].
+pub(super) struct BenchSite<'a> {
+    pub cluster: &'a LabCluster,
+    pub size: WorkloadSize,
+    /// The address of [`ENTRY_WORKER`].
     pub address: IpAddr,
     pub tls: Arc<ClientConfig>,
 }
 
-impl<'a> Site<'a> {
-    pub fn build(cluster: &'a Cluster, archive: &Path, size: Size) -> Result<Self> {
+impl<'a> BenchSite<'a> {
+    pub fn build(cluster: &'a LabCluster, archive: &Path, size: WorkloadSize) -> Result<Self> {
         cluster.lab.load_image(archive)?;
-        let folder = cluster.lab.folder();
-        certificate(folder, "ca", &[])?;
-        let tls = visitor::trusting(&folder.join("ca.pem"))?;
-        let worker = cluster.workers()?.into_iter().find(|(name, _)| name == WORKER);
+        let dir = cluster.lab.dir();
+        create_certificate(dir, "ca", &[])?;
+        let tls = https_client::tls_config(&dir.join("ca.pem"))?;
+        let worker = cluster.workers()?.into_iter().find(|(name, _)| name == ENTRY_WORKER);
         let site = Self { cluster, size, address: worker.context("no such worker")?.1, tls };
-        // It takes no room.
+        // The file is sparse, so it uses no disk space.
         File::create(site.file("upload"))?.set_len(size.transfer_bytes)?;
 
-        let routes = [format!("--route={NEAR}"), format!("--route={CLEAR},tls=off")];
-        site.create("near", WORKER, &[&routes[0], &routes[1]])?;
-        site.create("far", OTHER_WORKER, &[&format!("--route={FAR}")])?;
-        let names = format!("DNS:{NEAR},DNS:{FAR}");
-        let [certificate, key] = site.sign("site", &names)?;
-        for host in [NEAR, FAR] {
+        let routes =
+            [format!("--route={LOCAL_TASK_HOST}"), format!("--route={PLAIN_HTTP_HOST},tls=off")];
+        site.create_service("near", ENTRY_WORKER, &[&routes[0], &routes[1]])?;
+        site.create_service("far", OTHER_WORKER, &[&format!("--route={REMOTE_TASK_HOST}")])?;
+        let names = format!("DNS:{LOCAL_TASK_HOST},DNS:{REMOTE_TASK_HOST}");
+        let [certificate, key] = site.issue_certificate("site", &names)?;
+        for host in [LOCAL_TASK_HOST, REMOTE_TASK_HOST] {
             cluster.ctl(&["route", "cert", host, "--cert", &certificate, "--key", &key])?;
         }
         Ok(site)
     }
 
-    /// In the lab's folder, which all nodes see.
+    /// Returns the path of a file in the lab's directory, which all nodes share.
     pub fn file(&self, name: &str) -> PathBuf {
-        self.cluster.lab.folder().join(name)
+        self.cluster.lab.dir().join(name)
     }
 
-    fn create(&self, name: &str, node: &str, routes: &[&str]) -> Result<String> {
+    fn create_service(&self, name: &str, node: &str, routes: &[&str]) -> Result<String> {
         let constraint = format!("--constraint=node.hostname=={node}");
         self.cluster.ctl(
             &[&["service", "create", "--name", name], routes, &[&constraint, "web:1"]].concat(),
         )
     }
 
-    fn sign(&self, name: &str, alternatives: &str) -> Result<[String; 2]> {
-        let alternatives = format!("subjectAltName={alternatives}");
+    fn issue_certificate(&self, name: &str, alt_names: &str) -> Result<[String; 2]> {
+        let alt_names = format!("subjectAltName={alt_names}");
         let signer = ["-CA", "ca.pem", "-CAkey", "ca.key"];
-        let extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", &alternatives];
-        certificate(self.cluster.lab.folder(), name, &[signer, extensions].concat())
+        let extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", &alt_names];
+        create_certificate(self.cluster.lab.dir(), name, &[signer, extensions].concat())
     }
 
-    /// One of ours, once it answers.
-    pub fn door(&self, proxy: Proxy) -> Result<Door> {
-        let is_far = proxy == Proxy::IngressFar;
-        let host = if is_far { FAR } else { NEAR };
+    /// Waits until our ingress responds, and returns its endpoint.
+    pub fn endpoint(&self, proxy: ProxyKind) -> Result<ProxyEndpoint> {
+        let is_remote = proxy == ProxyKind::IngressRemoteTask;
+        let host = if is_remote { REMOTE_TASK_HOST } else { LOCAL_TASK_HOST };
         let (http, https) = ((self.address, 80).into(), (self.address, 443).into());
-        self.reach(host, https)?;
-        let mut carriers = self.running(WORKER, "traffic")?;
-        if is_far {
-            carriers.extend(self.running(OTHER_WORKER, "traffic")?);
+        self.wait_reachable(host, https)?;
+        let mut relays = self.find_processes(ENTRY_WORKER, "traffic")?;
+        if is_remote {
+            relays.extend(self.find_processes(OTHER_WORKER, "traffic")?);
         }
-        let meter = Meter::of(&self.running(WORKER, "ingress")?, &carriers)?;
-        Ok(Door { proxy, host, http, https, meter })
+        let meter = ProxyMeter::new(&self.find_processes(ENTRY_WORKER, "ingress")?, &relays)?;
+        Ok(ProxyEndpoint { proxy, host, http, https, meter })
     }
 
-    /// Waits for a first answer.
-    pub fn reach(&self, host: &'static str, to: SocketAddr) -> Result<()> {
+    /// Waits for the first successful response.
+    pub fn wait_reachable(&self, host: &'static str, address: SocketAddr) -> Result<()> {
         let tls = self.tls.clone();
-        self.cluster.lab.inside("client", move || {
-            until(&format!("an answer of {to}"), || Visitor::connect(&tls, host, to)?.ask())
+        self.cluster.lab.in_netns("client", move || {
+            retry(&format!("a response from {address}"), || {
+                HttpsClient::connect(&tls, host, address)?.send_request()
+            })
         })?
     }
 
-    fn running(&self, node: &str, verb: &str) -> Result<Vec<Process>> {
+    fn find_processes(&self, node: &str, subcommand: &str) -> Result<Vec<NodeProcess>> {
         let mut processes = self.cluster.lab.processes(node)?;
-        processes.retain(|process| process.argv.get(1).is_some_and(|word| word == verb));
+        processes.retain(|process| process.argv.get(1).is_some_and(|arg| arg == subcommand));
         Ok(processes)
     }
 
-    /// Seconds until all workers serve a new route, whose certificate is there already.
+    /// Returns the seconds until all workers serve a new route whose certificate is already uploaded.
     pub fn add_route(&self, run: usize) -> Result<f64> {
         let host = format!("new.run{run}.bench.test");
         let wildcard = host.replace("new", "*");
-        let [certificate, key] = self.sign("wildcard", &format!("DNS:{wildcard}"))?;
+        let [certificate, key] = self.issue_certificate("wildcard", &format!("DNS:{wildcard}"))?;
         self.cluster.ctl(&["route", "cert", &wildcard, "--cert", &certificate, "--key", &key])?;
         let update = ["service", "update", "--detach", "--route-add", &host, "near"];
-        self.spread(&update, &host, &certificate)
+        self.measure_propagation(&update, &host, &certificate)
     }
 
-    /// Seconds until all workers serve that route with another certificate.
+    /// Returns the seconds until all workers serve the route from `add_route` with a new certificate.
     pub fn upload_certificate(&self, run: usize) -> Result<f64> {
         let host = format!("new.run{run}.bench.test");
-        let [certificate, key] = self.sign("exact", &format!("DNS:{host}"))?;
+        let [certificate, key] = self.issue_certificate("exact", &format!("DNS:{host}"))?;
         let upload = ["route", "cert", &host, "--cert", &certificate, "--key", &key];
-        self.spread(&upload, &host, &certificate)
+        self.measure_propagation(&upload, &host, &certificate)
     }
 
-    /// From before a command until each worker has answered for the host, with this certificate.
-    fn spread(&self, command: &[&str], host: &str, certificate: &str) -> Result<f64> {
-        let wanted = CertificateDer::from_pem_slice(&fs::read(certificate)?)?;
+    /// Runs a command, and returns the seconds from its start until every worker serves `host` with this certificate.
+    fn measure_propagation(&self, command: &[&str], host: &str, certificate: &str) -> Result<f64> {
+        let expected = CertificateDer::from_pem_slice(&fs::read(certificate)?)?;
         let (workers, tls, host) = (self.cluster.workers()?, self.tls.clone(), host.to_owned());
-        let began = Instant::now();
+        let started = Instant::now();
         let watch = move || {
             for (name, address) in workers {
                 let serves = || {
-                    let mut visitor = Visitor::connect(&tls, &host, (address, 443).into()).ok()?;
-                    visitor.ask().ok().filter(|()| visitor.certificate() == Some(&wanted))
+                    let mut client =
+                        HttpsClient::connect(&tls, &host, (address, 443).into()).ok()?;
+                    client.send_request().ok().filter(|()| client.certificate() == Some(&expected))
                 };
                 while serves().is_none() {
-                    ensure!(began.elapsed() < PATIENCE, "{name} does not serve {host}");
-                    thread::sleep(POLL);
+                    ensure!(
+                        started.elapsed() < PROPAGATION_TIMEOUT,
+                        "{name} does not serve {host}"
+                    );
+                    thread::sleep(POLL_INTERVAL);
                 }
             }
-            Ok(began.elapsed().as_secs_f64())
+            Ok(started.elapsed().as_secs_f64())
         };
-        let watching = self.cluster.lab.inside("client", move || thread::spawn(watch))?;
+        let watcher = self.cluster.lab.in_netns("client", move || thread::spawn(watch))?;
         self.cluster.ctl(command)?;
-        watching.join().map_err(|_| anyhow!("the visitor panicked"))?
+        watcher.join().map_err(|_| anyhow!("the client thread panicked"))?
     }
 }
 
-/// Makes NAME.pem and NAME.key, with P-256 as ACME's certificates have it; returns their paths.
-fn certificate(folder: &Path, name: &str, options: &[&str]) -> Result<[String; 2]> {
-    let [certificate, key] = ["pem", "key"].map(|end| format!("{}/{name}.{end}", folder.display()));
+/// Creates NAME.pem and NAME.key, and returns their paths. The key type is P-256, as in our ACME certificates.
+fn create_certificate(dir: &Path, name: &str, options: &[&str]) -> Result<[String; 2]> {
+    let [certificate, key] =
+        ["pem", "key"].map(|extension| format!("{}/{name}.{extension}", dir.display()));
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc".split(' '));
     openssl.args(["-subj", &format!("/CN={name}"), "-out", &certificate, "-keyout", &key]);
-    let made = openssl.args(options).current_dir(folder).output().context("running openssl")?;
-    ensure!(made.status.success(), "openssl: {}", String::from_utf8_lossy(&made.stderr));
+    let output = openssl.args(options).current_dir(dir).output().context("running openssl")?;
+    ensure!(output.status.success(), "openssl: {}", String::from_utf8_lossy(&output.stderr));
     Ok([certificate, key])
 }

@@ -1,185 +1,210 @@
-//! What was measured, as medians, and what it says about our targets.
+//! Prints the medians of the network benchmark next to our targets.
 
 use std::fmt;
 
-use super::traffic::{Kind, Rate};
+use super::traffic::{TrafficKind, TrafficRate};
 
-/// A way from a client to a server, in the order of the table.
+/// The kinds of network path from a client to a server, in the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    Cable,
-    Docker,
-    Task,
-    Service,
-    Machines,
-    Routed,
+pub(super) enum PathKind {
+    Veth,
+    DockerBridge,
+    LocalTask,
+    LocalService,
+    HostToHost,
+    StaticRoutes,
     DockerOverlay,
-    Overlay,
-    FarService,
+    RemoteTask,
+    RemoteService,
     Tunnel,
-    ProxyHere,
-    PortHere,
-    ProxyElsewhere,
-    PortElsewhere,
+    HaproxyLocal,
+    PublishedPortLocal,
+    HaproxyRemote,
+    PublishedPortRemote,
 }
 
-impl Way {
+impl PathKind {
     const ALL: [Self; 14] = [
-        Self::Cable,
-        Self::Docker,
-        Self::Task,
-        Self::Service,
-        Self::Machines,
-        Self::Routed,
+        Self::Veth,
+        Self::DockerBridge,
+        Self::LocalTask,
+        Self::LocalService,
+        Self::HostToHost,
+        Self::StaticRoutes,
         Self::DockerOverlay,
-        Self::Overlay,
-        Self::FarService,
+        Self::RemoteTask,
+        Self::RemoteService,
         Self::Tunnel,
-        Self::ProxyHere,
-        Self::PortHere,
-        Self::ProxyElsewhere,
-        Self::PortElsewhere,
+        Self::HaproxyLocal,
+        Self::PublishedPortLocal,
+        Self::HaproxyRemote,
+        Self::PublishedPortRemote,
     ];
 
     pub fn title(self) -> &'static str {
         match self {
-            Self::Cable => "plain veth pair",
-            Self::Docker => "Docker's bridge",
-            Self::Task => "task on the same node, by its own address",
-            Self::Service => "the same by its service's address",
-            Self::Machines => "from machine to machine",
-            Self::Routed => "containers on two machines, plain routes",
+            Self::Veth => "plain veth pair",
+            Self::DockerBridge => "Docker's bridge",
+            Self::LocalTask => "task on the same node, by its own address",
+            Self::LocalService => "the same by its service's address",
+            Self::HostToHost => "from machine to machine",
+            Self::StaticRoutes => "containers on two machines, plain routes",
             Self::DockerOverlay => "containers on two machines, Docker's overlay network",
-            Self::Overlay => "tasks on two nodes",
-            Self::FarService => "the same by the service's address",
+            Self::RemoteTask => "tasks on two nodes",
+            Self::RemoteService => "the same by the service's address",
             Self::Tunnel => "tasks on two nodes, by the tunnel",
-            Self::ProxyHere => "HAProxy, server on its machine",
-            Self::PortHere => "published port, task on the asked node",
-            Self::ProxyElsewhere => "HAProxy, server on another machine",
-            Self::PortElsewhere => "published port, task on another node",
+            Self::HaproxyLocal => "HAProxy, server on its machine",
+            Self::PublishedPortLocal => "published port, task on the asked node",
+            Self::HaproxyRemote => "HAProxy, server on another machine",
+            Self::PublishedPortRemote => "published port, task on another node",
         }
     }
 }
 
-/// What of two ways is compared.
+/// The metric by which two paths are compared.
 #[derive(Clone, Copy)]
-enum By {
+enum PathMetric {
     Cpu,
     Throughput,
 }
 
-impl By {
-    fn of(self, rate: Rate) -> f64 {
+impl PathMetric {
+    fn value_of(self, rate: TrafficRate) -> f64 {
         match self {
-            Self::Cpu => rate.cpu,
-            Self::Throughput => rate.a_second,
+            Self::Cpu => rate.cpu_per_unit,
+            Self::Throughput => rate.per_second,
         }
     }
 }
 
-/// One way beside another, and our targets for small requests and for bulk.
-const COMPARED: [(&str, Way, Way, By, [&str; 2]); 11] = [
-    ("CPU, service's address : task's own", Way::Service, Way::Task, By::Cpu, ["<= 1.05"; 2]),
-    ("CPU, task's own address : Docker's bridge", Way::Task, Way::Docker, By::Cpu, ["<= 1.2"; 2]),
-    ("CPU, service's address : Docker's bridge", Way::Service, Way::Docker, By::Cpu, ["<= 1.2"; 2]),
+/// Each entry has a title, a path, its baseline, the metric, and our targets for small requests and for bulk transfers.
+const COMPARISONS: [(&str, PathKind, PathKind, PathMetric, [&str; 2]); 11] = [
+    (
+        "CPU, service's address : task's own",
+        PathKind::LocalService,
+        PathKind::LocalTask,
+        PathMetric::Cpu,
+        ["<= 1.05"; 2],
+    ),
+    (
+        "CPU, task's own address : Docker's bridge",
+        PathKind::LocalTask,
+        PathKind::DockerBridge,
+        PathMetric::Cpu,
+        ["<= 1.2"; 2],
+    ),
+    (
+        "CPU, service's address : Docker's bridge",
+        PathKind::LocalService,
+        PathKind::DockerBridge,
+        PathMetric::Cpu,
+        ["<= 1.2"; 2],
+    ),
     (
         "CPU, tasks on two nodes : Docker's overlay network",
-        Way::Overlay,
-        Way::DockerOverlay,
-        By::Cpu,
+        PathKind::RemoteTask,
+        PathKind::DockerOverlay,
+        PathMetric::Cpu,
         ["<= 1"; 2],
     ),
     (
         "throughput, tasks on two nodes : plain routes",
-        Way::Overlay,
-        Way::Routed,
-        By::Throughput,
+        PathKind::RemoteTask,
+        PathKind::StaticRoutes,
+        PathMetric::Throughput,
         [">= 0.9", ">= 0.85"],
     ),
     (
         "throughput, tasks on two nodes : their machines",
-        Way::Overlay,
-        Way::Machines,
-        By::Throughput,
+        PathKind::RemoteTask,
+        PathKind::HostToHost,
+        PathMetric::Throughput,
         [">= 0.9", ">= 0.85"],
     ),
     (
         "throughput, the same by the service's address : their machines",
-        Way::FarService,
-        Way::Machines,
-        By::Throughput,
+        PathKind::RemoteService,
+        PathKind::HostToHost,
+        PathMetric::Throughput,
         [">= 0.7"; 2],
     ),
     (
         "throughput, tasks on two nodes by the tunnel : their machines",
-        Way::Tunnel,
-        Way::Machines,
-        By::Throughput,
+        PathKind::Tunnel,
+        PathKind::HostToHost,
+        PathMetric::Throughput,
         [">= 0.7", ">= 0.8"],
     ),
     (
         "throughput, tasks on two nodes : Docker's overlay network",
-        Way::Overlay,
-        Way::DockerOverlay,
-        By::Throughput,
+        PathKind::RemoteTask,
+        PathKind::DockerOverlay,
+        PathMetric::Throughput,
         [">= 1.3", ">= 1.1"],
     ),
     (
         "CPU, published port, task on the asked node : HAProxy",
-        Way::PortHere,
-        Way::ProxyHere,
-        By::Cpu,
+        PathKind::PublishedPortLocal,
+        PathKind::HaproxyLocal,
+        PathMetric::Cpu,
         ["<= 1.1", "<= 0.8"],
     ),
     (
         "CPU, published port, task on another node : HAProxy",
-        Way::PortElsewhere,
-        Way::ProxyElsewhere,
-        By::Cpu,
+        PathKind::PublishedPortRemote,
+        PathKind::HaproxyRemote,
+        PathMetric::Cpu,
         ["<= 1.7", "<= 1.5"],
     ),
 ];
 
-/// Everything measured in one run of the bench.
-pub(super) struct Report {
+/// All results of one benchmark invocation.
+pub(super) struct NetworkReport {
     pub runs: usize,
-    /// How busy the machine was before.
-    pub others_percent: f64,
-    /// Names answered a second.
-    pub names: Vec<f64>,
-    samples: Vec<(Way, Kind, Rate)>,
+    /// CPU utilization of the host before the measurements.
+    pub background_cpu_percent: f64,
+    /// DNS responses per second in each run.
+    pub dns_rates: Vec<f64>,
+    samples: Vec<(PathKind, TrafficKind, TrafficRate)>,
     notes: Vec<String>,
 }
 
-impl Report {
+impl NetworkReport {
     pub fn new(runs: usize) -> Self {
-        let (names, samples, notes) = Default::default();
-        Self { runs, others_percent: 0.0, names, samples, notes }
+        let (dns_rates, samples, notes) = Default::default();
+        Self { runs, background_cpu_percent: 0.0, dns_rates, samples, notes }
     }
 
-    pub fn sample(&mut self, way: Way, kind: Kind, rate: Rate) {
-        self.samples.push((way, kind, rate));
+    pub fn add_sample(&mut self, path: PathKind, kind: TrafficKind, rate: TrafficRate) {
+        self.samples.push((path, kind, rate));
     }
 
     pub fn note(&mut self, text: &str) {
         self.notes.push(text.to_owned());
     }
 
-    /// In the order of the runs.
-    fn values(&self, way: Way, kind: Kind, by: By) -> Vec<f64> {
-        let mine = self.samples.iter().filter(|(w, k, _)| (*w, *k) == (way, kind));
-        mine.map(|(_, _, rate)| by.of(*rate)).collect()
+    /// Returns the values in the order of the runs.
+    fn values(&self, path: PathKind, kind: TrafficKind, metric: PathMetric) -> Vec<f64> {
+        let matching = self.samples.iter().filter(|(w, k, _)| (*w, *k) == (path, kind));
+        matching.map(|(_, _, rate)| metric.value_of(*rate)).collect()
     }
 
-    /// The median of what each run says, since all ways of a run met the same machine.
-    fn ratio(&self, way: Way, beside: Way, kind: Kind, by: By) -> String {
-        let pairs = self.values(way, kind, by).into_iter().zip(self.values(beside, kind, by));
-        median(pairs.map(|(way, beside)| way / beside).collect())
+    /// Formats the median of the per-run ratios. Within one run, all paths are measured under the same host conditions.
+    fn ratio(
+        &self,
+        path: PathKind,
+        baseline: PathKind,
+        kind: TrafficKind,
+        metric: PathMetric,
+    ) -> String {
+        let pairs =
+            self.values(path, kind, metric).into_iter().zip(self.values(baseline, kind, metric));
+        median(pairs.map(|(path, baseline)| path / baseline).collect())
             .map_or_else(|| "-".to_owned(), |ratio| format!("**{ratio:.2}**"))
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for NetworkReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         writeln!(
@@ -187,34 +212,39 @@ impl fmt::Display for Report {
             "Medians of {} runs in turn, {cores} cores, {:.0} % busy before. Small: 8 connections, each with one \
              request of 128 bytes at a time, answered with 1 KiB. Bulk: 2 connections. CPU is that of clients, \
              servers and all between them.\n",
-            self.runs, self.others_percent
+            self.runs, self.background_cpu_percent
         )?;
         writeln!(f, "| way | requests/s | CPU of one | bulk | CPU of 1 GiB |")?;
         writeln!(f, "| --- | --- | --- | --- | --- |")?;
-        for way in Way::ALL {
-            let value = |kind, by| median(self.values(way, kind, by));
-            let (Some(requests), Some(request), Some(bulk), Some(gib)) = (
-                value(Kind::Small, By::Throughput),
-                value(Kind::Small, By::Cpu),
-                value(Kind::Bulk, By::Throughput),
-                value(Kind::Bulk, By::Cpu),
+        for path in PathKind::ALL {
+            let value = |kind, metric| median(self.values(path, kind, metric));
+            let (Some(requests), Some(request_cpu), Some(bulk), Some(gib_cpu)) = (
+                value(TrafficKind::Small, PathMetric::Throughput),
+                value(TrafficKind::Small, PathMetric::Cpu),
+                value(TrafficKind::Bulk, PathMetric::Throughput),
+                value(TrafficKind::Bulk, PathMetric::Cpu),
             ) else {
                 continue;
             };
-            let (title, request) = (way.title(), request * 1e6);
+            let (title, request_cpu) = (path.title(), request_cpu * 1e6);
             writeln!(
                 f,
-                "| {title} | {requests:.0} | {request:.1} us | {bulk:.2} GiB/s | {gib:.2} s |"
+                "| {title} | {requests:.0} | {request_cpu:.1} us | {bulk:.2} GiB/s | {gib_cpu:.2} s |"
             )?;
         }
         writeln!(f, "\n| compared | small | bulk | target |\n| --- | --- | --- | --- |")?;
-        for (title, way, beside, by, [small, bulk]) in COMPARED {
+        for (title, path, baseline, metric, [small, bulk]) in COMPARISONS {
             let target = if small == bulk { small.to_owned() } else { format!("{small}; {bulk}") };
-            let ratio = |kind| self.ratio(way, beside, kind, by);
-            writeln!(f, "| {title} | {} | {} | {target} |", ratio(Kind::Small), ratio(Kind::Bulk))?;
+            let ratio = |kind| self.ratio(path, baseline, kind, metric);
+            writeln!(
+                f,
+                "| {title} | {} | {} | {target} |",
+                ratio(TrafficKind::Small),
+                ratio(TrafficKind::Bulk)
+            )?;
         }
-        let names = median(self.names.clone()).unwrap_or_default();
-        writeln!(f, "| names answered by a node's resolver | **{names:.0}/s** | | 50,000/s |")?;
+        let dns_rate = median(self.dns_rates.clone()).unwrap_or_default();
+        writeln!(f, "| names answered by a node's resolver | **{dns_rate:.0}/s** | | 50,000/s |")?;
         if !self.notes.is_empty() {
             writeln!(f)?;
         }
@@ -233,15 +263,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ways_are_compared_run_by_run() {
-        let mut report = Report::new(3);
-        // The machine is three times as slow in the second run, and hiccups in the third.
+    fn ratio_is_the_median_of_per_run_ratios() {
+        let mut report = NetworkReport::new(3);
+        // The host is three times as slow in the second run, and the third run has an outlier.
         for (task, service) in [(10.0, 11.0), (30.0, 33.0), (10.0, 20.0)] {
-            for (way, cpu) in [(Way::Task, task), (Way::Service, service)] {
-                report.sample(way, Kind::Small, Rate { a_second: 1.0, cpu });
+            for (path, cpu) in [(PathKind::LocalTask, task), (PathKind::LocalService, service)] {
+                report.add_sample(
+                    path,
+                    TrafficKind::Small,
+                    TrafficRate { per_second: 1.0, cpu_per_unit: cpu },
+                );
             }
         }
-        assert_eq!(report.ratio(Way::Service, Way::Task, Kind::Small, By::Cpu), "**1.10**");
+        assert_eq!(
+            report.ratio(
+                PathKind::LocalService,
+                PathKind::LocalTask,
+                TrafficKind::Small,
+                PathMetric::Cpu
+            ),
+            "**1.10**"
+        );
         // Docker was skipped.
         let text = report.to_string();
         assert!(

@@ -1,7 +1,8 @@
-//! A server and its clients, in whatever network namespaces, and what they cost.
+//! A TCP server and its clients, which run in any network namespace, and the measurement of their throughput and CPU
+//! cost.
 //!
-//! A question says how many bytes it wants. Small requests want few, one after the other; bulk never has enough.
-//! There are enough clients to keep both ends and all between them busy.
+//! Each request contains the size of its response. Small requests get short responses, one after the other; a bulk
+//! response is practically endless. There are enough clients to saturate both ends and the path between them.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -14,38 +15,38 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns};
 
-use super::meter::Meter;
+use super::meter::CpuMeter;
 
-/// Where servers listen.
+/// The port on which servers listen.
 pub(super) const PORT: u16 = 9000;
-const QUESTION_BYTES: usize = 128;
+const REQUEST_BYTES: usize = 128;
 const CHUNK_BYTES: usize = 256 << 10;
 const WARM_UP: Duration = Duration::from_millis(200);
 pub(super) const WINDOW: Duration = Duration::from_millis(1500);
-/// For an answer, or a part of it.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for connecting, and for each read of a response.
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A network namespace.
-pub(super) type Place = Arc<File>;
+pub(super) type NetNamespace = Arc<File>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum TrafficKind {
     Small,
     Bulk,
 }
 
-impl Kind {
-    fn answer_bytes(self) -> u64 {
+impl TrafficKind {
+    fn response_bytes(self) -> u64 {
         match self {
             Self::Small => 1 << 10,
             Self::Bulk => 1 << 40,
         }
     }
 
-    /// What is counted: requests, or GiB.
+    /// Returns the size of the unit in which results are counted: one response, or one GiB.
     fn unit_bytes(self) -> u64 {
         match self {
-            Self::Small => self.answer_bytes(),
+            Self::Small => self.response_bytes(),
             Self::Bulk => 1 << 30,
         }
     }
@@ -58,116 +59,128 @@ impl Kind {
     }
 }
 
-/// Requests, or GiB: how many a second, and the seconds of processor time that one takes.
+/// Throughput in units (requests or GiB) per second, and CPU seconds per unit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rate {
-    pub a_second: f64,
-    pub cpu: f64,
+pub(super) struct TrafficRate {
+    pub per_second: f64,
+    pub cpu_per_unit: f64,
 }
 
-/// Starts `work` on a thread of its own in `place`.
-pub(super) fn start<T: Send + 'static>(
-    place: &Place,
+/// Runs `work` on a new thread in the network namespace `netns`.
+pub(super) fn spawn_in<T: Send + 'static>(
+    netns: &NetNamespace,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> JoinHandle<Result<T>> {
-    let place = place.clone();
+    let netns = netns.clone();
     thread::spawn(move || {
-        setns(&*place, CloneFlags::CLONE_NEWNET).context("entering a network namespace")?;
+        setns(&*netns, CloneFlags::CLONE_NEWNET).context("entering a network namespace")?;
         work()
     })
 }
 
-pub(super) fn joined<T>(work: JoinHandle<Result<T>>) -> Result<T> {
-    work.join().unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
+pub(super) fn join_thread<T>(handle: JoinHandle<Result<T>>) -> Result<T> {
+    handle.join().unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
 }
 
-/// Answers in `place` until the process ends.
-pub(super) fn serve(place: &Place) -> Result<()> {
-    let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).context("opening a server");
-    let listener = joined(start(place, bind))?;
+/// Starts a server in `netns` that runs until this process exits.
+pub(super) fn serve(netns: &NetNamespace) -> Result<()> {
+    let bind =
+        || TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).context("binding the server socket");
+    let listener = join_thread(spawn_in(netns, bind))?;
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // Its end is that of the client.
-            thread::spawn(move || answer(client));
+            // The thread exits when the client disconnects.
+            thread::spawn(move || handle_connection(client));
         }
     });
     Ok(())
 }
 
-fn answer(mut client: TcpStream) -> io::Result<()> {
+fn handle_connection(mut client: TcpStream) -> io::Result<()> {
     client.set_nodelay(true)?;
     let chunk = vec![0; CHUNK_BYTES];
     loop {
-        let (mut wanted, mut rest) = ([0; 8], [0; QUESTION_BYTES - 8]);
-        client.read_exact(&mut wanted)?;
-        client.read_exact(&mut rest)?;
-        let mut left = u64::from_be_bytes(wanted);
-        while left > 0 {
-            let part = left.min(CHUNK_BYTES as u64);
-            client.write_all(&chunk[..part as usize])?;
-            left -= part;
+        let (mut size_field, mut padding) = ([0; 8], [0; REQUEST_BYTES - 8]);
+        client.read_exact(&mut size_field)?;
+        client.read_exact(&mut padding)?;
+        let mut remaining = u64::from_be_bytes(size_field);
+        while remaining > 0 {
+            let length = remaining.min(CHUNK_BYTES as u64);
+            client.write_all(&chunk[..length as usize])?;
+            remaining -= length;
         }
     }
 }
 
-/// One small request.
-pub(super) fn reach(from: &Place, to: SocketAddr) -> Result<()> {
-    let flow = Flow::default();
-    flow.is_over.store(true, Ordering::Relaxed);
-    joined(start(from, move || ask(connect(to)?, Kind::Small, &flow)))
+/// Sends one small request to check that the server is reachable.
+pub(super) fn probe(from: &NetNamespace, to: SocketAddr) -> Result<()> {
+    let progress = TrafficProgress::default();
+    progress.should_stop.store(true, Ordering::Relaxed);
+    join_thread(spawn_in(from, move || run_client(connect(to)?, TrafficKind::Small, &progress)))
 }
 
-/// What has come through so far.
+/// The number of bytes received so far, and the flag that stops the clients.
 #[derive(Default)]
-struct Flow {
+struct TrafficProgress {
     bytes: AtomicU64,
-    is_over: AtomicBool,
+    should_stop: AtomicBool,
 }
 
-pub(super) fn measure(meter: &Meter, from: &Place, to: SocketAddr, kind: Kind) -> Result<Rate> {
-    let flow = Arc::new(Flow::default());
-    let begin = |_| {
-        let flow = flow.clone();
-        start(from, move || ask(connect(to)?, kind, &flow))
+pub(super) fn measure(
+    meter: &CpuMeter,
+    from: &NetNamespace,
+    to: SocketAddr,
+    kind: TrafficKind,
+) -> Result<TrafficRate> {
+    let progress = Arc::new(TrafficProgress::default());
+    let spawn_client = |_| {
+        let progress = progress.clone();
+        spawn_in(from, move || run_client(connect(to)?, kind, &progress))
     };
-    let clients: Vec<_> = (0..kind.clients()).map(begin).collect();
+    let clients: Vec<_> = (0..kind.clients()).map(spawn_client).collect();
     thread::sleep(WARM_UP);
-    let look = || (Instant::now(), flow.bytes.load(Ordering::Relaxed), meter.spent());
-    let (begin, had, spent) = look();
+    let snapshot = || (Instant::now(), progress.bytes.load(Ordering::Relaxed), meter.cpu_seconds());
+    let (start_time, start_bytes, start_cpu) = snapshot();
     thread::sleep(WINDOW);
-    let (end, has, spent_then) = look();
-    flow.is_over.store(true, Ordering::Relaxed);
-    clients.into_iter().try_for_each(joined).with_context(|| format!("asking {to}"))?;
-    let units = (has - had) as f64 / kind.unit_bytes() as f64;
-    ensure!(units > 0.0, "nothing came from {to}");
-    Ok(Rate { a_second: units / (end - begin).as_secs_f64(), cpu: (spent_then - spent) / units })
+    let (end_time, end_bytes, end_cpu) = snapshot();
+    progress.should_stop.store(true, Ordering::Relaxed);
+    clients
+        .into_iter()
+        .try_for_each(join_thread)
+        .with_context(|| format!("sending requests to {to}"))?;
+    let units = (end_bytes - start_bytes) as f64 / kind.unit_bytes() as f64;
+    ensure!(units > 0.0, "no data was received from {to}");
+    Ok(TrafficRate {
+        per_second: units / (end_time - start_time).as_secs_f64(),
+        cpu_per_unit: (end_cpu - start_cpu) / units,
+    })
 }
 
 fn connect(to: SocketAddr) -> Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&to, PATIENCE).context("connecting")?;
+    let stream = TcpStream::connect_timeout(&to, IO_TIMEOUT).context("connecting")?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
 }
 
-/// Asks again and again until it is over, once at least.
-fn ask(mut stream: TcpStream, kind: Kind, flow: &Flow) -> Result<()> {
-    let mut question = [0; QUESTION_BYTES];
-    question[..8].copy_from_slice(&kind.answer_bytes().to_be_bytes());
+/// Sends requests until the stop flag is set. At least one request is sent.
+fn run_client(mut stream: TcpStream, kind: TrafficKind, progress: &TrafficProgress) -> Result<()> {
+    let mut request = [0; REQUEST_BYTES];
+    request[..8].copy_from_slice(&kind.response_bytes().to_be_bytes());
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        stream.write_all(&question).context("asking")?;
-        let mut left = kind.answer_bytes();
-        while left > 0 {
-            let count = stream.read(&mut buffer).context("reading an answer")? as u64;
+        stream.write_all(&request).context("sending a request")?;
+        let mut remaining = kind.response_bytes();
+        while remaining > 0 {
+            let count = stream.read(&mut buffer).context("reading a response")? as u64;
             ensure!(count > 0, "the server closed the connection");
-            left -= count;
-            flow.bytes.fetch_add(count, Ordering::Relaxed);
-            if kind == Kind::Bulk && flow.is_over.load(Ordering::Relaxed) {
+            remaining -= count;
+            progress.bytes.fetch_add(count, Ordering::Relaxed);
+            if kind == TrafficKind::Bulk && progress.should_stop.load(Ordering::Relaxed) {
                 return Ok(());
             }
         }
-        if flow.is_over.load(Ordering::Relaxed) {
+        if progress.should_stop.load(Ordering::Relaxed) {
             return Ok(());
         }
     }

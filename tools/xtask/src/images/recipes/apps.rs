@@ -1,10 +1,12 @@
-//! Applications in the languages that people write them in.
+//! Application images for popular languages.
 
 use super::web::HTTPD;
-use crate::images::recipe::{BOOKWORM, From, Health, PLAIN, Packing, Recipe, Step::*};
+use crate::images::recipe::{
+    ArchiveFormat, BOOKWORM, BaseImage, BuildStep::*, DEFAULTS, HealthCheck, ImageRecipe,
+};
 
-/// Flask under gunicorn, with its names in PostgreSQL.
-pub const GUESTBOOK: Recipe = Recipe {
+/// A Flask application under gunicorn, which stores the guests' names in PostgreSQL.
+pub const GUESTBOOK: ImageRecipe = ImageRecipe {
     name: "guestbook",
     from: BOOKWORM,
     layers: &[
@@ -17,26 +19,26 @@ pub const GUESTBOOK: Recipe = Recipe {
         ("PYTHONUNBUFFERED", "1"),
         ("PYTHONDONTWRITEBYTECODE", "1"),
     ],
-    // Has no name in the image.
+    // This user has no entry in the image's /etc/passwd.
     user: "1000:1000",
-    folder: "/app",
+    working_dir: "/app",
     ports: &[8000],
     command: &["python3", "-m", "gunicorn", "--bind=0.0.0.0:8000", "--workers=2", "guestbook:app"],
-    health: Some(Health {
+    health: Some(HealthCheck {
         command: "python3 -c \"import urllib.request as r; r.urlopen('http://127.0.0.1:8000/healthz')\"",
-        every_s: 2,
-        timeout_s: 5,
+        interval_secs: 2,
+        timeout_secs: 5,
         retries: 3,
-        start_s: 20,
+        start_period_secs: 20,
     }),
-    ..PLAIN
+    ..DEFAULTS
 };
 
 /// WordPress in PHP under Apache, unpacked into its volume by the entrypoint.
-pub const WORDPRESS: Recipe = Recipe {
+pub const WORDPRESS: ImageRecipe = ImageRecipe {
     name: "wordpress",
     tag: "6",
-    from: From::Image(&HTTPD),
+    from: BaseImage::Image(&HTTPD),
     layers: &[
         &[
             Apt(&[
@@ -58,20 +60,20 @@ pub const WORDPRESS: Recipe = Recipe {
             ),
         ],
     ],
-    folder: "/var/www/html",
+    working_dir: "/var/www/html",
     ports: &[80],
     volumes: &["/var/www/html"],
     entrypoint: &["docker-entrypoint.sh"],
     stop_signal: "SIGWINCH",
-    ..PLAIN
+    ..DEFAULTS
 };
 
-pub const TOMCAT: Recipe = Recipe {
+pub const TOMCAT: ImageRecipe = ImageRecipe {
     name: "tomcat",
     tag: "10",
     from: BOOKWORM,
     layers: &[
-        // Java's package writes manuals, without which it does not install.
+        // The Java package fails to install unless the directory for its manual pages exists.
         &[
             Run("mkdir -p /usr/share/man/man1"),
             Apt(&["openjdk-17-jre-headless"]),
@@ -91,14 +93,14 @@ pub const TOMCAT: Recipe = Recipe {
         ("CATALINA_HOME", "/usr/share/tomcat10"),
         ("CATALINA_BASE", "/var/lib/tomcat10"),
     ],
-    folder: "/var/lib/tomcat10",
+    working_dir: "/var/lib/tomcat10",
     ports: &[8080],
     command: &["catalina.sh", "run"],
-    ..PLAIN
+    ..DEFAULTS
 };
 
-/// The packages of a front end's tools: more than a thousand, in deep folders with long names.
-pub const NODE: Recipe = Recipe {
+/// A Node image with front-end tooling: more than a thousand packages, in deep directories with long names.
+pub const NODE: ImageRecipe = ImageRecipe {
     name: "node",
     tag: "18",
     from: BOOKWORM,
@@ -108,9 +110,9 @@ pub const NODE: Recipe = Recipe {
         &[Copy("/app/server.js", 0o644, include_str!("../files/server.js"))],
     ],
     user: "1000",
-    folder: "/app",
+    working_dir: "/app",
     ports: &[3000],
     command: &["node", "server.js"],
-    packing: Packing::OciGzip,
-    ..PLAIN
+    archive_format: ArchiveFormat::OciGzip,
+    ..DEFAULTS
 };

@@ -1,8 +1,10 @@
 //! Servers that keep data in a volume.
 
-use crate::images::recipe::{BOOKWORM, Health, PLAIN, Packing, Recipe, Step::*};
+use crate::images::recipe::{
+    ArchiveFormat, BOOKWORM, BuildStep::*, DEFAULTS, HealthCheck, ImageRecipe,
+};
 
-pub const POSTGRES: Recipe = Recipe {
+pub const POSTGRES: ImageRecipe = ImageRecipe {
     name: "postgres",
     tag: "15",
     from: BOOKWORM,
@@ -11,7 +13,7 @@ pub const POSTGRES: Recipe = Recipe {
             Apt(&["postgresql-common", "gosu"]),
             Run("echo 'create_main_cluster = false' >>/etc/postgresql-common/createcluster.conf"),
             Apt(&["postgresql-15"]),
-            // A compiler for long queries, and Debian's own tools around the server.
+            // Remove the JIT compiler, and Debian's own tools around the server.
             Run(
                 "rm -rf /usr/lib/postgresql/15/lib/bitcode /usr/lib/*/libLLVM-* /usr/lib/*/libz3.*",
             ),
@@ -44,13 +46,13 @@ pub const POSTGRES: Recipe = Recipe {
     volumes: &["/var/lib/postgresql/data"],
     entrypoint: &["docker-entrypoint.sh"],
     command: &["postgres"],
-    // Ends sessions at once; SIGTERM would wait for them.
+    // SIGINT terminates sessions at once, while SIGTERM would wait for them.
     stop_signal: "SIGINT",
-    packing: Packing::DockerSave,
-    ..PLAIN
+    archive_format: ArchiveFormat::DockerSave,
+    ..DEFAULTS
 };
 
-pub const MARIADB: Recipe = Recipe {
+pub const MARIADB: ImageRecipe = ImageRecipe {
     name: "mariadb",
     tag: "10",
     from: BOOKWORM,
@@ -73,11 +75,11 @@ pub const MARIADB: Recipe = Recipe {
     volumes: &["/var/lib/mysql"],
     entrypoint: &["docker-entrypoint.sh"],
     command: &["mariadbd"],
-    packing: Packing::OciZstd,
-    ..PLAIN
+    archive_format: ArchiveFormat::OciZstd,
+    ..DEFAULTS
 };
 
-pub const REDIS: Recipe = Recipe {
+pub const REDIS: ImageRecipe = ImageRecipe {
     name: "redis",
     tag: "7",
     from: BOOKWORM,
@@ -88,35 +90,35 @@ pub const REDIS: Recipe = Recipe {
             Copy("/usr/local/bin/docker-entrypoint.sh", 0o755, include_str!("../files/redis.sh")),
         ],
     ],
-    folder: "/data",
+    working_dir: "/data",
     ports: &[6379],
     volumes: &["/data"],
     entrypoint: &["docker-entrypoint.sh"],
     command: &["redis-server", "--protected-mode", "no"],
-    health: Some(Health {
+    health: Some(HealthCheck {
         command: "redis-cli ping | grep -q PONG",
-        every_s: 2,
-        timeout_s: 2,
+        interval_secs: 2,
+        timeout_secs: 2,
         retries: 3,
-        start_s: 10,
+        start_period_secs: 10,
     }),
-    ..PLAIN
+    ..DEFAULTS
 };
 
-/// SQLite has no server: each connection gets a shell of its own on the same file.
-pub const SQLITE: Recipe = Recipe {
+/// SQLite has no server, so socat starts an `sqlite3` shell on the same file for each connection.
+pub const SQLITE: ImageRecipe = ImageRecipe {
     name: "sqlite",
     tag: "3",
     from: BOOKWORM,
     layers: &[&[Apt(&["sqlite3", "socat"]), Run("mkdir /data")]],
-    folder: "/data",
+    working_dir: "/data",
     ports: &[7000],
     volumes: &["/data"],
     command: &["socat", "TCP-LISTEN:7000,fork,reuseaddr", "EXEC:sqlite3 -batch -bail db,stderr"],
-    ..PLAIN
+    ..DEFAULTS
 };
 
-pub const PROMETHEUS: Recipe = Recipe {
+pub const PROMETHEUS: ImageRecipe = ImageRecipe {
     name: "prometheus",
     tag: "2",
     from: BOOKWORM,
@@ -131,16 +133,16 @@ pub const PROMETHEUS: Recipe = Recipe {
         ],
     ],
     user: "nobody",
-    folder: "/prometheus",
+    working_dir: "/prometheus",
     ports: &[9090],
     volumes: &["/prometheus"],
     entrypoint: &["/usr/bin/prometheus"],
     command: &["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"],
-    packing: Packing::OciGzip,
-    ..PLAIN
+    archive_format: ArchiveFormat::OciGzip,
+    ..DEFAULTS
 };
 
-pub const RABBITMQ: Recipe = Recipe {
+pub const RABBITMQ: ImageRecipe = ImageRecipe {
     name: "rabbitmq",
     tag: "3-management",
     from: BOOKWORM,
@@ -163,12 +165,12 @@ pub const RABBITMQ: Recipe = Recipe {
         ),
         ("LANG", "C.UTF-8"),
         ("HOME", "/var/lib/rabbitmq"),
-        // To the container's log, not to files.
+        // Log to the container's output instead of files.
         ("RABBITMQ_LOGS", "-"),
     ],
     ports: &[5672, 15672],
     volumes: &["/var/lib/rabbitmq"],
     entrypoint: &["docker-entrypoint.sh"],
     command: &["rabbitmq-server"],
-    ..PLAIN
+    ..DEFAULTS
 };

@@ -1,18 +1,20 @@
-//! Servers of files, and those in front of others.
+//! Web servers and reverse proxies.
 
-use crate::images::recipe::{BOOKWORM, Health, PLAIN, Packing, Recipe, Step::*};
+use crate::images::recipe::{
+    ArchiveFormat, BOOKWORM, BuildStep::*, DEFAULTS, HealthCheck, ImageRecipe,
+};
 
-pub const NGINX: Recipe = Recipe {
+pub const NGINX: ImageRecipe = ImageRecipe {
     name: "nginx",
     from: BOOKWORM,
     layers: &[
         &[
-            // Has names that are long, and one that is not ASCII.
+            // ca-certificates contains long file names, and one that is not ASCII.
             Apt(&["nginx", "gettext-base", "ca-certificates"]),
             Run("ln -sf /dev/stdout /var/log/nginx/access.log"),
             Run("ln -sf /dev/stderr /var/log/nginx/error.log"),
         ],
-        // What the package brought and the image does not want: files of an earlier layer.
+        // Remove unwanted files of the package. They are in an earlier layer, so this layer has whiteouts.
         &[Run("rm -rf /etc/nginx/sites-* /var/www/html")],
         &[
             Copy("/etc/nginx/nginx.conf", 0o644, include_str!("../files/nginx.conf")),
@@ -28,11 +30,11 @@ pub const NGINX: Recipe = Recipe {
     entrypoint: &["/docker-entrypoint.sh"],
     command: &["nginx", "-g", "daemon off;"],
     stop_signal: "SIGQUIT",
-    packing: Packing::OciGzip,
-    ..PLAIN
+    archive_format: ArchiveFormat::OciGzip,
+    ..DEFAULTS
 };
 
-pub const HTTPD: Recipe = Recipe {
+pub const HTTPD: ImageRecipe = ImageRecipe {
     name: "httpd",
     from: BOOKWORM,
     layers: &[
@@ -53,29 +55,29 @@ pub const HTTPD: Recipe = Recipe {
             Copy("/usr/local/bin/httpd-foreground", 0o755, include_str!("../files/httpd.sh")),
         ],
     ],
-    folder: "/var/www/html",
+    working_dir: "/var/www/html",
     ports: &[80],
     command: &["httpd-foreground"],
     stop_signal: "SIGWINCH",
-    ..PLAIN
+    ..DEFAULTS
 };
 
-/// Needs a configuration, as the official one does: a mount on `/usr/local/etc/haproxy`.
-pub const HAPROXY: Recipe = Recipe {
+/// Like the official image, this one needs a configuration that is mounted at `/usr/local/etc/haproxy`.
+pub const HAPROXY: ImageRecipe = ImageRecipe {
     name: "haproxy",
     from: BOOKWORM,
     layers: &[&[Apt(&["haproxy"]), Run("mkdir -p /usr/local/etc/haproxy")]],
     user: "haproxy",
-    folder: "/var/lib/haproxy",
+    working_dir: "/var/lib/haproxy",
     command: &["haproxy", "-W", "-db", "-f", "/usr/local/etc/haproxy/haproxy.cfg"],
     stop_signal: "SIGUSR1",
-    health: Some(Health {
+    health: Some(HealthCheck {
         command: "haproxy -c -q -f /usr/local/etc/haproxy/haproxy.cfg",
-        every_s: 5,
-        timeout_s: 5,
+        interval_secs: 5,
+        timeout_secs: 5,
         retries: 3,
-        start_s: 0,
+        start_period_secs: 0,
     }),
-    packing: Packing::OciZstd,
-    ..PLAIN
+    archive_format: ArchiveFormat::OciZstd,
+    ..DEFAULTS
 };

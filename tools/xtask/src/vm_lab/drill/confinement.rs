@@ -1,18 +1,18 @@
-//! The confinement of the ingress process and of tasks, as the kernel reports it.
+//! Checks the confinement of the ingress process and of tasks, as the kernel reports it.
 
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use super::super::client::{Client, Entry, HOST};
-use super::{Drill, report};
+use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
+use super::{DrillContext, print_progress};
 
 const SERVICE: &str = "confined";
 
-/// Prints the status of the newest ingress process and the limits of its cgroup.
-const INGRESS: &str = "pid=$(pgrep --newest --exact cluster-ingress); cat /proc/$pid/status; \
+/// A script that prints the status of the newest ingress process and the limits of its cgroup.
+const INGRESS_STATUS_SCRIPT: &str = "pid=$(pgrep --newest --exact cluster-ingress); cat /proc/$pid/status; \
     cd /sys/fs/cgroup$(cut -d : -f 3 /proc/$pid/cgroup); grep . memory.max memory.swap.max pids.max";
-const EXPECTED: [&str; 9] = [
+const EXPECTED_STATUS_LINES: [&str; 9] = [
     "Uid:\t65521\t65521\t65521\t65521",
     "Gid:\t65521\t65521\t65521\t65521",
     "CapPrm:\t0000000000000000",
@@ -24,22 +24,27 @@ const EXPECTED: [&str; 9] = [
     "pids.max:256",
 ];
 
-pub(super) fn run(drill: &Drill<'_>) -> Result<()> {
-    let begin = Instant::now();
-    drill.create(SERVICE, &format!("--mode global --route {HOST}"))?;
+pub(super) fn run(drill: &DrillContext<'_>) -> Result<()> {
+    let started = Instant::now();
+    drill.create_service(SERVICE, &format!("--mode global --route {ROUTE_HOST}"))?;
     for worker in drill.workers() {
         let name = worker.name();
-        drill.retry("the route", || Client::new(drill.lab, &worker, Entry::Route)?.get("/"))?;
-        let found = drill.shell(&name, INGRESS)?;
-        for line in EXPECTED {
+        drill.retry("the route", || {
+            HttpClient::new(drill.lab, &worker, EntryPoint::Route)?.get("/")
+        })?;
+        let status = drill.shell(&name, INGRESS_STATUS_SCRIPT)?;
+        for line in EXPECTED_STATUS_LINES {
             ensure!(
-                found.lines().any(|it| it == line),
-                "ingress on {name} lacks {line:?}:\n{found}"
+                status.lines().any(|actual| actual == line),
+                "ingress on {name} lacks {line:?}:\n{status}"
             );
         }
         let profile = drill.shell(&name, "cat /proc/$(pgrep --newest --exact web)/attr/current")?;
         ensure!(profile == "cluster-container (enforce)", "a task on {name} has profile {profile}");
-        report(begin, &format!("on {name}, ingress is confined and the task is in {profile}"));
+        print_progress(
+            started,
+            &format!("on {name}, ingress is confined and the task is in {profile}"),
+        );
     }
     Ok(())
 }

@@ -1,52 +1,52 @@
-//! Large downloads and long connections through every worker.
+//! Tests large downloads and long-lived connections through every worker.
 
 use std::io::{BufRead as _, BufReader};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use super::super::client::{Client, Entry, HOST};
-use super::super::form;
-use super::{Drill, all_ok, report, web};
+use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
+use super::super::provision;
+use super::{DrillContext, all_ok, print_progress, web};
 
 const DOWNLOAD_BYTES: usize = 100_000_000;
-/// The web app sends one event each second.
+/// Number of events on a long-lived connection. The web app sends one each second.
 const EVENTS: usize = 60;
 const PORT: u16 = 83;
 
-pub(super) fn replicas(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn two_replicas(drill: &DrillContext<'_>) -> Result<()> {
     web::create(drill)?;
-    transfer(drill, &[Entry::Port(80)])
+    check_transfers(drill, &[EntryPoint::Port(80)])
 }
 
 /// With a single replica, all workers but one must relay each connection.
-pub(super) fn relayed(drill: &Drill<'_>) -> Result<()> {
-    drill.create("single", &format!("--publish {PORT}:80 --route {HOST}"))?;
+pub(super) fn single_replica(drill: &DrillContext<'_>) -> Result<()> {
+    drill.create_service("single", &format!("--publish {PORT}:80 --route {ROUTE_HOST}"))?;
     println!("    the only replica runs on {}", drill.task_field("single", "node")?);
-    transfer(drill, &[Entry::Port(PORT), Entry::Route])
+    check_transfers(drill, &[EntryPoint::Port(PORT), EntryPoint::Route])
 }
 
-/// The long connections stay open while the downloads run.
-fn transfer(drill: &Drill<'_>, entries: &[Entry]) -> Result<()> {
+/// Runs the downloads while the long-lived connections stay open.
+fn check_transfers(drill: &DrillContext<'_>, entries: &[EntryPoint]) -> Result<()> {
     let mut clients = Vec::new();
     for worker in drill.workers() {
         for &entry in entries {
-            clients.push(drill.retry("a first answer", || {
-                let client = Client::new(drill.lab, &worker, entry)?;
+            clients.push(drill.retry("the first response", || {
+                let client = HttpClient::new(drill.lab, &worker, entry)?;
                 client.get("/").map(|_| client)
             })?);
         }
     }
-    let begin = Instant::now();
-    let jobs: [fn(&Client<'_>) -> Result<&'static str>; 2] = [hold, download];
+    let started = Instant::now();
+    let jobs: [fn(&HttpClient<'_>) -> Result<&'static str>; 2] = [hold_connection, download];
     let pairs: Vec<_> = clients.iter().flat_map(|client| jobs.map(|job| (client, job))).collect();
-    all_ok(form::parallel(&pairs, |(client, job)| {
-        report(begin, &format!("{client}: {}", job(client)?));
+    all_ok(provision::map_parallel(&pairs, |(client, job)| {
+        print_progress(started, &format!("{client}: {}", job(client)?));
         Ok(())
     }))
 }
 
-fn hold(client: &Client<'_>) -> Result<&'static str> {
+fn hold_connection(client: &HttpClient<'_>) -> Result<&'static str> {
     let events = client.stream(&format!("/events?count={EVENTS}&ms=1000"), |body| {
         let lines = BufReader::new(body).lines().collect::<Result<Vec<_>, _>>()?;
         Ok(lines.iter().filter(|line| line.starts_with("data: ")).count())
@@ -56,7 +56,7 @@ fn hold(client: &Client<'_>) -> Result<&'static str> {
     Ok("a connection stayed open for a minute")
 }
 
-fn download(client: &Client<'_>) -> Result<&'static str> {
+fn download(client: &HttpClient<'_>) -> Result<&'static str> {
     let body = client.stream(&format!("/bytes?count={DOWNLOAD_BYTES}"), |body| {
         let mut bytes = Vec::new();
         body.read_to_end(&mut bytes).map(|_| bytes)

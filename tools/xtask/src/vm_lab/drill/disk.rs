@@ -1,133 +1,143 @@
-//! No free byte where a daemon keeps its data: it says so, and goes on once there is room.
+//! Fills the disk that holds a daemon's data. The daemon must report the condition, and recover once space is free
+//! again.
 
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 
-use super::super::form;
-use super::cluster::ensure_untouched;
-use super::{Drill, report, web};
+use super::super::provision;
+use super::cluster::ensure_same_tasks;
+use super::{DrillContext, print_progress, web};
 
-/// Below the data folder, so that it is the same file system wherever that is.
-const FILL: &str = "/var/lib/cluster-fill";
+/// Directory of the filler files. It is next to the data directories, so that it is on the same file system.
+const FILLER_DIR: &str = "/var/lib/cluster-fill";
 const SERVICE: &str = "roomy";
-const WRITES_BETWEEN_LOOKS: usize = 8;
-/// What the kernel calls it.
-const FULL: &str = "no space left";
+const WRITES_PER_CHECK: usize = 8;
+/// The text of ENOSPC, in lower case.
+const ENOSPC_TEXT: &str = "no space left";
 
-/// Takes all blocks, also those that are kept for root, without writing them.
-fn fill(drill: &Drill<'_>, machine: &str) -> Result<()> {
+/// Allocates all free blocks without writing them, including the blocks that are reserved for root.
+fn fill_disk(drill: &DrillContext<'_>, machine: &str) -> Result<()> {
     let script = format!(
-        "mkdir -p {FILL} && cd {FILL}; n=0; \
+        "mkdir -p {FILLER_DIR} && cd {FILLER_DIR}; n=0; \
          size=$(( $(stat -f -c %f .) * $(stat -f -c %S .) )); \
          while [ $size -ge 4096 ]; do \
          if fallocate -l $size $n 2>/dev/null; then n=$((n + 1)); else rm -f $n; size=$((size / 2)); fi; \
          done; stat -f -c %a ."
     );
-    let left = drill.lab.script(machine, &script)?;
-    ensure!(left.trim() == "0", "{machine} still has {} free blocks", left.trim());
+    let free_blocks = drill.lab.script(machine, &script)?;
+    ensure!(free_blocks.trim() == "0", "{machine} still has {} free blocks", free_blocks.trim());
     Ok(())
 }
 
-pub(super) fn free(drill: &Drill<'_>, machine: &str) -> Result<()> {
-    drill.lab.script(machine, &format!("rm -rf {FILL}")).map(drop).map_err(Into::into)
+pub(super) fn remove_filler(drill: &DrillContext<'_>, machine: &str) -> Result<()> {
+    drill.lab.script(machine, &format!("rm -rf {FILLER_DIR}")).map(drop).map_err(Into::into)
 }
 
-pub(super) fn worker(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn full_worker_disk(drill: &DrillContext<'_>) -> Result<()> {
     let victim = web::create(drill)?;
-    fill(drill, &victim)?;
+    fill_disk(drill, &victim)?;
     println!("    {victim} has no free byte");
-    let outcome = full_worker(drill, &victim);
-    let begin = Instant::now();
-    free(drill, &victim)?;
+    let outcome = check_full_worker(drill, &victim);
+    let started = Instant::now();
+    remove_filler(drill, &victim)?;
     outcome?;
     drill.retry("the task", || {
-        let running = drill.running_tasks(SERVICE)?.len();
-        ensure!(running == 1, "the task does not run: {}", reasons(drill, SERVICE)?);
+        let running = drill.running_task_ids(SERVICE)?.len();
+        ensure!(running == 1, "the task does not run: {}", first_task_message(drill, SERVICE)?);
         Ok(())
     })?;
-    report(begin, "there is room again, and the task runs");
+    print_progress(started, "there is room again, and the task runs");
     drill.wait_ready()?;
     Ok(())
 }
 
-/// The node reports its full disk, and its tasks keep running. A new task waits for it.
-fn full_worker(drill: &Drill<'_>, victim: &str) -> Result<()> {
+/// Checks that the node reports its full disk, and that its tasks keep running. Also creates a task that must wait for
+/// this node.
+fn check_full_worker(drill: &DrillContext<'_>, victim: &str) -> Result<()> {
     let lab = drill.lab;
-    let before = drill.running_tasks(web::SERVICE)?;
-    let begin = Instant::now();
+    let before = drill.running_task_ids(web::SERVICE)?;
+    let started = Instant::now();
     let constraint = format!("node.hostname=={victim}");
     let create = ["service", "create", "--detach", "--name", SERVICE, "--constraint", &constraint];
-    form::ctl_output(lab, &[&create[..], &["--restart-max-delay", "5s", "web:1"]].concat())?;
-    let told = drill.retry("a report of the full disk", || {
-        let node = form::ctl_json(lab, &["node", "inspect", victim])?;
+    provision::ctl_output(lab, &[&create[..], &["--restart-max-delay", "5s", "web:1"]].concat())?;
+    let message = drill.retry("a report of the full disk", || {
+        let node = provision::ctl_json(lab, &["node", "inspect", victim])?;
         let notices = node["notices"].to_string();
         ensure!(node["healthy"] == false, "{victim} counts as healthy");
-        ensure!(notices.contains("is full") || notices.to_lowercase().contains(FULL), "{notices}");
+        ensure!(
+            notices.contains("is full") || notices.to_lowercase().contains(ENOSPC_TEXT),
+            "{notices}"
+        );
         Ok(format!("node inspect says: {notices}"))
     })?;
-    report(begin, &told);
-    ensure_untouched(&before, &drill.running_tasks(web::SERVICE)?, "the full disk")
+    print_progress(started, &message);
+    ensure_same_tasks(&before, &drill.running_task_ids(web::SERVICE)?, "the full disk")
 }
 
-/// Errors and messages of the service's tasks.
-fn reasons(drill: &Drill<'_>, service: &str) -> Result<String> {
-    let tasks = form::ctl_json(drill.lab, &["service", "ps", service])?;
+/// Returns the first error or message of the service's tasks.
+fn first_task_message(drill: &DrillContext<'_>, service: &str) -> Result<String> {
+    let tasks = provision::ctl_json(drill.lab, &["service", "ps", service])?;
     let tasks = tasks.as_array().map_or(&[][..], Vec::as_slice).iter();
     let texts = tasks.flat_map(|task| [task["error"].as_str(), task["message"].as_str()]);
     let texts: Vec<&str> = texts.flatten().filter(|text| !text.is_empty()).collect();
     Ok(texts.first().map_or_else(|| "nothing".to_owned(), |text| (*text).to_owned()))
 }
 
-pub(super) fn manager(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn full_manager_disk(drill: &DrillContext<'_>) -> Result<()> {
     let lab = drill.lab;
-    let Some(victim) = form::managers(lab).next() else { bail!("a lab has managers") };
+    let Some(victim) = provision::managers(lab).next() else { bail!("the lab has no managers") };
     let victim = victim.name();
     web::create(drill)?;
-    let tasks = drill.running_tasks(web::SERVICE)?;
-    let since = now(drill, &victim)?;
-    fill(drill, &victim)?;
+    let tasks = drill.running_task_ids(web::SERVICE)?;
+    let since = journal_time(drill, &victim)?;
+    fill_disk(drill, &victim)?;
     println!("    {victim} has no free byte");
-    let outcome = full_manager(drill, &victim, &since);
-    let begin = Instant::now();
-    free(drill, &victim)?;
+    let outcome = check_full_manager(drill, &victim, &since);
+    let started = Instant::now();
+    remove_filler(drill, &victim)?;
     outcome?;
-    drill.retry("a write", || label(drill, "after"))?;
+    drill.retry("a write", || write_large_labels(drill, "after"))?;
     drill.wait_ready()?;
-    report(begin, "there is room again; writes are accepted, all nodes are ready");
-    ensure_untouched(&tasks, &drill.running_tasks(web::SERVICE)?, "the full disk")
+    print_progress(started, "there is room again; writes are accepted, all nodes are ready");
+    ensure_same_tasks(&tasks, &drill.running_task_ids(web::SERVICE)?, "the full disk")
 }
 
-/// Writes until the log needs a new block; then the journal must name the trouble.
-fn full_manager(drill: &Drill<'_>, victim: &str, since: &str) -> Result<()> {
-    let begin = Instant::now();
+/// Writes until the Raft log needs a new block; then the journal must report the full disk.
+fn check_full_manager(drill: &DrillContext<'_>, victim: &str, since: &str) -> Result<()> {
+    let started = Instant::now();
     let mut writes = 0;
-    let told = drill.retry("a word about the full disk in the journal", || {
-        // Refused or not: with other managers the cluster goes on.
-        for _ in 0..WRITES_BETWEEN_LOOKS {
+    let message = drill.retry("a report of the full disk in the journal", || {
+        // A write may fail or succeed: if there are other managers, the cluster stays available.
+        for _ in 0..WRITES_PER_CHECK {
             writes += 1;
-            if label(drill, &format!("write-{writes}")).is_err() {
+            if write_large_labels(drill, &format!("write-{writes}")).is_err() {
                 break;
             }
         }
-        let journal = journal(drill, victim, "cluster-manager", since)?;
-        let line = journal.lines().find(|line| line.to_lowercase().contains(FULL));
+        let journal = read_journal(drill, victim, "cluster-manager", since)?;
+        let line = journal.lines().find(|line| line.to_lowercase().contains(ENOSPC_TEXT));
         match line {
             Some(line) => Ok(line.to_owned()),
-            None => bail!("{victim} took {writes} writes and said nothing of a full disk"),
+            None => bail!("{victim} did not log a full disk after {writes} writes"),
         }
     })?;
-    report(begin, &format!("{writes} writes were made, and the journal says: {told}"));
+    print_progress(started, &format!("{writes} writes were made, and the journal says: {message}"));
     Ok(())
 }
 
-/// The machine's time, in the words of its journal.
-fn now(drill: &Drill<'_>, machine: &str) -> Result<String> {
+/// Returns the VM's current time in the format that `journalctl --since` accepts.
+fn journal_time(drill: &DrillContext<'_>, machine: &str) -> Result<String> {
     Ok(drill.lab.script(machine, "date '+%F %T'")?.trim().to_owned())
 }
 
-/// What a unit has said since then, and its status.
-fn journal(drill: &Drill<'_>, machine: &str, unit: &str, since: &str) -> Result<String> {
+/// Returns a unit's log since this time, followed by its status text.
+fn read_journal(
+    drill: &DrillContext<'_>,
+    machine: &str,
+    unit: &str,
+    since: &str,
+) -> Result<String> {
     let script = format!(
         "journalctl --no-pager --output cat --unit {unit} --since '{since}' 2>/dev/null; \
          systemctl show --property StatusText {unit}"
@@ -135,17 +145,17 @@ fn journal(drill: &Drill<'_>, machine: &str, unit: &str, since: &str) -> Result<
     Ok(drill.lab.script(machine, &script)?)
 }
 
-/// A write as large as labels of one service can make it: the log takes disk blocks in advance, and
-/// only needs new ones after some megabytes.
-fn label(drill: &Drill<'_>, value: &str) -> Result<String> {
+/// Updates a service's labels with a write that is as large as possible. The Raft log preallocates disk blocks, and
+/// needs new ones only after several megabytes.
+fn write_large_labels(drill: &DrillContext<'_>, value: &str) -> Result<String> {
     const LABELS: usize = 16;
-    let long = "x".repeat(4000);
+    let padding = "x".repeat(4000);
     let labels: Vec<String> =
-        (0..LABELS).map(|number| format!("drill-{number}={value}-{long}")).collect();
+        (0..LABELS).map(|number| format!("drill-{number}={value}-{padding}")).collect();
     let mut update = vec!["--timeout", "5s", "service", "update", "--detach"];
     for label in &labels {
         update.extend(["--label-add", label]);
     }
     update.push(web::SERVICE);
-    form::ctl_output(drill.lab, &update)
+    provision::ctl_output(drill.lab, &update)
 }

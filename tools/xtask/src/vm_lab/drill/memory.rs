@@ -1,45 +1,47 @@
-//! Memory limits on cgroup v2.
+//! Tests memory limits on cgroup v2.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::ask_within;
+use crate::cluster::http_get_with_timeout;
 
-use super::super::form;
-use super::cluster::{TOOLS, ensure_untouched};
-use super::{Drill, report};
+use super::super::provision;
+use super::cluster::{HOST_TOOLS_OPTIONS, ensure_same_tasks};
+use super::{DrillContext, print_progress};
 
 const SERVICE: &str = "greedy";
 const PORT: u16 = 8081;
 const LIMIT_MB: u64 = 64;
-const WITHIN: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) fn limit(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn oom_kill(drill: &DrillContext<'_>) -> Result<()> {
     let lab = drill.lab;
-    let begin = Instant::now();
-    drill.create(SERVICE, &format!("--limit-memory {LIMIT_MB}M --publish {PORT}:80"))?;
-    let worker = drill.workers().first().context("a lab has workers")?.address();
+    let started = Instant::now();
+    drill.create_service(SERVICE, &format!("--limit-memory {LIMIT_MB}M --publish {PORT}:80"))?;
+    let worker = drill.workers().first().context("the lab has no workers")?.address();
     let address = SocketAddr::from((worker, PORT));
-    let ask = |path: &'static str| lab.inside(move || ask_within(address, path, WITHIN));
-    drill.retry("an answer of the greedy one", || Ok(ask("/")??))?;
+    let get = |path: &'static str| {
+        lab.in_namespace(move || http_get_with_timeout(address, path, REQUEST_TIMEOUT))
+    };
+    drill.retry("a response from the service", || Ok(get("/")??))?;
     let node = drill.task_field(SERVICE, "node")?;
-    let kind = lab.script(&node, "stat --file-system --format %T /sys/fs/cgroup")?;
-    ensure!(kind.trim() == "cgroup2fs", "{node} has {} and not cgroup v2", kind.trim());
-    let limited = lab.script(
+    let fs_type = lab.script(&node, "stat --file-system --format %T /sys/fs/cgroup")?;
+    ensure!(fs_type.trim() == "cgroup2fs", "{node} has {} and not cgroup v2", fs_type.trim());
+    let limited_cgroups = lab.script(
         &node,
         &format!("find /sys/fs/cgroup -name memory.max -exec grep -lx {} {{}} +", LIMIT_MB << 20),
     )?;
-    ensure!(!limited.trim().is_empty(), "no cgroup on {node} has a limit of {LIMIT_MB} MB");
-    report(begin, &format!("it runs on {node}, limited in {}", limited.trim()));
+    ensure!(!limited_cgroups.trim().is_empty(), "no cgroup on {node} has a limit of {LIMIT_MB} MB");
+    print_progress(started, &format!("it runs on {node}, limited in {}", limited_cgroups.trim()));
 
-    let begin = Instant::now();
-    // The answer does not come: whoever eats is killed.
-    let answer = ask("/eat?mb=128")?;
-    ensure!(answer.is_err(), "it took twice its limit and lives: {answer:?}");
+    let started = Instant::now();
+    // No response is expected, because the allocation gets the process killed.
+    let response = get("/eat?mb=128")?;
+    ensure!(response.is_err(), "the task survived allocating twice its limit: {response:?}");
     drill.retry("an out-of-memory task", || {
-        let tasks = form::ctl_json(lab, &["service", "ps", SERVICE])?;
+        let tasks = provision::ctl_json(lab, &["service", "ps", SERVICE])?;
         let tasks = tasks.as_array().context("service ps printed no list")?;
         ensure!(
             tasks.iter().any(|task| task["oom"] == true),
@@ -47,32 +49,33 @@ pub(super) fn limit(drill: &Drill<'_>) -> Result<()> {
         );
         Ok(())
     })?;
-    let table = form::ctl_output(lab, &["service", "ps", "--no-trunc", SERVICE])?;
-    ensure!(table.contains("out of memory"), "people are not told:\n{table}");
-    report(begin, "service ps says that it ran out of memory");
-    drill.retry("its successor", || Ok(ask("/")??))?;
-    report(begin, "its successor answers");
+    let table = provision::ctl_output(lab, &["service", "ps", "--no-trunc", SERVICE])?;
+    ensure!(table.contains("out of memory"), "`service ps` does not show the OOM kill:\n{table}");
+    print_progress(started, "service ps says that it ran out of memory");
+    drill.retry("the replacement task", || Ok(get("/")??))?;
+    print_progress(started, "its successor answers");
     Ok(())
 }
 
 /// The page cache of a volume counts against the limit, so the kernel must be able to reclaim it.
-pub(super) fn btrfs(drill: &Drill<'_>) -> Result<()> {
-    let begin = Instant::now();
+pub(super) fn btrfs_page_cache(drill: &DrillContext<'_>) -> Result<()> {
+    let started = Instant::now();
     let mount = "--mount source=large,target=/data,size=400M,snapshots=1";
-    drill.create(SERVICE, &format!("{TOOLS} --limit-memory 32M {mount}"))?;
-    let tasks = drill.running_tasks(SERVICE)?;
-    follow_advice_on_reclaim(drill, &drill.task_field(SERVICE, "node")?)?;
+    drill.create_service(SERVICE, &format!("{HOST_TOOLS_OPTIONS} --limit-memory 32M {mount}"))?;
+    let tasks = drill.running_task_ids(SERVICE)?;
+    apply_reclaim_workaround(drill, &drill.task_field(SERVICE, "node")?)?;
     let write = "dd if=/dev/zero of=/data/file bs=1M count=150 conv=fsync status=none; \
         stat --file-system --format %T /data";
-    let kind = drill.exec(SERVICE, write)?;
-    ensure!(kind == "btrfs", "the volume has {kind} and not btrfs");
-    ensure_untouched(&tasks, &drill.running_tasks(SERVICE)?, "writing")?;
-    report(begin, "150 MiB are written under a limit of 32 MiB");
+    let fs_type = drill.exec(SERVICE, write)?;
+    ensure!(fs_type == "btrfs", "the volume has {fs_type} and not btrfs");
+    ensure_same_tasks(&tasks, &drill.running_task_ids(SERVICE)?, "writing")?;
+    print_progress(started, "150 MiB are written under a limit of 32 MiB");
     Ok(())
 }
 
-/// Some kernels kill such a task. `doctor` must then warn, and the command that it suggests must help.
-fn follow_advice_on_reclaim(drill: &Drill<'_>, node: &str) -> Result<()> {
+/// Some kernels OOM-kill a task that writes to btrfs under a memory limit. `doctor` must then warn, and the command
+/// that it suggests must fix the problem.
+fn apply_reclaim_workaround(drill: &DrillContext<'_>, node: &str) -> Result<()> {
     let findings = drill.shell(node, "clusterctl doctor")?;
     let Some(start) = findings.find("`echo 'w /sys/kernel/mm/lru_gen") else { return Ok(()) };
     let command = findings[start..].split('`').nth(1).unwrap_or_default();

@@ -1,104 +1,111 @@
-//! Power cuts: nobody is told, nothing is shut down.
+//! Tests power failures, in which a VM stops without notice or shutdown.
 
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use super::super::form;
-use super::cluster::ensure_untouched;
-use super::ledger::{self, Ledger};
+use super::super::provision;
+use super::cluster::ensure_same_tasks;
+use super::counter::{self, CounterService};
 use super::web::{self, REPLICAS, SERVICE};
-use super::{Drill, report};
+use super::{DrillContext, print_progress};
 
-pub(super) fn worker(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn worker_power_loss(drill: &DrillContext<'_>) -> Result<()> {
     let victim = web::create(drill)?;
-    let begin = Instant::now();
+    let started = Instant::now();
     drill.lab.power_off(&victim)?;
     println!("    {victim} is without power");
-    let replicas = web::wait(drill, Some(&victim))?;
+    let replicas = web::wait_for_replicas(drill, Some(&victim))?;
     let nodes: Vec<_> = replicas.iter().map(|replica| replica.node.as_str()).collect();
-    report(begin, &format!("two replicas answer elsewhere ({})", nodes.join(", ")));
+    print_progress(started, &format!("two replicas answer elsewhere ({})", nodes.join(", ")));
 
-    let begin = Instant::now();
+    let started = Instant::now();
     drill.power_on(&victim)?;
-    report(begin, &format!("{victim} has power again and is a ready node"));
+    print_progress(started, &format!("{victim} has power again and is a ready node"));
     Ok(())
 }
 
-pub(super) fn leader(drill: &Drill<'_>) -> Result<()> {
-    let managers = form::managers(drill.lab).count();
+pub(super) fn leader_power_loss(drill: &DrillContext<'_>) -> Result<()> {
+    let managers = provision::managers(drill.lab).count();
     if managers < 3 {
         println!("    left out: a lab of {managers} managers cannot lose one (`--managers 3`)");
         return Ok(());
     }
     web::create(drill)?;
-    let before = drill.running_tasks(SERVICE)?;
-    let victim = leading(drill)?;
-    let begin = Instant::now();
+    let before = drill.running_task_ids(SERVICE)?;
+    let victim = current_leader(drill)?;
+    let started = Instant::now();
     drill.lab.power_off(&victim)?;
     println!("    {victim}, the leader, is without power");
-    let more = format!("{SERVICE}={}", REPLICAS + 1);
+    let scale_arg = format!("{SERVICE}={}", REPLICAS + 1);
     drill.retry("a write", || {
-        form::ctl_output(drill.lab, &["service", "scale", "--detach", &more])
+        provision::ctl_output(drill.lab, &["service", "scale", "--detach", &scale_arg])
     })?;
-    report(begin, "a write is accepted and durable");
-    let successor = drill.retry("a leader", || leading(drill))?;
-    ensure!(successor != victim, "{victim} is without power and said to lead");
+    print_progress(started, "a write is accepted and durable");
+    let new_leader = drill.retry("a leader", || current_leader(drill))?;
+    ensure!(new_leader != victim, "{victim} is powered off but is reported as the leader");
     drill.retry("a third replica", || {
-        let running = drill.running_tasks(SERVICE)?.len();
+        let running = drill.running_task_ids(SERVICE)?.len();
         ensure!(running == REPLICAS + 1, "{running} replicas run");
         Ok(())
     })?;
-    report(begin, &format!("{successor} leads; a third replica runs"));
-    let after = drill.running_tasks(SERVICE)?;
-    let stayed: Vec<String> = after.into_iter().filter(|task| before.contains(task)).collect();
-    ensure_untouched(&before, &stayed, "the loss of the leader")?;
+    print_progress(started, &format!("{new_leader} leads; a third replica runs"));
+    let after = drill.running_task_ids(SERVICE)?;
+    let survivors: Vec<String> = after.into_iter().filter(|task| before.contains(task)).collect();
+    ensure_same_tasks(&before, &survivors, "the loss of the leader")?;
 
-    let begin = Instant::now();
+    let started = Instant::now();
     drill.power_on(&victim)?;
-    report(begin, &format!("{victim} has power again and is one of the group"));
+    print_progress(started, &format!("{victim} has power again and is one of the group"));
     Ok(())
 }
 
-pub(super) fn leading(drill: &Drill<'_>) -> Result<String> {
-    let info = form::ctl_json(drill.lab, &["cluster", "info"])?;
+pub(super) fn current_leader(drill: &DrillContext<'_>) -> Result<String> {
+    let info = provision::ctl_json(drill.lab, &["cluster", "info"])?;
     let managers = info["managers"].as_array().context("cluster info lists no managers")?;
     let leader = managers.iter().find(|manager| manager["leader"] == true);
     let name = leader.and_then(|leader| leader["name"].as_str());
-    Ok(name.context("no manager leads")?.to_owned())
+    Ok(name.context("the cluster has no leader")?.to_owned())
 }
 
-pub(super) fn blackout(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn blackout(drill: &DrillContext<'_>) -> Result<()> {
     web::create(drill)?;
-    let ledger = Ledger::create(drill, "")?;
-    let (name, target) = (ledger::NAME, drill.other_worker(&ledger.home()?)?);
-    let task = drill.running_tasks(name)?;
+    let counter = CounterService::create(drill, "")?;
+    let (name, target) = (counter::NAME, drill.other_worker(&counter.home()?)?);
+    let task = drill.running_task_ids(name)?;
     let machines = drill.lab.machines();
-    ledger.loses_nothing_during(|| {
+    counter.ensure_no_loss_during(|| {
         drill.ctl(&format!("volume move --detach {name}/1 {target}"))?;
         drill.retry("the last round of the move", || {
-            ensure!(drill.running_tasks(name)? != task, "the volume is {}", ledger.part()?);
+            ensure!(drill.running_task_ids(name)? != task, "the volume is {}", counter.part()?);
             Ok(())
         })?;
         drill.ctl("secret create last /proc/version")?;
-        let part = ledger.part()?;
-        form::each(machines, |machine| Ok(drill.lab.power_off(&machine.name())?))?;
+        let part = counter.part()?;
+        provision::for_each_parallel(machines, |machine| {
+            Ok(drill.lab.power_off(&machine.name())?)
+        })?;
         println!(
             "    no machine has power; the volume was on {}, moving to {}",
             part["node"], part["moves_to"]
         );
 
-        let begin = Instant::now();
-        form::each(machines, |machine| Ok(drill.lab.power_on(&machine.name())?))?;
-        web::wait(drill, None)?;
-        report(begin, "two replicas answer without any help");
-        form::each(machines, |machine| drill.power_on(&machine.name()))?;
+        let started = Instant::now();
+        provision::for_each_parallel(machines, |machine| {
+            Ok(drill.lab.power_on(&machine.name())?)
+        })?;
+        web::wait_for_replicas(drill, None)?;
+        print_progress(started, "two replicas answer without any help");
+        provision::for_each_parallel(machines, |machine| drill.power_on(&machine.name()))?;
         drill.retry("the end of the move", || {
-            let part = ledger.part()?;
+            let part = counter.part()?;
             ensure!(part["moves_to"].is_null(), "the volume is {part}");
             Ok(())
         })?;
-        report(begin, &format!("all nodes are ready, and the volume is on {}", ledger.home()?));
+        print_progress(
+            started,
+            &format!("all nodes are ready, and the volume is on {}", counter.home()?),
+        );
         Ok(())
     })?;
     drill.ctl("secret inspect last").context("the last write before the power cut was lost")?;

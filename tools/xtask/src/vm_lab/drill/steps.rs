@@ -3,12 +3,12 @@
 use anyhow::Result;
 
 use super::{
-    Drill, backup, confinement, connections, disk, docker, memory, metrics, networks, postgres,
-    power, tour, upgrade, volumes,
+    DrillContext, backup, confinement, connections, disk, docker, memory, metrics, networks,
+    postgres, power, tour, upgrade, volumes,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Step {
+pub(super) enum DrillStep {
     /// Two replicas on port 80; a large download and a long connection through every worker.
     Replicas,
     /// The README's stack, over HTTPS at every worker.
@@ -41,25 +41,25 @@ pub(super) enum Step {
     Reboot,
     /// A worker with a replica loses power.
     Worker,
-    /// The leader loses power, and something is written; needs three managers.
+    /// The leader loses power, and a write follows; needs three managers.
     Leader,
     /// All machines lose power while a volume moves.
     Blackout,
-    /// Newer packages on every machine, under load.
+    /// An upgrade of the packages on every machine, under load.
     Upgrade,
     /// Restarts of nftables, systemd-networkd and systemd, as system updates cause them.
     SystemUpdate,
     /// PostgreSQL with a second copy goes through reboots, drains, an upgrade, a restore and a power
     /// cut, under inserts.
     Postgres,
-    /// No free byte on a worker's disk.
+    /// A worker's disk is full.
     WorkerDisk,
-    /// No free byte on a manager's disk.
+    /// A manager's disk is full.
     ManagerDisk,
 }
 
-impl Step {
-    /// These depend most on the kernel and need no boot.
+impl DrillStep {
+    /// The steps of `--quick`. They depend most on the kernel, and need no reboot.
     pub(super) const QUICK: [Self; 10] = [
         Self::Replicas,
         Self::Tour,
@@ -73,32 +73,32 @@ impl Step {
         Self::Docker,
     ];
 
-    /// The name that `--step` takes, and the function.
-    pub(super) fn definition(self) -> (&'static str, fn(&Drill<'_>) -> Result<()>) {
+    /// Returns the name that `--step` accepts, and the function that runs the step.
+    pub(super) fn definition(self) -> (&'static str, fn(&DrillContext<'_>) -> Result<()>) {
         match self {
-            Self::Replicas => ("replicas", connections::replicas),
+            Self::Replicas => ("replicas", connections::two_replicas),
             Self::Tour => ("tour", tour::run),
             Self::Confinement => ("confinement", confinement::run),
-            Self::Connections => ("connections", connections::relayed),
+            Self::Connections => ("connections", connections::single_replica),
             Self::Encrypted => ("encrypted", networks::encrypted),
             Self::Direct => ("direct", networks::direct),
             Self::Metrics => ("metrics", metrics::run),
-            Self::Memory => ("memory", memory::limit),
-            Self::Btrfs => ("btrfs", memory::btrfs),
+            Self::Memory => ("memory", memory::oom_kill),
+            Self::Btrfs => ("btrfs", memory::btrfs_page_cache),
             Self::Docker => ("docker", docker::run),
-            Self::Backup => ("backup", backup::sftp),
-            Self::StateBackup => ("state-backup", backup::directory),
-            Self::Move => ("move", volumes::moved),
-            Self::Shutdown => ("shutdown", volumes::shutdown),
-            Self::Reboot => ("reboot", volumes::reboot),
-            Self::Worker => ("worker", power::worker),
-            Self::Leader => ("leader", power::leader),
+            Self::Backup => ("backup", backup::backup_over_sftp),
+            Self::StateBackup => ("state-backup", backup::state_backup_to_directory),
+            Self::Move => ("move", volumes::move_then_power_loss),
+            Self::Shutdown => ("shutdown", volumes::home_shutdown),
+            Self::Reboot => ("reboot", volumes::home_reboot),
+            Self::Worker => ("worker", power::worker_power_loss),
+            Self::Leader => ("leader", power::leader_power_loss),
             Self::Blackout => ("blackout", power::blackout),
-            Self::Upgrade => ("upgrade", upgrade::packages),
-            Self::SystemUpdate => ("system-update", upgrade::system),
+            Self::Upgrade => ("upgrade", upgrade::package_upgrade),
+            Self::SystemUpdate => ("system-update", upgrade::system_update),
             Self::Postgres => ("postgres", postgres::run),
-            Self::WorkerDisk => ("worker-disk", disk::worker),
-            Self::ManagerDisk => ("manager-disk", disk::manager),
+            Self::WorkerDisk => ("worker-disk", disk::full_worker_disk),
+            Self::ManagerDisk => ("manager-disk", disk::full_manager_disk),
         }
     }
 }
@@ -110,9 +110,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_step_is_reported_by_the_name_that_selects_it() {
-        for &step in Step::value_variants() {
-            assert_eq!(Step::from_str(step.definition().0, false), Ok(step));
+    fn step_names_match_the_cli_values() {
+        for &step in DrillStep::value_variants() {
+            assert_eq!(DrillStep::from_str(step.definition().0, false), Ok(step));
         }
     }
 }

@@ -3,33 +3,37 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use cluster_vmlab::Machine;
+use cluster_vmlab::VirtualMachine;
 
-use crate::cluster::Replica;
+use crate::cluster::WebReplica;
 
-use super::super::visit;
-use super::{Drill, report};
+use super::super::probe;
+use super::{DrillContext, print_progress};
 
 pub(super) const SERVICE: &str = "web";
 pub(super) const REPLICAS: usize = 2;
 
 /// Creates the service, and returns the name of a worker that runs a replica.
-pub(super) fn create(drill: &Drill<'_>) -> Result<String> {
-    let begin = Instant::now();
-    drill.create(SERVICE, &format!("--replicas {REPLICAS} --publish 80:80"))?;
-    let replicas = wait(drill, None)?;
+pub(super) fn create(drill: &DrillContext<'_>) -> Result<String> {
+    let started = Instant::now();
+    drill.create_service(SERVICE, &format!("--replicas {REPLICAS} --publish 80:80"))?;
+    let replicas = wait_for_replicas(drill, None)?;
     ensure!(replicas[0].node != replicas[1].node, "the replicas are not spread: {replicas:?}");
-    report(begin, "two replicas answer on port 80");
+    print_progress(started, "two replicas answer on port 80");
     Ok(replicas[0].node.clone())
 }
 
-/// Waits until all replicas answer. The worker `except` is not asked, and its replicas do not count.
-pub(super) fn wait(drill: &Drill<'_>, except: Option<&str>) -> Result<Vec<Replica>> {
+/// Waits until all replicas respond. The worker `except` receives no requests, and its replicas do not count.
+pub(super) fn wait_for_replicas(
+    drill: &DrillContext<'_>,
+    except: Option<&str>,
+) -> Result<Vec<WebReplica>> {
     let workers = drill.workers();
-    let asked = workers.iter().filter(|worker| except != Some(&worker.name()));
-    let addresses: Vec<_> = asked.map(Machine::address).collect();
-    let counts = |replica: &Replica| except != Some(&replica.node);
-    let enough = |seen: &[Replica]| seen.iter().filter(|it| counts(it)).count() >= REPLICAS;
-    let seen = visit::until(drill.lab, &addresses, drill.timeout(), enough)?;
-    Ok(seen.into_iter().filter(counts).collect())
+    let targets = workers.iter().filter(|worker| except != Some(&worker.name()));
+    let addresses: Vec<_> = targets.map(VirtualMachine::address).collect();
+    let is_counted = |replica: &WebReplica| except != Some(&replica.node);
+    let has_all =
+        |seen: &[WebReplica]| seen.iter().filter(|replica| is_counted(replica)).count() >= REPLICAS;
+    let seen = probe::wait_for_replicas(drill.lab, &addresses, drill.timeout(), has_all)?;
+    Ok(seen.into_iter().filter(is_counted).collect())
 }

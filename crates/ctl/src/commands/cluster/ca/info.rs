@@ -6,13 +6,13 @@ use cluster_pb::control::v1::{CaRotation, GetSecurityRequest, GetSecurityRespons
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Show, Table, pairs};
-use crate::text::moment;
+use crate::output::{OutputArgs, OutputFormat, Table, format_pairs};
+use crate::text::format_rfc3339;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct CaInfoArgs {
     #[command(flatten)]
-    show: Show,
+    show: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -23,21 +23,22 @@ struct CaView {
     autolock: bool,
     ca_rotated_at_ms: u64,
     removed_nodes: u32,
-    rotation: Option<Rotation>,
+    rotation: Option<RotationView>,
 }
 
 #[derive(Serialize)]
-struct Rotation {
+struct RotationView {
     phase: String,
     started_at_ms: u64,
     force: bool,
     done: u32,
     nodes: u32,
-    missing: Vec<Missing>,
+    missing: Vec<PendingNodeView>,
 }
 
+/// A node that has not completed the current phase of the rotation.
 #[derive(Serialize)]
-struct Missing {
+struct PendingNodeView {
     id: String,
     name: String,
     role: String,
@@ -45,9 +46,9 @@ struct Missing {
     waited_for: bool,
 }
 
-impl From<CaRotation> for Rotation {
+impl From<CaRotation> for RotationView {
     fn from(rotation: CaRotation) -> Self {
-        let missing = rotation.missing.into_iter().map(|node| Missing {
+        let missing = rotation.missing.into_iter().map(|node| PendingNodeView {
             id: node.id,
             name: node.name,
             role: node.role,
@@ -66,41 +67,41 @@ impl From<CaRotation> for Rotation {
 }
 
 impl From<GetSecurityResponse> for CaView {
-    fn from(found: GetSecurityResponse) -> Self {
+    fn from(response: GetSecurityResponse) -> Self {
         Self {
-            ca_digest: found.ca_digest,
-            ca_not_after: found.ca_not_after,
-            cert_validity_s: found.cert_validity_s,
-            autolock: found.autolock,
-            ca_rotated_at_ms: found.ca_rotated_at_ms,
-            removed_nodes: found.revoked,
-            rotation: found.rotation.map(Rotation::from),
+            ca_digest: response.ca_digest,
+            ca_not_after: response.ca_not_after,
+            cert_validity_s: response.cert_validity_s,
+            autolock: response.autolock,
+            ca_rotated_at_ms: response.ca_rotated_at_ms,
+            removed_nodes: response.revoked,
+            rotation: response.rotation.map(RotationView::from),
         }
     }
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &CaInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = GetSecurityRequest { stale: args.show.stale };
     let view = CaView::from(invocation.client()?.get_security(request).await?);
     if args.show.quiet {
         return invocation.printer.data(&view.ca_digest);
     }
-    if args.show.output == Format::Json {
+    if args.show.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    let replaced = match view.ca_rotated_at_ms {
+    let rotated_at = match view.ca_rotated_at_ms {
         0 => "never".to_owned(),
-        at => moment(at),
+        at => format_rfc3339(at),
     };
-    let change = view.rotation.as_ref().map_or("none".to_owned(), |rotation| {
+    let progress = view.rotation.as_ref().map_or("none".to_owned(), |rotation| {
         let force = if rotation.force { ", without waiting for absent nodes" } else { "" };
         format!("{}: {} of {} nodes{force}", rotation.phase, rotation.done, rotation.nodes)
     });
-    let text = pairs(&[
+    let text = format_pairs(&[
         ("digest", view.ca_digest),
-        ("valid until", moment(view.ca_not_after.saturating_mul(1000))),
-        ("replaced", replaced),
-        ("change", change),
+        ("valid until", format_rfc3339(view.ca_not_after.saturating_mul(1000))),
+        ("replaced", rotated_at),
+        ("change", progress),
         (
             "certificates",
             format!("live for {}", duration::exact(view.cert_validity_s.saturating_mul(1000))),

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster_client::contexts::ADMIN_FILE;
 use cluster_client::{Client, Error};
-use cluster_identity::{Leaf, now_unix};
+use cluster_identity::{LeafCertificate, now_unix};
 use cluster_pb::control::v1::{
     CaRotation, GetSecurityRequest, ListUsersRequest, RotateCaRequest, User,
 };
@@ -14,12 +14,12 @@ use cluster_wire::states::{CaPhase, HasState, NodeState, StateName};
 use crate::commands::context::renew::renew;
 use crate::invocation::Invocation;
 
-const LOOK_PERIOD: Duration = Duration::from_millis(300);
-/// Nodes named in a line of progress.
-const NAMED_MAX: usize = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of nodes that a progress line lists by name.
+const MAX_LISTED_NODES: usize = 5;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct CaRotateArgs {
     /// Do not wait for nodes that are down: they must join again. Also applies to a rotation that
     /// is already in progress
     #[arg(long, short)]
@@ -38,32 +38,32 @@ pub struct Args {
     wait_timeout: Duration,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let security = client.get_security(GetSecurityRequest { stale: false }).await?;
-    // Later nobody can renew any more.
+    // Once the old CA is being retired, it is too late to renew a context, so the warning is skipped.
     if security.rotation.as_ref().is_none_or(|rotation| !rotation.is(CaPhase::Retire)) {
-        let warning = who_must_renew(&mut client).await;
-        invocation.printer.say(&warning);
+        let warning = renewal_warning(&mut client).await;
+        invocation.printer.message(&warning);
     }
     match security.rotation {
         Some(_) if !args.force => {
-            invocation.printer.say("a CA rotation is already in progress; waiting for it");
+            invocation.printer.message("a CA rotation is already in progress; waiting for it");
         }
         _ => {
             client.rotate_ca(RotateCaRequest { force: args.force }).await?;
         }
     }
-    // While both CAs count: afterwards this context would be of no use.
+    // Renew this context while both CAs are trusted; after the rotation it would be rejected.
     renew(invocation).await?;
     if !args.detach {
-        follow(args, invocation).await?;
+        wait_for_rotation(args, invocation).await?;
         renew(invocation).await?;
     }
     let mut client = invocation.client()?;
     let digest = client.get_security(GetSecurityRequest { stale: false }).await?.ca_digest;
     if !args.quiet && !args.detach {
-        invocation.printer.say(
+        invocation.printer.message(
             "done: the old CA is no longer valid. There are new join tokens (`clusterctl cluster \
              token`). Users who did not renew need a new context: `clusterctl context revoke NAME`, then \
              `context create NAME`; import copies of admin.json again from a manager's folder",
@@ -72,17 +72,21 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     invocation.printer.data(&digest)
 }
 
-/// Said before anything is changed: mostly the old CA is gone within seconds.
-async fn who_must_renew(client: &mut Client) -> String {
-    // Managers of earlier releases know no users.
+/// Returns a warning that lists the contexts that must be renewed. It is printed before the rotation starts, because
+/// the old CA is usually removed within seconds.
+async fn renewal_warning(client: &mut Client) -> String {
+    // Managers of earlier releases cannot list users, so an error counts as an empty list.
     let users = client.list_users(ListUsersRequest { stale: false }).await;
-    let own = Leaf::from_pem(&client.context().chain_pem).ok().and_then(|leaf| leaf.user);
-    let is_concerned = |user: &User| {
-        user.name != ADMIN_FILE && Some(&user.name) != own.as_ref() && user.not_after > now_unix()
+    let current_user =
+        LeafCertificate::from_pem(&client.context().chain_pem).ok().and_then(|leaf| leaf.user);
+    let must_renew = |user: &User| {
+        user.name != ADMIN_FILE
+            && Some(&user.name) != current_user.as_ref()
+            && user.not_after > now_unix()
     };
     let mut contexts = vec!["copies of admin.json".to_owned()];
-    let users = users.map(|answer| answer.users).unwrap_or_default().into_iter();
-    let users: Vec<String> = users.filter(is_concerned).map(|user| user.name).collect();
+    let users = users.map(|response| response.users).unwrap_or_default().into_iter();
+    let users: Vec<String> = users.filter(must_renew).map(|user| user.name).collect();
     if !users.is_empty() {
         contexts.insert(0, format!("those of {}", users.join(", ")));
     }
@@ -93,90 +97,91 @@ async fn who_must_renew(client: &mut Client) -> String {
     )
 }
 
-/// Shows the change until it is done.
-async fn follow(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+/// Polls the rotation and prints its progress until it completes.
+async fn wait_for_rotation(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let mut last: Option<CaRotation> = None;
-    let mut moved = Instant::now();
+    let mut last_progress_at = Instant::now();
     loop {
-        let found = client.get_security(GetSecurityRequest { stale: false }).await?;
-        let Some(rotation) = found.rotation else { return Ok(()) };
+        let response = client.get_security(GetSecurityRequest { stale: false }).await?;
+        let Some(rotation) = response.rotation else { return Ok(()) };
         if last.as_ref() != Some(&rotation) {
-            moved = Instant::now();
+            last_progress_at = Instant::now();
             if !args.quiet {
-                invocation.printer.say(&line(&rotation));
+                invocation.printer.message(&progress_line(&rotation));
             }
             last = Some(rotation);
-        } else if moved.elapsed() > args.wait_timeout {
-            let message = format!("the CA rotation is waiting: {}", line(&rotation));
+        } else if last_progress_at.elapsed() > args.wait_timeout {
+            let message = format!("the CA rotation is waiting: {}", progress_line(&rotation));
             return Err(Error::timed_out(message).hint(
                 "start the nodes that are down, remove them, or stop waiting for them with \
                  `clusterctl cluster ca rotate --force`; the rotation then continues by itself",
             ));
         }
-        tokio::time::sleep(LOOK_PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn line(rotation: &CaRotation) -> String {
+fn progress_line(rotation: &CaRotation) -> String {
     let phase = match rotation.typed() {
         Some(CaPhase::Reissue) => "new certificates",
         Some(CaPhase::Retire) => "removing the old CA",
         None => &rotation.phase,
     };
-    let waits: Vec<String> = rotation
+    let pending: Vec<String> = rotation
         .missing
         .iter()
         .filter(|node| node.waited_for)
-        .take(NAMED_MAX)
+        .take(MAX_LISTED_NODES)
         .map(|node| match NodeState::from_name(&node.state) {
             Some(NodeState::Ready) | None => node.name.clone(),
             Some(_) => format!("{} ({})", node.name, node.state),
         })
         .collect();
-    let waits = match waits.is_empty() {
-        true => String::new(),
-        false => format!("; waits for {}", waits.join(", ")),
+    let pending = if pending.is_empty() {
+        String::new()
+    } else {
+        format!("; waits for {}", pending.join(", "))
     };
-    format!("{phase}: {} of {} nodes{waits}", rotation.done, rotation.nodes)
+    format!("{phase}: {} of {} nodes{pending}", rotation.done, rotation.nodes)
 }
 
 #[cfg(test)]
 mod tests {
     use cluster_pb::control::v1::{CaMissing, ListUsersResponse, RotateCaResponse};
-    use cluster_wire::{Code, Failure};
+    use cluster_wire::{ApiError, Code};
 
     use super::*;
-    use crate::testing::fake::Script;
+    use crate::testing::fake::ManagerScript;
     use crate::testing::run;
 
     #[test]
-    fn who_loses_a_context_is_told_before_anything_is_changed() {
+    fn affected_users_are_listed_before_rotation_starts() {
         let user =
             |name: &str, not_after| User { name: name.into(), not_after, ..Default::default() };
         let users =
             vec![user(ADMIN_FILE, 0), user("anna", u64::MAX), user("ci", u64::MAX), user("old", 2)];
-        let refused = || {
-            let failure = Failure::new(Code::CaNotNow, "not now");
-            Script::default().refuse::<RotateCaRequest, RotateCaResponse>(failure)
+        let rejecting_script = || {
+            let failure = ApiError::new(Code::CaNotNow, "not now");
+            ManagerScript::default().with_failure::<RotateCaRequest, RotateCaResponse>(failure)
         };
-        let script = refused().answer(move |_: &ListUsersRequest| {
+        let script = rejecting_script().with_handler(move |_: &ListUsersRequest| {
             Ok(ListUsersResponse { users: users.clone(), index: 1 })
         });
-        let (ran, _manager) = run(script, &["cluster", "ca", "rotate"]);
-        let (warning, error) = ran.err.split_once('\n').unwrap();
+        let (output, _manager) = run(script, &["cluster", "ca", "rotate"]);
+        let (warning, error) = output.err.split_once('\n').unwrap();
         assert!(
             warning.contains("minute: those of anna, ci and copies of admin.json."),
             "{warning}"
         );
         assert!(warning.contains("`clusterctl context renew`"), "{warning}");
         assert!(error.starts_with("error[E0206]: not now"), "{error}");
-        let (ran, _manager) = run(refused(), &["cluster", "ca", "rotate"]);
-        assert!(ran.err.contains("minute: copies of admin.json."), "{}", ran.err);
+        let (output, _manager) = run(rejecting_script(), &["cluster", "ca", "rotate"]);
+        assert!(output.err.contains("minute: copies of admin.json."), "{}", output.err);
     }
 
     #[test]
-    fn a_line_says_how_far_it_is_and_who_holds_it_up() {
+    fn progress_line_shows_counts_and_pending_nodes() {
         let node = |name: &str, state: &str, waited_for| CaMissing {
             name: name.into(),
             state: state.into(),
@@ -195,8 +200,12 @@ mod tests {
             ],
             ..Default::default()
         };
-        assert_eq!(line(&rotation), "new certificates: 3 of 6 nodes; waits for w1, w2 (down), m1");
-        let over = CaRotation { phase: "retire".into(), done: 6, nodes: 6, ..Default::default() };
-        assert_eq!(line(&over), "removing the old CA: 6 of 6 nodes");
+        assert_eq!(
+            progress_line(&rotation),
+            "new certificates: 3 of 6 nodes; waits for w1, w2 (down), m1"
+        );
+        let retiring =
+            CaRotation { phase: "retire".into(), done: 6, nodes: 6, ..Default::default() };
+        assert_eq!(progress_line(&retiring), "removing the old CA: 6 of 6 nodes");
     }
 }

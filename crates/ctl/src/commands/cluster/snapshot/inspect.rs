@@ -2,29 +2,29 @@
 
 use std::path::PathBuf;
 
-use cluster_archive::{Header, SavedManager};
+use cluster_archive::{ArchiveHeader, SavedManager};
 use cluster_client::Error;
 use cluster_identity::CaDigest;
 use cluster_model::{Cluster, State};
 use serde::Serialize;
 
 use crate::invocation::Invocation;
-use crate::output::{Format, Table, pairs};
-use crate::text::{bytes, moment};
+use crate::output::{OutputFormat, Table, format_pairs};
+use crate::text::{format_bytes, format_rfc3339};
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct SnapshotInspectArgs {
     /// Snapshot file, written by `cluster snapshot save` or by a manager's schedule
     file: PathBuf,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
-const UNKNOWN: &str = "only a newer clusterctl can tell";
+const UNKNOWN_COUNT: &str = "only a newer clusterctl can tell";
 
-/// Promised to scripts, as the views of objects are.
+/// JSON output for a snapshot file. Its fields are stable for scripts, like the views of other objects.
 #[derive(Serialize)]
 pub struct SnapshotView {
     pub file: String,
@@ -38,7 +38,7 @@ pub struct SnapshotView {
     pub state_hash: String,
     /// Digest of the CA, as in join tokens; empty when it cannot be read.
     pub ca_digest: String,
-    /// None, as of the next two: only a newer program understands the state.
+    /// `None`, like the next two fields, if only a newer release can decode the state.
     pub services: Option<usize>,
     pub tasks: Option<usize>,
     pub workers: Option<usize>,
@@ -53,11 +53,11 @@ pub struct MemberView {
 }
 
 impl SnapshotView {
-    pub fn of(file: &std::path::Path, header: Header, state: Option<&State>) -> Self {
+    pub fn new(file: &std::path::Path, header: ArchiveHeader, state: Option<&State>) -> Self {
         let member = |SavedManager { id, name, address }| MemberView { id, name, address };
         Self {
             file: file.display().to_string(),
-            bytes: std::fs::metadata(file).map_or(0, |found| found.len()),
+            bytes: std::fs::metadata(file).map_or(0, |metadata| metadata.len()),
             cluster_id: header.cluster_id,
             cluster_name: header.cluster_name,
             created_at_ms: header.created_at_ms,
@@ -66,7 +66,8 @@ impl SnapshotView {
             program: header.program,
             state_hash: header.state_hash,
             ca_digest: state.and_then(State::cluster).map(ca_digest).unwrap_or_default(),
-            services: state.map(|all| all.services().filter(|one| !one.removed).count()),
+            services: state
+                .map(|decoded| decoded.services().filter(|service| !service.removed).count()),
             tasks: state.map(State::task_count),
             workers: state.map(State::node_count),
             managers: header.managers.into_iter().map(member).collect(),
@@ -74,22 +75,24 @@ impl SnapshotView {
     }
 }
 
-/// Workers know the CA that was theirs last: a snapshot of another one does not bring them back.
+/// Returns the digest of the snapshot's CA. Workers trust only their latest CA, so they do not rejoin a cluster that is
+/// restored from a snapshot with another CA.
 fn ca_digest(cluster: &Cluster) -> String {
-    CaDigest::of_pem(&cluster.ca_certificate).map_or_else(|_| String::new(), |ca| ca.to_string())
+    CaDigest::from_pem(&cluster.ca_certificate).map_or_else(|_| String::new(), |ca| ca.to_string())
 }
 
-pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let (header, state) = super::read(&args.file)?;
-    let view = SnapshotView::of(&args.file, header, state.as_ref());
-    if args.output == Format::Json {
+pub fn run(args: &SnapshotInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let (header, state) = super::read_snapshot(&args.file)?;
+    let view = SnapshotView::new(&args.file, header, state.as_ref());
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    let count = |found: Option<usize>| found.map_or_else(|| UNKNOWN.into(), |n| n.to_string());
-    let text = pairs(&[
-        ("file", format!("{}, {}, whole", view.file, bytes(view.bytes))),
+    let count =
+        |value: Option<usize>| value.map_or_else(|| UNKNOWN_COUNT.into(), |n| n.to_string());
+    let text = format_pairs(&[
+        ("file", format!("{}, {}, whole", view.file, format_bytes(view.bytes))),
         ("cluster", format!("{} (id {})", view.cluster_name, view.cluster_id)),
-        ("created", moment(view.created_at_ms)),
+        ("created", format_rfc3339(view.created_at_ms)),
         ("version", view.program),
         ("term, index", format!("{}, {}", view.term, view.index)),
         ("state hash", view.state_hash),

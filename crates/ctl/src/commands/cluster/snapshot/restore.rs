@@ -1,6 +1,6 @@
-//! `cluster snapshot restore FILE`: checks the file, then has `cluster-manager recover` make a
-//! manager of it. Never into a cluster that runs: what its managers and workers know would be
-//! another history than the file's.
+//! `cluster snapshot restore FILE`: verifies the file, then runs `cluster-manager recover` to create a manager from it.
+//! It never restores into a running cluster, whose managers and workers would have a history that diverges from the
+//! snapshot's.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,34 +11,34 @@ use cluster_setup::address;
 
 use crate::invocation::Invocation;
 
-const PROGRAM: &str = "cluster-manager";
+const MANAGER_BINARY: &str = "cluster-manager";
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct SnapshotRestoreArgs {
     /// Snapshot file, written by `cluster snapshot save` or by a manager's schedule
     file: PathBuf,
 
-    /// Data folder of the new manager; must not belong to a manager yet
+    /// Data directory of the new manager; must not belong to a manager yet
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
     /// Address and port (7100 if none is given) at which others will reach the new manager
-    #[arg(long, value_name = "IP[:PORT]", value_parser = address::of_manager)]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = address::parse_manager_address)]
     advertise: SocketAddr,
 
     /// Name of the new manager [default: the host name]
     #[arg(long)]
     name: Option<String>,
 
-    /// Do it; without this flag, only show what would be kept and lost
+    /// Restore; without this flag, only show which data would be kept and lost
     #[arg(long)]
     yes: bool,
 }
 
-pub fn run(args: &Args, _: &mut Invocation) -> Result<(), Error> {
-    super::read(&args.file)?;
-    let program = program();
-    let mut command = Command::new(&program);
+pub fn run(args: &SnapshotRestoreArgs, _: &mut Invocation) -> Result<(), Error> {
+    super::read_snapshot(&args.file)?;
+    let binary = find_manager_binary();
+    let mut command = Command::new(&binary);
     command.arg("recover").arg("--from-snapshot").arg(&args.file);
     command.arg("--data-dir").arg(&args.data_dir);
     command.arg("--advertise").arg(args.advertise.to_string());
@@ -49,18 +49,16 @@ pub fn run(args: &Args, _: &mut Invocation) -> Result<(), Error> {
         command.arg("--yes");
     }
     let status = command.status().map_err(|error| {
-        Error::refused(format!("cannot run {}", program.display()))
+        Error::refused(format!("cannot run {}", binary.display()))
             .cause(error.to_string())
             .hint("put cluster-manager beside clusterctl or into the PATH of this machine")
     })?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(Error::refused("nothing was restored")),
-    }
+    if status.success() { Ok(()) } else { Err(Error::refused("nothing was restored")) }
 }
 
-/// Beside this program, or wherever the PATH finds it.
-fn program() -> PathBuf {
-    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join(PROGRAM)));
-    beside.filter(|path| path.is_file()).unwrap_or_else(|| Path::new(PROGRAM).to_owned())
+/// Returns the manager binary next to this executable, or else its bare name for a lookup in `PATH`.
+fn find_manager_binary() -> PathBuf {
+    let sibling =
+        std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.join(MANAGER_BINARY)));
+    sibling.filter(|path| path.is_file()).unwrap_or_else(|| Path::new(MANAGER_BINARY).to_owned())
 }

@@ -1,6 +1,6 @@
 //! `cluster snapshot save FILE`
 //!
-//! The file gets its name only when it is whole, was read again and is durable.
+//! The snapshot is written to a temporary file, which is renamed only after it is complete, synced and verified.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -15,14 +15,14 @@ use tonic::Streaming;
 
 use super::inspect::SnapshotView;
 use crate::invocation::Invocation;
-use crate::output::Format;
-use crate::text::bytes;
+use crate::output::OutputFormat;
+use crate::text::format_bytes;
 
-/// Bytes between two lines of progress.
-const REPORT_EVERY: u64 = 8 << 20;
+/// Number of bytes between two progress lines.
+const PROGRESS_INTERVAL_BYTES: u64 = 8 << 20;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct SnapshotSaveArgs {
     /// The file to write, readable by its owner only. Keep it secret: it contains the CA's key and
     /// the join tokens
     file: PathBuf,
@@ -31,73 +31,73 @@ pub struct Args {
     #[arg(long, short)]
     force: bool,
 
-    /// Save what the contacted manager has, without asking the leader; also works without a
-    /// majority
+    /// Save the contacted manager's state, without asking the leader; also works without a majority
     #[arg(long)]
     stale: bool,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
-pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &SnapshotSaveArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let path = &args.file;
     if path.exists() && !args.force {
         let message = format!("{} exists already", path.display());
         return Err(Error::refused(message).hint("choose another name, or use --force"));
     }
-    let patience = invocation.global.timeout;
+    let timeout = invocation.global.timeout;
     let request = SaveSnapshotRequest { stale: args.stale, any_format: true };
     let mut client = invocation.client()?;
-    let parts = client.save_snapshot(request).await?;
-    let unfinished = unfinished(path)?;
-    let received = receive(parts, &unfinished, patience, invocation).await;
+    let stream = client.save_snapshot(request).await?;
+    let temp_path = temp_path_for(path)?;
+    let received = download(stream, &temp_path, timeout, invocation).await;
     let saved = client.or_refusal(received).await.and_then(|()| {
-        // What is not whole is no snapshot.
-        let read = super::read(&unfinished)?;
-        let fail = failing("name", path);
-        fs::rename(&unfinished, path).map_err(fail)?;
-        sync_folder(path)?;
-        Ok(read)
+        // Verify the file before it gets its final name.
+        let snapshot = super::read_snapshot(&temp_path)?;
+        let rename_error = io_error("name", path);
+        fs::rename(&temp_path, path).map_err(rename_error)?;
+        sync_parent_dir(path)?;
+        Ok(snapshot)
     });
     let (header, state) = match saved {
-        Ok(read) => read,
+        Ok(snapshot) => snapshot,
         Err(error) => {
-            // The failure to report is the first one.
-            let _ = fs::remove_file(&unfinished);
+            // Report the original error, not a failure of the cleanup.
+            let _ = fs::remove_file(&temp_path);
             return Err(error);
         }
     };
-    let view = SnapshotView::of(path, header, state.as_ref());
-    if args.output == Format::Json {
+    let view = SnapshotView::new(path, header, state.as_ref());
+    if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
     invocation.printer.data(&view.file)?;
-    let content = match (view.services, view.tasks, view.workers) {
+    let summary = match (view.services, view.tasks, view.workers) {
         (Some(services), Some(tasks), Some(workers)) => {
             format!("{services} services, {tasks} tasks, {workers} workers")
         }
         _ => "a state that a newer clusterctl can show".to_owned(),
     };
-    invocation.printer.say(&format!(
-        "{content} as of index {}, {}, state hash {}",
+    invocation.printer.message(&format!(
+        "{summary} as of index {}, {}, state hash {}",
         view.index,
-        bytes(view.bytes),
+        format_bytes(view.bytes),
         view.state_hash
     ));
     invocation
         .printer
-        .say("keep it safe: it holds the CA's key and the join tokens, and is not encrypted");
+        .message("keep it safe: it holds the CA's key and the join tokens, and is not encrypted");
     Ok(())
 }
 
-fn failing(doing: &'static str, path: &Path) -> impl Fn(std::io::Error) -> Error {
+fn io_error(action: &'static str, path: &Path) -> impl Fn(std::io::Error) -> Error {
     let path = path.display().to_string();
-    move |error| Error::refused(format!("cannot {doing} {path}")).cause(error.to_string())
+    move |error| Error::refused(format!("cannot {action} {path}")).cause(error.to_string())
 }
 
-fn unfinished(path: &Path) -> Result<PathBuf, Error> {
+/// Returns the path of a hidden temporary file in the same directory as `path`.
+fn temp_path_for(path: &Path) -> Result<PathBuf, Error> {
     let name = path
         .file_name()
         .ok_or_else(|| Error::usage(format!("{} is not the name of a file", path.display())))?;
@@ -107,10 +107,10 @@ fn unfinished(path: &Path) -> Result<PathBuf, Error> {
     Ok(path.with_file_name(hidden))
 }
 
-async fn receive(
-    mut parts: Streaming<SaveSnapshotResponse>,
+async fn download(
+    mut stream: Streaming<SaveSnapshotResponse>,
     path: &Path,
-    patience: Duration,
+    timeout: Duration,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     let mut file: File = OpenOptions::new()
@@ -119,42 +119,43 @@ async fn receive(
         .truncate(true)
         .mode(0o600)
         .open(path)
-        .map_err(failing("make", path))?;
-    let (mut got, mut reported) = (0u64, 0u64);
+        .map_err(io_error("make", path))?;
+    let (mut received, mut reported) = (0u64, 0u64);
     loop {
-        let next = tokio::time::timeout(patience, parts.message()).await;
+        let next = tokio::time::timeout(timeout, stream.message()).await;
         let part = match next {
             Ok(Ok(part)) => part.and_then(|part| part.part),
             Ok(Err(status)) => return Err(Error::from_status(&status)),
             Err(_) => {
-                let message = format!("no more of the snapshot arrived within {patience:?}");
+                let message = format!("no more of the snapshot arrived within {timeout:?}");
                 return Err(Error::timed_out(message).hint("allow more time with --timeout"));
             }
         };
         match part {
             Some(Part::Chunk(chunk)) => {
-                file.write_all(&chunk).map_err(failing("write", path))?;
-                got += chunk.len() as u64;
-                if got >= reported + REPORT_EVERY {
-                    reported = got;
-                    invocation.printer.say(&format!("{} saved", bytes(got)));
+                file.write_all(&chunk).map_err(io_error("write", path))?;
+                received += chunk.len() as u64;
+                if received >= reported + PROGRESS_INTERVAL_BYTES {
+                    reported = received;
+                    invocation.printer.message(&format!("{} saved", format_bytes(received)));
                 }
             }
-            Some(Part::Sum(sum)) if sum.bytes == got => break,
+            Some(Part::Sum(sum)) if sum.bytes == received => break,
             Some(Part::Sum(sum)) => {
-                let message = format!("only {got} of {} bytes of the snapshot arrived", sum.bytes);
+                let message =
+                    format!("only {received} of {} bytes of the snapshot arrived", sum.bytes);
                 return Err(Error::unreachable(message));
             }
             None => return Err(Error::unreachable("the snapshot ended before it was complete")),
         }
     }
-    file.sync_all().map_err(failing("sync", path))
+    file.sync_all().map_err(io_error("sync", path))
 }
 
-fn sync_folder(path: &Path) -> Result<(), Error> {
-    let folder = match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+fn sync_parent_dir(path: &Path) -> Result<(), Error> {
+    let dir = match path.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
     };
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failing("sync", folder))
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
 }

@@ -2,15 +2,16 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 
 use cluster_model::cluster::{Cluster, Secret};
-use cluster_model::{Command, Manager, NodeId, State};
+use cluster_model::{Command, ManagerMember, NodeId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::save_snapshot_response::Part;
 
-use crate::testing::fake::{FakeManager, Script};
-use crate::testing::{Ran, ca, clusterctl, context};
+use crate::testing::fake::{FakeManager, ManagerScript};
+use crate::testing::{CliOutput, ca, clusterctl, context};
 
-fn file() -> Vec<u8> {
-    let manager = Manager { name: "m1".into(), address: "10.0.0.1:7100".into(), joined_at_ms: 5 };
+fn snapshot_bytes() -> Vec<u8> {
+    let manager =
+        ManagerMember { name: "m1".into(), address: "10.0.0.1:7100".into(), joined_at_ms: 5 };
     let cluster = Cluster {
         name: "prod".into(),
         created_at_ms: 5,
@@ -23,90 +24,91 @@ fn file() -> Vec<u8> {
     };
     let mut state = State::default();
     cluster_model::apply(&mut state, 1, &Command::Bootstrap(Box::new(cluster))).reply.unwrap();
-    let header = cluster_archive::Header::of(&state, (3, 41), 9, "0.1.0").unwrap();
+    let header = cluster_archive::ArchiveHeader::from_state(&state, (3, 41), 9, "0.1.0").unwrap();
     let mut bytes = Vec::new();
     cluster_archive::write(&header, &state, &mut bytes).unwrap();
     bytes
 }
 
-fn parts(bytes: &[u8], sum: Option<u64>) -> Script {
+/// Returns a script that streams `bytes` in chunks, followed by the total `size` if one is given.
+fn streaming_script(bytes: &[u8], size: Option<u64>) -> ManagerScript {
     let part = |part| pb::SaveSnapshotResponse { part: Some(part) };
     let mut snapshot: Vec<_> =
         bytes.chunks(100).map(|chunk| part(Part::Chunk(chunk.to_vec()))).collect();
-    snapshot.extend(sum.map(|bytes| part(Part::Sum(pb::SnapshotSum { bytes }))));
-    Script { snapshot, ..Default::default() }
+    snapshot.extend(size.map(|bytes| part(Part::Sum(pb::SnapshotSum { bytes }))));
+    ManagerScript { snapshot, ..Default::default() }
 }
 
-fn run(script: Script, words: &[&str]) -> Ran {
+fn run(script: ManagerScript, args: &[&str]) -> CliOutput {
     let ca = ca("c1");
     let manager = FakeManager::start(&ca, script);
     let context = context(&ca, "test", vec![manager.address.to_string()]);
-    clusterctl(&context, words)
+    clusterctl(&context, args)
 }
 
 #[test]
-fn a_snapshot_is_saved_whole_or_not_at_all() {
+fn save_writes_a_complete_snapshot_or_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.snapshot");
     let name = path.to_str().unwrap();
-    let bytes = file();
-    let whole = bytes.len() as u64;
+    let bytes = snapshot_bytes();
+    let size = bytes.len() as u64;
     let mut damaged = bytes.clone();
     let last = damaged.len() - 20;
     damaged[last] ^= 1;
-    for (script, says) in [
-        (parts(&bytes, None), "ended before it was complete"),
-        (parts(&bytes[..50], Some(whole)), "50 of"),
-        (parts(&damaged, Some(whole)), "damaged"),
+    for (script, expected) in [
+        (streaming_script(&bytes, None), "ended before it was complete"),
+        (streaming_script(&bytes[..50], Some(size)), "50 of"),
+        (streaming_script(&damaged, Some(size)), "damaged"),
     ] {
-        let ran = run(script, &["cluster", "snapshot", "save", name]);
-        assert!(ran.code != 0 && ran.err.contains(says), "{says}: {}", ran.err);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "something was left");
+        let output = run(script, &["cluster", "snapshot", "save", name]);
+        assert!(output.code != 0 && output.err.contains(expected), "{expected}: {}", output.err);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "a file was left behind");
     }
-    let ran = run(parts(&bytes, Some(whole)), &["cluster", "snapshot", "save", name]);
-    assert_eq!((ran.code, ran.out), (0, format!("{name}\n")), "{}", ran.err);
-    assert!(ran.err.contains("index 41") && ran.err.contains("CA's key"), "{}", ran.err);
+    let output = run(streaming_script(&bytes, Some(size)), &["cluster", "snapshot", "save", name]);
+    assert_eq!((output.code, output.out), (0, format!("{name}\n")), "{}", output.err);
+    assert!(output.err.contains("index 41") && output.err.contains("CA's key"), "{}", output.err);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(std::fs::read(&path).unwrap(), bytes);
-    let ran = run(parts(&bytes, Some(whole)), &["cluster", "snapshot", "save", name]);
-    assert!(ran.code == 1 && ran.err.contains("--force"), "{}", ran.err);
+    let output = run(streaming_script(&bytes, Some(size)), &["cluster", "snapshot", "save", name]);
+    assert!(output.code == 1 && output.err.contains("--force"), "{}", output.err);
 
-    // No cluster is asked.
-    let ran = run(
-        Script { silent: true, ..Default::default() },
+    // `inspect` needs no cluster.
+    let output = run(
+        ManagerScript { unresponsive: true, ..Default::default() },
         &["cluster", "snapshot", "inspect", name],
     );
-    assert_eq!(ran.code, 0, "{}", ran.err);
+    assert_eq!(output.code, 0, "{}", output.err);
     for text in ["prod (id ", "3, 41", "m1", "whole"] {
-        assert!(ran.out.contains(text), "{text}: {}", ran.out);
+        assert!(output.out.contains(text), "{text}: {}", output.out);
     }
     std::fs::write(&path, &damaged).unwrap();
-    let ran = run(Script::default(), &["cluster", "snapshot", "inspect", name]);
-    assert!(ran.code == 1 && ran.err.contains("damaged at offset"), "{}", ran.err);
+    let output = run(ManagerScript::default(), &["cluster", "snapshot", "inspect", name]);
+    assert!(output.code == 1 && output.err.contains("damaged at offset"), "{}", output.err);
 }
 
 #[test]
-fn the_whole_state_is_requested() {
+fn save_accepts_any_state_format() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.snapshot");
-    let words = ["cluster", "snapshot", "save", path.to_str().unwrap()];
-    let (_, manager) = crate::testing::run(Script::default(), &words);
-    assert!(manager.sent::<pb::SaveSnapshotRequest>()[0].any_format);
+    let args = ["cluster", "snapshot", "save", path.to_str().unwrap()];
+    let (_, manager) = crate::testing::run(ManagerScript::default(), &args);
+    assert!(manager.received::<pb::SaveSnapshotRequest>()[0].any_format);
 }
 
 #[test]
-fn a_state_of_newer_managers_is_saved_all_the_same() {
+fn save_succeeds_with_state_of_newer_managers() {
     let text = include_str!("../../../../../archive/tests/golden/unknown-state.hex").trim();
-    let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+    let byte = |offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte).collect();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.snapshot");
     let name = path.to_str().unwrap();
-    let script = parts(&bytes, Some(bytes.len() as u64));
-    let ran = run(script, &["cluster", "snapshot", "save", name]);
-    assert_eq!((ran.code, ran.out), (0, format!("{name}\n")), "{}", ran.err);
-    assert!(ran.err.contains("a newer clusterctl"), "{}", ran.err);
+    let script = streaming_script(&bytes, Some(bytes.len() as u64));
+    let output = run(script, &["cluster", "snapshot", "save", name]);
+    assert_eq!((output.code, output.out), (0, format!("{name}\n")), "{}", output.err);
+    assert!(output.err.contains("a newer clusterctl"), "{}", output.err);
     assert_eq!(std::fs::read(&path).unwrap(), bytes);
-    let ran = run(Script::default(), &["cluster", "snapshot", "inspect", name]);
-    assert!(ran.code == 0 && ran.out.contains("a newer clusterctl"), "{ran:?}");
+    let output = run(ManagerScript::default(), &["cluster", "snapshot", "inspect", name]);
+    assert!(output.code == 0 && output.out.contains("a newer clusterctl"), "{output:?}");
 }

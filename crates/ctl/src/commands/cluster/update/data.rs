@@ -1,4 +1,4 @@
-//! The flags of `cluster update` that hold for the data of all volumes.
+//! The flags of `cluster update` that apply to all volumes: backups and the default number of copies.
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::{GetDataSettingsRequest, UpdateDataSettingsRequest};
@@ -8,7 +8,7 @@ use crate::output::Printer;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Volumes")]
-pub struct Data {
+pub struct DataSettingsArgs {
     /// Where backups of volumes and of the cluster's state go: s3:https://HOST/BUCKET, sftp:USER@HOST:/PATH, or an
     /// absolute path that all machines share; off: nowhere
     #[arg(long, value_name = "TARGET|off")]
@@ -24,9 +24,9 @@ pub struct Data {
     volume_copies: Option<u32>,
 }
 
-impl Data {
-    /// None if no flag is given.
-    pub fn request(&self) -> Option<UpdateDataSettingsRequest> {
+impl DataSettingsArgs {
+    /// Builds the update request, or returns `None` if no flag is set.
+    pub fn to_request(&self) -> Option<UpdateDataSettingsRequest> {
         let target = |text: &String| if text == "off" { String::new() } else { text.clone() };
         let request = UpdateDataSettingsRequest {
             backup_to: self.backup_to.as_ref().map(target),
@@ -42,20 +42,20 @@ pub async fn update(
     client: &mut Client,
     printer: &mut Printer,
 ) -> Result<(), Error> {
-    let before = client.get_data_settings(GetDataSettingsRequest::default()).await?;
-    let before = before.settings.unwrap_or_default().backup_to;
-    let after = request.backup_to.clone().filter(|after| *after != before);
+    let old_target = client.get_data_settings(GetDataSettingsRequest::default()).await?;
+    let old_target = old_target.settings.unwrap_or_default().backup_to;
+    let new_target = request.backup_to.clone().filter(|new_target| *new_target != old_target);
     client.update_data_settings(request).await?;
-    match after.as_deref() {
+    match new_target.as_deref() {
         None => {}
-        Some("") => printer.say(&format!("no more backups are made; those at {before} stay")),
-        Some(_) if before.is_empty() => printer.say(
+        Some("") => printer.message(&format!("no more backups are made; those at {old_target} stay")),
+        Some(_) if old_target.is_empty() => printer.message(
             "Backups are encrypted with a key that only this cluster has. Print it with `clusterctl cluster \
              backup-key` and keep it elsewhere: without it, no backup can be read once the managers are lost.\n\
              `clusterctl volume update --backup-every 6h VOLUME` backs up a volume.",
         ),
-        Some(_) => printer.say(&format!(
-            "earlier backups stay at {before}, where `clusterctl volume restore` does not look; the key is the same"
+        Some(_) => printer.message(&format!(
+            "earlier backups stay at {old_target}, where `clusterctl volume restore` does not look; the key is the same"
         )),
     }
     Ok(())

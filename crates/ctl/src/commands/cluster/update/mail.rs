@@ -1,15 +1,15 @@
-//! The flags of `cluster update` that name the mail server of alerts.
+//! The flags of `cluster update` that configure the mail server for alerts.
 
 use std::path::Path;
 
 use cluster_client::Error;
 use cluster_pb::control::v1::UpdateMailSettingsRequest;
 
-use crate::flags::pem;
+use crate::flags::read_pem;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Alerts")]
-pub struct Mail {
+pub struct MailSettingsArgs {
     /// Mail server: smtp+tls://HOST[:587] for STARTTLS, or smtps://HOST[:465]; off: none
     #[arg(long, value_name = "URL|off")]
     mail_server: Option<String>,
@@ -27,19 +27,19 @@ pub struct Mail {
     mail_ca: Option<String>,
 }
 
-impl Mail {
-    /// None if no flag is given.
-    pub fn request(&self) -> Result<Option<UpdateMailSettingsRequest>, Error> {
+impl MailSettingsArgs {
+    /// Builds the update request, or returns `None` if no flag is set.
+    pub fn to_request(&self) -> Result<Option<UpdateMailSettingsRequest>, Error> {
         let server = |text: &String| if text == "off" { String::new() } else { text.clone() };
-        let ca = |path: &String| match path.as_str() {
+        let read_ca = |path: &String| match path.as_str() {
             "" => Ok(String::new()),
-            path => pem("--mail-ca", Path::new(path), "CERTIFICATE"),
+            path => read_pem("--mail-ca", Path::new(path), "CERTIFICATE"),
         };
         let request = UpdateMailSettingsRequest {
             server: self.mail_server.as_ref().map(server),
             from: self.mail_from.clone(),
             login: self.mail_login.clone(),
-            ca_pem: self.mail_ca.as_ref().map(ca).transpose()?,
+            ca_pem: self.mail_ca.as_ref().map(read_ca).transpose()?,
         };
         Ok((request != UpdateMailSettingsRequest::default()).then_some(request))
     }

@@ -1,31 +1,34 @@
-//! The report, as JSON and as text.
+//! Renders the report of `import docker` as JSON and as text.
 
 use std::fmt::Write as _;
 
-use cluster_import::moving::progress::{Phase, Progress, Stored as _};
-use cluster_import::{Application, Finding, Kind, Snapshot, Swarm, Weight, files};
+use cluster_import::migration::progress::{MigrationPhase, MigrationProgress, StateFile as _};
+use cluster_import::{
+    Application, ApplicationKind, DockerSnapshot, Finding, Severity, SwarmStatus, files,
+};
 use cluster_input::quote::shortened;
 use serde::Serialize;
 
-use super::Args;
+use super::ImportDockerArgs;
 
-const NAMES_SHOWN_MAX: usize = 100;
+/// Maximum number of characters in the list of stopped applications.
+const MAX_NAME_LIST_CHARS: usize = 100;
 
 #[derive(Serialize)]
 pub struct ReportView {
     applications: Vec<ApplicationView>,
-    /// Applications that are left out, because none of their containers runs.
+    /// Applications that are skipped because none of their containers is running.
     stopped: Vec<String>,
-    /// What this socket cannot see.
+    /// A note about services or containers that are not visible through this Docker socket.
     unseen: Option<String>,
 }
 
 #[derive(Serialize)]
 struct ApplicationView {
     name: String,
-    kind: Kind,
+    kind: ApplicationKind,
     has_moved: bool,
-    /// `--go` or `--back` broke off, so it may run nowhere.
+    /// Whether `--go` or `--back` was interrupted, so that the application may be running on neither side.
     is_half_moved: bool,
     services: Vec<String>,
     services_that_need_you: Vec<String>,
@@ -34,34 +37,35 @@ struct ApplicationView {
 }
 
 impl ReportView {
-    pub fn of(
+    pub fn new(
         reviewed: &[Application],
         all: &[Application],
-        docker: &Snapshot,
-        args: &Args,
+        docker: &DockerSnapshot,
+        args: &ImportDockerArgs,
     ) -> Self {
-        let is_whole = args.application.is_none();
-        let stopped =
-            all.iter().filter(|it| is_whole && reviewed.iter().all(|known| known.name != it.name));
-        let unseen = match docker.swarm() {
-            Swarm::Worker(managers) => Some(format!(
+        let covers_all = args.application.is_none();
+        let stopped = all
+            .iter()
+            .filter(|app| covers_all && reviewed.iter().all(|other| other.name != app.name));
+        let unseen = match docker.swarm_status() {
+            SwarmStatus::Worker(managers) => Some(format!(
                 "This is a worker of a Swarm; for its services, run this on a manager: {}.",
                 managers.join(", ")
             )),
-            Swarm::Manager if docker.nodes.len() > 1 => Some(
+            SwarmStatus::Manager if docker.nodes.len() > 1 => Some(
                 "Other nodes may have containers outside the Swarm; run this there, too."
                     .to_owned(),
             ),
             _ => None,
         };
         Self {
-            applications: reviewed.iter().map(ApplicationView::of).collect(),
-            stopped: stopped.map(|it| it.name.clone()).collect(),
-            unseen: unseen.filter(|_| is_whole),
+            applications: reviewed.iter().map(ApplicationView::from_application).collect(),
+            stopped: stopped.map(|app| app.name.clone()).collect(),
+            unseen: unseen.filter(|_| covers_all),
         }
     }
 
-    pub fn text(&self, args: &Args) -> String {
+    pub fn to_text(&self, args: &ImportDockerArgs) -> String {
         let rows: Vec<[String; 3]> = self.applications.iter().map(ApplicationView::row).collect();
         let [names, counts, verdicts] =
             [0, 1, 2].map(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
@@ -70,102 +74,104 @@ impl ReportView {
             let files = application.files.join(", ");
             let _ =
                 writeln!(text, "{name:names$}   {count:counts$}   {verdict:verdicts$}   {files}");
-            for Finding { weight, file, line, text: said, .. } in &application.findings {
-                let word = match weight {
-                    Weight::NeedsYou => "needs you",
-                    Weight::Difference => "differs",
-                    Weight::Note => "note",
+            for Finding { weight, file, line, text: message, .. } in &application.findings {
+                let label = match weight {
+                    Severity::NeedsYou => "needs you",
+                    Severity::Difference => "differs",
+                    Severity::Note => "note",
                 };
-                let _ = writeln!(text, "  {word:9}  {file}:{line}: {said}");
+                let _ = writeln!(text, "  {label:9}  {file}:{line}: {message}");
             }
         }
         if !self.stopped.is_empty() {
-            let names = shortened(&self.stopped.join(", "), NAMES_SHOWN_MAX);
+            let names = shortened(&self.stopped.join(", "), MAX_NAME_LIST_CHARS);
             let _ = writeln!(text, "Stopped, and left out unless you name one: {names}.");
         }
         if let Some(unseen) = &self.unseen {
             let _ = writeln!(text, "{unseen}");
         }
-        let _ = writeln!(text, "{} Nothing was changed.{}", self.sum(), self.next(args));
+        let _ = writeln!(text, "{} Nothing was changed.{}", self.summary(), self.next_step(args));
         text
     }
 
-    fn waiting(&self) -> impl Iterator<Item = &ApplicationView> {
-        self.applications.iter().filter(|it| !it.has_moved)
+    fn unmoved(&self) -> impl Iterator<Item = &ApplicationView> {
+        self.applications.iter().filter(|app| !app.has_moved)
     }
 
-    fn sum(&self) -> String {
-        let all: usize = self.waiting().map(|it| it.services.len()).sum();
-        match self.waiting().map(|it| it.services_that_need_you.len()).sum() {
-            _ if all == 0 => "Nothing runs on Docker.".to_owned(),
-            0 if all == 1 => "1 of 1 service runs.".to_owned(),
-            0 => format!("{all} of {all} services run."),
-            1 => format!("{} of {} run; 1 needs you.", all - 1, services(all)),
-            some => format!("{} of {all} services run; {some} need you.", all - some),
+    fn summary(&self) -> String {
+        let total: usize = self.unmoved().map(|app| app.services.len()).sum();
+        match self.unmoved().map(|app| app.services_that_need_you.len()).sum() {
+            _ if total == 0 => "Nothing runs on Docker.".to_owned(),
+            0 if total == 1 => "1 of 1 service runs.".to_owned(),
+            0 => format!("{total} of {total} services run."),
+            1 => format!("{} of {} run; 1 needs you.", total - 1, format_service_count(total)),
+            count => format!("{} of {total} services run; {count} need you.", total - count),
         }
     }
 
-    /// The move that is least likely to surprise.
-    fn next(&self, args: &Args) -> String {
-        let free = self.waiting().filter(|it| it.findings.iter().all(|finding| !finding.blocks));
-        let Some(first) =
-            free.min_by_key(|it| (it.count(Weight::NeedsYou), it.count(Weight::Difference)))
+    /// Suggests the command that moves the application with the fewest problems.
+    fn next_step(&self, args: &ImportDockerArgs) -> String {
+        let movable =
+            self.unmoved().filter(|app| app.findings.iter().all(|finding| !finding.blocks));
+        let Some(first) = movable
+            .min_by_key(|app| (app.count(Severity::NeedsYou), app.count(Severity::Difference)))
         else {
             return String::new();
         };
         let dir = args.dir.display().to_string();
-        let mut words = vec!["clusterctl", "import", "docker", &first.name, "--go"];
-        words.extend(args.host.iter().flat_map(|host| ["--host", host]));
+        let mut argv = vec!["clusterctl", "import", "docker", &first.name, "--go"];
+        argv.extend(args.host.iter().flat_map(|host| ["--host", host]));
         if dir != "import" {
-            words.extend(["--dir", &dir]);
+            argv.extend(["--dir", &dir]);
         }
-        format!(" Next: {}", shlex::try_join(words).unwrap_or_default())
+        format!(" Next: {}", shlex::try_join(argv).unwrap_or_default())
     }
 }
 
 impl ApplicationView {
-    fn of(application: &Application) -> Self {
-        let services: Vec<String> = application.keys().into_iter().map(str::to_owned).collect();
-        let needs_you = |key: &&String| {
+    fn from_application(application: &Application) -> Self {
+        let services: Vec<String> =
+            application.service_keys().into_iter().map(str::to_owned).collect();
+        let needs_action = |key: &&String| {
             let mut findings =
-                application.findings.iter().filter(|it| it.weight == Weight::NeedsYou);
-            findings.any(|it| it.service.as_ref().is_none_or(|own| own == *key))
+                application.findings.iter().filter(|finding| finding.weight == Severity::NeedsYou);
+            findings.any(|finding| finding.service.as_ref().is_none_or(|service| service == *key))
         };
-        let progress = Progress::read(&application.folder).ok().flatten();
+        let progress = MigrationProgress::read(&application.folder).ok().flatten();
         Self {
             name: application.name.clone(),
             kind: application.kind,
             has_moved: files::has_moved(application),
-            is_half_moved: progress.is_some_and(|progress| progress.phase != Phase::Moved),
-            services_that_need_you: services.iter().filter(needs_you).cloned().collect(),
+            is_half_moved: progress.is_some_and(|progress| progress.phase != MigrationPhase::Moved),
+            services_that_need_you: services.iter().filter(needs_action).cloned().collect(),
             services,
             files: application.files.iter().map(|file| file.display().to_string()).collect(),
             findings: application.findings.clone(),
         }
     }
 
-    fn count(&self, weight: Weight) -> usize {
-        self.findings.iter().filter(|it| it.weight == weight).count()
+    fn count(&self, weight: Severity) -> usize {
+        self.findings.iter().filter(|finding| finding.weight == weight).count()
     }
 
     fn row(&self) -> [String; 3] {
-        let all = self.services.len();
-        let (run, need) = if all == 1 { ("runs", "needs") } else { ("run", "need") };
-        let verdict = match (self.services_that_need_you.len(), self.count(Weight::Difference)) {
+        let total = self.services.len();
+        let (run, need) = if total == 1 { ("runs", "needs") } else { ("run", "need") };
+        let verdict = match (self.services_that_need_you.len(), self.count(Severity::Difference)) {
             _ if self.is_half_moved => "half moved; repeat --go or --back".to_owned(),
             _ if self.has_moved => "moved; --back returns it".to_owned(),
-            (1, _) if all > 1 => "1 needs you".to_owned(),
-            (some @ 2.., _) if some < all => format!("{some} need you"),
-            _ if self.count(Weight::NeedsYou) > 0 => format!("{need} you"),
-            (_, 0) if all == 1 => "runs as it is".to_owned(),
+            (1, _) if total > 1 => "1 needs you".to_owned(),
+            (count @ 2.., _) if count < total => format!("{count} need you"),
+            _ if self.count(Severity::NeedsYou) > 0 => format!("{need} you"),
+            (_, 0) if total == 1 => "runs as it is".to_owned(),
             (_, 0) => "run as they are".to_owned(),
             (_, 1) => format!("{run}, 1 difference"),
-            (_, some) => format!("{run}, {some} differences"),
+            (_, count) => format!("{run}, {count} differences"),
         };
-        [self.name.clone(), services(all), verdict]
+        [self.name.clone(), format_service_count(total), verdict]
     }
 }
 
-fn services(count: usize) -> String {
+fn format_service_count(count: usize) -> String {
     format!("{count} service{}", if count == 1 { "" } else { "s" })
 }

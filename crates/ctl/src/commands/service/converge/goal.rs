@@ -1,61 +1,61 @@
-//! What a wait is for, and what the service was like before.
+//! The goal of a wait, and the state of the service before the change.
 
 use std::cell::Cell;
 
 use cluster_client::Error;
-use cluster_compose::stack::LABEL;
+use cluster_compose::stack::STACK_LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_wire::states::{HasState, RolloutKind, is_paused};
 
 use super::ports::{PortBaseline, published_ports};
 use crate::output::Printer;
-use crate::progress::Before;
+use crate::progress::ServiceBaseline;
 
-/// What is waited for.
-pub struct Goal {
+/// Describes the service and the change that a command waits for.
+pub struct ConvergenceGoal {
     pub id: String,
     pub name: String,
-    /// The wait begins with this version of the service or a later one.
-    pub(super) version: u64,
-    /// And with a view of this log index or a later one.
-    pub(super) index: u64,
-    pub(super) before: Before,
-    /// It launches jobs, and runs nothing itself.
+    /// Minimum service version. Older watch responses are ignored.
+    pub(super) min_version: u64,
+    /// Minimum Raft log index. Older watch responses are ignored.
+    pub(super) min_index: u64,
+    pub(super) before: ServiceBaseline,
+    /// Whether the service launches jobs on a schedule, and has no tasks of its own.
     pub(super) is_scheduled: bool,
     pub(super) is_job: bool,
     pub(super) is_global: bool,
-    /// It comes from a Compose file.
-    pub(super) is_of_stack: bool,
-    /// Tasks that end well have done what they are for, although it is no job.
-    pub(super) may_end: bool,
-    /// The wait ends with their URLs.
+    /// Whether the service comes from a Compose file.
+    pub(super) is_in_stack: bool,
+    /// Whether a task that exits successfully counts as done, although the service is not a job.
+    pub(super) allows_completion: bool,
+    /// Whether the service has routes, whose URLs are printed after the wait.
     pub(super) has_routes: bool,
     pub(super) port_baseline: PortBaseline,
     pub(super) ignores_ports: bool,
-    /// What the managers found worth saying, until it is said.
+    /// Warnings from the managers that have not been printed yet.
     warnings: Cell<Vec<String>>,
 }
 
-/// Warnings have their reason in brackets.
-fn has_reason_of(error: &str, warning: &str) -> bool {
+/// Returns whether `error` contains the reason that `warning` gives in parentheses.
+fn repeats_reason(error: &str, warning: &str) -> bool {
     let reason = warning.split_once(" (").and_then(|(_, rest)| Some(rest.rsplit_once(')')?.0));
     reason.is_some_and(|reason| error.contains(reason))
 }
 
-impl Goal {
-    pub fn created(id: String, spec: &pb::ServiceSpec, version: u64) -> Self {
+impl ConvergenceGoal {
+    pub fn for_create(id: String, spec: &pb::ServiceSpec, version: u64) -> Self {
         Self {
             id,
             name: spec.name.clone(),
-            version,
-            index: 0,
-            before: Before::default(),
+            min_version: version,
+            min_index: 0,
+            before: ServiceBaseline::default(),
             is_scheduled: spec.job.as_ref().is_some_and(|job| job.schedule.is_some()),
             is_global: matches!(spec.mode(), Mode::Global | Mode::GlobalJob),
             is_job: matches!(spec.mode(), Mode::ReplicatedJob | Mode::GlobalJob),
-            is_of_stack: spec.labels.contains_key(LABEL),
-            may_end: false,
+            is_in_stack: spec.labels.contains_key(STACK_LABEL),
+            allows_completion: false,
             has_routes: false,
             port_baseline: PortBaseline::default(),
             ignores_ports: false,
@@ -63,7 +63,7 @@ impl Goal {
         }
     }
 
-    /// They are told with the end of the wait: why it failed may be the same.
+    /// Defers the warnings until the wait ends, because its error may give the same reason.
     pub fn with_warnings(self, warnings: Vec<String>) -> Self {
         Self { warnings: Cell::new(warnings), ..self }
     }
@@ -72,42 +72,43 @@ impl Goal {
         Self { has_routes: !routing.routes.is_empty(), ..self }
     }
 
-    /// For a new service that takes the place of `old`.
+    /// Marks a new service as the replacement of `old`.
     pub fn replacing(self, old: &pb::Service) -> Self {
         let port_baseline = PortBaseline { published: published_ports(old), is_replacement: true };
         Self { port_baseline, ..self }
     }
 
-    /// For commands whose success does not depend on the service's ports.
+    /// Skips the port check, for commands whose success does not depend on the service's ports.
     pub fn ignoring_ports(self) -> Self {
         Self { ignores_ports: true, ..self }
     }
 
-    /// Nobody waits for it, or the wait is over.
-    pub fn warn(&self, printer: &mut Printer, failure: Option<&Error>) {
+    /// Prints the deferred warnings, except for any whose reason `failure` repeats. Callers use this once the wait has
+    /// ended or was skipped.
+    pub fn print_warnings(&self, printer: &mut Printer, failure: Option<&Error>) {
         for warning in self.warnings.take() {
-            if !failure.is_some_and(|error| has_reason_of(&error.message, &warning)) {
-                printer.say(&format!("warning: {warning}"));
+            if !failure.is_some_and(|error| repeats_reason(&error.message, &warning)) {
+                printer.message(&format!("warning: {warning}"));
             }
         }
     }
 
-    /// `service` is as it was before.
-    pub fn changed(service: &pb::Service, version: u64) -> Self {
+    /// Returns the goal of an update. `service` is the state before the update.
+    pub fn for_update(service: &pb::Service, version: u64) -> Self {
         let spec = service.spec.clone().unwrap_or_default();
-        let before = Before {
+        let before = ServiceBaseline {
             revision: Some(service.revision),
             rollout: service.rollout.clone(),
-            ..Before::default()
+            ..ServiceBaseline::default()
         };
         let port_baseline =
             PortBaseline { published: published_ports(service), is_replacement: false };
-        Self { before, port_baseline, ..Self::created(service.id.clone(), &spec, version) }
+        Self { before, port_baseline, ..Self::for_create(service.id.clone(), &spec, version) }
     }
 
-    /// The managers are about to update `service`, or have begun to.
-    pub fn rolling(service: &pb::Service) -> Self {
-        Self::created(
+    /// Returns the goal of a rollout of `service` that the managers have started or are about to start.
+    pub fn for_rollout(service: &pb::Service) -> Self {
+        Self::for_create(
             service.id.clone(),
             &service.spec.clone().unwrap_or_default(),
             service.version,
@@ -115,40 +116,45 @@ impl Goal {
         .ignoring_ports()
     }
 
-    /// Takes a task that ended well for one that did what it is for.
-    pub fn that_may_end(self) -> Self {
-        Self { may_end: true, ..self }
+    /// Counts a task that exits successfully as done.
+    pub fn allowing_completion(self) -> Self {
+        Self { allows_completion: true, ..self }
     }
 
-    /// What runs may fail at any moment, as it did before.
-    pub fn in_doubt(self) -> Self {
-        Self { before: Before { in_doubt: true, ..self.before }, ..self }
+    /// Requires tasks that are already running to stay up like new tasks, because they may fail again.
+    pub fn requiring_settle_time(self) -> Self {
+        Self { before: ServiceBaseline { is_unstable: true, ..self.before }, ..self }
     }
 
-    /// An update that was paused before is no better than one that is paused from now on.
-    pub fn whoever_paused(self) -> Self {
+    /// Treats a rollout that was already paused like one that pauses during the wait.
+    pub fn failing_if_paused(self) -> Self {
         let rollout = self.before.rollout.as_ref();
         let Some(paused) = rollout.filter(|rollout| is_paused(rollout)) else {
             return self;
         };
-        let going_back = paused.is(RolloutKind::Rollback);
-        Self { before: Before { rollout: None, going_back, ..self.before }, ..self }
+        let is_rollback = paused.is(RolloutKind::Rollback);
+        Self { before: ServiceBaseline { rollout: None, is_rollback, ..self.before }, ..self }
     }
 
     pub fn is_job(&self) -> bool {
         self.is_job
     }
 
-    pub fn rolled_back(service: &pb::Service, version: u64) -> Self {
-        let goal = Self::changed(service, version);
-        Self { before: Before { going_back: true, ..goal.before }, ..goal }
+    pub fn for_rollback(service: &pb::Service, version: u64) -> Self {
+        let goal = Self::for_update(service, version);
+        Self { before: ServiceBaseline { is_rollback: true, ..goal.before }, ..goal }
     }
 
-    /// A user's word on the rollout changes the service at `index`, but not its version.
-    pub fn steered(service: &pb::Service, index: u64) -> Self {
-        let goal = Self::changed(service, service.version);
-        let going_back = service.rollout.as_ref().is_some_and(|r| r.is(RolloutKind::Rollback));
-        Self { index, before: Before { rollout: None, going_back, ..goal.before }, ..goal }
+    /// Returns the goal of a rollout action such as promote or resume. The action changes the service at log position
+    /// `index`, but does not change its version.
+    pub fn for_rollout_action(service: &pb::Service, index: u64) -> Self {
+        let goal = Self::for_update(service, service.version);
+        let is_rollback = service.rollout.as_ref().is_some_and(|r| r.is(RolloutKind::Rollback));
+        Self {
+            min_index: index,
+            before: ServiceBaseline { rollout: None, is_rollback, ..goal.before },
+            ..goal
+        }
     }
 }
 
@@ -157,11 +163,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_with_the_reason_of_the_failure_says_nothing_new() {
+    fn warning_repeated_by_the_error_is_detected() {
         let warning =
             "image x could not be looked up (registry r (10.0.0.1) is away); it may differ";
-        assert!(has_reason_of("slot 1 failed: registry r (10.0.0.1) is away (on w1)", warning));
-        assert!(!has_reason_of("slot 1 failed: exited with code 1", warning));
-        assert!(!has_reason_of("slot 1 failed", "each task is stopped before the next one starts"));
+        assert!(repeats_reason("slot 1 failed: registry r (10.0.0.1) is away (on w1)", warning));
+        assert!(!repeats_reason("slot 1 failed: exited with code 1", warning));
+        assert!(!repeats_reason(
+            "slot 1 failed",
+            "each task is stopped before the next one starts"
+        ));
     }
 }

@@ -1,4 +1,4 @@
-//! Why a program fails is mostly in the last that it wrote.
+//! Prints the last log lines of a failing service, which usually show the cause of the failure.
 
 use std::time::Duration;
 
@@ -7,32 +7,33 @@ use cluster_input::quote::one_line;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::types::v1 as pb;
-use cluster_wire::states::{HasState, Observed};
+use cluster_wire::states::{HasState, ObservedState};
 
 use crate::invocation::Invocation;
 
-/// Lines that are shown.
-const LAST_LINES: u64 = 10;
-/// Nobody waits longer for them: there is an error to tell.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Number of log lines to print.
+const TAIL_LINES: u64 = 10;
+/// Timeout for fetching the lines. It is short, because it delays the error message.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The last lines of the task that began last, if it is of the newest revision.
+/// Prints the last log lines of the task that [`select_task`] chooses.
 pub async fn show(service: &str, client: &mut Client, invocation: &mut Invocation) {
-    let Ok(Some(lines)) = tokio::time::timeout(PATIENCE, read(service, client)).await else {
+    let Ok(Some(lines)) = tokio::time::timeout(FETCH_TIMEOUT, fetch_lines(service, client)).await
+    else {
         return;
     };
     for line in lines {
         let text = one_line(&String::from_utf8_lossy(&line.text));
-        invocation.printer.say(&format!("  {}.{} | {text}", line.service_name, line.slot));
+        invocation.printer.message(&format!("  {}.{} | {text}", line.service_name, line.slot));
     }
 }
 
-async fn read(service: &str, client: &mut Client) -> Option<Vec<control::LogLine>> {
+async fn fetch_lines(service: &str, client: &mut Client) -> Option<Vec<control::LogLine>> {
     let request = control::ListTasksRequest { service: service.to_owned(), ..Default::default() };
     let tasks = client.list_tasks(request).await.ok()?.tasks;
     let request = control::LogsRequest {
-        task: speaker(&tasks)?.id.clone(),
-        tail: Some(LAST_LINES),
+        task: select_task(&tasks)?.id.clone(),
+        tail: Some(TAIL_LINES),
         ..Default::default()
     };
     let mut stream = client.logs(request).await.ok()?;
@@ -46,18 +47,19 @@ async fn read(service: &str, client: &mut Client) -> Option<Vec<control::LogLine
     Some(lines)
 }
 
-/// Whether the task's program ran. A task that never passed its probes has no start time.
+/// Returns whether the task's program ran. A task that never passed its probes has no start time.
 pub(super) fn has_started(task: &pb::Task) -> bool {
     task.started_at_ms > 0
-        || task.is_any(&[Observed::Starting, Observed::Failed, Observed::Complete])
+        || task.is_any(&[ObservedState::Starting, ObservedState::Failed, ObservedState::Complete])
 }
 
-fn speaker(tasks: &[pb::Task]) -> Option<&pb::Task> {
-    let newest = tasks.iter().map(|task| task.revision).max()?;
-    let spoke = tasks.iter().filter(|task| task.revision == newest && has_started(task));
-    // One that failed has more to say than others that run.
-    spoke.max_by_key(|task| {
-        (task.is_any(&[Observed::Failed, Observed::Complete]), task.started_at_ms)
+/// Returns the most recently started task of the latest revision, preferring tasks that have exited.
+fn select_task(tasks: &[pb::Task]) -> Option<&pb::Task> {
+    let latest = tasks.iter().map(|task| task.revision).max()?;
+    let started = tasks.iter().filter(|task| task.revision == latest && has_started(task));
+    // The log of an exited task is more informative than that of a running task.
+    started.max_by_key(|task| {
+        (task.is_any(&[ObservedState::Failed, ObservedState::Complete]), task.started_at_ms)
     })
 }
 
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_that_failed_speaks() {
+    fn most_recently_failed_task_is_selected() {
         let task = |id: &str, revision, state: &str, started_at_ms| pb::Task {
             id: id.into(),
             revision,
@@ -74,13 +76,13 @@ mod tests {
             started_at_ms,
             ..Default::default()
         };
-        let id = |tasks: &[pb::Task]| speaker(tasks).map(|task| task.id.clone());
+        let id = |tasks: &[pb::Task]| select_task(tasks).map(|task| task.id.clone());
         let old = task("old", 1, "running", 5);
-        let waits = task("waits", 2, "ready", 0);
-        assert_eq!(id(&[old.clone(), waits.clone()]), None);
+        let waiting = task("waits", 2, "ready", 0);
+        assert_eq!(id(&[old.clone(), waiting.clone()]), None);
         let (first, last) = (task("first", 2, "failed", 6), task("last", 2, "failed", 7));
-        let up = task("up", 2, "running", 8);
-        assert_eq!(id(&[old, first, last, up.clone(), waits]).as_deref(), Some("last"));
-        assert_eq!(id(&[up]).as_deref(), Some("up"));
+        let running = task("up", 2, "running", 8);
+        assert_eq!(id(&[old, first, last, running.clone(), waiting]).as_deref(), Some("last"));
+        assert_eq!(id(&[running]).as_deref(), Some("up"));
     }
 }

@@ -1,7 +1,7 @@
-//! Verifies that a converged service listens where its routes and published ports lead.
+//! Verifies that a converged service listens on the target ports of its routes and published ports.
 //!
-//! Routes and published ports change without a rollout, and a first task has no predecessor, so rollout gates do not cover
-//! these cases. The workers are asked directly, because a task's status may predate the change.
+//! Routes and published ports change without a rollout, and a first task has no predecessor, so rollout gates do not
+//! cover these cases. The workers are queried directly, because a task's status may predate the change.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,24 +14,24 @@ use cluster_pb::control::v1::{ExecStart, ListTasksRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::FailureAction;
 use cluster_wire::Code;
-use cluster_wire::states::{Desired, HasState};
+use cluster_wire::states::{DesiredState, HasState};
 
-use super::Patience;
+use super::WaitArgs;
 use crate::output::Printer;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a port may stay closed by default. It equals the default progress deadline, which limits rollout gates.
-/// It also applies if another port is open, because programs such as a JVM open a management port long before they serve.
+/// Default timeout for a port to open. It equals the default progress deadline, which limits rollout gates. It also
+/// applies if another port is open, because programs such as a JVM open a management port long before they serve.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The number of tasks that are checked. Replicas are alike, except that standby replicas may not listen.
+/// Maximum number of tasks that are checked. Replicas are identical, except that standby replicas may not listen.
 const SAMPLE_SIZE: usize = 16;
 
 /// The service's ports before the change. The default suits a new or unchanged service.
 #[derive(Default)]
 pub struct PortBaseline {
     pub(super) published: Vec<pb::PortSpec>,
-    /// The service has taken the place of another one, so its first revision is an update for its users.
+    /// Whether the service replaces another service. If so, its first revision is an update for its clients.
     pub(super) is_replacement: bool,
 }
 
@@ -41,12 +41,12 @@ pub async fn verify_ports(
     baseline: &PortBaseline,
     client: &mut Client,
     printer: &mut Printer,
-    patience: &Patience,
+    wait_args: &WaitArgs,
 ) -> Result<(), Error> {
     let required = required_ports(service, &baseline.published);
     let published = published_ports(service).into_iter().map(|port| port.target);
     let ports: BTreeSet<u32> = published.chain(required.iter().copied()).collect();
-    // Managers before 0.4.0 cannot check ports, and the command then ends as it did with their release.
+    // Managers before 0.4.0 cannot check ports, so the check is skipped, as it was in their release.
     if ports.is_empty() || service.desired == 0 || service.completed > 0 || !client.lists_warnings()
     {
         return Ok(());
@@ -54,21 +54,23 @@ pub async fn verify_ports(
     let spec = service.spec.clone().unwrap_or_default();
     let name = &spec.name;
     let is_enforced = !required.is_empty()
-        && spec.update.is_none_or(|it| it.failure_action() != FailureAction::Continue);
-    // A script may create a service first, and then the database that it waits for.
+        && spec.update.is_none_or(|policy| policy.failure_action() != FailureAction::Continue);
+    // A first revision need not listen yet: a script may create a service before the database that it waits for.
     let must_listen = baseline.is_replacement || service.revision > 1;
-    let is_fatal = |it: &&ClosedPort| {
-        is_enforced && required.contains(&it.port) && (it.listens_elsewhere || must_listen)
+    let is_fatal = |entry: &&ClosedPort| {
+        is_enforced && required.contains(&entry.port) && (entry.listens_elsewhere || must_listen)
     };
     let (started, mut announced, mut last_cause) = (Instant::now(), None, None);
     loop {
         let (error, default_timeout) = match closed_ports(&service.id, &ports, client).await {
             Ok(closed) => {
                 let Some(port) = closed.iter().find(is_fatal) else {
-                    let routed = closed.iter().find(|it| required.contains(&it.port));
+                    let routed = closed.iter().find(|entry| required.contains(&entry.port));
                     if let Some(port) = routed.or(closed.first()) {
-                        printer
-                            .say(&format!("warning: service {name}: {}", one_line(&port.message)));
+                        printer.message(&format!(
+                            "warning: service {name}: {}",
+                            one_line(&port.message)
+                        ));
                     }
                     return Ok(());
                 };
@@ -85,16 +87,16 @@ pub async fn verify_ports(
                 let hint = format!(
                     "the service keeps its new settings; see `clusterctl service ps {name}`"
                 );
-                let unknown = (Error::timed_out(message).hint(hint), patience.wait_timeout());
+                let unknown = (Error::timed_out(message).hint(hint), wait_args.wait_timeout());
                 last_cause.clone().unwrap_or(unknown)
             }
         };
-        let timeout = patience.wait_timeout.unwrap_or(default_timeout);
+        let timeout = wait_args.wait_timeout.unwrap_or(default_timeout);
         if started.elapsed() >= timeout {
             return Err(error);
         }
-        if !patience.is_quiet() && announced.replace(timeout) != Some(timeout) {
-            printer.say(&format!("{error}; waiting up to {} s", timeout.as_secs()));
+        if !wait_args.is_quiet() && announced.replace(timeout) != Some(timeout) {
+            printer.message(&format!("{error}; waiting up to {} s", timeout.as_secs()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -114,12 +116,14 @@ pub(super) async fn warn_if_unreachable(
     let closed = closed_ports(&service.id, &required, client).await.unwrap_or_default();
     if let Some(port) = closed.iter().find(|port| port.listens_elsewhere) {
         let name = service.spec.as_ref().map_or("", |spec| &spec.name);
-        printer
-            .say(&format!("warning: service {name} is not reachable: {}", one_line(&port.message)));
+        printer.message(&format!(
+            "warning: service {name} is not reachable: {}",
+            one_line(&port.message)
+        ));
     }
 }
 
-/// The ports that a service publishes on all nodes or on the nodes of its tasks.
+/// Returns the TCP ports that a service publishes, on all nodes or in host mode.
 pub(super) fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let ports = [&service.ports[..], task.map_or(&[], |task| &task.host_ports)].concat();
@@ -131,14 +135,14 @@ pub(super) fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
 fn required_ports(service: &pb::Service, before: &[pb::PortSpec]) -> BTreeSet<u32> {
     let routes = service.routing.iter().flat_map(|routing| &routing.routes);
     let routed = routes.filter(|route| route.redirect.is_empty()).map(|route| route.port);
-    let now = published_ports(service);
-    let is_only_port = before.len() == 1 && now.len() == 1;
-    let moved = now.iter().filter(|new| {
+    let current = published_ports(service);
+    let is_only_port = before.len() == 1 && current.len() == 1;
+    let retargeted = current.iter().filter(|new| {
         let mut replaced =
             before.iter().filter(|old| is_only_port || old.published == new.published);
         replaced.clone().next().is_some() && replaced.all(|old| old.target != new.target)
     });
-    routed.chain(moved.map(|port| port.target)).collect()
+    routed.chain(retargeted.map(|port| port.target)).collect()
 }
 
 /// Returns the ports on which none of the responding tasks listens. Fails if no task responds.
@@ -149,16 +153,17 @@ async fn closed_ports(
 ) -> Result<Vec<ClosedPort>, Error> {
     let request = ListTasksRequest { service: service.to_owned(), ..Default::default() };
     let tasks = client.list_tasks(request).await?.tasks;
-    let ready = tasks.iter().filter(|task| task.ready && task.is(Desired::Running));
+    let ready = tasks.iter().filter(|task| task.ready && task.is(DesiredState::Running));
     let mut remaining: Vec<u32> = ports.iter().copied().collect();
     let mut result = Err(Error::refused("no task is ready"));
     for task in ready.take(SAMPLE_SIZE) {
         let response =
-            tokio::time::timeout(RESPONSE_TIMEOUT, check(task, &remaining, client)).await;
+            tokio::time::timeout(RESPONSE_TIMEOUT, check_task_ports(task, &remaining, client))
+                .await;
         match response.unwrap_or_else(|_| Err(Error::timed_out("the worker did not respond"))) {
             Ok(closed) if closed.is_empty() => return Ok(closed),
             Ok(closed) => {
-                remaining = closed.iter().map(|it| it.port).collect();
+                remaining = closed.iter().map(|port| port.port).collect();
                 result = Ok(closed);
             }
             // The code is dropped, because a missing task does not mean that the service is missing.
@@ -168,8 +173,9 @@ async fn closed_ports(
     result
 }
 
-/// Workers before 0.4.0 cannot check ports, so all ports of their tasks count as open.
-async fn check(
+/// Returns the `ports` on which the task does not listen. Workers before 0.4.0 cannot check ports, so all ports of
+/// their tasks count as open.
+async fn check_task_ports(
     task: &pb::Task,
     ports: &[u32],
     client: &mut Client,
@@ -181,9 +187,11 @@ async fn check(
         streams => streams?,
     };
     let mut closed = None;
-    while let Some(response) = responses.message().await.map_err(|it| Error::from_status(&it))? {
+    while let Some(response) =
+        responses.message().await.map_err(|status| Error::from_status(&status))?
+    {
         match response.item {
-            Some(Item::ClosedPorts(found)) => closed = Some(found.ports),
+            Some(Item::ClosedPorts(report)) => closed = Some(report.ports),
             Some(Item::Processes(_)) => closed = Some(Vec::new()),
             Some(Item::Ended(ended)) => return closed.ok_or_else(|| Error::refused(ended.reason)),
             _ => {}
@@ -197,14 +205,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_published_port_with_a_changed_target_is_required() {
+    fn only_retargeted_published_ports_are_required() {
         let specs = |ports: &[(u32, u32)]| -> Vec<pb::PortSpec> {
             let spec =
                 |&(published, target)| pb::PortSpec { published, target, ..Default::default() };
             ports.iter().map(spec).collect()
         };
-        let required = |before, now| {
-            let service = pb::Service { ports: specs(now), ..Default::default() };
+        let required = |before, after| {
+            let service = pb::Service { ports: specs(after), ..Default::default() };
             Vec::from_iter(required_ports(&service, &specs(before)))
         };
         assert_eq!(required(&[(8080, 80)], &[(8080, 81)]), [81]);

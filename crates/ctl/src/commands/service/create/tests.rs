@@ -7,14 +7,15 @@ use cluster_pb::types::v1::restart_policy::Condition;
 use super::*;
 use crate::Cli;
 use crate::commands::Command;
-use crate::commands::service::Verb;
+use crate::commands::service::ServiceCommand;
 
-fn spec(words: &[&str]) -> pb::ServiceSpec {
-    let line = ["clusterctl", "service", "create"].iter().chain(words);
-    let Command::Service(Verb::Create(args)) = Cli::try_parse_from(line).unwrap().command else {
-        panic!("not a create")
+fn parse_spec(flags: &[&str]) -> pb::ServiceSpec {
+    let line = ["clusterctl", "service", "create"].iter().chain(flags);
+    let Command::Service(ServiceCommand::Create(args)) = Cli::try_parse_from(line).unwrap().command
+    else {
+        panic!("expected `service create`")
     };
-    build(&args, &mut Vec::new()).unwrap()
+    build_spec(&args, &mut Vec::new()).unwrap()
 }
 
 fn container(spec: &pb::ServiceSpec) -> &pb::ContainerSpec {
@@ -22,8 +23,8 @@ fn container(spec: &pb::ServiceSpec) -> &pb::ContainerSpec {
 }
 
 #[test]
-fn all_after_the_image_is_the_containers() {
-    let spec = spec(&["--name", "a", "web:1", "--name", "b", "-p", "80", "--", "x"]);
+fn arguments_after_image_go_to_the_container() {
+    let spec = parse_spec(&["--name", "a", "web:1", "--name", "b", "-p", "80", "--", "x"]);
     assert_eq!(spec.name, "a");
     assert_eq!(spec.replicas, 1);
     assert_eq!(container(&spec).image, "web:1");
@@ -31,8 +32,8 @@ fn all_after_the_image_is_the_containers() {
 }
 
 #[test]
-fn every_flag_reaches_its_field() {
-    let spec = spec(&[
+fn flags_set_their_spec_fields() {
+    let spec = parse_spec(&[
         "--replicas=3",
         "--publish",
         "8080:80/tcp",
@@ -107,44 +108,52 @@ fn every_flag_reaches_its_field() {
 }
 
 #[test]
-fn what_is_built_is_what_managers_accept() {
-    let spec = spec(&["--name", "web", "-p", "80:80", "web:1"]);
+fn built_spec_passes_manager_validation() {
+    let spec = parse_spec(&["--name", "web", "-p", "80:80", "web:1"]);
     let decoded = cluster_wire::spec::service_spec_from_pb(spec).unwrap();
     cluster_model::validate::service(&decoded).unwrap();
 }
 
 #[test]
-fn a_name_is_made_from_the_image() {
-    for (image, start) in
+fn default_name_is_derived_from_the_image() {
+    for (image, prefix) in
         [("web:1", "web-"), ("host:5000/a/b-c:1@sha256:ff", "b-c-"), ("///", "service-")]
     {
-        let name = name_for(image);
-        assert!(name.starts_with(start), "{image} became {name}");
-        assert_eq!(name.len(), start.len() + 5);
+        let name = generate_name(image);
+        assert!(name.starts_with(prefix), "{image} became {name}");
+        assert_eq!(name.len(), prefix.len() + 5);
         cluster_model::validate::name("name", &name).unwrap();
     }
 }
 
-fn built(words: &[&str]) -> Result<pb::ServiceSpec, Error> {
-    let line = ["clusterctl", "service", "create", "--name", "web"].iter().chain(words);
+fn parse_and_validate(flags: &[&str]) -> Result<pb::ServiceSpec, Error> {
+    let line = ["clusterctl", "service", "create", "--name", "web"].iter().chain(flags);
     let line = line.chain(&["web:1"]);
-    let Command::Service(Verb::Create(args)) = Cli::parse_words(line).unwrap().command else {
-        panic!("not a create")
+    let Command::Service(ServiceCommand::Create(args)) = Cli::parse_args(line).unwrap().command
+    else {
+        panic!("expected `service create`")
     };
-    let spec = build(&args, &mut Vec::new())?;
-    check::new(&spec)?;
+    let spec = build_spec(&args, &mut Vec::new())?;
+    check::new_spec(&spec)?;
     Ok(spec)
 }
 
 #[test]
-fn modes_and_schedules() {
+fn mode_and_schedule_flags_set_their_fields() {
     use pb::service_spec::Mode as Wire;
-    let spec = built(&["--mode", "global"]).unwrap();
+    let spec = parse_and_validate(&["--mode", "global"]).unwrap();
     assert_eq!((spec.mode(), spec.replicas), (Wire::Global, 0));
-    let spec =
-        built(&["--mode", "replicated-job", "--replicas", "7", "--max-concurrent", "2"]).unwrap();
+    let spec = parse_and_validate(&[
+        "--mode",
+        "replicated-job",
+        "--replicas",
+        "7",
+        "--max-concurrent",
+        "2",
+    ])
+    .unwrap();
     assert_eq!((spec.mode(), spec.replicas, spec.max_concurrent), (Wire::ReplicatedJob, 7, 2));
-    let spec = built(&[
+    let spec = parse_and_validate(&[
         "--schedule",
         "*/5 * * * *",
         "--schedule-timezone",
@@ -180,7 +189,7 @@ fn modes_and_schedules() {
 }
 
 #[test]
-fn rollouts_reach_their_policies() {
+fn update_and_rollback_flags_set_their_policies() {
     use pb::update_policy::{FailureAction, Order};
     let flags = |prefix: &str| -> Vec<String> {
         [
@@ -206,7 +215,7 @@ fn rollouts_reach_their_policies() {
         ],
     ]
     .concat();
-    let spec = built(&all.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
+    let spec = parse_and_validate(&all.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
     let rollback = pb::UpdatePolicy {
         parallelism: "25%".into(),
         delay_ms: 5_000,
@@ -223,9 +232,9 @@ fn rollouts_reach_their_policies() {
 }
 
 #[test]
-fn probes_reach_their_fields() {
+fn probe_flags_set_their_fields() {
     use pb::probe::{Check, Exec, Http, Tcp};
-    let spec = built(&[
+    let spec = parse_and_validate(&[
         "--health-cmd=curl localhost",
         "--health-interval=1s",
         "--health-timeout=2s",
@@ -253,13 +262,13 @@ fn probes_reach_their_fields() {
     let http = Check::Http(Http { port: 8080, path: "/ready".into() });
     assert_eq!(check(health.readiness), http);
     assert_eq!(check(health.startup), Check::Tcp(Tcp { port: 8080 }));
-    let spec = built(&["--no-healthcheck"]).unwrap();
+    let spec = parse_and_validate(&["--no-healthcheck"]).unwrap();
     assert!(spec.task.unwrap().health.unwrap().ignore_image);
 }
 
 #[test]
-fn placement_and_restart_reach_their_fields() {
-    let spec = built(&[
+fn placement_and_restart_flags_set_their_fields() {
+    let spec = parse_and_validate(&[
         "--placement-pref=spread=node.labels.rack",
         "--placement-pref=spread=node.hostname",
         "--placement-strategy=bin-pack",
@@ -299,8 +308,8 @@ fn placement_and_restart_reach_their_fields() {
 }
 
 #[test]
-fn contradictions_are_refused_with_the_flags_name() {
-    for (words, said) in [
+fn invalid_flags_are_rejected_by_name() {
+    for (flags, expected) in [
         (
             "--replicas=2 --update-canary=5",
             "--update-canary: 5 is more than the 2 replicas; write for example 1",
@@ -382,9 +391,9 @@ fn contradictions_are_refused_with_the_flags_name() {
         ),
         ("--replicas=1000000000", "--replicas: 1000000000 is more than 100000"),
     ] {
-        let words: Vec<&str> = words.split(' ').collect();
-        let error = built(&words).expect_err(said);
-        assert_eq!(error.message, said);
-        assert_eq!(error.exit.code(), 2, "{said}");
+        let flags: Vec<&str> = flags.split(' ').collect();
+        let error = parse_and_validate(&flags).expect_err(expected);
+        assert_eq!(error.message, expected);
+        assert_eq!(error.exit.code(), 2, "{expected}");
     }
 }

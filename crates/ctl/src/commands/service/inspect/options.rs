@@ -1,39 +1,40 @@
-//! Container options for people, in the words of the flags that set them.
+//! Formats container options for `service inspect`, using the names of the flags that set them.
 
-use cluster_model::secrets::{FileKind, FileUse};
-use cluster_model::spec::{Attachment, ContainerOptions};
+use cluster_model::secrets::{FileKind, FileReference};
+use cluster_model::spec::{AttachmentSpec, ContainerOptions};
 
-use super::Rows;
+use super::InspectRows;
 use crate::commands::service::options::describe;
 
 /// The default mode of a secret or config.
-const USUAL_MODE: u32 = 0o444;
+const DEFAULT_FILE_MODE: u32 = 0o444;
 
-pub fn rows(options: &ContainerOptions) -> Rows {
+pub fn rows(options: &ContainerOptions) -> InspectRows {
     let files = |kind: FileKind| {
-        let wanted = options.files.iter().filter(|using| using.kind == kind);
-        wanted.map(file).collect::<Vec<_>>().join(", ")
+        let matching = options.files.iter().filter(|file| file.kind == kind);
+        matching.map(format_file).collect::<Vec<_>>().join(", ")
     };
     vec![
-        ("networks", options.networks.iter().map(network).collect::<Vec<_>>().join(", ")),
+        ("networks", options.networks.iter().map(format_network).collect::<Vec<_>>().join(", ")),
         ("secrets", files(FileKind::Secret)),
         ("configs", files(FileKind::Config)),
         ("options", describe(options).join("; ")),
     ]
 }
 
-fn network(attachment: &Attachment) -> String {
+fn format_network(attachment: &AttachmentSpec) -> String {
     match attachment.aliases.as_slice() {
         [] => attachment.network.clone(),
         aliases => format!("{} (also called {})", attachment.network, aliases.join(", ")),
     }
 }
 
-fn file(using: &FileUse) -> String {
-    let FileUse { name, version, pinned, target, variable, uid, gid, mode, writable, .. } = using;
-    let place = if variable.is_empty() { target.clone() } else { format!("${variable}") };
-    let mut text = format!("{name}@{version} in {place}");
-    if *mode != USUAL_MODE && variable.is_empty() {
+fn format_file(file: &FileReference) -> String {
+    let FileReference { name, version, pinned, target, variable, uid, gid, mode, writable, .. } =
+        file;
+    let location = if variable.is_empty() { target.clone() } else { format!("${variable}") };
+    let mut text = format!("{name}@{version} in {location}");
+    if *mode != DEFAULT_FILE_MODE && variable.is_empty() {
         text.push_str(&format!(" mode {mode:04o}"));
     }
     if (*uid, *gid) != (0, 0) {

@@ -1,10 +1,10 @@
-use cluster_model::secrets::{FileKind, FileUse};
-use cluster_model::spec::{Attachment, ContainerOptions};
+use cluster_model::secrets::{FileKind, FileReference};
+use cluster_model::spec::{AttachmentSpec, ContainerOptions};
 use cluster_pb::types::v1 as pb;
 
 use super::*;
 
-fn rich() -> pb::Service {
+fn sample_service() -> pb::Service {
     let http = pb::probe::Check::Http(pb::probe::Http { port: 80, path: "/healthz".into() });
     let probe = pb::Probe { check: Some(http), interval_ms: Some(10_000), ..Default::default() };
     let task = pb::TaskSpec {
@@ -70,8 +70,8 @@ fn rich() -> pb::Service {
 }
 
 #[test]
-fn everything_about_a_service_stands_in_lines() {
-    let text = describe(&ServiceView::from(rich()), Vec::new(), 60_000);
+fn describe_prints_all_service_fields() {
+    let text = describe(&ServiceView::from(sample_service()), Vec::new(), 60_000);
     let expected = "\
 id:                s1
 name:              web
@@ -105,8 +105,8 @@ events:
 }
 
 #[test]
-fn a_scheduled_job_shows_when_it_is_launched() {
-    let mut service = rich();
+fn scheduled_job_shows_its_next_launch() {
+    let mut service = sample_service();
     let spec = service.spec.as_mut().unwrap();
     spec.mode = pb::service_spec::Mode::ReplicatedJob.into();
     spec.job = Some(pb::JobPolicy {
@@ -124,15 +124,15 @@ fn a_scheduled_job_shows_when_it_is_launched() {
         "next launch:       1970-01-01T00:02:00.000Z (in 1m)",
         "longest run:       1h",
     ] {
-        assert!(text.lines().any(|shown| shown == line), "{line} is not in:\n{text}");
+        assert!(text.lines().any(|actual| actual == line), "{line} is not in:\n{text}");
     }
     assert!(!text.contains("rollback:"), "jobs have no rollouts:\n{text}");
 }
 
 #[test]
-fn options_read_like_the_flags_that_set_them() {
-    use cluster_model::spec::{Host, Tmpfs, Ulimit};
-    let file = |kind, name: &str, target: &str, variable: &str| FileUse {
+fn options_are_shown_with_their_flag_names() {
+    use cluster_model::spec::{ExtraHost, TmpfsSpec, Ulimit};
+    let file = |kind, name: &str, target: &str, variable: &str| FileReference {
         kind,
         name: name.into(),
         version: 2,
@@ -148,16 +148,16 @@ fn options_read_like_the_flags_that_set_them() {
     let key = file(FileKind::Secret, "key", "/etc/key", "");
     let options = ContainerOptions {
         image_digest: Some("sha256:1".into()),
-        networks: vec![Attachment { network: "back".into(), aliases: vec!["db".into()] }],
+        networks: vec![AttachmentSpec { network: "back".into(), aliases: vec!["db".into()] }],
         files: vec![
             file(FileKind::Secret, "password", "", "PASSWORD"),
-            FileUse { uid: 33, gid: 34, mode: 0o400, pinned: true, ..key },
+            FileReference { uid: 33, gid: 34, mode: 0o400, pinned: true, ..key },
             file(FileKind::Config, "app.conf", "/app.conf", ""),
         ],
         cap_add: vec!["NET_ADMIN".into(), "SYS_TIME".into()],
         ulimits: vec![Ulimit { name: "nofile".into(), soft: Some(10), hard: None }],
-        hosts: vec![Host { name: "a".into(), address: "192.0.2.1".into() }],
-        tmpfs: vec![Tmpfs { target: "/tmp".into(), options: vec![] }],
+        hosts: vec![ExtraHost { name: "a".into(), address: "192.0.2.1".into() }],
+        tmpfs: vec![TmpfsSpec { target: "/tmp".into(), options: vec![] }],
         shm_size_bytes: 1 << 20,
         init: true,
         ..Default::default()

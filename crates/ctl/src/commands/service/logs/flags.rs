@@ -1,32 +1,32 @@
-//! The flags of `service logs` and `stack logs`: which lines are wanted, and how they are shown.
+//! The flags of `service logs` and `stack logs`, which select and format log lines.
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::{GetClusterRequest, LogSearch, LogsRequest};
-use cluster_values::amount::{Tail, tail};
-use cluster_values::moment::Moment;
+use cluster_values::amount::{LogTail, tail};
+use cluster_values::timestamp::PointInTime;
 
-use crate::local_time::log_time;
+use crate::local_time::parse_log_time;
 
 #[derive(Debug, Default, clap::Args)]
-pub struct Lines {
+pub struct LogArgs {
     /// Follow new lines until Ctrl-C
     #[arg(long, short)]
     pub follow: bool,
 
     /// Only the last lines of each task; with --grep, the last matches
     #[arg(long, short = 'n', value_name = "N|all", value_parser = tail, allow_hyphen_values = true)]
-    pub tail: Option<Tail>,
+    pub tail: Option<LogTail>,
 
     /// Only lines since then: 5m (ago), seconds since 1970, or '2026-12-01 14:00' (UTC, unless it ends like +01:00)
-    #[arg(long, value_name = "MOMENT", value_parser = log_time)]
-    pub since: Option<Moment>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_log_time)]
+    pub since: Option<PointInTime>,
 
     /// Only lines until then; --follow ends there
-    #[arg(long, value_name = "MOMENT", value_parser = log_time)]
-    pub until: Option<Moment>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_log_time)]
+    pub until: Option<PointInTime>,
 
     #[command(flatten)]
-    pub grep: Grep,
+    pub grep: GrepArgs,
 
     /// Show the time of each line
     #[arg(long, short)]
@@ -42,7 +42,7 @@ pub struct Lines {
 }
 
 #[derive(Debug, Default, clap::Args)]
-pub struct Grep {
+pub struct GrepArgs {
     /// Only lines that match this regular expression, such as 'timeout|refused'
     #[arg(long = "grep", value_name = "PATTERN", allow_hyphen_values = true)]
     pattern: Option<String>,
@@ -51,43 +51,44 @@ pub struct Grep {
     #[arg(long, short, requires = "pattern")]
     ignore_case: bool,
 
-    /// Also show so many lines around each match
-    // grep's `--context` chooses the cluster here.
-    #[arg(long, short = 'C', value_name = "N", requires = "pattern", value_parser = lines())]
+    /// Also show N lines around each match
+    // grep calls this flag `--context`, but here that name selects the cluster.
+    #[arg(long, short = 'C', value_name = "N", requires = "pattern", value_parser = context_lines_parser())]
     context_lines: Option<u32>,
 
-    /// Also show so many lines before each match
-    #[arg(long, short = 'B', value_name = "N", requires = "pattern", value_parser = lines())]
+    /// Also show N lines before each match
+    #[arg(long, short = 'B', value_name = "N", requires = "pattern", value_parser = context_lines_parser())]
     before_context: Option<u32>,
 
-    /// Also show so many lines after each match
-    #[arg(long, short = 'A', value_name = "N", requires = "pattern", value_parser = lines())]
+    /// Also show N lines after each match
+    #[arg(long, short = 'A', value_name = "N", requires = "pattern", value_parser = context_lines_parser())]
     after_context: Option<u32>,
 }
 
-fn lines() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(..=i64::from(cluster_wire::search::CONTEXT_MAX))
+fn context_lines_parser() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(..=i64::from(cluster_wire::search::MAX_CONTEXT_LINES))
 }
 
-impl Lines {
-    /// The request for these lines of what `subject` names.
-    pub async fn request(
+impl LogArgs {
+    /// Builds the request from these flags. `target` names the service, stack or route.
+    pub async fn to_request(
         &self,
-        subject: LogsRequest,
+        target: LogsRequest,
         client: &mut Client,
     ) -> Result<LogsRequest, Error> {
-        if [self.since, self.until].iter().any(|moment| matches!(moment, Some(Moment::Ago(_)))) {
+        if [self.since, self.until].iter().any(|moment| matches!(moment, Some(PointInTime::Ago(_))))
+        {
             // The cluster's time is known only after a response.
             client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
         }
         let now_ms = client.clock().now_ms();
-        let [since_ms, until_ms] =
-            [self.since, self.until].map(|moment| moment.map_or(0, |it| it.at_ms(now_ms)));
+        let [since_ms, until_ms] = [self.since, self.until]
+            .map(|moment| moment.map_or(0, |moment| moment.unix_ms(now_ms)));
         if until_ms != 0 && until_ms < since_ms {
             let hint = "the earlier moment comes first, as in --since 2h --until 1h";
             return Err(Error::usage("--until is before --since").hint(hint));
         }
-        let Grep { pattern, ignore_case, context_lines, before_context, after_context } =
+        let GrepArgs { pattern, ignore_case, context_lines, before_context, after_context } =
             &self.grep;
         let search = LogSearch {
             pattern: pattern.clone().unwrap_or_default(),
@@ -99,12 +100,12 @@ impl Lines {
         Ok(LogsRequest {
             follow: self.follow,
             tail: self.tail.and_then(|tail| match tail {
-                Tail::All => None,
-                Tail::Last(count) => Some(count),
+                LogTail::All => None,
+                LogTail::Last(count) => Some(count),
             }),
             since_ms,
             search: (search != LogSearch::default()).then_some(search),
-            ..subject
+            ..target
         })
     }
 }

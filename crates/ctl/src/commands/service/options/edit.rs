@@ -1,29 +1,29 @@
-//! What `--…-add` and `--…-rm` do to each kind of list.
+//! Applies `--…-add` and `--…-rm` flags to each kind of list.
 
 use std::collections::BTreeMap;
 
 use cluster_client::Error;
-use cluster_model::network::{DEFAULT, is_reserved};
+use cluster_model::network::{DEFAULT_NETWORK, is_reserved};
 use cluster_pb::types::v1 as pb;
 
-use crate::commands::service::removal::{missing, remove, replace};
+use crate::commands::service::removal::{not_found_error, remove, remove_and_add};
 
-/// The values of one pair of flags. Removals are applied first.
-pub struct Edit<T> {
-    /// For errors.
+/// The values of one pair of `--…-add` and `--…-rm` flags. Removals are applied first.
+pub struct ListEdit<T> {
+    /// The name of the `--…-rm` flag, for error messages.
     pub remove_flag: String,
     pub removed: Vec<String>,
     pub added: Vec<T>,
 }
 
-impl<T> Edit<T> {
-    fn remove(&self, list: &mut Vec<T>, is_named: impl Fn(&T, &str) -> bool) -> Result<(), Error> {
+impl<T> ListEdit<T> {
+    fn remove(&self, list: &mut Vec<T>, has_name: impl Fn(&T, &str) -> bool) -> Result<(), Error> {
         let mut names = self.removed.iter();
         names
-            .try_for_each(|name| remove(&self.remove_flag, list, name, |item| is_named(item, name)))
+            .try_for_each(|name| remove(&self.remove_flag, list, name, |item| has_name(item, name)))
     }
 
-    /// Appends each added item, in place of those that are the same.
+    /// Appends each added item, after removing the existing items that it matches.
     fn add(self, list: &mut Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
         for added in self.added {
             list.retain(|item| !is_same(item, &added));
@@ -31,73 +31,78 @@ impl<T> Edit<T> {
         }
     }
 
-    /// For lists that have one item of each name.
-    pub fn by_name(self, list: &mut Vec<T>, name_of: fn(&T) -> &str) -> Result<(), Error> {
+    /// Applies the edit to a list whose items have unique names.
+    pub fn apply_by_name(self, list: &mut Vec<T>, name_of: fn(&T) -> &str) -> Result<(), Error> {
         self.remove(list, |item, name| name_of(item) == name)?;
         self.add(list, |item, added| name_of(item) == name_of(added));
         Ok(())
     }
 }
 
-pub fn texts(list: &mut Vec<String>, edit: Edit<String>) -> Result<(), Error> {
-    replace(&edit.remove_flag, list, &edit.removed, &edit.added)
+/// Edits a list of strings, without adding duplicates.
+pub fn strings(list: &mut Vec<String>, edit: ListEdit<String>) -> Result<(), Error> {
+    remove_and_add(&edit.remove_flag, list, &edit.removed, &edit.added)
 }
 
-pub fn pairs(
+/// Edits a map. Removals name the keys.
+pub fn map_entries(
     map: &mut BTreeMap<String, String>,
-    edit: Edit<(String, String)>,
+    edit: ListEdit<(String, String)>,
 ) -> Result<(), Error> {
     for key in &edit.removed {
-        map.remove(key).ok_or_else(|| missing(&edit.remove_flag, key))?;
+        map.remove(key).ok_or_else(|| not_found_error(&edit.remove_flag, key))?;
     }
     map.extend(edit.added);
     Ok(())
 }
 
-/// One name may have several addresses.
-pub fn hosts(hosts: &mut Vec<pb::HostEntry>, edit: Edit<pb::HostEntry>) -> Result<(), Error> {
+/// Edits `/etc/hosts` entries. A name may have several addresses.
+pub fn hosts(hosts: &mut Vec<pb::HostEntry>, edit: ListEdit<pb::HostEntry>) -> Result<(), Error> {
     edit.remove(hosts, |host, name| host.name == name)?;
     edit.add(hosts, PartialEq::eq);
     Ok(())
 }
 
-/// Secrets or configs that are mounted as files. They share one list with each other, and with secrets in variables.
+/// Edits the secrets or configs that are mounted as files. Both kinds share one list with the secrets in environment
+/// variables.
 pub fn files(
     kind: pb::FileKind,
     files: &mut Vec<pb::FileUse>,
-    edit: Edit<pb::FileUse>,
+    edit: ListEdit<pb::FileUse>,
 ) -> Result<(), Error> {
-    let is_named = |using: &pb::FileUse, name: &str| {
-        using.kind() == kind && using.name == name && using.variable.is_empty()
+    let has_name = |file: &pb::FileUse, name: &str| {
+        file.kind() == kind && file.name == name && file.variable.is_empty()
     };
-    edit.remove(files, is_named)?;
-    edit.add(files, |using, added| is_named(using, &added.name));
+    edit.remove(files, has_name)?;
+    edit.add(files, |file, added| has_name(file, &added.name));
     Ok(())
 }
 
-/// A service that names no network is in `default`, and stays there when it is added to another.
+/// Edits network attachments. A service without attachments is in `default`, and stays there when it joins another
+/// network.
 pub fn networks(
     networks: &mut Vec<pb::NetworkAttachment>,
-    edit: Edit<pb::NetworkAttachment>,
+    edit: ListEdit<pb::NetworkAttachment>,
 ) -> Result<(), Error> {
     if edit.added.is_empty() && edit.removed.is_empty() {
         return Ok(());
     }
-    let usual = pb::NetworkAttachment { network: DEFAULT.to_owned(), aliases: Vec::new() };
+    let default_network =
+        pb::NetworkAttachment { network: DEFAULT_NETWORK.to_owned(), aliases: Vec::new() };
     if networks.is_empty() {
-        networks.push(usual.clone());
+        networks.push(default_network.clone());
     }
-    edit.remove(networks, |one, name| one.network == name)?;
-    if edit.added.iter().chain(&*networks).any(|one| is_reserved(&one.network)) {
-        // A reserved name such as `none` excludes all other networks: the new replaces the old.
-        networks.retain(|one| !is_reserved(&one.network));
-        if edit.added.iter().any(|one| is_reserved(&one.network)) {
+    edit.remove(networks, |entry, name| entry.network == name)?;
+    if edit.added.iter().chain(&*networks).any(|entry| is_reserved(&entry.network)) {
+        // A reserved name such as `none` excludes all other networks, so the added networks replace the existing ones.
+        networks.retain(|entry| !is_reserved(&entry.network));
+        if edit.added.iter().any(|entry| is_reserved(&entry.network)) {
             networks.clear();
         }
     }
     for added in &edit.added {
-        match networks.iter_mut().find(|one| one.network == added.network) {
-            Some(known) => known.clone_from(added),
+        match networks.iter_mut().find(|entry| entry.network == added.network) {
+            Some(existing) => existing.clone_from(added),
             None => networks.push(added.clone()),
         }
     }
@@ -105,13 +110,14 @@ pub fn networks(
         let message = "--network-rm: a service is always in a network";
         return Err(Error::usage(message).hint("add it to another one with --network-add"));
     }
-    if *networks == [usual] {
+    if *networks == [default_network] {
         networks.clear();
     }
     Ok(())
 }
 
-/// Undoes the opposite flag if that named the capability; then neither list has it.
+/// Removes the capability from `from`, the opposite flag's list, so that neither list has it. If it is not in `from`,
+/// adds it to `to`.
 pub fn move_capability(capability: String, from: &mut Vec<String>, to: &mut Vec<String>) {
     if from.contains(&capability) {
         from.retain(|other| *other != capability);

@@ -1,183 +1,201 @@
-//! The ways in which flags set an option: a switch, one value, or a list.
+//! The kinds of flags that set a container option: a switch, a single value, or a list.
 
 use clap::{Arg, ArgAction, ArgMatches};
 use cluster_client::Error;
 use cluster_pb::types::v1::ContainerOptions as Options;
 use cluster_values::container::capability;
 
-use super::edit::{Edit, move_capability};
-use crate::flags::switch;
+use super::edit::{ListEdit, move_capability};
+use crate::flags::bool_parser;
 
-/// The verb whose flags are meant.
+/// Selects the flags of `service create` or of `service update`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum SpecVerb {
     Create,
     Update,
 }
 
-/// The flags of one option.
-pub trait Input {
-    /// The name of the flag that sets the option, without dashes.
-    fn flag(&self, verb: Verb) -> &'static str;
-    fn args(&self, verb: Verb) -> Vec<Arg>;
-    fn apply(&self, verb: Verb, given: &ArgMatches, options: &mut Options) -> Result<(), Error>;
+/// Defines and applies the flags of one container option.
+pub trait OptionInput {
+    /// Returns the name of the flag that sets the option, without the leading dashes.
+    fn flag_name(&self, verb: SpecVerb) -> &'static str;
+    fn args(&self, verb: SpecVerb) -> Vec<Arg>;
+    fn apply(
+        &self,
+        verb: SpecVerb,
+        matches: &ArgMatches,
+        options: &mut Options,
+    ) -> Result<(), Error>;
 }
 
 #[derive(Clone, Copy)]
-pub struct Flag {
+pub struct FlagSpec {
     name: &'static str,
     value_name: &'static str,
     help: &'static str,
-    adjust: fn(Arg) -> Arg,
+    customize: fn(Arg) -> Arg,
 }
 
-pub const fn flag(name: &'static str, value_name: &'static str, help: &'static str) -> Flag {
-    Flag { name, value_name, help, adjust: |arg| arg }
+pub const fn flag(name: &'static str, value_name: &'static str, help: &'static str) -> FlagSpec {
+    FlagSpec { name, value_name, help, customize: |arg| arg }
 }
 
-impl Flag {
-    /// For what few flags have, such as an alias.
-    pub const fn with(self, adjust: fn(Arg) -> Arg) -> Self {
-        Self { adjust, ..self }
+impl FlagSpec {
+    /// Sets a function that adds uncommon clap settings, such as an alias.
+    pub const fn customized(self, customize: fn(Arg) -> Arg) -> Self {
+        Self { customize, ..self }
     }
 
-    fn arg(&self, kind: impl FnOnce(Arg) -> Arg) -> Arg {
+    fn arg(&self, configure: impl FnOnce(Arg) -> Arg) -> Arg {
         let arg = Arg::new(self.name).long(self.name).value_name(self.value_name).help(self.help);
-        (self.adjust)(kind(arg))
+        (self.customize)(configure(arg))
     }
 
-    fn values<T: Clone + Send + Sync + 'static>(&self, given: &ArgMatches) -> Vec<T> {
-        given.get_many(self.name).into_iter().flatten().cloned().collect()
+    fn values<T: Clone + Send + Sync + 'static>(&self, matches: &ArgMatches) -> Vec<T> {
+        matches.get_many(self.name).into_iter().flatten().cloned().collect()
     }
 }
 
-/// `--init`, `--init=false`
-pub struct Switch {
-    pub flag: Flag,
+/// A boolean flag, such as `--init` or `--init=false`.
+pub struct SwitchInput {
+    pub flag: FlagSpec,
     pub field: fn(&mut Options) -> &mut bool,
 }
 
-impl Input for Switch {
-    fn flag(&self, _: Verb) -> &'static str {
+impl OptionInput for SwitchInput {
+    fn flag_name(&self, _: SpecVerb) -> &'static str {
         self.flag.name
     }
 
-    fn args(&self, _: Verb) -> Vec<Arg> {
+    fn args(&self, _: SpecVerb) -> Vec<Arg> {
         vec![self.flag.arg(|arg| {
-            let arg = arg.value_parser(switch()).ignore_case(true);
+            let arg = arg.value_parser(bool_parser()).ignore_case(true);
             arg.num_args(0..=1).require_equals(true).default_missing_value("true")
         })]
     }
 
-    fn apply(&self, _: Verb, given: &ArgMatches, options: &mut Options) -> Result<(), Error> {
-        self.flag.values(given).into_iter().for_each(|on| *(self.field)(options) = on);
+    fn apply(&self, _: SpecVerb, matches: &ArgMatches, options: &mut Options) -> Result<(), Error> {
+        self.flag.values(matches).into_iter().for_each(|on| *(self.field)(options) = on);
         Ok(())
     }
 }
 
-/// A flag with a value, the same for both verbs.
-pub struct Value<T> {
-    pub flag: Flag,
+/// A flag with a value, which is the same in `service create` and `service update`.
+pub struct ValueInput<T> {
+    pub flag: FlagSpec,
     pub parse: fn(&str) -> Result<T, String>,
     pub set: fn(&mut Options, T),
 }
 
-impl<T: Clone + Send + Sync + 'static> Input for Value<T> {
-    fn flag(&self, _: Verb) -> &'static str {
+impl<T: Clone + Send + Sync + 'static> OptionInput for ValueInput<T> {
+    fn flag_name(&self, _: SpecVerb) -> &'static str {
         self.flag.name
     }
 
-    fn args(&self, _: Verb) -> Vec<Arg> {
+    fn args(&self, _: SpecVerb) -> Vec<Arg> {
         vec![self.flag.arg(|arg| arg.value_parser(self.parse))]
     }
 
-    fn apply(&self, _: Verb, given: &ArgMatches, options: &mut Options) -> Result<(), Error> {
-        self.flag.values(given).into_iter().for_each(|value| (self.set)(options, value));
+    fn apply(&self, _: SpecVerb, matches: &ArgMatches, options: &mut Options) -> Result<(), Error> {
+        self.flag.values(matches).into_iter().for_each(|value| (self.set)(options, value));
         Ok(())
     }
 }
 
-/// A flag that may be repeated; `service update` has `--…-add` and `--…-rm` in its place.
-pub struct List<C, T> {
-    pub create: Flag,
-    pub add: Flag,
-    pub remove: Flag,
+/// A repeatable flag. `service update` has `--…-add` and `--…-rm` instead.
+pub struct ListInput<C, T> {
+    pub create: FlagSpec,
+    pub add: FlagSpec,
+    pub remove: FlagSpec,
     pub parse: fn(&str) -> Result<T, String>,
     pub field: fn(&mut Options) -> &mut C,
-    pub edit: fn(&mut C, Edit<T>) -> Result<(), Error>,
+    pub edit: fn(&mut C, ListEdit<T>) -> Result<(), Error>,
 }
 
-impl<C: Extend<T>, T: Clone + Send + Sync + 'static> Input for List<C, T> {
-    fn flag(&self, verb: Verb) -> &'static str {
+impl<C: Extend<T>, T: Clone + Send + Sync + 'static> OptionInput for ListInput<C, T> {
+    fn flag_name(&self, verb: SpecVerb) -> &'static str {
         match verb {
-            Verb::Create => self.create.name,
-            Verb::Update => self.add.name,
+            SpecVerb::Create => self.create.name,
+            SpecVerb::Update => self.add.name,
         }
     }
 
-    fn args(&self, verb: Verb) -> Vec<Arg> {
+    fn args(&self, verb: SpecVerb) -> Vec<Arg> {
         let repeated = |arg: Arg| arg.action(ArgAction::Append);
         let items = |arg| repeated(arg).value_parser(self.parse);
         match verb {
-            Verb::Create => vec![self.create.arg(items)],
-            Verb::Update => vec![self.add.arg(items), self.remove.arg(repeated)],
+            SpecVerb::Create => vec![self.create.arg(items)],
+            SpecVerb::Update => vec![self.add.arg(items), self.remove.arg(repeated)],
         }
     }
 
-    fn apply(&self, verb: Verb, given: &ArgMatches, options: &mut Options) -> Result<(), Error> {
+    fn apply(
+        &self,
+        verb: SpecVerb,
+        matches: &ArgMatches,
+        options: &mut Options,
+    ) -> Result<(), Error> {
         let list = (self.field)(options);
-        if verb == Verb::Create {
-            list.extend(self.create.values::<T>(given));
+        if verb == SpecVerb::Create {
+            list.extend(self.create.values::<T>(matches));
             return Ok(());
         }
-        let (removed, added) = (self.remove.values(given), self.add.values(given));
-        (self.edit)(list, Edit { remove_flag: format!("--{}", self.remove.name), removed, added })
+        let (removed, added) = (self.remove.values(matches), self.add.values(matches));
+        (self.edit)(
+            list,
+            ListEdit { remove_flag: format!("--{}", self.remove.name), removed, added },
+        )
     }
 }
 
-/// `--cap-add` and `--cap-drop`: in an update, each undoes the other.
-pub struct Capabilities {
-    pub create: Flag,
+/// `--cap-add` or `--cap-drop`. In an update, each flag undoes the other.
+pub struct CapabilityInput {
+    pub create: FlagSpec,
     pub update_help: &'static str,
-    /// The flag's own list, and the other flag's.
+    /// Returns this flag's list and the opposite flag's list.
     pub fields: fn(&mut Options) -> (&mut Vec<String>, &mut Vec<String>),
 }
 
-impl Input for Capabilities {
-    fn flag(&self, _: Verb) -> &'static str {
+impl OptionInput for CapabilityInput {
+    fn flag_name(&self, _: SpecVerb) -> &'static str {
         self.create.name
     }
 
-    fn args(&self, verb: Verb) -> Vec<Arg> {
+    fn args(&self, verb: SpecVerb) -> Vec<Arg> {
         let arg = self.create.arg(|arg| arg.action(ArgAction::Append).value_parser(capability));
-        vec![if verb == Verb::Update { arg.help(self.update_help) } else { arg }]
+        vec![if verb == SpecVerb::Update { arg.help(self.update_help) } else { arg }]
     }
 
-    fn apply(&self, verb: Verb, given: &ArgMatches, options: &mut Options) -> Result<(), Error> {
-        let (own, other) = (self.fields)(options);
-        for name in self.create.values(given) {
+    fn apply(
+        &self,
+        verb: SpecVerb,
+        matches: &ArgMatches,
+        options: &mut Options,
+    ) -> Result<(), Error> {
+        let (own, opposite) = (self.fields)(options);
+        for name in self.create.values(matches) {
             match verb {
-                Verb::Create => own.push(name),
-                Verb::Update => move_capability(name, other, own),
+                SpecVerb::Create => own.push(name),
+                SpecVerb::Update => move_capability(name, opposite, own),
             }
         }
         Ok(())
     }
 }
 
-/// The name of a flag that stands among those of the health check, in `settings/health.rs`.
+/// The name of a flag that `settings/health.rs` defines and applies, together with the other health check flags.
 pub struct HealthFlag(pub &'static str);
 
-impl Input for HealthFlag {
-    fn flag(&self, _: Verb) -> &'static str {
+impl OptionInput for HealthFlag {
+    fn flag_name(&self, _: SpecVerb) -> &'static str {
         self.0
     }
 
-    fn args(&self, _: Verb) -> Vec<Arg> {
+    fn args(&self, _: SpecVerb) -> Vec<Arg> {
         Vec::new()
     }
 
-    fn apply(&self, _: Verb, _: &ArgMatches, _: &mut Options) -> Result<(), Error> {
+    fn apply(&self, _: SpecVerb, _: &ArgMatches, _: &mut Options) -> Result<(), Error> {
         Ok(())
     }
 }

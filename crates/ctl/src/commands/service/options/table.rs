@@ -2,28 +2,31 @@
 
 use clap::ArgAction;
 use cluster_input::duration;
-use cluster_model::spec::{ContainerOptions, EndpointMode, Host, Tmpfs, Ulimit};
+use cluster_model::spec::{ContainerOptions, EndpointMode, ExtraHost, TmpfsSpec, Ulimit};
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::{bytes, pids};
 use cluster_values::container::{LogOption, host, log_option, network, sysctl, tmpfs, ulimit};
-use cluster_values::secrets::{config, secret, variable};
+use cluster_values::secrets::{config, env_secret, secret};
 
 use super::edit;
-use super::input::{Capabilities, HealthFlag, Input, List, Switch, Value, flag};
-use crate::text::bytes as size;
+use super::input::{
+    CapabilityInput, HealthFlag, ListInput, OptionInput, SwitchInput, ValueInput, flag,
+};
+use crate::text::format_bytes as size;
 
-pub struct Row {
-    /// The field as errors name it, after `options.`.
+pub struct OptionRow {
+    /// The field's name in errors, without the `options.` prefix.
     pub field: &'static str,
-    pub input: &'static dyn Input,
-    /// The values that `service inspect` shows: none if the option is not set, an empty one for a switch that is on.
+    pub input: &'static dyn OptionInput,
+    /// Returns the values that `service inspect` shows: none if the option is unset, and one empty string for an
+    /// enabled switch.
     pub show: fn(&ContainerOptions) -> Vec<String>,
 }
 
-pub const TABLE: &[Row] = &[
-    Row {
+pub const CONTAINER_OPTIONS: &[OptionRow] = &[
+    OptionRow {
         field: "init",
-        input: &Switch {
+        input: &SwitchInput {
             flag: flag(
                 "init",
                 "BOOL",
@@ -31,19 +34,19 @@ pub const TABLE: &[Row] = &[
             ),
             field: |options| &mut options.init,
         },
-        show: |options| switch(options.init),
+        show: |options| show_switch(options.init),
     },
-    Row {
+    OptionRow {
         field: "tty",
-        input: &Switch {
-            flag: flag("tty", "BOOL", "Give the process a terminal").with(|arg| arg.short('t')),
+        input: &SwitchInput {
+            flag: flag("tty", "BOOL", "Give the process a terminal").customized(|arg| arg.short('t')),
             field: |options| &mut options.tty,
         },
-        show: |options| switch(options.tty),
+        show: |options| show_switch(options.tty),
     },
-    Row {
+    OptionRow {
         field: "privileged",
-        input: &Switch {
+        input: &SwitchInput {
             flag: flag(
                 "privileged",
                 "BOOL",
@@ -51,11 +54,11 @@ pub const TABLE: &[Row] = &[
             ),
             field: |options| &mut options.privileged,
         },
-        show: |options| switch(options.privileged),
+        show: |options| show_switch(options.privileged),
     },
-    Row {
+    OptionRow {
         field: "cap_add",
-        input: &Capabilities {
+        input: &CapabilityInput {
             create: flag(
                 "cap-add",
                 "CAPABILITY",
@@ -64,11 +67,11 @@ pub const TABLE: &[Row] = &[
             update_help: "Add a Linux capability, or stop dropping it",
             fields: |options| (&mut options.cap_add, &mut options.cap_drop),
         },
-        show: |options| joined(&options.cap_add),
+        show: |options| show_list(&options.cap_add),
     },
-    Row {
+    OptionRow {
         field: "cap_drop",
-        input: &Capabilities {
+        input: &CapabilityInput {
             create: flag(
                 "cap-drop",
                 "CAPABILITY",
@@ -77,11 +80,11 @@ pub const TABLE: &[Row] = &[
             update_help: "Drop a Linux capability, or stop adding it",
             fields: |options| (&mut options.cap_drop, &mut options.cap_add),
         },
-        show: |options| joined(&options.cap_drop),
+        show: |options| show_list(&options.cap_drop),
     },
-    Row {
+    OptionRow {
         field: "ulimits",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "ulimit",
                 "NAME=SOFT[:HARD]",
@@ -91,13 +94,13 @@ pub const TABLE: &[Row] = &[
             remove: flag("ulimit-rm", "NAME", "Remove a limit"),
             parse: ulimit,
             field: |options| &mut options.ulimits,
-            edit: |list, edit| edit.by_name(list, |limit| &limit.name),
+            edit: |list, edit| edit.apply_by_name(list, |limit| &limit.name),
         },
         show: |options| options.ulimits.iter().map(show_ulimit).collect(),
     },
-    Row {
+    OptionRow {
         field: "sysctls",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "sysctl",
                 "KEY=VALUE",
@@ -107,13 +110,13 @@ pub const TABLE: &[Row] = &[
             remove: flag("sysctl-rm", "KEY", "Remove a kernel setting"),
             parse: sysctl,
             field: |options| &mut options.sysctls,
-            edit: edit::pairs,
+            edit: edit::map_entries,
         },
-        show: |options| options.sysctls.iter().map(|(key, to)| format!("{key}={to}")).collect(),
+        show: |options| options.sysctls.iter().map(|(key, value)| format!("{key}={value}")).collect(),
     },
-    Row {
+    OptionRow {
         field: "devices",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "device",
                 "PATH[:PATH[:rwm]]",
@@ -123,13 +126,13 @@ pub const TABLE: &[Row] = &[
             remove: flag("device-rm", "DEVICE", "Remove a device"),
             parse: text,
             field: |options| &mut options.devices,
-            edit: edit::texts,
+            edit: edit::strings,
         },
-        show: |options| joined(&options.devices),
+        show: |options| show_list(&options.devices),
     },
-    Row {
+    OptionRow {
         field: "networks",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "network",
                 "NETWORK[,alias=NAME]",
@@ -147,11 +150,11 @@ pub const TABLE: &[Row] = &[
             field: |options| &mut options.networks,
             edit: edit::networks,
         },
-        show: in_own_row,
+        show: shown_separately,
     },
-    Row {
+    OptionRow {
         field: "files",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "secret",
                 "NAME[,target=PATH]",
@@ -161,18 +164,18 @@ pub const TABLE: &[Row] = &[
             add: flag(
                 "secret-add",
                 "NAME[,target=PATH]",
-                "Add a secret, or set its place and version; without a version, the newest",
+                "Add a secret, or set its target and version; without a version, the newest",
             ),
             remove: flag("secret-rm", "NAME", "Remove a secret"),
             parse: secret,
             field: |options| &mut options.files,
             edit: |list, edit| edit::files(pb::FileKind::Secret, list, edit),
         },
-        show: in_own_row,
+        show: shown_separately,
     },
-    Row {
+    OptionRow {
         field: "files",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "env-secret",
                 "VARIABLE=SECRET",
@@ -184,15 +187,15 @@ pub const TABLE: &[Row] = &[
                 "Add a variable with a secret as its value, or set its secret",
             ),
             remove: flag("env-secret-rm", "VARIABLE", "Remove a variable that has a secret"),
-            parse: variable,
+            parse: env_secret,
             field: |options| &mut options.files,
-            edit: |list, edit| edit.by_name(list, |using| &using.variable),
+            edit: |list, edit| edit.apply_by_name(list, |file| &file.variable),
         },
-        show: in_own_row,
+        show: shown_separately,
     },
-    Row {
+    OptionRow {
         field: "files",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "config",
                 "NAME[,target=PATH]",
@@ -202,30 +205,30 @@ pub const TABLE: &[Row] = &[
             add: flag(
                 "config-add",
                 "NAME[,target=PATH]",
-                "Add a config, or set its place and version; without a version, the newest",
+                "Add a config, or set its target and version; without a version, the newest",
             ),
             remove: flag("config-rm", "NAME", "Remove a config"),
             parse: config,
             field: |options| &mut options.files,
             edit: |list, edit| edit::files(pb::FileKind::Config, list, edit),
         },
-        show: in_own_row,
+        show: shown_separately,
     },
-    Row {
+    OptionRow {
         field: "dns",
-        input: &List {
+        input: &ListInput {
             create: flag("dns", "ADDRESS", "Name server (default: the node's)"),
             add: flag("dns-add", "ADDRESS", "Add a name server"),
             remove: flag("dns-rm", "ADDRESS", "Remove a name server"),
             parse: text,
             field: |options| &mut options.dns,
-            edit: edit::texts,
+            edit: edit::strings,
         },
-        show: |options| joined(&options.dns),
+        show: |options| show_list(&options.dns),
     },
-    Row {
+    OptionRow {
         field: "dns_search",
-        input: &List {
+        input: &ListInput {
             create: flag("dns-search", "DOMAIN", "Domain in which short names are looked up"),
             add: flag(
                 "dns-search-add",
@@ -235,46 +238,46 @@ pub const TABLE: &[Row] = &[
             remove: flag("dns-search-rm", "DOMAIN", "Remove a search domain"),
             parse: text,
             field: |options| &mut options.dns_search,
-            edit: edit::texts,
+            edit: edit::strings,
         },
-        show: |options| joined(&options.dns_search),
+        show: |options| show_list(&options.dns_search),
     },
-    Row {
+    OptionRow {
         field: "dns_options",
-        input: &List {
+        input: &ListInput {
             create: flag("dns-option", "OPTION", "Option of resolv.conf, such as ndots:1"),
             add: flag("dns-option-add", "OPTION", "Add an option of resolv.conf"),
             remove: flag("dns-option-rm", "OPTION", "Remove an option of resolv.conf"),
             parse: text,
             field: |options| &mut options.dns_options,
-            edit: edit::texts,
+            edit: edit::strings,
         },
-        show: |options| joined(&options.dns_options),
+        show: |options| show_list(&options.dns_options),
     },
-    Row {
+    OptionRow {
         field: "endpoint_mode",
-        input: &Value {
+        input: &ValueInput {
             flag: flag(
                 "endpoint-mode",
                 "MODE",
                 "What the service's name resolves to: vip, one address for all tasks, or dnsrr, the \
                  tasks' own addresses (default: vip)",
             )
-            .with(|arg| arg.value_parser(["vip", "dnsrr"]).ignore_case(true)),
+            .customized(|arg| arg.value_parser(["vip", "dnsrr"]).ignore_case(true)),
             parse: text,
             set: set_endpoint_mode,
         },
-        show: |options| when(options.endpoint_mode == EndpointMode::Dnsrr, "dnsrr"),
+        show: |options| show_if(options.endpoint_mode == EndpointMode::Dnsrr, "dnsrr"),
     },
-    Row {
+    OptionRow {
         field: "hosts",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "host",
                 "NAME:ADDRESS",
                 "Name for /etc/hosts; host-gateway: the node's address",
             )
-            .with(|arg| arg.visible_alias("add-host")),
+            .customized(|arg| arg.visible_alias("add-host")),
             add: flag("host-add", "NAME:ADDRESS", "Set a name in /etc/hosts"),
             remove: flag("host-rm", "NAME", "Remove a name from /etc/hosts"),
             parse: host,
@@ -283,72 +286,72 @@ pub const TABLE: &[Row] = &[
         },
         show: |options| options.hosts.iter().map(show_host).collect(),
     },
-    Row {
+    OptionRow {
         field: "groups",
-        input: &List {
+        input: &ListInput {
             create: flag("group", "GROUP", "Additional group of the user")
-                .with(|arg| arg.visible_alias("group-add")),
+                .customized(|arg| arg.visible_alias("group-add")),
             add: flag("group-add", "GROUP", "Add a group of the user"),
             remove: flag("group-rm", "GROUP", "Remove a group of the user"),
             parse: text,
             field: |options| &mut options.groups,
-            edit: edit::texts,
+            edit: edit::strings,
         },
-        show: |options| joined(&options.groups),
+        show: |options| show_list(&options.groups),
     },
-    Row {
+    OptionRow {
         field: "pids_limit",
-        input: &Value {
+        input: &ValueInput {
             flag: flag(
                 "limit-pids",
                 "N",
                 "Maximum number of processes and threads of a task; 0: no limit",
             )
-            .with(|arg| arg.allow_hyphen_values(true)),
+            .customized(|arg| arg.allow_hyphen_values(true)),
             parse: pids,
-            set: |options, most| options.pids_limit = Some(most),
+            set: |options, max| options.pids_limit = Some(max),
         },
-        show: |options| optional(options.pids_limit),
+        show: |options| show_optional(options.pids_limit),
     },
-    Row {
+    OptionRow {
         field: "oom_score_adj",
-        input: &Value {
+        input: &ValueInput {
             flag: flag(
                 "oom-score-adj",
                 "N",
                 "-1000 to 1000: when memory runs out, the kernel kills tasks with a high value \
                  first",
             )
-            .with(|arg| arg.allow_hyphen_values(true)),
+            .customized(|arg| arg.allow_hyphen_values(true)),
             parse: |text| text.parse::<i32>().map_err(|error| error.to_string()),
             set: |options, score| options.oom_score_adj = score,
         },
-        show: |options| when(options.oom_score_adj != 0, options.oom_score_adj),
+        show: |options| show_if(options.oom_score_adj != 0, options.oom_score_adj),
     },
-    Row {
+    OptionRow {
         field: "shm_size",
-        input: &Value {
+        input: &ValueInput {
             flag: flag("shm-size", "BYTES", "Size of /dev/shm (default: 64M)"),
             parse: bytes,
             set: |options, size| options.shm_size_bytes = size,
         },
-        show: |options| when(options.shm_size_bytes != 0, size(options.shm_size_bytes)),
+        show: |options| show_if(options.shm_size_bytes != 0, size(options.shm_size_bytes)),
     },
-    Row {
+    OptionRow {
         field: "tmpfs",
-        input: &List {
+        input: &ListInput {
             create: flag("tmpfs", "PATH[:OPTIONS]", "Mount memory at this path"),
             add: flag("tmpfs-add", "PATH[:OPTIONS]", "Mount memory at this path"),
             remove: flag("tmpfs-rm", "PATH", "Remove the memory mount at this path"),
             parse: tmpfs,
             field: |options| &mut options.tmpfs,
-            edit: |list, edit| edit.by_name(list, |mount| &mount.target),
+            edit: |list, edit| edit.apply_by_name(list, |mount| &mount.target),
         },
         show: |options| options.tmpfs.iter().map(show_tmpfs).collect(),
     },
-    Row {
+    OptionRow {
         field: "security_opts",
-        input: &List {
+        input: &ListInput {
             create: flag(
                 "security-opt",
                 "OPTION",
@@ -358,53 +361,53 @@ pub const TABLE: &[Row] = &[
             remove: flag("security-opt-rm", "OPTION", "Remove a security option"),
             parse: text,
             field: |options| &mut options.security_opts,
-            edit: edit::texts,
+            edit: edit::strings,
         },
-        show: |options| joined(&options.security_opts),
+        show: |options| show_list(&options.security_opts),
     },
-    Row {
+    OptionRow {
         field: "log",
-        input: &Value {
+        input: &ValueInput {
             flag: flag(
                 "log-opt",
                 "KEY=VALUE",
                 "Limits of each task's log: max-size=10m, max-file=3; keep=off: no copy on another node",
             )
-            .with(|arg| arg.action(ArgAction::Append)),
+            .customized(|arg| arg.action(ArgAction::Append)),
             parse: log_option,
             set: set_log_option,
         },
         show: show_log,
     },
-    Row {
+    OptionRow {
         field: "image_check.interval",
         input: &HealthFlag("health-interval"),
-        show: |options| optional(options.image_check.interval_ms.map(duration::exact)),
+        show: |options| show_optional(options.image_check.interval_ms.map(duration::exact)),
     },
-    Row {
+    OptionRow {
         field: "image_check.timeout",
         input: &HealthFlag("health-timeout"),
-        show: |options| optional(options.image_check.timeout_ms.map(duration::exact)),
+        show: |options| show_optional(options.image_check.timeout_ms.map(duration::exact)),
     },
-    Row {
+    OptionRow {
         field: "image_check.retries",
         input: &HealthFlag("health-retries"),
-        show: |options| optional(options.image_check.retries),
+        show: |options| show_optional(options.image_check.retries),
     },
-    Row {
+    OptionRow {
         field: "image_check.start_period",
         input: &HealthFlag("health-start-period"),
-        show: |options| optional(options.image_check.start_period_ms.map(duration::exact)),
+        show: |options| show_optional(options.image_check.start_period_ms.map(duration::exact)),
     },
-    Row {
+    OptionRow {
         field: "image_check.start_interval",
         input: &HealthFlag("health-start-interval"),
-        show: |options| optional(options.image_check.start_interval_ms.map(duration::exact)),
+        show: |options| show_optional(options.image_check.start_interval_ms.map(duration::exact)),
     },
-    Row {
+    OptionRow {
         field: "keep_unhealthy",
         input: &HealthFlag("keep-unhealthy"),
-        show: |options| switch(options.keep_unhealthy),
+        show: |options| show_switch(options.keep_unhealthy),
     },
 ];
 
@@ -414,9 +417,10 @@ fn text(text: &str) -> Result<String, String> {
 
 fn set_endpoint_mode(options: &mut pb::ContainerOptions, mode: String) {
     // Managers return the default as unspecified.
-    options.set_endpoint_mode(match mode.eq_ignore_ascii_case("dnsrr") {
-        true => pb::EndpointMode::Dnsrr,
-        false => pb::EndpointMode::Unspecified,
+    options.set_endpoint_mode(if mode.eq_ignore_ascii_case("dnsrr") {
+        pb::EndpointMode::Dnsrr
+    } else {
+        pb::EndpointMode::Unspecified
     });
 }
 
@@ -429,24 +433,24 @@ fn set_log_option(options: &mut pb::ContainerOptions, option: LogOption) {
     }
 }
 
-fn optional(value: Option<impl ToString>) -> Vec<String> {
+fn show_optional(value: Option<impl ToString>) -> Vec<String> {
     value.iter().map(ToString::to_string).collect()
 }
 
-fn when(is_set: bool, value: impl ToString) -> Vec<String> {
-    optional(is_set.then_some(value))
+fn show_if(is_set: bool, value: impl ToString) -> Vec<String> {
+    show_optional(is_set.then_some(value))
 }
 
-fn switch(is_on: bool) -> Vec<String> {
-    when(is_on, "")
+fn show_switch(is_on: bool) -> Vec<String> {
+    show_if(is_on, "")
 }
 
-fn joined(values: &[String]) -> Vec<String> {
-    when(!values.is_empty(), values.join(","))
+fn show_list(values: &[String]) -> Vec<String> {
+    show_if(!values.is_empty(), values.join(","))
 }
 
-/// `service inspect` has rows of their own for networks, secrets and configs.
-fn in_own_row(_: &ContainerOptions) -> Vec<String> {
+/// Returns no values, because `service inspect` shows networks, secrets and configs in separate rows.
+fn shown_separately(_: &ContainerOptions) -> Vec<String> {
     Vec::new()
 }
 
@@ -455,17 +459,17 @@ fn show_ulimit(ulimit: &Ulimit) -> String {
     format!("{}={}:{}", ulimit.name, limit(ulimit.soft), limit(ulimit.hard))
 }
 
-fn show_host(host: &Host) -> String {
+fn show_host(host: &ExtraHost) -> String {
     format!("{}:{}", host.name, host.address)
 }
 
-fn show_tmpfs(mount: &Tmpfs) -> String {
+fn show_tmpfs(mount: &TmpfsSpec) -> String {
     format!("{}:{}", mount.target, mount.options.join(",")).trim_end_matches(':').to_owned()
 }
 
 fn show_log(options: &ContainerOptions) -> Vec<String> {
     let (bytes, files) = (options.log.max_size_bytes, options.log.max_files);
-    let max_size = when(bytes != 0, format!("max-size={}", size(bytes)));
-    let keep = when(options.log.keep_off, "keep=off");
-    [max_size, when(files != 0, format!("max-file={files}")), keep].concat()
+    let max_size = show_if(bytes != 0, format!("max-size={}", size(bytes)));
+    let keep = show_if(options.log.keep_off, "keep=off");
+    [max_size, show_if(files != 0, format!("max-file={files}")), keep].concat()
 }

@@ -1,4 +1,4 @@
-//! `service rollback --with-data SERVICE`: the volumes go back to their snapshots too.
+//! `service rollback --with-data SERVICE`: rolls back a service and restores its volumes from their snapshots.
 
 use cluster_client::{Client, Error};
 use cluster_input::duration;
@@ -6,47 +6,47 @@ use cluster_pb::control::v1::{RollBackDataRequest, RolledBackPart, Volume, Volum
 use cluster_pb::types::v1::Service;
 use serde::Serialize;
 
-use super::Args;
-use crate::commands::service::converge::{self, Goal};
-use crate::commands::volume::restore::progress;
-use crate::commands::volume::view::{AsideView, SnapshotView};
-use crate::commands::volume::waiting::{Begun, Watch};
+use super::ServiceRollbackArgs;
+use crate::commands::service::converge::{self, ConvergenceGoal};
+use crate::commands::volume::restore::restore_progress;
+use crate::commands::volume::view::{SetAsideView, SnapshotView};
+use crate::commands::volume::watch::{StartedOperation, VolumeWatcher};
 use crate::invocation::Invocation;
-use crate::local_time::Zone;
-use crate::output::Format;
+use crate::local_time::UserTimeZone;
+use crate::output::OutputFormat;
 
 #[derive(Serialize)]
 struct RollbackView {
     id: String,
-    /// That it goes back to.
+    /// The target revision of the rollback.
     revision: u32,
-    parts: Vec<PartView>,
-    /// False: nobody waited for the data.
+    parts: Vec<RestoredPartView>,
+    /// False if the command did not wait for the data to be restored.
     done: bool,
 }
 
 #[derive(Serialize)]
-struct PartView {
+struct RestoredPartView {
     part: String,
     snapshot: SnapshotView,
-    /// What was written since.
-    set_aside: AsideView,
+    /// The data that was written after the snapshot, which is set aside.
+    set_aside: SetAsideView,
 }
 
-impl From<RolledBackPart> for PartView {
+impl From<RolledBackPart> for RestoredPartView {
     fn from(RolledBackPart { part, snapshot, set_aside }: RolledBackPart) -> Self {
-        let set_aside = AsideView::of(&part, set_aside.unwrap_or_default());
+        let set_aside = SetAsideView::new(&part, set_aside.unwrap_or_default());
         Self { part, snapshot: snapshot.unwrap_or_default().into(), set_aside }
     }
 }
 
 pub async fn run(
-    args: &Args,
+    args: &ServiceRollbackArgs,
     service: &Service,
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    // With its version: the managers refuse if the service has changed while the user thought.
+    // The version makes the managers reject the request if the service changes during the confirmation prompt.
     let request = RollBackDataRequest {
         id: service.id.clone(),
         version: service.version,
@@ -55,44 +55,55 @@ pub async fn run(
     };
     let plan = client.roll_back_data(request.clone()).await?;
     let name = service.spec.as_ref().map_or("", |spec| spec.name.as_str());
-    let mut costs = vec![format!(
+    let mut consequences = vec![format!(
         "Service {name} goes back to revision {}. Its tasks stop until their data is back too.",
         plan.revision
     )];
-    let (zone, now_ms) = (Zone::local_or_utc(), invocation.clock.now_ms());
-    costs.extend(plan.parts.into_iter().map(|part| cost(&part.into(), &zone, now_ms)));
-    costs.extend(plan.unchanged_volumes.iter().map(|volume| {
+    let (zone, now_ms) = (UserTimeZone::local_or_utc(), invocation.clock.now_ms());
+    consequences
+        .extend(plan.parts.into_iter().map(|part| describe_restore(&part.into(), &zone, now_ms)));
+    consequences.extend(plan.unchanged_volumes.iter().map(|volume| {
         format!("Volume {volume} keeps no snapshots and does NOT go back, so it may not match the others.")
     }));
-    args.consent.ask(&mut invocation.printer, &costs)?;
-    let taken = client.roll_back_data(RollBackDataRequest { dry_run: false, ..request }).await?;
+    args.consent.confirm(&mut invocation.printer, &consequences)?;
+    let response = client.roll_back_data(RollBackDataRequest { dry_run: false, ..request }).await?;
     let at_ms = invocation.clock.now_ms();
-    let parts: Vec<PartView> = taken.parts.into_iter().map(PartView::from).collect();
+    let parts: Vec<RestoredPartView> =
+        response.parts.into_iter().map(RestoredPartView::from).collect();
     let mut done = !args.patience.is_detached();
-    for (place, PartView { part: shown, .. }) in (0..).zip(&parts) {
-        let begun = Begun { ticket: taken.ticket.wrapping_add(place), at_ms };
-        let look = |_: &Volume, part: &VolumePart| progress(begun, shown, part);
-        done = done && Watch::from(&args.patience).part(shown, invocation, look).await?.is_some();
+    for (index, RestoredPartView { part: part_name, .. }) in (0..).zip(&parts) {
+        let operation = StartedOperation { ticket: response.ticket.wrapping_add(index), at_ms };
+        let check_progress =
+            |_: &Volume, part: &VolumePart| restore_progress(operation, part_name, part);
+        done = done
+            && VolumeWatcher::from(&args.patience)
+                .wait_for_part(part_name, invocation, check_progress)
+                .await?
+                .is_some();
     }
-    let view = RollbackView { id: service.id.clone(), revision: taken.revision, parts, done };
+    let view = RollbackView { id: service.id.clone(), revision: response.revision, parts, done };
     match args.output {
-        Format::Json => invocation.printer.json(&view)?,
-        Format::Table => invocation.printer.data(&view.id)?,
+        OutputFormat::Json => invocation.printer.json(&view)?,
+        OutputFormat::Table => invocation.printer.data(&view.id)?,
     }
     if !done {
         return Ok(());
     }
-    let goal = Goal::rolled_back(service, taken.version);
+    let goal = ConvergenceGoal::for_rollback(service, response.version);
     converge::wait(invocation, client, &goal, &args.patience).await
 }
 
-fn cost(PartView { part, snapshot, set_aside }: &PartView, zone: &Zone, now_ms: u64) -> String {
+fn describe_restore(
+    RestoredPartView { part, snapshot, set_aside }: &RestoredPartView,
+    zone: &UserTimeZone,
+    now_ms: u64,
+) -> String {
     format!(
         "Data of {part} goes back to {}, before revision {}. The writes of {} are kept as {} until {}.",
-        zone.show(snapshot.at_ms),
+        zone.format(snapshot.at_ms),
         snapshot.before_revision,
         duration::rounded(now_ms.saturating_sub(snapshot.at_ms)),
         set_aside.name,
-        zone.show(set_aside.until_ms)
+        zone.format(set_aside.until_ms)
     )
 }

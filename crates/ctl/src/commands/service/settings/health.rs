@@ -1,22 +1,22 @@
-//! `--health-…`, `--readiness-…`, `--startup-…`: the three probes.
+//! The `--health-…`, `--readiness-…` and `--startup-…` flags, which configure the three probes.
 
 use cluster_client::Error;
 use cluster_pb::types::v1 as pb;
-use cluster_values::duration::{Span, milliseconds, span_above_zero};
+use cluster_values::duration::{OptionalMillis, milliseconds, optional_nonzero_millis};
 use cluster_values::probe::{ProbeCheck, command, http, retries, tcp};
 
 use super::put;
-use crate::flags::switch;
+use crate::flags::bool_parser;
 
-/// What was said of one probe.
+/// The values of the flags that were given for one probe.
 struct Given<'a> {
     prefix: &'a str,
     check: Option<&'a ProbeCheck>,
-    interval: Option<Span>,
-    timeout: Option<Span>,
+    interval: Option<OptionalMillis>,
+    timeout: Option<OptionalMillis>,
     retries: Option<u32>,
     start_period: Option<u64>,
-    start_interval: Option<Span>,
+    start_interval: Option<OptionalMillis>,
 }
 
 impl Given<'_> {
@@ -26,7 +26,7 @@ impl Given<'_> {
             Some(ProbeCheck(check)) => probe.get_or_insert_default().check.clone_from(check),
             None => {}
         }
-        let Some(probe) = probe else { return self.refuse_orphans() };
+        let Some(probe) = probe else { return self.reject_timings_without_probe() };
         put(&mut probe.interval_ms, self.interval.map(|span| span.0));
         put(&mut probe.timeout_ms, self.timeout.map(|span| span.0));
         put(&mut probe.retries, self.retries.map(Some));
@@ -35,27 +35,27 @@ impl Given<'_> {
         Ok(())
     }
 
-    fn change(&self, times: &mut pb::CheckTimes) {
-        put(&mut times.interval_ms, self.interval.map(|span| span.0));
-        put(&mut times.timeout_ms, self.timeout.map(|span| span.0));
-        put(&mut times.retries, self.retries.map(Some));
-        put(&mut times.start_period_ms, self.start_period.map(Some));
-        put(&mut times.start_interval_ms, self.start_interval.map(|span| span.0));
+    fn apply_timings(&self, timings: &mut pb::CheckTimes) {
+        put(&mut timings.interval_ms, self.interval.map(|span| span.0));
+        put(&mut timings.timeout_ms, self.timeout.map(|span| span.0));
+        put(&mut timings.retries, self.retries.map(Some));
+        put(&mut timings.start_period_ms, self.start_period.map(Some));
+        put(&mut timings.start_interval_ms, self.start_interval.map(|span| span.0));
     }
 
-    /// Times of a probe that there is not.
-    fn refuse_orphans(&self) -> Result<(), Error> {
+    /// Rejects timing flags that were given although the probe does not exist.
+    fn reject_timings_without_probe(&self) -> Result<(), Error> {
         let prefix = self.prefix;
-        for (what, given) in [
+        for (suffix, is_set) in [
             ("interval", self.interval.is_some()),
             ("timeout", self.timeout.is_some()),
             ("retries", self.retries.is_some()),
             ("start-period", self.start_period.is_some()),
             ("start-interval", self.start_interval.is_some()),
         ] {
-            if given {
+            if is_set {
                 return Err(Error::usage(format!(
-                    "--{prefix}-{what}: there is nothing to check; add --{prefix}-cmd, \
+                    "--{prefix}-{suffix}: there is nothing to check; add --{prefix}-cmd, \
                      --{prefix}-http or --{prefix}-tcp, such as --{prefix}-http 8080/healthz"
                 )));
             }
@@ -64,7 +64,7 @@ impl Given<'_> {
     }
 }
 
-/// The flags of one probe, with the probe's name before each.
+/// Defines the flags of one probe. Each flag's name starts with `$prefix`.
 macro_rules! probe {
     ($name:ident, $prefix:literal, $heading:literal, $intro:literal) => {
         #[derive(Clone, Debug, clap::Args)]
@@ -109,21 +109,21 @@ macro_rules! probe {
                 id = concat!($prefix, "-interval"),
                 long = concat!($prefix, "-interval"),
                 value_name = "DURATION",
-                value_parser = span_above_zero,
+                value_parser = optional_nonzero_millis,
                 allow_hyphen_values = true,
                 help = "Time between checks; '' resets it (default: 30s)"
             )]
-            interval: Option<Span>,
+            interval: Option<OptionalMillis>,
 
             #[arg(
                 id = concat!($prefix, "-timeout"),
                 long = concat!($prefix, "-timeout"),
                 value_name = "DURATION",
-                value_parser = span_above_zero,
+                value_parser = optional_nonzero_millis,
                 allow_hyphen_values = true,
                 help = "A check that takes longer has failed; '' resets it (default: 30s)"
             )]
-            timeout: Option<Span>,
+            timeout: Option<OptionalMillis>,
 
             #[arg(
                 id = concat!($prefix, "-retries"),
@@ -149,11 +149,11 @@ macro_rules! probe {
                 id = concat!($prefix, "-start-interval"),
                 long = concat!($prefix, "-start-interval"),
                 value_name = "DURATION",
-                value_parser = span_above_zero,
+                value_parser = optional_nonzero_millis,
                 allow_hyphen_values = true,
                 help = "Time between checks during the start period; '' resets it (default: 5s)"
             )]
-            start_interval: Option<Span>,
+            start_interval: Option<OptionalMillis>,
         }
 
         impl $name {
@@ -201,7 +201,7 @@ pub struct Liveness {
     #[arg(
         long,
         value_name = "BOOL",
-        value_parser = switch(),
+        value_parser = bool_parser(),
         ignore_case = true,
         num_args = 0..=1,
         require_equals = true,
@@ -214,7 +214,7 @@ pub struct Liveness {
     #[arg(
         long,
         value_name = "BOOL",
-        value_parser = switch(),
+        value_parser = bool_parser(),
         ignore_case = true,
         num_args = 0..=1,
         require_equals = true,
@@ -224,7 +224,8 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// Times without a check of their own are for the image's.
+    /// Applies the `--health-…` flags. If the service has no health check of its own, the timing flags apply to the
+    /// image's `HEALTHCHECK`.
     pub fn apply(&self, task: &mut pb::TaskSpec) -> Result<(), Error> {
         if let Some(keep) = self.keep_unhealthy {
             let options = task.container.get_or_insert_default().options.get_or_insert_default();
@@ -235,13 +236,13 @@ impl Liveness {
             health.liveness = None;
         }
         put(&mut health.ignore_image, self.no_healthcheck);
-        let given = self.probe.given();
-        if given.check.is_none() && health.liveness.is_none() && !health.ignore_image {
+        let flags = self.probe.given();
+        if flags.check.is_none() && health.liveness.is_none() && !health.ignore_image {
             let options = task.container.get_or_insert_default().options.get_or_insert_default();
-            given.change(options.image_check.get_or_insert_default());
+            flags.apply_timings(options.image_check.get_or_insert_default());
             return Ok(());
         }
-        given.apply(&mut health.liveness)
+        flags.apply(&mut health.liveness)
     }
 }
 

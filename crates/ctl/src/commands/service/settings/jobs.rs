@@ -1,10 +1,12 @@
-//! Jobs and schedules.
+//! Flags for jobs and their schedules.
 
 use clap::ValueEnum;
 use cluster_client::Error;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::count;
-use cluster_values::duration::{Span, span, span_above_zero, span_from_zero};
+use cluster_values::duration::{
+    OptionalMillis, optional_millis, optional_millis_with_zero, optional_nonzero_millis,
+};
 use cluster_values::schedule::schedule;
 
 use super::put;
@@ -27,16 +29,16 @@ pub struct Jobs {
     /// If a launch is due while another one still runs: allow both, forbid the new one, or replace
     /// the old one (default: forbid)
     #[arg(long, value_name = "POLICY", ignore_case = true)]
-    schedule_overlap: Option<Overlap>,
+    schedule_overlap: Option<OverlapPolicy>,
 
     /// Skip a launch that would start later than this; '' resets it (default: never skip)
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = span_above_zero,
+        value_parser = optional_nonzero_millis,
         allow_hyphen_values = true
     )]
-    schedule_starting_deadline: Option<Span>,
+    schedule_starting_deadline: Option<OptionalMillis>,
 
     /// Number of successful launches to keep (default: 3)
     #[arg(long, value_name = "N", value_parser = count, allow_hyphen_values = true)]
@@ -47,16 +49,16 @@ pub struct Jobs {
     schedule_keep_failed: Option<u32>,
 
     /// Remove a job this long after it has finished; '' keeps it (default: keep it)
-    #[arg(long, value_name = "DURATION", value_parser = span_from_zero, allow_hyphen_values = true)]
-    ttl_after_finished: Option<Span>,
+    #[arg(long, value_name = "DURATION", value_parser = optional_millis_with_zero, allow_hyphen_values = true)]
+    ttl_after_finished: Option<OptionalMillis>,
 
     /// Stop a run that takes longer than this (default: no limit)
-    #[arg(long, value_name = "DURATION", value_parser = span, allow_hyphen_values = true)]
-    max_run_duration: Option<Span>,
+    #[arg(long, value_name = "DURATION", value_parser = optional_millis, allow_hyphen_values = true)]
+    max_run_duration: Option<OptionalMillis>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Overlap {
+enum OverlapPolicy {
     Allow,
     Forbid,
     Replace,
@@ -68,14 +70,14 @@ impl Jobs {
     }
 
     pub fn apply(&self, spec: &mut pb::ServiceSpec) -> Result<(), Error> {
-        if let Some(most) = self.max_concurrent {
-            if spec.mode() != pb::service_spec::Mode::ReplicatedJob && most != 0 {
+        if let Some(limit) = self.max_concurrent {
+            if spec.mode() != pb::service_spec::Mode::ReplicatedJob && limit != 0 {
                 return Err(Error::usage(
                     "--max-concurrent: is only for replicated jobs, made with --mode replicated-job; a \
                      service keeps the mode that it was created with",
                 ));
             }
-            spec.max_concurrent = most;
+            spec.max_concurrent = limit;
         }
         let job = spec.job.get_or_insert_default();
         put(&mut job.ttl_after_finished_ms, self.ttl_after_finished.map(|span| span.0));
@@ -88,7 +90,7 @@ impl Jobs {
                 self.apply_schedule(schedule);
                 Ok(())
             }
-            None => self.refuse_orphans(),
+            None => self.reject_flags_without_schedule(),
         }
     }
 
@@ -97,9 +99,9 @@ impl Jobs {
         put(&mut schedule.time_zone, self.schedule_timezone.clone());
         if let Some(overlap) = self.schedule_overlap {
             schedule.set_overlap(match overlap {
-                Overlap::Allow => Wire::Allow,
-                Overlap::Forbid => Wire::Forbid,
-                Overlap::Replace => Wire::Replace,
+                OverlapPolicy::Allow => Wire::Allow,
+                OverlapPolicy::Forbid => Wire::Forbid,
+                OverlapPolicy::Replace => Wire::Replace,
             });
         }
         let deadline = self.schedule_starting_deadline.map(|span| span.0);
@@ -108,16 +110,16 @@ impl Jobs {
         put(&mut schedule.keep_failed, self.schedule_keep_failed.map(Some));
     }
 
-    /// Flags that mean nothing without a schedule.
-    fn refuse_orphans(&self) -> Result<(), Error> {
-        for (flag, given) in [
+    /// Rejects `--schedule-…` flags that were given although the job has no schedule.
+    fn reject_flags_without_schedule(&self) -> Result<(), Error> {
+        for (flag, is_set) in [
             ("--schedule-timezone", self.schedule_timezone.is_some()),
             ("--schedule-overlap", self.schedule_overlap.is_some()),
             ("--schedule-starting-deadline", self.schedule_starting_deadline.is_some()),
             ("--schedule-keep-succeeded", self.schedule_keep_succeeded.is_some()),
             ("--schedule-keep-failed", self.schedule_keep_failed.is_some()),
         ] {
-            if given {
+            if is_set {
                 let message = format!("{flag}: needs a schedule; add --schedule \"*/5 * * * *\"");
                 return Err(Error::usage(message));
             }

@@ -1,8 +1,8 @@
-//! Where tasks run: what has one value. Lists such as constraints stand with each verb.
+//! Single-valued placement flags. Each subcommand defines its own flags for lists, such as constraints.
 
 use clap::ValueEnum;
 use cluster_pb::types::v1 as pb;
-use cluster_values::amount::{count, priority, share};
+use cluster_values::amount::{count, count_or_percent, priority};
 use cluster_values::placement::disconnect;
 
 use super::put;
@@ -25,7 +25,7 @@ pub struct Placement {
     priority: Option<u32>,
 
     /// Slots that drains and preemption may leave without a task at the same time (default: 1)
-    #[arg(long, value_name = "N|N%", value_parser = share, allow_hyphen_values = true)]
+    #[arg(long, value_name = "N|N%", value_parser = count_or_percent, allow_hyphen_values = true)]
     max_unavailable: Option<String>,
 
     /// What to do when a node is disconnected: replace its tasks, wait for it, or stop-after=30s:
@@ -35,16 +35,16 @@ pub struct Placement {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Strategy {
+pub enum PlacementStrategy {
     Spread,
     BinPack,
 }
 
-impl Strategy {
+impl PlacementStrategy {
     pub fn as_str(self) -> &'static str {
         match self {
-            Strategy::Spread => "spread",
-            Strategy::BinPack => "bin-pack",
+            PlacementStrategy::Spread => "spread",
+            PlacementStrategy::BinPack => "bin-pack",
         }
     }
 }

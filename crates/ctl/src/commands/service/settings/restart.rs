@@ -1,9 +1,11 @@
-//! `--restart-…`: what happens when a task has ended by itself.
+//! The `--restart-…` flags: the restart policy for tasks that exit on their own.
 
 use clap::ValueEnum;
 use cluster_pb::types::v1 as pb;
-use cluster_values::amount::{Attempts, attempts};
-use cluster_values::duration::{Delay, Span, delay, span, span_above_zero};
+use cluster_values::amount::{RestartAttempts, attempts};
+use cluster_values::duration::{
+    OptionalMillis, RestartDelay, delay, optional_millis, optional_nonzero_millis,
+};
 
 use super::put;
 
@@ -12,32 +14,32 @@ use super::put;
 pub struct Restart {
     /// When to replace a task that has exited; for a job, any means on-failure (default: any)
     #[arg(long, value_name = "WHEN", ignore_case = true)]
-    restart_condition: Option<Condition>,
+    restart_condition: Option<RestartCondition>,
 
     /// Delay before each restart, or backoff: none, then 1s, 2s, 4s … (default: backoff)
     #[arg(long, value_name = "DURATION", value_parser = delay, allow_hyphen_values = true)]
-    restart_delay: Option<Delay>,
+    restart_delay: Option<RestartDelay>,
 
     /// Maximum delay of the backoff; '' resets it (default: 60s)
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = span_above_zero,
+        value_parser = optional_nonzero_millis,
         allow_hyphen_values = true
     )]
-    restart_max_delay: Option<Span>,
+    restart_max_delay: Option<OptionalMillis>,
 
     /// Maximum number of restarts in a slot, or unlimited (default: unlimited)
     #[arg(long, value_name = "N", value_parser = attempts, allow_hyphen_values = true)]
-    restart_max_attempts: Option<Attempts>,
+    restart_max_attempts: Option<RestartAttempts>,
 
     /// Count only restarts within this time (default: all)
-    #[arg(long, value_name = "DURATION", value_parser = span, allow_hyphen_values = true)]
-    restart_window: Option<Span>,
+    #[arg(long, value_name = "DURATION", value_parser = optional_millis, allow_hyphen_values = true)]
+    restart_window: Option<OptionalMillis>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Condition {
+enum RestartCondition {
     None,
     OnFailure,
     Any,
@@ -48,19 +50,19 @@ impl Restart {
         use pb::restart_policy::Condition as Wire;
         if let Some(condition) = self.restart_condition {
             restart.set_condition(match condition {
-                Condition::None => Wire::None,
-                Condition::OnFailure => Wire::OnFailure,
-                Condition::Any => Wire::Any,
+                RestartCondition::None => Wire::None,
+                RestartCondition::OnFailure => Wire::OnFailure,
+                RestartCondition::Any => Wire::Any,
             });
         }
         match self.restart_delay {
-            Some(Delay::BackOff) => restart.delay_ms = None,
-            Some(Delay::Fixed(ms)) => restart.delay_ms = Some(ms),
+            Some(RestartDelay::BackOff) => restart.delay_ms = None,
+            Some(RestartDelay::Fixed(ms)) => restart.delay_ms = Some(ms),
             None => {}
         }
         match self.restart_max_attempts {
-            Some(Attempts::Unlimited) => restart.max_attempts = None,
-            Some(Attempts::AtMost(count)) => restart.max_attempts = Some(count),
+            Some(RestartAttempts::Unlimited) => restart.max_attempts = None,
+            Some(RestartAttempts::AtMost(count)) => restart.max_attempts = Some(count),
             None => {}
         }
         put(&mut restart.max_delay_ms, self.restart_max_delay.map(|span| span.0));

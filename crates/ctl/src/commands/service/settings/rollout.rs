@@ -1,14 +1,14 @@
-//! `--update-…` and `--rollback-…`: how tasks move between revisions.
+//! The `--update-…` and `--rollback-…` flags: the policies for moving tasks from one revision to another.
 
 use clap::ValueEnum;
 use cluster_client::Error;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::{FailureAction as WireAction, Order as WireOrder};
-use cluster_values::amount::{count, ratio, share};
+use cluster_values::amount::{count, count_or_percent, ratio};
 use cluster_values::duration::milliseconds;
 
 use super::put;
-use crate::flags::switch;
+use crate::flags::bool_parser;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Order {
@@ -48,7 +48,7 @@ impl From<RollbackAction> for WireAction {
     }
 }
 
-/// The flags of one policy, with the policy's name before each.
+/// Defines the flags of one rollout policy. Each flag's name starts with `$prefix`.
 macro_rules! policy {
     ($name:ident, $prefix:literal, $word:literal, $heading:literal, $action:ty) => {
         #[derive(Clone, Debug, clap::Args)]
@@ -58,7 +58,7 @@ macro_rules! policy {
                 id = concat!($prefix, "-parallelism"),
                 long = concat!($prefix, "-parallelism"),
                 value_name = "N|N%",
-                value_parser = share,
+                value_parser = count_or_percent,
                 allow_hyphen_values = true,
                 help = "Slots to change at the same time, number or percentage; 0: all (default: 1)"
             )]
@@ -163,7 +163,7 @@ pub struct Canary {
     #[arg(
         long,
         value_name = "BOOL",
-        value_parser = switch(),
+        value_parser = bool_parser(),
         ignore_case = true,
         num_args = 0..=1,
         require_equals = true,

@@ -1,53 +1,55 @@
-//! Routes and scaling by requests, on the verbs of `service`.
+//! Tests of routes and request-based autoscaling in the `service` subcommands.
 
-use cluster_values::route::{route, written};
+use cluster_values::route::{format_route, route};
 
 use super::*;
-use crate::testing::Ran;
+use crate::testing::CliOutput;
 
 const RANGE: pb::Scaling =
     pb::Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 };
 
-/// A service with two routes, of which requests have made 4 replicas if it scales.
-fn routed(scaling: Option<pb::Scaling>) -> Script {
+/// Returns a script with a service that has two routes. If `scaling` is set, the service has autoscaled to 4 replicas.
+fn routed_service(scaling: Option<pb::Scaling>) -> ManagerScript {
     let routes = ["a.test,port=81", "a.test/api"].map(|text| route(text).unwrap()).to_vec();
     let routing = Some(pb::Routing { routes, scaling });
     let service = Some(pb::Service { routing, desired: 4, ..service(5, 2) });
-    Script {
+    ManagerScript {
         service: control::GetServiceResponse { service, ..Default::default() },
-        ..Script::default()
+        ..ManagerScript::default()
     }
 }
 
-fn ran(script: Script, line: &str) -> Ran {
+fn run_line(script: ManagerScript, line: &str) -> CliOutput {
     run(script, &line.split(' ').collect::<Vec<_>>()).0
 }
 
-fn update(script: Script, flags: &str) -> control::UpdateServiceRequest {
+fn update(script: ManagerScript, flags: &str) -> control::UpdateServiceRequest {
     let line = format!("service update -d web {flags}");
-    let (ran, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    manager.sent().remove(0)
+    let (output, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
+    assert_eq!(output.code, 0, "{}", output.err);
+    manager.received().remove(0)
 }
 
 #[test]
-fn an_update_sends_routes_only_if_they_change() {
+fn update_sends_routes_only_if_changed() {
     for flags in ["--image web:2", "--replicas 3", "--route-add a.test/api/"] {
-        assert_eq!(update(routed(None), flags).routing, None, "{flags}");
+        assert_eq!(update(routed_service(None), flags).routing, None, "{flags}");
     }
-    assert_eq!(update(routed(Some(RANGE)), "--image web:2").routing, None);
-    let sent =
-        update(routed(None), "--route-add A.test,sticky --route-add b.test --route-rm a.test/api");
-    let routes: Vec<String> = sent.routing.unwrap().routes.iter().map(written).collect();
+    assert_eq!(update(routed_service(Some(RANGE)), "--image web:2").routing, None);
+    let sent = update(
+        routed_service(None),
+        "--route-add A.test,sticky --route-add b.test --route-rm a.test/api",
+    );
+    let routes: Vec<String> = sent.routing.unwrap().routes.iter().map(format_route).collect();
     assert_eq!(routes, ["a.test,sticky", "b.test"]);
-    let sent = update(routed(None), "--route-rm a.test --route-rm a.test/api");
+    let sent = update(routed_service(None), "--route-rm a.test --route-rm a.test/api");
     assert_eq!(sent.routing, Some(pb::Routing::default()));
 }
 
 #[test]
-fn a_range_begins_scaling_and_a_number_ends_it() {
+fn replica_range_enables_scaling_and_fixed_count_disables_it() {
     let scaling = |before, flags| {
-        let sent = update(routed(before), flags);
+        let sent = update(routed_service(before), flags);
         (sent.spec.unwrap().replicas, sent.routing.unwrap().scaling)
     };
     let wider = pb::Scaling { min_replicas: 3, max_replicas: 20, ..RANGE };
@@ -58,8 +60,8 @@ fn a_range_begins_scaling_and_a_number_ends_it() {
 }
 
 #[test]
-fn refusals_name_the_flag_and_the_fix() {
-    for (line, said) in [
+fn errors_name_the_flag_and_the_fix() {
+    for (line, expected) in [
         ("create --replicas 2..4 --route a.test web:1", "such as --per-replica 50"),
         ("create --per-replica 5 --route a.test web:1", "such as --replicas 2..10"),
         ("create --replicas 2..4 --per-replica 5 web:1", "--replicas: counts the requests"),
@@ -71,72 +73,81 @@ fn refusals_name_the_flag_and_the_fix() {
         ("scale web=0", "`clusterctl service update --replicas 0 web`"),
         ("scale web=2", "2 to 10 replicas, as its requests need; now 4"),
     ] {
-        let ran = ran(routed(Some(RANGE)), &format!("service {line}"));
-        assert!(ran.code != 0 && ran.err.contains(said), "{line}: {}", ran.err);
+        let output = run_line(routed_service(Some(RANGE)), &format!("service {line}"));
+        assert!(output.code != 0 && output.err.contains(expected), "{line}: {}", output.err);
     }
-    let ran = ran(routed(Some(RANGE)), "service scale -d web=6");
-    assert!(ran.code == 0 && ran.err.contains("6 holds only for now"), "{}", ran.err);
+    let output = run_line(routed_service(Some(RANGE)), "service scale -d web=6");
+    assert!(output.code == 0 && output.err.contains("6 holds only for now"), "{}", output.err);
 }
 
 #[test]
-fn older_managers_get_no_route() {
-    let old = || Script { is_of_first_release: true, ..Script::default() };
-    assert!(ran(old(), "service create -d --route a.test web:1").err.contains("earlier release"));
-    assert_eq!(ran(old(), "service create -d web:1").code, 0);
+fn routes_are_rejected_for_older_managers() {
+    let old = || ManagerScript { is_first_release: true, ..ManagerScript::default() };
+    assert!(
+        run_line(old(), "service create -d --route a.test web:1").err.contains("earlier release")
+    );
+    assert_eq!(run_line(old(), "service create -d web:1").code, 0);
 }
 
 #[test]
 fn routes_are_shown_with_their_service() {
-    let shown = |line| ran(routed(Some(RANGE)), line).out;
-    assert!(shown("service ls").contains("*:80->8080/tcp, a.test, a.test/api"));
-    assert!(shown("service ls").contains("1/4 (2..10)"));
-    assert!(shown("service inspect web").contains(" a.test,port=81\n"));
-    let view: Value = serde_json::from_str(&shown("service inspect -o json web")).unwrap();
+    let stdout = |line| run_line(routed_service(Some(RANGE)), line).out;
+    assert!(stdout("service ls").contains("*:80->8080/tcp, a.test, a.test/api"));
+    assert!(stdout("service ls").contains("1/4 (2..10)"));
+    assert!(stdout("service inspect web").contains(" a.test,port=81\n"));
+    let view: Value = serde_json::from_str(&stdout("service inspect -o json web")).unwrap();
     assert_eq!(
         (&view["routes"][0]["port"], &view["scaling"]["max_replicas"]),
         (&81.into(), &10.into())
     );
-    let forecast = shown("service update --dry-run --route-add a.test,port=82 web");
+    let forecast = stdout("service update --dry-run --route-add a.test,port=82 web");
     assert!(forecast.contains("routes   a.test,port=81   a.test,port=82"), "{forecast}");
-    assert_eq!(shown("service hook web"), "https://a.test/KEY\n");
+    assert_eq!(stdout("service hook web"), "https://a.test/KEY\n");
 }
 
-/// `service create` where the certificate is awaited in so many answers.
-fn created(mut awaited: u32, problem: &'static str, flags: &str) -> Ran {
+/// Runs `service create` against a manager whose first `pending_polls` responses report a pending certificate.
+fn run_create(mut pending_polls: u32, problem: &'static str, flags: &str) -> CliOutput {
     let running = |slot| task(&format!("t{slot}"), slot, "running", "running");
-    let script = Script { watch: vec![seen(vec![running(1), running(2)])], ..Script::default() };
-    let script = script.answer(move |_: &control::ListRoutesRequest| {
+    let script = ManagerScript {
+        watch: vec![watch_response(vec![running(1), running(2)])],
+        ..ManagerScript::default()
+    };
+    let script = script.with_handler(move |_: &control::ListRoutesRequest| {
         let status = control::RouteStatus {
             route: route("a.test").ok(),
             service: "web".into(),
             https: true,
-            awaits_certificate: awaited > 0,
+            awaits_certificate: pending_polls > 0,
             problem: problem.into(),
             ..Default::default()
         };
-        awaited = awaited.saturating_sub(1);
+        pending_polls = pending_polls.saturating_sub(1);
         Ok(control::ListRoutesResponse { routes: vec![status], ..Default::default() })
     });
-    let ran = ran(script, &format!("service create --settle=0 --route a.test {flags} web:1"));
-    assert_eq!((ran.code, ran.out.as_str()), (0, "s1\n"), "{}", ran.err);
-    ran
+    let output =
+        run_line(script, &format!("service create --settle=0 --route a.test {flags} web:1"));
+    assert_eq!((output.code, output.out.as_str()), (0, "s1\n"), "{}", output.err);
+    output
 }
 
 #[test]
 fn create_waits_for_the_certificate_and_succeeds_without_it() {
-    let end = "waiting for the certificate of a.test\nhttps://a.test leads to service web\n";
-    assert!(created(1, "", "--name web").err.ends_with(end));
-    let late = created(u32::MAX, "", "--wait-timeout=100ms -q").err;
-    assert_eq!(late, "warning: a.test: no certificate yet; see `clusterctl route ls`\n");
-    assert_eq!(created(0, "no such name", "-q").err, "warning: a.test: no such name\n");
-    assert_eq!(created(u32::MAX, "", "-d").err, "");
+    let suffix = "waiting for the certificate of a.test\nhttps://a.test leads to service web\n";
+    assert!(run_create(1, "", "--name web").err.ends_with(suffix));
+    let timed_out = run_create(u32::MAX, "", "--wait-timeout=100ms -q").err;
+    assert_eq!(timed_out, "warning: a.test: no certificate yet; see `clusterctl route ls`\n");
+    assert_eq!(run_create(0, "no such name", "-q").err, "warning: a.test: no such name\n");
+    assert_eq!(run_create(u32::MAX, "", "-d").err, "");
 }
 
 #[test]
-fn many_routes_do_not_fill_the_screen() {
+fn long_route_list_is_truncated() {
     let running = |slot| task(&format!("t{slot}"), slot, "running", "running");
-    let script = Script { watch: vec![seen(vec![running(1), running(2)])], ..Script::default() };
-    let script = script.answer(|_: &control::ListRoutesRequest| {
+    let script = ManagerScript {
+        watch: vec![watch_response(vec![running(1), running(2)])],
+        ..ManagerScript::default()
+    };
+    let script = script.with_handler(|_: &control::ListRoutesRequest| {
         let status = |number| control::RouteStatus {
             route: route(&format!("h{number}.test")).ok(),
             service: "web".into(),
@@ -146,8 +157,11 @@ fn many_routes_do_not_fill_the_screen() {
         let routes = (0..500).map(status).collect();
         Ok(control::ListRoutesResponse { routes, ..Default::default() })
     });
-    let said = ran(script, "service create --settle=0 --route a.test --name web web:1").err;
-    assert_eq!(said.matches("leads to service web").count(), 10, "{said}");
-    assert!(said.contains("and 490 more: `clusterctl route ls web`\nwarning: h488.test"), "{said}");
-    assert!(said.ends_with("warning: and 2 more: `clusterctl route ls web`\n"), "{said}");
+    let stderr = run_line(script, "service create --settle=0 --route a.test --name web web:1").err;
+    assert_eq!(stderr.matches("leads to service web").count(), 10, "{stderr}");
+    assert!(
+        stderr.contains("and 490 more: `clusterctl route ls web`\nwarning: h488.test"),
+        "{stderr}"
+    );
+    assert!(stderr.ends_with("warning: and 2 more: `clusterctl route ls web`\n"), "{stderr}");
 }

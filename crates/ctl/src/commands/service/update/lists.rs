@@ -1,15 +1,15 @@
-//! `--…-add` and `--…-rm`: what a service has several of.
+//! The `--…-add` and `--…-rm` flags, which edit the list-valued settings of a service.
 
 use cluster_client::Error;
 use cluster_pb::types::v1 as pb;
-use cluster_values::constraint::{constraint, existing, name_in};
+use cluster_values::constraint::{constraint, constraint_to_remove, stored_spelling};
 use cluster_values::environment;
 use cluster_values::label::{Label, label};
 use cluster_values::mount::mount;
-use cluster_values::placement::{affinity, anti_affinity, generic, preference};
-use cluster_values::port::{Published, publish, written};
+use cluster_values::placement::{affinity, anti_affinity, generic_resource, preference};
+use cluster_values::port::{PublishedPorts, format_port, publish};
 
-use crate::commands::service::removal::{missing, remove, replace};
+use crate::commands::service::removal::{not_found_error, remove, remove_and_add};
 use crate::flags;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -21,11 +21,11 @@ pub struct Lists {
         value_parser = publish,
         allow_hyphen_values = true
     )]
-    publish_add: Vec<Published>,
+    publish_add: Vec<PublishedPorts>,
 
     /// Stop publishing a port: its target, or both as in 8080:80
     #[arg(long, value_name = "[PUBLISHED:]TARGET[/PROTOCOL]", value_parser = publish)]
-    publish_rm: Vec<Published>,
+    publish_rm: Vec<PublishedPorts>,
 
     /// Set an environment variable; KEY alone takes the value from your environment
     #[arg(long, value_name = "KEY[=VALUE]")]
@@ -60,6 +60,8 @@ pub struct Lists {
     container_label_rm: Vec<String>,
 }
 
+// Flags that edit the placement lists: constraints, preferences, affinities and generic resources. The struct's name is
+// also a clap group id, which `--pause` and `--resume` refer to.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Placement")]
 pub struct WishLists {
@@ -68,7 +70,7 @@ pub struct WishLists {
     constraint_add: Vec<String>,
 
     /// Remove a constraint
-    #[arg(long, value_name = "CONSTRAINT", value_parser = existing, allow_hyphen_values = true)]
+    #[arg(long, value_name = "CONSTRAINT", value_parser = constraint_to_remove, allow_hyphen_values = true)]
     constraint_rm: Vec<String>,
 
     /// Also spread over this label, with the least weight, such as spread=node.labels.rack
@@ -96,7 +98,7 @@ pub struct WishLists {
     anti_affinity_rm: Vec<pb::Affinity>,
 
     /// Reserve a generic resource, or change the number of it, such as gpu=1
-    #[arg(long, value_name = "KIND=N", value_parser = generic)]
+    #[arg(long, value_name = "KIND=N", value_parser = generic_resource)]
     generic_resource_add: Vec<(String, u64)>,
 
     /// Stop reserving a generic resource
@@ -106,16 +108,17 @@ pub struct WishLists {
 
 impl Lists {
     pub fn apply(&self, spec: &mut pb::ServiceSpec) -> Result<(), Error> {
-        relabel(&mut spec.labels, "--label-rm", &self.label_rm, &self.label_add)?;
-        // Ports of the host mode are read back as the task's; one list is easier to change.
+        update_labels(&mut spec.labels, "--label-rm", &self.label_rm, &self.label_add)?;
+        // The managers return host-mode ports in the task spec. Merge both lists, because one list is easier to edit.
         spec.ports.append(&mut spec.task.get_or_insert_default().host_ports);
-        for gone in self.publish_rm.iter().flat_map(|gone| &gone.0) {
-            close(&mut spec.ports, gone)?;
+        for removed in self.publish_rm.iter().flat_map(|removed| &removed.0) {
+            unpublish_port(&mut spec.ports, removed)?;
         }
         for added in self.publish_add.iter().flat_map(|added| &added.0) {
-            let number = |port: &pb::PortSpec| (port.published, port.protocol());
-            let same = |port: &pb::PortSpec| port.published != 0 && number(port) == number(added);
-            spec.ports.retain(|port| !same(port) && port != added);
+            let port_key = |port: &pb::PortSpec| (port.published, port.protocol());
+            let is_same =
+                |port: &pb::PortSpec| port.published != 0 && port_key(port) == port_key(added);
+            spec.ports.retain(|port| !is_same(port) && port != added);
             spec.ports.push(*added);
         }
         self.apply_container(spec.task.get_or_insert_default().container.get_or_insert_default())
@@ -126,47 +129,51 @@ impl Lists {
             remove("--env-rm", &mut container.env, key, |pair| environment::key_of(pair) == key)?;
         }
         let no_files: [&str; 0] = [];
-        let own = |key: &str| std::env::var(key).ok();
-        for pair in flags::environment(&no_files, &self.env_add, own, &mut Vec::new())? {
-            environment::put(&mut container.env, pair);
+        let lookup_env = |key: &str| std::env::var(key).ok();
+        for pair in flags::build_environment(&no_files, &self.env_add, lookup_env, &mut Vec::new())?
+        {
+            environment::upsert_variable(&mut container.env, pair);
         }
         for target in &self.mount_rm {
-            let same = |mount: &pb::Mount| mount.target == *target;
-            remove("--mount-rm", &mut container.mounts, target, same)?;
+            let is_same = |mount: &pb::Mount| mount.target == *target;
+            remove("--mount-rm", &mut container.mounts, target, is_same)?;
         }
         for added in &self.mount_add {
             container.mounts.retain(|mount| mount.target != added.target);
             container.mounts.push(added.clone());
         }
-        let (gone, new) = (&self.container_label_rm, &self.container_label_add);
-        relabel(&mut container.labels, "--container-label-rm", gone, new)
+        let (removed, added) = (&self.container_label_rm, &self.container_label_add);
+        update_labels(&mut container.labels, "--container-label-rm", removed, added)
     }
 }
 
 impl WishLists {
     pub fn apply(&self, task: &mut pb::TaskSpec) -> Result<(), Error> {
         let constraints = &mut task.constraints;
-        let gone: Vec<String> =
-            self.constraint_rm.iter().map(|gone| name_in(constraints, gone)).collect();
-        replace("--constraint-rm", constraints, &gone, &self.constraint_add)?;
+        let removed: Vec<String> = self
+            .constraint_rm
+            .iter()
+            .map(|removed| stored_spelling(constraints, removed))
+            .collect();
+        remove_and_add("--constraint-rm", constraints, &removed, &self.constraint_add)?;
         let spread_over = &mut task.spread_over;
-        let (gone, new) = (&self.placement_pref_rm, &self.placement_pref_add);
-        replace("--placement-pref-rm", spread_over, gone, new)?;
-        for (flag, gone) in
+        let (removed, added) = (&self.placement_pref_rm, &self.placement_pref_add);
+        remove_and_add("--placement-pref-rm", spread_over, removed, added)?;
+        for (flag, removed) in
             [("--affinity-rm", &self.affinity_rm), ("--anti-affinity-rm", &self.anti_affinity_rm)]
         {
-            for target in gone {
-                let shown = format!("{}{}", target.service, target.node);
-                remove(flag, &mut task.affinities, &shown, |other| same_target(other, target))?;
+            for target in removed {
+                let name = format!("{}{}", target.service, target.node);
+                remove(flag, &mut task.affinities, &name, |other| has_same_target(other, target))?;
             }
         }
         for added in self.affinity_add.iter().chain(&self.anti_affinity_add) {
-            task.affinities.retain(|other| !same_target(other, added));
+            task.affinities.retain(|other| !has_same_target(other, added));
             task.affinities.push(added.clone());
         }
         for kind in &self.generic_resource_rm {
             if task.generic.remove(kind).is_none() {
-                return Err(missing("--generic-resource-rm", kind));
+                return Err(not_found_error("--generic-resource-rm", kind));
             }
         }
         task.generic.extend(self.generic_resource_add.iter().cloned());
@@ -174,58 +181,62 @@ impl WishLists {
     }
 }
 
-/// The weight does not matter, its sign does.
-fn same_target(one: &pb::Affinity, other: &pb::Affinity) -> bool {
-    (&one.service, &one.node, one.weight < 0) == (&other.service, &other.node, other.weight < 0)
+/// Returns whether two affinities have the same target and the same sign. The magnitude of the weight is ignored.
+fn has_same_target(left: &pb::Affinity, right: &pb::Affinity) -> bool {
+    (&left.service, &left.node, left.weight < 0) == (&right.service, &right.node, right.weight < 0)
 }
 
-/// A single number is a target. Several ports may lead to it: which of them goes must be said.
-fn close(ports: &mut Vec<pb::PortSpec>, gone: &pb::PortSpec) -> Result<(), Error> {
+/// Removes a published port. A single number means the target port. If several published ports map to that target, the
+/// user must specify which to remove.
+fn unpublish_port(ports: &mut Vec<pb::PortSpec>, removed: &pb::PortSpec) -> Result<(), Error> {
     let flag = "--publish-rm";
-    let pair = |port: &pb::PortSpec| written(port);
-    let protocol = gone.protocol();
-    let of_protocol = |port: &&pb::PortSpec| port.protocol() == protocol;
-    if gone.published != 0 {
-        let is_it = |port: &pb::PortSpec| {
-            of_protocol(&port) && (port.published, port.target) == (gone.published, gone.target)
+    let format_port = |port: &pb::PortSpec| format_port(port);
+    let protocol = removed.protocol();
+    let has_protocol = |port: &&pb::PortSpec| port.protocol() == protocol;
+    if removed.published != 0 {
+        let is_match = |port: &pb::PortSpec| {
+            has_protocol(&port)
+                && (port.published, port.target) == (removed.published, removed.target)
         };
-        return remove(flag, ports, &pair(gone), is_it);
+        return remove(flag, ports, &format_port(removed), is_match);
     }
-    let number = gone.target;
-    let known = || ports.iter().filter(of_protocol);
-    if let Some(published) = known().find(|port| port.published == number)
-        && !known().any(|port| port.target == number)
+    let target = removed.target;
+    let candidates = || ports.iter().filter(has_protocol);
+    if let Some(published) = candidates().find(|port| port.published == target)
+        && !candidates().any(|port| port.target == target)
     {
         // Only a hint: repeating the same command must not close another port.
-        let hint = format!("{flag} {} closes the published port {number}", pair(published));
-        return Err(missing(flag, &number).hint(hint));
+        let hint = format!("{flag} {} closes the published port {target}", format_port(published));
+        return Err(not_found_error(flag, &target).hint(hint));
     }
-    let mut leading: Vec<String> = known().filter(|port| port.target == number).map(pair).collect();
-    leading.dedup();
-    match leading.as_slice() {
+    let mut mappings: Vec<String> =
+        candidates().filter(|port| port.target == target).map(format_port).collect();
+    mappings.dedup();
+    match mappings.as_slice() {
         [] | [_] => {
-            let is_it = |port: &pb::PortSpec| port.target == number && port.protocol() == protocol;
-            remove(flag, ports, &written(gone), is_it)
+            let is_match =
+                |port: &pb::PortSpec| port.target == target && port.protocol() == protocol;
+            remove(flag, ports, &format_port(removed), is_match)
         }
         several => Err(Error::usage(format!(
-            "{flag}: several ports lead to {number}; write which one, such as {flag} {}",
+            "{flag}: several ports lead to {target}; write which one, such as {flag} {}",
             several.last().map_or("", String::as_str)
         ))
         .hint(format!("there are {}", several.join(", ")))),
     }
 }
 
-fn relabel(
+fn update_labels(
     labels: &mut std::collections::BTreeMap<String, String>,
     flag: &str,
-    gone: &[String],
-    new: &[Label],
+    removed: &[String],
+    added: &[Label],
 ) -> Result<(), Error> {
-    for key in gone {
+    for key in removed {
         if labels.remove(key).is_none() {
-            return Err(missing(flag, key));
+            return Err(not_found_error(flag, key));
         }
     }
-    labels.extend(new.iter().cloned());
+    labels.extend(added.iter().cloned());
     Ok(())
 }

@@ -4,10 +4,10 @@ use cluster_values::mount::mount;
 use super::*;
 use crate::Cli;
 use crate::commands::Command;
-use crate::commands::service::Verb;
+use crate::commands::service::ServiceCommand;
 
-/// A service with one of each.
-fn before() -> pb::ServiceSpec {
+/// Returns a service spec with a value for each kind of setting.
+fn initial_spec() -> pb::ServiceSpec {
     let container = pb::ContainerSpec {
         image: "web:1".into(),
         args: vec!["old".into()],
@@ -32,13 +32,14 @@ fn before() -> pb::ServiceSpec {
     }
 }
 
-fn update(words: &[&str]) -> Result<pb::ServiceSpec, Error> {
-    let line = ["clusterctl", "service", "update", "web"].iter().chain(words);
-    let Command::Service(Verb::Update(args)) = Cli::try_parse_from(line).unwrap().command else {
+fn update(flags: &[&str]) -> Result<pb::ServiceSpec, Error> {
+    let line = ["clusterctl", "service", "update", "web"].iter().chain(flags);
+    let Command::Service(ServiceCommand::Update(args)) = Cli::try_parse_from(line).unwrap().command
+    else {
         panic!("not an update")
     };
-    let mut spec = before();
-    change(&mut spec, &args)?;
+    let mut spec = initial_spec();
+    apply_args(&mut spec, &args)?;
     Ok(spec)
 }
 
@@ -47,26 +48,26 @@ fn container(spec: &pb::ServiceSpec) -> &pb::ContainerSpec {
 }
 
 #[test]
-fn what_is_not_named_stays() {
+fn omitted_flags_leave_settings_unchanged() {
     let spec = update(&["--image", "web:2", "--args", "--new 'x y'"]).unwrap();
     assert_eq!(container(&spec).image, "web:2");
     assert_eq!(container(&spec).args, ["--new", "x y"]);
-    let mut back = spec;
-    let changed = back.task.as_mut().unwrap().container.as_mut().unwrap();
+    let mut reverted = spec;
+    let changed = reverted.task.as_mut().unwrap().container.as_mut().unwrap();
     changed.image = "web:1".into();
     changed.args = vec!["old".into()];
-    let mut expected = before();
-    // Messages that were absent may have become present and empty: the same to the managers.
+    let mut expected = initial_spec();
+    // Absent messages may have become present but empty. The managers treat both the same way.
     expected.task.as_mut().unwrap().reservations = Some(pb::Resources::default());
     expected.task.as_mut().unwrap().health = Some(pb::Health::default());
     expected.update = Some(pb::UpdatePolicy::default());
     expected.rollback = Some(pb::UpdatePolicy::default());
     expected.job = Some(pb::JobPolicy::default());
-    assert_eq!(back, expected);
+    assert_eq!(reverted, expected);
 }
 
 #[test]
-fn lists_are_added_to_and_taken_from() {
+fn list_flags_add_and_remove_entries() {
     let spec = update(&[
         "--env-add",
         "B=3",
@@ -100,13 +101,13 @@ fn lists_are_added_to_and_taken_from() {
 }
 
 #[test]
-fn a_published_port_gets_another_target() {
+fn publish_add_changes_target_of_existing_port() {
     let spec = update(&["--publish-add", "80:9090"]).unwrap();
     assert_eq!(spec.ports, [pb::PortSpec { published: 80, target: 9090, ..Default::default() }]);
 }
 
 #[test]
-fn empty_values_take_settings_back() {
+fn empty_values_reset_settings() {
     let spec =
         update(&["--user", "", "--limit-memory", "0", "--restart-delay", "backoff", "--force"])
             .unwrap();
@@ -119,7 +120,7 @@ fn empty_values_take_settings_back() {
 }
 
 #[test]
-fn removing_what_is_not_there_is_refused() {
+fn removing_missing_entry_is_rejected() {
     for flags in [
         ["--env-rm", "X"],
         ["--label-rm", "x"],
@@ -139,8 +140,8 @@ fn removing_what_is_not_there_is_refused() {
 }
 
 #[test]
-fn wishes_are_added_to_and_taken_from() {
-    let add = [
+fn placement_flags_add_and_remove_entries() {
+    let add_flags = [
         "--placement-pref-add=spread=node.labels.rack",
         "--affinity-add=service=db,weight=70",
         "--affinity-add=service=db,weight=20",
@@ -148,7 +149,7 @@ fn wishes_are_added_to_and_taken_from() {
         "--generic-resource-add=gpu=1",
         "--publish-add=mode=host,published=9000,target=90",
     ];
-    let spec = update(&add).unwrap();
+    let spec = update(&add_flags).unwrap();
     let task = spec.task.as_ref().unwrap();
     assert_eq!(task.spread_over, ["node.labels.rack"]);
     let weights: Vec<i32> = task.affinities.iter().map(|affinity| affinity.weight).collect();
@@ -156,21 +157,22 @@ fn wishes_are_added_to_and_taken_from() {
     assert_eq!(task.generic["gpu"], 1);
     assert!(spec.ports[1].host);
 
-    let take = [
+    let rm_flags = [
         "--placement-pref-rm=spread=node.labels.rack",
         "--affinity-rm=service=db",
         "--generic-resource-rm=gpu",
         "--publish-rm=90",
     ];
-    let line = ["clusterctl", "service", "update", "web"].iter().chain(&take);
-    let Command::Service(Verb::Update(args)) = Cli::try_parse_from(line).unwrap().command else {
+    let line = ["clusterctl", "service", "update", "web"].iter().chain(&rm_flags);
+    let Command::Service(ServiceCommand::Update(args)) = Cli::try_parse_from(line).unwrap().command
+    else {
         panic!("not an update")
     };
-    // Managers show ports of the host mode as the task's.
+    // The managers return host-mode ports in the task spec.
     let mut spec = spec;
     let host = spec.ports.pop().unwrap();
     spec.task.as_mut().unwrap().host_ports.push(host);
-    change(&mut spec, &args).unwrap();
+    apply_args(&mut spec, &args).unwrap();
     let task = spec.task.as_ref().unwrap();
     assert!(task.spread_over.is_empty() && task.generic.is_empty());
     assert_eq!(task.affinities.len(), 1, "the anti-affinity stays");
@@ -179,8 +181,8 @@ fn wishes_are_added_to_and_taken_from() {
 }
 
 #[test]
-fn policies_are_taken_back() {
-    let given = [
+fn policies_can_be_reset() {
+    let set_flags = [
         "--update-canary=1",
         "--update-parallelism=2",
         "--health-tcp=80",
@@ -190,10 +192,10 @@ fn policies_are_taken_back() {
         "--max-unavailable=2",
         "--on-disconnect=wait",
     ];
-    let spec = update(&given).unwrap();
+    let spec = update(&set_flags).unwrap();
     let health = spec.task.as_ref().unwrap().health.as_ref().unwrap();
     assert!(health.liveness.is_some());
-    let back = [
+    let reset_flags = [
         "--update-canary=0",
         "--update-parallelism=",
         "--health-tcp=",
@@ -203,18 +205,19 @@ fn policies_are_taken_back() {
         "--max-unavailable=",
         "--on-disconnect=",
     ];
-    let line = ["clusterctl", "service", "update", "web"].iter().chain(&back);
-    let Command::Service(Verb::Update(args)) = Cli::try_parse_from(line).unwrap().command else {
+    let line = ["clusterctl", "service", "update", "web"].iter().chain(&reset_flags);
+    let Command::Service(ServiceCommand::Update(args)) = Cli::try_parse_from(line).unwrap().command
+    else {
         panic!("not an update")
     };
     let mut spec = spec;
-    change(&mut spec, &args).unwrap();
+    apply_args(&mut spec, &args).unwrap();
     let decode = |spec| cluster_wire::spec::service_spec_from_pb(spec).unwrap();
-    assert_eq!(decode(spec), decode(before()));
+    assert_eq!(decode(spec), decode(initial_spec()));
 }
 
 #[test]
-fn times_of_a_probe_change_alone_when_there_is_one() {
+fn probe_timing_flags_require_a_probe() {
     let error = update(&["--readiness-interval=5s"]).unwrap_err();
     assert!(error.message.starts_with("--readiness-interval: there is nothing to check"));
     let spec = update(&["--readiness-tcp=80", "--readiness-interval=5s"]).unwrap();
@@ -223,20 +226,21 @@ fn times_of_a_probe_change_alone_when_there_is_one() {
 }
 
 #[test]
-fn of_two_ports_to_one_target_the_named_one_is_closed() {
+fn publish_rm_removes_only_the_named_port() {
     let port = |published, target| pb::PortSpec { published, target, ..Default::default() };
-    let close = |words: &[&str]| {
-        let line = ["clusterctl", "service", "update", "web"].iter().chain(words);
-        let Command::Service(Verb::Update(args)) = Cli::try_parse_from(line).unwrap().command
+    let unpublish = |flags: &[&str]| {
+        let line = ["clusterctl", "service", "update", "web"].iter().chain(flags);
+        let Command::Service(ServiceCommand::Update(args)) =
+            Cli::try_parse_from(line).unwrap().command
         else {
             panic!("not an update")
         };
-        let mut spec = before();
+        let mut spec = initial_spec();
         spec.ports = vec![port(90, 80), port(91, 80), port(443, 8443)];
-        change(&mut spec, &args).map(|()| spec.ports)
+        apply_args(&mut spec, &args).map(|()| spec.ports)
     };
-    assert_eq!(close(&["--publish-rm", "90:80"]).unwrap(), [port(91, 80), port(443, 8443)]);
-    assert_eq!(close(&["--publish-rm", "8443"]).unwrap(), [port(90, 80), port(91, 80)]);
-    assert!(close(&["--publish-rm", "80"]).unwrap_err().message.contains("--publish-rm 91:80"));
-    assert!(close(&["--publish-rm", "443"]).unwrap_err().hint.unwrap().contains("443:8443"));
+    assert_eq!(unpublish(&["--publish-rm", "90:80"]).unwrap(), [port(91, 80), port(443, 8443)]);
+    assert_eq!(unpublish(&["--publish-rm", "8443"]).unwrap(), [port(90, 80), port(91, 80)]);
+    assert!(unpublish(&["--publish-rm", "80"]).unwrap_err().message.contains("--publish-rm 91:80"));
+    assert!(unpublish(&["--publish-rm", "443"]).unwrap_err().hint.unwrap().contains("443:8443"));
 }

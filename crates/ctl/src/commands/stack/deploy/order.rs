@@ -1,39 +1,41 @@
-//! What the change of a service has to wait for. Values in, values out.
+//! Computes the dependencies that a service's change must wait for. The functions are pure and do no I/O.
 
 use std::collections::BTreeMap;
 
-use cluster_compose::stack::{StackService, Until};
+use cluster_compose::stack::{DependencyCondition, StackService};
 use cluster_pb::control::v1::Dependency;
 use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::types::v1 as pb;
 
-use crate::commands::stack::present::Present;
-use crate::commands::stack::routes::is_in_the_way;
+use crate::commands::stack::cluster_objects::ClusterObjects;
+use crate::commands::stack::routes::conflicts_with;
 
-/// A service that a deploy has sent, and that is not as it should be yet.
+/// A service that the deploy has processed, but that has not converged yet.
 #[derive(Clone, Copy)]
-pub struct Unfinished {
-    /// Of the deploy's write; 0 if nothing had to be written.
+pub struct UnfinishedService {
+    /// Version of the deploy's write, or 0 if no write was needed.
     pub version: u64,
     pub is_queued: bool,
 }
 
-/// Its `depends_on` among the unfinished services, by key: later restarts of a service affect no other.
+/// Returns the entries of the service's `depends_on` that are in `unfinished`, which is indexed by Compose key.
+/// Finished services are skipped, because later restarts of a service do not affect its dependents.
 ///
-/// Also the queued services that it must not overtake: one whose port or route it takes over, and one with the same volume, since
-/// a volume belongs to the first service that mounts it.
+/// The result also contains queued services that must be written first: a service whose port or route this one takes
+/// over, and a service that mounts the same volume, since a volume belongs to the first service that mounts it.
 pub fn dependencies<'a>(
     member: &StackService,
     candidates: impl Iterator<Item = &'a StackService>,
-    present: &Present,
-    unfinished: &BTreeMap<String, Unfinished>,
+    cluster: &ClusterObjects,
+    unfinished: &BTreeMap<String, UnfinishedService>,
 ) -> Vec<Dependency> {
-    let on = |other: &StackService| {
-        let Unfinished { version, is_queued } = *unfinished.get(&other.key)?;
-        let declared = member.after.iter().find(|dependency| dependency.on == other.key);
+    let to_dependency = |other: &StackService| {
+        let UnfinishedService { version, is_queued } = *unfinished.get(&other.key)?;
+        let declared =
+            member.dependencies.iter().find(|dependency| dependency.service == other.key);
         let (condition, is_required) = match declared {
-            Some(dependency) => (condition(dependency.until), dependency.is_required),
-            None if is_queued && must_follow(member, other, present) => (Condition::Written, false),
+            Some(dependency) => (to_condition(dependency.condition), dependency.is_required),
+            None if is_queued && must_follow(member, other, cluster) => (Condition::Written, false),
             None => return None,
         };
         Some(Dependency {
@@ -43,35 +45,37 @@ pub fn dependencies<'a>(
             since: version,
         })
     };
-    candidates.filter_map(on).collect()
+    candidates.filter_map(to_dependency).collect()
 }
 
-pub fn condition(until: Until) -> Condition {
+pub fn to_condition(until: DependencyCondition) -> Condition {
     match until {
-        Until::Started => Condition::Started,
-        Until::Healthy => Condition::Healthy,
-        Until::Completed => Condition::Completed,
+        DependencyCondition::Started => Condition::Started,
+        DependencyCondition::Healthy => Condition::Healthy,
+        DependencyCondition::Completed => Condition::Completed,
     }
 }
 
-fn must_follow(member: &StackService, other: &StackService, present: &Present) -> bool {
-    let holder = present.service(&other.spec.name);
-    if holder.is_some_and(|holder| is_in_the_way(holder, member)) {
+fn must_follow(member: &StackService, other: &StackService, cluster: &ClusterObjects) -> bool {
+    let existing = cluster.service(&other.spec.name);
+    if existing.is_some_and(|existing| conflicts_with(existing, member)) {
         return true;
     }
-    let before = holder.and_then(|service| service.spec.as_ref());
+    let before = existing.and_then(|service| service.spec.as_ref());
     let takes_port = before.is_some_and(|before| {
-        ports(&member.spec).any(|port| ports(before).any(|held| held == port))
+        published_ports(&member.spec).any(|port| published_ports(before).any(|used| used == port))
     });
-    takes_port || volumes(&member.spec).any(|name| volumes(&other.spec).any(|it| it == name))
+    takes_port
+        || volume_names(&member.spec)
+            .any(|name| volume_names(&other.spec).any(|other_name| other_name == name))
 }
 
-fn ports(spec: &pb::ServiceSpec) -> impl Iterator<Item = u32> {
-    let of_hosts = spec.task.iter().flat_map(|task| &task.host_ports);
-    spec.ports.iter().chain(of_hosts).map(|port| port.published).filter(|port| *port > 0)
+fn published_ports(spec: &pb::ServiceSpec) -> impl Iterator<Item = u32> {
+    let host_ports = spec.task.iter().flat_map(|task| &task.host_ports);
+    spec.ports.iter().chain(host_ports).map(|port| port.published).filter(|port| *port > 0)
 }
 
-fn volumes(spec: &pb::ServiceSpec) -> impl Iterator<Item = &str> {
+fn volume_names(spec: &pb::ServiceSpec) -> impl Iterator<Item = &str> {
     let container = spec.task.iter().flat_map(|task| &task.container);
     let mounts = container.flat_map(|container| &container.mounts);
     mounts.filter(|mount| mount.kind() == pb::mount::Kind::Volume).map(|mount| &*mount.source)

@@ -1,14 +1,15 @@
-//! The services of a stack, in the order of their dependencies.
+//! Deploys the services of a stack in dependency order.
 //!
-//! *Flow.* All are sent at once; those that must wait for others are queued, and the managers make these changes in
-//! order. The rest only shows how that goes. What is as it should be is not touched.
-//! *On failure* of a service, those that depend on it stay as they were, and the others go on. Ctrl-C, a terminal that
-//! closes or a lost connection end only the wait. A service that takes over a port or route from another cannot be
-//! queued. From that service on, the deploy waits for dependencies itself, and starts nothing more once it has ended.
-//! *Beside* another deploy of the stack the later one wins, and the earlier one ends.
+//! *Flow.* All services are sent at once. Changes that depend on other services are queued, and the managers apply them
+//! in order; from then on the command only shows progress. Services that are up to date are not modified.
+//! *On failure* of a service, its dependents stay unchanged and the other services continue. Ctrl-C, a closed terminal
+//! or a lost connection only stop the wait. The exception is a service that takes over a port or route from another
+//! service, because it cannot be queued. From that service on, the command waits for dependencies itself, and the
+//! remaining services are not deployed if it exits.
+//! *Concurrency.* If two deploys of a stack overlap, the later one wins and the earlier one stops.
 
 mod follow;
-mod release;
+mod route_handover;
 mod wait;
 mod write;
 
@@ -16,186 +17,196 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{Stack, StackService, Until};
+use cluster_compose::stack::{DependencyCondition, Stack, StackService};
 use futures::FutureExt as _;
 use tokio::signal::unix::SignalKind;
 
-use self::wait::interrupted;
-use self::write::Written;
-use super::Args;
-use super::left::Left;
-use super::order::{self, Unfinished};
-use crate::commands::service::converge::Goal;
-use crate::commands::stack::present::{Present, name_of};
-use crate::commands::stack::queue::untouched;
+use self::wait::interrupted_error;
+use self::write::AcceptedChange;
+use super::StackDeployArgs;
+use super::order::{self, UnfinishedService};
+use super::revisions::DeployedRevisions;
+use crate::commands::service::converge::ConvergenceGoal;
+use crate::commands::stack::cluster_objects::{ClusterObjects, name_of};
+use crate::commands::stack::queue::describe_skipped;
 use crate::invocation::Invocation;
-use crate::signals::Signals;
+use crate::signals::SignalListener;
 
-/// A deploy under way.
-pub struct Deploy<'a> {
-    args: &'a Args,
+/// The state of a deploy in progress. Services are identified by their keys in the Compose file.
+pub struct StackDeployment<'a> {
+    args: &'a StackDeployArgs,
     stack: &'a Stack,
-    /// The position of each key in the stack's services.
+    /// The index of each service in `stack.services`.
     positions: BTreeMap<&'a str, usize>,
-    present: Present,
-    versions: BTreeMap<(i32, String), u32>,
+    cluster: ClusterObjects,
+    file_versions: BTreeMap<(i32, String), u32>,
     client: Client,
-    signals: Signals,
-    /// What to wait for, by the services' keys, and since when.
-    changed: BTreeMap<String, (Goal, Instant)>,
-    /// Keys of services that others waited for, and for what; with the reason where that did not come.
-    awaited: BTreeMap<(String, Until), Option<Error>>,
-    /// How long their health checks may take to find them unhealthy.
-    checked: BTreeMap<String, Duration>,
-    /// Those that were left as they were, since what they need failed.
-    held: BTreeSet<String>,
-    /// What later services may have to wait for.
-    unfinished: BTreeMap<String, Unfinished>,
-    /// Changes that are with the managers, and not known to be made.
-    queued: BTreeMap<String, Written>,
-    /// Those among the held ones that have not failed, but took longer than the user wanted to wait.
-    slow: BTreeSet<String>,
-    /// A signal that came while services were sent.
+    signals: SignalListener,
+    /// The goal of each service that the deploy has to wait for, and the time at which it was set.
+    goals: BTreeMap<String, (ConvergenceGoal, Instant)>,
+    /// The results of finished waits, by dependency and condition: the error if the condition was not met.
+    wait_results: BTreeMap<(String, DependencyCondition), Option<Error>>,
+    /// The maximum time that each service's health check needs to report the service as unhealthy.
+    check_times: BTreeMap<String, Duration>,
+    /// Services that the deploy no longer processes, because they or their dependencies failed or timed out.
+    skipped: BTreeSet<String>,
+    /// Services that later services may have to wait for.
+    unfinished: BTreeMap<String, UnfinishedService>,
+    /// Changes that the managers have queued and that are not known to be applied yet.
+    queued: BTreeMap<String, AcceptedChange>,
+    /// The services in `skipped` that did not fail, but exceeded the wait timeout.
+    timed_out: BTreeSet<String>,
+    /// A signal that arrived while services were being sent.
     signal: Option<SignalKind>,
-    left: Left,
-    failure: Option<Error>,
+    revisions: DeployedRevisions,
+    first_error: Option<Error>,
 }
 
-impl<'a> Deploy<'a> {
+impl<'a> StackDeployment<'a> {
     pub fn new(
-        args: &'a Args,
+        args: &'a StackDeployArgs,
         stack: &'a Stack,
-        present: Present,
-        versions: BTreeMap<(i32, String), u32>,
+        cluster: ClusterObjects,
+        file_versions: BTreeMap<(i32, String), u32>,
         client: Client,
     ) -> Result<Self, Error> {
         Ok(Self {
             args,
             stack,
             positions: stack.services.iter().map(|member| member.key.as_str()).zip(0..).collect(),
-            present,
-            versions,
+            cluster,
+            file_versions,
             client,
-            // From here on they end what can be told, and nothing in the middle of a change.
-            signals: Signals::listen()?,
-            changed: BTreeMap::new(),
-            awaited: BTreeMap::new(),
-            checked: BTreeMap::new(),
-            held: BTreeSet::new(),
+            // From here on, signals are handled between changes, so that none interrupts a write and the result can be
+            // reported.
+            signals: SignalListener::listen()?,
+            goals: BTreeMap::new(),
+            wait_results: BTreeMap::new(),
+            check_times: BTreeMap::new(),
+            skipped: BTreeSet::new(),
             unfinished: BTreeMap::new(),
             queued: BTreeMap::new(),
-            slow: BTreeSet::new(),
+            timed_out: BTreeSet::new(),
             signal: None,
-            left: Left::default(),
-            failure: None,
+            revisions: DeployedRevisions::default(),
+            first_error: None,
         })
     }
 
     pub async fn write_all(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
-        let mut open: VecDeque<&StackService> = self.stack.services.iter().collect();
-        let Err(error) = self.write_each(&mut open, invocation).await else { return Ok(()) };
-        Box::pin(self.forget_what_left_the_queue()).await;
+        let mut remaining: VecDeque<&StackService> = self.stack.services.iter().collect();
+        let Err(error) = self.write_each(&mut remaining, invocation).await else { return Ok(()) };
+        Box::pin(self.prune_dequeued()).await;
         let is_queued = |member: &&StackService| {
-            self.queued.contains_key(&member.key) && !self.held.contains(&member.key)
+            self.queued.contains_key(&member.key) && !self.skipped.contains(&member.key)
         };
         let queued: Vec<_> = self.stack.services.iter().filter(is_queued).collect();
-        queued.into_iter().chain(open).for_each(|member| self.hold(member, invocation));
-        Err(self.beside_first(error, invocation))
+        queued
+            .into_iter()
+            .chain(remaining)
+            .for_each(|member| self.skip_service(member, invocation));
+        Err(self.flush_first_error(error, invocation))
     }
 
-    /// Takes each service out of `open` before it is sent.
+    /// Writes the services, and removes each from `remaining` before it is sent.
     async fn write_each(
         &mut self,
-        open: &mut VecDeque<&'a StackService>,
+        remaining: &mut VecDeque<&'a StackService>,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        self.send(open, invocation).await?;
-        if self.args.wait_queued || !(self.args.patience.is_detached() && open.is_empty()) {
+        self.send_services(remaining, invocation).await?;
+        if self.args.wait_queued || !(self.args.patience.is_detached() && remaining.is_empty()) {
             for member in &self.stack.services {
-                Box::pin(self.follow(member, invocation)).await?;
+                Box::pin(self.follow_queued_change(member, invocation)).await?;
             }
         }
-        if let Some(next) = open.front()
-            && let Some(holder) = self.in_the_way_of(next).first()
+        if let Some(next) = remaining.front()
+            && let Some(owner) = self.conflicting_services(next).first()
         {
-            invocation.printer.say(&format!(
+            invocation.printer.message(&format!(
                 "notice: service {} takes over from {}, so this command has to wait for dependencies itself",
                 next.spec.name,
-                name_of(holder)
+                name_of(owner)
             ));
         }
-        while let Some(member) = open.front().copied() {
-            let is_met = self.meets_dependencies(member, invocation).await?;
-            open.pop_front();
-            match is_met {
-                true => Box::pin(self.write_now(member, invocation)).await?,
-                false => self.hold(member, invocation),
+        while let Some(member) = remaining.front().copied() {
+            let is_met = self.wait_for_dependencies(member, invocation).await?;
+            remaining.pop_front();
+            if is_met {
+                Box::pin(self.write_now(member, invocation)).await?
+            } else {
+                self.skip_service(member, invocation)
             }
         }
-        if self.signal.is_some() { Ok(()) } else { self.refuse_overtaken().await }
+        if self.signal.is_some() { Ok(()) } else { self.fail_if_superseded().await }
     }
 
-    /// Sends services until one has to wait and the managers cannot queue it. Only a second signal ends this: half a
-    /// stack is not what the user of a terminal that closes wants.
-    async fn send(
+    /// Sends services until it reaches one that has to wait and that the managers cannot queue. Only a second signal
+    /// aborts the loop, so that a closed terminal does not leave the stack half deployed.
+    async fn send_services(
         &mut self,
-        open: &mut VecDeque<&'a StackService>,
+        remaining: &mut VecDeque<&'a StackService>,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        while let Some(member) = open.front().copied() {
+        while let Some(member) = remaining.front().copied() {
             if let Some(signal) = self.signals.next().now_or_never() {
-                // Kernel and shell each send a hang-up for one terminal.
+                // The kernel and the shell each send a SIGHUP when one terminal closes.
                 if self.signal.replace(signal).is_some() && signal != SignalKind::hangup() {
-                    return Err(interrupted(signal, "interrupted", &self.stack.name));
+                    return Err(interrupted_error(signal, "interrupted", &self.stack.name));
                 }
                 invocation
                     .printer
-                    .say("sending the remaining services first; interrupt again to stop");
+                    .message("sending the remaining services first; interrupt again to stop");
             }
-            let keys = member.after.iter().map(|it| &it.on).chain(self.queued.keys());
+            let keys = member
+                .dependencies
+                .iter()
+                .map(|dependency| &dependency.service)
+                .chain(self.queued.keys());
             let positions: BTreeSet<_> =
                 keys.filter_map(|key| self.positions.get(key.as_str())).collect();
             let candidates = positions.into_iter().map(|position| &self.stack.services[*position]);
-            let after = order::dependencies(member, candidates, &self.present, &self.unfinished);
-            // What others give up for it would be served by nobody while it is queued.
-            if !after.is_empty() && !self.in_the_way_of(member).is_empty() {
+            let after = order::dependencies(member, candidates, &self.cluster, &self.unfinished);
+            // While the service is queued, no service would serve the ports and routes that others release for it.
+            if !after.is_empty() && !self.conflicting_services(member).is_empty() {
                 break;
             }
-            open.pop_front();
+            remaining.pop_front();
             if after.is_empty() {
                 Box::pin(self.write_now(member, invocation)).await?;
             } else {
-                Box::pin(self.write(member, &after, invocation)).await?;
+                Box::pin(self.write_service(member, &after, invocation)).await?;
             }
         }
         Ok(())
     }
 
-    /// The deploy does no more for this service.
-    fn hold(&mut self, member: &StackService, invocation: &mut Invocation) {
+    /// Excludes the service from the rest of the deploy, and prints the state in which it stays.
+    fn skip_service(&mut self, member: &StackService, invocation: &mut Invocation) {
         let name = &member.spec.name;
-        let line = match self.queued.contains_key(&member.key) {
-            true => format!(
+        let line = if self.queued.contains_key(&member.key) {
+            format!(
                 "service {name} stays queued; `clusterctl stack cancel {}` withdraws it",
                 self.stack.name
-            ),
-            false => untouched(name, self.present.service(name).is_some()),
+            )
+        } else {
+            describe_skipped(name, self.cluster.service(name).is_some())
         };
-        invocation.printer.say(&line);
-        self.held.insert(member.key.clone());
+        invocation.printer.message(&line);
+        self.skipped.insert(member.key.clone());
     }
 
-    /// A failure that was kept for the end is not lost for another one.
-    fn beside_first(&mut self, error: Error, invocation: &mut Invocation) -> Error {
-        match self.failure.take() {
+    /// Prints the deferred first error, if it differs from `error`, so that it is not lost. Returns `error`.
+    fn flush_first_error(&mut self, error: Error, invocation: &mut Invocation) -> Error {
+        match self.first_error.take() {
             Some(first) if first.message != error.message => invocation.printer.error(&first),
             _ => {}
         }
         error
     }
 
-    async fn refuse_overtaken(&mut self) -> Result<(), Error> {
-        let now = self.client.all_services(false).await?;
-        self.left.refuse_changed(&now, &self.stack.name)
+    async fn fail_if_superseded(&mut self) -> Result<(), Error> {
+        let services = self.client.all_services(false).await?;
+        self.revisions.fail_if_changed(&services, &self.stack.name)
     }
 }

@@ -1,4 +1,4 @@
-//! Deploys of mounted files that only their owner may read.
+//! Tests of deploys that mount files which only their owner may read.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,12 +7,12 @@ use cluster_pb::control::v1::{CreateFileRequest, ListManagersResponse, ManagerSt
 use cluster_pb::types::v1::FileKind;
 
 use crate::testing;
-use crate::testing::fake::Script;
+use crate::testing::fake::ManagerScript;
 
 #[test]
 fn private_file_is_a_secret_once_all_managers_are_upgraded() {
-    let folder = tempfile::tempdir().unwrap();
-    let (file, key) = (folder.path().join("compose.yaml"), folder.path().join("server.key"));
+    let dir = tempfile::tempdir().unwrap();
+    let (file, key) = (dir.path().join("compose.yaml"), dir.path().join("server.key"));
     fs::write(&file, "services:\n  web: {image: a, volumes: ['./server.key:/server.key']}\n")
         .unwrap();
     fs::write(&key, "private").unwrap();
@@ -25,7 +25,7 @@ fn private_file_is_a_secret_once_all_managers_are_upgraded() {
         // The version of a manager that is down may be unknown.
         (["0.4.0", ""], 11, FileKind::Config),
         (["0.4.0", ""], 12, FileKind::Secret),
-        // That manager has not responded to the leader since the cluster restarted.
+        // The second manager has not responded to the leader since the cluster restarted.
         (["0.4.0", ""], 1, FileKind::Secret),
     ] {
         let status =
@@ -35,12 +35,12 @@ fn private_file_is_a_secret_once_all_managers_are_upgraded() {
             common_command_set,
             ..Default::default()
         };
-        let script = Script { managers, ..Script::default() };
-        let (ran, manager) =
+        let script = ManagerScript { managers, ..ManagerScript::default() };
+        let (output, manager) =
             testing::run(script, &["stack", "deploy", "--detach", "-c", &file, "shop"]);
-        assert_eq!(ran.code, 0, "{}", ran.err);
+        assert_eq!(output.code, 0, "{}", output.err);
         assert_eq!(
-            manager.sent::<CreateFileRequest>()[0].kind,
+            manager.received::<CreateFileRequest>()[0].kind,
             i32::from(kind),
             "{versions:?}, set {common_command_set}"
         );

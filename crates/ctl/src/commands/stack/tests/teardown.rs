@@ -1,4 +1,4 @@
-//! The order in which `stack rm` removes services.
+//! Tests of the order in which `stack rm` removes services, and of the labels that a deploy adds for its own use.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,9 +9,9 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1 as pb;
 
-use super::{run, specs, stored};
+use super::{deployed_specs, run, stored_service};
 use crate::testing;
-use crate::testing::fake::Script;
+use crate::testing::fake::ManagerScript;
 
 const SHOP: &str = "services:
   db: {image: db:1}
@@ -19,16 +19,17 @@ const SHOP: &str = "services:
   app: {image: app:1, depends_on: {migrate: {condition: service_completed_successfully}}}
 ";
 
-/// A manager that has these services, with their names as ids.
-fn with_services(specs: Vec<pb::ServiceSpec>) -> Script {
-    let service = |spec: pb::ServiceSpec| pb::Service { id: spec.name.clone(), ..stored(spec) };
+/// Returns a script with these services, whose ids are their names.
+fn with_services(specs: Vec<pb::ServiceSpec>) -> ManagerScript {
+    let service =
+        |spec: pb::ServiceSpec| pb::Service { id: spec.name.clone(), ..stored_service(spec) };
     let services = specs.into_iter().map(service).collect();
-    let listed = ListServicesResponse { services, ..Default::default() };
-    Script::default().answer(move |_: &ListServicesRequest| Ok(listed.clone()))
+    let response = ListServicesResponse { services, ..Default::default() };
+    ManagerScript::default().with_handler(move |_: &ListServicesRequest| Ok(response.clone()))
 }
 
 #[test]
-fn dependency_is_removed_after_the_tasks_of_its_dependents_have_exited() {
+fn dependency_is_removed_after_its_dependents_exit() {
     let log: Arc<Mutex<Vec<String>>> = Arc::default();
     let (removals, polls) = (Arc::clone(&log), Arc::clone(&log));
     let mut states = ["running", "shutdown"].into_iter();
@@ -38,12 +39,12 @@ fn dependency_is_removed_after_the_tasks_of_its_dependents_have_exited() {
         ..Default::default()
     };
     let nodes = vec![node("up", "ready"), node("away", "down")];
-    let script = Script { nodes, ..with_services(specs(SHOP)) }
-        .answer(move |request: &RemoveServiceRequest| {
+    let script = ManagerScript { nodes, ..with_services(deployed_specs(SHOP)) }
+        .with_handler(move |request: &RemoveServiceRequest| {
             removals.lock().unwrap().push(request.service.clone());
             Ok(RemoveServiceResponse::default())
         })
-        .answer(move |_: &ListTasksRequest| {
+        .with_handler(move |_: &ListTasksRequest| {
             let state = states.next().unwrap_or("polled too often");
             polls.lock().unwrap().push(state.to_owned());
             let task = |node: &str, state: &str| pb::Task {
@@ -55,8 +56,8 @@ fn dependency_is_removed_after_the_tasks_of_its_dependents_have_exited() {
             let tasks = vec![task("away", "running"), task("up", state)];
             Ok(ListTasksResponse { tasks, ..Default::default() })
         });
-    let (ran, _manager) = testing::run(script, &["stack", "rm", "shop"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
+    let (output, _manager) = testing::run(script, &["stack", "rm", "shop"]);
+    assert_eq!(output.code, 0, "{}", output.err);
     assert_eq!(
         *log.lock().unwrap(),
         ["shop_app", "shop_migrate", "running", "shutdown", "shop_db"]
@@ -64,23 +65,23 @@ fn dependency_is_removed_after_the_tasks_of_its_dependents_have_exited() {
 }
 
 #[test]
-fn missing_label_of_an_earlier_release_is_no_change() {
-    let mut old = specs(SHOP);
+fn label_missing_from_older_release_is_not_a_change() {
+    let mut old = deployed_specs(SHOP);
     assert_eq!(old[2].labels.remove(DEPENDS_ON_LABEL).as_deref(), Some("shop_db"));
     assert!(old[0].labels.remove(COMPOSE_RULES_LABEL).is_some());
-    let (ran, _manager) = run(with_services(old.clone()), SHOP, &["diff"]);
-    assert!(ran.code == 0 && !ran.out.contains("service"), "{}{}", ran.out, ran.err);
-    let (ran, _manager) = run(with_services(old), &SHOP.replace("app:1", "app:2"), &["diff"]);
-    assert!(ran.out.contains("depends-on"), "{}{}", ran.out, ran.err);
+    let (output, _manager) = run(with_services(old.clone()), SHOP, &["diff"]);
+    assert!(output.code == 0 && !output.out.contains("service"), "{}{}", output.out, output.err);
+    let (output, _manager) = run(with_services(old), &SHOP.replace("app:1", "app:2"), &["diff"]);
+    assert!(output.out.contains("depends-on"), "{}{}", output.out, output.err);
 }
 
 #[test]
-fn expose_changes_a_service_unless_an_earlier_release_may_have_ignored_it() {
+fn expose_is_a_change_unless_deployed_by_older_release() {
     let file = "services:\n  web:\n    image: web:1\n";
-    let (mut old, exposing) = (specs(file), format!("{file}    expose: [80]\n"));
-    let (ran, _manager) = run(with_services(old.clone()), &exposing, &["diff"]);
-    assert!(ran.out.contains("expose"), "{}{}", ran.out, ran.err);
+    let (mut old, exposing) = (deployed_specs(file), format!("{file}    expose: [80]\n"));
+    let (output, _manager) = run(with_services(old.clone()), &exposing, &["diff"]);
+    assert!(output.out.contains("expose"), "{}{}", output.out, output.err);
     old[0].labels.remove(COMPOSE_RULES_LABEL);
-    let (ran, _manager) = run(with_services(old), &exposing, &["diff"]);
-    assert!(ran.code == 0 && !ran.out.contains("service"), "{}{}", ran.out, ran.err);
+    let (output, _manager) = run(with_services(old), &exposing, &["diff"]);
+    assert!(output.code == 0 && !output.out.contains("service"), "{}{}", output.out, output.err);
 }

@@ -4,9 +4,9 @@ use cluster_client::Error;
 use cluster_pb::control::v1::CancelRestoreRequest;
 use serde::Serialize;
 
-use crate::commands::volume::part;
+use crate::commands::volume::split_part_name;
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 
 #[derive(Serialize)]
 struct CancelView {
@@ -14,15 +14,21 @@ struct CancelView {
     cancelled: Vec<String>,
 }
 
-pub async fn run(named: &str, output: Format, invocation: &mut Invocation) -> Result<(), Error> {
-    let (volume, part) = part(named);
+pub async fn run(
+    part_arg: &str,
+    output: OutputFormat,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let (volume, part) = split_part_name(part_arg);
     let response =
         invocation.client()?.cancel_restore(CancelRestoreRequest { volume, part }).await?;
     for warning in &response.warnings {
-        invocation.printer.say(&format!("warning: {warning}"));
+        invocation.printer.message(&format!("warning: {warning}"));
     }
     match output {
-        Format::Json => invocation.printer.json(&CancelView { cancelled: response.parts }),
-        Format::Table => response.parts.iter().try_for_each(|it| invocation.printer.data(it)),
+        OutputFormat::Json => invocation.printer.json(&CancelView { cancelled: response.parts }),
+        OutputFormat::Table => {
+            response.parts.iter().try_for_each(|name| invocation.printer.data(name))
+        }
     }
 }

@@ -6,14 +6,14 @@ use cluster_pb::control::v1::{
     PartBackups, RestoreVolumeRequest, RestoreVolumeResponse, Volume, VolumePart,
 };
 
+use super::fixtures::{NOW_MS, assert_contains, backup, work_outcome};
 use super::part;
-use super::story::{NOW_MS, backup, ended, has};
-use crate::testing::fake::Script;
-use crate::testing::{Ran, run};
+use crate::testing::fake::ManagerScript;
+use crate::testing::{CliOutput, run};
 
-/// The newest set lacks its backup of `log`, and `aa00` belongs to no set. Also returns the ids of the backups that the
-/// managers were asked for.
-fn restore(arguments: &str) -> (Ran, Vec<String>) {
+/// Runs a restore, and also returns the ids of the backups in the request. The newest set lacks its backup of `log`,
+/// and `aa00` belongs to no set.
+fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
     let volume = |name: &str| Volume {
         name: name.into(),
         services: vec!["postgres".into()],
@@ -21,8 +21,8 @@ fn restore(arguments: &str) -> (Ran, Vec<String>) {
         ..Volume::default()
     };
     let volumes = vec![volume("db"), volume("log")];
-    let script = Script { volumes, time_ms: Some(NOW_MS), ..Script::default() }
-        .answer(|request: &ListBackupsRequest| {
+    let script = ManagerScript { volumes, time_ms: Some(NOW_MS), ..ManagerScript::default() }
+        .with_handler(|request: &ListBackupsRequest| {
             let set = vec!["db/1".to_owned(), "log/1".to_owned()];
             let member = |id: &str, age_ms: u64| Backup { set: set.clone(), ..backup(id, age_ms) };
             let backups = match request.volume.as_str() {
@@ -39,38 +39,38 @@ fn restore(arguments: &str) -> (Ran, Vec<String>) {
                 foreign_ids: Vec::new(),
             })
         })
-        .answer(|_: &RestoreVolumeRequest| {
+        .with_handler(|_: &RestoreVolumeRequest| {
             Ok(RestoreVolumeResponse { part: "db/1".into(), ticket: 9 })
         });
     let line = format!("volume restore -y -d {arguments}");
-    let (ran, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
+    let (output, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
     let mut ids = Vec::new();
-    for request in manager.sent::<RestoreVolumeRequest>() {
-        if let Some(Source::Backup(own)) = request.source {
-            ids.push(own.id);
+    for request in manager.received::<RestoreVolumeRequest>() {
+        if let Some(Source::Backup(target)) = request.source {
+            ids.push(target.id);
         }
         ids.extend(request.partners.into_iter().map(|member| member.backup.unwrap().id));
     }
-    (ran, ids)
+    (output, ids)
 }
 
 #[test]
-fn a_restore_changes_only_the_named_volume_and_names_the_command_for_its_set() {
-    let (ran, ids) = restore("log");
-    assert_eq!(ids, ["bb01"], "{}", ran.err);
+fn plain_restore_changes_one_volume_and_suggests_together() {
+    let (output, ids) = restore("log");
+    assert_eq!(ids, ["bb01"], "{}", output.err);
     let command = "`clusterctl volume restore log/1 --backup bb01 --together`";
-    has(&ran.err, &["belongs to a set with db/1", command]);
+    assert_contains(&output.err, &["belongs to a set with db/1", command]);
     assert_eq!(restore("db").1, ["aa02"]);
     assert_eq!(restore("db --as trial").1, ["aa02"]);
-    let (ran, _) = restore("db --backup aa00");
-    has(&ran.err, &["postgres also uses log, which keeps its present data"]);
+    let (output, _) = restore("db --backup aa00");
+    assert_contains(&output.err, &["postgres also uses log, which keeps its present data"]);
 }
 
 #[test]
 fn together_takes_the_newest_complete_set() {
-    let (ran, ids) = restore("db --together");
-    assert_eq!(ids, ["aa01", "bb01"], "{}", ran.err);
-    has(&ran.err, &["Skipping a newer backup", "log/1 goes back to backup bb01"]);
+    let (output, ids) = restore("db --together");
+    assert_eq!(ids, ["aa01", "bb01"], "{}", output.err);
+    assert_contains(&output.err, &["Skipping a newer backup", "log/1 goes back to backup bb01"]);
     assert_eq!(restore("log/1 --backup bb01 --together").1, ["bb01", "aa01"]);
 }
 
@@ -80,9 +80,9 @@ fn together_refuses_data_without_a_complete_set() {
         ("db --backup aa02", "lacks its backup of log/1"),
         ("db --backup aa00", "belongs to no set"),
     ] {
-        let (ran, ids) = restore(&format!("{arguments} --together"));
-        assert!(ran.code == 1 && ids.is_empty(), "{}", ran.err);
-        has(&ran.err, &[reason, "leave out --together"]);
+        let (output, ids) = restore(&format!("{arguments} --together"));
+        assert!(output.code == 1 && ids.is_empty(), "{}", output.err);
+        assert_contains(&output.err, &[reason, "leave out --together"]);
     }
 }
 
@@ -92,7 +92,7 @@ fn volume_with(name: &str, backups: PartBackups) -> Volume {
 }
 
 #[test]
-fn a_backup_fails_if_another_member_of_its_set_fails() {
+fn backup_fails_if_a_set_member_fails() {
     for (ticket, error, code, message) in [
         (10, "", 0, "log/1"),
         (8, "", 0, "log/1"),
@@ -100,29 +100,28 @@ fn a_backup_fails_if_another_member_of_its_set_fails() {
         (500, "", 1, "the backup of log/1 was called off"),
     ] {
         let volumes = vec![
-            volume_with("db", PartBackups { backed_up: ended(9, ""), ..Default::default() }),
+            volume_with("db", PartBackups { backed_up: work_outcome(9, ""), ..Default::default() }),
             volume_with(
                 "log",
-                PartBackups { backed_up: ended(ticket, error), ..Default::default() },
+                PartBackups { backed_up: work_outcome(ticket, error), ..Default::default() },
             ),
         ];
-        let script = Script { volumes, time_ms: Some(NOW_MS), ..Script::default() }.answer(
-            |_: &BackUpVolumeRequest| {
+        let script = ManagerScript { volumes, time_ms: Some(NOW_MS), ..ManagerScript::default() }
+            .with_handler(|_: &BackUpVolumeRequest| {
                 let partners = vec!["log/1".into()];
                 Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: 9, partners })
-            },
-        );
-        let (ran, _manager) = run(script, &["volume", "backup", "db"]);
-        assert!(ran.code == code && ran.err.contains(message), "{ticket}: {}", ran.err);
+            });
+        let (output, _manager) = run(script, &["volume", "backup", "db"]);
+        assert!(output.code == code && output.err.contains(message), "{ticket}: {}", output.err);
     }
 }
 
 #[test]
-fn listing_the_backups_of_an_unknown_volume_warns() {
-    let script = Script::default().answer(|_: &ListBackupsRequest| {
+fn listing_backups_of_unknown_volume_warns() {
+    let script = ManagerScript::default().with_handler(|_: &ListBackupsRequest| {
         Ok(ListBackupsResponse { part: "nope/1".into(), ..Default::default() })
     });
-    let (ran, _manager) = run(script, &["volume", "backups", "nope/1"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    has(&ran.err, &["no volume `nope`, and no backups of nope/1 were found"]);
+    let (output, _manager) = run(script, &["volume", "backups", "nope/1"]);
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert_contains(&output.err, &["no volume `nope`, and no backups of nope/1 were found"]);
 }

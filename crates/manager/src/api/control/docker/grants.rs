@@ -1,88 +1,92 @@
-//! What a task may do through its Docker socket, read from the state.
+//! Reads the permissions of a task's Docker socket from the state.
 //!
-//! A task needs the socket in its own revision and in the service's present one, so that taking it away does not wait for
-//! a rollout. The launches of a scheduled job have copies of its spec, but it is the job's that counts.
+//! The socket must be enabled both in the task's revision and in the service's current revision, so that revoking it
+//! does not wait for a rollout. The launches of a scheduled job have copies of the job's spec, but the job's own spec
+//! applies.
 
 use std::time::Duration;
 
-use cluster_docker::{Grant, Grants, Scope};
-use cluster_model::spec::{DOCKER_API_LABEL, DockerSocket, Mode};
+use cluster_docker::{AccessGrant, AccessScope, GrantSource};
+use cluster_model::spec::{DOCKER_API_LABEL, DockerSocket, ServiceMode};
 use cluster_model::{NodeId, Service, State, Task, TaskId};
 use cluster_raft::RaftNode;
-use cluster_wire::Failure;
+use cluster_wire::ApiError;
 
 use crate::store;
 
-/// Changes that come faster are looked at together.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a grant is checked again, which coalesces rapid state changes.
+const RECHECK_DELAY: Duration = Duration::from_millis(100);
 
 pub struct TaskGrants {
     pub raft: RaftNode,
-    /// The worker that says it runs the task.
+    /// The worker that claims to run the task.
     pub node: NodeId,
     pub task: TaskId,
 }
 
 impl TaskGrants {
-    /// The name of the service in whose name the task acts, if it runs on that worker with a socket.
-    pub fn service(&self) -> Result<String, String> {
+    /// Returns the name of the service on whose behalf the task acts, if the task runs on that worker and has a socket.
+    pub fn service_name(&self) -> Result<String, String> {
         let state = self.raft.view().state;
-        Ok(find(&state, self.node, self.task)?.holder.spec.name.clone())
+        Ok(find_socket(&state, self.node, self.task)?.owner.spec.name.clone())
     }
 }
 
 #[async_trait::async_trait]
-impl Grants for TaskGrants {
-    fn known(&self) -> Result<Grant, String> {
-        self.raft.look(|view| grant(&view.state, self.node, self.task))
+impl GrantSource for TaskGrants {
+    fn local_grant(&self) -> Result<AccessGrant, String> {
+        self.raft.with_view(|view| current_grant(&view.state, self.node, self.task))
     }
 
-    async fn catch_up(&self) -> Result<(), Failure> {
+    async fn catch_up(&self) -> Result<(), ApiError> {
         store::read(&self.raft, false).await.map(drop)
     }
 
-    async fn lacks(&self, scope: Scope) {
-        let mut feed = self.raft.feed();
-        while self.known().is_ok_and(|grant| grant.scope() >= scope) && feed.changed().await.is_ok()
+    async fn wait_until_revoked(&self, scope: AccessScope) {
+        let mut feed = self.raft.subscribe_applied();
+        while self.local_grant().is_ok_and(|grant| grant.effective_scope() >= scope)
+            && feed.changed().await.is_ok()
         {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECHECK_DELAY).await;
         }
     }
 }
 
-struct Found<'a> {
+struct SocketAccess<'a> {
     socket: &'a DockerSocket,
-    holder: &'a Service,
+    owner: &'a Service,
 }
 
-fn find(state: &State, node: NodeId, id: TaskId) -> Result<Found<'_>, String> {
-    let runs_there = |task: &&Task| task.node == Some(node) && !task.status.state.is_terminal();
-    let task = state.task(id).filter(runs_there);
+fn find_socket(state: &State, node: NodeId, id: TaskId) -> Result<SocketAccess<'_>, String> {
+    let runs_on_node = |task: &&Task| task.node == Some(node) && !task.status.state.is_terminal();
+    let task = state.task(id).filter(runs_on_node);
     let task = task.ok_or_else(|| format!("task {id} does not run on this worker"))?;
     let removed = || format!("the service of task {id} was removed");
     let service = state.service(task.service).ok_or_else(removed)?;
     let spec = service.task_spec(task.revision);
     let socket = spec.and_then(|spec| spec.container.options.docker_socket.as_ref());
     let socket = socket.ok_or_else(|| format!("task {id} has no Docker socket"))?;
-    let holder = service.parent.map_or(Some(service), |parent| state.service(parent));
-    Ok(Found { socket, holder: holder.ok_or_else(removed)? })
+    let owner = service.parent.map_or(Some(service), |parent| state.service(parent));
+    Ok(SocketAccess { socket, owner: owner.ok_or_else(removed)? })
 }
 
-fn grant(state: &State, node: NodeId, task: TaskId) -> Result<Grant, String> {
-    let Found { socket, holder } = find(state, node, task)?;
+fn current_grant(state: &State, node: NodeId, task: TaskId) -> Result<AccessGrant, String> {
+    let SocketAccess { socket, owner: holder } = find_socket(state, node, task)?;
     let (spec, service) = (&holder.spec, holder.spec.name.clone());
-    let Some(present) = &spec.task.container.options.docker_socket else {
+    let Some(current) = &spec.task.container.options.docker_socket else {
         return Err(format!(
             "service {service} has no Docker socket any more. Use clusterctl service update \
              --docker-api discover {service}"
         ));
     };
-    Ok(Grant {
+    Ok(AccessGrant {
         service,
-        granted: Scope::granted(spec.labels.get(DOCKER_API_LABEL).map(String::as_str)),
-        read_only: socket.read_only || present.read_only,
+        granted_scope: AccessScope::from_label(
+            spec.labels.get(DOCKER_API_LABEL).map(String::as_str),
+        ),
+        read_only: socket.read_only || current.read_only,
         task_id: task.to_string(),
         node_id: node.to_string(),
-        is_global: matches!(spec.mode, Mode::Global | Mode::GlobalJob),
+        is_global: matches!(spec.mode, ServiceMode::Global | ServiceMode::GlobalJob),
     })
 }

@@ -1,4 +1,5 @@
-//! A call of a deploy hook: an ordinary update, and an answer that a script can judge by its HTTP status.
+//! `CallHook`: handles a call of a deploy hook as an ordinary service update. The HTTP status of the response gives
+//! scripts the result.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -8,51 +9,52 @@ use std::time::{Duration, Instant};
 use cluster_daemon::lock;
 use cluster_input::image_name;
 use cluster_model::{
-    Command, Observed, RolloutKind, RolloutState, Service, ServiceId, ServiceSpec, State, Task,
+    Command, ObservedState, RolloutKind, RolloutState, Service, ServiceId, ServiceSpec, State, Task,
 };
 use cluster_pb::control::v1::LogsRequest;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 use futures::StreamExt as _;
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::digest_of;
+use super::key_digest;
 use crate::api::control::{images, logs};
-use crate::context::Context;
+use crate::context::ManagerContext;
 
-/// Between two calls for one service at this manager: each asks a registry.
-const CALL_PERIOD: Duration = Duration::from_secs(5);
-const WAIT_MAX: Duration = Duration::from_secs(3600);
-const LAST_LINES: u64 = 20;
-const LINES_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum interval between two calls for one service on this manager, because each call queries a registry.
+const MIN_CALL_INTERVAL: Duration = Duration::from_secs(5);
+const ROLLOUT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const LOG_TAIL_LINES: u64 = 20;
+const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// When the last call of each service's hook had or will have its turn, as long as that matters.
+/// Rate limiter for hook calls. For each service, it stores the time at which the latest call ran or is scheduled to
+/// run, until `MIN_CALL_INTERVAL` has passed.
 #[derive(Default)]
-pub struct RecentCalls(Mutex<HashMap<ServiceId, Instant>>);
+pub struct HookRateLimiter(Mutex<HashMap<ServiceId, Instant>>);
 
-impl RecentCalls {
-    /// How long a call has to wait for its turn. None: it gets none. One call a service waits at most.
+impl HookRateLimiter {
+    /// Returns the delay before a call may run, or `None` if the call is rejected. At most one call per service waits.
     fn admit(&self, service: ServiceId, may_wait: bool, now: Instant) -> Option<Duration> {
         let mut calls = lock(&self.0);
-        calls.retain(|_, at| *at + CALL_PERIOD > now);
-        let turn = match calls.get(&service) {
+        calls.retain(|_, at| *at + MIN_CALL_INTERVAL > now);
+        let scheduled_at = match calls.get(&service) {
             None => now,
-            Some(last) if may_wait && *last <= now => *last + CALL_PERIOD,
+            Some(last) if may_wait && *last <= now => *last + MIN_CALL_INTERVAL,
             Some(_) => return None,
         };
-        calls.insert(service, turn);
-        Some(turn - now)
+        calls.insert(service, scheduled_at);
+        Some(scheduled_at - now)
     }
 }
 
-/// A status other than success, and why.
-struct Refused(StatusCode, String);
+/// An HTTP error status and its message.
+struct HookError(StatusCode, String);
 
-impl From<Failure> for Refused {
-    fn from(failure: Failure) -> Self {
+impl From<ApiError> for HookError {
+    fn from(failure: ApiError) -> Self {
         let status = match failure.code {
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::InvalidField => StatusCode::BAD_REQUEST,
@@ -64,39 +66,42 @@ impl From<Failure> for Refused {
 }
 
 pub async fn run(
-    context: &Context,
-    recent: &RecentCalls,
+    context: &ManagerContext,
+    limiter: &HookRateLimiter,
     request: pb::CallHookRequest,
 ) -> pb::CallHookResponse {
-    let (status, body) = deploy(context, recent, request)
+    let (status, body) = deploy(context, limiter, request)
         .await
-        .unwrap_or_else(|Refused(status, error)| (status, json!({ "error": error })));
+        .unwrap_or_else(|HookError(status, error)| (status, json!({ "error": error })));
     pb::CallHookResponse { status: status.as_u16().into(), json: body.to_string() }
 }
 
 async fn deploy(
-    context: &Context,
-    recent: &RecentCalls,
+    context: &ManagerContext,
+    limiter: &HookRateLimiter,
     request: pb::CallHookRequest,
-) -> Result<(StatusCode, Value), Refused> {
-    let (service, mut spec) = wanted(context, recent, &request).await?;
-    // Unlike a user, the caller reads no warning: a tag that does not exist must not replace a running one.
+) -> Result<(StatusCode, Value), HookError> {
+    let (service, mut spec) = prepare_update(context, limiter, &request).await?;
+    // Unlike a user, the caller reads no warnings, so a tag that does not exist must not replace a running image.
     spec.task.container.options.image_digest = None;
     let lookup_error = images::try_pin(context, &mut spec).await.err();
     let container = &spec.task.container;
     if container.options.image_digest.is_none() && !container.image.contains('@') {
-        let why = lookup_error.as_deref().unwrap_or("no worker could look the image up");
-        return Err(Refused(StatusCode::UNPROCESSABLE_ENTITY, format!("{why}; nothing changed")));
+        let reason = lookup_error.as_deref().unwrap_or("no worker could look the image up");
+        return Err(HookError(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            format!("{reason}; nothing changed"),
+        ));
     }
-    let (id, is_new) = (service.id, spec != *service.spec);
+    let (id, is_changed) = (service.id, spec != *service.spec);
     let mut body = json!({
         "service": spec.name,
         "image": container.image,
         "digest": container.options.image_digest,
-        "changed": is_new,
+        "changed": is_changed,
     });
     let mut revision = service.revision;
-    if is_new {
+    if is_changed {
         let (version, spec, at_ms) = (service.version, Arc::new(spec), context.clock.now_ms());
         context.propose(Command::update_service(id, version, spec, at_ms)).await?;
         revision = service.revisions.keys().next_back().map_or(1, |last| last + 1);
@@ -106,36 +111,38 @@ async fn deploy(
     if request.wait_ms == 0 {
         return Ok((StatusCode::ACCEPTED, body));
     }
-    let patience = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-    let (status, why) = match timeout(patience, outcome(context, id, revision)).await {
+    let wait_timeout = Duration::from_millis(request.wait_ms).min(ROLLOUT_TIMEOUT_MAX);
+    let (status, reason) = match timeout(wait_timeout, wait_for_rollout(context, id, revision))
+        .await
+    {
         Ok(Ok(())) => return Ok((StatusCode::OK, body)),
-        Ok(Err(Refused(status, why))) => (status, why),
+        Ok(Err(HookError(status, reason))) => (status, reason),
         Err(_) => (StatusCode::GATEWAY_TIMEOUT, "the update has not ended yet, and goes on".into()),
     };
-    body["error"] = why.into();
-    body["lines"] = last_lines(context, id, revision).await.into();
+    body["error"] = reason.into();
+    body["lines"] = log_tail(context, id, revision).await.into();
     Ok((status, body))
 }
 
-/// The service and its new spec, once the call has its turn.
-async fn wanted(
-    context: &Context,
-    recent: &RecentCalls,
+/// Authorizes the call, waits for the rate limiter, and returns the service and its new spec.
+async fn prepare_update(
+    context: &ManagerContext,
+    limiter: &HookRateLimiter,
     request: &pb::CallHookRequest,
-) -> Result<(Service, ServiceSpec), Refused> {
+) -> Result<(Service, ServiceSpec), HookError> {
     let mut service = authorize(&context.read(false).await?.state, request)?;
     let image = match request.tag.as_str() {
         "" => None,
         tag => Some(with_tag(&service.spec.task.container.image, tag)?),
     };
-    // A registry calls once for each tag of a push, names none in the URL, and does not call again when refused. The
-    // tag that the service runs may be the last of them.
-    let Some(pause) = recent.admit(service.id, image.is_none(), Instant::now()) else {
-        let why = format!("one call each {} s; try again", CALL_PERIOD.as_secs());
-        return Err(Refused(StatusCode::TOO_MANY_REQUESTS, why));
+    // Calls without a tag may wait. A registry calls once for each pushed tag, names no tag in the URL, and does not
+    // retry when rejected. The tag that the service runs may be the last one pushed.
+    let Some(delay) = limiter.admit(service.id, image.is_none(), Instant::now()) else {
+        let reason = format!("one call each {} s; try again", MIN_CALL_INTERVAL.as_secs());
+        return Err(HookError(StatusCode::TOO_MANY_REQUESTS, reason));
     };
-    if !pause.is_zero() {
-        sleep(pause).await;
+    if !delay.is_zero() {
+        sleep(delay).await;
         service = authorize(&context.read(false).await?.state, request)?;
     }
     let mut spec = ServiceSpec::clone(&service.spec);
@@ -145,53 +152,60 @@ async fn wanted(
     Ok((service, spec))
 }
 
-/// Ingress has checked the key, but may not know yet that it was replaced.
-fn authorize(state: &State, request: &pb::CallHookRequest) -> Result<Service, Refused> {
-    let digest = Some(digest_of(&request.key));
+/// Checks the key again, because the ingress may not know yet that it was rotated.
+fn authorize(state: &State, request: &pb::CallHookRequest) -> Result<Service, HookError> {
+    let digest = Some(key_digest(&request.key));
     let service = request.service_id.parse().ok().and_then(|id| state.service(id));
-    let has_key = |it: &&Service| {
-        !it.removed && it.routed.as_ref().is_some_and(|it| it.hook_digest == digest)
+    let has_key = |candidate: &&Service| {
+        !candidate.removed
+            && candidate.routed.as_ref().is_some_and(|entry| entry.hook_digest == digest)
     };
-    let unknown = || Refused(StatusCode::NOT_FOUND, "no hook has this key".to_owned());
+    let unknown = || HookError(StatusCode::NOT_FOUND, "no hook has this key".to_owned());
     service.filter(has_key).cloned().ok_or_else(unknown)
 }
 
-/// The same repository, whatever the tag contains.
-fn with_tag(image: &str, tag: &str) -> Result<String, Refused> {
+/// Replaces the image's tag. No content of `tag` can change the repository.
+fn with_tag(image: &str, tag: &str) -> Result<String, HookError> {
     image_name::with_tag(image, tag)
-        .map_err(|why| Refused(StatusCode::BAD_REQUEST, format!("`tag`: {why}")))
+        .map_err(|reason| HookError(StatusCode::BAD_REQUEST, format!("`tag`: {reason}")))
 }
 
-async fn outcome(context: &Context, id: ServiceId, revision: u32) -> Result<(), Refused> {
-    let mut feed = context.raft.feed();
+async fn wait_for_rollout(
+    context: &ManagerContext,
+    id: ServiceId,
+    revision: u32,
+) -> Result<(), HookError> {
+    let mut feed = context.raft.subscribe_applied();
     loop {
-        if let Some(outcome) = context.raft.look(|view| judge(view.state.service(id), revision)) {
+        if let Some(outcome) =
+            context.raft.with_view(|view| rollout_outcome(view.state.service(id), revision))
+        {
             return outcome;
         }
         feed.changed()
             .await
-            .map_err(|_| Failure::new(Code::Stopping, "this manager is stopping"))?;
+            .map_err(|_| ApiError::new(Code::Stopping, "this manager is stopping"))?;
     }
 }
 
-/// None: the rollout goes on, or waits for a user.
-fn judge(service: Option<&Service>, revision: u32) -> Option<Result<(), Refused>> {
-    let overtaken = |why: &str| Some(Err(Refused(StatusCode::CONFLICT, why.to_owned())));
+/// Returns the result of the rollout, or `None` while it is running or waiting for a user.
+fn rollout_outcome(service: Option<&Service>, revision: u32) -> Option<Result<(), HookError>> {
+    let conflict = |reason: &str| Some(Err(HookError(StatusCode::CONFLICT, reason.to_owned())));
     let Some(service) = service.filter(|service| !service.removed) else {
-        return overtaken("the service was removed");
+        return conflict("the service was removed");
     };
     let Some(rollout) = &service.rollout else { return Some(Ok(())) };
-    let failed = |what: &str| {
-        Some(Err(Refused(
+    let failed = |prefix: &str| {
+        Some(Err(HookError(
             StatusCode::INTERNAL_SERVER_ERROR,
-            format!("{what}: {}", service.rollout_message()),
+            format!("{prefix}: {}", service.rollout_message()),
         )))
     };
     match rollout.state {
         _ if rollout.kind == RolloutKind::Rollback && rollout.from == revision => {
             failed("rolled back")
         }
-        _ if service.revision != revision => overtaken("a later update took its place"),
+        _ if service.revision != revision => conflict("a later update took its place"),
         RolloutState::Completed => Some(Ok(())),
         RolloutState::Paused => failed("paused"),
         RolloutState::Running | RolloutState::AwaitingPromotion | RolloutState::PausedByUser => {
@@ -200,17 +214,20 @@ fn judge(service: Option<&Service>, revision: u32) -> Option<Result<(), Refused>
     }
 }
 
-/// Of the revision's task that tells most: one that failed, else the newest.
-async fn last_lines(context: &Context, id: ServiceId, revision: u32) -> Vec<String> {
-    let task = context.raft.look(|view| {
+/// Returns the last log lines of the revision's most relevant task: a failed task if there is one, otherwise the
+/// newest.
+async fn log_tail(context: &ManagerContext, id: ServiceId, revision: u32) -> Vec<String> {
+    let task = context.raft.with_view(|view| {
         let started = |task: &&Task| task.revision == revision && task.has_started();
         let tasks = view.state.tasks_of_service(id).filter(started);
-        let task = tasks.max_by_key(|it| (it.status.state == Observed::Failed, it.created_at_ms));
+        let task = tasks.max_by_key(|candidate| {
+            (candidate.status.state == ObservedState::Failed, candidate.created_at_ms)
+        });
         task.map(|task| task.id.to_string())
     });
     let Some(task) = task else { return Vec::new() };
     let mut lines = Vec::new();
-    let request = LogsRequest { task, tail: Some(LAST_LINES), ..LogsRequest::default() };
+    let request = LogsRequest { task, tail: Some(LOG_TAIL_LINES), ..LogsRequest::default() };
     let read = async {
         let mut stream = pin!(logs::run(context, request).await.ok()?);
         loop {
@@ -219,8 +236,8 @@ async fn last_lines(context: &Context, id: ServiceId, revision: u32) -> Vec<Stri
             }
         }
     };
-    // What has arrived by then is enough.
-    let _: Result<Option<()>, _> = timeout(LINES_TIMEOUT, read).await;
+    // On timeout, return the lines that were received so far.
+    let _: Result<Option<()>, _> = timeout(LOG_TAIL_TIMEOUT, read).await;
     lines
 }
 
@@ -229,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_never_leads_to_another_repository() {
+    fn tag_cannot_change_the_repository() {
         for (image, expected) in [
             ("web", "web:2"),
             ("web:1", "web:2"),
@@ -244,19 +261,19 @@ mod tests {
     }
 
     #[test]
-    fn each_service_has_its_own_pace() {
-        let recent = RecentCalls::default();
-        let is_admitted = |id| recent.admit(ServiceId(id), false, Instant::now()).is_some();
+    fn rate_limit_is_per_service() {
+        let limiter = HookRateLimiter::default();
+        let is_admitted = |id| limiter.admit(ServiceId(id), false, Instant::now()).is_some();
         assert_eq!([1, 2, 1].map(is_admitted), [true, true, false]);
     }
 
     #[test]
-    fn a_look_at_the_registry_follows_each_call_of_a_burst() {
-        let (recent, start) = (RecentCalls::default(), Instant::now());
-        let pause = |second| {
+    fn every_call_in_a_burst_is_followed_by_a_lookup() {
+        let (limiter, start) = (HookRateLimiter::default(), Instant::now());
+        let delay = |second| {
             let now = start + Duration::from_secs(second);
-            recent.admit(ServiceId(1), true, now).map(|pause| pause.as_secs())
+            limiter.admit(ServiceId(1), true, now).map(|delay| delay.as_secs())
         };
-        assert_eq!([0, 1, 2, 6, 15].map(pause), [Some(0), Some(4), None, Some(4), Some(0)]);
+        assert_eq!([0, 1, 2, 6, 15].map(delay), [Some(0), Some(4), None, Some(4), Some(0)]);
     }
 }

@@ -1,7 +1,8 @@
-//! Tasks whose nodes are away: their last lines from keepers, and what the reader is told about them.
+//! Serves the logs of tasks whose node is down or removed. Other workers, the keepers, hold a copy of each task's last
+//! lines. This module fetches these lines, and adds notices about their origin for the client.
 //!
-//! A node may have had several keepers in turn. Each got all last lines when it began, so the one with the newest line
-//! of a task is believed.
+//! A node may have had several keepers in succession. Each keeper received all last lines when it started, so the
+//! keeper with a task's newest line is used.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,75 +16,76 @@ use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 
-use super::open_peer;
-use crate::context::Context;
+use super::open_peer_stream;
+use crate::context::ManagerContext;
 use crate::dispatch::logs::{
-    LogItem, LogSender, LogSources, LogStream, LogSubject, notice, time_of,
+    LogItem, LogSender, LogSources, LogStream, LogSubject, item_timestamp, notice,
 };
 
-/// Of so many nodes keepers are asked for one reader, those with the newest tasks first.
+/// Maximum number of nodes whose keepers are queried for one request. Nodes with the newest tasks come first.
 const NODES_MAX: usize = 16;
 const TASKS_MAX: usize = 1000;
-/// Of all answers together.
+/// Maximum total size of all keepers' responses.
 const BYTES_MAX: usize = 64 << 20;
-const PATIENCE: Duration = Duration::from_secs(3);
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// A task whose node is down or was removed.
-struct Away {
+struct OfflineTask {
     task: TaskId,
     node: NodeId,
-    /// None: it was removed.
+    /// The node's name, or `None` if the node was removed.
     node_name: Option<String>,
     has_started: bool,
 }
 
-/// Lines by the id of their task, each named after its keeper.
-type Kept = BTreeMap<String, Vec<pb::LogLine>>;
+/// Log lines keyed by task id. The node name in each line is the keeper's.
+type LinesByTask = BTreeMap<String, Vec<pb::LogLine>>;
 
-/// Passes on what the tasks' own workers send, and adds what those that are away cannot.
-pub async fn add(
-    context: Context,
-    wanted: LogSubject,
+/// Forwards the lines from the tasks' own workers, and merges in the last lines of tasks on offline nodes.
+pub async fn merge_last_lines(
+    context: ManagerContext,
+    subject: LogSubject,
     request: pb::LogsRequest,
     mut direct: LogStream,
     lines: LogSender,
 ) {
-    let mut away = tasks_away(&context.raft.view().state, &wanted);
-    let asked: HashSet<String> = away.iter().map(|it| it.task.to_string()).collect();
+    let mut offline = offline_tasks(&context.raft.view().state, &subject);
+    let requested: HashSet<String> = offline.iter().map(|entry| entry.task.to_string()).collect();
     let follow = request.follow;
     let work = async {
         let mut all = if follow {
-            let kept = async move {
-                let kept = fetch(&context, &request, &away).await;
-                stream::iter(items(&away, kept, context.clock.date_ms()))
+            let cached = async move {
+                let cached = fetch_from_keepers(&context, &request, &offline).await;
+                stream::iter(to_log_items(&offline, cached, context.clock.date_ms()))
             };
-            stream::select(direct, stream::once(kept).flatten()).boxed()
+            stream::select(direct, stream::once(cached).flatten()).boxed()
         } else {
-            // The first item comes when every worker has answered or timed out.
-            let (first, mut kept) = tokio::join!(direct.next(), fetch(&context, &request, &away));
-            // Nodes that went down while their answer was awaited.
-            let mut late = tasks_away(&context.raft.view().state, &wanted);
-            late.retain(|it| !asked.contains(&it.task.to_string()));
-            kept.extend(fetch(&context, &request, &late).await);
-            away.extend(late);
-            let kept = stream::iter(items(&away, kept, context.clock.date_ms()));
-            let sources = [stream::iter(first).chain(direct).boxed(), kept.boxed()];
-            merge_sorted(stream::iter(sources).boxed(), time_of, None)
+            // The first item arrives when every worker has responded or timed out.
+            let (first, mut cached) =
+                tokio::join!(direct.next(), fetch_from_keepers(&context, &request, &offline));
+            // Also cover the nodes that went down during that wait.
+            let mut newly_offline = offline_tasks(&context.raft.view().state, &subject);
+            newly_offline.retain(|entry| !requested.contains(&entry.task.to_string()));
+            cached.extend(fetch_from_keepers(&context, &request, &newly_offline).await);
+            offline.extend(newly_offline);
+            let cached = stream::iter(to_log_items(&offline, cached, context.clock.date_ms()));
+            let sources = [stream::iter(first).chain(direct).boxed(), cached.boxed()];
+            merge_sorted(stream::iter(sources).boxed(), item_timestamp, None)
         };
-        // A node that counts as down may answer all the same. Its lines then precede their copies, which are dropped.
-        let mut heard = HashSet::new();
+        // A node that is marked down may still respond. Its lines then precede the keeper's copies, which are dropped.
+        let mut live_tasks = HashSet::new();
         while let Some(item) = all.next().await {
             if let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = &item {
-                match (line.kept_until_unix_nanos > 0, heard.contains(&line.task_id)) {
+                match (line.kept_until_unix_nanos > 0, live_tasks.contains(&line.task_id)) {
                     (true, true) => continue,
-                    (false, false) if !follow || asked.contains(&line.task_id) => {
-                        heard.insert(line.task_id.clone());
+                    (false, false) if !follow || requested.contains(&line.task_id) => {
+                        live_tasks.insert(line.task_id.clone());
                     }
                     _ => {}
                 }
             }
-            // The reader may have gone.
+            // The client may have disconnected.
             let _ = lines.send(item).await;
         }
     };
@@ -93,35 +95,39 @@ pub async fn add(
     }
 }
 
-/// The newest first.
-fn tasks_away(state: &State, wanted: &LogSubject) -> Vec<Away> {
-    let mut tasks = wanted.tasks(state);
+/// Returns the subject's tasks whose node is down or removed, newest first.
+fn offline_tasks(state: &State, subject: &LogSubject) -> Vec<OfflineTask> {
+    let mut tasks = subject.tasks(state);
     tasks.retain(|task| {
         task.node.is_some_and(|id| state.node(id).is_none_or(|node| node.state != NodeState::Ready))
     });
     tasks.sort_by_key(|task| std::cmp::Reverse(task.created_at_ms));
-    let away = tasks.into_iter().filter_map(|task| {
+    let offline = tasks.into_iter().filter_map(|task| {
         let node = task.node?;
         let node_name = state.node(node).map(|node| node.name.clone());
-        Some(Away { task: task.id, node, node_name, has_started: task.has_started() })
+        Some(OfflineTask { task: task.id, node, node_name, has_started: task.has_started() })
     });
-    away.collect()
+    offline.collect()
 }
 
-/// Asks keepers through all managers. Whoever does not answer has nothing.
-async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> Kept {
+/// Queries the keepers through all managers. A keeper or manager that does not respond contributes no lines.
+async fn fetch_from_keepers(
+    context: &ManagerContext,
+    request: &pb::LogsRequest,
+    offline: &[OfflineTask],
+) -> LinesByTask {
     let logs = &context.dispatch.logs;
     let mut nodes = BTreeSet::new();
-    let asked = away.iter().filter(|it| {
-        nodes.contains(&it.node) || (nodes.len() < NODES_MAX && nodes.insert(it.node))
+    let requested = offline.iter().filter(|entry| {
+        nodes.contains(&entry.node) || (nodes.len() < NODES_MAX && nodes.insert(entry.node))
     });
-    let tasks: Vec<TaskId> = asked.take(TASKS_MAX).map(|it| it.task).collect();
+    let tasks: Vec<TaskId> = requested.take(TASKS_MAX).map(|entry| entry.task).collect();
     if nodes.iter().all(|node| logs.keepers.candidates(*node).is_empty()) {
-        return Kept::new();
+        return LinesByTask::new();
     }
-    // A silent keeper must not delay the others, so their lines are merged as if they were followed.
-    let (lines, mut answers) = LogSources::new(true);
-    logs.collect_kept(&tasks, request, &lines);
+    // An unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
+    let (lines, mut responses) = LogSources::new(true);
+    logs.collect_last_lines(&tasks, request, &lines);
     let request = CollectLogsRequest {
         request: Some(request.clone()),
         kept_task_ids: tasks.iter().map(ToString::to_string).collect(),
@@ -131,7 +137,7 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     let others = context.peers.others(&state).map(|manager| {
         let (address, request, lines) = (manager.address.clone(), &request, lines.open());
         async move {
-            let Some(response) = open_peer(context, &address, request).await else { return };
+            let Some(response) = open_peer_stream(context, &address, request).await else { return };
             let mut stream = response.into_inner();
             while let Ok(Some(response)) = stream.message().await
                 && lines.send(Ok(response)).await.is_ok()
@@ -143,49 +149,50 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     let mut by_keeper: BTreeMap<(String, String), Vec<pb::LogLine>> = BTreeMap::new();
     let gather = async {
         let mut bytes = 0;
-        while let Some(answer) = answers.next().await {
-            let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = answer else { continue };
+        while let Some(response) = responses.next().await {
+            let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = response else { continue };
             let key = (line.task_id.clone(), line.node_name.clone());
-            // No keeper's answer is begun beyond the bound, and none is larger than a task's last lines.
-            let most = if by_keeper.contains_key(&key) { BYTES_MAX } else { BYTES_MAX / 2 };
-            if bytes < most {
+            // New responses are accepted only up to half the limit, so that started ones can finish. A response is
+            // never larger than one task's last lines.
+            let limit = if by_keeper.contains_key(&key) { BYTES_MAX } else { BYTES_MAX / 2 };
+            if bytes < limit {
                 bytes += size_of_val(&line) + line.encoded_len();
                 by_keeper.entry(key).or_default().push(line);
             }
         }
     };
-    let _ = tokio::time::timeout(PATIENCE, async { tokio::join!(others, gather) }).await;
-    let mut kept = Kept::new();
+    let _ = tokio::time::timeout(KEEPER_TIMEOUT, async { tokio::join!(others, gather) }).await;
+    let mut cached = LinesByTask::new();
     for ((task, _), lines) in by_keeper {
-        let best = kept.entry(task).or_default();
+        let best = cached.entry(task).or_default();
         if (kept_until(&lines), lines.len()) > (kept_until(best), best.len()) {
             *best = lines;
         }
     }
-    kept
+    cached
 }
 
 fn kept_until(lines: &[pb::LogLine]) -> u64 {
     lines.first().map_or(0, |line| line.kept_until_unix_nanos)
 }
 
-/// Notices, then the lines in the order of their times, named after their own nodes.
-fn items(away: &[Away], mut kept: Kept, now_ms: u64) -> Vec<LogItem> {
-    // For each node that is away, its keepers with the time of their newest line.
+/// Returns the notices, followed by the lines in time order. Each line gets the name of its task's node.
+fn to_log_items(offline: &[OfflineTask], mut cached: LinesByTask, now_ms: u64) -> Vec<LogItem> {
+    // For each offline node, its keepers and the time of their newest line.
     let mut nodes: BTreeMap<(Option<&str>, NodeId), BTreeMap<String, u64>> = BTreeMap::new();
     let (mut lines, mut lost) = (Vec::new(), 0);
-    for it in away {
-        let keepers = nodes.entry((it.node_name.as_deref(), it.node)).or_default();
-        let of_task = kept.remove(&it.task.to_string()).unwrap_or_default();
-        let Some(first) = of_task.first() else {
-            lost += usize::from(it.node_name.is_none() && it.has_started);
+    for entry in offline {
+        let keepers = nodes.entry((entry.node_name.as_deref(), entry.node)).or_default();
+        let task_lines = cached.remove(&entry.task.to_string()).unwrap_or_default();
+        let Some(first) = task_lines.first() else {
+            lost += usize::from(entry.node_name.is_none() && entry.has_started);
             continue;
         };
         let until = keepers.entry(first.node_name.clone()).or_default();
         *until = first.kept_until_unix_nanos.max(*until);
-        let name = it.node_name.clone().unwrap_or_else(|| it.node.to_string());
+        let name = entry.node_name.clone().unwrap_or_else(|| entry.node.to_string());
         lines.extend(
-            of_task.into_iter().map(|line| pb::LogLine { node_name: name.clone(), ..line }),
+            task_lines.into_iter().map(|line| pb::LogLine { node_name: name.clone(), ..line }),
         );
     }
     let mut notices = Vec::new();
@@ -198,7 +205,7 @@ fn items(away: &[Away], mut kept: Kept, now_ms: u64) -> Vec<LogItem> {
             notices.push(format!("{state}: its lines are missing"));
         }
         notices.extend(keepers.iter().map(|(keeper, until)| {
-            format!("{state}: these lines are from {keeper}, up to {}", moment(*until, now_ms))
+            format!("{state}: these lines are from {keeper}, up to {}", format_time(*until, now_ms))
         }));
     }
     notices.extend(match lost {
@@ -211,13 +218,14 @@ fn items(away: &[Away], mut kept: Kept, now_ms: u64) -> Vec<LogItem> {
     notices.into_iter().map(notice).chain(lines).collect()
 }
 
-/// With the date only if it is not today's.
-fn moment(unix_nanos: u64, now_ms: u64) -> String {
+/// Formats a timestamp in UTC, with the date only if it is not today.
+fn format_time(unix_nanos: u64, now_ms: u64) -> String {
     let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(unix_nanos));
     let text = text.to_string();
     let (date, time) = text.trim_end_matches('Z').split_once('T').unwrap_or_default();
-    match unix_nanos / 1_000_000 / DAY_MS == now_ms / DAY_MS {
-        true => format!("{time} UTC"),
-        false => format!("{date} {time} UTC"),
+    if unix_nanos / 1_000_000 / DAY_MS == now_ms / DAY_MS {
+        format!("{time} UTC")
+    } else {
+        format!("{date} {time} UTC")
     }
 }

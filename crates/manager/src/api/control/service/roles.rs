@@ -1,38 +1,44 @@
-//! What `node.role` means in a spec that is being written.
+//! Resolves the meaning of `node.role` constraints when a spec is written.
 
-use cluster_model::constraint::{Constraint, Key};
+use cluster_model::constraint::{Constraint, ConstraintKey};
 use cluster_model::{ServiceSpec, State};
 
-/// Gives constraints on `node.role` Swarm's meaning: the role of the node's machine.
+/// Gives `node.role` constraints their meaning in Swarm: the role of the node's host.
 ///
-/// In 0.1.0 and 0.2.0 every node met `node.role==worker`. That meaning stays for a service that has it already, and where
-/// all workers run beside managers, so that neither loses its nodes.
-pub fn resolve(state: &State, before: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
+/// In 0.1.0 and 0.2.0, every node matched `node.role==worker`. The old meaning is kept if the service already has it,
+/// or if all workers share their hosts with managers, so that the service keeps its eligible nodes.
+pub fn resolve_role_constraints(
+    state: &State,
+    before: Option<&ServiceSpec>,
+    spec: &mut ServiceSpec,
+) {
     let before = before.map_or(&[][..], |before| &before.task.placement.constraints);
     let constraints = spec.task.placement.constraints.iter_mut();
-    for written in constraints.filter(|constraint| constraint.key == Key::NodeRole) {
-        let of_machine = Constraint { key: Key::MachineRole, rule: written.rule.clone() };
-        let is_met = |constraint: &Constraint| state.nodes().any(|node| constraint.holds(node));
-        let keeps_meaning = !before.contains(&of_machine)
-            && is_met(written)
-            && (before.contains(written) || !is_met(&of_machine));
+    for requested in constraints.filter(|constraint| constraint.key == ConstraintKey::NodeRole) {
+        let host_role =
+            Constraint { key: ConstraintKey::MachineRole, rule: requested.rule.clone() };
+        let is_met =
+            |constraint: &Constraint| state.nodes().any(|node| constraint.matches_node(node));
+        let keeps_meaning = !before.contains(&host_role)
+            && is_met(requested)
+            && (before.contains(requested) || !is_met(&host_role));
         if !keeps_meaning {
-            *written = of_machine;
+            *requested = host_role;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_model::{Command, Manager, NodeDescription, NodeId, apply, testing};
+    use cluster_model::{Command, ManagerMember, NodeDescription, NodeId, apply, testing};
 
     use super::*;
 
-    /// A manager at 10.0.0.1, and workers from there on.
-    fn state(workers: u64) -> State {
+    /// Returns a state with a manager at 10.0.0.1, and workers at 10.0.0.1, 10.0.0.2 and so on.
+    fn state_with_workers(workers: u64) -> State {
         let mut cluster = testing::cluster(1);
         let manager =
-            Manager { name: "m".into(), address: "10.0.0.1:7100".into(), joined_at_ms: 1 };
+            ManagerMember { name: "m".into(), address: "10.0.0.1:7100".into(), joined_at_ms: 1 };
         cluster.managers.insert(NodeId(100), manager);
         let join = |number| {
             let (id, address) = (NodeId(number), format!("10.0.0.{number}"));
@@ -50,39 +56,46 @@ mod tests {
         state
     }
 
-    fn written(state: &State, before: Option<&ServiceSpec>, text: &str) -> ServiceSpec {
+    fn resolved_spec(state: &State, before: Option<&ServiceSpec>, text: &str) -> ServiceSpec {
         let mut spec = testing::service("web", 1);
         spec.task.placement.constraints.push(text.parse().unwrap());
-        resolve(state, before, &mut spec);
+        resolve_role_constraints(state, before, &mut spec);
         assert_eq!(spec.task.placement.constraints[0].to_string(), text);
         spec
     }
 
-    fn admitted<'a>(state: &'a State, spec: &ServiceSpec) -> Vec<&'a str> {
-        let nodes = state.nodes().filter(|node| spec.task.placement.admits(node));
+    fn eligible_nodes<'a>(state: &'a State, spec: &ServiceSpec) -> Vec<&'a str> {
+        let nodes = state.nodes().filter(|node| spec.task.placement.allows_node(node));
         nodes.map(|node| node.name.as_str()).collect()
     }
 
     #[test]
-    fn a_role_is_that_of_the_machine() {
-        let two = state(2);
+    fn role_constraint_matches_the_host_role() {
+        let two_workers = state_with_workers(2);
         for (text, node) in
             [("node.role==manager", "w1"), ("node.role!=worker", "w1"), ("node.role==worker", "w2")]
         {
-            let spec = written(&two, None, text);
-            assert_eq!(admitted(&two, &spec), [node], "{text}");
+            let spec = resolved_spec(&two_workers, None, text);
+            assert_eq!(eligible_nodes(&two_workers, &spec), [node], "{text}");
         }
-        // Written before any worker has joined.
-        assert_eq!(admitted(&two, &written(&state(0), None, "node.role==worker")), ["w2"]);
+        // This spec is written before any worker has joined.
+        assert_eq!(
+            eligible_nodes(
+                &two_workers,
+                &resolved_spec(&state_with_workers(0), None, "node.role==worker")
+            ),
+            ["w2"]
+        );
     }
 
     #[test]
-    fn no_service_loses_its_nodes_or_its_constraint_by_being_written_again() {
-        let (one, two, text) = (state(1), state(2), "node.role==worker");
-        let lenient = written(&one, None, text);
-        assert_eq!(admitted(&one, &lenient), ["w1"]);
-        assert_eq!(written(&two, Some(&lenient), text), lenient);
-        let strict = written(&two, None, text);
-        assert_eq!(written(&one, Some(&strict), text), strict);
+    fn rewriting_a_spec_keeps_its_role_semantics() {
+        let (one_worker, two_workers, text) =
+            (state_with_workers(1), state_with_workers(2), "node.role==worker");
+        let lenient = resolved_spec(&one_worker, None, text);
+        assert_eq!(eligible_nodes(&one_worker, &lenient), ["w1"]);
+        assert_eq!(resolved_spec(&two_workers, Some(&lenient), text), lenient);
+        let strict = resolved_spec(&two_workers, None, text);
+        assert_eq!(resolved_spec(&one_worker, Some(&strict), text), strict);
     }
 }

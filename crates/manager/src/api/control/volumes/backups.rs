@@ -1,63 +1,63 @@
-//! Backups of volumes, restores, and the cluster's settings for them.
+//! Handlers for volume backups, restores, and the cluster's backup settings.
 
 use std::time::Duration;
 
-use cluster_daemon::chain;
+use cluster_daemon::error_chain;
 use cluster_model::State;
 use cluster_model::cluster::Secret;
-use cluster_model::volume::backups::Work;
-use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
-use cluster_model::volume::protection::{DataSettings, Form, Protection};
-use cluster_model::volume::{PartName, Per, VolumeSpec};
+use cluster_model::volume::backups::BackupOperation;
+use cluster_model::volume::change::{DataChange, PartAt, PartChange, RestorePoint};
+use cluster_model::volume::protection::{DataSettings, ProtectionSpec, StorageKind};
+use cluster_model::volume::{PartName, PartScope, VolumeSpec};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
-use cluster_planner::data::group::Groups;
+use cluster_planner::data::group::PartGroups;
 use cluster_planner::data::{backup_sets, backups, node_for_restore};
-use cluster_restic::{Invalid, Target};
+use cluster_restic::{InvalidTarget, RepositoryTarget};
 use cluster_wire::backups::is_dump;
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
-use super::{btrfs, change, find_part, part_at, refuse_plain, worker};
+use super::{btrfs, change, find_part, find_worker, locate_part, reject_plain_volume};
 use crate::backup_passwords;
-use crate::context::Context;
+use crate::context::ManagerContext;
 use crate::dispatch::volumes::repository;
-use crate::ids::{self, mint};
-use crate::leader::state_backup::{credentials, temporary_directory};
+use crate::ids::{self, random_id};
+use crate::leader::state_backup::{backup_credentials, temporary_directory};
 
-/// For a worker to read the list of a repository.
-const LISTING: Duration = Duration::from_secs(25);
+/// Timeout for listing the backups of a repository on a worker, or for adding a password to a repository.
+const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub async fn get_data_settings(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::GetDataSettingsRequest,
-) -> Result<pb::GetDataSettingsResponse, Failure> {
+) -> Result<pb::GetDataSettingsResponse, ApiError> {
     let view = context.read(request.stale).await?;
     Ok(pb::GetDataSettingsResponse { index: view.applied_index, ..data_settings(&view.state) })
 }
 
 pub fn data_settings(state: &State) -> pb::GetDataSettingsResponse {
-    let kept = state.data_settings().clone();
+    let stored = state.data_settings().clone();
     let settings = pb::DataSettings {
-        backup_to: kept.backup_to,
-        backup_credentials: kept.backup_credentials,
-        volume_copies: 1 + u32::from(kept.second_copy),
+        backup_to: stored.backup_to,
+        backup_credentials: stored.backup_credentials,
+        volume_copies: 1 + u32::from(stored.second_copy),
     };
     pb::GetDataSettingsResponse {
         settings: Some(settings),
-        state_backup_at_ms: kept.state_backup_at_ms,
-        state_backup_error: kept.state_backup_error.unwrap_or_default(),
+        state_backup_at_ms: stored.state_backup_at_ms,
+        state_backup_error: stored.state_backup_error.unwrap_or_default(),
         index: 0,
     }
 }
 
 pub async fn update_data_settings(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::UpdateDataSettingsRequest,
-) -> Result<pb::UpdateDataSettingsResponse, Failure> {
+) -> Result<pb::UpdateDataSettingsResponse, ApiError> {
     let pb::UpdateDataSettingsRequest { backup_to, backup_credentials, volume_copies } = request;
     if volume_copies.is_some_and(|copies| !(1..=2).contains(&copies)) {
-        return Err(Failure::invalid_field("volume_copies", "write 1 or 2"));
+        return Err(ApiError::invalid_field("volume_copies", "write 1 or 2"));
     }
     if backup_to.is_some() || backup_credentials.is_some() {
         let state = context.read(false).await?.state;
@@ -73,10 +73,10 @@ pub async fn update_data_settings(
                 "backups in {directory} would be lost, because systemd deletes a manager's files \
                  there when it stops; choose another directory"
             );
-            return Err(Failure::invalid_field("backup_to", problem));
+            return Err(ApiError::invalid_field("backup_to", problem));
         }
-        // This precedes the first target, so that no worker ever receives the key. It fails while a manager is too old
-        // or silent, and the leader then does it later.
+        // Separate the passwords before the first target is set, so that no worker ever receives the backup key. This
+        // fails while a manager is too old or unreachable, and the leader then does it later.
         if settings.backup_key.is_none()
             && !settings.backup_to.is_empty()
             && let Err(failure) = change(context, DataChange::SeparatePasswords).await
@@ -91,12 +91,13 @@ pub async fn update_data_settings(
     }
     change(context, DataChange::Settings { backup_to, backup_credentials, second_copy, key })
         .await?;
-    tracing::info!("settings for the data of volumes changed");
+    tracing::info!("volume data settings changed");
     Ok(pb::UpdateDataSettingsResponse {})
 }
 
-/// Records which parts have backups at the present target, so that they do not start empty after the loss of their node.
-async fn remember_target(context: &Context, next: &str) -> Result<(), Failure> {
+/// Records which parts have backups at the current target, so that they do not start empty after the loss of their
+/// node.
+async fn remember_target(context: &ManagerContext, next: &str) -> Result<(), ApiError> {
     let state = context.read(false).await?.state;
     let has_backups = state
         .volumes()
@@ -111,9 +112,10 @@ async fn remember_target(context: &Context, next: &str) -> Result<(), Failure> {
     }
 }
 
-/// Refuses now what restic would be refused at the first backup. What `apply` refuses is left to it.
-fn check_target(state: &State, settings: &DataSettings) -> Result<(), Failure> {
-    let credentials = credentials(state, settings);
+/// Rejects a target or credentials with which restic's first backup would fail. Errors that `apply` detects are left to
+/// `apply`.
+fn check_target(state: &State, settings: &DataSettings) -> Result<(), ApiError> {
+    let credentials = backup_credentials(state, settings);
     let is_missing = credentials.is_none() && !settings.backup_credentials.is_empty();
     if settings.backup_to.is_empty()
         || is_missing
@@ -121,70 +123,78 @@ fn check_target(state: &State, settings: &DataSettings) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    Target::new(&settings.backup_to, credentials.unwrap_or_default()).map(drop).map_err(|invalid| {
-        let field = if invalid == Invalid::Address { "backup_to" } else { "backup_credentials" };
-        Failure::invalid_field(field, invalid)
-    })
+    RepositoryTarget::new(&settings.backup_to, credentials.unwrap_or_default()).map(drop).map_err(
+        |invalid| {
+            let field =
+                if invalid == InvalidTarget::Address { "backup_to" } else { "backup_credentials" };
+            ApiError::invalid_field(field, invalid)
+        },
+    )
 }
 
 pub async fn get_backup_key(
-    context: &Context,
+    context: &ManagerContext,
     _: pb::GetBackupKeyRequest,
-) -> Result<pb::GetBackupKeyResponse, Failure> {
+) -> Result<pb::GetBackupKeyResponse, ApiError> {
     let state = context.read(false).await?.state;
-    let key = state.data_settings().backup_key.as_ref().ok_or_else(no_target)?;
-    context.record_reading("the key of backups");
+    let key = state.data_settings().backup_key.as_ref().ok_or_else(no_target_error)?;
+    context.record_secret_read("the key of backups");
     Ok(pb::GetBackupKeyResponse { key: key.expose().to_owned() })
 }
 
 pub async fn back_up_volume(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::BackUpVolumeRequest,
-) -> Result<pb::BackUpVolumeResponse, Failure> {
-    let state = with_target(context, &request.volume).await?;
-    let (at, part) = part_at(&state, &request.volume, &request.part)?;
-    let work = if request.verify { Work::Verify } else { Work::Backup };
+) -> Result<pb::BackUpVolumeResponse, ApiError> {
+    let state = read_state_with_target(context, &request.volume).await?;
+    let (at, part) = locate_part(&state, &request.volume, &request.part)?;
+    let work = if request.verify { BackupOperation::Verify } else { BackupOperation::Backup };
     if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == work) {
-        let partners = run.set.iter().filter(|it| **it != at).map(PartAt::to_string).collect();
+        let partners =
+            run.set.iter().filter(|member| **member != at).map(PartAt::to_string).collect();
         return Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket: run.ticket, partners });
     }
-    let not_now = |why: String| Failure::new(Code::NotNow, format!("{at} {why}"));
-    let ticket = mint();
+    let not_now = |reason: String| ApiError::new(Code::NotNow, format!("{at} {reason}"));
+    let ticket = random_id();
     let run =
-        backups::run_for(&state, &at, work, ticket, context.clock.now_ms()).map_err(not_now)?;
+        backups::prepare_run(&state, &at, work, ticket, context.clock.now_ms()).map_err(not_now)?;
     if run.stops && backups::is_busy(&state, run.node) {
         return Err(not_now(
             "would be stopped while its node makes another backup; try later".into(),
         ));
     }
-    let group = Groups::of(&state).with(&at.volume, at.part).cloned().unwrap_or_default();
-    let partners = backup_sets::partners(&state, &group, &at, work).map_err(not_now)?;
-    change(context, backup_sets::begin(&state, &at, run, &partners)).await?;
-    // While a manager is too old for sets, the part is backed up alone.
-    let set = context.raft.look(|view| {
+    let group =
+        PartGroups::from_state(&state).group_of(&at.volume, at.part).cloned().unwrap_or_default();
+    let partners = backup_sets::set_members(&state, &group, &at, work).map_err(not_now)?;
+    change(context, backup_sets::start_backup(&state, &at, run, &partners)).await?;
+    // While a manager is too old for backup sets, the part is backed up alone.
+    let set = context.raft.with_view(|view| {
         let part = view.state.volume(&at.volume)?.parts.get(&at.part)?;
         Some(part.backups.run.as_ref()?.set.clone())
     });
-    let partners = set.iter().flatten().filter(|it| **it != at).map(PartAt::to_string).collect();
+    let partners =
+        set.iter().flatten().filter(|member| **member != at).map(PartAt::to_string).collect();
     Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket, partners })
 }
 
 pub async fn list_backups(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::ListBackupsRequest,
-) -> Result<pb::ListBackupsResponse, Failure> {
-    let state = with_target(context, &request.volume).await?;
-    let name = backed_up_part(&state, &request.volume, &request.part)?;
+) -> Result<pb::ListBackupsResponse, ApiError> {
+    let state = read_state_with_target(context, &request.volume).await?;
+    let name = parse_backup_part(&state, &request.volume, &request.part)?;
     let part = state.volume(&request.volume).and_then(|volume| volume.parts.get(&name));
-    let node = backups::readers(&state, part).next().ok_or_else(no_worker)?;
+    let node = backups::repository_readers(&state, part).next().ok_or_else(no_worker_error)?;
     let repository = repository(&state, &request.volume, name);
     let address = repository.address.clone();
-    let ask = ImageRequest { ask: Some(Ask::ListBackups(repository)), ..Default::default() };
-    let failed = |why: &str| Failure::new(Code::NotNow, format!("reading {address}: {why}"));
+    let list_request =
+        ImageRequest { ask: Some(Ask::ListBackups(repository)), ..Default::default() };
+    let failed = |reason: &str| ApiError::new(Code::NotNow, format!("reading {address}: {reason}"));
     let nodes = [node];
     let list = || async {
-        let answers = context.dispatch.images.ask_everywhere(&nodes, &ask, LISTING).await;
-        let reply = answers.into_iter().find_map(|answer| answer.reply);
+        let responses =
+            context.dispatch.images.query_workers(&nodes, &list_request, REPOSITORY_TIMEOUT).await;
+        let reply = responses.into_iter().find_map(|response| response.reply);
         reply.ok_or_else(|| failed("the worker did not answer in time"))
     };
     let mut reply = Box::pin(list()).await?;
@@ -203,19 +213,19 @@ pub async fn list_backups(
     })
 }
 
-/// The leader adds the workers' password only for parts that exist, so a repository that 0.3.0 created for a removed
-/// volume gets it here. Returns whether the password was missing and is there now.
+/// Adds the workers' password to a repository. The leader does this only for existing parts, so a repository that 0.3.0
+/// created for a removed volume gets it here. Returns whether the password was added.
 async fn add_worker_password(state: &State, address: &str) -> bool {
     let settings = state.data_settings();
     let repository = backup_passwords::repository(state, address).ok();
     let Some(repository) = repository.filter(|_| settings.separate_passwords) else { return false };
     let password = backup_passwords::for_workers(settings);
-    match tokio::time::timeout(LISTING, repository.add_password(&password)).await {
+    match tokio::time::timeout(REPOSITORY_TIMEOUT, repository.add_password(&password)).await {
         Ok(Ok(is_added)) => is_added,
         Ok(Err(error)) => {
             tracing::warn!(
                 address,
-                error = chain(&error),
+                error = error_chain(&error),
                 "failed to add a password to a backup repository"
             );
             false
@@ -225,136 +235,146 @@ async fn add_worker_password(state: &State, address: &str) -> bool {
 }
 
 pub async fn restore_volume(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RestoreVolumeRequest,
-) -> Result<pb::RestoreVolumeResponse, Failure> {
-    refuse_plain(context, &request.volume).await?;
+) -> Result<pb::RestoreVolumeResponse, ApiError> {
+    reject_plain_volume(context, &request.volume).await?;
     let state = context.read(false).await?.state;
-    let (from, ticket) = (earlier(&state, &request)?, mint());
-    let node = (!request.node.is_empty()).then(|| worker(&state, &request.node)).transpose()?;
+    let (from, ticket) = (restore_source(&state, &request)?, random_id());
+    let node =
+        (!request.node.is_empty()).then(|| find_worker(&state, &request.node)).transpose()?;
     if !request.partners.is_empty() {
-        let (part, restore) = super::backup_sets::restore(&state, &request, node, ticket)?;
+        let (part, restore) = super::backup_sets::build_restore(&state, &request, node, ticket)?;
         change(context, restore).await?;
-        tracing::info!(part, "the volumes of a backup set are being restored");
+        tracing::info!(part, "backup set restore requested");
         return Ok(pb::RestoreVolumeResponse { part, ticket });
     }
     if request.as_volume.is_empty() {
-        let (at, kept) =
-            part_at(&state, &request.volume, &request.part).map_err(|mut failure| {
-                if matches!(from, Earlier::Backup { .. }) && failure.code != Code::InvalidField {
+        let (at, stored) =
+            locate_part(&state, &request.volume, &request.part).map_err(|mut failure| {
+                if matches!(from, RestorePoint::Backup { .. }) && failure.code != Code::InvalidField
+                {
                     failure.message += "; restore its backup into a new volume with --as";
                 }
                 failure
             })?;
         let (part, home_is_off) = (at.to_string(), request.home_is_off);
-        let form = state.volume(&at.volume).and_then(|volume| volume.next_form(kept));
-        if let Some(node) = node.filter(|_| form == Some(Form::Btrfs)) {
-            btrfs::admit_on(&state, &at.volume, node)?;
+        let form = state.volume(&at.volume).and_then(|volume| volume.next_storage(stored));
+        if let Some(node) = node.filter(|_| form == Some(StorageKind::Btrfs)) {
+            btrfs::check_node(&state, &at.volume, node)?;
         }
-        let node = node.or_else(|| beside_others(&state, &at));
+        let node = node.or_else(|| pick_new_home(&state, &at));
         let restore = PartChange::Restore { from, node, home_is_off, ticket };
         change(context, DataChange::Part { at, change: restore }).await?;
-        tracing::info!(part, "a volume's data is being restored");
+        tracing::info!(part, "volume restore requested");
         return Ok(pb::RestoreVolumeResponse { part, ticket });
     }
     let (name, volume) = (request.as_volume, request.volume);
-    let part = backed_up_part(&state, &volume, &request.part)?;
-    let of = state.volume(&volume);
-    // It is there to be looked at: neither copied nor backed up until somebody says so.
+    let part = parse_backup_part(&state, &volume, &request.part)?;
+    let source_volume = state.volume(&volume);
+    // The new volume is meant for inspection, so it has no second copy or backups until a user enables them.
     let spec = VolumeSpec {
-        per: (part == PartName::All).then_some(Per::All),
-        size_bytes: of.map_or(0, |of| of.spec.size_bytes),
-        protection: Protection {
-            snapshots: of.map(|of| of.spec.protection.snapshots_kept()).filter(|kept| *kept > 0),
-            ..Protection::default()
+        per: (part == PartName::All).then_some(PartScope::All),
+        size_bytes: source_volume.map_or(0, |source_volume| source_volume.spec.size_bytes),
+        protection: ProtectionSpec {
+            snapshots: source_volume
+                .map(|source_volume| source_volume.spec.protection.snapshots_kept())
+                .filter(|count| *count > 0),
+            ..ProtectionSpec::default()
         },
         ..VolumeSpec::default()
     };
-    let kept = of.and_then(|of| of.parts.get(&part));
-    let has_room = |id: &_| {
+    let source_part = source_volume.and_then(|source_volume| source_volume.parts.get(&part));
+    let has_space = |id: &_| {
         let free = state.node(*id).and_then(|node| state.free_volume_bytes(node));
         free.is_none_or(|free| free >= spec.size_bytes.into())
     };
-    btrfs::admit(&state, &name, &spec)?;
-    let admit = |node| match spec.protection.needs_btrfs() {
-        true => btrfs::admit_on(&state, &name, node),
-        false => Ok(()),
+    btrfs::check_volume(&state, &name, &spec)?;
+    let admit = |node| {
+        if spec.protection.needs_btrfs() { btrfs::check_node(&state, &name, node) } else { Ok(()) }
     };
-    let suits = |node: &_| has_room(node) && admit(*node).is_ok();
-    let node = node.or_else(|| backups::readers(&state, kept).find(suits));
-    let node = node.ok_or_else(no_worker)?;
+    let is_suitable = |node: &_| has_space(node) && admit(*node).is_ok();
+    let node = node.or_else(|| backups::repository_readers(&state, source_part).find(is_suitable));
+    let node = node.ok_or_else(no_worker_error)?;
     admit(node)?;
-    let shown = format!("{name}/{}", if part == PartName::All { part } else { PartName::Slot(1) });
+    let part_label =
+        format!("{name}/{}", if part == PartName::All { part } else { PartName::Slot(1) });
     let spec = Box::new(spec);
     change(context, DataChange::RestoreAs { name, spec, volume, part, from, node, ticket }).await?;
-    Ok(pb::RestoreVolumeResponse { part: shown, ticket })
+    Ok(pb::RestoreVolumeResponse { part: part_label, ticket })
 }
 
-/// A node for a part whose home is away, if there is one now; else the planner finds one later.
-pub(super) fn beside_others(state: &State, at: &PartAt) -> Option<cluster_model::NodeId> {
+/// Picks a new node for a part whose home is down or removed. If no node fits now, the planner picks one later.
+pub(super) fn pick_new_home(state: &State, at: &PartAt) -> Option<cluster_model::NodeId> {
     let volume = state.volume(&at.volume)?;
-    volume.parts.get(&at.part).filter(|part| state.is_away(part))?;
-    node_for_restore(state, Groups::of(state).with(&at.volume, at.part)?, volume.spec.size_bytes)
+    volume.parts.get(&at.part).filter(|part| state.is_home_down(part))?;
+    node_for_restore(
+        state,
+        PartGroups::from_state(state).group_of(&at.volume, at.part)?,
+        volume.spec.size_bytes,
+    )
 }
 
-pub(super) fn earlier(
+pub(super) fn restore_source(
     state: &State,
     request: &pb::RestoreVolumeRequest,
-) -> Result<Earlier, Failure> {
+) -> Result<RestorePoint, ApiError> {
     let backup = match &request.source {
-        Some(Source::Snapshot(number)) => return Ok(Earlier::Snapshot(*number)),
-        Some(Source::SetAside(number)) => return Ok(Earlier::Aside(*number)),
+        Some(Source::Snapshot(number)) => return Ok(RestorePoint::Snapshot(*number)),
+        Some(Source::SetAside(number)) => return Ok(RestorePoint::Aside(*number)),
         Some(Source::Backup(backup)) => backup,
         None => {
-            return Err(Failure::invalid_field(
+            return Err(ApiError::invalid_field(
                 "source",
                 "name a backup, a snapshot or what was set aside",
             ));
         }
     };
     if state.data_settings().backup_to.is_empty() {
-        return Err(no_target());
+        return Err(no_target_error());
     }
     if !(8..=64).contains(&backup.id.len()) || !backup.id.chars().all(|c| c.is_ascii_hexdigit()) {
-        return Err(Failure::invalid_field(
+        return Err(ApiError::invalid_field(
             "backup.id",
             "write one that `clusterctl volume backups` lists",
         ));
     }
-    let own = state.volume(&request.volume).map(|it| &it.spec.protection.restore_command);
-    let mut commands = [Some(&request.restore_command), own].into_iter().flatten();
-    let command = match is_dump(&backup.method) {
-        true => commands.find(|command| !command.is_empty()).cloned().ok_or_else(|| {
-            Failure::invalid_field(
+    let configured =
+        state.volume(&request.volume).map(|volume| &volume.spec.protection.restore_command);
+    let mut commands = [Some(&request.restore_command), configured].into_iter().flatten();
+    let command = if is_dump(&backup.method) {
+        commands.find(|command| !command.is_empty()).cloned().ok_or_else(|| {
+            ApiError::invalid_field(
                 "restore_command",
                 "this backup is a dump; name the command that reads it",
             )
-        })?,
-        false => String::new(),
+        })?
+    } else {
+        String::new()
     };
-    Ok(Earlier::Backup { id: backup.id.clone(), command })
+    Ok(RestorePoint::Backup { id: backup.id.clone(), command })
 }
 
-/// A part that may have backups, also one that is gone.
-fn backed_up_part(state: &State, volume: &str, part: &str) -> Result<PartName, Failure> {
+/// Resolves the name of a part that may have backups, even if the part no longer exists.
+fn parse_backup_part(state: &State, volume: &str, part: &str) -> Result<PartName, ApiError> {
     find_part(state, volume, part).or_else(|failure| {
         let is_name = cluster_model::validate::name("volume", volume).is_ok();
         part.parse().ok().filter(|_| is_name).ok_or(failure)
     })
 }
 
-async fn with_target(context: &Context, volume: &str) -> Result<State, Failure> {
-    refuse_plain(context, volume).await?;
+async fn read_state_with_target(context: &ManagerContext, volume: &str) -> Result<State, ApiError> {
+    reject_plain_volume(context, volume).await?;
     let state = context.read(false).await?.state;
-    if state.data_settings().backup_to.is_empty() { Err(no_target()) } else { Ok(state) }
+    if state.data_settings().backup_to.is_empty() { Err(no_target_error()) } else { Ok(state) }
 }
 
-fn no_target() -> Failure {
+fn no_target_error() -> ApiError {
     let message =
         "backups have nowhere to go; name a place with `clusterctl cluster update --backup-to`";
-    Failure::new(Code::NotNow, message)
+    ApiError::new(Code::NotNow, message)
 }
 
-fn no_worker() -> Failure {
-    Failure::new(Code::NotNow, "no worker of this release is ready and has the room for that")
+fn no_worker_error() -> ApiError {
+    ApiError::new(Code::NotNow, "no worker of this release is ready and has the room for that")
 }

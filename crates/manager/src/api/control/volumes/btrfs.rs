@@ -1,19 +1,19 @@
-//! Admission checks that refuse volumes which need btrfs where workers cannot provide it.
+//! Admission checks that reject volumes which need btrfs if the workers cannot provide it.
 //!
-//! They are not part of `apply`, which must give the same results as in releases that do not know this capability.
+//! These checks are not part of `apply`, which must give the same results as releases that do not know this capability.
 
 use cluster_model::volume::VolumeSpec;
 use cluster_model::{NodeId, State};
-use cluster_wire::{Code, Failure};
+use cluster_wire::{ApiError, Code};
 
 const HINT: &str = "`clusterctl doctor` on a node shows what it lacks";
 
-/// Refuses a spec that makes a volume need btrfs if no worker can use it, or if the volume has data on a worker that
-/// cannot. A cluster without workers accepts it.
-pub fn admit(state: &State, name: &str, spec: &VolumeSpec) -> Result<(), Failure> {
-    let present = state.volume(name);
+/// Rejects a spec that makes a volume need btrfs if no worker supports btrfs, or if the volume has data on a worker
+/// without it. A cluster without workers accepts the spec.
+pub fn check_volume(state: &State, name: &str, spec: &VolumeSpec) -> Result<(), ApiError> {
+    let existing = state.volume(name);
     if !spec.protection.needs_btrfs()
-        || present.is_some_and(|volume| volume.spec.protection.needs_btrfs())
+        || existing.is_some_and(|volume| volume.spec.protection.needs_btrfs())
     {
         return Ok(());
     }
@@ -22,14 +22,14 @@ pub fn admit(state: &State, name: &str, spec: &VolumeSpec) -> Result<(), Failure
             "volume `{name}` needs btrfs for snapshots or a second copy, and no worker can use btrfs ({HINT}); use \
              one copy and no snapshots, or add a worker with btrfs"
         );
-        return Err(Failure::new(Code::NotNow, message));
+        return Err(ApiError::new(Code::NotNow, message));
     }
-    let mut parts = present.into_iter().flat_map(|volume| volume.parts.values());
-    parts.try_for_each(|part| admit_on(state, name, part.home))
+    let mut parts = existing.into_iter().flat_map(|volume| volume.parts.values());
+    parts.try_for_each(|part| check_node(state, name, part.home))
 }
 
-/// Refuses a node that cannot use btrfs as the home of a volume that needs it.
-pub fn admit_on(state: &State, name: &str, node: NodeId) -> Result<(), Failure> {
+/// Rejects a node without btrfs as the home of a volume that needs it.
+pub fn check_node(state: &State, name: &str, node: NodeId) -> Result<(), ApiError> {
     let Some(node) = state.node(node).filter(|node| node.description.worker.lacks_btrfs) else {
         return Ok(());
     };
@@ -38,5 +38,5 @@ pub fn admit_on(state: &State, name: &str, node: NodeId) -> Result<(), Failure> 
          btrfs ({HINT}); keep the data on another node",
         node.name
     );
-    Err(Failure::new(Code::NotNow, message))
+    Err(ApiError::new(Code::NotNow, message))
 }

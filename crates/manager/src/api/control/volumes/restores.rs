@@ -1,27 +1,30 @@
-//! Cancels restores, and removes set-aside data.
+//! Handlers for cancelling restores and removing set-aside data.
 
 use cluster_model::volume::change::{DataChange, PartChange};
 use cluster_pb::control::v1 as pb;
-use cluster_planner::data::group::Groups;
-use cluster_wire::{Code, Failure};
+use cluster_planner::data::group::PartGroups;
+use cluster_wire::{ApiError, Code};
 
-use super::{change, part_at, refuse_plain};
-use crate::context::Context;
+use super::{change, locate_part, reject_plain_volume};
+use crate::context::ManagerContext;
 
 pub async fn cancel_restore(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::CancelRestoreRequest,
-) -> Result<pb::CancelRestoreResponse, Failure> {
-    refuse_plain(context, &request.volume).await?;
+) -> Result<pb::CancelRestoreResponse, ApiError> {
+    reject_plain_volume(context, &request.volume).await?;
     let state = context.read(false).await?.state;
-    let (named, part) = part_at(&state, &request.volume, &request.part)?;
+    let (requested, part) = locate_part(&state, &request.volume, &request.part)?;
     if part.restore.is_none() {
-        return Err(Failure::new(Code::NotNow, format!("{named} is not being restored")));
+        return Err(ApiError::new(Code::NotNow, format!("{requested} is not being restored")));
     }
-    // A task cannot start while any of its parts is restored, and must not get parts of different ages.
-    let group = Groups::of(&state).with(&named.volume, named.part).map(|it| it.parts.clone());
+    // Cancel the whole group: a task cannot start while any of its parts is being restored, and must not get parts of
+    // different ages.
+    let group = PartGroups::from_state(&state)
+        .group_of(&requested.volume, requested.part)
+        .map(|found| found.parts.clone());
     let (mut restores, mut response) = (Vec::new(), pb::CancelRestoreResponse::default());
-    for at in group.unwrap_or_else(|| vec![named]) {
+    for at in group.unwrap_or_else(|| vec![requested]) {
         let part = state.volume(&at.volume).and_then(|volume| volume.parts.get(&at.part));
         let Some(restore) = part.and_then(|part| part.restore.as_ref()) else { continue };
         if restore.is_dump() && !restore.is_needed {
@@ -38,13 +41,13 @@ pub async fn cancel_restore(
 }
 
 pub async fn remove_set_aside(
-    context: &Context,
+    context: &ManagerContext,
     request: pb::RemoveSetAsideRequest,
-) -> Result<pb::RemoveSetAsideResponse, Failure> {
+) -> Result<pb::RemoveSetAsideResponse, ApiError> {
     let pb::RemoveSetAsideRequest { volume, part, number } = request;
-    refuse_plain(context, &volume).await?;
+    reject_plain_volume(context, &volume).await?;
     let state = context.read(false).await?.state;
-    let (at, _) = part_at(&state, &volume, &part)?;
+    let (at, _) = locate_part(&state, &volume, &part)?;
     let name = format!("{at}~{number}");
     change(context, DataChange::Part { at, change: PartChange::RemoveAside { number } }).await?;
     tracing::info!(name, "set-aside data was removed");

@@ -1,4 +1,4 @@
-//! The services, tasks and nodes that look different in a later view, in responses of bounded size.
+//! Computes the services, tasks and nodes that changed between two views, in responses of bounded size.
 
 use std::collections::BTreeSet;
 
@@ -8,46 +8,48 @@ use cluster_wire::object;
 use cluster_wire::spec::task_spec_to_pb;
 use prost::Message;
 
-use crate::api::control::task::Shown;
+use crate::api::control::task::TaskEncoder;
 
-/// One more object always fits below gRPC's usual limit of 4 MiB.
-const BYTES_AT_ONCE: usize = 512 << 10;
+/// Size at which a response is full. One more object always fits below gRPC's default limit of 4 MiB.
+const RESPONSE_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Object {
+enum WatchedObject {
     Node(NodeId),
     Service(ServiceId),
     Task(TaskId),
 }
 
 pub fn pages<'a>(
-    seen: &'a State,
+    previous: &'a State,
     state: &'a State,
     with_revisions: bool,
     now_ms: u64,
 ) -> impl Iterator<Item = WatchResponse> + use<'a> {
-    let mut left = changed(seen, state).into_iter().peekable();
+    let mut remaining = changed_objects(previous, state).into_iter().peekable();
     std::iter::from_fn(move || {
-        left.peek()?;
-        let (shown, mut page, mut bytes) = (Shown::of(state, now_ms), WatchResponse::default(), 0);
-        while let Some(next) = left.next_if(|_| bytes < BYTES_AT_ONCE) {
+        remaining.peek()?;
+        let (encoder, mut page, mut bytes) =
+            (TaskEncoder::new(state, now_ms), WatchResponse::default(), 0);
+        while let Some(next) = remaining.next_if(|_| bytes < RESPONSE_BYTES_MAX) {
             bytes += match next {
-                Object::Node(id) => {
+                WatchedObject::Node(id) => {
                     let node = state.node(id).map(|node| object::node(state, node));
-                    add(node, &mut page.nodes, id, &mut page.nodes_gone)
+                    add_object(node, &mut page.nodes, id, &mut page.nodes_gone)
                 }
-                Object::Service(id) => {
+                WatchedObject::Service(id) => {
                     let service = state.service(id).filter(|service| !service.removed);
                     let revisions = service.filter(|_| with_revisions);
-                    let revisions = revisions.and_then(|now| new_revisions(seen.service(id), now));
+                    let revisions =
+                        revisions.and_then(|current| new_revisions(previous.service(id), current));
                     let bytes = revisions.as_ref().map_or(0, Message::encoded_len);
                     page.revisions.extend(revisions);
                     let service = service.map(|service| object::service(state, service));
-                    bytes + add(service, &mut page.services, id, &mut page.services_gone)
+                    bytes + add_object(service, &mut page.services, id, &mut page.services_gone)
                 }
-                Object::Task(id) => {
-                    let task = state.task(id).map(|task| shown.task(task));
-                    add(task, &mut page.tasks, id, &mut page.tasks_gone)
+                WatchedObject::Task(id) => {
+                    let task = state.task(id).map(|task| encoder.task(task));
+                    add_object(task, &mut page.tasks, id, &mut page.tasks_gone)
                 }
             };
         }
@@ -55,39 +57,51 @@ pub fn pages<'a>(
     })
 }
 
-fn new_revisions(before: Option<&Service>, now: &Service) -> Option<ServiceRevisions> {
-    let is_known = |before: &Service| {
-        before.version == now.version && before.revisions.keys().eq(now.revisions.keys())
+fn new_revisions(before: Option<&Service>, current: &Service) -> Option<ServiceRevisions> {
+    let is_unchanged = |before: &Service| {
+        before.version == current.version && before.revisions.keys().eq(current.revisions.keys())
     };
-    let tasks = now.revisions.iter().map(|(number, it)| (*number, task_spec_to_pb(&it.task)));
-    (!before.is_some_and(is_known))
-        .then(|| ServiceRevisions { service_id: now.id.to_string(), tasks: tasks.collect() })
+    let tasks = current
+        .revisions
+        .iter()
+        .map(|(number, revision)| (*number, task_spec_to_pb(&revision.task)));
+    (!before.is_some_and(is_unchanged))
+        .then(|| ServiceRevisions { service_id: current.id.to_string(), tasks: tasks.collect() })
 }
 
-/// Services and nodes show numbers of their tasks, and tasks of a node that is down count as not running.
-fn changed(seen: &State, state: &State) -> BTreeSet<Object> {
-    let changes = state.changes(seen);
-    let mut tasks: Vec<_> = changes.tasks.iter().map(|it| (it.task, it.service, it.node)).collect();
-    for node in changes.nodes.iter().filter(|node| seen.is_down(**node) != state.is_down(**node)) {
+/// Returns the objects whose encoding may have changed. This includes the service and node of a changed task, because
+/// they show task counts, and the tasks of a node that went down or up, because tasks on a down node count as not
+/// running.
+fn changed_objects(previous: &State, state: &State) -> BTreeSet<WatchedObject> {
+    let changes = state.changes(previous);
+    let mut tasks: Vec<_> =
+        changes.tasks.iter().map(|change| (change.task, change.service, change.node)).collect();
+    for node in
+        changes.nodes.iter().filter(|node| previous.is_down(**node) != state.is_down(**node))
+    {
         tasks.extend(state.tasks_of_node(*node).map(|task| (task.id, task.service, task.node)));
     }
-    let of_tasks = tasks.into_iter().flat_map(|(task, service, node)| {
-        [Object::Task(task), Object::Service(service)].into_iter().chain(node.map(Object::Node))
+    let task_objects = tasks.into_iter().flat_map(|(task, service, node)| {
+        [WatchedObject::Task(task), WatchedObject::Service(service)]
+            .into_iter()
+            .chain(node.map(WatchedObject::Node))
     });
     let is_listed = |view: &State, id| view.service(id).is_some_and(|service| !service.removed);
-    let nodes = changes.nodes.iter().copied().map(Object::Node);
-    let all = nodes.chain(changes.services.iter().copied().map(Object::Service)).chain(of_tasks);
-    // What the reader never had, or knows to be gone, is not named.
+    let nodes = changes.nodes.iter().copied().map(WatchedObject::Node);
+    let all = nodes
+        .chain(changes.services.iter().copied().map(WatchedObject::Service))
+        .chain(task_objects);
+    // Skip the objects that the client never received, or already knows to be removed.
     all.filter(|object| match *object {
-        Object::Node(id) => seen.node(id).or(state.node(id)).is_some(),
-        Object::Service(id) => is_listed(seen, id) || is_listed(state, id),
-        Object::Task(_) => true,
+        WatchedObject::Node(id) => previous.node(id).or(state.node(id)).is_some(),
+        WatchedObject::Service(id) => is_listed(previous, id) || is_listed(state, id),
+        WatchedObject::Task(_) => true,
     })
     .collect()
 }
 
-/// Returns its size.
-fn add<T: Message>(
+/// Adds an object to `present`, or its id to `gone` if it no longer exists. Returns the number of bytes added.
+fn add_object<T: Message>(
     object: Option<T>,
     present: &mut Vec<T>,
     id: impl ToString,

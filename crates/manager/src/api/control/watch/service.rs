@@ -1,37 +1,37 @@
-//! Following one service: its tasks now, and again whenever it or they change.
+//! `WatchService`: sends a service and its tasks at once, and again whenever they change.
 
 use cluster_daemon::OnError;
 use cluster_model::{ServiceId, Task};
 use cluster_pb::control::v1::{WatchServiceRequest, WatchServiceResponse};
-use cluster_raft::View;
-use cluster_wire::{Failure, object};
+use cluster_raft::StateView;
+use cluster_wire::{ApiError, object};
 use futures::Stream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::api::control::task::Shown;
-use crate::context::Context;
+use crate::api::control::task::TaskEncoder;
+use crate::context::ManagerContext;
 use crate::lookup;
 
-/// Views a slow reader may lag behind; each supersedes the one before, so few are enough.
-const QUEUE: usize = 4;
-/// Tasks sent of one service; the counts on the service object are always of all of them.
+/// Maximum number of responses that wait for a slow client. Each supersedes the previous one, so a few are enough.
+const QUEUED_RESPONSES_MAX: usize = 4;
+/// Maximum number of tasks in a response. The counts in the service object always cover all tasks.
 const TASKS_MAX: usize = 2000;
 
 pub async fn watch_service(
-    context: &Context,
+    context: &ManagerContext,
     request: WatchServiceRequest,
-) -> Result<impl Stream<Item = Result<WatchServiceResponse, Status>> + use<>, Failure> {
-    // Subscribed first, read second: a change in between wakes the first wait.
-    let mut feed = context.raft.feed();
+) -> Result<impl Stream<Item = Result<WatchServiceResponse, Status>> + use<>, ApiError> {
+    // Subscribe before reading, so that a change in between is not missed.
+    let mut feed = context.raft.subscribe_applied();
     let view = context.read(false).await?;
     let id = lookup::service(&view.state, &request.service)?.id;
-    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (sender, receiver) = mpsc::channel(QUEUED_RESPONSES_MAX);
     let (raft, clock) = (context.raft.clone(), context.clock.clone());
     let following = async move {
         let mut last = view;
-        if sender.send(Ok(response(&last, id, clock.now_ms()))).await.is_err() {
+        if sender.send(Ok(build_response(&last, id, clock.now_ms()))).await.is_err() {
             return;
         }
         loop {
@@ -41,45 +41,46 @@ pub async fn watch_service(
             }
             let view = raft.view();
             let changes = view.state.changes(&last.state);
-            let own = changes.services.contains(&id)
+            let service_changed = changes.services.contains(&id)
                 || changes.tasks.iter().any(|task| task.service == id);
             let has_tasks_on = |node| view.state.services_of_node(node).contains(&id);
-            let nodes = !own && changes.nodes.iter().any(|node| has_tasks_on(*node));
+            let nodes_changed =
+                !service_changed && changes.nodes.iter().any(|node| has_tasks_on(*node));
             let before = std::mem::replace(&mut last, view);
             if last.state.service(id).is_none_or(|service| service.removed) {
                 return;
             }
-            if !own && !nodes {
+            if !service_changed && !nodes_changed {
                 continue;
             }
             let now_ms = clock.now_ms();
-            let shown = response(&last, id, now_ms);
-            // Whether a node is up decides how its tasks count and why they wait; most other changes of a node do
-            // not show here.
-            if nodes && is_same(&response(&before, id, now_ms), &shown) {
+            let update = build_response(&last, id, now_ms);
+            // A node's liveness affects the counts and messages of its tasks. Most other node changes do not affect the
+            // response.
+            if nodes_changed && is_same(&build_response(&before, id, now_ms), &update) {
                 continue;
             }
-            if sender.send(Ok(shown)).await.is_err() {
+            if sender.send(Ok(update)).await.is_err() {
                 return;
             }
         }
     };
-    context.dispatch.calls.spawn("watch", OnError::Log, following);
+    context.dispatch.request_scope.spawn("watch", OnError::Log, following);
     Ok(ReceiverStream::new(receiver))
 }
 
-fn is_same(one: &WatchServiceResponse, two: &WatchServiceResponse) -> bool {
-    (&one.service, &one.tasks) == (&two.service, &two.tasks)
+fn is_same(left: &WatchServiceResponse, right: &WatchServiceResponse) -> bool {
+    (&left.service, &left.tasks) == (&right.service, &right.tasks)
 }
 
-fn response(view: &View, id: ServiceId, now_ms: u64) -> WatchServiceResponse {
+fn build_response(view: &StateView, id: ServiceId, now_ms: u64) -> WatchServiceResponse {
     let state = &view.state;
-    let shown = Shown::of(state, now_ms);
+    let encoder = TaskEncoder::new(state, now_ms);
     let mut tasks: Vec<&Task> = state.tasks_of_service(id).collect();
     tasks.sort_by_key(|task| (!task.fills_slot(), task.slot, task.id));
     WatchServiceResponse {
         service: state.service(id).map(|service| object::service(state, service)),
-        tasks: tasks.iter().take(TASKS_MAX).map(|task| shown.task(task)).collect(),
+        tasks: tasks.iter().take(TASKS_MAX).map(|task| encoder.task(task)).collect(),
         index: view.applied_index,
     }
 }

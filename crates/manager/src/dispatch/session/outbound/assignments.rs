@@ -1,39 +1,39 @@
-//! The tasks of a worker, with their specs and secrets: all of them once, then what changed.
+//! Sends a worker's tasks with their specs and secrets: first the full set, then deltas.
 
 use std::collections::BTreeMap;
 
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::secrets::template;
-use cluster_model::{Desired, Service, State, Task, TaskId, TaskSpec};
+use cluster_model::{DesiredState, Service, State, Task, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
-use cluster_raft::View;
-use cluster_wire::held::{self, HeldTask};
+use cluster_raft::StateView;
+use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::spec::task_spec_to_pb;
-use cluster_wire::{Failure, dispatch as wire};
+use cluster_wire::{ApiError, dispatch as wire};
 use prost::Message as _;
 
-use super::{Outbound, Revision};
-use crate::dispatch::session::older;
+use super::{OutboundHandler, RevisionKey};
+use crate::dispatch::session::version_check;
 use crate::dispatch::{networks, reports, secrets, volumes};
 
-/// Assignments in one message.
-const ASSIGNMENTS_MAX: usize = 500;
-/// Bytes of one message, give or take one assignment.
-const MESSAGE_BYTES: usize = 1024 * 1024;
+/// Maximum number of assignments in one message.
+const MAX_ASSIGNMENTS_PER_MESSAGE: usize = 500;
+/// Size limit of one message, which the last assignment can exceed.
+const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
-impl Outbound<'_> {
-    /// Sends what is new of these tasks.
-    pub(super) async fn changed_tasks(
+impl OutboundHandler<'_> {
+    /// Sends the changes of the dirty tasks.
+    pub(super) async fn send_changed_tasks(
         &mut self,
-        view: &View,
+        view: &StateView,
         dirty: impl IntoIterator<Item = TaskId>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let mut tasks = Vec::new();
         let mut removed = Vec::new();
         for id in dirty {
-            match view.state.task(id).filter(|task| task.node == Some(self.who.node)) {
-                Some(task) => tasks.extend(self.assignment(&view.state, task)),
+            match view.state.task(id).filter(|task| task.node == Some(self.worker.node)) {
+                Some(task) => tasks.extend(self.build_assignment(&view.state, task)),
                 None => {
                     if let Some(sent) = self.sent.remove(&id) {
                         self.forget_spec((sent.service, sent.revision));
@@ -42,115 +42,126 @@ impl Outbound<'_> {
                 }
             }
         }
-        self.refuse().await?;
+        self.record_rejections().await?;
         if tasks.is_empty() && removed.is_empty() {
             return Ok(());
         }
-        self.secrets(&view.state).await?;
-        self.assignments(view, false, tasks, removed).await?;
-        self.withdrawn().await
+        self.send_secrets(&view.state).await?;
+        self.send_assignments(view, false, tasks, removed).await?;
+        self.send_withdrawn_if_awaited().await
     }
 
-    /// Sends all that the worker should run, unless that is what it holds.
-    pub(super) async fn full_set(&mut self, view: &View, digest: &[u8]) -> Result<(), Failure> {
-        if !digest.is_empty() && self.is_held(&view.state, digest) {
-            self.secrets(&view.state).await?;
+    /// Sends all of the worker's assignments, or only a confirmation if `digest` shows that it already has them.
+    pub(super) async fn send_full_set(
+        &mut self,
+        view: &StateView,
+        digest: &[u8],
+    ) -> Result<(), ApiError> {
+        if !digest.is_empty() && self.adopt_if_digest_matches(&view.state, digest) {
+            self.send_secrets(&view.state).await?;
             self.sequence += 1;
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
-            let as_held =
+            let confirmation =
                 pb::Assignments { term, version, sequence, as_held: true, ..Default::default() };
-            return self.send(Out::Assignments(as_held)).await;
+            return self.send(Out::Assignments(confirmation)).await;
         }
-        let tasks = view.state.tasks_of_node(self.who.node);
-        let tasks = tasks.filter_map(|task| self.assignment(&view.state, task)).collect();
-        self.refuse().await?;
-        self.secrets(&view.state).await?;
-        self.assignments(view, true, tasks, Vec::new()).await
+        let tasks = view.state.tasks_of_node(self.worker.node);
+        let tasks = tasks.filter_map(|task| self.build_assignment(&view.state, task)).collect();
+        self.record_rejections().await?;
+        self.send_secrets(&view.state).await?;
+        self.send_assignments(view, true, tasks, Vec::new()).await
     }
 
-    fn is_held(&mut self, state: &State, digest: &[u8]) -> bool {
-        let (tasks, understands) = (state.tasks_of_node(self.who.node), self.abilities.understands);
-        let all: BTreeMap<TaskId, HeldTask> = tasks
+    /// Returns whether `digest` matches the node's current assignments, and if so records them as sent.
+    fn adopt_if_digest_matches(&mut self, state: &State, digest: &[u8]) -> bool {
+        let (tasks, version) = (state.tasks_of_node(self.worker.node), self.features.version);
+        let all: BTreeMap<TaskId, AssignmentState> = tasks
             .filter_map(|task| {
-                Some((task.id, HeldTask::of(state.service(task.service)?, task, understands)))
+                Some((task.id, AssignmentState::new(state.service(task.service)?, task, version)))
             })
             .collect();
-        if held::digest(all.iter().map(|(id, held)| (*id, held))) != digest {
+        if assignment_state::digest(all.iter().map(|(id, summary)| (*id, summary))) != digest {
             return false;
         }
-        for held in all.values() {
-            self.learn(held);
+        for summary in all.values() {
+            self.track_task(summary);
         }
         self.sent = all;
         true
     }
 
-    /// A task as the worker has to see it; none if that was sent before.
-    fn assignment(&mut self, state: &State, task: &Task) -> Option<pb::Assignment> {
+    /// Builds the assignment of a task. Returns `None` if it is unchanged since it was sent, or if the task is
+    /// withheld.
+    fn build_assignment(&mut self, state: &State, task: &Task) -> Option<pb::Assignment> {
         let service = state.service(task.service)?;
-        if older::is_withheld(state, service, task, self.abilities.understands) {
-            self.refusals.extend(older::refusal(task, self.dispatch.clock.now_ms()));
+        if version_check::is_withheld(state, service, task, self.features.version) {
+            self.rejections
+                .extend(version_check::rejection_report(task, self.dispatch.clock.now_ms()));
             return None;
         }
-        let held = HeldTask::of(service, task, self.abilities.understands);
-        if self.sent.get(&task.id) == Some(&held) {
+        let summary = AssignmentState::new(service, task, self.features.version);
+        if self.sent.get(&task.id) == Some(&summary) {
             return None;
         }
-        let mut assignment = wire::assignment(service, task, &held, self.learn(&held));
-        // Once: the worker keeps it for the task.
+        let mut assignment =
+            wire::assignment_to_pb(service, task, &summary, self.track_task(&summary));
+        // A task-specific spec is sent only once: the worker keeps it with the task.
         if !self.sent.contains_key(&task.id) {
-            let own = own_spec(state, service, task);
-            assignment.spec = own.as_ref().map(task_spec_to_pb).or(assignment.spec);
+            let task_spec = expanded_spec(state, service, task);
+            assignment.spec = task_spec.as_ref().map(task_spec_to_pb).or(assignment.spec);
         }
         if let Some(container) = assignment.spec.as_mut().and_then(|spec| spec.container.as_mut()) {
-            // Of several nodes each would have another folder of that name.
-            let is_lone = state.nodes().nth(1).is_none();
-            container.mounts.iter_mut().for_each(|mount| mount.make_source &= is_lone);
+            // Create a missing bind source only in a single-node cluster. Otherwise each node would get a different
+            // directory under the same path.
+            let is_single_node = state.nodes().nth(1).is_none();
+            container.mounts.iter_mut().for_each(|mount| mount.make_source &= is_single_node);
         }
-        assignment.addresses = networks::addresses(state, task);
-        assignment.volumes = volumes::of_task(state, task);
+        assignment.addresses = networks::task_addresses(state, task);
+        assignment.volumes = volumes::task_volumes(state, task);
         assignment.gate = RolloutGate::for_task(state, service, task).map(wire::gate_to_pb);
-        self.sent.insert(task.id, held);
+        self.sent.insert(task.id, summary);
         Some(assignment)
     }
 
-    async fn refuse(&mut self) -> Result<(), Failure> {
-        match std::mem::take(&mut self.refusals) {
-            refusals if refusals.is_empty() => Ok(()),
-            refusals => reports::record(&self.dispatch.reports, self.who.node, refusals).await,
+    async fn record_rejections(&mut self) -> Result<(), ApiError> {
+        match std::mem::take(&mut self.rejections) {
+            rejections if rejections.is_empty() => Ok(()),
+            rejections => {
+                reports::record(&self.dispatch.reports, self.worker.node, rejections).await
+            }
         }
     }
 
-    /// Returns whether the worker lacks the spec.
-    fn learn(&mut self, held: &HeldTask) -> bool {
-        if held.withdrawn > self.withdrawn {
-            self.awaited.insert(held.withdrawn);
+    /// Records the spec and the awaited endpoints version of a task. Returns whether the worker lacks the spec.
+    fn track_task(&mut self, summary: &AssignmentState) -> bool {
+        if summary.withdrawn > self.withdrawn_version {
+            self.awaited_versions.insert(summary.withdrawn);
         }
-        self.specs.insert((held.service, held.revision))
+        self.specs.insert((summary.service, summary.revision))
     }
 
-    /// The worker keeps the specs of tasks it knows, and so do we.
-    fn forget_spec(&mut self, revision: Revision) {
+    /// Forgets a spec that no sent task uses, as the worker does.
+    fn forget_spec(&mut self, revision: RevisionKey) {
         if !self.sent.values().any(|sent| (sent.service, sent.revision) == revision) {
             self.specs.remove(&revision);
         }
     }
 
-    async fn assignments(
+    async fn send_assignments(
         &mut self,
-        view: &View,
+        view: &StateView,
         full: bool,
         tasks: Vec<pb::Assignment>,
         removed: Vec<String>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let mut tasks = tasks.into_iter().peekable();
         let mut removed = Some(removed);
         loop {
-            let (mut part, mut bytes) = (Vec::new(), 0);
-            while part.len() < ASSIGNMENTS_MAX && bytes < MESSAGE_BYTES {
+            let (mut chunk, mut bytes) = (Vec::new(), 0);
+            while chunk.len() < MAX_ASSIGNMENTS_PER_MESSAGE && bytes < MAX_MESSAGE_BYTES {
                 let Some(task) = tasks.next() else { break };
                 bytes += task.encoded_len();
-                part.push(task);
+                chunk.push(task);
             }
             let more = tasks.peek().is_some();
             self.sequence += 1;
@@ -160,7 +171,7 @@ impl Outbound<'_> {
                 sequence: self.sequence,
                 full,
                 more,
-                tasks: part,
+                tasks: chunk,
                 removed: removed.take().unwrap_or_default(),
                 as_held: false,
             };
@@ -172,10 +183,10 @@ impl Outbound<'_> {
     }
 
     /// Sends the secrets and configs of the tasks that the next message assigns.
-    async fn secrets(&mut self, state: &State) -> Result<(), Failure> {
-        let live = self.sent.iter().filter(|(_, held)| held.desired < Desired::Shutdown);
+    async fn send_secrets(&mut self, state: &State) -> Result<(), ApiError> {
+        let live = self.sent.iter().filter(|(_, sent)| sent.desired < DesiredState::Shutdown);
         let live = live.map(|(id, _)| *id);
-        let used = secrets::of_tasks(state, self.who.node, live, &self.secrets);
+        let used = secrets::files_for_tasks(state, self.worker.node, live, &self.secrets);
         self.secrets = used.keys().copied().collect();
         let new = used.into_iter().filter_map(|(key, content)| Some((key, content?)));
         for ((file, version, task), content) in new {
@@ -187,10 +198,10 @@ impl Outbound<'_> {
     }
 }
 
-/// The spec of a task that has values of its own in place of placeholders.
-fn own_spec(state: &State, service: &Service, task: &Task) -> Option<TaskSpec> {
+/// Returns the task's spec with its template placeholders expanded, or `None` if it has none.
+fn expanded_spec(state: &State, service: &Service, task: &Task) -> Option<TaskSpec> {
     let node = state.node(task.node?)?;
-    let container = template::container_of(service, task, node)?;
+    let container = template::render_container(service, task, node)?;
     let shared = service.task_spec(task.revision)?;
     Some(TaskSpec { container, ..TaskSpec::clone(shared) })
 }

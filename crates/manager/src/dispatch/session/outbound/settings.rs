@@ -1,4 +1,4 @@
-//! What a worker gets beside its tasks and endpoints: each kind whole, whenever it changed.
+//! Sends a worker's settings other than tasks and endpoints. Each kind is sent in full whenever it changes.
 
 use std::sync::Arc;
 
@@ -6,25 +6,29 @@ use cluster_model::ClusterVersion;
 use cluster_model::State;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
-use cluster_raft::View;
-use cluster_wire::Failure;
+use cluster_raft::StateView;
+use cluster_wire::ApiError;
 
-use super::Outbound;
-use crate::dispatch::{Dispatch, images, volumes};
+use super::OutboundHandler;
+use crate::dispatch::{DispatchState, images, volumes};
 
-impl Outbound<'_> {
-    /// All that comes before assignments.
-    pub(super) async fn settings(&mut self, view: &View, is_current: bool) -> Result<(), Failure> {
-        self.managers(&view.state).await?;
-        self.scraping(&view.state, is_current).await?;
-        self.trust(&view.state).await?;
-        self.logins(&view.state).await?;
-        self.log_orders(view, is_current).await?;
-        self.keeper(&view.state).await
+impl OutboundHandler<'_> {
+    /// Sends all settings that must precede assignments.
+    pub(super) async fn send_settings(
+        &mut self,
+        view: &StateView,
+        is_current: bool,
+    ) -> Result<(), ApiError> {
+        self.send_managers(&view.state).await?;
+        self.send_scrape_config(&view.state, is_current).await?;
+        self.send_trust(&view.state).await?;
+        self.send_logins(&view.state).await?;
+        self.send_log_targets(view, is_current).await?;
+        self.send_keeper(&view.state).await
     }
 
     /// Sends the managers' addresses, if they changed.
-    async fn managers(&mut self, state: &State) -> Result<(), Failure> {
+    async fn send_managers(&mut self, state: &State) -> Result<(), ApiError> {
         let Some(cluster) = state.cluster() else { return Ok(()) };
         let addresses: Vec<String> =
             cluster.managers.values().map(|manager| manager.address.clone()).collect();
@@ -35,27 +39,34 @@ impl Outbound<'_> {
         self.send(Out::Managers(pb::Managers { addresses })).await
     }
 
-    /// Sends who may read metrics, if that changed. A state that is behind could bring a revoked token back.
-    async fn scraping(&mut self, state: &State, is_current: bool) -> Result<(), Failure> {
-        if !is_current || self.abilities.understands < ClusterVersion::V0_3 {
+    /// Sends the metrics tokens and certificates, if they changed. Nothing is sent from a stale state, which could
+    /// restore a revoked token.
+    async fn send_scrape_config(
+        &mut self,
+        state: &State,
+        is_current: bool,
+    ) -> Result<(), ApiError> {
+        if !is_current || self.features.version < ClusterVersion::V0_3 {
             return Ok(());
         }
-        let Dispatch { scraping, clock, .. } = self.dispatch;
-        let Some(news) = scraping.news(state, &mut self.scraping, clock.now_ms()) else {
+        let DispatchState { scraping, clock, .. } = self.dispatch;
+        let Some(config) =
+            scraping.config_if_changed(state, &mut self.scrape_versions, clock.now_ms())
+        else {
             return Ok(());
         };
-        self.send(Out::Scraping(news)).await
+        self.send(Out::Scraping(config)).await
     }
 
-    /// Sends what the worker must know about certificates, if that changed.
-    async fn trust(&mut self, state: &State) -> Result<(), Failure> {
+    /// Sends the trusted CAs and the revocations, if they changed.
+    async fn send_trust(&mut self, state: &State) -> Result<(), ApiError> {
         let version = state.security().map_or(0, |security| security.trust_version);
-        if self.trust.is_some_and(|sent| sent >= version) {
+        if self.trust_version.is_some_and(|sent| sent >= version) {
             return Ok(());
         }
-        self.trust = Some(version);
+        self.trust_version = Some(version);
         let revoked = state.security().into_iter().flat_map(|security| security.revoked.keys());
-        let confirm = state.ca_missing().any(|id| id == self.who.node);
+        let confirm = state.ca_unconfirmed_members().any(|id| id == self.worker.node);
         self.send(Out::Trust(pb::Trust {
             confirm,
             cas: state.trusted_cas(),
@@ -66,8 +77,8 @@ impl Outbound<'_> {
     }
 
     /// Sends the credentials for images that the worker may have to pull, before the tasks that need them.
-    async fn logins(&mut self, state: &State) -> Result<(), Failure> {
-        let logins = images::logins_for_node(state, self.who.node, &self.dispatch.volumes);
+    async fn send_logins(&mut self, state: &State) -> Result<(), ApiError> {
+        let logins = images::logins_for_node(state, self.worker.node, &self.dispatch.volumes);
         if logins == self.logins {
             return Ok(());
         }
@@ -75,39 +86,45 @@ impl Outbound<'_> {
         self.send(Out::Logins(logins)).await
     }
 
-    /// Sends the log targets, if they changed. A worker forgets its places for those that an old state lacks.
-    async fn log_orders(&mut self, view: &View, is_current: bool) -> Result<(), Failure> {
-        let is_wanted = is_current && self.abilities.understands >= ClusterVersion::V0_3;
-        let orders = self.dispatch.log_targets.orders(view).filter(|_| is_wanted);
-        let Some(orders) = orders.filter(|orders| self.log_orders.as_ref() != Some(orders)) else {
+    /// Sends the log targets, if they changed. Nothing is sent from a stale state, because the worker discards its read
+    /// positions for targets that are missing.
+    async fn send_log_targets(
+        &mut self,
+        view: &StateView,
+        is_current: bool,
+    ) -> Result<(), ApiError> {
+        let may_send = is_current && self.features.version >= ClusterVersion::V0_3;
+        let targets = self.dispatch.log_targets.to_pb(view).filter(|_| may_send);
+        let Some(targets) = targets.filter(|targets| self.log_orders.as_ref() != Some(targets))
+        else {
             return Ok(());
         };
-        self.log_orders = Some(orders.clone());
-        self.send(Out::LogOrders(Arc::unwrap_or_clone(orders))).await
+        self.log_orders = Some(targets.clone());
+        self.send(Out::LogOrders(Arc::unwrap_or_clone(targets))).await
     }
 
-    /// Sends who keeps the worker's last lines, if that changed.
-    async fn keeper(&mut self, state: &State) -> Result<(), Failure> {
-        let node = state.node(self.who.node).filter(|_| self.mailbox.knows.search);
-        let keeper = node.map(|node| self.dispatch.logs.keepers.of(node));
+    /// Sends the keeper of the worker's last lines, if it changed.
+    async fn send_keeper(&mut self, state: &State) -> Result<(), ApiError> {
+        let node = state.node(self.worker.node).filter(|_| self.mailbox.supports.search);
+        let keeper = node.map(|node| self.dispatch.logs.keepers.keeper_for(node));
         match keeper.filter(|new| self.keeper.replace(new.clone()).as_ref() != Some(new)) {
             Some(keeper) => self.send(Out::Keeper(keeper)).await,
             None => Ok(()),
         }
     }
 
-    /// Sends what there is to do for volumes beside running tasks, if that changed.
-    pub(super) async fn volume_work(&mut self, state: &State) -> Result<(), Failure> {
-        if self.abilities.understands < ClusterVersion::V0_2 || !state.has_had_volumes() {
+    /// Sends the worker's volume work (moves, replication, backups and so on), if it changed.
+    pub(super) async fn send_volume_work(&mut self, state: &State) -> Result<(), ApiError> {
+        if self.features.version < ClusterVersion::V0_2 || !state.has_had_volumes() {
             return Ok(());
         }
-        // Sent even when empty: the worker may still be doing what an earlier session asked for.
-        let own = self.dispatch.volumes.of_node(state, self.who.node);
-        let work = volumes::work(state, self.who.node, &own);
+        // Sent even when empty: the worker may still be doing work from an earlier session.
+        let node_volumes = self.dispatch.volumes.for_node(state, self.worker.node);
+        let work = volumes::build_work(state, self.worker.node, &node_volumes);
         if self.volume_work.as_ref() == Some(&work) {
             return Ok(());
         }
-        self.footing.set_lease(work.ship.iter().any(|part| part.leased));
+        self.shared.set_lease(work.ship.iter().any(|part| part.leased));
         self.volume_work = Some(work.clone());
         self.send(Out::VolumeWork(work)).await
     }

@@ -1,9 +1,7 @@
-//! A client on this computer that inserts numbered rows, and records those that PostgreSQL has
-//! acknowledged.
+//! A client on the host that inserts numbered rows, and records the rows that PostgreSQL has acknowledged.
 //!
-//! No number is sent twice. A row without an answer may be in the table or not, and is not recorded.
-//! The connection stays open, because a new server process for each row would take much of an
-//! emulated machine's processor.
+//! No number is sent twice. An unacknowledged row may or may not be in the table, and is not recorded. The connection
+//! stays open, because a new server process for each row would use much of an emulated VM's CPU.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -16,43 +14,46 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::setup::Tool;
-use crate::vm_lab::drill::Drill;
-use crate::vm_lab::visit;
+use crate::setup::RequiredTool;
+use crate::vm_lab::drill::DrillContext;
+use crate::vm_lab::probe;
 
-pub(super) const PSQL: &[Tool] =
-    &[Tool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" }];
+pub(super) const PSQL: &[RequiredTool] = &[RequiredTool {
+    program: "psql",
+    package: "postgresql-client",
+    purpose: "load on PostgreSQL",
+}];
 pub(super) const PORT: u16 = 5432;
 pub(super) const PASSWORD: &str = "drill";
 
-const CONNECT_TIMEOUT_S: u32 = 10;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Each start of psql takes processor time from the emulated machines.
+const CONNECT_TIMEOUT_SECS: u32 = 10;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Reconnects are delayed, because each start of psql takes CPU time from the emulated VMs.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// psql prints this after each answer. After an error it exits instead.
-const END_OF_ANSWER: &str = "END-OF-ANSWER";
+/// A marker that psql prints after each result. After an error, psql exits instead.
+const END_OF_RESULT: &str = "END-OF-ANSWER";
 
 /// A row that PostgreSQL has acknowledged.
 #[derive(Clone, Copy)]
-pub(super) struct Row {
+pub(super) struct AcknowledgedRow {
     pub(super) number: u64,
     pub(super) acknowledged_at: Instant,
 }
 
-pub(super) struct Client<'a> {
-    drill: &'a Drill<'a>,
-    session: Option<Session>,
+pub(super) struct PostgresClient<'a> {
+    drill: &'a DrillContext<'a>,
+    session: Option<PsqlSession>,
     /// The number of connection attempts. Each one goes to the next worker.
     attempts: usize,
     last_number: u64,
     /// The rows that the table must have, the oldest first.
-    rows: Vec<Row>,
+    rows: Vec<AcknowledgedRow>,
 }
 
-impl<'a> Client<'a> {
-    /// Waits until the server accepts connections. Nothing creates the table again later, so a
-    /// database that has started empty cannot pass.
-    pub(super) fn create_table(drill: &'a Drill<'a>) -> Result<Self> {
+impl<'a> PostgresClient<'a> {
+    /// Waits until the server accepts connections, and creates the table. The table is never recreated, so a database
+    /// that later restarts empty fails the test.
+    pub(super) fn create_table(drill: &'a DrillContext<'a>) -> Result<Self> {
         let mut client =
             Self { drill, session: None, attempts: 0, last_number: 0, rows: Vec::new() };
         let create = "CREATE TABLE IF NOT EXISTS ledger (number bigint PRIMARY KEY)";
@@ -60,24 +61,33 @@ impl<'a> Client<'a> {
         Ok(client)
     }
 
-    /// Inserts rows before, during and after `act`. Returns all acknowledged rows, including those
-    /// of earlier calls, that the table then lacks, the oldest first.
-    pub(super) fn missing_after(&mut self, act: impl FnOnce() -> Result<()>) -> Result<Vec<Row>> {
+    /// Inserts rows before, during and after `action`. Returns the acknowledged rows that are then missing from the
+    /// table, oldest first, including rows from earlier calls.
+    pub(super) fn missing_rows_after(
+        &mut self,
+        action: impl FnOnce() -> Result<()>,
+    ) -> Result<Vec<AcknowledgedRow>> {
         let drill = self.drill;
         drill.retry("an acknowledged row", || self.insert())?;
         // Inserts fail while the task is down.
-        visit::repeat_during(|| drop(self.insert()), act)?;
+        probe::repeat_during(|| drop(self.insert()), action)?;
         drill.retry("an acknowledged row", || self.insert())?;
         let stored = drill.retry("the rows of the table", || self.stored_numbers())?;
-        let missing: Vec<Row> =
+        let missing: Vec<AcknowledgedRow> =
             self.rows.iter().filter(|row| !stored.contains(&row.number)).copied().collect();
-        let (all, absent) = (self.rows.len(), missing.len());
-        println!("    {all} rows were acknowledged so far, and the table lacks {absent} of them");
+        let (total, missing_count) = (self.rows.len(), missing.len());
+        println!(
+            "    {total} rows were acknowledged so far, and the table lacks {missing_count} of them"
+        );
         Ok(missing)
     }
 
-    pub(super) fn loses_nothing_during(&mut self, act: impl FnOnce() -> Result<()>) -> Result<()> {
-        let lost: Vec<u64> = self.missing_after(act)?.iter().map(|row| row.number).collect();
+    pub(super) fn ensure_no_loss_during(
+        &mut self,
+        action: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let lost: Vec<u64> =
+            self.missing_rows_after(action)?.iter().map(|row| row.number).collect();
         ensure!(lost.is_empty(), "acknowledged rows were lost: {lost:?}");
         Ok(())
     }
@@ -91,7 +101,7 @@ impl<'a> Client<'a> {
         self.last_number += 1;
         let number = self.last_number;
         self.query(&format!("INSERT INTO ledger VALUES ({number})"))?;
-        self.rows.push(Row { number, acknowledged_at: Instant::now() });
+        self.rows.push(AcknowledgedRow { number, acknowledged_at: Instant::now() });
         Ok(())
     }
 
@@ -102,7 +112,7 @@ impl<'a> Client<'a> {
         lines.iter().map(parse).collect()
     }
 
-    /// Returns the lines of the answer. After an error, the next query opens a new connection.
+    /// Runs a statement and returns the lines of its result. After an error, the next query opens a new connection.
     fn query(&mut self, statement: &str) -> Result<Vec<String>> {
         let mut session = match self.session.take() {
             Some(session) => session,
@@ -113,7 +123,7 @@ impl<'a> Client<'a> {
         Ok(lines)
     }
 
-    fn connect(&mut self) -> Result<Session> {
+    fn connect(&mut self) -> Result<PsqlSession> {
         thread::sleep(RECONNECT_DELAY);
         self.attempts += 1;
         let workers = self.drill.powered_workers();
@@ -121,34 +131,34 @@ impl<'a> Client<'a> {
         let address = workers[self.attempts % workers.len()].address();
         let url = format!(
             "postgresql://postgres:{PASSWORD}@{address}:{PORT}/postgres\
-             ?sslmode=disable&connect_timeout={CONNECT_TIMEOUT_S}"
+             ?sslmode=disable&connect_timeout={CONNECT_TIMEOUT_SECS}"
         );
-        let (ours, theirs) = UnixStream::pair().context("creating a socket pair")?;
-        ours.set_read_timeout(Some(ANSWER_TIMEOUT)).context("setting a timeout")?;
-        let stdio = || theirs.try_clone().map(OwnedFd::from).context("duplicating a socket");
+        let (parent_end, child_end) = UnixStream::pair().context("creating a socket pair")?;
+        parent_end.set_read_timeout(Some(QUERY_TIMEOUT)).context("setting a timeout")?;
+        let stdio = || child_end.try_clone().map(OwnedFd::from).context("duplicating a socket");
         let mut command = self.drill.lab.command(Path::new("psql"));
         command.args(["--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no-password"]);
         command.args(["--set=ON_ERROR_STOP=1", &url]);
         command.stdin(stdio()?).stdout(stdio()?).stderr(stdio()?);
         let psql = command.spawn().context("running psql")?;
-        Ok(Session { psql, stream: BufReader::new(ours) })
+        Ok(PsqlSession { psql, stream: BufReader::new(parent_end) })
     }
 }
 
-/// A psql process with one connection. It is killed when this is dropped.
-struct Session {
+/// A psql process with one connection. The process is killed on drop.
+struct PsqlSession {
     psql: Child,
     stream: BufReader<UnixStream>,
 }
 
-impl Session {
+impl PsqlSession {
     fn query(&mut self, statement: &str) -> Result<Vec<String>> {
-        let input = format!("{statement};\n\\echo {END_OF_ANSWER}\n");
+        let input = format!("{statement};\n\\echo {END_OF_RESULT}\n");
         self.stream.get_mut().write_all(input.as_bytes()).context("writing to psql")?;
         let mut lines = Vec::new();
         for line in (&mut self.stream).lines() {
             let line = line.with_context(|| format!("reading from psql after {lines:?}"))?;
-            if line == END_OF_ANSWER {
+            if line == END_OF_RESULT {
                 return Ok(lines);
             }
             lines.push(line);
@@ -157,9 +167,9 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for PsqlSession {
     fn drop(&mut self) {
-        // Both fail only if the process is already gone.
+        // Both calls fail only if the process has already exited.
         let _ = self.psql.kill();
         let _ = self.psql.wait();
     }

@@ -6,23 +6,23 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cluster_compose::stack::{self, LABEL, Surroundings};
-use cluster_compose::{Node, Outside, Source, emit, load};
+use cluster_compose::stack::{self, STACK_LABEL, StackContext};
+use cluster_compose::{ComposeSource, LoadContext, YamlNode, emit, load};
 use cluster_docker::testing::{from_docker, to_docker};
-use cluster_import::{Draft, Snapshot, applications};
+use cluster_import::{ComposeDraft, DockerSnapshot, group_applications};
 use cluster_pb::control::v1::{Network, StoredFile};
 use cluster_pb::types::v1 as pb;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 use serde_json::{Value, json};
 
-use super::{container, spec};
+use super::{container, parse_spec};
 
-/// The fields that Docker's view of a service lacks. The digest is a part of the image's name there, and the log option
-/// `keep` is read but not shown.
+/// The fields that Docker's view of a service lacks. Docker includes the digest in the image name, and the log option
+/// `keep` is accepted but not returned.
 const NOT_IN_DOCKER_SERVICES: &[&str] =
     &["image_digest", "devices", "shm_size_bytes", "privileged", "keep_unhealthy", "keep_off"];
 
-/// Do not use `..Default::default()` for the options themselves.
+/// Returns options with every field set. Do not use `..Default::default()` for the top-level fields.
 fn all_options() -> pb::ContainerOptions {
     pb::ContainerOptions {
         image_digest: Some(format!("sha256:{}", "ab".repeat(32))),
@@ -92,7 +92,8 @@ fn fields(mut options: pb::ContainerOptions) -> Vec<(&'static str, String)> {
     all
 }
 
-/// Asserts that the fields for which `is_set` holds equal those of [`all_options`], and that the others are unset.
+/// Asserts that the fields for which `is_set` holds have their values from [`all_options`], and that all other fields
+/// are unset.
 #[track_caller]
 fn assert_fields(step: &str, spec: &pb::ServiceSpec, is_set: impl Fn(&str) -> bool) {
     let actual = fields(*container(spec).options.clone().unwrap_or_default());
@@ -113,10 +114,10 @@ fn assert_all_except(step: &str, spec: &pb::ServiceSpec, inexpressible: &[&str])
     assert_fields(step, spec, |name| !inexpressible.contains(&name));
 }
 
-/// The service `web` of the stack `shop`, as the managers return it.
+/// Returns the service `web` of the stack `shop`, as the managers would return it.
 fn stored_service(options: pb::ContainerOptions) -> pb::Service {
-    let mut spec = spec(&["--name", "shop_web", "web:1"]);
-    spec.labels.insert(LABEL.into(), "shop".into());
+    let mut spec = parse_spec(&["--name", "shop_web", "web:1"]);
+    spec.labels.insert(STACK_LABEL.into(), "shop".into());
     spec.task.as_mut().unwrap().container.as_mut().unwrap().options = Some(Box::new(options));
     let spec = service_spec_to_pb(&service_spec_from_pb(spec).unwrap());
     pb::Service { spec: Some(spec), revision: 1, ..Default::default() }
@@ -126,17 +127,17 @@ fn networks() -> [Network; 1] {
     [Network { id: "backid".into(), name: "back".into(), ..Default::default() }]
 }
 
-fn load_compose(text: String) -> Node {
-    let outside = Outside { variables: &|_| None, read: &|_| Err(String::new()) };
-    load(&[Source { name: "compose.yaml".into(), text }], &outside).unwrap().root
+fn load_compose(text: String) -> YamlNode {
+    let context = LoadContext { variables: &|_| None, read_file: &|_| Err(String::new()) };
+    load(&[ComposeSource { name: "compose.yaml".into(), text }], &context).unwrap().root
 }
 
 /// Writes the tree as a Compose file, and reads the first service of that file.
-fn through_compose_file(root: &Node) -> pb::ServiceSpec {
+fn round_trip_compose(root: &YamlNode) -> pb::ServiceSpec {
     let dir = tempfile::tempdir().unwrap();
-    let surroundings = Surroundings {
+    let context = StackContext {
         name: "shop",
-        folder: dir.path(),
+        dir: dir.path(),
         variables: &|_| None,
         profiles: &[],
         builds: false,
@@ -145,18 +146,18 @@ fn through_compose_file(root: &Node) -> pb::ServiceSpec {
         prunes: false,
         allows_writable_secrets: true,
     };
-    stack::read(&load_compose(emit(root)), &surroundings).unwrap().services.remove(0).spec
+    stack::read(&load_compose(emit(root)), &context).unwrap().services.remove(0).spec
 }
 
 fn import(services: Vec<Value>, containers: Vec<Value>) -> pb::ServiceSpec {
-    let docker = Snapshot {
+    let docker = DockerSnapshot {
         networks: vec![json!({ "Id": "backid", "Name": "back", "Driver": "overlay" })],
         services,
         containers,
-        ..Snapshot::default()
+        ..DockerSnapshot::default()
     };
-    let mut application = applications(&docker, Path::new("")).remove(0);
-    through_compose_file(&Draft::of(&mut application, &docker).root)
+    let mut application = group_applications(&docker, Path::new("")).remove(0);
+    round_trip_compose(&ComposeDraft::from_application(&mut application, &docker).root)
 }
 
 #[test]
@@ -175,8 +176,8 @@ fn create_flags_carry_every_option() {
                 --health-start-period=7s --health-start-interval=3s --network=back,alias=db \
                 --endpoint-mode=dnsrr --secret=source=key,uid=33,gid=34,mode=0400 --keep-unhealthy \
                 --docker-api=discover web:1";
-    let words: Vec<&str> = line.split_whitespace().collect();
-    assert_all_except("service create", &spec(&words), &["image_digest"]);
+    let flags: Vec<&str> = line.split_whitespace().collect();
+    assert_all_except("service create", &parse_spec(&flags), &["image_digest"]);
 }
 
 #[test]
@@ -212,11 +213,10 @@ services:
     volumes: ['/var/run/docker.sock:/var/run/docker.sock']
 ";
     // `keep_unhealthy` has no key: it is set unless the file has a key for Swarm, such as `endpoint_mode`.
-    let plain = through_compose_file(&load_compose(text.to_owned()));
+    let plain = round_trip_compose(&load_compose(text.to_owned()));
     assert_all_except("file for Compose", &plain, &["image_digest", "endpoint_mode"]);
-    let swarm = through_compose_file(&load_compose(format!(
-        "{text}    deploy: {{endpoint_mode: dnsrr}}\n"
-    )));
+    let swarm =
+        round_trip_compose(&load_compose(format!("{text}    deploy: {{endpoint_mode: dnsrr}}\n")));
     assert_all_except("file for Swarm", &swarm, &["image_digest", "keep_unhealthy"]);
 }
 
@@ -225,8 +225,8 @@ fn docker_api_carries_every_option() {
     let (full, empty) =
         (stored_service(all_options()), stored_service(pb::ContainerOptions::default()));
     let secrets = [StoredFile { name: "key".into(), ..Default::default() }];
-    let send = |shown: &pb::Service, target: Option<&pb::Service>| {
-        from_docker(&to_docker(shown, &networks()), target, &networks(), &secrets).unwrap()
+    let send = |source: &pb::Service, target: Option<&pb::Service>| {
+        from_docker(&to_docker(source, &networks()), target, &networks(), &secrets).unwrap()
     };
     assert_all_except("create", &send(&full, None), NOT_IN_DOCKER_SERVICES);
     assert_all_except("update that sets all", &send(&full, Some(&empty)), NOT_IN_DOCKER_SERVICES);

@@ -1,4 +1,4 @@
-//! `values.txt`: what people type, and what it is read as.
+//! Runs the cases in `values.txt`. Each gives a flag's value and the expected result or error.
 
 use std::fmt::Write as _;
 
@@ -7,38 +7,39 @@ use cluster_pb::types::v1::port_spec::Protocol;
 use super::*;
 
 #[test]
-fn values_are_read_as_meant_or_refused_with_an_example() {
-    let mut wrong = String::new();
+fn flag_values_parse_or_fail_as_expected() {
+    let mut failures = String::new();
     for (number, line) in (1..).zip(include_str!("values.txt").lines()) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let (flag, rest) = line.split_once(" `").expect("FLAG `VALUE`");
-        let signs = [" = ", " ! "].iter();
-        let found = signs.filter_map(|sign| Some((rest.find(&format!("`{sign}"))?, *sign)));
-        let (at, sign) = found.min().expect("= or ! after the value");
-        let (value, wanted) = (&rest[..at], &rest[at + 1 + sign.len()..]);
-        let good = match (read(flag, &unescaped(value)), sign) {
+        let separators = [" = ", " ! "].iter();
+        let matches = separators
+            .filter_map(|separator| Some((rest.find(&format!("`{separator}"))?, *separator)));
+        let (index, separator) = matches.min().expect("= or ! after the value");
+        let (value, expected) = (&rest[..index], &rest[index + 1 + separator.len()..]);
+        let result = match (parse_flag(flag, &unescape(value)), separator) {
             (Ok(text), " ! ") => Err(format!("read as `{text}`")),
-            (Ok(text), _) if text == wanted => Ok(()),
-            (Err(said), " ! ") if said.contains(wanted) => Ok(()),
+            (Ok(text), _) if text == expected => Ok(()),
+            (Err(message), " ! ") if message.contains(expected) => Ok(()),
             (Ok(text) | Err(text), _) => Err(text),
         };
-        if let Err(instead) = good {
-            let _ = writeln!(wrong, "line {number}: {line}\n    {instead}");
+        if let Err(actual) = result {
+            let _ = writeln!(failures, "line {number}: {line}\n    {actual}");
         }
     }
-    assert!(wrong.is_empty(), "\n{wrong}");
+    assert!(failures.is_empty(), "\n{failures}");
 }
 
-fn unescaped(text: &str) -> String {
-    let marks =
+fn unescape(text: &str) -> String {
+    let escapes =
         [("\\n", "\n"), ("\\r", "\r"), ("\\t", "\t"), ("\\0", "\0"), ("\\u{feff}", "\u{feff}")];
-    marks.iter().fold(text.to_owned(), |text, (mark, c)| text.replace(mark, c))
+    escapes.iter().fold(text.to_owned(), |text, (escape, c)| text.replace(escape, c))
 }
 
-/// The value as the service has it, or the whole refusal.
-fn read(flag: &str, value: &str) -> Result<String, String> {
+/// Parses a flag's value. Returns the value as stored in the spec, or the full error text.
+fn parse_flag(flag: &str, value: &str) -> Result<String, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), value).unwrap();
     let path = file.path().to_str().unwrap();
@@ -53,15 +54,17 @@ fn read(flag: &str, value: &str) -> Result<String, String> {
         _ => vec!["service", "create", "--name", "web", flag, value, "web"],
     };
     let line = std::iter::once("clusterctl").chain(words);
-    let cli = Cli::parse_words(line).map_err(|error| error.to_string())?;
-    let Command::Service(Verb::Create(args)) = cli.command else { return Ok("ok".to_owned()) };
-    let said = |error: Error| format!("{error} {}", error.hint.clone().unwrap_or_default());
-    let spec = build(&args, &mut Vec::new()).map_err(said)?;
-    check::new(&spec).map_err(said)?;
-    Ok(shown(flag, &spec))
+    let cli = Cli::parse_args(line).map_err(|error| error.to_string())?;
+    let Command::Service(ServiceCommand::Create(args)) = cli.command else {
+        return Ok("ok".to_owned());
+    };
+    let format_error = |error: Error| format!("{error} {}", error.hint.clone().unwrap_or_default());
+    let spec = build_spec(&args, &mut Vec::new()).map_err(format_error)?;
+    check::new_spec(&spec).map_err(format_error)?;
+    Ok(spec_value(flag, &spec))
 }
 
-fn shown(flag: &str, spec: &pb::ServiceSpec) -> String {
+fn spec_value(flag: &str, spec: &pb::ServiceSpec) -> String {
     let task = spec.task.as_ref().unwrap();
     let limits = task.limits.unwrap_or_default();
     let restart = task.restart.unwrap_or_default();
@@ -74,34 +77,36 @@ fn shown(flag: &str, spec: &pb::ServiceSpec) -> String {
         "--priority" => spec.priority.unwrap_or_default().to_string(),
         "--replicas-max-per-node" => task.max_per_node.to_string(),
         "--restart-max-attempts" => {
-            restart.max_attempts.map_or("unlimited".to_owned(), |most| most.to_string())
+            restart.max_attempts.map_or("unlimited".to_owned(), |max| max.to_string())
         }
         "--restart-delay" => restart.delay_ms.unwrap_or_default().to_string(),
         "--update-parallelism" => update.parallelism,
         "--update-max-failure-ratio" => update.max_failure_ratio_ppm.to_string(),
-        "--generic-resource" => listed(&task.generic, |(kind, count)| format!("{kind}={count}")),
-        "-p" => listed(&spec.ports, |port| {
+        "--generic-resource" => join_with(&task.generic, |(kind, count)| format!("{kind}={count}")),
+        "-p" => join_with(&spec.ports, |port| {
             let (protocol, host) = (port.protocol() == Protocol::Udp, port.host);
-            let more =
-                [(protocol, "/udp"), (host, " host")].map(|(is, text)| if is { text } else { "" });
-            format!("{}:{}{}", port.published, port.target, more.concat())
+            let suffixes = [(protocol, "/udp"), (host, " host")]
+                .map(|(is_set, text)| if is_set { text } else { "" });
+            format!("{}:{}{}", port.published, port.target, suffixes.concat())
         }),
         "--constraint" => task.constraints.join(" "),
         "--placement-pref" => task.spread_over.join(" "),
-        "--affinity" => listed(&task.affinities, |one| format!("{} {}", one.service, one.weight)),
+        "--affinity" => join_with(&task.affinities, |affinity| {
+            format!("{} {}", affinity.service, affinity.weight)
+        }),
         "--on-disconnect" => spec.disconnect.unwrap_or_default().after_ms.to_string(),
         "--schedule" => job.schedule.unwrap_or_default().cron,
         "--name" => spec.name.clone(),
-        "--label" => listed(&spec.labels, |(key, value)| format!("{key}={value}")),
+        "--label" => join_with(&spec.labels, |(key, value)| format!("{key}={value}")),
         "--mode" => spec.mode.to_string(),
-        "--restart-condition" => word(restart.condition().as_str_name()),
-        "--update-order" => word(update.order().as_str_name()),
-        "--health-retries" | "--health-http" => probe(task),
-        _ => in_container(flag, container(spec)),
+        "--restart-condition" => enum_flag_value(restart.condition().as_str_name()),
+        "--update-order" => enum_flag_value(update.order().as_str_name()),
+        "--health-retries" | "--health-http" => probe_value(task),
+        _ => container_value(flag, container(spec)),
     }
 }
 
-fn in_container(flag: &str, container: &pb::ContainerSpec) -> String {
+fn container_value(flag: &str, container: &pb::ContainerSpec) -> String {
     let options = container.options.clone().unwrap_or_default();
     let log = options.log.unwrap_or_default();
     match flag {
@@ -111,26 +116,26 @@ fn in_container(flag: &str, container: &pb::ContainerSpec) -> String {
         "--hostname" => container.hostname.clone().unwrap_or_default(),
         "--stop-signal" => container.stop_signal.clone().unwrap_or_default(),
         "--stop-grace-period" => container.stop_grace_period_ms.unwrap_or_default().to_string(),
-        "--mount" => listed(&container.mounts, |mount| {
+        "--mount" => join_with(&container.mounts, |mount| {
             let kind = mount.kind().as_str_name().rsplit('_').next().unwrap().to_lowercase();
             let read_only = if mount.read_only { "ro" } else { "" };
             let words = [&kind, mount.source.as_str(), &mount.target, read_only];
-            listed(words.iter().filter(|word| !word.is_empty()), |word| (*word).to_string())
+            join_with(words.iter().filter(|word| !word.is_empty()), |word| (*word).to_string())
         }),
         "--limit-pids" => options.pids_limit.unwrap_or_default().to_string(),
         "--shm-size" => options.shm_size_bytes.to_string(),
         "--log-opt" => (log.max_size_bytes + u64::from(log.max_files)).to_string(),
-        "--tmpfs" => listed(&options.tmpfs, |mount| mount.target.clone()),
-        "--ulimit" => listed(&options.ulimits, |limit| {
+        "--tmpfs" => join_with(&options.tmpfs, |mount| mount.target.clone()),
+        "--ulimit" => join_with(&options.ulimits, |limit| {
             format!("{} {} {}", limit.name, limit.soft.unwrap_or(0), limit.hard.unwrap_or(0))
         }),
         "--cap-add" => options.cap_add.join(" "),
-        "--host" => listed(&options.hosts, |host| format!("{} {}", host.name, host.address)),
-        _ => panic!("{flag}: say where its value is"),
+        "--host" => join_with(&options.hosts, |host| format!("{} {}", host.name, host.address)),
+        _ => panic!("{flag}: add a match arm for this flag"),
     }
 }
 
-fn probe(task: &pb::TaskSpec) -> String {
+fn probe_value(task: &pb::TaskSpec) -> String {
     let health = task.health.clone().unwrap_or_default();
     let options = container_of(task).options.clone().unwrap_or_default();
     match health.liveness.and_then(|probe| probe.check) {
@@ -143,11 +148,11 @@ fn container_of(task: &pb::TaskSpec) -> &pb::ContainerSpec {
     task.container.as_ref().unwrap()
 }
 
-/// `CONDITION_ON_FAILURE` as flags write it.
-fn word(name: &str) -> String {
+/// Converts a protobuf enum name to its flag value: `CONDITION_ON_FAILURE` becomes `on-failure`.
+fn enum_flag_value(name: &str) -> String {
     name.split_once('_').unwrap().1.to_lowercase().replace('_', "-")
 }
 
-fn listed<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
-    items.into_iter().map(text).collect::<Vec<_>>().join(" ")
+fn join_with<T>(items: impl IntoIterator<Item = T>, to_text: impl Fn(T) -> String) -> String {
+    items.into_iter().map(to_text).collect::<Vec<_>>().join(" ")
 }

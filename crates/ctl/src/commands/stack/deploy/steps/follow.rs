@@ -1,4 +1,4 @@
-//! Following changes that the managers have queued.
+//! Follows the progress of changes that the managers have queued.
 
 use std::time::{Duration, Instant};
 
@@ -9,159 +9,165 @@ use cluster_pb::types::v1 as pb;
 use cluster_wire::Code;
 use cluster_wire::states::{HasState, RolloutKind};
 
-use super::Deploy;
-use super::wait::interrupted;
-use super::write::Written;
+use super::StackDeployment;
+use super::wait::interrupted_error;
+use super::write::AcceptedChange;
 use crate::commands::service::check;
-use crate::commands::service::converge::{self, BLIND_MAX};
-use crate::commands::stack::compare::wanted;
+use crate::commands::service::converge::{self, MANAGER_RECONNECT_TIMEOUT};
+use crate::commands::stack::compare::desired_spec;
 use crate::commands::stack::queue::describe;
 use crate::invocation::Invocation;
 
-const POLL_PERIOD: Duration = Duration::from_millis(100);
-const WITHDRAWAL_PERIOD: Duration = Duration::from_secs(1);
-/// How long the leader gets to draw the conclusion that this deploy drew from the same state.
-const GIVING_UP_WITHIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const WITHDRAWAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for the leader to fail a queued change after this deploy has seen its dependency fail.
+const LEADER_DECISION_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Deploy<'_> {
-    /// Shows how the dependencies of a queued service fare, and returns when its change is made, given up, or left to the
-    /// managers.
-    pub(super) async fn follow(
+impl StackDeployment<'_> {
+    /// Shows the progress of a queued service's dependencies. Returns when the change is applied, has failed, or is
+    /// left in the managers' queue after a timeout.
+    pub(super) async fn follow_queued_change(
         &mut self,
         member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let Some(written) = self.queued.get(&member.key) else { return Ok(()) };
-        let (id, version) = (written.id.clone(), written.version);
-        let (mut second, stack) = (invocation.client()?, self.stack);
+        let Some(change) = self.queued.get(&member.key) else { return Ok(()) };
+        let (id, version) = (change.id.clone(), change.version);
+        let (mut poll_client, stack) = (invocation.client()?, self.stack);
         let is_met = tokio::select! {
-            is_met = self.meets_dependencies(member, invocation) => is_met?,
-            () = Box::pin(withdrawal(&mut second, &id, version)) => return Err(withdrawn(member, &stack.name)),
+            is_met = self.wait_for_dependencies(member, invocation) => is_met?,
+            () = Box::pin(wait_for_withdrawal(&mut poll_client, &id, version)) => return Err(withdrawn_error(member, &stack.name)),
         };
         if !is_met {
-            if self.has_only_slow_dependencies(member) {
+            if self.is_blocked_only_by_timeouts(member) {
                 self.leave_queued(member, invocation);
                 return Ok(());
             }
-            // Mostly the managers give it up, and keep the reason. Otherwise it is withdrawn: the user has seen a failure,
-            // and must not find the change made later.
-            let turn = self.await_turn(member, version, GIVING_UP_WITHIN).await?;
+            // Usually the managers fail the change and record the reason. Otherwise withdraw it: the user has seen a
+            // failure, so the change must not be applied later.
+            let entry = self.wait_until_dequeued(member, version, LEADER_DECISION_TIMEOUT).await?;
             let changes = [(member.spec.name.clone(), version)].into();
             let request = WithdrawQueuedChangesRequest { changes };
-            if turn.is_some_and(|queued| !queued.failure.is_empty())
+            if entry.is_some_and(|queued| !queued.failure.is_empty())
                 || self.client.withdraw_queued_changes(request).await?.withdrawn > 0
             {
                 self.queued.remove(&member.key);
-                self.hold(member, invocation);
+                self.skip_service(member, invocation);
                 return Ok(());
             }
         }
-        match self.await_turn(member, version, self.args.patience.wait_timeout()).await? {
-            None => self.confirm_made(member, invocation).await,
+        match self.wait_until_dequeued(member, version, self.args.patience.wait_timeout()).await? {
+            None => self.confirm_applied(member, invocation).await,
             Some(queued) if queued.failure.is_empty() => {
-                self.failure.get_or_insert(Error::timed_out(describe(&queued)));
+                self.first_error.get_or_insert(Error::timed_out(describe(&queued)));
                 self.leave_queued(member, invocation);
                 Ok(())
             }
             Some(queued) => {
                 let message =
-                    format!("{}: services.{}: {}", member.place, member.key, queued.failure);
-                self.failure.get_or_insert(Error::refused(message));
+                    format!("{}: services.{}: {}", member.location, member.key, queued.failure);
+                self.first_error.get_or_insert(Error::refused(message));
                 self.queued.remove(&member.key);
-                self.hold(member, invocation);
+                self.skip_service(member, invocation);
                 Ok(())
             }
         }
     }
 
-    fn has_only_slow_dependencies(&self, member: &StackService) -> bool {
-        let required = member.after.iter().filter(|dependency| dependency.is_required);
-        let mut held = required.filter(|dependency| self.held.contains(&dependency.on));
-        held.all(|dependency| self.slow.contains(&dependency.on))
+    fn is_blocked_only_by_timeouts(&self, member: &StackService) -> bool {
+        let required = member.dependencies.iter().filter(|dependency| dependency.is_required);
+        let mut skipped = required.filter(|dependency| self.skipped.contains(&dependency.service));
+        skipped.all(|dependency| self.timed_out.contains(&dependency.service))
     }
 
     fn leave_queued(&mut self, member: &StackService, invocation: &mut Invocation) {
-        self.slow.insert(member.key.clone());
-        self.hold(member, invocation);
+        self.timed_out.insert(member.key.clone());
+        self.skip_service(member, invocation);
     }
 
-    /// None once the change has left the queue. Otherwise it was given up, or still waits after `patience`.
-    async fn await_turn(
+    /// Polls the queue. Returns `None` once the change has left the queue, and its entry if it has failed or is still
+    /// waiting after `timeout`.
+    async fn wait_until_dequeued(
         &mut self,
         member: &StackService,
         version: u64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<QueuedChange>, Error> {
-        let (begun, mut reached) = (Instant::now(), Instant::now());
+        let (started, mut last_response) = (Instant::now(), Instant::now());
         loop {
             match self.client.queued_changes(false).await {
                 Ok(queue) => {
-                    reached = Instant::now();
+                    last_response = Instant::now();
                     let is_ours = |queued: &QueuedChange| {
                         queued.service == member.spec.name && queued.version == version
                     };
                     let Some(queued) = queue.into_iter().find(is_ours) else { return Ok(None) };
-                    // Without a dependency left, the leader is about to make it.
-                    let patience = if queued.waits_for.is_empty() { BLIND_MAX } else { patience };
-                    if !queued.failure.is_empty() || begun.elapsed() >= patience {
+                    // No dependency is left, so the leader is about to apply the change.
+                    let timeout = if queued.waits_for.is_empty() {
+                        MANAGER_RECONNECT_TIMEOUT
+                    } else {
+                        timeout
+                    };
+                    if !queued.failure.is_empty() || started.elapsed() >= timeout {
                         return Ok(Some(queued));
                     }
                 }
                 Err(error) => {
-                    let may_pass = matches!(error.exit, Exit::Unreachable | Exit::TimedOut);
-                    if !may_pass || reached.elapsed() >= BLIND_MAX {
+                    let is_transient = matches!(error.exit, Exit::Unreachable | Exit::TimedOut);
+                    if !is_transient || last_response.elapsed() >= MANAGER_RECONNECT_TIMEOUT {
                         return Err(error);
                     }
                     self.client.leave_manager();
                 }
             }
-            if let Ok(signal) = tokio::time::timeout(POLL_PERIOD, self.signals.next()).await {
-                return Err(interrupted(signal, "interrupted", &self.stack.name));
+            if let Ok(signal) = tokio::time::timeout(POLL_INTERVAL, self.signals.next()).await {
+                return Err(interrupted_error(signal, "interrupted", &self.stack.name));
             }
         }
     }
 
-    /// A change also leaves the queue when somebody withdraws it.
-    async fn confirm_made(
+    /// Verifies that a change that left the queue was applied, since a withdrawal also removes it from the queue.
+    async fn confirm_applied(
         &mut self,
         member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let Some(written) = self.queued.remove(&member.key) else { return Ok(()) };
-        let now = match converge::read(&mut self.client, &written.id).await {
+        let Some(change) = self.queued.remove(&member.key) else { return Ok(()) };
+        let current = match converge::get_service(&mut self.client, &change.id).await {
             Err(error) if error.code == Some(Code::NotFound) => None,
-            read => Some(read?),
+            result => Some(result?),
         };
-        if now.is_some_and(|now| is_made(member, &written, &now)) {
-            return self.confirm(member, written, invocation).await;
+        if current.is_some_and(|current| is_applied(member, &change, &current)) {
+            return self.report_applied(member, change, invocation).await;
         }
-        Err(withdrawn(member, &self.stack.name))
+        Err(withdrawn_error(member, &self.stack.name))
     }
 
-    /// Before the deploy ends early and says what stays queued.
-    pub(super) async fn forget_what_left_the_queue(&mut self) {
+    /// Drops changes that have failed or are no longer queued. Called before an aborted deploy prints which services
+    /// stay queued.
+    pub(super) async fn prune_dequeued(&mut self) {
         if self.queued.is_empty() {
             return;
         }
-        let listed = tokio::time::timeout(GIVING_UP_WITHIN, self.client.queued_changes(false));
-        let Ok(Ok(queue)) = listed.await else { return };
-        self.queued.retain(|_, written| {
-            queue
-                .iter()
-                .any(|queued| queued.version == written.version && queued.failure.is_empty())
+        let response =
+            tokio::time::timeout(LEADER_DECISION_TIMEOUT, self.client.queued_changes(false));
+        let Ok(Ok(queue)) = response.await else { return };
+        self.queued.retain(|_, change| {
+            queue.iter().any(|queued| queued.version == change.version && queued.failure.is_empty())
         });
     }
 }
 
-/// Returns once a change has left the queue without being made. Errors are left to the wait that runs beside it.
-async fn withdrawal(client: &mut Client, id: &str, version: u64) {
+/// Returns once a change has left the queue without being applied. Errors are ignored, because the concurrent wait for
+/// the dependencies reports them.
+async fn wait_for_withdrawal(client: &mut Client, id: &str, version: u64) {
     loop {
-        tokio::time::sleep(WITHDRAWAL_PERIOD).await;
+        tokio::time::sleep(WITHDRAWAL_POLL_INTERVAL).await;
         let queue = client.queued_changes(false).await;
         if !queue.is_ok_and(|queue| queue.iter().all(|queued| queued.version != version)) {
             continue;
         }
-        match converge::read(client, id).await {
+        match converge::get_service(client, id).await {
             Ok(service) if service.version <= version => return,
             Err(error) if error.code == Some(Code::NotFound) => return,
             _ => {}
@@ -169,7 +175,7 @@ async fn withdrawal(client: &mut Client, id: &str, version: u64) {
     }
 }
 
-fn withdrawn(member: &StackService, stack: &str) -> Error {
+fn withdrawn_error(member: &StackService, stack: &str) -> Error {
     let message = format!(
         "the queued change of service {} was withdrawn: `{stack}` was cancelled, removed or deployed again",
         member.spec.name
@@ -178,13 +184,16 @@ fn withdrawn(member: &StackService, stack: &str) -> Error {
         .hint("this deploy ends here; `clusterctl stack diff` shows what differs from its file")
 }
 
-fn is_made(member: &StackService, written: &Written, now: &pb::Service) -> bool {
-    let Some(spec) = now.spec.as_ref().filter(|_| now.version > written.version) else {
+fn is_applied(member: &StackService, change: &AcceptedChange, current: &pb::Service) -> bool {
+    let Some(spec) = current.spec.as_ref().filter(|_| current.version > change.version) else {
         return false;
     };
-    let wanted = pb::ServiceSpec { replicas: spec.replicas, ..wanted(member, Some(now), |_| true) };
-    // The wait for the service reports a rollback.
+    let desired = pb::ServiceSpec {
+        replicas: spec.replicas,
+        ..desired_spec(member, Some(current), |_| true)
+    };
+    // A rollback counts as applied here, because the wait for the service reports it.
     let is_rolled_back =
-        now.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback));
-    is_rolled_back || check::is_same(spec, &wanted)
+        current.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback));
+    is_rolled_back || check::is_equivalent(spec, &desired)
 }

@@ -1,166 +1,176 @@
-//! Waiting for services, until somebody ends that.
+//! Waits for the services of a deploy to converge, until a signal interrupts the wait.
 
 use cluster_client::{Error, Exit};
-use cluster_compose::stack::{Dependency, StackService, Until};
+use cluster_compose::stack::{DependencyCondition, ServiceDependency, StackService};
 use futures::FutureExt as _;
 use tokio::signal::unix::SignalKind;
 
-use super::Deploy;
-use crate::commands::route::announce::announce;
-use crate::commands::service::converge::{self, End, PortBaseline, last_lines};
-use crate::commands::stack::deploy::order::condition;
-use crate::commands::stack::outcome::unhealthy;
-use crate::commands::stack::queue::reached;
+use super::StackDeployment;
+use crate::commands::route::announce::announce_routes;
+use crate::commands::service::converge::{self, ConvergenceOutcome, PortBaseline, last_lines};
+use crate::commands::stack::deploy::order::to_condition;
+use crate::commands::stack::queue::describe_condition;
+use crate::commands::stack::service_status::unhealthy_message;
 use crate::invocation::Invocation;
 
-impl Deploy<'_> {
-    /// Waits for those that this deploy changed, or that do not run yet: later restarts of a service touch nobody.
-    pub(super) async fn meets_dependencies(
+impl StackDeployment<'_> {
+    /// Waits for the service's dependencies, and returns whether all required ones are met. Only dependencies that this
+    /// deploy changed, or that are not running yet, are awaited: later restarts of a service do not affect its
+    /// dependents.
+    pub(super) async fn wait_for_dependencies(
         &mut self,
         member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<bool, Error> {
-        let mut needed = member.after.iter().filter(|dependency| dependency.is_required);
-        if needed.any(|dependency| self.held.contains(&dependency.on)) {
+        let mut required = member.dependencies.iter().filter(|dependency| dependency.is_required);
+        if required.any(|dependency| self.skipped.contains(&dependency.service)) {
             return Ok(false);
         }
-        if let Some(signal) = self.asked_to_end() {
-            return Err(interrupted(signal, "interrupted", &self.stack.name));
+        if let Some(signal) = self.take_pending_signal() {
+            return Err(interrupted_error(signal, "interrupted", &self.stack.name));
         }
         let mut has_waited = false;
-        for dependency in &member.after {
-            if !self.changed.contains_key(&dependency.on) {
+        for dependency in &member.dependencies {
+            if !self.goals.contains_key(&dependency.service) {
                 continue;
             }
-            let what = (dependency.on.clone(), dependency.until);
-            let failure = match self.awaited.get(&what) {
-                Some(known) => known.clone(),
+            let wait_key = (dependency.service.clone(), dependency.condition);
+            let failure = match self.wait_results.get(&wait_key) {
+                Some(cached) => cached.clone(),
                 None => {
                     has_waited = true;
-                    let failure = self.await_dependency(member, dependency, invocation).await?;
-                    self.awaited.insert(what, failure.clone());
+                    let failure = self.wait_for_dependency(member, dependency, invocation).await?;
+                    self.wait_results.insert(wait_key, failure.clone());
                     failure
                 }
             };
             let Some(error) = failure else { continue };
             if !dependency.is_required {
                 let line = format!("warning: {error}; {} can do without", member.spec.name);
-                invocation.printer.say(&line);
+                invocation.printer.message(&line);
                 continue;
             }
-            self.held.insert(dependency.on.clone());
+            self.skipped.insert(dependency.service.clone());
             if error.exit == Exit::TimedOut {
-                self.slow.insert(dependency.on.clone());
+                self.timed_out.insert(dependency.service.clone());
             }
-            // Others go on, and the first failure is the deploy's.
-            self.failure.get_or_insert(error);
+            // Other services continue. The deploy returns the first failure at the end.
+            self.first_error.get_or_insert(error);
             return Ok(false);
         }
         if has_waited {
-            self.refuse_overtaken().await?;
+            self.fail_if_superseded().await?;
         }
-        match self.asked_to_end() {
-            Some(signal) => Err(interrupted(signal, "interrupted", &self.stack.name)),
+        match self.take_pending_signal() {
+            Some(signal) => Err(interrupted_error(signal, "interrupted", &self.stack.name)),
             None => Ok(true),
         }
     }
 
-    /// Why what is waited for did not come. An error is what ends the deploy: nobody waits any more, or no manager answers.
-    async fn await_dependency(
+    /// Waits for one dependency. Returns `Ok(Some(reason))` if its condition was not met. `Err` aborts the deploy: the
+    /// user interrupted the wait, or no manager is reachable.
+    async fn wait_for_dependency(
         &mut self,
         member: &StackService,
-        dependency: &Dependency,
+        dependency: &ServiceDependency,
         invocation: &mut Invocation,
     ) -> Result<Option<Error>, Error> {
-        let Some((goal, _)) = self.changed.get(&dependency.on) else { return Ok(None) };
-        let until = reached(condition(dependency.until));
-        let waits = format!("service {} waits until {} {until}", member.spec.name, goal.name);
-        invocation.printer.say(&waits);
-        let only_started = dependency.until == Until::Started;
-        let allowed = self.checked.get(&dependency.on).copied().unwrap_or_default();
-        let patience = self.args.patience.for_dependency(only_started).with_check(allowed);
-        let interrupted =
-            |signal| interrupted(signal, &format!("interrupted while {waits}"), &self.stack.name);
-        let ended = tokio::select! {
-            ended = converge::reach(invocation, &mut self.client, goal, &patience) => ended,
-            // Also one that came before the wait began to listen.
-            signal = self.signals.next() => return Err(interrupted(signal)),
+        let Some((goal, _)) = self.goals.get(&dependency.service) else { return Ok(None) };
+        let until = describe_condition(to_condition(dependency.condition));
+        let status = format!("service {} waits until {} {until}", member.spec.name, goal.name);
+        invocation.printer.message(&status);
+        let only_started = dependency.condition == DependencyCondition::Started;
+        let check_time = self.check_times.get(&dependency.service).copied().unwrap_or_default();
+        let wait_args =
+            self.args.patience.for_dependency(only_started).with_health_check_timeout(check_time);
+        let on_signal = |signal| {
+            interrupted_error(signal, &format!("interrupted while {status}"), &self.stack.name)
         };
-        match ended {
-            Ok(End::Reached) if dependency.until == Until::Healthy => {
-                let Some(why) = unhealthy(&mut self.client, &goal.id).await? else {
+        let result = tokio::select! {
+            result = converge::wait_for_goal(invocation, &mut self.client, goal, &wait_args) => result,
+            // This also receives a signal that arrived before the wait installed its own handler.
+            signal = self.signals.next() => return Err(on_signal(signal)),
+        };
+        match result {
+            Ok(ConvergenceOutcome::Reached)
+                if dependency.condition == DependencyCondition::Healthy =>
+            {
+                let Some(reason) = unhealthy_message(&mut self.client, &goal.id).await? else {
                     return Ok(None);
                 };
                 last_lines::show(&goal.id, &mut self.client, invocation).await;
                 let hint = format!("see `clusterctl service ps {0}`", goal.name);
-                Ok(Some(Error::refused(format!("service {} is {why}", goal.name)).hint(hint)))
+                Ok(Some(Error::refused(format!("service {} is {reason}", goal.name)).hint(hint)))
             }
-            Ok(End::Reached) => Ok(None),
-            Ok(End::Interrupted) => Err(interrupted(SignalKind::interrupt())),
+            Ok(ConvergenceOutcome::Reached) => Ok(None),
+            Ok(ConvergenceOutcome::Interrupted) => Err(on_signal(SignalKind::interrupt())),
             Err(error) if error.exit == Exit::Unreachable => Err(error),
             Err(error) => Ok(Some(error)),
         }
     }
 
-    /// A signal that came while a manager was asked, and nobody listened.
-    fn asked_to_end(&mut self) -> Option<SignalKind> {
+    /// Returns a signal that arrived while the deploy was not listening, such as during a request to a manager.
+    fn take_pending_signal(&mut self) -> Option<SignalKind> {
         self.signal.take().or_else(|| self.signals.next().now_or_never())
     }
 
-    /// Waits for the rest. Jobs that nobody waited for may take as long as they like.
+    /// Waits for the remaining services to converge. Jobs that no other service waited for are left running without a
+    /// time limit.
     pub async fn finish(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let stack = self.stack;
-        let see = format!("see `clusterctl stack ps {}`", stack.name);
+        let hint = format!("see `clusterctl stack ps {}`", stack.name);
         let is_detached = self.args.patience.is_detached();
-        let signal = if is_detached { None } else { self.asked_to_end() };
-        let is_open = |member: &&StackService| {
-            self.changed.contains_key(&member.key) && !self.held.contains(&member.key)
+        let signal = if is_detached { None } else { self.take_pending_signal() };
+        let is_pending = |member: &&StackService| {
+            self.goals.contains_key(&member.key) && !self.skipped.contains(&member.key)
         };
-        let open: Vec<&StackService> = stack.services.iter().filter(is_open).collect();
+        let pending: Vec<&StackService> = stack.services.iter().filter(is_pending).collect();
         if is_detached || signal.is_some() {
-            let goals = open.iter().filter_map(|member| self.changed.get(&member.key));
-            goals.for_each(|(goal, _)| goal.warn(&mut invocation.printer, None));
-            let is_unfinished =
-                |member: &&StackService| is_open(member) || self.queued.contains_key(&member.key);
+            let goals = pending.iter().filter_map(|member| self.goals.get(&member.key));
+            goals.for_each(|(goal, _)| goal.print_warnings(&mut invocation.printer, None));
+            let is_unfinished = |member: &&StackService| {
+                is_pending(member) || self.queued.contains_key(&member.key)
+            };
             let names =
                 stack.services.iter().filter(is_unfinished).map(|member| member.spec.name.as_str());
             let names = names.collect::<Vec<_>>().join(", ");
             if !names.is_empty() && !self.args.patience.is_quiet() {
-                invocation.printer.say(&format!("not waited for {names}; {see}"));
+                invocation.printer.message(&format!("not waited for {names}; {hint}"));
             }
-            return self.end(signal, invocation);
+            return self.final_result(signal, invocation);
         }
-        for member in open {
-            let Some((goal, begun)) = self.changed.get(&member.key) else { continue };
+        for member in pending {
+            let Some((goal, started)) = self.goals.get(&member.key) else { continue };
             if goal.is_job() {
-                goal.warn(&mut invocation.printer, None);
-                if !self.awaited.keys().any(|(key, _)| *key == member.key) {
+                goal.print_warnings(&mut invocation.printer, None);
+                if !self.wait_results.keys().any(|(key, _)| *key == member.key) {
                     let line =
                         format!("job {0} has begun; see `clusterctl service ps {0}`", goal.name);
-                    invocation.printer.say(&line);
+                    invocation.printer.message(&line);
                 }
                 continue;
             }
-            let check = self.checked.get(&member.key).copied().unwrap_or_default();
-            let patience = self.args.patience.since(*begun).with_check(check);
+            let check_time = self.check_times.get(&member.key).copied().unwrap_or_default();
+            let wait_args =
+                self.args.patience.settling_since(*started).with_health_check_timeout(check_time);
             let signal = tokio::select! {
-                ended = converge::reach(invocation, &mut self.client, goal, &patience) => match ended {
-                    Ok(End::Reached) => None,
-                    Ok(End::Interrupted) => Some(SignalKind::interrupt()),
-                    Err(error) => return Err(self.beside_first(error, invocation)),
+                result = converge::wait_for_goal(invocation, &mut self.client, goal, &wait_args) => match result {
+                    Ok(ConvergenceOutcome::Reached) => None,
+                    Ok(ConvergenceOutcome::Interrupted) => Some(SignalKind::interrupt()),
+                    Err(error) => return Err(self.flush_first_error(error, invocation)),
                 },
                 signal = self.signals.next() => Some(signal),
             };
             if signal.is_some() {
-                invocation.printer.say(&format!("detached; {see}"));
-                return self.end(signal, invocation);
+                invocation.printer.message(&format!("detached; {hint}"));
+                return self.final_result(signal, invocation);
             }
-            // As with Docker, it goes on.
-            if let Some(why) = unhealthy(&mut self.client, &goal.id).await? {
+            // As with Docker, an unhealthy service does not fail the deploy.
+            if let Some(reason) = unhealthy_message(&mut self.client, &goal.id).await? {
                 invocation
                     .printer
-                    .say(&format!("warning: service {} runs, but is {why}", goal.name));
-                invocation.printer.say(
+                    .message(&format!("warning: service {} runs, but is {reason}", goal.name));
+                invocation.printer.message(
                     "hint: with `deploy: {update_config: {failure_action: pause}}`, a failing health check stops the task \
                      and fails the deploy",
                 );
@@ -172,29 +182,36 @@ impl Deploy<'_> {
     async fn finish_routes(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let stack = self.stack;
         let is_routed = |member: &&StackService| {
-            !member.routing.routes.is_empty() && !self.held.contains(&member.key)
+            !member.routing.routes.is_empty() && !self.skipped.contains(&member.key)
         };
-        let routed: Vec<&str> =
-            stack.services.iter().filter(is_routed).map(|it| it.spec.name.as_str()).collect();
-        let (printer, patience) = (&mut invocation.printer, &self.args.patience);
+        let routed: Vec<&str> = stack
+            .services
+            .iter()
+            .filter(is_routed)
+            .map(|service| service.spec.name.as_str())
+            .collect();
+        let (printer, wait_args) = (&mut invocation.printer, &self.args.patience);
         let verified = async {
-            // Repeating a deploy that failed for the closed port of a route changes nothing, and must fail too.
-            let is_unchanged = |it: &&StackService| {
-                !self.changed.contains_key(&it.key) && !self.held.contains(&it.key)
+            // If a deploy failed because the port of a route was closed, repeating it changes nothing but must fail
+            // too.
+            let is_unchanged = |service: &&StackService| {
+                !self.goals.contains_key(&service.key) && !self.skipped.contains(&service.key)
             };
             let unchanged = stack.services.iter().filter(is_unchanged);
-            for member in unchanged.filter(|it| is_routed(it) || !it.spec.ports.is_empty()) {
-                let service = converge::read(&mut self.client, &member.spec.name).await?;
+            for member in
+                unchanged.filter(|service| is_routed(service) || !service.spec.ports.is_empty())
+            {
+                let service = converge::get_service(&mut self.client, &member.spec.name).await?;
                 converge::verify_ports(
                     &service,
                     &PortBaseline::default(),
                     &mut self.client,
                     printer,
-                    patience,
+                    wait_args,
                 )
                 .await?;
             }
-            announce(&routed, &mut self.client, printer, patience).await;
+            announce_routes(&routed, &mut self.client, printer, wait_args).await;
             Ok(None)
         };
         let signal = tokio::select! {
@@ -203,14 +220,14 @@ impl Deploy<'_> {
             signal = self.signals.next() => Ok(Some(signal)),
         };
         match signal {
-            Ok(signal) => self.end(signal, invocation),
-            Err(error) => Err(self.beside_first(error, invocation)),
+            Ok(signal) => self.final_result(signal, invocation),
+            Err(error) => Err(self.flush_first_error(error, invocation)),
         }
     }
 
-    /// All services are changed. With Ctrl-C a person says that this is enough; a script learns from the exit code that
-    /// nobody waited.
-    fn end(
+    /// Returns the result of the deploy after all services were written. Ctrl-C means that the user has seen enough,
+    /// and is not an error. Other signals are errors, so that the exit code shows a script that the wait was cut short.
+    fn final_result(
         &mut self,
         signal: Option<SignalKind>,
         invocation: &mut Invocation,
@@ -218,14 +235,14 @@ impl Deploy<'_> {
         match signal.filter(|signal| *signal != SignalKind::interrupt()) {
             Some(signal) => {
                 let error = Error::interrupted(signal.as_raw_value());
-                Err(self.beside_first(error, invocation))
+                Err(self.flush_first_error(error, invocation))
             }
-            None => self.failure.take().map_or(Ok(()), Err),
+            None => self.first_error.take().map_or(Ok(()), Err),
         }
     }
 }
 
-pub(super) fn interrupted(signal: SignalKind, message: &str, stack: &str) -> Error {
+pub(super) fn interrupted_error(signal: SignalKind, message: &str, stack: &str) -> Error {
     let error = Error::interrupted(signal.as_raw_value());
     Error { message: message.to_owned(), ..error }.hint(format!(
         "`clusterctl stack ps {stack}` shows what goes on; another deploy completes the rest"

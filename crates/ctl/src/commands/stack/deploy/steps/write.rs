@@ -1,160 +1,165 @@
-//! Writing one service as the file has it.
+//! Creates or updates one service so that it matches the Compose file.
 
 use std::time::{Duration, Instant};
 
 use cluster_client::{Error, Exit};
-use cluster_compose::stack::{Resolve, StackService, StoredFile};
+use cluster_compose::stack::{ResolvePolicy, StackService, StoredFile};
 use cluster_model::registry::repository;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
-use cluster_values::secrets::kind_number;
+use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
-use super::Deploy;
-use crate::commands::service::converge::{self, Goal};
+use super::StackDeployment;
+use crate::commands::service::converge::{self, ConvergenceGoal};
 use crate::commands::service::registry::{RegistryArgs, warn};
 use crate::commands::service::{check, routing};
-use crate::commands::stack::compare::wanted;
-use crate::commands::stack::deploy::left::overtaken;
-use crate::commands::stack::deploy::order::Unfinished;
-use crate::commands::stack::fixed::is_made_anew;
-use crate::commands::stack::outcome::{has_ended, has_failed, is_paused, is_well, time_of_check};
-use crate::commands::stack::present::{Present, name_of, stack_of};
-use crate::commands::stack::queue::until;
+use crate::commands::stack::cluster_objects::{ClusterObjects, name_of, stack_of};
+use crate::commands::stack::compare::desired_spec;
+use crate::commands::stack::deploy::order::UnfinishedService;
+use crate::commands::stack::deploy::revisions::superseded_error;
+use crate::commands::stack::immutable::needs_recreate;
+use crate::commands::stack::queue::until_clause;
+use crate::commands::stack::service_status::{
+    has_failed, has_finished, is_paused, is_stable, max_health_check_time,
+};
 use crate::docker_config;
 use crate::invocation::Invocation;
 
-/// So often a service may change between reading and writing it.
-const CONFLICTS_MAX: u32 = 5;
-/// How long managers may be out of reach while a service is made anew.
-const AWAY_MAX: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of write attempts when the service changes between the read and the write.
+const MAX_WRITE_ATTEMPTS: u32 = 5;
+/// Maximum time to retry recreating a service while the managers are unreachable.
+const RECREATE_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A change that the managers have accepted.
-pub(super) struct Written {
+pub(super) struct AcceptedChange {
     pub id: String,
-    /// Of the service, or of its queued change.
+    /// Version of the service, or of its queued change.
     pub version: u64,
     spec: pb::ServiceSpec,
-    /// The service that is updated; none if it is created.
+    /// The service before the update, or `None` if the service is created.
     before: Option<pb::Service>,
-    /// The service whose place a created one takes.
+    /// The old service, if the created service replaces one.
     replaced: Option<Box<pb::Service>>,
     warnings: Vec<String>,
 }
 
-impl Deploy<'_> {
-    /// Writes the service as the file has it, also if somebody else changes it at this moment. With dependencies it is
-    /// queued.
-    pub(super) async fn write(
+impl StackDeployment<'_> {
+    /// Writes the service as the file defines it, and retries after concurrent changes. If `after` has dependencies,
+    /// the managers queue the change.
+    pub(super) async fn write_service(
         &mut self,
         member: &StackService,
         after: &[control::Dependency],
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let mut existing = self.present.service(&member.spec.name).cloned();
-        for _ in 0..CONFLICTS_MAX {
-            let before = existing.as_ref().map(|service| service.id.clone());
-            let error = match Box::pin(self.write_beside(member, existing, after, invocation)).await
-            {
+        let mut existing = self.cluster.service(&member.spec.name).cloned();
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let previous_id = existing.as_ref().map(|service| service.id.clone());
+            let error = match Box::pin(self.try_write(member, existing, after, invocation)).await {
                 Err(error) if is_conflict(&error) => error,
-                done => return done,
+                result => return result,
             };
-            let now = self.client.all_services(false).await?;
-            self.left.refuse_changed(&now, &self.stack.name)?;
-            existing = now.into_iter().find(|service| name_of(service) == member.spec.name);
+            let services = self.client.all_services(false).await?;
+            self.revisions.fail_if_changed(&services, &self.stack.name)?;
+            existing = services.into_iter().find(|service| name_of(service) == member.spec.name);
             let is_ours = |service: &pb::Service| stack_of(service) == Some(&self.stack.name);
             if !existing.as_ref().is_none_or(is_ours) {
                 return Err(error);
             }
-            // It is not the service that is missing, but something that it needs.
-            let is_same = existing.as_ref().map(|service| &service.id) == before.as_ref();
+            // The service still has the same id, so `NotFound` refers to an object that it needs.
+            let is_same = existing.as_ref().map(|service| &service.id) == previous_id.as_ref();
             if error.code == Some(Code::NotFound) && is_same {
-                return Err(self.beside_newer_files(error).await?);
+                return Err(self.explain_not_found(error).await?);
             }
         }
-        let why = format!("service {} changes all the time", member.spec.name);
-        Err(overtaken(&why, &self.stack.name))
+        let reason = format!("service {} changes all the time", member.spec.name);
+        Err(superseded_error(&reason, &self.stack.name))
     }
 
-    /// A version of a file that no service uses yet is gone once somebody stored another.
-    async fn beside_newer_files(&mut self, error: Error) -> Result<Error, Error> {
-        let present = Present::read(&mut self.client, false).await?;
+    /// Replaces a `NotFound` error with a "superseded" error if a secret or config has a newer version than this deploy
+    /// stored. A version that no service uses yet is deleted as soon as another one is stored.
+    async fn explain_not_found(&mut self, error: Error) -> Result<Error, Error> {
+        let cluster = ClusterObjects::read(&mut self.client, false).await?;
         let is_newer = |file: &&StoredFile| {
-            let newest = present.file(file.kind, &file.name).and_then(|file| file.versions.last());
-            newest > self.versions.get(&(kind_number(file.kind), file.name.clone()))
+            let newest = cluster.file(file.kind, &file.name).and_then(|file| file.versions.last());
+            newest > self.file_versions.get(&(file_kind_number(file.kind), file.name.clone()))
         };
         Ok(match self.stack.files.iter().find(is_newer) {
             Some(file) => {
                 let (kind, name) = (file.kind.name(), &file.name);
-                overtaken(&format!("{kind} {name} has a newer version"), &self.stack.name)
+                superseded_error(&format!("{kind} {name} has a newer version"), &self.stack.name)
             }
             None => error,
         })
     }
 
-    async fn write_beside(
+    async fn try_write(
         &mut self,
         member: &StackService,
         existing: Option<pb::Service>,
         after: &[control::Dependency],
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let mut spec = self.wanted(member, existing.as_ref());
-        // A job that failed runs again: what needs it must not go on without.
+        let mut spec = self.desired_spec(member, existing.as_ref());
+        // Rerun a failed job, because its dependents must not start until it has succeeded.
         if member.is_job() && existing.as_ref().is_some_and(has_failed) {
             spec.task.get_or_insert_default().force_update += 1;
         }
         let before = existing.as_ref().and_then(|service| service.spec.as_ref());
-        let is_same = before.is_some_and(|before| check::is_same(before, &spec));
+        let is_same = before.is_some_and(|before| check::is_equivalent(before, &spec));
         let resolve = match (&member.build, member.resolve, self.args.resolve_image) {
-            // No registry knows what was built here, or it means something else by its name.
-            (Some(_), ..) => Resolve::Never,
-            (None, Some(of_file), Resolve::Always) => of_file,
-            (None, _, asked) => asked,
+            // A locally built image is in no registry, or its name refers to a different image there.
+            (Some(_), ..) => ResolvePolicy::Never,
+            (None, Some(from_file), ResolvePolicy::Always) => from_file,
+            (None, _, from_flag) => from_flag,
         };
-        // What is over runs again for what a tag now leads to only where it is a job.
-        let is_over = existing.as_ref().is_some_and(has_ended);
-        let is_kept = is_same && (resolve != Resolve::Always || is_over);
-        let routed = existing.as_ref().and_then(|service| service.routing.as_ref());
-        let routing = routing::if_changed(routed, &member.routing);
-        // What does not change is queued all the same: those after it wait for what it waits for.
-        let is_left = is_kept && routing.is_none() && after.is_empty();
-        if let Some(service) = existing.as_ref().filter(|_| is_left) {
-            return self.leave(member, service, service.version, Vec::new(), invocation).await;
+        // Only a job is rerun because its tag resolves to a new image. A service that has finished is not.
+        let is_done = existing.as_ref().is_some_and(has_finished);
+        let keeps_spec = is_same && (resolve != ResolvePolicy::Always || is_done);
+        let old_routing = existing.as_ref().and_then(|service| service.routing.as_ref());
+        let routing = routing::if_changed(old_routing, &member.routing);
+        // An unchanged service with dependencies is still queued, so that its dependents also wait for them.
+        let is_noop = keeps_spec && routing.is_none() && after.is_empty();
+        if let Some(service) = existing.as_ref().filter(|_| is_noop) {
+            return self
+                .report_unchanged(member, service, service.version, Vec::new(), invocation)
+                .await;
         }
         let registry = RegistryArgs {
             with_registry_auth: self.args.with_registry_auth,
-            no_resolve_image: resolve == Resolve::Never,
+            no_resolve_image: resolve == ResolvePolicy::Never,
         };
-        // Of a stack's images, some are public.
+        // Some images of a stack may be public and have no login.
         if registry.with_registry_auth && has_login(&spec, invocation) {
-            registry.hand_over(&mut self.client, &spec, invocation).await?;
+            registry.send_credentials(&mut self.client, &spec, invocation).await?;
         }
-        let explain = |error: Error| Error {
-            message: format!("{}: services.{}: {error}", member.place, member.key),
+        let add_context = |error: Error| Error {
+            message: format!("{}: services.{}: {error}", member.location, member.key),
             ..error
         };
         let (keep_tag, after) = (registry.no_resolve_image, after.to_vec());
-        let (is_queued, until) = (!after.is_empty(), until(&after));
-        // An update would take the new task's end for a failure. There is nothing that could be interrupted.
+        let (is_queued, until) = (!after.is_empty(), until_clause(&after));
+        // Recreate a finished service: an update would treat the new task's exit as a failure, and no running task is
+        // interrupted.
         let is_replaced =
-            |service: &pb::Service| !is_kept && (is_over || is_made_anew(service, &spec));
-        let mut written = match existing {
+            |service: &pb::Service| !keeps_spec && (is_done || needs_recreate(service, &spec));
+        let mut change = match existing {
             Some(service) if !is_replaced(&service) => {
                 let request = control::UpdateServiceRequest {
                     id: service.id.clone(),
                     version: service.version,
                     spec: Some(spec.clone()),
-                    look_up_tag: resolve == Resolve::Always && !is_kept,
+                    look_up_tag: resolve == ResolvePolicy::Always && !keeps_spec,
                     keep_tag,
                     after,
                     routing,
                     ..Default::default()
                 };
                 let control::UpdateServiceResponse { version, warnings } =
-                    self.client.update_service(request).await.map_err(explain)?;
-                Written {
+                    self.client.update_service(request).await.map_err(add_context)?;
+                AcceptedChange {
                     id: service.id.clone(),
                     version,
                     spec,
@@ -164,9 +169,9 @@ impl Deploy<'_> {
                 }
             }
             old => {
-                let wanted = Some(spec.clone());
+                let new_spec = Some(spec.clone());
                 let request = control::CreateServiceRequest {
-                    spec: wanted,
+                    spec: new_spec,
                     keep_tag,
                     after,
                     routing: routing::if_changed(None, &member.routing),
@@ -177,55 +182,67 @@ impl Deploy<'_> {
                     None => self.client.create_service(request).await,
                 };
                 let control::CreateServiceResponse { id, version, warnings, .. } =
-                    created.map_err(explain)?;
-                Written { id, version, spec, before: None, replaced: old.map(Box::new), warnings }
+                    created.map_err(add_context)?;
+                AcceptedChange {
+                    id,
+                    version,
+                    spec,
+                    before: None,
+                    replaced: old.map(Box::new),
+                    warnings,
+                }
             }
         };
         if !is_queued {
-            return self.confirm(member, written, invocation).await;
+            return self.report_applied(member, change, invocation).await;
         }
-        invocation.printer.say(&format!("service {} is queued{until}", member.spec.name));
+        invocation.printer.message(&format!("service {} is queued{until}", member.spec.name));
         if self.args.patience.is_detached() {
-            warn(invocation, &std::mem::take(&mut written.warnings));
+            warn(invocation, &std::mem::take(&mut change.warnings));
         }
         self.unfinished
-            .insert(member.key.clone(), Unfinished { version: written.version, is_queued });
-        self.queued.insert(member.key.clone(), written);
+            .insert(member.key.clone(), UnfinishedService { version: change.version, is_queued });
+        self.queued.insert(member.key.clone(), change);
         Ok(())
     }
 
-    /// Reports a change that was made, and notes what to wait for.
-    pub(super) async fn confirm(
+    /// Reports a change that was applied, and records the goal to wait for.
+    pub(super) async fn report_applied(
         &mut self,
         member: &StackService,
-        written: Written,
+        change: AcceptedChange,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let Written { id, version, spec, before, replaced, warnings } = written;
+        let AcceptedChange { id, version, spec, before, replaced, warnings } = change;
         let name = &member.spec.name;
         let Some(before) = before else {
-            self.left.note(name, &id, 1);
-            invocation.printer.say(&format!("service {name} is created"));
-            let goal = Goal::created(id, &spec, version);
+            self.revisions.record(name, &id, 1);
+            invocation.printer.message(&format!("service {name} is created"));
+            let goal = ConvergenceGoal::for_create(id, &spec, version);
             let goal = if let Some(old) = &replaced { goal.replacing(old) } else { goal };
-            self.await_later(member, goal.with_warnings(warnings), version);
+            self.add_goal(member, goal.with_warnings(warnings), version);
             return Ok(());
         };
-        let now = converge::read(&mut self.client, &id).await?;
-        self.left.note(name, &id, now.revision);
-        let is_same = before.spec.as_ref().is_some_and(|before| check::is_same(before, &spec));
-        // Only the tag was looked up again, and does not lead to something new.
-        let is_same = is_same && now.routing == before.routing;
-        if is_same && (now.revision, last_move(&now)) == (before.revision, last_move(&before)) {
-            let now = pb::Service { version: before.version, ..now };
-            return self.leave(member, &now, version, warnings, invocation).await;
+        let current = converge::get_service(&mut self.client, &id).await?;
+        self.revisions.record(name, &id, current.revision);
+        let is_same =
+            before.spec.as_ref().is_some_and(|before| check::is_equivalent(before, &spec));
+        // The write may only have resolved the tag again, without finding a new image.
+        let is_same = is_same && current.routing == before.routing;
+        if is_same
+            && (current.revision, last_rollout(&current))
+                == (before.revision, last_rollout(&before))
+        {
+            let current = pb::Service { version: before.version, ..current };
+            return self.report_unchanged(member, &current, version, warnings, invocation).await;
         }
-        invocation.printer.say(&format!("service {name} is updated"));
-        let goal = match now.revision == before.revision && is_paused(&before) {
-            true => self.resume(&before, version).await?,
-            false => Goal::changed(&before, version).whoever_paused(),
+        invocation.printer.message(&format!("service {name} is updated"));
+        let goal = if current.revision == before.revision && is_paused(&before) {
+            self.resume(&before, version).await?
+        } else {
+            ConvergenceGoal::for_update(&before, version).failing_if_paused()
         };
-        self.await_later(member, goal.with_warnings(warnings), version);
+        self.add_goal(member, goal.with_warnings(warnings), version);
         Ok(())
     }
 
@@ -238,31 +255,32 @@ impl Deploy<'_> {
     ) -> Result<control::CreateServiceResponse, Error> {
         request.replaces =
             Some(control::ReplacedService { id: old.id.clone(), version: old.version });
-        let since = Instant::now();
+        let started = Instant::now();
         loop {
             let error = match self.client.create_service(request.clone()).await {
                 Err(error) => error,
                 created => return created,
             };
-            let may_pass = matches!(error.exit, Exit::Unreachable | Exit::TimedOut);
-            if !may_pass || since.elapsed() >= AWAY_MAX {
+            let is_transient = matches!(error.exit, Exit::Unreachable | Exit::TimedOut);
+            if !is_transient || started.elapsed() >= RECREATE_RETRY_TIMEOUT {
                 return Err(error);
             }
             self.client.leave_manager();
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// `version`: of this deploy's write, or 0.
-    fn await_later(&mut self, member: &StackService, goal: Goal, version: u64) {
-        self.unfinished.insert(member.key.clone(), Unfinished { version, is_queued: false });
-        self.checked.insert(member.key.clone(), time_of_check(&member.spec));
-        let goal = if member.may_end() { goal.that_may_end() } else { goal };
-        self.changed.insert(member.key.clone(), (goal, Instant::now()));
+    /// Records a goal to wait for later. `version` is the version of this deploy's write, or 0 if there was none.
+    fn add_goal(&mut self, member: &StackService, goal: ConvergenceGoal, version: u64) {
+        self.unfinished.insert(member.key.clone(), UnfinishedService { version, is_queued: false });
+        self.check_times.insert(member.key.clone(), max_health_check_time(&member.spec));
+        let goal = if member.may_exit() { goal.allowing_completion() } else { goal };
+        self.goals.insert(member.key.clone(), (goal, Instant::now()));
     }
 
-    /// There is nothing to change. What does not run yet, perhaps since an earlier deploy, is waited for all the same.
-    async fn leave(
+    /// Handles a service that needs no change. If it has not converged yet, for example after an earlier deploy, it is
+    /// still awaited.
+    async fn report_unchanged(
         &mut self,
         member: &StackService,
         service: &pb::Service,
@@ -271,78 +289,87 @@ impl Deploy<'_> {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let name = &member.spec.name;
-        self.left.note(name, &service.id, service.revision);
-        if is_well(&mut self.client, service).await? {
+        self.revisions.record(name, &service.id, service.revision);
+        if is_stable(&mut self.client, service).await? {
             warn(invocation, &warnings);
-            invocation.printer.say(&format!("service {name} is as it should be"));
+            invocation.printer.message(&format!("service {name} is as it should be"));
             return Ok(());
         }
-        let (what, goal) = match is_paused(service) {
-            true => {
-                let goal = self.resume(service, version).await?;
-                ("its update is paused: it is tried again", goal)
-            }
-            false => {
-                let goal = Goal::changed(service, version).whoever_paused().in_doubt();
-                ("not as it should be yet", goal)
-            }
+        let (status, goal) = if is_paused(service) {
+            let goal = self.resume(service, version).await?;
+            ("its update is paused: it is tried again", goal)
+        } else {
+            let goal = ConvergenceGoal::for_update(service, version)
+                .failing_if_paused()
+                .requiring_settle_time();
+            ("not as it should be yet", goal)
         };
-        invocation.printer.say(&format!("service {name} is as in the file, but {what}"));
-        let written = if version > service.version { version } else { 0 };
-        self.await_later(member, goal.with_warnings(warnings), written);
+        invocation.printer.message(&format!("service {name} is as in the file, but {status}"));
+        let write_version = if version > service.version { version } else { 0 };
+        self.add_goal(member, goal.with_warnings(warnings), write_version);
         Ok(())
     }
 
-    /// Tries a paused update again.
-    async fn resume(&mut self, service: &pb::Service, version: u64) -> Result<Goal, Error> {
+    /// Resumes a paused update.
+    async fn resume(
+        &mut self,
+        service: &pb::Service,
+        version: u64,
+    ) -> Result<ConvergenceGoal, Error> {
         let id = service.id.clone();
         let request = control::SteerRolloutRequest { service: id, steer: "resume".to_owned() };
         match self.client.steer_rollout(request).await {
-            Ok(steered) => Ok(Goal::steered(service, steered.version)),
-            // Somebody else did so, or it is over.
+            Ok(response) => Ok(ConvergenceGoal::for_rollout_action(service, response.version)),
+            // Another client has resumed the update, or the update has finished.
             Err(error) if error.code == Some(Code::NotNow) => {
-                Ok(Goal::changed(service, version).whoever_paused())
+                Ok(ConvergenceGoal::for_update(service, version).failing_if_paused())
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Files have the version that this deploy stored, and no later one of somebody else.
-    fn wanted(&self, member: &StackService, existing: Option<&pb::Service>) -> pb::ServiceSpec {
-        let newest = |used: &pb::FileUse| self.versions.get(&(used.kind, used.name.clone()));
-        let mut spec = wanted(member, existing, |used| {
-            newest(used).is_none_or(|newest| *newest == used.version)
+    /// Returns the desired spec, with secrets and configs at the versions that this deploy stored, even if another
+    /// client has stored newer ones.
+    fn desired_spec(
+        &self,
+        member: &StackService,
+        existing: Option<&pb::Service>,
+    ) -> pb::ServiceSpec {
+        let newest = |file: &pb::FileUse| self.file_versions.get(&(file.kind, file.name.clone()));
+        let mut spec = desired_spec(member, existing, |file| {
+            newest(file).is_none_or(|newest| *newest == file.version)
         });
         let container = spec.task.as_mut().and_then(|task| task.container.as_mut());
         let options = container.and_then(|container| container.options.as_mut());
-        for using in options.into_iter().flat_map(|options| &mut options.files) {
-            if using.version == 0 {
-                using.version = newest(using).copied().unwrap_or_default();
+        for file_use in options.into_iter().flat_map(|options| &mut options.files) {
+            if file_use.version == 0 {
+                file_use.version = newest(file_use).copied().unwrap_or_default();
             }
         }
         spec
     }
 }
 
-/// A service that was updated and rolled back has its old revision, but another rollout.
-fn last_move(service: &pb::Service) -> Option<(u32, u32)> {
+/// Returns the source and target revisions of the last rollout. A service that was updated and rolled back has its old
+/// revision, but a different rollout.
+fn last_rollout(service: &pb::Service) -> Option<(u32, u32)> {
     service.rollout.as_ref().map(|rollout| (rollout.from, rollout.to))
 }
 
-/// The service is not what it was when it was read.
+/// Returns whether the error means that the service changed after it was read.
 fn is_conflict(error: &Error) -> bool {
     matches!(error.code, Some(Code::NameTaken | Code::VersionMoved | Code::NotFound))
 }
 
-/// Whether this machine's Docker may pull the image by a login. As with Docker, a credential helper that fails ends no
-/// deploy: the image may be public.
+/// Returns whether the local Docker configuration has a login for the image's registry. As with Docker, a failing
+/// credential helper does not fail the deploy, because the image may be public.
 fn has_login(spec: &pb::ServiceSpec, invocation: &mut Invocation) -> bool {
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     let image = container.map_or("", |container| container.image.as_str());
-    match docker_config::credentials(&repository(image)) {
+    match docker_config::load_login(&repository(image)) {
         Ok(login) => login.is_some(),
         Err(error) => {
-            invocation.printer.say(&format!("warning: {error}; {image} gets no login"));
+            invocation.printer.message(&format!("warning: {error}; {image} gets no login"));
             false
         }
     }

@@ -1,0 +1,164 @@
+//! Transfers an archive between the copier process in the container and local files or standard streams.
+
+use std::io::{self, PipeReader, PipeWriter};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+
+use cluster_client::{Client, Error, Exit};
+use cluster_copy::PathKind;
+use cluster_pb::control::v1::copy_files::Action;
+use cluster_pb::control::v1::{CopyFiles, ExecStart};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe;
+
+use crate::commands::exec::streams::{BoxedReader, BoxedWriter, ExecStreams};
+use crate::text::format_bytes;
+
+/// Size of the buffer for the copier's stderr, and for its response to a path lookup.
+const MESSAGE_BUFFER_BYTES: usize = 16 << 10;
+const PARTIAL_FILE_HINT: &str = "a file that had not arrived whole is as it was before";
+
+type ArchiveThread = JoinHandle<Result<u64, cluster_copy::CopyError>>;
+
+/// The local side of a copy, which is connected to the copier's stdin and stdout.
+pub struct LocalEndpoint {
+    input: Option<BoxedReader>,
+    output: BoxedWriter,
+    /// The thread that packs or unpacks local files, if any.
+    thread: Option<ArchiveThread>,
+}
+
+fn pipe_error(error: io::Error) -> Error {
+    Error::refused("making a pipe").cause(error.to_string())
+}
+
+impl LocalEndpoint {
+    pub fn stdout() -> Self {
+        Self { input: None, output: Box::new(tokio::io::stdout()), thread: None }
+    }
+
+    pub fn stdin() -> Self {
+        let input: BoxedReader = Box::new(tokio::io::stdin());
+        Self { input: Some(input), output: Box::new(tokio::io::sink()), thread: None }
+    }
+
+    pub fn unpack_into(dir: PathBuf, keep_owners: bool) -> Result<Self, Error> {
+        let (reader, writer): (PipeReader, PipeWriter) = io::pipe().map_err(pipe_error)?;
+        let output = pipe::Sender::from_owned_fd(writer.into()).map_err(pipe_error)?;
+        let unpack = move || cluster_copy::unpack(reader, &dir, keep_owners);
+        Ok(Self { input: None, output: Box::new(output), thread: Some(std::thread::spawn(unpack)) })
+    }
+
+    pub fn pack_from(path: PathBuf, name: PathBuf, follow: bool) -> Result<Self, Error> {
+        let (reader, writer): (PipeReader, PipeWriter) = io::pipe().map_err(pipe_error)?;
+        let input: BoxedReader =
+            Box::new(pipe::Receiver::from_owned_fd(reader.into()).map_err(pipe_error)?);
+        let pack = move || cluster_copy::pack(&path, &name, follow, writer);
+        let thread = Some(std::thread::spawn(pack));
+        Ok(Self { input: Some(input), output: Box::new(tokio::io::sink()), thread })
+    }
+}
+
+/// The container of a task.
+pub struct RemoteContainer {
+    client: Client,
+    target: String,
+}
+
+/// The result of looking up a path in the container.
+pub struct PathInfo {
+    pub kind: PathKind,
+    /// The link's target if the path is a symlink to something other than a directory; otherwise the path itself.
+    pub path: String,
+}
+
+impl RemoteContainer {
+    pub fn new(client: Client, target: &str) -> Self {
+        Self { client, target: target.to_owned() }
+    }
+
+    pub async fn stat(&mut self, path: &str) -> Result<PathInfo, Error> {
+        let (output, mut reader) = tokio::io::duplex(MESSAGE_BUFFER_BYTES);
+        let local = LocalEndpoint { input: None, output: Box::new(output), thread: None };
+        let link_target = self.copy(Action::Look(path.to_owned()), local).await?;
+        let mut kind = String::new();
+        let read = reader.read_to_string(&mut kind).await;
+        let kind = match (read, kind.as_str()) {
+            (Ok(_), "folder") => PathKind::Directory,
+            (Ok(_), "file") => PathKind::File,
+            (Ok(_), "nothing") => PathKind::Missing,
+            _ => return Err(Error::refused(format!("looking for {path} in the container"))),
+        };
+        // Workers of older releases do not return the targets of links.
+        Ok(PathInfo {
+            kind,
+            path: if link_target.is_empty() { path.to_owned() } else { link_target },
+        })
+    }
+
+    /// Runs `action` in the container, connected to `local`. Returns the warnings of a successful copy.
+    pub async fn copy(&mut self, action: Action, local: LocalEndpoint) -> Result<String, Error> {
+        let LocalEndpoint { input, output, thread: work } = local;
+        let copies_files = work.is_some();
+        let copy = Some(CopyFiles { action: Some(action) });
+        let start = ExecStart {
+            target: self.target.clone(),
+            input: input.is_some(),
+            copy,
+            ..ExecStart::default()
+        };
+        let (requests, responses) = self.client.exec(start).await?;
+        let (errors, mut stderr_reader) = tokio::io::duplex(MESSAGE_BUFFER_BYTES);
+        let transferred = Arc::<AtomicU64>::default();
+        let streams = ExecStreams {
+            input,
+            output,
+            errors: Box::new(errors),
+            terminal: false,
+            raw_mode: false,
+            local_signals: true,
+            transferred: transferred.clone(),
+        };
+        let mut stderr = String::new();
+        let (exit, _) = tokio::join!(
+            streams.attach(requests, responses),
+            stderr_reader.read_to_string(&mut stderr)
+        );
+        let local_result = match work.map(JoinHandle::join) {
+            Some(Ok(Err(error))) => Err(Error::caused(&error)),
+            Some(Err(_)) => Err(Error::refused("copying was interrupted")),
+            Some(Ok(Ok(skipped @ 1..))) => Ok(cluster_copy::skipped_files_notice(skipped)),
+            Some(Ok(Ok(0))) | None => Ok(String::new()),
+        };
+        let interrupted = |cause: Error| {
+            let size = format_bytes(transferred.load(Ordering::Relaxed));
+            let message = format!("the copy broke off after {size}: {}", cause.message);
+            let error = Error { message, ..cause };
+            if copies_files { error.hint(PARTIAL_FILE_HINT) } else { error }
+        };
+        let exit = match self.client.or_refusal(exit).await {
+            Ok(exit) => exit,
+            // The local unpacker has stopped, and reports its own error.
+            Err(error) if error.exit == Exit::ReaderLeft => {
+                return Err(local_result.err().unwrap_or(error));
+            }
+            Err(error) if matches!(error.exit, Exit::Unreachable | Exit::Interrupted(_)) => {
+                return Err(interrupted(error));
+            }
+            Err(error) => return Err(error),
+        };
+        let stderr = Some(exit.reason).filter(|reason| !reason.is_empty()).unwrap_or(stderr);
+        match exit.exit_code {
+            Some(0) => local_result.map(|warnings| warnings + stderr.trim()),
+            // The error in the container is the cause of any local error, so it takes precedence.
+            _ if !stderr.trim().is_empty() => Err(Error::refused(stderr.trim().to_owned())),
+            Some(code) => {
+                let message = format!("who copies in the container ended with code {code}");
+                Err(interrupted(Error::refused(message)))
+            }
+            None => Err(interrupted(Error::refused("nobody knows why"))),
+        }
+    }
+}

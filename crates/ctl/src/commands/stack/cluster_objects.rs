@@ -1,0 +1,151 @@
+//! Reads the objects that already exist in the cluster.
+
+use std::collections::BTreeMap;
+
+use cluster_client::{Client, Error};
+use cluster_compose::stack::{
+    ExternalKind, STACK_LABEL, Stack, StackService, StoredFile as StackFile, WebPortUsage,
+};
+use cluster_model::secrets::FileKind;
+use cluster_pb::control::v1::{
+    ListFilesRequest, ListNetworksRequest, ListVolumesRequest, Network, ReadConfigRequest,
+    StoredFile, Volume,
+};
+use cluster_pb::types::v1::Service;
+use cluster_values::secrets::file_kind_number;
+pub use cluster_values::stack::{name_of, stack_of};
+
+use super::route_index::RouteConflictIndex;
+use crate::hosts::WorkerHosts;
+
+/// The existing objects of the whole cluster. Services, volumes, secrets and configs are sorted by name.
+pub struct ClusterObjects {
+    pub services: Vec<Service>,
+    pub networks: Vec<Network>,
+    pub volumes: Vec<Volume>,
+    pub secrets: Vec<StoredFile>,
+    pub configs: Vec<StoredFile>,
+    pub machines: WorkerHosts,
+    shares: RouteConflictIndex,
+}
+
+impl ClusterObjects {
+    pub async fn read(client: &mut Client, stale: bool) -> Result<Self, Error> {
+        let files = async |client: &mut Client, kind| {
+            let request = ListFilesRequest { stale, kind: file_kind_number(kind) };
+            client.list_files(request).await.map(|response| response.files)
+        };
+        let mut cluster = Self {
+            services: client.all_services(stale).await?,
+            networks: client.list_networks(ListNetworksRequest { stale }).await?.networks,
+            volumes: client
+                .list_volumes(ListVolumesRequest { stale, ..Default::default() })
+                .await?
+                .volumes,
+            secrets: files(client, FileKind::Secret).await?,
+            configs: files(client, FileKind::Config).await?,
+            machines: WorkerHosts::from_nodes(client.all_nodes(stale).await?),
+            shares: RouteConflictIndex::default(),
+        };
+        cluster.volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        cluster.secrets.sort_by(|a, b| a.name.cmp(&b.name));
+        cluster.configs.sort_by(|a, b| a.name.cmp(&b.name));
+        cluster.index_services();
+        Ok(cluster)
+    }
+
+    pub async fn reload_services(&mut self, client: &mut Client) -> Result<(), Error> {
+        self.services = client.all_services(false).await?;
+        self.index_services();
+        Ok(())
+    }
+
+    fn index_services(&mut self) {
+        self.services.sort_by(|a, b| name_of(a).cmp(name_of(b)));
+        self.shares = RouteConflictIndex::new(self.services.iter().map(WebPortUsage::from_service));
+    }
+
+    pub fn service(&self, name: &str) -> Option<&Service> {
+        self.services.get(self.services.binary_search_by_key(&name, name_of).ok()?)
+    }
+
+    pub fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.get(self.volumes.binary_search_by_key(&name, |volume| &volume.name).ok()?)
+    }
+
+    /// Returns the services whose routes or web ports may conflict with the routes or web ports of `member`.
+    pub fn possible_conflicts(&self, member: &StackService) -> impl Iterator<Item = &Service> {
+        self.shares
+            .candidates(WebPortUsage::from_member(member))
+            .into_iter()
+            .map(|index| &self.services[index])
+    }
+
+    pub fn stack_services(&self, stack: &str) -> impl Iterator<Item = &Service> {
+        self.services.iter().filter(move |service| stack_of(service) == Some(stack))
+    }
+
+    pub fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
+        let files = match kind {
+            FileKind::Secret => &self.secrets,
+            FileKind::Config => &self.configs,
+        };
+        files.get(files.binary_search_by_key(&name, |file| &file.name).ok()?)
+    }
+
+    pub fn contains(&self, kind: ExternalKind, name: &str) -> bool {
+        match kind {
+            ExternalKind::Network => {
+                name == "default" || self.networks.iter().any(|network| network.name == name)
+            }
+            ExternalKind::Volume => self.volume(name).is_some(),
+            ExternalKind::File(kind) => self.file(kind, name).is_some(),
+        }
+    }
+}
+
+/// Returns the configs whose stored content differs from the Compose file, as (kind number, name). Secrets are not
+/// compared, because their content cannot be read.
+pub async fn changed_configs(
+    stack: &Stack,
+    cluster: &ClusterObjects,
+    client: &mut Client,
+) -> Result<Vec<(i32, String)>, Error> {
+    let mut changed = Vec::new();
+    for file in stack.files.iter().filter(|file| file.kind == FileKind::Config) {
+        if cluster.file(file.kind, &file.name).is_none() {
+            continue;
+        }
+        let request = ReadConfigRequest { name: file.name.clone(), version: 0 };
+        if client.read_config(request).await?.content != file.content {
+            changed.push((file_kind_number(file.kind), file.name.clone()));
+        }
+    }
+    Ok(changed)
+}
+
+/// Returns a notice that lists the stack's existing secrets. The managers never return their content, so only a deploy
+/// detects a change.
+pub fn uncompared_secrets_notice(stack: &Stack, cluster: &ClusterObjects) -> Option<String> {
+    let is_existing_secret = |file: &&StackFile| {
+        file.kind == FileKind::Secret && cluster.file(file.kind, &file.name).is_some()
+    };
+    let names: Vec<&str> =
+        stack.files.iter().filter(is_existing_secret).map(|file| file.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "notice: contents of secrets cannot be compared: a deploy stores those that changed ({})",
+            names.join(", ")
+        )
+    })
+}
+
+/// Returns whether an object's labels assign it to the stack.
+pub fn belongs_to(stack: &str, labels: &BTreeMap<String, String>) -> bool {
+    labels.get(STACK_LABEL).map(String::as_str) == Some(stack)
+}
+
+pub fn stack_not_found(stack: &str) -> Error {
+    Error::refused(format!("this cluster has no stack `{stack}`"))
+        .hint("`clusterctl stack ls` lists them")
+}

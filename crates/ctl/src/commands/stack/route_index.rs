@@ -1,0 +1,37 @@
+//! An index of the routes and web ports of services.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster_compose::stack::WebPortUsage;
+
+/// Indexes a list of [`Share`] values, each holding the routes and web port of one service, to find possible conflicts
+/// without comparing all pairs.
+#[derive(Default)]
+pub struct RouteConflictIndex {
+    by_host: BTreeMap<String, Vec<usize>>,
+    with_port: Vec<usize>,
+}
+
+impl RouteConflictIndex {
+    pub fn new<'a>(shares: impl Iterator<Item = WebPortUsage<'a>>) -> Self {
+        let mut index = Self::default();
+        for (position, share) in shares.enumerate() {
+            index.with_port.extend(share.port.map(|_| position));
+            for route in share.routes {
+                index.by_host.entry(route.host.clone()).or_default().push(position);
+            }
+        }
+        index
+    }
+
+    /// Returns the positions in the indexed list that may conflict with `desired`.
+    pub fn candidates(&self, desired: WebPortUsage<'_>) -> BTreeSet<usize> {
+        let routed: Vec<_> = match desired.port {
+            Some(_) => self.by_host.values().collect(),
+            None => {
+                desired.routes.iter().filter_map(|route| self.by_host.get(&route.host)).collect()
+            }
+        };
+        routed.into_iter().flatten().chain(&self.with_port).copied().collect()
+    }
+}

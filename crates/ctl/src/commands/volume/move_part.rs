@@ -1,0 +1,141 @@
+//! `volume move VOLUME[/PART] NODE`
+
+use std::time::{Duration, Instant};
+
+use cluster_client::{Error, Exit};
+use cluster_pb::control::v1::{MoveVolumeRequest, MoveVolumeResponse, VolumePart};
+
+use super::{fetch_volume, split_part_name, watch};
+use crate::commands::service::converge::WaitArgs;
+use crate::invocation::Invocation;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum time to keep polling while no manager is reachable, since managers may restart during a move.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The task keeps running while its data is copied. Then it stops, the last changes \
+                  follow, and it starts on the other node. If anything fails, it starts again \
+                  where it was. The task's other volumes move along, and --cancel ends their moves too."
+)]
+pub struct VolumeMoveArgs {
+    /// Such as db/1; the volume's name alone if it has one part
+    #[arg(value_name = "VOLUME[/PART]")]
+    part: String,
+
+    /// Name or id of the node
+    #[arg(required_unless_present = "cancel", conflicts_with = "cancel")]
+    node: Option<String>,
+
+    /// Cancel a move that is in progress, and leave the data where it is
+    #[arg(long)]
+    cancel: bool,
+
+    #[command(flatten)]
+    patience: WaitArgs,
+}
+
+pub async fn run(args: &VolumeMoveArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let (volume, part) = split_part_name(&args.part);
+    let node = args.node.clone().unwrap_or_default();
+    let request = MoveVolumeRequest { volume, part, node };
+    let MoveVolumeResponse { part: moved, companions, home } =
+        invocation.client()?.move_volume(request).await?;
+    // The cancellation may come after the move has completed, so print the location. Managers of 0.3.0 do not return
+    // the home node.
+    if args.cancel && !home.is_empty() && !args.patience.is_quiet() {
+        invocation.printer.message(&format!("{moved} is on {home}"));
+    }
+    if args.patience.is_detached() || args.cancel {
+        return invocation.printer.data(&moved);
+    }
+    let services = tokio::select! {
+        services = wait_for_all(&moved, &companions, &args.patience, invocation) => services?,
+        _ = tokio::signal::ctrl_c() => {
+            let cancel = format!("`clusterctl volume move --cancel {moved}` ends it");
+            invocation.printer.message(&format!("detached; the move continues: {cancel}"));
+            return invocation.printer.data(&moved);
+        }
+    };
+    invocation.printer.data(&moved)?;
+    watch::wait_for_services(&services, &args.patience, invocation).await
+}
+
+/// Waits until the part and the parts that move with it are on one node, and returns the services that use them.
+async fn wait_for_all(
+    moved: &str,
+    companions: &[String],
+    wait_args: &WaitArgs,
+    invocation: &mut Invocation,
+) -> Result<Vec<String>, Error> {
+    let mut target = String::new();
+    let mut services = wait_for_move(moved, &mut target, wait_args, invocation).await?;
+    for companion in companions {
+        services.extend(wait_for_move(companion, &mut target, wait_args, invocation).await?);
+    }
+    services.sort();
+    services.dedup();
+    Ok(services)
+}
+
+/// Waits until the part is on `target`, and returns the services that use it. An empty `target` is set to the part's
+/// destination.
+async fn wait_for_move(
+    moved: &str,
+    target: &mut String,
+    wait_args: &WaitArgs,
+    invocation: &mut Invocation,
+) -> Result<Vec<String>, Error> {
+    let (volume, name) = split_part_name(moved);
+    let mut reported = None;
+    let mut last_response = Instant::now();
+    loop {
+        let current = match fetch_volume(&volume, false, invocation).await {
+            // The move continues while the managers are briefly unreachable.
+            Err(error)
+                if error.exit == Exit::Unreachable
+                    && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            current => current?,
+        };
+        last_response = Instant::now();
+        let Some(part) = current.parts.iter().find(|part| part.name == name) else {
+            return Err(Error::refused(format!("the data of {moved} was given up meanwhile")));
+        };
+        if !part.trouble.is_empty() {
+            let failure = Error::refused(format!("{moved} stays on {}", part.node));
+            return Err(failure.cause(part.trouble.clone()));
+        }
+        if target.is_empty() {
+            target.clone_from(if part.moves_to.is_empty() { &part.node } else { &part.moves_to });
+        }
+        if part.moves_to.is_empty() {
+            return if *target == part.node {
+                Ok(current.services)
+            } else {
+                Err(Error::refused(format!(
+                    "{moved} stays on {}: somebody cancelled the move",
+                    part.node
+                )))
+            };
+        }
+        let stage = describe_stage(part);
+        if reported != Some(stage) && !wait_args.is_quiet() {
+            invocation.printer.message(&format!("{moved}: {stage}"));
+            reported = Some(stage);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn describe_stage(part: &VolumePart) -> &'static str {
+    match (part.closed, part.tasks) {
+        (false, _) => "is being copied, its tasks go on",
+        (true, 0) => "the last changes follow",
+        (true, _) => "its tasks stop",
+    }
+}

@@ -1,0 +1,179 @@
+//! Describes a restore before it starts: which data is restored, which tasks stop, how long it takes, and which data is
+//! kept.
+
+use cluster_client::Error;
+use cluster_pb::control::v1::VolumePart;
+use cluster_wire::states::{CopyStatus, HasState};
+
+use super::VolumeRestoreArgs;
+use super::source::{RestoreSource, RestoreTarget};
+use crate::commands::volume::SET_ASIDE_DAYS;
+use crate::commands::volume::backups::restore_time;
+use crate::commands::volume::protection::is_btrfs;
+use crate::commands::volume::view::BackupView;
+use crate::local_time::UserTimeZone;
+use crate::text::ago;
+
+const DISCONNECT_NOTICE: &str = "Its clients are disconnected meanwhile. That does not work with --network host, without \
+                              nftables, or before release 0.4.0. In those cases, stop the clients first, or their \
+                              writes may be lost.";
+
+/// Returns the lines to show before the confirmation prompt. Fails if the restore needs different flags, so that the
+/// user does not confirm a request that would be rejected.
+pub fn describe(
+    args: &VolumeRestoreArgs,
+    target: &RestoreTarget,
+    source: &RestoreSource,
+    now_ms: u64,
+) -> Result<Vec<String>, Error> {
+    let (full_name, data) = (&target.full_name, describe_source(&target.full_name, source, now_ms));
+    let backup = match source {
+        RestoreSource::Backup(backup) => Some(backup),
+        RestoreSource::Snapshot(_) | RestoreSource::SetAside(_) => None,
+    };
+    let is_dump = source.is_dump();
+    if args.restore_command.is_some() && !is_dump {
+        let message = format!("--restore-command reads dumps, but {data} consists of files");
+        return Err(Error::usage(message).hint("leave it out"));
+    }
+    let command = is_dump.then(|| restore_command(args, target)).transpose()?;
+    let mut lines = Vec::new();
+    if let Some(new_volume) = &args.as_volume {
+        lines.push(format!("The new volume {new_volume} gets {data}. {full_name} stays as it is."));
+        lines.extend(command.map(|command| {
+            format!("`{command}` reads it in the first task that mounts {new_volume}.")
+        }));
+    } else {
+        lines.push(format!("{full_name} goes back to {data}."));
+        lines.extend(command.map(|command| format!("`{command}` reads it in the task.")));
+        lines.extend(is_dump.then(|| DISCONNECT_NOTICE.to_owned()));
+        lines.extend(describe_unavailable_home(args, target)?);
+        lines.extend(describe_current_data(args, target, source));
+    }
+    if let Some(backup) = backup.filter(|backup| backup.bytes > 0) {
+        let suffix = if is_dump { ", and what the command needs" } else { "" };
+        lines.push(format!("It takes {}{suffix}.", restore_time(backup.bytes)));
+    }
+    if backup.is_some_and(|backup| backup.method == "in-use") {
+        lines
+            .push("Its files were read while they changed: a database may refuse them.".to_owned());
+    }
+    Ok(lines)
+}
+
+fn describe_source(full_name: &str, source: &RestoreSource, now_ms: u64) -> String {
+    let format_time =
+        |at_ms| format!("{}, {}", UserTimeZone::local_or_utc().format(at_ms), ago(at_ms, now_ms));
+    match source {
+        RestoreSource::Backup(backup) => {
+            let backup = BackupView::from(backup.clone());
+            format!(
+                "backup {} of {} ({})",
+                backup.short_id(),
+                format_time(backup.at_ms),
+                backup.summary()
+            )
+        }
+        RestoreSource::Snapshot(snapshot) => {
+            format!(
+                "snapshot {} of {} (before revision {})",
+                snapshot.number,
+                format_time(snapshot.at_ms),
+                snapshot.before_revision
+            )
+        }
+        RestoreSource::SetAside(aside) => {
+            format!(
+                "{full_name}~{}, which a {} set aside on {} at {}",
+                aside.number,
+                aside.cause,
+                aside.node,
+                format_time(aside.at_ms)
+            )
+        }
+    }
+}
+
+fn restore_command(args: &VolumeRestoreArgs, target: &RestoreTarget) -> Result<String, Error> {
+    args.restore_command.clone().or(target.protection().restore_command).ok_or_else(|| {
+        Error::usage("this backup is a dump, and the volume has no command that reads it")
+            .hint("add --restore-command; docs/backups.md has one for PostgreSQL that also removes newer tables")
+    })
+}
+
+/// Describes the risks of a restore while the part's home is down or was removed. A home that is down requires
+/// `--home-is-off`.
+fn describe_unavailable_home(
+    args: &VolumeRestoreArgs,
+    target: &RestoreTarget,
+) -> Result<Vec<String>, Error> {
+    let Some(part) = target.part.filter(|part| part.node_down || part.lost) else {
+        return Ok(Vec::new());
+    };
+    let (full_name, home) = (&target.full_name, &part.node);
+    let mut lines = Vec::new();
+    if !part.lost {
+        if !args.home_is_off {
+            let message =
+                format!("{home}, the home of {full_name}, is down, and a task may still run there");
+            return Err(
+                Error::refused(message).hint("if you know that it is off, add --home-is-off")
+            );
+        }
+        lines.push(format!(
+            "Nobody waits for {home}: if a task still runs there, two of them write at once."
+        ));
+    }
+    lines.extend(part.second.iter().filter(|second| !second.is(CopyStatus::Filling)).map(|second| {
+        format!(
+            "Its second copy on {} may be newer: `clusterctl volume takeover {full_name}` goes on with that instead.",
+            second.node
+        )
+    }));
+    Ok(lines)
+}
+
+/// Describes the effect on the part's current data and on its tasks.
+fn describe_current_data(
+    args: &VolumeRestoreArgs,
+    target: &RestoreTarget,
+    source: &RestoreSource,
+) -> Vec<String> {
+    let Some(part) = target.part.filter(|part| !part.lost) else {
+        return vec!["It has no data now, so nothing is set aside.".to_owned()];
+    };
+    let VolumePart { node: home, node_down, .. } = part;
+    let restores_in_task = source.is_dump() && !node_down;
+    if restores_in_task && !is_btrfs(part) {
+        return vec![match target.protection().backup_command {
+            Some(_) => "What it overwrites is dumped first; `clusterctl volume backups` lists that as set-aside.".to_owned(),
+            None => format!(
+                "What it overwrites is not set aside, and is lost: `clusterctl volume backup {}` saves it first.",
+                target.full_name
+            ),
+        }];
+    }
+    let mut lines = Vec::new();
+    if let Some(volume) =
+        target.volume.filter(|_| part.tasks > 0 && !restores_in_task && !node_down)
+    {
+        lines.push(format!(
+            "The tasks of {} that use it stop meanwhile.",
+            volume.services.join(", ")
+        ));
+    }
+    let is_replaced = matches!(source, RestoreSource::Backup(_)) && !restores_in_task;
+    let is_on_same_node =
+        is_replaced && !node_down && args.node.as_ref().is_none_or(|node| node == home);
+    let space_note = if is_on_same_node { ", so there must be room for both" } else { "" };
+    lines.push(format!(
+        "What it holds now is set aside on {home} for {SET_ASIDE_DAYS} days{space_note}."
+    ));
+    if is_replaced && !part.snapshots.is_empty() {
+        lines.push("Its snapshots from before updates are not kept.".to_owned());
+    }
+    if part.second.is_some() && !node_down {
+        lines.push("Its second copy is filled again, and cannot take over until then.".to_owned());
+    }
+    lines
+}

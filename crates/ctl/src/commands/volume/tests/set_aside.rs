@@ -1,0 +1,46 @@
+//! Tests restores of several parts whose data was set aside in the same operation.
+
+use cluster_pb::control::v1::{
+    RestoreVolumeRequest, RestoreVolumeResponse, SetAside, Volume, VolumePart,
+};
+
+use super::fixtures::{NOW_MS, assert_contains};
+use super::part;
+use crate::testing::fake::ManagerScript;
+use crate::testing::{CliOutput, run};
+
+/// Runs a restore in a cluster where two replicas on one node use the volumes `db` and `log`. Also returns the partners
+/// in the request.
+fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
+    let volume = |name: &str, first: u64| {
+        let slot = |slot: u64| VolumePart {
+            name: slot.to_string(),
+            set_aside: vec![SetAside { number: first + slot, ..Default::default() }],
+            ..part()
+        };
+        let (services, parts) = (vec!["postgres".into()], vec![slot(1), slot(2)]);
+        Volume { name: name.into(), services, parts, ..Volume::default() }
+    };
+    let volumes = vec![volume("db", 6), volume("log", 3)];
+    let script = ManagerScript { volumes, time_ms: Some(NOW_MS), ..ManagerScript::default() }
+        .with_handler(|_: &RestoreVolumeRequest| {
+            Ok(RestoreVolumeResponse { part: "db/1".into(), ticket: 9 })
+        });
+    let line = format!("volume restore -y -d {arguments}");
+    let (output, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
+    let members =
+        manager.received::<RestoreVolumeRequest>().into_iter().flat_map(|request| request.partners);
+    let names: Vec<String> = members
+        .map(|member| format!("{}/{}~{}", member.volume, member.part, member.set_aside))
+        .collect();
+    (output, names)
+}
+
+#[test]
+fn together_restores_set_aside_partners() {
+    let (output, partners) = restore("db/1~7 --together");
+    assert_eq!(partners, ["log/1~4"], "{}", output.err);
+    let (output, partners) = restore("db/1~7");
+    assert!(output.code == 0 && partners.is_empty(), "{}", output.err);
+    assert_contains(&output.err, &["set aside together with log/1~4,", "add --together"]);
+}

@@ -1,0 +1,213 @@
+//! Prepares the spec to store for a client's create, update or rollback request.
+
+use cluster_input::image_name;
+use cluster_model::validate;
+use cluster_pb::types::v1 as pb;
+use cluster_wire::ApiError;
+use cluster_wire::error::strip_field;
+use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
+
+use super::types::Spec;
+use super::{
+    AS_SENT_LABEL, PREVIOUS_LABEL, ReferencedObjects, as_sent, defaults, from_docker, merge,
+    previous, to_docker,
+};
+use crate::error::DockerError;
+use crate::networks;
+
+pub struct PreparedSpec {
+    pub spec: pb::ServiceSpec,
+    pub warnings: Vec<String>,
+    /// Whether the managers must resolve the image's tag again, even if the image is unchanged.
+    pub resolve_tag: bool,
+}
+
+impl PreparedSpec {
+    pub fn image(&self) -> &str {
+        container(&self.spec).map_or("", |container| &container.image)
+    }
+
+    /// Splits an image of the form `NAME:TAG@DIGEST` into `NAME:TAG_LEN` and the digest.
+    pub fn pinned_tag(&self) -> Option<(&str, &str)> {
+        let (name, digest) = self.image().split_once('@')?;
+        image_name::parse(self.image()).ok()?.tag.map(|_| (name, digest))
+    }
+
+    /// Stores the tag and the digest separately, as `clusterctl` does. Docker's clients see no difference.
+    pub fn split_off_digest(&mut self) {
+        let container = self.spec.task.get_or_insert_default().container.get_or_insert_default();
+        let Some((name, digest)) = container.image.split_once('@') else { return };
+        container.options.get_or_insert_default().image_digest = Some(digest.to_owned());
+        (container.image, self.resolve_tag) = (name.to_owned(), true);
+    }
+}
+
+pub fn create(mut sent: Spec, refs: &ReferencedObjects<'_>) -> Result<PreparedSpec, DockerError> {
+    normalize(&mut sent, refs)?;
+    let (mut spec, warnings) = from_docker::convert_service(&sent, refs)?;
+    let derived = derive_docker_spec(&validated(&spec)?, refs);
+    as_sent::write_label(&sent, &derived, &mut spec.labels);
+    Ok(PreparedSpec { spec, warnings, resolve_tag: false })
+}
+
+/// Prepares an update of `service`. `version` is the client's minor API version.
+pub fn update(
+    mut sent: Spec,
+    service: &pb::Service,
+    version: u32,
+    refs: &ReferencedObjects<'_>,
+) -> Result<PreparedSpec, DockerError> {
+    let current = super::to_docker_spec(service, refs.networks);
+    defaults::preserve_newer_fields(&mut sent, &current, version);
+    // Docker defaults a missing replica count to 1, but omitting the count must not undo autoscaling.
+    if let Some(replicated) =
+        sent.mode.replicated.as_mut().filter(|_| super::is_autoscaled(service))
+    {
+        replicated.replicas.get_or_insert(service.desired);
+    }
+    merge_update(sent, service, service, refs)
+}
+
+/// Prepares the update that completes a rollback, because our rollback restores only the task spec. `original` is the
+/// service before the rollback, and `target` is its previous spec. Returns `None` if no update is needed.
+pub fn finish_rollback(
+    target: Spec,
+    original: &pb::Service,
+    service: &pb::Service,
+    refs: &ReferencedObjects<'_>,
+) -> Result<Option<PreparedSpec>, DockerError> {
+    let current = super::to_docker_spec(service, refs.networks);
+    let sent = previous::with_service_fields_of(current.clone(), target);
+    (sent != current).then(|| merge_update(sent, original, service, refs)).transpose()
+}
+
+/// Merges `sent` into `service`, and records `original` as the previous spec.
+fn merge_update(
+    mut sent: Spec,
+    original: &pb::Service,
+    service: &pb::Service,
+    refs: &ReferencedObjects<'_>,
+) -> Result<PreparedSpec, DockerError> {
+    let mut spec = service.spec.clone().unwrap_or_default();
+    if sent.name.is_empty() {
+        sent.name.clone_from(&spec.name);
+    }
+    normalize(&mut sent, refs)?;
+    let (new, mut warnings) = from_docker::convert_service(&sent, refs)?;
+    // An earlier release may have stored a spec that is now rejected. In that case, every field that the client sent
+    // counts as changed.
+    let (base, old_warnings) =
+        from_docker::convert_service(&super::to_docker_spec(service, refs.networks), refs)
+            .unwrap_or_default();
+    warnings.retain(|warning| !old_warnings.contains(warning));
+    // The tag is resolved again if the client sent the same image without its stored digest.
+    let resolve_tag = container(&spec).zip(container(&new)).is_some_and(|(existing, new)| {
+        to_docker::image(existing) != existing.image
+            && merge::is_same_image(&existing.image, &new.image)
+    });
+    merge::merge_service(&mut spec, base, new);
+    let stored = validated(&spec)?;
+    let derived = derive_docker_spec(&stored, refs);
+    as_sent::write_label(&sent, &derived, &mut spec.labels);
+    let is_same_task = original.spec.as_ref().is_some_and(|before| before.task == stored.task);
+    let (before, after) =
+        (super::to_docker_spec(original, refs.networks), as_sent::restore(derived, &spec.labels));
+    previous::write_label(original.revision, is_same_task, &before, &after, &mut spec.labels);
+    // Always send options. Without them, the managers assume a client that does not support options, and keep the old
+    // values.
+    let task = spec.task.get_or_insert_default();
+    task.container.get_or_insert_default().options.get_or_insert_default();
+    Ok(PreparedSpec { spec, warnings, resolve_tag })
+}
+
+fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {
+    spec.task.as_ref()?.container.as_ref()
+}
+
+/// Normalizes the spec as Swarm does before storing it: fills in defaults and replaces network names with IDs.
+fn normalize(sent: &mut Spec, refs: &ReferencedObjects<'_>) -> Result<(), DockerError> {
+    defaults::apply_stored_defaults(sent);
+    sent.labels.retain(|key, _| ![AS_SENT_LABEL, PREVIOUS_LABEL].contains(&key.as_str()));
+    for attachment in sent.networks.iter_mut().chain(&mut sent.task_template.networks) {
+        attachment.target = networks::find(refs.networks, &attachment.target)?.id;
+    }
+    Ok(())
+}
+
+/// Validates the spec and returns it in the managers' normalized form. This rejects an invalid spec before a registry
+/// login is stored for it.
+fn validated(spec: &pb::ServiceSpec) -> Result<pb::ServiceSpec, DockerError> {
+    let model_spec =
+        service_spec_from_pb(spec.clone()).map_err(|error| to_docker_error(error.into()))?;
+    validate::service(&model_spec).map_err(|invalid| to_docker_error(invalid.into()))?;
+    Ok(service_spec_to_pb(&model_spec))
+}
+
+fn derive_docker_spec(spec: &pb::ServiceSpec, refs: &ReferencedObjects<'_>) -> Spec {
+    spec.task.as_ref().map(|task| to_docker::service(spec, task, refs.networks)).unwrap_or_default()
+}
+
+/// Maps our task fields to the corresponding Docker fields below `TaskTemplate`.
+const TASK_FIELDS: [(&str, &str); 31] = [
+    ("args", "ContainerSpec.Args"),
+    ("container_labels", "ContainerSpec.Labels"),
+    ("env", "ContainerSpec.Env"),
+    ("generic", "Resources.Reservations.GenericResources"),
+    ("health", "ContainerSpec.Healthcheck"),
+    ("hostname", "ContainerSpec.Hostname"),
+    ("image", "ContainerSpec.Image"),
+    ("limits", "Resources.Limits"),
+    ("mounts", "ContainerSpec.Mounts"),
+    ("options.cap_add", "ContainerSpec.CapabilityAdd"),
+    ("options.cap_drop", "ContainerSpec.CapabilityDrop"),
+    ("options.dns", "ContainerSpec.DNSConfig"),
+    ("options.docker_socket", "ContainerSpec.Mounts"),
+    ("options.files", "ContainerSpec.Secrets or Configs"),
+    ("options.groups", "ContainerSpec.Groups"),
+    ("options.hosts", "ContainerSpec.Hosts"),
+    ("options.image_check", "ContainerSpec.Healthcheck"),
+    ("options.log", "LogDriver"),
+    ("options.networks", "Networks"),
+    ("options.oom_score_adj", "ContainerSpec.OomScoreAdj"),
+    ("options.sysctls", "ContainerSpec.Sysctls"),
+    ("options.tmpfs", "ContainerSpec.Mounts"),
+    ("options.ulimits", "ContainerSpec.Ulimits"),
+    ("reservations", "Resources.Reservations"),
+    ("restart", "RestartPolicy"),
+    ("spread_over", "Placement.Preferences"),
+    ("stop_grace_period", "ContainerSpec.StopGracePeriod"),
+    ("stop_signal", "ContainerSpec.StopSignal"),
+    ("subpath", "ContainerSpec.Mounts"),
+    ("user", "ContainerSpec.User"),
+    ("workdir", "ContainerSpec.Dir"),
+];
+/// Maps our service-level fields to the corresponding Docker fields.
+const SERVICE_FIELDS: [(&str, &str); 8] = [
+    ("host_ports", "EndpointSpec.Ports"),
+    ("labels", "Labels"),
+    ("mode", "Mode"),
+    ("name", "Name"),
+    ("ports", "EndpointSpec.Ports"),
+    ("replicas", "Mode"),
+    ("rollback", "RollbackConfig"),
+    ("update", "UpdateConfig"),
+];
+
+/// Converts a failure to a Docker error. If the message names one of our fields, it is rewritten to name Docker's
+/// field.
+pub fn to_docker_error(mut failure: ApiError) -> DockerError {
+    if let Some((field, rest)) = strip_field(&failure.message) {
+        let find = |table: &[(&str, &'static str)]| {
+            table.iter().find(|(our_field, _)| field.starts_with(our_field)).map(|entry| entry.1)
+        };
+        let docker_field = find(&TASK_FIELDS)
+            .map(|path| format!("TaskTemplate.{path}"))
+            .or(find(&SERVICE_FIELDS).map(str::to_owned));
+        if let Some(docker_field) = docker_field {
+            let suffix =
+                if field.contains(['.', '[']) { format!(" ({field})") } else { String::new() };
+            failure.message = format!("field {docker_field}{suffix}{rest}");
+        }
+    }
+    failure.into()
+}

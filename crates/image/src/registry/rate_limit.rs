@@ -1,0 +1,84 @@
+//! Back-off for registries that limit our request rate.
+//!
+//! Without it, restarted tasks and services with many tasks would keep sending requests.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use cluster_daemon::lock;
+
+use super::failure::ErrorResponse;
+use super::options::RegistryCredentials;
+
+/// Maximum back-off, so that a user who has bought a higher limit or opened a firewall does not wait longer than this.
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+
+/// Endpoint URL and credentials. Registries apply limits per client address or per authenticated user.
+type RateLimitKey = (String, Option<RegistryCredentials>);
+
+#[derive(Debug, Default)]
+pub(crate) struct RateLimits(Mutex<HashMap<RateLimitKey, RetryAfter>>);
+
+#[derive(Debug)]
+struct RetryAfter {
+    response: ErrorResponse,
+    until: Instant,
+    /// The time from which requests are sent again, even if `until` is later.
+    retry_at: Instant,
+}
+
+impl RateLimits {
+    pub(super) fn record(
+        &self,
+        key: &RateLimitKey,
+        response: &ErrorResponse,
+        delay: Duration,
+        now: Instant,
+    ) {
+        let mut limits = lock(&self.0);
+        limits.retain(|_, limit| limit.retry_at > now);
+        let far_future = now + Duration::from_secs(365 * 24 * 3600);
+        let until = now.checked_add(delay).unwrap_or(far_future).min(far_future);
+        let retry_at = now + delay.min(MAX_BACKOFF);
+        limits.insert(key.clone(), RetryAfter { response: response.clone(), until, retry_at });
+    }
+
+    /// If the back-off is still active, returns the registry's response and the remainder of the delay that it
+    /// requested.
+    pub(super) fn active_limit(
+        &self,
+        key: &RateLimitKey,
+        now: Instant,
+    ) -> Option<(ErrorResponse, Duration)> {
+        let limits = lock(&self.0);
+        let limit = limits.get(key).filter(|limit| limit.retry_at > now)?;
+        Some((limit.response.clone(), limit.until - now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_is_per_credentials_and_capped() {
+        let (rate_limits, now) = (RateLimits::default(), Instant::now());
+        let anonymous = ("https://r.example".to_owned(), None);
+        let token = RegistryCredentials::RegistryToken("t".to_owned());
+        let user = ("https://r.example".to_owned(), Some(token));
+        rate_limits.record(
+            &anonymous,
+            &ErrorResponse::from_message("come back"),
+            Duration::from_secs(3600),
+            now,
+        );
+        let minute_later = now + Duration::from_secs(60);
+        let (response, remaining) = rate_limits.active_limit(&anonymous, minute_later).unwrap();
+        assert_eq!((response.to_string().as_str(), remaining.as_secs()), ("come back", 3540));
+        assert!(rate_limits.active_limit(&user, minute_later).is_none());
+        assert!(rate_limits.active_limit(&anonymous, now + MAX_BACKOFF).is_none());
+        rate_limits.record(&anonymous, &ErrorResponse::from_message("never"), Duration::MAX, now);
+        assert!(rate_limits.active_limit(&anonymous, now).is_some());
+    }
+}

@@ -1,0 +1,410 @@
+//! Reproduces the archive layout of each image tool, member by member, and checks the result of importing it.
+//!
+//! The layouts are taken from the source code of Docker, containerd, BuildKit, containers/image (Podman, Buildah,
+//! skopeo), go-containerregistry (Kaniko, ko, rules_docker) and rules_oci.
+
+use std::fs;
+use std::time::Duration;
+
+use cluster_image::{Digest, ImageError, KeepSet, Platform};
+use serde_json::{Value, json};
+
+use crate::fixture::{
+    TarBuilder, TestImage, TestStore, blob_name, gzip, other_platform, reference,
+};
+use crate::tool_quirks::{descriptor, index_json, ref_name_annotation};
+
+/// Builds an image with two layers, each holding one file that contains `marker`.
+fn app_image(marker: &str, compress: fn(&[u8]) -> Vec<u8>, platform: &Platform) -> TestImage {
+    let layer = |name: &str| TarBuilder::new().file(name, marker.as_bytes()).bytes();
+    TestImage::build(vec![layer("lower"), layer("upper")], compress, platform)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    Digest::sha256(bytes).hex().to_owned()
+}
+
+fn json_file(value: &Value) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap()
+}
+
+trait TarBuilderExt {
+    fn blobs<'a>(self, blobs: impl IntoIterator<Item = &'a Vec<u8>>) -> Self;
+    fn json(self, name: &str, value: &Value) -> Self;
+}
+
+impl TarBuilderExt for TarBuilder {
+    fn blobs<'a>(self, blobs: impl IntoIterator<Item = &'a Vec<u8>>) -> Self {
+        let tar = self.dir("blobs/", 0o755).dir("blobs/sha256/", 0o755);
+        blobs.into_iter().fold(tar, |tar, blob| tar.file(&blob_name(blob), blob))
+    }
+
+    fn json(self, name: &str, value: &Value) -> Self {
+        self.file(name, &json_file(value))
+    }
+}
+
+/// Builds an entry of `manifest.json`. `file` maps a layer to its member name.
+fn docker_entry(
+    image: &TestImage,
+    config: &str,
+    tags: &Value,
+    file: impl Fn(&[u8]) -> String,
+) -> Value {
+    let layers: Vec<String> = image.layers.iter().map(|layer| file(layer)).collect();
+    json!({"Config": config, "RepoTags": tags, "Layers": layers})
+}
+
+fn docker_blob_entry(image: &TestImage, tags: &Value) -> Value {
+    docker_entry(image, &blob_name(&image.config), tags, blob_name)
+}
+
+/// Returns the annotations with which containerd and Docker name an entry of `index.json`.
+fn full_name(name: &str) -> Value {
+    let tag = name.rsplit_once(':').unwrap().1;
+    json!({"annotations": {
+        "io.containerd.image.name": name, "org.opencontainers.image.ref.name": tag,
+    }})
+}
+
+fn for_platform(platform: &Platform) -> Value {
+    json!({"platform": {"os": platform.os, "architecture": platform.architecture}})
+}
+
+/// Returns `docker save` archives from several Docker versions, each with a label and the expected image names.
+fn docker_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+    let image = app_image("docker", <[u8]>::to_vec, &Platform::host());
+    let content = || image.blobs().chain([&image.manifest]);
+    let layout = json!({"imageLayoutVersion": "1.0.0"});
+
+    let old_config = format!("{}.json", hex(&image.config));
+    let mut old = TarBuilder::new().file(&old_config, &image.config);
+    for layer in &image.layers {
+        let dir = &hex(layer)[..12];
+        old = old
+            .dir(&format!("{dir}/"), 0o755)
+            .file(&format!("{dir}/VERSION"), b"1.0")
+            .json(&format!("{dir}/json"), &json!({"id": dir}))
+            .file(&format!("{dir}/layer.tar"), layer);
+    }
+    let old_entry = docker_entry(&image, &old_config, &json!(["app:1"]), |layer| {
+        format!("{}/layer.tar", &hex(layer)[..12])
+    });
+    let old = old.json("manifest.json", &json!([old_entry])).json("repositories", &json!({}));
+
+    // Docker 25.0.0 omits the layers from the manifest that the index references.
+    let mut bare: Value = serde_json::from_slice(&image.manifest).unwrap();
+    bare["layers"] = json!([]);
+    let bare = json_file(&bare);
+    let v25 = TarBuilder::new()
+        .blobs(image.blobs().chain([&bare]))
+        .file("index.json", &index_json(&[descriptor(&bare, full_name("docker.io/library/app:1"))]))
+        .json("manifest.json", &json!([docker_blob_entry(&image, &json!(["app:1"]))]))
+        .json("oci-layout", &layout);
+    let v25_by_id = TarBuilder::new()
+        .blobs(image.blobs().chain([&bare]))
+        .json("index.json", &json!({"schemaVersion": 2, "manifests": null}))
+        .json("manifest.json", &json!([docker_blob_entry(&image, &Value::Null)]))
+        .json("oci-layout", &layout);
+
+    let names = ["docker.io/library/app:1", "registry.example:5000/team/app:2"];
+    let entries = names.map(|name| descriptor(&image.manifest, full_name(name)));
+    let tags = json!(["app:1", "registry.example:5000/team/app:2"]);
+    let current = TarBuilder::new()
+        .blobs(content())
+        .file("index.json", &index_json(&entries))
+        .json("manifest.json", &json!([docker_blob_entry(&image, &tags)]))
+        .json("oci-layout", &layout)
+        .json("repositories", &json!({"app": {"1": "x"}}));
+    let by_id = TarBuilder::new()
+        .blobs(content())
+        .file("index.json", &index_json(&[descriptor(&image.manifest, json!({}))]))
+        .json("manifest.json", &json!([docker_blob_entry(&image, &Value::Null)]))
+        .json("oci-layout", &layout);
+
+    vec![
+        ("Docker 24", old.bytes(), vec!["app:1"]),
+        ("Docker 25.0.0", v25.bytes(), vec!["app:1"]),
+        ("Docker 25.0.0, by id", v25_by_id.bytes(), vec![""]),
+        ("Docker, two names", current.bytes(), vec!["app:1", "registry.example:5000/team/app:2"]),
+        ("Docker, by id", by_id.bytes(), vec![""]),
+    ]
+}
+
+/// Builds an index with the host platform, a foreign platform and a BuildKit attestation.
+fn multi_platform_image(marker: &str) -> (TestImage, TestImage, Vec<u8>, Vec<u8>) {
+    let (native, foreign) =
+        (app_image(marker, gzip, &Platform::host()), app_image("other", gzip, &other_platform()));
+    let attestation = json_file(&json!({
+        "schemaVersion": 2, "config": descriptor(b"{}", json!({})),
+        "layers": [descriptor(b"{}", json!({"mediaType": "application/vnd.in-toto+json"}))],
+    }));
+    let attestation_fields = json!({
+        "platform": {"os": "unknown", "architecture": "unknown"},
+        "annotations": {"vnd.docker.reference.type": "attestation-manifest"},
+    });
+    let index = index_json(&[
+        descriptor(&foreign.manifest, for_platform(&other_platform())),
+        descriptor(&native.manifest, for_platform(&Platform::host())),
+        descriptor(&attestation, attestation_fields),
+    ]);
+    (native, foreign, attestation, index)
+}
+
+/// Returns archives from the exporter that containerd, nerdctl, BuildKit and Docker with the containerd store share.
+fn containerd_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+    let (native, foreign, attestation, index) = multi_platform_image("containerd");
+    let layout = json!({"imageLayoutVersion": "1.0.0"});
+    let named = full_name("docker.io/library/app:1");
+    let image = || native.blobs().chain([&native.manifest, &index, &attestation]);
+    let native_only = TarBuilder::new()
+        .blobs(image().chain([&foreign.manifest]))
+        .file("index.json", &index_json(&[descriptor(&index, named.clone())]))
+        .json("manifest.json", &json!([docker_blob_entry(&native, &json!(["app:1"]))]))
+        .json("oci-layout", &layout);
+    let everything =
+        || TarBuilder::new().blobs(image().chain(foreign.blobs()).chain([&foreign.manifest]));
+    let created =
+        json!({"annotations": {"org.opencontainers.image.created": "2024-01-01T00:00:00Z"}});
+    let buildkit = |entry: Value| {
+        let tar = everything().file("index.json", &index_json(&[descriptor(&index, entry)]));
+        tar.json("oci-layout", &layout).bytes()
+    };
+    vec![
+        ("containerd, pulled platform only", native_only.bytes(), vec!["app:1"]),
+        ("BuildKit, type=oci,name=", buildkit(named), vec!["app:1"]),
+        ("BuildKit, type=oci", buildkit(created), vec![""]),
+    ]
+}
+
+fn podman_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+    let image = app_image("podman", <[u8]>::to_vec, &Platform::host());
+    let config = format!("{}.json", hex(&image.config));
+    let mut tar = TarBuilder::new();
+    for layer in &image.layers {
+        tar = tar.file(&format!("{}.tar", hex(layer)), layer);
+    }
+    for layer in &image.layers {
+        let dir = &hex(layer)[..12];
+        tar = tar
+            .symlink(&format!("{dir}/layer.tar"), &format!("../{}.tar", hex(layer)))
+            .file(&format!("{dir}/VERSION"), b"1.0")
+            .json(&format!("{dir}/json"), &json!({"id": dir}));
+    }
+    let file = |layer: &[u8]| format!("{}.tar", hex(layer));
+    let docker = tar
+        .file(&config, &image.config)
+        .json(
+            "manifest.json",
+            &json!([docker_entry(&image, &config, &json!(["localhost/app:1"]), file)]),
+        )
+        .json("repositories", &json!({"localhost/app": {"1": "x"}}));
+    let compressed = app_image("podman", gzip, &Platform::host());
+    let oci = |name: &str| {
+        let entry = descriptor(&compressed.manifest, ref_name_annotation(name));
+        TarBuilder::new()
+            .blobs(compressed.blobs().chain([&compressed.manifest]))
+            .file("index.json", &index_json(&[entry]))
+            .json("oci-layout", &json!({"imageLayoutVersion": "1.0.0"}))
+            .bytes()
+    };
+    vec![
+        ("Podman, docker-archive", docker.bytes(), vec!["localhost/app:1", "app:1"]),
+        ("Podman, oci-archive", oci("localhost/app:1"), vec!["localhost/app:1", "app:1"]),
+        ("Buildah, oci-archive", oci("registry.example/app:1"), vec!["registry.example/app:1"]),
+        ("skopeo, oci-archive with a tag alone", oci("1"), vec![""]),
+    ]
+}
+
+/// Returns archives from go-containerregistry, which Kaniko, ko and rules_docker use.
+fn go_containerregistry_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+    let image = app_image("google", gzip, &Platform::host());
+    let config = Digest::sha256(&image.config).to_string();
+    let file = |layer: &[u8]| format!("{}.tar.gz", hex(layer));
+    let tarball = |tags: Value| {
+        let tar = TarBuilder::new().file(&config, &image.config);
+        let tar = image.layers.iter().fold(tar, |tar, layer| tar.file(&file(layer), layer));
+        tar.json("manifest.json", &json!([docker_entry(&image, &config, &tags, file)])).bytes()
+    };
+    let layout = TarBuilder::new()
+        .json("oci-layout", &json!({"imageLayoutVersion": "1.0.0"}))
+        .blobs(image.blobs().chain([&image.manifest]))
+        .file("index.json", &index_json(&[descriptor(&image.manifest, json!({}))]));
+    vec![
+        ("Kaniko --tar-path", tarball(json!(["index.docker.io/team/app:1"])), vec!["team/app:1"]),
+        ("ko --tarball", tarball(json!(["ko.local/app:latest"])), vec!["ko.local/app:latest"]),
+        ("ko --tarball without a tag", tarball(Value::Null), vec![""]),
+        ("ko --oci-layout-path", layout.bytes(), vec![""]),
+    ]
+}
+
+fn rules_oci_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+    let image = app_image("bazel", gzip, &Platform::host());
+    let config = blob_name(&image.config);
+    let file = |layer: &[u8]| format!("{}.tar.gz", blob_name(layer));
+    // Earlier releases turned a trailing newline into an empty tag.
+    let tags = json!(["app:1", "app:2", ""]);
+    let tar = TarBuilder::new()
+        .json("manifest.json", &json!([docker_entry(&image, &config, &tags, file)]))
+        .file(&config, &image.config);
+    let docker = image.layers.iter().fold(tar, |tar, layer| tar.file(&file(layer), layer));
+
+    let (native, foreign, _, _) = multi_platform_image("bazel");
+    let index = index_json(&[
+        descriptor(&native.manifest, for_platform(&Platform::host())),
+        descriptor(&foreign.manifest, for_platform(&other_platform())),
+    ]);
+    let entries = ["app:1", "app:2"].map(|name| descriptor(&index, ref_name_annotation(name)));
+    let oci = TarBuilder::new()
+        .json("oci-layout", &json!({"imageLayoutVersion": "1.0.0"}))
+        .blobs([&index, &native.manifest, &foreign.manifest])
+        .blobs(native.blobs().chain(foreign.blobs()))
+        .file("index.json", &index_json(&entries));
+    vec![
+        ("rules_oci, docker", docker.bytes(), vec!["app:1", "app:2"]),
+        ("rules_oci, oci", oci.bytes(), vec!["app:1", "app:2"]),
+    ]
+}
+
+/// Returns an archive like the output of `tar -C DIR -c .`.
+fn plain_tar_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+    let image = app_image("hand", gzip, &Platform::host());
+    let tar = TarBuilder::new().dir("./", 0o755).dir("./blobs/", 0o755);
+    let tar = image
+        .blobs()
+        .chain([&image.manifest])
+        .fold(tar, |tar, blob| tar.file(&format!("./{}", blob_name(blob)), blob));
+    let index = index_json(&[descriptor(&image.manifest, ref_name_annotation("app:1"))]);
+    vec![("tar of a layout directory", tar.file("./index.json", &index).bytes(), vec!["app:1"])]
+}
+
+#[tokio::test]
+async fn every_tool_archive_imports_with_expected_names() {
+    let cases = [
+        ("docker", docker_archives()),
+        ("containerd", containerd_archives()),
+        ("podman", podman_archives()),
+        ("google", go_containerregistry_archives()),
+        ("bazel", rules_oci_archives()),
+        ("hand", plain_tar_archives()),
+    ];
+    for (marker, archives) in cases {
+        for (tool, archive, names) in archives {
+            let fixture = TestStore::new();
+            let imported = fixture.import(archive).await.unwrap_or_else(|e| panic!("{tool}: {e}"));
+            assert_eq!(imported.len(), 1, "{tool}: {imported:?}");
+            // An untagged image is named by its digest.
+            let digest = &imported[0].digest;
+            let expected = names.iter().map(|name| match *name {
+                "" => reference(&format!("imported@{digest}")),
+                name => reference(name),
+            });
+            assert_eq!(imported[0].names, expected.collect::<Vec<_>>(), "{tool}");
+            for name in &imported[0].names {
+                let image = fixture.store.resolve_local(name).await.unwrap().expect(tool);
+                assert_eq!(image.config.architecture, Platform::host().architecture, "{tool}");
+                let files = [image.layers[0].join("lower"), image.layers[1].join("upper")];
+                let contents = files.map(|file| fs::read_to_string(file).expect(tool));
+                assert_eq!(contents, [marker, marker], "{tool}");
+            }
+        }
+    }
+}
+
+/// `docker save app:1 ID` omits the untagged image from the index. ko and rules_docker list several images, which share
+/// layers, in one `manifest.json`.
+#[tokio::test]
+async fn multi_image_archive_imports_untagged_images() {
+    let (one, two) =
+        (app_image("1", gzip, &Platform::host()), app_image("2", gzip, &Platform::host()));
+    let entries =
+        json!([docker_blob_entry(&one, &json!(["app:1"])), docker_blob_entry(&two, &Value::Null)]);
+    let both = || TarBuilder::new().blobs(one.blobs().chain(two.blobs()).chain([&one.manifest]));
+    let index = index_json(&[descriptor(&one.manifest, full_name("docker.io/library/app:1"))]);
+    for archive in [both().file("index.json", &index), both()] {
+        let imported =
+            TestStore::new().import(archive.json("manifest.json", &entries).bytes()).await;
+        let imported = imported.unwrap();
+        assert_eq!(imported[0].names, [reference("app:1")]);
+        assert!(imported[1].names[0].digest().is_some() && imported.len() == 2, "{imported:?}");
+    }
+}
+
+/// `cosign save` and `regctl image export` write such signatures.
+#[tokio::test]
+async fn signatures_next_to_an_image_are_skipped() {
+    let image = app_image("1", gzip, &Platform::host());
+    let (config, payload) = (json_file(&json!({"rootfs": {"diff_ids": []}})), b"{}".to_vec());
+    let kind = json!({"mediaType": "application/vnd.dev.cosign.simplesigning.v1+json"});
+    let signature = json_file(&json!({
+        "schemaVersion": 2, "config": descriptor(&config, json!({})),
+        "layers": [descriptor(&payload, kind)],
+    }));
+    let entries = [
+        descriptor(&signature, json!({})),
+        descriptor(&image.manifest, ref_name_annotation("app:1")),
+    ];
+    let tar = TarBuilder::new().blobs(image.blobs().chain([
+        &image.manifest,
+        &signature,
+        &config,
+        &payload,
+    ]));
+    let imported =
+        TestStore::new().import(tar.file("index.json", &index_json(&entries)).bytes()).await;
+    assert_eq!(imported.unwrap()[0].names, [reference("app:1")]);
+}
+
+/// The image specification allows SHA-512 in addition to SHA-256.
+#[tokio::test]
+async fn sha512_content_is_imported_and_verified() {
+    let image = app_image("1", gzip, &Platform::host());
+    let sha512 = |bytes: &[u8]| hex::encode(ring::digest::digest(&ring::digest::SHA512, bytes));
+    let sha512_descriptor = |bytes: &[u8], mut entry: Value| {
+        entry["digest"] = json!(format!("sha512:{}", sha512(bytes)));
+        entry["size"] = json!(bytes.len());
+        entry
+    };
+    let layers: Vec<Value> =
+        image.layers.iter().map(|layer| sha512_descriptor(layer, json!({}))).collect();
+    let manifest = json_file(&json!({
+        "schemaVersion": 2, "config": sha512_descriptor(&image.config, json!({})), "layers": layers,
+    }));
+    let index = index_json(&[sha512_descriptor(&manifest, ref_name_annotation("app:1"))]);
+    let tar = image.blobs().chain([&manifest]).fold(TarBuilder::new(), |tar, blob| {
+        tar.gnu_long_file(&format!("blobs/sha512/{}", sha512(blob)), blob)
+    });
+    let fixture = TestStore::new();
+    fixture.import(tar.file("index.json", &index).bytes()).await.unwrap();
+    // Garbage collection must keep the referenced SHA-512 content.
+    fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
+    let found = fixture.store.resolve_local(&reference("app:1")).await.unwrap().unwrap();
+    assert_eq!(fs::read(found.layers[0].join("lower")).unwrap(), b"1");
+
+    let mut damaged = image.config.clone();
+    damaged[0] = b' ';
+    let tar =
+        TarBuilder::new().gnu_long_file(&format!("blobs/sha512/{}", sha512(&manifest)), &manifest);
+    let tar = tar.gnu_long_file(&format!("blobs/sha512/{}", sha512(&image.config)), &damaged);
+    let error = TestStore::new().import(tar.file("index.json", &index).bytes()).await.unwrap_err();
+    assert!(matches!(error, ImageError::DigestMismatch { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn unusable_archives_fail_with_helpful_errors() {
+    let (native, foreign, attestation, index) = multi_platform_image("1");
+    let top = index_json(&[descriptor(&index, ref_name_annotation("app:1"))]);
+    let foreign_only = TarBuilder::new()
+        .blobs(foreign.blobs().chain([&foreign.manifest, &native.manifest, &index, &attestation]))
+        .file("index.json", &top);
+    let dir = TarBuilder::new().file("version", b"Directory Transport Version: 1.1\n");
+    for (archive, expected) in [
+        (foreign_only, "is for linux/s390x, this node needs"),
+        (dir.file("manifest.json", &native.manifest), "`docker-archive`"),
+        (TarBuilder::new().file("manifest.json", b"null"), "lists no images"),
+        (TarBuilder::new().file("index.json", &index_json(&[])), "lists no images"),
+    ] {
+        let error: ImageError = TestStore::new().import(archive.bytes()).await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}

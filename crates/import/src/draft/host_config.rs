@@ -1,0 +1,236 @@
+//! Converts a container's `HostConfig`.
+
+use serde_json::Value;
+
+use super::{DraftWriter, process};
+use crate::fields::{JsonFields, json_array, json_keys, json_str, json_strings};
+use crate::tree::{YamlMapBuilder, yaml_map};
+use crate::{ApplicationMember, Severity};
+
+/// This table and the next three list, by value type, the fields that map directly to a Compose key.
+const BOOL_FIELDS: [(&str, &str); 4] = [
+    ("Init", "init"),
+    ("OomKillDisable", "oom_kill_disable"),
+    ("Privileged", "privileged"),
+    ("ReadonlyRootfs", "read_only"),
+];
+const NUMBER_FIELDS: [(&str, &str); 9] = [
+    ("CpuCount", "cpu_count"),
+    ("CpuPercent", "cpu_percent"),
+    ("CpuPeriod", "cpu_period"),
+    ("CpuQuota", "cpu_quota"),
+    ("CpuRealtimePeriod", "cpu_rt_period"),
+    ("CpuRealtimeRuntime", "cpu_rt_runtime"),
+    ("CpuShares", "cpu_shares"),
+    ("OomScoreAdj", "oom_score_adj"),
+    ("PidsLimit", "pids_limit"),
+];
+const STRING_FIELDS: [(&str, &str); 6] = [
+    ("CgroupParent", "cgroup_parent"),
+    ("CpusetCpus", "cpuset"),
+    ("IpcMode", "ipc"),
+    ("PidMode", "pid"),
+    ("Runtime", "runtime"),
+    ("UsernsMode", "userns_mode"),
+];
+const LIST_FIELDS: [(&str, &str); 8] = [
+    ("CapAdd", "cap_add"),
+    ("CapDrop", "cap_drop"),
+    ("DeviceCgroupRules", "device_cgroup_rules"),
+    ("Dns", "dns"),
+    ("DnsOptions", "dns_opt"),
+    ("DnsSearch", "dns_search"),
+    ("ExtraHosts", "extra_hosts"),
+    ("GroupAdd", "group_add"),
+];
+const DEFAULT_SHM_BYTES: i64 = 64 << 20;
+
+pub fn convert_host_config(
+    writer: &mut DraftWriter<'_>,
+    host: &mut JsonFields,
+    service: &mut YamlMapBuilder,
+) {
+    skip_defaults(&writer.docker.info, host);
+    let options = security_options(host);
+    service.unique_strings("security_opt", options);
+    for (field, key) in BOOL_FIELDS {
+        service.flag(key, host.take_bool(field));
+    }
+    for (field, key) in NUMBER_FIELDS {
+        service.number(key, host.take_nonzero(field));
+    }
+    for (field, key) in STRING_FIELDS {
+        service.string(key, host.take_string(field));
+    }
+    for (field, key) in LIST_FIELDS {
+        service.unique_strings(key, host.take_strings(field));
+    }
+    let restart = match (
+        host.take_string("RestartPolicy.Name"),
+        host.take_nonzero("RestartPolicy.MaximumRetryCount"),
+    ) {
+        (name, Some(count)) if name == "on-failure" => format!("{name}:{count}"),
+        (name, _) => name,
+    };
+    let devices = host.map_items("Devices", |device| {
+        device.skip_default("CgroupPermissions", "rwm");
+        let parts = ["PathOnHost", "PathInContainer", "CgroupPermissions"]
+            .map(|field| device.take_string(field));
+        Some(parts.join(":").trim_end_matches(':').to_owned())
+    });
+    service
+        .string("restart", restart)
+        .cores("cpus", host.take_nonzero("NanoCpus"))
+        .bytes("mem_limit", host.take_nonzero("Memory"))
+        .bytes("mem_reservation", host.take_nonzero("MemoryReservation"))
+        .number("memswap_limit", host.take_nonzero("MemorySwap"))
+        .number("mem_swappiness", host.take_i64("MemorySwappiness"))
+        .bytes("shm_size", host.take_nonzero("ShmSize"))
+        .unique_strings("devices", devices)
+        .pairs("sysctls", host.take_pairs("Sysctls"))
+        .pairs("storage_opt", host.take_pairs("StorageOpt"))
+        .nested("ulimits", &mut process::ulimits(host))
+        .nested(
+            "logging",
+            &mut process::logging(
+                &host.take_string("LogConfig.Type"),
+                host.take_pairs("LogConfig.Config"),
+            ),
+        )
+        .nested("deploy", &mut device_requests(host));
+}
+
+/// Consumes the fields that hold the daemon's default values.
+fn skip_defaults(info: &Value, host: &mut JsonFields) {
+    host.skip(&["ConsoleSize", "ContainerIDFile"]);
+    // With cgroup v2 the default is `private`, so `host` is an explicit choice and is reported.
+    host.skip_default("CgroupnsMode", "private");
+    if info["CgroupVersion"] != "2" {
+        host.skip_default("CgroupnsMode", "host");
+    }
+    host.skip_default("IpcMode", "private");
+    host.skip_default("IpcMode", "shareable");
+    host.skip_default("Isolation", "default");
+    host.skip_default("MemorySwappiness", -1);
+    host.skip_default("RestartPolicy.Name", "no");
+    host.skip_default("Runtime", "runc");
+    host.skip_default("Runtime", "io.containerd.runc.v2");
+    host.skip_default("ShmSize", DEFAULT_SHM_BYTES);
+    let memory = host.peek("Memory").as_i64().unwrap_or(0);
+    host.skip_default("MemorySwap", memory.saturating_mul(2));
+    if memory == 0 || info["SwapLimit"] == false {
+        host.skip_default("MemorySwap", -1);
+    }
+}
+
+fn security_options(host: &mut JsonFields) -> Vec<String> {
+    let mut options = host.take_strings("SecurityOpt");
+    let is_empty = |field| host.peek(field).as_array().is_some_and(Vec::is_empty);
+    if is_empty("MaskedPaths") && is_empty("ReadonlyPaths") {
+        options.push("systempaths=unconfined".to_owned());
+    }
+    // Docker's default path lists grow with each release, so they are recognized by their shape instead of compared
+    // exactly.
+    for (field, marker_path) in [("MaskedPaths", "/proc/kcore"), ("ReadonlyPaths", "/proc/sys")] {
+        let paths = json_strings(host.peek(field));
+        let is_kernel_path =
+            |path: &String| path.starts_with("/proc/") || path.starts_with("/sys/");
+        if paths.iter().any(|path| path == marker_path) && paths.iter().all(is_kernel_path) {
+            host.skip(&[field]);
+        }
+    }
+    options
+}
+
+fn device_requests(host: &mut JsonFields) -> YamlMapBuilder {
+    let devices = host.map_items("DeviceRequests", |request| {
+        let mut device = yaml_map();
+        device
+            .string("driver", request.take_string("Driver"))
+            .strings("device_ids", request.take_strings("DeviceIDs"));
+        match request.take_nonzero("Count") {
+            Some(-1) => device.string("count", "all"),
+            count => device.number("count", count),
+        };
+        // Compose cannot express alternative capability sets, so they stay unconsumed and are reported.
+        if let [only] = json_array(request.peek("Capabilities")) {
+            device.strings("capabilities", json_strings(only));
+            request.skip(&["Capabilities"]);
+        }
+        Some(device.build())
+    });
+    let mut deploy = yaml_map();
+    deploy.nested(
+        "resources",
+        yaml_map().nested("reservations", yaml_map().list("devices", devices)),
+    );
+    deploy
+}
+
+pub fn convert_ports(
+    writer: &mut DraftWriter<'_>,
+    member: &ApplicationMember,
+    exposed: &Value,
+    host: &mut JsonFields,
+    service: &mut YamlMapBuilder,
+) {
+    let bindings = host.take("PortBindings");
+    let mut mappings: Vec<(&str, &str, &str)> = Vec::new();
+    for port in json_keys(&bindings) {
+        mappings.extend(
+            json_array(&bindings[port]).iter().map(|binding| {
+                (json_str(&binding["HostIp"]), json_str(&binding["HostPort"]), port)
+            }),
+        );
+    }
+    if host.take_bool("PublishAllPorts") {
+        mappings.extend(
+            json_keys(exposed)
+                .filter(|port| json_array(&bindings[*port]).is_empty())
+                .map(|port| ("", "", port)),
+        );
+    }
+    let mut ports = Vec::new();
+    for (address, published, port) in mappings {
+        let target = port.trim_end_matches("/tcp");
+        let published = if published == "0" { "" } else { published };
+        ports.push(match address {
+            "" | "0.0.0.0" | "::" if published.is_empty() => target.to_owned(),
+            "" | "0.0.0.0" | "::" => format!("{published}:{target}"),
+            _ if address.contains(':') => format!("[{address}]:{published}:{target}"),
+            _ => format!("{address}:{published}:{target}"),
+        });
+        let assigned_port = json_str(&member.json["NetworkSettings"]["Ports"][port][0]["HostPort"]);
+        if published.is_empty() && !assigned_port.is_empty() {
+            let text = format!(
+                "Docker chose port {assigned_port} for {port}; the cluster chooses another"
+            );
+            writer.report(Severity::Difference, &["ports"], text);
+        }
+    }
+    service.unique_strings("ports", ports);
+}
+
+/// Converts container links. Entries of `network_links` have the form `FILE_NAME:ALIAS`, while links on the default bridge
+/// have the form `/NAME:/CONTAINER/ALIAS`.
+pub fn convert_links(
+    writer: &DraftWriter<'_>,
+    network_links: Vec<String>,
+    host: &mut JsonFields,
+    service: &mut YamlMapBuilder,
+) {
+    let (mut internal, mut external) = (Vec::new(), Vec::new());
+    for link in network_links.into_iter().chain(host.take_strings("Links")) {
+        let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
+        let (name, alias) =
+            (name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or_default());
+        match writer.application.members.iter().find(|member| member.name == name) {
+            Some(member) if member.key == writer.service_key => {}
+            Some(member) => internal.push(format!("{}:{alias}", member.key)),
+            None => external.push(format!("{name}:{alias}")),
+        }
+    }
+    internal.sort();
+    external.sort();
+    service.unique_strings("links", internal).unique_strings("external_links", external);
+}

@@ -1,0 +1,74 @@
+//! Checks that the binaries that a lab needs are installed, and suggests how to install missing ones.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::error::{LabError, Result};
+use crate::options::LabOptions;
+
+pub(crate) fn check_binaries(options: &LabOptions) -> Result<()> {
+    // Each binary has the same name as its package.
+    for program in ["cluster-manager", "cluster-worker"] {
+        let path = options.bin_dir.join(program);
+        if !path.is_file() {
+            return Err(missing_binary_error(
+                &path.display().to_string(),
+                &install_hint(&options.bin_dir, program),
+            ));
+        }
+    }
+    check_tools(options)
+}
+
+pub(crate) fn check_tools(options: &LabOptions) -> Result<()> {
+    if !options.helper.is_file() {
+        let dir = options.helper.parent().unwrap_or(&options.bin_dir);
+        return Err(missing_binary_error(
+            &options.helper.display().to_string(),
+            &install_hint(dir, "clusterctl"),
+        ));
+    }
+    for (program, package) in [("ip", "iproute2"), ("nft", "nftables")] {
+        let status =
+            Command::new(program).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
+        if status.is_err() {
+            return Err(missing_binary_error(
+                program,
+                &format!("install it with `apt install {package}`"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Suggests `cargo build` if `dir` is a cargo output directory, and installing the package otherwise.
+fn install_hint(dir: &Path, package: &str) -> String {
+    if dir.join("deps").is_dir() && dir.join(".fingerprint").is_dir() {
+        "build it with `cargo build --bins`".to_owned()
+    } else {
+        format!("install the package {package}, or say with --bin-dir where the programs are")
+    }
+}
+
+fn missing_binary_error(program: &str, fix: &str) -> LabError {
+    LabError::MissingBinary { program: program.to_owned(), fix: fix.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cargo_is_suggested_only_in_cargo_output_dir() {
+        let dir = tempfile::tempdir().unwrap();
+        let message = || {
+            let options = LabOptions::new("x", dir.path());
+            check_binaries(&options).unwrap_err().to_string()
+        };
+        assert!(message().contains("the package cluster-manager"), "{}", message());
+        for subdir in ["deps", ".fingerprint"] {
+            std::fs::create_dir(dir.path().join(subdir)).unwrap();
+        }
+        assert!(message().contains("cargo build"), "{}", message());
+    }
+}

@@ -1,0 +1,107 @@
+//! The backend of the Docker API: implements its control RPCs by calling this manager's handlers directly.
+
+use std::sync::Arc;
+
+use cluster_docker::{AccessScope, Control, GrantSource as _, RpcStream};
+use cluster_identity::Role;
+use cluster_pb::control::v1 as pb;
+use cluster_wire::error::code_of;
+use cluster_wire::{ApiError, Code};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::grants::TaskGrants;
+use crate::api::control::cluster::get_cluster;
+use crate::api::control::images::{inspect_image, list_images, resolve_image};
+use crate::api::control::logins::set_login;
+use crate::api::control::managers::list_managers;
+use crate::api::control::networks::{create_network, list_networks, remove_network};
+use crate::api::control::node::{get_node, remove_node, update_node};
+use crate::api::control::secrets::{create_file, label_file, list_files, read_config, remove_file};
+use crate::api::control::service::{
+    create_service, get_service, remove_service, roll_back_service, update_service,
+};
+use crate::api::control::usage::get_usage;
+use crate::api::control::volumes::list_volumes;
+use crate::api::control::{exec, logs, watch};
+use crate::context::ManagerContext;
+use crate::dispatch::exec::EXEC_QUEUE_CAPACITY;
+
+/// In-process implementation of the control RPCs that the Docker API server uses.
+pub struct Calls {
+    pub context: ManagerContext,
+    /// The calling task's permissions, or `None` for the Docker API server itself, which only reads.
+    pub grants: Option<Arc<TaskGrants>>,
+}
+
+impl Calls {
+    /// Starts an exec on behalf of the calling task, and aborts it if the task loses the required scope.
+    async fn run_program(
+        &self,
+        start: pb::ExecStart,
+    ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError> {
+        let no_task = || ApiError::new(Code::Internal, "a program was asked for in nobody's name");
+        let grants = self.grants.clone().ok_or_else(no_task)?;
+        let required_scope =
+            if start.list_processes { AccessScope::View } else { AccessScope::Manage };
+        let caller = (grants.node.to_string(), Role::Worker);
+        let (input, requests) = mpsc::channel(EXEC_QUEUE_CAPACITY);
+        // An error in the request stream terminates the process, even if it was detached from its connection.
+        let revoked = stream::once(async move {
+            grants.wait_until_revoked(required_scope).await;
+            Err(Status::permission_denied("the grant was taken away"))
+        });
+        let requests = stream::select(ReceiverStream::new(requests).map(Ok), revoked).boxed();
+        let responses = exec::start(&self.context, caller, start, requests).await?;
+        Ok((input, streamed(responses)))
+    }
+}
+
+/// Converts a gRPC status to a failure. A status without an error code means that the connection broke.
+fn failure(error: impl Into<Status>) -> ApiError {
+    let status = error.into();
+    ApiError::new(code_of(&status).unwrap_or(Code::Stopping), status.message())
+}
+
+fn streamed<T: 'static>(
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> RpcStream<T> {
+    responses.map_err(failure).boxed()
+}
+
+macro_rules! implement {
+    ($($call:ident($request:ident) -> $response:ident;)*) => {
+        #[async_trait::async_trait]
+        impl Control for Calls {
+            $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, ApiError> {
+                let handler = std::pin::pin!($call(&self.context, request));
+                self.context.computations.handle(stringify!($call), handler).await.map_err(failure)
+            })*
+
+            async fn watch(
+                &self,
+                request: pb::WatchRequest,
+            ) -> Result<RpcStream<pb::WatchResponse>, ApiError> {
+                watch::run(&self.context, request).await.map(streamed)
+            }
+
+            async fn logs(
+                &self,
+                request: pb::LogsRequest,
+            ) -> Result<RpcStream<pb::LogsResponse>, ApiError> {
+                logs::run(&self.context, request).await.map(streamed)
+            }
+
+            async fn exec(
+                &self,
+                start: pb::ExecStart,
+            ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError> {
+                self.run_program(start).await
+            }
+        }
+    };
+}
+
+cluster_docker::with_calls!(implement);

@@ -1,0 +1,130 @@
+//! Decides when a heartbeat is acknowledged. An acknowledgement lets the worker keep running containers that must stop
+//! before their slot or their data moves elsewhere, so only a ready node gets one.
+//!
+//! *Guarantees*: most heartbeats are acknowledged once this manager has been in contact with the leader after the
+//! heartbeat, and its state shows the node as ready. That state may be stale. For a node with a leased part, the leader
+//! must therefore confirm after the heartbeat that the local state is current. Such a node is declared down only after
+//! it has sent every heartbeat that was acknowledged.
+//!
+//! The leader's confirmation is also required until the session's state has been current once. Volume work waits for
+//! that too, because it has no version stamp and a worker must never receive older work than it already has.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use cluster_model::{NodeState, State};
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::WorkerInstance;
+use crate::dispatch::DispatchState;
+use crate::dispatch::table::SessionMailbox;
+use crate::store;
+
+/// State that the inbound and outbound halves of a session share.
+pub(super) struct SharedSessionState {
+    /// Whether the local state is at least as new as any state that the worker received before this session.
+    is_current: AtomicBool,
+    /// Whether the volume work that was sent last includes a leased part.
+    has_lease: AtomicBool,
+}
+
+impl SharedSessionState {
+    pub fn new(is_current: bool) -> Self {
+        Self { is_current: AtomicBool::new(is_current), has_lease: AtomicBool::new(false) }
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.is_current.load(Ordering::Acquire)
+    }
+
+    pub fn set_lease(&self, has_lease: bool) {
+        self.has_lease.store(has_lease, Ordering::Release);
+    }
+}
+
+pub(super) struct HeartbeatResponder<'a> {
+    dispatch: &'a DispatchState,
+    worker: WorkerInstance,
+    shared: &'a SharedSessionState,
+    mailbox: Arc<SessionMailbox>,
+    contact: watch::Receiver<Instant>,
+    /// Sequence number and arrival time of the newest heartbeat that is not being processed yet.
+    pending: Option<(u64, Instant)>,
+    /// The heartbeat that awaits the leader's confirmation, and the future that returns whether the leader confirmed.
+    confirming: Option<(u64, BoxFuture<'a, bool>)>,
+    /// The newest heartbeat that went unacknowledged only because the node was not ready.
+    deferred: Option<(u64, Instant)>,
+}
+
+impl<'a> HeartbeatResponder<'a> {
+    pub fn new(
+        dispatch: &'a DispatchState,
+        worker: WorkerInstance,
+        shared: &'a SharedSessionState,
+        mailbox: Arc<SessionMailbox>,
+    ) -> Self {
+        let contact = dispatch.contact.watch();
+        Self {
+            dispatch,
+            worker,
+            shared,
+            mailbox,
+            contact,
+            pending: None,
+            confirming: None,
+            deferred: None,
+        }
+    }
+
+    pub fn on_heartbeat(&mut self, sequence: u64) {
+        self.pending = Some((sequence, Instant::now()));
+        self.deferred = None;
+    }
+
+    /// Retries the deferred heartbeat, so that a node that became ready need not wait for its next heartbeat.
+    pub fn retry_deferred(&mut self) {
+        self.pending = self.pending.or(self.deferred.take());
+    }
+
+    /// Resolves with the sequence number of the next heartbeat to acknowledge. This method is cancel safe.
+    pub async fn next_ack(&mut self) -> u64 {
+        loop {
+            let Some(sequence) = self.confirm().await else { continue };
+            if self.dispatch.raft.with_view(|view| self.is_ready(&view.state)) {
+                return sequence;
+            }
+            self.deferred = Some((sequence, Instant::now()));
+        }
+    }
+
+    /// Advances by one step. Returns a heartbeat for which the local state is recent enough to be trusted.
+    async fn confirm(&mut self) -> Option<u64> {
+        if let Some((sequence, confirming)) = &mut self.confirming {
+            let confirmed = confirming.await.then_some(*sequence);
+            self.confirming = None;
+            if confirmed.is_some() && !self.shared.is_current.swap(true, Ordering::AcqRel) {
+                self.mailbox.wake.notify_one();
+            }
+            return confirmed;
+        }
+        let Some((sequence, received_at)) = self.pending else {
+            return std::future::pending().await;
+        };
+        // A heartbeat does not count while this manager is cut off from the leader.
+        let in_contact = self.contact.wait_for(|last| *last >= received_at).await.is_ok();
+        self.pending = None;
+        if self.shared.is_current() && !self.shared.has_lease.load(Ordering::Acquire) {
+            return in_contact.then_some(sequence);
+        }
+        let raft = &self.dispatch.raft;
+        self.confirming =
+            Some((sequence, Box::pin(async { store::read(raft, false).await.is_ok() })));
+        None
+    }
+
+    fn is_ready(&self, state: &State) -> bool {
+        self.worker.current_node(state).is_ok_and(|node| node.state == NodeState::Ready)
+    }
+}

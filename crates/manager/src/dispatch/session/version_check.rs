@@ -1,0 +1,39 @@
+//! The last check before a task is sent to a worker of an older release.
+//!
+//! Such workers ignore unknown options, so a container that should be confined would run without its limits. The
+//! scheduler avoids these nodes, but a downgraded worker may still be assigned a task that has not started. That task
+//! must not start, and its user must learn why.
+
+use cluster_model::ClusterVersion;
+use cluster_model::{ObservedState, Service, State, StatusReport, Task, TaskSpec};
+
+const UNSUPPORTED_SPEC_ERROR: &str = "the worker is of an older release and does not know all options of this \
+                       container: upgrade it";
+
+/// Returns whether the task must not be sent to a worker with this feature version. Tasks that have already started are
+/// still sent.
+pub(super) fn is_withheld(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    worker_version: ClusterVersion,
+) -> bool {
+    let observed = task.status.state;
+    let is_new = observed <= ObservedState::Assigned || observed == ObservedState::Rejected;
+    let is_unsupported = |spec: &TaskSpec| {
+        let lacks_volumes =
+            worker_version < ClusterVersion::V0_2 && state.uses_volume_objects(spec);
+        let lacks_btrfs = worker_version < ClusterVersion::V0_3 && state.uses_btrfs(spec);
+        spec.min_worker_version() > worker_version || lacks_volumes || lacks_btrfs
+    };
+    is_new && service.task_spec(task.revision).is_some_and(|spec| is_unsupported(spec))
+}
+
+/// Returns the rejection that the worker would report if it could validate the task, or `None` if the task is already
+/// in a terminal state.
+pub(super) fn rejection_report(task: &Task, at_ms: u64) -> Option<StatusReport> {
+    let error = Some(UNSUPPORTED_SPEC_ERROR.into());
+    let report =
+        StatusReport { error, ..StatusReport::new(task.id, ObservedState::Rejected, at_ms) };
+    (!task.status.state.is_terminal()).then_some(report)
+}

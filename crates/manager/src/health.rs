@@ -1,0 +1,163 @@
+//! Health of each manager: its version, its scheduled snapshots, and whether it is overloaded. The data is kept in
+//! memory only. Each manager tracks its own health, and followers send it to the leader with their reports of live
+//! nodes.
+
+mod overload;
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use cluster_daemon::lock;
+use cluster_model::NodeId;
+use cluster_model::alerts::{ClusterWarning, WarningKind};
+use cluster_pb::control::v1::DiskSpace;
+use cluster_pb::peer::v1::ManagerWellbeing;
+
+use self::overload::{OverloadDetector, OverloadPeriod};
+
+/// Time for which a manager keeps reporting an overload after it ended.
+const OVERLOAD_REPORT_WINDOW: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub struct HealthTracker {
+    own: Mutex<ManagerWellbeing>,
+    /// The latest report of each other manager, with the time at which it was received.
+    peers: Mutex<BTreeMap<NodeId, (Instant, ManagerWellbeing)>>,
+    /// Time at which this manager became the leader, or `None` if it is not the leader.
+    leader_since: Mutex<Option<Instant>>,
+    /// Warnings that the leader's control loops have set.
+    warnings: Mutex<BTreeMap<WarningKind, String>>,
+    overload: Mutex<OverloadDetector>,
+}
+
+impl HealthTracker {
+    /// Returns this manager's health report.
+    pub fn own_report(&self) -> ManagerWellbeing {
+        let mut report = lock(&self.own).clone();
+        report.version = env!("CARGO_PKG_VERSION").to_owned();
+        let now = Instant::now();
+        if let Some(OverloadPeriod { last_seen: last, total_delay: late }) =
+            lock(&self.overload).latest_overload(now)
+        {
+            report.busy_age_ms = reportable_age_ms(now.saturating_duration_since(last));
+            report.busy_late_ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
+        }
+        report
+    }
+
+    /// Records a tick of a periodic loop whose next tick is scheduled for `due`. Returns whether this tick was late.
+    pub fn record_tick(&self, due: Instant) -> bool {
+        lock(&self.overload).record_tick(Instant::now(), due)
+    }
+
+    /// Returns the time until which missing worker heartbeats may be due to an overload of this or another manager.
+    pub fn overload_grace_deadline(&self, grace: Duration) -> Option<Instant> {
+        let report = lock(&self.overload).latest_overload(Instant::now());
+        let peers = lock(&self.peers);
+        let peers = peers.values().filter_map(|(received_at, health)| {
+            let age = Duration::from_millis(health.busy_age_ms?);
+            let delay = Duration::from_millis(health.busy_late_ms);
+            Some(OverloadPeriod { last_seen: received_at.checked_sub(age)?, total_delay: delay })
+        });
+        report.into_iter().chain(peers).map(|overload| overload.grace_deadline(grace)).max()
+    }
+
+    pub fn record_disk_space(&self, disk: Option<DiskSpace>) {
+        lock(&self.own).disk = disk;
+    }
+
+    pub fn record_snapshot_success(&self, at_ms: u64) {
+        let mut report = lock(&self.own);
+        report.snapshot_at_ms = at_ms;
+        report.snapshot_failure.clear();
+    }
+
+    pub fn record_snapshot_failure(&self, reason: String) {
+        lock(&self.own).snapshot_failure = reason;
+    }
+
+    /// Records another manager's report.
+    pub fn record_peer_report(&self, id: NodeId, health: ManagerWellbeing) {
+        lock(&self.peers).insert(id, (Instant::now(), health));
+    }
+
+    /// Returns the latest report of another manager, with the age of its overload brought up to date.
+    pub fn peer_report(&self, id: NodeId) -> ManagerWellbeing {
+        let Some((received_at, mut health)) = lock(&self.peers).get(&id).cloned() else {
+            return ManagerWellbeing::default();
+        };
+        let age = |age_ms| reportable_age_ms(received_at.elapsed() + Duration::from_millis(age_ms));
+        health.busy_age_ms = health.busy_age_ms.and_then(age);
+        health
+    }
+
+    /// Drops the reports of managers that are no longer in the group.
+    pub fn retain_members(&self, is_member: impl Fn(NodeId) -> bool) {
+        lock(&self.peers).retain(|id, _| is_member(*id));
+    }
+
+    pub fn set_leader_since(&self, since: Option<Instant>) {
+        *lock(&self.leader_since) = since;
+        lock(&self.warnings).clear();
+    }
+
+    pub fn leader_since(&self) -> Option<Instant> {
+        *lock(&self.leader_since)
+    }
+
+    /// Sets or clears a warning about the whole cluster. Returns whether that changed it.
+    pub fn set_warning(&self, kind: WarningKind, text: Option<String>) -> bool {
+        let mut warnings = lock(&self.warnings);
+        let previous = match &text {
+            Some(text) => warnings.insert(kind, text.clone()),
+            None => warnings.remove(&kind),
+        };
+        previous != text
+    }
+
+    pub fn warnings(&self) -> Vec<ClusterWarning> {
+        lock(&self.warnings)
+            .iter()
+            .map(|(kind, text)| ClusterWarning::new(*kind, "", text))
+            .collect()
+    }
+}
+
+/// Converts the age of an overload to milliseconds, or returns `None` if it is too old to be reported.
+fn reportable_age_ms(age: Duration) -> Option<u64> {
+    u64::try_from(age.as_millis()).ok().filter(|_| age < OVERLOAD_REPORT_WINDOW)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_tracks_overload_of_any_manager() {
+        let (follower, leader) = (HealthTracker::default(), HealthTracker::default());
+        let tick_late = |manager: &HealthTracker| {
+            manager.record_tick(Instant::now().checked_sub(Duration::from_secs(1)).unwrap());
+            assert!(manager.record_tick(Instant::now() + OVERLOAD_REPORT_WINDOW));
+        };
+        let grace_deadline =
+            |manager: &HealthTracker| manager.overload_grace_deadline(Duration::ZERO);
+        assert_eq!((grace_deadline(&follower), follower.own_report().busy_age_ms), (None, None));
+        tick_late(&follower);
+        let on_follower = grace_deadline(&follower).unwrap();
+        leader.record_peer_report(NodeId(2), follower.own_report());
+        let on_leader = grace_deadline(&leader).unwrap();
+        assert!(on_leader >= on_follower && on_leader <= Instant::now());
+        assert!(
+            leader.overload_grace_deadline(OVERLOAD_REPORT_WINDOW).unwrap()
+                >= on_leader + Duration::from_secs(1)
+        );
+        assert!(leader.peer_report(NodeId(2)).busy_age_ms.is_some());
+        assert_eq!(leader.own_report().busy_age_ms, None, "the leader itself was not overloaded");
+
+        tick_late(&leader);
+        assert!(grace_deadline(&leader) > Some(on_leader), "the latest overload applies");
+        leader.record_peer_report(NodeId(2), HealthTracker::default().own_report());
+        assert_eq!(leader.peer_report(NodeId(2)).busy_age_ms, None);
+    }
+}

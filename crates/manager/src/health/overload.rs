@@ -1,0 +1,106 @@
+//! Detects that this manager is overloaded, by measuring how late the ticks of a periodic timer run.
+
+use std::time::{Duration, Instant};
+
+/// A tick that is later than this indicates an overload: heartbeats and handshakes are delayed just as long. A worker
+/// abandons its manager after 1.7 s.
+const LATE_THRESHOLD: Duration = Duration::from_millis(300);
+/// Late ticks that are less than this far apart belong to the same overload period.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
+
+/// A period in which a manager was overloaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OverloadPeriod {
+    /// Time at which the overload was last observed.
+    pub last_seen: Instant,
+    /// Total delay of the late ticks in this period.
+    pub total_delay: Duration,
+}
+
+impl OverloadPeriod {
+    /// Returns the time until which missing worker heartbeats may be due to this overload. Once the manager has caught
+    /// up, workers get as much extra time as was lost, but at most `grace`.
+    pub fn grace_deadline(&self, grace: Duration) -> Instant {
+        self.last_seen + self.total_delay.min(grace)
+    }
+}
+
+#[derive(Default)]
+pub struct OverloadDetector {
+    next_due: Option<Instant>,
+    last_overload: Option<OverloadPeriod>,
+}
+
+impl OverloadDetector {
+    /// Returns the current or most recent overload period. A tick that is overdue and has not run yet counts too.
+    pub fn latest_overload(&self, now: Instant) -> Option<OverloadPeriod> {
+        let delay = self.next_due.map(|due| now.saturating_duration_since(due));
+        let Some(delay) = delay.filter(|delay| *delay > LATE_THRESHOLD) else {
+            return self.last_overload;
+        };
+        let previous =
+            self.last_overload.filter(|period| period.last_seen + RECOVERY_TIME + delay > now);
+        Some(OverloadPeriod {
+            last_seen: now,
+            total_delay: delay + previous.map_or(Duration::ZERO, |period| period.total_delay),
+        })
+    }
+
+    /// Records a tick at `now`, with the next one scheduled for `due`. Returns whether this tick was late.
+    pub fn record_tick(&mut self, now: Instant, due: Instant) -> bool {
+        let period = self.latest_overload(now);
+        let was_late = period != self.last_overload;
+        (self.last_overload, self.next_due) = (period, Some(due));
+        was_late
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_or_overdue_tick_indicates_overload() {
+        let start = Instant::now();
+        let mut detector = OverloadDetector::default();
+        assert_eq!(detector.latest_overload(start), None);
+        assert!(!detector.record_tick(start, start + LATE_THRESHOLD));
+        assert_eq!(
+            detector.latest_overload(start + LATE_THRESHOLD * 2),
+            None,
+            "a small delay is normal"
+        );
+        let [overdue, ticked, later] = [3, 4, 9].map(|times| start + LATE_THRESHOLD * times);
+        assert_eq!(
+            detector.latest_overload(overdue),
+            Some(OverloadPeriod { last_seen: overdue, total_delay: LATE_THRESHOLD * 2 })
+        );
+        assert!(detector.record_tick(ticked, later));
+        assert_eq!(
+            detector.latest_overload(later),
+            Some(OverloadPeriod { last_seen: ticked, total_delay: LATE_THRESHOLD * 3 })
+        );
+    }
+
+    #[test]
+    fn grace_grows_with_total_delay() {
+        let start = Instant::now();
+        let mut detector = OverloadDetector::default();
+        let mut late_tick = |due: Duration| {
+            assert!(!detector.record_tick(start + due, start + due));
+            let now = start + due + LATE_THRESHOLD * 2;
+            assert!(detector.record_tick(now, now + RECOVERY_TIME * 9));
+            let period = detector.latest_overload(now).unwrap();
+            assert_eq!(period.last_seen, now);
+            period.grace_deadline(LATE_THRESHOLD * 5) - now
+        };
+        assert_eq!(late_tick(Duration::ZERO), LATE_THRESHOLD * 2);
+        assert_eq!(
+            late_tick(RECOVERY_TIME),
+            LATE_THRESHOLD * 4,
+            "delays add up without a recovery in between"
+        );
+        assert_eq!(late_tick(RECOVERY_TIME * 2), LATE_THRESHOLD * 5, "the grace is capped");
+        assert_eq!(late_tick(RECOVERY_TIME * 4), LATE_THRESHOLD * 2, "earlier delays have expired");
+    }
+}

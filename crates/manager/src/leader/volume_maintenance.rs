@@ -1,0 +1,71 @@
+//! The leader's loop for volume data: aborts moves that wait for a node that is down, and proposes the changes for
+//! second copies, backups and restores. It also drives the state backups and starts the alert loop.
+
+use std::time::{Duration, Instant};
+
+use cluster_model::{Command, State};
+use cluster_planner::PlanTime;
+
+use super::alerts::AlertLoop;
+use super::state_backup::StateBackups;
+use crate::context::ManagerContext;
+use crate::ids::random_id;
+
+/// Interval between passes. It is short compared with the time until a node is declared down.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let leads_since = Instant::now();
+    let mut state_backups = StateBackups::default();
+    let mut alerting = AlertLoop::default();
+    let mut previous = context.raft.view().state;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let view = context.raft.view();
+        state_backups.poll(&context, &view);
+        alerting.ensure_running(&context, &view.state);
+        let state = view.state;
+        for command in
+            cluster_planner::transfers::fail_stranded_moves(&state, context.clock.now_ms())
+        {
+            match context.propose(command).await {
+                Ok(_) => tracing::info!("aborted volume moves because a node went down"),
+                Err(failure) => tracing::warn!(reason = %failure, "failed to abort a volume move"),
+            }
+        }
+        reconcile_data_protection(&context, &state, leads_since).await;
+        let current = context.raft.view().state;
+        record_cancelled_takeovers(&context, &previous, &current).await;
+        previous = current;
+    }
+}
+
+/// Records an event for each cancelled takeover. This is best effort: the event is lost if the leader changes at this
+/// moment.
+async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, current: &State) {
+    let at_ms = context.clock.now_ms();
+    let events = cluster_planner::data::called_off_takeovers(previous, current, at_ms);
+    if events.is_empty() || current.events().is_none() {
+        return;
+    }
+    if let Err(failure) = context.propose(Command::RecordEvents { events, at_ms }).await {
+        tracing::warn!(reason = %failure, "failed to record a cancelled takeover");
+    }
+}
+
+async fn reconcile_data_protection(context: &ManagerContext, state: &State, leads_since: Instant) {
+    let clock = context.clock.reading();
+    let (date_ms, leads_since_ms) = (context.clock.date_ms(), clock.at_ms(leads_since));
+    let now = PlanTime {
+        ms: clock.now_ms(),
+        wall_ms: date_ms,
+        leader_since_ms: leads_since_ms,
+        adjustment: clock.last_adjustment,
+    };
+    for change in cluster_planner::data::plan(state, now, &mut random_id) {
+        tracing::debug!(?change, "proposing a volume data change");
+        if let Err(failure) = Box::pin(context.change_data(change)).await {
+            tracing::debug!(reason = %failure, "a volume data change was not applied");
+        }
+    }
+}

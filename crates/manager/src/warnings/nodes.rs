@@ -1,0 +1,123 @@
+//! Warnings about individual managers and workers.
+
+use cluster_model::alerts::{ClusterWarning, WarningKind as Kind};
+use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::{Node, NodeAvailability, NodeState, State};
+use cluster_pb::control::v1::ManagerStatus;
+use cluster_pb::dispatcher::v1::Usage;
+
+use super::{carry_over_warning, space};
+
+/// Returns the warnings about the Raft membership, which `manager ls` shows too.
+pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
+    let mut warnings = Vec::new();
+    for manager in managers {
+        let ManagerStatus { name, role, .. } = manager;
+        let mut warn = |kind, text: &str| {
+            warnings.push(ClusterWarning::new(kind, name, format!("manager {name} {text}")))
+        };
+        let remove_command = format!("`clusterctl manager rm {name}`");
+        if role == "leaving" {
+            let text =
+                format!("is no longer in the group and still listed; finish with {remove_command}");
+            warn(Kind::ManagerLeaving, &text);
+        } else if !manager.heard && manager.silent_ms > 0 {
+            let seconds = manager.silent_ms / 1000;
+            let text = format!(
+                "({role}) is not heard for {seconds} s; start it, or, if it is gone for good, \
+                 {remove_command} and join another"
+            );
+            warn(Kind::ManagerSilent, &text);
+        }
+        if manager.busy {
+            let text = "cannot keep up: lost nodes are noticed later, by up to 45 s while that \
+                        lasts; give it more processors, or move other programs off its machine";
+            warn(Kind::ManagerOverloaded, text);
+        }
+        if !manager.snapshot_failure.is_empty() {
+            let text = format!("could not write its last snapshot: {}", manager.snapshot_failure);
+            warn(Kind::ManagerSnapshotFailed, &text);
+        }
+    }
+    warnings
+}
+
+pub(super) fn manager_warnings(state: &State, manager: &ManagerStatus) -> Vec<ClusterWarning> {
+    let name = &manager.name;
+    let mut found =
+        vec![space::disk_warning(state, Kind::ManagerDiskAlmostFull, name, manager.disk)];
+    // The version is unknown until the manager has reported to this leader.
+    if manager.version.is_empty() {
+        let kinds = [
+            Kind::ManagerCertificateNotRenewed,
+            Kind::ManagerPanicked,
+            Kind::ManagerSnapshotFailed,
+        ];
+        found.extend(kinds.map(|kind| carry_over_warning(state, kind, name)));
+    }
+    let overdue = manager.overdue_certificate_not_after;
+    found.push(overdue.map(|at| not_renewed_warning(Kind::ManagerCertificateNotRenewed, name, at)));
+    found.push(
+        (!manager.panic.is_empty())
+            .then(|| panic_warning(Kind::ManagerPanicked, name, &manager.panic)),
+    );
+    found.into_iter().flatten().collect()
+}
+
+pub(super) fn worker_warnings(
+    state: &State,
+    node: &Node,
+    usage: Option<&Usage>,
+) -> Vec<ClusterWarning> {
+    let name = &node.name;
+    let is_drained = node.spec.availability == NodeAvailability::Drain;
+    if node.state != NodeState::Ready {
+        let kinds = [
+            Kind::NodeUnhealthy,
+            Kind::NodeDiskAlmostFull,
+            Kind::NodeCertificateNotRenewed,
+            Kind::NodePanicked,
+            Kind::IngressFailed,
+        ];
+        let kinds = kinds.into_iter().filter(|_| !is_drained);
+        return kinds.filter_map(|kind| carry_over_warning(state, kind, name)).collect();
+    }
+    let unhealthy = node.description.unhealthy_reason().filter(|_| !is_drained);
+    let panic = NoticeKind::Panic.find(&node.description.notices);
+    let certificate_kind = Kind::NodeCertificateNotRenewed;
+    let found = [
+        unhealthy.map(|reason| {
+            ClusterWarning::new(
+                Kind::NodeUnhealthy,
+                name,
+                format!("{name} takes no tasks: {reason}"),
+            )
+        }),
+        space::disk_warning(
+            state,
+            Kind::NodeDiskAlmostFull,
+            name,
+            usage.and_then(|report| report.disk),
+        ),
+        match usage {
+            Some(usage) => usage
+                .overdue_certificate_not_after
+                .map(|at| not_renewed_warning(certificate_kind, name, at)),
+            None => carry_over_warning(state, certificate_kind, name),
+        },
+        panic.map(|location| panic_warning(Kind::NodePanicked, name, location)),
+    ];
+    found.into_iter().flatten().collect()
+}
+
+fn not_renewed_warning(kind: Kind, name: &str, not_after: u64) -> ClusterWarning {
+    let (object, date) = (kind.object(name), cluster_identity::format_date(not_after));
+    let text =
+        format!("{object} has not renewed its certificate, which expires at {date}; see its log");
+    ClusterWarning::new(kind, name, text)
+}
+
+fn panic_warning(kind: Kind, name: &str, location: &str) -> ClusterWarning {
+    let text = format!("{} had a panic in {location}; see its log", kind.object(name));
+    ClusterWarning::new(kind, name, text)
+}

@@ -1,0 +1,293 @@
+//! Applies data protection commands: backup settings and live imports. Changes to a single part are dispatched to the
+//! submodules.
+//!
+//! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is its
+//! replica.
+
+mod backup_sets;
+mod backups;
+mod cancel_restore;
+mod replication;
+mod restores;
+mod set_aside;
+
+use super::ApplyContext;
+use crate::cluster::Secret;
+use crate::command::{ApplyError, ApplyReply};
+use crate::event::EventDetail;
+use crate::id::NodeId;
+use crate::secrets::FileKind;
+use crate::validate;
+use crate::volume::change::{DataChange, PartAt, PartChange};
+use crate::volume::restore::PartSnapshot;
+use crate::volume::transfer::ImportLocation;
+use crate::volume::{Part, Volume, VolumeSpec};
+
+impl ApplyContext<'_> {
+    pub(super) fn change_data(
+        &mut self,
+        change: &DataChange,
+        at_ms: u64,
+    ) -> Result<ApplyReply, ApplyError> {
+        // Some changes affect several parts and must be atomic, so the state is restored on failure.
+        let before = self.state.clone();
+        self.state.mark_protection_used();
+        let result = self.apply_data_change(change, at_ms);
+        if result.is_err() {
+            *self.state = before;
+        }
+        result
+    }
+
+    fn apply_data_change(
+        &mut self,
+        change: &DataChange,
+        at_ms: u64,
+    ) -> Result<ApplyReply, ApplyError> {
+        match change {
+            DataChange::Settings { backup_to, backup_credentials, second_copy, key } => {
+                self.set_data_settings(backup_to, backup_credentials, *second_copy, key)?;
+            }
+            DataChange::RememberBackupTarget => self.remember_backup_target(),
+            DataChange::StateBackedUp { target, error } => {
+                self.state.edit_data_settings(|settings| {
+                    if settings.backup_to == *target {
+                        settings.state_backup_error.clone_from(error);
+                        if error.is_none() {
+                            settings.state_backup_at_ms = at_ms;
+                        }
+                    }
+                });
+            }
+            DataChange::SeparatePasswords => {
+                self.state.edit_data_settings(|settings| settings.separate_passwords = true);
+            }
+            DataChange::ImportLive { name, spec, source, ticket } => {
+                self.import_live(name, spec, (source.clone(), *ticket), at_ms)?;
+            }
+            DataChange::FinishImport { name } => self.finish_import(name)?,
+            DataChange::Part { at, change } => self.apply_part_change(at, change, at_ms)?,
+            DataChange::PromoteReplacements { parts, node } => {
+                for at in parts {
+                    self.promote_replacement(at, *node, at_ms)?;
+                }
+            }
+            DataChange::OrderTakeover { parts, cause, accepts_loss } => {
+                for at in parts {
+                    self.order_takeover(at, *cause, *accepts_loss, at_ms)?;
+                }
+            }
+            DataChange::TakeOver { parts, order, ticket } => {
+                for (offset, at) in (0..).zip(parts) {
+                    self.complete_takeover(at, *order, ticket.wrapping_add(offset), at_ms)?;
+                }
+            }
+            DataChange::RestoreAs { name, spec, volume, part, from, node, ticket } => {
+                self.restore_as((name, spec), (volume, *part, from), *node, *ticket, at_ms)?;
+            }
+            DataChange::RollBack { id, version, to, parts, ticket }
+            | DataChange::RollBackSets { id, version, to, parts, ticket } => {
+                // The service may already have been rolled back automatically.
+                let reply = if self.service_at_version(*id, *version)?.revision == *to {
+                    ApplyReply::Service { id: *id, version: *version }
+                } else {
+                    self.roll_back_service(*id, *version, Some(*to), at_ms)?
+                };
+                for (offset, (at, number)) in (0..).zip(parts) {
+                    self.roll_back_part(at, *number, ticket.wrapping_add(offset), at_ms)?;
+                    self.edit_part(&at.volume, at.part, |part| part.rolled_back = Some(*id));
+                }
+                if matches!(change, DataChange::RollBackSets { .. }) {
+                    self.link_rollbacks(parts)?;
+                }
+                return Ok(reply);
+            }
+            DataChange::LoseMachines => self.recover_without_workers(at_ms)?,
+            DataChange::CancelRestores { restores } => {
+                for (at, ticket) in restores {
+                    self.cancel_restore(at, *ticket, at_ms)?;
+                }
+            }
+            DataChange::BeginBackups { runs } => self.begin_backups(runs)?,
+            DataChange::RestoreSet { parts, home_is_off, ticket } => {
+                self.begin_set_restore(parts, *home_is_off, *ticket, at_ms)?;
+            }
+        }
+        Ok(ApplyReply::Done)
+    }
+
+    fn apply_part_change(
+        &mut self,
+        at: &PartAt,
+        change: &PartChange,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (volume, part) = self.part_at_epoch(at)?;
+        match change {
+            PartChange::Convert { ticket } => {
+                if !volume.needs_conversion(part) || !part.is_settled() {
+                    return Err(part_not_now(at, "is not to be converted now"));
+                }
+                self.begin_transfer(&at.volume, at.part, part.home, *ticket, at_ms);
+            }
+            PartChange::PlaceSecond { node, leased, ticket } => {
+                self.place_secondary(at, *node, *leased, *ticket, at_ms)?;
+            }
+            PartChange::PlaceReplacement { node, ticket } => {
+                self.place_replacement(at, *node, *ticket, at_ms)?;
+            }
+            PartChange::DropSecond => self.drop_secondary(at, at_ms)?,
+            PartChange::Shipped { ticket, state, trouble, home_failed } => {
+                self.record_replication_status(
+                    at,
+                    *ticket,
+                    (*state, trouble.as_deref()),
+                    *home_failed,
+                    at_ms,
+                )?;
+            }
+            PartChange::Ready { order, is_late, error } => {
+                self.record_takeover_readiness(at, *order, *is_late, error.as_deref(), at_ms)?;
+            }
+            PartChange::CallOffTakeover { order } => self.cancel_takeover(at, *order)?,
+            PartChange::Snapshots { kept, for_room } => {
+                self.record_snapshots(at, kept, *for_room, at_ms);
+            }
+            PartChange::DropAside { number } => {
+                self.change_part(&at.volume, at.part, at_ms, |_, part| {
+                    part.asides.retain(|aside| aside.number != *number);
+                });
+            }
+            PartChange::RemoveAside { number } => self.remove_aside(at, *number, at_ms)?,
+            PartChange::BeginRun { run, after } => self.begin_backup_run(at, run, *after)?,
+            PartChange::RepositoryOpened { ticket } => self.repository_opened(at, *ticket)?,
+            PartChange::Restore { from, node, home_is_off, ticket } => {
+                self.begin_restore(at, from, (*node, *home_is_off), *ticket, at_ms)?;
+            }
+            PartChange::TryRestore { node, ticket } => {
+                self.attempt_restore(at, *node, *ticket, at_ms)?;
+            }
+            PartChange::Finished { ticket, error, backup } => {
+                if part.restore.as_ref().is_some_and(|restore| restore.ticket == *ticket) {
+                    self.finish_or_stage_restore(at, error.clone(), at_ms)
+                } else {
+                    self.finish_backup_run(at, *ticket, error.clone(), backup.as_ref(), at_ms)?
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn set_data_settings(
+        &mut self,
+        target: &Option<String>,
+        credentials: &Option<String>,
+        second_copy: Option<bool>,
+        key: &Secret,
+    ) -> Result<(), ApplyError> {
+        if let Some(name) = credentials.as_ref().filter(|name| !name.is_empty())
+            && self.state.file(FileKind::Secret, name).is_none()
+        {
+            return Err(ApplyError::NotFound { kind: "secret".into(), id: name.clone() });
+        }
+        let mut settings = self.state.data_settings().clone();
+        if let Some(target) = target.as_ref().filter(|target| **target != settings.backup_to) {
+            self.leave_backup_target(target)?;
+            settings.backup_to.clone_from(target);
+            (settings.state_backup_at_ms, settings.state_backup_error) = (0, None);
+        }
+        if !settings.backup_to.is_empty() {
+            settings.backup_key.get_or_insert_with(|| key.clone());
+        }
+        settings.backup_credentials = credentials.clone().unwrap_or(settings.backup_credentials);
+        settings.second_copy = second_copy.unwrap_or(settings.second_copy);
+        validate::data_settings(&settings).map_err(ApplyError::Invalid)?;
+        self.state.edit_data_settings(|stored| *stored = settings);
+        Ok(())
+    }
+
+    fn import_live(
+        &mut self,
+        name: &str,
+        spec: &VolumeSpec,
+        from: (ImportLocation, u64),
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        self.create_volume(name, spec, Some(&from), at_ms)?;
+        self.edit_parts(name, |part| {
+            part.transfer.iter_mut().for_each(|transfer| transfer.closed = false);
+        });
+        Ok(())
+    }
+
+    fn finish_import(&mut self, name: &str) -> Result<(), ApplyError> {
+        let volume = self.existing_volume(name)?;
+        let is_aborted = |part: &&Part| part.epoch == 0 && part.transfer.is_none();
+        if let Some(error) =
+            volume.parts.values().find(is_aborted).and_then(|aborted| aborted.trouble.as_ref())
+        {
+            return Err(ApplyError::NotNow(format!(
+                "the import of `{name}` has failed: {}; remove the volume and begin again",
+                error.message
+            )));
+        }
+        self.edit_parts(name, |part| {
+            if let Some(transfer) =
+                part.transfer.as_mut().filter(|pending| pending.source.is_some())
+            {
+                (transfer.closed, transfer.awaits_finish) = (true, false);
+            }
+        });
+        Ok(())
+    }
+
+    fn record_snapshots(
+        &mut self,
+        at: &PartAt,
+        snapshots: &[PartSnapshot],
+        to_free_space: bool,
+        at_ms: u64,
+    ) {
+        self.edit_part(&at.volume, at.part, |part| part.snapshots = snapshots.to_vec());
+        if to_free_space {
+            let text = format!("a snapshot of {at} was removed: the volume is nearly full");
+            self.record_volume_note(&at.volume, &text, at_ms);
+        }
+    }
+
+    /// Returns the part, unless its epoch has changed since the command was proposed.
+    fn part_at_epoch(&self, at: &PartAt) -> Result<(&Volume, &Part), ApplyError> {
+        let (volume, part) = self.existing_part(&at.volume, at.part)?;
+        if part.epoch == at.epoch {
+            Ok((volume, part))
+        } else {
+            Err(part_not_now(at, "has changed meanwhile; try again"))
+        }
+    }
+
+    fn edit_parts(&mut self, name: &str, edit: impl Fn(&mut Part)) {
+        let parts = self.state.volume(name).map(|volume| volume.parts.clone()).unwrap_or_default();
+        parts.keys().for_each(|part| self.edit_part(name, *part, &edit));
+    }
+
+    /// Records an event for a volume, and adds the same text to the history of the service that owns the volume.
+    fn record_volume_note(&mut self, volume: &str, text: &str, at_ms: u64) {
+        let event = self.volume_event(volume, EventDetail::Noted { text: text.into() });
+        self.record_event(event);
+        let owner =
+            self.state.volume(volume).and_then(|volume| self.state.service_named(&volume.owner));
+        if let Some(mut service) = owner.and_then(|id| self.state.service(id)).cloned() {
+            service.record_event(at_ms, text);
+            self.store_service(service);
+        }
+    }
+
+    fn node_name(&self, id: NodeId) -> String {
+        self.state.node(id).map_or_else(|| "its removed home".to_owned(), |node| node.name.clone())
+    }
+}
+
+/// Returns a refusal whose message is the part's name followed by `problem`.
+fn part_not_now(at: &PartAt, problem: &str) -> ApplyError {
+    ApplyError::NotNow(format!("{at} {problem}"))
+}

@@ -1,0 +1,127 @@
+//! Backup sets: the volumes of one task are backed up at the same point in time, and restored atomically.
+//!
+//! Each member of a set stores the list of all members. One command writes that list into all members, so two parts
+//! with the same list always belong to the same attempt.
+
+use std::collections::BTreeMap;
+
+use super::part_not_now;
+use crate::apply::ApplyContext;
+use crate::command::ApplyError;
+use crate::id::NodeId;
+use crate::volume::backups::BackupRun;
+use crate::volume::change::{PartAt, RestorePoint};
+use crate::volume::restore::PartRestore;
+
+impl ApplyContext<'_> {
+    pub(super) fn begin_backups(
+        &mut self,
+        runs: &[(PartAt, BackupRun, Option<u64>)],
+    ) -> Result<(), ApplyError> {
+        let set: Vec<PartAt> = match runs {
+            [_] => Vec::new(),
+            _ => runs.iter().map(|(at, ..)| at.clone()).collect(),
+        };
+        let awaits_repository = runs.iter().any(|(_, run, _)| run.stops);
+        for (at, run, after) in runs {
+            let run = BackupRun { set: set.clone(), awaits_repository, ..run.clone() };
+            self.begin_backup_run(at, &run, *after)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn repository_opened(&mut self, at: &PartAt, ticket: u64) -> Result<(), ApplyError> {
+        let run = self.part_at_epoch(at)?.1.backups.run.clone();
+        let run = run.filter(|run| run.ticket == ticket && run.awaits_repository);
+        let set =
+            run.ok_or_else(|| part_not_now(at, "has no backup that waits for its repository"))?.set;
+        for member in set.iter().chain([at]) {
+            self.edit_part(&member.volume, member.part, |part| {
+                if let Some(run) = part.backups.run.as_mut().filter(|run| run.set == set) {
+                    run.awaits_repository = false;
+                }
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_set_restore(
+        &mut self,
+        parts: &[(PartAt, RestorePoint, Option<NodeId>)],
+        home_is_off: bool,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        for (offset, (at, from, node)) in (0..).zip(parts) {
+            self.begin_restore(at, from, (*node, home_is_off), ticket.wrapping_add(offset), at_ms)?;
+        }
+        self.link_restores(parts.iter().map(|(at, ..)| at.clone()).collect());
+        Ok(())
+    }
+
+    /// Groups rollbacks into one set per home. All parts of a task share a home, so a failure does not block the
+    /// replicas on other nodes.
+    pub(super) fn link_rollbacks(&mut self, parts: &[(PartAt, u64)]) -> Result<(), ApplyError> {
+        let mut sets: BTreeMap<NodeId, Vec<PartAt>> = BTreeMap::new();
+        for (at, _) in parts {
+            sets.entry(self.part_at_epoch(at)?.1.home).or_default().push(at.clone());
+        }
+        for set in sets.into_values() {
+            self.link_restores(set);
+        }
+        Ok(())
+    }
+
+    fn link_restores(&mut self, mut set: Vec<PartAt>) {
+        // A part without data is left out, because it has nothing to preserve. Its restore is retried until it
+        // succeeds, and its tasks wait.
+        set.retain(|at| {
+            self.active_restore(at).is_some_and(|restore| !restore.is_needed && !restore.is_dump())
+        });
+        for at in &set {
+            self.edit_part(&at.volume, at.part, |part| {
+                if let Some(restore) = &mut part.restore {
+                    restore.set.parts.clone_from(&set);
+                }
+            });
+        }
+    }
+
+    /// Records the result of a restore. A member of a set is only staged until all members are staged. If a member
+    /// fails, the planner cancels the remaining restores.
+    pub(super) fn finish_or_stage_restore(
+        &mut self,
+        at: &PartAt,
+        error: Option<String>,
+        at_ms: u64,
+    ) {
+        let has_new_data = self
+            .active_restore(at)
+            .is_some_and(|active| active.set.is_staged && active.epoch == at.epoch);
+        if has_new_data && let Some(reason) = &error {
+            self.undo_restore(at, reason, at_ms);
+            return;
+        }
+        let set =
+            self.active_restore(at).map(|active| active.set.parts.clone()).unwrap_or_default();
+        if set.is_empty() || error.is_some() {
+            self.finish_restore(at, error, at_ms);
+            return;
+        }
+        self.edit_part(&at.volume, at.part, |part| {
+            if let Some(restore) = &mut part.restore {
+                restore.set.is_staged = true;
+            }
+        });
+        let is_staged = |restore: &PartRestore| restore.set.is_staged && restore.set.parts == set;
+        if set.iter().all(|member| self.active_restore(member).is_some_and(is_staged)) {
+            for member in &set {
+                self.finish_restore(member, None, at_ms);
+            }
+        }
+    }
+
+    fn active_restore(&self, at: &PartAt) -> Option<&PartRestore> {
+        self.part_at_epoch(at).ok()?.1.restore.as_ref()
+    }
+}

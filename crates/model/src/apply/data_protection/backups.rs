@@ -1,0 +1,116 @@
+//! Starts and finishes backups, backup checks and trial restores.
+
+use super::part_not_now;
+use crate::apply::ApplyContext;
+use crate::command::ApplyError;
+use crate::validate::ValidationError;
+use crate::volume::backups::{BackupHistory, BackupOperation, BackupRecord, BackupRun};
+use crate::volume::change::PartAt;
+use crate::volume::restore::RestoreOrigin;
+use crate::volume::{OperationOutcome, Part};
+
+impl ApplyContext<'_> {
+    pub(super) fn begin_backup_run(
+        &mut self,
+        at: &PartAt,
+        run: &BackupRun,
+        after: Option<u64>,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        self.existing_node(run.node)?;
+        if let Some(other) = &part.backups.run {
+            return Err(part_not_now(
+                at,
+                &format!("has a {} under way; wait for its end", other.work),
+            ));
+        }
+        let is_next = part.backups.backed_up.as_ref().map(|outcome| outcome.ticket) == after;
+        let has_copy =
+            run.node == part.home || part.second.iter().any(|second| second.node == run.node);
+        let can_be_read = run.work != BackupOperation::Backup || part.is_settled() && has_copy;
+        if !is_next || !can_be_read || self.state.data_settings().backup_to.is_empty() {
+            return Err(part_not_now(at, "has changed meanwhile; try again"));
+        }
+        self.edit_part(&at.volume, at.part, |part| {
+            if part.backups.since_ms == 0 {
+                part.backups.since_ms = run.begun_at_ms;
+            }
+            part.backups.run = Some(run.clone());
+        });
+        Ok(())
+    }
+
+    pub(super) fn finish_backup_run(
+        &mut self,
+        at: &PartAt,
+        ticket: u64,
+        error: Option<String>,
+        backup: Option<&BackupRecord>,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let backups = &self.part_at_epoch(at)?.1.backups;
+        let run = backups.run.clone().filter(|run| run.ticket == ticket);
+        let run = run.ok_or_else(|| part_not_now(at, "has no such work under way"))?;
+        let before =
+            if run.work == BackupOperation::Backup { &backups.backed_up } else { &backups.checked };
+        let has_failed = |outcome: &OperationOutcome| outcome.error.is_some();
+        // Only the first failure in a row is recorded, so a target that is unreachable for days causes one event.
+        if let Some(error) = error.as_ref().filter(|_| !before.as_ref().is_some_and(has_failed)) {
+            self.record_volume_note(
+                &at.volume,
+                &format!("{} of {at} failed: {error}", run.work),
+                at_ms,
+            );
+        }
+        self.edit_part(&at.volume, at.part, |part| {
+            if let Some(backup) = backup.filter(|_| run.work == BackupOperation::Backup) {
+                part.backups.last = Some(BackupRecord { at_ms: run.begun_at_ms, ..backup.clone() });
+            }
+            part.backups.end_run(error, at_ms);
+        });
+        Ok(())
+    }
+
+    pub(super) fn remember_backup_target(&mut self) {
+        let target = self.state.data_settings().backup_to.clone();
+        let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
+        for name in names {
+            self.edit_parts(&name, |part: &mut Part| {
+                if part.backups.last.is_some() {
+                    part.former_backup_target.clone_from(&target);
+                }
+            });
+        }
+    }
+
+    /// Resets the backup records of all parts before a switch to the target `next`, which has none of their backups
+    /// yet.
+    pub(super) fn leave_backup_target(&mut self, next: &str) -> Result<(), ApplyError> {
+        let scheduled =
+            self.state.volumes().find(|(_, volume)| volume.spec.protection.backup_every_ms > 0);
+        if let Some((name, _)) = scheduled.filter(|_| next.is_empty()) {
+            let problem = format!("volume `{name}` has regular backups; turn those off first");
+            return Err(ApplyError::Invalid(ValidationError {
+                field: "backup_to".to_owned(),
+                problem,
+            }));
+        }
+        let restores_backup = |part: &Part| {
+            part.restore
+                .iter()
+                .any(|restore| matches!(restore.origin, RestoreOrigin::Backup { .. }))
+        };
+        let restoring =
+            self.state.volumes().find(|(_, volume)| volume.parts.values().any(restores_backup));
+        if let Some((name, _)) = restoring.filter(|_| next.is_empty()) {
+            let reason =
+                format!("volume `{name}` is being restored from a backup; wait for the end");
+            return Err(ApplyError::NotNow(reason));
+        }
+        let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
+        for name in names {
+            self.edit_parts(&name, |part: &mut Part| part.backups = BackupHistory::default());
+        }
+        Ok(())
+    }
+}

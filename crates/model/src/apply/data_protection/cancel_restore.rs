@@ -1,0 +1,58 @@
+//! Cancels a restore, if the part can keep its previous data.
+
+use super::part_not_now;
+use crate::apply::ApplyContext;
+use crate::command::ApplyError;
+use crate::volume::Part;
+use crate::volume::change::PartAt;
+use crate::volume::restore::PartRestore;
+
+impl ApplyContext<'_> {
+    pub(super) fn cancel_restore(
+        &mut self,
+        at: &PartAt,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        let restore = part.restore.as_ref().filter(|restore| restore.ticket == ticket);
+        let restore =
+            restore.ok_or_else(|| part_not_now(at, "has changed meanwhile; try again"))?;
+        if let Some(reason) = cancel_blocker(at, part, restore) {
+            return Err(part_not_now(at, &reason));
+        }
+        self.abort_restore(at, "it was cancelled", at_ms);
+        self.record_volume_note(&at.volume, &format!("the restore of {at} was cancelled"), at_ms);
+        Ok(())
+    }
+}
+
+/// Returns the reason why the restore cannot be cancelled, phrased to follow the part's name.
+fn cancel_blocker(at: &PartAt, part: &Part, restore: &PartRestore) -> Option<String> {
+    // The tasks of a lost part keep waiting, so they cannot start without data.
+    if part.lost {
+        return None;
+    }
+    if part.epoch == 0 {
+        let volume = &at.volume;
+        return Some(format!("has no data yet; `clusterctl volume rm {volume}` ends its restore"));
+    }
+    if restore.is_needed {
+        // A reset would also delete the set-aside data.
+        let remedy = match part.asides.last() {
+            Some(aside) => format!(
+                "`clusterctl volume restore {at}~{}` restores the newest set-aside data",
+                aside.number
+            ),
+            None => format!(
+                "restore another backup, or stop its tasks and run `clusterctl volume reset {at}`"
+            ),
+        };
+        return Some(format!("would be empty without its restore; {remedy}"));
+    }
+    // The worker may be swapping the data right now, so no task may start until the worker has reported.
+    (part.is_restored_in_place() && !restore.is_dump()).then(|| {
+        "is being replaced in one step, which cannot be cancelled; afterwards, restore the set-aside data"
+            .to_owned()
+    })
+}

@@ -1,0 +1,240 @@
+//! Replication of parts: placement of second copies, the replication status that homes report, and takeovers
+//! (failovers).
+
+use super::part_not_now;
+use crate::apply::ApplyContext;
+use crate::command::ApplyError;
+use crate::id::{NodeId, TaskId};
+use crate::mutants::{Mutant, is};
+use crate::volume::change::PartAt;
+use crate::volume::copies::{CopyState, PendingTakeover, SecondCopy, TakeoverCause};
+use crate::volume::restore::{AsideCause, SetAsideData};
+
+impl ApplyContext<'_> {
+    pub(super) fn place_secondary(
+        &mut self,
+        at: &PartAt,
+        node: NodeId,
+        leased: bool,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (volume, part) = self.part_at_epoch(at)?;
+        self.existing_node(node)?;
+        let is_required = volume.spec.protection.second_copy && part.is_btrfs() && part.written;
+        // While the home is down, the existing second copy may be the only data left, so it must not be replaced.
+        if !is_required || !part.is_settled() || part.home == node || self.state.is_home_down(part)
+        {
+            return Err(part_not_now(at, "gets no second copy there now"));
+        }
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            match part.second.as_mut().filter(|second| second.node == node) {
+                Some(second) => {
+                    second.leased = leased;
+                    second.reset(ticket, at_ms);
+                }
+                None => {
+                    part.drop_second_copy(at_ms);
+                    part.replacement = None;
+                    let epoch = volume.next_epoch();
+                    part.second = Some(SecondCopy::new(node, epoch, ticket, leased, at_ms));
+                }
+            }
+        });
+        Ok(())
+    }
+
+    pub(super) fn place_replacement(
+        &mut self,
+        at: &PartAt,
+        node: Option<NodeId>,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        if let Some(node) = node {
+            self.existing_node(node)?;
+            let is_occupied =
+                part.home == node || part.replicas().any(|replica| replica.node == node);
+            if is_occupied || part.second.is_none() || !part.is_settled() {
+                return Err(part_not_now(at, "cannot get a new second copy on that node now"));
+            }
+        }
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let leased = part.second.as_ref().is_some_and(|second| second.leased);
+            let new = |node| SecondCopy::new(node, volume.next_epoch(), ticket, leased, at_ms);
+            part.replacement = node.map(new);
+        });
+        Ok(())
+    }
+
+    pub(super) fn promote_replacement(
+        &mut self,
+        at: &PartAt,
+        node: NodeId,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        if !self.state.can_promote_replacement(part, node, at_ms) {
+            return Err(part_not_now(at, "keeps its second copy until the replacement is current"));
+        }
+        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+            part.drop_second_copy(at_ms);
+            part.second = part.replacement.take();
+        });
+        Ok(())
+    }
+
+    pub(super) fn drop_secondary(&mut self, at: &PartAt, at_ms: u64) -> Result<(), ApplyError> {
+        let (volume, part) = self.part_at_epoch(at)?;
+        if volume.spec.protection.second_copy || !part.is_settled() || self.state.is_home_down(part)
+        {
+            return Err(part_not_now(at, "keeps its second copy"));
+        }
+        self.change_part(&at.volume, at.part, at_ms, |_, part| part.drop_second_copy(at_ms));
+        Ok(())
+    }
+
+    pub(super) fn record_replication_status(
+        &mut self,
+        at: &PartAt,
+        ticket: u64,
+        (state, error): (CopyState, Option<&str>),
+        home_failed: bool,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        let second = part.replicas().find(|replica| replica.ticket == ticket);
+        let second = second.ok_or_else(|| part_not_now(at, "has another second copy by now"))?;
+        let (before, state) = (second.state, second.state_after(state));
+        let node = self.node_name(second.node);
+        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+            let mut replicas = part.second.iter_mut().chain(&mut part.replacement);
+            let Some(second) = replicas.find(|replica| replica.ticket == ticket) else { return };
+            if state != second.state {
+                (second.state, second.since_ms) = (state, at_ms);
+            }
+            second.trouble = error.map(str::to_owned);
+            second.home_failed = home_failed;
+            if state == CopyState::Current {
+                // The copy's node has renamed the older copies that it started from, so their epochs no longer exist.
+                let (node, old_epochs) = (second.node, std::mem::take(&mut second.continues));
+                (second.sets_aside, second.confirmed) = (0, true);
+                let is_renamed = |aside: &&mut SetAsideData| {
+                    aside.node == node && aside.epochs.contains(&second.epoch)
+                };
+                for aside in part.asides.iter_mut().filter(is_renamed) {
+                    aside.epochs.retain(|epoch| !old_epochs.contains(epoch));
+                }
+            }
+        });
+        if before == CopyState::Current && state != before {
+            self.record_volume_note(
+                &at.volume,
+                &format!("the copy of {at} on {node} is late"),
+                at_ms,
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn order_takeover(
+        &mut self,
+        at: &PartAt,
+        cause: TakeoverCause,
+        accepts_loss: bool,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        if let Some(reason) = self.state.takeover_blocker(part, cause, accepts_loss) {
+            return Err(part_not_now(at, &reason));
+        }
+        let (order, begun_at_ms) = (self.index, at_ms);
+        self.abort_transfer(&at.volume, at.part, Some("its home failed".to_owned()), at_ms);
+        self.edit_part(&at.volume, at.part, |part| {
+            let Some(second) = &mut part.second else { return };
+            second.takeover =
+                Some(PendingTakeover { order, begun_at_ms, cause, accepts_loss, ready: false });
+        });
+        Ok(())
+    }
+
+    pub(super) fn record_takeover_readiness(
+        &mut self,
+        at: &PartAt,
+        order: u64,
+        is_late: bool,
+        error: Option<&str>,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let accepts_loss = self.active_takeover(at, order)?.accepts_loss;
+        self.edit_part(&at.volume, at.part, |part| {
+            let Some(second) = &mut part.second else { return };
+            let state = match error {
+                // The cause may be a full disk, and this copy may be the only data left. Marking it late lets users
+                // retry.
+                Some(_) => CopyState::Late { as_of_ms: None },
+                None if is_late && !accepts_loss && !is(Mutant::LateCopyTakesOver) => {
+                    CopyState::Late { as_of_ms: None }
+                }
+                None => {
+                    return second.takeover.iter_mut().for_each(|takeover| takeover.ready = true);
+                }
+            };
+            (second.state, second.since_ms, second.takeover) = (state, at_ms, None);
+            second.trouble = error.map(str::to_owned);
+        });
+        Ok(())
+    }
+
+    pub(super) fn cancel_takeover(&mut self, at: &PartAt, order: u64) -> Result<(), ApplyError> {
+        self.active_takeover(at, order)?;
+        self.edit_part(&at.volume, at.part, |part| {
+            part.second.iter_mut().for_each(|second| second.takeover = None);
+        });
+        Ok(())
+    }
+
+    pub(super) fn complete_takeover(
+        &mut self,
+        at: &PartAt,
+        order: u64,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let takeover = self.active_takeover(at, order)?.clone();
+        let (_, part) = self.part_at_epoch(at)?;
+        let is_held = takeover.cause == TakeoverCause::Failed && part.is_attached();
+        if !takeover.ready || is_held || !self.state.is_takeover_valid(part, &takeover) {
+            return Err(part_not_now(at, "cannot be taken over now"));
+        }
+        let (from, tasks) = (self.node_name(part.home), part.tasks.clone());
+        let to = part.second.as_ref().map(|second| self.node_name(second.node)).unwrap_or_default();
+        self.abort_restore(at, "its second copy took over", at_ms);
+        let mark_lost = |id: TaskId| self.mark_task_lost(id, at_ms, "its data was taken over");
+        tasks.into_iter().for_each(mark_lost);
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let Some(second) = part.second.take() else { return };
+            let (node, epoch, was_lost) = (part.home, part.epoch, part.lost);
+            part.set_home(second.node, second.epoch, at_ms);
+            if was_lost {
+                return;
+            }
+            let (number, cause) = (volume.next_epoch(), AsideCause::Takeover);
+            part.asides.push(SetAsideData { number, node, epochs: vec![epoch], at_ms, cause });
+            if takeover.cause != TakeoverCause::Failed {
+                let new = SecondCopy::new(node, epoch, ticket, second.leased, at_ms);
+                part.second = Some(SecondCopy { sets_aside: number, ..new });
+                part.raise_second_epoch(volume.next_epoch());
+            }
+        });
+        self.record_volume_note(&at.volume, &format!("{to} took over {at} from {from}"), at_ms);
+        Ok(())
+    }
+
+    fn active_takeover(&self, at: &PartAt, order: u64) -> Result<&PendingTakeover, ApplyError> {
+        let takeover =
+            self.part_at_epoch(at)?.1.takeover().filter(|takeover| takeover.order == order);
+        takeover.ok_or_else(|| part_not_now(at, "has no such takeover under way"))
+    }
+}

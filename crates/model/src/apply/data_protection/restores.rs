@@ -1,0 +1,409 @@
+//! Restores parts from a backup, a snapshot or set-aside data.
+
+use super::part_not_now;
+use crate::ClusterVersion;
+use crate::apply::ApplyContext;
+use crate::command::ApplyError;
+use crate::id::NodeId;
+use crate::volume::backups::BackupMethod;
+use crate::volume::change::{PartAt, RestorePoint};
+use crate::volume::restore::{AsideCause, PartRestore, RestoreOrigin, RestoreSet, SetAsideData};
+use crate::volume::{OperationOutcome, Part, PartName, PartScope, Volume, VolumeSpec};
+
+impl ApplyContext<'_> {
+    pub(super) fn begin_restore(
+        &mut self,
+        at: &PartAt,
+        from: &RestorePoint,
+        (requested, home_is_off): (Option<NodeId>, bool),
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (origin, source_node) = self.resolve_origin(&at.volume, at.part, from)?;
+        let (_, part) = self.part_at_epoch(at)?;
+        let is_restoring =
+            part.restore.iter().any(|restore| !self.may_block_forever(part, restore));
+        if is_restoring || part.transfer.is_some() || part.takeover().is_some() {
+            return Err(part_not_now(
+                at,
+                "is being moved, restored or taken over; wait for the end",
+            ));
+        }
+        let is_away = self.state.is_home_down(part);
+        if is_away && !part.lost && !home_is_off {
+            let home = self.node_name(part.home);
+            return Err(part_not_now(
+                at,
+                &format!(
+                    "may still be written on {home}, which is down; make sure that it is off, and add \
+                     --home-is-off"
+                ),
+            ));
+        }
+        let node = source_node.or(requested).or((!is_away).then_some(part.home));
+        node.map(|node| self.check_restore_node(node)).transpose()?;
+        let is_on_home = !is_away && part.epoch > 0 && node == Some(part.home);
+        if origin.is_dump() && !is_away && node != Some(part.home) {
+            return Err(part_not_now(
+                at,
+                "gets a dump in its task; move it first, or name no node",
+            ));
+        }
+        let in_place = is_on_home
+            && match &origin {
+                RestoreOrigin::Backup { .. } => origin.is_dump(),
+                RestoreOrigin::Snapshot { copies, .. } | RestoreOrigin::Aside { copies, .. } => {
+                    copies.iter().any(|copy| copy.epoch == part.epoch)
+                }
+            };
+        // Data that a task wrote to an empty part while it waited for its dump does not count as the part's data.
+        let was_needed = part.restore.iter().any(|restore| restore.is_needed);
+        for task in part.tasks.clone().into_iter().filter(|_| is_away) {
+            self.mark_task_lost(task, at_ms, "its data was restored elsewhere");
+        }
+        self.abort_restore(at, "another restore began", at_ms);
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let exists = !part.lost && part.epoch > 0;
+            let is_needed = was_needed || !exists || !part.written;
+            // A task that is still starting may have written.
+            let has_data = exists && (part.written || part.is_attached());
+            // Set-aside in place needs btrfs. Before a dump is loaded into any other part, the old data is kept as a
+            // backup instead.
+            let sets_aside = has_data && (!in_place || part.is_btrfs());
+            let (epoch, form) = if in_place {
+                (part.epoch, part.form)
+            } else {
+                (volume.next_epoch(), volume.next_storage(part))
+            };
+            let sets_aside = if sets_aside { volume.next_epoch() } else { 0 };
+            part.backups.end_run(Some("a restore began".to_owned()), at_ms);
+            let set = RestoreSet::default();
+            part.restore = Some(PartRestore {
+                ticket,
+                origin,
+                node: None,
+                epoch,
+                form,
+                sets_aside,
+                is_needed,
+                set,
+            });
+            node.into_iter().for_each(|node| start_restore_on(volume, part, node, is_away, at_ms));
+        });
+        Ok(())
+    }
+
+    /// Returns whether the restore might never finish: it is retried until it succeeds, has no node, has a node that is
+    /// down, or needs a serving task to load its dump.
+    fn may_block_forever(&self, part: &Part, restore: &PartRestore) -> bool {
+        let mut tasks = part.tasks.iter().filter_map(|id| self.state.task(*id));
+        restore.is_retried()
+            || restore.node.is_none_or(|node| self.state.is_down(node))
+            || restore.is_dump() && !tasks.any(|task| task.is_serving())
+    }
+
+    /// Aborts a restore without a report from its node. An in-place restore is assumed to have modified the data.
+    pub(super) fn abort_restore(&mut self, at: &PartAt, reason: &str, at_ms: u64) {
+        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+            let in_place = part.is_restored_in_place();
+            let Some(restore) = part.restore.take() else { return };
+            part.restored = Some(OperationOutcome {
+                ticket: restore.ticket,
+                at_ms,
+                error: Some(reason.to_owned()),
+            });
+            if in_place {
+                record_in_place_restore(part, &restore, at_ms);
+            }
+        });
+    }
+
+    pub(super) fn attempt_restore(
+        &mut self,
+        at: &PartAt,
+        node: NodeId,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (_, part) = self.part_at_epoch(at)?;
+        self.check_restore_node(node)?;
+        let restore = part.restore.as_ref().filter(|restore| restore.node.is_none());
+        let restore = restore.ok_or_else(|| part_not_now(at, "has no restore that waits"))?;
+        let is_away = self.state.is_home_down(part);
+        // The first attempt keeps its ticket, because the requesting client waits for that ticket.
+        let was_attempted = restore.ticket == 0
+            || part.restored.as_ref().is_some_and(|last| last.ticket == restore.ticket);
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            if let Some(restore) = part.restore.as_mut().filter(|_| was_attempted) {
+                restore.ticket = ticket;
+                // The leftovers of the last attempt were discarded by epoch, so this attempt needs a new epoch.
+                if restore.epoch != part.epoch || part.lost {
+                    restore.epoch = volume.next_epoch();
+                }
+            }
+            start_restore_on(volume, part, node, is_away, at_ms);
+        });
+        Ok(())
+    }
+
+    pub(super) fn finish_restore(&mut self, at: &PartAt, error: Option<String>, at_ms: u64) {
+        let Ok((_, part)) = self.part_at_epoch(at) else { return };
+        let is_away = self.state.is_home_down(part);
+        let is_repeated = part.restored.as_ref().is_some_and(|last| last.error == error);
+        match &error {
+            None => self.record_volume_note(&at.volume, &format!("{at} was restored"), at_ms),
+            Some(_) if is_repeated => {}
+            Some(error) => {
+                self.record_volume_note(
+                    &at.volume,
+                    &format!("{at} was not restored: {error}"),
+                    at_ms,
+                );
+            }
+        }
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let Some(restore) = part.restore.take() else { return };
+            let has_failed = error.is_some();
+            part.restored = Some(OperationOutcome { ticket: restore.ticket, at_ms, error });
+            if has_failed && restore.is_retried() {
+                part.restore = Some(PartRestore { node: None, ..restore });
+            } else if restore.set.undoes.is_some() {
+                record_in_place_restore(part, &restore, at_ms);
+                part.restored = restore.set.undoes;
+            } else if restore.epoch == part.epoch {
+                // An interrupted dump has also modified the part.
+                if !has_failed || restore.is_dump() {
+                    record_in_place_restore(part, &restore, at_ms);
+                }
+            } else if let Some(node) = restore.node.filter(|_| !has_failed) {
+                swap_in_restored_copy(volume, part, &restore, (node, is_away), at_ms);
+            }
+        });
+    }
+
+    /// Undoes an in-place restore by restoring the data that it set aside. The part stays closed to tasks.
+    pub(super) fn undo_restore(&mut self, at: &PartAt, reason: &str, at_ms: u64) {
+        self.record_volume_note(
+            &at.volume,
+            &format!("the restore of {at} is undone: {reason}"),
+            at_ms,
+        );
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let Some(undone) = part.restore.take() else { return };
+            record_in_place_restore(part, &undone, at_ms);
+            let copies = vec![volume.copy(&at.volume, at.part, part.epoch)];
+            let outcome =
+                OperationOutcome { ticket: undone.ticket, at_ms, error: Some(reason.to_owned()) };
+            part.restore = Some(PartRestore {
+                // The first attempt gets its ticket when it is assigned a node.
+                ticket: 0,
+                node: None,
+                origin: RestoreOrigin::Aside { copies, number: undone.sets_aside },
+                sets_aside: volume.next_epoch(),
+                set: RestoreSet { undoes: Some(outcome), ..RestoreSet::default() },
+                ..undone
+            });
+        });
+    }
+
+    pub(super) fn roll_back_part(
+        &mut self,
+        at: &PartAt,
+        number: u64,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        if self.state.is_home_down(self.part_at_epoch(at)?.1) {
+            return Err(part_not_now(at, "has its snapshots on a node that is down"));
+        }
+        self.begin_restore(at, &RestorePoint::Snapshot(number), (None, false), ticket, at_ms)
+    }
+
+    /// Creates the volume `name` and restores a part of another volume into it.
+    pub(super) fn restore_as(
+        &mut self,
+        (name, spec): (&str, &VolumeSpec),
+        (volume, part, from): (&str, PartName, &RestorePoint),
+        node: NodeId,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let (origin, source_node) = self.resolve_origin(volume, part, from)?;
+        let node = source_node.unwrap_or(node);
+        self.check_restore_node(node)?;
+        self.create_volume(name, spec, None, at_ms)?;
+        let first =
+            if spec.per == Some(PartScope::All) { PartName::All } else { PartName::Slot(1) };
+        self.state.edit_volume(name, |volume| volume.parts.insert(first, Part::new(node, 0)));
+        self.change_part(name, first, at_ms, |volume, part| {
+            let (epoch, form) = (volume.next_epoch(), volume.spec.initial_storage());
+            let (sets_aside, is_needed) = (0, true);
+            let set = RestoreSet::default();
+            part.restore = Some(PartRestore {
+                ticket,
+                origin,
+                node: None,
+                epoch,
+                form,
+                sets_aside,
+                is_needed,
+                set,
+            });
+            start_restore_on(volume, part, node, false, at_ms);
+        });
+        Ok(())
+    }
+
+    /// Removes all workers after a disaster recovery, and starts to restore each part from its newest backup.
+    pub(super) fn recover_without_workers(&mut self, at_ms: u64) -> Result<(), ApplyError> {
+        let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
+        // Parts without a backup are marked lost too, so that their tasks wait for a user instead of starting with
+        // empty data.
+        for name in &names {
+            let parts =
+                self.state.volume(name).map(|volume| volume.parts.clone()).unwrap_or_default();
+            let has_data = |name: &PartName, part: &Part| {
+                !matches!(name, PartName::Node(_)) && (part.written || part.restore.is_some())
+            };
+            for (part, _) in parts.iter().filter(|(name, part)| has_data(name, part)) {
+                self.edit_part(name, *part, |part| part.lost = true);
+            }
+        }
+        let nodes: Vec<NodeId> = self.state.nodes().map(|node| node.id).collect();
+        for node in nodes {
+            self.remove_node(node, true, at_ms)?;
+        }
+        for name in &names {
+            let Some(volume) = self.state.volume(name).cloned() else { continue };
+            for (part, stored) in &volume.parts {
+                let Some(from) = newest_backup(&volume.spec, stored) else { continue };
+                let at = PartAt { volume: name.clone(), part: *part, epoch: stored.epoch };
+                // The first attempt gets its ticket when it is assigned a node.
+                self.begin_restore(&at, &from, (None, true), 0, at_ms)?;
+            }
+            // Failures on the lost hosts are irrelevant to the restores that start now.
+            self.edit_parts(name, |part| {
+                if let Some(restore) = &mut part.restore {
+                    (restore.ticket, part.restored) = (0, None);
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the origin of the data to restore, and its node if the data exists on only one node.
+    fn resolve_origin(
+        &self,
+        name: &str,
+        part: PartName,
+        from: &RestorePoint,
+    ) -> Result<(RestoreOrigin, Option<NodeId>), ApplyError> {
+        let missing = |kind: &str, id| ApplyError::NotFound { kind: kind.to_owned(), id };
+        match from {
+            RestorePoint::Backup { id, command } => {
+                if self.state.data_settings().backup_to.is_empty() {
+                    return Err(ApplyError::NotNow("backups have no place any more".to_owned()));
+                }
+                let (volume, id, command) = (name.to_owned(), id.clone(), command.clone());
+                Ok((RestoreOrigin::Backup { volume, part, id, command }, None))
+            }
+            RestorePoint::Snapshot(number) => {
+                let (volume, stored) = self.existing_part(name, part)?;
+                if stored.lost
+                    || !stored.snapshots.iter().any(|snapshot| snapshot.number == *number)
+                {
+                    return Err(missing("snapshot", format!("{number} of {name}/{part}")));
+                }
+                let copies = vec![volume.copy(name, part, stored.epoch)];
+                Ok((RestoreOrigin::Snapshot { copies, number: *number }, Some(stored.home)))
+            }
+            RestorePoint::Aside(number) => {
+                let (volume, stored) = self.existing_part(name, part)?;
+                let aside = stored.asides.iter().find(|aside| aside.number == *number);
+                let aside =
+                    aside.ok_or_else(|| missing("data", format!("{name}/{part}~{number}")))?;
+                let copies = aside.epochs.iter().rev().map(|epoch| volume.copy(name, part, *epoch));
+                Ok((
+                    RestoreOrigin::Aside { copies: copies.collect(), number: *number },
+                    Some(aside.node),
+                ))
+            }
+        }
+    }
+
+    fn check_restore_node(&self, id: NodeId) -> Result<(), ApplyError> {
+        let node = self.available_node(id)?;
+        if node.supports(ClusterVersion::V0_3) {
+            Ok(())
+        } else {
+            Err(ApplyError::NotNow(format!("upgrade the worker of {} first", node.name)))
+        }
+    }
+}
+
+/// Assigns the restore to a node. A dump is loaded by a task, so an empty part is created on that node immediately.
+fn start_restore_on(volume: &mut Volume, part: &mut Part, node: NodeId, is_away: bool, at_ms: u64) {
+    let Some(mut restore) = part.restore.take() else { return };
+    if restore.is_dump() && restore.epoch != part.epoch {
+        swap_in_restored_copy(volume, part, &restore, (node, is_away), at_ms);
+        part.written = false;
+        (restore.sets_aside, restore.is_needed) = (0, true);
+    }
+    part.restore = Some(PartRestore { node: Some(node), ..restore });
+}
+
+/// Makes the restored copy the part's current data, and sets aside the whole previous copy.
+fn swap_in_restored_copy(
+    volume: &mut Volume,
+    part: &mut Part,
+    restore: &PartRestore,
+    (node, is_away): (NodeId, bool),
+    at_ms: u64,
+) {
+    let aside = |number, node, epochs| SetAsideData {
+        number,
+        node,
+        epochs,
+        at_ms,
+        cause: AsideCause::Restore,
+    };
+    if restore.sets_aside > 0 && !part.lost {
+        part.asides.push(aside(restore.sets_aside, part.home, vec![part.epoch]));
+    }
+    // The second copy has the replaced data, so it must never take over. It duplicates the data that the home sets
+    // aside, and is kept only if the home is down, because it then has the newest reachable data.
+    if let Some(second) = part.second.take().filter(|second| is_away && second.is_consistent()) {
+        let epochs = second.continues.iter().copied().chain([second.epoch]).collect();
+        part.asides.push(aside(volume.next_epoch(), second.node, epochs));
+    }
+    part.set_home(node, restore.epoch, at_ms);
+    part.form = restore.form;
+    part.snapshots.clear();
+}
+
+fn record_in_place_restore(part: &mut Part, restore: &PartRestore, at_ms: u64) {
+    if restore.sets_aside > 0 {
+        let cause = match restore.origin {
+            RestoreOrigin::Snapshot { .. } => AsideCause::Rollback,
+            RestoreOrigin::Backup { .. } | RestoreOrigin::Aside { .. } => AsideCause::Restore,
+        };
+        let (number, node, epochs) = (restore.sets_aside, part.home, vec![part.epoch]);
+        part.asides.push(SetAsideData { number, node, epochs, at_ms, cause });
+    }
+    // The second copy still has the replaced data, so it must not take over automatically.
+    part.second.iter_mut().for_each(|second| second.reset(restore.ticket, at_ms));
+}
+
+/// Returns the backup from which to restore a lost part. The recovered state may be an hour older than the newest
+/// backup, so a backup schedule counts even if no backup is recorded.
+fn newest_backup(spec: &VolumeSpec, part: &Part) -> Option<RestorePoint> {
+    let protection = &spec.protection;
+    let is_dump = match &part.backups.last {
+        Some(last) => last.method == BackupMethod::Dump,
+        None if protection.backup_every_ms > 0 => !protection.backup_command.is_empty(),
+        None => return None,
+    };
+    let command = if is_dump { protection.restore_command.clone() } else { String::new() };
+    (part.lost && is_dump != command.is_empty())
+        .then_some(RestorePoint::Backup { id: String::new(), command })
+}

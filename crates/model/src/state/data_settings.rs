@@ -1,0 +1,37 @@
+//! The cluster-wide data protection settings. The protection state of each part is stored in its volume.
+
+use std::sync::{Arc, LazyLock};
+
+use super::State;
+use crate::volume::protection::DataSettings;
+
+static DEFAULT_SETTINGS: LazyLock<DataSettings> = LazyLock::new(DataSettings::default);
+
+impl State {
+    pub fn data_settings(&self) -> &DataSettings {
+        self.tables.data_settings.as_deref().unwrap_or_else(|| &DEFAULT_SETTINGS)
+    }
+
+    /// Whether the state or any part has a backup at the current target, whose directory must therefore exist.
+    pub fn target_has_backups(&self) -> bool {
+        let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
+        self.data_settings().state_backup_at_ms > 0 || parts.any(|part| part.backups.last.is_some())
+    }
+
+    /// Whether data protection has ever been configured or used. If not, no volume has a second copy, snapshots or
+    /// backups.
+    pub fn has_had_protection(&self) -> bool {
+        self.tables.data_settings.is_some()
+    }
+
+    pub(crate) fn edit_data_settings<T>(&mut self, edit: impl FnOnce(&mut DataSettings) -> T) -> T {
+        edit(Arc::make_mut(self.volume_tables_mut().data_settings.get_or_insert_default()))
+    }
+
+    /// Makes [`State::has_had_protection`] true.
+    pub(crate) fn mark_protection_used(&mut self) {
+        if !self.has_had_protection() {
+            self.edit_data_settings(|_| ());
+        }
+    }
+}

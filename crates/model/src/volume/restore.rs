@@ -1,0 +1,148 @@
+//! Earlier versions of a part's data, and restores from them. A restore does not delete the data that it replaces
+//! immediately. That data is *set aside* for a limited time.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::protection::StorageKind;
+use super::{OperationOutcome, PartAt, PartCopy, PartName};
+use crate::id::{NodeId, ServiceId};
+use crate::is_default;
+
+/// The time for which set-aside data is kept.
+pub const ASIDE_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// A btrfs snapshot of a part, taken between two revisions. It is stored in the part's image, and moves with it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartSnapshot {
+    pub number: u64,
+    pub at_ms: u64,
+    pub service: ServiceId,
+    /// The revision that last wrote to the part before the snapshot.
+    pub of_revision: u32,
+    pub before_revision: u32,
+}
+
+/// Data that was replaced: a whole copy, or a subvolume of a copy. The copy stays on its node while this record exists.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetAsideData {
+    /// The number is allocated from the volume's epochs, so it is never reused.
+    pub number: u64,
+    pub node: NodeId,
+    /// The epochs under which the copy may be stored on the node, oldest first. An unreachable node renames the copy
+    /// later.
+    pub epochs: Vec<u64>,
+    pub at_ms: u64,
+    pub cause: AsideCause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AsideCause {
+    Restore,
+    Rollback,
+    Takeover,
+}
+
+/// A restore in progress. The part is closed, unless its task has to read a dump.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartRestore {
+    /// Identifies the current attempt.
+    pub ticket: u64,
+    pub origin: RestoreOrigin,
+    /// The node that runs the restore and then becomes the home. `None` until the planner has chosen a node.
+    pub node: Option<NodeId>,
+    /// The epoch of the copy that receives the data. For a restore in place, this is the part's own epoch.
+    pub epoch: u64,
+    /// The storage format of the copy that receives the data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub form: Option<StorageKind>,
+    /// The number under which the part's current data is set aside, or 0 if nothing is set aside.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sets_aside: u64,
+    /// Whether the part has no other data, so that a failed attempt must be retried.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_needed: bool,
+    /// Empty unless other parts are restored together with this one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub set: RestoreSet,
+}
+
+/// Parts that are restored atomically: either all get their restored data, or all keep their current data. They stay
+/// closed until the outcome is decided.
+///
+/// A member that is restored in place has its new data as soon as it is staged. If another member fails, a second
+/// restore brings back the data that the first one set aside.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreSet {
+    /// All members, this part included.
+    pub parts: Vec<PartAt>,
+    /// Whether the copy of this part is complete, and waits for the other members.
+    pub is_staged: bool,
+    /// If set, this restore undoes the restore of a failed set, and is retried until it succeeds. The part then gets
+    /// this outcome.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub undoes: Option<OperationOutcome>,
+}
+
+/// The source of restored data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub enum RestoreOrigin {
+    Backup {
+        /// The volume and part whose repository has the backup.
+        volume: String,
+        part: PartName,
+        /// The id of the backup. If it is empty, the newest backup of this volume is used.
+        id: String,
+        /// The command that reads the dump in the task. It is empty for a backup of files.
+        command: String,
+    },
+    /// `copies` lists the names under which one copy may be stored on the node, newest first.
+    Snapshot {
+        copies: Vec<PartCopy>,
+        number: u64,
+    },
+    Aside {
+        copies: Vec<PartCopy>,
+        number: u64,
+    },
+}
+
+impl SetAsideData {
+    pub fn expires_at_ms(&self) -> u64 {
+        self.at_ms.saturating_add(ASIDE_RETENTION_MS)
+    }
+}
+
+impl PartRestore {
+    pub fn is_dump(&self) -> bool {
+        self.origin.is_dump()
+    }
+
+    /// Whether a failed attempt is retried, because no task may start with the part's current data.
+    pub fn is_retried(&self) -> bool {
+        self.is_needed || self.set.undoes.is_some()
+    }
+}
+
+impl RestoreOrigin {
+    pub fn is_dump(&self) -> bool {
+        matches!(self, RestoreOrigin::Backup { command, .. } if !command.is_empty())
+    }
+}
+
+impl fmt::Display for AsideCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            AsideCause::Restore => "restore",
+            AsideCause::Rollback => "rollback",
+            AsideCause::Takeover => "takeover",
+        })
+    }
+}

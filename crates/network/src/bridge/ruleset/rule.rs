@@ -1,0 +1,148 @@
+//! A firewall rule: its match conditions and its verdict.
+
+use std::net::Ipv4Addr;
+
+use super::{NetfilterHook, PacketProtocol, SimulatedPacket};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirewallRule {
+    pub conditions: Vec<MatchCondition>,
+    pub verdict: RuleVerdict,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RuleVerdict {
+    /// A non-terminating action, such as counting, logging or marking.
+    Continue,
+    Accept,
+    Drop,
+    Return,
+    Jump(String),
+    Goto(String),
+}
+
+/// A test of whether a packet field is one of the given values, optionally negated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MatchCondition {
+    pub field: MatchField,
+    pub values: Vec<String>,
+    pub negated: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MatchField {
+    InDevice,
+    OutDevice,
+    Family,
+    Protocol,
+    DestinationPort,
+    SourceAddress,
+    /// The conntrack state, such as `new` or `established`.
+    ConntrackState,
+    /// The conntrack status, such as `assured` or `dnat`.
+    ConntrackStatus,
+    /// The type of the destination address, such as `local`.
+    DestinationType,
+    /// A field that TCP and UDP packets over IPv4 do not have.
+    OtherProtocol,
+    /// A condition that the simulation cannot evaluate.
+    Unknown,
+}
+
+impl FirewallRule {
+    /// Returns whether the rule matches the packet, or `None` if that cannot be determined.
+    pub fn matches(&self, packet: &SimulatedPacket<'_>) -> Option<bool> {
+        let mut is_certain = true;
+        for condition in &self.conditions {
+            match condition.matches(packet) {
+                Some(false) => return Some(false),
+                Some(true) => {}
+                None => is_certain = false,
+            }
+        }
+        is_certain.then_some(true)
+    }
+}
+
+impl MatchCondition {
+    pub fn unknown() -> Self {
+        MatchCondition { field: MatchField::Unknown, values: Vec::new(), negated: false }
+    }
+
+    fn matches(&self, packet: &SimulatedPacket<'_>) -> Option<bool> {
+        let any = |test: &dyn Fn(&str) -> bool| self.values.iter().any(|value| test(value));
+        let device =
+            |device: Option<&str>| device.is_some_and(|name| any(&|v| matches_device(v, name)));
+        let is_match = match self.field {
+            MatchField::InDevice => device(packet.in_device),
+            MatchField::OutDevice => device(packet.out_device),
+            MatchField::Family => any(&|value| value == "ipv4"),
+            MatchField::Protocol => {
+                let (name, number) = match packet.protocol {
+                    PacketProtocol::Tcp => ("tcp", "6"),
+                    PacketProtocol::Udp => ("udp", "17"),
+                };
+                any(&|value| value == name || value == number || value == "all")
+            }
+            // A packet without a port matches no port-specific rule.
+            MatchField::DestinationPort => match packet.port {
+                Some(port) => any(&|value| matches_port(value, port)),
+                None => return Some(false),
+            },
+            MatchField::ConntrackState => {
+                let state = if packet.is_reply { "established" } else { "new" };
+                any(&|value| value.eq_ignore_ascii_case(state))
+            }
+            // The first packet of a connection has no status yet; the status of a reply is unknown.
+            MatchField::ConntrackStatus if packet.is_reply => return None,
+            MatchField::ConntrackStatus => false,
+            MatchField::DestinationType => {
+                let kind = if packet.hook == NetfilterHook::Input { "local" } else { "unicast" };
+                any(&|value| value.eq_ignore_ascii_case(kind))
+            }
+            MatchField::SourceAddress => {
+                return self.matches_source(packet).map(|is_match| is_match != self.negated);
+            }
+            MatchField::OtherProtocol => return Some(false),
+            MatchField::Unknown => return None,
+        };
+        Some(is_match != self.negated)
+    }
+
+    fn matches_source(&self, packet: &SimulatedPacket<'_>) -> Option<bool> {
+        let subnet = packet.source?;
+        let mut is_certain = true;
+        for value in &self.values {
+            let (address, bits) = value.split_once('/').unwrap_or((value, "32"));
+            let (Ok(address), Ok(bits)) = (address.parse::<Ipv4Addr>(), bits.parse::<u8>()) else {
+                is_certain = false;
+                continue;
+            };
+            let mask = |bits: u8| u32::MAX.checked_shl(32 - u32::from(bits.min(32))).unwrap_or(0);
+            let common_mask = mask(bits.min(subnet.prefix_len()));
+            if u32::from(address) & common_mask == u32::from(subnet.network()) & common_mask {
+                if bits <= subnet.prefix_len() {
+                    return Some(true);
+                }
+                // The rule covers only part of the subnet.
+                is_certain = false;
+            }
+        }
+        is_certain.then_some(false)
+    }
+}
+
+/// Matches a device name. `eth*` in nft and `eth+` in iptables are prefix wildcards.
+fn matches_device(pattern: &str, name: &str) -> bool {
+    match pattern.strip_suffix(['*', '+']) {
+        Some(prefix) => name.starts_with(prefix),
+        None => pattern == name,
+    }
+}
+
+/// Matches a port against a single port or a range, written as `7000-7101` or `7000:7101`.
+fn matches_port(value: &str, port: u16) -> bool {
+    let (first, last) = value.split_once(['-', ':']).unwrap_or((value, value));
+    matches!((first.parse::<u16>(), last.parse::<u16>()),
+        (Ok(first), Ok(last)) if (first..=last).contains(&port))
+}

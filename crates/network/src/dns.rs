@@ -1,0 +1,64 @@
+//! DNS for tasks: the resolver at 169.254.1.1 in each node's router. Tasks also reach it at 127.0.0.11, the address of
+//! Docker's embedded resolver.
+//!
+//! # Usage in a worker
+//!
+//! 1. Call [`DnsResolver::open`] once a [`RouterSockets`](crate::router::Door) exists, then run [`DnsResolver::serve`] in the
+//!    background.
+//! 2. Call [`DnsResolver::set_directory`] with the complete [`DnsDirectory`] after every change, and before a task starts.
+//! 3. [`resolv_conf`] and [`hosts`] generate the two files of a new task.
+//!
+//! # Input from the managers
+//!
+//! For each service that is attached to a network, the managers send its name, its label `com.docker.stack.namespace`,
+//! its creation order (the index of its log entry is sufficient), its ordered networks with its address and aliases in
+//! each, and its running tasks: slot, creation order, readiness and addresses. Readiness and addresses come from the
+//! workers' reports. The worker fills in [`DnsDirectory::askers`] from its own tasks.
+//!
+//! # Name resolution
+//!
+//! The source address of a query, which the router has validated, identifies the client. Only services that share a
+//! network with the client are resolved. A single-label name matches (1) a service or alias of the client's own
+//! application, (2) a service with exactly that name, or (3) an alias; the oldest match wins. If several services of
+//! one application have the same alias, it resolves to all of them.
+//!
+//! | query | response |
+//! | --- | --- |
+//! | `web`, `web.shop` | the service's address, or its ready tasks if it has no address |
+//! | `tasks.web` | all running tasks of the service |
+//! | `web-1` | the newest ready task of slot 1 |
+//! | `shop-web-1` | the same for `shop_web`, by the task's host name ([`hostname`]) |
+//! | SRV `_6379._tcp.web` | that port on every ready task |
+//! | PTR for a task's address | `web-1.web.cluster.internal` |
+//! | any other single label, `other.shop` | NXDOMAIN, as long as an application `shop` exists |
+//! | `db.shop` after its removal | NXDOMAIN, as long as the name is in [`DnsDirectory::removed`] |
+//! | anything else | forwarded to the host's resolvers; REFUSED for a task that has only internal networks |
+//!
+//! A name in one of the client's search domains is first looked up without that domain, because C libraries query
+//! `web.lan` when a program asks for `web`.
+//!
+//! The only task of a service resolves the service's names to itself, even before it is ready: health checks query
+//! these names before other clients may, and programs bind to the address of their own name.
+
+mod connectivity_check;
+mod directory;
+mod files;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod lookup;
+mod mtu_probe;
+mod resolver;
+mod response;
+#[cfg(any(test, feature = "fuzzing"))]
+mod sample;
+#[cfg(test)]
+mod tests;
+mod upstream;
+
+pub use connectivity_check::{ConnectOutcome, NameCheckResult, check_name};
+pub use directory::{
+    DnsAttachment, DnsClient, DnsClientTask, DnsDirectory, DnsService, DnsTask, RemovedNames,
+    hostname,
+};
+pub use files::{ResolvConf, hosts, resolv_conf};
+pub use resolver::DnsResolver;

@@ -1,0 +1,170 @@
+//! Detects a dead peer while data is in flight to it.
+//!
+//! TCP keepalive is inactive in that state, and `TCP_USER_TIMEOUT` also closes a connection whose reader merely pauses:
+//! the kernel (`tcp_probe_timer`) measures how long the window stays closed, not how long the peer is unresponsive.
+
+use std::io;
+use std::mem::offset_of;
+use std::os::fd::AsRawFd;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Number of unanswered retransmissions and probes from which the peer may be considered dead.
+const MAX_UNANSWERED_PACKETS: u8 = 3;
+
+pub(super) struct LivenessMonitor {
+    timeout: Duration,
+    /// Total number of bytes written to the socket at the last check.
+    sent: u64,
+    /// Timer for the next check. It is `None` while no data is in flight, because keepalive covers that state.
+    next_check: Option<Pin<Box<Sleep>>>,
+}
+
+impl LivenessMonitor {
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout, sent: 0, next_check: None }
+    }
+
+    /// Completes with an error once the peer is dead. `sent` is the total number of bytes written to the socket.
+    pub fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+        socket: &TcpStream,
+        sent: u64,
+    ) -> Poll<io::Error> {
+        let interval = self.timeout / 5;
+        loop {
+            let next_check = match &mut self.next_check {
+                Some(next_check) => next_check,
+                None if sent == self.sent => return Poll::Pending,
+                none => none.insert(Box::pin(sleep(interval))),
+            };
+            ready!(next_check.as_mut().poll(context));
+            let info = match TcpInfo::read(socket) {
+                Ok(info) => info,
+                Err(error) => return Poll::Ready(error),
+            };
+            if is_peer_dead(&info, self.timeout) {
+                return Poll::Ready(io::ErrorKind::TimedOut.into());
+            }
+            // The probe back-off stays above zero while the reader is paused.
+            if self.sent == sent && info.unacked == 0 && info.backoff == 0 {
+                self.next_check = None;
+            } else {
+                next_check.as_mut().reset(Instant::now() + interval);
+            }
+            self.sent = sent;
+        }
+    }
+}
+
+/// Any packet from the peer resets the probe count and the timestamps (`tcp_ack`), and a paused reader acknowledges
+/// each probe. The probe interval keeps growing, so one lost acknowledgement must not count as a failure.
+fn is_peer_dead(info: &TcpInfo, timeout: Duration) -> bool {
+    let idle_ms = info.last_ack_recv.min(info.last_data_recv);
+    info.retransmits.saturating_add(info.probes) >= MAX_UNANSWERED_PACKETS
+        && Duration::from_millis(idle_ms.into()) >= timeout
+}
+
+/// The fields of the kernel's `struct tcp_info` that [`LivenessMonitor`] uses.
+#[derive(Debug, PartialEq, Eq)]
+struct TcpInfo {
+    retransmits: u8,
+    probes: u8,
+    backoff: u8,
+    unacked: u32,
+    /// Milliseconds since the last data arrived.
+    last_data_recv: u32,
+    /// Milliseconds since the last acknowledgement arrived.
+    last_ack_recv: u32,
+}
+
+impl TcpInfo {
+    /// Linux appends fields to the structure from release to release, and returns as many bytes as it has. nix's
+    /// `getsockopt` cannot be used, because it panics if the kernel's structure is shorter than libc's.
+    #[expect(unsafe_code, reason = "no safe wrapper accepts a shorter answer")]
+    fn read(socket: &TcpStream) -> io::Result<Self> {
+        let mut buffer = [0_u8; size_of::<libc::tcp_info>()];
+        let mut length = buffer.len() as libc::socklen_t;
+        // SAFETY: The kernel writes at most `length` bytes, which is the size of `buffer`.
+        Errno::result(unsafe {
+            libc::getsockopt(
+                socket.as_raw_fd(),
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                buffer.as_mut_ptr().cast(),
+                &raw mut length,
+            )
+        })?;
+        let parsed = buffer.get(..length as usize).and_then(Self::parse);
+        parsed.ok_or_else(|| {
+            let message = format!("TCP_INFO has the unexpected length {length}");
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        })
+    }
+
+    /// Accepts any length that covers the fields in use.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let u32_at = |offset: usize| Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?));
+        Some(Self {
+            retransmits: *bytes.get(offset_of!(libc::tcp_info, tcpi_retransmits))?,
+            probes: *bytes.get(offset_of!(libc::tcp_info, tcpi_probes))?,
+            backoff: *bytes.get(offset_of!(libc::tcp_info, tcpi_backoff))?,
+            unacked: u32_at(offset_of!(libc::tcp_info, tcpi_unacked))?,
+            last_data_recv: u32_at(offset_of!(libc::tcp_info, tcpi_last_data_recv))?,
+            last_ack_recv: u32_at(offset_of!(libc::tcp_info, tcpi_last_ack_recv))?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a `tcp_info` of `length` bytes, with the offsets from linux/tcp.h.
+    fn sample_tcp_info(length: usize) -> Vec<u8> {
+        let mut bytes = vec![0xff; 512];
+        bytes[2..5].copy_from_slice(&[1, 2, 3]);
+        for (offset, value) in [(24, 4_u32), (52, 5), (56, 6)] {
+            bytes[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
+        }
+        bytes.truncate(length);
+        bytes
+    }
+
+    #[test]
+    fn tcp_info_of_older_kernels_is_accepted() {
+        let expected = Some(TcpInfo {
+            retransmits: 1,
+            probes: 2,
+            backoff: 3,
+            unacked: 4,
+            last_data_recv: 5,
+            last_ack_recv: 6,
+        });
+        // Linux 5.14 and 6.1 return 232 bytes, 6.12 returns 248, and 6.18 returns 280.
+        for length in [60, 232, 248, 280] {
+            assert_eq!(TcpInfo::parse(&sample_tcp_info(length)), expected, "{length} bytes");
+        }
+    }
+
+    #[test]
+    fn tcp_info_without_the_used_fields_is_rejected() {
+        for length in 0..60 {
+            assert_eq!(TcpInfo::parse(&sample_tcp_info(length)), None, "{length} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn tcp_info_of_the_running_kernel_is_read() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let info = TcpInfo::read(&socket).unwrap();
+        assert_eq!((info.probes, info.unacked), (0, 0));
+    }
+}

@@ -1,0 +1,282 @@
+//! The desired state of a node's router, as plain data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use crate::kernel::wireguard::PublicKey;
+use crate::{Ipv6Prefix, Subnet};
+
+/// Everything that a node needs to route the packets of its tasks. This is always a full snapshot, never a delta.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DesiredRouterState {
+    /// This node's id, a key of `nodes`.
+    pub node: String,
+    /// All nodes that hold addresses, including this node, by ID.
+    pub nodes: BTreeMap<String, RouterNode>,
+    /// The networks that this node has tasks in, by id. Others may be missing.
+    pub networks: BTreeMap<String, RouterNetwork>,
+    /// The cluster's address pool. These addresses are never routed externally, even if `networks` does not list them.
+    pub pool: Vec<Subnet>,
+    /// The tasks of this node, by id.
+    pub tasks: BTreeMap<String, RouterTask>,
+    /// Maps each service's virtual IP to the addresses of its ready tasks on all nodes.
+    pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouterNode {
+    /// The address at which other nodes reach this node's host.
+    pub underlay: IpAddr,
+    /// The MTU of the underlay at that address.
+    pub mtu: u32,
+    /// The address blocks from which the node assigns task addresses, across all networks.
+    pub blocks: Vec<Subnet>,
+    /// The node's WireGuard public key. Without a key, the node does not take part in encrypted networks.
+    pub key: Option<PublicKey>,
+}
+
+/// The kind of tunnel that carries packets to another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TunnelKind {
+    Unencrypted,
+    Encrypted(PublicKey),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RouterNetwork {
+    pub name: String,
+    /// The network's subnets, which never overlap with another network's.
+    pub subnets: Vec<Subnet>,
+    /// An internal network has no access to external networks.
+    pub internal: bool,
+    /// Packets of an encrypted network leave their node only in encrypted form.
+    pub encrypted: bool,
+    /// The prefix under which tasks and services also get IPv6 addresses. All networks of a cluster use the same
+    /// prefix.
+    pub ipv6: Option<Ipv6Prefix>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RouterTask {
+    /// File that pins the network namespace of the task's container.
+    pub netns: PathBuf,
+    /// The network ID and the task's address for each of its networks, in the task's order of networks.
+    pub addresses: Vec<(String, Ipv4Addr)>,
+}
+
+/// The reason why a desired state is invalid. The router then keeps its previous state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RouterStateError {
+    #[error("this node ({0}) is not among the nodes")]
+    LocalNodeMissing(String),
+    #[error("{first} and {second} overlap: {subnet}")]
+    Overlap { first: String, second: String, subnet: Subnet },
+    #[error("task {task} has the address {address}, which is outside the network {network}")]
+    AddressOutsideNetwork { task: String, address: Ipv4Addr, network: String },
+    #[error("`{0}` is not a valid task ID: use 1 to 64 letters, digits, - and _")]
+    InvalidTaskId(String),
+}
+
+impl DesiredRouterState {
+    /// Returns the IPv6 prefix and the dual-stack subset of this state. Its networks are internal, as IPv6 has no
+    /// external access.
+    pub fn ipv6_subset(&self) -> Option<(Ipv6Prefix, DesiredRouterState)> {
+        let prefix = self.networks.values().find_map(|network| network.ipv6)?;
+        let networks = self.networks.iter().filter(|(_, network)| network.ipv6 == Some(prefix));
+        let networks: BTreeMap<String, RouterNetwork> = networks
+            .map(|(id, network)| (id.clone(), RouterNetwork { internal: true, ..network.clone() }))
+            .collect();
+        let subnets: Vec<Subnet> =
+            networks.values().flat_map(|network| &network.subnets).copied().collect();
+        let is_dual_stack = |address| subnets.iter().any(|subnet| subnet.contains(address));
+        let mut subset = DesiredRouterState { networks, pool: Vec::new(), ..self.clone() };
+        for node in subset.nodes.values_mut() {
+            node.blocks.retain(|block| is_dual_stack(block.network()));
+        }
+        for task in subset.tasks.values_mut() {
+            task.addresses.retain(|(_, address)| is_dual_stack(*address));
+        }
+        subset.tasks.retain(|_, task| !task.addresses.is_empty());
+        subset.services.retain(|address, _| is_dual_stack(*address));
+        Some((prefix, subset))
+    }
+
+    /// Returns the subnets of dual-stack networks, each with its IPv6 prefix.
+    pub fn ipv6_subnets(&self) -> impl Iterator<Item = (Subnet, Ipv6Prefix)> {
+        self.networks.values().flat_map(|network| {
+            let prefix = network.ipv6;
+            network.subnets.iter().filter_map(move |subnet| Some((*subnet, prefix?)))
+        })
+    }
+
+    /// Returns this node's own entry.
+    pub fn local_node(&self) -> Option<&RouterNode> {
+        self.nodes.get(&self.node)
+    }
+
+    /// Returns all nodes except this node.
+    pub fn peers(&self) -> impl Iterator<Item = &RouterNode> {
+        self.nodes.iter().filter(|(id, _)| **id != self.node).map(|(_, node)| node)
+    }
+
+    /// Returns the routable address blocks of other nodes, each with its node and tunnel kind. Blocks of encrypted
+    /// networks are omitted if either node has no key, because there is no unencrypted fallback.
+    pub fn remote_blocks(&self) -> Vec<(&RouterNode, Subnet, TunnelKind)> {
+        let networks = self.networks.values().filter(|network| network.encrypted);
+        let mut encrypted: Vec<Subnet> =
+            networks.flat_map(|network| &network.subnets).copied().collect();
+        encrypted.sort_by_key(|subnet| subnet.network());
+        // Subnets do not overlap, so only the last subnet that starts at or before the block can contain it.
+        let is_encrypted = |block: &Subnet| {
+            let before = encrypted.partition_point(|subnet| subnet.network() <= block.network());
+            encrypted[..before].last().is_some_and(|subnet| subnet.contains(block.network()))
+        };
+        let can_encrypt = self.local_node().is_some_and(|local| local.key.is_some());
+        let mut remote = Vec::new();
+        for node in self.peers() {
+            for block in &node.blocks {
+                let kind = if is_encrypted(block) {
+                    node.key.filter(|_| can_encrypt).map(TunnelKind::Encrypted)
+                } else {
+                    Some(TunnelKind::Unencrypted)
+                };
+                remote.extend(kind.map(|kind| (node, *block, kind)));
+            }
+        }
+        remote
+    }
+
+    /// Returns non-overlapping subnets that cover all addresses of the cluster.
+    pub fn cluster_subnets(&self) -> Vec<Subnet> {
+        let networks = self.networks.values().flat_map(|network| &network.subnets);
+        let mut all: Vec<Subnet> = networks.chain(&self.pool).copied().collect();
+        all.sort_by_key(|subnet| (subnet.network(), subnet.prefix_len()));
+        let mut distinct: Vec<Subnet> = Vec::new();
+        for subnet in all {
+            if !distinct.last().is_some_and(|wider| wider.contains(subnet.network())) {
+                distinct.push(subnet);
+            }
+        }
+        distinct
+    }
+
+    /// Rejects a state that would connect separate networks, since isolation is based on addresses.
+    pub fn validate(&self) -> Result<(), RouterStateError> {
+        if self.local_node().is_none() {
+            return Err(RouterStateError::LocalNodeMissing(self.node.clone()));
+        }
+        check_disjoint(self.networks.iter().flat_map(|(id, network)| {
+            let name = format!("network {} ({id})", network.name);
+            network.subnets.iter().map(move |subnet| (*subnet, name.clone()))
+        }))?;
+        check_disjoint(self.nodes.iter().flat_map(|(id, node)| {
+            node.blocks.iter().map(move |block| (*block, format!("node {id}")))
+        }))?;
+        for (id, task) in &self.tasks {
+            if !crate::bridge::is_valid_id(id) {
+                return Err(RouterStateError::InvalidTaskId(id.clone()));
+            }
+            for (network, address) in &task.addresses {
+                let entry = self.networks.get(network);
+                let is_in_network =
+                    entry.is_some_and(|entry| entry.subnets.iter().any(|s| s.contains(*address)));
+                if !is_in_network {
+                    let (task, network) = (id.clone(), network.clone());
+                    return Err(RouterStateError::AddressOutsideNetwork {
+                        task,
+                        address: *address,
+                        network,
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_disjoint(subnets: impl Iterator<Item = (Subnet, String)>) -> Result<(), RouterStateError> {
+    let mut all: Vec<_> = subnets.collect();
+    all.sort_by_key(|(subnet, _)| subnet.network());
+    for pair in all.windows(2) {
+        let [(first, first_owner), (second, second_owner)] = pair else { continue };
+        if first.contains(second.network()) || second.contains(first.network()) {
+            let (first, second, subnet) = (first_owner.clone(), second_owner.clone(), *second);
+            return Err(RouterStateError::Overlap { first, second, subnet });
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sample::{self, subnet};
+    use super::*;
+
+    #[test]
+    fn sample_state_is_valid() {
+        assert_eq!(sample::desired_state().validate(), Ok(()));
+    }
+
+    #[test]
+    fn overlapping_networks_and_blocks_are_rejected() {
+        let mut desired = sample::desired_state();
+        let other =
+            RouterNetwork { subnets: vec![subnet("10.1.0.128/25")], ..RouterNetwork::default() };
+        desired.networks.insert("other".to_owned(), other);
+        let error = desired.validate().unwrap_err().to_string();
+        assert!(error.contains("shop") && error.contains("10.1.0.128/25"), "{error}");
+
+        let mut desired = sample::desired_state();
+        let blocks = vec![subnet("10.1.0.0/24")];
+        desired.nodes.get_mut("n2").unwrap().blocks = blocks;
+        assert!(matches!(desired.validate(), Err(RouterStateError::Overlap { .. })));
+    }
+
+    #[test]
+    fn task_address_outside_its_network_is_rejected() {
+        let mut desired = sample::desired_state();
+        desired.tasks.get_mut("a").unwrap().addresses[0].1 = [192, 0, 2, 1].into();
+        assert!(matches!(desired.validate(), Err(RouterStateError::AddressOutsideNetwork { .. })));
+    }
+
+    #[test]
+    fn encrypted_network_has_no_unencrypted_fallback() {
+        let mut desired = sample::desired_state();
+        let kinds = |desired: &DesiredRouterState| -> Vec<TunnelKind> {
+            desired.remote_blocks().into_iter().map(|(_, _, kind)| kind).collect()
+        };
+        assert_eq!(kinds(&desired), [TunnelKind::Unencrypted]);
+        desired.networks.get_mut("1").unwrap().encrypted = true;
+        let keys = ["n1", "n2"].map(|node| desired.nodes[node].key.unwrap());
+        assert_eq!(kinds(&desired), [TunnelKind::Encrypted(keys[1])]);
+        for node in ["n1", "n2"] {
+            let key = desired.nodes.get_mut(node).unwrap().key.take();
+            assert_eq!(kinds(&desired), [], "{node}");
+            desired.nodes.get_mut(node).unwrap().key = key;
+        }
+    }
+
+    #[test]
+    fn ipv6_subset_has_only_dual_stack_internal_networks() {
+        let mut desired = sample::desired_state();
+        assert_eq!(desired.ipv6_subset(), None);
+        let prefix = "fd01::/96".parse().unwrap();
+        desired.networks.get_mut("1").unwrap().ipv6 = Some(prefix);
+        let (found_prefix, subset) = desired.ipv6_subset().unwrap();
+        assert_eq!((found_prefix, subset.validate()), (prefix, Ok(())));
+        assert_eq!(subset.tasks.keys().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(subset.tasks["b"].addresses, [("1".to_owned(), [10, 1, 0, 3].into())]);
+        assert_eq!(subset.nodes["n1"].blocks, [subnet("10.1.0.0/28")]);
+        assert!(subset.networks.len() == 1 && subset.networks["1"].internal);
+        assert_eq!(subset.services, desired.services);
+    }
+
+    #[test]
+    fn cluster_subnets_do_not_overlap() {
+        let mut desired = sample::desired_state();
+        assert_eq!(desired.cluster_subnets(), [subnet("10.1.0.0/24"), subnet("10.2.0.0/24")]);
+        desired.pool = vec![subnet("10.0.0.0/14")];
+        assert_eq!(desired.cluster_subnets(), [subnet("10.0.0.0/14")]);
+    }
+}

@@ -1,0 +1,483 @@
+//! Reconciles the kernel's network configuration with the desired state.
+//!
+//! Changes to tasks or services are applied incrementally. A change to the nodes, or a call to [`Router::resync`],
+//! compares everything with the kernel.
+//!
+//! [`Router::resync`]: super::Router::resync
+
+mod fast_path;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use super::desired_state::DesiredRouterState;
+use super::direct::DirectDevice;
+use super::elements::RulesetElements;
+use super::error::{RouterError, at_step};
+use super::fast_path::FastPathState;
+use super::host_table::HostTableState;
+use super::router_netns::{RouterNetns, UplinkAddresses};
+use super::routes::{self, RouterDevices};
+use super::tunnel_guard;
+use super::veth::{self, TaskNetConfig};
+use super::{
+    DOCKER_RESOLVER, ROUTE_TABLE, RouterInner, UnconnectedTasks, WIREGUARD_DEVICE, encryption,
+    find_link_by_address, rules, veth_name,
+};
+use crate::bridge::{InboundPorts, PortRange, underlay_mtu};
+use crate::kernel::abort::abort;
+use crate::kernel::family::IpFamily;
+use crate::kernel::netfilter::conntrack::{self, FlowTuple};
+use crate::kernel::netlink::{Ipv4Cidr, Link, Netlink, NextHop};
+use crate::kernel::netns;
+use crate::kernel::wireguard::PrivateKey;
+use crate::{Ipv6Prefix, NetworkNotice, Subnet};
+
+/// The desired state, and the reconciler's cached view of the kernel.
+#[derive(Debug, Default)]
+pub struct ReconcilerState {
+    /// The desired state, or `None` until the first one is applied. Until then the previous worker's setup is kept.
+    pub desired: Option<Arc<DesiredRouterState>>,
+    /// The host's firewall rules that guard the tunnel port.
+    guard_rules: HostTableState,
+    /// The host's firewall rules for the direct path.
+    pub direct_rules: HostTableState,
+    /// The ruleset generation after the last load, and the set elements that were loaded.
+    loaded: Option<(u32, RulesetElements)>,
+    fast_path: FastPathState,
+    /// Whether all UDP flows to services were verified to reach current tasks. If so, only later changes need a check.
+    udp_flows_synced: bool,
+    /// The configuration that was last applied to the WireGuard device.
+    wireguard: encryption::WireguardState,
+    /// The configuration that was last applied to each task's namespace, by task ID.
+    configured: BTreeMap<String, TaskNetConfig>,
+    /// The setup that all tasks share. `None` forces a full resync.
+    base: Option<BaseSetup>,
+}
+
+/// The task-independent setup: interface indexes of the tunnels and the uplink, and the installed routes.
+#[derive(Debug, Default)]
+struct BaseSetup {
+    tunnel: u32,
+    local_addr: Option<IpAddr>,
+    encrypted: Option<u32>,
+    uplink: u32,
+    /// The device that reaches hosts on the same LAN without a tunnel.
+    direct: Option<DirectDevice>,
+    routes: BTreeMap<Ipv4Cidr, NextHop>,
+    /// The installed IPv6 routes. `None` if no network has IPv6, or the host does not support it.
+    ipv6: Option<BTreeMap<Ipv4Cidr, NextHop>>,
+}
+
+impl ReconcilerState {
+    pub fn set_desired(&mut self, desired: DesiredRouterState) {
+        // Networks are compared too, because they determine which address blocks are encrypted.
+        let same_topology = self.desired.as_ref().is_some_and(|old| {
+            (&old.node, &old.nodes, &old.networks)
+                == (&desired.node, &desired.nodes, &desired.networks)
+        });
+        if !same_topology {
+            self.request_resync();
+        }
+        // The choice of a service's backends may depend on the node's ID.
+        if self.desired.as_ref().is_some_and(|old| old.node != desired.node) {
+            self.loaded = None;
+        }
+        self.desired = Some(Arc::new(desired));
+    }
+
+    /// Overrides the private key that the router started with.
+    pub fn rekey(&mut self, key: PrivateKey) {
+        self.wireguard.key = Some(key);
+        self.request_resync();
+    }
+
+    /// Makes the next reconciliation compare everything with the kernel.
+    pub fn request_resync(&mut self) {
+        self.base = None;
+    }
+
+    /// Returns whether the WireGuard device has disappeared, for example because `wireguard-go` exited.
+    pub async fn is_wireguard_missing(&self, router: &RouterNetns) -> bool {
+        let had_device = self.base.as_ref().is_some_and(|base| base.encrypted.is_some());
+        had_device && matches!(router.netlink.link(WIREGUARD_DEVICE).await, Ok(None))
+    }
+
+    /// Returns whether another program changed the router's ruleset.
+    pub fn is_ruleset_modified(&self, router: &RouterNetns) -> bool {
+        let now = router.generation.current().ok();
+        self.loaded.as_ref().map(|(generation, _)| *generation) != now
+    }
+}
+
+impl RouterInner {
+    pub(super) async fn reconcile(
+        &self,
+        state: &mut ReconcilerState,
+    ) -> Result<UnconnectedTasks, RouterError> {
+        // The future is boxed because it is large: each maintenance loop would embed it, and their caller twice over.
+        let result = Box::pin(self.try_reconcile(state)).await;
+        if let Err(error) = &result {
+            self.report_failure(state, error);
+        }
+        result
+    }
+
+    /// Publishes a notice that the desired state is not in effect. The notice stays until the next full resync.
+    pub(super) fn report_failure(&self, state: &mut ReconcilerState, error: &RouterError) {
+        state.request_resync();
+        let mut notices = self.notices.borrow().clone();
+        notices.retain(|notice| !matches!(notice, NetworkNotice::RouterOutOfSync { .. }));
+        notices.push(NetworkNotice::RouterOutOfSync { reason: error.with_cause() });
+        self.set_notices(notices);
+    }
+
+    async fn try_reconcile(
+        &self,
+        state: &mut ReconcilerState,
+    ) -> Result<UnconnectedTasks, RouterError> {
+        let Some(desired) = state.desired.clone() else { return Ok(UnconnectedTasks::new()) };
+        let (desired, router) = (&*desired, &self.router);
+        let mtu = desired.local_node().map_or(DEFAULT_MTU, |own| own.mtu);
+        // The value is taken, so that a failure below forces a full resync.
+        let base = match state.base.take() {
+            Some(base) => base,
+            None => self.reconcile_base(state, desired, mtu).await?,
+        };
+        let ipv6 = base.ipv6.as_ref().and_then(|_| desired.ipv6_subset());
+        let next = RulesetElements::from_desired(desired).with_ipv6(ipv6.as_ref());
+        self.prune_fast_path(state, &self.fast_path_plan(desired, &base)).await?;
+        let before = state.loaded.take();
+        let (removed, lost_blocks) = match &before {
+            Some((_, before)) => (before.removed_backends(&next), before.removed_blocks(&next)),
+            None => Default::default(),
+        };
+        // The flag is taken, so that all flows are checked after a failure below.
+        let was_synced = std::mem::take(&mut state.udp_flows_synced) && before.is_some();
+        state.loaded = Some(sync_ruleset(router, before, next).await?);
+        let with_ipv6 = ipv6.iter().map(|(prefix, _)| IpFamily::Ipv6(*prefix));
+        let families: Vec<IpFamily> = std::iter::once(IpFamily::Ipv4).chain(with_ipv6).collect();
+        if !lost_blocks.is_empty()
+            && let Err(error) =
+                abort_lost_connections(router, desired, &families, lost_blocks).await
+        {
+            tracing::debug!(%error, "failed to abort connections to lost nodes");
+        }
+        let flushed = match was_synced {
+            true if removed.is_empty() => Ok(()),
+            true => flush_udp_flows(router, families, move |flow| removed.contains(&flow)).await,
+            false => {
+                let services = desired.services.clone();
+                flush_udp_flows(router, families, move |flow| is_stale_flow(&services, flow)).await
+            }
+        };
+        if let Err(error) = &flushed {
+            tracing::debug!(%error, "failed to flush UDP flows to removed tasks");
+        }
+        state.udp_flows_synced = flushed.is_ok();
+
+        let BaseSetup { tunnel, local_addr: own_end, encrypted, uplink: out, .. } = base;
+        let reachable = || self.probes.reachable().borrow().clone();
+        let direct = base.direct.as_ref().map(|device| (device.index, reachable()));
+        let veths = BTreeMap::new();
+        let mut devices =
+            RouterDevices { tunnel, local_addr: own_end, encrypted, uplink: out, direct, veths };
+        let veths =
+            veth::remove_stale(router, desired).await.map_err(at_step("removing stale veths"))?;
+        state.configured.retain(|id, _| desired.tasks.contains_key(id));
+        let mut unconnected = UnconnectedTasks::new();
+        for (id, task) in &desired.tasks {
+            let config = TaskNetConfig::new(desired, task).with_ipv6(ipv6.as_ref(), id);
+            let existing = veths.get(&veth_name(id));
+            let is_configured = state.configured.get(id) == Some(&config);
+            if let Some(existing) =
+                existing.filter(|existing| is_configured && existing.is_up && existing.mtu == mtu)
+            {
+                devices.veths.insert(id.clone(), existing.index);
+                continue;
+            }
+            if existing.is_none() {
+                state.remove_from_fast_path(router, &veth_name(id)).await?;
+            }
+            match veth::connect(router, id, task, &config, existing, mtu).await {
+                Ok(index) => {
+                    devices.veths.insert(id.clone(), index);
+                    state.configured.insert(id.clone(), config);
+                }
+                Err(error) => {
+                    unconnected.insert(id.clone(), error);
+                }
+            }
+        }
+        let routes = routes::router_routes(desired, &devices, Some(self.uplink_addresses().host));
+        sync_routes(&router.netlink, &base.routes, &routes).await?;
+        let mut ipv6_routes = base.ipv6;
+        if let (Some(current), Some((prefix, subset))) = (&mut ipv6_routes, &ipv6) {
+            let devices = RouterDevices { direct: None, ..devices };
+            let routes = routes::router_routes(subset, &devices, None);
+            sync_routes(&router.netlink.ipv6(*prefix), current, &routes).await?;
+            *current = routes;
+        }
+        state.base = Some(BaseSetup { routes, ipv6: ipv6_routes, ..base });
+        self.fast_path_wakeup.notify_one();
+        Ok(unconnected)
+    }
+
+    /// Reconciles the task-independent setup. The tunnel is brought down if its guard rules cannot be restored.
+    async fn reconcile_base(
+        &self,
+        state: &mut ReconcilerState,
+        desired: &DesiredRouterState,
+        mtu: u32,
+    ) -> Result<BaseSetup, RouterError> {
+        let (router, config) = (&self.router, &self.config);
+        router.ensure_pinned(&config.netns)?;
+        router.configure_routing().await?;
+        let tunnel = router.ensure_tunnel(&self.host, config.tunnel_port, mtu).await?;
+        let guard = tunnel_guard::table(&config.nft_table);
+        let is_guarded = state.guard_rules.is_intact(&guard, &self.host_generation).await;
+        let rules = tunnel_guard::rules(&guard, config.tunnel_port, desired);
+        if let Err(error) = state.guard_rules.load(rules, &guard, is_guarded).await {
+            // The tunnel goes down only after a failed load: that deletes its routes, so connections are refused
+            // instead of delayed.
+            if tunnel.is_up && !is_guarded {
+                router
+                    .netlink
+                    .set_down(tunnel.index)
+                    .await
+                    .map_err(at_step("bringing the tunnel down"))?;
+            }
+            return Err(error);
+        }
+        let (uplink, mut notices) = self.ensure_uplink(router, desired).await?;
+        router.bring_tunnel_up(&tunnel).await?;
+        let local_addr =
+            self.local_underlay(desired).await.map_err(at_step("reading addresses"))?;
+        let is_behind_nat = local_addr.is_none() && desired.local_node().is_some();
+        let configured = &mut state.wireguard;
+        let encrypted = encryption::ensure_tunnel(
+            router,
+            &self.host,
+            config,
+            desired,
+            mtu,
+            is_behind_nat,
+            configured,
+        )
+        .await;
+        let encrypted = encrypted.unwrap_or_else(|error| {
+            // Unencrypted networks keep working.
+            notices.push(NetworkNotice::NoEncryption { reason: error.with_cause() });
+            None
+        });
+        let ipv6 = match desired.ipv6_subnets().next() {
+            Some((_, prefix)) => enable_ipv6(router, prefix, tunnel.index).await.map(Some),
+            None => Ok(None),
+        };
+        let ipv6 = ipv6.unwrap_or_else(|error| {
+            notices.push(NetworkNotice::NoIpv6 { reason: error.with_cause() });
+            None
+        });
+        self.set_notices(notices);
+        let direct = self.sync_direct_path(&mut state.direct_rules, desired).await;
+        let routes = router
+            .netlink
+            .table_routes(ROUTE_TABLE)
+            .await
+            .map_err(at_step("reading its routes"))?;
+        Ok(BaseSetup { tunnel: tunnel.index, local_addr, encrypted, uplink, direct, routes, ipv6 })
+    }
+
+    /// Returns this node's underlay address if a local interface has it, or `None` if the host is behind NAT.
+    async fn local_underlay(&self, desired: &DesiredRouterState) -> io::Result<Option<IpAddr>> {
+        let Some(own) = desired.local_node() else { return Ok(None) };
+        Ok(self.host.link_with_address(own.underlay).await?.map(|_| own.underlay))
+    }
+
+    pub(super) fn uplink_addresses(&self) -> UplinkAddresses {
+        let subnet = self.config.uplink_subnet;
+        UplinkAddresses {
+            host: subnet.gateway(),
+            router: self.config.source_address(),
+            prefix_len: subnet.prefix_len(),
+        }
+    }
+
+    /// Sets up the uplink and the host's firewall rules for it. Returns the index of the router's end, and notices
+    /// about blocked traffic.
+    async fn ensure_uplink(
+        &self,
+        router: &RouterNetns,
+        desired: &DesiredRouterState,
+    ) -> Result<(u32, Vec<NetworkNotice>), RouterError> {
+        let host = &self.host;
+        let links = host.links().await.map_err(at_step("reading devices"))?;
+        let routes = host.routes().await.map_err(at_step("reading routes"))?;
+        let mtu = underlay_mtu(&routes, &links);
+        let uplink = router
+            .ensure_uplink(host, &self.config.host_device, self.uplink_addresses(), mtu)
+            .await?;
+        let inbound =
+            self.inbound_ports(desired, &links).await.map_err(at_step("reading addresses"))?;
+        let notices = self.maintenance.reconcile(&self.uplink, &inbound, host).await;
+        Ok((uplink.index, notices.map_err(at_step("forwarding packets"))?))
+    }
+
+    /// Returns the interface and ports on which peers reach this host, if there are peers. IPv6 firewalls are not
+    /// checked.
+    async fn inbound_ports(
+        &self,
+        desired: &DesiredRouterState,
+        links: &[Link],
+    ) -> io::Result<InboundPorts> {
+        let own = desired.local_node().filter(|own| own.underlay.is_ipv4());
+        let Some(own) = own.filter(|_| desired.peers().next().is_some()) else {
+            return Ok(InboundPorts::default());
+        };
+        let device = find_link_by_address(&self.host, links, own.underlay).await?;
+        let mut tunnels = self.config.tunnel_ports();
+        if self.config.encryption.is_none() {
+            tunnels.last = tunnels.first;
+        }
+        let ports = vec![PortRange::tcp(self.config.mesh_port), tunnels];
+        Ok(InboundPorts { device: device.map(|link| link.name.clone()), ports })
+    }
+
+    fn set_notices(&self, new_notices: Vec<NetworkNotice>) {
+        self.notices.send_if_modified(|current| {
+            for notice in new_notices.iter().filter(|notice| !current.contains(notice)) {
+                tracing::warn!(%notice, "task networking is degraded");
+            }
+            let changed = *current != new_notices;
+            *current = new_notices;
+            changed
+        });
+    }
+}
+
+const DEFAULT_MTU: u32 = 1500;
+
+/// Enables IPv6 in the router, and returns its IPv6 routes.
+async fn enable_ipv6(
+    router: &RouterNetns,
+    prefix: Ipv6Prefix,
+    tunnel: u32,
+) -> Result<BTreeMap<Ipv4Cidr, NextHop>, RouterError> {
+    router.configure_ipv6(prefix, tunnel).await?;
+    router
+        .netlink
+        .ipv6(prefix)
+        .table_routes(ROUTE_TABLE)
+        .await
+        .map_err(at_step("reading its IPv6 routes"))
+}
+
+/// Deletes the conntrack entries of UDP flows whose (service, task) pair `is_stale`, so that the kernel picks a new
+/// task.
+async fn flush_udp_flows(
+    router: &RouterNetns,
+    families: Vec<IpFamily>,
+    is_stale: impl Fn((Ipv4Addr, Ipv4Addr)) -> bool + Send + 'static,
+) -> io::Result<()> {
+    let is_stale = move |service, task| is_stale((service, task));
+    let flush = move || {
+        families.iter().try_for_each(|family| conntrack::delete_udp_flows(*family, &is_stale))
+    };
+    netns::run_in(router.netns.as_fd(), flush).await
+}
+
+/// Returns whether a UDP flow targets a task that is no longer a backend, such as one removed while no worker was
+/// running.
+fn is_stale_flow(
+    services: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+    (service, task): (Ipv4Addr, Ipv4Addr),
+) -> bool {
+    // Only flows that were translated to a backend can be stale.
+    let is_dnat = service != task && service != DOCKER_RESOLVER;
+    is_dnat && !services.get(&service).is_some_and(|tasks| tasks.contains(&task))
+}
+
+/// Aborts the TCP connections of local tasks to addresses in `lost_blocks`, because the remote end can no longer close
+/// them.
+async fn abort_lost_connections(
+    router: &RouterNetns,
+    desired: &DesiredRouterState,
+    families: &[IpFamily],
+    lost_blocks: Vec<Subnet>,
+) -> io::Result<()> {
+    let is_lost = Arc::new(move |address| lost_blocks.iter().any(|block| block.contains(address)));
+    for family in families.iter().copied() {
+        // Only the router's conntrack table records which task is behind a connection to a virtual IP.
+        let find = {
+            let is_lost = is_lost.clone();
+            move || conntrack::tcp_connections(family, &*is_lost)
+        };
+        let streams = Arc::new(netns::run_in(router.netns.as_fd(), find).await?);
+        for task in desired.tasks.values() {
+            let (is_lost, streams) = (is_lost.clone(), streams.clone());
+            let should_abort = move |stream: &FlowTuple| {
+                is_lost(*stream.to.ip()) || streams.iter().any(|(client, _)| client == stream)
+            };
+            netns::run_in_pinned(&task.netns, move || abort(family, should_abort)).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn sync_routes(
+    netlink: &Netlink,
+    current: &BTreeMap<Ipv4Cidr, NextHop>,
+    desired: &BTreeMap<Ipv4Cidr, NextHop>,
+) -> Result<(), RouterError> {
+    let step = || at_step("setting its routes");
+    for (prefix, route) in current.iter().filter(|(prefix, _)| !desired.contains_key(prefix)) {
+        netlink.remove_route(ROUTE_TABLE, *prefix, route).await.map_err(step())?;
+    }
+    for (prefix, route) in
+        desired.iter().filter(|(prefix, route)| current.get(prefix) != Some(route))
+    {
+        netlink.replace_route(ROUTE_TABLE, *prefix, route).await.map_err(step())?;
+    }
+    Ok(())
+}
+
+/// Loads only the changed elements if the ruleset is unmodified, and the whole ruleset otherwise.
+async fn sync_ruleset(
+    router: &RouterNetns,
+    loaded: Option<(u32, RulesetElements)>,
+    next: RulesetElements,
+) -> Result<(u32, RulesetElements), RouterError> {
+    let now = router.generation.current().map_err(at_step("reading the ruleset generation"))?;
+    let mut first = next.clone();
+    if let Some((generation, before)) = loaded {
+        if generation == now && (next.ipv6_prefix().is_none() || before.ipv6_prefix().is_some()) {
+            let batch = before.diff(&next);
+            if batch.is_empty() {
+                return Ok((now, next));
+            }
+            tracing::debug!(%batch, "updating the router's set elements");
+            match router.apply_batch(batch).await {
+                Ok(generation) => return Ok((generation, next)),
+                Err(error) => tracing::warn!(%error, "set update failed; reloading the ruleset"),
+            }
+        } else if generation == now {
+            tracing::info!("adding IPv6 to the router's ruleset");
+        } else {
+            tracing::warn!("another program changed the router's ruleset; reloading it");
+            // All traffic is blocked at this point. Services are slowest to load, so they follow in a second step.
+            first = next.without_services();
+        }
+    }
+    let text = rules::base_ruleset(first.ipv6_prefix())
+        + &RulesetElements::default().diff(&first).to_string();
+    router.load(text).await?;
+    let rest = first.diff(&next);
+    if !rest.is_empty() {
+        router.apply_batch(rest).await?;
+    }
+    let generation = router.load(rules::reject_rules(next.ipv6_prefix())).await?;
+    Ok((generation, next))
+}

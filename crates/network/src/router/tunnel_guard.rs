@@ -1,0 +1,71 @@
+//! The host's firewall rules that guard the VXLAN port: only the tunnels of cluster members may send to it.
+//!
+//! The source address of an inner packet is not authenticated, so packets from other hosts must never be accepted.
+//! Peers trust this host, so its processes and containers must not send to their port either. Only the kernel may, and
+//! its packets have no socket owner. If these rules cannot be restored, the tunnel is brought down.
+
+use std::net::IpAddr;
+
+use super::desired_state::DesiredRouterState;
+use super::host_table::NftTableId;
+
+pub fn table(name: &str) -> NftTableId {
+    NftTableId { family: "inet", name: name.to_owned() }
+}
+
+pub fn rules(table: &NftTableId, port: u16, desired: &DesiredRouterState) -> String {
+    let elements_clause = |is_v6: bool| {
+        let members = desired.peers().map(|node| node.underlay).filter(|ip| ip.is_ipv6() == is_v6);
+        let members: std::collections::BTreeSet<IpAddr> = members.collect();
+        let members: Vec<String> = members.iter().map(IpAddr::to_string).collect();
+        if members.is_empty() {
+            String::new()
+        } else {
+            format!(" elements = {{ {} }};", members.join(", "))
+        }
+    };
+    format!(
+        "table {table}
+delete table {table}
+table {table} {{
+set cl_members {{ type ipv4_addr;{} }}
+set cl_members6 {{ type ipv6_addr;{} }}
+chain cl_strangers {{
+type filter hook input priority -300; policy accept;
+udp dport != {port} accept
+ip saddr @cl_members accept
+ip6 saddr @cl_members6 accept
+udp dport {port} drop
+}}
+chain cl_programs {{
+type filter hook output priority -300; policy accept;
+udp dport {port} ip daddr @cl_members meta skuid >= 0 drop
+udp dport {port} ip6 daddr @cl_members6 meta skuid >= 0 drop
+}}
+chain cl_containers {{
+type filter hook forward priority -300; policy accept;
+udp dport {port} ip daddr @cl_members ip saddr != @cl_members drop
+udp dport {port} ip6 daddr @cl_members6 ip6 saddr != @cl_members6 drop
+}}
+}}
+",
+        elements_clause(false),
+        elements_clause(true)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sample;
+    use super::*;
+
+    #[test]
+    fn member_set_contains_only_peers() {
+        let text = rules(&table("t"), 7102, &sample::desired_state());
+        assert!(
+            text.contains("set cl_members { type ipv4_addr; elements = { 192.0.2.2 }; }"),
+            "{text}"
+        );
+        assert!(text.contains("set cl_members6 { type ipv6_addr; }"), "{text}");
+    }
+}

@@ -1,0 +1,107 @@
+//! Moves the volumes of one task to another node atomically, because the task cannot run with only some of them.
+//!
+//! A worker repeats the outcomes of all its transfers in each report until they are recorded. So the end of one
+//! transfer can be ignored until a report contains the others too, and one log entry then changes all homes.
+
+use std::cell::LazyCell;
+
+use cluster_model::State;
+use cluster_model::volume::change::PartAt;
+use cluster_model::volume::transfer::{PartTransfer, TransferReport};
+use cluster_model::volume::{Part, PartName};
+
+use crate::data::group::PartGroups;
+
+/// Returns the other parts on the same node that the tasks of this part use, or would use if its service had tasks.
+pub fn companion_parts<'a>(
+    state: &'a State,
+    groups: &PartGroups,
+    volume: &str,
+    part: PartName,
+) -> Vec<(PartAt, &'a Part)> {
+    let find = |volume: &str, part: PartName| state.volume(volume)?.parts.get(&part);
+    let Some(own) = find(volume, part) else { return Vec::new() };
+    let mut all =
+        groups.group_of(volume, part).map(|group| group.parts.clone()).unwrap_or_default();
+    for part_ref in parts_of_owner(state, volume, part) {
+        if !all.contains(&part_ref) {
+            all.push(part_ref);
+        }
+    }
+    let others = all
+        .into_iter()
+        .filter(|part_ref| (part_ref.volume.as_str(), part_ref.part) != (volume, part));
+    let others = others.filter_map(|part_ref| {
+        find(&part_ref.volume, part_ref.part).map(|other| (part_ref, other))
+    });
+    others.filter(|(_, other)| other.home == own.home).collect()
+}
+
+/// Returns the parts that the volume's owning service mounts together with this part.
+fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAt> {
+    let owner =
+        state.volume(volume).and_then(|found| state.service(state.service_named(&found.owner)?));
+    let mounted: Vec<&str> =
+        owner.into_iter().flat_map(|service| service.spec.task.volumes()).collect();
+    if !mounted.contains(&volume) || matches!(part, PartName::Node(_)) {
+        return Vec::new();
+    }
+    let mut parts = Vec::new();
+    for name in mounted {
+        for (part, stored) in
+            state.volume(name).into_iter().flat_map(|mounted_volume| &mounted_volume.parts)
+        {
+            parts.push(PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch });
+        }
+    }
+    // A part that all slots share ties them to one node.
+    let is_shared = parts.iter().any(|part_ref| part_ref.part == PartName::All);
+    parts.retain(|part_ref| {
+        part_ref.part == part || is_shared && !matches!(part_ref.part, PartName::Node(_))
+    });
+    parts
+}
+
+/// Selects the outcomes of a worker's report that the log records. A failure also ends the moves of the part's
+/// companions, and an arrival is left out until they have arrived too.
+pub fn outcomes_to_record(state: &State, reported: &[TransferReport]) -> Vec<TransferReport> {
+    let groups = LazyCell::new(|| PartGroups::from_state(state));
+    let has_arrived = |transfer: &PartTransfer| {
+        let is_arrival = |copied: &TransferReport| {
+            copied.ticket == transfer.ticket && copied.last && copied.error.is_none()
+        };
+        transfer.closed && reported.iter().any(is_arrival)
+    };
+    let (mut outcomes, mut cancelled) = (Vec::new(), Vec::new());
+    for outcome in reported {
+        let is_end = outcome.last || outcome.error.is_some();
+        let found = state.transfers().find(|(.., moving)| moving.ticket == outcome.ticket);
+        // Imports and conversions do not change the home.
+        let found = found
+            .filter(|(.., stored, moving)| moving.source.is_none() && moving.to != stored.home);
+        let Some((volume, _, part, _, own)) = found.filter(|_| is_end) else {
+            outcomes.push(outcome.clone());
+            continue;
+        };
+        let mut others = companion_parts(state, &groups, volume, part);
+        // An arrival does not wait for parts that other tasks still use, because these tasks may stop only after this
+        // part's task runs again.
+        others.retain(|(_, other)| outcome.error.is_some() || !other.is_attached());
+        let others = others.into_iter().filter_map(|(_, other)| other.transfer.as_ref());
+        let mut others = others.filter(|other| other.source.is_none() && other.to == own.to);
+        if let Some(error) = &outcome.error {
+            let error = format!("its task also needs {volume}/{part}: {error}");
+            cancelled.extend(others.map(|other| TransferReport {
+                ticket: other.ticket,
+                last: other.closed,
+                error: Some(error.clone()),
+            }));
+            outcomes.push(outcome.clone());
+        } else if others.all(has_arrived) {
+            outcomes.push(outcome.clone());
+        }
+    }
+    // `apply` ignores all outcomes after the first that ends a transfer, so a part's own error is the one that stays.
+    outcomes.append(&mut cancelled);
+    outcomes
+}

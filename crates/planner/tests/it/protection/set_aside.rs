@@ -1,0 +1,40 @@
+//! Tests of removing data that was set aside.
+
+use cluster_model::ClusterVersion;
+use cluster_model::volume::change::RestorePoint;
+
+use super::backups::world_with_backup;
+use super::restores::{file_backup, start_restore};
+use super::*;
+use crate::node_resources::edit_node;
+
+#[test]
+fn aside_removal_requires_no_restore_and_recent_worker() {
+    let mut world = world_with_backup(ProtectionSpec::default());
+    world.report_finished("data", None);
+    let (home, epoch) = (world.part("data").home, world.part("data").epoch);
+    start_restore(&mut world, file_backup(), false).expect("started");
+    world.run_data_planner(1);
+    world.disks.reset();
+    world.report_finished("data", None);
+    let number = world.part("data").asides[0].number;
+    let remove =
+        |world: &mut TestWorld| world.change_part("data", PartChange::RemoveAside { number });
+
+    start_restore(&mut world, RestorePoint::Aside(number), false).expect("started");
+    remove(&mut world).expect_err("a restore is reading the data");
+    world.report_finished("data", Some("no way"));
+
+    let version = world.state.node(home).expect("the home exists").description.worker.version;
+    edit_node(&mut world, home, |node| node.worker.version = ClusterVersion::V0_3);
+    let refusal = remove(&mut world).expect_err("an old worker would keep the data").to_string();
+    assert!(refusal.contains("upgrade the worker"), "{refusal}");
+    edit_node(&mut world, home, |node| node.worker.version = version);
+
+    remove(&mut world).expect("removed");
+    let part = world.part("data");
+    assert!(part.asides.is_empty() && part.removed_asides == [number]);
+    assert!(world.state.discards().any(|(_, copy)| copy.epoch == epoch));
+    world.check_discards();
+    assert!(matches!(remove(&mut world), Err(ApplyError::NotFound { .. })));
+}

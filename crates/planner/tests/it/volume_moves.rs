@@ -1,0 +1,70 @@
+//! Tests of choosing a destination for volume data: the tasks that use the data must be able to run there.
+
+use cluster_model::spec::{Mount, MountKind};
+use cluster_model::volume::PartName;
+use cluster_model::{NodeAvailability, NodeId, ServiceId};
+use cluster_planner::transfers::destination_misfit;
+
+use crate::world::{MIB, TestWorld, spec};
+
+fn create_database(world: &mut TestWorld) -> ServiceId {
+    world.create_volume("data");
+    let mut db = spec("db", 1);
+    let kind = MountKind::Volume { name: "data".into() };
+    db.task.container.mounts = vec![Mount { kind, target: "/data".into(), read_only: false }];
+    db.task.reservations.memory_bytes = 600 * MIB;
+    let db = world.create(1, db);
+    world.settle();
+    db
+}
+
+fn home_node(world: &TestWorld, db: ServiceId) -> NodeId {
+    world.slot_task(db, 1).node.expect("placed")
+}
+
+#[test]
+fn move_is_refused_if_the_task_cannot_follow() {
+    let mut world = TestWorld::with_nodes(2);
+    let db = create_database(&mut world);
+    let home = home_node(&world, db);
+    let other = NodeId(3 - home.0);
+    let name = world.state.node(other).expect("exists").name.clone();
+    let refusal =
+        |world: &TestWorld| destination_misfit(&world.state, "data", PartName::Slot(1), other);
+    assert_eq!(refusal(&world), None);
+    assert_eq!(
+        destination_misfit(&world.state, "data", PartName::Slot(1), home),
+        None,
+        "the data is already there"
+    );
+
+    let mut large = spec("large", 1);
+    large.task.reservations.memory_bytes = 600 * MIB;
+    let large = world.create(2, large);
+    world.settle();
+    assert_eq!(world.slot_task(large, 1).node, Some(other));
+    let full = "it has insufficient memory (wants 600 MiB, 424 MiB free)";
+    assert_eq!(refusal(&world), Some(format!("{name} cannot take db.1: {full}")));
+    world.scale(large, 0);
+    world.settle();
+    world.availability(other, NodeAvailability::Pause);
+    assert_eq!(refusal(&world), Some(format!("{name} cannot take db.1: it is paused")));
+    // Without a task, no placement rule restricts the move.
+    world.scale(db, 0);
+    world.settle();
+    assert_eq!(refusal(&world), None);
+}
+
+#[test]
+fn failed_transfer_is_retried_on_another_node() {
+    for failing_node in [1, 2, 3].map(NodeId) {
+        let mut world = TestWorld::with_nodes(3);
+        let db = create_database(&mut world);
+        let home = home_node(&world, db);
+        world.disks.failing_destination = Some(failing_node);
+        world.availability(home, NodeAvailability::Drain);
+        world.settle_with_timers();
+        let new_home = world.slot_task(db, 1).node.expect("placed");
+        assert!(new_home != home && new_home != failing_node, "{new_home:?}");
+    }
+}

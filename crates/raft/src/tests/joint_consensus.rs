@@ -1,0 +1,64 @@
+//! Tests of interrupted changes of voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::fixture::{TestGroup, bootstrap_command, hang_timeout, poll_until, write_command};
+use crate::RaftNode;
+use crate::types::{Membership, Node, Payload};
+
+fn voter_sets(node: &RaftNode) -> Vec<BTreeSet<u64>> {
+    node.raft().metrics().borrow_watched().membership_config.get_joint_config().clone()
+}
+
+/// Starts a group with two voters and one learner.
+async fn two_voters_and_a_learner() -> TestGroup {
+    let group = TestGroup::start_unjoined(3, |_| {}).await;
+    let first = group.managers[0].node();
+    first.bootstrap(bootstrap_command()).await.unwrap();
+    for (manager, learner) in group.managers[1..].iter().zip([false, true]) {
+        first.add_manager(manager.id, &manager.address.to_string(), learner).await.unwrap();
+    }
+    group
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_finishes_interrupted_joint_change() {
+    let mut group = two_voters_and_a_learner().await;
+    let nodes: BTreeMap<u64, Node> =
+        group.managers.iter().map(|m| (m.id.0, Node::new(m.address))).collect();
+    let joint_config =
+        || Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes.clone()).expect("two sets");
+    let first = group.managers[0].node();
+    first.raft().append_membership(joint_config(), Payload::Blank, []).await.unwrap();
+    let is_uniform = |node: &RaftNode| (voter_sets(node) == [[1, 2, 3].into()]).then_some(());
+    poll_until(hang_timeout(), || is_uniform(first))
+        .await
+        .expect("the group is still in joint consensus");
+
+    // With three voters, the group now tolerates one failure.
+    group.managers[1].kill().await;
+    let leader = group.leader().await;
+    group.managers[leader].node().propose(write_command(1)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_request_does_not_interrupt_change() {
+    let group = two_voters_and_a_learner().await;
+    let first = group.managers[0].node();
+    let spare = group.managers[2].id;
+    for round in 0..20 {
+        let timeout = Duration::from_micros(500 * round);
+        // The change may or may not finish before the timeout.
+        let _ = tokio::time::timeout(timeout, first.promote_learner(spare)).await;
+        // Whether or not the change was started, the group must end up with a single voter set.
+        let is_uniform = || (voter_sets(first).len() == 1).then_some(());
+        poll_until(hang_timeout(), is_uniform)
+            .await
+            .expect("the group is still in joint consensus");
+        first.demote_voter(spare).await.unwrap();
+        assert_eq!(voter_sets(first), [[1, 2].into()]);
+    }
+}

@@ -1,0 +1,144 @@
+//! Creates snapshots from a directory, a stream or a byte slice.
+
+use std::path::Path;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::SNAPSHOT_DIR_NAME;
+use crate::error::ResticError;
+use crate::process::{CommandSpec, read_stdout};
+use crate::progress::StreamWait;
+use crate::repository::ResticRepository;
+use crate::snapshot::{SnapshotLabel, SnapshotSet, parse_saved_id, size_tag};
+
+/// restic's exit code for a snapshot in which some files are missing.
+const EXIT_INCOMPLETE: i32 = 3;
+const CHUNK_BYTES: usize = 64 << 10;
+
+impl ResticRepository {
+    /// Backs up a directory, including its own owner and mode, and returns the snapshot's id. `bytes` is its
+    /// approximate size. Files may vanish during the backup, but any other unreadable file makes it fail. This requires
+    /// the privilege to mount.
+    pub async fn store_dir(
+        &self,
+        label: SnapshotLabel<'_>,
+        dir: &Path,
+        bytes: u64,
+    ) -> Result<String, ResticError> {
+        Box::pin(self.back_up_dir(label.args(Some(bytes)), dir)).await
+    }
+
+    /// Like [`Self::store_dir`], for a member of a snapshot set.
+    pub async fn store_set_member(
+        &self,
+        label: SnapshotLabel<'_>,
+        set: &SnapshotSet,
+        dir: &Path,
+        bytes: u64,
+    ) -> Result<String, ResticError> {
+        let args = [label.args(Some(bytes)), set.args()].concat();
+        Box::pin(self.back_up_dir(args, dir)).await
+    }
+
+    async fn back_up_dir(&self, args: Vec<String>, dir: &Path) -> Result<String, ResticError> {
+        let spec = CommandSpec {
+            source_dir: Some(dir),
+            ..CommandSpec::new(&["backup", SNAPSHOT_DIR_NAME]).with_args(&args)
+        };
+        let attempt = || async {
+            let (exit, output) = self.run_unchecked(&spec).await?;
+            match parse_saved_id(&output) {
+                Some(id) if exit.skipped_files => {
+                    self.remove(&[id]).await?;
+                    Err(ResticError::Failed { message: exit.message })
+                }
+                Some(id) if exit.status.code() == Some(EXIT_INCOMPLETE) => Ok(id),
+                id => self.check_exit(exit).and_then(|()| id.ok_or_else(missing_id_error)),
+            }
+        };
+        self.retry_while_locked(attempt).await
+    }
+
+    /// Backs up `bytes` as a file called `name`, and returns the snapshot's id.
+    pub async fn store_bytes(
+        &self,
+        label: SnapshotLabel<'_>,
+        name: &str,
+        bytes: &[u8],
+    ) -> Result<String, ResticError> {
+        let label = label.args(Some(bytes.len() as u64));
+        let attempt = || self.back_up_stdin(&label, name, bytes, async { Ok(()) });
+        self.retry_while_locked(attempt).await.map(|(id, _)| id)
+    }
+
+    /// Backs up a stream as a file called `name`, and returns the snapshot's id and size. `completion` is awaited after
+    /// the stream ends. No snapshot is created if it fails or the stream is empty. The caller is responsible for
+    /// timeouts on both.
+    pub async fn store_stream(
+        &self,
+        label: SnapshotLabel<'_>,
+        name: &str,
+        stream: impl AsyncRead + Unpin,
+        completion: impl Future<Output = Result<(), String>>,
+    ) -> Result<(String, u64), ResticError> {
+        // A stream cannot be replayed for a retry, so stale locks are removed in advance.
+        self.remove_stale_locks().await?;
+        let (id, bytes) = self.back_up_stdin(&label.args(None), name, stream, completion).await?;
+        // The size is known only now. Tagging is best effort, because the snapshot is valid without the tag. It changes
+        // the snapshot's id.
+        let _ = self.run(&CommandSpec::new(&["tag", "--add", &size_tag(bytes), &id])).await;
+        let snapshots = self.snapshots().await.unwrap_or_default();
+        let tagged = snapshots.into_iter().find(|snapshot| snapshot.matches_id(&id));
+        Ok((tagged.map_or(id, |snapshot| snapshot.id), bytes))
+    }
+
+    async fn back_up_stdin(
+        &self,
+        label: &[String],
+        name: &str,
+        mut stream: impl AsyncRead + Unpin,
+        completion: impl Future<Output = Result<(), String>>,
+    ) -> Result<(String, u64), ResticError> {
+        // restic treats EOF on stdin as the end of the data, and would save a truncated snapshot. `input` is declared
+        // first so that it is dropped after restic is killed, even if the whole future is dropped.
+        let mut input;
+        let spec =
+            CommandSpec::new(&["backup", "--stdin", "--stdin-filename", name]).with_args(label);
+        let (mut process, stdin, stdout) = self.spawn(&spec).await?;
+        input = Some(stdin);
+        let stream_wait = StreamWait::default();
+        let write_input = async {
+            let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
+            while let Some(stdin) = &mut input {
+                let read = stream_wait.track(stream.read(&mut chunk)).await;
+                let length = read.map_err(ResticError::io("reading the backup input"))?;
+                if length == 0 {
+                    break;
+                }
+                if stdin.write_all(&chunk[..length]).await.is_err() {
+                    // restic is exiting, and the other future reports its error.
+                    return std::future::pending().await;
+                }
+                bytes += length as u64;
+            }
+            stream_wait.track(completion).await.map_err(ResticError::Stream)?;
+            if bytes == 0 {
+                return Err(ResticError::Stream("there was no output to store".to_owned()));
+            }
+            input = None;
+            Ok(bytes)
+        };
+        let wait_for_id = async {
+            let (exit, output) = tokio::try_join!(process.wait(&stream_wait), read_stdout(stdout))?;
+            self.check_exit(exit)?;
+            parse_saved_id(&output).ok_or_else(missing_id_error)
+        };
+        let result = tokio::try_join!(wait_for_id, write_input);
+        process.kill().await;
+        result
+    }
+}
+
+fn missing_id_error() -> ResticError {
+    ResticError::Failed { message: "its output contains no snapshot id".to_owned() }
+}

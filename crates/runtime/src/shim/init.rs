@@ -1,0 +1,85 @@
+//! A minimal init (PID 1) for containers whose command does not reap orphans. It reaps zombies, forwards signals and
+//! exits with the command's status.
+//!
+//! The init runs in the container's first process, which is a fork of the shim and never calls `execve`. The image
+//! therefore needs no init binary.
+
+use std::convert::Infallible;
+use std::io::{self, Write};
+
+use nix::errno::Errno;
+use nix::sys::signal::{SigSet, kill};
+use nix::unistd::{Pid, alarm};
+
+use super::error::{ErrorContext as _, ShimError};
+use crate::shim::apparmor;
+use crate::sys;
+
+/// Interval after which an attached container exits if no other process is running in it.
+const IDLE_TIMEOUT_SECS: u32 = 60;
+/// Exit code when no client attached in time. The `timeout` command uses the same code.
+const EXIT_IDLE_TIMEOUT: i32 = 124;
+
+/// Runs `command` in a child process and supervises it until it exits. `command` returns only on failure.
+pub fn supervise(
+    profile: Option<&str>,
+    command: impl FnOnce() -> i32,
+) -> Result<Infallible, ShimError> {
+    // Block signals before the fork, so that no SIGCHLD is missed.
+    let all = SigSet::all();
+    all.thread_block().context("block signals")?;
+    let child = sys::fork_and_run(|| {
+        sys::reset_signals();
+        command()
+    });
+    let child = child.context("fork")?;
+    apparmor::change_profile(profile);
+    // Descriptors left open by the setup refer to host resources.
+    sys::close_all_except(&[]);
+    // The process now belongs to the container, whose users may inspect it like any other PID 1.
+    let _ = nix::sys::prctl::set_dumpable(true);
+    loop {
+        while let Some((pid, status)) = sys::reap_child() {
+            if i64::from(pid) == i64::from(child) {
+                std::process::exit(status.shell_code());
+            }
+        }
+        match sys::wait_for_signal() {
+            Ok(signal) if signal.number != libc::SIGCHLD => {
+                sys::signal_process(child, signal.number);
+            }
+            Ok(_) => {}
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error).context("wait for signals"),
+        }
+    }
+}
+
+/// Runs as PID 1 of an attached container, whose command is started later by an exec. Reaps zombies until it receives a
+/// signal to stop or the idle timeout expires.
+pub fn wait_for_exec(profile: Option<&str>) -> Result<Infallible, ShimError> {
+    apparmor::change_profile(profile);
+    SigSet::all().thread_block().context("block signals")?;
+    sys::close_all_except(&[libc::STDERR_FILENO]);
+    let _ = nix::sys::prctl::set_name(c"keeper");
+    alarm::set(IDLE_TIMEOUT_SECS);
+    loop {
+        while sys::reap_child().is_some() {}
+        match sys::wait_for_signal() {
+            Ok(signal) if signal.number == libc::SIGALRM => {
+                // PID -1 addresses every other process in the container, so ESRCH means that there are none.
+                if kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH) {
+                    let _ = writeln!(io::stderr(), "no client attached to run the command");
+                    std::process::exit(EXIT_IDLE_TIMEOUT);
+                }
+                alarm::set(IDLE_TIMEOUT_SECS);
+            }
+            Ok(signal) if signal.number != libc::SIGCHLD => {
+                std::process::exit(128 + signal.number);
+            }
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error).context("wait for signals"),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Checks for optional volume features. A node can run tasks without them, so these checks never fail.
+
+use super::{CheckVerdict, issue, ok};
+use crate::preflight::Severity;
+use crate::preflight::facts::{HostFacts, ImageProbe, ResticStatus};
+
+pub(super) fn rsync(facts: &HostFacts) -> Option<CheckVerdict> {
+    if facts.worker.as_ref()?.rsync {
+        ok("installed")
+    } else {
+        issue(Severity::Warn, "not installed: volumes stay on this node", "`apt install rsync`")
+    }
+}
+
+pub(super) fn loop_devices(facts: &HostFacts) -> Option<CheckVerdict> {
+    let impact = "no volumes with a size on this node";
+    match &facts.worker.as_ref()?.ext4 {
+        ImageProbe::Works => ok("an image was mounted"),
+        ImageProbe::NotInstalled => {
+            let seen = format!("mkfs.ext4 is not installed: {impact}");
+            issue(Severity::Warn, seen, "`apt install e2fsprogs`")
+        }
+        ImageProbe::TimedOut => timed_out(),
+        ImageProbe::Fails(error) => issue(
+            Severity::Warn,
+            format!("{impact}: {error}"),
+            "`modprobe loop`; a node that is a container needs /dev/loop-control and /dev/loop*",
+        ),
+    }
+}
+
+pub(super) fn btrfs(facts: &HostFacts) -> Option<CheckVerdict> {
+    let impact = "no snapshots or second copies on this node";
+    let (seen, fix) = match &facts.worker.as_ref()?.btrfs {
+        ImageProbe::Works => return ok("an image was mounted"),
+        ImageProbe::NotInstalled => {
+            (format!("not installed: {impact}"), "install btrfs-progs and restart the worker")
+        }
+        ImageProbe::TimedOut => return timed_out(),
+        ImageProbe::Fails(error) => (
+            format!("{impact}: {error}"),
+            "`modprobe btrfs`, or use a kernel that has it; it also needs loop devices",
+        ),
+    };
+    // Red Hat removed both the btrfs module and its tools in RHEL 8. Its kernels are named like 5.14.0-503.el9.x86_64.
+    let is_enterprise_linux = !facts.kernel.contains("uek")
+        && facts
+            .kernel
+            .split(".el")
+            .skip(1)
+            .any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    let fix = if is_enterprise_linux {
+        "Red Hat's kernels have no btrfs; volumes with snapshots or a second copy are placed on other nodes"
+    } else {
+        fix
+    };
+    issue(Severity::Warn, seen, fix)
+}
+
+fn timed_out() -> Option<CheckVerdict> {
+    let fix = "run `clusterctl doctor` again when the machine is less busy";
+    issue(Severity::Warn, "unknown: creating or mounting a test image timed out", fix)
+}
+
+pub(super) fn restic(facts: &HostFacts) -> Option<CheckVerdict> {
+    let (major, minor) = cluster_restic::MIN_VERSION;
+    let download =
+        format!("{major}.{minor} or later from https://github.com/restic/restic/releases");
+    let (seen, fix) = match &facts.restic {
+        ResticStatus::Usable(None) => return ok("installed"),
+        ResticStatus::Usable(Some(version)) => return ok(format!("version {version}")),
+        ResticStatus::NotInstalled => (
+            "not installed".to_owned(),
+            format!("install the package restic (on Red Hat from EPEL), or {download}"),
+        ),
+        ResticStatus::TooOld(version) => {
+            let seen = format!("version {version} is too old to open the backups of newer ones");
+            return issue(Severity::Warn, seen, format!("install {download}"));
+        }
+        ResticStatus::Fails(error) => (error.clone(), format!("install {download}")),
+    };
+    issue(Severity::Warn, format!("{seen}: no backups from here"), fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::preflight::DaemonRole;
+    use crate::preflight::checks::fixtures::{check_with, check_worker_with};
+
+    #[test]
+    fn missing_package_and_kernel_support_have_different_fixes() {
+        let missing = check_worker_with("btrfs", |w| w.btrfs = ImageProbe::NotInstalled);
+        assert!(missing.level == Severity::Warn && missing.fix.contains("install btrfs-progs"));
+        let unknown = ImageProbe::Fails("unknown filesystem type 'btrfs'".into());
+        let unsupported = check_worker_with("btrfs", |w| w.btrfs = unknown.clone());
+        assert!(
+            unsupported.seen.contains("unknown filesystem")
+                && unsupported.fix.contains("modprobe btrfs")
+        );
+        let no_device =
+            check_worker_with("loop", |w| w.ext4 = ImageProbe::Fails("no device".into()));
+        assert!(no_device.level == Severity::Warn && no_device.fix.contains("modprobe loop"));
+    }
+
+    #[test]
+    fn timeout_is_not_blamed_on_the_kernel() {
+        let check = check_worker_with("btrfs", |w| w.btrfs = ImageProbe::TimedOut);
+        assert!(check.seen.contains("timed out") && !check.fix.contains("modprobe"), "{check:?}");
+    }
+
+    #[test]
+    fn red_hat_fix_does_not_suggest_installing_btrfs() {
+        let check = check_with(DaemonRole::Worker, "btrfs", |facts| {
+            facts.kernel = "5.14.0-503.11.1.el9_5.x86_64".into();
+            facts.worker.as_mut().unwrap().btrfs = ImageProbe::NotInstalled;
+        });
+        assert!(check.fix.starts_with("Red Hat's kernels have no btrfs"), "{check:?}");
+    }
+
+    #[test]
+    fn old_restic_is_reported_with_minimum_version() {
+        let check = check_with(DaemonRole::Worker, "restic", |facts| {
+            facts.restic = ResticStatus::TooOld("0.12.1".into())
+        });
+        assert_eq!(check.level, Severity::Warn);
+        assert!(check.seen.contains("0.12.1 is too old") && check.fix.contains("0.14 or later"));
+    }
+}

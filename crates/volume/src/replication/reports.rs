@@ -1,0 +1,46 @@
+//! The state of second copies that this node reports to the managers.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use cluster_daemon::lock;
+use cluster_pb::dispatcher::v1 as pb;
+
+use super::protocol::PastInstant;
+
+/// The latest replication state on this node, from which the reports to the managers are built.
+#[derive(Default)]
+pub struct ReplicationReports {
+    /// Status of each second copy that this node replicates to, keyed by ticket.
+    pub(crate) statuses: Mutex<BTreeMap<u64, pb::ShippedPart>>,
+    /// Takeover results of the second copies on this node, keyed by ticket.
+    pub(crate) ready: Mutex<BTreeMap<u64, pb::ReadyPart>>,
+    /// The time up to which each second copy on this node has all writes, keyed by its directory.
+    pub(crate) as_of: Mutex<BTreeMap<PathBuf, PastInstant>>,
+}
+
+impl ReplicationReports {
+    /// Returns the statuses that differ from the managers' view, and the results of requested takeovers.
+    pub fn report(&self, work: &pb::VolumeWork) -> (Vec<pb::ShippedPart>, Vec<pb::ReadyPart>) {
+        let (statuses, ready) = (lock(&self.statuses), lock(&self.ready));
+        let statuses = work.ship.iter().filter_map(|item| {
+            let status = statuses.get(&item.ticket)?;
+            has_changed(status, &item.known.clone().unwrap_or_default()).then(|| status.clone())
+        });
+        let ready = work.hold.iter().filter_map(|item| {
+            ready.get(&item.ticket).filter(|ready| ready.takeover == item.takeover).cloned()
+        });
+        (statuses.collect(), ready.collect())
+    }
+
+    /// Returns the replication lag of a second copy on this node: the copy has all writes that are older than this.
+    pub fn age_ms(&self, copy_dir: &Path) -> Option<u64> {
+        lock(&self.as_of).get(copy_dir).map(|as_of| as_of.age_ms())
+    }
+}
+
+pub(crate) fn has_changed(status: &pb::ShippedPart, known: &pb::ShippedPart) -> bool {
+    (status.state, &status.trouble, status.home_failed)
+        != (known.state, &known.trouble, known.home_failed)
+}

@@ -1,0 +1,234 @@
+//! Proxies a task's connection, as a `ServeDocker` stream, to the manager that has this worker's session.
+//!
+//! The streams of one task share a dedicated connection to the manager, so a client that stops reading blocks neither
+//! the session nor other tasks.
+//!
+//! *On failure*: if no manager is reachable, a request waits for a limited time and then gets a 503. When the session
+//! moves to another manager, open connections are closed: the previous manager may be partitioned, and would never
+//! learn that a grant was revoked.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cluster_daemon::{error_chain, lock};
+use cluster_identity::{ChannelOptions, TlsClient, connect_lazy};
+use cluster_model::TaskId;
+use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
+use cluster_pb::dispatcher::v1::{ServeDockerRequest, ServeDockerResponse};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::net::UnixStream;
+use tokio::net::unix::{ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+const CHUNK_BYTES: usize = 16 << 10;
+/// Maximum unread bytes of one response. The connection window covers all streams, so that no stream blocks another.
+const STREAM_WINDOW: u32 = 64 << 10;
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (super::CONNECTIONS_MAX as u32 + 1);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for opening a stream. It is long enough for the session to fail over to another manager.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// Interval between checks whether a client that has half-closed its connection has disconnected.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The manager with which the latest session was opened.
+#[derive(Clone)]
+pub struct SessionManager {
+    pub address: String,
+    pub tls: TlsClient,
+}
+
+/// Proxies the Docker API connections of one task to a manager.
+pub struct DockerProxy {
+    task: TaskId,
+    manager: watch::Receiver<Option<SessionManager>>,
+    /// The cached gRPC channel, with the address of its manager.
+    channel: Mutex<Option<(String, Channel)>>,
+}
+
+struct ManagerStream {
+    address: String,
+    input: mpsc::Sender<ServeDockerRequest>,
+    output: Streaming<ServeDockerResponse>,
+}
+
+/// The error of a failed attempt to open a stream to a manager.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error("no answer")]
+    Timeout,
+    #[error("the worker has no session yet")]
+    NoSession,
+    #[error("{}", error_chain(.0))]
+    Connect(#[from] cluster_identity::ConnectError),
+    #[error("{}", .0.message())]
+    Manager(#[from] tonic::Status),
+}
+
+impl DockerProxy {
+    pub fn new(task: TaskId, manager: watch::Receiver<Option<SessionManager>>) -> Self {
+        Self { task, manager, channel: Mutex::default() }
+    }
+
+    pub async fn serve(self: Arc<Self>, mut client: UnixStream) {
+        let (mut reader, mut writer) = client.split();
+        // Wait for the request: clients discard a response that arrives before they have sent one.
+        let Ok(Some(first)) = timeout(FIRST_BYTE_TIMEOUT, read_chunk(&mut reader)).await else {
+            return;
+        };
+        match Box::pin(self.open_with_retry()).await {
+            Ok(ManagerStream { address, input, output }) => {
+                let mut manager = self.manager.clone();
+                let has_changed = |current: &Option<SessionManager>| {
+                    current.as_ref().is_none_or(|manager| manager.address != address)
+                };
+                tokio::select! {
+                    () = forward_requests(first, &mut reader, input) => {}
+                    () = forward_responses(output, &mut writer) => {}
+                    _ = manager.wait_for(has_changed) => {}
+                }
+            }
+            Err(error) => {
+                drop(writer.write_all(unavailable_response(&error.to_string()).as_bytes()).await)
+            }
+        }
+        // Drain the input. Closing a socket with unread input would give the client an error instead of the end of the
+        // response.
+        let _ = writer.shutdown().await;
+        let _ = timeout(LINGER_TIMEOUT, async { while read_chunk(&mut reader).await.is_some() {} })
+            .await;
+    }
+
+    /// Opens a stream, with retries. They are safe because no part of the request has been sent yet.
+    async fn open_with_retry(&self) -> Result<ManagerStream, OpenError> {
+        let mut last_error = OpenError::Timeout;
+        let attempts = async {
+            loop {
+                match self.open().await {
+                    Ok(opened) => return opened,
+                    Err(error) => last_error = error,
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        timeout(OPEN_TIMEOUT, attempts).await.map_err(|_| last_error)
+    }
+
+    async fn open(&self) -> Result<ManagerStream, OpenError> {
+        let (address, channel) = self.channel()?;
+        let (input, requests) = mpsc::channel(1);
+        // The channel is still empty, so there is capacity for this message.
+        let _ = input.try_send(ServeDockerRequest { task_id: self.task.to_string(), data: vec![] });
+        let opened =
+            DispatcherClient::new(channel).serve_docker(ReceiverStream::new(requests)).await;
+        let output = opened?.into_inner();
+        Ok(ManagerStream { address, input, output })
+    }
+
+    fn channel(&self) -> Result<(String, Channel), OpenError> {
+        let manager = self.manager.borrow().clone();
+        let SessionManager { address, tls } = manager.ok_or(OpenError::NoSession)?;
+        let mut cached = lock(&self.channel);
+        if let Some(cached) =
+            cached.as_ref().filter(|(cached_address, _)| *cached_address == address)
+        {
+            return Ok(cached.clone());
+        }
+        let options = ChannelOptions {
+            keep_alive_interval: KEEP_ALIVE_INTERVAL,
+            keep_alive_timeout: KEEP_ALIVE_INTERVAL,
+            stream_window: STREAM_WINDOW,
+            connection_window: CONNECTION_WINDOW,
+            ..ChannelOptions::default()
+        };
+        let channel = connect_lazy(&address, &tls, &options)?;
+        Ok(cached.insert((address, channel)).clone())
+    }
+}
+
+/// Reads the next chunk from the client. Returns `None` at the end of the input.
+async fn read_chunk(reader: &mut ReadHalf<'_>) -> Option<Vec<u8>> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    reader.read_buf(&mut chunk).await.ok().filter(|bytes| *bytes > 0).map(|_| chunk)
+}
+
+/// Forwards the client's input to the manager. Returns when the client has closed both directions.
+async fn forward_requests(
+    first: Vec<u8>,
+    reader: &mut ReadHalf<'_>,
+    input: mpsc::Sender<ServeDockerRequest>,
+) {
+    let mut next = Some(first);
+    while let Some(data) = next {
+        // Ignore send errors: a manager that has stopped reading may still respond.
+        let _ = input.send(ServeDockerRequest { task_id: String::new(), data }).await;
+        next = read_chunk(reader).await;
+    }
+    drop(input);
+    // Poll for the disconnect: a writable socket is always ready, so there is no event to wait for.
+    while reader.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed()) {
+        sleep(DISCONNECT_POLL_INTERVAL).await;
+    }
+}
+
+async fn forward_responses(mut output: Streaming<ServeDockerResponse>, writer: &mut WriteHalf<'_>) {
+    while let Ok(Some(ServeDockerResponse { data })) = output.message().await {
+        if writer.write_all(&data).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn unavailable_response(reason: &str) -> String {
+    let message = format!("no manager answers this task's socket: {reason}; try again");
+    let body = serde_json::json!({ "message": message }).to_string();
+    format!(
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
+         Connection: close\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn request_without_manager_gets_docker_style_503() {
+        let (_session, manager) = watch::channel(None);
+        let (mut client, accepted) = UnixStream::pair().unwrap();
+        client.write_all(b"GET /_ping HTTP/1.1\r\n\r\n").await.unwrap();
+        accepted.readable().await.unwrap();
+        Arc::new(DockerProxy::new(TaskId(1), manager)).serve(accepted).await;
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(head.starts_with("HTTP/1.1 503") && head.contains(&body.len().to_string()));
+        assert!(body.starts_with(r#"{"message":"no manager answers"#), "{body}");
+    }
+
+    #[tokio::test]
+    async fn half_close_is_forwarded_and_keeps_connection_open() {
+        let (mut client, mut accepted) = UnixStream::pair().unwrap();
+        let (input, mut requests) = mpsc::channel(1);
+        let forwarder = tokio::spawn(async move {
+            forward_requests(b"a".into(), &mut accepted.split().0, input).await
+        });
+        client.write_all(b"b").await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut sent = Vec::new();
+        while let Some(request) = requests.recv().await {
+            sent.extend(request.data);
+        }
+        assert!(sent == b"ab" && !forwarder.is_finished());
+        drop(client);
+        let hang_timeout = Duration::from_secs(60);
+        timeout(hang_timeout, forwarder).await.unwrap().unwrap();
+    }
+}

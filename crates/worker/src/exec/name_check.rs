@@ -1,0 +1,57 @@
+//! Resolves and probes a name from a task's network, to diagnose connectivity between two services.
+
+use std::net::Ipv4Addr;
+
+use cluster_model::TaskId;
+use cluster_network::dns::ConnectOutcome;
+use cluster_network::router::{EgressPath, RouteSnapshot};
+use cluster_pb::control::v1::exec_response::Item as ToUser;
+use cluster_pb::control::v1::{AddressTried, ExecEnded, NameTried, TryName};
+
+use super::{ExecError, UserSender};
+use crate::node::{Node, container_id};
+
+/// Runs the check and sends the result. Fails if the user has disconnected.
+pub(super) async fn run(
+    node: &Node,
+    task: TaskId,
+    query: &TryName,
+    user: &UserSender,
+) -> Result<ExecEnded, ExecError> {
+    let port = u16::try_from(query.port).ok().filter(|port| *port != 0);
+    let id = container_id(task);
+    let result = match node.drivers.network.check_name(id.as_str(), &query.name, port).await {
+        Ok(result) => result,
+        Err(error) => return Ok(ExecEnded { exit_code: None, reason: error.to_string() }),
+    };
+    let exits = node.drivers.network.route_snapshot().await;
+    let result = NameTried {
+        addresses: to_pb(&result.addresses, &exits),
+        tasks: to_pb(&result.tasks, &exits),
+    };
+    user.send(ToUser::NameTried(result)).await?;
+    Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
+}
+
+fn to_pb(probes: &[(Ipv4Addr, ConnectOutcome)], exits: &RouteSnapshot) -> Vec<AddressTried> {
+    let reaction_name = |reaction: &ConnectOutcome| match reaction {
+        ConnectOutcome::Accepted => "accepts",
+        ConnectOutcome::Refused => "refuses",
+        ConnectOutcome::LargePacketsLost => "loses large packets",
+        ConnectOutcome::Unreachable => "unreachable",
+        ConnectOutcome::TimedOut => "silent",
+    };
+    let route_name = |exit| match exit {
+        Some(EgressPath::Local) => "here",
+        Some(EgressPath::Direct) => "direct",
+        Some(EgressPath::Tunnel) => "tunnel",
+        Some(EgressPath::Encrypted) => "encrypted",
+        None => "",
+    };
+    let probes = probes.iter().map(|(address, reaction)| AddressTried {
+        address: address.to_string(),
+        reaction: reaction_name(reaction).to_owned(),
+        way: route_name(exits.path_to(*address)).to_owned(),
+    });
+    probes.collect()
+}

@@ -1,0 +1,112 @@
+//! Image garbage collection: removes unused images when the disk is nearly full.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster_daemon::error_chain;
+use cluster_image::{Digest, KeepSet};
+use cluster_pb::dispatcher::v1::KeptImages;
+use serde::Deserialize;
+use tokio::sync::{Notify, watch};
+use tokio::time::{MissedTickBehavior, timeout};
+
+use crate::node::data_dir::DataDir;
+use crate::node::{Node, StoreAccess};
+
+/// Interval between checks of the disk usage.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Percentage of the disk that is freed beyond the limit, so that the limit is not reached again immediately.
+const HEADROOM_PERCENT: u64 = 5;
+/// Timeout for a manager to report which images the services need.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The images that service revisions refer to. The session requests them from its manager when the disk is nearly full.
+#[derive(Default)]
+pub struct RevisionImages {
+    pub requested: Notify,
+    pub received: watch::Sender<KeptImages>,
+}
+
+/// Removes unused images whenever the disk usage exceeds `limit` percent. Never returns.
+pub async fn run_image_gc(node: Arc<Node>, revision_images: Arc<RevisionImages>, limit: u8) {
+    let Some(stored) = node.drivers.images.store_access() else { return };
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        if let Err(error) = collect_garbage(&node.data, &revision_images, stored, limit).await {
+            tracing::warn!(error = error_chain(&error), "image garbage collection failed");
+        }
+    }
+}
+
+async fn collect_garbage(
+    data: &DataDir,
+    revision_images: &RevisionImages,
+    StoreAccess { store, .. }: StoreAccess<'_>,
+    limit: u8,
+) -> Result<(), cluster_image::ImageError> {
+    let space = store.capacity().await?;
+    let percent = |percent: u64| space.total / 100 * percent;
+    let free = 100 - u64::from(limit.min(100));
+    if limit >= 100 || space.free >= percent(free) {
+        return Ok(());
+    }
+    let mut kept = revision_images.received.subscribe();
+    revision_images.requested.notify_one();
+    if timeout(MANAGER_TIMEOUT, kept.changed()).await.is_err() {
+        tracing::warn!("disk is nearly full, but no manager reported which images to keep");
+        return Ok(());
+    }
+    let kept = kept.borrow().clone();
+    let needed = super::images_to_keep(data, &kept).await;
+    // A loaded archive may be the only copy of its image.
+    let needed = KeepSet { loaded: true, ..needed };
+    let freed = store.reclaim_space(needed, percent((free + HEADROOM_PERCENT).min(100))).await?;
+    if freed.bytes > 0 {
+        tracing::info!(
+            images = freed.references,
+            bytes = freed.bytes,
+            "removed unused images to free disk space"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the images and layers that this node's running and stopped containers use. Works without a running worker.
+pub async fn images_in_use(data: &DataDir) -> KeepSet {
+    let dir = data.containers();
+    let digests = cluster_daemon::run_blocking(move || {
+        let dirs = std::fs::read_dir(dir).into_iter().flatten().flatten();
+        dirs.flat_map(|container| container_digests(&container.path())).collect()
+    });
+    // The blocking task fails only when the process is exiting.
+    KeepSet { digests: digests.await.unwrap_or_default(), ..KeepSet::default() }
+}
+
+/// The fields of a container's `spec.json` that identify its image.
+#[derive(Deserialize)]
+struct StoredContainerSpec {
+    image: StoredImageRoot,
+    #[serde(default)]
+    labels: HashMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct StoredImageRoot {
+    layers: Vec<PathBuf>,
+}
+
+fn container_digests(container: &Path) -> Vec<Digest> {
+    let Ok(spec) = std::fs::read(container.join("spec.json")) else { return Vec::new() };
+    let Ok(container) = serde_json::from_slice::<StoredContainerSpec>(&spec) else {
+        return Vec::new();
+    };
+    // A layer's directory is named after its digest.
+    let names = container.image.layers.iter().filter_map(|layer| layer.parent()?.file_name());
+    let layers = names.filter_map(|name| Digest::from_hex(&name.to_string_lossy()));
+    let image = container.labels.get("cluster.image").and_then(|digest| digest.parse().ok());
+    layers.chain(image).collect()
+}

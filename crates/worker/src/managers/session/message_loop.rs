@@ -1,0 +1,256 @@
+//! The message loop of an open session: receives the manager's messages, and sends heartbeats, reports and replies.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_pb::dispatcher::v1::manager_message::Item as Received;
+use cluster_pb::dispatcher::v1::worker_message::Item as Sent;
+use cluster_pb::types::v1::NodeDescription;
+use cluster_runtime::lease::BootInstant;
+use rand::Rng;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior};
+use tonic::Streaming;
+
+use super::WorkerAgent;
+use super::end_reason::{SessionEnd, from_status};
+use crate::assignments::{AssignmentReceiver, AssignmentTable};
+use crate::contact::PendingHeartbeats;
+use crate::endpoints::EndpointsReceiver;
+use crate::managers::image_requests::ImageRequests;
+use crate::managers::usage::UsageReporter;
+use crate::managers::watchdog_timer;
+use crate::node::AdvertisedState;
+use crate::report::ReportSender;
+use crate::{exec, logs};
+
+/// The heartbeat interval until the manager's welcome message sets a different value.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum age of a session before it is restarted to announce a changed node description.
+const MIN_SESSION_AGE: Duration = Duration::from_secs(5);
+/// Delay before a failed write of the assignments is retried.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Handlers for the requests that a manager sends during one session.
+pub(super) struct RequestHandlers {
+    pub logs: logs::LogRequests,
+    pub images: ImageRequests,
+    pub exec: exec::ExecHandler,
+    pub usage: UsageReporter,
+}
+
+/// Per-session state of the message loop.
+struct LoopState<'a> {
+    reports: ReportSender<'a>,
+    assignments: AssignmentReceiver,
+    endpoints: EndpointsReceiver,
+    /// The version of the first complete endpoint table since the manager asked this node to serve routes.
+    routes_since: Option<u64>,
+    /// Assignments that could not be saved yet. The write is retried at `save_retry_at`.
+    unsaved: Option<AssignmentTable>,
+    save_retry_at: Instant,
+    heartbeats: PendingHeartbeats,
+    heartbeat_interval: Duration,
+    heartbeat_at: Instant,
+}
+
+impl WorkerAgent {
+    /// Runs an open session until it ends.
+    pub(super) async fn run_message_loop(
+        &mut self,
+        mut inbound: Streaming<pb::ManagerMessage>,
+        outgoing: OutgoingQueue,
+        mut handlers: RequestHandlers,
+    ) -> Result<Infallible, SessionEnd> {
+        let (node, shared) = (self.node.clone(), self.supervision.clone());
+        let kept_images = self.kept_images.clone();
+        let mut state = LoopState {
+            reports: ReportSender::new(&shared.outbox),
+            assignments: AssignmentReceiver::default(),
+            endpoints: EndpointsReceiver::default(),
+            routes_since: None,
+            unsaved: None,
+            save_retry_at: Instant::now(),
+            heartbeats: PendingHeartbeats::default(),
+            heartbeat_interval: HEARTBEAT_INTERVAL,
+            // Send the first heartbeat immediately. A welcome only shows that the manager is listening, whereas an
+            // acknowledged heartbeat shows that it can reach the leader.
+            heartbeat_at: Instant::now(),
+        };
+        let mut applied = self.endpoints.applied_version();
+        applied.mark_changed();
+        let ingress = self.endpoints.ingress.clone();
+        let (mut ingress_error, mut load) = (ingress.error.subscribe(), ingress.load.subscribe());
+        ingress_error.mark_changed();
+        load.mark_changed();
+        let mut log_reports = shared.forwarding.report.subscribe();
+        let mut idle_tick = tokio::time::interval(watchdog_timer::RESET_INTERVAL);
+        idle_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let changed = description_changed(&node.advertised, self.description.clone());
+        tokio::pin!(changed);
+        loop {
+            self.watchdog.reset();
+            let serves_routes = state.routes_since.is_some_and(|since| *applied.borrow() >= since);
+            tokio::select! {
+                _ = idle_tick.tick() => {}
+                () = &mut changed => return Err(SessionEnd::DescriptionChanged),
+                message = inbound.message() => {
+                    let message = message.map_err(from_status)?.ok_or(SessionEnd::Closed)?;
+                    self.last_received = Instant::now();
+                    // A newer manager may send item types that this release does not support.
+                    if let Some(item) = message.item {
+                        self.handle_message(item, &mut state, &mut handlers).await?;
+                    }
+                }
+                () = tokio::time::sleep_until(state.save_retry_at), if state.unsaved.is_some() => {
+                    if let Some(table) = state.unsaved.take() {
+                        state.unsaved = self.apply_assignments(table).await?;
+                    }
+                    state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
+                }
+                report = state.reports.next() => outgoing.send(Sent::Report(report))?,
+                Some(reply) = handlers.images.finished.recv() => outgoing.send(Sent::ImageReply(reply))?,
+                usage = handlers.usage.next() => outgoing.send(Sent::Usage(usage))?,
+                () = shared.volumes.report_pending.notified() => {
+                    if let Some(report) = shared.volumes.report() {
+                        outgoing.send(Sent::VolumeReport(report))?;
+                    }
+                }
+                () = kept_images.requested.notified() => {
+                    outgoing.send(Sent::KeptImagesWanted(pb::KeptImagesWanted {}))?;
+                }
+                () = tokio::time::sleep_until(state.heartbeat_at) => {
+                    let sequence = state.heartbeats.record_sent(BootInstant::now());
+                    let trouble = node.health.unhealthy_reason().unwrap_or_default();
+                    outgoing.send(Sent::Heartbeat(pb::Heartbeat { trouble, sequence }))?;
+                    state.heartbeat_at = Instant::now() + jittered(state.heartbeat_interval);
+                }
+                Ok(()) = ingress_error.changed(), if serves_routes => {
+                    let trouble = ingress_error.borrow_and_update().clone();
+                    outgoing.send(Sent::IngressStatus(pb::IngressStatus { trouble }))?;
+                }
+                Ok(()) = load.changed(), if serves_routes => {
+                    let requests = load.borrow_and_update().clone().into_iter().collect();
+                    outgoing.send(Sent::Load(pb::Load { requests }))?;
+                }
+                Ok(()) = log_reports.changed() => {
+                    outgoing.send(Sent::LogReport(log_reports.borrow_and_update().clone()))?;
+                }
+                changed = applied.changed() => {
+                    changed.map_err(|_| SessionEnd::Interrupted)?;
+                    let endpoints_version = *applied.borrow_and_update();
+                    if endpoints_version > 0 {
+                        outgoing.send(Sent::Acknowledge(pb::Acknowledge { endpoints_version }))?;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn handle_message(
+        &mut self,
+        item: Received,
+        state: &mut LoopState<'_>,
+        handlers: &mut RequestHandlers,
+    ) -> Result<(), SessionEnd> {
+        match item {
+            Received::Welcome(welcome) => {
+                self.trust.record_manager_time(welcome.now_ms);
+                let period = Duration::from_millis(welcome.heartbeat_period_ms)
+                    .clamp(Duration::from_millis(50), Duration::from_secs(60));
+                state.heartbeat_interval = period;
+                state.heartbeat_at = state.heartbeat_at.min(Instant::now() + jittered(period));
+                tracing::debug!(session_id = welcome.session_id, ?period, "welcome");
+            }
+            Received::Assignments(message) => {
+                let base = state.unsaved.as_ref().unwrap_or(&self.table);
+                let accepted = state.assignments.accept(base, message);
+                self.reject_unreadable(state.assignments.take_unreadable());
+                if let Some(table) = accepted.map_err(SessionEnd::Assignments)? {
+                    state.unsaved = self.apply_assignments(table).await?;
+                    state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
+                    if state.unsaved.is_some() {
+                        // Send a heartbeat now, to report the write failure.
+                        state.heartbeat_at = Instant::now();
+                    }
+                }
+            }
+            Received::Reported(reported) => state.reports.acknowledge(reported.sequence),
+            Received::Endpoints(message) => {
+                let version = message.serves_routes.then_some(message.version);
+                let complete = state.endpoints.accept(message).map_err(SessionEnd::Endpoints)?;
+                if let Some(endpoints) = complete {
+                    state.routes_since = version.and(state.routes_since.or(version));
+                    self.endpoints.set_desired(endpoints);
+                }
+            }
+            Received::Withdrawn(withdrawn) => self.supervision.session.send_modify(|session| {
+                session.withdrawn_version = session.withdrawn_version.max(withdrawn.version);
+            }),
+            Received::LogRequest(request) => handlers.logs.handle(request),
+            Received::Keeper(keeper) => self.supervision.logs.sender_config.set_keeper(keeper),
+            Received::ImageRequest(request) => handlers.images.start(request),
+            Received::ExecOffer(offer) => handlers.exec.spawn_exec(offer),
+            Received::WatchUsage(watch) => handlers.usage.watch(watch),
+            Received::TaskFile(file) => self.supervision.secrets.insert(file),
+            Received::VolumeWork(work) => self.supervision.volumes.set_desired(work),
+            Received::LogOrders(orders) => self.supervision.forwarding.set_targets(orders),
+            Received::Logins(logins) => self.node.drivers.images.set_logins(logins),
+            Received::KeptImages(kept) => drop(self.kept_images.received.send_replace(kept)),
+            Received::Trust(trust) => self.trust.apply(trust).await,
+            Received::Scraping(scraping) => self.scraping.update_access(scraping),
+            Received::Managers(managers) => self.managers.update(managers.addresses),
+            Received::Heard(ack) => {
+                if let Some(sent_at) = state.heartbeats.acknowledge(ack.sequence) {
+                    self.record_contact(sent_at);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that a manager acknowledged the heartbeat sent at `sent_at`. The time is persisted only if a task
+    /// depends on it, and on another thread, because the session must not wait for the disk.
+    fn record_contact(&self, sent_at: BootInstant) {
+        self.supervision.contact.acknowledge(sent_at);
+        self.supervision.volumes.leases.renew_all(sent_at);
+        let is_needed = || self.table.tasks.values().any(|task| task.stop_after_ms > 0);
+        if self.supervision.contact.needs_saving() && is_needed() {
+            let shared = self.supervision.clone();
+            tokio::spawn(cluster_daemon::run_blocking(move || shared.contact.save()));
+        }
+    }
+}
+
+/// Resolves when the node's address, key, notices or labels differ from the values sent in the hello.
+async fn description_changed(node: &AdvertisedState, sent: NodeDescription) {
+    tokio::time::sleep(MIN_SESSION_AGE).await;
+    let (mut notices, mut labels) = (node.notices.subscribe(), node.labels.subscribe());
+    let mut address = node.address.subscribe();
+    // These waits cannot fail, because `node` owns the senders.
+    tokio::select! {
+        _ = address.wait_for(|now| *now != sent.address) => {}
+        _ = notices.wait_for(|now| *now != sent.notices) => {}
+        _ = labels.wait_for(|now| *now != sent.labels) => {}
+        () = node.rekeyed.notified() => {}
+    }
+}
+
+/// The queue of messages for the manager.
+pub(super) struct OutgoingQueue(pub mpsc::Sender<pb::WorkerMessage>);
+
+impl OutgoingQueue {
+    pub fn send(&self, item: Sent) -> Result<(), SessionEnd> {
+        let sent = self.0.try_send(pb::WorkerMessage { item: Some(item) });
+        sent.map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => SessionEnd::QueueFull,
+            mpsc::error::TrySendError::Closed(_) => SessionEnd::Closed,
+        })
+    }
+}
+
+/// Shortens the interval by up to 10% at random, so that workers that started together drift apart.
+fn jittered(period: Duration) -> Duration {
+    period.mul_f64(rand::rng().random_range(0.9..=1.0))
+}

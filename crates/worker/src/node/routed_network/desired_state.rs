@@ -1,0 +1,166 @@
+//! Computes the desired state of this node's router and DNS resolver from the network table and the local tasks.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::Ipv4Addr;
+
+use cluster_network::router::{self, DesiredRouterState};
+use cluster_network::{Subnet, dns};
+
+use super::{LocalNodeConfig, LocalTask};
+use crate::networks::{ClusterNetwork, NetworkTable, RemovedServices};
+
+type SubnetError = cluster_network::SubnetError;
+
+fn parse_subnets(texts: &[String]) -> Result<Vec<Subnet>, SubnetError> {
+    texts.iter().map(|text| text.parse()).collect()
+}
+
+/// Computes the desired state of the router.
+pub(super) fn router_state(
+    local_node: &LocalNodeConfig,
+    table: &NetworkTable,
+    tasks: &BTreeMap<String, LocalTask>,
+) -> Result<DesiredRouterState, SubnetError> {
+    let mut nodes = BTreeMap::new();
+    for (id, member) in &table.nodes {
+        let mtu = if member.mtu == 0 { local_node.mtu } else { member.mtu };
+        let blocks = parse_subnets(&member.blocks)?;
+        // A node with an invalid key gets no encrypted tunnel, which fails safe.
+        let key = member.public_key.parse().ok();
+        nodes.insert(id.clone(), router::RouterNode { underlay: member.address, mtu, blocks, key });
+    }
+    let (underlay, mtu) = (local_node.underlay, local_node.mtu);
+    let default_entry = router::RouterNode { underlay, mtu, blocks: Vec::new(), key: None };
+    let local_entry = nodes.entry(local_node.node.clone()).or_insert(default_entry);
+    // Managers may still send this node's previous address or key.
+    local_entry.underlay = underlay;
+    local_entry.key =
+        local_node.encryption.as_ref().and_then(|encryption| encryption.public_key.parse().ok());
+    let mut networks = BTreeMap::new();
+    for (id, source) in &table.networks {
+        let (name, subnets) = (source.name.clone(), parse_subnets(&source.subnets)?);
+        let ClusterNetwork { internal, encrypted, .. } = *source;
+        // If the prefix is empty or invalid, the network is IPv4-only.
+        let ipv6 = source.ipv6_prefix.parse().ok();
+        let network = router::RouterNetwork { name, subnets, internal, encrypted, ipv6 };
+        networks.insert(id.clone(), network);
+    }
+    let task = |(id, local): (&String, &LocalTask)| {
+        let with_network = |address| Some((network_of(&networks, address)?, address));
+        let addresses = local.addresses().filter_map(with_network).collect();
+        (id.clone(), router::RouterTask { netns: local.netns.clone(), addresses })
+    };
+    // Exclude local tasks that are gone: managers may not know that yet, or may be unreachable.
+    let local_ips: HashSet<Ipv4Addr> = tasks.values().flat_map(LocalTask::addresses).collect();
+    let local_blocks =
+        nodes.get(&local_node.node).map(|node| node.blocks.clone()).unwrap_or_default();
+    let is_gone = |address: Ipv4Addr| {
+        local_blocks.iter().any(|block| block.contains(address)) && !local_ips.contains(&address)
+    };
+    let services = table.services.values().flat_map(|svc| {
+        svc.networks.iter().filter_map(|membership| {
+            let ready = svc.tasks.values().filter(|task| task.is_ready);
+            let backends =
+                ready.filter_map(|task| task.addresses.get(&membership.network).copied());
+            Some((
+                membership.address?,
+                backends.filter(|task| !is_gone(*task)).collect::<BTreeSet<_>>(),
+            ))
+        })
+    });
+    Ok(DesiredRouterState {
+        node: local_node.node.clone(),
+        nodes,
+        // Left empty: managers send all networks, and the rest of the pool may be in use elsewhere, such as in an
+        // office LAN.
+        pool: Vec::new(),
+        tasks: tasks.iter().map(task).collect(),
+        services: services.collect(),
+        networks: networks.clone(),
+    })
+}
+
+fn network_of(
+    networks: &BTreeMap<String, router::RouterNetwork>,
+    address: Ipv4Addr,
+) -> Option<String> {
+    let contains =
+        |network: &router::RouterNetwork| network.subnets.iter().any(|s| s.contains(address));
+    networks.iter().find(|(_, network)| contains(network)).map(|(id, _)| id.clone())
+}
+
+/// Builds the DNS directory: the services' names, and the settings of each local client.
+pub(super) fn dns_directory(
+    table: &NetworkTable,
+    tasks: &BTreeMap<String, LocalTask>,
+    desired: &DesiredRouterState,
+) -> dns::DnsDirectory {
+    let service = |svc: &crate::networks::NetworkService| dns::DnsService {
+        name: svc.name.clone(),
+        application: svc.application.clone(),
+        created: svc.created_at_ms,
+        networks: svc
+            .networks
+            .iter()
+            .map(|membership| dns::DnsAttachment {
+                network: membership.network.clone(),
+                address: membership.address,
+                aliases: membership.aliases.clone(),
+            })
+            .collect(),
+        tasks: svc
+            .tasks
+            .values()
+            .map(|task| dns::DnsTask {
+                slot: task.slot.to_string(),
+                created: task.created_at_ms,
+                is_ready: task.is_ready,
+                is_hidden: task.is_hidden,
+                addresses: task.addresses.clone(),
+            })
+            .collect(),
+    };
+    // A recovered task may have no service id, so fall back to searching the services' task lists.
+    let find_service = |id: &String, local: &LocalTask| {
+        let by_id = table.services.get(&local.assignment.service);
+        by_id.or_else(|| table.services.values().find(|svc| svc.tasks.contains_key(id)))
+    };
+    let client = |(id, local): (&String, &LocalTask)| {
+        let own_service = find_service(id, local);
+        let with_network = |address| Some((network_of(&desired.networks, address)?, address));
+        let addresses: Vec<(String, Ipv4Addr)> =
+            local.addresses().filter_map(with_network).collect();
+        let itself = own_service.map(|svc| dns::DnsClientTask {
+            service: svc.name.clone(),
+            slot: svc.tasks.get(id).map_or(local.assignment.slot, |task| task.slot).to_string(),
+            addresses: addresses.iter().cloned().collect(),
+        });
+        let is_external =
+            |id: &str| desired.networks.get(id).is_some_and(|network| !network.internal);
+        let is_isolated = !addresses.iter().any(|(network, _)| is_external(network));
+        let client = dns::DnsClient {
+            application: own_service.and_then(|svc| svc.application.clone()),
+            networks: addresses.into_iter().map(|(network, _)| network).collect(),
+            resolvers: local.assignment.resolvers.clone(),
+            search: local.assignment.search.clone(),
+            itself,
+            is_isolated,
+        };
+        local.addresses().map(|address| (address, client.clone())).collect::<Vec<_>>()
+    };
+    let removed = |entry: &RemovedServices| {
+        let (id, _) = table.networks.iter().find(|(_, network)| network.name == entry.network)?;
+        Some(dns::RemovedNames {
+            application: entry.stack.clone(),
+            network: id.clone(),
+            names: entry.names.clone(),
+        })
+    };
+    dns::DnsDirectory {
+        services: table.services.values().map(service).collect(),
+        askers: tasks.iter().flat_map(client).collect(),
+        inside: desired.cluster_subnets(),
+        ipv6: desired.ipv6_subnets().collect(),
+        removed: table.removed.iter().filter_map(removed).collect(),
+    }
+}

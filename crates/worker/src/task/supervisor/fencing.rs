@@ -1,0 +1,128 @@
+//! Self-fencing: stops a task when this node has been cut off for longer than the service's `stop-after` setting or the
+//! lease on its volume allows. Tasks with a lease also stop when the worker releases its leases for a planned stop.
+
+use std::time::Duration;
+
+use cluster_model::volume::copies::{LEASE_KILL_MS, LEASE_STOP_MS};
+use cluster_runtime::Lease;
+
+use super::TaskSupervisor;
+use crate::task::state_machine::ContainerPhase;
+
+/// Maximum sleep between checks. Timers pause while the host is suspended, so this bounds the delay after it resumes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl TaskSupervisor {
+    /// Returns whether the `stop-after` timeout has expired. The managers may have reassigned the slot by now, or will
+    /// soon.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let after_ms = self.stop_after_ms();
+        after_ms > 0 && self.shared.contact.elapsed_ms() >= after_ms
+    }
+
+    pub(super) fn stop_after_ms(&self) -> u64 {
+        self.assignment.as_ref().map_or(0, |assignment| assignment.stop_after_ms)
+    }
+
+    fn lease(&self) -> Option<Lease> {
+        self.shared.volumes.leases.for_task(&self.assignment.as_ref()?.volumes)
+    }
+
+    fn is_lease_released(&self) -> bool {
+        self.lease().is_some_and(|lease| self.shared.volumes.leases.is_released(&lease))
+    }
+
+    fn holds_volumes_before_start(&self) -> bool {
+        matches!(self.facts.container, ContainerPhase::Absent | ContainerPhase::Created)
+            && !self.facts.terminating
+            && self
+                .shared
+                .volumes
+                .attachments
+                .containers()
+                .iter()
+                .any(|(task, _)| *task == self.task)
+    }
+
+    /// Terminates a running container if the node has been cut off for too long. If the shim has already killed the
+    /// container, records the reason.
+    pub(super) async fn enforce_fencing(&mut self) {
+        if let Some(reason) = self.fencing_reason() {
+            self.record.cut_off = true;
+            self.terminate_locally(reason, None).await;
+        }
+    }
+
+    fn fencing_reason(&self) -> Option<String> {
+        let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
+        if self.is_active() && self.is_cut_off() {
+            let seconds = seconds(self.stop_after_ms());
+            return Some(format!("stopped by itself: no manager heard this node for {seconds} s"));
+        }
+        if self.is_lease_released() && (self.is_active() || self.holds_volumes_before_start()) {
+            let reason =
+                "stopped with its worker, so that the second copy of its volume gets all changes";
+            return Some(reason.to_owned());
+        }
+        let (lease, leases) = (self.lease()?, &self.shared.volumes.leases);
+        let is_unexplained = !self.facts.finalized && !self.facts.terminating;
+        let was_killed = self.exit.is_some_and(|exit| exit.signal == Some(9) && !exit.oom);
+        let (verb, after_ms) =
+            if self.is_active() && leases.ms_since_renewal(&lease) >= LEASE_STOP_MS {
+                ("stopped by itself", LEASE_STOP_MS)
+            } else if is_unexplained && was_killed && leases.has_killed(&lease) {
+                ("killed", LEASE_KILL_MS)
+            } else {
+                return None;
+            };
+        Some(format!(
+            "{verb} so that the second copy of its volume can take over: neither a manager nor the node of that \
+             copy answered this node's worker for {} s",
+            seconds(after_ms)
+        ))
+    }
+
+    /// Returns whether the task may be prepared or started. A task that is subject to fencing requires a current
+    /// confirmation from a manager that is in contact with the leader, so it never starts while the node may be cut
+    /// off.
+    pub(super) fn may_start(&self) -> bool {
+        let session = *self.shared.session.borrow();
+        let has_contact = self.shared.contact.was_acknowledged() && !self.is_cut_off();
+        let lease_allows_start =
+            |lease| session.assignments_applied && self.shared.volumes.leases.allows_start(&lease);
+        session.synced
+            && (self.stop_after_ms() == 0 || (session.assignments_applied && has_contact))
+            && self.lease().is_none_or(lease_allows_start)
+            && !self.is_lease_released()
+    }
+
+    /// Resolves when the node has been cut off for as long as the task allows. For most tasks, it never resolves.
+    pub(super) fn fencing_due(&self) -> impl Future<Output = ()> + use<> {
+        let (shared, lease) = (self.shared.clone(), self.lease());
+        let after_ms = Some(self.stop_after_ms()).filter(|after_ms| *after_ms > 0);
+        let remaining_ms = move || {
+            let stop_after_remaining =
+                after_ms.map(|ms| ms.saturating_sub(shared.contact.elapsed_ms()));
+            let leases = &shared.volumes.leases;
+            if lease.as_ref().is_some_and(|lease| leases.is_released(lease)) {
+                return Some(0);
+            }
+            let lease_age_ms = lease.as_ref().map(|lease| leases.ms_since_renewal(lease));
+            stop_after_remaining
+                .into_iter()
+                .chain(lease_age_ms.map(|ms| LEASE_STOP_MS.saturating_sub(ms)))
+                .min()
+        };
+        async move {
+            loop {
+                match remaining_ms() {
+                    None => return std::future::pending().await,
+                    Some(0) => return,
+                    Some(ms) => {
+                        tokio::time::sleep(Duration::from_millis(ms).min(POLL_INTERVAL)).await
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! Durability tests. Clients continuously write to PostgreSQL, MariaDB, Redis and SQLite while hosts fail and operators
+//! make changes. Afterwards, the tests look for every acknowledged row.
+//!
+//! The nodes of a lab share one kernel, so a node that loses power loses its processes and mounts, but not its page
+//! cache.
+
+mod backup_sets;
+mod backups;
+mod conversions;
+mod disaster_recovery;
+mod fixture;
+mod planned_operations;
+mod takeovers;
